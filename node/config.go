@@ -1,6 +1,7 @@
 package node
 
 import (
+	"cmp"
 	"context"
 	"crypto/tls"
 	"errors"
@@ -92,6 +93,8 @@ type Config struct {
 	// first saw the server missing. 0 is 72 hours; if it is negative, custodians are removed
 	// at once.
 	RemoveAfter time.Duration
+	// Backups makes the node write backups of the cluster's state. The zero value writes none.
+	Backups BackupSchedule
 	// Network carries the connections; nil is TCP. A host that has its own port can share
 	// it with the custodian: [transport.Shared]. Set APIListen too then:
 	// nodectl cannot connect to a shared port unless the host hands over plain TLS connections.
@@ -103,6 +106,33 @@ type Config struct {
 	Now func() time.Time
 	// Timing has the timeouts of Raft. The zero value suits a LAN.
 	Timing Timing
+}
+
+// BackupSchedule says where and how often a node writes backups. The node verifies each file
+// before it gives it its name, NODE-CLUSTER-TIME.backup. It also writes one when a member has
+// joined. If it cannot, status has a warning.
+type BackupSchedule struct {
+	// Dir is the folder, which is made with mode 0700 if it is missing. Choose another disk than
+	// that of the data folder. Nodes and clusters can share one folder.
+	Dir string
+	// Every is the time between two backups, a second at least. 0 is a day.
+	Every time.Duration
+	// Keep is how many of its own backups the node keeps. It deletes the older ones, and no other
+	// files. 0 is 30.
+	Keep int
+}
+
+func (s *BackupSchedule) validate() error {
+	switch {
+	case s.Dir == "" && *s != BackupSchedule{}:
+		return errors.New("node: config: Backups has no Dir")
+	case s.Dir == "":
+		return nil
+	case s.Every != 0 && s.Every < time.Second, s.Keep < 0:
+		return errors.New("node: config: Backups: Every must be a second at least, and Keep must not be negative")
+	}
+	s.Every, s.Keep = cmp.Or(s.Every, 24*time.Hour), cmp.Or(s.Keep, 30)
+	return nil
 }
 
 // sharesAPI reports whether the API is on a port of the program around the node.
@@ -150,6 +180,9 @@ func (c *Config) validate() error {
 		if err := fsm.CheckAddress(addr); err != nil {
 			return fmt.Errorf("node: config: Peers: %w", err)
 		}
+	}
+	if err := c.Backups.validate(); err != nil {
+		return err
 	}
 	if c.Network == nil {
 		c.Network = transport.TCP()

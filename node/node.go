@@ -41,6 +41,7 @@ import (
 	"github.com/keycustodian/keycustodian/node/api"
 	"github.com/keycustodian/keycustodian/node/internal/approval"
 	"github.com/keycustodian/keycustodian/node/internal/audit"
+	"github.com/keycustodian/keycustodian/node/internal/backup"
 	"github.com/keycustodian/keycustodian/node/internal/ceremony"
 	"github.com/keycustodian/keycustodian/node/internal/datadir"
 	"github.com/keycustodian/keycustodian/node/internal/device"
@@ -75,6 +76,7 @@ type Node struct {
 	handingOn  wait.Lock // held while the node hands on the lead of the host's log
 
 	members *members.Members
+	backups *backup.Backups
 	kept    keptState
 
 	device     *device.Device
@@ -109,7 +111,7 @@ func Open(ctx context.Context, config Config) (*Node, error) {
 	n.local.WhySealed.Store(&starting) // the socket reports this until unseal has ended
 	n.openCertificate()
 	n.api = httpapi.New(n.local, wholeNode{n}, httpapi.Settings{Dir: n.config.Dir, Socket: n.config.Socket})
-	n.api.Members = n.members
+	n.api.Members, n.api.Backups = n.members, n.backups
 	if err := n.api.StartSocket(); err != nil {
 		n.Close(ctx)
 		return nil, err
@@ -135,6 +137,7 @@ func newNode(config Config) *Node {
 	}
 	n := &Node{config: config, started: config.Now(), handingOn: wait.NewLock(), local: local.New(config.Name, config.Advertise, apiAddress, config.Logger, config.Now)}
 	n.members = members.New(n.local, config.Peers)
+	n.backups = backup.New(n.local, backup.Schedule(config.Backups))
 	n.members.RemoveAfter = cmp.Or(config.RemoveAfter, members.DefaultRemoveAfter)
 	return n
 }
@@ -237,6 +240,7 @@ func (n *Node) enter(ctx context.Context, id dkek.ClusterID) error {
 	n.ceremonies.Start()
 	n.scratch.Start()
 	n.audit.Start()
+	n.backups.Start()
 	return n.local.StartGossip(m)
 }
 

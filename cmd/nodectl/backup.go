@@ -37,9 +37,8 @@ and as many operators as must approve. Without those the file restores nothing.
 With all share files of the DKEK, a new cluster can take over its keys (nodectl
 key import-backup). The file keeps keys that are destroyed later.
 
-Make a backup also after each change of operators and each rotation of a node's
-key. A backup from before a change of operators cannot be restored, and a node
-whose key was rotated since has to join again.`,
+Make a backup also after a node has joined: it cannot restore earlier ones. A
+node writes backups by itself if it has the setting backup-dir (nodectl run).`,
 		Example: `  nodectl cluster backup --out custodians.backup
   nodectl --addr unix:/run/keycustodian/socket cluster backup --out custodians.backup`,
 		Args: cobra.NoArgs,

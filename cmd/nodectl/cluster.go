@@ -157,6 +157,7 @@ secret until it is used, and other users of the machine can see arguments: prefe
 				return a.Show(joined, func(w io.Writer) { cli.Row(w, joined.Node) })
 			}
 			a.Say("node %s joined cluster %s. next: nodectl dkek create; if there is a DKEK already, nodectl dkek reshare gives the node a share, and nodectl device replace fills its device", joined.Node, joined.Cluster.ID)
+			a.Say("if the cluster has keys, make a backup now (nodectl cluster backup): this node cannot restore earlier ones")
 			return a.Show(joined, func(w io.Writer) { cli.Row(w, joined.Node) })
 		},
 	}

@@ -75,6 +75,11 @@ func showStatus(w io.Writer, st api.Status) {
 		}
 		cli.Row(w, "  needs", fmt.Sprintf("%d of %s, and %d operators", st.Restore.Needed, holders, st.Restore.Approvals))
 	}
+	if st.Backup != nil {
+		cli.Row(w, "newest backup", cli.When(st.Backup.At)+" by "+st.Backup.By)
+	} else {
+		cli.Row(w, "newest backup", "none known")
+	}
 	for _, c := range st.Ceremonies {
 		cli.Row(w, "open ceremony", fmt.Sprintf("%s %s, %d of %d approvals", c.ID, c.Kind, len(c.Approvals), c.Needed))
 	}

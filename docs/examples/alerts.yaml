@@ -74,8 +74,13 @@ groups:
         for: 5m
         annotations:
           summary: "{{ $labels.instance }} has {{ $value }} records of its own that it cannot trust: nodectl cluster diagnose"
+      - alert: CustodiansBackupOld
+        expr: max(keycustodian_keys) > 0 unless on() (keycustodian_backup_age_seconds >= 0 < 2 * 24 * 3600)
+        for: 1h
+        annotations:
+          summary: "the custodians have keys, and no backup of the last two days: nodectl cluster backup, or set backup-dir"
       - alert: CustodiansWarn # of what no other alarm is for
-        expr: max by (topic) (keycustodian_warnings{topic=~"shared|lost|restore|restored|reshare|drill|ceremony|removal|replaced|weak_keys|certificate"}) > 0
+        expr: max by (topic) (keycustodian_warnings{topic=~"shared|lost|restore|restored|reshare|drill|ceremony|removal|replaced|weak_keys|backup|certificate"}) > 0
         for: 30m
         annotations:
           summary: "the custodians warn of \"{{ $labels.topic }}\": nodectl cluster diagnose says what it is and what mends it"

@@ -117,6 +117,19 @@ tests:
         eval_time: 45m
         exp_alerts:
           - exp_annotations: {summary: "the log's time is 2h 0m 0s ahead, and what is opened lasts that much longer: docs/operations.md, Clocks"}
+  - name: backups have stopped
+    interval: 1m
+    input_series:
+      - {series: 'keycustodian_keys{instance="a"}', values: '3x200'}
+      - {series: 'keycustodian_backup_age_seconds{instance="a"}', values: '168000+60x200'}
+      - {series: 'keycustodian_backup_age_seconds{instance="b"}', values: '-1x200'}
+    alert_rule_test:
+      - alertname: CustodiansBackupOld
+        eval_time: 70m
+      - alertname: CustodiansBackupOld
+        eval_time: 150m
+        exp_alerts:
+          - exp_annotations: {summary: "the custodians have keys, and no backup of the last two days: nodectl cluster backup, or set backup-dir"}
   - name: Prometheus watches no custodian
     interval: 1m
     input_series:

@@ -40,12 +40,27 @@ type Status struct {
 	CanLose CanLose `json:"can_lose"`
 	// Restore says whether a blank device could be filled now.
 	Restore Restore `json:"restore"`
+	// Backup is the newest backup that the node knows of; null if it knows of none.
+	Backup *Backup `json:"backup,omitempty"`
 	// Warnings are things that an operator should know, most urgent first:
 	// "one disk is the DKEK", "unproven: run a drill".
 	Warnings []string `json:"warnings,omitempty"`
 	// Topics say in a word for programs what each of Warnings is about, in the same order:
 	// "quorum", "device", "clock".
 	Topics []Topic `json:"topics,omitempty"`
+}
+
+// Backup is a backup that a member wrote on its schedule and verified, or sent completely to a
+// caller. The nodes do not know whether the file still exists.
+type Backup struct {
+	// At is when it was made.
+	At time.Time `json:"at"`
+	// By is the name of the member that made it.
+	By string `json:"by"`
+	// Index is the last log entry in it.
+	Index uint64 `json:"index"`
+	// Lacks are the names of the members that joined later. They cannot restore it.
+	Lacks []string `json:"lacks,omitempty"`
 }
 
 // HostLog is the log of the programs that embed the nodes. These programs decide who leads it.
@@ -87,6 +102,7 @@ const (
 	TopicReshare     Topic = "reshare"     // a reshare is due
 	TopicCopies      Topic = "copies"      // keys on too few devices
 	TopicWeakKeys    Topic = "weak_keys"   // keys that can be guessed
+	TopicBackup      Topic = "backup"      // the newest backup lacks a member, or scheduled backups fail
 	TopicCertificate Topic = "certificate" // the node's ordinary certificate expires, or cannot be used
 	TopicWeakness    Topic = "weakness"    // something was set up to protect less than it could
 )

@@ -2,11 +2,15 @@ package httpapi
 
 import (
 	"context"
+	"errors"
 	"fmt"
 	"net/http"
+	"strings"
 	"time"
 
+	"github.com/keycustodian/keycustodian/fsm"
 	"github.com/keycustodian/keycustodian/node/api"
+	"github.com/keycustodian/keycustodian/node/internal/backup"
 	"github.com/keycustodian/keycustodian/node/internal/local"
 )
 
@@ -24,22 +28,31 @@ func giveBackup(ctx context.Context, w http.ResponseWriter, a *request) error {
 	if err != nil {
 		return err
 	}
-	own := a.node.Own.Load()
-	if self, ok := view.Member(a.node.ID); !ok || self.Fingerprint != own.Fingerprint {
-		return &api.Error{Code: api.CodeUnavailable, Message: "this node's key is being rotated: what it signs now would not verify", Hint: "try again in a moment, or ask another node"}
-	}
 	a.server.heads(w, 0)
 	w.Header().Set("Content-Type", api.TypeBackup)
 	out := &patientWriter{w: w, control: http.NewResponseController(w)}
-	err = view.WriteBackup(out, a.node.ID, own.Signer, a.node.Now().UnixMilli())
-	if err == nil {
+	switch err = a.server.Backups.Send(out, view); {
+	case err == nil:
 		return nil
-	}
-	if !out.began {
+	case errors.Is(err, backup.ErrRotating):
+		return &api.Error{Code: api.CodeUnavailable, Message: err.Error(), Hint: "try again in a moment, or ask another node"}
+	case !out.began:
 		return fmt.Errorf("node: %w", err)
 	}
 	a.node.Logger.Warn("a backup was cut off", "to", a.caller.Name, "reason", err)
 	panic(http.ErrAbortHandler) // so that the caller sees that it is not whole
+}
+
+// backupWarnings warns if the newest backup lacks a member, and of scheduled backups that fail.
+func (f *Server) backupWarnings(w *warnings, view *fsm.View, newest *api.Backup) {
+	if newest != nil && len(newest.Lacks) > 0 {
+		w.add(api.TopicBackup, true, "make a backup now (nodectl cluster backup): the newest one, of %s, cannot be restored at members that joined later: %s",
+			newest.At.Format(time.RFC3339), strings.Join(newest.Lacks, ", "))
+	}
+	for _, m := range local.MembersByName(view) {
+		trouble := f.Backups.Trouble(m.ID)
+		w.add(api.TopicBackup, trouble != "", "%s writes no scheduled backups, and tries again each minute: %s", m.Name, trouble)
+	}
 }
 
 // patientWriter limits the time for each piece, but not for the whole.

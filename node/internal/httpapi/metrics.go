@@ -104,6 +104,7 @@ type gaugeInput struct {
 	view       *fsm.View
 	log        replog.Stats
 	age        float64
+	backupAge  float64
 	health     api.Health
 	keys       api.KeyCounts
 	self       *fsm.Member
@@ -132,6 +133,7 @@ func gaugeTable() []gauge {
 		{"keycustodian_sealed", "1 where the node is sealed.", func(g *gaugeInput) float64 { return one(g.health.State == api.StateSealed) }},
 		{"keycustodian_quorum", "1 where the node hears from a majority.", func(g *gaugeInput) float64 { return one(g.health.Quorum) }},
 		{"keycustodian_state_age_seconds", "How long ago the node heard from a majority; -1 if never.", func(g *gaugeInput) float64 { return g.age }},
+		{"keycustodian_backup_age_seconds", "How long ago a member last wrote a scheduled backup, or sent a whole one; -1 if none is known.", func(g *gaugeInput) float64 { return g.backupAge }},
 		{"keycustodian_raft_leader", "1 where this node leads.", func(g *gaugeInput) float64 { return one(g.log.State == "leader") }},
 		{"keycustodian_raft_term", "Raft's term.", func(g *gaugeInput) float64 { return float64(g.log.Term) }},
 		{"keycustodian_raft_applied_index", "Last log index applied.", func(g *gaugeInput) float64 { return float64(g.log.AppliedIndex) }},
@@ -239,7 +241,7 @@ func warningsDesc() *prometheus.Desc {
 // so that a dashboard shows when a warning began.
 var topics = []api.Topic{
 	api.TopicStopped, api.TopicRecord, api.TopicRestored, api.TopicLeader, api.TopicHost, api.TopicQuorum, api.TopicLost, api.TopicRestore, api.TopicMargin, api.TopicShared, api.TopicReach, api.TopicAddress, api.TopicRemoval, api.TopicReplaced, api.TopicSealed,
-	api.TopicDevice, api.TopicUnready, api.TopicDisk, api.TopicClock, api.TopicCeremony, api.TopicDrill, api.TopicReshare, api.TopicWeakKeys, api.TopicCopies, api.TopicWeakness, api.TopicCertificate,
+	api.TopicDevice, api.TopicUnready, api.TopicDisk, api.TopicClock, api.TopicCeremony, api.TopicDrill, api.TopicReshare, api.TopicWeakKeys, api.TopicCopies, api.TopicBackup, api.TopicWeakness, api.TopicCertificate,
 }
 
 func gossipDesc() *prometheus.Desc {
@@ -254,7 +256,10 @@ func coverageDesc() *prometheus.Desc {
 func (g *gauges) Collect(out chan<- prometheus.Metric) {
 	f, n := g.server, g.server.node
 	in := &gaugeInput{view: n.View(), health: f.Health(), age: f.stateAge(false), disk: datadir.DiskOf(f.settings.Dir), gossip: n.Neighbours.Score()}
-	in.clocks = n.Clocks(in.view)
+	in.clocks, in.backupAge = n.Clocks(in.view), -1
+	if newest := f.Backups.Newest(in.view); newest != nil {
+		in.backupAge = max(0, n.Now().Sub(newest.At).Seconds())
+	}
 	for c := range in.view.Ceremonies() {
 		if c.Outcome == fsm.OutcomeOpen {
 			in.ceremonies++

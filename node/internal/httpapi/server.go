@@ -16,6 +16,7 @@ import (
 	"github.com/keycustodian/keycustodian/node/api"
 	"github.com/keycustodian/keycustodian/node/internal/approval"
 	"github.com/keycustodian/keycustodian/node/internal/audit"
+	"github.com/keycustodian/keycustodian/node/internal/backup"
 	"github.com/keycustodian/keycustodian/node/internal/ceremony"
 	"github.com/keycustodian/keycustodian/node/internal/device"
 	"github.com/keycustodian/keycustodian/node/internal/keys"
@@ -48,6 +49,7 @@ type Server struct {
 
 	// Set before the node is unsealed.
 	Members    *members.Members
+	Backups    *backup.Backups
 	pins       *approval.Pins
 	device     *device.Device
 	keys       *keys.Keys

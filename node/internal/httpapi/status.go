@@ -4,6 +4,7 @@ import (
 	"context"
 	"slices"
 	"sort"
+	"sync"
 	"time"
 
 	"github.com/keycustodian/keycustodian/dkek"
@@ -17,7 +18,10 @@ import (
 // not, and of what members answer within a moment. So there is one even if the node is sealed
 // or without a quorum.
 func (f *Server) Status(ctx context.Context, view *fsm.View, fresh bool) api.Status {
+	var asking sync.WaitGroup
+	asking.Go(func() { f.Backups.Refresh(ctx, view) })
 	f.node.RefreshReports(ctx, view)
+	asking.Wait()
 	return f.statusAsHeard(view, fresh)
 }
 
@@ -54,6 +58,7 @@ func (f *Server) statusAsHeard(view *fsm.View, fresh bool) api.Status {
 	}
 	s.CanLose = f.canLose(view)
 	s.Restore = f.restore(view)
+	s.Backup = f.Backups.Newest(view)
 	w := f.warnings(view, s)
 	s.Warnings, s.Topics = w.texts, w.topics
 	return s

@@ -57,6 +57,10 @@ func NodeConfig(cfg *settings.Config, logger *slog.Logger) (node.Config, error) 
 	if c.Advertise, err = advertised(cfg); err != nil {
 		return c, err
 	}
+	c.Backups.Dir = cfg.Backups.Dir
+	if c.Backups.Every, c.Backups.Keep, err = cfg.Backups.Parse(); err != nil {
+		return c, err
+	}
 	if c.Seal, err = sealSource(cfg); err != nil {
 		return c, err
 	}

@@ -179,7 +179,7 @@ func (e *examination) findLost() {
 // findSaid passes on those warnings of the nodes that no check here covers.
 func (e *examination) findSaid() {
 	e.say(e.best, "", map[api.Topic]localdevice.Verdict{
-		api.TopicShared: localdevice.Broken, api.TopicClock: localdevice.Broken, api.TopicWeakKeys: localdevice.Broken, api.TopicDisk: localdevice.Warned, api.TopicCeremony: localdevice.Broken, api.TopicReshare: localdevice.Warned, api.TopicDrill: localdevice.Warned, api.TopicCopies: localdevice.Warned, api.TopicWeakness: localdevice.Warned,
+		api.TopicShared: localdevice.Broken, api.TopicClock: localdevice.Broken, api.TopicWeakKeys: localdevice.Broken, api.TopicDisk: localdevice.Warned, api.TopicCeremony: localdevice.Broken, api.TopicReshare: localdevice.Warned, api.TopicDrill: localdevice.Warned, api.TopicCopies: localdevice.Warned, api.TopicBackup: localdevice.Warned, api.TopicWeakness: localdevice.Warned,
 	})
 	for i := range e.members {
 		if p := &e.members[i]; p.speaks() {
@@ -202,6 +202,9 @@ func (e *examination) say(status *api.Status, node string, topics map[api.Topic]
 		mend := ""
 		if topic == api.TopicCopies && !strings.Contains(text, "nodectl") {
 			mend = "each device takes up what it lacks by itself: nodectl device list says how far they are"
+		}
+		if topic == api.TopicBackup && !strings.Contains(text, "nodectl") {
+			mend = "let the node write to its backup-dir; under systemd the unit needs ReadWritePaths= for it"
 		}
 		if topic == api.TopicCertificate {
 			mend = "write the new certificate and its key to the same files: the node takes them up within seconds"

@@ -43,6 +43,7 @@ type Config struct {
 	APICert    string
 	APICertKey string
 	PIDFile    string
+	Backups    Backups
 	LogLevel   string
 	LogFormat  string
 }
@@ -67,6 +68,9 @@ func (c *Config) Settings() []Setting {
 		{"socket", "", "`PATH` of the unix socket; else socket in the data folder", &c.Socket},
 		{"api-cert", "", "PEM `FILE` of an ordinary server certificate for the API, for browsers and proxies; the node notices when it is renewed", &c.APICert},
 		{"api-cert-key", "", "PEM `FILE` of its key", &c.APICertKey},
+		{"backup-dir", "", "`FOLDER` into which the node writes backups of the cluster, best on another disk; else it writes none", &c.Backups.Dir},
+		{"backup-every", "", "`DURATION` between two backups; else 1d", &c.Backups.Every},
+		{"backup-keep", "", "`NUMBER` of its backups that the node keeps; else 30", &c.Backups.Keep},
 		{"pid-file", "", "`FILE` that holds the process ID while the node runs", &c.PIDFile},
 		{"log-level", "info", "`LEVEL`: debug, info, warn or error", &c.LogLevel},
 		{"log-format", "text", "`FORMAT`: text or json", &c.LogFormat},
@@ -267,6 +271,9 @@ func (c *Config) validate() error {
 	}
 	if (c.APICert == "") != (c.APICertKey == "") {
 		return cli.Usage("api-cert and api-cert-key go together")
+	}
+	if _, _, err := c.Backups.Parse(); err != nil {
+		return err
 	}
 	if _, err := c.Logger(io.Discard); err != nil {
 		return err

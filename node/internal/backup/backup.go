@@ -1,0 +1,204 @@
+// Package backup writes backups of the replicated state, on request and on a schedule. It knows
+// which backup of the cluster is the newest one, whichever member made it.
+package backup
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"io"
+	"io/fs"
+	"slices"
+	"sync"
+	"time"
+
+	"github.com/keycustodian/keycustodian/dkek"
+	"github.com/keycustodian/keycustodian/fsm"
+	"github.com/keycustodian/keycustodian/node/api"
+	"github.com/keycustodian/keycustodian/node/internal/local"
+)
+
+const (
+	// recordFile has the Record of the newest backup that this node knows.
+	recordFile = "backup"
+	// Method asks a member for its Report.
+	Method = "backup.newest"
+
+	lookEvery   = time.Minute // how often a node asks the others, and looks whether a backup is due
+	askPatience = time.Second
+	// clockSlack is how far a member's backup may lie in this node's future. A later one would hide
+	// that no more backups are made.
+	clockSlack = 5 * time.Minute
+)
+
+// Record describes a backup that a member wrote and verified, or sent completely to a caller.
+type Record struct {
+	Time        int64         `cbor:"1,keyasint"` // by the clock of that member, Unix milliseconds
+	Incarnation uint64        `cbor:"2,keyasint"`
+	Index       uint64        `cbor:"3,keyasint"`
+	By          dkek.NodeID   `cbor:"4,keyasint"`
+	Members     []dkek.NodeID `cbor:"5,keyasint"`
+}
+
+// Report is what a member tells another one about backups.
+type Report struct {
+	Newest *Record `cbor:"1,keyasint,omitempty"`
+	// Trouble says why the member's last scheduled backup failed.
+	Trouble string `cbor:"2,keyasint,omitempty"`
+}
+
+// Backups makes this node's backups, and knows of the others'.
+type Backups struct {
+	node     *local.Node
+	schedule Schedule
+
+	mu      sync.Mutex
+	newest  *Record
+	trouble map[dkek.NodeID]string
+}
+
+// New returns the backups of a node. It reads no file and starts nothing.
+func New(n *local.Node, schedule Schedule) *Backups {
+	return &Backups{node: n, schedule: schedule, trouble: map[dkek.NodeID]string{}}
+}
+
+// Start answers the members, asks them, and follows the schedule, until the node ends.
+func (b *Backups) Start() {
+	n := b.node
+	if err := b.load(); err != nil {
+		n.Logger.Warn("backup: the record of the newest backup cannot be read, and starts again", "reason", err)
+	}
+	local.Handle(n, Method, func(context.Context, *fsm.Member, local.Nothing) (Report, error) {
+		b.mu.Lock()
+		defer b.mu.Unlock()
+		return Report{b.newest, b.trouble[n.ID]}, nil
+	})
+	n.RunOnChange(nil, lookEvery, func(ctx context.Context) { b.Refresh(ctx, n.View()) })
+	if b.schedule.Dir != "" {
+		n.RunOnChange(n.Watch(fsm.TableMembers), min(lookEvery, b.schedule.Every), b.follow)
+	}
+}
+
+func (b *Backups) load() error {
+	content, err := b.node.Files.Read(recordFile)
+	if errors.Is(err, fs.ErrNotExist) {
+		return nil
+	}
+	if err != nil {
+		return err
+	}
+	var r Record
+	if err := local.WireDecoder.Unmarshal(content, &r); err != nil {
+		return err
+	}
+	b.mu.Lock()
+	defer b.mu.Unlock()
+	b.newest = &r
+	return nil
+}
+
+// ErrRotating means that a backup would not verify, because the state has another key for this node.
+var ErrRotating = errors.New("this node's key is being rotated: what it signs now would not verify")
+
+// Send writes a backup of a state for a caller. If all of it was written, it is the newest backup.
+func (b *Backups) Send(w io.Writer, view *fsm.View) error {
+	made, err := b.write(w, view)
+	if err == nil {
+		b.note(made)
+	}
+	return err
+}
+
+func (b *Backups) write(w io.Writer, view *fsm.View) (*Record, error) {
+	n, own := b.node, b.node.Own.Load()
+	if self, ok := view.Member(n.ID); !ok || self.Fingerprint != own.Fingerprint {
+		return nil, ErrRotating
+	}
+	cluster, _ := view.Cluster() // the state has a member
+	made := &Record{Time: n.Now().UnixMilli(), Incarnation: cluster.Incarnation, Index: view.Index(), By: n.ID}
+	for m := range view.Members() {
+		made.Members = append(made.Members, m.ID)
+	}
+	return made, view.WriteBackup(w, n.ID, own.Signer, made.Time)
+}
+
+// note keeps a record if its backup has a later state than the newest one, or the same state and
+// was made later.
+func (b *Backups) note(r *Record) {
+	b.mu.Lock()
+	defer b.mu.Unlock()
+	if old := b.newest; old != nil && slices.Compare(r.order(), old.order()) <= 0 {
+		return
+	}
+	b.newest = r
+	content, err := local.WireEncoder.Marshal(r)
+	if err == nil {
+		err = b.node.Files.Write(recordFile, content)
+	}
+	if err != nil {
+		b.node.Logger.Warn("backup: the record of the newest backup cannot be written", "reason", err)
+	}
+}
+
+func (r *Record) order() []uint64 { return []uint64{r.Incarnation, r.Index, uint64(max(r.Time, 0))} }
+
+// Refresh asks the other members for their reports. It waits for askPatience at most.
+func (b *Backups) Refresh(ctx context.Context, view *fsm.View) {
+	ctx, cancel := context.WithTimeout(ctx, askPatience)
+	defer cancel()
+	var asking sync.WaitGroup
+	for m := range view.Members() {
+		if m.ID == b.node.ID {
+			continue
+		}
+		asking.Go(func() {
+			var said Report
+			if b.node.Call(ctx, m.ID, Method, local.Nothing{}, &said) != nil {
+				said = Report{} // status says that the member does not answer; an older one has no schedule
+			}
+			b.setTrouble(m.ID, said.Trouble)
+			if said.Newest != nil && b.possible(said.Newest) {
+				b.note(said.Newest)
+			}
+		})
+	}
+	asking.Wait()
+}
+
+// possible reports whether a backup can have been made by now. The record of one that cannot would
+// stay the newest, whatever backups follow.
+func (b *Backups) possible(r *Record) bool {
+	view := b.node.View()
+	cluster, ok := view.Cluster()
+	return ok && r.Incarnation <= cluster.Incarnation && r.Index <= view.Index() && r.Time <= b.node.Now().Add(clockSlack).UnixMilli()
+}
+
+func (b *Backups) setTrouble(id dkek.NodeID, text string) {
+	b.mu.Lock()
+	defer b.mu.Unlock()
+	b.trouble[id] = api.OneLine(fmt.Sprintf("%.400s", text))
+}
+
+// Trouble says why the last scheduled backup of a member failed. It is empty if none did.
+func (b *Backups) Trouble(id dkek.NodeID) string {
+	b.mu.Lock()
+	defer b.mu.Unlock()
+	return b.trouble[id]
+}
+
+// Newest describes the newest backup that this node knows of. It is nil if there is none.
+func (b *Backups) Newest(view *fsm.View) *api.Backup {
+	b.mu.Lock()
+	r := b.newest
+	b.mu.Unlock()
+	if r == nil {
+		return nil
+	}
+	shown := &api.Backup{At: time.UnixMilli(r.Time).UTC(), By: local.MemberName(view, r.By), Index: r.Index}
+	for _, m := range local.MembersByName(view) {
+		if !slices.Contains(r.Members, m.ID) {
+			shown.Lacks = append(shown.Lacks, m.Name)
+		}
+	}
+	return shown
+}
