@@ -49,6 +49,7 @@ type Ceremony struct {
 	Holders    []dkek.NodeID `cbor:"21,keyasint,omitempty"`
 	Files      []Signed      `cbor:"22,keyasint,omitempty"` // [FileStatement]s
 	Dealings   []Signed      `cbor:"23,keyasint,omitempty"` // of an escrow: [DealingStatement]s
+	Used       []dkek.Hash   `cbor:"24,keyasint,omitempty"` // of a key use: [UseInput.Sum] of each input so far
 }
 
 func (*Ceremony) table() Table     { return TableCeremonies }
@@ -56,8 +57,11 @@ func (c *Ceremony) key() string    { return string(c.ID[:]) }
 func (c *Ceremony) second() string { return number(c.Opened) }
 
 func (c *Ceremony) involves(id dkek.NodeID) bool {
-	return c.Opener == id || slices.Contains(c.Recipients, id) || slices.Contains(c.Holders, id)
+	return c.Opener == id && c.needsOpener() || slices.Contains(c.Recipients, id) || slices.Contains(c.Holders, id)
 }
+
+// needsOpener is false where only the approvers' signatures count, and any node goes on from there.
+func (c *Ceremony) needsOpener() bool { return c.Kind != CeremonyKeyUse && c.Kind != CeremonyKeyRule }
 
 // Live tells whether releases are legal at this log time.
 func (c *Ceremony) Live(now int64) bool {
@@ -118,15 +122,25 @@ func (b *CeremonyApprove) apply(t *txn) (Value, *Error) {
 	if err := verify(operator.Public, DomainApproval, c.Open, b.Approval.Signature); err != nil {
 		return Value{}, err
 	}
+	o, err := parseOpen(c.Open)
+	if err != nil {
+		return Value{}, err
+	}
+	if err := t.mayApprove(o, operator); err != nil {
+		return Value{}, err
+	}
 	next := *c
 	next.Approvals = append(slices.Clone(c.Approvals), b.Approval)
-	if next.Approved == 0 && len(next.Approvals) >= set.Approvals {
+	if next.Approved == 0 && o.missing(set, t.ruleOf(o), next.Approvals) == 0 {
 		next.Approved = t.index
 	}
 	t.put(&next)
 	t.audit("ceremony approve", c.ID.String(), operator.Name)
 	if next.Approved != 0 && next.Kind == CeremonyGovern {
 		return Value{}, t.govern(&next)
+	}
+	if next.Approved != 0 && next.Kind == CeremonyKeyRule {
+		return Value{}, t.changeRule(&next, o.Change.Name)
 	}
 	return Value{}, nil
 }

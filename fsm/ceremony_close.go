@@ -203,6 +203,8 @@ func (t *txn) succeeded(c *Ceremony) *Error {
 		if _, err := t.exported(o.Export); err != nil {
 			return err
 		}
+	case CeremonyKeyUse:
+		return refuse(WrongState, "a %s is closed by its last use", c.Kind)
 	default:
 		return refuse(WrongState, "a %s is closed by its approval", c.Kind)
 	}

@@ -75,10 +75,11 @@ func (t *txn) checkOpen(o *Open, b *CeremonyOpen) *Error {
 	if _, ok := t.Ceremony(o.Ceremony); ok {
 		return refuse(Exists, "there is a ceremony %v", o.Ceremony)
 	}
-	if len(t.openCeremonies()) >= MaxOpenCeremonies {
+	counted := slices.DeleteFunc(t.openCeremonies(), func(c *Ceremony) bool { return c.Kind == CeremonyKeyUse })
+	if len(counted) >= MaxOpenCeremonies && o.Kind != CeremonyKeyUse {
 		return refuse(TooMany, "%d open ceremonies at most: close or deny one", MaxOpenCeremonies)
 	}
-	return nil
+	return t.underItsRule(o)
 }
 
 // checkOpenKind checks what one kind of ceremony needs, and prepares its
@@ -97,6 +98,10 @@ func (t *txn) checkOpenKind(o *Open, row *Ceremony) *Error {
 		return t.openEscrow(o, row)
 	case CeremonyKeyExport:
 		return t.openKeyExport(o)
+	case CeremonyKeyUse:
+		return t.openKeyUse(o)
+	case CeremonyKeyRule:
+		return t.openKeyRule(o)
 	}
 	return t.openGovern(o) // the only kind left that checkForm accepts
 }

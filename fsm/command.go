@@ -5,7 +5,7 @@ import "github.com/keycustodian/keycustodian/dkek"
 // CommandVersion is the newest command version that this build reads. Commands of a
 // later version may be written only after a [VersionRaise], for which every member
 // must be able to read it.
-const CommandVersion = 5
+const CommandVersion = 6
 
 // Kind is what a command asks for. Numbers, field numbers and behaviour of a
 // released kind never change: a fix is a new kind.
@@ -55,6 +55,8 @@ const (
 	KindAbort        Kind = 62
 	KindAbortConfirm Kind = 63
 	KindKeyWeak      Kind = 64 // since version 4
+	KindRuleRestore  Kind = 65 // since version 6
+	KindKeyUsed      Kind = 66 // since version 6
 )
 
 // Header is in every command.
@@ -173,6 +175,10 @@ func newBody(kind Kind) Body {
 		return new(AbortConfirm)
 	case KindKeyWeak:
 		return new(KeyWeak)
+	case KindRuleRestore:
+		return new(RuleRestore)
+	case KindKeyUsed:
+		return new(KeyUsed)
 	}
 	return nil
 }

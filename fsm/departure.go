@@ -40,6 +40,9 @@ func (t *txn) endWithoutMembers() {
 // since nodes check the opener's signature at each step, its recipients, and the nodes that
 // give. The last are not needed where any t holders are enough, or once everything is dealt.
 func (t *txn) neededIn(c *Ceremony) []dkek.NodeID {
+	if !c.needsOpener() {
+		return nil
+	}
 	needed := append([]dkek.NodeID{c.Opener}, c.Recipients...)
 	switch c.Kind {
 	case CeremonyGovern: // its approval is its end

@@ -88,6 +88,9 @@ func (b *KeyDelete) apply(t *txn) (Value, *Error) {
 	if err != nil {
 		return Value{}, err
 	}
+	if err := t.takeApproval(key, ActionDelete, b.Version, b.After); err != nil {
+		return Value{}, err
+	}
 	t.audit("key delete", versionName(b.Name, b.Version), fmt.Sprintf("after %d ms", wait))
 	return Value{}, nil
 }

@@ -69,7 +69,7 @@ func (r *root) digest() dkek.Hash {
 	out = binary.BigEndian.AppendUint64(out, uint64(r.Time))
 	out = binary.BigEndian.AppendUint64(out, r.AuditSeq)
 	out = append(out, r.AuditHead[:]...)
-	for table := 1; table <= int(lastTable); table++ {
+	for table := 1; table <= r.tables(); table++ {
 		out = binary.BigEndian.AppendUint64(out, r.Counts[table])
 		for _, word := range r.Sums[table] {
 			out = binary.LittleEndian.AppendUint64(out, word)

@@ -18,11 +18,12 @@ const (
 	TooMany     Code = "too_many"     // a table is full
 	WrongState  Code = "wrong_state"  // not legal in the present state
 	UnknownKind Code = "unknown_kind" // this version does not know the command
+	Unapproved  Code = "unapproved"   // the key's rule demands approvals that are missing
 )
 
 // Codes returns all codes.
 func Codes() []Code {
-	return []Code{BadRequest, NotFound, Exists, NotAllowed, Conflict, Expired, TooMany, WrongState, UnknownKind}
+	return []Code{BadRequest, NotFound, Exists, NotAllowed, Conflict, Expired, TooMany, WrongState, UnknownKind, Unapproved}
 }
 
 func (c Code) Error() string { return string(c) }

@@ -117,6 +117,12 @@ func TestGoldenStatements(t *testing.T) {
 		v := reflect.New(reflect.TypeOf(statement))
 		n := byte(0)
 		fill(v.Elem(), "", &n)
+		if o, ok := v.Interface().(*fsm.Open); ok {
+			if whole, err := fsm.EncodeOpen(o); err != nil || !bytes.HasSuffix(whole, golden["Fields of an Open since command version 6"]) {
+				t.Errorf("an Open with all fields encodes to\n%x, %v", whole, err)
+			}
+			o.Rule, o.Use, o.Change = nil, nil, nil // the others are as released
+		}
 		signed, err := fsm.SignStatement(newPerson("golden").key, domains[i], v.Interface())
 		if err != nil {
 			t.Fatal(err)

@@ -175,6 +175,11 @@ func (b *KeyState) apply(t *txn) (Value, *Error) {
 	if err != nil {
 		return Value{}, err
 	}
+	if !b.Disable {
+		if err := t.takeApproval(key, ActionEnable, b.Version, 0); err != nil {
+			return Value{}, err
+		}
+	}
 	if changed > 0 {
 		t.audit(action, versionName(b.Name, b.Version), "")
 	}

@@ -68,6 +68,9 @@ func (t *txn) handedOut(c *Ceremony, detail string) {
 
 // since returns the first command version that allows what an Open holds.
 func (o *Open) since() uint64 {
+	if o.Kind == CeremonyKeyUse || o.Kind == CeremonyKeyRule || o.Rule != nil || o.Use != nil || o.Change != nil {
+		return rulesSince
+	}
 	if o.Kind == CeremonyKeyExport || o.Export != nil {
 		return 2
 	}

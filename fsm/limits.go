@@ -53,6 +53,11 @@ const (
 	MaxSample         = 1000            // blobs that a drill proves
 	MaxShareFiles     = 128             // that one dealer of an import is given
 
+	MaxRules       = 10_000 // changes of keys' rules, ever
+	MaxUses        = 1000   // that one approval permits
+	MaxOpenUses    = 128    // open ceremonies for uses of keys; MaxOpenCeremonies does not count them
+	MaxOwnOpenUses = 16     // of those, for one caller
+
 	MaxRequests = 100_000 // newest requests whose result is remembered
 	MaxAudit    = 10_000  // newest audit records
 )

@@ -15,14 +15,16 @@ const OpenFormat = 1
 type CeremonyKind uint8
 
 const (
-	CeremonyCreate    CeremonyKind = 1 // deal the DKEK and provision every device
-	CeremonyProvision CeremonyKind = 2 // put the DKEK into one device
-	CeremonyReshare   CeremonyKind = 3 // deal the shares again
-	CeremonyGovern    CeremonyKind = 4 // change the operators or the policy
-	CeremonyDrill     CeremonyKind = 5 // prove shares and blobs with a scratch device
-	CeremonyEscrow    CeremonyKind = 6 // deal shares of the DKEK to people, into files; since version 2
-	CeremonyExport    CeremonyKind = 7 // each of t holders writes its partial into a file; since version 2
-	CeremonyKeyExport CeremonyKind = 9 // hand out one wrapped key; since version 2
+	CeremonyCreate    CeremonyKind = 1  // deal the DKEK and provision every device
+	CeremonyProvision CeremonyKind = 2  // put the DKEK into one device
+	CeremonyReshare   CeremonyKind = 3  // deal the shares again
+	CeremonyGovern    CeremonyKind = 4  // change the operators or the policy
+	CeremonyDrill     CeremonyKind = 5  // prove shares and blobs with a scratch device
+	CeremonyEscrow    CeremonyKind = 6  // deal shares of the DKEK to people, into files; since version 2
+	CeremonyExport    CeremonyKind = 7  // each of t holders writes its partial into a file; since version 2
+	CeremonyKeyExport CeremonyKind = 9  // hand out one wrapped key; since version 2
+	CeremonyKeyUse    CeremonyKind = 10 // permit what a key's rule demands approvals for; since version 6
+	CeremonyKeyRule   CeremonyKind = 11 // change the rule of a key; since version 6
 )
 
 func (k CeremonyKind) String() string {
@@ -43,6 +45,10 @@ func (k CeremonyKind) String() string {
 		return "export"
 	case CeremonyKeyExport:
 		return "key-export"
+	case CeremonyKeyUse:
+		return "key-use"
+	case CeremonyKeyRule:
+		return "key-rule"
 	}
 	return "unknown"
 }
@@ -92,6 +98,12 @@ type Open struct {
 	Export *KeyExport `cbor:"20,keyasint,omitempty"`
 	// Escrow, at escrow only, says who is dealt shares, and by whom. Since version 2.
 	Escrow *Escrow `cbor:"21,keyasint,omitempty"`
+	// Rule, in a ceremony about a key, is the key's newest rule; nil if it never had one. Since version 6.
+	Rule *RuleRef `cbor:"22,keyasint,omitempty"`
+	// Use, at key use only, is what is permitted. Since version 6.
+	Use *KeyUse `cbor:"23,keyasint,omitempty"`
+	// Change, at key rule only, is the rule from then on. Since version 6.
+	Change *RuleChange `cbor:"24,keyasint,omitempty"`
 }
 
 // SharingRef names a sharing.

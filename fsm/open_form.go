@@ -13,7 +13,7 @@ import (
 func (o *Open) checkForm() *Error {
 	shares := o.Kind == CeremonyCreate || o.Kind == CeremonyReshare
 	fills := o.Kind == CeremonyProvision || o.Kind == CeremonyDrill
-	still := o.Kind == CeremonyGovern || o.Kind == CeremonyKeyExport // no share moves
+	still := o.Kind == CeremonyGovern || o.Kind == CeremonyKeyExport || o.Kind == CeremonyKeyUse || o.Kind == CeremonyKeyRule // no share moves
 	switch {
 	case !shares && !fills && !still && o.Kind != CeremonyExport && o.Kind != CeremonyEscrow:
 		return refuse(BadRequest, "unknown kind of ceremony %d", o.Kind)
@@ -35,6 +35,10 @@ func (o *Open) checkForm() *Error {
 		return refuse(BadRequest, "people belong to escrow, and only there")
 	case (o.Export != nil) != (o.Kind == CeremonyKeyExport):
 		return refuse(BadRequest, "a key belongs to its export, and only there")
+	case (o.Use != nil) != (o.Kind == CeremonyKeyUse), (o.Change != nil) != (o.Kind == CeremonyKeyRule):
+		return refuse(BadRequest, "a use belongs to key use and a rule to key rule, and only there")
+	case o.Rule != nil && o.KeyName() == "", o.Use != nil && o.Rule == nil:
+		return refuse(BadRequest, "a ceremony about a key names its rule, and no other ceremony does")
 	case still && (len(o.Recipients) > 0 || o.Source != (SharingRef{})):
 		return refuse(BadRequest, "a ceremony of kind %s moves no shares", o.Kind)
 	case fills && len(o.Recipients) != 1:
@@ -48,6 +52,8 @@ func (o *Open) checkForm() *Error {
 		return refuse(BadRequest, "share files belong to create and reshare")
 	case o.Escrow != nil:
 		return o.checkEscrow()
+	case o.Use != nil:
+		return o.Use.checkForm()
 	}
 	return nil
 }

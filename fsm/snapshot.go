@@ -47,7 +47,7 @@ func (v *View) Snapshot() *Snapshot { return &Snapshot{view: v} }
 // Header returns the header that WriteTo writes.
 func (s *Snapshot) Header() SnapshotHeader {
 	r := s.view.head
-	h := SnapshotHeader{Format: snapshotFormat, Index: r.Index, Time: r.Time, AuditSeq: r.AuditSeq, AuditHead: r.AuditHead, Counts: r.Counts[1:], Digest: r.digest()}
+	h := SnapshotHeader{Format: snapshotFormat, Index: r.Index, Time: r.Time, AuditSeq: r.AuditSeq, AuditHead: r.AuditHead, Counts: r.Counts[1 : r.tables()+1], Digest: r.digest()}
 	if cluster, ok := s.view.Cluster(); ok {
 		h.Version, h.Cluster, h.Incarnation = cluster.Version, cluster.ID, cluster.Incarnation
 	}
@@ -200,7 +200,7 @@ func (s *snapshotReader) header() (SnapshotHeader, error) {
 	if h.Format != snapshotFormat || h.Version > CommandVersion {
 		return h, fmt.Errorf("%w (snapshot format %d, command version %d)", ErrUnknownKind, h.Format, h.Version)
 	}
-	if len(h.Counts) != int(lastTable) {
+	if n := len(h.Counts); n != int(TableAudit) && (n != int(lastTable) || h.Counts[n-1] == 0) {
 		return h, fmt.Errorf("%w: %d tables", ErrSnapshot, len(h.Counts))
 	}
 	return h, nil
@@ -213,8 +213,8 @@ func readSnapshot(r io.Reader) (*View, error) {
 		return nil, err
 	}
 	t := newTxn(emptyView(), h.Index, Command{})
-	for table := Table(1); table <= lastTable; table++ {
-		if err := s.rows(t, table, h.Counts[table-1]); err != nil {
+	for i, count := range h.Counts {
+		if err := s.rows(t, Table(i+1), count); err != nil {
 			return nil, err
 		}
 	}

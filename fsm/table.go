@@ -26,12 +26,13 @@ const (
 	TableAborts     Table = 14
 	TableRequests   Table = 15
 	TableAudit      Table = 16
+	TableRules      Table = 17 // since version 6
 
-	lastTable = TableAudit
+	lastTable = TableRules
 )
 
 var tableNames = [lastTable + 1]string{"root", "cluster", "members", "removed", "changes", "tokens", "clients", "governs", "sharings",
-	"ceremonies", "keys", "versions", "tombstones", "coverage", "aborts", "requests", "audit"}
+	"ceremonies", "keys", "versions", "tombstones", "coverage", "aborts", "requests", "audit", "rules"}
 
 func (t Table) String() string {
 	if t > lastTable {
@@ -75,6 +76,8 @@ func newRow(table Table) row {
 		return new(request)
 	case TableAudit:
 		return new(AuditRecord)
+	case TableRules:
+		return new(RuleRecord)
 	}
 	return nil
 }
@@ -102,4 +105,13 @@ type root struct {
 	// record is removed.
 	AuditSeq  uint64
 	AuditHead dkek.Hash
+}
+
+// tables is the number of tables in snapshots and digests. The table of rules is left out while it
+// is empty, so that a state without rules is the same as in builds that do not know the table.
+func (r *root) tables() int {
+	if r.Counts[TableRules] == 0 {
+		return int(TableAudit)
+	}
+	return int(lastTable)
 }

@@ -67,6 +67,8 @@ func Since(kind Kind) uint64 {
 		return 2
 	case KindKeyWeak:
 		return 4
+	case KindRuleRestore, KindKeyUsed:
+		return rulesSince
 	}
 	return 1
 }

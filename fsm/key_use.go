@@ -1,0 +1,221 @@
+package fsm
+
+import (
+	"crypto/sha256"
+	"fmt"
+	"slices"
+
+	"github.com/keycustodian/keycustodian/dkek"
+)
+
+// KeyAction is something that a [KeyRule] demands approvals for.
+type KeyAction string
+
+const (
+	ActionSign    KeyAction = "sign"
+	ActionDecrypt KeyAction = "decrypt"
+	ActionDerive  KeyAction = "derive"
+	ActionMAC     KeyAction = "mac"
+	ActionEnable  KeyAction = "enable"
+	ActionDelete  KeyAction = "delete"
+)
+
+// Verb is the right that a caller needs for an action; 0 for an unknown action.
+func (a KeyAction) Verb() Verbs {
+	switch a {
+	case ActionSign:
+		return Sign
+	case ActionDecrypt:
+		return Decrypt
+	case ActionDerive:
+		return Derive
+	case ActionMAC:
+		return MAC
+	case ActionEnable, ActionDelete:
+		return Manage
+	}
+	return 0
+}
+
+// KeyUse is what a ceremony of kind [CeremonyKeyUse] permits, until the ceremony expires.
+type KeyUse struct {
+	Key  KeyID  `cbor:"1,keyasint"`
+	Name string `cbor:"2,keyasint"`
+	// N is the version. To enable or delete, 0 is all versions.
+	N uint64 `cbor:"3,keyasint,omitempty"`
+	// Material is [Material.Fingerprint] of the version. It is zero to enable or delete.
+	Material dkek.Fingerprint `cbor:"4,keyasint"`
+	Action   KeyAction        `cbor:"5,keyasint"`
+	// By is the fingerprint of the only caller who may do it: the one who asked.
+	By dkek.Fingerprint `cbor:"6,keyasint"`
+	// Count is how many different inputs the caller may choose. It is 0 if Input is set, and to
+	// enable or delete.
+	Count int `cbor:"7,keyasint,omitempty"`
+	// Input is the one input that is permitted.
+	Input *UseInput `cbor:"8,keyasint,omitempty"`
+	// After, to delete, is that of [KeyDelete].
+	After int64 `cbor:"9,keyasint,omitempty"`
+}
+
+// UseInput identifies the input of one use of a key.
+type UseInput struct {
+	// Digest is the digest that is signed. If a use takes no digest of a named hash, it is the
+	// SHA-256 of the message, the ciphertext, or the peer's SubjectPublicKeyInfo.
+	Digest []byte `cbor:"1,keyasint"`
+	// Hash and Scheme are those of the use, as the API names them.
+	Hash   string `cbor:"2,keyasint,omitempty"`
+	Scheme string `cbor:"3,keyasint,omitempty"`
+	// Additional is the SHA-256 of the additional data or label, if there is any.
+	Additional []byte `cbor:"4,keyasint,omitempty"`
+}
+
+// Sum is SHA-256 over "keycustodian v1 use", 0 and the input's CBOR.
+func (i *UseInput) Sum() dkek.Hash {
+	encoded, _ := marshal(i) // none of its fields can fail to encode
+	return sha256.Sum256(append([]byte("keycustodian v1 use\x00"), encoded...))
+}
+
+// Fingerprint identifies a key version to people: SHA-256 of its public key, or for AES of its check.
+func (m *Material) Fingerprint() dkek.Fingerprint {
+	return FingerprintOf(slices.Concat(m.Public, m.Check))
+}
+
+// Covers reports whether an approval of u permits what is asked for.
+func (u *KeyUse) Covers(asked *KeyUse) bool {
+	same := u.Key == asked.Key && u.Name == asked.Name && u.N == asked.N && u.Material == asked.Material &&
+		u.Action == asked.Action && u.By == asked.By && u.After == asked.After
+	if u.Input == nil || asked.Input == nil {
+		return same && u.Input == nil
+	}
+	return same && u.Input.Sum() == asked.Input.Sum()
+}
+
+// Equal reports whether two uses permit the same.
+func (u *KeyUse) Equal(other *KeyUse) bool {
+	return u.Covers(other) && other.Covers(u) && u.Count == other.Count
+}
+
+// Uses is how many different inputs an approval permits.
+func (u *KeyUse) Uses() int { return max(u.Count, 1) }
+
+// maxDigest is the length of the longest digest, that of SHA-512.
+const maxDigest = 64
+
+func (u *KeyUse) checkForm() *Error {
+	switch verb := u.Action.Verb(); {
+	case verb == 0:
+		return refuse(BadRequest, "unknown action %.40q", u.Action)
+	case u.After < 0 || u.After > MaxDeleteWait.Milliseconds() || u.After != 0 && u.Action != ActionDelete:
+		return refuse(BadRequest, "a wait belongs to a deletion: up to %v", MaxDeleteWait)
+	case verb == Manage && (u.Count != 0 || u.Input != nil || u.Material != dkek.Fingerprint{}):
+		return refuse(BadRequest, "to %s takes no input and no count", u.Action)
+	case verb == Manage:
+		return nil
+	case u.Count < 0 || u.Count > MaxUses || (u.Count > 0) == (u.Input != nil):
+		return refuse(BadRequest, "a use names its input, or a count of 1 to %d", MaxUses)
+	case u.Input == nil:
+		return nil
+	case len(u.Input.Digest) == 0 || len(u.Input.Digest) > maxDigest || len(u.Input.Additional) != 0 && len(u.Input.Additional) != sha256.Size:
+		return refuse(BadRequest, "the input of a use is named by digests")
+	}
+	return checkText("hash and scheme", u.Input.Hash+u.Input.Scheme, MaxMemberName)
+}
+
+// openKeyUse checks that the caller may do this but for the approvals. These ceremonies have
+// limits of their own, so that a client cannot keep operators from opening others.
+func (t *txn) openKeyUse(o *Open) *Error {
+	u := o.Use
+	key, ok := t.Key(u.Name)
+	if !ok || key.ID != u.Key {
+		return refuse(NotFound, "no key %.128s as the Open names it", u.Name)
+	}
+	if err := t.may(u.By, u.Action.Verb(), u.Name); err != nil {
+		return err
+	}
+	if !t.Rule(u.Name).Demands() {
+		return refuse(WrongState, "key %s needs no approvals", u.Name)
+	}
+	if version, ok := t.Version(key.ID, u.N); u.Action.Verb() != Manage && (!ok || version.Material.Fingerprint() != u.Material) {
+		return refuse(NotFound, "no version %s as the Open names it", versionName(u.Name, u.N))
+	}
+	all, own := 0, 0
+	for _, c := range t.openCeremonies() {
+		other, err := parseOpen(c.Open)
+		if err != nil || other.Use == nil || t.now > c.Expires {
+			continue
+		}
+		if other.Use.Equal(u) {
+			return refuse(Exists, "ceremony %v asks for the same", c.ID)
+		}
+		if all++; other.Use.By == u.By {
+			own++
+		}
+	}
+	if all >= MaxOpenUses || own >= MaxOwnOpenUses {
+		return refuse(TooMany, "%d requests for approval can be open for one caller, and %d for all: use or deny some", MaxOwnOpenUses, MaxOpenUses)
+	}
+	return nil
+}
+
+// KeyUsed records that an approved use is about to be done for the caller. The ceremony succeeds
+// with the last input that it permits. An input that is recorded changes nothing. Since version 6.
+type KeyUsed struct {
+	Ceremony CeremonyID `cbor:"1,keyasint"`
+	Input    UseInput   `cbor:"2,keyasint"`
+}
+
+func (*KeyUsed) Kind() Kind { return KindKeyUsed }
+
+func (b *KeyUsed) apply(t *txn) (Value, *Error) {
+	sum := b.Input.Sum()
+	if c, ok := t.Ceremony(b.Ceremony); ok && c.Outcome == OutcomeSuccess && slices.Contains(c.Used, sum) {
+		return Value{}, nil
+	}
+	c, err := t.liveCeremony(b.Ceremony)
+	if err != nil {
+		return Value{}, err
+	}
+	o, err := parseOpen(c.Open)
+	if err != nil {
+		return Value{}, err
+	}
+	if o.Use == nil || o.Use.Action.Verb() == Manage {
+		return Value{}, refuse(BadRequest, "ceremony %v permits no use of a key", c.ID)
+	}
+	asked := *o.Use
+	asked.By, asked.Count, asked.Input = t.who(), 0, &b.Input
+	if err := asked.checkForm(); err != nil {
+		return Value{}, err
+	}
+	if !o.Use.Covers(&asked) {
+		return Value{}, refuse(NotAllowed, "ceremony %v is for another caller or input", c.ID)
+	}
+	if slices.Contains(c.Used, sum) {
+		return Value{}, nil
+	}
+	next := *c
+	next.Used = append(slices.Clone(c.Used), sum)
+	t.put(&next)
+	t.audit("key "+string(asked.Action), versionName(asked.Name, asked.N), fmt.Sprintf("%x, approved in ceremony %v", b.Input.Digest, c.ID))
+	if len(next.Used) == o.Use.Uses() {
+		t.closeCeremony(&next, OutcomeSuccess, "")
+	}
+	return Value{}, nil
+}
+
+// takeApproval refuses to enable or delete a key whose rule demands approvals, unless a ceremony
+// permits the caller just that. It ends that ceremony.
+func (t *txn) takeApproval(key *Key, action KeyAction, n uint64, after int64) *Error {
+	rule := t.Rule(key.Name)
+	if !rule.Demands() {
+		return nil
+	}
+	asked := &KeyUse{Key: key.ID, Name: key.Name, N: n, Action: action, By: t.who(), After: after}
+	for _, c := range t.openCeremonies() {
+		if o, err := parseOpen(c.Open); err == nil && o.Use != nil && c.Live(t.now) && o.Use.Covers(asked) {
+			t.closeCeremony(c, OutcomeSuccess, "")
+			return nil
+		}
+	}
+	return refuse(Unapproved, "to %s key %s needs the approval of %s", action, key.Name, rule.Rule)
+}

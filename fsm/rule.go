@@ -1,0 +1,255 @@
+package fsm
+
+import (
+	"iter"
+	"slices"
+
+	"github.com/keycustodian/keycustodian/dkek"
+)
+
+// rulesSince is the command version that introduced rules of keys.
+const rulesSince = 6
+
+// KeyRule says who must approve what is done with a key: each use of its private half except
+// encryption, its export, its deletion, that it is enabled, and a change of this rule. The zero
+// value demands nothing.
+type KeyRule struct {
+	// Approvals is how many distinct approvers must sign.
+	Approvals int `cbor:"1,keyasint,omitempty"`
+	// Approvers are operators, ascending by fingerprint. An approver counts only while the same
+	// key is an operator's.
+	Approvers []Operator `cbor:"2,keyasint,omitempty"`
+}
+
+// Among returns the approvers that are operators of a set.
+func (r KeyRule) Among(set OperatorSet) []Operator {
+	return slices.DeleteFunc(slices.Clone(r.Approvers), func(o Operator) bool {
+		_, ok := set.Find(o.Fingerprint())
+		return !ok
+	})
+}
+
+func (r KeyRule) validate(set OperatorSet) *Error {
+	if r.Approvals == 0 && len(r.Approvers) == 0 {
+		return nil
+	}
+	if r.Approvals < 1 || r.Approvals > len(r.Approvers) {
+		return refuse(BadRequest, "%d approvals of %d approvers: want 1 to as many as there are approvers", r.Approvals, len(r.Approvers))
+	}
+	for _, approver := range r.Approvers {
+		if operator, ok := set.Find(approver.Fingerprint()); !ok || operator.Name != approver.Name {
+			return refuse(NotAllowed, "approver %.63q is no operator", approver.Name)
+		}
+	}
+	return OperatorSet{Approvals: r.Approvals, Operators: r.Approvers}.validate()
+}
+
+// RuleChange is what a ceremony of kind [CeremonyKeyRule] puts in force. The key need not exist
+// yet: its rule is then in force from its first moment.
+type RuleChange struct {
+	Name string  `cbor:"1,keyasint"` // of the key
+	Rule KeyRule `cbor:"2,keyasint"`
+}
+
+// RuleRef names a rule.
+type RuleRef struct {
+	Number    uint64    `cbor:"1,keyasint"`
+	Hash      dkek.Hash `cbor:"2,keyasint"` // [OpenHash] of the ceremony that put it in force
+	Approvals int       `cbor:"3,keyasint,omitempty"`
+}
+
+// RuleRecord is one link in the chain of a key's rules. Each is approved as the one before it
+// demands, or by the operators if that demands nothing. Its change key is the name, 0, and Number,
+// 8 bytes big endian.
+type RuleRecord struct {
+	Name      string     `cbor:"1,keyasint"`
+	Number    uint64     `cbor:"2,keyasint"` // from 1
+	Rule      KeyRule    `cbor:"3,keyasint"`
+	Open      []byte     `cbor:"4,keyasint"` // exact bytes
+	Approvals []Approval `cbor:"5,keyasint"`
+}
+
+func (*RuleRecord) table() Table  { return TableRules }
+func (r *RuleRecord) key() string { return ruleKey(r.Name, r.Number) }
+
+func ruleKey(name string, n uint64) string { return name + "\x00" + number(n) }
+
+// Demands reports whether a rule demands approvals. r may be nil.
+func (r *RuleRecord) Demands() bool { return r != nil && r.Rule.Approvals > 0 }
+
+// Ref names the rule. It is nil if r is.
+func (r *RuleRecord) Ref() *RuleRef {
+	if r == nil {
+		return nil
+	}
+	return &RuleRef{Number: r.Number, Hash: OpenHash(r.Open), Approvals: r.Rule.Approvals}
+}
+
+// Rules yields the chain of a key's rules from a number on.
+func (v *View) Rules(name string, from uint64) iter.Seq[*RuleRecord] {
+	return func(yield func(*RuleRecord) bool) {
+		for r := range each[*RuleRecord](v, TableRules, byKey, ruleKey(name, from)) {
+			if r.Name != name || !yield(r) {
+				return
+			}
+		}
+	}
+}
+
+// Rule returns the newest rule of a key, which may demand nothing. It is nil if the key never had one.
+func (v *View) Rule(name string) (newest *RuleRecord) {
+	if v.Count(TableRules) == 0 {
+		return nil
+	}
+	for r := range v.Rules(name, 0) {
+		newest = r
+	}
+	return newest
+}
+
+// NewestRules yields the newest rule of each key that has had one, in the order of the names.
+func (v *View) NewestRules() iter.Seq[*RuleRecord] {
+	return func(yield func(*RuleRecord) bool) {
+		var last *RuleRecord
+		for r := range each[*RuleRecord](v, TableRules, byKey, "") {
+			if last != nil && last.Name != r.Name && !yield(last) {
+				return
+			}
+			last = r
+		}
+		if last != nil {
+			yield(last)
+		}
+	}
+}
+
+// KeyName is the name of the key that a ceremony is about. It is empty if there is none.
+func (o *Open) KeyName() string {
+	switch {
+	case o.Export != nil:
+		return o.Export.Name
+	case o.Use != nil:
+		return o.Use.Name
+	case o.Change != nil:
+		return o.Change.Name
+	}
+	return ""
+}
+
+// names reports whether an Open names this rule, or no rule if it is nil.
+func (o *Open) names(rule *RuleRecord) bool {
+	if rule == nil || o.Rule == nil {
+		return rule == nil && o.Rule == nil
+	}
+	return rule.Name == o.KeyName() && *o.Rule == *rule.Ref()
+}
+
+// needsOperators reports whether k operators must approve. Otherwise the key's rule alone decides.
+func (o *Open) needsOperators(rule *RuleRecord) bool {
+	return !rule.Demands() || o.Kind == CeremonyKeyExport
+}
+
+// missing returns how many more approvals an Open needs at least. It checks no signature.
+func (o *Open) missing(set OperatorSet, rule *RuleRecord, approvals []Approval) int {
+	lacks := func(needed int, of []Operator) int {
+		for _, operator := range of {
+			if slices.ContainsFunc(approvals, func(a Approval) bool { return a.Operator == operator.Fingerprint() }) {
+				needed--
+			}
+		}
+		return max(needed, 0)
+	}
+	count := 0
+	if o.needsOperators(rule) {
+		count = lacks(set.Approvals, set.Operators)
+	}
+	if rule.Demands() {
+		count = max(count, lacks(rule.Rule.Approvals, rule.Rule.Among(set)))
+	}
+	return count
+}
+
+// ruleOf returns the rule that an Open names, or nil.
+func (v *View) ruleOf(o *Open) *RuleRecord {
+	if o.Rule == nil {
+		return nil
+	}
+	rule, _ := get[*RuleRecord](v, TableRules, ruleKey(o.KeyName(), o.Rule.Number))
+	return rule
+}
+
+// Needed returns how many approvals a ceremony needs in all, if those that are missing come from
+// people whose approval counts. set is the operator set that the ceremony names.
+func (v *View) Needed(c *Ceremony, o *Open, set OperatorSet) int {
+	rule := v.ruleOf(o)
+	switch {
+	case c.Cited:
+		return 0
+	case !rule.Demands():
+		return set.Approvals
+	case o.needsOperators(rule):
+		return max(set.Approvals, len(c.Approvals)+o.missing(set, rule, c.Approvals))
+	}
+	return rule.Rule.Approvals
+}
+
+// VerifyUnderRule checks that an Open about a key, given in the exact bytes that were signed, is
+// approved under an operator set and the key's newest rule, which is nil if it never had one. A
+// node calls this with what it has pinned itself.
+func VerifyUnderRule(set OperatorSet, rule *RuleRecord, open []byte, approvals []Approval) (*Open, error) {
+	o, err := verifyUnderRule(set, rule, open, approvals)
+	if err != nil {
+		return nil, err
+	}
+	return o, nil
+}
+
+func verifyUnderRule(set OperatorSet, rule *RuleRecord, open []byte, approvals []Approval) (*Open, *Error) {
+	o, err := parseOpen(open)
+	if err != nil {
+		return nil, err
+	}
+	if o.Cluster != set.Cluster || o.Govern != set.Ref() {
+		return nil, refuse(NotAllowed, "ceremony %v was opened under another operator set", o.Ceremony)
+	}
+	if !o.names(rule) {
+		return nil, refuse(NotAllowed, "ceremony %v was opened under another rule of key %.128s", o.Ceremony, o.KeyName())
+	}
+	signers := set
+	signers.Approvals = 0 // only their signatures are checked here
+	if err := signers.approved(DomainApproval, open, approvals); err != nil {
+		return nil, err
+	}
+	if missing := o.missing(set, rule, approvals); missing > 0 {
+		return nil, refuse(NotAllowed, "ceremony %v lacks %d approvals", o.Ceremony, missing)
+	}
+	return o, nil
+}
+
+// VerifyRule follows one link of the chain of a key's rules: from before, which is nil for the
+// first link, to the rule that an approved Open puts in force.
+func VerifyRule(set OperatorSet, before *RuleRecord, open []byte, approvals []Approval) (*RuleRecord, error) {
+	next, err := verifyRule(set, before, open, approvals)
+	if err != nil {
+		return nil, err
+	}
+	return next, nil
+}
+
+func verifyRule(set OperatorSet, before *RuleRecord, open []byte, approvals []Approval) (*RuleRecord, *Error) {
+	o, err := verifyUnderRule(set, before, open, approvals)
+	if err != nil {
+		return nil, err
+	}
+	if o.Kind != CeremonyKeyRule {
+		return nil, refuse(NotAllowed, "ceremony %v changes no rule", o.Ceremony)
+	}
+	if err := o.Change.Rule.validate(set); err != nil {
+		return nil, err
+	}
+	next := &RuleRecord{Name: o.Change.Name, Number: 1, Rule: o.Change.Rule, Open: open, Approvals: approvals}
+	if before != nil {
+		next.Number = before.Number + 1
+	}
+	return next, nil
+}
