@@ -7,6 +7,7 @@ import (
 	"github.com/keycustodian/keycustodian/dkek"
 	"github.com/keycustodian/keycustodian/fsm"
 	"github.com/keycustodian/keycustodian/node/api"
+	"github.com/keycustodian/keycustodian/node/internal/approval"
 	"github.com/keycustodian/keycustodian/node/internal/backup"
 	"github.com/keycustodian/keycustodian/node/internal/ceremony"
 	"github.com/keycustodian/keycustodian/node/internal/httpapi"
@@ -39,6 +40,7 @@ func PeerMethods() map[string][]any {
 			keys.PassedUse{Use: keys.ForwardedUse{Key: "k", Version: 1, Verb: uint32(fsm.Sign), Input: make([]byte, 32), Hash: 5}, Within: 1},
 			keys.PassedUse{Use: keys.ForwardedUse{Verb: uint32(fsm.Random), Count: 1}, Within: -1 << 63},
 		},
+		approval.MethodPinned:   {approval.PinnedQuestion{Name: "k", Marks: []dkek.Hash{{1}}}, approval.PinnedQuestion{Index: 1 << 63}},
 		backup.Method:           {local.Nothing{}},
 		httpapi.MethodDevice:    {local.Nothing{}},
 		httpapi.MethodLoad:      {local.Nothing{}},

@@ -167,7 +167,12 @@ func (n *Node) openParts() (err error) {
 		return err
 	}
 	n.pins.Cited = n.shares.Releases.Cited
-	n.keys = keys.New(n.local, n.device, n.pins, func(err error) api.Code { return n.api.Explain(err).Code })
+	rules, err := approval.OpenRules(n.pins)
+	if err != nil {
+		return err
+	}
+	n.keys = keys.New(n.local, n.device, n.pins, rules, func(err error) api.Code { return n.api.Explain(err).Code })
+	n.keys.Open = n.openKeyUse
 	n.local.Contact.Begin(n.local.Now)
 	n.scratch = ceremony.NewScratch(n.local, n.device, n.config.OpenScratch)
 	n.ceremonies = ceremony.New(n.local, n.pins, n.shares, n.device, n.scratch)

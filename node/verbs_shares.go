@@ -34,7 +34,7 @@ func (n *Node) Releases() ([]ReleaseNote, error) {
 }
 
 // Distrust returns what in this node's own records is damaged or contradicts the log, in
-// words for status: operators that it does not trust, releases that are missing or cannot
+// words for status: operators and rules that it does not trust, releases that are missing or cannot
 // be read, reports on shares, proofs, and the reservation of slots. It is nil if
 // everything is in order.
 func (n *Node) Distrust() []error {
@@ -43,6 +43,7 @@ func (n *Node) Distrust() []error {
 	}
 	_, releases := n.Releases()
 	list := append([]error{n.pins.Err(), releases, n.shares.ReportedDamage(), n.device.Slots.Damage()}, n.shares.BadProofs()...)
+	list = append(list, n.keys.Rules().Troubles()...)
 	if m := n.local.Joined.Load(); m != nil {
 		list = append(list, n.shares.Releases.Unrecorded(m.State.State(), m.Log.OpenedAt())...)
 	}

@@ -17,6 +17,7 @@ var byCode = map[api.Code]string{
 	api.CodeTooMany:         "a limit is reached: remove what is not needed",
 	api.CodeWrongState:      "its present state does not allow this: see it with the show or status command",
 	api.CodeUnknownKind:     "bring every node to the same version",
+	api.CodeUnapproved:      "send the same request again: it then asks for the approvals",
 	api.CodeUnauthenticated: "give your key with NODECTL_KEY or --key",
 	api.CodeForbidden:       "ask an operator for the right, or use an operator's key",
 	api.CodeTooLarge:        "send less at once",

@@ -22,8 +22,8 @@ const (
 type Ceremony struct {
 	// ID of the ceremony.
 	ID string `json:"id"`
-	// Kind is "create", "provision", "reshare", "govern", "drill", "escrow", "export" or
-	// "key-export".
+	// Kind is "create", "provision", "reshare", "govern", "drill", "escrow", "export",
+	// "key-export", "key-use" or "key-rule".
 	Kind string `json:"kind"`
 	// State is "open", "approved", "done" or "failed".
 	State string `json:"state"`

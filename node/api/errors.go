@@ -24,6 +24,9 @@ const (
 	CodeWrongState Code = "wrong_state" // not possible now: disabled, pending, not approved
 	// CodeUnknownKind is a command that some version does not know.
 	CodeUnknownKind Code = "unknown_kind"
+	// CodeUnapproved: the rule of the key demands approvals that are still missing. Repeat the
+	// request when they are given.
+	CodeUnapproved Code = "unapproved"
 )
 
 // Codes of the answering node itself.
@@ -65,6 +68,7 @@ var meaning = map[Code]struct{ status, exit int }{
 	CodeTooMany:         {http.StatusUnprocessableEntity, ExitFailed},
 	CodeWrongState:      {http.StatusConflict, ExitFailed},
 	CodeUnknownKind:     {http.StatusNotImplemented, ExitFailed},
+	CodeUnapproved:      {http.StatusConflict, ExitFailed},
 	CodeUnauthenticated: {http.StatusUnauthorized, ExitFailed},
 	CodeForbidden:       {http.StatusForbidden, ExitFailed},
 	CodeTooLarge:        {http.StatusRequestEntityTooLarge, ExitFailed},
@@ -128,6 +132,9 @@ type Error struct {
 	TriesLeft *int `json:"tries_left,omitempty"`
 	// Holder is the node whose share was bad, by name.
 	Holder string `json:"holder,omitempty"`
+	// Pending is the ceremony that waits for approvals of this request; null with other codes than
+	// "unapproved".
+	Pending *Pending `json:"pending,omitempty"`
 }
 
 // packageNames matches the names of packages with which their errors begin, alone or joined.
@@ -159,6 +166,9 @@ func (e *Error) UnmarshalJSON(content []byte) error {
 	e.Code = Code(OneLine(string(e.Code)))
 	for _, text := range []*string{&e.Message, &e.Hint, &e.Node, &e.Device, &e.Leader, &e.Holder} {
 		*text = OneLine(*text)
+	}
+	if e.Pending != nil {
+		e.Pending.Ceremony = OneLine(e.Pending.Ceremony)
 	}
 	return nil
 }

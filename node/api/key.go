@@ -17,6 +17,8 @@ type Key struct {
 	// Clients are the fingerprints that alone may use it; empty is every client whose role
 	// allows it.
 	Clients []string `json:"clients,omitempty"`
+	// Rule says who must approve what is done with the key; null if nobody must.
+	Rule *KeyRule `json:"rule,omitempty"`
 	// Legacy is set where weak types, SHA-1 or MD5 are permitted.
 	Legacy bool `json:"legacy,omitempty"`
 	// CreatedAt by the log's time.

@@ -11,7 +11,7 @@ const (
 func Routes() []Route {
 	var all []Route
 	for _, part := range [][]Route{
-		healthRoutes(), clusterRoutes(), peopleRoutes(), deviceRoutes(), ceremonyRoutes(), keyRoutes(), useRoutes(),
+		healthRoutes(), clusterRoutes(), peopleRoutes(), deviceRoutes(), ceremonyRoutes(), keyRoutes(), ruleRoutes(), useRoutes(),
 	} {
 		all = append(all, part...)
 	}

@@ -103,6 +103,7 @@ const (
 	TopicCopies      Topic = "copies"      // keys on too few devices
 	TopicWeakKeys    Topic = "weak_keys"   // keys that can be guessed
 	TopicBackup      Topic = "backup"      // the newest backup lacks a member, or scheduled backups fail
+	TopicRule        Topic = "rule"        // a key whose approvers are no longer operators
 	TopicCertificate Topic = "certificate" // the node's ordinary certificate expires, or cannot be used
 	TopicWeakness    Topic = "weakness"    // something was set up to protect less than it could
 )

@@ -83,6 +83,9 @@ type batch struct {
 
 // sign signs one input, by a request of its own or in a batch.
 func (b *batcher) sign(ctx context.Context, input []byte) ([]byte, error) {
+	if ownApproval(ctx) != nil { // a joint request could not give this caller's reason
+		return b.alone(ctx, input)
+	}
 	joined, i, among := b.enter(input)
 	if joined == nil {
 		began := time.Now()
@@ -231,7 +234,9 @@ func (b *batcher) send(joined *batch) {
 		}
 	}
 	began := time.Now()
-	signatures, err := b.ask(joined.ctx, inputs)
+	approval := b.client.approval
+	approval.Wait = false // each caller waits for its own
+	signatures, err := b.ask(WithApproval(joined.ctx, approval), inputs)
 	b.answered(len(inputs), joined.among, time.Since(began), err)
 	joined.signatures, joined.err = make([][]byte, len(joined.inputs)), err
 	for i, signature := range signatures {

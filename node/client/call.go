@@ -2,6 +2,7 @@ package client
 
 import (
 	"bytes"
+	"cmp"
 	"context"
 	"crypto/rand"
 	"encoding/hex"
@@ -94,6 +95,8 @@ func WithRequestID(ctx context.Context, id [16]byte) context.Context {
 // the next address too, unless response is a func(io.Reader) error. If none comes within five
 // seconds, the client gives up the node.
 //
+// A request that needs approvals waits for them if its [Approval] says so.
+//
 // The error is an *[api.Error], an *[UnreachableError], or that of ctx. Where a change may
 // have been made in spite of the error, an *[OutcomeUnknownError] wraps it.
 func (c *Client) Do(ctx context.Context, name string, request, response any) (Answer, error) {
@@ -105,7 +108,8 @@ func (c *Client) Do(ctx context.Context, name string, request, response any) (An
 	if err != nil {
 		return Answer{}, err
 	}
-	answer, err := c.ask(ctx, call, response)
+	call.approval = cmp.Or(ownApproval(ctx), &c.approval)
+	answer, err := c.askApproved(ctx, call, response)
 	if err != nil && call.id != "" && call.doubtful.Load() {
 		err = &OutcomeUnknownError{Request: call.id, Err: err}
 	}
@@ -206,6 +210,8 @@ type call struct {
 	body  []byte
 	id    string // request ID, hex; empty for a request that changes nothing
 	work  string // the route and the key; such calls take about the same time each
+	// approval says how approvals are asked for; nil for calls that need none.
+	approval *Approval
 	// enough looks at each answer that was read. Where it returns false, the next address is
 	// asked too. Nil accepts the first answer.
 	enough func(Answer) bool
@@ -346,6 +352,7 @@ func (c *Client) send(req *http.Request, call *call, read func(io.Reader) error,
 	if call.id != "" {
 		req.Header.Set(api.HeaderRequest, call.id)
 	}
+	call.approval.setHeaders(req.Header)
 	if call.uses() && c.mayTakeLong(call) {
 		req.Header.Set(api.HeaderInterim, "1")
 	}

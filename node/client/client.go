@@ -56,6 +56,8 @@ type Config struct {
 	// even where a device takes long to make a key. A dead connection is noticed in seconds,
 	// whatever Timeout is.
 	Timeout time.Duration
+	// Approval says how requests ask for approvals, if the rule of a key demands them.
+	Approval Approval
 	// Dial makes the connection to one of Addresses, for a tunnel or a network in memory. The
 	// client speaks TLS on it. Nil is TCP; not used on a socket.
 	Dial func(ctx context.Context, address string) (net.Conn, error)
@@ -105,6 +107,7 @@ type Client struct {
 	patience time.Duration      // the wait for a sign of life, and the pause between two
 	routes   map[string]api.Route
 	spread   spread
+	approval Approval
 
 	mu        sync.Mutex
 	known     api.Cluster // without members; says how old the pins are
@@ -122,7 +125,7 @@ func New(config Config) (*Client, error) {
 		return nil, err
 	}
 	c := &Client{
-		cluster: config.Cluster, timeout: config.Timeout,
+		cluster: config.Cluster, timeout: config.Timeout, approval: config.Approval,
 		known:     api.Cluster{Incarnation: config.Incarnation, Changes: config.Changes},
 		addresses: append([]string(nil), config.Addresses...),
 		routes:    map[string]api.Route{}, usual: map[string]time.Duration{}, slowest: map[string]time.Duration{},

@@ -42,3 +42,13 @@ func Example() {
 	signature, err := key.Sign(rand.Reader, digest[:], crypto.SHA256)
 	fmt.Printf("%x %v", signature, err)
 }
+
+// A key that needs approvals is a signer like any other, if it waits for them.
+func ExampleWithApproval() {
+	ctx := context.Background()
+	var key *client.Key // from Client.Key
+	signer := key.WithContext(client.WithApproval(ctx, client.Approval{Reason: "version 1.4", Wait: true}))
+	digest := sha256.Sum256([]byte("the release"))
+	signature, err := signer.Sign(rand.Reader, digest[:], crypto.SHA256)
+	fmt.Printf("%x %v", signature, err)
+}

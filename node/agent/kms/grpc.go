@@ -38,7 +38,7 @@ const (
 var codes = map[api.Code]code{
 	api.CodeBadRequest: invalidArgument, api.CodeDecryption: invalidArgument, api.CodeTooLarge: invalidArgument,
 	api.CodeNotFound: notFound, api.CodeForbidden: permissionDenied, api.CodeUnauthenticated: permissionDenied,
-	api.CodeNotAllowed: failedPrecondition, api.CodeWrongState: failedPrecondition,
+	api.CodeNotAllowed: failedPrecondition, api.CodeWrongState: failedPrecondition, api.CodeUnapproved: failedPrecondition,
 	api.CodeSealed: unavailable, api.CodeNoQuorum: unavailable, api.CodeStale: unavailable, api.CodeNoDKEK: unavailable,
 	api.CodeDevice: unavailable, api.CodeWrongPIN: unavailable, api.CodePINBlocked: unavailable, api.CodeUnsupported: unavailable,
 	api.CodeUnavailable: unavailable, api.CodeTimeout: deadlineExceeded,

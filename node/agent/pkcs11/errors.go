@@ -44,6 +44,7 @@ var codes = map[api.Code]returnValue{
 	api.CodeForbidden:       ckrKeyFunctionNotPermitted,
 	api.CodeUnauthenticated: ckrKeyFunctionNotPermitted,
 	api.CodeNotAllowed:      ckrKeyFunctionNotPermitted,
+	api.CodeUnapproved:      ckrKeyFunctionNotPermitted,
 	api.CodeWrongState:      ckrKeyFunctionNotPermitted,
 	api.CodeNotFound:        ckrKeyHandleInvalid,
 	api.CodeBadRequest:      ckrDataInvalid,

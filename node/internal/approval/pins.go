@@ -1,5 +1,5 @@
-// Package approval keeps the operators that this node believes, whatever the log says, and checks
-// whether enough of them have approved a ceremony.
+// Package approval keeps the operators and the rules of keys that this node believes, whatever the
+// log says, and checks whether enough people have approved a ceremony.
 package approval
 
 import (
@@ -168,6 +168,16 @@ func (p *Pins) Set() fsm.OperatorSet {
 		return fsm.OperatorSet{}
 	}
 	return p.sets[len(p.sets)-1]
+}
+
+// first returns the number of the oldest set that is pinned.
+func (p *Pins) first() uint64 {
+	p.mu.Lock()
+	defer p.mu.Unlock()
+	if len(p.sets) == 0 {
+		return 0
+	}
+	return p.sets[0].Number
 }
 
 // At returns the set with this reference, if this node has verified it.

@@ -56,7 +56,7 @@ func (c *Ceremonies) info(view *fsm.View, row *fsm.Ceremony) (*Info, error) {
 	if !row.Cited {
 		// This node knows the k of an earlier operator set only if it has pinned that set.
 		if set, ok := c.pins.At(open.Govern); ok {
-			info.Needed = set.Approvals
+			info.Needed = view.Needed(row, open, set)
 		}
 	}
 	info.Steps = c.steps(view, row, open)

@@ -153,6 +153,8 @@ func (r *runner) act(ctx context.Context, view *fsm.View, row *fsm.Ceremony, ope
 		return nil // it ends when it is approved; the pins follow
 	case row.Kind == fsm.CeremonyKeyExport:
 		return nil // it ends when its file is fetched, see Export in package keys
+	case row.Kind == fsm.CeremonyKeyUse || row.Kind == fsm.CeremonyKeyRule:
+		return nil // it ends with its last use, or when it is approved
 	case slices.Contains(row.Recipients, r.node.ID) && r.all.key(r.id) == nil && !r.done(row) && !r.ready(ctx, row, open):
 		return r.lost(ctx)
 	case row.Approved == 0:

@@ -155,9 +155,7 @@ func (f *Server) ceremonyToWire(view *fsm.View, c *fsm.Ceremony, at *times) api.
 	}
 	wire.Reason = open.Reason
 	set := setNumbered(view, open.Govern.Number)
-	if !c.Cited {
-		wire.Needed = set.Approvals
-	}
+	wire.Needed = view.Needed(c, open, set)
 	for _, approval := range c.Approvals {
 		operator, _ := set.Find(approval.Operator)
 		wire.Approvals = append(wire.Approvals, api.Approval{
@@ -234,7 +232,7 @@ func sharingDealt(view *fsm.View, open *fsm.Open) *fsm.SharingRow {
 
 // revision counts what has happened to a ceremony. It only ever grows.
 func revision(view *fsm.View, c *fsm.Ceremony) uint64 {
-	n := 1 + len(c.Approvals) + len(c.Denials) + len(c.Releases) + len(c.Reports) + len(c.Files) + len(c.Dealings)
+	n := 1 + len(c.Approvals) + len(c.Denials) + len(c.Releases) + len(c.Reports) + len(c.Files) + len(c.Dealings) + len(c.Used)
 	if c.Approved != 0 {
 		n++
 	}
@@ -267,6 +265,9 @@ func progressOf(view *fsm.View, c *fsm.Ceremony, open *fsm.Open) *api.Progress {
 		return &api.Progress{Step: "dealing", Done: len(c.Dealings), Total: len(e.Plan.Dealers)}
 	} else if e != nil {
 		return &api.Progress{Step: "writing people's files", Done: len(c.Files), Total: len(e.People)}
+	}
+	if open.Use != nil {
+		return &api.Progress{Step: "waiting to be used", Done: len(c.Used), Total: open.Use.Uses()}
 	}
 	if open.Export != nil {
 		return &api.Progress{Step: "waiting to be fetched"}

@@ -111,6 +111,7 @@ func (a *request) keyToWire(key *fsm.Key) api.Key {
 		Name: info.Name, Type: string(info.Type), Usage: verbsToWire(info.Usage), Labels: info.Labels, Copies: info.Copies,
 		Legacy: info.Legacy, CreatedAt: local.LogTime(key.Created), Newest: uint32(info.Newest), Versions: []api.KeyVersion{},
 	}
+	wire.Rule = ruleToWire(a.view, a.view.Rule(key.Name))
 	for _, client := range info.Clients {
 		wire.Clients = append(wire.Clients, client.String())
 	}
@@ -266,7 +267,11 @@ func changeKey(ctx context.Context, a *request, ref string, body func(name strin
 	if err != nil {
 		return api.Key{}, err
 	}
-	if _, err := a.change(ctx, body(name, version)); err != nil {
+	change := body(name, version)
+	if err := a.server.keys.ApproveChange(ctx, a.asCaller(), a.node.Command(a.asCaller(), a.id, change)); err != nil {
+		return api.Key{}, err
+	}
+	if _, err := a.change(ctx, change); err != nil {
 		return api.Key{}, err
 	}
 	return a.changed(name)

@@ -241,7 +241,7 @@ func warningsDesc() *prometheus.Desc {
 // so that a dashboard shows when a warning began.
 var topics = []api.Topic{
 	api.TopicStopped, api.TopicRecord, api.TopicRestored, api.TopicLeader, api.TopicHost, api.TopicQuorum, api.TopicLost, api.TopicRestore, api.TopicMargin, api.TopicShared, api.TopicReach, api.TopicAddress, api.TopicRemoval, api.TopicReplaced, api.TopicSealed,
-	api.TopicDevice, api.TopicUnready, api.TopicDisk, api.TopicClock, api.TopicCeremony, api.TopicDrill, api.TopicReshare, api.TopicWeakKeys, api.TopicCopies, api.TopicBackup, api.TopicWeakness, api.TopicCertificate,
+	api.TopicDevice, api.TopicUnready, api.TopicDisk, api.TopicClock, api.TopicCeremony, api.TopicDrill, api.TopicReshare, api.TopicWeakKeys, api.TopicCopies, api.TopicBackup, api.TopicRule, api.TopicWeakness, api.TopicCertificate,
 }
 
 func gossipDesc() *prometheus.Desc {

@@ -161,7 +161,10 @@ func (f *Server) Answer(w http.ResponseWriter, r *http.Request, who func(*http.R
 	if err = a.admit(ctx, who); err != nil {
 		a.noteRefusal(ctx, err)
 	} else if err = a.requestID(); err == nil {
-		reply, err = e.serve(ctx, w, a)
+		var asking context.Context
+		if asking, err = a.asking(ctx); err == nil {
+			reply, err = e.serve(asking, w, a)
+		}
 	}
 	code := ""
 	if err != nil {

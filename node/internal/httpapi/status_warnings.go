@@ -89,6 +89,7 @@ func (f *Server) warnings(view *fsm.View, s api.Status) warnings {
 	w.add(api.TopicCopies, s.Keys.OneHome > 0 && voters > 1, "%d key versions have no second home: if the one device that can hold them dies, nobody uses them until another of its kind is provisioned. "+
 		"Have two of that kind, or make new versions at a node whose keys live in more devices: nodectl key list -o json has the homes of each", s.Keys.OneHome)
 	f.backupWarnings(&w, view, s.Backup)
+	ruleWarnings(&w, view, cluster.Operators)
 	for _, m := range local.MembersByName(view) {
 		if m.Device != nil && m.Device.Weakness != "" {
 			w.add(api.TopicWeakness, true, "%s: %s", m.Name, m.Device.Weakness)

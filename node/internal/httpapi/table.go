@@ -12,7 +12,7 @@ import (
 func Endpoints() map[string]endpoint {
 	all := map[string]endpoint{}
 	for _, part := range []map[string]endpoint{
-		healthEndpoints(), clusterEndpoints(), peopleEndpoints(), deviceEndpoints(), ceremonyEndpoints(), keyEndpoints(), useEndpoints(),
+		healthEndpoints(), clusterEndpoints(), peopleEndpoints(), deviceEndpoints(), ceremonyEndpoints(), keyEndpoints(), useEndpoints(), ruleEndpoints(),
 	} {
 		maps.Copy(all, part)
 	}

@@ -38,6 +38,7 @@ func (r *Keys) ExportTerms(ctx context.Context, to local.Caller, ref string) (fu
 			return &fsm.Error{Code: fsm.WrongState, Message: fmt.Sprintf("%s@%d is %s", key.Name, version.N, version.State)}
 		}
 		o.Export = &fsm.KeyExport{Key: key.ID, Name: key.Name, N: version.N, Type: key.Type, Blob: sha256.Sum256(version.Material.Blob), To: to.Fingerprint}
+		o.Rule = view.Rule(key.Name).Ref()
 		return nil
 	}, nil
 }
@@ -98,6 +99,14 @@ func (r *Keys) mayExport(view *fsm.View, caller local.Caller, id fsm.CeremonyID)
 		return nil, nil, r.node.Expired(view, "ceremony "+id.String(), a.Open.Expires)
 	}
 	version, err := view.Exported(a.Open.Export)
+	if err != nil {
+		return nil, nil, err
+	}
+	key, _ := view.Key(a.Open.Export.Name) // Exported has found it
+	rule, err := r.rules.Of(view, key, version)
+	if err == nil {
+		_, err = r.rules.Approved(view, rule, a.Row)
+	}
 	return a, version, err
 }
 

@@ -141,6 +141,9 @@ func (r *Keys) answerKeyUse(ctx context.Context, from *fsm.Member, caller local.
 	if err == nil && allowed != nil && caller.Fingerprint != from.Fingerprint && namesClients(allowed.key) {
 		err = fmt.Errorf("%w: key %s names its clients: they must ask this node themselves", local.ErrForbidden, allowed.key.Name)
 	}
+	if err == nil && allowed != nil && allowed.rule != nil {
+		err = fmt.Errorf("%w: key %s needs approvals: its callers must ask this node themselves", local.ErrForbidden, allowed.key.Name)
+	}
 	if err == nil && allowed != nil {
 		err = r.useHere(ctx, allowed, &use, &used)
 	}

@@ -28,6 +28,8 @@ type Keys struct {
 	node      *local.Node
 	device    *device.Device
 	pins      *approval.Pins
+	rules     *approval.Rules
+	Open      Opener // set before Start
 	Uses      useLog
 	others    *balance.Others
 	deviation balance.Deviation // of uses from the time that they were expected to take
@@ -37,11 +39,15 @@ type Keys struct {
 
 // New returns the keys of a node. codeOf returns the code with which callers are told of an
 // error, for the log of uses.
-func New(n *local.Node, device *device.Device, pins *approval.Pins, codeOf func(error) api.Code) *Keys {
-	return &Keys{node: n, device: device, pins: pins, others: balance.NewOthers(), Uses: useLog{node: n, codeOf: codeOf}, pairs: wait.NewLock()}
+func New(n *local.Node, device *device.Device, pins *approval.Pins, rules *approval.Rules, codeOf func(error) api.Code) *Keys {
+	return &Keys{node: n, device: device, pins: pins, rules: rules, others: balance.NewOthers(), Uses: useLog{node: n, codeOf: codeOf}, pairs: wait.NewLock()}
 }
 
+// Rules returns the rules of keys that this node has pinned.
+func (r *Keys) Rules() *approval.Rules { return r.rules }
+
 func (r *Keys) Start() {
+	r.rules.Start()
 	local.Handle(r.node, MethodUse, r.answerUse)
 	local.Handle(r.node, MethodPassOn, r.answerPassOn)
 	r.node.Run(r.node.KeepContact)

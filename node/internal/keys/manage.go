@@ -52,9 +52,13 @@ func (r *Keys) change(ctx context.Context, caller local.Caller, request fsm.Requ
 	if caller.Kind == local.CallerSocket {
 		return r.node.Authorise(r.node.View(), caller, fsm.Manage, name)
 	}
+	command := r.node.Command(caller, request, body(name, version))
+	if err := r.ApproveChange(ctx, caller, command); err != nil {
+		return err
+	}
 	ctx, cancel := local.WithProposeTime(ctx)
 	defer cancel()
-	_, err = r.node.Propose(ctx, r.node.Command(caller, request, body(name, version)))
+	_, err = r.node.Propose(ctx, command)
 	return err
 }
 

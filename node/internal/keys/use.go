@@ -98,6 +98,12 @@ func (r *Keys) useSomewhere(ctx context.Context, caller local.Caller, use Use, n
 	if err != nil || allowed == nil {
 		return used, err
 	}
+	if allowed.rule != nil {
+		if err := r.takeApproval(ctx, caller, allowed, &use); err != nil {
+			return used, err
+		}
+		use.Here = true // another node would have to believe this one about who asks
+	}
 	allowed.route = route
 	return r.useAllowed(ctx, caller, allowed, use, used)
 }
@@ -121,7 +127,8 @@ type allowed struct {
 	view    *fsm.View
 	key     *fsm.Key
 	version *fsm.Version
-	route   *Route // may be nil
+	rule    *fsm.RuleRecord // that demands approvals for the use, which allow does not check; may be nil
+	route   *Route          // may be nil
 }
 
 // allow looks up the key, and checks its state and the caller's rights. If the use needs no
@@ -152,7 +159,11 @@ func (r *Keys) allow(ctx context.Context, caller local.Caller, use *Use, number 
 	}
 	used.Age, used.Node = age, r.node.ID
 	if use.Verb != fsm.Verify && (use.Verb != fsm.Encrypt || key.Type.Symmetric()) {
-		return &allowed{view: view, key: key, version: version}, used, nil
+		rule, err := r.ruleFor(view, key, version, use.Verb)
+		if err != nil {
+			return nil, used, err
+		}
+		return &allowed{view: view, key: key, version: version, rule: rule}, used, nil
 	}
 	public, err := device.PublicOf(version)
 	if err != nil {

@@ -91,8 +91,8 @@ func (n *Node) AuthoriseUse(view *fsm.View, caller Caller, verb fsm.Verbs, key *
 	return view.MayUse(n.as(caller, view).Fingerprint, verb, key)
 }
 
-// actor is the caller as commands name it: this node vouches for it.
-func (n *Node) actor(caller Caller) fsm.Actor {
+// ActorOf is the caller as commands name it: this node vouches for it.
+func (n *Node) ActorOf(caller Caller) fsm.Actor {
 	if caller.Kind == CallerSelf {
 		return n.Actor()
 	}
@@ -104,5 +104,5 @@ func (n *Node) Command(caller Caller, request fsm.RequestID, body fsm.Body) fsm.
 	if request == (fsm.RequestID{}) {
 		request = NewRequest()
 	}
-	return fsm.Command{Header: fsm.Header{Request: request, Actor: n.actor(caller)}, Body: body}
+	return fsm.Command{Header: fsm.Header{Request: request, Actor: n.ActorOf(caller)}, Body: body}
 }

@@ -1,0 +1,94 @@
+package api
+
+import "time"
+
+// Headers of a request that the rule of its key may demand approvals for: a signature, decryption,
+// key agreement or MAC, and to enable or delete the key. Other requests ignore them.
+const (
+	// HeaderReason is the reason that approvers are shown, percent-encoded as in a URL's path.
+	HeaderReason = "X-Custodian-Reason"
+	// HeaderExpires is for how many seconds the approvals can be given and used, 60 to 86400. Without
+	// it, that is an hour.
+	HeaderExpires = "X-Custodian-Expires"
+	// HeaderWait is how many seconds the node waits for the approvals before it answers with
+	// [CodeUnapproved], up to [MaxApprovalWait]. Without it, the node does not wait.
+	HeaderWait = "X-Custodian-Wait"
+)
+
+// MaxApprovalWait is how long one request may wait for approvals.
+const MaxApprovalWait = 90 * time.Second
+
+// Pending is a ceremony that waits for approvals of a request. The same request succeeds once it has them.
+type Pending struct {
+	// Ceremony is its ID.
+	Ceremony string `json:"ceremony"`
+	// Approvals that it has so far.
+	Approvals int `json:"approvals"`
+	// Needed is how many it needs.
+	Needed int `json:"needed"`
+	// SecondsLeft until it expires.
+	SecondsLeft int64 `json:"seconds_left"`
+}
+
+// KeyRule says who must approve what is done with a key.
+type KeyRule struct {
+	// Key is its name. It need not exist yet.
+	Key string `json:"key"`
+	// Number counts the key's rules, from 1.
+	Number uint64 `json:"number"`
+	// Approvals is how many approvers must sign.
+	Approvals int `json:"approvals"`
+	// Approvers are those who may.
+	Approvers []OperatorKey `json:"approvers"`
+	// Former are the names of approvers who are no longer operators. Their approvals do not count.
+	Former []string `json:"former,omitempty"`
+	// Pinned are the members that say that they have pinned the rule, with all versions of the key.
+	// They keep to it whatever the log says. It is set only where one key was asked for.
+	Pinned []string `json:"pinned,omitempty"`
+	// NotPinned are the other members.
+	NotPinned []string `json:"not_pinned,omitempty"`
+}
+
+// KeyRules are rules, by the names of their keys.
+type KeyRules struct {
+	Rules []KeyRule `json:"rules"`
+}
+
+// KeyRuleQuery asks for rules.
+type KeyRuleQuery struct {
+	// Key is the name of one key; empty is all that have a rule.
+	Key string `query:"key"`
+}
+
+// KeyRuleRequest opens the ceremony that changes the rule of a key.
+type KeyRuleRequest struct {
+	CeremonyTerms
+	// Key is its name. It need not exist yet.
+	Key string `json:"key"`
+	// Approvals is how many approvers must sign from then on; 0 removes the rule.
+	Approvals int `json:"approvals"`
+	// Approvers are names of operators; none is all present operators.
+	Approvers []string `json:"approvers,omitempty"`
+}
+
+// KeyUsesRequest opens a ceremony that permits the caller a number of uses of a key until it expires.
+type KeyUsesRequest struct {
+	CeremonyTerms
+	// Key is NAME for the newest version, or NAME@VERSION.
+	Key string `json:"key"`
+	// Verb is "sign", "decrypt", "derive" or "mac".
+	Verb Verb `json:"verb"`
+	// Count is how many different inputs the caller may choose, 1 to 1000.
+	Count int `json:"count"`
+}
+
+func ruleRoutes() []Route {
+	return []Route{
+		{Name: KeyRuleList, Method: get, Path: "/v1/key/rules", Who: readers(), Query: KeyRuleQuery{}, Response: KeyRules{},
+			Doc: "The rules of keys that need approvals."},
+		{Name: KeyRuleSet, Method: post, Path: "/v1/key/rule", Who: operators(), Request: KeyRuleRequest{}, Response: Ceremony{}, Changes: true,
+			Doc: "Opens the ceremony that changes the rule of a key. The present rule says who approves it; without one, the operators do."},
+		{Name: KeyUses, Method: post, Path: "/v1/key/request", Who: users(), Request: KeyUsesRequest{}, Response: Ceremony{}, Changes: true,
+			Doc: "Opens a ceremony that permits the caller a number of uses of a key that needs approvals. A single use opens its own ceremony."},
+	}
+}

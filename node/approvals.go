@@ -1,0 +1,45 @@
+package node
+
+import (
+	"context"
+	"time"
+
+	"github.com/keycustodian/keycustodian/fsm"
+	"github.com/keycustodian/keycustodian/node/internal/ceremony"
+	"github.com/keycustodian/keycustodian/node/internal/keys"
+)
+
+// ApprovalOptions say how approvals are asked for, if the rule of a key demands them.
+type ApprovalOptions struct {
+	// Reason is shown to the approvers.
+	Reason string
+	// Expires is how long the approvals can be given and used, 24 hours at most. 0 is an hour.
+	Expires time.Duration
+	// Wait is how long a call waits for the approvals. After that its error is an *api.Error with
+	// the code api.CodeUnapproved, and the same call succeeds once they are given.
+	Wait time.Duration
+}
+
+// WithApproval returns a context under which uses of keys, [Node.EnableKey] and [Node.DeleteKey]
+// ask for approvals in this way. Without it they give no reason, and do not wait. With
+// [Key.WithContext] it makes a crypto.Signer that waits.
+func WithApproval(ctx context.Context, options ApprovalOptions) context.Context {
+	return keys.WithAsking(ctx, keys.Asking(options))
+}
+
+// OpenKeyRule opens the ceremony after which a key needs this many approvals of these operators, or
+// with no names of all present ones. 0 approvals remove the rule. The key need not exist yet. If it
+// has a rule, that says who approves the ceremony; otherwise the operators do.
+func (n *Node) OpenKeyRule(ctx context.Context, name string, approvals int, approvers []string, options CeremonyOptions) (*CeremonyInfo, error) {
+	terms, err := n.keys.RuleTerms(ctx, name, approvals, approvers)
+	if err != nil {
+		return nil, err
+	}
+	return publicInfo(n.ceremonies.Open(ctx, fsm.CeremonyKeyRule, ceremony.Options(options), terms))
+}
+
+// openKeyUse is the keys.Opener of the node.
+func (n *Node) openKeyUse(ctx context.Context, asking keys.Asking, fill func(context.Context, *fsm.View, *fsm.Open) error) error {
+	_, err := n.ceremonies.Open(ctx, fsm.CeremonyKeyUse, ceremony.Options{Reason: asking.Reason, Expires: asking.Expires}, fill)
+	return err
+}

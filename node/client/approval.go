@@ -1,0 +1,92 @@
+package client
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"net/http"
+	"net/url"
+	"strconv"
+	"time"
+
+	"github.com/keycustodian/keycustodian/node/api"
+)
+
+// Approval says how approvals are asked for, if the rule of a key demands them. With the zero value
+// such a request opens a ceremony without a reason, and fails with [api.CodeUnapproved] until that
+// is approved.
+type Approval struct {
+	// Reason is shown to the approvers.
+	Reason string
+	// Expires is how long the approvals can be given and used, a minute to 24 hours. 0 is an hour.
+	Expires time.Duration
+	// Wait makes a request wait until it is approved or denied, its ceremony expires, or its context
+	// ends. It goes on waiting while nodes restart or have no quorum.
+	Wait bool
+	// Progress, if set, is called when a request begins to wait, and after each further approval.
+	Progress func(api.Pending)
+}
+
+type approvalKey struct{}
+
+// WithApproval returns a context under which requests ask for approvals in this way, instead of
+// that of Config.Approval. With [Key.WithContext] it makes a crypto.Signer that waits:
+//
+//	signer := key.WithContext(client.WithApproval(ctx, client.Approval{Reason: "release 1.4", Wait: true}))
+func WithApproval(ctx context.Context, approval Approval) context.Context {
+	return context.WithValue(ctx, approvalKey{}, &approval)
+}
+
+// ownApproval returns the Approval of WithApproval, or nil.
+func ownApproval(ctx context.Context) *Approval {
+	approval, _ := ctx.Value(approvalKey{}).(*Approval)
+	return approval
+}
+
+func (a *Approval) setHeaders(h http.Header) {
+	if a == nil {
+		return
+	}
+	if a.Reason != "" {
+		h.Set(api.HeaderReason, url.PathEscape(a.Reason))
+	}
+	if a.Expires != 0 {
+		h.Set(api.HeaderExpires, strconv.FormatInt(int64(a.Expires/time.Second), 10))
+	}
+}
+
+// askAgainAfter is the pause before a request that waits for approvals is sent again.
+const askAgainAfter = time.Second
+
+// askApproved is ask, which it repeats while the call waits for approvals.
+func (c *Client) askApproved(ctx context.Context, call *call, response any) (Answer, error) {
+	var last api.Pending
+	var ends time.Time
+	for {
+		answer, err := c.ask(ctx, call, response)
+		if err == nil || !call.approval.Wait {
+			return answer, err
+		}
+		var said *api.Error
+		switch refused := errors.As(err, &said); {
+		case refused && said.Pending != nil:
+			now := *said.Pending
+			ends = time.Now().Add(time.Duration(now.SecondsLeft) * time.Second)
+			if call.approval.Progress != nil && (now.Ceremony != last.Ceremony || now.Approvals != last.Approvals) {
+				call.approval.Progress(now)
+			}
+			last = now
+		case last.Ceremony == "", refused && !another(said.Code) && said.Code != api.CodeTimeout, ctx.Err() != nil:
+			return answer, err
+		}
+		if time.Until(ends) < 2*askAgainAfter { // a request after the expiry would open another ceremony
+			return answer, &api.Error{Code: api.CodeExpired, Hint: "ask again, with more time if the approvers need it",
+				Message: fmt.Sprintf("ceremony %s expires with %d of %d approvals", last.Ceremony, last.Approvals, last.Needed)}
+		}
+		select {
+		case <-time.After(askAgainAfter):
+		case <-ctx.Done():
+			return answer, fmt.Errorf("client: %s: ceremony %s still waits for approvals: %w", call.route.Name, last.Ceremony, ctx.Err())
+		}
+	}
+}

@@ -1,0 +1,328 @@
+package approval
+
+import (
+	"context"
+	"crypto/sha256"
+	"errors"
+	"fmt"
+	"maps"
+	"slices"
+	"sync"
+	"sync/atomic"
+	"time"
+
+	"github.com/keycustodian/keycustodian/dkek"
+	"github.com/keycustodian/keycustodian/fsm"
+	"github.com/keycustodian/keycustodian/node/internal/local"
+)
+
+const (
+	// rulesFolder has a file for each key that has had a rule: see parsePinnedRule.
+	rulesFolder = "rules"
+	// followEvery is how often rules that could not be pinned or put back are tried again.
+	followEvery = 2 * time.Second
+)
+
+// pinnedRule is what this node has verified about one key. It is immutable.
+type pinnedRule struct {
+	Chain []fsm.RuleRecord `cbor:"1,keyasint"`
+	// Marks identify the key's versions, whatever name the log gives them: see marksOf.
+	Marks []dkek.Hash `cbor:"2,keyasint,omitempty"`
+}
+
+func (p *pinnedRule) newest() *fsm.RuleRecord {
+	if p == nil || len(p.Chain) == 0 {
+		return nil
+	}
+	return &p.Chain[len(p.Chain)-1]
+}
+
+// Rules keeps the rules of keys that this node believes. A lying leader can take a rule out of the
+// state, or put its key there under another name. So a pinned rule changes only as it demands
+// itself, and is bound to the key's versions as well as to its name.
+type Rules struct {
+	pins *Pins
+	node *local.Node
+	some atomic.Bool // a rule is pinned
+
+	mu      sync.RWMutex // the files and the maps
+	byName  map[string]*pinnedRule
+	byMark  map[dkek.Hash]string // names of keys whose rules demand approvals
+	trouble map[string]error     // by name
+
+	counting sync.Mutex // the files of uses
+}
+
+// OpenRules reads the rules that this node has pinned.
+func OpenRules(pins *Pins) (*Rules, error) {
+	r := &Rules{pins: pins, node: pins.node, byName: map[string]*pinnedRule{}, byMark: map[dkek.Hash]string{}, trouble: map[string]error{}}
+	names, err := r.node.Files.List(rulesFolder)
+	if err != nil {
+		return nil, fmt.Errorf("node: rules: %w", err)
+	}
+	for _, name := range names {
+		content, err := r.node.Files.Read(name)
+		if err != nil {
+			return nil, fmt.Errorf("node: rules: %w", err)
+		}
+		pinned, err := parsePinnedRule(content)
+		if err != nil {
+			return nil, fmt.Errorf("node: rules: the file %q is damaged, so this node cannot tell which key needs approvals: copy it from a member that you trust, or delete it to believe the log: %w", name, err)
+		}
+		r.put(pinned)
+	}
+	return r, nil
+}
+
+func ruleFile(name string) string {
+	return fmt.Sprintf("%s/%x", rulesFolder, sha256.Sum256([]byte(name)))
+}
+
+// parsePinnedRule reads a file of rulesFolder: the CBOR of a pinnedRule, and its SHA-256.
+func parsePinnedRule(content []byte) (*pinnedRule, error) {
+	end := len(content) - sha256.Size
+	if end < 0 || sha256.Sum256(content[:end]) != [sha256.Size]byte(content[end:]) {
+		return nil, errors.New("its checksum differs")
+	}
+	var pinned pinnedRule
+	if err := local.WireDecoder.Unmarshal(content[:end], &pinned); err != nil {
+		return nil, err
+	}
+	if pinned.newest() == nil {
+		return nil, errors.New("it has no rule")
+	}
+	return &pinned, nil
+}
+
+func (r *Rules) save(pinned *pinnedRule) error {
+	content, err := local.WireEncoder.Marshal(pinned)
+	if err != nil {
+		return err
+	}
+	sum := sha256.Sum256(content)
+	if err := r.node.Files.Write(ruleFile(pinned.newest().Name), append(content, sum[:]...)); err != nil {
+		return err
+	}
+	r.put(pinned)
+	return nil
+}
+
+func (r *Rules) put(pinned *pinnedRule) {
+	rule := pinned.newest()
+	r.byName[rule.Name] = pinned
+	for _, mark := range pinned.Marks {
+		if rule.Demands() {
+			r.byMark[mark] = rule.Name
+		} else if r.byMark[mark] == rule.Name {
+			delete(r.byMark, mark)
+		}
+	}
+	r.some.Store(true)
+}
+
+// marksOf returns hashes of everything by which a device could come to use a version: the IDs by
+// which it is found in a slot, its wrapped form, and its public key or check.
+func marksOf(v *fsm.Version) []dkek.Hash {
+	marks := []dkek.Hash{sha256.Sum256(v.Key[:]), sha256.Sum256(v.Request[:]), dkek.Hash(v.Material.Fingerprint())}
+	if len(v.Material.Blob) > 0 {
+		marks = append(marks, sha256.Sum256(v.Material.Blob))
+	}
+	return marks
+}
+
+// Of returns the rule that this node believes for a version of a key, or nil if the key never had
+// one. It returns an error if the state says something about the key that this node does not believe.
+func (r *Rules) Of(view *fsm.View, key *fsm.Key, version *fsm.Version) (*fsm.RuleRecord, error) {
+	if view.Count(fsm.TableRules) == 0 && !r.some.Load() {
+		return nil, nil
+	}
+	pinned, err := r.follow(view, key.Name)
+	if err != nil {
+		return nil, &fsm.Error{Code: fsm.NotAllowed, Message: err.Error()}
+	}
+	marks := marksOf(version)
+	r.mu.RLock()
+	defer r.mu.RUnlock()
+	for _, mark := range marks {
+		if name, ok := r.byMark[mark]; ok && name != key.Name {
+			return nil, &fsm.Error{Code: fsm.NotAllowed, Message: fmt.Sprintf("%s@%d is a version of key %s, which needs approvals: this node uses it under that name only", key.Name, version.N, name)}
+		}
+	}
+	return pinned.newest(), nil
+}
+
+// follow pins the rules and the versions of a key that a state has and this node lacks.
+func (r *Rules) follow(view *fsm.View, name string) (*pinnedRule, error) {
+	r.mu.RLock()
+	pinned := r.byName[name]
+	r.mu.RUnlock()
+	if !behind(pinned, view, name) {
+		return pinned, nil
+	}
+	_ = r.pins.follow(view) // if the operators of a rule cannot be pinned, setOf says so
+	r.mu.Lock()
+	defer r.mu.Unlock()
+	next, err := r.advance(r.byName[name], view, name)
+	if err == nil {
+		err = r.save(next)
+	}
+	if err != nil {
+		return nil, fmt.Errorf("the rule of key %s cannot be pinned, so this node does not use the key: %w", name, err)
+	}
+	return next, nil
+}
+
+// behind reports whether a state has rules or versions of a key that are not pinned.
+func behind(pinned *pinnedRule, view *fsm.View, name string) bool {
+	rule := view.Rule(name)
+	if pinned == nil {
+		return rule != nil
+	}
+	if rule != nil && rule.Number > pinned.newest().Number {
+		return true
+	}
+	key, ok := view.Key(name)
+	if !ok {
+		return false
+	}
+	newest, ok := view.Version(key.ID, key.Newest) // after a restore, its number may be that of another one
+	return ok && !pinned.has(marksOf(newest))
+}
+
+func (p *pinnedRule) has(marks []dkek.Hash) bool {
+	return !slices.ContainsFunc(marks, func(mark dkek.Hash) bool { return !slices.Contains(p.Marks, mark) })
+}
+
+// advance returns pinned with the later rules of a state, each verified, and with its versions.
+func (r *Rules) advance(pinned *pinnedRule, view *fsm.View, name string) (*pinnedRule, error) {
+	next := &pinnedRule{}
+	if pinned != nil {
+		next.Chain, next.Marks = slices.Clone(pinned.Chain), slices.Clone(pinned.Marks)
+	}
+	for record := range view.Rules(name, uint64(len(next.Chain))+1) {
+		set, err := r.setOf(view, record.Open)
+		if err != nil {
+			return nil, err
+		}
+		verified, err := fsm.VerifyRule(set, next.newest(), record.Open, record.Approvals)
+		if err != nil {
+			return nil, err
+		}
+		if verified.Name != name {
+			return nil, fmt.Errorf("rule %d was approved for key %.128s", record.Number, verified.Name)
+		}
+		next.Chain = append(next.Chain, *verified)
+	}
+	if next.newest() == nil {
+		return nil, errors.New("its first rule is missing")
+	}
+	for _, mark := range marksOfKey(view, name) {
+		if owner, taken := r.byMark[mark]; taken && owner != name {
+			return nil, fmt.Errorf("it has a version of key %s", owner)
+		}
+		if !slices.Contains(next.Marks, mark) {
+			next.Marks = append(next.Marks, mark)
+		}
+	}
+	return next, nil
+}
+
+// marksOfKey returns the marks of all versions of a key.
+func marksOfKey(view *fsm.View, name string) (marks []dkek.Hash) {
+	if key, ok := view.Key(name); ok {
+		for v := range view.Versions(key.ID) {
+			marks = append(marks, marksOf(v)...)
+		}
+	}
+	return marks
+}
+
+// setOf returns the operator set that an Open names. This node has pinned none from before its
+// join: for those it believes the state.
+func (r *Rules) setOf(view *fsm.View, open []byte) (fsm.OperatorSet, error) {
+	o, err := fsm.ParseOpen(open)
+	if err != nil {
+		return fsm.OperatorSet{}, err
+	}
+	if set, ok := r.pins.At(o.Govern); ok {
+		return set, nil
+	}
+	if o.Govern.Number < r.pins.first() && o.Cluster == r.node.Cluster() {
+		for record := range view.Governs(o.Govern.Number) {
+			return record.Set, nil // VerifyRule compares it with the Open
+		}
+	}
+	return fsm.OperatorSet{}, fmt.Errorf("this node does not believe operator set %d, which approved it", o.Govern.Number)
+}
+
+// Start pins the rules that are committed, and puts back those that a restored state lacks.
+func (r *Rules) Start() {
+	local.Handle(r.node, MethodPinned, r.answerPinned)
+	r.node.RunOnChange(r.node.Watch(fsm.TableRules, fsm.TableVersions), followEvery, func(ctx context.Context) {
+		met, view := r.node.Contact.Met(), r.node.View()
+		if view.Count(fsm.TableRules) == 0 && !r.some.Load() {
+			return
+		}
+		trouble := map[string]error{}
+		for _, name := range r.names(view) {
+			pinned, err := r.follow(view, name)
+			if err == nil && met {
+				err = r.putBack(ctx, pinned)
+			}
+			if err != nil {
+				trouble[name] = err
+			}
+		}
+		r.mu.Lock()
+		defer r.mu.Unlock()
+		r.trouble = trouble
+	})
+}
+
+// names returns the keys that have had a rule, by the state or by this node.
+func (r *Rules) names(view *fsm.View) []string {
+	r.mu.RLock()
+	names := slices.Collect(maps.Keys(r.byName))
+	r.mu.RUnlock()
+	for rule := range view.NewestRules() {
+		names = append(names, rule.Name)
+	}
+	slices.Sort(names)
+	return slices.Compact(names)
+}
+
+// putBack proposes the pinned rules of a key that the state lacks. It returns an error while the
+// state has another newest rule.
+func (r *Rules) putBack(ctx context.Context, pinned *pinnedRule) error {
+	want := pinned.newest()
+	have := r.node.View().Rule(want.Name).Ref()
+	if have != nil && (have.Number > want.Number || *have == *want.Ref()) {
+		return nil
+	}
+	differs := fmt.Errorf("the log lacks rule %d of key %s (%s), which this node has pinned and keeps to", want.Number, want.Name, want.Rule)
+	var from uint64
+	if have != nil {
+		from = have.Number
+	}
+	if from == want.Number {
+		return differs
+	}
+	ctx, cancel := context.WithTimeout(ctx, followEvery)
+	defer cancel()
+	for _, record := range pinned.Chain[from:] {
+		if _, err := r.node.Do(ctx, &fsm.RuleRestore{Open: record.Open, Approvals: record.Approvals}); err != nil {
+			return fmt.Errorf("%w: %w", differs, err)
+		}
+	}
+	return nil
+}
+
+// Troubles says which rules of the log this node does not believe, and which of its own the log lacks.
+func (r *Rules) Troubles() (list []error) {
+	r.mu.RLock()
+	defer r.mu.RUnlock()
+	for _, name := range slices.Sorted(maps.Keys(r.trouble)) {
+		list = append(list, r.trouble[name])
+	}
+	return list
+}

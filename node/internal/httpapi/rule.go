@@ -1,0 +1,138 @@
+package httpapi
+
+import (
+	"context"
+	"net/url"
+	"slices"
+	"strconv"
+	"time"
+	"unicode/utf8"
+
+	"github.com/keycustodian/keycustodian/fsm"
+	"github.com/keycustodian/keycustodian/node/api"
+	"github.com/keycustodian/keycustodian/node/internal/keys"
+	"github.com/keycustodian/keycustodian/node/internal/local"
+)
+
+func ruleEndpoints() map[string]endpoint {
+	return map[string]endpoint{api.KeyRuleList: ask(listRules), api.KeyRuleSet: ask(openRule), api.KeyUses: ask(openUses)}
+}
+
+// asking returns the context of a request, with what its headers say about approvals.
+func (a *request) asking(ctx context.Context) (context.Context, error) {
+	h := a.http.Header
+	if h[api.HeaderReason] == nil && h[api.HeaderExpires] == nil && h[api.HeaderWait] == nil {
+		return ctx, nil
+	}
+	var asking keys.Asking
+	var err error
+	if asking.Reason, err = url.PathUnescape(h.Get(api.HeaderReason)); err != nil || !utf8.ValidString(asking.Reason) {
+		return nil, local.Malformed("%s: want percent-encoded UTF-8, with %%25 for a percent sign", api.HeaderReason)
+	}
+	if asking.Expires, err = a.seconds(api.HeaderExpires, time.Minute, fsm.MaxCeremonyTime); err != nil {
+		return nil, err
+	}
+	if asking.Wait, err = a.seconds(api.HeaderWait, 0, api.MaxApprovalWait); err != nil {
+		return nil, err
+	}
+	return keys.WithAsking(ctx, asking), nil
+}
+
+// seconds reads a header with whole seconds; 0 if there is none.
+func (a *request) seconds(header string, least, most time.Duration) (time.Duration, error) {
+	text := a.http.Header.Get(header)
+	if text == "" {
+		return 0, nil
+	}
+	n, err := strconv.ParseUint(text, 10, 32)
+	if d := time.Duration(n) * time.Second; err == nil && least <= d && d <= most {
+		return d, nil
+	}
+	return 0, local.Malformed("%s: want %d to %d seconds", header, least/time.Second, most/time.Second)
+}
+
+// ruleToWire returns a rule that demands approvals, and nil for any other.
+func ruleToWire(view *fsm.View, rule *fsm.RuleRecord) *api.KeyRule {
+	if !rule.Demands() {
+		return nil
+	}
+	wire := &api.KeyRule{Key: rule.Name, Number: rule.Number, Approvals: rule.Rule.Approvals}
+	for _, o := range rule.Rule.Approvers {
+		wire.Approvers = append(wire.Approvers, api.OperatorKey{Name: o.Name, Public: o.Public, Fingerprint: o.Fingerprint().String()})
+		if _, ok := view.Operator(o.Fingerprint()); !ok {
+			wire.Former = append(wire.Former, o.Name)
+		}
+	}
+	slices.Sort(wire.Former)
+	return wire
+}
+
+func listRules(ctx context.Context, a *request, q *api.KeyRuleQuery) (api.KeyRules, error) {
+	list := api.KeyRules{Rules: []api.KeyRule{}}
+	if err := a.look(ctx); err != nil {
+		return list, err
+	}
+	if q.Key == "" {
+		for rule := range a.view.NewestRules() {
+			if wire := ruleToWire(a.view, rule); wire != nil {
+				list.Rules = append(list.Rules, *wire)
+			}
+		}
+		return list, nil
+	}
+	rule := a.view.Rule(q.Key)
+	if wire := ruleToWire(a.view, rule); wire != nil {
+		wire.Pinned, wire.NotPinned = a.server.keys.Rules().PinnedAt(ctx, a.view, rule)
+		list.Rules = append(list.Rules, *wire)
+	}
+	return list, nil
+}
+
+func openRule(ctx context.Context, a *request, q *api.KeyRuleRequest) (api.Ceremony, error) {
+	options, err := a.terms(q.CeremonyTerms)
+	if err != nil {
+		return api.Ceremony{}, err
+	}
+	terms, err := a.server.keys.RuleTerms(ctx, q.Key, q.Approvals, q.Approvers)
+	if err != nil {
+		return api.Ceremony{}, err
+	}
+	return a.opened(a.server.ceremonies.Open(ctx, fsm.CeremonyKeyRule, options, terms))
+}
+
+func openUses(ctx context.Context, a *request, q *api.KeyUsesRequest) (api.Ceremony, error) {
+	options, err := a.terms(q.CeremonyTerms)
+	if err != nil {
+		return api.Ceremony{}, err
+	}
+	verb, err := verbsFromWire([]api.Verb{q.Verb})
+	if err != nil {
+		return api.Ceremony{}, err
+	}
+	terms, err := a.server.keys.UsesTerms(a.asCaller(), q.Key, verb, q.Count)
+	if err != nil {
+		return api.Ceremony{}, err
+	}
+	info, err := a.server.ceremonies.Open(ctx, fsm.CeremonyKeyUse, options, terms)
+	if err == nil && (info.Terms.Use == nil || info.Terms.Use.By != a.caller.Fingerprint) { // a user may not read other ceremonies
+		err = &fsm.Error{Code: fsm.Exists, Message: "another ceremony has this request ID"}
+	}
+	return a.opened(info, err)
+}
+
+// ruleWarnings warns of rules that cannot be met, and of those that fewer operators can go around.
+func ruleWarnings(w *warnings, view *fsm.View, operators fsm.OperatorSet) {
+	var strictest *fsm.RuleRecord
+	for rule := range view.NewestRules() {
+		left := len(rule.Rule.Among(operators))
+		w.add(api.TopicRule, left < rule.Rule.Approvals, "key %s cannot be used: it needs %s, and %d of them are still operators. Add the others again, with their keys: nodectl operator add",
+			rule.Name, rule.Rule, left)
+		if strictest == nil || rule.Rule.Approvals > strictest.Rule.Approvals {
+			strictest = rule
+		}
+	}
+	if strictest != nil && strictest.Rule.Approvals > operators.Approvals {
+		w.add(api.TopicWeakness, true, "key %s needs %d approvals, but %d can take the DKEK, and with it every key: nodectl operator policy --approvals %[2]d",
+			strictest.Name, strictest.Rule.Approvals, operators.Approvals)
+	}
+}

@@ -1,0 +1,245 @@
+package keys
+
+import (
+	"context"
+	"crypto/sha256"
+	"errors"
+	"fmt"
+	"slices"
+	"time"
+
+	"github.com/keycustodian/keycustodian/fsm"
+	"github.com/keycustodian/keycustodian/node/api"
+	"github.com/keycustodian/keycustodian/node/internal/local"
+)
+
+// Asking says how approvals are asked for, if a key's rule demands them.
+type Asking struct {
+	Reason  string        // for the approvers
+	Expires time.Duration // how long the ceremony is open; 0 is an hour
+	Wait    time.Duration // how long the call waits for the approvals; 0: it does not
+}
+
+type askingKey struct{}
+
+// WithAsking returns a context under which approvals are asked for in this way.
+func WithAsking(ctx context.Context, asking Asking) context.Context {
+	return context.WithValue(ctx, askingKey{}, asking)
+}
+
+// Opener opens a ceremony of kind key use, whose terms fill writes into its Open.
+type Opener func(ctx context.Context, asking Asking, fill func(context.Context, *fsm.View, *fsm.Open) error) error
+
+// actions are the uses that a rule demands approvals for. The others need no private key, or
+// encrypt under a nonce that the device draws.
+var actions = map[fsm.Verbs]fsm.KeyAction{
+	fsm.Sign: fsm.ActionSign, fsm.Decrypt: fsm.ActionDecrypt, fsm.Derive: fsm.ActionDerive, fsm.MAC: fsm.ActionMAC,
+}
+
+// ruleFor returns the rule that demands approvals for a use, or nil.
+func (r *Keys) ruleFor(view *fsm.View, key *fsm.Key, version *fsm.Version, verb fsm.Verbs) (*fsm.RuleRecord, error) {
+	rule, err := r.rules.Of(view, key, version)
+	if err != nil || !rule.Demands() || verb == fsm.Encrypt {
+		return nil, err
+	}
+	return rule, nil
+}
+
+// input returns what approvers are shown of a use that is planned.
+func (u *Use) input() *fsm.UseInput {
+	input := &fsm.UseInput{Digest: slices.Clone(u.Input), Scheme: string(u.Scheme)}
+	if u.Hash != 0 {
+		if input.Hash = api.HashName(u.Hash); input.Hash == "" {
+			input.Hash = u.Hash.String()
+		}
+	}
+	if u.Verb != fsm.Sign || u.Hash == 0 {
+		sum := sha256.Sum256(u.Input)
+		input.Digest = sum[:]
+	}
+	if len(u.Additional) > 0 {
+		sum := sha256.Sum256(u.Additional)
+		input.Additional = sum[:]
+	}
+	return input
+}
+
+// useOf returns the terms of an action by a caller. version is nil to enable or delete.
+func (r *Keys) useOf(caller local.Caller, key *fsm.Key, version *fsm.Version, action fsm.KeyAction) *fsm.KeyUse {
+	u := &fsm.KeyUse{Key: key.ID, Name: key.Name, Action: action, By: r.node.ActorOf(caller).Who}
+	if version != nil {
+		u.N, u.Material = version.N, version.Material.Fingerprint()
+	}
+	return u
+}
+
+// takeApproval returns nil if a use of a key with a rule may be done now. This node has then checked
+// the approvers' signatures itself, and the use is recorded in the log and counted on this disk.
+func (r *Keys) takeApproval(ctx context.Context, caller local.Caller, a *allowed, use *Use) error {
+	asked := r.useOf(caller, a.key, a.version, actions[use.Verb])
+	asked.Input = use.input()
+	view, row, err := r.awaitApproval(ctx, asked)
+	if err != nil {
+		return err
+	}
+	if view != a.view { // the key may have been disabled, or the caller removed, while this call waited
+		now, _, err := r.allow(ctx, caller, use, a.version.N)
+		if err != nil {
+			return err
+		}
+		*a = *now
+	}
+	o, err := r.rules.Approved(view, a.rule, row)
+	if err != nil {
+		return err
+	}
+	if o.Use == nil || !o.Use.Covers(asked) || asked.Material != a.version.Material.Fingerprint() {
+		return &fsm.Error{Code: fsm.NotAllowed, Message: fmt.Sprintf("ceremony %v permits something else", o.Ceremony)}
+	}
+	if !slices.Contains(row.Used, asked.Input.Sum()) {
+		ctx, cancel := local.WithProposeTime(ctx)
+		defer cancel()
+		if _, err := r.node.Propose(ctx, r.node.Command(caller, fsm.RequestID{}, &fsm.KeyUsed{Ceremony: row.ID, Input: *asked.Input})); err != nil {
+			return err
+		}
+	}
+	return r.rules.Count(o, fsm.OpenHash(row.Open), asked.Input)
+}
+
+// awaitApproval returns the ceremony that permits what is asked for, according to the state. If
+// there is none, it opens one. It waits for the approvals as long as the context's Asking says.
+func (r *Keys) awaitApproval(ctx context.Context, asked *fsm.KeyUse) (*fsm.View, *fsm.Ceremony, error) {
+	asking, _ := ctx.Value(askingKey{}).(Asking)
+	began, opened := time.Now(), false
+	for {
+		changed := r.node.Joined.Load().State.Changed()
+		view := r.node.View()
+		now := max(view.Time(), r.node.Now().UnixMilli())
+		row, o := findCeremony(view, asked, asking.Reason, now)
+		switch {
+		case row == nil && opened:
+			return nil, nil, &fsm.Error{Code: fsm.Expired, Message: fmt.Sprintf("the request to %s with key %s has ended without its approvals", asked.Action, asked.Name)}
+		case row == nil:
+			if err := r.openUse(ctx, asking, asked); err != nil {
+				return nil, nil, err
+			}
+			opened = true
+			continue
+		case row.Outcome == fsm.OutcomeDenied:
+			return nil, nil, &api.Error{Code: api.CodeNotAllowed, Message: fmt.Sprintf("ceremony %v was denied %s", row.ID, row.Detail),
+				Hint: "to ask again before it has expired, give another reason"}
+		case row.Approved != 0:
+			return view, row, nil
+		}
+		opened = true
+		left := time.Duration(row.Expires-now) * time.Millisecond
+		patience := asking.Wait - time.Since(began)
+		if patience <= 0 {
+			return nil, nil, unapproved(view, row, o, left)
+		}
+		timer := time.NewTimer(min(patience, left+time.Millisecond))
+		select {
+		case <-changed:
+		case <-timer.C:
+		case <-ctx.Done():
+			return nil, nil, ctx.Err()
+		case <-r.node.Ctx.Done():
+			return nil, nil, r.Ready()
+		}
+		timer.Stop()
+	}
+}
+
+// findCeremony returns the ceremony that decides about what is asked for: one that has recorded this
+// input, else an approved one, else one that waits for approvals of just this, else one that denied
+// it for the same reason. Ceremonies that have expired, or are of another rule, decide nothing.
+func findCeremony(view *fsm.View, asked *fsm.KeyUse, reason string, now int64) (found *fsm.Ceremony, terms *fsm.Open) {
+	cluster, _ := view.Cluster()
+	rule, best := view.Rule(asked.Name).Ref(), 0
+	for c := range view.Ceremonies() {
+		if c.Kind != fsm.CeremonyKeyUse || now > c.Expires {
+			continue
+		}
+		o, err := fsm.ParseOpen(c.Open)
+		if err != nil || o.Use == nil || !o.Use.Covers(asked) || rule == nil || *o.Rule != *rule ||
+			o.Govern.Number != cluster.Operators.Number || o.Incarnation != cluster.Incarnation {
+			continue
+		}
+		rank, open := 0, c.Outcome == fsm.OutcomeOpen
+		switch {
+		case (open || c.Outcome == fsm.OutcomeSuccess) && asked.Input != nil && slices.Contains(c.Used, asked.Input.Sum()):
+			rank = 5
+		case open && c.Approved != 0 && o.Use.Equal(asked):
+			rank = 4
+		case open && c.Approved != 0:
+			rank = 3
+		case open && o.Use.Equal(asked):
+			rank = 2
+		case c.Outcome == fsm.OutcomeDenied && o.Use.Equal(asked) && o.Reason == reason:
+			rank = 1
+		}
+		if rank > best {
+			found, terms, best = c, o, rank
+		}
+	}
+	return found, terms
+}
+
+// errDecided ends the opening of a ceremony, because the newest state has one for the same.
+var errDecided = errors.New("there is a ceremony already")
+
+// openUse opens the ceremony for what is asked for, unless another node has just done so.
+func (r *Keys) openUse(ctx context.Context, asking Asking, asked *fsm.KeyUse) error {
+	ctx, cancel := local.WithProposeTime(ctx)
+	defer cancel()
+	err := r.Open(ctx, asking, func(_ context.Context, view *fsm.View, o *fsm.Open) error {
+		if row, _ := findCeremony(view, asked, asking.Reason, max(view.Time(), r.node.Now().UnixMilli())); row != nil {
+			return errDecided
+		}
+		if o.Use, o.Rule = asked, view.Rule(asked.Name).Ref(); o.Rule == nil {
+			return &fsm.Error{Code: fsm.NotAllowed, Message: fmt.Sprintf("key %s needs approvals, and the log lacks its rule: see nodectl cluster status", asked.Name)}
+		}
+		return nil
+	})
+	if errors.Is(err, fsm.Exists) {
+		_, err = r.node.Consistent(ctx)
+	}
+	if errors.Is(err, errDecided) {
+		return nil
+	}
+	return err
+}
+
+// unapproved is the answer while a ceremony waits for approvals.
+func unapproved(view *fsm.View, row *fsm.Ceremony, o *fsm.Open, left time.Duration) error {
+	return &api.Error{
+		Code:    api.CodeUnapproved,
+		Message: fmt.Sprintf("to %s, key %s needs the approval of %s: ceremony %v has %d so far", o.Use.Action, o.Use.Name, view.Rule(o.Use.Name).Rule, row.ID, len(row.Approvals)),
+		Hint:    fmt.Sprintf("approvers run nodectl ceremony approve %v; then send the same request again", row.ID),
+		Pending: &api.Pending{Ceremony: row.ID.String(), Approvals: len(row.Approvals), Needed: o.Rule.Approvals, SecondsLeft: int64(left / time.Second)},
+	}
+}
+
+// ApproveChange returns nil if the rule of a key does not stand against a command. Otherwise it
+// asks for the approvals to enable or delete the key. The state checks and uses them up.
+func (r *Keys) ApproveChange(ctx context.Context, caller local.Caller, command fsm.Command) error {
+	var asked fsm.KeyUse
+	switch b := command.Body.(type) {
+	case *fsm.KeyState:
+		asked = fsm.KeyUse{Name: b.Name, N: b.Version, Action: fsm.ActionEnable}
+	case *fsm.KeyDelete:
+		asked = fsm.KeyUse{Name: b.Name, N: b.Version, Action: fsm.ActionDelete, After: b.After}
+	}
+	view := r.node.View()
+	key, ok := view.Key(asked.Name)
+	if !ok || !view.Rule(asked.Name).Demands() {
+		return nil
+	}
+	command.Time = r.node.Now().UnixMilli()
+	if !errors.Is(fsm.Validate(view, command), fsm.Unapproved) {
+		return nil // it is allowed, was done before, or is refused for another reason
+	}
+	asked.Key, asked.By = key.ID, r.node.ActorOf(caller).Who
+	_, _, err := r.awaitApproval(ctx, &asked)
+	return err
+}

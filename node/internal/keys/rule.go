@@ -1,0 +1,69 @@
+package keys
+
+import (
+	"bytes"
+	"context"
+	"slices"
+
+	"github.com/keycustodian/keycustodian/fsm"
+	"github.com/keycustodian/keycustodian/node/internal/local"
+)
+
+// RuleTerms returns the function that writes into an Open which rule a key is to have. approvers are
+// names of operators; none are all. With 0 approvals the rule is removed.
+func (r *Keys) RuleTerms(ctx context.Context, name string, approvals int, approvers []string) (func(context.Context, *fsm.View, *fsm.Open) error, error) {
+	if err := r.Ready(); err != nil {
+		return nil, err
+	}
+	if err := r.node.AwaitVersion(ctx, fsm.KindKeyUsed, "rules of keys"); err != nil {
+		return nil, err
+	}
+	return func(_ context.Context, view *fsm.View, o *fsm.Open) error {
+		cluster, _ := view.Cluster()
+		rule := fsm.KeyRule{Approvals: approvals}
+		for _, approver := range approvers {
+			i := slices.IndexFunc(cluster.Operators.Operators, func(o fsm.Operator) bool { return o.Name == approver })
+			if i < 0 {
+				return local.NotFound("no operator is called %s: approvers are operators", local.Quoted(approver))
+			}
+			rule.Approvers = append(rule.Approvers, cluster.Operators.Operators[i])
+		}
+		if len(approvers) == 0 && approvals != 0 {
+			rule.Approvers = slices.Clone(cluster.Operators.Operators)
+		}
+		slices.SortFunc(rule.Approvers, func(a, b fsm.Operator) int {
+			x, y := a.Fingerprint(), b.Fingerprint()
+			return bytes.Compare(x[:], y[:])
+		})
+		o.Change, o.Rule = &fsm.RuleChange{Name: name, Rule: rule}, view.Rule(name).Ref()
+		return nil
+	}, nil
+}
+
+// UsesTerms returns the function that writes into an Open that a caller may use a key with count
+// inputs of its own choice.
+func (r *Keys) UsesTerms(caller local.Caller, ref string, verb fsm.Verbs, count int) (func(context.Context, *fsm.View, *fsm.Open) error, error) {
+	if err := r.Ready(); err != nil {
+		return nil, err
+	}
+	action, ok := actions[verb]
+	if !ok || count < 1 || count > fsm.MaxUses {
+		return nil, local.BadRequest("approvals are for 1 to %d uses of one kind: sign, decrypt, derive or mac", fsm.MaxUses)
+	}
+	name, number, err := SplitVersion(ref)
+	if err != nil {
+		return nil, err
+	}
+	return func(_ context.Context, view *fsm.View, o *fsm.Open) error {
+		key, version, err := r.lookUp(view, caller, &Use{Key: name, Verb: verb}, number)
+		if err != nil {
+			return err
+		}
+		if !view.Rule(name).Demands() {
+			return &fsm.Error{Code: fsm.WrongState, Message: "key " + name + " needs no approvals"}
+		}
+		o.Use, o.Rule = r.useOf(caller, key, version, action), view.Rule(name).Ref()
+		o.Use.Count = count
+		return nil
+	}, nil
+}
