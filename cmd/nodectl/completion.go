@@ -62,6 +62,7 @@ func firstArgument(use string) (word string, many bool) {
 func argumentCompleters() map[string]completer {
 	return map[string]completer{
 		"key NAME":                  keysOrVersions,
+		"rule NAME":                 keyNames,
 		"key rotate":                keyNames,
 		"key labels":                keyNames,
 		"key destroy-except":        awaitedVersions,

@@ -73,6 +73,8 @@ docs/agent.md has a recipe for each program.`,
 	flags.StringVar(&o.kmsKey, "kms-key", "", "AES `KEY` with which Kubernetes encrypts; opens the socket kms")
 	flags.StringVar(&o.listen, "listen", "", "`HOST:PORT` on loopback for Vault's clients that cannot use a socket; they need the token in the file vault-token")
 	flags.StringVar(&o.metrics, "metrics", "", "`HOST:PORT` for Prometheus")
+	flags.BoolVar(&a.Approval.Wait, "wait", false, "let programs wait for the approvals that a key needs; else their calls fail until those are given")
+	flags.StringVar(&a.Approval.Reason, "reason", "", "`TEXT` for the approvers of such calls")
 	flags.BoolVar(&o.env, "env", false, "print the variables of the agent that runs in --dir")
 	flags.BoolVar(&o.stdio, "stdio", false, "speak p11-kit's protocol on standard input and output, for \"remote: |nodectl agent --stdio\" in a module file of p11-kit")
 	return c
@@ -143,6 +145,9 @@ func runAgent(ctx context.Context, a *cli.App, o agentOptions, command []string)
 
 // agentClient connects as the client whose rights the programs get.
 func agentClient(ctx context.Context, a *cli.App, o agentOptions, uses *useLog) (*cli.Session, *served, error) {
+	a.Approval.Progress = func(p api.Pending) {
+		uses.logger.Warn("a call waits for approvals: nodectl ceremony approve "+p.Ceremony, "approvals", p.Approvals, "needed", p.Needed)
+	}
 	s, err := a.Connect(ctx)
 	if err != nil {
 		return nil, nil, err

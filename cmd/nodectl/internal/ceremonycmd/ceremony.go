@@ -169,6 +169,10 @@ func lookAt(c api.Ceremony) string {
 // approveOwn signs the caller's approval.
 func approveOwn(ctx context.Context, s *cli.Session, opened api.Ceremony) (api.Ceremony, error) {
 	approved, err := sign(ctx, s, api.CeremonyApprove, fsm.DomainApproval, opened)
+	if opened.Kind == fsm.CeremonyKeyRule.String() && errors.Is(err, &api.Error{Code: api.CodeNotAllowed}) {
+		s.App.Say("%v: its approvers run nodectl ceremony approve %s", err, opened.ID)
+		return opened, nil
+	}
 	if err != nil {
 		return opened, err
 	}
@@ -254,15 +258,20 @@ func FindCeremony(ctx context.Context, s *cli.Session, id string) (api.Ceremony,
 }
 
 func ceremonyApprove(a *cli.App) *cobra.Command {
+	var file string
 	c := &cobra.Command{
 		Use: "approve ID", Short: "show a ceremony, and sign it",
 		Long: `Shows what the ceremony is for and what it changes, read from the exact bytes that
 are signed, and then signs them with your key. Shares move only when enough
-operators have signed.`,
-		Example: "  nodectl ceremony list\n  nodectl ceremony approve 74415eeb",
+operators have signed.
+
+For the use of a key, give your own copy of the input with --file: the file that is
+signed, the ciphertext, or the peer's public key. If it differs, nothing is signed.`,
+		Example: "  nodectl ceremony list\n  nodectl ceremony approve 74415eeb\n  nodectl ceremony approve 74415eeb --file release.tar",
 		Args:    cobra.ExactArgs(1),
-		RunE:    func(c *cobra.Command, args []string) error { return decide(a, c, args[0], true) },
+		RunE:    func(c *cobra.Command, args []string) error { return decide(a, c, args[0], true, file) },
 	}
+	c.Flags().StringVar(&file, "file", "", "approve only if this `FILE` is the input that the key is used for")
 	c.Flags().BoolVar(&a.Yes, "yes", false, "do not ask")
 	return c
 }
@@ -271,13 +280,14 @@ func ceremonyDeny(a *cli.App) *cobra.Command {
 	c := &cobra.Command{
 		Use: "deny ID", Short: "show a ceremony, and sign against it: it ends", Args: cobra.ExactArgs(1),
 		Example: "  nodectl ceremony deny 74415eeb",
-		RunE:    func(c *cobra.Command, args []string) error { return decide(a, c, args[0], false) },
+		RunE:    func(c *cobra.Command, args []string) error { return decide(a, c, args[0], false, "") },
 	}
 	c.Flags().BoolVar(&a.Yes, "yes", false, "do not ask")
 	return c
 }
 
-func decide(a *cli.App, c *cobra.Command, id string, approve bool) error {
+// decide shows a ceremony, and signs for or against it. file, if not empty, must be its input.
+func decide(a *cli.App, c *cobra.Command, id string, approve bool, file string) error {
 	return a.InSession(c, func(ctx context.Context, s *cli.Session) error {
 		found, err := FindCeremony(ctx, s, id)
 		if err != nil {
@@ -302,6 +312,13 @@ func decide(a *cli.App, c *cobra.Command, id string, approve bool) error {
 			}
 			if err := checkExpired(o, clockSlack); err != nil {
 				return cli.Hint("open another one; if this one should have time left, set the clock that is wrong", fmt.Errorf("%w. Clocks: %s", err, clocks(ctx, s)))
+			}
+			if file != "" {
+				if err := compareFile(ctx, a, o, file); err != nil {
+					return err
+				}
+			} else if o.Use != nil && o.Use.Input != nil {
+				a.Say("note: the input was not compared with a copy of your own: --file FILE does that")
 			}
 		}
 		if approve || a.Asked() { // a script may deny without --yes: that gives nothing away

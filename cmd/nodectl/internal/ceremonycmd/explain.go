@@ -172,6 +172,16 @@ func explain(ctx context.Context, s *cli.Session, out io.Writer, c api.Ceremony)
 	if o.Export != nil {
 		explainExport(ctx, s, w, o.Export)
 	}
+	if o.Use != nil {
+		explainUse(ctx, s, w, o.Use)
+	}
+	if o.Change != nil {
+		set, err := PIN(ctx, s)
+		if err != nil {
+			return err
+		}
+		explainRule(w, set, o)
+	}
 	if o.Kind == fsm.CeremonyDrill {
 		cli.Row(w, "blobs to prove", o.Sample)
 	}
@@ -296,6 +306,10 @@ func purposeOf(k fsm.CeremonyKind) string {
 		return "export: write the DKEK into share files, all of which are needed"
 	case fsm.CeremonyKeyExport:
 		return "key-export: hand out one wrapped key"
+	case fsm.CeremonyKeyUse:
+		return "key-use: let one caller do something with a key that needs approvals"
+	case fsm.CeremonyKeyRule:
+		return "key-rule: change who must approve what is done with a key"
 	}
 	return k.String()
 }

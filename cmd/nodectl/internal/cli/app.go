@@ -40,11 +40,12 @@ type App struct {
 	Output                         string // "text" or "json"
 	timeout                        time.Duration
 	Yes                            bool
-	Unasked                        bool          // nothing may be asked on a terminal
-	Trusting                       bool          // believes a node about which members are gone
-	Request                        string        // --request-id
-	repeatable                     bool          // the command has that flag
-	Slow                           time.Duration // an operation that takes longer prints what it does; 0 is a second
+	Unasked                        bool            // nothing may be asked on a terminal
+	Trusting                       bool            // believes a node about which members are gone
+	Request                        string          // --request-id
+	repeatable                     bool            // the command has that flag
+	Approval                       client.Approval // how approvals are asked for
+	Slow                           time.Duration   // an operation that takes longer prints what it does; 0 is a second
 }
 
 // Run runs one command line and returns the exit code.

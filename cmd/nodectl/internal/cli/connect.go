@@ -86,6 +86,7 @@ func (a *App) Connect(ctx context.Context) (*Session, error) {
 	if addresses != nil {
 		config.Addresses = addresses
 	}
+	config.Approval = a.Approval
 	if !socket {
 		if s.Signer, err = a.LoadKey(ctx); err != nil {
 			return nil, err
@@ -121,6 +122,9 @@ func (s *Session) OperatorKey(ctx context.Context) (crypto.Signer, error) {
 
 // Call sends a request. If the answer takes its time, Call says so on stderr.
 func (s *Session) Call(ctx context.Context, name string, request, response any) error {
+	if s.App.Approval.Wait { // it shows its own progress
+		return s.Wait(ctx, name, request, response)
+	}
 	done := s.App.Busy(Doing(name))
 	answer, err := s.Do(ctx, name, request, response)
 	done()

@@ -36,6 +36,7 @@ func RouteTexts() map[string]string {
 		api.KeyList: "listing keys", api.KeyShow: "asking for the key", api.KeyPublic: "asking for the public key",
 		api.KeyCreate: "making the key", api.KeyImport: "importing the key", api.KeyExport: "opening the ceremony", api.KeyFetch: "fetching the wrapped key", api.KeyRotate: "adding a version", api.KeyEnable: "enabling the key", api.KeyDisable: "disabling the key",
 		api.KeyDelete: "deleting the key", api.KeyUndelete: "calling the deletion off", api.KeyLabels: "replacing the labels",
+		api.KeyRuleList: "asking for the rules", api.KeyRuleSet: "opening the ceremony", api.KeyUses: "opening the ceremony",
 		api.KeyDestroyExcept: "waiving the confirmation",
 		api.KeySign:          "signing", api.KeyVerify: "verifying", api.KeyEncrypt: "encrypting", api.KeyDecrypt: "decrypting",
 		api.KeyDerive: "agreeing on the secret", api.KeyMAC: "making the MAC",

@@ -43,7 +43,7 @@ func (s *Session) FollowTo(ctx context.Context, c api.Ceremony, state string) (a
 		var next api.Ceremony
 		query := api.CeremonyQuery{ID: c.ID, After: c.Revision, WaitSeconds: waitSeconds}
 		if err := s.Wait(ctx, api.CeremonyShow, query, &next); err != nil {
-			if !passing(err) || time.Since(heard) > patience {
+			if !Passing(err) || time.Since(heard) > patience {
 				return c, Hint("the ceremony goes on without you: nodectl ceremony show "+c.ID, err)
 			}
 			line.Show("waiting for a node that answers")
@@ -84,7 +84,7 @@ func (s *Session) FollowOn(ctx context.Context, c api.Ceremony) error {
 		if err := Pause(ctx, time.Second); err != nil {
 			return err
 		}
-		if err := s.Wait(ctx, api.CeremonyShow, api.CeremonyQuery{ID: c.ID}, &c); err != nil && !passing(err) {
+		if err := s.Wait(ctx, api.CeremonyShow, api.CeremonyQuery{ID: c.ID}, &c); err != nil && !Passing(err) {
 			return err
 		}
 	}
@@ -92,9 +92,9 @@ func (s *Session) FollowOn(ctx context.Context, c api.Ceremony) error {
 	return err
 }
 
-// passing reports whether an error may pass if nodectl waits: a leader is being elected, or a
+// Passing reports whether an error may pass if nodectl waits: a leader is being elected, or a
 // node restarts.
-func passing(err error) bool {
+func Passing(err error) bool {
 	var said *api.Error
 	var silent *client.UnreachableError
 	if errors.As(err, &said) {

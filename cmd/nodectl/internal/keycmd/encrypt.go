@@ -158,16 +158,27 @@ func decrypt(ctx context.Context, a *cli.App, request api.DecryptRequest) (respo
 		a.Say("note: it was encrypted with OAEP and SHA-1")
 		return response, nil
 	}
+	if isUnapproved(legacy) {
+		return response, legacy
+	}
 	request.Hash, request.Scheme = "", api.SchemePKCS1v15
-	if len(request.Additional) == 0 && s.Call(ctx, api.KeyDecrypt, request, &response) == nil {
-		a.Say("note: it was encrypted with PKCS #1 v1.5, which does not show whether it was changed")
-		return response, nil
+	if len(request.Additional) == 0 {
+		err := s.Call(ctx, api.KeyDecrypt, request, &response)
+		if err == nil {
+			a.Say("note: it was encrypted with PKCS #1 v1.5, which does not show whether it was changed")
+		}
+		if err == nil || isUnapproved(err) {
+			return response, err
+		}
 	}
 	if errors.Is(legacy, &api.Error{Code: api.CodeNotAllowed}) {
 		failed = cli.Hint("it was changed, or belongs to another key, version (NAME@2) or --aad; if openssl made it with OAEP, make it again with -pkeyopt rsa_oaep_md:sha256, since SHA-1 needs a key with the legacy permission", failed)
 	}
 	return response, failed
 }
+
+// isUnapproved reports whether a try waits for approvals: each scheme needs its own.
+func isUnapproved(err error) bool { return errors.Is(err, &api.Error{Code: api.CodeUnapproved}) }
 
 func keyDerive(a *cli.App) *cobra.Command {
 	var peer, out string

@@ -20,11 +20,12 @@ import (
 func KeyCommand(a *cli.App) *cobra.Command {
 	return cli.Noun("key", "keys: make, use, rotate, destroy",
 		a.Repeats(keyCreate(a)), a.Repeats(keyImport(a)), keyImportBackup(a), keyExport(a), keyList(a), keyShow(a), keyPublic(a),
-		keySign(a), keyVerify(a), keyEncrypt(a), keyDecrypt(a), keyDerive(a), keyMAC(a),
+		a.Asks(keySign(a)), keyVerify(a), keyEncrypt(a), a.Asks(keyDecrypt(a)), a.Asks(keyDerive(a)), a.Asks(keyMAC(a)),
+		keyRule(a), keyRequest(a),
 		a.Repeats(keyChange(a, "rotate", "add a version and make it the newest", api.KeyRotate)),
 		a.Repeats(keyChange(a, "disable", "keep a key, or one version, from being used", api.KeyDisable)),
-		a.Repeats(keyChange(a, "enable", "let it be used again", api.KeyEnable)),
-		a.Repeats(keyDelete(a)), a.Repeats(keyChange(a, "undelete", "call off a deletion that waits", api.KeyUndelete)),
+		a.Asks(a.Repeats(keyChange(a, "enable", "let it be used again", api.KeyEnable))),
+		a.Asks(a.Repeats(keyDelete(a))), a.Repeats(keyChange(a, "undelete", "call off a deletion that waits", api.KeyUndelete)),
 		a.Repeats(keyLabels(a)), a.Repeats(keyDestroyExcept(a)))
 }
 

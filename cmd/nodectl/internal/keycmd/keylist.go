@@ -25,6 +25,9 @@ func showKey(a *cli.App, key api.Key) error {
 		if len(key.Clients) > 0 {
 			cli.Row(w, "clients", "only "+strings.Join(key.Clients, ", "))
 		}
+		if key.Rule != nil {
+			cli.Row(w, "approvals", ruleText(key.Rule))
+		}
 		cli.Row(w, "copies", key.Copies)
 		cli.Row(w, "created", cli.When(key.CreatedAt))
 		for _, v := range key.Versions {

@@ -143,7 +143,10 @@ func keySign(a *cli.App) *cobra.Command {
 		Use: "sign NAME (--in FILE | --digest HEX) --out SIG", Short: "sign a file or a digest",
 		Long: `Signs with the newest version, or with NAME@2. ECDSA signatures are ASN.1 DER, RSA
 ones PKCS#1 v1.5 or, with --pss, PSS with a salt as long as the hash. Ed25519
-signs the file itself, up to 256 KiB, and refuses --hash.`,
+signs the file itself, up to 256 KiB, and refuses --hash.
+
+If the key needs approvals (key rule), this opens a ceremony with the digest, the
+reason and who asked. The same command succeeds once it is approved.`,
 		Example: `  nodectl key sign tables-2026 --in release.tar --out release.sig
   nodectl key public tables-2026 > tables.pub
   openssl dgst -sha256 -verify tables.pub -signature release.sig release.tar`,

@@ -1,0 +1,258 @@
+package keycmd
+
+import (
+	"context"
+	"crypto/rand"
+	"fmt"
+	"io"
+	"slices"
+	"strings"
+	"time"
+
+	"github.com/spf13/cobra"
+
+	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/ceremonycmd"
+	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/cli"
+	"github.com/keycustodian/keycustodian/fsm"
+	"github.com/keycustodian/keycustodian/node/api"
+	"github.com/keycustodian/keycustodian/node/client"
+)
+
+func keyRule(a *cli.App) *cobra.Command {
+	return cli.Noun("rule", "keys that need people's approval", ruleSet(a), ruleShow(a), ruleList(a), ruleRemove(a))
+}
+
+func ruleSet(a *cli.App) *cobra.Command {
+	var request api.KeyRuleRequest
+	var f ceremonycmd.CeremonyFlags
+	c := &cobra.Command{
+		Use: "set NAME --approvals NUMBER", Short: "let a key need approvals, or change whose", Args: cobra.ExactArgs(1),
+		Long: `Opens the ceremony that gives a key a rule. From then on each signature, decryption,
+key agreement and MAC needs the approvals, and so do its export, its deletion,
+enabling it, and a change of the rule. The operators approve the first rule.
+
+Set the rule before the key is created: it then never exists without one.
+
+If fewer approvers than NUMBER still have their keys, nobody can use the key or
+change its rule any more. So name more approvers than must approve.`,
+		Example: `  nodectl key rule set root-ca --approvals 2
+  nodectl key rule set root-ca --approvals 2 --approvers alice,bob,carol`,
+		RunE: func(c *cobra.Command, args []string) error {
+			if request.Approvals < 1 {
+				return cli.Hint("nodectl key rule remove takes a rule away", cli.Usage("--approvals is 1 or more"))
+			}
+			request.Key = args[0]
+			return changeRule(a, c, request, f)
+		},
+	}
+	c.Flags().IntVar(&request.Approvals, "approvals", 0, "`NUMBER` of approvers who must sign")
+	c.Flags().StringSliceVar(&request.Approvers, "approvers", nil, "`NAMES` of the operators who may; else all present operators")
+	c.MarkFlagRequired("approvals")
+	f.Add(c)
+	return c
+}
+
+func ruleRemove(a *cli.App) *cobra.Command {
+	var f ceremonycmd.CeremonyFlags
+	c := &cobra.Command{
+		Use: "remove NAME", Short: "let a key be used without approvals again", Args: cobra.ExactArgs(1),
+		Long:    "Opens the ceremony that removes the rule of a key. It needs the approvals that the rule demands.",
+		Example: `  nodectl key rule remove root-ca --reason "retired"`,
+		RunE: func(c *cobra.Command, args []string) error {
+			return changeRule(a, c, api.KeyRuleRequest{Key: args[0]}, f)
+		},
+	}
+	f.Add(c)
+	return c
+}
+
+// changeRule opens the ceremony, and signs it if it has the approvers that the cluster file has
+// under these names.
+func changeRule(a *cli.App, c *cobra.Command, request api.KeyRuleRequest, f ceremonycmd.CeremonyFlags) error {
+	if err := CheckKeyName(request.Key); err != nil {
+		return err
+	}
+	request.CeremonyTerms = f.Terms()
+	var want fsm.KeyRule
+	err := a.InSession(c, func(ctx context.Context, s *cli.Session) error {
+		set, err := ceremonycmd.PIN(ctx, s)
+		if err == nil {
+			want, err = wantedRule(a, set, request)
+		}
+		return err
+	})
+	if err != nil {
+		return err
+	}
+	return ceremonycmd.RunCeremony(a, c, api.KeyRuleSet, request, f, func(_ *cli.Session, o *fsm.Open) error {
+		if err := ceremonycmd.WantKind(o, fsm.CeremonyKeyRule); err != nil {
+			return err
+		}
+		same := func(x, y fsm.Operator) bool { return x.Name == y.Name && x.Fingerprint() == y.Fingerprint() }
+		if got := o.Change.Rule; o.Change.Name != request.Key || got.Approvals != want.Approvals || !slices.EqualFunc(got.Approvers, want.Approvers, same) {
+			return fmt.Errorf("the node proposes another rule than you asked for: %.200s for key %.128s", got, o.Change.Name)
+		}
+		return nil
+	})
+}
+
+// wantedRule returns the rule that a request leads to, and warns of its risks.
+func wantedRule(a *cli.App, set fsm.OperatorSet, request api.KeyRuleRequest) (fsm.KeyRule, error) {
+	rule := fsm.KeyRule{Approvals: request.Approvals}
+	if rule.Approvals == 0 {
+		return rule, nil
+	}
+	for i, name := range request.Approvers {
+		if !slices.ContainsFunc(set.Operators, func(o fsm.Operator) bool { return o.Name == name }) {
+			return rule, cli.Hint("approvers are operators: see nodectl operator list", fmt.Errorf("%.80q is no operator", name))
+		}
+		if slices.Contains(request.Approvers[:i], name) {
+			return rule, cli.Usage("approver %s is named twice", name)
+		}
+	}
+	for _, o := range set.Operators {
+		if len(request.Approvers) == 0 || slices.Contains(request.Approvers, o.Name) {
+			rule.Approvers = append(rule.Approvers, o)
+		}
+	}
+	if rule.Approvals > len(rule.Approvers) {
+		return rule, cli.Hint("name more approvers; nodectl operator add adds operators", fmt.Errorf("%d approvals cannot come from %d approvers", rule.Approvals, len(rule.Approvers)))
+	}
+	a.Say("key %s needs from then on: %s", request.Key, rule)
+	if rule.Approvals == len(rule.Approvers) {
+		a.Say("warning: all approvers must sign: if one of them loses their key, nobody can use %s or change its rule", request.Key)
+	}
+	if rule.Approvals > set.Approvals {
+		a.Say("warning: %d of the operators can take the DKEK, and with it this key: nodectl operator policy --approvals %d", set.Approvals, rule.Approvals)
+	}
+	return rule, nil
+}
+
+// ruleText is "2 of alice, bob, carol".
+func ruleText(rule *api.KeyRule) string {
+	var names []string
+	for _, o := range rule.Approvers {
+		if slices.Contains(rule.Former, o.Name) {
+			o.Name += " (no longer an operator)"
+		}
+		names = append(names, o.Name)
+	}
+	slices.Sort(names)
+	return fmt.Sprintf("%d of %s", rule.Approvals, strings.Join(names, ", "))
+}
+
+func ruleList(a *cli.App) *cobra.Command {
+	return &cobra.Command{
+		Use: "list", Short: "list the keys that need approvals", Args: cobra.NoArgs,
+		Example: "  nodectl key rule list",
+		RunE: func(c *cobra.Command, _ []string) error {
+			ctx, cancel := a.Context(c)
+			defer cancel()
+			var list api.KeyRules
+			if err := a.Ask(ctx, api.KeyRuleList, api.KeyRuleQuery{}, &list); err != nil {
+				return err
+			}
+			return a.Show(list, func(w io.Writer) {
+				cli.Row(w, "KEY", "APPROVALS")
+				for _, rule := range list.Rules {
+					cli.Row(w, rule.Key, ruleText(&rule))
+				}
+			})
+		},
+	}
+}
+
+func ruleShow(a *cli.App) *cobra.Command {
+	return &cobra.Command{
+		Use: "show NAME", Short: "show the rule of a key, and which nodes have pinned it", Args: cobra.ExactArgs(1),
+		Long: `Shows the rule of a key, and asks each node whether it has pinned that rule with all
+versions of the key. Such a node keeps to the rule whatever a leader writes into the
+log. Look at this after a rule was set, a key was created or rotated, or a node has joined.`,
+		Example: "  nodectl key rule show root-ca",
+		RunE: func(c *cobra.Command, args []string) error {
+			ctx, cancel := a.Context(c)
+			defer cancel()
+			if err := CheckKeyName(args[0]); err != nil {
+				return err
+			}
+			var list api.KeyRules
+			if err := a.Ask(ctx, api.KeyRuleList, api.KeyRuleQuery{Key: args[0]}, &list); err != nil {
+				return err
+			}
+			if len(list.Rules) == 0 {
+				return cli.Hint("nodectl key rule list shows those that have one", fmt.Errorf("key %s has no rule", args[0]))
+			}
+			rule := &list.Rules[0]
+			return a.Show(rule, func(w io.Writer) {
+				cli.Row(w, "key", rule.Key)
+				cli.Row(w, "approvals", ruleText(rule))
+				for _, o := range rule.Approvers {
+					cli.Row(w, "  approver", o.Name+" "+o.Fingerprint)
+				}
+				cli.Row(w, "pinned at", strings.Join(rule.Pinned, ", "))
+				if len(rule.NotPinned) > 0 {
+					cli.Row(w, "NOT CONFIRMED BY", strings.Join(rule.NotPinned, ", "))
+				}
+			})
+		},
+	}
+}
+
+func keyRequest(a *cli.App) *cobra.Command {
+	var request api.KeyUsesRequest
+	var f ceremonycmd.CeremonyFlags
+	c := &cobra.Command{
+		Use: "request NAME --count NUMBER", Short: "ask for approval of several uses of a key", Args: cobra.ExactArgs(1),
+		Long: `Opens a ceremony that permits you to use a key with NUMBER inputs of your choice,
+until it expires. It is for programs that sign what approvers cannot see
+beforehand. For a single known input, use the key: key sign asks for its approval.`,
+		Example: `  nodectl key request release --count 20 --expires 2h --reason "1.4" --wait`,
+		RunE: func(c *cobra.Command, args []string) error {
+			if err := checkKey(args[0]); err != nil {
+				return err
+			}
+			if err := f.Validate(); err != nil {
+				return err
+			}
+			request.Key, request.CeremonyTerms = args[0], f.Terms()
+			return a.InSession(c, func(ctx context.Context, s *cli.Session) error { return requestUses(ctx, s, request, f.Waits()) })
+		},
+	}
+	c.Flags().IntVar(&request.Count, "count", 0, "`NUMBER` of different inputs, up to 1000")
+	c.Flags().StringVar((*string)(&request.Verb), "for", string(api.VerbSign), "`USE`: sign, decrypt, derive or mac")
+	c.MarkFlagRequired("count")
+	f.Add(c)
+	c.Flags().MarkHidden("clocks-apart") // nothing is signed here
+	c.Flags().Lookup("wait").Usage = "wait until it is approved, with progress"
+	return c
+}
+
+// requestUses opens the ceremony. A client may not read ceremonies, so it follows its own by
+// repeating the request.
+func requestUses(ctx context.Context, s *cli.Session, request api.KeyUsesRequest, wait bool) error {
+	var id [16]byte
+	rand.Read(id[:])
+	ctx = client.WithRequestID(ctx, id)
+	var c api.Ceremony
+	if err := s.Call(ctx, api.KeyUses, request, &c); err != nil {
+		return err
+	}
+	s.App.Say("opened ceremony %s, until %s: approvers run nodectl ceremony approve %[1]s", c.ID, cli.When(c.ExpiresAt))
+	line := s.App.ProgressLine()
+	for wait && c.State == api.CeremonyOpen {
+		line.Show(fmt.Sprintf("waiting for approvals, %d of %d", len(c.Approvals), c.Needed))
+		err := cli.Pause(ctx, time.Second)
+		if err == nil {
+			err = s.Wait(ctx, api.KeyUses, request, &c)
+		}
+		if err != nil && (!cli.Passing(err) || time.Now().After(c.ExpiresAt)) {
+			line.End()
+			return cli.Hint("the ceremony goes on without you", err)
+		}
+	}
+	line.End()
+	if c.State == api.CeremonyFailed {
+		return fmt.Errorf("ceremony %s ended: %s %s", c.ID, c.Outcome, c.Detail)
+	}
+	return s.App.Show(c, func(w io.Writer) { cli.Row(w, c.ID) })
+}
