@@ -80,7 +80,7 @@ groups:
         annotations:
           summary: "the custodians have keys, and no backup of the last two days: nodectl cluster backup, or set backup-dir"
       - alert: CustodiansWarn # of what no other alarm is for
-        expr: max by (topic) (keycustodian_warnings{topic=~"shared|lost|restore|restored|reshare|drill|ceremony|removal|replaced|weak_keys|backup|certificate"}) > 0
+        expr: max by (topic) (keycustodian_warnings{topic=~"shared|lost|restore|restored|reshare|drill|ceremony|removal|replaced|weak_keys|backup|rule|certificate"}) > 0
         for: 30m
         annotations:
           summary: "the custodians warn of \"{{ $labels.topic }}\": nodectl cluster diagnose says what it is and what mends it"
