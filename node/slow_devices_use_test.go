@@ -19,6 +19,7 @@ import (
 	"github.com/keycustodian/keycustodian/hsm/hsmtest"
 	"github.com/keycustodian/keycustodian/node"
 	"github.com/keycustodian/keycustodian/node/api"
+	"github.com/keycustodian/keycustodian/node/nodetest"
 )
 
 func equalDevices(n int, takes time.Duration) (devices []*slowDevice) {
@@ -90,6 +91,10 @@ func TestDevicesShareEveryOperation(t *testing.T) {
 		m := l.Members[0]
 		l.create(m, "a", hsm.AES256)
 		l.everywhere("a")
+		if _, err := m.CreateKey(t.Context(), node.KeySpec{Name: "r", Type: hsm.RSA2048, Usage: fsm.Encrypt | fsm.Decrypt}); err != nil {
+			t.Fatal(err)
+		}
+		l.everywhere("r")
 		use := func(u node.KeyUse) func() ([]byte, error) {
 			return func() ([]byte, error) {
 				used, err := m.UseKey(t.Context(), m.Self(), u)
@@ -97,6 +102,10 @@ func TestDevicesShareEveryOperation(t *testing.T) {
 			}
 		}
 		sealed, err := use(node.KeyUse{Key: "a", Verb: fsm.Encrypt, Input: []byte("value")})()
+		if err != nil {
+			t.Fatal(err)
+		}
+		encrypted, err := use(node.KeyUse{Key: "r", Verb: fsm.Encrypt, Input: []byte("value"), Hash: crypto.SHA256})()
 		if err != nil {
 			t.Fatal(err)
 		}
@@ -111,6 +120,7 @@ func TestDevicesShareEveryOperation(t *testing.T) {
 		for what, do := range map[string]func() ([]byte, error){
 			"encrypt": use(node.KeyUse{Key: "a", Verb: fsm.Encrypt, Input: []byte("value")}),
 			"decrypt": use(node.KeyUse{Key: "a", Verb: fsm.Decrypt, Input: sealed}),
+			"RSA":     use(node.KeyUse{Key: "r", Verb: fsm.Decrypt, Input: encrypted, Hash: crypto.SHA256}),
 			"derive":  use(node.KeyUse{Key: "k", Verb: fsm.Derive, Input: public}),
 			"MAC":     use(node.KeyUse{Key: "a", Verb: fsm.MAC, Input: []byte("message")}),
 			"random":  func() ([]byte, error) { return m.Random(t.Context(), 32) },
@@ -158,6 +168,9 @@ func TestDevicesShareABatch(t *testing.T) {
 		if _, err := remote.Do(t.Context(), api.KeySign, request, &response); err != nil {
 			t.Fatal(err)
 		}
+		if len(response.Signatures) != len(request.Inputs) {
+			t.Fatalf("%d signatures of %d digests", len(response.Signatures), len(request.Inputs))
+		}
 		took, could := time.Since(began), api.MaxInputs*takes/5
 		t.Logf("%v, %d uses", took, uses()-before)
 		if took > could*100/95 {
@@ -175,5 +188,84 @@ func TestDevicesShareABatch(t *testing.T) {
 				t.Fatalf("signature %d: %v", i, err)
 			}
 		}
+	})
+}
+
+// blockwise is a device that takes its time for each block of a value, as a card does with AES-GCM.
+type blockwise struct{ *slowDevice }
+
+func (d blockwise) open(context.Context) (hsm.Device, error) { return d, nil }
+
+func (d blockwise) Seal(ctx context.Context, slot hsm.Slot, plaintext, additional []byte) ([]byte, error) {
+	d.places <- struct{}{}
+	defer func() { <-d.places }()
+	d.uses.Add(1)
+	time.Sleep(time.Duration(len(plaintext)/16+2) * d.takes)
+	return d.Device.Seal(ctx, slot, plaintext, additional)
+}
+
+// A long value among short ones takes a card much longer. That does not make the card late, so no
+// other card encrypts the value too.
+func TestALongValueIsEncryptedOnce(t *testing.T) {
+	t.Parallel()
+	in(t, func(t *testing.T) {
+		devices := equalDevices(3, 30*time.Millisecond)
+		l := startKeys(t, len(devices), nodetest.Options{Plug: func(member int) nodetest.Opener { return blockwise{devices[member]}.open }})
+		m := l.Members[0]
+		l.create(m, "a", hsm.AES256)
+		l.everywhere("a")
+		sizes := []int{16, 16, 16, 16, 16, 16, 16, 16, 1000}
+		rounds := func(n int) (uses int) {
+			for _, d := range devices {
+				d.uses.Store(0)
+			}
+			for range n {
+				for _, size := range sizes {
+					if _, err := m.UseKey(t.Context(), m.Self(), node.KeyUse{Key: "a", Verb: fsm.Encrypt, Input: make([]byte, size)}); err != nil {
+						t.Fatal(err)
+					}
+				}
+				time.Sleep(3 * time.Second) // until every device is idle
+			}
+			for _, d := range devices {
+				uses += int(d.uses.Load())
+			}
+			return uses
+		}
+		rounds(3) // until the nodes know how long the values take
+		if uses, want := rounds(10), 10*len(sizes); uses != want {
+			t.Errorf("the devices began %d encryptions for %d values", uses, want)
+		}
+	})
+}
+
+// inSoftware is a software device whose host is so busy that each use takes long.
+type inSoftware struct{ *slowDevice }
+
+func (d inSoftware) open(context.Context) (hsm.Device, error) { return d, nil }
+
+func (d inSoftware) Info(ctx context.Context) (hsm.Info, error) { return d.Device.Info(ctx) }
+
+// A node with a software device passes no use on, however many it has to do.
+func TestASoftwareDeviceKeepsItsUses(t *testing.T) {
+	t.Parallel()
+	in(t, func(t *testing.T) {
+		devices := equalDevices(3, 5*time.Millisecond)
+		l := startKeys(t, len(devices), nodetest.Options{Plug: func(member int) nodetest.Opener { return inSoftware{devices[member]}.open }})
+		m := l.Members[0]
+		l.create(m, "k", hsm.ECDSAP256)
+		l.everywhere("k")
+		var callers sync.WaitGroup
+		for range 8 {
+			callers.Go(func() {
+				for range 10 {
+					used, err := m.UseKey(t.Context(), m.Self(), node.KeyUse{Key: "k", Verb: fsm.Sign, Input: digest[:], Hash: crypto.SHA256})
+					if err != nil || used.Node != m.ID() {
+						t.Errorf("signed by %v, %v", used.Node, err)
+					}
+				}
+			})
+		}
+		callers.Wait()
 	})
 }

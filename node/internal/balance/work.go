@@ -4,6 +4,7 @@
 package balance
 
 import (
+	"math/bits"
 	"time"
 
 	"github.com/keycustodian/keycustodian/fsm"
@@ -15,7 +16,12 @@ type Work struct {
 	Verb fsm.Verbs
 	Type hsm.KeyType // of the key; empty: random bytes
 	Load bool        // the device must load the key first
+	Size int         // what [SizeOf] returns for the input; 0 if its length changes little
 }
+
+// SizeOf is the same for inputs that take a device about as long, if it needs its time for each block.
+// A card does with AES-GCM.
+func SizeOf(input []byte) int { return bits.Len(uint(len(input) / 32)) }
 
 // forget is the age from which a measured time is not believed any more. So a device that was slow
 // for a moment is tried again, even if other devices have done all its work since.

@@ -71,7 +71,7 @@ func (r *Keys) workOf(q ForwardedUse) balance.Work {
 			a.key, a.version = key, version
 		}
 	}
-	return a.work(fsm.Verbs(q.Verb), r.node.ID)
+	return a.work(fsm.Verbs(q.Verb), q.Input, r.node.ID)
 }
 
 // older has the nodes that do not know MethodPassOn, because their version is older.

@@ -112,7 +112,7 @@ func (s *spread) unanswered() Used { return Used{Version: s.used.Version} }
 func (s *spread) prepare(caller local.Caller, failure error) error {
 	r, a := s.keys, s.allowed
 	if failure == nil {
-		s.places = []*place{{work: a.work(s.use.Verb, r.node.ID)}}
+		s.places = []*place{{work: a.work(s.use.Verb, s.use.Input, r.node.ID)}}
 	}
 	if caller.Kind != local.CallerSelf && namesClients(a.key) {
 		switch {
@@ -142,7 +142,7 @@ func (s *spread) prepare(caller local.Caller, failure error) error {
 		s.request.Hash, s.request.Scheme = uint64(s.use.Hash), string(s.use.Scheme)
 	}
 	for _, m := range r.candidates(a) {
-		s.places = append(s.places, &place{member: m, work: a.work(s.use.Verb, m.ID)})
+		s.places = append(s.places, &place{member: m, work: a.work(s.use.Verb, s.use.Input, m.ID)})
 	}
 	return nil
 }
@@ -180,7 +180,7 @@ func (s *spread) next() (attempt[outcome], bool) {
 // cheapest returns the device that is to be asked next, how much it has to do, and the lowest cost of
 // the remaining ones. While another node is late, that is this node's own device.
 func (s *spread) cheapest() (best *place, load balance.Load, after time.Duration) {
-	r, own := s.keys, s.allowed.work(s.use.Verb, s.keys.node.ID)
+	r, own := s.keys, s.allowed.work(s.use.Verb, s.use.Input, s.keys.node.ID)
 	here := r.loadHere(own)
 	fastest := r.others.Fastest(own, here.Takes)
 	if here.Takes == 0 {
@@ -287,11 +287,15 @@ func (a *allowed) holds(id dkek.NodeID) bool {
 }
 
 // work returns what a use means for a node's device.
-func (a *allowed) work(verb fsm.Verbs, id dkek.NodeID) balance.Work {
+func (a *allowed) work(verb fsm.Verbs, input []byte, id dkek.NodeID) balance.Work {
 	if a.key == nil {
 		return balance.Work{Verb: verb}
 	}
-	return balance.Work{Verb: verb, Type: a.key.Type, Load: !a.holds(id)}
+	w := balance.Work{Verb: verb, Type: a.key.Type, Load: !a.holds(id)}
+	if a.key.Type.Symmetric() && verb != fsm.MAC {
+		w.Size = balance.SizeOf(input)
+	}
+	return w
 }
 
 // loadHere returns how much this node's device has to do.

@@ -105,7 +105,7 @@ func (r *Keys) useSomewhere(ctx context.Context, caller local.Caller, use Use, n
 // useAllowed does a use in this node's device. If that is a token which has more to do than another
 // node's, or if it fails, the other one does it, unless the use is for this device only.
 func (r *Keys) useAllowed(ctx context.Context, caller local.Caller, a *allowed, use Use, used Used) (Used, error) {
-	if !use.Here && r.device.Hardware.Load() && r.loadHere(a.work(use.Verb, r.node.ID)).Cost() > hopGain {
+	if !use.Here && r.device.Hardware.Load() && r.loadHere(a.work(use.Verb, use.Input, r.node.ID)).Cost() > hopGain {
 		return r.useSoonest(ctx, caller, a, use, used, nil)
 	}
 	err := r.useHere(ctx, a, &use, &used)
@@ -210,7 +210,7 @@ func (r *Keys) useHere(ctx context.Context, a *allowed, use *Use, used *Used) (e
 	d := r.device
 	if d.Hardware.Load() {
 		var turn *balance.Turn
-		if turn, err = d.Queue.Take(ctx, a.work(use.Verb, r.node.ID)); err != nil {
+		if turn, err = d.Queue.Take(ctx, a.work(use.Verb, use.Input, r.node.ID)); err != nil {
 			return err
 		}
 		defer func() { turn.End(r.howEnded(ctx, err)) }()
