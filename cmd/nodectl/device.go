@@ -109,6 +109,8 @@ func keysOf(d api.Device) string {
 // whereDKEK says who has had the whole DKEK.
 func whereDKEK(d api.Device) string {
 	switch {
+	case d.KCV == "" && (d.State == "gone" || d.State == "locked"):
+		return "unknown"
 	case d.KCV == "":
 		return "none"
 	case d.Kind == "soft":

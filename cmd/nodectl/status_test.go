@@ -74,3 +74,14 @@ func TestADeviceInUseIsNotGone(t *testing.T) {
 		}
 	}
 }
+
+// A device that is gone or locked does not show its DKEK. That does not mean that it has none.
+func TestAnUnseenDKEKIsUnknown(t *testing.T) {
+	for state, want := range map[string]string{"gone": "unknown", "locked": "unknown", "blank": "none"} {
+		var text strings.Builder
+		showDetails(&text, api.DeviceDetails{Device: api.Device{State: state}})
+		if !strings.Contains(text.String(), "DKEK\t"+want+"\n") {
+			t.Errorf("%s: the DKEK is not %s in\n%s", state, want, text.String())
+		}
+	}
+}
