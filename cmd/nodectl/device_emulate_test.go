@@ -6,6 +6,7 @@ import (
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/cli"
 	"io"
 	"net"
+	"os"
 	"strings"
 	"sync"
 	"testing"
@@ -123,5 +124,29 @@ func TestEmulateBeforeReader(t *testing.T) {
 	cancel()
 	if code := <-ended; code != 0 {
 		t.Errorf("exit code %d: %s", code, said)
+	}
+}
+
+// A mistake in the file of quirks is named with that file, and a time that no card takes is refused.
+func TestEmulateRefuses(t *testing.T) {
+	for _, c := range []struct {
+		quirks, takes string
+		code          int
+		want          string
+	}{
+		{`{"firmwar": "3.2"}`, "0s", 1, "hint: correct that file"},
+		{`{"firmware": "x"}`, "0s", 1, "hint: correct that file"},
+		{`{}`, "2m", 2, "want 0s to 1m"},
+	} {
+		dir := t.TempDir()
+		if err := os.WriteFile(dir+"/quirks.json", []byte(c.quirks), 0o600); err != nil {
+			t.Fatal(err)
+		}
+		var said bytes.Buffer
+		args := []string{"device", "emulate", "--dir", dir, "--takes", c.takes}
+		code := run(t.Context(), args, cli.Streams{In: strings.NewReader(""), Out: &said, Err: &said}, func(string) string { return "" }, openIdle)
+		if code != c.code || !strings.Contains(said.String(), c.want) {
+			t.Errorf("%+v: exit code %d: %s", c, code, &said)
+		}
 	}
 }

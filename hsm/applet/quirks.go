@@ -72,8 +72,11 @@ func loadQuirks(folder string) (Quirks, error) {
 	decoder := json.NewDecoder(bytes.NewReader(content))
 	decoder.DisallowUnknownFields()
 	var q Quirks
-	if err := decoder.Decode(&q); err != nil {
-		return Quirks{}, fmt.Errorf("%w: %s: %w", hsm.ErrStorage, path, err)
+	if err = decoder.Decode(&q); err == nil {
+		_, _, err = q.version()
+	}
+	if err != nil {
+		return Quirks{}, fmt.Errorf("%w: %w", hsm.ErrStorage, &os.PathError{Op: "read", Path: path, Err: err})
 	}
 	return q, nil
 }

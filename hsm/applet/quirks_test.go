@@ -7,6 +7,8 @@ import (
 	"os"
 	"path/filepath"
 	"testing"
+	"testing/synctest"
+	"time"
 
 	"github.com/keycustodian/keycustodian/hsm"
 	"github.com/keycustodian/keycustodian/hsm/applet"
@@ -133,6 +135,20 @@ func TestUses(t *testing.T) {
 	b.want("9000", sign(1))
 	b.want("6984", sign(1))
 	b.want("9000", sign(2))
+}
+
+// A card takes its time for a signature, and none to make a key.
+func TestUseTime(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		const takes = 30 * time.Millisecond
+		began := time.Now()
+		b := ready(t, applet.Options{UseTime: takes})
+		b.want("9000", pair(1, ecList))
+		b.want("9000", "8068017020"+digest("a message")+"00")
+		if took := time.Since(began); took != takes {
+			t.Errorf("it took %v", took)
+		}
+	})
 }
 
 // A reader drops what is too long, and says nothing.

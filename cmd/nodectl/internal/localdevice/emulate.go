@@ -6,6 +6,8 @@ import (
 	"fmt"
 	"io"
 	"net"
+	"os"
+	"path/filepath"
 	"strconv"
 	"time"
 
@@ -70,7 +72,10 @@ func emulated(dir string, takes time.Duration) (*applet.Card, error) {
 		return applet.New(options)
 	}
 	card, err := applet.Open(options)
+	var file *os.PathError
 	switch {
+	case errors.Is(err, hsm.ErrStorage) && errors.As(err, &file) && filepath.Base(file.Path) == "quirks.json":
+		return nil, cli.Hint("correct that file, or delete it; docs/devices.md shows its fields", file)
 	case errors.Is(err, hsm.ErrInUse):
 		return nil, cli.Hint("a card is in one reader at a time: end the other nodectl device emulate, or name another folder", fmt.Errorf("%s: %w", dir, err))
 	case errors.Is(err, hsm.ErrStorage):
