@@ -51,8 +51,8 @@ type Config struct {
 	// certificate within seconds. A certificate that cannot be used or expires soon does
 	// not stop the node: status has a warning.
 	APICertificateFile, APICertificateKeyFile string
-	// Socket is the path of the unix socket for local administration. If it is
-	// empty, there is none.
+	// Socket is the path of the unix socket for local administration. Its folder is Dir, or
+	// one that exists. If it is empty, there is none.
 	Socket string
 	// Device is the node's HSM. The node closes it.
 	Device hsm.Token

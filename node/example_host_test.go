@@ -37,6 +37,7 @@ func (r *rows) Restore(snapshot io.ReadCloser) error {
 	if err != nil && !errors.Is(err, io.EOF) {
 		return err
 	}
+	r.values = nil // Unmarshal would keep the rows that the snapshot lacks
 	if err := json.Unmarshal(line, &r.values); err != nil {
 		return err
 	}

@@ -27,7 +27,7 @@ func Example() {
 		log.Fatal(err)
 	}
 	n, err := node.Open(ctx, node.Config{
-		Dir: "/var/lib/app/keys", Name: "a", Listen: "10.0.0.1:7400", Socket: "/run/app/keys.socket", Seal: seal,
+		Dir: "/var/lib/app/keys", Name: "a", Listen: "10.0.0.1:7400", Socket: "/var/lib/app/keys/socket", Seal: seal,
 		OpenDevice: func(ctx context.Context, seal *hsm.Secret) (hsm.Token, error) {
 			return drivers.OpenWith(ctx, "soft:/var/lib/app/keys/device", seal)
 		},
