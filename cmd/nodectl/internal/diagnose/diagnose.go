@@ -125,6 +125,7 @@ var ofProgram = strings.NewReplacer(
 	"systemctl status keycustodian", "see whether its program runs",
 	"systemctl restart keycustodian", "restart its program",
 	"its log has more: journalctl -u keycustodian", "the log of its program has more",
+	"its log says why: journalctl -u keycustodian", "the log of its program says why",
 )
 
 func (e *examination) found(v localdevice.Verdict, node, check, what, mend string) {

@@ -198,8 +198,12 @@ func (e *examination) explained(name string) bool {
 	return slices.ContainsFunc(e.causes, func(c Cause) bool { return c.Node == name && c.Verdict == localdevice.Broken }) || e.best.DKEK.State == "none"
 }
 
-// findLate finds nodes whose log lags.
+// findLate finds nodes whose log lags. After a restore of the program around the nodes, each shows the
+// last entry that it had before, and those cannot be compared.
 func (e *examination) findLate() {
+	if len(e.names((*subject).restored)) > 0 {
+		return
+	}
 	for i := range e.members {
 		if p := &e.members[i]; p.speaks() && p.self.behind > 0 && p.self.status.Node.State == api.StateOpen {
 			e.found(localdevice.Warned, p.Name, "log", fmt.Sprintf("it lags by %d entries, and did not catch up in %v", p.self.behind, catchUpFor), "see what slows it: its disk, its processor, the network")

@@ -284,6 +284,21 @@ func TestDiagnoseSaysHowToGoOn(t *testing.T) {
 	}
 }
 
+// After a restore each node shows the state that it had reached, and no entries arrive. None of them is slow.
+func TestDiagnoseBlamesNoDiskAfterARestore(t *testing.T) {
+	for _, restored := range []bool{false, true} {
+		heard := ward3()
+		heard[1].behind = 7
+		if restored {
+			heard[0].status.Warnings, heard[0].status.Topics = []string{"put back"}, []api.Topic{api.TopicRestored}
+		}
+		causes := diagnose("ours", heard)
+		if slices.ContainsFunc(causes, func(c Cause) bool { return c.Check == "log" }) == restored {
+			t.Errorf("restored: %v: %+v", restored, causes)
+		}
+	}
+}
+
 // For nodes inside another program, nothing names the service, log or socket of nodectl run.
 func TestDiagnoseInAnotherProgram(t *testing.T) {
 	for _, embedded := range []bool{false, true} {
@@ -294,6 +309,7 @@ func TestDiagnoseInAnotherProgram(t *testing.T) {
 			w.misses(2)
 		}
 		b.status.Node.State, b.status.Node.Missing = api.StateUnready, "something else"
+		a.device.Restored = &api.Restored{Failed: 1, Total: 2}
 		c.silent()
 		var said strings.Builder
 		for _, cause := range diagnose("ours", heard) {
