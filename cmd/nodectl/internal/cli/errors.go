@@ -167,7 +167,7 @@ func isHungUp(err error) bool {
 // saysHow reports whether a refusal already names a nodectl command. The general hint for its
 // code would then be misleading.
 func saysHow(said *api.Error) bool {
-	return (said.Code == api.CodeBadRequest || said.Code == api.CodeWrongState) && strings.Contains(said.Message, "nodectl ")
+	return (said.Code == api.CodeBadRequest || said.Code == api.CodeWrongState || said.Code == api.CodeExists) && strings.Contains(said.Message, "nodectl ")
 }
 
 // Lower makes the first letter of a sentence small, unless the first word is a name or an
