@@ -63,6 +63,12 @@ func TestAHostLeaderWithoutACustodian(t *testing.T) {
 			l.signs(member, "before")
 		}
 		l.hostLeader(l.Members[0])
+		// A node that has long had no leader refuses at once, until it hears of the new one.
+		l.Eventually("the follower knows the new leader", func() bool {
+			_, leader := l.Members[1].Embedder.LeaderWithID()
+			return string(leader) == l.Members[0].Name
+		})
+		synctest.Wait()
 		l.create(l.Members[1], "after", hsm.Ed25519)
 	})
 }
