@@ -15,7 +15,7 @@ import (
 func (a *App) Asks(c *cobra.Command) *cobra.Command {
 	f := c.Flags()
 	f.StringVar(&a.Approval.Reason, "reason", "", "`TEXT` for the approvers, if the key needs approvals")
-	f.BoolVar(&a.Approval.Wait, "wait", false, "wait for the approvals that the key needs, with progress; else repeat the command when they are given")
+	f.BoolVar(&a.Approval.Wait, "wait", false, "wait for the approvals that the key needs, with progress")
 	SecondsVar(f, &a.Approval.Expires, "expires", 0, "the approvals can be given and used for `DURATION`, 24h at most; else 1h")
 	run := c.RunE
 	c.RunE = func(c *cobra.Command, args []string) error {

@@ -21,7 +21,7 @@ func KeyCommand(a *cli.App) *cobra.Command {
 	return cli.Noun("key", "keys: make, use, rotate, destroy",
 		a.Repeats(keyCreate(a)), a.Repeats(keyImport(a)), keyImportBackup(a), keyExport(a), keyList(a), keyShow(a), keyPublic(a),
 		a.Asks(keySign(a)), keyVerify(a), keyEncrypt(a), a.Asks(keyDecrypt(a)), a.Asks(keyDerive(a)), a.Asks(keyMAC(a)),
-		keyRule(a), keyRequest(a),
+		keyRule(a), a.Asks(keyRequest(a)),
 		a.Repeats(keyChange(a, "rotate", "add a version and make it the newest", api.KeyRotate)),
 		a.Repeats(keyChange(a, "disable", "keep a key, or one version, from being used", api.KeyDisable)),
 		a.Asks(a.Repeats(keyChange(a, "enable", "let it be used again", api.KeyEnable))),

@@ -200,7 +200,6 @@ log. Look at this after a rule was set, a key was created or rotated, or a node 
 
 func keyRequest(a *cli.App) *cobra.Command {
 	var request api.KeyUsesRequest
-	var f ceremonycmd.CeremonyFlags
 	c := &cobra.Command{
 		Use: "request NAME --count NUMBER", Short: "ask for approval of several uses of a key", Args: cobra.ExactArgs(1),
 		Long: `Opens a ceremony that permits you to use a key with NUMBER inputs of your choice,
@@ -211,19 +210,13 @@ beforehand. For a single known input, use the key: key sign asks for its approva
 			if err := checkKey(args[0]); err != nil {
 				return err
 			}
-			if err := f.Validate(); err != nil {
-				return err
-			}
-			request.Key, request.CeremonyTerms = args[0], f.Terms()
-			return a.InSession(c, func(ctx context.Context, s *cli.Session) error { return requestUses(ctx, s, request, f.Waits()) })
+			request.Key, request.Reason, request.ExpiresSeconds = args[0], a.Approval.Reason, int64(a.Approval.Expires/time.Second)
+			return a.InSession(c, func(ctx context.Context, s *cli.Session) error { return requestUses(ctx, s, request, a.Approval.Wait) })
 		},
 	}
 	c.Flags().IntVar(&request.Count, "count", 0, "`NUMBER` of different inputs, up to 1000")
 	c.Flags().StringVar((*string)(&request.Verb), "for", string(api.VerbSign), "`USE`: sign, decrypt, derive or mac")
 	c.MarkFlagRequired("count")
-	f.Add(c)
-	c.Flags().MarkHidden("clocks-apart") // nothing is signed here
-	c.Flags().Lookup("wait").Usage = "wait until it is approved, with progress"
 	return c
 }
 
