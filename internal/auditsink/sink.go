@@ -1,0 +1,184 @@
+// Package auditsink delivers lines to a file, to syslog or to a webhook. It knows nothing about their
+// content. No error or name from this package contains a token, or the path or query of a webhook,
+// which may be secret too.
+package auditsink
+
+import (
+	"context"
+	"crypto/sha256"
+	"crypto/tls"
+	"crypto/x509"
+	"errors"
+	"fmt"
+	"net/url"
+	"os"
+	"path/filepath"
+	"slices"
+	"strconv"
+	"strings"
+
+	"github.com/keycustodian/keycustodian/internal/textfile"
+)
+
+// Destination takes lines. Its methods must not be called concurrently.
+type Destination interface {
+	// Send returns nil when all lines have arrived, as far as the kind of destination can tell. After
+	// an error any part of them may have arrived. The lines have no line ends.
+	Send(ctx context.Context, lines [][]byte) error
+	// Check reads the files that Send needs. It sends nothing.
+	Check(ctx context.Context) error
+	// Close ends the connection, if there is one.
+	Close()
+}
+
+// Sink is a destination and its settings.
+type Sink struct {
+	Destination
+	// Name is for people and for metrics.
+	Name string
+	// ID is the same as long as the address is, whatever the options are.
+	ID       string
+	Required bool
+	// Folder is that of a file; it is empty for other destinations.
+	Folder string
+}
+
+const forms = "file:/PATH, syslog:, syslog:/SOCKET, syslog+tls://HOST, syslog+tcp://HOST, syslog+udp://HOST or https://HOST/PATH"
+
+// Add reads the URL of a sink and appends the sink to a list. It opens nothing. host is what syslog
+// messages name as their origin.
+func Add(sinks []*Sink, text string, required bool, host string) ([]*Sink, error) {
+	s, err := parse(text, required, host)
+	if err != nil {
+		return nil, err
+	}
+	if slices.ContainsFunc(sinks, func(other *Sink) bool { return other.ID == s.ID }) {
+		return nil, fmt.Errorf("%s is named twice", s.Name)
+	}
+	for name, n := s.Name, 2; slices.ContainsFunc(sinks, func(other *Sink) bool { return other.Name == s.Name }); n++ {
+		s.Name = fmt.Sprintf("%s (%d)", name, n)
+	}
+	return append(sinks, s), nil
+}
+
+func parse(text string, required bool, host string) (*Sink, error) {
+	address, fragment, _ := strings.Cut(text, "#")
+	u, err := url.Parse(address)
+	if err != nil {
+		return nil, errors.New("a sink is not a URL: want " + forms)
+	}
+	if u.User != nil {
+		return nil, errors.New("a sink has a user or password in its URL: put the token into a file, and append #token-source=file:PATH")
+	}
+	given, err := parseOptions(fragment)
+	if err != nil {
+		return nil, err
+	}
+	s := &Sink{Required: required, Name: u.Scheme + "://" + u.Host}
+	switch u.Scheme {
+	case "file":
+		s.Name, s.Folder = "file:"+filepath.Clean(u.Path), filepath.Dir(u.Path)
+		s.Destination, err = newFile(u, given)
+	case "syslog", "syslog+tcp", "syslog+tls", "syslog+udp":
+		s.Name, s.Destination, err = newSyslog(u, given, host)
+	case "https", "http":
+		s.Destination, err = newWebhook(u, given)
+	default:
+		return nil, errors.New("a sink is of no known kind: want " + forms)
+	}
+	switch {
+	case err != nil:
+		return nil, fmt.Errorf("a sink of kind %s: %w", u.Scheme, err)
+	case required && u.Scheme == "syslog+udp":
+		return nil, fmt.Errorf("%s cannot be required, because UDP does not tell whether a record has arrived: use syslog+tls, or make it best effort", s.Name)
+	}
+	if _, web := s.Destination.(*webhook); !web {
+		address = s.Name
+	}
+	s.ID = fmt.Sprintf("%.16x", sha256.Sum256([]byte(address)))
+	return s, nil
+}
+
+// options are what follows the # in a URL: NAME=VALUE, with & between them.
+type options map[string]string
+
+func parseOptions(fragment string) (options, error) {
+	given := options{}
+	for part := range strings.FieldsFuncSeq(fragment, func(r rune) bool { return r == '&' }) {
+		name, escaped, _ := strings.Cut(part, "=")
+		value, err := url.PathUnescape(escaped)
+		if err != nil || value == "" || given[name] != "" {
+			return nil, errors.New("the options of a sink are NAME=VALUE, each once, after # and with & between them")
+		}
+		given[name] = value
+	}
+	return given, nil
+}
+
+// only refuses other options. It does not repeat them: one may be a token.
+func (o options) only(known ...string) error {
+	for name := range o {
+		if len(known) == 0 {
+			return errors.New("it takes no options")
+		}
+		if !slices.Contains(known, name) {
+			return fmt.Errorf("an option is unknown: it takes %s", strings.Join(known, ", "))
+		}
+	}
+	return nil
+}
+
+func checkHost(u *url.URL) error {
+	if u.Hostname() == "" {
+		return fmt.Errorf("it names no host: want %s://HOST", u.Scheme)
+	}
+	if port, err := strconv.ParseUint(u.Port(), 10, 16); u.Port() != "" && (err != nil || port == 0) {
+		return errors.New("its port is not a number from 1 to 65535")
+	}
+	return nil
+}
+
+// trust names the files for TLS. They are read for each connection, so that renewed ones are used.
+type trust struct{ ca, cert, key string }
+
+func (o options) trust() (trust, error) {
+	t := trust{o["ca"], o["cert"], o["key"]}
+	if (t.cert == "") != (t.key == "") {
+		return t, errors.New("the options cert and key go together")
+	}
+	return t, nil
+}
+
+func (t trust) config() (*tls.Config, error) {
+	config := &tls.Config{MinVersion: tls.VersionTLS12}
+	if t.ca != "" {
+		content, err := os.ReadFile(t.ca)
+		if err != nil {
+			return nil, fmt.Errorf("ca: %w", err)
+		}
+		if config.RootCAs = x509.NewCertPool(); !config.RootCAs.AppendCertsFromPEM(textfile.Plain(content)) {
+			return nil, fmt.Errorf("ca: %s has no certificate in PEM", t.ca)
+		}
+	}
+	if t.cert != "" {
+		cert, errCert := os.ReadFile(t.cert)
+		key, errKey := os.ReadFile(t.key)
+		if err := errors.Join(errCert, errKey); err != nil {
+			return nil, fmt.Errorf("cert and key: %w", err)
+		}
+		pair, err := tls.X509KeyPair(textfile.Plain(cert), textfile.Plain(key))
+		if err != nil {
+			return nil, fmt.Errorf("cert %s and key %s: %w", t.cert, t.key, err)
+		}
+		config.Certificates = []tls.Certificate{pair}
+	}
+	return config, nil
+}
+
+// joined returns lines as the content of a file.
+func joined(content []byte, lines [][]byte) []byte {
+	for _, line := range lines {
+		content = append(append(content, line...), '\n')
+	}
+	return content
+}

@@ -1,0 +1,142 @@
+package auditsink
+
+import (
+	"bytes"
+	"context"
+	"crypto/sha256"
+	"crypto/tls"
+	"errors"
+	"fmt"
+	"io"
+	"net"
+	"net/http"
+	"net/url"
+	"strings"
+	"time"
+
+	"github.com/keycustodian/keycustodian/internal/secret"
+)
+
+// maxAnswer is how much of an answer is read, so that its connection can be used again.
+const maxAnswer = 64 << 10
+
+// webhook posts each batch as JSON lines. It uses the transport without a client, which follows no
+// redirects, and gives it no proxy.
+type webhook struct {
+	url       string
+	trust     trust
+	token     secret.Source // nil: none
+	transport *http.Transport
+}
+
+func newWebhook(u *url.URL, given options) (*webhook, error) {
+	if err := checkHost(u); err != nil {
+		return nil, err
+	}
+	known := []string{"token-source", "ca", "cert", "key"}
+	if u.Scheme == "http" {
+		if !net.ParseIP(u.Hostname()).IsLoopback() {
+			return nil, errors.New("records and token would cross the network unencrypted: use https, or the address 127.0.0.1 or [::1]")
+		}
+		known = known[:1]
+	}
+	if err := given.only(known...); err != nil {
+		return nil, err
+	}
+	if u.Query().Has("token-source") {
+		return nil, errors.New("its options follow #, not ?")
+	}
+	w := &webhook{url: u.String()}
+	var err error
+	if w.trust, err = given.trust(); err != nil {
+		return nil, err
+	}
+	if source := given["token-source"]; source != "" {
+		if w.token, err = secret.ParseSource(source, "token"); err != nil || source == "prompt" || strings.HasPrefix(source, "fd:") {
+			return nil, errors.New("its token-source is not file:PATH or credential:NAME")
+		}
+	}
+	w.transport = &http.Transport{DialTLSContext: w.dialTLS, IdleConnTimeout: time.Minute, MaxResponseHeaderBytes: maxAnswer, DisableCompression: true}
+	return w, nil
+}
+
+// handshakeTime bounds a connection attempt, which net/http lets go on after its request has ended.
+const handshakeTime = 10 * time.Second
+
+func (w *webhook) dialTLS(ctx context.Context, network, address string) (net.Conn, error) {
+	config, err := w.trust.config()
+	if err != nil {
+		return nil, err
+	}
+	return (&tls.Dialer{NetDialer: &net.Dialer{Timeout: handshakeTime}, Config: config}).DialContext(ctx, network, address)
+}
+
+// authorization returns the value of the header, or nothing. A token with a blank has its own scheme.
+func (w *webhook) authorization(ctx context.Context) (string, error) {
+	if w.token == nil {
+		return "", nil
+	}
+	read, err := w.token(ctx)
+	if err != nil {
+		return "", err
+	}
+	defer read.Wipe()
+	var token string
+	read.With(func(p []byte) { token = string(p) })
+	switch {
+	case strings.ContainsFunc(token, func(r rune) bool { return r < ' ' || r > '~' }):
+		return "", errors.New("token: it is not one line of ASCII")
+	case strings.Contains(token, " "):
+		return token, nil
+	}
+	return "Bearer " + token, nil
+}
+
+func (w *webhook) Send(ctx context.Context, lines [][]byte) error {
+	body := joined(nil, lines)
+	request, err := http.NewRequestWithContext(ctx, http.MethodPost, w.url, bytes.NewReader(body))
+	if err != nil {
+		return errors.New("its URL cannot be used")
+	}
+	authorization, err := w.authorization(ctx)
+	if err != nil {
+		return err
+	}
+	if authorization != "" {
+		request.Header.Set("Authorization", authorization)
+	}
+	request.Header.Set("Content-Type", "application/x-ndjson")
+	request.Header.Set("User-Agent", application)
+	// With this header, net/http repeats the request if the server has just closed an idle connection.
+	request.Header.Set("Idempotency-Key", fmt.Sprintf(`"%x"`, sha256.Sum256(body)))
+	answer, err := w.transport.RoundTrip(request)
+	if err != nil {
+		return withoutAnswer(err)
+	}
+	defer answer.Body.Close()
+	io.Copy(io.Discard, io.LimitReader(answer.Body, maxAnswer)) // the status decides
+	switch code := answer.StatusCode; code / 100 {
+	case 2:
+		return nil
+	case 3:
+		return fmt.Errorf("it answers %d %s, and redirects are not followed: name the final URL", code, http.StatusText(code))
+	default:
+		return fmt.Errorf("it answers %d %s", code, http.StatusText(code))
+	}
+}
+
+// withoutAnswer replaces an error in which net/http quotes a malformed answer. That may repeat the request.
+func withoutAnswer(err error) error {
+	if strings.Contains(err.Error(), "malformed") || strings.Contains(err.Error(), "transport connection broken") && strings.Contains(err.Error(), `"`) {
+		return errors.New("its answer is not HTTP")
+	}
+	return err
+}
+
+func (w *webhook) Check(ctx context.Context) error {
+	_, errTrust := w.trust.config()
+	_, errToken := w.authorization(ctx)
+	return errors.Join(errTrust, errToken)
+}
+
+func (w *webhook) Close() { w.transport.CloseIdleConnections() }
