@@ -95,6 +95,8 @@ type Config struct {
 	RemoveAfter time.Duration
 	// Backups makes the node write backups of the cluster's state. The zero value writes none.
 	Backups BackupSchedule
+	// AuditSinks get the records of changes, and of the uses of keys at this node, as they occur.
+	AuditSinks []AuditSink
 	// Network carries the connections; nil is TCP. A host that has its own port can share
 	// it with the custodian: [transport.Shared]. Set APIListen too then:
 	// nodectl cannot connect to a shared port unless the host hands over plain TLS connections.
@@ -182,6 +184,9 @@ func (c *Config) validate() error {
 		}
 	}
 	if err := c.Backups.validate(); err != nil {
+		return err
+	}
+	if _, err := c.sinks(); err != nil {
 		return err
 	}
 	if c.Network == nil {

@@ -8,6 +8,7 @@ import (
 	"github.com/keycustodian/keycustodian/fsm"
 	"github.com/keycustodian/keycustodian/node/api"
 	"github.com/keycustodian/keycustodian/node/internal/approval"
+	"github.com/keycustodian/keycustodian/node/internal/audit"
 	"github.com/keycustodian/keycustodian/node/internal/backup"
 	"github.com/keycustodian/keycustodian/node/internal/ceremony"
 	"github.com/keycustodian/keycustodian/node/internal/httpapi"
@@ -41,6 +42,7 @@ func PeerMethods() map[string][]any {
 			keys.PassedUse{Use: keys.ForwardedUse{Verb: uint32(fsm.Random), Count: 1}, Within: -1 << 63},
 		},
 		approval.MethodPinned:   {approval.PinnedQuestion{Name: "k", Marks: []dkek.Hash{{1}}}, approval.PinnedQuestion{Index: 1 << 63}},
+		audit.MethodRecords:     {audit.Range{First: 1, Last: 250}, audit.Range{First: 1<<64 - 1, Last: 1<<64 - 1}},
 		backup.Method:           {local.Nothing{}},
 		httpapi.MethodDevice:    {local.Nothing{}},
 		httpapi.MethodLoad:      {local.Nothing{}},

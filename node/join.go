@@ -138,6 +138,8 @@ func (n *Node) letIn(ctx context.Context, request transport.JoinRequest) (joinAn
 		if _, err := n.local.Do(ctx, &fsm.MemberAdd{Member: asked.Member, Token: dkek.Fingerprint(request.Token), Signed: asked.Signed}); err != nil {
 			return joinAnswer{}, err
 		}
+	} else if err := n.local.AwaitAudit(ctx); err != nil {
+		return joinAnswer{}, err
 	}
 	view := n.local.View()
 	var answer joinAnswer

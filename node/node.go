@@ -77,6 +77,7 @@ type Node struct {
 
 	members *members.Members
 	backups *backup.Backups
+	sinks   *audit.Sinks // nil: none
 	kept    keptState
 
 	device     *device.Device
@@ -112,6 +113,7 @@ func Open(ctx context.Context, config Config) (*Node, error) {
 	n.openCertificate()
 	n.api = httpapi.New(n.local, wholeNode{n}, httpapi.Settings{Dir: n.config.Dir, Socket: n.config.Socket})
 	n.api.Members, n.api.Backups = n.members, n.backups
+	n.api.Sinks = n.sinks
 	if err := n.api.StartSocket(); err != nil {
 		n.Close(ctx)
 		return nil, err
@@ -138,6 +140,7 @@ func newNode(config Config) *Node {
 	n := &Node{config: config, started: config.Now(), handingOn: wait.NewLock(), local: local.New(config.Name, config.Advertise, apiAddress, config.Logger, config.Now)}
 	n.members = members.New(n.local, config.Peers)
 	n.backups = backup.New(n.local, backup.Schedule(config.Backups))
+	n.makeSinks()
 	n.members.RemoveAfter = cmp.Or(config.RemoveAfter, members.DefaultRemoveAfter)
 	return n
 }
@@ -223,6 +226,7 @@ func (n *Node) enter(ctx context.Context, id dkek.ClusterID) error {
 	}
 	n.members.Addresses.Load().Speak()
 	m.Log = log
+	n.sinks.Start(m)
 	n.local.Joined.Store(m)
 	n.members.HandleLog(log)
 	if err := n.members.AnswerLogEnd(log); err != nil {
@@ -281,6 +285,7 @@ func (n *Node) Close(ctx context.Context) error {
 	if n.keys != nil {
 		n.keys.Uses.Summarise(true) // the device is closed, so there are no more uses
 	}
+	n.sinks.Close()
 	n.local.Seal.Load().Wipe()
 	n.release()
 	return errors.Join(errs...)

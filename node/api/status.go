@@ -80,6 +80,7 @@ type Topic string
 const (
 	TopicStopped     Topic = "stopped"     // the node that answers has stopped
 	TopicRecord      Topic = "record"      // a record of its own is damaged or contradicts the log
+	TopicAudit       Topic = "audit"       // an audit sink of the node that answers fails, or lacks records
 	TopicQuorum      Topic = "quorum"      // it hears from no majority
 	TopicLeader      Topic = "leader"      // the member that leads the log of the programs around the nodes has no custodian that answers
 	TopicHost        Topic = "host"        // members of that log without a custodian in this cluster

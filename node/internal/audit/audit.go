@@ -1,4 +1,5 @@
-// Package audit keeps the audit records that the replicated state has forgotten.
+// Package audit keeps the audit records that the replicated state has forgotten, and sends all records
+// to the node's sinks. docs/audit.md has the guarantee.
 package audit
 
 import (
@@ -36,6 +37,7 @@ type Files struct{ Node *local.Node }
 // written whole, once all its records are there.
 func (a *Files) Start() {
 	n := a.Node
+	local.Handle(n, MethodRecords, a.answerRecords)
 	n.Run(func(ctx context.Context) {
 		written := map[string]bool{}
 		if names, err := n.Files.List(auditFolder); err == nil {

@@ -121,7 +121,7 @@ func (c *Ceremonies) FileWritten(ctx context.Context, id fsm.CeremonyID, person 
 		return err
 	}
 	if row, ok := view.Ceremony(id); ok && row.FileBy(c.node.ID, person) == file && file != (dkek.Hash{}) {
-		return nil
+		return c.node.AwaitAudit(ctx)
 	}
 	signed, err := fsm.SignStatement(c.node.Own.Load().Signer, fsm.DomainFile, &fsm.FileStatement{
 		Cluster: c.node.Cluster(), Ceremony: id, Node: c.node.ID, File: file, Person: person,

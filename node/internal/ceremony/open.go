@@ -153,6 +153,9 @@ func (c *Ceremonies) Open(ctx context.Context, kind fsm.CeremonyKind, options Op
 		return nil, local.ErrNoCluster
 	}
 	if _, opened := view.Ceremony(options.ID); opened {
+		if err := c.node.AwaitAudit(ctx); err != nil {
+			return nil, err
+		}
 		return c.Get(ctx, options.ID)
 	}
 	if options.Expires == 0 {

@@ -150,7 +150,7 @@ func removeMember(ctx context.Context, a *request, q *api.MemberRemoveRequest) (
 	// A repeated request finds the member gone already.
 	if id, err := parseNodeID(q.Node); err == nil {
 		if gone, ok := a.view.Removed(id); ok {
-			return api.Ack{Index: gone.Index}, nil
+			return api.Ack{Index: gone.Index}, a.node.AwaitAudit(ctx)
 		}
 	}
 	m, err := local.MemberForGood(a.view, q.Node)
@@ -233,7 +233,7 @@ func createToken(ctx context.Context, a *request, q *api.TokenCreateRequest) (ap
 	if !ok {
 		return api.Token{}, &fsm.Error{Code: fsm.NotFound, Message: "the token was used or removed meanwhile"}
 	}
-	return tokenToWire(token), nil
+	return tokenToWire(token), a.node.AwaitAudit(ctx)
 }
 
 func removeToken(ctx context.Context, a *request, q *api.TokenRemoveRequest) (api.Ack, error) {

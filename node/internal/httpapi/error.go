@@ -37,6 +37,7 @@ const (
 func meanings() []meaning {
 	return []meaning{
 		{replog.ErrOutcomeUnknown, api.CodeTimeout, "repeat it with the same " + api.HeaderRequest + ": it is done only once, even if this one was carried out"},
+		{local.ErrAuditSink, api.CodeUnavailable, "ask another node; this one goes on by itself when the sink works again"},
 		{local.ErrStarting, api.CodeSealed, "try again in a moment"},
 		{local.ErrSealed, api.CodeSealed, hints.Of(api.CodeSealed)},
 		{local.ErrNoCluster, api.CodeWrongState, "nodectl cluster init or cluster join, over the node's socket"},

@@ -57,6 +57,9 @@ func (f *Server) Standing(view *fsm.View) error {
 	if err := f.deviceStanding(view); err != nil {
 		return err
 	}
+	if err := n.AuditTrouble(); err != nil {
+		return err
+	}
 	if age, ok := n.StateAge(); !ok || age > cluster.Policy.StaleTime() && age > local.QuorumSilence {
 		return local.ErrStale
 	}

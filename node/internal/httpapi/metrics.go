@@ -45,7 +45,7 @@ func newMetrics(f *Server) *metrics {
 		took: prometheus.NewHistogramVec(prometheus.HistogramOpts{
 			Name: "keycustodian_device_operation_seconds", Help: "How long device operations took.", Buckets: prometheus.ExponentialBuckets(0.0001, 4, 10)}, []string{"operation"}),
 	}
-	m.registry.MustRegister(m.requests, m.latency, m.device, m.took, &gauges{f}, collectors.NewGoCollector(),
+	m.registry.MustRegister(m.requests, m.latency, m.device, m.took, &gauges{f}, sinkMetrics{f}, collectors.NewGoCollector(),
 		collectors.NewProcessCollector(collectors.ProcessCollectorOpts{}))
 	m.counts = prometheus.NewRegistry()
 	m.counts.MustRegister(m.device, m.took)
@@ -240,7 +240,7 @@ func warningsDesc() *prometheus.Desc {
 // topics are the topics of a status, in its order. A topic without a warning has a value too,
 // so that a dashboard shows when a warning began.
 var topics = []api.Topic{
-	api.TopicStopped, api.TopicRecord, api.TopicRestored, api.TopicLeader, api.TopicHost, api.TopicQuorum, api.TopicLost, api.TopicRestore, api.TopicMargin, api.TopicShared, api.TopicReach, api.TopicAddress, api.TopicRemoval, api.TopicReplaced, api.TopicSealed,
+	api.TopicStopped, api.TopicRecord, api.TopicAudit, api.TopicRestored, api.TopicLeader, api.TopicHost, api.TopicQuorum, api.TopicLost, api.TopicRestore, api.TopicMargin, api.TopicShared, api.TopicReach, api.TopicAddress, api.TopicRemoval, api.TopicReplaced, api.TopicSealed,
 	api.TopicDevice, api.TopicUnready, api.TopicDisk, api.TopicClock, api.TopicCeremony, api.TopicDrill, api.TopicReshare, api.TopicWeakKeys, api.TopicCopies, api.TopicBackup, api.TopicRule, api.TopicWeakness, api.TopicCertificate,
 }
 

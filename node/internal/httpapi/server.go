@@ -50,6 +50,7 @@ type Server struct {
 	// Set before the node is unsealed.
 	Members    *members.Members
 	Backups    *backup.Backups
+	Sinks      *audit.Sinks // nil: none
 	pins       *approval.Pins
 	device     *device.Device
 	keys       *keys.Keys

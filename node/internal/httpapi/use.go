@@ -68,6 +68,9 @@ func (a *request) noteRefusal(ctx context.Context, err error) {
 		caller.Kind = 0 // a caller that is unknown here
 	}
 	a.server.keys.Uses.Note(ctx, caller, nil, "", 0, verbs, err)
+	if caller.Kind != 0 && a.node.AuditTrouble() == nil { // strangers must not be able to fill a sink
+		_, _ = a.server.keys.Recorded(ctx, caller, nil, "", 0, verbs, keys.Used{}, err) // the caller is refused in any case
+	}
 }
 
 // hashNamed is a hash by its name in requests; none for the empty name.

@@ -193,6 +193,9 @@ func (r *Keys) make(ctx context.Context, m *making) (*fsm.Version, error) {
 	if version, ok := r.node.View().VersionByRequest(m.request); ok { // a retry
 		return version, r.awaitOwn(ctx, m, version)
 	}
+	if err := r.node.AuditTrouble(); err != nil {
+		return nil, replog.NotAppended(err)
+	}
 	m.resumes = r.device.Creations.Begun(m.request, m.from != nil)
 	made, err := r.generate(ctx, m)
 	if err != nil {
@@ -219,6 +222,9 @@ func (r *Keys) make(ctx context.Context, m *making) (*fsm.Version, error) {
 func (r *Keys) awaitOwn(ctx context.Context, m *making, version *fsm.Version) error {
 	if !m.from.made(version) {
 		return &fsm.Error{Code: fsm.Conflict, Message: fmt.Sprintf("request %s made another key", m.request)}
+	}
+	if err := r.node.AwaitAudit(ctx); err != nil { // also for a request that is repeated
+		return &OutcomeUnknownError{m.request, err}
 	}
 	return r.awaitCopies(ctx, m, version)
 }

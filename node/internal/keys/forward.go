@@ -88,6 +88,9 @@ func (r *Keys) askOther(ctx context.Context, to *place, request ForwardedUse, wi
 
 // answerUse does a use that another member forwards, in this node's device or not at all.
 func (r *Keys) answerUse(ctx context.Context, from *fsm.Member, q ForwardedUse) (ForwardedAnswer, error) {
+	if err := r.node.AuditTrouble(); err != nil {
+		return ForwardedAnswer{}, err
+	}
 	if r.node.PutBack() == nil { // the log of a restored host does not come as far as the state by which keys are used
 		if err := r.node.Joined.Load().Log.WaitApplied(ctx, q.Index); err != nil {
 			return ForwardedAnswer{}, err
@@ -101,6 +104,9 @@ func (r *Keys) answerUse(ctx context.Context, from *fsm.Member, q ForwardedUse) 
 		answer, err = r.answerRandom(ctx, caller, q.Count)
 	default:
 		answer, err = r.answerKeyUse(ctx, from, caller, q)
+	}
+	if _, err = r.Recorded(ctx, caller, from, q.Key, q.Version, fsm.Verbs(q.Verb), Used{Output: answer.Output}, err); err != nil {
+		answer = ForwardedAnswer{}
 	}
 	outcome := err
 	for name, fault := range useFaults {

@@ -77,6 +77,9 @@ func (r *Keys) Use(ctx context.Context, caller local.Caller, use Use, number uin
 }
 
 func (r *Keys) use(ctx context.Context, caller local.Caller, use Use, number uint64, route *Route) (Used, error) {
+	if err := r.node.AuditTrouble(); err != nil {
+		return Used{}, err
+	}
 	used, err := r.useSomewhere(ctx, caller, use, number, route)
 	if r.endedHere(used) {
 		if used.Version != 0 {
@@ -84,7 +87,7 @@ func (r *Keys) use(ctx context.Context, caller local.Caller, use Use, number uin
 		}
 		r.Uses.Note(ctx, caller, nil, use.Key, number, use.Verb, err)
 	}
-	return used, err
+	return r.Recorded(ctx, caller, nil, use.Key, number, use.Verb, used, err)
 }
 
 // endedHere reports whether this node, or no node, did or refused a use. If another node
@@ -285,10 +288,14 @@ func (r *Keys) Random(ctx context.Context, caller local.Caller, count int) ([]by
 	if err := r.Ready(); err != nil {
 		return nil, err
 	}
+	if err := r.node.AuditTrouble(); err != nil {
+		return nil, err
+	}
 	used, err := r.randomSomewhere(ctx, caller, count)
 	if r.endedHere(used) {
 		r.Uses.Note(ctx, caller, nil, "", 0, fsm.Random, err)
 	}
+	used, err = r.Recorded(ctx, caller, nil, "", 0, fsm.Random, used, err)
 	return used.Output, err
 }
 

@@ -32,6 +32,7 @@ type Node struct {
 	APIAddress string // where its API answers
 	Logger     *slog.Logger
 	Files      datadir.Files
+	Audit      AuditSinks // nil: the node has none
 	Clock      func() time.Time
 
 	Ctx       context.Context // ends at Close

@@ -35,6 +35,13 @@ func (n *Node) Do(ctx context.Context, body fsm.Body) (fsm.Result, error) {
 // command: nil, a *fsm.Error that every node agrees on, or an error that wraps
 // [ErrOutcomeUnknown] or [ErrNotAppended].
 func (n *Node) Propose(ctx context.Context, command fsm.Command) (fsm.Result, error) {
+	if n.Audit != nil && !isUpkeep(command.Body) {
+		return n.proposeAudited(ctx, command)
+	}
+	return n.propose(ctx, command)
+}
+
+func (n *Node) propose(ctx context.Context, command fsm.Command) (fsm.Result, error) {
 	m := n.Joined.Load()
 	if m == nil {
 		return fsm.Result{}, ErrNoCluster

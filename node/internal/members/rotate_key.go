@@ -33,6 +33,9 @@ func (ms *Members) RotateNodeKey(ctx context.Context) (dkek.Fingerprint, error) 
 	if ms.node.Joined.Load() == nil {
 		return dkek.Fingerprint{}, local.ErrNoCluster
 	}
+	if err := ms.node.AuditTrouble(); err != nil {
+		return dkek.Fingerprint{}, replog.NotAppended(err)
+	}
 	ms.rotating.Lock()
 	defer ms.rotating.Unlock()
 	if who := ms.node.IdentityNow(); who.Former != nil {
@@ -60,7 +63,7 @@ func (ms *Members) RotateNodeKey(ctx context.Context) (dkek.Fingerprint, error) 
 	if err != nil {
 		return dkek.Fingerprint{}, fmt.Errorf("node: rotate key: %w", err)
 	}
-	return ms.node.Fingerprint(), nil
+	return ms.node.Fingerprint(), ms.node.AwaitAudit(ctx)
 }
 
 // finishRotation commits the change to the next key if that has not happened yet, and makes the

@@ -1,0 +1,169 @@
+package audit
+
+import (
+	"context"
+	"fmt"
+	"slices"
+	"time"
+
+	"github.com/keycustodian/keycustodian/internal/auditlog"
+	"github.com/keycustodian/keycustodian/internal/auditsink"
+	"github.com/keycustodian/keycustodian/node/api"
+	"github.com/keycustodian/keycustodian/node/internal/datadir"
+	"github.com/keycustodian/keycustodian/node/internal/wait"
+)
+
+const (
+	// maxBatch is how many records of each kind one batch has.
+	maxBatch = 500
+	// A batch that failed is sent again after firstRetry, and then after twice the time, up to lastRetry.
+	firstRetry, lastRetry = 100 * time.Millisecond, 2 * time.Second
+)
+
+// errSlow is why a batch is given up after sendTime.
+var errSlow = fmt.Errorf("it has not taken a batch within %v", sendTime)
+
+// outlet is a sink, and how far it has come.
+type outlet struct {
+	*auditsink.Sink
+	wake     chan struct{} // there is a new use
+	gapFound chan struct{}
+	turn     wait.Lock // held for each call of the destination
+
+	// Under Sinks.mu.
+	progress
+	usesSent   uint64 // the position in the backlog up to which it has the lines
+	lost       uint64
+	trouble    error // why the last batch failed
+	gapTrouble error
+}
+
+// batch is lines for a sink, and where the sink is when it has them.
+type batch struct {
+	lines            [][]byte
+	usesFrom, usesTo uint64
+	last             mark // of the changes; zero if it has none
+}
+
+// deliver sends each record to a sink, and repeats a batch until the sink takes it.
+func (s *Sinks) deliver(ctx context.Context, o *outlet) {
+	defer func() {
+		_ = o.turn.Take(context.Background()) // it fails only if its context ends
+		defer o.turn.Give()
+		o.Close()
+	}()
+	for retry := firstRetry; ctx.Err() == nil; {
+		changed := s.source.changed()
+		b := s.nextBatch(o)
+		if len(b.lines) == 0 {
+			select {
+			case <-ctx.Done():
+			case <-changed:
+			case <-o.wake:
+			}
+			continue
+		}
+		err := s.send(ctx, o, b.lines)
+		if err != nil && ctx.Err() != nil {
+			return
+		}
+		s.sent(o, b, err)
+		if err == nil {
+			retry = firstRetry
+			continue
+		}
+		wait.Sleep(ctx, retry)
+		retry = min(2*retry, lastRetry)
+	}
+}
+
+// nextBatch returns the oldest records that a sink lacks, except those in gaps.
+func (s *Sinks) nextBatch(o *outlet) batch {
+	state := s.source.state()
+	s.mu.Lock()
+	from := o.usesSent - s.uses.dropped
+	b := batch{usesFrom: o.usesSent, lines: slices.Clone(s.uses.backlog[from:min(from+maxBatch, uint64(len(s.uses.backlog)))])}
+	b.usesTo = b.usesFrom + uint64(len(b.lines))
+	current, altered := o.align(state)
+	sent := o.Sent
+	s.dirty = s.dirty || altered
+	s.mu.Unlock()
+	if altered {
+		nudge(o.gapFound)
+		s.delivered.Fire()
+	}
+	if !current {
+		return b
+	}
+	for r := range state.Audit(sent + 1) {
+		if r.Seq > sent+maxBatch {
+			break
+		}
+		record := auditlog.OfChange(s.source.cluster, r)
+		b.lines, b.last = append(b.lines, record.Line()), mark{r.Seq, r.Hash}
+	}
+	return b
+}
+
+// send gives lines to the destination. If that takes too long, the sink fails even while the call goes
+// on: a write to a file cannot be interrupted.
+func (s *Sinks) send(ctx context.Context, o *outlet, lines [][]byte) error {
+	ctx, cancel := context.WithTimeoutCause(ctx, sendTime, errSlow)
+	defer cancel()
+	if err := o.turn.Take(ctx); err != nil {
+		return err
+	}
+	done := make(chan error, 1)
+	go func() {
+		defer o.turn.Give()
+		err := checkReserve(datadir.DiskOf(o.Folder))
+		if err == nil {
+			err = o.Send(ctx, lines)
+		}
+		done <- err
+	}()
+	select {
+	case err := <-done:
+		if err == nil || ctx.Err() == nil {
+			return err
+		}
+	case <-ctx.Done():
+	}
+	return context.Cause(ctx)
+}
+
+// checkReserve keeps a file from filling its disk, which may be that of the node's log.
+func checkReserve(disk *api.Disk) error {
+	if disk != nil && disk.Free < min(disk.Size/16, datadir.MaxReserve) {
+		return fmt.Errorf("its disk is full: the last %d KiB are left for the node's own files", disk.Free>>10)
+	}
+	return nil
+}
+
+// sent notes how a batch has ended, and wakes the operations that wait.
+func (s *Sinks) sent(o *outlet, b batch, err error) {
+	s.mu.Lock()
+	failed := o.trouble != nil
+	if o.trouble = err; err == nil {
+		s.tookUses(o, b.usesFrom, b.usesTo)
+		if b.last.Seq != 0 {
+			o.reach(b.last)
+			s.dirty = true
+		}
+	}
+	switch {
+	case o.Required && err != nil && !failed:
+		s.failing.Add(1)
+	case o.Required && err == nil && failed:
+		s.failing.Add(-1)
+	}
+	lost := o.lost
+	s.mu.Unlock()
+	s.delivered.Fire()
+	switch {
+	case err != nil && !failed:
+		s.node.Logger.Error("audit: a sink fails, and is tried again", "sink", o.Name, "required", o.Required, "reason", err)
+	case err == nil && failed:
+		s.node.Logger.Info("audit: a sink takes records again", "sink", o.Name, "lost", lost)
+	}
+}

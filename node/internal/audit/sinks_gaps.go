@@ -1,0 +1,206 @@
+package audit
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"slices"
+	"strings"
+	"time"
+
+	"github.com/keycustodian/keycustodian/dkek"
+	"github.com/keycustodian/keycustodian/fsm"
+	"github.com/keycustodian/keycustodian/internal/auditlog"
+	"github.com/keycustodian/keycustodian/node/internal/local"
+	"github.com/keycustodian/keycustodian/node/internal/wait"
+)
+
+const (
+	// MethodRecords asks a member for records of changes. Nodes of earlier versions lack it.
+	MethodRecords = "audit.records"
+	// maxRange is how many records one call asks for. It divides auditSegment, so they are in one file.
+	maxRange = 250
+
+	askTime  = 5 * time.Second
+	gapRetry = 10 * time.Second
+)
+
+// Range names records of changes by their numbers.
+type Range struct {
+	First uint64 `cbor:"1,keyasint"`
+	Last  uint64 `cbor:"2,keyasint"`
+}
+
+// Records are those of a Range that a member has, ascending.
+type Records struct {
+	Records []*fsm.AuditRecord `cbor:"1,keyasint,omitempty"`
+}
+
+// member is another member that can be asked for records.
+type member struct {
+	name string
+	ask  func(context.Context, Range) (Records, error)
+}
+
+func (s *Sinks) otherMembers() (members []member) {
+	for _, m := range local.MembersByName(s.node.View()) {
+		if m.ID != s.node.ID {
+			members = append(members, member{m.Name, func(ctx context.Context, q Range) (a Records, err error) {
+				err = s.node.Call(ctx, m.ID, MethodRecords, q, &a)
+				return a, err
+			}})
+		}
+	}
+	return members
+}
+
+// answerRecords is called at every node, with or without sinks of its own.
+func (a *Files) answerRecords(_ context.Context, _ *fsm.Member, q Range) (Records, error) {
+	if q.First == 0 || q.Last < q.First || q.Last-q.First >= maxRange {
+		return Records{}, local.BadRequest("want 1 to %d audit records", maxRange)
+	}
+	if a.Node.AwaitsState() {
+		return Records{}, local.ErrCatchingUp // it may have them in a moment
+	}
+	return Records{a.inRange(a.Node.View(), q)}, nil
+}
+
+// inRange returns the records that this node has in its state, and before those in the file of q.First.
+func (a *Files) inRange(state history, q Range) []*fsm.AuditRecord {
+	var older, newer []*fsm.AuditRecord
+	for r := range state.Audit(q.First) {
+		if r.Seq > q.Last {
+			break
+		}
+		newer = append(newer, r)
+	}
+	if len(newer) > 0 {
+		q.Last = newer[0].Seq - 1
+	}
+	if q.Last < q.First {
+		return newer
+	}
+	content, _ := a.Node.Files.Read(auditFile((q.First - 1) / auditSegment)) // a node that was away lacks files
+	for line := range strings.Lines(string(content)) {
+		for found := range auditlog.In([]byte(line)) {
+			if r, err := found.Change(); err == nil && q.First <= r.Seq && r.Seq <= q.Last && len(older) < maxRange {
+				older = append(older, r)
+			}
+		}
+	}
+	return append(older, newer...)
+}
+
+// proven returns the longest end of records that leads to the record with this number and hash, and
+// does not begin before q.First.
+func proven(records []*fsm.AuditRecord, q Range, hash dkek.Hash) []*fsm.AuditRecord {
+	begin := len(records)
+	for seq := q.Last; begin > 0 && seq >= q.First; seq-- {
+		r := records[begin-1]
+		if r == nil || r.Seq != seq || r.Hash != hash || r.Digest() != hash {
+			break
+		}
+		begin, hash = begin-1, r.Previous
+	}
+	return records[begin:]
+}
+
+// fillGaps sends a sink the records that the state forgot before the sink had them. No operation waits
+// for that. It goes backwards, because a record's hash proves the records before it.
+func (s *Sinks) fillGaps(ctx context.Context, o *outlet) {
+	for ctx.Err() == nil {
+		s.mu.Lock()
+		gaps := slices.Clone(o.Gaps)
+		s.mu.Unlock()
+		if len(gaps) == 0 {
+			select {
+			case <-ctx.Done():
+			case <-o.gapFound:
+			}
+			continue
+		}
+		var trouble error
+		stuck := true
+		for _, g := range gaps {
+			if err := s.fillEnd(ctx, o, g); err != nil {
+				trouble = fmt.Errorf("records %d to %d: %w", g.After+1, g.Last, err)
+			} else {
+				stuck = false
+			}
+		}
+		s.mu.Lock()
+		o.gapTrouble = trouble
+		s.mu.Unlock()
+		if stuck {
+			wait.Sleep(ctx, gapRetry)
+		}
+	}
+}
+
+// fillEnd sends the last records of a gap, or gives them up if no member has them.
+func (s *Sinks) fillEnd(ctx context.Context, o *outlet, g gap) error {
+	q := Range{First: max(g.After, (g.Last-1)/maxRange*maxRange) + 1, Last: g.Last}
+	records, err := s.fetch(ctx, q, g.Hash)
+	if err != nil {
+		return err
+	}
+	rest, lost := gap{After: g.After, Last: q.First - 1}, q.Last-q.First+1
+	if len(records) > 0 {
+		lines := make([][]byte, len(records))
+		for i, r := range records {
+			record := auditlog.OfChange(s.source.cluster, r)
+			lines[i] = record.Line()
+		}
+		if err := s.send(ctx, o, lines); err != nil {
+			return err
+		}
+		rest.Last, rest.Hash, lost = records[0].Seq-1, records[0].Previous, 0
+	} else {
+		s.node.Logger.Error("audit: records are lost for a sink: no member has them so that the chain proves them", "sink", o.Name, "first", q.First, "last", q.Last)
+	}
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	i := slices.Index(o.Gaps, g)
+	if i < 0 {
+		return nil // a restore came in between
+	}
+	if o.Gaps[i] = rest; rest.Last == rest.After {
+		o.Gaps = slices.Delete(o.Gaps, i, i+1)
+	}
+	o.lost, s.dirty = o.lost+lost, true
+	s.delivered.Fire()
+	return nil
+}
+
+// fetch returns the last records of a range, from this node or from another member. hash is that of the
+// very last one. It returns none and no error if all members have answered that they have none. Without a
+// hash only this node's own files count.
+func (s *Sinks) fetch(ctx context.Context, q Range, hash dkek.Hash) ([]*fsm.AuditRecord, error) {
+	state := s.source.state()
+	own := (&Files{s.node}).inRange(state, q)
+	unproven := hash == dkek.Hash{}
+	if unproven && len(own) > 0 {
+		hash = own[len(own)-1].Hash
+	}
+	if own = proven(own, q, hash); len(own) > 0 || unproven {
+		return own, nil
+	}
+	if s.source.behind() {
+		return nil, errors.New("this node has yet to catch up with its cluster")
+	}
+	var silent []string
+	for _, m := range s.source.members() {
+		asking, cancel := context.WithTimeout(ctx, askTime)
+		answer, err := m.ask(asking, q)
+		cancel()
+		if err != nil {
+			silent = append(silent, m.name)
+		} else if records := proven(answer.Records, q, hash); len(records) > 0 {
+			return records, nil
+		}
+	}
+	if len(silent) > 0 {
+		return nil, fmt.Errorf("the members that may have them do not answer, or are of an earlier version: %s", strings.Join(silent, ", "))
+	}
+	return nil, nil
+}

@@ -1,0 +1,204 @@
+package audit
+
+import (
+	"bytes"
+	"context"
+	"errors"
+	"fmt"
+	"io/fs"
+	"math/bits"
+	"slices"
+	"time"
+
+	"github.com/keycustodian/keycustodian/dkek"
+	"github.com/keycustodian/keycustodian/node/internal/local"
+	"github.com/keycustodian/keycustodian/node/internal/wait"
+)
+
+const (
+	// progressName is the file with a progressFile.
+	progressName = "audit-sinks"
+	// unsentName is the file with the lines of uses that a sink lacked when the node stopped.
+	unsentName = "audit-unsent"
+	// saveEvery is how often the progress is written. After a crash, what came later is sent again.
+	saveEvery = 5 * time.Second
+)
+
+// progressFile is what a node keeps about its sinks from one run to the next.
+type progressFile struct {
+	Run   uint64              `cbor:"1,keyasint"`
+	Head  dkek.Hash           `cbor:"2,keyasint"` // of the run's uses; zero until it has ended in order
+	Sinks map[string]progress `cbor:"3,keyasint"` // by ID
+}
+
+// progress says which records of changes a sink has: all up to Sent, except those in Gaps.
+type progress struct {
+	Incarnation uint64 `cbor:"1,keyasint"`
+	Sent        uint64 `cbor:"2,keyasint"`
+	// Marks are some of the records that were sent, ascending, and denser towards the end. After a
+	// restore they show up to where the sink has the chain that goes on.
+	Marks []mark `cbor:"3,keyasint,omitempty"`
+	Gaps  []gap  `cbor:"4,keyasint,omitempty"`
+	// Unsent is how many lines at the end of the file unsentName the sink lacks. It is set in the file only.
+	Unsent uint64 `cbor:"5,keyasint,omitempty"`
+}
+
+// mark is a record of a change.
+type mark struct {
+	Seq  uint64    `cbor:"1,keyasint"`
+	Hash dkek.Hash `cbor:"2,keyasint"`
+}
+
+// gap is records that the state forgot before a sink had them.
+type gap struct {
+	After uint64    `cbor:"1,keyasint"`
+	Last  uint64    `cbor:"2,keyasint"`
+	Hash  dkek.Hash `cbor:"3,keyasint"` // of record Last; zero if the record after it is lost
+}
+
+// reach notes that the sink has a further record. Of the marks whose distance from it has the same
+// number of bits, only the oldest stays.
+func (p *progress) reach(m mark) {
+	p.Sent = m.Seq
+	p.Marks = append(slices.CompactFunc(p.Marks, func(a, b mark) bool { return bits.Len64(m.Seq-a.Seq) == bits.Len64(m.Seq-b.Seq) }), m)
+}
+
+// align makes the progress fit a state, so that the state has the record after Sent, or Sent is its
+// head. current is false if the state is older than what the sink has, as while the log is read again.
+func (p *progress) align(state history) (current, altered bool) {
+	cluster, ok := state.Cluster()
+	head, _ := state.AuditHead()
+	if !ok || cluster.Incarnation < p.Incarnation || cluster.Incarnation == p.Incarnation && head < p.Sent {
+		return false, false
+	}
+	if cluster.Incarnation > p.Incarnation {
+		p.rewind(state)
+		p.Incarnation, altered = cluster.Incarnation, true
+	}
+	for r := range state.Audit(p.Sent + 1) {
+		if r.Seq > p.Sent+1 {
+			p.Gaps = append(p.Gaps, gap{After: p.Sent, Last: r.Seq - 1, Hash: r.Previous})
+			p.reach(mark{r.Seq - 1, r.Previous})
+			altered = true
+		}
+		break
+	}
+	return true, altered
+}
+
+// rewind goes back to the last record that the sink is known to have in common with a new incarnation.
+func (p *progress) rewind(state history) {
+	for len(p.Marks) > 0 && !contains(state, p.Marks[len(p.Marks)-1]) {
+		p.Marks = p.Marks[:len(p.Marks)-1]
+	}
+	if p.Sent = 0; len(p.Marks) > 0 {
+		p.Sent = p.Marks[len(p.Marks)-1].Seq
+	}
+	if undone := slices.IndexFunc(p.Gaps, func(g gap) bool { return g.Last > p.Sent }); undone >= 0 {
+		p.Sent, p.Gaps = min(p.Sent, p.Gaps[undone].After), p.Gaps[:undone]
+		p.Marks = slices.DeleteFunc(p.Marks, func(m mark) bool { return m.Seq > p.Sent })
+	}
+}
+
+func contains(state history, m mark) bool {
+	for r := range state.Audit(m.Seq) {
+		return r.Seq == m.Seq && r.Hash == m.Hash || r.Seq == m.Seq+1 && r.Previous == m.Hash
+	}
+	return false
+}
+
+// load reads how far the sinks have come. Without the file, each gets all changes again.
+func (s *Sinks) load() progressFile {
+	former, err := s.readProgress()
+	if err != nil {
+		s.node.Logger.Warn("audit: it is not known how far the sinks have come, so they get all changes again", "reason", err)
+	}
+	var lacked uint64
+	for _, o := range s.outlets {
+		lacked = max(lacked, former.Sinks[o.ID].Unsent)
+	}
+	var unsent []byte
+	if lacked > 0 {
+		if unsent, err = s.node.Files.Read(unsentName); err != nil {
+			s.node.Logger.Error("audit: records of uses from before the start are lost", "reason", err)
+		}
+	}
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	s.uses.backlog = bytes.FieldsFunc(unsent, func(r rune) bool { return r == '\n' })
+	s.uses.kept = s.uses.end()
+	for _, o := range s.outlets {
+		o.progress = former.Sinks[o.ID]
+		there := min(o.Unsent, s.uses.kept)
+		o.usesSent, o.lost, o.Unsent = s.uses.kept-there, o.Unsent-there, 0
+	}
+	s.dropDelivered()
+	return former
+}
+
+func (s *Sinks) readProgress() (progressFile, error) {
+	var file progressFile
+	content, err := s.node.Files.Read(progressName)
+	if errors.Is(err, fs.ErrNotExist) {
+		return file, nil
+	}
+	if err == nil {
+		err = local.WireDecoder.Unmarshal(content, &file)
+	}
+	for _, p := range file.Sinks {
+		if slices.ContainsFunc(p.Gaps, func(g gap) bool { return g.After >= g.Last || g.Last > p.Sent }) {
+			err = errors.New("a gap is impossible")
+		}
+	}
+	if err != nil {
+		return progressFile{}, fmt.Errorf("%s: %w", progressName, err)
+	}
+	return file, nil
+}
+
+func (s *Sinks) keepSaved(ctx context.Context) {
+	for wait.Sleep(ctx, saveEvery) {
+		s.mu.Lock()
+		dirty := s.dirty
+		s.mu.Unlock()
+		if dirty {
+			_ = s.save() // it is tried again, and the worst outcome is duplicates
+		}
+	}
+}
+
+func (s *Sinks) save() error {
+	s.mu.Lock()
+	file, inFile := progressFile{Run: s.uses.run, Sinks: map[string]progress{}}, s.uses.kept
+	if s.uses.ended {
+		file.Head, inFile = s.uses.head, s.uses.end()
+	}
+	for _, o := range s.outlets {
+		p := o.progress
+		p.Unsent = inFile - min(inFile, o.usesSent)
+		file.Sinks[o.ID] = p
+	}
+	content, err := local.WireEncoder.Marshal(file)
+	s.dirty = false
+	s.mu.Unlock()
+	if err == nil {
+		err = s.node.Files.Write(progressName, content)
+	}
+	if err != nil {
+		s.mu.Lock()
+		s.dirty = true
+		s.mu.Unlock()
+	}
+	return err
+}
+
+// saveUnsent writes the backlog of a run that has ended. If it cannot, it leaves no older one.
+func (s *Sinks) saveUnsent() error {
+	s.mu.Lock()
+	content := bytes.Join(s.uses.backlog, []byte{'\n'})
+	s.mu.Unlock()
+	if err := s.node.Files.Remove(unsentName); err != nil || len(content) == 0 {
+		return err
+	}
+	return s.node.Files.Write(unsentName, append(content, '\n'))
+}

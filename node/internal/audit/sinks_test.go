@@ -1,0 +1,402 @@
+package audit
+
+import (
+	"bytes"
+	"context"
+	"encoding/json"
+	"errors"
+	"iter"
+	"log/slog"
+	"slices"
+	"strings"
+	"sync"
+	"testing"
+	"testing/synctest"
+	"time"
+
+	"github.com/keycustodian/keycustodian/dkek"
+	"github.com/keycustodian/keycustodian/fsm"
+	"github.com/keycustodian/keycustodian/internal/auditlog"
+	"github.com/keycustodian/keycustodian/internal/auditsink"
+	"github.com/keycustodian/keycustodian/node/api"
+	"github.com/keycustodian/keycustodian/node/internal/datadir"
+	"github.com/keycustodian/keycustodian/node/internal/local"
+	"github.com/keycustodian/keycustodian/node/internal/localtest"
+	"github.com/keycustodian/keycustodian/node/internal/replog"
+	"github.com/keycustodian/keycustodian/node/internal/wait"
+)
+
+// chain is a history of which the state has forgotten the first records.
+type chain struct {
+	incarnation uint64
+	records     []*fsm.AuditRecord
+	forgotten   uint64
+}
+
+func (c chain) Cluster() (*fsm.Cluster, bool) { return &fsm.Cluster{Incarnation: c.incarnation}, true }
+
+func (c chain) AuditHead() (uint64, dkek.Hash) {
+	if len(c.records) == 0 {
+		return 0, dkek.Hash{}
+	}
+	return uint64(len(c.records)), c.records[len(c.records)-1].Hash
+}
+
+func (c chain) Audit(from uint64) iter.Seq[*fsm.AuditRecord] {
+	return slices.Values(c.records[min(max(from, c.forgotten+1)-1, uint64(len(c.records))):])
+}
+
+// with returns the chain with more records. As a real state, it keeps the last fsm.MaxAudit.
+func (c chain) with(count int, action string) chain {
+	c.records = slices.Clip(c.records)
+	for range count {
+		seq, previous := c.AuditHead()
+		r := &fsm.AuditRecord{Seq: seq + 1, Index: seq + 1, Time: 1e12, Action: action, Previous: previous}
+		r.Hash = r.Digest()
+		c.records = append(c.records, r)
+	}
+	c.forgotten = uint64(max(0, len(c.records)-fsm.MaxAudit))
+	return c
+}
+
+// store is a destination in memory.
+type store struct {
+	mu      sync.Mutex
+	lines   [][]byte
+	batches int
+	down    bool
+	takes   time.Duration // for a batch, whatever its context says
+}
+
+func (s *store) Send(_ context.Context, lines [][]byte) error {
+	s.mu.Lock()
+	takes := s.takes
+	s.mu.Unlock()
+	time.Sleep(takes)
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	if s.down {
+		return errors.New("it is down")
+	}
+	s.lines, s.batches = append(s.lines, lines...), s.batches+1
+	return nil
+}
+
+func (*store) Check(context.Context) error { return nil }
+func (*store) Close()                      {}
+
+func (s *store) set(down bool, takes time.Duration) {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	s.down, s.takes = down, takes
+}
+
+func (s *store) count() (lines, batches int) {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	return len(s.lines), s.batches
+}
+
+// lab is a node with one sink.
+type lab struct {
+	*Sinks
+	t        *testing.T
+	store    store
+	required bool
+	files    datadir.Memory
+	others   []member
+	changed  wait.Signal
+	stateMu  sync.Mutex
+	state    chain
+}
+
+func newLab(t *testing.T, required bool) *lab {
+	l := &lab{t: t, required: required, state: chain{incarnation: 1}}
+	l.open()
+	t.Cleanup(l.close)
+	return l
+}
+
+func (l *lab) open() {
+	n := local.New("a", "", "", slog.New(slog.DiscardHandler), time.Now)
+	n.Files = &l.files
+	l.Sinks = NewSinks(n, []*auditsink.Sink{{Destination: &l.store, Name: "store", ID: "1", Required: l.required}})
+	n.Audit = l.Sinks
+	l.start(source{changed: l.changed.Next, members: func() []member { return l.others }, behind: func() bool { return false }, state: func() history {
+		l.stateMu.Lock()
+		defer l.stateMu.Unlock()
+		return l.state
+	}})
+	synctest.Wait()
+}
+
+func (l *lab) close() {
+	l.node.Cancel()
+	l.node.Loops.Wait()
+	l.Close()
+}
+
+func (l *lab) apply(state chain) {
+	l.stateMu.Lock()
+	l.state = state
+	l.stateMu.Unlock()
+	l.changed.Fire()
+}
+
+func (l *lab) use() error {
+	return l.RecordUse(l.t.Context(), local.AuditedUse{Key: "k@1", Verb: fsm.Sign})
+}
+
+// verify checks what the sink has, which must include the head of the state. It returns the problems.
+func (l *lab) verify() (problems string, duplicates int) {
+	synctest.Wait()
+	l.store.mu.Lock()
+	defer l.store.mu.Unlock()
+	var v auditlog.Verifier
+	if err := v.Read("store", bytes.NewReader(bytes.Join(l.store.lines, []byte("\n")))); err != nil {
+		l.t.Fatal(err)
+	}
+	wanted := auditlog.Wanted{FromStart: true}
+	if seq, head := l.state.AuditHead(); seq > 0 {
+		wanted.Heads = append(wanted.Heads, head)
+	}
+	r := v.Report(wanted)
+	return strings.Join(r.Problems, "\n"), r.Duplicates
+}
+
+func (l *lab) complete(mostDuplicates int) {
+	l.t.Helper()
+	if problems, duplicates := l.verify(); problems != "" || duplicates > mostDuplicates {
+		l.t.Errorf("%d duplicates: %s", duplicates, problems)
+	}
+}
+
+// Uses wait for a required sink, and share its batches.
+func TestUsesWaitForARequiredSink(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		l := newLab(t, true)
+		l.store.set(false, time.Second)
+		var uses sync.WaitGroup
+		for range 100 {
+			uses.Go(func() {
+				began := time.Now()
+				if err := l.use(); err != nil || time.Since(began) < time.Second {
+					t.Errorf("after %v: %v", time.Since(began), err)
+				}
+			})
+		}
+		uses.Wait()
+		if lines, batches := l.store.count(); lines != 101 || batches > 3 {
+			t.Errorf("%d lines in %d batches", lines, batches)
+		}
+		l.complete(0)
+	})
+}
+
+func TestARequiredSinkThatFails(t *testing.T) {
+	for name, takes := range map[string]time.Duration{"down": 0, "hangs": time.Minute} {
+		synctest.Test(t, func(t *testing.T) {
+			l := newLab(t, true)
+			l.store.set(true, takes)
+			began := time.Now()
+			l.apply(l.state.with(1, "key create"))
+			if err := l.node.AwaitAudit(t.Context()); !errors.Is(err, local.ErrAuditSink) || !errors.Is(err, replog.ErrOutcomeUnknown) {
+				t.Errorf("%s: a change: %v", name, err)
+			}
+			if err := l.use(); !errors.Is(err, local.ErrAuditSink) || l.Trouble() == nil || time.Since(began) > sendTime {
+				t.Errorf("%s: a use, after %v: %v", name, time.Since(began), err)
+			}
+			l.store.set(false, 0)
+			time.Sleep(takes + lastRetry + time.Second)
+			if err := errors.Join(l.Trouble(), l.use(), l.AwaitChanges(t.Context())); err != nil {
+				t.Errorf("%s: afterwards: %v", name, err)
+			}
+			l.complete(1)
+		})
+	}
+}
+
+// Nothing waits for a best-effort sink. It gets what it missed, also after a restart, and nothing twice.
+func TestABestEffortSinkCatchesUp(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		l := newLab(t, false)
+		l.apply(l.state.with(3, "key create"))
+		synctest.Wait()
+		l.store.set(true, 0)
+		for range 2 {
+			l.apply(l.state.with(600, "key create"))
+			if err := errors.Join(l.use(), l.AwaitChanges(t.Context()), l.Trouble()); err != nil {
+				t.Fatal(err)
+			}
+			l.close()
+			l.open()
+		}
+		l.store.set(false, 0)
+		time.Sleep(lastRetry)
+		l.complete(0)
+		if lines, _ := l.store.count(); lines != 1203+3+3+1 {
+			t.Errorf("%d lines", lines)
+		}
+	})
+}
+
+// A full backlog drops the oldest uses of a best-effort sink, and none of a required one.
+func TestTheBacklogIsBounded(t *testing.T) {
+	for _, required := range []bool{false, true} {
+		synctest.Test(t, func(t *testing.T) {
+			l := newLab(t, required)
+			l.store.set(true, 0)
+			l.use()
+			synctest.Wait()
+			l.mu.Lock()
+			l.uses.backlog = append(l.uses.backlog, make([][]byte, maxBacklog-1)...)
+			l.mu.Unlock()
+			l.use()
+			l.use()
+			if s := l.States()[0]; s.Behind != maxBacklog || s.Lost != map[bool]uint64{false: 2}[required] || s.Trouble != "it is down" {
+				t.Errorf("%+v", s)
+			}
+		})
+	}
+}
+
+func TestAFileLeavesAReserve(t *testing.T) {
+	for disk, full := range map[api.Disk]bool{{Size: 1 << 40, Free: 63 << 20}: true, {Size: 1 << 40, Free: 64 << 20}: false, {Size: 16 << 20, Free: 1 << 20}: false, {Size: 16 << 20, Free: 1 << 19}: true} {
+		if err := checkReserve(&disk); (err != nil) != full {
+			t.Errorf("%+v: %v", disk, err)
+		}
+	}
+}
+
+// holder is a member that has these records.
+func holder(name string, c chain, answers *bool) member {
+	c.forgotten = 0
+	files := &Files{&local.Node{Files: &datadir.Memory{}}}
+	return member{name, func(_ context.Context, q Range) (Records, error) {
+		if answers != nil && !*answers {
+			return Records{}, errors.New("no answer")
+		}
+		return Records{files.inRange(c, q)}, nil
+	}}
+}
+
+// keep writes the first segment of a chain to the node's own files.
+func (l *lab) keep(c chain) {
+	var content []byte
+	for _, r := range c.records[:auditSegment] {
+		line, _ := json.Marshal(auditLine{RecordOf(r), r.Previous.String()})
+		content = append(append(content, line...), '\n')
+	}
+	l.files.Write(auditFile(0), content)
+}
+
+// A node that was away fills the gap from its files and from members, and takes only what the chain proves.
+func TestAGapIsFilled(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		l := newLab(t, true)
+		l.apply(l.state.with(10, "key create"))
+		synctest.Wait()
+		later, answers := l.state.with(fsm.MaxAudit+1300, "key create"), false
+		l.keep(later)
+		forged := later
+		forged.records = slices.Clone(later.records)
+		for i, r := range forged.records[:1310] {
+			changed := *r
+			changed.Action = "key forged" // with the hash of the true record
+			forged.records[i] = &changed
+		}
+		l.others = []member{holder("b", l.state.with(1300, "key other"), nil), holder("c", forged, nil),
+			holder("d", chain{records: slices.Concat(make([]*fsm.AuditRecord, auditSegment), later.records[auditSegment:])}, &answers)}
+		l.apply(later)
+		if err := l.AwaitChanges(t.Context()); err != nil {
+			t.Errorf("a change waits for the gap: %v", err)
+		}
+		synctest.Wait()
+		if s := l.States()[0]; s.Behind != 1300 || !strings.HasPrefix(s.Gap, "records 11 to 1310: ") || !strings.HasSuffix(s.Gap, ": d") {
+			t.Errorf("%+v", s)
+		}
+		l.close()
+		answers = true
+		l.open()
+		l.complete(0)
+		if s := l.States()[0]; s != (SinkState{Name: "store", Required: true}) {
+			t.Errorf("%+v", s)
+		}
+	})
+}
+
+// Records that no member has are counted as lost. Those before them come from the node's own files.
+func TestAGapThatNobodyCanFill(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		l := newLab(t, false)
+		later := l.state.with(1400, "key create")
+		later.forgotten = 1300
+		l.keep(later)
+		l.others = []member{holder("b", chain{}, nil)}
+		l.apply(later)
+		if problems, _ := l.verify(); !strings.Contains(problems, "records 1001 to 1300 are missing") || strings.Contains(problems, "\n") {
+			t.Error(problems)
+		}
+		if s := l.States()[0]; s.Lost != 300 || s.Behind != 0 {
+			t.Errorf("%+v", s)
+		}
+	})
+}
+
+// After a restore the sink gets the records whose numbers it has had before. An older state of the
+// same incarnation, as after a start, makes it get nothing again.
+func TestARestoreUsesNumbersAgain(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		l := newLab(t, true)
+		var backup chain
+		for i := range 200 {
+			if l.apply(l.state.with(1, "key create")); i == 189 {
+				backup = l.state
+			}
+			synctest.Wait()
+		}
+		newest := l.state
+		l.close()
+		l.state = backup
+		l.open()
+		l.apply(newest)
+		l.complete(0)
+
+		l.close()
+		l.state = backup.with(1, fsm.ActionRestore)
+		l.state.incarnation++
+		l.store.set(false, time.Second)
+		l.open()
+		l.apply(l.state.with(2, "key rotate"))
+		if err := l.AwaitChanges(t.Context()); err != nil {
+			t.Fatal(err)
+		}
+		l.complete(40)
+	})
+}
+
+func FuzzProgress(f *testing.F) {
+	n := localtest.New(f)
+	seed, _ := local.WireEncoder.Marshal(progressFile{Run: 1, Sinks: map[string]progress{"1": {Sent: 9, Marks: []mark{{Seq: 9}}, Gaps: []gap{{After: 1, Last: 3}}}}})
+	state := chain{incarnation: 2}.with(5, "key create")
+	localtest.FuzzFile(f, n, progressName, seed, func(t *testing.T, _ []byte) error {
+		file, err := (&Sinks{node: n}).readProgress()
+		for _, p := range file.Sinks {
+			if current, _ := p.align(state); current && p.Sent > 5 {
+				t.Errorf("%+v", p)
+			}
+		}
+		return err
+	})
+}
+
+func FuzzRecords(f *testing.F) {
+	c := chain{}.with(3, "key create")
+	localtest.FuzzAnswers(f, func(t *testing.T, answer any) {
+		for _, r := range proven(answer.(*Records).Records, Range{1, 3}, c.records[2].Hash) {
+			if *r != *c.records[r.Seq-1] {
+				t.Errorf("%+v counts as proven", r)
+			}
+		}
+	}, Records{c.records})
+}

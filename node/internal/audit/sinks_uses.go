@@ -1,0 +1,133 @@
+package audit
+
+import (
+	"cmp"
+	"context"
+	"slices"
+
+	"github.com/keycustodian/keycustodian/dkek"
+	"github.com/keycustodian/keycustodian/internal/auditlog"
+	"github.com/keycustodian/keycustodian/node/internal/local"
+)
+
+// maxBacklog is how many records of uses wait for a sink: about 25 MiB.
+const maxBacklog = 50_000
+
+// uses is the chain of this node's uses since its start, and the lines that a sink still lacks.
+type uses struct {
+	run, seq uint64
+	head     dkek.Hash
+	ended    bool // the last record is that of the stop
+
+	backlog [][]byte
+	dropped uint64 // lines before the backlog; a line's position counts them too
+	kept    uint64 // lines at the first positions that are from before the start
+}
+
+// end returns the position after the last line.
+func (u *uses) end() uint64 { return u.dropped + uint64(len(u.backlog)) }
+
+// dropBefore frees the lines before a position.
+func (u *uses) dropBefore(position uint64) {
+	count := position - u.dropped
+	clear(u.backlog[:count])
+	u.backlog, u.dropped = u.backlog[count:], position
+}
+
+// RecordUse implements local.AuditSinks.
+func (s *Sinks) RecordUse(ctx context.Context, use local.AuditedUse) error {
+	r := auditlog.Record{
+		Action: "key." + use.Verb.String(), Target: use.Key, Caller: use.Caller.Kind.String(), Name: use.Caller.Name,
+		Via: use.Via, Device: use.Device, Outcome: cmp.Or(string(use.Outcome), "ok"),
+	}
+	if use.Caller.Fingerprint != (dkek.Fingerprint{}) {
+		r.Actor = use.Caller.Fingerprint.String()
+	}
+	s.mu.Lock()
+	made := !s.uses.ended && s.makeRoom()
+	if made {
+		s.add(r)
+	}
+	end := s.uses.end()
+	s.mu.Unlock()
+	switch {
+	case !slices.ContainsFunc(s.outlets, func(o *outlet) bool { return o.Required }):
+		return nil
+	case !made:
+		return local.ErrAuditSink
+	}
+	return s.awaitRequired(ctx, func(o *outlet) bool { return o.usesSent >= end })
+}
+
+// makeRoom drops the oldest line of a full backlog. It returns false if a required sink lacks that line.
+func (s *Sinks) makeRoom() bool {
+	u := &s.uses
+	if len(u.backlog) < maxBacklog {
+		return true
+	}
+	for _, o := range s.outlets {
+		if o.Required && o.usesSent == u.dropped {
+			return false
+		}
+	}
+	for _, o := range s.outlets {
+		if o.usesSent == u.dropped {
+			o.usesSent++
+			o.lost++
+		}
+	}
+	u.dropBefore(u.dropped + 1)
+	return true
+}
+
+// add makes a record the next one of the chain, and wakes the outlets.
+func (s *Sinks) add(r auditlog.Record) {
+	u := &s.uses
+	u.seq++
+	r.Format, r.Kind, r.Cluster, r.Node = auditlog.Format, auditlog.KindUse, s.source.cluster.String(), s.node.ID.String()
+	r.Run, r.Seq, r.At, r.Previous = u.run, u.seq, auditlog.Time(s.node.Now()), u.head.String()
+	u.head = r.UseDigest()
+	r.Hash = u.head.String()
+	u.backlog = append(u.backlog, r.Line())
+	for _, o := range s.outlets {
+		nudge(o.wake)
+	}
+}
+
+func nudge(c chan struct{}) {
+	select {
+	case c <- struct{}{}:
+	default:
+	}
+}
+
+// beginRun begins the chain of this run. Its first record continues the last one of the former run, if
+// that has ended in order. It also shows at once whether the sinks work.
+func (s *Sinks) beginRun(former progressFile) {
+	s.uses.run = max(uint64(max(s.node.Now().UnixMilli(), 0)), former.Run+1)
+	s.uses.head = former.Head
+	s.add(auditlog.Record{Action: auditlog.ActionStart, Target: s.node.Name, Follows: former.Run})
+}
+
+// endRun ends the chain, and returns the position after it.
+func (s *Sinks) endRun() uint64 {
+	s.add(auditlog.Record{Action: auditlog.ActionStop, Target: s.node.Name})
+	s.uses.ended = true
+	return s.uses.end()
+}
+
+// tookUses notes that a sink has the lines from one position up to another.
+func (s *Sinks) tookUses(o *outlet, from, to uint64) {
+	o.lost -= min(o.usesSent, to) - from // makeRoom has counted lines that were under way
+	o.usesSent = max(o.usesSent, to)
+	s.dirty = s.dirty || from < s.uses.kept
+	s.dropDelivered()
+}
+
+func (s *Sinks) dropDelivered() {
+	oldest := s.uses.end()
+	for _, o := range s.outlets {
+		oldest = min(oldest, o.usesSent)
+	}
+	s.uses.dropBefore(oldest)
+}

@@ -1,0 +1,66 @@
+package httpapi
+
+import (
+	"github.com/prometheus/client_golang/prometheus"
+
+	"github.com/keycustodian/keycustodian/node/api"
+	"github.com/keycustodian/keycustodian/node/internal/audit"
+)
+
+// sinkWarnings warns of this node's audit sinks.
+func (f *Server) sinkWarnings(w *warnings) {
+	for _, s := range f.Sinks.States() {
+		switch {
+		case s.Trouble != "" && s.Required:
+			w.add(api.TopicAudit, true, "on this node: uses of keys and changes are refused until the required audit sink %s works again: %s", s.Name, s.Trouble)
+		case s.Trouble != "":
+			w.add(api.TopicAudit, true, "on this node: the audit sink %s fails, and %d records wait for it: %s", s.Name, s.Behind, s.Trouble)
+		case s.Gap != "":
+			w.add(api.TopicAudit, true, "on this node: the audit sink %s still lacks %s", s.Name, s.Gap)
+		}
+		w.add(api.TopicAudit, s.Lost > 0, "on this node: %d records since the node's start will never reach the audit sink %s: nodectl audit verify on its files names them", s.Lost, s.Name)
+	}
+}
+
+// sinkMetrics are the figures of each audit sink.
+type sinkMetrics struct{ server *Server }
+
+type sinkMetric struct {
+	desc  *prometheus.Desc
+	kind  prometheus.ValueType
+	value func(audit.SinkState) float64
+}
+
+func sinkTable() []sinkMetric {
+	desc := func(name, help string) *prometheus.Desc {
+		return prometheus.NewDesc(name, help, []string{"sink", "mode"}, nil)
+	}
+	return []sinkMetric{
+		{desc("keycustodian_audit_sink_up", "1 where an audit sink took the last records that it was sent."), prometheus.GaugeValue,
+			func(s audit.SinkState) float64 { return one(s.Trouble == "") }},
+		{desc("keycustodian_audit_sink_behind", "Records that an audit sink has yet to get."), prometheus.GaugeValue,
+			func(s audit.SinkState) float64 { return float64(s.Behind) }},
+		{desc("keycustodian_audit_sink_lost_total", "Records that an audit sink will never get."), prometheus.CounterValue,
+			func(s audit.SinkState) float64 { return float64(s.Lost) }},
+	}
+}
+
+// Describe implements prometheus.Collector.
+func (sinkMetrics) Describe(out chan<- *prometheus.Desc) {
+	for _, m := range sinkTable() {
+		out <- m.desc
+	}
+}
+
+// Collect implements prometheus.Collector.
+func (c sinkMetrics) Collect(out chan<- prometheus.Metric) {
+	for _, s := range c.server.Sinks.States() {
+		mode := "best-effort"
+		if s.Required {
+			mode = "required"
+		}
+		for _, m := range sinkTable() {
+			out <- prometheus.MustNewConstMetric(m.desc, m.kind, m.value(s), api.OneLine(s.Name), mode)
+		}
+	}
+}

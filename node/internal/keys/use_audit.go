@@ -1,0 +1,43 @@
+package keys
+
+import (
+	"context"
+
+	"github.com/keycustodian/keycustodian/fsm"
+	"github.com/keycustodian/keycustodian/internal/secret"
+	"github.com/keycustodian/keycustodian/node/internal/local"
+)
+
+// Recorded gives the record of a use to this node's audit sinks, if it has any, and returns the use's
+// result when each required sink has the record. Otherwise it withholds the result, even if that is an
+// error: a failed decryption tells something too. via is the member that forwarded the use, or nil.
+func (r *Keys) Recorded(ctx context.Context, caller local.Caller, via *fsm.Member, key string, number uint64, verb fsm.Verbs, used Used, err error) (Used, error) {
+	if r.node.Audit == nil {
+		return used, err
+	}
+	if used.Version != 0 {
+		number = used.Version
+	}
+	record := local.AuditedUse{Caller: caller, Key: key, Verb: verb}
+	switch {
+	case key == "":
+	case fsm.CheckKeyName(key) != nil:
+		record.Key = "(not a name)" // it may be an input in the wrong field
+	case number != 0:
+		record.Key = VersionRef(key, uint32(number))
+	}
+	if via != nil {
+		record.Via = via.Name
+	}
+	if !r.endedHere(used) {
+		record.Device = local.MemberName(r.node.View(), used.Node)
+	}
+	if err != nil {
+		record.Outcome = r.Uses.codeOf(err)
+	}
+	if failure := r.node.Audit.RecordUse(ctx, record); failure != nil {
+		secret.Wipe(used.Output)
+		return Used{Version: used.Version, Node: used.Node}, failure
+	}
+	return used, err
+}

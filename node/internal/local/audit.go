@@ -1,0 +1,81 @@
+package local
+
+import (
+	"context"
+	"errors"
+
+	"github.com/keycustodian/keycustodian/fsm"
+	"github.com/keycustodian/keycustodian/node/api"
+	"github.com/keycustodian/keycustodian/node/internal/replog"
+)
+
+// ErrAuditSink means that a record cannot be written to a required audit sink. It does not say which
+// sink or why, because every caller may read it.
+var ErrAuditSink = errors.New("node: a required audit sink does not take records: nodectl cluster diagnose says why")
+
+// AuditSinks are a node's audit sinks, as the parts see them whose operations are recorded. Each error
+// is an [ErrAuditSink], or that of the context.
+type AuditSinks interface {
+	// Trouble returns an error while a required sink fails.
+	Trouble() error
+	// RecordUse makes the record of a use, and returns when each required sink has it.
+	RecordUse(ctx context.Context, use AuditedUse) error
+	// AwaitChanges returns when each required sink has the records of all changes in this node's state.
+	AwaitChanges(ctx context.Context) error
+}
+
+// AuditedUse is what is recorded of a use of a key. It has no input and no output.
+type AuditedUse struct {
+	Caller  Caller
+	Via     string // the member that forwarded it
+	Device  string // the member to which it was forwarded
+	Key     string // NAME or NAME@VERSION; empty for random bytes
+	Verb    fsm.Verbs
+	Outcome api.Code // empty: done
+}
+
+// AuditTrouble returns an error while this node must refuse operations that are recorded.
+func (n *Node) AuditTrouble() error {
+	if n.Audit == nil {
+		return nil
+	}
+	return n.Audit.Trouble()
+}
+
+// AwaitAudit is called after a change is committed and applied here, and before it is acknowledged. It
+// returns when each required sink has the change's record. Its error is an [replog.ErrOutcomeUnknown].
+func (n *Node) AwaitAudit(ctx context.Context) error {
+	if n.Audit == nil {
+		return nil
+	}
+	if err := n.Audit.AwaitChanges(ctx); err != nil {
+		return replog.UnknownOutcome(err)
+	}
+	return nil
+}
+
+// isUpkeep reports whether a command does not depend on the sinks. With these a node begins a cluster,
+// stays a member, and reports what has happened to it. None of them lets anybody use or get a key.
+func isUpkeep(body fsm.Body) bool {
+	switch body.(type) {
+	case *fsm.Init, *fsm.Recover, *fsm.VersionRaise, *fsm.MemberPromote, *fsm.MemberAddress, *fsm.MemberReport,
+		*fsm.Cover, *fsm.CoverReset, *fsm.KeyWeak, *fsm.Abort, *fsm.AbortConfirm, *fsm.DestroyConfirm, *fsm.OldShareErased:
+		return true
+	case *fsm.MemberRotateKey:
+		return true // the node must use its new key at once: RotateNodeKey waits for the sinks afterwards
+	}
+	return false
+}
+
+// proposeAudited refuses a command while a required sink fails, and succeeds only when each of them
+// has its record.
+func (n *Node) proposeAudited(ctx context.Context, command fsm.Command) (fsm.Result, error) {
+	if err := n.Audit.Trouble(); err != nil {
+		return fsm.Result{}, replog.NotAppended(err)
+	}
+	result, err := n.propose(ctx, command)
+	if err != nil {
+		return result, err
+	}
+	return result, n.AwaitAudit(ctx)
+}
