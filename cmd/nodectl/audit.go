@@ -17,7 +17,10 @@ func auditCommand(a *cli.App) *cobra.Command {
 		Long: `Prints the hash-chained records of every accepted change. They do not include uses
 of keys: each node writes the uses that it made or refused to its own log. It
 writes their counts every 10 seconds as "key uses", or with --log-level debug each
-use as "key use". A node that is killed loses the uses of the last 10 seconds.`,
+use as "key use". A node that is killed loses the uses of the last 10 seconds.
+
+Audit sinks get a record of each change and of each use as it occurs: see
+audit-required in nodectl run --help. nodectl audit verify checks their files.`,
 		Example: "  nodectl audit --after 1000 -o json",
 		RunE: func(c *cobra.Command, _ []string) error {
 			if query.Limit < 0 {
@@ -52,5 +55,6 @@ use as "key use". A node that is killed loses the uses of the last 10 seconds.`,
 	}
 	c.Flags().Uint64Var(&query.After, "after", 0, "begin after this `SEQ`")
 	c.Flags().IntVar(&query.Limit, "limit", 0, "how `MANY` records at most; 0 is all")
+	c.AddCommand(auditVerifyCommand(a))
 	return c
 }

@@ -44,6 +44,7 @@ than the data that the node had.`,
 			}
 			if check {
 				warnOfPINs(c.Context(), a, &cfg)
+				warnOfSinks(c.Context(), a, &cfg)
 				return errors.Join(checkCertificate(a, &cfg), a.Show(cfg.Shown(), func(w io.Writer) {
 					for _, s := range cfg.Settings() {
 						cli.Row(w, s.Name+":", cfg.Shown()[s.Name])
@@ -99,6 +100,16 @@ func warnOfPINs(ctx context.Context, a *cli.App, cfg *settings.Config) {
 			if err != nil {
 				a.Say("warning: %s: %v", device.setting, err)
 			}
+		}
+	}
+}
+
+// warnOfSinks warns of audit sinks whose files are missing or cannot be read. It sends nothing.
+func warnOfSinks(ctx context.Context, a *cli.App, cfg *settings.Config) {
+	sinks, _ := cfg.Sinks() // Load has read them
+	for _, sink := range sinks {
+		if err := sink.Check(ctx); err != nil {
+			a.Say("warning: audit sink %s: %v", sink.Name, err)
 		}
 	}
 }

@@ -61,6 +61,11 @@ func NodeConfig(cfg *settings.Config, logger *slog.Logger) (node.Config, error) 
 	if c.Backups.Every, c.Backups.Keep, err = cfg.Backups.Parse(); err != nil {
 		return c, err
 	}
+	for _, required := range []bool{true, false} {
+		for _, url := range cfg.SinkURLs(required) {
+			c.AuditSinks = append(c.AuditSinks, node.AuditSink{URL: url, Required: required})
+		}
+	}
 	if c.Seal, err = sealSource(cfg); err != nil {
 		return c, err
 	}

@@ -183,7 +183,7 @@ func (e *examination) findSaid() {
 	})
 	for i := range e.members {
 		if p := &e.members[i]; p.speaks() {
-			e.say(p.self.status, p.Name, map[api.Topic]localdevice.Verdict{api.TopicRecord: localdevice.Broken, api.TopicCertificate: localdevice.Warned})
+			e.say(p.self.status, p.Name, map[api.Topic]localdevice.Verdict{api.TopicRecord: localdevice.Broken, api.TopicAudit: localdevice.Broken, api.TopicCertificate: localdevice.Warned})
 		}
 	}
 }
@@ -205,6 +205,9 @@ func (e *examination) say(status *api.Status, node string, topics map[api.Topic]
 		}
 		if topic == api.TopicBackup && !strings.Contains(text, "nodectl") {
 			mend = "let the node write to its backup-dir; under systemd the unit needs ReadWritePaths= for it"
+		}
+		if topic == api.TopicAudit && !strings.Contains(text, "nodectl") {
+			mend = "remove that cause: the node then sends what the sink lacks by itself"
 		}
 		if topic == api.TopicCertificate {
 			mend = "write the new certificate and its key to the same files: the node takes them up within seconds"

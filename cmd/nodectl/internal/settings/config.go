@@ -46,6 +46,8 @@ type Config struct {
 	Backups    Backups
 	LogLevel   string
 	LogFormat  string
+
+	AuditRequired, AuditBestEffort string // see SinkURLs
 }
 
 // Setting is one line of the table from which flags, variables, fields and help are made.
@@ -71,6 +73,8 @@ func (c *Config) Settings() []Setting {
 		{"backup-dir", "", "`FOLDER` into which the node writes backups of the cluster, best on another disk; else it writes none", &c.Backups.Dir},
 		{"backup-every", "", "`DURATION` between two backups; else 1d", &c.Backups.Every},
 		{"backup-keep", "", "`NUMBER` of its backups that the node keeps; else 30", &c.Backups.Keep},
+		{auditRequired, "", "`URLS` of audit sinks, with commas between them, without whose record no use of a key and no change succeeds: file:/PATH, syslog:, syslog+tls://HOST, https://HOST/PATH and others, see docs/audit.md", &c.AuditRequired},
+		{auditBestEffort, "", "`URLS` of audit sinks for which nothing waits", &c.AuditBestEffort},
 		{"pid-file", "", "`FILE` that holds the process ID while the node runs", &c.PIDFile},
 		{"log-level", "info", "`LEVEL`: debug, info, warn or error", &c.LogLevel},
 		{"log-format", "text", "`FORMAT`: text or json", &c.LogFormat},
@@ -200,7 +204,7 @@ func (s Setting) text(field *yaml.Node) (string, error) {
 	if field.Decode(&value) == nil {
 		return value, nil
 	}
-	if s.Name != "peers" {
+	if s.Name != "peers" && s.Name != auditRequired && s.Name != auditBestEffort {
 		return "", fmt.Errorf("line %d: %s takes one value, and no list", field.Line, s.Name)
 	}
 	var list []string
@@ -275,6 +279,9 @@ func (c *Config) validate() error {
 	if _, _, err := c.Backups.Parse(); err != nil {
 		return err
 	}
+	if _, err := c.Sinks(); err != nil {
+		return err
+	}
 	if _, err := c.Logger(io.Discard); err != nil {
 		return err
 	}
@@ -322,5 +329,6 @@ func (c *Config) Shown() map[string]string {
 			values[name] = drivers.Redact(values[name])
 		}
 	}
+	c.showSinks(values)
 	return values
 }

@@ -1,0 +1,58 @@
+package settings
+
+import (
+	"strings"
+
+	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/cli"
+	"github.com/keycustodian/keycustodian/internal/auditsink"
+)
+
+// The settings that name audit sinks.
+const auditRequired, auditBestEffort = "audit-required", "audit-best-effort"
+
+// SinkURLs returns the URLs of the required audit sinks, or of the others.
+func (c *Config) SinkURLs(required bool) []string {
+	list := c.AuditBestEffort
+	if required {
+		list = c.AuditRequired
+	}
+	if list == "" {
+		return nil
+	}
+	urls := strings.Split(list, ",")
+	for i := range urls {
+		urls[i] = strings.TrimSpace(urls[i])
+	}
+	return urls
+}
+
+func sinkSetting(required bool) string {
+	if required {
+		return auditRequired
+	}
+	return auditBestEffort
+}
+
+// Sinks returns all audit sinks, none of them opened.
+func (c *Config) Sinks() (sinks []*auditsink.Sink, err error) {
+	for _, required := range []bool{true, false} {
+		for _, url := range c.SinkURLs(required) {
+			if sinks, err = auditsink.Add(sinks, url, required, c.Name); err != nil {
+				return nil, cli.Hint("see docs/audit.md; a comma in a URL is written as %2C", cli.Usage("%s: %v", sinkSetting(required), err))
+			}
+		}
+	}
+	return sinks, nil
+}
+
+// showSinks replaces the URLs of sinks by their names: the path of a webhook may be a secret.
+func (c *Config) showSinks(values map[string]string) {
+	names := map[string][]string{}
+	sinks, _ := c.Sinks() // nothing is shown of a URL that cannot be read
+	for _, s := range sinks {
+		names[sinkSetting(s.Required)] = append(names[sinkSetting(s.Required)], s.Name)
+	}
+	for _, setting := range []string{auditRequired, auditBestEffort} {
+		values[setting] = strings.Join(names[setting], ", ")
+	}
+}
