@@ -74,13 +74,22 @@ groups:
         for: 5m
         annotations:
           summary: "{{ $labels.instance }} has {{ $value }} records of its own that it cannot trust: nodectl cluster diagnose"
+      - alert: CustodianAuditSinkFails
+        expr: keycustodian_audit_sink_up == 0
+        for: 2m
+        annotations:
+          summary: "the {{ $labels.mode }} audit sink {{ $labels.sink }} of {{ $labels.instance }} fails: nodectl cluster diagnose"
+      - alert: CustodianAuditRecordsLost
+        expr: increase(keycustodian_audit_sink_lost_total[1h]) > 0
+        annotations:
+          summary: "records of {{ $labels.instance }} will never reach the audit sink {{ $labels.sink }}: nodectl audit verify names them"
       - alert: CustodiansBackupOld
         expr: max(keycustodian_keys) > 0 unless on() (keycustodian_backup_age_seconds >= 0 < 2 * 24 * 3600)
         for: 1h
         annotations:
           summary: "the custodians have keys, and no backup of the last two days: nodectl cluster backup, or set backup-dir"
       - alert: CustodiansWarn # of what no other alarm is for
-        expr: max by (topic) (keycustodian_warnings{topic=~"shared|lost|restore|restored|reshare|drill|ceremony|removal|replaced|weak_keys|backup|rule|certificate"}) > 0
+        expr: max by (topic) (keycustodian_warnings{topic=~"audit|shared|lost|restore|restored|reshare|drill|ceremony|removal|replaced|weak_keys|backup|rule|certificate"}) > 0
         for: 30m
         annotations:
           summary: "the custodians warn of \"{{ $labels.topic }}\": nodectl cluster diagnose says what it is and what mends it"

@@ -117,6 +117,24 @@ tests:
         eval_time: 45m
         exp_alerts:
           - exp_annotations: {summary: "the log's time is 2h 0m 0s ahead, and what is opened lasts that much longer: docs/operations.md, Clocks"}
+  - name: an audit sink fails, and later loses records
+    interval: 1m
+    input_series:
+      - {series: 'keycustodian_audit_sink_up{instance="a", sink="syslog:/dev/log", mode="best-effort"}', values: '1x9 0x50'}
+      - {series: 'keycustodian_audit_sink_lost_total{instance="a", sink="syslog:/dev/log", mode="best-effort"}', values: '0x29 5+5x30'}
+    alert_rule_test:
+      - alertname: CustodianAuditSinkFails
+        eval_time: 15m
+        exp_alerts:
+          - exp_labels: {instance: a, sink: "syslog:/dev/log", mode: best-effort}
+            exp_annotations: {summary: "the best-effort audit sink syslog:/dev/log of a fails: nodectl cluster diagnose"}
+      - alertname: CustodianAuditRecordsLost
+        eval_time: 15m
+      - alertname: CustodianAuditRecordsLost
+        eval_time: 35m
+        exp_alerts:
+          - exp_labels: {instance: a, sink: "syslog:/dev/log", mode: best-effort}
+            exp_annotations: {summary: "records of a will never reach the audit sink syslog:/dev/log: nodectl audit verify names them"}
   - name: backups have stopped
     interval: 1m
     input_series:

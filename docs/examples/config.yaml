@@ -14,6 +14,9 @@ device: soft:/var/lib/keycustodian/device
 # scratch: smartcard-hsm:serial=DENK0100001?pin-source=credential:pin&so-pin-source=credential:so-pin
 # A backup of the cluster each day, of which 30 are kept. The unit needs ReadWritePaths= for the folder.
 # backup-dir: /var/backups/keycustodian
+# A record of each change and each use of a key: docs/audit.md. Nothing succeeds without its record in a required sink.
+# audit-required: file:/var/log/keycustodian/audit.jsonl
+# audit-best-effort: syslog+tls://logs.example
 # An ordinary certificate for browsers and monitoring; it may be renewed in place.
 # api-cert: /etc/keycustodian/fullchain.pem
 # api-cert-key: /etc/keycustodian/privkey.pem
