@@ -1,6 +1,7 @@
 package node_test
 
 import (
+	"crypto"
 	"crypto/sha256"
 	"errors"
 	"strings"
@@ -25,6 +26,7 @@ func TestAForgedStateGetsNoSignature(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		r := startRuled(t)
 		r.create("free", hsm.ECDSAP256)
+		other, _ := r.create("other", hsm.ECDSAP256).Info()
 		m := r.Follower()
 		id := r.pending(signText(t.Context(), m, "root", "a"))
 		r.approve(id, 0)
@@ -65,6 +67,12 @@ func TestAForgedStateGetsNoSignature(t *testing.T) {
 		material := to.Material
 		inPlace(func() { to.Material = of.Material })
 		refused("the key under another name", "free", "a", "is a version of key root")
+		inPlace(func() { to.Material.Blob, to.Material.Check = material.Blob, []byte{1} })
+		refused("the same with a check added", "free", "a", "is a version of key root")
+		inPlace(func() { to.Material, to.Material.Public = material, other.Versions[0].Public })
+		if _, err := m.UseKey(t.Context(), m.Self(), node.KeyUse{Key: "free", Verb: node.Sign, Input: digest[:], Hash: crypto.SHA256, Here: true}); err == nil {
+			t.Error("a key in the device is used under a row that names another key")
+		}
 		inPlace(func() { to.Material = material })
 
 		if err := r.Leader().ForgeUse(t.Context(), m.ID(), dkek.Fingerprint{}, "root", digest[:]); !errors.Is(err, node.ErrForbidden) {
@@ -92,7 +100,7 @@ func TestANodeCountsApprovedUsesItself(t *testing.T) {
 				synctest.Wait()
 				row.Used = []dkek.Hash{(&fsm.UseInput{Digest: digest[:], Hash: "sha256", Scheme: "ecdsa"}).Sum()}
 			}
-			_, err := m.UseKey(t.Context(), caller, node.KeyUse{Key: "root", Verb: node.Sign, Input: digest[:], Hash: 5})
+			_, err := m.UseKey(t.Context(), caller, node.KeyUse{Key: "root", Verb: node.Sign, Input: digest[:], Hash: crypto.SHA256})
 			return err
 		}
 		if err := sign("a"); err != nil {

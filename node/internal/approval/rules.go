@@ -3,6 +3,7 @@ package approval
 import (
 	"context"
 	"crypto/sha256"
+	"crypto/x509"
 	"errors"
 	"fmt"
 	"maps"
@@ -45,7 +46,9 @@ type Rules struct {
 	node *local.Node
 	some atomic.Bool // a rule is pinned
 
-	mu      sync.RWMutex // the files and the maps
+	pinning sync.Mutex // held while a rule is verified and written; only its holder changes byName and byMark
+
+	mu      sync.RWMutex // the maps
 	byName  map[string]*pinnedRule
 	byMark  map[dkek.Hash]string // names of keys whose rules demand approvals
 	trouble map[string]error     // by name
@@ -108,6 +111,8 @@ func (r *Rules) save(pinned *pinnedRule) error {
 }
 
 func (r *Rules) put(pinned *pinnedRule) {
+	r.mu.Lock()
+	defer r.mu.Unlock()
 	rule := pinned.newest()
 	r.byName[rule.Name] = pinned
 	for _, mark := range pinned.Marks {
@@ -123,11 +128,23 @@ func (r *Rules) put(pinned *pinnedRule) {
 // marksOf returns hashes of everything by which a device could come to use a version: the IDs by
 // which it is found in a slot, its wrapped form, and its public key or check.
 func marksOf(v *fsm.Version) []dkek.Hash {
-	marks := []dkek.Hash{sha256.Sum256(v.Key[:]), sha256.Sum256(v.Request[:]), dkek.Hash(v.Material.Fingerprint())}
-	if len(v.Material.Blob) > 0 {
-		marks = append(marks, sha256.Sum256(v.Material.Blob))
+	marks := make([]dkek.Hash, 0, 4)
+	for _, part := range [][]byte{v.Key[:], v.Request[:], canonical(v.Material.Public), v.Material.Check, v.Material.Blob} {
+		if len(part) > 0 {
+			marks = append(marks, sha256.Sum256(part))
+		}
 	}
 	return marks
+}
+
+// canonical returns the one encoding of a public key: a forged state may have another that parses.
+func canonical(spki []byte) []byte {
+	if public, err := x509.ParsePKIXPublicKey(spki); err == nil {
+		if encoded, err := x509.MarshalPKIXPublicKey(public); err == nil {
+			return encoded
+		}
+	}
+	return spki
 }
 
 // Of returns the rule that this node believes for a version of a key, or nil if the key never had
@@ -160,9 +177,12 @@ func (r *Rules) follow(view *fsm.View, name string) (*pinnedRule, error) {
 		return pinned, nil
 	}
 	_ = r.pins.follow(view) // if the operators of a rule cannot be pinned, setOf says so
-	r.mu.Lock()
-	defer r.mu.Unlock()
-	next, err := r.advance(r.byName[name], view, name)
+	r.pinning.Lock()
+	defer r.pinning.Unlock()
+	if pinned = r.byName[name]; !behind(pinned, view, name) {
+		return pinned, nil
+	}
+	next, err := r.advance(pinned, view, name)
 	if err == nil {
 		err = r.save(next)
 	}

@@ -29,7 +29,7 @@ func LoadAgainForTest(ctx context.Context, d *Device, key *fsm.Key, version *fsm
 	if err != nil {
 		return err
 	}
-	residence, err := slots.Settle(slot, version.Ref(), tag, public)
+	residence, err := slots.Settle(slot, version, tag, public)
 	if err == nil {
 		slots.Release(residence)
 	}

@@ -1,6 +1,7 @@
 package device
 
 import (
+	"bytes"
 	"context"
 	"crypto"
 	"errors"
@@ -73,12 +74,22 @@ type Slots struct {
 
 // residence is a proven key in a slot.
 type residence struct {
-	ref    fsm.VersionRef
-	Slot   hsm.Slot
-	tag    ObjectTag
-	public crypto.PublicKey // nil for AES
-	pins   atomic.Int32     // uses under way; below 0: it is gone
-	used   atomic.Int64     // clock of the last use
+	ref  fsm.VersionRef
+	Slot hsm.Slot
+	tag  ObjectTag
+	identity
+	pins atomic.Int32 // uses under way; below 0: it is gone
+	used atomic.Int64 // clock of the last use
+}
+
+// identity is what a key was proven to be.
+type identity struct {
+	public      crypto.PublicKey // nil for AES
+	spki, check []byte           // as in fsm.Material
+}
+
+func (i identity) is(version *fsm.Version) bool {
+	return bytes.Equal(i.spki, version.Material.Public) && bytes.Equal(i.check, version.Material.Check)
 }
 
 // slotUse says what a slot holds.
@@ -368,7 +379,11 @@ func (t *Slots) doubt(slot hsm.Slot) {
 // Settle makes the object that an operation left in its slot a residence, pinned once. If the key
 // has a residence already, because its creation and a load met, Settle pins that one, and this
 // object becomes a spare.
-func (t *Slots) Settle(slot hsm.Slot, ref fsm.VersionRef, tag ObjectTag, public crypto.PublicKey) (*residence, error) {
+func (t *Slots) Settle(slot hsm.Slot, version *fsm.Version, tag ObjectTag, public crypto.PublicKey) (*residence, error) {
+	return t.settle(slot, version.Ref(), tag, identity{public, version.Material.Public, version.Material.Check})
+}
+
+func (t *Slots) settle(slot hsm.Slot, ref fsm.VersionRef, tag ObjectTag, proven identity) (*residence, error) {
 	t.mu.Lock()
 	defer t.mu.Unlock()
 	if !t.knows(slot) {
@@ -381,7 +396,7 @@ func (t *Slots) Settle(slot hsm.Slot, ref fsm.VersionRef, tag ObjectTag, public 
 		t.device.Upkeep.WakeUp()
 		return old, nil
 	}
-	r := &residence{ref: ref, Slot: slot, tag: tag, public: public}
+	r := &residence{ref: ref, Slot: slot, tag: tag, identity: proven}
 	r.pins.Store(1)
 	r.used.Store(t.clock.Add(1))
 	t.set(slot, SlotContent{use: slotResident, Tag: tag, ref: ref})
@@ -411,7 +426,7 @@ func (t *Slots) withdrawLocked(r *residence) bool {
 
 // restore undoes withdrawLocked.
 func (t *Slots) restore(r *residence) {
-	fresh, err := t.Settle(r.Slot, r.ref, r.tag, r.public)
+	fresh, err := t.settle(r.Slot, r.ref, r.tag, r.identity)
 	if err != nil {
 		return
 	}

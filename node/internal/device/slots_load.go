@@ -23,6 +23,15 @@ type keyLoad struct {
 // Acquire returns a version of a key, proven and pinned. It loads the key if the device does not
 // hold it. evict allows it to evict other keys for that. The caller must call Release.
 func (t *Slots) Acquire(ctx context.Context, key *fsm.Key, version *fsm.Version, evict bool) (*residence, error) {
+	r, err := t.acquire(ctx, key, version, evict)
+	if err == nil && !r.is(version) { // a lying leader has changed the version's row since the proof
+		t.Release(r)
+		return nil, fmt.Errorf("%w: the device holds another key as %s@%d than the log now names", ErrWrongKey, key.Name, version.N)
+	}
+	return r, err
+}
+
+func (t *Slots) acquire(ctx context.Context, key *fsm.Key, version *fsm.Version, evict bool) (*residence, error) {
 	ref := version.Ref()
 	for {
 		if r := t.pin(ref); r != nil {
@@ -107,7 +116,7 @@ func (t *Slots) load(ctx context.Context, key *fsm.Key, version *fsm.Version, ev
 		}
 		return nil, err
 	}
-	r, err := t.Settle(slot, ref, tag, public)
+	r, err := t.Settle(slot, version, tag, public)
 	if err == nil {
 		d.Upkeep.Holds(ref)
 		if now, ok := d.node.View().Version(ref.Key, ref.N); ok && !now.State.Live() {

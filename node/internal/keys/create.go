@@ -289,7 +289,7 @@ func (r *Keys) keep(ctx context.Context, m *making, made *madeKey, version *fsm.
 		slots.Discard(ctx, made.slot)
 		return
 	}
-	residence, err := slots.Settle(made.slot, version.Ref(), made.tag, public)
+	residence, err := slots.Settle(made.slot, version, made.tag, public)
 	if err == nil {
 		slots.Release(residence)
 		r.device.Upkeep.Holds(version.Ref())
