@@ -55,6 +55,8 @@ type KeyUse struct {
 	Input *UseInput `cbor:"8,keyasint,omitempty"`
 	// After, to delete, is that of [KeyDelete].
 	After int64 `cbor:"9,keyasint,omitempty"`
+	// Newest, if N is 0, is the key's newest version. After a rotation the approval permits nothing.
+	Newest uint64 `cbor:"10,keyasint,omitempty"`
 }
 
 // UseInput identifies the input of one use of a key.
@@ -82,7 +84,7 @@ func (m *Material) Fingerprint() dkek.Fingerprint {
 
 // Covers reports whether an approval of u permits what is asked for.
 func (u *KeyUse) Covers(asked *KeyUse) bool {
-	same := u.Key == asked.Key && u.Name == asked.Name && u.N == asked.N && u.Material == asked.Material &&
+	same := u.Key == asked.Key && u.Name == asked.Name && u.N == asked.N && u.Newest == asked.Newest && u.Material == asked.Material &&
 		u.Action == asked.Action && u.By == asked.By && u.After == asked.After
 	if u.Input == nil || asked.Input == nil {
 		return same && u.Input == nil
@@ -203,6 +205,16 @@ func (b *KeyUsed) apply(t *txn) (Value, *Error) {
 	return Value{}, nil
 }
 
+// Change returns what a caller must be permitted in order to enable or delete version n of the key,
+// or with 0 all its versions.
+func (k *Key) Change(action KeyAction, n uint64, after int64, by dkek.Fingerprint) *KeyUse {
+	u := &KeyUse{Key: k.ID, Name: k.Name, N: n, Action: action, By: by, After: after}
+	if n == 0 {
+		u.Newest = k.Newest
+	}
+	return u
+}
+
 // takeApproval refuses to enable or delete a key whose rule demands approvals, unless a ceremony
 // permits the caller just that. It ends that ceremony.
 func (t *txn) takeApproval(key *Key, action KeyAction, n uint64, after int64) *Error {
@@ -210,7 +222,7 @@ func (t *txn) takeApproval(key *Key, action KeyAction, n uint64, after int64) *E
 	if !rule.Demands() {
 		return nil
 	}
-	asked := &KeyUse{Key: key.ID, Name: key.Name, N: n, Action: action, By: t.who(), After: after}
+	asked := key.Change(action, n, after, t.who())
 	for _, c := range t.openCeremonies() {
 		if o, err := parseOpen(c.Open); err == nil && o.Use != nil && c.Live(t.now) && o.Use.Covers(asked) {
 			t.closeCeremony(c, OutcomeSuccess, "")

@@ -6,10 +6,19 @@ import (
 	"strings"
 )
 
-// underItsRule refuses an Open about a key that does not name the key's newest rule.
+// underItsRule refuses an Open about a key that does not name the key's newest rule, or that
+// cannot get the approvals which that rule demands.
 func (t *txn) underItsRule(o *Open) *Error {
-	if name := o.KeyName(); name != "" && !o.names(t.Rule(name)) {
+	name := o.KeyName()
+	if name == "" {
+		return nil
+	}
+	rule := t.Rule(name)
+	if !o.names(rule) {
 		return refuse(Conflict, "key %.128s has another rule than the Open names", name)
+	}
+	if rule.Demands() && len(rule.Rule.Among(t.cluster().Operators)) < rule.Rule.Approvals {
+		return refuse(WrongState, "too few approvers of the key are still operators (nodectl operator add takes them back): it needs %s", rule.Rule)
 	}
 	return nil
 }
@@ -91,8 +100,11 @@ func (b *RuleRestore) apply(t *txn) (Value, *Error) {
 	if err != nil {
 		return Value{}, err
 	}
-	if o.Incarnation >= t.cluster().Incarnation {
-		return Value{}, refuse(NotAllowed, "a rule of this incarnation comes into force by its ceremony")
+	if o.Incarnation == 0 || o.Incarnation >= t.cluster().Incarnation {
+		return Value{}, refuse(NotAllowed, "only a rule of an earlier incarnation is put back: others come into force by their ceremony")
+	}
+	if t.count(TableRules) >= MaxRules {
+		return Value{}, refuse(TooMany, "%d changes of rules at most", MaxRules)
 	}
 	govern, ok := get[*GovernRecord](&t.View, TableGoverns, number(o.Govern.Number))
 	if !ok {

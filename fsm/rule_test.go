@@ -39,7 +39,9 @@ func (l *lab) useOf(name string, action fsm.KeyAction, count int, input *fsm.Use
 	key, _ := l.machine.State().Key(name)
 	o := l.aboutKey(fsm.CeremonyKeyUse, name)
 	o.Use = &fsm.KeyUse{Key: key.ID, Name: name, Action: action, By: l.alice.fingerprint(), Count: count, Input: input}
-	if action.Verb() != fsm.Manage {
+	if action.Verb() == fsm.Manage {
+		o.Use.Newest = key.Newest
+	} else {
 		version, _ := l.machine.State().Version(key.ID, 1)
 		o.Use.N, o.Use.Material = 1, version.Material.Fingerprint()
 	}
@@ -149,6 +151,9 @@ func TestARuleGuardsDeletionEnablingAndExport(t *testing.T) {
 
 	l.signedBy(l.useOf("k", fsm.ActionDelete, 0, nil), l.alice, l.bob)
 	l.refused(fsm.Unapproved, l.alice, a, &fsm.KeyDelete{Name: "k", After: 1})
+	l.must(l.alice, a, &fsm.KeyRotate{Name: "k", Material: l.material(a)})
+	l.refused(fsm.Unapproved, l.alice, a, &fsm.KeyDelete{Name: "k"}) // nobody has approved the loss of version 2
+	l.signedBy(l.useOf("k", fsm.ActionDelete, 0, nil), l.alice, l.bob)
 	l.must(l.alice, a, &fsm.KeyDelete{Name: "k"})
 }
 
@@ -197,7 +202,25 @@ func TestVerifyUnderRule(t *testing.T) {
 			t.Errorf("%s is accepted", name)
 		}
 	}
-	l.refused(fsm.NotAllowed, l.nodes[0], l.nodes[0], &fsm.RuleRestore{Open: rule.Open, Approvals: rule.Approvals})
+}
+
+// Without a restore, no rule comes into force but by its ceremony.
+func TestNoRuleIsPutBackWithoutARestore(t *testing.T) {
+	l := ready(t, 1)
+	a := l.nodes[0]
+	for incarnation := range uint64(2) {
+		o := l.ruleChange("k", 1, l.alice)
+		o.Incarnation = incarnation
+		l.refused(fsm.NotAllowed, a, a, &fsm.RuleRestore{Open: l.openCommand(o, a).Open, Approvals: []fsm.Approval{l.approval(o, l.alice, fsm.DomainApproval)}})
+	}
+}
+
+func TestARemovedOperatorIsNoApprover(t *testing.T) {
+	l := ruled(t)
+	l.govern(1, l.alice)
+	l.refused(fsm.WrongState, l.nodes[0], l.nodes[0], l.openCommand(l.useOf("k", fsm.ActionSign, 1, nil), l.nodes[0]))
+	l.govern(1, l.alice, l.bob)
+	l.signedBy(l.useOf("k", fsm.ActionSign, 1, nil), l.alice, l.bob)
 }
 
 func second[T any](_ T, err error) error { return err }

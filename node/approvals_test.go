@@ -235,7 +235,13 @@ func TestAnApprovalOfSeveralUses(t *testing.T) {
 			}
 		}
 		wantCode(t, sign(3), api.CodeUnapproved)
+		grant(3, 2)
+		batch := fmt.Appendf(nil, `{"key":"root","hash":"sha256","inputs":["A%[1]s","B%[1]s","C%[1]s","D%[1]s"]}`, base64.StdEncoding.EncodeToString(make([]byte, 32))[1:])
+		wantCode(t, b.send(r.Follower(), "POST", "/v1/key/sign", "", batch), api.CodeUnapproved) // its inputs race for the last use
 		grant(2, 5)
+		if again := b.send(r.Leader(), "POST", "/v1/key/request", fsm.CeremonyID{9}.String(), []byte(`{"key":"root","verb":"sign","count":5}`)); !strings.Contains(string(again.body), fsm.CeremonyID{2}.String()) {
+			t.Errorf("the same request under another ID: %s", again.body)
+		}
 		time.Sleep(61 * time.Second)
 		wantCode(t, sign(4), api.CodeUnapproved)
 	})

@@ -14,10 +14,11 @@ func auditCommand(a *cli.App) *cobra.Command {
 	var query api.AuditQuery
 	c := &cobra.Command{
 		Use: "audit", Short: "print the audit records, oldest first", Args: cobra.NoArgs,
-		Long: `Prints the hash-chained records of every accepted change. They do not include uses
-of keys: each node writes the uses that it made or refused to its own log. It
-writes their counts every 10 seconds as "key uses", or with --log-level debug each
-use as "key use". A node that is killed loses the uses of the last 10 seconds.
+		Long: `Prints the hash-chained records of every accepted change. Of the uses of keys they
+have only those that approvers permitted. Each node writes the uses that it made
+or refused to its own log. It writes their counts every 10 seconds as "key uses",
+or with --log-level debug each use as "key use". A node that is killed loses the
+uses of the last 10 seconds.
 
 Audit sinks get a record of each change and of each use as it occurs: see
 audit-required in nodectl run --help. nodectl audit verify checks their files.`,

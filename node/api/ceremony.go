@@ -25,6 +25,8 @@ type Ceremony struct {
 	// Kind is "create", "provision", "reshare", "govern", "drill", "escrow", "export",
 	// "key-export", "key-use" or "key-rule".
 	Kind string `json:"kind"`
+	// Key is the name of the key that it is about, if any.
+	Key string `json:"key,omitempty"`
 	// State is "open", "approved", "done" or "failed".
 	State string `json:"state"`
 	// Outcome says how it ended: "success", "unproven", "failed", "denied",

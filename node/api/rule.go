@@ -89,6 +89,6 @@ func ruleRoutes() []Route {
 		{Name: KeyRuleSet, Method: post, Path: "/v1/key/rule", Who: operators(), Request: KeyRuleRequest{}, Response: Ceremony{}, Changes: true,
 			Doc: "Opens the ceremony that changes the rule of a key. The present rule says who approves it; without one, the operators do."},
 		{Name: KeyUses, Method: post, Path: "/v1/key/request", Who: users(), Request: KeyUsesRequest{}, Response: Ceremony{}, Changes: true,
-			Doc: "Opens a ceremony that permits the caller a number of uses of a key that needs approvals. A single use opens its own ceremony."},
+			Doc: "Opens a ceremony that permits the caller a number of uses of a key that needs approvals, or answers with the open one that asks for the same. A single use opens its own ceremony."},
 	}
 }

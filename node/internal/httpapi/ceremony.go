@@ -153,7 +153,7 @@ func (f *Server) ceremonyToWire(view *fsm.View, c *fsm.Ceremony, at *times) api.
 	if err != nil {
 		return wire // the state took it, so it parses
 	}
-	wire.Reason = open.Reason
+	wire.Reason, wire.Key = open.Reason, open.KeyName()
 	set := setNumbered(view, open.Govern.Number)
 	wire.Needed = view.Needed(c, open, set)
 	for _, approval := range c.Approvals {

@@ -113,6 +113,15 @@ func openUses(ctx context.Context, a *request, q *api.KeyUsesRequest) (api.Cerem
 	if err != nil {
 		return api.Ceremony{}, err
 	}
+	if err := a.look(ctx); err != nil {
+		return api.Ceremony{}, err
+	}
+	var asked fsm.Open
+	if _, repeated := a.view.Ceremony(options.ID); !repeated && terms(ctx, a.view, &asked) == nil {
+		if id, ok := keys.OpenFor(a.view, asked.Use); ok {
+			return a.ceremonyNow(id)
+		}
+	}
 	info, err := a.server.ceremonies.Open(ctx, fsm.CeremonyKeyUse, options, terms)
 	if err == nil && (info.Terms.Use == nil || info.Terms.Use.By != a.caller.Fingerprint) { // a user may not read other ceremonies
 		err = &fsm.Error{Code: fsm.Exists, Message: "another ceremony has this request ID"}

@@ -64,13 +64,9 @@ func (u *Use) input() *fsm.UseInput {
 	return input
 }
 
-// useOf returns the terms of an action by a caller. version is nil to enable or delete.
+// useOf returns the terms of a use by a caller, without its input or count.
 func (r *Keys) useOf(caller local.Caller, key *fsm.Key, version *fsm.Version, action fsm.KeyAction) *fsm.KeyUse {
-	u := &fsm.KeyUse{Key: key.ID, Name: key.Name, Action: action, By: r.node.ActorOf(caller).Who}
-	if version != nil {
-		u.N, u.Material = version.N, version.Material.Fingerprint()
-	}
-	return u
+	return &fsm.KeyUse{Key: key.ID, Name: key.Name, N: version.N, Material: version.Material.Fingerprint(), Action: action, By: r.node.ActorOf(caller).Who}
 }
 
 // takeApproval returns nil if a use of a key with a rule may be done now. This node has then checked
@@ -97,13 +93,30 @@ func (r *Keys) takeApproval(ctx context.Context, caller local.Caller, a *allowed
 		return &fsm.Error{Code: fsm.NotAllowed, Message: fmt.Sprintf("ceremony %v permits something else", o.Ceremony)}
 	}
 	if !slices.Contains(row.Used, asked.Input.Sum()) {
-		ctx, cancel := local.WithProposeTime(ctx)
-		defer cancel()
-		if _, err := r.node.Propose(ctx, r.node.Command(caller, fsm.RequestID{}, &fsm.KeyUsed{Ceremony: row.ID, Input: *asked.Input})); err != nil {
+		ended, err := r.recordUse(ctx, caller, row.ID, asked.Input)
+		if ended {
+			return r.takeApproval(ctx, caller, a, use)
+		}
+		if err != nil {
 			return err
 		}
 	}
 	return r.rules.Count(o, fsm.OpenHash(row.Open), asked.Input)
+}
+
+// recordUse commits that an approval is used for an input. ended says that its ceremony has ended
+// meanwhile, as when another request took the last use, and that this node's state now shows it.
+func (r *Keys) recordUse(ctx context.Context, caller local.Caller, id fsm.CeremonyID, input *fsm.UseInput) (ended bool, err error) {
+	ctx, cancel := local.WithProposeTime(ctx)
+	defer cancel()
+	_, err = r.node.Propose(ctx, r.node.Command(caller, fsm.RequestID{}, &fsm.KeyUsed{Ceremony: id, Input: *input}))
+	if errors.Is(err, fsm.WrongState) {
+		if view, unknown := r.node.Consistent(ctx); unknown == nil {
+			row, ok := view.Ceremony(id)
+			ended = ok && row.Outcome != fsm.OutcomeOpen
+		}
+	}
+	return ended, err
 }
 
 // awaitApproval returns the ceremony that permits what is asked for, according to the state. If
@@ -185,6 +198,19 @@ func findCeremony(view *fsm.View, asked *fsm.KeyUse, reason string, now int64) (
 	return found, terms
 }
 
+// OpenFor returns the open ceremony that asks for just this, if there is one.
+func OpenFor(view *fsm.View, asked *fsm.KeyUse) (fsm.CeremonyID, bool) {
+	for c := range view.Ceremonies() {
+		if c.Kind != fsm.CeremonyKeyUse || c.Outcome != fsm.OutcomeOpen {
+			continue
+		}
+		if o, err := fsm.ParseOpen(c.Open); err == nil && o.Use != nil && o.Use.Equal(asked) {
+			return c.ID, true
+		}
+	}
+	return fsm.CeremonyID{}, false
+}
+
 // errDecided ends the opening of a ceremony, because the newest state has one for the same.
 var errDecided = errors.New("there is a ceremony already")
 
@@ -239,7 +265,6 @@ func (r *Keys) ApproveChange(ctx context.Context, caller local.Caller, command f
 	if !errors.Is(fsm.Validate(view, command), fsm.Unapproved) {
 		return nil // it is allowed, was done before, or is refused for another reason
 	}
-	asked.Key, asked.By = key.ID, r.node.ActorOf(caller).Who
-	_, _, err := r.awaitApproval(ctx, &asked)
+	_, _, err := r.awaitApproval(ctx, key.Change(asked.Action, asked.N, asked.After, r.node.ActorOf(caller).Who))
 	return err
 }

@@ -223,6 +223,9 @@ func ceremonyList(a *cli.App) *cobra.Command {
 			return a.Show(list, func(w io.Writer) {
 				cli.Row(w, "ID", "KIND", "STATE", "APPROVALS", "EXPIRES", "REASON")
 				for _, l := range list.Ceremonies {
+					if l.Kind == fsm.CeremonyKeyUse.String() || l.Kind == fsm.CeremonyKeyRule.String() {
+						l.Reason = l.Key + ": " + l.Reason
+					}
 					cli.Row(w, l.ID, l.Kind, cli.StateOf(l), fmt.Sprintf("%d/%d", len(l.Approvals), l.Needed), cli.When(l.ExpiresAt), l.Reason)
 				}
 			})
@@ -327,6 +330,9 @@ func decide(a *cli.App, c *cobra.Command, id string, approve bool, file string) 
 			}
 		}
 		after, err := sign(ctx, s, route, domain, found)
+		if err != nil && found.Key != "" {
+			return cli.RefusedWith(api.CodeNotAllowed, "nodectl key rule show "+found.Key+" names those who may approve", err)
+		}
 		if err != nil {
 			return err
 		}

@@ -164,6 +164,9 @@ func explain(ctx context.Context, s *cli.Session, out io.Writer, c api.Ceremony)
 			return err
 		}
 		explainProposal(w, set, o.Proposal)
+		for _, warning := range stranded(ctx, s, o.Proposal.Operators) {
+			cli.Row(w, "WARNING", warning)
+		}
 	}
 	explainEscrow(s, w, o.Escrow)
 	for _, id := range o.Quorum {

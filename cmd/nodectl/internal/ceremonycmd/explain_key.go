@@ -18,7 +18,7 @@ import (
 // explainUse shows what an approval permits, and to whom.
 func explainUse(ctx context.Context, s *cli.Session, w io.Writer, u *fsm.KeyUse) {
 	if u.N == 0 {
-		cli.Row(w, "key", u.Name+", all versions")
+		cli.Row(w, "key", fmt.Sprintf("%s, all versions up to %d", u.Name, u.Newest))
 	} else {
 		cli.Row(w, "key", fmt.Sprintf("%s@%d", u.Name, u.N))
 	}
@@ -114,6 +114,25 @@ func explainRule(w io.Writer, set fsm.OperatorSet, o *fsm.Open) {
 		}
 		cli.Row(w, "  approver", approver.Name+" "+approver.Fingerprint().String()+note)
 	}
+}
+
+// stranded says which keys would have too few approvers among these operators, by the node's word.
+// A node of an earlier version has no rules.
+func stranded(ctx context.Context, s *cli.Session, operators []fsm.Operator) (warnings []string) {
+	var list api.KeyRules
+	if s.Call(ctx, api.KeyRuleList, api.KeyRuleQuery{}, &list) != nil {
+		return nil
+	}
+	for _, wire := range list.Rules {
+		rule := fsm.KeyRule{Approvals: wire.Approvals}
+		for _, o := range wire.Approvers {
+			rule.Approvers = append(rule.Approvers, fsm.Operator{Name: o.Name, Public: o.Public})
+		}
+		if len(rule.Among(fsm.OperatorSet{Operators: operators})) < rule.Approvals {
+			warnings = append(warnings, fmt.Sprintf("key %s needs %s, and cannot be used afterwards: change its rule first (nodectl key rule set)", wire.Key, rule))
+		}
+	}
+	return warnings
 }
 
 // compareFile returns an error unless a file is the one input that a ceremony permits.

@@ -108,12 +108,12 @@ func govern(a *cli.App, c *cobra.Command, request api.GovernRequest, f CeremonyF
 	if err != nil {
 		return err
 	}
+	defer s.Close()
 	set, err := PIN(ctx, s)
 	var policy api.Policy
 	if err == nil {
 		err = s.Call(ctx, api.PolicyShow, nil, &policy)
 	}
-	s.End(ctx)
 	if err != nil {
 		return err
 	}
@@ -124,6 +124,11 @@ func govern(a *cli.App, c *cobra.Command, request api.GovernRequest, f CeremonyF
 	next, err := proposed(set, &request)
 	if err != nil {
 		return err
+	}
+	if len(request.Remove) > 0 {
+		for _, warning := range stranded(ctx, s, next.Operators) {
+			a.Say("warning: %s", warning)
+		}
 	}
 	a.Say("policy from then on: %s", policyText(policy))
 	return RunCeremony(a, c, api.OperatorGovern, request, f, func(_ *cli.Session, o *fsm.Open) error {

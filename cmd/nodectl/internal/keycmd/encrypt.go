@@ -110,11 +110,15 @@ func encryptOAEP(key api.Key, version api.KeyVersion, plaintext []byte, label st
 
 func keyDecrypt(a *cli.App) *cobra.Command {
 	var f files
+	var request api.DecryptRequest
 	c := &cobra.Command{
 		Use: "decrypt NAME --in FILE --out FILE", Short: "decrypt a file", Args: cobra.ExactArgs(1),
 		Long: `Decrypts what key encrypt wrote, with the newest version or with NAME@2. The input may
 also be in base64 or hexadecimal digits. With an RSA key, it may come from openssl,
-which uses OAEP with SHA-1, or by default PKCS #1 v1.5. FILE gets mode 0600.`,
+which uses OAEP with SHA-1, or by default PKCS #1 v1.5. FILE gets mode 0600.
+
+These ways are tried in turn, and each try needs its own approval if the key has a
+rule. --scheme or --hash names the one to use.`,
 		Example: `  nodectl key decrypt db/backup@1 --in data.key.enc --out data.key`,
 		RunE: func(c *cobra.Command, args []string) error {
 			ctx, cancel := a.Context(c)
@@ -126,7 +130,8 @@ which uses OAEP with SHA-1, or by default PKCS #1 v1.5. FILE gets mode 0600.`,
 			if err != nil {
 				return err
 			}
-			response, err := decrypt(ctx, a, api.DecryptRequest{Key: args[0], Ciphertext: ciphertext, Additional: []byte(f.aad)})
+			request.Key, request.Ciphertext, request.Additional = args[0], ciphertext, []byte(f.aad)
+			response, err := decrypt(ctx, a, request)
 			if err != nil {
 				return err
 			}
@@ -135,6 +140,8 @@ which uses OAEP with SHA-1, or by default PKCS #1 v1.5. FILE gets mode 0600.`,
 		},
 	}
 	f.add(c, true)
+	c.Flags().StringVar(&request.Scheme, "scheme", "", "`SCHEME` of RSA: oaep or pkcs1v15")
+	c.Flags().StringVar(&request.Hash, "hash", "", "`HASH` of OAEP: sha256, sha384 or sha512; sha1 for legacy keys")
 	return c
 }
 
@@ -149,7 +156,7 @@ func decrypt(ctx context.Context, a *cli.App, request api.DecryptRequest) (respo
 		request.Ciphertext = decoded[0]
 	}
 	failed := s.Call(ctx, api.KeyDecrypt, request, &response)
-	if !errors.Is(failed, &api.Error{Code: api.CodeDecryption}) {
+	if !errors.Is(failed, &api.Error{Code: api.CodeDecryption}) || request.Scheme+request.Hash != "" {
 		return response, failed
 	}
 	request.Hash = api.SHA1 // only RSA keys take a hash or a scheme
@@ -159,16 +166,17 @@ func decrypt(ctx context.Context, a *cli.App, request api.DecryptRequest) (respo
 		return response, nil
 	}
 	if isUnapproved(legacy) {
-		return response, legacy
+		return response, fmt.Errorf("it is not OAEP with SHA-256, and the try with --hash sha1 needs its own approval: %w", legacy)
 	}
 	request.Hash, request.Scheme = "", api.SchemePKCS1v15
 	if len(request.Additional) == 0 {
 		err := s.Call(ctx, api.KeyDecrypt, request, &response)
 		if err == nil {
 			a.Say("note: it was encrypted with PKCS #1 v1.5, which does not show whether it was changed")
+			return response, nil
 		}
-		if err == nil || isUnapproved(err) {
-			return response, err
+		if isUnapproved(err) {
+			return response, fmt.Errorf("it is not OAEP, and the try with --scheme pkcs1v15 needs its own approval: %w", err)
 		}
 	}
 	if errors.Is(legacy, &api.Error{Code: api.CodeNotAllowed}) {

@@ -2,7 +2,7 @@ package keycmd
 
 import (
 	"context"
-	"crypto/rand"
+	"errors"
 	"fmt"
 	"io"
 	"slices"
@@ -78,6 +78,9 @@ func changeRule(a *cli.App, c *cobra.Command, request api.KeyRuleRequest, f cere
 		set, err := ceremonycmd.PIN(ctx, s)
 		if err == nil {
 			want, err = wantedRule(a, set, request)
+		}
+		if err == nil && want.Approvals > 0 && errors.Is(s.Call(ctx, api.KeyShow, api.KeyQuery{Key: request.Key}, nil), &api.Error{Code: api.CodeNotFound}) {
+			a.Say("note: there is no key %s yet: the rule holds for the key that gets this name", request.Key)
 		}
 		return err
 	})
@@ -221,16 +224,18 @@ beforehand. For a single known input, use the key: key sign asks for its approva
 }
 
 // requestUses opens the ceremony. A client may not read ceremonies, so it follows its own by
-// repeating the request.
+// repeating the request under the ceremony's ID.
 func requestUses(ctx context.Context, s *cli.Session, request api.KeyUsesRequest, wait bool) error {
-	var id [16]byte
-	rand.Read(id[:])
-	ctx = client.WithRequestID(ctx, id)
 	var c api.Ceremony
 	if err := s.Call(ctx, api.KeyUses, request, &c); err != nil {
 		return err
 	}
-	s.App.Say("opened ceremony %s, until %s: approvers run nodectl ceremony approve %[1]s", c.ID, cli.When(c.ExpiresAt))
+	id, err := cli.ParseRequestID(c.ID)
+	if err != nil {
+		return cli.ErrAnotherCeremony
+	}
+	ctx = client.WithRequestID(ctx, id)
+	s.App.Say("ceremony %s is %s, until %s: approvers run nodectl ceremony approve %[1]s", c.ID, c.State, cli.When(c.ExpiresAt))
 	line := s.App.ProgressLine()
 	for wait && c.State == api.CeremonyOpen {
 		line.Show(fmt.Sprintf("waiting for approvals, %d of %d", len(c.Approvals), c.Needed))
