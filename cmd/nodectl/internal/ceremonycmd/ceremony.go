@@ -296,23 +296,11 @@ func decide(a *cli.App, c *cobra.Command, id string, approve bool, file string) 
 		if err := explain(ctx, s, a.Err, found); err != nil {
 			return err
 		}
-		if found.State == api.CeremonyDone || found.State == api.CeremonyFailed {
-			return cli.Hint("nodectl ceremony list has those that are open", fmt.Errorf("ceremony %s has ended: %s", found.ID, cli.StateOf(found)))
+		o, err := checkDecision(ctx, s, found, approve)
+		if err != nil {
+			return err
 		}
-		route, domain, verb := api.CeremonyDeny, fsm.DomainDeny, "deny"
 		if approve {
-			route, domain, verb = api.CeremonyApprove, fsm.DomainApproval, "approve"
-			set, err := PIN(ctx, s)
-			if err != nil {
-				return err
-			}
-			o, err := ReadOpen(ctx, s, set, found)
-			if err != nil {
-				return cli.Hint("do not approve it; ask the other operators", err)
-			}
-			if err := checkExpired(o, clockSlack); err != nil {
-				return cli.Hint("open another one; if this one should have time left, set the clock that is wrong", fmt.Errorf("%w. Clocks: %s", err, clocks(ctx, s)))
-			}
 			if file != "" {
 				if err := compareFile(ctx, a, o, file); err != nil {
 					return err
@@ -321,6 +309,7 @@ func decide(a *cli.App, c *cobra.Command, id string, approve bool, file string) 
 				a.Say("note: the input was not compared with a copy of your own: --file FILE does that")
 			}
 		}
+		route, domain, verb := decision(approve)
 		if approve || a.Asked() { // a script may deny without --yes: that gives nothing away
 			if err := a.Confirm(ctx, verb+" ceremony "+found.ID); err != nil {
 				return err

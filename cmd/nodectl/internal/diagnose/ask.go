@@ -85,7 +85,7 @@ type askRound struct {
 }
 
 // newRound finds out which nodes to ask, and with which key.
-func newRound(ctx context.Context, a *cli.App) (*askRound, error) {
+func newRound(ctx context.Context, a *cli.App, key func(context.Context) (crypto.Signer, error)) (*askRound, error) {
 	r := &askRound{asked: map[string]bool{}}
 	if text := a.First(a.Addr, "NODECTL_ADDR", ""); text != "" {
 		for address := range strings.SplitSeq(text, ",") {
@@ -108,7 +108,7 @@ func newRound(ctx context.Context, a *cli.App) (*askRound, error) {
 	case !local:
 		return nil, cli.Hint("give the cluster file with NODECTL_CLUSTER or --cluster, or a node's socket with --addr", err)
 	}
-	if r.signer, err = a.LoadKey(ctx); err != nil && !(local && errors.Is(err, fs.ErrNotExist)) {
+	if r.signer, err = key(ctx); err != nil && !(local && errors.Is(err, fs.ErrNotExist)) {
 		return nil, err
 	}
 	return r, nil

@@ -4,6 +4,7 @@ package diagnose
 import (
 	"cmp"
 	"context"
+	"crypto"
 	"errors"
 	"fmt"
 	"io"
@@ -42,7 +43,7 @@ sealed.`,
 		RunE: func(c *cobra.Command, _ []string) error {
 			ctx, cancel := a.Context(c)
 			defer cancel()
-			r, err := newRound(ctx, a)
+			r, err := newRound(ctx, a, a.LoadKey)
 			if err != nil {
 				return err
 			}
@@ -55,6 +56,19 @@ sealed.`,
 			return showCauses(a, diagnose(r.cluster, r.heard))
 		},
 	}
+}
+
+// Causes is nodectl cluster diagnose for a caller that has read its key already.
+func Causes(ctx context.Context, a *cli.App, key crypto.Signer) ([]Cause, error) {
+	r, err := newRound(ctx, a, func(context.Context) (crypto.Signer, error) { return key, nil })
+	if err != nil {
+		return nil, err
+	}
+	r.askAll(ctx)
+	if err := ctx.Err(); err != nil {
+		return nil, err
+	}
+	return diagnose(r.cluster, r.heard), nil
 }
 
 func showCauses(a *cli.App, causes []Cause) error {

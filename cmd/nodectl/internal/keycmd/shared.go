@@ -1,0 +1,17 @@
+package keycmd
+
+import "github.com/keycustodian/keycustodian/node/api"
+
+// The console checks and words these things as the commands do.
+
+// CheckKey checks NAME or NAME@VERSION.
+func CheckKey(key string) error { return checkKey(key) }
+
+// ParseLabels reads labels that are written as NAME=VALUE.
+func ParseLabels(texts []string) (map[string]string, error) { return parseLabels(texts) }
+
+// StatesOf counts a key's versions by their states.
+func StatesOf(k api.Key) string { return statesOf(k) }
+
+// DeletionOf says what is lost by a deletion with this wait.
+func DeletionOf(key string, afterSeconds int64) string { return deletionOf(key, afterSeconds < 60) }
