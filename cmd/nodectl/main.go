@@ -16,6 +16,7 @@ import (
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/agentcmd"
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/ceremonycmd"
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/cli"
+	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/console"
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/daemon"
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/demo"
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/keycmd"
@@ -44,7 +45,7 @@ type program struct {
 func (p program) commands(a *cli.App, root *cobra.Command) {
 	root.AddCommand(
 		clusterCommand(a), ceremonycmd.OperatorCommand(a), clientCommand(a), dkekCommand(a), ceremonycmd.CeremonyCommand(a),
-		deviceCommand(a, p.machine), sealCommand(a), keycmd.KeyCommand(a), keycmd.RandomCommand(a), auditCommand(a), agentcmd.AgentCommand(a), daemon.RunCommand(a, p.start), demo.DevCommand(a), demo.DemoCommand(a), versionCommand(a), manualCommand(),
+		deviceCommand(a, p.machine), sealCommand(a), keycmd.KeyCommand(a), keycmd.RandomCommand(a), auditCommand(a), agentcmd.AgentCommand(a), console.Command(a, wantTarget), daemon.RunCommand(a, p.start), demo.DevCommand(a), demo.DemoCommand(a), versionCommand(a), manualCommand(),
 	)
 	root.Version = version()
 	root.SetVersionTemplate("nodectl {{.Version}}\n")

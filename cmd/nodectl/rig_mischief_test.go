@@ -15,6 +15,7 @@ import (
 type mischief struct {
 	name string
 	card bool // only with cards in readers
+	once bool // only in a run of every mischief once, not in one for a time
 	// strike causes it. It returns a function that ends it, or nil if it has ended.
 	strike func(r *rig, n *process) (heal func())
 }
@@ -52,6 +53,7 @@ func mischiefs() []mischief {
 			return func() {}
 		}},
 		{name: "card burnt and replaced", card: true, strike: (*rig).cardBurnt},
+		{name: "card replaced in the console", card: true, once: true, strike: (*rig).cardBurntInConsole},
 		{name: "two cards burnt and replaced", card: true, strike: func(r *rig, n *process) func() {
 			one, two := r.cardBurnt(n), r.cardBurnt(r.other(n))
 			return func() { one(); two() }

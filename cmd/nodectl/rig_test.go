@@ -142,7 +142,9 @@ func (r *rig) plan() []mischief {
 	if err != nil {
 		r.t.Fatalf("%s: %v", rigOnly, err)
 	}
-	plan := slices.DeleteFunc(mischiefs(), func(m mischief) bool { return m.card && r.device != "smartcard-hsm" || !only.MatchString(m.name) })
+	plan := slices.DeleteFunc(mischiefs(), func(m mischief) bool {
+		return m.card && r.device != "smartcard-hsm" || m.once && os.Getenv(rigTime) != "" || !only.MatchString(m.name)
+	})
 	r.rng.Shuffle(len(plan), func(i, j int) { plan[i], plan[j] = plan[j], plan[i] })
 	return plan
 }

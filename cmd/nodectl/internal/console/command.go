@@ -1,0 +1,127 @@
+// Package console is nodectl console: a web page on loopback that shows a cluster, and acts with
+// the caller's key. The key stays in this process. The page can ask only for what endpoints lists,
+// and only with a secret (guard.go).
+package console
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"io"
+	"log"
+	"net"
+	"net/http"
+	"net/netip"
+	"sync"
+	"time"
+
+	"github.com/spf13/cobra"
+
+	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/ceremonycmd"
+	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/cli"
+	"github.com/keycustodian/keycustodian/node/api"
+)
+
+// TargetCheck makes the check of nodectl device replace: that shares go to the target alone, and
+// that only the share of the replaced node is dropped. replaced may be nil.
+type TargetCheck func(target api.Endpoint, replaced *api.Endpoint) ceremonycmd.Checker
+
+func Command(a *cli.App, check TargetCheck) *cobra.Command {
+	var listen string
+	var open bool
+	c := &cobra.Command{
+		Use: "console", Short: "watch the cluster, approve ceremonies and manage keys in a browser", Args: cobra.NoArgs,
+		Long: `Serves a web page on this machine until it is interrupted, and prints its address.
+The page shows nodes, devices and shares, what can still be lost, and the findings
+of cluster diagnose. In it you approve and deny ceremonies, fill blank devices,
+and make, rotate, disable and delete keys. It acts with your key and your cluster
+file, as the other commands do. The key never reaches the browser.
+
+The address contains a secret: whoever opens it acts as you until the console
+ends. Each address works once, for one tab; then the next one is printed. Paste it
+into the browser, or give --open. Do not pass it to a browser on a command line,
+which other users can read.`,
+		Example: `  nodectl console --open
+  nodectl console --listen 127.0.0.1:7480 --timeout 1h`,
+		RunE: func(c *cobra.Command, _ []string) error {
+			at, err := loopback(listen)
+			if err != nil {
+				return err
+			}
+			ctx, cancel := a.Context(c)
+			defer cancel()
+			a.Err = &lockedWriter{to: a.Err} // requests are answered side by side
+			cluster, err := connect(ctx, a, check)
+			if err != nil {
+				return err
+			}
+			defer cluster.close()
+			listener, err := net.Listen("tcp", at.String())
+			if err != nil {
+				return cli.Hint("give another port with --listen; port 0 is any free one", err)
+			}
+			return serve(ctx, a, listener, cluster, open)
+		},
+	}
+	c.Flags().StringVar(&listen, "listen", "127.0.0.1:0", "loopback `IP:PORT` of the page; port 0 is any free one")
+	c.Flags().BoolVar(&open, "open", false, "open the page with the program in $BROWSER, else with the desktop's browser")
+	return c
+}
+
+// loopback reads --listen. It takes no names: they could resolve to any address.
+func loopback(text string) (netip.AddrPort, error) {
+	at, err := netip.ParseAddrPort(text)
+	if err != nil || !at.Addr().IsLoopback() {
+		return at, cli.Hint("give 127.0.0.1:PORT or [::1]:PORT; from another machine, forward the same port with ssh -L",
+			cli.Usage("--listen %.80q is no loopback address with a port", text))
+	}
+	return at, nil
+}
+
+// serve answers the page until ctx ends.
+func serve(ctx context.Context, a *cli.App, listener net.Listener, cluster *cluster, open bool) error {
+	show := func(address string) error {
+		return a.Show(map[string]string{"address": address}, func(w io.Writer) { cli.Row(w, address) })
+	}
+	g := newGuard(listener.Addr().String(), func(next string) {
+		a.Say("a browser has opened the console; if that was not you, end it now. For another tab:")
+		if err := show(next); err != nil {
+			a.Say("note: the next address was not printed: %v", err)
+		}
+	})
+	server := &http.Server{
+		Handler:           g.handler(cluster.endpoints(), a.WayOut),
+		BaseContext:       func(net.Listener) context.Context { return ctx },
+		ReadHeaderTimeout: 10 * time.Second, IdleTimeout: time.Minute, MaxHeaderBytes: 64 << 10,
+		ErrorLog: log.New(a.Err, "note: ", 0),
+	}
+	defer listener.Close()
+	a.Say("whoever opens this address acts with your key until you end the console; it works once:")
+	first := g.address()
+	if err := show(first); err != nil {
+		return err
+	}
+	if open {
+		remove, err := openBrowser(a, first)
+		if err != nil {
+			a.Say("note: no browser was opened: %v; paste the address into one", err)
+		}
+		defer remove()
+	}
+	defer context.AfterFunc(ctx, func() { server.Close() })()
+	if err := server.Serve(listener); !errors.Is(err, http.ErrServerClosed) {
+		return fmt.Errorf("the console stopped: %w", err)
+	}
+	return nil
+}
+
+type lockedWriter struct {
+	mu sync.Mutex
+	to io.Writer
+}
+
+func (w *lockedWriter) Write(p []byte) (int, error) {
+	w.mu.Lock()
+	defer w.mu.Unlock()
+	return w.to.Write(p)
+}

@@ -1,0 +1,127 @@
+package console
+
+import (
+	"context"
+	"strings"
+	"time"
+
+	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/ceremonycmd"
+	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/cli"
+	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/keycmd"
+	"github.com/keycustodian/keycustodian/fsm"
+	"github.com/keycustodian/keycustodian/hsm"
+	"github.com/keycustodian/keycustodian/node/api"
+)
+
+// keysOnPage is how many keys the page gets at a time.
+const keysOnPage = 50
+
+// key is a key, with the words that nodectl has for its states.
+type key struct {
+	api.Key
+	States       string   `json:"states"`
+	VersionTexts []string `json:"version_texts"`
+}
+
+func keyOf(k api.Key) key {
+	shown := key{Key: k, States: keycmd.StatesOf(k)}
+	for _, v := range k.Versions {
+		shown.VersionTexts = append(shown.VersionTexts, ceremonycmd.VersionText(v))
+	}
+	return shown
+}
+
+type keysRequest struct {
+	Prefix string `json:"prefix"`
+	Label  string `json:"label"`
+	After  string `json:"after"`
+}
+
+func (c *cluster) keys(ctx context.Context, q keysRequest) (any, error) {
+	var page api.Keys
+	err := c.ask(ctx, api.KeyList, api.KeyListQuery{Prefix: q.Prefix, Label: q.Label, After: q.After, Limit: keysOnPage}, &page)
+	keys := []key{}
+	for _, k := range page.Keys {
+		keys = append(keys, keyOf(k))
+	}
+	return map[string]any{"keys": keys, "next": page.Next}, err
+}
+
+// keyTypes lists the types that the page offers. Weak ones need nodectl key create --legacy.
+func (c *cluster) keyTypes(context.Context, nothing) (any, error) {
+	var types []hsm.KeyType
+	for _, t := range hsm.KeyTypes() {
+		if !t.Legacy() {
+			types = append(types, t)
+		}
+	}
+	return types, nil
+}
+
+// askKey sends a request about NAME or NAME@VERSION, to which the answer is the key.
+func (c *cluster) askKey(ctx context.Context, route, name string, request any) (any, error) {
+	if err := keycmd.CheckKey(name); err != nil {
+		return nil, err
+	}
+	var k api.Key
+	if err := c.ask(ctx, route, request, &k); err != nil {
+		return nil, err
+	}
+	if route != api.KeyShow {
+		c.app.Say("done for %s: %s", name, cli.Doing(route))
+	}
+	return keyOf(k), nil
+}
+
+func (c *cluster) showKey(ctx context.Context, q api.KeyRequest) (any, error) {
+	return c.askKey(ctx, api.KeyShow, q.Key, api.KeyQuery(q))
+}
+
+func (c *cluster) changeKey(route string) func(context.Context, api.KeyRequest) (any, error) {
+	return func(ctx context.Context, q api.KeyRequest) (any, error) { return c.askKey(ctx, route, q.Key, q) }
+}
+
+type createRequest struct {
+	Name   string   `json:"name"`
+	Type   string   `json:"type"`
+	Labels []string `json:"labels"` // NAME=VALUE
+	Copies int      `json:"copies"`
+}
+
+func (c *cluster) createKey(ctx context.Context, q createRequest) (any, error) {
+	if err := keycmd.CheckKeyName(q.Name); err != nil {
+		return nil, err
+	}
+	labels, err := keycmd.ParseLabels(q.Labels)
+	if err != nil {
+		return nil, err
+	}
+	return c.askKey(ctx, api.KeyCreate, q.Name, api.KeyCreateRequest{Name: q.Name, Type: q.Type, Labels: labels, Copies: q.Copies})
+}
+
+// deletion tells the wait of the cluster's policy, and what is lost with it and without any.
+func (c *cluster) deletion(ctx context.Context, q api.KeyRequest) (any, error) {
+	var policy api.Policy
+	err := c.ask(ctx, api.PolicyShow, nil, &policy)
+	return map[string]any{
+		"after_seconds": policy.DeleteAfterSeconds,
+		"loss":          keycmd.DeletionOf(q.Key, policy.DeleteAfterSeconds),
+		"loss_at_once":  keycmd.DeletionOf(q.Key, 0),
+	}, err
+}
+
+type deleteRequest struct {
+	Key          string `json:"key"`
+	AfterSeconds *int64 `json:"after_seconds"` // as it was shown, whatever the policy is by now
+	Typed        string `json:"typed"`
+}
+
+func (c *cluster) deleteKey(ctx context.Context, q deleteRequest) (any, error) {
+	if strings.TrimSpace(q.Typed) != q.Key {
+		return nil, cli.Usage("nothing was deleted: type %.140s to confirm", q.Key)
+	}
+	if q.AfterSeconds == nil || *q.AfterSeconds < 0 || *q.AfterSeconds > int64(fsm.MaxDeleteWait/time.Second) {
+		return nil, cli.Usage("the wait is between 0 and %v", fsm.MaxDeleteWait)
+	}
+	return c.askKey(ctx, api.KeyDelete, q.Key, api.KeyDeleteRequest{Key: q.Key, AfterSeconds: q.AfterSeconds})
+}

@@ -1,0 +1,187 @@
+// Finding, making and changing keys.
+
+import { ask, watch } from "./api.js";
+import { $, actions, badge, button, count, duration, h, notice, onSubmit, openDialog, problem, show, table, tell, when } from "./dom.js";
+
+export const gone = (version) => version.state.startsWith("destroy");
+
+// Pages remembers where the pages of a list of keys begin.
+export class Pages {
+  #starts = [];
+
+  constructor(name, look) {
+    this.name = name;
+    actions[`${name} next`] = (after) => (after !== this.after && this.#starts.push(after), look());
+    actions[`${name} previous`] = () => (this.#starts.pop(), look());
+  }
+
+  get after() { return this.#starts.at(-1) ?? ""; }
+
+  reset() { this.#starts = []; }
+
+  buttons(next) {
+    return Boolean(next || this.after) && h("div", { class: "buttons", "data-key": "pages" },
+      button("Previous", `${this.name} previous`, "", { disabled: !this.after }),
+      button("Next", `${this.name} next`, next, { disabled: !next, "data-key": "next" }));
+  }
+}
+
+const labelsOf = (key) => Object.entries(key.labels ?? {}).map(([name, value]) => [h("bdi", { class: "label" }, `${name}=${value}`), " "]);
+
+function toneOf(versions) {
+  if (versions.every(gone)) return "idle";
+  if (versions.some((v) => v.state === "pending deletion" || (v.weak && !gone(v)))) return "bad";
+  return versions.some((v) => v.state === "enabled") ? "good" : "warn";
+}
+
+const row = (k) => [
+  k.name, button(k.name, "key", k.name, { class: "link name" }), k.type, k.versions.length, badge(toneOf(k.versions), k.states), labelsOf(k),
+];
+
+const search = $("#search");
+
+export const lookAtKeys = watch({
+  every: 5000,
+  wanted: () => !$("#keys-page").hidden,
+  look: () => ask("keys", { prefix: search.elements.prefix.value.trim(), label: search.elements.label.value.trim(), after: pages.after }),
+  draw({ keys, next }) {
+    show($("#found"), count(keys.length, "key"), Boolean(next || pages.after) && " on this page");
+    show($("#key-list"),
+      keys.length ? table("Keys", ["Name", "Type", "Versions", "State", "Labels"], keys.map(row)) : h("p", { class: "empty" }, "No key was found."),
+      pages.buttons(next));
+  },
+  fail(error) {
+    show($("#found"));
+    show($("#key-list"), problem(error));
+  },
+});
+
+const pages = new Pages("keys", lookAtKeys);
+
+search.addEventListener("submit", (event) => event.preventDefault());
+search.addEventListener("input", () => {
+  pages.reset();
+  lookAtKeys();
+});
+
+const create = $("#create");
+
+actions.newKey = async () => {
+  openDialog(create);
+  try {
+    show($("select", create), (await ask("key/types")).map((type) => h("option", { selected: type === "ecdsa-p256" }, type)));
+  } catch (error) {
+    show($(".problem", create), problem(error));
+  }
+};
+
+onSubmit(create, async ({ name, type, labels, copies }) => {
+  const key = await ask("key/create", {
+    name: name.trim(), type, copies: Number(copies), labels: labels.split("\n").map((line) => line.trim()).filter(Boolean),
+  });
+  create.close();
+  actions.key(key.name);
+  lookAtKeys();
+});
+
+// changes are what can be done to a key or a version: from which states, and what follows.
+const changes = {
+  rotate: { title: "Rotate", from: [], what: (ref) => `${ref} gets a new version, which is used from then on. The versions before it go on working. Whoever has its public key needs the new one.` },
+  disable: { title: "Disable", from: ["enabled"], danger: true, what: (ref) => `Nobody can sign, decrypt or do anything else with ${ref} until it is enabled again. Programs that use it fail. The key itself is kept.` },
+  enable: { title: "Enable", from: ["disabled"], what: (ref) => `Clients can use ${ref} again.` },
+  undelete: { title: "Undelete", from: ["pending deletion"], what: (ref) => `The deletion of ${ref} is called off.` },
+  delete: { title: "Delete", from: ["enabled", "disabled"], danger: true },
+};
+
+const changeButton = (verb, ref, style) =>
+  button(changes[verb].title, verb, ref, { class: [style, changes[verb].danger && "danger"].filter(Boolean).join(" "), "aria-label": `${changes[verb].title} ${ref}` });
+
+const changeButtons = (ref, versions, style) =>
+  Object.keys(changes).filter((verb) => versions.some((v) => changes[verb].from.includes(v.state))).map((verb) => changeButton(verb, ref, style));
+
+const details = $("#key");
+let opened; // the name of the key in the dialog
+
+const fact = (name, ...value) => h("div", {}, h("dt", {}, name), h("dd", {}, value));
+
+const lookAtKey = watch({
+  every: 3000,
+  wanted: () => details.open,
+  look: () => ask("key/show", { key: opened }),
+  draw(k) {
+    const newest = k.versions.at(-1);
+    show($("#key-body"),
+      h("dl", { class: "lines" },
+        fact("type", k.type), fact("usage", k.usage?.join(", ")), fact("labels", labelsOf(k)),
+        k.clients?.length > 0 && fact("clients", `only ${k.clients.join(", ")}`), fact("copies", k.copies), fact("created", when(k.created_at))),
+      newest?.homes?.length === 1 && !newest.delete_at &&
+        notice("warn", `Only the device of ${newest.homes[0]} can hold the newest version. If it dies, the key comes back only into one of its kind.`),
+      table("Versions", ["Version", "State", "Actions"], k.versions.map((v, i) =>
+        [v.number, v.number, k.version_texts[i], h("div", { class: "links" }, changeButtons(`${k.name}@${v.number}`, [v], "link"))]).reverse()));
+    show($("#key-buttons"), button("Close", "close", "", { class: "first" }),
+      !k.versions.every(gone) && changeButton("rotate", k.name), changeButtons(k.name, k.versions));
+  },
+  fail: (error) => show($("#key-body"), problem(error)),
+});
+
+actions.key = (name) => {
+  opened = name;
+  show($("#key-title"), name);
+  show($("#key-body"));
+  show($("#key-news"));
+  show($("#key-buttons"), button("Close", "close", "", { class: "first" }));
+  openDialog(details);
+  lookAtKey();
+};
+
+const change = $("#change");
+const wait = $("select", change);
+let asked; // the change in the dialog
+
+function sayLoss() {
+  const loss = wait.value === "0" ? asked.terms.loss_at_once : asked.terms.loss;
+  show($("#change-what"), `${loss[0].toUpperCase()}${loss.slice(1)}.`);
+}
+
+wait.addEventListener("change", sayLoss);
+
+async function confirmChange(verb, ref) {
+  const { title, what, danger } = changes[verb];
+  const mine = (asked = { verb, ref });
+  show($("#change-title"), `${title} ${ref}?`);
+  show($("#change-what"), what?.(ref.includes("@") || verb === "rotate" ? ref : `${ref} (all versions)`));
+  show($("#change-type"), `Type ${ref} to confirm`);
+  show($("#change-go"), title);
+  show(wait);
+  $("#change-go").className = danger ? "primary danger" : "primary";
+  $("#deleting").hidden = $("#deleting").disabled = verb !== "delete";
+  openDialog(change);
+  if (verb !== "delete") return;
+  try {
+    mine.terms = await ask("key/deletion", { key: ref });
+    if (mine !== asked) return;
+    const seconds = mine.terms.after_seconds;
+    show(wait, h("option", { value: seconds }, `After ${duration(seconds)}, by policy`), h("option", { value: 0 }, "At once"));
+    sayLoss();
+  } catch (error) {
+    show($(".problem", change), problem(error));
+  }
+}
+
+for (const verb of Object.keys(changes)) actions[verb] = (ref) => confirmChange(verb, ref);
+
+onSubmit(change, async (form) => {
+  const { verb, ref } = asked;
+  // Without a wait that was shown there is no number, and the console refuses.
+  const key = await ask(`key/${verb}`, verb === "delete" ? { key: ref, after_seconds: parseInt(form.wait, 10), typed: form.typed } : { key: ref });
+  change.close();
+  const news = `${changes[verb].title} ${ref}: done. The key is now: ${key.states}.`;
+  if (details.open && opened === key.name) {
+    $("#key-title").focus(); // the button that was pressed may go
+    show($("#key-news"), notice("good", news));
+  } else {
+    tell(news);
+  }
+  lookAtKey();
+  lookAtKeys();
+});

@@ -1,0 +1,85 @@
+// The overview: the main figures, open ceremonies, and the findings of the diagnosis.
+
+import { ask, watch } from "./api.js";
+import { stepOf } from "./ceremonies.js";
+import { $, badge, button, clock, count, h, problem, show } from "./dom.js";
+import { drawPicture } from "./picture.js";
+
+const figure = (name, tone, value, more) =>
+  h("div", { class: `figure ${tone}` }, h("dt", {}, name), h("dd", { class: "value" }, value), h("dd", { class: "quiet" }, more));
+
+function quorum(status) {
+  const members = status.members ?? [];
+  const answer = members.filter((m) => m.reachable).length;
+  const leader = members.find((m) => m.id === status.leader)?.name ?? status.host_log?.leader;
+  const nodes = `${answer} of ${count(members.length, "node")}`;
+  if (!status.quorum) return figure("Quorum", "bad", "None", `Changes are refused. ${nodes} in reach.`);
+  return figure("Quorum", answer < members.length ? "warn" : "good", nodes, leader ? `${leader} leads` : "no leader is known");
+}
+
+const margin = ({ can_lose: can }) =>
+  figure("Can still be lost", can.nodes > 0 ? "good" : "warn", count(can.nodes, "node"),
+    `${count(can.voters, "voter")}, ${count(can.shares, "share")}, ${count(can.operators, "operator's key", "operators' keys")}`);
+
+const restore = ({ restore: r }) =>
+  r.possible
+    ? figure("A restore", "good", "Works now", `needs ${r.needed} of ${count(r.holders.length, "holder")}, ${count(r.approvals, "approval")}`)
+    : figure("A restore", "bad", "Would not work", r.why);
+
+function keys({ keys: k }) {
+  const troubles = [
+    k.short && `${k.short} on too few devices`, k.one_home && `${k.one_home} with no second home`, k.weak && `${k.weak} weak`,
+  ].filter(Boolean);
+  const more = [count(k.versions, "version"), k.pending && `${k.pending} pending deletion`, ...troubles].filter(Boolean);
+  return figure("Keys", troubles.length ? "warn" : "good", k.keys.toLocaleString("en"), more.join(", "));
+}
+
+const openCeremony = (c) =>
+  h("div", { class: "notice attention", "data-key": c.id },
+    h("p", {}, h("strong", {}, c.kind), " ", stepOf(c), c.reason && h("span", { class: "quiet" }, " · ", h("bdi", {}, c.reason))),
+    button("Review", "review", c.id, { "aria-label": `Review ${c.kind} ${c.id.slice(0, 8)}` }));
+
+let diagnosedFor; // what the last status said of things that the findings depend on
+let changed = false; // since the last diagnosis began
+let asking = 0; // diagnoses under way
+
+export function drawOverview(status) {
+  show($("#figures"), quorum(status), margin(status), restore(status), keys(status));
+  show($("#attention"), (status.ceremonies ?? []).map(openCeremony));
+  show($("#source"), `as ${status.node.name} sees them, ${clock(Date.now())}`);
+  drawPicture(status);
+  // The diagnosis connects to every node, so it is repeated seldom, and when something has changed.
+  const now = JSON.stringify([
+    status.quorum, status.topics, status.ceremonies?.map((c) => c.state),
+    status.members?.map((m) => [m.reachable, m.state]), status.devices?.map((d) => d.state),
+  ]);
+  changed ||= diagnosedFor !== undefined && now !== diagnosedFor;
+  diagnosedFor = now;
+  if (changed && !asking) lookAtFindings();
+}
+
+const tones = { ok: "good", warning: "warn", broken: "bad" };
+
+const finding = (f) =>
+  h("li", { "data-key": `${f.node} ${f.check}` },
+    h("div", {}, badge(tones[f.verdict] ?? "idle", f.verdict)),
+    h("div", { class: "about" }, h("strong", {}, f.check), f.node && h("span", { class: "quiet" }, " ", f.node)),
+    h("div", { class: "what" }, h("p", {}, f.what), f.mend && h("p", { class: "mend" }, h("span", { class: "quiet" }, "Fix: "), f.mend)));
+
+export const lookAtFindings = watch({
+  every: 15000,
+  wanted: () => !$("#overview-page").hidden,
+  look() {
+    changed = false;
+    asking++;
+    return ask("diagnosis").finally(() => asking--);
+  },
+  draw(findings) {
+    show($("#findings"), findings.map(finding));
+    show($("#diagnosed"), `every node was asked at ${clock(Date.now())}`);
+  },
+  fail(error) {
+    show($("#findings"), h("li", { class: "whole" }, problem(error)));
+    show($("#diagnosed"));
+  },
+});

@@ -1,0 +1,124 @@
+// The picture: the DKEK as a ring of shares, and each node with its device and its share.
+
+import { $, badge, button, count, h, show, svg } from "./dom.js";
+
+// known is the last status, and who the caller is.
+export const known = { status: undefined, me: undefined };
+
+// rates has the last uses a second of each device, by node: one for each status.
+const rates = new Map();
+const ratesKept = 60;
+
+function shareOf(holder, dkek) {
+  if (!holder) return ["idle", "none"];
+  if (!holder.reachable) return ["bad", "out of reach"];
+  if (!holder.share) return ["warn", "not reported"];
+  if (!holder.share.ok) return ["bad", "unreadable"];
+  return [holder.share.epoch === dkek.epoch ? "good" : "warn", `epoch ${holder.share.epoch}`];
+}
+
+function ring(dkek) {
+  const holders = dkek.holders ?? [];
+  const tones = holders.map((holder) => shareOf(holder, dkek)[0]);
+  const good = tones.filter((tone) => tone === "good").length;
+  const gap = holders.length > 1 ? 0.012 * holders.length : 0;
+  const arc = (tone, i) =>
+    svg("circle", {
+      class: `arc ${tone}`, r: 52, pathLength: Math.max(holders.length, 1),
+      "stroke-dasharray": `${1 - gap} ${holders.length}`, "stroke-dashoffset": -i - gap / 2, transform: "rotate(-90)",
+    }, svg("title", {}, holders[i]?.name));
+  return svg("svg", { viewBox: "-64 -64 128 128", role: "img", "aria-label": `${good} of ${count(holders.length, "share")} in reach and readable` },
+    (holders.length ? tones : ["idle"]).map(arc),
+    svg("text", { class: "big", y: 3 }, `${good} of ${holders.length}`),
+    svg("text", { y: 19 }, "shares"));
+}
+
+const drawDKEK = (dkek) => [
+  ring(dkek),
+  h("div", {},
+    h("h3", {}, "DKEK ", badge(dkek.state === "proven" ? "good" : "warn", dkek.state)),
+    dkek.threshold > 0 && h("p", {}, `${count(dkek.threshold, "share restores", "shares restore")} it`),
+    dkek.kcv && h("p", { class: "quiet" }, "KCV ", h("code", {}, dkek.kcv)),
+    dkek.reshare_due && h("p", {}, badge("warn", "reshare due"))),
+];
+
+const icons = {
+  node: "M2 2.5h12v4.5H2zM2 9h12v4.5H2zM4.5 4.75h1M4.5 11.25h1",
+  device: "M4 4h8v8H4zM6.5 1.5V4M9.5 1.5V4M6.5 12v2.5M9.5 12v2.5M1.5 6.5H4M1.5 9.5H4M12 6.5h2.5M12 9.5h2.5",
+  share: "M7 9V2.5A6 6 0 1 0 13.5 9zM9.5 6.5V1a5.5 5.5 0 0 1 5.5 5.5z",
+};
+
+const icon = (name) => svg("svg", { class: "icon", viewBox: "0 0 16 16", "aria-hidden": "true" }, svg("path", { d: icons[name] }));
+
+function stateOfNode(m) {
+  if (!m.reachable) return ["bad", "no answer"];
+  return [m.state === "open" ? "good" : "warn", m.state || "unknown"];
+}
+
+function stateOfDevice(d, dkek) {
+  if (d.silent) return ["idle", "no answer"];
+  if (d.state === "ready" && dkek.kcv && d.kcv && d.kcv !== dkek.kcv) return ["bad", "another DKEK"];
+  return [{ ready: "good", gone: "bad" }[d.state] ?? "warn", d.state];
+}
+
+// wantedIn returns how many key versions a device should hold.
+export const wantedIn = (d, status) => (d.restored?.total ? d.restored.total - d.restored.unable : status.keys.versions);
+
+const figure = (x) => (x >= 10 || x === 0 ? Math.round(x).toLocaleString("en") : x.toFixed(1));
+
+// chart draws the last rates. All devices have the same scale, so that they can be compared.
+function chart(values, top) {
+  const points = values.map((v, i) => `${ratesKept - values.length + i},${(25 - (v / top) * 23).toFixed(1)}`);
+  const first = ratesKept - values.length;
+  return svg("svg", { class: "chart", viewBox: `0 0 ${ratesKept - 1} 26`, preserveAspectRatio: "none", "aria-hidden": "true" },
+    svg("polygon", { points: [`${first},26`, ...points, `${ratesKept - 1},26`].join(" ") }),
+    svg("polyline", { points: points.join(" ") }));
+}
+
+const pair = (name, value) => h("p", { class: "pair" }, h("span", { class: "quiet" }, name), " ", h("span", {}, value));
+
+function drawDevice(m, d, status, top) {
+  if (!d) return h("div", { class: "part idle" }, h("p", { class: "title" }, icon("device"), "No device reported"));
+  const [tone, state] = stateOfDevice(d, status.dkek);
+  const wanted = wantedIn(d, status);
+  const blank = !d.silent && status.dkek.kcv && ["blank", "shares missing"].includes(d.state);
+  return h("div", { class: `part ${tone}` },
+    h("p", { class: "title" }, icon("device"), h("span", {}, "Device"), badge(tone, state)),
+    h("p", { class: "quiet serial" }, d.kind, " ", h("code", {}, d.serial)),
+    pair("Keys", button(`${d.keys.toLocaleString("en")} of ${wanted.toLocaleString("en")}`, "follow", m.name,
+      { class: "link", "data-key": "follow", "aria-label": `${d.keys} of ${wanted} keys in the device of ${m.name}` })),
+    h("progress", { max: Math.max(wanted, 1), value: d.keys, "aria-hidden": "true" }),
+    pair("Uses a second", d.load ? figure(d.load.rate) : "–"),
+    chart(rates.get(m.id), top),
+    pair("Queue", d.load ? `${d.load.waiting} waiting` : "–"),
+    blank && button("Fill device", "fill", m.name, { class: "primary", "aria-label": `Fill device of ${m.name}` }));
+}
+
+function drawNode(m, status, top) {
+  const [tone, state] = stateOfNode(m);
+  const holder = status.dkek.holders?.find((one) => one.node === m.id);
+  const [shareTone, share] = shareOf(holder, status.dkek);
+  return h("li", { "data-key": m.id, "data-node": m.name },
+    h("div", { class: `part ${tone}` },
+      h("h3", { class: "title" }, icon("node"), h("span", {}, m.name), badge(tone, state)),
+      h("p", { class: "quiet" }, m.leader && status.quorum ? "leader" : m.suffrage, " · ", m.address)),
+    drawDevice(m, status.devices?.find((d) => d.node === m.id), status, top),
+    h("div", { class: `part ${shareTone}` },
+      h("p", { class: "title" }, icon("share"), h("span", {}, "Share"), badge(shareTone, share)),
+      holder?.share?.text && h("p", { class: "quiet" }, holder.share.text)));
+}
+
+export function drawPicture(status) {
+  known.status = status;
+  const members = status.members ?? [];
+  for (const id of rates.keys()) {
+    if (!members.some((m) => m.id === id)) rates.delete(id);
+  }
+  for (const m of members) {
+    const rate = status.devices?.find((d) => d.node === m.id)?.load?.rate ?? 0;
+    rates.set(m.id, [...(rates.get(m.id) ?? []), rate].slice(-ratesKept));
+  }
+  const top = Math.max(1, ...[...rates.values()].flat());
+  show($("#dkek"), drawDKEK(status.dkek));
+  show($("#nodes"), members.map((m) => drawNode(m, status, top)));
+}
