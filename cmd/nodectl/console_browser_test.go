@@ -2,7 +2,10 @@ package main
 
 import (
 	"context"
+	"crypto/sha256"
+	"errors"
 	"fmt"
+	"os"
 	"strings"
 	"testing"
 
@@ -14,6 +17,7 @@ const markup = `<img src=x onerror=alert(1)><b>bold</b>`
 
 // An operator does everything in a real browser, with nodes that are processes.
 func TestConsoleInABrowser(t *testing.T) {
+	t.Parallel()
 	p := startProcesses(t, 3)
 	public := p.made("db/tables")
 	c := p.startConsole()
@@ -37,11 +41,12 @@ func TestConsoleInABrowser(t *testing.T) {
 
 	p.decidesCeremonies(b)
 	p.changesAKey(b)
+	p.usesARule(b)
 
 	b.await("(window.old = true)")
 	b.call("Page.reload", nil, nil) // the tab keeps its access
 	b.await("!window.old")
-	b.sees("#key-list", "db/tables")
+	b.sees("#key-list", "release")
 	for _, address := range b.requested {
 		if !strings.HasPrefix(address, c.origin+"/") || strings.HasSuffix(address, "/x") {
 			t.Errorf("the page asked for %s", address)
@@ -184,4 +189,46 @@ func (p *processes) changesAKey(b *browser) {
 		p.t.Errorf("nodectl shows another key than the page:\n%s", shown)
 	}
 	b.click("#key-buttons button", "Close")
+}
+
+// usesARule approves a signature with a key that has a rule, and begins to delete the key.
+func (p *processes) usesARule(b *browser) {
+	p.t.Helper()
+	p.eventually("the cluster takes a rule", func(context.Context) error {
+		if code, _, said := p.try(nil, "key", "rule", "set", "release", "--approvals", "1", "--approvers", "alice", "--wait"); code != 0 {
+			return errors.New(said)
+		}
+		return nil
+	})
+	p.nodectl(nil, "key", "create", "release", "--type", "ecdsa-p256")
+	input := []byte("version 1.4")
+	if err := os.WriteFile(p.path("release.tar"), input, 0o600); err != nil {
+		p.t.Fatal(err)
+	}
+	sign := []string{"key", "sign", "release", "--in", p.path("release.tar"), "--out", p.path("release.sig")}
+	p.failing(1, sign...)
+	b.click("nav a", "Ceremonies")
+	b.click(`#ceremony-list button[aria-label^="Review key-use"]`, "")
+	b.sees("#review .lines", fmt.Sprintf("%x", sha256.Sum256(input)))
+	b.sees("#review .notice", "--file FILE")
+	b.await(`!document.querySelector("#review :is(.alarm, mark)")`)
+	b.inspect("key-use")
+	b.click("#review button", "Approve")
+	b.sees("#review-state", "You have approved it")
+	b.click("#review button", "Close")
+	p.nodectl(nil, append(sign, "--wait")...)
+
+	b.click("nav a", "Keys")
+	b.click("#search [name=prefix]", "")
+	b.await(`(document.activeElement.select(), true)`)
+	b.write("rel")
+	b.click("#key-list button", "release")
+	b.sees("#key .lines", "1 of alice")
+	b.click("#key-buttons button", "Delete")
+	b.sees("#change", "for ever")
+	b.click("#change [name=typed]", "")
+	b.write("release")
+	b.press("Enter")
+	b.sees("#change .problem", "approval")
+	b.inspect("delete-waits")
 }

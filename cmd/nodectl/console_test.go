@@ -235,6 +235,7 @@ func TestConsoleMarksUnknownKeys(t *testing.T) {
 
 // The page highlights an unknown key, and offers no approval once the node has changed the bytes.
 func TestConsoleInABrowserAtALiar(t *testing.T) {
+	t.Parallel()
 	if testing.Short() {
 		t.Skip("takes long: a browser")
 	}

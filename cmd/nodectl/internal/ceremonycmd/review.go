@@ -54,7 +54,7 @@ type Review struct {
 	Ceremony api.Ceremony // the node's word
 	Digest   string       // SHA-256 of the bytes that would be signed, in hexadecimal
 	Lines    []Line
-	Keys     []string // all fingerprints in those bytes
+	Keys     []string // the fingerprints of all nodes, operators and clients in those bytes
 	HasInput bool     // it permits a use of a key for one input, of which an approver may have a copy
 	Refusal  error    // why it cannot be approved; nil if it can
 }
@@ -82,6 +82,9 @@ func ReviewCeremony(ctx context.Context, s *cli.Session, id string) (Review, err
 	var table strings.Builder
 	if err := explain(ctx, s, &table, found); err != nil {
 		return Review{}, err
+	}
+	if o.Use != nil {
+		o.Use.Material = dkek.Fingerprint{} // it names the key that is used, not a person or a node
 	}
 	keys := fingerprintsIn(reflect.ValueOf([]any{o, recipients}))
 	slices.Sort(keys)

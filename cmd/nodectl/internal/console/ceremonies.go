@@ -29,6 +29,7 @@ type review struct {
 	Lines    []line       `json:"lines"`
 	Unknown  []string     `json:"unknown"` // fingerprints
 	Refusal  *problem     `json:"refusal"` // why it cannot be approved
+	HasInput bool         `json:"has_input"`
 	Notes    []string     `json:"notes"`
 }
 
@@ -46,7 +47,7 @@ func (c *cluster) review(ctx context.Context, q reviewRequest) (any, error) {
 		if err != nil {
 			return err
 		}
-		shown = review{Ceremony: r.Ceremony, Digest: r.Digest, Refusal: problemOf(r.Refusal, c.app.WayOut)}
+		shown = review{Ceremony: r.Ceremony, Digest: r.Digest, HasInput: r.HasInput, Refusal: problemOf(r.Refusal, c.app.WayOut)}
 		shown.Unknown = unknownOf(r.Keys, c.first, s.File)
 		for _, l := range r.Lines {
 			alarm := strings.Contains(l.Text, "YOUR CLUSTER FILE") ||

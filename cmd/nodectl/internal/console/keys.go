@@ -21,10 +21,14 @@ type key struct {
 	api.Key
 	States       string   `json:"states"`
 	VersionTexts []string `json:"version_texts"`
+	RuleText     string   `json:"rule_text,omitempty"`
 }
 
 func keyOf(k api.Key) key {
 	shown := key{Key: k, States: keycmd.StatesOf(k)}
+	if k.Rule != nil {
+		shown.RuleText = keycmd.RuleText(k.Rule)
+	}
 	for _, v := range k.Versions {
 		shown.VersionTexts = append(shown.VersionTexts, ceremonycmd.VersionText(v))
 	}

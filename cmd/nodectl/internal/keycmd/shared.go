@@ -13,5 +13,8 @@ func ParseLabels(texts []string) (map[string]string, error) { return parseLabels
 // StatesOf counts a key's versions by their states.
 func StatesOf(k api.Key) string { return statesOf(k) }
 
+// RuleText says who must approve what is done with a key.
+func RuleText(rule *api.KeyRule) string { return ruleText(rule) }
+
 // DeletionOf says what is lost by a deletion with this wait.
 func DeletionOf(key string, afterSeconds int64) string { return deletionOf(key, afterSeconds < 60) }

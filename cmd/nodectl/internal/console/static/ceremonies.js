@@ -47,12 +47,15 @@ function drawReview(r) {
   show($("#review-body"),
     h("p", { class: "quiet" }, "Read from the exact bytes that you would sign, and checked against your cluster file. States and approvals are the node's word."),
     h("dl", { class: "lines", "data-key": "lines" }, r.lines.map(line)),
-    h("p", { class: "quiet" }, "SHA-256 of these bytes: ", h("code", {}, r.digest)),
+    h("p", { class: "quiet" }, "SHA-256 of the ceremony itself: ", h("code", {}, r.digest)),
     r.unknown.length > 0 && notice("bad",
       h("p", {}, h("strong", {}, "Unknown fingerprints. "),
         "They are of no operator that you have pinned, and of no member that your cluster file had when the console started. ",
-        "Compare them with their owners before you approve."),
+        "Clients are never in that file. Compare them with their owners before you approve."),
       r.unknown.map((key) => h("p", {}, h("mark", {}, h("code", {}, key))))),
+    r.has_input && !ended(c) && notice("warn", h("p", {},
+      "The input was not compared with a copy of your own. Compare its digest in the table yourself, or approve with ",
+      h("code", {}, `nodectl ceremony approve ${shown.id.slice(0, 8)} --file FILE`))),
     [...shown.notes].map((note) => notice("warn", note)),
     r.refusal && !ended(c) && problem({ message: `It cannot be approved: ${r.refusal.message}`, hint: r.refusal.hint }));
   show($("#review-state"), h("p", {}, stepOf(c), mine && " You have approved it."));

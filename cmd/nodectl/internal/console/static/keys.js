@@ -113,6 +113,7 @@ const lookAtKey = watch({
     show($("#key-body"),
       h("dl", { class: "lines" },
         fact("type", k.type), fact("usage", k.usage?.join(", ")), fact("labels", labelsOf(k)),
+        k.rule_text && fact("approvals", k.rule_text),
         k.clients?.length > 0 && fact("clients", `only ${k.clients.join(", ")}`), fact("copies", k.copies), fact("created", when(k.created_at))),
       newest?.homes?.length === 1 && !newest.delete_at &&
         notice("warn", `Only the device of ${newest.homes[0]} can hold the newest version. If it dies, the key comes back only into one of its kind.`),
