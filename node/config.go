@@ -71,6 +71,11 @@ type Config struct {
 	// nothing, because its host must not have the DKEK. The device must be able to restore
 	// keys: drivers.OpenToEnrol opens a card with everything that it can do.
 	OpenScratch func(ctx context.Context) (hsm.Token, error)
+	// DrillEvery makes this node open a drill in its scratch device when the cluster's last
+	// successful drill is older than this: a minute to ten years. The drill waits for the
+	// operators' approvals like any other, and status warns of it. If several nodes have a
+	// schedule, one of them opens the drill. 0 opens none.
+	DrillEvery time.Duration
 	// Seal fetches the seal secret (32 bytes raw, or 64 hexadecimal digits). Keep the
 	// secret off the disk that holds Dir. A node that cannot get it starts sealed.
 	Seal hsm.Source
@@ -188,6 +193,9 @@ func (c *Config) validate() error {
 	}
 	if _, err := c.sinks(); err != nil {
 		return err
+	}
+	if c.DrillEvery != 0 && (c.DrillEvery < time.Minute || c.DrillEvery > 10*365*24*time.Hour) {
+		return fmt.Errorf("node: config: DrillEvery %v: must be between a minute and ten years, or 0 for no scheduled drills", c.DrillEvery)
 	}
 	if c.Network == nil {
 		c.Network = transport.TCP()

@@ -11,6 +11,7 @@ import (
 	"github.com/keycustodian/keycustodian/node/internal/audit"
 	"github.com/keycustodian/keycustodian/node/internal/backup"
 	"github.com/keycustodian/keycustodian/node/internal/ceremony"
+	"github.com/keycustodian/keycustodian/node/internal/drill"
 	"github.com/keycustodian/keycustodian/node/internal/httpapi"
 	"github.com/keycustodian/keycustodian/node/internal/keys"
 	"github.com/keycustodian/keycustodian/node/internal/local"
@@ -46,6 +47,7 @@ func PeerMethods() map[string][]any {
 		backup.Method:           {local.Nothing{}},
 		httpapi.MethodDevice:    {local.Nothing{}},
 		httpapi.MethodLoad:      {local.Nothing{}},
+		drill.Method:            {local.Nothing{}},
 		members.MethodMembers:   {local.Nothing{}},
 		members.MethodPropose:   {members.Proposal{}, members.Proposal{Command: []byte{1, 0, 0xa0}}},
 		members.MethodReadIndex: {local.Nothing{}},

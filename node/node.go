@@ -45,6 +45,7 @@ import (
 	"github.com/keycustodian/keycustodian/node/internal/ceremony"
 	"github.com/keycustodian/keycustodian/node/internal/datadir"
 	"github.com/keycustodian/keycustodian/node/internal/device"
+	"github.com/keycustodian/keycustodian/node/internal/drill"
 	"github.com/keycustodian/keycustodian/node/internal/httpapi"
 	"github.com/keycustodian/keycustodian/node/internal/keys"
 	"github.com/keycustodian/keycustodian/node/internal/local"
@@ -76,6 +77,7 @@ type Node struct {
 	handingOn  wait.Lock // held while the node hands on the lead of the host's log
 
 	members *members.Members
+	drills  *drill.Drills
 	backups *backup.Backups
 	sinks   *audit.Sinks // nil: none
 	kept    keptState
@@ -114,6 +116,7 @@ func Open(ctx context.Context, config Config) (*Node, error) {
 	n.api = httpapi.New(n.local, wholeNode{n}, httpapi.Settings{Dir: n.config.Dir, Socket: n.config.Socket})
 	n.api.Members, n.api.Backups = n.members, n.backups
 	n.api.Sinks = n.sinks
+	n.api.Drills = n.drills
 	if err := n.api.StartSocket(); err != nil {
 		n.Close(ctx)
 		return nil, err
@@ -142,6 +145,7 @@ func newNode(config Config) *Node {
 	n.backups = backup.New(n.local, backup.Schedule(config.Backups))
 	n.makeSinks()
 	n.members.RemoveAfter = cmp.Or(config.RemoveAfter, members.DefaultRemoveAfter)
+	n.drills = drill.New(n.local, config.DrillEvery)
 	return n
 }
 
@@ -248,6 +252,7 @@ func (n *Node) enter(ctx context.Context, id dkek.ClusterID) error {
 	n.device.Upkeep.Start()
 	n.ceremonies.Start()
 	n.scratch.Start()
+	n.drills.Start(n.ceremonies)
 	n.audit.Start()
 	n.backups.Start()
 	return n.local.StartGossip(m)

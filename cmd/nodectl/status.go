@@ -80,6 +80,7 @@ func showStatus(w io.Writer, st api.Status) {
 	} else {
 		cli.Row(w, "newest backup", "none known")
 	}
+	showDrills(w, st.Drills)
 	for _, c := range st.Ceremonies {
 		cli.Row(w, "open ceremony", fmt.Sprintf("%s %s, %d of %d approvals", c.ID, c.Kind, len(c.Approvals), c.Needed))
 	}
@@ -93,6 +94,21 @@ func showStatus(w io.Writer, st api.Status) {
 	showMembers(w, st.Members)
 	fmt.Fprintln(w)
 	showDevices(w, st.Devices)
+}
+
+// showDrills shows the last successful drill and the schedule, if the node tells of them.
+func showDrills(w io.Writer, d *api.Drills) {
+	if d == nil {
+		return
+	}
+	last := "none known"
+	if d.Last != nil {
+		last = fmt.Sprintf("%s at %s, epoch %d: %s", cli.When(d.Last.At), d.Last.Node, d.Last.Epoch, d.Last.Detail)
+	}
+	cli.Row(w, "last good drill", last)
+	if d.EverySeconds > 0 {
+		cli.Row(w, "  scheduled", fmt.Sprintf("every %s, at %s", api.FormatSeconds(d.EverySeconds), strings.Join(d.Nodes, " or ")))
+	}
 }
 
 // versionRow shows the version of commands that may be written, and the version that each

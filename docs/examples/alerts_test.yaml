@@ -135,6 +135,36 @@ tests:
         exp_alerts:
           - exp_labels: {instance: a, sink: "syslog:/dev/log", mode: best-effort}
             exp_annotations: {summary: "records of a will never reach the audit sink syslog:/dev/log: nodectl audit verify names them"}
+  - name: a scheduled drill is not approved
+    interval: 1m
+    input_series:
+      - {series: 'keycustodian_keys{instance="a"}', values: '3x200'}
+      - {series: 'keycustodian_drill_every_seconds{instance="a"}', values: '86400x200'}
+      - {series: 'keycustodian_drill_age_seconds{instance="a"}', values: '340800+60x200'}
+      - {series: 'keycustodian_drill_age_seconds{instance="b"}', values: '-1x200'}
+      - {series: 'keycustodian_drill_waiting{instance="a"}', values: '0x10 1x190'}
+    alert_rule_test:
+      - alertname: CustodiansDrillWaits
+        eval_time: 9m
+      - alertname: CustodiansDrillWaits
+        eval_time: 20m
+        exp_alerts:
+          - exp_annotations: {summary: "a scheduled drill waits for the operators: nodectl cluster status names it, nodectl ceremony approve lets it run"}
+      - alertname: CustodiansDrillOld
+        eval_time: 70m
+      - alertname: CustodiansDrillOld
+        eval_time: 150m
+        exp_alerts:
+          - exp_annotations: {summary: "no drill has proven lately that a restore would work: nodectl cluster status says why, nodectl dkek drill runs one"}
+  - name: drills by hand
+    interval: 1m
+    input_series:
+      - {series: 'keycustodian_keys{instance="a"}', values: '3x100'}
+      - {series: 'keycustodian_drill_every_seconds{instance="a"}', values: '0x100'}
+      - {series: 'keycustodian_drill_age_seconds{instance="a"}', values: '5000000+60x100'}
+    alert_rule_test:
+      - alertname: CustodiansDrillOld
+        eval_time: 90m
   - name: backups have stopped
     interval: 1m
     input_series:

@@ -12,6 +12,8 @@ device: soft:/var/lib/keycustodian/device
 # device: pkcs11:serial=0123456789abcdef?module-path=/usr/lib/softhsm/libsofthsm2.so&pin-source=credential:pin
 # A second token in which shares are proven, where device is a card or a token. It is erased each time.
 # scratch: smartcard-hsm:serial=DENK0100001?pin-source=credential:pin&so-pin-source=credential:so-pin
+# A drill when the last successful one is 30 days old. Operators approve each.
+# drill-every: 30d
 # A backup of the cluster each day, of which 30 are kept. The unit needs ReadWritePaths= for the folder.
 # backup-dir: /var/backups/keycustodian
 # A record of each change and each use of a key: docs/audit.md. Nothing succeeds without its record in a required sink.

@@ -40,6 +40,9 @@ type Status struct {
 	CanLose CanLose `json:"can_lose"`
 	// Restore says whether a blank device could be filled now.
 	Restore Restore `json:"restore"`
+	// Drills has the last successful drill, and the schedule of the next ones; null from nodes of
+	// older versions.
+	Drills *Drills `json:"drills,omitempty"`
 	// Backup is the newest backup that the node knows of; null if it knows of none.
 	Backup *Backup `json:"backup,omitempty"`
 	// Warnings are things that an operator should know, most urgent first:
@@ -100,6 +103,7 @@ const (
 	TopicClock       Topic = "clock"       // clocks that differ
 	TopicCeremony    Topic = "ceremony"    // a ceremony in which a node cannot do its part
 	TopicDrill       Topic = "drill"       // a sharing that not all holders have proven
+	TopicDrillDue    Topic = "drill_due"   // a scheduled drill waits for approvals, or is due and not open
 	TopicReshare     Topic = "reshare"     // a reshare is due
 	TopicCopies      Topic = "copies"      // keys on too few devices
 	TopicWeakKeys    Topic = "weak_keys"   // keys that can be guessed

@@ -108,6 +108,9 @@ func (c *Ceremonies) OpenProvision(ctx context.Context, options Options) (*Info,
 // OpenDrill is Node.OpenDrill.
 func (c *Ceremonies) OpenDrill(ctx context.Context, options Options) (*Info, error) {
 	return c.Open(ctx, fsm.CeremonyDrill, options, func(ctx context.Context, view *fsm.View, o *fsm.Open) error {
+		if err := c.noWaitingDrill(view, options.Node); err != nil {
+			return err
+		}
 		o.Source = options.Sharing
 		if o.Source == (fsm.SharingRef{}) {
 			proven, ok := view.Proven()

@@ -115,6 +115,8 @@ type gaugeInput struct {
 	device     *device.DeviceHealth // nil before the first look
 	disk       *api.Disk            // nil where it cannot be asked
 	usable     bool
+	drills     api.Drills
+	now        time.Time
 	ceremonies int // that are open
 	near       int // members that answer
 	gossip     int // gossip's measure of this node's health: 0 is healthy
@@ -163,6 +165,14 @@ func gaugeTable() []gauge {
 		{"keycustodian_key_versions_one_home", "Key versions that one device at most can hold.", func(g *gaugeInput) float64 { return float64(g.keys.OneHome) }},
 		{"keycustodian_key_versions_weak", "Key versions that can be guessed, and must be replaced.", func(g *gaugeInput) float64 { return float64(g.keys.Weak) }},
 		{"keycustodian_ceremonies_open", "Ceremonies that have not ended.", func(g *gaugeInput) float64 { return float64(g.ceremonies) }},
+		{"keycustodian_drill_age_seconds", "How long ago a drill last succeeded; -1 if none is known.", func(g *gaugeInput) float64 {
+			if g.drills.Last == nil {
+				return -1
+			}
+			return max(0, g.now.Sub(g.drills.Last.At).Seconds())
+		}},
+		{"keycustodian_drill_every_seconds", "The age of the last successful drill at which a member opens the next one; 0 if none does.", func(g *gaugeInput) float64 { return float64(g.drills.EverySeconds) }},
+		{"keycustodian_drill_waiting", "1 while a scheduled drill waits for approvals.", func(g *gaugeInput) float64 { return one(g.drills.Waiting != "") }},
 		{"keycustodian_restore_wanted", "Key versions that this node's device should hold.", func(g *gaugeInput) float64 { return float64(g.back.Total - g.back.Unable) }},
 		{"keycustodian_restore_done", "Key versions that this node's device holds, and that were proven since the start.", func(g *gaugeInput) float64 { return float64(g.back.Done) }},
 		{"keycustodian_restore_failed", "Key versions that this node's device could not load or prove yet.", func(g *gaugeInput) float64 { return float64(g.back.Failed) }},
@@ -241,7 +251,7 @@ func warningsDesc() *prometheus.Desc {
 // so that a dashboard shows when a warning began.
 var topics = []api.Topic{
 	api.TopicStopped, api.TopicRecord, api.TopicAudit, api.TopicRestored, api.TopicLeader, api.TopicHost, api.TopicQuorum, api.TopicLost, api.TopicRestore, api.TopicMargin, api.TopicShared, api.TopicReach, api.TopicAddress, api.TopicRemoval, api.TopicReplaced, api.TopicSealed,
-	api.TopicDevice, api.TopicUnready, api.TopicDisk, api.TopicClock, api.TopicCeremony, api.TopicDrill, api.TopicReshare, api.TopicWeakKeys, api.TopicCopies, api.TopicBackup, api.TopicRule, api.TopicWeakness, api.TopicCertificate,
+	api.TopicDevice, api.TopicUnready, api.TopicDisk, api.TopicClock, api.TopicCeremony, api.TopicDrill, api.TopicReshare, api.TopicDrillDue, api.TopicWeakKeys, api.TopicCopies, api.TopicBackup, api.TopicRule, api.TopicWeakness, api.TopicCertificate,
 }
 
 func gossipDesc() *prometheus.Desc {
@@ -265,6 +275,8 @@ func (g *gauges) Collect(out chan<- prometheus.Metric) {
 			in.ceremonies++
 		}
 	}
+	in.drills, _ = f.Drills.Status(in.view)
+	in.now = n.Now()
 	in.keys = f.counts.count(in.view, f.refused(in.view))
 	if m := n.Joined.Load(); m != nil {
 		in.log = m.Log.Stats()

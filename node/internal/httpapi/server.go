@@ -19,6 +19,7 @@ import (
 	"github.com/keycustodian/keycustodian/node/internal/backup"
 	"github.com/keycustodian/keycustodian/node/internal/ceremony"
 	"github.com/keycustodian/keycustodian/node/internal/device"
+	"github.com/keycustodian/keycustodian/node/internal/drill"
 	"github.com/keycustodian/keycustodian/node/internal/keys"
 	"github.com/keycustodian/keycustodian/node/internal/local"
 	"github.com/keycustodian/keycustodian/node/internal/members"
@@ -49,6 +50,7 @@ type Server struct {
 
 	// Set before the node is unsealed.
 	Members    *members.Members
+	Drills     *drill.Drills
 	Backups    *backup.Backups
 	Sinks      *audit.Sinks // nil: none
 	pins       *approval.Pins

@@ -20,6 +20,7 @@ import (
 func (f *Server) Status(ctx context.Context, view *fsm.View, fresh bool) api.Status {
 	var asking sync.WaitGroup
 	asking.Go(func() { f.Backups.Refresh(ctx, view) })
+	asking.Go(func() { f.Drills.Refresh(ctx, view) })
 	f.node.RefreshReports(ctx, view)
 	asking.Wait()
 	return f.statusAsHeard(view, fresh)
@@ -59,7 +60,9 @@ func (f *Server) statusAsHeard(view *fsm.View, fresh bool) api.Status {
 	s.CanLose = f.canLose(view)
 	s.Restore = f.restore(view)
 	s.Backup = f.Backups.Newest(view)
-	w := f.warnings(view, s)
+	drills, due := f.Drills.Status(view)
+	s.Drills = &drills
+	w := f.warnings(view, s, due)
 	s.Warnings, s.Topics = w.texts, w.topics
 	return s
 }

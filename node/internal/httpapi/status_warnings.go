@@ -37,7 +37,7 @@ func (w *warnings) addAll(topic api.Topic, texts ...string) {
 }
 
 // warnings returns the warnings for a status, the most urgent first.
-func (f *Server) warnings(view *fsm.View, s api.Status) warnings {
+func (f *Server) warnings(view *fsm.View, s api.Status, drillDue string) warnings {
 	var w warnings
 	if err := f.node.Err(); err != nil {
 		w.add(api.TopicStopped, true, "this node has stopped: %s", api.Plain(err.Error()))
@@ -84,6 +84,7 @@ func (f *Server) warnings(view *fsm.View, s api.Status) warnings {
 		w.addAll(api.TopicDrill, f.unproven(view, staged))
 	}
 	w.add(api.TopicReshare, s.DKEK.ReshareDue != "" && beyond == "", "a reshare is due (nodectl dkek reshare): %s", s.DKEK.ReshareDue)
+	w.add(api.TopicDrillDue, drillDue != "", "%s", drillDue)
 	w.add(api.TopicWeakKeys, s.Keys.Weak > 0, "%d key versions can be guessed: %s. Make a new version of each key: nodectl key rotate NAME. Encrypt again what the weak version protects, then delete it: nodectl key delete NAME@VERSION",
 		s.Keys.Weak, f.counts.weakNames())
 	w.add(api.TopicCopies, s.Keys.Short > 0, "%d key versions are on fewer devices than their policy wants", s.Keys.Short)

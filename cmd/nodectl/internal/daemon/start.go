@@ -76,6 +76,9 @@ func NodeConfig(cfg *settings.Config, logger *slog.Logger) (node.Config, error) 
 		}
 		return token, nil
 	}
+	if c.DrillEvery, err = cfg.DrillTime(); err != nil {
+		return c, err
+	}
 	if cfg.Scratch != "" {
 		c.OpenScratch = func(ctx context.Context) (hsm.Token, error) { return drivers.OpenToEnrol(ctx, cfg.Scratch, nil) }
 	}

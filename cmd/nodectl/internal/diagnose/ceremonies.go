@@ -14,6 +14,9 @@ func (e *examination) findCeremonies() {
 		return
 	}
 	for _, c := range e.best.Ceremonies {
+		if e.best.Drills != nil && c.ID == e.best.Drills.Waiting {
+			continue // the nodes warn of it
+		}
 		if c.State == api.CeremonyOpen && len(c.Approvals) < c.Needed {
 			e.found(localdevice.Warned, "", "ceremony", fmt.Sprintf("%s %s has %d of %d approvals, and ends at %s", c.Kind, c.ID, len(c.Approvals), c.Needed, cli.When(c.ExpiresAt)), "nodectl ceremony approve "+c.ID+", or nodectl ceremony deny "+c.ID)
 		}

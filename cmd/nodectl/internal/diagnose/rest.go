@@ -179,7 +179,7 @@ func (e *examination) findLost() {
 // findSaid passes on those warnings of the nodes that no check here covers.
 func (e *examination) findSaid() {
 	e.say(e.best, "", map[api.Topic]localdevice.Verdict{
-		api.TopicShared: localdevice.Broken, api.TopicClock: localdevice.Broken, api.TopicWeakKeys: localdevice.Broken, api.TopicDisk: localdevice.Warned, api.TopicCeremony: localdevice.Broken, api.TopicReshare: localdevice.Warned, api.TopicDrill: localdevice.Warned, api.TopicCopies: localdevice.Warned, api.TopicBackup: localdevice.Warned, api.TopicRule: localdevice.Broken, api.TopicWeakness: localdevice.Warned,
+		api.TopicShared: localdevice.Broken, api.TopicClock: localdevice.Broken, api.TopicWeakKeys: localdevice.Broken, api.TopicDisk: localdevice.Warned, api.TopicCeremony: localdevice.Broken, api.TopicReshare: localdevice.Warned, api.TopicDrill: localdevice.Warned, api.TopicDrillDue: localdevice.Warned, api.TopicCopies: localdevice.Warned, api.TopicBackup: localdevice.Warned, api.TopicRule: localdevice.Broken, api.TopicWeakness: localdevice.Warned,
 	})
 	for i := range e.members {
 		if p := &e.members[i]; p.speaks() {

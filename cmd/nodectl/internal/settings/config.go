@@ -38,6 +38,7 @@ type Config struct {
 	APIListen  string
 	Device     string
 	Scratch    string
+	DrillEvery string
 	SealSource string
 	Socket     string
 	APICert    string
@@ -66,6 +67,7 @@ func (c *Config) Settings() []Setting {
 		{"api-listen", "", "`ADDRESS` of a separate listener for the API; else the API is at listen", &c.APIListen},
 		{"device", "", "device `URI`; else soft: in the data folder, under the seal secret of the node", &c.Device},
 		{"scratch", "", "device `URI` of a token that is erased for every proof of shares; needed where device is hardware, see docs/operations.md", &c.Scratch},
+		{"drill-every", "", "`DURATION` after the last successful drill at which this node opens the next one, for operators to approve; else it opens none", &c.DrillEvery},
 		{"seal-source", "prompt", "where the 256-bit seal secret comes from: `SOURCE` is file:PATH, credential:NAME, fd:N or prompt (wait for device enter seal)", &c.SealSource},
 		{"socket", "", "`PATH` of the unix socket; else socket in the data folder", &c.Socket},
 		{"api-cert", "", "PEM `FILE` of an ordinary server certificate for the API, for browsers and proxies; the node notices when it is renewed", &c.APICert},
@@ -242,6 +244,9 @@ func (c *Config) validate() error {
 	}
 	if strings.Contains(c.Device, "so-pin-source=fd:") || strings.Contains(c.Device, "so-pin-source=prompt") {
 		return cli.Hint("leave it out, and before a ceremony: nodectl device enter so-pin", cli.Usage("device: its SO-PIN is read before and after shares are asked for: so-pin-source needs a source that can be read again, file:PATH or credential:NAME"))
+	}
+	if _, err := c.DrillTime(); err != nil {
+		return err
 	}
 	if _, err := secret.ParseSource(c.SealSource, "seal-source"); err != nil {
 		return &cli.UsageError{Cause: err}

@@ -1,0 +1,269 @@
+// Package drill remembers the last drills of the cluster, and opens the next one on a schedule. It
+// moves no share: a scheduled drill is an ordinary ceremony, which waits for the operators.
+package drill
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"io/fs"
+	"slices"
+	"sync"
+	"time"
+
+	"github.com/keycustodian/keycustodian/dkek"
+	"github.com/keycustodian/keycustodian/fsm"
+	"github.com/keycustodian/keycustodian/node/api"
+	"github.com/keycustodian/keycustodian/node/internal/ceremony"
+	"github.com/keycustodian/keycustodian/node/internal/local"
+	"github.com/keycustodian/keycustodian/node/internal/text"
+)
+
+const (
+	// historyFile has this node's History.
+	historyFile = "drills"
+	// Method asks a member for its Report.
+	Method = "drill.history"
+
+	lookEvery   = time.Minute // how often a node asks the others, and looks whether a drill is due
+	askPatience = time.Second
+	// clockSlack is how far a member's record may lie in this node's future. A later one would hide
+	// that a drill is due.
+	clockSlack = 5 * time.Minute
+	maxText    = 400 // bytes of another member's text
+)
+
+// Record describes a drill that has ended.
+type Record struct {
+	Ceremony    fsm.CeremonyID `cbor:"1,keyasint"`
+	Incarnation uint64         `cbor:"2,keyasint"`
+	Index       uint64         `cbor:"3,keyasint"` // of its end in the log
+	Time        int64          `cbor:"4,keyasint"` // of its end, Unix milliseconds
+	Node        dkek.NodeID    `cbor:"5,keyasint"` // whose scratch device it used
+	Epoch       uint64         `cbor:"6,keyasint"` // of the shares
+	Outcome     fsm.Outcome    `cbor:"7,keyasint"`
+	Detail      string         `cbor:"8,keyasint,omitempty"`
+}
+
+// after reports whether r ended later than other, which may be nil.
+func (r *Record) after(other *Record) bool {
+	return other == nil || slices.Compare([]uint64{r.Incarnation, r.Index}, []uint64{other.Incarnation, other.Index}) > 0
+}
+
+// History has the drills that must be known when the state has forgotten their ceremonies.
+type History struct {
+	Succeeded *Record `cbor:"1,keyasint,omitempty"` // the last one that succeeded
+	Ended     *Record `cbor:"2,keyasint,omitempty"` // the last one, with any outcome
+}
+
+// add reports whether the record was news.
+func (h *History) add(r *Record) (changed bool) {
+	if r.Outcome == fsm.OutcomeSuccess && r.after(h.Succeeded) {
+		h.Succeeded, changed = r, true
+	}
+	if r.after(h.Ended) {
+		h.Ended, changed = r, true
+	}
+	return changed
+}
+
+// Report is what a member tells another one about drills.
+type Report struct {
+	History History `cbor:"1,keyasint"`
+	// Every is the member's time between drills, in seconds; 0 if it has no schedule.
+	Every uint32 `cbor:"2,keyasint,omitempty"`
+	// Trouble says why the member cannot open the drill that is due.
+	Trouble string `cbor:"3,keyasint,omitempty"`
+}
+
+// schedule is a member's schedule, as the member last reported it.
+type schedule struct {
+	every   time.Duration // 0: it has none
+	trouble string
+}
+
+// Drills knows the last drills and the members' schedules, and follows this node's schedule.
+type Drills struct {
+	node       *local.Node
+	every      time.Duration // 0: this node opens no drills
+	ceremonies *ceremony.Ceremonies
+	tried      time.Time // when the scratch device last was of no use; only follow uses it
+
+	mu        sync.Mutex
+	history   History
+	schedules map[dkek.NodeID]schedule
+}
+
+// New returns the drills of a node. It reads no file and starts nothing.
+func New(n *local.Node, every time.Duration) *Drills {
+	return &Drills{node: n, every: every, schedules: map[dkek.NodeID]schedule{}}
+}
+
+// Start records drills, exchanges reports with the members and follows the schedule, until the node
+// ends.
+func (d *Drills) Start(ceremonies *ceremony.Ceremonies) {
+	n := d.node
+	d.ceremonies = ceremonies
+	if err := d.load(); err != nil {
+		n.Logger.Warn("drill: the record of the last drills cannot be read, and starts again", "reason", err)
+	}
+	d.setSchedule(n.ID, schedule{every: d.every})
+	local.Handle(n, Method, func(context.Context, *fsm.Member, local.Nothing) (Report, error) {
+		d.mu.Lock()
+		defer d.mu.Unlock()
+		return Report{d.history, uint32(d.every / time.Second), d.schedules[n.ID].trouble}, nil
+	})
+	n.RunOnChange(n.Watch(fsm.TableCeremonies), lookEvery, func(context.Context) { d.read(n.View()) })
+	n.RunOnChange(nil, lookEvery, func(ctx context.Context) {
+		d.Refresh(ctx, n.View())
+		if d.every > 0 && n.Contact.Met() {
+			d.follow(ctx)
+		}
+	})
+}
+
+func (d *Drills) load() error {
+	content, err := d.node.Files.Read(historyFile)
+	if errors.Is(err, fs.ErrNotExist) {
+		return nil
+	}
+	var h History
+	if err == nil {
+		err = local.WireDecoder.Unmarshal(content, &h)
+	}
+	if err != nil {
+		return fmt.Errorf("%s: %w", historyFile, err)
+	}
+	d.mu.Lock()
+	defer d.mu.Unlock()
+	d.history = h
+	return nil
+}
+
+// read records the last drills of a state.
+func (d *Drills) read(view *fsm.View) {
+	var succeeded, ended *fsm.Ceremony
+	for c := range view.Ceremonies() {
+		if c.Kind != fsm.CeremonyDrill || c.Outcome == fsm.OutcomeOpen {
+			continue
+		}
+		if c.Outcome == fsm.OutcomeSuccess && (succeeded == nil || c.Closed > succeeded.Closed) {
+			succeeded = c
+		}
+		if ended == nil || c.Closed > ended.Closed {
+			ended = c
+		}
+	}
+	d.note(d.recordOf(succeeded), d.recordOf(ended))
+}
+
+// recordOf describes a drill that has ended; nil for nil.
+func (d *Drills) recordOf(c *fsm.Ceremony) *Record {
+	if c == nil {
+		return nil
+	}
+	open, err := fsm.ParseOpen(c.Open)
+	if err != nil {
+		return nil // the state accepts no such Open
+	}
+	return &Record{
+		Ceremony: c.ID, Incarnation: open.Incarnation, Index: c.Closed, Node: c.Recipients[0], Epoch: open.Source.Epoch,
+		Outcome: c.Outcome, Detail: text.Clip(c.Detail, maxText),
+		Time: min(c.ClosedAt, d.node.Now().UnixMilli()), // the log's time may be far ahead
+	}
+}
+
+// note keeps those records that are later than the known ones.
+func (d *Drills) note(records ...*Record) {
+	d.mu.Lock()
+	defer d.mu.Unlock()
+	changed := false
+	for _, r := range records {
+		changed = r != nil && d.history.add(r) || changed
+	}
+	if !changed {
+		return
+	}
+	content, err := local.WireEncoder.Marshal(d.history)
+	if err == nil {
+		err = d.node.Files.Write(historyFile, content)
+	}
+	if err != nil {
+		d.node.Logger.Warn("drill: the record of the last drills cannot be written", "reason", err)
+	}
+}
+
+// Refresh reads a state, and asks the other members for their reports. It waits for askPatience at
+// most. The schedule of a member that does not answer stays known.
+func (d *Drills) Refresh(ctx context.Context, view *fsm.View) {
+	if d.node.Joined.Load() == nil || !d.started() {
+		return
+	}
+	d.read(view)
+	ctx, cancel := context.WithTimeout(ctx, askPatience)
+	defer cancel()
+	var asking sync.WaitGroup
+	for m := range view.Members() {
+		if m.ID == d.node.ID {
+			continue
+		}
+		asking.Go(func() {
+			var said Report
+			if err := d.node.Call(ctx, m.ID, Method, local.Nothing{}, &said); err == nil || local.IsUnknownMethod(err) {
+				d.hear(view, m.ID, said)
+			}
+		})
+	}
+	asking.Wait()
+}
+
+// started reports whether the file was read. An earlier record would overwrite it.
+func (d *Drills) started() bool {
+	d.mu.Lock()
+	defer d.mu.Unlock()
+	_, ok := d.schedules[d.node.ID]
+	return ok
+}
+
+func (d *Drills) hear(view *fsm.View, from dkek.NodeID, said Report) {
+	clean := func(s string) string { return text.Clip(api.OneLine(s), maxText) }
+	d.setSchedule(from, schedule{time.Duration(said.Every) * time.Second, clean(said.Trouble)})
+	cluster, ok := view.Cluster()
+	if !ok {
+		return
+	}
+	known := extent{cluster.Incarnation, view.Index(), view.Count(fsm.TableCeremonies) < fsm.MaxCeremonies}
+	for _, r := range []*Record{said.History.Succeeded, said.History.Ended} {
+		if r != nil && known.mayLack(r) && r.Time <= d.node.Now().Add(clockSlack).UnixMilli() {
+			r.Outcome, r.Detail = fsm.Outcome(clean(string(r.Outcome))), clean(r.Detail)
+			d.note(r)
+		}
+	}
+}
+
+// extent says which ceremonies a state has.
+type extent struct {
+	incarnation, index uint64
+	complete           bool // it has forgotten none
+}
+
+// mayLack reports whether a drill can have ended, although the state does not show it: the state has
+// forgotten it, or was restored from an earlier backup. Only then does a member's word count.
+func (e extent) mayLack(r *Record) bool {
+	return r.Incarnation < e.incarnation || r.Incarnation == e.incarnation && r.Index <= e.index && !e.complete
+}
+
+// setSchedule returns the former schedule.
+func (d *Drills) setSchedule(id dkek.NodeID, s schedule) schedule {
+	d.mu.Lock()
+	defer d.mu.Unlock()
+	former := d.schedules[id]
+	d.schedules[id] = s
+	return former
+}
+
+func (d *Drills) known() History {
+	d.mu.Lock()
+	defer d.mu.Unlock()
+	return d.history
+}

@@ -1,0 +1,71 @@
+package drill
+
+import (
+	"testing"
+	"time"
+
+	"github.com/keycustodian/keycustodian/fsm"
+	"github.com/keycustodian/keycustodian/node/internal/local"
+	"github.com/keycustodian/keycustodian/node/internal/localtest"
+)
+
+func TestWhenAMembersWordCounts(t *testing.T) {
+	for _, c := range []struct {
+		name   string
+		state  extent
+		record Record
+		want   bool
+	}{
+		{"the state has all ceremonies", extent{2, 100, true}, Record{Incarnation: 2, Index: 50}, false},
+		{"the state has forgotten some", extent{2, 100, false}, Record{Incarnation: 2, Index: 50}, true},
+		{"before a restore", extent{2, 100, true}, Record{Incarnation: 1, Index: 500}, true},
+		{"after the end of the log", extent{2, 100, false}, Record{Incarnation: 2, Index: 101}, false},
+		{"in a later incarnation", extent{2, 100, false}, Record{Incarnation: 3, Index: 1}, false},
+	} {
+		if got := c.state.mayLack(&c.record); got != c.want {
+			t.Errorf("%s: %v", c.name, got)
+		}
+	}
+}
+
+func TestPauses(t *testing.T) {
+	const day = 24 * time.Hour
+	for _, c := range []struct {
+		outcome            fsm.Outcome
+		every, ended, want time.Duration // ended and want count from the last success
+	}{
+		{fsm.OutcomeSuccess, 30 * day, 40 * day, 70 * day},
+		{fsm.OutcomeDenied, 30 * day, 40 * day, 41 * day},
+		{fsm.OutcomeExpired, 30 * day, 40 * day, 41 * day},
+		{fsm.OutcomeFailed, 30 * day, 40 * day, 41 * day},
+		{fsm.OutcomeLost, 30 * day, 40 * day, 40*day + 10*time.Minute},
+		{fsm.OutcomeVoid, 30 * day, 40 * day, 40*day + 10*time.Minute},
+		{fsm.OutcomeDenied, 30 * day, 2 * day, 30 * day},
+		{fsm.OutcomeDenied, time.Hour, day, day + time.Hour},
+	} {
+		var h History
+		h.add(&Record{Index: 1, Outcome: fsm.OutcomeSuccess})
+		h.add(&Record{Index: 2, Outcome: c.outcome, Time: c.ended.Milliseconds()})
+		if got := h.next(c.every).Sub(time.UnixMilli(0)); got != c.want {
+			t.Errorf("%+v: %v", c, got)
+		}
+	}
+}
+
+func FuzzFile(f *testing.F) {
+	n := localtest.New(f)
+	seed, err := local.WireEncoder.Marshal(History{Succeeded: &Record{Index: 1, Outcome: fsm.OutcomeSuccess}, Ended: &Record{Index: 2}})
+	if err != nil {
+		f.Fatal(err)
+	}
+	localtest.FuzzFile(f, n, historyFile, seed, func(*testing.T, []byte) error {
+		d := New(n, time.Hour)
+		err := d.load()
+		d.known().next(time.Hour)
+		return err
+	})
+}
+
+func FuzzReports(f *testing.F) {
+	localtest.FuzzAnswers(f, nil, Report{History{Ended: &Record{Index: 2, Detail: "d"}}, 60, "trouble"})
+}

@@ -1,0 +1,172 @@
+package drill
+
+import (
+	"context"
+	"crypto/sha256"
+	"encoding/binary"
+	"errors"
+	"fmt"
+	"time"
+
+	"github.com/keycustodian/keycustodian/fsm"
+	"github.com/keycustodian/keycustodian/node/api"
+	"github.com/keycustodian/keycustodian/node/internal/ceremony"
+	"github.com/keycustodian/keycustodian/node/internal/local"
+)
+
+const (
+	// purpose is in the Open of a scheduled drill, and of no other.
+	purpose = "scheduled drill"
+	// openFor is how long operators have to approve: nearly the longest time that the state allows.
+	openFor = fsm.MaxCeremonyTime - time.Hour
+	// longPause follows a drill that was denied, expired or failed. shortPause follows one that a
+	// restart or another ceremony ended, and an attempt with a scratch device that was of no use.
+	longPause, shortPause = 24 * time.Hour, 10 * time.Minute
+)
+
+// due returns when the last success is too old. It is zero if there was none.
+func (h History) due(every time.Duration) time.Time {
+	if h.Succeeded == nil {
+		return time.Time{}
+	}
+	return time.UnixMilli(h.Succeeded.Time).Add(every)
+}
+
+// next returns when the next drill is opened: when it is due, but not soon after one that did not
+// succeed.
+func (h History) next(every time.Duration) time.Time {
+	due := h.due(every)
+	if h.Ended == nil || h.Ended.Outcome == fsm.OutcomeSuccess {
+		return due
+	}
+	pause := longPause
+	if h.Ended.Outcome == fsm.OutcomeLost || h.Ended.Outcome == fsm.OutcomeVoid {
+		pause = shortPause
+	}
+	if again := time.UnixMilli(h.Ended.Time).Add(min(pause, every)); again.After(due) {
+		return again
+	}
+	return due
+}
+
+// nextID is the ID of the next scheduled drill. It is the same at all nodes, so the state accepts the
+// drill of only one of them.
+func (h History) nextID(cluster *fsm.Cluster) (id fsm.CeremonyID) {
+	content := binary.BigEndian.AppendUint64(append([]byte("keycustodian scheduled drill\x00"), cluster.ID[:]...), cluster.Incarnation)
+	if h.Ended != nil {
+		content = append(content, h.Ended.Ceremony[:]...)
+	}
+	sum := sha256.Sum256(content)
+	copy(id[:], sum[:])
+	return id
+}
+
+// hasKeys reports whether there is something that a drill could restore.
+func hasKeys(view *fsm.View) bool { return view.Count(fsm.TableKeys) > 0 }
+
+// openDrill returns a drill that is open, a scheduled one if there is one.
+func openDrill(view *fsm.View) (row *fsm.Ceremony, scheduled bool) {
+	for c := range view.Ceremonies() {
+		if c.Kind != fsm.CeremonyDrill || c.Outcome != fsm.OutcomeOpen {
+			continue
+		}
+		if open, err := fsm.ParseOpen(c.Open); err == nil && open.Purpose == purpose {
+			return c, true
+		}
+		row = c
+	}
+	return row, false
+}
+
+// follow opens a drill if one is due, and withdraws one that is no longer due.
+func (d *Drills) follow(ctx context.Context) {
+	if time.Since(d.tried) < min(shortPause, d.every) && d.wanted(d.node.View()) {
+		return
+	}
+	step, cancel := context.WithTimeout(ctx, local.ProposeTime)
+	defer cancel()
+	d.withdrawIfNeedless(step)
+	now := schedule{every: d.every}
+	if err := d.openIfDue(step); err != nil && ctx.Err() == nil {
+		now.trouble = api.Plain(err.Error())
+	}
+	if former := d.setSchedule(d.node.ID, now); now.trouble != "" && former.trouble == "" {
+		d.node.Logger.Warn("drill: a drill is due and cannot be opened: it is tried again", "reason", now.trouble)
+	}
+}
+
+// wanted reports whether this node's schedule asks for a new drill.
+func (d *Drills) wanted(view *fsm.View) bool {
+	open, _ := openDrill(view)
+	return open == nil && hasKeys(view) && !d.node.Now().Before(d.known().next(d.every))
+}
+
+func (d *Drills) openIfDue(ctx context.Context) error {
+	if !d.wanted(d.node.View()) {
+		return nil
+	}
+	view, err := d.node.Consistent(ctx)
+	if err != nil {
+		return err
+	}
+	d.read(view)
+	cluster, _ := view.Cluster()
+	history := d.known()
+	if !d.wanted(view) {
+		return nil
+	}
+	if err := d.obstacle(ctx, view); err != nil {
+		return err
+	}
+	reason := "no drill is known to have succeeded"
+	if last := history.Succeeded; last != nil {
+		reason = "the last successful drill was at " + when(local.LogTime(last.Time))
+	}
+	info, err := d.ceremonies.OpenDrill(ctx, ceremony.Options{ID: history.nextID(cluster), Purpose: purpose, Reason: reason, Expires: openFor})
+	switch {
+	case errors.Is(err, fsm.Exists): // another node was faster
+		return nil
+	case errors.Is(err, fsm.WrongState):
+		d.tried = time.Now() // each attempt opens the scratch token
+	case err == nil && info.Opener == d.node.ID:
+		d.node.Logger.Warn("drill: a scheduled drill waits for the operators: nodectl ceremony approve "+info.ID.String(),
+			"reason", reason, "approvals", info.Needed, "expires", local.LogTime(info.Expires))
+	}
+	return err
+}
+
+// obstacle says why a drill could not succeed now, or would be in the way.
+func (d *Drills) obstacle(ctx context.Context, view *fsm.View) error {
+	open := 0
+	for c := range view.Ceremonies() {
+		if c.Outcome != fsm.OutcomeOpen {
+			continue
+		}
+		switch open++; c.Kind {
+		case fsm.CeremonyReshare, fsm.CeremonyGovern, fsm.CeremonyProvision: // each may end the drill, the last by its reshare
+			return fmt.Errorf("the %s ceremony %s has to end first", c.Kind, c.ID)
+		}
+	}
+	if open >= fsm.MaxOpenCeremonies/2 {
+		return fmt.Errorf("%d ceremonies are open, and the remaining places are kept for operators", open)
+	}
+	return d.ceremonies.EnoughShares(ctx, view)
+}
+
+// withdrawIfNeedless ends this node's scheduled drill if another drill has succeeded meanwhile, and no
+// operator has approved this one.
+func (d *Drills) withdrawIfNeedless(ctx context.Context) {
+	row, scheduled := openDrill(d.node.View())
+	last := d.known().Succeeded
+	if !scheduled || row.Opener != d.node.ID || len(row.Approvals) > 0 || last == nil {
+		return
+	}
+	if cluster, _ := d.node.View().Cluster(); last.Incarnation != cluster.Incarnation || last.Index < row.Opened {
+		return
+	}
+	if err := d.ceremonies.GiveUp(ctx, row.ID, "withdrawn: drill "+last.Ceremony.String()+" has succeeded meanwhile"); err != nil {
+		d.node.Logger.Info("drill: a drill that is no longer due could not be withdrawn yet", "reason", err)
+	}
+}
+
+func when(t time.Time) string { return t.UTC().Format(time.RFC3339) }

@@ -1,0 +1,70 @@
+package drill
+
+import (
+	"fmt"
+	"strings"
+	"time"
+
+	"github.com/keycustodian/keycustodian/fsm"
+	"github.com/keycustodian/keycustodian/node/api"
+	"github.com/keycustodian/keycustodian/node/internal/local"
+)
+
+// Status describes the last successful drill and the schedule. warning says what operators have to do
+// about them, and is empty if there is nothing.
+func (d *Drills) Status(view *fsm.View) (shown api.Drills, warning string) {
+	history := d.known()
+	if r := history.Succeeded; r != nil {
+		shown.Last = &api.Drill{Ceremony: r.Ceremony.String(), At: local.LogTime(r.Time), Node: local.MemberName(view, r.Node), Epoch: r.Epoch, Detail: r.Detail}
+	}
+	every, nodes, troubles := d.scheduled(view)
+	shown.EverySeconds, shown.Nodes = int64(every/time.Second), nodes
+	row, scheduled := openDrill(view)
+	if scheduled && row.Approved == 0 {
+		cluster, _ := view.Cluster()
+		shown.Waiting = row.ID.String()
+		return shown, fmt.Sprintf("a scheduled drill at %s has %d of %d approvals, and expires at %s: nodectl ceremony approve %s",
+			local.MemberName(view, row.Recipients[0]), len(row.Approvals), cluster.Operators.Approvals, when(local.LogTime(row.Expires)), row.ID)
+	}
+	now := d.node.Now()
+	if every == 0 || row != nil || !hasKeys(view) || now.Before(history.due(every)) {
+		return shown, ""
+	}
+	warning = "a drill is due, as none is known to have succeeded"
+	if shown.Last != nil {
+		warning = "a drill is due, as the last successful one was at " + when(shown.Last.At)
+	}
+	switch next := history.next(every); {
+	case now.Before(next):
+		ended := history.Ended
+		warning += fmt.Sprintf(". Drill %s ended as %s (%s), so the next is opened at %s. To run one now: nodectl dkek drill", ended.Ceremony, ended.Outcome, ended.Detail, when(next))
+	case len(troubles) > 0:
+		warning += ". " + strings.Join(troubles, ". ") + ". To run one at another node: nodectl dkek drill --node NODE"
+	default:
+		warning += ". A node opens it within a minute, or: nodectl dkek drill"
+	}
+	return shown, warning
+}
+
+// scheduled returns the shortest time between drills that a member has, the members that have one, and
+// why they cannot open a drill.
+func (d *Drills) scheduled(view *fsm.View) (every time.Duration, nodes, troubles []string) {
+	for _, m := range local.MembersByName(view) {
+		d.mu.Lock()
+		s := d.schedules[m.ID]
+		d.mu.Unlock()
+		if s.every == 0 {
+			continue
+		}
+		if nodes = append(nodes, m.Name); every == 0 || s.every < every {
+			every = s.every
+		}
+		if !d.node.Reachable(m.ID) {
+			s.trouble = "it does not answer"
+		}
+		if s.trouble != "" {
+			troubles = append(troubles, m.Name+" cannot open it: "+s.trouble)
+		}
+	}
+	return every, nodes, troubles
+}
