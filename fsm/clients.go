@@ -25,6 +25,8 @@ type Client struct {
 	Prefixes []string `cbor:"4,keyasint,omitempty"`
 	Verbs    Verbs    `cbor:"5,keyasint,omitempty"`
 	Index    uint64   `cbor:"6,keyasint"`
+	// Limits are ascending by Keys. Since command version 6.
+	Limits []UseLimit `cbor:"7,keyasint,omitempty"`
 }
 
 func (*Client) table() Table  { return TableClients }

@@ -27,6 +27,7 @@ const (
 
 	KindClientAdd    Kind = 20
 	KindClientRemove Kind = 21
+	KindClientLimit  Kind = 22 // since version 6
 
 	KindCeremonyOpen    Kind = 30
 	KindCeremonyApprove Kind = 31
@@ -125,6 +126,8 @@ func newBody(kind Kind) Body {
 		return new(ClientAdd)
 	case KindClientRemove:
 		return new(ClientRemove)
+	case KindClientLimit:
+		return new(ClientLimit)
 	case KindCeremonyOpen:
 		return new(CeremonyOpen)
 	case KindCeremonyApprove:

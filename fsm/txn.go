@@ -63,6 +63,8 @@ func (t *txn) version() uint64 {
 // Since returns the command version that introduced a kind.
 func Since(kind Kind) uint64 {
 	switch kind {
+	case KindClientLimit:
+		return 6
 	case KindKeyImport, KindFileWritten:
 		return 2
 	case KindKeyWeak:

@@ -14,6 +14,7 @@ import (
 	"github.com/keycustodian/keycustodian/node/internal/drill"
 	"github.com/keycustodian/keycustodian/node/internal/httpapi"
 	"github.com/keycustodian/keycustodian/node/internal/keys"
+	"github.com/keycustodian/keycustodian/node/internal/limit"
 	"github.com/keycustodian/keycustodian/node/internal/local"
 	"github.com/keycustodian/keycustodian/node/internal/members"
 	"github.com/keycustodian/keycustodian/node/internal/orders"
@@ -46,6 +47,8 @@ func PeerMethods() map[string][]any {
 		audit.MethodRecords:     {audit.Range{First: 1, Last: 250}, audit.Range{First: 1<<64 - 1, Last: 1<<64 - 1}},
 		backup.Method:           {local.Nothing{}},
 		httpapi.MethodDevice:    {local.Nothing{}},
+		limit.MethodTake:        {limit.Take{Quotas: []limit.Quota{{Count: 2, Seconds: 60}}, Uses: 1, Digest: make([]byte, 32)}},
+		limit.MethodCounts:      {limit.CountsRequest{Run: 1, After: 1}},
 		httpapi.MethodLoad:      {local.Nothing{}},
 		drill.Method:            {local.Nothing{}},
 		members.MethodMembers:   {local.Nothing{}},

@@ -1,7 +1,9 @@
 package main
 
 import (
+	"fmt"
 	"io"
+	"slices"
 	"strings"
 
 	"github.com/spf13/cobra"
@@ -11,7 +13,7 @@ import (
 )
 
 func clientCommand(a *cli.App) *cobra.Command {
-	return cli.Noun("client", "programs and auditors that use the cluster", a.Repeats(clientAdd(a)), clientList(a), clientRemove(a))
+	return cli.Noun("client", "programs and auditors that use the cluster", a.Repeats(clientAdd(a)), clientList(a), a.Repeats(clientLimit(a)), a.Repeats(clientUnlimit(a)), clientRemove(a))
 }
 
 func clientAdd(a *cli.App) *cobra.Command {
@@ -72,7 +74,7 @@ Verbs: create sign verify encrypt decrypt derive mac rotate manage list random.`
 
 func clientList(a *cli.App) *cobra.Command {
 	return &cobra.Command{
-		Use: "list", Short: "list users and auditors", Args: cobra.NoArgs,
+		Use: "list", Short: "list users and auditors, and their limits", Args: cobra.NoArgs,
 		Example: `  nodectl client list`,
 		RunE: func(c *cobra.Command, _ []string) error {
 			ctx, cancel := a.Context(c)
@@ -86,6 +88,10 @@ func clientList(a *cli.App) *cobra.Command {
 				for _, l := range list.Clients {
 					cli.Row(w, l.Name, l.Role, strings.Join(l.Prefixes, ","), cli.JoinVerbs(l.Verbs), l.Fingerprint)
 				}
+				if slices.ContainsFunc(list.Clients, hasLimits) {
+					fmt.Fprintln(w)
+				}
+				showLimits(w, list.Clients...)
 			})
 		},
 	}

@@ -68,6 +68,7 @@ func argumentCompleters() map[string]completer {
 		"key destroy-except":        awaitedVersions,
 		"cluster NODE":              nodeNames,
 		"client NAME|FINGERPRINT":   clientNames,
+		"client CLIENT":             clientNames,
 		"operator NAME|FINGERPRINT": operatorNames,
 		"operator FILE.pub":         publicFiles,
 		"ceremony ID":               ceremonyIDs,

@@ -36,6 +36,9 @@ const (
 	HeaderInterim = "X-Custodian-Interim"
 	// HeaderExpected is in how many seconds the node expects to answer.
 	HeaderExpected = "X-Custodian-Expected"
+	// HeaderRepeated, with any value, says that the client has sent the same use of a key to another
+	// node just before. The two are then counted once against the client's limits.
+	HeaderRepeated = "X-Custodian-Repeated"
 	// HeaderNotPassedOn is in the answer to a use of a key that had to wait for the node's device and
 	// could not be passed on to another node. The client may choose the node for each further use.
 	HeaderNotPassedOn = "X-Custodian-Not-Passed-On"

@@ -46,6 +46,9 @@ const (
 	CodeDecryption      Code = "decryption_failed"
 	CodeUnavailable     Code = "unavailable" // stopping, overloaded, or no node with the key answers
 	CodeInternal        Code = "internal"
+	// CodeLimited: a limit of this client forbids the use now. Other nodes would refuse it too.
+	// Error.RetryAfterSeconds says when to try again.
+	CodeLimited Code = "limited"
 )
 
 // Exit codes of nodectl.
@@ -84,6 +87,7 @@ var meaning = map[Code]struct{ status, exit int }{
 	CodeDecryption:      {http.StatusUnprocessableEntity, ExitFailed},
 	CodeUnavailable:     {http.StatusServiceUnavailable, ExitFailed},
 	CodeInternal:        {http.StatusInternalServerError, ExitFailed},
+	CodeLimited:         {http.StatusTooManyRequests, ExitFailed},
 }
 
 // Codes lists all codes, in no order.
@@ -130,6 +134,9 @@ type Error struct {
 	Leader string `json:"leader,omitempty"`
 	// TriesLeft is how many wrong PINs are left; null where no PIN was wrong.
 	TriesLeft *int `json:"tries_left,omitempty"`
+	// RetryAfterSeconds is the time before which the request would be refused again, with the code
+	// "limited".
+	RetryAfterSeconds float64 `json:"retry_after_seconds,omitempty"`
 	// Holder is the node whose share was bad, by name.
 	Holder string `json:"holder,omitempty"`
 	// Pending is the ceremony that waits for approvals of this request; null with other codes than

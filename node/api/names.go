@@ -40,6 +40,8 @@ const (
 	ClientList     = "client.list"
 	ClientAdd      = "client.add"
 	ClientRemove   = "client.remove"
+	ClientLimit    = "client.limit"
+	ClientUnlimit  = "client.unlimit"
 
 	DKEKStatus  = "dkek.status"
 	DKEKCreate  = "dkek.create"

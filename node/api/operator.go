@@ -73,6 +73,8 @@ type Client struct {
 	Prefixes []string `json:"prefixes,omitempty"`
 	// Verbs are what a user may do under its prefixes.
 	Verbs []Verb `json:"verbs,omitempty"`
+	// Limits restrict how often and when a user uses keys.
+	Limits []Limit `json:"limits,omitempty"`
 	// AddedAt is when it was added.
 	AddedAt time.Time `json:"added_at"`
 }

@@ -102,6 +102,10 @@ func peopleRoutes() []Route {
 			Doc: "Adds a user or an auditor."},
 		{Name: ClientRemove, Method: post, Path: "/v1/clients/remove", Who: operators(), Request: ClientRemoveRequest{}, Response: Ack{}, Changes: true,
 			Doc: "Removes a client and cuts its connections."},
+		{Name: ClientLimit, Method: post, Path: "/v1/clients/limit", Who: operators(), Request: ClientLimitRequest{}, Response: Client{}, Changes: true,
+			Doc: "Limits how often and at which hours a client uses a key, or the keys under a prefix."},
+		{Name: ClientUnlimit, Method: post, Path: "/v1/clients/unlimit", Who: operators(), Request: ClientUnlimitRequest{}, Response: Client{}, Changes: true,
+			Doc: "Removes a limit of a client."},
 		{Name: AuditList, Method: get, Path: "/v1/audit", Who: readers(), Query: AuditQuery{}, Response: Audit{},
 			Doc: "The audit records, hash-chained, oldest first."},
 	}

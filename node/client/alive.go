@@ -42,6 +42,8 @@ type watcher struct {
 	expects func(time.Duration)
 	// notPassedOn, if set, is called if the answer has api.HeaderNotPassedOn.
 	notPassedOn func()
+	// repeated says that the request was sent to another address before.
+	repeated bool
 }
 
 // whileAlive does a request for as long as its node gives signs of life. Without them, an

@@ -90,6 +90,10 @@ func WithRequestID(ctx context.Context, id [16]byte) context.Context {
 // says that it will take longer, the client waits twice as long as the node says. The first
 // answer counts that does not report trouble of one node.
 //
+// A use that is sent to several nodes counts once against the client's limits, as long as these
+// nodes reach each other. After a refusal with [api.CodeLimited] no further node is asked, and
+// the client does not wait for the limit: api.Error.RetryAfterSeconds says when to try again.
+//
 // A node that has not answered is asked for a sign of life after a second, and then every
 // five seconds. If none comes within a second, other requests that change nothing are sent to
 // the next address too, unless response is a func(io.Reader) error. If none comes within five
@@ -155,6 +159,10 @@ func (c *Client) ask(ctx context.Context, call *call, response any) (Answer, err
 			continue
 		}
 		switch {
+		case said.Code == api.CodeLimited: // a node that was asked earlier may have counted the use, and still do it
+			c.answered(address)
+			r.askNoMore()
+			troubled.answer, troubled.err = o.answer, said
 		case another(said.Code):
 			if refused == nil {
 				refused = said
@@ -355,6 +363,9 @@ func (c *Client) send(req *http.Request, call *call, read func(io.Reader) error,
 	call.approval.setHeaders(req.Header)
 	if call.uses() && c.mayTakeLong(call) {
 		req.Header.Set(api.HeaderInterim, "1")
+	}
+	if call.uses() && w.repeated {
+		req.Header.Set(api.HeaderRepeated, "1")
 	}
 	connected := false
 	w.connected = func() { connected = true }

@@ -73,6 +73,9 @@ func (r *round) next(ctx context.Context) (outcome, bool) {
 	}
 }
 
+// askNoMore leaves the remaining addresses out.
+func (r *round) askNoMore() { r.asked = len(r.addresses) }
+
 // ask sends the request to the next address, if there is one. It waits while a node that is
 // not quiet works on the request.
 func (r *round) ask(ctx context.Context) {
@@ -93,7 +96,7 @@ func (r *round) ask(ctx context.Context) {
 		answered = r.client.spread.ask(r.call.work, r.addresses[i])
 	}
 	go func() {
-		began, w := time.Now(), watcher{quiet: quiet}
+		began, w := time.Now(), watcher{quiet: quiet, repeated: i > 0}
 		if r.call.uses() {
 			w.notPassedOn = func() { r.client.spread.begin(r.call.work) }
 			patience := r.client.patienceFor(r.call)

@@ -41,7 +41,7 @@ var codes = map[api.Code]code{
 	api.CodeNotAllowed: failedPrecondition, api.CodeWrongState: failedPrecondition, api.CodeUnapproved: failedPrecondition,
 	api.CodeSealed: unavailable, api.CodeNoQuorum: unavailable, api.CodeStale: unavailable, api.CodeNoDKEK: unavailable,
 	api.CodeDevice: unavailable, api.CodeWrongPIN: unavailable, api.CodePINBlocked: unavailable, api.CodeUnsupported: unavailable,
-	api.CodeUnavailable: unavailable, api.CodeTimeout: deadlineExceeded,
+	api.CodeUnavailable: unavailable, api.CodeTimeout: deadlineExceeded, api.CodeLimited: resourceExhausted,
 }
 
 // refusal is an error with its gRPC status.

@@ -32,6 +32,8 @@ func (s *server) explain(ctx context.Context, err error, right api.Verb, key str
 		return refuse(http.StatusServiceUnavailable, "Vault is sealed: %s", text(said))
 	case api.CodeNoQuorum, api.CodeStale, api.CodeUnavailable, api.CodeNoDKEK:
 		return refuse(http.StatusServiceUnavailable, "%s", text(said))
+	case api.CodeLimited:
+		return refuse(http.StatusTooManyRequests, "%s", text(said))
 	case api.CodeTimeout:
 		return refuse(http.StatusGatewayTimeout, "%s", text(said))
 	case api.CodeBadRequest, api.CodeWrongState, api.CodeUnsupported, api.CodeTooMany, api.CodeConflict, api.CodeExists, api.CodeExpired, api.CodeUnknownKind:

@@ -4,7 +4,9 @@ import (
 	"context"
 	"encoding/json"
 	"errors"
+	"math"
 	"net/http"
+	"strconv"
 
 	"github.com/keycustodian/keycustodian/dkek"
 	"github.com/keycustodian/keycustodian/fsm"
@@ -172,6 +174,9 @@ func (f *Server) fail(w http.ResponseWriter, err error) api.Code {
 	}
 	f.heads(w, f.stateAge(false))
 	w.Header().Set("Content-Type", api.TypeJSON)
+	if said.RetryAfterSeconds > 0 {
+		w.Header().Set("Retry-After", strconv.FormatFloat(math.Ceil(said.RetryAfterSeconds), 'f', 0, 64))
+	}
 	w.WriteHeader(said.Code.Status())
 	w.Write(append(content, '\n')) // the client has gone if this fails
 	return said.Code

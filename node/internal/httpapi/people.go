@@ -19,6 +19,8 @@ func peopleEndpoints() map[string]endpoint {
 		api.ClientList:    look(listClients),
 		api.ClientAdd:     ask(addClient),
 		api.ClientRemove:  ask(removeClient),
+		api.ClientLimit:   ask(limitClient),
+		api.ClientUnlimit: ask(unlimitClient),
 		api.AuditList:     ask(listAudit),
 	}
 }
@@ -66,14 +68,14 @@ func listClients(ctx context.Context, a *request) (api.Clients, error) {
 	}
 	clients, at := []api.Client{}, newTimes(a.view)
 	for c := range a.view.Clients() {
-		clients = append(clients, clientToWire(c, at))
+		clients = append(clients, a.clientToWire(c, at))
 	}
 	slices.SortFunc(clients, func(x, y api.Client) int { return strings.Compare(x.Name, y.Name) })
 	return api.Clients{Clients: clients}, nil
 }
 
-func clientToWire(c *fsm.Client, at *times) api.Client {
-	wire := api.Client{Name: c.Name, Fingerprint: c.Fingerprint.String(), Role: api.Who(c.Role), Prefixes: c.Prefixes, AddedAt: at.of(c.Index)}
+func (a *request) clientToWire(c *fsm.Client, at *times) api.Client {
+	wire := api.Client{Name: c.Name, Fingerprint: c.Fingerprint.String(), Role: api.Who(c.Role), Prefixes: c.Prefixes, Limits: a.limitsToWire(c), AddedAt: at.of(c.Index)}
 	if c.Verbs != 0 {
 		wire.Verbs = verbsToWire(c.Verbs)
 	}
@@ -102,22 +104,31 @@ func addClient(ctx context.Context, a *request, q *api.ClientAddRequest) (api.Cl
 	if !ok {
 		return api.Client{}, &fsm.Error{Code: fsm.NotFound, Message: "the client was removed meanwhile"}
 	}
-	return clientToWire(client, newTimes(a.view)), nil
+	return a.clientToWire(client, newTimes(a.view)), nil
 }
 
 func removeClient(ctx context.Context, a *request, q *api.ClientRemoveRequest) (api.Ack, error) {
-	if err := a.look(ctx); err != nil {
+	c, err := a.clientCalled(ctx, q.Client)
+	if err != nil {
 		return api.Ack{}, err
 	}
+	if _, err := a.change(ctx, &fsm.ClientRemove{Fingerprint: c.Fingerprint}); err != nil {
+		return api.Ack{}, err
+	}
+	return api.Ack{Index: a.view.Index()}, nil
+}
+
+// clientCalled finds a client by its name or its fingerprint.
+func (a *request) clientCalled(ctx context.Context, name string) (*fsm.Client, error) {
+	if err := a.look(ctx); err != nil {
+		return nil, err
+	}
 	for c := range a.view.Clients() {
-		if c.Name == q.Client || c.Fingerprint.String() == q.Client {
-			if _, err := a.change(ctx, &fsm.ClientRemove{Fingerprint: c.Fingerprint}); err != nil {
-				return api.Ack{}, err
-			}
-			return api.Ack{Index: a.view.Index()}, nil
+		if c.Name == name || c.Fingerprint.String() == name {
+			return c, nil
 		}
 	}
-	return api.Ack{}, &api.Error{Code: api.CodeNotFound, Message: "no client is called " + local.Quoted(q.Client), Hint: "see nodectl client list"}
+	return nil, &api.Error{Code: api.CodeNotFound, Message: "no client is called " + local.Quoted(name), Hint: "see nodectl client list"}
 }
 
 // pageLimit checks the length of a page, and sets the default.

@@ -20,16 +20,17 @@ import (
 
 // request is one request, and what is known of it so far.
 type request struct {
-	server *Server
-	node   *local.Node
-	route  api.Route
-	http   *http.Request
-	writer http.ResponseWriter
-	caller Caller
-	id     fsm.RequestID // of a change
-	view   *fsm.View     // the local state when the request came
-	fresh  bool          // view is linearizable
-	age    time.Duration // of the state at another node that carried it out
+	server  *Server
+	node    *local.Node
+	route   api.Route
+	http    *http.Request
+	writer  http.ResponseWriter
+	caller  Caller
+	id      fsm.RequestID // of a change
+	view    *fsm.View     // the local state when the request came
+	fresh   bool          // view is linearizable
+	age     time.Duration // of the state at another node that carried it out
+	counted bool          // its context has a limit.Request
 }
 
 // endpoint serves one route. Request and Response are zero values of its types, for the test

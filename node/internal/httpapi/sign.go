@@ -29,6 +29,7 @@ func signWith(ctx context.Context, a *request, q *api.SignRequest) (api.SignResp
 		return api.SignResponse{}, err
 	}
 	use := keys.Use{Key: q.Key, Verb: fsm.Sign, Input: q.Inputs[0], Hash: hash, Scheme: hsm.Scheme(q.Scheme), Here: q.Here}
+	ctx = a.limited(ctx, q.Inputs)
 	began := time.Now()
 	first, err := a.use(ctx, use)
 	if err != nil {

@@ -29,7 +29,7 @@ func useEndpoints() map[string]endpoint {
 // use does one operation, and records how old the state was that allowed it.
 func (a *request) use(ctx context.Context, use keys.Use) (keys.Used, error) {
 	route := &keys.Route{Expects: a.expects}
-	used, err := a.useOne(ctx, use, route)
+	used, err := a.useOne(a.limited(ctx, nil), use, route)
 	if route.NotPassedOn {
 		a.writer.Header().Set(api.HeaderNotPassedOn, "1")
 	}

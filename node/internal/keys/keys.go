@@ -17,6 +17,7 @@ import (
 	"github.com/keycustodian/keycustodian/node/internal/approval"
 	"github.com/keycustodian/keycustodian/node/internal/balance"
 	"github.com/keycustodian/keycustodian/node/internal/device"
+	"github.com/keycustodian/keycustodian/node/internal/limit"
 	"github.com/keycustodian/keycustodian/node/internal/local"
 	"github.com/keycustodian/keycustodian/node/internal/operr"
 	"github.com/keycustodian/keycustodian/node/internal/replog"
@@ -31,6 +32,7 @@ type Keys struct {
 	rules     *approval.Rules
 	Open      Opener // set before Start
 	Uses      useLog
+	Limits    *limit.Limits
 	others    *balance.Others
 	deviation balance.Deviation // of uses from the time that they were expected to take
 	older     older
@@ -40,7 +42,7 @@ type Keys struct {
 // New returns the keys of a node. codeOf returns the code with which callers are told of an
 // error, for the log of uses.
 func New(n *local.Node, device *device.Device, pins *approval.Pins, rules *approval.Rules, codeOf func(error) api.Code) *Keys {
-	return &Keys{node: n, device: device, pins: pins, rules: rules, others: balance.NewOthers(), Uses: useLog{node: n, codeOf: codeOf}, pairs: wait.NewLock()}
+	return &Keys{node: n, device: device, pins: pins, rules: rules, others: balance.NewOthers(), Uses: useLog{node: n, codeOf: codeOf}, Limits: limit.Open(n), pairs: wait.NewLock()}
 }
 
 // Rules returns the rules of keys that this node has pinned.
@@ -50,6 +52,7 @@ func (r *Keys) Start() {
 	r.rules.Start()
 	local.Handle(r.node, MethodUse, r.answerUse)
 	local.Handle(r.node, MethodPassOn, r.answerPassOn)
+	r.Limits.Start()
 	r.node.Run(r.node.KeepContact)
 	r.node.Run(func(ctx context.Context) { r.Uses.keep(ctx, r.device.Sample) })
 }

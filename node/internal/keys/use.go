@@ -98,6 +98,9 @@ func (r *Keys) endedHere(used Used) bool {
 
 func (r *Keys) useSomewhere(ctx context.Context, caller local.Caller, use Use, number uint64, route *Route) (Used, error) {
 	allowed, used, err := r.allow(ctx, caller, &use, number)
+	if err == nil && allowed != nil {
+		err = r.admit(ctx, caller, allowed, &use)
+	}
 	if err != nil || allowed == nil {
 		return used, err
 	}

@@ -23,6 +23,7 @@ func RouteTexts() map[string]string {
 		api.OperatorList: "listing operators", api.OperatorChain: "fetching the changes of the operators", api.OperatorGovern: "opening the ceremony",
 		api.PolicyShow: "asking for the policy",
 		api.ClientList: "listing clients", api.ClientAdd: "adding the client", api.ClientRemove: "removing the client",
+		api.ClientLimit: "setting the limit", api.ClientUnlimit: "removing the limit",
 
 		api.DKEKStatus: "asking for the DKEK's state", api.DKEKCreate: "opening the ceremony", api.DKEKImport: "opening the ceremony", api.SecretShares: "dealing the shares",
 		api.DKEKExport: "opening the ceremony", api.SecretShareKey: "fetching the share file", api.DKEKWritten: "recording the share file",

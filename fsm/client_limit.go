@@ -1,0 +1,146 @@
+package fsm
+
+import (
+	"fmt"
+	"slices"
+	"strings"
+	"time"
+
+	"github.com/keycustodian/keycustodian/dkek"
+)
+
+// Bounds of a client's limits. A larger value needs a new command version.
+const (
+	MaxUseLimits  = 16 // of one client
+	MaxUseCount   = 1_000_000_000
+	MaxUsePeriod  = 366 * 24 * time.Hour
+	maxZoneName   = 64 // bytes
+	minutesPerDay = 24 * 60
+	everyDay      = 1<<7 - 1
+)
+
+// UseLimit restricts how often and when a client uses some keys. The state only stores it: the nodes
+// count the uses, and know the time zones.
+type UseLimit struct {
+	// Keys is the name of a key, or a prefix and "*".
+	Keys string `cbor:"1,keyasint"`
+	// Count uses are allowed within any Seconds, of all these keys together. 0: any number.
+	Count   uint64 `cbor:"2,keyasint,omitempty"`
+	Seconds uint64 `cbor:"3,keyasint,omitempty"`
+	// Hours are the times at which uses are allowed; nil: always.
+	Hours *UseHours `cbor:"4,keyasint,omitempty"`
+}
+
+// UseHours is a span of local time on some days of the week.
+type UseHours struct {
+	// Days has bit 1<<d for each time.Weekday d on which the span begins.
+	Days uint8 `cbor:"1,keyasint"`
+	// From and Until are minutes after midnight; Until is not included. If Until is less than From,
+	// the span ends on the next day.
+	From  uint16 `cbor:"2,keyasint"`
+	Until uint16 `cbor:"3,keyasint"`
+	// Zone is a name in the IANA time zone database.
+	Zone string `cbor:"4,keyasint"`
+}
+
+// Covers tells whether the limit applies to a key.
+func (l *UseLimit) Covers(name string) bool {
+	if prefix, ok := strings.CutSuffix(l.Keys, "*"); ok {
+		return strings.HasPrefix(name, prefix)
+	}
+	return name == l.Keys
+}
+
+func (l *UseLimit) validate() *Error {
+	if prefix := strings.TrimSuffix(l.Keys, "*"); l.Keys != "*" && !matches(prefix, MaxName, "._/-") {
+		return refuse(BadRequest, "keys %.40q: want a key's name without a version, or the beginning of one and *", l.Keys)
+	}
+	longest := uint64(MaxUsePeriod / time.Second)
+	if (l.Count == 0) != (l.Seconds == 0) || l.Count > MaxUseCount || l.Seconds > longest {
+		return refuse(BadRequest, "%d uses in %d seconds: want 1 to %d uses in 1 to %d seconds", l.Count, l.Seconds, MaxUseCount, longest)
+	}
+	switch h := l.Hours; {
+	case h == nil:
+	case h.Days == 0 || h.Days > everyDay:
+		return refuse(BadRequest, "hours: want one to seven days of the week")
+	case h.From >= minutesPerDay || h.Until == 0 || h.Until > minutesPerDay || h.From == h.Until:
+		return refuse(BadRequest, "hours: want a beginning from 00:00 to 23:59, and another time from 00:01 to 24:00 as the end")
+	case !matches(strings.ToLower(h.Zone), maxZoneName, "/_+-") || !plainASCII(h.Zone):
+		return refuse(BadRequest, "time zone %.40q: want a name such as Europe/Berlin or UTC", h.Zone)
+	}
+	return nil
+}
+
+func plainASCII(text string) bool {
+	return !strings.ContainsFunc(text, func(r rune) bool { return r > '~' })
+}
+
+// summary describes the limit in an audit record.
+func (l *UseLimit) summary() string {
+	text := l.Keys
+	if l.Count > 0 {
+		text += fmt.Sprintf(", %d uses in %d s", l.Count, l.Seconds)
+	}
+	if h := l.Hours; h != nil {
+		text += fmt.Sprintf(", %02d:%02d-%02d:%02d %s on", h.From/60, h.From%60, h.Until/60, h.Until%60, h.Zone)
+		for day, name := range []string{"sun", "mon", "tue", "wed", "thu", "fri", "sat"} {
+			if h.Days&(1<<day) != 0 {
+				text += " " + name
+			}
+		}
+	}
+	return text
+}
+
+// ClientLimit sets a limit of a client, at an operator's request. It replaces the client's limit with
+// the same Keys. A limit without a count and without hours removes that one.
+type ClientLimit struct {
+	Fingerprint dkek.Fingerprint `cbor:"1,keyasint"`
+	Limit       UseLimit         `cbor:"2,keyasint"`
+}
+
+func (*ClientLimit) Kind() Kind { return KindClientLimit }
+
+func (b *ClientLimit) apply(t *txn) (Value, *Error) {
+	if err := t.byOperator(); err != nil {
+		return Value{}, err
+	}
+	client, ok := t.Client(b.Fingerprint)
+	if !ok {
+		return Value{}, refuse(NotFound, "no such client")
+	}
+	if err := b.Limit.validate(); err != nil {
+		return Value{}, err
+	}
+	next, action := *client, "client limit"
+	next.Limits = slices.Clone(client.Limits)
+	at, exists := slices.BinarySearchFunc(next.Limits, b.Limit.Keys, func(l UseLimit, keys string) int { return strings.Compare(l.Keys, keys) })
+	removes := b.Limit.Count == 0 && b.Limit.Hours == nil
+	switch {
+	case removes && !exists:
+		return Value{}, refuse(NotFound, "client %s has no limit on %s", client.Name, b.Limit.Keys)
+	case removes:
+		action = "client unlimit"
+		if next.Limits = slices.Delete(next.Limits, at, at+1); len(next.Limits) == 0 {
+			next.Limits = nil
+		}
+	case exists:
+		next.Limits[at] = b.Limit
+	case !client.reaches(&b.Limit):
+		return Value{}, refuse(BadRequest, "client %s may use no key %s, so the limit would restrict nothing", client.Name, b.Limit.Keys)
+	case len(next.Limits) >= MaxUseLimits:
+		return Value{}, refuse(TooMany, "%d limits of one client at most", MaxUseLimits)
+	default:
+		next.Limits = slices.Insert(next.Limits, at, b.Limit)
+	}
+	t.put(&next)
+	t.audit(action, client.Name, b.Limit.summary())
+	return Value{}, nil
+}
+
+// reaches tells whether the client may use a key that the limit covers, now or when it is made.
+func (c *Client) reaches(l *UseLimit) bool {
+	return c.Verbs&KeyVerbs != 0 && slices.ContainsFunc(c.Prefixes, func(prefix string) bool {
+		return strings.HasPrefix(l.Keys, prefix) || l.Covers(prefix)
+	})
+}

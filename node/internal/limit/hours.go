@@ -1,0 +1,132 @@
+package limit
+
+import (
+	"fmt"
+	"slices"
+	"strings"
+	"sync"
+	"time"
+	_ "time/tzdata" // for machines and containers without time zones
+
+	"github.com/keycustodian/keycustodian/fsm"
+	"github.com/keycustodian/keycustodian/node/api"
+	"github.com/keycustodian/keycustodian/node/internal/local"
+)
+
+// dayNames are in the order of time.Weekday.
+var dayNames = []string{"sun", "mon", "tue", "wed", "thu", "fri", "sat"}
+
+const (
+	everyDay      = 1<<7 - 1
+	minutesPerDay = 24 * 60
+)
+
+// zones has the *time.Location of each name that was found.
+var zones sync.Map
+
+// zoneNamed returns a time zone that means the same on every machine.
+func zoneNamed(name string) (*time.Location, error) {
+	if zone, ok := zones.Load(name); ok {
+		return zone.(*time.Location), nil
+	}
+	zone, err := time.LoadLocation(name)
+	if err != nil || name == "" || name == "Local" || name == "localtime" {
+		return nil, fmt.Errorf("unknown time zone %.70q", name)
+	}
+	zones.Store(name, zone)
+	return zone, nil
+}
+
+// isOpen reports whether the clock on the wall shows a time within the hours.
+func isOpen(h *fsm.UseHours, t time.Time) bool {
+	hour, minute, _ := t.Clock()
+	now, day := uint16(hour*60+minute), t.Weekday()
+	switch {
+	case h.From < h.Until && (now < h.From || now >= h.Until):
+		return false
+	case h.From > h.Until && now < h.Until:
+		day = (day + 6) % 7 // the span began yesterday
+	case now < h.From:
+		return false
+	}
+	return h.Days&(1<<day) != 0
+}
+
+// nextOpen returns the first time from t on that is within the hours. They can begin only when the
+// clock shows From, or when it is set for summer or winter.
+func nextOpen(h *fsm.UseHours, t time.Time) time.Time {
+	for !isOpen(h, t) {
+		hour, minute, second := t.Clock()
+		shown := time.Duration(hour*3600+minute*60+second)*time.Second + time.Duration(t.Nanosecond())
+		step := time.Duration(h.From)*time.Minute - shown
+		if step <= 0 {
+			step += 24 * time.Hour
+		}
+		if _, end := t.ZoneBounds(); end.After(t) {
+			step = min(step, end.Sub(t))
+		}
+		t = t.Add(step)
+		if h.Days&everyDay == 0 || h.From >= minutesPerDay || h.Until == 0 {
+			break // never open; only a damaged state has such hours
+		}
+	}
+	return t
+}
+
+// HoursFromWire reads the hours of a request. The state checks their range.
+func HoursFromWire(wire *api.Hours) (*fsm.UseHours, error) {
+	if wire == nil {
+		return nil, nil
+	}
+	if _, err := zoneNamed(wire.Zone); err != nil {
+		return nil, local.Malformed("%v: want a name of the IANA database, such as Europe/Berlin or UTC", err)
+	}
+	h := &fsm.UseHours{Zone: wire.Zone}
+	for _, name := range wire.Days {
+		day := slices.Index(dayNames, name)
+		if day < 0 {
+			return nil, local.Malformed("day %.20q: want one of %s", name, strings.Join(dayNames, ", "))
+		}
+		h.Days |= 1 << day
+	}
+	if h.Days == 0 {
+		h.Days = everyDay
+	}
+	var err error
+	if h.From, err = minuteOf(wire.From); err != nil {
+		return nil, err
+	}
+	if h.Until, err = minuteOf(wire.Until); err != nil {
+		return nil, err
+	}
+	if h.Until == 0 && h.From > 0 {
+		h.Until = minutesPerDay // 22:00-00:00
+	}
+	return h, nil
+}
+
+func minuteOf(text string) (uint16, error) {
+	if text == "24:00" {
+		return minutesPerDay, nil
+	}
+	t, err := time.Parse("15:04", text)
+	if err != nil {
+		return 0, local.Malformed("time of day %.20q: want hours and minutes, from 00:00 to 24:00", text)
+	}
+	return uint16(t.Hour()*60 + t.Minute()), nil
+}
+
+// HoursToWire reverses HoursFromWire.
+func HoursToWire(h *fsm.UseHours) *api.Hours {
+	if h == nil {
+		return nil
+	}
+	clock := func(minute uint16) string { return fmt.Sprintf("%02d:%02d", minute/60, minute%60) }
+	wire := &api.Hours{From: clock(h.From), Until: clock(h.Until), Zone: h.Zone}
+	for i := range dayNames {
+		if day := (i + 1) % 7; h.Days != everyDay && h.Days&(1<<day) != 0 { // Monday first
+			wire.Days = append(wire.Days, dayNames[day])
+		}
+	}
+	return wire
+}

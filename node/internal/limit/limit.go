@@ -1,0 +1,209 @@
+// Package limit enforces the limits of clients: how often and at which hours they use keys.
+//
+// For each client, one member counts the uses, and the node that gets a request asks it. All members
+// copy each other's counts, so that the next one can take over. Nothing goes into the log.
+// docs/limits.md says how exact that is.
+package limit
+
+import (
+	"context"
+	"crypto/sha256"
+	"encoding/binary"
+	"fmt"
+	"math"
+	"sync"
+	"sync/atomic"
+	"time"
+
+	"github.com/keycustodian/keycustodian/dkek"
+	"github.com/keycustodian/keycustodian/fsm"
+	"github.com/keycustodian/keycustodian/internal/hints"
+	"github.com/keycustodian/keycustodian/node/api"
+	"github.com/keycustodian/keycustodian/node/internal/local"
+)
+
+// Limits checks uses against the limits in the state, and keeps their counts.
+type Limits struct {
+	node   *local.Node
+	ledger *ledger
+
+	mu    sync.Mutex
+	peers map[dkek.NodeID]*peer
+}
+
+// Open returns the limits of a node, with the counts from before its start. It starts nothing.
+func Open(n *local.Node) *Limits {
+	l := &Limits{node: n, ledger: newLedger(), peers: map[dkek.NodeID]*peer{}}
+	if err := l.load(); err != nil {
+		n.Logger.Warn("limits: the counts of uses cannot be read, and are fetched from the other members", "reason", err)
+	}
+	return l
+}
+
+// Start answers the members, copies their counts and saves them, until the node ends.
+func (l *Limits) Start() {
+	local.Handle(l.node, MethodTake, l.answerTake)
+	local.Handle(l.node, MethodCounts, func(_ context.Context, _ *fsm.Member, q CountsRequest) (Counts, error) {
+		return l.ledger.changes(q, maxPage, time.Now()), nil
+	})
+	changed := l.node.Watch(fsm.TableClients)
+	l.node.Run(func(ctx context.Context) { l.keep(ctx, changed) })
+}
+
+// Use is a use of a key that its caller has the right to.
+type Use struct {
+	Key               *fsm.Key
+	Version           uint64
+	Verb              fsm.Verbs
+	Input, Additional []byte
+	Parameters        [2]string // whatever else decides the result
+}
+
+// Request is what is known of the request that a use belongs to.
+type Request struct {
+	// Repeated says that the client has sent the same request to another node before.
+	Repeated bool
+	// Inputs are those of all uses of the request, if it has several. The first use counts them all.
+	Inputs  [][]byte
+	counted atomic.Bool
+}
+
+type requestKey struct{}
+
+// With returns a context for the uses of one request.
+func With(ctx context.Context, r *Request) context.Context {
+	return context.WithValue(ctx, requestKey{}, r)
+}
+
+// limitsOf returns the client's row if the caller has limits.
+func limitsOf(view *fsm.View, caller local.Caller) *fsm.Client {
+	if caller.Kind != local.CallerClient {
+		return nil
+	}
+	if client, ok := view.Client(caller.Fingerprint); ok && len(client.Limits) > 0 {
+		return client
+	}
+	return nil
+}
+
+// Applies reports whether the caller has any limit.
+func Applies(view *fsm.View, caller local.Caller) bool { return limitsOf(view, caller) != nil }
+
+// CheckHours refuses a use outside the hours of the caller's limits, by this node's clock. It counts
+// nothing.
+func (l *Limits) CheckHours(view *fsm.View, caller local.Caller, key string) error {
+	client := limitsOf(view, caller)
+	if client == nil {
+		return nil
+	}
+	now := l.node.Now()
+	var closed *fsm.UseLimit
+	opens := now
+	for i := range client.Limits {
+		limit := &client.Limits[i]
+		if limit.Hours == nil || !limit.Covers(key) {
+			continue
+		}
+		zone, err := zoneNamed(limit.Hours.Zone)
+		if err != nil {
+			return &api.Error{Code: api.CodeUnavailable, Message: fmt.Sprintf("the hours of client %s cannot be checked: %v", client.Name, err),
+				Hint: "update the time zones of this node's machine (tzdata), or ask another node"}
+		}
+		if next := nextOpen(limit.Hours, now.In(zone)); next.After(opens) {
+			closed, opens = limit, next
+		}
+	}
+	if closed == nil {
+		return nil
+	}
+	return refusal(now, opens.Sub(now), "client %s may use %s only at these hours: %s", client.Name, closed.Keys, HoursToWire(closed.Hours))
+}
+
+// Admit checks a use against the caller's limits, and counts it. Only the node that got the request
+// calls it, whichever device does the use.
+func (l *Limits) Admit(ctx context.Context, view *fsm.View, caller local.Caller, use Use) error {
+	client := limitsOf(view, caller)
+	if client == nil {
+		return nil
+	}
+	request, ok := ctx.Value(requestKey{}).(*Request)
+	if !ok {
+		request = &Request{}
+	}
+	if request.counted.Load() {
+		return nil
+	}
+	if err := l.CheckHours(view, caller, use.Key.Name); err != nil {
+		return err
+	}
+	q := Take{Uses: uint64(max(1, len(request.Inputs))), Repeated: request.Repeated}
+	var limits []*fsm.UseLimit
+	for i := range client.Limits {
+		limit := &client.Limits[i]
+		if limit.Count == 0 || !limit.Covers(use.Key.Name) {
+			continue
+		}
+		if q.Uses > limit.Count {
+			return &api.Error{Code: api.CodeTooLarge, Message: fmt.Sprintf("the request has %d inputs, and %s", q.Uses, describe(client, limit)),
+				Hint: fmt.Sprintf("send at most %d at once", limit.Count)}
+		}
+		limits, q.Quotas = append(limits, limit), append(q.Quotas, quotaOf(client, limit))
+	}
+	if len(limits) > 0 {
+		q.Digest = use.digest(client, request.Inputs)
+		taken, err := l.take(ctx, view, client.Fingerprint, q)
+		if err != nil {
+			return err
+		}
+		if taken.Wait > 0 {
+			full := limits[min(taken.Quota, uint64(len(limits)-1))]
+			return refusal(l.node.Now(), milliseconds(taken.Wait), "%s, and has reached this limit", describe(client, full))
+		}
+	}
+	request.counted.Store(true)
+	return nil
+}
+
+// Used returns how many uses count against a limit, as far as this node has heard.
+func (l *Limits) Used(client *fsm.Client, limit *fsm.UseLimit) uint64 {
+	return l.ledger.used(quotaOf(client, limit).ID, time.Now())
+}
+
+func describe(client *fsm.Client, limit *fsm.UseLimit) string {
+	return fmt.Sprintf("client %s may use %s %d times in %s", client.Name, limit.Keys, limit.Count, api.FormatSeconds(int64(limit.Seconds)))
+}
+
+func refusal(now time.Time, wait time.Duration, format string, args ...any) error {
+	seconds := math.Ceil(float64(wait)/float64(time.Millisecond)) / 1000
+	rounded := (wait + time.Second - 1).Truncate(time.Second)
+	at := now.Add(wait + time.Second - 1).UTC().Format(time.RFC3339)
+	return &api.Error{
+		Code: api.CodeLimited, RetryAfterSeconds: seconds,
+		Message: fmt.Sprintf(format, args...) + fmt.Sprintf(": try again in %v, at %s", rounded, at),
+		Hint:    hints.Of(api.CodeLimited),
+	}
+}
+
+// quotaOf names the count of a limit. It stays the same when only the limit's number or hours change.
+func quotaOf(client *fsm.Client, limit *fsm.UseLimit) Quota {
+	sum := sha256.Sum256(append(binary.BigEndian.AppendUint64(client.Fingerprint[:], limit.Seconds), limit.Keys...))
+	return Quota{ID: quotaID(sum[:16]), Count: limit.Count, Seconds: limit.Seconds}
+}
+
+// digest identifies the content of a request, so that its repetition at another node is not counted
+// again. It is nil if the input may be a secret that other members must not be able to guess.
+func (u *Use) digest(client *fsm.Client, inputs [][]byte) []byte {
+	if u.Verb&(fsm.Encrypt|fsm.MAC) != 0 && len(u.Key.Policy.Clients) > 0 {
+		return nil
+	}
+	if len(inputs) == 0 {
+		inputs = [][]byte{u.Input}
+	}
+	h := sha256.New()
+	fmt.Fprintf(h, "%s %s %d %d %q", client.Fingerprint, u.Key.ID, u.Version, u.Verb, u.Parameters)
+	for _, part := range append([][]byte{u.Additional}, inputs...) {
+		h.Write(binary.BigEndian.AppendUint64(nil, uint64(len(part))))
+		h.Write(part)
+	}
+	return h.Sum(nil)
+}
