@@ -11,8 +11,10 @@ import (
 	"github.com/keycustodian/keycustodian/node/internal/audit"
 	"github.com/keycustodian/keycustodian/node/internal/backup"
 	"github.com/keycustodian/keycustodian/node/internal/ceremony"
+	"github.com/keycustodian/keycustodian/node/internal/drill"
 	"github.com/keycustodian/keycustodian/node/internal/httpapi"
 	"github.com/keycustodian/keycustodian/node/internal/keys"
+	"github.com/keycustodian/keycustodian/node/internal/limit"
 	"github.com/keycustodian/keycustodian/node/internal/local"
 	"github.com/keycustodian/keycustodian/node/internal/members"
 	"github.com/keycustodian/keycustodian/node/internal/orders"
@@ -45,7 +47,10 @@ func PeerMethods() map[string][]any {
 		audit.MethodRecords:     {audit.Range{First: 1, Last: 250}, audit.Range{First: 1<<64 - 1, Last: 1<<64 - 1}},
 		backup.Method:           {local.Nothing{}},
 		httpapi.MethodDevice:    {local.Nothing{}},
+		limit.MethodTake:        {limit.Take{Quotas: []limit.Quota{{Count: 2, Seconds: 60}}, Uses: 1, Digest: make([]byte, 32)}},
+		limit.MethodCounts:      {limit.CountsRequest{Run: 1, After: 1}},
 		httpapi.MethodLoad:      {local.Nothing{}},
+		drill.Method:            {local.Nothing{}},
 		members.MethodMembers:   {local.Nothing{}},
 		members.MethodPropose:   {members.Proposal{}, members.Proposal{Command: []byte{1, 0, 0xa0}}},
 		members.MethodReadIndex: {local.Nothing{}},
