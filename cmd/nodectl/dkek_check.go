@@ -108,7 +108,7 @@ func parseIdentities(text string) (found []*age.X25519Identity, err error) {
 	number := 0
 	for line := range strings.Lines(text) {
 		number++
-		line = strings.ToUpper(strings.TrimSpace(line))
+		line = strings.ToUpper(strings.TrimSpace(strings.TrimPrefix(line, "\uFEFF"))) // joined files have several marks
 		switch {
 		case strings.HasPrefix(line, "AGE-SECRET-KEY-1"):
 			identity, err := age.ParseX25519Identity(line)

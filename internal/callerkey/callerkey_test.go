@@ -143,3 +143,30 @@ func FuzzParse(f *testing.F) {
 		}
 	})
 }
+
+// A second key is noticed however each of the two files was saved before they were joined.
+func TestJoinedPublicKeysAreRefused(t *testing.T) {
+	pem, line := sample(t, "public.pem"), sample(t, "ssh.pub")
+	der, err := x509.MarshalPKIXPublicKey(known(t))
+	if err != nil {
+		t.Fatal(err)
+	}
+	for _, first := range []string{pem, line, "# alice\n" + pem, strings.TrimSpace(line)} {
+		for _, second := range []string{pem, line, "# bob\n" + pem, line[:50]} {
+			for how, one := range textfiletest.Saved(first) {
+				forms := textfiletest.Saved(second)
+				forms["DER"] = der
+				for other, two := range forms {
+					if _, _, err := callerkey.ParsePublic(append(bytes.Clone(one), two...)); err == nil {
+						t.Errorf("%.12q (%s) and %.12q (%s) are taken for one key", first, how, second, other)
+					}
+				}
+			}
+		}
+	}
+	for _, content := range []string{pem + "Public-Key: (256 bit)\npub:\n    04:b8\n", pem + "# Köln\n", strings.TrimSpace(line) + " Jörg\n", pem + "\x1a"} {
+		if _, _, err := callerkey.ParsePublic([]byte(content)); err != nil {
+			t.Errorf("%q: %v", content, err)
+		}
+	}
+}

@@ -4,6 +4,7 @@ import (
 	"crypto"
 	"crypto/ed25519"
 	"crypto/x509"
+	"encoding/asn1"
 	"encoding/pem"
 	"errors"
 	"fmt"
@@ -27,6 +28,9 @@ func Parse(content []byte, passphrases func() ([]string, error)) (crypto.Signer,
 		return nil, err
 	}
 	defer secret.Wipe(content)
+	if rest, err := asn1.Unmarshal(content, new(asn1.RawValue)); err == nil && len(rest) == 0 && content[0] == sequence {
+		return nil, errors.New("there is no PEM in it, but DER or PKCS #12: openssl pkey -in FILE -out NEW converts a key")
+	}
 	file, err := textfile.Blocks(content)
 	if err != nil {
 		return nil, err

@@ -3,12 +3,15 @@ package callerkey
 import (
 	"bytes"
 	"crypto/x509"
+	"encoding/asn1"
 	"errors"
 	"fmt"
+	"regexp"
 	"strings"
 
 	"golang.org/x/crypto/ssh"
 
+	"github.com/keycustodian/keycustodian/internal/secret"
 	"github.com/keycustodian/keycustodian/internal/textfile"
 )
 
@@ -19,6 +22,56 @@ func ParsePublic(content []byte) (name string, spki []byte, err error) {
 	if _, err := x509.ParsePKIXPublicKey(content); err == nil {
 		return "", bytes.Clone(content), nil
 	}
+	if name, spki, err = parseText(content); err == nil && countKeys(content) > 1 {
+		return "", nil, errors.New("holds several keys: give each key in a file of its own")
+	}
+	return name, spki, err
+}
+
+// keyBegins matches the beginning of a key in PEM or in the line of ssh-keygen.
+var keyBegins = regexp.MustCompile(`-----BEGIN |(ssh|ecdsa-sha2)-[\w@.-]+[ \t]+AAAA`)
+
+// countKeys also counts the keys that parseText takes for a comment or for other text. They come from
+// files that were joined without a line end between them, or in different encodings.
+func countKeys(content []byte) (count int) {
+	narrow := bytes.ReplaceAll(content, []byte{0}, nil) // ASCII in UTF-16 is ASCII then
+	for _, line := range lines(narrow) {
+		if !strings.HasPrefix(strings.TrimLeft(line, "\uFEFF\xFF\xFE"), "#") {
+			count += len(keyBegins.FindAllString(line, -1))
+		}
+	}
+	for i := range content {
+		var value asn1.RawValue
+		if content[i] != sequence {
+			continue
+		}
+		if _, err := asn1.Unmarshal(content[i:], &value); err != nil {
+			continue
+		}
+		if _, err := x509.ParsePKIXPublicKey(value.FullBytes); err == nil {
+			count++
+		}
+	}
+	return count
+}
+
+// sequence is the first byte of a key in DER.
+const sequence = 0x30
+
+// IsPublic reports whether a file has a public key or an age recipient, and no private key.
+func IsPublic(content []byte) bool {
+	text := textfile.Plain(bytes.Clone(content))
+	defer secret.Wipe(text)
+	return publicWords.Match(text) && !privateWords.Match(text)
+}
+
+var (
+	publicWords  = regexp.MustCompile(`(?m)PUBLIC KEY-----|^(ssh-|ecdsa-sha2-|age1)`)
+	privateWords = regexp.MustCompile(`(?i)PRIVATE KEY|AGE-SECRET-KEY|AGE-PLUGIN|age-encryption|AGE ENCRYPTED`)
+)
+
+// parseText reads the first key of a text, and refuses others in the same encoding.
+func parseText(content []byte) (name string, spki []byte, err error) {
 	file, err := textfile.Blocks(bytes.Clone(content))
 	if err != nil {
 		return "", nil, err

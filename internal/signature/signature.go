@@ -28,7 +28,7 @@ type pair struct{ R, S *big.Int }
 // It also reads r||s, which JWS has, and text: base64, hexadecimal digits, PEM, or JSON with a field
 // "signature". Line ends behind the signature are ignored. Errors: [ErrForm], which says what was found.
 func Read(public crypto.PublicKey, content []byte) ([]byte, error) {
-	for _, end := range []string{"", "\n", "\r\n"} { // \r alone may be the last byte of a signature
+	for _, end := range []string{"", "\n", "\r\n", "\n\n", "\r\n\r\n"} { // \r alone may be the last byte of a signature
 		if signature := fromBytes(public, bytes.TrimSuffix(content, []byte(end))); signature != nil {
 			return signature, nil
 		}

@@ -17,9 +17,16 @@ type PEM struct {
 	After []byte
 }
 
+// wideBegin is a part of a block's first line in UTF-16 of either byte order.
+var wideBegin = []byte("-\x00-\x00B\x00E\x00G\x00I\x00N\x00")
+
 // Blocks reads PEM as people save it: see [Plain]. Its lines may be indented, as in a YAML file. It
 // takes over content. An error means that a block is damaged or cut off, and names its line.
 func Blocks(content []byte) (PEM, error) {
+	if narrow, wide := bytes.Index(content, []byte("-----BEGIN ")), bytes.Index(content, wideBegin); narrow >= 0 && wide >= 0 {
+		line := 1 + bytes.Count(content[:max(narrow, wide)], []byte("\n"))
+		return PEM{}, fmt.Errorf("line %d: only a part of the file is in UTF-16: save all of it in UTF-8", line)
+	}
 	text := withoutIndent(Plain(content))
 	file := PEM{Before: text}
 	rest := text
@@ -63,12 +70,16 @@ func beginIn(text []byte) int {
 }
 
 // withoutIndent removes the blanks at the beginning of each line, in place, and the line ends of
-// Windows and of old Macs.
+// Windows and of old Macs. A byte-order mark counts as a blank: files that were joined have several.
 func withoutIndent(text []byte) []byte {
 	out := text[:0]
 	begins := true
-	for i, c := range text {
+	for i := 0; i < len(text); i++ {
+		c := text[i]
 		switch {
+		case begins && bytes.HasPrefix(text[i:], mark):
+			i += len(mark) - 1
+			continue
 		case c == '\r' && i+1 < len(text) && text[i+1] == '\n':
 			continue
 		case c == '\r':

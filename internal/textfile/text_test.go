@@ -46,6 +46,7 @@ func TestBlocks(t *testing.T) {
 		}
 		forms := textfiletest.Saved(file.String())
 		forms["indented"] = []byte(strings.ReplaceAll(file.String(), "\n", "\n    "))
+		forms["joined from files with a mark"] = []byte(strings.ReplaceAll(file.String(), "-----BEGIN", "\uFEFF-----BEGIN"))
 		forms["old Mac"] = []byte(strings.ReplaceAll(file.String(), "\n", "\r"))
 		for name, saved := range forms {
 			got, err := textfile.Blocks(saved)
@@ -67,6 +68,7 @@ func TestDamagedBlock(t *testing.T) {
 	for name, text := range map[string]string{
 		"cut off": whole[:60], "second one cut off": whole + whole[:60], "first one damaged": strings.Replace(whole, "AAAA", "A?AA", 1) + whole,
 		"first one without its end": whole[:90] + "\n" + whole,
+		"second one in UTF-16":      whole + "\xFF\xFE" + strings.Join(strings.Split(whole, ""), "\x00") + "\x00",
 	} {
 		if file, err := textfile.Blocks([]byte(text)); err == nil || !strings.Contains(err.Error(), "line ") {
 			t.Errorf("%s: %d blocks, %v", name, len(file.Blocks), err)
