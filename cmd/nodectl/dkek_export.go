@@ -262,7 +262,11 @@ func shareKey(ctx context.Context, a *cli.App, name, source string) (*secret.Byt
 			return nil, cli.Hint("try again; nothing was released", errors.New("the two passwords differ"))
 		}
 	}
-	if password.Len() == 0 {
+	blank := password.Len() == 0
+	if !blank {
+		password.With(func(p []byte) { blank = secret.IsBlank(p) })
+	}
+	if blank {
 		return nil, cli.Hint("give one that nobody can guess: it alone protects the file", errors.New("the password is empty"))
 	}
 	line := a.ProgressLine()

@@ -17,7 +17,7 @@ const rawPassword = 8
 // longer than the secret, [Others] returns what else it may stand for.
 func fromText(text []byte) *Bytes {
 	verbatim := withoutNewline(text)
-	plain := textfile.Plain(bytes.Clone(text))
+	plain := fromLatin1(textfile.Plain(bytes.Clone(text)))
 	defer Wipe(plain)
 	meant := bytes.TrimFunc(plain, isBlank)
 	if !utf8.Valid(meant) || bytes.ContainsRune(meant, utf8.RuneError) || len(meant) == 0 {
@@ -36,9 +36,40 @@ func fromText(text []byte) *Bytes {
 	return b
 }
 
-// isBlank also recognises blanks without a width, which come with text that is copied from a page.
+// fromLatin1 converts what editors save as ANSI in western Europe: text that is mostly ASCII, and not
+// UTF-8. It takes over text, and returns anything else as it is.
+func fromLatin1(text []byte) []byte {
+	high := 0
+	for _, c := range text {
+		if c >= 0xA0 {
+			high++
+		} else if unicode.IsControl(rune(c)) && c != '\t' && c != '\r' && c != '\n' {
+			return text
+		}
+	}
+	if utf8.Valid(text) || 3*high > len(bytes.TrimSpace(text)) {
+		return text
+	}
+	defer Wipe(text)
+	plain := make([]byte, 0, len(text)+high) // it does not grow, which would leave a copy behind
+	for _, c := range text {
+		plain = utf8.AppendRune(plain, rune(c))
+	}
+	return plain
+}
+
+// isBlank also recognises blanks without a width, which come with text that is copied from a page, and
+// the Ctrl-Z with which Windows' copy ends a file.
 func isBlank(r rune) bool {
-	return unicode.IsSpace(r) || r == '\uFEFF' || r == '\u200B'
+	return unicode.IsSpace(r) || r == '\uFEFF' || r == '\u200B' || r == 0x1A
+}
+
+// IsBlank reports whether a text has only blanks, line ends and a byte-order mark. Nothing new may be
+// encrypted under it. Sources still return it, since the first release has taken it for a passphrase.
+func IsBlank(text []byte) bool {
+	plain := textfile.Plain(bytes.Clone(text))
+	defer Wipe(plain)
+	return len(bytes.TrimFunc(plain, func(r rune) bool { return isBlank(r) || r == 0 })) == 0
 }
 
 // Others returns what the text of a secret from a [Source] may stand for, other than the secret
