@@ -89,7 +89,7 @@ var allowed = map[string]string{
 	"cmd/nodectl/internal/settings":    "cmd/nodectl/internal/cli fsm github.com/spf13/cobra go.yaml.in/yaml/v3 hsm/drivers internal/secret internal/textfile",
 	"cmd/nodectl/internal/localdevice": "cmd/nodectl/internal/cli cmd/nodectl/internal/settings github.com/spf13/cobra hsm hsm/applet hsm/drivers hsm/enrol hsm/pcsc hsm/pkcs11 internal/secret node/api",
 	"cmd/nodectl/internal/diagnose":    "cmd/nodectl/internal/cli cmd/nodectl/internal/localdevice fsm github.com/spf13/cobra hsm node/api node/client",
-	"cmd/nodectl/internal/daemon":      "cmd/nodectl/internal/cli cmd/nodectl/internal/localdevice cmd/nodectl/internal/settings github.com/spf13/cobra golang.org/x/sys hsm hsm/drivers internal/certfile internal/secret node node/api",
+	"cmd/nodectl/internal/daemon":      "cmd/nodectl/internal/cli cmd/nodectl/internal/localdevice cmd/nodectl/internal/settings github.com/spf13/cobra golang.org/x/sys hsm hsm/drivers internal/certfile internal/secret internal/unixsocket node node/api",
 	"cmd/nodectl/internal/agentcmd":    "cmd/nodectl/internal/cli cmd/nodectl/internal/daemon github.com/prometheus/client_golang github.com/spf13/cobra golang.org/x/crypto internal/secret internal/unixsocket node/agent node/agent/kms node/agent/pkcs11 node/agent/ssh node/agent/vault node/api node/client",
 	"cmd/nodectl/internal/ceremonycmd": "cmd/nodectl/internal/cli dkek dkek/escrow fsm github.com/spf13/cobra internal/secret internal/textfile node node/api node/client",
 	"cmd/nodectl/internal/keycmd":      "cmd/nodectl/internal/ceremonycmd cmd/nodectl/internal/cli dkek fsm github.com/spf13/cobra hsm hsm/keyfile internal/secret internal/signature internal/textfile node/api node/client",

@@ -105,7 +105,7 @@ func openURI(ctx context.Context, uri string, seal *hsm.Secret, what purpose) (h
 	case found && scheme == "pkcs11":
 		token, err = openPKCS11(ctx, rest, what)
 	default:
-		return hsm.Token{}, errors.New("drivers: open: a device URI begins with soft:, with smartcard-hsm: or with pkcs11: in front of its path")
+		return hsm.Token{}, fmt.Errorf("drivers: open: %w", errScheme)
 	}
 	if err != nil {
 		return hsm.Token{}, fmt.Errorf("drivers: open %s: %w", Redact(uri), err)

@@ -69,3 +69,9 @@ func noSOPIN(context.Context) (*hsm.Secret, error) { return hsm.NewSecret(nil), 
 func Tokens(ctx context.Context, module string) ([]pkcs11.Found, error) {
 	return pkcs11.List(ctx, module)
 }
+
+// checkPKCS11 returns the parameters of a token's URI if it is well formed.
+func checkPKCS11(rest string) (map[string]string, error) {
+	_, values, err := parseToken(rest)
+	return values, err
+}

@@ -16,3 +16,5 @@ func openPKCS11(context.Context, string, purpose) (hsm.Token, error) {
 // Tokens would list the tokens of a PKCS#11 module. This binary was built without drivers for
 // hardware, so it returns ErrNoHardware.
 func Tokens(context.Context, string) ([]pkcs11.Found, error) { return nil, ErrNoHardware }
+
+func checkPKCS11(string) (map[string]string, error) { return nil, ErrNoHardware }

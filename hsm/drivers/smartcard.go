@@ -3,6 +3,7 @@
 package drivers
 
 import (
+	"cmp"
 	"context"
 	"errors"
 	"strings"
@@ -15,7 +16,7 @@ import (
 // openSmartcard opens a SmartCard-HSM through PC/SC, for the key types in its enrolment or, to
 // enrol it, for all types.
 func openSmartcard(ctx context.Context, rest string, what purpose) (hsm.Token, error) {
-	path, values, err := parse(rest, "enrolment", "pin-source", "so-pin-source", "timeout", maxCommand, maxAnswer, chains)
+	path, values, err := parse(rest, cardParameters...)
 	if err != nil {
 		return hsm.Token{}, err
 	}
@@ -101,3 +102,18 @@ func serialOf(path string) (serial string, err error) {
 // program: a card that is in use has hsm.ErrInUse. Errors: those of pcsc.List, and
 // ErrNoHardware in a binary without the drivers.
 func Readers(ctx context.Context) ([]pcsc.Reader, error) { return pcsc.List(ctx) }
+
+// cardParameters are the parameters of a card's URI.
+var cardParameters = []string{"enrolment", "pin-source", "so-pin-source", "timeout", maxCommand, maxAnswer, chains}
+
+// checkSmartcard returns the parameters of a card's URI if it is well formed.
+func checkSmartcard(rest string) (map[string]string, error) {
+	path, values, err := parse(rest, cardParameters...)
+	if err != nil {
+		return nil, err
+	}
+	_, serial := serialOf(path)
+	_, timeout := timeoutOf(values)
+	_, reader := readerOf(values)
+	return values, cmp.Or(serial, timeout, reader)
+}

@@ -16,3 +16,5 @@ func openSmartcard(context.Context, string, purpose) (hsm.Token, error) {
 // Readers would list the card readers of this machine. This binary was built without drivers
 // for hardware, so it returns ErrNoHardware.
 func Readers(context.Context) ([]pcsc.Reader, error) { return nil, ErrNoHardware }
+
+func checkSmartcard(string) (map[string]string, error) { return nil, ErrNoHardware }

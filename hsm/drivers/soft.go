@@ -25,15 +25,9 @@ const (
 
 // openSoft opens a software device. host is the host's seal secret, or nil.
 func openSoft(ctx context.Context, rest string, host *secret.Bytes) (hsm.Token, error) {
-	path, values, err := parse(rest, "memory", "pin-source", "seal-source", "slots", "so-pin-source")
+	path, values, options, err := parseSoft(rest)
 	if err != nil {
 		return hsm.Token{}, err
-	}
-	options := soft.Options{}
-	if text, found := values["slots"]; found {
-		if options.Slots, err = strconv.Atoi(text); err != nil || options.Slots < 1 || options.Slots > soft.MaxSlots {
-			return hsm.Token{}, fmt.Errorf("slots wants a number from 1 to %d", soft.MaxSlots)
-		}
 	}
 	token, seal := hsm.Token{}, (*secret.Bytes)(nil)
 	if token.PIN, err = given(values["pin-source"], "PIN"); err != nil {
@@ -194,4 +188,15 @@ func given(from, what string) (secret.Source, error) {
 		}
 		return fetched, err
 	}, nil
+}
+
+// parseSoft reads the part of a URI after soft:.
+func parseSoft(rest string) (path string, values map[string]string, options soft.Options, err error) {
+	path, values, err = parse(rest, "memory", "pin-source", "seal-source", "slots", "so-pin-source")
+	if text, found := values["slots"]; found {
+		if options.Slots, err = strconv.Atoi(text); err != nil || options.Slots < 1 || options.Slots > soft.MaxSlots {
+			err = fmt.Errorf("slots wants a number from 1 to %d", soft.MaxSlots)
+		}
+	}
+	return path, values, options, err
 }

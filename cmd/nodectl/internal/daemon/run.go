@@ -7,6 +7,7 @@ import (
 	"fmt"
 	"io"
 	"net/url"
+	"os"
 	"strings"
 	"time"
 
@@ -15,8 +16,10 @@ import (
 
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/cli"
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/settings"
+	"github.com/keycustodian/keycustodian/hsm/drivers"
 	"github.com/keycustodian/keycustodian/internal/certfile"
 	"github.com/keycustodian/keycustodian/internal/secret"
+	"github.com/keycustodian/keycustodian/internal/unixsocket"
 )
 
 func RunCommand(a *cli.App, start Opener) *cobra.Command {
@@ -43,6 +46,10 @@ than the data that the node had.`,
 				return err
 			}
 			if check {
+				if err := checkStart(&cfg); err != nil {
+					return err
+				}
+				warnOfSeal(c.Context(), a, &cfg)
 				warnOfPINs(c.Context(), a, &cfg)
 				return errors.Join(checkCertificate(a, &cfg), a.Show(cfg.Shown(), func(w io.Writer) {
 					for _, s := range cfg.Settings() {
@@ -61,6 +68,37 @@ than the data that the node had.`,
 	c.Flags().BoolVar(&check, "check", false, "check the configuration, print it, and do not run")
 	cfg.Add(c)
 	return c
+}
+
+// checkStart returns an error for settings with which the node could not start or prove its share.
+func checkStart(cfg *settings.Config) error {
+	if err := drivers.Check(cfg.Device); err != nil {
+		return cli.Hint("correct the device's URI", fmt.Errorf("device: %w", err))
+	}
+	if err := drivers.Check(cfg.Scratch); cfg.Scratch != "" && err != nil {
+		return cli.Hint("correct the scratch device's URI", fmt.Errorf("scratch: %w", err))
+	}
+	if err := unixsocket.CheckPath(cfg.Socket); err != nil {
+		return cli.Hint("set socket to a shorter path", fmt.Errorf("socket: %w", err))
+	}
+	return nil
+}
+
+// warnOfSeal warns of a file with the seal secret that cannot be used: the node would start sealed.
+func warnOfSeal(ctx context.Context, a *cli.App, cfg *settings.Config) {
+	path, isFile := strings.CutPrefix(cfg.SealSource, "file:")
+	if info, err := os.Stat(path); !isFile || err == nil && info.Mode()&os.ModeNamedPipe != 0 { // a pipe can be read only once
+		return
+	}
+	source, err := secret.ParseSource(cfg.SealSource, "seal secret")
+	if err == nil {
+		var read *secret.Bytes
+		read, err = secret.Key(ctx, source, "seal secret")
+		read.Wipe()
+	}
+	if err != nil {
+		a.Say("warning: seal-source: %v", err)
+	}
 }
 
 // checkCertificate warns if the ordinary certificate expires soon, and returns an error if it
@@ -85,7 +123,7 @@ func checkCertificate(a *cli.App, cfg *settings.Config) error {
 func warnOfPINs(ctx context.Context, a *cli.App, cfg *settings.Config) {
 	for _, device := range []struct{ setting, uri string }{{"device", cfg.Device}, {"scratch", cfg.Scratch}} {
 		_, query, _ := strings.Cut(device.uri, "?")
-		values, _ := url.ParseQuery(query) // the start reports a query that is malformed
+		values, _ := url.ParseQuery(strings.ReplaceAll(query, "+", "%2B")) // as the drivers read it, which have checked it
 		for _, pin := range []struct{ name, from string }{{"PIN", values.Get("pin-source")}, {"SO-PIN", values.Get("so-pin-source")}} {
 			if !strings.HasPrefix(pin.from, "file:") {
 				continue

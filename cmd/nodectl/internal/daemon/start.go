@@ -24,6 +24,9 @@ func Start(ctx context.Context, cfg *settings.Config, logger *slog.Logger) (Daem
 }
 
 func StartTimed(ctx context.Context, cfg *settings.Config, logger *slog.Logger, timing node.Timing) (Daemon, error) {
+	if err := drivers.Check(cfg.Device); err != nil { // a node that starts sealed opens its device much later
+		return nil, localdevice.DeviceTrouble(cfg, err)
+	}
 	if _, err := os.Lstat(filepath.Join(cfg.Dir, "identity")); errors.Is(err, fs.ErrNotExist) { // a first start
 		where := node.Config{Dir: cfg.Dir, Listen: cfg.Listen, APIListen: cfg.APIListen, Socket: cfg.Socket}
 		if err := where.Available(); err != nil {

@@ -4,6 +4,7 @@ import (
 	"errors"
 	"fmt"
 	"io/fs"
+	"net"
 	"syscall"
 
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/cli"
@@ -35,6 +36,9 @@ var machineWays = []struct {
 
 // MachineWay returns the hint for an error of the operating system, else "".
 func MachineWay(err error) string {
+	if listen := new(net.OpError); errors.As(err, &listen) && listen.Op == "listen" && listen.Net == "tcp" && errors.Is(err, fs.ErrPermission) {
+		return "a port below 1024 needs root, or AmbientCapabilities=CAP_NET_BIND_SERVICE in the unit: or choose a higher port"
+	}
 	for _, m := range machineWays {
 		if errors.Is(err, m.is) {
 			return m.way

@@ -171,9 +171,9 @@ func (c *Config) Parse(content []byte) (map[string]string, error) {
 	if err := decoder.Decode(new(any)); !errors.Is(err, io.EOF) {
 		return nil, errors.New("holds more than one document")
 	}
-	for name := range fields {
+	for name, field := range fields {
 		if !known[name] {
-			return nil, fmt.Errorf("unknown field %.40q", name)
+			return nil, fmt.Errorf("unknown field %.40q in line %d", name, field.Line)
 		}
 	}
 	values := map[string]string{}

@@ -4,6 +4,7 @@ import (
 	"bytes"
 	"fmt"
 	"strings"
+	"unicode/utf8"
 
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/cli"
 	"github.com/keycustodian/keycustodian/internal/textfile"
@@ -16,6 +17,9 @@ func explainYAML(content []byte, err error) error {
 	number := 0
 	for line := range strings.Lines(string(textfile.Plain(bytes.Clone(content)))) {
 		number++
+		if !utf8.ValidString(line) {
+			return cli.Hint("save the file in UTF-8", fmt.Errorf("line %d: it is not UTF-8", number))
+		}
 		if strings.HasPrefix(strings.TrimLeft(line, " "), "\t") {
 			return cli.Hint("write blanks in place of the tabs", fmt.Errorf("line %d: YAML takes no tabs there", number))
 		}
