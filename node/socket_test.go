@@ -194,6 +194,14 @@ func TestAStaleTokenIsCalledSo(t *testing.T) {
 	if said.Code != api.CodeExpired || !strings.Contains(said.Message, "the token is stale: ") || !strings.Contains(said.Message, "127.0.0.1:7400 holds the key") || !strings.Contains(said.Hint, "cluster token") {
 		t.Errorf("%+v", said)
 	}
+	text, err = (&api.JoinToken{Cluster: [16]byte{1}, Address: "127.0.0.1:7401", Fingerprint: [32]byte{2}, Govern: 1}).Text()
+	if err != nil {
+		t.Fatal(err)
+	}
+	_, answer = askSocket(t, path, http.MethodPost, "/v1/cluster/join", api.TypeJSON, `{"token":"`+text+`"}`)
+	if err := json.Unmarshal(answer, &said); err != nil || !strings.Contains(said.Hint, "cluster token --via") {
+		t.Errorf("the member is gone: %+v, %v", said, err)
+	}
 }
 
 // A node that was removed does not say that it is a member already.

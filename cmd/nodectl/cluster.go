@@ -236,10 +236,9 @@ connections once. The node keeps the former key until every member knows the new
 one, and cannot rotate again before that. Refused while a ceremony involves the
 node.
 
-Cluster files and join tokens that name the former fingerprint are out of date:
-run nodectl cluster refresh for each cluster file, and make new tokens. Clients
-follow a node from a former key to its new one, also after several rotations.
-Rotate one node at a time.`,
+Join tokens that name the former fingerprint are out of date: make new ones.
+Clients and cluster files follow a node from a former key to its new one, also
+after several rotations. Rotate one node at a time.`,
 		Example: `  nodectl --addr unix:/run/keycustodian/socket cluster rotate-key`,
 		RunE: func(c *cobra.Command, _ []string) error {
 			ctx, cancel := a.Context(c)

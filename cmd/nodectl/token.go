@@ -5,6 +5,7 @@ import (
 	"crypto/rand"
 	"fmt"
 	"io"
+	"os"
 	"slices"
 
 	"github.com/spf13/cobra"
@@ -51,15 +52,27 @@ func makeToken(ctx context.Context, a *cli.App, request api.TokenCreateRequest, 
 	if err := s.Call(ctx, api.TokenCreate, request, &made); err != nil {
 		return err
 	}
+	hideOutput(a.Out)
 	a.Say("the token works once, until %s; anybody who has it can add one node: keep it secret", cli.When(made.ExpiresAt))
 	return a.Show(map[string]any{"token": text, "fingerprint": request.Fingerprint, "expires_at": made.ExpiresAt},
 		func(w io.Writer) { cli.Row(w, text) })
 }
 
+// hideOutput takes the rights of other users from an empty file to which the shell sends the output.
+func hideOutput(out io.Writer) {
+	file, ok := out.(*os.File)
+	if !ok {
+		return
+	}
+	if info, err := file.Stat(); err == nil && info.Mode().IsRegular() && info.Size() == 0 {
+		file.Chmod(info.Mode().Perm() &^ 0o077) // it may be another user's, or on a disk without modes
+	}
+}
+
 // sponsor returns the member that the new node asks to join, and the address at which that
 // member listens to other nodes. That address may differ from its API's. Without --via it is
 // the first member in the cluster file that the answering node reaches, and whose key is the
-// one in the file.
+// one in the file, or follows from it.
 func sponsor(ctx context.Context, s *cli.Session, via string) (api.Endpoint, string, error) {
 	candidates := s.File.Cluster.Members
 	if via != "" {
@@ -79,6 +92,11 @@ func sponsor(ctx context.Context, s *cli.Session, via string) (api.Endpoint, str
 		}
 		return nil
 	}
+	claimed := make([]api.Endpoint, len(list.Members))
+	for i, row := range list.Members {
+		claimed[i] = api.Endpoint{ID: row.ID, Fingerprint: row.Fingerprint}
+	}
+	candidates = s.FollowKeys(ctx, candidates, claimed)
 	for _, m := range candidates {
 		if row := member(m); row != nil && row.Reachable && row.Fingerprint == m.Fingerprint {
 			return m, row.Address, nil

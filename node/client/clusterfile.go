@@ -72,7 +72,8 @@ func ReadClusterFile(path string) (*ClusterFile, error) {
 	return ParseClusterFile(content)
 }
 
-// Write replaces the file at path atomically. The file has mode 0600.
+// Write replaces the file at path atomically. A new file has mode 0600, and one that exists keeps
+// its mode, so that those who could read it still can.
 func (f *ClusterFile) Write(path string) error {
 	content, err := json.MarshalIndent(f, "", "  ")
 	if err != nil {
@@ -83,6 +84,9 @@ func (f *ClusterFile) Write(path string) error {
 		return fmt.Errorf("client: cluster file: %w", err)
 	}
 	defer os.Remove(beside.Name())
+	if former, err := os.Stat(path); err == nil {
+		beside.Chmod(former.Mode().Perm()) // fails only on disks without modes
+	}
 	_, err = beside.Write(append(content, '\n'))
 	err = errors.Join(err, beside.Sync(), beside.Close())
 	if err == nil {

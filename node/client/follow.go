@@ -11,6 +11,7 @@ import (
 	"io"
 	"net"
 	"net/http"
+	"slices"
 
 	"github.com/keycustodian/keycustodian/node/api"
 )
@@ -51,6 +52,37 @@ func (c *Client) follow(ctx context.Context, d *dialer, address string, shown Fi
 	}
 	c.pins = pins
 	return true
+}
+
+// FollowKeys returns the known members, each with the key that it has in claimed if its known key proves
+// that one by the signatures of its rotations. All other members are returned as they are, also if
+// no node answers.
+func (c *Client) FollowKeys(ctx context.Context, known, claimed []api.Endpoint) []api.Endpoint {
+	followed := slices.Clone(known)
+	cluster, err := hex.DecodeString(c.cluster)
+	if err != nil || len(cluster) != 16 {
+		return followed
+	}
+	var said *api.Successions
+	for i, m := range known {
+		at := slices.IndexFunc(claimed, func(other api.Endpoint) bool { return other.ID == m.ID })
+		if at < 0 || claimed[at].Fingerprint == m.Fingerprint {
+			continue
+		}
+		if said == nil {
+			said = new(api.Successions)
+			if _, err := c.Do(ctx, api.ClusterSuccessions, nil, said); err != nil {
+				return followed
+			}
+		}
+		from, errFrom := ParseFingerprint(m.Fingerprint)
+		to, errTo := ParseFingerprint(claimed[at].Fingerprint)
+		own := slices.DeleteFunc(slices.Clone(said.Steps), func(s api.Succession) bool { return s.Node != m.ID })
+		if errFrom == nil && errTo == nil && leads(map[Fingerprint]bool{from: true}, cluster, own, to) {
+			followed[i].Fingerprint = claimed[at].Fingerprint
+		}
+	}
+	return followed
 }
 
 // leads reports whether an unbroken chain of steps of one node goes from a pinned key to another

@@ -4,7 +4,9 @@ import (
 	"context"
 	"encoding/hex"
 	"errors"
+	"net"
 	"strings"
+	"syscall"
 	"time"
 
 	"github.com/keycustodian/keycustodian/dkek"
@@ -104,6 +106,10 @@ func joinCluster(ctx context.Context, a *request, q *api.JoinRequest) (api.JoinR
 	if errors.As(err, &other) {
 		return api.JoinResponse{}, &api.Error{Code: api.CodeExpired, Message: "the token is stale: " + err.Error(),
 			Hint: "the member's key was rotated after the token was made, or another node has its address: make another with nodectl cluster token"}
+	}
+	if dial := new(net.OpError); ctx.Err() == nil && (errors.Is(err, syscall.ECONNREFUSED) || errors.As(err, &dial) && dial.Op == "dial") {
+		return api.JoinResponse{}, &api.Error{Code: api.CodeInternal, Message: err.Error(),
+			Hint: "the member that the token names cannot be reached from here: if it is down, was removed or has moved, make another token with nodectl cluster token --via NODE"}
 	}
 	if errors.Is(err, replog.ErrRemoved) { // the error says how the node can join again
 		return api.JoinResponse{}, &api.Error{Code: api.CodeWrongState, Message: err.Error()}

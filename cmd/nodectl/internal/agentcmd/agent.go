@@ -174,7 +174,7 @@ func refreshOften(ctx context.Context, s *cli.Session, log *slog.Logger) {
 	for {
 		cluster, err := s.Refresh(ctx)
 		if err == nil && s.File != nil {
-			err = s.Keep(cluster)
+			err = s.Keep(ctx, cluster)
 		}
 		if ctx.Err() != nil {
 			return

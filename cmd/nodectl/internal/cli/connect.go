@@ -78,6 +78,7 @@ func (a *App) Connect(ctx context.Context) (*Session, error) {
 	case err == nil:
 		s.File, config = file, file.Config(nil)
 	case socket && errors.Is(err, fs.ErrNotExist):
+	case socket && errors.Is(err, fs.ErrPermission) && a.ClusterPath() == a.home("cluster.json"): // HOME is another user's
 	case errors.Is(err, fs.ErrNotExist):
 		return nil, Hint("give the cluster file with NODECTL_CLUSTER or --cluster: cluster init writes it, and any operator may pass it on", err)
 	default:
@@ -159,7 +160,7 @@ func (s *Session) End(ctx context.Context) {
 	ctx, cancel := context.WithTimeout(ctx, refreshTimeout)
 	defer cancel()
 	if cluster, err := s.Refresh(ctx); err == nil {
-		if err := s.Keep(cluster); err != nil {
+		if err := s.Keep(ctx, cluster); err != nil {
 			s.App.Say("note: the cluster file was not refreshed: %s", api.Plain(err.Error()))
 		}
 	}
@@ -184,14 +185,15 @@ func (s *Session) Freshen(ctx context.Context) error {
 	case err != nil:
 		return err
 	}
-	return s.Keep(cluster)
+	return s.Keep(ctx, cluster)
 }
 
 // Keep writes the cluster file if the members have changed, and updates its modification time
 // if they have not. The list is only one node's word. Keep names new members. An operator's
 // file drops a member, or takes another key for it, only in commands that have to do so
-// (Trusting): a node that could hide members could have all shares dealt to itself.
-func (s *Session) Keep(cluster api.Cluster) error {
+// (Trusting): a node that could hide members could have all shares dealt to itself. A key that the
+// member's former key has signed is taken in any command.
+func (s *Session) Keep(ctx context.Context, cluster api.Cluster) error {
 	path := s.App.ClusterPath()
 	if reflect.DeepEqual(cluster, s.File.Cluster) {
 		now := time.Now()
@@ -200,8 +202,10 @@ func (s *Session) Keep(cluster api.Cluster) error {
 	}
 	came, gone := MemberChanges(s.File.Cluster.Members, cluster.Members)
 	if len(gone) > 0 && s.File.Operators != nil && !s.App.Trusting {
-		return Hint("if that is right: nodectl cluster refresh, and repeat",
-			fmt.Errorf("the node says that %s is no longer a member, or has another key", strings.Join(gone, ", ")))
+		if _, gone = MemberChanges(s.FollowKeys(ctx, s.File.Cluster.Members, cluster.Members), cluster.Members); len(gone) > 0 {
+			return Hint("if that is right: nodectl cluster refresh, and repeat",
+				fmt.Errorf("the node says that %s is no longer a member, or has another key", strings.Join(gone, ", ")))
+		}
 	}
 	for _, text := range came {
 		s.App.Say("note: new in the cluster file: %s", text)
