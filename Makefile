@@ -178,7 +178,7 @@ rig-up: build-hardware ## five custodians in containers, set up as a cluster; DE
 rig-down: ## ends them, and removes all that rig-up made: their data, their images, the copy of the operator's folder
 	$(COMPOSE) down -v --rmi all
 	! docker image inspect local/debian:bookworm-slim >/dev/null 2>&1 || docker image rm local/debian:bookworm-slim
-	rm -rf operator
+	rm -rf operator bin/debian.tar
 
 rig-test: ## breaks what rig-up has started, once in each way that it knows, under load: minutes
 	go test -vet=off -count=1 -timeout 30m -tags rig -run '^TestRig$$' -v ./cmd/nodectl
