@@ -29,10 +29,19 @@ Verbs: create sign verify encrypt decrypt derive mac rotate manage list random.`
 		Example: `  nodectl operator new --out app.pem
   nodectl client add --name app --public app.pem.pub --role user --prefix db/ --verbs sign,verify,list
   nodectl client add --name reviewer --public reviewer.pem.pub --role auditor`,
-		Args: cobra.NoArgs,
-		RunE: func(c *cobra.Command, _ []string) error {
+		Args: cobra.MaximumNArgs(1),
+		RunE: func(c *cobra.Command, args []string) error {
 			ctx, cancel := a.Context(c)
 			defer cancel()
+			if len(args) == 1 { // as operator add takes it
+				if keyPath != "" {
+					return cli.Usage("want one file with a public key, and the client's name in --name")
+				}
+				keyPath = args[0]
+			}
+			if request.Name == "" {
+				return cli.Usage("client add wants --name NAME")
+			}
 			if err := cli.CheckName(request.Name); err != nil {
 				return err
 			}

@@ -83,6 +83,10 @@ func TestMistypedCommandsAreNamed(t *testing.T) {
 		})
 	})
 	try("nodectl cluster status", "status")
+	try("--in?", "key", "sign", "k", "--input", "file")
+	try("--output json?", "key", "list", "--json")
+	try("nodectl key list?", "key", "ls")
+	try("nodectl client remove?", "client", "delete")
 }
 
 // swapped returns a word with its last two letters in the wrong order, or, if they are the same,

@@ -1,6 +1,7 @@
 package ceremonycmd
 
 import (
+	"cmp"
 	"context"
 	"io"
 
@@ -73,14 +74,12 @@ The key never leaves this machine: nodes see signatures only.`,
 }
 
 // readOperator reads an operator's .pub file.
-func readOperator(ctx context.Context, a *cli.App, path string) (api.OperatorKey, error) {
+func readOperator(ctx context.Context, a *cli.App, path, given string) (api.OperatorKey, error) {
 	name, spki, err := a.ReadPublic(ctx, path, cli.PublicWay)
 	if err != nil {
 		return api.OperatorKey{}, err
 	}
-	if name == "" {
-		name = cli.NameOf(path)
-	}
+	name = cmp.Or(given, name, cli.NameOf(path))
 	if err := cli.CheckName(name); err != nil {
 		return api.OperatorKey{}, err
 	}
@@ -96,7 +95,7 @@ func readOperator(ctx context.Context, a *cli.App, path string) (api.OperatorKey
 func ReadOperators(ctx context.Context, a *cli.App, paths []string) ([]api.OperatorKey, error) {
 	var list []api.OperatorKey
 	for i, path := range paths {
-		operator, err := readOperator(ctx, a, path)
+		operator, err := readOperator(ctx, a, path, "")
 		if err != nil {
 			return nil, err
 		}
@@ -114,6 +113,7 @@ func ReadOperators(ctx context.Context, a *cli.App, paths []string) ([]api.Opera
 }
 
 func operatorAdd(a *cli.App) *cobra.Command {
+	var name string
 	var approvals int
 	var f CeremonyFlags
 	c := &cobra.Command{
@@ -125,9 +125,12 @@ func operatorAdd(a *cli.App) *cobra.Command {
 		RunE: func(c *cobra.Command, args []string) error {
 			ctx, cancel := a.Context(c)
 			defer cancel()
+			if name != "" && len(args) > 1 {
+				return cli.Usage("--name is for one file")
+			}
 			request := api.GovernRequest{Approvals: approvals, CeremonyTerms: f.Terms()}
 			for _, path := range args {
-				operator, err := readOperator(ctx, a, path)
+				operator, err := readOperator(ctx, a, path, name)
 				if err != nil {
 					return err
 				}
@@ -136,6 +139,7 @@ func operatorAdd(a *cli.App) *cobra.Command {
 			return govern(a, c, request, f, nil)
 		},
 	}
+	c.Flags().StringVar(&name, "name", "", "`NAME` of the operator; else the one in the file, or the file's")
 	c.Flags().IntVar(&approvals, "approvals", 0, "new `NUMBER` of approvals that a ceremony needs; 0 keeps it")
 	f.Add(c)
 	return c

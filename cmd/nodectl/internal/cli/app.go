@@ -54,6 +54,9 @@ func (a *App) Run(ctx context.Context, args []string) int {
 	root.SetIn(a.In)
 	root.SetErr(a.Err)
 	c, err := root.ExecuteContextC(ctx)
+	if err == nil {
+		a.Report(mistypedInHelp(c))
+	}
 	var wrong *UsageError
 	if errors.As(err, &wrong) && wrong.command == "" {
 		wrong.command = c.CommandPath()

@@ -4,6 +4,7 @@ import (
 	"errors"
 	"fmt"
 	"math"
+	"regexp"
 	"strconv"
 	"strings"
 	"time"
@@ -60,6 +61,9 @@ var units = map[string]time.Duration{
 	"w": 7 * 24 * time.Hour, "week": 7 * 24 * time.Hour,
 }
 
+// months matches the unit M, which systemd and others read as months.
+var months = regexp.MustCompile(`[\d\s]M($|\PL)`)
+
 // ParseDuration reads a duration: numbers, each with its unit.
 func ParseDuration(text string) (time.Duration, error) {
 	if parsed, err := time.ParseDuration(text); err == nil {
@@ -69,6 +73,9 @@ func ParseDuration(text string) (time.Duration, error) {
 	rest := strings.ToLower(strings.TrimSpace(text))
 	if rest == "" {
 		return 0, errors.New(usage)
+	}
+	if months.MatchString(text) {
+		return 0, errors.New("M may be months or minutes: " + usage)
 	}
 	var sum float64
 	for rest != "" {

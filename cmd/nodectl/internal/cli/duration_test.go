@@ -21,7 +21,7 @@ func TestParseDuration(t *testing.T) {
 			t.Errorf("%q: %v, %v", text, got, err)
 		}
 	}
-	for _, text := range []string{"", " ", "30", "d", "1 month", "1y", "1,5d", "1d-", "--1d", ".d", "1..5d", "99999999w", "1dd"} {
+	for _, text := range []string{"", " ", "30", "d", "1 month", "1y", "1,5d", "1d-", "--1d", ".d", "1..5d", "99999999w", "1dd", "1M", "6 M", "1M2d"} {
 		if got, err := cli.ParseDuration(text); err == nil {
 			t.Errorf("%q: taken as %v", text, got)
 		}

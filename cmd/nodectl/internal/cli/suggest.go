@@ -12,12 +12,40 @@ import (
 // mistyped is how many letters a word may differ from the one that is suggested for it.
 const mistyped = 2
 
+// synonyms are the verbs of other programs, and what they are called here.
+var synonyms = map[string][]string{
+	"ls": {"list"}, "rm": {"delete", "remove"}, "delete": {"remove"}, "remove": {"delete"}, "get": {"show", "info"},
+	"info": {"show", "status"}, "new": {"create", "add"}, "create": {"new", "add"}, "add": {"create"}, "generate": {"create", "new"},
+}
+
+// mistypedInHelp returns the error for a word that is no command in a call for help, or nil. Help for
+// the noun before it was shown.
+func mistypedInHelp(c *cobra.Command) error {
+	words := c.Flags().Args()
+	if c.Name() == "help" {
+		c, words, _ = c.Root().Find(words)
+	} else if asked, _ := c.Flags().GetBool("help"); !asked {
+		return nil
+	}
+	if c == nil || !c.HasAvailableSubCommands() || len(words) == 0 {
+		return nil
+	}
+	return unknownVerb(c, words[0])
+}
+
 // unknownVerb is the error for a word after a noun, or after the root, that is no command there.
 func unknownVerb(noun *cobra.Command, word string) error {
 	names, path := verbsOf(noun), noun.CommandPath()
 	var like []string
-	for _, name := range near(word, names) {
-		like = append(like, path+" "+name)
+	for _, name := range names {
+		if slices.Contains(synonyms[word], name) {
+			like = append(like, path+" "+name)
+		}
+	}
+	if len(like) == 0 {
+		for _, name := range near(word, names) {
+			like = append(like, path+" "+name)
+		}
 	}
 	if len(like) == 0 {
 		like = elsewhere(noun.Root(), func(name string) bool { return name == word })
@@ -73,7 +101,14 @@ func wrongFlag(c *cobra.Command, err error) error {
 	}
 	c.LocalFlags().VisitAll(add)
 	c.InheritedFlags().VisitAll(add)
-	like := near(unknown.GetSpecifiedName(), names)
+	word := unknown.GetSpecifiedName()
+	like := near(word, names)
+	if word == "json" {
+		like = []string{"output json"}
+	}
+	if len(like) == 0 { // --input for --in
+		like = slices.DeleteFunc(names, func(name string) bool { return !strings.HasPrefix(word, name) })
+	}
 	if len(like) == 0 {
 		return wrong
 	}

@@ -3,10 +3,12 @@ package keycmd
 import (
 	"context"
 	"errors"
+	"fmt"
 	"slices"
 	"strings"
 
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/cli"
+	"github.com/keycustodian/keycustodian/fsm"
 	"github.com/keycustodian/keycustodian/node/api"
 	"github.com/keycustodian/keycustodian/node/client"
 )
@@ -19,6 +21,9 @@ const seeClients = "nodectl client list shows the clients with their names and f
 func findClients(ctx context.Context, s *cli.Session, named []string) ([]string, error) {
 	if len(named) == 0 {
 		return nil, nil
+	}
+	if count := len(slices.Compact(slices.Sorted(slices.Values(named)))); count > fsm.MaxKeyClients {
+		return nil, cli.Hint("leave out --client: then all clients with the key's prefix may use it", fmt.Errorf("%d clients: a key has %d at most", count, fsm.MaxKeyClients))
 	}
 	byName, known, err := whoIsKnown(ctx, s)
 	secret := errors.Is(err, &api.Error{Code: api.CodeForbidden}) // a user may create keys, but not list clients

@@ -8,6 +8,8 @@ import (
 	"strconv"
 	"strings"
 	"time"
+	"unicode"
+	"unicode/utf8"
 
 	"github.com/spf13/cobra"
 
@@ -157,12 +159,30 @@ func parseLabels(texts []string) (map[string]string, error) {
 		if _, given := labels[name]; given {
 			return nil, cli.Usage("label %.80q is given twice", name)
 		}
+		if fault := labelFault(name, value); fault != "" {
+			return nil, cli.Hint("correct the label; nothing was sent", fmt.Errorf("label %.80q: %s", name, fault))
+		}
 		if labels == nil {
 			labels = map[string]string{}
 		}
 		labels[name] = value
 	}
 	return labels, nil
+}
+
+// labelFault says why a node would refuse a label. The node does not say which one it refuses.
+func labelFault(name, value string) string {
+	switch {
+	case len(name) > fsm.MaxLabelKey:
+		return fmt.Sprintf("its name is longer than %d bytes", fsm.MaxLabelKey)
+	case len(value) > fsm.MaxLabelValue:
+		return fmt.Sprintf("its value is longer than %d bytes", fsm.MaxLabelValue)
+	case !utf8.ValidString(name) || !utf8.ValidString(value):
+		return "it is not UTF-8"
+	case strings.ContainsFunc(name+value, unicode.IsControl):
+		return "it holds control characters"
+	}
+	return ""
 }
 
 // keyChange makes a verb whose only argument is a key.
