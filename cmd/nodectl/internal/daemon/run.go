@@ -15,6 +15,7 @@ import (
 	"golang.org/x/sys/unix"
 
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/cli"
+	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/localdevice"
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/settings"
 	"github.com/keycustodian/keycustodian/hsm/drivers"
 	"github.com/keycustodian/keycustodian/internal/certfile"
@@ -72,7 +73,9 @@ than the data that the node had.`,
 
 // checkStart returns an error for settings with which the node could not start or prove its share.
 func checkStart(cfg *settings.Config) error {
-	if err := drivers.Check(cfg.Device); err != nil {
+	if err := drivers.Check(cfg.Device); errors.Is(err, drivers.ErrNoHardware) {
+		return cli.Hint(localdevice.DeviceWay(err), fmt.Errorf("device: %w", err))
+	} else if err != nil {
 		return cli.Hint("correct the device's URI", fmt.Errorf("device: %w", err))
 	}
 	if err := drivers.Check(cfg.Scratch); cfg.Scratch != "" && err != nil {
