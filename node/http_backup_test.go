@@ -37,6 +37,7 @@ func TestABackupIsOfTheNewestState(t *testing.T) {
 			t.Error("it lacks the operators")
 		}
 		wantCode(t, operator.get(m, "/v1/cluster/backup?x=1"), api.CodeBadRequest)
+		wantCode(t, operator.get(m, "/v1/cluster/backup?x=%"), api.CodeBadRequest)
 		for _, o := range c.Members {
 			if o != m {
 				o.Crash()

@@ -21,8 +21,8 @@ const backupPatience = 30 * time.Second
 // giveBackup sends a backup of the newest state, which needs a majority: a minority's state
 // could lack what was acknowledged long ago.
 func giveBackup(ctx context.Context, w http.ResponseWriter, a *request) error {
-	if len(a.http.URL.Query()) > 0 {
-		return local.Malformed("%s takes no query", a.route.Path)
+	if err := a.noQuery(); err != nil {
+		return err
 	}
 	view, err := a.node.Consistent(ctx)
 	if err != nil {
