@@ -4,6 +4,7 @@ import (
 	"context"
 	"crypto/ed25519"
 	"crypto/x509"
+	"log/slog"
 	"slices"
 	"strings"
 	"testing"
@@ -75,7 +76,14 @@ func TestAsideIsDecidedByAnOperator(t *testing.T) {
 func TestAsideInADeviceThatCannotBeUsed(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
-		c := nodetest.Start(t, 3)
+		log := &useLines{t: t}
+		c := nodetest.StartWith(t, 3, nodetest.Options{Logger: log.logger(slog.LevelWarn)})
+		wantOrders := func(done, failed int) {
+			t.Helper()
+			if d, f := len(log.all("device: an operator's order is carried out")), len(log.all("device: an operator's order has failed")); d != done || f != failed {
+				t.Errorf("the log has %d orders that were carried out and %d that failed, want %d and %d", d, f, done, failed)
+			}
+		}
 		b, m := browse(t, c, c.Operators[0].Key), c.Members[2]
 		read[api.Key](t, b.post(m, "/v1/keys", api.KeyCreateRequest{Name: "kept", Type: "ecdsa-p256"}))
 		m.Close()
@@ -117,7 +125,9 @@ func TestAsideInADeviceThatCannotBeUsed(t *testing.T) {
 			t.Errorf("adopt: %+v", said)
 		}
 		wantCode(t, decide(fsm.ActDelete, 8, ""), api.CodeNotFound)
+		wantOrders(0, 2)
 		read[api.Ack](t, decide(fsm.ActDelete, 7, ""))
+		wantOrders(1, 2)
 		if row := replace(); row.Outcome != fsm.OutcomeSuccess {
 			t.Errorf("%s: %s", row.Outcome, row.Detail)
 		}

@@ -72,11 +72,17 @@ func (d *Orders) Do(ctx context.Context, q Request) (api.Ack, error) {
 		return api.Ack{}, err
 	}
 	operator, _ := d.Pins.Set().Find(q.By.Operator)
-	n.Logger.Warn("device: an operator's order is carried out", "act", s.Act, "serial", s.DeviceSerial, "slot", s.Slot, "name", s.Name, "operator", operator.Name)
+	log := n.Logger.With("act", s.Act, "serial", s.DeviceSerial, "slot", s.Slot, "name", s.Name, "operator", operator.Name)
+	log.Warn("device: an operator's order is received") // the node may end before the result is logged
 	if s.Act == fsm.ActWipe {
 		err = d.Device.Wipe(ctx, s.DeviceSerial, d.Ceremonies.CanRefill)
 	} else {
 		err = d.decideAside(ctx, local.Caller{Kind: local.CallerOperator, Fingerprint: q.By.Operator, Name: operator.Name}, s)
+	}
+	if err != nil {
+		log.Warn("device: an operator's order has failed", "reason", device.WithoutPath(err))
+	} else {
+		log.Warn("device: an operator's order is carried out")
 	}
 	return api.Ack{Index: n.View().Index()}, err
 }
