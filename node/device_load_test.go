@@ -5,6 +5,8 @@ import (
 	"crypto"
 	"math"
 	"runtime"
+	"strconv"
+	"strings"
 	"sync"
 	"testing"
 	"time"
@@ -39,7 +41,39 @@ func listed(t *testing.T, l *keyLab) (all []api.Device) {
 	return all
 }
 
-// The list of devices says of each token how much it has to do, and how much it can do.
+// metricsOf returns a member's metrics by their names with labels.
+func metricsOf(t *testing.T, l *keyLab, m *nodetest.Member) map[string]float64 {
+	t.Helper()
+	all := map[string]float64{}
+	for line := range strings.Lines(string(browse(t, l.Cluster, l.Operators[0].Key).get(m, "/metrics").body)) {
+		if strings.HasPrefix(line, "#") {
+			continue
+		}
+		blank := strings.LastIndex(line, " ")
+		value, err := strconv.ParseFloat(strings.TrimSpace(line[blank+1:]), 64)
+		if blank < 0 || err != nil {
+			t.Fatalf("the metrics have the line %q", line)
+		}
+		all[line[:blank]] = value
+	}
+	return all
+}
+
+// wantGauges compares the gauges of a member's device with a load. The capacity may differ by 5 %.
+func wantGauges(t *testing.T, l *keyLab, m *nodetest.Member, want api.DeviceLoad) {
+	t.Helper()
+	all := metricsOf(t, l, m)
+	for name, value := range map[string]int{"waiting": want.Waiting, "under_way": want.UnderWay, "at_once": want.AtOnce} {
+		if got, ok := all["keycustodian_device_"+name]; !ok || got != float64(value) {
+			t.Errorf("%s: the gauge %s is %v, want %d", m.Name, name, got, value)
+		}
+	}
+	if got := all["keycustodian_device_capacity"]; math.Abs(got/want.Capacity-1) > 0.05 {
+		t.Errorf("%s: the gauge capacity is %v, want %v", m.Name, got, want.Capacity)
+	}
+}
+
+// The list of devices and the metrics say of each token how much it has to do, and how much it can do.
 func TestTheLoadOfTokensIsShown(t *testing.T) {
 	t.Parallel()
 	in(t, func(t *testing.T) {
@@ -50,6 +84,7 @@ func TestTheLoadOfTokensIsShown(t *testing.T) {
 			if load == nil || *load != (api.DeviceLoad{AtOnce: 1}) {
 				t.Errorf("device %d has nothing to do: %+v", i, load)
 			}
+			wantGauges(t, l.keyLab, l.Members[i], api.DeviceLoad{AtOnce: 1, Capacity: -1})
 		}
 		ctx, cancel := context.WithCancel(t.Context())
 		var callers sync.WaitGroup
@@ -72,6 +107,7 @@ func TestTheLoadOfTokensIsShown(t *testing.T) {
 				load.AtOnce != atOnce || load.UnderWay != atOnce || load.Waiting != 10-atOnce {
 				t.Errorf("device %d does %v a second: %+v", i, can, load)
 			}
+			wantGauges(t, l.keyLab, l.Members[i], api.DeviceLoad{Waiting: 10 - atOnce, UnderWay: atOnce, AtOnce: atOnce, Capacity: can})
 		}
 	})
 }

@@ -39,6 +39,7 @@ func PeerMethods() map[string][]any {
 			keys.PassedUse{Use: keys.ForwardedUse{Key: "k", Version: 1, Verb: uint32(fsm.Sign), Input: make([]byte, 32), Hash: 5}, Within: 1},
 			keys.PassedUse{Use: keys.ForwardedUse{Verb: uint32(fsm.Random), Count: 1}, Within: -1 << 63},
 		},
+		keys.MethodLoad:         {keys.LoadQuestion{}, keys.LoadQuestion{Index: 1 << 63}},
 		backup.Method:           {local.Nothing{}},
 		httpapi.MethodDevice:    {local.Nothing{}},
 		httpapi.MethodLoad:      {local.Nothing{}},

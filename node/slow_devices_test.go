@@ -108,7 +108,13 @@ const hop = 250 * time.Microsecond
 // startSlow starts a cluster with these devices, and lets all of them hold the key "k".
 func startSlow(t *testing.T, devices ...*slowDevice) *slowLab {
 	t.Helper()
-	l := startKeys(t, len(devices), nodetest.Options{Plug: func(member int) nodetest.Opener { return devices[member].open }})
+	return startSlowAs(t, devices, func(d *slowDevice) nodetest.Opener { return d.open })
+}
+
+// startSlowAs is startSlow with another way to open each device.
+func startSlowAs(t *testing.T, devices []*slowDevice, opener func(*slowDevice) nodetest.Opener) *slowLab {
+	t.Helper()
+	l := startKeys(t, len(devices), nodetest.Options{Plug: func(member int) nodetest.Opener { return opener(devices[member]) }})
 	l.create(l.Leader(), "k", hsm.ECDSAP256)
 	l.everywhere("k")
 	for i, m := range l.Members {
@@ -117,6 +123,14 @@ func startSlow(t *testing.T, devices ...*slowDevice) *slowLab {
 		}
 	}
 	return &slowLab{l, devices}
+}
+
+// uses returns how many uses all devices have begun.
+func (l *slowLab) uses() (n int64) {
+	for _, d := range l.devices {
+		n += d.uses.Load()
+	}
+	return n
 }
 
 // createNamed makes a key whose policy names all clients that there are.
@@ -192,20 +206,14 @@ func (l *slowLab) sign(clients, callers int, named bool, lasts time.Duration) se
 			})
 		}
 	}
-	uses := func() (n int64) {
-		for _, d := range l.devices {
-			n += d.uses.Load()
-		}
-		return n
-	}
 	time.Sleep(4 * time.Second) // until the nodes know how fast the devices are
 	mu.Lock()
 	took = nil
 	mu.Unlock()
-	before := uses()
+	before := l.uses()
 	time.Sleep(lasts)
 	mu.Lock()
-	all, used := slices.Sorted(slices.Values(took)), uses()-before
+	all, used := slices.Sorted(slices.Values(took)), l.uses()-before
 	mu.Unlock()
 	cancel()
 	working.Wait()

@@ -75,7 +75,6 @@ func TestOthersWorkForADevice(t *testing.T) {
 		rate("one is gone", 3)
 		m.Device.Heal()
 		l.ready(m)
-		time.Sleep(10 * time.Second)
 		rate("it is back", 4)
 		cancel()
 		working.Wait()
@@ -145,7 +144,7 @@ func TestDevicesShareEveryOperation(t *testing.T) {
 }
 
 // A request with a thousand digests is shared by the devices. The signatures come in the order of the
-// digests, and none is made twice.
+// digests, and none is made twice. Nothing is added to the replicated log.
 func TestDevicesShareABatch(t *testing.T) {
 	t.Parallel()
 	in(t, func(t *testing.T) {
@@ -157,13 +156,9 @@ func TestDevicesShareABatch(t *testing.T) {
 			sum := sha256.Sum256(binary.BigEndian.AppendUint64(nil, uint64(i)))
 			request.Inputs = append(request.Inputs, sum[:])
 		}
-		uses := func() (n int64) {
-			for _, d := range l.devices {
-				n += d.uses.Load()
-			}
-			return n
-		}
-		before, began := uses(), time.Now()
+		time.Sleep(time.Minute) // until the nodes have reported their devices
+		index := l.Leader().View().Index()
+		before, began := l.uses(), time.Now()
 		var response api.SignResponse
 		if _, err := remote.Do(t.Context(), api.KeySign, request, &response); err != nil {
 			t.Fatal(err)
@@ -172,12 +167,16 @@ func TestDevicesShareABatch(t *testing.T) {
 			t.Fatalf("%d signatures of %d digests", len(response.Signatures), len(request.Inputs))
 		}
 		took, could := time.Since(began), api.MaxInputs*takes/5
-		t.Logf("%v, %d uses", took, uses()-before)
+		t.Logf("%v, %d uses", took, l.uses()-before)
 		if took > could*100/95 {
 			t.Errorf("it took %v, and the devices could do it in %v", took, could)
 		}
-		if more := uses() - before - api.MaxInputs; more > 10 {
+		if more := l.uses() - before - api.MaxInputs; more > 10 {
 			t.Errorf("%d signatures were made twice", more)
+		}
+		time.Sleep(time.Minute) // a report would have come by then
+		if now := l.Leader().View().Index(); now != index {
+			t.Errorf("the log has grown from %d to %d entries", index, now)
 		}
 		key, err := l.Leader().Key(t.Context(), "k")
 		if err != nil {

@@ -12,6 +12,9 @@ import (
 // were under way at the same time.
 const spreadFor = 10 * time.Second
 
+// tryAgain is how long a node gets no use after it failed or was late.
+const tryAgain = 750 * time.Millisecond
+
 // spread chooses the nodes for uses that nodes do not pass on to each other, because the key names its
 // clients. It knows only what this client does: each use goes to the node that should be done with it
 // first.
@@ -28,6 +31,8 @@ type work struct {
 type load struct {
 	underWay int
 	took     time.Duration // one use, without the wait for earlier ones of this client
+	late     time.Duration // what a use is expected to take after failures; 0: the last one succeeded
+	failed   time.Time     // the last failure
 }
 
 // begin spreads the uses of a kind for some time.
@@ -50,15 +55,16 @@ func (s *spread) begin(kind string) {
 func (s *spread) order(kind string, addresses []string) ([]string, bool) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	w := s.works[kind]
-	if w == nil || time.Now().After(w.until) {
+	w, now := s.works[kind], time.Now()
+	if w == nil || now.After(w.until) {
 		return addresses, false
 	}
 	cost := func(address string) time.Duration {
-		if l := w.nodes[address]; l != nil {
-			return time.Duration(l.underWay+1) * max(l.took, 1)
+		l := w.nodes[address]
+		if l == nil || l.late > 0 && l.underWay == 0 && now.Sub(l.failed) >= tryAgain {
+			return 0 // not tried yet, or not lately
 		}
-		return 0 // not tried yet
+		return time.Duration(l.underWay+1) * max(l.took, l.late, 1)
 	}
 	addresses = slices.Clone(addresses)
 	rand.Shuffle(len(addresses), func(i, j int) { addresses[i], addresses[j] = addresses[j], addresses[i] })
@@ -88,9 +94,12 @@ func (s *spread) ask(kind, address string) (answered func(took time.Duration, er
 		s.mu.Lock()
 		defer s.mu.Unlock()
 		l.underWay--
-		if err != nil {
-			l.took = max(2*l.took, took) // another node is better for a while
-		} else {
+		switch {
+		case err != nil: // another node is better for a while
+			l.late, l.failed = min(max(2*l.took, 2*l.late, took), time.Hour), time.Now()
+		case l.late > 0: // this use may have waited for the node's return, so its time says nothing
+			l.late = 0
+		default:
 			l.took += (took/time.Duration(among) - l.took) / 4
 		}
 	}

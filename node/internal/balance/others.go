@@ -7,8 +7,14 @@ import (
 	"github.com/keycustodian/keycustodian/dkek"
 )
 
-// firstWay is how long a request to another node and its answer take, until that was measured.
-const firstWay = time.Millisecond
+const (
+	// firstWay is how long a request to another node and its answer take, until that was measured.
+	firstWay = time.Millisecond
+	// askEvery is how often a node that gets no work is asked for its load.
+	askEvery = 250 * time.Millisecond
+	// longWait is from which wait on a device gets no work for so long that it may be free much sooner.
+	longWait = time.Second
+)
 
 // Others is what a node knows about the devices of the other nodes: what they said in their answers,
 // and what was sent to them since.
@@ -23,6 +29,11 @@ type other struct {
 	times times
 	late  times         // by then, the node had not done such work
 	way   time.Duration // of a request and its answer, without the time that the node took
+
+	overdue  measured  // as the node last said
+	contact  time.Time // of its last answer, or of the last question for its load
+	asking   bool      // that question has not ended
+	tellsNot bool      // it has a software device, or an earlier version: its answers have no load
 }
 
 // NewOthers returns the others of a node that knows nothing about them yet.
@@ -66,6 +77,9 @@ func (o *Others) Load(id dkek.NodeID, w Work, fastest time.Duration) Load {
 	if late, recent := n.late.of(w, now); recent {
 		l.Takes = max(l.Takes, late)
 	}
+	if n.overdue.recent(now) {
+		l.Overdue = n.overdue.took
+	}
 	return l
 }
 
@@ -93,13 +107,56 @@ func (o *Others) Answered(id dkek.NodeID, w Work, l Load, took, spent time.Durat
 	o.mu.Lock()
 	defer o.mu.Unlock()
 	n, now := o.node(id), time.Now()
-	n.free = now.Add(l.Wait)
-	n.width = min(max(l.Width, 1), maxWidth)
+	n.said(l, now)
 	n.way += (max(took-spent, 0) - n.way) / 4
 	if l.Takes > 0 {
 		n.times[w] = measured{l.Takes, now}
 	}
 	delete(n.late, w)
+}
+
+func (n *other) said(l Load, now time.Time) {
+	n.free, n.overdue = now.Add(l.Wait), measured{l.Overdue, now}
+	n.width = min(max(l.Width, 1), maxWidth)
+	n.contact, n.tellsNot = now, l.Width == 0
+}
+
+// avoided reports whether the node gets no work because of something that may be over: it was late, or
+// its device is overdue or has much to do. No answer to a use would then tell of a change.
+func (n *other) avoided(now time.Time) bool {
+	for _, late := range n.late {
+		if late.recent(now) {
+			return true
+		}
+	}
+	return n.overdue.took > 0 && n.overdue.recent(now) || n.free.Sub(now) > longWait
+}
+
+// BeginAsking reports whether a node is to be asked for its load now. The caller must then call EndAsking.
+func (o *Others) BeginAsking(id dkek.NodeID) bool {
+	o.mu.Lock()
+	defer o.mu.Unlock()
+	n, now := o.node(id), time.Now()
+	if n.asking || n.tellsNot || now.Sub(n.contact) < askEvery || !n.avoided(now) {
+		return false
+	}
+	n.asking, n.contact = true, now
+	return true
+}
+
+// EndAsking takes into account what a node said about its load, if it answered. A node that answers
+// soon is not late any more. If its device still is, the load says so.
+func (o *Others) EndAsking(id dkek.NodeID, l Load, took time.Duration, answered bool) {
+	o.mu.Lock()
+	defer o.mu.Unlock()
+	n := o.node(id)
+	n.asking = false
+	if !answered || took > Soon+n.way {
+		return
+	}
+	if n.said(l, time.Now()); !n.tellsNot {
+		clear(n.late)
+	}
 }
 
 // Late notes that a node had not answered after some time. It may be slow, or gone. If that happens

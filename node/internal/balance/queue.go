@@ -110,6 +110,7 @@ func (q *Queue) admit() {
 type Load struct {
 	Way     time.Duration // to the device's node and back; 0 for a node's own device
 	Wait    time.Duration // until it can begin with something new
+	Overdue time.Duration // for so long, the operations in all its places should have ended; 0: not all are late
 	Takes   time.Duration // for one operation of the kind that was asked for; 0: not known
 	Took    time.Duration // the same when it was last measured, however long ago
 	Known   bool          // Took was measured, and is not that of another device
@@ -121,6 +122,9 @@ type Load struct {
 // Expected is how long a new operation takes, as far as that was measured.
 func (l Load) Expected() time.Duration { return l.Way + l.Wait + l.Took }
 
+// Soon is the time within which a healthy node answers over a healthy link. Nothing is late before.
+const Soon = 100 * time.Millisecond
+
 // maxPatience bounds how long a device is waited for because it took long the last time.
 const maxPatience = 5 * time.Second
 
@@ -131,10 +135,11 @@ func (l Load) Patience() time.Duration { return 2*(l.Way+l.Wait) + min(2*l.Took,
 // there and does not wait for a faster one. That leaves the faster one to the next operation.
 const idleFactor = 5
 
-// Cost is the figure by which devices are compared: the lowest one gets the operation.
+// Cost is the figure by which devices are compared: the lowest one gets the operation. A device that
+// is overdue is expected to take as long again.
 func (l Load) Cost() time.Duration {
-	if l.Wait > 0 {
-		return l.Way + idleFactor*(l.Wait+l.Takes)
+	if wait := l.Wait + l.Overdue; wait > 0 {
+		return l.Way + idleFactor*(wait+l.Takes)
 	}
 	return l.Way + l.Takes
 }
@@ -144,7 +149,7 @@ func (q *Queue) Load(w Work) Load {
 	q.mu.Lock()
 	defer q.mu.Unlock()
 	now := time.Now()
-	l := Load{Width: q.width.places, Waiting: len(q.waiting), Inside: len(q.inside)}
+	l := Load{Width: q.width.places, Waiting: len(q.waiting), Inside: len(q.inside), Overdue: q.overdue(now)}
 	took, recent := q.times.of(w, now)
 	l.Took, l.Known = took, took > 0
 	if recent {
@@ -163,4 +168,23 @@ func (q *Queue) Load(w Work) Load {
 	}
 	l.Wait /= time.Duration(l.Width)
 	return l
+}
+
+// overdue returns for how long the device should have had a free place. It is zero unless every place
+// has an operation that has taken twice as long as usual, and at least Soon.
+func (q *Queue) overdue(now time.Time) (least time.Duration) {
+	if len(q.inside) < q.width.now() {
+		return 0
+	}
+	for _, t := range q.inside {
+		usual, _ := q.times.of(t.work, now)
+		took := now.Sub(t.begun)
+		if took < max(2*usual, Soon) {
+			return 0
+		}
+		if least == 0 || took-usual < least {
+			least = took - usual
+		}
+	}
+	return least
 }

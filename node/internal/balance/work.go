@@ -35,6 +35,8 @@ type measured struct {
 	at   time.Time
 }
 
+func (m measured) recent(now time.Time) bool { return now.Sub(m.at) <= forget }
+
 // add takes a new measurement into account. A single long one changes little: the device may have
 // been busy with something else.
 func (t times) add(w Work, took time.Duration, now time.Time) {
@@ -53,7 +55,7 @@ func (t times) add(w Work, took time.Duration, now time.Time) {
 // of returns how long a kind of work takes. It returns false if that is not known.
 func (t times) of(w Work, now time.Time) (time.Duration, bool) {
 	last, ok := t[w]
-	return last.took, ok && now.Sub(last.at) <= forget
+	return last.took, ok && last.recent(now)
 }
 
 // scale corrects all times after a change that affects each of them.

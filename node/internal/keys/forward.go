@@ -19,6 +19,8 @@ const (
 	MethodUse = "key.use"
 	// MethodPassOn is MethodUse with what the device has to do. Nodes of earlier versions lack it.
 	MethodPassOn = "key.pass-on"
+	// MethodLoad asks what a node's device has to do. Nodes of earlier versions lack it.
+	MethodLoad = "key.load"
 	// hopTime bounds a use by another node, unless its device has more to do than that.
 	hopTime = 10 * time.Second
 )
@@ -88,10 +90,8 @@ func (r *Keys) askOther(ctx context.Context, to *place, request ForwardedUse, wi
 
 // answerUse does a use that another member forwards, in this node's device or not at all.
 func (r *Keys) answerUse(ctx context.Context, from *fsm.Member, q ForwardedUse) (ForwardedAnswer, error) {
-	if r.node.PutBack() == nil { // the log of a restored host does not come as far as the state by which keys are used
-		if err := r.node.Joined.Load().Log.WaitApplied(ctx, q.Index); err != nil {
-			return ForwardedAnswer{}, err
-		}
+	if err := r.awaitState(ctx, q.Index); err != nil {
+		return ForwardedAnswer{}, err
 	}
 	caller, err := r.forwardedCaller(from, q.Who)
 	var answer ForwardedAnswer
@@ -112,6 +112,14 @@ func (r *Keys) answerUse(ctx context.Context, from *fsm.Member, q ForwardedUse) 
 		r.Uses.Note(ctx, caller, from, q.Key, q.Version, fsm.Verbs(q.Verb), outcome)
 	}
 	return answer, err
+}
+
+// awaitState waits until this node's state is as new as that of the node that asks.
+func (r *Keys) awaitState(ctx context.Context, index uint64) error {
+	if r.node.PutBack() != nil { // the log of a restored host does not come as far as the state by which keys are used
+		return nil
+	}
+	return r.node.Joined.Load().Log.WaitApplied(ctx, index)
 }
 
 // forwardedCaller returns the original caller. The member vouches for who that is. What the
@@ -142,7 +150,7 @@ func (r *Keys) answerKeyUse(ctx context.Context, from *fsm.Member, caller local.
 		err = fmt.Errorf("%w: key %s names its clients: they must ask this node themselves", local.ErrForbidden, allowed.key.Name)
 	}
 	if err == nil && allowed != nil {
-		err = r.useHere(ctx, allowed, &use, &used)
+		err = r.useToEnd(ctx, allowed, &use, &used)
 	}
 	if age, ok := r.node.StateAge(); ok { // the last read barrier may be ten seconds old with a leader in touch
 		used.Age = min(used.Age, age)
@@ -160,7 +168,7 @@ func (r *Keys) answerRandom(ctx context.Context, caller local.Caller, count int)
 	}
 	if err == nil {
 		var used Used
-		err = r.useHere(ctx, &allowed{view: view}, &Use{Verb: fsm.Random, Input: make([]byte, count)}, &used)
+		err = r.useToEnd(ctx, &allowed{view: view}, &Use{Verb: fsm.Random, Input: make([]byte, count)}, &used)
 		answer.Output = used.Output
 	}
 	return answer, err

@@ -44,6 +44,7 @@ func New(n *local.Node, device *device.Device, pins *approval.Pins, codeOf func(
 func (r *Keys) Start() {
 	local.Handle(r.node, MethodUse, r.answerUse)
 	local.Handle(r.node, MethodPassOn, r.answerPassOn)
+	local.Handle(r.node, MethodLoad, r.answerLoad)
 	r.node.Run(r.node.KeepContact)
 	r.node.Run(func(ctx context.Context) { r.Uses.keep(ctx, r.device.Sample) })
 }

@@ -20,16 +20,17 @@ type PassedUse struct {
 
 // PassedAnswer is the answer to a PassedUse. All times are in microseconds.
 type PassedAnswer struct {
-	Answer ForwardedAnswer `cbor:"1,keyasint"`
-	Busy   bool            `cbor:"2,keyasint,omitempty"` // the device would cost more than Within
-	Wait   int64           `cbor:"3,keyasint,omitempty"` // until the device has done all that it has to do
-	Takes  int64           `cbor:"4,keyasint,omitempty"` // the device, for such a use
-	Width  int             `cbor:"5,keyasint,omitempty"` // operations that the device does at a time
-	Spent  int64           `cbor:"6,keyasint,omitempty"` // by the node, from the request to its answer
+	Answer  ForwardedAnswer `cbor:"1,keyasint"`
+	Busy    bool            `cbor:"2,keyasint,omitempty"` // the device would cost more than Within
+	Wait    int64           `cbor:"3,keyasint,omitempty"` // until the device has done all that it has to do
+	Takes   int64           `cbor:"4,keyasint,omitempty"` // the device, for such a use
+	Width   int             `cbor:"5,keyasint,omitempty"` // operations that the device does at a time
+	Spent   int64           `cbor:"6,keyasint,omitempty"` // by the node, from the request to its answer
+	Overdue int64           `cbor:"7,keyasint,omitempty"` // for so long, the device should have ended what it does
 }
 
 func (a PassedAnswer) load() balance.Load {
-	return balance.Load{Wait: micros(a.Wait), Takes: micros(a.Takes), Width: a.Width}
+	return balance.Load{Wait: micros(a.Wait), Overdue: micros(a.Overdue), Takes: micros(a.Takes), Width: a.Width}
 }
 
 // micros is a time that another node said. It is bounded, so that it can be added to others.
@@ -57,9 +58,43 @@ func (r *Keys) answerPassOn(ctx context.Context, from *fsm.Member, q PassedUse) 
 	a.Takes = max(a.Spent, 1) // 0 means that it is not known
 	if hardware {
 		l := r.loadHere(work)
-		a.Wait, a.Takes, a.Width = l.Wait.Microseconds(), l.Takes.Microseconds(), l.Width
+		a.Wait, a.Overdue, a.Takes, a.Width = l.Wait.Microseconds(), l.Overdue.Microseconds(), l.Takes.Microseconds(), l.Width
 	}
 	return a, nil
+}
+
+// LoadQuestion asks a node what its device has to do. The answer is a PassedAnswer with Wait, Overdue
+// and Width, or an empty one for a software device.
+type LoadQuestion struct {
+	Index uint64 `cbor:"1,keyasint,omitempty"` // as in ForwardedUse
+}
+
+// loadTime bounds a LoadQuestion and its answer.
+const loadTime = time.Second
+
+// askLoad asks a node that gets no uses whether it could do some again. No use waits for the answer.
+func (r *Keys) askLoad(id dkek.NodeID, index uint64) {
+	ctx, cancel := context.WithTimeout(r.node.Ctx, loadTime)
+	defer cancel()
+	var answer PassedAnswer
+	began := time.Now()
+	err := r.node.Call(ctx, id, MethodLoad, LoadQuestion{Index: index}, &answer)
+	r.others.EndAsking(id, answer.load(), time.Since(began), err == nil)
+}
+
+// answerLoad says what this node's device has to do. It waits for the state as a use does, so that a
+// node which would be late with a use is late with this answer too.
+func (r *Keys) answerLoad(ctx context.Context, _ *fsm.Member, q LoadQuestion) (PassedAnswer, error) {
+	ctx, cancel := context.WithTimeout(ctx, loadTime)
+	defer cancel()
+	if err := r.awaitState(ctx, q.Index); err != nil {
+		return PassedAnswer{}, err
+	}
+	if _, _, err := r.node.Fresh(ctx); err != nil || !r.device.Hardware.Load() {
+		return PassedAnswer{}, err
+	}
+	l := r.loadHere(balance.Work{})
+	return PassedAnswer{Wait: l.Wait.Microseconds(), Overdue: l.Overdue.Microseconds(), Width: l.Width}, nil
 }
 
 // workOf returns what a forwarded use means for this node's device.

@@ -22,7 +22,7 @@ import (
 const (
 	// HopSoon is the time within which a healthy node answers over a healthy link. After that, or
 	// after twice the time that a use is expected to take, the next node is asked as well.
-	HopSoon = 100 * time.Millisecond
+	HopSoon = balance.Soon
 	// maxHops is how many nodes may fail to do a use, and how many may refuse it because they have
 	// more to do than was known.
 	maxHops = 4
@@ -143,6 +143,9 @@ func (s *spread) prepare(caller local.Caller, failure error) error {
 	}
 	for _, m := range r.candidates(a) {
 		s.places = append(s.places, &place{member: m, work: a.work(s.use.Verb, s.use.Input, m.ID)})
+		if r.others.BeginAsking(m.ID) {
+			go r.askLoad(m.ID, a.view.Index())
+		}
 	}
 	return nil
 }
@@ -210,11 +213,20 @@ func (s *spread) cheapest() (best *place, load balance.Load, after time.Duration
 // here returns the call of this node's own device.
 func (s *spread) here(p *place) func(context.Context) outcome {
 	return func(ctx context.Context) outcome {
-		o, began := outcome{place: p, used: s.used}, time.Now()
-		o.err = s.keys.useHere(ctx, s.allowed, &s.use, &o.used)
-		o.took = time.Since(began)
-		o.final = o.err != nil && !elsewhere(ctx, o.err)
-		return o
+		ended := make(chan outcome, 1)
+		go func() {
+			o, began := outcome{place: p, used: s.used}, time.Now()
+			o.err = s.keys.useToEnd(ctx, s.allowed, &s.use, &o.used)
+			o.took = time.Since(began)
+			o.final = o.err != nil && !elsewhere(ctx, o.err)
+			ended <- o
+		}()
+		select {
+		case o := <-ended:
+			return o
+		case <-ctx.Done():
+			return outcome{place: p, used: s.used, err: ctx.Err(), final: true}
+		}
 	}
 }
 

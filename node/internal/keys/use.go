@@ -204,8 +204,7 @@ func (r *Keys) newest(ctx context.Context, missing error) (*fsm.View, error) {
 	return view, nil
 }
 
-// useHere does a use in this node's device, and loads the key if necessary. A token gets as many
-// uses as it does at a time.
+// useHere does a use in this node's device. A token gets as many uses as it does at a time.
 func (r *Keys) useHere(ctx context.Context, a *allowed, use *Use, used *Used) (err error) {
 	d := r.device
 	if d.Hardware.Load() {
@@ -215,6 +214,42 @@ func (r *Keys) useHere(ctx context.Context, a *allowed, use *Use, used *Used) (e
 		}
 		defer func() { turn.End(r.howEnded(ctx, err)) }()
 	}
+	return r.operate(ctx, a, use, used)
+}
+
+// useToEnd is useHere for a use that another device may end first. Once it has begun in a token, it keeps
+// its place there until the token answers, or for hopTime after ctx has ended. The token works on it
+// anyway. So the queue knows that a token hangs, and when it answers again.
+func (r *Keys) useToEnd(ctx context.Context, a *allowed, use *Use, used *Used) error {
+	if !r.device.Hardware.Load() {
+		return r.operate(ctx, a, use, used)
+	}
+	turn, err := r.device.Queue.Take(ctx, a.work(use.Verb, use.Input, r.node.ID))
+	if err != nil {
+		return err
+	}
+	how := balance.Failed
+	defer func() { turn.End(how) }()
+	if err := ctx.Err(); err != nil {
+		return err
+	}
+	begun, giveUp := context.WithCancelCause(r.node.Ctx)
+	defer giveUp(nil)
+	defer context.AfterFunc(ctx, func() {
+		if wait.Sleep(begun, hopTime) && r.device.Making.Load() == 0 {
+			giveUp(context.DeadlineExceeded) // which counts as a failure of the token
+		}
+		giveUp(nil)
+	})()
+	if err = r.operate(begun, a, use, used); begun.Err() == nil {
+		how = r.howEnded(begun, err)
+	}
+	return err
+}
+
+// operate does a use in this node's device at once, and loads the key if necessary.
+func (r *Keys) operate(ctx context.Context, a *allowed, use *Use, used *Used) (err error) {
+	d := r.device
 	if use.Verb == fsm.Random {
 		used.Output, err = r.randomHere(ctx, len(use.Input))
 		return err
