@@ -16,7 +16,7 @@ STATICCHECK := honnef.co/go/tools/cmd/staticcheck@v0.8.2
 # programs are built with those of this file. `make test` runs with the former, `make race` with these.
 NEWEST := -modfile=$(CURDIR)/internal/newest/newest.mod
 
-.PHONY: help build build-hardware packages test clients plain hosted etcdraft faults hardware hardware-hosted deps race check modules fuzz bench fire model mutants released rig rig-up rig-down rig-test rig-soak
+.PHONY: help build build-hardware packages test clients plain hosted etcdraft faults hardware hardware-hosted deps race check modules fuzz bench fire model mutants released rig rig-up rig-down rig-test rig-soak rig-speed
 
 help: ## lists what make can do here
 	@awk -F ':.*## ' '/^[a-z-]+:.*## / { \
@@ -185,6 +185,13 @@ rig-test: ## breaks what rig-up has started, once in each way that it knows, und
 
 rig-soak: ## ten minutes of that at random; docker/rig-report.md says what came of it
 	KEYCUSTODIAN_RIG_TIME=10m KEYCUSTODIAN_RIG_REPORT=$(CURDIR)/docker/rig-report.md $(MAKE) rig-test
+
+rig-speed: TAKES ?= 100ms
+rig-speed: ## starts containers whose cards need TAKES (100ms) for a signature, checks how well they share the work, and removes them: five minutes
+	@there=$$(docker ps -aq --filter 'name=^custodian-') && [ -z "$$there" ] || { echo "this needs Docker, and no rig that is up: make rig-down removes one" >&2; exit 1; }
+	@$(MAKE) rig-up DEVICE=smartcard-hsm TAKES=$(TAKES) && \
+		KEYCUSTODIAN_RIG_TAKES=$(TAKES) go test -vet=off -count=1 -timeout 60m -tags rig -run '^TestRigSpeed$$' -v ./cmd/nodectl; \
+		failed=$$?; $(MAKE) rig-down; exit $$failed
 
 rig: deps ## two minutes of that in containers of its own, or in network namespaces where no Docker is; as root
 	@export KEYCUSTODIAN_RIG_TIME=2m; \
