@@ -50,6 +50,17 @@ func TestStrangerIsNotAsked(t *testing.T) {
 	}
 }
 
+// A change that was not sent has a known outcome, although the client has asked the server whether its key
+// follows from a pinned one.
+func TestAChangeThatAStrangerDidNotGetIsNotInDoubt(t *testing.T) {
+	f := start(t, map[string]answer{api.ClusterSuccessions: say(api.Successions{})})
+	c := dial(t, client.Config{Addresses: []string{f.address()}, Members: []string{strings.Repeat("0", 64)}, Cluster: strings.Repeat("1", 32)})
+	_, err := c.Do(t.Context(), api.KeyLabels, api.KeyLabelsRequest{Key: "k"}, nil)
+	if !errors.As(err, new(*client.PinError)) || errors.As(err, new(*client.OutcomeUnknownError)) {
+		t.Errorf("%v", err)
+	}
+}
+
 // Addresses may be written with blanks after their commas, and a comma at the end.
 func TestAddressesWithBlanks(t *testing.T) {
 	f := start(t, map[string]answer{api.WhoAmI: say(api.Identity{})})

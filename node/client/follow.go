@@ -11,6 +11,7 @@ import (
 	"io"
 	"net"
 	"net/http"
+	"net/http/httptrace"
 	"slices"
 
 	"github.com/keycustodian/keycustodian/node/api"
@@ -28,7 +29,7 @@ func (c *Client) follow(ctx context.Context, d *dialer, address string, shown Fi
 		name, _, _ := net.SplitHostPort(address)
 		return stranger.secure(ctx, address, name)
 	}}
-	question, err := http.NewRequestWithContext(ctx, http.MethodGet, "https://"+address+c.routes[api.ClusterSuccessions].Path, nil)
+	question, err := http.NewRequestWithContext(untraced{ctx}, http.MethodGet, "https://"+address+c.routes[api.ClusterSuccessions].Path, nil)
 	if err != nil {
 		return false
 	}
@@ -83,6 +84,19 @@ func (c *Client) FollowKeys(ctx context.Context, known, claimed []api.Endpoint) 
 		}
 	}
 	return followed
+}
+
+// untraced hides the trace of the request for which a connection is being made. Otherwise the
+// connection of another request would count as its own, and a change that was never sent as one
+// that may have been made.
+type untraced struct{ context.Context }
+
+func (u untraced) Value(key any) any {
+	value := u.Context.Value(key)
+	if _, trace := value.(*httptrace.ClientTrace); trace {
+		return nil
+	}
+	return value
 }
 
 // leads reports whether an unbroken chain of steps of one node goes from a pinned key to another
