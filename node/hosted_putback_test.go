@@ -1,6 +1,7 @@
 package node_test
 
 import (
+	"bytes"
 	"errors"
 	"slices"
 	"strings"
@@ -271,6 +272,73 @@ func TestStatusWarnsOfAPutBack(t *testing.T) {
 			if warns(m) {
 				t.Errorf("%s still warns after the cluster has gone on", m.Name)
 			}
+		}
+	})
+}
+
+// The cluster cannot go on from a backup from before it began. Refusals and the status say so, also
+// after a restart, and the later backup that they ask for helps.
+func TestABackupFromBeforeTheClusterIsRefused(t *testing.T) {
+	t.Parallel()
+	synctest.Test(t, func(t *testing.T) {
+		l := startKeys(t, 3, nodetest.Options{Hosted: true})
+		b := browse(t, l.Cluster, l.Operators[0].Key)
+		l.create(l.Leader(), "before", hsm.Ed25519)
+		host := l.Leader().Embedder.Raft
+		snapshot := host.Snapshot()
+		if err := snapshot.Error(); err != nil {
+			t.Fatal(err)
+		}
+		meta, later, err := snapshot.Open()
+		if err != nil {
+			t.Fatal(err)
+		}
+		l.create(l.Leader(), "since", hsm.Ed25519)
+		early := bytes.NewBuffer(make([]byte, 8)) // the host has a section before and after that of the custodians
+		if _, err := node.NewReplica().Snapshot().WriteTo(early); err != nil {
+			t.Fatal(err)
+		}
+		early.Write(make([]byte, 8))
+		earlyMeta := *meta
+		earlyMeta.Size = int64(early.Len())
+		time.Sleep(time.Minute)
+		if err := host.Restore(&earlyMeta, early, time.Minute); err != nil {
+			t.Fatal(err)
+		}
+		time.Sleep(time.Minute)
+		running, restarted := l.Leader(), l.Follower()
+		restarted.Restart()
+		time.Sleep(time.Minute)
+		for _, m := range []*nodetest.Member{running, restarted} {
+			_, planned := m.PlanNewIncarnation(t.Context(), "restored")
+			_, created := m.CreateKey(t.Context(), node.KeySpec{Name: "new", Type: hsm.Ed25519})
+			for _, err := range []error{planned, created} {
+				if err == nil {
+					t.Fatalf("%s does not refuse", m.Name)
+				}
+				said := m.Explain(err).(*api.Error)
+				if said.Code != api.CodeWrongState || !strings.Contains(said.Message+said.Hint, "before the custodians had a cluster") || !strings.Contains(said.Hint, "made after cluster init") {
+					t.Errorf("%s: %#v", m.Name, said)
+				}
+			}
+		}
+		status := read[api.Status](t, b.get(running, "/v1/status"))
+		at := slices.Index(status.Topics, api.TopicRestored)
+		if !status.Node.BackupTooOld || at < 0 || !strings.Contains(status.Warnings[at], "restore a later backup") || strings.Contains(strings.Join(status.Warnings, " "), "go-on") {
+			t.Errorf("too old: %v: %q", status.Node.BackupTooOld, status.Warnings)
+		}
+
+		if err := host.Restore(meta, later, time.Minute); err != nil {
+			t.Fatal(err)
+		}
+		time.Sleep(time.Minute)
+		if read[api.Status](t, b.get(running, "/v1/status")).Node.BackupTooOld {
+			t.Error("the later backup is called too old")
+		}
+		l.goOn(t)
+		time.Sleep(time.Minute)
+		for _, m := range l.Members {
+			l.signs(m, "before")
 		}
 	})
 }

@@ -231,3 +231,25 @@ func TestARemovedNodeRefusesToJoin(t *testing.T) {
 		t.Errorf("%s", answer)
 	}
 }
+
+// A repeated init succeeds, and its answer says that the cluster was there before.
+func TestARepeatedInitSaysSo(t *testing.T) {
+	t.Parallel()
+	path := filepath.Join(t.TempDir(), "s")
+	openOnSocket(t, socketConfig(path, secret.Fixed(secret.Random(secret.KeySize))))
+	public, err := x509.MarshalPKIXPublicKey(ed25519.NewKeyFromSeed(make([]byte, ed25519.SeedSize)).Public())
+	if err != nil {
+		t.Fatal(err)
+	}
+	request, err := json.Marshal(api.InitRequest{Name: "test", Approvals: 1, Operators: []api.OperatorKey{{Name: "alice", Public: public}}})
+	if err != nil {
+		t.Fatal(err)
+	}
+	for _, before := range []bool{false, true} {
+		status, answer := askSocket(t, path, http.MethodPost, "/v1/cluster/init", api.TypeJSON, string(request))
+		var made api.InitResponse
+		if err := json.Unmarshal(answer, &made); err != nil || status/100 != 2 || made.Before != before {
+			t.Errorf("in the cluster before: %v: %d %s, %v", before, status, answer, err)
+		}
+	}
+}

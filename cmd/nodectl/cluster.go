@@ -96,8 +96,15 @@ func beginCluster(ctx context.Context, a *cli.App, request api.InitRequest, out 
 	if err := file.Write(out); err != nil {
 		return err
 	}
-	a.Say("made cluster %s (%s); wrote %s: give operators and clients a copy", made.Cluster.ID, made.Cluster.Name, out)
-	a.Say("next: nodectl cluster token, and on each other node nodectl cluster join; then nodectl dkek create")
+	if made.Before {
+		a.Say("the node was in cluster %s (%s) already, and nothing was changed there; wrote %s: give operators and clients a copy", made.Cluster.ID, made.Cluster.Name, out)
+	} else {
+		a.Say("made cluster %s (%s); wrote %s: give operators and clients a copy", made.Cluster.ID, made.Cluster.Name, out)
+	}
+	if len(made.Cluster.Members) <= 1 || !made.Before {
+		a.Say("next: nodectl cluster token, and on each other node nodectl cluster join; then nodectl dkek create")
+	}
+	made.Before = false // a repeated command prints the same result, also as JSON
 	return a.Show(made, func(w io.Writer) { cli.Row(w, made.Cluster.ID) })
 }
 

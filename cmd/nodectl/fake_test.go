@@ -245,6 +245,9 @@ func (f *fake) clusterHandlers() handlers {
 	return handlers{
 		api.ClusterInit: func(_ api.Who, _, request any) (any, error) {
 			r := request.(*api.InitRequest)
+			if f.set_.Number != 0 && f.lie == "member" {
+				return api.InitResponse{Cluster: f.wire(), Operators: ceremonycmd.SetToWire(f.set_), Before: true}, nil
+			}
 			if f.set_.Number != 0 {
 				return nil, refuse(api.CodeExists, "in a cluster already")
 			}

@@ -7,6 +7,18 @@ import "github.com/keycustodian/keycustodian/node/api"
 // for an unknown code.
 func Of(code api.Code) string { return byCode[code] }
 
+// LaterBackup says what to do if the program around the nodes was restored from a backup that was made before
+// they had a cluster.
+const LaterBackup = "restore the program from a backup that was made after cluster init; only then does nodectl cluster go-on work. " +
+	"Keep the custodians' data folders and devices: a new cluster could not decrypt what the present keys have encrypted"
+
+// Emptied says how a member comes back whose data folder was emptied. nodectl is the command with the address of
+// that node's socket.
+func Emptied(name, nodectl string) string {
+	return "if its data folder was emptied and cannot be put back: nodectl cluster remove " + name + "; then nodectl cluster token, and with that token, on its node: " +
+		nodectl + "cluster join; then nodectl dkek reshare, and nodectl device replace --node " + name
+}
+
 var byCode = map[api.Code]string{
 	api.CodeBadRequest:      "correct the request; nothing was changed",
 	api.CodeNotFound:        "see what exists with the list command, such as nodectl key list",

@@ -54,6 +54,8 @@ type InitResponse struct {
 	Cluster Cluster `json:"cluster"`
 	// Operators is the set that was pinned.
 	Operators OperatorSet `json:"operators"`
+	// Before is true where the node was in this cluster already. Nothing was changed then.
+	Before bool `json:"before,omitempty"`
 }
 
 // JoinRequest makes the node that is asked join a cluster. The token contains a secret, so

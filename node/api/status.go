@@ -123,6 +123,9 @@ type NodeStatus struct {
 	Version string `json:"version"`
 	// Embedded is true where the node runs inside another program than nodectl.
 	Embedded bool `json:"embedded,omitempty"`
+	// BackupTooOld is true where that program was restored from a backup that was made before the
+	// cluster began. The cluster cannot go on from it.
+	BackupTooOld bool `json:"backup_too_old,omitempty"`
 	// Time is the node's clock.
 	Time time.Time `json:"time"`
 	// Applied is the last log index applied.

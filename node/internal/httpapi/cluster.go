@@ -70,11 +70,13 @@ func initCluster(ctx context.Context, a *request, q *api.InitRequest) (api.InitR
 	for _, o := range q.Operators {
 		operators = append(operators, fsm.Operator{Name: o.Name, Public: o.Public})
 	}
-	if err := a.server.whole.Begin(ctx, q.Name, operators, q.Approvals); err != nil && !(errors.Is(err, local.ErrHasCluster) && a.begunSo(q, operators)) {
+	err := a.server.whole.Begin(ctx, q.Name, operators, q.Approvals)
+	before := errors.Is(err, local.ErrHasCluster) && a.begunSo(q, operators)
+	if err != nil && !before {
 		return api.InitResponse{}, err
 	}
 	a.view = a.node.View()
-	return api.InitResponse{Cluster: a.server.cluster(a.view), Operators: a.pinned()}, nil
+	return api.InitResponse{Cluster: a.server.cluster(a.view), Operators: a.pinned(), Before: before}, nil
 }
 
 // begunSo reports whether this node's cluster is as q asks for: then the request is a repeated

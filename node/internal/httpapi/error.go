@@ -43,6 +43,7 @@ func meanings() []meaning {
 		{local.ErrHasCluster, api.CodeExists, hintEmptyFolder},
 		{replog.ErrInitialised, api.CodeExists, hintEmptyFolder},
 		{local.ErrStale, api.CodeStale, "bring the other nodes back, then try again"},
+		{local.ErrBackupTooOld, api.CodeWrongState, hints.LaterBackup},
 		{replog.ErrPutBack, api.CodeWrongState, "keys can be used meanwhile; to go on, at this node: nodectl cluster go-on"},
 		{local.ErrCatchingUp, api.CodeNoQuorum, "try again in a moment"},
 		{local.ErrNoDKEK, api.CodeNoDKEK, hints.Of(api.CodeNoDKEK)},
@@ -144,6 +145,8 @@ func (f *Server) translate(said *api.Error, err error) {
 	switch old := said.Code == api.CodeStale; {
 	case (old || said.Code == api.CodeNoQuorum) && errors.As(err, &led):
 		said.Hint = leadElsewhere(led)
+	case (old || said.Code == api.CodeWrongState) && errors.Is(err, replog.ErrPutBack) && f.node.BackupTooOld():
+		said.Hint = "the backup is from before the custodians had a cluster: " + hints.LaterBackup
 	case old && errors.Is(err, replog.ErrPutBack):
 		said.Hint = "to go on, at this node: nodectl cluster go-on"
 	}

@@ -43,7 +43,7 @@ func (f *Server) statusAsHeard(view *fsm.View, fresh bool) api.Status {
 			s.Leader = leader.ID
 		}
 	}
-	s.HostLog = f.hostLog(view)
+	s.HostLog, s.Node.BackupTooOld = f.hostLog(view), n.BackupTooOld()
 	s.Quorum = s.Quorum && f.hostLeaderTrouble(view, s.HostLog) == nil
 	s.Node.Silent, _ = f.Members.LookedFor()
 	at := newTimes(view)

@@ -54,7 +54,7 @@ var errSilent = errors.New("it is down, or sealed")
 
 // hostWarnings says what an operator should know of the host's log.
 func (f *Server) hostWarnings(w *warnings, view *fsm.View, h *api.HostLog) {
-	if h != nil {
+	if h != nil && !slices.Contains(w.topics, api.TopicRestored) {
 		f.restoredWarning(w, view)
 	}
 	if trouble := f.hostLeaderTrouble(view, h); trouble != nil {

@@ -50,6 +50,7 @@ func (f *Server) warnings(view *fsm.View, s api.Status) warnings {
 		strings.Join(silent, ", "), cmp.Or(f.settings.Socket, "SOCKET"))
 	certificate := f.whole.CertificateTrouble()
 	w.add(api.TopicCertificate, certificate != "", "on this node: the API's certificate %s", certificate)
+	w.add(api.TopicRestored, s.Node.BackupTooOld, "changes are refused: %v. Keep the custodians' data folders and devices", local.ErrBackupTooOld)
 	cluster, ok := view.Cluster()
 	if !ok {
 		return w

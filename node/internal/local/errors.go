@@ -38,6 +38,10 @@ var ErrNothingYet = fmt.Errorf("node: this node has read nothing of its cluster'
 // ErrCatchingUp: there is a leader, but this node does not have all of the cluster's state yet.
 var ErrCatchingUp = errors.New("node: this node has not read all of its cluster's state since it started: wait, it does so by itself")
 
+// ErrBackupTooOld: the program around this node was restored to a state without a cluster.
+var ErrBackupTooOld = errors.New("the host was restored from a backup from before the custodians had a cluster, which has none of their keys: " +
+	"restore a later backup (unless the host left the custodians' section out of a snapshot: correct that first)")
+
 // ErrStarting: the node has not read its identity yet.
 var ErrStarting = fmt.Errorf("%w: it is starting", ErrSealed)
 

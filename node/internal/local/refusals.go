@@ -10,8 +10,10 @@ import (
 
 	"github.com/keycustodian/keycustodian/dkek"
 	"github.com/keycustodian/keycustodian/fsm"
+	"github.com/keycustodian/keycustodian/internal/hints"
 	"github.com/keycustodian/keycustodian/node/api"
 	"github.com/keycustodian/keycustodian/node/internal/replog"
+	"github.com/keycustodian/keycustodian/transport"
 )
 
 // BadRequest refuses what no node would accept.
@@ -59,6 +61,9 @@ func Unanswered(view *fsm.View, id dkek.NodeID, acts bool, err error) error {
 	said := &api.Error{Code: api.CodeUnavailable, Node: name, Message: "does not answer: " + err.Error(), Hint: "start it, or see why it cannot be reached: systemctl status keycustodian on its machine"}
 	if Embedded() {
 		said.Hint = "start the program that it runs in, or see on its machine why it cannot be reached"
+	}
+	if errors.As(err, new(*transport.FingerprintError)) {
+		said.Hint = "a node with another key answers at its address; " + hints.Emptied(name, "nodectl --addr unix:SOCKET ") + "; for other causes see nodectl cluster diagnose"
 	}
 	if by := ReplacedBy(view, id); by != "" {
 		said.Hint = "it was replaced by " + by + ": nodectl cluster remove " + name

@@ -36,6 +36,17 @@ func (n *Node) PutBack() error {
 	return nil
 }
 
+// BackupTooOld reports whether the program around this node was restored to a state without a cluster. No new
+// incarnation can begin from such a state.
+func (n *Node) BackupTooOld() bool {
+	m := n.Joined.Load()
+	if m == nil || n.PutBack() == nil {
+		return false
+	}
+	_, ok := m.State.Machine.State().Cluster() // View may still show the state from before the restore
+	return !ok
+}
+
 // AwaitsState tells whether this node's state may lack what its cluster did before the start.
 func (n *Node) AwaitsState() bool {
 	return (n.Joined.Load() != nil || n.Belongs.Load() != nil) && !n.Contact.Met()

@@ -21,10 +21,7 @@ func PlanIncarnation(ctx context.Context, n *local.Node, pins *approval.Pins, re
 	if err != nil {
 		return nil, operr.Wrap(err, what)
 	}
-	cluster, ok := view.Cluster()
-	if !ok {
-		return nil, operr.Wrap(errors.New("the backup is from before the custodians had a cluster, so it has none of their keys: restore a later backup of the host, and then repeat this. A new cluster, with empty data folders and devices, could not decrypt what the present keys have encrypted"), what)
-	}
+	cluster, _ := view.Cluster()
 	if pinned := pins.Set(); pinned.Number > cluster.Operators.Number {
 		return nil, operr.Wrap(fmt.Errorf("the host was put back to operator set %d, and set %d is in force here: those who were removed since would approve again: restore the host from a later backup", cluster.Operators.Number, pinned.Number), what)
 	}
@@ -74,7 +71,7 @@ func BeginIncarnation(ctx context.Context, n *local.Node, pins *approval.Pins, p
 	return nil
 }
 
-// wasPutBack returns the state that the host's log was put back to.
+// wasPutBack returns the state that the host's log was put back to. It fails if that state has no cluster.
 func wasPutBack(ctx context.Context, n *local.Node) (*fsm.View, *hostlog.HostRestoredError, error) {
 	m := n.Joined.Load()
 	if m == nil {
@@ -84,5 +81,9 @@ func wasPutBack(ctx context.Context, n *local.Node) (*fsm.View, *hostlog.HostRes
 	if _, err := m.Log.ReadBarrier(ctx); !errors.As(err, &back) {
 		return nil, nil, errors.Join(&fsm.Error{Code: fsm.WrongState, Message: "this node has not seen that a host was put back: ask one that refuses changes for that"}, err)
 	}
-	return m.State.Machine.State(), back, nil
+	view := m.State.Machine.State()
+	if _, ok := view.Cluster(); !ok {
+		return nil, nil, local.ErrBackupTooOld
+	}
+	return view, back, nil
 }

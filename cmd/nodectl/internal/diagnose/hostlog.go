@@ -5,6 +5,7 @@ import (
 	"strings"
 
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/localdevice"
+	"github.com/keycustodian/keycustodian/internal/hints"
 	"github.com/keycustodian/keycustodian/node/api"
 )
 
@@ -24,7 +25,10 @@ func (p *subject) restored() bool {
 
 // findRestored reports such members together: one command mends all of them.
 func (e *examination) findRestored() {
-	if names := e.names((*subject).restored); len(names) > 0 {
+	if names := e.names(func(p *subject) bool { return p.speaks() && p.self.status.Node.BackupTooOld }); len(names) > 0 {
+		e.found(localdevice.Broken, "", "restored", "the program around the nodes was restored from a backup from before the custodians had a cluster, as "+strings.Join(names, ", ")+
+			" noticed: changes are refused, and the cluster cannot go on from that backup", hints.LaterBackup+"; see "+afterRestore)
+	} else if names := e.names((*subject).restored); len(names) > 0 {
 		e.found(localdevice.Broken, "", "restored", "the program around the nodes was restored from a backup, as "+strings.Join(names, ", ")+" noticed: changes are refused",
 			"at "+names[0]+": "+atSocket+"cluster go-on; see "+afterRestore)
 	}

@@ -12,6 +12,7 @@ import (
 
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/localdevice"
 	"github.com/keycustodian/keycustodian/node/api"
+	"github.com/keycustodian/keycustodian/node/client"
 )
 
 // ward3 returns the answers of three healthy nodes.
@@ -355,5 +356,46 @@ func TestAdviceForDevices(t *testing.T) {
 				t.Errorf("%+v does not advise %q", causes, test.want)
 			}
 		})
+	}
+}
+
+// The cluster cannot go on from a backup from before it began, so the finding asks for a later one.
+func TestDiagnoseAsksForALaterBackup(t *testing.T) {
+	heard := ward3()
+	for _, w := range heard[1:] {
+		w.status.Node.BackupTooOld = true
+		w.status.Warnings, w.status.Topics = []string{"too old"}, []api.Topic{api.TopicRestored}
+	}
+	causes := diagnose("ours", heard)
+	if len(causes) != 1 || !strings.Contains(causes[0].What, "before the custodians had a cluster, as b, c noticed") || !strings.HasPrefix(causes[0].Mend, "restore the program from a backup that was made after") {
+		t.Errorf("%+v", causes)
+	}
+}
+
+// A node that starts with an empty data folder has another key. Nobody is told to remove a member that
+// the others reach, or to begin a second cluster.
+func TestDiagnoseNamesAnEmptiedDataFolder(t *testing.T) {
+	for _, reached := range []bool{false, true} {
+		heard := ward3()
+		heard[2].fails(&client.PinError{Address: "x"})
+		want := 0
+		if !reached {
+			heard[0].misses(2)
+			heard[1].misses(2)
+			socket := &Witness{Endpoint: api.Endpoint{Name: "c", Address: "unix:/c"}, status: &api.Status{Node: api.NodeStatus{Name: "c", State: api.StateOpen}}}
+			heard, want = append(heard, socket), 2
+		}
+		causes, got := diagnose("ours", heard), 0
+		for _, c := range causes {
+			if strings.Contains(c.Mend, "data folder was emptied") && strings.Contains(c.Mend, "nodectl cluster remove c;") && strings.Contains(c.Mend, "cluster join") {
+				got++
+			}
+			if strings.Contains(c.Mend, "cluster init") {
+				t.Errorf("a second cluster is advised: %+v", c)
+			}
+		}
+		if got != want {
+			t.Errorf("others reach it: %v: %+v", reached, causes)
+		}
 	}
 }

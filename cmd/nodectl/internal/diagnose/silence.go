@@ -15,6 +15,7 @@ import (
 
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/cli"
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/localdevice"
+	"github.com/keycustodian/keycustodian/internal/hints"
 	"github.com/keycustodian/keycustodian/node/api"
 	"github.com/keycustodian/keycustodian/node/client"
 )
@@ -26,6 +27,12 @@ type silence struct {
 	Mend  string
 }
 
+// The causes for which another key than a member's answers at its address.
+const (
+	ifRotated    = "if its key was rotated: nodectl cluster refresh"
+	elseStranger = "else another host has its address, or it is in another cluster"
+)
+
 func (w *Witness) Silence() silence {
 	var stranger *client.PinError
 	var said *api.Error
@@ -33,8 +40,7 @@ func (w *Witness) Silence() silence {
 	var plain tls.RecordHeaderError
 	switch {
 	case errors.As(w.Err, &stranger):
-		return silence{"another key than the members' answers at " + w.Address, "",
-			"if its key was rotated: nodectl cluster refresh; else another host has its address, or it is in another cluster"}
+		return silence{"another key than the members' answers at " + w.Address, "", ifRotated + "; " + elseStranger}
 	case errors.As(w.Err, &said):
 		return silence{fmt.Sprintf("%s answers with an error: %s", w.Address, api.Plain(said.Message)), "", said.Hint}
 	case errors.As(w.Err, &unnamed):
@@ -79,12 +85,20 @@ func connects(address string) bool {
 
 // silenceOf returns what was seen at the addresses of a member that gives no answer.
 func (e *examination) silenceOf(m api.Member) silence {
-	for _, w := range e.heard {
-		if w.Err != nil && (w.ID == m.ID || w.Address == m.APIAddress || w.Address == m.Address) {
-			return w.Silence()
-		}
+	if w := e.failureOf(m); w != nil {
+		return w.Silence()
 	}
 	return silence{"its address is not known", "", "give it with --addr"}
+}
+
+// failureOf returns the first failed attempt to ask a member, or nil.
+func (e *examination) failureOf(m api.Member) *Witness {
+	for _, w := range e.heard {
+		if w.Err != nil && (w.ID == m.ID || w.Address == m.APIAddress || w.Address == m.Address) {
+			return w
+		}
+	}
+	return nil
 }
 
 // findSilent reports the members that give no answer here, and whether other members reach
@@ -117,6 +131,9 @@ func (e *examination) findSilent() {
 		if len(p.not) > 0 {
 			what += fmt.Sprintf("; nor does it answer %s%s", strings.Join(p.not, ", "), since(p.mute))
 		}
+		if w := e.failureOf(p.Member); w != nil && errors.As(w.Err, new(*client.PinError)) { // only here: a member that others reach has its data
+			mend = ifRotated + "; " + hints.Emptied(p.Name, atSocket) + "; " + elseStranger
+		}
 		e.found(localdevice.Broken, p.Name, "node", what, mend)
 	}
 }
@@ -145,6 +162,8 @@ func (e *examination) findStrange() {
 	for _, w := range e.outside {
 		switch id := w.status.Cluster.ID; {
 		case !first(e.outside, w):
+		case id == "" && slices.ContainsFunc(e.members, func(p subject) bool { return p.Name == w.Name && len(p.not) > 0 && len(p.seen) == 0 && p.self == nil }):
+			e.found(localdevice.Broken, w.Name, "cluster", "it is in no cluster, and has the name of a member that does not answer", hints.Emptied(w.Name, atSocket))
 		case id == "":
 			e.found(localdevice.Broken, w.Name, "cluster", "it is in no cluster", "on that node: "+atSocket+"cluster init to begin one, or cluster join with a token of an existing one")
 		default:
