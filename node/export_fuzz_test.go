@@ -45,6 +45,7 @@ func PeerMethods() map[string][]any {
 		},
 		approval.MethodPinned:   {approval.PinnedQuestion{Name: "k", Marks: []dkek.Hash{{1}}}, approval.PinnedQuestion{Index: 1 << 63}},
 		audit.MethodRecords:     {audit.Range{First: 1, Last: 250}, audit.Range{First: 1<<64 - 1, Last: 1<<64 - 1}},
+		keys.MethodLoad:         {keys.LoadQuestion{}, keys.LoadQuestion{Index: 1 << 63}},
 		backup.Method:           {local.Nothing{}},
 		httpapi.MethodDevice:    {local.Nothing{}},
 		limit.MethodTake:        {limit.Take{Quotas: []limit.Quota{{Count: 2, Seconds: 60}}, Uses: 1, Digest: make([]byte, 32)}},

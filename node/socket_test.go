@@ -194,6 +194,14 @@ func TestAStaleTokenIsCalledSo(t *testing.T) {
 	if said.Code != api.CodeExpired || !strings.Contains(said.Message, "the token is stale: ") || !strings.Contains(said.Message, "127.0.0.1:7400 holds the key") || !strings.Contains(said.Hint, "cluster token") {
 		t.Errorf("%+v", said)
 	}
+	text, err = (&api.JoinToken{Cluster: [16]byte{1}, Address: "127.0.0.1:7401", Fingerprint: [32]byte{2}, Govern: 1}).Text()
+	if err != nil {
+		t.Fatal(err)
+	}
+	_, answer = askSocket(t, path, http.MethodPost, "/v1/cluster/join", api.TypeJSON, `{"token":"`+text+`"}`)
+	if err := json.Unmarshal(answer, &said); err != nil || !strings.Contains(said.Hint, "cluster token --via") {
+		t.Errorf("the member is gone: %+v, %v", said, err)
+	}
 }
 
 // A node that was removed does not say that it is a member already.
@@ -221,5 +229,27 @@ func TestARemovedNodeRefusesToJoin(t *testing.T) {
 	}
 	if said.Code != api.CodeWrongState || !strings.Contains(said.Message, "was removed") || !strings.Contains(said.Message, "move its data folder away") {
 		t.Errorf("%s", answer)
+	}
+}
+
+// A repeated init succeeds, and its answer says that the cluster was there before.
+func TestARepeatedInitSaysSo(t *testing.T) {
+	t.Parallel()
+	path := filepath.Join(t.TempDir(), "s")
+	openOnSocket(t, socketConfig(path, secret.Fixed(secret.Random(secret.KeySize))))
+	public, err := x509.MarshalPKIXPublicKey(ed25519.NewKeyFromSeed(make([]byte, ed25519.SeedSize)).Public())
+	if err != nil {
+		t.Fatal(err)
+	}
+	request, err := json.Marshal(api.InitRequest{Name: "test", Approvals: 1, Operators: []api.OperatorKey{{Name: "alice", Public: public}}})
+	if err != nil {
+		t.Fatal(err)
+	}
+	for _, before := range []bool{false, true} {
+		status, answer := askSocket(t, path, http.MethodPost, "/v1/cluster/init", api.TypeJSON, string(request))
+		var made api.InitResponse
+		if err := json.Unmarshal(answer, &made); err != nil || status/100 != 2 || made.Before != before {
+			t.Errorf("in the cluster before: %v: %d %s, %v", before, status, answer, err)
+		}
 	}
 }

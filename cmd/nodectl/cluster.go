@@ -96,8 +96,15 @@ func beginCluster(ctx context.Context, a *cli.App, request api.InitRequest, out 
 	if err := file.Write(out); err != nil {
 		return err
 	}
-	a.Say("made cluster %s (%s); wrote %s: give operators and clients a copy", made.Cluster.ID, made.Cluster.Name, out)
-	a.Say("next: nodectl cluster token, and on each other node nodectl cluster join; then nodectl dkek create")
+	if made.Before {
+		a.Say("the node was in cluster %s (%s) already, and nothing was changed there; wrote %s: give operators and clients a copy", made.Cluster.ID, made.Cluster.Name, out)
+	} else {
+		a.Say("made cluster %s (%s); wrote %s: give operators and clients a copy", made.Cluster.ID, made.Cluster.Name, out)
+	}
+	if len(made.Cluster.Members) <= 1 || !made.Before {
+		a.Say("next: nodectl cluster token, and on each other node nodectl cluster join; then nodectl dkek create")
+	}
+	made.Before = false // a repeated command prints the same result, also as JSON
 	return a.Show(made, func(w io.Writer) { cli.Row(w, made.Cluster.ID) })
 }
 
@@ -236,10 +243,9 @@ connections once. The node keeps the former key until every member knows the new
 one, and cannot rotate again before that. Refused while a ceremony involves the
 node.
 
-Cluster files and join tokens that name the former fingerprint are out of date:
-run nodectl cluster refresh for each cluster file, and make new tokens. Clients
-follow a node from a former key to its new one, also after several rotations.
-Rotate one node at a time.`,
+Join tokens that name the former fingerprint are out of date: make new ones.
+Clients and cluster files follow a node from a former key to its new one, also
+after several rotations. Rotate one node at a time.`,
 		Example: `  nodectl --addr unix:/run/keycustodian/socket cluster rotate-key`,
 		RunE: func(c *cobra.Command, _ []string) error {
 			ctx, cancel := a.Context(c)

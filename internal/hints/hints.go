@@ -7,11 +7,23 @@ import "github.com/keycustodian/keycustodian/node/api"
 // for an unknown code.
 func Of(code api.Code) string { return byCode[code] }
 
+// LaterBackup says what to do if the program around the nodes was restored from a backup that was made before
+// they had a cluster.
+const LaterBackup = "restore the program from a backup that was made after cluster init; only then does nodectl cluster go-on work. " +
+	"Keep the custodians' data folders and devices: a new cluster could not decrypt what the present keys have encrypted"
+
+// Emptied says how a member comes back whose data folder was emptied. nodectl is the command with the address of
+// that node's socket.
+func Emptied(name, nodectl string) string {
+	return "if its data folder was emptied and cannot be put back: nodectl cluster remove " + name + "; then nodectl cluster token, and with that token, on its node: " +
+		nodectl + "cluster join; then nodectl dkek reshare, and nodectl device replace --node " + name
+}
+
 var byCode = map[api.Code]string{
 	api.CodeBadRequest:      "correct the request; nothing was changed",
 	api.CodeNotFound:        "see what exists with the list command, such as nodectl key list",
 	api.CodeExists:          "choose another name, address or key: one that was used before is never used again",
-	api.CodeNotAllowed:      "the caller's rights, the key's type or usage, or the cluster's policy forbid it: see nodectl client list and nodectl key show",
+	api.CodeNotAllowed:      "the caller's rights, the key's type or usage, or the cluster's policy forbid it: an operator sees them with nodectl client list and nodectl key show, and gives rights with nodectl client add",
 	api.CodeConflict:        "something changed meanwhile: look at it again, then repeat the command without --request-id",
 	api.CodeExpired:         "start again; if it should not have expired yet, look for a wrong clock with nodectl cluster status",
 	api.CodeTooMany:         "a limit is reached: remove what is not needed",

@@ -4,7 +4,9 @@ import (
 	"context"
 	"encoding/hex"
 	"errors"
+	"net"
 	"strings"
+	"syscall"
 	"time"
 
 	"github.com/keycustodian/keycustodian/dkek"
@@ -68,11 +70,13 @@ func initCluster(ctx context.Context, a *request, q *api.InitRequest) (api.InitR
 	for _, o := range q.Operators {
 		operators = append(operators, fsm.Operator{Name: o.Name, Public: o.Public})
 	}
-	if err := a.server.whole.Begin(ctx, q.Name, operators, q.Approvals); err != nil && !(errors.Is(err, local.ErrHasCluster) && a.begunSo(q, operators)) {
+	err := a.server.whole.Begin(ctx, q.Name, operators, q.Approvals)
+	before := errors.Is(err, local.ErrHasCluster) && a.begunSo(q, operators)
+	if err != nil && !before {
 		return api.InitResponse{}, err
 	}
 	a.view = a.node.View()
-	return api.InitResponse{Cluster: a.server.cluster(a.view), Operators: a.pinned()}, nil
+	return api.InitResponse{Cluster: a.server.cluster(a.view), Operators: a.pinned(), Before: before}, nil
 }
 
 // begunSo reports whether this node's cluster is as q asks for: then the request is a repeated
@@ -104,6 +108,10 @@ func joinCluster(ctx context.Context, a *request, q *api.JoinRequest) (api.JoinR
 	if errors.As(err, &other) {
 		return api.JoinResponse{}, &api.Error{Code: api.CodeExpired, Message: "the token is stale: " + err.Error(),
 			Hint: "the member's key was rotated after the token was made, or another node has its address: make another with nodectl cluster token"}
+	}
+	if dial := new(net.OpError); ctx.Err() == nil && (errors.Is(err, syscall.ECONNREFUSED) || errors.As(err, &dial) && dial.Op == "dial") {
+		return api.JoinResponse{}, &api.Error{Code: api.CodeInternal, Message: err.Error(),
+			Hint: "the member that the token names cannot be reached from here: if it is down, was removed or has moved, make another token with nodectl cluster token --via NODE"}
 	}
 	if errors.Is(err, replog.ErrRemoved) { // the error says how the node can join again
 		return api.JoinResponse{}, &api.Error{Code: api.CodeWrongState, Message: err.Error()}

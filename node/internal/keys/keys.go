@@ -53,6 +53,7 @@ func (r *Keys) Start() {
 	local.Handle(r.node, MethodUse, r.answerUse)
 	local.Handle(r.node, MethodPassOn, r.answerPassOn)
 	r.Limits.Start()
+	local.Handle(r.node, MethodLoad, r.answerLoad)
 	r.node.Run(r.node.KeepContact)
 	r.node.Run(func(ctx context.Context) { r.Uses.keep(ctx, r.device.Sample) })
 }
