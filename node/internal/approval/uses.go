@@ -13,7 +13,7 @@ import (
 
 // usesFolder has a file EXPIRY-HASH for each approval of a number of uses that this node has acted
 // on. It has the [fsm.UseInput.Sum] of each input.
-const usesFolder = "uses"
+const usesFolder = "approved"
 
 // Approved checks that a ceremony about a key is approved as the key's rule demands, by operators
 // that this node has pinned, and has not expired by this node's own clock. rule is that of [Rules.Of].
