@@ -199,7 +199,12 @@ func TestASinkIsFilledFromAnotherMember(t *testing.T) {
 				time.Sleep(time.Second) // it writes its first audit file
 			}
 		}
-		sink := withSink(l, l.Add())
+		later := l.Add()
+		time.Sleep(5 * time.Second)
+		if err := errors.Join(later.TakeSnapshot(), later.RemoveFileForTest("audit/000000000000")); err != nil { // as if it had begun with a snapshot
+			t.Fatal(err)
+		}
+		sink := withSink(l, later)
 		time.Sleep(11 * time.Second)
 		verifySinks(t, sink)
 	})

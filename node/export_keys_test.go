@@ -25,6 +25,9 @@ func (n *Node) LoginForTest(ctx context.Context) error { return n.device.Login(c
 
 func (n *Node) FileForTest(name string) ([]byte, error) { return n.local.Files.Read(name) }
 
+// RemoveFileForTest removes a file from the data folder.
+func (n *Node) RemoveFileForTest(name string) error { return n.local.Files.Remove(name) }
+
 func (n *Node) CreateAsForTest(ctx context.Context, caller Caller, spec KeySpec) (KeyInfo, error) {
 	if err := n.keys.Create(ctx, local.Caller(caller), keys.Spec(spec)); err != nil {
 		return KeyInfo{}, err
