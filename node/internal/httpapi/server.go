@@ -192,8 +192,8 @@ func (f *Server) heads(w http.ResponseWriter, age float64) {
 	w.Header().Set(api.HeaderStateAge, strconv.FormatFloat(age, 'f', -1, 64))
 }
 
-// stateAge is the age for the header: 0 for a linearizable answer, -1 if there never was a
-// state.
+// stateAge is the age for the header: 0 for a linearizable answer and for no other, -1 if there
+// never was a state.
 func (f *Server) stateAge(fresh bool) float64 {
 	if fresh {
 		return 0
@@ -202,7 +202,7 @@ func (f *Server) stateAge(fresh bool) float64 {
 	if !ok {
 		return -1
 	}
-	return float64(age.Milliseconds()) / 1000
+	return float64(max(age.Milliseconds(), 1)) / 1000
 }
 
 // Open gives the API the parts that a node has once it is unsealed.
