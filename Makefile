@@ -62,7 +62,7 @@ clients: ## builds them and tests with them, and with libraries that have a modu
 # The parts of `make test` run side by side, as each one mostly waits: for elections, for
 # processes, for pcscd.
 plain: deps ## the tests of a build without tags
-	go test -vet=off -parallel 4 -timeout 30m ./...
+	go test -vet=off -parallel 4 -timeout 60m ./...
 
 hardware-hosted: # one after the other: the tests of nodes are compiled by `make plain` meanwhile
 	$(MAKE) --no-print-directory hardware

@@ -12,6 +12,7 @@ import (
 	"net/url"
 	"path/filepath"
 	"testing"
+	"time"
 
 	"github.com/keycustodian/keycustodian/node/agent"
 	"github.com/keycustodian/keycustodian/node/agent/kms"
@@ -115,7 +116,11 @@ func (a *apiserver) call(method string, values ...string) (fields [4]string, err
 // names fails the test unless the plugin is healthy and uses this version.
 func (a *apiserver) names(want string) {
 	a.t.Helper()
-	if got, err := a.call("Status"); err != nil || got != [4]string{"v2", "ok", want} {
+	got, err := a.call("Status")
+	for end := time.Now().Add(time.Minute); got[1] == "the custodians did not answer in time" && time.Now().Before(end); {
+		got, err = a.call("Status") // a busy machine exceeds the plugin's limit
+	}
+	if err != nil || got != [4]string{"v2", "ok", want} {
 		a.t.Errorf("status: %q, %v; want %s", got, err, want)
 	}
 }
