@@ -249,7 +249,13 @@ func TestNoDrillThatCannotSucceed(t *testing.T) {
 		l.drills(0)
 		holder.Start()
 		l.pass(0)
-		l.drills(1)
+		opened := l.drills(1)
+
+		m.Crash()
+		l.pass(0)
+		l.status(other, "nodectl ceremony deny "+opened.ID.String())
+		l.Approve(opened.ID, 1)
+		l.status(other, "waits for node-0, which does not answer")
 	})
 }
 

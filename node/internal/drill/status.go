@@ -20,6 +20,10 @@ func (d *Drills) Status(view *fsm.View) (shown api.Drills, warning string) {
 	every, nodes, troubles := d.scheduled(view)
 	shown.EverySeconds, shown.Nodes = int64(every/time.Second), nodes
 	row, scheduled := openDrill(view)
+	if scheduled && !d.node.Reachable(row.Recipients[0]) {
+		return shown, fmt.Sprintf("the scheduled drill waits for %s, which does not answer: start it, or end the drill (nodectl ceremony deny %s) and run one at another node: nodectl dkek drill --node NODE",
+			local.MemberName(view, row.Recipients[0]), row.ID)
+	}
 	if scheduled && row.Approved == 0 {
 		cluster, _ := view.Cluster()
 		shown.Waiting = row.ID.String()
