@@ -113,6 +113,7 @@ func (s *Sinks) load() progressFile {
 	if err != nil {
 		s.node.Logger.Warn("audit: it is not known how far the sinks have come, so they get all changes again", "reason", err)
 	}
+	s.inheritUnsent(&former)
 	var lacked uint64
 	for _, o := range s.outlets {
 		lacked = max(lacked, former.Sinks[o.ID].Unsent)
@@ -134,6 +135,26 @@ func (s *Sinks) load() progressFile {
 	}
 	s.dropDelivered()
 	return former
+}
+
+// inheritUnsent gives each new sink the records of uses that a sink lacked which is gone: its address
+// may have been corrected.
+func (s *Sinks) inheritUnsent(former *progressFile) {
+	var orphans uint64
+	for id, p := range former.Sinks {
+		if !slices.ContainsFunc(s.outlets, func(o *outlet) bool { return o.ID == id }) {
+			orphans = max(orphans, p.Unsent)
+		}
+	}
+	taken := orphans == 0
+	for _, o := range s.outlets {
+		if _, known := former.Sinks[o.ID]; !known && orphans > 0 {
+			former.Sinks[o.ID], taken = progress{Unsent: orphans}, true
+		}
+	}
+	if !taken {
+		s.node.Logger.Warn("audit: a sink was removed before it had all records of uses", "records", orphans)
+	}
 }
 
 func (s *Sinks) readProgress() (progressFile, error) {

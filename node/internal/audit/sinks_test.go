@@ -103,6 +103,7 @@ type lab struct {
 	t        *testing.T
 	store    store
 	required bool
+	id       string // of the sink
 	files    datadir.Memory
 	others   []member
 	changed  wait.Signal
@@ -111,7 +112,7 @@ type lab struct {
 }
 
 func newLab(t *testing.T, required bool) *lab {
-	l := &lab{t: t, required: required, state: chain{incarnation: 1}}
+	l := &lab{t: t, required: required, id: "1", state: chain{incarnation: 1}}
 	l.open()
 	t.Cleanup(l.close)
 	return l
@@ -120,7 +121,7 @@ func newLab(t *testing.T, required bool) *lab {
 func (l *lab) open() {
 	n := local.New("a", "", "", slog.New(slog.DiscardHandler), time.Now)
 	n.Files = &l.files
-	l.Sinks = NewSinks(n, []*auditsink.Sink{{Destination: &l.store, Name: "store", ID: "1", Required: l.required}})
+	l.Sinks = NewSinks(n, []*auditsink.Sink{{Destination: &l.store, Name: "store", ID: l.id, Required: l.required}})
 	n.Audit = l.Sinks
 	l.start(source{changed: l.changed.Next, members: func() []member { return l.others }, behind: func() bool { return false }, state: func() history {
 		l.stateMu.Lock()
@@ -237,6 +238,22 @@ func TestABestEffortSinkCatchesUp(t *testing.T) {
 		if lines, _ := l.store.count(); lines != 1203+3+3+1 {
 			t.Errorf("%d lines", lines)
 		}
+	})
+}
+
+// A sink whose address is corrected gets the uses that waited for the wrong one.
+func TestACorrectedSinkGetsWhatWaited(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		l := newLab(t, false)
+		l.store.set(true, 0)
+		if err := l.use(); err != nil {
+			t.Fatal(err)
+		}
+		l.close()
+		l.id = "2"
+		l.store.set(false, 0)
+		l.open()
+		l.complete(0)
 	})
 }
 
