@@ -193,6 +193,9 @@ func (v *Verifier) noteEnds() {
 	for _, c := range v.report.Chains {
 		open[c.Kind] = open[c.Kind] || c.Anchored < c.Last
 	}
+	if _, some := open[KindUse]; !some {
+		v.report.Notes = append(v.report.Notes, "the files have no record of uses, not even of a node's start: the file of a sink always has one")
+	}
 	if open[KindChange] {
 		v.report.Notes = append(v.report.Notes, "not proven for changes after the last anchored one: that no end is cut off, and that nobody rewrote records with new hashes. Anchor them with the head that nodectl audit -o json shows")
 	}

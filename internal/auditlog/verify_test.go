@@ -191,7 +191,7 @@ func TestFilesAsTheyAreSaved(t *testing.T) {
 		"own files":       {strings.Join(own[:3], ""), text(c[3:])},
 	} {
 		r := verify(t, head(c[5]), files...)
-		if r.ProblemCount != 0 || len(r.Notes) != 0 || len(r.Chains) != 1 || r.Chains[0].First != 1 || r.Chains[0].Anchored != 6 {
+		if r.ProblemCount != 0 || len(r.Notes) != 1 || !strings.Contains(r.Notes[0], "no record of uses") || len(r.Chains) != 1 || r.Chains[0].First != 1 || r.Chains[0].Anchored != 6 {
 			t.Errorf("%s: %+v", name, r)
 		}
 	}
