@@ -132,7 +132,7 @@ func checkHost(u *url.URL) error {
 	if u.Hostname() == "" {
 		return fmt.Errorf("it names no host: want %s://HOST", u.Scheme)
 	}
-	if port, err := strconv.ParseUint(u.Port(), 10, 16); u.Port() != "" && (err != nil || port == 0) {
+	if port, err := strconv.ParseUint(u.Port(), 10, 16); u.Port() != "" && (err != nil || port == 0) || strings.HasSuffix(u.Host, ":") {
 		return errors.New("its port is not a number from 1 to 65535")
 	}
 	return nil

@@ -78,6 +78,7 @@ func TestURLs(t *testing.T) {
 		"syslog://h.example":                               "syslog+tls://HOST for another one",
 		"syslog+udp://h.example":                           "cannot be required",
 		"syslog+tcp://h.example#ca=/ca.pem":                "an option is unknown: it takes facility",
+		"https://h.example:/in":                            "its port",
 		"syslog+tcp://h.example:70000":                     "its port",
 		"syslog+tls://h.example?ca=/ca.pem":                "follow #",
 		"syslog+tls://h.example#cert=/c.pem":               "go together",
