@@ -27,6 +27,8 @@ type Ceremony struct {
 	Kind string `json:"kind"`
 	// Key is the name of the key that it is about, if any.
 	Key string `json:"key,omitempty"`
+	// Action is what a key-use permits: "sign", "decrypt", "derive", "mac", "enable" or "delete".
+	Action string `json:"action,omitempty"`
 	// State is "open", "approved", "done" or "failed".
 	State string `json:"state"`
 	// Outcome says how it ended: "success", "unproven", "failed", "denied",

@@ -154,6 +154,9 @@ func (f *Server) ceremonyToWire(view *fsm.View, c *fsm.Ceremony, at *times) api.
 		return wire // the state took it, so it parses
 	}
 	wire.Reason, wire.Key = open.Reason, open.KeyName()
+	if open.Use != nil {
+		wire.Action = string(open.Use.Action)
+	}
 	set := setNumbered(view, open.Govern.Number)
 	wire.Needed = view.Needed(c, open, set)
 	for _, approval := range c.Approvals {

@@ -9,6 +9,7 @@ import (
 	"errors"
 	"fmt"
 	"io"
+	"strings"
 	"time"
 
 	"github.com/spf13/cobra"
@@ -224,7 +225,7 @@ func ceremonyList(a *cli.App) *cobra.Command {
 				cli.Row(w, "ID", "KIND", "STATE", "APPROVALS", "EXPIRES", "REASON")
 				for _, l := range list.Ceremonies {
 					if l.Kind == fsm.CeremonyKeyUse.String() || l.Kind == fsm.CeremonyKeyRule.String() {
-						l.Reason = l.Key + ": " + l.Reason
+						l.Reason = strings.TrimSpace(l.Action+" "+l.Key) + ": " + l.Reason
 					}
 					cli.Row(w, l.ID, l.Kind, cli.StateOf(l), fmt.Sprintf("%d/%d", len(l.Approvals), l.Needed), cli.When(l.ExpiresAt), l.Reason)
 				}

@@ -6,6 +6,9 @@ import { known } from "./picture.js";
 
 export const ended = (c) => c.state === "done" || c.state === "failed";
 
+// kindOf says what a ceremony is for, with the key if it is about one.
+export const kindOf = (c) => [c.kind, c.action, c.key].filter(Boolean).join(" ");
+
 // stepOf says how far a ceremony is.
 export function stepOf(c) {
   if (c.state === "open") return badge("warn", `${c.approvals?.length ?? 0} of ${count(c.needed, "approval")}`);
@@ -17,7 +20,7 @@ export function stepOf(c) {
 const row = (c) => [
   c.id,
   button(h("code", {}, c.id.slice(0, 8)), "review", c.id, { class: "link", "aria-label": `Review ${c.kind} ${c.id.slice(0, 8)}` }),
-  c.kind, stepOf(c), h("bdi", {}, c.reason), c.opened_by, when(c.opened_at),
+  kindOf(c), stepOf(c), h("bdi", {}, c.reason), c.opened_by, when(c.opened_at),
 ];
 
 export const lookAtCeremonies = watch({

@@ -1,7 +1,7 @@
 // The overview: the main figures, open ceremonies, and the findings of the diagnosis.
 
 import { ask, watch } from "./api.js";
-import { stepOf } from "./ceremonies.js";
+import { kindOf, stepOf } from "./ceremonies.js";
 import { $, badge, button, clock, count, h, problem, show } from "./dom.js";
 import { drawPicture } from "./picture.js";
 
@@ -36,7 +36,7 @@ function keys({ keys: k }) {
 
 const openCeremony = (c) =>
   h("div", { class: "notice attention", "data-key": c.id },
-    h("p", {}, h("strong", {}, c.kind), " ", stepOf(c), c.reason && h("span", { class: "quiet" }, " · ", h("bdi", {}, c.reason))),
+    h("p", {}, h("strong", {}, kindOf(c)), " ", stepOf(c), c.reason && h("span", { class: "quiet" }, " · ", h("bdi", {}, c.reason))),
     button("Review", "review", c.id, { "aria-label": `Review ${c.kind} ${c.id.slice(0, 8)}` }));
 
 let diagnosedFor; // what the last status said of things that the findings depend on
