@@ -74,14 +74,16 @@ func (g *guard) address() string { return g.origin() + "/#secret=" + g.ticket }
 // exchange gives a token for the ticket, once.
 func (g *guard) exchange(ticket string) (token string, ok bool) {
 	g.mu.Lock()
-	defer g.mu.Unlock()
 	if !same(ticket, g.ticket) {
+		g.mu.Unlock()
 		return "", false
 	}
 	g.ticket = rand.Text()
 	token = rand.Text()
 	g.tokens = append(g.tokens[max(0, len(g.tokens)+1-maxTabs):], token)
-	g.used(g.address())
+	next := g.address()
+	g.mu.Unlock()
+	g.used(next) // it prints, which may block
 	return token, true
 }
 

@@ -2,6 +2,7 @@ package console
 
 import (
 	"context"
+	"errors"
 	"strings"
 	"time"
 
@@ -11,6 +12,7 @@ import (
 	"github.com/keycustodian/keycustodian/fsm"
 	"github.com/keycustodian/keycustodian/hsm"
 	"github.com/keycustodian/keycustodian/node/api"
+	"github.com/keycustodian/keycustodian/node/client"
 )
 
 // keysOnPage is how many keys the page gets at a time.
@@ -68,7 +70,12 @@ func (c *cluster) askKey(ctx context.Context, route, name string, request any) (
 		return nil, err
 	}
 	var k api.Key
-	if err := c.ask(ctx, route, request, &k); err != nil {
+	err := c.ask(ctx, route, request, &k)
+	if errors.As(err, new(*client.OutcomeUnknownError)) {
+		c.app.Say("perhaps done for %s: %s", name, cli.Doing(route))
+		return nil, cli.Hint("look at the key before you repeat this: the change may have been made", errors.New(api.Plain(err.Error())))
+	}
+	if err != nil {
 		return nil, err
 	}
 	if route != api.KeyShow {
