@@ -53,7 +53,7 @@ before they begin end on the next day. nodectl client list shows the limits.`,
 			if err := a.Ask(ctx, api.ClientLimit, api.ClientLimitRequest{Client: args[0], Limit: limit}, &client); err != nil {
 				return err
 			}
-			warnOfMissingKey(ctx, a, limit.Keys)
+			warnOfNoEffect(ctx, a, limit)
 			return a.Show(client, func(w io.Writer) { showLimits(w, client) })
 		},
 	}
@@ -103,12 +103,18 @@ func limitedKeys(c *cobra.Command, args []string, prefix string) (string, error)
 	return strings.TrimSuffix(prefix, "*") + "*", nil
 }
 
-// warnOfMissingKey tells of a limit on a name that may be mistyped.
-func warnOfMissingKey(ctx context.Context, a *cli.App, keys string) {
+// warnOfNoEffect tells of a limit on a name that may be mistyped, and of a rate that counts nothing.
+func warnOfNoEffect(ctx context.Context, a *cli.App, limit api.Limit) {
+	keys := limit.Keys
 	if strings.HasSuffix(keys, "*") {
 		return
 	}
-	if err := a.Ask(ctx, api.KeyShow, api.KeyQuery{Key: keys}, new(api.Key)); errors.Is(err, &api.Error{Code: api.CodeNotFound}) {
+	var key api.Key
+	err := a.Ask(ctx, api.KeyShow, api.KeyQuery{Key: keys}, &key)
+	if key.Rule != nil && limit.Count > 0 {
+		a.Say("warning: key %s needs approvals, and a rate does not count approved uses", keys)
+	}
+	if errors.Is(err, &api.Error{Code: api.CodeNotFound}) {
 		a.Say("warning: there is no key %s: the limit restricts nothing until it is made; for all keys that begin so, use --prefix", keys)
 	}
 }

@@ -53,6 +53,9 @@ than the data that the node had.`,
 				warnOfSeal(c.Context(), a, &cfg)
 				warnOfPINs(c.Context(), a, &cfg)
 				warnOfSinks(c.Context(), a, &cfg)
+				if _, err := os.Stat(cfg.Backups.Dir); cfg.Backups.Dir != "" && err != nil {
+					a.Say("warning: backup-dir: %v: the node makes it, even if its disk is not mounted", err)
+				}
 				return errors.Join(checkCertificate(a, &cfg), a.Show(cfg.Shown(), func(w io.Writer) {
 					for _, s := range cfg.Settings() {
 						cli.Row(w, s.Name+":", cfg.Shown()[s.Name])

@@ -1,6 +1,7 @@
 package settings
 
 import (
+	"path/filepath"
 	"strings"
 
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/cli"
@@ -40,9 +41,19 @@ func (c *Config) Sinks() (sinks []*auditsink.Sink, err error) {
 			if sinks, err = auditsink.Add(sinks, url, required, c.Name); err != nil {
 				return nil, cli.Hint("see docs/audit.md; a comma in a URL is written as %2C", cli.Usage("%s: %v", sinkSetting(required), err))
 			}
+			if path, isFile := strings.CutPrefix(sinks[len(sinks)-1].Name, "file:"); isFile && c.isNodesOwn(path) {
+				return nil, cli.Hint("name a file elsewhere, such as /var/log/keycustodian/audit.jsonl",
+					cli.Usage("%s: %s is in the data folder, or is a file of the device or the seal secret", sinkSetting(required), path))
+			}
 		}
 	}
 	return sinks, nil
+}
+
+// isNodesOwn reports whether records at the end of a file could damage the node.
+func (c *Config) isNodesOwn(path string) bool {
+	device, _, _ := strings.Cut(c.Device, "?")
+	return strings.HasPrefix(path, filepath.Clean(c.Dir)+"/") || c.SealSource == "file:"+path || device == "soft:"+path
 }
 
 // showSinks replaces the URLs of sinks by their names: the path of a webhook may be a secret.
