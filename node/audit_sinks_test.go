@@ -32,6 +32,7 @@ type fileSink struct {
 // withSink restarts a member with a required sink.
 func withSink(l *keyLab, m *nodetest.Member) fileSink {
 	s := fileSink{l.t, filepath.Join(l.t.TempDir(), "audit.jsonl")}
+	l.t.Cleanup(func() { l.CrashAll(m) }) // before the folder is removed: the node would make the file again
 	m.Close()
 	m.Config.AuditSinks = []node.AuditSink{{URL: "file:" + s.path, Required: true}}
 	m.Start()

@@ -70,8 +70,9 @@ func TestBackupsFollowTheirSchedule(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
 		var behind atomic.Int64
+		dir := t.TempDir() // before the cluster, so that it is removed after the node has stopped
 		c := nodetest.StartWith(t, 1, nodetest.Options{Now: func(int) time.Time { return time.Now().Add(-time.Duration(behind.Load())) }})
-		m, dir := c.Members[0], t.TempDir()
+		m := c.Members[0]
 		others := []string{"by-hand.backup", "other-00000000-19990101T000000Z.backup", m.Name + "-" + m.Cluster().String()[:8] + "-19990101T000000Z.backup.kept"}
 		for _, name := range others {
 			if err := os.WriteFile(filepath.Join(dir, name), nil, 0o600); err != nil {
@@ -108,11 +109,13 @@ func TestBackupsFollowTheirSchedule(t *testing.T) {
 func TestStatusWarnsOfBackups(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
+		inTheWay := filepath.Join(t.TempDir(), "backups")
 		c := nodetest.Start(t, 3)
 		b, maker, asked := browse(t, c, c.Operators[0].Key), c.Members[1], c.Members[2]
 		age := func(m *nodetest.Member, want string) {
 			t.Helper()
-			if _, rest, _ := strings.Cut(string(b.get(m, "/metrics").body), "\nkeycustodian_backup_age_seconds "); !strings.HasPrefix(rest, want+"\n") {
+			_, rest, _ := strings.Cut(string(b.get(m, "/metrics").body), "\nkeycustodian_backup_age_seconds ")
+			if !strings.HasPrefix(rest, want+"\n") && !strings.HasPrefix(rest, want+".") {
 				t.Errorf("the age at %s is %.10q, want %s", m.Name, rest, want)
 			}
 		}
@@ -122,7 +125,9 @@ func TestStatusWarnsOfBackups(t *testing.T) {
 		time.Sleep(61 * time.Second)
 		age(asked, "61")
 		maker.Crash()
+		applied := asked.View().Index()
 		asked.Restart()
+		c.Eventually("it has replayed its log", func() bool { return asked.View().Index() >= applied })
 		if newest, warning := aboutBackups(t, b, asked); newest == nil || newest.By != maker.Name || warning != "" {
 			t.Fatalf("%+v: %s", newest, warning)
 		}
@@ -133,7 +138,6 @@ func TestStatusWarnsOfBackups(t *testing.T) {
 			t.Errorf("after a join: %q", warning)
 		}
 
-		inTheWay := filepath.Join(t.TempDir(), "backups")
 		if err := os.WriteFile(inTheWay, nil, 0o600); err != nil {
 			t.Fatal(err)
 		}
