@@ -36,7 +36,7 @@ var keyBegins = regexp.MustCompile(`-----BEGIN |(ssh|ecdsa-sha2)-[\w@.-]+[ \t]+A
 func countKeys(content []byte) (count int) {
 	narrow := bytes.ReplaceAll(content, []byte{0}, nil) // ASCII in UTF-16 is ASCII then
 	for _, line := range lines(narrow) {
-		if !strings.HasPrefix(strings.TrimLeft(line, "\uFEFF\xFF\xFE"), "#") {
+		if !strings.HasPrefix(strings.TrimLeft(strings.ToValidUTF8(line, ""), "\uFEFF"), "#") { // without byte order marks
 			count += len(keyBegins.FindAllString(line, -1))
 		}
 	}

@@ -75,7 +75,7 @@ func ParseDuration(text string) (time.Duration, error) {
 		return 0, errors.New(usage)
 	}
 	if months.MatchString(text) {
-		return 0, errors.New("M may be months or minutes: " + usage)
+		return 0, errors.New("the unit M may be months or minutes: " + usage)
 	}
 	var sum float64
 	for rest != "" {
