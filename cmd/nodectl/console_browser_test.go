@@ -36,7 +36,7 @@ func TestConsoleInABrowser(t *testing.T) {
 	n.start()
 	n.awaitUnsealed()
 	n.loseDevice()
-	refillByClicks(b, n, "db/tables")
+	refillByClicks(b, n, "blank", "db/tables")
 	p.signs(n, "db/tables", public)
 
 	p.decidesCeremonies(b)
@@ -64,9 +64,9 @@ func TestConsoleInABrowser(t *testing.T) {
 func cardOf(n *process) string { return fmt.Sprintf("#nodes [data-node=%q]", n.name) }
 
 // refillByClicks fills the blank device of a node, and follows the restore until a key is back.
-func refillByClicks(b *browser, n *process, key string) {
+func refillByClicks(b *browser, n *process, state, key string) {
 	b.t.Helper()
-	b.sees(cardOf(n), "blank")
+	b.sees(cardOf(n), state)
 	b.sees("#findings", "nodectl device replace --node "+n.name)
 	b.inspect("blank-device")
 	b.click(cardOf(n)+" button", "Fill device")
@@ -75,6 +75,9 @@ func refillByClicks(b *browser, n *process, key string) {
 	b.outlastsAnUpdate("#source")
 	b.write("broke")
 	b.await(`document.activeElement.value === "the card broke"`)
+	if state != "blank" {
+		b.sees("#fill-what", "erases")
+	}
 	b.inspect("fill")
 	b.click("#fill button", "Open and approve")
 	b.sees("#restore-state", "success")

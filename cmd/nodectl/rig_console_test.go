@@ -20,7 +20,7 @@ func (r *rig) cardBurntInConsole(n *process) func() {
 		r.yard.stop(n)
 		r.yard.start(n)
 		r.awaitDevice(n, "the blank card is there", func(d api.DeviceDetails) bool { return d.State != "gone" })
-		refillByClicks(b, n, key)
+		refillByClicks(b, n, "foreign DKEK", key)
 		r.processes.signs(n, key, public)
 		b.inspect("rig")
 		b.open("about:blank") // the page stops asking

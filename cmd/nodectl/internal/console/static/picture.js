@@ -81,7 +81,8 @@ function drawDevice(m, d, status, top) {
   if (!d) return h("div", { class: "part idle" }, h("p", { class: "title" }, icon("device"), "No device reported"));
   const [tone, state] = stateOfDevice(d, status.dkek);
   const wanted = wantedIn(d, status);
-  const blank = !d.silent && status.dkek.kcv && ["blank", "shares missing"].includes(d.state);
+  // A newly enrolled card has a foreign DKEK: the temporary one of its enrolment.
+  const fillable = !d.silent && status.dkek.kcv && ["blank", "shares missing", "foreign DKEK"].includes(d.state);
   return h("div", { class: `part ${tone}` },
     h("p", { class: "title" }, icon("device"), h("span", {}, "Device"), badge(tone, state)),
     h("p", { class: "quiet serial" }, d.kind, " ", h("code", {}, d.serial)),
@@ -91,7 +92,7 @@ function drawDevice(m, d, status, top) {
     pair("Uses a second", d.load ? figure(d.load.rate) : "–"),
     chart(rates.get(m.id), top),
     pair("Queue", d.load ? `${d.load.waiting} waiting` : "–"),
-    blank && button("Fill device", "fill", m.name, { class: "primary", "aria-label": `Fill device of ${m.name}` }));
+    fillable && button("Fill device", "fill", m.name, { class: "primary", "aria-label": `Fill device of ${m.name}` }));
 }
 
 function drawNode(m, status, top) {

@@ -19,7 +19,8 @@ actions.fill = (name) => {
   show($("#fill-what"),
     `This opens a ceremony, checks that shares would go to ${name} alone, and signs your approval. `,
     `With ${count(needs.approvals, "approval")} in all, ${count(needs.needed, "holder releases its share", "holders release their shares")} for `,
-    h("strong", {}, `${device.kind} ${device.serial}`), ". Then every key is restored into it.");
+    h("strong", {}, `${device.kind} ${device.serial}`), ". Then every key is restored into it.",
+    device.state === "foreign DKEK" && h("strong", {}, " The device has another DKEK, as a newly enrolled one does. Filling it erases that DKEK and all its keys."));
   show($("select", fill), h("option", { value: "" }, "No: only its device is new"),
     members.filter((m) => m.name !== name && !m.reachable).map((m) => h("option", { value: m.name }, m.name)));
   openDialog(fill);
