@@ -63,7 +63,8 @@ func TestConsoleInABrowser(t *testing.T) {
 
 func cardOf(n *process) string { return fmt.Sprintf("#nodes [data-node=%q]", n.name) }
 
-// refillByClicks fills the blank device of a node, and follows the restore until a key is back.
+// refillByClicks fills the new device of a node, which shows a state, and follows the restore until
+// a key is back.
 func refillByClicks(b *browser, n *process, state, key string) {
 	b.t.Helper()
 	b.sees(cardOf(n), state)
