@@ -110,7 +110,7 @@ deps: ## installs what the tests need (root on Debian), or names what is missing
 	else echo "the tests need:$$missing (Debian packages: $(PACKAGES), and the programs of $(firstword $(PROMETHEUS)), $(firstword $(SSHD)) and $(firstword $(NGINX)))" >&2; exit 1; fi
 
 race: deps ## without the tests that only are large, those of the source tree, which run nothing of the product, and those of the model, in which nothing is concurrent
-	go test $(NEWEST) -race -vet=off -short -parallel 4 -timeout 30m $$(go list ./... | grep -vE '/keycustodian(/internal/(model|mutant))?$$')
+	go test $(NEWEST) -race -vet=off -short -parallel 4 -timeout 45m $$(go list ./... | grep -vE '/keycustodian(/internal/(model|mutant))?$$')
 
 # The packages that are also checked in a build that erases secrets from the heap. The others would
 # compile every node for that, or know no secret.
