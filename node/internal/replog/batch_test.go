@@ -34,9 +34,16 @@ func TestCommandsShareABatch(t *testing.T) {
 			all.Go(func() { b.append([]byte(command)) })
 			synctest.Wait()
 		}
+		answer := func(command string) {
+			mu.Lock()
+			defer mu.Unlock()
+			close(futures[command].answered)
+		}
 		want := func(when string, commands ...string) {
 			t.Helper()
 			synctest.Wait()
+			mu.Lock()
+			defer mu.Unlock()
 			if !slices.Equal(given, commands) {
 				t.Errorf("%s: Raft has %v, want %v", when, given, commands)
 			}
@@ -46,19 +53,19 @@ func TestCommandsShareABatch(t *testing.T) {
 		propose("b")
 		propose("c")
 		want("a is under way", "a")
-		close(futures["a"].answered)
+		answer("a")
 		want("a is committed", "a", "b", "c")
 		propose("d")
-		close(futures["b"].answered)
+		answer("b")
 		want("c is under way", "a", "b", "c")
 		time.Sleep(maxGather)
 		want("d has waited", "a", "b", "c", "d")
-		close(futures["c"].answered)
-		close(futures["d"].answered)
+		answer("c")
+		answer("d")
 		all.Wait()
 		propose("e")
 		want("all are committed", "a", "b", "c", "d", "e")
-		close(futures["e"].answered)
+		answer("e")
 		all.Wait()
 	})
 }
