@@ -116,7 +116,12 @@ func TestASignerWaitsForApprovals(t *testing.T) {
 			}
 			signed <- signature
 		}()
-		first := <-progress
+		var first api.Pending
+		select {
+		case first = <-progress:
+		case <-signed:
+			t.Fatal("the signer did not wait")
+		}
 		id := r.pending(&api.Error{Code: api.CodeUnapproved, Pending: &first})
 		r.approve(id, 0)
 		info, err := r.Leader().Ceremony(t.Context(), id)
