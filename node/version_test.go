@@ -87,6 +87,17 @@ func TestTheVersionIsRaisedAfterTheLast(t *testing.T) {
 	})
 }
 
+// A new cluster begins at command version 1. A request that needs a later one waits for all the steps.
+func TestARequestWaitsForSeveralVersions(t *testing.T) {
+	t.Parallel()
+	in(t, func(t *testing.T) {
+		c := nodetest.StartWith(t, 1, nodetest.Options{Blank: true})
+		if _, err := c.Leader().OpenKeyRule(t.Context(), "root", 1, []string{c.Operators[0].Name}, node.CeremonyOptions{}); err != nil {
+			t.Fatal(err)
+		}
+	})
+}
+
 func reads(s api.Status, name string, version uint64) bool {
 	for _, m := range s.Members {
 		if m.Name == name {

@@ -45,8 +45,8 @@ func (n *Node) raiseVersion(ctx context.Context) error {
 	return nil
 }
 
-// versionPatience is how long a request waits for the command version that it needs: in a new
-// cluster the leader raises the version at its next check.
+// versionPatience is how long a request waits for the next command version: in a new or upgraded
+// cluster the leader raises the version by one at each check.
 const versionPatience = raiseEvery + 5*time.Second
 
 // AwaitVersion waits for the command version that introduced a kind. It refuses if the version
@@ -57,6 +57,7 @@ func (n *Node) AwaitVersion(ctx context.Context, kind fsm.Kind, what string) err
 	}
 	patience := time.NewTimer(versionPatience)
 	defer patience.Stop()
+	var reached uint64
 	for {
 		changed := n.Joined.Load().Log.AppliedChanged()
 		cluster, ok := n.View().Cluster()
@@ -65,6 +66,9 @@ func (n *Node) AwaitVersion(ctx context.Context, kind fsm.Kind, what string) err
 			return ErrNoCluster
 		case cluster.Version >= fsm.Since(kind):
 			return nil
+		case cluster.Version > reached:
+			reached = cluster.Version
+			patience.Reset(versionPatience)
 		}
 		select {
 		case <-changed:
