@@ -5,7 +5,7 @@ import "github.com/keycustodian/keycustodian/dkek"
 // CommandVersion is the newest command version that this build reads. Commands of a
 // later version may be written only after a [VersionRaise], for which every member
 // must be able to read it.
-const CommandVersion = 6
+const CommandVersion = 7
 
 // Kind is what a command asks for. Numbers, field numbers and behaviour of a
 // released kind never change: a fix is a new kind.
