@@ -3,12 +3,9 @@ package keycustodian_test
 import (
 	"flag"
 	"fmt"
-	"go/importer"
 	"go/token"
 	"go/types"
-	"io"
 	"os"
-	"os/exec"
 	"path"
 	"regexp"
 	"slices"
@@ -19,9 +16,10 @@ import (
 var updateAPI = flag.Bool("update", false, "update testdata/api.txt")
 
 // published are the packages for programs that embed a custodian or talk to a cluster.
-// testdata/api.txt has one line for each thing that they export. The packages that
-// nodes (fsm, dkek, transport) and drivers consist of are not among them.
-var published = []string{"hsm", "hsm/drivers", "hsm/hsmtest", "node", "node/agent", "node/agent/age", "node/agent/embedded", "node/agent/kms", "node/agent/pkcs11", "node/agent/ssh", "node/agent/vault", "node/api", "node/client", "node/envelope", "node/nodetest"}
+// testdata/api.txt has one line for each thing that they export. Of the packages that
+// nodes (fsm, dkek, transport) and drivers consist of, it has what programs can reach
+// from there: see reached.
+var published = []string{"hsm", "hsm/drivers", "hsm/hsmtest", "node", "node/agent", "node/agent/age", "node/agent/embedded", "node/agent/kms", "node/agent/pkcs11", "node/agent/ssh", "node/agent/vault", "node/api", "node/client", "node/envelope", "node/etcdraft", "node/nodetest"}
 
 func TestAPIIsAsNoted(t *testing.T) {
 	const file = "testdata/api.txt"
@@ -110,38 +108,19 @@ func TestAPIChangesAreTold(t *testing.T) {
 	}
 }
 
-// exported lists what the published packages export, from the compiler's export data.
+// exported lists what the published packages export, and then what programs reach in the others.
 func exported(t *testing.T) []string {
-	arguments := []string{"list", "-export", "-deps", "-f", "{{.ImportPath}} {{.Export}}"}
-	for _, name := range published {
-		arguments = append(arguments, "./"+name)
-	}
-	command, said := exec.Command("go", arguments...), &strings.Builder{}
-	command.Stderr = said
-	out, err := command.Output()
-	if err != nil {
-		t.Fatalf("go list: %v\n%s", err, said)
-	}
-	files := map[string]string{}
-	for line := range strings.Lines(string(out)) {
-		path, file, _ := strings.Cut(strings.TrimSpace(line), " ")
-		files[path] = file
-		if folder, ours := strings.CutPrefix(path, module+"/"); ours {
-			dependOn(folder)
-		}
-	}
-	compiled := importer.ForCompiler(token.NewFileSet(), "gc", func(path string) (io.ReadCloser, error) { return os.Open(files[path]) })
 	var lines []string
-	for _, name := range published {
-		p, err := compiled.Import(module + "/" + name)
-		if err != nil {
-			t.Fatal(err)
-		}
+	var objects []types.Object
+	for _, p := range loadPublished(t) {
 		for _, name := range p.Scope().Names() {
 			if o := p.Scope().Lookup(name); o.Exported() {
-				lines = append(lines, describe(o)...)
+				objects = append(objects, o)
 			}
 		}
+	}
+	for _, o := range slices.Concat(objects, reached(objects)) {
+		lines = append(lines, describe(o)...)
 	}
 	return lines
 }

@@ -21,6 +21,10 @@
 //	dealt, err := dkek.Deal(plan, self, nil)
 //	defer dealt.Wipe()
 //	sealed, err := dealt.SealFor(holder, holdersKey, transcript)
+//
+// Compatibility: later versions keep what testdata/api.txt lists of this package, which is
+// what programs reach through the API of a node. The rest is for the parts of a node, and may
+// change.
 package dkek
 
 import (

@@ -24,4 +24,8 @@
 // What makes shares move is therefore signed end to end by the node or operator
 // concerned, and every node that gives a share checks those signatures against its
 // own pins ([VerifyGovern], [VerifyApprovals]).
+//
+// Compatibility: later versions keep what testdata/api.txt lists of this package, which is
+// what programs reach through the API of a node. The rest is for the parts of a node, and may
+// change.
 package fsm

@@ -27,4 +27,8 @@
 // looked up their fingerprint.
 //
 // [NewMemory] is a network without sockets for tests, the embedder's included.
+//
+// Compatibility: later versions keep what testdata/api.txt lists of this package, which is
+// what programs reach through the API of a node. The rest is for the parts of a node, and may
+// change.
 package transport

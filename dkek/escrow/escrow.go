@@ -16,6 +16,9 @@
 //	file, err := escrow.Parse(content)
 //	share, err := file.Open(identity)
 //	partial, err := file.Partial(share, []string{"alice", "bob"})
+//
+// Compatibility: the Go API of this package may change in any version. Its formats stay, see
+// docs/format.md.
 package escrow
 
 import (

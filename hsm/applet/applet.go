@@ -12,6 +12,9 @@
 //
 //	card, err := applet.Open(applet.Options{Dir: "card"})
 //	answer := card.Transmit([]byte{0x00, 0xA4, 0x04, 0x00, 0x0B, ...}) // select
+//
+// Compatibility: the Go API of this package may change in any version. The folder of a card
+// stays readable.
 package applet
 
 import (

@@ -12,6 +12,8 @@
 //
 //	request, err := cvc.ParseRequest(answer)
 //	err = request.Check(request.Public) // checks that the new key signed the request
+//
+// Compatibility: the Go API of this package may change in any version.
 package cvc
 
 import (

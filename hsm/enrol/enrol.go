@@ -14,6 +14,9 @@
 //	results, err := enrol.Probe(ctx, device, device.Capabilities().Types, nil)
 //	record := enrol.NewRecord(info, time.Now(), results)
 //	err = record.Write("/etc/keycustodian/enrolment.json")
+//
+// Compatibility: the Go API of this package may change in any version. Its formats stay, see
+// docs/format.md.
 package enrol
 
 import (

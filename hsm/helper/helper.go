@@ -17,6 +17,8 @@
 //
 //	h, err := helper.New(helper.Options{Service: "echo"})
 //	answer, err := h.Call(ctx, request)
+//
+// Compatibility: the Go API of this package may change in any version.
 package helper
 
 import (

@@ -17,6 +17,9 @@
 //	defer keys.Wipe()
 //	blob, err := keys.Wrap(keyblob.EC{Key: private})
 //	key, err := keys.Unwrap(blob) // a keyblob.EC again; reads blobs of keys.WrapForToken too
+//
+// Compatibility: the Go API of this package may change in any version. Its formats stay, see
+// docs/format.md.
 package keyblob
 
 import (

@@ -10,6 +10,9 @@
 //
 //	key, err := keyfile.Read(content)
 //	object, err := device.Unwrap(ctx, slot, key.Blob, attributes)
+//
+// Compatibility: the Go API of this package may change in any version. Its formats stay, see
+// docs/format.md.
 package keyfile
 
 import (

@@ -16,6 +16,9 @@
 //
 //	card, err := pcsc.Open(ctx, pcsc.Options{Serial: "DENK0100000"})
 //	device, err := smartcard.Open(ctx, card, smartcard.Options{})
+//
+// Compatibility: later versions keep what testdata/api.txt lists of this package, which is
+// what programs reach through package drivers. The rest may change.
 package pcsc
 
 import "bytes"

@@ -18,6 +18,9 @@
 //	device, err := pkcs11.Open(ctx, pkcs11.Options{Module: "/usr/lib/softhsm/libsofthsm2.so", Serial: "b3e41fa75a856e57"})
 //	err = device.Login(ctx, pin)
 //	object, err := device.Generate(ctx, 1, hsm.ECDSAP256, hsm.Attributes{Label: "tables"})
+//
+// Compatibility: later versions keep what testdata/api.txt lists of this package, which is
+// what programs reach through package drivers. The rest may change.
 package pkcs11
 
 import (

@@ -6,6 +6,8 @@
 // the unpadding failed.
 //
 //	padded, err := rsapad.PSS(public.N.BitLen(), crypto.SHA256, digest)
+//
+// Compatibility: the Go API of this package may change in any version.
 package rsapad
 
 import (

@@ -23,6 +23,9 @@
 //	device, err := smartcard.Open(ctx, card, smartcard.Options{})
 //	err = device.Login(ctx, pin)
 //	object, err := device.Generate(ctx, 1, hsm.ECDSAP256, hsm.Attributes{Label: "tables"})
+//
+// Compatibility: the Go API of this package may change in any version. Programs open devices
+// with package drivers, whose URIs stay.
 package smartcard
 
 import (

@@ -14,6 +14,9 @@
 //
 //	device, err := soft.Open(soft.Options{Path: "/var/lib/keycustodian/device", Seal: seal})
 //	defer device.Close()
+//
+// Compatibility: the Go API of this package may change in any version. Programs open devices
+// with package drivers, whose URIs stay.
 package soft
 
 import (

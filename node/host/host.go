@@ -3,6 +3,9 @@
 //
 // For a program on hashicorp/raft, node.OnRaft makes the [HostLog]; for one on etcd-io/raft, the
 // module node/etcdraft does. node.Replica is the other part: the custodians' part of the program's state.
+//
+// Compatibility: package node publishes these types under the same names, and later versions
+// keep them.
 package host
 
 import (

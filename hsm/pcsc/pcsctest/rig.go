@@ -13,6 +13,8 @@
 //	rig, err := pcsctest.Start(2)
 //	defer rig.Close()
 //	pull, err := rig.Plug(ctx, 0, card)
+//
+// Compatibility: the Go API of this package may change in any version.
 package pcsctest
 
 import (

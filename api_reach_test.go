@@ -1,0 +1,236 @@
+package keycustodian_test
+
+import (
+	"cmp"
+	"go/ast"
+	"go/build"
+	"go/importer"
+	"go/parser"
+	"go/token"
+	"go/types"
+	"io"
+	"io/fs"
+	"os"
+	"os/exec"
+	"path/filepath"
+	"slices"
+	"strings"
+	"testing"
+)
+
+// ownModule is the published package that is a module of its own.
+const ownModule = "node/etcdraft"
+
+// loadPublished returns the published packages, from the compiler's export data. That of
+// ownModule is read from its source, because its module would compile all of ours once more.
+func loadPublished(t *testing.T) []*types.Package {
+	source, err := build.ImportDir(ownModule, 0)
+	if err != nil {
+		t.Fatal(err)
+	}
+	var ours, foreign []string
+	for _, name := range published {
+		if name != ownModule {
+			ours = append(ours, module+"/"+name)
+		}
+	}
+	for _, name := range source.Imports {
+		if !strings.HasPrefix(name, module+"/") {
+			foreign = append(foreign, name)
+		}
+	}
+	files := map[string]string{}
+	exportData(t, ownModule, foreign, files)
+	exportData(t, ".", ours, files)
+	set := token.NewFileSet()
+	compiled := importer.ForCompiler(set, "gc", func(path string) (io.ReadCloser, error) { return os.Open(files[path]) })
+	var packages []*types.Package
+	for _, name := range ours {
+		p, err := compiled.Import(name)
+		if err != nil {
+			t.Fatal(err)
+		}
+		packages = append(packages, p)
+	}
+	// Export data has only what its package mentions of others.
+	for name := range files {
+		if strings.HasPrefix(name, module+"/") {
+			if _, err := compiled.Import(name); err != nil {
+				t.Fatal(err)
+			}
+		}
+	}
+	var parsed []*ast.File
+	for _, name := range source.GoFiles {
+		file, err := parser.ParseFile(set, filepath.Join(ownModule, name), nil, 0)
+		if err != nil {
+			t.Fatal(err)
+		}
+		parsed = append(parsed, file)
+	}
+	p, err := (&types.Config{Importer: compiled}).Check(module+"/"+ownModule, set, parsed, nil)
+	if err != nil {
+		t.Fatal(err)
+	}
+	return append(packages, p)
+}
+
+// exportData notes the files with the export data of packages and of all that they import.
+func exportData(t *testing.T, dir string, packages []string, files map[string]string) {
+	command, said := exec.Command("go", append([]string{"list", "-export", "-deps", "-f", "{{.ImportPath}} {{.Export}}"}, packages...)...), &strings.Builder{}
+	command.Dir, command.Stderr = dir, said
+	out, err := command.Output()
+	if err != nil {
+		t.Fatalf("go list: %v\n%s", err, said)
+	}
+	for line := range strings.Lines(string(out)) {
+		path, file, _ := strings.Cut(strings.TrimSpace(line), " ")
+		files[path] = file
+		if folder, ours := strings.CutPrefix(path, module+"/"); ours {
+			dependOn(folder)
+		}
+	}
+}
+
+// entries are what programs are told to use of packages that are not published, although no
+// signature leads there.
+var entries = map[string][]string{
+	module + "/transport": {"Shared", "NewShared", "TCP", "NewMemory"},
+}
+
+// reached returns what programs can reach from the published objects in our other packages: the
+// entries, each type in a signature or a field, and the constants of these types.
+func reached(from []types.Object) []types.Object {
+	r := reach{seen: map[types.Object]bool{}, packages: map[*types.Package]bool{}}
+	for _, o := range from {
+		r.seen[o] = true
+		if named, ok := types.Unalias(o.Type()).(*types.Named); ok && isType(o) {
+			r.seen[named.Obj()] = true // it is listed under the published name
+		}
+	}
+	for _, o := range from {
+		r.members(o)
+	}
+	slices.SortFunc(r.found, func(a, b types.Object) int {
+		return cmp.Or(cmp.Compare(a.Pkg().Path(), b.Pkg().Path()), cmp.Compare(a.Name(), b.Name()))
+	})
+	return r.found
+}
+
+type reach struct {
+	seen     map[types.Object]bool
+	packages map[*types.Package]bool
+	found    []types.Object
+}
+
+func isType(o types.Object) bool {
+	_, ok := o.(*types.TypeName)
+	return ok
+}
+
+func isOurs(o types.Object) bool {
+	return o.Pkg() != nil && strings.HasPrefix(o.Pkg().Path(), module+"/")
+}
+
+func (r *reach) object(o types.Object) {
+	if r.seen[o] || !isOurs(o) {
+		return
+	}
+	r.seen[o] = true
+	if _, alias := o.Type().(*types.Alias); o.Exported() && !(alias && strings.Contains(o.Pkg().Path(), "/internal/")) {
+		r.found = append(r.found, o)
+	}
+	r.members(o)
+	scope := o.Pkg().Scope()
+	for _, name := range scope.Names() {
+		if c, ok := scope.Lookup(name).(*types.Const); ok && c.Exported() && isType(o) && c.Type() == o.Type() {
+			r.object(c)
+		}
+	}
+	if !r.packages[o.Pkg()] {
+		r.packages[o.Pkg()] = true
+		for _, name := range entries[o.Pkg().Path()] {
+			r.object(scope.Lookup(name))
+		}
+	}
+}
+
+// members follows what an object's lines in the list mention.
+func (r *reach) members(o types.Object) {
+	named, ok := types.Unalias(o.Type()).(*types.Named)
+	if !ok || !isType(o) {
+		r.follow(o.Type())
+		return
+	}
+	if !isOurs(named.Obj()) {
+		return
+	}
+	r.follow(named.Underlying())
+	for m := range named.Methods() {
+		if m.Exported() {
+			r.follow(m.Type())
+		}
+	}
+}
+
+func (r *reach) follow(t types.Type) {
+	switch t := t.(type) {
+	case *types.Alias:
+		r.object(t.Obj())
+		r.follow(t.Rhs())
+	case *types.Named:
+		r.object(t.Obj())
+		for argument := range t.TypeArgs().Types() {
+			r.follow(argument)
+		}
+	case *types.Map:
+		r.follow(t.Key())
+		r.follow(t.Elem())
+	case interface{ Elem() types.Type }:
+		r.follow(t.Elem())
+	case *types.Signature:
+		for _, v := range slices.AppendSeq(slices.Collect(t.Params().Variables()), t.Results().Variables()) {
+			r.follow(v.Type())
+		}
+	case *types.Struct:
+		for f := range t.Fields() {
+			if f.Exported() || f.Embedded() {
+				r.follow(f.Type())
+			}
+		}
+	case *types.Interface:
+		for m := range t.Methods() {
+			if m.Exported() {
+				r.follow(m.Type())
+			}
+		}
+	}
+}
+
+// The comment of each package that programs can import and that is not published has a
+// paragraph that says what later versions keep of it.
+func TestOtherPackagesSayWhatIsPromised(t *testing.T) {
+	err := filepath.WalkDir(".", func(dir string, entry fs.DirEntry, err error) error {
+		if err != nil || !entry.IsDir() || dir == "." {
+			return err
+		}
+		if _, err := os.Stat(filepath.Join(dir, "go.mod")); err == nil || slices.Contains([]string{"internal", "testdata", "cmd", ".git"}, entry.Name()) {
+			return fs.SkipDir
+		}
+		p, _ := build.ImportDir(dir, 0) // a folder without Go files has none to look at
+		if len(p.GoFiles) == 0 || p.IsCommand() || slices.Contains(published, dir) {
+			return nil
+		}
+		for _, name := range p.GoFiles {
+			file, err := parser.ParseFile(token.NewFileSet(), filepath.Join(dir, name), nil, parser.PackageClauseOnly|parser.ParseComments)
+			if err != nil || strings.Contains(file.Doc.Text(), "\n\nCompatibility: ") {
+				return err
+			}
+		}
+		t.Errorf("the comment of %s has no paragraph that begins with \"Compatibility: \"", dir)
+		return nil
+	})
+	if err != nil {
+		t.Fatal(err)
+	}
+}
