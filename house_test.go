@@ -90,7 +90,7 @@ var allowed = map[string]string{
 	"cmd/sealedkv":                     "node node/envelope hsm hsm/drivers github.com/hashicorp/raft github.com/hashicorp/raft-boltdb/v2 go.etcd.io/bbolt",
 	"cmd/nodectl/internal/help":        "github.com/spf13/cobra github.com/spf13/pflag",
 	"cmd/nodectl/internal/cli":         "cmd/nodectl/internal/help github.com/spf13/pflag internal/hints filippo.io/age fsm github.com/spf13/cobra golang.org/x/sys golang.org/x/term hsm hsm/keyblob internal/callerkey internal/secret node/api node/client internal/textfile",
-	"cmd/nodectl/internal/settings":    "cmd/nodectl/internal/cli fsm github.com/spf13/cobra go.yaml.in/yaml/v3 hsm/drivers internal/auditsink internal/secret internal/textfile",
+	"cmd/nodectl/internal/settings":    "cmd/nodectl/internal/cli fsm github.com/spf13/cobra go.yaml.in/yaml/v3 hsm/drivers internal/auditsink internal/secret internal/textfile transport",
 	"cmd/nodectl/internal/localdevice": "cmd/nodectl/internal/cli cmd/nodectl/internal/settings github.com/spf13/cobra hsm hsm/applet hsm/drivers hsm/enrol hsm/pcsc hsm/pkcs11 internal/secret node/api",
 	"cmd/nodectl/internal/diagnose":    "cmd/nodectl/internal/cli cmd/nodectl/internal/localdevice fsm github.com/spf13/cobra hsm internal/hints node/api node/client",
 	"cmd/nodectl/internal/daemon":      "cmd/nodectl/internal/cli cmd/nodectl/internal/localdevice cmd/nodectl/internal/settings github.com/spf13/cobra golang.org/x/sys hsm hsm/drivers internal/certfile internal/secret internal/unixsocket node node/api",

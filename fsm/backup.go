@@ -90,6 +90,19 @@ func ReadBackup(r io.Reader) (*Backup, error) {
 	return b, nil
 }
 
+// PeekBackup reads the statement at the beginning of a backup file, and verifies nothing. Errors wrap
+// [ErrBackup].
+func PeekBackup(r io.Reader) (s BackupStatement, err error) {
+	signed, err := readBackupHead(r)
+	if err != nil {
+		return s, fmt.Errorf("fsm: read backup: %w", err)
+	}
+	if err := signed.Peek(&s); err != nil {
+		return s, fmt.Errorf("fsm: read backup: %w: %w", ErrBackup, err)
+	}
+	return s, nil
+}
+
 func readBackup(r *bufio.Reader) (*Backup, error) {
 	signed, err := readBackupHead(r)
 	if err != nil {

@@ -111,13 +111,14 @@ type Config struct {
 	// Now is the node's clock; nil is time.Now. It is used for log time, expiries and
 	// audit records, but not for timeouts.
 	Now func() time.Time
-	// Timing has the timeouts of Raft. The zero value suits a LAN.
+	// Timing has the timeouts. The zero value suits members with a round trip of up to 200 ms.
 	Timing Timing
 }
 
 // BackupSchedule says where and how often a node writes backups. The node verifies each file
-// before it gives it its name, NODE-CLUSTER-TIME.backup. It also writes one when a member has
-// joined. If it cannot, status has a warning.
+// before it gives it its name, NODE-CLUSTER-TIME.backup. NODE is its name as a member. It also writes
+// one after a join, a change of a rule, a raise of the command version, a recovery or a restore, and
+// when the DKEK was made. If it cannot, status has a warning.
 type BackupSchedule struct {
 	// Dir is the folder, which is made with mode 0700 if it is missing. Choose another disk than
 	// that of the data folder. Nodes and clusters can share one folder.
@@ -196,6 +197,9 @@ func (c *Config) validate() error {
 	}
 	if c.DrillEvery != 0 && (c.DrillEvery < time.Minute || c.DrillEvery > 10*365*24*time.Hour) {
 		return fmt.Errorf("node: config: DrillEvery %v: must be between a minute and ten years, or 0 for no scheduled drills", c.DrillEvery)
+	}
+	if trip := c.Timing.RoundTrip; trip < 0 || trip > transport.MaxRoundTrip {
+		return fmt.Errorf("node: config: Timing.RoundTrip %v: must be between 0 and %v", trip, transport.MaxRoundTrip)
 	}
 	if c.Network == nil {
 		c.Network = transport.TCP()

@@ -126,7 +126,7 @@ func (n *Node) abilities(ctx context.Context, view *fsm.View, own ability) map[s
 
 // listens reports whether a member's node accepts connections.
 func (n *Node) listens(ctx context.Context, m *fsm.Member) bool {
-	ctx, cancel := context.WithTimeout(ctx, handOnEvery)
+	ctx, cancel := context.WithTimeout(ctx, n.local.Stretch(handOnEvery))
 	defer cancel()
 	conn, err := n.config.Network.Dial(ctx, local.PlainAddress(m.Addr))
 	if err != nil {

@@ -65,7 +65,7 @@ func (n *Node) ride(ctx context.Context, m *local.Membership) (*hostlog.Log, err
 			}
 			return ""
 		},
-		Fatal: n.local.Stop, Heartbeat: n.config.Timing.Heartbeat,
+		Fatal: n.local.Stop, Heartbeat: n.heartbeat(),
 	})
 }
 

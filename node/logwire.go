@@ -1,6 +1,7 @@
 package node
 
 import (
+	"cmp"
 	"context"
 	"errors"
 	"fmt"
@@ -14,18 +15,28 @@ import (
 	"github.com/keycustodian/keycustodian/node/internal/replog"
 )
 
-// Timing has the timeouts and sizes of a node's own Raft group. The zero values suit a
-// LAN. All members should have the same values.
+// Timing has the timeouts of a node, and the sizes of its own Raft group. All members should
+// have the same values.
 type Timing struct {
+	// RoundTrip is the greatest round trip between two members, a second at most. The default is
+	// 200 ms. All timeouts that wait for members grow in proportion, and so does the time without
+	// a leader after one has failed. A smaller value shortens nothing. Status warns of members that
+	// are farther apart. The log of a program that embeds the node has its own timeouts.
+	RoundTrip time.Duration
 	// Heartbeat is how long a follower waits for a leader before it asks for votes. If it
 	// is shorter than the longest pause of a machine, the leadership changes without
-	// need. The default is 500 ms: a leader that stops answering costs about a second.
+	// need. The default is two and a half times RoundTrip, and 500 ms at least: a leader that
+	// stops answering costs about twice that.
 	Heartbeat time.Duration
 	// SnapshotAfter is the number of entries after which a snapshot is made. The default is 8192.
 	SnapshotAfter uint64
 	// TrailingLogs is the number of entries that the log keeps although a snapshot has
 	// them. The default, 10240, is also the minimum.
 	TrailingLogs uint64
+}
+
+func (n *Node) heartbeat() time.Duration {
+	return cmp.Or(n.config.Timing.Heartbeat, n.local.Stretch(replog.DefaultHeartbeat))
 }
 
 // openLog starts this node's own Raft group.
@@ -38,7 +49,7 @@ func (n *Node) openLog(ctx context.Context, m *local.Membership) (replog.Log, er
 	}
 	streams := members.MemberStreams{RaftLayer: n.local.Server.Raft(), Directory: n.members.Directory}
 	carrier := raft.NewNetworkTransportWithConfig(&raft.NetworkTransportConfig{
-		Stream: streams, ServerAddressProvider: streams, MaxPool: replog.MaxPool, Timeout: 10 * time.Second, Logger: replog.RaftLogger(n.local.Logger),
+		Stream: streams, ServerAddressProvider: streams, MaxPool: replog.MaxPool, Timeout: n.local.Stretch(10 * time.Second), Logger: replog.RaftLogger(n.local.Logger),
 	})
 	config := replog.RaftConfig{
 		ID: n.local.ID.String(), Cluster: m.ID.String(), Dir: n.logFolder(), Machine: m.State, Peers: members.PeerLog{Node: n.local, Directory: n.members.Directory}, Logger: n.local.Logger,
@@ -53,7 +64,7 @@ func (n *Node) openLog(ctx context.Context, m *local.Membership) (replog.Log, er
 		CheckMember: n.members.CheckAgainst,
 		PeerHas:     n.members.Marks.Note,
 		Fatal:       n.local.Stop,
-		Heartbeat:   n.config.Timing.Heartbeat, SnapshotAfter: n.config.Timing.SnapshotAfter, TrailingLogs: n.config.Timing.TrailingLogs,
+		Heartbeat:   n.heartbeat(), SnapshotAfter: n.config.Timing.SnapshotAfter, TrailingLogs: n.config.Timing.TrailingLogs,
 	}
 	if n.config.Memory != nil {
 		config.Memory = &n.config.Memory.log

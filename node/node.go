@@ -141,6 +141,7 @@ func newNode(config Config) *Node {
 		apiAddress = config.Advertise
 	}
 	n := &Node{config: config, started: config.Now(), handingOn: wait.NewLock(), local: local.New(config.Name, config.Advertise, apiAddress, config.Logger, config.Now)}
+	n.local.RoundTrip = max(config.Timing.RoundTrip, transport.DefaultRoundTrip)
 	n.members = members.New(n.local, config.Peers)
 	n.backups = backup.New(n.local, backup.Schedule(config.Backups))
 	n.makeSinks()
@@ -194,6 +195,7 @@ func (n *Node) listen() error {
 	n.local.Server, err = transport.Listen(transport.Config{
 		Identity: n.local.Own.Load().TLS, Network: n.config.Network, Listen: n.config.Listen, Advertise: n.local.Advertise,
 		APIListen: n.config.APIListen, APICertificate: n.apiCertificate(), Directory: n.members.Directory, Logger: n.local.Logger,
+		RoundTrip: n.local.RoundTrip,
 	})
 	if err != nil {
 		return fmt.Errorf("node: %w", err)
@@ -241,6 +243,7 @@ func (n *Node) enter(ctx context.Context, id dkek.ClusterID) error {
 	n.members.KeepMarks()
 	n.members.CompareStates()
 	n.members.LearnMembers()
+	n.members.MeasureRoundTrips()
 	n.local.CompareClocks()
 	n.local.RaiseVersions()
 	n.members.StartKey()

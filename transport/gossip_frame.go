@@ -68,7 +68,7 @@ func (s *gossipSender) run() {
 // send dials if it must. After a failure it drops the packets for this peer for a moment: they
 // would be out of date when the peer is back.
 func (s *gossipSender) send(packet []byte) {
-	ctx, cancel := context.WithTimeout(s.transport.ctx, handshakeTimeout)
+	ctx, cancel := context.WithTimeout(s.transport.ctx, s.transport.server.stretch(handshakeTimeout))
 	defer cancel()
 	if s.conn == nil {
 		if time.Now().Before(s.retryAt) {

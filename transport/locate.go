@@ -47,7 +47,7 @@ func (s *Server) reach(ctx context.Context, peer Peer, protocol string) (*tls.Co
 	if len(addrs) == 0 {
 		return nil, fmt.Errorf("transport: dial %s: no address of this member is known", peer.Fingerprint)
 	}
-	ctx, cancel := context.WithTimeout(ctx, dialTimeout)
+	ctx, cancel := context.WithTimeout(ctx, s.stretch(dialTimeout))
 	defer cancel()
 	outcomes := make(chan dialled, len(addrs))
 	var failed error
@@ -113,7 +113,7 @@ func both(first, second error) error {
 // not known whose it is. Any other key is an error that is [ErrNotMember]. The other side is told
 // nothing, and has not proven yet that it has the key: a call there to that key proves it.
 func (s *Server) WhoAnswers(ctx context.Context, addr string) (Fingerprint, error) {
-	ctx, cancel := context.WithTimeout(ctx, dialTimeout)
+	ctx, cancel := context.WithTimeout(ctx, s.stretch(dialTimeout))
 	defer cancel()
 	defer context.AfterFunc(s.ctx, cancel)()
 	raw, err := s.config.Network.Dial(ctx, addr)

@@ -46,9 +46,9 @@ func newPeers(s *Server) *Peers {
 	protocols.SetUnencryptedHTTP2(true)
 	settings := &http.HTTP2Config{
 		MaxConcurrentStreams: maxPeerRequests,
-		SendPingTimeout:      pingAfter,
-		PingTimeout:          pingTimeout,
-		WriteByteTimeout:     pingAfter + pingTimeout,
+		SendPingTimeout:      s.stretch(pingAfter),
+		PingTimeout:          s.stretch(pingTimeout),
+		WriteByteTimeout:     s.stretch(pingAfter + pingTimeout),
 	}
 	p.http = &http.Server{
 		Handler:        http.HandlerFunc(p.serve),

@@ -35,6 +35,8 @@ type Config struct {
 	APICertificate *tls.Certificate
 	// Directory tells who is a member.
 	Directory Directory
+	// RoundTrip is the greatest round trip to a member: see [Stretch]. 0 is DefaultRoundTrip.
+	RoundTrip time.Duration
 	// Logger receives refusals at Debug and failures at Warn; nil discards.
 	Logger *slog.Logger
 }
@@ -256,11 +258,11 @@ func (s *Server) accept(l net.Listener, settings *tls.Config) {
 func (s *Server) handshake(conn *tracked, settings *tls.Config, h *handshake) {
 	ctx, cancel := context.WithCancel(s.ctx)
 	defer cancel()
-	patience := time.AfterFunc(handshakeTimeout, cancel)
+	patience := time.AfterFunc(s.stretch(handshakeTimeout), cancel)
 	defer patience.Stop()
 	conn.begun = func() error {
 		patience.Stop()
-		defer patience.Reset(handshakeTimeout)
+		defer patience.Reset(s.stretch(handshakeTimeout))
 		return h.begin(ctx)
 	}
 	secured := tls.Server(conn, settings)

@@ -104,7 +104,7 @@ func (s *Server) dial(ctx context.Context, peer Peer, protocol string) (*tls.Con
 	if !s.config.Directory.IsMember(peer.Fingerprint) {
 		return nil, fmt.Errorf("transport: dial %s %s: %w", peer.Addr, peer.Fingerprint, ErrNotMember)
 	}
-	ctx, cancel := context.WithTimeout(ctx, dialTimeout)
+	ctx, cancel := context.WithTimeout(ctx, s.stretch(dialTimeout))
 	defer cancel()
 	defer context.AfterFunc(s.ctx, cancel)()
 	keys := s.keys.Load()

@@ -207,6 +207,9 @@ share is worthless after the next reshare. Refused where fewer holders than the
 threshold would remain. A member that answers is also not removed where the others
 that answer would be no majority of the voters, or too few with a readable share.
 
+Afterwards every other operator runs nodectl cluster refresh. Until then their
+cluster files have the member, and they can approve nothing.
+
 NODE is the whole name, or at least 4 characters of the ID: a script that removes
 node-1 a second time must not remove node-10.`,
 		Example: "  nodectl cluster remove node-2",

@@ -76,7 +76,11 @@ func showStatus(w io.Writer, st api.Status) {
 		cli.Row(w, "  needs", fmt.Sprintf("%d of %s, and %d operators", st.Restore.Needed, holders, st.Restore.Approvals))
 	}
 	if st.Backup != nil {
-		cli.Row(w, "newest backup", cli.When(st.Backup.At)+" by "+st.Backup.By)
+		row := cli.When(st.Backup.At) + " by " + st.Backup.By
+		if len(st.Backup.Lacks)+len(st.Backup.Before) > 0 {
+			row += ", OUTDATED"
+		}
+		cli.Row(w, "newest backup", row)
 	} else {
 		cli.Row(w, "newest backup", "none known")
 	}

@@ -101,7 +101,7 @@ groups:
         annotations:
           summary: "the custodians have keys, and no backup of the last two days: nodectl cluster backup, or set backup-dir"
       - alert: CustodiansWarn # of what no other alarm is for
-        expr: max by (topic) (keycustodian_warnings{topic=~"audit|shared|lost|restore|restored|reshare|drill|ceremony|removal|replaced|weak_keys|backup|rule|certificate"}) > 0
+        expr: max by (topic) (keycustodian_warnings{topic=~"audit|distance|shared|lost|restore|restored|reshare|drill|ceremony|removal|replaced|weak_keys|backup|rule|certificate"}) > 0
         for: 30m
         annotations:
           summary: "the custodians warn of \"{{ $labels.topic }}\": nodectl cluster diagnose says what it is and what mends it"

@@ -64,6 +64,9 @@ type Backup struct {
 	Index uint64 `json:"index"`
 	// Lacks are the names of the members that joined later. They cannot restore it.
 	Lacks []string `json:"lacks,omitempty"`
+	// Before are the changes since then that call for a new backup, in words: "the DKEK was made",
+	// "a rule was changed".
+	Before []string `json:"before,omitempty"`
 }
 
 // HostLog is the log of the programs that embed the nodes. These programs decide who leads it.
@@ -90,6 +93,7 @@ const (
 	TopicRestored    Topic = "restored"    // the program around the node that answers was restored from a backup
 	TopicReach       Topic = "reach"       // members that do not answer it
 	TopicAddress     Topic = "address"     // it has no quorum, and members do not answer at the addresses that it knows
+	TopicDistance    Topic = "distance"    // members whose round trip is longer than its timeouts allow
 	TopicRemoval     Topic = "removal"     // a member whose server is missing from the log of the program that embeds the nodes
 	TopicReplaced    Topic = "replaced"    // a member whose place another node has taken, and that is to be removed
 	TopicSealed      Topic = "sealed"      // a member that lacks a secret
@@ -107,7 +111,7 @@ const (
 	TopicReshare     Topic = "reshare"     // a reshare is due
 	TopicCopies      Topic = "copies"      // keys on too few devices
 	TopicWeakKeys    Topic = "weak_keys"   // keys that can be guessed
-	TopicBackup      Topic = "backup"      // the newest backup lacks a member, or scheduled backups fail
+	TopicBackup      Topic = "backup"      // the newest backup is outdated, or scheduled backups fail
 	TopicRule        Topic = "rule"        // a key whose approvers are no longer operators
 	TopicCertificate Topic = "certificate" // the node's ordinary certificate expires, or cannot be used
 	TopicWeakness    Topic = "weakness"    // something was set up to protect less than it could
@@ -183,7 +187,8 @@ type CanLose struct {
 	Voters int `json:"voters"`
 	// Shares of the proven epoch that can be lost with its threshold left.
 	Shares int `json:"shares"`
-	// Operators whose keys can be lost with enough left to approve a ceremony.
+	// Operators whose keys can be lost with enough left to approve a ceremony, and to meet the
+	// rule of each key.
 	Operators int `json:"operators"`
 	// Nodes is the lower of Voters and Shares.
 	Nodes int `json:"nodes"`
@@ -191,7 +196,8 @@ type CanLose struct {
 
 // Restore says whether a blank device could be filled now.
 type Restore struct {
-	// Possible is true where enough holders answer with readable shares.
+	// Possible is true where enough holders answer with readable shares, and the cluster can
+	// record a ceremony.
 	Possible bool `json:"possible"`
 	// Holders that could release now, by node name.
 	Holders []string `json:"holders"`

@@ -327,7 +327,7 @@ func (r *Rules) putBack(ctx context.Context, pinned *pinnedRule) error {
 	if from == want.Number {
 		return differs
 	}
-	ctx, cancel := context.WithTimeout(ctx, followEvery)
+	ctx, cancel := context.WithTimeout(ctx, r.node.Stretch(followEvery))
 	defer cancel()
 	for _, record := range pinned.Chain[from:] {
 		if _, err := r.node.Do(ctx, &fsm.RuleRestore{Open: record.Open, Approvals: record.Approvals}); err != nil {

@@ -190,7 +190,7 @@ func (s *Sinks) fetch(ctx context.Context, q Range, hash dkek.Hash) ([]*fsm.Audi
 	}
 	var silent []string
 	for _, m := range s.source.members() {
-		asking, cancel := context.WithTimeout(ctx, askTime)
+		asking, cancel := context.WithTimeout(ctx, s.node.Stretch(askTime))
 		answer, err := m.ask(asking, q)
 		cancel()
 		if err != nil {

@@ -31,15 +31,6 @@ const (
 	clockSlack = 5 * time.Minute
 )
 
-// Record describes a backup that a member wrote and verified, or sent completely to a caller.
-type Record struct {
-	Time        int64         `cbor:"1,keyasint"` // by the clock of that member, Unix milliseconds
-	Incarnation uint64        `cbor:"2,keyasint"`
-	Index       uint64        `cbor:"3,keyasint"`
-	By          dkek.NodeID   `cbor:"4,keyasint"`
-	Members     []dkek.NodeID `cbor:"5,keyasint"`
-}
-
 // Report is what a member tells another one about backups.
 type Report struct {
 	Newest *Record `cbor:"1,keyasint,omitempty"`
@@ -51,6 +42,9 @@ type Report struct {
 type Backups struct {
 	node     *local.Node
 	schedule Schedule
+	// Only the schedule uses these two.
+	last      lastFile
+	takenOver bool // see takeOver
 
 	mu      sync.Mutex
 	newest  *Record
@@ -71,11 +65,11 @@ func (b *Backups) Start() {
 	local.Handle(n, Method, func(context.Context, *fsm.Member, local.Nothing) (Report, error) {
 		b.mu.Lock()
 		defer b.mu.Unlock()
-		return Report{b.newest, b.trouble[n.ID]}, nil
+		return Report{b.newest.forMembers(n.View()), b.trouble[n.ID]}, nil
 	})
 	n.RunOnChange(nil, lookEvery, func(ctx context.Context) { b.Refresh(ctx, n.View()) })
 	if b.schedule.Dir != "" {
-		n.RunOnChange(n.Watch(fsm.TableMembers), min(lookEvery, b.schedule.Every), b.follow)
+		n.RunOnChange(n.Watch(fsm.TableMembers, fsm.TableCluster, fsm.TableRules), min(lookEvery, b.schedule.Every), b.follow)
 	}
 }
 
@@ -114,11 +108,7 @@ func (b *Backups) write(w io.Writer, view *fsm.View) (*Record, error) {
 	if self, ok := view.Member(n.ID); !ok || self.Fingerprint != own.Fingerprint {
 		return nil, ErrRotating
 	}
-	cluster, _ := view.Cluster() // the state has a member
-	made := &Record{Time: n.Now().UnixMilli(), Incarnation: cluster.Incarnation, Index: view.Index(), By: n.ID}
-	for m := range view.Members() {
-		made.Members = append(made.Members, m.ID)
-	}
+	made := recordOf(view, n.ID, n.Now().UnixMilli())
 	return made, view.WriteBackup(w, n.ID, own.Signer, made.Time)
 }
 
@@ -127,8 +117,11 @@ func (b *Backups) write(w io.Writer, view *fsm.View) (*Record, error) {
 func (b *Backups) note(r *Record) {
 	b.mu.Lock()
 	defer b.mu.Unlock()
-	if old := b.newest; old != nil && slices.Compare(r.order(), old.order()) <= 0 {
-		return
+	if old := b.newest; old != nil {
+		order := slices.Compare(r.order(), old.order())
+		if tellsMore := old.Contents == nil && r.Contents != nil; order < 0 || order == 0 && !tellsMore {
+			return
+		}
 	}
 	b.newest = r
 	content, err := local.WireEncoder.Marshal(r)
@@ -140,11 +133,9 @@ func (b *Backups) note(r *Record) {
 	}
 }
 
-func (r *Record) order() []uint64 { return []uint64{r.Incarnation, r.Index, uint64(max(r.Time, 0))} }
-
 // Refresh asks the other members for their reports. It waits for askPatience at most.
 func (b *Backups) Refresh(ctx context.Context, view *fsm.View) {
-	ctx, cancel := context.WithTimeout(ctx, askPatience)
+	ctx, cancel := context.WithTimeout(ctx, b.node.Stretch(askPatience))
 	defer cancel()
 	var asking sync.WaitGroup
 	for m := range view.Members() {
@@ -194,11 +185,5 @@ func (b *Backups) Newest(view *fsm.View) *api.Backup {
 	if r == nil {
 		return nil
 	}
-	shown := &api.Backup{At: time.UnixMilli(r.Time).UTC(), By: local.MemberName(view, r.By), Index: r.Index}
-	for _, m := range local.MembersByName(view) {
-		if !slices.Contains(r.Members, m.ID) {
-			shown.Lacks = append(shown.Lacks, m.Name)
-		}
-	}
-	return shown
+	return &api.Backup{At: time.UnixMilli(r.Time).UTC(), By: local.MemberName(view, r.By), Index: r.Index, Lacks: r.lacks(view), Before: r.before(view)}
 }

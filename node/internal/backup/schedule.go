@@ -7,9 +7,6 @@ import (
 	"fmt"
 	"io"
 	"os"
-	"path/filepath"
-	"slices"
-	"strings"
 	"time"
 
 	"github.com/keycustodian/keycustodian/fsm"
@@ -25,16 +22,10 @@ type Schedule struct {
 	Keep  int
 }
 
-// A scheduled backup is named NODE-CLUSTER-TIME.backup. So nodes and clusters can share a folder.
-const (
-	timeInName = "20060102T150405Z"
-	suffix     = ".backup"
-)
-
-// file is a scheduled backup of this node.
-type file struct {
-	name string
-	made time.Time
+// lastFile is the scheduled backup that this node wrote or verified last.
+type lastFile struct {
+	name   string
+	record *Record
 }
 
 // follow writes a backup if one is due, and deletes those that are no longer kept.
@@ -53,71 +44,69 @@ func (b *Backups) follow(ctx context.Context) {
 }
 
 func (b *Backups) writeIfDue(ctx context.Context) error {
+	view, now := b.node.View(), b.node.Now()
+	self, ok := view.Member(b.node.ID)
+	if !ok {
+		return nil
+	}
 	if err := os.MkdirAll(b.schedule.Dir, 0o700); err != nil {
 		return err
 	}
-	now := b.node.Now()
-	files, err := b.list(now)
+	if err := b.takeOver(self.Name); err != nil {
+		return err
+	}
+	files, err := b.list(self.Name, now)
 	if err != nil {
 		return err
 	}
-	if b.due(files, now) {
-		if err := b.writeFile(ctx, now); err != nil {
-			return err
-		}
-		if files, err = b.list(now); err != nil {
-			return err
-		}
+	if b.due(view, files, now) {
+		err = b.writeFile(ctx, self.Name, now)
 	}
-	for _, old := range files[:max(0, len(files)-b.schedule.Keep)] {
-		if err := os.Remove(filepath.Join(b.schedule.Dir, old.name)); err != nil {
-			return err
-		}
+	if err != nil && len(files) > 0 && b.recordIn(files[len(files)-1].name) == nil {
+		return err // the older ones may be the only ones that can be restored
 	}
-	return nil
+	return errors.Join(err, b.prune(self.Name, now)) // also after a failure: the disk may be full
 }
 
-// due reports whether the last backup is too old, or the newest one lacks a member.
-func (b *Backups) due(files []file, now time.Time) bool {
+// due reports whether this node's last backup is too old, outdated or damaged.
+func (b *Backups) due(view *fsm.View, files []file, now time.Time) bool {
 	if len(files) == 0 {
 		return true
 	}
-	if age := now.Sub(files[len(files)-1].made); age < 0 || age >= b.schedule.Every {
+	last := files[len(files)-1]
+	if age := now.Sub(last.made); age < 0 || age >= b.schedule.Every {
 		return true
 	}
-	newest := b.Newest(b.node.View())
-	return newest == nil || len(newest.Lacks) > 0
+	r := b.recordIn(last.name)
+	return r == nil || len(r.lacks(view)) > 0 || len(r.before(view)) > 0
 }
 
-func (b *Backups) prefix() string {
-	return fmt.Sprintf("%s-%.8s-", b.node.Name, b.node.Cluster().String())
-}
-
-// list returns this node's scheduled backups, the oldest first. Those with a time after now were
-// made before the clock was put back, and so are older than the others.
-func (b *Backups) list(now time.Time) ([]file, error) {
-	entries, err := os.ReadDir(b.schedule.Dir) // sorted by name, and so by time
+// recordIn describes the backup in a file, or returns nil if it does not verify. A file that verifies
+// is read once after a start.
+func (b *Backups) recordIn(name string) *Record {
+	if b.last.name == name {
+		return b.last.record
+	}
+	in, err := os.Open(b.path(name))
 	if err != nil {
-		return nil, err
+		return nil
 	}
-	var ahead, others []file
-	for _, entry := range entries {
-		rest, ours := strings.CutPrefix(entry.Name(), b.prefix())
-		made, err := time.Parse(timeInName+suffix, rest)
-		switch {
-		case !ours || err != nil || !entry.Type().IsRegular():
-		case made.After(now):
-			ahead = append(ahead, file{entry.Name(), made})
-		default:
-			others = append(others, file{entry.Name(), made})
-		}
+	defer in.Close()
+	read, err := fsm.ReadBackup(in)
+	if err != nil {
+		b.node.Logger.Warn("backup: the last scheduled backup cannot be restored", "file", in.Name(), "reason", err)
+		return nil
 	}
-	return slices.Concat(ahead, others), nil
+	b.last = lastFile{name, recordOf(read.Machine.State(), read.Node, read.Time)}
+	if b.possible(b.last.record) {
+		b.note(b.last.record)
+	}
+	return b.last.record
 }
 
 // writeFile writes a backup of the newest state. The file gets its name after it was read again
 // and verified.
-func (b *Backups) writeFile(ctx context.Context, now time.Time) error {
+func (b *Backups) writeFile(ctx context.Context, member string, now time.Time) error {
 	ctx, cancel := context.WithTimeout(ctx, local.ProposeTime)
 	defer cancel()
 	view, err := b.node.Consistent(ctx)
@@ -127,8 +116,9 @@ func (b *Backups) writeFile(ctx context.Context, now time.Time) error {
 	if err := b.checkRoom(view); err != nil {
 		return err
 	}
-	path := filepath.Join(b.schedule.Dir, b.prefix()+now.UTC().Format(timeInName)+suffix)
-	unfinished, err := os.OpenFile(filepath.Join(b.schedule.Dir, "."+b.prefix()+"new"), os.O_RDWR|os.O_CREATE|os.O_TRUNC, 0o600)
+	name := b.nameFor(member, now)
+	path := b.path(name)
+	unfinished, err := os.OpenFile(b.path("."+b.prefix(member)+"new"), os.O_RDWR|os.O_CREATE|os.O_TRUNC, 0o600)
 	if err != nil {
 		return err
 	}
@@ -154,6 +144,7 @@ func (b *Backups) writeFile(ctx context.Context, now time.Time) error {
 	if err := secret.SyncFolder(b.schedule.Dir); err != nil {
 		return err
 	}
+	b.last = lastFile{name, made}
 	b.note(made)
 	b.node.Logger.Info("backup: written and verified", "file", path, "index", made.Index)
 	return nil

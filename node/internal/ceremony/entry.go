@@ -172,7 +172,7 @@ func (c *Ceremonies) ask(ctx context.Context, id dkek.NodeID, method string, que
 	if m, ok := c.node.View().Member(id); ok && c.node.Absent(m) {
 		return &fsm.Error{Code: fsm.WrongState, Message: fmt.Sprintf("the host's log has no server of %s: name the other members, or wait until it is back", m.Name)}
 	}
-	ctx, cancel := context.WithTimeout(ctx, StepPatience)
+	ctx, cancel := context.WithTimeout(ctx, c.node.Stretch(StepPatience))
 	defer cancel()
 	return c.node.Call(ctx, id, method, question, answer)
 }

@@ -200,7 +200,7 @@ func (d *Drills) Refresh(ctx context.Context, view *fsm.View) {
 		return
 	}
 	d.read(view)
-	ctx, cancel := context.WithTimeout(ctx, askPatience)
+	ctx, cancel := context.WithTimeout(ctx, d.node.Stretch(askPatience))
 	defer cancel()
 	var asking sync.WaitGroup
 	for m := range view.Members() {

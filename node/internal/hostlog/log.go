@@ -59,13 +59,13 @@ type Log struct {
 var _ replog.Log = (*Log)(nil)
 
 func Open(config Config) (*Log, error) {
-	config.Heartbeat = cmp.Or(config.Heartbeat, 500*time.Millisecond)
+	config.Heartbeat = cmp.Or(config.Heartbeat, replog.DefaultHeartbeat)
 	back, err := openPutBack(config.Files)
 	if err != nil {
 		return nil, err
 	}
 	l := &Log{config: config, back: back, failed: make(chan struct{})}
-	l.Router = replog.NewRouter(l, config.ID, config.Peers, config.Heartbeat, 4*config.Heartbeat, 10*time.Second)
+	l.Router = replog.NewRouter(l, config.ID, config.Peers, config.Heartbeat, 4*config.Heartbeat, replog.DeadlineFor(config.Heartbeat))
 	if err := config.Replica.watch(l); err != nil {
 		return nil, err
 	}

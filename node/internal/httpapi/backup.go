@@ -43,11 +43,14 @@ func giveBackup(ctx context.Context, w http.ResponseWriter, a *request) error {
 	panic(http.ErrAbortHandler) // so that the caller sees that it is not whole
 }
 
-// backupWarnings warns if the newest backup lacks a member, and of scheduled backups that fail.
+// backupWarnings warns if the newest backup is outdated, and of scheduled backups that fail.
 func (f *Server) backupWarnings(w *warnings, view *fsm.View, newest *api.Backup) {
 	if newest != nil && len(newest.Lacks) > 0 {
 		w.add(api.TopicBackup, true, "make a backup now (nodectl cluster backup): the newest one, of %s, cannot be restored at members that joined later: %s",
 			newest.At.Format(time.RFC3339), strings.Join(newest.Lacks, ", "))
+	}
+	if newest != nil && len(newest.Before) > 0 {
+		w.add(api.TopicBackup, true, "make a backup now (nodectl cluster backup): the newest one, of %s, is from before %s", newest.At.Format(time.RFC3339), strings.Join(newest.Before, ", and before "))
 	}
 	for _, m := range local.MembersByName(view) {
 		trouble := f.Backups.Trouble(m.ID)

@@ -85,7 +85,7 @@ func (a *request) lookAgain(ctx context.Context, who func(*http.Request, *fsm.Vi
 		return a.node.Outside()
 	}
 	unknown := fmt.Errorf("%w: this node has yet to catch up, and does not know the key %s", replog.ErrNoLeader, a.caller.Fingerprint)
-	waiting, cancel := context.WithTimeout(ctx, 2*local.ReadPatience)
+	waiting, cancel := context.WithTimeout(ctx, a.node.Stretch(2*local.ReadPatience))
 	defer cancel()
 	if a.server.unknown.Take(waiting) != nil {
 		return unknown

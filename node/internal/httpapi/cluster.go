@@ -127,7 +127,7 @@ func joinCluster(ctx context.Context, a *request, q *api.JoinRequest) (api.JoinR
 
 // catchUp waits until the cluster's state has arrived, but not longer than catchUpTime.
 func (a *request) catchUp(ctx context.Context) {
-	ctx, cancel := context.WithTimeout(ctx, catchUpTime)
+	ctx, cancel := context.WithTimeout(ctx, a.node.Stretch(catchUpTime))
 	defer cancel()
 	for {
 		changed := a.node.Joined.Load().Log.AppliedChanged()

@@ -60,7 +60,7 @@ func (f *Server) Standing(view *fsm.View) error {
 	if err := n.AuditTrouble(); err != nil {
 		return err
 	}
-	if age, ok := n.StateAge(); !ok || age > cluster.Policy.StaleTime() && age > local.QuorumSilence {
+	if age, ok := n.StateAge(); !ok || age > cluster.Policy.StaleTime() && age > n.Stretch(local.QuorumSilence) {
 		return local.ErrStale
 	}
 	// No quorum confirms the state after the host was restored, and keys are used all the same.

@@ -37,7 +37,7 @@ func (f *Server) answerLoad(context.Context, *fsm.Member, local.Nothing) (Device
 // loads returns how much the members' devices have to do, by the members' IDs. It is nil for members
 // that do not know the question. Those that do not answer are missing.
 func (f *Server) loads(ctx context.Context, view *fsm.View) map[string]*api.DeviceLoad {
-	ctx, cancel := context.WithTimeout(ctx, loadPatience)
+	ctx, cancel := context.WithTimeout(ctx, f.node.Stretch(loadPatience))
 	defer cancel()
 	var mu sync.Mutex
 	var asking sync.WaitGroup

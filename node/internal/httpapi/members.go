@@ -59,6 +59,7 @@ func (f *Server) word() local.Report {
 		if local.TellsRemovals(n.View()) {
 			w.Removals = f.Members.Removals()
 		}
+		w.SinkFails = local.TellsOfSinks(n.View()) && n.AuditTrouble() != nil
 		if p := f.device.RestoreProgress(); !p.At.IsZero() {
 			w.Restored = &local.Restored{Total: p.Total, Done: p.Done, Failed: p.Failed, Unable: p.Unable, Full: !p.Room}
 		}

@@ -14,6 +14,7 @@ import (
 	"github.com/keycustodian/keycustodian/fsm"
 	"github.com/keycustodian/keycustodian/hsm"
 	"github.com/keycustodian/keycustodian/node/api"
+	"github.com/keycustodian/keycustodian/node/internal/backup"
 	"github.com/keycustodian/keycustodian/node/internal/datadir"
 	"github.com/keycustodian/keycustodian/node/internal/device"
 	"github.com/keycustodian/keycustodian/node/internal/local"
@@ -105,6 +106,8 @@ type gaugeInput struct {
 	log        replog.Stats
 	age        float64
 	backupAge  float64
+	status     api.Status
+	farthest   time.Duration
 	health     api.Health
 	keys       api.KeyCounts
 	self       *fsm.Member
@@ -135,7 +138,7 @@ func gaugeTable() []gauge {
 		{"keycustodian_sealed", "1 where the node is sealed.", func(g *gaugeInput) float64 { return one(g.health.State == api.StateSealed) }},
 		{"keycustodian_quorum", "1 where the node hears from a majority.", func(g *gaugeInput) float64 { return one(g.health.Quorum) }},
 		{"keycustodian_state_age_seconds", "How long ago the node heard from a majority; -1 if never.", func(g *gaugeInput) float64 { return g.age }},
-		{"keycustodian_backup_age_seconds", "How long ago a member last wrote a scheduled backup, or sent a whole one; -1 if none is known.", func(g *gaugeInput) float64 { return g.backupAge }},
+		{"keycustodian_backup_age_seconds", "How long ago a member last wrote a scheduled backup, or sent a whole one; -1 if none is known, or if it lacks the DKEK.", func(g *gaugeInput) float64 { return g.backupAge }},
 		{"keycustodian_raft_leader", "1 where this node leads.", func(g *gaugeInput) float64 { return one(g.log.State == "leader") }},
 		{"keycustodian_raft_term", "Raft's term.", func(g *gaugeInput) float64 { return float64(g.log.Term) }},
 		{"keycustodian_raft_applied_index", "Last log index applied.", func(g *gaugeInput) float64 { return float64(g.log.AppliedIndex) }},
@@ -159,6 +162,11 @@ func gaugeTable() []gauge {
 		}},
 		{"keycustodian_members", "Members of the cluster.", func(g *gaugeInput) float64 { return float64(g.view.Count(fsm.TableMembers)) }},
 		{"keycustodian_members_reachable", "Members that answer this one, itself included.", func(g *gaugeInput) float64 { return float64(g.near) }},
+		{"keycustodian_round_trip_seconds", "The longest round trip from this node to a member that answers; 0 if none was measured.", func(g *gaugeInput) float64 { return g.farthest.Seconds() }},
+		{"keycustodian_can_lose_nodes", "How many more nodes can be lost, with a majority and enough shares left.", func(g *gaugeInput) float64 { return float64(g.status.CanLose.Nodes) }},
+		{"keycustodian_can_lose_operators", "How many operators' keys can be lost, with enough left for ceremonies and for the rule of each key.", func(g *gaugeInput) float64 {
+			return float64(g.status.CanLose.Operators)
+		}},
 		{"keycustodian_keys", "Keys by name.", func(g *gaugeInput) float64 { return float64(g.keys.Keys) }},
 		{"keycustodian_key_versions", "Key versions that are not destroyed.", func(g *gaugeInput) float64 { return float64(g.keys.Versions) }},
 		{"keycustodian_key_versions_short", "Key versions on fewer devices than their policy wants.", func(g *gaugeInput) float64 { return float64(g.keys.Short) }},
@@ -250,7 +258,7 @@ func warningsDesc() *prometheus.Desc {
 // topics are the topics of a status, in its order. A topic without a warning has a value too,
 // so that a dashboard shows when a warning began.
 var topics = []api.Topic{
-	api.TopicStopped, api.TopicRecord, api.TopicAudit, api.TopicRestored, api.TopicLeader, api.TopicHost, api.TopicQuorum, api.TopicLost, api.TopicRestore, api.TopicMargin, api.TopicShared, api.TopicReach, api.TopicAddress, api.TopicRemoval, api.TopicReplaced, api.TopicSealed,
+	api.TopicStopped, api.TopicRecord, api.TopicAudit, api.TopicDistance, api.TopicRestored, api.TopicLeader, api.TopicHost, api.TopicQuorum, api.TopicLost, api.TopicRestore, api.TopicMargin, api.TopicShared, api.TopicReach, api.TopicAddress, api.TopicRemoval, api.TopicReplaced, api.TopicSealed,
 	api.TopicDevice, api.TopicUnready, api.TopicDisk, api.TopicClock, api.TopicCeremony, api.TopicDrill, api.TopicReshare, api.TopicDrillDue, api.TopicWeakKeys, api.TopicCopies, api.TopicBackup, api.TopicRule, api.TopicWeakness, api.TopicCertificate,
 }
 
@@ -266,8 +274,9 @@ func coverageDesc() *prometheus.Desc {
 func (g *gauges) Collect(out chan<- prometheus.Metric) {
 	f, n := g.server, g.server.node
 	in := &gaugeInput{view: n.View(), health: f.Health(), age: f.stateAge(false), disk: datadir.DiskOf(f.settings.Dir), gossip: n.Neighbours.Score()}
+	in.status, in.farthest = f.statusAsHeard(in.view, false), f.farthest()
 	in.clocks, in.backupAge = n.Clocks(in.view), -1
-	if newest := f.Backups.Newest(in.view); newest != nil {
+	if newest := in.status.Backup; newest != nil && !slices.Contains(newest.Before, backup.BeforeDKEK) {
 		in.backupAge = max(0, n.Now().Sub(newest.At).Seconds())
 	}
 	for c := range in.view.Ceremonies() {
@@ -305,7 +314,7 @@ func (g *gauges) Collect(out chan<- prometheus.Metric) {
 		out <- prometheus.MustNewConstMetric(prometheus.NewDesc(gauge.name, gauge.help, nil, nil), prometheus.GaugeValue, gauge.value(in))
 	}
 	warned := map[api.Topic]int{}
-	for _, topic := range f.statusAsHeard(in.view, false).Topics {
+	for _, topic := range in.status.Topics {
 		warned[topic]++
 	}
 	for _, topic := range topics {

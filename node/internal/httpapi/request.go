@@ -170,7 +170,7 @@ func (a *request) look(ctx context.Context) error {
 	if !a.node.HasQuorum() {
 		return nil
 	}
-	ctx, cancel := context.WithTimeout(ctx, local.ReadPatience)
+	ctx, cancel := context.WithTimeout(ctx, a.node.Stretch(local.ReadPatience))
 	defer cancel()
 	if view, err := a.node.Consistent(ctx); err == nil {
 		a.view, a.fresh = view, true

@@ -2,9 +2,11 @@ package httpapi
 
 import (
 	"context"
+	"fmt"
 	"net/url"
 	"slices"
 	"strconv"
+	"strings"
 	"time"
 	"unicode/utf8"
 
@@ -129,16 +131,31 @@ func openUses(ctx context.Context, a *request, q *api.KeyUsesRequest) (api.Cerem
 	return a.opened(info, err)
 }
 
-// ruleWarnings warns of rules that cannot be met, and of those that fewer operators can go around.
+// tightNamed is how many keys a warning names whose rules need all their approvers.
+const tightNamed = 5
+
+// ruleWarnings warns of rules that cannot be met, of those that need all their approvers, and of those
+// that fewer operators can go around.
 func ruleWarnings(w *warnings, view *fsm.View, operators fsm.OperatorSet) {
 	var strictest *fsm.RuleRecord
+	var tight []string
 	for rule := range view.NewestRules() {
 		left := len(rule.Rule.Among(operators))
 		w.add(api.TopicRule, left < rule.Rule.Approvals, "key %s cannot be used: it needs %s, and %d of them are still operators. Add the others again, with their keys: nodectl operator add",
 			rule.Name, rule.Rule, left)
+		if rule.Demands() && left == rule.Rule.Approvals {
+			tight = append(tight, rule.Name)
+		}
 		if strictest == nil || rule.Rule.Approvals > strictest.Rule.Approvals {
 			strictest = rule
 		}
+	}
+	if len(tight) > 0 {
+		names := strings.Join(tight[:min(len(tight), tightNamed)], ", ")
+		if len(tight) > tightNamed {
+			names += fmt.Sprintf(" and %d more (nodectl key rule list)", len(tight)-tightNamed)
+		}
+		w.add(api.TopicWeakness, true, "one lost approver's key locks key %s for ever: all approvers who are operators must sign, also to change the rule. Name more approvers: nodectl key rule set", names)
 	}
 	if strictest != nil && strictest.Rule.Approvals > operators.Approvals {
 		w.add(api.TopicWeakness, true, "key %s needs %d approvals, but %d can take the DKEK, and with it every key: nodectl operator policy --approvals %[2]d",

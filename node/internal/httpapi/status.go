@@ -58,7 +58,7 @@ func (f *Server) statusAsHeard(view *fsm.View, fresh bool) api.Status {
 		s.Operators, s.Approvals = len(cluster.Operators.Operators), cluster.Operators.Approvals
 	}
 	s.CanLose = f.canLose(view)
-	s.Restore = f.restore(view)
+	s.Restore = f.restore(view, s.Quorum)
 	s.Backup = f.Backups.Newest(view)
 	drills, due := f.Drills.Status(view)
 	s.Drills = &drills

@@ -122,8 +122,14 @@ func (f *Server) canLose(view *fsm.View) api.CanLose {
 			}
 		}
 	}
+	voters += f.votersWithoutCustodian(view)
 	lose.Voters = max(0, able-(voters/2+1))
 	lose.Operators = len(cluster.Operators.Operators) - cluster.Operators.Approvals
+	for rule := range view.NewestRules() {
+		if rule.Demands() {
+			lose.Operators = min(lose.Operators, max(0, len(rule.Rule.Among(cluster.Operators))-rule.Rule.Approvals))
+		}
+	}
 	if proven, ok := view.Proven(); ok {
 		lose.Shares = max(0, len(f.Members.Releasing(view, proven))-proven.Plan.Threshold)
 	}
@@ -132,7 +138,7 @@ func (f *Server) canLose(view *fsm.View) api.CanLose {
 }
 
 // restore says whether a blank device could be filled now, and by whom.
-func (f *Server) restore(view *fsm.View) api.Restore {
+func (f *Server) restore(view *fsm.View, quorum bool) api.Restore {
 	r := api.Restore{Holders: []string{}}
 	cluster, ok := view.Cluster()
 	if !ok {
@@ -155,11 +161,27 @@ func (f *Server) restore(view *fsm.View) api.Restore {
 	case !r.Possible:
 		r.Why = fmt.Sprintf("%d holders answer with a readable share and %d are needed; missing: %s",
 			len(r.Holders), r.Needed, strings.Join(f.Members.NotReleasing(view, proven), ", "))
-	case !f.node.HasQuorum() || !f.node.CanCommit(view):
-		r.Possible = false
-		r.Why = "there is no quorum to record a release"
+	case !quorum:
+		r.Possible, r.Why = false, "there is no quorum to record a release"
+	case f.node.PutBack() != nil:
+		r.Possible, r.Why = false, "the program around the nodes was restored, and changes are refused"
+	case !f.anyRecords(view):
+		r.Possible, r.Why = false, "a required audit sink fails at every member that answers, so none opens a ceremony"
 	}
 	return r
+}
+
+// anyRecords reports whether a member answers whose required audit sinks work.
+func (f *Server) anyRecords(view *fsm.View) bool {
+	for m := range view.Members() {
+		said := f.node.ReportOf(m.ID)
+		// Below command version 7 only Missing tells it, unless the member lacks something else too.
+		fails := said.SinkFails || strings.Contains(said.Missing, api.Plain(local.ErrAuditSink.Error()))
+		if f.node.TakesPart(m.ID) && !fails {
+			return true
+		}
+	}
+	return false
 }
 
 // blind says why this node cannot tell whether something exists that its state lacks; empty if

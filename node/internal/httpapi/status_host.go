@@ -34,6 +34,23 @@ func (f *Server) hostLog(view *fsm.View) *api.HostLog {
 	return h
 }
 
+// votersWithoutCustodian counts the voters of the host's log that have no custodian. They count for
+// its majority, and no node can tell whether they run.
+func (f *Server) votersWithoutCustodian(view *fsm.View) (count int) {
+	joined := f.node.Joined.Load()
+	if joined == nil {
+		return 0
+	}
+	if log, hosted := joined.Log.(*hostlog.Log); hosted {
+		for _, m := range log.Members() {
+			if _, ok := local.MemberNamed(view, m.Name); !ok && m.Voter && m.Name != "" {
+				count++
+			}
+		}
+	}
+	return count
+}
+
 // hostLeaderTrouble says why the member that leads the host's log can change nothing here, or nil.
 func (f *Server) hostLeaderTrouble(view *fsm.View, h *api.HostLog) *hostlog.HostLeaderError {
 	if h == nil || h.Leader == "" {

@@ -46,6 +46,7 @@ func (f *Server) warnings(view *fsm.View, s api.Status, drillDue string) warning
 		w.add(api.TopicRecord, true, "on this node: %s", strings.TrimPrefix(err.Error(), "node: "))
 	}
 	f.sinkWarnings(&w)
+	f.distanceWarning(&w, view)
 	_, silent := f.Members.LookedFor()
 	w.add(api.TopicAddress, len(silent) > 0, "no quorum, and no member answers at %s: start those that are down. Where they have moved, give this node one present address: nodectl --addr unix:%s cluster reconnect HOST:PORT",
 		strings.Join(silent, ", "), cmp.Or(f.settings.Socket, "SOCKET"))

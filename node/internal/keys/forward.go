@@ -67,7 +67,7 @@ func isLimit(err error) bool {
 
 // askOther asks another node to do a use. busy means that it would take longer than within.
 func (r *Keys) askOther(ctx context.Context, to *place, request ForwardedUse, within time.Duration) (answer ForwardedAnswer, busy bool, err error) {
-	ctx, cancel := context.WithTimeout(ctx, max(hopTime, 2*within))
+	ctx, cancel := context.WithTimeout(ctx, max(r.node.Stretch(hopTime), 2*within))
 	defer cancel()
 	began, id := time.Now(), to.member.ID
 	if !r.older.is(id) {

@@ -48,7 +48,7 @@ func (r *Keys) answerPassOn(ctx context.Context, from *fsm.Member, q PassedUse) 
 		a.Busy = r.loadHere(work).Cost() > micros(q.Within)
 	}
 	if !a.Busy {
-		ctx, cancel := context.WithTimeout(ctx, max(hopTime, 2*micros(q.Within)))
+		ctx, cancel := context.WithTimeout(ctx, max(r.node.Stretch(hopTime), 2*micros(q.Within)))
 		defer cancel()
 		if a.Answer, err = r.answerUse(ctx, from, q.Use); err != nil {
 			return a, err
@@ -74,7 +74,7 @@ const loadTime = time.Second
 
 // askLoad asks a node that gets no uses whether it could do some again. No use waits for the answer.
 func (r *Keys) askLoad(id dkek.NodeID, index uint64) {
-	ctx, cancel := context.WithTimeout(r.node.Ctx, loadTime)
+	ctx, cancel := context.WithTimeout(r.node.Ctx, r.node.Stretch(loadTime))
 	defer cancel()
 	var answer PassedAnswer
 	began := time.Now()
@@ -85,7 +85,7 @@ func (r *Keys) askLoad(id dkek.NodeID, index uint64) {
 // answerLoad says what this node's device has to do. It waits for the state as a use does, so that a
 // node which would be late with a use is late with this answer too.
 func (r *Keys) answerLoad(ctx context.Context, _ *fsm.Member, q LoadQuestion) (PassedAnswer, error) {
-	ctx, cancel := context.WithTimeout(ctx, loadTime)
+	ctx, cancel := context.WithTimeout(ctx, r.node.Stretch(loadTime))
 	defer cancel()
 	if err := r.awaitState(ctx, q.Index); err != nil {
 		return PassedAnswer{}, err

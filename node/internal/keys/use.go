@@ -212,7 +212,7 @@ func (r *Keys) lookUp(view *fsm.View, caller local.Caller, use *Use, number uint
 // node's state lacks: another node may have acknowledged it a moment ago. Without a quorum it is
 // not known whether there is such a key.
 func (r *Keys) newest(ctx context.Context, missing error) (*fsm.View, error) {
-	ctx, cancel := context.WithTimeout(ctx, local.ReadPatience)
+	ctx, cancel := context.WithTimeout(ctx, r.node.Stretch(local.ReadPatience))
 	defer cancel()
 	view, err := r.node.Consistent(ctx)
 	if err != nil {

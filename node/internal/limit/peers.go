@@ -76,7 +76,7 @@ func (l *Limits) take(ctx context.Context, view *fsm.View, client dkek.Fingerpri
 		if p.silent.Load() {
 			continue
 		}
-		asking, cancel := context.WithTimeout(ctx, takePatience)
+		asking, cancel := context.WithTimeout(ctx, l.node.Stretch(takePatience))
 		err = l.node.Call(asking, id, MethodTake, q, &taken)
 		cancel()
 		if err == nil || ctx.Err() != nil {
@@ -133,7 +133,7 @@ func (l *Limits) copyFrom(ctx context.Context, id dkek.NodeID, p *peer) {
 	var err error
 	for pages, more := 0, true; more && err == nil && pages <= maxEntries/maxPage; pages++ {
 		var answer Counts
-		asking, cancel := context.WithTimeout(ctx, copyPatience)
+		asking, cancel := context.WithTimeout(ctx, l.node.Stretch(copyPatience))
 		if err = l.node.Call(asking, id, MethodCounts, p.next, &answer); err == nil {
 			l.ledger.merge(answer.Counts[:min(len(answer.Counts), maxPage)], time.Now())
 			p.next, more = answer.Next, answer.More

@@ -32,7 +32,7 @@ func (n *Node) since(when func(replog.Log) time.Time) (time.Duration, bool) {
 // HasQuorum reports whether this node heard from a majority within QuorumSilence.
 func (n *Node) HasQuorum() bool {
 	age, ok := n.since(replog.Log.LastContact)
-	return ok && age < QuorumSilence
+	return ok && age < n.Stretch(QuorumSilence)
 }
 
 // DiskTrouble says why this node cannot take part in changes now, or nil.

@@ -100,7 +100,7 @@ func (n *Node) contactPause() time.Duration {
 
 // touch asks for one read barrier.
 func (n *Node) touch(ctx context.Context, wait time.Duration) error {
-	ctx, cancel := context.WithTimeout(ctx, wait)
+	ctx, cancel := context.WithTimeout(ctx, n.Stretch(wait))
 	defer cancel()
 	_, err := n.Consistent(ctx)
 	if err != nil {
@@ -117,7 +117,7 @@ func (n *Node) touch(ctx context.Context, wait time.Duration) error {
 func (n *Node) Overdue(view *fsm.View) error {
 	cluster, _ := view.Cluster()
 	limit, age, why := cluster.Policy.StaleTime(), n.Age(view), n.Contact.why.Load()
-	if why == nil || age <= limit || age <= n.contactPause()+contactTime { // the next question may be answered
+	if why == nil || age <= limit || age <= n.contactPause()+n.Stretch(contactTime) { // the next question may be answered
 		return nil
 	}
 	return tooOld(age, limit, *why)

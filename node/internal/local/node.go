@@ -32,7 +32,8 @@ type Node struct {
 	APIAddress string // where its API answers
 	Logger     *slog.Logger
 	Files      datadir.Files
-	Audit      AuditSinks // nil: the node has none
+	Audit      AuditSinks    // nil: the node has none
+	RoundTrip  time.Duration // the greatest to a member: see Stretch
 	Clock      func() time.Time
 
 	Ctx       context.Context // ends at Close
@@ -84,6 +85,11 @@ func New(name, advertise, apiAddress string, logger *slog.Logger, clock func() t
 	n.ReadsTo.Store(fsm.CommandVersion)
 	n.Ctx, n.Cancel = context.WithCancel(context.Background())
 	return n
+}
+
+// Stretch returns a timeout that waits for members, as long as their distance demands.
+func (n *Node) Stretch(timeout time.Duration) time.Duration {
+	return transport.Stretch(timeout, n.RoundTrip)
 }
 
 // Stop ends the node's work permanently; the process is expected to exit.

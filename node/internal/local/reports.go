@@ -40,6 +40,17 @@ type Report struct {
 	Refused []fsm.VersionRef `cbor:"11,keyasint,omitempty"`
 	// Removals are those that the member will make, if it leads. See TellsRemovals.
 	Removals []Removal `cbor:"12,keyasint,omitempty"`
+	// SinkFails: a required audit sink of the member takes no records. See TellsOfSinks.
+	SinkFails bool `cbor:"13,keyasint,omitempty"`
+}
+
+// sinksSince is the command version with which Report.SinkFails came.
+const sinksSince = 7
+
+// TellsOfSinks reports whether answers to members may have Report.SinkFails: see TellsMore.
+func TellsOfSinks(view *fsm.View) bool {
+	cluster, ok := view.Cluster()
+	return ok && cluster.Version >= sinksSince
 }
 
 // CeremonyWait says why a member cannot do its part of a ceremony.
@@ -81,7 +92,7 @@ type lastReport struct {
 // RefreshReports asks all members that were not asked within wordFor. It waits for wordPatience
 // at most.
 func (n *Node) RefreshReports(ctx context.Context, view *fsm.View) {
-	ctx, cancel := context.WithTimeout(ctx, wordPatience)
+	ctx, cancel := context.WithTimeout(ctx, n.Stretch(wordPatience))
 	defer cancel()
 	var asking sync.WaitGroup
 	for m := range view.Members() {

@@ -176,7 +176,7 @@ func HandleEarly[Q, A any](n *Node, method string, answer func(ctx context.Conte
 const knowWithin = 3 * time.Second
 
 func (n *Node) awaitMember(ctx context.Context, f dkek.Fingerprint) (*fsm.Member, bool) {
-	ctx, cancel := context.WithTimeout(ctx, knowWithin)
+	ctx, cancel := context.WithTimeout(ctx, n.Stretch(knowWithin))
 	defer cancel()
 	for {
 		m := n.Joined.Load()

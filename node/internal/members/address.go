@@ -102,7 +102,7 @@ func (ms *Members) moveTo(ctx context.Context, addr string, remembered *MemberLi
 		if m.Node == ms.node.ID {
 			continue
 		}
-		ask, stop := context.WithTimeout(ctx, 2*time.Second)
+		ask, stop := context.WithTimeout(ctx, ms.node.Stretch(2*time.Second))
 		applied, err := PeerLog{ms.node, ms.Directory}.ProposeHere(ask, replog.Peer{ID: m.Node.String(), Addr: m.Addr}, encoded)
 		stop()
 		if err == nil {

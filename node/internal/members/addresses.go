@@ -244,7 +244,7 @@ func (x *addressExchange) begin(ctx context.Context, name string, revision uint6
 	}
 	c.busy, c.tried = true, revision
 	x.node.Run(func(context.Context) {
-		asking, cancel := context.WithTimeout(ctx, exchangeTime)
+		asking, cancel := context.WithTimeout(ctx, x.node.Stretch(exchangeTime))
 		defer cancel()
 		told, err := ask(asking)
 		x.mu.Lock()
@@ -353,7 +353,7 @@ func (ms *Members) Reconnect(ctx context.Context, addr string) (dkek.NodeID, err
 	if x == nil {
 		return dkek.NodeID{}, ms.node.Outside()
 	}
-	ctx, cancel := context.WithTimeout(ctx, 2*exchangeTime)
+	ctx, cancel := context.WithTimeout(ctx, ms.node.Stretch(2*exchangeTime))
 	defer cancel()
 	member, err := x.identify(ctx, addr)
 	if err != nil {

@@ -56,7 +56,7 @@ func (ms *Members) compareOnce(ctx context.Context, state *state.State) {
 			continue
 		}
 		var answer digestAnswer
-		call, cancel := context.WithTimeout(ctx, 2*time.Second)
+		call, cancel := context.WithTimeout(ctx, ms.node.Stretch(2*time.Second))
 		err := ms.node.Call(call, m.ID, MethodDigest, LogIndex{index}, &answer)
 		cancel()
 		if err == nil && answer.Known {

@@ -21,7 +21,7 @@ func (ms *Members) followHost(ctx context.Context, log *hostlog.Log) error {
 	if len(due) == 0 {
 		return nil
 	}
-	ctx, cancel := context.WithTimeout(ctx, 10*time.Second)
+	ctx, cancel := context.WithTimeout(ctx, ms.node.Stretch(10*time.Second))
 	defer cancel()
 	if _, err := ms.node.Consistent(ctx); err != nil {
 		return err

@@ -84,7 +84,7 @@ func (ms *Members) askMembers(ctx context.Context) MemberList {
 		}
 		asked++
 		var list MemberList
-		call, cancel := context.WithTimeout(ctx, 2*time.Second)
+		call, cancel := context.WithTimeout(ctx, ms.node.Stretch(2*time.Second))
 		err := ms.node.Call(call, m.ID, MethodMembers, local.Nothing{}, &list)
 		cancel()
 		if err != nil || len(list.Members) > fsm.MaxVoters+fsm.MaxNonvoters {

@@ -39,6 +39,7 @@ var _ OwnGroup = (*replog.Raft)(nil)
 // Members knows who is in the cluster and where, and keeps the log's members in step with the
 // table of members. It also finds out whether this node is a copy, or was rolled back.
 type Members struct {
+	trips roundTrips
 	node  *local.Node
 	peers []string // addresses from the configuration at which members may be
 

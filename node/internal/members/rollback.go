@@ -88,7 +88,7 @@ func (ms *Members) AnswerMarks() error {
 
 func (ms *Members) askMark(ctx context.Context, m MemberIdentity) (markAnswer, error) {
 	var answer markAnswer
-	ctx, cancel := context.WithTimeout(ctx, 2*time.Second)
+	ctx, cancel := context.WithTimeout(ctx, ms.node.Stretch(2*time.Second))
 	defer cancel()
 	err := ms.node.CallPeer(ctx, transport.Peer{Fingerprint: transport.Fingerprint(m.Fingerprint), Addr: m.Addr}, MethodMark, MarkQuestion{ms.boot}, &answer)
 	return answer, err
@@ -145,7 +145,7 @@ func (ms *Members) CheckRollback(ctx context.Context, last uint64) error {
 		return nil
 	}
 	others := ms.Directory.OthersBefore()
-	ctx, cancel := context.WithTimeout(ctx, startPatience)
+	ctx, cancel := context.WithTimeout(ctx, ms.node.Stretch(startPatience))
 	defer cancel()
 	answers := make(chan remembered)
 	for _, m := range others {

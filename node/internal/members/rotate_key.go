@@ -128,7 +128,7 @@ func (ms *Members) forgetFormer(ctx context.Context) error {
 			continue
 		}
 		var known knownKey
-		call, cancel := context.WithTimeout(ctx, 2*time.Second)
+		call, cancel := context.WithTimeout(ctx, ms.node.Stretch(2*time.Second))
 		err := ms.node.Call(call, m.ID, MethodKnownKey, local.Nothing{}, &known)
 		cancel()
 		if err != nil || known.Fingerprint != own {
@@ -169,7 +169,7 @@ func (ms *Members) reconcileKey(ctx context.Context) error {
 		return nil // RotateNodeKey is running
 	}
 	defer ms.rotating.Unlock()
-	ctx, cancel := context.WithTimeout(ctx, ceremony.StepPatience)
+	ctx, cancel := context.WithTimeout(ctx, ms.node.Stretch(ceremony.StepPatience))
 	defer cancel()
 	if ms.node.IdentityNow().Next != nil {
 		return ms.finishRotation(ctx)

@@ -54,7 +54,7 @@ func (ms *Members) AnswerBoot() error {
 // be able to start after a kill or a power cut. Another member at one of the former addresses
 // does not count either: it has another key.
 func (ms *Members) answersAs(ctx context.Context, m MemberIdentity, boot bootID, addrs []string) string {
-	ctx, cancel := context.WithTimeout(ctx, twiceTime)
+	ctx, cancel := context.WithTimeout(ctx, ms.node.Stretch(twiceTime))
 	defer cancel()
 	answers := make([]bool, len(addrs))
 	var asking sync.WaitGroup

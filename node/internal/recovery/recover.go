@@ -150,7 +150,7 @@ func (s *Stopped) lookAround(ctx context.Context, r *replayed, lost []dkek.NodeI
 }
 
 func (s *Stopped) askEnd(ctx context.Context, peer transport.Peer) (replog.End, error) {
-	ctx, cancel := context.WithTimeout(ctx, recoverPatience)
+	ctx, cancel := context.WithTimeout(ctx, s.Node.Stretch(recoverPatience))
 	defer cancel()
 	var end replog.End
 	err := s.Node.CallPeer(ctx, peer, members.MethodLogEnd, local.Nothing{}, &end)

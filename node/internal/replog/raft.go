@@ -24,6 +24,12 @@ type raftTransport interface {
 	raft.WithPreVote
 }
 
+// DefaultHeartbeat is the default of RaftConfig.Heartbeat.
+const DefaultHeartbeat = 500 * time.Millisecond
+
+// DeadlineFor is how long a request may take: 10 s, and longer in proportion to a longer heartbeat.
+func DeadlineFor(heartbeat time.Duration) time.Duration { return 20 * max(heartbeat, DefaultHeartbeat) }
+
 // RaftConfig describes one member of a node's own Raft group.
 type RaftConfig struct {
 	ID        string        // the node ID in hex: permanent and never reused
@@ -70,7 +76,7 @@ type RaftConfig struct {
 	Lease time.Duration
 	// Patience is the time for which a request waits for a leader. Default four times Heartbeat.
 	Patience time.Duration
-	// Deadline bounds a request whose context has none. Default 10 s.
+	// Deadline bounds a request whose context has none. Default: see DeadlineFor.
 	Deadline time.Duration
 	// SnapshotAfter is the number of new entries after which a snapshot is due. Default 8192.
 	SnapshotAfter uint64
@@ -204,10 +210,10 @@ func OpenRaft(config RaftConfig) (_ *Raft, err error) {
 
 // complete sets the defaults and refuses settings that cannot work.
 func (c *RaftConfig) complete() error {
-	setDefault(&c.Heartbeat, 500*time.Millisecond)
+	setDefault(&c.Heartbeat, DefaultHeartbeat)
 	setDefault(&c.Lease, c.Heartbeat*4/5)
 	setDefault(&c.Patience, 4*c.Heartbeat)
-	setDefault(&c.Deadline, 10*time.Second)
+	setDefault(&c.Deadline, DeadlineFor(c.Heartbeat))
 	setDefault(&c.SnapshotAfter, 8192)
 	setDefault(&c.SnapshotInterval, 30*time.Second)
 	setDefault(&c.TrailingLogs, minTrailingLogs)

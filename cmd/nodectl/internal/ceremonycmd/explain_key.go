@@ -128,8 +128,11 @@ func stranded(ctx context.Context, s *cli.Session, operators []fsm.Operator) (wa
 		for _, o := range wire.Approvers {
 			rule.Approvers = append(rule.Approvers, fsm.Operator{Name: o.Name, Public: o.Public})
 		}
-		if len(rule.Among(fsm.OperatorSet{Operators: operators})) < rule.Approvals {
+		switch left := len(rule.Among(fsm.OperatorSet{Operators: operators})); {
+		case left < rule.Approvals:
 			warnings = append(warnings, fmt.Sprintf("key %s needs %s, and cannot be used afterwards: change its rule first (nodectl key rule set)", wire.Key, rule))
+		case left == rule.Approvals && left < len(wire.Approvers)-len(wire.Former):
+			warnings = append(warnings, fmt.Sprintf("key %s needs %s, and afterwards all who are left: if one of them loses their key, nobody can use it or change its rule. Name more approvers (nodectl key rule set)", wire.Key, rule))
 		}
 	}
 	return warnings

@@ -31,6 +31,9 @@ func checkDecision(ctx context.Context, s *cli.Session, c api.Ceremony, approve 
 		return nil, err
 	}
 	o, err := ReadOpen(ctx, s, set, c)
+	if errors.Is(err, cli.ErrMemberGone) {
+		return nil, cli.Hint("ask the other operators whether that is right; if so: nodectl cluster refresh, and repeat", err)
+	}
 	if err != nil {
 		return nil, cli.Hint("do not approve it; ask the other operators", err)
 	}

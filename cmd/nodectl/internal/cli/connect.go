@@ -165,7 +165,11 @@ func (s *Session) End(ctx context.Context) {
 	defer cancel()
 	if cluster, err := s.Refresh(ctx); err == nil {
 		if err := s.Keep(ctx, cluster); err != nil {
-			s.App.Say("note: the cluster file was not refreshed: %s", api.Plain(err.Error()))
+			way := ""
+			if errors.Is(err, ErrMemberGone) {
+				way = "; if that is right: nodectl cluster refresh"
+			}
+			s.App.Say("note: the cluster file was not refreshed: %s%s", api.Plain(err.Error()), way)
 		}
 	}
 }
@@ -192,6 +196,9 @@ func (s *Session) Freshen(ctx context.Context) error {
 	return s.Keep(ctx, cluster)
 }
 
+// ErrMemberGone means that a member of an operator's cluster file is missing from a node's list.
+var ErrMemberGone = errors.New("is no longer a member, or has another key")
+
 // Keep writes the cluster file if the members have changed, and updates its modification time
 // if they have not. The list is only one node's word. Keep names new members. An operator's
 // file drops a member, or takes another key for it, only in commands that have to do so
@@ -208,7 +215,7 @@ func (s *Session) Keep(ctx context.Context, cluster api.Cluster) error {
 	if len(gone) > 0 && s.File.Operators != nil && !s.App.Trusting {
 		if _, gone = MemberChanges(s.FollowKeys(ctx, s.File.Cluster.Members, cluster.Members), cluster.Members); len(gone) > 0 {
 			return Hint("if that is right: nodectl cluster refresh, and repeat",
-				fmt.Errorf("the node says that %s is no longer a member, or has another key", strings.Join(gone, ", ")))
+				fmt.Errorf("the node says that %s %w", strings.Join(gone, ", "), ErrMemberGone))
 		}
 	}
 	for _, text := range came {

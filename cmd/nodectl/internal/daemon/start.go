@@ -40,6 +40,7 @@ func StartTimed(ctx context.Context, cfg *settings.Config, logger *slog.Logger, 
 	if err != nil {
 		return nil, err
 	}
+	timing.RoundTrip = c.Timing.RoundTrip
 	c.Timing = timing
 	n, err := node.Open(ctx, c)
 	if err != nil {
@@ -58,6 +59,9 @@ func NodeConfig(cfg *settings.Config, logger *slog.Logger) (node.Config, error) 
 	}
 	var err error
 	if c.Advertise, err = advertised(cfg); err != nil {
+		return c, err
+	}
+	if c.Timing.RoundTrip, err = cfg.GreatestRoundTrip(); err != nil {
 		return c, err
 	}
 	c.Backups.Dir = cfg.Backups.Dir

@@ -116,7 +116,7 @@ func diagnose(cluster string, heard []*Witness) []Cause {
 	e := &examination{}
 	e.gather(cluster, heard)
 	for _, look := range []func(){
-		e.findMoved, e.findUntold, e.findRestored, e.findHostLog, e.findQuorum, e.findLost, e.findAbsent, e.findSilent, e.findStrange, e.findCuts, e.findSealed, e.findDisks, e.findDevices, e.findUnready,
+		e.findMoved, e.findUntold, e.findRestored, e.findHostLog, e.findFar, e.findQuorum, e.findLost, e.findAbsent, e.findSilent, e.findStrange, e.findCuts, e.findSealed, e.findDisks, e.findDevices, e.findUnready,
 		e.findAlone, e.findLate, e.findDiffering, e.findRestore, e.findVersions, e.findCeremonies, e.findSaid,
 	} {
 		look()

@@ -71,6 +71,20 @@ func (e *examination) findQuorum() {
 	}
 }
 
+// findFar finds members that are farther apart than their timeouts allow.
+func (e *examination) findFar() {
+	for _, w := range e.heard {
+		if w.status == nil || !first(e.heard, w) {
+			continue
+		}
+		v := localdevice.Warned
+		if !w.status.Quorum {
+			v = localdevice.Broken
+		}
+		e.say(w.status, w.Name, map[api.Topic]localdevice.Verdict{api.TopicDistance: v})
+	}
+}
+
 // since says for how long something is so, or nothing if that is not known.
 func since(seconds float64) string {
 	if seconds < 1 || seconds > 1e9 {

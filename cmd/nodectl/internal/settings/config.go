@@ -35,6 +35,7 @@ type Config struct {
 	Listen     string
 	Advertise  string
 	Peers      string
+	RoundTrip  string
 	APIListen  string
 	Device     string
 	Scratch    string
@@ -64,6 +65,7 @@ func (c *Config) Settings() []Setting {
 		{"listen", ":7400", "`ADDRESS` to listen on, for nodes and the API", &c.Listen},
 		{"advertise", "", "`HOST:PORT` at which other nodes reach this one; else from listen", &c.Advertise},
 		{"peers", "", "`ADDRESSES` at which other members may be now, HOST:PORT with commas between them: the node asks there if it does not find all members by itself", &c.Peers},
+		{"round-trip", "", "greatest round trip between two members, a `DURATION` of up to 1s from which the timeouts follow; the same at all members; else 200ms", &c.RoundTrip},
 		{"api-listen", "", "`ADDRESS` of a separate listener for the API; else the API is at listen", &c.APIListen},
 		{"device", "", "device `URI`; else soft: in the data folder, under the seal secret of the node", &c.Device},
 		{"scratch", "", "device `URI` of a token that is erased for every proof of shares; needed where device is hardware, see docs/operations.md", &c.Scratch},
@@ -244,6 +246,9 @@ func (c *Config) validate() error {
 	}
 	if strings.Contains(c.Device, "so-pin-source=fd:") || strings.Contains(c.Device, "so-pin-source=prompt") {
 		return cli.Hint("leave it out, and before a ceremony: nodectl device enter so-pin", cli.Usage("device: its SO-PIN is read before and after shares are asked for: so-pin-source needs a source that can be read again, file:PATH or credential:NAME"))
+	}
+	if _, err := c.GreatestRoundTrip(); err != nil {
+		return err
 	}
 	if _, err := c.DrillTime(); err != nil {
 		return err

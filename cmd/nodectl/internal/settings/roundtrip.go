@@ -1,0 +1,23 @@
+package settings
+
+import (
+	"time"
+
+	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/cli"
+	"github.com/keycustodian/keycustodian/transport"
+)
+
+// GreatestRoundTrip returns the greatest round trip between two members, or 0 for the default.
+func (c *Config) GreatestRoundTrip() (time.Duration, error) {
+	if c.RoundTrip == "" {
+		return 0, nil
+	}
+	trip, err := cli.ParseDuration(c.RoundTrip)
+	if err != nil {
+		return 0, cli.Usage("round-trip %.40q: %v", c.RoundTrip, err)
+	}
+	if trip < transport.DefaultRoundTrip || trip > transport.MaxRoundTrip {
+		return 0, cli.Hint("leave it out if the members are closer together", cli.Usage("round-trip %.40q is not between %v and %v", c.RoundTrip, transport.DefaultRoundTrip, transport.MaxRoundTrip))
+	}
+	return trip, nil
+}

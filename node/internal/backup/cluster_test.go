@@ -1,0 +1,220 @@
+package backup_test
+
+import (
+	"os"
+	"path/filepath"
+	"slices"
+	"strings"
+	"testing"
+	"testing/synctest"
+	"time"
+
+	"github.com/keycustodian/keycustodian/fsm"
+	"github.com/keycustodian/keycustodian/node"
+	"github.com/keycustodian/keycustodian/node/api"
+	"github.com/keycustodian/keycustodian/node/client"
+	"github.com/keycustodian/keycustodian/node/nodetest"
+)
+
+// look is longer than a node takes to notice that a backup is due.
+const look = 61 * time.Second
+
+// lab is a cluster and a folder for its backups.
+type lab struct {
+	*nodetest.Cluster
+	t   *testing.T
+	dir string
+}
+
+func inLab(t *testing.T, members int, options nodetest.Options, test func(*lab)) {
+	t.Parallel()
+	synctest.Test(t, func(t *testing.T) {
+		dir := t.TempDir() // before the cluster, so that it is removed after the nodes have stopped
+		test(&lab{nodetest.StartWith(t, members, options), t, dir})
+	})
+}
+
+// schedule restarts a member with daily backups.
+func (l *lab) schedule(m *nodetest.Member, keep int) {
+	m.Close()
+	m.Config.Backups = node.BackupSchedule{Dir: l.dir, Keep: keep}
+	m.Start()
+	time.Sleep(look)
+}
+
+// files returns the names that begin with a prefix.
+func (l *lab) files(prefix string) []string {
+	paths, err := filepath.Glob(filepath.Join(l.dir, prefix+"*.backup"))
+	l.must(err)
+	for i := range paths {
+		paths[i] = filepath.Base(paths[i])
+	}
+	return paths
+}
+
+func (l *lab) newest(m *nodetest.Member) *fsm.View {
+	l.t.Helper()
+	names := l.files(m.Name)
+	file, err := os.Open(filepath.Join(l.dir, names[len(names)-1]))
+	l.must(err)
+	defer file.Close()
+	b, err := fsm.ReadBackup(file)
+	l.must(err)
+	return b.Machine.State()
+}
+
+func (l *lab) must(err error) {
+	l.t.Helper()
+	if err != nil {
+		l.t.Fatal(err)
+	}
+}
+
+func (l *lab) ask(m *nodetest.Member, route string, request, answer any) {
+	l.t.Helper()
+	c, err := client.New(client.Config{Key: l.Operators[0].Key, Dial: l.Network.Host("127.0.2.1").Dial, Addresses: []string{m.Addr()}, Members: []string{m.Fingerprint().String()}})
+	l.must(err)
+	defer c.Close()
+	_, err = c.Do(l.t.Context(), route, request, answer)
+	l.must(err)
+}
+
+func (l *lab) setRule(key string) {
+	l.t.Helper()
+	l.ask(l.Leader(), api.KeyRuleSet, api.KeyRuleRequest{Key: key, Approvals: 1}, new(api.Ceremony))
+	for c := range l.Leader().View().Ceremonies() {
+		if c.Outcome == fsm.OutcomeOpen {
+			l.Approve(c.ID, 1)
+			l.Done(c.ID)
+		}
+	}
+	time.Sleep(2 * time.Second)
+}
+
+// warning returns what a member's status says about backups.
+func (l *lab) warning(m *nodetest.Member) (text string) {
+	var s api.Status
+	l.ask(m, api.ClusterStatus, nil, &s)
+	for i, topic := range s.Topics {
+		if topic == api.TopicBackup {
+			text += s.Warnings[i]
+		}
+	}
+	return text
+}
+
+// Each member with a schedule has a backup that has the DKEK, the rules and the command version.
+func TestABackupFollowsWhatARestoreNeeds(t *testing.T) {
+	inLab(t, 2, nodetest.Options{Blank: true}, func(l *lab) {
+		for _, m := range l.Members {
+			l.schedule(m, 0)
+		}
+		l.CreateDKEK()
+		time.Sleep(2 * time.Second)
+		for _, m := range l.Members {
+			if _, ok := l.newest(m).Proven(); !ok {
+				l.t.Errorf("the newest backup of %s has no DKEK", m.Name)
+			}
+		}
+		l.setRule("root")
+		for _, m := range l.Members {
+			view := l.newest(m)
+			if cluster, _ := view.Cluster(); view.Rule("root") == nil || cluster.Version != fsm.CommandVersion {
+				l.t.Errorf("the newest backup of %s has command version %d and the rule %v", m.Name, cluster.Version, view.Rule("root"))
+			}
+		}
+		before := l.files("")
+		l.schedule(l.Members[0], 0)
+		if after, warning := l.files(""), l.warning(l.Members[0]); !slices.Equal(before, after) || warning != "" {
+			l.t.Errorf("after a restart: %v, and before: %v; %s", after, before, warning)
+		}
+	})
+}
+
+func TestStatusWarnsOfAnOutdatedBackup(t *testing.T) {
+	inLab(t, 2, nodetest.Options{Blank: true}, func(l *lab) {
+		maker, other := l.Members[0], l.Members[1]
+		l.schedule(maker, 0)
+		maker.Close()
+		maker.Config.Backups = node.BackupSchedule{}
+		maker.Start()
+		l.CreateDKEK()
+		l.setRule("root")
+		if warning := l.warning(other); !strings.Contains(warning, "the DKEK was made") || !strings.Contains(warning, "a rule was changed") {
+			l.t.Errorf("the warning is %q", warning)
+		}
+	})
+}
+
+func TestADamagedBackupIsFollowedByAnother(t *testing.T) {
+	inLab(t, 1, nodetest.Options{}, func(l *lab) {
+		m := l.Members[0]
+		l.schedule(m, 0)
+		names := l.files("")
+		l.must(os.Truncate(filepath.Join(l.dir, names[len(names)-1]), 1000))
+		l.schedule(m, 0)
+		l.newest(m)
+	})
+}
+
+func TestManyChangesDoNotPushOutOlderBackups(t *testing.T) {
+	inLab(t, 1, nodetest.Options{}, func(l *lab) {
+		l.schedule(l.Members[0], 2)
+		first := l.files("")[0]
+		for _, key := range []string{"a", "b", "c"} {
+			l.setRule(key)
+		}
+		if kept := l.files(""); len(kept) != 2 || kept[0] != first || l.newest(l.Members[0]).Rule("c") == nil {
+			l.t.Errorf("kept: %v; the first was %s", kept, first)
+		}
+	})
+}
+
+// Lowering the number frees room, even while no backup can be written.
+func TestBackupsAreDeletedWhileNoneCanBeWritten(t *testing.T) {
+	inLab(t, 1, nodetest.Options{}, func(l *lab) {
+		m := l.Members[0]
+		l.schedule(m, 0)
+		l.setRule("a")
+		l.must(os.Mkdir(filepath.Join(l.dir, "."+m.Name+"-"+m.Cluster().String()[:8]+"-new"), 0o700))
+		l.setRule("b")
+		l.schedule(m, 1)
+		if kept, warning := l.files(""), l.warning(m); len(kept) != 1 || !strings.Contains(warning, "writes no scheduled backups") {
+			l.t.Errorf("kept: %v; %s", kept, warning)
+		}
+	})
+}
+
+// A file belongs to the node that signed it, whatever that node's host was called then.
+func TestARenamedNodeDeletesItsOwnBackupsOnly(t *testing.T) {
+	inLab(t, 2, nodetest.Options{}, func(l *lab) {
+		if l.Members[0].Embedder != nil {
+			l.t.Skip("on a host's log a node cannot have another name")
+		}
+		m, other := l.Members[0], l.Members[1]
+		l.schedule(m, 1)
+		l.schedule(other, 1)
+		own, others := l.files(m.Name)[0], l.files(other.Name)[0]
+		content, err := os.ReadFile(filepath.Join(l.dir, own))
+		l.must(err)
+		rest := strings.TrimPrefix(own, m.Name)
+		m.Close()
+		for _, name := range []string{"former-host" + rest, "keep-former-host" + rest, "keep-" + own} {
+			l.must(os.WriteFile(filepath.Join(l.dir, name), content, 0o600))
+		}
+		l.must(os.Remove(filepath.Join(l.dir, own)))
+		namesake := m.Name + "-" + other.Cluster().String()[:8] + "-19990101T000000Z.backup" // as of a removed member
+		l.must(os.Link(filepath.Join(l.dir, others), filepath.Join(l.dir, namesake)))
+		other.Config.Backups = node.BackupSchedule{}
+		other.Restart()
+		m.Config.Name = other.Name
+		m.Start()
+		time.Sleep(look)
+		l.setRule("a")
+		l.schedule(m, 1)
+		want := []string{"keep-former-host" + rest, "keep-" + own, namesake, l.files(m.Name)[1], others}
+		if got := l.files(""); !slices.Equal(got, want) || got[3] == own {
+			l.t.Errorf("the folder has %v, want %v", got, want)
+		}
+	})
+}

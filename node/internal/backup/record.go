@@ -1,0 +1,102 @@
+package backup
+
+import (
+	"slices"
+
+	"github.com/keycustodian/keycustodian/dkek"
+	"github.com/keycustodian/keycustodian/fsm"
+	"github.com/keycustodian/keycustodian/node/internal/local"
+)
+
+// contentsSince is the command version from which members read Record.Contents.
+const contentsSince = 7
+
+// BeforeDKEK is in api.Backup.Before if the backup cannot be restored at all.
+const BeforeDKEK = "the DKEK was made"
+
+// Record describes a backup that a member wrote and verified, or sent completely to a caller.
+type Record struct {
+	Time        int64         `cbor:"1,keyasint"` // by the clock of that member, Unix milliseconds
+	Incarnation uint64        `cbor:"2,keyasint"`
+	Index       uint64        `cbor:"3,keyasint"`
+	By          dkek.NodeID   `cbor:"4,keyasint"`
+	Members     []dkek.NodeID `cbor:"5,keyasint"`
+	// Contents is nil only if the backup is from before contentsSince.
+	Contents *Contents `cbor:"6,keyasint,omitempty"`
+}
+
+// Contents are the facts of a backup's state that a restore must not fall behind.
+type Contents struct {
+	Version uint64 `cbor:"1,keyasint"` // of commands
+	DKEK    bool   `cbor:"2,keyasint"` // a sharing is proven
+	Rules   int    `cbor:"3,keyasint"` // how many changes of rules there were
+}
+
+func contentsOf(view *fsm.View) Contents {
+	c := Contents{Rules: view.Count(fsm.TableRules)}
+	if cluster, ok := view.Cluster(); ok {
+		c.Version = cluster.Version
+	}
+	_, c.DKEK = view.Proven()
+	return c
+}
+
+// recordOf describes a backup of a state that has a cluster.
+func recordOf(view *fsm.View, by dkek.NodeID, at int64) *Record {
+	cluster, _ := view.Cluster()
+	contents := contentsOf(view)
+	r := &Record{Time: at, Incarnation: cluster.Incarnation, Index: view.Index(), By: by, Contents: &contents}
+	for m := range view.Members() {
+		r.Members = append(r.Members, m.ID)
+	}
+	return r
+}
+
+// forMembers returns a record, which may be nil, as all members can read it.
+func (r *Record) forMembers(view *fsm.View) *Record {
+	if r == nil || contentsOf(view).Version >= contentsSince {
+		return r
+	}
+	plain := *r
+	plain.Contents = nil
+	return &plain
+}
+
+func (r *Record) order() []uint64 { return []uint64{r.Incarnation, r.Index, uint64(max(r.Time, 0))} }
+
+// lacks names the members that joined after the backup.
+func (r *Record) lacks(view *fsm.View) (names []string) {
+	for _, m := range local.MembersByName(view) {
+		if !slices.Contains(r.Members, m.ID) {
+			names = append(names, m.Name)
+		}
+	}
+	return names
+}
+
+// before says which other changes since the backup call for a new one.
+func (r *Record) before(view *fsm.View) (changes []string) {
+	cluster, ok := view.Cluster()
+	if !ok {
+		return nil
+	}
+	now := contentsOf(view)
+	then := Contents{Version: contentsSince - 1, DKEK: now.DKEK, Rules: now.Rules} // nothing else is known
+	if r.Contents != nil {
+		then = *r.Contents
+	}
+	for _, change := range []struct {
+		since bool
+		text  string
+	}{
+		{now.DKEK && !then.DKEK, BeforeDKEK},
+		{cluster.Incarnation > r.Incarnation, "the cluster was recovered or restored"},
+		{now.Rules > then.Rules, "a rule was changed"},
+		{now.Version > then.Version, "the command version was raised"},
+	} {
+		if change.since {
+			changes = append(changes, change.text)
+		}
+	}
+	return changes
+}

@@ -1,0 +1,163 @@
+package httpapi_test
+
+import (
+	"os"
+	"path/filepath"
+	"strings"
+	"testing"
+	"testing/synctest"
+	"time"
+
+	"github.com/keycustodian/keycustodian/fsm"
+	"github.com/keycustodian/keycustodian/hsm"
+	"github.com/keycustodian/keycustodian/node"
+	"github.com/keycustodian/keycustodian/node/api"
+	"github.com/keycustodian/keycustodian/node/client"
+	"github.com/keycustodian/keycustodian/node/nodetest"
+)
+
+func askAsOperator(c *nodetest.Cluster, m *nodetest.Member, route string, request, answer any) {
+	c.T.Helper()
+	remote, err := client.New(client.Config{Key: c.Operators[0].Key, Dial: c.Network.Host("127.0.2.1").Dial, Addresses: []string{m.Addr()}, Members: []string{m.Fingerprint().String()}})
+	if err != nil {
+		c.T.Fatal(err)
+	}
+	defer remote.Close()
+	if _, err := remote.Do(c.T.Context(), route, request, answer); err != nil {
+		c.T.Fatal(err)
+	}
+}
+
+// statusOn returns a member's status, and its warnings of one topic.
+func statusOn(c *nodetest.Cluster, m *nodetest.Member, topic api.Topic) (s api.Status, warnings string) {
+	c.T.Helper()
+	askAsOperator(c, m, api.ClusterStatus, nil, &s)
+	for i := range s.Topics {
+		if s.Topics[i] == topic {
+			warnings += s.Warnings[i] + "\n"
+		}
+	}
+	return s, warnings
+}
+
+func TestNoApproverCanBeLostWhomARuleNeeds(t *testing.T) {
+	t.Parallel()
+	synctest.Test(t, func(t *testing.T) {
+		c := nodetest.StartWith(t, 1, nodetest.Options{Operators: 4})
+		m := c.Leader()
+		for _, step := range []struct {
+			key              string
+			approvals, spare int
+		}{{"a", 2, 2}, {"b", 3, 1}, {"c", 4, 0}} {
+			askAsOperator(c, m, api.KeyRuleSet, api.KeyRuleRequest{Key: step.key, Approvals: step.approvals}, new(api.Ceremony))
+			for row := range m.View().Ceremonies() {
+				if row.Outcome == fsm.OutcomeOpen {
+					c.Approve(row.ID, 1)
+					c.Done(row.ID)
+				}
+			}
+			s, warnings := statusOn(c, m, api.TopicWeakness)
+			if s.CanLose.Operators != step.spare || strings.Contains(warnings, "locks key "+step.key) != (step.spare == 0) {
+				t.Errorf("with %d of 4 approvers, %d keys can be lost: %s", step.approvals, s.CanLose.Operators, warnings)
+			}
+		}
+	})
+}
+
+// A ceremony cannot be opened at a node whose required sink fails.
+func TestNoRestoreWhileAllRequiredSinksFail(t *testing.T) {
+	t.Parallel()
+	synctest.Test(t, func(t *testing.T) {
+		dir := t.TempDir()
+		c := nodetest.Start(t, 2)
+		time.Sleep(time.Minute) // for the command version
+		for i, m := range c.Members {
+			m.Close()
+			m.Config.AuditSinks = []node.AuditSink{{URL: "file:" + filepath.Join(dir, m.Name, "audit"), Required: true}}
+			m.Start()
+			time.Sleep(10 * time.Second)
+			if s, _ := statusOn(c, c.Members[0], api.TopicRestore); s.Restore.Possible != (i == 0) {
+				t.Errorf("with %d of 2 sinks failing: %+v", i+1, s.Restore)
+			}
+		}
+		if err := os.Mkdir(filepath.Join(dir, c.Members[1].Name), 0o700); err != nil {
+			t.Fatal(err)
+		}
+		c.Eventually("a restore works again", func() bool {
+			s, _ := statusOn(c, c.Members[0], api.TopicRestore)
+			return s.Restore.Possible
+		})
+	})
+}
+
+// setDistance sets the round trip between all members, and restarts them with a greatest one.
+func setDistance(c *nodetest.Cluster, actual, greatest time.Duration) {
+	c.CrashAll()
+	for _, m := range c.Members {
+		for _, other := range c.Members {
+			if m != other {
+				c.Network.Delay(m.Host, other.Host, actual/2)
+			}
+		}
+		m.Config.Timing.RoundTrip = greatest
+		m.Start()
+	}
+}
+
+func TestMembersWorkAtTheGreatestRoundTrip(t *testing.T) {
+	for _, trip := range []struct{ actual, greatest time.Duration }{{200 * time.Millisecond, 0}, {time.Second, time.Second}} {
+		t.Run(trip.actual.String(), func(t *testing.T) {
+			t.Parallel()
+			synctest.Test(t, func(t *testing.T) {
+				c := nodetest.Start(t, 3)
+				if c.Members[0].Embedder != nil {
+					t.Skip("the timeouts of a host's log are the host's")
+				}
+				setDistance(c, trip.actual, trip.greatest)
+				for _, round := range []string{"first", "second"} {
+					time.Sleep(time.Minute)
+					leader := c.Leader()
+					for _, m := range c.Members {
+						if _, err := m.CreateKey(t.Context(), node.KeySpec{Name: round + m.Name, Type: hsm.ECDSAP256}); err != nil {
+							t.Fatal(err)
+						}
+						if s, warnings := statusOn(c, m, api.TopicDistance); !s.Quorum || s.CanLose.Nodes != 1 || s.StateAgeSeconds != 0 || warnings != "" {
+							t.Fatalf("%s: state age %v: %q", m.Name, s.StateAgeSeconds, s.Warnings)
+						}
+					}
+					var drill api.Ceremony
+					askAsOperator(c, c.Follower(), api.DKEKDrill, api.DrillRequest{}, &drill)
+					for row := range leader.View().Ceremonies() {
+						if row.ID.String() == drill.ID {
+							c.Approve(row.ID, 1)
+							c.Done(row.ID)
+						}
+					}
+					if c.Leader() != leader {
+						t.Fatal("the leader has changed")
+					}
+					leader.Restart()
+				}
+				time.Sleep(time.Minute)
+			})
+		})
+	}
+}
+
+func TestStatusNamesMembersThatAreTooFarApart(t *testing.T) {
+	for _, trip := range []time.Duration{300 * time.Millisecond, 1200 * time.Millisecond} {
+		t.Run(trip.String(), func(t *testing.T) {
+			t.Parallel()
+			synctest.Test(t, func(t *testing.T) {
+				c := nodetest.Start(t, 3)
+				for _, m := range c.Members[1:] {
+					c.Network.Delay(c.Members[0].Host, m.Host, trip/2)
+				}
+				time.Sleep(time.Minute)
+				if _, warnings := statusOn(c, c.Members[1], api.TopicDistance); !strings.Contains(warnings, "node-0 ("+trip.String()+")") || strings.Contains(warnings, "node-2") {
+					t.Errorf("the warning is %q", warnings)
+				}
+			})
+		})
+	}
+}

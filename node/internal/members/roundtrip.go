@@ -1,0 +1,98 @@
+package members
+
+import (
+	"context"
+	"errors"
+	"slices"
+	"sync"
+	"time"
+
+	"github.com/keycustodian/keycustodian/dkek"
+	"github.com/keycustodian/keycustodian/node/internal/local"
+	"github.com/keycustodian/keycustodian/transport"
+)
+
+const (
+	// MethodEcho is answered at once, with nothing.
+	MethodEcho = "member.echo"
+
+	echoEvery = 5 * time.Second
+	// echoPatience does not follow the greatest round trip: the call has to show that this is set too low.
+	echoPatience = 10 * time.Second
+	// echoes is how many calls in a row count. The fastest is taken: the others may have waited for a
+	// new connection, or for a busy machine.
+	echoes = 4
+)
+
+// roundTrips are the durations of the last calls that each member answered in a row.
+type roundTrips struct {
+	mu   sync.Mutex
+	last map[dkek.NodeID][]time.Duration
+}
+
+// Distance is the round trip to a member.
+type Distance struct {
+	MemberIdentity
+	RoundTrip time.Duration
+}
+
+// MeasureRoundTrips calls each member every echoEvery. It needs no quorum.
+func (ms *Members) MeasureRoundTrips() {
+	local.HandleEarly(ms.node, MethodEcho, func(context.Context, dkek.Fingerprint, local.Nothing) (local.Nothing, error) {
+		return local.Nothing{}, nil
+	})
+	ms.node.RunOnChange(nil, echoEvery, func(ctx context.Context) {
+		ctx, cancel := context.WithTimeout(ctx, echoPatience)
+		defer cancel()
+		var asking sync.WaitGroup
+		for _, m := range ms.measured() {
+			asking.Go(func() {
+				began := time.Now()
+				err := ms.node.CallPeer(ctx, transport.Peer{Fingerprint: transport.Fingerprint(m.Fingerprint), Addr: m.Addr}, MethodEcho, local.Nothing{}, &local.Nothing{})
+				// A member of an earlier version refuses the method, which takes as long.
+				ms.trips.note(m.Node, time.Since(began), err == nil || errors.As(err, new(*local.PeerError)))
+			})
+		}
+		asking.Wait()
+	})
+}
+
+// measured returns the other members. Those that are too far apart may elect no leader, so that the
+// state stays empty after a start: then the list in the data folder counts.
+func (ms *Members) measured() []MemberIdentity {
+	list := MemberListOf(ms.node.View()).Members
+	if learned := ms.Directory.Learned.Load(); len(list) == 0 && learned != nil {
+		list = slices.Clone(learned.Members)
+	}
+	return slices.DeleteFunc(list, func(m MemberIdentity) bool { return m.Node == ms.node.ID })
+}
+
+func (r *roundTrips) note(id dkek.NodeID, took time.Duration, answered bool) {
+	r.mu.Lock()
+	defer r.mu.Unlock()
+	if !answered {
+		delete(r.last, id)
+		return
+	}
+	if r.last == nil {
+		r.last = map[dkek.NodeID][]time.Duration{}
+	}
+	all := append(r.last[id], took)
+	r.last[id] = all[max(0, len(all)-echoes):]
+}
+
+// Distances returns the round trips to the members that have answered the last calls.
+func (ms *Members) Distances() (all []Distance) {
+	if ms.node.Joined.Load() == nil {
+		return nil
+	}
+	others := ms.measured()
+	ms.trips.mu.Lock()
+	defer ms.trips.mu.Unlock()
+	for _, m := range others {
+		if last := ms.trips.last[m.Node]; len(last) == echoes {
+			all = append(all, Distance{m, slices.Min(last).Round(time.Millisecond)})
+		}
+	}
+	return all
+}
