@@ -215,6 +215,9 @@ type InitOptions struct {
 // Call it once, on one node only: later calls return [ErrHasCluster]. To finish an
 // interrupted Init, call it again with the same operators. With [Config].Replica, call it on
 // the node that leads the host's log: others return fsm.WrongState, which names the leader.
+//
+// The cluster gets the newest command version of this build, so nodes of builds that do not
+// read it cannot join.
 func (n *Node) Init(ctx context.Context, options InitOptions) (dkek.ClusterID, error) {
 	n.mu.Lock()
 	defer n.mu.Unlock()
@@ -248,6 +251,10 @@ func (n *Node) Init(ctx context.Context, options InitOptions) (dkek.ClusterID, e
 	}
 	if _, err := n.local.Do(ctx, command); err != nil && !errors.Is(err, fsm.Exists) {
 		return dkek.ClusterID{}, fmt.Errorf("node: init: %w", err)
+	}
+	// The cluster exists, so Init does not fail any more: the leader goes on raising the version.
+	if err := n.local.AwaitOwnVersion(ctx); err != nil {
+		n.local.Logger.Info("the new cluster does not have the newest command version yet", "reason", err)
 	}
 	return command.Cluster, nil
 }

@@ -87,13 +87,76 @@ func TestTheVersionIsRaisedAfterTheLast(t *testing.T) {
 	})
 }
 
-// A new cluster begins at command version 1. A request that needs a later one waits for all the steps.
-func TestARequestWaitsForSeveralVersions(t *testing.T) {
+func commandVersion(m *nodetest.Member) uint64 {
+	cluster, _ := m.View().Cluster()
+	return cluster.Version
+}
+
+// beginAt makes a cluster of one node whose build reads commands up to this version.
+func beginAt(t *testing.T, version uint64) (*nodetest.Cluster, *nodetest.Member) {
+	c := &nodetest.Cluster{T: t, Network: transport.NewMemory(), Operators: []*nodetest.Operator{nodetest.NewOperator("alice")}}
+	m := c.NewMember()
+	m.Start()
+	t.Cleanup(func() {
+		for _, m := range c.Members {
+			m.Close()
+		}
+		time.Sleep(time.Minute) // see nodetest: some goroutines end by their own timeouts
+	})
+	_ = m.ReadForTest(t.Context(), version) // it is in no cluster yet that it could report to
+	if _, err := m.Init(t.Context(), node.InitOptions{Name: "new", Operators: []fsm.Operator{c.Operators[0].Public()}}); err != nil {
+		t.Fatal(err)
+	}
+	return c, m
+}
+
+// When Init returns, the cluster has the newest command version of its first node. A node of an
+// older build is told to upgrade, and can join with the same token after that.
+func TestANewClusterHasTheNewestVersion(t *testing.T) {
 	t.Parallel()
 	in(t, func(t *testing.T) {
-		c := nodetest.StartWith(t, 1, nodetest.Options{Blank: true})
-		if _, err := c.Leader().OpenKeyRule(t.Context(), "root", 1, []string{c.Operators[0].Name}, node.CeremonyOptions{}); err != nil {
+		c, first := beginAt(t, fsm.CommandVersion)
+		if version := commandVersion(first); version != fsm.CommandVersion {
+			t.Fatalf("the command version is %d", version)
+		}
+		m, token := c.NewMember(), c.Token()
+		m.Start()
+		_ = m.ReadForTest(t.Context(), fsm.CommandVersion-1)
+		if err := m.Join(t.Context(), token); err == nil || !strings.Contains(err.Error(), "upgrade it first") {
+			t.Fatalf("an older build joins: %v", err)
+		}
+		m.Restart()
+		if err := m.Join(t.Context(), token); err != nil {
+			t.Errorf("after its upgrade: %v", err)
+		}
+	})
+}
+
+// The last upgrade is followed by all steps of the command version at once, although the leader
+// has just heard the member's former answer.
+func TestAnUpgradedClusterHasTheNewestVersionAtOnce(t *testing.T) {
+	t.Parallel()
+	in(t, func(t *testing.T) {
+		c, first := beginAt(t, 2)
+		last := c.NewMember()
+		last.Start()
+		_ = last.ReadForTest(t.Context(), 2)
+		if err := last.Join(t.Context(), c.Token()); err != nil {
 			t.Fatal(err)
+		}
+		if err := first.ReadForTest(t.Context(), fsm.CommandVersion); err != nil {
+			t.Fatal(err)
+		}
+		time.Sleep(time.Minute)
+		if first.StatusOnSocket(t.Context()).CommandVersion != 2 {
+			t.Fatal("the version is raised before the last upgrade")
+		}
+		if err := last.ReadForTest(t.Context(), fsm.CommandVersion); err != nil {
+			t.Fatal(err)
+		}
+		time.Sleep(time.Second)
+		if version := commandVersion(first); version != fsm.CommandVersion {
+			t.Errorf("after a second the command version is %d", version)
 		}
 	})
 }
@@ -152,15 +215,7 @@ func TestTheVersionWaitsForNonvoters(t *testing.T) {
 func TestAnImportWaitsForItsVersion(t *testing.T) {
 	t.Parallel()
 	in(t, func(t *testing.T) {
-		c := &nodetest.Cluster{T: t, Network: transport.NewMemory(), Operators: []*nodetest.Operator{nodetest.NewOperator("alice")}}
-		m := c.NewMember()
-		m.Start()
-		defer time.Sleep(time.Minute) // see nodetest: some goroutines end by their own timeouts
-		defer m.Close()
-		_ = m.ReadForTest(t.Context(), 1) // it is in no cluster yet that it could report to
-		if _, err := m.Init(t.Context(), node.InitOptions{Name: "new", Operators: []fsm.Operator{c.Operators[0].Public()}}); err != nil {
-			t.Fatal(err)
-		}
+		_, m := beginAt(t, 1)
 		began := time.Now()
 		_, err := m.OpenImport(t.Context(), []node.ImportPart{at(m, 1)}, dkek.KCV{}, node.CeremonyOptions{})
 		if !errors.Is(err, fsm.WrongState) || !strings.Contains(err.Error(), "an import of a DKEK") || time.Since(began) > 20*time.Second {

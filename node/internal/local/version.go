@@ -2,51 +2,79 @@ package local
 
 import (
 	"context"
+	"errors"
 	"fmt"
 	"time"
 
 	"github.com/keycustodian/keycustodian/fsm"
 )
 
-// raiseEvery is how often a leader checks whether all members read a later command version. It
-// also checks at every change of the table of members.
-const raiseEvery = 10 * time.Second
+const (
+	// raiseEvery is how often a leader checks whether all members read a later command version. It
+	// also checks when it gets the lead, and at every change of the table of members.
+	raiseEvery = 10 * time.Second
+	// confirmAfter is when it asks again if the state says so and a member has not confirmed it. The
+	// member's last answer has expired by then.
+	confirmAfter = 2 * wordFor
+)
+
+// errUnconfirmed: the state says that all members read the next command version, but one of them
+// does not answer, or answers otherwise.
+var errUnconfirmed = errors.New("a member has not confirmed that it reads the next command version")
 
 // RaiseVersions raises the command version while this node leads, as soon as every member reads
 // the next one. A build that does not read the new version cannot come back.
 func (n *Node) RaiseVersions() {
-	n.RunOnChange(n.Watch(fsm.TableMembers), raiseEvery, func(ctx context.Context) {
-		if err := n.raiseVersion(ctx); err != nil && ctx.Err() == nil {
-			n.Logger.Info("the command version could not be raised yet", "reason", err)
+	members, log := n.Watch(fsm.TableMembers), n.Joined.Load().Log
+	n.Run(func(ctx context.Context) {
+		pause := confirmAfter
+		for {
+			leader := log.LeaderChanged()
+			next := raiseEvery
+			if err := n.raiseVersion(ctx); errors.Is(err, errUnconfirmed) {
+				next, pause = pause, min(2*pause, raiseEvery)
+			} else if err != nil && ctx.Err() == nil {
+				n.Logger.Info("the command version could not be raised yet", "reason", err)
+			}
+			select {
+			case <-ctx.Done():
+				return
+			case <-members:
+				pause = confirmAfter
+			case <-leader:
+				pause = confirmAfter
+			case <-time.After(next):
+			}
 		}
 	})
 }
 
-// raiseVersion proposes the next command version if the state says that every member reads it,
-// and every member confirms it now. The state alone may be out of date: an older build may have
-// been put back, and not have started yet.
+// raiseVersion proposes one command version after the other, while this node leads, the state says
+// that every member reads the next one, and every member confirms it now. The state alone may be out
+// of date: an older build may have been put back, and not have started yet.
 func (n *Node) raiseVersion(ctx context.Context) error {
-	view := n.View()
-	cluster, ok := view.Cluster()
-	if !ok || !n.Leads() || !allRead(view, cluster.Version+1) {
-		return nil
-	}
-	n.RefreshReports(ctx, view)
-	for m := range view.Members() {
-		if n.canRead(m) <= cluster.Version {
+	for {
+		view := n.View()
+		cluster, ok := view.Cluster()
+		if !ok || !n.Leads() || !allRead(view, cluster.Version+1) {
 			return nil
 		}
+		n.RefreshReports(ctx, view)
+		for m := range view.Members() {
+			if n.canRead(m) <= cluster.Version {
+				return errUnconfirmed
+			}
+		}
+		raise := &fsm.VersionRaise{Version: cluster.Version + 1}
+		if _, err := n.Do(ctx, raise); err != nil {
+			return err
+		}
+		n.Logger.Info("the command version is raised: builds that do not read it cannot come back", "from", cluster.Version, "to", raise.Version)
 	}
-	raise := &fsm.VersionRaise{Version: cluster.Version + 1}
-	if _, err := n.Do(ctx, raise); err != nil {
-		return err
-	}
-	n.Logger.Info("the command version is raised: builds that do not read it cannot come back", "from", cluster.Version, "to", raise.Version)
-	return nil
 }
 
-// versionPatience is how long a request waits for the next command version: in a new or upgraded
-// cluster the leader raises the version by one at each check.
+// versionPatience is how long a request waits for the next command version. A leader of a released
+// build raises the version by only one at each check.
 const versionPatience = raiseEvery + 5*time.Second
 
 // AwaitVersion waits for the command version that introduced a kind. It refuses if the version
@@ -55,6 +83,15 @@ func (n *Node) AwaitVersion(ctx context.Context, kind fsm.Kind, what string) err
 	if _, err := n.Consistent(ctx); err != nil {
 		return err
 	}
+	return n.awaitVersion(ctx, fsm.Since(kind), what)
+}
+
+// AwaitOwnVersion waits until a new cluster has the newest command version of its first node.
+func (n *Node) AwaitOwnVersion(ctx context.Context) error {
+	return n.awaitVersion(ctx, n.ReadsTo.Load(), "all commands of this build")
+}
+
+func (n *Node) awaitVersion(ctx context.Context, version uint64, what string) error {
 	patience := time.NewTimer(versionPatience)
 	defer patience.Stop()
 	var reached uint64
@@ -64,7 +101,7 @@ func (n *Node) AwaitVersion(ctx context.Context, kind fsm.Kind, what string) err
 		switch {
 		case !ok:
 			return ErrNoCluster
-		case cluster.Version >= fsm.Since(kind):
+		case cluster.Version >= version:
 			return nil
 		case cluster.Version > reached:
 			reached = cluster.Version
