@@ -2,8 +2,10 @@ package node_test
 
 import (
 	"errors"
+	"log/slog"
 	"slices"
 	"strings"
+	"sync/atomic"
 	"testing"
 	"testing/synctest"
 	"time"
@@ -128,6 +130,14 @@ func TestACustodianComesBackWithItsServer(t *testing.T) {
 	})
 }
 
+// lineCounter counts the lines of a log.
+type lineCounter struct{ atomic.Int64 }
+
+func (c *lineCounter) Write(line []byte) (int, error) {
+	c.Add(1)
+	return len(line), nil
+}
+
 // A server that stays away takes its custodian along. When it returns after all, the custodian
 // says how to join again. That works under the same name, and on a port that it shares with the
 // program.
@@ -149,8 +159,22 @@ func TestACustodianIsRemovedAfterItsServer(t *testing.T) {
 			t.Fatal("the custodian is still a member")
 		}
 		l.sharePort(away)
+		var logged lineCounter
+		away.Config.Logger = slog.New(slog.NewTextHandler(&logged, nil))
 		l.hostTakesBack(away)
 		<-away.Done()
+		time.Sleep(5 * time.Second)
+		before := logged.Load()
+		time.Sleep(time.Minute)
+		if lines := logged.Load() - before; lines > 0 {
+			t.Errorf("it logs %d lines in a minute after it has stopped", lines)
+		}
+		if _, err := away.Key(t.Context(), "before"); !errors.Is(err, node.ErrRemoved) {
+			t.Errorf("its program asks for a key: %v", err)
+		}
+		if _, err := away.Decrypt(t.Context(), "before", make([]byte, 32), nil); !errors.Is(err, node.ErrRemoved) {
+			t.Errorf("its program uses a key: %v", err)
+		}
 		for _, step := range []string{"empty data folder", "nodectl cluster token", "nodectl cluster join"} {
 			if err := away.Err(); !errors.Is(err, node.ErrRemoved) || !strings.Contains(err.Error(), step) {
 				t.Errorf("it says nothing of %q: %v", step, err)

@@ -89,7 +89,7 @@ func (u *Upkeep) cover(ctx context.Context) {
 				break
 			}
 			if err := u.sayCover(ctx, add, drop); err != nil {
-				if ctx.Err() != nil || !wait.Sleep(ctx, time.Second) {
+				if ctx.Err() != nil || !wait.Sleep(ctx, time.Second) || u.node.Err() != nil {
 					return
 				}
 				u.node.Logger.Info("upkeep: the cluster could not be told yet which keys the device holds", "reason", err)

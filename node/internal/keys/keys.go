@@ -213,6 +213,9 @@ func (r *Keys) Ready() error {
 	if r.node.Ctx.Err() != nil {
 		return replog.ErrClosed
 	}
+	if err := r.node.Err(); errors.Is(err, replog.ErrRemoved) { // its state would call its own program a stranger
+		return err
+	}
 	if r.node.Joined.Load() == nil {
 		return local.ErrNoCluster
 	}
