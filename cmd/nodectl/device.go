@@ -103,7 +103,8 @@ func keysOf(d api.Device) string {
 	if d.Restored == nil {
 		return strconv.Itoa(d.Keys)
 	}
-	return fmt.Sprintf("%d of %d", d.Keys, d.Restored.Total-d.Restored.Unable)
+	// The total is from the node's last report, which may be older than the newest keys.
+	return fmt.Sprintf("%d of %d", d.Keys, max(d.Keys, d.Restored.Total-d.Restored.Unable))
 }
 
 // whereDKEK says who has had the whole DKEK.
