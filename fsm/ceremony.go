@@ -119,6 +119,9 @@ func (b *CeremonyApprove) apply(t *txn) (Value, *Error) {
 	if slices.ContainsFunc(c.Approvals, func(a Approval) bool { return a.Operator == b.Approval.Operator }) {
 		return Value{}, nil
 	}
+	if c.deniedBy(b.Approval.Operator) {
+		return Value{}, refuse(WrongState, "%s has denied ceremony %v: to approve the same, open it again", operator.Name, c.ID)
+	}
 	if err := verify(operator.Public, DomainApproval, c.Open, b.Approval.Signature); err != nil {
 		return Value{}, err
 	}
@@ -177,41 +180,6 @@ func (t *txn) operatorsNoClients(operators []Operator) {
 			t.audit("client remove", c.Name, "its key is operator "+o.Name+"'s")
 		}
 	}
-}
-
-// CeremonyDeny ends a ceremony. One operator's signature over the exact bytes of its
-// Open, domain [DomainDeny], is enough.
-type CeremonyDeny struct {
-	Ceremony CeremonyID `cbor:"1,keyasint"`
-	Denial   Approval   `cbor:"2,keyasint"`
-	Reason   string     `cbor:"3,keyasint,omitempty"` // not signed
-}
-
-func (*CeremonyDeny) Kind() Kind { return KindCeremonyDeny }
-
-func (b *CeremonyDeny) apply(t *txn) (Value, *Error) {
-	c, err := t.openCeremony(b.Ceremony)
-	if err != nil {
-		return Value{}, err
-	}
-	if err := checkText("reason", b.Reason, MaxReason); err != nil {
-		return Value{}, err
-	}
-	operator, ok := t.cluster().Operators.Find(b.Denial.Operator)
-	if !ok {
-		return Value{}, refuse(NotAllowed, "%v is no operator", b.Denial.Operator)
-	}
-	if err := verify(operator.Public, DomainDeny, c.Open, b.Denial.Signature); err != nil {
-		return Value{}, err
-	}
-	next := *c
-	next.Denials = append(slices.Clone(c.Denials), b.Denial)
-	detail := "by " + operator.Name
-	if b.Reason != "" {
-		detail += ": " + b.Reason
-	}
-	t.closeCeremony(&next, OutcomeDenied, detail)
-	return Value{}, nil
 }
 
 // openCeremony returns a ceremony, which must exist and be open. The proposing node

@@ -33,7 +33,7 @@ func (b *CeremonyOpen) apply(t *txn) (Value, *Error) {
 		return Value{}, err
 	}
 	t.put(next)
-	t.trim(TableCeremonies, bySecond, MaxCeremonies, func(r row) bool { return r.(*Ceremony).forgettable(t.now) })
+	t.forgetCeremonies()
 	t.audit("ceremony open", o.Ceremony.String(), o.Kind.String()+": "+o.Purpose)
 	epoch, _ := o.attempt()
 	return Value{Number: epoch}, nil
@@ -75,11 +75,16 @@ func (t *txn) checkOpen(o *Open, b *CeremonyOpen) *Error {
 	if _, ok := t.Ceremony(o.Ceremony); ok {
 		return refuse(Exists, "there is a ceremony %v", o.Ceremony)
 	}
-	counted := slices.DeleteFunc(t.openCeremonies(), func(c *Ceremony) bool { return c.Kind == CeremonyKeyUse })
-	if len(counted) >= MaxOpenCeremonies && o.Kind != CeremonyKeyUse {
+	counted := slices.DeleteFunc(t.openCeremonies(), func(c *Ceremony) bool { return t.hasOwnLimit(c.Kind) })
+	if len(counted) >= MaxOpenCeremonies && !t.hasOwnLimit(o.Kind) {
 		return refuse(TooMany, "%d open ceremonies at most: close or deny one", MaxOpenCeremonies)
 	}
 	return t.underItsRule(o)
+}
+
+// hasOwnLimit tells whether [MaxOpenCeremonies] leaves out a kind.
+func (t *txn) hasOwnLimit(kind CeremonyKind) bool {
+	return kind == CeremonyKeyUse || kind == CeremonyGovern && t.version() >= approvalsWin
 }
 
 // checkOpenKind checks what one kind of ceremony needs, and prepares its
@@ -321,7 +326,11 @@ func (t *txn) openGovern(o *Open) *Error {
 		return refuse(TooMany, "%d changes of operators at most", MaxGoverns)
 	}
 	for _, c := range t.openCeremonies() {
-		if c.Kind == CeremonyGovern {
+		if c.Kind != CeremonyGovern {
+			continue
+		}
+		// Each operator has a place of their own. The first change that is approved voids the others.
+		if other, err := parseOpen(c.Open); err != nil || t.version() < approvalsWin || t.asker(other) == t.asker(o) {
 			return underWay(c, "the operators are changed")
 		}
 	}

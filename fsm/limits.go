@@ -40,7 +40,7 @@ const (
 	MaxKeyClients = 32   // clients that a key's policy names
 	MaxAborts     = 10_000
 
-	MaxOpenCeremonies = 16
+	MaxOpenCeremonies = 16   // apart from uses of keys and changes of operators
 	MaxCeremonies     = 1000 // closed ones that are remembered
 	MaxSharings       = 100  // superseded and dropped ones that are remembered
 	MaxGoverns        = 4096 // changes of the operators, ever

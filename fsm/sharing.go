@@ -269,9 +269,5 @@ func (t *txn) dropSharing(s *SharingRow) {
 	next := *s
 	next.Status = SharingDropped
 	t.put(&next)
-	over := func(r row) bool {
-		s := r.(*SharingRow)
-		return s.Status == SharingSuperseded || s.Status == SharingDropped
-	}
-	t.trim(TableSharings, byKey, MaxSharings, over)
+	t.forgetSharings()
 }

@@ -219,7 +219,8 @@ func (n *Node) Approve(ctx context.Context, id fsm.CeremonyID, approval fsm.Appr
 }
 
 // Deny ends a ceremony for an operator. The operator signs the exact bytes of its Open,
-// in the domain fsm.DomainDeny. The reason is not signed.
+// in the domain fsm.DomainDeny. The reason is not signed. A ceremony that removes an operator
+// or an approver may stay open: see [fsm.CeremonyDeny].
 func (n *Node) Deny(ctx context.Context, id fsm.CeremonyID, denial fsm.Approval, reason string) error {
 	if n.local.Joined.Load() == nil {
 		return local.ErrNoCluster

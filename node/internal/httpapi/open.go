@@ -23,7 +23,7 @@ func (a *request) terms(t api.CeremonyTerms) (ceremony.Options, error) {
 		return ceremony.Options{}, local.ErrNoCluster
 	}
 	return ceremony.Options{
-		ID: fsm.CeremonyID(a.id), Reason: t.Reason, Purpose: "asked for by " + a.caller.Name,
+		ID: fsm.CeremonyID(a.id), Reason: t.Reason, Purpose: fsm.AskedForBy(a.caller.Name),
 		Expires: time.Duration(t.ExpiresSeconds) * time.Second,
 	}, nil
 }

@@ -94,7 +94,8 @@ func (f *Server) reshareDue(view *fsm.View, cluster *fsm.Cluster) string {
 	for _, part := range []struct {
 		names []string
 		text  string
-	}{{without, "without a share: "}, {gone, "holders that are no members any more: "}, {lost, "holders whose rotations are no longer remembered: "}, {broken, "shares that cannot be read: "}} {
+	}{{without, "without a share: "}, {gone, "holders that are no members any more: "}, {lost, "holders whose rotations are no longer remembered: "}, {broken, "shares that cannot be read: "},
+		{keepFormerShares(view, proven), "members that cannot erase their former shares, as a ceremony of the present ones is no longer remembered: "}} {
 		if len(part.names) > 0 {
 			why = append(why, part.text+strings.Join(part.names, ", "))
 		}
@@ -103,6 +104,37 @@ func (f *Server) reshareDue(view *fsm.View, cluster *fsm.Cluster) string {
 		why = append(why, "fewer holders than it takes have their share: only share files help, nodectl dkek reshare --at NODE=COUNT")
 	}
 	return strings.Join(why, "; ")
+}
+
+// keepFormerShares names the members that have not erased a former share and cannot check the
+// approvals of the sharing in force any more. Command versions before 7 forgot such ceremonies.
+func keepFormerShares(view *fsm.View, proven *fsm.SharingRow) (names []string) {
+	for _, m := range local.MembersByName(view) {
+		for s := range view.Sharings() {
+			if s.Status == fsm.SharingSuperseded && s.Plan.HolderIndex(m.ID) >= 0 && !slices.Contains(s.Erased, m.ID) {
+				names = append(names, m.Name)
+				break
+			}
+		}
+	}
+	if names == nil || proven.Ceremony == (fsm.CeremonyID{}) { // a restore put it in force
+		return nil
+	}
+	forgotten := func(id fsm.CeremonyID) bool { _, ok := view.Ceremony(id); return !ok }
+	dealt, ok := view.Ceremony(proven.Ceremony)
+	if !ok {
+		return names
+	}
+	if o, err := fsm.ParseOpen(dealt.Open); err == nil && o.Cites != nil && forgotten(o.Cites.Ceremony) {
+		return names
+	}
+	for _, signed := range proven.Reports {
+		var report fsm.ReportStatement
+		if signed.Peek(&report) == nil && forgotten(report.Ceremony) {
+			return names
+		}
+	}
+	return nil
 }
 
 // canLose counts what can still be lost. A member that does not answer, or cannot write, counts

@@ -282,7 +282,13 @@ signed, the ciphertext, or the peer's public key. If it differs, nothing is sign
 
 func ceremonyDeny(a *cli.App) *cobra.Command {
 	c := &cobra.Command{
-		Use: "deny ID", Short: "show a ceremony, and sign against it: it ends", Args: cobra.ExactArgs(1),
+		Use: "deny ID", Short: "show a ceremony, and sign against it", Args: cobra.ExactArgs(1),
+		Long: `Shows a ceremony, and signs against it. That ends it, with two exceptions.
+
+A change that removes an operator's key stays open while enough operators to
+approve it have not denied it. A rule that drops an approver stays open after
+that approver's denial, while enough others can approve it. The operator who
+asked for such a ceremony ends it alone.`,
 		Example: "  nodectl ceremony deny 74415eeb",
 		RunE:    func(c *cobra.Command, args []string) error { return decide(a, c, args[0], false, "") },
 	}
@@ -326,9 +332,12 @@ func decide(a *cli.App, c *cobra.Command, id string, approve bool, file string) 
 		if err != nil {
 			return err
 		}
-		if approve {
+		switch {
+		case approve:
 			a.Say("approved: %d of %d", len(after.Approvals), after.Needed)
-		} else {
+		case after.Outcome == "":
+			a.Say("denied, but the ceremony stays open: it removes somebody, and enough others can still approve it")
+		default:
 			a.Say("denied")
 		}
 		return a.Show(after, func(w io.Writer) { cli.Row(w, after.ID) })

@@ -1,0 +1,114 @@
+package fsm
+
+import (
+	"slices"
+	"strings"
+
+	"github.com/keycustodian/keycustodian/dkek"
+)
+
+// approvalsWin is the first command version in which fewer than k operators cannot keep k others
+// from removing them, neither by denials nor by ceremonies that they leave open.
+const approvalsWin = 7
+
+// askedForBy begins the purpose of a ceremony that a node opens for a caller. The caller's name follows.
+const askedForBy = "asked for by "
+
+// AskedForBy returns the purpose of a ceremony that a node opens for the caller of this name. Each
+// operator who is named so can have a change of operators open, and can withdraw it.
+func AskedForBy(name string) string { return askedForBy + name }
+
+// asker returns the name of the operator who asked for a ceremony according to its opener, or "".
+func (t *txn) asker(o *Open) string {
+	name, ok := strings.CutPrefix(o.Purpose, askedForBy)
+	if !ok || !slices.ContainsFunc(t.cluster().Operators.Operators, func(x Operator) bool { return x.Name == name }) {
+		return ""
+	}
+	return name
+}
+
+// CeremonyDeny is an operator's signature against a ceremony: over the exact bytes of its Open,
+// domain [DomainDeny]. It ends the ceremony, with two exceptions since version 7. A change that
+// removes an operator's key stays open while k operators have not denied it. A rule that drops
+// approvers stays open after their denials, while enough others can approve it. The operator who
+// asked for such a ceremony ends it alone.
+type CeremonyDeny struct {
+	Ceremony CeremonyID `cbor:"1,keyasint"`
+	Denial   Approval   `cbor:"2,keyasint"`
+	Reason   string     `cbor:"3,keyasint,omitempty"` // not signed
+}
+
+func (*CeremonyDeny) Kind() Kind { return KindCeremonyDeny }
+
+func (b *CeremonyDeny) apply(t *txn) (Value, *Error) {
+	c, err := t.openCeremony(b.Ceremony)
+	if err != nil {
+		return Value{}, err
+	}
+	if err := checkText("reason", b.Reason, MaxReason); err != nil {
+		return Value{}, err
+	}
+	operator, ok := t.cluster().Operators.Find(b.Denial.Operator)
+	if !ok {
+		return Value{}, refuse(NotAllowed, "%v is no operator", b.Denial.Operator)
+	}
+	if err := verify(operator.Public, DomainDeny, c.Open, b.Denial.Signature); err != nil {
+		return Value{}, err
+	}
+	if c.deniedBy(b.Denial.Operator) {
+		return Value{}, nil
+	}
+	next := *c
+	next.Denials = append(slices.Clone(c.Denials), b.Denial)
+	detail := "by " + operator.Name
+	if b.Reason != "" {
+		detail += ": " + b.Reason
+	}
+	if !t.outlastsDenial(&next, operator) {
+		t.closeCeremony(&next, OutcomeDenied, detail)
+		return Value{}, nil
+	}
+	next.Approvals = nil
+	for _, a := range c.Approvals {
+		if a.Operator != b.Denial.Operator {
+			next.Approvals = append(next.Approvals, a)
+		}
+	}
+	t.put(&next)
+	t.audit("ceremony deny", c.ID.String(), detail)
+	return Value{}, nil
+}
+
+func (c *Ceremony) deniedBy(operator dkek.Fingerprint) bool {
+	return slices.ContainsFunc(c.Denials, func(a Approval) bool { return a.Operator == operator })
+}
+
+// outlastsDenial tells whether a ceremony stays open after an operator's denial, which is in its row.
+func (t *txn) outlastsDenial(c *Ceremony, by Operator) bool {
+	if t.version() < approvalsWin {
+		return false
+	}
+	o, err := parseOpen(c.Open)
+	if err != nil || t.asker(o) == by.Name {
+		return false
+	}
+	set, rule := t.cluster().Operators, t.ruleOf(o)
+	switch {
+	case o.Kind == CeremonyGovern && slices.ContainsFunc(set.Operators, func(x Operator) bool { return !x.in(o.Proposal.Operators) }):
+	case o.Kind == CeremonyKeyRule && rule.Demands() && o.Change.Rule.Approvals > 0 && by.in(rule.Rule.Approvers) && !by.in(o.Change.Rule.Approvers):
+	default:
+		return false
+	}
+	var possible []Approval
+	for _, x := range set.Operators {
+		if f := x.Fingerprint(); !c.deniedBy(f) {
+			possible = append(possible, Approval{Operator: f})
+		}
+	}
+	return o.missing(set, rule, possible) == 0
+}
+
+// in tells whether a list has the operator's key.
+func (o Operator) in(list []Operator) bool {
+	return slices.ContainsFunc(list, func(x Operator) bool { return x.Fingerprint() == o.Fingerprint() })
+}

@@ -1,0 +1,76 @@
+package fsm_test
+
+import (
+	"testing"
+	"time"
+
+	"github.com/keycustodian/keycustodian/fsm"
+)
+
+func (l *lab) remembers(o *fsm.Open) bool { return l.row(o) != nil }
+
+func TestUsesPushOutNoOtherCeremony(t *testing.T) {
+	l := ruled(t)
+	a := l.nodes[0]
+	denied := l.signedBy(l.drill())
+	l.must(l.alice, a, l.denial(denied, l.alice))
+	l.now += 2 * time.Hour.Milliseconds()
+	for range fsm.MaxCeremonies + 1 {
+		l.self(a, l.close(l.signedBy(l.useOf("k", fsm.ActionSign, 1, nil)), a, fsm.OutcomeFailed))
+	}
+	count := 0
+	for range l.machine.State().Ceremonies() {
+		count++
+	}
+	if !l.remembers(denied) || count > fsm.MaxCeremonies {
+		t.Errorf("%d ceremonies, the drill among them: %v", count, l.remembers(denied))
+	}
+}
+
+func TestTheCeremonyOfTheSharingInForceStays(t *testing.T) {
+	l := ready(t, 2)
+	a := l.nodes[0]
+	l.now += 2 * time.Hour.Milliseconds()
+	var first *fsm.Open
+	for i := range fsm.MaxCeremonies + 1 {
+		o := l.signedBy(l.drill(), l.alice)
+		l.self(a, l.close(o, a, fsm.OutcomeFailed))
+		if l.now += 2 * time.Hour.Milliseconds(); i == 0 {
+			first = o
+		}
+	}
+	proven, _ := l.machine.State().Proven()
+	if _, ok := l.machine.State().Ceremony(proven.Ceremony); !ok || l.remembers(first) {
+		t.Errorf("the create is remembered: %v; the first drill: %v", ok, l.remembers(first))
+	}
+}
+
+func TestASharingStaysUntilItsSharesAreErased(t *testing.T) {
+	l := ready(t, 2)
+	a := l.nodes[0]
+	reshare := func() *fsm.Open {
+		proven, _ := l.machine.State().Proven()
+		o := l.open(fsm.CeremonyReshare, a)
+		o.Plan = l.plan(proven, 2, l.nodes...)
+		l.addRecipients(o, l.nodes...)
+		return l.signedBy(o)
+	}
+	o := reshare()
+	l.approve(o, l.alice)
+	l.deal(o)
+	l.prove(o)
+	l.self(a, l.close(o, a, fsm.OutcomeSuccess))
+	for range fsm.MaxSharings {
+		l.self(a, l.close(reshare(), a, fsm.OutcomeFailed))
+	}
+	if _, ok := l.machine.State().Sharing(1, 1); !ok {
+		t.Fatal("a sharing is forgotten whose shares are not erased")
+	}
+	for _, p := range l.nodes {
+		l.self(p, &fsm.OldShareErased{Node: p.id, Epoch: 1, Attempt: 1})
+	}
+	l.self(a, l.close(reshare(), a, fsm.OutcomeFailed))
+	if _, ok := l.machine.State().Sharing(1, 1); ok {
+		t.Error("it stays after that")
+	}
+}
