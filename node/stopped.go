@@ -47,6 +47,8 @@ func OpenStopped(ctx context.Context, config Config) (_ *Stopped, err error) {
 	return s, replog.FinishReplacing(n.logFolder())
 }
 
+var errResealInterrupted = errors.New("node: a reseal was interrupted: start the node, which finishes it, and stop it again")
+
 // openIdentity opens those files that a stopped node needs.
 func (n *Node) openIdentity(ctx context.Context) (*approval.Pins, error) {
 	seal, err := secret.Key(ctx, n.config.Seal, "seal secret")
@@ -60,7 +62,7 @@ func (n *Node) openIdentity(ctx context.Context) (*approval.Pins, error) {
 	}
 	if former != nil {
 		former.Wipe()
-		return nil, errors.New("node: a reseal was interrupted: start the node, which finishes it, and stop it again")
+		return nil, errResealInterrupted
 	}
 	box, err := n.local.Box(local.NodeKeyBox)
 	if err != nil {

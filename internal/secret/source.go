@@ -41,7 +41,7 @@ func ParseSource(source, what string) (Source, error) {
 		return func(ctx context.Context) (*Bytes, error) {
 			folder := os.Getenv("CREDENTIALS_DIRECTORY")
 			if folder == "" {
-				return nil, fmt.Errorf("%s: systemd credential %s: CREDENTIALS_DIRECTORY is not set (is LoadCredential= in the unit?)", what, rest)
+				return nil, fmt.Errorf("%s: systemd credential %s: %w", what, rest, ErrNoCredentials)
 			}
 			return fileSource(filepath.Join(folder, rest), what)(ctx)
 		}, nil
@@ -218,3 +218,6 @@ func onlyDigits(text *Bytes) (only bool) {
 	})
 	return only
 }
+
+// ErrNoCredentials means that systemd gave this process no credentials.
+var ErrNoCredentials = errors.New("CREDENTIALS_DIRECTORY is not set (is LoadCredential= in the unit?)")

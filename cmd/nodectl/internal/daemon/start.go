@@ -3,11 +3,9 @@ package daemon
 import (
 	"context"
 	"errors"
-	"io/fs"
 	"log/slog"
 	"net"
 	"os"
-	"path/filepath"
 
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/cli"
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/localdevice"
@@ -24,14 +22,8 @@ func Start(ctx context.Context, cfg *settings.Config, logger *slog.Logger) (Daem
 }
 
 func StartTimed(ctx context.Context, cfg *settings.Config, logger *slog.Logger, timing node.Timing) (Daemon, error) {
-	if err := drivers.Check(cfg.Device); err != nil { // a node that starts sealed opens its device much later
-		return nil, localdevice.DeviceTrouble(cfg, err)
-	}
-	if _, err := os.Lstat(filepath.Join(cfg.Dir, "identity")); errors.Is(err, fs.ErrNotExist) { // a first start
-		where := node.Config{Dir: cfg.Dir, Listen: cfg.Listen, APIListen: cfg.APIListen, Socket: cfg.Socket}
-		if err := where.Available(); err != nil {
-			return nil, StartTrouble(cfg, err)
-		}
+	if err := (&checker{cfg: cfg, starting: true}).refusal(); err != nil {
+		return nil, err
 	}
 	if err := os.MkdirAll(cfg.Dir, 0o700); err != nil {
 		return nil, cli.Hint("make the data folder, or name another with dir", err)

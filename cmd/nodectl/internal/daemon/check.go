@@ -1,0 +1,216 @@
+package daemon
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"io"
+	"io/fs"
+	"os"
+	"path/filepath"
+	"strings"
+	"syscall"
+	"time"
+
+	"golang.org/x/sys/unix"
+
+	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/cli"
+	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/localdevice"
+	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/settings"
+	"github.com/keycustodian/keycustodian/hsm/drivers"
+	"github.com/keycustodian/keycustodian/internal/certfile"
+	"github.com/keycustodian/keycustodian/internal/secret"
+	"github.com/keycustodian/keycustodian/internal/unixsocket"
+	"github.com/keycustodian/keycustodian/node"
+)
+
+// checker checks a configuration against this machine, and changes nothing.
+type checker struct {
+	cfg *settings.Config
+	// warn gets what cannot be decided here, or does no harm yet.
+	warn func(format string, args ...any)
+	// starting is set if a start follows at once, and not under a service manager later.
+	starting bool
+}
+
+// refusal returns the first reason for which a start ends. A start calls it before it creates anything.
+func (c *checker) refusal() error {
+	if err := drivers.Check(c.cfg.Device); errors.Is(err, drivers.ErrNoHardware) {
+		return cli.Hint(localdevice.DeviceWay(err), fmt.Errorf("device %s: %w", drivers.Redact(c.cfg.Device), err))
+	} else if err != nil { // a node that starts sealed opens its device much later
+		return localdevice.DeviceTrouble(c.cfg, err)
+	}
+	if err := canMake(c.cfg.Dir); err != nil {
+		return cli.Hint("make the data folder for the node's user, or name another with dir", fmt.Errorf("data folder: %w", err))
+	}
+	if err := c.addresses(); err != nil {
+		return StartTrouble(c.cfg, err)
+	}
+	if path := c.cfg.PIDFile; path != "" && !c.madeByService("pid-file", path) {
+		if err := c.canWrite(path); err != nil {
+			return cli.Hint("name a file that the node's user can write", fmt.Errorf("pid-file: %w", err))
+		}
+	}
+	return nil
+}
+
+// addresses checks that the node can listen.
+func (c *checker) addresses() error {
+	if err := unixsocket.CheckPath(c.cfg.Socket); err != nil {
+		return &node.SocketError{Path: c.cfg.Socket, Err: err}
+	}
+	if _, err := os.Lstat(filepath.Join(c.cfg.Dir, "identity")); err == nil && c.starting {
+		return nil // the start finds it out, and leaves nothing new behind
+	}
+	where := node.Config{Dir: c.cfg.Dir, Listen: c.cfg.Listen, APIListen: c.cfg.APIListen, Socket: c.cfg.Socket}
+	if !c.starting && inUse(c.cfg.Dir) {
+		c.warn("a node runs in %s: its ports and its socket may be in use", c.cfg.Dir)
+		for _, address := range []string{c.cfg.Listen, c.cfg.APIListen} {
+			if err := (node.Config{Listen: address}).Available(); err != nil && !errors.Is(err, syscall.EADDRINUSE) {
+				return err
+			}
+		}
+		where = node.Config{}
+	}
+	if c.madeByService("socket", c.cfg.Socket) {
+		where.Socket = ""
+		return where.Available()
+	}
+	if err := where.Available(); err != nil {
+		return err
+	}
+	if err := c.canCreate(c.cfg.Socket); err != nil {
+		return &node.SocketError{Path: c.cfg.Socket, Err: err}
+	}
+	return nil
+}
+
+// madeByService reports whether a file's folder is missing in /run, where systemd makes it for the start.
+func (c *checker) madeByService(setting, path string) bool {
+	folder := filepath.Dir(path)
+	if _, err := os.Stat(folder); c.starting || filepath.Dir(folder) != "/run" || !errors.Is(err, fs.ErrNotExist) {
+		return false
+	}
+	c.warn("%s: %s is missing: the node starts only under a unit with RuntimeDirectory=%s", setting, folder, filepath.Base(folder))
+	return true
+}
+
+// check is nodectl run --check. Beyond what ends a start it refuses all with which the node would run,
+// but not do what its configuration says.
+func check(ctx context.Context, a *cli.App, cfg *settings.Config) error {
+	c := &checker{cfg: cfg, warn: func(format string, args ...any) { a.Say("warning: "+format, args...) }}
+	if err := c.refusal(); err != nil {
+		return err
+	}
+	var failed []error
+	for _, step := range []func(context.Context) error{c.folder, c.devices, c.certificate, c.sinks, c.backups} {
+		if err := step(ctx); err != nil {
+			failed = append(failed, err)
+		}
+	}
+	if len(failed) > 0 {
+		return errors.Join(failed...)
+	}
+	if info, err := os.Stat(cfg.Dir); err == nil && int(info.Sys().(*syscall.Stat_t).Uid) != os.Geteuid() {
+		c.warn("%s belongs to another user: to check that user's rights, run the check as that user", cfg.Dir)
+	}
+	return a.Show(cfg.Shown(), func(w io.Writer) {
+		for _, s := range cfg.Settings() {
+			cli.Row(w, s.Name+":", cfg.Shown()[s.Name])
+		}
+	})
+}
+
+// errNotRead stands for a secret that the check must not read, or that only the node's service gets.
+var errNotRead = errors.New("the secret is not read")
+
+// folder checks the node's configuration, its seal secret and its own files.
+func (c *checker) folder(ctx context.Context) error {
+	config, err := NodeConfig(c.cfg, nil)
+	if err != nil {
+		return err
+	}
+	if !readable(c.cfg.SealSource) {
+		config.Seal = func(context.Context) (*secret.Bytes, error) { return nil, errNotRead }
+	}
+	switch err := config.Check(ctx); {
+	case err == nil, errors.Is(err, errNotRead):
+		return nil
+	case errors.Is(err, node.ErrSealed):
+		return cli.Hint("seal-source must give this node's seal secret; for one that is typed at each start, set it to prompt", fmt.Errorf("seal-source: %w", err))
+	case strings.HasPrefix(err.Error(), "node: config:"):
+		return &cli.UsageError{Cause: err}
+	default:
+		return StartTrouble(c.cfg, err)
+	}
+}
+
+// certificate checks the ordinary certificate. One that has expired still serves this project's clients.
+func (c *checker) certificate(context.Context) error {
+	if c.cfg.APICert == "" {
+		return nil
+	}
+	pair := certfile.Open(c.cfg.APICert, c.cfg.APICertKey)
+	trouble := pair.Trouble(time.Now())
+	if pair.Current() == nil {
+		return cli.Hint("api-cert and api-cert-key are PEM files of one pair, which the node's user can read", errors.New("api-cert: "+trouble))
+	}
+	if trouble != "" {
+		c.warn("api-cert: %s", trouble)
+	}
+	return nil
+}
+
+// sinks checks the files that audit sinks name. It sends nothing.
+func (c *checker) sinks(ctx context.Context) error {
+	sinks, _ := c.cfg.Sinks() // Load has read them
+	var failed []error
+	for _, sink := range sinks {
+		err := sink.Check(ctx)
+		if path, isFile := strings.CutPrefix(sink.Name, "file:"); isFile && err == nil {
+			err = c.canWrite(path)
+		}
+		switch {
+		case err == nil:
+		case errors.Is(err, secret.ErrNoCredentials):
+			c.warn("audit sink %s: %v", sink.Name, err)
+		default:
+			failed = append(failed, cli.Hint("see docs/audit.md; while a required sink fails, the node uses no keys", fmt.Errorf("audit sink %s: %w", sink.Name, err)))
+		}
+	}
+	return errors.Join(failed...)
+}
+
+func (c *checker) backups(context.Context) error {
+	dir := c.cfg.Backups.Dir
+	if dir == "" {
+		return nil
+	}
+	if err := canMake(dir); err != nil {
+		return cli.Hint("make the folder for the node's user", fmt.Errorf("backup-dir: %w", err))
+	}
+	if _, err := os.Stat(dir); err != nil {
+		c.warn("backup-dir: %v: the node makes it, even if its disk is not mounted", err)
+	}
+	return nil
+}
+
+// readable reports whether the check may read a secret. Pipes and descriptors can be read only once.
+func readable(source string) bool {
+	if strings.HasPrefix(source, "credential:") {
+		return os.Getenv("CREDENTIALS_DIRECTORY") != ""
+	}
+	path, isFile := strings.CutPrefix(source, "file:")
+	info, err := os.Stat(path)
+	return isFile && (err != nil || info.Mode()&os.ModeNamedPipe == 0)
+}
+
+// inUse reports whether a node has locked a data folder.
+func inUse(dir string) bool {
+	lock, err := os.Open(filepath.Join(dir, "lock"))
+	if err != nil {
+		return false
+	}
+	defer lock.Close()
+	return errors.Is(unix.Flock(int(lock.Fd()), unix.LOCK_SH|unix.LOCK_NB), unix.EWOULDBLOCK)
+}

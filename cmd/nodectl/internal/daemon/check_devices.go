@@ -1,0 +1,73 @@
+package daemon
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"net/url"
+	"os"
+	"path/filepath"
+	"strings"
+
+	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/cli"
+	"github.com/keycustodian/keycustodian/hsm/drivers"
+	"github.com/keycustodian/keycustodian/hsm/enrol"
+	"github.com/keycustodian/keycustodian/internal/secret"
+)
+
+// devices checks the files that the URIs of the device and of the scratch device name. It opens
+// neither: a wrong PIN would cost a try.
+func (c *checker) devices(ctx context.Context) error {
+	failed := c.deviceFiles(ctx, "device", c.cfg.Device)
+	if c.cfg.Scratch == "" {
+		if c.cfg.DrillEvery != "" && !strings.HasPrefix(c.cfg.Device, "soft:") {
+			failed = append(failed, cli.Hint("set scratch, or schedule the drills at another node", errors.New("drill-every: a node whose device is hardware needs a scratch device for a drill")))
+		}
+		return errors.Join(failed...)
+	}
+	if err := drivers.Check(c.cfg.Scratch); err != nil {
+		return errors.Join(append(failed, cli.Hint("correct the scratch device's URI", fmt.Errorf("scratch: %w", err)))...)
+	}
+	return errors.Join(append(failed, c.deviceFiles(ctx, "scratch", c.cfg.Scratch)...)...)
+}
+
+// deviceFiles checks the files of a URI that the drivers accept.
+func (c *checker) deviceFiles(ctx context.Context, setting, uri string) (failed []error) {
+	note := func(err error) {
+		if err != nil {
+			failed = append(failed, cli.Hint("correct the URI, or let the node's user have the file that it names", fmt.Errorf("%s: %w", setting, err)))
+		}
+	}
+	place, query, _ := strings.Cut(uri, "?")
+	values, _ := url.ParseQuery(strings.ReplaceAll(query, "+", "%2B")) // as the drivers read it
+	if escaped, soft := strings.CutPrefix(place, "soft:"); soft {
+		if path, _ := url.PathUnescape(escaped); filepath.IsAbs(path) {
+			note(c.canCreate(path))
+		}
+	}
+	if path := values.Get("module-path"); filepath.IsAbs(path) {
+		_, err := os.Stat(path)
+		note(err)
+	}
+	if path := values.Get("enrolment"); path != "" {
+		_, err := secret.Await(ctx, func() (enrol.Record, error) { return enrol.Load(path) })
+		note(err)
+	}
+	for _, s := range []struct{ name, parameter string }{{"PIN", "pin-source"}, {"SO-PIN", "so-pin-source"}, {"seal secret", "seal-source"}} {
+		if !readable(values.Get(s.parameter)) {
+			continue
+		}
+		source, err := secret.ParseSource(values.Get(s.parameter), s.name)
+		if err == nil {
+			var read *secret.Bytes
+			read, err = source(ctx)
+			read.Wipe()
+		}
+		if err != nil && s.name == "SO-PIN" { // it may be put there for a ceremony only
+			c.warn("%s: %v", setting, err)
+		} else {
+			note(err)
+		}
+	}
+	return failed
+}

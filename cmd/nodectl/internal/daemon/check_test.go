@@ -1,0 +1,98 @@
+package daemon
+
+import (
+	"io"
+	"log/slog"
+	"net"
+	"os"
+	"path/filepath"
+	"strings"
+	"testing"
+
+	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/cli"
+	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/settings"
+)
+
+// The check refuses what a start refuses, or survives without doing its work, and creates nothing.
+func TestTheCheckPassesOnlyWhatWorks(t *testing.T) {
+	taken, err := net.Listen("tcp", "127.0.0.1:0")
+	must(t, err)
+	defer taken.Close()
+	for name, c := range map[string]struct {
+		change func(cfg *settings.Config, file string)
+		says   string
+		starts bool
+	}{
+		"a port in use":        {func(c *settings.Config, _ string) { c.Listen = taken.Addr().String() }, "in use", false},
+		"an address on port 0": {func(c *settings.Config, _ string) { c.Advertise = "" }, "cannot dial", false},
+		"a data folder":        {func(c *settings.Config, file string) { c.Dir = file + "/data" }, "not a directory", false},
+		"a socket's folder":    {func(c *settings.Config, file string) { c.Socket = file + "-none/socket" }, "socket", false},
+		"a file as socket":     {func(c *settings.Config, file string) { c.Socket = file }, "no socket", false},
+		"a PID file":           {func(c *settings.Config, file string) { c.PIDFile = file + "/pid" }, "pid-file", false},
+		"a device's folder":    {func(c *settings.Config, file string) { c.Device = "soft:" + file + "-none/device" }, "device", false},
+		"a seal file":          {func(c *settings.Config, file string) { c.SealSource += "-none" }, "seal-source", true},
+		"a backup folder":      {func(c *settings.Config, file string) { c.Backups.Dir = file }, "backup-dir", true},
+		"a required sink":      {func(c *settings.Config, file string) { c.AuditRequired = "file:" + file + "-none/audit" }, "audit sink", true},
+	} {
+		t.Run(name, func(t *testing.T) {
+			cfg, file := goodConfig(t)
+			c.change(cfg, file)
+			if err := quietCheck(t, cfg); err == nil || !strings.Contains(err.Error(), c.says) {
+				t.Errorf("the check: %v", err)
+			}
+			if _, err := os.Stat(cfg.Dir); err == nil {
+				t.Error("the check made the data folder")
+			}
+			n, err := Start(t.Context(), cfg, slog.New(slog.DiscardHandler))
+			if err == nil {
+				must(t, n.Close(t.Context()))
+			}
+			if (err == nil) != c.starts {
+				t.Errorf("the start: %v", err)
+			}
+		})
+	}
+}
+
+func TestTheCheckReadsTheDataFolder(t *testing.T) {
+	cfg, seal := goodConfig(t)
+	must(t, quietCheck(t, cfg))
+	n, err := Start(t.Context(), cfg, slog.New(slog.DiscardHandler))
+	must(t, err)
+	if err := quietCheck(t, cfg); err != nil {
+		t.Errorf("while the node runs: %v", err)
+	}
+	must(t, n.Close(t.Context()))
+	must(t, quietCheck(t, cfg))
+	for _, damage := range []struct{ path, content, says string }{
+		{seal, strings.Repeat("b7", 32), "not the seal secret"},
+		{filepath.Join(cfg.Dir, "identity"), "{", "damaged"},
+		{filepath.Join(cfg.Dir, "removed"), "7", "removed"},
+	} {
+		must(t, os.WriteFile(damage.path, []byte(damage.content), 0o600))
+		if err := quietCheck(t, cfg); err == nil || !strings.Contains(err.Error(), damage.says) {
+			t.Errorf("%s: %v", damage.path, err)
+		}
+	}
+}
+
+// goodConfig returns a configuration that works, and the file of its seal secret.
+func goodConfig(t *testing.T) (*settings.Config, string) {
+	root, err := os.MkdirTemp("", "check") // short enough for a socket
+	must(t, err)
+	t.Cleanup(func() { os.RemoveAll(root) })
+	seal, dir := filepath.Join(root, "seal"), filepath.Join(root, "data")
+	must(t, os.WriteFile(seal, []byte(strings.Repeat("a5", 32)), 0o600))
+	return &settings.Config{Name: "a", Dir: dir, Listen: "127.0.0.1:0", Advertise: "127.0.0.1:7400", Socket: dir + "/socket", Device: "soft:" + dir + "/device", SealSource: "file:" + seal}, seal
+}
+
+func quietCheck(t *testing.T, cfg *settings.Config) error {
+	return check(t.Context(), &cli.App{Streams: cli.Streams{Out: io.Discard, Err: io.Discard}}, cfg)
+}
+
+func must(t *testing.T, err error) {
+	t.Helper()
+	if err != nil {
+		t.Fatal(err)
+	}
+}

@@ -1,0 +1,56 @@
+package node
+
+import (
+	"context"
+	"errors"
+	"io/fs"
+
+	"github.com/keycustodian/keycustodian/internal/secret"
+	"github.com/keycustodian/keycustodian/node/internal/approval"
+	"github.com/keycustodian/keycustodian/node/internal/datadir"
+	"github.com/keycustodian/keycustodian/node/internal/local"
+	"github.com/keycustodian/keycustodian/node/internal/members"
+	"github.com/keycustodian/keycustodian/node/internal/share"
+)
+
+// Check returns the error with which [Open] would refuse the configuration or the node's own files in
+// Dir. It fetches the seal secret last; an error from there, or a wrong secret, is an [ErrSealed]. It
+// changes nothing, and works while the node runs. It does not open the device or the log, and asks no
+// member. [Config.Available] checks the addresses.
+func (c Config) Check(ctx context.Context) error {
+	if err := c.validate(); err != nil || c.Memory != nil {
+		return err
+	}
+	n := newNode(c)
+	defer n.local.Cancel()
+	n.local.Files = datadir.Unchanged{Folder: datadir.Folder(c.Dir)}
+	if err := n.local.WasRemoved(); err != nil {
+		return err
+	}
+	if _, err := n.local.Files.Read(local.IdentityFile); errors.Is(err, fs.ErrNotExist) { // a first start
+		if err := noneOf(n.local.Files, approval.PINFile, members.MembersFile); err != nil {
+			return err
+		}
+		seal, err := secret.Key(ctx, c.Seal, "seal secret")
+		if err != nil {
+			return n.remainSealed(err)
+		}
+		seal.Wipe()
+		return nil
+	} else if err != nil {
+		return err
+	}
+	defer func() { n.local.Seal.Load().Wipe() }()
+	pins, err := n.openIdentity(ctx)
+	if errors.Is(err, local.ErrNoCluster) || errors.Is(err, errResealInterrupted) {
+		return nil
+	}
+	if err != nil {
+		return err
+	}
+	if _, err := share.Open(n.local, pins); err != nil {
+		return err
+	}
+	_, err = approval.OpenRules(pins)
+	return err
+}
