@@ -44,6 +44,10 @@ type RecoverStatement struct {
 	Time  int64  `cbor:"9,keyasint"` // the log's from then on, Unix milliseconds
 	// Restore is set where the state comes from a backup, and not from the node itself.
 	Restore *RestoreTerms `cbor:"10,keyasint,omitempty"`
+	// Wait, in milliseconds, is how long pending deletions wait at least from Time on. If it is not
+	// zero, aborts are forgotten too. It counts at every command version, but builds from before
+	// version 7 refuse a statement that has it.
+	Wait int64 `cbor:"11,keyasint,omitempty"`
 }
 
 // ActionRecover and ActionRestore are the actions of the audit record that begins
@@ -120,6 +124,9 @@ func (b *Recover) apply(t *txn) (Value, *Error) {
 	if err != nil {
 		return Value{}, err
 	}
+	if s.Wait < 0 || s.Wait > MaxDeleteWait.Milliseconds() {
+		return Value{}, refuse(BadRequest, "wait: want up to %v", MaxDeleteWait)
+	}
 	t.now = t.command.Time // a leader's wrong clock may have moved it years ahead
 	t.changeCluster(func(c *Cluster) {
 		c.Incarnation = s.Incarnation
@@ -130,6 +137,9 @@ func (b *Recover) apply(t *txn) (Value, *Error) {
 	}
 	for _, m := range lost {
 		t.dropMember(m, s.Reason)
+	}
+	if s.Wait > 0 {
+		t.waitAgain(s.Wait)
 	}
 	action := ActionRecover
 	if s.Restore != nil {

@@ -69,3 +69,22 @@ func (t *txn) restore(r *RestoreTerms, sharing *dkek.Sharing) {
 		c.Epoch, c.Attempt = max(c.Epoch, r.Epoch)+1, 0
 	})
 }
+
+// waitAgain keeps a state from erasing what the entries that are given up may have saved. A deletion
+// may have been taken back, so it waits again: for wait, or for what was left of its own wait if that
+// is longer. An aborted request may have made a key later, so its object is kept aside.
+func (t *txn) waitAgain(wait int64) {
+	var pending []Version
+	for v := range t.AllVersions(VersionRef{}) {
+		if v.State == Pending {
+			pending = append(pending, *v)
+		}
+	}
+	for _, v := range pending {
+		v.DeleteAfter = t.now + max(wait, v.DeleteAfter-t.state.Time)
+		t.put(&v)
+	}
+	for _, aborted := range slices.Collect(t.Aborts()) {
+		t.remove(aborted)
+	}
+}

@@ -252,6 +252,7 @@ func (n *Node) enter(ctx context.Context, id dkek.ClusterID) error {
 	recovery.KeepLater(n.local, n.pins)
 	n.shares.Start()
 	n.keys.Start()
+	n.device.Upkeep.Rules = n.keys.Rules()
 	n.device.Upkeep.Start()
 	n.ceremonies.Start()
 	n.scratch.Start()

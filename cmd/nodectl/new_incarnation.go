@@ -29,6 +29,9 @@ would without custodians, then:
 3. run the command with --plan and a --signature for each of them: the node then
    carries out the plan.
 
+Deletions that are pending in the backup wait again, for a day at least. The plan
+names those keys: nodectl key undelete keeps them.
+
 Keys made after the backup are gone from the cluster; devices keep their copies of
 them aside (nodectl device aside). Keys that were deleted since are back, and so
 are the clients, rights and policies of that time: check them. To restore a

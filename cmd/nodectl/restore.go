@@ -34,6 +34,9 @@ steps:
 3. on every member that goes on, run the command with the same backup, the plan and
    a --signature for each operator. Then start them: nothing works before a majority runs.
 
+Deletions that are pending in the backup wait again, for a day at least. The plan
+names those keys: nodectl key undelete keeps them.
+
 Keys made after the backup are gone from the cluster; devices keep their copies of
 them aside (nodectl device aside). Keys that were deleted since are back, and so
 are the clients, rights and policies of that time: check them. Join tokens and

@@ -278,6 +278,7 @@ func (r *Rules) setOf(view *fsm.View, open []byte) (fsm.OperatorSet, error) {
 // Start pins the rules that are committed, and puts back those that a restored state lacks.
 func (r *Rules) Start() {
 	local.Handle(r.node, MethodPinned, r.answerPinned)
+	local.Handle(r.node, MethodLacks, r.answerLacks)
 	r.node.RunOnChange(r.node.Watch(fsm.TableRules, fsm.TableVersions), followEvery, func(ctx context.Context) {
 		met, view := r.node.Contact.Met(), r.node.View()
 		if view.Count(fsm.TableRules) == 0 && !r.some.Load() {
@@ -329,6 +330,9 @@ func (r *Rules) putBack(ctx context.Context, pinned *pinnedRule) error {
 	}
 	ctx, cancel := context.WithTimeout(ctx, r.node.Stretch(followEvery))
 	defer cancel()
+	if err := r.callOffDeletion(ctx, want); err != nil {
+		return fmt.Errorf("%w: %w", differs, err)
+	}
 	for _, record := range pinned.Chain[from:] {
 		if _, err := r.node.Do(ctx, &fsm.RuleRestore{Open: record.Open, Approvals: record.Approvals}); err != nil {
 			return fmt.Errorf("%w: %w", differs, err)

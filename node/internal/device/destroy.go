@@ -20,9 +20,13 @@ func (u *Upkeep) destroyDue(ctx context.Context) (time.Duration, error) {
 	now := u.node.Now().UnixMilli()
 	var due []fsm.VersionRef
 	next := time.Duration(0)
-	for v := range u.node.View().AllVersions(fsm.VersionRef{}) {
+	view := u.node.View()
+	for v := range view.AllVersions(fsm.VersionRef{}) {
 		if v.State != fsm.Pending {
 			continue
+		}
+		if key, ok := view.KeyByID(v.Key); ok && u.Rules.Guards(view, key.Name) {
+			continue // the log did not know the rule when it accepted this deletion
 		}
 		if v.DeleteAfter <= now {
 			due = append(due, v.Ref())
@@ -32,7 +36,10 @@ func (u *Upkeep) destroyDue(ctx context.Context) (time.Duration, error) {
 	}
 	for batch := range slices.Chunk(due, fsm.MaxItems/2) {
 		proposing, cancel := context.WithTimeout(ctx, local.ProposeTime)
-		_, err := u.node.Do(proposing, &fsm.Destroy{Items: batch})
+		_, err := u.node.Consistent(proposing) // which fails if the host was put back
+		if err == nil {
+			_, err = u.node.Do(proposing, &fsm.Destroy{Items: batch})
+		}
 		cancel()
 		if err != nil {
 			return time.Second, err // taken back meanwhile, or no quorum

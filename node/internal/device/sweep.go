@@ -46,8 +46,11 @@ func (u *Upkeep) sweep(ctx context.Context) (time.Duration, error) {
 }
 
 // boot makes one linearizable read after the start. Before that, nothing is deleted that the log
-// has to decide on.
+// has to decide on. Nor is it after the host was put back, until operators have signed a plan.
 func (u *Upkeep) boot(ctx context.Context) error {
+	if err := u.node.PutBack(); err != nil {
+		return err
+	}
 	if u.booted.Load() {
 		return nil
 	}

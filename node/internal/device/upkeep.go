@@ -11,6 +11,7 @@ import (
 
 	"github.com/keycustodian/keycustodian/fsm"
 	"github.com/keycustodian/keycustodian/hsm"
+	"github.com/keycustodian/keycustodian/node/internal/approval"
 	"github.com/keycustodian/keycustodian/node/internal/local"
 	"github.com/keycustodian/keycustodian/node/internal/wait"
 )
@@ -47,6 +48,8 @@ const (
 // tells the cluster which keys it holds, and deletes what an applied Destroy or Abort names,
 // spare copies, and objects that lost against another of their request. It deletes nothing else.
 type Upkeep struct {
+	Rules *approval.Rules // set before Start
+
 	node     *local.Node
 	device   *Device
 	waking   sync.Mutex      // nothing else is locked under it

@@ -74,6 +74,11 @@ func (r *Keys) useOf(caller local.Caller, key *fsm.Key, version *fsm.Version, ac
 func (r *Keys) takeApproval(ctx context.Context, caller local.Caller, a *allowed, use *Use) error {
 	asked := r.useOf(caller, a.key, a.version, actions[use.Verb])
 	asked.Input = use.input()
+	if r.rules.Guards(a.view, a.key.Name) {
+		if err := r.awaitRule(ctx, a.key.Name); err != nil {
+			return err
+		}
+	}
 	view, row, err := r.awaitApproval(ctx, asked)
 	if err != nil {
 		return err
@@ -252,9 +257,17 @@ func (r *Keys) ApproveChange(ctx context.Context, caller local.Caller, command f
 	var asked fsm.KeyUse
 	switch b := command.Body.(type) {
 	case *fsm.KeyState:
+		if b.Disable {
+			return nil
+		}
 		asked = fsm.KeyUse{Name: b.Name, N: b.Version, Action: fsm.ActionEnable}
 	case *fsm.KeyDelete:
 		asked = fsm.KeyUse{Name: b.Name, N: b.Version, Action: fsm.ActionDelete, After: b.After}
+	default:
+		return nil
+	}
+	if err := r.awaitRule(ctx, asked.Name); err != nil {
+		return err
 	}
 	view := r.node.View()
 	key, ok := view.Key(asked.Name)

@@ -25,6 +25,13 @@ func (r *Keys) ExportTerms(ctx context.Context, to local.Caller, ref string) (fu
 	if err := r.node.AwaitVersion(ctx, fsm.KindKeyImport, "an export of a key"); err != nil { // exports came with imports
 		return nil, err
 	}
+	name, _, err := SplitVersion(ref)
+	if err == nil {
+		err = r.awaitRule(ctx, name)
+	}
+	if err != nil {
+		return nil, err
+	}
 	return func(_ context.Context, view *fsm.View, o *fsm.Open) error {
 		key, version, err := FindVersion(view, ref)
 		switch {

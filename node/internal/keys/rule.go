@@ -6,6 +6,7 @@ import (
 	"slices"
 
 	"github.com/keycustodian/keycustodian/fsm"
+	"github.com/keycustodian/keycustodian/node/internal/approval"
 	"github.com/keycustodian/keycustodian/node/internal/local"
 )
 
@@ -16,6 +17,12 @@ func (r *Keys) RuleTerms(ctx context.Context, name string, approvals int, approv
 		return nil, err
 	}
 	if err := r.node.AwaitVersion(ctx, fsm.KindKeyUsed, "rules of keys"); err != nil {
+		return nil, err
+	}
+	if err := r.awaitRule(ctx, name); err != nil {
+		return nil, err
+	}
+	if err := r.rules.Complete(ctx, r.node.View(), name); err != nil { // also a rule that demands nothing: the new one follows it
 		return nil, err
 	}
 	return func(_ context.Context, view *fsm.View, o *fsm.Open) error {
@@ -58,6 +65,9 @@ func (r *Keys) UsesTerms(caller local.Caller, ref string, verb fsm.Verbs, count 
 		key, version, err := r.lookUp(view, caller, &Use{Key: name, Verb: verb}, number)
 		if err != nil {
 			return err
+		}
+		if r.rules.Guards(view, name) {
+			return approval.NotBack(name)
 		}
 		if !view.Rule(name).Demands() {
 			return &fsm.Error{Code: fsm.WrongState, Message: "key " + name + " needs no approvals"}

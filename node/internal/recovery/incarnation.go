@@ -34,6 +34,10 @@ func PlanIncarnation(ctx context.Context, n *local.Node, pins *approval.Pins, re
 		Restore: &fsm.RestoreTerms{Loses: back.Had - min(back.Had, view.Index()), Epoch: shares.epoch},
 	}
 	notes := []string{fmt.Sprintf("the state ends at entry %d, and this node had come to entry %d: every key and every change in between is given up; what devices have of it is kept aside", view.Index(), back.Had)}
+	n.RefreshReports(ctx, n.View())
+	notes = append(notes, waitAgainOnHost(n, view, statement)...)
+	before, _ := n.View().Cluster()
+	notes = append(notes, destroyedNotes(view, before.Incarnation > cluster.Incarnation)...)
 	var sharing []byte
 	if shares.newer != nil {
 		hash := shares.newer.Hash()
@@ -58,6 +62,9 @@ func BeginIncarnation(ctx context.Context, n *local.Node, pins *approval.Pins, p
 		return operr.Wrap(err, what)
 	}
 	if _, _, err := wasPutBack(ctx, n); err != nil {
+		return operr.Wrap(err, what)
+	}
+	if err := wantTimeLeft(n, statement); err != nil {
 		return operr.Wrap(err, what)
 	}
 	hash := sha256.Sum256(plan.Statement)

@@ -60,6 +60,8 @@ func (s *Stopped) PlanRecovery(ctx context.Context, options RecoverOptions) (*Pl
 		return nil, fmt.Errorf("node: recover: nothing was changed: %s: bring one of those back, or go on and lose these entries: --accept-loss", strings.Join(ahead, "; "))
 	}
 	statement.Index, statement.Term = found.highest.Index+1, max(r.term, found.highest.Term)+1
+	found.notes = append(found.notes, waitAgain(view, statement)...)
+	found.notes = append(found.notes, destroyedNotes(view, false)...)
 	return newPlan(statement, append(found.notes, append(ahead, provenNote(view, statement.Lost))...))
 }
 
@@ -87,6 +89,9 @@ func (s *Stopped) Recover(ctx context.Context, plan *Plan, approvals []fsm.Appro
 	}
 	if r.state.State().Digest() != statement.State {
 		return errors.New("node: recover: this node's state is not the one that the plan was made of: make a new plan")
+	}
+	if err := wantTimeLeft(s.Node, statement); err != nil {
+		return fmt.Errorf("node: recover: %w", err)
 	}
 	found, err := s.lookAround(ctx, r, statement.Lost)
 	if err != nil {

@@ -104,6 +104,8 @@ func (s *Stopped) restorePlan(ctx context.Context, b *fsm.Backup, options Restor
 	if loses > 0 && had.incarnation > b.Incarnation {
 		notes = append(notes, fmt.Sprintf("the cluster was recovered or restored since (it is in incarnation %d): that count has the numbers that were skipped then", had.incarnation))
 	}
+	notes = append(notes, waitAgain(view, statement)...)
+	notes = append(notes, destroyedNotes(view, had.incarnation > b.Incarnation)...)
 	notes = append(notes, s.memberNotes(b, lost, back)...)
 	notes = append(notes, laterNotes(b, later)...)
 	var sharing []byte
@@ -222,6 +224,9 @@ func (s *Stopped) beginAnew(ctx context.Context, plan *Plan, approvals []fsm.App
 		return err
 	}
 	if err := s.wantSilence(ctx, view, statement.Term); err != nil {
+		return err
+	}
+	if err := wantTimeLeft(s.Node, statement); err != nil && s.wantSilence(ctx, view, 0) == nil { // a member may follow those that run
 		return err
 	}
 	if err := s.apply(b.Machine, statement, &fsm.Recover{Statement: plan.Statement, Approvals: approvals, Sharing: plan.Sharing}); err != nil {

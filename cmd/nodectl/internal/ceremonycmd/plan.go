@@ -4,6 +4,7 @@ import (
 	"context"
 	"fmt"
 	"strings"
+	"time"
 
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/cli"
 	"github.com/keycustodian/keycustodian/dkek"
@@ -32,6 +33,9 @@ func describePlan(statement *fsm.RecoverStatement, nameOf func(id string) string
 	members := "no member is removed"
 	if lost != nil {
 		members = "it goes on without " + strings.Join(lost, ", ") + ", removed for ever"
+	}
+	if statement.Wait > 0 {
+		members += "; pending deletions wait at least until " + time.UnixMilli(statement.Time+statement.Wait).UTC().Format(time.RFC3339)
 	}
 	if statement.Restore != nil {
 		return describeRestore(statement, nameOf) + "; " + members

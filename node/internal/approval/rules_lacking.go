@@ -1,0 +1,131 @@
+package approval
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"sync"
+
+	"github.com/keycustodian/keycustodian/fsm"
+	"github.com/keycustodian/keycustodian/node/api"
+	"github.com/keycustodian/keycustodian/node/internal/local"
+)
+
+// MethodLacks asks a member whether the log lacks a rule that it has pinned.
+const MethodLacks = "rule.lacks"
+
+// LacksQuestion names a key.
+type LacksQuestion struct {
+	Name string `cbor:"1,keyasint"`
+	// Index is that of the asking node's state. The member waits until its own has reached it.
+	Index uint64 `cbor:"2,keyasint"`
+}
+
+// lacking returns what this node has pinned for a key, if a state lacks its newest rule.
+func (r *Rules) lacking(view *fsm.View, name string) *pinnedRule {
+	r.mu.RLock()
+	pinned := r.byName[name]
+	r.mu.RUnlock()
+	if pinned == nil {
+		return nil
+	}
+	want := pinned.newest()
+	for have := range view.Rules(name, want.Number) {
+		if *have.Ref() == *want.Ref() {
+			return nil
+		}
+	}
+	return pinned
+}
+
+// Guards reports whether this node has pinned a rule for a key that demands approvals, and that a
+// state lacks. That state cannot judge what may be done with the key.
+func (r *Rules) Guards(view *fsm.View, name string) bool {
+	return r.lacking(view, name).newest().Demands()
+}
+
+// isRestorable reports whether a rule is of an earlier incarnation than a state, which lacks it
+// because of a restore. Other rules are missing only if a leader lied.
+func isRestorable(view *fsm.View, rule *fsm.RuleRecord) bool {
+	cluster, ok := view.Cluster()
+	o, err := fsm.ParseOpen(rule.Open)
+	return ok && err == nil && o.Incarnation < cluster.Incarnation
+}
+
+// NotBack is the answer while a rule is not in the log again after a restore. Callers try again.
+func NotBack(name string) error {
+	return &api.Error{Code: api.CodeNoQuorum, Message: fmt.Sprintf("key %s has a rule that the log lacks since a restore, and that is not put back yet", name),
+		Hint: "try again; if the backup was of an older build, every member has to run first: see nodectl cluster status"}
+}
+
+// Complete returns nil if the log has the rule that this node has pinned for a key. If a restore has
+// taken the rule out, Complete puts it back. view must not be older than the call.
+func (r *Rules) Complete(ctx context.Context, view *fsm.View, name string) error {
+	pinned := r.lacking(view, name)
+	if pinned == nil {
+		return nil
+	}
+	if !isRestorable(view, pinned.newest()) {
+		return &fsm.Error{Code: fsm.NotAllowed, Message: fmt.Sprintf("the log lacks the rule of key %s that this node has pinned: see nodectl cluster status", name)}
+	}
+	if r.putBack(ctx, pinned) != nil {
+		_, _ = r.node.Consistent(ctx) // another member may have been faster
+	}
+	if r.lacking(r.node.View(), name) != nil {
+		return NotBack(name)
+	}
+	return nil
+}
+
+// GuardedElsewhere reports whether a member that answers has pinned a rule for a key that demands
+// approvals, and that the log lacks. This node may have been away when the rule was set.
+func (r *Rules) GuardedElsewhere(ctx context.Context, view *fsm.View, name string) bool {
+	if cluster, ok := view.Cluster(); !ok || cluster.Incarnation == 1 {
+		return false
+	}
+	ctx, cancel := context.WithTimeout(ctx, pinnedPatience)
+	defer cancel()
+	members := local.MembersByName(view)
+	answers := make(chan bool, len(members))
+	var asking sync.WaitGroup
+	for _, m := range members {
+		if m.ID != r.node.ID {
+			asking.Go(func() {
+				var guards bool
+				if r.node.Call(ctx, m.ID, MethodLacks, LacksQuestion{name, view.Index()}, &guards) == nil && guards {
+					answers <- true
+				}
+			})
+		}
+	}
+	asking.Wait()
+	return len(answers) > 0
+}
+
+func (r *Rules) answerLacks(ctx context.Context, _ *fsm.Member, q LacksQuestion) (bool, error) {
+	ctx, cancel := context.WithTimeout(ctx, pinnedPatience)
+	defer cancel()
+	if err := r.node.Joined.Load().Log.WaitApplied(ctx, q.Index); err != nil {
+		return false, err
+	}
+	return r.Guards(r.node.View(), q.Name), nil
+}
+
+// callOffDeletion takes back the pending deletions of a key whose rule the log lacks since a restore.
+// The approvers of that rule have not approved them.
+func (r *Rules) callOffDeletion(ctx context.Context, rule *fsm.RuleRecord) error {
+	view := r.node.View()
+	key, ok := view.Key(rule.Name)
+	if !ok || !r.Guards(view, rule.Name) || !isRestorable(view, rule) {
+		return nil
+	}
+	for v := range view.Versions(key.ID) {
+		if v.State != fsm.Pending {
+			continue
+		}
+		if _, err := r.node.Do(ctx, &fsm.KeyUndelete{Name: key.Name, Version: v.N}); err != nil && !errors.Is(err, fsm.WrongState) {
+			return err
+		}
+	}
+	return nil
+}

@@ -1,0 +1,43 @@
+package keys
+
+import (
+	"context"
+	"errors"
+	"time"
+
+	"github.com/keycustodian/keycustodian/node/api"
+	"github.com/keycustodian/keycustodian/node/internal/approval"
+	"github.com/keycustodian/keycustodian/node/internal/local"
+	"github.com/keycustodian/keycustodian/node/internal/wait"
+)
+
+// ruleAgain is the pause before a caller that waits looks again whether a rule is back in the log.
+const ruleAgain = time.Second
+
+// awaitRule returns nil when the log has every rule of a key that members have pinned and that
+// demands approvals. Until then the log would permit what the rule forbids. It waits as long as the
+// context's Asking says.
+func (r *Keys) awaitRule(ctx context.Context, name string) error {
+	asking, _ := ctx.Value(askingKey{}).(Asking)
+	for began := time.Now(); ; {
+		err := r.ruleInLog(ctx, name)
+		if !errors.Is(err, &api.Error{Code: api.CodeNoQuorum}) || time.Since(began) >= asking.Wait || !wait.Sleep(ctx, ruleAgain) {
+			return err
+		}
+	}
+}
+
+func (r *Keys) ruleInLog(ctx context.Context, name string) error {
+	ctx, cancel := local.WithProposeTime(ctx)
+	defer cancel()
+	view, err := r.node.Consistent(ctx)
+	switch {
+	case err != nil:
+		return err
+	case r.rules.Guards(view, name):
+		return r.rules.Complete(ctx, view, name)
+	case r.rules.GuardedElsewhere(ctx, view, name):
+		return approval.NotBack(name)
+	}
+	return nil
+}

@@ -1,0 +1,133 @@
+package node_test
+
+import (
+	"context"
+	"errors"
+	"strings"
+	"testing"
+	"testing/synctest"
+	"time"
+
+	"github.com/keycustodian/keycustodian/fsm"
+	"github.com/keycustodian/keycustodian/hsm"
+	"github.com/keycustodian/keycustodian/node"
+	"github.com/keycustodian/keycustodian/node/api"
+	remote "github.com/keycustodian/keycustodian/node/client"
+	"github.com/keycustodian/keycustodian/node/nodetest"
+)
+
+func firstVersionOf(m *nodetest.Member, name string) *fsm.Version {
+	key, _ := m.View().Key(name)
+	version, _ := m.View().Version(key.ID, 1)
+	return version
+}
+
+// wantNewWait checks that the plan names a key, and that its deletion can still be taken back.
+func wantNewWait(t *testing.T, m *nodetest.Member, plan *node.RecoveryPlan, name string) {
+	t.Helper()
+	if !strings.Contains(strings.Join(plan.Notes, "\n"), name+"@1") {
+		t.Errorf("the plan does not name %s: %q", name, plan.Notes)
+	}
+	if v := firstVersionOf(m, name); v.State != fsm.Pending || time.Until(time.UnixMilli(v.DeleteAfter)) < fsm.DefaultDeleteWait-time.Hour {
+		t.Fatalf("%s is %s, until %v", name, v.State, time.UnixMilli(v.DeleteAfter))
+	}
+	if err := m.UndeleteKey(t.Context(), name); err != nil {
+		t.Fatal(err)
+	}
+}
+
+func TestWaitsBeginAgainAtARestore(t *testing.T) {
+	t.Parallel()
+	ownRaft(t)
+	synctest.Test(t, func(t *testing.T) {
+		c, _ := startBackedUp(t)
+		if err := c.Leader().DeleteKey(t.Context(), "k-0", time.Minute); err != nil {
+			t.Fatal(err)
+		}
+		file := backedUp(t, c)
+		if err := c.Leader().UndeleteKey(t.Context(), "k-0"); err != nil {
+			t.Fatal(err)
+		}
+		loseLogs(c)
+		old, err := planRestore(t, c, c.Members[0], file, node.RestoreOptions{AcceptLoss: true})
+		if err != nil {
+			t.Fatal(err)
+		}
+		time.Sleep(fsm.DefaultDeleteWait)
+		if err := carryOut(t, c, c.Members[0], file, old, signedBy(t, old, c.Operators...)); err == nil || !strings.Contains(err.Error(), "make a new plan") {
+			t.Fatalf("a plan whose waits are over: %v", err)
+		}
+		plan := restoreAll(t, c, c.Members[:2], file, node.RestoreOptions{AcceptLoss: true})
+		time.Sleep(45 * time.Second)
+		wantNewWait(t, c.Leader(), plan, "k-0")
+		works(t, c.Leader(), "k-0")
+	})
+}
+
+func TestWaitsBeginAgainAfterAPutBack(t *testing.T) {
+	t.Parallel()
+	synctest.Test(t, func(t *testing.T) {
+		l := startKeys(t, 3, nodetest.Options{Hosted: true})
+		l.create(l.Leader(), "tables", hsm.AES256)
+		if err := l.Leader().DeleteKey(t.Context(), "tables", 30*time.Second); err != nil {
+			t.Fatal(err)
+		}
+		l.restoreHost(func() {
+			if err := l.Leader().UndeleteKey(t.Context(), "tables"); err != nil {
+				t.Fatal(err)
+			}
+		})
+		plan, err := l.Leader().PlanNewIncarnation(t.Context(), "")
+		if err == nil {
+			err = l.Leader().BeginIncarnation(t.Context(), plan, signedBy(t, plan, l.Operators...))
+		}
+		if err != nil {
+			t.Fatal(err)
+		}
+		time.Sleep(45 * time.Second)
+		wantNewWait(t, l.Leader(), plan, "tables")
+	})
+}
+
+// The backup is from before the rules. It has one key as pending, which was taken back since.
+func TestAPinnedRuleHoldsForDeletionsAfterARestore(t *testing.T) {
+	t.Parallel()
+	ownRaft(t)
+	synctest.Test(t, func(t *testing.T) {
+		r := ruled{nodetest.StartWith(t, 3, nodetest.Options{Operators: 4}), t}
+		r.create("root", hsm.ECDSAP256)
+		r.create("kept", hsm.ECDSAP256)
+		client := r.Client()
+		if err := r.Leader().DeleteKey(t.Context(), "kept", time.Hour); err != nil {
+			t.Fatal(err)
+		}
+		file := backedUp(t, r.Cluster)
+		if err := r.Leader().UndeleteKey(t.Context(), "kept"); err != nil {
+			t.Fatal(err)
+		}
+		r.setRule("root")
+		r.setRule("kept")
+		time.Sleep(5 * time.Second)
+		ctx, cancel := context.WithCancel(remote.WithApproval(t.Context(), remote.Approval{Wait: true}))
+		defer cancel()
+		ended, now := make(chan error, 1), int64(0)
+		go func() {
+			_, err := client.Do(ctx, api.KeyDelete, api.KeyDeleteRequest{Key: "root", AfterSeconds: &now}, nil)
+			ended <- err
+		}()
+		time.Sleep(5 * time.Second)
+		loseLogs(r.Cluster)
+		restoreAll(t, r.Cluster, r.Members, file, node.RestoreOptions{AcceptLoss: true})
+		r.pending(r.Leader().DeleteKey(t.Context(), "root", time.Millisecond))
+		time.Sleep(30 * time.Second)
+		for _, name := range []string{"root", "kept"} {
+			if state := firstVersionOf(r.Leader(), name).State; state != fsm.Enabled {
+				t.Errorf("%s is %s without approvals", name, state)
+			}
+		}
+		cancel()
+		if err := <-ended; !errors.Is(err, context.Canceled) {
+			t.Errorf("the caller did not go on waiting: %v", err)
+		}
+	})
+}
