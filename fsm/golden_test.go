@@ -127,7 +127,7 @@ func TestGoldenStatements(t *testing.T) {
 			if whole, err := fsm.EncodeRecover(s); err != nil || !bytes.HasSuffix(whole, golden["Fields of a RecoverStatement since command version 7"]) {
 				t.Errorf("a RecoverStatement with all fields encodes to\n%x, %v", whole, err)
 			}
-			s.Wait = 0 // the others are as released
+			s.Wait, s.LogKey = 0, "" // the others are as released
 		}
 		signed, err := fsm.SignStatement(newPerson("golden").key, domains[i], v.Interface())
 		if err != nil {

@@ -48,6 +48,9 @@ type RecoverStatement struct {
 	// zero, aborts are forgotten too. It counts at every command version, but builds from before
 	// version 7 refuse a statement that has it.
 	Wait int64 `cbor:"11,keyasint,omitempty"`
+	// LogKey makes this the statement of no recovery: it lets the programs around the nodes use that key
+	// for their log. Incarnation is 0 then, so that no state accepts it.
+	LogKey string `cbor:"12,keyasint,omitempty"`
 }
 
 // ActionRecover and ActionRestore are the actions of the audit record that begins
@@ -103,6 +106,9 @@ func (b *Recover) apply(t *txn) (Value, *Error) {
 	s, err := verifyRecover(t.cluster().Operators, b.Statement, b.Approvals)
 	if err != nil {
 		return Value{}, err
+	}
+	if s.LogKey != "" {
+		return Value{}, refuse(BadRequest, "the statement is about the key of a log, and begins no incarnation")
 	}
 	if s.Node != t.command.Actor.Node {
 		return Value{}, refuse(NotAllowed, "operators approved that node %v recovers", s.Node)

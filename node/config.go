@@ -91,6 +91,10 @@ type Config struct {
 	// Replica lets the node use the log of the program that embeds it, instead of
 	// its own Raft group.
 	Replica *Replica
+	// LogKeys are the keys without which the program cannot read or write that log: see
+	// [Node.KeepState]. This node refuses to give them a rule, and to disable or delete their
+	// newest versions. Name the same at every member.
+	LogKeys []string
 	// RemoveAfter is how long a custodian stays a member while its server is missing from the
 	// log of the program, with Replica. If a server of the same name comes back before that,
 	// the custodian goes on as before. Otherwise it is removed for ever, and a new one can
@@ -164,6 +168,11 @@ func (c *Config) validate() error {
 	}
 	if (c.Device.Device == nil) == (c.OpenDevice == nil) {
 		return errors.New("node: config: set one of Device and OpenDevice: open one with drivers.Open, or drivers.OpenWith")
+	}
+	for _, name := range c.LogKeys {
+		if c.Replica == nil || fsm.CheckKeyName(name) != nil {
+			return fmt.Errorf("node: config: LogKeys %.80q: want names of keys without a version, and only with Replica", name)
+		}
 	}
 	if c.Seal == nil {
 		return errors.New("node: config: Seal is missing: a share and the node key are sealed under it")

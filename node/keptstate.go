@@ -54,6 +54,7 @@ func (k *keptState) position() replog.Position {
 //   - At each start, open the node first, then start the log, and [Replica.Attach] it.
 //     Every key in the copy can be used before the log is read.
 //   - Keep the wrapped data keys outside the log.
+//   - Name the keys in [Config.LogKeys]. They cannot have a rule, since approvals need the log.
 //   - If a member needs keys with which another one has encrypted, call KeepState on it
 //     before it stores such data. For what a node itself encrypts, derives or
 //     authenticates for the program, it keeps the version of the key before it returns.
@@ -71,6 +72,13 @@ func (k *keptState) position() replog.Position {
 // stale-for counts for the program too: a member that was cut off or removed stops using
 // keys. All this is only for the program itself, not for clients or other nodes.
 func (n *Node) KeepState(context.Context) error {
+	if n.config.Replica != nil && n.local.Joined.Load() != nil {
+		n.keys.Log.Kept.Store(true)
+	}
+	return n.keepState()
+}
+
+func (n *Node) keepState() error {
 	m := n.local.Joined.Load()
 	if m == nil {
 		return local.ErrNoCluster
@@ -112,7 +120,7 @@ func (n *Node) KeepState(context.Context) error {
 // keepUsed returns the result of a use when the copy of the state has the version of the
 // key, if the program may need that version to read its log: the log has it too, but then
 // cannot be read without it.
-func (n *Node) keepUsed(ctx context.Context, caller Caller, use KeyUse, used keys.Used, err error) (KeyUsed, error) {
+func (n *Node) keepUsed(caller Caller, use KeyUse, used keys.Used, err error) (KeyUsed, error) {
 	lasting := use.Verb&(fsm.Encrypt|fsm.Derive|fsm.MAC) != 0
 	if err != nil || !lasting || n.config.Replica == nil || caller.Kind != CallerSelf {
 		return KeyUsed(used), err
@@ -125,7 +133,7 @@ func (n *Node) keepUsed(ctx context.Context, caller Caller, use KeyUse, used key
 			}
 		}
 	}
-	if err := n.KeepState(ctx); err != nil {
+	if err := n.keepState(); err != nil {
 		return KeyUsed{}, err
 	}
 	return KeyUsed(used), nil
@@ -162,7 +170,7 @@ func (n *Node) recallState() {
 
 func (n *Node) keepStates(ctx context.Context) {
 	for wait.Sleep(ctx, keepEvery) {
-		if err := n.KeepState(ctx); err != nil {
+		if err := n.keepState(); err != nil {
 			n.local.Logger.Error("the copy of the state could not be written", "reason", err)
 		}
 	}

@@ -71,7 +71,7 @@ func (k *Key) Public() crypto.PublicKey { return k.public }
 func (k *Key) Use(ctx context.Context, use KeyUse) (KeyUsed, error) {
 	use.Key = k.name
 	used, err := k.node.keys.Use(ctx, local.Caller(k.caller), keys.Use(use), k.version)
-	return k.node.keepUsed(ctx, k.caller, use, used, err)
+	return k.node.keepUsed(k.caller, use, used, err)
 }
 
 func (k *Key) output(ctx context.Context, use KeyUse) ([]byte, error) {

@@ -181,6 +181,7 @@ func (n *Node) openParts() (err error) {
 	}
 	n.keys = keys.New(n.local, n.device, n.pins, rules, func(err error) api.Code { return n.api.Explain(err).Code })
 	n.keys.Open = n.openKeyUse
+	n.keys.Log.Named = n.config.LogKeys
 	n.local.Contact.Begin(n.local.Now)
 	n.scratch = ceremony.NewScratch(n.local, n.device, n.config.OpenScratch)
 	n.ceremonies = ceremony.New(n.local, n.pins, n.shares, n.device, n.scratch)
@@ -278,7 +279,7 @@ func (n *Node) Close(ctx context.Context) error {
 	n.api.Close()
 	n.local.Cancel()
 	if m := n.local.Joined.Load(); m != nil {
-		if err := n.KeepState(ctx); err != nil {
+		if err := n.keepState(); err != nil {
 			errs = append(errs, err)
 		}
 		if m.Gossip != nil {

@@ -53,7 +53,8 @@ type programs struct {
 	t       *testing.T
 	network *transport.Memory
 	members []*program
-	ahead   atomic.Int64 // by how much the clocks of the custodians are ahead of the bubble's
+	ahead   atomic.Int64     // by how much the clocks of the custodians are ahead of the bubble's
+	opened  func(*node.Node) // if set, it is called before an encrypted log starts
 }
 
 // pass lets time pass for the age of every custodian's state, without the work that the members do
@@ -113,6 +114,9 @@ func (g *programs) start(p *program, newBuild bool) {
 	logs := raft.LogStore(p.log)
 	if p.sealed != nil {
 		open()
+		if g.opened != nil {
+			g.opened(p.node)
+		}
 		p.sealed.sealer = p.sealed.keys.sealer(g.t, p.node, "log")
 		logs = p.sealed
 	}

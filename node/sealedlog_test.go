@@ -107,6 +107,12 @@ func (s *sealedLog) StoreLogs(entries []*raft.Log) error {
 // startSealed starts a group with custodians, whose log is encrypted with a key of their cluster.
 func startSealed(t *testing.T) *programs {
 	t.Helper()
+	g, _ := startSealedCluster(t)
+	return g
+}
+
+func startSealedCluster(t *testing.T) (*programs, *nodetest.Cluster) {
+	t.Helper()
 	g := startPrograms(t)
 	g.kill(g.members...)
 	var nodes []*node.Node
@@ -115,7 +121,7 @@ func startSealed(t *testing.T) *programs {
 		g.start(p, true)
 		nodes = append(nodes, p.node)
 	}
-	nodetest.Begin(t, nodes...)
+	c := nodetest.Begin(t, nodes...)
 	if _, err := g.leader().node.CreateKey(t.Context(), node.KeySpec{Name: "log", Type: hsm.AES256}); err != nil {
 		t.Fatal(err)
 	}
@@ -127,7 +133,7 @@ func startSealed(t *testing.T) *programs {
 		p.sealed.on.Store(true)
 	}
 	g.write("encrypted")
-	return g
+	return g, c
 }
 
 // After all processes were down, the first entry of the new leader needs the key, and everything

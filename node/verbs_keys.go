@@ -221,7 +221,7 @@ type KeyUsed struct {
 // more to do than another node's, or if it fails, the other one does it.
 func (n *Node) UseKey(ctx context.Context, caller Caller, use KeyUse) (KeyUsed, error) {
 	used, err := n.keys.UseNamed(ctx, local.Caller(caller), keys.Use(use), nil)
-	return n.keepUsed(ctx, caller, use, used, err)
+	return n.keepUsed(caller, use, used, err)
 }
 
 // Random returns up to 64 KiB of random bytes from this node's device or, if that cannot

@@ -100,7 +100,7 @@ func (n *Node) BeginIncarnation(ctx context.Context, plan *RecoveryPlan, approva
 // only the statement; the other fields are for people to read.
 type RecoveryPlan struct {
 	Format    int      `json:"format"`    // 1
-	Kind      string   `json:"kind"`      // PlanRecover or PlanRestore
+	Kind      string   `json:"kind"`      // PlanRecover, PlanRestore or PlanLogKey
 	Statement []byte   `json:"statement"` // an fsm.RecoverStatement in the bytes that are signed
 	Notes     []string `json:"notes"`     // what was found
 	// Sharing, in a plan to restore, is the sharing that stays in force, if it is not
@@ -116,6 +116,7 @@ type RecoveryPlan struct {
 const (
 	PlanRecover = recovery.PlanRecover // continue without lost members
 	PlanRestore = recovery.PlanRestore // start again from a backup
+	PlanLogKey  = recovery.PlanLogKey  // see [Node.PlanLogKey]
 )
 
 // ParseRecoveryPlan reads a plan file, and the statement in it.

@@ -258,10 +258,13 @@ func (r *Keys) ApproveChange(ctx context.Context, caller local.Caller, command f
 	switch b := command.Body.(type) {
 	case *fsm.KeyState:
 		if b.Disable {
-			return nil
+			return r.Log.mayStop(r.node.View(), b.Name, b.Version)
 		}
 		asked = fsm.KeyUse{Name: b.Name, N: b.Version, Action: fsm.ActionEnable}
 	case *fsm.KeyDelete:
+		if err := r.Log.mayStop(r.node.View(), b.Name, b.Version); err != nil {
+			return err
+		}
 		asked = fsm.KeyUse{Name: b.Name, N: b.Version, Action: fsm.ActionDelete, After: b.After}
 	default:
 		return nil

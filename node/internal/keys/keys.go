@@ -32,6 +32,7 @@ type Keys struct {
 	rules     *approval.Rules
 	Open      Opener // set before Start
 	Uses      useLog
+	Log       LogKeys
 	Limits    *limit.Limits
 	others    *balance.Others
 	deviation balance.Deviation // of uses from the time that they were expected to take

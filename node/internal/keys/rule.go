@@ -16,6 +16,9 @@ func (r *Keys) RuleTerms(ctx context.Context, name string, approvals int, approv
 	if err := r.Ready(); err != nil {
 		return nil, err
 	}
+	if err := r.Log.mayGetRule(name); err != nil && approvals > 0 {
+		return nil, err
+	}
 	if err := r.node.AwaitVersion(ctx, fsm.KindKeyUsed, "rules of keys"); err != nil {
 		return nil, err
 	}

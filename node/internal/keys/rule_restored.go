@@ -8,6 +8,7 @@ import (
 	"github.com/keycustodian/keycustodian/node/api"
 	"github.com/keycustodian/keycustodian/node/internal/approval"
 	"github.com/keycustodian/keycustodian/node/internal/local"
+	"github.com/keycustodian/keycustodian/node/internal/replog"
 	"github.com/keycustodian/keycustodian/node/internal/wait"
 )
 
@@ -32,8 +33,10 @@ func (r *Keys) ruleInLog(ctx context.Context, name string) error {
 	defer cancel()
 	view, err := r.node.Consistent(ctx)
 	switch {
-	case err != nil:
+	case errors.Is(err, replog.ErrPutBack):
 		return err
+	case err != nil:
+		return replog.NotAppended(err)
 	case r.rules.Guards(view, name):
 		return r.rules.Complete(ctx, view, name)
 	case r.rules.GuardedElsewhere(ctx, view, name):

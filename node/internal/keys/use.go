@@ -157,9 +157,11 @@ func (r *Keys) allow(ctx context.Context, caller local.Caller, use *Use, number 
 		return nil, used, err
 	}
 	number, used.Version = version.N, version.N
-	if version.State != fsm.Enabled {
-		return nil, used, &fsm.Error{Code: fsm.WrongState, Message: fmt.Sprintf("%s@%d is %s", key.Name, number, version.State)}
+	permitted := r.isPermitted(view, caller, key, version, use.Verb)
+	if version.State != fsm.Enabled && !permitted {
+		return nil, used, r.explainEarly(caller, fmt.Sprintf("%s@%d is %s", key.Name, number, version.State))
 	}
+	r.noteLogUse(caller, use)
 	if err := use.plan(key); err != nil {
 		return nil, used, err
 	}
@@ -168,6 +170,11 @@ func (r *Keys) allow(ctx context.Context, caller local.Caller, use *Use, number 
 		rule, err := r.ruleFor(view, key, version, use.Verb)
 		if err != nil {
 			return nil, used, err
+		}
+		if permitted {
+			rule, use.Here = nil, true // other nodes would refuse
+		} else if rule != nil && r.isEarly(caller) {
+			return nil, used, r.explainEarly(caller, fmt.Sprintf("key %s needs the approval of %s", key.Name, rule.Rule))
 		}
 		return &allowed{view: view, key: key, version: version, rule: rule}, used, nil
 	}

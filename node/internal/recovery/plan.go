@@ -13,7 +13,7 @@ import (
 // has the hash of Sharing. The rest is for people to read.
 type Plan struct {
 	Format    int      `json:"format"`    // 1
-	Kind      string   `json:"kind"`      // PlanRecover or PlanRestore
+	Kind      string   `json:"kind"`      // PlanRecover, PlanRestore or PlanLogKey
 	Statement []byte   `json:"statement"` // an fsm.RecoverStatement in the bytes that are signed
 	Notes     []string `json:"notes"`     // what was found
 	// Sharing is set in a plan to restore if another sharing than the backup's goes on:
@@ -28,6 +28,7 @@ type Plan struct {
 const (
 	PlanRecover = "recover" // go on without members that are lost
 	PlanRestore = "restore" // begin again from a backup
+	PlanLogKey  = "log-key" // let the program use the key of its log
 )
 
 const planFormat = 1
@@ -58,6 +59,9 @@ func (p *Plan) Encode() ([]byte, error) {
 }
 
 func kindOf(statement *fsm.RecoverStatement) string {
+	if statement.LogKey != "" {
+		return PlanLogKey
+	}
 	if statement.Restore != nil {
 		return PlanRestore
 	}

@@ -1,0 +1,62 @@
+package approval
+
+import (
+	"crypto/sha256"
+	"errors"
+	"fmt"
+	"slices"
+	"time"
+
+	"github.com/keycustodian/keycustodian/dkek"
+	"github.com/keycustodian/keycustodian/fsm"
+	"github.com/keycustodian/keycustodian/node/internal/local"
+)
+
+// logKeyTerms returns who may let the program use a key without the log: the approvers of its rule, or
+// else the operators. state identifies the key, its rule and the operators.
+func (r *Rules) logKeyTerms(view *fsm.View, name string) (signers fsm.OperatorSet, state dkek.Hash, err error) {
+	key, ok := view.Key(name)
+	if !ok {
+		return signers, state, local.NotFound("this node's copy of the state has no key %s", local.Quoted(name))
+	}
+	version, _ := view.Version(key.ID, key.Newest)
+	rule, err := r.Of(view, key, version)
+	if err != nil {
+		return signers, state, err
+	}
+	signers = r.pins.Set()
+	operators, ruled := signers.Digest(), dkek.Hash{}
+	if rule.Demands() {
+		signers.Approvals, signers.Operators, ruled = rule.Rule.Approvals, rule.Rule.Among(signers), rule.Ref().Hash
+	}
+	return signers, sha256.Sum256(slices.Concat(key.ID[:], operators[:], ruled[:])), nil
+}
+
+// LogKeyStatement returns what has to be signed so that the program may use a key for its log, and by whom.
+func (r *Rules) LogKeyStatement(view *fsm.View, name, reason string) (*fsm.RecoverStatement, fsm.KeyRule, error) {
+	signers, state, err := r.logKeyTerms(view, name)
+	if err != nil {
+		return nil, fsm.KeyRule{}, err
+	}
+	return &fsm.RecoverStatement{Cluster: signers.Cluster, Node: r.node.ID, Reason: reason, State: state, Time: r.node.Now().UnixMilli(), LogKey: name},
+		fsm.KeyRule{Approvals: signers.Approvals, Approvers: signers.Operators}, nil
+}
+
+// Permits returns those who must have signed a statement with a LogKey. It fails if the statement has
+// expired, or is of another key, rule or operator set.
+func (r *Rules) Permits(view *fsm.View, statement *fsm.RecoverStatement) (fsm.OperatorSet, error) {
+	if statement.LogKey == "" {
+		return fsm.OperatorSet{}, errors.New("the plan is not about a key of the log")
+	}
+	signers, state, err := r.logKeyTerms(view, statement.LogKey)
+	if err != nil {
+		return signers, err
+	}
+	if state != statement.State {
+		return signers, errors.New("the key, its rule or the operators are not those of the plan: make a new plan")
+	}
+	if age := r.node.Now().Sub(time.UnixMilli(statement.Time)); age.Abs() > fsm.MaxCeremonyTime {
+		return signers, fmt.Errorf("the plan counts for %v, and is %v old: make a new plan", fsm.MaxCeremonyTime, age.Round(time.Minute))
+	}
+	return signers, nil
+}

@@ -1,0 +1,37 @@
+package recovery
+
+import (
+	"fmt"
+
+	"github.com/keycustodian/keycustodian/fsm"
+	"github.com/keycustodian/keycustodian/node/internal/approval"
+)
+
+// PlanForLogKey makes a plan, to be signed, that lets the program around a node use a key for its log.
+func PlanForLogKey(view *fsm.View, rules *approval.Rules, name, reason string) (*Plan, error) {
+	statement, signers, err := rules.LogKeyStatement(view, name, reason)
+	if err != nil {
+		return nil, err
+	}
+	return newPlan(statement, []string{
+		fmt.Sprintf("%s must sign; every member can use this plan until %s", signers, utc(statement.Time+fsm.MaxCeremonyTime.Milliseconds())),
+		fmt.Sprintf("when the log runs again, remove the rule of key %s, or enable the key", name),
+	})
+}
+
+// VerifyLogKey returns the statement of such a plan, if it counts now and the right people have signed it.
+func VerifyLogKey(view *fsm.View, rules *approval.Rules, plan *Plan, approvals []fsm.Approval) (*fsm.RecoverStatement, error) {
+	var unchecked fsm.RecoverStatement
+	if err := (fsm.Signed{Statement: plan.Statement}).Peek(&unchecked); err != nil {
+		return nil, err
+	}
+	signers, err := rules.Permits(view, &unchecked)
+	if err != nil {
+		return nil, err
+	}
+	statement, err := fsm.VerifyRecover(signers, plan.Statement, approvals)
+	if err != nil {
+		return nil, fmt.Errorf("the plan must be signed by %s, and by nobody else: %w", fsm.KeyRule{Approvals: signers.Approvals, Approvers: signers.Operators}, err)
+	}
+	return statement, nil
+}

@@ -1,0 +1,125 @@
+package node_test
+
+import (
+	"errors"
+	"strings"
+	"testing"
+	"testing/synctest"
+	"time"
+
+	"github.com/keycustodian/keycustodian/fsm"
+	"github.com/keycustodian/keycustodian/hsm"
+	"github.com/keycustodian/keycustodian/node"
+)
+
+func TestWhatWouldStopTheKeyOfALogIsRefused(t *testing.T) {
+	t.Parallel()
+	synctest.Test(t, func(t *testing.T) {
+		g := startSealed(t)
+		refused := func(what string, err error) {
+			t.Helper()
+			if !errors.Is(err, fsm.WrongState) || !strings.Contains(err.Error(), "for its log") {
+				t.Fatalf("%s: %v", what, err)
+			}
+		}
+		_, err := g.leader().node.OpenKeyRule(t.Context(), "log", 1, nil, node.CeremonyOptions{})
+		refused("a rule for a key that the program uses", err)
+
+		g.kill(g.members...)
+		for _, p := range g.members {
+			p.config.LogKeys = []string{"log"}
+			g.start(p, true)
+		}
+		g.write("named")
+		n := g.leader().node
+		_, err = n.OpenKeyRule(t.Context(), "log", 1, nil, node.CeremonyOptions{})
+		refused("a rule", err)
+		refused("disable", n.DisableKey(t.Context(), "log"))
+		refused("delete", n.DeleteKey(t.Context(), "log@1", 0))
+	})
+}
+
+// A node that does not know the key of the log has accepted a rule for it, or has disabled it.
+func TestApproversLetALogStartAgain(t *testing.T) {
+	t.Parallel()
+	for _, stop := range []string{"rule", "disable"} {
+		synctest.Test(t, func(t *testing.T) {
+			g, c := startSealedCluster(t)
+			g.kill(g.members...)
+			for _, p := range g.members {
+				p.config.LogKeys = []string{"another"}
+				g.start(p, true)
+			}
+			g.write("before")
+			n, operator := g.leader().node, c.Operators[0]
+			setRule := func(name string, approvals int) {
+				t.Helper()
+				opened, err := g.leader().node.OpenKeyRule(t.Context(), name, approvals, nil, node.CeremonyOptions{})
+				if err == nil {
+					err = operator.Approve(t.Context(), g.leader().node, opened.ID)
+				}
+				if err != nil {
+					t.Fatal(err)
+				}
+			}
+			setRule("vault", 1)
+			vault, err := n.CreateKey(t.Context(), node.KeySpec{Name: "vault", Type: hsm.AES256})
+			if err != nil {
+				t.Fatal(err)
+			}
+			sealed, err := vault.Encrypt(t.Context(), []byte("secret"), nil)
+			if err != nil {
+				t.Fatal(err)
+			}
+			if stop == "rule" {
+				setRule("log", 1)
+			} else if err := n.DisableKey(t.Context(), "log"); err != nil {
+				t.Fatal(err)
+			}
+			time.Sleep(keyAge / 4)
+			for _, p := range g.members {
+				if err := p.node.KeepState(t.Context()); err != nil {
+					t.Fatal(err)
+				}
+			}
+			g.kill(g.members...)
+
+			var plan *node.RecoveryPlan
+			g.opened = func(n *node.Node) {
+				if _, err := n.Decrypt(t.Context(), "log", sealed, nil); err == nil || !strings.Contains(err.Error(), "PlanLogKey") {
+					t.Fatalf("%s: the refusal does not name the way out: %v", stop, err)
+				}
+				if plan == nil {
+					if plan, err = n.PlanLogKey("log", "locked out"); err != nil {
+						t.Fatal(err)
+					}
+				}
+				if n.PermitLogKey(plan, nil) == nil {
+					t.Fatal("a plan counts without signatures")
+				}
+				if err := n.PermitLogKey(plan, signedBy(t, plan, operator)); err != nil {
+					t.Fatal(err)
+				}
+				if _, err := n.Decrypt(t.Context(), "vault", sealed, nil); err == nil {
+					t.Fatal("the plan counts for another key")
+				}
+			}
+			for _, p := range g.members {
+				g.start(p, true)
+			}
+			g.write("permitted")
+			if stop == "rule" {
+				setRule("log", 0)
+			} else if err := g.leader().node.EnableKey(t.Context(), "log"); err != nil {
+				t.Fatal(err)
+			}
+			time.Sleep(2 * time.Minute) // until the state is kept
+			g.kill(g.members...)
+			g.opened = nil
+			for _, p := range g.members {
+				g.start(p, true)
+			}
+			g.write("as before")
+		})
+	}
+}
