@@ -19,7 +19,7 @@ var updateAPI = flag.Bool("update", false, "update testdata/api.txt")
 // testdata/api.txt has one line for each thing that they export. Of the packages that
 // nodes (fsm, dkek, transport) and drivers consist of, it has what programs can reach
 // from there: see reached.
-var published = []string{"hsm", "hsm/drivers", "hsm/hsmtest", "node", "node/agent", "node/agent/age", "node/agent/embedded", "node/agent/kms", "node/agent/pkcs11", "node/agent/ssh", "node/agent/vault", "node/api", "node/client", "node/envelope", "node/etcdraft", "node/nodetest"}
+var published = []string{"hsm", "hsm/drivers", "hsm/hsmtest", "node", "node/agent", "node/agent/age", "node/agent/embedded", "node/agent/kms", "node/agent/pkcs11", "node/agent/ssh", "node/agent/vault", "node/api", "node/client", "node/envelope", "node/etcdraft", "node/keybackup", "node/nodetest"}
 
 func TestAPIIsAsNoted(t *testing.T) {
 	const file = "testdata/api.txt"

@@ -58,6 +58,8 @@ const (
 	KindKeyWeak      Kind = 64 // since version 4
 	KindRuleRestore  Kind = 65 // since version 6
 	KindKeyUsed      Kind = 66 // since version 6
+	KindKeyImportAt  Kind = 67 // since version 7
+	KindKeyReserve   Kind = 68 // since version 7
 )
 
 // Header is in every command.
@@ -91,7 +93,7 @@ type Command struct {
 
 // Value is the answer of an accepted command.
 type Value struct {
-	// Number is the version of KeyCreate, KeyRotate and KeyImport, the log index of a
+	// Number is the version of KeyCreate, KeyRotate and the imports, the log index of a
 	// Release (if repeated, of the first one), and the epoch of a ceremony that
 	// opened a sharing; otherwise 0.
 	Number uint64 `cbor:"1,keyasint,omitempty"`
@@ -182,6 +184,10 @@ func newBody(kind Kind) Body {
 		return new(RuleRestore)
 	case KindKeyUsed:
 		return new(KeyUsed)
+	case KindKeyImportAt:
+		return new(KeyImportAt)
+	case KindKeyReserve:
+		return new(KeyReserve)
 	}
 	return nil
 }

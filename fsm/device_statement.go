@@ -24,7 +24,7 @@ type DeviceStatement struct {
 	DeviceSerial string         `cbor:"7,keyasint"`
 	Act          DeviceAct      `cbor:"8,keyasint"`
 	Slot         uint32         `cbor:"9,keyasint,omitempty"`  // of the object that is kept aside
-	Name         string         `cbor:"10,keyasint,omitempty"` // of the key that it is adopted as
+	Name         string         `cbor:"10,keyasint,omitempty"` // that it is adopted as: NAME or NAME@VERSION
 }
 
 // VerifyDevice checks that an operator of a set signed a statement, given in the exact bytes

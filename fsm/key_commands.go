@@ -117,7 +117,7 @@ func (b *KeyRotate) apply(t *txn) (Value, *Error) {
 	if newest, ok := t.Version(key.ID, key.Newest); !ok || newest.State != Enabled && newest.State != Disabled {
 		return Value{}, refuse(WrongState, "key %s is deleted", b.Name)
 	}
-	if key.Newest >= MaxVersions {
+	if key.Next() > MaxVersions {
 		return Value{}, refuse(TooMany, "%d versions of a key at most", MaxVersions)
 	}
 	if err := b.Material.validate(t, key.Type); err != nil {
@@ -127,7 +127,7 @@ func (b *KeyRotate) apply(t *txn) (Value, *Error) {
 		return Value{}, err
 	}
 	next := *key
-	next.Newest++
+	next.Newest = key.Next()
 	t.put(&next)
 	t.putVersion(&next, b.Material)
 	t.audit("key rotate", versionName(b.Name, next.Newest), "")

@@ -47,7 +47,10 @@ func ImportMessage() []byte { return []byte("keycustodian v1 imported key\x00") 
 
 func (*KeyImport) Kind() Kind { return KindKeyImport }
 
-func (b *KeyImport) apply(t *txn) (Value, *Error) {
+func (b *KeyImport) apply(t *txn) (Value, *Error) { return b.commit(t, b.target, false) }
+
+// commit adds the version to the key that target returns.
+func (b *KeyImport) commit(t *txn, target func(*txn) (*Key, *Error), adopted bool) (Value, *Error) {
 	if made, ok := t.VersionByRequest(t.command.Request); ok && made.N == b.Version {
 		if key, ok := t.KeyByID(made.Key); ok && key.Name == b.Name {
 			return Value{Number: made.N}, nil // a retry, long after its answer was forgotten
@@ -56,7 +59,7 @@ func (b *KeyImport) apply(t *txn) (Value, *Error) {
 	if err := t.byMemberOrOperator(); err != nil {
 		return Value{}, err
 	}
-	key, err := b.target(t)
+	key, err := target(t)
 	if err != nil {
 		return Value{}, err
 	}
@@ -74,8 +77,11 @@ func (b *KeyImport) apply(t *txn) (Value, *Error) {
 	if b.Disabled {
 		state, detail = Disabled, detail+", disabled"
 	}
-	t.put(&Version{Key: key.ID, N: key.Newest, State: state, Request: t.command.Request, Created: t.now, Material: b.Material, Imported: &b.Import})
-	t.cover(VersionRef{Key: key.ID, N: key.Newest}, b.Material.Maker) // the maker's device holds it
+	if adopted {
+		detail += ", adopted"
+	}
+	t.put(&Version{Key: key.ID, N: b.Version, State: state, Request: t.command.Request, Created: t.now, Material: b.Material, Imported: &b.Import, Adopted: adopted})
+	t.cover(VersionRef{Key: key.ID, N: b.Version}, b.Material.Maker) // the maker's device holds it
 	t.audit("key import", versionName(b.Name, b.Version), detail)
 	return Value{Number: b.Version}, nil
 }
@@ -89,27 +95,47 @@ func (b *KeyImport) target(t *txn) (*Key, *Error) {
 	if !ok {
 		return nil, refuse(NotFound, "no key %.128s: its first version is imported first", b.Name)
 	}
-	newest, ok := t.Version(key.ID, key.Newest)
+	if err := b.fits(key); err != nil {
+		return nil, err
+	}
 	switch {
-	case b.Usage != 0 || len(b.Labels) > 0 || b.Policy.Copies != 0 || len(b.Policy.Clients) > 0 || b.Legacy:
-		return nil, refuse(BadRequest, "usage, labels and policy are a key's and not a version's")
-	case b.Type != key.Type:
-		return nil, refuse(BadRequest, "key %s is of type %s, not %.40s", b.Name, key.Type, b.Type)
-	case b.Version != key.Newest+1:
-		return nil, refuse(WrongState, "the next version of key %s is %d", b.Name, key.Newest+1)
+	case b.Version != key.Next():
+		return nil, refuse(WrongState, "the next version of key %s is %d", b.Name, key.Next())
 	case b.Version > MaxVersions:
 		return nil, refuse(TooMany, "%d versions of a key at most", MaxVersions)
-	case !ok || newest.State != Enabled && newest.State != Disabled:
-		return nil, refuse(WrongState, "key %s is deleted", b.Name)
-	case newest.Imported == nil:
-		return nil, refuse(WrongState, "%s was made in this cluster, and an import cannot replace it: import the key under a name of its own", versionName(b.Name, key.Newest))
+	}
+	if err := t.mayFollow(key); err != nil {
+		return nil, err
 	}
 	if err := b.Material.validate(t, key.Type); err != nil {
 		return nil, err
 	}
 	next := *key
-	next.Newest++
+	next.Newest = b.Version
 	return &next, nil
+}
+
+// fits refuses a further version that is of another type, or that has the settings of a key.
+func (b *KeyImport) fits(key *Key) *Error {
+	switch {
+	case b.Usage != 0 || len(b.Labels) > 0 || b.Policy.Copies != 0 || len(b.Policy.Clients) > 0 || b.Legacy:
+		return refuse(BadRequest, "usage, labels and policy are a key's and not a version's")
+	case b.Type != key.Type:
+		return refuse(BadRequest, "key %s is of type %s, not %.40s", b.Name, key.Type, b.Type)
+	}
+	return nil
+}
+
+// mayFollow refuses a version from outside as the newest one of a key.
+func (v *View) mayFollow(key *Key) *Error {
+	newest, ok := v.Version(key.ID, key.Newest)
+	switch {
+	case !ok || newest.State != Enabled && newest.State != Disabled:
+		return refuse(WrongState, "key %s is deleted", key.Name)
+	case !newest.Foreign():
+		return refuse(WrongState, "%s was made in this cluster, and an import cannot replace it: import the key under a name of its own", versionName(key.Name, key.Newest))
+	}
+	return nil
 }
 
 func (b *KeyImport) newKey(t *txn) (*Key, *Error) {

@@ -19,7 +19,9 @@ type Key struct {
 	Legacy bool        `cbor:"7,keyasint,omitempty"` // permission for legacy algorithms
 	// Created is in the log's time, Unix milliseconds.
 	Created int64  `cbor:"8,keyasint"`
-	Newest  uint64 `cbor:"9,keyasint"` // number of the newest version
+	Newest  uint64 `cbor:"9,keyasint"` // number of the newest version; lower numbers may have none
+	// Reserved is the highest number that a rotation must not give. Since version 7.
+	Reserved uint64 `cbor:"10,keyasint,omitempty"`
 }
 
 func (*Key) table() Table     { return TableKeys }
@@ -81,6 +83,9 @@ type Version struct {
 	Imported *Imported `cbor:"9,keyasint,omitempty"`
 	// Weak says why the key can be guessed and must be replaced; empty: it is not known to be weak.
 	Weak string `cbor:"10,keyasint,omitempty"`
+	// Adopted says that it was imported from a device that kept it from an earlier incarnation.
+	// Since version 7.
+	Adopted bool `cbor:"11,keyasint,omitempty"`
 }
 
 func (*Version) table() Table     { return TableVersions }

@@ -42,7 +42,7 @@ func TestAnotherProgramReadsOurFormats(t *testing.T) {
 	}
 	run("snapshot", written(t, l.machine), &got)
 	v := l.machine.State()
-	if got.Digest != v.Digest().String() || got.Cluster != "lab" || got.Index != v.Index() || !slices.Equal(got.Keys, []string{"app/one", "estate"}) {
+	if got.Digest != v.Digest().String() || got.Cluster != "lab" || got.Index != v.Index() || !slices.Equal(got.Keys, []string{"app/one", "estate", "lost"}) {
 		t.Errorf("snapshot: got %+v", got)
 	}
 	if len(got.Members) != 3 || len(got.Opens) != v.Count(fsm.TableCeremonies) || got.Counts[15] != v.Count(fsm.TableAudit) {

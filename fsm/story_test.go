@@ -55,6 +55,10 @@ func story(t testing.TB) *lab {
 	forgotten := l.ruleChange("estate", 2, l.alice, l.bob)
 	l.self(a, l.recoverCommand(a, 2))
 	l.self(a, &fsm.RuleRestore{Open: l.openCommand(forgotten, a).Open, Approvals: []fsm.Approval{l.approval(forgotten, l.bob, fsm.DomainApproval)}})
+	l.must(l.alice, a, &fsm.KeyReserve{Name: "app/one", Through: 4})
+	adopted := l.importAt("lost", 2, true)
+	adopted.Adopted, adopted.Reserved, adopted.Import.Material.Incarnation = true, 3, 2
+	l.must(l.alice, a, adopted)
 	denied := l.open(fsm.CeremonyDrill, a)
 	l.addRecipients(denied, a)
 	l.self(a, l.openCommand(denied, a))

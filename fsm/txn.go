@@ -67,6 +67,8 @@ func Since(kind Kind) uint64 {
 		return 6
 	case KindKeyImport, KindFileWritten:
 		return 2
+	case KindKeyImportAt, KindKeyReserve:
+		return numbersSince
 	case KindKeyWeak:
 		return 4
 	case KindRuleRestore, KindKeyUsed:

@@ -20,6 +20,10 @@ func (n *Node) DeleteAside(ctx context.Context, caller Caller, slot hsm.Slot) er
 // AdoptAside makes a key with this name from an object that was kept aside. The key is checked,
 // proven and committed like an imported one. It gets an object of its own. The object of another
 // program stays, as its owner finds it by its label and ID; DeleteAside deletes it.
+//
+// An object that was NAME@VERSION before a restore or a recovery, as its label says, becomes that
+// version again if name is empty, NAME or NAME@VERSION. A key that has a rule gets no other name. If the
+// state lacks the whole key, it gets every usage of its type, and no labels or clients.
 func (n *Node) AdoptAside(ctx context.Context, caller Caller, slot hsm.Slot, name string) (KeyInfo, error) {
 	key, err := n.keys.Adopt(ctx, local.Caller(caller), slot, name)
 	if err != nil {

@@ -33,6 +33,13 @@ type ImportSpec struct {
 	Version uint64
 	// Disabled imports the key so that nobody can use it before it is enabled.
 	Disabled bool
+	// KeepNumber lets Version be any number that no version of Name has, so versions can
+	// come in any order and with gaps. The key is made if there is none. Otherwise its
+	// oldest version must have been imported. This takes command version 7.
+	KeepNumber bool
+	// Reserved, with KeepNumber, is the highest number that the key had where it comes
+	// from. Rotations go on above it.
+	Reserved uint64
 }
 
 // CreateKey makes a key in this node's device. When it returns, the wrapped key is committed
@@ -72,7 +79,7 @@ func (n *Node) ImportKey(ctx context.Context, spec ImportSpec) (*Key, error) {
 }
 
 func (s *ImportSpec) inside() keys.ImportSpec {
-	return keys.ImportSpec{Spec: keys.Spec(s.KeySpec), File: s.File, Version: s.Version, Disabled: s.Disabled}
+	return keys.ImportSpec{Spec: keys.Spec(s.KeySpec), File: s.File, Version: s.Version, Disabled: s.Disabled, KeepNumber: s.KeepNumber, Reserved: s.Reserved}
 }
 
 // OpenKeyExport opens the ceremony that lets one version of a key out, wrapped under the DKEK:

@@ -357,7 +357,12 @@ func deviceAside(a *cli.App) *cobra.Command {
 					return cli.Usage("slot %.40q is not a number", args[0])
 				}
 				if act == fsm.ActAdopt {
-					if err := keycmd.CheckKeyName(name); err != nil {
+					if name == "" {
+						if name, err = formerVersion(ctx, a, node, uint32(slot)); err != nil {
+							return err
+						}
+					}
+					if err := keycmd.CheckKey(name); err != nil {
 						return err
 					}
 				} else if err := a.Confirm(ctx, fmt.Sprintf("the object in slot %d of node %s is deleted", slot, node)); err != nil {
@@ -385,7 +390,7 @@ func deviceAside(a *cli.App) *cobra.Command {
 		c.Flags().StringVar(&node, "node", "", "`NODE`")
 		c.MarkFlagRequired("node")
 		if act == fsm.ActAdopt {
-			c.Flags().StringVar(&name, "name", "", "`NAME` of the key that it becomes")
+			c.Flags().StringVar(&name, "name", "", "`NAME` or NAME@VERSION that it becomes; else the version that it was before a restore")
 			c.Flags().BoolVar(&deletes, "delete-object", false, "delete the object afterwards: the program that made it no longer finds its key")
 		} else {
 			c.Flags().BoolVar(&a.Yes, "yes", false, "do not ask")
@@ -398,9 +403,28 @@ func deviceAside(a *cli.App) *cobra.Command {
 key that was destroyed stays destroyed. The cluster wraps it and loads it into its
 devices. The object itself stays in its slot, with its label and ID, by which the
 program that made it finds it; --delete-object deletes it. An object that a
-custodian made is deleted in any case.`, " --name found"),
+custodian made is deleted in any case.
+
+An object from before a restore or a recovery needs no --name: it becomes the
+version in its label again, under the key's rule. A key with a rule gets no other
+name. If the whole key was lost, it gets every usage of its type, and no labels or
+clients. Adopting the same version at another node deletes the copy there.`, " --name found"),
 		decide(fsm.ActDelete, "delete an object", "", ""))
 	return c
+}
+
+// formerVersion returns the NAME@VERSION in the label of an object that a custodian made.
+func formerVersion(ctx context.Context, a *cli.App, node string, slot uint32) (string, error) {
+	var d api.DeviceDetails
+	if err := a.Ask(ctx, api.DeviceInfo, api.DeviceQuery{Node: node}, &d); err != nil {
+		return "", err
+	}
+	for _, o := range d.Aside {
+		if o.Slot == slot && o.Incarnation > 0 && len(o.Label) < hsm.MaxLabel && strings.Contains(o.Label, "@") {
+			return o.Label, nil
+		}
+	}
+	return "", cli.Usage("slot %d of node %s holds no object whose label says which key it was: give --name", slot, node)
 }
 
 func deviceAsideList(a *cli.App) *cobra.Command {

@@ -141,6 +141,13 @@ type KeyImportRequest struct {
 	// be the next version of Name. That takes the usage, labels and policy of the key, so the
 	// request has none.
 	Version uint32 `json:"version,omitempty"`
+	// KeepNumber lets Version be any number that no version of Name has, so versions can come in
+	// any order and with gaps. The key is made if there is none. Otherwise its oldest version must
+	// have been imported. This takes command version 7.
+	KeepNumber bool `json:"keep_number,omitempty"`
+	// Reserved, with KeepNumber, is the highest number that the key had where it comes from.
+	// Rotations go on above it.
+	Reserved uint32 `json:"reserved,omitempty"`
 	// Disabled imports the version as disabled: nobody can use it before it is enabled.
 	Disabled bool `json:"disabled,omitempty"`
 	// Type may be left out where the file contains it.

@@ -205,6 +205,13 @@ func behind(pinned *pinnedRule, view *fsm.View, name string) bool {
 	if !ok {
 		return false
 	}
+	if key.Reserved > 0 { // a version may have filled a gap
+		for v := range view.Versions(key.ID) {
+			if v.Imported != nil && !slices.Contains(pinned.Marks, sha256.Sum256(v.Request[:])) {
+				return true
+			}
+		}
+	}
 	newest, ok := view.Version(key.ID, key.Newest) // after a restore, its number may be that of another one
 	return ok && !pinned.has(marksOf(newest))
 }

@@ -1,9 +1,12 @@
 package keys
 
 import (
+	"bytes"
+	"cmp"
 	"context"
 	"errors"
 	"fmt"
+	"slices"
 
 	"github.com/keycustodian/keycustodian/fsm"
 	"github.com/keycustodian/keycustodian/hsm"
@@ -22,29 +25,21 @@ func (r *Keys) DeleteAside(ctx context.Context, caller local.Caller, slot hsm.Sl
 	return r.device.DeleteAside(ctx, slot)
 }
 
-// Adopt turns an object that was kept aside into a key of this name. The key was made outside the
-// cluster, so this is an import: with the same checks, and the same record in the state.
-func (r *Keys) Adopt(ctx context.Context, caller local.Caller, slot hsm.Slot, name string) (*fsm.Key, error) {
+// Adopt turns an object that was kept aside into a version of a key. ref is NAME or NAME@VERSION. An
+// object that was a version before a restore or a recovery returns to its key under its number, and
+// for that ref may be empty. This is an import: with the same checks, and the same record in the state.
+func (r *Keys) Adopt(ctx context.Context, caller local.Caller, slot hsm.Slot, ref string) (*fsm.Key, error) {
 	if err := r.mayDecideAside(caller); err != nil {
 		return nil, err
 	}
-	if key, err := r.adoptedBefore(ctx, slot, name); key != nil || err != nil {
+	if key, err := r.adoptedBefore(ctx, slot, ref); key != nil || err != nil {
 		return key, err
 	}
 	object, blob, err := r.device.WrapAside(ctx, slot)
 	if err != nil {
 		return nil, r.staysThere(slot, err)
 	}
-	file, err := keyfile.Read(blob)
-	if err != nil {
-		return nil, operr.Wrap(err, "adopt the object in slot %d", slot)
-	}
-	file.Type, file.Public = object.Type, object.Public // a blob alone may not tell
-	m, err := r.planImport(ctx, caller, ImportSpec{Spec: Spec{Name: name, Type: object.Type}}, file)
-	if err != nil {
-		return nil, operr.Wrap(err, "adopt the object in slot %d", slot)
-	}
-	version, err := r.make(ctx, m)
+	version, err := r.adopt(ctx, caller, object, blob, ref)
 	if err != nil {
 		return nil, operr.Wrap(err, "adopt the object in slot %d", slot)
 	}
@@ -55,22 +50,135 @@ func (r *Keys) Adopt(ctx context.Context, caller local.Caller, slot hsm.Slot, na
 	return key, nil
 }
 
-// adoptedBefore returns the key of this name if the object in the slot is that key already, as after
+// adopt returns the version that an object has become.
+func (r *Keys) adopt(ctx context.Context, caller local.Caller, object hsm.Object, blob []byte, ref string) (*fsm.Version, error) {
+	file, err := keyfile.Read(blob)
+	if err != nil {
+		return nil, err
+	}
+	file.Type, file.Public = object.Type, object.Public // a blob alone may not tell
+	view, err := r.node.Consistent(ctx)
+	if err != nil {
+		return nil, err
+	}
+	spec, err := r.adoptedAs(view, object, ref)
+	if err != nil {
+		return nil, err
+	}
+	if lost, ok := device.LostAs(view, object); ok && spec.adopted {
+		if version, err := r.returned(ctx, view, object, lost, spec); version != nil || err != nil {
+			return version, err
+		}
+	}
+	m, err := r.planImport(ctx, caller, spec, file)
+	if err != nil {
+		return nil, err
+	}
+	return r.make(ctx, m)
+}
+
+// adoptedAs decides which version of which key an object becomes.
+func (r *Keys) adoptedAs(view *fsm.View, object hsm.Object, ref string) (spec ImportSpec, err error) {
+	spec.Type = object.Type
+	if spec.Name, spec.Version, err = SplitVersion(ref); err != nil {
+		return spec, err
+	}
+	lost, isLost := device.LostAs(view, object)
+	public, _ := device.MarshalPublic(object.Public) // nil for an AES key
+	owner, ruled := r.rules.Owner(&fsm.Version{Request: lost.Request, Material: fsm.Material{Public: public}})
+	if ref == "" {
+		whole := false
+		if spec.Name, whole = lost.Name(); ruled {
+			spec.Name = owner
+		} else if !isLost || !whole {
+			return spec, local.BadRequest("its label does not say which key it was: give it a name")
+		}
+	}
+	if isLost && !ruled { // this node may not have pinned the version
+		if names := slices.DeleteFunc(r.rules.Demanding(view), func(name string) bool { return !lost.Of(name) }); len(names) > 0 && !slices.Contains(names, spec.Name) {
+			return spec, keepsItsName(names[0])
+		}
+	}
+	if ruled && owner != spec.Name {
+		return spec, keepsItsName(owner)
+	}
+	if isLost && lost.Of(spec.Name) {
+		spec.adopted, spec.Version = true, cmp.Or(spec.Version, lost.N)
+	} else if ruled && spec.Version == 0 {
+		return spec, local.BadRequest("it was a version of key %s, and its label does not say which: give it as %[1]s@VERSION", owner)
+	} else {
+		spec.adopted = ruled
+	}
+	spec.KeepNumber = spec.Version != 0
+	if _, exists := view.Key(spec.Name); spec.adopted && !exists {
+		spec.Usage, spec.Legacy = fsm.Usable(spec.Type), spec.Type.Legacy() // what the key was for is lost
+	}
+	return spec, nil
+}
+
+// returned returns the version that a lost object is already, as after the adoption of its copy at another
+// node. It returns nil if there is none. It refuses any number but the object's own while that is free.
+func (r *Keys) returned(ctx context.Context, view *fsm.View, object hsm.Object, lost device.Lost, spec ImportSpec) (*fsm.Version, error) {
+	key, _ := view.Key(spec.Name)
+	var holder *fsm.Version // of the object's own number
+	if key != nil {
+		holder, _ = view.Version(key.ID, lost.N)
+	}
+	if holder == nil && spec.Version != lost.N {
+		return nil, local.BadRequest("it was %s@%d, and keeps that number", spec.Name, lost.N)
+	}
+	if holder == nil {
+		return nil, nil
+	}
+	version, ok := view.Version(key.ID, spec.Version)
+	if !ok {
+		return nil, nil
+	}
+	same := bytes.Equal(lost.Public, version.Material.Public)
+	if same && object.Type.Symmetric() {
+		check, err := r.device.CMAC(ctx, object.Slot, fsm.CheckMessage(version.Request))
+		if err != nil {
+			return nil, err
+		}
+		same = bytes.Equal(check, version.Material.Check)
+	}
+	switch {
+	case !same:
+		return nil, &fsm.Error{Code: fsm.Exists, Message: fmt.Sprintf("%s@%d is another key by now: adopt this one under a free number, such as %[1]s@%[3]d", key.Name, version.N, key.Next())}
+	case !version.State.Live():
+		return nil, alreadyKnown(view, version)
+	}
+	return version, r.node.AwaitAudit(ctx)
+}
+
+// adoptedBefore returns the key that ref names if the object in the slot is that key already, as after
 // an adoption whose answer was lost. It refuses an object that is another key.
-func (r *Keys) adoptedBefore(ctx context.Context, slot hsm.Slot, name string) (*fsm.Key, error) {
+func (r *Keys) adoptedBefore(ctx context.Context, slot hsm.Slot, ref string) (*fsm.Key, error) {
 	if err := r.device.Slots.Open(ctx); err != nil {
 		return nil, nil // WrapAside says why
 	}
-	ref, ok := r.device.Slots.CopyIn(slot)
+	is, ok := r.device.Slots.CopyIn(slot)
 	if !ok {
 		return nil, nil
 	}
 	view := r.node.View()
-	if key, ok := view.KeyByID(ref.Key); ok && key.Name == name {
-		return key, nil
+	if key, ok := view.KeyByID(is.Key); ok && (ref == key.Name || ref == VersionRef(key.Name, uint32(is.N))) {
+		return key, r.node.AwaitAudit(ctx)
 	}
-	version, _ := view.Version(ref.Key, ref.N)
+	version, _ := view.Version(is.Key, is.N)
 	return nil, operr.Wrap(alreadyKnown(view, version), "adopt the object in slot %d", slot)
+}
+
+// WasAdopted reports whether a version that ref may mean came from an import, as it does in an adoption.
+func WasAdopted(view *fsm.View, ref string) bool {
+	key, version, err := FindVersion(view, ref)
+	if err != nil {
+		return false
+	}
+	if ref != key.Name {
+		return version.Imported != nil
+	}
+	return slices.ContainsFunc(slices.Collect(view.Versions(key.ID)), func(v *fsm.Version) bool { return v.Imported != nil })
 }
 
 // staysThere adds to an error what can be done with an object that cannot be adopted, because it

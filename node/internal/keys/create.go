@@ -36,6 +36,9 @@ func (r *Keys) Create(ctx context.Context, caller local.Caller, spec Spec) error
 		return err
 	}
 	m, err := r.plan(ctx, caller, spec)
+	if err == nil {
+		err = r.notLost(ctx, r.node.View(), m, nil)
+	}
 	if err != nil {
 		return operr.Wrap(err, "create key")
 	}
@@ -68,10 +71,14 @@ func (r *Keys) Rotate(ctx context.Context, caller local.Caller, name string, req
 	if err == nil && !repeated && newest.State != fsm.Enabled && newest.State != fsm.Disabled {
 		err = &fsm.Error{Code: fsm.WrongState, Message: fmt.Sprintf("key %s is %s", name, newest.State)}
 	}
+	var next uint64
+	if err == nil && !repeated {
+		next, err = r.reserveLost(ctx, view, caller, key)
+	}
 	if err != nil {
 		return 0, operr.Wrap(err, "rotate key")
 	}
-	m := &making{caller: caller, request: request, key: *key, n: key.Newest + 1}
+	m := &making{caller: caller, request: request, key: *key, n: next}
 	m.body = func(material fsm.Material) fsm.Body { return &fsm.KeyRotate{Name: name, Material: material} }
 	version, err := r.make(ctx, m)
 	if err != nil {
@@ -287,6 +294,15 @@ func (r *Keys) keep(ctx context.Context, m *making, made *madeKey, version *fsm.
 	public, err := device.PublicOf(version)
 	if !same || err != nil {
 		slots.Discard(ctx, made.slot)
+		return
+	}
+	if key, ok := r.node.View().KeyByID(version.Key); ok && (version.N != m.n || m.resumes && made.object.Label != device.Label(key.Name, m.n)) {
+		// Another rotation came first. After a restore, only the label says which version an object is.
+		slots.Discard(ctx, made.slot)
+		if residence, err := slots.Acquire(ctx, key, version, true); err == nil {
+			slots.Release(residence)
+		}
+		r.device.Upkeep.WakeUp()
 		return
 	}
 	residence, err := slots.Settle(made.slot, version, made.tag, public)

@@ -25,6 +25,11 @@ type ImportSpec struct {
 	File     []byte // of sc-hsm-tool --wrap-key, or a bare blob, wrapped under the cluster's DKEK
 	Version  uint64 // 0 or 1 makes a new key, another number is the next version of Name
 	Disabled bool   // nobody can use it before it is enabled
+	// KeepNumber lets Version be any number that is free, also for a new key. Rotations then go on
+	// above Reserved.
+	KeepNumber bool
+	Reserved   uint64
+	adopted    bool // it is a lost version of this key
 }
 
 // source is where an imported key comes from.
@@ -74,6 +79,11 @@ func (r *Keys) planImport(ctx context.Context, caller local.Caller, spec ImportS
 	if err := r.node.AwaitVersion(ctx, fsm.KindKeyImport, "an import of a key"); err != nil {
 		return nil, err
 	}
+	if spec.KeepNumber {
+		if err := r.node.AwaitVersion(ctx, fsm.KindKeyImportAt, "versions under their own numbers"); err != nil {
+			return nil, err
+		}
+	}
 	if m, err = r.importedAs(view, caller, spec); err != nil {
 		return nil, err
 	}
@@ -84,7 +94,20 @@ func (r *Keys) planImport(ctx context.Context, caller local.Caller, spec ImportS
 	if err := importable(view, file); err != nil {
 		return nil, err
 	}
+	public, _ := device.MarshalPublic(file.Public) // nil if the file does not say it
+	if owner, ok := r.rules.Owner(&fsm.Version{Material: fsm.Material{Public: public, Blob: file.Blob}}); ok && owner != spec.Name {
+		return nil, keepsItsName(owner)
+	}
+	if !spec.adopted {
+		if err := r.notLost(ctx, view, m, public); err != nil {
+			return nil, err
+		}
+	}
 	return m, r.sizeKnown(view, file)
+}
+
+func keepsItsName(name string) error {
+	return &fsm.Error{Code: fsm.NotAllowed, Message: fmt.Sprintf("this is a version of key %s, which needs approvals: it comes back under that name only", name)}
 }
 
 // typeOfImport returns the key's type: what the file says, or what the caller has given.
@@ -119,7 +142,12 @@ func mayHandle(view *fsm.View, caller local.Caller, what string) error {
 
 // importedAs describes the key or version that the import makes.
 func (r *Keys) importedAs(view *fsm.View, caller local.Caller, spec ImportSpec) (*making, error) {
-	if spec.Version > 1 {
+	switch {
+	case spec.KeepNumber:
+		return r.importedAt(view, caller, spec)
+	case spec.Reserved != 0:
+		return nil, local.BadRequest("numbers are reserved only by an import that keeps its number")
+	case spec.Version > 1:
 		return r.importedVersion(view, caller, spec)
 	}
 	body := spec.body()
@@ -131,6 +159,32 @@ func (r *Keys) importedAs(view *fsm.View, caller local.Caller, spec ImportSpec) 
 		}
 	}
 	return m, r.mayBeMade(view, m, &body)
+}
+
+// importedAt describes an import that makes a version under a given number, and its key if there is none.
+func (r *Keys) importedAt(view *fsm.View, caller local.Caller, spec ImportSpec) (*making, error) {
+	body := spec.body()
+	m := spec.making(caller, &body)
+	m.n = spec.Version
+	key, exists := view.Key(spec.Name)
+	if exists {
+		m.key, body.Usage = *key, spec.Usage
+	} else if err := r.mayBeMade(view, m, &body); err != nil {
+		return nil, err
+	}
+	at := fsm.KeyImportAt{Reserved: spec.Reserved, Adopted: spec.adopted, Import: fsm.KeyImport{
+		Name: body.Name, Type: body.Type, Usage: body.Usage, Labels: body.Labels, Policy: body.Policy, Legacy: body.Legacy,
+		Version: spec.Version, Disabled: spec.Disabled,
+	}}
+	m.body = func(material fsm.Material) fsm.Body {
+		whole := at
+		whole.Import.Material, whole.Import.Import = material, m.from.record()
+		return &whole
+	}
+	if _, repeated := view.VersionByRequest(spec.RequestID); repeated {
+		return m, nil
+	}
+	return m, view.FreeNumber(&at)
 }
 
 // importedVersion describes an import that makes the next version of a key.
@@ -147,11 +201,11 @@ func (r *Keys) importedVersion(view *fsm.View, caller local.Caller, spec ImportS
 		return nil, local.BadRequest("usage, labels, copies, clients and legacy are set for a whole key: a further version has those of %s", key.Name)
 	case spec.Type != key.Type:
 		return nil, local.BadRequest("key %s is of type %s, the file's of type %s", key.Name, key.Type, spec.Type)
-	case !repeated && spec.Version != key.Newest+1:
-		return nil, &fsm.Error{Code: fsm.WrongState, Message: fmt.Sprintf("the next version of key %s is %d, not %d", key.Name, key.Newest+1, spec.Version)}
+	case !repeated && spec.Version != key.Next():
+		return nil, &fsm.Error{Code: fsm.WrongState, Message: fmt.Sprintf("the next version of key %s is %d, not %d", key.Name, key.Next(), spec.Version)}
 	case !repeated && newest.State != fsm.Enabled && newest.State != fsm.Disabled:
 		return nil, &fsm.Error{Code: fsm.WrongState, Message: fmt.Sprintf("key %s is %s", key.Name, newest.State)}
-	case !repeated && newest.Imported == nil:
+	case !repeated && !newest.Foreign():
 		return nil, &fsm.Error{Code: fsm.WrongState, Message: fmt.Sprintf("%s@%d was made in this cluster, and an import cannot replace it: import the key under a name of its own", key.Name, newest.N)}
 	}
 	m := &making{caller: caller, request: spec.RequestID, key: *key, n: spec.Version}

@@ -37,6 +37,7 @@ type Keys struct {
 	others    *balance.Others
 	deviation balance.Deviation // of uses from the time that they were expected to take
 	older     older
+	lost      lostMemory
 	pairs     wait.Lock // one creation at a time waits for its two slots
 }
 
@@ -53,6 +54,7 @@ func (r *Keys) Start() {
 	r.rules.Start()
 	local.Handle(r.node, MethodUse, r.answerUse)
 	local.Handle(r.node, MethodPassOn, r.answerPassOn)
+	local.Handle(r.node, MethodLost, r.answerLost)
 	r.Limits.Start()
 	local.Handle(r.node, MethodLoad, r.answerLoad)
 	r.node.Run(r.node.KeepContact)

@@ -163,8 +163,8 @@ func (d *Orders) decideAside(ctx context.Context, caller local.Caller, s *fsm.De
 		return d.Keys.DeleteAside(ctx, caller, hsm.Slot(s.Slot))
 	}
 	_, err := d.Keys.Adopt(ctx, caller, hsm.Slot(s.Slot), s.Name)
-	if _, done := d.Node.View().Key(s.Name); done && errors.Is(err, fsm.NotFound) {
-		return nil // an earlier order adopted it, and the answer was lost
+	if errors.Is(err, fsm.NotFound) && keys.WasAdopted(d.Node.View(), s.Name) {
+		return d.Node.AwaitAudit(ctx) // an earlier order adopted it, and the answer was lost
 	}
 	return err
 }

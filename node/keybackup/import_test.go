@@ -1,7 +1,6 @@
-package keycmd
+package keybackup
 
 import (
-	"bytes"
 	"encoding/hex"
 	"strings"
 	"testing"
@@ -27,37 +26,14 @@ func TestABackupThatSwapsKeys(t *testing.T) {
 // A card cannot see the type of an AES key in its blob. Another node may refuse a bare blob
 // whose type was only given with --type, so the file for the import says the type.
 func TestABackupSaysWhichAESKeyItHas(t *testing.T) {
-	long := append(wrappedAES(), make([]byte, 16)...) // the size for 192 and for 256 bits
+	long, _ := hex.DecodeString("01020304050607080F00086086480165030401" + "000000000000" + strings.Repeat("11", 64)) // the size for 192 and for 256 bits
 	for _, keyType := range []hsm.KeyType{hsm.AES192, hsm.AES256} {
-		k := backupKey{Key: &fsm.Key{Name: "k", Type: keyType}}
-		file, err := k.file(&fsm.Version{N: 1, Material: fsm.Material{Blob: long}})
+		q, err := request(&fsm.Key{Name: "k", Type: keyType}, &fsm.Version{N: 1, Material: fsm.Material{Blob: long}}, true)
 		if err != nil {
 			t.Fatal(err)
 		}
-		if read, err := keyfile.Read(file); err != nil || read.Type != keyType {
+		if read, err := keyfile.Read(q.File); err != nil || read.Type != keyType {
 			t.Errorf("%s: %+v, %v", keyType, read, err)
 		}
 	}
-}
-
-// With --trust-type the file for the import says the given type. A file that has a type, and a
-// key whose blob shows it, stay unchanged.
-func TestABareBlobThatSaysItsType(t *testing.T) {
-	long := append(wrappedAES(), make([]byte, 16)...)
-	file, err := sayType(long, hsm.AES192)
-	if err != nil {
-		t.Fatal(err)
-	}
-	if read, err := keyfile.Read(file); err != nil || read.Type != hsm.AES192 {
-		t.Errorf("%+v, %v", read, err)
-	}
-	if again, err := sayType(file, hsm.AES256); err != nil || !bytes.Equal(again, file) {
-		t.Errorf("a file that says its type is changed: %v", err)
-	}
-}
-
-// wrappedAES returns bytes in the format of a wrapped AES-128 key.
-func wrappedAES() []byte {
-	blob, _ := hex.DecodeString("01020304050607080F00086086480165030401" + "000000000000" + strings.Repeat("11", 32) + strings.Repeat("22", 16))
-	return blob
 }

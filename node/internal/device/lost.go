@@ -1,0 +1,64 @@
+package device
+
+import (
+	"strconv"
+	"strings"
+
+	"github.com/keycustodian/keycustodian/fsm"
+	"github.com/keycustodian/keycustodian/hsm"
+)
+
+// Lost is an object that was a version of a key in an earlier incarnation, and that the state lacks.
+// Its label says which version: see [Label].
+type Lost struct {
+	Request fsm.RequestID // that made the version
+	Label   string
+	N       uint64
+	Public  []byte // DER; nil for an AES key
+}
+
+// LostAs returns what an object was. It returns false if no custodian made it before the state's
+// incarnation, or if the state has its version.
+func LostAs(view *fsm.View, object hsm.Object) (Lost, bool) {
+	tag, ours := parseTag(object.Tag)
+	cluster, ok := view.Cluster()
+	if !ours || !ok || tag.Incarnation >= cluster.Incarnation {
+		return Lost{}, false
+	}
+	if _, ok := view.VersionByRequest(tag.request); ok {
+		return Lost{}, false
+	}
+	_, number, _ := strings.Cut(object.Label, "@")
+	n, err := strconv.ParseUint(number, 10, 64)
+	if err != nil || n == 0 || n > fsm.MaxVersions {
+		return Lost{}, false
+	}
+	return Lost{Request: tag.request, Label: object.Label, N: n, Public: publicOf(object)}, true
+}
+
+// Of reports whether the label is that of a version of this key. Of a long name, it has only the end.
+func (l Lost) Of(name string) bool { return Label(name, l.N) == l.Label }
+
+// Name returns the name of the key, or false if the label may lack its beginning.
+func (l Lost) Name() (string, bool) {
+	name, _, _ := strings.Cut(l.Label, "@")
+	return name, len(l.Label) < hsm.MaxLabel
+}
+
+// LostVersions returns the lost versions that the device holds. The table must be open.
+func (t *Slots) LostVersions(view *fsm.View) (list []Lost) {
+	var objects []hsm.Object
+	t.mu.Lock()
+	for _, c := range t.content {
+		if c.use == slotAside || c.use == slotOrphan {
+			objects = append(objects, c.Object)
+		}
+	}
+	t.mu.Unlock()
+	for _, object := range objects {
+		if lost, ok := LostAs(view, object); ok {
+			list = append(list, lost)
+		}
+	}
+	return list
+}

@@ -1,0 +1,187 @@
+package keys
+
+import (
+	"bytes"
+	"context"
+	"fmt"
+	"sync"
+	"time"
+
+	"github.com/keycustodian/keycustodian/dkek"
+	"github.com/keycustodian/keycustodian/fsm"
+	"github.com/keycustodian/keycustodian/node/internal/local"
+)
+
+const (
+	// MethodLost asks a member which versions of a key its device has kept from an earlier incarnation.
+	MethodLost = "key.lost"
+	// lostPatience is how long a new version waits for the answers. A member that is silent for so
+	// long is not asked during lostPause, so that it does not delay every new version.
+	lostPatience = 2 * time.Second
+	lostPause    = 5 * time.Second
+)
+
+type lostQuestion struct {
+	Name        string `cbor:"1,keyasint"`
+	Incarnation uint64 `cbor:"2,keyasint"`
+	Index       uint64 `cbor:"3,keyasint"` // of the asking node's state
+}
+
+type lostAnswer struct {
+	Versions []lostVersion `cbor:"1,keyasint,omitempty"`
+	// None says that the device has no lost version of any key.
+	None bool `cbor:"2,keyasint,omitempty"`
+}
+
+type lostVersion struct {
+	N      uint64 `cbor:"1,keyasint"`
+	Public []byte `cbor:"2,keyasint,omitempty"`
+	node   string // the member that has it
+}
+
+// lostMemory says which members need not be asked for lost versions.
+type lostMemory struct {
+	mu    sync.Mutex
+	skips map[dkek.NodeID]lostSkip
+}
+
+type lostSkip struct {
+	of    lostHolder
+	until time.Time // zero: for ever
+}
+
+// lostHolder is what an answer is about.
+type lostHolder struct {
+	incarnation uint64
+	serial      string
+}
+
+func (l *lostMemory) skipped(id dkek.NodeID, of lostHolder) bool {
+	l.mu.Lock()
+	defer l.mu.Unlock()
+	skip := l.skips[id]
+	return skip.of == of && (skip.until.IsZero() || time.Now().Before(skip.until))
+}
+
+func (l *lostMemory) skip(id dkek.NodeID, skip lostSkip) {
+	l.mu.Lock()
+	defer l.mu.Unlock()
+	if l.skips == nil {
+		l.skips = map[dkek.NodeID]lostSkip{}
+	}
+	l.skips[id] = skip
+}
+
+func (r *Keys) answerLost(ctx context.Context, _ *fsm.Member, q lostQuestion) (lostAnswer, error) {
+	ctx, cancel := context.WithTimeout(ctx, lostPatience)
+	defer cancel()
+	if err := r.node.Joined.Load().Log.WaitApplied(ctx, q.Index); err != nil {
+		return lostAnswer{}, err
+	}
+	view := r.node.View()
+	if cluster, ok := view.Cluster(); !ok || cluster.Incarnation != q.Incarnation {
+		return lostAnswer{}, &fsm.Error{Code: fsm.Conflict, Message: "this node is in another incarnation"}
+	}
+	if r.device.Usable() != nil {
+		_, _ = r.device.Look(ctx) // just after a start; Open says what is wrong
+	}
+	if err := r.device.Slots.Open(ctx); err != nil {
+		return lostAnswer{}, err
+	}
+	all := r.device.Slots.LostVersions(view)
+	answer := lostAnswer{None: len(all) == 0}
+	for _, lost := range all {
+		if lost.Of(q.Name) {
+			answer.Versions = append(answer.Versions, lostVersion{N: lost.N, Public: lost.Public})
+		}
+	}
+	return answer, nil
+}
+
+// lostVersions returns the versions of a key that a restore or a recovery has lost, as far as the
+// devices of the members that answer have kept them.
+func (r *Keys) lostVersions(ctx context.Context, view *fsm.View, name string) (versions []lostVersion) {
+	cluster, ok := view.Cluster()
+	if !ok || cluster.Incarnation == 1 {
+		return nil
+	}
+	bounded, cancel := context.WithTimeout(ctx, lostPatience)
+	defer cancel()
+	q := lostQuestion{Name: name, Incarnation: cluster.Incarnation, Index: view.Index()}
+	members := local.MembersByName(view)
+	answers := make([]lostAnswer, len(members))
+	var asking sync.WaitGroup
+	for i, m := range members {
+		of := lostHolder{incarnation: cluster.Incarnation}
+		if m.Device != nil {
+			of.serial = m.Device.Serial
+		}
+		if r.lost.skipped(m.ID, of) {
+			continue
+		}
+		asking.Go(func() {
+			var err error
+			if m.ID == r.node.ID {
+				answers[i], err = r.answerLost(bounded, nil, q)
+			} else {
+				err = r.node.Call(bounded, m.ID, MethodLost, q, &answers[i])
+			}
+			switch {
+			case err == nil && answers[i].None:
+				r.lost.skip(m.ID, lostSkip{of: of})
+			case err != nil && bounded.Err() != nil && ctx.Err() == nil:
+				r.lost.skip(m.ID, lostSkip{of, time.Now().Add(lostPause)})
+			}
+		})
+	}
+	asking.Wait()
+	for i, answer := range answers {
+		for _, v := range answer.Versions {
+			if v.node = members[i].Name; v.N <= fsm.MaxVersions {
+				versions = append(versions, v)
+			}
+		}
+	}
+	return versions
+}
+
+// notLost refuses to give a lost key's name, or a lost version's number, to another key. public is
+// that of the new version, if it is known.
+func (r *Keys) notLost(ctx context.Context, view *fsm.View, m *making, public []byte) error {
+	if _, repeated := view.VersionByRequest(m.request); repeated {
+		return nil
+	}
+	_, exists := view.Key(m.key.Name)
+	var other *lostVersion
+	for _, v := range r.lostVersions(ctx, view, m.key.Name) {
+		if v.N == m.n && len(public) > 0 && bytes.Equal(v.Public, public) {
+			return nil // it is the lost version
+		}
+		if !exists || v.N == m.n {
+			other = &v
+		}
+	}
+	if other == nil {
+		return ctx.Err()
+	}
+	return &fsm.Error{Code: fsm.WrongState, Message: fmt.Sprintf("%s@%d is a key from before a restore or recovery, which the device of %s keeps aside: adopt it, or delete it at each node to free the name: nodectl device aside --node %[3]s", m.key.Name, other.N, other.node)}
+}
+
+// reserveLost keeps a rotation from taking the number of a lost version. It returns the number that
+// the rotation gets.
+func (r *Keys) reserveLost(ctx context.Context, view *fsm.View, caller local.Caller, key *fsm.Key) (uint64, error) {
+	var highest uint64
+	for _, v := range r.lostVersions(ctx, view, key.Name) {
+		highest = max(highest, v.N)
+	}
+	if highest < key.Next() {
+		return key.Next(), ctx.Err()
+	}
+	if err := r.node.AwaitVersion(ctx, fsm.KindKeyReserve, "a rotation past versions that are kept aside"); err != nil {
+		return 0, err
+	}
+	ctx, cancel := local.WithProposeTime(ctx)
+	defer cancel()
+	_, err := r.node.Propose(ctx, r.node.Command(caller, local.NewRequest(), &fsm.KeyReserve{Name: key.Name, Through: highest}))
+	return highest + 1, err
+}

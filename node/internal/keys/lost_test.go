@@ -1,0 +1,353 @@
+package keys_test
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"io"
+	"os"
+	"path/filepath"
+	"slices"
+	"strings"
+	"sync"
+	"testing"
+	"testing/synctest"
+	"time"
+
+	"github.com/keycustodian/keycustodian/fsm"
+	"github.com/keycustodian/keycustodian/hsm"
+	"github.com/keycustodian/keycustodian/node"
+	"github.com/keycustodian/keycustodian/node/api"
+	"github.com/keycustodian/keycustodian/node/client"
+	"github.com/keycustodian/keycustodian/node/keybackup"
+	"github.com/keycustodian/keycustodian/node/nodetest"
+)
+
+// history is a cluster of three that is restored from its backups.
+type history struct {
+	*nodetest.Cluster
+	t *testing.T
+}
+
+func withHistory(t *testing.T, test func(*testing.T, history)) {
+	t.Parallel()
+	synctest.Test(t, func(t *testing.T) {
+		test(t, history{nodetest.StartWith(t, 3, nodetest.Options{Dir: t.TempDir()}), t})
+	})
+}
+
+func (h history) must(_ any, err error) {
+	h.t.Helper()
+	if err != nil {
+		h.t.Fatal(err)
+	}
+}
+
+// operator returns a client with an operator's key.
+func (h history) operator() *client.Client {
+	config := client.Config{Key: h.Operators[0].Key, Dial: h.Network.Host("127.0.2.1").Dial}
+	for _, m := range h.Members {
+		config.Addresses, config.Members = append(config.Addresses, m.Addr()), append(config.Members, m.Fingerprint().String())
+	}
+	c, err := client.New(config)
+	h.must(nil, err)
+	h.t.Cleanup(c.Close)
+	return c
+}
+
+func (h history) create(name string, keyType hsm.KeyType) {
+	h.t.Helper()
+	h.must(h.Leader().CreateKey(h.t.Context(), node.KeySpec{Name: name, Type: keyType, Copies: 3}))
+}
+
+func (h history) rotate(name string) {
+	h.t.Helper()
+	h.must(h.Leader().RotateKey(h.t.Context(), name, fsm.RequestID{}))
+}
+
+func (h history) setRule(name string) {
+	h.t.Helper()
+	opened, err := h.Leader().OpenKeyRule(h.t.Context(), name, 1, nil, node.CeremonyOptions{})
+	h.must(nil, err)
+	h.Approve(opened.ID, 1)
+}
+
+func (h history) seal(ref string) []byte {
+	h.t.Helper()
+	sealed, err := h.operator().Encrypt(h.t.Context(), ref, []byte(ref), nil)
+	h.must(nil, err)
+	return sealed.Ciphertext
+}
+
+func (h history) opens(ref string, ciphertext []byte) {
+	h.t.Helper()
+	time.Sleep(time.Second)
+	for _, m := range h.Members {
+		if _, err := m.Decrypt(h.t.Context(), ref, ciphertext, nil); err != nil {
+			h.t.Errorf("%s at %s: %v", ref, m.Name, err)
+		}
+	}
+}
+
+func (h history) numbers(name string, want ...uint64) {
+	h.t.Helper()
+	time.Sleep(time.Second)
+	view := h.Leader().View()
+	var got []uint64
+	if key, ok := view.Key(name); ok {
+		for v := range view.Versions(key.ID) {
+			got = append(got, v.N)
+		}
+	}
+	if !slices.Equal(got, want) {
+		h.t.Errorf("%s has the versions %v, want %v", name, got, want)
+	}
+}
+
+func (h history) backup() *fsm.Backup {
+	h.t.Helper()
+	var b *fsm.Backup
+	h.must(h.operator().Do(h.t.Context(), api.ClusterBackup, nil, func(file io.Reader) (err error) {
+		b, err = fsm.ReadBackup(file)
+		return err
+	}))
+	return b
+}
+
+// restore loses all logs, and restores a backup.
+func (h history) restore(b *fsm.Backup) {
+	h.t.Helper()
+	ctx := h.t.Context()
+	time.Sleep(10 * time.Second)
+	h.CrashAll()
+	var plan *node.RecoveryPlan
+	for _, m := range h.Members {
+		h.must(nil, os.RemoveAll(filepath.Join(m.Config.Dir, "raft")))
+		h.Network.Resume(m.Host)
+		s, err := node.OpenStopped(ctx, m.Config)
+		h.must(nil, err)
+		if plan == nil {
+			plan, err = s.PlanRestore(ctx, b, node.RestoreOptions{AcceptLoss: true, Known: 10000})
+			h.must(nil, err)
+		}
+		signature, err := fsm.SignMessage(h.Operators[0].Key, fsm.DomainRecover, plan.Statement)
+		h.must(nil, err)
+		h.must(nil, errors.Join(s.Restore(ctx, plan, []fsm.Approval{{Operator: h.Operators[0].Public().Fingerprint(), Signature: signature}}, b), s.Close()))
+	}
+	for _, m := range h.Members {
+		m.Start()
+	}
+	h.Leader()
+}
+
+func (h history) aside(m *nodetest.Member) []node.AsideObject {
+	h.t.Helper()
+	time.Sleep(5 * time.Second)
+	d, err := m.Node.Device(h.t.Context())
+	h.must(nil, err)
+	return d.Objects.Aside
+}
+
+// adopt adopts the object whose label is the end of was.
+func (h history) adopt(m *nodetest.Member, was, as string) error {
+	h.t.Helper()
+	for _, o := range h.aside(m) {
+		if strings.HasSuffix(was, o.Label) {
+			_, err := m.AdoptAside(h.t.Context(), m.Self(), o.Slot, as)
+			return err
+		}
+	}
+	h.t.Fatalf("%s does not keep %s aside", m.Name, was)
+	return nil
+}
+
+func (h history) deleteAside() {
+	h.t.Helper()
+	for _, m := range h.Members {
+		for _, o := range h.aside(m) {
+			h.must(nil, m.DeleteAside(h.t.Context(), m.Self(), o.Slot))
+		}
+	}
+}
+
+func TestAdoptionReturnsVersionsToTheirKeys(t *testing.T) {
+	withHistory(t, func(t *testing.T, h history) {
+		long := strings.Repeat("long/", 20) + "k"
+		h.create("old", hsm.AES256)
+		b := h.backup()
+		h.create("new", hsm.AES256)
+		h.create(long, hsm.AES256)
+		sealed := map[string][]byte{long + "@1": h.seal(long), "new@1": h.seal("new")}
+		for n := 2; n <= 3; n++ {
+			for _, name := range []string{"old", "new"} {
+				h.rotate(name)
+				sealed[fmt.Sprintf("%s@%d", name, n)] = h.seal(name)
+			}
+		}
+		h.restore(b)
+		a, other := h.Members[0], h.Members[1]
+		if err := h.adopt(a, "old@2", "old@3"); !errors.Is(err, fsm.BadRequest) {
+			t.Errorf("under another number: %v", err)
+		}
+		if err := h.adopt(a, long+"@1", ""); !errors.Is(err, fsm.BadRequest) {
+			t.Errorf("by a label that is cut off: %v", err)
+		}
+		for _, step := range [][2]string{{"old@3", ""}, {"new@2", "new"}, {"old@2", "old@2"}, {"new@3", ""}, {"new@1", ""}, {long + "@1", long}} {
+			h.must(nil, h.adopt(a, step[0], step[1]))
+			h.must(nil, h.adopt(other, step[0], step[1]))
+		}
+		for ref, ciphertext := range sealed {
+			h.opens(ref, ciphertext)
+		}
+		if left := h.aside(other); len(left) > 0 {
+			t.Errorf("copies of adopted versions stay: %v", left)
+		}
+		h.rotate("new")
+		h.numbers("new", 1, 2, 3, 4)
+	})
+}
+
+func TestAnAdoptedVersionKeepsItsRule(t *testing.T) {
+	withHistory(t, func(t *testing.T, h history) {
+		h.create("vault", hsm.AES256)
+		b := h.backup()
+		h.setRule("vault")
+		h.setRule("root")
+		h.create("root", hsm.ECDSAP256)
+		h.rotate("vault")
+		sealed := h.seal("vault")
+		h.rotate("vault")
+		h.restore(b)
+		for _, was := range []string{"vault@3", "vault@2", "root@1"} {
+			if err := h.adopt(h.Members[0], was, "free"); !errors.Is(err, fsm.NotAllowed) {
+				t.Errorf("%s under another name: %v", was, err)
+			}
+			h.must(nil, h.adopt(h.Members[0], was, ""))
+		}
+		h.numbers("free")
+		var rules api.KeyRules
+		h.must(h.operator().Do(t.Context(), api.KeyRuleList, api.KeyRuleQuery{Key: "vault"}, &rules))
+		if len(rules.Rules) != 1 || len(rules.Rules[0].Pinned) != 3 {
+			t.Errorf("the rule is not pinned with all versions: %+v", rules)
+		}
+		h.Add()
+		time.Sleep(5 * time.Second)
+		for _, m := range h.Members {
+			if _, err := m.Decrypt(t.Context(), "vault@2", sealed, nil); !errors.Is(err, &api.Error{Code: api.CodeUnapproved}) {
+				t.Errorf("%s does not ask for approvals: %v", m.Name, err)
+			}
+		}
+	})
+}
+
+func TestLostNamesAndNumbersAreNotGivenAgain(t *testing.T) {
+	withHistory(t, func(t *testing.T, h history) {
+		h.create("k", hsm.AES256)
+		b := h.backup()
+		h.rotate("k")
+		sealed := h.seal("k")
+		h.create("later", hsm.Ed25519)
+		h.restore(b)
+		h.rotate("k")
+		h.numbers("k", 1, 3)
+		if _, err := h.Leader().CreateKey(t.Context(), node.KeySpec{Name: "later", Type: hsm.Ed25519}); !errors.Is(err, fsm.WrongState) {
+			t.Errorf("a lost name: %v", err)
+		}
+		h.must(nil, h.adopt(h.Members[2], "k@2", ""))
+		h.opens("k@2", sealed)
+		h.deleteAside()
+		h.create("later", hsm.Ed25519)
+	})
+}
+
+func TestALostVersionWhoseNumberIsTaken(t *testing.T) {
+	withHistory(t, func(t *testing.T, h history) {
+		h.create("k", hsm.AES256)
+		b := h.backup()
+		h.rotate("k")
+		sealed := h.seal("k")
+		h.restore(b)
+		away := h.Follower()
+		for _, m := range h.Members {
+			if m != away {
+				h.must(nil, m.DeleteAside(t.Context(), m.Self(), h.aside(m)[0].Slot))
+			}
+		}
+		away.Crash()
+		h.must(h.Leader().CreateKey(t.Context(), node.KeySpec{Name: "other", Type: hsm.AES256}))
+		go func() { time.Sleep(3 * time.Second); away.Start() }() // the key wants three copies
+		h.rotate("k")
+		if err := h.adopt(away, "k@2", ""); !errors.Is(err, fsm.Exists) {
+			t.Errorf("under a number that is taken: %v", err)
+		}
+		h.must(nil, h.adopt(away, "k@2", "k@3"))
+		h.opens("k@3", sealed)
+	})
+}
+
+func TestRotationsAtOnceLabelTheirObjects(t *testing.T) {
+	withHistory(t, func(t *testing.T, h history) {
+		h.create("k", hsm.AES256)
+		b := h.backup()
+		var all sync.WaitGroup
+		for _, m := range h.Members {
+			all.Go(func() {
+				if _, err := m.RotateKey(t.Context(), "k", fsm.RequestID{}); err != nil {
+					t.Error(err)
+				}
+			})
+		}
+		all.Wait()
+		h.restore(b)
+		for _, m := range h.Members {
+			for _, was := range []string{"k@2", "k@3", "k@4"} {
+				h.must(nil, h.adopt(m, was, ""))
+			}
+		}
+	})
+}
+
+func TestAnImportedBackupKeepsNumbers(t *testing.T) {
+	withHistory(t, func(t *testing.T, h history) {
+		ctx := t.Context()
+		empty := h.backup()
+		h.setRule("ruled")
+		for _, name := range []string{"gone", "k", "ruled"} {
+			h.create(name, hsm.AES256)
+		}
+		h.rotate("k")
+		sealed := h.seal("k")
+		h.rotate("k")
+		h.rotate("k")
+		for ref, after := range map[string]time.Duration{"gone": time.Millisecond, "k@1": time.Millisecond, "k@3": time.Hour, "k@4": time.Millisecond} {
+			h.must(nil, h.Leader().DeleteKey(ctx, ref, after))
+		}
+		time.Sleep(2 * time.Minute)
+		full := h.backup()
+		h.restore(empty) // a cluster with the same DKEK, and without the keys
+		h.deleteAside()
+
+		operator := keybackup.Through(h.operator())
+		noRules := func(ctx context.Context, route string, request, response any) error {
+			if route == api.KeyRuleList {
+				return nil
+			}
+			return operator(ctx, route, request, response)
+		}
+		report, err := keybackup.Import(ctx, noRules, full, keybackup.Options{})
+		if said := fmt.Sprint(report.LeftOut); !errors.Is(err, keybackup.ErrNeedsRule) || report.Imported != 2 || len(report.LeftOut) != 4 ||
+			!strings.Contains(said, "gone:") || !strings.Contains(said, "k@4:") || !strings.Contains(said, "ruled:") || !strings.Contains(fmt.Sprint(report.Notes), "k@3:") {
+			t.Fatalf("%+v, %v", report, err)
+		}
+		h.numbers("ruled")
+		h.opens("k@2", sealed)
+		if _, err := h.operator().Encrypt(ctx, "k@3", []byte("a"), nil); err == nil {
+			t.Error("a version that waited for its deletion is enabled")
+		}
+		if report, err := keybackup.Import(ctx, operator, full, keybackup.Options{}); err != nil || report.Imported != 1 || report.Here != 2 {
+			t.Errorf("with a rule: %+v, %v", report, err)
+		}
+		h.rotate("k")
+		h.numbers("k", 2, 3, 5)
+	})
+}

@@ -1,0 +1,262 @@
+// Package keybackup imports the keys of a backup into another cluster that has the same DKEK.
+//
+//	backup, err := fsm.ReadBackup(file)
+//	...
+//	report, err := keybackup.Import(ctx, keybackup.Through(operator), backup, keybackup.Options{})
+//
+// Keys keep their names and the numbers of their versions, so stored ciphertexts still name the right
+// version. They also keep their type, usage, labels, clients and copies. Rules do not come along, since
+// the operators of another cluster signed them. The report names each key and version that is left out.
+package keybackup
+
+import (
+	"bytes"
+	"context"
+	"crypto/sha256"
+	"errors"
+	"fmt"
+	"slices"
+
+	"github.com/keycustodian/keycustodian/dkek"
+	"github.com/keycustodian/keycustodian/fsm"
+	"github.com/keycustodian/keycustodian/hsm/keyfile"
+	"github.com/keycustodian/keycustodian/node/api"
+	"github.com/keycustodian/keycustodian/node/client"
+)
+
+var (
+	// ErrNeedsRule means that keys were left out because they had a rule, and have none in the cluster.
+	// All other keys are imported.
+	ErrNeedsRule = errors.New("keys that needed approvals have no rule in this cluster")
+	// ErrNoKey means that the backup has no key of a name that was asked for, or only its destroyed versions.
+	ErrNoKey = errors.New("the backup has no such key that can be restored")
+	// ErrForged means that a version was imported whose blob has another key than the backup says.
+	ErrForged = errors.New("the key in its blob is not the one that the backup names")
+)
+
+// Call makes a request of the HTTP API with an operator's key. route is a name such as [api.KeyImport].
+type Call func(ctx context.Context, route string, request, response any) error
+
+// Through returns the Call of a client.
+func Through(c *client.Client) Call {
+	return func(ctx context.Context, route string, request, response any) error {
+		_, err := c.Do(ctx, route, request, response)
+		return err
+	}
+}
+
+// Options say what is imported.
+type Options struct {
+	// Names are the keys to import; none is all.
+	Names []string
+	// WithoutRules also imports keys that had a rule and have none in the cluster. They then need no approvals.
+	WithoutRules bool
+}
+
+// Report says what an import has done.
+type Report struct {
+	Imported int    `json:"imported"`           // versions
+	Here     int    `json:"here"`               // versions that the cluster had already
+	Notes    []Item `json:"notes,omitempty"`    // what is imported, but differs from the backup
+	LeftOut  []Item `json:"left_out,omitempty"` // what is not imported
+}
+
+// Item says something about a key, or about one of its versions.
+type Item struct {
+	Key     string `json:"key"`
+	Version uint64 `json:"version,omitempty"` // 0: the whole key
+	Why     string `json:"why"`
+}
+
+func (i Item) String() string {
+	if i.Version == 0 {
+		return i.Key + ": " + i.Why
+	}
+	return fmt.Sprintf("%s@%d: %s", i.Key, i.Version, i.Why)
+}
+
+// Import imports the keys of a backup one after the other. A version that waited for its deletion is
+// imported as disabled. After an error, the report says what was done until then, and the same call
+// imports the rest.
+func Import(ctx context.Context, call Call, b *fsm.Backup, options Options) (Report, error) {
+	im := importer{call: call, view: b.Machine.State(), withoutRules: options.WithoutRules}
+	if err := Check(b, options); err != nil {
+		return im.report, err
+	}
+	var refused error
+	for key := range im.view.Keys("", "") {
+		if len(options.Names) > 0 && !slices.Contains(options.Names, key.Name) {
+			continue
+		}
+		if err := im.key(ctx, key); errors.Is(err, ErrNeedsRule) {
+			refused = err
+		} else if err != nil {
+			return im.report, err
+		}
+	}
+	for rule := range im.view.NewestRules() {
+		if _, exists := im.view.Key(rule.Name); !exists && rule.Demands() && len(options.Names) == 0 {
+			im.leaveOut(rule.Name, 0, "the backup has its rule (%s), but no such key", rule.Rule)
+		}
+	}
+	return im.report, refused
+}
+
+// Check returns the error of an [Import] that needs no cluster to be seen: an [ErrNoKey].
+func Check(b *fsm.Backup, options Options) error {
+	view := b.Machine.State()
+	for _, name := range options.Names {
+		if key, ok := view.Key(name); !ok || len(live(view, key)) == 0 {
+			return fmt.Errorf("%.128s: %w", name, ErrNoKey)
+		}
+	}
+	return nil
+}
+
+// live returns the versions of a key that have a blob, the oldest first.
+func live(view *fsm.View, key *fsm.Key) []*fsm.Version {
+	return slices.DeleteFunc(slices.Collect(view.Versions(key.ID)), func(v *fsm.Version) bool { return !v.State.Live() })
+}
+
+type importer struct {
+	call         Call
+	view         *fsm.View // of the backup
+	withoutRules bool
+	report       Report
+}
+
+func (im *importer) note(name string, n uint64, format string, args ...any) {
+	im.report.Notes = append(im.report.Notes, Item{name, n, fmt.Sprintf(format, args...)})
+}
+
+func (im *importer) leaveOut(name string, n uint64, format string, args ...any) {
+	im.report.LeftOut = append(im.report.LeftOut, Item{name, n, fmt.Sprintf(format, args...)})
+}
+
+// key imports the versions of a key that the cluster lacks.
+func (im *importer) key(ctx context.Context, key *fsm.Key) error {
+	versions := live(im.view, key)
+	if len(versions) == 0 {
+		im.leaveOut(key.Name, 0, "it was destroyed")
+		return nil
+	}
+	var here api.Key
+	if err := im.call(ctx, api.KeyShow, api.KeyQuery{Key: key.Name}, &here); err != nil && !errors.Is(err, &api.Error{Code: api.CodeNotFound}) {
+		return fmt.Errorf("%s of the backup: %w", key.Name, err)
+	}
+	if len(here.Versions) > 0 && !slices.ContainsFunc(versions, func(v *fsm.Version) bool { _, ok := find(here, v); return ok }) {
+		return fmt.Errorf("%s of the backup: %w", key.Name, &api.Error{Code: api.CodeExists, Message: "the cluster has another key of this name"})
+	}
+	if err := im.rule(ctx, key.Name, slices.ContainsFunc(versions, func(v *fsm.Version) bool { _, ok := find(here, v); return !ok })); err != nil {
+		return err
+	}
+	gaps := uint64(len(versions)) != key.Next()-1
+	for v := range im.view.Versions(key.ID) {
+		if !v.State.Live() {
+			im.leaveOut(key.Name, v.N, "it was destroyed")
+		} else if err := im.version(ctx, key, v, gaps, &here); err != nil {
+			return fmt.Errorf("%s@%d of the backup: %w", key.Name, v.N, err)
+		}
+	}
+	return nil
+}
+
+// rule compares a key's rule with that in the cluster. lacking says whether there are versions to import.
+func (im *importer) rule(ctx context.Context, name string, lacking bool) error {
+	had := im.view.Rule(name)
+	if !had.Demands() {
+		return nil
+	}
+	var has api.KeyRules
+	if err := im.call(ctx, api.KeyRuleList, api.KeyRuleQuery{Key: name}, &has); err != nil {
+		return fmt.Errorf("the rule of %s: %w", name, err)
+	}
+	switch {
+	case len(has.Rules) > 0 && has.Rules[0].Approvals < had.Rule.Approvals:
+		im.note(name, 0, "it needed the approval of %s, and needs only %d here", had.Rule, has.Rules[0].Approvals)
+	case len(has.Rules) > 0:
+	case im.withoutRules || !lacking:
+		im.note(name, 0, "it needed the approval of %s, and needs none here", had.Rule)
+	default:
+		im.leaveOut(name, 0, "it needed the approval of %s, and has no rule here", had.Rule)
+		return ErrNeedsRule
+	}
+	return nil
+}
+
+// find returns the version of a key in the cluster that is a version of the backup.
+func find(here api.Key, v *fsm.Version) (api.KeyVersion, bool) {
+	source := dkek.Hash(sha256.Sum256(v.Material.Blob)).String()
+	for _, h := range here.Versions {
+		if h.Imported == source || len(h.Public) > 0 && bytes.Equal(h.Public, v.Material.Public) {
+			return h, true
+		}
+	}
+	return api.KeyVersion{}, false
+}
+
+// version imports a version unless it is here, and updates here. A key without gaps is imported in the
+// way that clusters of every command version know.
+func (im *importer) version(ctx context.Context, key *fsm.Key, v *fsm.Version, gaps bool, here *api.Key) error {
+	if h, ok := find(*here, v); ok {
+		im.report.Here++
+		return asInBackup(v, h)
+	}
+	q, err := request(key, v, len(here.Versions) == 0)
+	if err != nil {
+		return err
+	}
+	if gaps || uint64(here.Newest)+1 != v.N {
+		q.KeepNumber, q.Reserved = true, uint32(key.Next()-1)
+	}
+	var now api.Key
+	if err := im.call(ctx, api.KeyImport, q, &now); err != nil {
+		return err
+	}
+	*here = now
+	im.report.Imported++
+	if v.State == fsm.Pending {
+		im.note(key.Name, v.N, "it waited for its deletion, and is disabled here: enable it, or delete it again")
+	}
+	if v.Weak != "" {
+		im.note(key.Name, v.N, "it was known to be weak: replace it")
+	}
+	h, ok := find(now, v)
+	if !ok {
+		return errors.New("the node does not show what it has imported")
+	}
+	return asInBackup(v, h)
+}
+
+// request returns the import of a version. first says that it makes the key.
+func request(key *fsm.Key, v *fsm.Version, first bool) (q api.KeyImportRequest, err error) {
+	q = api.KeyImportRequest{Name: key.Name, File: v.Material.Blob, Version: uint32(v.N), Type: string(key.Type), Disabled: v.State != fsm.Enabled}
+	if first {
+		q.Copies, q.Legacy, q.Labels = key.Policy.Copies, key.Legacy, map[string]string{}
+		for _, l := range key.Labels {
+			q.Labels[l.Key] = l.Value
+		}
+		for _, verb := range key.Usage.Names() {
+			q.Usage = append(q.Usage, api.Verb(verb))
+		}
+		for _, c := range key.Policy.Clients {
+			q.Clients = append(q.Clients, c.String())
+		}
+	}
+	blob, err := keyfile.Read(q.File)
+	if err == nil && blob.Type == "" && key.Type.Symmetric() { // a card cannot see the type in the blob alone
+		q.File, err = keyfile.Write(keyfile.Key{Blob: blob.Blob, Type: key.Type}, nil)
+	}
+	return q, err
+}
+
+// asInBackup returns an error if a version in the cluster has another key or number than in the backup.
+func asInBackup(v *fsm.Version, here api.KeyVersion) error {
+	if !bytes.Equal(here.Public, v.Material.Public) {
+		return ErrForged
+	}
+	if uint64(here.Number) != v.N {
+		return fmt.Errorf("it is here as version %d", here.Number)
+	}
+	return nil
+}
