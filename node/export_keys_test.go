@@ -36,7 +36,7 @@ func (n *Node) CreateAsForTest(ctx context.Context, caller Caller, spec KeySpec)
 }
 
 func (n *Node) ListAsForTest(caller Caller, filter KeyFilter) (KeyPage, error) {
-	return n.listKeys(caller, filter)
+	return n.listKeys(n.local.Ctx, caller, filter)
 }
 
 // TagForTest returns the tag that an object for this request gets in the current state.

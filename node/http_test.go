@@ -295,7 +295,7 @@ func TestMinorityAnswersWithItsAge(t *testing.T) {
 		if age := b.get(alone, "/v1/members").header.Get(api.HeaderStateAge); age != "0" {
 			t.Errorf("a linearizable answer has age %q", age)
 		}
-		if age := b.get(c.Leader(), "/v1/whoami").header.Get(api.HeaderStateAge); age == "0" {
+		if age := b.get(c.Leader(), "/health/state").header.Get(api.HeaderStateAge); age == "0" {
 			t.Error("an answer without a read barrier has the age of a linearizable one")
 		}
 		c.CrashAll(slices.DeleteFunc(slices.Clone(c.Members), func(m *nodetest.Member) bool { return m == alone })...)

@@ -30,9 +30,14 @@ func (n *Node) ProposeAs(ctx context.Context, who dkek.Fingerprint, body fsm.Bod
 // Self returns the program that this node runs in, as a caller. It may do what a member may.
 func (n *Node) Self() Caller { return Caller(n.local.Self()) }
 
-// CallerOf finds the owner of a fingerprint in the current state.
+// CallerOf finds the owner of a fingerprint in the current state. If that has none, it asks a majority
+// for the newest state. Without a majority the error is an [ErrNoLeader].
 func (n *Node) CallerOf(f dkek.Fingerprint) (Caller, error) {
-	caller, err := local.CallerIn(n.local.View(), f)
+	var caller local.Caller
+	err := n.local.Decide(n.local.Ctx, n.local.View(), func(view *fsm.View) (err error) {
+		caller, err = local.CallerIn(view, f)
+		return err
+	})
 	return Caller(caller), err
 }
 

@@ -131,15 +131,17 @@ func (n *Node) LabelKey(ctx context.Context, name string, labels map[string]stri
 	return n.keys.Label(ctx, n.local.Self(), fsm.RequestID{}, name, labels)
 }
 
-// ListKeys returns a page of keys, including destroyed ones, from the local state.
+// ListKeys returns a page of keys, including destroyed ones. It is as current as the result of
+// [Node.ShowKey]. A page that no majority has confirmed is never empty: the error is then an
+// [ErrNoLeader].
 func (n *Node) ListKeys(ctx context.Context, filter KeyFilter) (KeyPage, error) {
 	if err := n.keys.Ready(); err != nil {
 		return KeyPage{}, err
 	}
-	return n.listKeys(n.Self(), filter)
+	return n.listKeys(ctx, n.Self(), filter)
 }
 
-func (n *Node) listKeys(caller Caller, filter KeyFilter) (KeyPage, error) {
+func (n *Node) listKeys(ctx context.Context, caller Caller, filter KeyFilter) (KeyPage, error) {
 	if filter.Limit == 0 {
 		filter.Limit = 100
 	}
@@ -149,7 +151,7 @@ func (n *Node) listKeys(caller Caller, filter KeyFilter) (KeyPage, error) {
 	if caller.Kind == CallerSocket {
 		return KeyPage{}, n.local.Authorise(n.local.View(), local.Caller(caller), fsm.List, "")
 	}
-	view := n.local.View()
+	view, unconfirmed := n.local.Look(ctx)
 	page := KeyPage{Age: n.local.Age(view)}
 	label, value, wantValue := strings.Cut(filter.Label, "=")
 	for key := range view.Keys(filter.Prefix, filter.After) {
@@ -164,6 +166,9 @@ func (n *Node) listKeys(caller Caller, filter KeyFilter) (KeyPage, error) {
 			break
 		}
 		page.Keys = append(page.Keys, n.keyInfo(view, key))
+	}
+	if len(page.Keys) == 0 && unconfirmed != nil {
+		return KeyPage{}, local.Unconfirmed(local.NotFound("there are no such keys"), unconfirmed)
 	}
 	return page, nil
 }
@@ -243,7 +248,7 @@ const maxKeyPage = 1000
 // ShowKey returns a key by NAME or NAME@VERSION, in the form of the HTTP API. If a
 // majority answers within a second, the result includes everything that any node
 // acknowledged before the call; otherwise it is what this node knows. If there is no such
-// key, the error is an [ErrNotFound].
+// key, the error is an [ErrNotFound], or without a majority an [ErrNoLeader].
 func (n *Node) ShowKey(ctx context.Context, ref string) (api.Key, error) {
 	if err := n.keys.Ready(); err != nil {
 		return api.Key{}, err
@@ -252,7 +257,8 @@ func (n *Node) ShowKey(ctx context.Context, ref string) (api.Key, error) {
 }
 
 // ShowKeys yields the keys whose names begin with prefix, sorted by name, all from the
-// same moment. They are as current as those of [Node.ShowKey].
+// same moment. They are as current as those of [Node.ShowKey]. If there are none and no majority
+// confirms that, the error is an [ErrNoLeader].
 func (n *Node) ShowKeys(ctx context.Context, prefix string) (iter.Seq[api.Key], error) {
 	if err := n.keys.Ready(); err != nil {
 		return nil, err

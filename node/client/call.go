@@ -99,6 +99,10 @@ func WithRequestID(ctx context.Context, id [16]byte) context.Context {
 // the next address too, unless response is a func(io.Reader) error. If none comes within five
 // seconds, the client gives up the node.
 //
+// If keys, clients, rules, tokens or ceremonies are looked up at a node without a majority, the
+// other addresses are asked too, for up to two seconds. Its answer counts only if none of them
+// has a majority.
+//
 // A request that needs approvals waits for them if its [Approval] says so.
 //
 // The error is an *[api.Error], an *[UnreachableError], or that of ctx. Where a change may
@@ -128,11 +132,19 @@ func (c *Client) ask(ctx context.Context, call *call, response any) (Answer, err
 	asking, cancel := context.WithCancel(ctx)
 	defer cancel()
 	var refused error
+	var old *outcome     // the first answer to a look-up that no majority has confirmed
 	var troubled outcome // the first answer that reports trouble of one node
 	r := c.newRound(call, response)
 	tries := make([]error, len(r.addresses))
 	for o, ok := r.next(asking); ok; o, ok = r.next(asking) {
 		address, err := r.addresses[o.of], o.err
+		if err == nil && r.read == nil && call.looksUp() && o.answer.StateAge != 0 && (old != nil || c.seeksMajority()) {
+			if old == nil {
+				old = &o
+				defer time.AfterFunc(2*c.silence, cancel).Stop()
+			}
+			continue
+		}
 		if err == nil && r.read == nil {
 			err = call.parse(o.body, response)
 		}
@@ -159,6 +171,7 @@ func (c *Client) ask(ctx context.Context, call *call, response any) (Answer, err
 			continue
 		}
 		switch {
+		case old != nil: // a node of an earlier build may refuse by a state that is older still
 		case said.Code == api.CodeLimited: // a node that was asked earlier may have counted the use, and still do it
 			c.answered(address)
 			r.askNoMore()
@@ -175,6 +188,10 @@ func (c *Client) ask(ctx context.Context, call *call, response any) (Answer, err
 			c.answered(address)
 			return o.answer, said
 		}
+	}
+	if old != nil {
+		c.foundNoMajority(r.addresses[old.of])
+		return old.answer, call.parse(old.body, response)
 	}
 	if troubled.err != nil {
 		return troubled.answer, troubled.err
@@ -237,6 +254,15 @@ func (c *call) makes() bool { return c.route.Name == api.KeyCreate || c.route.Na
 // would answer sooner than one that asks a majority, and know less.
 func (c *call) uses() bool {
 	return c.route.Verb != "" && c.route.Verb != api.VerbList && !c.route.Changes
+}
+
+// looksUp reports whether the call asks what there is. A node without a majority may know only a part.
+func (c *call) looksUp() bool {
+	switch c.route.Name {
+	case api.ClientList, api.TokenList, api.CeremonyList, api.KeyRuleList:
+		return true
+	}
+	return c.route.Verb == api.VerbList
 }
 
 func newCall(ctx context.Context, route api.Route, request any) (*call, error) {

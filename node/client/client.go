@@ -109,13 +109,14 @@ type Client struct {
 	spread   spread
 	approval Approval
 
-	mu        sync.Mutex
-	known     api.Cluster // without members; says how old the pins are
-	addresses []string
-	pins      map[Fingerprint]bool
-	current   int                      // the address that answered last
-	usual     map[string]time.Duration // time that recent answers took on average, by route
-	slowest   map[string]time.Duration // longest time that recent answers took, by call.work; only slow ones
+	mu         sync.Mutex
+	known      api.Cluster // without members; says how old the pins are
+	addresses  []string
+	pins       map[Fingerprint]bool
+	noMajority time.Time                // when a look-up last found no node with a majority
+	current    int                      // the address that answered last
+	usual      map[string]time.Duration // time that recent answers took on average, by route
+	slowest    map[string]time.Duration // longest time that recent answers took, by call.work; only slow ones
 }
 
 // New makes a client. It connects at the first request.

@@ -143,3 +143,19 @@ func (c *Client) took(call *call, took time.Duration) {
 		delete(c.slowest, call.work)
 	}
 }
+
+// seeksMajority reports whether a look-up goes on after an answer from an old state. It does not if
+// that was in vain a moment ago: while the cluster has no majority, most look-ups take no longer.
+func (c *Client) seeksMajority() bool {
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	return len(c.addresses) > 1 && time.Since(c.noMajority) > 2*c.patience
+}
+
+// foundNoMajority records that the answer of this address was the best there was.
+func (c *Client) foundNoMajority(address string) {
+	c.answered(address)
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	c.noMajority = time.Now()
+}

@@ -220,6 +220,10 @@ func (p *Pins) Start() {
 	})
 }
 
+// CatchUp pins the operator sets of a state now, and not a moment after it was applied. Err says if
+// one is not believed.
+func (p *Pins) CatchUp(view *fsm.View) { _ = p.follow(view) }
+
 // follow verifies every later link from the set that is pinned.
 func (p *Pins) follow(view *fsm.View) (err error) {
 	p.mu.Lock()

@@ -13,13 +13,16 @@ import (
 )
 
 // Get is Node.Ceremony.
-func (c *Ceremonies) Get(_ context.Context, id fsm.CeremonyID) (*Info, error) {
-	view := c.node.View()
-	row, ok := view.Ceremony(id)
-	if !ok {
-		return nil, local.NoCeremony(id)
-	}
-	return c.info(view, row)
+func (c *Ceremonies) Get(ctx context.Context, id fsm.CeremonyID) (info *Info, err error) {
+	err = c.node.Decide(ctx, c.node.View(), func(view *fsm.View) (err error) {
+		row, ok := view.Ceremony(id)
+		if !ok {
+			return local.NoCeremony(id)
+		}
+		info, err = c.info(view, row)
+		return err
+	})
+	return info, err
 }
 
 // All is Node.Ceremonies.

@@ -2,7 +2,6 @@ package httpapi
 
 import (
 	"context"
-	"fmt"
 	"net/http"
 
 	"github.com/keycustodian/keycustodian/dkek"
@@ -50,7 +49,7 @@ func whoOnSocket(*http.Request, *fsm.View) Caller {
 
 // admit refuses callers whose role may not use this route. While the node is sealed it admits
 // only requests for health, status and the API's description, and the entry of the seal secret.
-func (a *request) admit(ctx context.Context, who func(*http.Request, *fsm.View) Caller) error {
+func (a *request) admit(ctx context.Context) error {
 	if a.node.Sealed() != nil {
 		switch a.route.Name {
 		case api.HealthAlive, api.HealthReady, api.HealthState, api.OpenAPI, api.ClusterStatus, api.SecretSeal:
@@ -58,11 +57,25 @@ func (a *request) admit(ctx context.Context, who func(*http.Request, *fsm.View) 
 			return a.node.Sealed()
 		}
 	}
-	if a.caller.Role == api.Anyone && !a.route.May(api.Anyone) && a.caller.Fingerprint != (dkek.Fingerprint{}) {
-		if err := a.lookAgain(ctx, who); err != nil {
-			return err
-		}
+	refusal := a.mayAsk()
+	switch {
+	case refusal == nil || a.caller.Fingerprint == dkek.Fingerprint{}: // no state says anything about callers without a key
+		return refusal
+	case a.node.Joined.Load() == nil:
+		return a.node.Outside()
+	case a.readsAsPinned():
+		return nil
+	case !a.node.HasQuorum():
+		return local.Unconfirmed(refusal, replog.ErrNoLeader)
 	}
+	return a.node.Decide(ctx, a.view, func(view *fsm.View) error {
+		a.view, a.caller = view, a.who(a.http, view)
+		return a.mayAsk()
+	})
+}
+
+// mayAsk refuses a caller whose role may not use this route.
+func (a *request) mayAsk() error {
 	switch {
 	case a.route.May(a.caller.Role):
 		return nil
@@ -76,47 +89,23 @@ func (a *request) admit(ctx context.Context, who func(*http.Request, *fsm.View) 
 		Hint: "an operator lets it in: nodectl client add, also again after client remove"}
 }
 
-// lookAgain looks for an unknown caller in the newest state: this node may have been started a
-// moment ago, and not have caught up yet. It asks for one caller at a time, so that strangers
-// cannot make the node send many questions to its leader at once. The others wait for their
-// turn. A caller that the state knows by then goes on without a question.
-func (a *request) lookAgain(ctx context.Context, who func(*http.Request, *fsm.View) Caller) error {
-	if a.node.Joined.Load() == nil {
-		return a.node.Outside()
+// readsAsPinned gives an operator whom this node has pinned the answers that a diagnosis needs, while
+// the node has no state, as after a start without a quorum. Without them the operator could not find
+// out what is wrong. There are no further rights, as the pins may be old.
+func (a *request) readsAsPinned() bool {
+	switch a.route.Name {
+	case api.ClusterStatus, api.DeviceInfo, api.OperatorList, api.Metrics:
+	default:
+		return false
 	}
-	unknown := fmt.Errorf("%w: this node has yet to catch up, and does not know the key %s", replog.ErrNoLeader, a.caller.Fingerprint)
-	waiting, cancel := context.WithTimeout(ctx, a.node.Stretch(2*local.ReadPatience))
-	defer cancel()
-	if a.server.unknown.Take(waiting) != nil {
-		return unknown
-	}
-	defer a.server.unknown.Give()
-	if known := who(a.http, a.node.View()); known.Role != api.Anyone {
-		a.view, a.caller = a.node.View(), known
-		return nil
-	}
-	if err := a.look(ctx); err != nil {
-		return err
-	}
-	if a.caller = who(a.http, a.view); a.caller.Role == api.Anyone && !a.fresh {
-		return a.readAsPinned(unknown)
-	}
-	return nil
-}
-
-// readAsPinned gives an operator whom this node has pinned an auditor's rights while the node
-// has no state, as after a start without a quorum. Without them the operator could not find out
-// what is wrong. There are no further rights, as the pins may be old.
-func (a *request) readAsPinned(unknown error) error {
-	if _, known := a.view.Cluster(); known || !a.route.May(api.Auditor) {
-		return unknown
+	if _, known := a.view.Cluster(); known {
+		return false
 	}
 	operator, ok := a.server.pins.Set().Find(a.caller.Fingerprint)
-	if !ok {
-		return unknown
+	if ok {
+		a.caller.Role, a.caller.Name = api.Auditor, operator.Name
 	}
-	a.caller.Role, a.caller.Name = api.Auditor, operator.Name
-	return nil
+	return ok
 }
 
 func mayHint(route api.Route) string {

@@ -69,7 +69,7 @@ func listCeremonies(ctx context.Context, a *request, q *api.CeremonyListQuery) (
 		wire.Open = []byte{}
 		list.Ceremonies = append(list.Ceremonies, wire)
 	}
-	return list, nil
+	return list, a.listed(len(rows), "such ceremonies")
 }
 
 // openCeremonies are those that have not ended, for status.

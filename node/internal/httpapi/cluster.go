@@ -59,7 +59,7 @@ func showCluster(ctx context.Context, a *request) (api.Cluster, error) {
 // With a quorum it uses the newest state, so that it does not advise what another node did a
 // moment ago.
 func showStatus(ctx context.Context, a *request) (api.Status, error) {
-	if a.look(ctx) != nil {
+	if a.lookAtAny(ctx) != nil {
 		a.view = a.node.View()
 	}
 	return a.server.Status(ctx, a.view, a.fresh), nil
@@ -203,7 +203,7 @@ func listTokens(ctx context.Context, a *request) (api.Tokens, error) {
 	for t := range a.view.Tokens() {
 		tokens = append(tokens, tokenToWire(t))
 	}
-	return api.Tokens{Tokens: tokens}, nil
+	return api.Tokens{Tokens: tokens}, a.listed(len(tokens), "join tokens")
 }
 
 func tokenToWire(t *fsm.Token) api.Token {

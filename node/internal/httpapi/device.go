@@ -121,7 +121,7 @@ func deviceInfo(ctx context.Context, a *request, q *api.DeviceQuery) (api.Device
 	if a.node.Cluster() == (dkek.ClusterID{}) && q.Node == "" {
 		return a.server.deviceDetails(ctx, struct{}{})
 	}
-	if err := a.look(ctx); err != nil {
+	if err := a.lookAtAny(ctx); err != nil {
 		return api.DeviceDetails{}, err
 	}
 	id := a.node.ID

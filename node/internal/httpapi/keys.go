@@ -96,7 +96,7 @@ func listKeys(ctx context.Context, a *request, q *api.KeyListQuery) (api.Keys, e
 			page.Keys = append(page.Keys, a.keyToWire(key))
 		}
 	}
-	return page, nil
+	return page, a.listed(len(page.Keys), "such keys")
 }
 
 // labelled tells whether a key has a label NAME, or NAME=VALUE.

@@ -20,7 +20,7 @@ func (a *request) terms(t api.CeremonyTerms) (ceremony.Options, error) {
 		return ceremony.Options{}, local.Malformed("expires_seconds: want 60 to %d", int64(fsm.MaxCeremonyTime/time.Second))
 	}
 	if a.node.Joined.Load() == nil {
-		return ceremony.Options{}, local.ErrNoCluster
+		return ceremony.Options{}, a.node.Outside()
 	}
 	return ceremony.Options{
 		ID: fsm.CeremonyID(a.id), Reason: t.Reason, Purpose: fsm.AskedForBy(a.caller.Name),

@@ -13,9 +13,9 @@ import (
 
 func peopleEndpoints() map[string]endpoint {
 	return map[string]endpoint{
-		api.OperatorList:  look(func(_ context.Context, a *request) (api.OperatorSet, error) { return a.pinned(), nil }),
+		api.OperatorList:  look(listOperators),
 		api.OperatorChain: ask(governChain),
-		api.PolicyShow:    look(func(_ context.Context, a *request) (api.Policy, error) { return a.policy() }),
+		api.PolicyShow:    look(showPolicy),
 		api.ClientList:    look(listClients),
 		api.ClientAdd:     ask(addClient),
 		api.ClientRemove:  ask(removeClient),
@@ -23,6 +23,20 @@ func peopleEndpoints() map[string]endpoint {
 		api.ClientUnlimit: ask(unlimitClient),
 		api.AuditList:     ask(listAudit),
 	}
+}
+
+func listOperators(ctx context.Context, a *request) (api.OperatorSet, error) {
+	if a.lookAtAny(ctx) == nil {
+		a.server.pins.CatchUp(a.view)
+	}
+	return a.pinned(), nil
+}
+
+func showPolicy(ctx context.Context, a *request) (api.Policy, error) {
+	if err := a.look(ctx); err != nil {
+		return api.Policy{}, err
+	}
+	return a.policy()
 }
 
 // pinned is the operator set that this node believes, whatever the log says.
@@ -71,7 +85,7 @@ func listClients(ctx context.Context, a *request) (api.Clients, error) {
 		clients = append(clients, a.clientToWire(c, at))
 	}
 	slices.SortFunc(clients, func(x, y api.Client) int { return strings.Compare(x.Name, y.Name) })
-	return api.Clients{Clients: clients}, nil
+	return api.Clients{Clients: clients}, a.listed(len(clients), "clients")
 }
 
 func (a *request) clientToWire(c *fsm.Client, at *times) api.Client {

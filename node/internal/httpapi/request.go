@@ -20,17 +20,19 @@ import (
 
 // request is one request, and what is known of it so far.
 type request struct {
-	server  *Server
-	node    *local.Node
-	route   api.Route
-	http    *http.Request
-	writer  http.ResponseWriter
-	caller  Caller
-	id      fsm.RequestID // of a change
-	view    *fsm.View     // the local state when the request came
-	fresh   bool          // view is linearizable
-	age     time.Duration // of the state at another node that carried it out
-	counted bool          // its context has a limit.Request
+	server      *Server
+	node        *local.Node
+	route       api.Route
+	http        *http.Request
+	writer      http.ResponseWriter
+	who         func(*http.Request, *fsm.View) Caller // nil for the program that embeds the node
+	caller      Caller
+	id          fsm.RequestID // of a change
+	view        *fsm.View     // the local state when the request came
+	fresh       bool          // view is linearizable
+	unconfirmed error         // why look could not get the newest state
+	age         time.Duration // of the state at another node that carried it out
+	counted     bool          // its context has a limit.Request
 }
 
 // endpoint serves one route. Request and Response are zero values of its types, for the test
@@ -161,21 +163,48 @@ func (a *request) requestID() error {
 }
 
 // look brings the view up to date if a majority answers soon. Otherwise the answer comes from
-// what this node has, and says how old that is.
+// what this node has, and says how old that is. A node that has no state yet refuses.
 func (a *request) look(ctx context.Context) error {
+	if err := a.lookAtAny(ctx); err != nil {
+		return err
+	}
+	if _, known := a.view.Cluster(); !known {
+		return a.node.Behind()
+	}
+	return nil
+}
+
+// lookAtAny is look for the answers that a node can give without a state.
+func (a *request) lookAtAny(ctx context.Context) error {
 	if a.node.Joined.Load() == nil {
 		return a.node.Outside()
 	}
-	a.view = a.node.View()
-	if !a.node.HasQuorum() {
-		return nil
-	}
-	ctx, cancel := context.WithTimeout(ctx, a.node.Stretch(local.ReadPatience))
-	defer cancel()
-	if view, err := a.node.Consistent(ctx); err == nil {
-		a.view, a.fresh = view, true
+	a.view, a.unconfirmed = a.node.Look(ctx)
+	a.fresh = a.unconfirmed == nil
+	if a.caller.client != nil {
+		if now := a.who(a.http, a.view); now.Role == a.caller.Role { // it may have been added again, with other prefixes
+			a.caller = now
+		}
 	}
 	return nil
+}
+
+// confirmed returns an error of an endpoint, unless it is a refusal that follows a look without a
+// majority: then the caller is told to try again.
+func (a *request) confirmed(err error) error {
+	if a.unconfirmed != nil && !a.fresh && local.IsRefusal(err) {
+		return local.Unconfirmed(err, a.unconfirmed)
+	}
+	return err
+}
+
+// listed refuses to send an empty list that no majority has confirmed: it would say that there is no
+// such thing.
+func (a *request) listed(count int, what string) error {
+	if count > 0 || a.fresh {
+		return nil
+	}
+	return local.NotFound("there are no %s", what)
 }
 
 // change proposes in the caller's name, under the caller's request ID, and
@@ -187,6 +216,8 @@ func (a *request) change(ctx context.Context, body fsm.Body) (fsm.Result, error)
 	a.view = a.node.View()
 	if err == nil {
 		a.fresh = true // it contains the change, and everything before it
+	} else if local.IsAnswer(err) {
+		a.unconfirmed = nil // the leader has refused it
 	}
 	return result, err
 }

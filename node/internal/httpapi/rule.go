@@ -80,14 +80,14 @@ func listRules(ctx context.Context, a *request, q *api.KeyRuleQuery) (api.KeyRul
 				list.Rules = append(list.Rules, *wire)
 			}
 		}
-		return list, nil
+		return list, a.listed(len(list.Rules), "rules")
 	}
 	rule := a.view.Rule(q.Key)
 	if wire := ruleToWire(a.view, rule); wire != nil {
 		wire.Pinned, wire.NotPinned = a.server.keys.Rules().PinnedAt(ctx, a.view, rule)
 		list.Rules = append(list.Rules, *wire)
 	}
-	return list, nil
+	return list, a.listed(len(list.Rules), "rules for this key")
 }
 
 func openRule(ctx context.Context, a *request, q *api.KeyRuleRequest) (api.Ceremony, error) {

@@ -24,7 +24,6 @@ import (
 	"github.com/keycustodian/keycustodian/node/internal/local"
 	"github.com/keycustodian/keycustodian/node/internal/members"
 	"github.com/keycustodian/keycustodian/node/internal/orders"
-	"github.com/keycustodian/keycustodian/node/internal/wait"
 )
 
 // Maximums of the API server.
@@ -63,8 +62,6 @@ type Server struct {
 	routes  map[string]endpoint
 	Metrics *metrics
 	counts  keyCounter
-	// unknown is held while an unknown caller is looked up in the newest state.
-	unknown wait.Lock
 	closing chan struct{} // closed when the node stops, so that no request waits any longer
 	socket  *http.Server  // nil: none
 	port    *http.Server  // nil: sealed
@@ -90,7 +87,7 @@ type Settings struct {
 }
 
 func New(n *local.Node, all Whole, settings Settings) *Server {
-	f := &Server{node: n, whole: all, settings: settings, routes: map[string]endpoint{}, unknown: wait.NewLock(), closing: make(chan struct{})}
+	f := &Server{node: n, whole: all, settings: settings, routes: map[string]endpoint{}, closing: make(chan struct{})}
 	f.Metrics = newMetrics(f)
 	n.Describe, n.Refused = f.word, f.refusedHere
 	serve := Endpoints()
@@ -158,15 +155,16 @@ func (f *Server) Answer(w http.ResponseWriter, r *http.Request, who func(*http.R
 		f.fail(w, err)
 		return
 	}
-	a := &request{server: f, node: f.node, route: e.route, http: r, writer: w, view: f.node.View()}
+	a := &request{server: f, node: f.node, route: e.route, http: r, writer: w, who: who, view: f.node.View()}
 	a.caller = who(r, a.view)
 	var reply any
-	if err = a.admit(ctx, who); err != nil {
+	if err = a.admit(ctx); err != nil {
 		a.noteRefusal(ctx, err)
 	} else if err = a.requestID(); err == nil {
 		var asking context.Context
 		if asking, err = a.asking(ctx); err == nil {
 			reply, err = e.serve(asking, w, a)
+			err = a.confirmed(err)
 		}
 	}
 	code := ""

@@ -17,7 +17,7 @@ func (f *Server) ShowKey(ctx context.Context, ref string) (api.Key, error) {
 	}
 	key, _, err := keys.FindVersion(a.view, ref)
 	if err != nil {
-		return api.Key{}, operr.Wrap(err, "show key")
+		return api.Key{}, operr.Wrap(a.confirmed(err), "show key")
 	}
 	return a.keyToWire(key), nil
 }
@@ -27,6 +27,14 @@ func (f *Server) ShowKey(ctx context.Context, ref string) (api.Key, error) {
 func (f *Server) ShowKeys(ctx context.Context, prefix string) (iter.Seq[api.Key], error) {
 	a := &request{server: f, node: f.node}
 	if err := a.look(ctx); err != nil {
+		return nil, err
+	}
+	count := 0
+	for range a.view.Keys(prefix, "") {
+		count++
+		break
+	}
+	if err := a.confirmed(a.listed(count, "such keys")); err != nil {
 		return nil, err
 	}
 	return func(yield func(api.Key) bool) {

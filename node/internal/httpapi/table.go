@@ -34,6 +34,9 @@ func healthEndpoints() map[string]endpoint {
 			a.server.Metrics.serve.ServeHTTP(w, a.http)
 			return nil
 		}),
-		api.WhoAmI: look(func(_ context.Context, a *request) (api.Identity, error) { return whoAmI(a), nil }),
+		api.WhoAmI: look(func(ctx context.Context, a *request) (api.Identity, error) {
+			_ = a.lookAtAny(ctx) // the socket is answered outside a cluster too
+			return whoAmI(a), nil
+		}),
 	}
 }

@@ -83,12 +83,17 @@ func (r *Keys) takeApproval(ctx context.Context, caller local.Caller, a *allowed
 	if err != nil {
 		return err
 	}
-	if view != a.view { // the key may have been disabled, or the caller removed, while this call waited
-		now, _, err := r.allow(ctx, caller, use, a.version.N)
-		if err != nil {
-			return err
-		}
-		*a = *now
+	// While this call waited, the key may have been disabled, the caller removed or its hours over, the
+	// rule removed, or the state may have become too old.
+	now, _, err := r.allow(ctx, caller, use, a.version.N, r.admit)
+	if err != nil {
+		return err
+	}
+	if *a = *now; a.rule == nil {
+		return nil
+	}
+	if row == nil {
+		return r.takeApproval(ctx, caller, a, use) // the rule was removed, and set again
 	}
 	o, err := r.rules.Approved(view, a.rule, row)
 	if err != nil {
@@ -126,46 +131,72 @@ func (r *Keys) recordUse(ctx context.Context, caller local.Caller, id fsm.Ceremo
 
 // awaitApproval returns the ceremony that permits what is asked for, according to the state. If
 // there is none, it opens one. It waits for the approvals as long as the context's Asking says.
+// It returns no ceremony if the rule was removed. Only the newest state refuses.
 func (r *Keys) awaitApproval(ctx context.Context, asked *fsm.KeyUse) (*fsm.View, *fsm.Ceremony, error) {
 	asking, _ := ctx.Value(askingKey{}).(Asking)
-	began, opened := time.Now(), false
+	began, opened, confirmed := time.Now(), false, false
 	for {
 		changed := r.node.Joined.Load().State.Changed()
 		view := r.node.View()
 		now := max(view.Time(), r.node.Now().UnixMilli())
 		row, o := findCeremony(view, asked, asking.Reason, now)
+		patience := asking.Wait - time.Since(began)
+		var refusal error
 		switch {
+		case r.isRemoved(view, asked.Name):
+			return view, nil, nil
 		case row == nil && opened:
-			return nil, nil, &fsm.Error{Code: fsm.Expired, Message: fmt.Sprintf("the request to %s with key %s has ended without its approvals", asked.Action, asked.Name)}
+			refusal = &fsm.Error{Code: fsm.Expired, Message: fmt.Sprintf("the request to %s with key %s has ended without its approvals", asked.Action, asked.Name)}
 		case row == nil:
 			if err := r.openUse(ctx, asking, asked); err != nil {
 				return nil, nil, err
 			}
-			opened = true
+			opened, confirmed = true, true
 			continue
 		case row.Outcome == fsm.OutcomeDenied:
-			return nil, nil, &api.Error{Code: api.CodeNotAllowed, Message: fmt.Sprintf("ceremony %v was denied %s", row.ID, row.Detail),
+			refusal = &api.Error{Code: api.CodeNotAllowed, Message: fmt.Sprintf("ceremony %v was denied %s", row.ID, row.Detail),
 				Hint: "to ask again before it has expired, give another reason"}
 		case row.Approved != 0:
 			return view, row, nil
+		case patience <= 0:
+			refusal = unapproved(view, row, o, time.Duration(row.Expires-now)*time.Millisecond)
 		}
-		opened = true
+		if refusal != nil {
+			if confirmed {
+				return nil, nil, refusal
+			}
+			if _, err := r.node.Newest(ctx); err != nil {
+				return nil, nil, local.Unconfirmed(refusal, err)
+			}
+			confirmed = true
+			continue
+		}
+		opened, confirmed = true, false
 		left := time.Duration(row.Expires-now) * time.Millisecond
-		patience := asking.Wait - time.Since(began)
-		if patience <= 0 {
-			return nil, nil, unapproved(view, row, o, left)
-		}
 		timer := time.NewTimer(min(patience, left+time.Millisecond))
 		select {
 		case <-changed:
 		case <-timer.C:
 		case <-ctx.Done():
-			return nil, nil, ctx.Err()
+			return nil, nil, fmt.Errorf("node: ceremony %v still waits for approvals: %w", row.ID, ctx.Err())
 		case <-r.node.Ctx.Done():
 			return nil, nil, r.Ready()
 		}
 		timer.Stop()
 	}
+}
+
+// isRemoved reports whether a state has removed the rule of a key, and this node believes it.
+func (r *Keys) isRemoved(view *fsm.View, name string) bool {
+	if view.Rule(name).Demands() {
+		return false
+	}
+	key, version, err := FindVersion(view, name)
+	if err != nil {
+		return false
+	}
+	rule, err := r.rules.Of(view, key, version)
+	return err == nil && !rule.Demands()
 }
 
 // findCeremony returns the ceremony that decides about what is asked for: one that has recorded this
@@ -216,7 +247,7 @@ func OpenFor(view *fsm.View, asked *fsm.KeyUse) (fsm.CeremonyID, bool) {
 	return fsm.CeremonyID{}, false
 }
 
-// errDecided ends the opening of a ceremony, because the newest state has one for the same.
+// errDecided ends the opening of a ceremony, because the newest state has one for the same, or needs none.
 var errDecided = errors.New("there is a ceremony already")
 
 // openUse opens the ceremony for what is asked for, unless another node has just done so.
@@ -224,7 +255,7 @@ func (r *Keys) openUse(ctx context.Context, asking Asking, asked *fsm.KeyUse) er
 	ctx, cancel := local.WithProposeTime(ctx)
 	defer cancel()
 	err := r.Open(ctx, asking, func(_ context.Context, view *fsm.View, o *fsm.Open) error {
-		if row, _ := findCeremony(view, asked, asking.Reason, max(view.Time(), r.node.Now().UnixMilli())); row != nil {
+		if row, _ := findCeremony(view, asked, asking.Reason, max(view.Time(), r.node.Now().UnixMilli())); row != nil || r.isRemoved(view, asked.Name) {
 			return errDecided
 		}
 		if o.Use, o.Rule = asked, view.Rule(asked.Name).Ref(); o.Rule == nil {

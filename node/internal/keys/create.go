@@ -127,7 +127,7 @@ func (r *Keys) plan(ctx context.Context, caller local.Caller, spec Spec) (*makin
 	if !tried {
 		err = check(r.node.Known(ctx))
 	}
-	if tried || given && err != nil {
+	if tried || given && err != nil || local.IsRefusal(err) {
 		err = check(r.node.Consistent(ctx))
 	}
 	return m, err

@@ -151,10 +151,7 @@ func (r *Keys) answerKeyUse(ctx context.Context, from *fsm.Member, caller local.
 		Key: q.Key, Verb: fsm.Verbs(q.Verb), Input: q.Input, Additional: q.Additional,
 		Hash: crypto.Hash(min(q.Hash, 1<<16)), Scheme: hsm.Scheme(q.Scheme),
 	}
-	allowed, used, err := r.allow(ctx, caller, &use, q.Version)
-	if err == nil && allowed != nil {
-		err = r.Limits.CheckHours(allowed.view, caller, use.Key) // the node that got the request has counted it
-	}
+	allowed, used, err := r.allow(ctx, caller, &use, q.Version, r.checkHours) // the node that got the request has counted it
 	if err == nil && allowed != nil && caller.Fingerprint != from.Fingerprint && namesClients(allowed.key) {
 		err = fmt.Errorf("%w: key %s names its clients: they must ask this node themselves", local.ErrForbidden, allowed.key.Name)
 	}

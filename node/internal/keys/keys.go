@@ -220,7 +220,7 @@ func (r *Keys) Ready() error {
 		return err
 	}
 	if r.node.Joined.Load() == nil {
-		return local.ErrNoCluster
+		return r.node.Outside()
 	}
 	return nil
 }
@@ -230,17 +230,14 @@ func VersionRef(name string, version uint32) string { return fmt.Sprintf("%s@%d"
 
 // Find returns a key and one of its versions by NAME or NAME@VERSION. If this node's state lacks
 // it, Find asks for the newest state.
-func (r *Keys) Find(ctx context.Context, ref string) (*fsm.Key, *fsm.Version, error) {
+func (r *Keys) Find(ctx context.Context, ref string) (key *fsm.Key, version *fsm.Version, err error) {
 	if err := r.Ready(); err != nil {
 		return nil, nil, err
 	}
-	key, version, err := FindVersion(r.node.View(), ref)
-	if errors.Is(err, fsm.NotFound) {
-		var view *fsm.View
-		if view, err = r.newest(ctx, err); err == nil {
-			key, version, err = FindVersion(view, ref)
-		}
-	}
+	err = r.node.Decide(ctx, r.node.View(), func(view *fsm.View) (err error) {
+		key, version, err = FindVersion(view, ref)
+		return err
+	})
 	if err != nil {
 		return nil, nil, operr.Wrap(err, "key")
 	}

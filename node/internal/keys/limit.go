@@ -14,10 +14,15 @@ func (r *Keys) admit(ctx context.Context, caller local.Caller, a *allowed, use *
 		return nil
 	}
 	if a.rule != nil {
-		return r.Limits.CheckHours(a.view, caller, a.key.Name)
+		return r.checkHours(ctx, caller, a, use)
 	}
 	return r.Limits.Admit(ctx, a.view, caller, limit.Use{
 		Key: a.key, Version: a.version.N, Verb: use.Verb, Input: use.Input, Additional: use.Additional,
 		Parameters: [2]string{use.Hash.String(), string(use.Scheme)},
 	})
+}
+
+// checkHours is admit for a use that is not counted here.
+func (r *Keys) checkHours(_ context.Context, caller local.Caller, a *allowed, _ *Use) error {
+	return r.Limits.CheckHours(a.view, caller, a.key.Name)
 }

@@ -65,10 +65,7 @@ func (r *Keys) change(ctx context.Context, caller local.Caller, request fsm.Requ
 // DestroyExcept declares a version destroyed although some devices have not confirmed it, at an
 // operator's request.
 func (r *Keys) DestroyExcept(ctx context.Context, caller local.Caller, request fsm.RequestID, ref string, nodes []dkek.NodeID, reason string) error {
-	if err := r.Ready(); err != nil {
-		return err
-	}
-	key, version, err := FindVersion(r.node.View(), ref)
+	key, version, err := r.Find(ctx, ref)
 	if err != nil {
 		return err
 	}

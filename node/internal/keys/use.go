@@ -15,7 +15,6 @@ import (
 	"github.com/keycustodian/keycustodian/node/internal/balance"
 	"github.com/keycustodian/keycustodian/node/internal/device"
 	"github.com/keycustodian/keycustodian/node/internal/local"
-	"github.com/keycustodian/keycustodian/node/internal/replog"
 	"github.com/keycustodian/keycustodian/node/internal/wait"
 )
 
@@ -81,6 +80,9 @@ func (r *Keys) use(ctx context.Context, caller local.Caller, use Use, number uin
 		return Used{}, err
 	}
 	used, err := r.useSomewhere(ctx, caller, use, number, route)
+	if number == 0 && (errors.Is(err, hsm.ErrDecryption) || err == nil && use.Verb == fsm.Verify && !used.Valid) && r.wasRotated(ctx, use.Key, used.Version) {
+		used, err = r.useSomewhere(ctx, caller, use, number, route)
+	}
 	if r.endedHere(used) {
 		if used.Version != 0 {
 			number = used.Version
@@ -90,6 +92,20 @@ func (r *Keys) use(ctx context.Context, caller local.Caller, use Use, number uin
 	return r.Recorded(ctx, caller, nil, use.Key, number, use.Verb, used, err)
 }
 
+// wasRotated reports whether the newest state has a later version of a key. A ciphertext or a
+// signature that does not fit may be of that one.
+func (r *Keys) wasRotated(ctx context.Context, name string, version uint64) bool {
+	if !r.node.HasQuorum() {
+		return false
+	}
+	view, err := r.node.Newest(ctx)
+	if err != nil {
+		return false
+	}
+	key, ok := view.Key(name)
+	return ok && version != 0 && key.Newest > version
+}
+
 // endedHere reports whether this node, or no node, did or refused a use. If another node
 // answered, the use is in that node's log.
 func (r *Keys) endedHere(used Used) bool {
@@ -97,10 +113,7 @@ func (r *Keys) endedHere(used Used) bool {
 }
 
 func (r *Keys) useSomewhere(ctx context.Context, caller local.Caller, use Use, number uint64, route *Route) (Used, error) {
-	allowed, used, err := r.allow(ctx, caller, &use, number)
-	if err == nil && allowed != nil {
-		err = r.admit(ctx, caller, allowed, &use)
-	}
+	allowed, used, err := r.allow(ctx, caller, &use, number, r.admit)
 	if err != nil || allowed == nil {
 		return used, err
 	}
@@ -137,22 +150,30 @@ type allowed struct {
 	route   *Route          // may be nil
 }
 
-// allow looks up the key, and checks its state and the caller's rights. If the use needs no
-// device, allow does it at once and returns nil for allowed.
-func (r *Keys) allow(ctx context.Context, caller local.Caller, use *Use, number uint64) (*allowed, Used, error) {
-	var used Used
-	view, age, err := r.freshFor(ctx, caller)
+// allow looks up the key, and checks its state and the caller's rights. limits then checks the caller's
+// limits. If the use needs no device, allow does it at once and returns nil for allowed. Only the newest
+// state refuses a use.
+func (r *Keys) allow(ctx context.Context, caller local.Caller, use *Use, number uint64, limits func(context.Context, local.Caller, *allowed, *Use) error) (a *allowed, used Used, err error) {
+	known, age, err := r.freshFor(ctx, caller)
 	if err != nil {
 		return nil, used, err
 	}
-	key, version, err := r.lookUp(view, caller, use, number)
-	if errors.Is(err, fsm.NotFound) {
-		if view, err = r.newest(ctx, err); err != nil {
-			return nil, used, err
+	err = r.node.Decide(ctx, known, func(view *fsm.View) (err error) {
+		if view != known {
+			age = 0
 		}
-		age = 0
-		key, version, err = r.lookUp(view, caller, use, number)
-	}
+		if a, used, err = r.allowBy(view, age, caller, use, number); err != nil || a == nil {
+			return err
+		}
+		return limits(ctx, caller, a, use)
+	})
+	return a, used, err
+}
+
+// allowBy is allow by one state, without the limits.
+func (r *Keys) allowBy(view *fsm.View, age time.Duration, caller local.Caller, use *Use, number uint64) (*allowed, Used, error) {
+	var used Used
+	key, version, err := r.lookUp(view, caller, use, number)
 	if err != nil {
 		return nil, used, err
 	}
@@ -213,19 +234,6 @@ func (r *Keys) lookUp(view *fsm.View, caller local.Caller, use *Use, number uint
 	}
 	version, err := versionOf(view, key, number)
 	return key, version, err
-}
-
-// newest returns a state that has everything acknowledged so far. It is for a key that this
-// node's state lacks: another node may have acknowledged it a moment ago. Without a quorum it is
-// not known whether there is such a key.
-func (r *Keys) newest(ctx context.Context, missing error) (*fsm.View, error) {
-	ctx, cancel := context.WithTimeout(ctx, r.node.Stretch(local.ReadPatience))
-	defer cancel()
-	view, err := r.node.Consistent(ctx)
-	if err != nil {
-		return nil, fmt.Errorf("node: %v as far as this node knows, and it cannot ask the others: %w: %w", missing, replog.ErrNoLeader, err)
-	}
-	return view, nil
 }
 
 // useHere does a use in this node's device. A token gets as many uses as it does at a time.
@@ -352,7 +360,7 @@ func (r *Keys) randomSomewhere(ctx context.Context, caller local.Caller, count i
 	if err != nil {
 		return used, err
 	}
-	if err := r.node.Authorise(view, caller, fsm.Random, ""); err != nil {
+	if err := r.node.Decide(ctx, view, func(view *fsm.View) error { return r.node.Authorise(view, caller, fsm.Random, "") }); err != nil {
 		return used, err
 	}
 	used.Node = r.node.ID

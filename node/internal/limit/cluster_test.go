@@ -163,9 +163,9 @@ func TestOneCountForTheCluster(t *testing.T) {
 		l.ok(l.signAt(l.c, "other", 20))
 		l.ok(l.sign(l.operator, "db/a", 20))
 		retry := l.wantCode(l.signAt(l.c, "db/a", 1), api.CodeLimited, "client app may use db/* 10 times in 30s, and has reached this limit: try again in 31s")
-		time.Sleep(retry - time.Millisecond)
+		time.Sleep(retry - 50*time.Millisecond) // a refusal takes a moment
 		l.wantSigned(0, 1, l.Members...)
-		time.Sleep(time.Millisecond)
+		time.Sleep(50 * time.Millisecond)
 
 		l.wantCode(l.signAt(l.b, "db/a", 11), api.CodeTooLarge, "11 inputs")
 		l.ok(l.signAt(l.b, "db/a", 4))

@@ -22,6 +22,7 @@ import (
 	"github.com/keycustodian/keycustodian/node/internal/fault"
 	"github.com/keycustodian/keycustodian/node/internal/replog"
 	"github.com/keycustodian/keycustodian/node/internal/state"
+	"github.com/keycustodian/keycustodian/node/internal/wait"
 	"github.com/keycustodian/keycustodian/transport"
 )
 
@@ -57,12 +58,13 @@ type Node struct {
 	ReadsTo atomic.Uint64
 
 	// Set when the node enters its cluster.
-	Joined     atomic.Pointer[Membership]
-	Belongs    atomic.Pointer[dkek.ClusterID] // the cluster that the node enters when it starts; nil if there is none
-	Contact    contact
-	unanswered atomic.Pointer[time.Time] // see FreshForProgram; nil: never
-	Neighbours neighbours
-	Reports    reports
+	Joined       atomic.Pointer[Membership]
+	Belongs      atomic.Pointer[dkek.ClusterID] // the cluster that the node enters when it starts; nil if there is none
+	Contact      contact
+	unanswered   atomic.Pointer[time.Time] // see FreshForProgram; nil: never
+	refusalReads refusalReads
+	Neighbours   neighbours
+	Reports      reports
 	// Describe returns what this node says about itself.
 	Describe func() Report
 	// Refused returns the key versions that this node's device refuses.
@@ -83,6 +85,7 @@ type Membership struct {
 func New(name, advertise, apiAddress string, logger *slog.Logger, clock func() time.Time) *Node {
 	n := &Node{Name: name, Advertise: advertise, APIAddress: apiAddress, Logger: logger, Clock: clock, Stopped: make(chan struct{})}
 	n.ReadsTo.Store(fsm.CommandVersion)
+	n.refusalReads.turn = wait.NewLock()
 	n.Ctx, n.Cancel = context.WithCancel(context.Background())
 	return n
 }

@@ -104,7 +104,7 @@ func (n *Node) View() *fsm.View {
 func (n *Node) Consistent(ctx context.Context) (*fsm.View, error) {
 	m := n.Joined.Load()
 	if m == nil {
-		return nil, ErrNoCluster
+		return nil, n.Outside()
 	}
 	asked := n.Contact.ask()
 	if _, err := m.Log.ReadBarrier(ctx); err != nil {

@@ -1,8 +1,6 @@
 package local
 
 import (
-	"time"
-
 	"github.com/keycustodian/keycustodian/fsm"
 	"github.com/keycustodian/keycustodian/node/internal/hostlog"
 )
@@ -77,7 +75,3 @@ func (b beingCreated) Error() string {
 }
 
 func (beingCreated) Is(target error) bool { return target == ErrNoDKEK }
-
-// ReadPatience is how long a request waits for a consistent read. After that it is answered
-// from the local state, with the state's age.
-const ReadPatience = time.Second

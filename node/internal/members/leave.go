@@ -13,7 +13,7 @@ import (
 // Leave is Node.Leave.
 func (ms *Members) Leave(ctx context.Context, reason string) error {
 	if ms.node.Joined.Load() == nil {
-		return local.ErrNoCluster
+		return ms.node.Outside()
 	}
 	_, err := ms.Propose(ctx, ms.node.Command(ms.node.Self(), local.NewRequest(), &fsm.MemberRemove{Node: ms.node.ID, Reason: reason}))
 	return err

@@ -31,7 +31,7 @@ func (ms *Members) RotateNodeKey(ctx context.Context) (dkek.Fingerprint, error) 
 		return dkek.Fingerprint{}, err
 	}
 	if ms.node.Joined.Load() == nil {
-		return dkek.Fingerprint{}, local.ErrNoCluster
+		return dkek.Fingerprint{}, ms.node.Outside()
 	}
 	if err := ms.node.AuditTrouble(); err != nil {
 		return dkek.Fingerprint{}, replog.NotAppended(err)

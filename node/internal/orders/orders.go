@@ -61,11 +61,16 @@ type Orders struct {
 // order on, not even the leader: the operators are the pinned ones.
 func (d *Orders) Do(ctx context.Context, q Request) (api.Ack, error) {
 	n := d.Node
+	view, unconfirmed := n.Look(ctx) // the operator may have been added a moment ago
+	d.Pins.CatchUp(view)
 	s, err := fsm.VerifyDevice(d.Pins.Set(), q.Statement, q.By)
-	if err != nil {
-		return api.Ack{}, err
+	if err == nil {
+		err = d.meansThis(ctx, s)
 	}
-	if err := d.meansThis(ctx, s); err != nil {
+	if unconfirmed != nil && local.IsRefusal(err) {
+		err = local.Unconfirmed(err, unconfirmed)
+	}
+	if err != nil {
 		return api.Ack{}, err
 	}
 	if err := d.use(s); err != nil {
