@@ -77,6 +77,7 @@ func TestWaitsBeginAgainAfterAPutBack(t *testing.T) {
 				t.Fatal(err)
 			}
 		})
+		l.Follower().Crash()
 		plan, err := l.Leader().PlanNewIncarnation(t.Context(), "")
 		if err == nil {
 			err = l.Leader().BeginIncarnation(t.Context(), plan, signedBy(t, plan, l.Operators...))
@@ -129,5 +130,35 @@ func TestAPinnedRuleHoldsForDeletionsAfterARestore(t *testing.T) {
 		if err := <-ended; !errors.Is(err, context.Canceled) {
 			t.Errorf("the caller did not go on waiting: %v", err)
 		}
+	})
+}
+
+// The member that is asked was away when the rule was set.
+func TestAMemberWithoutThePinAsksTheOthers(t *testing.T) {
+	t.Parallel()
+	ownRaft(t)
+	synctest.Test(t, func(t *testing.T) {
+		r := ruled{nodetest.StartWith(t, 3, nodetest.Options{Operators: 4}), t}
+		r.create("root", hsm.ECDSAP256)
+		file := backedUp(t, r.Cluster)
+		away := r.Follower()
+		away.Crash()
+		r.setRule("root")
+		time.Sleep(5 * time.Second)
+		away.Config.Memory.LoseLog()
+		for _, m := range r.Members {
+			if m != away {
+				m.Crash()
+				m.Config.Memory.LoseLog()
+			}
+		}
+		restoreAll(t, r.Cluster, r.Members, file, node.RestoreOptions{AcceptLoss: true})
+		r.Eventually("the deletion waits for approvals", func() bool {
+			err := away.DeleteKey(t.Context(), "root", time.Millisecond)
+			if err == nil {
+				t.Fatal("the key is deleted without approvals")
+			}
+			return errors.Is(err, &api.Error{Code: api.CodeUnapproved})
+		})
 	})
 }
