@@ -123,3 +123,27 @@ func TestApproversLetALogStartAgain(t *testing.T) {
 		})
 	}
 }
+
+// The policy lets no node use keys without a quorum, and the quorum needs the key.
+func TestALogThatNeedsAKeyStartsWithoutStaleFor(t *testing.T) {
+	t.Parallel()
+	synctest.Test(t, func(t *testing.T) {
+		g, c := startSealedCluster(t)
+		n, operator := g.leader().node, c.Operators[0]
+		proposal := fsm.Proposal{Operators: []fsm.Operator{operator.Public()}, Approvals: 1, Policy: fsm.Policy{StaleFor: -1}}
+		opened, err := n.OpenGovern(t.Context(), proposal, node.CeremonyOptions{})
+		if err == nil {
+			err = operator.Approve(t.Context(), n, opened.ID)
+		}
+		if err != nil {
+			t.Fatal(err)
+		}
+		time.Sleep(2 * time.Minute) // until the state is kept
+		g.write("under the policy")
+		g.kill(g.members...)
+		for _, p := range g.members {
+			g.start(p, true)
+		}
+		g.write("again")
+	})
+}
