@@ -188,6 +188,9 @@ func TestSyslogOverTCP(t *testing.T) {
 	mustSend(t, s, "1", "2")
 	must(listener.Accept()).Close()
 	<-s.Destination.(*syslog).link.ended
+	if send(t, s, "3") == nil {
+		t.Error("the early end is no failure")
+	}
 	messages := daemon(t, listener)
 	mustSend(t, s, "3")
 	for _, line := range []string{"1", "2", "3"} {

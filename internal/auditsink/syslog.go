@@ -11,6 +11,7 @@ import (
 	"net/url"
 	"os"
 	"path/filepath"
+	"slices"
 	"syscall"
 	"time"
 )
@@ -18,12 +19,18 @@ import (
 const (
 	application  = "keycustodian-audit"
 	severityInfo = 6
-	// refusalTime is how long a server has to refuse the client's certificate. In TLS 1.3 it does so
-	// after the client's handshake has ended.
+	// refusalTime is how long a server has to refuse a new connection. Its kernel acknowledges data
+	// before that, and in TLS 1.3 it refuses a certificate after the client's handshake has ended.
 	refusalTime = 250 * time.Millisecond
+	// shortLife is the age below which a connection that the other host ends is a failure.
+	shortLife = 10 * time.Second
+	// maxKept is how many bytes of lines are kept for the next connection, apart from the last batch.
+	maxKept = 512 << 10
 	// askKernelEvery is how often the kernel is asked whether the other host has everything.
 	askKernelEvery = time.Millisecond
 )
+
+var errClosed = errors.New("the syslog daemon closed the connection")
 
 var facilities = map[string]int{
 	"user": 1, "daemon": 3, "auth": 4, "authpriv": 10,
@@ -38,8 +45,15 @@ type syslog struct {
 	priority         int
 	host             string
 
-	link *link    // nil: not connected
-	last [][]byte // the last batch on a stream: the daemon may have ended before it read it
+	link *link // nil: not connected
+	// kept are the last lines on a stream: the daemon may end before it has read them. The first
+	// resent of them were on an earlier connection too, and the last lastBatch are the last batch.
+	kept              [][]byte
+	resent, lastBatch int
+	keptBytes         int
+	// trial is how long a connection must be open before it gets lines: longer than the last one
+	// lasted, if that was short.
+	trial time.Duration
 }
 
 // link is one connection to the daemon.
@@ -49,6 +63,9 @@ type link struct {
 	stream bool          // otherwise each write is one datagram
 	ended  chan struct{} // closed when the daemon has closed a stream
 	why    error         // set before that
+	lasted time.Duration // set before that
+	made   time.Time
+	used   bool // it has taken a batch
 }
 
 func newSyslog(u *url.URL, given options, host string) (name string, _ *syslog, err error) {
@@ -86,21 +103,108 @@ func newSyslog(u *url.URL, given options, host string) (name string, _ *syslog, 
 }
 
 func (s *syslog) Send(ctx context.Context, lines [][]byte) error {
-	if s.link != nil {
+	if l := s.link; l != nil && l.used {
 		err := s.write(ctx, lines)
-		if err == nil || ctx.Err() != nil {
+		if err == nil {
+			s.keep(lines)
+			return nil
+		}
+		if ctx.Err() != nil {
+			return err
+		}
+		if s.endedEarly(l) {
+			return s.earlyEnd(err)
+		}
+		s.keepUnread(l) // the daemon was restarted since the last batch, or has closed an idle connection
+	}
+	if s.link == nil {
+		if err := s.connect(ctx); err != nil {
 			return err
 		}
 	}
-	if err := s.connect(ctx); err != nil { // also if the daemon was restarted since the last batch
+	l := s.link
+	err := s.begin(ctx, lines)
+	switch {
+	case err == nil:
+		l.used, s.trial, s.resent = true, 0, len(s.kept)
+		s.keep(lines)
+	case ctx.Err() == nil:
+		s.Close()
+		if s.endedEarly(l) {
+			return s.earlyEnd(err)
+		}
+	}
+	return err
+}
+
+// remote reports whether the daemon is at the other end of a TCP connection.
+func (s *syslog) remote() bool { return s.network == "tcp" || s.network == "tls" }
+
+// begin sends the first batch of a connection, after the lines that are kept. A connection whose
+// trial outlasts the context stays open for the next call.
+func (s *syslog) begin(ctx context.Context, lines [][]byte) error {
+	l := s.link
+	if left := s.trial - time.Since(l.made); left > 0 {
+		if err := l.pause(ctx, left); err != nil {
+			return err
+		}
+	}
+	if err := s.write(ctx, slices.Concat(s.kept, lines)); err != nil || !s.remote() {
 		return err
 	}
-	if last := s.last; len(last) > 0 {
-		if err := s.write(ctx, last); err != nil {
-			return err
-		}
+	return l.pause(ctx, refusalTime)
+}
+
+// endedEarly reports whether a connection, which is closed, was ended soon after it was made. The
+// next one then has to last longer. A proxy whose daemon is down ends each after the same time.
+func (s *syslog) endedEarly(l *link) bool {
+	if !s.remote() {
+		return false
 	}
-	return s.write(ctx, lines)
+	<-l.ended
+	if l.lasted >= shortLife {
+		return false
+	}
+	s.trial = min(max(s.trial, l.lasted*3/2+refusalTime), shortLife)
+	return true
+}
+
+func (s *syslog) earlyEnd(cause error) error {
+	return fmt.Errorf("it ends connections soon after they are made, so it may not read them: %w", cause)
+}
+
+// keep adds a batch to the kept lines of a stream.
+func (s *syslog) keep(lines [][]byte) {
+	if !s.link.stream {
+		return
+	}
+	s.kept, s.lastBatch = append(s.kept, lines...), len(lines)
+	for _, line := range lines {
+		s.keptBytes += len(line)
+	}
+	for s.keptBytes > maxKept && len(s.kept) > s.lastBatch {
+		s.forget(1)
+	}
+}
+
+// keepUnread forgets the lines that a connection which has lasted long has most likely delivered. A
+// host resets a connection that is closed with unread data, so an orderly end leaves few in doubt.
+func (s *syslog) keepUnread(l *link) {
+	if !l.stream {
+		return
+	}
+	if <-l.ended; errors.Is(l.why, errClosed) {
+		s.forget(len(s.kept) - s.lastBatch)
+	} else {
+		s.forget(s.resent)
+	}
+}
+
+func (s *syslog) forget(count int) {
+	for _, line := range s.kept[:count] {
+		s.keptBytes -= len(line)
+	}
+	s.kept, s.resent = s.kept[count:], max(0, s.resent-count)
 }
 
 func (s *syslog) connect(ctx context.Context) error {
@@ -134,14 +238,12 @@ func (s *syslog) connect(ctx context.Context) error {
 		}
 		l.Conn = secured
 	}
+	l.made = time.Now()
 	if s.link = l; l.stream {
 		go l.watch()
 	}
-	if s.network == "tls" {
-		if err := l.pause(ctx, refusalTime); err != nil {
-			s.Close()
-			return err
-		}
+	if s.network == "tls" { // a write could hide the reason of a refusal
+		s.trial = max(s.trial, refusalTime)
 	}
 	return nil
 }
@@ -149,7 +251,7 @@ func (s *syslog) connect(ctx context.Context) error {
 // watch notices the end of a stream. A write would succeed once more after it.
 func (l *link) watch() {
 	_, err := io.Copy(io.Discard, l.Conn)
-	l.why = cmp.Or(err, errors.New("the syslog daemon closed the connection"))
+	l.why, l.lasted = cmp.Or(err, errClosed), time.Since(l.made)
 	close(l.ended)
 }
 
@@ -207,7 +309,6 @@ func (s *syslog) write(ctx context.Context, lines [][]byte) (err error) {
 			return err
 		}
 	}
-	s.last = lines
 	return nil
 }
 

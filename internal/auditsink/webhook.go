@@ -27,6 +27,7 @@ type webhook struct {
 	trust     trust
 	token     secret.Source // nil: none
 	transport *http.Transport
+	maxBody   int // half of the last body that was refused as too large; 0: none was
 }
 
 func newWebhook(u *url.URL, given options) (*webhook, error) {
@@ -92,8 +93,29 @@ func (w *webhook) authorization(ctx context.Context) (string, error) {
 	return "Bearer " + token, nil
 }
 
+// errTooLarge is the status 413.
+var errTooLarge = errors.New("it answers 413 Request Entity Too Large")
+
+// Send posts the lines in as many requests as the receiver's limit takes.
 func (w *webhook) Send(ctx context.Context, lines [][]byte) error {
-	body := joined(nil, lines)
+	for len(lines) > 0 {
+		count, size := 1, len(lines[0])+1
+		for ; count < len(lines) && (w.maxBody == 0 || size+len(lines[count]) < w.maxBody); count++ {
+			size += len(lines[count]) + 1
+		}
+		switch err := w.post(ctx, joined(nil, lines[:count])); {
+		case err == nil:
+			lines = lines[count:]
+		case errors.Is(err, errTooLarge) && count > 1:
+			w.maxBody = size / 2
+		default:
+			return err
+		}
+	}
+	return nil
+}
+
+func (w *webhook) post(ctx context.Context, body []byte) error {
 	request, err := http.NewRequestWithContext(ctx, http.MethodPost, w.url, bytes.NewReader(body))
 	if err != nil {
 		return errors.New("its URL cannot be used")
@@ -115,6 +137,9 @@ func (w *webhook) Send(ctx context.Context, lines [][]byte) error {
 	}
 	defer answer.Body.Close()
 	io.Copy(io.Discard, io.LimitReader(answer.Body, maxAnswer)) // the status decides
+	if answer.StatusCode == http.StatusRequestEntityTooLarge {
+		return errTooLarge
+	}
 	switch code := answer.StatusCode; code / 100 {
 	case 2:
 		return nil

@@ -81,4 +81,7 @@ type Ack struct {
 	// Index is the position in the log at which the change was applied; 0 where it was not
 	// written to the log.
 	Index uint64 `json:"index"`
+	// AuditPending is set in the answer to a change that was made although a required audit sink
+	// fails. The sink gets the record when it works again.
+	AuditPending bool `json:"audit_pending,omitempty"`
 }

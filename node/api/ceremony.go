@@ -60,6 +60,9 @@ type Ceremony struct {
 	Successor string `json:"successor,omitempty"`
 	// Revision grows with every change. Pass it as After to wait for the next change.
 	Revision uint64 `json:"revision"`
+	// AuditPending is set in the answer to a change that was made although a required audit sink
+	// fails. The sink gets the record when it works again.
+	AuditPending bool `json:"audit_pending,omitempty"`
 }
 
 // CeremonyWait says why a node cannot do its part of a ceremony. It tries again by itself.

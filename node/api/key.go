@@ -27,6 +27,9 @@ type Key struct {
 	Newest uint32 `json:"newest"`
 	// Versions, oldest first.
 	Versions []KeyVersion `json:"versions"`
+	// AuditPending is set in the answer to a change that was made although a required audit sink
+	// fails. The sink gets the record when it works again.
+	AuditPending bool `json:"audit_pending,omitempty"`
 }
 
 // Version states, in the order in which a version goes through them.

@@ -56,9 +56,10 @@ type Sinks struct {
 	delivered wait.Signal  // a sink has taken a batch, or has failed
 	failing   atomic.Int32 // required sinks whose last batch failed
 
-	mu    sync.Mutex // for the following, and for the progress of the outlets
-	uses  uses
-	dirty bool // the progress differs from its file
+	mu       sync.Mutex // for the following, and for the progress of the outlets
+	uses     uses
+	refusals refusals
+	dirty    bool // the progress differs from its file
 }
 
 // NewSinks returns nil if there are none. It opens nothing.
@@ -68,7 +69,7 @@ func NewSinks(n *local.Node, sinks []*auditsink.Sink) *Sinks {
 	}
 	s := &Sinks{node: n}
 	for _, sink := range sinks {
-		s.outlets = append(s.outlets, &outlet{Sink: sink, wake: make(chan struct{}, 1), gapFound: make(chan struct{}, 1), turn: wait.NewLock()})
+		s.outlets = append(s.outlets, &outlet{Sink: sink, most: maxBatch, wake: make(chan struct{}, 1), gapFound: make(chan struct{}, 1), turn: wait.NewLock()})
 	}
 	return s
 }

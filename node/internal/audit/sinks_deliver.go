@@ -3,6 +3,7 @@ package audit
 import (
 	"context"
 	"fmt"
+	"math"
 	"slices"
 	"time"
 
@@ -14,7 +15,7 @@ import (
 )
 
 const (
-	// maxBatch is how many records of each kind one batch has.
+	// maxBatch is how many records of each kind one batch has at most.
 	maxBatch = 500
 	// A batch that failed is sent again after firstRetry, and then after twice the time, up to lastRetry.
 	firstRetry, lastRetry = 100 * time.Millisecond, 2 * time.Second
@@ -34,7 +35,8 @@ type outlet struct {
 	progress
 	usesSent   uint64 // the position in the backlog up to which it has the lines
 	lost       uint64
-	trouble    error // why the last batch failed
+	most       uint64 // records of each kind in the next batch, see resize
+	trouble    error  // why the last batch failed
 	gapTrouble error
 }
 
@@ -81,8 +83,8 @@ func (s *Sinks) deliver(ctx context.Context, o *outlet) {
 func (s *Sinks) nextBatch(o *outlet) batch {
 	state := s.source.state()
 	s.mu.Lock()
-	from := o.usesSent - s.uses.dropped
-	b := batch{usesFrom: o.usesSent, lines: slices.Clone(s.uses.backlog[from:min(from+maxBatch, uint64(len(s.uses.backlog)))])}
+	from, most := o.usesSent-s.uses.dropped, o.most
+	b := batch{usesFrom: o.usesSent, lines: slices.Clone(s.uses.backlog[from:min(from+most, uint64(len(s.uses.backlog)))])}
 	b.usesTo = b.usesFrom + uint64(len(b.lines))
 	current, altered := o.align(state)
 	sent := o.Sent
@@ -96,7 +98,7 @@ func (s *Sinks) nextBatch(o *outlet) batch {
 		return b
 	}
 	for r := range state.Audit(sent + 1) {
-		if r.Seq > sent+maxBatch {
+		if r.Seq > sent+most {
 			break
 		}
 		record := auditlog.OfChange(s.source.cluster, r)
@@ -105,14 +107,47 @@ func (s *Sinks) nextBatch(o *outlet) batch {
 	return b
 }
 
+// resize halves the batches after a failure, which may be due to their size. They grow again as far
+// as the time of a full one lets expect that the sink takes them within sendTime.
+func (o *outlet) resize(lines int, took time.Duration, err error) {
+	const aim = sendTime * 4 / 5
+	switch count := uint64(lines); {
+	case err != nil && count > 1:
+		o.most = max(1, min(o.most, count)/2)
+	case err == nil && count >= o.most && took < aim:
+		fits := uint64(math.Ceil(float64(o.most) * float64(aim) / float64(max(took, aim/2))))
+		o.most = min(fits, maxBatch)
+	}
+}
+
+// sendAll sends lines in as many batches as the sink needs.
+func (s *Sinks) sendAll(ctx context.Context, o *outlet, lines [][]byte) error {
+	for len(lines) > 0 {
+		s.mu.Lock()
+		count := min(int(o.most), len(lines))
+		s.mu.Unlock()
+		if err := s.send(ctx, o, lines[:count]); err != nil {
+			return err
+		}
+		lines = lines[count:]
+	}
+	return nil
+}
+
 // send gives lines to the destination. If that takes too long, the sink fails even while the call goes
 // on: a write to a file cannot be interrupted.
-func (s *Sinks) send(ctx context.Context, o *outlet, lines [][]byte) error {
+func (s *Sinks) send(ctx context.Context, o *outlet, lines [][]byte) (err error) {
 	ctx, cancel := context.WithTimeoutCause(ctx, sendTime, errSlow)
 	defer cancel()
 	if err := o.turn.Take(ctx); err != nil {
 		return err
 	}
+	began := time.Now()
+	defer func() {
+		s.mu.Lock()
+		defer s.mu.Unlock()
+		o.resize(len(lines), time.Since(began), err)
+	}()
 	done := make(chan error, 1)
 	go func() {
 		defer o.turn.Give()

@@ -151,7 +151,7 @@ func (s *Sinks) fillEnd(ctx context.Context, o *outlet, g gap) error {
 			record := auditlog.OfChange(s.source.cluster, r)
 			lines[i] = record.Line()
 		}
-		if err := s.send(ctx, o, lines); err != nil {
+		if err := s.sendAll(ctx, o, lines); err != nil {
 			return err
 		}
 		rest.Last, rest.Hash, lost = records[0].Seq-1, records[0].Previous, 0

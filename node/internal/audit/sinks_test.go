@@ -66,11 +66,12 @@ type store struct {
 	batches int
 	down    bool
 	takes   time.Duration // for a batch, whatever its context says
+	perLine time.Duration // in addition
 }
 
 func (s *store) Send(_ context.Context, lines [][]byte) error {
 	s.mu.Lock()
-	takes := s.takes
+	takes := s.takes + time.Duration(len(lines))*s.perLine
 	s.mu.Unlock()
 	time.Sleep(takes)
 	s.mu.Lock()

@@ -44,6 +44,10 @@ func (s *Sinks) RecordUse(ctx context.Context, use local.AuditedUse) error {
 		r.Actor = use.Caller.Fingerprint.String()
 	}
 	s.mu.Lock()
+	if !s.uses.ended && isRefusal(use.Outcome) && s.countRefusal(r) {
+		s.mu.Unlock()
+		return nil
+	}
 	made := !s.uses.ended && s.makeRoom()
 	if made {
 		s.add(r)
@@ -111,6 +115,10 @@ func (s *Sinks) beginRun(former progressFile) {
 
 // endRun ends the chain, and returns the position after it.
 func (s *Sinks) endRun() uint64 {
+	if s.refusals.timer != nil {
+		s.refusals.timer.Stop()
+		s.recordCounts()
+	}
 	s.add(auditlog.Record{Action: auditlog.ActionStop, Target: s.node.Name})
 	s.uses.ended = true
 	return s.uses.end()

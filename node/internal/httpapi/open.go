@@ -196,7 +196,7 @@ func openGovern(ctx context.Context, a *request, q *api.GovernRequest) (api.Cere
 	for _, o := range q.Add {
 		proposal.Operators = append(proposal.Operators, fsm.Operator{Name: o.Name, Public: o.Public})
 	}
-	return a.opened(a.server.ceremonies.OpenGovern(ctx, proposal, options))
+	return a.opened(a.server.ceremonies.OpenGovern(local.WithLateRecord(ctx, &a.auditPending), proposal, options))
 }
 
 // signCeremony hands in an operator's signature. Any caller that the route admits may do so:

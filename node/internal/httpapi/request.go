@@ -33,6 +33,8 @@ type request struct {
 	unconfirmed error         // why look could not get the newest state
 	age         time.Duration // of the state at another node that carried it out
 	counted     bool          // its context has a limit.Request
+
+	auditPending bool // its change is in force, and a required sink lacks the record
 }
 
 // endpoint serves one route. Request and Response are zero values of its types, for the test
@@ -210,7 +212,7 @@ func (a *request) listed(count int, what string) error {
 // change proposes in the caller's name, under the caller's request ID, and
 // brings the view up to date.
 func (a *request) change(ctx context.Context, body fsm.Body) (fsm.Result, error) {
-	result, err := a.server.Members.Propose(ctx, fsm.Command{
+	result, err := a.server.Members.Propose(local.WithLateRecord(ctx, &a.auditPending), fsm.Command{
 		Header: fsm.Header{Request: a.id, Actor: fsm.Actor{Who: a.caller.Fingerprint, Node: a.node.ID}}, Body: body,
 	})
 	a.view = a.node.View()
@@ -226,6 +228,9 @@ func (a *request) change(ctx context.Context, body fsm.Body) (fsm.Result, error)
 func (f *Server) write(w http.ResponseWriter, a *request, reply any) {
 	if reply == nil {
 		return
+	}
+	if a.auditPending {
+		reply = withAuditPending(reply)
 	}
 	body := takeBuffer(0)
 	defer giveBuffer(body)

@@ -121,6 +121,9 @@ func openUses(ctx context.Context, a *request, q *api.KeyUsesRequest) (api.Cerem
 	var asked fsm.Open
 	if _, repeated := a.view.Ceremony(options.ID); !repeated && terms(ctx, a.view, &asked) == nil {
 		if id, ok := keys.OpenFor(a.view, asked.Use); ok {
+			if err := a.node.AwaitAudit(ctx); err != nil {
+				return api.Ceremony{}, err
+			}
 			return a.ceremonyNow(id)
 		}
 	}

@@ -64,3 +64,19 @@ func (c sinkMetrics) Collect(out chan<- prometheus.Metric) {
 		}
 	}
 }
+
+// withAuditPending marks the answer to a revocation whose record a required sink lacks.
+func withAuditPending(reply any) any {
+	switch r := reply.(type) {
+	case api.Ack:
+		r.AuditPending = true
+		return r
+	case api.Key:
+		r.AuditPending = true
+		return r
+	case api.Ceremony:
+		r.AuditPending = true
+		return r
+	}
+	return reply
+}

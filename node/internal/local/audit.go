@@ -18,7 +18,8 @@ var ErrAuditSink = errors.New("node: a required audit sink does not take records
 type AuditSinks interface {
 	// Trouble returns an error while a required sink fails.
 	Trouble() error
-	// RecordUse makes the record of a use, and returns when each required sink has it.
+	// RecordUse makes the record of a use, and returns when each required sink has it. A refusal that
+	// repeats an earlier one is only counted.
 	RecordUse(ctx context.Context, use AuditedUse) error
 	// AwaitChanges returns when each required sink has the records of all changes in this node's state.
 	AwaitChanges(ctx context.Context) error
@@ -68,8 +69,13 @@ func isUpkeep(body fsm.Body) bool {
 }
 
 // proposeAudited refuses a command while a required sink fails, and succeeds only when each of them
-// has its record.
+// has its record. [WithLateRecord] makes an exception.
 func (n *Node) proposeAudited(ctx context.Context, command fsm.Command) (fsm.Result, error) {
+	if late, ok := ctx.Value(lateRecordKey{}).(*bool); ok && isRevocation(n.View(), command) {
+		result, err := n.propose(ctx, command)
+		*late = err == nil && n.AwaitAudit(ctx) != nil
+		return result, err
+	}
 	if err := n.Audit.Trouble(); err != nil {
 		return fsm.Result{}, replog.NotAppended(err)
 	}

@@ -130,6 +130,7 @@ func (s *Session) Call(ctx context.Context, name string, request, response any) 
 	answer, err := s.Do(ctx, name, request, response)
 	done()
 	s.SayAge(answer, err)
+	s.sayAuditPending(response)
 	return err
 }
 
@@ -138,7 +139,24 @@ func (s *Session) Call(ctx context.Context, name string, request, response any) 
 func (s *Session) Wait(ctx context.Context, name string, request, response any) error {
 	answer, err := s.Do(ctx, name, request, response)
 	s.SayAge(answer, err)
+	s.sayAuditPending(response)
 	return err
+}
+
+// sayAuditPending says on stderr if a required sink lacks the record of a change.
+func (s *Session) sayAuditPending(response any) {
+	pending := false
+	switch r := response.(type) {
+	case *api.Ack:
+		pending = r != nil && r.AuditPending
+	case *api.Key:
+		pending = r != nil && r.AuditPending
+	case *api.Ceremony:
+		pending = r != nil && r.AuditPending
+	}
+	if pending {
+		s.App.Say("note: this is done, but a required audit sink fails: it gets the record when it works again")
+	}
 }
 
 // SayAge says on stderr if an answer may be old.
