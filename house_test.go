@@ -60,7 +60,7 @@ var allowed = map[string]string{
 	"node/internal/hostlog":            "dkek fsm github.com/hashicorp/raft node/host node/internal/datadir node/internal/operr node/internal/replog node/internal/state node/internal/wait",
 	"node/internal/local":              "dkek fsm github.com/fxamacker/cbor/v2 internal/hints internal/secret node/api node/internal/datadir node/internal/fault node/internal/hostlog node/internal/operr node/internal/replog node/internal/state node/internal/wait transport",
 	"node/internal/localtest":          "internal/secret node/internal/datadir node/internal/local transport",
-	"node/internal/approval":           "dkek fsm internal/secret node/internal/local",
+	"node/internal/approval":           "dkek fsm internal/secret node/api node/internal/local",
 	"node/internal/share":              "dkek fsm internal/secret node/internal/approval node/internal/datadir node/internal/local node/internal/text node/internal/wait",
 	"node/internal/balance":            "dkek fsm hsm",
 	"node/internal/limit":              "dkek fsm internal/hints node/api node/internal/local node/internal/wait",

@@ -162,3 +162,29 @@ func TestAMemberWithoutThePinAsksTheOthers(t *testing.T) {
 		})
 	})
 }
+
+// The new incarnation has neither the caller's ceremony nor, at first, the rule.
+func TestAProgramGoesOnWaitingAfterAPutBack(t *testing.T) {
+	t.Parallel()
+	synctest.Test(t, func(t *testing.T) {
+		l := startKeys(t, 3, nodetest.Options{Hosted: true, Operators: 3})
+		l.create(l.Leader(), "root", hsm.ECDSAP256)
+		m := l.Leader()
+		r, ended := ruled{l.Cluster, t}, make(chan error, 1)
+		l.restoreHost(func() {
+			r.setRule("root")
+			go func() {
+				ended <- m.DeleteKey(node.WithApproval(t.Context(), node.ApprovalOptions{Wait: time.Hour}), "root", time.Hour)
+			}()
+		})
+		l.goOn(t)
+		time.Sleep(10 * time.Second)
+		if len(ended) > 0 {
+			t.Fatalf("the caller did not go on waiting: %v", <-ended)
+		}
+		r.approve(r.pending(m.DeleteKey(t.Context(), "root", time.Hour)), 0, 1)
+		if err := <-ended; err != nil {
+			t.Fatal(err)
+		}
+	})
+}

@@ -135,9 +135,17 @@ func (r *Keys) recordUse(ctx context.Context, caller local.Caller, id fsm.Ceremo
 func (r *Keys) awaitApproval(ctx context.Context, asked *fsm.KeyUse) (*fsm.View, *fsm.Ceremony, error) {
 	asking, _ := ctx.Value(askingKey{}).(Asking)
 	began, opened, confirmed := time.Now(), false, false
+	incarnation := incarnationOf(r.node.View())
 	for {
 		changed := r.node.Joined.Load().State.Changed()
 		view := r.node.View()
+		if incarnationOf(view) != incarnation { // the ceremony is void, and the log may lack the rule
+			if err := r.awaitRule(WithAsking(ctx, Asking{Wait: asking.Wait - time.Since(began)}), asked.Name); err != nil {
+				return nil, nil, err
+			}
+			incarnation, opened, confirmed = incarnationOf(view), false, false
+			continue
+		}
 		now := max(view.Time(), r.node.Now().UnixMilli())
 		row, o := findCeremony(view, asked, asking.Reason, now)
 		patience := asking.Wait - time.Since(began)

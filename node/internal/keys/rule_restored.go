@@ -5,6 +5,7 @@ import (
 	"errors"
 	"time"
 
+	"github.com/keycustodian/keycustodian/fsm"
 	"github.com/keycustodian/keycustodian/node/api"
 	"github.com/keycustodian/keycustodian/node/internal/approval"
 	"github.com/keycustodian/keycustodian/node/internal/local"
@@ -43,4 +44,11 @@ func (r *Keys) ruleInLog(ctx context.Context, name string) error {
 		return approval.NotBack(name)
 	}
 	return nil
+}
+
+func incarnationOf(view *fsm.View) uint64 {
+	if cluster, ok := view.Cluster(); ok {
+		return cluster.Incarnation
+	}
+	return 0
 }

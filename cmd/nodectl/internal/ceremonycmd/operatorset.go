@@ -130,6 +130,9 @@ func govern(a *cli.App, c *cobra.Command, request api.GovernRequest, f CeremonyF
 			a.Say("warning: %s", warning)
 		}
 	}
+	if next.Approvals > 1 && next.Approvals == len(next.Operators) {
+		a.Say("warning: all operators must approve from then on: if one of them loses their key, no ceremony and no restore can ever be approved again")
+	}
 	a.Say("policy from then on: %s", policyText(policy))
 	return RunCeremony(a, c, api.OperatorGovern, request, f, func(_ *cli.Session, o *fsm.Open) error {
 		if o.Kind != fsm.CeremonyGovern || o.Proposal == nil {
