@@ -87,6 +87,7 @@ var allowed = map[string]string{
 	"node/agent/vault":                 "node/agent node/api",
 	"node/nodetest":                    "node node/api node/client fsm dkek hsm hsm/soft hsm/hsmtest transport internal/secret github.com/hashicorp/raft github.com/hashicorp/go-hclog",
 	"internal/samples":                 "dkek hsm hsm/applet hsm/enrol hsm/keyblob hsm/smartcard internal/secret node node/api node/client node/envelope node/nodetest",
+	"internal/samples/yubihsm":         "dkek hsm/keyblob internal/secret",
 	"cmd/age-plugin-keycustodian":      "node/agent node/agent/age node/api node/client internal/callerkey internal/secret filippo.io/age",
 	"cmd/sealedkv":                     "node node/envelope hsm hsm/drivers github.com/hashicorp/raft github.com/hashicorp/raft-boltdb/v2 go.etcd.io/bbolt",
 	"cmd/nodectl/internal/help":        "github.com/spf13/cobra github.com/spf13/pflag",

@@ -358,13 +358,18 @@ func (e *estate) fromEscrow(t *testing.T, p *processes) {
 	}
 }
 
-// restored deletes the logs of all nodes, and restores them from the old backup.
 func (e *estate) restored(t *testing.T, p *processes) {
+	p.restoreAll(e.path("custodians.backup"))
+	e.worksIn(t, p)
+}
+
+// restoreAll deletes the logs of all nodes, and restores them from a backup.
+func (p *processes) restoreAll(backup string) {
 	for _, n := range p.nodes {
 		n.stop()
 		n.loseLog()
 	}
-	backup, signature := e.path("custodians.backup"), p.path("restore.sig")
+	signature := p.path("restore.sig")
 	plan := p.planRestore(backup, signature)
 	for _, n := range p.nodes {
 		p.nodectl(nil, "cluster", "restore", backup, "--config", n.config(), "--plan", plan, "--signature", signature, "--yes")
@@ -374,7 +379,7 @@ func (e *estate) restored(t *testing.T, p *processes) {
 	}
 	p.awaitReady()
 	p.nodectl(nil, "cluster", "refresh")
-	e.worksIn(t, p)
+	p.awaitNewestVersion()
 }
 
 // moved makes a new cluster with the old DKEK from its share files, and imports the keys of the

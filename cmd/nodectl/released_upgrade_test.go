@@ -46,19 +46,24 @@ func TestReleasedClusterIsUpgraded(t *testing.T) {
 		}
 		stop()
 		t.Log(l)
-		p.eventually("the cluster uses all that this version knows", func(ctx context.Context) error {
-			status, _, err := p.client().Status(ctx)
-			if err == nil && status.CommandVersion != fsm.CommandVersion {
-				err = fmt.Errorf("command version %d", status.CommandVersion)
-			}
-			return err
-		})
+		p.awaitNewestVersion()
 		l.states(p)
 		l.revive(p)
 		keys := p.agree()
 		l.compare(keys)
 		l.everyKeyAnswers(p)
 		p.noOrphans(keys)
+	})
+}
+
+func (p *processes) awaitNewestVersion() {
+	p.t.Helper()
+	p.eventually("the cluster uses all that this version knows", func(ctx context.Context) error {
+		status, _, err := p.client().Status(ctx)
+		if err == nil && status.CommandVersion != fsm.CommandVersion {
+			err = fmt.Errorf("command version %d", status.CommandVersion)
+		}
+		return err
 	})
 }
 

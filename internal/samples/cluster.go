@@ -58,6 +58,11 @@ func (c *devCluster) nodectl(args ...string) []byte {
 	return c.run(c.program, append([]string{"--cluster", c.at("D/cluster.json"), "--key", c.at("D/operator.pem")}, args...)...)
 }
 
+// answer returns what a command line prints as JSON.
+func (c *devCluster) answer(line string) []byte {
+	return c.nodectl(append(strings.Fields(line), "-o", "json")...)
+}
+
 // onNode runs a command line over the socket of a node.
 func (c *devCluster) onNode(number int, args ...string) []byte {
 	return c.nodectl(append([]string{"--addr", fmt.Sprintf("unix:%s/node-%d/socket", c.at("D"), number)}, args...)...)

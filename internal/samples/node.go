@@ -10,7 +10,6 @@ import (
 	"os"
 	"os/exec"
 	"path/filepath"
-	"strings"
 	"time"
 
 	"github.com/keycustodian/keycustodian/node/api"
@@ -37,7 +36,7 @@ func (m *maker) node() {
 
 	answers := map[string]json.RawMessage{}
 	for _, line := range answered {
-		answers[line] = c.nodectl(append(strings.Fields(line), "-o", "json")...)
+		answers[line] = c.answer(line)
 	}
 	m.writeJSON("answers.json", answers)
 	for _, kind := range []string{"rsa-2048", "ecdsa-p256", "aes-256"} {
@@ -67,12 +66,15 @@ func (m *maker) node() {
 }
 
 // startAgain starts a copy of the cluster that is in the archive.
-func (m *maker) startAgain(name string) *devCluster {
+func (m *maker) startAgain(name string) *devCluster { return m.start(m.unpack(name).dir) }
+
+// unpack makes a copy of the cluster that is in the archive.
+func (m *maker) unpack(name string) *devCluster {
 	c := &devCluster{maker: m, dir: filepath.Join(m.work, name)}
 	check(os.Mkdir(c.dir, 0o700))
 	m.run("tar", "-xzf", m.path("cluster.tar.gz"), "-C", c.dir)
 	c.replace("@DIR@", c.at("D"))
-	return m.start(c.dir)
+	return c
 }
 
 // reseal makes the folder of a node that stopped while its seal secret was being

@@ -70,6 +70,10 @@ func (m *maker) blob() {
 	m.writeJSON("files/blob.json", map[string]any{"DKEK": reveal(whole), "Blob": wrapped, "Public": public})
 }
 
+func (m *maker) yubiHSM() {
+	m.writeFile("files/yubihsm.json", m.run("go", "run", "./internal/samples/yubihsm"))
+}
+
 // plain splits a DKEK for paper: any two of three shares are enough.
 func (m *maker) plain() {
 	whole := secret.Random(dkek.Size)

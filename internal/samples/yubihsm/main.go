@@ -1,0 +1,38 @@
+// Command yubihsm prints a sample of a YubiHSM's blob, and of the key under which the device wraps.
+// Only a YubiHSM reads the wrapped key, so random bytes stand for it. This is not a part of the
+// command samples, because that must compile with versions that have no such blobs.
+package main
+
+import (
+	"bytes"
+	"crypto/ecdsa"
+	"crypto/elliptic"
+	"crypto/rand"
+	"crypto/x509"
+	"encoding/json"
+	"log"
+	"os"
+
+	"github.com/keycustodian/keycustodian/dkek"
+	"github.com/keycustodian/keycustodian/hsm/keyblob"
+	"github.com/keycustodian/keycustodian/internal/secret"
+)
+
+func main() {
+	var sample struct{ DKEK, WrappingKey, Blob, Public, Wrapped []byte }
+	whole := secret.Random(dkek.Size)
+	whole.With(func(b []byte) { sample.DKEK = bytes.Clone(b) })
+	must(keyblob.NewKeys(whole)).YubiHSMKey().With(func(b []byte) { sample.WrappingKey = bytes.Clone(b) })
+	public := &must(ecdsa.GenerateKey(elliptic.P256(), rand.Reader)).PublicKey
+	sample.Public, sample.Wrapped = must(x509.MarshalPKIXPublicKey(public)), make([]byte, 200)
+	rand.Read(sample.Wrapped)
+	sample.Blob = must(keyblob.YubiHSMBlob{KCV: dkek.KCVOf(whole), Type: keyblob.TypeEC, Number: 258, Public: public, Wrapped: sample.Wrapped}.Bytes())
+	must(os.Stdout.Write(append(must(json.MarshalIndent(sample, "", " ")), '\n')))
+}
+
+func must[T any](value T, err error) T {
+	if err != nil {
+		log.Fatal(err)
+	}
+	return value
+}
