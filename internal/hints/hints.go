@@ -10,7 +10,8 @@ func Of(code api.Code) string { return byCode[code] }
 // LaterBackup says what to do if the program around the nodes was restored from a backup that was made before
 // they had a cluster.
 const LaterBackup = "restore the program from a backup that was made after cluster init; only then does nodectl cluster go-on work. " +
-	"Keep the custodians' data folders and devices: a new cluster could not decrypt what the present keys have encrypted"
+	"Keep the custodians' data folders and devices: a new cluster could not decrypt what the present keys have encrypted. " +
+	"If there is no such backup, the keys can be given up: stop all members, move those folders aside, and begin a new cluster with blank devices"
 
 // Emptied says how a member comes back whose data folder was emptied. nodectl is the command with the address of
 // that node's socket.

@@ -367,7 +367,8 @@ func TestDiagnoseAsksForALaterBackup(t *testing.T) {
 		w.status.Warnings, w.status.Topics = []string{"too old"}, []api.Topic{api.TopicRestored}
 	}
 	causes := diagnose("ours", heard)
-	if len(causes) != 1 || !strings.Contains(causes[0].What, "before the custodians had a cluster, as b, c noticed") || !strings.HasPrefix(causes[0].Mend, "restore the program from a backup that was made after") {
+	if len(causes) != 1 || !strings.Contains(causes[0].What, "before the custodians had a cluster, as b, c noticed") || !strings.HasPrefix(causes[0].Mend, "restore the program from a backup that was made after") ||
+		!strings.Contains(causes[0].Mend, "begin a new cluster") {
 		t.Errorf("%+v", causes)
 	}
 }
