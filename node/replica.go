@@ -63,5 +63,5 @@ func (r *Replica) Snapshot() io.WriterTo { return r.host.Snapshot() }
 // that when the log gives its next barrier: see [HostRestoredError]. So it does if a state is
 // replaced by an empty one. If the host seals values with node/envelope, it calls Sealer.Restored
 // after this and before it answers writes: otherwise a value sealed in the next second is lost if the
-// process is killed within half a second.
+// process ends before its data key is put back, which may never be possible: see package envelope.
 func (r *Replica) Restore(from io.Reader) error { return r.host.Restore(from) }

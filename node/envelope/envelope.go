@@ -17,7 +17,9 @@
 // while a sealer runs, or if a dump is read into it, the sealer puts its data keys back. It looks
 // for them when the last look is more than a second old and a value is sealed, and again half a
 // second after a value was sealed. So a value can be lost only if it was sealed in the first
-// second after the restore, and the process was killed before the next look that succeeded.
+// second after the restore, and the process ended before the next look that succeeded. No look
+// succeeds while the custodian has no version of its key that may wrap the data key, as after the
+// restore of a backup that is older than the key.
 // [Sealer.Restored] leaves no such time. Only sealers that still run can do this. So if values are
 // kept elsewhere than the data keys, restore no backup of the data keys that is older than the
 // values.
