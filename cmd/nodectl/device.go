@@ -369,7 +369,9 @@ func deviceAside(a *cli.App) *cobra.Command {
 					return err
 				}
 				ack, err := decideAside(ctx, a, node, fsm.DeviceStatement{Act: act, Slot: uint32(slot), Name: name})
-				if err != nil {
+				if err != nil && act == fsm.ActAdopt {
+					return cli.RefusedWith(api.CodeNotAllowed, "an operator adopts an object, and a version of a key with a rule only under that key's name", err)
+				} else if err != nil {
 					return err
 				}
 				switch {
