@@ -285,6 +285,22 @@ func TestALostVersionWhoseNumberIsTaken(t *testing.T) {
 	})
 }
 
+func TestARepeatedAdoptionWaitsForItsRecord(t *testing.T) {
+	withHistory(t, func(t *testing.T, h history) {
+		b := h.backup()
+		h.create("k", hsm.AES256)
+		m, folder := h.Members[0], t.TempDir()
+		m.Config.AuditSinks = []node.AuditSink{{URL: "file:" + filepath.Join(folder, "audit"), Required: true}}
+		h.restore(b)
+		h.aside(m)
+		h.must(nil, os.RemoveAll(folder))
+		h.must(nil, h.adopt(h.Members[1], "k@1", ""))
+		if err := h.adopt(m, "k@1", ""); !errors.Is(err, node.ErrAuditSink) {
+			t.Errorf("while the sink lacks the record: %v", err)
+		}
+	})
+}
+
 func TestRotationsAtOnceLabelTheirObjects(t *testing.T) {
 	withHistory(t, func(t *testing.T, h history) {
 		h.create("k", hsm.AES256)
