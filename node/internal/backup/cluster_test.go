@@ -13,6 +13,7 @@ import (
 	"github.com/keycustodian/keycustodian/node"
 	"github.com/keycustodian/keycustodian/node/api"
 	"github.com/keycustodian/keycustodian/node/client"
+	"github.com/keycustodian/keycustodian/node/internal/backup"
 	"github.com/keycustodian/keycustodian/node/nodetest"
 )
 
@@ -215,6 +216,33 @@ func TestARenamedNodeDeletesItsOwnBackupsOnly(t *testing.T) {
 		want := []string{"keep-former-host" + rest, "keep-" + own, namesake, l.files(m.Name)[1], others}
 		if got := l.files(""); !slices.Equal(got, want) || got[3] == own {
 			l.t.Errorf("the folder has %v, want %v", got, want)
+		}
+	})
+}
+
+func TestWhatOutdatesARecord(t *testing.T) {
+	inLab(t, 1, nodetest.Options{}, func(l *lab) {
+		time.Sleep(look) // for the command version
+		view := l.Leader().View()
+		for _, c := range []struct {
+			change func(*backup.Record)
+			want   string
+		}{
+			{func(*backup.Record) {}, ""},
+			{func(r *backup.Record) { r.Contents.Version-- }, "the command version was raised"},
+			{func(r *backup.Record) { r.Contents = nil }, "the command version was raised"}, // of an earlier build
+			{func(r *backup.Record) { r.Incarnation-- }, "the cluster was recovered or restored"},
+			{func(r *backup.Record) { r.Contents.Rules++ }, ""}, // the state is behind after a start
+		} {
+			r := backup.RecordOf(view, l.Leader().ID(), 0)
+			c.change(r)
+			if got := strings.Join(backup.Before(r, view), ", "); got != c.want {
+				l.t.Errorf("%+v: %q, want %q", r, got, c.want)
+			}
+		}
+		// Members of earlier versions refuse a field that they do not know.
+		if r := backup.RecordOf(view, l.Leader().ID(), 0); backup.ForMembers(r, fsm.New().State()).Contents != nil || r.Contents == nil {
+			l.t.Error("the contents are sent below their command version, or were dropped from the record")
 		}
 	})
 }

@@ -161,3 +161,18 @@ func TestStatusNamesMembersThatAreTooFarApart(t *testing.T) {
 		})
 	}
 }
+
+// A voter of the host's log counts for its majority, even without a custodian.
+func TestAVoterWithoutCustodianCountsAsLost(t *testing.T) {
+	t.Parallel()
+	synctest.Test(t, func(t *testing.T) {
+		c := nodetest.StartWith(t, 3, nodetest.Options{Hosted: true})
+		if err := c.Leader().Embedder.AddVoter("down", "127.0.3.1:7000", 0, time.Second).Error(); err != nil {
+			t.Fatal(err)
+		}
+		time.Sleep(5 * time.Second)
+		if s, _ := statusOn(c, c.Leader(), api.TopicMargin); s.CanLose.Voters != 0 {
+			t.Errorf("with 3 of 4 voters: %+v", s.CanLose)
+		}
+	})
+}

@@ -118,12 +118,16 @@ func explainRule(w io.Writer, set fsm.OperatorSet, o *fsm.Open) {
 
 // stranded says which keys would have too few approvers among these operators, by the node's word.
 // A node of an earlier version has no rules.
-func stranded(ctx context.Context, s *cli.Session, operators []fsm.Operator) (warnings []string) {
+func stranded(ctx context.Context, s *cli.Session, operators []fsm.Operator) []string {
 	var list api.KeyRules
 	if s.Call(ctx, api.KeyRuleList, api.KeyRuleQuery{}, &list) != nil {
 		return nil
 	}
-	for _, wire := range list.Rules {
+	return strandedRules(list.Rules, operators)
+}
+
+func strandedRules(rules []api.KeyRule, operators []fsm.Operator) (warnings []string) {
+	for _, wire := range rules {
 		rule := fsm.KeyRule{Approvals: wire.Approvals}
 		for _, o := range wire.Approvers {
 			rule.Approvers = append(rule.Approvers, fsm.Operator{Name: o.Name, Public: o.Public})
