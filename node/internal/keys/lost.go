@@ -73,7 +73,7 @@ func (l *lostMemory) skip(id dkek.NodeID, skip lostSkip) {
 }
 
 func (r *Keys) answerLost(ctx context.Context, _ *fsm.Member, q lostQuestion) (lostAnswer, error) {
-	ctx, cancel := context.WithTimeout(ctx, lostPatience)
+	ctx, cancel := context.WithTimeout(ctx, r.node.Stretch(lostPatience))
 	defer cancel()
 	if err := r.node.Joined.Load().Log.WaitApplied(ctx, q.Index); err != nil {
 		return lostAnswer{}, err
@@ -105,7 +105,7 @@ func (r *Keys) lostVersions(ctx context.Context, view *fsm.View, name string) (v
 	if !ok || cluster.Incarnation == 1 {
 		return nil
 	}
-	bounded, cancel := context.WithTimeout(ctx, lostPatience)
+	bounded, cancel := context.WithTimeout(ctx, r.node.Stretch(lostPatience))
 	defer cancel()
 	q := lostQuestion{Name: name, Incarnation: cluster.Incarnation, Index: view.Index()}
 	members := local.MembersByName(view)
