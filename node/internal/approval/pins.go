@@ -37,7 +37,10 @@ type Pins struct {
 	// Cited reports whether a share went to another ceremony than by on the approvals of the same
 	// provision.
 	Cited func(provision, by fsm.CeremonyID) bool
-	box   *secret.Box
+	// BeforeChange, if set, is called with a state whose later operators were verified, before they
+	// are pinned. It must not call the Pins.
+	BeforeChange func(*fsm.View)
+	box          *secret.Box
 
 	mu      sync.Mutex // the file and sets
 	sets    []fsm.OperatorSet
@@ -242,6 +245,9 @@ func (p *Pins) follow(view *fsm.View) (err error) {
 	}
 	if len(sets) == len(p.sets) {
 		return nil
+	}
+	if p.BeforeChange != nil {
+		p.BeforeChange(view)
 	}
 	return p.save(sets)
 }

@@ -6,6 +6,7 @@ import (
 	"fmt"
 	"io/fs"
 	"slices"
+	"sync"
 	"time"
 
 	"github.com/keycustodian/keycustodian/fsm"
@@ -37,23 +38,33 @@ func readLater(n *local.Node) (*fsm.Later, error) {
 	return later, nil
 }
 
-// KeepLater keeps LaterFile up to date while the node runs.
+// KeepLater keeps LaterFile up to date while the node runs. Call it before the pins start: the file gets
+// a change of the operators before they do. Otherwise a node that lost its log between the two could
+// restore no backup, as each would end before its pinned operators.
 func KeepLater(n *local.Node, pins *approval.Pins) {
+	var mu sync.Mutex
 	var written [2]uint64 // the numbers of the last operator set and change of members in the file
-	n.RunOnChange(n.Watch(fsm.TableGoverns, fsm.TableMembers), keepLaterEvery, func(context.Context) {
-		view := n.View()
-		cluster, ok := view.Cluster()
-		if !ok || written == [2]uint64{cluster.Operators.Number, cluster.Changes} {
+	keep := func(view *fsm.View) {
+		mu.Lock()
+		defer mu.Unlock()
+		cluster, _ := view.Cluster()
+		if written == [2]uint64{cluster.Operators.Number, cluster.Changes} {
 			return
-		}
-		if _, ok := pins.At(cluster.Operators.Ref()); !ok {
-			return // not verified here, or not yet
 		}
 		if err := keepLater(n, view); err != nil {
 			n.Logger.Error("the changes that a restore of an older backup needs cannot be written", "reason", err)
 			return
 		}
 		written = [2]uint64{cluster.Operators.Number, cluster.Changes}
+	}
+	pins.BeforeChange = keep
+	n.RunOnChange(n.Watch(fsm.TableGoverns, fsm.TableMembers), keepLaterEvery, func(context.Context) {
+		view := n.View()
+		if cluster, ok := view.Cluster(); ok {
+			if _, verified := pins.At(cluster.Operators.Ref()); verified {
+				keep(view)
+			}
+		}
 	})
 }
 
