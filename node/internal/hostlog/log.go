@@ -174,7 +174,9 @@ func (l *Log) Propose(ctx context.Context, command []byte) (replog.Applied, erro
 	if !fsm.IsRecover(command) {
 		has, back := l.config.Replica.progress()
 		if err := l.back.check(has, replog.Position{}, back); err != nil { // has may lag behind the host's log, so it is not compared with the mark
-			return replog.Applied{}, notWhole(err)
+			if _, still := l.ReadBarrier(ctx); still != nil { // a new incarnation may have begun that this node has yet to apply
+				return replog.Applied{}, notWhole(err)
+			}
 		}
 	}
 	applied, err := l.Router.Propose(ctx, command)

@@ -28,7 +28,17 @@ const putBackFile = "put-back"
 // and this member must get their state by a snapshot.
 type HostRestoredError struct {
 	Had uint64 // the index of the last entry that this node had applied
+	// incarnation is the one in which it had applied that entry.
+	incarnation uint64
 }
+
+func restoredFrom(had replog.Position) error {
+	return &HostRestoredError{Had: had.Index, incarnation: had.Incarnation}
+}
+
+// IncarnationBefore returns the incarnation in which a node was when its host was put back. It refuses
+// changes until a later one begins.
+func IncarnationBefore(back *HostRestoredError) uint64 { return back.incarnation }
 
 func (e *HostRestoredError) Error() string {
 	return fmt.Sprintf("the host's log was put back to before entry %d, which this node has applied: operators have to approve a new incarnation (unless the host left the custodians' section out of a snapshot: correct that first)", e.Had)
@@ -116,7 +126,7 @@ func (p *putBack) check(has, had, back replog.Position) error {
 		}
 		p.had = had
 	}
-	return &HostRestoredError{Had: p.had.Index}
+	return restoredFrom(p.had)
 }
 
 // sees records that a state with everything in the host's log was compared, and with what result.
@@ -133,9 +143,9 @@ func (p *putBack) since(has, back replog.Position) error {
 	defer p.mu.Unlock()
 	switch {
 	case p.seen && has.Incarnation <= p.had.Incarnation:
-		return &HostRestoredError{Had: p.had.Index}
+		return restoredFrom(p.had)
 	case back != replog.Position{}:
-		return &HostRestoredError{Had: back.Index}
+		return restoredFrom(back)
 	}
 	return nil
 }
@@ -147,5 +157,5 @@ func (p *putBack) trouble() error {
 	if p.had == (replog.Position{}) {
 		return nil
 	}
-	return &HostRestoredError{Had: p.had.Index}
+	return restoredFrom(p.had)
 }
