@@ -16,7 +16,7 @@ STATICCHECK := honnef.co/go/tools/cmd/staticcheck@v0.8.2
 # programs are built with those of this file. `make test` runs with the former, `make race` with these.
 NEWEST := -modfile=$(CURDIR)/internal/newest/newest.mod
 
-.PHONY: help build build-hardware packages test clients plain hosted etcdraft faults hardware hardware-hosted deps race check modules fuzz bench fire model mutants released rig rig-up rig-down rig-test rig-soak rig-speed
+.PHONY: help build build-hardware packages test clients plain hosted etcdraft faults hardware hardware-hosted deps race check modules fuzz bench fire model simulate mutants released rig rig-up rig-down rig-test rig-soak rig-speed
 
 help: ## lists what make can do here
 	@awk -F ':.*## ' '/^[a-z-]+:.*## / { \
@@ -158,6 +158,10 @@ fire: deps ## five nodes under load, and all that can befall them: minutes; as r
 
 model: ## larger searches of the model of key sharing, and longer walks by it: minutes, and 4 GB
 	KEYCUSTODIAN_MODEL=full go test -count=1 -p 1 -parallel 1 -timeout 60m -run '^TestModel' -v ./internal/model ./fsm
+
+simulate: TIME ?= 10m
+simulate: ## draws all features and faults at random, with new seeds, for TIME (10m)
+	go test -vet=off -count=1 -timeout 0 -run '^TestSimulation$$' -v ./node/internal/simulation -for $(TIME)
 
 mutants: deps ## removes each guard of internal/mutant/testdata/mutants.md, and checks that its test fails
 	go test -run '^TestMutantsAreSeen$$' -mutants -v -timeout 120m .

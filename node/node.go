@@ -142,6 +142,9 @@ func newNode(config Config) *Node {
 	}
 	n := &Node{config: config, started: config.Now(), handingOn: wait.NewLock(), local: local.New(config.Name, config.Advertise, apiAddress, config.Logger, config.Now)}
 	n.local.RoundTrip = max(config.Timing.RoundTrip, transport.DefaultRoundTrip)
+	if config.Memory != nil && config.Memory.readsTo != 0 {
+		n.local.ReadsTo.Store(config.Memory.readsTo)
+	}
 	n.members = members.New(n.local, config.Peers)
 	n.backups = backup.New(n.local, backup.Schedule(config.Backups))
 	n.makeSinks()

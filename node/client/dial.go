@@ -9,8 +9,6 @@ import (
 	"net/http"
 	"sync"
 	"time"
-
-	"github.com/keycustodian/keycustodian/internal/deadconn"
 )
 
 const (
@@ -65,7 +63,6 @@ func (d *dialer) secure(ctx context.Context, address, name string) (net.Conn, er
 	if err != nil {
 		return nil, err
 	}
-	deadconn.After(raw, patience)
 	conn := tls.Client(raw, &tls.Config{
 		MinVersion:   tls.VersionTLS13,
 		NextProtos:   []string{"http/1.1", protocolPinned},

@@ -46,6 +46,9 @@ type Options struct {
 	// Plug, if set, returns the Opener for the device of each new member. If Plug or the
 	// Opener is nil, the member has a software device.
 	Plug func(member int) Opener
+	// Configure, if set, is called with each new member before its first start. It may change
+	// the member's Config.
+	Configure func(*Member)
 	// Blank leaves the cluster without a DKEK.
 	Blank bool
 	// Hosted puts each member into a [Host], whose log the custodians use. The

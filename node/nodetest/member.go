@@ -78,6 +78,9 @@ func (c *Cluster) NewMember() *Member {
 	if c.options.Plug != nil {
 		m.Plug(c.options.Plug(i))
 	}
+	if c.options.Configure != nil {
+		c.options.Configure(m)
+	}
 	c.Members = append(c.Members, m)
 	return m
 }

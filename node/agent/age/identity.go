@@ -19,12 +19,11 @@ import (
 	"filippo.io/age"
 	"filippo.io/age/tag"
 
-	"github.com/keycustodian/keycustodian/internal/approvalwait"
 	"github.com/keycustodian/keycustodian/node/agent"
 	"github.com/keycustodian/keycustodian/node/api"
 )
 
-// timeout is how long the custodians may take to open a file, apart from a wait for approvals.
+// timeout is how long the custodians may take to open a file.
 const timeout = time.Minute
 
 // Identity opens files for a key of a cluster. It is an age.Identity.
@@ -44,15 +43,9 @@ func (i *Identity) Unwrap(stanzas []*age.Stanza) ([]byte, error) {
 	if len(tagged) == 0 {
 		return nil, age.ErrIncorrectIdentity
 	}
-	connecting, cancel := context.WithTimeout(context.Background(), timeout)
+	ctx, cancel := context.WithTimeout(context.Background(), timeout)
 	defer cancel()
-	custodian, err := i.Connect(connecting)
-	if err != nil {
-		return nil, err
-	}
-	ctx, cancel := approvalwait.Timeout(context.Background(), timeout) // a person may have taken long to type a passphrase
-	defer cancel()
-	key, err := i.look(ctx, custodian)
+	custodian, key, err := i.look(ctx)
 	if err != nil {
 		return nil, err
 	}
@@ -76,11 +69,7 @@ func (i *Identity) Unwrap(stanzas []*age.Stanza) ([]byte, error) {
 
 // Recipient returns the recipient of the key's newest version, for new files.
 func (i *Identity) Recipient(ctx context.Context) (*tag.Recipient, error) {
-	custodian, err := i.Connect(ctx)
-	if err != nil {
-		return nil, err
-	}
-	key, err := i.look(ctx, custodian)
+	_, key, err := i.look(ctx)
 	if err != nil {
 		return nil, err
 	}
@@ -92,12 +81,16 @@ func (i *Identity) Recipient(ctx context.Context) (*tag.Recipient, error) {
 	return recipient, err
 }
 
-func (i *Identity) look(ctx context.Context, custodian agent.Custodian) (api.Key, error) {
+func (i *Identity) look(ctx context.Context) (agent.Custodian, api.Key, error) {
+	custodian, err := i.Connect(ctx)
+	if err != nil {
+		return nil, api.Key{}, err
+	}
 	key, err := custodian.Key(ctx, i.Key)
 	if err == nil && (key.Type != "ecdsa-p256" || !slices.Contains(key.Usage, api.VerbDerive)) {
 		err = fmt.Errorf("age: %s cannot be used: make a key with nodectl key create NAME --type ecdsa-p256 --usage derive", i.Key)
 	}
-	return key, err
+	return custodian, key, err
 }
 
 func recipientOf(version api.KeyVersion) (*tag.Recipient, *ecdsa.PublicKey, error) {

@@ -1,0 +1,25 @@
+// Package simulation tests all features of the product together. It has only tests.
+//
+// A run starts real nodes on virtual time, on their own log or on that of a host. It draws steps
+// from everything that users can do, and from faults. It compares the answers with a model that
+// knows only what users were told. The properties that it checks are in property_test.go.
+//
+// A failure prints its seed, and a shortened list of its steps. The seed fixes the cluster and the
+// steps, but not the order of goroutines or Raft's timers: a failure that depends on those may need
+// several tries.
+//
+//	go test ./node/internal/simulation                            # the same seeds each time
+//	go test ./node/internal/simulation -run Simulation -for 10m   # new seeds: make simulate
+//	go test ./node/internal/simulation -run Simulation -seed 42 -v
+//
+// A new feature adds its actions to one of the tables of actions. An action picks what it needs with
+// pick, which ends the step if there is nothing. It sends requests with world.ask, which handles
+// faults and refusals, and changes the model after the answer:
+//
+//	{"label a key", 1, func(w *world) {
+//		c, k := w.anyCaller(), w.anyKey()
+//		w.say("%v labels %s", c, k.name)
+//		w.ask(c, api.KeyLabels, api.KeyLabelsRequest{Key: k.name, Labels: ...}, nil)
+//		k.label = ...
+//	}},
+package simulation

@@ -1,0 +1,246 @@
+package simulation_test
+
+import (
+	"fmt"
+	"slices"
+	"time"
+
+	"github.com/keycustodian/keycustodian/fsm"
+	"github.com/keycustodian/keycustodian/node/api"
+)
+
+func faultActions() []action {
+	return []action{
+		{"kill a node", 2, func(w *world) {
+			m := pick(w, w.running())
+			w.fault("%v is killed", m)
+			m.Crash()
+		}},
+		{"restart a node", 2, func(w *world) {
+			m := pick(w, w.members)
+			w.fault("%v starts again", m)
+			w.restart(m)
+		}},
+		{"start one node after a power cut", 1, func(w *world) {
+			m := pick(w, w.members)
+			w.fault("all nodes lose power, and %v starts", m)
+			w.cluster.CrashAll()
+			w.restart(m)
+		}},
+		{"upgrade a node", 3, func(w *world) {
+			m := pick(w, those(w.members, func(m *member) bool { return m.old }))
+			w.fault("%v is upgraded", m)
+			w.upgrade(m)
+		}},
+		{"cut a node off", 2, func(w *world) {
+			m := pick(w, w.members)
+			w.fault("%v is cut off from the other nodes", m)
+			w.links(m, w.cluster.Network.Partition)
+		}},
+		{"cut a link", 1, func(w *world) {
+			need(len(w.members) > 2)
+			two := shuffled(w, w.members)
+			w.fault("%v and %v do not reach each other", two[0], two[1])
+			w.cluster.Network.Partition(two[0].Host, two[1].Host)
+		}},
+		{"slow a node's links", 2, func(w *world) { // this is no fault: everything must work as before
+			m := pick(w, w.members)
+			w.say("%v is 40 ms away from the other nodes", m)
+			w.links(m, func(a, b string) { w.cluster.Network.Delay(a, b, 40*time.Millisecond) })
+		}},
+		{"break a sink", 2, func(w *world) {
+			m := pick(w, those(w.members, func(m *member) bool { return w.sinks && !m.sink.broken }))
+			w.fault("the sink of %v fails", m)
+			m.sink.setBroken(true)
+		}},
+		{"take rights away while all sinks fail", 1, (*world).revokeWithoutSinks},
+		{"lose a device", 2, func(w *world) {
+			need(!w.recovered)
+			m := pick(w, w.members)
+			w.fault("the device of %v dies, and is changed for a blank one", m)
+			w.loseDevice(m)
+		}},
+		{"let seconds pass", 3, func(w *world) {
+			d := pick(w, []time.Duration{time.Second, 5 * time.Second, 40 * time.Second})
+			w.say("%v pass", d)
+			time.Sleep(d)
+		}},
+		{"let hours or days pass", 3, func(w *world) { w.jump(pick(w, []time.Duration{2 * time.Hour, 3 * time.Hour, 8 * day})) }},
+		{"repair, and compare", 4, func(w *world) {
+			w.settle()
+			w.say("the keys are compared with the model")
+			w.compareKeys([]*member{pick(w, w.members)})
+			w.compareClients()
+		}},
+	}
+}
+
+// fault says that a fault begins. It lasts until repair.
+func (w *world) fault(format string, args ...any) {
+	w.say(format, args...)
+	w.faulty, w.settled = true, false
+	w.forgetUses()
+}
+
+func (w *world) forgetUses() {
+	for _, l := range w.clients {
+		l.used = 0
+	}
+}
+
+// jump moves all clocks ahead. To let days pass on timers would take hours of heartbeats.
+func (w *world) jump(d time.Duration) {
+	w.say("%v pass", d)
+	w.ahead.Add(int64(d))
+	w.forgetUses()
+}
+
+func (w *world) links(m *member, change func(a, b string)) {
+	for _, other := range w.members {
+		if other != m {
+			change(m.Host, other.Host)
+		}
+	}
+}
+
+func (w *world) restart(m *member) {
+	if m.runs() {
+		m.Crash()
+	}
+	if m.owed != nil {
+		m.owed()
+		m.owed = nil
+	}
+	m.Start()
+}
+
+func (w *world) upgrade(m *member) {
+	if m.runs() {
+		m.Close()
+	}
+	m.old = false
+	m.Config.Memory.ReadUpTo(0)
+	w.restart(m)
+}
+
+func (w *world) loseDevice(m *member) {
+	if m.runs() {
+		m.Crash()
+	}
+	m.NewDevice()
+	m.blank = true
+	clear(w.aside) // it may have had the only copies
+	w.restart(m)
+}
+
+// repair ends all faults.
+func (w *world) repair() {
+	if !w.faulty {
+		return
+	}
+	w.say("all faults are repaired")
+	w.cluster.Network.HealAll()
+	for _, m := range w.members {
+		if m.sink.setBroken(false); !m.runs() {
+			w.restart(m)
+		}
+	}
+	w.faulty, w.repaired = false, time.Now()
+	for _, m := range w.members {
+		if m.blank {
+			w.fill(m)
+		}
+	}
+}
+
+// settle repairs all faults, and waits until every member is ready and knows everything.
+func (w *world) settle() {
+	if w.settled {
+		return
+	}
+	w.repair()
+	upgraded := !slices.ContainsFunc(w.members, func(m *member) bool { return m.old })
+	allEnds.eventually(func() string {
+		for _, m := range w.members {
+			if err := m.Ready(); err != nil {
+				return fmt.Sprintf("%v is not ready: %v", m, err)
+			}
+			status := w.status(caller{w.cluster.Operators[0], m})
+			switch {
+			case !status.Quorum:
+				return fmt.Sprintf("%v has no quorum", m)
+			case m.View().Digest() != w.members[0].View().Digest():
+				return fmt.Sprintf("%v has another state than %v", m, w.members[0])
+			case upgraded && status.CommandVersion != fsm.CommandVersion:
+				return fmt.Sprintf("the command version is %d", status.CommandVersion)
+			case !status.Restore.Possible && !w.recovered:
+				return fmt.Sprintf("%v says that no device can be filled: %s", m, status.Restore.Why)
+			}
+		}
+		for name, r := range w.rules {
+			if w.askWhoPinned(name); slices.ContainsFunc(w.members, func(m *member) bool { return !r.pinned[m.Name] }) {
+				return fmt.Sprintf("the rule of %s is pinned only by %v", name, r.pinned)
+			}
+		}
+		return ""
+	})
+	for _, l := range w.clients {
+		l.known = true
+	}
+	w.settled = true
+}
+
+// revokeWithoutSinks checks that a client which fills all sinks can be stopped.
+func (w *world) revokeWithoutSinks() {
+	need(w.sinks && w.clients["app"] != nil)
+	v := pick(w, w.inState(api.VersionEnabled))
+	w.settle()
+	w.fault("all sinks fail; an operator disables %v, and removes app", v)
+	for _, m := range w.members {
+		m.sink.setBroken(true)
+		w.once(caller{w.people["app"], m}, [16]byte{}, api.Random, api.RandomQuery{Bytes: 1}, nil)
+	}
+	c := w.operator()
+	w.once(c, [16]byte{}, api.KeyDisable, api.KeyRequest{Key: v.String()}, nil) // the answer may be that the record is missing
+	w.once(c, [16]byte{}, api.ClientRemove, api.ClientRemoveRequest{Client: "app"}, nil)
+	v.state = api.VersionDisabled
+	delete(w.clients, "app")
+	var list api.Clients
+	w.ask(c, api.ClientList, nil, &list)
+	operatorsDo.require(len(list.Clients) == len(w.clients), "app is not removed")
+	_, shown := w.show(c, v)
+	operatorsDo.require(shown.State == v.state, "%v is %s", v, shown.State)
+}
+
+// finish ends a run. Once the faults are over and all deadlines have passed, nothing is left open, all
+// keys work everywhere, and a blank device can get them.
+func (w *world) finish() {
+	w.say("the run ends")
+	w.stopWaiting()
+	w.settle()
+	w.compareKeys(w.members[:1])
+	for _, m := range those(w.members, func(m *member) bool { return m.old }) {
+		w.fault("%v is upgraded", m)
+		w.upgrade(m)
+	}
+	w.settle()
+	w.jump(8 * day)
+	allEnds.eventually(func() string {
+		for _, c := range w.status(w.operator()).Ceremonies {
+			return fmt.Sprintf("a %s ceremony is %s", c.Kind, c.State)
+		}
+		for _, v := range w.inState(api.VersionPending) {
+			if _, shown := w.show(w.operator(), v); shown.State != api.VersionDestroyed {
+				return fmt.Sprintf("%v is %s, and waits for %v", v, shown.State, shown.Awaiting)
+			}
+		}
+		return ""
+	})
+	if !w.recovered {
+		w.fault("the device of %v dies", w.members[0])
+		w.loseDevice(w.members[0])
+	}
+	w.settle()
+	w.compareKeys(w.members)
+	w.compareClients()
+}

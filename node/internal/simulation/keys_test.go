@@ -1,0 +1,231 @@
+package simulation_test
+
+import (
+	"bytes"
+	"crypto/ecdsa"
+	"crypto/rand"
+	"crypto/x509"
+	"fmt"
+	"maps"
+	"slices"
+	"time"
+
+	"github.com/keycustodian/keycustodian/node/api"
+)
+
+func keyActions() []action {
+	return []action{
+		{"create", 6, func(w *world) {
+			w.create(w.user(), pick(w, those(keyNames, func(name string) bool { return w.newest(name) == nil })))
+		}},
+		{"rotate", 4, func(w *world) {
+			v := pick(w, those(w.inState(api.VersionEnabled, api.VersionDisabled), func(v *version) bool { return v == w.newest(v.name) }))
+			c, key := w.user(), api.Key{}
+			w.say("%v rotates %s", c, v.name)
+			w.ask(c, api.KeyRotate, api.KeyRequest{Key: v.name}, &key)
+			w.made(c, key)
+		}},
+		{"use", 8, func(w *world) { w.use(w.user(), pick(w, w.inState(api.VersionEnabled))) }},
+		{"show", 3, func(w *world) {
+			c, v := w.user(), pick(w, w.inState(api.VersionEnabled))
+			w.say("%v shows %v", c, v)
+			w.show(c, v)
+		}},
+		{"list", 2, func(w *world) {
+			c, list := w.user(), api.Keys{}
+			need(len(w.versions) > 0)
+			w.say("%v lists the keys", c)
+			w.ask(c, api.KeyList, api.KeyListQuery{}, &list)
+			// A node without a majority lists what it knows, and says how old that is.
+			rights.require(w.faulty || len(list.Keys) > 0, "%v gets an empty list", c)
+		}},
+		{"label", 1, func(w *world) {
+			c, v, label := w.user(), pick(w, w.inState(api.VersionEnabled)), fmt.Sprint(w.rand.IntN(1e6))
+			w.say("%v labels %s", c, v.name)
+			w.ask(c, api.KeyLabels, api.KeyLabelsRequest{Key: v.name, Labels: map[string]string{"label": label}}, nil)
+			w.labels[v.name] = label
+		}},
+		{"disable", 2, func(w *world) {
+			c, v := w.user(), pick(w, w.inState(api.VersionEnabled))
+			w.say("%v disables %v", c, v)
+			w.ask(c, api.KeyDisable, api.KeyRequest{Key: v.String()}, nil)
+			v.state = api.VersionDisabled
+		}},
+		{"enable", 4, func(w *world) {
+			c, v := w.user(), pick(w, w.inState(api.VersionDisabled))
+			w.say("%v enables %v", c, v)
+			w.askApproved(c, v, api.KeyEnable, api.KeyRequest{Key: v.String()}, nil)
+			v.state = api.VersionEnabled
+		}},
+		{"delete", 3, func(w *world) {
+			c, v := w.user(), pick(w, w.inState(api.VersionEnabled, api.VersionDisabled))
+			wait := pick(w, []time.Duration{time.Second, time.Hour, 90 * time.Minute, 7 * day})
+			w.say("%v deletes %v after %v", c, v, wait)
+			began := w.now()
+			w.askApproved(c, v, api.KeyDelete, deletion(v, wait), nil)
+			v.deleted(began, wait)
+		}},
+		{"undelete", 4, func(w *world) {
+			c, v := w.user(), pick(w, those(w.inState(api.VersionPending), func(v *version) bool { return !v.mayBeGone(w.now()) }))
+			w.say("%v undeletes %v", c, v)
+			refusal := w.ask(c, api.KeyUndelete, api.KeyRequest{Key: v.String()}, nil, api.CodeWrongState)
+			keysStay.require(refusal == nil, "%v is not due before %v: %v", v, v.due, refusal)
+			v.state = v.before
+		}},
+		{"export, and import under another name", 1, (*world).exportAndImport},
+	}
+}
+
+const day = 24 * time.Hour
+
+func deletion(v *version, wait time.Duration) api.KeyDeleteRequest {
+	return api.KeyDeleteRequest{Key: v.String(), AfterSeconds: new(int64(wait.Seconds()))}
+}
+
+func (v *version) deleted(at time.Time, wait time.Duration) {
+	v.before, v.state, v.wait, v.due = v.state, api.VersionPending, wait, at.Add(wait)
+}
+
+func (w *world) create(c caller, name string) {
+	request, key := api.KeyCreateRequest{Name: name, Type: "ecdsa-p256"}, api.Key{}
+	if isAES(name) {
+		request.Type = "aes-256"
+	}
+	w.say("%v creates %s", c, name)
+	var expected []api.Code
+	if w.restored {
+		expected = []api.Code{api.CodeWrongState} // a device may keep a key of this name aside
+	}
+	need(w.ask(c, api.KeyCreate, request, &key, expected...) == nil)
+	w.made(c, key)
+}
+
+// made notes the newest version of a key, which was acknowledged just now.
+func (w *world) made(c caller, key api.Key) {
+	shown := key.Versions[len(key.Versions)-1]
+	v := &version{ref: ref{key.Name, shown.Number}, state: api.VersionEnabled, material: &material{public: shown.Public}}
+	keysStay.require(w.versions[v.ref] == nil, "%v was made a second time", v)
+	if w.aside[v.ref] != nil {
+		keysStay.require(w.faulty, "%v is a new key now, although a device keeps the former %[1]v aside", v)
+		maps.DeleteFunc(w.aside, func(r ref, _ *version) bool { return r.name == v.name }) // the node could not know
+	}
+	w.versions[v.ref] = v
+	if isAES(v.name) {
+		w.encrypt(c, v)
+	}
+}
+
+// show checks that a node shows a version with its public key.
+func (w *world) show(c caller, v *version) (api.Key, api.KeyVersion) {
+	var key api.Key
+	refusal := w.ask(c, api.KeyShow, api.KeyQuery{Key: v.String()}, &key, api.CodeNotFound)
+	w.blame().require(refusal == nil, "%v: %v", c, refusal)
+	at := slices.IndexFunc(key.Versions, func(shown api.KeyVersion) bool { return shown.Number == v.number })
+	w.blame().require(at >= 0, "%v does not see %v", c, v)
+	keysStay.require(bytes.Equal(key.Versions[at].Public, v.public), "%v has another public key", v)
+	return key, key.Versions[at]
+}
+
+// blame returns the property that fails if a node does not find a key.
+func (w *world) blame() property {
+	if w.settled {
+		return keysStay
+	}
+	return rights
+}
+
+func (w *world) encrypt(c caller, v *version) {
+	var answer api.EncryptResponse
+	need(w.ask(c, api.KeyEncrypt, api.EncryptRequest{Key: v.String(), Plaintext: []byte(v.String())}, &answer, w.limited(c)...) == nil)
+	v.ciphertext = answer.Ciphertext
+}
+
+// A use is a request that needs the private half of a version, and the check of its answer.
+type use struct {
+	route           string
+	request, answer any
+	right           func() bool
+}
+
+// useOf returns a signature of a new digest, or the decryption of the version's ciphertext.
+func useOf(v *version) use {
+	if isAES(v.name) {
+		answer := new(api.DecryptResponse)
+		return use{api.KeyDecrypt, api.DecryptRequest{Key: v.String(), Ciphertext: v.ciphertext}, answer, func() bool {
+			return string(answer.Plaintext) == v.String()
+		}}
+	}
+	digest, answer := make([]byte, 32), new(api.SignResponse)
+	rand.Read(digest)
+	return use{api.KeySign, api.SignRequest{Key: v.String(), Hash: api.SHA256, Inputs: [][]byte{digest}}, answer, func() bool {
+		public, err := x509.ParsePKIXPublicKey(v.public)
+		return err == nil && ecdsa.VerifyASN1(public.(*ecdsa.PublicKey), digest, answer.Signatures[0])
+	}}
+}
+
+// use checks that an enabled version works.
+func (w *world) use(c caller, v *version) {
+	w.say("%v uses %v", c, v)
+	if isAES(v.name) && v.ciphertext == nil {
+		w.encrypt(c, v)
+	}
+	u := useOf(v)
+	w.askApproved(c, v, u.route, u.request, u.answer, w.limited(c)...)
+	w.used(c.person, v, u)
+}
+
+// used checks the result of a use.
+func (w *world) used(by *person, v *version, u use) {
+	keysStay.require(u.right(), "%v gives a wrong result", v)
+	if l := w.clients[by.Name]; l != nil && l.known {
+		limitsHold.require(l.allowsAt(w.now()), "%s uses %v at %v; its hours end at %v", by.Name, v, w.now().UTC(), l.until.UTC())
+		if w.rules[v.name] == nil && !w.faulty && time.Since(w.repaired) > countsMeet {
+			l.used++
+		}
+		limitsHold.require(l.count == 0 || l.used <= l.count, "%s has %d uses of %d", by.Name, l.used, l.count)
+	}
+}
+
+// compareKeys compares all keys with the model, at these members of a settled cluster.
+func (w *world) compareKeys(members []*member) {
+	said := len(w.story)
+	for _, v := range sorted(w.versions, everyVersion) {
+		for _, m := range members {
+			c := caller{w.cluster.Operators[0], m}
+			key, shown := w.show(c, v)
+			keysStay.require(shown.State == v.state || shown.Gone() && v.mayBeGone(w.now()), "%v is %s at %v, and should be %s", v, shown.State, m, v.state)
+			keysStay.require(key.Labels["label"] == w.labels[v.name], "%s has the labels %v", v.name, key.Labels)
+			switch u := useOf(v); {
+			case v.state == api.VersionEnabled:
+				w.use(c, v)
+			case !isAES(v.name) || v.ciphertext != nil:
+				keysStop.require(w.once(c, [16]byte{}, u.route, u.request, u.answer) != nil, "%v uses %v, which is %s", c, v, v.state)
+			}
+		}
+	}
+	w.story = w.story[:said]
+}
+
+// exportAndImport checks that an export needs its approvals, and that its file gives no second key.
+func (w *world) exportAndImport() {
+	c, v := w.operator(), pick(w, w.inState(api.VersionEnabled))
+	w.settle()
+	w.say("%v exports %v, and imports it under another name", c, v)
+	var opened api.Ceremony
+	var file api.KeyFile
+	need(w.ask(c, api.KeyExport, api.KeyExportRequest{Key: v.String()}, &opened, api.CodeTooMany) == nil)
+	fetch := api.KeyFileRequest{Ceremony: opened.ID}
+	approvals.require(w.once(c, [16]byte{}, api.KeyFetch, fetch, &file) != nil, "%v is exported without approvals", v)
+	by := w.enoughOperators()
+	if r := w.rules[v.name]; r != nil {
+		by = append(w.approvers(r), w.cluster.Operators...)
+	}
+	for _, p := range by {
+		if w.ceremony(opened.ID).State == api.CeremonyOpen {
+			w.approve(opened.ID, []*person{p})
+		}
+	}
+	w.ask(c, api.KeyFetch, fetch, &file)
+	refusal := w.ask(c, api.KeyImport, api.KeyImportRequest{Name: "copy", File: file.File}, nil, api.CodeExists, api.CodeNotAllowed)
+	keysStay.require(refusal != nil, "%v has a second name", v)
+}

@@ -1,0 +1,116 @@
+package simulation_test
+
+import (
+	"fmt"
+	"maps"
+	"slices"
+	"strings"
+	"time"
+
+	"github.com/keycustodian/keycustodian/node/api"
+)
+
+// model is what users were told about the things that a restore takes back.
+type model struct {
+	versions map[ref]*version
+	labels   map[string]string  // by the name of the key
+	clients  map[string]*limits // by name
+}
+
+func (m model) clone() model {
+	return model{versions: cloneValues(m.versions), labels: maps.Clone(m.labels), clients: cloneValues(m.clients)}
+}
+
+func cloneValues[K comparable, V any](from map[K]*V) map[K]*V {
+	to := map[K]*V{}
+	for key, value := range from {
+		to[key] = new(*value)
+	}
+	return to
+}
+
+// keyNames are the names that keys get. The beginning of a name says the type of its key.
+var keyNames = []string{"aes-a", "aes-b", "ec-a", "ec-b", "ec-c"}
+
+func isAES(name string) bool { return strings.HasPrefix(name, "aes") }
+
+// A ref names a version of a key.
+type ref struct {
+	name   string
+	number uint32
+}
+
+func (r ref) String() string { return fmt.Sprintf("%s@%d", r.name, r.number) }
+
+type version struct {
+	ref
+	state  string // enabled, disabled, or pending deletion, which includes what follows it
+	before string // the state before the deletion
+	// wait is how long the deletion waits. The version must not be destroyed before due.
+	wait time.Duration
+	due  time.Time
+	*material
+}
+
+// material is how users recognise a version. The copies of the model share it.
+type material struct {
+	public     []byte // of a key pair
+	ciphertext []byte // of the version's name under an AES key, once a user has encrypted it
+}
+
+// mayBeGone reports whether the cluster may destroy the version before the next request ends.
+func (v *version) mayBeGone(now time.Time) bool {
+	return v.state == api.VersionPending && v.due.Before(now.Add(2*patience))
+}
+
+// sorted returns the versions for which keep is true, by name and number.
+func sorted(versions map[ref]*version, keep func(*version) bool) []*version {
+	all := slices.DeleteFunc(slices.Collect(maps.Values(versions)), func(v *version) bool { return !keep(v) })
+	slices.SortFunc(all, func(a, b *version) int {
+		if a.name != b.name {
+			return strings.Compare(a.name, b.name)
+		}
+		return int(a.number) - int(b.number)
+	})
+	return all
+}
+
+func everyVersion(*version) bool { return true }
+
+// inState returns the versions that are in one of these states.
+func (m model) inState(states ...string) []*version {
+	return sorted(m.versions, func(v *version) bool { return slices.Contains(states, v.state) })
+}
+
+// newest returns the newest version of a key, or nil if there is no such key.
+func (m model) newest(name string) *version {
+	all := sorted(m.versions, func(v *version) bool { return v.name == name })
+	if len(all) == 0 {
+		return nil
+	}
+	return all[len(all)-1]
+}
+
+// limits are those of one client, on all keys.
+type limits struct {
+	count       int       // uses in a day; 0 is any number
+	from, until time.Time // the hours of each day, on one day; zero is always
+	// known is set when all nodes know the limits. used counts the uses since then, and since the
+	// last fault or jump of the clocks: with those, a rate is not exact.
+	known bool
+	used  int
+}
+
+func (l *limits) any() bool { return l.count > 0 || !l.until.IsZero() }
+
+// allowsAt reports whether a use may end at this time. It may have been admitted a moment earlier.
+func (l *limits) allowsAt(now time.Time) bool {
+	return l.until.IsZero() || now.Sub(l.from)%(24*time.Hour) < l.until.Sub(l.from)+30*time.Second
+}
+
+// A rule says who must approve what is done with a key. A restore does not take it back.
+type rule struct {
+	needed    int
+	approvers []*person
+	pinned    map[string]bool // the members of which users were told that they have pinned it
+}

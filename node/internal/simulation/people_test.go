@@ -1,0 +1,141 @@
+package simulation_test
+
+import (
+	"fmt"
+	"slices"
+	"time"
+
+	"github.com/keycustodian/keycustodian/fsm"
+	"github.com/keycustodian/keycustodian/node/api"
+	"github.com/keycustodian/keycustodian/node/nodetest"
+)
+
+// clientNames are app, which asks in the steps, and batch, which waits for approvals meanwhile.
+var clientNames = []string{"app", "batch"}
+
+// removalsWin is the command version from which an operator cannot deny their own removal.
+const removalsWin = 7
+
+// countsMeet is how long after a fault the nodes may differ in their counts of uses: docs/limits.md.
+const countsMeet = 3 * time.Second
+
+func peopleActions() []action {
+	return []action{
+		{"add a client", 4, func(w *world) {
+			c, name := w.operator(), pick(w, those(clientNames, func(name string) bool { return w.clients[name] == nil }))
+			w.addClient(c, name)
+			w.use(w.somewhere(w.people["app"]), pick(w, those(w.inState(api.VersionEnabled), func(*version) bool { return name == "app" })))
+		}},
+		{"remove a client", 1, func(w *world) {
+			c, name := w.operator(), w.anyClient()
+			w.say("%v removes the client %s", c, name)
+			w.ask(c, api.ClientRemove, api.ClientRemoveRequest{Client: name}, nil)
+			delete(w.clients, name)
+		}},
+		{"limit a client", 2, func(w *world) { w.limitClient(w.anyClient()) }},
+		{"lift a limit", 1, func(w *world) {
+			c, name := w.operator(), w.anyClient()
+			need(w.clients[name].any())
+			w.say("%v lifts the limit of %s", c, name)
+			w.ask(c, api.ClientUnlimit, api.ClientUnlimitRequest{Client: name, Keys: "*"}, nil)
+			w.clients[name] = &limits{}
+		}},
+		{"use a key until the limit", 2, func(w *world) {
+			need(w.clients["app"] != nil)
+			v := pick(w, w.inState(api.VersionEnabled))
+			if !w.clients["app"].any() {
+				w.limitClient("app")
+			}
+			w.settle()
+			time.Sleep(countsMeet)
+			for range w.clients["app"].count + 1 {
+				w.use(w.somewhere(w.people["app"]), v)
+			}
+		}},
+		{"replace an operator", 2, (*world).replaceOperator},
+		{"change the policy", 1, func(w *world) {
+			c, policy := w.operator(), api.Policy{}
+			w.ask(c, api.PolicyShow, nil, &policy)
+			policy.StaleForSeconds, policy.DeleteAfterSeconds = pick(w, []int64{0, 20, 3600}), pick(w, []int64{3600, 7 * 86400})
+			w.say("%v changes the policy to %+v", c, policy)
+			w.approve(w.openGovern(c, api.GovernRequest{Policy: &policy}).ID, w.enoughOperators())
+			w.governs++
+		}},
+	}
+}
+
+func (w *world) anyClient() string {
+	return pick(w, those(clientNames, func(name string) bool { return w.clients[name] != nil }))
+}
+
+func (w *world) addClient(c caller, name string) {
+	w.say("%v adds the client %s", c, name)
+	request := api.ClientAddRequest{Name: name, Public: w.people[name].Public().Public, Role: api.User, Prefixes: []string{""}, Verbs: api.Verbs()}
+	w.ask(c, api.ClientAdd, request, nil)
+	w.clients[name] = &limits{}
+}
+
+// limited returns the refusal that a caller's limits may cause. A node without a majority keeps to
+// the last limits that it knows.
+func (w *world) limited(c caller) []api.Code {
+	if l := w.clients[c.Name]; l != nil && (l.any() || w.faulty && !l.known) {
+		return []api.Code{api.CodeLimited}
+	}
+	return nil
+}
+
+func (w *world) limitClient(name string) {
+	c := w.operator()
+	next, limit := &limits{count: 2}, api.Limit{Keys: "*", Count: 2, PerSeconds: 86400}
+	if w.oneIn(2) {
+		from := w.now().UTC().Truncate(time.Minute).Add(-time.Hour)
+		next = &limits{from: from, until: from.Add(2 * time.Hour)}
+		limit = api.Limit{Keys: "*", Hours: &api.Hours{From: from.Format("15:04"), Until: next.until.Format("15:04"), Zone: "UTC"}}
+		need(limit.Hours.Until != "00:00")
+	}
+	w.say("%v limits %s to %d uses a day, in the hours %v", c, name, limit.Count, limit.Hours)
+	need(w.ask(c, api.ClientLimit, api.ClientLimitRequest{Client: name, Limit: limit}, nil, w.unlessAt(fsm.Since(fsm.KindClientLimit))...) == nil)
+	w.clients[name] = next
+}
+
+func (w *world) openGovern(c caller, request api.GovernRequest) (opened api.Ceremony) {
+	request.Number = w.governs + 1
+	need(w.ask(c, api.OperatorGovern, request, &opened, api.CodeTooMany) == nil)
+	return opened
+}
+
+// replaceOperator removes an operator whose key was stolen, and adds a new one. The thief denies that.
+// Like a user who heeds the warning, it leaves each rule enough approvers.
+func (w *world) replaceOperator() {
+	gone := pick(w, those(w.cluster.Operators, func(p *person) bool {
+		for _, r := range w.rules {
+			if slices.Contains(r.approvers, p) && len(w.present(r)) <= r.needed {
+				return false
+			}
+		}
+		return true
+	}))
+	others := those(w.cluster.Operators, func(p *person) bool { return p != gone })
+	c, added := w.somewhere(pick(w, others)), nodetest.NewOperator(fmt.Sprintf("operator-%d", firstOperators+w.governs))
+	w.say("%v replaces %s by %s", c, gone.Name, added.Name)
+	opened := w.openGovern(c, api.GovernRequest{
+		Add: []api.OperatorKey{{Name: added.Name, Public: added.Public().Public}}, Remove: []string{gone.Public().Fingerprint().String()},
+	})
+	if w.oneIn(2) && w.version >= removalsWin && !w.faulty {
+		w.say("  %s denies it", gone.Name)
+		w.once(w.somewhere(gone), [16]byte{}, api.CeremonyDeny, sign(gone, fsm.DomainDeny, opened), nil)
+		operatorsDo.require(w.ceremony(opened.ID).State == api.CeremonyOpen, "%s has ended their own removal", gone.Name)
+	}
+	w.approve(opened.ID, shuffled(w, others)[:neededOperators])
+	w.cluster.Operators = append(others, added)
+	w.governs++
+}
+
+// compareClients checks that removed clients are refused by a settled cluster.
+func (w *world) compareClients() {
+	for _, name := range clientNames {
+		if c := w.somewhere(w.people[name]); w.clients[name] == nil {
+			keysStop.require(w.once(c, [16]byte{}, api.Random, api.RandomQuery{Bytes: 1}, nil) != nil, "%v is served", c)
+		}
+	}
+}

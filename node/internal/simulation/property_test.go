@@ -1,0 +1,31 @@
+package simulation_test
+
+import "fmt"
+
+// A property is what must hold in every run.
+type property string
+
+const (
+	keysStay    property = "an acknowledged key works under its name, version and public key until it is deleted"
+	keysStop    property = "a key that is disabled or deleted is not used, nor is any key by a removed client"
+	approvals   property = "nothing that needs approvals happens without them"
+	limitsHold  property = "a client stays within its limits"
+	recorded    property = "every result has its record in the required sink"
+	rights      property = "a caller with rights gets a result or is told to try again"
+	operatorsDo property = "operators can always remove an operator or a client, and disable a key"
+	statusHolds property = "what status and a plan promise comes true"
+	allEnds     property = "when the faults end, everything that was begun ends"
+)
+
+// A failure is a property that does not hold. It ends its run, as the value of a panic.
+type failure struct {
+	property property
+	detail   string
+}
+
+// require ends the run unless ok.
+func (p property) require(ok bool, format string, args ...any) {
+	if !ok {
+		panic(&failure{p, fmt.Sprintf(format, args...)})
+	}
+}

@@ -1,0 +1,172 @@
+package simulation_test
+
+import (
+	"flag"
+	"fmt"
+	"math/rand/v2"
+	"slices"
+	"strings"
+	"testing"
+	"testing/synctest"
+	"time"
+)
+
+var (
+	onlySeed  = flag.Uint64("seed", 0, "run only this seed")
+	firstSeed = flag.Uint64("from", 0, "the first seed with -for; 0 draws one")
+	duration  = flag.Duration("for", 0, "run one seed after the other for this long")
+	shorten   = flag.Duration("shorten", time.Minute, "how long to shorten the steps of a failure")
+	goOn      = flag.Bool("go-on", false, "go on with the next seed after a failure")
+	nodeLogs  = flag.Bool("logs", false, "print the logs of the nodes")
+)
+
+const (
+	usualSeeds  = 16 // without flags, the seeds from 1 to this number run
+	stepsPerRun = 60
+)
+
+// An action is something that a user does, or that happens to a cluster.
+type action struct {
+	name   string
+	weight int // how often it is drawn, compared with the others
+	do     func(*world)
+}
+
+func actions() []action {
+	return slices.Concat(keyActions(), ruleActions(), peopleActions(), clusterActions(), restoreActions(), faultActions())
+}
+
+// A step is an action, and the seed of its choices. So steps can be left out without changing the
+// choices of the others.
+type step struct {
+	action
+	seed uint64
+}
+
+// A script is a cluster, and what is done with it.
+type script struct {
+	setup setup
+	steps []step
+}
+
+// draw returns the script of a seed. It leaves out about half of the actions: the others then meet
+// far more often than if every run had all of them.
+func draw(seed uint64) script {
+	r := rand.New(rand.NewPCG(seed, 0))
+	s := script{setup: drawSetup(r)}
+	var urn []action
+	for _, a := range actions() {
+		if a.weight >= inEveryRun || r.IntN(2) == 0 {
+			urn = append(urn, slices.Repeat([]action{a}, a.weight)...)
+		}
+	}
+	for range stepsPerRun {
+		s.steps = append(s.steps, step{urn[r.IntN(len(urn))], r.Uint64()})
+	}
+	return s
+}
+
+// inEveryRun is the weight from which no run leaves an action out.
+const inEveryRun = 4
+
+// An outcome is what came of a script.
+type outcome struct {
+	failure *failure // nil if all properties held
+	taken   []step   // the steps that did anything, up to the failure
+	story   []string // what they did, in words
+}
+
+func (s script) run(t *testing.T) (o outcome) {
+	synctest.Test(t, func(t *testing.T) {
+		w := newWorld(t, s.setup)
+		defer func() {
+			w.end()
+			o.story = w.story
+			if cause := recover(); cause != nil {
+				var isFailure bool
+				if o.failure, isFailure = cause.(*failure); !isFailure {
+					panic(cause)
+				}
+			}
+		}()
+		w.start()
+		for _, next := range s.steps {
+			said := len(w.story)
+			o.taken = append(o.taken, next)
+			if w.take(next); len(w.story) == said {
+				o.taken = o.taken[:len(o.taken)-1]
+			}
+		}
+		w.take(step{action: action{do: (*world).finish}})
+	})
+	return o
+}
+
+// shortened leaves out steps as long as the same property fails, halves first and single steps last.
+// It is not rapid's shrinking, which gives up on a failure that does not come every time.
+func (s script) shortened(t *testing.T, best outcome) outcome {
+	end := time.Now().Add(*shorten)
+	for size := len(best.taken) / 2; size > 0; size /= 2 {
+		for at := len(best.taken) - size; at >= 0 && time.Now().Before(end); at = min(at, len(best.taken)) - size {
+			s.steps = slices.Delete(slices.Clone(best.taken), at, at+size)
+			if o := s.run(t); o.failure != nil && o.failure.property == best.failure.property {
+				best = o
+			}
+		}
+	}
+	return best
+}
+
+// seeds yields the seeds that the flags ask for.
+func seeds(yield func(uint64) bool) {
+	switch {
+	case *onlySeed != 0:
+		yield(*onlySeed)
+	case *duration != 0:
+		seed := *firstSeed
+		if seed == 0 {
+			seed = 1 + rand.Uint64N(1e9)
+		}
+		for end := time.Now().Add(*duration); time.Now().Before(end) && yield(seed); {
+			seed++
+		}
+	default:
+		last := uint64(usualSeeds)
+		if testing.Short() {
+			last = 2
+		}
+		for seed := uint64(1); seed <= last && yield(seed); seed++ {
+		}
+	}
+}
+
+func TestSimulation(t *testing.T) {
+	runs, steps, taken := 0, 0, map[string]int{}
+	for seed := range seeds {
+		t.Logf("seed %d", seed) // a node that panics ends the process
+		s := draw(seed)
+		o := s.run(t)
+		runs, steps = runs+1, steps+len(o.taken)
+		for _, step := range o.taken {
+			taken[step.name]++
+		}
+		if o.failure == nil {
+			if *onlySeed != 0 {
+				t.Log(strings.Join(o.story, "\n"))
+			}
+			continue
+		}
+		first := len(o.taken)
+		o = s.shortened(t, o)
+		t.Errorf("seed %d fails at its step %d, after %d steps in all. Shortened to %d steps:\n%s\nThis does not hold: %s.\n%s\nRepeat it: go test ./node/internal/simulation -run Simulation -seed %[1]d",
+			seed, first, steps, len(o.taken), strings.Join(o.story, "\n"), o.failure.property, o.failure.detail)
+		if !*goOn {
+			return
+		}
+	}
+	var counts []string
+	for _, a := range actions() {
+		counts = append(counts, fmt.Sprintf("%s: %d", a.name, taken[a.name]))
+	}
+	t.Logf("%d runs, %d steps (%s)", runs, steps, strings.Join(counts, ", "))
+}

@@ -1,0 +1,82 @@
+package simulation_test
+
+import (
+	"bytes"
+	"encoding/json"
+	"os"
+	"path/filepath"
+	"slices"
+	"time"
+
+	"github.com/keycustodian/keycustodian/node/api"
+)
+
+// recordOf has the action in the audit record of each route's result.
+var recordOf = map[string]string{
+	api.KeyCreate: "key.create", api.KeyRotate: "key.rotate", api.KeyEnable: "key.enable", api.KeyDisable: "key.disable",
+	api.KeyDelete: "key.delete", api.KeyUndelete: "key.undelete", api.KeyLabels: "key.labels", api.KeyFetch: "key.export",
+	api.KeySign: "key.sign", api.KeyEncrypt: "key.encrypt", api.KeyDecrypt: "key.decrypt",
+	api.ClientAdd: "client.add", api.CeremonyApprove: "ceremony.approve",
+}
+
+// A sink is the required audit sink of a node, a file. The zero value is none.
+type sink struct {
+	folder  string
+	broken  bool
+	read    int // bytes of the file
+	records []record
+}
+
+type record struct {
+	Action, Outcome string
+	At              time.Time
+}
+
+func (s *sink) open(folder string) {
+	s.folder = folder
+	must(os.Mkdir(folder, 0o700))
+}
+
+func (s *sink) path() string { return filepath.Join(s.folder, "audit.jsonl") }
+
+// setBroken moves the sink's folder away, or back.
+func (s *sink) setBroken(broken bool) {
+	switch {
+	case broken && !s.broken:
+		must(os.Rename(s.folder, s.folder+"-away"))
+	case !broken && s.broken:
+		must(os.Rename(s.folder+"-away", s.folder))
+	}
+	s.broken = broken
+}
+
+// requireRecord checks that the sink has the record of a result that a caller has just got.
+func (s *sink) requireRecord(c caller, route string, since time.Time) {
+	action := recordOf[route]
+	if s.folder == "" || action == "" {
+		return
+	}
+	if route == api.KeyDisable && s.broken { // it is done all the same, and the record follows
+		return
+	}
+	if content, err := os.ReadFile(s.path()); err == nil {
+		for line := range bytes.Lines(content[s.read:]) {
+			var r record
+			if !bytes.HasSuffix(line, []byte("\n")) { // it is being written
+				break
+			}
+			must(json.Unmarshal(line, &r))
+			s.records, s.read = append(s.records, r), s.read+len(line)
+		}
+	}
+	recorded.require(slices.ContainsFunc(s.records, func(r record) bool {
+		return r.Action == action && (r.Outcome == "" || r.Outcome == "ok") && !r.At.Before(since.Truncate(time.Millisecond))
+	}), "%v has the result of %s, and the sink has no record of it since %v; its last ones are %v", c, route, since.UTC(), s.records[max(0, len(s.records)-4):])
+}
+
+// must is for errors of the simulation itself.
+func must(err error) {
+	if err != nil {
+		panic(err)
+	}
+}

@@ -1,0 +1,246 @@
+package simulation_test
+
+import (
+	"cmp"
+	"context"
+	"fmt"
+	"hash/fnv"
+	"log/slog"
+	"math/rand/v2"
+	"os"
+	"path/filepath"
+	"slices"
+	"sync/atomic"
+	"testing"
+	"time"
+
+	"github.com/keycustodian/keycustodian/fsm"
+	"github.com/keycustodian/keycustodian/node"
+	"github.com/keycustodian/keycustodian/node/api"
+	"github.com/keycustodian/keycustodian/node/client"
+	"github.com/keycustodian/keycustodian/node/nodetest"
+)
+
+// setup says how the cluster of a run begins.
+type setup struct {
+	hosted    bool   // on the log of a host
+	sinks     bool   // each node has a required audit sink
+	scheduled bool   // each node writes backups
+	onDisk    bool   // the data folders are on a disk, where they can lose their logs
+	version   uint64 // the command version of the first build
+}
+
+func drawSetup(r *rand.Rand) setup {
+	s := setup{hosted: r.IntN(3) == 0, sinks: r.IntN(2) == 0, scheduled: r.IntN(3) == 0, version: fsm.CommandVersion}
+	switch r.IntN(4) {
+	case 0:
+		s.version = []uint64{2, fsm.CommandVersion - 1}[r.IntN(2)]
+	case 1:
+		s.onDisk = true
+	}
+	return s
+}
+
+// The cluster begins with this many operators, of whom neededOperators approve each ceremony.
+const (
+	firstOperators  = 4
+	neededOperators = 2
+)
+
+type person = nodetest.Operator
+
+type member struct {
+	*nodetest.Member
+	folder string // has the sink's folder and the backups
+	sink   sink
+	blank  bool   // its device died, and the new one is not filled yet
+	old    bool   // it runs the first build of the setup, which is not the newest one
+	owed   func() // the part of a restore that is to be done before its next start
+}
+
+func (m *member) String() string { return m.Name }
+
+func (m *member) runs() bool { return m.Node != nil }
+
+// world is the cluster of a run, its users, and what they know.
+type world struct {
+	t *testing.T
+	setup
+	cluster     *nodetest.Cluster
+	members     []*member
+	ahead       atomic.Int64 // how far all clocks have jumped
+	people      map[string]*person
+	connections map[caller]*client.Client
+
+	model
+	rules   map[string]*rule
+	governs uint64 // how often the operators or the policy were changed
+	// approved has what approvers have permitted: how many more uses, by caller, route and version.
+	// An input that was used may be used again.
+	approved map[permit]int
+	waiting  *waiting
+	backups  []*backup
+	// aside are versions that a restore took out, and that a device of a member still has.
+	aside map[ref]*version
+
+	faulty    bool      // something is cut, stopped or failing, so that requests may fail
+	repaired  time.Time // when the last fault ended
+	settled   bool      // nothing was changed since settle
+	recovered bool      // members were lost for good, perhaps with too many shares
+	insisting bool      // requests must succeed in spite of faults, as status has promised
+	restored  bool      // a backup was restored
+
+	rand  *rand.Rand // of the step
+	story []string
+}
+
+// reporter turns what nodetest reports into a failure of the run, so that the run can be shortened.
+type reporter struct{ testing.TB }
+
+func (reporter) Fatalf(format string, args ...any) { allEnds.require(false, format, args...) }
+func (r reporter) Fatal(args ...any)               { r.Fatalf("%s", fmt.Sprint(args...)) }
+
+func newWorld(t *testing.T, s setup) *world {
+	return &world{
+		t: t, setup: s, connections: map[caller]*client.Client{}, rand: rand.New(rand.NewPCG(0, 0)),
+		people: map[string]*person{"app": nodetest.NewOperator("app"), "batch": nodetest.NewOperator("batch")},
+		model:  model{versions: map[ref]*version{}, labels: map[string]string{}, clients: map[string]*limits{}},
+		rules:  map[string]*rule{}, approved: map[permit]int{}, aside: map[ref]*version{},
+	}
+}
+
+func (w *world) start() {
+	w.say("three nodes start: %+v", w.setup)
+	w.startBlank()
+	w.cluster.CreateDKEK()
+	for _, name := range clientNames {
+		w.addClient(w.operator(), name)
+	}
+	w.story = w.story[:1]
+}
+
+func (w *world) startBlank() {
+	options := nodetest.Options{
+		Operators: firstOperators, Approvals: neededOperators, Hosted: w.hosted, Blank: true, Configure: w.configure,
+		Now: func(int) time.Time { return w.now() },
+	}
+	if w.onDisk {
+		options.Dir = w.t.TempDir()
+	}
+	if *nodeLogs {
+		options.Logger = slog.New(slog.NewTextHandler(os.Stderr, nil))
+	}
+	w.cluster = nodetest.StartWith(reporter{w.t}, 3, options)
+}
+
+func (w *world) configure(inside *nodetest.Member) {
+	m := &member{Member: inside, folder: w.t.TempDir(), old: w.cluster == nil && w.version < fsm.CommandVersion}
+	if m.old {
+		m.Config.Memory.ReadUpTo(w.version)
+	}
+	if w.sinks {
+		m.sink.open(filepath.Join(m.folder, "audit"))
+		m.Config.AuditSinks = []node.AuditSink{{URL: "file:" + m.sink.path(), Required: true}}
+	}
+	if w.scheduled {
+		m.Config.Backups = node.BackupSchedule{Dir: filepath.Join(m.folder, "backups"), Keep: 1}
+	}
+	m.Config.RemoveAfter = -1
+	w.members = append(w.members, m)
+}
+
+func (w *world) end() {
+	w.stopWaiting()
+	for _, c := range w.connections {
+		c.Close()
+	}
+	for _, m := range w.running() {
+		m.Crash()
+	}
+}
+
+func (w *world) ctx() context.Context { return w.t.Context() }
+
+// now is the time by the clocks of the nodes.
+func (w *world) now() time.Time { return time.Now().Add(time.Duration(w.ahead.Load())) }
+
+// say adds a line to the story. A step that says nothing has done nothing.
+func (w *world) say(format string, args ...any) {
+	w.story = append(w.story, "  "+fmt.Sprintf(format, args...))
+}
+
+// stepEnds is the value of a panic that ends a step early, which is no failure.
+type stepEnds struct{}
+
+// need ends the step unless ok.
+func need(ok bool) {
+	if !ok {
+		panic(stepEnds{})
+	}
+}
+
+func (w *world) take(s step) {
+	w.rand = rand.New(rand.NewPCG(s.seed, 1))
+	func() {
+		defer func() {
+			if cause := recover(); cause != nil && cause != (stepEnds{}) {
+				panic(cause)
+			}
+		}()
+		s.do(w)
+	}()
+	w.insisting = false
+	w.watchWaiting()
+	for _, m := range w.running() {
+		allEnds.require(m.Err() == nil, "%v has stopped: %v", m, m.Err())
+	}
+}
+
+// pick returns one of the choices, or ends the step if there is none. The pick of a step depends on
+// the names of the choices and not on their number, so it mostly stays when other steps are left out.
+func pick[T any](w *world, choices []T) T {
+	need(len(choices) > 0)
+	return shuffled(w, choices)[0]
+}
+
+func shuffled[T any](w *world, choices []T) []T {
+	salt := w.rand.Uint64()
+	rank := func(choice T) uint64 {
+		h := fnv.New64a()
+		if p, ok := any(choice).(*person); ok {
+			fmt.Fprint(h, p.Name)
+		} else {
+			fmt.Fprint(h, choice)
+		}
+		return rand.NewPCG(salt, h.Sum64()).Uint64()
+	}
+	return slices.SortedStableFunc(slices.Values(choices), func(a, b T) int { return cmp.Compare(rank(a), rank(b)) })
+}
+
+func those[T any](all []T, keep func(T) bool) []T {
+	return slices.DeleteFunc(slices.Clone(all), func(x T) bool { return !keep(x) })
+}
+
+func (w *world) oneIn(n int) bool { return w.rand.IntN(n) == 0 }
+
+func (w *world) running() []*member { return those(w.members, (*member).runs) }
+
+// reached reports whether a running member knows that the cluster is at this command version, or later.
+func (w *world) reached(version uint64) bool {
+	return slices.ContainsFunc(w.running(), func(m *member) bool {
+		cluster, ok := m.View().Cluster()
+		return ok && cluster.Version >= version
+	})
+}
+
+// unlessAt returns the refusal of a feature that came with a command version, if the cluster may be
+// held below that.
+func (w *world) unlessAt(version uint64) []api.Code {
+	if w.version >= version || w.settled && w.reached(version) {
+		return nil
+	}
+	if w.faulty || slices.ContainsFunc(w.members, func(m *member) bool { return m.old }) {
+		return []api.Code{api.CodeWrongState}
+	}
+	return nil
+}
