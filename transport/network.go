@@ -4,6 +4,8 @@ import (
 	"context"
 	"net"
 	"time"
+
+	"github.com/keycustodian/keycustodian/internal/deadconn"
 )
 
 // Network is how connections are made: [TCP], or a host of a [Memory].
@@ -19,9 +21,12 @@ func TCP() Network { return tcp{} }
 
 type tcp struct{}
 
-// keepAlive makes the kernel give up a silent connection after about half a
-// minute. Peer RPC and Raft notice sooner by themselves; an idle API or Raft
-// stream would otherwise stay for hours.
+// deadAfter ends a connection to a member whose host acknowledges nothing. Gossip expects no answer
+// to its packets, and would not notice by itself.
+const deadAfter = 10 * time.Second
+
+// keepAlive makes the kernel give up a silent connection that was accepted, after about half a
+// minute. An idle API or Raft stream would otherwise stay for hours.
 func keepAlive() net.KeepAliveConfig {
 	return net.KeepAliveConfig{Enable: true, Idle: 15 * time.Second, Interval: 5 * time.Second, Count: 3}
 }
@@ -32,8 +37,11 @@ func (tcp) Listen(addr string) (net.Listener, error) {
 }
 
 func (tcp) Dial(ctx context.Context, addr string) (net.Conn, error) {
-	dialer := net.Dialer{KeepAliveConfig: keepAlive()}
-	return dialer.DialContext(ctx, "tcp", addr)
+	conn, err := new(net.Dialer).DialContext(ctx, "tcp", addr)
+	if err == nil {
+		deadconn.After(conn, deadAfter)
+	}
+	return conn, err
 }
 
 // hostOf returns the host of an address as seen on a connection.

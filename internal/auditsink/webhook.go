@@ -14,6 +14,7 @@ import (
 	"strings"
 	"time"
 
+	"github.com/keycustodian/keycustodian/internal/deadconn"
 	"github.com/keycustodian/keycustodian/internal/secret"
 )
 
@@ -64,12 +65,20 @@ func newWebhook(u *url.URL, given options) (*webhook, error) {
 // handshakeTime bounds a connection attempt, which net/http lets go on after its request has ended.
 const handshakeTime = 10 * time.Second
 
+// deadAfter ends a connection that a firewall has forgotten so soon that net/http can send the batch
+// on a new one before the sink counts as failed.
+const deadAfter = 3 * time.Second
+
 func (w *webhook) dialTLS(ctx context.Context, network, address string) (net.Conn, error) {
 	config, err := w.trust.config()
 	if err != nil {
 		return nil, err
 	}
-	return (&tls.Dialer{NetDialer: &net.Dialer{Timeout: handshakeTime}, Config: config}).DialContext(ctx, network, address)
+	conn, err := (&tls.Dialer{NetDialer: &net.Dialer{Timeout: handshakeTime}, Config: config}).DialContext(ctx, network, address)
+	if err == nil {
+		deadconn.After(conn.(*tls.Conn).NetConn(), deadAfter)
+	}
+	return conn, err
 }
 
 // authorization returns the value of the header, or nothing. A token with a blank has its own scheme.

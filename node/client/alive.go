@@ -19,7 +19,7 @@ const (
 	// of life. A node that is not busy gives one within the same time.
 	silence = time.Second
 	// patience is how long a sign of life may take, and the pause before the next one is
-	// asked for.
+	// asked for. It is also how long a connection may go without an acknowledgement.
 	patience = 5 * time.Second
 )
 
@@ -42,8 +42,10 @@ type watcher struct {
 	expects func(time.Duration)
 	// notPassedOn, if set, is called if the answer has api.HeaderNotPassedOn.
 	notPassedOn func()
-	// repeated says that the request was sent to another address before.
+	// repeated says that the request was sent before.
 	repeated bool
+	// once says that it is not sent to this address again.
+	once bool
 }
 
 // whileAlive does a request for as long as its node gives signs of life. Without them, an

@@ -9,6 +9,7 @@ import (
 	"strconv"
 	"time"
 
+	"github.com/keycustodian/keycustodian/internal/approvalwait"
 	"github.com/keycustodian/keycustodian/node/api"
 )
 
@@ -62,6 +63,8 @@ const askAgainAfter = time.Second
 func (c *Client) askApproved(ctx context.Context, call *call, response any) (Answer, error) {
 	var last api.Pending
 	var ends time.Time
+	resume := func() {}
+	defer func() { resume() }()
 	for {
 		answer, err := c.ask(ctx, call, response)
 		if err == nil || !call.approval.Wait {
@@ -70,16 +73,19 @@ func (c *Client) askApproved(ctx context.Context, call *call, response any) (Ans
 		var said *api.Error
 		switch refused := errors.As(err, &said); {
 		case refused && said.Pending != nil:
+			if last.Ceremony == "" {
+				resume = approvalwait.Begin(ctx)
+			}
 			now := *said.Pending
 			ends = time.Now().Add(time.Duration(now.SecondsLeft) * time.Second)
-			if call.approval.Progress != nil && (now.Ceremony != last.Ceremony || now.Approvals != last.Approvals) {
+			if call.approval.Progress != nil && ctx.Err() == nil && (now.Ceremony != last.Ceremony || now.Approvals != last.Approvals) {
 				call.approval.Progress(now)
 			}
 			last = now
-		case last.Ceremony == "", refused && !another(said.Code) && said.Code != api.CodeTimeout, ctx.Err() != nil:
+		case last.Ceremony == "", refused && !another(said.Code) && said.Code != api.CodeTimeout:
 			return answer, err
 		}
-		if time.Until(ends) < 2*askAgainAfter { // a request after the expiry would open another ceremony
+		if ctx.Err() == nil && time.Until(ends) < 2*askAgainAfter { // a request after the expiry would open another ceremony
 			return answer, &api.Error{Code: api.CodeExpired, Hint: "ask again, with more time if the approvers need it",
 				Message: fmt.Sprintf("ceremony %s expires with %d of %d approvals", last.Ceremony, last.Approvals, last.Needed)}
 		}

@@ -15,6 +15,7 @@ import (
 	"net/http"
 	"net/url"
 	"reflect"
+	"slices"
 	"strconv"
 	"strings"
 	"sync/atomic"
@@ -97,7 +98,9 @@ func WithRequestID(ctx context.Context, id [16]byte) context.Context {
 // A node that has not answered is asked for a sign of life after a second, and then every
 // five seconds. If none comes within a second, other requests that change nothing are sent to
 // the next address too, unless response is a func(io.Reader) error. If none comes within five
-// seconds, the client gives up the node.
+// seconds, the client gives up the node. If the node's host acknowledges nothing on a connection for
+// five seconds, as after a firewall has forgotten it, the request is sent again on a new one. On
+// other systems than Linux, the client notices that only of connections with nothing to send.
 //
 // If keys, clients, rules, tokens or ceremonies are looked up at a node without a majority, the
 // other addresses are asked too, for up to two seconds. Its answer counts only if none of them
@@ -129,12 +132,17 @@ var errNotEnough = errors.New("its state is old")
 
 // ask sends a call to one address after the other, until an answer counts.
 func (c *Client) ask(ctx context.Context, call *call, response any) (Answer, error) {
+	return c.askRound(ctx, call, response, false)
+}
+
+// askRound is ask. again says that no node did a use in the first round: see round.once.
+func (c *Client) askRound(ctx context.Context, call *call, response any, again bool) (Answer, error) {
 	asking, cancel := context.WithCancel(ctx)
 	defer cancel()
 	var refused error
 	var old *outcome     // the first answer to a look-up that no majority has confirmed
 	var troubled outcome // the first answer that reports trouble of one node
-	r := c.newRound(call, response)
+	r := c.newRound(call, response, again)
 	tries := make([]error, len(r.addresses))
 	for o, ok := r.next(asking); ok; o, ok = r.next(asking) {
 		address, err := r.addresses[o.of], o.err
@@ -195,6 +203,9 @@ func (c *Client) ask(ctx context.Context, call *call, response any) (Answer, err
 	}
 	if troubled.err != nil {
 		return troubled.answer, troubled.err
+	}
+	if r.once && slices.ContainsFunc(tries, endedEarly) {
+		return c.askRound(ctx, call, response, true)
 	}
 	if refused != nil { // a node's reason tells more than the errors of silent nodes
 		return Answer{}, refused
@@ -322,8 +333,8 @@ func hasReplaced(body []byte) bool {
 }
 
 // try sends a call to one address. It returns the body of the answer, unless read takes it.
-// It tells w about the progress. If the connection ends early, try repeats a
-// call that changes nothing, and a change that was not sent yet.
+// It tells w about the progress. If the connection ends early, try repeats a call that changes
+// nothing, and a change that was not sent yet. If it was dead, try repeats every call.
 func (c *Client) try(ctx context.Context, address string, call *call, read func(io.Reader) error, w watcher) (Answer, []byte, error) {
 	if read == nil {
 		var cancel context.CancelFunc
@@ -332,9 +343,14 @@ func (c *Client) try(ctx context.Context, address string, call *call, read func(
 	}
 	for pause := firstPause; ; pause *= 4 {
 		answer, body, err := c.tryOnce(ctx, address, call, read, w)
-		if pause > lastPause || read != nil || !endedEarly(err) || call.route.Changes && call.doubtful.Load() {
+		dead := errors.Is(err, syscall.ETIMEDOUT)
+		if dead {
+			c.http.CloseIdleConnections() // what has forgotten one has forgotten all
+		}
+		if pause > lastPause || read != nil || w.once || !endedEarly(err) || call.route.Changes && call.doubtful.Load() && !dead {
 			return answer, body, err
 		}
+		w.repeated = true
 		select {
 		case <-time.After(mathrand.N(pause)):
 		case <-ctx.Done():
@@ -352,7 +368,7 @@ const (
 // endedEarly reports whether a connection ended before there was an answer. A node closes
 // connections that are too many, and may accept a new one a moment later.
 func endedEarly(err error) bool {
-	for _, end := range []error{io.EOF, io.ErrUnexpectedEOF, syscall.ECONNRESET, syscall.EPIPE, net.ErrClosed} {
+	for _, end := range []error{io.EOF, io.ErrUnexpectedEOF, syscall.ECONNRESET, syscall.EPIPE, syscall.ETIMEDOUT, net.ErrClosed} {
 		if errors.Is(err, end) {
 			return true
 		}

@@ -9,6 +9,8 @@ import (
 	"net/http"
 	"sync"
 	"time"
+
+	"github.com/keycustodian/keycustodian/internal/deadconn"
 )
 
 const (
@@ -63,6 +65,7 @@ func (d *dialer) secure(ctx context.Context, address, name string) (net.Conn, er
 	if err != nil {
 		return nil, err
 	}
+	deadconn.After(raw, patience)
 	conn := tls.Client(raw, &tls.Config{
 		MinVersion:   tls.VersionTLS13,
 		NextProtos:   []string{"http/1.1", protocolPinned},

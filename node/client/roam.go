@@ -33,6 +33,10 @@ type round struct {
 	waiting   map[int]bool // the addresses that have not ended; true: quiet, so the next one is asked too
 	quiet     chan int
 	ended     chan outcome
+	// once says that no node is asked twice, even if its connection ends early. A use would count twice
+	// against a limit at the same node, but not at the next one. again marks the round that follows
+	// if no other node does the use.
+	once, again bool
 }
 
 // outcome is the result of one address.
@@ -44,10 +48,11 @@ type outcome struct {
 	took   time.Duration
 }
 
-func (c *Client) newRound(call *call, response any) *round {
-	r := &round{client: c, call: call, addresses: c.Addresses(), waiting: map[int]bool{}}
+func (c *Client) newRound(call *call, response any, again bool) *round {
+	r := &round{client: c, call: call, again: again, addresses: c.Addresses(), waiting: map[int]bool{}}
 	if call.uses() {
 		r.addresses, r.spread = c.spread.order(call.work, r.addresses)
+		r.once = !again && len(r.addresses) > 1
 	}
 	r.read, _ = response.(func(io.Reader) error)
 	r.quiet, r.ended = make(chan int, len(r.addresses)), make(chan outcome, len(r.addresses))
@@ -96,7 +101,7 @@ func (r *round) ask(ctx context.Context) {
 		answered = r.client.spread.ask(r.call.work, r.addresses[i])
 	}
 	go func() {
-		began, w := time.Now(), watcher{quiet: quiet, repeated: i > 0}
+		began, w := time.Now(), watcher{quiet: quiet, repeated: i > 0 || r.again, once: r.once}
 		if r.call.uses() {
 			w.notPassedOn = func() { r.client.spread.begin(r.call.work) }
 			patience := r.client.patienceFor(r.call)

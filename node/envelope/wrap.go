@@ -7,6 +7,7 @@ import (
 	"time"
 
 	"github.com/keycustodian/keycustodian/hsm"
+	"github.com/keycustodian/keycustodian/internal/approvalwait"
 	"github.com/keycustodian/keycustodian/internal/secret"
 	"github.com/keycustodian/keycustodian/node/api"
 )
@@ -16,7 +17,8 @@ import (
 const wrapping = "keycustodian envelope v1 data key"
 
 // patience is how long the custodian and the store may take for one data key. The context of
-// the first caller does not limit it, because other callers wait for the same answer.
+// the first caller does not limit it, because other callers wait for the same answer. A wait
+// for approvals does not count.
 const patience = 30 * time.Second
 
 // KeyVersion returns the version of the custodian's key under which a data key is wrapped.
@@ -114,28 +116,67 @@ func (s *Sealer) newest(ctx context.Context, bytes uint64) (*dataKey, error) {
 	}
 }
 
+// errWaits ends a fetch for several callers that would wait for approvals.
+var errWaits = errors.New("envelope: the data key needs approvals")
+
 // stored returns the data key with this ID. The caller releases it.
+//
+// Callers share one fetch, but no wait for approvals: each has its own reason and its own patience.
+// So each asks for them by itself, and the first to get the data key puts it into the cache.
 func (s *Sealer) stored(ctx context.Context, id [16]byte) (*dataKey, error) {
-	d, missing, err := s.cache.forOpening(id)
+	var approved *secret.Bytes
+	for {
+		d, missing, err := s.cache.forOpening(id)
+		switch own := approved; {
+		case err == nil && missing && own != nil:
+			s.cache.fill(ctx, d, func(context.Context) (*secret.Bytes, error) { return own, nil })
+		case err == nil && missing:
+			go s.cache.fill(ctx, d, func(ctx context.Context) (*secret.Bytes, error) { return s.fetchAtOnce(ctx, id) })
+		case own != nil:
+			own.Wipe()
+		}
+		if err != nil {
+			return nil, err
+		}
+		d, err = s.cache.await(ctx, d)
+		if !errors.Is(err, errWaits) && (missing || !errors.Is(err, &api.Error{Code: api.CodeUnapproved})) {
+			return d, err
+		}
+		alone, cancel := approvalwait.Timeout(ctx, patience)
+		approved, err = s.fetch(alone, id)
+		if cancel(); err != nil {
+			return nil, err
+		}
+	}
+}
+
+// fetchAtOnce is fetch, but returns errWaits instead of waiting for approvals.
+func (s *Sealer) fetchAtOnce(ctx context.Context, id [16]byte) (*secret.Bytes, error) {
+	ctx, cancel := context.WithCancelCause(ctx)
+	defer cancel(nil)
+	key, err := s.fetch(approvalwait.Watch(ctx, func() func() {
+		cancel(errWaits)
+		return func() {}
+	}), id)
+	if err != nil && context.Cause(ctx) == errWaits {
+		return nil, errWaits
+	}
+	return key, err
+}
+
+// fetch reads a data key from the store, and unwraps it.
+func (s *Sealer) fetch(ctx context.Context, id [16]byte) (*secret.Bytes, error) {
+	wrapped, err := s.store.Get(ctx, id)
+	if err != nil {
+		return nil, fmt.Errorf("envelope: look up a data key: %w", err)
+	}
+	key, found, err := s.unwrap(ctx, wrapped)
 	if err != nil {
 		return nil, err
 	}
-	if missing {
-		go s.cache.fill(ctx, d, func(ctx context.Context) (*secret.Bytes, error) {
-			wrapped, err := s.store.Get(ctx, id)
-			if err != nil {
-				return nil, fmt.Errorf("envelope: look up a data key: %w", err)
-			}
-			key, found, err := s.unwrap(ctx, wrapped)
-			if err != nil {
-				return nil, err
-			}
-			if found != id {
-				key.Wipe()
-				return nil, ErrOpen
-			}
-			return key, nil
-		})
+	if found != id {
+		key.Wipe()
+		return nil, ErrOpen
 	}
-	return s.cache.await(ctx, d)
+	return key, nil
 }

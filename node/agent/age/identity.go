@@ -19,11 +19,12 @@ import (
 	"filippo.io/age"
 	"filippo.io/age/tag"
 
+	"github.com/keycustodian/keycustodian/internal/approvalwait"
 	"github.com/keycustodian/keycustodian/node/agent"
 	"github.com/keycustodian/keycustodian/node/api"
 )
 
-// timeout is how long the custodians may take to open a file.
+// timeout is how long the custodians may take to open a file, apart from a wait for approvals.
 const timeout = time.Minute
 
 // Identity opens files for a key of a cluster. It is an age.Identity.
@@ -43,9 +44,15 @@ func (i *Identity) Unwrap(stanzas []*age.Stanza) ([]byte, error) {
 	if len(tagged) == 0 {
 		return nil, age.ErrIncorrectIdentity
 	}
-	ctx, cancel := context.WithTimeout(context.Background(), timeout)
+	connecting, cancel := context.WithTimeout(context.Background(), timeout)
 	defer cancel()
-	custodian, key, err := i.look(ctx)
+	custodian, err := i.Connect(connecting)
+	if err != nil {
+		return nil, err
+	}
+	ctx, cancel := approvalwait.Timeout(context.Background(), timeout) // a person may have taken long to type a passphrase
+	defer cancel()
+	key, err := i.look(ctx, custodian)
 	if err != nil {
 		return nil, err
 	}
@@ -69,7 +76,11 @@ func (i *Identity) Unwrap(stanzas []*age.Stanza) ([]byte, error) {
 
 // Recipient returns the recipient of the key's newest version, for new files.
 func (i *Identity) Recipient(ctx context.Context) (*tag.Recipient, error) {
-	_, key, err := i.look(ctx)
+	custodian, err := i.Connect(ctx)
+	if err != nil {
+		return nil, err
+	}
+	key, err := i.look(ctx, custodian)
 	if err != nil {
 		return nil, err
 	}
@@ -81,16 +92,12 @@ func (i *Identity) Recipient(ctx context.Context) (*tag.Recipient, error) {
 	return recipient, err
 }
 
-func (i *Identity) look(ctx context.Context) (agent.Custodian, api.Key, error) {
-	custodian, err := i.Connect(ctx)
-	if err != nil {
-		return nil, api.Key{}, err
-	}
+func (i *Identity) look(ctx context.Context, custodian agent.Custodian) (api.Key, error) {
 	key, err := custodian.Key(ctx, i.Key)
 	if err == nil && (key.Type != "ecdsa-p256" || !slices.Contains(key.Usage, api.VerbDerive)) {
 		err = fmt.Errorf("age: %s cannot be used: make a key with nodectl key create NAME --type ecdsa-p256 --usage derive", i.Key)
 	}
-	return custodian, key, err
+	return key, err
 }
 
 func recipientOf(version api.KeyVersion) (*tag.Recipient, *ecdsa.PublicKey, error) {

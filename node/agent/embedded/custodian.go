@@ -15,13 +15,14 @@ import (
 	"iter"
 	"time"
 
+	"github.com/keycustodian/keycustodian/internal/approvalwait"
 	"github.com/keycustodian/keycustodian/node"
 	"github.com/keycustodian/keycustodian/node/agent"
 	"github.com/keycustodian/keycustodian/node/api"
 )
 
 // callTimeout is how long a call may take, even one that makes a long key. The HTTP API has
-// the same limit.
+// the same limit. A wait for approvals does not count.
 const callTimeout = 2 * time.Minute
 
 type custodian struct{ node *node.Node }
@@ -39,7 +40,7 @@ func FromNode(n *node.Node) agent.Custodian { return custodian{n} }
 // call calls the node with the time limit. If the node refuses, the error is an *api.Error.
 // If ctx ends first, the error is that of ctx.
 func call[T any](ctx context.Context, n *node.Node, do func(context.Context) (T, error)) (T, error) {
-	bounded, cancel := context.WithTimeout(ctx, callTimeout)
+	bounded, cancel := approvalwait.Timeout(ctx, callTimeout)
 	defer cancel()
 	result, err := do(bounded)
 	if err == nil {

@@ -23,7 +23,7 @@ func (c custodian) change(ctx context.Context, key string, do func(context.Conte
 }
 
 func (c custodian) CreateKey(ctx context.Context, request api.KeyCreateRequest) (api.Key, error) {
-	return c.change(ctx, request.Name, func(ctx context.Context) error {
+	return c.generate(ctx, request.Name, func(ctx context.Context) error {
 		spec, err := specOf(request)
 		if err != nil {
 			return err
@@ -57,9 +57,18 @@ func specOf(request api.KeyCreateRequest) (node.KeySpec, error) {
 }
 
 func (c custodian) RotateKey(ctx context.Context, name string) (api.Key, error) {
-	return c.change(ctx, name, func(ctx context.Context) error {
+	return c.generate(ctx, name, func(ctx context.Context) error {
 		_, err := c.node.RotateKey(ctx, name, node.RequestID{})
 		return err
+	})
+}
+
+// generate is change with a deadline: without one, a node waits less long for its device.
+func (c custodian) generate(ctx context.Context, name string, do func(context.Context) error) (api.Key, error) {
+	return c.change(ctx, name, func(ctx context.Context) error {
+		ctx, cancel := context.WithTimeout(ctx, callTimeout)
+		defer cancel()
+		return do(ctx)
 	})
 }
 

@@ -33,8 +33,8 @@ import (
 // DefaultPrefix is the prefix of the names of listed keys where Config sets none.
 const DefaultPrefix = "ssh/"
 
-// callTimeout is how long a list or a signature may take. sshd allows two minutes for a
-// login.
+// callTimeout is how long a list or a signature may take, apart from a wait for approvals.
+// sshd allows two minutes for a login.
 const callTimeout = time.Minute
 
 // Config says what an agent lists.

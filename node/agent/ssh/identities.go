@@ -13,6 +13,7 @@ import (
 
 	"golang.org/x/crypto/ssh"
 
+	"github.com/keycustodian/keycustodian/internal/approvalwait"
 	"github.com/keycustodian/keycustodian/internal/textfile"
 	"github.com/keycustodian/keycustodian/node/agent"
 	"github.com/keycustodian/keycustodian/node/api"
@@ -183,7 +184,7 @@ type deviceSigner struct {
 func (s deviceSigner) Public() crypto.PublicKey { return s.id.raw }
 
 func (s deviceSigner) Sign(_ io.Reader, digest []byte, options crypto.SignerOpts) ([]byte, error) {
-	ctx, cancel := context.WithTimeout(s.k.ctx, callTimeout)
+	ctx, cancel := approvalwait.Timeout(s.k.ctx, callTimeout)
 	defer cancel()
 	return s.k.custodian.Sign(ctx, s.id.ref, digest, options)
 }

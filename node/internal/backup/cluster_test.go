@@ -199,8 +199,9 @@ func TestARenamedNodeDeletesItsOwnBackupsOnly(t *testing.T) {
 		content, err := os.ReadFile(filepath.Join(l.dir, own))
 		l.must(err)
 		rest := strings.TrimPrefix(own, m.Name)
+		kept := "keep-former-host-" + m.Cluster().String()[:8] + time.Now().UTC().Format("-20060102T150405Z.backup")
 		m.Close()
-		for _, name := range []string{"former-host" + rest, "keep-former-host" + rest, "keep-" + own} {
+		for _, name := range []string{"former-host" + rest, kept, "keep-" + own} {
 			l.must(os.WriteFile(filepath.Join(l.dir, name), content, 0o600))
 		}
 		l.must(os.Remove(filepath.Join(l.dir, own)))
@@ -213,7 +214,7 @@ func TestARenamedNodeDeletesItsOwnBackupsOnly(t *testing.T) {
 		time.Sleep(look)
 		l.setRule("a")
 		l.schedule(m, 1)
-		want := []string{"keep-former-host" + rest, "keep-" + own, namesake, l.files(m.Name)[1], others}
+		want := []string{kept, "keep-" + own, namesake, slices.Max(l.files(m.Name)), others}
 		if got := l.files(""); !slices.Equal(got, want) || got[3] == own {
 			l.t.Errorf("the folder has %v, want %v", got, want)
 		}

@@ -37,7 +37,7 @@ func (a *request) asking(ctx context.Context) (context.Context, error) {
 	if asking.Wait, err = a.seconds(api.HeaderWait, 0, api.MaxApprovalWait); err != nil {
 		return nil, err
 	}
-	return keys.WithAsking(ctx, asking), nil
+	return keys.WithAskingOnce(ctx, asking), nil
 }
 
 // seconds reads a header with whole seconds; 0 if there is none.
@@ -120,7 +120,11 @@ func openUses(ctx context.Context, a *request, q *api.KeyUsesRequest) (api.Cerem
 	}
 	var asked fsm.Open
 	if _, repeated := a.view.Ceremony(options.ID); !repeated && terms(ctx, a.view, &asked) == nil {
-		if id, ok := keys.OpenFor(a.view, asked.Use); ok {
+		id, found, err := a.server.keys.OpenFor(a.view, asked.Use, keys.Asking{Reason: options.Reason, Expires: options.Expires})
+		if err != nil {
+			return api.Ceremony{}, err
+		}
+		if found {
 			if err := a.node.AwaitAudit(ctx); err != nil {
 				return api.Ceremony{}, err
 			}

@@ -9,6 +9,7 @@ import (
 	"time"
 
 	"github.com/keycustodian/keycustodian/fsm"
+	"github.com/keycustodian/keycustodian/internal/approvalwait"
 	"github.com/keycustodian/keycustodian/node/api"
 	"github.com/keycustodian/keycustodian/node/internal/local"
 )
@@ -22,9 +23,29 @@ type Asking struct {
 
 type askingKey struct{}
 
+// askingSince is an Asking whose Wait may have begun.
+type askingSince struct {
+	Asking
+	since time.Time // zero: each call has the whole Wait
+}
+
 // WithAsking returns a context under which approvals are asked for in this way.
 func WithAsking(ctx context.Context, asking Asking) context.Context {
-	return context.WithValue(ctx, askingKey{}, asking)
+	return context.WithValue(ctx, askingKey{}, askingSince{Asking: asking})
+}
+
+// WithAskingOnce is WithAsking for one request, whose uses share one Wait that begins now.
+func WithAskingOnce(ctx context.Context, asking Asking) context.Context {
+	return context.WithValue(ctx, askingKey{}, askingSince{asking, time.Now()})
+}
+
+// askingOf returns the Asking of a context, with what is left of its Wait.
+func askingOf(ctx context.Context) Asking {
+	a, _ := ctx.Value(askingKey{}).(askingSince)
+	if !a.since.IsZero() {
+		a.Wait -= time.Since(a.since)
+	}
+	return a.Asking
 }
 
 // Opener opens a ceremony of kind key use, whose terms fill writes into its Open.
@@ -133,7 +154,7 @@ func (r *Keys) recordUse(ctx context.Context, caller local.Caller, id fsm.Ceremo
 // there is none, it opens one. It waits for the approvals as long as the context's Asking says.
 // It returns no ceremony if the rule was removed. Only the newest state refuses.
 func (r *Keys) awaitApproval(ctx context.Context, asked *fsm.KeyUse) (*fsm.View, *fsm.Ceremony, error) {
-	asking, _ := ctx.Value(askingKey{}).(Asking)
+	asking := askingOf(ctx)
 	began, opened, confirmed := time.Now(), false, false
 	incarnation := incarnationOf(r.node.View())
 	for {
@@ -181,17 +202,26 @@ func (r *Keys) awaitApproval(ctx context.Context, asked *fsm.KeyUse) (*fsm.View,
 		}
 		opened, confirmed = true, false
 		left := time.Duration(row.Expires-now) * time.Millisecond
-		timer := time.NewTimer(min(patience, left+time.Millisecond))
-		select {
-		case <-changed:
-		case <-timer.C:
-		case <-ctx.Done():
-			return nil, nil, fmt.Errorf("node: ceremony %v still waits for approvals: %w", row.ID, ctx.Err())
-		case <-r.node.Ctx.Done():
-			return nil, nil, r.Ready()
+		if err := r.awaitChange(ctx, changed, min(patience, left+time.Millisecond)); err != nil {
+			return nil, nil, fmt.Errorf("node: ceremony %v still waits for approvals: %w", row.ID, err)
 		}
-		timer.Stop()
 	}
+}
+
+// awaitChange is one step of a wait for approvals. It ends when changed is closed, or after d.
+func (r *Keys) awaitChange(ctx context.Context, changed <-chan struct{}, d time.Duration) error {
+	defer approvalwait.Begin(ctx)()
+	timer := time.NewTimer(d)
+	defer timer.Stop()
+	select {
+	case <-changed:
+	case <-timer.C:
+	case <-ctx.Done():
+		return ctx.Err()
+	case <-r.node.Ctx.Done():
+		return r.Ready()
+	}
+	return nil
 }
 
 // isRemoved reports whether a state has removed the rule of a key, and this node believes it.
@@ -242,17 +272,29 @@ func findCeremony(view *fsm.View, asked *fsm.KeyUse, reason string, now int64) (
 	return found, terms
 }
 
-// OpenFor returns the open ceremony that asks for just this, if there is one.
-func OpenFor(view *fsm.View, asked *fsm.KeyUse) (fsm.CeremonyID, bool) {
+// OpenFor returns the open ceremony of which a request for several uses is a repetition, if there is one.
+// The state takes no second ceremony for the same uses. So OpenFor refuses if the open one is for another
+// reason or a shorter time, or has been used: the caller would not get what it asks for.
+func (r *Keys) OpenFor(view *fsm.View, asked *fsm.KeyUse, asking Asking) (id fsm.CeremonyID, found bool, err error) {
+	now := max(view.Time(), r.node.Now().UnixMilli())
 	for c := range view.Ceremonies() {
-		if c.Kind != fsm.CeremonyKeyUse || c.Outcome != fsm.OutcomeOpen {
+		if c.Kind != fsm.CeremonyKeyUse || c.Outcome != fsm.OutcomeOpen || now > c.Expires {
 			continue
 		}
-		if o, err := fsm.ParseOpen(c.Open); err == nil && o.Use != nil && o.Use.Equal(asked) {
-			return c.ID, true
+		o, err := fsm.ParseOpen(c.Open)
+		if err != nil || o.Use == nil || !o.Use.Equal(asked) {
+			continue
 		}
+		lasts := time.Duration(c.Expires-c.Time) * time.Millisecond
+		if o.Reason == asking.Reason && len(c.Used) == 0 && asking.Expires <= lasts+time.Minute { // it was opened a moment after it was asked for
+			return c.ID, true, nil
+		}
+		return id, false, &api.Error{Code: api.CodeExists,
+			Message: fmt.Sprintf("ceremony %v, with the reason %q, is open for the same number of uses of key %s: %d of %d uses are left, until %s",
+				c.ID, o.Reason, asked.Name, asked.Uses()-len(c.Used), asked.Uses(), local.LogTime(c.Expires).Format(time.RFC3339)),
+			Hint: fmt.Sprintf("to ask anew, let an operator end it first: nodectl ceremony deny %v", c.ID)}
 	}
-	return fsm.CeremonyID{}, false
+	return id, false, nil
 }
 
 // errDecided ends the opening of a ceremony, because the newest state has one for the same, or needs none.
@@ -320,6 +362,9 @@ func (r *Keys) ApproveChange(ctx context.Context, caller local.Caller, command f
 	if !errors.Is(fsm.Validate(view, command), fsm.Unapproved) {
 		return nil // it is allowed, was done before, or is refused for another reason
 	}
-	_, _, err := r.awaitApproval(ctx, key.Change(asked.Action, asked.N, asked.After, r.node.ActorOf(caller).Who))
+	view, _, err := r.awaitApproval(ctx, key.Change(asked.Action, asked.N, asked.After, r.node.ActorOf(caller).Who))
+	if err == nil && asked.Action == fsm.ActionDelete { // the log may have come to need the key during the wait
+		err = r.Log.mayStop(view, asked.Name, asked.N)
+	}
 	return err
 }

@@ -10,7 +10,6 @@ import (
 	"github.com/keycustodian/keycustodian/node/internal/approval"
 	"github.com/keycustodian/keycustodian/node/internal/local"
 	"github.com/keycustodian/keycustodian/node/internal/replog"
-	"github.com/keycustodian/keycustodian/node/internal/wait"
 )
 
 // ruleAgain is the pause before a caller that waits looks again whether a rule is back in the log.
@@ -20,10 +19,10 @@ const ruleAgain = time.Second
 // demands approvals. Until then the log would permit what the rule forbids. It waits as long as the
 // context's Asking says.
 func (r *Keys) awaitRule(ctx context.Context, name string) error {
-	asking, _ := ctx.Value(askingKey{}).(Asking)
+	asking := askingOf(ctx)
 	for began := time.Now(); ; {
 		err := r.ruleInLog(ctx, name)
-		if !errors.Is(err, &api.Error{Code: api.CodeNoQuorum}) || time.Since(began) >= asking.Wait || !wait.Sleep(ctx, ruleAgain) {
+		if !errors.Is(err, &api.Error{Code: api.CodeNoQuorum}) || time.Since(began) >= asking.Wait || r.awaitChange(ctx, nil, ruleAgain) != nil {
 			return err
 		}
 	}

@@ -17,6 +17,7 @@ import (
 	sshagent "golang.org/x/crypto/ssh/agent"
 
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/cli"
+	"github.com/keycustodian/keycustodian/internal/approvalwait"
 	"github.com/keycustodian/keycustodian/internal/unixsocket"
 	"github.com/keycustodian/keycustodian/node/agent"
 	"github.com/keycustodian/keycustodian/node/agent/kms"
@@ -77,7 +78,9 @@ func (s *served) serve(ctx context.Context, socket agentSocket) error {
 	case "ssh":
 		config := ssh.Config{Prefix: s.options.sshPrefix, Folder: s.options.certificates, Log: s.uses.logger}
 		return s.each(ctx, socket, func(ctx context.Context, conn net.Conn) error {
-			return sshagent.ServeAgent(ssh.New(ctx, s.custodian, config), conn)
+			ctx, watched, stop := untilGone(ctx, conn)
+			defer stop()
+			return sshagent.ServeAgent(ssh.New(ctx, s.custodian, config), watched)
 		})
 	case "kms":
 		server, err := kms.New(s.custodian, kms.Config{Key: s.options.kmsKey, State: filepath.Join(s.state, "kms.json")})
@@ -87,6 +90,32 @@ func (s *served) serve(ctx context.Context, socket agentSocket) error {
 		return s.http(ctx, socket, server)
 	}
 	return s.http(ctx, socket, &http.Server{Handler: vault.New(vault.Config{Custodian: s.custodian, Token: socket.token})})
+}
+
+// untilGone returns a context that ends if a call waits for approvals and the program has closed its
+// connection. It is for a server that does not read during a call, which then uses watched instead of
+// conn. Other calls go on: a program may close only its half, and still read the answer.
+func untilGone(ctx context.Context, conn net.Conn) (_ context.Context, watched io.ReadWriter, stop func()) {
+	ctx, cancel := context.WithCancel(ctx)
+	gone, leave := context.WithCancel(context.Background())
+	requests, read := io.Pipe()
+	go func() {
+		defer leave()
+		_, err := io.Copy(read, conn)
+		read.CloseWithError(err)
+	}()
+	ctx = approvalwait.Watch(ctx, func() func() {
+		forget := context.AfterFunc(gone, cancel)
+		return func() { forget() }
+	})
+	watched = struct {
+		io.Reader
+		io.Writer
+	}{requests, conn}
+	return ctx, watched, func() {
+		cancel()
+		requests.Close()
+	}
 }
 
 func (s *served) pkcs11() (*pkcs11.Server, error) {

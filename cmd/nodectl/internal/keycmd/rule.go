@@ -207,7 +207,10 @@ func keyRequest(a *cli.App) *cobra.Command {
 		Use: "request NAME --count NUMBER", Short: "ask for approval of several uses of a key", Args: cobra.ExactArgs(1),
 		Long: `Opens a ceremony that permits you to use a key with NUMBER inputs of your choice,
 until it expires. It is for programs that sign what approvers cannot see
-beforehand. For a single known input, use the key: key sign asks for its approval.`,
+beforehand. For a single known input, use the key: key sign asks for its approval.
+
+While a request for the same NUMBER is open, the same command finds it again. It is
+refused if that request has been used, or has another reason or less time.`,
 		Example: `  nodectl key request release --count 20 --expires 2h --reason "1.4" --wait`,
 		RunE: func(c *cobra.Command, args []string) error {
 			if err := checkKey(args[0]); err != nil {

@@ -1,0 +1,99 @@
+// Package approvalwait tells the layers above a call when it waits for approvals.
+//
+// Such a wait may last for hours, and only its caller decides whether there is one. A layer in
+// between that limits the time of a call must not end it. So that layer uses [Timeout] instead of
+// context.WithTimeout, and the code that waits calls [Begin].
+package approvalwait
+
+import (
+	"context"
+	"sync"
+	"time"
+)
+
+type watchKey struct{}
+
+// Watch returns a context under which begin is called when a wait begins, and its result when the
+// wait ends. Waits may overlap.
+func Watch(ctx context.Context, begin func() (end func())) context.Context {
+	return context.WithValue(ctx, watchKey{}, func() func() {
+		outer, own := Begin(ctx), begin()
+		return func() {
+			own()
+			outer()
+		}
+	})
+}
+
+// Begin says that a call under ctx waits for approvals, until end is called.
+func Begin(ctx context.Context) (end func()) {
+	if begin, ok := ctx.Value(watchKey{}).(func() func()); ok {
+		return begin()
+	}
+	return func() {}
+}
+
+// Timeout is context.WithTimeout, except that the time does not run during a wait for approvals, and
+// begins again after it. So the context has no deadline of its own.
+func Timeout(parent context.Context, limit time.Duration) (context.Context, context.CancelFunc) {
+	inner, cancel := context.WithCancelCause(parent)
+	t := &timeout{Context: inner, limit: limit, done: make(chan struct{})}
+	t.timer = time.AfterFunc(limit, func() { cancel(context.DeadlineExceeded) })
+	context.AfterFunc(inner, t.end)
+	if inner.Err() != nil {
+		t.end()
+	}
+	return Watch(t, t.pause), func() {
+		cancel(nil)
+		t.end()
+	}
+}
+
+// timeout has a channel of its own, so that contexts below it take their error from Err.
+type timeout struct {
+	context.Context
+	limit time.Duration
+	timer *time.Timer
+	done  chan struct{}
+
+	mu    sync.Mutex
+	waits int
+	err   error
+}
+
+// Done implements context.Context.
+func (t *timeout) Done() <-chan struct{} { return t.done }
+
+// Err implements context.Context.
+func (t *timeout) Err() error {
+	t.mu.Lock()
+	defer t.mu.Unlock()
+	return t.err
+}
+
+func (t *timeout) end() {
+	t.mu.Lock()
+	defer t.mu.Unlock()
+	if t.err != nil {
+		return
+	}
+	if t.err = t.Context.Err(); context.Cause(t.Context) == context.DeadlineExceeded {
+		t.err = context.DeadlineExceeded
+	}
+	t.timer.Stop()
+	close(t.done)
+}
+
+func (t *timeout) pause() (resume func()) {
+	t.mu.Lock()
+	defer t.mu.Unlock()
+	t.waits++
+	t.timer.Stop()
+	return func() {
+		t.mu.Lock()
+		defer t.mu.Unlock()
+		if t.waits--; t.waits == 0 && t.err == nil {
+			t.timer.Reset(t.limit)
+		}
+	}
+}

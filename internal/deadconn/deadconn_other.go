@@ -1,0 +1,10 @@
+//go:build !linux
+
+package deadconn
+
+import (
+	"net"
+	"time"
+)
+
+func limitUnacknowledged(*net.TCPConn, time.Duration) {}

@@ -1,0 +1,173 @@
+package keys_test
+
+import (
+	"context"
+	"crypto"
+	"crypto/x509"
+	"errors"
+	"strings"
+	"sync"
+	"testing"
+	"testing/synctest"
+	"time"
+
+	"golang.org/x/crypto/ssh"
+
+	"github.com/keycustodian/keycustodian/hsm"
+	"github.com/keycustodian/keycustodian/node"
+	"github.com/keycustodian/keycustodian/node/agent"
+	"github.com/keycustodian/keycustodian/node/agent/embedded"
+	agentssh "github.com/keycustodian/keycustodian/node/agent/ssh"
+	"github.com/keycustodian/keycustodian/node/api"
+	"github.com/keycustodian/keycustodian/node/client"
+	"github.com/keycustodian/keycustodian/node/envelope"
+	"github.com/keycustodian/keycustodian/node/nodetest"
+)
+
+// waiting returns a context under which clients and embedded nodes wait for approvals.
+func waiting(ctx context.Context) context.Context {
+	return node.WithApproval(client.WithApproval(ctx, client.Approval{Wait: true}), node.ApprovalOptions{Wait: time.Hour})
+}
+
+// after runs the calls, lets meanwhile happen after a time, and returns their errors.
+func after(d time.Duration, meanwhile func(), calls ...func() error) []error {
+	errs := make([]error, len(calls))
+	var running sync.WaitGroup
+	for i, call := range calls {
+		running.Go(func() { errs[i] = call() })
+	}
+	time.Sleep(d)
+	meanwhile()
+	running.Wait()
+	return errs
+}
+
+// rows is an envelope.Store.
+type rows struct{ sync.Map }
+
+func (r *rows) Put(_ context.Context, id [16]byte, wrapped []byte) error {
+	r.Store(id, wrapped)
+	return nil
+}
+
+func (r *rows) Get(_ context.Context, id [16]byte) ([]byte, error) {
+	if wrapped, ok := r.Load(id); ok {
+		return wrapped.([]byte), nil
+	}
+	return nil, envelope.ErrNoDataKey
+}
+
+func TestNoInnerTimeoutEndsAWaitForApprovals(t *testing.T) {
+	t.Parallel()
+	synctest.Test(t, func(t *testing.T) {
+		l, ctx := start(t, nodetest.Options{}), waiting(t.Context())
+		l.create("ssh/me", hsm.ECDSAP256)
+		l.create("aes", hsm.AES256)
+		l.rule("ssh/me", 1)
+		l.rule("aes", 1)
+		l.settle()
+		shown, err := l.leader.ShowKey(ctx, "ssh/me")
+		l.check(err)
+		raw, err := x509.ParsePKIXPublicKey(shown.Versions[0].Public)
+		l.check(err)
+		public, err := ssh.NewPublicKey(raw)
+		l.check(err)
+		app := l.dial(l.app, l.follower)
+		var calls []func() error
+		for _, custodian := range []agent.Custodian{agent.FromClient(app), embedded.FromNode(l.follower.Node)} {
+			calls = append(calls, func() error {
+				_, err := agentssh.New(ctx, custodian, agentssh.Config{}).Sign(public, []byte("text"))
+				return err
+			})
+		}
+		for _, custodian := range []envelope.Custodian{app, l.follower.Node} {
+			config := envelope.Config{Custodian: custodian, Key: "aes", Store: &rows{}}
+			first, err := envelope.New(config)
+			l.check(err)
+			defer first.Close()
+			sealed, err := first.Seal(ctx, []byte("text"), nil)
+			l.check(err)
+			second, err := envelope.New(config)
+			l.check(err)
+			defer second.Close()
+			open := func(ctx context.Context) error { _, err := second.Open(ctx, sealed, nil); return err }
+			calls = append(calls, func() error { return open(ctx) }, func() error {
+				time.Sleep(time.Minute) // others are not held up by the wait, and do not end it
+				l.wantCode("a caller that does not wait", open(t.Context()), api.CodeUnapproved)
+				short, cancel := context.WithTimeout(ctx, time.Minute)
+				defer cancel()
+				if err := open(short); !errors.Is(err, context.DeadlineExceeded) || !strings.Contains(err.Error(), "ceremony") {
+					t.Errorf("a caller that gives up: %v", err)
+				}
+				return nil
+			})
+		}
+		for i, err := range after(3*time.Minute, l.approveUses, calls...) {
+			if err != nil {
+				t.Errorf("call %d: %v", i, err)
+			}
+		}
+	})
+}
+
+func TestChecksAreRepeatedAfterAWaitForApprovals(t *testing.T) {
+	t.Parallel()
+	synctest.Test(t, func(t *testing.T) {
+		l, ctx := start(t, nodetest.Options{}), waiting(t.Context())
+		l.rule("k", 1)
+		l.settle()
+		app, err := l.follower.CallerOf(l.app.Public().Fingerprint())
+		l.check(err)
+		signs := func(text string) func() error {
+			return func() error {
+				_, err := l.follower.UseKey(ctx, app, node.KeyUse{Key: "k", Verb: node.Sign, Input: digest(text), Hash: crypto.SHA256})
+				return err
+			}
+		}
+		until := time.Now().UTC().Add(time.Minute + time.Second).Format("15:04")
+		l.must(api.ClientLimit, api.ClientLimitRequest{Client: "app", Limit: api.Limit{Keys: "k", Hours: &api.Hours{From: "00:00", Until: until, Zone: "UTC"}}})
+		l.wantCode("after the hours", after(62*time.Second, l.approveUses, signs("late"))[0], api.CodeLimited)
+
+		l.must(api.ClientLimit, api.ClientLimitRequest{Client: "app", Limit: api.Limit{Keys: "k", Count: 1, PerSeconds: 3600}})
+		errs := after(time.Second, func() { l.rule("k", 0) }, signs("one"), signs("two"))
+		if (errs[0] == nil) == (errs[1] == nil) {
+			t.Errorf("without the rule, a rate of one gives %v", errs)
+		}
+		l.wantCode("over the rate", errors.Join(errs...), api.CodeLimited)
+	})
+}
+
+func TestASecondRequestOfUsesIsNotTakenForTheFirst(t *testing.T) {
+	t.Parallel()
+	synctest.Test(t, func(t *testing.T) {
+		l, ctx := start(t, nodetest.Options{}), t.Context()
+		l.rule("k", 1)
+		app := l.dial(l.app, l.follower)
+		request := func(reason string, seconds int64) (c api.Ceremony, err error) {
+			q := api.KeyUsesRequest{Key: "k", Verb: api.VerbSign, Count: 2}
+			q.Reason, q.ExpiresSeconds = reason, seconds
+			_, err = app.Do(ctx, api.KeyUses, q, &c)
+			return c, err
+		}
+		refused := func(reason string, seconds int64, says string) {
+			t.Helper()
+			if _, err := request(reason, seconds); !errors.Is(err, &api.Error{Code: api.CodeExists}) || !strings.Contains(err.Error(), says) {
+				t.Errorf("%s for %d s: %v, want %q", reason, seconds, err, says)
+			}
+		}
+		first, err := request("1.4", 0)
+		l.check(err)
+		l.approveUses()
+		if same, err := request("1.4", 0); same.ID != first.ID {
+			t.Errorf("the same request: %+v, %v", same, err)
+		}
+		refused("1.5", 0, "2 of 2 uses")
+		refused("1.4", 7200, "2 of 2 uses")
+		l.check(sign(ctx, app, "k", "one"))
+		refused("1.4", 0, "1 of 2 uses")
+		l.check(sign(ctx, app, "k", "two"))
+		if next, err := request("1.5", 0); err != nil || next.State != api.CeremonyOpen {
+			t.Errorf("after the last use: %+v, %v", next, err)
+		}
+	})
+}
