@@ -6,6 +6,7 @@ import (
 	"iter"
 	"sync"
 
+	"github.com/keycustodian/keycustodian/node/agent/internal/unusable"
 	"github.com/keycustodian/keycustodian/node/api"
 	"github.com/keycustodian/keycustodian/node/client"
 )
@@ -34,7 +35,10 @@ func (r *remote) Keys(ctx context.Context, prefix string) iter.Seq2[api.Key, err
 
 func (r *remote) Key(ctx context.Context, name string) (api.Key, error) {
 	var key api.Key
-	_, err := r.Do(ctx, api.KeyShow, api.KeyQuery{Key: name}, &key)
+	answer, err := r.Do(ctx, api.KeyShow, api.KeyQuery{Key: name}, &key)
+	if err == nil && answer.StateAge != 0 {
+		err = unusable.Unconfirmed(key, name)
+	}
 	return key, err
 }
 

@@ -28,7 +28,8 @@ import (
 type Custodian interface {
 	// Keys yields the keys whose names begin with a prefix, in the order of their names.
 	Keys(ctx context.Context, prefix string) iter.Seq2[api.Key, error]
-	// Key returns the key called NAME.
+	// Key returns the key called NAME. With NAME@VERSION that version must exist. If it is not
+	// enabled and no majority confirms that, the error has the code api.CodeNoQuorum.
 	Key(ctx context.Context, name string) (api.Key, error)
 	// CreateKey makes a key, and RotateKey makes a new version of a key.
 	CreateKey(ctx context.Context, spec api.KeyCreateRequest) (api.Key, error)

@@ -18,6 +18,7 @@ import (
 	"github.com/keycustodian/keycustodian/internal/approvalwait"
 	"github.com/keycustodian/keycustodian/node"
 	"github.com/keycustodian/keycustodian/node/agent"
+	"github.com/keycustodian/keycustodian/node/agent/internal/unusable"
 	"github.com/keycustodian/keycustodian/node/api"
 )
 
@@ -69,7 +70,12 @@ func (c custodian) Keys(ctx context.Context, prefix string) iter.Seq2[api.Key, e
 }
 
 func (c custodian) Key(ctx context.Context, name string) (api.Key, error) {
-	return call(ctx, c.node, func(ctx context.Context) (api.Key, error) { return c.node.ShowKey(ctx, name) })
+	began := time.Now()
+	key, err := call(ctx, c.node, func(ctx context.Context) (api.Key, error) { return c.node.ShowKey(ctx, name) })
+	if err == nil && c.node.StateAge() > time.Since(began) {
+		err = unusable.Unconfirmed(key, name)
+	}
+	return key, err
 }
 
 func (c custodian) Sign(ctx context.Context, ref string, digest []byte, options crypto.SignerOpts) ([]byte, error) {

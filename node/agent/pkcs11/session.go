@@ -168,6 +168,14 @@ func (a *application) find(ctx context.Context, wanted template) ([]uint64, erro
 	if err != nil {
 		return nil, err
 	}
+	if found = a.withSecrets(found, wanted); len(found) == 0 {
+		return nil, a.token.confirmMissing(ctx, wanted)
+	}
+	return found, nil
+}
+
+// withSecrets adds the secrets of the application that match a search.
+func (a *application) withSecrets(found []uint64, wanted template) []uint64 {
 	a.mu.Lock()
 	defer a.mu.Unlock()
 	for handle, secret := range a.secrets {
@@ -175,5 +183,5 @@ func (a *application) find(ctx context.Context, wanted template) ([]uint64, erro
 			found = append(found, handle)
 		}
 	}
-	return found, nil
+	return found
 }

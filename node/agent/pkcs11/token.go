@@ -3,9 +3,12 @@ package pkcs11
 import (
 	"context"
 	"crypto/x509"
+	"slices"
+	"strings"
 	"sync"
 	"time"
 
+	"github.com/keycustodian/keycustodian/node/agent/internal/unusable"
 	"github.com/keycustodian/keycustodian/node/api"
 )
 
@@ -51,6 +54,22 @@ func (t *token) find(ctx context.Context, wanted template, connected time.Time) 
 		}
 	}
 	return found, nil
+}
+
+// confirmMissing returns an error if a search that found nothing names a key by its label, and no
+// majority confirms that the key is missing or disabled.
+func (t *token) confirmMissing(ctx context.Context, wanted template) error {
+	label, ok := wanted.value(ckaLabel)
+	if !ok || !strings.HasPrefix(string(label), t.config.Prefix) || objectClass(wanted.number(ckaClass, 0)) == ckoCertificate {
+		return nil
+	}
+	t.mu.Lock()
+	listed := slices.ContainsFunc(t.objects, func(o *object) bool { return o.matches(template{{ckaLabel, label}}) })
+	t.mu.Unlock()
+	if listed { // it differs in another attribute
+		return nil
+	}
+	return fromCluster(unusable.Confirm(ctx, t.config.Custodian.Key, string(label)), nil)
 }
 
 // object returns the object with this handle. If its key was deleted meanwhile, the cluster

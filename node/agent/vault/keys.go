@@ -13,6 +13,7 @@ import (
 	"strings"
 	"time"
 
+	"github.com/keycustodian/keycustodian/node/agent/internal/unusable"
 	"github.com/keycustodian/keycustodian/node/api"
 )
 
@@ -37,7 +38,9 @@ func typeOf(key api.Key) string {
 func (s *server) key(ctx context.Context, name string) (api.Key, error) {
 	key, err := s.custodian.Key(ctx, name)
 	if err == nil && deleted(key) {
-		err = &api.Error{Code: api.CodeNotFound, Message: "key " + name + " is deleted", Hint: "nodectl key undelete " + name + " brings it back until it is destroyed"}
+		if err = unusable.Confirm(ctx, s.custodian.Key, name); err == nil {
+			err = &api.Error{Code: api.CodeNotFound, Message: "key " + name + " is deleted", Hint: "nodectl key undelete " + name + " brings it back until it is destroyed"}
+		}
 	}
 	if err != nil {
 		return key, s.explain(ctx, err, api.VerbList, name)

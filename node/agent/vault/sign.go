@@ -12,14 +12,18 @@ import (
 	"net/http"
 
 	"github.com/keycustodian/keycustodian/node/agent"
+	"github.com/keycustodian/keycustodian/node/agent/internal/unusable"
 	"github.com/keycustodian/keycustodian/node/api"
 )
 
 // versionOf returns the version of a key that made a signature, or is to make one. 0 is the
 // newest.
-func versionOf(key api.Key, number uint32) (api.KeyVersion, crypto.PublicKey, error) {
+func (s *server) versionOf(ctx context.Context, key api.Key, number uint32) (api.KeyVersion, crypto.PublicKey, error) {
 	version, usable := agent.Version(key, number)
 	if !usable {
+		if err := unusable.Confirm(ctx, s.custodian.Key, agent.Ref(key.Name, max(number, version.Number))); err != nil {
+			return version, nil, s.explain(ctx, err, api.VerbList, key.Name)
+		}
 		return version, nil, invalid("key %s: version %d does not exist or is not enabled", key.Name, max(number, version.Number))
 	}
 	if len(version.Public) == 0 {
@@ -42,7 +46,7 @@ func sign(s *server, ctx context.Context, q *request) (*answer, error) {
 	if err != nil {
 		return nil, err
 	}
-	version, public, err := versionOf(key, uint32(number))
+	version, public, err := s.versionOf(ctx, key, uint32(number))
 	if err != nil {
 		return nil, err
 	}

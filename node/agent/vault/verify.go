@@ -20,7 +20,7 @@ func verify(s *server, ctx context.Context, q *request) (*answer, error) {
 	if err != nil {
 		return nil, err
 	}
-	return q.each(ctx, http.StatusOK, func(_ context.Context, item fields) (map[string]any, error) {
+	return q.each(ctx, http.StatusOK, func(ctx context.Context, item fields) (map[string]any, error) {
 		if err := item.refuse("no device computes one; use signature", "hmac", "cmac"); err != nil {
 			return nil, err
 		}
@@ -32,7 +32,7 @@ func verify(s *server, ctx context.Context, q *request) (*answer, error) {
 		if err != nil {
 			return nil, err
 		}
-		_, public, err := versionOf(key, number)
+		_, public, err := s.versionOf(ctx, key, number)
 		if err != nil {
 			return nil, err
 		}

@@ -2,6 +2,7 @@ package httpapi
 
 import (
 	"context"
+	"fmt"
 	"net/http"
 
 	"github.com/keycustodian/keycustodian/dkek"
@@ -65,6 +66,8 @@ func (a *request) admit(ctx context.Context) error {
 		return a.node.Outside()
 	case a.readsAsPinned():
 		return nil
+	case !a.node.HasQuorum() && a.caller.Role == api.Anyone:
+		return fmt.Errorf("%w: this node has yet to catch up, and does not know the key %s", replog.ErrNoLeader, a.caller.Fingerprint)
 	case !a.node.HasQuorum():
 		return local.Unconfirmed(refusal, replog.ErrNoLeader)
 	}

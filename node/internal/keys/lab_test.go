@@ -87,6 +87,15 @@ func (l *lab) approveUses() {
 	}
 }
 
+// cutOff leaves a member only its clients.
+func (l *lab) cutOff(member *nodetest.Member) {
+	for _, m := range l.Members {
+		if m != member {
+			l.Network.Partition(m.Host, member.Host)
+		}
+	}
+}
+
 // settle lets all members that are reached catch up.
 func (l *lab) settle() { time.Sleep(2 * time.Second) }
 

@@ -138,11 +138,7 @@ func TestAFollowerThatIsCutOffSaysToTryAgain(t *testing.T) {
 		l := start(t, nodetest.Options{})
 		grants := l.grants()
 		l.prepare(grants)
-		for _, m := range l.Members {
-			if m != l.follower {
-				l.Network.Partition(m.Host, l.follower.Host)
-			}
-		}
+		l.cutOff(l.follower)
 		for _, g := range grants {
 			g.change()
 			l.wantCode(g.name, g.ask(), api.CodeNoQuorum)

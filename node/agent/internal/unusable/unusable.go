@@ -1,0 +1,40 @@
+// Package unusable keeps the protocols of the agent from telling a program that a key is missing or
+// disabled, if only a node without a majority says so. They see that in a key or a list that they
+// have looked up, so no node has refused anything.
+package unusable
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"strings"
+
+	"github.com/keycustodian/keycustodian/node/api"
+)
+
+// Unconfirmed is for a key that a node without a majority has shown. It returns an error that says to
+// try again if ref is NAME@VERSION, and that version is not enabled.
+func Unconfirmed(key api.Key, ref string) error {
+	for _, v := range key.Versions {
+		if v.State != api.VersionEnabled && ref == refOf(key, v.Number) {
+			return &api.Error{Code: api.CodeNoQuorum, Hint: "try again, or bring the other nodes back",
+				Message: fmt.Sprintf("%s is %s as far as a node without a majority knows", ref, v.State)}
+		}
+	}
+	return nil
+}
+
+// Confirm is called before a program is told that NAME or NAME@VERSION cannot be used. It returns an
+// error that says to try again if no majority confirms that. show is Custodian.Key.
+func Confirm(ctx context.Context, show func(context.Context, string) (api.Key, error), ref string) error {
+	key, err := show(ctx, ref)
+	if err == nil && !strings.Contains(ref, "@") {
+		_, err = show(ctx, refOf(key, key.Newest))
+	}
+	if said := (*api.Error)(nil); errors.As(err, &said) && said.Code.Exit() == api.ExitRetry {
+		return err
+	}
+	return nil
+}
+
+func refOf(key api.Key, version uint32) string { return fmt.Sprintf("%s@%d", key.Name, version) }

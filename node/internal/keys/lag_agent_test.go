@@ -1,0 +1,52 @@
+package keys_test
+
+import (
+	"net/http"
+	"net/http/httptest"
+	"strings"
+	"testing"
+	"testing/synctest"
+
+	"github.com/keycustodian/keycustodian/hsm"
+	"github.com/keycustodian/keycustodian/node/agent"
+	"github.com/keycustodian/keycustodian/node/agent/embedded"
+	"github.com/keycustodian/keycustodian/node/agent/vault"
+	"github.com/keycustodian/keycustodian/node/api"
+	"github.com/keycustodian/keycustodian/node/nodetest"
+)
+
+func TestTransitAtANodeThatIsCutOffSaysToTryAgain(t *testing.T) {
+	t.Parallel()
+	synctest.Test(t, func(t *testing.T) {
+		l := start(t, nodetest.Options{})
+		for _, name := range []string{"app/on", "app/off", "app/gone"} {
+			l.create(name, hsm.ECDSAP256)
+		}
+		l.check(l.leader.DisableKey(t.Context(), "app/off"))
+		l.check(l.leader.DeleteKey(t.Context(), "app/gone", 0))
+		l.settle()
+		custodians := []agent.Custodian{agent.FromClient(l.dial(l.app, l.follower)), embedded.FromNode(l.follower.Node)}
+		want := func(status int, key, more string) {
+			t.Helper()
+			for i, custodian := range custodians {
+				w := httptest.NewRecorder()
+				request := httptest.NewRequest(http.MethodPost, "/v1/app/sign/"+key, strings.NewReader(`{"input":"eA=="`+more+`}`))
+				if vault.New(vault.Config{Custodian: custodian}).ServeHTTP(w, request); w.Code != status {
+					t.Errorf("custodian %d, %s%s: %d, want %d: %s", i, key, more, w.Code, status, w.Body)
+				}
+			}
+		}
+		wantRefused := func(status int) {
+			t.Helper()
+			want(http.StatusOK, "on", "")
+			want(status, "on", `,"key_version":2`)
+			for _, key := range []string{"off", "gone", "new"} {
+				want(status, key, "")
+			}
+		}
+		wantRefused(http.StatusBadRequest)
+		l.cutOff(l.follower)
+		l.must(api.KeyEnable, api.KeyRequest{Key: "app/off"})
+		wantRefused(http.StatusServiceUnavailable)
+	})
+}
