@@ -37,7 +37,7 @@ var byCode = map[api.Code]string{
 	api.CodeLimited:         "wait; operators see limits with nodectl client list, and change them with nodectl client limit",
 	api.CodeTimeout:         "the outcome is unknown: check what happened before you repeat the command",
 	api.CodeSealed:          "on that node: nodectl device enter seal (or pin), then try again",
-	api.CodeNoQuorum:        "too few nodes answer for a change: bring them back, then try again",
+	api.CodeNoQuorum:        "too few nodes answer: bring them back, then try again",
 	api.CodeStale:           "the node has been without a majority for too long: bring the others back, then try again",
 	api.CodeNoDKEK:          "deal the DKEK first: nodectl dkek create",
 	api.CodeUnsupported:     "see what a device can do: nodectl device info --node NODE",
