@@ -121,13 +121,14 @@ func (r *Keys) plan(ctx context.Context, caller local.Caller, spec Spec) (*makin
 	}
 	// Only the newest state shows what became of an earlier try. To read it takes a round trip to
 	// other members. So it is read only if this node knows of an earlier try, or would refuse the
-	// key. If another node had an earlier try, the log answers that the key exists.
+	// key, or its host was put back: a key is made for one incarnation, and the next may have begun.
+	// If another node had an earlier try, the log answers that the key exists.
 	var err error
-	tried := given && r.device.Creations.Tried(m.request)
-	if !tried {
+	unsure := given && r.device.Creations.Tried(m.request) || r.node.PutBack() != nil
+	if !unsure {
 		err = check(r.node.Known(ctx))
 	}
-	if tried || given && err != nil || local.IsRefusal(err) {
+	if unsure || given && err != nil || local.IsRefusal(err) {
 		err = check(r.node.Consistent(ctx))
 	}
 	return m, err

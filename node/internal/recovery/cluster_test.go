@@ -104,5 +104,8 @@ func TestAFollowerAcceptsChangesAsSoonAsAHostHasGoneOn(t *testing.T) {
 		createKey(t, c, "lost")
 		goOn()
 		must(t, far.LabelKey(t.Context(), "kept", map[string]string{"a": "b"}))
+		goOn()
+		_, err := far.CreateKey(t.Context(), node.KeySpec{Name: "new", Type: hsm.AES256})
+		must(t, err)
 	})
 }
