@@ -6,6 +6,7 @@ import (
 
 	"github.com/hashicorp/raft"
 
+	"github.com/keycustodian/keycustodian/dkek"
 	"github.com/keycustodian/keycustodian/fsm"
 	"github.com/keycustodian/keycustodian/node/api"
 )
@@ -49,6 +50,9 @@ func (w *world) begin(what, route string, request any) {
 func (w *world) fill(m *member) {
 	w.say("  the device of %v is filled", m)
 	statusHolds.eventually(func() string {
+		if device, _ := m.Node.Device(w.ctx()); device.KCV != (dkek.KCV{}) {
+			return "" // the ceremony became void when it had done its work
+		}
 		for _, other := range w.status(w.operator()).Ceremonies {
 			if other.State == api.CeremonyOpen && other.Kind != "key-use" { // a step that ended early has left it
 				c := w.operator()

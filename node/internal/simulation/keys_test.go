@@ -36,8 +36,7 @@ func keyActions() []action {
 			need(len(w.versions) > 0)
 			w.say("%v lists the keys", c)
 			w.ask(c, api.KeyList, api.KeyListQuery{}, &list)
-			// A node without a majority lists what it knows, and says how old that is.
-			rights.require(w.faulty || len(list.Keys) > 0, "%v gets an empty list", c)
+			rights.require(len(list.Keys) > 0, "%v gets an empty list", c)
 		}},
 		{"label", 1, func(w *world) {
 			c, v, label := w.user(), pick(w, w.inState(api.VersionEnabled)), fmt.Sprint(w.rand.IntN(1e6))

@@ -150,7 +150,7 @@ func (w *world) requestUses() {
 	w.say("%v asks for %d signatures with %v, which are approved", c, count, v)
 	request, opened := api.KeyUsesRequest{Key: v.String(), Verb: api.VerbSign, Count: count}, api.Ceremony{}
 	request.Reason = w.now().String()
-	w.ask(c, api.KeyUses, request, &opened)
+	need(w.ask(c, api.KeyUses, request, &opened, api.CodeExists) == nil) // an earlier request may have uses left
 	p := permit{c.person, api.KeySign, v.ref}
 	w.approved[p] += count
 	w.approve(opened.ID, w.approvers(w.rules[v.name]))
