@@ -23,10 +23,10 @@ files can fill a device again (nodectl dkek reshare --at). Stop all members. Thr
 steps:
 
 1. on each of them, --plan names the file that is written. Refused where the backup
-   is damaged, of another cluster, or from before the last change of operators,
-   where the backup does not have this node as a member with its present key, and
-   where any member answers. Also refused where this node knows of log entries that
-   the backup lacks, unless --accept-loss gives them up: the plan says how many.
+   is damaged or of another cluster, where it does not have this node as a member,
+   and where any member answers. Also refused where this node knows of log entries
+   that the backup lacks, unless --accept-loss gives them up: the plan says how many.
+   The operators, the cluster's policy and the node keys stay the present ones.
 2. as many operators as must approve sign one plan (nodectl operator sign PLAN --out
    SIGNATURE), wherever their keys are: the plan that gives up most. A member that
    knows of more entries refuses it in step 3 and says what to give as --known; then

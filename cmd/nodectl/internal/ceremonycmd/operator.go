@@ -149,8 +149,14 @@ func operatorRemove(a *cli.App) *cobra.Command {
 	var approvals int
 	var f CeremonyFlags
 	c := &cobra.Command{
-		Use:     "remove NAME|FINGERPRINT...",
-		Short:   "open a govern ceremony that removes operators",
+		Use:   "remove NAME|FINGERPRINT...",
+		Short: "open a govern ceremony that removes operators",
+		Long: `Opens a ceremony that removes operators. A denial does not end it while enough
+other operators can still approve it, so nobody can block their own removal alone
+unless all must approve.
+
+A removed operator no longer counts as an approver of a key. So first change the
+rules that name this operator (nodectl key rule list).`,
 		Example: `  nodectl operator remove bob --reason "left the company"`,
 		Args:    cobra.MinimumNArgs(1),
 		RunE: func(c *cobra.Command, args []string) error {

@@ -65,7 +65,7 @@ func (c *Config) Settings() []Setting {
 		{"listen", ":7400", "`ADDRESS` to listen on, for nodes and the API", &c.Listen},
 		{"advertise", "", "`HOST:PORT` at which other nodes reach this one; else from listen", &c.Advertise},
 		{"peers", "", "`ADDRESSES` at which other members may be now, HOST:PORT with commas between them: the node asks there if it does not find all members by itself", &c.Peers},
-		{"round-trip", "", "greatest round trip between two members, a `DURATION` of up to 1s from which the timeouts follow; the same at all members; else 200ms", &c.RoundTrip},
+		{"round-trip", "", "greatest round trip between two members, a `DURATION` of 200ms to 1s from which the timeouts follow; the same at all members; else 200ms", &c.RoundTrip},
 		{"api-listen", "", "`ADDRESS` of a separate listener for the API; else the API is at listen", &c.APIListen},
 		{"device", "", "device `URI`; else soft: in the data folder, under the seal secret of the node", &c.Device},
 		{"scratch", "", "device `URI` of a token that is erased for every proof of shares; needed where device is hardware, see docs/operations.md", &c.Scratch},
