@@ -339,11 +339,11 @@ func (r *Keys) ApproveChange(ctx context.Context, caller local.Caller, command f
 	switch b := command.Body.(type) {
 	case *fsm.KeyState:
 		if b.Disable {
-			return r.Log.mayStop(r.node.View(), b.Name, b.Version)
+			return r.mayStop(ctx, b.Name, b.Version)
 		}
 		asked = fsm.KeyUse{Name: b.Name, N: b.Version, Action: fsm.ActionEnable}
 	case *fsm.KeyDelete:
-		if err := r.Log.mayStop(r.node.View(), b.Name, b.Version); err != nil {
+		if err := r.mayStop(ctx, b.Name, b.Version); err != nil {
 			return err
 		}
 		asked = fsm.KeyUse{Name: b.Name, N: b.Version, Action: fsm.ActionDelete, After: b.After}
@@ -362,9 +362,9 @@ func (r *Keys) ApproveChange(ctx context.Context, caller local.Caller, command f
 	if !errors.Is(fsm.Validate(view, command), fsm.Unapproved) {
 		return nil // it is allowed, was done before, or is refused for another reason
 	}
-	view, _, err := r.awaitApproval(ctx, key.Change(asked.Action, asked.N, asked.After, r.node.ActorOf(caller).Who))
+	_, _, err := r.awaitApproval(ctx, key.Change(asked.Action, asked.N, asked.After, r.node.ActorOf(caller).Who))
 	if err == nil && asked.Action == fsm.ActionDelete { // the log may have come to need the key during the wait
-		err = r.Log.mayStop(view, asked.Name, asked.N)
+		err = r.mayStop(ctx, asked.Name, asked.N)
 	}
 	return err
 }

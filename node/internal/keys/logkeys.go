@@ -1,6 +1,7 @@
 package keys
 
 import (
+	"context"
 	"fmt"
 	"slices"
 	"sync"
@@ -46,11 +47,21 @@ func (l *LogKeys) mayGetRule(name string) error {
 }
 
 // mayStop refuses to disable or delete the newest version of a key that the program has named. n 0
-// is all versions.
-func (l *LogKeys) mayStop(view *fsm.View, name string, n uint64) error {
-	key, ok := view.Key(name)
-	if !ok || !slices.Contains(l.Named, name) || n != 0 && n != key.Newest {
+// is all versions. Apply does not check this, so it is decided by the newest state.
+func (r *Keys) mayStop(ctx context.Context, name string, n uint64) error {
+	if !slices.Contains(r.Log.Named, name) {
 		return nil
+	}
+	view, err := r.viewForChange(ctx)
+	if err != nil {
+		return err
+	}
+	key, _, err := FindVersion(view, name)
+	if err == nil && n != 0 {
+		_, err = versionOf(view, key, n) // a rotation may make it before the change is applied
+	}
+	if err != nil || n != 0 && n != key.Newest {
+		return err
 	}
 	return &fsm.Error{Code: fsm.WrongState, Message: fmt.Sprintf("the program around this node needs %s@%d for its log, and could neither write nor start without it: "+
 		"rotate the key, let every member wrap its data keys again, and then disable or delete the older version", name, key.Newest)}

@@ -31,18 +31,28 @@ func (r *Keys) awaitRule(ctx context.Context, name string) error {
 func (r *Keys) ruleInLog(ctx context.Context, name string) error {
 	ctx, cancel := local.WithProposeTime(ctx)
 	defer cancel()
-	view, err := r.node.Consistent(ctx)
+	view, err := r.viewForChange(ctx)
 	switch {
-	case errors.Is(err, replog.ErrPutBack):
-		return err
 	case err != nil:
-		return replog.NotAppended(err)
+		return err
 	case r.rules.Guards(view, name):
 		return r.rules.Complete(ctx, view, name)
 	case r.rules.GuardedElsewhere(ctx, view, name):
 		return approval.NotBack(name)
 	}
 	return nil
+}
+
+// viewForChange returns the newest state, for a check before a change is proposed. Its error says that
+// nothing was changed.
+func (r *Keys) viewForChange(ctx context.Context) (*fsm.View, error) {
+	ctx, cancel := local.WithProposeTime(ctx)
+	defer cancel()
+	view, err := r.node.Consistent(ctx)
+	if err != nil && !errors.Is(err, replog.ErrPutBack) {
+		return nil, replog.NotAppended(err)
+	}
+	return view, err
 }
 
 func incarnationOf(view *fsm.View) uint64 {
