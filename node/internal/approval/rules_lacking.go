@@ -4,6 +4,8 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"slices"
+	"strings"
 	"sync"
 
 	"github.com/keycustodian/keycustodian/fsm"
@@ -19,6 +21,8 @@ type LacksQuestion struct {
 	Name string `cbor:"1,keyasint"`
 	// Index is that of the asking node's state. The member waits until its own has reached it.
 	Index uint64 `cbor:"2,keyasint"`
+	// End says that Name may be only the end of the key's name, as in the label of an object.
+	End bool `cbor:"3,keyasint,omitempty"`
 }
 
 // lacking returns what this node has pinned for a key, if a state lacks its newest rule.
@@ -78,8 +82,9 @@ func (r *Rules) Complete(ctx context.Context, view *fsm.View, name string) error
 }
 
 // GuardedElsewhere reports whether a member that answers has pinned a rule for a key that demands
-// approvals, and that the log lacks. This node may have been away when the rule was set.
-func (r *Rules) GuardedElsewhere(ctx context.Context, view *fsm.View, name string) bool {
+// approvals, and that the log lacks. This node may have been away when the rule was set. With end, it
+// asks about every key whose name ends in name.
+func (r *Rules) GuardedElsewhere(ctx context.Context, view *fsm.View, name string, end bool) bool {
 	if cluster, ok := view.Cluster(); !ok || cluster.Incarnation == 1 {
 		return false
 	}
@@ -92,7 +97,7 @@ func (r *Rules) GuardedElsewhere(ctx context.Context, view *fsm.View, name strin
 		if m.ID != r.node.ID {
 			asking.Go(func() {
 				var guards bool
-				if r.node.Call(ctx, m.ID, MethodLacks, LacksQuestion{name, view.Index()}, &guards) == nil && guards {
+				if r.node.Call(ctx, m.ID, MethodLacks, LacksQuestion{name, view.Index(), end}, &guards) == nil && guards {
 					answers <- true
 				}
 			})
@@ -108,7 +113,11 @@ func (r *Rules) answerLacks(ctx context.Context, _ *fsm.Member, q LacksQuestion)
 	if err := r.node.Joined.Load().Log.WaitApplied(ctx, q.Index); err != nil {
 		return false, err
 	}
-	return r.Guards(r.node.View(), q.Name), nil
+	view := r.node.View()
+	if !q.End {
+		return r.Guards(view, q.Name), nil
+	}
+	return slices.ContainsFunc(r.names(view), func(name string) bool { return strings.HasSuffix(name, q.Name) && r.Guards(view, name) }), nil
 }
 
 // callOffDeletion takes back the pending deletions of a key whose rule the log lacks since a restore.

@@ -7,11 +7,13 @@ import (
 	"errors"
 	"fmt"
 	"slices"
+	"strings"
 
 	"github.com/keycustodian/keycustodian/fsm"
 	"github.com/keycustodian/keycustodian/hsm"
 	"github.com/keycustodian/keycustodian/hsm/keyfile"
 	"github.com/keycustodian/keycustodian/node/api"
+	"github.com/keycustodian/keycustodian/node/internal/approval"
 	"github.com/keycustodian/keycustodian/node/internal/device"
 	"github.com/keycustodian/keycustodian/node/internal/local"
 	"github.com/keycustodian/keycustodian/node/internal/operr"
@@ -57,7 +59,7 @@ func (r *Keys) adopt(ctx context.Context, caller local.Caller, object hsm.Object
 		return nil, err
 	}
 	file.Type, file.Public = object.Type, object.Public // a blob alone may not tell
-	view, err := r.node.Consistent(ctx)
+	view, err := r.viewWithRule(ctx, object, ref)
 	if err != nil {
 		return nil, err
 	}
@@ -75,6 +77,24 @@ func (r *Keys) adopt(ctx context.Context, caller local.Caller, object hsm.Object
 		return nil, err
 	}
 	return r.make(ctx, m)
+}
+
+// viewWithRule returns the newest state. If a lost object may get another name, it refuses while that
+// state lacks a rule of the object's key that another member has pinned.
+func (r *Keys) viewWithRule(ctx context.Context, object hsm.Object, ref string) (*fsm.View, error) {
+	view, err := r.node.Consistent(ctx)
+	if err != nil {
+		return nil, err
+	}
+	lost, isLost := device.LostAs(view, object)
+	was, whole := lost.Name()
+	if name, _, _ := strings.Cut(ref, "@"); !isLost || name == "" || whole && name == was {
+		return view, nil
+	}
+	if r.rules.GuardedElsewhere(ctx, view, was, !whole) {
+		return nil, approval.NotBack(was)
+	}
+	return r.node.Consistent(ctx) // a member may have put the rule back before it answered
 }
 
 // adoptedAs decides which version of which key an object becomes.

@@ -240,6 +240,33 @@ func TestAnAdoptedVersionKeepsItsRule(t *testing.T) {
 	})
 }
 
+// The member was away when the rule was set, and the others have yet to put it back.
+func TestAnAdoptionAsksTheOthersForARule(t *testing.T) {
+	t.Parallel()
+	for label, name := range map[string]string{"whole": "root", "cut off": strings.Repeat("long/", 20) + "root"} {
+		t.Run(label, func(t *testing.T) {
+			withHistory(t, func(t *testing.T, h history) {
+				b := h.backup()
+				h.create(name, hsm.ECDSAP256)
+				away := h.Follower()
+				away.Crash()
+				h.setRule(name)
+				h.restore(b)
+				h.Eventually("the adoption is refused for the rule", func() bool {
+					d, err := away.Node.Device(t.Context())
+					if err != nil || len(d.Objects.Aside) == 0 {
+						return false
+					}
+					if _, err = away.AdoptAside(t.Context(), away.Self(), d.Objects.Aside[0].Slot, "free"); err == nil {
+						t.Fatal("the key is adopted without its rule")
+					}
+					return errors.Is(err, fsm.NotAllowed)
+				})
+			})
+		})
+	}
+}
+
 func TestLostNamesAndNumbersAreNotGivenAgain(t *testing.T) {
 	withHistory(t, func(t *testing.T, h history) {
 		h.create("k", hsm.AES256)

@@ -37,7 +37,7 @@ func (r *Keys) ruleInLog(ctx context.Context, name string) error {
 		return err
 	case r.rules.Guards(view, name):
 		return r.rules.Complete(ctx, view, name)
-	case r.rules.GuardedElsewhere(ctx, view, name):
+	case r.rules.GuardedElsewhere(ctx, view, name, false):
 		return approval.NotBack(name)
 	}
 	return nil
