@@ -38,34 +38,49 @@ func readLater(n *local.Node) (*fsm.Later, error) {
 	return later, nil
 }
 
-// KeepLater keeps LaterFile up to date while the node runs. Call it before the pins start: the file gets
-// a change of the operators before they do. Otherwise a node that lost its log between the two could
-// restore no backup, as each would end before its pinned operators.
-func KeepLater(n *local.Node, pins *approval.Pins) {
-	var mu sync.Mutex
-	var written [2]uint64 // the numbers of the last operator set and change of members in the file
-	keep := func(view *fsm.View) {
-		mu.Lock()
-		defer mu.Unlock()
-		cluster, _ := view.Cluster()
-		if written == [2]uint64{cluster.Operators.Number, cluster.Changes} {
-			return
-		}
-		if err := keepLater(n, view); err != nil {
-			n.Logger.Error("the changes that a restore of an older backup needs cannot be written", "reason", err)
-			return
-		}
-		written = [2]uint64{cluster.Operators.Number, cluster.Changes}
-	}
-	pins.BeforeChange = keep
-	n.RunOnChange(n.Watch(fsm.TableGoverns, fsm.TableMembers), keepLaterEvery, func(context.Context) {
-		view := n.View()
+// LaterKeeper keeps LaterFile up to date while the node runs.
+type LaterKeeper struct {
+	node *local.Node
+	pins *approval.Pins
+
+	mu      sync.Mutex
+	written [2]uint64 // the numbers of the last operator set and change of members in the file
+}
+
+// NewLaterKeeper gives the file each change of the operators before the pins get it. Otherwise a node
+// that lost its log between the two could restore no backup, as each would end before its pinned
+// operators. Call it before the node has a state: from then on any request can pin operators.
+func NewLaterKeeper(n *local.Node, pins *approval.Pins) *LaterKeeper {
+	k := &LaterKeeper{node: n, pins: pins}
+	pins.BeforeChange = k.keep
+	return k
+}
+
+// Start follows the state until the node ends.
+func (k *LaterKeeper) Start() {
+	k.node.RunOnChange(k.node.Watch(fsm.TableGoverns, fsm.TableMembers), keepLaterEvery, func(context.Context) {
+		view := k.node.View()
 		if cluster, ok := view.Cluster(); ok {
-			if _, verified := pins.At(cluster.Operators.Ref()); verified {
-				keep(view)
+			if _, verified := k.pins.At(cluster.Operators.Ref()); verified {
+				k.keep(view)
 			}
 		}
 	})
+}
+
+func (k *LaterKeeper) keep(view *fsm.View) {
+	k.mu.Lock()
+	defer k.mu.Unlock()
+	cluster, _ := view.Cluster()
+	now := [2]uint64{cluster.Operators.Number, cluster.Changes}
+	if k.written == now {
+		return
+	}
+	if err := keepLater(k.node, view); err != nil {
+		k.node.Logger.Error("the changes that a restore of an older backup needs cannot be written", "reason", err)
+		return
+	}
+	k.written = now
 }
 
 // keepLater adds a state's changes to LaterFile. It removes none: the state may be an earlier one,
