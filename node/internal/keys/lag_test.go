@@ -4,14 +4,17 @@ import (
 	"crypto"
 	"errors"
 	"fmt"
+	"os"
 	"sync"
 	"testing"
 	"testing/synctest"
 	"time"
 
+	"github.com/keycustodian/keycustodian/fsm"
 	"github.com/keycustodian/keycustodian/hsm"
 	"github.com/keycustodian/keycustodian/node"
 	"github.com/keycustodian/keycustodian/node/api"
+	"github.com/keycustodian/keycustodian/node/internal/local"
 	"github.com/keycustodian/keycustodian/node/nodetest"
 )
 
@@ -33,6 +36,7 @@ func (l *lab) grants() []grant {
 	again := func(who *nodetest.Operator) func() {
 		return func() { l.must(api.ClientRemove, api.ClientRemoveRequest{Client: who.Name}); l.add(who, "") }
 	}
+	second := nodetest.NewOperator("second")
 	var opened *node.CeremonyInfo
 	open := func() {
 		var err error
@@ -79,6 +83,14 @@ func (l *lab) grants() []grant {
 		}), l.approveUses, signs("ruled")},
 		{"a ceremony is opened", nil, open, func() error { return do(ctx, operator, api.CeremonyShow, api.CeremonyQuery{ID: opened.ID.String()}) }},
 		{"a ceremony is opened and shown to the program", nil, open, func() error { _, err := l.follower.Ceremony(ctx, opened.ID); return err }},
+		{"an operator is added", nil, func() {
+			cluster, _ := l.leader.View().Cluster()
+			proposal := fsm.Proposal{Approvals: 1, Policy: cluster.Policy, Operators: []fsm.Operator{l.Operators[0].Public(), second.Public()}}
+			govern, err := l.leader.OpenGovern(ctx, proposal, node.CeremonyOptions{})
+			l.check(err)
+			l.Approve(govern.ID, 1)
+			l.Done(govern.ID)
+		}, func() error { return do(ctx, l.dial(second, l.follower), api.MemberList, nil) }},
 	}
 }
 
@@ -158,6 +170,9 @@ func TestAFollowerThatIsCutOffSaysToTryAgain(t *testing.T) {
 
 func TestANodeWithoutAStateSaysToTryAgain(t *testing.T) {
 	t.Parallel()
+	if os.Getenv("KEYCUSTODIAN_TEST_HOSTED") != "" {
+		t.Skip("a member of a host has a state after this start")
+	}
 	synctest.Test(t, func(t *testing.T) {
 		l, ctx := start(t, nodetest.Options{}), t.Context()
 		l.CrashAll(l.Members...)
@@ -185,6 +200,9 @@ func TestANodeWithoutAStateSaysToTryAgain(t *testing.T) {
 		l.wantCode("ListKeys", err, api.CodeNoQuorum)
 		_, err = l.follower.ShowKeys(ctx, "")
 		l.wantCode("ShowKeys", err, api.CodeNoQuorum)
+		if !errors.Is(err, local.ErrNothingYet) {
+			t.Errorf("ShowKeys does not say that the node has no state: %v", err)
+		}
 		_, err = l.follower.CallerOf(l.app.Public().Fingerprint())
 		l.wantCode("CallerOf", err, api.CodeNoQuorum)
 	})
