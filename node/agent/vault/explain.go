@@ -18,8 +18,10 @@ func (s *server) explain(ctx context.Context, err error, right api.Verb, key str
 		return refuse(http.StatusServiceUnavailable, "the custodians do not answer: %s", api.Plain(err.Error()))
 	}
 	switch said.Code {
-	case api.CodeNotAllowed, api.CodeUnapproved, api.CodeForbidden, api.CodeUnauthenticated:
+	case api.CodeNotAllowed, api.CodeForbidden, api.CodeUnauthenticated:
 		return s.denied(ctx, said, right, key)
+	case api.CodeUnapproved:
+		return refuse(http.StatusForbidden, "permission denied: %s", text(said))
 	case api.CodeNotFound:
 		r := refuse(http.StatusBadRequest, "encryption key not found: %s", text(said))
 		r.ofKey, r.missing = true, true

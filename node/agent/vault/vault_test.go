@@ -2,6 +2,8 @@ package vault_test
 
 import (
 	"bytes"
+	"context"
+	"crypto"
 	"encoding/base64"
 	"encoding/json"
 	"fmt"
@@ -13,6 +15,7 @@ import (
 	"github.com/keycustodian/keycustodian/fsm"
 	"github.com/keycustodian/keycustodian/node/agent"
 	"github.com/keycustodian/keycustodian/node/agent/vault"
+	"github.com/keycustodian/keycustodian/node/api"
 	"github.com/keycustodian/keycustodian/node/client"
 	"github.com/keycustodian/keycustodian/node/nodetest"
 )
@@ -276,6 +279,25 @@ func TestRights(t *testing.T) {
 		if status, _ := few.ask("GET sys/health", ""); status != 200 {
 			t.Errorf("health, to a client with the right %v: %d", rights, status)
 		}
+	}
+}
+
+// unapproved is a custodian whose signatures wait for approvals.
+type unapproved struct{ agent.Custodian }
+
+func (unapproved) Sign(context.Context, string, []byte, crypto.SignerOpts) ([]byte, error) {
+	return nil, &api.Error{Code: api.CodeUnapproved, Message: "it needs approvals", Hint: "approvers run nodectl ceremony approve"}
+}
+
+// The error for missing approvals says how to get them, and nothing of the client's rights.
+func TestMissingApprovals(t *testing.T) {
+	t.Parallel()
+	s := serve(t)
+	s.must("PUT db/keys/ec", object("type", "ecdsa-p256"))
+	s.Handler = vault.New(vault.Config{Custodian: unapproved{agent.FromClient(s.cluster.Client())}})
+	status, content := s.ask("PUT db/sign/ec", object("input", ""))
+	if said := fmt.Sprint(content["errors"]); status != 403 || said != "[permission denied: it needs approvals: approvers run nodectl ceremony approve]" {
+		t.Errorf("%d %s", status, said)
 	}
 }
 
