@@ -17,3 +17,10 @@ func TestNoServiceIsNamedInAnotherProgram(t *testing.T) {
 		t.Errorf("%+v", said)
 	}
 }
+
+func TestAnUnconfirmedRefusalNamesNoPackage(t *testing.T) {
+	err := Unconfirmed(NotFound("there is no such key"), errors.New("no route"))
+	if said := api.Plain(err.Error()); !strings.Contains(said, "as far as it knows, there is no such key") {
+		t.Error(said)
+	}
+}
