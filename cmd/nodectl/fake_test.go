@@ -319,7 +319,11 @@ func (f *fake) clusterHandlers() handlers {
 			if f.lie == "device" {
 				id[0] ^= 1
 			}
-			return api.DeviceDetails{Device: api.Device{Node: id.String(), Name: "node-1", Kind: "soft", Serial: "S1", State: "ready", Slots: 8}, FreeSlots: 8, UserTries: 3, SOTries: 15,
+			var aside []api.AsideObject
+			if f.lie == "lost key" {
+				aside = []api.AsideObject{{Slot: 7, Label: "lost@2", Incarnation: 1}}
+			}
+			return api.DeviceDetails{Aside: aside, Device: api.Device{Node: id.String(), Name: "node-1", Kind: "soft", Serial: "S1", State: "ready", Slots: 8}, FreeSlots: 8, UserTries: 3, SOTries: 15,
 				Copies: []api.AsideObject{{Slot: 9, Label: "owner", Why: "it is k@1"}}}, nil
 		},
 		api.DeviceList: func(api.Who, any, any) (any, error) {
@@ -344,6 +348,10 @@ func (f *fake) clusterHandlers() handlers {
 		},
 		api.DeviceAside: func(_ api.Who, _, request any) (any, error) {
 			word := request.(*api.AsideRequest).OperatorWord
+			if f.lie == "lost key" {
+				f.lie = ""
+				return api.Ack{}, f.verifyWord(word, fsm.DeviceStatement{Act: fsm.ActAdopt, Slot: 7, Name: "lost@2"})
+			}
 			if f.verifyWord(word, fsm.DeviceStatement{Act: fsm.ActDelete, Slot: 7}) == nil {
 				return api.Ack{Index: 9}, nil
 			}
