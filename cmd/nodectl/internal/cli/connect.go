@@ -145,7 +145,7 @@ func (s *Session) Wait(ctx context.Context, name string, request, response any) 
 
 // sayAuditPending says on stderr if a required sink lacks the record of a change.
 func (s *Session) sayAuditPending(response any) {
-	pending := false
+	pending, what := false, "this is done"
 	switch r := response.(type) {
 	case *api.Ack:
 		pending = r != nil && r.AuditPending
@@ -153,9 +153,12 @@ func (s *Session) sayAuditPending(response any) {
 		pending = r != nil && r.AuditPending
 	case *api.Ceremony:
 		pending = r != nil && r.AuditPending
+		if pending && r.State != api.CeremonyDone {
+			what = "the cluster has taken this step of the ceremony"
+		}
 	}
 	if pending {
-		s.App.Say("note: this is done, but a required audit sink fails: it gets the record when it works again")
+		s.App.Say("note: %s, but a required audit sink fails: it gets the record when it works again", what)
 	}
 }
 

@@ -5,6 +5,7 @@ import (
 	"errors"
 	"fmt"
 	"math"
+	"strings"
 
 	"github.com/spf13/cobra"
 
@@ -165,6 +166,10 @@ func sayType(file []byte, given hsm.KeyType) ([]byte, error) {
 
 // importWay adds a hint to a refusal that has none.
 func importWay(request api.KeyImportRequest, err error) error {
+	var said *api.Error
+	if errors.As(err, &said) && said.Code == api.CodeNoDKEK && strings.Contains(said.Message, "dkek create") { // a new DKEK would not unwrap the key
+		return &api.Error{Code: said.Code, Message: "the cluster has no DKEK yet", Hint: "give it the DKEK under which the key is wrapped: nodectl dkek import"}
+	}
 	file, readErr := keyfile.Read(request.File)
 	if readErr == nil && file.Type.Legacy() {
 		err = cli.RefusedWith(api.CodeNotAllowed, legacyWay(string(file.Type))+", in addition to an operator's key", err)

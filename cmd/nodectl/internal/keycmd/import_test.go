@@ -1,0 +1,22 @@
+package keycmd
+
+import (
+	"strings"
+	"testing"
+
+	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/cli"
+	"github.com/keycustodian/keycustodian/internal/hints"
+	"github.com/keycustodian/keycustodian/node"
+	"github.com/keycustodian/keycustodian/node/api"
+)
+
+// A wrapped key needs the DKEK that wrapped it, and not a new one.
+func TestAnImportWithoutADKEKSaysToImportOne(t *testing.T) {
+	t.Parallel()
+	var said strings.Builder
+	a := &cli.App{Streams: cli.Streams{Err: &said}}
+	a.Report(importWay(api.KeyImportRequest{}, &api.Error{Code: api.CodeNoDKEK, Message: node.ErrNoDKEK.Error(), Hint: hints.Of(api.CodeNoDKEK)}))
+	if text := said.String(); !strings.Contains(text, "nodectl dkek import") || strings.Contains(text, "dkek create") {
+		t.Error(text)
+	}
+}
