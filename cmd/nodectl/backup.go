@@ -47,12 +47,12 @@ node writes backups by itself if it has the setting backup-dir (nodectl run).`,
 				return cli.Hint("name another file: a backup that is overwritten is gone", fmt.Errorf("%s is there already", out))
 			}
 			return a.InSession(c, func(ctx context.Context, s *cli.Session) error {
-				b, err := backup(ctx, s, out)
+				b, checks, err := backup(ctx, s, out)
 				if err != nil {
 					return err
 				}
 				a.Say("wrote %s, read it again and verified it", out)
-				return showBackup(a, b)
+				return showBackup(a, b, checks)
 			})
 		},
 	}
@@ -64,14 +64,14 @@ node writes backups by itself if it has the setting backup-dir (nodectl run).`,
 
 // backup fetches a backup into a temporary file in the same folder. It verifies what is on
 // disk, and then gives the file its final name.
-func backup(ctx context.Context, s *cli.Session, out string) (*fsm.Backup, error) {
+func backup(ctx context.Context, s *cli.Session, out string) (b *fsm.Backup, checks ceremonycmd.BackupChecks, err error) {
 	folder := filepath.Dir(out)
 	beside, err := os.OpenFile(filepath.Join(folder, "."+filepath.Base(out)+".new"), os.O_RDWR|os.O_CREATE|os.O_TRUNC, 0o600)
 	if errors.Is(err, fs.ErrNotExist) {
-		return nil, cli.Hint("make the folder "+folder+", or name another with --out", fmt.Errorf("%s: its folder is not there", out))
+		return nil, checks, cli.Hint("make the folder "+folder+", or name another with --out", fmt.Errorf("%s: its folder is not there", out))
 	}
 	if err != nil {
-		return nil, err
+		return nil, checks, err
 	}
 	defer os.Remove(beside.Name())
 	defer beside.Close()
@@ -90,19 +90,24 @@ func backup(ctx context.Context, s *cli.Session, out string) (*fsm.Backup, error
 	err = errors.Join(s.Call(ctx, api.ClusterBackup, nil, receive), beside.Sync())
 	var here *fs.PathError
 	if errors.As(err, &here) && here.Path == beside.Name() { // this machine's disk failed, not a node
-		return nil, fmt.Errorf("%s cannot be written: %w", out, here.Err)
+		return nil, checks, fmt.Errorf("%s cannot be written: %w", out, here.Err)
 	}
 	if err != nil {
-		return nil, err
+		return nil, checks, err
 	}
-	b, err := ceremonycmd.ReadBackupAs(ctx, s.App, out, beside.Name(), s.File)
-	if err != nil {
-		return nil, err
+	if b, err = ceremonycmd.ReadBackupAs(ctx, s.App, out, beside.Name()); err != nil {
+		return nil, checks, err
+	}
+	if checks, err = ceremonycmd.CompareBackup(b, s.File); err != nil {
+		return nil, checks, fmt.Errorf("%s: %w", out, err)
+	}
+	if checks.Older { // a new backup has the newest operators
+		return nil, checks, cli.Hint("the node's state is old, or forged: take the backup at another node", fmt.Errorf("%s: the operator set that the cluster file pins is not in the backup", out))
 	}
 	if err := os.Rename(beside.Name(), out); err != nil {
-		return nil, err
+		return nil, checks, err
 	}
-	return b, secret.SyncFolder(filepath.Dir(out))
+	return b, checks, secret.SyncFolder(filepath.Dir(out))
 }
 
 func backupInspect(a *cli.App) *cobra.Command {
@@ -111,8 +116,16 @@ func backupInspect(a *cli.App) *cobra.Command {
 		Long: `Reads a whole backup file and verifies it: the member that the file names signed
 every byte, and signatures lead from the first operators to the present ones.
 Somebody who forges a whole file can forge those signatures too. With a cluster
-file (--cluster) the backup must therefore also be of that cluster, and of the
-operators who are pinned there.`,
+file (--cluster) the backup must therefore also be of that cluster. The key that
+signed it is compared with the members there, and its operators with those who are
+pinned there. The output says what was checked, and what was not.
+
+A backup from before the last change of the operators or the policy lacks the
+pinned operators. It is verified only partly, and nodectl cluster restore checks
+the rest. If the cluster file lacks the key that signed it too, the command shows
+the backup and fails.
+
+Operators who sign a plan to restore the backup compare its hash with the plan's.`,
 		Example: `  nodectl cluster backup inspect custodians.backup
   nodectl cluster backup inspect custodians.backup -o json`,
 		Args: cobra.ExactArgs(1),
@@ -123,14 +136,24 @@ operators who are pinned there.`,
 			if err != nil && !errors.Is(err, fs.ErrNotExist) {
 				return err
 			}
-			b, err := ceremonycmd.ReadBackup(ctx, a, args[0], known)
+			b, err := ceremonycmd.ReadBackup(ctx, a, args[0])
 			if err != nil {
 				return err
+			}
+			checks, err := ceremonycmd.CompareBackup(b, known)
+			if err != nil {
+				return fmt.Errorf("%s: %w", args[0], err)
 			}
 			if known == nil {
 				a.Say("note: there is no cluster file to compare it with: check yourself that these are your operators")
 			}
-			return showBackup(a, b)
+			if err := showBackup(a, b, checks); err != nil {
+				return err
+			}
+			if err := checks.Err(); err != nil {
+				return fmt.Errorf("%s: %w", args[0], err)
+			}
+			return nil
 		},
 	}
 }
@@ -153,8 +176,11 @@ type backupShown struct {
 	Threshold   int            `json:"threshold"`
 	Holders     []string       `json:"holders"`
 	KCV         string         `json:"kcv,omitempty"`
-	Digest      string         `json:"digest"`
-	Verified    bool           `json:"verified"`
+	Digest      string         `json:"digest"`   // of the state
+	Hash        string         `json:"hash"`     // of the snapshot in the file; a plan to restore it has the same
+	Verified    bool           `json:"verified"` // false if the cluster file has members or operators that do not confirm it
+	Checked     []string       `json:"checked"`
+	Unchecked   []string       `json:"unchecked,omitempty"`
 	Restore     string         `json:"restore"`
 }
 
@@ -165,8 +191,15 @@ type memberShown struct {
 	Fingerprint string `json:"fingerprint"`
 }
 
-func showBackup(a *cli.App, b *fsm.Backup) error {
+func showBackup(a *cli.App, b *fsm.Backup, checks ceremonycmd.BackupChecks) error {
 	shown := describeBackup(b)
+	shown.Verified, shown.Checked, shown.Unchecked = !checks.Older && !checks.UnknownSigner, checks.Checked, checks.Unchecked
+	verified := "yes"
+	if checks.Err() != nil {
+		verified = "no"
+	} else if len(checks.Unchecked) > 0 {
+		verified = "partly"
+	}
 	return a.Show(shown, func(w io.Writer) {
 		cli.Row(w, "cluster", shown.Cluster+" "+shown.Name)
 		cli.Row(w, "incarnation", shown.Incarnation)
@@ -191,7 +224,14 @@ func showBackup(a *cli.App, b *fsm.Backup) error {
 			cli.Row(w, "DKEK", "none")
 		}
 		cli.Row(w, "digest", shown.Digest)
-		cli.Row(w, "verified", cli.YesNo(shown.Verified))
+		cli.Row(w, "hash", shown.Hash)
+		cli.Row(w, "verified", verified)
+		for _, text := range shown.Checked {
+			cli.Row(w, "  checked", text)
+		}
+		for _, text := range shown.Unchecked {
+			cli.Row(w, "  not checked", text)
+		}
 		cli.Row(w, "to restore it", shown.Restore)
 	})
 }
@@ -201,7 +241,7 @@ func describeBackup(b *fsm.Backup) backupShown {
 	cluster, _ := view.Cluster() // ReadBackup accepts no backup without a cluster
 	shown := backupShown{Cluster: b.Cluster.String(), Name: cluster.Name, Incarnation: b.Incarnation, Index: b.Index, Time: time.UnixMilli(b.Time).UTC(),
 		Members: []memberShown{}, GovernSet: cluster.Operators.Number, Approvals: cluster.Operators.Approvals, Operators: []string{},
-		Keys: view.Count(fsm.TableKeys), Versions: map[string]int{}, Holders: []string{}, Digest: view.Digest().String(), Verified: true}
+		Keys: view.Count(fsm.TableKeys), Versions: map[string]int{}, Holders: []string{}, Digest: view.Digest().String(), Hash: b.Hash.String()}
 	for m := range view.Members() {
 		shown.Members = append(shown.Members, memberShown{m.Name, m.ID.String(), m.Addr, m.Fingerprint.String()})
 		if m.ID == b.Node {

@@ -7,7 +7,9 @@ import (
 	"strings"
 	"testing"
 
+	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/ceremonycmd"
 	"github.com/keycustodian/keycustodian/fsm"
+	"github.com/keycustodian/keycustodian/node/client"
 )
 
 // failing runs a command as alice that must fail with this exit code, and returns its error
@@ -65,6 +67,7 @@ func TestBackupIsWrittenAndVerified(t *testing.T) {
 	if said := p.failing(1, "--cluster", p.path("foreign.json"), "cluster", "backup", "inspect", file); !strings.Contains(said, "backup of cluster "+shown.Cluster) {
 		t.Errorf("of a foreign one: %s", said)
 	}
+	p.inspectsOlderBackup(file, shown)
 	for _, n := range p.nodes[1:] {
 		n.kill()
 	}
@@ -78,6 +81,60 @@ func TestBackupIsWrittenAndVerified(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
+}
+
+// inspectsOlderBackup changes the operators, and inspects a backup from before that.
+func (p *processes) inspectsOlderBackup(file string, before backupShown) {
+	p.t.Helper()
+	// pinning returns a copy of the cluster file with a change.
+	pinning := func(change func(*client.ClusterFile)) string {
+		content, err := os.ReadFile(p.path("cluster.json"))
+		if err != nil {
+			p.t.Fatal(err)
+		}
+		known, err := client.ParseClusterFile(content)
+		if err != nil {
+			p.t.Fatal(err)
+		}
+		change(known)
+		content, err = json.Marshal(known)
+		if err := errors.Join(err, os.WriteFile(p.path("changed.json"), content, 0o600)); err != nil {
+			p.t.Fatal(err)
+		}
+		return p.path("changed.json")
+	}
+	otherKeys := func(known *client.ClusterFile) {
+		for i := range known.Cluster.Members {
+			known.Cluster.Members[i].Fingerprint = strings.Repeat("cd", 32)
+		}
+	}
+	inspect := func(known string, code int, verified, unchecked string) {
+		p.t.Helper()
+		got, out, said := p.try(nil, "--cluster", known, "cluster", "backup", "inspect", file)
+		if text := strings.Join(strings.Fields(out), " "); got != code || !strings.Contains(text, "hash "+before.Hash+" verified "+verified) || !strings.Contains(text, unchecked) {
+			p.t.Errorf("exit %d, want %d and verified %s\n%s%s", got, code, verified, out, said)
+		}
+		_, out, _ = p.try(nil, "--cluster", known, "cluster", "backup", "inspect", file, "-o", "json")
+		var shown backupShown
+		if err := json.Unmarshal([]byte(out), &shown); err != nil || shown.Verified != (verified == "yes") {
+			p.t.Errorf("verified %s: %s, %v", verified, out, err)
+		}
+	}
+	inspect(p.path("cluster.json"), 0, "yes", "")
+	inspect(pinning(otherKeys), 0, "partly", "not checked whether one of your members signed it")
+	otherOperators := pinning(func(known *client.ClusterFile) {
+		id, _ := ceremonycmd.ParseClusterID(known.Cluster.ID)
+		known.Operators.Operators[0].Name = "mallory"
+		*known.Operators = ceremonycmd.SetToWire(ceremonycmd.MakeSet(id, known.Operators.Number, 1, known.Operators.Operators))
+	})
+	if said := p.failing(1, "--cluster", otherOperators, "cluster", "backup", "inspect", file); !strings.Contains(said, "is not the one that the cluster file pins") {
+		p.t.Errorf("with other operators: %s", said)
+	}
+	p.nodectl(nil, "operator", "new", "--out", p.path("later.pem"))
+	p.nodectl(nil, "operator", "add", p.path("later.pem.pub"), "--wait")
+	p.nodectl(nil, "operator", "pin")
+	inspect(p.path("cluster.json"), 0, "partly", "not checked whether its operators were yours")
+	inspect(pinning(otherKeys), 1, "no", "not checked whether one of your members signed it")
 }
 
 // damagedCopy copies a file with one bit flipped.

@@ -101,8 +101,8 @@ the new one, as raft-before-INCARNATION in the data folder.`,
 				return cli.Usage("the signed plan says what is lost, and why: give --signature or --lost")
 			}
 			return carryOut(ctx, a, c, &o, carrying{
-				loses: "the cluster begins incarnation %d without %d members, which are removed for ever with their shares and everything that only they had",
-				then:  "start the node, then run nodectl cluster refresh and nodectl cluster status",
+				begins: "the cluster begins incarnation %d",
+				then:   "start the node, then run nodectl cluster refresh and nodectl cluster status",
 				out: func(s *node.Stopped, plan *node.RecoveryPlan, approvals []fsm.Approval) error {
 					return s.Recover(ctx, plan, approvals)
 				},
@@ -154,9 +154,21 @@ func wrotePlan(a *cli.App, path string, content []byte) error {
 
 // carrying says how a signed plan is carried out.
 type carrying struct {
-	loses string // the question: with the incarnation, and how many members are lost
-	then  string // what to do next
-	out   func(*node.Stopped, *node.RecoveryPlan, []fsm.Approval) error
+	begins string // the beginning of the question, with a verb for the incarnation
+	then   string // what to do next
+	out    func(*node.Stopped, *node.RecoveryPlan, []fsm.Approval) error
+}
+
+// question returns what the caller must confirm.
+func (c carrying) question(statement *fsm.RecoverStatement) string {
+	text := fmt.Sprintf(c.begins, statement.Incarnation)
+	switch len(statement.Lost) {
+	case 0:
+		return text
+	case 1:
+		return text + ", without 1 member, which is removed for ever with its share and everything that only it had"
+	}
+	return fmt.Sprintf("%s, without %d members, which are removed for ever with their shares and everything that only they had", text, len(statement.Lost))
 }
 
 func carryOut(ctx context.Context, a *cli.App, c *cobra.Command, o *offline, carry carrying) error {
@@ -164,7 +176,7 @@ func carryOut(ctx context.Context, a *cli.App, c *cobra.Command, o *offline, car
 	if err != nil {
 		return err
 	}
-	if err := a.Confirm(ctx, fmt.Sprintf(carry.loses, statement.Incarnation, len(statement.Lost))); err != nil {
+	if err := a.Confirm(ctx, carry.question(statement)); err != nil {
 		return err
 	}
 	s, err := openStopped(ctx, a, c, o)

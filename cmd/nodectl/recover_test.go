@@ -16,6 +16,8 @@ import (
 	"testing"
 
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/demo"
+	"github.com/keycustodian/keycustodian/dkek"
+	"github.com/keycustodian/keycustodian/fsm"
 	"github.com/keycustodian/keycustodian/node/api"
 )
 
@@ -237,6 +239,16 @@ func TestRecoverWhereThreeOfFiveAreLost(t *testing.T) {
 		}
 		for _, other := range others {
 			other.resume()
+		}
+	}
+}
+
+func TestTheQuestionNamesLostMembersOnlyIfThereAreAny(t *testing.T) {
+	t.Parallel()
+	for lost, want := range []string{"incarnation 2", "incarnation 2, without 1 member", "incarnation 2, without 2 members"} {
+		said := carrying{begins: "incarnation %d"}.question(&fsm.RecoverStatement{Incarnation: 2, Lost: make([]dkek.NodeID, lost)})
+		if before, _, _ := strings.Cut(said, ", which"); before != want {
+			t.Errorf("%d are lost: %s", lost, said)
 		}
 	}
 }

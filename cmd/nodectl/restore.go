@@ -28,7 +28,8 @@ steps:
    that the backup lacks, unless --accept-loss gives them up: the plan says how many.
    The operators, the cluster's policy and the node keys stay the present ones.
 2. as many operators as must approve sign one plan (nodectl operator sign PLAN --out
-   SIGNATURE), wherever their keys are: the plan that gives up most. A member that
+   SIGNATURE), wherever their keys are: the plan that gives up most. They compare the
+   hash that it shows with that of nodectl cluster backup inspect. A member that
    knows of more entries refuses it in step 3 and says what to give as --known; then
    make a new plan, at a node that has already begun if there is one.
 3. on every member that goes on, run the command with the same backup, the plan and
@@ -50,7 +51,7 @@ the data folder.`,
 		RunE: func(c *cobra.Command, args []string) error {
 			ctx, cancel := a.Context(c)
 			defer cancel()
-			b, err := ceremonycmd.ReadBackup(ctx, a, args[0], nil)
+			b, err := ceremonycmd.ReadBackup(ctx, a, args[0])
 			if err != nil {
 				return err
 			}
@@ -62,8 +63,8 @@ the data folder.`,
 				return cli.Usage("the signed plan says what is lost, and why: give --signature alone")
 			}
 			return carryOut(ctx, a, c, &o, carrying{
-				loses: "this node begins incarnation %d with the backup instead of its log, without %d members, which are removed for ever",
-				then:  "do the same on every member that goes on, start them, then run nodectl cluster refresh and nodectl cluster status",
+				begins: "this node begins incarnation %d with the backup instead of its log",
+				then:   "do the same on every member that goes on, start them, then run nodectl cluster refresh and nodectl cluster status",
 				out: func(s *node.Stopped, plan *node.RecoveryPlan, approvals []fsm.Approval) error {
 					for _, note := range s.NotesOn(plan, b) {
 						a.Say("%s", note)

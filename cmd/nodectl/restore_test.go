@@ -63,7 +63,7 @@ func TestRestoreByCommandLine(t *testing.T) {
 		t.Errorf("of a damaged one: %s", said)
 	}
 	plan = p.planRestore(file, signature)
-	if said := p.failing(2, "operator", "sign", plan, "--out", p.path("other.sig")); !strings.Contains(said, shown.Digest) || !strings.Contains(said, "no member is removed") || strings.Contains(said, "for ever") {
+	if said := p.failing(2, "operator", "sign", plan, "--out", p.path("other.sig")); !strings.Contains(said, "hash "+shown.Hash) || !strings.Contains(said, "no member is removed") || strings.Contains(said, "for ever") {
 		t.Errorf("what is signed: %s", said)
 	}
 	for _, n := range p.nodes {

@@ -6,23 +6,24 @@ import (
 	"fmt"
 	"io"
 	"os"
+	"slices"
 
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/cli"
 	"github.com/keycustodian/keycustodian/fsm"
+	"github.com/keycustodian/keycustodian/node/api"
 	"github.com/keycustodian/keycustodian/node/client"
 )
 
-// ReadBackup reads and verifies a backup file. With a cluster file it also checks that the
-// backup is of that cluster, and has the operators who are pinned there.
-func ReadBackup(ctx context.Context, a *cli.App, path string, known *client.ClusterFile) (*fsm.Backup, error) {
-	return ReadBackupAs(ctx, a, path, path, known)
+// ReadBackup reads a backup file and verifies it by itself. See [CompareBackup] for whose it is.
+func ReadBackup(ctx context.Context, a *cli.App, path string) (*fsm.Backup, error) {
+	return ReadBackupAs(ctx, a, path, path)
 }
 
 // ReadBackupAs is ReadBackup, but errors call the file name.
-func ReadBackupAs(ctx context.Context, a *cli.App, name, path string, known *client.ClusterFile) (*fsm.Backup, error) {
+func ReadBackupAs(ctx context.Context, a *cli.App, name, path string) (*fsm.Backup, error) {
 	defer a.Busy("reading and verifying the backup")()
 	return cli.FromFile(ctx, path, func(file *os.File) (*fsm.Backup, error) {
-		b, err := verifyBackup(file, known)
+		b, err := verifyBackup(file)
 		if err != nil {
 			return nil, fmt.Errorf("%s: %w", name, err)
 		}
@@ -30,7 +31,7 @@ func ReadBackupAs(ctx context.Context, a *cli.App, name, path string, known *cli
 	})
 }
 
-func verifyBackup(file io.Reader, known *client.ClusterFile) (*fsm.Backup, error) {
+func verifyBackup(file io.Reader) (*fsm.Backup, error) {
 	b, err := fsm.ReadBackup(file)
 	if errors.Is(err, fsm.ErrUnknownKind) {
 		return nil, cli.Hint("read it with the version of nodectl that wrote it, or a later one", err)
@@ -38,21 +39,62 @@ func verifyBackup(file io.Reader, known *client.ClusterFile) (*fsm.Backup, error
 	if err != nil {
 		return nil, cli.Hint("this file restores nothing: take another backup", err)
 	}
+	return b, nil
+}
+
+// BackupChecks say what is known of a backup's origin, and what is not.
+type BackupChecks struct {
+	Checked, Unchecked []string // for people
+	Older              bool     // it ends before the operator set that the cluster file pins
+	UnknownSigner      bool     // the cluster file lacks the key that signed it
+}
+
+// CompareBackup compares a backup with a cluster file, which may be nil. It returns an error if they
+// contradict each other.
+func CompareBackup(b *fsm.Backup, known *client.ClusterFile) (BackupChecks, error) {
+	c := BackupChecks{Checked: []string{"it is complete, a member that it names signed it, and each of its operator sets signed the next"}}
 	if known == nil {
-		return b, nil
+		c.Unchecked = []string{"whether its cluster, members and operators are yours: there is no cluster file"}
+		return c, nil
 	}
 	if b.Cluster.String() != known.Cluster.ID {
-		return nil, cli.Hint("name the cluster file of that cluster, or the right backup", fmt.Errorf("it is a backup of cluster %s, and the cluster file is of %s", b.Cluster, known.Cluster.ID))
+		return c, cli.Hint("name the cluster file of that cluster, or the right backup", fmt.Errorf("it is a backup of cluster %s, and the cluster file is of %s", b.Cluster, known.Cluster.ID))
+	}
+	signer, _ := b.Machine.State().Member(b.Node) // fsm.ReadBackup verified the signature with this member's key
+	c.UnknownSigner = !slices.ContainsFunc(known.Cluster.Members, func(m api.Endpoint) bool {
+		return m.ID == b.Node.String() && m.Fingerprint == fsm.FingerprintOf(signer.Public).String()
+	})
+	if c.UnknownSigner {
+		c.Unchecked = append(c.Unchecked, "whether one of your members signed it: the cluster file lacks that key, as after a change of members or a rotation")
+	} else {
+		c.Checked = append(c.Checked, "the key that signed it is that of a member in the cluster file")
 	}
 	if known.Operators == nil {
-		return b, nil
+		c.Unchecked = append(c.Unchecked, "whether its operators are yours: the cluster file pins none")
+		return c, nil
 	}
 	pinned, err := setFromWire(known.Cluster.ID, *known.Operators)
 	if err != nil {
-		return nil, fmt.Errorf("cluster file: %w", err)
+		return c, fmt.Errorf("cluster file: %w", err)
 	}
-	if !b.HasSet(pinned) {
-		return nil, cli.Hint("it is older than the last change of the operators, or forged: take another backup", fmt.Errorf("operator set %d, which the cluster file pins, is not in the backup", pinned.Number))
+	switch last := b.Sets[len(b.Sets)-1].Number; {
+	case last < pinned.Number:
+		c.Older = true
+		c.Unchecked = append(c.Unchecked, fmt.Sprintf("whether its operators were yours: it ends at set %d, and the cluster file pins only set %d. nodectl cluster restore checks that", last, pinned.Number))
+	case b.HasSet(pinned):
+		c.Checked = append(c.Checked, fmt.Sprintf("it has operator set %d, which the cluster file pins", pinned.Number))
+	default:
+		return c, cli.Hint("it is forged, or the cluster file is: take another backup", fmt.Errorf("its operator set %d is not the one that the cluster file pins", pinned.Number))
 	}
-	return b, nil
+	return c, nil
+}
+
+// Err returns an error if the backup is older than the pinned operators and no known member signed it:
+// anybody could have made such a file.
+func (c BackupChecks) Err() error {
+	if !c.Older || !c.UnknownSigner {
+		return nil
+	}
+	return cli.Hint("inspect it with a cluster file of its time, or compare the fingerprints with your own records; nodectl cluster restore checks its operators by itself",
+		errors.New("the cluster file confirms neither its operators nor the key that signed it: it is older than changes of both, or forged"))
 }

@@ -30,7 +30,10 @@ func operatorSign(a *cli.App) *cobra.Command {
 the caller's key. It connects to no node: you can carry the plan and the signature
 to and from a machine without a network. It shows lost members by their names in
 the cluster file: make sure that none of them ever comes back. The other notes in
-the plan are the word of the node that made it.`,
+the plan are the word of the node that made it.
+
+A plan to restore names its backup by a hash. Compare that with the hash that
+nodectl cluster backup inspect shows.`,
 		Example: `  nodectl operator sign plan.json --out alice.sig`,
 		Args:    cobra.ExactArgs(1),
 		RunE: func(c *cobra.Command, args []string) error {
@@ -61,7 +64,11 @@ the plan are the word of the node that made it.`,
 				a.Say("the node's word: %s", note)
 			}
 			a.Say("reason: %s", statement.Reason)
-			if err := a.Confirm(ctx, describePlan(statement, nameOf)); err != nil {
+			what := describePlan(statement, nameOf)
+			if a.Yes { // otherwise it is in the question
+				a.Say("the plan: %s", what)
+			}
+			if err := a.Confirm(ctx, what); err != nil {
 				return err
 			}
 			key, err := a.LoadKey(ctx)

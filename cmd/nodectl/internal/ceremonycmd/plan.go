@@ -51,12 +51,13 @@ func describePlan(statement *fsm.RecoverStatement, nameOf func(id string) string
 // describeRestore describes what a signature would approve, for a restore or a new incarnation.
 func describeRestore(statement *fsm.RecoverStatement, nameOf func(id string) string) string {
 	terms := statement.Restore
-	from := "the backup with the digest"
+	// The state's digest is of no use to a signer: it includes the changes that were signed after the backup.
+	from := "the backup with the hash " + terms.Backup.String()
 	if terms.Backup == (dkek.Hash{}) { // node.PlanNewIncarnation
-		from = "the restored log of the program that it is in, with the state"
+		from = "the restored log of the program that it is in, with the state " + statement.State.String()
 	}
-	text := fmt.Sprintf("cluster %s begins incarnation %d from %s %s, and gives up %d entries of its log",
-		statement.Cluster, statement.Incarnation, from, statement.State, terms.Loses)
+	text := fmt.Sprintf("cluster %s begins incarnation %d from %s, and gives up %d entries of its log",
+		statement.Cluster, statement.Incarnation, from, terms.Loses)
 	var back []string
 	for _, id := range terms.Back {
 		back = append(back, nameOf(id.String()))

@@ -24,3 +24,13 @@ func TestWhatAPlanSaysOfMembers(t *testing.T) {
 		}
 	}
 }
+
+// A signer sees the hash of the backup, which does not depend on what has changed since.
+func TestAPlanNamesItsBackupByHash(t *testing.T) {
+	t.Parallel()
+	state, backup := dkek.Hash{1}, dkek.Hash{2}
+	said := describePlan(&fsm.RecoverStatement{State: state, Restore: &fsm.RestoreTerms{Backup: backup}}, nil)
+	if !strings.Contains(said, "the backup with the hash "+backup.String()) || strings.Contains(said, state.String()) {
+		t.Error(said)
+	}
+}

@@ -82,7 +82,7 @@ func TestReadingABackupSaysSo(t *testing.T) {
 		}
 		os.WriteFile(backup, []byte("none"), 0o600)
 	}()
-	if _, err := ReadBackup(t.Context(), a, backup, nil); err == nil {
+	if _, err := ReadBackup(t.Context(), a, backup); err == nil {
 		t.Error("it is taken for a backup")
 	}
 }

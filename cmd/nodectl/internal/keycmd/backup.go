@@ -40,7 +40,7 @@ cluster. This command needs an operator's key.`,
 		RunE: func(c *cobra.Command, args []string) error {
 			ctx, cancel := a.Context(c)
 			defer cancel()
-			b, err := ceremonycmd.ReadBackup(ctx, a, args[0], nil)
+			b, err := ceremonycmd.ReadBackup(ctx, a, args[0])
 			if err != nil {
 				return err
 			}
@@ -76,6 +76,8 @@ func importBackup(ctx context.Context, s *cli.Session, b *fsm.Backup, options ke
 		return cli.Hint("give each a rule with nodectl key rule set, and run the same command again; --without-rules imports them with none", err)
 	case errors.Is(err, keybackup.ErrForged):
 		return cli.Hint("do not use it, and delete it: the backup is forged, see nodectl cluster backup inspect", err)
+	case errors.Is(err, &api.Error{Code: api.CodeNoDKEK}): // it has its hint
+		return err
 	case err != nil:
 		return cli.Hint("what was imported stays: fix this and run the same command again, or name the other keys", err)
 	}
