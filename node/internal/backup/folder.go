@@ -24,6 +24,8 @@ type file struct {
 	name string
 	node string // the first part of the name
 	made time.Time
+	// incarnation is that of its state.
+	incarnation uint64
 }
 
 func (b *Backups) path(name string) string { return filepath.Join(b.schedule.Dir, name) }
@@ -48,8 +50,11 @@ func (b *Backups) ownFiles() (files []file, err error) {
 			continue
 		}
 		made, err := time.Parse(timeInName, parts[2])
-		if err == nil && entry.Name() == b.nameFor(parts[1], made) && b.isOwn(entry.Name()) {
-			files = append(files, file{entry.Name(), parts[1], made})
+		if err != nil || entry.Name() != b.nameFor(parts[1], made) {
+			continue
+		}
+		if incarnation, own := b.isOwn(entry.Name()); own {
+			files = append(files, file{entry.Name(), parts[1], made, incarnation})
 		}
 	}
 	return files, nil
@@ -57,14 +62,14 @@ func (b *Backups) ownFiles() (files []file, err error) {
 
 // isOwn reports whether a file says that this node made it. Its name does not show that: a new member
 // can have the name of a removed one.
-func (b *Backups) isOwn(name string) bool {
+func (b *Backups) isOwn(name string) (incarnation uint64, own bool) {
 	in, err := os.Open(b.path(name))
 	if err != nil {
-		return false
+		return 0, false
 	}
 	defer in.Close()
 	statement, err := fsm.PeekBackup(in)
-	return err == nil && statement.Node == b.node.ID && statement.Cluster == b.node.Cluster()
+	return statement.Incarnation, err == nil && statement.Node == b.node.ID && statement.Cluster == b.node.Cluster()
 }
 
 // list returns this node's scheduled backups, the oldest first. Those with a time after now were
@@ -112,20 +117,25 @@ func (b *Backups) takeOver(member string) error {
 	return nil
 }
 
-// prune deletes backups until as many are left as the schedule keeps. The first to
-// go are those whose neighbours are no more than one interval apart: otherwise many changes in a short
-// time would push out the backups of earlier days.
+// prune deletes backups until as many are left as the schedule keeps.
 func (b *Backups) prune(member string, now time.Time) error {
 	files, err := b.list(member, now)
 	for err == nil && len(files) > b.schedule.Keep {
-		drop := 0
-		for i := 1; i < len(files)-1 && drop == 0 && !files[0].made.After(now); i++ {
-			if files[i+1].made.Sub(files[i-1].made) <= b.schedule.Every {
-				drop = i
-			}
-		}
+		drop := firstToGo(files, b.schedule.Every, now)
 		err = os.Remove(b.path(files[drop].name))
 		files = slices.Delete(files, drop, drop+1)
 	}
 	return err
+}
+
+// firstToGo returns the oldest file whose neighbours are no more than one interval apart, or else the
+// oldest one. Otherwise many changes in a short time would push out the backups of earlier days. The last
+// backup before a restore goes only as the oldest: no other file may have the keys that were given up.
+func firstToGo(files []file, every time.Duration, now time.Time) int {
+	for i := 1; i < len(files)-1 && !files[0].made.After(now); i++ {
+		if files[i+1].made.Sub(files[i-1].made) <= every && files[i].incarnation == files[i+1].incarnation {
+			return i
+		}
+	}
+	return 0
 }
