@@ -16,7 +16,8 @@ const (
 	// MethodLost asks a member which versions of a key its device has kept from an earlier incarnation.
 	MethodLost = "key.lost"
 	// lostPatience is how long a new version waits for the answers. A member that is silent for so
-	// long is not asked during lostPause, so that it does not delay every new version.
+	// long, or has no lost version of any key, is not asked during lostPause: it would delay every new
+	// version. The pause ends, since an object is not listed while it is being adopted.
 	lostPatience = 2 * time.Second
 	lostPause    = 5 * time.Second
 )
@@ -47,7 +48,7 @@ type lostMemory struct {
 
 type lostSkip struct {
 	of    lostHolder
-	until time.Time // zero: for ever
+	until time.Time
 }
 
 // lostHolder is what an answer is about.
@@ -60,7 +61,7 @@ func (l *lostMemory) skipped(id dkek.NodeID, of lostHolder) bool {
 	l.mu.Lock()
 	defer l.mu.Unlock()
 	skip := l.skips[id]
-	return skip.of == of && (skip.until.IsZero() || time.Now().Before(skip.until))
+	return skip.of == of && time.Now().Before(skip.until)
 }
 
 func (l *lostMemory) skip(id dkek.NodeID, skip lostSkip) {
@@ -126,10 +127,7 @@ func (r *Keys) lostVersions(ctx context.Context, view *fsm.View, name string) (v
 			} else {
 				err = r.node.Call(bounded, m.ID, MethodLost, q, &answers[i])
 			}
-			switch {
-			case err == nil && answers[i].None:
-				r.lost.skip(m.ID, lostSkip{of: of})
-			case err != nil && bounded.Err() != nil && ctx.Err() == nil:
+			if err == nil && answers[i].None || err != nil && bounded.Err() != nil && ctx.Err() == nil {
 				r.lost.skip(m.ID, lostSkip{of, time.Now().Add(lostPause)})
 			}
 		})
