@@ -9,6 +9,7 @@ import (
 	"fmt"
 	"log/slog"
 	"strings"
+	"sync"
 	"testing"
 	"testing/synctest"
 	"time"
@@ -204,9 +205,11 @@ func TestTheUseLogIsBounded(t *testing.T) {
 		l := startKeys(t, 1, nodetest.Options{Logger: log.logger(slog.LevelInfo)})
 		m := l.Members[0]
 		key := l.create(m, "k", hsm.Ed25519)
+		var asking sync.WaitGroup // one after the other, the refusals would take longer than the log's interval
 		for i := range 1000 {
-			m.UseKey(t.Context(), m.Self(), node.KeyUse{Key: fmt.Sprintf("none-%d", i), Verb: fsm.Sign})
+			asking.Go(func() { m.UseKey(t.Context(), m.Self(), node.KeyUse{Key: fmt.Sprintf("none-%d", i), Verb: fsm.Sign}) })
 		}
+		asking.Wait()
 		if _, err := key.Sign(nil, []byte("text"), crypto.Hash(0)); err != nil {
 			t.Fatal(err)
 		}
