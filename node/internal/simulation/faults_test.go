@@ -177,9 +177,9 @@ func (w *world) settle() {
 				return fmt.Sprintf("%v says that no device can be filled: %s", m, status.Restore.Why)
 			}
 		}
-		for name, r := range w.rules {
-			if w.askWhoPinned(name); slices.ContainsFunc(w.members, func(m *member) bool { return !r.pinned[m.Name] }) {
-				return fmt.Sprintf("the rule of %s is pinned only by %v", name, r.pinned)
+		for _, name := range those(keyNames, func(name string) bool { return w.rules[name] != nil }) {
+			if count := w.askWhoPinned(name); count < len(w.members) {
+				return fmt.Sprintf("%d members have pinned the rule of %s", count, name)
 			}
 		}
 		return ""

@@ -55,7 +55,7 @@ func (w *world) importBackup() {
 		_, err = keybackup.Import(w.ctx(), call, parseBackup(b.file), keybackup.Options{})
 	}
 	keysStay.require(err == nil, "%v", err)
-	for _, name := range b.ruled {
+	for name := range b.rules {
 		approvals.require(next.newest(name) == nil || next.rules[name] != nil, "%s is imported without its rule", name)
 	}
 	next.settle()

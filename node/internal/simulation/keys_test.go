@@ -10,6 +10,7 @@ import (
 	"slices"
 	"time"
 
+	"github.com/keycustodian/keycustodian/fsm"
 	"github.com/keycustodian/keycustodian/node/api"
 )
 
@@ -22,7 +23,11 @@ func keyActions() []action {
 			v := pick(w, those(w.inState(api.VersionEnabled, api.VersionDisabled), func(v *version) bool { return v == w.newest(v.name) }))
 			c, key := w.user(), api.Key{}
 			w.say("%v rotates %s", c, v.name)
-			w.ask(c, api.KeyRotate, api.KeyRequest{Key: v.name}, &key)
+			var expected []api.Code
+			if w.restored { // it may have to skip the numbers of versions that are kept aside
+				expected = w.unlessAt(fsm.Since(fsm.KindKeyReserve))
+			}
+			need(w.ask(c, api.KeyRotate, api.KeyRequest{Key: v.name}, &key, expected...) == nil)
 			w.made(c, key)
 		}},
 		{"use", 8, func(w *world) { w.use(w.user(), pick(w, w.inState(api.VersionEnabled))) }},

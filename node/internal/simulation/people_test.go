@@ -100,7 +100,12 @@ func (w *world) limitClient(name string) {
 
 func (w *world) openGovern(c caller, request api.GovernRequest) (opened api.Ceremony) {
 	request.Number = w.governs + 1
-	need(w.ask(c, api.OperatorGovern, request, &opened, api.CodeTooMany) == nil)
+	var expected []api.Code
+	if w.governBegun == request.Number { // a step that ended early may have left one open
+		expected = []api.Code{api.CodeWrongState}
+	}
+	w.governBegun = request.Number
+	need(w.ask(c, api.OperatorGovern, request, &opened, expected...) == nil)
 	return opened
 }
 

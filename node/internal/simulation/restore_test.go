@@ -35,7 +35,7 @@ type backup struct {
 	at      time.Time
 	members []string
 	governs uint64
-	ruled   []string // keys of which it is sure to have a rule
+	rules   map[string]*rule // nil just after a restore, when the log may lack some
 	file    []byte
 	// On a host's log, it is the host's snapshot that is restored.
 	meta     *raft.SnapshotMeta
@@ -61,8 +61,8 @@ func (w *world) backUp() {
 	c := w.operator()
 	b := &backup{number: len(w.backups) + 1, model: w.model.clone(), members: w.memberNames(), governs: w.governs}
 	w.say("%v makes %v", c, b)
-	if w.settled || !w.restored { // just after a restore, the log may lack rules
-		b.ruled = slices.Collect(maps.Keys(w.rules))
+	if w.settled || !w.restored {
+		b.rules = maps.Clone(w.rules)
 	}
 	if w.hosted {
 		w.settle()
@@ -135,6 +135,14 @@ func (w *world) restore() {
 	}
 	for r := range w.versions {
 		delete(w.aside, r)
+	}
+	// Nodes take a deletion back that the approvers of a later rule have not approved.
+	for _, v := range those(w.inState(api.VersionPending), func(v *version) bool { return w.rules[v.name] != b.rules[v.name] }) {
+		w.settle()
+		if _, shown := w.show(w.operator(), v); shown.State == v.before {
+			v.state = v.before
+		}
+		approvals.require(v.state == v.before || w.rules[v.name] == nil || b.rules == nil || v.mayBeGone(b.at), "%v is to be destroyed without the approvals of its rule", v)
 	}
 }
 

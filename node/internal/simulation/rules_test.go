@@ -85,14 +85,17 @@ func (w *world) changeRule(name string, next *rule) {
 	}
 }
 
-func (w *world) askWhoPinned(name string) {
+// askWhoPinned notes which members have pinned the rule of a key. It returns how many have.
+func (w *world) askWhoPinned(name string) (count int) {
 	var list api.KeyRules
 	w.ask(w.operator(), api.KeyRuleList, api.KeyRuleQuery{Key: name}, &list)
 	for _, r := range list.Rules {
 		for _, member := range r.Pinned {
 			w.rules[name].pinned[member] = true
+			count++
 		}
 	}
+	return count
 }
 
 // A permit is what approvers allow a caller to do with a version.

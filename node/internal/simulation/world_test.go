@@ -73,8 +73,9 @@ type world struct {
 	connections map[caller]*client.Client
 
 	model
-	rules   map[string]*rule
-	governs uint64 // how often the operators or the policy were changed
+	rules       map[string]*rule
+	governs     uint64 // how often the operators or the policy were changed
+	governBegun uint64 // the number of the operator set whose change was asked for last
 	// approved has what approvers have permitted: how many more uses, by caller, route and version.
 	// An input that was used may be used again.
 	approved map[permit]int
