@@ -267,9 +267,13 @@ func TestLastDrillOutlastsItsCeremony(t *testing.T) {
 		l := start(t, 1)
 		first := l.Members[0]
 		id := l.byHand(first)
-		for range fsm.MaxCeremonies {
+		for i := range fsm.MaxCeremonies {
 			l.ahead.Add(int64(10 * time.Second))
-			l.deny(l.openGovern(5 * time.Second))
+			if opened := l.openGovern(5 * time.Second); i <= fsm.MaxCeremonies/3 { // only approved ones push it out
+				l.Approve(opened.ID, 1)
+			} else {
+				l.deny(opened)
+			}
 		}
 		if _, ok := first.View().Ceremony(id); ok {
 			t.Fatal("the drill is not forgotten")
