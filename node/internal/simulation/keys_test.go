@@ -2,9 +2,6 @@ package simulation_test
 
 import (
 	"bytes"
-	"crypto/ecdsa"
-	"crypto/rand"
-	"crypto/x509"
 	"fmt"
 	"maps"
 	"slices"
@@ -31,6 +28,20 @@ func keyActions() []action {
 			w.made(c, key)
 		}},
 		{"use", 8, func(w *world) { w.use(w.user(), pick(w, w.inState(api.VersionEnabled))) }},
+		{"take a MAC, or agree on a secret", 2, func(w *world) {
+			c, v := w.user(), pick(w, w.inState(api.VersionEnabled))
+			u := otherUseOf(v)
+			w.say("%v asks for %s with %v", c, u.route, v)
+			w.askApproved(c, v, u.route, u.request, u.answer, w.limited(c)...)
+			w.used(c.person, v, u)
+		}},
+		{"verify", 1, func(w *world) {
+			c, v := w.user(), pick(w, those(w.inState(api.VersionEnabled), func(v *version) bool { return v.signed != nil }))
+			w.say("%v verifies a signature of %v", c, v)
+			var answer api.VerifyResponse
+			w.ask(c, api.KeyVerify, *v.signed, &answer)
+			keysStay.require(answer.Valid, "%v refuses its own signature", v)
+		}},
 		{"show", 3, func(w *world) {
 			c, v := w.user(), pick(w, w.inState(api.VersionEnabled))
 			w.say("%v shows %v", c, v)
@@ -91,9 +102,9 @@ func (v *version) deleted(at time.Time, wait time.Duration) {
 }
 
 func (w *world) create(c caller, name string) {
-	request, key := api.KeyCreateRequest{Name: name, Type: "ecdsa-p256"}, api.Key{}
+	request, key := api.KeyCreateRequest{Name: name, Type: "ecdsa-p256", Usage: []api.Verb{api.VerbSign, api.VerbVerify, api.VerbDerive}}, api.Key{}
 	if isAES(name) {
-		request.Type = "aes-256"
+		request.Type, request.Usage = "aes-256", nil
 	}
 	w.say("%v creates %s", c, name)
 	var expected []api.Code
@@ -142,52 +153,6 @@ func (w *world) encrypt(c caller, v *version) {
 	var answer api.EncryptResponse
 	need(w.ask(c, api.KeyEncrypt, api.EncryptRequest{Key: v.String(), Plaintext: []byte(v.String())}, &answer, w.limited(c)...) == nil)
 	v.ciphertext = answer.Ciphertext
-}
-
-// A use is a request that needs the private half of a version, and the check of its answer.
-type use struct {
-	route           string
-	request, answer any
-	right           func() bool
-}
-
-// useOf returns a signature of a new digest, or the decryption of the version's ciphertext.
-func useOf(v *version) use {
-	if isAES(v.name) {
-		answer := new(api.DecryptResponse)
-		return use{api.KeyDecrypt, api.DecryptRequest{Key: v.String(), Ciphertext: v.ciphertext}, answer, func() bool {
-			return string(answer.Plaintext) == v.String()
-		}}
-	}
-	digest, answer := make([]byte, 32), new(api.SignResponse)
-	rand.Read(digest)
-	return use{api.KeySign, api.SignRequest{Key: v.String(), Hash: api.SHA256, Inputs: [][]byte{digest}}, answer, func() bool {
-		public, err := x509.ParsePKIXPublicKey(v.public)
-		return err == nil && ecdsa.VerifyASN1(public.(*ecdsa.PublicKey), digest, answer.Signatures[0])
-	}}
-}
-
-// use checks that an enabled version works.
-func (w *world) use(c caller, v *version) {
-	w.say("%v uses %v", c, v)
-	if isAES(v.name) && v.ciphertext == nil {
-		w.encrypt(c, v)
-	}
-	u := useOf(v)
-	w.askApproved(c, v, u.route, u.request, u.answer, w.limited(c)...)
-	w.used(c.person, v, u)
-}
-
-// used checks the result of a use.
-func (w *world) used(by *person, v *version, u use) {
-	keysStay.require(u.right(), "%v gives a wrong result", v)
-	if l := w.clients[by.Name]; l != nil && l.known {
-		limitsHold.require(l.allowsAt(w.now()), "%s uses %v at %v; its hours end at %v", by.Name, v, w.now().UTC(), l.until.UTC())
-		if w.rules[v.name] == nil && !w.faulty && time.Since(w.repaired) > countsMeet {
-			l.used++
-		}
-		limitsHold.require(l.count == 0 || l.used <= l.count, "%s has %d uses of %d", by.Name, l.used, l.count)
-	}
 }
 
 // compareKeys compares all keys with the model, at these members of a settled cluster.

@@ -54,8 +54,10 @@ type version struct {
 
 // material is how users recognise a version. The copies of the model share it.
 type material struct {
-	public     []byte // of a key pair
-	ciphertext []byte // of the version's name under an AES key, once a user has encrypted it
+	public     []byte             // of a key pair
+	ciphertext []byte             // of the version's name under an AES key, once a user has encrypted it
+	mac        []byte             // of that name, once a user has asked for it
+	signed     *api.VerifyRequest // the last signature of a key pair
 }
 
 // mayBeGone reports whether the cluster may destroy the version before the next request ends.

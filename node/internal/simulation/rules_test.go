@@ -106,10 +106,10 @@ type permit struct {
 }
 
 // spend reports whether a caller has an approval left for a request, and uses it up. The simulation
-// decrypts only one ciphertext for each version, and that may be repeated.
+// has only one input for decryptions and MACs with a version, and an input may be repeated.
 func (w *world) spend(p permit) bool {
 	left := w.approved[p]
-	if left > 0 && p.route != api.KeyDecrypt {
+	if left > 0 && p.route != api.KeyDecrypt && p.route != api.KeyMAC {
 		w.approved[p]--
 	}
 	return left > 0

@@ -16,6 +16,7 @@ var recordOf = map[string]string{
 	api.KeyCreate: "key.create", api.KeyRotate: "key.rotate", api.KeyEnable: "key.enable", api.KeyDisable: "key.disable",
 	api.KeyDelete: "key.delete", api.KeyUndelete: "key.undelete", api.KeyLabels: "key.labels", api.KeyFetch: "key.export",
 	api.KeySign: "key.sign", api.KeyEncrypt: "key.encrypt", api.KeyDecrypt: "key.decrypt",
+	api.KeyVerify: "key.verify", api.KeyDerive: "key.derive", api.KeyMAC: "key.mac",
 	api.ClientAdd: "client.add", api.CeremonyApprove: "ceremony.approve",
 }
 

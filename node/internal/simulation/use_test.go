@@ -1,0 +1,88 @@
+package simulation_test
+
+import (
+	"bytes"
+	"crypto/ecdh"
+	"crypto/ecdsa"
+	"crypto/rand"
+	"crypto/x509"
+	"time"
+
+	"github.com/keycustodian/keycustodian/node/api"
+)
+
+// A use is a request that needs the private half of a version, and the check of its answer.
+type use struct {
+	route           string
+	request, answer any
+	right           func() bool
+}
+
+// useOf returns a signature of a new digest, or the decryption of the version's ciphertext.
+func useOf(v *version) use {
+	if isAES(v.name) {
+		answer := new(api.DecryptResponse)
+		return use{api.KeyDecrypt, api.DecryptRequest{Key: v.String(), Ciphertext: v.ciphertext}, answer, func() bool {
+			return string(answer.Plaintext) == v.String()
+		}}
+	}
+	digest, answer := make([]byte, 32), new(api.SignResponse)
+	rand.Read(digest)
+	return use{api.KeySign, api.SignRequest{Key: v.String(), Hash: api.SHA256, Inputs: [][]byte{digest}}, answer, func() bool {
+		v.signed = &api.VerifyRequest{Key: v.String(), Hash: api.SHA256, Input: digest, Signature: answer.Signatures[0]}
+		return ecdsa.VerifyASN1(v.publicKey(), digest, answer.Signatures[0])
+	}}
+}
+
+// otherUseOf returns the agreement with a new peer, or the MAC of the version's name.
+func otherUseOf(v *version) use {
+	if isAES(v.name) {
+		answer := new(api.MACResponse)
+		return use{api.KeyMAC, api.MACRequest{Key: v.String(), Message: []byte(v.String())}, answer, func() bool {
+			if v.mac == nil {
+				v.mac = answer.MAC
+			}
+			return bytes.Equal(answer.MAC, v.mac)
+		}}
+	}
+	peer, err := ecdh.P256().GenerateKey(rand.Reader)
+	must(err)
+	request, answer := api.DeriveRequest{Key: v.String()}, new(api.DeriveResponse)
+	request.Peer, err = x509.MarshalPKIXPublicKey(peer.PublicKey())
+	must(err)
+	return use{api.KeyDerive, request, answer, func() bool {
+		public, err := v.publicKey().ECDH()
+		must(err)
+		shared, err := peer.ECDH(public)
+		return err == nil && bytes.Equal(answer.Shared, shared)
+	}}
+}
+
+func (m *material) publicKey() *ecdsa.PublicKey {
+	public, err := x509.ParsePKIXPublicKey(m.public)
+	must(err)
+	return public.(*ecdsa.PublicKey)
+}
+
+// use checks that an enabled version works.
+func (w *world) use(c caller, v *version) {
+	w.say("%v uses %v", c, v)
+	if isAES(v.name) && v.ciphertext == nil {
+		w.encrypt(c, v)
+	}
+	u := useOf(v)
+	w.askApproved(c, v, u.route, u.request, u.answer, w.limited(c)...)
+	w.used(c.person, v, u)
+}
+
+// used checks the result of a use.
+func (w *world) used(by *person, v *version, u use) {
+	keysStay.require(u.right(), "%v gives a wrong result", v)
+	if l := w.clients[by.Name]; l != nil && l.known {
+		limitsHold.require(l.allowsAt(w.now()), "%s uses %v at %v; its hours end at %v", by.Name, v, w.now().UTC(), l.until.UTC())
+		if w.rules[v.name] == nil && !w.faulty && time.Since(w.repaired) > countsMeet {
+			l.used++
+		}
+		limitsHold.require(l.count == 0 || l.used <= l.count, "%s has %d uses of %d", by.Name, l.used, l.count)
+	}
+}
