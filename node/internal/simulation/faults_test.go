@@ -92,6 +92,7 @@ func (w *world) forgetUses() {
 func (w *world) jump(d time.Duration) {
 	w.say("%v pass", d)
 	w.ahead.Add(int64(d))
+	time.Sleep(11 * time.Second) // until the nodes compare their clocks again: a comparison during the jump is wrong
 	w.forgetUses()
 }
 
