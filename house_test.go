@@ -20,6 +20,7 @@ var allowed = map[string]string{
 	"internal/signature":               "internal/textfile",
 	"internal/textfile/textfiletest":   "",
 	"internal/mutant":                  "",
+	"internal/testtier":                "",
 	"internal/callerkey":               "internal/secret internal/textfile node/client filippo.io/age golang.org/x/crypto",
 	"internal/auditlog":                "dkek fsm internal/textfile",
 	"internal/auditsink":               "internal/deadconn golang.org/x/sys internal/secret internal/textfile",
