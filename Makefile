@@ -110,11 +110,11 @@ deps: ## installs what the tests need (root on Debian), or names what is missing
 	else echo "the tests need:$$missing (Debian packages: $(PACKAGES), and the programs of $(firstword $(PROMETHEUS)), $(firstword $(SSHD)) and $(firstword $(NGINX)))" >&2; exit 1; fi
 
 race: deps ## without the tests that only are large, those of the source tree, which run nothing of the product, and those of the model, in which nothing is concurrent
-	go test $(NEWEST) -race -vet=off -short -parallel 4 -timeout 45m $$(go list ./... | grep -vE '/keycustodian(/internal/(model|mutant))?$$')
+	go test $(NEWEST) -race -vet=off -short -parallel 4 -timeout 45m $$(go list ./... | grep -vE '/internal/(model|mutant|repotest)$$')
 
 # The packages that are also checked in a build that erases secrets from the heap. The others would
 # compile every node for that, or know no secret.
-ERASING = $$(go list ./internal/... | grep -vE '/internal/(model|mutant|samples)$$')
+ERASING = $$(go list ./internal/... | grep -vE '/internal/(model|mutant|repotest|samples)$$')
 
 # With all tags at once, every file is seen in one of two builds. What go test would have vetted once
 # more is vetted here.
@@ -163,8 +163,8 @@ simulate: TIME ?= 10m
 simulate: ## draws all features and faults at random, with new seeds, for TIME (10m)
 	go test -vet=off -count=1 -timeout 0 -run '^TestSimulation$$' -v ./node/internal/simulation -for $(TIME)
 
-mutants: deps ## removes each guard of internal/mutant/testdata/mutants.md, and checks that its test fails
-	go test -run '^TestMutantsAreSeen$$' -mutants -v -timeout 120m .
+mutants: deps ## removes each guard of internal/mutant/testdata, and checks that its test fails
+	KEYCUSTODIAN_TESTS=release go test -run '^TestMutantsAreSeen$$' -v -timeout 120m ./internal/repotest
 
 released: deps ## records COMMIT (this one) as a released version, which later builds must not break
 	internal/samples/record.sh $(or $(COMMIT),HEAD)

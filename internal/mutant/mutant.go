@@ -1,4 +1,4 @@
-// Package mutant reads internal/mutant/testdata/mutants.md, a list of changes that
+// Package mutant reads the lists in internal/mutant/testdata, of changes that
 // each take one guard out of the product, for tests that must notice it. Nothing on
 // disk is changed: the compiler is told to read one file from elsewhere.
 package mutant
@@ -13,50 +13,84 @@ import (
 	"strings"
 )
 
-// Mutant is one section of the list.
+// Mutant is one section of a list.
 type Mutant struct {
 	Name    string // the section's title
-	Package string // a folder
-	Test    string // the test in Package that must fail; the name of a subtest follows a slash
+	List    string // the name of the section's file, without .md
+	Package string // the folder of Test
+	Test    string // the test that must fail; the name of a subtest follows a slash
 
 	file     string // its path, which begins with the root of the source tree
 	old, new string // whole lines of the file
 }
 
-// section matches "name", "Seen by `pkg` `Test`." and a diff whose first line is "--- file".
-var section = regexp.MustCompile("(?s)^(.+?)\n\n.*Seen by `([^`\n]+)` `([^`\n]+)`\\.\n\n```diff\n--- ([^\n]+)\n(.+)```\n")
+// section matches "name", "Seen by `Test`." or "Seen by `pkg` `Test`.", and a diff whose first line is "--- file".
+var section = regexp.MustCompile("(?s)^(.+?)\n\n.*Seen by (?:`([^`\n]+)` )?`([^`\n]+)`\\.\n\n```diff\n--- ([^\n]+)\n(.+)```\n")
 
-// Read reads the list of a source tree.
+// Read reads the lists of a source tree, and finds the package of each mutant's test.
 func Read(root string) ([]Mutant, error) {
-	path := filepath.Join(root, "internal", "mutant", "testdata", "mutants.md")
-	text, err := os.ReadFile(path)
+	tests, err := findTests(root)
 	if err != nil {
 		return nil, err
 	}
-	var list []Mutant
-	for i, text := range strings.Split(string(text), "\n### ")[1:] {
-		parts := section.FindStringSubmatch(text)
-		if parts == nil {
-			title, _, _ := strings.Cut(text, "\n")
-			return nil, fmt.Errorf("%s: section %d, %q, does not have the form of a mutant", path, i+1, title)
-		}
-		m := Mutant{Name: parts[1], Package: parts[2], Test: parts[3], file: filepath.Join(root, parts[4])}
-		for line := range strings.Lines(parts[5]) {
-			text := line[1:]
-			switch line[0] {
-			case ' ':
-				m.old, m.new = m.old+text, m.new+text
-			case '-':
-				m.old += text
-			case '+':
-				m.new += text
-			default:
-				return nil, fmt.Errorf("%s: %s: the line %q of its diff must begin with a space, - or +", path, m.Name, line)
-			}
-		}
-		list = append(list, m)
+	paths, err := filepath.Glob(filepath.Join(root, "internal", "mutant", "testdata", "*.md"))
+	if err != nil {
+		return nil, err
 	}
-	return list, nil
+	var all []Mutant
+	var problems []error
+	for _, path := range paths {
+		text, err := os.ReadFile(path)
+		if err != nil {
+			return nil, err
+		}
+		for _, text := range strings.Split(string(text), "\n### ")[1:] {
+			m, err := parseSection(root, text, tests)
+			if err == nil && filepath.Base(path) != m.List+".md" {
+				err = fmt.Errorf("it belongs in %s.md", m.List)
+			}
+			if err != nil {
+				title, _, _ := strings.Cut(text, "\n")
+				problems = append(problems, fmt.Errorf("%s: %s: %w", path, title, err))
+			}
+			all = append(all, m)
+		}
+	}
+	if len(all) == 0 {
+		return nil, fmt.Errorf("%s has no mutants", root)
+	}
+	return all, errors.Join(problems...)
+}
+
+func parseSection(root, text string, tests testFolders) (Mutant, error) {
+	parts := section.FindStringSubmatch(text)
+	if parts == nil {
+		return Mutant{}, errors.New("the section does not have the form of a mutant")
+	}
+	changed := filepath.Dir(parts[4])
+	m := Mutant{Name: parts[1], List: strings.ReplaceAll(changed, "/", "-"), Test: parts[3], file: filepath.Join(root, parts[4])}
+	for line := range strings.Lines(parts[5]) {
+		text := line[1:]
+		switch line[0] {
+		case ' ':
+			m.old, m.new = m.old+text, m.new+text
+		case '-':
+			m.old += text
+		case '+':
+			m.new += text
+		default:
+			return m, fmt.Errorf("the line %q of its diff must begin with a space, - or +", line)
+		}
+	}
+	var err error
+	m.Package, err = tests.choose(m.Function(), parts[2], changed)
+	return m, err
+}
+
+// Function returns the name of the mutant's test without its subtest.
+func (m Mutant) Function() string {
+	name, _, _ := strings.Cut(m.Test, "/")
+	return name
 }
 
 // Mutate returns the file with the guard taken out. The lines must be in it

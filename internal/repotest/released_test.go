@@ -1,4 +1,4 @@
-package keycustodian_test
+package repotest
 
 import (
 	"os"
@@ -27,6 +27,7 @@ func released(t *testing.T) []string {
 // What a released version exports still exists and has not changed, and types that
 // implement one of its interfaces still do.
 func TestReleasedAPIIsThere(t *testing.T) {
+	t.Chdir(root)
 	now := exported(t)
 	for _, folder := range released(t) {
 		content, err := os.ReadFile(filepath.Join(folder, "api.txt"))
@@ -41,6 +42,7 @@ func TestReleasedAPIIsThere(t *testing.T) {
 
 // Programs that were written against a released version compile with this one, and run.
 func TestReleasedProgramsRun(t *testing.T) {
+	t.Chdir(root)
 	programs, err := filepath.Glob("testdata/released/*/program")
 	if err != nil || len(programs) == 0 {
 		t.Fatalf("no program of a released version: %v", err)
@@ -56,6 +58,7 @@ func TestReleasedProgramsRun(t *testing.T) {
 // Each format has a row in the table of docs/format.md, for its section or for a part
 // of it. The row says which commit first wrote the format, and how older ones are read.
 func TestEachFormatHasAVersion(t *testing.T) {
+	t.Chdir(root)
 	content, err := os.ReadFile("docs/format.md")
 	if err != nil {
 		t.Fatal(err)

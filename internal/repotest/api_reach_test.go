@@ -1,4 +1,4 @@
-package keycustodian_test
+package repotest
 
 import (
 	"cmp"
@@ -210,6 +210,7 @@ func (r *reach) follow(t types.Type) {
 // The comment of each package that programs can import and that is not published has a
 // paragraph that says what later versions keep of it.
 func TestOtherPackagesSayWhatIsPromised(t *testing.T) {
+	t.Chdir(root)
 	err := filepath.WalkDir(".", func(dir string, entry fs.DirEntry, err error) error {
 		if err != nil || !entry.IsDir() || dir == "." {
 			return err

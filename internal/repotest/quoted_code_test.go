@@ -1,4 +1,4 @@
-package keycustodian_test
+package repotest
 
 import (
 	"os"
@@ -10,6 +10,7 @@ import (
 
 // The pages quote only code that is compiled: each block of Go is in a file of the examples.
 func TestQuotedCodeIsCompiled(t *testing.T) {
+	t.Chdir(root)
 	var compiled strings.Builder
 	for _, pattern := range []string{"cmd/sealedkv/*.go", "node/example*_test.go", "node/client/example*_test.go", "node/etcdraft/notary/*.go"} {
 		files, err := filepath.Glob(pattern)

@@ -1,4 +1,4 @@
-package keycustodian_test
+package repotest
 
 import (
 	"encoding/json"
@@ -37,6 +37,7 @@ var raised = map[string]string{
 // them. With -update it asks the go command for the newest version of each host first, and writes
 // its file anew.
 func TestHosts(t *testing.T) {
+	t.Chdir(root)
 	mayRise := map[string]bool{}
 	for _, modules := range raised {
 		for path := range strings.FieldsSeq(modules) {
@@ -123,7 +124,7 @@ func updateHost(t *testing.T, path, host string) {
 	}
 	needed := versionsIn(t, programBeside(t, "module host\n"))
 	var out strings.Builder
-	fmt.Fprintf(&out, "// What %s requires of our modules. `go test -run TestHosts . -update` writes it anew.\nmodule %s\n\nrequire (\n", newest.Version, host)
+	fmt.Fprintf(&out, "// What %s requires of our modules. `go test -run TestHosts ./internal/repotest -update` writes it anew.\nmodule %s\n\nrequire (\n", newest.Version, host)
 	for _, required := range readModuleFile(t, newest.GoMod).Require {
 		if needed[required.Path] != "" {
 			fmt.Fprintf(&out, "\t%s %s\n", required.Path, required.Version)

@@ -1,4 +1,4 @@
-package keycustodian_test
+package repotest
 
 import (
 	"regexp"
@@ -9,6 +9,7 @@ import (
 
 // The second module file, which our own programs are built with, has no older version than go.mod.
 func TestNewestIsNotOlder(t *testing.T) {
+	t.Chdir(root)
 	newest := map[string]string{}
 	for _, required := range readModuleFile(t, "internal/newest/newest.mod").Require {
 		newest[required.Path] = required.Version

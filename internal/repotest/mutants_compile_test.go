@@ -1,4 +1,4 @@
-package keycustodian_test
+package repotest
 
 import (
 	"encoding/json"
@@ -19,6 +19,7 @@ import (
 
 // Every mutant compiles. `make mutants` would find one that does not, but that is run seldom.
 func TestMutantsCompile(t *testing.T) {
+	t.Chdir(root)
 	tree := listTree(t)
 	for _, m := range readMutants(t) {
 		text, err := m.Mutate()

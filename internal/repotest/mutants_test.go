@@ -1,8 +1,7 @@
-package keycustodian_test
+package repotest
 
 import (
 	"errors"
-	"flag"
 	"fmt"
 	"maps"
 	"os"
@@ -15,11 +14,10 @@ import (
 	"testing"
 
 	"github.com/keycustodian/keycustodian/internal/mutant"
+	"github.com/keycustodian/keycustodian/internal/testtier"
 )
 
-var runMutants = flag.Bool("mutants", false, "make every change of internal/mutant/testdata/mutants.md to the product, and check that the named test fails")
-
-// readMutants reads internal/mutant/testdata/mutants.md.
+// readMutants reads the lists in internal/mutant/testdata.
 func readMutants(t *testing.T) []mutant.Mutant {
 	t.Helper()
 	list, err := mutant.Read(".")
@@ -29,15 +27,10 @@ func readMutants(t *testing.T) []mutant.Mutant {
 	return list
 }
 
-// function returns the name of a test without its subtest.
-func function(test string) string {
-	name, _, _ := strings.Cut(test, "/")
-	return name
-}
-
 // The list of mutants matches the code: the lines that each mutant changes are there
 // exactly once, and the test that must notice it exists.
 func TestMutantsFit(t *testing.T) {
+	t.Chdir(root)
 	names := make(map[string]bool)
 	for _, m := range readMutants(t) {
 		if names[m.Name] {
@@ -46,9 +39,6 @@ func TestMutantsFit(t *testing.T) {
 		names[m.Name] = true
 		if _, err := m.Mutate(); err != nil {
 			t.Errorf("%s: %v", m.Name, err)
-		}
-		if !testsHave(t, m.Package, "\nfunc "+function(m.Test)+"(t *testing.T) {") {
-			t.Errorf("%s: package %s has no test %s", m.Name, m.Package, function(m.Test))
 		}
 	}
 }
@@ -68,9 +58,8 @@ func testsHave(t *testing.T, pkg, text string) bool {
 // If a guard is taken out, its test fails; if none is, all tests pass. Nothing on
 // disk is changed: the compiler is told to read one file from elsewhere.
 func TestMutantsAreSeen(t *testing.T) {
-	if !*runMutants {
-		t.Skip("takes long: make mutants")
-	}
+	testtier.Release(t)
+	t.Chdir(root)
 	mutants := readMutants(t)
 	programs := newPrograms(t, mutants)
 	tests := make(map[string]map[string]bool) // by package
@@ -78,7 +67,7 @@ func TestMutantsAreSeen(t *testing.T) {
 		if tests[m.Package] == nil {
 			tests[m.Package] = make(map[string]bool)
 		}
-		tests[m.Package][function(m.Test)] = true
+		tests[m.Package][m.Function()] = true
 	}
 	t.Run("none", func(t *testing.T) {
 		for pkg, names := range tests {
@@ -232,7 +221,7 @@ func runTests(t *testing.T, binary, pkg, pattern, limit string, environment ...s
 		args = append(args, "-rapid.nofailfile")
 	}
 	cmd := exec.Command(binary, args...)
-	cmd.Dir, cmd.Env = pkg, append(os.Environ(), environment...)
+	cmd.Dir, cmd.Env = pkg, slices.Concat(os.Environ(), []string{testtier.Variable + "=" + testtier.All}, environment)
 	out, err := cmd.CombinedOutput()
 	if strings.Contains(string(out), "no tests to run") {
 		t.Fatalf("%s has no test %s", pkg, pattern)

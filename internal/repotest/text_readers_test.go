@@ -1,4 +1,4 @@
-package keycustodian_test
+package repotest
 
 import (
 	"io/fs"
@@ -51,6 +51,7 @@ var (
 
 // Text files and PEM are read in one place, so that no command is forgotten that refuses a byte-order mark.
 func TestTextIsReadInOnePlace(t *testing.T) {
+	t.Chdir(root)
 	used := map[string]bool{}
 	err := filepath.WalkDir(".", func(path string, entry fs.DirEntry, err error) error {
 		if err != nil || entry.IsDir() && (entry.Name() == "testdata" || path != "." && strings.HasPrefix(entry.Name(), ".")) {

@@ -1,4 +1,4 @@
-package keycustodian_test
+package repotest
 
 import (
 	"encoding/json"

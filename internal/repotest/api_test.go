@@ -1,4 +1,4 @@
-package keycustodian_test
+package repotest
 
 import (
 	"flag"
@@ -19,9 +19,14 @@ var updateAPI = flag.Bool("update", false, "update testdata/api.txt")
 // testdata/api.txt has one line for each thing that they export. Of the packages that
 // nodes (fsm, dkek, transport) and drivers consist of, it has what programs can reach
 // from there: see reached.
-var published = []string{"hsm", "hsm/drivers", "hsm/hsmtest", "node", "node/agent", "node/agent/age", "node/agent/embedded", "node/agent/kms", "node/agent/pkcs11", "node/agent/ssh", "node/agent/vault", "node/api", "node/client", "node/envelope", "node/etcdraft", "node/keybackup", "node/nodetest"}
+var published = []string{
+	"hsm", "hsm/drivers", "hsm/hsmtest", "node", "node/agent", "node/agent/age", "node/agent/embedded", "node/agent/kms",
+	"node/agent/pkcs11", "node/agent/ssh", "node/agent/vault", "node/api", "node/client", "node/envelope", "node/etcdraft",
+	"node/keybackup", "node/nodetest",
+}
 
 func TestAPIIsAsNoted(t *testing.T) {
+	t.Chdir(root)
 	const file = "testdata/api.txt"
 	now := exported(t)
 	if *updateAPI {
@@ -47,7 +52,8 @@ func TestAPIIsAsNoted(t *testing.T) {
 		}
 	}
 	if t.Failed() {
-		t.Error("If this is intended, describe it in CHANGELOG.md, with what breaks and what to write instead, and run: go test -run TestAPIIsAsNoted . -update")
+		t.Error("If this is intended, describe it in CHANGELOG.md, with what breaks and what to write instead, and run:\n" +
+			"go test -run TestAPIIsAsNoted ./internal/repotest -update")
 	}
 }
 
