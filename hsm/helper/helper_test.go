@@ -31,7 +31,7 @@ const (
 	askCrash   = "crash"
 	askRemains = "remains" // what is left of the previous request and answer
 	askSeen    = "seen"    // what the process inherited
-	askWait    = "wait "   // until the file at the path after it exists
+	askWait    = "wait "   // until the test releases the named pipe at the path after it
 )
 
 const startsFile = "KEYCUSTODIAN_TEST_STARTS" // the file gets a byte for each start
@@ -66,6 +66,7 @@ func (s *service) handle(request []byte) []byte {
 		if err != nil {
 			return []byte(err.Error())
 		}
+		io.Copy(io.Discard, pipe)
 		pipe.Close()
 		return request
 	}
@@ -163,15 +164,81 @@ func pidOf(t testing.TB, h *helper.Helper) int {
 	return pid
 }
 
+// hangTimeout only ends tests that hang.
+const hangTimeout = 5 * time.Minute
+
 // eventually polls.
 func eventually(t testing.TB, what string, done func() bool) {
 	t.Helper()
-	for deadline := time.Now().Add(5 * time.Minute); !done(); runtime.Gosched() {
+	for deadline := time.Now().Add(hangTimeout); !done(); <-time.After(time.Millisecond) {
 		if time.Now().After(deadline) {
 			t.Fatalf("never: %s", what)
 		}
 	}
 }
+
+// receive returns the next value of a channel.
+func receive[T any](t testing.TB, from <-chan T) (value T) {
+	t.Helper()
+	select {
+	case value = <-from:
+	case <-time.After(hangTimeout):
+		t.Fatal("a call does not end")
+	}
+	return value
+}
+
+// hold starts a call, and returns when the helper has begun to work on its request. The helper
+// answers after release. result gets the error of the call.
+func hold(t testing.TB, call func(request []byte) ([]byte, error)) (result <-chan error, release func()) {
+	t.Helper()
+	path := filepath.Join(t.TempDir(), "pipe")
+	must(t, syscall.Mkfifo(path, 0o600))
+	errs := make(chan error, 1)
+	go func() {
+		_, err := call([]byte(askWait + path))
+		errs <- err
+	}()
+	var pipe *os.File
+	eventually(t, "the request reaches the helper", func() bool {
+		if len(errs) > 0 {
+			t.Fatalf("the call ended before the helper worked on it: %v", <-errs)
+		}
+		pipe, _ = os.OpenFile(path, os.O_WRONLY|syscall.O_NONBLOCK, 0) // fails while nobody reads
+		return pipe != nil
+	})
+	release = func() { pipe.Close() }
+	t.Cleanup(release)
+	return errs, release
+}
+
+// callDeadline is a context whose timeout begins when a call has its process, and watches the
+// context with context.AfterFunc. On a busy machine, an ordinary timeout may end before that.
+type callDeadline struct {
+	context.Context
+	timer   *time.Timer
+	timeout time.Duration
+}
+
+func newCallDeadline(t testing.TB, timeout time.Duration) context.Context {
+	ctx, cancel := context.WithCancel(t.Context())
+	return callDeadline{ctx, time.AfterFunc(hangTimeout, cancel), timeout}
+}
+
+func (c callDeadline) AfterFunc(f func()) (stop func() bool) {
+	c.timer.Reset(c.timeout)
+	return context.AfterFunc(c.Context, f)
+}
+
+func (c callDeadline) Err() error {
+	if c.Context.Err() != nil {
+		return context.DeadlineExceeded
+	}
+	return nil
+}
+
+// Value hides the inner context, so that package context calls AfterFunc.
+func (callDeadline) Value(any) any { return nil }
 
 // gone waits until a process has ended. A process without a waiting parent may stay a zombie.
 func gone(t testing.TB, pid int) {
@@ -214,7 +281,7 @@ func TestCalls(t *testing.T) {
 		t.Errorf("too long: %v", err)
 	}
 	cancel()
-	if err := <-hung; !errors.Is(err, context.Canceled) {
+	if err := receive(t, hung); !errors.Is(err, context.Canceled) {
 		t.Errorf("got %v", err)
 	}
 	if _, err := helper.New(helper.Options{Service: "nobody's"}); err == nil {
@@ -227,12 +294,11 @@ func TestCalls(t *testing.T) {
 func TestDeadline(t *testing.T) {
 	h := open(t, "test")
 	pid := pidOf(t, h)
-	other := make(chan error, 1)
-	go func() {
-		_, err := h.Call(t.Context(), []byte(askHang))
-		other <- err
-	}()
-	for range 20 {
+	other, _ := hold(t, func(request []byte) ([]byte, error) { return h.Call(t.Context(), request) })
+	if _, err := h.Call(newCallDeadline(t, 20*time.Millisecond), []byte(askHang)); !errors.Is(err, context.DeadlineExceeded) {
+		t.Fatalf("got %v", err)
+	}
+	for range 20 { // these may also end while the next process starts
 		ctx, cancel := context.WithTimeout(t.Context(), 20*time.Millisecond)
 		_, err := h.Call(ctx, []byte(askHang))
 		cancel()
@@ -240,7 +306,7 @@ func TestDeadline(t *testing.T) {
 			t.Fatalf("got %v", err)
 		}
 	}
-	if err := <-other; !errors.Is(err, helper.ErrDied) || errors.Is(err, context.DeadlineExceeded) {
+	if err := receive(t, other); !errors.Is(err, helper.ErrDied) || errors.Is(err, context.DeadlineExceeded) {
 		t.Errorf("the other call: %v", err)
 	}
 	gone(t, pid)
@@ -254,20 +320,14 @@ func TestStopped(t *testing.T) {
 	h := open(t, "test")
 	pid := pidOf(t, h)
 	pause(t, pid)
-	ctx, cancel := context.WithTimeout(t.Context(), 50*time.Millisecond)
-	defer cancel()
+	ctx := newCallDeadline(t, 50*time.Millisecond)
 	ended := make(chan error, 1)
 	go func() {
 		_, err := h.Call(ctx, make([]byte, helper.MaxFrame))
 		ended <- err
 	}()
-	select {
-	case err := <-ended:
-		if !errors.Is(err, context.DeadlineExceeded) {
-			t.Errorf("got %v", err)
-		}
-	case <-time.After(5 * time.Minute):
-		t.Fatal("the call outlives its context")
+	if err := receive(t, ended); !errors.Is(err, context.DeadlineExceeded) {
+		t.Errorf("got %v", err)
 	}
 	gone(t, pid)
 	pidOf(t, h)
@@ -277,19 +337,12 @@ func TestStopped(t *testing.T) {
 func TestCrash(t *testing.T) {
 	h := open(t, "test")
 	pid := pidOf(t, h)
-	ctx, leave := context.WithCancel(t.Context())
-	defer leave()
-	other := make(chan error, 1)
-	go func() {
-		_, err := h.Call(ctx, []byte(askHang))
-		other <- err
-	}()
+	other, _ := hold(t, func(request []byte) ([]byte, error) { return h.Call(t.Context(), request) })
 	_, err := h.Call(t.Context(), []byte(askCrash))
 	if !errors.Is(err, helper.ErrDied) || !strings.Contains(err.Error(), "helper test") {
 		t.Errorf("got %v", err)
 	}
-	leave() // this call may have come after the crash, and then hangs in the next process
-	if err := <-other; !errors.Is(err, helper.ErrDied) && !errors.Is(err, context.Canceled) {
+	if err := receive(t, other); !errors.Is(err, helper.ErrDied) {
 		t.Errorf("the other call: %v", err)
 	}
 	if pidOf(t, h) == pid {
@@ -306,26 +359,31 @@ func TestCrashLoop(t *testing.T) {
 			h := open(t, service)
 			var loop *helper.CrashError
 			calls, began := 0, time.Now()
+			var lastCall time.Time
 			for ; loop == nil; calls++ {
+				lastCall = time.Now()
 				_, err := h.Call(t.Context(), []byte(askCrash))
 				if calls > 10 || err == nil || service == "broken" && !errors.Is(err, helper.ErrNotSent) {
 					t.Fatalf("call %d: %v", calls, err)
 				}
 				errors.As(err, &loop)
 			}
-			if loop.Crashes != 4 || loop.Pause <= 0 || loop.Service != service || !errors.Is(loop, helper.ErrNotSent) || loop.Last == nil {
+			// It is four crashes, unless the machine is so busy that a whole pause passes between two calls.
+			if loop.Crashes < 4 || loop.Crashes != calls-1 || loop.Pause <= 0 || loop.Service != service || !errors.Is(loop, helper.ErrNotSent) || loop.Last == nil {
 				t.Errorf("%+v", loop)
 			}
 			if waited := time.Since(began); waited < 700*time.Millisecond { // the pauses are 100, 200 and 400 ms
 				t.Errorf("four starts within %v", waited)
 			}
-			for range 1000 {
-				if _, err := h.Call(t.Context(), nil); !errors.As(err, &loop) {
-					t.Fatal(err)
+			for n, pauseEnds := 0, lastCall.Add(loop.Pause); n < 1000; n++ {
+				_, err := h.Call(t.Context(), nil)
+				content, _ := os.ReadFile(starts)
+				if time.Now().After(pauseEnds) {
+					break
 				}
-			}
-			if content, _ := os.ReadFile(starts); service == "broken" && len(content) != 4 {
-				t.Errorf("%d starts", len(content))
+				if !errors.As(err, &loop) || service == "broken" && len(content) != calls-1 {
+					t.Fatalf("after %d starts: %v", len(content), err)
+				}
 			}
 			eventually(t, "it is tried again", func() bool {
 				_, err := h.Call(t.Context(), nil)
@@ -440,14 +498,10 @@ func TestClose(t *testing.T) {
 	before := runtime.NumGoroutine()
 	h := open(t, "test")
 	pid := pidOf(t, h)
-	under := make(chan error, 1)
-	go func() {
-		_, err := h.Call(t.Context(), []byte(askHang))
-		under <- err
-	}()
+	under, _ := hold(t, func(request []byte) ([]byte, error) { return h.Call(t.Context(), request) })
 	must(t, h.Close())
 	must(t, h.Close())
-	if err := <-under; !errors.Is(err, helper.ErrClosed) {
+	if err := receive(t, under); !errors.Is(err, helper.ErrClosed) {
 		t.Errorf("got %v", err)
 	}
 	if _, err := h.Call(t.Context(), nil); !errors.Is(err, helper.ErrClosed) {

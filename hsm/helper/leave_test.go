@@ -5,8 +5,6 @@ package helper_test
 import (
 	"context"
 	"errors"
-	"os"
-	"path/filepath"
 	"syscall"
 	"testing"
 	"time"
@@ -43,7 +41,7 @@ func TestWhoLeavesLeavesAlone(t *testing.T) {
 		}()
 		cancel()
 		for range 3 {
-			switch err := <-left; {
+			switch err := receive(t, left); {
 			case errors.Is(err, context.Canceled): // the context ended before anything was sent
 				late <- ended{answer: "late"}
 			case !errors.Is(err, helper.ErrLeft):
@@ -51,11 +49,11 @@ func TestWhoLeavesLeavesAlone(t *testing.T) {
 			}
 		}
 		must(t, syscall.Kill(pid, syscall.SIGCONT))
-		if got := <-stays; got != (ended{"stays", nil}) {
+		if got := receive(t, stays); got != (ended{"stays", nil}) {
 			t.Fatalf("the caller that stayed got %+v", got)
 		}
 		for range 3 {
-			if got := <-late; got != (ended{"late", nil}) {
+			if got := receive(t, late); got != (ended{"late", nil}) {
 				t.Fatalf("late got %+v", got)
 			}
 		}
@@ -76,13 +74,20 @@ func TestALimit(t *testing.T) {
 	}
 	gone(t, pid)
 	pid = pidOf(t, h)
-	ctx, cancel := context.WithTimeout(t.Context(), time.Millisecond)
-	defer cancel()
+	// The long call keeps the limit from expiring until the caller has left.
+	long, endLong := hold(t, func(request []byte) ([]byte, error) { return h.CallLong(t.Context(), forever, request, none) })
+	ctx, leave := context.WithCancel(t.Context())
 	late := make(chan error, 1)
-	if _, err := h.CallFor(ctx, 100*time.Millisecond, []byte(askHang), func(_ []byte, err error) { late <- err }); !errors.Is(err, helper.ErrLeft) {
-		t.Errorf("got %v", err)
+	left, _ := hold(t, func(request []byte) ([]byte, error) {
+		return h.CallFor(ctx, 100*time.Millisecond, request, func(_ []byte, err error) { late <- err })
+	})
+	leave()
+	if err := receive(t, left); !errors.Is(err, helper.ErrLeft) {
+		t.Fatalf("got %v", err)
 	}
-	if err := <-late; !errors.Is(err, helper.ErrLimit) {
+	endLong()
+	must(t, receive(t, long))
+	if err := receive(t, late); !errors.Is(err, helper.ErrLimit) {
 		t.Errorf("late got %v", err)
 	}
 	gone(t, pid)
@@ -100,32 +105,19 @@ func TestALongCallHoldsOthersUp(t *testing.T) {
 	t.Parallel()
 	h := open(t, "test")
 	pid := pidOf(t, h)
-	const limit = time.Second
-	pipe := filepath.Join(t.TempDir(), "made")
-	must(t, syscall.Mkfifo(pipe, 0o600))
-	ends := make(chan error, 2)
+	const limit = 100 * time.Millisecond
 	told := func([]byte, error) { t.Error("told late") }
-	go func() {
-		_, err := h.CallLong(t.Context(), forever, []byte(askWait+pipe), told)
-		ends <- err
-	}()
-	go func() {
-		_, err := h.CallFor(t.Context(), limit, []byte(askWait+pipe), told)
-		ends <- err
-	}()
+	long, endLong := hold(t, func(request []byte) ([]byte, error) { return h.CallLong(t.Context(), forever, request, told) })
+	other, endOther := hold(t, func(request []byte) ([]byte, error) { return h.CallFor(t.Context(), limit, request, told) })
 	// This call to another helper takes longer than the limit of the waiting call, so
 	// that limit passes.
 	if _, err := open(t, "test").CallFor(t.Context(), 2*limit+limit/2, []byte(askHang), told); !errors.Is(err, helper.ErrLimit) {
 		t.Errorf("a call that hangs ends with %v", err)
 	}
-	opened, err := os.OpenFile(pipe, os.O_RDWR, 0) // lets both calls continue
-	must(t, err)
-	defer opened.Close()
-	for range 2 {
-		if err := <-ends; err != nil {
-			t.Error(err)
-		}
-	}
+	endOther()
+	must(t, receive(t, other))
+	endLong()
+	must(t, receive(t, long))
 	if pidOf(t, h) != pid {
 		t.Error("the helper was killed")
 	}

@@ -66,7 +66,7 @@ func TestWhoLeavesOthersThatGoTogether(t *testing.T) {
 		cancel()
 		sent := 0
 		for range leave {
-			switch err := <-left; {
+			switch err := receive(t, left); {
 			case errors.Is(err, helper.ErrLeft):
 				sent++
 			case !errors.Is(err, context.Canceled):
@@ -75,12 +75,12 @@ func TestWhoLeavesOthersThatGoTogether(t *testing.T) {
 		}
 		must(t, syscall.Kill(pid, syscall.SIGCONT))
 		for range stay {
-			if got := <-stayed; got != (ended{"stays", nil}) {
+			if got := receive(t, stayed); got != (ended{"stays", nil}) {
 				t.Fatalf("a caller that stayed got %+v", got)
 			}
 		}
 		for range sent {
-			if got := <-late; got != (ended{"late", nil}) {
+			if got := receive(t, late); got != (ended{"late", nil}) {
 				t.Fatalf("late got %+v", got)
 			}
 		}
@@ -99,7 +99,8 @@ func TestAHangAmongCallsThatGoTogether(t *testing.T) {
 	var all sync.WaitGroup
 	for range runtime.NumCPU() + 1 { // more than are answered at the same time
 		all.Go(func() {
-			if _, err := h.CallTogether(t.Context(), 50*time.Millisecond, []byte(askHang), none); !errors.Is(err, helper.ErrLimit) && !errors.Is(err, helper.ErrDied) {
+			_, err := h.CallTogether(t.Context(), 50*time.Millisecond, []byte(askHang), none)
+			if !errors.Is(err, helper.ErrLimit) && !errors.Is(err, helper.ErrDied) {
 				t.Errorf("a call that hangs got %v", err)
 			}
 		})
