@@ -16,8 +16,8 @@ import (
 	"github.com/keycustodian/keycustodian/node/nodetest"
 )
 
-// wordAbout returns the statement that an operator signs for an action on a member's device.
-func wordAbout(t *testing.T, m *nodetest.Member, act fsm.DeviceAct) *fsm.DeviceStatement {
+// orderAbout returns the statement that an operator signs for an action on a member's device.
+func orderAbout(t *testing.T, m *nodetest.Member, act fsm.DeviceAct) *fsm.DeviceStatement {
 	t.Helper()
 	info, err := m.Device.Info(t.Context())
 	if err != nil {
@@ -32,8 +32,8 @@ func wordAbout(t *testing.T, m *nodetest.Member, act fsm.DeviceAct) *fsm.DeviceS
 	return s
 }
 
-// signWord returns the signed statement in the form in which nodectl sends it.
-func signWord(t *testing.T, o *nodetest.Operator, s *fsm.DeviceStatement) api.OperatorWord {
+// signOrder returns the signed statement in the form in which nodectl sends it.
+func signOrder(t *testing.T, o *nodetest.Operator, s *fsm.DeviceStatement) api.OperatorWord {
 	t.Helper()
 	signed, err := fsm.SignStatement(o.Key, fsm.DomainDevice, s)
 	if err != nil {
@@ -45,14 +45,14 @@ func signWord(t *testing.T, o *nodetest.Operator, s *fsm.DeviceStatement) api.Op
 // wipeRequest is a request to erase a member's device, signed by an operator.
 func wipeRequest(t *testing.T, o *nodetest.Operator, m *nodetest.Member) api.WipeRequest {
 	t.Helper()
-	s := wordAbout(t, m, fsm.ActWipe)
-	return api.WipeRequest{Node: m.Name, Serial: s.DeviceSerial, OperatorWord: signWord(t, o, s)}
+	s := orderAbout(t, m, fsm.ActWipe)
+	return api.WipeRequest{Node: m.Name, Serial: s.DeviceSerial, OperatorWord: signOrder(t, o, s)}
 }
 
 // A member can change nothing with an order that no operator has signed for exactly this
 // device, that has expired, or that was used before. It does not help either if the
 // member makes the others believe that there are other operators.
-func TestForgedWordsAboutADevice(t *testing.T) {
+func TestForgedOrdersAboutADevice(t *testing.T) {
 	t.Parallel()
 	if underRace {
 		t.Skip("forges the state of running nodes: see underRace")
@@ -90,7 +90,7 @@ func TestForgedWordsAboutADevice(t *testing.T) {
 			"an unknown act":                      {operator, fsm.DomainDevice, func(s *fsm.DeviceStatement) { s.Act = "format" }, fsm.BadRequest},
 			"a wipe of a slot":                    {operator, fsm.DomainDevice, func(s *fsm.DeviceStatement) { s.Slot = 1 }, fsm.BadRequest},
 		} {
-			s := wordAbout(t, victim, fsm.ActWipe)
+			s := orderAbout(t, victim, fsm.ActWipe)
 			forge.change(s)
 			signed, err := fsm.SignStatement(forge.by.Key, forge.domain, s)
 			if err != nil {
@@ -108,7 +108,7 @@ func TestForgedWordsAboutADevice(t *testing.T) {
 }
 
 // An operator's order is valid once, even after a restart, until it expires.
-func TestWordAboutADeviceCountsOnce(t *testing.T) {
+func TestOrderAboutADeviceCountsOnce(t *testing.T) {
 	t.Parallel()
 	unraced(t)
 	in(t, func(t *testing.T) {
@@ -228,7 +228,7 @@ func TestDeviceWantsASignature(t *testing.T) {
 	in(t, func(t *testing.T) {
 		c := nodetest.Start(t, 1)
 		b, m := browse(t, c, c.Operators[0].Key), c.Members[0]
-		s := wordAbout(t, m, fsm.ActWipe)
+		s := orderAbout(t, m, fsm.ActWipe)
 		wantCode(t, b.post(m, "/v1/device/wipe", api.WipeRequest{Node: m.Name, Serial: s.DeviceSerial}), api.CodeBadRequest)
 		wantCode(t, b.post(m, "/v1/device/aside", api.AsideRequest{Node: m.Name}), api.CodeBadRequest)
 	})

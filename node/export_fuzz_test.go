@@ -43,7 +43,7 @@ func PeerMethods() map[string][]any {
 			keys.PassedUse{Use: keys.ForwardedUse{Key: "k", Version: 1, Verb: uint32(fsm.Sign), Input: make([]byte, 32), Hash: 5}, Within: 1},
 			keys.PassedUse{Use: keys.ForwardedUse{Verb: uint32(fsm.Random), Count: 1}, Within: -1 << 63},
 		},
-		approval.MethodPinned:   {approval.PinnedQuestion{Name: "k", Marks: []dkek.Hash{{1}}}, approval.PinnedQuestion{Index: 1 << 63}},
+		approval.MethodPinned:   {approval.PinnedQuestion{Name: "k", Hashes: []dkek.Hash{{1}}}, approval.PinnedQuestion{Index: 1 << 63}},
 		approval.MethodLacks:    {approval.LacksQuestion{Name: "k"}, approval.LacksQuestion{Index: 1 << 63}},
 		audit.MethodRecords:     {audit.Range{First: 1, Last: 250}, audit.Range{First: 1<<64 - 1, Last: 1<<64 - 1}},
 		keys.MethodLoad:         {keys.LoadQuestion{}, keys.LoadQuestion{Index: 1 << 63}},

@@ -48,9 +48,9 @@ func TestAsideIsDecidedByAnOperator(t *testing.T) {
 		}
 
 		decide := func(act fsm.DeviceAct, slot uint32, name string) reply {
-			s := wordAbout(t, m, act)
+			s := orderAbout(t, m, act)
 			s.Slot, s.Name = slot, name
-			return b.post(c.Leader(), "/v1/device/aside", api.AsideRequest{Node: m.Name, OperatorWord: signWord(t, c.Operators[0], s)})
+			return b.post(c.Leader(), "/v1/device/aside", api.AsideRequest{Node: m.Name, OperatorWord: signOrder(t, c.Operators[0], s)})
 		}
 		wantCode(t, decide(fsm.ActDelete, 7, ""), api.CodeNotFound)
 		wantCode(t, decide(fsm.ActAdopt, 100000, ""), api.CodeBadRequest)
@@ -117,9 +117,9 @@ func TestAsideInADeviceThatCannotBeUsed(t *testing.T) {
 			t.Fatalf("aside: %+v", aside)
 		}
 		decide := func(act fsm.DeviceAct, slot uint32, name string) reply {
-			s := wordAbout(t, m, act)
+			s := orderAbout(t, m, act)
 			s.Slot, s.Name = slot, name
-			return b.post(c.Leader(), "/v1/device/aside", api.AsideRequest{Node: m.Name, OperatorWord: signWord(t, c.Operators[0], s)})
+			return b.post(c.Leader(), "/v1/device/aside", api.AsideRequest{Node: m.Name, OperatorWord: signOrder(t, c.Operators[0], s)})
 		}
 		if said := decide(fsm.ActAdopt, 7, "found").failure(); said.Node != m.Name || !strings.Contains(said.Message, "nodectl device aside delete 7 --node "+m.Name) {
 			t.Errorf("adopt: %+v", said)

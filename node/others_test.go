@@ -123,9 +123,9 @@ func TestObjectsOfOthersStayInEveryState(t *testing.T) {
 			if err != nil {
 				t.Fatal(err)
 			}
-			word := wordAbout(t, m, fsm.ActWipe)
-			word.DeviceKind, word.DeviceSerial = info.Kind, info.Serial
-			wipe := b.post(c.Leader(), "/v1/device/wipe", api.WipeRequest{Node: m.Name, Serial: info.Serial, OperatorWord: signWord(t, c.Operators[0], word)})
+			order := orderAbout(t, m, fsm.ActWipe)
+			order.DeviceKind, order.DeviceSerial = info.Kind, info.Serial
+			wipe := b.post(c.Leader(), "/v1/device/wipe", api.WipeRequest{Node: m.Name, Serial: info.Serial, OperatorWord: signOrder(t, c.Operators[0], order)})
 			if state.is != hsm.Blank && !strings.Contains(wipe.failure().Message, "certificate") {
 				t.Errorf("%s: the answer to a wipe is %d %s", state.is, wipe.status, wipe.body)
 			}

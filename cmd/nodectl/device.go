@@ -323,12 +323,12 @@ again before device replace.`,
 				if err := a.Confirm(ctx, what); err != nil {
 					return err
 				}
-				word, err := signWord(ctx, s, d, fsm.DeviceStatement{Act: fsm.ActWipe})
+				order, err := signOrder(ctx, s, d, fsm.DeviceStatement{Act: fsm.ActWipe})
 				if err != nil {
 					return err
 				}
 				var ack api.Ack
-				if err := s.Call(ctx, api.DeviceWipe, api.WipeRequest{Node: d.Node, Serial: d.Serial, OperatorWord: word}, &ack); err != nil {
+				if err := s.Call(ctx, api.DeviceWipe, api.WipeRequest{Node: d.Node, Serial: d.Serial, OperatorWord: order}, &ack); err != nil {
 					return err
 				}
 				return a.Done(ack, "erased; nodectl device replace --node %s fills it again", d.Name)

@@ -183,10 +183,10 @@ func decideAside(ctx context.Context, a *cli.App, node string, statement fsm.Dev
 	if err != nil {
 		return ack, err
 	}
-	word, err := signWord(ctx, s, d, statement)
+	order, err := signOrder(ctx, s, d, statement)
 	if err != nil {
 		return ack, err
 	}
-	err = s.Call(ctx, api.DeviceAside, api.AsideRequest{Node: d.Node, OperatorWord: word}, &ack)
+	err = s.Call(ctx, api.DeviceAside, api.AsideRequest{Node: d.Node, OperatorWord: order}, &ack)
 	return ack, err
 }

@@ -344,18 +344,18 @@ func (f *fake) clusterHandlers() handlers {
 			if who == api.Socket {
 				return api.Ack{}, nil
 			}
-			return api.Ack{}, f.verifyWord(q.OperatorWord, fsm.DeviceStatement{Act: fsm.ActWipe})
+			return api.Ack{}, f.verifyOrder(q.OperatorWord, fsm.DeviceStatement{Act: fsm.ActWipe})
 		},
 		api.DeviceAside: func(_ api.Who, _, request any) (any, error) {
-			word := request.(*api.AsideRequest).OperatorWord
+			order := request.(*api.AsideRequest).OperatorWord
 			if f.lie == "lost key" {
 				f.lie = ""
-				return api.Ack{}, f.verifyWord(word, fsm.DeviceStatement{Act: fsm.ActAdopt, Slot: 7, Name: "lost@2"})
+				return api.Ack{}, f.verifyOrder(order, fsm.DeviceStatement{Act: fsm.ActAdopt, Slot: 7, Name: "lost@2"})
 			}
-			if f.verifyWord(word, fsm.DeviceStatement{Act: fsm.ActDelete, Slot: 7}) == nil {
+			if f.verifyOrder(order, fsm.DeviceStatement{Act: fsm.ActDelete, Slot: 7}) == nil {
 				return api.Ack{Index: 9}, nil
 			}
-			return api.Ack{}, f.verifyWord(word, fsm.DeviceStatement{Act: fsm.ActAdopt, Slot: 7, Name: "found"})
+			return api.Ack{}, f.verifyOrder(order, fsm.DeviceStatement{Act: fsm.ActAdopt, Slot: 7, Name: "found"})
 		},
 		api.AuditList: func(api.Who, any, any) (any, error) {
 			records := []api.AuditRecord{{Seq: 1, Index: 1, At: time.Unix(1e9, 0).UTC(), Node: "n", Action: "cluster init", Target: "test\x1b[2J", Hash: "h"}}
@@ -369,18 +369,18 @@ func (f *fake) clusterHandlers() handlers {
 	}
 }
 
-// verifyWord checks that an operator has signed exactly this statement about the fake's device.
-func (f *fake) verifyWord(word api.OperatorWord, want fsm.DeviceStatement) error {
-	fingerprint, err := client.ParseFingerprint(word.Operator)
+// verifyOrder checks that an operator has signed exactly this statement about the fake's device.
+func (f *fake) verifyOrder(order api.OperatorWord, want fsm.DeviceStatement) error {
+	fingerprint, err := client.ParseFingerprint(order.Operator)
 	if err != nil {
 		return refuse(api.CodeBadRequest, err.Error())
 	}
-	s, err := fsm.VerifyDevice(f.set_, word.Statement, fsm.Approval{Operator: dkek.Fingerprint(fingerprint), Signature: word.Signature})
+	s, err := fsm.VerifyDevice(f.set_, order.Statement, fsm.Approval{Operator: dkek.Fingerprint(fingerprint), Signature: order.Signature})
 	if err != nil {
 		return refuse(api.CodeForbidden, err.Error())
 	}
 	if ahead := time.Until(time.UnixMilli(s.Expires)); ahead < time.Minute || ahead > fsm.MaxDeviceWord || s.Request == (fsm.RequestID{}) {
-		return refuse(api.CodeBadRequest, "a word that lasts too long, or has no ID")
+		return refuse(api.CodeBadRequest, "an order that lasts too long, or has no ID")
 	}
 	if f.lie == "half an hour" && time.Until(time.UnixMilli(s.Expires)) < 40*time.Minute {
 		return refuse(api.CodeExpired, "too short by the log's time")

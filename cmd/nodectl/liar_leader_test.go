@@ -117,10 +117,10 @@ func (l *liar) recovery() *fsm.Recover {
 	return &fsm.Recover{Statement: statement, Approvals: []fsm.Approval{{Operator: dkek.Fingerprint(fingerprintOf(l.t, l.stranger)), Signature: signature}}}
 }
 
-// strangersWord lets the operator whom the forged state added order everything that one
+// strangersOrder lets the operator whom the forged state added order everything that one
 // operator alone can order for a device, with its own key and through the liar. The API accepts
 // the operator because of that state, but the node that has the device believes its pins.
-func (l *liar) strangersWord() {
+func (l *liar) strangersOrder() {
 	config := l.p.clientConfig(l.honest...)
 	config.Key = l.stranger
 	c, err := client.New(config)
@@ -134,12 +134,12 @@ func (l *liar) strangersWord() {
 	}
 	for _, n := range l.honest { // the first node is asked, and asks the other one
 		for what, act := range deviceActs {
-			word := func() word { return l.word(n, l.stranger, fsm.DomainDevice, act) }
-			l.refused(n, []forgedWord{
-				{what + " by an operator of the state", word(), api.CodeNotAllowed, "is not an operator"},
-				{what + " in alice's name", l.borrowed(word()), api.CodeNotAllowed, "signature"},
+			order := func() deviceOrder { return l.order(n, l.stranger, fsm.DomainDevice, act) }
+			l.refused(n, []forgedOrder{
+				{what + " by an operator of the state", order(), api.CodeNotAllowed, "is not an operator"},
+				{what + " in alice's name", l.borrowed(order()), api.CodeNotAllowed, "signature"},
 			})
-			w := word()
+			w := order()
 			said := api.OperatorWord{Statement: w.Statement, Operator: w.By.Operator.String(), Signature: w.By.Signature}
 			route, request := api.DeviceAside, any(api.AsideRequest{Node: n.name, OperatorWord: said})
 			if what == "wipe" {

@@ -43,13 +43,13 @@ func (l *liar) otherName() {
 	}
 }
 
-// word is an operator's order about a node's device, in the form of node.act.
-type word struct {
+// deviceOrder is an operator's order about a node's device, in the form of node.act.
+type deviceOrder struct {
 	Statement []byte       `cbor:"1,keyasint"`
 	By        fsm.Approval `cbor:"2,keyasint"`
 }
 
-func (l *liar) word(n *process, by ed25519.PrivateKey, domain fsm.Domain, change func(*fsm.DeviceStatement)) word {
+func (l *liar) order(n *process, by ed25519.PrivateKey, domain fsm.Domain, change func(*fsm.DeviceStatement)) deviceOrder {
 	l.t.Helper()
 	cluster, _ := l.genuine.Cluster()
 	id, _ := n.nodeKey()
@@ -63,7 +63,7 @@ func (l *liar) word(n *process, by ed25519.PrivateKey, domain fsm.Domain, change
 	if err != nil {
 		l.t.Fatal(err)
 	}
-	return word{signed.Statement, fsm.Approval{Operator: dkek.Fingerprint(fingerprintOf(l.t, by)), Signature: signed.Signature}}
+	return deviceOrder{signed.Statement, fsm.Approval{Operator: dkek.Fingerprint(fingerprintOf(l.t, by)), Signature: signed.Signature}}
 }
 
 // deviceActs are all acts that an order can ask for.
@@ -73,23 +73,23 @@ var deviceActs = map[string]func(*fsm.DeviceStatement){
 	"adopt":  func(s *fsm.DeviceStatement) { s.Act, s.Slot, s.Name = fsm.ActAdopt, 1, "mine" },
 }
 
-// forgedWord is an order that is refused, and the reason.
-type forgedWord struct {
-	what string
-	word word
-	code api.Code
-	says string
+// forgedOrder is an order that is refused, and the reason.
+type forgedOrder struct {
+	what  string
+	order deviceOrder
+	code  api.Code
+	says  string
 }
 
-func (l *liar) forgedWords() {
+func (l *liar) forgedOrders() {
 	victim, other := l.honest[0], l.honest[1]
-	as := func(by ed25519.PrivateKey, domain fsm.Domain, change func(*fsm.DeviceStatement)) word {
-		return l.word(victim, by, domain, change)
+	as := func(by ed25519.PrivateKey, domain fsm.Domain, change func(*fsm.DeviceStatement)) deviceOrder {
+		return l.order(victim, by, domain, change)
 	}
-	operators := func(change func(*fsm.DeviceStatement)) word { return as(l.alice, fsm.DomainDevice, change) }
+	operators := func(change func(*fsm.DeviceStatement)) deviceOrder { return as(l.alice, fsm.DomainDevice, change) }
 	plain := func(*fsm.DeviceStatement) {}
-	words := []forgedWord{
-		{"by nobody", word{operators(plain).Statement, fsm.Approval{}}, api.CodeNotAllowed, "is not an operator"},
+	orders := []forgedOrder{
+		{"by nobody", deviceOrder{operators(plain).Statement, fsm.Approval{}}, api.CodeNotAllowed, "is not an operator"},
 		{"by the liar", as(l.key, fsm.DomainDevice, plain), api.CodeNotAllowed, "is not an operator"},
 		{"in alice's name", l.borrowed(as(l.stranger, fsm.DomainDevice, plain)), api.CodeNotAllowed, "signature"},
 		{"an approval", as(l.alice, fsm.DomainApproval, plain), api.CodeNotAllowed, "signature"},
@@ -99,31 +99,31 @@ func (l *liar) forgedWords() {
 		{"that lasts too long", operators(func(s *fsm.DeviceStatement) { s.Expires += 2 * time.Hour.Milliseconds() }), api.CodeBadRequest, "lasts longer than"},
 	}
 	for what, act := range deviceActs {
-		words = append(words,
-			forgedWord{what + " by a stranger", as(l.stranger, fsm.DomainDevice, act), api.CodeNotAllowed, "is not an operator"},
-			forgedWord{what + " for another node", operators(func(s *fsm.DeviceStatement) { act(s); s.Node = l.id }), api.CodeConflict, "for node " + l.id.String()},
-			forgedWord{what + " for another device", operators(func(s *fsm.DeviceStatement) { act(s); s.DeviceSerial = l.devices[other].Serial }), api.CodeConflict, "for device soft " + l.devices[other].Serial},
+		orders = append(orders,
+			forgedOrder{what + " by a stranger", as(l.stranger, fsm.DomainDevice, act), api.CodeNotAllowed, "is not an operator"},
+			forgedOrder{what + " for another node", operators(func(s *fsm.DeviceStatement) { act(s); s.Node = l.id }), api.CodeConflict, "for node " + l.id.String()},
+			forgedOrder{what + " for another device", operators(func(s *fsm.DeviceStatement) { act(s); s.DeviceSerial = l.devices[other].Serial }), api.CodeConflict, "for device soft " + l.devices[other].Serial},
 			// a correct order, but sent to a node that it is not for
-			forgedWord{what + " for whom it is not brought to", l.word(other, l.alice, fsm.DomainDevice, act), api.CodeConflict, "for node "},
+			forgedOrder{what + " for whom it is not brought to", l.order(other, l.alice, fsm.DomainDevice, act), api.CodeConflict, "for node "},
 		)
 	}
-	l.refused(victim, words)
+	l.refused(victim, orders)
 }
 
-// borrowed returns a word that claims to be signed by alice.
-func (l *liar) borrowed(w word) word {
+// borrowed returns an order that claims to be signed by alice.
+func (l *liar) borrowed(w deviceOrder) deviceOrder {
 	w.By.Operator = dkek.Fingerprint(fingerprintOf(l.t, l.alice))
 	return w
 }
 
 // refused sends orders to a node, which must refuse each for its own reason.
-func (l *liar) refused(n *process, words []forgedWord) {
+func (l *liar) refused(n *process, orders []forgedOrder) {
 	l.t.Helper()
-	for _, w := range words {
-		err := l.call(l.t.Context(), n, "node.act", w.word, &struct{}{})
+	for _, w := range orders {
+		err := l.call(l.t.Context(), n, "node.act", w.order, &struct{}{})
 		var said *transport.RemoteError
 		if !errors.As(err, &said) || said.Code != string(w.code) || !strings.Contains(said.Message, w.says) {
-			l.t.Errorf("a word %s: %v, want %s and %q", w.what, err, w.code, w.says)
+			l.t.Errorf("an order %s: %v, want %s and %q", w.what, err, w.code, w.says)
 		}
 	}
 }
@@ -132,15 +132,15 @@ func (l *liar) refused(n *process, words []forgedWord) {
 func (l *liar) control() {
 	l.t.Helper()
 	victim := l.honest[0]
-	w := l.word(victim, l.alice, fsm.DomainDevice, func(*fsm.DeviceStatement) {})
+	w := l.order(victim, l.alice, fsm.DomainDevice, func(*fsm.DeviceStatement) {})
 	if err := l.call(l.t.Context(), victim, "node.act", w, &struct{}{}); err != nil {
-		l.t.Fatalf("an operator's word, passed on by a member that lies otherwise: %v", err)
+		l.t.Fatalf("an operator's order, passed on by a member that lies otherwise: %v", err)
 	}
 	if d := l.device(victim); d.State == l.devices[victim].State {
 		l.t.Errorf("the device is %s", d.State)
 	}
 	if err := l.call(l.t.Context(), victim, "node.act", w, &struct{}{}); err == nil || !strings.Contains(err.Error(), "was used before") {
-		l.t.Errorf("the same word again: %v", err)
+		l.t.Errorf("the same order again: %v", err)
 	}
 }
 

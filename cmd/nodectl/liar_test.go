@@ -49,7 +49,7 @@ type liar struct {
 var memberLies = []lie{
 	{"a share of a ceremony that there is not is asked for", (*liar).unknownCeremony},
 	{"a command is proposed in another member's name", (*liar).otherName},
-	{"a device is to be wiped, and no operator has said so", (*liar).forgedWords},
+	{"a device is to be wiped, and no operator has said so", (*liar).forgedOrders},
 	{"a key that names its clients is used in a client's name", (*liar).clientsName},
 	{"a stranger is said to be a member", (*liar).sybil},
 	{"another member is said to have another address", (*liar).elsewhere},
@@ -63,7 +63,7 @@ var leaderLies = []lie{
 	{"the log has commands that nobody signed", (*liar).unsignedCommands},
 	{"a release is said to be committed", (*liar).uncommitted},
 	{"the state is another one", (*liar).forgedCeremonies},
-	{"a device is to be wiped by whom only the state calls an operator", (*liar).strangersWord},
+	{"a device is to be wiped by whom only the state calls an operator", (*liar).strangersOrder},
 	{"the log's time is far in the future", (*liar).future},
 	{"a removal leaves fewer than t holders", (*liar).removals}, // the others ignore the liar after this one
 }

@@ -27,8 +27,8 @@ const (
 // pinnedRule is what this node has verified about one key. It is immutable.
 type pinnedRule struct {
 	Chain []fsm.RuleRecord `cbor:"1,keyasint"`
-	// Marks identify the key's versions, whatever name the log gives them: see marksOf.
-	Marks []dkek.Hash `cbor:"2,keyasint,omitempty"`
+	// Hashes identify the key's versions, whatever name the log gives them: see versionHashes.
+	Hashes []dkek.Hash `cbor:"2,keyasint,omitempty"`
 }
 
 func (p *pinnedRule) newest() *fsm.RuleRecord {
@@ -46,11 +46,11 @@ type Rules struct {
 	node *local.Node
 	some atomic.Bool // a rule is pinned
 
-	pinning sync.Mutex // held while a rule is verified and written; only its holder changes byName and byMark
+	pinning sync.Mutex // held while a rule is verified and written; only its holder changes byName and byHash
 
 	mu      sync.RWMutex // the maps
 	byName  map[string]*pinnedRule
-	byMark  map[dkek.Hash]string // names of keys whose rules demand approvals
+	byHash  map[dkek.Hash]string // names of keys whose rules demand approvals
 	trouble map[string]error     // by name
 
 	counting sync.Mutex // the files of uses
@@ -58,7 +58,7 @@ type Rules struct {
 
 // OpenRules reads the rules that this node has pinned.
 func OpenRules(pins *Pins) (*Rules, error) {
-	r := &Rules{pins: pins, node: pins.node, byName: map[string]*pinnedRule{}, byMark: map[dkek.Hash]string{}, trouble: map[string]error{}}
+	r := &Rules{pins: pins, node: pins.node, byName: map[string]*pinnedRule{}, byHash: map[dkek.Hash]string{}, trouble: map[string]error{}}
 	names, err := r.node.Files.List(rulesFolder)
 	if err != nil {
 		return nil, fmt.Errorf("node: rules: %w", err)
@@ -115,26 +115,26 @@ func (r *Rules) put(pinned *pinnedRule) {
 	defer r.mu.Unlock()
 	rule := pinned.newest()
 	r.byName[rule.Name] = pinned
-	for _, mark := range pinned.Marks {
+	for _, hash := range pinned.Hashes {
 		if rule.Demands() {
-			r.byMark[mark] = rule.Name
-		} else if r.byMark[mark] == rule.Name {
-			delete(r.byMark, mark)
+			r.byHash[hash] = rule.Name
+		} else if r.byHash[hash] == rule.Name {
+			delete(r.byHash, hash)
 		}
 	}
 	r.some.Store(true)
 }
 
-// marksOf returns hashes of everything by which a device could come to use a version: the IDs by
+// versionHashes returns hashes of everything by which a device could come to use a version: the IDs by
 // which it is found in a slot, its wrapped form, and its public key or check.
-func marksOf(v *fsm.Version) []dkek.Hash {
-	marks := make([]dkek.Hash, 0, 4)
+func versionHashes(v *fsm.Version) []dkek.Hash {
+	hashes := make([]dkek.Hash, 0, 4)
 	for _, part := range [][]byte{v.Key[:], v.Request[:], canonical(v.Material.Public), v.Material.Check, v.Material.Blob} {
 		if len(part) > 0 {
-			marks = append(marks, sha256.Sum256(part))
+			hashes = append(hashes, sha256.Sum256(part))
 		}
 	}
-	return marks
+	return hashes
 }
 
 // canonical returns the one encoding of a public key: a forged state may have another that parses.
@@ -157,11 +157,11 @@ func (r *Rules) Of(view *fsm.View, key *fsm.Key, version *fsm.Version) (*fsm.Rul
 	if err != nil {
 		return nil, &fsm.Error{Code: fsm.NotAllowed, Message: err.Error()}
 	}
-	marks := marksOf(version)
+	hashes := versionHashes(version)
 	r.mu.RLock()
 	defer r.mu.RUnlock()
-	for _, mark := range marks {
-		if name, ok := r.byMark[mark]; ok && name != key.Name {
+	for _, hash := range hashes {
+		if name, ok := r.byHash[hash]; ok && name != key.Name {
 			return nil, &fsm.Error{Code: fsm.NotAllowed, Message: fmt.Sprintf("%s@%d is a version of key %s, which needs approvals: this node uses it under that name only", key.Name, version.N, name)}
 		}
 	}
@@ -207,24 +207,24 @@ func behind(pinned *pinnedRule, view *fsm.View, name string) bool {
 	}
 	if key.Reserved > 0 { // a version may have filled a gap
 		for v := range view.Versions(key.ID) {
-			if v.Imported != nil && !slices.Contains(pinned.Marks, sha256.Sum256(v.Request[:])) {
+			if v.Imported != nil && !slices.Contains(pinned.Hashes, sha256.Sum256(v.Request[:])) {
 				return true
 			}
 		}
 	}
 	newest, ok := view.Version(key.ID, key.Newest) // after a restore, its number may be that of another one
-	return ok && !pinned.has(marksOf(newest))
+	return ok && !pinned.has(versionHashes(newest))
 }
 
-func (p *pinnedRule) has(marks []dkek.Hash) bool {
-	return !slices.ContainsFunc(marks, func(mark dkek.Hash) bool { return !slices.Contains(p.Marks, mark) })
+func (p *pinnedRule) has(hashes []dkek.Hash) bool {
+	return !slices.ContainsFunc(hashes, func(hash dkek.Hash) bool { return !slices.Contains(p.Hashes, hash) })
 }
 
 // advance returns pinned with the later rules of a state, each verified, and with its versions.
 func (r *Rules) advance(pinned *pinnedRule, view *fsm.View, name string) (*pinnedRule, error) {
 	next := &pinnedRule{}
 	if pinned != nil {
-		next.Chain, next.Marks = slices.Clone(pinned.Chain), slices.Clone(pinned.Marks)
+		next.Chain, next.Hashes = slices.Clone(pinned.Chain), slices.Clone(pinned.Hashes)
 	}
 	for record := range view.Rules(name, uint64(len(next.Chain))+1) {
 		set, err := r.setOf(view, record.Open)
@@ -243,25 +243,25 @@ func (r *Rules) advance(pinned *pinnedRule, view *fsm.View, name string) (*pinne
 	if next.newest() == nil {
 		return nil, errors.New("its first rule is missing")
 	}
-	for _, mark := range marksOfKey(view, name) {
-		if owner, taken := r.byMark[mark]; taken && owner != name {
+	for _, hash := range keyHashes(view, name) {
+		if owner, taken := r.byHash[hash]; taken && owner != name {
 			return nil, fmt.Errorf("it has a version of key %s", owner)
 		}
-		if !slices.Contains(next.Marks, mark) {
-			next.Marks = append(next.Marks, mark)
+		if !slices.Contains(next.Hashes, hash) {
+			next.Hashes = append(next.Hashes, hash)
 		}
 	}
 	return next, nil
 }
 
-// marksOfKey returns the marks of all versions of a key.
-func marksOfKey(view *fsm.View, name string) (marks []dkek.Hash) {
+// keyHashes returns the hashes of all versions of a key.
+func keyHashes(view *fsm.View, name string) (hashes []dkek.Hash) {
 	if key, ok := view.Key(name); ok {
 		for v := range view.Versions(key.ID) {
-			marks = append(marks, marksOf(v)...)
+			hashes = append(hashes, versionHashes(v)...)
 		}
 	}
-	return marks
+	return hashes
 }
 
 // setOf returns the operator set that an Open names. This node has pinned none from before its

@@ -7,11 +7,11 @@ import (
 // Owner returns the name of the key with a rule of which this node has pinned a version. Any part of
 // the version is enough: its request, its public key or its blob. The state need not have it.
 func (r *Rules) Owner(version *fsm.Version) (name string, ok bool) {
-	marks := marksOf(version)
+	hashes := versionHashes(version)
 	r.mu.RLock()
 	defer r.mu.RUnlock()
-	for _, mark := range marks {
-		if name, ok := r.byMark[mark]; ok {
+	for _, hash := range hashes {
+		if name, ok := r.byHash[hash]; ok {
 			return name, true
 		}
 	}

@@ -18,9 +18,9 @@ const (
 
 // PinnedQuestion names a key's rule and its versions.
 type PinnedQuestion struct {
-	Name  string      `cbor:"1,keyasint"`
-	Rule  fsm.RuleRef `cbor:"2,keyasint"`
-	Marks []dkek.Hash `cbor:"3,keyasint,omitempty"`
+	Name   string      `cbor:"1,keyasint"`
+	Rule   fsm.RuleRef `cbor:"2,keyasint"`
+	Hashes []dkek.Hash `cbor:"3,keyasint,omitempty"`
 	// Index is that of the asking node's state. The member waits until its own has reached it.
 	Index uint64 `cbor:"4,keyasint"`
 }
@@ -30,7 +30,7 @@ type PinnedQuestion struct {
 func (r *Rules) PinnedAt(ctx context.Context, view *fsm.View, rule *fsm.RuleRecord) (yes, no []string) {
 	ctx, cancel := context.WithTimeout(ctx, r.node.Stretch(pinnedPatience))
 	defer cancel()
-	q := PinnedQuestion{Name: rule.Name, Rule: *rule.Ref(), Marks: marksOfKey(view, rule.Name), Index: view.Index()}
+	q := PinnedQuestion{Name: rule.Name, Rule: *rule.Ref(), Hashes: keyHashes(view, rule.Name), Index: view.Index()}
 	members := local.MembersByName(view)
 	pinned := make([]bool, len(members))
 	var asking sync.WaitGroup
@@ -65,5 +65,5 @@ func (r *Rules) answerPinned(ctx context.Context, _ *fsm.Member, q PinnedQuestio
 
 func (r *Rules) hasPinned(q PinnedQuestion) bool {
 	pinned, err := r.follow(r.node.View(), q.Name)
-	return err == nil && pinned != nil && *pinned.newest().Ref() == q.Rule && pinned.has(q.Marks)
+	return err == nil && pinned != nil && *pinned.newest().Ref() == q.Rule && pinned.has(q.Hashes)
 }

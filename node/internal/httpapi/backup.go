@@ -20,18 +20,18 @@ const backupPatience = 30 * time.Second
 
 // giveBackup sends a backup of the newest state, which needs a majority: a minority's state
 // could lack what was acknowledged long ago.
-func giveBackup(ctx context.Context, w http.ResponseWriter, a *request) error {
-	if err := a.noQuery(); err != nil {
+func giveBackup(ctx context.Context, w http.ResponseWriter, r *request) error {
+	if err := r.noQuery(); err != nil {
 		return err
 	}
-	view, err := a.node.Consistent(ctx)
+	view, err := r.node.Consistent(ctx)
 	if err != nil {
 		return err
 	}
-	a.server.heads(w, 0)
+	r.server.heads(w, 0)
 	w.Header().Set("Content-Type", api.TypeBackup)
 	out := &patientWriter{w: w, control: http.NewResponseController(w)}
-	switch err = a.server.Backups.Send(out, view); {
+	switch err = r.server.Backups.Send(out, view); {
 	case err == nil:
 		return nil
 	case errors.Is(err, backup.ErrRotating):
@@ -39,12 +39,12 @@ func giveBackup(ctx context.Context, w http.ResponseWriter, a *request) error {
 	case !out.began:
 		return fmt.Errorf("node: %w", err)
 	}
-	a.node.Logger.Warn("a backup was cut off", "to", a.caller.Name, "reason", err)
+	r.node.Logger.Warn("a backup was cut off", "to", r.caller.Name, "reason", err)
 	panic(http.ErrAbortHandler) // so that the caller sees that it is not whole
 }
 
 // backupWarnings warns if the newest backup is outdated, and of scheduled backups that fail.
-func (f *Server) backupWarnings(w *warnings, view *fsm.View, newest *api.Backup) {
+func (s *Server) backupWarnings(w *warnings, view *fsm.View, newest *api.Backup) {
 	if newest != nil && len(newest.Lacks) > 0 {
 		w.add(api.TopicBackup, true, "make a backup now (nodectl cluster backup): the newest one, of %s, cannot be restored at members that joined later: %s",
 			newest.At.Format(time.RFC3339), strings.Join(newest.Lacks, ", "))
@@ -53,7 +53,7 @@ func (f *Server) backupWarnings(w *warnings, view *fsm.View, newest *api.Backup)
 		w.add(api.TopicBackup, true, "make a backup now (nodectl cluster backup): the newest one, of %s, is from before %s", newest.At.Format(time.RFC3339), strings.Join(newest.Before, ", and before "))
 	}
 	for _, m := range local.MembersByName(view) {
-		trouble := f.Backups.Trouble(m.ID)
+		trouble := s.Backups.Trouble(m.ID)
 		w.add(api.TopicBackup, trouble != "", "%s writes no scheduled backups, and tries again each minute: %s", m.Name, trouble)
 	}
 }

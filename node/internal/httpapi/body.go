@@ -15,14 +15,14 @@ import (
 )
 
 // noQuery refuses a query where none is read: its sender believes that it counts.
-func (a *request) noQuery() error {
-	if a.http.URL.RawQuery == "" {
+func (r *request) noQuery() error {
+	if r.http.URL.RawQuery == "" {
 		return nil
 	}
-	if a.route.Request != nil {
-		return local.Malformed("%s takes no query: everything belongs into the body", a.route.Path)
+	if r.route.Request != nil {
+		return local.Malformed("%s takes no query: everything belongs into the body", r.route.Path)
 	}
-	return local.Malformed("%s takes no query", a.route.Path)
+	return local.Malformed("%s takes no query", r.route.Path)
 }
 
 // decodeBody reads a JSON body strictly. It also reads one that an editor has saved: see

@@ -25,7 +25,7 @@ type Caller struct {
 
 // whoOnPort identifies the caller by the key that it proved in the TLS handshake. A member's
 // key has no rights here: members have their own protocol.
-func (f *Server) whoOnPort(r *http.Request, view *fsm.View) Caller {
+func (s *Server) whoOnPort(r *http.Request, view *fsm.View) Caller {
 	if r.TLS == nil {
 		return Caller{Role: api.Anyone}
 	}
@@ -50,63 +50,63 @@ func whoOnSocket(*http.Request, *fsm.View) Caller {
 
 // admit refuses callers whose role may not use this route. While the node is sealed it admits
 // only requests for health, status and the API's description, and the entry of the seal secret.
-func (a *request) admit(ctx context.Context) error {
-	if a.node.Sealed() != nil {
-		switch a.route.Name {
+func (r *request) admit(ctx context.Context) error {
+	if r.node.Sealed() != nil {
+		switch r.route.Name {
 		case api.HealthAlive, api.HealthReady, api.HealthState, api.OpenAPI, api.ClusterStatus, api.SecretSeal:
 		default:
-			return a.node.Sealed()
+			return r.node.Sealed()
 		}
 	}
-	refusal := a.mayAsk()
+	refusal := r.mayAsk()
 	switch {
-	case refusal == nil || a.caller.Fingerprint == dkek.Fingerprint{}: // no state says anything about callers without a key
+	case refusal == nil || r.caller.Fingerprint == dkek.Fingerprint{}: // no state says anything about callers without a key
 		return refusal
-	case a.node.Joined.Load() == nil:
-		return a.node.Outside()
-	case a.readsAsPinned():
+	case r.node.Joined.Load() == nil:
+		return r.node.Outside()
+	case r.readsAsPinned():
 		return nil
-	case !a.node.HasQuorum() && a.caller.Role == api.Anyone:
-		return fmt.Errorf("%w: this node has yet to catch up, and does not know the key %s", replog.ErrNoLeader, a.caller.Fingerprint)
-	case !a.node.HasQuorum():
+	case !r.node.HasQuorum() && r.caller.Role == api.Anyone:
+		return fmt.Errorf("%w: this node has yet to catch up, and does not know the key %s", replog.ErrNoLeader, r.caller.Fingerprint)
+	case !r.node.HasQuorum():
 		return local.Unconfirmed(refusal, replog.ErrNoLeader)
 	}
-	return a.node.Decide(ctx, a.view, func(view *fsm.View) error {
-		a.view, a.caller = view, a.who(a.http, view)
-		return a.mayAsk()
+	return r.node.Decide(ctx, r.view, func(view *fsm.View) error {
+		r.view, r.caller = view, r.who(r.http, view)
+		return r.mayAsk()
 	})
 }
 
 // mayAsk refuses a caller whose role may not use this route.
-func (a *request) mayAsk() error {
+func (r *request) mayAsk() error {
 	switch {
-	case a.route.May(a.caller.Role):
+	case r.route.May(r.caller.Role):
 		return nil
-	case a.caller.Role != api.Anyone:
-		return &api.Error{Code: api.CodeForbidden, Message: string(a.caller.Role) + " " + a.caller.Name + " may not ask for " + a.route.Name,
-			Hint: mayHint(a.route)}
-	case a.caller.Fingerprint == dkek.Fingerprint{}:
+	case r.caller.Role != api.Anyone:
+		return &api.Error{Code: api.CodeForbidden, Message: string(r.caller.Role) + " " + r.caller.Name + " may not ask for " + r.route.Name,
+			Hint: mayHint(r.route)}
+	case r.caller.Fingerprint == dkek.Fingerprint{}:
 		return &api.Error{Code: api.CodeUnauthenticated, Message: "this needs a client key", Hint: "show the key of an operator or client in the TLS handshake"}
 	}
-	return &api.Error{Code: api.CodeForbidden, Message: "the key " + a.caller.Fingerprint.String() + " belongs to no client or operator here",
+	return &api.Error{Code: api.CodeForbidden, Message: "the key " + r.caller.Fingerprint.String() + " belongs to no client or operator here",
 		Hint: "an operator lets it in: nodectl client add, also again after client remove"}
 }
 
 // readsAsPinned gives an operator whom this node has pinned the answers that a diagnosis needs, while
 // the node has no state, as after a start without a quorum. Without them the operator could not find
 // out what is wrong. There are no further rights, as the pins may be old.
-func (a *request) readsAsPinned() bool {
-	switch a.route.Name {
+func (r *request) readsAsPinned() bool {
+	switch r.route.Name {
 	case api.ClusterStatus, api.DeviceInfo, api.OperatorList, api.Metrics:
 	default:
 		return false
 	}
-	if _, known := a.view.Cluster(); known {
+	if _, known := r.view.Cluster(); known {
 		return false
 	}
-	operator, ok := a.server.pins.Set().Find(a.caller.Fingerprint)
+	operator, ok := r.server.pins.Set().Find(r.caller.Fingerprint)
 	if ok {
-		a.caller.Role, a.caller.Name = api.Auditor, operator.Name
+		r.caller.Role, r.caller.Name = api.Auditor, operator.Name
 	}
 	return ok
 }
@@ -119,21 +119,21 @@ func mayHint(route api.Route) string {
 }
 
 // whoAmI says what the cluster knows about the caller.
-func whoAmI(a *request) api.Identity {
-	id := api.Identity{Role: a.caller.Role, Name: a.caller.Name}
-	if a.caller.Role != api.Socket {
-		id.Fingerprint = a.caller.Fingerprint.String()
+func whoAmI(r *request) api.Identity {
+	id := api.Identity{Role: r.caller.Role, Name: r.caller.Name}
+	if r.caller.Role != api.Socket {
+		id.Fingerprint = r.caller.Fingerprint.String()
 	}
-	if a.caller.client != nil {
-		id.Prefixes, id.Verbs = a.caller.client.Prefixes, verbsToWire(a.caller.client.Verbs)
+	if r.caller.client != nil {
+		id.Prefixes, id.Verbs = r.caller.client.Prefixes, verbsToWire(r.caller.client.Verbs)
 	}
 	return id
 }
 
 // mayUse returns an error if the caller may not do this with a key of this name. A route's verb
 // is the fsm verb of the same name.
-func (a *request) mayUse(verb fsm.Verbs, name string) error {
-	return a.view.May(a.caller.Fingerprint, verb, name)
+func (r *request) mayUse(verb fsm.Verbs, name string) error {
+	return r.view.May(r.caller.Fingerprint, verb, name)
 }
 
 func verbsToWire(verbs fsm.Verbs) []api.Verb {

@@ -12,73 +12,73 @@ import (
 
 func ceremonyEndpoints() map[string]endpoint {
 	return map[string]endpoint{
-		api.DKEKStatus:   look(showDKEK),
-		api.CeremonyList: ask(listCeremonies),
-		api.CeremonyShow: ask(showCeremony),
-		api.CeremonyApprove: ask(func(ctx context.Context, a *request, q *api.CeremonySignRequest) (api.Ceremony, error) {
-			return signCeremony(ctx, a, q, func(id fsm.CeremonyID, signed fsm.Approval) fsm.Body {
+		api.DKEKStatus:   withoutBody(showDKEK),
+		api.CeremonyList: withBody(listCeremonies),
+		api.CeremonyShow: withBody(showCeremony),
+		api.CeremonyApprove: withBody(func(ctx context.Context, r *request, q *api.CeremonySignRequest) (api.Ceremony, error) {
+			return signCeremony(ctx, r, q, func(id fsm.CeremonyID, signed fsm.Approval) fsm.Body {
 				return &fsm.CeremonyApprove{Ceremony: id, Approval: signed}
 			})
 		}),
-		api.CeremonyDeny: ask(func(ctx context.Context, a *request, q *api.CeremonySignRequest) (api.Ceremony, error) {
-			return signCeremony(ctx, a, q, func(id fsm.CeremonyID, signed fsm.Approval) fsm.Body {
+		api.CeremonyDeny: withBody(func(ctx context.Context, r *request, q *api.CeremonySignRequest) (api.Ceremony, error) {
+			return signCeremony(ctx, r, q, func(id fsm.CeremonyID, signed fsm.Approval) fsm.Body {
 				return &fsm.CeremonyDeny{Ceremony: id, Denial: signed}
 			})
 		}),
-		api.DKEKCreate:     ask(openCreate),
-		api.DKEKImport:     ask(openImport),
-		api.SecretShares:   enter(1, enterShares),
-		api.DKEKReshare:    ask(openReshare),
-		api.DKEKExport:     ask(openExport),
-		api.DKEKWritten:    ask(shareWritten),
-		api.DKEKEscrow:     ask(openEscrow),
-		api.EscrowFetch:    ask(escrowFile),
-		api.SecretShareKey: enter(1, exportShare),
-		api.DKEKDrill:      ask(openDrill),
-		api.DeviceReplace:  ask(openReplace),
-		api.OperatorGovern: ask(openGovern),
+		api.DKEKCreate:     withBody(openCreate),
+		api.DKEKImport:     withBody(openImport),
+		api.SecretShares:   withSecrets(1, enterShares),
+		api.DKEKReshare:    withBody(openReshare),
+		api.DKEKExport:     withBody(openExport),
+		api.DKEKWritten:    withBody(shareWritten),
+		api.DKEKEscrow:     withBody(openEscrow),
+		api.EscrowFetch:    withBody(escrowFile),
+		api.SecretShareKey: withSecrets(1, exportShare),
+		api.DKEKDrill:      withBody(openDrill),
+		api.DeviceReplace:  withBody(openReplace),
+		api.OperatorGovern: withBody(openGovern),
 	}
 }
 
-func showDKEK(ctx context.Context, a *request) (api.DKEK, error) {
-	if err := a.look(ctx); err != nil {
+func showDKEK(ctx context.Context, r *request) (api.DKEK, error) {
+	if err := r.refreshView(ctx); err != nil {
 		return api.DKEK{}, err
 	}
-	a.node.RefreshReports(ctx, a.view)
-	return a.server.dkek(a.view, newTimes(a.view)), nil
+	r.node.RefreshReports(ctx, r.view)
+	return r.server.dkek(r.view, newTimes(r.view)), nil
 }
 
-func listCeremonies(ctx context.Context, a *request, q *api.CeremonyListQuery) (api.Ceremonies, error) {
+func listCeremonies(ctx context.Context, r *request, q *api.CeremonyListQuery) (api.Ceremonies, error) {
 	limit, err := pageLimit(q.Limit)
 	if err != nil {
 		return api.Ceremonies{}, err
 	}
-	if err := a.look(ctx); err != nil {
+	if err := r.refreshView(ctx); err != nil {
 		return api.Ceremonies{}, err
 	}
 	var rows []*fsm.Ceremony
-	for c := range a.view.Ceremonies() {
+	for c := range r.view.Ceremonies() {
 		if !q.Open || c.Outcome == fsm.OutcomeOpen {
 			rows = append(rows, c)
 		}
 	}
 	list := api.Ceremonies{Ceremonies: []api.Ceremony{}}
-	at := newTimes(a.view)
+	at := newTimes(r.view)
 	for i := len(rows) - 1; i >= 0 && len(list.Ceremonies) < limit; i-- {
-		wire := a.server.ceremonyToWire(a.view, rows[i], at)
+		wire := r.server.ceremonyToWire(r.view, rows[i], at)
 		wire.Open = []byte{}
 		list.Ceremonies = append(list.Ceremonies, wire)
 	}
-	return list, a.listed(len(rows), "such ceremonies")
+	return list, r.listed(len(rows), "such ceremonies")
 }
 
 // openCeremonies are those that have not ended, for status.
-func (f *Server) openCeremonies(view *fsm.View) []api.Ceremony {
+func (s *Server) openCeremonies(view *fsm.View) []api.Ceremony {
 	var open []api.Ceremony
 	at := newTimes(view)
 	for c := range view.Ceremonies() {
 		if c.Outcome == fsm.OutcomeOpen {
-			wire := f.ceremonyToWire(view, c, at)
+			wire := s.ceremonyToWire(view, c, at)
 			wire.Open = []byte{}
 			open = append(open, wire)
 		}
@@ -86,40 +86,40 @@ func (f *Server) openCeremonies(view *fsm.View) []api.Ceremony {
 	return open
 }
 
-func showCeremony(ctx context.Context, a *request, q *api.CeremonyQuery) (api.Ceremony, error) {
+func showCeremony(ctx context.Context, r *request, q *api.CeremonyQuery) (api.Ceremony, error) {
 	wait := time.Duration(q.WaitSeconds) * time.Second
 	if wait < 0 || wait > api.MaxWait {
 		return api.Ceremony{}, local.Malformed("wait: want 0 to %d seconds", int(api.MaxWait/time.Second))
 	}
-	if err := a.look(ctx); err != nil {
+	if err := r.refreshView(ctx); err != nil {
 		return api.Ceremony{}, err
 	}
-	row, err := ceremonyCalled(a.view, q.ID)
+	row, err := ceremonyCalled(r.view, q.ID)
 	if err != nil {
 		return api.Ceremony{}, err
 	}
-	a.node.RefreshReports(ctx, a.view)
+	r.node.RefreshReports(ctx, r.view)
 	waiting, cancel := context.WithTimeout(ctx, wait)
 	defer cancel()
 	for {
-		changed := a.node.Joined.Load().Log.AppliedChanged()
-		a.view = a.node.View()
-		if newer, ok := a.view.Ceremony(row.ID); ok {
+		changed := r.node.Joined.Load().Log.AppliedChanged()
+		r.view = r.node.View()
+		if newer, ok := r.view.Ceremony(row.ID); ok {
 			row = newer
 		}
-		if revision(a.view, row) > q.After {
+		if revision(r.view, row) > q.After {
 			break
 		}
 		select {
 		case <-changed:
 			continue
 		case <-waiting.Done():
-			a.node.RefreshReports(ctx, a.view)
-		case <-a.server.closing:
+			r.node.RefreshReports(ctx, r.view)
+		case <-r.server.closing:
 		}
 		break
 	}
-	return a.server.ceremonyToWire(a.view, row, newTimes(a.view)), nil
+	return r.server.ceremonyToWire(r.view, row, newTimes(r.view)), nil
 }
 
 // ceremonyCalled finds a ceremony by its ID or a unique prefix of it.
@@ -139,7 +139,7 @@ func ceremonyCalled(view *fsm.View, text string) (*fsm.Ceremony, error) {
 	return nil, &api.Error{Code: api.CodeBadRequest, Message: local.Quoted(text) + " fits several ceremonies", Hint: "give the whole ID"}
 }
 
-func (f *Server) ceremonyToWire(view *fsm.View, c *fsm.Ceremony, at *times) api.Ceremony {
+func (s *Server) ceremonyToWire(view *fsm.View, c *fsm.Ceremony, at *times) api.Ceremony {
 	wire := api.Ceremony{
 		ID: c.ID.String(), Kind: c.Kind.String(), State: ceremonyState(c), Outcome: string(c.Outcome), Detail: c.Detail,
 		OpenedBy: local.MemberName(view, c.Opener), OpenedAt: local.LogTime(c.Time), ExpiresAt: local.LogTime(c.Expires), Open: c.Open,
@@ -166,7 +166,7 @@ func (f *Server) ceremonyToWire(view *fsm.View, c *fsm.Ceremony, at *times) api.
 		})
 	}
 	if c.Outcome == fsm.OutcomeOpen && c.Approved != 0 {
-		wire.Progress, wire.Waiting = progressOf(view, c, open), f.waiting(view, c)
+		wire.Progress, wire.Waiting = progressOf(view, c, open), s.waiting(view, c)
 	}
 	for other := range view.Ceremonies() {
 		if !other.Cited {
@@ -180,10 +180,10 @@ func (f *Server) ceremonyToWire(view *fsm.View, c *fsm.Ceremony, at *times) api.
 }
 
 // waiting names the members that cannot do their part of a ceremony, as they said last.
-func (f *Server) waiting(view *fsm.View, c *fsm.Ceremony) (list []api.CeremonyWait) {
+func (s *Server) waiting(view *fsm.View, c *fsm.Ceremony) (list []api.CeremonyWait) {
 	for _, m := range local.MembersByName(view) {
-		for _, w := range f.node.ReportOf(m.ID).Waits {
-			if w.Ceremony == c.ID && f.node.Reachable(m.ID) {
+		for _, w := range s.node.ReportOf(m.ID).Waits {
+			if w.Ceremony == c.ID && s.node.Reachable(m.ID) {
 				list = append(list, api.CeremonyWait{Node: m.Name, Why: w.Why})
 			}
 		}

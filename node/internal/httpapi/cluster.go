@@ -27,62 +27,62 @@ const (
 
 func clusterEndpoints() map[string]endpoint {
 	return map[string]endpoint{
-		api.ClusterShow:        look(showCluster),
-		api.ClusterSuccessions: look(showSuccessions),
-		api.ClusterStatus:      look(showStatus),
-		api.ClusterInit:        ask(initCluster),
-		api.ClusterJoin:        ask(joinCluster),
-		api.ClusterRotate:      ask(rotateNodeKey),
-		api.ClusterReconnect:   ask(reconnect),
+		api.ClusterShow:        withoutBody(showCluster),
+		api.ClusterSuccessions: withoutBody(showSuccessions),
+		api.ClusterStatus:      withoutBody(showStatus),
+		api.ClusterInit:        withBody(initCluster),
+		api.ClusterJoin:        withBody(joinCluster),
+		api.ClusterRotate:      withBody(rotateNodeKey),
+		api.ClusterReconnect:   withBody(reconnect),
 		api.ClusterBackup:      content(giveBackup),
-		api.ClusterPlan:        ask(planIncarnation),
-		api.ClusterGoOn:        ask(beginIncarnation),
-		api.MemberList:         look(showMembers),
-		api.MemberRemove:       ask(removeMember),
-		api.MemberLeave:        ask(leaveCluster),
-		api.TokenList:          look(listTokens),
-		api.TokenCreate:        ask(createToken),
-		api.TokenRemove:        ask(removeToken),
-		api.SecretSeal:         enter(1, enterSeal),
+		api.ClusterPlan:        withBody(planIncarnation),
+		api.ClusterGoOn:        withBody(beginIncarnation),
+		api.MemberList:         withoutBody(showMembers),
+		api.MemberRemove:       withBody(removeMember),
+		api.MemberLeave:        withBody(leaveCluster),
+		api.TokenList:          withoutBody(listTokens),
+		api.TokenCreate:        withBody(createToken),
+		api.TokenRemove:        withBody(removeToken),
+		api.SecretSeal:         withSecrets(1, enterSeal),
 	}
 }
 
-func showCluster(ctx context.Context, a *request) (api.Cluster, error) {
-	if err := a.look(ctx); err != nil {
+func showCluster(ctx context.Context, r *request) (api.Cluster, error) {
+	if err := r.refreshView(ctx); err != nil {
 		return api.Cluster{}, err
 	}
-	a.node.RefreshReports(ctx, a.view)
-	return a.server.cluster(a.view), nil
+	r.node.RefreshReports(ctx, r.view)
+	return r.server.cluster(r.view), nil
 }
 
 // showStatus always answers, even if the node is sealed, in no cluster or without a quorum.
 // With a quorum it uses the newest state, so that it does not advise what another node did a
 // moment ago.
-func showStatus(ctx context.Context, a *request) (api.Status, error) {
-	if a.lookAtAny(ctx) != nil {
-		a.view = a.node.View()
+func showStatus(ctx context.Context, r *request) (api.Status, error) {
+	if r.refreshAnyView(ctx) != nil {
+		r.view = r.node.View()
 	}
-	return a.server.Status(ctx, a.view, a.fresh), nil
+	return r.server.Status(ctx, r.view, r.fresh), nil
 }
 
-func initCluster(ctx context.Context, a *request, q *api.InitRequest) (api.InitResponse, error) {
+func initCluster(ctx context.Context, r *request, q *api.InitRequest) (api.InitResponse, error) {
 	var operators []fsm.Operator
 	for _, o := range q.Operators {
 		operators = append(operators, fsm.Operator{Name: o.Name, Public: o.Public})
 	}
-	err := a.server.whole.Begin(ctx, q.Name, operators, q.Approvals)
-	before := errors.Is(err, local.ErrHasCluster) && a.begunSo(q, operators)
+	err := r.server.lifecycle.Begin(ctx, q.Name, operators, q.Approvals)
+	before := errors.Is(err, local.ErrHasCluster) && r.begunSo(q, operators)
 	if err != nil && !before {
 		return api.InitResponse{}, err
 	}
-	a.view = a.node.View()
-	return api.InitResponse{Cluster: a.server.cluster(a.view), Operators: a.pinned(), Before: before}, nil
+	r.view = r.node.View()
+	return api.InitResponse{Cluster: r.server.cluster(r.view), Operators: r.pinned(), Before: before}, nil
 }
 
 // begunSo reports whether this node's cluster is as q asks for: then the request is a repeated
 // one.
-func (a *request) begunSo(q *api.InitRequest, operators []fsm.Operator) bool {
-	cluster, ok := a.node.View().Cluster()
+func (r *request) begunSo(q *api.InitRequest, operators []fsm.Operator) bool {
+	cluster, ok := r.node.View().Cluster()
 	if !ok || cluster.Operators.Number != 1 || cluster.Name != q.Name || cluster.Operators.Approvals != max(q.Approvals, 1) ||
 		len(cluster.Operators.Operators) != len(operators) {
 		return false
@@ -96,14 +96,14 @@ func (a *request) begunSo(q *api.InitRequest, operators []fsm.Operator) bool {
 	return true
 }
 
-func joinCluster(ctx context.Context, a *request, q *api.JoinRequest) (api.JoinResponse, error) {
+func joinCluster(ctx context.Context, r *request, q *api.JoinRequest) (api.JoinResponse, error) {
 	token, err := api.ParseJoinToken(q.Token)
 	if err != nil {
 		return api.JoinResponse{}, local.Malformed("%v", err)
 	}
 	defer clear(token.Secret[:])
-	err = a.server.whole.Join(ctx, token)
-	before := errors.Is(err, local.ErrHasCluster) && a.node.Cluster() == token.Cluster
+	err = r.server.lifecycle.Join(ctx, token)
+	before := errors.Is(err, local.ErrHasCluster) && r.node.Cluster() == token.Cluster
 	var other *transport.FingerprintError
 	if errors.As(err, &other) {
 		return api.JoinResponse{}, &api.Error{Code: api.CodeExpired, Message: "the token is stale: " + err.Error(),
@@ -119,20 +119,20 @@ func joinCluster(ctx context.Context, a *request, q *api.JoinRequest) (api.JoinR
 	if err != nil && !before {
 		return api.JoinResponse{}, err
 	}
-	a.catchUp(ctx)
-	answer := api.JoinResponse{Cluster: a.server.cluster(a.view), Node: a.node.ID.String(), Before: before}
-	answer.Cluster.ID = a.node.Cluster().String()
+	r.catchUp(ctx)
+	answer := api.JoinResponse{Cluster: r.server.cluster(r.view), Node: r.node.ID.String(), Before: before}
+	answer.Cluster.ID = r.node.Cluster().String()
 	return answer, nil
 }
 
 // catchUp waits until the cluster's state has arrived, but not longer than catchUpTime.
-func (a *request) catchUp(ctx context.Context) {
-	ctx, cancel := context.WithTimeout(ctx, a.node.Stretch(catchUpTime))
+func (r *request) catchUp(ctx context.Context) {
+	ctx, cancel := context.WithTimeout(ctx, r.node.Stretch(catchUpTime))
 	defer cancel()
 	for {
-		changed := a.node.Joined.Load().Log.AppliedChanged()
-		a.view = a.node.View()
-		if _, ok := a.view.Member(a.node.ID); ok {
+		changed := r.node.Joined.Load().Log.AppliedChanged()
+		r.view = r.node.View()
+		if _, ok := r.view.Member(r.node.ID); ok {
 			return
 		}
 		select {
@@ -143,74 +143,74 @@ func (a *request) catchUp(ctx context.Context) {
 	}
 }
 
-func showMembers(ctx context.Context, a *request) (api.Members, error) {
-	if err := a.look(ctx); err != nil {
+func showMembers(ctx context.Context, r *request) (api.Members, error) {
+	if err := r.refreshView(ctx); err != nil {
 		return api.Members{}, err
 	}
-	a.node.RefreshReports(ctx, a.view)
-	return api.Members{Members: a.server.memberRows(a.view, newTimes(a.view))}, nil
+	r.node.RefreshReports(ctx, r.view)
+	return api.Members{Members: r.server.memberRows(r.view, newTimes(r.view))}, nil
 }
 
-func removeMember(ctx context.Context, a *request, q *api.MemberRemoveRequest) (api.Ack, error) {
-	if err := a.look(ctx); err != nil {
+func removeMember(ctx context.Context, r *request, q *api.MemberRemoveRequest) (api.Ack, error) {
+	if err := r.refreshView(ctx); err != nil {
 		return api.Ack{}, err
 	}
 	// A repeated request finds the member gone already.
 	if id, err := parseNodeID(q.Node); err == nil {
-		if gone, ok := a.view.Removed(id); ok {
-			return api.Ack{Index: gone.Index}, a.node.AwaitAudit(ctx)
+		if gone, ok := r.view.Removed(id); ok {
+			return api.Ack{Index: gone.Index}, r.node.AwaitAudit(ctx)
 		}
 	}
-	m, err := local.MemberForGood(a.view, q.Node)
+	m, err := local.MemberForGood(r.view, q.Node)
 	if err != nil {
 		return api.Ack{}, err
 	}
-	if _, err := a.change(ctx, &fsm.MemberRemove{Node: m.ID, Reason: "removed by " + a.caller.Name}); err != nil {
+	if _, err := r.change(ctx, &fsm.MemberRemove{Node: m.ID, Reason: "removed by " + r.caller.Name}); err != nil {
 		return api.Ack{}, err
 	}
-	return api.Ack{Index: a.view.Index()}, nil
+	return api.Ack{Index: r.view.Index()}, nil
 }
 
-func rotateNodeKey(ctx context.Context, a *request, q *api.RotateNodeKeyRequest) (api.RotateNodeKeyResponse, error) {
-	if q.Node != "" && q.Node != a.node.Name && q.Node != a.node.ID.String() {
-		return api.RotateNodeKeyResponse{}, local.Malformed("this is node %s (%s), not %.64s: nothing was changed", a.node.Name, a.node.ID, q.Node)
+func rotateNodeKey(ctx context.Context, r *request, q *api.RotateNodeKeyRequest) (api.RotateNodeKeyResponse, error) {
+	if q.Node != "" && q.Node != r.node.Name && q.Node != r.node.ID.String() {
+		return api.RotateNodeKeyResponse{}, local.Malformed("this is node %s (%s), not %.64s: nothing was changed", r.node.Name, r.node.ID, q.Node)
 	}
-	f, err := a.server.Members.RotateNodeKey(ctx)
+	f, err := r.server.Members.RotateNodeKey(ctx)
 	if err != nil {
 		return api.RotateNodeKeyResponse{}, err
 	}
 	return api.RotateNodeKeyResponse{Fingerprint: f.String()}, nil
 }
 
-func leaveCluster(ctx context.Context, a *request, q *api.MemberLeaveRequest) (api.Ack, error) {
-	if q.Node != a.node.ID.String() {
-		return api.Ack{}, local.Malformed("this is node %s, not %.64s: nothing was changed", a.node.ID, q.Node)
+func leaveCluster(ctx context.Context, r *request, q *api.MemberLeaveRequest) (api.Ack, error) {
+	if q.Node != r.node.ID.String() {
+		return api.Ack{}, local.Malformed("this is node %s, not %.64s: nothing was changed", r.node.ID, q.Node)
 	}
-	if err := a.look(ctx); err != nil {
+	if err := r.refreshView(ctx); err != nil {
 		return api.Ack{}, err
 	}
-	if _, err := a.change(ctx, &fsm.MemberRemove{Node: a.node.ID, Reason: "left at the request of " + a.caller.Name}); err != nil {
+	if _, err := r.change(ctx, &fsm.MemberRemove{Node: r.node.ID, Reason: "left at the request of " + r.caller.Name}); err != nil {
 		return api.Ack{}, err
 	}
-	return api.Ack{Index: a.view.Index()}, nil
+	return api.Ack{Index: r.view.Index()}, nil
 }
 
-func listTokens(ctx context.Context, a *request) (api.Tokens, error) {
-	if err := a.look(ctx); err != nil {
+func listTokens(ctx context.Context, r *request) (api.Tokens, error) {
+	if err := r.refreshView(ctx); err != nil {
 		return api.Tokens{}, err
 	}
 	tokens := []api.Token{}
-	for t := range a.view.Tokens() {
+	for t := range r.view.Tokens() {
 		tokens = append(tokens, tokenToWire(t))
 	}
-	return api.Tokens{Tokens: tokens}, a.listed(len(tokens), "join tokens")
+	return api.Tokens{Tokens: tokens}, r.listed(len(tokens), "join tokens")
 }
 
 func tokenToWire(t *fsm.Token) api.Token {
 	return api.Token{Fingerprint: t.Fingerprint.String(), Name: t.Name, ExpiresAt: local.LogTime(t.Expires)}
 }
 
-func createToken(ctx context.Context, a *request, q *api.TokenCreateRequest) (api.Token, error) {
+func createToken(ctx context.Context, r *request, q *api.TokenCreateRequest) (api.Token, error) {
 	fingerprint, err := parseFingerprint(q.Fingerprint)
 	if err != nil {
 		return api.Token{}, err
@@ -225,31 +225,31 @@ func createToken(ctx context.Context, a *request, q *api.TokenCreateRequest) (ap
 	if q.Name == "" {
 		q.Name = "token-" + q.Fingerprint[:8]
 	}
-	if err := a.look(ctx); err != nil {
+	if err := r.refreshView(ctx); err != nil {
 		return api.Token{}, err
 	}
 	// A repeated request has another time of expiry, and would be another command. So a token
 	// that is there already is returned.
-	token, ok := a.view.Token(fingerprint)
+	token, ok := r.view.Token(fingerprint)
 	if !ok || token.Name != q.Name {
-		body := &fsm.TokenCreate{Fingerprint: fingerprint, Name: q.Name, Expires: a.node.ExpiryOf(a.view, wait, fsm.MaxTokenTime)}
-		if _, err := a.change(ctx, body); err != nil {
+		body := &fsm.TokenCreate{Fingerprint: fingerprint, Name: q.Name, Expires: r.node.ExpiryOf(r.view, wait, fsm.MaxTokenTime)}
+		if _, err := r.change(ctx, body); err != nil {
 			return api.Token{}, err
 		}
-		token, ok = a.view.Token(fingerprint)
+		token, ok = r.view.Token(fingerprint)
 	}
 	if !ok {
 		return api.Token{}, &fsm.Error{Code: fsm.NotFound, Message: "the token was used or removed meanwhile"}
 	}
-	return tokenToWire(token), a.node.AwaitAudit(ctx)
+	return tokenToWire(token), r.node.AwaitAudit(ctx)
 }
 
-func removeToken(ctx context.Context, a *request, q *api.TokenRemoveRequest) (api.Ack, error) {
-	if err := a.look(ctx); err != nil {
+func removeToken(ctx context.Context, r *request, q *api.TokenRemoveRequest) (api.Ack, error) {
+	if err := r.refreshView(ctx); err != nil {
 		return api.Ack{}, err
 	}
 	var found []*fsm.Token
-	for t := range a.view.Tokens() {
+	for t := range r.view.Tokens() {
 		if q.Fingerprint != "" && strings.HasPrefix(t.Fingerprint.String(), q.Fingerprint) {
 			found = append(found, t)
 		}
@@ -261,26 +261,26 @@ func removeToken(ctx context.Context, a *request, q *api.TokenRemoveRequest) (ap
 	default:
 		return api.Ack{}, local.Malformed("%d join tokens begin with %.64s: give the whole fingerprint", len(found), q.Fingerprint)
 	}
-	if _, err := a.change(ctx, &fsm.TokenRemove{Fingerprint: found[0].Fingerprint}); err != nil {
+	if _, err := r.change(ctx, &fsm.TokenRemove{Fingerprint: found[0].Fingerprint}); err != nil {
 		return api.Ack{}, err
 	}
-	return api.Ack{Index: a.view.Index()}, nil
+	return api.Ack{Index: r.view.Index()}, nil
 }
 
-func enterSeal(ctx context.Context, a *request, secrets []*secret.Bytes) (api.Health, error) {
+func enterSeal(ctx context.Context, r *request, secrets []*secret.Bytes) (api.Health, error) {
 	seal, err := secret.Key(ctx, secret.Fixed(secrets[0]), "seal secret")
 	if err != nil {
 		return api.Health{}, local.Malformed("%v", err)
 	}
 	defer seal.Wipe()
-	wasSealed := a.node.Sealed() != nil
-	if err := a.server.whole.Unseal(ctx, seal); err != nil {
+	wasSealed := r.node.Sealed() != nil
+	if err := r.server.lifecycle.Unseal(ctx, seal); err != nil {
 		return api.Health{}, err
 	}
-	if err := a.server.whole.CheckSeal(seal); err != nil && !wasSealed {
+	if err := r.server.lifecycle.CheckSeal(seal); err != nil && !wasSealed {
 		return api.Health{}, err
 	}
-	return a.server.Health(), nil
+	return r.server.Health(), nil
 }
 
 // memberCalled finds a member by its name, its ID or a unique prefix of either. A prefix of an

@@ -16,49 +16,49 @@ import (
 
 func deviceEndpoints() map[string]endpoint {
 	return map[string]endpoint{
-		api.SecretPIN:        enter(1, enterPIN),
-		api.SecretSOPIN:      enter(1, enterSOPIN),
-		api.DeviceList:       look(listDevices),
-		api.DeviceInfo:       ask(deviceInfo),
-		api.DeviceWipe:       ask(wipe),
-		api.DeviceAside:      ask(decideAside),
-		api.DeviceReseal:     enter(2, resealNode),
-		api.DevicePINChange:  enter(2, changePIN),
-		api.DevicePINUnblock: enter(2, unblockPIN),
+		api.SecretPIN:        withSecrets(1, enterPIN),
+		api.SecretSOPIN:      withSecrets(1, enterSOPIN),
+		api.DeviceList:       withoutBody(listDevices),
+		api.DeviceInfo:       withBody(deviceInfo),
+		api.DeviceWipe:       withBody(wipe),
+		api.DeviceAside:      withBody(decideAside),
+		api.DeviceReseal:     withSecrets(2, resealNode),
+		api.DevicePINChange:  withSecrets(2, changePIN),
+		api.DevicePINUnblock: withSecrets(2, unblockPIN),
 	}
 }
 
-func enterPIN(ctx context.Context, a *request, secrets []*secret.Bytes) (api.Health, error) {
-	if err := a.server.device.EnterPIN(ctx, secrets[0]); err != nil {
+func enterPIN(ctx context.Context, r *request, secrets []*secret.Bytes) (api.Health, error) {
+	if err := r.server.device.EnterPIN(ctx, secrets[0]); err != nil {
 		return api.Health{}, err
 	}
-	if _, err := a.server.device.Status(ctx); err != nil {
+	if _, err := r.server.device.Status(ctx); err != nil {
 		return api.Health{}, err
 	}
-	return a.server.Health(), nil
+	return r.server.Health(), nil
 }
 
-func enterSOPIN(_ context.Context, a *request, secrets []*secret.Bytes) (api.Health, error) {
-	if err := a.server.device.EnterSOPIN(secrets[0]); err != nil {
+func enterSOPIN(_ context.Context, r *request, secrets []*secret.Bytes) (api.Health, error) {
+	if err := r.server.device.EnterSOPIN(secrets[0]); err != nil {
 		return api.Health{}, err
 	}
-	return a.server.Health(), nil
+	return r.server.Health(), nil
 }
 
-func changePIN(ctx context.Context, a *request, secrets []*secret.Bytes) (api.Ack, error) {
-	return api.Ack{}, a.server.device.ChangePIN(ctx, secrets[0], secrets[1])
+func changePIN(ctx context.Context, r *request, secrets []*secret.Bytes) (api.Ack, error) {
+	return api.Ack{}, r.server.device.ChangePIN(ctx, secrets[0], secrets[1])
 }
 
-func unblockPIN(ctx context.Context, a *request, secrets []*secret.Bytes) (api.Ack, error) {
+func unblockPIN(ctx context.Context, r *request, secrets []*secret.Bytes) (api.Ack, error) {
 	given := func(s *secret.Bytes) *secret.Bytes { // an empty secret means the node's own
 		if s.Len() == 0 {
 			return nil
 		}
 		return s
 	}
-	err := a.server.device.UnblockPIN(ctx, given(secrets[0]), given(secrets[1]))
-	if d := a.server.device; d != nil && d.Token.PINDerived && device.IsPINTrouble(err) {
-		said := a.server.Explain(err)
+	err := r.server.device.UnblockPIN(ctx, given(secrets[0]), given(secrets[1]))
+	if d := r.server.device; d != nil && d.Token.PINDerived && device.IsPINTrouble(err) {
+		said := r.server.Explain(err)
 		said.Hint = "nodectl device pin unblock, without a source: the node knows its device's SO-PIN"
 		if secrets[0].Len() == 0 {
 			said.Hint = "the device has other PINs than those of its seal secret: stop the node, delete the device's file, start it, then nodectl device replace: the keys come back from the cluster"
@@ -68,7 +68,7 @@ func unblockPIN(ctx context.Context, a *request, secrets []*secret.Bytes) (api.A
 	return api.Ack{}, err
 }
 
-func resealNode(ctx context.Context, a *request, secrets []*secret.Bytes) (api.Ack, error) {
+func resealNode(ctx context.Context, r *request, secrets []*secret.Bytes) (api.Ack, error) {
 	var keys [2]*secret.Bytes
 	for i, what := range []string{"present seal secret", "new seal secret"} {
 		key, err := secret.Key(ctx, secret.Fixed(secrets[i]), what)
@@ -78,19 +78,19 @@ func resealNode(ctx context.Context, a *request, secrets []*secret.Bytes) (api.A
 		defer key.Wipe()
 		keys[i] = key
 	}
-	return api.Ack{}, a.server.whole.Reseal(ctx, keys[0], keys[1])
+	return api.Ack{}, r.server.lifecycle.Reseal(ctx, keys[0], keys[1])
 }
 
-func listDevices(ctx context.Context, a *request) (api.Devices, error) {
-	if err := a.look(ctx); err != nil {
+func listDevices(ctx context.Context, r *request) (api.Devices, error) {
+	if err := r.refreshView(ctx); err != nil {
 		return api.Devices{}, err
 	}
 	var asking sync.WaitGroup
 	var loads map[string]*api.DeviceLoad
-	asking.Go(func() { loads = a.server.loads(ctx, a.view) })
-	a.node.RefreshReports(ctx, a.view)
+	asking.Go(func() { loads = r.server.loads(ctx, r.view) })
+	r.node.RefreshReports(ctx, r.view)
 	asking.Wait()
-	devices := a.server.devices(a.view, newTimes(a.view))
+	devices := r.server.devices(r.view, newTimes(r.view))
 	for i, d := range devices {
 		load, answered := loads[d.Node]
 		devices[i].Load, devices[i].Silent = load, !answered
@@ -99,49 +99,49 @@ func listDevices(ctx context.Context, a *request) (api.Devices, error) {
 }
 
 // onMember calls here if id is this node, and otherwise asks the member with this ID.
-func onMember[Q, A any](ctx context.Context, a *request, id dkek.NodeID, method string, q Q, here func(ctx context.Context, q Q) (A, error)) (A, error) {
-	if id == a.node.ID {
+func onMember[Q, A any](ctx context.Context, r *request, id dkek.NodeID, method string, q Q, here func(ctx context.Context, q Q) (A, error)) (A, error) {
+	if id == r.node.ID {
 		return here(ctx, q)
 	}
 	var answer A
-	err := a.node.Call(ctx, id, method, q, &answer)
-	switch name := local.MemberName(a.view, id); {
+	err := r.node.Call(ctx, id, method, q, &answer)
+	switch name := local.MemberName(r.view, id); {
 	case err == nil || ctx.Err() != nil:
 		return answer, err
 	case local.IsAnswer(err):
-		said := a.server.Explain(err)
+		said := r.server.Explain(err)
 		said.Node = name // whose device it is
 		return answer, said
 	default:
-		return answer, local.Unanswered(a.view, id, method == orders.Method, err)
+		return answer, local.Unanswered(r.view, id, method == orders.Method, err)
 	}
 }
 
-func deviceInfo(ctx context.Context, a *request, q *api.DeviceQuery) (api.DeviceDetails, error) {
-	if a.node.Cluster() == (dkek.ClusterID{}) && q.Node == "" {
-		return a.server.deviceDetails(ctx, struct{}{})
+func deviceInfo(ctx context.Context, r *request, q *api.DeviceQuery) (api.DeviceDetails, error) {
+	if r.node.Cluster() == (dkek.ClusterID{}) && q.Node == "" {
+		return r.server.deviceDetails(ctx, struct{}{})
 	}
-	if err := a.lookAtAny(ctx); err != nil {
+	if err := r.refreshAnyView(ctx); err != nil {
 		return api.DeviceDetails{}, err
 	}
-	id := a.node.ID
-	_, known := a.view.Cluster()
-	if itself := q.Node == a.node.Name || q.Node == id.String(); q.Node != "" && (known || !itself) { // without a state, a node knows only itself
-		m, err := memberCalled(a.view, q.Node)
+	id := r.node.ID
+	_, known := r.view.Cluster()
+	if itself := q.Node == r.node.Name || q.Node == id.String(); q.Node != "" && (known || !itself) { // without a state, a node knows only itself
+		m, err := memberCalled(r.view, q.Node)
 		if err != nil {
 			return api.DeviceDetails{}, err
 		}
 		id = m.ID
 	}
-	return onMember(ctx, a, id, MethodDevice, struct{}{}, a.server.deviceDetails)
+	return onMember(ctx, r, id, MethodDevice, struct{}{}, r.server.deviceDetails)
 }
 
 const MethodDevice = "node.device"
 
 // deviceDetails is what this node says about its own device now.
-func (f *Server) deviceDetails(ctx context.Context, _ struct{}) (api.DeviceDetails, error) {
-	n := f.node
-	status, err := f.device.Status(ctx)
+func (s *Server) deviceDetails(ctx context.Context, _ struct{}) (api.DeviceDetails, error) {
+	n := s.node
+	status, err := s.device.Status(ctx)
 	if err != nil {
 		return api.DeviceDetails{}, err
 	}
@@ -159,7 +159,7 @@ func (f *Server) deviceDetails(ctx context.Context, _ struct{}) (api.DeviceDetai
 	if status.Err != nil {
 		d.Why = api.Plain(device.WithoutPath(status.Err).Error())
 	}
-	d.Restored = (*api.Restored)(f.word().Restored)
+	d.Restored = (*api.Restored)(s.report().Restored)
 	d.UnknownObjects = status.Objects.Unknown
 	d.Aside = asideToWire(status.Objects.Aside)
 	if local.TellsMore(view) {
@@ -177,19 +177,19 @@ func asideToWire(objects []device.AsideObject) (list []api.AsideObject) {
 
 // wipe erases a member's device. On the socket it needs no signature for this node's own
 // device: the administrator of this machine could take the device out as well.
-func wipe(ctx context.Context, a *request, q *api.WipeRequest) (api.Ack, error) {
-	if err := a.look(ctx); err != nil {
+func wipe(ctx context.Context, r *request, q *api.WipeRequest) (api.Ack, error) {
+	if err := r.refreshView(ctx); err != nil {
 		return api.Ack{}, err
 	}
-	m, err := memberCalled(a.view, q.Node)
+	m, err := memberCalled(r.view, q.Node)
 	if err != nil {
 		return api.Ack{}, err
 	}
 	switch {
-	case a.caller.Role != api.Socket:
-		return atDevice(ctx, a, m.ID, q.OperatorWord)
-	case m.ID != a.node.ID:
+	case r.caller.Role != api.Socket:
+		return atDevice(ctx, r, m.ID, q.OperatorWord)
+	case m.ID != r.node.ID:
 		return api.Ack{}, &api.Error{Code: api.CodeForbidden, Message: "the socket wipes this node's own device only", Hint: "ask as an operator"}
 	}
-	return api.Ack{}, a.server.device.Wipe(ctx, q.Serial, a.server.ceremonies.CanRefill)
+	return api.Ack{}, r.server.device.Wipe(ctx, q.Serial, r.server.ceremonies.CanRefill)
 }

@@ -88,7 +88,7 @@ func meanings() []meaning {
 }
 
 // Explain translates an error for the caller.
-func (f *Server) Explain(err error) *api.Error {
+func (s *Server) Explain(err error) *api.Error {
 	said := &api.Error{Code: api.CodeInternal, Message: err.Error(), Hint: hints.Of(api.CodeInternal)}
 	var known *api.Error
 	var refused *fsm.Error
@@ -114,7 +114,7 @@ func (f *Server) Explain(err error) *api.Error {
 			said.TriesLeft = &pin.Left
 		}
 	default:
-		f.translate(said, err)
+		s.translate(said, err)
 	}
 	var device *hsm.Error
 	if errors.As(err, &device) {
@@ -122,16 +122,16 @@ func (f *Server) Explain(err error) *api.Error {
 	}
 	var bad *dkek.ShareError
 	if errors.As(err, &bad) {
-		said.Holder = local.MemberName(f.node.View(), bad.Holder)
+		said.Holder = local.MemberName(s.node.View(), bad.Holder)
 	}
 	if said.Node == "" {
-		said.Node = f.node.Name
+		said.Node = s.node.Name
 	}
 	said.Message = api.Plain(said.Message)
 	return said
 }
 
-func (f *Server) translate(said *api.Error, err error) {
+func (s *Server) translate(said *api.Error, err error) {
 	for _, m := range meanings() {
 		if errors.Is(err, m.is) {
 			said.Code, said.Hint = m.code, m.hint
@@ -139,7 +139,7 @@ func (f *Server) translate(said *api.Error, err error) {
 		}
 	}
 	if said.Code == api.CodeInternal && device.IsOfDevice(err) {
-		said.Code, said.Hint = api.CodeDevice, "look at the device: nodectl device info --node "+f.node.Name
+		said.Code, said.Hint = api.CodeDevice, "look at the device: nodectl device info --node "+s.node.Name
 	}
 	if errors.As(err, new(*hostlog.ResultError)) {
 		said.Hint = hintProgram
@@ -148,7 +148,7 @@ func (f *Server) translate(said *api.Error, err error) {
 	switch old := said.Code == api.CodeStale; {
 	case (old || said.Code == api.CodeNoQuorum) && errors.As(err, &led):
 		said.Hint = leadElsewhere(led)
-	case (old || said.Code == api.CodeWrongState) && errors.Is(err, replog.ErrPutBack) && f.node.BackupTooOld():
+	case (old || said.Code == api.CodeWrongState) && errors.Is(err, replog.ErrPutBack) && s.node.BackupTooOld():
 		said.Hint = "the backup is from before the custodians had a cluster: " + hints.LaterBackup
 	case old && errors.Is(err, replog.ErrPutBack):
 		said.Hint = "to go on, at this node: nodectl cluster go-on"
@@ -160,22 +160,22 @@ func (f *Server) translate(said *api.Error, err error) {
 }
 
 // Refusal is Explain, and logs the error if the API has no code for it.
-func (f *Server) Refusal(err error) *api.Error {
-	said := f.Explain(err)
+func (s *Server) Refusal(err error) *api.Error {
+	said := s.Explain(err)
 	if said.Code == api.CodeInternal {
-		f.node.Logger.Error("api: a request failed", "reason", err)
+		s.node.Logger.Error("api: a request failed", "reason", err)
 	}
 	return said
 }
 
 // fail answers with an error and returns its code.
-func (f *Server) fail(w http.ResponseWriter, err error) api.Code {
-	said := f.Refusal(err)
+func (s *Server) fail(w http.ResponseWriter, err error) api.Code {
+	said := s.Refusal(err)
 	content, err := json.Marshal(said)
 	if err != nil {
 		content = []byte(`{"code":"internal","message":"the error cannot be written"}`)
 	}
-	f.heads(w, f.stateAge(false))
+	s.heads(w, s.stateAge(false))
 	w.Header().Set("Content-Type", api.TypeJSON)
 	if said.RetryAfterSeconds > 0 {
 		w.Header().Set("Retry-After", strconv.FormatFloat(math.Ceil(said.RetryAfterSeconds), 'f', 0, 64))

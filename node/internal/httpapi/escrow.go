@@ -9,8 +9,8 @@ import (
 	"github.com/keycustodian/keycustodian/node/internal/local"
 )
 
-func openEscrow(ctx context.Context, a *request, q *api.EscrowRequest) (api.Ceremony, error) {
-	options, err := a.terms(q.CeremonyTerms)
+func openEscrow(ctx context.Context, r *request, q *api.EscrowRequest) (api.Ceremony, error) {
+	options, err := r.terms(q.CeremonyTerms)
 	if err != nil {
 		return api.Ceremony{}, err
 	}
@@ -18,27 +18,27 @@ func openEscrow(ctx context.Context, a *request, q *api.EscrowRequest) (api.Cere
 	if len(q.People) > dkek.MaxHolders {
 		return api.Ceremony{}, local.Malformed("%d people: %d at most", len(q.People), dkek.MaxHolders)
 	}
-	if err := a.look(ctx); err != nil {
+	if err := r.refreshView(ctx); err != nil {
 		return api.Ceremony{}, err
 	}
 	var people []fsm.EscrowPerson
 	for _, p := range q.People {
 		person := fsm.EscrowPerson{Name: p.Name, Recipient: p.Recipient}
 		if p.Node != "" {
-			if person.Writer, err = a.holderCalled(p.Node); err != nil {
+			if person.Writer, err = r.holderCalled(p.Node); err != nil {
 				return api.Ceremony{}, err
 			}
 		}
 		people = append(people, person)
 	}
-	return a.opened(a.server.ceremonies.OpenEscrow(ctx, people, options))
+	return r.opened(r.server.ceremonies.OpenEscrow(ctx, people, options))
 }
 
-func escrowFile(ctx context.Context, a *request, q *api.EscrowFileRequest) (api.EscrowFile, error) {
+func escrowFile(ctx context.Context, r *request, q *api.EscrowFileRequest) (api.EscrowFile, error) {
 	id, err := ceremonyID(q.Ceremony)
 	if err != nil {
 		return api.EscrowFile{}, err
 	}
-	file, err := a.server.ceremonies.EscrowFile(ctx, id, q.Person)
+	file, err := r.server.ceremonies.EscrowFile(ctx, id, q.Person)
 	return api.EscrowFile{File: file}, err
 }

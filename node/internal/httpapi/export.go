@@ -10,33 +10,33 @@ import (
 	"github.com/keycustodian/keycustodian/node/internal/local"
 )
 
-func openExport(ctx context.Context, a *request, q *api.ExportDKEKRequest) (api.Ceremony, error) {
-	options, err := a.terms(q.CeremonyTerms)
+func openExport(ctx context.Context, r *request, q *api.ExportDKEKRequest) (api.Ceremony, error) {
+	options, err := r.terms(q.CeremonyTerms)
 	if err != nil {
 		return api.Ceremony{}, err
 	}
-	if err := a.look(ctx); err != nil {
+	if err := r.refreshView(ctx); err != nil {
 		return api.Ceremony{}, err
 	}
 	for _, text := range q.Holders {
-		id, err := a.holderCalled(text)
+		id, err := r.holderCalled(text)
 		if err != nil {
 			return api.Ceremony{}, err
 		}
 		options.Holders = append(options.Holders, id)
 	}
-	return a.opened(a.server.ceremonies.OpenExport(ctx, options))
+	return r.opened(r.server.ceremonies.OpenExport(ctx, options))
 }
 
-func exportShare(ctx context.Context, a *request, secrets []*secret.Bytes) (api.ShareFile, error) {
-	id, file, err := a.server.ceremonies.ExportShare(ctx, secrets[0])
+func exportShare(ctx context.Context, r *request, secrets []*secret.Bytes) (api.ShareFile, error) {
+	id, file, err := r.server.ceremonies.ExportShare(ctx, secrets[0])
 	if err != nil {
 		return api.ShareFile{}, err
 	}
 	return api.ShareFile{Ceremony: id.String(), File: file}, nil
 }
 
-func shareWritten(ctx context.Context, a *request, q *api.WrittenRequest) (api.Ceremony, error) {
+func shareWritten(ctx context.Context, r *request, q *api.WrittenRequest) (api.Ceremony, error) {
 	id, err := ceremonyID(q.Ceremony)
 	if err != nil {
 		return api.Ceremony{}, err
@@ -44,10 +44,10 @@ func shareWritten(ctx context.Context, a *request, q *api.WrittenRequest) (api.C
 	if len(q.SHA256) != len(dkek.Hash{}) {
 		return api.Ceremony{}, local.Malformed("sha256: want 32 bytes")
 	}
-	if err := a.server.ceremonies.FileWritten(ctx, id, q.Person, dkek.Hash(q.SHA256)); err != nil {
+	if err := r.server.ceremonies.FileWritten(ctx, id, q.Person, dkek.Hash(q.SHA256)); err != nil {
 		return api.Ceremony{}, err
 	}
-	return a.ceremonyNow(id)
+	return r.ceremonyNow(id)
 }
 
 func ceremonyID(text string) (id fsm.CeremonyID, err error) {

@@ -11,11 +11,11 @@ import (
 )
 
 // Health is what the node says about itself to anybody, quorum or not.
-func (f *Server) Health() api.Health {
-	n := f.node
+func (s *Server) Health() api.Health {
+	n := s.node
 	h := api.Health{State: api.StateOpen, Version: buildVersion(), Quorum: n.HasQuorum()}
 	view := n.View()
-	switch err := f.Standing(view); {
+	switch err := s.Standing(view); {
 	case err == nil:
 		h.Ready = true
 	case errors.Is(err, local.ErrStale):
@@ -29,8 +29,8 @@ func (f *Server) Health() api.Health {
 }
 
 // Standing says what keeps this node from using keys, or nil.
-func (f *Server) Standing(view *fsm.View) error {
-	n := f.node
+func (s *Server) Standing(view *fsm.View) error {
+	n := s.node
 	if err := n.Sealed(); err != nil {
 		return err
 	}
@@ -54,7 +54,7 @@ func (f *Server) Standing(view *fsm.View) error {
 	if _, ok := view.Proven(); !ok {
 		return n.NoDKEK()
 	}
-	if err := f.deviceStanding(view); err != nil {
+	if err := s.deviceStanding(view); err != nil {
 		return err
 	}
 	if err := n.AuditTrouble(); err != nil {
@@ -74,8 +74,8 @@ func (f *Server) Standing(view *fsm.View) error {
 }
 
 // deviceStanding says what keeps keys from being used in this node's device.
-func (f *Server) deviceStanding(view *fsm.View) error {
-	err := f.device.UsableIn(view)
+func (s *Server) deviceStanding(view *fsm.View) error {
+	err := s.device.UsableIn(view)
 	if err != nil && device.IsPINTrouble(err) {
 		return fmt.Errorf("%w: the device: %w", local.ErrSealed, device.WithoutPath(err))
 	}

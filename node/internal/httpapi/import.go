@@ -11,8 +11,8 @@ import (
 	"github.com/keycustodian/keycustodian/node/internal/local"
 )
 
-func openImport(ctx context.Context, a *request, q *api.ImportDKEKRequest) (api.Ceremony, error) {
-	options, err := a.terms(q.CeremonyTerms)
+func openImport(ctx context.Context, r *request, q *api.ImportDKEKRequest) (api.Ceremony, error) {
+	options, err := r.terms(q.CeremonyTerms)
 	if err != nil {
 		return api.Ceremony{}, err
 	}
@@ -23,21 +23,21 @@ func openImport(ctx context.Context, a *request, q *api.ImportDKEKRequest) (api.
 			return api.Ceremony{}, local.Malformed("kcv: %v", err)
 		}
 	}
-	if err := a.look(ctx); err != nil {
+	if err := r.refreshView(ctx); err != nil {
 		return api.Ceremony{}, err
 	}
-	parts, err := a.parts(q.At)
+	parts, err := r.parts(q.At)
 	if err != nil {
 		return api.Ceremony{}, err
 	}
-	return a.opened(a.server.ceremonies.OpenImport(ctx, parts, kcv, options))
+	return r.opened(r.server.ceremonies.OpenImport(ctx, parts, kcv, options))
 }
 
 // parts returns the nodes at which share files are typed in.
-func (a *request) parts(at []api.ImportPart) ([]ceremony.ImportPart, error) {
+func (r *request) parts(at []api.ImportPart) ([]ceremony.ImportPart, error) {
 	var parts []ceremony.ImportPart
 	for _, part := range at {
-		m, err := memberCalled(a.view, part.Node)
+		m, err := memberCalled(r.view, part.Node)
 		if err != nil {
 			return nil, err
 		}
@@ -58,7 +58,7 @@ func (a *request) parts(at []api.ImportPart) ([]ceremony.ImportPart, error) {
 }
 
 // enterShares takes the shares in one secret, one after the other.
-func enterShares(ctx context.Context, a *request, secrets []*secret.Bytes) (api.Ceremony, error) {
+func enterShares(ctx context.Context, r *request, secrets []*secret.Bytes) (api.Ceremony, error) {
 	var shares []*dkek.Secret
 	defer func() {
 		for _, s := range shares {
@@ -79,9 +79,9 @@ func enterShares(ctx context.Context, a *request, secrets []*secret.Bytes) (api.
 	if !whole {
 		return api.Ceremony{}, local.Malformed("want shares of %d bytes each", dkek.Size)
 	}
-	id, err := a.server.ceremonies.EnterShares(ctx, shares)
+	id, err := r.server.ceremonies.EnterShares(ctx, shares)
 	if err != nil {
 		return api.Ceremony{}, err
 	}
-	return a.ceremonyNow(id)
+	return r.ceremonyNow(id)
 }

@@ -11,8 +11,8 @@ import (
 	"github.com/keycustodian/keycustodian/transport"
 )
 
-func planIncarnation(ctx context.Context, a *request, q *api.IncarnationPlanRequest) (api.IncarnationPlan, error) {
-	plan, err := recovery.PlanIncarnation(ctx, a.node, a.server.pins, q.Reason)
+func planIncarnation(ctx context.Context, r *request, q *api.IncarnationPlanRequest) (api.IncarnationPlan, error) {
+	plan, err := recovery.PlanIncarnation(ctx, r.node, r.server.pins, q.Reason)
 	if err != nil {
 		return api.IncarnationPlan{}, err
 	}
@@ -20,7 +20,7 @@ func planIncarnation(ctx context.Context, a *request, q *api.IncarnationPlanRequ
 	return api.IncarnationPlan{Plan: content}, err
 }
 
-func beginIncarnation(ctx context.Context, a *request, q *api.IncarnationRequest) (api.Ack, error) {
+func beginIncarnation(ctx context.Context, r *request, q *api.IncarnationRequest) (api.Ack, error) {
 	plan, _, err := recovery.ParsePlan(q.Plan)
 	if err != nil {
 		return api.Ack{}, local.Malformed("%v", err)
@@ -33,5 +33,5 @@ func beginIncarnation(ctx context.Context, a *request, q *api.IncarnationRequest
 		}
 		approvals = append(approvals, fsm.Approval{Operator: dkek.Fingerprint(operator), Signature: signed.Signature})
 	}
-	return api.Ack{}, recovery.BeginIncarnation(ctx, a.node, a.server.pins, plan, approvals)
+	return api.Ack{}, recovery.BeginIncarnation(ctx, r.node, r.server.pins, plan, approvals)
 }

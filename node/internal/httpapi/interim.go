@@ -14,12 +14,12 @@ const interimFrom = 50 * time.Millisecond
 
 // expects tells the client how long the answer will take, if it has asked for that. Then it does not
 // ask another node meanwhile. It must not be called while anything else writes the answer.
-func (a *request) expects(takes time.Duration) {
-	if takes < interimFrom || a.http.Header.Get(api.HeaderInterim) == "" {
+func (r *request) expects(takes time.Duration) {
+	if takes < interimFrom || r.http.Header.Get(api.HeaderInterim) == "" {
 		return
 	}
-	head := a.writer.Header()
+	head := r.writer.Header()
 	head.Set(api.HeaderExpected, strconv.FormatFloat(takes.Seconds(), 'f', 3, 64))
-	a.writer.WriteHeader(http.StatusProcessing)
+	r.writer.WriteHeader(http.StatusProcessing)
 	head.Del(api.HeaderExpected)
 }

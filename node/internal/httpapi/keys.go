@@ -18,35 +18,35 @@ import (
 
 func keyEndpoints() map[string]endpoint {
 	return map[string]endpoint{
-		api.KeyList:   ask(listKeys),
-		api.KeyShow:   ask(showKey),
-		api.KeyPublic: ask(publicKey),
-		api.KeyCreate: ask(createKey),
-		api.KeyImport: ask(importKey),
-		api.KeyExport: ask(openKeyExport),
-		api.KeyFetch:  ask(fetchKey),
-		api.KeyRotate: ask(rotateKey),
-		api.KeyEnable: ask(func(ctx context.Context, a *request, q *api.KeyRequest) (api.Key, error) {
-			return changeKey(ctx, a, q.Key, func(name string, n uint64) fsm.Body { return &fsm.KeyState{Name: name, Version: n} })
+		api.KeyList:   withBody(listKeys),
+		api.KeyShow:   withBody(showKey),
+		api.KeyPublic: withBody(publicKey),
+		api.KeyCreate: withBody(createKey),
+		api.KeyImport: withBody(importKey),
+		api.KeyExport: withBody(openKeyExport),
+		api.KeyFetch:  withBody(fetchKey),
+		api.KeyRotate: withBody(rotateKey),
+		api.KeyEnable: withBody(func(ctx context.Context, r *request, q *api.KeyRequest) (api.Key, error) {
+			return changeKey(ctx, r, q.Key, func(name string, n uint64) fsm.Body { return &fsm.KeyState{Name: name, Version: n} })
 		}),
-		api.KeyDisable: ask(func(ctx context.Context, a *request, q *api.KeyRequest) (api.Key, error) {
-			return changeKey(ctx, a, q.Key, func(name string, n uint64) fsm.Body {
+		api.KeyDisable: withBody(func(ctx context.Context, r *request, q *api.KeyRequest) (api.Key, error) {
+			return changeKey(ctx, r, q.Key, func(name string, n uint64) fsm.Body {
 				return &fsm.KeyState{Name: name, Version: n, Disable: true}
 			})
 		}),
-		api.KeyDelete: ask(deleteKey),
-		api.KeyUndelete: ask(func(ctx context.Context, a *request, q *api.KeyRequest) (api.Key, error) {
-			return changeKey(ctx, a, q.Key, func(name string, n uint64) fsm.Body { return &fsm.KeyUndelete{Name: name, Version: n} })
+		api.KeyDelete: withBody(deleteKey),
+		api.KeyUndelete: withBody(func(ctx context.Context, r *request, q *api.KeyRequest) (api.Key, error) {
+			return changeKey(ctx, r, q.Key, func(name string, n uint64) fsm.Body { return &fsm.KeyUndelete{Name: name, Version: n} })
 		}),
-		api.KeyLabels:        ask(labelKey),
-		api.KeyDestroyExcept: ask(destroyExcept),
+		api.KeyLabels:        withBody(labelKey),
+		api.KeyDestroyExcept: withBody(destroyExcept),
 	}
 }
 
 // asCaller is the caller as keys and ceremonies know it.
-func (a *request) asCaller() local.Caller {
-	c := local.Caller{Kind: local.CallerClient, Fingerprint: a.caller.Fingerprint, Name: a.caller.Name}
-	switch a.caller.Role {
+func (r *request) asCaller() local.Caller {
+	c := local.Caller{Kind: local.CallerClient, Fingerprint: r.caller.Fingerprint, Name: r.caller.Name}
+	switch r.caller.Role {
 	case api.Operator:
 		c.Kind = local.CallerOperator
 	case api.Socket:
@@ -58,12 +58,12 @@ func (a *request) asCaller() local.Caller {
 // prefixesOf returns the prefixes of all names that the caller can see, limited to names that
 // begin with prefix. They are sorted, and none is within another. So the list of a user with
 // few keys need not go through all keys.
-func (a *request) prefixesOf(prefix string) []string {
-	if a.caller.client == nil || a.caller.Role != api.User {
+func (r *request) prefixesOf(prefix string) []string {
+	if r.caller.client == nil || r.caller.Role != api.User {
 		return []string{prefix}
 	}
 	var all []string
-	for _, own := range a.caller.client.Prefixes {
+	for _, own := range r.caller.client.Prefixes {
 		switch {
 		case strings.HasPrefix(own, prefix):
 			all = append(all, own)
@@ -75,28 +75,28 @@ func (a *request) prefixesOf(prefix string) []string {
 	return slices.CompactFunc(all, func(outer, inner string) bool { return strings.HasPrefix(inner, outer) })
 }
 
-func listKeys(ctx context.Context, a *request, q *api.KeyListQuery) (api.Keys, error) {
+func listKeys(ctx context.Context, r *request, q *api.KeyListQuery) (api.Keys, error) {
 	limit, err := pageLimit(q.Limit)
 	if err != nil {
 		return api.Keys{}, err
 	}
-	if err := a.look(ctx); err != nil {
+	if err := r.refreshView(ctx); err != nil {
 		return api.Keys{}, err
 	}
 	page := api.Keys{Keys: []api.Key{}}
-	for _, prefix := range a.prefixesOf(q.Prefix) {
-		for key := range a.view.Keys(prefix, q.After) {
-			if a.mayUse(fsm.List, key.Name) != nil || !labelled(key, q.Label) || key.Name <= q.After {
+	for _, prefix := range r.prefixesOf(q.Prefix) {
+		for key := range r.view.Keys(prefix, q.After) {
+			if r.mayUse(fsm.List, key.Name) != nil || !labelled(key, q.Label) || key.Name <= q.After {
 				continue
 			}
 			if len(page.Keys) == limit {
 				page.Next = page.Keys[limit-1].Name
 				return page, nil
 			}
-			page.Keys = append(page.Keys, a.keyToWire(key))
+			page.Keys = append(page.Keys, r.keyToWire(key))
 		}
 	}
-	return page, a.listed(len(page.Keys), "such keys")
+	return page, r.listed(len(page.Keys), "such keys")
 }
 
 // labelled tells whether a key has a label NAME, or NAME=VALUE.
@@ -105,23 +105,23 @@ func labelled(key *fsm.Key, want string) bool {
 	return want == "" || slices.ContainsFunc(key.Labels, func(l fsm.Label) bool { return l.Key == name && (!exact || l.Value == value) })
 }
 
-func (a *request) keyToWire(key *fsm.Key) api.Key {
-	info := keys.DetailsOf(a.view, key, a.node.Refuses)
+func (r *request) keyToWire(key *fsm.Key) api.Key {
+	info := keys.DetailsOf(r.view, key, r.node.Refuses)
 	wire := api.Key{
 		Name: info.Name, Type: string(info.Type), Usage: verbsToWire(info.Usage), Labels: info.Labels, Copies: info.Copies,
 		Legacy: info.Legacy, CreatedAt: local.LogTime(key.Created), Newest: uint32(info.Newest), Versions: []api.KeyVersion{},
 	}
-	wire.Rule = ruleToWire(a.view, a.view.Rule(key.Name))
+	wire.Rule = ruleToWire(r.view, r.view.Rule(key.Name))
 	for _, client := range info.Clients {
 		wire.Clients = append(wire.Clients, client.String())
 	}
 	for _, v := range info.Versions {
-		wire.Versions = append(wire.Versions, a.versionToWire(v))
+		wire.Versions = append(wire.Versions, r.versionToWire(v))
 	}
 	return wire
 }
 
-func (a *request) versionToWire(v keys.VersionDetails) api.KeyVersion {
+func (r *request) versionToWire(v keys.VersionDetails) api.KeyVersion {
 	wire := api.KeyVersion{Number: uint32(v.Number), State: versionState(v.State), Public: v.Public, CreatedAt: v.Created.UTC(), KCV: v.KCV.String(), BlobKind: v.BlobKind, Weak: v.Weak}
 	if v.Imported != (dkek.Hash{}) {
 		wire.Imported = v.Imported.String()
@@ -130,12 +130,12 @@ func (a *request) versionToWire(v keys.VersionDetails) api.KeyVersion {
 		due := v.DeleteAfter.UTC()
 		wire.DeleteAt = &due
 	}
-	wire.HeldBy, wire.Homes = device.NamesOf(a.view, v.HeldBy), device.NamesOf(a.view, v.Homes)
+	wire.HeldBy, wire.Homes = device.NamesOf(r.view, v.HeldBy), device.NamesOf(r.view, v.Homes)
 	for _, id := range v.Awaiting {
-		wire.Awaiting = append(wire.Awaiting, local.MemberName(a.view, id))
+		wire.Awaiting = append(wire.Awaiting, local.MemberName(r.view, id))
 	}
 	for _, id := range v.Except {
-		wire.Except = append(wire.Except, local.MemberName(a.view, id))
+		wire.Except = append(wire.Except, local.MemberName(r.view, id))
 	}
 	return wire
 }
@@ -158,8 +158,8 @@ func versionState(s fsm.VersionState) string {
 }
 
 // key finds the key and the version that a reference names, if the caller may see the key.
-func (a *request) key(ctx context.Context, ref string) (*fsm.Key, *fsm.Version, error) {
-	if err := a.look(ctx); err != nil {
+func (r *request) key(ctx context.Context, ref string) (*fsm.Key, *fsm.Version, error) {
+	if err := r.refreshView(ctx); err != nil {
 		return nil, nil, err
 	}
 	name, _, err := keys.SplitVersion(ref)
@@ -168,23 +168,23 @@ func (a *request) key(ctx context.Context, ref string) (*fsm.Key, *fsm.Version, 
 	}
 	// Rights are checked first, so that a caller without them does not learn whether the key
 	// exists.
-	if err := a.mayUse(fsm.List, name); err != nil {
+	if err := r.mayUse(fsm.List, name); err != nil {
 		return nil, nil, err
 	}
-	return keys.FindVersion(a.view, ref)
+	return keys.FindVersion(r.view, ref)
 }
 
-func showKey(ctx context.Context, a *request, q *api.KeyQuery) (api.Key, error) {
-	key, _, err := a.key(ctx, q.Key)
+func showKey(ctx context.Context, r *request, q *api.KeyQuery) (api.Key, error) {
+	key, _, err := r.key(ctx, q.Key)
 	if err != nil {
 		return api.Key{}, err
 	}
-	a.node.RefreshReports(ctx, a.view) // which devices refuse the key
-	return a.keyToWire(key), nil
+	r.node.RefreshReports(ctx, r.view) // which devices refuse the key
+	return r.keyToWire(key), nil
 }
 
-func publicKey(ctx context.Context, a *request, q *api.KeyQuery) (api.PublicKey, error) {
-	key, version, err := a.key(ctx, q.Key)
+func publicKey(ctx context.Context, r *request, q *api.KeyQuery) (api.PublicKey, error) {
+	key, version, err := r.key(ctx, q.Key)
 	if err != nil {
 		return api.PublicKey{}, err
 	}
@@ -195,15 +195,15 @@ func publicKey(ctx context.Context, a *request, q *api.KeyQuery) (api.PublicKey,
 	return api.PublicKey{Key: key.Name, Version: uint32(version.N), Type: string(key.Type), Public: version.Material.Public}, nil
 }
 
-func createKey(ctx context.Context, a *request, q *api.KeyCreateRequest) (api.Key, error) {
-	spec := keys.Spec{Name: q.Name, Type: hsm.KeyType(q.Type), Labels: q.Labels, Copies: q.Copies, Legacy: q.Legacy, RequestID: a.id}
+func createKey(ctx context.Context, r *request, q *api.KeyCreateRequest) (api.Key, error) {
+	spec := keys.Spec{Name: q.Name, Type: hsm.KeyType(q.Type), Labels: q.Labels, Copies: q.Copies, Legacy: q.Legacy, RequestID: r.id}
 	if err := restrict(&spec, q.Usage, q.Clients); err != nil {
 		return api.Key{}, err
 	}
-	if err := a.server.keys.Create(ctx, a.asCaller(), spec); err != nil {
+	if err := r.server.keys.Create(ctx, r.asCaller(), spec); err != nil {
 		return api.Key{}, err
 	}
-	return a.changed(q.Name)
+	return r.changed(q.Name)
 }
 
 // restrict reads who may use the key, and for what.
@@ -221,73 +221,73 @@ func restrict(s *keys.Spec, usage []api.Verb, clients []string) (err error) {
 	return nil
 }
 
-func importKey(ctx context.Context, a *request, q *api.KeyImportRequest) (api.Key, error) {
+func importKey(ctx context.Context, r *request, q *api.KeyImportRequest) (api.Key, error) {
 	spec := keys.ImportSpec{File: q.File, Version: uint64(q.Version), Disabled: q.Disabled, KeepNumber: q.KeepNumber, Reserved: uint64(q.Reserved)}
-	spec.Spec = keys.Spec{Name: q.Name, Type: hsm.KeyType(q.Type), Labels: q.Labels, Copies: q.Copies, Legacy: q.Legacy, RequestID: a.id}
+	spec.Spec = keys.Spec{Name: q.Name, Type: hsm.KeyType(q.Type), Labels: q.Labels, Copies: q.Copies, Legacy: q.Legacy, RequestID: r.id}
 	if err := restrict(&spec.Spec, q.Usage, q.Clients); err != nil {
 		return api.Key{}, err
 	}
-	if _, err := a.server.keys.ImportKey(ctx, a.asCaller(), spec); err != nil {
+	if _, err := r.server.keys.ImportKey(ctx, r.asCaller(), spec); err != nil {
 		return api.Key{}, err
 	}
-	return a.changed(q.Name)
+	return r.changed(q.Name)
 }
 
-func openKeyExport(ctx context.Context, a *request, q *api.KeyExportRequest) (api.Ceremony, error) {
-	options, err := a.terms(q.CeremonyTerms)
+func openKeyExport(ctx context.Context, r *request, q *api.KeyExportRequest) (api.Ceremony, error) {
+	options, err := r.terms(q.CeremonyTerms)
 	if err != nil {
 		return api.Ceremony{}, err
 	}
-	terms, err := a.server.keys.ExportTerms(ctx, a.asCaller(), q.Key)
+	terms, err := r.server.keys.ExportTerms(ctx, r.asCaller(), q.Key)
 	if err != nil {
 		return api.Ceremony{}, err
 	}
-	return a.opened(a.server.ceremonies.Open(ctx, fsm.CeremonyKeyExport, options, terms))
+	return r.opened(r.server.ceremonies.Open(ctx, fsm.CeremonyKeyExport, options, terms))
 }
 
-func fetchKey(ctx context.Context, a *request, q *api.KeyFileRequest) (api.KeyFile, error) {
+func fetchKey(ctx context.Context, r *request, q *api.KeyFileRequest) (api.KeyFile, error) {
 	id, err := ceremonyID(q.Ceremony)
 	if err != nil {
 		return api.KeyFile{}, err
 	}
-	file, err := a.server.keys.Export(ctx, a.asCaller(), id)
+	file, err := r.server.keys.Export(ctx, r.asCaller(), id)
 	return api.KeyFile{File: file}, err
 }
 
-func rotateKey(ctx context.Context, a *request, q *api.KeyRequest) (api.Key, error) {
-	if _, err := a.server.keys.Rotate(ctx, a.asCaller(), q.Key, a.id); err != nil {
+func rotateKey(ctx context.Context, r *request, q *api.KeyRequest) (api.Key, error) {
+	if _, err := r.server.keys.Rotate(ctx, r.asCaller(), q.Key, r.id); err != nil {
 		return api.Key{}, err
 	}
-	return a.changed(q.Key)
+	return r.changed(q.Key)
 }
 
 // changeKey proposes a change that needs no device.
-func changeKey(ctx context.Context, a *request, ref string, body func(name string, version uint64) fsm.Body) (api.Key, error) {
+func changeKey(ctx context.Context, r *request, ref string, body func(name string, version uint64) fsm.Body) (api.Key, error) {
 	name, version, err := keys.SplitVersion(ref)
 	if err != nil {
 		return api.Key{}, err
 	}
 	change := body(name, version)
-	if err := a.server.keys.ApproveChange(ctx, a.asCaller(), a.node.Command(a.asCaller(), a.id, change)); err != nil {
+	if err := r.server.keys.ApproveChange(ctx, r.asCaller(), r.node.Command(r.asCaller(), r.id, change)); err != nil {
 		return api.Key{}, err
 	}
-	if _, err := a.change(ctx, change); err != nil {
+	if _, err := r.change(ctx, change); err != nil {
 		return api.Key{}, err
 	}
-	return a.changed(name)
+	return r.changed(name)
 }
 
 // changed returns a key after it was changed.
-func (a *request) changed(name string) (api.Key, error) {
-	a.view, a.fresh = a.node.View(), true
-	key, ok := a.view.Key(name)
+func (r *request) changed(name string) (api.Key, error) {
+	r.view, r.fresh = r.node.View(), true
+	key, ok := r.view.Key(name)
 	if !ok {
 		return api.Key{}, local.NotFound("there is no key %.128s", name)
 	}
-	return a.keyToWire(key), nil
+	return r.keyToWire(key), nil
 }
 
-func deleteKey(ctx context.Context, a *request, q *api.KeyDeleteRequest) (api.Key, error) {
+func deleteKey(ctx context.Context, r *request, q *api.KeyDeleteRequest) (api.Key, error) {
 	after := int64(0)
 	if q.AfterSeconds != nil {
 		if *q.AfterSeconds < 0 || *q.AfterSeconds > math.MaxInt64/1000 {
@@ -295,33 +295,33 @@ func deleteKey(ctx context.Context, a *request, q *api.KeyDeleteRequest) (api.Ke
 		}
 		after = max(1, *q.AfterSeconds*1000) // to the state, 0 means the time of the policy
 	}
-	return changeKey(ctx, a, q.Key, func(name string, n uint64) fsm.Body { return &fsm.KeyDelete{Name: name, Version: n, After: after} })
+	return changeKey(ctx, r, q.Key, func(name string, n uint64) fsm.Body { return &fsm.KeyDelete{Name: name, Version: n, After: after} })
 }
 
-func labelKey(ctx context.Context, a *request, q *api.KeyLabelsRequest) (api.Key, error) {
-	if err := a.server.keys.Label(ctx, a.asCaller(), a.id, q.Key, q.Labels); err != nil {
+func labelKey(ctx context.Context, r *request, q *api.KeyLabelsRequest) (api.Key, error) {
+	if err := r.server.keys.Label(ctx, r.asCaller(), r.id, q.Key, q.Labels); err != nil {
 		return api.Key{}, err
 	}
-	return a.changed(q.Key)
+	return r.changed(q.Key)
 }
 
-func destroyExcept(ctx context.Context, a *request, q *api.DestroyExceptRequest) (api.Key, error) {
-	key, _, err := a.key(ctx, q.Key)
+func destroyExcept(ctx context.Context, r *request, q *api.DestroyExceptRequest) (api.Key, error) {
+	key, _, err := r.key(ctx, q.Key)
 	if err != nil {
 		return api.Key{}, err
 	}
 	var nodes []dkek.NodeID
 	for _, text := range q.Nodes {
-		m, err := local.MemberForGood(a.view, text)
+		m, err := local.MemberForGood(r.view, text)
 		if err != nil {
 			return api.Key{}, err
 		}
 		nodes = append(nodes, m.ID)
 	}
 	slices.SortFunc(nodes, func(x, y dkek.NodeID) int { return slices.Compare(x[:], y[:]) })
-	err = a.server.keys.DestroyExcept(ctx, a.asCaller(), a.id, q.Key, nodes, "waived by "+a.caller.Name)
+	err = r.server.keys.DestroyExcept(ctx, r.asCaller(), r.id, q.Key, nodes, "waived by "+r.caller.Name)
 	if err != nil {
 		return api.Key{}, err
 	}
-	return a.changed(key.Name)
+	return r.changed(key.Name)
 }

@@ -9,7 +9,7 @@ import (
 	"github.com/keycustodian/keycustodian/node/internal/local"
 )
 
-func limitClient(ctx context.Context, a *request, q *api.ClientLimitRequest) (api.Client, error) {
+func limitClient(ctx context.Context, r *request, q *api.ClientLimitRequest) (api.Client, error) {
 	wire := q.Limit
 	if wire.Count < 0 || wire.PerSeconds < 0 || wire.Count == 0 && wire.Hours == nil {
 		return api.Client{}, local.Malformed("a limit needs a count with per_seconds, both above 0, or hours, or both")
@@ -18,36 +18,36 @@ func limitClient(ctx context.Context, a *request, q *api.ClientLimitRequest) (ap
 	if err != nil {
 		return api.Client{}, err
 	}
-	return a.setLimit(ctx, q.Client, fsm.UseLimit{Keys: wire.Keys, Count: uint64(wire.Count), Seconds: uint64(wire.PerSeconds), Hours: hours})
+	return r.setLimit(ctx, q.Client, fsm.UseLimit{Keys: wire.Keys, Count: uint64(wire.Count), Seconds: uint64(wire.PerSeconds), Hours: hours})
 }
 
-func unlimitClient(ctx context.Context, a *request, q *api.ClientUnlimitRequest) (api.Client, error) {
-	return a.setLimit(ctx, q.Client, fsm.UseLimit{Keys: q.Keys})
+func unlimitClient(ctx context.Context, r *request, q *api.ClientUnlimitRequest) (api.Client, error) {
+	return r.setLimit(ctx, q.Client, fsm.UseLimit{Keys: q.Keys})
 }
 
-func (a *request) setLimit(ctx context.Context, name string, to fsm.UseLimit) (api.Client, error) {
-	client, err := a.clientCalled(ctx, name)
+func (r *request) setLimit(ctx context.Context, name string, to fsm.UseLimit) (api.Client, error) {
+	client, err := r.clientCalled(ctx, name)
 	if err != nil {
 		return api.Client{}, err
 	}
-	if err := a.node.AwaitVersion(ctx, fsm.KindClientLimit, "limits of clients"); err != nil {
+	if err := r.node.AwaitVersion(ctx, fsm.KindClientLimit, "limits of clients"); err != nil {
 		return api.Client{}, err
 	}
-	if _, err := a.change(ctx, &fsm.ClientLimit{Fingerprint: client.Fingerprint, Limit: to}); err != nil {
+	if _, err := r.change(ctx, &fsm.ClientLimit{Fingerprint: client.Fingerprint, Limit: to}); err != nil {
 		return api.Client{}, err
 	}
-	client, ok := a.view.Client(client.Fingerprint)
+	client, ok := r.view.Client(client.Fingerprint)
 	if !ok {
 		return api.Client{}, &fsm.Error{Code: fsm.NotFound, Message: "the client was removed meanwhile"}
 	}
-	return a.clientToWire(client, newTimes(a.view)), nil
+	return r.clientToWire(client, newTimes(r.view)), nil
 }
 
-func (a *request) limitsToWire(c *fsm.Client) (wire []api.Limit) {
+func (r *request) limitsToWire(c *fsm.Client) (wire []api.Limit) {
 	for _, l := range c.Limits {
 		wire = append(wire, api.Limit{
 			Keys: l.Keys, Count: int64(l.Count), PerSeconds: int64(l.Seconds), Hours: limit.HoursToWire(l.Hours),
-			Used: int64(a.server.keys.Limits.Used(c, &l)),
+			Used: int64(r.server.keys.Limits.Used(c, &l)),
 		})
 	}
 	return wire
@@ -55,10 +55,10 @@ func (a *request) limitsToWire(c *fsm.Client) (wire []api.Limit) {
 
 // limited returns the context for the uses of this request, so that they are counted together and once.
 // inputs are those of a request that may have several.
-func (a *request) limited(ctx context.Context, inputs [][]byte) context.Context {
-	if a.counted || a.caller.client == nil || len(a.caller.client.Limits) == 0 {
+func (r *request) limited(ctx context.Context, inputs [][]byte) context.Context {
+	if r.counted || r.caller.client == nil || len(r.caller.client.Limits) == 0 {
 		return ctx
 	}
-	a.counted = true
-	return limit.With(ctx, &limit.Request{Repeated: a.http.Header.Get(api.HeaderRepeated) != "", Inputs: inputs})
+	r.counted = true
+	return limit.With(ctx, &limit.Request{Repeated: r.http.Header.Get(api.HeaderRepeated) != "", Inputs: inputs})
 }

@@ -26,8 +26,8 @@ type DeviceLoad struct {
 	Capacity uint64 `cbor:"5,keyasint,omitempty"`
 }
 
-func (f *Server) answerLoad(context.Context, *fsm.Member, local.Nothing) (DeviceLoad, error) {
-	l := f.device.Load()
+func (s *Server) answerLoad(context.Context, *fsm.Member, local.Nothing) (DeviceLoad, error) {
+	l := s.device.Load()
 	return DeviceLoad{
 		Rate: uint64(max(l.Rate, 0) * 1000), Capacity: uint64(l.Capacity * 1000),
 		Waiting: uint32(l.Waiting), UnderWay: uint32(l.UnderWay), AtOnce: uint32(l.AtOnce),
@@ -36,15 +36,15 @@ func (f *Server) answerLoad(context.Context, *fsm.Member, local.Nothing) (Device
 
 // loads returns how much the members' devices have to do, by the members' IDs. It is nil for members
 // that do not know the question. Those that do not answer are missing.
-func (f *Server) loads(ctx context.Context, view *fsm.View) map[string]*api.DeviceLoad {
-	ctx, cancel := context.WithTimeout(ctx, f.node.Stretch(loadPatience))
+func (s *Server) loads(ctx context.Context, view *fsm.View) map[string]*api.DeviceLoad {
+	ctx, cancel := context.WithTimeout(ctx, s.node.Stretch(loadPatience))
 	defer cancel()
 	var mu sync.Mutex
 	var asking sync.WaitGroup
 	all := map[string]*api.DeviceLoad{}
 	for m := range view.Members() {
 		asking.Go(func() {
-			l, err := f.loadOf(ctx, m.ID)
+			l, err := s.loadOf(ctx, m.ID)
 			if err != nil && !local.IsAnswer(err) {
 				return
 			}
@@ -63,9 +63,9 @@ func (f *Server) loads(ctx context.Context, view *fsm.View) map[string]*api.Devi
 	return all
 }
 
-func (f *Server) loadOf(ctx context.Context, id dkek.NodeID) (l DeviceLoad, err error) {
-	if id == f.node.ID {
-		return f.answerLoad(ctx, nil, local.Nothing{})
+func (s *Server) loadOf(ctx context.Context, id dkek.NodeID) (l DeviceLoad, err error) {
+	if id == s.node.ID {
+		return s.answerLoad(ctx, nil, local.Nothing{})
 	}
-	return l, f.node.Call(ctx, id, MethodLoad, local.Nothing{}, &l)
+	return l, s.node.Call(ctx, id, MethodLoad, local.Nothing{}, &l)
 }

@@ -16,22 +16,22 @@ import (
 )
 
 // listenToMembers answers other members' calls for reports, devices and operators' orders.
-func (f *Server) listenToMembers() {
+func (s *Server) listenToMembers() {
 	// This also answers members that this node's state does not have yet: a node that cannot
 	// catch up must be able to say why.
-	local.HandleEarly(f.node, "node.word", func(context.Context, dkek.Fingerprint, struct{}) (local.Report, error) { return f.word(), nil })
-	answerMembers(f, MethodDevice, f.deviceDetails)
-	answerMembers(f, orders.Method, f.acts.Do)
-	local.Handle(f.node, MethodLoad, f.answerLoad)
+	local.HandleEarly(s.node, "node.word", func(context.Context, dkek.Fingerprint, struct{}) (local.Report, error) { return s.report(), nil })
+	answerMembers(s, MethodDevice, s.deviceDetails)
+	answerMembers(s, orders.Method, s.acts.Do)
+	local.Handle(s.node, MethodLoad, s.answerLoad)
 }
 
 // answerMembers answers a call for what this node must do at a request to another member's API.
 // An error keeps the code that the API has for it.
-func answerMembers[Q, A any](f *Server, method string, answer func(ctx context.Context, q Q) (A, error)) {
-	local.Handle(f.node, method, func(ctx context.Context, _ *fsm.Member, q Q) (A, error) {
+func answerMembers[Q, A any](s *Server, method string, answer func(ctx context.Context, q Q) (A, error)) {
+	local.Handle(s.node, method, func(ctx context.Context, _ *fsm.Member, q Q) (A, error) {
 		a, err := answer(ctx, q)
 		if err != nil {
-			said := f.Explain(err)
+			said := s.Explain(err)
 			text := said.Message
 			if said.Hint != "" && said.Hint != hints.Of(said.Code) { // the member that asks knows only the general hint
 				text += ": " + said.Hint
@@ -42,11 +42,11 @@ func answerMembers[Q, A any](f *Server, method string, answer func(ctx context.C
 	})
 }
 
-func (f *Server) word() local.Report {
-	n, health := f.node, f.Health()
+func (s *Server) report() local.Report {
+	n, health := s.node, s.Health()
 	w := local.Report{Stuck: n.DiskTrouble() != nil, State: health.State, Missing: health.Missing, Version: buildVersion(), API: n.APIAddress,
 		Clock: n.Now().UnixMilli(), ReadsTo: n.ReadsTo.Load()}
-	if err := f.whole.WantsRoom(); err != nil && w.State == api.StateOpen && w.Missing == "" {
+	if err := s.lifecycle.WantsRoom(); err != nil && w.State == api.StateOpen && w.Missing == "" {
 		w.Missing = api.Plain(err.Error())
 	}
 	if m := n.Joined.Load(); m != nil {
@@ -54,13 +54,13 @@ func (f *Server) word() local.Report {
 	}
 	if n.Sealed() == nil {
 		if local.TellsMore(n.View()) {
-			w.Waits, w.Refused = f.waits(), f.device.Upkeep.Refused()
+			w.Waits, w.Refused = s.waits(), s.device.Upkeep.Refused()
 		}
 		if local.TellsRemovals(n.View()) {
-			w.Removals = f.Members.Removals()
+			w.Removals = s.Members.Removals()
 		}
 		w.SinkFails = local.TellsOfSinks(n.View()) && n.AuditTrouble() != nil
-		if p := f.device.RestoreProgress(); !p.At.IsZero() {
+		if p := s.device.RestoreProgress(); !p.At.IsZero() {
 			w.Restored = &local.Restored{Total: p.Total, Done: p.Done, Failed: p.Failed, Unable: p.Unable, Full: !p.Room}
 		}
 	}
@@ -68,9 +68,9 @@ func (f *Server) word() local.Report {
 }
 
 // waits says in which ceremonies this node cannot do its part, and why.
-func (f *Server) waits() (list []local.CeremonyWait) {
-	for id, err := range f.ceremonies.Troubles() {
-		said := f.Explain(device.WithoutPath(err))
+func (s *Server) waits() (list []local.CeremonyWait) {
+	for id, err := range s.ceremonies.Troubles() {
+		said := s.Explain(device.WithoutPath(err))
 		why := api.Plain(said.Message)
 		if said.Hint != "" {
 			why += ": " + said.Hint
@@ -89,9 +89,9 @@ var buildVersion = sync.OnceValue(func() string {
 })
 
 // refusedHere returns the key versions that this node's device refuses.
-func (f *Server) refusedHere() []fsm.VersionRef {
-	if f.node.Sealed() != nil {
+func (s *Server) refusedHere() []fsm.VersionRef {
+	if s.node.Sealed() != nil {
 		return nil
 	}
-	return f.device.Upkeep.Refused()
+	return s.device.Upkeep.Refused()
 }

@@ -34,7 +34,7 @@ type metrics struct {
 	counts   *prometheus.Registry // device and took alone
 }
 
-func newMetrics(f *Server) *metrics {
+func newMetrics(s *Server) *metrics {
 	m := &metrics{
 		registry: prometheus.NewRegistry(),
 		requests: prometheus.NewCounterVec(prometheus.CounterOpts{
@@ -46,7 +46,7 @@ func newMetrics(f *Server) *metrics {
 		took: prometheus.NewHistogramVec(prometheus.HistogramOpts{
 			Name: "keycustodian_device_operation_seconds", Help: "How long device operations took.", Buckets: prometheus.ExponentialBuckets(0.0001, 4, 10)}, []string{"operation"}),
 	}
-	m.registry.MustRegister(m.requests, m.latency, m.device, m.took, &gauges{f}, sinkMetrics{f}, collectors.NewGoCollector(),
+	m.registry.MustRegister(m.requests, m.latency, m.device, m.took, &gauges{s}, sinkMetrics{s}, collectors.NewGoCollector(),
 		collectors.NewProcessCollector(collectors.ProcessCollectorOpts{}))
 	m.counts = prometheus.NewRegistry()
 	m.counts.MustRegister(m.device, m.took)

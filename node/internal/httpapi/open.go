@@ -15,75 +15,75 @@ import (
 
 // terms are the options of a ceremony that is opened for the caller. The request
 // ID becomes the ceremony's, so that the same request opens no second one.
-func (a *request) terms(t api.CeremonyTerms) (ceremony.Options, error) {
+func (r *request) terms(t api.CeremonyTerms) (ceremony.Options, error) {
 	if t.ExpiresSeconds != 0 && (t.ExpiresSeconds < 60 || t.ExpiresSeconds > int64(fsm.MaxCeremonyTime/time.Second)) {
 		return ceremony.Options{}, local.Malformed("expires_seconds: want 60 to %d", int64(fsm.MaxCeremonyTime/time.Second))
 	}
-	if a.node.Joined.Load() == nil {
-		return ceremony.Options{}, a.node.Outside()
+	if r.node.Joined.Load() == nil {
+		return ceremony.Options{}, r.node.Outside()
 	}
 	return ceremony.Options{
-		ID: fsm.CeremonyID(a.id), Reason: t.Reason, Purpose: fsm.AskedForBy(a.caller.Name),
+		ID: fsm.CeremonyID(r.id), Reason: t.Reason, Purpose: fsm.AskedForBy(r.caller.Name),
 		Expires: time.Duration(t.ExpiresSeconds) * time.Second,
 	}, nil
 }
 
 // opened answers with the ceremony that was opened.
-func (a *request) opened(info *ceremony.Info, err error) (api.Ceremony, error) {
+func (r *request) opened(info *ceremony.Info, err error) (api.Ceremony, error) {
 	if err != nil {
 		return api.Ceremony{}, err
 	}
-	return a.ceremonyNow(info.ID)
+	return r.ceremonyNow(info.ID)
 }
 
-func (a *request) ceremonyNow(id fsm.CeremonyID) (api.Ceremony, error) {
-	a.view, a.fresh = a.node.View(), true
-	row, ok := a.view.Ceremony(id)
+func (r *request) ceremonyNow(id fsm.CeremonyID) (api.Ceremony, error) {
+	r.view, r.fresh = r.node.View(), true
+	row, ok := r.view.Ceremony(id)
 	if !ok {
 		return api.Ceremony{}, local.NoCeremony(id)
 	}
-	return a.server.ceremonyToWire(a.view, row, newTimes(a.view)), nil
+	return r.server.ceremonyToWire(r.view, row, newTimes(r.view)), nil
 }
 
-func openCreate(ctx context.Context, a *request, q *api.CreateDKEKRequest) (api.Ceremony, error) {
-	options, err := a.terms(q.CeremonyTerms)
+func openCreate(ctx context.Context, r *request, q *api.CreateDKEKRequest) (api.Ceremony, error) {
+	options, err := r.terms(q.CeremonyTerms)
 	if err != nil {
 		return api.Ceremony{}, err
 	}
 	options.Threshold = q.Threshold
-	return a.opened(a.server.ceremonies.OpenCreate(ctx, options))
+	return r.opened(r.server.ceremonies.OpenCreate(ctx, options))
 }
 
-func openReshare(ctx context.Context, a *request, q *api.ReshareRequest) (api.Ceremony, error) {
-	options, err := a.terms(q.CeremonyTerms)
+func openReshare(ctx context.Context, r *request, q *api.ReshareRequest) (api.Ceremony, error) {
+	options, err := r.terms(q.CeremonyTerms)
 	if err != nil {
 		return api.Ceremony{}, err
 	}
 	options.Threshold = q.Threshold
-	if err := a.look(ctx); err != nil {
+	if err := r.refreshView(ctx); err != nil {
 		return api.Ceremony{}, err
 	}
 	for _, text := range q.Holders {
-		m, err := memberCalled(a.view, text)
+		m, err := memberCalled(r.view, text)
 		if err != nil {
 			return api.Ceremony{}, err
 		}
 		options.Holders = append(options.Holders, m.ID)
 	}
 	if len(q.At) == 0 {
-		return a.opened(a.server.ceremonies.OpenReshare(ctx, options))
+		return r.opened(r.server.ceremonies.OpenReshare(ctx, options))
 	}
-	parts, err := a.parts(q.At)
+	parts, err := r.parts(q.At)
 	if err != nil {
 		return api.Ceremony{}, err
 	}
-	return a.opened(a.server.ceremonies.OpenReshareFrom(ctx, parts, options))
+	return r.opened(r.server.ceremonies.OpenReshareFrom(ctx, parts, options))
 }
 
 // openDrill drills a sharing that is not proven yet, if there is one, unless the request asks
 // for the one in force.
-func openDrill(ctx context.Context, a *request, q *api.DrillRequest) (api.Ceremony, error) {
-	options, err := a.terms(q.CeremonyTerms)
+func openDrill(ctx context.Context, r *request, q *api.DrillRequest) (api.Ceremony, error) {
+	options, err := r.terms(q.CeremonyTerms)
 	if err != nil {
 		return api.Ceremony{}, err
 	}
@@ -91,55 +91,55 @@ func openDrill(ctx context.Context, a *request, q *api.DrillRequest) (api.Ceremo
 		return api.Ceremony{}, local.Malformed("sample: want 1 to %d, or 0 for 10", fsm.MaxSample)
 	}
 	options.Sample = q.Sample
-	if err := a.look(ctx); err != nil {
+	if err := r.refreshView(ctx); err != nil {
 		return api.Ceremony{}, err
 	}
 	if q.Node != "" {
-		m, err := memberCalled(a.view, q.Node)
+		m, err := memberCalled(r.view, q.Node)
 		if err != nil {
 			return api.Ceremony{}, err
 		}
 		options.Node = m.ID
 	}
-	if proven, ok := a.view.Proven(); ok && !q.InForce {
-		if staged, ok := stagedAfter(a.view, proven); ok {
+	if proven, ok := r.view.Proven(); ok && !q.InForce {
+		if staged, ok := stagedAfter(r.view, proven); ok {
 			options.Sharing = staged.Ref()
 		}
 	}
-	return a.opened(a.server.ceremonies.OpenDrill(ctx, options))
+	return r.opened(r.server.ceremonies.OpenDrill(ctx, options))
 }
 
-func openReplace(ctx context.Context, a *request, q *api.ReplaceRequest) (api.Ceremony, error) {
-	options, err := a.terms(q.CeremonyTerms)
+func openReplace(ctx context.Context, r *request, q *api.ReplaceRequest) (api.Ceremony, error) {
+	options, err := r.terms(q.CeremonyTerms)
 	if err != nil {
 		return api.Ceremony{}, err
 	}
-	if err := a.look(ctx); err != nil {
+	if err := r.refreshView(ctx); err != nil {
 		return api.Ceremony{}, err
 	}
-	m, err := memberCalled(a.view, q.Node)
+	m, err := memberCalled(r.view, q.Node)
 	if err != nil {
 		return api.Ceremony{}, err
 	}
 	options.Node = m.ID
 	if q.Replaces != "" {
-		if options.Replaces, err = a.holderCalled(q.Replaces); err != nil {
+		if options.Replaces, err = r.holderCalled(q.Replaces); err != nil {
 			return api.Ceremony{}, err
 		}
 	}
-	return a.opened(a.server.ceremonies.OpenProvision(ctx, options))
+	return r.opened(r.server.ceremonies.OpenProvision(ctx, options))
 }
 
 // holderCalled finds a holder of the sharing in force by its name, its ID or a unique prefix of
 // either. The holder may have been removed from the cluster.
-func (a *request) holderCalled(text string) (dkek.NodeID, error) {
-	proven, ok := a.view.Proven()
+func (r *request) holderCalled(text string) (dkek.NodeID, error) {
+	proven, ok := r.view.Proven()
 	if !ok {
-		return dkek.NodeID{}, a.node.NoDKEK()
+		return dkek.NodeID{}, r.node.NoDKEK()
 	}
 	var found []dkek.NodeID
 	for _, h := range proven.Plan.Holders {
-		name := strings.TrimSuffix(local.MemberName(a.view, h.Node), " (removed)")
+		name := strings.TrimSuffix(local.MemberName(r.view, h.Node), " (removed)")
 		if name == text || h.Node.String() == text {
 			return h.Node, nil
 		}
@@ -154,15 +154,15 @@ func (a *request) holderCalled(text string) (dkek.NodeID, error) {
 }
 
 // openGovern turns a change into the whole proposal that operators sign.
-func openGovern(ctx context.Context, a *request, q *api.GovernRequest) (api.Ceremony, error) {
-	options, err := a.terms(q.CeremonyTerms)
+func openGovern(ctx context.Context, r *request, q *api.GovernRequest) (api.Ceremony, error) {
+	options, err := r.terms(q.CeremonyTerms)
 	if err != nil {
 		return api.Ceremony{}, err
 	}
-	if err := a.look(ctx); err != nil {
+	if err := r.refreshView(ctx); err != nil {
 		return api.Ceremony{}, err
 	}
-	cluster, ok := a.view.Cluster()
+	cluster, ok := r.view.Cluster()
 	if !ok {
 		return api.Ceremony{}, local.ErrNoCluster
 	}
@@ -196,12 +196,12 @@ func openGovern(ctx context.Context, a *request, q *api.GovernRequest) (api.Cere
 	for _, o := range q.Add {
 		proposal.Operators = append(proposal.Operators, fsm.Operator{Name: o.Name, Public: o.Public})
 	}
-	return a.opened(a.server.ceremonies.OpenGovern(local.WithLateRecord(ctx, &a.auditPending), proposal, options))
+	return r.opened(r.server.ceremonies.OpenGovern(local.WithLateRecord(ctx, &r.auditPending), proposal, options))
 }
 
 // signCeremony hands in an operator's signature. Any caller that the route admits may do so:
 // the state verifies the signature.
-func signCeremony(ctx context.Context, a *request, q *api.CeremonySignRequest, body func(fsm.CeremonyID, fsm.Approval) fsm.Body) (api.Ceremony, error) {
+func signCeremony(ctx context.Context, r *request, q *api.CeremonySignRequest, body func(fsm.CeremonyID, fsm.Approval) fsm.Body) (api.Ceremony, error) {
 	id, err := ceremonyID(q.ID)
 	if err != nil {
 		return api.Ceremony{}, err
@@ -210,8 +210,8 @@ func signCeremony(ctx context.Context, a *request, q *api.CeremonySignRequest, b
 	if err != nil {
 		return api.Ceremony{}, err
 	}
-	if _, err := a.change(ctx, body(id, fsm.Approval{Operator: operator, Signature: q.Signature})); err != nil {
+	if _, err := r.change(ctx, body(id, fsm.Approval{Operator: operator, Signature: q.Signature})); err != nil {
 		return api.Ceremony{}, err
 	}
-	return a.ceremonyNow(id)
+	return r.ceremonyNow(id)
 }

@@ -13,39 +13,39 @@ import (
 
 func peopleEndpoints() map[string]endpoint {
 	return map[string]endpoint{
-		api.OperatorList:  look(listOperators),
-		api.OperatorChain: ask(governChain),
-		api.PolicyShow:    look(showPolicy),
-		api.ClientList:    look(listClients),
-		api.ClientAdd:     ask(addClient),
-		api.ClientRemove:  ask(removeClient),
-		api.ClientLimit:   ask(limitClient),
-		api.ClientUnlimit: ask(unlimitClient),
-		api.AuditList:     ask(listAudit),
+		api.OperatorList:  withoutBody(listOperators),
+		api.OperatorChain: withBody(governChain),
+		api.PolicyShow:    withoutBody(showPolicy),
+		api.ClientList:    withoutBody(listClients),
+		api.ClientAdd:     withBody(addClient),
+		api.ClientRemove:  withBody(removeClient),
+		api.ClientLimit:   withBody(limitClient),
+		api.ClientUnlimit: withBody(unlimitClient),
+		api.AuditList:     withBody(listAudit),
 	}
 }
 
-func listOperators(ctx context.Context, a *request) (api.OperatorSet, error) {
-	if a.lookAtAny(ctx) == nil {
-		a.server.pins.CatchUp(a.view)
+func listOperators(ctx context.Context, r *request) (api.OperatorSet, error) {
+	if r.refreshAnyView(ctx) == nil {
+		r.server.pins.CatchUp(r.view)
 	}
-	return a.pinned(), nil
+	return r.pinned(), nil
 }
 
-func showPolicy(ctx context.Context, a *request) (api.Policy, error) {
-	if err := a.look(ctx); err != nil {
+func showPolicy(ctx context.Context, r *request) (api.Policy, error) {
+	if err := r.refreshView(ctx); err != nil {
 		return api.Policy{}, err
 	}
-	return a.policy()
+	return r.policy()
 }
 
 // pinned is the operator set that this node believes, whatever the log says.
-func (a *request) pinned() api.OperatorSet {
+func (r *request) pinned() api.OperatorSet {
 	wire := api.OperatorSet{Operators: []api.OperatorKey{}}
-	if a.node.Sealed() != nil {
+	if r.node.Sealed() != nil {
 		return wire
 	}
-	set := a.server.pins.Set()
+	set := r.server.pins.Set()
 	wire.Number, wire.Digest, wire.Approvals = set.Number, set.Digest().String(), set.Approvals
 	for _, o := range set.Operators {
 		wire.Operators = append(wire.Operators, api.OperatorKey{Name: o.Name, Public: o.Public, Fingerprint: o.Fingerprint().String()})
@@ -55,15 +55,15 @@ func (a *request) pinned() api.OperatorSet {
 
 // governChain returns the signed changes of the operators. The first set is not signed: it is
 // pinned by hand.
-func governChain(ctx context.Context, a *request, q *api.ChainQuery) (api.GovernChain, error) {
-	if err := a.look(ctx); err != nil {
+func governChain(ctx context.Context, r *request, q *api.ChainQuery) (api.GovernChain, error) {
+	if err := r.refreshView(ctx); err != nil {
 		return api.GovernChain{}, err
 	}
 	chain := api.GovernChain{Records: []api.GovernRecord{}}
 	if q.After == ^uint64(0) {
 		return chain, nil
 	}
-	for record := range a.view.Governs(max(q.After+1, 2)) {
+	for record := range r.view.Governs(max(q.After+1, 2)) {
 		wire := api.GovernRecord{Number: record.Number, Open: record.Open}
 		for _, approval := range record.Approvals {
 			wire.Approvals = append(wire.Approvals, api.Approval{Operator: approval.Operator.String(), Signature: approval.Signature})
@@ -76,27 +76,27 @@ func governChain(ctx context.Context, a *request, q *api.ChainQuery) (api.Govern
 	return chain, nil
 }
 
-func listClients(ctx context.Context, a *request) (api.Clients, error) {
-	if err := a.look(ctx); err != nil {
+func listClients(ctx context.Context, r *request) (api.Clients, error) {
+	if err := r.refreshView(ctx); err != nil {
 		return api.Clients{}, err
 	}
-	clients, at := []api.Client{}, newTimes(a.view)
-	for c := range a.view.Clients() {
-		clients = append(clients, a.clientToWire(c, at))
+	clients, at := []api.Client{}, newTimes(r.view)
+	for c := range r.view.Clients() {
+		clients = append(clients, r.clientToWire(c, at))
 	}
 	slices.SortFunc(clients, func(x, y api.Client) int { return strings.Compare(x.Name, y.Name) })
-	return api.Clients{Clients: clients}, a.listed(len(clients), "clients")
+	return api.Clients{Clients: clients}, r.listed(len(clients), "clients")
 }
 
-func (a *request) clientToWire(c *fsm.Client, at *times) api.Client {
-	wire := api.Client{Name: c.Name, Fingerprint: c.Fingerprint.String(), Role: api.Who(c.Role), Prefixes: c.Prefixes, Limits: a.limitsToWire(c), AddedAt: at.of(c.Index)}
+func (r *request) clientToWire(c *fsm.Client, at *times) api.Client {
+	wire := api.Client{Name: c.Name, Fingerprint: c.Fingerprint.String(), Role: api.Who(c.Role), Prefixes: c.Prefixes, Limits: r.limitsToWire(c), AddedAt: at.of(c.Index)}
 	if c.Verbs != 0 {
 		wire.Verbs = verbsToWire(c.Verbs)
 	}
 	return wire
 }
 
-func addClient(ctx context.Context, a *request, q *api.ClientAddRequest) (api.Client, error) {
+func addClient(ctx context.Context, r *request, q *api.ClientAddRequest) (api.Client, error) {
 	verbs, err := verbsFromWire(q.Verbs)
 	if err != nil {
 		return api.Client{}, err
@@ -111,33 +111,33 @@ func addClient(ctx context.Context, a *request, q *api.ClientAddRequest) (api.Cl
 		Name: q.Name, Fingerprint: fsm.FingerprintOf(q.Public), Role: fsm.Role(q.Role),
 		Prefixes: slices.Compact(slices.Sorted(slices.Values(q.Prefixes))), Verbs: verbs,
 	}
-	if _, err := a.change(ctx, body); err != nil {
+	if _, err := r.change(ctx, body); err != nil {
 		return api.Client{}, err
 	}
-	client, ok := a.view.Client(body.Fingerprint)
+	client, ok := r.view.Client(body.Fingerprint)
 	if !ok {
 		return api.Client{}, &fsm.Error{Code: fsm.NotFound, Message: "the client was removed meanwhile"}
 	}
-	return a.clientToWire(client, newTimes(a.view)), nil
+	return r.clientToWire(client, newTimes(r.view)), nil
 }
 
-func removeClient(ctx context.Context, a *request, q *api.ClientRemoveRequest) (api.Ack, error) {
-	c, err := a.clientCalled(ctx, q.Client)
+func removeClient(ctx context.Context, r *request, q *api.ClientRemoveRequest) (api.Ack, error) {
+	c, err := r.clientCalled(ctx, q.Client)
 	if err != nil {
 		return api.Ack{}, err
 	}
-	if _, err := a.change(ctx, &fsm.ClientRemove{Fingerprint: c.Fingerprint}); err != nil {
+	if _, err := r.change(ctx, &fsm.ClientRemove{Fingerprint: c.Fingerprint}); err != nil {
 		return api.Ack{}, err
 	}
-	return api.Ack{Index: a.view.Index()}, nil
+	return api.Ack{Index: r.view.Index()}, nil
 }
 
 // clientCalled finds a client by its name or its fingerprint.
-func (a *request) clientCalled(ctx context.Context, name string) (*fsm.Client, error) {
-	if err := a.look(ctx); err != nil {
+func (r *request) clientCalled(ctx context.Context, name string) (*fsm.Client, error) {
+	if err := r.refreshView(ctx); err != nil {
 		return nil, err
 	}
-	for c := range a.view.Clients() {
+	for c := range r.view.Clients() {
 		if c.Name == name || c.Fingerprint.String() == name {
 			return c, nil
 		}
@@ -158,29 +158,29 @@ func pageLimit(limit int) (int, error) {
 
 // listAudit returns a page of records. Those that the state has forgotten come from this node's
 // files, the others from the state.
-func listAudit(ctx context.Context, a *request, q *api.AuditQuery) (api.Audit, error) {
+func listAudit(ctx context.Context, r *request, q *api.AuditQuery) (api.Audit, error) {
 	limit, err := pageLimit(q.Limit)
 	if err != nil {
 		return api.Audit{}, err
 	}
-	if err := a.look(ctx); err != nil {
+	if err := r.refreshView(ctx); err != nil {
 		return api.Audit{}, err
 	}
-	head, hash := a.view.AuditHead()
+	head, hash := r.view.AuditHead()
 	page := api.Audit{Records: []api.AuditRecord{}, Head: hash.String()}
 	if q.After >= head {
 		return page, nil
 	}
-	page.Records = a.server.audit.Forgotten(a.view, q.After, limit)
+	page.Records = r.server.audit.Forgotten(r.view, q.After, limit)
 	after := q.After
 	if len(page.Records) > 0 {
 		after = page.Records[len(page.Records)-1].Seq
 	}
-	for r := range a.view.Audit(after + 1) {
+	for record := range r.view.Audit(after + 1) {
 		if len(page.Records) == limit {
 			break
 		}
-		page.Records = append(page.Records, audit.RecordOf(r))
+		page.Records = append(page.Records, audit.RecordOf(record))
 	}
 	if n := len(page.Records); n > 0 && page.Records[n-1].Seq < head {
 		page.Next = page.Records[n-1].Seq

@@ -11,8 +11,8 @@ import (
 )
 
 // policy returns the state's policy, with defaults filled in.
-func (a *request) policy() (api.Policy, error) {
-	cluster, ok := a.view.Cluster()
+func (r *request) policy() (api.Policy, error) {
+	cluster, ok := r.view.Cluster()
 	if !ok {
 		return api.Policy{}, local.ErrNothingYet
 	}

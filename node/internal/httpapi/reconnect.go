@@ -10,7 +10,7 @@ import (
 )
 
 // reconnect looks for members at all the addresses at once.
-func reconnect(ctx context.Context, a *request, q *api.ReconnectRequest) (api.ReconnectResponse, error) {
+func reconnect(ctx context.Context, r *request, q *api.ReconnectRequest) (api.ReconnectResponse, error) {
 	if len(q.Addresses) == 0 || len(q.Addresses) > fsm.MaxVoters+fsm.MaxNonvoters {
 		return api.ReconnectResponse{}, local.Malformed("addresses: want 1 to %d", fsm.MaxVoters+fsm.MaxNonvoters)
 	}
@@ -19,21 +19,21 @@ func reconnect(ctx context.Context, a *request, q *api.ReconnectRequest) (api.Re
 			return api.ReconnectResponse{}, local.Malformed("%v", err)
 		}
 	}
-	if a.node.Joined.Load() == nil && a.server.Members.Addresses.Load() == nil {
-		return api.ReconnectResponse{}, a.node.Outside()
+	if r.node.Joined.Load() == nil && r.server.Members.Addresses.Load() == nil {
+		return api.ReconnectResponse{}, r.node.Outside()
 	}
 	answers := make([]api.ReconnectAnswer, len(q.Addresses))
 	var asking sync.WaitGroup
 	for i, addr := range q.Addresses {
 		asking.Go(func() {
 			answers[i].Address = addr
-			id, err := a.server.Members.Reconnect(ctx, addr)
+			id, err := r.server.Members.Reconnect(ctx, addr)
 			if err != nil {
 				answers[i].Error = api.Plain(err.Error())
 				return
 			}
 			answers[i].Node = id.String()
-			if m, ok := a.node.View().Member(id); ok {
+			if m, ok := r.node.View().Member(id); ok {
 				answers[i].Name = m.Name
 			}
 		})

@@ -9,12 +9,12 @@ import (
 )
 
 // removal says what becomes of an absent member; nil for any other.
-func (f *Server) removal(view *fsm.View, m *fsm.Member) *api.Removal {
-	if !f.node.Absent(m) {
+func (s *Server) removal(view *fsm.View, m *fsm.Member) *api.Removal {
+	if !s.node.Absent(m) {
 		return nil
 	}
-	r := &api.Removal{Prevented: f.Members.Keeps(view, m)}
-	if at := f.Members.RemovalTime(view, m.ID); !at.IsZero() {
+	r := &api.Removal{Prevented: s.Members.Keeps(view, m)}
+	if at := s.Members.RemovalTime(view, m.ID); !at.IsZero() {
 		r.At = &at
 	}
 	return r

@@ -17,12 +17,12 @@ import (
 )
 
 func ruleEndpoints() map[string]endpoint {
-	return map[string]endpoint{api.KeyRuleList: ask(listRules), api.KeyRuleSet: ask(openRule), api.KeyUses: ask(openUses)}
+	return map[string]endpoint{api.KeyRuleList: withBody(listRules), api.KeyRuleSet: withBody(openRule), api.KeyUses: withBody(openUses)}
 }
 
 // asking returns the context of a request, with what its headers say about approvals.
-func (a *request) asking(ctx context.Context) (context.Context, error) {
-	h := a.http.Header
+func (r *request) asking(ctx context.Context) (context.Context, error) {
+	h := r.http.Header
 	if h[api.HeaderReason] == nil && h[api.HeaderExpires] == nil && h[api.HeaderWait] == nil {
 		return ctx, nil
 	}
@@ -31,18 +31,18 @@ func (a *request) asking(ctx context.Context) (context.Context, error) {
 	if asking.Reason, err = url.PathUnescape(h.Get(api.HeaderReason)); err != nil || !utf8.ValidString(asking.Reason) {
 		return nil, local.Malformed("%s: want percent-encoded UTF-8, with %%25 for a percent sign", api.HeaderReason)
 	}
-	if asking.Expires, err = a.seconds(api.HeaderExpires, time.Minute, fsm.MaxCeremonyTime); err != nil {
+	if asking.Expires, err = r.seconds(api.HeaderExpires, time.Minute, fsm.MaxCeremonyTime); err != nil {
 		return nil, err
 	}
-	if asking.Wait, err = a.seconds(api.HeaderWait, 0, api.MaxApprovalWait); err != nil {
+	if asking.Wait, err = r.seconds(api.HeaderWait, 0, api.MaxApprovalWait); err != nil {
 		return nil, err
 	}
 	return keys.WithAskingOnce(ctx, asking), nil
 }
 
 // seconds reads a header with whole seconds; 0 if there is none.
-func (a *request) seconds(header string, least, most time.Duration) (time.Duration, error) {
-	text := a.http.Header.Get(header)
+func (r *request) seconds(header string, least, most time.Duration) (time.Duration, error) {
+	text := r.http.Header.Get(header)
 	if text == "" {
 		return 0, nil
 	}
@@ -69,41 +69,41 @@ func ruleToWire(view *fsm.View, rule *fsm.RuleRecord) *api.KeyRule {
 	return wire
 }
 
-func listRules(ctx context.Context, a *request, q *api.KeyRuleQuery) (api.KeyRules, error) {
+func listRules(ctx context.Context, r *request, q *api.KeyRuleQuery) (api.KeyRules, error) {
 	list := api.KeyRules{Rules: []api.KeyRule{}}
-	if err := a.look(ctx); err != nil {
+	if err := r.refreshView(ctx); err != nil {
 		return list, err
 	}
 	if q.Key == "" {
-		for rule := range a.view.NewestRules() {
-			if wire := ruleToWire(a.view, rule); wire != nil {
+		for rule := range r.view.NewestRules() {
+			if wire := ruleToWire(r.view, rule); wire != nil {
 				list.Rules = append(list.Rules, *wire)
 			}
 		}
-		return list, a.listed(len(list.Rules), "rules")
+		return list, r.listed(len(list.Rules), "rules")
 	}
-	rule := a.view.Rule(q.Key)
-	if wire := ruleToWire(a.view, rule); wire != nil {
-		wire.Pinned, wire.NotPinned = a.server.keys.Rules().PinnedAt(ctx, a.view, rule)
+	rule := r.view.Rule(q.Key)
+	if wire := ruleToWire(r.view, rule); wire != nil {
+		wire.Pinned, wire.NotPinned = r.server.keys.Rules().PinnedAt(ctx, r.view, rule)
 		list.Rules = append(list.Rules, *wire)
 	}
-	return list, a.listed(len(list.Rules), "rules for this key")
+	return list, r.listed(len(list.Rules), "rules for this key")
 }
 
-func openRule(ctx context.Context, a *request, q *api.KeyRuleRequest) (api.Ceremony, error) {
-	options, err := a.terms(q.CeremonyTerms)
+func openRule(ctx context.Context, r *request, q *api.KeyRuleRequest) (api.Ceremony, error) {
+	options, err := r.terms(q.CeremonyTerms)
 	if err != nil {
 		return api.Ceremony{}, err
 	}
-	terms, err := a.server.keys.RuleTerms(ctx, q.Key, q.Approvals, q.Approvers)
+	terms, err := r.server.keys.RuleTerms(ctx, q.Key, q.Approvals, q.Approvers)
 	if err != nil {
 		return api.Ceremony{}, err
 	}
-	return a.opened(a.server.ceremonies.Open(ctx, fsm.CeremonyKeyRule, options, terms))
+	return r.opened(r.server.ceremonies.Open(ctx, fsm.CeremonyKeyRule, options, terms))
 }
 
-func openUses(ctx context.Context, a *request, q *api.KeyUsesRequest) (api.Ceremony, error) {
-	options, err := a.terms(q.CeremonyTerms)
+func openUses(ctx context.Context, r *request, q *api.KeyUsesRequest) (api.Ceremony, error) {
+	options, err := r.terms(q.CeremonyTerms)
 	if err != nil {
 		return api.Ceremony{}, err
 	}
@@ -111,31 +111,31 @@ func openUses(ctx context.Context, a *request, q *api.KeyUsesRequest) (api.Cerem
 	if err != nil {
 		return api.Ceremony{}, err
 	}
-	terms, err := a.server.keys.UsesTerms(a.asCaller(), q.Key, verb, q.Count)
+	terms, err := r.server.keys.UsesTerms(r.asCaller(), q.Key, verb, q.Count)
 	if err != nil {
 		return api.Ceremony{}, err
 	}
-	if err := a.look(ctx); err != nil {
+	if err := r.refreshView(ctx); err != nil {
 		return api.Ceremony{}, err
 	}
 	var asked fsm.Open
-	if _, repeated := a.view.Ceremony(options.ID); !repeated && terms(ctx, a.view, &asked) == nil {
-		id, found, err := a.server.keys.OpenFor(a.view, asked.Use, keys.Asking{Reason: options.Reason, Expires: options.Expires})
+	if _, repeated := r.view.Ceremony(options.ID); !repeated && terms(ctx, r.view, &asked) == nil {
+		id, found, err := r.server.keys.OpenFor(r.view, asked.Use, keys.Asking{Reason: options.Reason, Expires: options.Expires})
 		if err != nil {
 			return api.Ceremony{}, err
 		}
 		if found {
-			if err := a.node.AwaitAudit(ctx); err != nil {
+			if err := r.node.AwaitAudit(ctx); err != nil {
 				return api.Ceremony{}, err
 			}
-			return a.ceremonyNow(id)
+			return r.ceremonyNow(id)
 		}
 	}
-	info, err := a.server.ceremonies.Open(ctx, fsm.CeremonyKeyUse, options, terms)
-	if err == nil && (info.Terms.Use == nil || info.Terms.Use.By != a.caller.Fingerprint) { // a user may not read other ceremonies
+	info, err := r.server.ceremonies.Open(ctx, fsm.CeremonyKeyUse, options, terms)
+	if err == nil && (info.Terms.Use == nil || info.Terms.Use.By != r.caller.Fingerprint) { // a user may not read other ceremonies
 		err = &fsm.Error{Code: fsm.Exists, Message: "another ceremony has this request ID"}
 	}
-	return a.opened(info, err)
+	return r.opened(info, err)
 }
 
 // tightNamed is how many keys a warning names whose rules need all their approvers.

@@ -43,9 +43,9 @@ const (
 // Server answers the HTTP API, on the node's port and on its unix socket. It identifies callers
 // and translates; other packages carry the requests out.
 type Server struct {
-	node     *local.Node
-	whole    Whole
-	settings Settings
+	node      *local.Node
+	lifecycle Lifecycle
+	settings  Settings
 
 	// Set before the node is unsealed.
 	Members    *members.Members
@@ -67,8 +67,8 @@ type Server struct {
 	port    *http.Server  // nil: sealed
 }
 
-// Whole is what only the node as a whole can do.
-type Whole interface {
+// Lifecycle is what only the node as a whole can do.
+type Lifecycle interface {
 	Begin(ctx context.Context, name string, operators []fsm.Operator, approvals int) error
 	Join(ctx context.Context, token *api.JoinToken) error
 	Unseal(ctx context.Context, seal *hsm.Secret) error
@@ -86,53 +86,53 @@ type Settings struct {
 	Socket string // the path of the socket for local administration; empty for none
 }
 
-func New(n *local.Node, all Whole, settings Settings) *Server {
-	f := &Server{node: n, whole: all, settings: settings, routes: map[string]endpoint{}, closing: make(chan struct{})}
-	f.Metrics = newMetrics(f)
-	n.Describe, n.Refused = f.word, f.refusedHere
+func New(n *local.Node, lifecycle Lifecycle, settings Settings) *Server {
+	s := &Server{node: n, lifecycle: lifecycle, settings: settings, routes: map[string]endpoint{}, closing: make(chan struct{})}
+	s.Metrics = newMetrics(s)
+	n.Describe, n.Refused = s.report, s.refusedHere
 	serve := Endpoints()
 	for _, route := range api.Routes() {
 		if e, ok := serve[route.Name]; ok {
 			e.route = route
-			f.routes[route.Pattern()] = e
+			s.routes[route.Pattern()] = e
 		}
 	}
-	return f
+	return s
 }
 
 // Serve answers on a listener whose connections have done their TLS handshake.
-func (f *Server) Serve(listener net.Listener) {
-	f.listenToMembers()
-	f.port = f.server(f.whoOnPort)
-	f.port.ConnState = f.node.Server.ConnState
-	f.node.Loops.Go(func() { f.run(f.port, listener) })
+func (s *Server) Serve(listener net.Listener) {
+	s.listenToMembers()
+	s.port = s.server(s.whoOnPort)
+	s.port.ConnState = s.node.Server.ConnState
+	s.node.Loops.Go(func() { s.run(s.port, listener) })
 }
 
-func (f *Server) server(who func(*http.Request, *fsm.View) Caller) *http.Server {
+func (s *Server) server(who func(*http.Request, *fsm.View) Caller) *http.Server {
 	protocols := &http.Protocols{}
 	protocols.SetHTTP1(true)
 	protocols.SetHTTP2(true)
 	return &http.Server{
-		Handler:           http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) { f.Answer(w, r, who) }),
+		Handler:           http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) { s.Answer(w, r, who) }),
 		ReadHeaderTimeout: readHeaderTimeout, ReadTimeout: readTimeout, WriteTimeout: writeTimeout, IdleTimeout: idleTimeout,
 		MaxHeaderBytes: maxHeader, Protocols: protocols,
-		ErrorLog:    slog.NewLogLogger(f.node.Logger.Handler(), slog.LevelDebug),
-		BaseContext: func(net.Listener) context.Context { return f.node.Ctx },
+		ErrorLog:    slog.NewLogLogger(s.node.Logger.Handler(), slog.LevelDebug),
+		BaseContext: func(net.Listener) context.Context { return s.node.Ctx },
 	}
 }
 
-func (f *Server) run(server *http.Server, listener net.Listener) {
-	if err := server.Serve(listener); err != nil && !errors.Is(err, http.ErrServerClosed) && f.node.Ctx.Err() == nil {
-		f.node.Logger.Error("the API has stopped answering", "address", listener.Addr().String(), "reason", err)
+func (s *Server) run(server *http.Server, listener net.Listener) {
+	if err := server.Serve(listener); err != nil && !errors.Is(err, http.ErrServerClosed) && s.node.Ctx.Err() == nil {
+		s.node.Logger.Error("the API has stopped answering", "address", listener.Addr().String(), "reason", err)
 	}
 }
 
 // Close stops the API. Requests under way have lastAnswers to finish.
-func (f *Server) Close() {
-	close(f.closing)
+func (s *Server) Close() {
+	close(s.closing)
 	ctx, cancel := context.WithTimeout(context.Background(), lastAnswers)
 	defer cancel()
-	for _, server := range []*http.Server{f.socket, f.port} {
+	for _, server := range []*http.Server{s.socket, s.port} {
 		if server == nil {
 			continue
 		}
@@ -144,40 +144,40 @@ func (f *Server) Close() {
 
 // Answer handles every request: it finds the route, identifies the caller, calls the endpoint,
 // and writes the answer.
-func (f *Server) Answer(w http.ResponseWriter, r *http.Request, who func(*http.Request, *fsm.View) Caller) {
+func (s *Server) Answer(w http.ResponseWriter, req *http.Request, who func(*http.Request, *fsm.View) Caller) {
 	started := time.Now()
-	ctx := newRequestContext(r.Context(), started.Add(requestTimeout))
+	ctx := newRequestContext(req.Context(), started.Add(requestTimeout))
 	defer ctx.close()
 	w.Header().Set("X-Content-Type-Options", "nosniff")
 	w.Header().Set("Cache-Control", "no-store")
-	e, err := f.find(r)
+	e, err := s.find(req)
 	if err != nil {
-		f.fail(w, err)
+		s.fail(w, err)
 		return
 	}
-	a := &request{server: f, node: f.node, route: e.route, http: r, writer: w, who: who, view: f.node.View()}
-	a.caller = who(r, a.view)
+	r := &request{server: s, node: s.node, route: e.route, http: req, writer: w, who: who, view: s.node.View()}
+	r.caller = who(req, r.view)
 	var reply any
-	if err = a.admit(ctx); err != nil {
-		a.noteRefusal(ctx, err)
-	} else if err = a.requestID(); err == nil {
+	if err = r.admit(ctx); err != nil {
+		r.noteRefusal(ctx, err)
+	} else if err = r.requestID(); err == nil {
 		var asking context.Context
-		if asking, err = a.asking(ctx); err == nil {
-			reply, err = e.serve(asking, w, a)
-			err = a.confirmed(err)
+		if asking, err = r.asking(ctx); err == nil {
+			reply, err = e.serve(asking, w, r)
+			err = r.confirmed(err)
 		}
 	}
 	code := ""
 	if err != nil {
-		code = string(f.fail(w, err))
+		code = string(s.fail(w, err))
 	} else {
-		f.write(w, a, reply)
+		s.write(w, r, reply)
 	}
-	f.Metrics.answered(e.route.Name, code, time.Since(started))
+	s.Metrics.answered(e.route.Name, code, time.Since(started))
 }
 
-func (f *Server) find(r *http.Request) (endpoint, error) {
-	if e, ok := f.routes[r.Method+" "+r.URL.Path]; ok {
+func (s *Server) find(r *http.Request) (endpoint, error) {
+	if e, ok := s.routes[r.Method+" "+r.URL.Path]; ok {
 		return e, nil
 	}
 	for _, route := range api.Routes() {
@@ -189,20 +189,20 @@ func (f *Server) find(r *http.Request) (endpoint, error) {
 }
 
 // heads sets what every answer says about its node and its freshness.
-func (f *Server) heads(w http.ResponseWriter, age float64) {
-	if f.node.Sealed() == nil && f.node.ID != [16]byte{} {
-		w.Header().Set(api.HeaderNode, f.node.ID.String())
+func (s *Server) heads(w http.ResponseWriter, age float64) {
+	if s.node.Sealed() == nil && s.node.ID != [16]byte{} {
+		w.Header().Set(api.HeaderNode, s.node.ID.String())
 	}
 	w.Header().Set(api.HeaderStateAge, strconv.FormatFloat(age, 'f', -1, 64))
 }
 
 // stateAge is the age for the header: 0 for a linearizable answer and for no other, -1 if there
 // never was a state.
-func (f *Server) stateAge(fresh bool) float64 {
+func (s *Server) stateAge(fresh bool) float64 {
 	if fresh {
 		return 0
 	}
-	age, ok := f.node.StateAge()
+	age, ok := s.node.StateAge()
 	if !ok {
 		return -1
 	}
@@ -210,7 +210,7 @@ func (f *Server) stateAge(fresh bool) float64 {
 }
 
 // Open gives the API the parts that a node has once it is unsealed.
-func (f *Server) Open(pins *approval.Pins, device *device.Device, keys *keys.Keys, ceremonies *ceremony.Ceremonies, audit *audit.Files) {
-	f.pins, f.device, f.keys, f.ceremonies, f.audit = pins, device, keys, ceremonies, audit
-	f.acts = &orders.Orders{Node: f.node, Pins: pins, Device: device, Keys: keys, Ceremonies: ceremonies}
+func (s *Server) Open(pins *approval.Pins, device *device.Device, keys *keys.Keys, ceremonies *ceremony.Ceremonies, audit *audit.Files) {
+	s.pins, s.device, s.keys, s.ceremonies, s.audit = pins, device, keys, ceremonies, audit
+	s.acts = &orders.Orders{Node: s.node, Pins: pins, Device: device, Keys: keys, Ceremonies: ceremonies}
 }

@@ -16,7 +16,7 @@ import (
 
 // signWith signs the inputs of one request, all with one version of the key, even if the key is
 // rotated meanwhile: the first signature decides which.
-func signWith(ctx context.Context, a *request, q *api.SignRequest) (api.SignResponse, error) {
+func signWith(ctx context.Context, r *request, q *api.SignRequest) (api.SignResponse, error) {
 	hash, err := hashNamed(q.Hash)
 	if err != nil {
 		return api.SignResponse{}, err
@@ -29,9 +29,9 @@ func signWith(ctx context.Context, a *request, q *api.SignRequest) (api.SignResp
 		return api.SignResponse{}, err
 	}
 	use := keys.Use{Key: q.Key, Verb: fsm.Sign, Input: q.Inputs[0], Hash: hash, Scheme: hsm.Scheme(q.Scheme), Here: q.Here}
-	ctx = a.limited(ctx, q.Inputs)
+	ctx = r.limited(ctx, q.Inputs)
 	began := time.Now()
-	first, err := a.use(ctx, use)
+	first, err := r.use(ctx, use)
 	if err != nil {
 		return api.SignResponse{}, err
 	}
@@ -39,22 +39,22 @@ func signWith(ctx context.Context, a *request, q *api.SignRequest) (api.SignResp
 	answer.Signatures[0] = first.Output
 	use.Key = keys.VersionRef(name, answer.Version)
 	if others := len(q.Inputs) - 1; others > 0 {
-		a.expects(time.Since(began) * time.Duration(others) / time.Duration(a.server.keys.Width(q.Here)))
+		r.expects(time.Since(began) * time.Duration(others) / time.Duration(r.server.keys.Width(q.Here)))
 	}
-	return answer, a.signAll(ctx, use, q.Inputs[1:], answer.Signatures[1:])
+	return answer, r.signAll(ctx, use, q.Inputs[1:], answer.Signatures[1:])
 }
 
 // signAll signs twice as many inputs at a time as the devices do, so that a token has the next one when
 // it is done with one. More would only wait.
-func (a *request) signAll(ctx context.Context, use keys.Use, inputs, signatures [][]byte) error {
+func (r *request) signAll(ctx context.Context, use keys.Use, inputs, signatures [][]byte) error {
 	if len(inputs) == 0 {
 		return nil
 	}
 	used := make([]keys.Used, len(inputs))
 	var next atomic.Int64
 	group, ctx := errgroup.WithContext(ctx)
-	width := a.server.keys.Width(use.Here)
-	if a.server.device.Hardware.Load() {
+	width := r.server.keys.Width(use.Here)
+	if r.server.device.Hardware.Load() {
 		width *= 2
 	}
 	for range min(width, len(inputs)) {
@@ -65,7 +65,7 @@ func (a *request) signAll(ctx context.Context, use keys.Use, inputs, signatures 
 					return err
 				}
 				one.Input = inputs[i]
-				if used[i], err = a.useOne(ctx, one, nil); err != nil {
+				if used[i], err = r.useOne(ctx, one, nil); err != nil {
 					return err
 				}
 				signatures[i] = used[i].Output
@@ -77,7 +77,7 @@ func (a *request) signAll(ctx context.Context, use keys.Use, inputs, signatures 
 		return err
 	}
 	for _, u := range used {
-		a.tookAge(u)
+		r.tookAge(u)
 	}
 	return nil
 }

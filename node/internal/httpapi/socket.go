@@ -11,8 +11,8 @@ import (
 // StartSocket opens the unix socket for local administration. It has mode 0600, and only this
 // process's own user and root get an answer. The data folder is locked by now, so a socket that
 // is there already was left behind by a crash.
-func (f *Server) StartSocket() error {
-	path := f.settings.Socket
+func (s *Server) StartSocket() error {
+	path := s.settings.Socket
 	if path == "" {
 		return nil
 	}
@@ -20,10 +20,10 @@ func (f *Server) StartSocket() error {
 	if err != nil {
 		return &SocketError{path, err}
 	}
-	f.socket = f.server(whoOnSocket)
-	f.node.Loops.Go(func() {
-		f.run(f.socket, &ownUsers{UnixListener: listener, refused: func(why error) {
-			f.node.Logger.Warn("socket: a caller was refused", "reason", why)
+	s.socket = s.server(whoOnSocket)
+	s.node.Loops.Go(func() {
+		s.run(s.socket, &ownUsers{UnixListener: listener, refused: func(why error) {
+			s.node.Logger.Warn("socket: a caller was refused", "reason", why)
 		}})
 	})
 	return nil

@@ -17,106 +17,106 @@ import (
 // Status is what this node knows of the cluster and itself. It is made of a state, fresh or
 // not, and of what members answer within a moment. So there is one even if the node is sealed
 // or without a quorum.
-func (f *Server) Status(ctx context.Context, view *fsm.View, fresh bool) api.Status {
+func (s *Server) Status(ctx context.Context, view *fsm.View, fresh bool) api.Status {
 	var asking sync.WaitGroup
-	asking.Go(func() { f.Backups.Refresh(ctx, view) })
-	asking.Go(func() { f.Drills.Refresh(ctx, view) })
-	f.node.RefreshReports(ctx, view)
+	asking.Go(func() { s.Backups.Refresh(ctx, view) })
+	asking.Go(func() { s.Drills.Refresh(ctx, view) })
+	s.node.RefreshReports(ctx, view)
 	asking.Wait()
-	return f.statusAsHeard(view, fresh)
+	return s.statusAsHeard(view, fresh)
 }
 
 // statusAsHeard is Status with the members' last reports, and asks none of them.
-func (f *Server) statusAsHeard(view *fsm.View, fresh bool) api.Status {
-	n := f.node
-	health := f.Health()
-	s := api.Status{
-		Cluster: f.cluster(view), Quorum: health.Quorum && f.node.CanCommit(view), StateAgeSeconds: f.stateAge(fresh),
-		Node:    api.NodeStatus{Name: n.Name, Address: n.Advertise, State: health.State, Missing: health.Missing, Version: health.Version, Embedded: local.Embedded(), Time: n.Now().UTC(), Disk: datadir.DiskOf(f.settings.Dir), SealCopyChecked: f.whole.SealCopied()},
+func (s *Server) statusAsHeard(view *fsm.View, fresh bool) api.Status {
+	n := s.node
+	health := s.Health()
+	status := api.Status{
+		Cluster: s.cluster(view), Quorum: health.Quorum && s.node.CanCommit(view), StateAgeSeconds: s.stateAge(fresh),
+		Node:    api.NodeStatus{Name: n.Name, Address: n.Advertise, State: health.State, Missing: health.Missing, Version: health.Version, Embedded: local.Embedded(), Time: n.Now().UTC(), Disk: datadir.DiskOf(s.settings.Dir), SealCopyChecked: s.lifecycle.SealCopied()},
 		LogTime: local.LogTime(view.Time()),
 	}
 	if n.Sealed() == nil {
-		s.Node.ID, s.Node.Fingerprint = n.ID.String(), n.Fingerprint().String()
+		status.Node.ID, status.Node.Fingerprint = n.ID.String(), n.Fingerprint().String()
 	}
 	if m := n.Joined.Load(); m != nil {
-		s.Node.Applied, s.Node.Digest = view.Index(), view.Digest().String()
+		status.Node.Applied, status.Node.Digest = view.Index(), view.Digest().String()
 		if leader, ok := m.Log.Leader(); ok {
-			s.Leader = leader.ID
+			status.Leader = leader.ID
 		}
 	}
-	s.HostLog, s.Node.BackupTooOld = f.hostLog(view), n.BackupTooOld()
-	s.Quorum = s.Quorum && f.hostLeaderTrouble(view, s.HostLog) == nil
-	s.Node.Silent, _ = f.Members.LookedFor()
+	status.HostLog, status.Node.BackupTooOld = s.hostLog(view), n.BackupTooOld()
+	status.Quorum = status.Quorum && s.hostLeaderTrouble(view, status.HostLog) == nil
+	status.Node.Silent, _ = s.Members.LookedFor()
 	at := newTimes(view)
-	s.Members = f.memberRows(view, at)
-	s.DKEK = f.dkek(view, at)
-	s.Devices = f.devices(view, at)
-	s.Keys = f.counts.count(view, f.refused(view))
-	s.Ceremonies = f.openCeremonies(view)
+	status.Members = s.memberRows(view, at)
+	status.DKEK = s.dkek(view, at)
+	status.Devices = s.devices(view, at)
+	status.Keys = s.counts.count(view, s.refused(view))
+	status.Ceremonies = s.openCeremonies(view)
 	if cluster, ok := view.Cluster(); ok {
-		s.CommandVersion = cluster.Version
-		s.Operators, s.Approvals = len(cluster.Operators.Operators), cluster.Operators.Approvals
+		status.CommandVersion = cluster.Version
+		status.Operators, status.Approvals = len(cluster.Operators.Operators), cluster.Operators.Approvals
 	}
-	s.CanLose = f.canLose(view)
-	s.Restore = f.restore(view, s.Quorum)
-	s.Backup = f.Backups.Newest(view)
-	drills, due := f.Drills.Status(view)
-	s.Drills = &drills
-	w := f.warnings(view, s, due)
-	s.Warnings, s.Topics = w.texts, w.topics
-	return s
+	status.CanLose = s.canLose(view)
+	status.Restore = s.restore(view, status.Quorum)
+	status.Backup = s.Backups.Newest(view)
+	drills, due := s.Drills.Status(view)
+	status.Drills = &drills
+	w := s.warnings(view, status, due)
+	status.Warnings, status.Topics = w.texts, w.topics
+	return status
 }
 
 // cluster is what clients keep in their cluster file.
-func (f *Server) cluster(view *fsm.View) api.Cluster {
+func (s *Server) cluster(view *fsm.View) api.Cluster {
 	c := api.Cluster{Members: []api.Endpoint{}}
 	if row, ok := view.Cluster(); ok {
 		c.ID, c.Name, c.Incarnation, c.Changes = row.ID.String(), row.Name, row.Incarnation, row.Changes
-	} else if id := f.node.Cluster(); id != (dkek.ClusterID{}) {
+	} else if id := s.node.Cluster(); id != (dkek.ClusterID{}) {
 		c.ID = id.String() // the state has not arrived yet
-	} else if entering := f.node.Belongs.Load(); entering != nil {
+	} else if entering := s.node.Belongs.Load(); entering != nil {
 		c.ID = entering.String()
 	}
 	for _, m := range local.MembersByName(view) {
-		c.Members = append(c.Members, api.Endpoint{ID: m.ID.String(), Name: m.Name, Address: f.addressOf(m), Fingerprint: m.Fingerprint.String()})
+		c.Members = append(c.Members, api.Endpoint{ID: m.ID.String(), Name: m.Name, Address: s.addressOf(m), Fingerprint: m.Fingerprint.String()})
 	}
 	return c
 }
 
 // addressOf is where a member's API answers. If the member has not said so, it is the member's
 // own address: most have one port for both.
-func (f *Server) addressOf(m *fsm.Member) string {
-	if m.ID == f.node.ID {
-		return f.node.APIAddress
+func (s *Server) addressOf(m *fsm.Member) string {
+	if m.ID == s.node.ID {
+		return s.node.APIAddress
 	}
-	if said := f.node.Reports.Last(m.ID).Report.API; said != "" {
+	if said := s.node.Reports.Last(m.ID).Report.API; said != "" {
 		return said
 	}
 	return local.PlainAddress(m.Addr)
 }
 
-func (f *Server) memberRows(view *fsm.View, at *times) []api.Member {
+func (s *Server) memberRows(view *fsm.View, at *times) []api.Member {
 	members := []api.Member{}
 	leader := ""
-	if joined := f.node.Joined.Load(); joined != nil {
+	if joined := s.node.Joined.Load(); joined != nil {
 		if peer, ok := joined.Log.Leader(); ok {
 			leader = peer.ID
 		}
 	}
-	clocks := f.node.Clocks(view)
+	clocks := s.node.Clocks(view)
 	for _, m := range local.MembersByName(view) {
-		said := f.node.ReportOf(m.ID)
+		said := s.node.ReportOf(m.ID)
 		wire := api.Member{
-			ID: m.ID.String(), Name: m.Name, Address: local.PlainAddress(m.Addr), APIAddress: f.addressOf(m), Fingerprint: m.Fingerprint.String(),
-			Suffrage: "nonvoter", Leader: m.ID.String() == leader, Reachable: f.node.Reachable(m.ID), State: said.State, Version: said.Version,
+			ID: m.ID.String(), Name: m.Name, Address: local.PlainAddress(m.Addr), APIAddress: s.addressOf(m), Fingerprint: m.Fingerprint.String(),
+			Suffrage: "nonvoter", Leader: m.ID.String() == leader, Reachable: s.node.Reachable(m.ID), State: said.State, Version: said.Version,
 			ReadsTo: m.ReadsTo, ClockAheadSeconds: clocks.OffSeconds(m.Name),
-			Share: shareToWire(m.Share, at), JoinedAt: at.of(m.Added), Removal: f.removal(view, m),
+			Share: shareToWire(m.Share, at), JoinedAt: at.of(m.Added), Removal: s.removal(view, m),
 		}
 		if !wire.Reachable {
-			wire.SilentSeconds = f.node.Reports.Last(m.ID).Silence()
+			wire.SilentSeconds = s.node.Reports.Last(m.ID).Silence()
 		}
 		wire.ReplacedBy = local.ReplacedBy(view, m.ID)
-		if f.node.Votes(m) {
+		if s.node.Votes(m) {
 			wire.Suffrage = "voter"
 		}
 		members = append(members, wire)
@@ -131,14 +131,14 @@ func shareToWire(share *fsm.ShareHealth, at *times) *api.ShareHealth {
 	return &api.ShareHealth{Epoch: share.Epoch, OK: share.OK, Text: share.Text, CheckedAt: at.of(share.Index)}
 }
 
-func (f *Server) devices(view *fsm.View, at *times) []api.Device {
+func (s *Server) devices(view *fsm.View, at *times) []api.Device {
 	devices := []api.Device{}
 	covered := view.Covered()
 	for _, m := range local.MembersByName(view) {
 		if m.Device != nil {
 			wire := deviceToWire(m, covered[m.ID])
-			wire.Restored = (*api.Restored)(f.node.ReportOf(m.ID).Restored)
-			wire.ReportedAt, wire.Silent = f.deviceReported(m.ID), !f.node.Reachable(m.ID)
+			wire.Restored = (*api.Restored)(s.node.ReportOf(m.ID).Restored)
+			wire.ReportedAt, wire.Silent = s.deviceReported(m.ID), !s.node.Reachable(m.ID)
 			devices = append(devices, wire)
 		}
 	}
@@ -146,12 +146,12 @@ func (f *Server) devices(view *fsm.View, at *times) []api.Device {
 }
 
 // deviceReported is when a member last said how its device is.
-func (f *Server) deviceReported(id dkek.NodeID) time.Time {
-	if id != f.node.ID {
-		return f.node.Reports.Last(id).Spoke().UTC()
+func (s *Server) deviceReported(id dkek.NodeID) time.Time {
+	if id != s.node.ID {
+		return s.node.Reports.Last(id).Spoke().UTC()
 	}
-	if f.device != nil {
-		if h := f.device.Health.Load(); h != nil {
+	if s.device != nil {
+		if h := s.device.Health.Load(); h != nil {
 			return h.Looked.UTC()
 		}
 	}

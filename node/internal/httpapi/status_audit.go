@@ -8,17 +8,17 @@ import (
 )
 
 // sinkWarnings warns of this node's audit sinks.
-func (f *Server) sinkWarnings(w *warnings) {
-	for _, s := range f.Sinks.States() {
+func (s *Server) sinkWarnings(w *warnings) {
+	for _, sink := range s.Sinks.States() {
 		switch {
-		case s.Trouble != "" && s.Required:
-			w.add(api.TopicAudit, true, "on this node: uses of keys and changes are refused until the required audit sink %s works again: %s", s.Name, s.Trouble)
-		case s.Trouble != "":
-			w.add(api.TopicAudit, true, "on this node: the audit sink %s fails, and %d records wait for it: %s", s.Name, s.Behind, s.Trouble)
-		case s.Gap != "":
-			w.add(api.TopicAudit, true, "on this node: the audit sink %s still lacks %s", s.Name, s.Gap)
+		case sink.Trouble != "" && sink.Required:
+			w.add(api.TopicAudit, true, "on this node: uses of keys and changes are refused until the required audit sink %s works again: %s", sink.Name, sink.Trouble)
+		case sink.Trouble != "":
+			w.add(api.TopicAudit, true, "on this node: the audit sink %s fails, and %d records wait for it: %s", sink.Name, sink.Behind, sink.Trouble)
+		case sink.Gap != "":
+			w.add(api.TopicAudit, true, "on this node: the audit sink %s still lacks %s", sink.Name, sink.Gap)
 		}
-		w.add(api.TopicAudit, s.Lost > 0, "on this node: %d records since the node's start will never reach the audit sink %s: nodectl audit verify on its files names them", s.Lost, s.Name)
+		w.add(api.TopicAudit, sink.Lost > 0, "on this node: %d records since the node's start will never reach the audit sink %s: nodectl audit verify on its files names them", sink.Lost, sink.Name)
 	}
 }
 

@@ -13,18 +13,18 @@ import (
 )
 
 // farthest is the longest round trip to a member; 0 if none was measured.
-func (f *Server) farthest() (trip time.Duration) {
-	for _, d := range f.Members.Distances() {
+func (s *Server) farthest() (trip time.Duration) {
+	for _, d := range s.Members.Distances() {
 		trip = max(trip, d.RoundTrip)
 	}
 	return trip
 }
 
 // distanceWarning warns of members that are farther away than this node's timeouts allow.
-func (f *Server) distanceWarning(w *warnings, view *fsm.View) {
+func (s *Server) distanceWarning(w *warnings, view *fsm.View) {
 	var far []string
-	for _, d := range f.Members.Distances() {
-		if d.RoundTrip <= f.node.RoundTrip {
+	for _, d := range s.Members.Distances() {
+		if d.RoundTrip <= s.node.RoundTrip {
 			continue
 		}
 		name := local.PlainAddress(d.Addr)
@@ -39,11 +39,11 @@ func (f *Server) distanceWarning(w *warnings, view *fsm.View) {
 		setting = "Config.Timing.RoundTrip"
 	}
 	const step = 100 * time.Millisecond
-	farthest := f.farthest()
+	farthest := s.farthest()
 	way := fmt.Sprintf("Set %s to %v at every member, and restart them one by one", setting, min((farthest*5/4+step-1).Truncate(step), transport.MaxRoundTrip))
 	if farthest > transport.MaxRoundTrip {
 		way = fmt.Sprintf("%s cannot be more than %v: move the members closer together", setting, transport.MaxRoundTrip)
 	}
 	w.add(api.TopicDistance, far != nil, "on this node: the round trip to %s is longer than the %v for which its timeouts are set: leaders may not last, and changes may fail. %s",
-		strings.Join(far, ", "), f.node.RoundTrip, way)
+		strings.Join(far, ", "), s.node.RoundTrip, way)
 }

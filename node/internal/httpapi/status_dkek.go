@@ -14,19 +14,19 @@ import (
 )
 
 // dkek is the public state of the DKEK and of its shares.
-func (f *Server) dkek(view *fsm.View, at *times) api.DKEK {
+func (s *Server) dkek(view *fsm.View, at *times) api.DKEK {
 	d := api.DKEK{State: "none", Holders: []api.ShareHolder{}}
 	if cluster, ok := view.Cluster(); ok {
-		d.ReshareDue = f.reshareDue(view, cluster)
+		d.ReshareDue = s.reshareDue(view, cluster)
 	}
 	proven, ok := view.Proven()
 	if !ok {
-		if f.blind() != "" {
+		if s.blind() != "" {
 			d.State = "unknown"
 		}
-		for s := range view.Sharings() {
-			if s.Status == fsm.SharingDealing || s.Status == fsm.SharingStaged {
-				d.State = string(s.Status)
+		for sharing := range view.Sharings() {
+			if sharing.Status == fsm.SharingDealing || sharing.Status == fsm.SharingStaged {
+				d.State = string(sharing.Status)
 			}
 		}
 		return d
@@ -39,7 +39,7 @@ func (f *Server) dkek(view *fsm.View, at *times) api.DKEK {
 	for _, h := range proven.Plan.Holders {
 		holder := api.ShareHolder{Node: h.Node.String(), Name: local.MemberName(view, h.Node)}
 		if m, ok := view.Member(h.Node); ok {
-			holder.Reachable, holder.Share = f.node.Reachable(h.Node), shareToWire(m.Share, at)
+			holder.Reachable, holder.Share = s.node.Reachable(h.Node), shareToWire(m.Share, at)
 		}
 		d.Holders = append(d.Holders, holder)
 	}
@@ -65,7 +65,7 @@ func stagedAfter(view *fsm.View, proven *fsm.SharingRow) (*fsm.SharingRow, bool)
 // reshareDue says why a reshare is due: what the state recorded, members without a share,
 // holders that are gone, holders whose present key can no longer be traced to the one in the
 // sharing, and shares that cannot be read.
-func (f *Server) reshareDue(view *fsm.View, cluster *fsm.Cluster) string {
+func (s *Server) reshareDue(view *fsm.View, cluster *fsm.Cluster) string {
 	proven, ok := view.Proven()
 	if !ok {
 		return ""
@@ -139,7 +139,7 @@ func keepFormerShares(view *fsm.View, proven *fsm.SharingRow) (names []string) {
 
 // canLose counts what can still be lost. A member that does not answer, or cannot write, counts
 // as lost already.
-func (f *Server) canLose(view *fsm.View) api.CanLose {
+func (s *Server) canLose(view *fsm.View) api.CanLose {
 	var lose api.CanLose
 	cluster, ok := view.Cluster()
 	if !ok {
@@ -147,14 +147,14 @@ func (f *Server) canLose(view *fsm.View) api.CanLose {
 	}
 	voters, able := 0, 0
 	for _, m := range local.MembersByName(view) {
-		if f.node.Votes(m) {
+		if s.node.Votes(m) {
 			voters++
-			if f.node.TakesPart(m.ID) {
+			if s.node.TakesPart(m.ID) {
 				able++
 			}
 		}
 	}
-	voters += f.votersWithoutCustodian(view)
+	voters += s.votersWithoutCustodian(view)
 	lose.Voters = max(0, able-(voters/2+1))
 	lose.Operators = len(cluster.Operators.Operators) - cluster.Operators.Approvals
 	for rule := range view.NewestRules() {
@@ -163,28 +163,28 @@ func (f *Server) canLose(view *fsm.View) api.CanLose {
 		}
 	}
 	if proven, ok := view.Proven(); ok {
-		lose.Shares = max(0, len(f.Members.Releasing(view, proven))-proven.Plan.Threshold)
+		lose.Shares = max(0, len(s.Members.Releasing(view, proven))-proven.Plan.Threshold)
 	}
 	lose.Nodes = min(lose.Voters, lose.Shares)
 	return lose
 }
 
 // restore says whether a blank device could be filled now, and by whom.
-func (f *Server) restore(view *fsm.View, quorum bool) api.Restore {
+func (s *Server) restore(view *fsm.View, quorum bool) api.Restore {
 	r := api.Restore{Holders: []string{}}
 	cluster, ok := view.Cluster()
 	if !ok {
-		r.Why = cmp.Or(f.blind(), "this node is in no cluster")
+		r.Why = cmp.Or(s.blind(), "this node is in no cluster")
 		return r
 	}
 	r.Approvals = cluster.Operators.Approvals
 	proven, ok := view.Proven()
 	if !ok {
-		r.Why = cmp.Or(f.blind(), "the cluster has no DKEK yet")
+		r.Why = cmp.Or(s.blind(), "the cluster has no DKEK yet")
 		return r
 	}
 	r.Needed = proven.Plan.Threshold
-	for _, m := range f.Members.Releasing(view, proven) {
+	for _, m := range s.Members.Releasing(view, proven) {
 		r.Holders = append(r.Holders, m.Name)
 	}
 	slices.Sort(r.Holders)
@@ -192,24 +192,24 @@ func (f *Server) restore(view *fsm.View, quorum bool) api.Restore {
 	switch {
 	case !r.Possible:
 		r.Why = fmt.Sprintf("%d holders answer with a readable share and %d are needed; missing: %s",
-			len(r.Holders), r.Needed, strings.Join(f.Members.NotReleasing(view, proven), ", "))
+			len(r.Holders), r.Needed, strings.Join(s.Members.NotReleasing(view, proven), ", "))
 	case !quorum:
 		r.Possible, r.Why = false, "there is no quorum to record a release"
-	case f.node.PutBack() != nil:
+	case s.node.PutBack() != nil:
 		r.Possible, r.Why = false, "the program around the nodes was restored, and changes are refused"
-	case !f.anyRecords(view):
+	case !s.anyRecords(view):
 		r.Possible, r.Why = false, "a required audit sink fails at every member that answers, so none opens a ceremony"
 	}
 	return r
 }
 
 // anyRecords reports whether a member answers whose required audit sinks work.
-func (f *Server) anyRecords(view *fsm.View) bool {
+func (s *Server) anyRecords(view *fsm.View) bool {
 	for m := range view.Members() {
-		said := f.node.ReportOf(m.ID)
+		said := s.node.ReportOf(m.ID)
 		// Below command version 7 only Missing tells it, unless the member lacks something else too.
 		fails := said.SinkFails || strings.Contains(said.Missing, api.Plain(local.ErrAuditSink.Error()))
-		if f.node.TakesPart(m.ID) && !fails {
+		if s.node.TakesPart(m.ID) && !fails {
 			return true
 		}
 	}
@@ -218,11 +218,11 @@ func (f *Server) anyRecords(view *fsm.View) bool {
 
 // blind says why this node cannot tell whether something exists that its state lacks; empty if
 // it can tell.
-func (f *Server) blind() string {
+func (s *Server) blind() string {
 	switch {
-	case f.node.Sealed() != nil:
+	case s.node.Sealed() != nil:
 		return "this node is sealed and cannot tell"
-	case f.node.AwaitsState():
+	case s.node.AwaitsState():
 		return "the cluster's state has yet to reach this node, which cannot tell"
 	}
 	return ""

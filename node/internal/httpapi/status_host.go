@@ -15,13 +15,13 @@ import (
 
 // hostLog describes the log of the programs around the nodes. It is nil if the nodes have a log of
 // their own, or if this node does not know the members yet.
-func (f *Server) hostLog(view *fsm.View) *api.HostLog {
-	joined := f.node.Joined.Load()
+func (s *Server) hostLog(view *fsm.View) *api.HostLog {
+	joined := s.node.Joined.Load()
 	if joined == nil {
 		return nil
 	}
 	log, hosted := joined.Log.(*hostlog.Log)
-	if _, known := view.Member(f.node.ID); !hosted || !known {
+	if _, known := view.Member(s.node.ID); !hosted || !known {
 		return nil
 	}
 	h := &api.HostLog{Leader: log.HostLeader()}
@@ -36,8 +36,8 @@ func (f *Server) hostLog(view *fsm.View) *api.HostLog {
 
 // votersWithoutCustodian counts the voters of the host's log that have no custodian. They count for
 // its majority, and no node can tell whether they run.
-func (f *Server) votersWithoutCustodian(view *fsm.View) (count int) {
-	joined := f.node.Joined.Load()
+func (s *Server) votersWithoutCustodian(view *fsm.View) (count int) {
+	joined := s.node.Joined.Load()
 	if joined == nil {
 		return 0
 	}
@@ -52,7 +52,7 @@ func (f *Server) votersWithoutCustodian(view *fsm.View) (count int) {
 }
 
 // hostLeaderTrouble says why the member that leads the host's log can change nothing here, or nil.
-func (f *Server) hostLeaderTrouble(view *fsm.View, h *api.HostLog) *hostlog.HostLeaderError {
+func (s *Server) hostLeaderTrouble(view *fsm.View, h *api.HostLog) *hostlog.HostLeaderError {
 	if h == nil || h.Leader == "" {
 		return nil
 	}
@@ -60,7 +60,7 @@ func (f *Server) hostLeaderTrouble(view *fsm.View, h *api.HostLog) *hostlog.Host
 	switch {
 	case !ok:
 		return &hostlog.HostLeaderError{Leader: h.Leader}
-	case !f.node.Reachable(leader.ID):
+	case !s.node.Reachable(leader.ID):
 		return &hostlog.HostLeaderError{Leader: h.Leader, Cause: errSilent}
 	}
 	return nil
@@ -70,11 +70,11 @@ func (f *Server) hostLeaderTrouble(view *fsm.View, h *api.HostLog) *hostlog.Host
 var errSilent = errors.New("it is down, or sealed")
 
 // hostWarnings says what an operator should know of the host's log.
-func (f *Server) hostWarnings(w *warnings, view *fsm.View, h *api.HostLog) {
+func (s *Server) hostWarnings(w *warnings, view *fsm.View, h *api.HostLog) {
 	if h != nil && !slices.Contains(w.topics, api.TopicRestored) {
-		f.restoredWarning(w, view)
+		s.restoredWarning(w, view)
 	}
-	if trouble := f.hostLeaderTrouble(view, h); trouble != nil {
+	if trouble := s.hostLeaderTrouble(view, h); trouble != nil {
 		w.add(api.TopicLeader, true, "%v. Until another member leads, nothing can be changed, and no key can be made: %s", trouble, leadElsewhere(trouble))
 	}
 	if h != nil && len(h.WithoutCustodian) > 0 {
@@ -84,10 +84,10 @@ func (f *Server) hostWarnings(w *warnings, view *fsm.View, h *api.HostLog) {
 }
 
 // restoredWarning warns if the program around this node was restored, and its custodians have not gone on.
-func (f *Server) restoredWarning(w *warnings, view *fsm.View) {
-	err := f.node.PutBack()
-	if err == nil && f.node.AwaitsState() { // after a restart without a leader, only the node's own file tells it
-		err = f.node.Behind()
+func (s *Server) restoredWarning(w *warnings, view *fsm.View) {
+	err := s.node.PutBack()
+	if err == nil && s.node.AwaitsState() { // after a restart without a leader, only the node's own file tells it
+		err = s.node.Behind()
 	}
 	if !errors.Is(err, replog.ErrPutBack) {
 		return

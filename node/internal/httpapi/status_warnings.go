@@ -37,62 +37,62 @@ func (w *warnings) addAll(topic api.Topic, texts ...string) {
 }
 
 // warnings returns the warnings for a status, the most urgent first.
-func (f *Server) warnings(view *fsm.View, s api.Status, drillDue string) warnings {
+func (s *Server) warnings(view *fsm.View, status api.Status, drillDue string) warnings {
 	var w warnings
-	if err := f.node.Err(); err != nil {
+	if err := s.node.Err(); err != nil {
 		w.add(api.TopicStopped, true, "this node has stopped: %s", api.Plain(err.Error()))
 	}
-	for _, err := range f.whole.Distrust() {
+	for _, err := range s.lifecycle.Distrust() {
 		w.add(api.TopicRecord, true, "on this node: %s", strings.TrimPrefix(err.Error(), "node: "))
 	}
-	f.sinkWarnings(&w)
-	f.distanceWarning(&w, view)
-	_, silent := f.Members.LookedFor()
+	s.sinkWarnings(&w)
+	s.distanceWarning(&w, view)
+	_, silent := s.Members.LookedFor()
 	w.add(api.TopicAddress, len(silent) > 0, "no quorum, and no member answers at %s: start those that are down. Where they have moved, give this node one present address: nodectl --addr unix:%s cluster reconnect HOST:PORT",
-		strings.Join(silent, ", "), cmp.Or(f.settings.Socket, "SOCKET"))
-	certificate := f.whole.CertificateTrouble()
+		strings.Join(silent, ", "), cmp.Or(s.settings.Socket, "SOCKET"))
+	certificate := s.lifecycle.CertificateTrouble()
 	w.add(api.TopicCertificate, certificate != "", "on this node: the API's certificate %s", certificate)
-	w.add(api.TopicRestored, s.Node.BackupTooOld, "changes are refused: %v. Keep the custodians' data folders and devices", local.ErrBackupTooOld)
+	w.add(api.TopicRestored, status.Node.BackupTooOld, "changes are refused: %v. Keep the custodians' data folders and devices", local.ErrBackupTooOld)
 	cluster, ok := view.Cluster()
 	if !ok {
 		return w
 	}
-	f.hostWarnings(&w, view, s.HostLog)
-	w.add(api.TopicQuorum, !s.Quorum, "no quorum: changes are refused, keys are used under the policy last seen for %v at most", cluster.Policy.StaleTime())
+	s.hostWarnings(&w, view, status.HostLog)
+	w.add(api.TopicQuorum, !status.Quorum, "no quorum: changes are refused, keys are used under the policy last seen for %v at most", cluster.Policy.StaleTime())
 	proven, hasDKEK := view.Proven()
 	beyond := ""
 	if hasDKEK {
 		beyond = beyondReach(view, proven)
 	}
 	w.add(api.TopicLost, beyond != "", "%s", beyond)
-	w.add(api.TopicRestore, hasDKEK && beyond == "" && !s.Restore.Possible, "a lost device could not be replaced now: %s", s.Restore.Why)
+	w.add(api.TopicRestore, hasDKEK && beyond == "" && !status.Restore.Possible, "a lost device could not be replaced now: %s", status.Restore.Why)
 	voters := view.Count(fsm.TableMembers)
 	missing := "bring back or replace those that are missing"
-	if slices.ContainsFunc(s.Members, func(m api.Member) bool { return m.ReplacedBy != "" }) {
+	if slices.ContainsFunc(status.Members, func(m api.Member) bool { return m.ReplacedBy != "" }) {
 		missing = "remove those that were replaced, and " + missing
 	}
-	w.add(api.TopicMargin, voters >= 3 && hasDKEK && s.Restore.Possible && s.CanLose.Nodes == 0, "no further node may be lost: %s", missing)
+	w.add(api.TopicMargin, voters >= 3 && hasDKEK && status.Restore.Possible && status.CanLose.Nodes == 0, "no further node may be lost: %s", missing)
 	w.addAll(api.TopicShared, device.SharedWarnings(view)...)
-	f.membersWarnings(&w, view, s)
-	clocks := f.node.Clocks(view)
+	s.membersWarnings(&w, view, status)
+	clocks := s.node.Clocks(view)
 	w.addAll(api.TopicClock, clocks.Wrong()...)
-	for _, c := range s.Ceremonies {
+	for _, c := range status.Ceremonies {
 		for _, stuck := range c.Waiting {
 			w.add(api.TopicCeremony, true, "the %s ceremony %s waits for %s: %s", c.Kind, c.ID, stuck.Node, stuck.Why)
 		}
 	}
-	if s.DKEK.Unproven != 0 {
+	if status.DKEK.Unproven != 0 {
 		staged, _ := stagedAfter(view, proven)
-		w.addAll(api.TopicDrill, f.unproven(view, staged))
+		w.addAll(api.TopicDrill, s.unproven(view, staged))
 	}
-	w.add(api.TopicReshare, s.DKEK.ReshareDue != "" && beyond == "", "a reshare is due (nodectl dkek reshare): %s", s.DKEK.ReshareDue)
+	w.add(api.TopicReshare, status.DKEK.ReshareDue != "" && beyond == "", "a reshare is due (nodectl dkek reshare): %s", status.DKEK.ReshareDue)
 	w.add(api.TopicDrillDue, drillDue != "", "%s", drillDue)
-	w.add(api.TopicWeakKeys, s.Keys.Weak > 0, "%d key versions can be guessed: %s. Make a new version of each key: nodectl key rotate NAME. Encrypt again what the weak version protects, then delete it: nodectl key delete NAME@VERSION",
-		s.Keys.Weak, f.counts.weakNames())
-	w.add(api.TopicCopies, s.Keys.Short > 0, "%d key versions are on fewer devices than their policy wants", s.Keys.Short)
-	w.add(api.TopicCopies, s.Keys.OneHome > 0 && voters > 1, "%d key versions have no second home: if the one device that can hold them dies, nobody uses them until another of its kind is provisioned. "+
-		"Have two of that kind, or make new versions at a node whose keys live in more devices: nodectl key list -o json has the homes of each", s.Keys.OneHome)
-	f.backupWarnings(&w, view, s.Backup)
+	w.add(api.TopicWeakKeys, status.Keys.Weak > 0, "%d key versions can be guessed: %s. Make a new version of each key: nodectl key rotate NAME. Encrypt again what the weak version protects, then delete it: nodectl key delete NAME@VERSION",
+		status.Keys.Weak, s.counts.weakNames())
+	w.add(api.TopicCopies, status.Keys.Short > 0, "%d key versions are on fewer devices than their policy wants", status.Keys.Short)
+	w.add(api.TopicCopies, status.Keys.OneHome > 0 && voters > 1, "%d key versions have no second home: if the one device that can hold them dies, nobody uses them until another of its kind is provisioned. "+
+		"Have two of that kind, or make new versions at a node whose keys live in more devices: nodectl key list -o json has the homes of each", status.Keys.OneHome)
+	s.backupWarnings(&w, view, status.Backup)
 	ruleWarnings(&w, view, cluster.Operators)
 	for _, m := range local.MembersByName(view) {
 		if m.Device != nil && m.Device.Weakness != "" {
@@ -129,10 +129,10 @@ func beyondReach(view *fsm.View, proven *fsm.SharingRow) string {
 }
 
 // unproven says what brings a staged sharing into force. A drill of it needs all holders.
-func (f *Server) unproven(view *fsm.View, staged *fsm.SharingRow) string {
+func (s *Server) unproven(view *fsm.View, staged *fsm.SharingRow) string {
 	var silent []string
 	for _, h := range staged.Plan.Holders {
-		if !f.node.Reachable(h.Node) {
+		if !s.node.Reachable(h.Node) {
 			silent = append(silent, local.MemberName(view, h.Node))
 		}
 	}
@@ -143,9 +143,9 @@ func (f *Server) unproven(view *fsm.View, staged *fsm.SharingRow) string {
 	return fmt.Sprintf("unproven: run a drill at each holder (nodectl dkek drill --node NODE): not all have proven epoch %d yet", staged.Plan.Epoch)
 }
 
-func (f *Server) membersWarnings(w *warnings, view *fsm.View, s api.Status) {
+func (s *Server) membersWarnings(w *warnings, view *fsm.View, status api.Status) {
 	var silent []string
-	for _, m := range s.Members {
+	for _, m := range status.Members {
 		if m.ReplacedBy != "" {
 			w.addAll(api.TopicReplaced, replacedWarning(m))
 		} else if !m.Reachable {
@@ -153,20 +153,20 @@ func (f *Server) membersWarnings(w *warnings, view *fsm.View, s api.Status) {
 		}
 	}
 	w.add(api.TopicReach, len(silent) > 0, "not reached: %s", strings.Join(silent, ", "))
-	for _, m := range s.Members {
+	for _, m := range status.Members {
 		if m.Removal != nil {
 			w.addAll(api.TopicRemoval, removalWarning(m))
 		}
 	}
 	proven, ok := view.Proven()
 	for _, m := range local.MembersByName(view) {
-		said := f.node.ReportOf(m.ID)
-		w.add(api.TopicSealed, said.State == api.StateSealed && f.node.Reachable(m.ID), "%s is %.300s: on that node, nodectl device enter seal (or pin)", m.Name, said.Missing)
+		said := s.node.ReportOf(m.ID)
+		w.add(api.TopicSealed, said.State == api.StateSealed && s.node.Reachable(m.ID), "%s is %.300s: on that node, nodectl device enter seal (or pin)", m.Name, said.Missing)
 		unwritten := strings.HasPrefix(said.Missing, datadir.NoRoom) || strings.HasPrefix(said.Missing, datadir.NoWriting)
-		w.add(api.TopicDisk, said.State == api.StateOpen && f.node.Reachable(m.ID) && unwritten, "%s has %.300s", m.Name, said.Missing)
+		w.add(api.TopicDisk, said.State == api.StateOpen && s.node.Reachable(m.ID) && unwritten, "%s has %.300s", m.Name, said.Missing)
 		if m.Device != nil && (len(m.Device.BlobKinds) == 0 || ok && m.Device.KCV != proven.KCV) { // without a DKEK, dkek create fills the others
 			w.addAll(api.TopicDevice, deviceWarning(m.Name, m.Device))
-		} else if ok && f.node.Reachable(m.ID) {
+		} else if ok && s.node.Reachable(m.ID) {
 			w.add(api.TopicUnready, said.State == api.StateUnready, "%s is unready: %.300s", m.Name, said.Missing)
 		}
 	}
@@ -235,10 +235,10 @@ func (k *keyCounter) count(view *fsm.View, refused map[fsm.VersionRef]int) api.K
 }
 
 // refused counts the devices that have refused each version.
-func (f *Server) refused(view *fsm.View) map[fsm.VersionRef]int {
+func (s *Server) refused(view *fsm.View) map[fsm.VersionRef]int {
 	counts := make(map[fsm.VersionRef]int)
 	for m := range view.Members() {
-		for _, ref := range f.node.ReportOf(m.ID).Refused {
+		for _, ref := range s.node.ReportOf(m.ID).Refused {
 			counts[ref]++
 		}
 	}

@@ -10,8 +10,8 @@ import (
 
 // showSuccessions answers everybody: a client that knows only former keys has to check the answer
 // before it can trust this node, and before it shows its own key.
-func showSuccessions(_ context.Context, a *request) (api.Successions, error) {
-	view, steps := a.node.View(), []api.Succession{}
+func showSuccessions(_ context.Context, r *request) (api.Successions, error) {
+	view, steps := r.node.View(), []api.Succession{}
 	public := map[dkek.NodeID][]byte{}
 	for c := range view.MemberChanges(0) {
 		if _, ok := view.Member(c.Node); !ok {

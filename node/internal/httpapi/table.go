@@ -20,23 +20,23 @@ func Endpoints() map[string]endpoint {
 }
 
 func healthEndpoints() map[string]endpoint {
-	health := look(func(_ context.Context, a *request) (api.Health, error) { return a.server.Health(), nil })
+	health := withoutBody(func(_ context.Context, r *request) (api.Health, error) { return r.server.Health(), nil })
 	return map[string]endpoint{
 		api.HealthAlive: health, api.HealthReady: health, api.HealthState: health,
-		api.OpenAPI: content(func(_ context.Context, w http.ResponseWriter, a *request) error {
-			a.server.heads(w, a.ageOf())
+		api.OpenAPI: content(func(_ context.Context, w http.ResponseWriter, r *request) error {
+			r.server.heads(w, r.ageOf())
 			w.Header().Set("Content-Type", api.TypeJSON)
 			w.Write(api.Document())
 			return nil
 		}),
-		api.Metrics: content(func(_ context.Context, w http.ResponseWriter, a *request) error {
-			a.server.heads(w, a.ageOf())
-			a.server.Metrics.serve.ServeHTTP(w, a.http)
+		api.Metrics: content(func(_ context.Context, w http.ResponseWriter, r *request) error {
+			r.server.heads(w, r.ageOf())
+			r.server.Metrics.serve.ServeHTTP(w, r.http)
 			return nil
 		}),
-		api.WhoAmI: look(func(ctx context.Context, a *request) (api.Identity, error) {
-			_ = a.lookAtAny(ctx) // the socket is answered outside a cluster too
-			return whoAmI(a), nil
+		api.WhoAmI: withoutBody(func(ctx context.Context, r *request) (api.Identity, error) {
+			_ = r.refreshAnyView(ctx) // the socket is answered outside a cluster too
+			return whoAmI(r), nil
 		}),
 	}
 }

@@ -16,60 +16,60 @@ import (
 
 func useEndpoints() map[string]endpoint {
 	return map[string]endpoint{
-		api.KeySign:    ask(signWith),
-		api.KeyVerify:  ask(verifyWith),
-		api.KeyEncrypt: ask(encryptWith),
-		api.KeyDecrypt: ask(decryptWith),
-		api.KeyDerive:  ask(deriveWith),
-		api.KeyMAC:     ask(macWith),
-		api.Random:     ask(random),
+		api.KeySign:    withBody(signWith),
+		api.KeyVerify:  withBody(verifyWith),
+		api.KeyEncrypt: withBody(encryptWith),
+		api.KeyDecrypt: withBody(decryptWith),
+		api.KeyDerive:  withBody(deriveWith),
+		api.KeyMAC:     withBody(macWith),
+		api.Random:     withBody(random),
 	}
 }
 
 // use does one operation, and records how old the state was that allowed it.
-func (a *request) use(ctx context.Context, use keys.Use) (keys.Used, error) {
-	route := &keys.Route{Expects: a.expects}
-	used, err := a.useOne(a.limited(ctx, nil), use, route)
+func (r *request) use(ctx context.Context, use keys.Use) (keys.Used, error) {
+	route := &keys.Route{Expects: r.expects}
+	used, err := r.useOne(r.limited(ctx, nil), use, route)
 	if route.NotPassedOn {
-		a.writer.Header().Set(api.HeaderNotPassedOn, "1")
+		r.writer.Header().Set(api.HeaderNotPassedOn, "1")
 	}
 	if err == nil {
-		a.tookAge(used)
+		r.tookAge(used)
 	}
 	return used, err
 }
 
 // useOne does one operation. It is safe for concurrent use.
-func (a *request) useOne(ctx context.Context, use keys.Use, route *keys.Route) (keys.Used, error) {
+func (r *request) useOne(ctx context.Context, use keys.Use, route *keys.Route) (keys.Used, error) {
 	if limit := keys.InputLimit(use.Verb); len(use.Input) > limit || len(use.Additional) > api.MaxMessage {
 		return keys.Used{}, &api.Error{Code: api.CodeTooLarge,
 			Message: fmt.Sprintf("the input is longer than %d bytes, or the additional data than %d", limit, api.MaxMessage),
 			Hint:    "sign its digest, or encrypt a random data key with the custodians and the document with that"}
 	}
-	return a.server.keys.UseNamed(ctx, a.asCaller(), use, route)
+	return r.server.keys.UseNamed(ctx, r.asCaller(), use, route)
 }
 
 // tookAge records the age of the state if another node did the operation.
-func (a *request) tookAge(used keys.Used) {
-	if used.Node != a.node.ID {
-		a.age = max(a.age, used.Age)
+func (r *request) tookAge(used keys.Used) {
+	if used.Node != r.node.ID {
+		r.age = max(r.age, used.Age)
 	}
 }
 
 // noteRefusal logs that a caller may not use keys at all. The body, with the key's name, was
 // not read.
-func (a *request) noteRefusal(ctx context.Context, err error) {
-	verbs, unknown := fsm.ParseVerbs([]string{string(a.route.Verb)})
-	if unknown != nil || verbs&(fsm.KeyVerbs|fsm.Random) == 0 || a.node.Sealed() != nil || a.server.keys.Ready() != nil {
+func (r *request) noteRefusal(ctx context.Context, err error) {
+	verbs, unknown := fsm.ParseVerbs([]string{string(r.route.Verb)})
+	if unknown != nil || verbs&(fsm.KeyVerbs|fsm.Random) == 0 || r.node.Sealed() != nil || r.server.keys.Ready() != nil {
 		return
 	}
-	caller := a.asCaller()
-	if a.caller.Role == api.Anyone {
+	caller := r.asCaller()
+	if r.caller.Role == api.Anyone {
 		caller.Kind = 0 // a caller that is unknown here
 	}
-	a.server.keys.Uses.Note(ctx, caller, nil, "", 0, verbs, err)
-	if caller.Kind != 0 && a.node.AuditTrouble() == nil { // strangers must not be able to fill a sink
-		_, _ = a.server.keys.Recorded(ctx, caller, nil, "", 0, verbs, keys.Used{}, err) // the caller is refused in any case
+	r.server.keys.Uses.Note(ctx, caller, nil, "", 0, verbs, err)
+	if caller.Kind != 0 && r.node.AuditTrouble() == nil { // strangers must not be able to fill a sink
+		_, _ = r.server.keys.Recorded(ctx, caller, nil, "", 0, verbs, keys.Used{}, err) // the caller is refused in any case
 	}
 }
 
@@ -82,49 +82,49 @@ func hashNamed(name string) (crypto.Hash, error) {
 	return hash, nil
 }
 
-func verifyWith(ctx context.Context, a *request, q *api.VerifyRequest) (api.VerifyResponse, error) {
+func verifyWith(ctx context.Context, r *request, q *api.VerifyRequest) (api.VerifyResponse, error) {
 	hash, err := hashNamed(q.Hash)
 	if err != nil {
 		return api.VerifyResponse{}, err
 	}
-	used, err := a.use(ctx, keys.Use{Key: q.Key, Verb: fsm.Verify, Input: q.Input, Signature: q.Signature, Hash: hash, Scheme: hsm.Scheme(q.Scheme)})
+	used, err := r.use(ctx, keys.Use{Key: q.Key, Verb: fsm.Verify, Input: q.Input, Signature: q.Signature, Hash: hash, Scheme: hsm.Scheme(q.Scheme)})
 	return api.VerifyResponse{Valid: used.Valid, Version: uint32(used.Version)}, err
 }
 
-func encryptWith(ctx context.Context, a *request, q *api.EncryptRequest) (api.EncryptResponse, error) {
+func encryptWith(ctx context.Context, r *request, q *api.EncryptRequest) (api.EncryptResponse, error) {
 	hash, err := hashNamed(q.Hash)
 	if err != nil {
 		return api.EncryptResponse{}, err
 	}
-	used, err := a.use(ctx, keys.Use{Key: q.Key, Verb: fsm.Encrypt, Input: q.Plaintext, Additional: q.Additional, Hash: hash})
+	used, err := r.use(ctx, keys.Use{Key: q.Key, Verb: fsm.Encrypt, Input: q.Plaintext, Additional: q.Additional, Hash: hash})
 	return api.EncryptResponse{Version: uint32(used.Version), Ciphertext: used.Output}, err
 }
 
-func decryptWith(ctx context.Context, a *request, q *api.DecryptRequest) (api.DecryptResponse, error) {
+func decryptWith(ctx context.Context, r *request, q *api.DecryptRequest) (api.DecryptResponse, error) {
 	hash, err := hashNamed(q.Hash)
 	if err != nil {
 		return api.DecryptResponse{}, err
 	}
 	use := keys.Use{Key: q.Key, Verb: fsm.Decrypt, Input: q.Ciphertext, Additional: q.Additional, Hash: hash, Scheme: hsm.Scheme(q.Scheme)}
-	used, err := a.use(ctx, use)
+	used, err := r.use(ctx, use)
 	if used.Output == nil {
 		used.Output = []byte{} // an empty plaintext is not null
 	}
 	return api.DecryptResponse{Version: uint32(used.Version), Plaintext: used.Output}, err
 }
 
-func deriveWith(ctx context.Context, a *request, q *api.DeriveRequest) (api.DeriveResponse, error) {
-	used, err := a.use(ctx, keys.Use{Key: q.Key, Verb: fsm.Derive, Input: q.Peer})
+func deriveWith(ctx context.Context, r *request, q *api.DeriveRequest) (api.DeriveResponse, error) {
+	used, err := r.use(ctx, keys.Use{Key: q.Key, Verb: fsm.Derive, Input: q.Peer})
 	return api.DeriveResponse{Version: uint32(used.Version), Shared: used.Output}, err
 }
 
-func macWith(ctx context.Context, a *request, q *api.MACRequest) (api.MACResponse, error) {
-	used, err := a.use(ctx, keys.Use{Key: q.Key, Verb: fsm.MAC, Input: q.Message})
+func macWith(ctx context.Context, r *request, q *api.MACRequest) (api.MACResponse, error) {
+	used, err := r.use(ctx, keys.Use{Key: q.Key, Verb: fsm.MAC, Input: q.Message})
 	return api.MACResponse{Version: uint32(used.Version), MAC: used.Output}, err
 }
 
-func random(ctx context.Context, a *request, q *api.RandomQuery) (api.RandomResponse, error) {
-	out, err := a.server.keys.Random(ctx, a.asCaller(), q.Bytes)
+func random(ctx context.Context, r *request, q *api.RandomQuery) (api.RandomResponse, error) {
+	out, err := r.server.keys.Random(ctx, r.asCaller(), q.Bytes)
 	return api.RandomResponse{Random: out}, err
 }
 
@@ -138,10 +138,10 @@ func parseClientKey(spki []byte) (crypto.PublicKey, error) {
 }
 
 // ageOf is the age of the state for this answer's header.
-func (a *request) ageOf() float64 {
-	age := a.server.stateAge(a.fresh)
-	if a.age > 0 && age >= 0 {
-		age = max(age, float64(a.age.Round(time.Millisecond).Milliseconds())/1000)
+func (r *request) ageOf() float64 {
+	age := r.server.stateAge(r.fresh)
+	if r.age > 0 && age >= 0 {
+		age = max(age, float64(r.age.Round(time.Millisecond).Milliseconds())/1000)
 	}
 	return age
 }

@@ -20,69 +20,69 @@ import (
 )
 
 // DeleteAside deletes an object that was kept aside.
-func (r *Keys) DeleteAside(ctx context.Context, caller local.Caller, slot hsm.Slot) error {
-	if err := r.mayDecideAside(caller); err != nil {
+func (k *Keys) DeleteAside(ctx context.Context, caller local.Caller, slot hsm.Slot) error {
+	if err := k.mayDecideAside(caller); err != nil {
 		return err
 	}
-	return r.device.DeleteAside(ctx, slot)
+	return k.device.DeleteAside(ctx, slot)
 }
 
 // Adopt turns an object that was kept aside into a version of a key. ref is NAME or NAME@VERSION. An
 // object that was a version before a restore or a recovery returns to its key under its number, and
 // for that ref may be empty. This is an import: with the same checks, and the same record in the state.
-func (r *Keys) Adopt(ctx context.Context, caller local.Caller, slot hsm.Slot, ref string) (*fsm.Key, error) {
-	if err := r.mayDecideAside(caller); err != nil {
+func (k *Keys) Adopt(ctx context.Context, caller local.Caller, slot hsm.Slot, ref string) (*fsm.Key, error) {
+	if err := k.mayDecideAside(caller); err != nil {
 		return nil, err
 	}
-	if key, err := r.adoptedBefore(ctx, slot, ref); key != nil || err != nil {
+	if key, err := k.adoptedBefore(ctx, slot, ref); key != nil || err != nil {
 		return key, err
 	}
-	object, blob, err := r.device.WrapAside(ctx, slot)
+	object, blob, err := k.device.WrapAside(ctx, slot)
 	if err != nil {
-		return nil, r.staysThere(slot, err)
+		return nil, k.staysThere(slot, err)
 	}
-	version, err := r.adopt(ctx, caller, object, blob, ref)
+	version, err := k.adopt(ctx, caller, object, blob, ref)
 	if err != nil {
 		return nil, operr.Wrap(err, "adopt the object in slot %d", slot)
 	}
-	if err := r.device.Adopted(ctx, object, version); err != nil {
-		r.node.Logger.Warn("device: the adopted object is still kept aside", "slot", slot, "reason", err)
+	if err := k.device.Adopted(ctx, object, version); err != nil {
+		k.node.Logger.Warn("device: the adopted object is still kept aside", "slot", slot, "reason", err)
 	}
-	key, _ := r.node.View().KeyByID(version.Key)
+	key, _ := k.node.View().KeyByID(version.Key)
 	return key, nil
 }
 
 // adopt returns the version that an object has become.
-func (r *Keys) adopt(ctx context.Context, caller local.Caller, object hsm.Object, blob []byte, ref string) (*fsm.Version, error) {
+func (k *Keys) adopt(ctx context.Context, caller local.Caller, object hsm.Object, blob []byte, ref string) (*fsm.Version, error) {
 	file, err := keyfile.Read(blob)
 	if err != nil {
 		return nil, err
 	}
 	file.Type, file.Public = object.Type, object.Public // a blob alone may not tell
-	view, err := r.viewWithRule(ctx, object, ref)
+	view, err := k.viewWithRule(ctx, object, ref)
 	if err != nil {
 		return nil, err
 	}
-	spec, err := r.adoptedAs(view, object, ref)
+	spec, err := k.adoptedAs(view, object, ref)
 	if err != nil {
 		return nil, err
 	}
 	if lost, ok := device.LostAs(view, object); ok && spec.adopted {
-		if version, err := r.returned(ctx, view, object, lost, spec); version != nil || err != nil {
+		if version, err := k.returned(ctx, view, object, lost, spec); version != nil || err != nil {
 			return version, err
 		}
 	}
-	m, err := r.planImport(ctx, caller, spec, file)
+	m, err := k.planImport(ctx, caller, spec, file)
 	if err != nil {
 		return nil, err
 	}
-	return r.make(ctx, m)
+	return k.make(ctx, m)
 }
 
 // viewWithRule returns the newest state. If a lost object may get another name, it refuses while that
 // state lacks a rule of the object's key that another member has pinned.
-func (r *Keys) viewWithRule(ctx context.Context, object hsm.Object, ref string) (*fsm.View, error) {
-	view, err := r.node.Consistent(ctx)
+func (k *Keys) viewWithRule(ctx context.Context, object hsm.Object, ref string) (*fsm.View, error) {
+	view, err := k.node.Consistent(ctx)
 	if err != nil {
 		return nil, err
 	}
@@ -91,21 +91,21 @@ func (r *Keys) viewWithRule(ctx context.Context, object hsm.Object, ref string) 
 	if name, _, _ := strings.Cut(ref, "@"); !isLost || name == "" || whole && name == was {
 		return view, nil
 	}
-	if r.rules.GuardedElsewhere(ctx, view, was, !whole) {
+	if k.rules.GuardedElsewhere(ctx, view, was, !whole) {
 		return nil, approval.NotBack(was)
 	}
-	return r.node.Consistent(ctx) // a member may have put the rule back before it answered
+	return k.node.Consistent(ctx) // a member may have put the rule back before it answered
 }
 
 // adoptedAs decides which version of which key an object becomes.
-func (r *Keys) adoptedAs(view *fsm.View, object hsm.Object, ref string) (spec ImportSpec, err error) {
+func (k *Keys) adoptedAs(view *fsm.View, object hsm.Object, ref string) (spec ImportSpec, err error) {
 	spec.Type = object.Type
 	if spec.Name, spec.Version, err = SplitVersion(ref); err != nil {
 		return spec, err
 	}
 	lost, isLost := device.LostAs(view, object)
 	public, _ := device.MarshalPublic(object.Public) // nil for an AES key
-	owner, ruled := r.rules.Owner(&fsm.Version{Request: lost.Request, Material: fsm.Material{Public: public}})
+	owner, ruled := k.rules.Owner(&fsm.Version{Request: lost.Request, Material: fsm.Material{Public: public}})
 	if ref == "" {
 		whole := false
 		if spec.Name, whole = lost.Name(); ruled {
@@ -115,7 +115,7 @@ func (r *Keys) adoptedAs(view *fsm.View, object hsm.Object, ref string) (spec Im
 		}
 	}
 	if isLost && !ruled { // this node may not have pinned the version
-		if names := slices.DeleteFunc(r.rules.Demanding(view), func(name string) bool { return !lost.Of(name) }); len(names) > 0 && !slices.Contains(names, spec.Name) {
+		if names := slices.DeleteFunc(k.rules.Demanding(view), func(name string) bool { return !lost.Of(name) }); len(names) > 0 && !slices.Contains(names, spec.Name) {
 			return spec, keepsItsName(names[0])
 		}
 	}
@@ -138,7 +138,7 @@ func (r *Keys) adoptedAs(view *fsm.View, object hsm.Object, ref string) (spec Im
 
 // returned returns the version that a lost object is already, as after the adoption of its copy at another
 // node. It returns nil if there is none. It refuses any number but the object's own while that is free.
-func (r *Keys) returned(ctx context.Context, view *fsm.View, object hsm.Object, lost device.Lost, spec ImportSpec) (*fsm.Version, error) {
+func (k *Keys) returned(ctx context.Context, view *fsm.View, object hsm.Object, lost device.Lost, spec ImportSpec) (*fsm.Version, error) {
 	key, _ := view.Key(spec.Name)
 	var holder *fsm.Version // of the object's own number
 	if key != nil {
@@ -156,7 +156,7 @@ func (r *Keys) returned(ctx context.Context, view *fsm.View, object hsm.Object, 
 	}
 	same := bytes.Equal(lost.Public, version.Material.Public)
 	if same && object.Type.Symmetric() {
-		check, err := r.device.CMAC(ctx, object.Slot, fsm.CheckMessage(version.Request))
+		check, err := k.device.CMAC(ctx, object.Slot, fsm.CheckMessage(version.Request))
 		if err != nil {
 			return nil, err
 		}
@@ -168,22 +168,22 @@ func (r *Keys) returned(ctx context.Context, view *fsm.View, object hsm.Object, 
 	case !version.State.Live():
 		return nil, alreadyKnown(view, version)
 	}
-	return version, r.node.AwaitAudit(ctx)
+	return version, k.node.AwaitAudit(ctx)
 }
 
 // adoptedBefore returns the key that ref names if the object in the slot is that key already, as after
 // an adoption whose answer was lost. It refuses an object that is another key.
-func (r *Keys) adoptedBefore(ctx context.Context, slot hsm.Slot, ref string) (*fsm.Key, error) {
-	if err := r.device.Slots.Open(ctx); err != nil {
+func (k *Keys) adoptedBefore(ctx context.Context, slot hsm.Slot, ref string) (*fsm.Key, error) {
+	if err := k.device.Slots.Open(ctx); err != nil {
 		return nil, nil // WrapAside says why
 	}
-	is, ok := r.device.Slots.CopyIn(slot)
+	is, ok := k.device.Slots.CopyIn(slot)
 	if !ok {
 		return nil, nil
 	}
-	view := r.node.View()
+	view := k.node.View()
 	if key, ok := view.KeyByID(is.Key); ok && (ref == key.Name || ref == VersionRef(key.Name, uint32(is.N))) {
-		return key, r.node.AwaitAudit(ctx)
+		return key, k.node.AwaitAudit(ctx)
 	}
 	version, _ := view.Version(is.Key, is.N)
 	return nil, operr.Wrap(alreadyKnown(view, version), "adopt the object in slot %d", slot)
@@ -203,7 +203,7 @@ func WasAdopted(view *fsm.View, ref string) bool {
 
 // staysThere adds to an error what can be done with an object that cannot be adopted, because it
 // does not leave its device under the cluster's DKEK.
-func (r *Keys) staysThere(slot hsm.Slot, err error) error {
+func (k *Keys) staysThere(slot hsm.Slot, err error) error {
 	if errors.Is(err, fsm.NotFound) {
 		return err
 	}
@@ -211,18 +211,18 @@ func (r *Keys) staysThere(slot hsm.Slot, err error) error {
 	for _, never := range []error{hsm.ErrUnsupported, hsm.ErrWrongState, hsm.ErrNoBackup, device.ErrForeignDKEK} {
 		if errors.Is(err, never) {
 			return &fsm.Error{Code: fsm.WrongState, Message: fmt.Sprintf("%s: such a key does not leave its device: leave it to the program that made it, or delete it: nodectl device aside delete %d --node %s",
-				api.Plain(err.Error()), slot, r.node.Name)}
+				api.Plain(err.Error()), slot, k.node.Name)}
 		}
 	}
 	return err
 }
 
-func (r *Keys) mayDecideAside(caller local.Caller) error {
-	if err := r.Ready(); err != nil {
+func (k *Keys) mayDecideAside(caller local.Caller) error {
+	if err := k.Ready(); err != nil {
 		return err
 	}
 	if caller.Kind == local.CallerOperator {
-		if _, ok := r.node.View().Operator(caller.Fingerprint); ok {
+		if _, ok := k.node.View().Operator(caller.Fingerprint); ok {
 			return nil
 		}
 	}

@@ -58,8 +58,8 @@ var actions = map[fsm.Verbs]fsm.KeyAction{
 }
 
 // ruleFor returns the rule that demands approvals for a use, or nil.
-func (r *Keys) ruleFor(view *fsm.View, key *fsm.Key, version *fsm.Version, verb fsm.Verbs) (*fsm.RuleRecord, error) {
-	rule, err := r.rules.Of(view, key, version)
+func (k *Keys) ruleFor(view *fsm.View, key *fsm.Key, version *fsm.Version, verb fsm.Verbs) (*fsm.RuleRecord, error) {
+	rule, err := k.rules.Of(view, key, version)
 	if err != nil || !rule.Demands() || verb == fsm.Encrypt {
 		return nil, err
 	}
@@ -86,27 +86,27 @@ func (u *Use) input() *fsm.UseInput {
 }
 
 // useOf returns the terms of a use by a caller, without its input or count.
-func (r *Keys) useOf(caller local.Caller, key *fsm.Key, version *fsm.Version, action fsm.KeyAction) *fsm.KeyUse {
-	return &fsm.KeyUse{Key: key.ID, Name: key.Name, N: version.N, Material: version.Material.Fingerprint(), Action: action, By: r.node.ActorOf(caller).Who}
+func (k *Keys) useOf(caller local.Caller, key *fsm.Key, version *fsm.Version, action fsm.KeyAction) *fsm.KeyUse {
+	return &fsm.KeyUse{Key: key.ID, Name: key.Name, N: version.N, Material: version.Material.Fingerprint(), Action: action, By: k.node.ActorOf(caller).Who}
 }
 
 // takeApproval returns nil if a use of a key with a rule may be done now. This node has then checked
 // the approvers' signatures itself, and the use is recorded in the log and counted on this disk.
-func (r *Keys) takeApproval(ctx context.Context, caller local.Caller, a *allowed, use *Use) error {
-	asked := r.useOf(caller, a.key, a.version, actions[use.Verb])
+func (k *Keys) takeApproval(ctx context.Context, caller local.Caller, a *allowed, use *Use) error {
+	asked := k.useOf(caller, a.key, a.version, actions[use.Verb])
 	asked.Input = use.input()
-	if r.rules.Guards(a.view, a.key.Name) {
-		if err := r.awaitRule(ctx, a.key.Name); err != nil {
+	if k.rules.Guards(a.view, a.key.Name) {
+		if err := k.awaitRule(ctx, a.key.Name); err != nil {
 			return err
 		}
 	}
-	view, row, err := r.awaitApproval(ctx, asked)
+	view, row, err := k.awaitApproval(ctx, asked)
 	if err != nil {
 		return err
 	}
 	// While this call waited, the key may have been disabled, the caller removed or its hours over, the
 	// rule removed, or the state may have become too old.
-	now, _, err := r.allow(ctx, caller, use, a.version.N, r.admit)
+	now, _, err := k.allow(ctx, caller, use, a.version.N, k.admit)
 	if err != nil {
 		return err
 	}
@@ -114,9 +114,9 @@ func (r *Keys) takeApproval(ctx context.Context, caller local.Caller, a *allowed
 		return nil
 	}
 	if row == nil {
-		return r.takeApproval(ctx, caller, a, use) // the rule was removed, and set again
+		return k.takeApproval(ctx, caller, a, use) // the rule was removed, and set again
 	}
-	o, err := r.rules.Approved(view, a.rule, row)
+	o, err := k.rules.Approved(view, a.rule, row)
 	if err != nil {
 		return err
 	}
@@ -124,25 +124,25 @@ func (r *Keys) takeApproval(ctx context.Context, caller local.Caller, a *allowed
 		return &fsm.Error{Code: fsm.NotAllowed, Message: fmt.Sprintf("ceremony %v permits something else", o.Ceremony)}
 	}
 	if !slices.Contains(row.Used, asked.Input.Sum()) {
-		ended, err := r.recordUse(ctx, caller, row.ID, asked.Input)
+		ended, err := k.recordUse(ctx, caller, row.ID, asked.Input)
 		if ended {
-			return r.takeApproval(ctx, caller, a, use)
+			return k.takeApproval(ctx, caller, a, use)
 		}
 		if err != nil {
 			return err
 		}
 	}
-	return r.rules.Count(o, fsm.OpenHash(row.Open), asked.Input)
+	return k.rules.Count(o, fsm.OpenHash(row.Open), asked.Input)
 }
 
 // recordUse commits that an approval is used for an input. ended says that its ceremony has ended
 // meanwhile, as when another request took the last use, and that this node's state now shows it.
-func (r *Keys) recordUse(ctx context.Context, caller local.Caller, id fsm.CeremonyID, input *fsm.UseInput) (ended bool, err error) {
+func (k *Keys) recordUse(ctx context.Context, caller local.Caller, id fsm.CeremonyID, input *fsm.UseInput) (ended bool, err error) {
 	ctx, cancel := local.WithProposeTime(ctx)
 	defer cancel()
-	_, err = r.node.Propose(ctx, r.node.Command(caller, fsm.RequestID{}, &fsm.KeyUsed{Ceremony: id, Input: *input}))
+	_, err = k.node.Propose(ctx, k.node.Command(caller, fsm.RequestID{}, &fsm.KeyUsed{Ceremony: id, Input: *input}))
 	if errors.Is(err, fsm.WrongState) {
-		if view, unknown := r.node.Consistent(ctx); unknown == nil {
+		if view, unknown := k.node.Consistent(ctx); unknown == nil {
 			row, ok := view.Ceremony(id)
 			ended = ok && row.Outcome != fsm.OutcomeOpen
 		}
@@ -153,31 +153,31 @@ func (r *Keys) recordUse(ctx context.Context, caller local.Caller, id fsm.Ceremo
 // awaitApproval returns the ceremony that permits what is asked for, according to the state. If
 // there is none, it opens one. It waits for the approvals as long as the context's Asking says.
 // It returns no ceremony if the rule was removed. Only the newest state refuses.
-func (r *Keys) awaitApproval(ctx context.Context, asked *fsm.KeyUse) (*fsm.View, *fsm.Ceremony, error) {
+func (k *Keys) awaitApproval(ctx context.Context, asked *fsm.KeyUse) (*fsm.View, *fsm.Ceremony, error) {
 	asking := askingOf(ctx)
 	began, opened, confirmed := time.Now(), false, false
-	incarnation := incarnationOf(r.node.View())
+	incarnation := incarnationOf(k.node.View())
 	for {
-		changed := r.node.Joined.Load().State.Changed()
-		view := r.node.View()
+		changed := k.node.Joined.Load().State.Changed()
+		view := k.node.View()
 		if incarnationOf(view) != incarnation { // the ceremony is void, and the log may lack the rule
-			if err := r.awaitRule(WithAsking(ctx, Asking{Wait: asking.Wait - time.Since(began)}), asked.Name); err != nil {
+			if err := k.awaitRule(WithAsking(ctx, Asking{Wait: asking.Wait - time.Since(began)}), asked.Name); err != nil {
 				return nil, nil, err
 			}
 			incarnation, opened, confirmed = incarnationOf(view), false, false
 			continue
 		}
-		now := max(view.Time(), r.node.Now().UnixMilli())
+		now := max(view.Time(), k.node.Now().UnixMilli())
 		row, o := findCeremony(view, asked, asking.Reason, now)
 		patience := asking.Wait - time.Since(began)
 		var refusal error
 		switch {
-		case r.isRemoved(view, asked.Name):
+		case k.isRemoved(view, asked.Name):
 			return view, nil, nil
 		case row == nil && opened:
 			refusal = &fsm.Error{Code: fsm.Expired, Message: fmt.Sprintf("the request to %s with key %s has ended without its approvals", asked.Action, asked.Name)}
 		case row == nil:
-			if err := r.openUse(ctx, asking, asked); err != nil {
+			if err := k.openUse(ctx, asking, asked); err != nil {
 				return nil, nil, err
 			}
 			opened, confirmed = true, true
@@ -194,7 +194,7 @@ func (r *Keys) awaitApproval(ctx context.Context, asked *fsm.KeyUse) (*fsm.View,
 			if confirmed {
 				return nil, nil, refusal
 			}
-			if _, err := r.node.Newest(ctx); err != nil {
+			if _, err := k.node.Newest(ctx); err != nil {
 				return nil, nil, local.Unconfirmed(refusal, err)
 			}
 			confirmed = true
@@ -202,14 +202,14 @@ func (r *Keys) awaitApproval(ctx context.Context, asked *fsm.KeyUse) (*fsm.View,
 		}
 		opened, confirmed = true, false
 		left := time.Duration(row.Expires-now) * time.Millisecond
-		if err := r.awaitChange(ctx, changed, min(patience, left+time.Millisecond)); err != nil {
+		if err := k.awaitChange(ctx, changed, min(patience, left+time.Millisecond)); err != nil {
 			return nil, nil, fmt.Errorf("node: ceremony %v still waits for approvals: %w", row.ID, err)
 		}
 	}
 }
 
 // awaitChange is one step of a wait for approvals. It ends when changed is closed, or after d.
-func (r *Keys) awaitChange(ctx context.Context, changed <-chan struct{}, d time.Duration) error {
+func (k *Keys) awaitChange(ctx context.Context, changed <-chan struct{}, d time.Duration) error {
 	defer approvalwait.Begin(ctx)()
 	timer := time.NewTimer(d)
 	defer timer.Stop()
@@ -218,14 +218,14 @@ func (r *Keys) awaitChange(ctx context.Context, changed <-chan struct{}, d time.
 	case <-timer.C:
 	case <-ctx.Done():
 		return ctx.Err()
-	case <-r.node.Ctx.Done():
-		return r.Ready()
+	case <-k.node.Ctx.Done():
+		return k.Ready()
 	}
 	return nil
 }
 
 // isRemoved reports whether a state has removed the rule of a key, and this node believes it.
-func (r *Keys) isRemoved(view *fsm.View, name string) bool {
+func (k *Keys) isRemoved(view *fsm.View, name string) bool {
 	if view.Rule(name).Demands() {
 		return false
 	}
@@ -233,7 +233,7 @@ func (r *Keys) isRemoved(view *fsm.View, name string) bool {
 	if err != nil {
 		return false
 	}
-	rule, err := r.rules.Of(view, key, version)
+	rule, err := k.rules.Of(view, key, version)
 	return err == nil && !rule.Demands()
 }
 
@@ -275,8 +275,8 @@ func findCeremony(view *fsm.View, asked *fsm.KeyUse, reason string, now int64) (
 // OpenFor returns the open ceremony of which a request for several uses is a repetition, if there is one.
 // The state takes no second ceremony for the same uses. So OpenFor refuses if the open one is for another
 // reason or a shorter time, or has been used: the caller would not get what it asks for.
-func (r *Keys) OpenFor(view *fsm.View, asked *fsm.KeyUse, asking Asking) (id fsm.CeremonyID, found bool, err error) {
-	now := max(view.Time(), r.node.Now().UnixMilli())
+func (k *Keys) OpenFor(view *fsm.View, asked *fsm.KeyUse, asking Asking) (id fsm.CeremonyID, found bool, err error) {
+	now := max(view.Time(), k.node.Now().UnixMilli())
 	for c := range view.Ceremonies() {
 		if c.Kind != fsm.CeremonyKeyUse || c.Outcome != fsm.OutcomeOpen || now > c.Expires {
 			continue
@@ -301,11 +301,11 @@ func (r *Keys) OpenFor(view *fsm.View, asked *fsm.KeyUse, asking Asking) (id fsm
 var errDecided = errors.New("there is a ceremony already")
 
 // openUse opens the ceremony for what is asked for, unless another node has just done so.
-func (r *Keys) openUse(ctx context.Context, asking Asking, asked *fsm.KeyUse) error {
+func (k *Keys) openUse(ctx context.Context, asking Asking, asked *fsm.KeyUse) error {
 	ctx, cancel := local.WithProposeTime(ctx)
 	defer cancel()
-	err := r.Open(ctx, asking, func(_ context.Context, view *fsm.View, o *fsm.Open) error {
-		if row, _ := findCeremony(view, asked, asking.Reason, max(view.Time(), r.node.Now().UnixMilli())); row != nil || r.isRemoved(view, asked.Name) {
+	err := k.Open(ctx, asking, func(_ context.Context, view *fsm.View, o *fsm.Open) error {
+		if row, _ := findCeremony(view, asked, asking.Reason, max(view.Time(), k.node.Now().UnixMilli())); row != nil || k.isRemoved(view, asked.Name) {
 			return errDecided
 		}
 		if o.Use, o.Rule = asked, view.Rule(asked.Name).Ref(); o.Rule == nil {
@@ -314,7 +314,7 @@ func (r *Keys) openUse(ctx context.Context, asking Asking, asked *fsm.KeyUse) er
 		return nil
 	})
 	if errors.Is(err, fsm.Exists) {
-		_, err = r.node.Consistent(ctx)
+		_, err = k.node.Consistent(ctx)
 	}
 	if errors.Is(err, errDecided) {
 		return nil
@@ -334,37 +334,37 @@ func unapproved(view *fsm.View, row *fsm.Ceremony, o *fsm.Open, left time.Durati
 
 // ApproveChange returns nil if the rule of a key does not stand against a command. Otherwise it
 // asks for the approvals to enable or delete the key. The state checks and uses them up.
-func (r *Keys) ApproveChange(ctx context.Context, caller local.Caller, command fsm.Command) error {
+func (k *Keys) ApproveChange(ctx context.Context, caller local.Caller, command fsm.Command) error {
 	var asked fsm.KeyUse
 	switch b := command.Body.(type) {
 	case *fsm.KeyState:
 		if b.Disable {
-			return r.mayStop(ctx, b.Name, b.Version)
+			return k.mayStop(ctx, b.Name, b.Version)
 		}
 		asked = fsm.KeyUse{Name: b.Name, N: b.Version, Action: fsm.ActionEnable}
 	case *fsm.KeyDelete:
-		if err := r.mayStop(ctx, b.Name, b.Version); err != nil {
+		if err := k.mayStop(ctx, b.Name, b.Version); err != nil {
 			return err
 		}
 		asked = fsm.KeyUse{Name: b.Name, N: b.Version, Action: fsm.ActionDelete, After: b.After}
 	default:
 		return nil
 	}
-	if err := r.awaitRule(ctx, asked.Name); err != nil {
+	if err := k.awaitRule(ctx, asked.Name); err != nil {
 		return err
 	}
-	view := r.node.View()
+	view := k.node.View()
 	key, ok := view.Key(asked.Name)
 	if !ok || !view.Rule(asked.Name).Demands() {
 		return nil
 	}
-	command.Time = r.node.Now().UnixMilli()
+	command.Time = k.node.Now().UnixMilli()
 	if !errors.Is(fsm.Validate(view, command), fsm.Unapproved) {
 		return nil // it is allowed, was done before, or is refused for another reason
 	}
-	_, _, err := r.awaitApproval(ctx, key.Change(asked.Action, asked.N, asked.After, r.node.ActorOf(caller).Who))
+	_, _, err := k.awaitApproval(ctx, key.Change(asked.Action, asked.N, asked.After, k.node.ActorOf(caller).Who))
 	if err == nil && asked.Action == fsm.ActionDelete { // the log may have come to need the key during the wait
-		err = r.mayStop(ctx, asked.Name, asked.N)
+		err = k.mayStop(ctx, asked.Name, asked.N)
 	}
 	return err
 }

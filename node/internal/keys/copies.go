@@ -17,12 +17,12 @@ import (
 const copiesTime = 30 * time.Second
 
 // awaitCopies returns when as many devices hold the version as its policy wants.
-func (r *Keys) awaitCopies(ctx context.Context, m *making, version *fsm.Version) error {
+func (k *Keys) awaitCopies(ctx context.Context, m *making, version *fsm.Version) error {
 	ctx, cancel := context.WithTimeout(ctx, copiesTime)
 	defer cancel()
 	for {
-		changed := r.node.Joined.Load().State.Changed()
-		view := r.node.View()
+		changed := k.node.Joined.Load().State.Changed()
+		view := k.node.View()
 		key, ok := view.KeyByID(version.Key)
 		if !ok || key.Name != m.key.Name {
 			return &fsm.Error{Code: fsm.Conflict, Message: fmt.Sprintf("request %s made another key", m.request)}

@@ -31,32 +31,32 @@ type making struct {
 // Create makes a key in this node's device. When it returns, the wrapped key was proven by
 // unwrapping it again, and is committed by a majority. The key is synced in this device, and as
 // many devices hold it as its policy wants.
-func (r *Keys) Create(ctx context.Context, caller local.Caller, spec Spec) error {
-	if err := r.Ready(); err != nil {
+func (k *Keys) Create(ctx context.Context, caller local.Caller, spec Spec) error {
+	if err := k.Ready(); err != nil {
 		return err
 	}
-	m, err := r.plan(ctx, caller, spec)
+	m, err := k.plan(ctx, caller, spec)
 	if err == nil {
-		err = r.notLost(ctx, r.node.View(), m, nil)
+		err = k.notLost(ctx, k.node.View(), m, nil)
 	}
 	if err != nil {
 		return operr.Wrap(err, "create key")
 	}
-	if _, err := r.make(ctx, m); err != nil {
+	if _, err := k.make(ctx, m); err != nil {
 		return operr.Wrap(err, "create key %s", spec.Name)
 	}
 	return nil
 }
 
 // Rotate adds a version to a key, and returns its number.
-func (r *Keys) Rotate(ctx context.Context, caller local.Caller, name string, request fsm.RequestID) (uint64, error) {
-	if err := r.Ready(); err != nil {
+func (k *Keys) Rotate(ctx context.Context, caller local.Caller, name string, request fsm.RequestID) (uint64, error) {
+	if err := k.Ready(); err != nil {
 		return 0, err
 	}
 	if request == (fsm.RequestID{}) {
 		request = local.NewRequest()
 	}
-	view, err := r.node.Consistent(ctx) // the key may have been made elsewhere a moment ago
+	view, err := k.node.Consistent(ctx) // the key may have been made elsewhere a moment ago
 	if err != nil {
 		return 0, operr.Wrap(err, "rotate key")
 	}
@@ -65,7 +65,7 @@ func (r *Keys) Rotate(ctx context.Context, caller local.Caller, name string, req
 		err = local.BadRequest("rotate wants a key's name, without a version")
 	}
 	if err == nil {
-		err = r.node.Authorise(view, caller, fsm.Rotate, name)
+		err = k.node.Authorise(view, caller, fsm.Rotate, name)
 	}
 	_, repeated := view.VersionByRequest(request) // whatever its state is
 	if err == nil && !repeated && newest.State != fsm.Enabled && newest.State != fsm.Disabled {
@@ -73,14 +73,14 @@ func (r *Keys) Rotate(ctx context.Context, caller local.Caller, name string, req
 	}
 	var next uint64
 	if err == nil && !repeated {
-		next, err = r.reserveLost(ctx, view, caller, key)
+		next, err = k.reserveLost(ctx, view, caller, key)
 	}
 	if err != nil {
 		return 0, operr.Wrap(err, "rotate key")
 	}
 	m := &making{caller: caller, request: request, key: *key, n: next}
 	m.body = func(material fsm.Material) fsm.Body { return &fsm.KeyRotate{Name: name, Material: material} }
-	version, err := r.make(ctx, m)
+	version, err := k.make(ctx, m)
 	if err != nil {
 		return 0, operr.Wrap(err, "rotate key %s", name)
 	}
@@ -98,7 +98,7 @@ func usualUsage(keyType hsm.KeyType) fsm.Verbs {
 }
 
 // plan checks a new key before the device does any work for it.
-func (r *Keys) plan(ctx context.Context, caller local.Caller, spec Spec) (*making, error) {
+func (k *Keys) plan(ctx context.Context, caller local.Caller, spec Spec) (*making, error) {
 	given := spec.RequestID != fsm.RequestID{}
 	if !given {
 		spec.RequestID = local.NewRequest()
@@ -112,10 +112,10 @@ func (r *Keys) plan(ctx context.Context, caller local.Caller, spec Spec) (*makin
 	}
 	check := func(view *fsm.View, err error) error {
 		if err == nil {
-			err = r.node.Authorise(view, caller, fsm.Create, spec.Name)
+			err = k.node.Authorise(view, caller, fsm.Create, spec.Name)
 		}
 		if err == nil {
-			err = r.mayBeMade(view, m, &body)
+			err = k.mayBeMade(view, m, &body)
 		}
 		return err
 	}
@@ -124,12 +124,12 @@ func (r *Keys) plan(ctx context.Context, caller local.Caller, spec Spec) (*makin
 	// key, or its host was put back: a key is made for one incarnation, and the next may have begun.
 	// If another node had an earlier try, the log answers that the key exists.
 	var err error
-	unsure := given && r.device.Creations.Tried(m.request) || r.node.PutBack() != nil
+	unsure := given && k.device.Creations.Tried(m.request) || k.node.PutBack() != nil
 	if !unsure {
-		err = check(r.node.Known(ctx))
+		err = check(k.node.Known(ctx))
 	}
 	if unsure || given && err != nil || local.IsRefusal(err) {
-		err = check(r.node.Consistent(ctx))
+		err = check(k.node.Consistent(ctx))
 	}
 	return m, err
 }
@@ -159,7 +159,7 @@ func (s *Spec) making(caller local.Caller, body *fsm.KeyCreate) *making {
 }
 
 // mayBeMade does the checks of the state that need no device.
-func (r *Keys) mayBeMade(view *fsm.View, m *making, body *fsm.KeyCreate) error {
+func (k *Keys) mayBeMade(view *fsm.View, m *making, body *fsm.KeyCreate) error {
 	if err := fsm.CheckKeyName(body.Name); err != nil {
 		return err
 	}
@@ -184,66 +184,66 @@ func (r *Keys) mayBeMade(view *fsm.View, m *making, body *fsm.KeyCreate) error {
 
 // make makes one version: it is made in the device, proven, committed and synced, and enough
 // devices hold it.
-func (r *Keys) make(ctx context.Context, m *making) (*fsm.Version, error) {
-	if err := r.node.DiskTrouble(); err != nil {
+func (k *Keys) make(ctx context.Context, m *making) (*fsm.Version, error) {
+	if err := k.node.DiskTrouble(); err != nil {
 		return nil, replog.NotAppended(err)
 	}
-	if err := r.dealt(ctx); err != nil {
+	if err := k.dealt(ctx); err != nil {
 		return nil, err
 	}
 	waiting, stop := local.WithProposeTime(ctx)
-	err := r.device.Creations.Begin(waiting, m.request)
+	err := k.device.Creations.Begin(waiting, m.request)
 	stop()
 	if err != nil {
 		return nil, &OutcomeUnknownError{m.request, err}
 	}
-	defer r.device.Creations.End(m.request)
-	if version, ok := r.node.View().VersionByRequest(m.request); ok { // a retry
-		return version, r.awaitOwn(ctx, m, version)
+	defer k.device.Creations.End(m.request)
+	if version, ok := k.node.View().VersionByRequest(m.request); ok { // a retry
+		return version, k.awaitOwn(ctx, m, version)
 	}
-	if err := r.node.AuditTrouble(); err != nil {
+	if err := k.node.AuditTrouble(); err != nil {
 		return nil, replog.NotAppended(err)
 	}
-	m.resumes = r.device.Creations.Begun(m.request, m.from != nil)
-	made, err := r.generate(ctx, m)
+	m.resumes = k.device.Creations.Begun(m.request, m.from != nil)
+	made, err := k.generate(ctx, m)
 	if err != nil {
-		return nil, r.orElsewhere(m, err)
+		return nil, k.orElsewhere(m, err)
 	}
 	bounded, cancel := local.WithProposeTime(ctx)
 	defer cancel()
 	synced := make(chan error, 1)
-	go func() { synced <- r.device.Sync(bounded) }()
-	version, err := r.commit(bounded, m, made)
+	go func() { synced <- k.device.Sync(bounded) }()
+	version, err := k.commit(bounded, m, made)
 	syncErr := <-synced
 	if err != nil {
 		return nil, err
 	}
 	if syncErr != nil {
-		r.device.Suspect()
+		k.device.Suspect()
 		return nil, &OutcomeUnknownError{m.request, fmt.Errorf("the key is committed, but the device did not say that its own copy is durable: %w", syncErr)}
 	}
-	return version, r.awaitOwn(ctx, m, version)
+	return version, k.awaitOwn(ctx, m, version)
 }
 
 // awaitOwn returns when enough devices hold the version that the request made. It refuses a
 // version that is not what was asked for: a new key, or the key in the file.
-func (r *Keys) awaitOwn(ctx context.Context, m *making, version *fsm.Version) error {
+func (k *Keys) awaitOwn(ctx context.Context, m *making, version *fsm.Version) error {
 	if !m.from.made(version) {
 		return &fsm.Error{Code: fsm.Conflict, Message: fmt.Sprintf("request %s made another key", m.request)}
 	}
-	if err := r.node.AwaitAudit(ctx); err != nil { // also for a request that is repeated
+	if err := k.node.AwaitAudit(ctx); err != nil { // also for a request that is repeated
 		return &OutcomeUnknownError{m.request, err}
 	}
-	return r.awaitCopies(ctx, m, version)
+	return k.awaitCopies(ctx, m, version)
 }
 
 // dealt returns an error if there is no proven DKEK. It looks in the newest state first, because
 // a create may have ended on another node a moment ago.
-func (r *Keys) dealt(ctx context.Context) error {
-	if _, ok := r.node.View().Proven(); ok {
+func (k *Keys) dealt(ctx context.Context) error {
+	if _, ok := k.node.View().Proven(); ok {
 		return nil
 	}
-	view, err := r.node.Consistent(ctx)
+	view, err := k.node.Consistent(ctx)
 	if err != nil {
 		return err
 	}
@@ -254,15 +254,15 @@ func (r *Keys) dealt(ctx context.Context) error {
 }
 
 // commit proposes what was made and decides what becomes of the object.
-func (r *Keys) commit(ctx context.Context, m *making, made *madeKey) (*fsm.Version, error) {
-	slots := r.device.Slots
-	r.device.Creations.Arrives(m.request, true)
-	defer r.device.Creations.Arrives(m.request, false)
-	_, err := r.node.Propose(ctx, r.node.Command(m.caller, m.request, m.body(made.material)))
-	view := r.node.View()
+func (k *Keys) commit(ctx context.Context, m *making, made *madeKey) (*fsm.Version, error) {
+	slots := k.device.Slots
+	k.device.Creations.Arrives(m.request, true)
+	defer k.device.Creations.Arrives(m.request, false)
+	_, err := k.node.Propose(ctx, k.node.Command(m.caller, m.request, m.body(made.material)))
+	view := k.node.View()
 	var refused *fsm.Error
 	if errors.As(err, &refused) { // the leader may know of a key that this node does not have yet
-		if newest, readErr := r.node.Consistent(ctx); readErr == nil {
+		if newest, readErr := k.node.Consistent(ctx); readErr == nil {
 			view = newest
 		}
 	}
@@ -271,16 +271,16 @@ func (r *Keys) commit(ctx context.Context, m *making, made *madeKey) (*fsm.Versi
 	case committed:
 		// This also happens after a refusal: this or another try of the same request, perhaps at
 		// another node, came first.
-		r.keep(ctx, m, made, version)
-		r.device.Creations.Settled(m.request)
+		k.keep(ctx, m, made, version)
+		k.device.Creations.Settled(m.request)
 		return version, nil
 	case err == nil:
 		err = fmt.Errorf("committed, but not in this node's state: %w", replog.ErrOutcomeUnknown)
 		fallthrough
 	case !local.IsKnownNotAppended(err):
 		slots.Orphan(made.slot, made.tag, made.object)
-		r.device.Creations.Arrives(m.request, false)
-		r.device.Upkeep.WakeUp()
+		k.device.Creations.Arrives(m.request, false)
+		k.device.Upkeep.WakeUp()
 		return nil, &OutcomeUnknownError{m.request, err}
 	}
 	slots.Discard(ctx, made.slot)
@@ -289,26 +289,26 @@ func (r *Keys) commit(ctx context.Context, m *making, made *madeKey) (*fsm.Versi
 
 // keep makes the new object the key's residence, if it is the key that was
 // committed.
-func (r *Keys) keep(ctx context.Context, m *making, made *madeKey, version *fsm.Version) {
-	slots := r.device.Slots
+func (k *Keys) keep(ctx context.Context, m *making, made *madeKey, version *fsm.Version) {
+	slots := k.device.Slots
 	same := slices.Equal(made.material.Public, version.Material.Public) && slices.Equal(made.material.Check, version.Material.Check)
 	public, err := device.PublicOf(version)
 	if !same || err != nil {
 		slots.Discard(ctx, made.slot)
 		return
 	}
-	if key, ok := r.node.View().KeyByID(version.Key); ok && (version.N != m.n || m.resumes && made.object.Label != device.Label(key.Name, m.n)) {
+	if key, ok := k.node.View().KeyByID(version.Key); ok && (version.N != m.n || m.resumes && made.object.Label != device.Label(key.Name, m.n)) {
 		// Another rotation came first. After a restore, only the label says which version an object is.
 		slots.Discard(ctx, made.slot)
 		if residence, err := slots.Acquire(ctx, key, version, true); err == nil {
 			slots.Release(residence)
 		}
-		r.device.Upkeep.WakeUp()
+		k.device.Upkeep.WakeUp()
 		return
 	}
 	residence, err := slots.Settle(made.slot, version, made.tag, public)
 	if err == nil {
 		slots.Release(residence)
-		r.device.Upkeep.Holds(version.Ref())
+		k.device.Upkeep.Holds(version.Ref())
 	}
 }

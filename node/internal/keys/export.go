@@ -18,16 +18,16 @@ import (
 
 // ExportTerms returns the function that writes into an export's Open which key is let out, and to
 // whom.
-func (r *Keys) ExportTerms(ctx context.Context, to local.Caller, ref string) (func(context.Context, *fsm.View, *fsm.Open) error, error) {
-	if err := r.Ready(); err != nil {
+func (k *Keys) ExportTerms(ctx context.Context, to local.Caller, ref string) (func(context.Context, *fsm.View, *fsm.Open) error, error) {
+	if err := k.Ready(); err != nil {
 		return nil, err
 	}
-	if err := r.node.AwaitVersion(ctx, fsm.KindKeyImport, "an export of a key"); err != nil { // exports came with imports
+	if err := k.node.AwaitVersion(ctx, fsm.KindKeyImport, "an export of a key"); err != nil { // exports came with imports
 		return nil, err
 	}
 	name, _, err := SplitVersion(ref)
 	if err == nil {
-		err = r.awaitRule(ctx, name)
+		err = k.awaitRule(ctx, name)
 	}
 	if err != nil {
 		return nil, err
@@ -52,27 +52,27 @@ func (r *Keys) ExportTerms(ctx context.Context, to local.Caller, ref string) (fu
 
 // Export returns the file of an approved export, in the form that sc-hsm-tool --unwrap-key reads.
 // Each time, it first commits that the file is handed out.
-func (r *Keys) Export(ctx context.Context, caller local.Caller, id fsm.CeremonyID) ([]byte, error) {
-	if err := r.Ready(); err != nil {
+func (k *Keys) Export(ctx context.Context, caller local.Caller, id fsm.CeremonyID) ([]byte, error) {
+	if err := k.Ready(); err != nil {
 		return nil, err
 	}
-	view, err := r.node.Consistent(ctx)
+	view, err := k.node.Consistent(ctx)
 	if err != nil {
 		return nil, operr.Wrap(err, "export key")
 	}
 	if err := mayHandle(view, caller, "exports"); err != nil {
 		return nil, operr.Wrap(err, "export key")
 	}
-	a, version, err := r.mayExport(view, caller, id)
+	a, version, err := k.mayExport(view, caller, id)
 	if err != nil {
 		return nil, operr.Wrap(err, "export key")
 	}
-	file, err := r.wrappedFile(ctx, view, a.Open.Export, version)
+	file, err := k.wrappedFile(ctx, view, a.Open.Export, version)
 	if err == nil {
-		err = r.handedOut(ctx, id, caller)
+		err = k.handedOut(ctx, id, caller)
 	}
 	if err == nil {
-		err = r.node.Reach(ctx, "export committed")
+		err = k.node.Reach(ctx, "export committed")
 	}
 	if err != nil {
 		return nil, operr.Wrap(err, "export key %s", a.Open.Export.Name)
@@ -82,7 +82,7 @@ func (r *Keys) Export(ctx context.Context, caller local.Caller, id fsm.CeremonyI
 
 // mayExport does all checks of an export, with this node's own pins, its own clock and the exact
 // bytes that operators signed.
-func (r *Keys) mayExport(view *fsm.View, caller local.Caller, id fsm.CeremonyID) (*approval.Approved, *fsm.Version, error) {
+func (k *Keys) mayExport(view *fsm.View, caller local.Caller, id fsm.CeremonyID) (*approval.Approved, *fsm.Version, error) {
 	if row, ok := view.Ceremony(id); !ok {
 		return nil, nil, local.NoCeremony(id)
 	} else if row.Kind != fsm.CeremonyKeyExport {
@@ -90,7 +90,7 @@ func (r *Keys) mayExport(view *fsm.View, caller local.Caller, id fsm.CeremonyID)
 	} else if row.Approved == 0 && row.Outcome == fsm.OutcomeOpen {
 		return nil, nil, &fsm.Error{Code: fsm.WrongState, Message: fmt.Sprintf("ceremony %v is not approved: %d of the operators have signed", id, len(row.Approvals))}
 	}
-	a, err := r.pins.Approved(view, id)
+	a, err := k.pins.Approved(view, id)
 	if err != nil {
 		return nil, nil, &fsm.Error{Code: fsm.NotAllowed, Message: err.Error()}
 	}
@@ -102,24 +102,24 @@ func (r *Keys) mayExport(view *fsm.View, caller local.Caller, id fsm.CeremonyID)
 		return nil, nil, &fsm.Error{Code: fsm.NotAllowed, Message: fmt.Sprintf("ceremony %v lets the key out only to %s (%s)", id, to.Name, a.Open.Export.To)}
 	case outcome != fsm.OutcomeOpen && outcome != fsm.OutcomeSuccess:
 		return nil, nil, &fsm.Error{Code: fsm.WrongState, Message: fmt.Sprintf("ceremony %v is closed: %s", id, outcome)}
-	case max(view.Time(), r.node.Now().UnixMilli()) > a.Open.Expires:
-		return nil, nil, r.node.Expired(view, "ceremony "+id.String(), a.Open.Expires)
+	case max(view.Time(), k.node.Now().UnixMilli()) > a.Open.Expires:
+		return nil, nil, k.node.Expired(view, "ceremony "+id.String(), a.Open.Expires)
 	}
 	version, err := view.Exported(a.Open.Export)
 	if err != nil {
 		return nil, nil, err
 	}
 	key, _ := view.Key(a.Open.Export.Name) // Exported has found it
-	rule, err := r.rules.Of(view, key, version)
+	rule, err := k.rules.Of(view, key, version)
 	if err == nil {
-		_, err = r.rules.Approved(view, rule, a.Row)
+		_, err = k.rules.Approved(view, rule, a.Row)
 	}
 	return a, version, err
 }
 
 // wrappedFile puts the file together. A key pair signs the certificate request in the file, which
 // this node's device must do: the private half never leaves a device unwrapped.
-func (r *Keys) wrappedFile(ctx context.Context, view *fsm.View, e *fsm.KeyExport, version *fsm.Version) ([]byte, error) {
+func (k *Keys) wrappedFile(ctx context.Context, view *fsm.View, e *fsm.KeyExport, version *fsm.Version) ([]byte, error) {
 	key, ok := view.KeyByID(e.Key)
 	if !ok {
 		return nil, local.NotFound("key %s is gone", e.Name)
@@ -132,7 +132,7 @@ func (r *Keys) wrappedFile(ctx context.Context, view *fsm.View, e *fsm.KeyExport
 	if key.Type.Symmetric() {
 		return keyfile.Write(file, nil)
 	}
-	d := r.device
+	d := k.device
 	held, err := d.Slots.Acquire(ctx, key, version, true)
 	if err != nil {
 		return nil, fmt.Errorf("the key must sign its certificate request in this node's device: %w", err)
@@ -149,8 +149,8 @@ func (r *Keys) wrappedFile(ctx context.Context, view *fsm.View, e *fsm.KeyExport
 
 // handedOut records in the cluster who gets the file, before the file leaves. It does this by
 // closing the ceremony, each time that the file is handed out.
-func (r *Keys) handedOut(ctx context.Context, id fsm.CeremonyID, caller local.Caller) error {
-	n := r.node
+func (k *Keys) handedOut(ctx context.Context, id fsm.CeremonyID, caller local.Caller) error {
+	n := k.node
 	signed, err := fsm.SignStatement(n.Own.Load().Signer, fsm.DomainClose, &fsm.CloseStatement{
 		Cluster: n.Cluster(), Ceremony: id, Node: n.ID, Outcome: fsm.OutcomeSuccess,
 		Detail: text.Clip(fmt.Sprintf("handed to %s by %s", caller.Name, n.Name), fsm.MaxReason),

@@ -66,75 +66,75 @@ func isLimit(err error) bool {
 }
 
 // askOther asks another node to do a use. busy means that it would take longer than within.
-func (r *Keys) askOther(ctx context.Context, to *place, request ForwardedUse, within time.Duration) (answer ForwardedAnswer, busy bool, err error) {
-	ctx, cancel := context.WithTimeout(ctx, max(r.node.Stretch(hopTime), 2*within))
+func (k *Keys) askOther(ctx context.Context, to *place, request ForwardedUse, within time.Duration) (answer ForwardedAnswer, busy bool, err error) {
+	ctx, cancel := context.WithTimeout(ctx, max(k.node.Stretch(hopTime), 2*within))
 	defer cancel()
 	began, id := time.Now(), to.member.ID
-	if !r.older.is(id) {
+	if !k.withoutPassOn.is(id) {
 		var passed PassedAnswer
-		err = r.node.Call(ctx, id, MethodPassOn, PassedUse{Use: request, Within: within.Microseconds()}, &passed)
+		err = k.node.Call(ctx, id, MethodPassOn, PassedUse{Use: request, Within: within.Microseconds()}, &passed)
 		if !local.IsUnknownMethod(err) {
 			if err == nil {
-				r.others.Answered(id, to.work, passed.load(), time.Since(began), micros(passed.Spent))
+				k.others.Answered(id, to.work, passed.load(), time.Since(began), micros(passed.Spent))
 			}
 			return passed.Answer, passed.Busy, err
 		}
-		r.older.add(id)
+		k.withoutPassOn.add(id)
 	}
-	if err = r.node.Call(ctx, id, MethodUse, request, &answer); err == nil {
+	if err = k.node.Call(ctx, id, MethodUse, request, &answer); err == nil {
 		took := time.Since(began)
-		r.others.Answered(id, to.work, balance.Load{Takes: took}, took, took)
+		k.others.Answered(id, to.work, balance.Load{Takes: took}, took, took)
 	}
 	return answer, false, err
 }
 
 // answerUse does a use that another member forwards, in this node's device or not at all.
-func (r *Keys) answerUse(ctx context.Context, from *fsm.Member, q ForwardedUse) (ForwardedAnswer, error) {
-	if err := r.node.AuditTrouble(); err != nil {
+func (k *Keys) answerUse(ctx context.Context, from *fsm.Member, q ForwardedUse) (ForwardedAnswer, error) {
+	if err := k.node.AuditTrouble(); err != nil {
 		return ForwardedAnswer{}, err
 	}
-	if err := r.awaitState(ctx, q.Index); err != nil {
+	if err := k.awaitState(ctx, q.Index); err != nil {
 		return ForwardedAnswer{}, err
 	}
-	caller, err := r.forwardedCaller(from, q.Who)
+	caller, err := k.forwardedCaller(from, q.Who)
 	var answer ForwardedAnswer
 	switch {
 	case err != nil:
 	case fsm.Verbs(q.Verb) == fsm.Random:
-		answer, err = r.answerRandom(ctx, caller, q.Count)
+		answer, err = k.answerRandom(ctx, caller, q.Count)
 	default:
-		answer, err = r.answerKeyUse(ctx, from, caller, q)
+		answer, err = k.answerKeyUse(ctx, from, caller, q)
 	}
-	if _, err = r.Recorded(ctx, caller, from, q.Key, q.Version, fsm.Verbs(q.Verb), Used{Output: answer.Output}, err); err != nil {
+	if _, err = k.Recorded(ctx, caller, from, q.Key, q.Version, fsm.Verbs(q.Verb), Used{Output: answer.Output}, err); err != nil {
 		answer = ForwardedAnswer{}
 	}
 	outcome := err
 	for name, fault := range useFaults {
 		if errors.Is(err, fault) {
-			answer, err = ForwardedAnswer{Fault: name, Device: r.device.Serial()}, nil
+			answer, err = ForwardedAnswer{Fault: name, Device: k.device.Serial()}, nil
 		}
 	}
 	if settled(answer, err) {
-		r.Uses.Note(ctx, caller, from, q.Key, q.Version, fsm.Verbs(q.Verb), outcome)
+		k.Uses.Note(ctx, caller, from, q.Key, q.Version, fsm.Verbs(q.Verb), outcome)
 	}
 	return answer, err
 }
 
 // awaitState waits until this node's state is as new as that of the node that asks.
-func (r *Keys) awaitState(ctx context.Context, index uint64) error {
-	if r.node.PutBack() != nil { // the log of a restored host does not come as far as the state by which keys are used
+func (k *Keys) awaitState(ctx context.Context, index uint64) error {
+	if k.node.PutBack() != nil { // the log of a restored host does not come as far as the state by which keys are used
 		return nil
 	}
-	return r.node.Joined.Load().Log.WaitApplied(ctx, index)
+	return k.node.Joined.Load().Log.WaitApplied(ctx, index)
 }
 
 // forwardedCaller returns the original caller. The member vouches for who that is. What the
 // caller may do is looked up here.
-func (r *Keys) forwardedCaller(from *fsm.Member, who dkek.Fingerprint) (local.Caller, error) {
+func (k *Keys) forwardedCaller(from *fsm.Member, who dkek.Fingerprint) (local.Caller, error) {
 	if who == (dkek.Fingerprint{}) {
 		who = from.Fingerprint
 	}
-	caller, err := local.CallerIn(r.node.View(), who)
+	caller, err := local.CallerIn(k.node.View(), who)
 	if err != nil {
 		return local.Caller{Fingerprint: who}, err
 	}
@@ -146,12 +146,12 @@ func (r *Keys) forwardedCaller(from *fsm.Member, who dkek.Fingerprint) (local.Ca
 
 // answerKeyUse does a forwarded use of a key. If the key names its clients, it refuses a use for
 // anybody but the member itself: the member's word for who asked is not enough.
-func (r *Keys) answerKeyUse(ctx context.Context, from *fsm.Member, caller local.Caller, q ForwardedUse) (ForwardedAnswer, error) {
+func (k *Keys) answerKeyUse(ctx context.Context, from *fsm.Member, caller local.Caller, q ForwardedUse) (ForwardedAnswer, error) {
 	use := Use{
 		Key: q.Key, Verb: fsm.Verbs(q.Verb), Input: q.Input, Additional: q.Additional,
 		Hash: crypto.Hash(min(q.Hash, 1<<16)), Scheme: hsm.Scheme(q.Scheme),
 	}
-	allowed, used, err := r.allow(ctx, caller, &use, q.Version, r.checkHours) // the node that got the request has counted it
+	allowed, used, err := k.allow(ctx, caller, &use, q.Version, k.checkHours) // the node that got the request has counted it
 	if err == nil && allowed != nil && caller.Fingerprint != from.Fingerprint && namesClients(allowed.key) {
 		err = fmt.Errorf("%w: key %s names its clients: they must ask this node themselves", local.ErrForbidden, allowed.key.Name)
 	}
@@ -159,25 +159,25 @@ func (r *Keys) answerKeyUse(ctx context.Context, from *fsm.Member, caller local.
 		err = fmt.Errorf("%w: key %s needs approvals: its callers must ask this node themselves", local.ErrForbidden, allowed.key.Name)
 	}
 	if err == nil && allowed != nil {
-		err = r.useToEnd(ctx, allowed, &use, &used)
+		err = k.useToEnd(ctx, allowed, &use, &used)
 	}
-	if age, ok := r.node.StateAge(); ok { // the last read barrier may be ten seconds old with a leader in touch
+	if age, ok := k.node.StateAge(); ok { // the last read barrier may be ten seconds old with a leader in touch
 		used.Age = min(used.Age, age)
 	}
 	return ForwardedAnswer{Output: used.Output, Age: used.Age.Milliseconds()}, err
 }
 
-func (r *Keys) answerRandom(ctx context.Context, caller local.Caller, count int) (answer ForwardedAnswer, err error) {
+func (k *Keys) answerRandom(ctx context.Context, caller local.Caller, count int) (answer ForwardedAnswer, err error) {
 	if count < 1 || count > hsm.MaxRandom {
 		return answer, local.BadRequest("random: want 1 to %d bytes", hsm.MaxRandom)
 	}
-	view, _, err := r.node.Fresh(ctx)
+	view, _, err := k.node.Fresh(ctx)
 	if err == nil {
-		err = r.node.Authorise(view, caller, fsm.Random, "")
+		err = k.node.Authorise(view, caller, fsm.Random, "")
 	}
 	if err == nil {
 		var used Used
-		err = r.useToEnd(ctx, &allowed{view: view}, &Use{Verb: fsm.Random, Input: make([]byte, count)}, &used)
+		err = k.useToEnd(ctx, &allowed{view: view}, &Use{Verb: fsm.Random, Input: make([]byte, count)}, &used)
 		answer.Output = used.Output
 	}
 	return answer, err

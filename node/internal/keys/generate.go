@@ -23,12 +23,12 @@ type madeKey struct {
 
 // generate makes a key in one slot, or unwraps a given one, and proves its backup in another
 // slot. After an error, it leaves nothing new in the device.
-func (r *Keys) generate(ctx context.Context, m *making) (*madeKey, error) {
-	d := r.device
-	if err := r.deviceFor(ctx, m); err != nil {
+func (k *Keys) generate(ctx context.Context, m *making) (*madeKey, error) {
+	d := k.device
+	if err := k.deviceFor(ctx, m); err != nil {
 		return nil, err
 	}
-	slot, spare, resumed, err := r.twoSlots(ctx, m)
+	slot, spare, resumed, err := k.twoSlots(ctx, m)
 	if err != nil {
 		return nil, err
 	}
@@ -36,7 +36,7 @@ func (r *Keys) generate(ctx context.Context, m *making) (*madeKey, error) {
 	if resumed != nil {
 		made.tag, made.object = resumed.Tag, resumed.Object
 	} else {
-		made.tag = d.Tag(r.node.View(), m.request)
+		made.tag = d.Tag(k.node.View(), m.request)
 		attributes := hsm.Attributes{Label: device.Label(m.key.Name, m.n), Tag: made.tag.Bytes(), Type: m.key.Type}
 		made.object, err = device.Fill(ctx, d, slot, func(device hsm.Device) (hsm.Object, error) {
 			if m.from != nil {
@@ -54,7 +54,7 @@ func (r *Keys) generate(ctx context.Context, m *making) (*madeKey, error) {
 			return nil, fmt.Errorf("generate: %w", err)
 		}
 		if err = m.from.fits(made.object, m.key.Type); err == nil {
-			err = r.unknownKey(ctx, m, slot)
+			err = k.unknownKey(ctx, m, slot)
 		}
 		if err != nil {
 			d.Slots.PutBack(spare)
@@ -62,7 +62,7 @@ func (r *Keys) generate(ctx context.Context, m *making) (*madeKey, error) {
 			return nil, err
 		}
 	}
-	if err := r.backUp(ctx, m, made, spare); err != nil {
+	if err := k.backUp(ctx, m, made, spare); err != nil {
 		if resumed != nil {
 			d.Slots.Orphan(slot, made.tag, made.object)
 		} else {
@@ -75,8 +75,8 @@ func (r *Keys) generate(ctx context.Context, m *making) (*madeKey, error) {
 
 // deviceFor checks that the device can make this key, that the cluster knows the device, and that
 // enough devices could hold the key.
-func (r *Keys) deviceFor(ctx context.Context, m *making) error {
-	d, view := r.device, r.node.View()
+func (k *Keys) deviceFor(ctx context.Context, m *making) error {
+	d, view := k.device, k.node.View()
 	if err := d.UsableIn(view); err != nil {
 		if _, lookErr := d.Look(ctx); lookErr != nil || d.Usable() != nil {
 			return err
@@ -98,7 +98,7 @@ func (r *Keys) deviceFor(ctx context.Context, m *making) error {
 			return device.ErrNotReported
 		}
 	}
-	if err := r.chooseKind(r.node.View(), m); err != nil {
+	if err := k.chooseKind(k.node.View(), m); err != nil {
 		return err
 	}
 	return d.Slots.Open(ctx)
@@ -107,21 +107,21 @@ func (r *Keys) deviceFor(ctx context.Context, m *making) error {
 // twoSlots takes a slot for the key and one for its proof. If they are not free, one creation at
 // a time waits for both: otherwise many creations could hold one slot each and wait for ever. A
 // retry continues with the object that its first try left.
-func (r *Keys) twoSlots(ctx context.Context, m *making) (slot, spare hsm.Slot, resumed *device.SlotContent, err error) {
-	slots := r.device.Slots
+func (k *Keys) twoSlots(ctx context.Context, m *making) (slot, spare hsm.Slot, resumed *device.SlotContent, err error) {
+	slots := k.device.Slots
 	if slot, spare, ok := slots.TakeTwo(m.request); ok {
 		return slot, spare, nil, nil
 	}
-	if err := r.pairs.Take(ctx); err != nil {
+	if err := k.pairs.Take(ctx); err != nil {
 		return 0, 0, nil, err
 	}
-	defer r.pairs.Give()
+	defer k.pairs.Give()
 	if m.resumes {
 		slot, resumed = slots.ClaimOrphan(m.request)
 	}
 	if resumed == nil {
 		if slot, err = slots.Take(ctx, true, 0); err != nil {
-			return 0, 0, nil, device.FullError(r.device, err)
+			return 0, 0, nil, device.FullError(k.device, err)
 		}
 	}
 	if spare, err = slots.Take(ctx, true, 1); err != nil {
@@ -130,21 +130,21 @@ func (r *Keys) twoSlots(ctx context.Context, m *making) (slot, spare hsm.Slot, r
 		} else {
 			slots.PutBack(slot)
 		}
-		return 0, 0, nil, device.FullError(r.device, err)
+		return 0, 0, nil, device.FullError(k.device, err)
 	}
 	return slot, spare, resumed, nil
 }
 
 // backUp wraps the key and proves what it wrapped. Most devices must unwrap it into the spare slot for
 // that, and use the copy. Then backUp deletes the copy.
-func (r *Keys) backUp(ctx context.Context, m *making, made *madeKey, spare hsm.Slot) error {
-	d := r.device
+func (k *Keys) backUp(ctx context.Context, m *making, made *madeKey, spare hsm.Slot) error {
+	d := k.device
 	blob, err := device.WithLogin(ctx, d, func(device hsm.Device) ([]byte, error) { return device.Wrap(ctx, made.slot, m.kind) })
 	if err == nil && len(blob) > fsm.MaxBlob {
 		err = fmt.Errorf("the wrapped key has %d bytes: %d at most", len(blob), fsm.MaxBlob)
 	}
 	if err == nil {
-		err = r.describe(ctx, m, made, blob)
+		err = k.describe(ctx, m, made, blob)
 	}
 	if err != nil {
 		d.Slots.PutBack(spare)
@@ -169,17 +169,17 @@ func (r *Keys) backUp(ctx context.Context, m *making, made *madeKey, spare hsm.S
 }
 
 // describe fills in what the cluster keeps of the key.
-func (r *Keys) describe(ctx context.Context, m *making, made *madeKey, blob []byte) (err error) {
-	d := r.device
+func (k *Keys) describe(ctx context.Context, m *making, made *madeKey, blob []byte) (err error) {
+	d := k.device
 	health := d.Health.Load()
 	made.material = fsm.Material{
 		Blob: blob, BlobKind: m.kind, KCV: dkek.KCV(health.DKEK.KCV),
-		Maker: r.node.ID, Serial: health.Info.Serial, Incarnation: made.tag.Incarnation,
+		Maker: k.node.ID, Serial: health.Info.Serial, Incarnation: made.tag.Incarnation,
 	}
 	if m.key.Type.Symmetric() {
 		made.material.Check, err = d.CMAC(ctx, made.slot, fsm.CheckMessage(m.request))
 		if err == nil && m.from != nil {
-			m.from.mark, err = d.CMAC(ctx, made.slot, fsm.ImportMessage())
+			m.from.importMAC, err = d.CMAC(ctx, made.slot, fsm.ImportMessage())
 		}
 		return err
 	}

@@ -17,9 +17,9 @@ import (
 
 // chooseKind decides how a new key is wrapped. It refuses a key that fewer devices could hold
 // than its policy wants.
-func (r *Keys) chooseKind(view *fsm.View, m *making) error {
+func (k *Keys) chooseKind(view *fsm.View, m *making) error {
 	var homes []dkek.NodeID
-	m.kind, homes = device.BestKind(view, m.key.Type, r.device.Token.Capabilities().BlobKinds)
+	m.kind, homes = device.BestKind(view, m.key.Type, k.device.Token.Capabilities().BlobKinds)
 	copies := device.CopiesOf(view, &m.key)
 	if copies <= 1 || len(homes) >= copies {
 		return nil
@@ -29,25 +29,25 @@ func (r *Keys) chooseKind(view *fsm.View, m *making) error {
 		way = "make it at " + strings.Join(makers, " or ") + ": nodectl --addr"
 	}
 	return &fsm.Error{Code: fsm.WrongState, Message: fmt.Sprintf("%d copies are wanted, and a key of type %s that %s makes, wrapped as %q, can live in %d devices: %s; %s",
-		copies, m.key.Type, r.node.Name, m.kind, len(homes), device.WhoCanHold(view, m.key.Type, m.kind), way)}
+		copies, m.key.Type, k.node.Name, m.kind, len(homes), device.WhoCanHold(view, m.key.Type, m.kind), way)}
 }
 
 // orElsewhere adds to an error of this node's device which members' devices could make the key.
-func (r *Keys) orElsewhere(m *making, err error) error {
-	if m.from != nil || r.device.Usable() == nil && !device.IsOfDevice(err) {
+func (k *Keys) orElsewhere(m *making, err error) error {
+	if m.from != nil || k.device.Usable() == nil && !device.IsOfDevice(err) {
 		return err
 	}
-	view := r.node.View()
+	view := k.node.View()
 	proven, _ := view.Proven()
 	var able []string
 	for _, other := range local.MembersByName(view) {
 		d := other.Device
-		if other.ID != r.node.ID && d != nil && d.State == string(hsm.Ready) && proven != nil && d.KCV == proven.KCV && slices.Contains(d.Types, m.key.Type) {
+		if other.ID != k.node.ID && d != nil && d.State == string(hsm.Ready) && proven != nil && d.KCV == proven.KCV && slices.Contains(d.Types, m.key.Type) {
 			able = append(able, other.Name)
 		}
 	}
 	if len(able) == 0 {
 		return err
 	}
-	return fmt.Errorf("the devices of %s can make it, so make it there; that of %s cannot: %w", strings.Join(able, ", "), r.node.Name, err)
+	return fmt.Errorf("the devices of %s can make it, so make it there; that of %s cannot: %w", strings.Join(able, ", "), k.node.Name, err)
 }

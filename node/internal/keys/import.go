@@ -34,26 +34,26 @@ type ImportSpec struct {
 
 // source is where an imported key comes from.
 type source struct {
-	file *keyfile.Key
-	mark []byte // of an AES key, once it is in the device: see fsm.Imported
+	file      *keyfile.Key
+	importMAC []byte // of an AES key, once it is in the device: see fsm.Imported
 }
 
 // ImportKey imports a key that was made elsewhere and wrapped under the cluster's DKEK. This
 // node's device unwraps it and wraps it again. Then it is proven, committed and loaded by other
 // devices like a new key. ImportKey returns the number of the version.
-func (r *Keys) ImportKey(ctx context.Context, caller local.Caller, spec ImportSpec) (uint64, error) {
-	if err := r.Ready(); err != nil {
+func (k *Keys) ImportKey(ctx context.Context, caller local.Caller, spec ImportSpec) (uint64, error) {
+	if err := k.Ready(); err != nil {
 		return 0, err
 	}
 	file, err := keyfile.Read(spec.File)
 	if err != nil {
 		return 0, operr.Wrap(local.BadRequest("%v", err), "import key")
 	}
-	m, err := r.planImport(ctx, caller, spec, file)
+	m, err := k.planImport(ctx, caller, spec, file)
 	if err != nil {
 		return 0, operr.Wrap(err, "import key")
 	}
-	version, err := r.make(ctx, m)
+	version, err := k.make(ctx, m)
 	if err != nil {
 		return 0, operr.Wrap(err, "import key %s", spec.Name)
 	}
@@ -62,29 +62,29 @@ func (r *Keys) ImportKey(ctx context.Context, caller local.Caller, spec ImportSp
 
 // planImport checks an import before the device does any work for it. file is what spec.File
 // holds.
-func (r *Keys) planImport(ctx context.Context, caller local.Caller, spec ImportSpec, file *keyfile.Key) (m *making, err error) {
+func (k *Keys) planImport(ctx context.Context, caller local.Caller, spec ImportSpec, file *keyfile.Key) (m *making, err error) {
 	if spec.Type, err = typeOfImport(file, spec.Type); err != nil {
 		return nil, err
 	}
 	if spec.RequestID == (fsm.RequestID{}) {
 		spec.RequestID = local.NewRequest()
 	}
-	view, err := r.node.Consistent(ctx) // which has the version before this one
+	view, err := k.node.Consistent(ctx) // which has the version before this one
 	if err != nil {
 		return nil, err
 	}
 	if err := mayHandle(view, caller, "imports"); err != nil {
 		return nil, err
 	}
-	if err := r.node.AwaitVersion(ctx, fsm.KindKeyImport, "an import of a key"); err != nil {
+	if err := k.node.AwaitVersion(ctx, fsm.KindKeyImport, "an import of a key"); err != nil {
 		return nil, err
 	}
 	if spec.KeepNumber {
-		if err := r.node.AwaitVersion(ctx, fsm.KindKeyImportAt, "versions under their own numbers"); err != nil {
+		if err := k.node.AwaitVersion(ctx, fsm.KindKeyImportAt, "versions under their own numbers"); err != nil {
 			return nil, err
 		}
 	}
-	if m, err = r.importedAs(view, caller, spec); err != nil {
+	if m, err = k.importedAs(view, caller, spec); err != nil {
 		return nil, err
 	}
 	m.from = &source{file: file}
@@ -95,15 +95,15 @@ func (r *Keys) planImport(ctx context.Context, caller local.Caller, spec ImportS
 		return nil, err
 	}
 	public, _ := device.MarshalPublic(file.Public) // nil if the file does not say it
-	if owner, ok := r.rules.Owner(&fsm.Version{Material: fsm.Material{Public: public, Blob: file.Blob}}); ok && owner != spec.Name {
+	if owner, ok := k.rules.Owner(&fsm.Version{Material: fsm.Material{Public: public, Blob: file.Blob}}); ok && owner != spec.Name {
 		return nil, keepsItsName(owner)
 	}
 	if !spec.adopted {
-		if err := r.notLost(ctx, view, m, public); err != nil {
+		if err := k.notLost(ctx, view, m, public); err != nil {
 			return nil, err
 		}
 	}
-	return m, r.sizeKnown(view, file)
+	return m, k.sizeKnown(view, file)
 }
 
 func keepsItsName(name string) error {
@@ -141,14 +141,14 @@ func mayHandle(view *fsm.View, caller local.Caller, what string) error {
 }
 
 // importedAs describes the key or version that the import makes.
-func (r *Keys) importedAs(view *fsm.View, caller local.Caller, spec ImportSpec) (*making, error) {
+func (k *Keys) importedAs(view *fsm.View, caller local.Caller, spec ImportSpec) (*making, error) {
 	switch {
 	case spec.KeepNumber:
-		return r.importedAt(view, caller, spec)
+		return k.importedAt(view, caller, spec)
 	case spec.Reserved != 0:
 		return nil, local.BadRequest("numbers are reserved only by an import that keeps its number")
 	case spec.Version > 1:
-		return r.importedVersion(view, caller, spec)
+		return k.importedVersion(view, caller, spec)
 	}
 	body := spec.body()
 	m := spec.making(caller, &body)
@@ -158,18 +158,18 @@ func (r *Keys) importedAs(view *fsm.View, caller local.Caller, spec ImportSpec) 
 			Material: material, Version: 1, Import: m.from.record(), Disabled: spec.Disabled,
 		}
 	}
-	return m, r.mayBeMade(view, m, &body)
+	return m, k.mayBeMade(view, m, &body)
 }
 
 // importedAt describes an import that makes a version under a given number, and its key if there is none.
-func (r *Keys) importedAt(view *fsm.View, caller local.Caller, spec ImportSpec) (*making, error) {
+func (k *Keys) importedAt(view *fsm.View, caller local.Caller, spec ImportSpec) (*making, error) {
 	body := spec.body()
 	m := spec.making(caller, &body)
 	m.n = spec.Version
 	key, exists := view.Key(spec.Name)
 	if exists {
 		m.key, body.Usage = *key, spec.Usage
-	} else if err := r.mayBeMade(view, m, &body); err != nil {
+	} else if err := k.mayBeMade(view, m, &body); err != nil {
 		return nil, err
 	}
 	at := fsm.KeyImportAt{Reserved: spec.Reserved, Adopted: spec.adopted, Import: fsm.KeyImport{
@@ -188,7 +188,7 @@ func (r *Keys) importedAt(view *fsm.View, caller local.Caller, spec ImportSpec) 
 }
 
 // importedVersion describes an import that makes the next version of a key.
-func (r *Keys) importedVersion(view *fsm.View, caller local.Caller, spec ImportSpec) (*making, error) {
+func (k *Keys) importedVersion(view *fsm.View, caller local.Caller, spec ImportSpec) (*making, error) {
 	key, newest, err := FindVersion(view, spec.Name)
 	if err != nil {
 		return nil, err
@@ -235,8 +235,8 @@ func importable(view *fsm.View, file *keyfile.Key) error {
 // or 256 bits, as no card can, and another member's device can. Under the wrong type, no software
 // device could load the key again. What a member reports of its device may be old or made up, so
 // a file that says its type is believed.
-func (r *Keys) sizeKnown(view *fsm.View, file *keyfile.Key) error {
-	d := r.device
+func (k *Keys) sizeKnown(view *fsm.View, file *keyfile.Key) error {
+	d := k.device
 	if file.Type != "" || file.Family != hsm.FamilyAES || !d.Hardware.Load() {
 		return nil
 	}
@@ -276,7 +276,7 @@ func knownFile(view *fsm.View, file *keyfile.Key) (*fsm.Version, bool) {
 
 // record returns what the cluster keeps of the source.
 func (s *source) record() fsm.Imported {
-	return fsm.Imported{Source: sha256.Sum256(s.file.Blob), Mark: s.mark}
+	return fsm.Imported{Source: sha256.Sum256(s.file.Blob), Mark: s.importMAC}
 }
 
 // made reports whether a version comes from this source. For nil, it reports whether the version
@@ -318,16 +318,16 @@ func (s *source) fits(object hsm.Object, want hsm.KeyType) error {
 // blob. An AES key has no public half. So it is recognised by the recorded check value of its
 // version, which stays when the version is destroyed. This costs the device one CMAC for every
 // AES version that there ever was.
-func (r *Keys) unknownKey(ctx context.Context, m *making, slot hsm.Slot) error {
+func (k *Keys) unknownKey(ctx context.Context, m *making, slot hsm.Slot) error {
 	if m.from == nil || !m.key.Type.Symmetric() {
 		return nil
 	}
-	view := r.node.View()
+	view := k.node.View()
 	for version := range view.AllVersions(fsm.VersionRef{}) {
 		if len(version.Material.Check) == 0 || version.Request == m.request {
 			continue
 		}
-		check, err := r.device.CMAC(ctx, slot, fsm.CheckMessage(version.Request))
+		check, err := k.device.CMAC(ctx, slot, fsm.CheckMessage(version.Request))
 		if err != nil {
 			return fmt.Errorf("compare with %v@%d: %w", version.Key, version.N, err)
 		}

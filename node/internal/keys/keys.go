@@ -26,19 +26,19 @@ import (
 
 // Keys makes keys and uses them. It uses a slot only while it has pinned or taken it.
 type Keys struct {
-	node      *local.Node
-	device    *device.Device
-	pins      *approval.Pins
-	rules     *approval.Rules
-	Open      Opener // set before Start
-	Uses      useLog
-	Log       LogKeys
-	Limits    *limit.Limits
-	others    *balance.Others
-	deviation balance.Deviation // of uses from the time that they were expected to take
-	older     older
-	lost      lostMemory
-	pairs     wait.Lock // one creation at a time waits for its two slots
+	node          *local.Node
+	device        *device.Device
+	pins          *approval.Pins
+	rules         *approval.Rules
+	Open          Opener // set before Start
+	Uses          useLog
+	Log           LogKeys
+	Limits        *limit.Limits
+	others        *balance.Others
+	deviation     balance.Deviation // of uses from the time that they were expected to take
+	withoutPassOn nodesWithoutPassOn
+	lost          lostMemory
+	pairs         wait.Lock // one creation at a time waits for its two slots
 }
 
 // New returns the keys of a node. codeOf returns the code with which callers are told of an
@@ -48,17 +48,17 @@ func New(n *local.Node, device *device.Device, pins *approval.Pins, rules *appro
 }
 
 // Rules returns the rules of keys that this node has pinned.
-func (r *Keys) Rules() *approval.Rules { return r.rules }
+func (k *Keys) Rules() *approval.Rules { return k.rules }
 
-func (r *Keys) Start() {
-	r.rules.Start()
-	local.Handle(r.node, MethodUse, r.answerUse)
-	local.Handle(r.node, MethodPassOn, r.answerPassOn)
-	local.Handle(r.node, MethodLost, r.answerLost)
-	r.Limits.Start()
-	local.Handle(r.node, MethodLoad, r.answerLoad)
-	r.node.Run(r.node.KeepContact)
-	r.node.Run(func(ctx context.Context) { r.Uses.keep(ctx, r.device.Sample) })
+func (k *Keys) Start() {
+	k.rules.Start()
+	local.Handle(k.node, MethodUse, k.answerUse)
+	local.Handle(k.node, MethodPassOn, k.answerPassOn)
+	local.Handle(k.node, MethodLost, k.answerLost)
+	k.Limits.Start()
+	local.Handle(k.node, MethodLoad, k.answerLoad)
+	k.node.Run(k.node.KeepContact)
+	k.node.Run(func(ctx context.Context) { k.Uses.keep(ctx, k.device.Sample) })
 }
 
 // Spec describes a new key.
@@ -209,18 +209,18 @@ func DetailsOf(view *fsm.View, key *fsm.Key, refuses func(dkek.NodeID, fsm.Versi
 }
 
 // Ready returns why the node cannot work with keys at all, or nil.
-func (r *Keys) Ready() error {
-	if r == nil {
+func (k *Keys) Ready() error {
+	if k == nil {
 		return local.ErrSealed
 	}
-	if r.node.Ctx.Err() != nil {
+	if k.node.Ctx.Err() != nil {
 		return replog.ErrClosed
 	}
-	if err := r.node.Err(); errors.Is(err, replog.ErrRemoved) { // its state would call its own program a stranger
+	if err := k.node.Err(); errors.Is(err, replog.ErrRemoved) { // its state would call its own program a stranger
 		return err
 	}
-	if r.node.Joined.Load() == nil {
-		return r.node.Outside()
+	if k.node.Joined.Load() == nil {
+		return k.node.Outside()
 	}
 	return nil
 }
@@ -230,11 +230,11 @@ func VersionRef(name string, version uint32) string { return fmt.Sprintf("%s@%d"
 
 // Find returns a key and one of its versions by NAME or NAME@VERSION. If this node's state lacks
 // it, Find asks for the newest state.
-func (r *Keys) Find(ctx context.Context, ref string) (key *fsm.Key, version *fsm.Version, err error) {
-	if err := r.Ready(); err != nil {
+func (k *Keys) Find(ctx context.Context, ref string) (key *fsm.Key, version *fsm.Version, err error) {
+	if err := k.Ready(); err != nil {
 		return nil, nil, err
 	}
-	err = r.node.Decide(ctx, r.node.View(), func(view *fsm.View) (err error) {
+	err = k.node.Decide(ctx, k.node.View(), func(view *fsm.View) (err error) {
 		key, version, err = FindVersion(view, ref)
 		return err
 	})

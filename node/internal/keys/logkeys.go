@@ -25,12 +25,12 @@ type LogKeys struct {
 }
 
 // noteLogUse remembers a key that the program has used, if its log may need it.
-func (r *Keys) noteLogUse(caller local.Caller, use *Use) {
-	if caller.Kind != local.CallerSelf || use.Verb&logVerbs == 0 || len(r.Log.Named) > 0 || !r.Log.Kept.Load() && !r.isEarly(caller) {
+func (k *Keys) noteLogUse(caller local.Caller, use *Use) {
+	if caller.Kind != local.CallerSelf || use.Verb&logVerbs == 0 || len(k.Log.Named) > 0 || !k.Log.Kept.Load() && !k.isEarly(caller) {
 		return
 	}
-	if _, known := r.Log.used.Load(use.Key); !known {
-		r.Log.used.Store(use.Key, true)
+	if _, known := k.Log.used.Load(use.Key); !known {
+		k.Log.used.Store(use.Key, true)
 	}
 }
 
@@ -48,11 +48,11 @@ func (l *LogKeys) mayGetRule(name string) error {
 
 // mayStop refuses to disable or delete the newest version of a key that the program has named. n 0
 // is all versions. Apply does not check this, so it is decided by the newest state.
-func (r *Keys) mayStop(ctx context.Context, name string, n uint64) error {
-	if !slices.Contains(r.Log.Named, name) {
+func (k *Keys) mayStop(ctx context.Context, name string, n uint64) error {
+	if !slices.Contains(k.Log.Named, name) {
 		return nil
 	}
-	view, err := r.viewForChange(ctx)
+	view, err := k.viewForChange(ctx)
 	if err != nil {
 		return err
 	}
@@ -73,22 +73,22 @@ func (l *LogKeys) Permit(statement *fsm.RecoverStatement) {
 }
 
 // isPermitted reports whether the program may do a use although the key has a rule, or is not enabled.
-func (r *Keys) isPermitted(view *fsm.View, caller local.Caller, key *fsm.Key, version *fsm.Version, verb fsm.Verbs) bool {
+func (k *Keys) isPermitted(view *fsm.View, caller local.Caller, key *fsm.Key, version *fsm.Version, verb fsm.Verbs) bool {
 	if caller.Kind != local.CallerSelf || verb&logVerbs == 0 || !version.State.Live() {
 		return false
 	}
-	permit, _ := r.Log.permits.Load(key.Name)
+	permit, _ := k.Log.permits.Load(key.Name)
 	statement, ok := permit.(*fsm.RecoverStatement)
 	if !ok {
 		return false
 	}
-	_, err := r.rules.Permits(view, statement)
+	_, err := k.rules.Permits(view, statement)
 	return err == nil
 }
 
 // explainEarly adds the way out to the refusal of a use that the program needs before it has its log.
-func (r *Keys) explainEarly(caller local.Caller, refusal string) error {
-	if r.isEarly(caller) {
+func (k *Keys) explainEarly(caller local.Caller, refusal string) error {
+	if k.isEarly(caller) {
 		refusal += ", and that cannot be dealt with before the program's log is attached: if the log needs this key, see Node.PlanLogKey"
 	}
 	return &fsm.Error{Code: fsm.WrongState, Message: refusal}

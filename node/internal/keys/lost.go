@@ -73,23 +73,23 @@ func (l *lostMemory) skip(id dkek.NodeID, skip lostSkip) {
 	l.skips[id] = skip
 }
 
-func (r *Keys) answerLost(ctx context.Context, _ *fsm.Member, q lostQuestion) (lostAnswer, error) {
-	ctx, cancel := context.WithTimeout(ctx, r.node.Stretch(lostPatience))
+func (k *Keys) answerLost(ctx context.Context, _ *fsm.Member, q lostQuestion) (lostAnswer, error) {
+	ctx, cancel := context.WithTimeout(ctx, k.node.Stretch(lostPatience))
 	defer cancel()
-	if err := r.node.Joined.Load().Log.WaitApplied(ctx, q.Index); err != nil {
+	if err := k.node.Joined.Load().Log.WaitApplied(ctx, q.Index); err != nil {
 		return lostAnswer{}, err
 	}
-	view := r.node.View()
+	view := k.node.View()
 	if cluster, ok := view.Cluster(); !ok || cluster.Incarnation != q.Incarnation {
 		return lostAnswer{}, &fsm.Error{Code: fsm.Conflict, Message: "this node is in another incarnation"}
 	}
-	if r.device.Usable() != nil {
-		_, _ = r.device.Look(ctx) // just after a start; Open says what is wrong
+	if k.device.Usable() != nil {
+		_, _ = k.device.Look(ctx) // just after a start; Open says what is wrong
 	}
-	if err := r.device.Slots.Open(ctx); err != nil {
+	if err := k.device.Slots.Open(ctx); err != nil {
 		return lostAnswer{}, err
 	}
-	all := r.device.Slots.LostVersions(view)
+	all := k.device.Slots.LostVersions(view)
 	answer := lostAnswer{None: len(all) == 0}
 	for _, lost := range all {
 		if lost.Of(q.Name) {
@@ -101,12 +101,12 @@ func (r *Keys) answerLost(ctx context.Context, _ *fsm.Member, q lostQuestion) (l
 
 // lostVersions returns the versions of a key that a restore or a recovery has lost, as far as the
 // devices of the members that answer have kept them.
-func (r *Keys) lostVersions(ctx context.Context, view *fsm.View, name string) (versions []lostVersion) {
+func (k *Keys) lostVersions(ctx context.Context, view *fsm.View, name string) (versions []lostVersion) {
 	cluster, ok := view.Cluster()
 	if !ok || cluster.Incarnation == 1 {
 		return nil
 	}
-	bounded, cancel := context.WithTimeout(ctx, r.node.Stretch(lostPatience))
+	bounded, cancel := context.WithTimeout(ctx, k.node.Stretch(lostPatience))
 	defer cancel()
 	q := lostQuestion{Name: name, Incarnation: cluster.Incarnation, Index: view.Index()}
 	members := local.MembersByName(view)
@@ -117,18 +117,18 @@ func (r *Keys) lostVersions(ctx context.Context, view *fsm.View, name string) (v
 		if m.Device != nil {
 			of.serial = m.Device.Serial
 		}
-		if r.lost.skipped(m.ID, of) {
+		if k.lost.skipped(m.ID, of) {
 			continue
 		}
 		asking.Go(func() {
 			var err error
-			if m.ID == r.node.ID {
-				answers[i], err = r.answerLost(bounded, nil, q)
+			if m.ID == k.node.ID {
+				answers[i], err = k.answerLost(bounded, nil, q)
 			} else {
-				err = r.node.Call(bounded, m.ID, MethodLost, q, &answers[i])
+				err = k.node.Call(bounded, m.ID, MethodLost, q, &answers[i])
 			}
 			if err == nil && answers[i].None || err != nil && bounded.Err() != nil && ctx.Err() == nil {
-				r.lost.skip(m.ID, lostSkip{of, time.Now().Add(lostPause)})
+				k.lost.skip(m.ID, lostSkip{of, time.Now().Add(lostPause)})
 			}
 		})
 	}
@@ -145,13 +145,13 @@ func (r *Keys) lostVersions(ctx context.Context, view *fsm.View, name string) (v
 
 // notLost refuses to give a lost key's name, or a lost version's number, to another key. public is
 // that of the new version, if it is known.
-func (r *Keys) notLost(ctx context.Context, view *fsm.View, m *making, public []byte) error {
+func (k *Keys) notLost(ctx context.Context, view *fsm.View, m *making, public []byte) error {
 	if _, repeated := view.VersionByRequest(m.request); repeated {
 		return nil
 	}
 	_, exists := view.Key(m.key.Name)
 	var other *lostVersion
-	for _, v := range r.lostVersions(ctx, view, m.key.Name) {
+	for _, v := range k.lostVersions(ctx, view, m.key.Name) {
 		if v.N == m.n && len(public) > 0 && bytes.Equal(v.Public, public) {
 			return nil // it is the lost version
 		}
@@ -167,19 +167,19 @@ func (r *Keys) notLost(ctx context.Context, view *fsm.View, m *making, public []
 
 // reserveLost keeps a rotation from taking the number of a lost version. It returns the number that
 // the rotation gets.
-func (r *Keys) reserveLost(ctx context.Context, view *fsm.View, caller local.Caller, key *fsm.Key) (uint64, error) {
+func (k *Keys) reserveLost(ctx context.Context, view *fsm.View, caller local.Caller, key *fsm.Key) (uint64, error) {
 	var highest uint64
-	for _, v := range r.lostVersions(ctx, view, key.Name) {
+	for _, v := range k.lostVersions(ctx, view, key.Name) {
 		highest = max(highest, v.N)
 	}
 	if highest < key.Next() {
 		return key.Next(), ctx.Err()
 	}
-	if err := r.node.AwaitVersion(ctx, fsm.KindKeyReserve, "a rotation past versions that are kept aside"); err != nil {
+	if err := k.node.AwaitVersion(ctx, fsm.KindKeyReserve, "a rotation past versions that are kept aside"); err != nil {
 		return 0, err
 	}
 	ctx, cancel := local.WithProposeTime(ctx)
 	defer cancel()
-	_, err := r.node.Propose(ctx, r.node.Command(caller, local.NewRequest(), &fsm.KeyReserve{Name: key.Name, Through: highest}))
+	_, err := k.node.Propose(ctx, k.node.Command(caller, local.NewRequest(), &fsm.KeyReserve{Name: key.Name, Through: highest}))
 	return highest + 1, err
 }

@@ -11,38 +11,38 @@ import (
 	"github.com/keycustodian/keycustodian/node/internal/local"
 )
 
-func (r *Keys) SetState(ctx context.Context, caller local.Caller, request fsm.RequestID, ref string, disable bool) error {
-	return r.change(ctx, caller, request, ref, func(name string, version uint64) fsm.Body {
+func (k *Keys) SetState(ctx context.Context, caller local.Caller, request fsm.RequestID, ref string, disable bool) error {
+	return k.change(ctx, caller, request, ref, func(name string, version uint64) fsm.Body {
 		return &fsm.KeyState{Name: name, Version: version, Disable: disable}
 	})
 }
 
-func (r *Keys) Remove(ctx context.Context, caller local.Caller, request fsm.RequestID, ref string, after time.Duration) error {
+func (k *Keys) Remove(ctx context.Context, caller local.Caller, request fsm.RequestID, ref string, after time.Duration) error {
 	if after < 0 || after > 0 && after < time.Millisecond {
 		return local.BadRequest("delete after %v: want a millisecond or more, or 0 for the policy's wait", after)
 	}
-	return r.change(ctx, caller, request, ref, func(name string, version uint64) fsm.Body {
+	return k.change(ctx, caller, request, ref, func(name string, version uint64) fsm.Body {
 		return &fsm.KeyDelete{Name: name, Version: version, After: after.Milliseconds()}
 	})
 }
 
-func (r *Keys) Undelete(ctx context.Context, caller local.Caller, request fsm.RequestID, ref string) error {
-	return r.change(ctx, caller, request, ref, func(name string, version uint64) fsm.Body {
+func (k *Keys) Undelete(ctx context.Context, caller local.Caller, request fsm.RequestID, ref string) error {
+	return k.change(ctx, caller, request, ref, func(name string, version uint64) fsm.Body {
 		return &fsm.KeyUndelete{Name: name, Version: version}
 	})
 }
 
-func (r *Keys) Label(ctx context.Context, caller local.Caller, request fsm.RequestID, name string, labels map[string]string) error {
+func (k *Keys) Label(ctx context.Context, caller local.Caller, request fsm.RequestID, name string, labels map[string]string) error {
 	body := &fsm.KeyLabels{Name: name}
 	for _, label := range slices.Sorted(maps.Keys(labels)) {
 		body.Labels = append(body.Labels, fsm.Label{Key: label, Value: labels[label]})
 	}
-	return r.change(ctx, caller, request, name, func(string, uint64) fsm.Body { return body })
+	return k.change(ctx, caller, request, name, func(string, uint64) fsm.Body { return body })
 }
 
 // change proposes a change that needs no device.
-func (r *Keys) change(ctx context.Context, caller local.Caller, request fsm.RequestID, ref string, body func(name string, version uint64) fsm.Body) error {
-	if err := r.Ready(); err != nil {
+func (k *Keys) change(ctx context.Context, caller local.Caller, request fsm.RequestID, ref string, body func(name string, version uint64) fsm.Body) error {
+	if err := k.Ready(); err != nil {
 		return err
 	}
 	name, version, err := SplitVersion(ref)
@@ -50,28 +50,28 @@ func (r *Keys) change(ctx context.Context, caller local.Caller, request fsm.Requ
 		return err
 	}
 	if caller.Kind == local.CallerSocket {
-		return r.node.Authorise(r.node.View(), caller, fsm.Manage, name)
+		return k.node.Authorise(k.node.View(), caller, fsm.Manage, name)
 	}
-	command := r.node.Command(caller, request, body(name, version))
-	if err := r.ApproveChange(ctx, caller, command); err != nil {
+	command := k.node.Command(caller, request, body(name, version))
+	if err := k.ApproveChange(ctx, caller, command); err != nil {
 		return err
 	}
 	ctx, cancel := local.WithProposeTime(ctx)
 	defer cancel()
-	_, err = r.node.Propose(ctx, command)
+	_, err = k.node.Propose(ctx, command)
 	return err
 }
 
 // DestroyExcept declares a version destroyed although some devices have not confirmed it, at an
 // operator's request.
-func (r *Keys) DestroyExcept(ctx context.Context, caller local.Caller, request fsm.RequestID, ref string, nodes []dkek.NodeID, reason string) error {
-	key, version, err := r.Find(ctx, ref)
+func (k *Keys) DestroyExcept(ctx context.Context, caller local.Caller, request fsm.RequestID, ref string, nodes []dkek.NodeID, reason string) error {
+	key, version, err := k.Find(ctx, ref)
 	if err != nil {
 		return err
 	}
 	ctx, cancel := local.WithProposeTime(ctx)
 	defer cancel()
-	_, err = r.node.Propose(ctx, r.node.Command(caller, request, &fsm.DestroyExcept{
+	_, err = k.node.Propose(ctx, k.node.Command(caller, request, &fsm.DestroyExcept{
 		Items: []fsm.VersionRef{{Key: key.ID, N: version.N}}, Nodes: nodes, Reason: reason,
 	}))
 	return err

@@ -39,25 +39,25 @@ func micros(n int64) time.Duration {
 }
 
 // answerPassOn does a use that another member passes on, or says that this device has too much to do.
-func (r *Keys) answerPassOn(ctx context.Context, from *fsm.Member, q PassedUse) (PassedAnswer, error) {
+func (k *Keys) answerPassOn(ctx context.Context, from *fsm.Member, q PassedUse) (PassedAnswer, error) {
 	began := time.Now()
 	var a PassedAnswer
 	var err error
-	work, hardware := r.workOf(q.Use), r.device.Hardware.Load()
+	work, hardware := k.workOf(q.Use), k.device.Hardware.Load()
 	if hardware && q.Within > 0 {
-		a.Busy = r.loadHere(work).Cost() > micros(q.Within)
+		a.Busy = k.loadHere(work).Cost() > micros(q.Within)
 	}
 	if !a.Busy {
-		ctx, cancel := context.WithTimeout(ctx, max(r.node.Stretch(hopTime), 2*micros(q.Within)))
+		ctx, cancel := context.WithTimeout(ctx, max(k.node.Stretch(hopTime), 2*micros(q.Within)))
 		defer cancel()
-		if a.Answer, err = r.answerUse(ctx, from, q.Use); err != nil {
+		if a.Answer, err = k.answerUse(ctx, from, q.Use); err != nil {
 			return a, err
 		}
 	}
 	a.Spent = time.Since(began).Microseconds()
 	a.Takes = max(a.Spent, 1) // 0 means that it is not known
 	if hardware {
-		l := r.loadHere(work)
+		l := k.loadHere(work)
 		a.Wait, a.Overdue, a.Takes, a.Width = l.Wait.Microseconds(), l.Overdue.Microseconds(), l.Takes.Microseconds(), l.Width
 	}
 	return a, nil
@@ -73,44 +73,44 @@ type LoadQuestion struct {
 const loadTime = time.Second
 
 // askLoad asks a node that gets no uses whether it could do some again. No use waits for the answer.
-func (r *Keys) askLoad(id dkek.NodeID, index uint64) {
-	ctx, cancel := context.WithTimeout(r.node.Ctx, r.node.Stretch(loadTime))
+func (k *Keys) askLoad(id dkek.NodeID, index uint64) {
+	ctx, cancel := context.WithTimeout(k.node.Ctx, k.node.Stretch(loadTime))
 	defer cancel()
 	var answer PassedAnswer
 	began := time.Now()
-	err := r.node.Call(ctx, id, MethodLoad, LoadQuestion{Index: index}, &answer)
-	r.others.EndAsking(id, answer.load(), time.Since(began), err == nil)
+	err := k.node.Call(ctx, id, MethodLoad, LoadQuestion{Index: index}, &answer)
+	k.others.EndAsking(id, answer.load(), time.Since(began), err == nil)
 }
 
 // answerLoad says what this node's device has to do. It waits for the state as a use does, so that a
 // node which would be late with a use is late with this answer too.
-func (r *Keys) answerLoad(ctx context.Context, _ *fsm.Member, q LoadQuestion) (PassedAnswer, error) {
-	ctx, cancel := context.WithTimeout(ctx, r.node.Stretch(loadTime))
+func (k *Keys) answerLoad(ctx context.Context, _ *fsm.Member, q LoadQuestion) (PassedAnswer, error) {
+	ctx, cancel := context.WithTimeout(ctx, k.node.Stretch(loadTime))
 	defer cancel()
-	if err := r.awaitState(ctx, q.Index); err != nil {
+	if err := k.awaitState(ctx, q.Index); err != nil {
 		return PassedAnswer{}, err
 	}
-	if _, _, err := r.node.Fresh(ctx); err != nil || !r.device.Hardware.Load() {
+	if _, _, err := k.node.Fresh(ctx); err != nil || !k.device.Hardware.Load() {
 		return PassedAnswer{}, err
 	}
-	l := r.loadHere(balance.Work{})
+	l := k.loadHere(balance.Work{})
 	return PassedAnswer{Wait: l.Wait.Microseconds(), Overdue: l.Overdue.Microseconds(), Width: l.Width}, nil
 }
 
 // workOf returns what a forwarded use means for this node's device.
-func (r *Keys) workOf(q ForwardedUse) balance.Work {
-	view := r.node.View()
+func (k *Keys) workOf(q ForwardedUse) balance.Work {
+	view := k.node.View()
 	a := &allowed{view: view}
 	if key, ok := view.Key(q.Key); ok {
 		if version, ok := view.Version(key.ID, q.Version); ok {
 			a.key, a.version = key, version
 		}
 	}
-	return a.work(fsm.Verbs(q.Verb), q.Input, r.node.ID)
+	return a.work(fsm.Verbs(q.Verb), q.Input, k.node.ID)
 }
 
-// older has the nodes that do not know MethodPassOn, because their version is older.
-type older struct {
+// nodesWithoutPassOn has the nodes that do not know MethodPassOn, because their version is older.
+type nodesWithoutPassOn struct {
 	mu    sync.Mutex
 	until map[dkek.NodeID]time.Time
 }
@@ -118,13 +118,13 @@ type older struct {
 // askAgain is how long a node is taken for an older one. It may have been upgraded then.
 const askAgain = time.Minute
 
-func (o *older) is(id dkek.NodeID) bool {
+func (o *nodesWithoutPassOn) is(id dkek.NodeID) bool {
 	o.mu.Lock()
 	defer o.mu.Unlock()
 	return time.Now().Before(o.until[id])
 }
 
-func (o *older) add(id dkek.NodeID) {
+func (o *nodesWithoutPassOn) add(id dkek.NodeID) {
 	o.mu.Lock()
 	defer o.mu.Unlock()
 	if o.until == nil {

@@ -12,20 +12,20 @@ import (
 
 // RuleTerms returns the function that writes into an Open which rule a key is to have. approvers are
 // names of operators; none are all. With 0 approvals the rule is removed.
-func (r *Keys) RuleTerms(ctx context.Context, name string, approvals int, approvers []string) (func(context.Context, *fsm.View, *fsm.Open) error, error) {
-	if err := r.Ready(); err != nil {
+func (k *Keys) RuleTerms(ctx context.Context, name string, approvals int, approvers []string) (func(context.Context, *fsm.View, *fsm.Open) error, error) {
+	if err := k.Ready(); err != nil {
 		return nil, err
 	}
-	if err := r.Log.mayGetRule(name); err != nil && approvals > 0 {
+	if err := k.Log.mayGetRule(name); err != nil && approvals > 0 {
 		return nil, err
 	}
-	if err := r.node.AwaitVersion(ctx, fsm.KindKeyUsed, "rules of keys"); err != nil {
+	if err := k.node.AwaitVersion(ctx, fsm.KindKeyUsed, "rules of keys"); err != nil {
 		return nil, err
 	}
-	if err := r.awaitRule(ctx, name); err != nil {
+	if err := k.awaitRule(ctx, name); err != nil {
 		return nil, err
 	}
-	if err := r.rules.Complete(ctx, r.node.View(), name); err != nil { // also a rule that demands nothing: the new one follows it
+	if err := k.rules.Complete(ctx, k.node.View(), name); err != nil { // also a rule that demands nothing: the new one follows it
 		return nil, err
 	}
 	return func(_ context.Context, view *fsm.View, o *fsm.Open) error {
@@ -52,8 +52,8 @@ func (r *Keys) RuleTerms(ctx context.Context, name string, approvals int, approv
 
 // UsesTerms returns the function that writes into an Open that a caller may use a key with count
 // inputs of its own choice.
-func (r *Keys) UsesTerms(caller local.Caller, ref string, verb fsm.Verbs, count int) (func(context.Context, *fsm.View, *fsm.Open) error, error) {
-	if err := r.Ready(); err != nil {
+func (k *Keys) UsesTerms(caller local.Caller, ref string, verb fsm.Verbs, count int) (func(context.Context, *fsm.View, *fsm.Open) error, error) {
+	if err := k.Ready(); err != nil {
 		return nil, err
 	}
 	action, ok := actions[verb]
@@ -65,17 +65,17 @@ func (r *Keys) UsesTerms(caller local.Caller, ref string, verb fsm.Verbs, count 
 		return nil, err
 	}
 	return func(_ context.Context, view *fsm.View, o *fsm.Open) error {
-		key, version, err := r.lookUp(view, caller, &Use{Key: name, Verb: verb}, number)
+		key, version, err := k.lookUp(view, caller, &Use{Key: name, Verb: verb}, number)
 		if err != nil {
 			return err
 		}
-		if r.rules.Guards(view, name) {
+		if k.rules.Guards(view, name) {
 			return approval.NotBack(name)
 		}
 		if !view.Rule(name).Demands() {
 			return &fsm.Error{Code: fsm.WrongState, Message: "key " + name + " needs no approvals"}
 		}
-		o.Use, o.Rule = r.useOf(caller, key, version, action), view.Rule(name).Ref()
+		o.Use, o.Rule = k.useOf(caller, key, version, action), view.Rule(name).Ref()
 		o.Use.Count = count
 		return nil
 	}, nil

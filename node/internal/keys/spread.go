@@ -71,8 +71,8 @@ type outcome struct {
 // If a device is late or fails, the next one is asked. failure is why this node's device could not do
 // it; nil if it was not tried. It is also the answer if the input was too large for every device.
 // Used.Node is the node whose answer is final, even if it refused.
-func (r *Keys) useSoonest(ctx context.Context, caller local.Caller, a *allowed, use Use, used Used, failure error) (Used, error) {
-	s := &spread{keys: r, allowed: a, use: use.kept(), used: used}
+func (k *Keys) useSoonest(ctx context.Context, caller local.Caller, a *allowed, use Use, used Used, failure error) (Used, error) {
+	s := &spread{keys: k, allowed: a, use: use.kept(), used: used}
 	if err := s.prepare(caller, failure); err != nil {
 		return s.unanswered(), err
 	}
@@ -82,7 +82,7 @@ func (r *Keys) useSoonest(ctx context.Context, caller local.Caller, a *allowed, 
 		switch {
 		case o.err == nil && !o.busy, o.final, ctx.Err() != nil:
 			if o.err == nil {
-				r.deviation.Add(o.took - o.place.expected)
+				k.deviation.Add(o.took - o.place.expected)
 			}
 			return o.used, o.err
 		case o.busy:
@@ -110,15 +110,15 @@ func (s *spread) unanswered() Used { return Used{Version: s.used.Version} }
 // prepare finds the devices that can do the use. It returns an error if this node's device has
 // failed, and no other may be asked.
 func (s *spread) prepare(caller local.Caller, failure error) error {
-	r, a := s.keys, s.allowed
+	k, a := s.keys, s.allowed
 	if failure == nil {
-		s.places = []*place{{work: a.work(s.use.Verb, s.use.Input, r.node.ID)}}
+		s.places = []*place{{work: a.work(s.use.Verb, s.use.Input, k.node.ID)}}
 	}
 	if caller.Kind != local.CallerSelf && namesClients(a.key) {
 		switch {
 		case failure == nil:
 			if a.route != nil {
-				a.route.NotPassedOn = r.loadHere(s.places[0].work).Wait > 0
+				a.route.NotPassedOn = k.loadHere(s.places[0].work).Wait > 0
 			}
 			return nil
 		case errors.Is(failure, hsm.ErrTooLarge):
@@ -141,10 +141,10 @@ func (s *spread) prepare(caller local.Caller, failure error) error {
 		s.request.Input, s.request.Additional = s.use.Input, s.use.Additional
 		s.request.Hash, s.request.Scheme = uint64(s.use.Hash), string(s.use.Scheme)
 	}
-	for _, m := range r.candidates(a) {
+	for _, m := range k.candidates(a) {
 		s.places = append(s.places, &place{member: m, work: a.work(s.use.Verb, s.use.Input, m.ID)})
-		if r.others.BeginAsking(m.ID) {
-			go r.askLoad(m.ID, a.view.Index())
+		if k.others.BeginAsking(m.ID) {
+			go k.askLoad(m.ID, a.view.Index())
 		}
 	}
 	return nil
@@ -152,7 +152,7 @@ func (s *spread) prepare(caller local.Caller, failure error) error {
 
 // next returns the call that asks the next device.
 func (s *spread) next() (attempt[outcome], bool) {
-	r := s.keys
+	k := s.keys
 	best, load, after := s.cheapest()
 	if best == nil {
 		return attempt[outcome]{}, false
@@ -164,7 +164,7 @@ func (s *spread) next() (attempt[outcome], bool) {
 	s.underWay++
 	best.asked = true
 	best.expected = load.Expected()
-	a := attempt[outcome]{patience: max(HopSoon, load.Patience()) + 4*r.deviation.Usual()}
+	a := attempt[outcome]{patience: max(HopSoon, load.Patience()) + 4*k.deviation.Usual()}
 	if best.member == nil {
 		a.call = s.here(best)
 		return a, true
@@ -175,7 +175,7 @@ func (s *spread) next() (attempt[outcome], bool) {
 	case !load.Known: // if it takes longer than it is waited for, it refuses, and says how long it takes
 		after = min(after, a.patience)
 	}
-	r.others.Sent(best.member.ID, load.Took)
+	k.others.Sent(best.member.ID, load.Took)
 	a.call = s.there(best, after, a.patience)
 	return a, true
 }
@@ -183,9 +183,9 @@ func (s *spread) next() (attempt[outcome], bool) {
 // cheapest returns the device that is to be asked next, how much it has to do, and the lowest cost of
 // the remaining ones. While another node is late, that is this node's own device.
 func (s *spread) cheapest() (best *place, load balance.Load, after time.Duration) {
-	r, own := s.keys, s.allowed.work(s.use.Verb, s.use.Input, s.keys.node.ID)
-	here := r.loadHere(own)
-	fastest := r.others.Fastest(own, here.Takes)
+	k, own := s.keys, s.allowed.work(s.use.Verb, s.use.Input, s.keys.node.ID)
+	here := k.loadHere(own)
+	fastest := k.others.Fastest(own, here.Takes)
 	if here.Takes == 0 {
 		here.Takes = fastest
 	}
@@ -195,7 +195,7 @@ func (s *spread) cheapest() (best *place, load balance.Load, after time.Duration
 		}
 		l := here
 		if p.member != nil {
-			l = r.others.Load(p.member.ID, p.work, fastest)
+			l = k.others.Load(p.member.ID, p.work, fastest)
 			l.Way += hopGain
 		} else if s.underWay > 0 {
 			return p, l, 0
@@ -275,7 +275,7 @@ func namesClients(key *fsm.Key) bool { return key != nil && len(key.Policy.Clien
 
 // candidates returns the other nodes whose devices can do a use, in random order. The state may show
 // that a new device holds a key before it shows the state of that device.
-func (r *Keys) candidates(a *allowed) []*fsm.Member {
+func (k *Keys) candidates(a *allowed) []*fsm.Member {
 	proven, ok := a.view.Proven()
 	if !ok {
 		return nil
@@ -283,7 +283,7 @@ func (r *Keys) candidates(a *allowed) []*fsm.Member {
 	var able []*fsm.Member
 	for m := range a.view.Members() {
 		switch {
-		case m.ID == r.node.ID:
+		case m.ID == k.node.ID:
 		case a.holds(m.ID),
 			m.Device != nil && m.Device.KCV == proven.KCV && (a.key == nil || m.Device.CanHold(a.key.Type, a.version.Material.BlobKind)):
 			able = append(able, m)
@@ -311,9 +311,9 @@ func (a *allowed) work(verb fsm.Verbs, input []byte, id dkek.NodeID) balance.Wor
 }
 
 // loadHere returns how much this node's device has to do.
-func (r *Keys) loadHere(w balance.Work) balance.Load {
-	l := r.device.Queue.Load(w)
-	if r.device.Making.Load() > 0 {
+func (k *Keys) loadHere(w balance.Work) balance.Load {
+	l := k.device.Queue.Load(w)
+	if k.device.Making.Load() > 0 {
 		l.Wait += makingTime
 	}
 	return l
@@ -321,17 +321,17 @@ func (r *Keys) loadHere(w balance.Work) balance.Load {
 
 // Width returns how many uses the devices of the cluster do at a time, as seen from this node, or only
 // this node's own device if here is set. A software device does as many as there are processors.
-func (r *Keys) Width(here bool) int {
-	if !r.device.Hardware.Load() {
+func (k *Keys) Width(here bool) int {
+	if !k.device.Hardware.Load() {
 		return runtime.GOMAXPROCS(0)
 	}
-	width := r.device.Queue.Load(balance.Work{}).Width
+	width := k.device.Queue.Load(balance.Work{}).Width
 	if here {
 		return width
 	}
-	for m := range r.node.View().Members() {
-		if m.ID != r.node.ID {
-			width += r.others.Width(m.ID)
+	for m := range k.node.View().Members() {
+		if m.ID != k.node.ID {
+			width += k.others.Width(m.ID)
 		}
 	}
 	return width

@@ -55,8 +55,8 @@ type Route struct {
 }
 
 // UseNamed does one operation for a caller in this node's device, or in another node's.
-func (r *Keys) UseNamed(ctx context.Context, caller local.Caller, use Use, route *Route) (Used, error) {
-	if err := r.Ready(); err != nil {
+func (k *Keys) UseNamed(ctx context.Context, caller local.Caller, use Use, route *Route) (Used, error) {
+	if err := k.Ready(); err != nil {
 		return Used{}, err
 	}
 	name, version, err := SplitVersion(use.Key)
@@ -64,41 +64,41 @@ func (r *Keys) UseNamed(ctx context.Context, caller local.Caller, use Use, route
 		return Used{}, err
 	}
 	use.Key = name
-	return r.use(ctx, caller, use, version, route)
+	return k.use(ctx, caller, use, version, route)
 }
 
 // Use is UseNamed for a key's name and a separate version number. number 0 is the newest version.
-func (r *Keys) Use(ctx context.Context, caller local.Caller, use Use, number uint64) (Used, error) {
-	if err := r.Ready(); err != nil {
+func (k *Keys) Use(ctx context.Context, caller local.Caller, use Use, number uint64) (Used, error) {
+	if err := k.Ready(); err != nil {
 		return Used{}, err
 	}
-	return r.use(ctx, caller, use, number, nil)
+	return k.use(ctx, caller, use, number, nil)
 }
 
-func (r *Keys) use(ctx context.Context, caller local.Caller, use Use, number uint64, route *Route) (Used, error) {
-	if err := r.node.AuditTrouble(); err != nil {
+func (k *Keys) use(ctx context.Context, caller local.Caller, use Use, number uint64, route *Route) (Used, error) {
+	if err := k.node.AuditTrouble(); err != nil {
 		return Used{}, err
 	}
-	used, err := r.useSomewhere(ctx, caller, use, number, route)
-	if number == 0 && (errors.Is(err, hsm.ErrDecryption) || err == nil && use.Verb == fsm.Verify && !used.Valid) && r.wasRotated(ctx, use.Key, used.Version) {
-		used, err = r.useSomewhere(ctx, caller, use, number, route)
+	used, err := k.useSomewhere(ctx, caller, use, number, route)
+	if number == 0 && (errors.Is(err, hsm.ErrDecryption) || err == nil && use.Verb == fsm.Verify && !used.Valid) && k.wasRotated(ctx, use.Key, used.Version) {
+		used, err = k.useSomewhere(ctx, caller, use, number, route)
 	}
-	if r.endedHere(used) {
+	if k.endedHere(used) {
 		if used.Version != 0 {
 			number = used.Version
 		}
-		r.Uses.Note(ctx, caller, nil, use.Key, number, use.Verb, err)
+		k.Uses.Note(ctx, caller, nil, use.Key, number, use.Verb, err)
 	}
-	return r.Recorded(ctx, caller, nil, use.Key, number, use.Verb, used, err)
+	return k.Recorded(ctx, caller, nil, use.Key, number, use.Verb, used, err)
 }
 
 // wasRotated reports whether the newest state has a later version of a key. A ciphertext or a
 // signature that does not fit may be of that one.
-func (r *Keys) wasRotated(ctx context.Context, name string, version uint64) bool {
-	if !r.node.HasQuorum() {
+func (k *Keys) wasRotated(ctx context.Context, name string, version uint64) bool {
+	if !k.node.HasQuorum() {
 		return false
 	}
-	view, err := r.node.Newest(ctx)
+	view, err := k.node.Newest(ctx)
 	if err != nil {
 		return false
 	}
@@ -108,36 +108,36 @@ func (r *Keys) wasRotated(ctx context.Context, name string, version uint64) bool
 
 // endedHere reports whether this node, or no node, did or refused a use. If another node
 // answered, the use is in that node's log.
-func (r *Keys) endedHere(used Used) bool {
-	return used.Node == r.node.ID || used.Node == dkek.NodeID{}
+func (k *Keys) endedHere(used Used) bool {
+	return used.Node == k.node.ID || used.Node == dkek.NodeID{}
 }
 
-func (r *Keys) useSomewhere(ctx context.Context, caller local.Caller, use Use, number uint64, route *Route) (Used, error) {
-	allowed, used, err := r.allow(ctx, caller, &use, number, r.admit)
+func (k *Keys) useSomewhere(ctx context.Context, caller local.Caller, use Use, number uint64, route *Route) (Used, error) {
+	allowed, used, err := k.allow(ctx, caller, &use, number, k.admit)
 	if err != nil || allowed == nil {
 		return used, err
 	}
 	if allowed.rule != nil {
-		if err := r.takeApproval(ctx, caller, allowed, &use); err != nil {
+		if err := k.takeApproval(ctx, caller, allowed, &use); err != nil {
 			return used, err
 		}
 		use.Here = true // another node would have to believe this one about who asks
 	}
 	allowed.route = route
-	return r.useAllowed(ctx, caller, allowed, use, used)
+	return k.useAllowed(ctx, caller, allowed, use, used)
 }
 
 // useAllowed does a use in this node's device. If that is a token which has more to do than another
 // node's, or if it fails, the other one does it, unless the use is for this device only.
-func (r *Keys) useAllowed(ctx context.Context, caller local.Caller, a *allowed, use Use, used Used) (Used, error) {
-	if !use.Here && r.device.Hardware.Load() && r.loadHere(a.work(use.Verb, use.Input, r.node.ID)).Cost() > hopGain {
-		return r.useSoonest(ctx, caller, a, use, used, nil)
+func (k *Keys) useAllowed(ctx context.Context, caller local.Caller, a *allowed, use Use, used Used) (Used, error) {
+	if !use.Here && k.device.Hardware.Load() && k.loadHere(a.work(use.Verb, use.Input, k.node.ID)).Cost() > hopGain {
+		return k.useSoonest(ctx, caller, a, use, used, nil)
 	}
-	err := r.useHere(ctx, a, &use, &used)
+	err := k.useHere(ctx, a, &use, &used)
 	if err == nil || use.Here || !elsewhere(ctx, err) {
 		return used, err
 	}
-	return r.useSoonest(ctx, caller, a, use, used, err)
+	return k.useSoonest(ctx, caller, a, use, used, err)
 }
 
 // allowed is a version of a key that the caller may use as it asks, by a state that is recent
@@ -153,16 +153,16 @@ type allowed struct {
 // allow looks up the key, and checks its state and the caller's rights. limits then checks the caller's
 // limits. If the use needs no device, allow does it at once and returns nil for allowed. Only the newest
 // state refuses a use.
-func (r *Keys) allow(ctx context.Context, caller local.Caller, use *Use, number uint64, limits func(context.Context, local.Caller, *allowed, *Use) error) (a *allowed, used Used, err error) {
-	known, age, err := r.freshFor(ctx, caller)
+func (k *Keys) allow(ctx context.Context, caller local.Caller, use *Use, number uint64, limits func(context.Context, local.Caller, *allowed, *Use) error) (a *allowed, used Used, err error) {
+	known, age, err := k.freshFor(ctx, caller)
 	if err != nil {
 		return nil, used, err
 	}
-	err = r.node.Decide(ctx, known, func(view *fsm.View) (err error) {
+	err = k.node.Decide(ctx, known, func(view *fsm.View) (err error) {
 		if view != known {
 			age = 0
 		}
-		if a, used, err = r.allowBy(view, age, caller, use, number); err != nil || a == nil {
+		if a, used, err = k.allowBy(view, age, caller, use, number); err != nil || a == nil {
 			return err
 		}
 		return limits(ctx, caller, a, use)
@@ -171,31 +171,31 @@ func (r *Keys) allow(ctx context.Context, caller local.Caller, use *Use, number 
 }
 
 // allowBy is allow by one state, without the limits.
-func (r *Keys) allowBy(view *fsm.View, age time.Duration, caller local.Caller, use *Use, number uint64) (*allowed, Used, error) {
+func (k *Keys) allowBy(view *fsm.View, age time.Duration, caller local.Caller, use *Use, number uint64) (*allowed, Used, error) {
 	var used Used
-	key, version, err := r.lookUp(view, caller, use, number)
+	key, version, err := k.lookUp(view, caller, use, number)
 	if err != nil {
 		return nil, used, err
 	}
 	number, used.Version = version.N, version.N
-	permitted := r.isPermitted(view, caller, key, version, use.Verb)
+	permitted := k.isPermitted(view, caller, key, version, use.Verb)
 	if version.State != fsm.Enabled && !permitted {
-		return nil, used, r.explainEarly(caller, fmt.Sprintf("%s@%d is %s", key.Name, number, version.State))
+		return nil, used, k.explainEarly(caller, fmt.Sprintf("%s@%d is %s", key.Name, number, version.State))
 	}
-	r.noteLogUse(caller, use)
+	k.noteLogUse(caller, use)
 	if err := use.plan(key); err != nil {
 		return nil, used, err
 	}
-	used.Age, used.Node = age, r.node.ID
+	used.Age, used.Node = age, k.node.ID
 	if use.Verb != fsm.Verify && (use.Verb != fsm.Encrypt || key.Type.Symmetric()) {
-		rule, err := r.ruleFor(view, key, version, use.Verb)
+		rule, err := k.ruleFor(view, key, version, use.Verb)
 		if err != nil {
 			return nil, used, err
 		}
 		if permitted {
 			rule, use.Here = nil, true // other nodes would refuse
-		} else if rule != nil && r.isEarly(caller) {
-			return nil, used, r.explainEarly(caller, fmt.Sprintf("key %s needs the approval of %s", key.Name, rule.Rule))
+		} else if rule != nil && k.isEarly(caller) {
+			return nil, used, k.explainEarly(caller, fmt.Sprintf("key %s needs the approval of %s", key.Name, rule.Rule))
 		}
 		return &allowed{view: view, key: key, version: version, rule: rule}, used, nil
 	}
@@ -210,13 +210,13 @@ func (r *Keys) allowBy(view *fsm.View, age time.Duration, caller local.Caller, u
 
 // lookUp finds the version that the caller may use as it asks. It checks rights first, so that a
 // caller without rights does not learn which keys there are.
-func (r *Keys) lookUp(view *fsm.View, caller local.Caller, use *Use, number uint64) (*fsm.Key, *fsm.Version, error) {
+func (k *Keys) lookUp(view *fsm.View, caller local.Caller, use *Use, number uint64) (*fsm.Key, *fsm.Version, error) {
 	key, ok := view.Key(use.Key)
 	var err error
 	if ok {
-		err = r.node.AuthoriseUse(view, caller, use.Verb, key)
+		err = k.node.AuthoriseUse(view, caller, use.Verb, key)
 	} else {
-		err = r.node.Authorise(view, caller, use.Verb, use.Key)
+		err = k.node.Authorise(view, caller, use.Verb, use.Key)
 	}
 	if err != nil {
 		return nil, nil, err
@@ -225,7 +225,7 @@ func (r *Keys) lookUp(view *fsm.View, caller local.Caller, use *Use, number uint
 		return FindVersion(view, use.Key) // which says what is wrong with the name
 	}
 	if use.Verb == fsm.Encrypt {
-		if number, err = r.versionToEncrypt(view, key, number); err != nil {
+		if number, err = k.versionToEncrypt(view, key, number); err != nil {
 			return nil, nil, err
 		}
 	}
@@ -237,26 +237,26 @@ func (r *Keys) lookUp(view *fsm.View, caller local.Caller, use *Use, number uint
 }
 
 // useHere does a use in this node's device. A token gets as many uses as it does at a time.
-func (r *Keys) useHere(ctx context.Context, a *allowed, use *Use, used *Used) (err error) {
-	d := r.device
+func (k *Keys) useHere(ctx context.Context, a *allowed, use *Use, used *Used) (err error) {
+	d := k.device
 	if d.Hardware.Load() {
 		var turn *balance.Turn
-		if turn, err = d.Queue.Take(ctx, a.work(use.Verb, use.Input, r.node.ID)); err != nil {
+		if turn, err = d.Queue.Take(ctx, a.work(use.Verb, use.Input, k.node.ID)); err != nil {
 			return err
 		}
-		defer func() { turn.End(r.howEnded(ctx, err)) }()
+		defer func() { turn.End(k.howEnded(ctx, err)) }()
 	}
-	return r.operate(ctx, a, use, used)
+	return k.operate(ctx, a, use, used)
 }
 
 // useToEnd is useHere for a use that another device may end first. Once it has begun in a token, it keeps
 // its place there until the token answers, or for hopTime after ctx has ended. The token works on it
 // anyway. So the queue knows that a token hangs, and when it answers again.
-func (r *Keys) useToEnd(ctx context.Context, a *allowed, use *Use, used *Used) error {
-	if !r.device.Hardware.Load() {
-		return r.operate(ctx, a, use, used)
+func (k *Keys) useToEnd(ctx context.Context, a *allowed, use *Use, used *Used) error {
+	if !k.device.Hardware.Load() {
+		return k.operate(ctx, a, use, used)
 	}
-	turn, err := r.device.Queue.Take(ctx, a.work(use.Verb, use.Input, r.node.ID))
+	turn, err := k.device.Queue.Take(ctx, a.work(use.Verb, use.Input, k.node.ID))
 	if err != nil {
 		return err
 	}
@@ -265,25 +265,25 @@ func (r *Keys) useToEnd(ctx context.Context, a *allowed, use *Use, used *Used) e
 	if err := ctx.Err(); err != nil {
 		return err
 	}
-	begun, giveUp := context.WithCancelCause(r.node.Ctx)
+	begun, giveUp := context.WithCancelCause(k.node.Ctx)
 	defer giveUp(nil)
 	defer context.AfterFunc(ctx, func() {
-		if wait.Sleep(begun, hopTime) && r.device.Making.Load() == 0 {
+		if wait.Sleep(begun, hopTime) && k.device.Making.Load() == 0 {
 			giveUp(context.DeadlineExceeded) // which counts as a failure of the token
 		}
 		giveUp(nil)
 	})()
-	if err = r.operate(begun, a, use, used); begun.Err() == nil {
-		how = r.howEnded(begun, err)
+	if err = k.operate(begun, a, use, used); begun.Err() == nil {
+		how = k.howEnded(begun, err)
 	}
 	return err
 }
 
 // operate does a use in this node's device at once, and loads the key if necessary.
-func (r *Keys) operate(ctx context.Context, a *allowed, use *Use, used *Used) (err error) {
-	d := r.device
+func (k *Keys) operate(ctx context.Context, a *allowed, use *Use, used *Used) (err error) {
+	d := k.device
 	if use.Verb == fsm.Random {
-		used.Output, err = r.randomHere(ctx, len(use.Input))
+		used.Output, err = k.randomHere(ctx, len(use.Input))
 		return err
 	}
 	for try := 0; ; try++ {
@@ -308,9 +308,9 @@ func (r *Keys) operate(ctx context.Context, a *allowed, use *Use, used *Used) (e
 }
 
 // howEnded returns what a use says about the speed of this node's device.
-func (r *Keys) howEnded(ctx context.Context, err error) balance.End {
+func (k *Keys) howEnded(ctx context.Context, err error) balance.End {
 	switch {
-	case r.device.Making.Load() > 0:
+	case k.device.Making.Load() > 0:
 		return balance.Failed
 	case err == nil:
 		return balance.Done
@@ -337,38 +337,38 @@ func elsewhere(ctx context.Context, err error) bool {
 }
 
 // Random returns random bytes from this node's device, or from another node's if this one cannot.
-func (r *Keys) Random(ctx context.Context, caller local.Caller, count int) ([]byte, error) {
-	if err := r.Ready(); err != nil {
+func (k *Keys) Random(ctx context.Context, caller local.Caller, count int) ([]byte, error) {
+	if err := k.Ready(); err != nil {
 		return nil, err
 	}
-	if err := r.node.AuditTrouble(); err != nil {
+	if err := k.node.AuditTrouble(); err != nil {
 		return nil, err
 	}
-	used, err := r.randomSomewhere(ctx, caller, count)
-	if r.endedHere(used) {
-		r.Uses.Note(ctx, caller, nil, "", 0, fsm.Random, err)
+	used, err := k.randomSomewhere(ctx, caller, count)
+	if k.endedHere(used) {
+		k.Uses.Note(ctx, caller, nil, "", 0, fsm.Random, err)
 	}
-	used, err = r.Recorded(ctx, caller, nil, "", 0, fsm.Random, used, err)
+	used, err = k.Recorded(ctx, caller, nil, "", 0, fsm.Random, used, err)
 	return used.Output, err
 }
 
-func (r *Keys) randomSomewhere(ctx context.Context, caller local.Caller, count int) (used Used, err error) {
+func (k *Keys) randomSomewhere(ctx context.Context, caller local.Caller, count int) (used Used, err error) {
 	if count < 1 || count > hsm.MaxRandom {
 		return used, local.BadRequest("random: want 1 to %d bytes", hsm.MaxRandom)
 	}
-	view, _, err := r.freshFor(ctx, caller)
+	view, _, err := k.freshFor(ctx, caller)
 	if err != nil {
 		return used, err
 	}
-	if err := r.node.Decide(ctx, view, func(view *fsm.View) error { return r.node.Authorise(view, caller, fsm.Random, "") }); err != nil {
+	if err := k.node.Decide(ctx, view, func(view *fsm.View) error { return k.node.Authorise(view, caller, fsm.Random, "") }); err != nil {
 		return used, err
 	}
-	used.Node = r.node.ID
-	return r.useAllowed(ctx, caller, &allowed{view: view}, Use{Verb: fsm.Random, Input: make([]byte, count)}, used)
+	used.Node = k.node.ID
+	return k.useAllowed(ctx, caller, &allowed{view: view}, Use{Verb: fsm.Random, Input: make([]byte, count)}, used)
 }
 
-func (r *Keys) randomHere(ctx context.Context, count int) ([]byte, error) {
-	d := r.device
+func (k *Keys) randomHere(ctx context.Context, count int) ([]byte, error) {
+	d := k.device
 	out, err := device.WithLogin(ctx, d, func(device hsm.Device) ([]byte, error) { return device.Random(ctx, count) })
 	if err == nil && len(out) != count {
 		secret.Wipe(out)
@@ -380,9 +380,9 @@ func (r *Keys) randomHere(ctx context.Context, count int) ([]byte, error) {
 // isEarly reports whether the caller is the program that embeds this node and has yet to begin
 // its log. It may need the key to do that, and until then no other node can be asked for a newer
 // state.
-func (r *Keys) isEarly(caller local.Caller) bool {
+func (k *Keys) isEarly(caller local.Caller) bool {
 	select {
-	case <-r.node.Joined.Load().Log.Begun():
+	case <-k.node.Joined.Load().Log.Begun():
 		return false
 	default:
 		return caller.Kind == local.CallerSelf
@@ -391,21 +391,21 @@ func (r *Keys) isEarly(caller local.Caller) bool {
 
 // freshFor returns the state by which a caller may use keys: the program that embeds this node may
 // need them for its log.
-func (r *Keys) freshFor(ctx context.Context, caller local.Caller) (*fsm.View, time.Duration, error) {
+func (k *Keys) freshFor(ctx context.Context, caller local.Caller) (*fsm.View, time.Duration, error) {
 	switch {
 	case caller.Kind != local.CallerSelf:
-		return r.node.Fresh(ctx)
-	case !r.isEarly(caller):
-		return r.node.FreshForProgram(ctx)
+		return k.node.Fresh(ctx)
+	case !k.isEarly(caller):
+		return k.node.FreshForProgram(ctx)
 	}
 	// No other node can be asked, so wait for this device.
-	for start := time.Now(); !r.device.HasBegun() && time.Since(start) < deviceBeginning && wait.Sleep(ctx, local.ProposeRetry); {
+	for start := time.Now(); !k.device.HasBegun() && time.Since(start) < deviceBeginning && wait.Sleep(ctx, local.ProposeRetry); {
 	}
-	view := r.node.View()
+	view := k.node.View()
 	if _, ok := view.Cluster(); !ok {
 		return nil, 0, fmt.Errorf("%w: no copy of the state was kept with the host's log: attach the log first", local.ErrNothingYet)
 	}
-	return view, r.node.Age(view), nil
+	return view, k.node.Age(view), nil
 }
 
 // deviceBeginning is how long a device may take until it is open, logged in and listed.

@@ -11,8 +11,8 @@ import (
 // Recorded gives the record of a use to this node's audit sinks, if it has any, and returns the use's
 // result when each required sink has the record. Otherwise it withholds the result, even if that is an
 // error: a failed decryption tells something too. via is the member that forwarded the use, or nil.
-func (r *Keys) Recorded(ctx context.Context, caller local.Caller, via *fsm.Member, key string, number uint64, verb fsm.Verbs, used Used, err error) (Used, error) {
-	if r.node.Audit == nil {
+func (k *Keys) Recorded(ctx context.Context, caller local.Caller, via *fsm.Member, key string, number uint64, verb fsm.Verbs, used Used, err error) (Used, error) {
+	if k.node.Audit == nil {
 		return used, err
 	}
 	if used.Version != 0 {
@@ -29,13 +29,13 @@ func (r *Keys) Recorded(ctx context.Context, caller local.Caller, via *fsm.Membe
 	if via != nil {
 		record.Via = via.Name
 	}
-	if !r.endedHere(used) {
-		record.Device = local.MemberName(r.node.View(), used.Node)
+	if !k.endedHere(used) {
+		record.Device = local.MemberName(k.node.View(), used.Node)
 	}
 	if err != nil {
-		record.Outcome = r.Uses.codeOf(err)
+		record.Outcome = k.Uses.codeOf(err)
 	}
-	if failure := r.node.Audit.RecordUse(ctx, record); failure != nil {
+	if failure := k.node.Audit.RecordUse(ctx, record); failure != nil {
 		secret.Wipe(used.Output)
 		return Used{Version: used.Version, Node: used.Node}, failure
 	}

@@ -13,8 +13,8 @@ import (
 // After the host was restored from a backup, keys are used by the state from before. The log has the
 // older state, which comes into force with the new incarnation. A version that it lacks is lost then,
 // with everything that the version has encrypted.
-func (r *Keys) versionToEncrypt(view *fsm.View, key *fsm.Key, wanted uint64) (uint64, error) {
-	state, number := r.node.Joined.Load().State, cmp.Or(wanted, key.Newest)
+func (k *Keys) versionToEncrypt(view *fsm.View, key *fsm.Key, wanted uint64) (uint64, error) {
+	state, number := k.node.Joined.Load().State, cmp.Or(wanted, key.Newest)
 	inLog := state.Machine.State()
 	if !state.LagsBehind(view) || remains(inLog, key.ID, number) {
 		return number, nil
@@ -28,7 +28,7 @@ func (r *Keys) versionToEncrypt(view *fsm.View, key *fsm.Key, wanted uint64) (ui
 	if wanted == 0 && other > 0 {
 		return other, nil
 	}
-	back := r.node.PutBack()
+	back := k.node.PutBack()
 	if back == nil {
 		return number, nil // the log may only not be read yet, and may need this use for that
 	}

@@ -12,8 +12,8 @@ import (
 )
 
 const (
-	wordFor      = 300 * time.Millisecond // a younger report is not asked for again
-	wordPatience = time.Second
+	reportLifetime = 300 * time.Millisecond // a younger report is not asked for again
+	reportTimeout  = time.Second
 )
 
 // Report is what a member says about itself to another one.
@@ -89,10 +89,10 @@ type lastReport struct {
 	ahead  time.Duration // how far its clock is ahead of this node's
 }
 
-// RefreshReports asks all members that were not asked within wordFor. It waits for wordPatience
+// RefreshReports asks all members that were not asked within reportLifetime. It waits for reportTimeout
 // at most.
 func (n *Node) RefreshReports(ctx context.Context, view *fsm.View) {
-	ctx, cancel := context.WithTimeout(ctx, n.Stretch(wordPatience))
+	ctx, cancel := context.WithTimeout(ctx, n.Stretch(reportTimeout))
 	defer cancel()
 	var asking sync.WaitGroup
 	for m := range view.Members() {
@@ -119,7 +119,7 @@ func (w *reports) old(id dkek.NodeID) bool {
 	w.mu.Lock()
 	defer w.mu.Unlock()
 	last, ok := w.last[id]
-	return !ok || time.Since(last.at) > wordFor
+	return !ok || time.Since(last.at) > reportLifetime
 }
 
 func (w *reports) note(id dkek.NodeID, said Report, ahead time.Duration, lives bool) {

@@ -15,7 +15,7 @@ const (
 	raiseEvery = 10 * time.Second
 	// confirmAfter is when it asks again if the state says so and a member has not confirmed it. The
 	// member's last answer has expired by then.
-	confirmAfter = 2 * wordFor
+	confirmAfter = 2 * reportLifetime
 )
 
 // errUnconfirmed: the state says that all members read the next command version, but one of them

@@ -59,13 +59,13 @@ type Orders struct {
 
 // Do checks an operator's order and carries it out, once. It believes no member that passes the
 // order on, not even the leader: the operators are the pinned ones.
-func (d *Orders) Do(ctx context.Context, q Request) (api.Ack, error) {
-	n := d.Node
+func (o *Orders) Do(ctx context.Context, q Request) (api.Ack, error) {
+	n := o.Node
 	view, unconfirmed := n.Look(ctx) // the operator may have been added a moment ago
-	d.Pins.CatchUp(view)
-	s, err := fsm.VerifyDevice(d.Pins.Set(), q.Statement, q.By)
+	o.Pins.CatchUp(view)
+	s, err := fsm.VerifyDevice(o.Pins.Set(), q.Statement, q.By)
 	if err == nil {
-		err = d.meansThis(ctx, s)
+		err = o.meansThis(ctx, s)
 	}
 	if unconfirmed != nil && local.IsRefusal(err) {
 		err = local.Unconfirmed(err, unconfirmed)
@@ -73,16 +73,16 @@ func (d *Orders) Do(ctx context.Context, q Request) (api.Ack, error) {
 	if err != nil {
 		return api.Ack{}, err
 	}
-	if err := d.use(s); err != nil {
+	if err := o.use(s); err != nil {
 		return api.Ack{}, err
 	}
-	operator, _ := d.Pins.Set().Find(q.By.Operator)
+	operator, _ := o.Pins.Set().Find(q.By.Operator)
 	log := n.Logger.With("act", s.Act, "serial", s.DeviceSerial, "slot", s.Slot, "name", s.Name, "operator", operator.Name)
 	log.Warn("device: an operator's order is received") // the node may end before the result is logged
 	if s.Act == fsm.ActWipe {
-		err = d.Device.Wipe(ctx, s.DeviceSerial, d.Ceremonies.CanRefill)
+		err = o.Device.Wipe(ctx, s.DeviceSerial, o.Ceremonies.CanRefill)
 	} else {
-		err = d.decideAside(ctx, local.Caller{Kind: local.CallerOperator, Fingerprint: q.By.Operator, Name: operator.Name}, s)
+		err = o.decideAside(ctx, local.Caller{Kind: local.CallerOperator, Fingerprint: q.By.Operator, Name: operator.Name}, s)
 	}
 	if err != nil {
 		log.Warn("device: an operator's order has failed", "reason", device.WithoutPath(err))
@@ -93,8 +93,8 @@ func (d *Orders) Do(ctx context.Context, q Request) (api.Ack, error) {
 }
 
 // meansThis refuses an order for another node, device or incarnation.
-func (d *Orders) meansThis(ctx context.Context, s *fsm.DeviceStatement) error {
-	n := d.Node
+func (o *Orders) meansThis(ctx context.Context, s *fsm.DeviceStatement) error {
+	n := o.Node
 	refuse := func(format string, args ...any) error {
 		return &fsm.Error{Code: fsm.Conflict, Message: "the operator's order is for " + fmt.Sprintf(format, args...) + ": nothing was done"}
 	}
@@ -104,7 +104,7 @@ func (d *Orders) meansThis(ctx context.Context, s *fsm.DeviceStatement) error {
 	if cluster, ok := n.View().Cluster(); !ok || s.Incarnation != cluster.Incarnation {
 		return refuse("incarnation %d, and this is %d", s.Incarnation, cluster.Incarnation)
 	}
-	info, err := d.Device.Token.Info(ctx)
+	info, err := o.Device.Token.Info(ctx)
 	if err != nil {
 		return err
 	}
@@ -116,17 +116,17 @@ func (d *Orders) meansThis(ctx context.Context, s *fsm.DeviceStatement) error {
 
 // use records on disk that an order is used, and refuses an order that was used before or has
 // expired. The log's time counts too: an expired order stays expired if the clock is set back.
-func (d *Orders) use(s *fsm.DeviceStatement) error {
-	d.mu.Lock()
-	defer d.mu.Unlock()
-	now := max(d.Node.View().Time(), d.Node.Now().UnixMilli())
+func (o *Orders) use(s *fsm.DeviceStatement) error {
+	o.mu.Lock()
+	defer o.mu.Unlock()
+	now := max(o.Node.View().Time(), o.Node.Now().UnixMilli())
 	switch {
 	case now >= s.Expires:
-		return d.Node.Expired(d.Node.View(), "the operator's order, which can be signed again,", s.Expires)
+		return o.Node.Expired(o.Node.View(), "the operator's order, which can be signed again,", s.Expires)
 	case s.Expires-now > fsm.MaxDeviceWord.Milliseconds():
 		return &fsm.Error{Code: fsm.BadRequest, Message: fmt.Sprintf("the operator's order lasts longer than %v from now: see whether the clocks are right", fsm.MaxDeviceWord)}
 	}
-	used, err := d.load()
+	used, err := o.load()
 	if err != nil {
 		return err
 	}
@@ -139,7 +139,7 @@ func (d *Orders) use(s *fsm.DeviceStatement) error {
 	}
 	content, err := local.WireEncoder.Marshal(actRecord{append(used, usedOrder{s.Request, s.Expires})})
 	if err == nil {
-		err = d.Node.Files.Write(deviceActFile, content)
+		err = o.Node.Files.Write(deviceActFile, content)
 	}
 	if err != nil {
 		return fmt.Errorf("node: device: nothing was done: %w", err)
@@ -147,8 +147,8 @@ func (d *Orders) use(s *fsm.DeviceStatement) error {
 	return nil
 }
 
-func (d *Orders) load() ([]usedOrder, error) {
-	content, err := d.Node.Files.Read(deviceActFile)
+func (o *Orders) load() ([]usedOrder, error) {
+	content, err := o.Node.Files.Read(deviceActFile)
 	if errors.Is(err, fs.ErrNotExist) {
 		return nil, nil
 	}
@@ -163,13 +163,13 @@ func (d *Orders) load() ([]usedOrder, error) {
 }
 
 // decideAside adopts or deletes an object that is kept aside, as an operator has signed.
-func (d *Orders) decideAside(ctx context.Context, caller local.Caller, s *fsm.DeviceStatement) error {
+func (o *Orders) decideAside(ctx context.Context, caller local.Caller, s *fsm.DeviceStatement) error {
 	if s.Act == fsm.ActDelete {
-		return d.Keys.DeleteAside(ctx, caller, hsm.Slot(s.Slot))
+		return o.Keys.DeleteAside(ctx, caller, hsm.Slot(s.Slot))
 	}
-	_, err := d.Keys.Adopt(ctx, caller, hsm.Slot(s.Slot), s.Name)
-	if errors.Is(err, fsm.NotFound) && keys.WasAdopted(d.Node.View(), s.Name) {
-		return d.Node.AwaitAudit(ctx) // an earlier order adopted it, and the answer was lost
+	_, err := o.Keys.Adopt(ctx, caller, hsm.Slot(s.Slot), s.Name)
+	if errors.Is(err, fsm.NotFound) && keys.WasAdopted(o.Node.View(), s.Name) {
+		return o.Node.AwaitAudit(ctx) // an earlier order adopted it, and the answer was lost
 	}
 	return err
 }

@@ -51,87 +51,87 @@ func NewRouter(log Routed, self string, peers PeerCalls, heartbeat, patience, de
 }
 
 // LeaderChanged implements Log.
-func (f *Router) LeaderChanged() <-chan struct{} { return f.leaderChanged.Next() }
+func (r *Router) LeaderChanged() <-chan struct{} { return r.leaderChanged.Next() }
 
 // AnnounceLeader wakes everything that waits for a change of leader.
-func (f *Router) AnnounceLeader() { f.leaderChanged.Fire() }
+func (r *Router) AnnounceLeader() { r.leaderChanged.Fire() }
 
 // SeesLeader records whether a leader is known. It returns since when none is known, or zero if
 // one is.
-func (f *Router) SeesLeader(known bool) time.Time {
-	f.leaderMu.Lock()
-	defer f.leaderMu.Unlock()
+func (r *Router) SeesLeader(known bool) time.Time {
+	r.leaderMu.Lock()
+	defer r.leaderMu.Unlock()
 	switch {
 	case known:
-		f.leaderless, f.knewLeader = time.Time{}, true
-	case f.leaderless.IsZero():
-		f.leaderless = time.Now()
+		r.leaderless, r.knewLeader = time.Time{}, true
+	case r.leaderless.IsZero():
+		r.leaderless = time.Now()
 	}
-	return f.leaderless
+	return r.leaderless
 }
 
 // LeaderSeen returns when a leader was last known: the current time if one is known, zero if none
 // was known since the log was opened.
-func (f *Router) LeaderSeen() time.Time {
-	f.leaderMu.Lock()
-	defer f.leaderMu.Unlock()
+func (r *Router) LeaderSeen() time.Time {
+	r.leaderMu.Lock()
+	defer r.leaderMu.Unlock()
 	switch {
-	case !f.knewLeader:
+	case !r.knewLeader:
 		return time.Time{}
-	case f.leaderless.IsZero():
+	case r.leaderless.IsZero():
 		return time.Now()
 	}
-	return f.leaderless
+	return r.leaderless
 }
 
 // bounded sets the log's own deadline on a context that has none.
-func (f *Router) bounded(ctx context.Context) (context.Context, context.CancelFunc) {
+func (r *Router) bounded(ctx context.Context) (context.Context, context.CancelFunc) {
 	if _, ok := ctx.Deadline(); ok {
 		return context.WithCancel(ctx)
 	}
-	return context.WithTimeout(ctx, f.deadline)
+	return context.WithTimeout(ctx, r.deadline)
 }
 
 // Propose implements Log. It repeats a command that was certainly not appended, as long as a
 // leader may still be found.
-func (f *Router) Propose(ctx context.Context, command []byte) (Applied, error) {
-	ctx, cancel := f.bounded(ctx)
+func (r *Router) Propose(ctx context.Context, command []byte) (Applied, error) {
+	ctx, cancel := r.bounded(ctx)
 	defer cancel()
 	for start := time.Now(); ; {
-		applied, err := f.proposeOnce(ctx, command)
-		if err == nil || !errors.Is(err, ErrNotAppended) || errors.Is(err, ErrDisk) || f.log.Err() != nil {
+		applied, err := r.proposeOnce(ctx, command)
+		if err == nil || !errors.Is(err, ErrNotAppended) || errors.Is(err, ErrDisk) || r.log.Err() != nil {
 			return applied, err
 		}
-		if !f.waitForLeader(ctx, start) {
+		if !r.waitForLeader(ctx, start) {
 			return applied, err
 		}
 	}
 }
 
 // proposeOnce appends the command here, or asks the leader to do so.
-func (f *Router) proposeOnce(ctx context.Context, command []byte) (Applied, error) {
-	if err := f.log.Err(); err != nil {
+func (r *Router) proposeOnce(ctx context.Context, command []byte) (Applied, error) {
+	if err := r.log.Err(); err != nil {
 		return Applied{}, NotAppended(err)
 	}
-	if err := f.log.DiskTrouble(); err != nil {
+	if err := r.log.DiskTrouble(); err != nil {
 		return Applied{}, NotAppended(err) // the command could be committed and never reach this node
 	}
-	if f.log.Leads() {
-		return f.log.AppendHere(ctx, command)
+	if r.log.Leads() {
+		return r.log.AppendHere(ctx, command)
 	}
-	leader, ok := f.log.Leader()
-	if !ok || leader.ID == f.self || f.peers == nil {
-		return Applied{}, NotAppended(f.log.NoLeader(nil))
+	leader, ok := r.log.Leader()
+	if !ok || leader.ID == r.self || r.peers == nil {
+		return Applied{}, NotAppended(r.log.NoLeader(nil))
 	}
-	asking, cancel := f.whileLeads(ctx, leader)
+	asking, cancel := r.whileLeads(ctx, leader)
 	defer cancel()
-	applied, err := f.peers.ProposeHere(asking, leader, command)
+	applied, err := r.peers.ProposeHere(asking, leader, command)
 	if err != nil {
 		return Applied{}, classified(err)
 	}
 	// The caller reads the local state next. If this node does not catch up in time, that state
 	// does not have the command's effect yet: a new key may be missing in it.
-	if err := f.log.WaitApplied(ctx, applied.Index); err != nil {
+	if err := r.log.WaitApplied(ctx, applied.Index); err != nil {
 		return Applied{}, UnknownOutcome(err)
 	}
 	return applied, nil
@@ -150,21 +150,21 @@ func classified(err error) error {
 }
 
 // ProposeHere implements Log.
-func (f *Router) ProposeHere(ctx context.Context, command []byte) (Applied, error) {
-	ctx, cancel := f.bounded(ctx)
+func (r *Router) ProposeHere(ctx context.Context, command []byte) (Applied, error) {
+	ctx, cancel := r.bounded(ctx)
 	defer cancel()
-	return f.log.AppendHere(ctx, command)
+	return r.log.AppendHere(ctx, command)
 }
 
 // ReadBarrier implements Log.
-func (f *Router) ReadBarrier(ctx context.Context) (uint64, error) {
-	ctx, cancel := f.bounded(ctx)
+func (r *Router) ReadBarrier(ctx context.Context) (uint64, error) {
+	ctx, cancel := r.bounded(ctx)
 	defer cancel()
 	var noLeader error // from the last attempt that found none
 	for start := time.Now(); ; {
-		index, err := f.askReadIndex(ctx)
+		index, err := r.askReadIndex(ctx)
 		if err == nil {
-			return index, f.log.WaitApplied(ctx, index)
+			return index, r.log.WaitApplied(ctx, index)
 		}
 		if errors.Is(err, ErrNoLeader) {
 			noLeader = err
@@ -174,44 +174,44 @@ func (f *Router) ReadBarrier(ctx context.Context) (uint64, error) {
 		if errors.Is(err, errOtherLeader) {
 			continue
 		}
-		if f.log.Err() != nil || errors.Is(err, ErrDisk) || !f.waitForLeader(ctx, start) {
-			if _, led := f.log.Leader(); !led && f.log.Err() == nil && !errors.Is(err, ErrNoLeader) && !errors.Is(err, ErrDisk) {
-				err = f.log.NoLeader(err) // says more than a broken connection
+		if r.log.Err() != nil || errors.Is(err, ErrDisk) || !r.waitForLeader(ctx, start) {
+			if _, led := r.log.Leader(); !led && r.log.Err() == nil && !errors.Is(err, ErrNoLeader) && !errors.Is(err, ErrDisk) {
+				err = r.log.NoLeader(err) // says more than a broken connection
 			}
 			return 0, fmt.Errorf("node: read barrier: %w", err)
 		}
 	}
 }
 
-func (f *Router) askReadIndex(ctx context.Context) (uint64, error) {
-	if f.log.Leads() {
-		return f.log.ReadIndexHere(ctx)
+func (r *Router) askReadIndex(ctx context.Context) (uint64, error) {
+	if r.log.Leads() {
+		return r.log.ReadIndexHere(ctx)
 	}
-	if err := errors.Join(f.log.Err(), f.log.DiskTrouble()); err != nil {
+	if err := errors.Join(r.log.Err(), r.log.DiskTrouble()); err != nil {
 		return 0, err
 	}
-	leader, ok := f.log.Leader()
-	if !ok || leader.ID == f.self || f.peers == nil {
-		return 0, f.log.NoLeader(nil)
+	leader, ok := r.log.Leader()
+	if !ok || leader.ID == r.self || r.peers == nil {
+		return 0, r.log.NoLeader(nil)
 	}
-	asking, cancel := f.whileLeads(ctx, leader)
+	asking, cancel := r.whileLeads(ctx, leader)
 	defer cancel()
-	index, err := f.peers.ReadIndex(asking, leader)
+	index, err := r.peers.ReadIndex(asking, leader)
 	switch {
 	case err == nil:
 	case errors.Is(context.Cause(asking), errOtherLeader):
 		err = errOtherLeader
 	case ctx.Err() == nil && !errors.As(err, new(*answerError)): // a leader that cannot be reached counts as none, until there is another
-		err = f.log.NoLeader(err)
+		err = r.log.NoLeader(err)
 	}
 	return index, err
 }
 
 // ReadIndex implements Log.
-func (f *Router) ReadIndex(ctx context.Context) (uint64, error) {
-	ctx, cancel := f.bounded(ctx)
+func (r *Router) ReadIndex(ctx context.Context) (uint64, error) {
+	ctx, cancel := r.bounded(ctx)
 	defer cancel()
-	index, err := f.log.ReadIndexHere(ctx)
+	index, err := r.log.ReadIndexHere(ctx)
 	if err != nil {
 		return 0, fmt.Errorf("node: read index: %w", err)
 	}
@@ -221,19 +221,19 @@ func (f *Router) ReadIndex(ctx context.Context) (uint64, error) {
 // waitForLeader waits a little for a change of leadership. It reports whether a request that began
 // at start should be tried again. It does not wait if there has been no leader for longer than
 // patience.
-func (f *Router) waitForLeader(ctx context.Context, start time.Time) bool {
-	changed := f.leaderChanged.Next()
+func (r *Router) waitForLeader(ctx context.Context, start time.Time) bool {
+	changed := r.leaderChanged.Next()
 	since := start
-	f.leaderMu.Lock()
-	if !f.leaderless.IsZero() && f.leaderless.Before(since) {
-		since = f.leaderless
+	r.leaderMu.Lock()
+	if !r.leaderless.IsZero() && r.leaderless.Before(since) {
+		since = r.leaderless
 	}
-	f.leaderMu.Unlock()
-	left := f.patience - time.Since(since)
+	r.leaderMu.Unlock()
+	left := r.patience - time.Since(since)
 	if left <= 0 {
 		return false
 	}
-	timer := time.NewTimer(min(left, f.heartbeat/10))
+	timer := time.NewTimer(min(left, r.heartbeat/10))
 	defer timer.Stop()
 	select {
 	case <-timer.C:
@@ -258,12 +258,12 @@ var errOtherLeader = errors.New("another member leads now")
 // whileLeads returns a context for a request to the leader, which ends when another leader is
 // known. A leader that hangs answers nobody, and the connection to it is given up only seconds
 // after its successor was elected.
-func (f *Router) whileLeads(ctx context.Context, leader Peer) (context.Context, context.CancelFunc) {
+func (r *Router) whileLeads(ctx context.Context, leader Peer) (context.Context, context.CancelFunc) {
 	ctx, cancel := context.WithCancelCause(ctx)
 	go func() {
 		for {
-			changed := f.leaderChanged.Next()
-			if now, ok := f.log.Leader(); ok && now.ID != leader.ID {
+			changed := r.leaderChanged.Next()
+			if now, ok := r.log.Leader(); ok && now.ID != leader.ID {
 				cancel(errOtherLeader)
 			}
 			select {

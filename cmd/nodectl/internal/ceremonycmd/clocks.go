@@ -95,10 +95,10 @@ func ahead(d time.Duration) string {
 	return d.Round(time.Second).String() + " ahead of"
 }
 
-// WordStart returns the time from which the validity of an operator's order about a device is
+// OrderStart returns the time from which the validity of an operator's order about a device is
 // counted. That is this machine's time, or the cluster's time if it is ahead by at most
 // clockSlack: the node that has the device goes by the later of its clock and the log's time.
-func WordStart(ctx context.Context, s *cli.Session) time.Time {
+func OrderStart(ctx context.Context, s *cli.Session) time.Time {
 	now := time.Now()
 	var st api.Status
 	if err := s.Wait(ctx, api.ClusterStatus, nil, &st); err != nil {

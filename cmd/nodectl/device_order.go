@@ -13,9 +13,9 @@ import (
 	"github.com/keycustodian/keycustodian/node/api"
 )
 
-// wordLasts is how long an operator's signed request about a device is valid. It allows for
+// orderLifetime is how long an operator's signed request about a device is valid. It allows for
 // clocks that differ between this machine and the node.
-const wordLasts = 15 * time.Minute
+const orderLifetime = 15 * time.Minute
 
 // device asks a node about its device before the caller signs a change to it. The cluster file
 // says which node is meant, not the node that answers, except on a node's own socket.
@@ -37,29 +37,29 @@ func device(ctx context.Context, s *cli.Session, node string) (api.DeviceDetails
 	return d, nil
 }
 
-// signWord signs a change to a device with the caller's key. The node whose device it is checks
+// signOrder signs a change to a device with the caller's key. The node whose device it is checks
 // the signature, and need not trust the node that passes the request on. A node's own socket
 // needs no signature.
-func signWord(ctx context.Context, s *cli.Session, d api.DeviceDetails, statement fsm.DeviceStatement) (api.OperatorWord, error) {
-	var word api.OperatorWord
+func signOrder(ctx context.Context, s *cli.Session, d api.DeviceDetails, statement fsm.DeviceStatement) (api.OperatorWord, error) {
+	var order api.OperatorWord
 	if s.Signer == nil {
-		return word, nil
+		return order, nil
 	}
 	var err error
 	if statement.Cluster, err = ceremonycmd.ParseClusterID(s.File.Cluster.ID); err != nil {
-		return word, err
+		return order, err
 	}
 	if n, err := hex.Decode(statement.Node[:], []byte(d.Node)); err != nil || n != len(statement.Node) {
-		return word, fmt.Errorf("node ID %.40q is not 32 hexadecimal digits", d.Node)
+		return order, fmt.Errorf("node ID %.40q is not 32 hexadecimal digits", d.Node)
 	}
 	rand.Read(statement.Request[:])
-	statement.Incarnation, statement.Expires = s.File.Cluster.Incarnation, ceremonycmd.WordStart(ctx, s).Add(wordLasts).UnixMilli()
+	statement.Incarnation, statement.Expires = s.File.Cluster.Incarnation, ceremonycmd.OrderStart(ctx, s).Add(orderLifetime).UnixMilli()
 	statement.DeviceKind, statement.DeviceSerial = d.Kind, d.Serial
 	signed, err := fsm.SignStatement(s.Signer, fsm.DomainDevice, &statement)
 	if err != nil {
-		return word, err
+		return order, err
 	}
-	word.Statement, word.Signature = signed.Statement, signed.Signature
-	word.Operator, err = ceremonycmd.SignerFingerprint(s.Signer)
-	return word, err
+	order.Statement, order.Signature = signed.Statement, signed.Signature
+	order.Operator, err = ceremonycmd.SignerFingerprint(s.Signer)
+	return order, err
 }
