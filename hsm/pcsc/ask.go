@@ -29,19 +29,27 @@ func (s *service) serial(reader string) []byte {
 		return failed(err)
 	}
 	defer card.Disconnect(scard.LeaveCard)
-	if looksRight(at.ATR) {
-		err = at.identify(selected{direct{card}})
-	}
-	if at.Serial == "" {
-		err = at.identify(direct{card})
-	}
-	switch err {
+	switch err = at.identifyShared(card); err {
 	case nil:
 		return encode(at)
 	case scard.ErrResetCard:
 		err = scard.ErrSharingViolation // another program has connected, and has reset the card
 	}
 	return failed(err)
+}
+
+// identifyShared is identify for a card to which other programs may connect. It sends a SELECT only
+// if the card does not answer as a SmartCard-HSM without one. A transaction makes other programs wait
+// meanwhile: otherwise one could log in just before the SELECT, which would end its login.
+func (p *place) identifyShared(card *scard.Card) error {
+	if err := card.BeginTransaction(); err != nil {
+		return err
+	}
+	defer card.EndTransaction(scard.LeaveCard)
+	if looksRight(p.ATR) && p.identify(selected{direct{card}}) == nil && p.Serial != "" {
+		return nil
+	}
+	return p.identify(direct{card})
 }
 
 // reach connects to a card that no other program uses. It waits while a program shares the card,

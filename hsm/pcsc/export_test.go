@@ -4,6 +4,7 @@ package pcsc
 
 import (
 	"context"
+	"errors"
 	"time"
 
 	"github.com/ebfe/scard"
@@ -40,6 +41,19 @@ func Bare(reader string) (transmit func(command []byte) ([]byte, error), err err
 		return nil, err
 	}
 	return card.Transmit, nil
+}
+
+// Shared connects to the card in a reader as another program does that shares it.
+func Shared(reader string) (transmit func(command []byte) ([]byte, error), release func() error, err error) {
+	system, err := scard.EstablishContext()
+	if err != nil {
+		return nil, nil, err
+	}
+	card, err := system.Connect(reader, scard.ShareShared, scard.ProtocolAny)
+	if err != nil {
+		return nil, nil, errors.Join(err, system.Release())
+	}
+	return card.Transmit, system.Release, nil
 }
 
 // Forget makes this process ask all cards again, as a new process does.

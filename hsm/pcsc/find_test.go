@@ -3,11 +3,13 @@
 package pcsc_test
 
 import (
+	"bytes"
 	"errors"
 	"path/filepath"
 	"slices"
 	"strings"
 	"sync"
+	"syscall"
 	"testing"
 	"time"
 
@@ -99,11 +101,12 @@ func TestKnownToBeInUse(t *testing.T) {
 }
 
 // A search asks another card once, and again only after a minute. Then it sends no SELECT, which
-// would end the login of another program.
+// would end the login of another program, unless the card has lost its power and so has no login.
 func TestAskedSeldom(t *testing.T) {
 	rig := newRig(t, 1)
 	other := newChip(t)
 	plug(t, rig, 0, other)
+	other.keepsPower.Store(true)
 	var mu sync.Mutex
 	var asked []byte
 	other.faults(func(command []byte) []byte {
@@ -134,4 +137,57 @@ func TestAskedSeldom(t *testing.T) {
 	if third := search(); len(third) == 0 || slices.Contains(third, insSelect) {
 		t.Errorf("after a minute it was sent %X", third)
 	}
+	other.keepsPower.Store(false)
+	other.Reset()
+	pcsc.Age(time.Minute)
+	if fourth := search(); !bytes.HasPrefix(fourth, []byte{insRead, insSelect}) {
+		t.Errorf("after it had lost its power it was sent %X", fourth)
+	}
+}
+
+// A search sends a SELECT to a card that has no application selected. A program that connects
+// just before this SELECT keeps its login.
+func TestSearchKeepsALoginThatBeginsMeanwhile(t *testing.T) {
+	rig := newRig(t, 1)
+	card := newChip(t)
+	plug(t, rig, 0, card)
+	device := open(t, card.Serial(), 0)
+	prepare(t, device, 1)
+	must(t, device.Close())
+	readers, err := pcsc.List(t.Context())
+	must(t, err)
+	card.Reset()
+
+	// The helper is stopped before it learns that no application is selected.
+	stopped := make(chan int, 1)
+	card.faults(func([]byte) []byte {
+		card.faults(nil, nil)
+		pid := helpers(t)[0]
+		syscall.Kill(pid, syscall.SIGSTOP)
+		stopped <- pid
+		return nil
+	}, nil)
+	listed := make(chan error, 1)
+	go func() {
+		_, err := pcsc.List(t.Context())
+		listed <- err
+	}()
+	pid := receive(t, stopped)
+	resume := func() { syscall.Kill(pid, syscall.SIGCONT) }
+	defer time.AfterFunc(time.Second, resume).Stop() // for a search that makes the other program wait
+
+	transmit, release, err := pcsc.Shared(readers[0].Name)
+	must(t, err)
+	defer release()
+	send := func(what, command string) {
+		t.Helper()
+		if answer, err := transmit([]byte(command)); err != nil || !bytes.HasSuffix(answer, []byte{0x90, 0}) {
+			t.Errorf("%s: %X, %v", what, answer, err)
+		}
+	}
+	send("select", "\x00\xA4\x04\x00\x0B\xE8\x2B\x06\x01\x04\x01\x81\xC3\x1F\x02\x01\x00")
+	send("log in", "\x00\x20\x00\x81\x06"+pin)
+	resume()
+	must(t, receive(t, listed))
+	send("the login after the search", "\x00\x20\x00\x81")
 }

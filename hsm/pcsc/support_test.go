@@ -36,6 +36,7 @@ const (
 	insSign   = 0x68
 	insUnwrap = 0x74
 	insSelect = 0xA4
+	insRead   = 0xB1
 )
 
 // chip is an emulated card in a virtual reader, with faults.
@@ -45,11 +46,16 @@ type chip struct {
 	before func(command []byte) (answer []byte)
 	after  func(command []byte)
 	resets atomic.Int32
+	// keepsPower makes the card ignore that pcscd switches it off, which pcscd does soon after
+	// the last program has disconnected.
+	keepsPower atomic.Bool
 }
 
 func (c *chip) Reset() {
 	c.resets.Add(1)
-	c.Card.Reset()
+	if !c.keepsPower.Load() {
+		c.Card.Reset()
+	}
 }
 
 func (c *chip) Transmit(command []byte) []byte {
@@ -119,9 +125,23 @@ func empty(t testing.TB, reader int) {
 	})
 }
 
+// hangTimeout only ends tests that hang.
+const hangTimeout = 5 * time.Minute
+
+// receive returns the next value of a channel.
+func receive[T any](t testing.TB, from <-chan T) (value T) {
+	t.Helper()
+	select {
+	case value = <-from:
+	case <-time.After(hangTimeout):
+		t.Fatal("the test hangs")
+	}
+	return value
+}
+
 func eventually(t testing.TB, what string, done func() bool) {
 	t.Helper()
-	for deadline := time.Now().Add(5 * time.Minute); !done(); {
+	for deadline := time.Now().Add(hangTimeout); !done(); {
 		if time.Now().After(deadline) {
 			t.Fatalf("never: %s", what)
 		}

@@ -203,7 +203,7 @@ func TestMutantsAreSeenByTheirTests(t *testing.T) {
 func compile(folder, pkg, overlay string) (string, error) {
 	binary := filepath.Join(folder, strings.ReplaceAll(pkg, "/", "-")+".test")
 	args := []string{"test", "-c", "-vet=off", "-ldflags=-s -w", "-overlay", overlay, "-o", binary}
-	if pkg == "hsm/pkcs11" || pkg == "cmd/nodectl" { // some of their tests have this build tag
+	if pkg == "hsm/pcsc" || pkg == "hsm/pkcs11" || pkg == "cmd/nodectl" { // some of their tests have this build tag
 		args = append(args, "-tags", "pkcs11")
 	}
 	build := exec.Command("go", args...)
