@@ -28,7 +28,7 @@ func (c Config) Check(ctx context.Context) error {
 		return err
 	}
 	if _, err := n.local.Files.Read(local.IdentityFile); errors.Is(err, fs.ErrNotExist) { // a first start
-		if err := noneOf(n.local.Files, approval.PINFile, members.MembersFile); err != nil {
+		if err := noneOf(n.local.Files, approval.PinsFile, members.MembersFile); err != nil {
 			return err
 		}
 		seal, err := secret.Key(ctx, c.Seal, "seal secret")

@@ -151,7 +151,7 @@ func (n *Node) openSealed(ctx context.Context, seal *secret.Bytes) (local.Identi
 	if isNew {
 		// A node's files must not get a new identity: the sealed ones could not be opened
 		// any more, and the node would be lost.
-		if err := noneOf(n.local.Files, approval.PINFile, members.MembersFile); err != nil {
+		if err := noneOf(n.local.Files, approval.PinsFile, members.MembersFile); err != nil {
 			return local.Identity{}, err
 		}
 	}

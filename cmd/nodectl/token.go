@@ -24,7 +24,7 @@ func makeToken(ctx context.Context, a *cli.App, request api.TokenCreateRequest, 
 		return err
 	}
 	defer s.End(ctx)
-	set, err := ceremonycmd.PIN(ctx, s)
+	set, err := ceremonycmd.PinnedOperators(ctx, s)
 	if err != nil {
 		return err
 	}

@@ -18,7 +18,7 @@ import (
 // The file "pins": magic (8) and, sealed in a box of purpose "pins" with magic
 // and node ID as context, the deterministic CBOR of a pinRecord.
 const (
-	PINFile    = "pins"
+	PinsFile   = "pins"
 	pinMagic   = "KCPINS1\n"
 	pinPurpose = "pins"
 )
@@ -54,7 +54,7 @@ func Open(n *local.Node) (*Pins, error) {
 		return nil, err
 	}
 	p := &Pins{node: n, box: box}
-	content, err := n.Files.Read(PINFile)
+	content, err := n.Files.Read(PinsFile)
 	if errors.Is(err, fs.ErrNotExist) {
 		return p, nil
 	}
@@ -62,7 +62,7 @@ func Open(n *local.Node) (*Pins, error) {
 		return nil, fmt.Errorf("node: pins: %w", err)
 	}
 	if p.sets, err = p.open(content); err != nil {
-		return nil, fmt.Errorf("node: pins: the file %q is damaged, so this node cannot tell who may approve: restore it, or remove this node and join again with an empty data folder: %w", PINFile, err)
+		return nil, fmt.Errorf("node: pins: the file %q is damaged, so this node cannot tell who may approve: restore it, or remove this node and join again with an empty data folder: %w", PinsFile, err)
 	}
 	return p, nil
 }
@@ -72,7 +72,7 @@ func Open(n *local.Node) (*Pins, error) {
 // share.
 func (p *Pins) Complete() error {
 	if p.Set().Number == 0 {
-		return fmt.Errorf("node: pins: the file %q is missing, so this node cannot tell who may approve: put it back, or remove this node and join again with an empty data folder", PINFile)
+		return fmt.Errorf("node: pins: the file %q is missing, so this node cannot tell who may approve: put it back, or remove this node and join again with an empty data folder", PinsFile)
 	}
 	return nil
 }
@@ -117,7 +117,7 @@ func (p *Pins) save(sets []fsm.OperatorSet) error {
 	if err != nil {
 		return err
 	}
-	if err := p.node.Files.Write(PINFile, append([]byte(pinMagic), p.box.Seal(plain, p.context())...)); err != nil {
+	if err := p.node.Files.Write(PinsFile, append([]byte(pinMagic), p.box.Seal(plain, p.context())...)); err != nil {
 		return fmt.Errorf("node: pins: %w", err)
 	}
 	p.sets = sets
@@ -254,7 +254,7 @@ func (p *Pins) follow(view *fsm.View) (err error) {
 
 // ResealPins seals the file of pins again, under the next secret.
 func ResealPins(r *local.Resealing) error {
-	return r.File(PINFile, pinPurpose, func(content []byte, former, next *secret.Box) ([]byte, error) {
+	return r.File(PinsFile, pinPurpose, func(content []byte, former, next *secret.Box) ([]byte, error) {
 		if len(content) < len(pinMagic) {
 			return nil, local.ErrNeither
 		}

@@ -101,16 +101,16 @@ func TestDamagedPins(t *testing.T) {
 	if err := p.Begin(set); err != nil {
 		t.Fatal(err)
 	}
-	content, _ := n.Files.Read(PINFile)
+	content, _ := n.Files.Read(PinsFile)
 	for at := range content {
 		damaged := bytes.Clone(content)
 		damaged[at] ^= 1
-		n.Files.Write(PINFile, damaged)
+		n.Files.Write(PinsFile, damaged)
 		if _, err := Open(n); err == nil {
 			t.Fatalf("byte %d changed: the pins are believed", at)
 		}
 	}
-	n.Files.Write(PINFile, content)
+	n.Files.Write(PinsFile, content)
 	n.Seal.Store(secret.Random(secret.KeySize))
 	if _, err := Open(n); err == nil {
 		t.Error("pins under another seal secret are believed")

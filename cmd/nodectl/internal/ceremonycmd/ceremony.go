@@ -90,7 +90,7 @@ func RunCeremony(a *cli.App, c *cobra.Command, route string, request any, f Cere
 
 // OpenCeremony opens a ceremony, checks it, and signs the caller's own approval.
 func OpenCeremony(ctx context.Context, s *cli.Session, route string, request any, f CeremonyFlags, check Checker) (api.Ceremony, error) {
-	set, err := PIN(ctx, s)
+	set, err := PinnedOperators(ctx, s)
 	if err != nil {
 		return api.Ceremony{}, err
 	}

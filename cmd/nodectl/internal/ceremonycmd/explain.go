@@ -159,7 +159,7 @@ func explain(ctx context.Context, s *cli.Session, out io.Writer, c api.Ceremony)
 	}
 	explainHolders(s, w, o)
 	if o.Proposal != nil {
-		set, err := PIN(ctx, s)
+		set, err := PinnedOperators(ctx, s)
 		if err != nil {
 			return err
 		}
@@ -179,7 +179,7 @@ func explain(ctx context.Context, s *cli.Session, out io.Writer, c api.Ceremony)
 		explainUse(ctx, s, w, o.Use)
 	}
 	if o.Change != nil {
-		set, err := PIN(ctx, s)
+		set, err := PinnedOperators(ctx, s)
 		if err != nil {
 			return err
 		}
@@ -257,7 +257,7 @@ func stateOfVersion(ctx context.Context, s *cli.Session, e *fsm.KeyExport) strin
 // node's, for the program that the node runs in.
 func whoFetches(ctx context.Context, s *cli.Session, e *fsm.KeyExport) string {
 	to := e.To.String()
-	set, err := PIN(ctx, s)
+	set, err := PinnedOperators(ctx, s)
 	if err != nil {
 		return "the key " + to + " alone" // no operators are pinned here, so it has no name
 	}
@@ -329,9 +329,9 @@ func memberNamed(members []api.Endpoint, id dkek.NodeID) string {
 	return id.String()
 }
 
-// PIN returns the operator set that the caller has pinned, after the signed govern records
+// PinnedOperators returns the operator set that the caller has pinned, after the signed govern records
 // since. It believes only their signatures, not the node.
-func PIN(ctx context.Context, s *cli.Session) (fsm.OperatorSet, error) {
+func PinnedOperators(ctx context.Context, s *cli.Session) (fsm.OperatorSet, error) {
 	if s.File == nil || s.File.Operators == nil {
 		return fsm.OperatorSet{}, cli.Hint("give the cluster file of an operator with NODECTL_CLUSTER or --cluster",
 			errors.New("no operator set is pinned here"))

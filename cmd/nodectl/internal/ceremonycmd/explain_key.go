@@ -72,7 +72,7 @@ func inputOf(u *fsm.KeyUse) (what, hash string) {
 
 // callerCalled names a key: an operator's or a node's by the cluster file, a client's by the node's word.
 func callerCalled(ctx context.Context, s *cli.Session, fingerprint string) string {
-	if set, err := PIN(ctx, s); err == nil {
+	if set, err := PinnedOperators(ctx, s); err == nil {
 		for _, o := range set.Operators {
 			if o.Fingerprint().String() == fingerprint {
 				return "operator " + o.Name + ", " + fingerprint

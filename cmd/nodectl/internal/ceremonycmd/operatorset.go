@@ -109,7 +109,7 @@ func govern(a *cli.App, c *cobra.Command, request api.GovernRequest, f CeremonyF
 		return err
 	}
 	defer s.Close()
-	set, err := PIN(ctx, s)
+	set, err := PinnedOperators(ctx, s)
 	var policy api.Policy
 	if err == nil {
 		err = s.Call(ctx, api.PolicyShow, nil, &policy)
@@ -189,7 +189,7 @@ func operatorPin(a *cli.App) *cobra.Command {
 and writes the newest there. Commands that need it do the same by themselves.`,
 		RunE: func(c *cobra.Command, _ []string) error {
 			return a.InSession(c, func(ctx context.Context, s *cli.Session) error {
-				set, err := PIN(ctx, s)
+				set, err := PinnedOperators(ctx, s)
 				if err != nil {
 					return err
 				}

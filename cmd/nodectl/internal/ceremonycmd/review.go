@@ -26,7 +26,7 @@ func checkDecision(ctx context.Context, s *cli.Session, c api.Ceremony, approve 
 	if !approve {
 		return nil, nil
 	}
-	set, err := PIN(ctx, s)
+	set, err := PinnedOperators(ctx, s)
 	if err != nil {
 		return nil, err
 	}

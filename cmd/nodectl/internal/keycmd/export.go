@@ -122,7 +122,7 @@ func wantExport(ref, own string) ceremonycmd.Checker {
 // fetchKey writes the file of an approved export. First it checks that this is the key in the
 // exact bytes that the pinned operators have signed, whatever the node says.
 func fetchKey(ctx context.Context, s *cli.Session, c api.Ceremony, out string, check ceremonycmd.Checker) error {
-	set, err := ceremonycmd.PIN(ctx, s)
+	set, err := ceremonycmd.PinnedOperators(ctx, s)
 	if err != nil {
 		return err
 	}

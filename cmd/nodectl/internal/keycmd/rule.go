@@ -75,7 +75,7 @@ func changeRule(a *cli.App, c *cobra.Command, request api.KeyRuleRequest, f cere
 	request.CeremonyTerms = f.Terms()
 	var want fsm.KeyRule
 	err := a.InSession(c, func(ctx context.Context, s *cli.Session) error {
-		set, err := ceremonycmd.PIN(ctx, s)
+		set, err := ceremonycmd.PinnedOperators(ctx, s)
 		if err == nil {
 			want, err = wantedRule(a, set, request)
 		}
