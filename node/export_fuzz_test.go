@@ -58,7 +58,7 @@ func PeerMethods() map[string][]any {
 		members.MethodReadIndex: {local.Nothing{}},
 		members.MethodApplied:   {local.Nothing{}},
 		members.MethodLogEnd:    {local.Nothing{}},
-		members.MethodMark:      {members.MarkQuestion{}},
+		members.MethodPeerIndex: {members.PeerIndexQuestion{}},
 		members.MethodKnownKey:  {local.Nothing{}},
 		members.MethodBoot:      {local.Nothing{}},
 		"node.word":             {local.Nothing{}},

@@ -44,8 +44,8 @@ func (m *Memory) Forget(name string) { m.files.Remove(name) }
 // that say how far the node and the others have come.
 func ForgeNumbers(t *testing.T, dir string) {
 	t.Helper()
-	err := (&replog.StoppedLog{Dir: filepath.Join(dir, "raft")}).SetMark(replog.Position{Incarnation: math.MaxUint64, Index: math.MaxUint64})
-	peers, openErr := members.OpenPeerMarks(datadir.Folder(dir))
+	err := (&replog.StoppedLog{Dir: filepath.Join(dir, "raft")}).SetAppliedIndex(replog.Position{Incarnation: math.MaxUint64, Index: math.MaxUint64})
+	peers, openErr := members.OpenPeerIndexes(datadir.Folder(dir))
 	for id := range peers.All() {
 		peers.Note(raft.ServerID(id), math.MaxUint64)
 	}

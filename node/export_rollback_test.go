@@ -56,10 +56,10 @@ func (n *Node) TakeSnapshot() error {
 	return n.local.Joined.Load().Log.(interface{ TakeSnapshot() error }).TakeSnapshot()
 }
 
-// MarkOnDisk returns the index in the mark of a data folder on disk.
-func MarkOnDisk(t *testing.T, dir string) uint64 {
+// AppliedIndexOnDisk returns the index in the mark of a data folder on disk.
+func AppliedIndexOnDisk(t *testing.T, dir string) uint64 {
 	t.Helper()
-	reached, err := (&replog.StoppedLog{Dir: filepath.Join(dir, "raft")}).Mark()
+	reached, err := (&replog.StoppedLog{Dir: filepath.Join(dir, "raft")}).AppliedIndex()
 	if err != nil {
 		t.Error(err)
 	}

@@ -40,7 +40,7 @@ func (n *Node) ride(ctx context.Context, m *local.Membership) (*hostlog.Log, err
 	}
 	// Whether the state is older than the mark can be seen only when it has everything
 	// that the host's log has.
-	mark, err := replog.OpenMark(path, n.members.Directory.CaughtUp.Load(), math.MaxUint64)
+	appliedFile, err := replog.OpenAppliedIndex(path, n.members.Directory.CaughtUp.Load(), math.MaxUint64)
 	if err != nil {
 		return nil, err
 	}
@@ -50,7 +50,7 @@ func (n *Node) ride(ctx context.Context, m *local.Membership) (*hostlog.Log, err
 	n.local.Run(func(ctx context.Context) { n.followIncarnation(ctx, m.State, changed) })
 	peers := members.PeerLog{Node: n.local, Directory: n.members.Directory}
 	return hostlog.Open(hostlog.Config{
-		ID: n.local.ID.String(), Name: n.local.Name, Replica: n.config.Replica.host, Mark: mark, Files: n.local.Files, Peers: peers, TermOf: peers.HostTerm, Logger: n.local.Logger,
+		ID: n.local.ID.String(), Name: n.local.Name, Replica: n.config.Replica.host, AppliedFile: appliedFile, Files: n.local.Files, Peers: peers, TermOf: peers.HostTerm, Logger: n.local.Logger,
 		Stamp: func(command []byte) ([]byte, error) { return n.stamp(m, command) },
 		Member: func(name string) (replog.Peer, bool) {
 			member, ok := local.MemberNamed(m.State.State(), name)

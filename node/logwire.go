@@ -62,7 +62,7 @@ func (n *Node) openLog(ctx context.Context, m *local.Membership) (replog.Log, er
 			return n.members.CheckRollback(ctx, last)
 		},
 		CheckMember: n.members.CheckAgainst,
-		PeerHas:     n.members.Marks.Note,
+		PeerHas:     n.members.PeerIndexes.Note,
 		Fatal:       n.local.Stop,
 		Heartbeat:   n.heartbeat(), SnapshotAfter: n.config.Timing.SnapshotAfter, TrailingLogs: n.config.Timing.TrailingLogs,
 	}

@@ -28,7 +28,7 @@ func TestMarkIsOnDiskBeforeAShareLeaves(t *testing.T) {
 			}
 			notes, _ := m.Releases()
 			last := slices.MaxFunc(notes, func(a, b node.ReleaseNote) int { return int(a.Index) - int(b.Index) })
-			if mark := node.MarkOnDisk(t, m.Config.Dir); mark < last.Index {
+			if mark := node.AppliedIndexOnDisk(t, m.Config.Dir); mark < last.Index {
 				t.Errorf("%s gives a share away for entry %d, and its mark is at %d", m.Name, last.Index, mark)
 			}
 			seen.Add(1)
@@ -51,7 +51,7 @@ func TestMarkIsOnDiskBeforeADestroyedKeyIsDeleted(t *testing.T) {
 		row, _ := m.View().Key(name)
 		looked := atDeletion(m, func() {
 			stone, _ := m.View().Tombstone(row.ID, 1)
-			if mark := node.MarkOnDisk(t, m.Config.Dir); mark < stone.Index {
+			if mark := node.AppliedIndexOnDisk(t, m.Config.Dir); mark < stone.Index {
 				t.Errorf("%s is deleted for entry %d, and the mark is at %d", name, stone.Index, mark)
 			}
 		})
@@ -84,7 +84,7 @@ func TestMarkIsOnDiskBeforeAnAbortedObjectIsDeleted(t *testing.T) {
 		looked := atDeletion(m, func() {
 			<-opened
 			abort, _ := m.View().Aborted(request(i + 1))
-			if mark := node.MarkOnDisk(t, m.Config.Dir); mark < abort.Index {
+			if mark := node.AppliedIndexOnDisk(t, m.Config.Dir); mark < abort.Index {
 				t.Errorf("an object is deleted for entry %d, and the mark is at %d", abort.Index, mark)
 			}
 		})

@@ -221,12 +221,12 @@ func (n *Node) enter(ctx context.Context, id dkek.ClusterID) error {
 	if err := n.members.Directory.Load(); err != nil {
 		return err
 	}
-	marks, err := members.OpenPeerMarks(n.local.Files)
+	peerIndexes, err := members.OpenPeerIndexes(n.local.Files)
 	if err != nil {
 		n.local.Logger.Warn("the record of what the other members have cannot be read, and starts again", "reason", err)
 	}
-	n.members.Marks = marks
-	if err := errors.Join(n.members.AnswerBoot(), n.members.AnswerMarks()); err != nil {
+	n.members.PeerIndexes = peerIndexes
+	if err := errors.Join(n.members.AnswerBoot(), n.members.AnswerPeerIndexes()); err != nil {
 		return err
 	}
 	n.members.ExchangeAddresses(id)
@@ -245,7 +245,7 @@ func (n *Node) enter(ctx context.Context, id dkek.ClusterID) error {
 	}
 	n.local.Server.HandleJoin(n.answerJoin)
 	n.members.StartMembers()
-	n.members.KeepMarks()
+	n.members.KeepPeerIndexes()
 	n.members.CompareStates()
 	n.members.LearnMembers()
 	n.members.MeasureRoundTrips()
@@ -289,7 +289,7 @@ func (n *Node) Close(ctx context.Context) error {
 		if m.Gossip != nil {
 			errs = append(errs, m.Gossip.Close())
 		}
-		errs = append(errs, m.Log.Close(ctx), n.members.Marks.Write(), n.members.Directory.Book.Write())
+		errs = append(errs, m.Log.Close(ctx), n.members.PeerIndexes.Write(), n.members.Directory.Book.Write())
 	}
 	if n.local.Server != nil {
 		errs = append(errs, n.local.Server.Close())

@@ -32,7 +32,7 @@ func startOnDisk(t *testing.T) *onDisk {
 	d.file = backedUp(t, c)
 	b := readBackup(t, d.file)
 	makeKeys(t, c.Leader(), "after", 1)
-	c.Eventually("the marks are written", func() bool { return node.MarkOnDisk(t, d.dir) > b.Index })
+	c.Eventually("the marks are written", func() bool { return node.AppliedIndexOnDisk(t, d.dir) > b.Index })
 	c.CrashAll()
 	return d
 }
@@ -127,9 +127,9 @@ func TestRestoreIsFinishedAfterACrash(t *testing.T) {
 		if err := os.WriteFile(d.path("mark"), former, 0o600); err != nil { // a start writes the mark too
 			t.Fatal(err)
 		}
-		began := node.MarkOnDisk(t, d.dir)
+		began := node.AppliedIndexOnDisk(t, d.dir)
 		d.m.Start()
-		d.Eventually("the mark is written", func() bool { return node.MarkOnDisk(t, d.dir) > began })
+		d.Eventually("the mark is written", func() bool { return node.AppliedIndexOnDisk(t, d.dir) > began })
 		// Another member may restore while the first one runs.
 		if err := carryOut(t, d.Cluster, d.Members[1], d.file, plan, approvals); err != nil {
 			t.Fatal(err)
@@ -165,7 +165,7 @@ func TestRestoreLosesNoMoreThanWasSigned(t *testing.T) {
 		d.Members[0].Start()
 		d.Members[1].Start()
 		makeKeys(t, d.Leader(), "later", 1)
-		d.Eventually("the mark is written", func() bool { return node.MarkOnDisk(t, d.dir) > known })
+		d.Eventually("the mark is written", func() bool { return node.AppliedIndexOnDisk(t, d.dir) > known })
 		d.Members[0].Crash()
 		d.Members[1].Crash()
 		if err := carryOut(t, d.Cluster, d.m, d.file, plan, approvals); err == nil || !strings.Contains(err.Error(), "make a new plan with --known") {

@@ -86,7 +86,7 @@ func (n *Node) openIdentity(ctx context.Context) (*approval.Pins, error) {
 	if err := pins.Complete(); err != nil {
 		return nil, err
 	}
-	if n.members.Marks, err = members.OpenPeerMarks(n.local.Files); err != nil {
+	if n.members.PeerIndexes, err = members.OpenPeerIndexes(n.local.Files); err != nil {
 		n.local.Logger.Warn("the record of what the other members have cannot be read, and starts again", "reason", err)
 	}
 	n.members.Directory = members.NewDirectory(n.local)

@@ -207,16 +207,16 @@ type memberIdentity struct {
 // mark tells a starting node that it once had more entries. The node then does not start, as
 // the documentation says.
 func (l *liar) mark() {
-	type markAnswer struct {
+	type peerIndexAnswer struct {
 		Index uint64 `cbor:"1,keyasint"`
 	}
 	n, asked := l.honest[1], new(atomic.Int64)
 	n.stop()
-	l.answer("member.mark", markAnswer{1 << 62}, asked)
+	l.answer("member.mark", peerIndexAnswer{1 << 62}, asked)
 	n.start()
 	if said := n.ends(l.p.t.(*testing.T), api.ExitFinal); !strings.Contains(said, "data folder was rolled back") || !strings.Contains(said, l.addr) {
 		l.t.Errorf("%s says: %s", n.name, said)
 	}
-	l.answer("member.mark", markAnswer{}, asked)
+	l.answer("member.mark", peerIndexAnswer{}, asked)
 	n.start()
 }

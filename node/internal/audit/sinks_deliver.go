@@ -44,7 +44,7 @@ type outlet struct {
 type batch struct {
 	lines            [][]byte
 	usesFrom, usesTo uint64
-	last             mark // of the changes; zero if it has none
+	last             checkpoint // of the changes; zero if it has none
 }
 
 // deliver sends each record to a sink, and repeats a batch until the sink takes it.
@@ -102,7 +102,7 @@ func (s *Sinks) nextBatch(o *outlet) batch {
 			break
 		}
 		record := auditlog.OfChange(s.source.cluster, r)
-		b.lines, b.last = append(b.lines, record.Line()), mark{r.Seq, r.Hash}
+		b.lines, b.last = append(b.lines, record.Line()), checkpoint{r.Seq, r.Hash}
 	}
 	return b
 }

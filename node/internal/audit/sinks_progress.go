@@ -35,16 +35,16 @@ type progressFile struct {
 type progress struct {
 	Incarnation uint64 `cbor:"1,keyasint"`
 	Sent        uint64 `cbor:"2,keyasint"`
-	// Marks are some of the records that were sent, ascending, and denser towards the end. After a
+	// Checkpoints are some of the records that were sent, ascending, and denser towards the end. After a
 	// restore they show up to where the sink has the chain that goes on.
-	Marks []mark `cbor:"3,keyasint,omitempty"`
-	Gaps  []gap  `cbor:"4,keyasint,omitempty"`
+	Checkpoints []checkpoint `cbor:"3,keyasint,omitempty"`
+	Gaps        []gap        `cbor:"4,keyasint,omitempty"`
 	// Unsent is how many lines at the end of the file unsentName the sink lacks. It is set in the file only.
 	Unsent uint64 `cbor:"5,keyasint,omitempty"`
 }
 
-// mark is a record of a change.
-type mark struct {
+// checkpoint is a record of a change.
+type checkpoint struct {
 	Seq  uint64    `cbor:"1,keyasint"`
 	Hash dkek.Hash `cbor:"2,keyasint"`
 }
@@ -56,11 +56,11 @@ type gap struct {
 	Hash  dkek.Hash `cbor:"3,keyasint"` // of record Last; zero if the record after it is lost
 }
 
-// reach notes that the sink has a further record. Of the marks whose distance from it has the same
+// reach notes that the sink has a further record. Of the checkpoints whose distance from it has the same
 // number of bits, only the oldest stays.
-func (p *progress) reach(m mark) {
+func (p *progress) reach(m checkpoint) {
 	p.Sent = m.Seq
-	p.Marks = append(slices.CompactFunc(p.Marks, func(a, b mark) bool { return bits.Len64(m.Seq-a.Seq) == bits.Len64(m.Seq-b.Seq) }), m)
+	p.Checkpoints = append(slices.CompactFunc(p.Checkpoints, func(a, b checkpoint) bool { return bits.Len64(m.Seq-a.Seq) == bits.Len64(m.Seq-b.Seq) }), m)
 }
 
 // align makes the progress fit a state, so that the state has the record after Sent, or Sent is its
@@ -78,7 +78,7 @@ func (p *progress) align(state history) (current, altered bool) {
 	for r := range state.Audit(p.Sent + 1) {
 		if r.Seq > p.Sent+1 {
 			p.Gaps = append(p.Gaps, gap{After: p.Sent, Last: r.Seq - 1, Hash: r.Previous})
-			p.reach(mark{r.Seq - 1, r.Previous})
+			p.reach(checkpoint{r.Seq - 1, r.Previous})
 			altered = true
 		}
 		break
@@ -88,19 +88,19 @@ func (p *progress) align(state history) (current, altered bool) {
 
 // rewind goes back to the last record that the sink is known to have in common with a new incarnation.
 func (p *progress) rewind(state history) {
-	for len(p.Marks) > 0 && !contains(state, p.Marks[len(p.Marks)-1]) {
-		p.Marks = p.Marks[:len(p.Marks)-1]
+	for len(p.Checkpoints) > 0 && !contains(state, p.Checkpoints[len(p.Checkpoints)-1]) {
+		p.Checkpoints = p.Checkpoints[:len(p.Checkpoints)-1]
 	}
-	if p.Sent = 0; len(p.Marks) > 0 {
-		p.Sent = p.Marks[len(p.Marks)-1].Seq
+	if p.Sent = 0; len(p.Checkpoints) > 0 {
+		p.Sent = p.Checkpoints[len(p.Checkpoints)-1].Seq
 	}
 	if undone := slices.IndexFunc(p.Gaps, func(g gap) bool { return g.Last > p.Sent }); undone >= 0 {
 		p.Sent, p.Gaps = min(p.Sent, p.Gaps[undone].After), p.Gaps[:undone]
-		p.Marks = slices.DeleteFunc(p.Marks, func(m mark) bool { return m.Seq > p.Sent })
+		p.Checkpoints = slices.DeleteFunc(p.Checkpoints, func(m checkpoint) bool { return m.Seq > p.Sent })
 	}
 }
 
-func contains(state history, m mark) bool {
+func contains(state history, m checkpoint) bool {
 	for r := range state.Audit(m.Seq) {
 		return r.Seq == m.Seq && r.Hash == m.Hash || r.Seq == m.Seq+1 && r.Previous == m.Hash
 	}

@@ -395,7 +395,7 @@ func TestARestoreUsesNumbersAgain(t *testing.T) {
 
 func FuzzProgress(f *testing.F) {
 	n := localtest.New(f)
-	seed, _ := local.WireEncoder.Marshal(progressFile{Run: 1, Sinks: map[string]progress{"1": {Sent: 9, Marks: []mark{{Seq: 9}}, Gaps: []gap{{After: 1, Last: 3}}}}})
+	seed, _ := local.WireEncoder.Marshal(progressFile{Run: 1, Sinks: map[string]progress{"1": {Sent: 9, Checkpoints: []checkpoint{{Seq: 9}}, Gaps: []gap{{After: 1, Last: 3}}}}})
 	state := chain{incarnation: 2}.with(5, "key create")
 	localtest.FuzzFile(f, n, progressName, seed, func(t *testing.T, _ []byte) error {
 		file, err := (&Sinks{node: n}).readProgress()

@@ -111,7 +111,7 @@ func (c *Ceremonies) recordRelease(ctx context.Context, a *approval.Approved, no
 	if err := c.node.Reach(ctx, "release committed"); err != nil {
 		return err
 	}
-	if err := c.node.Joined.Load().Log.SyncMark(note.Index); err != nil {
+	if err := c.node.Joined.Load().Log.SyncAppliedIndex(note.Index); err != nil {
 		return err
 	}
 	if err := c.shares.Releases.Record(note); err != nil {

@@ -56,19 +56,19 @@ func (u *Upkeep) deleteDestroyed(ctx context.Context) (time.Duration, error) {
 	d, view := u.device, u.node.View()
 	named := make(map[fsm.RequestID]bool)
 	refs := make(map[fsm.RequestID]fsm.VersionRef)
-	mark := uint64(0)
+	index := uint64(0)
 	for stone := range view.Tombstones() {
 		if !slices.Contains(stone.Awaiting, u.node.ID) {
 			continue
 		}
 		if version, ok := view.Version(stone.Key, stone.N); ok {
 			named[version.Request], refs[version.Request] = true, version.Ref()
-			mark = max(mark, stone.Index)
+			index = max(index, stone.Index)
 		}
 	}
 	for _, version := range d.Slots.dead(view) {
 		named[version.Request] = true
-		mark = view.Index() // which is past its Destroy
+		index = view.Index() // which is past its Destroy
 	}
 	if len(named) == 0 {
 		return 0, nil
@@ -79,7 +79,7 @@ func (u *Upkeep) deleteDestroyed(ctx context.Context) (time.Duration, error) {
 	if err := u.boot(ctx); err != nil {
 		return 0, err
 	}
-	if err := u.node.Joined.Load().Log.SyncMark(mark); err != nil {
+	if err := u.node.Joined.Load().Log.SyncAppliedIndex(index); err != nil {
 		return 0, err
 	}
 	if d.Usable() == nil {

@@ -92,7 +92,7 @@ func (u *Upkeep) deleteDuplicate(ctx context.Context, view *fsm.View, o orphan) 
 		return nil
 	}
 	if !version.State.Live() { // a request's objects are all deleted with its key
-		if err := u.node.Joined.Load().Log.SyncMark(view.Index()); err != nil {
+		if err := u.node.Joined.Load().Log.SyncAppliedIndex(view.Index()); err != nil {
 			d.Slots.leave(o.slot)
 			return err
 		}

@@ -41,7 +41,7 @@ func FuzzParseRuns(f *testing.F) {
 }
 
 func FuzzRejected(f *testing.F) {
-	seed, _ := json.Marshal(rejectedRecord{Format: 1, SealedKey: []byte{1}, Marks: []pinMark{{Kind: UserPINKind}}})
+	seed, _ := json.Marshal(rejectedRecord{Format: 1, SealedKey: []byte{1}, Hashes: []pinHash{{Kind: UserPINKind}}})
 	f.Add(seed)
 	f.Fuzz(func(t *testing.T, content []byte) {
 		if record, err := parseRejected(content); err == nil && record.Format != 1 {

@@ -181,11 +181,11 @@ func (d *Device) pinIs(ctx context.Context, new, old *hsm.Secret) error {
 	d.Suspect()
 	err := d.Rejected.forget(UserPINKind)
 	if info, infoErr := d.Token.Info(ctx); infoErr == nil && old != nil && !old.Equal(new) {
-		mark, markErr := d.Rejected.mark(UserPINKind, info.Serial, old)
-		if markErr == nil {
-			markErr = d.Rejected.reject(mark)
+		hash, hashErr := d.Rejected.hash(UserPINKind, info.Serial, old)
+		if hashErr == nil {
+			hashErr = d.Rejected.reject(hash)
 		}
-		err = errors.Join(err, markErr)
+		err = errors.Join(err, hashErr)
 	}
 	if err != nil {
 		return operr.Wrap(err, "the PIN is changed, but the file %q could not be updated", rejectedFile)

@@ -34,14 +34,14 @@ const (
 
 // rejectedPINs are the PINs that must not be sent again. They are kept as keyed hashes, so that a
 // thief of the disk who does not have the seal secret cannot try PINs against them. The key is
-// random and sealed in the same file, so that the marks stay valid when the seal secret changes.
+// random and sealed in the same file, so that the hashes stay valid when the seal secret changes.
 type rejectedPINs struct {
 	node   *local.Node
 	mu     sync.Mutex
 	read   bool
 	key    *secret.Bytes // nil: none drawn yet
 	sealed []byte        // key, as it lies in the file
-	list   []pinMark
+	list   []pinHash
 }
 
 // rejectedRecord is the file "pin-rejected", JSON.
@@ -50,17 +50,17 @@ type rejectedRecord struct {
 	// SealedKey is the key (32 bytes) in a box of purpose "rejected PINs" with
 	// the node ID as context.
 	SealedKey []byte    `json:"sealed_key"`
-	Marks     []pinMark `json:"marks"`
+	Hashes    []pinHash `json:"marks"`
 }
 
 const rejectedPurpose = "rejected PINs"
 
-// pinMark is one PIN. If Rejected is false, it is not known what came of sending the PIN, because
+// pinHash is one PIN. If Rejected is false, it is not known what came of sending the PIN, because
 // the process ended in between.
-type pinMark struct {
+type pinHash struct {
 	Kind   PINKind `json:"kind"`
 	Serial string  `json:"serial"` // of the device
-	// Hash is HMAC-SHA256 in hexadecimal digits, see mark.
+	// Hash is HMAC-SHA256 in hexadecimal digits, see hash.
 	Hash     string `json:"hash"`
 	Rejected bool   `json:"rejected"`
 	Left     int    `json:"left"` // tries before it was sent; -1 where the device cannot tell
@@ -70,16 +70,16 @@ type pinMark struct {
 
 func newRejectedPINs(n *local.Node) *rejectedPINs { return &rejectedPINs{node: n} }
 
-// mark hashes a PIN: HMAC-SHA256 over kind, 0, serial, 0, PIN, under the file's
+// hash hashes a PIN: HMAC-SHA256 over kind, 0, serial, 0, PIN, under the file's
 // key.
-func (r *rejectedPINs) mark(kind PINKind, serial string, pin *hsm.Secret) (pinMark, error) {
+func (r *rejectedPINs) hash(kind PINKind, serial string, pin *hsm.Secret) (pinHash, error) {
 	r.mu.Lock()
 	defer r.mu.Unlock()
 	if err := r.load(); err != nil {
-		return pinMark{}, err
+		return pinHash{}, err
 	}
 	if err := r.draw(); err != nil {
-		return pinMark{}, err
+		return pinHash{}, err
 	}
 	var sum []byte
 	r.key.With(func(key []byte) {
@@ -88,10 +88,10 @@ func (r *rejectedPINs) mark(kind PINKind, serial string, pin *hsm.Secret) (pinMa
 		pin.With(func(p []byte) { mac.Write(p) })
 		sum = mac.Sum(nil)
 	})
-	return pinMark{Kind: kind, Serial: serial, Hash: hex.EncodeToString(sum)}, nil
+	return pinHash{Kind: kind, Serial: serial, Hash: hex.EncodeToString(sum)}, nil
 }
 
-// draw makes a key if there is none. It is stored with the first mark.
+// draw makes a key if there is none. It is stored with the first hash.
 func (r *rejectedPINs) draw() error {
 	if r.key != nil {
 		return nil
@@ -106,7 +106,7 @@ func (r *rejectedPINs) draw() error {
 	return nil
 }
 
-func (m pinMark) same(o pinMark) bool {
+func (m pinHash) same(o pinHash) bool {
 	return m.Kind == o.Kind && m.Serial == o.Serial && m.Hash == o.Hash
 }
 
@@ -114,14 +114,14 @@ func (m pinMark) same(o pinMark) bool {
 // never sent again, and the last try is never used. The PIN is recorded on disk before it is
 // sent, so that this node does not send it twice if it crashes in between.
 func (r *rejectedPINs) Guard(ctx context.Context, device hsm.Device, kind PINKind, pin *hsm.Secret, send func() error) error {
-	mark, err := r.maySend(ctx, device, kind, pin)
+	hash, err := r.maySend(ctx, device, kind, pin)
 	if err != nil {
 		return err
 	}
-	if mark == (pinMark{}) {
+	if hash == (pinHash{}) {
 		return send()
 	}
-	if err := r.sending(mark); err != nil {
+	if err := r.sending(hash); err != nil {
 		return fmt.Errorf("the PIN was not sent, because that could not be recorded: %w", err)
 	}
 	err = send()
@@ -129,20 +129,20 @@ func (r *rejectedPINs) Guard(ctx context.Context, device hsm.Device, kind PINKin
 	var known *hsm.Error
 	switch {
 	case errors.As(err, &wrong):
-		return errors.Join(err, r.reject(mark))
+		return errors.Join(err, r.reject(hash))
 	case err == nil || errors.As(err, &known):
-		return errors.Join(err, r.clear(mark))
+		return errors.Join(err, r.clear(hash))
 	}
 	return err // it is not known whether it cost a try: the record stays
 }
 
-// maySend returns an error if a PIN must not be sent, or else the mark that Guard records before
-// it sends the PIN. The mark is empty for the SO-PIN of a blank device, which adopts any SO-PIN
+// maySend returns an error if a PIN must not be sent, or else the hash that Guard records before
+// it sends the PIN. The hash is empty for the SO-PIN of a blank device, which adopts any SO-PIN
 // and compares nothing.
-func (r *rejectedPINs) maySend(ctx context.Context, device hsm.Device, kind PINKind, pin *hsm.Secret) (pinMark, error) {
+func (r *rejectedPINs) maySend(ctx context.Context, device hsm.Device, kind PINKind, pin *hsm.Secret) (pinHash, error) {
 	info, err := device.Info(ctx)
 	if err != nil || kind == SOPINKind && info.State == hsm.Blank {
-		return pinMark{}, err
+		return pinHash{}, err
 	}
 	left, noneWrong := -1, false
 	if tries, err := device.Tries(ctx); err == nil {
@@ -151,32 +151,32 @@ func (r *rejectedPINs) maySend(ctx context.Context, device hsm.Device, kind PINK
 			left, noneWrong = tries.SO, tries.SORight
 		}
 	}
-	mark, err := r.mark(kind, info.Serial, pin)
+	hash, err := r.hash(kind, info.Serial, pin)
 	if err != nil {
-		return pinMark{}, err
+		return pinHash{}, err
 	}
-	mark.Left, mark.noneWrong = left, noneWrong
+	hash.Left, hash.noneWrong = left, noneWrong
 	again, last, blocked := ErrPINRejected, ErrLastTry, hsm.ErrPINBlocked
 	if kind == SOPINKind {
 		again, last, blocked = ErrSOPINRejected, ErrSOPINLastTry, hsm.ErrSOPINBlocked
 	}
-	refused, err := r.refuses(mark)
+	refused, err := r.refuses(hash)
 	switch {
 	case err != nil:
-		return pinMark{}, err
+		return pinHash{}, err
 	case refused:
-		return pinMark{}, again
+		return pinHash{}, again
 	case left == 0:
-		return pinMark{}, blocked
+		return pinHash{}, blocked
 	case left == 1:
-		return pinMark{}, last
+		return pinHash{}, last
 	}
-	return mark, nil
+	return hash, nil
 }
 
 // refuses reports whether this PIN must not be sent because of an earlier answer. A PIN that was sent
 // with unknown outcome may be sent again only if the device shows that it cost no try.
-func (r *rejectedPINs) refuses(m pinMark) (bool, error) {
+func (r *rejectedPINs) refuses(m pinHash) (bool, error) {
 	r.mu.Lock()
 	defer r.mu.Unlock()
 	if err := r.load(); err != nil {
@@ -192,17 +192,17 @@ func (r *rejectedPINs) refuses(m pinMark) (bool, error) {
 
 // has reports whether a device is known to have rejected this PIN.
 func (r *rejectedPINs) has(kind PINKind, serial string, pin *hsm.Secret) (bool, error) {
-	mark, err := r.mark(kind, serial, pin)
-	mark.noneWrong = true
+	hash, err := r.hash(kind, serial, pin)
+	hash.noneWrong = true
 	if err != nil {
 		return false, err
 	}
-	return r.refuses(mark)
+	return r.refuses(hash)
 }
 
 // sending records a PIN before it is sent. Other PINs that were sent with unknown outcome count
 // as rejected from then on, because this one may reset the count of tries that could tell.
-func (r *rejectedPINs) sending(m pinMark) error {
+func (r *rejectedPINs) sending(m pinHash) error {
 	r.mu.Lock()
 	for i := range r.list {
 		if old := &r.list[i]; old.Kind == m.Kind && old.Serial == m.Serial && !old.same(m) {
@@ -213,34 +213,34 @@ func (r *rejectedPINs) sending(m pinMark) error {
 	return r.change(m, false)
 }
 
-func (r *rejectedPINs) reject(m pinMark) error {
+func (r *rejectedPINs) reject(m pinHash) error {
 	m.Rejected = true
 	return r.change(m, false)
 }
 
-func (r *rejectedPINs) clear(m pinMark) error { return r.change(m, true) }
+func (r *rejectedPINs) clear(m pinHash) error { return r.change(m, true) }
 
-// Accepts drops the mark of a user PIN that was set in a device since it was rejected there.
+// Accepts drops the hash of a user PIN that was set in a device since it was rejected there.
 func (r *rejectedPINs) Accepts(serial string, pin *hsm.Secret) error {
-	mark, err := r.mark(UserPINKind, serial, pin)
+	hash, err := r.hash(UserPINKind, serial, pin)
 	if err != nil {
 		return err
 	}
-	return r.clear(mark)
+	return r.clear(hash)
 }
 
-// forget drops all marks of a kind, because the device has another PIN.
+// forget drops all hashes of a kind, because the device has another PIN.
 func (r *rejectedPINs) forget(kind PINKind) error {
 	r.mu.Lock()
 	defer r.mu.Unlock()
 	if err := r.load(); err != nil { // a file that cannot be read is replaced
 		r.list, r.read = nil, true
 	}
-	r.list = slices.DeleteFunc(r.list, func(m pinMark) bool { return m.Kind == kind })
+	r.list = slices.DeleteFunc(r.list, func(m pinHash) bool { return m.Kind == kind })
 	return r.store()
 }
 
-func (r *rejectedPINs) change(m pinMark, drop bool) error {
+func (r *rejectedPINs) change(m pinHash, drop bool) error {
 	r.mu.Lock()
 	defer r.mu.Unlock()
 	if err := r.load(); err != nil {
@@ -258,7 +258,7 @@ func (r *rejectedPINs) store() error {
 	if len(r.list) == 0 {
 		return r.node.Files.Remove(rejectedFile)
 	}
-	content, err := json.MarshalIndent(rejectedRecord{Format: 1, SealedKey: r.sealed, Marks: r.list}, "", "  ")
+	content, err := json.MarshalIndent(rejectedRecord{Format: 1, SealedKey: r.sealed, Hashes: r.list}, "", "  ")
 	if err != nil {
 		return err
 	}
@@ -290,7 +290,7 @@ func (r *rejectedPINs) load() error {
 	if err != nil {
 		return fmt.Errorf("node: the file %q cannot be read (%w): it says which PINs the device has rejected, so no PIN is sent; put a copy of the file back, or make sure that the PIN's source has the right PIN and remove the file", rejectedFile, err)
 	}
-	r.read, r.key, r.sealed, r.list = true, secret.Take(key), record.SealedKey, record.Marks
+	r.read, r.key, r.sealed, r.list = true, secret.Take(key), record.SealedKey, record.Hashes
 	return nil
 }
 
@@ -317,7 +317,7 @@ func (r *rejectedPINs) Reseal(with *local.Resealing) error {
 	return nil
 }
 
-// parseRejected refuses a file that this node has not written so. If a mark were lost, a PIN that
+// parseRejected refuses a file that this node has not written so. If a hash were lost, a PIN that
 // was rejected would be sent again.
 func parseRejected(content []byte) (rejectedRecord, error) {
 	var record rejectedRecord
@@ -327,10 +327,10 @@ func parseRejected(content []byte) (rejectedRecord, error) {
 	if record.Format != 1 {
 		return rejectedRecord{}, fmt.Errorf("format %d, want 1", record.Format)
 	}
-	if len(record.Marks) == 0 {
+	if len(record.Hashes) == 0 {
 		return rejectedRecord{}, errors.New("no mark in it")
 	}
-	for _, m := range record.Marks {
+	for _, m := range record.Hashes {
 		if hash, err := hex.DecodeString(m.Hash); err != nil || len(hash) != sha256.Size || m.Kind != UserPINKind && m.Kind != SOPINKind {
 			return rejectedRecord{}, errors.New("a mark in it is incomplete")
 		}

@@ -108,14 +108,14 @@ const (
 )
 
 type SlotContent struct {
-	use    slotUse
-	since  uint64 // value of changes when this was set
-	Tag    ObjectTag
-	ref    fsm.VersionRef
-	Object hsm.Object
-	why    string // of slotAside and slotCopy
-	early  bool   // of slotAside: no key of its request was known, which may change
-	mark   []byte // of an AES key without a tag: see untagged
+	use       slotUse
+	since     uint64 // value of changes when this was set
+	Tag       ObjectTag
+	ref       fsm.VersionRef
+	Object    hsm.Object
+	why       string // of slotAside and slotCopy
+	early     bool   // of slotAside: no key of its request was known, which may change
+	importMAC []byte // of an AES key without a tag: see untagged
 }
 
 func newSlotTable(d *Device) *Slots {

@@ -119,7 +119,7 @@ func (u *Upkeep) deleteAborted(ctx context.Context) error {
 	}
 	named := make(map[fsm.RequestID]bool, len(own))
 	for _, a := range own {
-		if err := u.node.Joined.Load().Log.SyncMark(a.Index); err != nil {
+		if err := u.node.Joined.Load().Log.SyncAppliedIndex(a.Index); err != nil {
 			return err
 		}
 		named[a.Request] = true

@@ -17,10 +17,10 @@ import (
 
 // untagged is an object without a tag, and what it is recognised by.
 type untagged struct {
-	slot   hsm.Slot
-	since  uint64 // of its SlotContent
-	public []byte // DER; nil for an AES key
-	mark   []byte // of an AES key: the CMAC that fsm.Imported has; nil if not asked for yet
+	slot      hsm.Slot
+	since     uint64 // of its SlotContent
+	public    []byte // DER; nil for an AES key
+	importMAC []byte // of an AES key: the CMAC that fsm.Imported has; nil if not asked for yet
 }
 
 func untaggedIn(objects []hsm.Object) (list []untagged) {
@@ -45,7 +45,7 @@ func publicOf(o hsm.Object) []byte {
 func originals(view *fsm.View, objects []untagged) map[hsm.Slot]*fsm.Version {
 	slots := make(map[string][]hsm.Slot)
 	for _, o := range objects {
-		if id := string(o.public) + string(o.mark); id != "" {
+		if id := string(o.public) + string(o.importMAC); id != "" {
 			slots[id] = append(slots[id], o.slot)
 		}
 	}
@@ -110,7 +110,7 @@ func (t *Slots) untagged() (list []untagged) {
 	defer t.mu.Unlock()
 	for slot, c := range t.content {
 		if c.isUntagged() {
-			list = append(list, untagged{slot, c.since, publicOf(c.Object), c.mark})
+			list = append(list, untagged{slot, c.since, publicOf(c.Object), c.importMAC})
 		}
 	}
 	return list
@@ -147,7 +147,7 @@ func (t *Slots) reclassify(view *fsm.View, slot hsm.Slot, c SlotContent, origina
 // fails to use is nobody's.
 func (t *Slots) compareAES(ctx context.Context) (later bool) {
 	for _, o := range t.untagged() {
-		if o.public != nil || o.mark != nil {
+		if o.public != nil || o.importMAC != nil {
 			continue
 		}
 		t.mu.Lock()
@@ -161,16 +161,16 @@ func (t *Slots) compareAES(ctx context.Context) (later bool) {
 			return true
 		}
 		view := t.device.node.View()
-		mark, original, err := t.device.originalOf(ctx, view, o.slot, own)
+		importMAC, original, err := t.device.originalOf(ctx, view, o.slot, own)
 		if ctx.Err() != nil || errors.Is(err, hsm.ErrGone) || err != nil && IsPINTrouble(err) {
 			return true
 		}
 		if err != nil {
-			mark, original = []byte{}, nil
+			importMAC, original = []byte{}, nil
 		}
 		t.mu.Lock()
 		if c := t.content[o.slot]; c != nil && c.since == o.since {
-			c.mark = mark
+			c.importMAC = importMAC
 			t.reclassify(view, o.slot, *c, original)
 		}
 		t.mu.Unlock()
@@ -179,14 +179,14 @@ func (t *Slots) compareAES(ctx context.Context) (later bool) {
 }
 
 // originalOf finds the version whose key the AES key in a slot is, or nil. An imported key is
-// recognised by its mark, which is returned too. thorough compares the keys that the cluster made
+// recognised by its import MAC, which is returned too. thorough compares the keys that the cluster made
 // as well, at the cost of one CMAC each.
-func (d *Device) originalOf(ctx context.Context, view *fsm.View, slot hsm.Slot, thorough bool) (mark []byte, original *fsm.Version, err error) {
-	if mark, err = d.CMAC(ctx, slot, fsm.ImportMessage()); err != nil {
+func (d *Device) originalOf(ctx context.Context, view *fsm.View, slot hsm.Slot, thorough bool) (importMAC []byte, original *fsm.Version, err error) {
+	if importMAC, err = d.CMAC(ctx, slot, fsm.ImportMessage()); err != nil {
 		return nil, nil, err
 	}
-	if original = originals(view, []untagged{{slot: slot, mark: mark}})[slot]; original != nil || !thorough {
-		return mark, original, nil
+	if original = originals(view, []untagged{{slot: slot, importMAC: importMAC}})[slot]; original != nil || !thorough {
+		return importMAC, original, nil
 	}
 	for version := range view.AllVersions(fsm.VersionRef{}) {
 		if len(version.Material.Check) == 0 {
@@ -197,10 +197,10 @@ func (d *Device) originalOf(ctx context.Context, view *fsm.View, slot hsm.Slot, 
 			return nil, nil, err
 		}
 		if bytes.Equal(check, version.Material.Check) {
-			return mark, version, nil
+			return importMAC, version, nil
 		}
 	}
-	return mark, nil, nil
+	return importMAC, nil, nil
 }
 
 // originalsIn finds the versions whose keys the objects without a tag are, in a device whose table of
@@ -248,7 +248,7 @@ func (d *Device) Adopted(ctx context.Context, object hsm.Object, version *fsm.Ve
 	}
 	c.use, c.ref, c.why = slotCopy, version.Ref(), "it is "+nameOf(d.node.View(), version)
 	if version.Imported != nil {
-		c.mark = version.Imported.Mark
+		c.importMAC = version.Imported.Mark
 	}
 	d.Slots.record(object.Slot, c)
 	return nil

@@ -45,7 +45,7 @@ func openLeader(t testing.TB, r *Replica, known map[string]uint64) (*Log, *termL
 	host.term.Store(7)
 	r.Attach(host)
 	l, err := Open(Config{
-		ID: "a", Name: "a", Replica: r, Mark: &replog.Mark{}, Files: &datadir.Memory{}, Logger: slog.New(slog.DiscardHandler),
+		ID: "a", Name: "a", Replica: r, AppliedFile: &replog.AppliedIndex{}, Files: &datadir.Memory{}, Logger: slog.New(slog.DiscardHandler),
 		Member: func(name string) (replog.Peer, bool) { return replog.Peer{ID: name}, name != "e" }, Fatal: func(error) {},
 		Known: func() string { return "a" },
 		Stamp: func(command []byte) ([]byte, error) { return command, nil },

@@ -19,12 +19,12 @@ import (
 
 // Config describes a member that uses a host's log.
 type Config struct {
-	ID, Name string // the node's
-	Replica  *Replica
-	Mark     *replog.Mark
-	Files    datadir.Files
-	Peers    replog.PeerCalls
-	Logger   *slog.Logger
+	ID, Name    string // the node's
+	Replica     *Replica
+	AppliedFile *replog.AppliedIndex
+	Files       datadir.Files
+	Peers       replog.PeerCalls
+	Logger      *slog.Logger
 	// Stamp does the same as RaftConfig.Stamp.
 	Stamp func(command []byte) ([]byte, error)
 	// Member returns the member with this name, or false if the state knows none.
@@ -82,7 +82,7 @@ func (l *Log) follow(ctx context.Context) {
 		return
 	}
 	host, leader := l.host(), ""
-	ticker := time.NewTicker(replog.MarkInterval)
+	ticker := time.NewTicker(replog.AppliedIndexInterval)
 	defer ticker.Stop()
 	for ctx.Err() == nil {
 		if l.misnamed() {
@@ -116,7 +116,7 @@ func (l *Log) follow(ctx context.Context) {
 		case <-changed:
 		case <-grown:
 		case <-ticker.C:
-			if err := l.config.Mark.Sync(); err != nil {
+			if err := l.config.AppliedFile.Sync(); err != nil {
 				l.config.Logger.Error("the applied index could not be marked", "error", err)
 			}
 		case <-ctx.Done():
@@ -154,7 +154,7 @@ func (l *Log) isSettled() bool {
 // note is called by the replica when the state has grown. l is nil if no node is open.
 func (l *Log) note() {
 	if l != nil {
-		l.config.Mark.Note(l.config.Replica.state.Position())
+		l.config.AppliedFile.Note(l.config.Replica.state.Position())
 	}
 }
 
@@ -284,7 +284,7 @@ func (l *Log) ReadBarrier(ctx context.Context) (uint64, error) {
 // whole fails if the state, which has everything in the host's log, lacks something that this node
 // has applied.
 func (l *Log) whole() error {
-	had := l.config.Mark.Latest() // read before the state, which goes on growing
+	had := l.config.AppliedFile.Latest() // read before the state, which goes on growing
 	has, back := l.config.Replica.progress()
 	err := l.back.check(has, had, back)
 	l.back.sees(err)
@@ -344,12 +344,12 @@ func (l *Log) WaitApplied(ctx context.Context, index uint64) error {
 	}
 }
 
-// SyncMark implements replog.Log.
-func (l *Log) SyncMark(index uint64) error {
+// SyncAppliedIndex implements replog.Log.
+func (l *Log) SyncAppliedIndex(index uint64) error {
 	if applied := l.AppliedIndex(); applied < index {
 		return fmt.Errorf("node: mark entry %d: only %d are applied", index, applied)
 	}
-	return l.config.Mark.Sync()
+	return l.config.AppliedFile.Sync()
 }
 
 // OpenedAt implements replog.Log.
@@ -440,7 +440,7 @@ func (l *Log) Close(ctx context.Context) error {
 	if host, ok := l.host().(*onRaft); ok {
 		host.gate.Await(ctx)
 	}
-	return l.config.Mark.Sync()
+	return l.config.AppliedFile.Sync()
 }
 
 // closeTime is the time that a host's log has to answer a node that closes.

@@ -29,7 +29,7 @@ func TestAMemberThatLagsBehindARestore(t *testing.T) {
 		r, leader := begunReplica(t, 9), &leaderAt{index: 9}
 		r.Attach(&scriptedLog{leader: "b", last: func() uint64 { return 0 }})
 		l, err := Open(Config{
-			ID: "a", Name: "a", Replica: r, Mark: &replog.Mark{}, Files: &datadir.Memory{}, Logger: slog.New(slog.DiscardHandler), Peers: leader,
+			ID: "a", Name: "a", Replica: r, AppliedFile: &replog.AppliedIndex{}, Files: &datadir.Memory{}, Logger: slog.New(slog.DiscardHandler), Peers: leader,
 			Member: func(name string) (replog.Peer, bool) { return replog.Peer{ID: name}, true }, Fatal: func(error) {},
 			Known: func() string { return "a" },
 		})

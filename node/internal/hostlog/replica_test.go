@@ -96,7 +96,7 @@ func openScripted(t testing.TB, r *Replica, log *scriptedLog) *Log {
 	}
 	r.Attach(log)
 	l, err := Open(Config{
-		ID: "a", Name: "a", Replica: r, Mark: &replog.Mark{}, Files: &datadir.Memory{}, Logger: slog.New(slog.DiscardHandler),
+		ID: "a", Name: "a", Replica: r, AppliedFile: &replog.AppliedIndex{}, Files: &datadir.Memory{}, Logger: slog.New(slog.DiscardHandler),
 		Member: func(name string) (replog.Peer, bool) { return replog.Peer{ID: name}, true }, Fatal: func(error) {},
 		Known: func() string { return "a" },
 	})

@@ -60,7 +60,7 @@ func (ms *Members) compareOnce(ctx context.Context, state *state.State) {
 		err := ms.node.Call(call, m.ID, MethodDigest, LogIndex{index}, &answer)
 		cancel()
 		if err == nil && answer.Known {
-			ms.Marks.Note(raft.ServerID(m.ID.String()), index)
+			ms.PeerIndexes.Note(raft.ServerID(m.ID.String()), index)
 		}
 		if err == nil && answer.Known && answer.Digest != own {
 			differ++

@@ -16,14 +16,14 @@ import (
 // FuzzPeerMarks: nothing of a damaged file is believed.
 func FuzzPeerMarks(f *testing.F) {
 	n := localtest.New(f)
-	localtest.FuzzFile(f, n, PeerMarksFile, []byte(peerMarksMagic+strings.Repeat("\x01", peerMarkSize)), func(t *testing.T, content []byte) error {
+	localtest.FuzzFile(f, n, PeerIndexesFile, []byte(peerIndexesMagic+strings.Repeat("\x01", peerIndexSize)), func(t *testing.T, content []byte) error {
 		sum := sha256.Sum256(content) // the fuzzer would not find the right checksum
-		n.Files.Write(PeerMarksFile, append(bytes.Clone(content), sum[:]...))
-		p, err := OpenPeerMarks(n.Files)
+		n.Files.Write(PeerIndexesFile, append(bytes.Clone(content), sum[:]...))
+		p, err := OpenPeerIndexes(n.Files)
 		if err != nil && len(p.known) != 0 {
 			t.Fatal("a damaged file is believed in part")
 		}
-		again := &peerMarks{known: map[string]uint64{}}
+		again := &peerIndexes{known: map[string]uint64{}}
 		if err == nil && (again.parse(p.encode()) != nil || !reflect.DeepEqual(again.known, p.known)) {
 			t.Fatalf("%v became %v", p.known, again.known)
 		}
@@ -71,5 +71,5 @@ func FuzzSponsors(f *testing.F) {
 
 func FuzzMemberAnswers(f *testing.F) {
 	localtest.FuzzAnswers(f, nil, digestAnswer{Known: true}, MemberList{1, []MemberIdentity{{Addr: "a"}}}, Proposed{Index: 1, Err: &fsm.Error{Code: fsm.NotFound}},
-		LogIndex{1}, markAnswer{Index: 1}, knownKey{})
+		LogIndex{1}, peerIndexAnswer{Index: 1}, knownKey{})
 }

@@ -43,12 +43,12 @@ type Members struct {
 	node  *local.Node
 	peers []string // addresses from the configuration at which members may be
 
-	boot        bootID
-	Directory   *directory // set when the node is unsealed
-	Addresses   atomic.Pointer[addressExchange]
-	Marks       *peerMarks
-	markAnswers markAnswers // which members have said in this boot what this node had
-	rotating    sync.Mutex  // held during an attempt to rotate the key
+	boot             bootID
+	Directory        *directory // set when the node is unsealed
+	Addresses        atomic.Pointer[addressExchange]
+	PeerIndexes      *peerIndexes
+	peerIndexAnswers peerIndexAnswers // which members have said in this boot what this node had
+	rotating         sync.Mutex       // held during an attempt to rotate the key
 
 	// RemoveAfter is how long a member may be absent.
 	RemoveAfter time.Duration

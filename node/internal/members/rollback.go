@@ -18,7 +18,7 @@ import (
 )
 
 const (
-	MethodMark = "member.mark"
+	MethodPeerIndex = "member.mark"
 	// startPatience is how long a start waits for the other members to say what
 	// this node had.
 	startPatience = 3 * time.Second
@@ -27,12 +27,12 @@ const (
 	refusedFor = time.Second
 	// AskEvery is the pause before a start asks a silent member again.
 	AskEvery = 200 * time.Millisecond
-	// markEvery is the first pause before a running node asks again, and markSeldom the
+	// firstAskPause is the first pause before a running node asks again, and maxAskPause the
 	// longest.
-	markEvery  = time.Second
-	markSeldom = time.Minute
-	// writeMarksEvery is how often peerMarks are written to disk.
-	writeMarksEvery = time.Second
+	firstAskPause = time.Second
+	maxAskPause   = time.Minute
+	// peerIndexesInterval is how often peerIndexes are written to disk.
+	peerIndexesInterval = time.Second
 )
 
 // RolledBackError says that this node's data folder is older than what the node
@@ -49,7 +49,7 @@ func (e *RolledBackError) Error() string {
 
 // against refuses a log that ends before the member's answer, and a second process of this
 // node.
-func (a markAnswer) against(last uint64, peer string) error {
+func (a peerIndexAnswer) against(last uint64, peer string) error {
 	switch {
 	case a.Elsewhere != "":
 		return &RunningTwiceError{Addr: a.Elsewhere, Peer: peer}
@@ -59,50 +59,50 @@ func (a markAnswer) against(last uint64, peer string) error {
 	return nil
 }
 
-type MarkQuestion struct {
+type PeerIndexQuestion struct {
 	Boot bootID `cbor:"1,keyasint"` // the asking process
 }
 
-type markAnswer struct {
+type peerIndexAnswer struct {
 	Index     uint64 `cbor:"1,keyasint"`           // 0 if nothing is known
 	Elsewhere string `cbor:"2,keyasint,omitempty"` // where another process with the same key answers
 }
 
-// AnswerMarks tells members what this node remembers of them, and whether it reaches another
+// AnswerPeerIndexes tells members what this node remembers of them, and whether it reaches another
 // process with the caller's key. It needs no state, so that members which all start at the same
 // time can answer each other before any of them has a log.
-func (ms *Members) AnswerMarks() error {
-	return ms.node.Server.Peers().Handle(MethodMark, func(ctx context.Context, from transport.Fingerprint, body []byte) ([]byte, error) {
-		var asked MarkQuestion
+func (ms *Members) AnswerPeerIndexes() error {
+	return ms.node.Server.Peers().Handle(MethodPeerIndex, func(ctx context.Context, from transport.Fingerprint, body []byte) ([]byte, error) {
+		var asked PeerIndexQuestion
 		if err := local.WireDecoder.Unmarshal(body, &asked); err != nil {
 			return nil, &transport.RemoteError{Code: transport.CodeMalformed, Message: "the request cannot be read"}
 		}
-		var answer markAnswer
+		var answer peerIndexAnswer
 		if m, ok := ms.Directory.memberOf(dkek.Fingerprint(from)); ok {
-			answer.Index = ms.Marks.Of(m.Node)
+			answer.Index = ms.PeerIndexes.Of(m.Node)
 			answer.Elsewhere = ms.answersAs(ctx, m, asked.Boot, ms.Directory.Book.Where(m.Node, m.Addr))
 		}
 		return local.WireEncoder.Marshal(answer)
 	})
 }
 
-func (ms *Members) askMark(ctx context.Context, m MemberIdentity) (markAnswer, error) {
-	var answer markAnswer
+func (ms *Members) askPeerIndex(ctx context.Context, m MemberIdentity) (peerIndexAnswer, error) {
+	var answer peerIndexAnswer
 	ctx, cancel := context.WithTimeout(ctx, ms.node.Stretch(2*time.Second))
 	defer cancel()
-	err := ms.node.CallPeer(ctx, transport.Peer{Fingerprint: transport.Fingerprint(m.Fingerprint), Addr: m.Addr}, MethodMark, MarkQuestion{ms.boot}, &answer)
+	err := ms.node.CallPeer(ctx, transport.Peer{Fingerprint: transport.Fingerprint(m.Fingerprint), Addr: m.Addr}, MethodPeerIndex, PeerIndexQuestion{ms.boot}, &answer)
 	return answer, err
 }
 
-// markAnswers are the members that have said in this boot what this node had. All members are
+// peerIndexAnswers are the members that have said in this boot what this node had. All members are
 // asked, since often only the leader remembers. Safe for concurrent use.
-type markAnswers struct {
+type peerIndexAnswers struct {
 	mu      sync.Mutex
 	members map[dkek.NodeID]bool
 	nothing bool // this start had no log, and so nothing to have lost
 }
 
-func (h *markAnswers) note(id dkek.NodeID) {
+func (h *peerIndexAnswers) note(id dkek.NodeID) {
 	h.mu.Lock()
 	defer h.mu.Unlock()
 	if h.members == nil {
@@ -111,14 +111,14 @@ func (h *markAnswers) note(id dkek.NodeID) {
 	h.members[id] = true
 }
 
-func (h *markAnswers) isNew() {
+func (h *peerIndexAnswers) isNew() {
 	h.mu.Lock()
 	defer h.mu.Unlock()
 	h.nothing = true
 }
 
 // has reports whether a member need not be asked.
-func (h *markAnswers) has(id dkek.NodeID) bool {
+func (h *peerIndexAnswers) has(id dkek.NodeID) bool {
 	h.mu.Lock()
 	defer h.mu.Unlock()
 	return h.nothing || h.members[id]
@@ -141,7 +141,7 @@ type remembered struct {
 // they are started one by one.
 func (ms *Members) CheckRollback(ctx context.Context, last uint64) error {
 	if last == 0 {
-		ms.markAnswers.isNew()
+		ms.peerIndexAnswers.isNew()
 		return nil
 	}
 	others := ms.Directory.OthersBefore()
@@ -176,11 +176,11 @@ func (ms *Members) CheckRollback(ctx context.Context, last uint64) error {
 // reported only after refusedFor: it may be starting as well.
 func (ms *Members) keepAsking(ctx context.Context, m MemberIdentity, last uint64, answers chan<- remembered) {
 	for began := time.Now(); ; {
-		answer, err := ms.askMark(ctx, m)
+		answer, err := ms.askPeerIndex(ctx, m)
 		said := remembered{by: m.Node}
 		switch {
 		case err == nil:
-			ms.markAnswers.note(m.Node)
+			ms.peerIndexAnswers.note(m.Node)
 			said.err = answer.against(last, m.Addr)
 		case errors.Is(err, transport.ErrRemoved):
 			said.err = fmt.Errorf("node: start refused: %w: %s says so", replog.ErrRemoved, m.Addr)
@@ -199,56 +199,56 @@ func (ms *Members) keepAsking(ctx context.Context, m MemberIdentity, last uint64
 	}
 }
 
-// CheckAgainst asks a member for its mark before its first entries or vote are taken, if it has
+// CheckAgainst asks a member for this node's index before its first entries or vote are taken, if it has
 // not answered yet. What it sends may be what this node had lost, and afterwards nothing would
 // show the loss. If the member does not answer, its entries are taken anyway: a cluster must be
 // able to start without the answer.
 func (ms *Members) CheckAgainst(from raft.ServerID, last func() uint64) error {
 	m, ok := ms.Directory.named(from)
-	if !ok || ms.markAnswers.has(m.Node) {
+	if !ok || ms.peerIndexAnswers.has(m.Node) {
 		return nil
 	}
-	answer, err := ms.askMark(ms.node.Ctx, m)
+	answer, err := ms.askPeerIndex(ms.node.Ctx, m)
 	if err != nil {
 		ms.node.Logger.Warn("entries are taken from a member that has not said whether this data folder was rolled back", "member", m.Addr, "reason", err)
 		return nil
 	}
-	ms.markAnswers.note(m.Node)
+	ms.peerIndexAnswers.note(m.Node)
 	return answer.against(last(), m.Addr)
 }
 
-// KeepMarks keeps asking the members that have not answered in this boot. When they do, it may
+// KeepPeerIndexes keeps asking the members that have not answered in this boot. When they do, it may
 // be too late: others may have sent this node what it had lost, and nothing shows the loss any
 // more. It also writes to disk what this node learns of the others.
-func (ms *Members) KeepMarks() {
+func (ms *Members) KeepPeerIndexes() {
 	ms.node.Run(func(ctx context.Context) {
 		select {
 		case <-ms.node.Joined.Load().Log.Begun():
 		case <-ctx.Done():
 		}
-		for pause := markEvery; ms.askMarks(ctx) && wait.Sleep(ctx, pause); pause = min(2*pause, markSeldom) {
+		for pause := firstAskPause; ms.askPeerIndexes(ctx) && wait.Sleep(ctx, pause); pause = min(2*pause, maxAskPause) {
 		}
 	})
 	ms.node.Run(func(ctx context.Context) {
-		for wait.Sleep(ctx, writeMarksEvery) {
-			ms.writeMarks()
+		for wait.Sleep(ctx, peerIndexesInterval) {
+			ms.writePeerIndexes()
 		}
 	})
 }
 
-// askMarks asks each member that has not answered yet, and reports whether any is left.
-func (ms *Members) askMarks(ctx context.Context) bool {
+// askPeerIndexes asks each member that has not answered yet, and reports whether any is left.
+func (ms *Members) askPeerIndexes(ctx context.Context) bool {
 	left := false
 	for m := range ms.node.View().Members() {
-		if m.ID == ms.node.ID || ms.markAnswers.has(m.ID) {
+		if m.ID == ms.node.ID || ms.peerIndexAnswers.has(m.ID) {
 			continue
 		}
-		answer, err := ms.askMark(ctx, MemberIdentity{m.ID, m.Fingerprint, m.Addr})
+		answer, err := ms.askPeerIndex(ctx, MemberIdentity{m.ID, m.Fingerprint, m.Addr})
 		if err != nil {
 			left = true
 			continue
 		}
-		ms.markAnswers.note(m.ID)
+		ms.peerIndexAnswers.note(m.ID)
 		// The end of the log is read after the answer: what this node has sent since its start
 		// is in its log by then.
 		if err := answer.against(ms.node.Joined.Load().Log.Stats().LastIndex, m.Addr); err != nil {
@@ -259,10 +259,10 @@ func (ms *Members) askMarks(ctx context.Context) bool {
 	return left
 }
 
-func (ms *Members) writeMarks() {
+func (ms *Members) writePeerIndexes() {
 	view := ms.node.View()
-	ms.Marks.forget(func(id dkek.NodeID) bool { _, removed := view.Removed(id); return removed })
-	if err := ms.Marks.Write(); err != nil {
+	ms.PeerIndexes.forget(func(id dkek.NodeID) bool { _, removed := view.Removed(id); return removed })
+	if err := ms.PeerIndexes.Write(); err != nil {
 		ms.node.Logger.Error("members: what the other members have could not be saved", "reason", err)
 	}
 }

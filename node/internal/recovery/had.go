@@ -24,7 +24,7 @@ type hadLog struct {
 // the log is gone, only the mark is left. The mark is written in batches, so it may lack what
 // was acknowledged in the last second.
 func (s *Stopped) Had() (hadLog, error) {
-	m, err := s.readMark()
+	m, err := s.readAppliedIndex()
 	if err != nil {
 		return hadLog{}, err
 	}
@@ -39,7 +39,7 @@ func (s *Stopped) Had() (hadLog, error) {
 	if list := s.Members.Directory.Learned.Load(); list != nil {
 		h.raise(list.Index, "this node's list of members is of")
 	}
-	for id, index := range s.Members.Marks.All() {
+	for id, index := range s.Members.PeerIndexes.All() {
 		h.raise(index, "member "+id+" is known to have had")
 	}
 	return h, nil
@@ -84,9 +84,9 @@ func (h hadLog) allow(s *fsm.RecoverStatement, b *fsm.Backup) error {
 	return nil
 }
 
-// readMark reads the mark, which stays when a log is lost.
-func (s *Stopped) readMark() (replog.Position, error) {
-	m, err := s.log().Mark()
+// readAppliedIndex reads the mark, which stays when a log is lost.
+func (s *Stopped) readAppliedIndex() (replog.Position, error) {
+	m, err := s.log().AppliedIndex()
 	if errors.Is(err, fs.ErrNotExist) {
 		return replog.Position{}, errors.New("the file \"mark\" is missing, so this node cannot tell what a backup would lose: restore at other members, name this one as lost there, and join it again with an empty data folder")
 	}

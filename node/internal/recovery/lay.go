@@ -54,7 +54,7 @@ func (s *Stopped) replaceLog(view *fsm.View, statement *fsm.RecoverStatement) er
 // writeBeside writes the files next to the stores that must match them: the mark and the
 // members.
 func (s *Stopped) writeBeside(view *fsm.View, statement *fsm.RecoverStatement) error {
-	if err := s.log().SetMark(replog.Position{Incarnation: statement.Incarnation, Index: statement.Index}); err != nil {
+	if err := s.log().SetAppliedIndex(replog.Position{Incarnation: statement.Incarnation, Index: statement.Index}); err != nil {
 		return err
 	}
 	return s.Members.Directory.Remember(members.MemberListOf(view))

@@ -174,7 +174,7 @@ func lives(err error) bool {
 func (s *Stopped) rememberedAhead(view *fsm.View, end uint64) []string {
 	var ahead []string
 	for _, m := range local.MembersByName(view) {
-		if known := s.Members.Marks.Of(m.ID); known > end {
+		if known := s.Members.PeerIndexes.Of(m.ID); known > end {
 			ahead = append(ahead, fmt.Sprintf("%s had entry %d, and this node's log ends at %d", m.Name, known, end))
 		}
 	}

@@ -243,7 +243,7 @@ func (s *Stopped) beginAnew(ctx context.Context, plan *Plan, approvals []fsm.App
 
 // forget deletes what the restore overrules: this node's removal, and how far others had come.
 func (s *Stopped) forget() error {
-	return errors.Join(s.Node.Files.Remove(local.RemovedFile), s.Node.Files.Remove(members.PeerMarksFile))
+	return errors.Join(s.Node.Files.Remove(local.RemovedFile), s.Node.Files.Remove(members.PeerIndexesFile))
 }
 
 // ofCluster returns an error if a backup is of another cluster than this node.
@@ -306,7 +306,7 @@ func (s *Stopped) wantNamed(b *fsm.Backup, lost, back []dkek.NodeID) error {
 // hasBegun reports whether this statement was carried out here already. It returns an error if
 // the node is in that incarnation in another way: nothing later is undone.
 func (s *Stopped) hasBegun(statement *fsm.RecoverStatement) (bool, error) {
-	m, err := s.readMark()
+	m, err := s.readAppliedIndex()
 	if err != nil {
 		return false, err
 	}
@@ -327,7 +327,7 @@ func (s *Stopped) hasBegun(statement *fsm.RecoverStatement) (bool, error) {
 
 // finish writes what is missing if replaceLog crashed after the new log was in place.
 func (s *Stopped) finish(view *fsm.View, statement *fsm.RecoverStatement) error {
-	m, err := s.readMark()
+	m, err := s.readAppliedIndex()
 	if err != nil || m.Incarnation >= statement.Incarnation {
 		return err
 	}

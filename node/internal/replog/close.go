@@ -69,7 +69,7 @@ func (l *Raft) finish(ctx context.Context, e *ending) {
 	<-ended // Raft needs the stores until it has ended
 	close(l.stop)
 	l.loops.Wait()
-	failures = append(failures, l.mark.Sync(), l.stores.close())
+	failures = append(failures, l.appliedFile.Sync(), l.stores.close())
 	if err := errors.Join(failures...); err != nil {
 		e.err = fmt.Errorf("node: close log: %w", err)
 	}

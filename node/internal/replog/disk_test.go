@@ -86,7 +86,7 @@ func TestAKilledNodeHasWhatItAcknowledged(t *testing.T) {
 		if err != nil {
 			t.Fatal(err)
 		}
-		if err := n.SyncMark(applied.Index); err != nil {
+		if err := n.SyncAppliedIndex(applied.Index); err != nil {
 			t.Fatal(err)
 		}
 		copied := filepath.Join(t.TempDir(), "copy")
@@ -246,7 +246,7 @@ func TestALogThatWasPutBackIsRefused(t *testing.T) {
 func TestAMarkIsOnDiskBeforeSyncReturns(t *testing.T) {
 	t.Parallel()
 	path := filepath.Join(t.TempDir(), "mark")
-	m, err := createMark(path)
+	m, err := createAppliedIndex(path)
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -256,7 +256,7 @@ func TestAMarkIsOnDiskBeforeSyncReturns(t *testing.T) {
 		if err := m.Sync(); err != nil {
 			t.Fatal(err)
 		}
-		again, err := readMark(path)
+		again, err := readAppliedIndex(path)
 		if err != nil || again.written != p {
 			t.Errorf("on disk %+v (%v), not %+v", again.written, err, p)
 		}
@@ -271,7 +271,7 @@ func TestAMarkIsOnDiskBeforeSyncReturns(t *testing.T) {
 
 func FuzzParseMark(f *testing.F) {
 	f.Add(EncodePosition(Position{1, 2}))
-	f.Add([]byte(markMagic))
+	f.Add([]byte(appliedIndexMagic))
 	f.Fuzz(func(t *testing.T, content []byte) {
 		p, err := ParsePosition(content)
 		if err == nil && !slices.Equal(EncodePosition(p), content) {

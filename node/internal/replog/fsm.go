@@ -14,11 +14,11 @@ import (
 // appliedMachine stands between Raft and the machine. It knows which entries the
 // state contains; Raft only knows which it has handed out.
 type appliedMachine struct {
-	id      raft.ServerID
-	machine Machine
-	mark    *Mark
-	joins   func(index, term uint64) error // makes the log continue from a snapshot
-	fail    func(error)
+	id          raft.ServerID
+	machine     Machine
+	appliedFile *AppliedIndex
+	joins       func(index, term uint64) error // makes the log continue from a snapshot
+	fail        func(error)
 
 	applied  atomic.Uint64 // last command or configuration that the state contains
 	config   atomic.Uint64 // index of the last committed configuration
@@ -67,9 +67,9 @@ func (m *appliedMachine) apply(entry *raft.Log) any {
 		m.config.Store(entry.Index)
 		m.look(raft.DecodeConfiguration(entry.Data))
 	}
-	// Noted before applied shows the entry: SyncMark of an entry that a caller has seen must
+	// Noted before applied shows the entry: SyncAppliedIndex of an entry that a caller has seen must
 	// include it.
-	m.mark.Note(Position{m.machine.Incarnation(), entry.Index})
+	m.appliedFile.Note(Position{m.machine.Incarnation(), entry.Index})
 	m.applied.Store(entry.Index)
 	return result
 }
@@ -130,7 +130,7 @@ func (m *appliedMachine) Restore(content io.ReadCloser) error {
 	}
 	m.restores.Add(1)
 	m.config.Store(meta.ConfigurationIndex)
-	m.mark.Note(Position{m.machine.Incarnation(), meta.Index})
+	m.appliedFile.Note(Position{m.machine.Incarnation(), meta.Index})
 	// Not meta.Index: that may be an entry of Raft's own, which never reaches a state. A follower
 	// that is asked for this index would wait until something else is written.
 	m.applied.Store(max(m.machine.AppliedIndex(), meta.ConfigurationIndex))

@@ -128,16 +128,16 @@ func (l *Raft) takeOver(ctx context.Context, term uint64) bool {
 	return false
 }
 
-// watch reacts to Raft's observations, and keeps the mark at most MarkInterval behind the applied
+// watch reacts to Raft's observations, and keeps the mark at most AppliedIndexInterval behind the applied
 // index.
 func (l *Raft) watch(events <-chan raft.Observation) {
-	ticker := time.NewTicker(MarkInterval)
+	ticker := time.NewTicker(AppliedIndexInterval)
 	defer ticker.Stop()
 	for {
 		select {
 		case <-events:
 		case <-ticker.C:
-			if err := l.mark.Sync(); err != nil {
+			if err := l.appliedFile.Sync(); err != nil {
 				l.config.Logger.Error("the applied index could not be marked", "error", err)
 			}
 		case <-l.stop:

@@ -19,6 +19,6 @@ const (
 	// storeLockTimeout bounds the wait for another process to close the store.
 	storeLockTimeout = time.Second
 
-	// MarkInterval is the longest time before an applied index is in the mark on disk.
-	MarkInterval = time.Second
+	// AppliedIndexInterval is the longest time before an applied index is in the mark on disk.
+	AppliedIndexInterval = time.Second
 )

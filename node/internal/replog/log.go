@@ -52,9 +52,9 @@ type Log interface {
 	// ReadIndex returned. It fails with [ErrDisk] if the entry cannot arrive because this node's
 	// disk takes none.
 	WaitApplied(ctx context.Context, index uint64) error
-	// SyncMark returns when the mark on disk says that this node has applied the entry. That comes
+	// SyncAppliedIndex returns when the mark on disk says that this node has applied the entry. That comes
 	// before the node acts on a Release, Destroy or Abort.
-	SyncMark(index uint64) error
+	SyncAppliedIndex(index uint64) error
 
 	// Begun returns a channel that is closed when the log is available: a host may start its log
 	// after the node was opened.

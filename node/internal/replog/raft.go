@@ -90,16 +90,16 @@ type RaftConfig struct {
 // Raft is a member of a node's own Raft group.
 type Raft struct {
 	*Router
-	config   RaftConfig
-	raft     *raft.Raft
-	stores   *raftStores
-	acks     *ackedTransport
-	machine  *appliedMachine
-	mark     *Mark
-	openedAt uint64 // the last index of log and snapshot at the start
-	transfer transferGuard
-	batches  batches[raft.ApplyFuture]
-	gate     wait.Gate
+	config      RaftConfig
+	raft        *raft.Raft
+	stores      *raftStores
+	acks        *ackedTransport
+	machine     *appliedMachine
+	appliedFile *AppliedIndex
+	openedAt    uint64 // the last index of log and snapshot at the start
+	transfer    transferGuard
+	batches     batches[raft.ApplyFuture]
+	gate        wait.Gate
 
 	leadership atomic.Pointer[leadership] // nil unless leading with a state up to date
 	leading    atomic.Bool                // Gained is done and the term not over
@@ -146,7 +146,7 @@ func OpenRaft(config RaftConfig) (_ *Raft, err error) {
 	if dropped != "" {
 		config.Logger.Warn("dropped part of the log", "dropped", dropped)
 	}
-	mark, err := OpenMark(config.markPath(), hasState, last)
+	appliedFile, err := OpenAppliedIndex(config.appliedIndexPath(), hasState, last)
 	if err != nil {
 		return nil, err
 	}
@@ -161,12 +161,12 @@ func OpenRaft(config RaftConfig) (_ *Raft, err error) {
 		return nil, err
 	}
 
-	l := &Raft{config: config, stores: stores, mark: mark, openedAt: last, acks: newAckedTransport(config.Transport, config.PeerHas),
+	l := &Raft{config: config, stores: stores, appliedFile: appliedFile, openedAt: last, acks: newAckedTransport(config.Transport, config.PeerHas),
 		failed: make(chan struct{}), stop: make(chan struct{})}
 	l.batches.apply = l.apply
 	l.Router = NewRouter(l, config.ID, config.Peers, config.Heartbeat, config.Patience, config.Deadline)
 	seam := &seamLog{tailLog: tail}
-	l.machine = &appliedMachine{id: raft.ServerID(config.ID), machine: config.Machine, mark: mark, joins: seam.join, fail: l.fail, inARow: -1} // the restore at the start does not count
+	l.machine = &appliedMachine{id: raft.ServerID(config.ID), machine: config.Machine, appliedFile: appliedFile, joins: seam.join, fail: l.fail, inARow: -1} // the restore at the start does not count
 	stores.stable.fail, stores.disk.fail, stores.summed.fail = l.fail, l.fail, l.fail
 	// Raft's loop waits until leadLoop reads from this channel, which may take a moment.
 	notify := make(chan bool, 64)
@@ -250,9 +250,9 @@ func checkAdvertised(addr string) error {
 	return nil
 }
 
-// markPath returns the path of the mark. It is next to the folder of the stores, so that the mark
+// appliedIndexPath returns the path of the mark. It is next to the folder of the stores, so that the mark
 // stays when older stores are put back.
-func (c *RaftConfig) markPath() string {
+func (c *RaftConfig) appliedIndexPath() string {
 	if c.Dir == "" {
 		return ""
 	}

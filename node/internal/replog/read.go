@@ -77,10 +77,10 @@ func (l *Raft) WaitApplied(ctx context.Context, index uint64) error {
 	}
 }
 
-// SyncMark implements Log.
-func (l *Raft) SyncMark(index uint64) error {
+// SyncAppliedIndex implements Log.
+func (l *Raft) SyncAppliedIndex(index uint64) error {
 	if applied := l.AppliedIndex(); applied < index {
 		return fmt.Errorf("node: mark entry %d: only %d are applied", index, applied)
 	}
-	return l.mark.Sync()
+	return l.appliedFile.Sync()
 }

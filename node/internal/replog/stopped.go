@@ -78,7 +78,7 @@ func (l *StoppedLog) Replay(machine Machine, configure func(raft.Configuration))
 	if err != nil {
 		return end, 0, err
 	}
-	if _, err := OpenMark(owner.markPath(), true, last); err != nil {
+	if _, err := OpenAppliedIndex(owner.appliedIndexPath(), true, last); err != nil {
 		return end, 0, err
 	}
 	if term, err = stores.stable.GetUint64([]byte(keyCurrentTerm)); err != nil {
@@ -150,23 +150,23 @@ func (l *StoppedLog) Reach(snapshot func(io.Reader) error) (end End, err error) 
 	return end, snapshot(content)
 }
 
-// Mark returns the position in this node's mark, which stays when the log is lost. A missing file
+// AppliedIndex returns the position in this node's mark, which stays when the log is lost. A missing file
 // is an error that wraps fs.ErrNotExist.
-func (l *StoppedLog) Mark() (Position, error) {
-	path := (&RaftConfig{Dir: l.Dir}).markPath()
+func (l *StoppedLog) AppliedIndex() (Position, error) {
+	path := (&RaftConfig{Dir: l.Dir}).appliedIndexPath()
 	if path == "" {
 		return Position{}, nil
 	}
-	m, err := readMark(path)
+	m, err := readAppliedIndex(path)
 	if err != nil {
 		return Position{}, err
 	}
 	return m.written, nil
 }
 
-// SetMark sets the mark, so that the node begins at this position.
-func (l *StoppedLog) SetMark(p Position) error {
-	return (&Mark{path: (&RaftConfig{Dir: l.Dir}).markPath()}).write(p)
+// SetAppliedIndex sets the mark, so that the node begins at this position.
+func (l *StoppedLog) SetAppliedIndex(p Position) error {
+	return (&AppliedIndex{path: (&RaftConfig{Dir: l.Dir}).appliedIndexPath()}).write(p)
 }
 
 // Beginning is what the new log begins with when it replaces another one.

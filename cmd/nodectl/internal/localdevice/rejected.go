@@ -43,12 +43,12 @@ type rejectedHere struct {
 	Format int       `json:"format"` // 1
 	Salt   []byte    `json:"salt"`   // 16 bytes
 	Rounds int       `json:"rounds"`
-	Marks  []pinMark `json:"marks"`
+	Hashes []pinHash `json:"marks"`
 }
 
-// pinMark is the mark of one PIN. Its hash is HMAC-SHA256 of the PIN with the salt as key, then
+// pinHash stands for one PIN. Its Hash is HMAC-SHA256 of the PIN with the salt as key, then
 // hashed with SHA-256 for Rounds rounds, in hexadecimal digits.
-type pinMark struct {
+type pinHash struct {
 	Kind pinKind `json:"kind"`
 	Hash string  `json:"hash"`
 	// Left is set while the device has not answered: the tries that were left before the PIN was
@@ -56,7 +56,7 @@ type pinMark struct {
 	Left int `json:"left,omitempty"`
 }
 
-func (m pinMark) same(o pinMark) bool { return m.Kind == o.Kind && m.Hash == o.Hash }
+func (m pinHash) same(o pinHash) bool { return m.Kind == o.Kind && m.Hash == o.Hash }
 
 // pinKind distinguishes the user PIN from the SO-PIN.
 type pinKind string
@@ -110,19 +110,19 @@ func (r *rejectedHere) read() error {
 	return nil
 }
 
-func (r *rejectedHere) mark(kind pinKind, pin *secret.Bytes) pinMark {
+func (r *rejectedHere) hash(kind pinKind, pin *secret.Bytes) pinHash {
 	mac := hmac.New(sha256.New, r.Salt)
 	pin.With(func(p []byte) { mac.Write(p) })
 	sum := [sha256.Size]byte(mac.Sum(nil))
 	for range r.Rounds {
 		sum = sha256.Sum256(sum[:])
 	}
-	return pinMark{Kind: kind, Hash: hex.EncodeToString(sum[:])}
+	return pinHash{Kind: kind, Hash: hex.EncodeToString(sum[:])}
 }
 
 func (r *rejectedHere) write() error {
-	if len(r.Marks) > maxRejectedHere {
-		r.Marks = r.Marks[len(r.Marks)-maxRejectedHere:]
+	if len(r.Hashes) > maxRejectedHere {
+		r.Hashes = r.Hashes[len(r.Hashes)-maxRejectedHere:]
 	}
 	content, err := json.Marshal(r)
 	if err != nil {
@@ -152,7 +152,7 @@ func triesOf(ctx context.Context, device hsm.Device, kind pinKind) tries {
 }
 
 // costNone reports whether a PIN whose answer never came was no wrong one.
-func (t tries) costNone(m pinMark) bool {
+func (t tries) costNone(m pinHash) bool {
 	return m.Left != 0 && (t.noneWrong || m.Left > 0 && t.left >= m.Left)
 }
 
@@ -170,19 +170,19 @@ func (l *Local) guardOnce(ctx context.Context, serial string, kind pinKind, now 
 		return unrecorded(err)
 	}
 	defer r.close()
-	mark := r.mark(kind, pin)
-	if i := slices.IndexFunc(r.Marks, mark.same); i >= 0 && !l.again && !now.costNone(r.Marks[i]) {
+	hash := r.hash(kind, pin)
+	if i := slices.IndexFunc(r.Hashes, hash.same); i >= 0 && !l.again && !now.costNone(r.Hashes[i]) {
 		return cli.Hint("give the right one; if another program has set this one since, add --again",
 			fmt.Errorf("%s: %s: %w", serial, kind, errSentBefore))
 	}
-	r.Marks = slices.DeleteFunc(r.Marks, mark.same)
-	for i := range r.Marks { // this PIN may restore the tries, which then tell nothing about the others
-		if r.Marks[i].Kind == kind {
-			r.Marks[i].Left = 0
+	r.Hashes = slices.DeleteFunc(r.Hashes, hash.same)
+	for i := range r.Hashes { // this PIN may restore the tries, which then tell nothing about the others
+		if r.Hashes[i].Kind == kind {
+			r.Hashes[i].Left = 0
 		}
 	}
-	mark.Left = now.left
-	r.Marks = append(r.Marks, mark)
+	hash.Left = now.left
+	r.Hashes = append(r.Hashes, hash)
 	if err := r.write(); err != nil {
 		return unrecorded(err)
 	}
@@ -191,9 +191,9 @@ func (l *Local) guardOnce(ctx context.Context, serial string, kind pinKind, now 
 	var known *hsm.Error
 	switch {
 	case errors.As(err, &wrong):
-		r.Marks[len(r.Marks)-1].Left = 0
+		r.Hashes[len(r.Hashes)-1].Left = 0
 	case err == nil || errors.As(err, &known):
-		r.Marks = slices.DeleteFunc(r.Marks, mark.same)
+		r.Hashes = slices.DeleteFunc(r.Hashes, hash.same)
 	default: // the answer never came
 		return err
 	}
@@ -215,12 +215,12 @@ func (l *Local) setAnew(ctx context.Context, serial string, kind pinKind, was, i
 		return err
 	}
 	defer r.close()
-	before := len(r.Marks)
-	r.Marks = slices.DeleteFunc(r.Marks, func(m pinMark) bool { return m.Kind == kind })
+	before := len(r.Hashes)
+	r.Hashes = slices.DeleteFunc(r.Hashes, func(m pinHash) bool { return m.Kind == kind })
 	if was != nil && !was.Equal(is) {
-		r.Marks = append(r.Marks, r.mark(kind, was))
+		r.Hashes = append(r.Hashes, r.hash(kind, was))
 	}
-	if before+len(r.Marks) == 0 { // without entries, write no file
+	if before+len(r.Hashes) == 0 { // without entries, write no file
 		return nil
 	}
 	return r.write()

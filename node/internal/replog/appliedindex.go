@@ -13,11 +13,11 @@ import (
 	"github.com/keycustodian/keycustodian/internal/secret"
 )
 
-// markMagic begins a mark file; its last byte is the format.
-const markMagic = "KCMARK\x00\x01"
+// appliedIndexMagic begins a mark file; its last byte is the format.
+const appliedIndexMagic = "KCMARK\x00\x01"
 
-// markSize is the length of a mark file: magic, incarnation, index, SHA-256.
-const markSize = len(markMagic) + 8 + 8 + sha256.Size
+// appliedIndexSize is the length of a mark file: magic, incarnation, index, SHA-256.
+const appliedIndexSize = len(appliedIndexMagic) + 8 + 8 + sha256.Size
 
 // Position is a place in the history of a cluster. A higher incarnation comes
 // after every index of a lower one.
@@ -25,14 +25,16 @@ type Position struct {
 	Incarnation, Index uint64
 }
 
+// Before reports whether p comes earlier in the history than q.
 func (p Position) Before(q Position) bool {
 	return p.Incarnation < q.Incarnation || p.Incarnation == q.Incarnation && p.Index < q.Index
 }
 
-// Mark is the high-water mark: the furthest position that this node has applied, kept in a file
-// apart from the log. If the log does not reach the mark, it was lost or replaced by an older one.
-// The node could then act a second time, or against what it already did. Safe for concurrent use.
-type Mark struct {
+// AppliedIndex is the furthest position that this node has applied. It is kept apart from the log, in
+// the file "mark"; messages and the manual call it the node's mark. If the log does not reach it, the
+// log was lost or replaced by an older one. The node could then act a second time, or against what it
+// already did. Safe for concurrent use.
+type AppliedIndex struct {
 	path string // "" keeps it in memory
 
 	mu      sync.Mutex // held while writing, so that concurrent callers of Sync share a write
@@ -42,14 +44,14 @@ type Mark struct {
 	noted  Position // applied; not yet on disk if it is after written
 }
 
-// createMark writes the mark of a node that has applied nothing.
-func createMark(path string) (*Mark, error) {
-	m := &Mark{path: path}
-	return m, m.write(Position{})
+// createAppliedIndex writes the mark of a node that has applied nothing.
+func createAppliedIndex(path string) (*AppliedIndex, error) {
+	a := &AppliedIndex{path: path}
+	return a, a.write(Position{})
 }
 
-// readMark reads the mark. A missing file is an error that wraps fs.ErrNotExist.
-func readMark(path string) (*Mark, error) {
+// readAppliedIndex reads the mark. A missing file is an error that wraps fs.ErrNotExist.
+func readAppliedIndex(path string) (*AppliedIndex, error) {
 	content, err := os.ReadFile(path)
 	if err != nil {
 		return nil, fmt.Errorf("node: read mark: %w", err)
@@ -58,23 +60,25 @@ func readMark(path string) (*Mark, error) {
 	if err != nil {
 		return nil, fmt.Errorf("node: read mark %s: %w", path, err)
 	}
-	return &Mark{path: path, written: p, noted: p}, nil
+	return &AppliedIndex{path: path, written: p, noted: p}, nil
 }
 
+// ParsePosition reads the content of a mark file.
 func ParsePosition(content []byte) (Position, error) {
-	if len(content) != markSize || !bytes.HasPrefix(content, []byte(markMagic)) {
+	if len(content) != appliedIndexSize || !bytes.HasPrefix(content, []byte(appliedIndexMagic)) {
 		return Position{}, errors.New("not a mark file of this version, or damaged")
 	}
-	body, sum := content[:markSize-sha256.Size], content[markSize-sha256.Size:]
+	body, sum := content[:appliedIndexSize-sha256.Size], content[appliedIndexSize-sha256.Size:]
 	if want := sha256.Sum256(body); !bytes.Equal(sum, want[:]) {
 		return Position{}, errors.New("damaged: its checksum does not agree")
 	}
-	numbers := body[len(markMagic):]
+	numbers := body[len(appliedIndexMagic):]
 	return Position{binary.BigEndian.Uint64(numbers), binary.BigEndian.Uint64(numbers[8:])}, nil
 }
 
+// EncodePosition returns the content of a mark file.
 func EncodePosition(p Position) []byte {
-	content := []byte(markMagic)
+	content := []byte(appliedIndexMagic)
 	content = binary.BigEndian.AppendUint64(content, p.Incarnation)
 	content = binary.BigEndian.AppendUint64(content, p.Index)
 	sum := sha256.Sum256(content)
@@ -82,45 +86,46 @@ func EncodePosition(p Position) []byte {
 }
 
 // Note remembers that the state contains this position, without writing.
-func (m *Mark) Note(p Position) {
-	m.noteMu.Lock()
-	defer m.noteMu.Unlock()
-	if m.noted.Before(p) {
-		m.noted = p
+func (a *AppliedIndex) Note(p Position) {
+	a.noteMu.Lock()
+	defer a.noteMu.Unlock()
+	if a.noted.Before(p) {
+		a.noted = p
 	}
 }
 
-func (m *Mark) Latest() Position {
-	m.noteMu.Lock()
-	defer m.noteMu.Unlock()
-	return m.noted
+// Latest returns the furthest position that was noted. It may not be on disk yet.
+func (a *AppliedIndex) Latest() Position {
+	a.noteMu.Lock()
+	defer a.noteMu.Unlock()
+	return a.noted
 }
 
 // Sync returns when the noted position is on disk.
-func (m *Mark) Sync() error {
-	want := m.Latest()
-	m.mu.Lock()
-	defer m.mu.Unlock()
-	if !m.written.Before(want) {
+func (a *AppliedIndex) Sync() error {
+	want := a.Latest()
+	a.mu.Lock()
+	defer a.mu.Unlock()
+	if !a.written.Before(want) {
 		return nil // another caller's write included this position
 	}
-	return m.write(m.Latest())
+	return a.write(a.Latest())
 }
 
-func (m *Mark) write(p Position) error {
-	if m.path != "" {
-		if err := secret.WriteFile(m.path, EncodePosition(p)); err != nil {
+func (a *AppliedIndex) write(p Position) error {
+	if a.path != "" {
+		if err := secret.WriteFile(a.path, EncodePosition(p)); err != nil {
 			return fmt.Errorf("node: write mark: %w", err)
 		}
 	}
-	m.written = p
+	a.written = p
 	return nil
 }
 
 // check fails where the log's last index does not reach the mark.
-func (m *Mark) check(last uint64) error {
-	if last < m.written.Index {
-		return &BehindMarkError{Mark: m.written.Index, Incarnation: m.written.Incarnation, Last: last}
+func (a *AppliedIndex) check(last uint64) error {
+	if last < a.written.Index {
+		return &BehindMarkError{Mark: a.written.Index, Incarnation: a.written.Incarnation, Last: last}
 	}
 	return nil
 }
@@ -139,21 +144,21 @@ func (e *BehindMarkError) Error() string {
 		"where too few others are left for that, go on at one of them (nodectl cluster recover), and where no log is left, from a backup (nodectl cluster restore)", e.Mark, e.Incarnation, e.Last)
 }
 
-// OpenMark opens the mark of a data folder, and creates it in one that is new.
+// OpenAppliedIndex opens the mark of a data folder, and creates it in one that is new.
 // A folder with a log but no mark was tampered with or half restored.
-func OpenMark(path string, hasState bool, last uint64) (*Mark, error) {
+func OpenAppliedIndex(path string, hasState bool, last uint64) (*AppliedIndex, error) {
 	if path == "" {
-		return &Mark{}, nil
+		return &AppliedIndex{}, nil
 	}
-	m, err := readMark(path)
+	a, err := readAppliedIndex(path)
 	switch {
 	case errors.Is(err, fs.ErrNotExist) && !hasState:
-		return createMark(path)
+		return createAppliedIndex(path)
 	case errors.Is(err, fs.ErrNotExist):
 		return nil, fmt.Errorf("node: start refused: the log holds entries up to %d, but its mark %s is missing: "+
 			"put the file back, or remove this node from the cluster and join with an empty data folder", last, path)
 	case err != nil:
 		return nil, err
 	}
-	return m, m.check(last)
+	return a, a.check(last)
 }

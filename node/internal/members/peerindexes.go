@@ -20,17 +20,17 @@ import (
 )
 
 const (
-	PeerMarksFile = "peers"
-	// peerMarksMagic begins the file; its last byte is the format.
-	peerMarksMagic = "KCPEER\x00\x01"
-	peerMarkSize   = len(dkek.NodeID{}) + 8
+	PeerIndexesFile = "peers"
+	// peerIndexesMagic begins the file; its last byte is the format.
+	peerIndexesMagic = "KCPEER\x00\x01"
+	peerIndexSize    = len(dkek.NodeID{}) + 8
 )
 
-// peerMarks has the highest committed entry that each other member is known to have on its
+// peerIndexes has the highest committed entry that each other member is known to have on its
 // disk. A member that asks can find out by it that its own data folder was put back to an older
 // one. Entries that are not committed do not count: they may be cut off again. Safe for
 // concurrent use.
-type peerMarks struct {
+type peerIndexes struct {
 	files datadir.Files
 
 	mu      sync.Mutex
@@ -38,11 +38,11 @@ type peerMarks struct {
 	changed bool              // since the last write
 }
 
-// OpenPeerMarks reads the file. For a damaged file it returns an error and no marks. That is no
+// OpenPeerIndexes reads the file. For a damaged file it returns an error and no indexes. That is no
 // reason not to start: other members remember too.
-func OpenPeerMarks(f datadir.Files) (*peerMarks, error) {
-	p := &peerMarks{files: f, known: map[string]uint64{}}
-	content, err := f.Read(PeerMarksFile)
+func OpenPeerIndexes(f datadir.Files) (*peerIndexes, error) {
+	p := &peerIndexes{files: f, known: map[string]uint64{}}
+	content, err := f.Read(PeerIndexesFile)
 	if errors.Is(err, fs.ErrNotExist) {
 		return p, nil
 	}
@@ -50,13 +50,13 @@ func OpenPeerMarks(f datadir.Files) (*peerMarks, error) {
 		err = p.parse(content)
 	}
 	if err != nil {
-		return p, fmt.Errorf("node: the file %q: %w", PeerMarksFile, err)
+		return p, fmt.Errorf("node: the file %q: %w", PeerIndexesFile, err)
 	}
 	return p, nil
 }
 
-// Note raises a member's mark; it never lowers.
-func (p *peerMarks) Note(id raft.ServerID, index uint64) {
+// Note raises a member's index; it never lowers.
+func (p *peerIndexes) Note(id raft.ServerID, index uint64) {
 	p.mu.Lock()
 	defer p.mu.Unlock()
 	if index > p.known[string(id)] {
@@ -64,22 +64,22 @@ func (p *peerMarks) Note(id raft.ServerID, index uint64) {
 	}
 }
 
-// Of returns a member's mark; 0 if there is none.
-func (p *peerMarks) Of(id dkek.NodeID) uint64 {
+// Of returns a member's index; 0 if there is none.
+func (p *peerIndexes) Of(id dkek.NodeID) uint64 {
 	p.mu.Lock()
 	defer p.mu.Unlock()
 	return p.known[id.String()]
 }
 
-// All returns the marks of all members, by node ID in hex.
-func (p *peerMarks) All() map[string]uint64 {
+// All returns the indexes of all members, by node ID in hex.
+func (p *peerIndexes) All() map[string]uint64 {
 	p.mu.Lock()
 	defer p.mu.Unlock()
 	return maps.Clone(p.known)
 }
 
-// forget drops the marks of members that were removed.
-func (p *peerMarks) forget(gone func(dkek.NodeID) bool) {
+// forget drops the indexes of members that were removed.
+func (p *peerIndexes) forget(gone func(dkek.NodeID) bool) {
 	p.mu.Lock()
 	defer p.mu.Unlock()
 	for text := range p.known {
@@ -91,8 +91,8 @@ func (p *peerMarks) forget(gone func(dkek.NodeID) bool) {
 	}
 }
 
-// Write writes the marks to disk if they have changed.
-func (p *peerMarks) Write() error {
+// Write writes the indexes to disk if they have changed.
+func (p *peerIndexes) Write() error {
 	p.mu.Lock()
 	content, changed := p.encode(), p.changed
 	p.changed = false
@@ -100,17 +100,17 @@ func (p *peerMarks) Write() error {
 	if !changed {
 		return nil
 	}
-	if err := p.files.Write(PeerMarksFile, content); err != nil {
+	if err := p.files.Write(PeerIndexesFile, content); err != nil {
 		p.mu.Lock()
 		p.changed = true
 		p.mu.Unlock()
-		return fmt.Errorf("node: the file %q: %w", PeerMarksFile, err)
+		return fmt.Errorf("node: the file %q: %w", PeerIndexesFile, err)
 	}
 	return nil
 }
 
-func (p *peerMarks) encode() []byte {
-	content := []byte(peerMarksMagic)
+func (p *peerIndexes) encode() []byte {
+	content := []byte(peerIndexesMagic)
 	for _, id := range slices.Sorted(maps.Keys(p.known)) {
 		raw, err := hex.DecodeString(id)
 		if err != nil || len(raw) != len(dkek.NodeID{}) {
@@ -122,16 +122,16 @@ func (p *peerMarks) encode() []byte {
 	return append(content, sum[:]...)
 }
 
-func (p *peerMarks) parse(content []byte) error {
-	rows := len(content) - len(peerMarksMagic) - sha256.Size
-	if rows < 0 || rows%peerMarkSize != 0 || !bytes.HasPrefix(content, []byte(peerMarksMagic)) {
+func (p *peerIndexes) parse(content []byte) error {
+	rows := len(content) - len(peerIndexesMagic) - sha256.Size
+	if rows < 0 || rows%peerIndexSize != 0 || !bytes.HasPrefix(content, []byte(peerIndexesMagic)) {
 		return errors.New("not of this version, or damaged")
 	}
-	body, sum := content[:len(peerMarksMagic)+rows], content[len(peerMarksMagic)+rows:]
+	body, sum := content[:len(peerIndexesMagic)+rows], content[len(peerIndexesMagic)+rows:]
 	if want := sha256.Sum256(body); !bytes.Equal(sum, want[:]) {
 		return errors.New("damaged: its checksum does not agree")
 	}
-	for row := range slices.Chunk(body[len(peerMarksMagic):], peerMarkSize) {
+	for row := range slices.Chunk(body[len(peerIndexesMagic):], peerIndexSize) {
 		id := dkek.NodeID(row[:len(dkek.NodeID{})])
 		p.known[id.String()] = binary.BigEndian.Uint64(row[len(id):])
 	}
