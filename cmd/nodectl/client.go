@@ -62,7 +62,7 @@ Verbs: create sign verify encrypt decrypt derive mac rotate manage list random.`
 			if request.Verbs, err = cli.ParseVerbs(verbs); err != nil {
 				return err
 			}
-			if _, request.Public, err = a.ReadPublic(ctx, keyPath, cli.PublicWay); err != nil {
+			if _, request.Public, err = a.ReadPublic(ctx, keyPath, cli.PublicKeyHint); err != nil {
 				return err
 			}
 			var added api.Client

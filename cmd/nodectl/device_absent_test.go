@@ -49,12 +49,12 @@ func TestDoctorBeforeTheFirstStart(t *testing.T) {
 			t.Fatal(err)
 		}
 	}
-	examined := func(v localdevice.Verdict, what, mend, more string) {
+	examined := func(v localdevice.Verdict, what, fix, more string) {
 		t.Helper()
 		write(config, fmt.Sprintf("dir: %s\nlisten: 127.0.0.1:7400\nseal-source: file:%s\n%s", data, seal, more))
 		findings, code, _ := p.examined("--config", config)
 		f := findings["device"]
-		if f.Verdict != v || !strings.Contains(f.What, what) || !strings.Contains(f.Mend, mend) || (code == 0) != (v == localdevice.Fine) {
+		if f.Verdict != v || !strings.Contains(f.What, what) || !strings.Contains(f.Fix, fix) || (code == 0) != (v == localdevice.Fine) {
 			t.Errorf("%+v, exit code %d", f, code)
 		}
 	}

@@ -96,19 +96,19 @@ func (p *patient) examined(args ...string) (findings map[string]localdevice.Find
 	findings = map[string]localdevice.Finding{}
 	for _, f := range list {
 		findings[f.Check] = f
-		if f.Mend == "" && f.Verdict != localdevice.Fine && f.Check != "memory" {
+		if f.Fix == "" && f.Verdict != localdevice.Fine && f.Check != "memory" {
 			p.Errorf("%s: %s and no way to mend it", f.Check, f.What)
 		}
 	}
 	return findings, code, errs.String()
 }
 
-func (p *patient) wants(check string, v localdevice.Verdict, what, mend string) {
+func (p *patient) wants(check string, v localdevice.Verdict, what, fix string) {
 	p.Helper()
 	findings, code, prose := p.examined()
 	f := findings[check]
-	if f.Verdict != v || !strings.Contains(f.What, what) || !strings.Contains(f.Mend, mend) {
-		p.Errorf("%s: %+v, want %s, %q, %q", check, f, v, what, mend)
+	if f.Verdict != v || !strings.Contains(f.What, what) || !strings.Contains(f.Fix, fix) {
+		p.Errorf("%s: %+v, want %s, %q, %q", check, f, v, what, fix)
 	}
 	if (code == 0) != (v != localdevice.Broken) {
 		p.Errorf("%s: exit code %d: %s", check, code, prose)
@@ -129,10 +129,10 @@ func TestHealthyMachine(t *testing.T) {
 
 func TestIllMachines(t *testing.T) {
 	for name, c := range map[string]struct {
-		spoil      func(p *patient)
-		check      string
-		v          localdevice.Verdict
-		what, mend string
+		spoil     func(p *patient)
+		check     string
+		v         localdevice.Verdict
+		what, fix string
 	}{
 		"no tag":                          {func(p *patient) { p.Hardware = false }, "driver", localdevice.Warned, "without the tag pkcs11", "-tags pkcs11"},
 		"no token":                        {func(p *patient) { p.remove("/sys") }, "USB", localdevice.Unchecked, "no Nitrokey HSM", "lsusb"},
@@ -158,7 +158,7 @@ func TestIllMachines(t *testing.T) {
 		t.Run(name, func(t *testing.T) {
 			p := healthy(t)
 			c.spoil(p)
-			p.wants(c.check, c.v, c.what, c.mend)
+			p.wants(c.check, c.v, c.what, c.fix)
 		})
 	}
 }
@@ -235,10 +235,10 @@ func TestDoctorAndPINs(t *testing.T) {
 		})
 	}
 	findings, code, _ := p.examined("--device", uri)
-	if f := findings["default PIN"]; f.Verdict != localdevice.Unchecked || !strings.Contains(f.Mend, "--try-default-pins") || code != 0 {
+	if f := findings["default PIN"]; f.Verdict != localdevice.Unchecked || !strings.Contains(f.Fix, "--try-default-pins") || code != 0 {
 		t.Errorf("%+v, exit code %d", f, code)
 	}
-	if f := findings["default SO-PIN"]; f.Verdict != localdevice.Unchecked || !strings.Contains(f.Mend, "pin change --so") {
+	if f := findings["default SO-PIN"]; f.Verdict != localdevice.Unchecked || !strings.Contains(f.Fix, "pin change --so") {
 		t.Errorf("%+v", f)
 	}
 	if f := findings["DKEK"]; f.Verdict != localdevice.Warned || !strings.Contains(f.What, "shares are missing") {
@@ -251,7 +251,7 @@ func TestDoctorAndPINs(t *testing.T) {
 	}
 	tries(2)
 	findings, _, _ = p.examined("--device", uri, "--try-default-pins")
-	if f := findings["default PIN"]; f.Verdict != localdevice.Unchecked || !strings.Contains(f.What, "not sent again") || strings.Contains(f.Mend, "--again") {
+	if f := findings["default PIN"]; f.Verdict != localdevice.Unchecked || !strings.Contains(f.What, "not sent again") || strings.Contains(f.Fix, "--again") {
 		t.Errorf("%+v", f)
 	}
 	if f := findings["PIN tries"]; f.Verdict != localdevice.Warned {
@@ -264,7 +264,7 @@ func TestDoctorAndPINs(t *testing.T) {
 	change(func(d hsm.Device) { _ = d.Login(t.Context(), hsm.NewSecret([]byte("000000"))) })
 	for range 2 {
 		findings, _, _ = p.examined("--device", uri, "--try-default-pins")
-		if f := findings["default PIN"]; f.Verdict != localdevice.Unchecked || !strings.Contains(f.What, "too few tries") || !strings.Contains(f.Mend, "right PIN") {
+		if f := findings["default PIN"]; f.Verdict != localdevice.Unchecked || !strings.Contains(f.What, "too few tries") || !strings.Contains(f.Fix, "right PIN") {
 			t.Errorf("%+v", f)
 		}
 	}
@@ -284,7 +284,7 @@ func TestDoctorAndPINs(t *testing.T) {
 
 	uri, change = initialisedCard(t, hsm.DefaultPIN)
 	findings, code, _ = p.examined("--device", uri, "--try-default-pins")
-	if f := findings["default PIN"]; f.Verdict != localdevice.Broken || !strings.Contains(f.Mend, "pin change") || code != 1 {
+	if f := findings["default PIN"]; f.Verdict != localdevice.Broken || !strings.Contains(f.Fix, "pin change") || code != 1 {
 		t.Errorf("%+v, exit code %d", f, code)
 	}
 	change(func(d hsm.Device) {
@@ -293,7 +293,7 @@ func TestDoctorAndPINs(t *testing.T) {
 		}
 	})
 	findings, code, _ = p.examined("--device", uri)
-	if f := findings["PIN tries"]; f.Verdict != localdevice.Broken || !strings.Contains(f.Mend, "unblock") || code != 1 {
+	if f := findings["PIN tries"]; f.Verdict != localdevice.Broken || !strings.Contains(f.Fix, "unblock") || code != 1 {
 		t.Errorf("%+v, exit code %d", f, code)
 	}
 }
@@ -302,13 +302,13 @@ func TestDoctorAndPINs(t *testing.T) {
 func TestDoctorAndDevices(t *testing.T) {
 	p := healthy(t)
 	findings, code, _ := p.examined("--device", "card:"+t.TempDir())
-	if f := findings["DKEK"]; f.Verdict != localdevice.Warned || !strings.Contains(f.Mend, "device init") || code != 0 {
+	if f := findings["DKEK"]; f.Verdict != localdevice.Warned || !strings.Contains(f.Fix, "device init") || code != 0 {
 		t.Errorf("%+v, exit code %d", f, code)
 	}
 	uri, change := initialisedCard(t, "271828")
 	change(func(hsm.Device) {
 		findings, code, _ = p.examined("--device", uri)
-		if f := findings["device"]; f.Verdict != localdevice.Unchecked || !strings.Contains(f.What, "in use") || !strings.Contains(f.Mend, "ask the node") || code != 0 {
+		if f := findings["device"]; f.Verdict != localdevice.Unchecked || !strings.Contains(f.What, "in use") || !strings.Contains(f.Fix, "ask the node") || code != 0 {
 			t.Errorf("%+v, exit code %d", f, code)
 		}
 	})
@@ -317,7 +317,7 @@ func TestDoctorAndDevices(t *testing.T) {
 		t.Errorf("%+v, exit code %d", findings, code)
 	}
 	findings, code, _ = p.examined("--device", "gone:")
-	if f := findings["device"]; f.Verdict != localdevice.Broken || !strings.Contains(f.Mend, "put the card into a reader") || code != 1 {
+	if f := findings["device"]; f.Verdict != localdevice.Broken || !strings.Contains(f.Fix, "put the card into a reader") || code != 1 {
 		t.Errorf("%+v, exit code %d", f, code)
 	}
 	findings, code, _ = p.examined("--device", "soft:/nowhere/device")

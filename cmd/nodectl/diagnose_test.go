@@ -43,7 +43,7 @@ func (p *processes) awaitCause(v localdevice.Verdict, node, check string, words 
 			return fmt.Errorf("exit %d with %+v", code, causes)
 		}
 		for _, c := range causes {
-			text := c.What + " " + c.Mend
+			text := c.What + " " + c.Fix
 			if c.Verdict == v && c.Node == node && c.Check == check && !slices.ContainsFunc(words, func(w string) bool { return !strings.Contains(text, w) }) {
 				return nil
 			}

@@ -57,17 +57,17 @@ show.`,
 // openEscrow reads a person's escrow file and checks the share in it. The caller wipes the
 // share.
 func openEscrow(ctx context.Context, a *cli.App, name, identity string) (*escrow.File, *dkek.Bundle, error) {
-	way := "nodectl dkek escrow writes such files, NAME.escrow"
-	content, err := cli.ReadFile(ctx, name, escrow.MaxFile, way)
+	hint := "nodectl dkek escrow writes such files, NAME.escrow"
+	content, err := cli.ReadFile(ctx, name, escrow.MaxFile, hint)
 	if err != nil {
 		return nil, nil, err
 	}
 	f, err := escrow.Parse(content)
 	if err != nil {
 		if errors.Is(err, dkek.Damaged) || errors.Is(err, dkek.Truncated) {
-			way = "take another copy of the file; without one, it takes the shares of other people"
+			hint = "take another copy of the file; without one, it takes the shares of other people"
 		}
-		return nil, nil, cli.Hint(way, fmt.Errorf("%s: %w", name, err))
+		return nil, nil, cli.Hint(hint, fmt.Errorf("%s: %w", name, err))
 	}
 	identities, err := identities(ctx, a, identity)
 	if err != nil {

@@ -61,7 +61,7 @@ func askPassword(ctx context.Context, a *cli.App, source, what string) (*secret.
 	}
 	password, err := from(ctx)
 	if err != nil {
-		return nil, cli.SourceWay(source, err)
+		return nil, cli.WithSourceHint(source, err)
 	}
 	return password, nil
 }
@@ -98,11 +98,11 @@ func askPart(ctx context.Context, parts *passwordparts.Parts, source, what strin
 	}
 	text, err := secret.Lines(from, "type what sc-hsm-tool showed you", passwordparts.Labels, parts.Check)(ctx)
 	if err != nil {
-		return cli.SourceWay(source, err)
+		return cli.WithSourceHint(source, err)
 	}
 	defer text.Wipe()
 	if err := parts.Add(text); err != nil {
-		return cli.SourceWay(source, fmt.Errorf("%s: %w", what, err))
+		return cli.WithSourceHint(source, fmt.Errorf("%s: %w", what, err))
 	}
 	return nil
 }

@@ -15,15 +15,15 @@ import (
 // readShareFiles reads share files. It refuses a file that is no share file, and one that is
 // given twice.
 func readShareFiles(ctx context.Context, files []string) ([][]byte, error) {
-	const way = "sc-hsm-tool --create-dkek-share and nodectl dkek export write such files, of 64 bytes"
+	const hint = "sc-hsm-tool --create-dkek-share and nodectl dkek export write such files, of 64 bytes"
 	var contents [][]byte
 	for _, name := range files {
-		content, err := cli.ReadFile(ctx, name, keyblob.ShareFile, way)
+		content, err := cli.ReadFile(ctx, name, keyblob.ShareFile, hint)
 		if err != nil {
 			return nil, err
 		}
 		if len(content) != keyblob.ShareFile || !bytes.HasPrefix(content, []byte("Salted__")) {
-			return nil, cli.Hint(way, fmt.Errorf("%s is no share file: such a file has %d bytes and begins with Salted__", name, keyblob.ShareFile))
+			return nil, cli.Hint(hint, fmt.Errorf("%s is no share file: such a file has %d bytes and begins with Salted__", name, keyblob.ShareFile))
 		}
 		if i := slices.IndexFunc(contents, func(other []byte) bool { return bytes.Equal(other, content) }); i >= 0 {
 			return nil, cli.Hint("give each share file once: the same share twice cancels itself out", fmt.Errorf("%s is the same file as %s", name, files[i]))

@@ -73,10 +73,10 @@ func TestIllModules(t *testing.T) {
 		}
 	}
 	for name, c := range map[string]struct {
-		spoil      func(p *patient)
-		check      string
-		v          localdevice.Verdict
-		what, mend string
+		spoil     func(p *patient)
+		check     string
+		v         localdevice.Verdict
+		what, fix string
 	}{
 		"no tag":            {func(p *patient) { p.Hardware = false }, "token", localdevice.Unchecked, "cannot ask", "-tags pkcs11"},
 		"no module":         {func(p *patient) { p.remove(testModule) }, "module", localdevice.Broken, "does not exist", "apt-get install softhsm2"},
@@ -106,8 +106,8 @@ func TestIllModules(t *testing.T) {
 			c.spoil(p)
 			findings, code, prose := p.examined("--module", testModule)
 			f := findings[c.check]
-			if f.Verdict != c.v || !strings.Contains(f.What, c.what) || !strings.Contains(f.Mend, c.mend) {
-				t.Errorf("%s: %+v, want %s, %q, %q", c.check, f, c.v, c.what, c.mend)
+			if f.Verdict != c.v || !strings.Contains(f.What, c.what) || !strings.Contains(f.Fix, c.fix) {
+				t.Errorf("%s: %+v, want %s, %q, %q", c.check, f, c.v, c.what, c.fix)
 			}
 			if (code == 0) != (c.v != localdevice.Broken) {
 				t.Errorf("exit code %d: %s", code, prose)

@@ -51,12 +51,12 @@ func TestAPISpeaksTheStatesLanguage(t *testing.T) {
 func TestNoGeneralHintBelowTheWayOut(t *testing.T) {
 	for _, code := range []api.Code{api.CodeBadRequest, api.CodeWrongState, api.CodeExists} {
 		for message, want := range map[string]string{"it is none": hints.Of(code), "it is none: nodectl device list --local shows it": ""} {
-			if got := new(cli.App).WayOut(&api.Error{Code: code, Message: message}); got != want {
+			if got := new(cli.App).HintFor(&api.Error{Code: code, Message: message}); got != want {
 				t.Errorf("%s, %q: %q", code, message, got)
 			}
 		}
 	}
-	if lost := (&api.Error{Code: api.CodeTimeout, Message: "look with nodectl device info"}); new(cli.App).WayOut(lost) == "" {
+	if lost := (&api.Error{Code: api.CodeTimeout, Message: "look with nodectl device info"}); new(cli.App).HintFor(lost) == "" {
 		t.Error("an unknown outcome goes without its hint")
 	}
 }
@@ -169,8 +169,8 @@ func TestServeEnds(t *testing.T) {
 	start = func(context.Context, *settings.Config, *slog.Logger) (daemon.Daemon, error) {
 		return &cramped{stopped{idle{done}}}, nil
 	}
-	if err := daemon.Serve(t.Context(), a, cfg, start); err == nil || !strings.Contains(err.Error(), "removed from the cluster") || !strings.Contains(a.WayOut(err), "make room") {
-		t.Errorf("%v, and the way out is %q", err, a.WayOut(err))
+	if err := daemon.Serve(t.Context(), a, cfg, start); err == nil || !strings.Contains(err.Error(), "removed from the cluster") || !strings.Contains(a.HintFor(err), "make room") {
+		t.Errorf("%v, and the way out is %q", err, a.HintFor(err))
 	}
 	for code, err := range map[int]error{
 		api.ExitFinal:  cli.Hint("a way", fmt.Errorf("node a: %w", &node.RolledBackError{})),

@@ -56,7 +56,7 @@ func sealCopy(a *cli.App) *cobra.Command {
 			}
 			seal, err := secret.Key(ctx, from, what)
 			if err != nil {
-				return cli.SourceWay(source, err)
+				return cli.WithSourceHint(source, err)
 			}
 			defer seal.Wipe()
 			return writeCopy(a, seal, out, name)

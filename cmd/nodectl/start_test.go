@@ -103,14 +103,14 @@ func TestTheMachinesTroubleCostsNoNode(t *testing.T) {
 	} {
 		device := &hsm.Error{Op: "open", Err: fmt.Errorf("%w: %w", hsm.ErrStorage, open(cause))}
 		for what, err := range map[string]error{"node": daemon.StartTrouble(cfg, open(cause)), "device": daemon.StartTrouble(cfg, localdevice.DeviceTrouble(cfg, device))} {
-			said := new(cli.App).WayOut(err)
+			said := new(cli.App).HintFor(err)
 			if !strings.Contains(said, way) || strings.Contains(said, "remove") || strings.Contains(said, "replace") {
 				t.Errorf("%s, %v: %q", what, cause, said)
 			}
 		}
 	}
 	lost := daemon.StartTrouble(cfg, &node.DamagedLogError{Path: "/data/raft/log.db", Cause: open(syscall.ENOENT)})
-	if said := new(cli.App).WayOut(lost); !strings.Contains(said, "cluster remove late") || !strings.Contains(said, "another listen address") {
+	if said := new(cli.App).HintFor(lost); !strings.Contains(said, "cluster remove late") || !strings.Contains(said, "another listen address") {
 		t.Errorf("a lost log: %q", said)
 	}
 }
@@ -173,12 +173,12 @@ func TestAClientAtThePortForNodesIsToldSo(t *testing.T) {
 		told      bool
 	}{{[]string{m.listen}, true}, {[]string{gone, m.listen}, true}, {[]string{gone}, false}, {[]string{separate}, false}} {
 		err := ask(c.addresses...)
-		if way := new(cli.App).WayOut(err); strings.Contains(way, "api-listen") != c.told {
+		if way := new(cli.App).HintFor(err); strings.Contains(way, "api-listen") != c.told {
 			t.Errorf("%v: %v, and the hint is %q", c.addresses, err, way)
 		}
 	}
 	w := diagnose.Witness{Endpoint: api.Endpoint{Address: m.listen}, Err: ask(m.listen), Connects: true}
-	if s := w.Silence(); !strings.Contains(s.Mend, "api-listen") {
-		t.Errorf("cluster diagnose says %q, and to mend it %q", s.Seen, s.Mend)
+	if s := w.Silence(); !strings.Contains(s.Fix, "api-listen") {
+		t.Errorf("cluster diagnose says %q, and to mend it %q", s.Seen, s.Fix)
 	}
 }

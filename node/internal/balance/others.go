@@ -8,8 +8,8 @@ import (
 )
 
 const (
-	// firstWay is how long a request to another node and its answer take, until that was measured.
-	firstWay = time.Millisecond
+	// firstRoundTrip is how long a request to another node and its answer take, until that was measured.
+	firstRoundTrip = time.Millisecond
 	// askEvery is how often a node that gets no work is asked for its load.
 	askEvery = 250 * time.Millisecond
 	// longWait is from which wait on a device gets no work for so long that it may be free much sooner.
@@ -24,11 +24,11 @@ type Others struct {
 }
 
 type other struct {
-	free  time.Time // when the device is expected to have done all that it has to do
-	width int
-	times times
-	late  times         // by then, the node had not done such work
-	way   time.Duration // of a request and its answer, without the time that the node took
+	free      time.Time // when the device is expected to have done all that it has to do
+	width     int
+	times     times
+	late      times         // by then, the node had not done such work
+	roundTrip time.Duration // of a request and its answer, without the time that the node took
 
 	overdue  measured  // as the node last said
 	contact  time.Time // of its last answer, or of the last question for its load
@@ -42,7 +42,7 @@ func NewOthers() *Others { return &Others{nodes: map[dkek.NodeID]*other{}} }
 func (o *Others) node(id dkek.NodeID) *other {
 	n := o.nodes[id]
 	if n == nil {
-		n = &other{width: 1, times: times{}, late: times{}, way: firstWay}
+		n = &other{width: 1, times: times{}, late: times{}, roundTrip: firstRoundTrip}
 		o.nodes[id] = n
 	}
 	return n
@@ -68,7 +68,7 @@ func (o *Others) Load(id dkek.NodeID, w Work, fastest time.Duration) Load {
 	o.mu.Lock()
 	defer o.mu.Unlock()
 	n, now := o.node(id), time.Now()
-	l := Load{Way: n.way, Wait: max(n.free.Sub(now), 0), Takes: fastest, Took: fastest, Width: n.width}
+	l := Load{RoundTrip: n.roundTrip, Wait: max(n.free.Sub(now), 0), Takes: fastest, Took: fastest, Width: n.width}
 	if took, recent := n.times.of(w, now); recent {
 		l.Takes, l.Took, l.Known = took, took, true
 	} else if took > 0 {
@@ -108,7 +108,7 @@ func (o *Others) Answered(id dkek.NodeID, w Work, l Load, took, spent time.Durat
 	defer o.mu.Unlock()
 	n, now := o.node(id), time.Now()
 	n.said(l, now)
-	n.way += (max(took-spent, 0) - n.way) / 4
+	n.roundTrip += (max(took-spent, 0) - n.roundTrip) / 4
 	if l.Takes > 0 {
 		n.times[w] = measured{l.Takes, now}
 	}
@@ -151,7 +151,7 @@ func (o *Others) EndAsking(id dkek.NodeID, l Load, took time.Duration, answered 
 	defer o.mu.Unlock()
 	n := o.node(id)
 	n.asking = false
-	if !answered || took > Soon+n.way {
+	if !answered || took > Soon+n.roundTrip {
 		return
 	}
 	if n.said(l, time.Now()); !n.tellsNot {

@@ -108,19 +108,19 @@ func (q *Queue) admit() {
 
 // Load is how much a device has to do.
 type Load struct {
-	Way     time.Duration // to the device's node and back; 0 for a node's own device
-	Wait    time.Duration // until it can begin with something new
-	Overdue time.Duration // for so long, the operations in all its places should have ended; 0: not all are late
-	Takes   time.Duration // for one operation of the kind that was asked for; 0: not known
-	Took    time.Duration // the same when it was last measured, however long ago
-	Known   bool          // Took was measured, and is not that of another device
-	Width   int           // operations at a time
-	Waiting int           // operations that have not begun
-	Inside  int           // operations that have begun
+	RoundTrip time.Duration // to the device's node and back; 0 for a node's own device
+	Wait      time.Duration // until it can begin with something new
+	Overdue   time.Duration // for so long, the operations in all its places should have ended; 0: not all are late
+	Takes     time.Duration // for one operation of the kind that was asked for; 0: not known
+	Took      time.Duration // the same when it was last measured, however long ago
+	Known     bool          // Took was measured, and is not that of another device
+	Width     int           // operations at a time
+	Waiting   int           // operations that have not begun
+	Inside    int           // operations that have begun
 }
 
 // Expected is how long a new operation takes, as far as that was measured.
-func (l Load) Expected() time.Duration { return l.Way + l.Wait + l.Took }
+func (l Load) Expected() time.Duration { return l.RoundTrip + l.Wait + l.Took }
 
 // Soon is the time within which a healthy node answers over a healthy link. Nothing is late before.
 const Soon = 100 * time.Millisecond
@@ -129,7 +129,7 @@ const Soon = 100 * time.Millisecond
 const maxPatience = 5 * time.Second
 
 // Patience is how long an operation may take until something seems to be wrong.
-func (l Load) Patience() time.Duration { return 2*(l.Way+l.Wait) + min(2*l.Took, maxPatience) }
+func (l Load) Patience() time.Duration { return 2*(l.RoundTrip+l.Wait) + min(2*l.Took, maxPatience) }
 
 // idleFactor is how much longer a device may take that has nothing to do, so that an operation goes
 // there and does not wait for a faster one. That leaves the faster one to the next operation.
@@ -139,9 +139,9 @@ const idleFactor = 5
 // is overdue is expected to take as long again.
 func (l Load) Cost() time.Duration {
 	if wait := l.Wait + l.Overdue; wait > 0 {
-		return l.Way + idleFactor*(wait+l.Takes)
+		return l.RoundTrip + idleFactor*(wait+l.Takes)
 	}
-	return l.Way + l.Takes
+	return l.RoundTrip + l.Takes
 }
 
 // Load returns how much the device has to do, and how long one operation of this kind takes.

@@ -98,5 +98,5 @@ func (c *Ceremonies) canFill(ctx context.Context) error {
 		return err
 	}
 	return &fsm.Error{Code: fsm.WrongState, Message: fmt.Sprintf(
-		"the device %s %s of %s could not be initialised, so no share is asked for: %v: %s; then try again", info.Kind, info.Serial, c.node.Name, unfit, unfit.Way())}
+		"the device %s %s of %s could not be initialised, so no share is asked for: %v: %s; then try again", info.Kind, info.Serial, c.node.Name, unfit, unfit.Hint())}
 }

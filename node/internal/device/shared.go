@@ -34,13 +34,13 @@ func OnlyOf(view *fsm.View, id, replaced dkek.NodeID, kind, serial string) *fsm.
 		if m.ID == id || m.ID == replaced {
 			continue
 		}
-		name, way := local.MemberName(view, id), "nodectl cluster remove "+m.Name
+		name, hint := local.MemberName(view, id), "nodectl cluster remove "+m.Name
 		if _, ok := view.Proven(); ok {
-			way = fmt.Sprintf("nodectl device replace --node %s --replaces %s, or %s", name, m.Name, way)
+			hint = fmt.Sprintf("nodectl device replace --node %s --replaces %s, or %s", name, m.Name, hint)
 		}
 		return &fsm.Error{Code: fsm.WrongState, Message: fmt.Sprintf(
 			"the device %s %s of %s is that of %s too, which would lose what is in it: give each member a device of its own, or a partition of its own in a network HSM; "+
-				"if the device was moved, start %[4]s without it, or if %[4]s does not come back: %s", kind, serial, name, m.Name, way)}
+				"if the device was moved, start %[4]s without it, or if %[4]s does not come back: %s", kind, serial, name, m.Name, hint)}
 	}
 	return nil
 }

@@ -88,8 +88,8 @@ func (u *UnfitPIN) blocked() bool {
 	return errors.Is(u.err, ErrLastTry) || errors.Is(u.err, hsm.ErrPINBlocked)
 }
 
-// Way says what to do about the PIN of a node's own device.
-func (u *UnfitPIN) Way() string {
+// Hint says what to do about the PIN of a node's own device.
+func (u *UnfitPIN) Hint() string {
 	switch {
 	case u.kept:
 		return "put the PIN that its owner has set where the pin-source of its URI points"

@@ -40,10 +40,10 @@ func (s *Server) distanceWarning(w *warnings, view *fsm.View) {
 	}
 	const step = 100 * time.Millisecond
 	farthest := s.farthest()
-	way := fmt.Sprintf("Set %s to %v at every member, and restart them one by one", setting, min((farthest*5/4+step-1).Truncate(step), transport.MaxRoundTrip))
+	hint := fmt.Sprintf("Set %s to %v at every member, and restart them one by one", setting, min((farthest*5/4+step-1).Truncate(step), transport.MaxRoundTrip))
 	if farthest > transport.MaxRoundTrip {
-		way = fmt.Sprintf("%s cannot be more than %v: move the members closer together", setting, transport.MaxRoundTrip)
+		hint = fmt.Sprintf("%s cannot be more than %v: move the members closer together", setting, transport.MaxRoundTrip)
 	}
 	w.add(api.TopicDistance, far != nil, "on this node: the round trip to %s is longer than the %v for which its timeouts are set: leaders may not last, and changes may fail. %s",
-		strings.Join(far, ", "), s.node.RoundTrip, way)
+		strings.Join(far, ", "), s.node.RoundTrip, hint)
 }

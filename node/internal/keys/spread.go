@@ -196,7 +196,7 @@ func (s *spread) cheapest() (best *place, load balance.Load, after time.Duration
 		l := here
 		if p.member != nil {
 			l = k.others.Load(p.member.ID, p.work, fastest)
-			l.Way += hopGain
+			l.RoundTrip += hopGain
 		} else if s.underWay > 0 {
 			return p, l, 0
 		}

@@ -142,24 +142,24 @@ func takeBack(ctx context.Context, s *cli.Session, id fsm.CeremonyID, c api.Cere
 	if ctx.Err() != nil || errors.As(cause, &said) || errors.As(cause, &nobody) { // the check was not completed
 		return cli.Hint(lookAt(c), cause)
 	}
-	way := "see with nodectl ceremony show " + c.ID + " what was opened, and try again: if that differs too, tell the other operators"
+	hint := "see with nodectl ceremony show " + c.ID + " what was opened, and try again: if that differs too, tell the other operators"
 	var known *cli.Hinted
 	var apart *expiryError
 	switch {
 	case errors.As(cause, &apart):
-		way = apart.way()
+		hint = apart.hint()
 		cause = fmt.Errorf("%w. Clocks differ: %s", cause, clocks(ctx, s))
 	case errors.As(cause, &known):
-		way = known.Hint
+		hint = known.Hint
 	}
 	o, err := fsm.ParseOpen(c.Open)
 	if err != nil || o.Ceremony != id || c.ID != id.String() || len(c.Approvals) > 0 {
 		return cli.Hint(lookAt(c), cause)
 	}
 	if _, err := sign(ctx, s, api.CeremonyDeny, fsm.DomainDeny, c); err != nil {
-		return cli.Hint("deny it: nodectl ceremony deny "+c.ID+"; then "+way, fmt.Errorf("%w. The ceremony stays open, because it could not be denied: %v", cause, err))
+		return cli.Hint("deny it: nodectl ceremony deny "+c.ID+"; then "+hint, fmt.Errorf("%w. The ceremony stays open, because it could not be denied: %v", cause, err))
 	}
-	return cli.Hint(way, fmt.Errorf("%w. Nothing was signed but a denial of ceremony %s, which has ended it", cause, c.ID))
+	return cli.Hint(hint, fmt.Errorf("%w. Nothing was signed but a denial of ceremony %s, which has ended it", cause, c.ID))
 }
 
 // lookAt is the hint for a ceremony that stays open.

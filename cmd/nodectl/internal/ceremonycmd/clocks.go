@@ -47,14 +47,14 @@ func (f *CeremonyFlags) checkExpiry(o *fsm.Open) error {
 	return checkExpired(o, f.apart)
 }
 
-// way returns the hint for the error.
-func (e *expiryError) way() string {
-	way := "set the clock that is wrong, find out why its time synchronisation does not (timedatectl), and try again"
+// hint returns the hint for the error.
+func (e *expiryError) hint() string {
+	hint := "set the clock that is wrong, find out why its time synchronisation does not (timedatectl), and try again"
 	if e.over > 0 && e.over < fsm.MaxCeremonyTime {
 		accept := (e.over + time.Minute).Truncate(time.Minute) + time.Minute
-		way += fmt.Sprintf("; the log's time never goes back: until the clocks have reached it, --clocks-apart %v accepts that a ceremony is open for that much longer", accept)
+		hint += fmt.Sprintf("; the log's time never goes back: until the clocks have reached it, --clocks-apart %v accepts that a ceremony is open for that much longer", accept)
 	}
-	return way
+	return hint
 }
 
 // clocks describes the clocks of this machine and of the cluster, as the answering node sees

@@ -75,7 +75,7 @@ The key never leaves this machine: nodes see signatures only.`,
 
 // readOperator reads an operator's .pub file.
 func readOperator(ctx context.Context, a *cli.App, path, given string) (api.OperatorKey, error) {
-	name, spki, err := a.ReadPublic(ctx, path, cli.PublicWay)
+	name, spki, err := a.ReadPublic(ctx, path, cli.PublicKeyHint)
 	if err != nil {
 		return api.OperatorKey{}, err
 	}

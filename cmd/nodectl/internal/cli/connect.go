@@ -186,11 +186,11 @@ func (s *Session) End(ctx context.Context) {
 	defer cancel()
 	if cluster, err := s.Refresh(ctx); err == nil {
 		if err := s.Keep(ctx, cluster); err != nil {
-			way := ""
+			hint := ""
 			if errors.Is(err, ErrMemberGone) {
-				way = "; if that is right: nodectl cluster refresh"
+				hint = "; if that is right: nodectl cluster refresh"
 			}
-			s.App.Say("note: the cluster file was not refreshed: %s%s", api.Plain(err.Error()), way)
+			s.App.Say("note: the cluster file was not refreshed: %s%s", api.Plain(err.Error()), hint)
 		}
 	}
 }

@@ -42,10 +42,10 @@ func (e *Hinted) Unwrap() error { return e.Cause }
 func Hint(hint string, err error) error { return &Hinted{Cause: err, Hint: hint} }
 
 // RefusedWith adds a hint to a refusal with this code, if the node gave none.
-func RefusedWith(code api.Code, way string, err error) error {
+func RefusedWith(code api.Code, hint string, err error) error {
 	var said *api.Error
 	if errors.As(err, &said) && said.Code == code && said.Hint == "" {
-		return Hint(way, err)
+		return Hint(hint, err)
 	}
 	return err
 }
@@ -63,8 +63,8 @@ func (a *App) Report(err error) int {
 		return ended.Code
 	}
 	fmt.Fprintf(a.Err, "nodectl: %s\n", Lower(api.OneLine(api.Plain(err.Error()))))
-	if way := a.WayOut(err); way != "" {
-		fmt.Fprintf(a.Err, "hint: %s\n", api.OneLine(way))
+	if hint := a.HintFor(err); hint != "" {
+		fmt.Fprintf(a.Err, "hint: %s\n", api.OneLine(hint))
 	}
 	return ExitCode(err)
 }
@@ -91,7 +91,7 @@ func ExitCode(err error) int {
 	return api.ExitFailed
 }
 
-func (a *App) WayOut(err error) string {
+func (a *App) HintFor(err error) string {
 	var known *Hinted
 	var wrong *UsageError
 	var said *api.Error
@@ -123,7 +123,7 @@ func (a *App) WayOut(err error) string {
 	case errors.As(err, &silent) && slices.ContainsFunc(silent.Tries, isHungUp):
 		return "the program at that address takes no client of the nodes. If they run inside it and share its port, they need one for their API: APIListen in their Config"
 	case errors.As(err, &silent) && errors.Is(err, fs.ErrPermission):
-		return SocketWay
+		return SocketHint
 	case errors.As(err, &silent):
 		return "check NODECTL_ADDR and that the nodes run: if nodectl run is their program, systemctl status keycustodian"
 	case errors.Is(err, context.DeadlineExceeded):
@@ -144,8 +144,8 @@ func (a *App) WayOut(err error) string {
 	return "run it again, or see the state of the cluster: nodectl cluster status"
 }
 
-// SocketWay is the hint for a user who may not open a node's socket.
-const SocketWay = "only root and the node's own user may open its socket: run the command with sudo"
+// SocketHint is the hint for a user who may not open a node's socket.
+const SocketHint = "only root and the node's own user may open its socket: run the command with sudo"
 
 // PortForNodes is the hint for a client that connects to a port without the API.
 const PortForNodes = "this port is for the other nodes only where api-listen is set: give the address in api-listen with --addr or NODECTL_ADDR, " +

@@ -24,7 +24,7 @@ func TestHintAboutAnotherProgramsPort(t *testing.T) {
 		{io.EOF, "APIListen"},
 		{tls.RecordHeaderError{Msg: "not TLS"}, "APIListen"},
 	} {
-		if hint := new(App).WayOut(&client.UnreachableError{Tries: []error{test.why}}); !strings.Contains(hint, test.hint) {
+		if hint := new(App).HintFor(&client.UnreachableError{Tries: []error{test.why}}); !strings.Contains(hint, test.hint) {
 			t.Errorf("%v: %s", test.why, hint)
 		}
 	}

@@ -49,31 +49,31 @@ func await[T any](ctx context.Context, name string, read func() (T, error)) (T, 
 }
 
 // ReadFile reads a binary file that has at most this many bytes. way is the hint for a longer file.
-func ReadFile(ctx context.Context, path string, most int64, way string) ([]byte, error) {
-	return FromFile(ctx, path, func(file *os.File) ([]byte, error) { return upTo(file, path, most, way) })
+func ReadFile(ctx context.Context, path string, most int64, hint string) ([]byte, error) {
+	return FromFile(ctx, path, func(file *os.File) ([]byte, error) { return upTo(file, path, most, hint) })
 }
 
 // ReadIn is ReadFile, but - is stdin.
-func (a *App) ReadIn(ctx context.Context, path string, most int64, way string) ([]byte, error) {
-	return FromInput(ctx, a, path, func(r io.Reader) ([]byte, error) { return upTo(r, path, most, way) })
+func (a *App) ReadIn(ctx context.Context, path string, most int64, hint string) ([]byte, error) {
+	return FromInput(ctx, a, path, func(r io.Reader) ([]byte, error) { return upTo(r, path, most, hint) })
 }
 
 // ReadText is ReadIn for a text that may have been saved by an editor: see [textfile.Plain].
-func (a *App) ReadText(ctx context.Context, path string, most int64, way string) ([]byte, error) {
-	content, err := a.ReadIn(ctx, path, most, way)
+func (a *App) ReadText(ctx context.Context, path string, most int64, hint string) ([]byte, error) {
+	content, err := a.ReadIn(ctx, path, most, hint)
 	if err != nil {
 		return nil, err
 	}
 	return textfile.Plain(content), nil
 }
 
-func upTo(r io.Reader, path string, most int64, way string) ([]byte, error) {
+func upTo(r io.Reader, path string, most int64, hint string) ([]byte, error) {
 	content, err := io.ReadAll(io.LimitReader(r, most+1))
 	if err != nil {
 		return nil, err
 	}
 	if int64(len(content)) > most {
-		return nil, Hint(way, fmt.Errorf("%s is longer than %d bytes", path, most))
+		return nil, Hint(hint, fmt.Errorf("%s is longer than %d bytes", path, most))
 	}
 	return content, nil
 }

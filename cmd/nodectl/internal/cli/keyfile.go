@@ -76,7 +76,7 @@ func (a *App) ReadSecretKey(ctx context.Context, path string) (content []byte, e
 
 // withBusy reads a key file by calling read, which may ask for passphrases. It says what it does after
 // the answer, since keys are decrypted slowly on purpose. way is the hint for a file that is no key.
-func withBusy[T any](a *App, ctx context.Context, path, way string, read func(ask func() ([]string, error)) (T, error)) (T, error) {
+func withBusy[T any](a *App, ctx context.Context, path, hint string, read func(ask func() ([]string, error)) (T, error)) (T, error) {
 	done := func() {}
 	defer func() { done() }()
 	key, err := read(func() ([]string, error) {
@@ -95,14 +95,14 @@ func withBusy[T any](a *App, ctx context.Context, path, way string, read func(as
 		return key, nil
 	}
 	if errors.Is(err, callerkey.ErrPassphrase) {
-		way = "check the passphrase; if it was set from a file, name that file with --passphrase-file"
+		hint = "check the passphrase; if it was set from a file, name that file with --passphrase-file"
 	}
 	err = fmt.Errorf("%s: %w", path, err)
 	var known *Hinted
-	if way == "" || errors.As(err, &known) {
+	if hint == "" || errors.As(err, &known) {
 		return key, err
 	}
-	return key, Hint(way, err)
+	return key, Hint(hint, err)
 }
 
 func (a *App) PassphraseSource(confirm bool) (secret.Source, error) {
@@ -200,20 +200,20 @@ func encryptKey(ctx context.Context, plain []byte, passphrase secret.Source) ([]
 
 // ReadPublic reads the file of one public key; - is stdin. It returns the name in the file, if there is
 // one, and the key as a SubjectPublicKeyInfo.
-func (a *App) ReadPublic(ctx context.Context, path, way string) (name string, spki []byte, err error) {
-	content, err := a.ReadIn(ctx, path, MaxKeyFile, way)
+func (a *App) ReadPublic(ctx context.Context, path, hint string) (name string, spki []byte, err error) {
+	content, err := a.ReadIn(ctx, path, MaxKeyFile, hint)
 	if err != nil {
 		return "", nil, err
 	}
 	name, spki, err = ParsePublic(content)
 	if err != nil {
-		return "", nil, Hint(way, fmt.Errorf("%s: %w", path, err))
+		return "", nil, Hint(hint, fmt.Errorf("%s: %w", path, err))
 	}
 	return name, spki, nil
 }
 
-// PublicWay is the hint for a file that is not the public key of an operator or client.
-const PublicWay = "give the .pub file that nodectl operator new wrote next to the key"
+// PublicKeyHint is the hint for a file that is not the public key of an operator or client.
+const PublicKeyHint = "give the .pub file that nodectl operator new wrote next to the key"
 
 // ParsePublic is callerkey.ParsePublic.
 func ParsePublic(content []byte) (name string, spki []byte, err error) {

@@ -48,7 +48,7 @@ func (a *App) Enter(ctx context.Context, route string, response any, questions .
 			s, err = source(ctx)
 		}
 		if err != nil {
-			return SourceWay(q.Source, err)
+			return WithSourceHint(q.Source, err)
 		}
 		s.With(func(p []byte) { bodies = append(bodies, bytes.Clone(p)) })
 		if former := secret.Others(s); len(bodies) == 1 && len(former) > 0 {
@@ -64,8 +64,8 @@ func (a *App) Enter(ctx context.Context, route string, response any, questions .
 	return err
 }
 
-// SourceWay adds a hint to the error of a source that gave no secret.
-func SourceWay(source string, err error) error {
+// WithSourceHint adds a hint to the error of a source that gave no secret.
+func WithSourceHint(source string, err error) error {
 	if errors.Is(err, context.Canceled) {
 		return err
 	}

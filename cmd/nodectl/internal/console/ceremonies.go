@@ -47,7 +47,7 @@ func (c *cluster) review(ctx context.Context, q reviewRequest) (any, error) {
 		if err != nil {
 			return err
 		}
-		shown = review{Ceremony: r.Ceremony, Digest: r.Digest, HasInput: r.HasInput, Refusal: problemOf(r.Refusal, c.app.WayOut)}
+		shown = review{Ceremony: r.Ceremony, Digest: r.Digest, HasInput: r.HasInput, Refusal: problemOf(r.Refusal, c.app.HintFor)}
 		shown.Unknown = unknownOf(r.Keys, c.first, s.File)
 		for _, l := range r.Lines {
 			alarm := strings.Contains(l.Text, "YOUR CLUSTER FILE") ||

@@ -90,7 +90,7 @@ func serve(ctx context.Context, a *cli.App, listener net.Listener, cluster *clus
 		}
 	})
 	server := &http.Server{
-		Handler:           g.handler(cluster.endpoints(), a.WayOut),
+		Handler:           g.handler(cluster.endpoints(), a.HintFor),
 		BaseContext:       func(net.Listener) context.Context { return ctx },
 		ReadHeaderTimeout: 10 * time.Second, ReadTimeout: 30 * time.Second, IdleTimeout: time.Minute, MaxHeaderBytes: 64 << 10,
 		ErrorLog: log.New(a.Err, "note: ", 0),

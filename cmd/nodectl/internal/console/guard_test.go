@@ -36,7 +36,7 @@ func newGuarded() *guarded {
 			return nil, &api.Error{Code: api.CodeUnauthenticated, Message: "it waits\u202e for approvals", Hint: "ask bob"}
 		}
 		return q, nil
-	})}, new(cli.App).WayOut)
+	})}, new(cli.App).HintFor)
 	return g
 }
 

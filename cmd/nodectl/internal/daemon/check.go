@@ -36,7 +36,7 @@ type checker struct {
 // refusal returns the first reason for which a start ends. A start calls it before it creates anything.
 func (c *checker) refusal() error {
 	if err := drivers.Check(c.cfg.Device); errors.Is(err, drivers.ErrNoHardware) {
-		return cli.Hint(localdevice.DeviceWay(err), fmt.Errorf("device %s: %w", drivers.Redact(c.cfg.Device), err))
+		return cli.Hint(localdevice.DeviceHint(err), fmt.Errorf("device %s: %w", drivers.Redact(c.cfg.Device), err))
 	} else if err != nil { // a node that starts sealed opens its device much later
 		return localdevice.DeviceTrouble(c.cfg, err)
 	}

@@ -89,15 +89,15 @@ func (k sealKeeping) credentialWeakness(dir, name, path, what string) string {
 	if err != nil {
 		return ""
 	}
-	mend := fmt.Sprintf("systemd-creds encrypt --name=%s --with-key=tpm2 --tpm2-pcrs=23 COPY %s", name, path)
+	fix := fmt.Sprintf("systemd-creds encrypt --name=%s --with-key=tpm2 --tpm2-pcrs=23 COPY %s", name, path)
 	b.pcrs = slices.DeleteFunc(b.pcrs, func(pcr int) bool { return slices.Contains(steadyPCRs, pcr) })
 	switch {
 	case b.tpm && len(b.pcrs) > 0:
-		return fmt.Sprintf("a firmware or dbx update locks it out (PCR %s): %s", strings.Trim(fmt.Sprint(b.pcrs), "[]"), mend)
+		return fmt.Sprintf("a firmware or dbx update locks it out (PCR %s): %s", strings.Trim(fmt.Sprint(b.pcrs), "[]"), fix)
 	case b.tpm, b.host && !k.besideData(dir, k.root+hostKey), !b.host && !k.besideData(dir, path):
 		return ""
 	case k.hasTPM():
-		return "one disk is " + what + ": " + mend
+		return "one disk is " + what + ": " + fix
 	}
 	return "one disk is " + what + `: docs/operations.md, "Without a TPM"`
 }

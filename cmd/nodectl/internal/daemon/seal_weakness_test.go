@@ -41,7 +41,7 @@ func laid(t *testing.T, files map[string]string) string {
 // what fixes that. A seal secret that is stored well gets no warning.
 func TestSealWeakness(t *testing.T) {
 	const unit = "[Service]\nLoadCredentialEncrypted=seal:/etc/keycustodian/seal.cred\n"
-	const mend = ": systemd-creds encrypt --name=seal --with-key=tpm2 --tpm2-pcrs=23 COPY "
+	const fix = ": systemd-creds encrypt --name=seal --with-key=tpm2 --tpm2-pcrs=23 COPY "
 	for name, c := range map[string]struct {
 		source, device string
 		cred, unit     string
@@ -58,13 +58,13 @@ func TestSealWeakness(t *testing.T) {
 		"TPM":                   {source: "credential:seal", cred: byTPM, tpm: true},
 		"TPM and signatures":    {source: "credential:seal", cred: bySigned, tpm: true},
 		"TPM and PCR 7": {source: "credential:seal", cred: byTPMAndPCR, tpm: true,
-			want: "a firmware or dbx update locks it out (PCR 7)" + mend + "ROOT/etc/keycustodian/seal.cred"},
+			want: "a firmware or dbx update locks it out (PCR 7)" + fix + "ROOT/etc/keycustodian/seal.cred"},
 		"TPM, PCR 7 and the machine's key": {source: "credential:seal", cred: byBoth, tpm: true,
-			want: "a firmware or dbx update locks it out (PCR 7)" + mend + "ROOT/etc/keycustodian/seal.cred"},
+			want: "a firmware or dbx update locks it out (PCR 7)" + fix + "ROOT/etc/keycustodian/seal.cred"},
 		"the machine's key, without a TPM": {source: "credential:seal", device: "soft:/data/device", cred: byHost,
 			want: `one disk is the DKEK, and this node's share: docs/operations.md, "Without a TPM"`},
 		"the machine's key in spite of a TPM": {source: "credential:seal", cred: byHost, tpm: true,
-			want: "one disk is this node's share" + mend + "ROOT/etc/keycustodian/seal.cred"},
+			want: "one disk is this node's share" + fix + "ROOT/etc/keycustodian/seal.cred"},
 		"the machine's key on another disk": {source: "credential:seal", cred: byHost, apart: hostKey},
 		"no key": {source: "credential:seal", cred: byNothing,
 			want: `one disk is this node's share: docs/operations.md, "Without a TPM"`},

@@ -92,8 +92,8 @@ func Serve(ctx context.Context, a *cli.App, cfg *settings.Config, start Opener) 
 	stopped := n.Err() // before Close, which may replace it with a reason of its own
 	if err := n.Close(closing); err != nil {
 		err = errors.Join(stopped, fmt.Errorf("the node did not shut down properly: %w", err))
-		if way := localdevice.MachineWay(err); way != "" {
-			return cli.Hint(way, err)
+		if hint := localdevice.MachineHint(err); hint != "" {
+			return cli.Hint(hint, err)
 		}
 		return err
 	}

@@ -21,13 +21,13 @@ func StartTrouble(cfg *settings.Config, err error) error {
 		err = fmt.Errorf("%s: %w", folder, err)
 	}
 	err = fmt.Errorf("node %s: %w", cfg.Name, err)
-	switch way := localdevice.MachineWay(err); {
+	switch hint := localdevice.MachineHint(err); {
 	case errors.As(err, &known):
 		return cli.Hint(known.Hint, err)
 	case errors.Is(err, node.ErrInUse):
 		return cli.Hint("one process has a data folder at a time: stop the other one", err)
-	case way != "":
-		return cli.Hint(way, err)
+	case hint != "":
+		return cli.Hint(hint, err)
 	case errors.Is(err, fs.ErrNotExist) && !errors.As(err, &damaged):
 		return cli.Hint("make or mount the folder that the error names, or name another", err)
 	case errors.As(err, &socket):

@@ -29,7 +29,7 @@ var softHSMModules = []string{"/usr/lib/softhsm/libsofthsm2.so", "/usr/lib64/sof
 // OpenSoftHSM makes the folder, or opens an existing one.
 func OpenSoftHSM(dir string) (*SoftHSM, error) {
 	if !drivers.HasHardware {
-		return nil, cli.Hint(localdevice.DeviceWay(drivers.ErrNoHardware), drivers.ErrNoHardware)
+		return nil, cli.Hint(localdevice.DeviceHint(drivers.ErrNoHardware), drivers.ErrNoHardware)
 	}
 	s := &SoftHSM{dir: dir}
 	for _, module := range softHSMModules {

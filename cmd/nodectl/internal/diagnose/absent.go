@@ -15,16 +15,16 @@ func (e *examination) findAbsent() {
 		if m.Removal == nil {
 			continue
 		}
-		what, mend := "its server is no longer in the host's log", "bring the server back, and add it to the host's log again; only if it never comes back: nodectl cluster remove "+m.Name
+		what, fix := "its server is no longer in the host's log", "bring the server back, and add it to the host's log again; only if it never comes back: nodectl cluster remove "+m.Name
 		switch r := m.Removal; {
 		case r.Prevented != "":
 			what += "; the custodian stays a member, since it cannot be removed: " + r.Prevented
-			mend = "bring the server back, and add it to the host's log again; or correct what prevents the removal"
+			fix = "bring the server back, and add it to the host's log again; or correct what prevents the removal"
 		case r.At != nil:
 			what += "; the custodian will be removed at " + cli.When(*r.At) + ", unless the server comes back"
 		default:
 			what += "; the custodian will be removed, unless the server comes back"
 		}
-		e.found(localdevice.Warned, m.Name, "removal", what, mend)
+		e.found(localdevice.Warned, m.Name, "removal", what, fix)
 	}
 }

@@ -76,8 +76,8 @@ func showCauses(a *cli.App, causes []Cause) error {
 		cli.Row(w, "VERDICT", "NODE", "CHECK", "FOUND")
 		for _, c := range causes {
 			cli.Row(w, c.Verdict, c.Node, c.Check, c.What)
-			if c.Mend != "" {
-				fmt.Fprintf(w, "\t\t\tmend: %s\n", api.OneLine(c.Mend))
+			if c.Fix != "" {
+				fmt.Fprintf(w, "\t\t\tmend: %s\n", api.OneLine(c.Fix))
 			}
 		}
 	})
@@ -142,12 +142,12 @@ var ofProgram = strings.NewReplacer(
 	"its log says why: journalctl -u keycustodian", "the log of its program says why",
 )
 
-func (e *examination) found(v localdevice.Verdict, node, check, what, mend string) {
+func (e *examination) found(v localdevice.Verdict, node, check, what, fix string) {
 	const most = 2000 // characters: a node's text must not hide the other findings
 	if e.best != nil && e.best.Node.Embedded {
-		mend = ofProgram.Replace(mend)
+		fix = ofProgram.Replace(fix)
 	}
-	e.causes = append(e.causes, Cause{localdevice.Finding{Check: check, Verdict: v, What: fmt.Sprintf("%.*s", most, what), Mend: fmt.Sprintf("%.*s", most, mend)}, node})
+	e.causes = append(e.causes, Cause{localdevice.Finding{Check: check, Verdict: v, What: fmt.Sprintf("%.*s", most, what), Fix: fmt.Sprintf("%.*s", most, fix)}, node})
 }
 
 // gather finds the status that knows most, and each member's own answer.

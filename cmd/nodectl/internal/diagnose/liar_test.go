@@ -186,7 +186,7 @@ func TestDiagnoseTellsWhatItHeardInTime(t *testing.T) {
 		} else if w.status == nil {
 			t.Errorf("%s was not heard: %v", quick.Name, w.Err)
 		}
-		if said := heard(slow).Silence(); said.means != "" || !strings.Contains(said.Seen+said.Mend, "--timeout") {
+		if said := heard(slow).Silence(); said.means != "" || !strings.Contains(said.Seen+said.Fix, "--timeout") {
 			t.Errorf("of %s: %+v", slow.Name, said)
 		}
 		return

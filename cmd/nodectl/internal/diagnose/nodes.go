@@ -115,14 +115,14 @@ func (e *examination) findCuts() {
 			}
 		}
 	}
-	const way = "check the network between their machines: routes, firewalls, and whether the others can reach the address that %s advertises"
+	const hint = "check the network between their machines: routes, firewalls, and whether the others can reach the address that %s advertises"
 	for len(both) > 0 {
 		name, others := mostCut(both, func(c cut) (string, string) { return c.from, c.to })
 		for _, other := range others {
 			delete(both, cut{name, other})
 			delete(both, cut{other, name})
 		}
-		e.found(localdevice.Broken, name, "network", fmt.Sprintf("it and %s do not reach each other, but all of them answer here", strings.Join(others, ", ")), fmt.Sprintf(way, name))
+		e.found(localdevice.Broken, name, "network", fmt.Sprintf("it and %s do not reach each other, but all of them answer here", strings.Join(others, ", ")), fmt.Sprintf(hint, name))
 	}
 	for len(oneWay) > 0 {
 		name, others := mostCut(oneWay, func(c cut) (string, string) { return c.to, c.from })
@@ -131,13 +131,13 @@ func (e *examination) findCuts() {
 			for _, other := range fromOthers {
 				delete(oneWay, cut{from, other})
 			}
-			e.found(localdevice.Broken, from, "network", fmt.Sprintf("it does not reach %s, but they reach it: one direction is cut", strings.Join(fromOthers, ", ")), fmt.Sprintf(way, fromOthers[0]))
+			e.found(localdevice.Broken, from, "network", fmt.Sprintf("it does not reach %s, but they reach it: one direction is cut", strings.Join(fromOthers, ", ")), fmt.Sprintf(hint, fromOthers[0]))
 			continue
 		}
 		for _, other := range others {
 			delete(oneWay, cut{other, name})
 		}
-		e.found(localdevice.Broken, name, "network", fmt.Sprintf("it reaches %s, but they do not reach it: one direction is cut", strings.Join(others, ", ")), fmt.Sprintf(way, name))
+		e.found(localdevice.Broken, name, "network", fmt.Sprintf("it reaches %s, but they do not reach it: one direction is cut", strings.Join(others, ", ")), fmt.Sprintf(hint, name))
 	}
 }
 

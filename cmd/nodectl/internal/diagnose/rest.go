@@ -56,8 +56,8 @@ func (e *examination) findDevices() {
 		} else {
 			continue
 		}
-		if what, mend := e.deviceTrouble(p.Name, d); what != "" {
-			e.found(localdevice.Broken, p.Name, "device", what, mend)
+		if what, fix := e.deviceTrouble(p.Name, d); what != "" {
+			e.found(localdevice.Broken, p.Name, "device", what, fix)
 		}
 		if r := d.Restored; r != nil && r.Failed > 0 {
 			e.found(localdevice.Warned, p.Name, "device", fmt.Sprintf("%d key versions could not be loaded or proven, of %d", r.Failed, r.Total), "the node tries again by itself, and its log says why: journalctl -u keycustodian")
@@ -72,7 +72,7 @@ func (e *examination) findDevices() {
 }
 
 // deviceTrouble returns why a device cannot be used, and what fixes that.
-func (e *examination) deviceTrouble(name string, d api.DeviceDetails) (what, mend string) {
+func (e *examination) deviceTrouble(name string, d api.DeviceDetails) (what, fix string) {
 	which, why := fmt.Sprintf("%s %s", d.Kind, d.Serial), ""
 	if d.Serial == "" { // the node has not found its device since it started
 		which = "its device"
@@ -113,17 +113,17 @@ func (e *examination) findTries(name string, d api.DeviceDetails) {
 	}
 	s := localdevice.Sight{UserTries: d.UserTries, SOTries: d.SOTries}
 	if f := s.FindTries(); f.Verdict != localdevice.Fine {
-		mend := "find the right PIN before another one is sent; on that node: " + atSocket + "device enter pin"
+		fix := "find the right PIN before another one is sent; on that node: " + atSocket + "device enter pin"
 		if f.Verdict == localdevice.Broken {
-			mend = "on that node: " + atSocket + "device pin unblock"
+			fix = "on that node: " + atSocket + "device pin unblock"
 		}
-		e.found(f.Verdict, name, f.Check, f.What, mend)
+		e.found(f.Verdict, name, f.Check, f.What, fix)
 	}
 	if f := s.FindSOTries(); f.Verdict != localdevice.Fine {
 		if f.Verdict == localdevice.Broken {
-			f.Mend = "its keys go on working, but plan for another device: a blocked PIN can never be unblocked"
+			f.Fix = "its keys go on working, but plan for another device: a blocked PIN can never be unblocked"
 		}
-		e.found(localdevice.Warned, name, f.Check, f.What, f.Mend)
+		e.found(localdevice.Warned, name, f.Check, f.What, f.Fix)
 	}
 }
 
@@ -150,11 +150,11 @@ func (e *examination) findRestore() {
 		if lose.Shares == 0 {
 			why = fmt.Sprintf("%d holders of shares are there, and %d are needed", len(r.Holders), r.Needed)
 		}
-		mend := "bring back or replace those that are missing"
+		fix := "bring back or replace those that are missing"
 		if replaced := e.names(func(p *subject) bool { return p.ReplacedBy != "" }); len(replaced) > 0 {
-			mend = "first remove those that were replaced: " + strings.Join(replaced, ", ")
+			fix = "first remove those that were replaced: " + strings.Join(replaced, ", ")
 		}
-		e.found(localdevice.Warned, "", "margin", "no further node may be lost: "+why, mend)
+		e.found(localdevice.Warned, "", "margin", "no further node may be lost: "+why, fix)
 	}
 }
 
@@ -199,19 +199,19 @@ func (e *examination) say(status *api.Status, node string, topics map[api.Topic]
 		if !ok {
 			continue
 		}
-		mend := ""
+		fix := ""
 		if topic == api.TopicCopies && !strings.Contains(text, "nodectl") {
-			mend = "each device takes up what it lacks by itself: nodectl device list says how far they are"
+			fix = "each device takes up what it lacks by itself: nodectl device list says how far they are"
 		}
 		if topic == api.TopicBackup && !strings.Contains(text, "nodectl") {
-			mend = "let the node write to its backup-dir; under systemd the unit needs ReadWritePaths= for it"
+			fix = "let the node write to its backup-dir; under systemd the unit needs ReadWritePaths= for it"
 		}
 		if topic == api.TopicAudit && !strings.Contains(text, "nodectl") {
-			mend = "remove that cause: the node then sends what the sink lacks by itself"
+			fix = "remove that cause: the node then sends what the sink lacks by itself"
 		}
 		if topic == api.TopicCertificate {
-			mend = "write the new certificate and its key to the same files: the node takes them up within seconds"
+			fix = "write the new certificate and its key to the same files: the node takes them up within seconds"
 		}
-		e.found(v, node, string(topic), text, mend)
+		e.found(v, node, string(topic), text, fix)
 	}
 }

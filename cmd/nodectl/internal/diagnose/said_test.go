@@ -260,7 +260,7 @@ func TestDiagnoseConcludes(t *testing.T) {
 			test.says(heard[0], heard[1], heard[2])
 			var got []string
 			for _, c := range diagnose("ours", heard) {
-				if c.Verdict != localdevice.Fine && c.Verdict != localdevice.Unchecked && c.Mend == "" && !slices.Contains([]string{"clock", "record", "lost", "address"}, c.Check) {
+				if c.Verdict != localdevice.Fine && c.Verdict != localdevice.Unchecked && c.Fix == "" && !slices.Contains([]string{"clock", "record", "lost", "address"}, c.Check) {
 					t.Errorf("nothing mends %+v", c)
 				}
 				got = append(got, fmt.Sprintf("%s/%s/%s/%s", c.Verdict, c.Node, c.Check, c.What))
@@ -280,7 +280,7 @@ func TestDiagnoseSaysHowToGoOn(t *testing.T) {
 	}
 	b := heard[1].status
 	b.Warnings, b.Topics = []string{"put back"}, []api.Topic{api.TopicRestored}
-	if worst := diagnose("ours", heard)[0]; !strings.HasPrefix(worst.Mend, "at b: nodectl --addr unix:SOCKET cluster go-on") {
+	if worst := diagnose("ours", heard)[0]; !strings.HasPrefix(worst.Fix, "at b: nodectl --addr unix:SOCKET cluster go-on") {
 		t.Errorf("%+v", worst)
 	}
 }
@@ -314,7 +314,7 @@ func TestDiagnoseInAnotherProgram(t *testing.T) {
 		c.silent()
 		var said strings.Builder
 		for _, cause := range diagnose("ours", heard) {
-			said.WriteString(cause.Mend + "\n")
+			said.WriteString(cause.Fix + "\n")
 		}
 		for _, own := range []string{"systemctl status keycustodian", "journalctl -u keycustodian", "/run/keycustodian/socket"} {
 			if strings.Contains(said.String(), own) == embedded {
@@ -352,7 +352,7 @@ func TestAdviceForDevices(t *testing.T) {
 			test.says(heard[0], heard[2])
 			causes := diagnose("ours", heard)
 			at := slices.IndexFunc(causes, func(c Cause) bool { return c.Node == "c" && c.Check == "device" })
-			if at < 0 || !strings.HasPrefix(causes[at].Mend, test.want) {
+			if at < 0 || !strings.HasPrefix(causes[at].Fix, test.want) {
 				t.Errorf("%+v does not advise %q", causes, test.want)
 			}
 		})
@@ -367,8 +367,8 @@ func TestDiagnoseAsksForALaterBackup(t *testing.T) {
 		w.status.Warnings, w.status.Topics = []string{"too old"}, []api.Topic{api.TopicRestored}
 	}
 	causes := diagnose("ours", heard)
-	if len(causes) != 1 || !strings.Contains(causes[0].What, "before the custodians had a cluster, as b, c noticed") || !strings.HasPrefix(causes[0].Mend, "restore the program from a backup that was made after") ||
-		!strings.Contains(causes[0].Mend, "begin a new cluster") {
+	if len(causes) != 1 || !strings.Contains(causes[0].What, "before the custodians had a cluster, as b, c noticed") || !strings.HasPrefix(causes[0].Fix, "restore the program from a backup that was made after") ||
+		!strings.Contains(causes[0].Fix, "begin a new cluster") {
 		t.Errorf("%+v", causes)
 	}
 }
@@ -388,10 +388,10 @@ func TestDiagnoseNamesAnEmptiedDataFolder(t *testing.T) {
 		}
 		causes, got := diagnose("ours", heard), 0
 		for _, c := range causes {
-			if strings.Contains(c.Mend, "data folder was emptied") && strings.Contains(c.Mend, "nodectl cluster remove c;") && strings.Contains(c.Mend, "cluster join") {
+			if strings.Contains(c.Fix, "data folder was emptied") && strings.Contains(c.Fix, "nodectl cluster remove c;") && strings.Contains(c.Fix, "cluster join") {
 				got++
 			}
-			if strings.Contains(c.Mend, "cluster init") {
+			if strings.Contains(c.Fix, "cluster init") {
 				t.Errorf("a second cluster is advised: %+v", c)
 			}
 		}

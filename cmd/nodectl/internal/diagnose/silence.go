@@ -24,7 +24,7 @@ import (
 type silence struct {
 	Seen  string
 	means string // the conclusion if no other node reaches it either; may be empty
-	Mend  string
+	Fix   string
 }
 
 // The causes for which another key than a member's answers at its address.
@@ -53,7 +53,7 @@ func (w *Witness) Silence() silence {
 	case errors.As(w.Err, &plain), errors.Is(w.Err, http.ErrSchemeMismatch):
 		return silence{"a program that is no node answers at " + w.Address, "", "give the node's own port"}
 	case errors.Is(w.Err, fs.ErrPermission):
-		return silence{"this user may not open " + w.Address, "", cli.SocketWay}
+		return silence{"this user may not open " + w.Address, "", cli.SocketHint}
 	case errors.Is(w.Err, syscall.ECONNREFUSED), errors.Is(w.Err, fs.ErrNotExist):
 		return silence{"nothing listens at " + w.Address, ": it does not run, or waits for its seal secret",
 			"on its machine: systemctl status keycustodian; if it waits, " + atSocket + "device enter seal; if its address has changed, ask there with --addr"}
@@ -116,13 +116,13 @@ func (e *examination) findSilent() {
 			}
 			continue
 		}
-		what, mend := p.silence.Seen, p.silence.Mend
+		what, fix := p.silence.Seen, p.silence.Fix
 		if len(p.seen) > 0 {
 			if p.State != "" && p.State != api.StateOpen {
 				what += "; they call it " + p.State
 			}
 			e.found(localdevice.Warned, p.Name, "node", fmt.Sprintf("it runs and answers %s, but not here: %s", strings.Join(p.seen, ", "), what),
-				mend+"; or ask from another machine")
+				fix+"; or ask from another machine")
 			continue
 		}
 		if what = "it does not answer: " + what; p.down() {
@@ -132,19 +132,19 @@ func (e *examination) findSilent() {
 			what += fmt.Sprintf("; nor does it answer %s%s", strings.Join(p.not, ", "), since(p.mute))
 		}
 		if w := e.failureOf(p.Member); w != nil && errors.As(w.Err, new(*client.PinError)) { // only here: a member that others reach has its data
-			mend = ifRotated + "; " + hints.Emptied(p.Name, atSocket) + "; " + elseStranger
+			fix = ifRotated + "; " + hints.Emptied(p.Name, atSocket) + "; " + elseStranger
 		}
-		e.found(localdevice.Broken, p.Name, "node", what, mend)
+		e.found(localdevice.Broken, p.Name, "node", what, fix)
 	}
 }
 
 // findReplaced reports a member whose place another node has taken. It is not to be started again.
 func (e *examination) findReplaced(p *subject) {
-	mend := "nodectl cluster remove " + p.Name
+	fix := "nodectl cluster remove " + p.Name
 	if p.takesPart() {
-		mend += "; or if it stays, give it a share again: nodectl dkek reshare"
+		fix += "; or if it stays, give it a share again: nodectl dkek reshare"
 	}
-	e.found(localdevice.Warned, p.Name, "member", "it was replaced by "+p.ReplacedBy+", and is still a member", mend)
+	e.found(localdevice.Warned, p.Name, "member", "it was replaced by "+p.ReplacedBy+", and is still a member", fix)
 }
 
 // findTightLipped reports a node that tells only its health.
@@ -184,6 +184,6 @@ func (e *examination) findStrange() {
 			v = localdevice.Broken
 		}
 		s := w.Silence()
-		e.found(v, "", "address", s.Seen+s.means, s.Mend)
+		e.found(v, "", "address", s.Seen+s.means, s.Fix)
 	}
 }

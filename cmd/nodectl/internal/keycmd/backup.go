@@ -59,7 +59,7 @@ func importBackup(ctx context.Context, s *cli.Session, b *fsm.Backup, options ke
 	call := func(ctx context.Context, route string, request, response any) error {
 		err := s.Call(ctx, route, request, response)
 		if q, ok := request.(api.KeyImportRequest); ok && err != nil {
-			return importWay(q, err)
+			return withImportHint(q, err)
 		}
 		return err
 	}

@@ -86,13 +86,13 @@ it came. The command needs an operator's key.`,
 	return c
 }
 
-// unsupportedWay is the hint for a key whose type, size or curve is not supported.
-const unsupportedWay = "use this key where it is, or make one of a type that nodectl key create --help lists"
+// unsupportedHint is the hint for a key whose type, size or curve is not supported.
+const unsupportedHint = "use this key where it is, or make one of a type that nodectl key create --help lists"
 
 // readKeys reads all files before the first is sent, and says what is in each. With trust it
 // adds the given type to files that do not say theirs.
 func readKeys(ctx context.Context, a *cli.App, paths []string, given string, trust bool) ([][]byte, error) {
-	const way = "give what sc-hsm-tool --wrap-key has written"
+	const hint = "give what sc-hsm-tool --wrap-key has written"
 	if given != "" {
 		if _, err := hsm.ParseKeyType(given); err != nil {
 			return nil, &cli.UsageError{Cause: err}
@@ -103,16 +103,16 @@ func readKeys(ctx context.Context, a *cli.App, paths []string, given string, tru
 		if path == "-" {
 			return nil, cli.Usage("a wrapped key is read from a file, not from stdin")
 		}
-		content, err := cli.ReadFile(ctx, path, keyfile.MaxFile, way)
+		content, err := cli.ReadFile(ctx, path, keyfile.MaxFile, hint)
 		if err != nil {
 			return nil, err
 		}
 		key, err := keyfile.Read(content)
 		if err != nil {
 			if errors.Is(err, keyfile.ErrUnsupported) {
-				return nil, cli.Hint(unsupportedWay, fmt.Errorf("%s: %w", path, err))
+				return nil, cli.Hint(unsupportedHint, fmt.Errorf("%s: %w", path, err))
 			}
-			return nil, cli.Hint(way, fmt.Errorf("%s: %w", path, err))
+			return nil, cli.Hint(hint, fmt.Errorf("%s: %w", path, err))
 		}
 		what := string(key.Type)
 		switch {
@@ -147,7 +147,7 @@ func importKeys(ctx context.Context, s *cli.Session, request api.KeyImportReques
 			if i > 0 {
 				s.App.Say("the versions up to %s@%d are imported; go on with --version %d, without usage, labels or policy", request.Name, request.Version-1, request.Version)
 			}
-			return importWay(request, fmt.Errorf("%s: %w", path, err))
+			return withImportHint(request, fmt.Errorf("%s: %w", path, err))
 		}
 		request = api.KeyImportRequest{Name: request.Name, Version: request.Version + 1, Type: request.Type}
 	}
@@ -164,15 +164,15 @@ func sayType(file []byte, given hsm.KeyType) ([]byte, error) {
 	return keyfile.Write(keyfile.Key{Blob: key.Blob, Type: given}, nil)
 }
 
-// importWay adds a hint to a refusal that has none.
-func importWay(request api.KeyImportRequest, err error) error {
+// withImportHint adds a hint to a refusal that has none.
+func withImportHint(request api.KeyImportRequest, err error) error {
 	var said *api.Error
 	if errors.As(err, &said) && said.Code == api.CodeNoDKEK && strings.Contains(said.Message, "dkek create") { // a new DKEK would not unwrap the key
 		return &api.Error{Code: said.Code, Message: "the cluster has no DKEK yet", Hint: "give it the DKEK under which the key is wrapped: nodectl dkek import"}
 	}
 	file, readErr := keyfile.Read(request.File)
 	if readErr == nil && file.Type.Legacy() {
-		err = cli.RefusedWith(api.CodeNotAllowed, legacyWay(string(file.Type))+", in addition to an operator's key", err)
+		err = cli.RefusedWith(api.CodeNotAllowed, legacyHint(string(file.Type))+", in addition to an operator's key", err)
 	}
 	var known *cli.Hinted
 	if errors.As(err, &known) {

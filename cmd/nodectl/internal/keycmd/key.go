@@ -93,7 +93,7 @@ Names are [a-z0-9][a-z0-9._/-]{0,127} and never used again.`,
 				var key api.Key
 				if err := s.Call(ctx, api.KeyCreate, request, &key); err != nil {
 					if hsm.KeyType(request.Type).Legacy() {
-						return cli.RefusedWith(api.CodeNotAllowed, legacyWay(request.Type)+", in addition to the right to create: nodectl client list", err)
+						return cli.RefusedWith(api.CodeNotAllowed, legacyHint(request.Type)+", in addition to the right to create: nodectl client list", err)
 					}
 					return err
 				}
@@ -135,8 +135,8 @@ func (k *keyTerms) given() bool {
 	return len(k.labels)+len(k.usages)+len(k.clients)+k.copies > 0 || k.legacy
 }
 
-// legacyWay is the hint for a refused weak type.
-func legacyWay(keyType string) string {
+// legacyHint is the hint for a refused weak type.
+func legacyHint(keyType string) string {
 	return "a weak type needs --legacy and the cluster's policy, nodectl operator policy --legacy " + keyType
 }
 

@@ -238,11 +238,11 @@ Exits 0 for a good signature, 1 for any other; -o json says "valid" true or fals
 				if _, err := signature.Read(public, written); err != nil {
 					return cli.Hint("give the file that key sign wrote", fmt.Errorf("%s: %w", sig, err))
 				}
-				way := "it may be by another version (NAME@1), hash or file"
-				if found := otherWay(ctx, i, public, written); found != "" {
-					way = "it is good with " + found
+				hint := "it may be by another version (NAME@1), hash or file"
+				if found := flagsThatVerify(ctx, i, public, written); found != "" {
+					hint = "it is good with " + found
 				}
-				return cli.Hint(way, fmt.Errorf("the signature does not verify under %s@%d", found.Key, found.Version))
+				return cli.Hint(hint, fmt.Errorf("the signature does not verify under %s@%d", found.Key, found.Version))
 			}
 			a.Say("good signature by %s@%d", found.Key, found.Version)
 			return a.Show(shown, func(w io.Writer) { cli.Row(w, "valid") })
@@ -256,9 +256,9 @@ Exits 0 for a good signature, 1 for any other; -o json says "valid" true or fals
 // maxSignature is the longest file with a signature, in bytes: one of RSA-4096 in UTF-16 digits fits.
 const maxSignature = 8 << 10
 
-// otherWay returns the flags with which a signature would be good, if only the hash or the scheme was
+// flagsThatVerify returns the flags with which a signature would be good, if only the hash or the scheme was
 // another one. It reads the file again, so it returns "" if that was a pipe.
-func otherWay(ctx context.Context, i input, public crypto.PublicKey, written []byte) string {
+func flagsThatVerify(ctx context.Context, i input, public crypto.PublicKey, written []byte) string {
 	info, err := os.Stat(i.in)
 	_, edwards := public.(ed25519.PublicKey)
 	if i.digest == "" && (err != nil || !info.Mode().IsRegular()) || edwards {

@@ -16,7 +16,7 @@ import (
 // would make one.
 var errAbsent = errors.New("there is no such device")
 
-const noFolderWay = "make the folder that the device's URI names, or mount it, or correct the URI"
+const noFolderHint = "make the folder that the device's URI names, or mount it, or correct the URI"
 
 // checkExists returns an errAbsent if opening the device would make it.
 func (l *Local) checkExists() error {
@@ -24,16 +24,16 @@ func (l *Local) checkExists() error {
 	if path == "" {
 		return nil
 	}
-	way := "correct the URI, or make the device: nodectl device init --device URI"
+	hint := "correct the URI, or make the device: nodectl device init --device URI"
 	switch {
 	case l.path != "" && l.hasRun():
-		way = "put its file back; if that is lost, start the node, which makes a blank device, then nodectl device replace"
+		hint = "put its file back; if that is lost, start the node, which makes a blank device, then nodectl device replace"
 	case !exists(filepath.Dir(path)) && !l.makesFolder(path):
-		way = noFolderWay
+		hint = noFolderHint
 	case l.path != "":
-		way = "start the node, which makes it (nodectl run), or make it as the node's user: nodectl device init --config FILE"
+		hint = "start the node, which makes it (nodectl run), or make it as the node's user: nodectl device init --config FILE"
 	}
-	return cli.Hint(way, fmt.Errorf("device %s: %w", drivers.Redact(l.cfg.Device), errAbsent))
+	return cli.Hint(hint, fmt.Errorf("device %s: %w", drivers.Redact(l.cfg.Device), errAbsent))
 }
 
 // hasRun reports whether the node of --config has started before.
@@ -52,12 +52,12 @@ func exists(path string) bool {
 func (l *Local) findAbsent(ctx context.Context, err error) Finding {
 	path := drivers.Absent(l.cfg.Device)
 	if l.path == "" || l.hasRun() || !exists(filepath.Dir(path)) && !l.makesFolder(path) {
-		return Finding{"device", Broken, err.Error(), l.App.WayOut(err)}
+		return Finding{"device", Broken, err.Error(), l.App.HintFor(err)}
 	}
 	if l.cfg.SealSource != "prompt" { // the node asks for that one when it starts
 		seal, err := l.seal(ctx)
 		if err != nil {
-			return Finding{"device", Broken, err.Error(), l.App.WayOut(err)}
+			return Finding{"device", Broken, err.Error(), l.App.HintFor(err)}
 		}
 		seal.Wipe()
 	}

@@ -31,7 +31,7 @@ type Finding struct {
 	Check   string  `json:"check"`
 	Verdict Verdict `json:"verdict"`
 	What    string  `json:"what"`
-	Mend    string  `json:"mend,omitempty"`
+	Fix     string  `json:"mend,omitempty"`
 }
 
 func DeviceDoctor(a *cli.App, here Surroundings) *cobra.Command {
@@ -84,8 +84,8 @@ func diagnosis(a *cli.App, findings []Finding) error {
 		cli.Row(w, "VERDICT", "CHECK", "FOUND")
 		for _, f := range findings {
 			cli.Row(w, f.Verdict, f.Check, f.What)
-			if f.Mend != "" {
-				fmt.Fprintf(w, "\t\tmend: %s\n", api.OneLine(f.Mend))
+			if f.Fix != "" {
+				fmt.Fprintf(w, "\t\tmend: %s\n", api.OneLine(f.Fix))
 			}
 		}
 	})
@@ -120,24 +120,24 @@ func (l *Local) examine(ctx context.Context, tryDefault bool) []Finding {
 		return []Finding{l.findAbsent(ctx, err)}
 	}
 	if err != nil {
-		f := Finding{"device", Broken, err.Error(), l.App.WayOut(err)}
+		f := Finding{"device", Broken, err.Error(), l.App.HintFor(err)}
 		switch {
 		case errors.Is(err, hsm.ErrInUse):
 			f.Verdict = Unchecked
 		case errors.Is(err, pkcs11.ErrModule):
-			f.Verdict, f.Mend = Unchecked, "fix the module first, as described above"
+			f.Verdict, f.Fix = Unchecked, "fix the module first, as described above"
 		case errors.Is(err, pkcs11.ErrNotInFolder): // its error has its own hint
 		case errors.Is(err, hsm.ErrGone) && strings.HasPrefix(l.cfg.Device, "pkcs11:"):
-			f.Mend = noTokenWay
+			f.Fix = noTokenHint
 		case errors.Is(err, hsm.ErrGone): // its usual hint is to run the doctor
-			f.Mend = noCardWay
+			f.Fix = noCardHint
 		}
 		return []Finding{f}
 	}
 	defer token.Close()
 	seen, err := Look(ctx, token)
 	if err != nil {
-		return []Finding{{"device", Broken, err.Error(), l.App.WayOut(l.Trouble(err))}}
+		return []Finding{{"device", Broken, err.Error(), l.App.HintFor(l.Trouble(err))}}
 	}
 	findings := []Finding{{"device", Fine, fmt.Sprintf("%s %s, firmware %s", seen.Kind, seen.Serial, seen.Firmware), ""}}
 	if seen.Member != cannotBeMember { // otherwise it gets no DKEK
@@ -156,16 +156,16 @@ func (s Sight) findDKEK() Finding {
 	f := Finding{Check: "DKEK", Verdict: Fine, What: s.dkek()}
 	switch hsm.State(s.State) {
 	case hsm.Blank:
-		f.Verdict, f.What, f.Mend = Warned, "the device is blank", "nodectl device init --device URI, then nodectl dkek create or device replace"
+		f.Verdict, f.What, f.Fix = Warned, "the device is blank", "nodectl device init --device URI, then nodectl dkek create or device replace"
 	case hsm.SharesMissing:
-		f.Verdict, f.Mend = Warned, "nodectl dkek create, or nodectl device replace --node NODE"
+		f.Verdict, f.Fix = Warned, "nodectl dkek create, or nodectl device replace --node NODE"
 	case hsm.NoBackup:
-		f.Verdict, f.Mend = Broken, "nodectl device init --device URI, which deletes its keys"
+		f.Verdict, f.Fix = Broken, "nodectl device init --device URI, which deletes its keys"
 		if s.Kind == pkcs11.Kind { // another program has initialised it
-			f.Verdict, f.Mend = Warned, f.Mend+"; to keep those of other programs, add initialised=yes to the URI"
+			f.Verdict, f.Fix = Warned, f.Fix+"; to keep those of other programs, add initialised=yes to the URI"
 		}
 	case unseen:
-		f.Verdict, f.Mend = Unchecked, "nodectl device info --device URI --pin-source SOURCE"
+		f.Verdict, f.Fix = Unchecked, "nodectl device info --device URI --pin-source SOURCE"
 	}
 	return f
 }
@@ -174,9 +174,9 @@ func (s Sight) FindTries() Finding {
 	f := Finding{Check: "PIN tries", Verdict: Fine, What: Count(s.UserTries) + " left"}
 	switch s.UserTries {
 	case 0:
-		f.Verdict, f.What, f.Mend = Broken, "the PIN is blocked", "nodectl device pin unblock --device URI"
+		f.Verdict, f.What, f.Fix = Broken, "the PIN is blocked", "nodectl device pin unblock --device URI"
 	case 1, 2:
-		f.Verdict, f.Mend = Warned, "log in with the right PIN: nodectl device objects --device URI"
+		f.Verdict, f.Fix = Warned, "log in with the right PIN: nodectl device objects --device URI"
 	}
 	return f
 }
@@ -185,9 +185,9 @@ func (s Sight) FindSOTries() Finding {
 	f := Finding{Check: "SO-PIN tries", Verdict: Fine, What: Count(s.SOTries) + " left for the life of the device"}
 	switch {
 	case s.SOTries == 0:
-		f.Verdict, f.What, f.Mend = Broken, "the SO-PIN is blocked for good", "put in a blank device, then nodectl device replace --node NODE"
+		f.Verdict, f.What, f.Fix = Broken, "the SO-PIN is blocked for good", "put in a blank device, then nodectl device replace --node NODE"
 	case s.SOTries > 0 && s.SOTries <= 5:
-		f.Verdict, f.Mend = Warned, "find the right SO-PIN before it is sent again, or plan for another device"
+		f.Verdict, f.Fix = Warned, "find the right SO-PIN before it is sent again, or plan for another device"
 	}
 	return f
 }
@@ -195,7 +195,7 @@ func (s Sight) FindSOTries() Finding {
 // findDefaultPIN tries the PIN of the manuals, if that was asked for and is safe. It never
 // sends a PIN that the device rejected before.
 func (l *Local) findDefaultPIN(ctx context.Context, token hsm.Token, serial string, try bool) Finding {
-	f := Finding{Check: "default PIN", Verdict: Unchecked, What: "the check costs a try if the PIN is another one", Mend: "nodectl device doctor --device URI --try-default-pins"}
+	f := Finding{Check: "default PIN", Verdict: Unchecked, What: "the check costs a try if the PIN is another one", Fix: "nodectl device doctor --device URI --try-default-pins"}
 	if token.PINDerived {
 		return Finding{"default PIN", Fine, "the PIN follows from the seal secret", ""}
 	}
@@ -214,13 +214,13 @@ func (l *Local) findDefaultPIN(ctx context.Context, token hsm.Token, serial stri
 	var wrong *hsm.PINError
 	switch {
 	case err == nil:
-		f.Verdict, f.What, f.Mend = Broken, "the PIN is that of the manuals", "nodectl device pin change --device URI"
+		f.Verdict, f.What, f.Fix = Broken, "the PIN is that of the manuals", "nodectl device pin change --device URI"
 	case errors.As(err, &wrong):
-		f.Verdict, f.What, f.Mend = Fine, "the PIN is another one; the next login with the right PIN restores the try", ""
+		f.Verdict, f.What, f.Fix = Fine, "the PIN is another one; the next login with the right PIN restores the try", ""
 	case errors.Is(err, errSentBefore):
-		f.What, f.Mend = err.Error(), "log in with the PIN that you know: nodectl device info --device URI --pin-source SOURCE"
+		f.What, f.Fix = err.Error(), "log in with the PIN that you know: nodectl device info --device URI --pin-source SOURCE"
 	default:
-		f.What, f.Mend = err.Error(), l.App.WayOut(l.Trouble(err))
+		f.What, f.Fix = err.Error(), l.App.HintFor(l.Trouble(err))
 	}
 	return f
 }
@@ -234,9 +234,9 @@ func (s Sight) findMemory() Finding {
 	const rsa4096 = 4 << 10 // space for a key of the largest type and its files
 	switch {
 	case s.FreeSlots == 0 || s.FreeBytes == 0:
-		f.Verdict, f.Mend = Warned, DeviceWay(hsm.ErrFull)
+		f.Verdict, f.Fix = Warned, DeviceHint(hsm.ErrFull)
 	case s.FreeBytes > 0 && s.FreeBytes < rsa4096:
-		f.Verdict, f.Mend = Warned, DeviceWay(hsm.ErrFull)
+		f.Verdict, f.Fix = Warned, DeviceHint(hsm.ErrFull)
 	case s.FreeSlots < 0 && s.FreeBytes < 0:
 		f.Verdict, f.What = Unchecked, "the device does not tell"
 	}

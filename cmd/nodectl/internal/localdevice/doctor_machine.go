@@ -34,7 +34,7 @@ type Reader struct {
 	Card   string `json:"card"`   // "", "smartcard-hsm" or "other"
 	Serial string `json:"serial"` // of a smartcard-hsm
 	Why    string `json:"why"`    // why the card could not be asked
-	Mend   string `json:"mend"`   // and what fixes that
+	Fix    string `json:"mend"`   // and what fixes that
 }
 
 // Path returns a path below Root.
@@ -158,10 +158,10 @@ func (s Surroundings) findReaders(ctx context.Context) []Finding {
 	}
 	readers, err := s.Readers(ctx)
 	if err != nil {
-		return []Finding{{check, Broken, err.Error(), readerWay(err)}}
+		return []Finding{{check, Broken, err.Error(), readerHint(err)}}
 	}
 	if len(readers) == 0 {
-		return []Finding{{check, Broken, "there is none", noReaderWay}}
+		return []Finding{{check, Broken, "there is none", noReaderHint}}
 	}
 	var findings []Finding
 	for _, r := range readers {
@@ -171,8 +171,8 @@ func (s Surroundings) findReaders(ctx context.Context) []Finding {
 }
 
 const (
-	noReaderWay = "plug the token or a reader in, look for it with lsusb, then systemctl restart pcscd"
-	noCardWay   = "plug the token in, or put the card into a reader"
+	noReaderHint = "plug the token or a reader in, look for it with lsusb, then systemctl restart pcscd"
+	noCardHint   = "plug the token in, or put the card into a reader"
 )
 
 func (r Reader) finding() Finding {
@@ -181,11 +181,11 @@ func (r Reader) finding() Finding {
 	case r.Why != "" && r.Serial != "":
 		f.What += "SmartCard-HSM " + r.Serial + ", which a node or nodectl uses"
 	case r.Why != "":
-		f.Verdict, f.What, f.Mend = Warned, f.What+r.Why, cmp.Or(r.Mend, "pull the card and put it back")
+		f.Verdict, f.What, f.Fix = Warned, f.What+r.Why, cmp.Or(r.Fix, "pull the card and put it back")
 	case r.Card == "":
-		f.Verdict, f.What, f.Mend = Warned, f.What+"no card is in it", "put the card in"
+		f.Verdict, f.What, f.Fix = Warned, f.What+"no card is in it", "put the card in"
 	case r.Card != SmartCardHSM:
-		f.Verdict, f.What, f.Mend = Warned, f.What+"its card is no SmartCard-HSM", "put a SmartCard-HSM in"
+		f.Verdict, f.What, f.Fix = Warned, f.What+"its card is no SmartCard-HSM", "put a SmartCard-HSM in"
 	default:
 		f.What += "SmartCard-HSM " + r.Serial
 	}

@@ -70,16 +70,16 @@ func (s Surroundings) findSoftHSM() Finding {
 	const check = "SoftHSM2"
 	const own = "or name a configuration of your own, whose folder of tokens is yours: export SOFTHSM2_CONF=FILE"
 	conf, why := s.softHSM()
-	if way, err := s.barred(conf, 4); err != nil {
-		return Finding{check, Broken, "its configuration: " + err.Error(), way + "; " + own}
+	if hint, err := s.barred(conf, 4); err != nil {
+		return Finding{check, Broken, "its configuration: " + err.Error(), hint + "; " + own}
 	}
 	content, err := os.ReadFile(s.Path(conf))
 	if err != nil {
 		return Finding{check, Broken, "its configuration: " + err.Error(), own}
 	}
 	folder := pkcs11.SoftHSMFolder(content)
-	if way, err := s.barred(folder, 7); err != nil {
-		return Finding{check, Broken, fmt.Sprintf("the folder of tokens that %s names: %v", conf, err), way + "; " + own}
+	if hint, err := s.barred(folder, 7); err != nil {
+		return Finding{check, Broken, fmt.Sprintf("the folder of tokens that %s names: %v", conf, err), hint + "; " + own}
 	}
 	const write = 2 // W_OK
 	if errors.Is(syscall.Access(s.Path(folder), write), syscall.EROFS) {
@@ -91,22 +91,22 @@ func (s Surroundings) findSoftHSM() Finding {
 	return Finding{check, Fine, fmt.Sprintf("tokens in %s, by %s, %s", folder, conf, why), ""}
 }
 
-// missingWays are the commands that make a missing path, by what it is needed for: a folder on
+// missingPathFixes are the commands that make a missing path, by what it is needed for: a folder on
 // the way (1), a configuration (4), a folder of tokens (7).
-var missingWays = map[fs.FileMode]string{1: "mkdir -p ", 4: "install -m 644 docs/examples/softhsm2.conf ", 7: "mkdir -m 700 "}
+var missingPathFixes = map[fs.FileMode]string{1: "mkdir -p ", 4: "install -m 644 docs/examples/softhsm2.conf ", 7: "mkdir -m 700 "}
 
 // barred returns why this user may not access a file with these permission bits, and the
 // command that allows it. It checks the folders above first. It returns nil if the user may, or
 // if the system has no owners of files.
-func (s Surroundings) barred(path string, bits fs.FileMode) (way string, err error) {
+func (s Surroundings) barred(path string, bits fs.FileMode) (hint string, err error) {
 	if dir := filepath.Dir(path); dir != path {
-		if way, err := s.barred(dir, 1); err != nil {
-			return way, err
+		if hint, err := s.barred(dir, 1); err != nil {
+			return hint, err
 		}
 	}
 	info, err := os.Stat(s.Path(path))
 	if errors.Is(err, fs.ErrNotExist) {
-		return missingWays[bits] + path, fmt.Errorf("%s does not exist", path)
+		return missingPathFixes[bits] + path, fmt.Errorf("%s does not exist", path)
 	}
 	if err != nil {
 		return "ls -ld " + path, err
@@ -143,8 +143,8 @@ func (s Surroundings) findTokens(ctx context.Context, module string) []Finding {
 	if err != nil {
 		return []Finding{{"module", Broken, err.Error(), "see whether another program works with it: pkcs11-tool --module " + module + " --list-slots"}}
 	}
-	if what, way := s.noToken(module, tokens); what != "" {
-		return []Finding{{check, Broken, what, way}}
+	if what, hint := s.noToken(module, tokens); what != "" {
+		return []Finding{{check, Broken, what, hint}}
 	}
 	var findings []Finding
 	for _, t := range tokens {
@@ -159,37 +159,37 @@ func (s Surroundings) findTokens(ctx context.Context, module string) []Finding {
 func isToken(t pkcs11.Found) bool { return t.Serial != "" || t.Why != "" }
 
 // noToken says why a module shows no token, and what to do. It returns "" if there is a token.
-func (s Surroundings) noToken(module string, found []pkcs11.Found) (what, way string) {
+func (s Surroundings) noToken(module string, found []pkcs11.Found) (what, hint string) {
 	switch {
 	case slices.ContainsFunc(found, isToken):
 		return "", ""
 	case len(found) == 0:
-		return "the module shows none", noTokenWay
+		return "the module shows none", noTokenHint
 	case pkcs11.IsSoftHSM(module):
 		conf, why := s.softHSM()
 		return fmt.Sprintf("none was ever initialised in the folder of %s, %s", conf, why),
-			"if there is one in another folder, " + otherFolderWay + "; else " + DeviceWay(pkcs11.ErrNoSerial)
+			"if there is one in another folder, " + otherFolderHint + "; else " + DeviceHint(pkcs11.ErrNoSerial)
 	}
-	return "none was ever initialised", DeviceWay(pkcs11.ErrNoSerial)
+	return "none was ever initialised", DeviceHint(pkcs11.ErrNoSerial)
 }
 
-const noTokenWay = "plug it in; if its module uses card readers: nodectl device doctor"
+const noTokenHint = "plug it in; if its module uses card readers: nodectl device doctor"
 
 func findToken(t pkcs11.Found) Finding {
 	f := Finding{"token", Fine, fmt.Sprintf("%q, serial %s, PIN %s, SO-PIN %s", t.Token, t.Serial, t.PIN, t.SOPIN), ""}
 	switch {
 	case t.Why != "":
-		f.Verdict, f.What, f.Mend = Warned, fmt.Sprintf("that in slot %d does not answer: %s", t.Slot, t.Why), "pull it, and put it back"
+		f.Verdict, f.What, f.Fix = Warned, fmt.Sprintf("that in slot %d does not answer: %s", t.Slot, t.Why), "pull it, and put it back"
 	case t.WrapsNothing:
-		f.Verdict, f.What, f.Mend = Warned, fmt.Sprintf("%q, serial %s: %v", t.Token, t.Serial, hsm.ErrWrapsNothing), DeviceWay(hsm.ErrWrapsNothing)
+		f.Verdict, f.What, f.Fix = Warned, fmt.Sprintf("%q, serial %s: %v", t.Token, t.Serial, hsm.ErrWrapsNothing), DeviceHint(hsm.ErrWrapsNothing)
 	case t.SOPIN == pkcs11.PINLocked:
-		f.Verdict, f.Mend = Warned, DeviceWay(hsm.ErrSOPINBlocked)
+		f.Verdict, f.Fix = Warned, DeviceHint(hsm.ErrSOPINBlocked)
 	case t.PIN == pkcs11.PINLocked:
-		f.Verdict, f.Mend = Warned, DeviceWay(hsm.ErrPINBlocked)
+		f.Verdict, f.Fix = Warned, DeviceHint(hsm.ErrPINBlocked)
 	case t.PIN == pkcs11.PINMissing:
-		f.Verdict, f.Mend = Warned, DeviceWay(hsm.ErrNotInitialised)
+		f.Verdict, f.Fix = Warned, DeviceHint(hsm.ErrNotInitialised)
 	case t.PIN == pkcs11.PINLow || t.PIN == pkcs11.PINLast:
-		f.Verdict, f.Mend = Warned, "log in with the right PIN: nodectl device objects --device URI"
+		f.Verdict, f.Fix = Warned, "log in with the right PIN: nodectl device objects --device URI"
 	}
 	return f
 }

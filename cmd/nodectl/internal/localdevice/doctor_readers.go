@@ -55,19 +55,19 @@ func ReaderOf(r pcsc.Reader) Reader {
 		shown.Card = "other"
 	}
 	if r.Err != nil {
-		shown.Why, shown.Mend = r.Err.Error(), DeviceWay(r.Err)
+		shown.Why, shown.Fix = r.Err.Error(), DeviceHint(r.Err)
 	}
 	var failed *pcsc.Error
 	if errors.As(r.Err, &failed) && failed.Remedy() != "" {
-		shown.Why, shown.Mend = strings.TrimSuffix(shown.Why, ": "+failed.Remedy()), failed.Remedy()
+		shown.Why, shown.Fix = strings.TrimSuffix(shown.Why, ": "+failed.Remedy()), failed.Remedy()
 	}
 	return shown
 }
 
-// readerWay is the hint for readers that cannot be listed.
-func readerWay(err error) string {
-	if way := DeviceWay(err); way != "" {
-		return way
+// readerHint is the hint for readers that cannot be listed.
+func readerHint(err error) string {
+	if hint := DeviceHint(err); hint != "" {
+		return hint
 	}
 	return "systemctl restart pcscd.socket"
 }

@@ -91,11 +91,11 @@ func (e *enrolling) run(ctx context.Context) error {
 		return e.Trouble(err)
 	}
 	if len(record.Types()) == 0 {
-		way := "a cluster cannot keep keys in this device: take another one"
+		hint := "a cluster cannot keep keys in this device: take another one"
 		if len(e.types) > 0 {
-			way = "leave --types out, which tests all types that the device may support"
+			hint = "leave --types out, which tests all types that the device may support"
 		}
-		return cli.Hint(way, e.failed(record))
+		return cli.Hint(hint, e.failed(record))
 	}
 	if err := record.Write(e.out); err != nil {
 		return err

@@ -18,7 +18,7 @@ func ReadersList(ctx context.Context, a *cli.App, here Surroundings) error {
 	readers, err := here.Readers(ctx)
 	done()
 	if err != nil {
-		return cli.Hint(readerWay(err), err)
+		return cli.Hint(readerHint(err), err)
 	}
 	list := append([]Reader{}, readers...) // in JSON an empty list, not null
 	return a.Show(list, func(w io.Writer) {
@@ -41,7 +41,7 @@ func TokensList(ctx context.Context, a *cli.App, here Surroundings, module strin
 	found, err := here.Tokens(ctx, module)
 	done()
 	if err != nil {
-		return cli.Hint(DeviceWay(err), err)
+		return cli.Hint(DeviceHint(err), err)
 	}
 	list := make([]LocalToken, len(found))
 	for i, f := range found {
@@ -49,8 +49,8 @@ func TokensList(ctx context.Context, a *cli.App, here Surroundings, module strin
 			list[i].URI = drivers.TokenURI(f.Serial, module, "", "")
 		}
 	}
-	if what, way := here.noToken(module, found); what != "" {
-		a.Say("no token: %s: %s", what, way)
+	if what, hint := here.noToken(module, found); what != "" {
+		a.Say("no token: %s: %s", what, hint)
 	}
 	for _, t := range list {
 		if t.WrapsNothing && t.Serial != "" {

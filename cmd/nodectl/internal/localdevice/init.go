@@ -238,7 +238,7 @@ func (i *initialising) secrets(ctx context.Context, token hsm.Token, serial stri
 // refused adds a hint to the error of an initialisation.
 func (i *initialising) refused(err error) error {
 	if errors.Is(err, hsm.ErrWrapsNothing) {
-		return cli.Hint("nothing on it was changed; "+DeviceWay(err), err)
+		return cli.Hint("nothing on it was changed; "+DeviceHint(err), err)
 	}
 	if errors.Is(err, hsm.ErrDefaultPIN) {
 		return cli.Hint("give another with --pin-source; an SO-PIN that the device has is replaced by --new-so-pin-source", err)

@@ -129,14 +129,14 @@ func (l *Local) Trouble(err error) error {
 	if errors.As(err, &known) {
 		return err
 	}
-	way := DeviceWay(err)
-	if way == "" {
+	hint := DeviceHint(err)
+	if hint == "" {
 		return DeviceTrouble(&l.cfg, err)
 	}
 	if uri := drivers.Redact(l.cfg.Device); !errors.As(err, &device) && !strings.Contains(err.Error(), uri) { // the error does not name it yet
 		err = fmt.Errorf("device %s: %w", uri, err)
 	}
-	return cli.Hint(way, err)
+	return cli.Hint(hint, err)
 }
 
 // Login logs in to a device that was opened here.

@@ -63,11 +63,11 @@ func (s Sight) findMember(types int) Finding {
 	f := Finding{Check: "member", Verdict: Fine, What: fmt.Sprintf("it can be a member's device, and makes and wraps keys of %d types", types)}
 	switch {
 	case s.Member == cannotBeMember:
-		f.Verdict, f.What, f.Mend = Broken, "it cannot be a member's device: "+s.MemberWhy, DeviceWay(hsm.ErrWrapsNothing)
+		f.Verdict, f.What, f.Fix = Broken, "it cannot be a member's device: "+s.MemberWhy, DeviceHint(hsm.ErrWrapsNothing)
 	case s.Member == mayBeMember:
-		f.Verdict, f.What, f.Mend = Unchecked, "it is unknown whether it can be a member's device: "+s.MemberWhy, "nodectl device info --device URI --pin-source SOURCE"
+		f.Verdict, f.What, f.Fix = Unchecked, "it is unknown whether it can be a member's device: "+s.MemberWhy, "nodectl device info --device URI --pin-source SOURCE"
 	case types == 0: // its enrolment names none
-		f.Verdict, f.What, f.Mend = Broken, "it makes no keys that could be restored", "take another token"
+		f.Verdict, f.What, f.Fix = Broken, "it makes no keys that could be restored", "take another token"
 	}
 	return f
 }

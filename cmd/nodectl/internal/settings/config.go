@@ -106,17 +106,17 @@ func (s Setting) Variable() string {
 func (c *Config) Load(ctx context.Context, command *cobra.Command, getenv func(string) string, path string) error {
 	file := map[string]string{}
 	if path != "" {
-		way := "the settings are those of nodectl run --help, without the dashes"
-		content, err := cli.ReadFile(ctx, path, maxConfig, way)
+		hint := "the settings are those of nodectl run --help, without the dashes"
+		content, err := cli.ReadFile(ctx, path, maxConfig, hint)
 		if err != nil {
 			return err
 		}
 		if file, err = c.Parse(content); err != nil {
 			var known *cli.Hinted
 			if errors.As(err, &known) {
-				way = known.Hint
+				hint = known.Hint
 			}
-			return cli.Hint(way, &cli.UsageError{Cause: fmt.Errorf("%s: %w", path, err)})
+			return cli.Hint(hint, &cli.UsageError{Cause: fmt.Errorf("%s: %w", path, err)})
 		}
 		if err := checkPlace(path, file["dir"]); err != nil {
 			return err

@@ -17,11 +17,11 @@ func (c *Config) GreatestRoundTrip() (time.Duration, error) {
 		return 0, cli.Usage("round-trip %.40q: %v", c.RoundTrip, err)
 	}
 	if trip < transport.DefaultRoundTrip || trip > transport.MaxRoundTrip {
-		way := "leave it out if the members are closer together"
+		hint := "leave it out if the members are closer together"
 		if trip > transport.MaxRoundTrip {
-			way = "members cannot be farther apart: place them closer together, and give at most " + transport.MaxRoundTrip.String()
+			hint = "members cannot be farther apart: place them closer together, and give at most " + transport.MaxRoundTrip.String()
 		}
-		return 0, cli.Hint(way, cli.Usage("round-trip %.40q is not between %v and %v", c.RoundTrip, transport.DefaultRoundTrip, transport.MaxRoundTrip))
+		return 0, cli.Hint(hint, cli.Usage("round-trip %.40q is not between %v and %v", c.RoundTrip, transport.DefaultRoundTrip, transport.MaxRoundTrip))
 	}
 	return trip, nil
 }

@@ -9,20 +9,20 @@ import (
 	"github.com/keycustodian/keycustodian/hsm/pkcs11"
 )
 
-// deviceWays are the hints for errors of a device that a command opens itself. The first match
+// deviceHints are the hints for errors of a device that a command opens itself. The first match
 // counts. docs/devices.md has the same list in its section Troubleshooting.
-var deviceWays = []struct {
-	is  error
-	way string
+var deviceHints = []struct {
+	is   error
+	hint string
 }{
 	{drivers.ErrNoHardware, "use the build with the hardware drivers: go build -tags pkcs11 ./cmd/nodectl"},
 	{pcsc.ErrNoService, "start it: systemctl enable --now pcscd.socket; where it is not installed: apt-get install pcscd libccid"},
 	{pcsc.ErrRefused, "let this user use it: install -m 644 docs/examples/keycustodian-pcsc.rules /etc/polkit-1/rules.d/60-keycustodian.rules"},
-	{pcsc.ErrNoReader, noReaderWay},
+	{pcsc.ErrNoReader, noReaderHint},
 	{pcsc.ErrSilent, "pull the card, put it back, and run it again; nodectl device info shows what it did meanwhile"},
 	{pkcs11.ErrModule, "see what is wrong with it: nodectl device doctor --module PATH"},
 	{pkcs11.ErrAmbiguous, "name one by its serial: nodectl device list --local --module PATH"},
-	{pkcs11.ErrNotInFolder, "compare the URI with the tokens that are there: nodectl device list --local --module PATH; if yours is in another folder, " + otherFolderWay},
+	{pkcs11.ErrNotInFolder, "compare the URI with the tokens that are there: nodectl device list --local --module PATH; if yours is in another folder, " + otherFolderHint},
 	{pkcs11.ErrNoSerial, "initialise it once with its maker's tool: softhsm2-util --init-token --free --label NAME"},
 	{pkcs11.ErrSilent, "see whether it is there: nodectl device doctor --module PATH; nodectl device info shows what it did meanwhile"},
 	{hsm.ErrWrapsNothing, "name it by smartcard-hsm:serial=SERIAL, as nodectl device list --local shows it; if it is no SmartCard-HSM, take another token"},
@@ -45,21 +45,21 @@ var deviceWays = []struct {
 	{hsm.ErrGone, "plug it in, and see nodectl device doctor"},
 }
 
-// otherFolderWay is what to do about a token of SoftHSM2 that is in another folder.
-const otherFolderWay = "name the configuration file for that folder, also in the node's service: export SOFTHSM2_CONF=FILE"
+// otherFolderHint is what to do about a token of SoftHSM2 that is in another folder.
+const otherFolderHint = "name the configuration file for that folder, also in the node's service: export SOFTHSM2_CONF=FILE"
 
-// DeviceWay returns the hint for a device's error, or "".
-func DeviceWay(err error) string {
+// DeviceHint returns the hint for a device's error, or "".
+func DeviceHint(err error) string {
 	var wrong *hsm.PINError
-	for _, d := range deviceWays {
+	for _, d := range deviceHints {
 		if errors.Is(err, d.is) {
-			return d.way
+			return d.hint
 		}
 	}
 	if errors.As(err, &wrong) {
-		return wrongPINWay
+		return wrongPINHint
 	}
 	return ""
 }
 
-const wrongPINWay = "see how many tries are left before you try again: nodectl device info --device URI; the right PIN restores them, but nothing restores those of the SO-PIN"
+const wrongPINHint = "see how many tries are left before you try again: nodectl device info --device URI; the right PIN restores them, but nothing restores those of the SO-PIN"

@@ -13,11 +13,11 @@ import (
 	"github.com/keycustodian/keycustodian/hsm/drivers"
 )
 
-// machineWays are the hints for errors of the operating system. The data of the node and its
+// machineHints are the hints for errors of the operating system. The data of the node and its
 // device is not damaged then: nothing has to be deleted or replaced.
-var machineWays = []struct {
-	is  error
-	way string
+var machineHints = []struct {
+	is   error
+	hint string
 }{
 	{syscall.EADDRINUSE, "another program has this port: stop it, or set another with listen"},
 	{syscall.EADDRNOTAVAIL, "listen on an address of this machine, or give it that address"},
@@ -34,14 +34,14 @@ var machineWays = []struct {
 	{syscall.EISDIR, "a folder has the name of a file: put the file back, or name another"},
 }
 
-// MachineWay returns the hint for an error of the operating system, else "".
-func MachineWay(err error) string {
+// MachineHint returns the hint for an error of the operating system, else "".
+func MachineHint(err error) string {
 	if listen := new(net.OpError); errors.As(err, &listen) && listen.Op == "listen" && listen.Net == "tcp" && errors.Is(err, fs.ErrPermission) {
 		return "a port below 1024 needs root, or AmbientCapabilities=CAP_NET_BIND_SERVICE in the unit: or choose a higher port"
 	}
-	for _, m := range machineWays {
+	for _, m := range machineHints {
 		if errors.Is(err, m.is) {
-			return m.way
+			return m.hint
 		}
 	}
 	return ""
@@ -50,13 +50,13 @@ func MachineWay(err error) string {
 // DeviceTrouble adds a hint to the error of a device that cannot be opened.
 func DeviceTrouble(cfg *settings.Config, err error) error {
 	err = fmt.Errorf("device %s: %w", drivers.Redact(cfg.Device), err)
-	switch way := MachineWay(err); {
+	switch hint := MachineHint(err); {
 	case errors.Is(err, hsm.ErrInUse):
 		return cli.Hint("only one process can use a device at a time: stop the other one", err)
-	case way != "":
-		return cli.Hint(way, err)
+	case hint != "":
+		return cli.Hint(hint, err)
 	case errors.Is(err, fs.ErrNotExist):
-		return cli.Hint(noFolderWay, err)
+		return cli.Hint(noFolderHint, err)
 	case errors.Is(err, hsm.ErrStorage):
 		return cli.Hint("the device's file is damaged or was sealed under another secret: put the right one back, or delete the file and run nodectl device replace, which restores its keys from the cluster", err)
 	}
