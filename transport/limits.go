@@ -88,15 +88,15 @@ var (
 	// Connections on which nothing came yet. An honest client speaks first, and at once.
 	boundsSilent = bounds{limit: affordable(2048), perSource: affordable(1024)}
 	// Handshakes that the client has begun.
-	boundsHandshakes = bounds{limit: affordable(512), perSource: 64, waiting: affordable(2048), waitingPerSource: affordable(1024), patience: honestTime}
+	boundsHandshakes = bounds{limit: affordable(512), perSource: 64, waiting: affordable(2048), waitingPerSource: affordable(1024), grace: honestTime}
 	// Join requests that are not proven yet. All nodes that a cluster can take may join at
 	// once, from one host too.
 	boundsJoins = bounds{limit: 16, perSource: 14}
 	// API connections of callers without a registered key. To a node that was just started, all
 	// clients are such callers until its state has them.
-	boundsStrangers = bounds{limit: affordable(192), perSource: affordable(128), waiting: 64, waitingPerSource: 64, patience: honestTime}
+	boundsStrangers = bounds{limit: affordable(192), perSource: affordable(128), waiting: 64, waitingPerSource: 64, grace: honestTime}
 	// API connections of registered keys. The source is the key.
-	boundsClients = bounds{limit: affordable(2048), perSource: affordable(512), waiting: affordable(1024), waitingPerSource: affordable(512), patience: honestTime}
+	boundsClients = bounds{limit: affordable(2048), perSource: affordable(512), waiting: affordable(1024), waitingPerSource: affordable(512), grace: honestTime}
 )
 
 // affordable returns this number of connections, or fewer if the process may open few

@@ -17,13 +17,13 @@ var errNoPlace = errors.New("transport: too many connections, and none ended in 
 type bounds struct {
 	limit, perSource          int           // connections inside at a time
 	waiting, waitingPerSource int           // newcomers that may wait until one of them leaves
-	patience                  time.Duration // for how long a connection is safe from newcomers
+	grace                     time.Duration // for how long a connection is safe from newcomers
 }
 
 // pool lets in a limited number of connections. If it is full, a newcomer waits until one leaves,
-// or closes the one that has been inside longest, if that is longer than patience. If the
+// or closes the one that has been inside longest, if that is longer than grace. If the
 // newcomer's source has as many inside as it may, this must be one of the same source. The more
-// newcomers wait, the shorter patience gets, down to a quarter. It is zero if as many wait as
+// newcomers wait, the shorter grace gets, down to a quarter. It is zero if as many wait as
 // may, or if none may wait. Sources take turns.
 type pool struct {
 	bounds
@@ -52,7 +52,7 @@ type place struct {
 	conn   net.Conn
 	in     chan struct{} // closed once the connection is inside
 	gone   bool
-	// idle is the moment from which patience counts for this connection, as the time since
+	// idle is the moment from which grace counts for this connection, as the time since
 	// pool.made. If it is busy, newcomers may not close the connection.
 	idle atomic.Int64
 
@@ -94,7 +94,7 @@ func (p *pool) enter(ctx context.Context, conn net.Conn, name string) (*place, e
 		case <-ctx.Done():
 			c.leave()
 			return nil, errNoPlace
-		case <-time.After(p.patience): // by then, those inside may have become older than patience
+		case <-time.After(p.grace): // by then, those inside may have become older than grace
 			p.mu.Lock()
 			p.settle(s)
 			p.unlock()
@@ -147,14 +147,14 @@ func (p *pool) settle(s *source) {
 // makeRoom closes the oldest connection that newcomers may close. It returns false if there is
 // none.
 func (p *pool) makeRoom(inside *list.List, newcomers, most int) bool {
-	patience := time.Duration(0)
+	grace := time.Duration(0)
 	if newcomers < most {
-		patience = max(p.patience*time.Duration(most-newcomers)/time.Duration(most), p.patience/4)
+		grace = max(p.grace*time.Duration(most-newcomers)/time.Duration(most), p.grace/4)
 	}
 	now := time.Since(p.made)
 	for e := inside.Front(); e != nil; e = e.Next() {
 		c := e.Value.(*place)
-		if idle := c.idle.Load(); idle != busy && now-time.Duration(idle) >= patience {
+		if idle := c.idle.Load(); idle != busy && now-time.Duration(idle) >= grace {
 			p.closing = append(p.closing, c.conn)
 			p.remove(c)
 			return true

@@ -258,11 +258,11 @@ func (s *Server) accept(l net.Listener, settings *tls.Config) {
 func (s *Server) handshake(conn *tracked, settings *tls.Config, h *handshake) {
 	ctx, cancel := context.WithCancel(s.ctx)
 	defer cancel()
-	patience := time.AfterFunc(s.stretch(handshakeTimeout), cancel)
-	defer patience.Stop()
+	timeout := time.AfterFunc(s.stretch(handshakeTimeout), cancel)
+	defer timeout.Stop()
 	conn.begun = func() error {
-		patience.Stop()
-		defer patience.Reset(s.stretch(handshakeTimeout))
+		timeout.Stop()
+		defer timeout.Reset(s.stretch(handshakeTimeout))
 		return h.begin(ctx)
 	}
 	secured := tls.Server(conn, settings)

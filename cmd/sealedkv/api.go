@@ -32,7 +32,7 @@ func serve(ctx context.Context, c config, d *database, custodian *node.Node) err
 		err = custodian.Err()
 	case err = <-failed:
 	}
-	closing, cancel := context.WithTimeout(context.WithoutCancel(ctx), patience)
+	closing, cancel := context.WithTimeout(context.WithoutCancel(ctx), raftTimeout)
 	defer cancel()
 	return errors.Join(err, server.Shutdown(closing))
 }

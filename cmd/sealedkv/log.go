@@ -16,8 +16,8 @@ import (
 	bbolterrors "go.etcd.io/bbolt/errors"
 )
 
-// patience is how long an entry waits for a place in Raft's queue, and a peer for an answer.
-const patience = 5 * time.Second
+// raftTimeout is how long an entry waits for a place in Raft's queue, and a peer for an answer.
+const raftTimeout = 5 * time.Second
 
 // replicatedLog is the database's one Raft group.
 type replicatedLog struct {
@@ -51,7 +51,7 @@ func openLog(c config, machine raft.FSM) (_ *replicatedLog, err error) {
 	if err != nil {
 		return nil, err
 	}
-	if l.transport, err = raft.NewTCPTransport(net.JoinHostPort(c.peers[c.name], raftPort), nil, 3, patience, os.Stderr); err != nil {
+	if l.transport, err = raft.NewTCPTransport(net.JoinHostPort(c.peers[c.name], raftPort), nil, 3, raftTimeout, os.Stderr); err != nil {
 		return nil, err
 	}
 	settings := raft.DefaultConfig()
@@ -77,14 +77,14 @@ func openLog(c config, machine raft.FSM) (_ *replicatedLog, err error) {
 
 // append returns when the entry is committed and applied here. After an error the entry may
 // still be committed, also later.
-func (l *replicatedLog) append(entry []byte) error { return l.raft.Apply(entry, patience).Error() }
+func (l *replicatedLog) append(entry []byte) error { return l.raft.Apply(entry, raftTimeout).Error() }
 
 // current returns nil if this process leads, and has applied every entry that was acknowledged
 // before the call.
 func (l *replicatedLog) current() error {
 	term := l.raft.CurrentTerm()
 	if l.settled.Load() != term { // a former leader's last entries may not be applied here yet
-		if err := l.raft.Barrier(patience).Error(); err != nil {
+		if err := l.raft.Barrier(raftTimeout).Error(); err != nil {
 			return err
 		}
 		l.settled.Store(term)

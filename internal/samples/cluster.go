@@ -19,8 +19,8 @@ type devCluster struct {
 	dev *exec.Cmd
 }
 
-// patience limits how long a cluster may take to start and to end.
-const patience = time.Minute
+// startTimeout limits how long a cluster may take to start and to end.
+const startTimeout = time.Minute
 
 func (m *maker) start(dir string) *devCluster {
 	c := &devCluster{maker: m, dir: dir}
@@ -30,7 +30,7 @@ func (m *maker) start(dir string) *devCluster {
 	c.dev = exec.Command(m.program, "dev", "--dir", c.at("D"))
 	c.dev.Stdout, c.dev.Stderr = log, log
 	check(c.dev.Start())
-	for end := time.Now().Add(patience); ; time.Sleep(50 * time.Millisecond) {
+	for end := time.Now().Add(startTimeout); ; time.Sleep(50 * time.Millisecond) {
 		said, err := os.ReadFile(log.Name())
 		check(err)
 		if bytes.Contains(said, []byte("ready\n")) {
@@ -38,7 +38,7 @@ func (m *maker) start(dir string) *devCluster {
 		}
 		if time.Now().After(end) {
 			c.stop()
-			panic(fmt.Errorf("no cluster after %v: %s", patience, said))
+			panic(fmt.Errorf("no cluster after %v: %s", startTimeout, said))
 		}
 	}
 }

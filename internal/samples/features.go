@@ -96,7 +96,7 @@ func (c *devCluster) configure(number int, lines ...string) {
 
 // await waits until something is so.
 func await(what string, done func() bool) {
-	for end := time.Now().Add(3 * patience); !done(); time.Sleep(100 * time.Millisecond) {
+	for end := time.Now().Add(3 * startTimeout); !done(); time.Sleep(100 * time.Millisecond) {
 		if time.Now().After(end) {
 			panic(errors.New("waited in vain: " + what))
 		}

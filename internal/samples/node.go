@@ -99,7 +99,7 @@ func (m *maker) reseal() {
 	check(os.Rename(c.at("releases"), releases))
 	c.nodectl("cluster", "remove", "node-2", "--yes")
 	removed := c.at("D/node-2/data/removed")
-	for end := time.Now().Add(patience); ; time.Sleep(50 * time.Millisecond) {
+	for end := time.Now().Add(startTimeout); ; time.Sleep(50 * time.Millisecond) {
 		if _, err := os.Stat(removed); err == nil {
 			break
 		} else if time.Now().After(end) {
@@ -217,13 +217,13 @@ func (c *devCluster) rejectPIN() {
 		check(node.Process.Signal(os.Interrupt))
 		check(node.Wait())
 	}()
-	for end := time.Now().Add(patience); ; time.Sleep(50 * time.Millisecond) {
+	for end := time.Now().Add(startTimeout); ; time.Sleep(50 * time.Millisecond) {
 		content, err := os.ReadFile(c.at("D/node-1/data/pin-rejected"))
 		if bytes.Contains(content, []byte(`"rejected": true`)) {
 			return
 		}
 		if time.Now().After(end) {
-			panic(fmt.Errorf("no PIN was rejected after %v: %s%w", patience, content, err))
+			panic(fmt.Errorf("no PIN was rejected after %v: %s%w", startTimeout, content, err))
 		}
 	}
 }

@@ -18,19 +18,19 @@ const (
 	// silence is how long a request waits for its answer before its node is asked for a sign
 	// of life. A node that is not busy gives one within the same time.
 	silence = time.Second
-	// patience is how long a sign of life may take, and the pause before the next one is
+	// aliveTimeout is how long a sign of life may take, and the pause before the next one is
 	// asked for. It is also how long a connection may go without an acknowledgement.
-	patience = 5 * time.Second
+	aliveTimeout = 5 * time.Second
 )
 
 // silentError means that a node gave no sign of life, though it may accept connections.
 type silentError struct {
-	patience time.Duration
-	cause    error
+	aliveTimeout time.Duration
+	cause        error
 }
 
 func (e *silentError) Error() string {
-	return fmt.Sprintf("stands still: no sign of life in %v: %v", e.patience, e.cause)
+	return fmt.Sprintf("stands still: no sign of life in %v: %v", e.aliveTimeout, e.cause)
 }
 func (e *silentError) Unwrap() error { return e.cause }
 
@@ -60,10 +60,10 @@ func (c *Client) whileAlive(req *http.Request, w watcher) (*http.Response, conte
 			err := c.alive(ctx, req)
 			late.Stop()
 			if err != nil {
-				cancel(&silentError{c.patience, err})
+				cancel(&silentError{c.aliveTimeout, err})
 			}
 			select {
-			case <-time.After(c.patience):
+			case <-time.After(c.aliveTimeout):
 			case <-ctx.Done():
 			}
 		}
@@ -95,7 +95,7 @@ func (c *Client) whileAlive(req *http.Request, w watcher) (*http.Response, conte
 // alive waits for a sign of life from a request's node. It asks again after an error, which
 // may only mean that the node has as many connections as it accepts.
 func (c *Client) alive(ctx context.Context, req *http.Request) error {
-	ctx, cancel := context.WithTimeout(ctx, c.patience)
+	ctx, cancel := context.WithTimeout(ctx, c.aliveTimeout)
 	defer cancel()
 	var refused error
 	for ctx.Err() == nil {
@@ -118,7 +118,7 @@ func (c *Client) alive(ctx context.Context, req *http.Request) error {
 // askAlive asks a request's node once whether its process runs. After an error it returns
 // only when the next question is due.
 func (c *Client) askAlive(ctx context.Context, req *http.Request) error {
-	ctx, cancel := context.WithTimeout(ctx, c.patience)
+	ctx, cancel := context.WithTimeout(ctx, c.aliveTimeout)
 	defer cancel()
 	next := time.After(c.silence)
 	at := *req.URL

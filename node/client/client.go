@@ -97,17 +97,17 @@ func withoutBlanks(addresses []string) []string {
 
 // Client sends requests to a cluster. It is safe for concurrent use.
 type Client struct {
-	socket   string // path, or empty
-	cluster  string
-	timeout  time.Duration
-	http     *http.Client
-	probe    *http.Client       // asks for signs of life
-	asking   singleflight.Group // one question for a sign of life at a time, by host
-	silence  time.Duration      // without an answer, before the first sign of life is asked for
-	patience time.Duration      // the wait for a sign of life, and the pause between two
-	routes   map[string]api.Route
-	spread   spread
-	approval Approval
+	socket       string // path, or empty
+	cluster      string
+	timeout      time.Duration
+	http         *http.Client
+	probe        *http.Client       // asks for signs of life
+	asking       singleflight.Group // one question for a sign of life at a time, by host
+	silence      time.Duration      // without an answer, before the first sign of life is asked for
+	aliveTimeout time.Duration      // the wait for a sign of life, and the pause between two
+	routes       map[string]api.Route
+	spread       spread
+	approval     Approval
 
 	mu         sync.Mutex
 	known      api.Cluster // without members; says how old the pins are
@@ -130,7 +130,7 @@ func New(config Config) (*Client, error) {
 		known:     api.Cluster{Incarnation: config.Incarnation, Changes: config.Changes},
 		addresses: append([]string(nil), config.Addresses...),
 		routes:    map[string]api.Route{}, usual: map[string]time.Duration{}, slowest: map[string]time.Duration{},
-		silence: silence, patience: patience,
+		silence: silence, aliveTimeout: aliveTimeout,
 	}
 	if c.timeout == 0 {
 		c.timeout = 150 * time.Second

@@ -254,7 +254,7 @@ func TestSilence(t *testing.T) {
 	})
 	c := dial(t, client.Config{Addresses: []string{still.address(), refusing.address(), slow.address()},
 		Members: []string{still.fingerprint, refusing.fingerprint, slow.fingerprint}})
-	c.SetPatience(10*time.Millisecond, time.Second) // a busy machine may need that long for a handshake
+	c.SetAliveTimeout(10*time.Millisecond, time.Second) // a busy machine may need that long for a handshake
 	var key api.Key
 	if _, err := c.Do(t.Context(), api.KeyRotate, api.KeyRequest{Key: "k"}, &key); err != nil || key.Newest != 3 {
 		t.Fatalf("%+v, %v", key, err)
@@ -288,7 +288,7 @@ func TestARefusedSignOfLifeIsAskedForAgain(t *testing.T) {
 		})
 		t.Cleanup(enough)
 		asker := dial(t, client.Config{Addresses: []string{f.address()}, Members: []string{f.fingerprint}})
-		asker.SetPatience(time.Millisecond, time.Hour)
+		asker.SetAliveTimeout(time.Millisecond, time.Hour)
 		if _, err := asker.Do(t.Context(), c.name, c.request, nil); err != nil {
 			t.Errorf("%s: %v", c.name, err)
 		}
@@ -307,7 +307,7 @@ func TestASignOfLifeIsShared(t *testing.T) {
 		say(api.SignResponse{Key: "k"})(w, r)
 	}})
 	c := dial(t, client.Config{Addresses: []string{still.address(), good.address()}, Members: []string{still.fingerprint, good.fingerprint}})
-	c.SetPatience(10*time.Millisecond, time.Hour)
+	c.SetAliveTimeout(10*time.Millisecond, time.Hour)
 	var done sync.WaitGroup
 	for range requests {
 		done.Go(func() {
@@ -336,7 +336,7 @@ func TestAUseLeavesANodeThatIsQuiet(t *testing.T) {
 	still, _ := standingStill(t, api.KeySign, func() {})
 	good := start(t, map[string]answer{api.KeySign: say(api.SignResponse{Key: "k", Version: 3})})
 	c := dial(t, client.Config{Addresses: []string{still.address(), good.address()}, Members: []string{still.fingerprint, good.fingerprint}})
-	c.SetPatience(time.Millisecond, time.Hour)
+	c.SetAliveTimeout(time.Millisecond, time.Hour)
 	for range 2 {
 		var signed api.SignResponse
 		if _, err := c.Do(t.Context(), api.KeySign, api.SignRequest{Key: "k"}, &signed); err != nil || signed.Key != "k" {
@@ -353,7 +353,7 @@ func TestAQuietNodeMayAnswerYet(t *testing.T) {
 	slow, answer := standingStill(t, api.KeySign, func() {})
 	still, _ := standingStill(t, api.KeySign, answer)
 	c := dial(t, client.Config{Addresses: []string{slow.address(), still.address()}, Members: []string{slow.fingerprint, still.fingerprint}})
-	c.SetPatience(time.Millisecond, time.Hour)
+	c.SetAliveTimeout(time.Millisecond, time.Hour)
 	var signed api.SignResponse
 	if _, err := c.Do(t.Context(), api.KeySign, api.SignRequest{Key: "k"}, &signed); err != nil || signed.Key != "late" {
 		t.Errorf("%+v, %v", signed, err)
@@ -402,7 +402,7 @@ func TestATroubledNodeDoesNotSpeakForASlowOne(t *testing.T) {
 		}})
 		asker := dial(t, client.Config{Addresses: []string{slow.address(), bad.address(), next.address()},
 			Members: []string{slow.fingerprint, bad.fingerprint, next.fingerprint}})
-		asker.SetPatience(50*time.Millisecond, time.Hour)
+		asker.SetAliveTimeout(50*time.Millisecond, time.Hour)
 		var signed api.SignResponse
 		_, err := asker.Do(t.Context(), api.KeySign, api.SignRequest{Key: "k"}, &signed)
 		if c.want == "" && (err != nil || signed.Key != "late") || c.want != "" && !isCode(err, c.want) {
@@ -477,7 +477,7 @@ func TestASignOfLifeIsNoConnection(t *testing.T) {
 		io.Copy(conn, behind)
 	}()
 	c := dial(t, client.Config{Addresses: []string{front.Addr().String()}, Members: []string{f.fingerprint}})
-	c.SetPatience(time.Millisecond, time.Hour)
+	c.SetAliveTimeout(time.Millisecond, time.Hour)
 	var unknown *client.OutcomeUnknownError
 	if _, err := c.Do(t.Context(), api.KeyRotate, api.KeyRequest{Key: "a"}, nil); err == nil || errors.As(err, &unknown) {
 		t.Errorf("%v", err)

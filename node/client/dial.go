@@ -65,7 +65,7 @@ func (d *dialer) secure(ctx context.Context, address, name string) (net.Conn, er
 	if err != nil {
 		return nil, err
 	}
-	deadconn.After(raw, patience)
+	deadconn.After(raw, aliveTimeout)
 	conn := tls.Client(raw, &tls.Config{
 		MinVersion:   tls.VersionTLS13,
 		NextProtos:   []string{"http/1.1", protocolPinned},

@@ -5,10 +5,10 @@ import (
 	"time"
 )
 
-// SetPatience sets how long a request waits before its node is asked for a sign of life, and
+// SetAliveTimeout sets how long a request waits before its node is asked for a sign of life, and
 // how long that may take.
-func (c *Client) SetPatience(silence, patience time.Duration) {
-	c.silence, c.patience = silence, patience
+func (c *Client) SetAliveTimeout(silence, aliveTimeout time.Duration) {
+	c.silence, c.aliveTimeout = silence, aliveTimeout
 }
 
 // SetTransport replaces the transport for requests.

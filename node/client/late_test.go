@@ -137,7 +137,7 @@ func (e elsewhere) RoundTrip(r *http.Request) (*http.Response, error) { return e
 // all nodes.
 func signs(t *testing.T, nodes elsewhere) func(key string) {
 	c := dial(t, client.Config{Addresses: []string{"a:1", "b:1", "c:1"}, Members: []string{strings.Repeat("0", 64)}})
-	c.SetPatience(time.Hour, time.Hour) // no sign of life is asked for
+	c.SetAliveTimeout(time.Hour, time.Hour) // no sign of life is asked for
 	c.SetTransport(nodes)
 	return func(key string) {
 		t.Helper()

@@ -104,10 +104,10 @@ func (r *round) ask(ctx context.Context) {
 		began, w := time.Now(), watcher{quiet: quiet, repeated: i > 0 || r.again, once: r.once}
 		if r.call.uses() {
 			w.notPassedOn = func() { r.client.spread.begin(r.call.work) }
-			patience := r.client.patienceFor(r.call)
-			late := time.AfterFunc(patience, quiet)
+			delay := r.client.hedgeDelay(r.call)
+			late := time.AfterFunc(delay, quiet)
 			defer late.Stop()
-			w.expects = func(takes time.Duration) { late.Reset(max(patience, soon+2*takes)) }
+			w.expects = func(takes time.Duration) { late.Reset(max(delay, soon+2*takes)) }
 		}
 		answer, body, err := r.client.try(ctx, r.addresses[i], r.call, r.read, w)
 		answered(time.Since(began), err)
@@ -115,10 +115,10 @@ func (r *round) ask(ctx context.Context) {
 	}()
 }
 
-// patienceFor is how long a call waits for one node before the next one is asked too. It is
+// hedgeDelay is how long a call waits for one node before the next one is asked too. It is
 // longer where this key was slow lately, since its type may be slow in every device, and
 // where most keys were, since all nodes may be busy.
-func (c *Client) patienceFor(call *call) time.Duration {
+func (c *Client) hedgeDelay(call *call) time.Duration {
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	return min(max(soon, 2*c.slowest[call.work], 2*c.usual[call.route.Name]), longest)
@@ -154,7 +154,7 @@ func (c *Client) took(call *call, took time.Duration) {
 func (c *Client) seeksMajority() bool {
 	c.mu.Lock()
 	defer c.mu.Unlock()
-	return len(c.addresses) > 1 && time.Since(c.noMajority) > 2*c.patience
+	return len(c.addresses) > 1 && time.Since(c.noMajority) > 2*c.aliveTimeout
 }
 
 // foundNoMajority records that the answer of this address was the best there was.

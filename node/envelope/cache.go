@@ -203,7 +203,7 @@ func (c *cache) release(d *dataKey) {
 // fill fetches a data key for all callers that wait for it, or gives them the error. Their
 // contexts do not cancel it: each ends only the wait of its own caller.
 func (c *cache) fill(ctx context.Context, d *dataKey, fetch func(context.Context) (*secret.Bytes, error)) {
-	ctx, cancel := context.WithTimeout(context.WithoutCancel(ctx), patience)
+	ctx, cancel := context.WithTimeout(context.WithoutCancel(ctx), keyTimeout)
 	defer cancel()
 	defer close(d.ready)
 	defer c.release(d)

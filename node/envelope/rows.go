@@ -116,7 +116,7 @@ func (s *Sealer) look(ctx context.Context, d *dataKey) error {
 		d.look = l
 		d.users++
 		go func() {
-			ctx, cancel := context.WithTimeout(context.WithoutCancel(ctx), patience)
+			ctx, cancel := context.WithTimeout(context.WithoutCancel(ctx), keyTimeout)
 			defer cancel()
 			l.err = s.keep(ctx, d)
 			s.cache.mu.Lock()

@@ -16,10 +16,10 @@ import (
 // custodian's key encrypted from being accepted as a data key.
 const wrapping = "keycustodian envelope v1 data key"
 
-// patience is how long the custodian and the store may take for one data key. The context of
+// keyTimeout is how long the custodian and the store may take for one data key. The context of
 // the first caller does not limit it, because other callers wait for the same answer. A wait
 // for approvals does not count.
-const patience = 30 * time.Second
+const keyTimeout = 30 * time.Second
 
 // KeyVersion returns the version of the custodian's key under which a data key is wrapped.
 //
@@ -121,7 +121,7 @@ var errWaits = errors.New("envelope: the data key needs approvals")
 
 // stored returns the data key with this ID. The caller releases it.
 //
-// Callers share one fetch, but no wait for approvals: each has its own reason and its own patience.
+// Callers share one fetch, but no wait for approvals: each has its own reason and its own deadline.
 // So each asks for them by itself, and the first to get the data key puts it into the cache.
 func (s *Sealer) stored(ctx context.Context, id [16]byte) (*dataKey, error) {
 	var approved *secret.Bytes
@@ -142,7 +142,7 @@ func (s *Sealer) stored(ctx context.Context, id [16]byte) (*dataKey, error) {
 		if !errors.Is(err, errWaits) && (missing || !errors.Is(err, &api.Error{Code: api.CodeUnapproved})) {
 			return d, err
 		}
-		alone, cancel := approvalwait.Timeout(ctx, patience)
+		alone, cancel := approvalwait.Timeout(ctx, keyTimeout)
 		approved, err = s.fetch(alone, id)
 		if cancel(); err != nil {
 			return nil, err

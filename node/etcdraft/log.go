@@ -52,8 +52,8 @@ type Options struct {
 // methods of the Node on the Log.
 type Log struct {
 	raft.Node
-	options  Options
-	patience int // ticks after which a leader that sends nothing is lost
+	options      Options
+	timeoutTicks int // ticks after which a leader that sends nothing is lost
 
 	mu       sync.Mutex
 	changed  chan struct{} // closed at the next change of the leader or the members
@@ -86,7 +86,7 @@ func New(n raft.Node, config *raft.Config, options Options) (*Log, error) {
 	if options.Name == nil {
 		options.Name = func(id uint64) string { return strconv.FormatUint(id, 10) }
 	}
-	return &Log{Node: n, options: options, patience: 2 * config.ElectionTick, last: last, changed: make(chan struct{})}, nil
+	return &Log{Node: n, options: options, timeoutTicks: 2 * config.ElectionTick, last: last, changed: make(chan struct{})}, nil
 }
 
 // Observe takes note of what is ready. Call it with each Ready, before you save or send anything
@@ -145,12 +145,12 @@ func (l *Log) Tick() {
 	l.mu.Lock()
 	defer l.mu.Unlock()
 	if l.transfer != nil {
-		l.transfer.tick(l.patience)
+		l.transfer.tick(l.timeoutTicks)
 	}
 	if l.lead != nil {
 		return
 	}
-	if l.silence++; l.silence == l.patience {
+	if l.silence++; l.silence == l.timeoutTicks {
 		l.fire()
 	}
 }
@@ -170,7 +170,7 @@ func (l *Log) Stop() {
 func (l *Log) Leader() string {
 	l.mu.Lock()
 	leader := l.state.Lead
-	if l.silence >= l.patience {
+	if l.silence >= l.timeoutTicks {
 		leader = raft.None
 	}
 	l.mu.Unlock()
@@ -231,7 +231,7 @@ func (l *Log) follow(state raft.SoftState) {
 
 // heard takes note of a message from the leader. The caller holds mu.
 func (l *Log) heard() {
-	if l.silence >= l.patience {
+	if l.silence >= l.timeoutTicks {
 		l.fire()
 	}
 	l.silence = 0

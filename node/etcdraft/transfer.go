@@ -11,7 +11,7 @@ import (
 )
 
 // transferPause is the time between two attempts to transfer the lead, as a multiple of
-// Log.patience, which is two election timeouts. Raft drops proposals for up to one of them.
+// Log.timeoutTicks, which is two election timeouts. Raft drops proposals for up to one of them.
 const transferPause = 10
 
 // transfer is a request that another member leads. The mutex of its Log guards ticks.
@@ -38,7 +38,7 @@ func (l *Log) refusal() error {
 	switch {
 	case l.lead == nil:
 		return errNotLeader
-	case l.transfer != nil && l.transfer.ticks < transferPause*l.patience:
+	case l.transfer != nil && l.transfer.ticks < transferPause*l.timeoutTicks:
 		return errTransferred
 	}
 	return nil
@@ -75,8 +75,8 @@ func (l *Log) Transfer(ctx context.Context, name string) error {
 }
 
 // tick ends a transfer that has taken too long.
-func (t *transfer) tick(patience int) {
-	if t.ticks++; t.ticks == patience {
+func (t *transfer) tick(timeoutTicks int) {
+	if t.ticks++; t.ticks == timeoutTicks {
 		t.end(errors.New("the member did not take the lead within two election timeouts: it cannot be reached, or its log is behind"))
 	}
 }

@@ -88,7 +88,7 @@ func (r *Rules) GuardedElsewhere(ctx context.Context, view *fsm.View, name strin
 	if cluster, ok := view.Cluster(); !ok || cluster.Incarnation == 1 {
 		return false
 	}
-	ctx, cancel := context.WithTimeout(ctx, r.node.Stretch(pinnedPatience))
+	ctx, cancel := context.WithTimeout(ctx, r.node.Stretch(pinnedTimeout))
 	defer cancel()
 	members := local.MembersByName(view)
 	answers := make(chan bool, len(members))
@@ -108,7 +108,7 @@ func (r *Rules) GuardedElsewhere(ctx context.Context, view *fsm.View, name strin
 }
 
 func (r *Rules) answerLacks(ctx context.Context, _ *fsm.Member, q LacksQuestion) (bool, error) {
-	ctx, cancel := context.WithTimeout(ctx, r.node.Stretch(pinnedPatience))
+	ctx, cancel := context.WithTimeout(ctx, r.node.Stretch(pinnedTimeout))
 	defer cancel()
 	if err := r.node.Joined.Load().Log.WaitApplied(ctx, q.Index); err != nil {
 		return false, err

@@ -12,8 +12,8 @@ import (
 
 const (
 	// MethodPinned asks a member whether it has pinned a rule.
-	MethodPinned   = "rule.pinned"
-	pinnedPatience = 2 * time.Second
+	MethodPinned  = "rule.pinned"
+	pinnedTimeout = 2 * time.Second
 )
 
 // PinnedQuestion names a key's rule and its versions.
@@ -28,7 +28,7 @@ type PinnedQuestion struct {
 // PinnedAt asks each member whether it has pinned a rule of a state, with all versions of its key.
 // It returns the names of those that say so, and of the others.
 func (r *Rules) PinnedAt(ctx context.Context, view *fsm.View, rule *fsm.RuleRecord) (yes, no []string) {
-	ctx, cancel := context.WithTimeout(ctx, r.node.Stretch(pinnedPatience))
+	ctx, cancel := context.WithTimeout(ctx, r.node.Stretch(pinnedTimeout))
 	defer cancel()
 	q := PinnedQuestion{Name: rule.Name, Rule: *rule.Ref(), Hashes: keyHashes(view, rule.Name), Index: view.Index()}
 	members := local.MembersByName(view)
@@ -55,7 +55,7 @@ func (r *Rules) PinnedAt(ctx context.Context, view *fsm.View, rule *fsm.RuleReco
 }
 
 func (r *Rules) answerPinned(ctx context.Context, _ *fsm.Member, q PinnedQuestion) (bool, error) {
-	ctx, cancel := context.WithTimeout(ctx, r.node.Stretch(pinnedPatience))
+	ctx, cancel := context.WithTimeout(ctx, r.node.Stretch(pinnedTimeout))
 	defer cancel()
 	if err := r.node.Joined.Load().Log.WaitApplied(ctx, q.Index); err != nil {
 		return false, err

@@ -21,9 +21,9 @@ import (
 const (
 	// sendTime is how long a sink may take for one batch.
 	sendTime = 5 * time.Second
-	// patience is how long an operation waits for the required sinks: for a batch that is under way,
+	// requiredTimeout is how long an operation waits for the required sinks: for a batch that is under way,
 	// and for its own.
-	patience = 2 * sendTime
+	requiredTimeout = 2 * sendTime
 	// closeTime is how long a node that stops goes on delivering.
 	closeTime = 3 * time.Second
 )
@@ -171,7 +171,7 @@ func (s *Sinks) await(ctx context.Context, done func(*outlet) (bool, error)) err
 			return err
 		}
 		if late == nil {
-			late = time.After(patience)
+			late = time.After(requiredTimeout)
 		}
 		select {
 		case <-next:

@@ -24,8 +24,8 @@ const (
 	// Method asks a member for its Report.
 	Method = "backup.newest"
 
-	lookEvery   = time.Minute // how often a node asks the others, and looks whether a backup is due
-	askPatience = time.Second
+	lookEvery  = time.Minute // how often a node asks the others, and looks whether a backup is due
+	askTimeout = time.Second
 	// clockSlack is how far a member's backup may lie in this node's future. A later one would hide
 	// that no more backups are made.
 	clockSlack = 5 * time.Minute
@@ -133,9 +133,9 @@ func (b *Backups) note(r *Record) {
 	}
 }
 
-// Refresh asks the other members for their reports. It waits for askPatience at most.
+// Refresh asks the other members for their reports. It waits for askTimeout at most.
 func (b *Backups) Refresh(ctx context.Context, view *fsm.View) {
-	ctx, cancel := context.WithTimeout(ctx, b.node.Stretch(askPatience))
+	ctx, cancel := context.WithTimeout(ctx, b.node.Stretch(askTimeout))
 	defer cancel()
 	var asking sync.WaitGroup
 	for m := range view.Members() {

@@ -125,11 +125,11 @@ func (l Load) Expected() time.Duration { return l.RoundTrip + l.Wait + l.Took }
 // Soon is the time within which a healthy node answers over a healthy link. Nothing is late before.
 const Soon = 100 * time.Millisecond
 
-// maxPatience bounds how long a device is waited for because it took long the last time.
-const maxPatience = 5 * time.Second
+// maxTimeout bounds how long a device is waited for because it took long the last time.
+const maxTimeout = 5 * time.Second
 
-// Patience is how long an operation may take until something seems to be wrong.
-func (l Load) Patience() time.Duration { return 2*(l.RoundTrip+l.Wait) + min(2*l.Took, maxPatience) }
+// Timeout is how long an operation may take until something seems to be wrong.
+func (l Load) Timeout() time.Duration { return 2*(l.RoundTrip+l.Wait) + min(2*l.Took, maxTimeout) }
 
 // idleFactor is how much longer a device may take that has nothing to do, so that an operation goes
 // there and does not wait for a faster one. That leaves the faster one to the next operation.

@@ -17,13 +17,13 @@ import (
 )
 
 const (
-	ceremonyTick    = time.Second      // between two checks of an open ceremony, and after a step that failed
-	StepPatience    = 10 * time.Second // limit of one call to one node
-	catchUpPatience = 2 * time.Second  // how long a holder waits for its state to reach the recipient's
-	preparedFor     = 10 * time.Minute // how long a recipient's entry waits for its Open
-	maxPrepared     = 64               // how many entries may wait for their Open
-	expiryGrace     = 30 * time.Second // how long the others leave an expired ceremony to the leader
-	defaultOpenFor  = time.Hour
+	ceremonyTick   = time.Second      // between two checks of an open ceremony, and after a step that failed
+	StepTimeout    = 10 * time.Second // limit of one call to one node
+	catchUpTimeout = 2 * time.Second  // how long a holder waits for its state to reach the recipient's
+	preparedFor    = 10 * time.Minute // how long a recipient's entry waits for its Open
+	maxPrepared    = 64               // how many entries may wait for their Open
+	expiryGrace    = 30 * time.Second // how long the others leave an expired ceremony to the leader
+	defaultOpenFor = time.Hour
 )
 
 // Ceremonies opens ceremonies, runs this node's part of each, and checks requests for its

@@ -166,13 +166,13 @@ func (c *Ceremonies) entries(ctx context.Context, q PrepareRequest, recipients [
 	return entries, nil
 }
 
-// ask calls another node, and waits for StepPatience at most. It does not ask an absent member,
+// ask calls another node, and waits for StepTimeout at most. It does not ask an absent member,
 // which could answer but not record what it does.
 func (c *Ceremonies) ask(ctx context.Context, id dkek.NodeID, method string, question, answer any) error {
 	if m, ok := c.node.View().Member(id); ok && c.node.Absent(m) {
 		return &fsm.Error{Code: fsm.WrongState, Message: fmt.Sprintf("the host's log has no server of %s: name the other members, or wait until it is back", m.Name)}
 	}
-	ctx, cancel := context.WithTimeout(ctx, c.node.Stretch(StepPatience))
+	ctx, cancel := context.WithTimeout(ctx, c.node.Stretch(StepTimeout))
 	defer cancel()
 	return c.node.Call(ctx, id, method, question, answer)
 }

@@ -123,7 +123,7 @@ func (c *Ceremonies) recordRelease(ctx context.Context, a *approval.Approved, no
 // catchUp waits a moment until this node has applied what the recipient has. It ignores a
 // timeout: the check that follows uses the state that is here.
 func (c *Ceremonies) catchUp(ctx context.Context, index uint64) {
-	ctx, cancel := context.WithTimeout(ctx, c.node.Stretch(catchUpPatience))
+	ctx, cancel := context.WithTimeout(ctx, c.node.Stretch(catchUpTimeout))
 	defer cancel()
 	_ = c.node.Joined.Load().Log.WaitApplied(ctx, index)
 }

@@ -25,8 +25,8 @@ const (
 	// Method asks a member for its Report.
 	Method = "drill.history"
 
-	lookEvery   = time.Minute // how often a node asks the others, and looks whether a drill is due
-	askPatience = time.Second
+	lookEvery  = time.Minute // how often a node asks the others, and looks whether a drill is due
+	askTimeout = time.Second
 	// clockSlack is how far a member's record may lie in this node's future. A later one would hide
 	// that a drill is due.
 	clockSlack = 5 * time.Minute
@@ -193,14 +193,14 @@ func (d *Drills) note(records ...*Record) {
 	}
 }
 
-// Refresh reads a state, and asks the other members for their reports. It waits for askPatience at
+// Refresh reads a state, and asks the other members for their reports. It waits for askTimeout at
 // most. The schedule of a member that does not answer stays known.
 func (d *Drills) Refresh(ctx context.Context, view *fsm.View) {
 	if d.node.Joined.Load() == nil || !d.started() {
 		return
 	}
 	d.read(view)
-	ctx, cancel := context.WithTimeout(ctx, d.node.Stretch(askPatience))
+	ctx, cancel := context.WithTimeout(ctx, d.node.Stretch(askTimeout))
 	defer cancel()
 	var asking sync.WaitGroup
 	for m := range view.Members() {

@@ -14,9 +14,9 @@ import (
 	"github.com/keycustodian/keycustodian/node/internal/local"
 )
 
-// backupPatience is how long a caller may take for one piece of a backup. The whole has no
+// backupTimeout is how long a caller may take for one piece of a backup. The whole has no
 // limit.
-const backupPatience = 30 * time.Second
+const backupTimeout = 30 * time.Second
 
 // giveBackup sends a backup of the newest state, which needs a majority: a minority's state
 // could lack what was acknowledged long ago.
@@ -68,6 +68,6 @@ type patientWriter struct {
 func (p *patientWriter) Write(content []byte) (int, error) {
 	p.began = true
 	// If the connection takes no deadline, the server's own applies.
-	_ = p.control.SetWriteDeadline(time.Now().Add(backupPatience))
+	_ = p.control.SetWriteDeadline(time.Now().Add(backupTimeout))
 	return p.w.Write(content)
 }

@@ -14,8 +14,8 @@ import (
 // MethodLoad asks a member how much its device has to do. Nodes of earlier versions lack it.
 const MethodLoad = "device.load"
 
-// loadPatience is how long a list of devices waits for the members' loads.
-const loadPatience = time.Second
+// loadTimeout is how long a list of devices waits for the members' loads.
+const loadTimeout = time.Second
 
 // DeviceLoad is device.Load between members. Its rates are in uses in 1,000 seconds.
 type DeviceLoad struct {
@@ -37,7 +37,7 @@ func (s *Server) answerLoad(context.Context, *fsm.Member, local.Nothing) (Device
 // loads returns how much the members' devices have to do, by the members' IDs. It is nil for members
 // that do not know the question. Those that do not answer are missing.
 func (s *Server) loads(ctx context.Context, view *fsm.View) map[string]*api.DeviceLoad {
-	ctx, cancel := context.WithTimeout(ctx, s.node.Stretch(loadPatience))
+	ctx, cancel := context.WithTimeout(ctx, s.node.Stretch(loadTimeout))
 	defer cancel()
 	var mu sync.Mutex
 	var asking sync.WaitGroup

@@ -169,7 +169,7 @@ func (k *Keys) awaitApproval(ctx context.Context, asked *fsm.KeyUse) (*fsm.View,
 		}
 		now := max(view.Time(), k.node.Now().UnixMilli())
 		row, o := findCeremony(view, asked, asking.Reason, now)
-		patience := asking.Wait - time.Since(began)
+		remaining := asking.Wait - time.Since(began)
 		var refusal error
 		switch {
 		case k.isRemoved(view, asked.Name):
@@ -187,7 +187,7 @@ func (k *Keys) awaitApproval(ctx context.Context, asked *fsm.KeyUse) (*fsm.View,
 				Hint: "to ask again before it has expired, give another reason"}
 		case row.Approved != 0:
 			return view, row, nil
-		case patience <= 0:
+		case remaining <= 0:
 			refusal = unapproved(view, row, o, time.Duration(row.Expires-now)*time.Millisecond)
 		}
 		if refusal != nil {
@@ -202,7 +202,7 @@ func (k *Keys) awaitApproval(ctx context.Context, asked *fsm.KeyUse) (*fsm.View,
 		}
 		opened, confirmed = true, false
 		left := time.Duration(row.Expires-now) * time.Millisecond
-		if err := k.awaitChange(ctx, changed, min(patience, left+time.Millisecond)); err != nil {
+		if err := k.awaitChange(ctx, changed, min(remaining, left+time.Millisecond)); err != nil {
 			return nil, nil, fmt.Errorf("node: ceremony %v still waits for approvals: %w", row.ID, err)
 		}
 	}

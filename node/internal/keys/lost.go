@@ -15,11 +15,11 @@ import (
 const (
 	// MethodLost asks a member which versions of a key its device has kept from an earlier incarnation.
 	MethodLost = "key.lost"
-	// lostPatience is how long a new version waits for the answers. A member that is silent for so
+	// lostTimeout is how long a new version waits for the answers. A member that is silent for so
 	// long, or has no lost version of any key, is not asked during lostPause: it would delay every new
 	// version. The pause ends, since an object is not listed while it is being adopted.
-	lostPatience = 2 * time.Second
-	lostPause    = 5 * time.Second
+	lostTimeout = 2 * time.Second
+	lostPause   = 5 * time.Second
 )
 
 type lostQuestion struct {
@@ -74,7 +74,7 @@ func (l *lostMemory) skip(id dkek.NodeID, skip lostSkip) {
 }
 
 func (k *Keys) answerLost(ctx context.Context, _ *fsm.Member, q lostQuestion) (lostAnswer, error) {
-	ctx, cancel := context.WithTimeout(ctx, k.node.Stretch(lostPatience))
+	ctx, cancel := context.WithTimeout(ctx, k.node.Stretch(lostTimeout))
 	defer cancel()
 	if err := k.node.Joined.Load().Log.WaitApplied(ctx, q.Index); err != nil {
 		return lostAnswer{}, err
@@ -106,7 +106,7 @@ func (k *Keys) lostVersions(ctx context.Context, view *fsm.View, name string) (v
 	if !ok || cluster.Incarnation == 1 {
 		return nil
 	}
-	bounded, cancel := context.WithTimeout(ctx, k.node.Stretch(lostPatience))
+	bounded, cancel := context.WithTimeout(ctx, k.node.Stretch(lostTimeout))
 	defer cancel()
 	q := lostQuestion{Name: name, Incarnation: cluster.Incarnation, Index: view.Index()}
 	members := local.MembersByName(view)

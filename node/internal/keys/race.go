@@ -6,10 +6,10 @@ import (
 	"time"
 )
 
-// attempt is a call that may take long. After patience without a result, the next one begins as well.
+// attempt is a call that may take long. After timeout without a result, the next one begins as well.
 type attempt[T any] struct {
-	call     func(context.Context) T
-	patience time.Duration
+	call    func(context.Context) T
+	timeout time.Duration
 }
 
 // inTurn makes one call after the other and yields their results. next returns false when there is
@@ -36,7 +36,7 @@ func inTurn[T any](ctx context.Context, next func() (attempt[T], bool)) iter.Seq
 					case <-stopped:
 					}
 				}()
-				timer := time.NewTimer(a.patience)
+				timer := time.NewTimer(a.timeout)
 				defer timer.Stop()
 				late = timer.C
 			} else if underWay == 0 {

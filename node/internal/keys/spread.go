@@ -164,7 +164,7 @@ func (s *spread) next() (attempt[outcome], bool) {
 	s.underWay++
 	best.asked = true
 	best.expected = load.Expected()
-	a := attempt[outcome]{patience: max(HopSoon, load.Patience()) + 4*k.deviation.Usual()}
+	a := attempt[outcome]{timeout: max(HopSoon, load.Timeout()) + 4*k.deviation.Usual()}
 	if best.member == nil {
 		a.call = s.here(best)
 		return a, true
@@ -173,10 +173,10 @@ func (s *spread) next() (attempt[outcome], bool) {
 	case best.refused || s.refusals >= maxHops:
 		after = 0 // it is asked to do the use, however long that takes
 	case !load.Known: // if it takes longer than it is waited for, it refuses, and says how long it takes
-		after = min(after, a.patience)
+		after = min(after, a.timeout)
 	}
 	k.others.Sent(best.member.ID, load.Took)
-	a.call = s.there(best, after, a.patience)
+	a.call = s.there(best, after, a.timeout)
 	return a, true
 }
 
@@ -232,12 +232,12 @@ func (s *spread) here(p *place) func(context.Context) outcome {
 
 // there returns the call of another node's device. The node refuses if its device would cost more than
 // within, unless that is zero.
-func (s *spread) there(p *place, within, patience time.Duration) func(context.Context) outcome {
+func (s *spread) there(p *place, within, timeout time.Duration) func(context.Context) outcome {
 	return func(ctx context.Context) outcome {
 		began := time.Now()
 		answer, busy, err := s.keys.askOther(ctx, p, s.request, within)
 		o := outcome{place: p, used: s.unanswered(), err: err, busy: busy, took: time.Since(began)}
-		if err != nil && o.took >= patience { // perhaps cancelled, because another node was much faster
+		if err != nil && o.took >= timeout { // perhaps cancelled, because another node was much faster
 			s.keys.others.Late(p.member.ID, p.work, o.took)
 		}
 		if err != nil || busy {

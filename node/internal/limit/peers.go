@@ -22,10 +22,10 @@ const (
 	// MethodCounts asks a member for the counts that it knows.
 	MethodCounts = "limit.counts"
 
-	copyEvery    = time.Second // how often a node copies the counts of each member
-	copyPatience = time.Second
-	takePatience = 2 * copyPatience // the member may have to copy counts first
-	maxPage      = 2000             // counts in one answer
+	copyEvery   = time.Second // how often a node copies the counts of each member
+	copyTimeout = time.Second
+	takeTimeout = 2 * copyTimeout // the member may have to copy counts first
+	maxPage     = 2000            // counts in one answer
 )
 
 // peer is what this node knows of another member.
@@ -76,7 +76,7 @@ func (l *Limits) take(ctx context.Context, view *fsm.View, client dkek.Fingerpri
 		if p.silent.Load() {
 			continue
 		}
-		asking, cancel := context.WithTimeout(ctx, l.node.Stretch(takePatience))
+		asking, cancel := context.WithTimeout(ctx, l.node.Stretch(takeTimeout))
 		err = l.node.Call(asking, id, MethodTake, q, &taken)
 		cancel()
 		if err == nil || ctx.Err() != nil {
@@ -133,7 +133,7 @@ func (l *Limits) copyFrom(ctx context.Context, id dkek.NodeID, p *peer) {
 	var err error
 	for pages, more := 0, true; more && err == nil && pages <= maxEntries/maxPage; pages++ {
 		var answer Counts
-		asking, cancel := context.WithTimeout(ctx, l.node.Stretch(copyPatience))
+		asking, cancel := context.WithTimeout(ctx, l.node.Stretch(copyTimeout))
 		if err = l.node.Call(asking, id, MethodCounts, p.next, &answer); err == nil {
 			l.ledger.merge(answer.Counts[:min(len(answer.Counts), maxPage)], time.Now())
 			p.next, more = answer.Next, answer.More

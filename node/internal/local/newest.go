@@ -14,8 +14,8 @@ import (
 )
 
 const (
-	// readPatience is how long a request waits for a read barrier.
-	readPatience = time.Second
+	// readTimeout is how long a request waits for a read barrier.
+	readTimeout = time.Second
 	// refusalPause is the least time between the beginnings of two read barriers for refusals.
 	refusalPause = 10 * time.Millisecond
 )
@@ -36,7 +36,7 @@ type refusalReads struct {
 func (n *Node) Newest(ctx context.Context) (*fsm.View, error) {
 	r := &n.refusalReads
 	before := r.begun.Load()
-	waiting, cancel := context.WithTimeout(ctx, 2*n.Stretch(readPatience+refusalPause))
+	waiting, cancel := context.WithTimeout(ctx, 2*n.Stretch(readTimeout+refusalPause))
 	defer cancel()
 	if err := r.turn.Take(waiting); err != nil {
 		return nil, err
@@ -61,7 +61,7 @@ func (n *Node) Newest(ctx context.Context) (*fsm.View, error) {
 }
 
 func (n *Node) consistentSoon(ctx context.Context) (*fsm.View, error) {
-	ctx, cancel := context.WithTimeout(ctx, n.Stretch(readPatience))
+	ctx, cancel := context.WithTimeout(ctx, n.Stretch(readTimeout))
 	defer cancel()
 	return n.Consistent(ctx)
 }

@@ -73,9 +73,9 @@ func (n *Node) raiseVersion(ctx context.Context) error {
 	}
 }
 
-// versionPatience is how long a request waits for the next command version. A leader of a released
+// versionTimeout is how long a request waits for the next command version. A leader of a released
 // build raises the version by only one at each check.
-const versionPatience = raiseEvery + 5*time.Second
+const versionTimeout = raiseEvery + 5*time.Second
 
 // AwaitVersion waits for the command version that introduced a kind. It refuses if the version
 // does not come because some member does not read it.
@@ -92,8 +92,8 @@ func (n *Node) AwaitOwnVersion(ctx context.Context) error {
 }
 
 func (n *Node) awaitVersion(ctx context.Context, version uint64, what string) error {
-	patience := time.NewTimer(versionPatience)
-	defer patience.Stop()
+	timeout := time.NewTimer(versionTimeout)
+	defer timeout.Stop()
 	var reached uint64
 	for {
 		changed := n.Joined.Load().Log.AppliedChanged()
@@ -105,11 +105,11 @@ func (n *Node) awaitVersion(ctx context.Context, version uint64, what string) er
 			return nil
 		case cluster.Version > reached:
 			reached = cluster.Version
-			patience.Reset(versionPatience)
+			timeout.Reset(versionTimeout)
 		}
 		select {
 		case <-changed:
-		case <-patience.C:
+		case <-timeout.C:
 			return &fsm.Error{Code: fsm.WrongState, Message: fmt.Sprintf("the cluster is at command version %d, which does not have %s yet: upgrade the members that status names", cluster.Version, what)}
 		case <-ctx.Done():
 			return ctx.Err()

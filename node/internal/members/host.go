@@ -107,7 +107,7 @@ func (ms *Members) HostHas(ctx context.Context, name string) error {
 	if !hosted {
 		return nil
 	}
-	for start := time.Now(); time.Since(start) < hostPatience; {
+	for start := time.Now(); time.Since(start) < hostTimeout; {
 		if HasMember(log.Members(), name) {
 			return nil
 		}
@@ -130,8 +130,8 @@ func (ms *Members) Replaces(joiner fsm.NewMember) error {
 	return nil
 }
 
-// hostPatience is how long HostHas waits for a joiner's host to appear in this member's log.
-const hostPatience = 2 * time.Second
+// hostTimeout is how long HostHas waits for a joiner's host to appear in this member's log.
+const hostTimeout = 2 * time.Second
 
 func HasMember(members []hostlog.HostMember, name string) bool {
 	return slices.ContainsFunc(members, func(m hostlog.HostMember) bool { return m.Name == name })

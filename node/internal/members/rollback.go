@@ -19,9 +19,9 @@ import (
 
 const (
 	MethodPeerIndex = "member.mark"
-	// startPatience is how long a start waits for the other members to say what
+	// startTimeout is how long a start waits for the other members to say what
 	// this node had.
-	startPatience = 3 * time.Second
+	startTimeout = 3 * time.Second
 	// refusedFor is how long a member must refuse connections before a start takes it as not
 	// running.
 	refusedFor = time.Second
@@ -137,7 +137,7 @@ type remembered struct {
 // members when this node ran last.
 //
 // It returns when all have answered, or when a majority has and the others are not running, and
-// after startPatience at the latest. So a cluster comes up even if most members are down, or if
+// after startTimeout at the latest. So a cluster comes up even if most members are down, or if
 // they are started one by one.
 func (ms *Members) CheckRollback(ctx context.Context, last uint64) error {
 	if last == 0 {
@@ -145,7 +145,7 @@ func (ms *Members) CheckRollback(ctx context.Context, last uint64) error {
 		return nil
 	}
 	others := ms.Directory.OthersBefore()
-	ctx, cancel := context.WithTimeout(ctx, ms.node.Stretch(startPatience))
+	ctx, cancel := context.WithTimeout(ctx, ms.node.Stretch(startTimeout))
 	defer cancel()
 	answers := make(chan remembered)
 	for _, m := range others {

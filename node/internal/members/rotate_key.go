@@ -169,7 +169,7 @@ func (ms *Members) reconcileKey(ctx context.Context) error {
 		return nil // RotateNodeKey is running
 	}
 	defer ms.rotating.Unlock()
-	ctx, cancel := context.WithTimeout(ctx, ms.node.Stretch(ceremony.StepPatience))
+	ctx, cancel := context.WithTimeout(ctx, ms.node.Stretch(ceremony.StepTimeout))
 	defer cancel()
 	if ms.node.IdentityNow().Next != nil {
 		return ms.finishRotation(ctx)

@@ -17,8 +17,8 @@ const (
 	MethodEcho = "member.echo"
 
 	echoEvery = 5 * time.Second
-	// echoPatience does not follow the greatest round trip: the call has to show that this is set too low.
-	echoPatience = 10 * time.Second
+	// echoTimeout does not follow the greatest round trip: the call has to show that this is set too low.
+	echoTimeout = 10 * time.Second
 	// echoes is how many calls in a row count. The fastest is taken: the others may have waited for a
 	// new connection, or for a busy machine.
 	echoes = 4
@@ -42,7 +42,7 @@ func (ms *Members) MeasureRoundTrips() {
 		return local.Nothing{}, nil
 	})
 	ms.node.RunOnChange(nil, echoEvery, func(ctx context.Context) {
-		ctx, cancel := context.WithTimeout(ctx, echoPatience)
+		ctx, cancel := context.WithTimeout(ctx, echoTimeout)
 		defer cancel()
 		var asking sync.WaitGroup
 		for _, m := range ms.measured() {

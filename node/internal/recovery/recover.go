@@ -17,8 +17,8 @@ import (
 )
 
 const (
-	// recoverPatience is how long another member may take to answer a recovery.
-	recoverPatience = 5 * time.Second
+	// recoverTimeout is how long another member may take to answer a recovery.
+	recoverTimeout = 5 * time.Second
 )
 
 // RecoverOptions say what to go on without.
@@ -155,7 +155,7 @@ func (s *Stopped) lookAround(ctx context.Context, r *replayed, lost []dkek.NodeI
 }
 
 func (s *Stopped) askEnd(ctx context.Context, peer transport.Peer) (replog.End, error) {
-	ctx, cancel := context.WithTimeout(ctx, s.Node.Stretch(recoverPatience))
+	ctx, cancel := context.WithTimeout(ctx, s.Node.Stretch(recoverTimeout))
 	defer cancel()
 	var end replog.End
 	err := s.Node.CallPeer(ctx, peer, members.MethodLogEnd, local.Nothing{}, &end)

@@ -31,12 +31,12 @@ type Routed interface {
 // Router passes requests on to the leader, on whichever member they are made. If there is no
 // leader, it waits a little for one.
 type Router struct {
-	log       Routed
-	self      string    // this member's ID
-	peers     PeerCalls // nil: there are no other members
-	heartbeat time.Duration
-	patience  time.Duration // how long a request waits for a leader to be found
-	deadline  time.Duration // of a request whose context has none
+	log           Routed
+	self          string    // this member's ID
+	peers         PeerCalls // nil: there are no other members
+	heartbeat     time.Duration
+	leaderTimeout time.Duration // how long a request waits for a leader to be found
+	deadline      time.Duration // of a request whose context has none
 
 	leaderChanged wait.Signal
 	leaderMu      sync.Mutex
@@ -44,10 +44,10 @@ type Router struct {
 	knewLeader    bool      // one was known since this was opened
 }
 
-// NewRouter returns a log's Router. self is this member's ID. patience is the time for which a
+// NewRouter returns a log's Router. self is this member's ID. leaderTimeout is the time for which a
 // request waits for a leader, and deadline bounds a request whose context has no deadline.
-func NewRouter(log Routed, self string, peers PeerCalls, heartbeat, patience, deadline time.Duration) *Router {
-	return &Router{log: log, self: self, peers: peers, heartbeat: heartbeat, patience: patience, deadline: deadline, leaderless: time.Now()}
+func NewRouter(log Routed, self string, peers PeerCalls, heartbeat, leaderTimeout, deadline time.Duration) *Router {
+	return &Router{log: log, self: self, peers: peers, heartbeat: heartbeat, leaderTimeout: leaderTimeout, deadline: deadline, leaderless: time.Now()}
 }
 
 // LeaderChanged implements Log.
@@ -220,7 +220,7 @@ func (r *Router) ReadIndex(ctx context.Context) (uint64, error) {
 
 // waitForLeader waits a little for a change of leadership. It reports whether a request that began
 // at start should be tried again. It does not wait if there has been no leader for longer than
-// patience.
+// leaderTimeout.
 func (r *Router) waitForLeader(ctx context.Context, start time.Time) bool {
 	changed := r.leaderChanged.Next()
 	since := start
@@ -229,7 +229,7 @@ func (r *Router) waitForLeader(ctx context.Context, start time.Time) bool {
 		since = r.leaderless
 	}
 	r.leaderMu.Unlock()
-	left := r.patience - time.Since(since)
+	left := r.leaderTimeout - time.Since(since)
 	if left <= 0 {
 		return false
 	}

@@ -153,7 +153,7 @@ func (l *Raft) observe() {
 	leaderless := l.SeesLeader(addr != "")
 	// A removed follower is sent its removal, but may never hear that it was committed, since the
 	// other members stop talking to it.
-	if !leaderless.IsZero() && time.Since(leaderless) > 4*l.config.Patience && l.machine.member.Load() && !l.listed() {
+	if !leaderless.IsZero() && time.Since(leaderless) > 4*l.config.LeaderTimeout && l.machine.member.Load() && !l.listed() {
 		l.fail(fmt.Errorf("node: %w", ErrRemoved))
 	}
 	l.leaderChanged.Fire()

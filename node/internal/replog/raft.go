@@ -74,8 +74,8 @@ type RaftConfig struct {
 	// Lease is the time for which a leader that hears from no majority goes on leading. At most
 	// Heartbeat; default four fifths of it.
 	Lease time.Duration
-	// Patience is the time for which a request waits for a leader. Default four times Heartbeat.
-	Patience time.Duration
+	// LeaderTimeout is the time for which a request waits for a leader. Default four times Heartbeat.
+	LeaderTimeout time.Duration
 	// Deadline bounds a request whose context has none. Default: see DeadlineFor.
 	Deadline time.Duration
 	// SnapshotAfter is the number of new entries after which a snapshot is due. Default 8192.
@@ -164,7 +164,7 @@ func OpenRaft(config RaftConfig) (_ *Raft, err error) {
 	l := &Raft{config: config, stores: stores, appliedFile: appliedFile, openedAt: last, acks: newAckedTransport(config.Transport, config.PeerHas),
 		failed: make(chan struct{}), stop: make(chan struct{})}
 	l.batches.apply = l.apply
-	l.Router = NewRouter(l, config.ID, config.Peers, config.Heartbeat, config.Patience, config.Deadline)
+	l.Router = NewRouter(l, config.ID, config.Peers, config.Heartbeat, config.LeaderTimeout, config.Deadline)
 	seam := &seamLog{tailLog: tail}
 	l.machine = &appliedMachine{id: raft.ServerID(config.ID), machine: config.Machine, appliedFile: appliedFile, joins: seam.join, fail: l.fail, inARow: -1} // the restore at the start does not count
 	stores.stable.fail, stores.disk.fail, stores.summed.fail = l.fail, l.fail, l.fail
@@ -212,7 +212,7 @@ func OpenRaft(config RaftConfig) (_ *Raft, err error) {
 func (c *RaftConfig) complete() error {
 	setDefault(&c.Heartbeat, DefaultHeartbeat)
 	setDefault(&c.Lease, c.Heartbeat*4/5)
-	setDefault(&c.Patience, 4*c.Heartbeat)
+	setDefault(&c.LeaderTimeout, 4*c.Heartbeat)
 	setDefault(&c.Deadline, DeadlineFor(c.Heartbeat))
 	setDefault(&c.SnapshotAfter, 8192)
 	setDefault(&c.SnapshotInterval, 30*time.Second)

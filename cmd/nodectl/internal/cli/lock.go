@@ -13,8 +13,8 @@ import (
 var ErrTaken = errors.New("another nodectl has it")
 
 // TakeFile makes and locks a file, until the file is closed or the process ends. If another
-// process has locked it, TakeFile waits for at most patience, and not beyond the end of ctx.
-func TakeFile(ctx context.Context, path string, patience time.Duration) (*os.File, error) {
+// process has locked it, TakeFile waits for at most timeout, and not beyond the end of ctx.
+func TakeFile(ctx context.Context, path string, timeout time.Duration) (*os.File, error) {
 	file, err := os.OpenFile(path, os.O_CREATE|os.O_RDWR, 0o600)
 	if err != nil {
 		return nil, err
@@ -25,7 +25,7 @@ func TakeFile(ctx context.Context, path string, patience time.Duration) (*os.Fil
 			return file, nil
 		}
 		if errors.Is(err, unix.EWOULDBLOCK) {
-			if err = ErrTaken; time.Since(began) < patience {
+			if err = ErrTaken; time.Since(began) < timeout {
 				ended := Pause(ctx, 20*time.Millisecond)
 				if ended == nil {
 					continue

@@ -21,8 +21,8 @@ import (
 // is any.
 const waitSeconds = 20
 
-// patience is how long Follow goes on while no node answers.
-const patience = time.Minute
+// followTimeout is how long Follow goes on while no node answers.
+const followTimeout = time.Minute
 
 // Follow shows a ceremony's progress until it ends. Any end other than success is an error.
 func (s *Session) Follow(ctx context.Context, c api.Ceremony) (api.Ceremony, error) {
@@ -43,7 +43,7 @@ func (s *Session) FollowTo(ctx context.Context, c api.Ceremony, state string) (a
 		var next api.Ceremony
 		query := api.CeremonyQuery{ID: c.ID, After: c.Revision, WaitSeconds: waitSeconds}
 		if err := s.Wait(ctx, api.CeremonyShow, query, &next); err != nil {
-			if !Passing(err) || time.Since(heard) > patience {
+			if !Passing(err) || time.Since(heard) > followTimeout {
 				return c, Hint("the ceremony goes on without you: nodectl ceremony show "+c.ID, err)
 			}
 			line.Show("waiting for a node that answers")
@@ -78,7 +78,7 @@ func (s *Session) FollowOn(ctx context.Context, c api.Ceremony) error {
 	defer line.End()
 	for since := time.Now(); c.Successor == ""; {
 		line.Show("waiting for the reshare that drops the old share")
-		if time.Since(since) > patience {
+		if time.Since(since) > followTimeout {
 			return Hint("see nodectl ceremony list and nodectl cluster status", errors.New("the device is filled, but no node has opened the reshare that drops the old share"))
 		}
 		if err := Pause(ctx, time.Second); err != nil {
