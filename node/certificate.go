@@ -39,10 +39,10 @@ func (n *Node) renewCertificate() {
 			n.local.Server.SetAPICertificate(c)
 			n.local.Logger.Info("the API shows another certificate", "file", n.config.APICertificateFile, "until", c.Leaf.NotAfter)
 		}
-		if trouble := n.certificate.Trouble(n.local.Now()); trouble != told {
-			told = trouble
-			if trouble != "" {
-				n.local.Logger.Warn("the API's certificate", "trouble", trouble)
+		if warning := n.certificate.Warning(n.local.Now()); warning != told {
+			told = warning
+			if warning != "" {
+				n.local.Logger.Warn("the API's certificate", "trouble", warning)
 			}
 		}
 	})

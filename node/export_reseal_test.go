@@ -50,8 +50,8 @@ func (m *Memory) OpensUnder(id dkek.NodeID, seal *secret.Bytes) map[string]bool 
 	return opens
 }
 
-// ShareTrouble returns what is wrong with a share of this node.
-func (n *Node) ShareTrouble() error {
+// ShareErr returns what is wrong with a share of this node.
+func (n *Node) ShareErr() error {
 	if err := n.shares.Check(); err != nil {
 		return err
 	}

@@ -32,9 +32,9 @@ const keepEvery = time.Minute
 
 // keptState writes the copy.
 type keptState struct {
-	mu      sync.Mutex               // held while writing
-	written atomic.Pointer[fsm.View] // the state in the copy; nil: there is no copy
-	trouble atomic.Pointer[error]    // why the last copy was not written; nil if it was written
+	mu       sync.Mutex               // held while writing
+	written  atomic.Pointer[fsm.View] // the state in the copy; nil: there is no copy
+	writeErr atomic.Pointer[error]    // why the last copy was not written; nil if it was written
 }
 
 // position returns that of the copy, or zero if there is none.
@@ -103,17 +103,17 @@ func (n *Node) keepState() error {
 		return operr.Wrap(err, "keep the state")
 	}
 	const what = "the copy of the state"
-	err := datadir.CheckRoom(datadir.DiskOf(n.config.Dir), what, int64(content.Len()))
+	err := datadir.CheckSpace(datadir.DiskOf(n.config.Dir), what, int64(content.Len()))
 	if err == nil {
 		err = n.local.Files.Write(keptFile, content.Bytes())
 	}
 	if err != nil {
-		trouble := datadir.NotWritten(what, err)
-		n.kept.trouble.Store(&trouble)
+		writeErr := datadir.NotWritten(what, err)
+		n.kept.writeErr.Store(&writeErr)
 		return operr.Wrap(err, "keep the state")
 	}
 	n.kept.written.Store(view)
-	n.kept.trouble.Store(nil)
+	n.kept.writeErr.Store(nil)
 	return nil
 }
 

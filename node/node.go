@@ -237,7 +237,7 @@ func (n *Node) enter(ctx context.Context, id dkek.ClusterID) error {
 	n.members.Addresses.Load().Speak()
 	m.Log = log
 	n.sinks.Start(m)
-	later := recovery.NewLaterKeeper(n.local, n.pins)
+	changes := recovery.NewChangesSinceBackup(n.local, n.pins)
 	n.local.Joined.Store(m)
 	n.members.HandleLog(log)
 	if err := n.members.AnswerLogEnd(log); err != nil {
@@ -253,7 +253,7 @@ func (n *Node) enter(ctx context.Context, id dkek.ClusterID) error {
 	n.local.RaiseVersions()
 	n.members.StartKey()
 	n.device.Start()
-	later.Start()
+	changes.Start()
 	n.pins.Start()
 	n.shares.Start()
 	n.keys.Start()

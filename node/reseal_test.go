@@ -109,7 +109,7 @@ func (r *resealed) isWhole(seal *hsm.Secret) {
 		used, err := key.Use(r.t.Context(), node.KeyUse{Verb: fsm.Sign, Input: digest[:], Hash: crypto.SHA256})
 		return err == nil && used.Node == r.ID()
 	})
-	if err := r.ShareTrouble(); err != nil {
+	if err := r.ShareErr(); err != nil {
 		r.t.Errorf("its share: %v", err)
 	}
 	opens := r.Config.Memory.OpensUnder(r.ID(), seal)
@@ -277,7 +277,7 @@ func TestResealRepeatedAfterEveryStep(t *testing.T) {
 				t.Fatalf("after %d steps: %v", after, err)
 			}
 			r.dies(-1)
-			if err := r.ShareTrouble(); err != nil {
+			if err := r.ShareErr(); err != nil {
 				t.Errorf("in between: %v", err)
 			}
 			if after > 0 {
@@ -324,7 +324,7 @@ func TestResealPassesOverDamage(t *testing.T) {
 			t.Error("a damaged share was changed")
 		}
 		r.opensNothing(present)
-		if r.ShareTrouble() == nil {
+		if r.ShareErr() == nil {
 			t.Error("the damage is not reported")
 		}
 	})

@@ -36,22 +36,22 @@ func (n wholeNode) Begin(ctx context.Context, name string, operators []fsm.Opera
 // SealCopied returns when a copy of the seal secret was last shown; nil: never.
 func (n wholeNode) SealCopied() *time.Time { return n.sealCopied.Load() }
 
-// CertificateTrouble returns what status says about the ordinary certificate; "" if there
+// CertificateWarning returns what status says about the ordinary certificate; "" if there
 // is nothing to say.
-func (n wholeNode) CertificateTrouble() string {
+func (n wholeNode) CertificateWarning() string {
 	if n.certificate == nil {
 		return ""
 	}
-	return n.certificate.Trouble(n.local.Now())
+	return n.certificate.Warning(n.local.Now())
 }
 
-// WantsRoom returns which large file cannot be written and why, although the node works, or nil.
-func (n wholeNode) WantsRoom() error {
-	if err := n.kept.trouble.Load(); err != nil {
+// SpaceErr returns which large file cannot be written and why, although the node works, or nil.
+func (n wholeNode) SpaceErr() error {
+	if err := n.kept.writeErr.Load(); err != nil {
 		return *err
 	}
 	if m := n.local.Joined.Load(); m != nil {
-		return m.Log.WantsRoom()
+		return m.Log.SpaceErr()
 	}
 	return nil
 }

@@ -43,7 +43,7 @@ func (n *Node) Distrust() []error {
 	}
 	_, releases := n.Releases()
 	list := append([]error{n.pins.Err(), releases, n.shares.ReportedDamage(), n.device.Slots.Damage()}, n.shares.BadProofs()...)
-	list = append(list, n.keys.Rules().Troubles()...)
+	list = append(list, n.keys.Rules().Errs()...)
 	if m := n.local.Joined.Load(); m != nil {
 		list = append(list, n.shares.Releases.Unrecorded(m.State.State(), m.Log.OpenedAt())...)
 	}

@@ -114,8 +114,8 @@ func (c *memoryConn) Write(p []byte) (int, error) {
 		case len(p) == 0:
 			return written, nil
 		}
-		if room := memoryWindow - c.peer.size; room > 0 {
-			n := min(room, len(p))
+		if space := memoryWindow - c.peer.size; space > 0 {
+			n := min(space, len(p))
 			c.send(p[:n])
 			p, written = p[n:], written+n
 			continue

@@ -135,18 +135,18 @@ func (p *pool) unlock() {
 func (p *pool) settle(s *source) {
 	for {
 		if s.newcomers.Len() > 0 && s.inside.Len() >= p.perSource {
-			p.makeRoom(s.inside, s.newcomers.Len(), p.waitingPerSource)
+			p.closeOldest(s.inside, s.newcomers.Len(), p.waitingPerSource)
 		}
-		if p.turns.Len() == 0 || p.inside.Len() >= p.limit && !p.makeRoom(p.inside, p.newcomers, p.waiting) {
+		if p.turns.Len() == 0 || p.inside.Len() >= p.limit && !p.closeOldest(p.inside, p.newcomers, p.waiting) {
 			return
 		}
 		p.admit(p.turns.Front().Value.(*source))
 	}
 }
 
-// makeRoom closes the oldest connection that newcomers may close. It returns false if there is
+// closeOldest closes the oldest connection that newcomers may close. It returns false if there is
 // none.
-func (p *pool) makeRoom(inside *list.List, newcomers, most int) bool {
+func (p *pool) closeOldest(inside *list.List, newcomers, most int) bool {
 	grace := time.Duration(0)
 	if newcomers < most {
 		grace = max(p.grace*time.Duration(most-newcomers)/time.Duration(most), p.grace/4)

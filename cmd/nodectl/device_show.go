@@ -28,12 +28,12 @@ func infoHere(ctx context.Context, a *cli.App, l *localdevice.Local) error {
 	}
 	seen, err := localdevice.Look(ctx, token)
 	if err != nil {
-		return l.Trouble(err)
+		return l.WithHint(err)
 	}
 	if l.PIN != "" && seen.State == string(hsm.Ready) {
 		status, err := token.DKEK(ctx)
 		if err != nil {
-			return l.Trouble(err)
+			return l.WithHint(err)
 		}
 		seen.KCV = dkek.KCV(status.KCV).String()
 	}
@@ -140,7 +140,7 @@ The keys of a member belong to its cluster: nodectl key list shows their names.`
 			objects, err := token.List(ctx)
 			done()
 			if err != nil {
-				return l.Trouble(err)
+				return l.WithHint(err)
 			}
 			return a.Show(localdevice.SeenKeys(objects), func(w io.Writer) {
 				cli.Row(w, "SLOT", "TYPE", "LABEL", "FINGERPRINT", "TAG")

@@ -102,14 +102,14 @@ func TestTheMachinesTroubleCostsNoNode(t *testing.T) {
 		syscall.EISDIR: "put the file back", syscall.ENODEV: "map files into memory", syscall.ENOENT: "mount", syscall.EADDRNOTAVAIL: "address of this machine",
 	} {
 		device := &hsm.Error{Op: "open", Err: fmt.Errorf("%w: %w", hsm.ErrStorage, open(cause))}
-		for what, err := range map[string]error{"node": daemon.StartTrouble(cfg, open(cause)), "device": daemon.StartTrouble(cfg, localdevice.DeviceTrouble(cfg, device))} {
+		for what, err := range map[string]error{"node": daemon.WithStartHint(cfg, open(cause)), "device": daemon.WithStartHint(cfg, localdevice.WithDeviceHint(cfg, device))} {
 			said := new(cli.App).HintFor(err)
 			if !strings.Contains(said, way) || strings.Contains(said, "remove") || strings.Contains(said, "replace") {
 				t.Errorf("%s, %v: %q", what, cause, said)
 			}
 		}
 	}
-	lost := daemon.StartTrouble(cfg, &node.DamagedLogError{Path: "/data/raft/log.db", Cause: open(syscall.ENOENT)})
+	lost := daemon.WithStartHint(cfg, &node.DamagedLogError{Path: "/data/raft/log.db", Cause: open(syscall.ENOENT)})
 	if said := new(cli.App).HintFor(lost); !strings.Contains(said, "cluster remove late") || !strings.Contains(said, "another listen address") {
 		t.Errorf("a lost log: %q", said)
 	}

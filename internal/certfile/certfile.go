@@ -86,8 +86,8 @@ func notice(c *tls.Certificate) time.Duration {
 	return min(c.Leaf.NotAfter.Sub(c.Leaf.NotBefore)/6, 14*24*time.Hour)
 }
 
-// Trouble says what is wrong with the certificate; "" if nothing is.
-func (p *Pair) Trouble(now time.Time) string {
+// Warning says what is wrong with the certificate; "" if nothing is.
+func (p *Pair) Warning(now time.Time) string {
 	p.mu.Lock()
 	defer p.mu.Unlock()
 	if p.current == nil {

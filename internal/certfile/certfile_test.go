@@ -60,21 +60,21 @@ func TestRenewedFiles(t *testing.T) {
 	write(t, at("cert"), cert)
 	write(t, at("key"), key)
 	p := certfile.Open(at("cert"), at("key"))
-	if !shows(p, cert) || p.Look() || p.Trouble(time.Now()) != "" {
-		t.Fatalf("at first: %s", p.Trouble(time.Now()))
+	if !shows(p, cert) || p.Look() || p.Warning(time.Now()) != "" {
+		t.Fatalf("at first: %s", p.Warning(time.Now()))
 	}
 
 	next, nextKey := issue(t, 90*day)
 	write(t, at("cert"), next) // in place, the key a moment later
-	if p.Look() || !shows(p, cert) || p.Trouble(time.Now()) != "" {
-		t.Errorf("between the two files: %s", p.Trouble(time.Now()))
+	if p.Look() || !shows(p, cert) || p.Warning(time.Now()) != "" {
+		t.Errorf("between the two files: %s", p.Warning(time.Now()))
 	}
-	if p.Look() || !strings.Contains(p.Trouble(time.Now()), "the former certificate stays in use") {
-		t.Errorf("without its key for longer: %q", p.Trouble(time.Now()))
+	if p.Look() || !strings.Contains(p.Warning(time.Now()), "the former certificate stays in use") {
+		t.Errorf("without its key for longer: %q", p.Warning(time.Now()))
 	}
 	write(t, at("key"), nextKey)
-	if !p.Look() || !shows(p, next) || p.Trouble(time.Now()) != "" {
-		t.Errorf("written in place: %s", p.Trouble(time.Now()))
+	if !p.Look() || !shows(p, next) || p.Warning(time.Now()) != "" {
+		t.Errorf("written in place: %s", p.Warning(time.Now()))
 	}
 
 	cert, key = issue(t, 90*day)
@@ -92,8 +92,8 @@ func TestRenewedFiles(t *testing.T) {
 	}
 	p.Look()
 	p.Look()
-	if !shows(p, cert) || !strings.Contains(p.Trouble(time.Now()), at("key")) {
-		t.Errorf("the key is gone: %q", p.Trouble(time.Now()))
+	if !shows(p, cert) || !strings.Contains(p.Warning(time.Now()), at("key")) {
+		t.Errorf("the key is gone: %q", p.Warning(time.Now()))
 	}
 }
 
@@ -133,7 +133,7 @@ func TestSavedFiles(t *testing.T) {
 		write(t, certPath, certs[how])
 		write(t, keyPath, keys[how])
 		if p := certfile.Open(certPath, keyPath); !shows(p, cert) {
-			t.Errorf("%s: %s", how, p.Trouble(time.Now()))
+			t.Errorf("%s: %s", how, p.Warning(time.Now()))
 		}
 	}
 	write(t, certPath, cert)
@@ -143,8 +143,8 @@ func TestSavedFiles(t *testing.T) {
 		strings.ReplaceAll(string(key), "PRIVATE", "OPENSSH PRIVATE"):   "ssh-keygen -p -m PKCS8",
 	} {
 		write(t, keyPath, []byte(content))
-		if trouble := certfile.Open(certPath, keyPath).Trouble(time.Now()); !strings.Contains(trouble, want) || !strings.Contains(trouble, keyPath) {
-			t.Errorf("want %q: %s", want, trouble)
+		if warning := certfile.Open(certPath, keyPath).Warning(time.Now()); !strings.Contains(warning, want) || !strings.Contains(warning, keyPath) {
+			t.Errorf("want %q: %s", want, warning)
 		}
 	}
 }
@@ -170,15 +170,15 @@ func TestTrouble(t *testing.T) {
 		if want != "" {
 			want = at("cert") + want + p.Current().Leaf.NotAfter.UTC().Format(time.RFC3339)
 		}
-		if got := p.Trouble(time.Now().Add(c.in)); !strings.HasPrefix(got, want) || want == "" && got != "" {
+		if got := p.Warning(time.Now().Add(c.in)); !strings.HasPrefix(got, want) || want == "" && got != "" {
 			t.Errorf("one for %v after %v: %q, want %q", c.life, c.in, got, want)
 		}
 	}
 	_, other := issue(t, day)
 	write(t, at("key"), other)
 	for _, files := range [][2]string{{at("cert"), at("key")}, {at("none"), at("key")}, {dir, at("key")}} {
-		if p := certfile.Open(files[0], files[1]); p.Current() != nil || !strings.Contains(p.Trouble(time.Now()), files[0]) {
-			t.Errorf("%q: %q", files, p.Trouble(time.Now()))
+		if p := certfile.Open(files[0], files[1]); p.Current() != nil || !strings.Contains(p.Warning(time.Now()), files[0]) {
+			t.Errorf("%q: %q", files, p.Warning(time.Now()))
 		}
 	}
 }

@@ -243,6 +243,6 @@ func (b *batcher) send(joined *batch) {
 		joined.signatures[of[i]] = signature
 	}
 	var said *api.Error
-	joined.singly = errors.As(err, &said) && !another(said.Code) && !trouble(said.Code)
+	joined.singly = errors.As(err, &said) && !another(said.Code) && !ofOneNode(said.Code)
 	close(joined.ended)
 }

@@ -140,8 +140,8 @@ func (c *Client) askRound(ctx context.Context, call *call, response any, again b
 	asking, cancel := context.WithCancel(ctx)
 	defer cancel()
 	var refused error
-	var old *outcome     // the first answer to a look-up that no majority has confirmed
-	var troubled outcome // the first answer that reports trouble of one node
+	var old *outcome        // the first answer to a look-up that no majority has confirmed
+	var nodeFailure outcome // the first answer that reports trouble of one node
 	r := c.newRound(call, response, again)
 	tries := make([]error, len(r.addresses))
 	for o, ok := r.next(asking); ok; o, ok = r.next(asking) {
@@ -183,14 +183,14 @@ func (c *Client) askRound(ctx context.Context, call *call, response any, again b
 		case said.Code == api.CodeLimited: // a node that was asked earlier may have counted the use, and still do it
 			c.answered(address)
 			r.askNoMore()
-			troubled.answer, troubled.err = o.answer, said
+			nodeFailure.answer, nodeFailure.err = o.answer, said
 		case another(said.Code):
 			if refused == nil {
 				refused = said
 			}
-		case trouble(said.Code) && len(r.waiting) > 0, (call.makes() || call.uses()) && ofDevice(said.Code):
-			if troubled.err == nil {
-				troubled.answer, troubled.err = o.answer, said
+		case ofOneNode(said.Code) && len(r.waiting) > 0, (call.makes() || call.uses()) && ofDevice(said.Code):
+			if nodeFailure.err == nil {
+				nodeFailure.answer, nodeFailure.err = o.answer, said
 			}
 		default:
 			c.answered(address)
@@ -201,8 +201,8 @@ func (c *Client) askRound(ctx context.Context, call *call, response any, again b
 		c.foundNoMajority(r.addresses[old.of])
 		return old.answer, call.parse(old.body, response)
 	}
-	if troubled.err != nil {
-		return troubled.answer, troubled.err
+	if nodeFailure.err != nil {
+		return nodeFailure.answer, nodeFailure.err
 	}
 	if r.once && slices.ContainsFunc(tries, endedEarly) {
 		return c.askRound(ctx, call, response, true)
@@ -218,9 +218,9 @@ func another(code api.Code) bool {
 	return code.Exit() == api.ExitRetry || code == api.CodeUnavailable
 }
 
-// trouble reports whether a code is about the node and its device rather than about the
+// ofOneNode reports whether a code is about the node and its device rather than about the
 // request.
-func trouble(code api.Code) bool {
+func ofOneNode(code api.Code) bool {
 	switch code {
 	case api.CodeDevice, api.CodeInternal, api.CodeNoDKEK, api.CodeTimeout,
 		api.CodeWrongPIN, api.CodePINBlocked, api.CodeUnsupported:

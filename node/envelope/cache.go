@@ -19,7 +19,7 @@ type cache struct {
 	maxUses, maxBytes uint64
 	now               func() time.Time
 
-	look func(context.Context, *dataKey) error // see Sealer.look
+	check func(context.Context, *dataKey) error // see Sealer.check
 
 	mu      sync.Mutex
 	held    map[[16]byte]*dataKey
@@ -43,7 +43,7 @@ type task int
 const (
 	nothing task = iota
 	fill         // the data key is new: call fill
-	look         // the store was last looked at too long ago: call Sealer.look
+	check        // the last check of its row is too old: call Sealer.check
 )
 
 // forSealing returns the data key for new values and counts a value of n bytes on it.
@@ -71,7 +71,7 @@ func (c *cache) forSealing(n uint64) (d *dataKey, before task, err error) {
 		d.key, c.sealing = key, d
 		c.made[d] = struct{}{}
 	case d.isDue(now):
-		before = look
+		before = check
 	}
 	d.bytes += n
 	c.use(d)
@@ -104,7 +104,7 @@ func (c *cache) add(id [16]byte) (*dataKey, error) {
 		return nil, errClosed
 	}
 	d := &dataKey{id: id, ready: make(chan struct{}), users: 1, made: c.now()}
-	d.age = time.AfterFunc(min(c.age, lookAtAge), func() { c.expire(d) })
+	d.age = time.AfterFunc(min(c.age, ageCheckInterval), func() { c.expire(d) })
 	c.held[id] = d
 	return d, nil
 }
@@ -164,9 +164,9 @@ func (c *cache) wipe(d *dataKey) {
 	}
 }
 
-// lookAtAge is how often the age of a data key is checked. A single timer for the whole age
+// ageCheckInterval is how often the age of a data key is checked. A single timer for the whole age
 // would not count the time for which the machine sleeps.
-const lookAtAge = time.Minute
+const ageCheckInterval = time.Minute
 
 // left is how long a data key may stay in the cache.
 func (c *cache) left(d *dataKey, now time.Time) time.Duration { return c.age - elapsed(d.made, now) }
@@ -183,7 +183,7 @@ func (c *cache) expire(d *dataKey) {
 	if left := c.left(d, c.now()); left <= 0 {
 		c.drop(d)
 	} else if !d.gone {
-		d.age.Reset(min(left, lookAtAge))
+		d.age.Reset(min(left, ageCheckInterval))
 	}
 }
 

@@ -34,8 +34,8 @@ type dataKey struct {
 
 	// These are only for data keys that this sealer made: see rows.go.
 	row   row
-	look  *looking    // the look that is under way, or nil
-	watch *time.Timer // of the next look after a value was sealed, or nil
+	check *pendingCheck // the running check of its row, or nil
+	watch *time.Timer   // starts the next check after a value was sealed, or nil
 }
 
 // No data key encrypts anything itself. Each purpose has its own key, derived from the data

@@ -14,10 +14,10 @@
 // values do not change.
 //
 // A backup of the store lacks the data keys that were made after it. If the store is restored
-// while a sealer runs, or if a dump is read into it, the sealer puts its data keys back. It looks
-// for them when the last look is more than a second old and a value is sealed, and again half a
+// while a sealer runs, or if a dump is read into it, the sealer puts its data keys back. It checks
+// for them when the last check is more than a second old and a value is sealed, and again half a
 // second after a value was sealed. So a value can be lost only if it was sealed in the first
-// second after the restore, and the process ended before the next look that succeeded. No look
+// second after the restore, and the process ended before the next check that succeeded. No check
 // succeeds while the custodian has no version of its key that may wrap the data key, as after the
 // restore of a backup that is older than the key.
 // [Sealer.Restored] leaves no such time. Only sealers that still run can do this. So if values are
@@ -151,7 +151,7 @@ func New(config Config) (*Sealer, error) {
 		return nil, err
 	}
 	s := &Sealer{custodian: config.Custodian, key: config.Key, store: config.Store, cache: newCache(config)}
-	s.cache.look = s.look
+	s.cache.check = s.check
 	return s, nil
 }
 

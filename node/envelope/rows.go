@@ -10,45 +10,51 @@ import (
 	"github.com/keycustodian/keycustodian/internal/secret"
 )
 
-// A store that is restored from a backup loses the data keys that were made since. While a
-// sealer still has such a data key, it can put the row back. Later nobody can, and what was
-// sealed under it is lost. So a sealer looks for the rows of the data keys that it made: before
-// it seals under one, after that, and before it wipes one.
+// This file protects data keys against a restore of the store. The store has one row for each data
+// key: its ID and the wrapped key. If the store is restored from a backup, it loses the rows that were
+// written since, and the values that were sealed under those keys can no longer be opened. Only the
+// sealer that made a data key can write its row again, and only while it has the key in memory.
+//
+// So a sealer checks the rows of the data keys that it made. A check reads the row, and writes it again
+// if it is missing. It runs:
+//   - before a value is sealed, if the last check is older than checkInterval;
+//   - checkDelay after a value was sealed; the data key is not wiped until that check has succeeded;
+//   - when the sealer is closed.
 const (
-	// lookEvery is how old the last look may be when a value is sealed.
-	lookEvery = time.Second
-	// lookAfter is how long after a value was sealed the next look begins. The values of that
-	// time share one look.
-	lookAfter = lookEvery / 2
-	// lookPause is the longest pause between looks while they fail.
-	lookPause = time.Minute
-	// lookTime is how long the store may take for one row.
-	lookTime = 5 * time.Second
-	// closeTime is how long Close waits for the last looks.
-	closeTime = 5 * time.Second
+	// checkInterval is how old the last successful check may be when a value is sealed.
+	checkInterval = time.Second
+	// checkDelay is the time from sealing a value to the next check. All values that are sealed
+	// in this time share that check.
+	checkDelay = checkInterval / 2
+	// maxCheckPause is the longest pause before a failed check is repeated.
+	maxCheckPause = time.Minute
+	// storeTimeout is how long the store may take to return one row.
+	storeTimeout = 5 * time.Second
+	// closeTimeout is how long Close waits for the last checks.
+	closeTimeout = 5 * time.Second
 )
 
-// row is what a sealer knows of the row of a data key that it made.
+// row is what a sealer knows about the stored row of a data key that it made.
 type row struct {
-	version uint32    // of the custodian's key under which it is wrapped
-	read    bool      // Get has returned it
-	looked  time.Time // when the last look began that succeeded; zero until the data key is stored
+	version uint32    // the version of the custodian's key that wraps the stored data key
+	read    bool      // Store.Get has returned the row at least once, so this program may read the store
+	checked time.Time // the start of the last successful check; zero until the data key is stored
 }
 
-// looking is a look that is under way.
-type looking struct {
+// pendingCheck is a running check. Concurrent callers wait for its result.
+type pendingCheck struct {
 	done chan struct{} // closed when err is set
 	err  error
 }
 
-// isDue reports whether the store has to be looked at before a value is sealed under a data
-// key that it had.
+// isDue reports whether the row must be checked before another value is sealed under d. It is false
+// for a data key that is not stored yet.
 func (d *dataKey) isDue(now time.Time) bool {
-	return !d.row.looked.IsZero() && elapsed(d.row.looked, now) > lookEvery
+	return !d.row.checked.IsZero() && elapsed(d.row.checked, now) > checkInterval
 }
 
-// begin stores a new data key, and then lets all callers that wait for it seal. Without its key
-// a value would be lost.
+// begin stores a new data key in the background. Callers wait for that before they seal, because a
+// value is lost if its data key is not stored.
 func (s *Sealer) begin(ctx context.Context, d *dataKey) {
 	go s.cache.fill(ctx, d, func(ctx context.Context) (*secret.Bytes, error) {
 		version, err := s.put(ctx, d)
@@ -56,11 +62,12 @@ func (s *Sealer) begin(ctx context.Context, d *dataKey) {
 			return nil, err
 		}
 		s.cache.setRow(d, row{version: version})
-		return d.key, s.keep(ctx, d) // learns whether this store can be read
+		return d.key, s.ensureStored(ctx, d) // the first check also finds out whether the store can be read
 	})
 }
 
-// put wraps a data key under the newest version of the custodian's key and stores it.
+// put wraps a data key under the newest version of the custodian's key, and writes its row. It returns
+// that version.
 func (s *Sealer) put(ctx context.Context, d *dataKey) (version uint32, err error) {
 	wrapped, err := s.wrap(ctx, d.key)
 	if err != nil {
@@ -72,10 +79,9 @@ func (s *Sealer) put(ctx context.Context, d *dataKey) (version uint32, err error
 	return KeyVersion(wrapped)
 }
 
-// storedVersion returns the version of the custodian's key under which the store has a data
-// key.
+// storedVersion reads the row of a data key, and returns the version of the custodian's key that wraps it.
 func (s *Sealer) storedVersion(ctx context.Context, id [16]byte) (uint32, error) {
-	ctx, cancel := context.WithTimeout(ctx, lookTime)
+	ctx, cancel := context.WithTimeout(ctx, storeTimeout)
 	defer cancel()
 	wrapped, err := s.store.Get(ctx, id)
 	if err != nil {
@@ -84,10 +90,10 @@ func (s *Sealer) storedVersion(ctx context.Context, id [16]byte) (uint32, error)
 	return KeyVersion(wrapped)
 }
 
-// keep looks for the row of a data key, and puts it back where it is missing or cannot be read.
-// A row under an older version than before comes from a backup, and that version may be
-// destroyed: it is replaced.
-func (s *Sealer) keep(ctx context.Context, d *dataKey) error {
+// ensureStored checks the row of a data key, and writes it again if it is missing or cannot be read.
+// It also replaces a row that is wrapped under an older version of the custodian's key than at the last
+// check: such a row comes from a backup, and the older version may have been destroyed since.
+func (s *Sealer) ensureStored(ctx context.Context, d *dataKey) error {
 	began := s.cache.now()
 	version, err := s.storedVersion(ctx, d.id)
 	known := s.cache.rowOf(d)
@@ -95,32 +101,33 @@ func (s *Sealer) keep(ctx context.Context, d *dataKey) error {
 	case err == nil && version >= known.version:
 		known.version, known.read = version, true
 	case err != nil && !known.read && !errors.Is(err, ErrNoDataKey):
-		// The store did not even return what it was just given. A program that only seals may
-		// have no right to read it, so this error does not mean that the row is missing.
+		// No read of this row has ever succeeded, not even right after it was written. A program that
+		// only seals may have no right to read the store, so the error does not mean that the row is missing.
 	default:
 		if known.version, err = s.put(ctx, d); err != nil {
 			return err
 		}
 	}
-	known.looked = began
+	known.checked = began
 	s.cache.setRow(d, known)
 	return nil
 }
 
-// look calls keep. Callers share a look that is under way, and their contexts do not cancel it.
-func (s *Sealer) look(ctx context.Context, d *dataKey) error {
+// check runs ensureStored, or waits for the run that another caller has started. The end of ctx ends
+// only the wait: the check goes on for the other callers.
+func (s *Sealer) check(ctx context.Context, d *dataKey) error {
 	s.cache.mu.Lock()
-	l := d.look
+	l := d.check
 	if l == nil {
-		l = &looking{done: make(chan struct{})}
-		d.look = l
+		l = &pendingCheck{done: make(chan struct{})}
+		d.check = l
 		d.users++
 		go func() {
 			ctx, cancel := context.WithTimeout(context.WithoutCancel(ctx), keyTimeout)
 			defer cancel()
-			l.err = s.keep(ctx, d)
+			l.err = s.ensureStored(ctx, d)
 			s.cache.mu.Lock()
-			d.look = nil
+			d.check = nil
 			s.cache.mu.Unlock()
 			s.cache.release(d)
 			close(l.done)
@@ -135,27 +142,31 @@ func (s *Sealer) look(ctx context.Context, d *dataKey) error {
 	}
 }
 
-// lookIfDue looks before the end of a stream, as newest does before a value. A closed sealer
-// calls neither the store nor the custodian.
-func (s *Sealer) lookIfDue(d *dataKey) error {
+// checkIfDue checks the row if the last check is too old. A stream calls it before it writes its end,
+// as newest does before a value is sealed. It does nothing in a closed sealer, which must call neither
+// the store nor the custodian.
+func (s *Sealer) checkIfDue(d *dataKey) error {
 	s.cache.mu.Lock()
 	due := !s.cache.closed && d.isDue(s.cache.now())
 	s.cache.mu.Unlock()
 	if !due {
 		return nil
 	}
-	return s.look(context.Background(), d)
+	return s.check(context.Background(), d)
 }
 
-// Restored tells the sealer that the data of its [Store] was replaced, for example from a
-// backup. It stores all data keys again that this sealer made and still has, wrapped under the
-// newest version of the custodian's key. Call it after the restore, and before the program
-// answers writes again: then no value can be lost. Without the call a second can be, as the
-// package comment says. Call it also after the custodians alone were restored.
+// Restored tells the sealer that the data of its [Store] was replaced, for example from a backup.
+// The sealer then writes all data keys again that it made and still has in memory, wrapped under the
+// newest version of the custodian's key.
 //
-// After an error call it again. Until then new values are sealed under new data keys, but those
-// that were sealed since the restore may be lost if the program ends. Where Put waits for a
-// log that is being restored, as in the Restore of a Raft state machine, call it after that.
+// Call it after the restore and before the program accepts writes again: then no value is lost.
+// Without the call, the values that are sealed in the first second after the restore can be lost, as
+// the package comment explains. Call it also if only the custodians were restored. If the store's Put
+// waits for a log that is being restored, as in the Restore method of a Raft state machine, call it
+// after that restore has ended.
+//
+// If it returns an error, call it again. Until it succeeds, new values are sealed under new data keys,
+// but the values that were sealed since the restore may be lost if the program ends.
 func (s *Sealer) Restored(ctx context.Context) error {
 	var errs []error
 	for _, d := range s.cache.holdMade() {
@@ -163,11 +174,11 @@ func (s *Sealer) Restored(ctx context.Context) error {
 			if ctx.Err() != nil {
 				errs = append(errs, err)
 			}
-			continue // nothing was sealed under it
+			continue // the data key was never stored, so nothing was sealed under it
 		}
 		began := s.cache.now()
 		version, err := s.put(ctx, d)
-		if err != nil { // there may be stores that refuse a row that they have
+		if err != nil { // some stores refuse to overwrite a row, which is fine if the row is there
 			if has, missing := s.storedVersion(ctx, d.id); missing == nil {
 				version, err = has, nil
 			}
@@ -177,32 +188,32 @@ func (s *Sealer) Restored(ctx context.Context) error {
 			s.cache.replace(d)
 			continue
 		}
-		s.cache.setRow(d, row{version: version, read: s.cache.rowOf(d).read, looked: began})
+		s.cache.setRow(d, row{version: version, read: s.cache.rowOf(d).read, checked: began})
 		s.cache.release(d)
 	}
 	return errors.Join(errs...)
 }
 
-// Close looks for the rows of this sealer's data keys for the last time, for at most five
+// Close checks once more that the store has the data keys that this sealer made, for at most five
 // seconds, and wipes all data keys. Those in use are wiped after their last use. Readers and
 // writers that were made before still work. Close the store and the custodian after it.
 func (s *Sealer) Close() {
-	ctx, cancel := context.WithTimeout(context.Background(), closeTime)
+	ctx, cancel := context.WithTimeout(context.Background(), closeTimeout)
 	defer cancel()
 	var all sync.WaitGroup
 	for _, d := range s.cache.close() {
 		all.Go(func() {
-			s.look(ctx, d)
+			s.check(ctx, d)
 			s.cache.release(d)
 		})
 	}
 	all.Wait()
 }
 
-// watch looks for the row of a data key after a pause, and again until that succeeds. So long
-// the data key is not wiped.
+// watch schedules a check of the row after pause, and repeats it with growing pauses until it succeeds.
+// It counts as a user of the data key until then, so the key is not wiped. The caller holds c.mu.
 func (c *cache) watch(d *dataKey, pause time.Duration) {
-	if d.watch != nil || d.row.looked.IsZero() || c.closed {
+	if d.watch != nil || d.row.checked.IsZero() || c.closed {
 		return
 	}
 	d.users++
@@ -210,27 +221,27 @@ func (c *cache) watch(d *dataKey, pause time.Duration) {
 		c.mu.Lock()
 		d.watch = nil
 		c.mu.Unlock()
-		err := c.look(context.Background(), d)
+		err := c.check(context.Background(), d)
 		c.mu.Lock()
 		defer c.mu.Unlock()
 		if err != nil {
-			c.watch(d, min(lookAfter+2*pause, lookPause))
+			c.watch(d, min(checkDelay+2*pause, maxCheckPause))
 		}
 		d.users--
 		c.wipe(d)
 	})
 }
 
-// sealed releases a data key under which a value was sealed.
+// sealed releases a data key after a value was sealed under it, and schedules the next check.
 func (c *cache) sealed(d *dataKey) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
-	c.watch(d, lookAfter)
+	c.watch(d, checkDelay)
 	d.users--
 	c.wipe(d)
 }
 
-// replace releases a data key that the store may lack. New values get another one.
+// replace releases a data key whose row could not be written. New values get a new data key.
 func (c *cache) replace(d *dataKey) {
 	c.mu.Lock()
 	if c.sealing == d {
@@ -252,7 +263,7 @@ func (c *cache) setRow(d *dataKey, r row) {
 	d.row = r
 }
 
-// holdMade returns the data keys that this sealer made, for the caller to release.
+// holdMade returns the data keys that this sealer made and has not wiped. The caller must release each.
 func (c *cache) holdMade() (made []*dataKey) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
@@ -263,7 +274,8 @@ func (c *cache) holdMade() (made []*dataKey) {
 	return made
 }
 
-// close empties the cache. It returns the data keys for a last look, for the caller to release.
+// close empties the cache and cancels the scheduled checks. It returns the stored data keys that this
+// sealer made, for a last check. The caller must release each.
 func (c *cache) close() (last []*dataKey) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
@@ -272,7 +284,7 @@ func (c *cache) close() (last []*dataKey) {
 	}
 	c.closed = true
 	for d := range c.made {
-		if d.row.looked.IsZero() {
+		if d.row.checked.IsZero() {
 			continue
 		}
 		d.users++

@@ -169,7 +169,7 @@ func (w *writer) Write(p []byte) (n int, err error) {
 func (w *writer) Close() error {
 	if w.dataKey != nil {
 		if w.err == nil {
-			if err := w.sealer.lookIfDue(w.dataKey); err != nil {
+			if err := w.sealer.checkIfDue(w.dataKey); err != nil {
 				return err // the stream goes on, and can be closed later
 			}
 		}

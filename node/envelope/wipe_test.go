@@ -176,7 +176,7 @@ func TestTimeAsleepCountsForADataKey(t *testing.T) {
 		}
 		s.cache.release(second)
 		slept.Store(int64(4 * time.Hour))
-		time.Sleep(lookAtAge)
+		time.Sleep(ageCheckInterval)
 		synctest.Wait()
 		if second.key.Len() != 0 {
 			t.Error("a data key is still there a minute after two hours asleep")

@@ -102,10 +102,10 @@ func (s *Sealer) newest(ctx context.Context, bytes uint64) (*dataKey, error) {
 		if before == fill {
 			s.begin(ctx, d)
 		}
-		if d, err = s.cache.await(ctx, d); err != nil || before != look {
+		if d, err = s.cache.await(ctx, d); err != nil || before != check {
 			return d, err
 		}
-		if err = s.look(ctx, d); err == nil {
+		if err = s.check(ctx, d); err == nil {
 			return d, nil
 		}
 		if ctx.Err() != nil {

@@ -28,39 +28,39 @@ type plugin struct {
 func (p *plugin) status(ctx context.Context) (health, keyID string, err error) {
 	ctx, cancel := context.WithTimeout(ctx, statusTimeout)
 	defer cancel()
-	trouble, err := p.check(ctx)
+	advanceErr, err := p.check(ctx)
 	named := p.current()
 	if err != nil && (named.Number == 0 || !explain(err).passes()) {
 		return "", "", err
 	}
 	if err != nil {
-		trouble = err
+		advanceErr = err
 	}
 	health = "ok"
-	if trouble != nil {
-		health = explain(trouble).text
+	if advanceErr != nil {
+		health = explain(advanceErr).text
 	}
 	return health, agent.Ref(p.config.Key, named.Number), nil
 }
 
 // check changes to the newest usable version, or checks that the present one still works.
 // trouble is the reason why it did not change to a newer version.
-func (p *plugin) check(ctx context.Context) (trouble, err error) {
+func (p *plugin) check(ctx context.Context) (advanceErr, err error) {
 	key, err := p.custodian.Key(ctx, p.config.Key)
 	if err != nil {
 		return nil, err
 	}
 	named := p.current()
 	if next := newestUsable(key); next.Number > named.Number {
-		trouble = p.advance(ctx, next)
-		if trouble == nil || named.Number == 0 {
-			return nil, trouble
+		advanceErr = p.advance(ctx, next)
+		if advanceErr == nil || named.Number == 0 {
+			return nil, advanceErr
 		}
 	}
 	if err := named.stillIn(key); err != nil {
 		return nil, err
 	}
-	return trouble, p.prove(ctx, named)
+	return advanceErr, p.prove(ctx, named)
 }
 
 // advance changes to a version, after it has checked that the version works and stored its

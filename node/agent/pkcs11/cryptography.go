@@ -70,7 +70,7 @@ func (a *application) signWith(x *exchange, all bool) error {
 	if all {
 		data = x.in.data()
 	}
-	to := x.in.room()
+	to := x.in.capacity()
 	if err := x.read(); err != nil {
 		return err
 	}
@@ -187,7 +187,7 @@ func (a *application) decryptWith(x *exchange, all bool) error {
 	if all {
 		data = x.in.data()
 	}
-	to := x.in.room()
+	to := x.in.capacity()
 	if err := x.read(); err != nil {
 		return err
 	}
@@ -221,7 +221,7 @@ func (a *application) decryptUpdate(x *exchange) error {
 	if err != nil {
 		return err
 	}
-	data, to := x.in.data(), x.in.room()
+	data, to := x.in.data(), x.in.capacity()
 	if err := x.read(); err != nil {
 		return err
 	}

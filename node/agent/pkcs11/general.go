@@ -43,7 +43,7 @@ func (a *application) info(x *exchange) error {
 
 func (a *application) slots(x *exchange) error {
 	x.in.byte() // whether to list only slots with a token
-	to := x.in.room()
+	to := x.in.capacity()
 	x.out.numbers([]uint64{onlySlot}, to)
 	return x.read()
 }
@@ -94,7 +94,7 @@ func (a *application) mechanismList(x *exchange) error {
 	if err := x.slot(); err != nil {
 		return err
 	}
-	x.out.numbers(mechanismList(), x.in.room())
+	x.out.numbers(mechanismList(), x.in.capacity())
 	return x.read()
 }
 
@@ -207,7 +207,7 @@ func (a *application) random(x *exchange) error {
 	if _, err := a.session(x.in.uint64()); err != nil {
 		return err
 	}
-	to := x.in.room()
+	to := x.in.capacity()
 	if err := x.read(); err != nil {
 		return err
 	}

@@ -28,7 +28,7 @@ func (a *application) findNext(x *exchange) error {
 	if err != nil {
 		return err
 	}
-	to := x.in.room()
+	to := x.in.capacity()
 	if err := x.read(); err != nil {
 		return err
 	}
@@ -75,7 +75,7 @@ func (a *application) attributes(x *exchange) error {
 	x.out.uint32(count)
 	outcome := ckrOK
 	for range count {
-		kind, to := attributeType(x.in.uint32()), x.in.room()
+		kind, to := attributeType(x.in.uint32()), x.in.capacity()
 		value, ok := o.value(kind)
 		switch {
 		case o.secret(kind):

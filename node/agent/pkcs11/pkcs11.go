@@ -86,15 +86,15 @@ func (s *Server) Serve(ctx context.Context, conn io.ReadWriteCloser) error {
 	}
 	a := &application{Server: s, offered: offered[0], connected: time.Now(), sessions: map[uint64]*session{}, secrets: map[uint64]derived{}}
 	var writing sync.Mutex
-	room := make(chan struct{}, maxRequests)
+	capacity := make(chan struct{}, maxRequests)
 	for {
 		request, err := readMessage(conn)
 		if err != nil && !errors.Is(err, errTooLong) {
 			return ended(ctx, err)
 		}
-		room <- struct{}{}
+		capacity <- struct{}{}
 		calls.Go(func() {
-			defer func() { <-room }()
+			defer func() { <-capacity }()
 			answer := appendMessage(nil, message{request.number, a.answer(ctx, request.body, err)})
 			writing.Lock()
 			defer writing.Unlock()

@@ -282,7 +282,7 @@ func (c *caller) decrypts(session, key uint64, kind mechanismType, parameters fu
 	c.Helper()
 	c.must(33, "uMu", func(e *encoder) { e.uint64(session); c.mechanismOf(e, kind, parameters); e.uint64(key) })
 	var plain []byte
-	for _, to := range []room{noBuffer, 1, 512} {
+	for _, to := range []capacity{noBuffer, 1, 512} {
 		d := c.must(34, "uayfy", func(e *encoder) { e.uint64(session); e.given(data); e.uint32(uint32(to)) })
 		plain = d.data()
 		if (plain != nil) != (to == 512) {
@@ -543,7 +543,7 @@ func TestSignInParts(t *testing.T) {
 			c.must(call, "uay", func(e *encoder) { e.uint64(session); e.given([]byte(part)) })
 		}
 	}
-	for _, to := range []room{noBuffer, emptyBuffer, 63} {
+	for _, to := range []capacity{noBuffer, emptyBuffer, 63} {
 		d := c.must(45, "ufy", func(e *encoder) { e.uint64(session); e.uint32(uint32(to)) })
 		if there, length := d.byte(), d.uint32(); there != 0 || length != 64 {
 			t.Errorf("with room for %d: %d, %d", to, there, length)

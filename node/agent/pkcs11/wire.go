@@ -127,15 +127,15 @@ func (d *decoder) data() []byte {
 	return d.bytes()
 }
 
-// room is the size of the caller's buffer for an answer.
-type room uint32
+// capacity is the size of the caller's buffer for an answer.
+type capacity uint32
 
 const (
-	noBuffer    room = 0 // the caller asks only for the length
-	emptyBuffer room = 0xFFFFFFFF
+	noBuffer    capacity = 0 // the caller asks only for the length
+	emptyBuffer capacity = 0xFFFFFFFF
 )
 
-func (r room) holds(n int) bool {
+func (r capacity) holds(n int) bool {
 	switch r {
 	case noBuffer:
 		return false
@@ -145,7 +145,7 @@ func (r room) holds(n int) bool {
 	return uint64(n) <= uint64(r)
 }
 
-func (d *decoder) room() room { return room(d.uint32()) }
+func (d *decoder) capacity() capacity { return capacity(d.uint32()) }
 
 // encoder writes the values of an answer's body.
 type encoder struct{ body []byte }
@@ -170,7 +170,7 @@ func (e *encoder) text(v string, size int) {
 func (e *encoder) version(major, minor byte) { e.body = append(e.body, major, minor) }
 
 // data writes an array if the caller's buffer is large enough, and otherwise only its length.
-func (e *encoder) data(v []byte, to room) {
+func (e *encoder) data(v []byte, to capacity) {
 	if !to.holds(len(v)) {
 		e.length(len(v))
 		return
@@ -187,7 +187,7 @@ func (e *encoder) length(n int) {
 
 // numbers writes a list of numbers if the caller's buffer is large enough, and otherwise only
 // its length.
-func (e *encoder) numbers(v []uint64, to room) {
+func (e *encoder) numbers(v []uint64, to capacity) {
 	if !to.holds(len(v)) {
 		e.length(len(v))
 		return

@@ -42,9 +42,9 @@ type Pins struct {
 	BeforeChange func(*fsm.View)
 	box          *secret.Box
 
-	mu      sync.Mutex // the file and sets
-	sets    []fsm.OperatorSet
-	trouble error // why the newest govern record was not followed
+	mu        sync.Mutex // the file and sets
+	sets      []fsm.OperatorSet
+	governErr error // why the newest govern record was not followed
 }
 
 // Open reads the pins; there are none before init or join.
@@ -200,7 +200,7 @@ func (p *Pins) At(ref fsm.GovernRef) (fsm.OperatorSet, bool) {
 func (p *Pins) Err() error {
 	p.mu.Lock()
 	defer p.mu.Unlock()
-	return p.trouble
+	return p.governErr
 }
 
 // Start follows the govern records that were committed.
@@ -231,7 +231,7 @@ func (p *Pins) CatchUp(view *fsm.View) { _ = p.follow(view) }
 func (p *Pins) follow(view *fsm.View) (err error) {
 	p.mu.Lock()
 	defer p.mu.Unlock()
-	defer func() { p.trouble = err }()
+	defer func() { p.governErr = err }()
 	if len(p.sets) == 0 {
 		return nil
 	}

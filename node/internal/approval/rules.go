@@ -48,17 +48,17 @@ type Rules struct {
 
 	pinning sync.Mutex // held while a rule is verified and written; only its holder changes byName and byHash
 
-	mu      sync.RWMutex // the maps
-	byName  map[string]*pinnedRule
-	byHash  map[dkek.Hash]string // names of keys whose rules demand approvals
-	trouble map[string]error     // by name
+	mu     sync.RWMutex // the maps
+	byName map[string]*pinnedRule
+	byHash map[dkek.Hash]string // names of keys whose rules demand approvals
+	errs   map[string]error     // by name
 
 	counting sync.Mutex // the files of uses
 }
 
 // OpenRules reads the rules that this node has pinned.
 func OpenRules(pins *Pins) (*Rules, error) {
-	r := &Rules{pins: pins, node: pins.node, byName: map[string]*pinnedRule{}, byHash: map[dkek.Hash]string{}, trouble: map[string]error{}}
+	r := &Rules{pins: pins, node: pins.node, byName: map[string]*pinnedRule{}, byHash: map[dkek.Hash]string{}, errs: map[string]error{}}
 	names, err := r.node.Files.List(rulesFolder)
 	if err != nil {
 		return nil, fmt.Errorf("node: rules: %w", err)
@@ -291,19 +291,19 @@ func (r *Rules) Start() {
 		if view.Count(fsm.TableRules) == 0 && !r.some.Load() {
 			return
 		}
-		trouble := map[string]error{}
+		errs := map[string]error{}
 		for _, name := range r.names(view) {
 			pinned, err := r.follow(view, name)
 			if err == nil && met {
 				err = r.putBack(ctx, pinned)
 			}
 			if err != nil {
-				trouble[name] = err
+				errs[name] = err
 			}
 		}
 		r.mu.Lock()
 		defer r.mu.Unlock()
-		r.trouble = trouble
+		r.errs = errs
 	})
 }
 
@@ -348,12 +348,12 @@ func (r *Rules) putBack(ctx context.Context, pinned *pinnedRule) error {
 	return nil
 }
 
-// Troubles says which rules of the log this node does not believe, and which of its own the log lacks.
-func (r *Rules) Troubles() (list []error) {
+// Errs says which rules of the log this node does not believe, and which of its own the log lacks.
+func (r *Rules) Errs() (list []error) {
 	r.mu.RLock()
 	defer r.mu.RUnlock()
-	for _, name := range slices.Sorted(maps.Keys(r.trouble)) {
-		list = append(list, r.trouble[name])
+	for _, name := range slices.Sorted(maps.Keys(r.errs)) {
+		list = append(list, r.errs[name])
 	}
 	return list
 }

@@ -112,7 +112,7 @@ func (s *Sinks) Close() {
 	ctx, cancel := context.WithTimeout(context.Background(), closeTime)
 	defer cancel()
 	changes := s.hasChanges()
-	_ = s.await(ctx, func(o *outlet) (bool, error) { return o.trouble != nil || o.usesSent >= end && changes(o), nil }) // the rest is kept
+	_ = s.await(ctx, func(o *outlet) (bool, error) { return o.lastErr != nil || o.usesSent >= end && changes(o), nil }) // the rest is kept
 	s.stop()
 	ended := make(chan struct{})
 	go func() { s.running.Wait(); close(ended) }()
@@ -125,8 +125,8 @@ func (s *Sinks) Close() {
 	}
 }
 
-// Trouble implements local.AuditSinks.
-func (s *Sinks) Trouble() error {
+// Err implements local.AuditSinks.
+func (s *Sinks) Err() error {
 	if s.failing.Load() > 0 {
 		return local.ErrAuditSink
 	}
@@ -155,7 +155,7 @@ func (s *Sinks) awaitRequired(ctx context.Context, has func(*outlet) bool) error
 		switch {
 		case !o.Required || has(o):
 			return true, nil
-		case o.trouble != nil:
+		case o.lastErr != nil:
 			return false, local.ErrAuditSink
 		}
 		return false, nil
@@ -199,12 +199,12 @@ func (s *Sinks) allDone(done func(*outlet) (bool, error)) (bool, error) {
 
 // SinkState is what status and metrics show of a sink.
 type SinkState struct {
-	Name     string
-	Required bool
-	Trouble  string // why its last batch failed; empty if it did not
-	Behind   uint64 // records that it has yet to get, with those in gaps
-	Gap      string // why a gap is not filled yet; empty if nothing keeps it from that
-	Lost     uint64 // records since the node's start that it will never get
+	Name      string
+	Required  bool
+	LastError string // why its last batch failed; empty if it did not
+	Behind    uint64 // records that it has yet to get, with those in gaps
+	Gap       string // why a gap is not filled yet; empty if nothing keeps it from that
+	Lost      uint64 // records since the node's start that it will never get
 }
 
 // States returns the state of each sink, and nothing for nil.
@@ -220,11 +220,11 @@ func (s *Sinks) States() (states []SinkState) {
 		for _, g := range o.Gaps {
 			state.Behind += g.Last - g.After
 		}
-		if o.trouble != nil {
-			state.Trouble = api.OneLine(fmt.Sprintf("%.300s", o.trouble))
+		if o.lastErr != nil {
+			state.LastError = api.OneLine(fmt.Sprintf("%.300s", o.lastErr))
 		}
-		if o.gapTrouble != nil && len(o.Gaps) > 0 {
-			state.Gap = api.OneLine(fmt.Sprintf("%.300s", o.gapTrouble))
+		if o.gapErr != nil && len(o.Gaps) > 0 {
+			state.Gap = api.OneLine(fmt.Sprintf("%.300s", o.gapErr))
 		}
 		states = append(states, state)
 	}

@@ -33,11 +33,11 @@ type outlet struct {
 
 	// Under Sinks.mu.
 	progress
-	usesSent   uint64 // the position in the backlog up to which it has the lines
-	lost       uint64
-	most       uint64 // records of each kind in the next batch, see resize
-	trouble    error  // why the last batch failed
-	gapTrouble error
+	usesSent uint64 // the position in the backlog up to which it has the lines
+	lost     uint64
+	most     uint64 // records of each kind in the next batch, see resize
+	lastErr  error  // why the last batch failed
+	gapErr   error
 }
 
 // batch is lines for a sink, and where the sink is when it has them.
@@ -178,8 +178,8 @@ func checkReserve(disk *api.Disk) error {
 // sent notes how a batch has ended, and wakes the operations that wait.
 func (s *Sinks) sent(o *outlet, b batch, err error) {
 	s.mu.Lock()
-	failed := o.trouble != nil
-	if o.trouble = err; err == nil {
+	failed := o.lastErr != nil
+	if o.lastErr = err; err == nil {
 		s.tookUses(o, b.usesFrom, b.usesTo)
 		if b.last.Seq != 0 {
 			o.reach(b.last)

@@ -119,17 +119,17 @@ func (s *Sinks) fillGaps(ctx context.Context, o *outlet) {
 			}
 			continue
 		}
-		var trouble error
+		var gapErr error
 		stuck := true
 		for _, g := range gaps {
 			if err := s.fillEnd(ctx, o, g); err != nil {
-				trouble = fmt.Errorf("records %d to %d: %w", g.After+1, g.Last, err)
+				gapErr = fmt.Errorf("records %d to %d: %w", g.After+1, g.Last, err)
 			} else {
 				stuck = false
 			}
 		}
 		s.mu.Lock()
-		o.gapTrouble = trouble
+		o.gapErr = gapErr
 		s.mu.Unlock()
 		if stuck {
 			wait.Sleep(ctx, gapRetry)

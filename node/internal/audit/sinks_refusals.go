@@ -88,7 +88,7 @@ func (s *Sinks) recordCounts() {
 		return cmp.Or(all[a].since.Compare(all[b].since), cmp.Compare(a.Target, b.Target))
 	}
 	for _, r := range slices.SortedFunc(maps.Keys(all), inOrder) {
-		if seen := all[r]; seen.count > 0 && s.makeRoom() {
+		if seen := all[r]; seen.count > 0 && s.freeSpace() {
 			r.Detail = fmt.Sprintf("%d more since %s", seen.count, auditlog.Time(seen.since))
 			s.add(r)
 			seen.count = 0

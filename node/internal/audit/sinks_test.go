@@ -205,12 +205,12 @@ func TestARequiredSinkThatFails(t *testing.T) {
 			if err := l.node.AwaitAudit(t.Context()); !errors.Is(err, local.ErrAuditSink) || !errors.Is(err, replog.ErrOutcomeUnknown) {
 				t.Errorf("%s: a change: %v", name, err)
 			}
-			if err := l.use(); !errors.Is(err, local.ErrAuditSink) || l.Trouble() == nil || time.Since(began) > sendTime {
+			if err := l.use(); !errors.Is(err, local.ErrAuditSink) || l.Err() == nil || time.Since(began) > sendTime {
 				t.Errorf("%s: a use, after %v: %v", name, time.Since(began), err)
 			}
 			l.store.set(false, 0)
 			time.Sleep(takes + lastRetry + time.Second)
-			if err := errors.Join(l.Trouble(), l.use(), l.AwaitChanges(t.Context())); err != nil {
+			if err := errors.Join(l.Err(), l.use(), l.AwaitChanges(t.Context())); err != nil {
 				t.Errorf("%s: afterwards: %v", name, err)
 			}
 			l.complete(1)
@@ -227,7 +227,7 @@ func TestABestEffortSinkCatchesUp(t *testing.T) {
 		l.store.set(true, 0)
 		for range 2 {
 			l.apply(l.state.with(600, "key create"))
-			if err := errors.Join(l.use(), l.AwaitChanges(t.Context()), l.Trouble()); err != nil {
+			if err := errors.Join(l.use(), l.AwaitChanges(t.Context()), l.Err()); err != nil {
 				t.Fatal(err)
 			}
 			l.close()
@@ -271,7 +271,7 @@ func TestTheBacklogIsBounded(t *testing.T) {
 			l.mu.Unlock()
 			l.use()
 			l.use()
-			if s := l.States()[0]; s.Behind != maxBacklog || s.Lost != map[bool]uint64{false: 2}[required] || s.Trouble != "it is down" {
+			if s := l.States()[0]; s.Behind != maxBacklog || s.Lost != map[bool]uint64{false: 2}[required] || s.LastError != "it is down" {
 				t.Errorf("%+v", s)
 			}
 		})

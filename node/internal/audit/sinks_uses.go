@@ -48,7 +48,7 @@ func (s *Sinks) RecordUse(ctx context.Context, use local.AuditedUse) error {
 		s.mu.Unlock()
 		return nil
 	}
-	made := !s.uses.ended && s.makeRoom()
+	made := !s.uses.ended && s.freeSpace()
 	if made {
 		s.add(r)
 	}
@@ -63,8 +63,8 @@ func (s *Sinks) RecordUse(ctx context.Context, use local.AuditedUse) error {
 	return s.awaitRequired(ctx, func(o *outlet) bool { return o.usesSent >= end })
 }
 
-// makeRoom drops the oldest line of a full backlog. It returns false if a required sink lacks that line.
-func (s *Sinks) makeRoom() bool {
+// freeSpace drops the oldest line of a full backlog. It returns false if a required sink lacks that line.
+func (s *Sinks) freeSpace() bool {
 	u := &s.uses
 	if len(u.backlog) < maxBacklog {
 		return true
@@ -126,7 +126,7 @@ func (s *Sinks) endRun() uint64 {
 
 // tookUses notes that a sink has the lines from one position up to another.
 func (s *Sinks) tookUses(o *outlet, from, to uint64) {
-	o.lost -= min(o.usesSent, to) - from // makeRoom has counted lines that were under way
+	o.lost -= min(o.usesSent, to) - from // freeSpace has counted lines that were under way
 	o.usesSent = max(o.usesSent, to)
 	s.dirty = s.dirty || from < s.uses.kept
 	s.dropDelivered()

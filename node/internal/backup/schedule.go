@@ -113,7 +113,7 @@ func (b *Backups) writeFile(ctx context.Context, member string, now time.Time) e
 	if err != nil {
 		return err
 	}
-	if err := b.checkRoom(view); err != nil {
+	if err := b.checkSpace(view); err != nil {
 		return err
 	}
 	name := b.nameFor(member, now)
@@ -150,13 +150,13 @@ func (b *Backups) writeFile(ctx context.Context, member string, now time.Time) e
 	return nil
 }
 
-// checkRoom refuses a backup that would fill its disk, which may be that of the log.
-func (b *Backups) checkRoom(view *fsm.View) error {
+// checkSpace refuses a backup that would fill its disk, which may be that of the log.
+func (b *Backups) checkSpace(view *fsm.View) error {
 	size, err := view.Snapshot().WriteTo(io.Discard)
 	if err != nil {
 		return err
 	}
-	if disk := datadir.DiskOf(b.schedule.Dir); datadir.CheckRoom(disk, "a backup", size) != nil {
+	if disk := datadir.DiskOf(b.schedule.Dir); datadir.CheckSpace(disk, "a backup", size) != nil {
 		return fmt.Errorf("the disk of %s has %d KiB free, too little for a backup of %d KiB and a reserve", b.schedule.Dir, disk.Free>>10, size>>10)
 	}
 	return nil

@@ -115,7 +115,7 @@ func (c *Ceremonies) mayEmpty(ctx context.Context) error {
 	switch {
 	case errors.As(err, &holds):
 		return &fsm.Error{Code: fsm.WrongState, Message: holds.Detail}
-	case device.IsPINTrouble(err):
+	case device.IsPINError(err):
 		return &fsm.Error{Code: fsm.WrongState, Message: api.Plain(err.Error())}
 	}
 	return ctx.Err()

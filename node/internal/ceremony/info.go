@@ -74,30 +74,30 @@ func (c *Ceremonies) info(view *fsm.View, row *fsm.Ceremony) (*Info, error) {
 		r.mu.Lock()
 		defer r.mu.Unlock()
 		info.Doing = r.doing
-		if r.trouble != nil {
-			info.Trouble = r.trouble.Error()
+		if r.lastErr != nil {
+			info.Trouble = r.lastErr.Error()
 		}
 	}
 	return info, nil
 }
 
-// troubleTime is how long the steps of a ceremony have failed before others are told.
-const troubleTime = 5 * time.Second
+// reportErrAfter is how long the steps of a ceremony have failed before others are told.
+const reportErrAfter = 5 * time.Second
 
-// Troubles returns why this node cannot do its part of ceremonies.
-func (c *Ceremonies) Troubles() map[fsm.CeremonyID]error {
+// Errs returns why this node cannot do its part of ceremonies.
+func (c *Ceremonies) Errs() map[fsm.CeremonyID]error {
 	c.mu.Lock()
 	runners := slices.Collect(maps.Values(c.runners))
 	c.mu.Unlock()
-	troubles := make(map[fsm.CeremonyID]error)
+	errs := make(map[fsm.CeremonyID]error)
 	for _, r := range runners {
 		r.mu.Lock()
-		if r.trouble != nil && time.Since(r.since) > troubleTime {
-			troubles[r.id] = r.trouble
+		if r.lastErr != nil && time.Since(r.since) > reportErrAfter {
+			errs[r.id] = r.lastErr
 		}
 		r.mu.Unlock()
 	}
-	return troubles
+	return errs
 }
 
 func (c *Ceremonies) running(id fsm.CeremonyID) *runner {

@@ -124,13 +124,13 @@ func (s *scratchDevice) restore(ctx context.Context, view *fsm.View, version *fs
 		return err
 	}
 	// A card that was reset needs a new login, and gets it as the node's own device does.
-	room := &device.Device{Token: s.Token, Logins: wait.NewLock(), Rejected: s.scratch.device.Rejected}
-	if _, err := device.WithLogin(ctx, room, func(device hsm.Device) (hsm.Object, error) {
+	spare := &device.Device{Token: s.Token, Logins: wait.NewLock(), Rejected: s.scratch.device.Rejected}
+	if _, err := device.WithLogin(ctx, spare, func(device hsm.Device) (hsm.Object, error) {
 		return device.Unwrap(ctx, slot, version.Material.Blob, hsm.Attributes{Type: key.Type})
 	}); err != nil {
 		return fmt.Errorf("node: %s@%d does not come back: %w", key.Name, version.N, err)
 	}
-	err = room.Prove(ctx, slot, key, version, public)
-	_, left := device.WithLogin(ctx, room, func(device hsm.Device) (struct{}, error) { return struct{}{}, device.Delete(ctx, slot) })
+	err = spare.Prove(ctx, slot, key, version, public)
+	_, left := device.WithLogin(ctx, spare, func(device hsm.Device) (struct{}, error) { return struct{}{}, device.Delete(ctx, slot) })
 	return errors.Join(err, left)
 }

@@ -17,13 +17,13 @@ func TestStepsInAnOldStateAreNotReported(t *testing.T) {
 	r := &runner{node: &local.Node{Logger: slog.New(slog.NewTextHandler(&log, nil))}}
 	closed := errors.New("it is closed: success")
 	r.note(closed, true)
-	if log.Len() > 0 || r.trouble != nil {
-		t.Errorf("reported %v: %s", r.trouble, &log)
+	if log.Len() > 0 || r.lastErr != nil {
+		t.Errorf("reported %v: %s", r.lastErr, &log)
 	}
 	for range 2 {
 		r.note(closed, false)
 	}
-	if strings.Count(log.String(), "closed: success") != 1 || r.trouble != closed {
-		t.Errorf("reported %v: %s", r.trouble, &log)
+	if strings.Count(log.String(), "closed: success") != 1 || r.lastErr != closed {
+		t.Errorf("reported %v: %s", r.lastErr, &log)
 	}
 }

@@ -32,7 +32,7 @@ type runner struct {
 
 	mu      sync.Mutex
 	doing   string    // for people
-	trouble error     // why the last step failed
+	lastErr error     // why the last step failed
 	since   time.Time // when the steps began to fail
 }
 
@@ -90,11 +90,11 @@ func (r *runner) note(err error, old bool) {
 		err = nil
 	}
 	r.mu.Lock()
-	changed := err != nil && (r.trouble == nil || r.trouble.Error() != err.Error())
-	if r.trouble == nil {
+	changed := err != nil && (r.lastErr == nil || r.lastErr.Error() != err.Error())
+	if r.lastErr == nil {
 		r.since = time.Now()
 	}
-	r.trouble = err
+	r.lastErr = err
 	r.mu.Unlock()
 	if changed {
 		r.node.Logger.Warn("ceremony: a step failed and is tried again", "ceremony", r.id, "reason", err)

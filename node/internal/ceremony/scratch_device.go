@@ -222,7 +222,7 @@ func (s *Scratch) isFree(ctx context.Context, d *scratchDevice) error {
 		defer pin.Wipe()
 		return d.login(ctx, pin)
 	})
-	if device.IsPINTrouble(err) {
+	if device.IsPINError(err) {
 		return nil
 	}
 	if err != nil {

@@ -6,18 +6,18 @@ import (
 	"github.com/keycustodian/keycustodian/node/api"
 )
 
-// DiskOf returns the size and free room of the disk with this folder, or nil if there is no such
+// DiskOf returns the size and free space of the disk with this folder, or nil if there is no such
 // folder or its disk does not say.
 func DiskOf(dir string) *api.Disk {
 	var s unix.Statfs_t
 	if dir == "" || unix.Statfs(dir, &s) != nil {
 		return nil
 	}
-	return roomOf(&s)
+	return spaceOf(&s)
 }
 
-// roomOf returns nil if a file system does not know its size, as with some that programs provide.
-func roomOf(s *unix.Statfs_t) *api.Disk {
+// spaceOf returns nil if a file system does not know its size, as with some that programs provide.
+func spaceOf(s *unix.Statfs_t) *api.Disk {
 	if s.Blocks == 0 {
 		return nil
 	}

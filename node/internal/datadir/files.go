@@ -1,5 +1,5 @@
 // Package datadir keeps a node's own small files, in memory or in a data folder that only one
-// process uses at a time. Each change is durable when the call returns. Large files leave room on
+// process uses at a time. Each change is durable when the call returns. Large files leave space on
 // the disk for the small ones.
 package datadir
 

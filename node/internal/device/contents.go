@@ -58,7 +58,7 @@ func (d *Device) MayInitialise(ctx context.Context) error {
 		return err
 	}
 	objects, err := d.contents(ctx, info)
-	if IsPINTrouble(err) {
+	if IsPINError(err) {
 		return fmt.Errorf("node: device %s shows what is on it only after a login, so it is not initialised: on that node, nodectl device pin unblock gives it the node's PIN: %w", info.Serial, err)
 	}
 	if err != nil {

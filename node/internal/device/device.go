@@ -253,8 +253,8 @@ func (h *DeviceHealth) isNews(last *DeviceHealth) bool {
 	switch {
 	case h.Err == nil:
 		return false
-	case IsPINTrouble(h.Err):
-		return last == nil || !IsPINTrouble(last.Err)
+	case IsPINError(h.Err):
+		return last == nil || !IsPINError(last.Err)
 	case last == nil:
 		return !errors.Is(h.Err, ErrDeviceBlank)
 	}

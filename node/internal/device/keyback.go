@@ -54,7 +54,7 @@ func (d *Device) Locked(ctx context.Context) error {
 	if err != nil || info.State != hsm.Ready {
 		return nil
 	}
-	if _, err := d.DKEK(ctx); err != nil && IsPINTrouble(err) {
+	if _, err := d.DKEK(ctx); err != nil && IsPINError(err) {
 		return err
 	}
 	return nil

@@ -75,7 +75,7 @@ func Fill(ctx context.Context, d *Device, slot hsm.Slot, op func(hsm.Device) (hs
 			d.Slots.fitted()
 			return object, nil
 		}
-		if errors.Is(err, hsm.ErrFull) && d.Slots.makeRoom(ctx) == nil || d.Slots.makeWay(ctx, err) {
+		if errors.Is(err, hsm.ErrFull) && d.Slots.freeSlot(ctx) == nil || d.Slots.evictConflicting(ctx, err) {
 			continue
 		}
 		d.Slots.tidy(ctx, slot, err)
@@ -84,7 +84,7 @@ func Fill(ctx context.Context, d *Device, slot hsm.Slot, op func(hsm.Device) (hs
 }
 
 func FullError(d *Device, err error) error {
-	if !errors.Is(err, errNoRoom) {
+	if !errors.Is(err, errDeviceFull) {
 		return err
 	}
 	return fmt.Errorf("device %s needs two free slots for a new key and its proof: %w", d.Serial(), hsm.ErrFull)

@@ -23,9 +23,9 @@ var (
 	ErrPINDerived = errors.New("node: the device's PIN follows from its seal secret, so another one was not set: the node would not have it at its next start")
 )
 
-func IsPINTrouble(err error) bool {
-	for _, trouble := range []error{ErrPINRejected, ErrLastTry, ErrNoPIN, hsm.ErrNoSecret, hsm.ErrPINBlocked, hsm.ErrNotLoggedIn, hsm.ErrBadPINFormat, hsm.ErrDefaultPIN} {
-		if errors.Is(err, trouble) {
+func IsPINError(err error) bool {
+	for _, pinErr := range []error{ErrPINRejected, ErrLastTry, ErrNoPIN, hsm.ErrNoSecret, hsm.ErrPINBlocked, hsm.ErrNotLoggedIn, hsm.ErrBadPINFormat, hsm.ErrDefaultPIN} {
+		if errors.Is(err, pinErr) {
 			return true
 		}
 	}

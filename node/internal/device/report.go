@@ -23,7 +23,7 @@ const (
 func (h *DeviceHealth) standing(view *fsm.View) string {
 	proven, ok := view.Proven()
 	switch {
-	case h.Info.State == "" || h.Err != nil && h.Info.State == hsm.Ready && h.DKEK.Shares == 0 && !h.Info.LoggedIn && IsPINTrouble(h.Err):
+	case h.Info.State == "" || h.Err != nil && h.Info.State == hsm.Ready && h.DKEK.Shares == 0 && !h.Info.LoggedIn && IsPINError(h.Err):
 		if h.Info.State == "" {
 			return DeviceGone
 		}

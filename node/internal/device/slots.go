@@ -25,7 +25,7 @@ const (
 	// are no more than this, it is the least recently used key.
 	evictionSample = 64
 	// fullRetries and fullPause are for a device that is out of memory and has no key to evict:
-	// how often and after what pause makeRoom looks again.
+	// how often and after what pause freeSlot looks again.
 	fullRetries = 20
 	fullPause   = 20 * time.Millisecond
 	// maxEvicted is how many keys are evicted for their memory before another key has to fit: the
@@ -37,8 +37,8 @@ const (
 	retired = 1 << 30
 )
 
-// errNoRoom: the device has no free slot and nothing may be evicted for this.
-var errNoRoom = errors.New("node: the device is full")
+// errDeviceFull: the device has no free slot and nothing may be evicted for this.
+var errDeviceFull = errors.New("node: the device is full")
 
 // Slots is the only allocator of the device's slots. A slot is free, taken by one operation, or
 // holds an object. A proven key is a residence, which every use pins until it ends. Only unpinned
@@ -249,17 +249,17 @@ func (t *Slots) Take(ctx context.Context, evict bool, own int) (hsm.Slot, error)
 			t.mu.Unlock()
 			return slot, nil
 		}
-		room := t.runs.room(t.count)
+		hasSpace := t.runs.hasSpace(t.count)
 		freed, hopeless := t.freed, len(t.held) == 0 && t.underWay() <= own
 		t.mu.Unlock()
-		if room {
+		if hasSpace {
 			if err := t.reserve(ctx); err != nil {
 				return 0, err
 			}
 			continue
 		}
 		if !evict || hopeless {
-			return 0, errNoRoom
+			return 0, errDeviceFull
 		}
 		slot, err := t.evict(ctx)
 		if err != nil || slot != 0 {

@@ -51,9 +51,9 @@ func isClash(err error) bool {
 	return errors.As(err, &clash)
 }
 
-// makeWay evicts the key that is in the way of another one, if the device refused that one for this
+// evictConflicting evicts the key that is in the way of another one, if the device refused that one for this
 // reason. It waits while the key is in use. It returns false if the refused key need not be tried again.
-func (t *Slots) makeWay(ctx context.Context, refusal error) bool {
+func (t *Slots) evictConflicting(ctx context.Context, refusal error) bool {
 	var clash *hsm.ClashError
 	if !errors.As(refusal, &clash) {
 		return false
@@ -107,17 +107,17 @@ func (t *Slots) fitted() {
 	t.evicted = 0
 }
 
-// makeRoom evicts one key and leaves its slot free. It is for a device that has slots left but no
+// freeSlot evicts one key and leaves its slot free. It is for a device that has slots left but no
 // memory. It waits while every key is in use. If evictions have made no room, it evicts no more
 // keys until one fits.
-func (t *Slots) makeRoom(ctx context.Context) error {
+func (t *Slots) freeSlot(ctx context.Context) error {
 	t.waiting.Add(1)
 	defer t.waiting.Add(-1)
 	for idle := 0; idle < fullRetries; {
 		t.mu.Lock()
 		if t.evicted >= maxEvicted {
 			t.mu.Unlock()
-			return errNoRoom
+			return errDeviceFull
 		}
 		freed := t.freed
 		if len(t.held) == 0 {
@@ -146,5 +146,5 @@ func (t *Slots) makeRoom(ctx context.Context) error {
 			return context.Cause(ctx)
 		}
 	}
-	return errNoRoom
+	return errDeviceFull
 }

@@ -44,7 +44,7 @@ func (r slotRuns) last() hsm.Slot {
 	return r.Runs[len(r.Runs)-1][1]
 }
 
-func (r slotRuns) room(count int) bool { return int(r.last()) < count }
+func (r slotRuns) hasSpace(count int) bool { return int(r.last()) < count }
 
 // add appends the slots of a range that are not occupied.
 func (r *slotRuns) add(from, to hsm.Slot, occupied func(hsm.Slot) bool) {
@@ -124,7 +124,7 @@ func (t *Slots) reserve(ctx context.Context) error {
 	}
 	defer t.reserving.Give()
 	t.mu.Lock()
-	if !t.isOpen || len(t.free) > 0 || !t.runs.room(t.count) {
+	if !t.isOpen || len(t.free) > 0 || !t.runs.hasSpace(t.count) {
 		t.mu.Unlock()
 		return nil
 	}

@@ -72,7 +72,7 @@ func (t *Slots) acquire(ctx context.Context, key *fsm.Key, version *fsm.Version,
 		case <-running.done:
 			// If the other load failed because its context ended, or because it was not allowed
 			// to evict, this call tries again itself.
-			if err := running.err; err != nil && ctx.Err() == nil && !isContextError(err) && !errors.Is(err, errNoRoom) && !(evict && isClash(err)) {
+			if err := running.err; err != nil && ctx.Err() == nil && !isContextError(err) && !errors.Is(err, errDeviceFull) && !(evict && isClash(err)) {
 				return nil, err
 			}
 		case <-ctx.Done():
@@ -190,7 +190,7 @@ func (t *Slots) unwrap(ctx context.Context, key *fsm.Key, version *fsm.Version, 
 		if err == nil {
 			return slot, nil
 		}
-		if evict && (errors.Is(err, hsm.ErrFull) && t.makeRoom(ctx) == nil || t.makeWay(ctx, err)) {
+		if evict && (errors.Is(err, hsm.ErrFull) && t.freeSlot(ctx) == nil || t.evictConflicting(ctx, err)) {
 			continue
 		}
 		t.tidy(ctx, slot, err)

@@ -13,19 +13,19 @@ var (
 	// ErrNoSOPIN: an SO-PIN is needed, and nobody has entered one.
 	ErrNoSOPIN = errors.New("the SO-PIN is needed: give the device's URI a so-pin-source, or enter it")
 	// ErrSOPINRejected is [ErrPINRejected] for an SO-PIN.
-	ErrSOPINRejected = error(soPINTrouble{ErrPINRejected, "the device rejected this SO-PIN before, so it was not sent again: enter the right one (nodectl device enter so-pin)"})
+	ErrSOPINRejected = error(soPINError{ErrPINRejected, "the device rejected this SO-PIN before, so it was not sent again: enter the right one (nodectl device enter so-pin)"})
 	// ErrSOPINLastTry is [ErrLastTry] for an SO-PIN.
-	ErrSOPINLastTry = error(soPINTrouble{ErrLastTry, "only one try of the SO-PIN is left for the life of the device, so none was sent: take another device"})
+	ErrSOPINLastTry = error(soPINError{ErrLastTry, "only one try of the SO-PIN is left for the life of the device, so none was sent: take another device"})
 )
 
-// soPINTrouble is trouble with an SO-PIN that also counts as the same trouble with a PIN.
-type soPINTrouble struct {
+// soPINError is trouble with an SO-PIN that also counts as the same trouble with a PIN.
+type soPINError struct {
 	as   error
 	text string
 }
 
-func (e soPINTrouble) Error() string        { return e.text }
-func (e soPINTrouble) Is(target error) bool { return target == e.as }
+func (e soPINError) Error() string        { return e.text }
+func (e soPINError) Is(target error) bool { return target == e.as }
 
 // neededAgain is ErrNoSOPIN after the device has rejected the SO-PIN that was entered.
 type neededAgain struct{ why string }

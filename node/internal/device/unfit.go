@@ -30,7 +30,7 @@ func (r *rejectedPINs) CanInitialise(ctx context.Context, device hsm.Device, pin
 		return &UnfitPIN{UserPINKind, kept, err}
 	}
 	if kept {
-		if _, err = r.maySend(ctx, device, UserPINKind, next); IsPINTrouble(err) {
+		if _, err = r.maySend(ctx, device, UserPINKind, next); IsPINError(err) {
 			return &UnfitPIN{UserPINKind, kept, err}
 		}
 		return err
@@ -43,7 +43,7 @@ func (r *rejectedPINs) CanInitialise(ctx context.Context, device hsm.Device, pin
 	if err != nil {
 		return &UnfitPIN{SOPINKind, kept, err}
 	}
-	if _, err = r.maySend(ctx, device, SOPINKind, so); IsPINTrouble(err) {
+	if _, err = r.maySend(ctx, device, SOPINKind, so); IsPINError(err) {
 		return &UnfitPIN{SOPINKind, kept, err}
 	}
 	return err

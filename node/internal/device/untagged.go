@@ -162,7 +162,7 @@ func (t *Slots) compareAES(ctx context.Context) (later bool) {
 		}
 		view := t.device.node.View()
 		importMAC, original, err := t.device.originalOf(ctx, view, o.slot, own)
-		if ctx.Err() != nil || errors.Is(err, hsm.ErrGone) || err != nil && IsPINTrouble(err) {
+		if ctx.Err() != nil || errors.Is(err, hsm.ErrGone) || err != nil && IsPINError(err) {
 			return true
 		}
 		if err != nil {

@@ -228,9 +228,9 @@ func (u *Upkeep) reconcile(ctx context.Context) (time.Duration, error) {
 				u.serve(m.version.Ref())
 			}
 			uses++ // this load counts as a use too
-		case errors.Is(err, errNoRoom), errors.Is(err, hsm.ErrFull):
+		case errors.Is(err, errDeviceFull), errors.Is(err, hsm.ErrFull):
 			what := key.Type
-			if errors.Is(err, errNoRoom) {
+			if errors.Is(err, errDeviceFull) {
 				what = anyType
 			}
 			u.full[what] = fullness{time.Now(), content}

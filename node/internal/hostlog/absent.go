@@ -15,7 +15,7 @@ var errNoBeginning = &fsm.Error{Code: fsm.WrongState, Message: "this member has 
 func BeginningOf(r *Replica) error {
 	r.mu.Lock()
 	defer r.mu.Unlock()
-	if _, ok := r.state.Machine.State().Cluster(); ok || r.trouble != nil || r.state.Machine.AppliedIndex() == 0 {
+	if _, ok := r.state.Machine.State().Cluster(); ok || r.applyErr != nil || r.state.Machine.AppliedIndex() == 0 {
 		return nil
 	}
 	return errNoBeginning

@@ -308,12 +308,12 @@ func notWhole(err error) error {
 	return replog.NotAppended(err)
 }
 
-// Trouble says why the missing part of the state does not arrive by itself, or nil.
-func (l *Log) Trouble() error {
+// StateErr says why the missing part of the state does not arrive by itself, or nil.
+func (l *Log) StateErr() error {
 	if l.host() == nil {
 		return ErrDetached
 	}
-	if err := l.back.trouble(); err != nil {
+	if err := l.back.err(); err != nil {
 		return err
 	}
 	return BeginningOf(l.config.Replica)
@@ -367,11 +367,11 @@ func (l *Log) LastContact() time.Time {
 // UpTo implements replog.Log.
 func (l *Log) UpTo() time.Time { return l.LastContact() }
 
-// DiskTrouble implements replog.Log. The host looks after its own disk.
-func (l *Log) DiskTrouble() error { return nil }
+// DiskErr implements replog.Log. The host looks after its own disk.
+func (l *Log) DiskErr() error { return nil }
 
-// WantsRoom implements replog.Log, likewise.
-func (l *Log) WantsRoom() error { return nil }
+// SpaceErr implements replog.Log, likewise.
+func (l *Log) SpaceErr() error { return nil }
 
 // Stats implements replog.Log.
 func (l *Log) Stats() replog.Stats {

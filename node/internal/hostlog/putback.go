@@ -150,8 +150,8 @@ func (p *putBack) since(has, back replog.Position) error {
 	return nil
 }
 
-// trouble returns what check returned last.
-func (p *putBack) trouble() error {
+// err returns what check returned last.
+func (p *putBack) err() error {
 	p.mu.Lock()
 	defer p.mu.Unlock()
 	if p.had == (replog.Position{}) {

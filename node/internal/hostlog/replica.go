@@ -24,16 +24,16 @@ type Replica struct {
 	restores atomic.Uint64
 	changed  wait.Signal // applied grew, or the replica stopped
 
-	mu      sync.Mutex
-	log     HostLog
-	there   chan struct{}   // closed when log is set
-	opened  uint64          // the last index of log when it was attached
-	unread  []byte          // the state before missed, if this build cannot read it
-	missed  []missedEntry   // committed, and not applied, in order
-	size    int             // bytes in missed
-	trouble error           // why nothing more is applied, or nil
-	back    replog.Position // where the state was before a Restore took it back; zero: none did
-	watcher *Log            // the log of the open node
+	mu       sync.Mutex
+	log      HostLog
+	there    chan struct{}   // closed when log is set
+	opened   uint64          // the last index of log when it was attached
+	unread   []byte          // the state before missed, if this build cannot read it
+	missed   []missedEntry   // committed, and not applied, in order
+	size     int             // bytes in missed
+	applyErr error           // why nothing more is applied, or nil
+	back     replog.Position // where the state was before a Restore took it back; zero: none did
+	watcher  *Log            // the log of the open node
 }
 
 // missedEntry is an entry that this build cannot apply, or a later one. It is kept for a build
@@ -102,20 +102,20 @@ func (r *Replica) Apply(index uint64, entry []byte) any {
 }
 
 func (r *Replica) apply(index uint64, entry []byte) (any, error) {
-	if r.trouble == nil {
+	if r.applyErr == nil {
 		result, fatal := r.state.Apply(index, entry)
 		if fatal == nil {
 			return explained(result, entry), nil
 		}
-		r.trouble = fmt.Errorf("node: apply entry %d of the host's log: %w", index, fatal)
+		r.applyErr = fmt.Errorf("node: apply entry %d of the host's log: %w", index, fatal)
 	}
 	if r.size += len(entry); r.size > maxMissed {
-		r.missed, r.trouble = nil, errMissed
+		r.missed, r.applyErr = nil, errMissed
 	}
-	if !errors.Is(r.trouble, errMissed) {
+	if !errors.Is(r.applyErr, errMissed) {
 		r.missed = append(r.missed, missedEntry{index, append([]byte(nil), entry...)})
 	}
-	return nil, r.trouble
+	return nil, r.applyErr
 }
 
 // Snapshot returns the current state, as a section of the host's snapshot.
@@ -135,7 +135,7 @@ func (r *Replica) Snapshot() io.WriterTo {
 
 // givenUp reports whether the state lacks entries that this replica has dropped. The caller holds
 // mu.
-func (r *Replica) givenUp() bool { return errors.Is(r.trouble, errMissed) }
+func (r *Replica) givenUp() bool { return errors.Is(r.applyErr, errMissed) }
 
 // Restore replaces the state by a section that Snapshot wrote. An empty reader stands for an empty
 // state. If other data come instead of a section, it returns [ErrNoSection].
@@ -151,7 +151,7 @@ func (r *Replica) Restore(from io.Reader) error {
 	defer r.mu.Unlock()
 	before, shown := r.state.Machine.State(), r.state.State()
 	if len(content) == 0 {
-		r.trouble, r.missed = errMissed, nil
+		r.applyErr, r.missed = errMissed, nil
 		r.watcher.fail(errMissed)
 		return nil
 	}
@@ -160,9 +160,9 @@ func (r *Replica) Restore(from io.Reader) error {
 	if err != nil && !unknown {
 		return fmt.Errorf("node: restore a replica: %w", err)
 	}
-	r.trouble, r.unread, r.missed, r.size = nil, nil, nil, 0
+	r.applyErr, r.unread, r.missed, r.size = nil, nil, nil, 0
 	if unknown {
-		r.trouble, r.unread = err, content
+		r.applyErr, r.unread = err, content
 	}
 	last := r.state.Machine.AppliedIndex()
 	for _, m := range missed {
@@ -211,8 +211,8 @@ func (r *Replica) watch(l *Log) error {
 	switch {
 	case r.watcher != nil:
 		return errors.New("node: a replica belongs to one open node: close the other one")
-	case r.trouble != nil:
-		return r.trouble
+	case r.applyErr != nil:
+		return r.applyErr
 	}
 	r.watcher = l
 	l.note()

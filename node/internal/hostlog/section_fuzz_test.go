@@ -45,8 +45,8 @@ func FuzzSection(f *testing.F) {
 		r := begunReplica(t, 2)
 		before := r.state.Digest()
 		from.Seek(0, 0)
-		if err := r.Restore(from); err != nil && (r.trouble != nil || r.state.Digest() != before) {
-			t.Fatalf("refused (%v), and yet changed: %v", err, r.trouble)
+		if err := r.Restore(from); err != nil && (r.applyErr != nil || r.state.Digest() != before) {
+			t.Fatalf("refused (%v), and yet changed: %v", err, r.applyErr)
 		}
 		r.Apply(r.state.AppliedIndex()+1, nil)
 	})

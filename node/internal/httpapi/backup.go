@@ -53,8 +53,8 @@ func (s *Server) backupWarnings(w *warnings, view *fsm.View, newest *api.Backup)
 		w.add(api.TopicBackup, true, "make a backup now (nodectl cluster backup): the newest one, of %s, is from before %s", newest.At.Format(time.RFC3339), strings.Join(newest.Before, ", and before "))
 	}
 	for _, m := range local.MembersByName(view) {
-		trouble := s.Backups.Trouble(m.ID)
-		w.add(api.TopicBackup, trouble != "", "%s writes no scheduled backups, and tries again each minute: %s", m.Name, trouble)
+		failure := s.Backups.Trouble(m.ID)
+		w.add(api.TopicBackup, failure != "", "%s writes no scheduled backups, and tries again each minute: %s", m.Name, failure)
 	}
 }
 

@@ -57,7 +57,7 @@ func unblockPIN(ctx context.Context, r *request, secrets []*secret.Bytes) (api.A
 		return s
 	}
 	err := r.server.device.UnblockPIN(ctx, given(secrets[0]), given(secrets[1]))
-	if d := r.server.device; d != nil && d.Token.PINDerived && device.IsPINTrouble(err) {
+	if d := r.server.device; d != nil && d.Token.PINDerived && device.IsPINError(err) {
 		said := r.server.Explain(err)
 		said.Hint = "nodectl device pin unblock, without a source: the node knows its device's SO-PIN"
 		if secrets[0].Len() == 0 {

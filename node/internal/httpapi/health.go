@@ -44,7 +44,7 @@ func (s *Server) Standing(view *fsm.View) error {
 	if err := m.Log.Err(); err != nil {
 		return err
 	}
-	if err := n.DiskTrouble(); err != nil {
+	if err := n.DiskErr(); err != nil {
 		return err
 	}
 	cluster, ok := view.Cluster()
@@ -57,7 +57,7 @@ func (s *Server) Standing(view *fsm.View) error {
 	if err := s.deviceStanding(view); err != nil {
 		return err
 	}
-	if err := n.AuditTrouble(); err != nil {
+	if err := n.AuditErr(); err != nil {
 		return err
 	}
 	if age, ok := n.StateAge(); !ok || age > cluster.Policy.StaleTime() && age > n.Stretch(local.QuorumSilence) {
@@ -76,7 +76,7 @@ func (s *Server) Standing(view *fsm.View) error {
 // deviceStanding says what keeps keys from being used in this node's device.
 func (s *Server) deviceStanding(view *fsm.View) error {
 	err := s.device.UsableIn(view)
-	if err != nil && device.IsPINTrouble(err) {
+	if err != nil && device.IsPINError(err) {
 		return fmt.Errorf("%w: the device: %w", local.ErrSealed, device.WithoutPath(err))
 	}
 	return err

@@ -44,9 +44,9 @@ func answerMembers[Q, A any](s *Server, method string, answer func(ctx context.C
 
 func (s *Server) report() local.Report {
 	n, health := s.node, s.Health()
-	w := local.Report{Stuck: n.DiskTrouble() != nil, State: health.State, Missing: health.Missing, Version: buildVersion(), API: n.APIAddress,
+	w := local.Report{Stuck: n.DiskErr() != nil, State: health.State, Missing: health.Missing, Version: buildVersion(), API: n.APIAddress,
 		Clock: n.Now().UnixMilli(), ReadsTo: n.ReadsTo.Load()}
-	if err := s.lifecycle.WantsRoom(); err != nil && w.State == api.StateOpen && w.Missing == "" {
+	if err := s.lifecycle.SpaceErr(); err != nil && w.State == api.StateOpen && w.Missing == "" {
 		w.Missing = api.Plain(err.Error())
 	}
 	if m := n.Joined.Load(); m != nil {
@@ -59,7 +59,7 @@ func (s *Server) report() local.Report {
 		if local.TellsRemovals(n.View()) {
 			w.Removals = s.Members.Removals()
 		}
-		w.SinkFails = local.TellsOfSinks(n.View()) && n.AuditTrouble() != nil
+		w.SinkFails = local.TellsOfSinks(n.View()) && n.AuditErr() != nil
 		if p := s.device.RestoreProgress(); !p.At.IsZero() {
 			w.Restored = &local.Restored{Total: p.Total, Done: p.Done, Failed: p.Failed, Unable: p.Unable, Full: !p.Room}
 		}
@@ -69,7 +69,7 @@ func (s *Server) report() local.Report {
 
 // waits says in which ceremonies this node cannot do its part, and why.
 func (s *Server) waits() (list []local.CeremonyWait) {
-	for id, err := range s.ceremonies.Troubles() {
+	for id, err := range s.ceremonies.Errs() {
 		said := s.Explain(device.WithoutPath(err))
 		why := api.Plain(said.Message)
 		if said.Hint != "" {

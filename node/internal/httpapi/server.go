@@ -76,8 +76,8 @@ type Lifecycle interface {
 	CheckSeal(copied *hsm.Secret) error
 	SealCopied() *time.Time // when somebody last showed a copy of the seal secret; nil: never
 	Distrust() []error      // what is damaged in its records
-	CertificateTrouble() string
-	WantsRoom() error // which large file is not written, and why
+	CertificateWarning() string
+	SpaceErr() error // which large file is not written, and why
 }
 
 // Settings are what the API shows of the node's configuration.

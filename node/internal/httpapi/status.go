@@ -45,7 +45,7 @@ func (s *Server) statusAsHeard(view *fsm.View, fresh bool) api.Status {
 		}
 	}
 	status.HostLog, status.Node.BackupTooOld = s.hostLog(view), n.BackupTooOld()
-	status.Quorum = status.Quorum && s.hostLeaderTrouble(view, status.HostLog) == nil
+	status.Quorum = status.Quorum && s.hostLeaderErr(view, status.HostLog) == nil
 	status.Node.Silent, _ = s.Members.LookedFor()
 	at := newTimes(view)
 	status.Members = s.memberRows(view, at)

@@ -11,10 +11,10 @@ import (
 func (s *Server) sinkWarnings(w *warnings) {
 	for _, sink := range s.Sinks.States() {
 		switch {
-		case sink.Trouble != "" && sink.Required:
-			w.add(api.TopicAudit, true, "on this node: uses of keys and changes are refused until the required audit sink %s works again: %s", sink.Name, sink.Trouble)
-		case sink.Trouble != "":
-			w.add(api.TopicAudit, true, "on this node: the audit sink %s fails, and %d records wait for it: %s", sink.Name, sink.Behind, sink.Trouble)
+		case sink.LastError != "" && sink.Required:
+			w.add(api.TopicAudit, true, "on this node: uses of keys and changes are refused until the required audit sink %s works again: %s", sink.Name, sink.LastError)
+		case sink.LastError != "":
+			w.add(api.TopicAudit, true, "on this node: the audit sink %s fails, and %d records wait for it: %s", sink.Name, sink.Behind, sink.LastError)
 		case sink.Gap != "":
 			w.add(api.TopicAudit, true, "on this node: the audit sink %s still lacks %s", sink.Name, sink.Gap)
 		}
@@ -37,7 +37,7 @@ func sinkTable() []sinkMetric {
 	}
 	return []sinkMetric{
 		{desc("keycustodian_audit_sink_up", "1 where an audit sink took the last records that it was sent."), prometheus.GaugeValue,
-			func(s audit.SinkState) float64 { return one(s.Trouble == "") }},
+			func(s audit.SinkState) float64 { return one(s.LastError == "") }},
 		{desc("keycustodian_audit_sink_behind", "Records that an audit sink has yet to get."), prometheus.GaugeValue,
 			func(s audit.SinkState) float64 { return float64(s.Behind) }},
 		{desc("keycustodian_audit_sink_lost_total", "Records that an audit sink will never get."), prometheus.CounterValue,

@@ -51,8 +51,8 @@ func (s *Server) votersWithoutCustodian(view *fsm.View) (count int) {
 	return count
 }
 
-// hostLeaderTrouble says why the member that leads the host's log can change nothing here, or nil.
-func (s *Server) hostLeaderTrouble(view *fsm.View, h *api.HostLog) *hostlog.HostLeaderError {
+// hostLeaderErr says why the member that leads the host's log can change nothing here, or nil.
+func (s *Server) hostLeaderErr(view *fsm.View, h *api.HostLog) *hostlog.HostLeaderError {
 	if h == nil || h.Leader == "" {
 		return nil
 	}
@@ -74,8 +74,8 @@ func (s *Server) hostWarnings(w *warnings, view *fsm.View, h *api.HostLog) {
 	if h != nil && !slices.Contains(w.topics, api.TopicRestored) {
 		s.restoredWarning(w, view)
 	}
-	if trouble := s.hostLeaderTrouble(view, h); trouble != nil {
-		w.add(api.TopicLeader, true, "%v. Until another member leads, nothing can be changed, and no key can be made: %s", trouble, leadElsewhere(trouble))
+	if leaderErr := s.hostLeaderErr(view, h); leaderErr != nil {
+		w.add(api.TopicLeader, true, "%v. Until another member leads, nothing can be changed, and no key can be made: %s", leaderErr, leadElsewhere(leaderErr))
 	}
 	if h != nil && len(h.WithoutCustodian) > 0 {
 		w.add(api.TopicHost, true, "members of the host's log have no custodian in this cluster: %s. If one of them leads, nothing can be changed. For each of them: nodectl cluster token, and with that token, on its node, nodectl cluster join",
@@ -97,10 +97,10 @@ func (s *Server) restoredWarning(w *warnings, view *fsm.View) {
 }
 
 // leadElsewhere says what to do about a member that leads a host's log and can change nothing.
-func leadElsewhere(trouble *hostlog.HostLeaderError) string {
+func leadElsewhere(leaderErr *hostlog.HostLeaderError) string {
 	const lead = "make another member lead, by the means of the program around the nodes"
-	if trouble.Cause == nil {
-		return fmt.Sprintf("%s; then nodectl cluster token, and with that token, on %.63s, nodectl cluster join", lead, trouble.Leader)
+	if leaderErr.Cause == nil {
+		return fmt.Sprintf("%s; then nodectl cluster token, and with that token, on %.63s, nodectl cluster join", lead, leaderErr.Leader)
 	}
-	return fmt.Sprintf("%s; or start the custodian of %.63s. If it waits for its seal secret: on that node, nodectl device enter seal", lead, trouble.Leader)
+	return fmt.Sprintf("%s; or start the custodian of %.63s. If it waits for its seal secret: on that node, nodectl device enter seal", lead, leaderErr.Leader)
 }

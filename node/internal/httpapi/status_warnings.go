@@ -50,7 +50,7 @@ func (s *Server) warnings(view *fsm.View, status api.Status, drillDue string) wa
 	_, silent := s.Members.LookedFor()
 	w.add(api.TopicAddress, len(silent) > 0, "no quorum, and no member answers at %s: start those that are down. Where they have moved, give this node one present address: nodectl --addr unix:%s cluster reconnect HOST:PORT",
 		strings.Join(silent, ", "), cmp.Or(s.settings.Socket, "SOCKET"))
-	certificate := s.lifecycle.CertificateTrouble()
+	certificate := s.lifecycle.CertificateWarning()
 	w.add(api.TopicCertificate, certificate != "", "on this node: the API's certificate %s", certificate)
 	w.add(api.TopicRestored, status.Node.BackupTooOld, "changes are refused: %v. Keep the custodians' data folders and devices", local.ErrBackupTooOld)
 	cluster, ok := view.Cluster()
@@ -162,7 +162,7 @@ func (s *Server) membersWarnings(w *warnings, view *fsm.View, status api.Status)
 	for _, m := range local.MembersByName(view) {
 		said := s.node.ReportOf(m.ID)
 		w.add(api.TopicSealed, said.State == api.StateSealed && s.node.Reachable(m.ID), "%s is %.300s: on that node, nodectl device enter seal (or pin)", m.Name, said.Missing)
-		unwritten := strings.HasPrefix(said.Missing, datadir.NoRoom) || strings.HasPrefix(said.Missing, datadir.NoWriting)
+		unwritten := strings.HasPrefix(said.Missing, datadir.NoSpace) || strings.HasPrefix(said.Missing, datadir.NoWriting)
 		w.add(api.TopicDisk, said.State == api.StateOpen && s.node.Reachable(m.ID) && unwritten, "%s has %.300s", m.Name, said.Missing)
 		if m.Device != nil && (len(m.Device.BlobKinds) == 0 || ok && m.Device.KCV != proven.KCV) { // without a DKEK, dkek create fills the others
 			w.addAll(api.TopicDevice, deviceWarning(m.Name, m.Device))

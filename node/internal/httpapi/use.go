@@ -68,7 +68,7 @@ func (r *request) noteRefusal(ctx context.Context, err error) {
 		caller.Kind = 0 // a caller that is unknown here
 	}
 	r.server.keys.Uses.Note(ctx, caller, nil, "", 0, verbs, err)
-	if caller.Kind != 0 && r.node.AuditTrouble() == nil { // strangers must not be able to fill a sink
+	if caller.Kind != 0 && r.node.AuditErr() == nil { // strangers must not be able to fill a sink
 		_, _ = r.server.keys.Recorded(ctx, caller, nil, "", 0, verbs, keys.Used{}, err) // the caller is refused in any case
 	}
 }

@@ -185,7 +185,7 @@ func (k *Keys) mayBeMade(view *fsm.View, m *making, body *fsm.KeyCreate) error {
 // make makes one version: it is made in the device, proven, committed and synced, and enough
 // devices hold it.
 func (k *Keys) make(ctx context.Context, m *making) (*fsm.Version, error) {
-	if err := k.node.DiskTrouble(); err != nil {
+	if err := k.node.DiskErr(); err != nil {
 		return nil, replog.NotAppended(err)
 	}
 	if err := k.dealt(ctx); err != nil {
@@ -201,7 +201,7 @@ func (k *Keys) make(ctx context.Context, m *making) (*fsm.Version, error) {
 	if version, ok := k.node.View().VersionByRequest(m.request); ok { // a retry
 		return version, k.awaitOwn(ctx, m, version)
 	}
-	if err := k.node.AuditTrouble(); err != nil {
+	if err := k.node.AuditErr(); err != nil {
 		return nil, replog.NotAppended(err)
 	}
 	m.resumes = k.device.Creations.Begun(m.request, m.from != nil)

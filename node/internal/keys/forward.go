@@ -90,7 +90,7 @@ func (k *Keys) askOther(ctx context.Context, to *place, request ForwardedUse, wi
 
 // answerUse does a use that another member forwards, in this node's device or not at all.
 func (k *Keys) answerUse(ctx context.Context, from *fsm.Member, q ForwardedUse) (ForwardedAnswer, error) {
-	if err := k.node.AuditTrouble(); err != nil {
+	if err := k.node.AuditErr(); err != nil {
 		return ForwardedAnswer{}, err
 	}
 	if err := k.awaitState(ctx, q.Index); err != nil {

@@ -76,7 +76,7 @@ func (k *Keys) Use(ctx context.Context, caller local.Caller, use Use, number uin
 }
 
 func (k *Keys) use(ctx context.Context, caller local.Caller, use Use, number uint64, route *Route) (Used, error) {
-	if err := k.node.AuditTrouble(); err != nil {
+	if err := k.node.AuditErr(); err != nil {
 		return Used{}, err
 	}
 	used, err := k.useSomewhere(ctx, caller, use, number, route)
@@ -341,7 +341,7 @@ func (k *Keys) Random(ctx context.Context, caller local.Caller, count int) ([]by
 	if err := k.Ready(); err != nil {
 		return nil, err
 	}
-	if err := k.node.AuditTrouble(); err != nil {
+	if err := k.node.AuditErr(); err != nil {
 		return nil, err
 	}
 	used, err := k.randomSomewhere(ctx, caller, count)

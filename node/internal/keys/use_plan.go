@@ -128,8 +128,8 @@ func (u *Use) withPublic(public crypto.PublicKey) (used Used, done bool, err err
 		if !ok {
 			return used, true, local.BadRequest("only RSA public keys encrypt")
 		}
-		if room := key.Size() - 2*u.Hash.Size() - 2; len(u.Input) > room {
-			return used, true, local.BadRequest("the key encrypts %d bytes at most, not %d", room, len(u.Input))
+		if most := key.Size() - 2*u.Hash.Size() - 2; len(u.Input) > most {
+			return used, true, local.BadRequest("the key encrypts %d bytes at most, not %d", most, len(u.Input))
 		}
 		used.Output, err = rsa.EncryptOAEP(u.Hash.New(), rand.Reader, key, u.Input, u.Additional)
 		return used, true, err

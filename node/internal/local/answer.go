@@ -35,10 +35,10 @@ func (n *Node) HasQuorum() bool {
 	return ok && age < n.Stretch(QuorumSilence)
 }
 
-// DiskTrouble says why this node cannot take part in changes now, or nil.
-func (n *Node) DiskTrouble() error {
+// DiskErr says why this node cannot take part in changes now, or nil.
+func (n *Node) DiskErr() error {
 	if m := n.Joined.Load(); m != nil {
-		return m.Log.DiskTrouble()
+		return m.Log.DiskErr()
 	}
 	return nil
 }

@@ -16,8 +16,8 @@ var ErrAuditSink = errors.New("node: a required audit sink does not take records
 // AuditSinks are a node's audit sinks, as the parts see them whose operations are recorded. Each error
 // is an [ErrAuditSink], or that of the context.
 type AuditSinks interface {
-	// Trouble returns an error while a required sink fails.
-	Trouble() error
+	// Err returns an error while a required sink fails.
+	Err() error
 	// RecordUse makes the record of a use, and returns when each required sink has it. A refusal that
 	// repeats an earlier one is only counted.
 	RecordUse(ctx context.Context, use AuditedUse) error
@@ -35,12 +35,12 @@ type AuditedUse struct {
 	Outcome api.Code // empty: done
 }
 
-// AuditTrouble returns an error while this node must refuse operations that are recorded.
-func (n *Node) AuditTrouble() error {
+// AuditErr returns an error while this node must refuse operations that are recorded.
+func (n *Node) AuditErr() error {
 	if n.Audit == nil {
 		return nil
 	}
-	return n.Audit.Trouble()
+	return n.Audit.Err()
 }
 
 // AwaitAudit is called after a change is committed and applied here, and before it is acknowledged. It
@@ -76,7 +76,7 @@ func (n *Node) proposeAudited(ctx context.Context, command fsm.Command) (fsm.Res
 		*late = err == nil && n.AwaitAudit(ctx) != nil
 		return result, err
 	}
-	if err := n.Audit.Trouble(); err != nil {
+	if err := n.Audit.Err(); err != nil {
 		return fsm.Result{}, replog.NotAppended(err)
 	}
 	result, err := n.propose(ctx, command)

@@ -168,7 +168,7 @@ func (n *Node) Known(ctx context.Context) (*fsm.View, error) {
 		if some {
 			return nil, fmt.Errorf("%w: %w", ErrCatchingUp, err)
 		}
-		if why := n.hostTrouble(); why != nil {
+		if why := n.hostErr(); why != nil {
 			return nil, why
 		}
 		return nil, fmt.Errorf("%w: %w", ErrNothingYet, err)

@@ -7,7 +7,7 @@ import (
 
 // Behind says why this node does not have all of the cluster's state yet.
 func (n *Node) Behind() error {
-	if err := n.hostTrouble(); err != nil {
+	if err := n.hostErr(); err != nil {
 		return err
 	}
 	if n.HasQuorum() {
@@ -16,11 +16,11 @@ func (n *Node) Behind() error {
 	return ErrNothingYet
 }
 
-// hostTrouble says why the state does not arrive by itself from the log of the program around this
+// hostErr says why the state does not arrive by itself from the log of the program around this
 // node, or nil.
-func (n *Node) hostTrouble() error {
+func (n *Node) hostErr() error {
 	if log, hosted := n.Joined.Load().Log.(*hostlog.Log); hosted {
-		return log.Trouble()
+		return log.StateErr()
 	}
 	return nil
 }

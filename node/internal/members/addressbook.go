@@ -123,7 +123,7 @@ func (b *addressBook) Where(id dkek.NodeID, listed string) []string {
 	b.mu.Lock()
 	defer b.mu.Unlock()
 	row := b.row(id)
-	if listed = local.PlainAddress(listed); listed != "" && !slices.Contains(row.Addrs, listed) && row.hasRoom() {
+	if listed = local.PlainAddress(listed); listed != "" && !slices.Contains(row.Addrs, listed) && row.hasSpace() {
 		row.Addrs = append(row.Addrs, listed)
 		row.note(listed)
 		b.changed = true
@@ -145,7 +145,7 @@ func (r *bookRow) prefer(addr string) bool {
 	}
 	if at := slices.Index(r.Addrs, addr); at >= 0 {
 		r.Addrs = slices.Delete(r.Addrs, at, at+1)
-	} else if !r.hasRoom() {
+	} else if !r.hasSpace() {
 		return false
 	} else {
 		r.note(addr)
@@ -154,9 +154,9 @@ func (r *bookRow) prefer(addr string) bool {
 	return true
 }
 
-// hasRoom reports whether another address can be taken. If the list is full it drops the last
+// hasSpace reports whether another address can be taken. If the list is full it drops the last
 // one that has been there for long enough.
-func (r *bookRow) hasRoom() bool {
+func (r *bookRow) hasSpace() bool {
 	if len(r.Addrs) < addressesKept {
 		return true
 	}

@@ -33,7 +33,7 @@ func (ms *Members) RotateNodeKey(ctx context.Context) (dkek.Fingerprint, error) 
 	if ms.node.Joined.Load() == nil {
 		return dkek.Fingerprint{}, ms.node.Outside()
 	}
-	if err := ms.node.AuditTrouble(); err != nil {
+	if err := ms.node.AuditErr(); err != nil {
 		return dkek.Fingerprint{}, replog.NotAppended(err)
 	}
 	ms.rotating.Lock()

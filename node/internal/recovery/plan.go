@@ -92,15 +92,15 @@ func (p *Plan) sharing(terms *fsm.RestoreTerms) (*dkek.Sharing, error) {
 	return sharing, nil
 }
 
-// setLater puts the changes into the plan that were signed after the backup was made.
-func (p *Plan) setLater(later *fsm.Later) (err error) {
-	if len(later.Governs)+len(later.Rotations) > 0 {
-		p.Later, err = later.Encode()
+// setChanges puts the changes into the plan that were signed after the backup was made.
+func (p *Plan) setChanges(changes *fsm.Later) (err error) {
+	if len(changes.Governs)+len(changes.Rotations) > 0 {
+		p.Later, err = changes.Encode()
 	}
 	return err
 }
 
-func (p *Plan) later() (*fsm.Later, error) {
+func (p *Plan) changes() (*fsm.Later, error) {
 	if len(p.Later) == 0 {
 		return &fsm.Later{}, nil
 	}

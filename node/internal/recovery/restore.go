@@ -53,7 +53,7 @@ func (s *Stopped) restorePlan(ctx context.Context, b *fsm.Backup, options Restor
 	if err := s.ofCluster(b); err != nil {
 		return nil, err
 	}
-	b, later, err := s.follow(b, nil, nil)
+	b, changes, err := s.follow(b, nil, nil)
 	if err != nil {
 		return nil, err
 	}
@@ -107,7 +107,7 @@ func (s *Stopped) restorePlan(ctx context.Context, b *fsm.Backup, options Restor
 	notes = append(notes, waitAgain(view, statement)...)
 	notes = append(notes, destroyedNotes(view, had.incarnation > b.Incarnation)...)
 	notes = append(notes, s.memberNotes(b, lost, back)...)
-	notes = append(notes, laterNotes(b, later)...)
+	notes = append(notes, changesNotes(b, changes)...)
 	var sharing []byte
 	if shares.newer != nil {
 		hash := shares.newer.Hash()
@@ -127,7 +127,7 @@ func (s *Stopped) restorePlan(ctx context.Context, b *fsm.Backup, options Restor
 		return nil, err
 	}
 	plan.Sharing = sharing
-	return plan, plan.setLater(later)
+	return plan, plan.setChanges(changes)
 }
 
 // NotesOn returns what this node adds to the notes of a plan to restore, before it carries the
@@ -142,11 +142,11 @@ func (s *Stopped) NotesOn(plan *Plan, b *fsm.Backup) []string {
 	if err != nil {
 		return nil
 	}
-	later, err := plan.later()
+	changes, err := plan.changes()
 	if err != nil {
 		return nil
 	}
-	if b, _, err = s.follow(b, later, &statement); err != nil {
+	if b, _, err = s.follow(b, changes, &statement); err != nil {
 		return nil
 	}
 	view := b.Machine.State()
@@ -176,12 +176,12 @@ func (s *Stopped) beginAnew(ctx context.Context, plan *Plan, approvals []fsm.App
 	if err := (fsm.Signed{Statement: plan.Statement}).Peek(&unchecked); err != nil {
 		return err
 	}
-	later, err := plan.later()
+	changes, err := plan.changes()
 	if err != nil {
 		return err
 	}
 	old := b.Machine.State()
-	if b, _, err = s.follow(b, later, &unchecked); err != nil {
+	if b, _, err = s.follow(b, changes, &unchecked); err != nil {
 		return err
 	}
 	if err := s.fits(b); err != nil {
@@ -262,7 +262,7 @@ func (s *Stopped) fits(b *fsm.Backup) error {
 	newest := b.Sets[len(b.Sets)-1]
 	switch pinned := s.Pins.Set(); {
 	case pinned.Number > newest.Number:
-		return fmt.Errorf("the backup ends at operator set %d, and set %d is in force here: the file %q here does not have the signed changes in between, and without them those who were removed since would approve again: make the plan at another member, or take a backup that was made after the change", newest.Number, pinned.Number, LaterFile)
+		return fmt.Errorf("the backup ends at operator set %d, and set %d is in force here: the file %q here does not have the signed changes in between, and without them those who were removed since would approve again: make the plan at another member, or take a backup that was made after the change", newest.Number, pinned.Number, ChangesSinceBackupFile)
 	case !b.HasSet(pinned):
 		return fmt.Errorf("the backup has other operators in set %d than those pinned here: it is made up", pinned.Number)
 	}
@@ -361,10 +361,10 @@ func (s *Stopped) wantSilence(ctx context.Context, view *fsm.View, begun uint64)
 	return errors.Join(append(answers, ctx.Err())...) // if ctx has ended, silence means nothing
 }
 
-// laterNotes say which changes are made to the backup's state, since they were signed after it.
-func laterNotes(b *fsm.Backup, later *fsm.Later) []string {
+// changesNotes say which changes are made to the backup's state, since they were signed after it.
+func changesNotes(b *fsm.Backup, changes *fsm.Later) []string {
 	var notes []string
-	if len(later.Governs) > 0 {
+	if len(changes.Governs) > 0 {
 		set := b.Sets[len(b.Sets)-1]
 		names := make([]string, len(set.Operators))
 		for i, o := range set.Operators {
@@ -372,7 +372,7 @@ func laterNotes(b *fsm.Backup, later *fsm.Later) []string {
 		}
 		notes = append(notes, fmt.Sprintf("the operators or the policy were changed after the backup was made: the present ones stay in force (set %d: %s; %d must approve)", set.Number, strings.Join(names, ", "), set.Approvals))
 	}
-	if n := len(later.Rotations); n > 0 {
+	if n := len(changes.Rotations); n > 0 {
 		notes = append(notes, fmt.Sprintf("members' keys were rotated %d times after the backup was made: the present keys stay in force", n))
 	}
 	return notes

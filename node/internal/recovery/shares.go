@@ -28,11 +28,11 @@ type restoredShares struct {
 // that this node has seen proven. The proof has the public half of it. planned is the sharing
 // that operators have signed for, or nil. It counts if this node has seen no newer one.
 func sharesFor(n *local.Node, view *fsm.View, planned *dkek.Sharing) (*restoredShares, error) {
-	room, r, err := lookAtShares(n)
+	store, r, err := lookAtShares(n)
 	if err != nil {
 		return nil, err
 	}
-	newest, err := room.NewestProven()
+	newest, err := store.NewestProven()
 	if err != nil {
 		return nil, err
 	}
@@ -67,25 +67,25 @@ func lookAtShares(n *local.Node) (*share.Shares, *restoredShares, error) {
 	if err != nil {
 		return nil, nil, err
 	}
-	room := &share.Shares{Node: n, Box: box, Wake: make(chan struct{}, 1)}
-	if err := room.Check(); err != nil {
+	store := &share.Shares{Node: n, Box: box, Wake: make(chan struct{}, 1)}
+	if err := store.Check(); err != nil {
 		return nil, nil, err
 	}
-	if _, err := room.ReadReported(); err != nil {
+	if _, err := store.ReadReported(); err != nil {
 		return nil, nil, err
 	}
-	r := &restoredShares{held: room.Shares(), reported: room.Reported}
+	r := &restoredShares{held: store.Shares(), reported: store.Reported}
 	for name := range r.held {
 		r.epoch = max(r.epoch, name.Epoch)
 	}
 	for name := range r.reported {
 		r.epoch = max(r.epoch, name.Epoch)
 	}
-	names, err := room.Numbered(share.ProofFolder)
+	names, err := store.Numbered(share.ProofFolder)
 	for _, name := range names {
 		r.epoch = max(r.epoch, name.Epoch)
 	}
-	return room, r, err
+	return store, r, err
 }
 
 // look finds this node's share of the sharing that goes on. If the share cannot be read or is

@@ -17,8 +17,8 @@ import (
 // again.
 var ErrDisk = errors.New("the log cannot be written on this node's disk")
 
-// diskTrouble says why the last write failed, and since when writes have failed.
-type diskTrouble struct {
+// diskFailure says why the last write failed, and since when writes have failed.
+type diskFailure struct {
 	since time.Time
 	err   error
 }
@@ -28,7 +28,7 @@ type diskTrouble struct {
 // for entries that it cannot store.
 type watchedLog struct {
 	raft.LogStore
-	trouble atomic.Pointer[diskTrouble] // nil: the last write succeeded
+	failure atomic.Pointer[diskFailure] // nil: the last write succeeded
 	begun   wait.Signal                 // fires when a write fails
 	fail    func(error)                 // stops the log permanently; nil before it runs
 }
@@ -51,11 +51,11 @@ func (w *watchedLog) GetLog(index uint64, entry *raft.Log) error {
 
 func (w *watchedLog) saw(err error) error {
 	if err == nil {
-		w.trouble.Store(nil)
+		w.failure.Store(nil)
 		return nil
 	}
 	since := time.Now()
-	if last := w.trouble.Load(); last != nil {
+	if last := w.failure.Load(); last != nil {
 		since = last.since
 		if errors.Is(err, bbolterrors.ErrInvalidMapping) && w.fail != nil {
 			// bbolt could not map the grown file, and does not try again: only a restart helps.
@@ -64,15 +64,15 @@ func (w *watchedLog) saw(err error) error {
 			return err
 		}
 	}
-	w.trouble.Store(&diskTrouble{since, fmt.Errorf("%w: %w", ErrDisk, err)})
+	w.failure.Store(&diskFailure{since, fmt.Errorf("%w: %w", ErrDisk, err)})
 	w.begun.Fire()
 	return err
 }
 
-// DiskTrouble says why the log cannot be written now, or nil.
-func (l *Raft) DiskTrouble() error {
-	if trouble := l.stores.disk.trouble.Load(); trouble != nil {
-		return trouble.err
+// DiskErr says why the log cannot be written now, or nil.
+func (l *Raft) DiskErr() error {
+	if failure := l.stores.disk.failure.Load(); failure != nil {
+		return failure.err
 	}
 	if missing := l.missingSnapshot(); missing != nil {
 		return missing.err
@@ -84,8 +84,8 @@ func (l *Raft) DiskTrouble() error {
 // hears of entries that it cannot write, and so cannot apply.
 func (l *Raft) UpTo() time.Time {
 	last := l.LastContact()
-	if trouble := l.stores.disk.trouble.Load(); trouble != nil && trouble.since.Before(last) {
-		last = trouble.since
+	if failure := l.stores.disk.failure.Load(); failure != nil && failure.since.Before(last) {
+		last = failure.since
 	}
 	if missing := l.missingSnapshot(); missing != nil && missing.since.Before(last) {
 		last = missing.since

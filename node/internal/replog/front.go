@@ -21,8 +21,8 @@ type Routed interface {
 	// [Log].ReadIndex. Both fail on a member that does not lead.
 	AppendHere(ctx context.Context, command []byte) (Applied, error)
 	ReadIndexHere(ctx context.Context) (uint64, error)
-	// DiskTrouble says why this member's disk takes no entries, or nil.
-	DiskTrouble() error
+	// DiskErr says why this member's disk takes no entries, or nil.
+	DiskErr() error
 	// NoLeader returns the [ErrNoLeader] for a request that reaches no leader. cause says why the
 	// one that is known does not answer; nil: none is known.
 	NoLeader(cause error) error
@@ -113,7 +113,7 @@ func (r *Router) proposeOnce(ctx context.Context, command []byte) (Applied, erro
 	if err := r.log.Err(); err != nil {
 		return Applied{}, NotAppended(err)
 	}
-	if err := r.log.DiskTrouble(); err != nil {
+	if err := r.log.DiskErr(); err != nil {
 		return Applied{}, NotAppended(err) // the command could be committed and never reach this node
 	}
 	if r.log.Leads() {
@@ -187,7 +187,7 @@ func (r *Router) askReadIndex(ctx context.Context) (uint64, error) {
 	if r.log.Leads() {
 		return r.log.ReadIndexHere(ctx)
 	}
-	if err := errors.Join(r.log.Err(), r.log.DiskTrouble()); err != nil {
+	if err := errors.Join(r.log.Err(), r.log.DiskErr()); err != nil {
 		return 0, err
 	}
 	leader, ok := r.log.Leader()

@@ -148,8 +148,8 @@ func (m *appliedMachine) Restore(content io.ReadCloser) error {
 type persistedSnapshot struct{ content io.WriterTo }
 
 func (p persistedSnapshot) Persist(sink raft.SnapshotSink) error {
-	if roomy, ok := sink.(*roomySink); ok {
-		if err := roomy.fits(p.content); err != nil {
+	if spaceChecked, ok := sink.(*spaceCheckedSink); ok {
+		if err := spaceChecked.fits(p.content); err != nil {
 			return err
 		}
 	}

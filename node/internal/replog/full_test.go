@@ -22,7 +22,7 @@ type fullDisk struct {
 	tried atomic.Bool
 }
 
-func (d *fullDisk) room() error {
+func (d *fullDisk) space() error {
 	if d.full.Load() {
 		if d.tried.Swap(true) && d.lost != nil {
 			return d.lost
@@ -35,14 +35,14 @@ func (d *fullDisk) room() error {
 func (d *fullDisk) StoreLog(entry *raft.Log) error { return d.StoreLogs([]*raft.Log{entry}) }
 
 func (d *fullDisk) StoreLogs(entries []*raft.Log) error {
-	if err := d.room(); err != nil {
+	if err := d.space(); err != nil {
 		return err
 	}
 	return d.InmemStore.StoreLogs(entries)
 }
 
 func (d *fullDisk) SetUint64(key []byte, value uint64) error {
-	if err := d.room(); err != nil {
+	if err := d.space(); err != nil {
 		return err
 	}
 	return d.InmemStore.SetUint64(key, value)
@@ -74,7 +74,7 @@ func TestAFullDiskIsSaidAtOnceAndHeals(t *testing.T) {
 				t.Fatalf("the others do not go on: %v", err)
 			}
 		}
-		cluster.until(func() bool { return c.DiskTrouble() != nil })
+		cluster.until(func() bool { return c.DiskErr() != nil })
 		start := time.Now()
 		_, err := c.propose("three")
 		if !errors.Is(err, ErrNotAppended) || !errors.Is(err, ErrDisk) || !errors.Is(err, syscall.ENOSPC) {
@@ -91,7 +91,7 @@ func TestAFullDiskIsSaidAtOnceAndHeals(t *testing.T) {
 			t.Errorf("the state is a minute old, but by UpTo it is %v old", age)
 		}
 		disk.full.Store(false)
-		cluster.until(func() bool { return c.DiskTrouble() == nil })
+		cluster.until(func() bool { return c.DiskErr() == nil })
 		if _, err := c.propose("four"); err != nil {
 			t.Errorf("with room again: %v", err)
 		}

@@ -68,11 +68,11 @@ type Log interface {
 	// heard of.
 	LastContact() time.Time
 	UpTo() time.Time
-	// DiskTrouble says why this member cannot take part in changes now, or nil.
-	DiskTrouble() error
-	// WantsRoom says which large file cannot be written and why, while the log itself works, or
+	// DiskErr says why this member cannot take part in changes now, or nil.
+	DiskErr() error
+	// SpaceErr says which large file cannot be written and why, while the log itself works, or
 	// nil.
-	WantsRoom() error
+	SpaceErr() error
 
 	Stats() Stats
 	// Err says why the log has stopped permanently, or nil.

@@ -10,7 +10,7 @@ import (
 type MemoryStores struct {
 	Log       logAndVotes
 	Snapshots raft.SnapshotStore
-	Disk      func() *api.Disk // the room for snapshots; nil: there is always enough
+	Disk      func() *api.Disk // the space for snapshots; nil: there is always enough
 }
 
 // logAndVotes is one store for the log and for the other values that Raft keeps, such as its vote.

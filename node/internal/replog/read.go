@@ -57,19 +57,19 @@ func (l *Raft) AppliedChanged() <-chan struct{} { return l.machine.changed.Next(
 // WaitApplied implements Log.
 func (l *Raft) WaitApplied(ctx context.Context, index uint64) error {
 	for {
-		changed, trouble := l.AppliedChanged(), l.stores.disk.begun.Next()
+		changed, failure := l.AppliedChanged(), l.stores.disk.begun.Next()
 		if l.AppliedIndex() >= index {
 			return nil
 		}
 		if err := l.Err(); err != nil {
 			return err
 		}
-		if err := l.DiskTrouble(); err != nil && l.raft.LastIndex() < index {
+		if err := l.DiskErr(); err != nil && l.raft.LastIndex() < index {
 			return fmt.Errorf("node: wait for entry %d, at %d: %w", index, l.AppliedIndex(), err)
 		}
 		select {
 		case <-changed:
-		case <-trouble:
+		case <-failure:
 		case <-l.failed:
 		case <-ctx.Done():
 			return fmt.Errorf("node: wait for entry %d, at %d: %w", index, l.AppliedIndex(), context.Cause(ctx))

@@ -20,7 +20,7 @@ import (
 const unfinished = ".tmp"
 
 // snapshotFiles is Raft's store of snapshots on a disk, except for how it writes them: after a
-// write that fails, Raft's own store keeps the open file and its folder, and so the room that they
+// write that fails, Raft's own store keeps the open file and its folder, and so the space that they
 // take.
 type snapshotFiles struct {
 	*raft.FileSnapshotStore
@@ -127,7 +127,7 @@ func (s *snapshotSink) finish() error {
 	return secret.SyncFolder(s.files.folder)
 }
 
-// Cancel removes the snapshot and frees all room that it has taken.
+// Cancel removes the snapshot and frees all space that it has taken.
 func (s *snapshotSink) Cancel() error {
 	if s.ended {
 		return nil

@@ -18,10 +18,10 @@ import (
 
 // snapshotStore shows Raft only the newest snapshot. With an older one to fall back on, Raft would
 // silently start from it and stop at the gap between it and the log. It also tells appliedMachine
-// which index is restored, and begins no snapshot for which there is no room.
+// which index is restored, and begins no snapshot for which there is no space.
 type snapshotStore struct {
 	raft.SnapshotStore
-	snapshotRoom
+	snapshotSpace
 }
 
 func (s *snapshotStore) List() ([]*raft.SnapshotMeta, error) {

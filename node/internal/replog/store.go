@@ -118,8 +118,8 @@ func (c *cachedLog) StoreLog(entry *raft.Log) error { return c.StoreLogs([]*raft
 
 func (c *cachedLog) StoreLogs(entries []*raft.Log) error {
 	err := c.LogCache.StoreLogs(entries)
-	if trouble := c.disk.trouble.Load(); err != nil && trouble != nil {
-		return trouble.err
+	if failure := c.disk.failure.Load(); err != nil && failure != nil {
+		return failure.err
 	}
 	return err
 }

@@ -74,8 +74,8 @@ func TestAFailedWriteAfterATruncationHeals(t *testing.T) {
 		cluster.heal()
 		want := []string{"before", "new"}
 		cluster.until(func() bool { return slices.Equal(c.state.values(), want) })
-		if disk.failed.Load() != 1 || c.DiskTrouble() != nil {
-			t.Errorf("%d writes failed; trouble %v", disk.failed.Load(), c.DiskTrouble())
+		if disk.failed.Load() != 1 || c.DiskErr() != nil {
+			t.Errorf("%d writes failed; trouble %v", disk.failed.Load(), c.DiskErr())
 		}
 		c.close()
 		again := cluster.start("c", func(config *RaftConfig) {
@@ -174,10 +174,10 @@ func TestALogOnAFailingDiskHeals(t *testing.T) {
 				if _, err := cluster.leader(a, b).propose("more"); err != nil {
 					t.Errorf("the others: %v", err)
 				}
-				cluster.until(func() bool { return c.DiskTrouble() != nil })
+				cluster.until(func() bool { return c.DiskErr() != nil })
 				disk.failing.Store(false)
 				want = append(want, "more")
-				cluster.until(func() bool { return slices.Equal(c.state.values(), want) && c.DiskTrouble() == nil })
+				cluster.until(func() bool { return slices.Equal(c.state.values(), want) && c.DiskErr() == nil })
 				c.close()
 				again := cluster.start("c", onDisk)
 				_, err := again.propose("last")
@@ -233,13 +233,13 @@ func TestALogHasNothingThatRaftDoesNotKnowOf(t *testing.T) {
 	if err := log.GetLog(3, new(raft.Log)); err != raft.ErrLogNotFound {
 		t.Errorf("an entry that a snapshot has replaced is read: %v", err)
 	}
-	if trouble := log.disk.trouble.Load(); trouble != nil { // only the next write would clear it
-		t.Errorf("with nothing to write, it says %v", trouble.err)
+	if failure := log.disk.failure.Load(); failure != nil { // only the next write would clear it
+		t.Errorf("with nothing to write, it says %v", failure.err)
 	}
 	if log.StoreLogs(entries(3, 10)) == nil {
 		t.Fatal("stored on a disk that fails")
 	}
-	if log.disk.trouble.Load() == nil {
+	if log.disk.failure.Load() == nil {
 		t.Error("it does not say that it cannot write")
 	}
 	disk.failing.Store(false)

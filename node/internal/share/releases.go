@@ -47,10 +47,10 @@ type Releases struct {
 	node *local.Node
 	box  *secret.Box
 
-	mu      sync.Mutex
-	notes   []Release
-	torn    bool  // an append failed: the file may end within a record, or not be on the disk
-	trouble error // what was found damaged at the start
+	mu     sync.Mutex
+	notes  []Release
+	torn   bool  // an append failed: the file may end within a record, or not be on the disk
+	damage error // what was found damaged at the start
 }
 
 func openReleases(n *local.Node) (*Releases, error) {
@@ -66,8 +66,8 @@ func openReleases(n *local.Node) (*Releases, error) {
 // released, and is cut off. If there is damage before the end, the file is kept aside and
 // reported, and a new one begins with the records before the damage.
 func (r *Releases) load() error {
-	if _, err := r.node.Files.Read(releaseAside); err == nil && r.trouble == nil {
-		r.trouble = fmt.Errorf("node: releases: an earlier record was damaged, changed or missing; what was left of it is kept as %q: examine it, then move it away", releaseAside)
+	if _, err := r.node.Files.Read(releaseAside); err == nil && r.damage == nil {
+		r.damage = fmt.Errorf("node: releases: an earlier record was damaged, changed or missing; what was left of it is kept as %q: examine it, then move it away", releaseAside)
 	}
 	content, err := r.node.Files.Read(releaseFile)
 	if errors.Is(err, fs.ErrNotExist) {
@@ -84,8 +84,8 @@ func (r *Releases) load() error {
 			return fmt.Errorf("node: releases: %w", err)
 		}
 	default:
-		r.trouble = fmt.Errorf("node: releases: record %d and what follows cannot be read: the file was damaged or changed; it is kept as %q", len(notes), releaseAside)
-		r.node.Logger.Error("releases: the record of what this node released is damaged", "reason", r.trouble)
+		r.damage = fmt.Errorf("node: releases: record %d and what follows cannot be read: the file was damaged or changed; it is kept as %q", len(notes), releaseAside)
+		r.node.Logger.Error("releases: the record of what this node released is damaged", "reason", r.damage)
 		if err := errors.Join(r.node.Files.Write(releaseAside, content), r.node.Files.Write(releaseFile, content[:whole])); err != nil {
 			return fmt.Errorf("node: releases: %w", err)
 		}
@@ -97,8 +97,8 @@ func (r *Releases) load() error {
 // beginAnew makes the file if it is missing, which means that it was lost: every node has one
 // from the moment it has an identity. An empty releaseAside records the loss.
 func (r *Releases) beginAnew() error {
-	r.trouble = fmt.Errorf("node: releases: the file %q is missing, and what this node released is known from the log alone: put the file back if you have it, then move %q away", releaseFile, releaseAside)
-	r.node.Logger.Error("releases: the record of what this node released is missing", "reason", r.trouble)
+	r.damage = fmt.Errorf("node: releases: the file %q is missing, and what this node released is known from the log alone: put the file back if you have it, then move %q away", releaseFile, releaseAside)
+	r.node.Logger.Error("releases: the record of what this node released is missing", "reason", r.damage)
 	var err error
 	if _, missing := r.node.Files.Read(releaseAside); missing != nil {
 		err = r.node.Files.Write(releaseAside, nil)
@@ -248,7 +248,7 @@ func (r *Releases) Reseal(with *local.Resealing) error {
 func (r *Releases) List() ([]Release, error) {
 	r.mu.Lock()
 	defer r.mu.Unlock()
-	return slices.Clone(r.notes), r.trouble
+	return slices.Clone(r.notes), r.damage
 }
 
 // ReleasesOpenForTest reports whether a record of releases opens completely under a seal secret.

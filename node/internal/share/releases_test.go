@@ -56,8 +56,8 @@ func TestTornReleases(t *testing.T) {
 	for cut := last; cut < len(content); cut++ {
 		n.Files.Write(releaseFile, content[:cut])
 		r, err := openReleases(n)
-		if err != nil || len(r.notes) != 2 || r.trouble != nil {
-			t.Fatalf("cut at %d: %d records, %v, %v", cut, len(r.notes), r.trouble, err)
+		if err != nil || len(r.notes) != 2 || r.damage != nil {
+			t.Fatalf("cut at %d: %d records, %v, %v", cut, len(r.notes), r.damage, err)
 		}
 		if err := r.Record(note(9)); err != nil {
 			t.Fatal(err)
@@ -84,14 +84,14 @@ func TestDamagedReleases(t *testing.T) {
 	} {
 		n.Files.Write(releaseFile, damaged)
 		r, err := openReleases(n)
-		if err != nil || r.trouble == nil {
+		if err != nil || r.damage == nil {
 			t.Errorf("%s: not reported: %v", name, err)
 			continue
 		}
 		if aside, _ := n.Files.Read(releaseAside); !bytes.Equal(aside, damaged) {
 			t.Errorf("%s: not kept aside", name)
 		}
-		if again, err := openReleases(n); err != nil || again.trouble == nil {
+		if again, err := openReleases(n); err != nil || again.damage == nil {
 			t.Errorf("%s: forgotten at the next start: %v", name, err)
 		}
 		if err := r.Record(note(9)); err != nil {
@@ -117,8 +117,8 @@ func TestReleaseAppendFails(t *testing.T) {
 		t.Fatal(err)
 	}
 	again, err := openReleases(n)
-	if err != nil || len(again.notes) != 3 || again.trouble != nil {
-		t.Errorf("%d records, %v, %v (of %d bytes before)", len(again.notes), again.trouble, err, len(content))
+	if err != nil || len(again.notes) != 3 || again.damage != nil {
+		t.Errorf("%d records, %v, %v (of %d bytes before)", len(again.notes), again.damage, err, len(content))
 	}
 }
 
@@ -158,8 +158,8 @@ func TestAReleaseThatWasNotSynced(t *testing.T) {
 	}
 	disk.powerCut()
 	again, err := openReleases(n)
-	if err != nil || again.trouble != nil || !slices.Equal(again.notes, []Release{note(1), note(2)}) {
-		t.Errorf("after a power cut: %v, %v, %v", again.notes, again.trouble, err)
+	if err != nil || again.damage != nil || !slices.Equal(again.notes, []Release{note(1), note(2)}) {
+		t.Errorf("after a power cut: %v, %v, %v", again.notes, again.damage, err)
 	}
 }
 

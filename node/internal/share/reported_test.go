@@ -12,7 +12,7 @@ import (
 	"github.com/keycustodian/keycustodian/node/internal/local"
 )
 
-func reportedRoom(t *testing.T, n *local.Node) *Shares {
+func reportedShares(t *testing.T, n *local.Node) *Shares {
 	t.Helper()
 	room, err := Open(n, nil)
 	if err != nil {
@@ -40,7 +40,7 @@ func TestAPartOfAReportedLineIsNoDamage(t *testing.T) {
 		for _, content := range []string{"\n1-1\n" + line[:cut], "\n1-1\n" + line[:cut] + "\n3-1\n", line[:cut] + "\n1-1\n\n3-1\n"} {
 			n := shareNode(t)
 			n.Files.Write(reportedFile, []byte(content))
-			room := reportedRoom(t, n)
+			room := reportedShares(t, n)
 			if why := room.ReportedDamage(); why != nil {
 				t.Errorf("%q: %v", content, why)
 			}
@@ -61,11 +61,11 @@ func TestADamagedReportedFileKeepsTheSharesThatThereAre(t *testing.T) {
 	t.Parallel()
 	for _, content := range []string{"\n1-1\n\n2m1\n", "\n1-1J\n2-1\n", "1-1\n\x00\x00\x00\x00\n", "01-1\n", "2-1-1\n", "\n1-1\n\n2m1"} {
 		n := shareNode(t)
-		before := reportedRoom(t, n)
+		before := reportedShares(t, n)
 		keptShare(t, before, 2, 1)
 		n.Files.Write(reportedFile, []byte(content))
 		for range 2 { // starts
-			room := reportedRoom(t, n)
+			room := reportedShares(t, n)
 			if why := room.ReportedDamage(); why == nil || !strings.Contains(why.Error(), "nodectl dkek reshare") {
 				t.Errorf("%q: it says %v", content, why)
 			}
@@ -86,7 +86,7 @@ func TestADamagedReportedFileKeepsTheSharesThatThereAre(t *testing.T) {
 		if err := n.Files.Remove(reportedAside); err != nil {
 			t.Fatal(err)
 		}
-		if why := reportedRoom(t, n).ReportedDamage(); why != nil {
+		if why := reportedShares(t, n).ReportedDamage(); why != nil {
 			t.Errorf("%q: somebody has looked after it: %v", content, why)
 		}
 	}
@@ -97,7 +97,7 @@ func TestADamagedReportedFileKeepsTheSharesThatThereAre(t *testing.T) {
 func TestAReportThatIsNotWrittenDown(t *testing.T) {
 	t.Parallel()
 	n := shareNode(t)
-	room := reportedRoom(t, n)
+	room := reportedShares(t, n)
 	first := keptShare(t, room, 1, 1)
 	if err := room.NoteReport(first); err != nil {
 		t.Fatal(err)
@@ -148,7 +148,7 @@ func TestAShareThatOthersRelyOnIsNotReplaced(t *testing.T) {
 	} {
 		n := shareNode(t)
 		n.Name = "node-7"
-		room := reportedRoom(t, n)
+		room := reportedShares(t, n)
 		sharing, bundle := shareOf(t, n, 2, 1)
 		row := &fsm.SharingRow{Plan: sharing.Plan, Dealings: sharing.Dealings, Hash: sharing.Hash(), Status: fsm.SharingStaged}
 		for range 2 { // a holder whose acknowledgement got lost stores it again
@@ -178,7 +178,7 @@ func TestNoReportWithoutTheShare(t *testing.T) {
 	t.Parallel()
 	for _, status := range []fsm.SharingStatus{fsm.SharingStaged, fsm.SharingProven} {
 		n := shareNode(t)
-		room := reportedRoom(t, n)
+		room := reportedShares(t, n)
 		here := keptShare(t, room, 2, 1)
 		other, _ := shareOf(t, n, 2, 1)
 		here.Status = status
@@ -202,7 +202,7 @@ func TestNoReportWithoutTheShare(t *testing.T) {
 func TestAReportAfterTheShareWasLost(t *testing.T) {
 	t.Parallel()
 	n := shareNode(t)
-	room := reportedRoom(t, n)
+	room := reportedShares(t, n)
 	sharing, _ := shareOf(t, n, 2, 1)
 	room.verified.Store(Name{2, 1}, sharing)
 	if err := room.NoteReport(&fsm.SharingRow{Plan: sharing.Plan, Hash: sharing.Hash(), Status: fsm.SharingProven}); err != nil {

@@ -147,11 +147,11 @@ func (s *Shares) Bundle(name Name, hash dkek.Hash) (*dkek.Bundle, *dkek.Sharing,
 	return bundle, sharing, nil
 }
 
-// hasRoom refuses a share if this node has another one of the same epoch. A share on which others
+// hasSpace refuses a share if this node has another one of the same epoch. A share on which others
 // may rely stays, even if the new one has the same number: a lying leader can give one number to
 // two sharings, and so can a leader that does not know the first one after a restore. s.mu is
 // held.
-func (s *Shares) hasRoom(name Name, hash dkek.Hash) error {
+func (s *Shares) hasSpace(name Name, hash dkek.Hash) error {
 	for other, held := range s.held {
 		if other.Epoch != name.Epoch || other == name && held.Err == nil && held.Sharing.Hash() == hash {
 			continue
@@ -178,7 +178,7 @@ func (s *Shares) Keep(sharing *dkek.Sharing, bundle *dkek.Bundle) error {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	name := NameOf(&sharing.Plan)
-	if err := s.hasRoom(name, sharing.Hash()); err != nil {
+	if err := s.hasSpace(name, sharing.Hash()); err != nil {
 		return err
 	}
 	content, err := bundle.SealAtRest(s.Box, sharing)

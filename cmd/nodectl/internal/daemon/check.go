@@ -38,13 +38,13 @@ func (c *checker) refusal() error {
 	if err := drivers.Check(c.cfg.Device); errors.Is(err, drivers.ErrNoHardware) {
 		return cli.Hint(localdevice.DeviceHint(err), fmt.Errorf("device %s: %w", drivers.Redact(c.cfg.Device), err))
 	} else if err != nil { // a node that starts sealed opens its device much later
-		return localdevice.DeviceTrouble(c.cfg, err)
+		return localdevice.WithDeviceHint(c.cfg, err)
 	}
 	if err := canMake(c.cfg.Dir); err != nil {
 		return cli.Hint("make the data folder for the node's user, or name another with dir", fmt.Errorf("data folder: %w", err))
 	}
 	if err := c.addresses(); err != nil {
-		return StartTrouble(c.cfg, err)
+		return WithStartHint(c.cfg, err)
 	}
 	if path := c.cfg.PIDFile; path != "" && !c.madeByService("pid-file", path) {
 		if err := c.canWrite(path); err != nil {
@@ -141,7 +141,7 @@ func (c *checker) folder(ctx context.Context) error {
 	case strings.HasPrefix(err.Error(), "node: config:"):
 		return &cli.UsageError{Cause: err}
 	default:
-		return StartTrouble(c.cfg, err)
+		return WithStartHint(c.cfg, err)
 	}
 }
 
@@ -151,12 +151,12 @@ func (c *checker) certificate(context.Context) error {
 		return nil
 	}
 	pair := certfile.Open(c.cfg.APICert, c.cfg.APICertKey)
-	trouble := pair.Trouble(time.Now())
+	warning := pair.Warning(time.Now())
 	if pair.Current() == nil {
-		return cli.Hint("api-cert and api-cert-key are PEM files of one pair, which the node's user can read", errors.New("api-cert: "+trouble))
+		return cli.Hint("api-cert and api-cert-key are PEM files of one pair, which the node's user can read", errors.New("api-cert: "+warning))
 	}
-	if trouble != "" {
-		c.warn("api-cert: %s", trouble)
+	if warning != "" {
+		c.warn("api-cert: %s", warning)
 	}
 	return nil
 }

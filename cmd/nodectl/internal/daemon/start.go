@@ -36,7 +36,7 @@ func StartTimed(ctx context.Context, cfg *settings.Config, logger *slog.Logger, 
 	c.Timing = timing
 	n, err := node.Open(ctx, c)
 	if err != nil {
-		return nil, StartTrouble(cfg, err)
+		return nil, WithStartHint(cfg, err)
 	}
 	return n, nil
 }
@@ -71,7 +71,7 @@ func NodeConfig(cfg *settings.Config, logger *slog.Logger) (node.Config, error) 
 	c.OpenDevice = func(ctx context.Context, seal *hsm.Secret) (hsm.Token, error) {
 		token, err := drivers.OpenOrWait(ctx, cfg.Device, seal)
 		if err != nil {
-			return token, localdevice.DeviceTrouble(cfg, err)
+			return token, localdevice.WithDeviceHint(cfg, err)
 		}
 		return token, nil
 	}

@@ -101,7 +101,7 @@ func (n *devNode) move(root string, values map[string]string) error {
 		return nil
 	}
 	moveSettings(values, n.former, root)
-	if socket := values["socket"]; filepath.Dir(socket) != n.dir || len(socket) > roomForSocket {
+	if socket := values["socket"]; filepath.Dir(socket) != n.dir || len(socket) > maxSocketPath {
 		var err error
 		if values["socket"], err = n.newSocket(); err != nil {
 			return err

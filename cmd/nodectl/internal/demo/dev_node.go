@@ -30,8 +30,8 @@ const (
 	// startTime is how long a node may take to start while its process runs.
 	startTime = 3 * time.Minute
 	PollEvery = 50 * time.Millisecond
-	// roomForSocket is the longest path of a socket. The system's limit is a little higher.
-	roomForSocket = 100
+	// maxSocketPath is the longest path of a socket. The system's limit is a little higher.
+	maxSocketPath = 100
 )
 
 // devNode is one node of a development cluster and its process.
@@ -108,7 +108,7 @@ func (n *devNode) make(seal string, port int, insert func() (demoURIs, error)) e
 // would be too long.
 func (n *devNode) newSocket() (string, error) {
 	socket := filepath.Join(n.dir, "socket")
-	if len(socket) <= roomForSocket {
+	if len(socket) <= maxSocketPath {
 		return socket, nil
 	}
 	short, err := os.MkdirTemp("", "custodian-")

@@ -56,7 +56,7 @@ func (e *examination) findDevices() {
 		} else {
 			continue
 		}
-		if what, fix := e.deviceTrouble(p.Name, d); what != "" {
+		if what, fix := e.deviceProblem(p.Name, d); what != "" {
 			e.found(localdevice.Broken, p.Name, "device", what, fix)
 		}
 		if r := d.Restored; r != nil && r.Failed > 0 {
@@ -71,8 +71,8 @@ func (e *examination) findDevices() {
 	}
 }
 
-// deviceTrouble returns why a device cannot be used, and what fixes that.
-func (e *examination) deviceTrouble(name string, d api.DeviceDetails) (what, fix string) {
+// deviceProblem returns why a device cannot be used, and what fixes that.
+func (e *examination) deviceProblem(name string, d api.DeviceDetails) (what, fix string) {
 	which, why := fmt.Sprintf("%s %s", d.Kind, d.Serial), ""
 	if d.Serial == "" { // the node has not found its device since it started
 		which = "its device"

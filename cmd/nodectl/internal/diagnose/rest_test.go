@@ -12,7 +12,7 @@ import (
 func TestDeviceWithReadOnlyStorage(t *testing.T) {
 	var e examination
 	for why, replace := range map[string]bool{hsm.ErrStorage.Error() + ": read-only file system": false, hsm.ErrGone.Error(): true} {
-		what, fix := e.deviceTrouble("a", api.DeviceDetails{Device: api.Device{Kind: "pkcs11", Serial: "1", State: "gone"}, Why: why})
+		what, fix := e.deviceProblem("a", api.DeviceDetails{Device: api.Device{Kind: "pkcs11", Serial: "1", State: "gone"}, Why: why})
 		if strings.Contains(fix, "device replace") != replace || strings.Contains(what, "is gone") != replace || !strings.Contains(what, why) {
 			t.Errorf("%s: %s: %s", why, what, fix)
 		}

@@ -60,11 +60,11 @@ func join(first, other string, words []string, more string) string {
 	out.WriteString(first)
 	at, empty := utf8.RuneCountInString(first), true
 	for i, word := range words {
-		room := Width - at
+		space := Width - at
 		if i < len(words)-1 {
-			room -= len(more)
+			space -= len(more)
 		}
-		if !empty && 1+utf8.RuneCountInString(word) > room {
+		if !empty && 1+utf8.RuneCountInString(word) > space {
 			out.WriteString(more + "\n" + other)
 			at, empty = utf8.RuneCountInString(other), true
 		}

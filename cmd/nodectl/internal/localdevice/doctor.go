@@ -137,7 +137,7 @@ func (l *Local) examine(ctx context.Context, tryDefault bool) []Finding {
 	defer token.Close()
 	seen, err := Look(ctx, token)
 	if err != nil {
-		return []Finding{{"device", Broken, err.Error(), l.App.HintFor(l.Trouble(err))}}
+		return []Finding{{"device", Broken, err.Error(), l.App.HintFor(l.WithHint(err))}}
 	}
 	findings := []Finding{{"device", Fine, fmt.Sprintf("%s %s, firmware %s", seen.Kind, seen.Serial, seen.Firmware), ""}}
 	if seen.Member != cannotBeMember { // otherwise it gets no DKEK
@@ -220,7 +220,7 @@ func (l *Local) findDefaultPIN(ctx context.Context, token hsm.Token, serial stri
 	case errors.Is(err, errSentBefore):
 		f.What, f.Fix = err.Error(), "log in with the PIN that you know: nodectl device info --device URI --pin-source SOURCE"
 	default:
-		f.What, f.Fix = err.Error(), l.App.HintFor(l.Trouble(err))
+		f.What, f.Fix = err.Error(), l.App.HintFor(l.WithHint(err))
 	}
 	return f
 }

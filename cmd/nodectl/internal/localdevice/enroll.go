@@ -88,7 +88,7 @@ func (e *enrolling) run(ctx context.Context) error {
 	}
 	record, err := e.probe(ctx, token, wanted)
 	if err != nil {
-		return e.Trouble(err)
+		return e.WithHint(err)
 	}
 	if len(record.Types()) == 0 {
 		hint := "a cluster cannot keep keys in this device: take another one"
@@ -151,7 +151,7 @@ func (e *enrolling) wanted() ([]hsm.KeyType, error) {
 func (e *enrolling) prepare(ctx context.Context, token hsm.Token) error {
 	info, err := token.Info(ctx)
 	if err != nil {
-		return e.Trouble(err)
+		return e.WithHint(err)
 	}
 	options, in := e.options, false
 	if !hsm.NeedsSOPIN(token.Device) || info.State == hsm.NoBackup && info.Kind == pkcs11.Kind { // only its user sees what it can do
@@ -160,7 +160,7 @@ func (e *enrolling) prepare(ctx context.Context, token hsm.Token) error {
 		}
 		defer options.PIN.Wipe()
 		if info, err = token.Info(ctx); err != nil {
-			return e.Trouble(err)
+			return e.WithHint(err)
 		}
 		in = true
 	}
@@ -193,7 +193,7 @@ func (e *enrolling) prepare(ctx context.Context, token hsm.Token) error {
 		return e.refused(err)
 	}
 	if err := token.Login(ctx, options.PIN); err != nil {
-		return e.Trouble(err)
+		return e.WithHint(err)
 	}
 	return e.fill(ctx, token)
 }
@@ -211,7 +211,7 @@ func (e *enrolling) mayEmpty(ctx context.Context, token hsm.Token, info hsm.Info
 		return nil
 	}
 	if err != nil {
-		return e.Trouble(err)
+		return e.WithHint(err)
 	}
 	if len(objects) == 0 {
 		return nil
@@ -223,14 +223,14 @@ func (e *enrolling) mayEmpty(ctx context.Context, token hsm.Token, info hsm.Info
 // mayBegin returns an error for a device that cannot be enrolled as it is.
 func (e *enrolling) mayBegin(ctx context.Context, token hsm.Token, info hsm.Info) error {
 	if err := unfit(ctx, token); err != nil {
-		return e.Trouble(err)
+		return e.WithHint(err)
 	}
 	if (info.State == hsm.Blank || info.State == hsm.SharesMissing) && !e.scratch {
 		return cli.Hint("give --scratch for a throw-away one; if the device will get a member's DKEK anyway, enrol it after that, while its node is stopped",
 			fmt.Errorf("%s %s has no DKEK, so it wraps nothing: it cannot be enrolled", info.Kind, info.Serial))
 	}
 	if info.State == hsm.NoBackup {
-		return e.Trouble(&hsm.Error{Op: "enrol", Device: info.Kind + " " + info.Serial, Err: hsm.ErrNoBackup})
+		return e.WithHint(&hsm.Error{Op: "enrol", Device: info.Kind + " " + info.Serial, Err: hsm.ErrNoBackup})
 	}
 	if info.State == hsm.Ready && e.scratch { // perhaps from an interrupted run
 		e.App.Say("%s %s has a DKEK and keeps it: it is enrolled with that one", info.Kind, info.Serial)
@@ -242,7 +242,7 @@ func (e *enrolling) mayBegin(ctx context.Context, token hsm.Token, info hsm.Info
 func (e *enrolling) fill(ctx context.Context, token hsm.Token) error {
 	status, err := token.DKEK(ctx)
 	if err != nil {
-		return e.Trouble(err)
+		return e.WithHint(err)
 	}
 	if status.Missing == 0 {
 		return nil
@@ -252,7 +252,7 @@ func (e *enrolling) fill(ctx context.Context, token hsm.Token) error {
 		_, err := token.ImportShare(ctx, share)
 		share.Wipe()
 		if err != nil {
-			return e.Trouble(err)
+			return e.WithHint(err)
 		}
 	}
 	e.App.Say("the device has a throw-away DKEK now: make no keys under it; nodectl dkek create or device replace initialises it again")

@@ -155,7 +155,7 @@ func (i *initialising) look(ctx context.Context, token hsm.Token) (Sight, error)
 		seen, err = Look(ctx, token)
 	}
 	if err != nil {
-		return seen, i.Trouble(err)
+		return seen, i.WithHint(err)
 	}
 	return seen, nil
 }
@@ -181,7 +181,7 @@ func (i *initialising) initialise(ctx context.Context, token hsm.Token, kind, se
 func (i *initialising) done(ctx context.Context, token hsm.Token) error {
 	seen, err := Look(ctx, token)
 	if err != nil {
-		return i.Trouble(err)
+		return i.WithHint(err)
 	}
 	i.App.Say("%s %s is initialised for a DKEK of %d shares", seen.Kind, seen.Serial, i.options.Shares)
 	return i.App.Show(seen, func(w io.Writer) { seen.Rows(w) })
@@ -227,7 +227,7 @@ func (i *initialising) secrets(ctx context.Context, token hsm.Token, serial stri
 	}
 	if err != nil {
 		next.Wipe()
-		return options, i.Trouble(err)
+		return options, i.WithHint(err)
 	}
 	i.App.Say("the SO-PIN is changed")
 	options.SOPIN.Wipe()
@@ -246,7 +246,7 @@ func (i *initialising) refused(err error) error {
 	if errors.Is(err, hsm.ErrBadInput) {
 		return cli.Hint("correct what the error names: --label, --shares, --tries or the PIN", err)
 	}
-	return i.Trouble(err)
+	return i.WithHint(err)
 }
 
 // ChangeSOPIN replaces the SO-PIN, if the device supports that.

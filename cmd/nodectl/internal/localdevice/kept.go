@@ -26,7 +26,7 @@ func (i *initialising) runKept(ctx context.Context, token hsm.Token) error {
 	}
 	seen, err := Look(ctx, token)
 	if err != nil {
-		return i.Trouble(err)
+		return i.WithHint(err)
 	}
 	seen.show(i.App.Err)
 	if seen.State != string(hsm.Blank) {

@@ -83,7 +83,7 @@ func (l *Local) Open(ctx context.Context) (hsm.Token, error) {
 	}
 	token, err := open(ctx, l.cfg.Device, seal, l.enrols)
 	if err != nil {
-		return hsm.Token{}, l.Trouble(err)
+		return hsm.Token{}, l.WithHint(err)
 	}
 	return token, nil
 }
@@ -122,8 +122,8 @@ func (l *Local) seal(ctx context.Context) (*secret.Bytes, error) {
 	return seal, nil
 }
 
-// Trouble adds the device's name and a hint to an error.
-func (l *Local) Trouble(err error) error {
+// WithHint adds the device's name and a hint to an error.
+func (l *Local) WithHint(err error) error {
 	var known *cli.Hinted
 	var device *hsm.Error
 	if errors.As(err, &known) {
@@ -131,7 +131,7 @@ func (l *Local) Trouble(err error) error {
 	}
 	hint := DeviceHint(err)
 	if hint == "" {
-		return DeviceTrouble(&l.cfg, err)
+		return WithDeviceHint(&l.cfg, err)
 	}
 	if uri := drivers.Redact(l.cfg.Device); !errors.As(err, &device) && !strings.Contains(err.Error(), uri) { // the error does not name it yet
 		err = fmt.Errorf("device %s: %w", uri, err)
@@ -177,7 +177,7 @@ func (l *Local) spend(ctx context.Context, token hsm.Token, kind pinKind, pin *s
 		err = l.guardOnce(ctx, info.Serial, kind, triesOf(ctx, token, kind), pin, send)
 	}
 	if err != nil {
-		return l.Trouble(err)
+		return l.WithHint(err)
 	}
 	return nil
 }
@@ -193,11 +193,11 @@ func (l *Local) mayTry(ctx context.Context, token hsm.Token, kind pinKind) (hsm.
 		err = &hsm.Error{Op: "login", Device: info.Kind + " " + info.Serial, Err: why}
 	}
 	if err != nil {
-		return info, l.Trouble(err)
+		return info, l.WithHint(err)
 	}
 	tries, err := token.Tries(ctx)
 	if err != nil {
-		return info, l.Trouble(err)
+		return info, l.WithHint(err)
 	}
 	left, what := tries.User, "PIN"
 	if kind == soPIN {

@@ -47,8 +47,8 @@ func MachineHint(err error) string {
 	return ""
 }
 
-// DeviceTrouble adds a hint to the error of a device that cannot be opened.
-func DeviceTrouble(cfg *settings.Config, err error) error {
+// WithDeviceHint adds a hint to the error of a device that cannot be opened.
+func WithDeviceHint(cfg *settings.Config, err error) error {
 	err = fmt.Errorf("device %s: %w", drivers.Redact(cfg.Device), err)
 	switch hint := MachineHint(err); {
 	case errors.Is(err, hsm.ErrInUse):

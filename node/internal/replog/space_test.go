@@ -40,20 +40,20 @@ func TestASnapshotWaitsForRoom(t *testing.T) {
 			cluster.must(err)
 		}
 		time.Sleep(time.Minute) // one is due every 30 to 60 s
-		if a.stores.snapshots.trouble.Load() == nil || a.Stats().SnapshotIndex != 0 {
+		if a.stores.snapshots.failure.Load() == nil || a.Stats().SnapshotIndex != 0 {
 			t.Fatal("a snapshot was begun without room")
 		}
-		why := a.stores.snapshots.trouble.Load().err
+		why := a.stores.snapshots.failure.Load().err
 		if !errors.Is(why, syscall.ENOSPC) || !strings.Contains(why.Error(), "1 MiB are free") || !strings.Contains(why.Error(), "2 MiB are needed") {
 			t.Errorf("it says %v", why)
 		}
-		if _, err := a.propose("6"); err != nil || a.DiskTrouble() != nil {
-			t.Errorf("it takes no change because there is no snapshot: %v, %v", err, a.DiskTrouble())
+		if _, err := a.propose("6"); err != nil || a.DiskErr() != nil {
+			t.Errorf("it takes no change because there is no snapshot: %v, %v", err, a.DiskErr())
 		}
 		disk.free.Store(1 << 29)
 		time.Sleep(2 * time.Minute)
-		if a.Stats().SnapshotIndex == 0 || a.stores.snapshots.trouble.Load() != nil {
-			t.Errorf("with enough room it has written no snapshot: %+v", a.stores.snapshots.trouble.Load())
+		if a.Stats().SnapshotIndex == 0 || a.stores.snapshots.failure.Load() != nil {
+			t.Errorf("with enough room it has written no snapshot: %+v", a.stores.snapshots.failure.Load())
 		}
 	})
 }
@@ -87,10 +87,10 @@ func TestASmallSnapshotNeedsLittleRoom(t *testing.T) {
 	if err := write(1, 100<<10); err != nil {
 		t.Errorf("100 KiB on a disk with 2 MiB: %v", err)
 	}
-	if err := write(2, 1<<20); !errors.Is(err, syscall.ENOSPC) || store.trouble.Load() == nil {
+	if err := write(2, 1<<20); !errors.Is(err, syscall.ENOSPC) || store.failure.Load() == nil {
 		t.Errorf("1 MiB on a disk with 2 MiB: %v", err)
 	}
-	if err := write(3, 300<<10); err != nil || store.trouble.Load() != nil {
+	if err := write(3, 300<<10); err != nil || store.failure.Load() != nil {
 		t.Errorf("300 KiB after that: %v", err)
 	}
 }
@@ -117,8 +117,8 @@ func TestASnapshotThatIsSentWaitsForRoom(t *testing.T) {
 			cluster.must(n.stores.log.DeleteRange(1, applied.Index))
 		}
 		cluster.heal()
-		cluster.until(func() bool { return c.DiskTrouble() != nil })
-		if err := c.DiskTrouble(); !errors.Is(err, ErrDisk) || !strings.Contains(err.Error(), "that the leader sends") {
+		cluster.until(func() bool { return c.DiskErr() != nil })
+		if err := c.DiskErr(); !errors.Is(err, ErrDisk) || !strings.Contains(err.Error(), "that the leader sends") {
 			t.Errorf("it says %v", err)
 		}
 		time.Sleep(time.Minute)
@@ -126,7 +126,7 @@ func TestASnapshotThatIsSentWaitsForRoom(t *testing.T) {
 			t.Errorf("the state is a minute old, but by UpTo it is %v old", age)
 		}
 		disk.free.Store(1 << 29)
-		cluster.until(func() bool { return c.DiskTrouble() == nil && slices.Equal(c.state.values(), []string{"kept"}) })
+		cluster.until(func() bool { return c.DiskErr() == nil && slices.Equal(c.state.values(), []string{"kept"}) })
 	})
 }
 

@@ -13,47 +13,47 @@ import (
 	"github.com/keycustodian/keycustodian/node/internal/wait"
 )
 
-// snapshotRoom keeps snapshots from filling the disk. All members have the same state and write
+// snapshotSpace keeps snapshots from filling the disk. All members have the same state and write
 // its snapshot at about the same time, so that all disks could be full at once.
-type snapshotRoom struct {
-	disk    func() *api.Disk // the snapshots' disk; nil: there is always room
+type snapshotSpace struct {
+	disk    func() *api.Disk // the snapshots' disk; nil: there is always space
 	coming  atomic.Pointer[raft.InstallSnapshotRequest]
-	trouble atomic.Pointer[snapshotTrouble]
+	failure atomic.Pointer[snapshotFailure]
 	begun   *wait.Signal // fires when a snapshot is not written
 }
 
-// snapshotTrouble says why the last snapshot was not written.
-type snapshotTrouble struct {
+// snapshotFailure says why the last snapshot was not written.
+type snapshotFailure struct {
 	since time.Time
 	err   error
 	sent  uint64 // the snapshot's last entry if a leader sent it; 0 for a snapshot of this node's own
 }
 
 // expect notes the size of a snapshot that a leader sends, which Raft does not pass on to Create.
-func (r *snapshotRoom) expect(rpc raft.RPC) {
+func (r *snapshotSpace) expect(rpc raft.RPC) {
 	if request, ok := rpc.Command.(*raft.InstallSnapshotRequest); ok {
 		r.coming.Store(request)
 	}
 }
 
 // note remembers why a snapshot was not written; nil: it was written.
-func (r *snapshotRoom) note(err error, sent uint64) error {
+func (r *snapshotSpace) note(err error, sent uint64) error {
 	if err == nil {
-		r.trouble.Store(nil)
+		r.failure.Store(nil)
 		return nil
 	}
 	since := time.Now()
-	if last := r.trouble.Load(); last != nil && last.sent > 0 == (sent > 0) {
+	if last := r.failure.Load(); last != nil && last.sent > 0 == (sent > 0) {
 		since = last.since
 	}
-	r.trouble.Store(&snapshotTrouble{since, err, sent})
+	r.failure.Store(&snapshotFailure{since, err, sent})
 	if r.begun != nil {
 		r.begun.Fire()
 	}
 	return err
 }
 
-func (r *snapshotRoom) free() *api.Disk {
+func (r *snapshotSpace) free() *api.Disk {
 	if r.disk == nil {
 		return nil
 	}
@@ -63,11 +63,11 @@ func (r *snapshotRoom) free() *api.Disk {
 // Create implements raft.SnapshotStore. The size of a snapshot is known here only if a leader
 // sends it; fits checks the others.
 func (s *snapshotStore) Create(version raft.SnapshotVersion, index, term uint64, members raft.Configuration, membersIndex uint64, transport raft.Transport) (raft.SnapshotSink, error) {
-	sink := &roomySink{store: s, what: "a snapshot of the state"}
+	sink := &spaceCheckedSink{store: s, what: "a snapshot of the state"}
 	var err error
 	if coming := s.coming.Load(); coming != nil && coming.LastLogIndex == index && coming.LastLogTerm == term {
 		sink.what, sink.sent, sink.size = "the snapshot that the leader sends", index, coming.Size
-		err = datadir.CheckRoom(s.free(), sink.what, sink.size)
+		err = datadir.CheckSpace(s.free(), sink.what, sink.size)
 	}
 	if err == nil {
 		sink.SnapshotSink, err = s.SnapshotStore.Create(version, index, term, members, membersIndex, transport)
@@ -78,7 +78,7 @@ func (s *snapshotStore) Create(version raft.SnapshotVersion, index, term uint64,
 	return sink, nil
 }
 
-// plenty reports whether there is room for a snapshot twice as large as the last one.
+// plenty reports whether there is space for a snapshot twice as large as the last one.
 func (s *snapshotStore) plenty(disk *api.Disk) bool {
 	list, err := s.List()
 	return disk == nil || err == nil && len(list) > 0 && disk.Free >= 2*list[0].Size+datadir.MaxReserve
@@ -87,8 +87,8 @@ func (s *snapshotStore) plenty(disk *api.Disk) bool {
 // lookEvery is the number of bytes of a snapshot that are written between two checks of the disk.
 const lookEvery = 1 << 20
 
-// roomySink stops writing a snapshot before it takes the room that other files need.
-type roomySink struct {
+// spaceCheckedSink stops writing a snapshot before it takes the space that other files need.
+type spaceCheckedSink struct {
 	raft.SnapshotSink
 	store   *snapshotStore
 	what    string
@@ -98,9 +98,9 @@ type roomySink struct {
 	looked  int64 // the value of written at the last check of the disk
 }
 
-// fits refuses content for which there is no room. Counting its size is as much work as writing
-// it, so that is done only if the room may not be enough.
-func (s *roomySink) fits(content io.WriterTo) error {
+// fits refuses content for which there is no space. Counting its size is as much work as writing
+// it, so that is done only if the space may not be enough.
+func (s *spaceCheckedSink) fits(content io.WriterTo) error {
 	disk := s.store.free()
 	if s.store.plenty(disk) {
 		return nil
@@ -110,7 +110,7 @@ func (s *roomySink) fits(content io.WriterTo) error {
 		return err
 	}
 	s.size = int64(size)
-	if err := datadir.CheckRoom(disk, s.what, s.size); err != nil {
+	if err := datadir.CheckSpace(disk, s.what, s.size); err != nil {
 		return s.failed(err)
 	}
 	return nil
@@ -124,12 +124,12 @@ func (c *counter) Write(content []byte) (int, error) {
 	return len(content), nil
 }
 
-func (s *roomySink) Write(content []byte) (int, error) {
+func (s *spaceCheckedSink) Write(content []byte) (int, error) {
 	if s.written-s.looked >= lookEvery {
 		s.looked = s.written
 		if disk := s.store.free(); disk != nil {
 			before := &api.Disk{Size: disk.Size, Free: disk.Free + s.written}
-			if err := datadir.CheckRoom(before, s.what, max(s.size, s.written+int64(len(content)))); err != nil {
+			if err := datadir.CheckSpace(before, s.what, max(s.size, s.written+int64(len(content)))); err != nil {
 				return 0, s.failed(err)
 			}
 		}
@@ -143,15 +143,15 @@ func (s *roomySink) Write(content []byte) (int, error) {
 }
 
 // failed notes why the snapshot is not written. If a write found the disk full, the error says how
-// much room there was and how much is needed.
-func (s *roomySink) failed(err error) error {
+// much space there was and how much is needed.
+func (s *spaceCheckedSink) failed(err error) error {
 	if disk := s.store.free(); datadir.IsFull(err) && disk != nil {
-		err = datadir.OutOfRoom(err, disk, s.what, s.written, max(s.size, s.written))
+		err = datadir.OutOfSpace(err, disk, s.what, s.written, max(s.size, s.written))
 	}
 	return s.store.note(datadir.NotWritten(s.what, err), s.sent)
 }
 
-func (s *roomySink) Close() error {
+func (s *spaceCheckedSink) Close() error {
 	if err := s.SnapshotSink.Close(); err != nil {
 		return s.failed(err)
 	}
@@ -160,16 +160,16 @@ func (s *roomySink) Close() error {
 
 // missingSnapshot says why this member cannot write the snapshot that it needs to catch up, and
 // since when, or nil.
-func (l *Raft) missingSnapshot() *snapshotTrouble {
-	if t := l.stores.snapshots.trouble.Load(); t != nil && l.raft.LastIndex() < t.sent {
-		return &snapshotTrouble{t.since, fmt.Errorf("%w: %w", ErrDisk, t.err), t.sent}
+func (l *Raft) missingSnapshot() *snapshotFailure {
+	if t := l.stores.snapshots.failure.Load(); t != nil && l.raft.LastIndex() < t.sent {
+		return &snapshotFailure{t.since, fmt.Errorf("%w: %w", ErrDisk, t.err), t.sent}
 	}
 	return nil
 }
 
-// WantsRoom implements Log. It reports only on snapshots of this member's own state.
-func (l *Raft) WantsRoom() error {
-	if t := l.stores.snapshots.trouble.Load(); t != nil && t.sent == 0 {
+// SpaceErr implements Log. It reports only on snapshots of this member's own state.
+func (l *Raft) SpaceErr() error {
+	if t := l.stores.snapshots.failure.Load(); t != nil && t.sent == 0 {
 		return t.err
 	}
 	return nil

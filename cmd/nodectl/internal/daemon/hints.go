@@ -12,8 +12,8 @@ import (
 	"github.com/keycustodian/keycustodian/node"
 )
 
-// StartTrouble adds the node's name and a hint to the error of a start.
-func StartTrouble(cfg *settings.Config, err error) error {
+// WithStartHint adds the node's name and a hint to the error of a start.
+func WithStartHint(cfg *settings.Config, err error) error {
 	var known *cli.Hinted
 	var damaged *node.DamagedLogError
 	var socket *node.SocketError

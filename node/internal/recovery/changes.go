@@ -14,32 +14,32 @@ import (
 	"github.com/keycustodian/keycustodian/node/internal/local"
 )
 
-// LaterFile has the signed changes of operators and of members' keys ([fsm.Later]), so that a
+// ChangesSinceBackupFile has the signed changes of operators and of members' keys ([fsm.Later]), so that a
 // backup from before them can be restored after the log is lost. It is not sealed: a restore
 // checks every signature in it, and that it leads to the operators that are pinned.
-const LaterFile = "later"
+const ChangesSinceBackupFile = "later"
 
-// keepLaterEvery is how often a change is looked for that could not be written before.
-const keepLaterEvery = time.Second
+// changesRetryInterval is how often a change is looked for that could not be written before.
+const changesRetryInterval = time.Second
 
-// readLater reads LaterFile. A missing file has no changes.
-func readLater(n *local.Node) (*fsm.Later, error) {
-	content, err := n.Files.Read(LaterFile)
+// readChanges reads ChangesSinceBackupFile. A missing file has no changes.
+func readChanges(n *local.Node) (*fsm.Later, error) {
+	content, err := n.Files.Read(ChangesSinceBackupFile)
 	if errors.Is(err, fs.ErrNotExist) {
 		return &fsm.Later{}, nil
 	}
 	if err != nil {
 		return nil, err
 	}
-	later, err := fsm.ParseLater(content)
+	changes, err := fsm.ParseLater(content)
 	if err != nil {
-		return nil, fmt.Errorf("the file %q is damaged: %w", LaterFile, err)
+		return nil, fmt.Errorf("the file %q is damaged: %w", ChangesSinceBackupFile, err)
 	}
-	return later, nil
+	return changes, nil
 }
 
-// LaterKeeper keeps LaterFile up to date while the node runs.
-type LaterKeeper struct {
+// ChangesSinceBackup keeps ChangesSinceBackupFile up to date while the node runs.
+type ChangesSinceBackup struct {
 	node *local.Node
 	pins *approval.Pins
 
@@ -47,18 +47,18 @@ type LaterKeeper struct {
 	written [2]uint64 // the numbers of the last operator set and change of members in the file
 }
 
-// NewLaterKeeper gives the file each change of the operators before the pins get it. Otherwise a node
+// NewChangesSinceBackup gives the file each change of the operators before the pins get it. Otherwise a node
 // that lost its log between the two could restore no backup, as each would end before its pinned
 // operators. Call it before the node has a state: from then on any request can pin operators.
-func NewLaterKeeper(n *local.Node, pins *approval.Pins) *LaterKeeper {
-	k := &LaterKeeper{node: n, pins: pins}
+func NewChangesSinceBackup(n *local.Node, pins *approval.Pins) *ChangesSinceBackup {
+	k := &ChangesSinceBackup{node: n, pins: pins}
 	pins.BeforeChange = k.keep
 	return k
 }
 
 // Start follows the state until the node ends.
-func (k *LaterKeeper) Start() {
-	k.node.RunOnChange(k.node.Watch(fsm.TableGoverns, fsm.TableMembers), keepLaterEvery, func(context.Context) {
+func (k *ChangesSinceBackup) Start() {
+	k.node.RunOnChange(k.node.Watch(fsm.TableGoverns, fsm.TableMembers), changesRetryInterval, func(context.Context) {
 		view := k.node.View()
 		if cluster, ok := view.Cluster(); ok {
 			if _, verified := k.pins.At(cluster.Operators.Ref()); verified {
@@ -68,7 +68,7 @@ func (k *LaterKeeper) Start() {
 	})
 }
 
-func (k *LaterKeeper) keep(view *fsm.View) {
+func (k *ChangesSinceBackup) keep(view *fsm.View) {
 	k.mu.Lock()
 	defer k.mu.Unlock()
 	cluster, _ := view.Cluster()
@@ -76,17 +76,17 @@ func (k *LaterKeeper) keep(view *fsm.View) {
 	if k.written == now {
 		return
 	}
-	if err := keepLater(k.node, view); err != nil {
+	if err := storeChanges(k.node, view); err != nil {
 		k.node.Logger.Error("the changes that a restore of an older backup needs cannot be written", "reason", err)
 		return
 	}
 	k.written = now
 }
 
-// keepLater adds a state's changes to LaterFile. It removes none: the state may be an earlier one,
+// storeChanges adds a state's changes to ChangesSinceBackupFile. It removes none: the state may be an earlier one,
 // while the log is being replayed.
-func keepLater(n *local.Node, view *fsm.View) error {
-	kept, err := readLater(n)
+func storeChanges(n *local.Node, view *fsm.View) error {
+	kept, err := readChanges(n)
 	if err != nil {
 		n.Logger.Warn("the changes that a restore of an older backup needs are written anew", "reason", err)
 		kept = &fsm.Later{}
@@ -114,14 +114,14 @@ func keepLater(n *local.Node, view *fsm.View) error {
 	if err != nil {
 		return err
 	}
-	return n.Files.Write(LaterFile, content)
+	return n.Files.Write(ChangesSinceBackupFile, content)
 }
 
 // follow returns a backup as it is after the changes that were signed since, and those changes.
 // They are the plan's, or if there is no plan those that this node knows. It refuses a plan that
 // lacks a change that this node knows: that would bring back former operators, rules or keys.
 func (s *Stopped) follow(b *fsm.Backup, planned *fsm.Later, by *fsm.RecoverStatement) (*fsm.Backup, *fsm.Later, error) {
-	own, err := readLater(s.Node)
+	own, err := readChanges(s.Node)
 	if err != nil {
 		s.Node.Logger.Warn("this node cannot tell which changes were signed after the backup", "reason", err)
 		own = &fsm.Later{}
