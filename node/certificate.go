@@ -36,13 +36,13 @@ func (n *Node) renewCertificate() {
 	n.local.RunOnChange(nil, certificateEvery, func(context.Context) {
 		if n.certificate.Look() {
 			c := n.certificate.Current()
-			n.local.Server.SetAPICertificate(c)
-			n.local.Logger.Info("the API shows another certificate", "file", n.config.APICertificateFile, "until", c.Leaf.NotAfter)
+			n.local.Server().SetAPICertificate(c)
+			n.local.Logger().Info("the API shows another certificate", "file", n.config.APICertificateFile, "until", c.Leaf.NotAfter)
 		}
 		if warning := n.certificate.Warning(n.local.Now()); warning != told {
 			told = warning
 			if warning != "" {
-				n.local.Logger.Warn("the API's certificate", "trouble", warning)
+				n.local.Logger().Warn("the API's certificate", "trouble", warning)
 			}
 		}
 	})

@@ -21,26 +21,25 @@ func (c Config) Check(ctx context.Context) error {
 	if err := c.validate(); err != nil || c.Memory != nil {
 		return err
 	}
-	n := newNode(c)
-	defer n.local.Cancel()
-	n.local.Files = datadir.Unchanged{Folder: datadir.Folder(c.Dir)}
+	n := newNode(c, datadir.Unchanged{Folder: datadir.Folder(c.Dir)})
+	defer n.local.Close()
 	if err := n.local.WasRemoved(); err != nil {
 		return err
 	}
-	if _, err := n.local.Files.Read(local.IdentityFile); errors.Is(err, fs.ErrNotExist) { // a first start
-		if err := noneOf(n.local.Files, approval.PinsFile, members.MembersFile); err != nil {
+	if _, err := n.local.Files().Read(local.IdentityFile); errors.Is(err, fs.ErrNotExist) { // a first start
+		if err := noneOf(n.local.Files(), approval.PinsFile, members.MembersFile); err != nil {
 			return err
 		}
 		seal, err := secret.Key(ctx, c.Seal, "seal secret")
 		if err != nil {
-			return n.remainSealed(err)
+			return n.local.RemainSealed(err)
 		}
 		seal.Wipe()
 		return nil
 	} else if err != nil {
 		return err
 	}
-	defer func() { n.local.Seal.Load().Wipe() }()
+	defer n.local.WipeSeal()
 	pins, err := n.openIdentity(ctx)
 	if errors.Is(err, local.ErrNoCluster) || errors.Is(err, errResealInterrupted) {
 		return nil

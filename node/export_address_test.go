@@ -18,7 +18,7 @@ func (n *Node) LooksAt(id dkek.NodeID, addr string) bool {
 // SaysIsAt tells another member, with a statement signed by this node, that a member is
 // at an address. It reports whether the other member accepts that.
 func (n *Node) SaysIsAt(ctx context.Context, to, of dkek.NodeID, addr string) (bool, error) {
-	own := n.local.Own.Load()
+	own := n.local.OwnKey()
 	signed, err := fsm.SignStatement(own.Signer, fsm.DomainAddress, &members.AddressStatement{Cluster: n.Cluster(), Node: of, Addr: addr, Number: 1 << 62})
 	if err != nil {
 		return false, err

@@ -17,7 +17,7 @@ import (
 
 // Reached sets the function that is called at each point of the crash table.
 func (n *Node) Reached(f func(ctx context.Context, point string) error) {
-	n.local.Reached.Store(&f)
+	n.local.OnReach(f)
 }
 
 // Ask requests a share of a ceremony from another node.
@@ -71,7 +71,7 @@ func (n *Node) DealWrongly() error {
 		if err != nil || row.Outcome != fsm.OutcomeOpen || open.Plan == nil && open.Escrow == nil {
 			continue
 		}
-		wrong, err := dkek.Deal(approval.PlanOf(open), n.local.ID, secret.Random(dkek.Size))
+		wrong, err := dkek.Deal(approval.PlanOf(open), n.local.ID(), secret.Random(dkek.Size))
 		if err != nil {
 			return err
 		}
@@ -96,12 +96,12 @@ func (n *Node) Lie(change func(sealed []byte) []byte) {
 		if err != nil {
 			return answer, err
 		}
-		info, err := a.Transcript(fsm.ReleaseGather, n.local.ID, from.ID, about)
+		info, err := a.Transcript(fsm.ReleaseGather, n.local.ID(), from.ID, about)
 		if err != nil {
 			return answer, err
 		}
 		answer.Sealed = change(answer.Sealed)
-		answer.Signature, err = fsm.SignMessage(n.local.Own.Load().Signer, fsm.DomainRelease, ceremony.SignedRelease(info, answer.Sealed))
+		answer.Signature, err = fsm.SignMessage(n.local.OwnKey().Signer, fsm.DomainRelease, ceremony.SignedRelease(info, answer.Sealed))
 		return answer, err
 	})
 }
@@ -118,12 +118,12 @@ func (n *Node) LieToPeople(change func(q fsm.EscrowPerson, ciphertext []byte) []
 		if err != nil {
 			return answer, err
 		}
-		transcript, err := a.EscrowTranscript(n.local.ID, from.ID, sharing, person)
+		transcript, err := a.EscrowTranscript(n.local.ID(), from.ID, sharing, person)
 		if err != nil {
 			return answer, err
 		}
 		answer.Sealed = change(person, answer.Sealed)
-		answer.Signature, err = fsm.SignMessage(n.local.Own.Load().Signer, fsm.DomainRelease, ceremony.SignedRelease(transcript, answer.Sealed))
+		answer.Signature, err = fsm.SignMessage(n.local.OwnKey().Signer, fsm.DomainRelease, ceremony.SignedRelease(transcript, answer.Sealed))
 		return answer, err
 	})
 }
@@ -152,9 +152,9 @@ func (n *Node) RecipientEntry(o *fsm.Open) (fsm.Signed, error) {
 	if err != nil {
 		return fsm.Signed{}, err
 	}
-	return fsm.SignStatement(n.local.Own.Load().Signer, fsm.DomainRecipient, &fsm.RecipientStatement{
+	return fsm.SignStatement(n.local.OwnKey().Signer, fsm.DomainRecipient, &fsm.RecipientStatement{
 		Cluster: o.Cluster, Incarnation: o.Incarnation, Ceremony: o.Ceremony, Epoch: o.Source.Epoch, Attempt: o.Source.Attempt,
-		Node: n.local.Own.Load().Holder(n.local.ID), Public: n.local.Own.Load().SPKI, DeviceKind: "soft", DeviceSerial: "forged", Key: key.Public(),
+		Node: n.local.OwnKey().Holder(n.local.ID()), Public: n.local.OwnKey().SPKI, DeviceKind: "soft", DeviceSerial: "forged", Key: key.Public(),
 	})
 }
 
@@ -164,14 +164,14 @@ func (n *Node) Dealers() ([]dkek.Holder, error) {
 }
 
 // Signer returns the node's own key.
-func (n *Node) Signer() crypto.Signer { return n.local.Own.Load().Signer }
+func (n *Node) Signer() crypto.Signer { return n.local.OwnKey().Signer }
 
 // LookAtShares makes the node check its shares soon.
 func (n *Node) LookAtShares() { n.shares.Look() }
 
 // SharesLookedAt makes the node check its shares, and waits until it has done so.
 func (n *Node) SharesLookedAt() bool {
-	n.shares.Clear(n.local.Ctx, n.local.View())
+	n.shares.Clear(n.local.Context(), n.local.View())
 	return true
 }
 

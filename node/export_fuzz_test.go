@@ -26,7 +26,7 @@ import (
 func PeerMethods() map[string][]any {
 	return map[string][]any{
 		ceremony.MethodPrepare:    {ceremony.PrepareRequest{Ceremony: fsm.CeremonyID{1}, Incarnation: 1, Epoch: 2, Attempt: 1, Scratch: true}},
-		ceremony.MethodShareState: {local.Nothing{}},
+		ceremony.MethodShareState: {local.Empty{}},
 		ceremony.MethodDeal:       {ceremony.ShareRequest{Ceremony: fsm.CeremonyID{1}}, ceremony.ShareRequest{Index: 1 << 63}},
 		ceremony.MethodRelease:    {ceremony.ShareRequest{Ceremony: fsm.CeremonyID{1}}, ceremony.ShareRequest{}},
 		ceremony.MethodEscrow:     {ceremony.EscrowRequest{Ceremony: fsm.CeremonyID{1}, Person: "alice"}, ceremony.EscrowRequest{Index: 1 << 63}},
@@ -47,21 +47,21 @@ func PeerMethods() map[string][]any {
 		approval.MethodLacks:    {approval.LacksQuestion{Name: "k"}, approval.LacksQuestion{Index: 1 << 63}},
 		audit.MethodRecords:     {audit.Range{First: 1, Last: 250}, audit.Range{First: 1<<64 - 1, Last: 1<<64 - 1}},
 		keys.MethodLoad:         {keys.LoadQuestion{}, keys.LoadQuestion{Index: 1 << 63}},
-		backup.Method:           {local.Nothing{}},
-		httpapi.MethodDevice:    {local.Nothing{}},
+		backup.Method:           {local.Empty{}},
+		httpapi.MethodDevice:    {local.Empty{}},
 		limit.MethodTake:        {limit.Take{Quotas: []limit.Quota{{Count: 2, Seconds: 60}}, Uses: 1, Digest: make([]byte, 32)}},
 		limit.MethodCounts:      {limit.CountsRequest{Run: 1, After: 1}},
-		httpapi.MethodLoad:      {local.Nothing{}},
-		drill.Method:            {local.Nothing{}},
-		members.MethodMembers:   {local.Nothing{}},
+		httpapi.MethodLoad:      {local.Empty{}},
+		drill.Method:            {local.Empty{}},
+		members.MethodMembers:   {local.Empty{}},
 		members.MethodPropose:   {members.Proposal{}, members.Proposal{Command: []byte{1, 0, 0xa0}}},
-		members.MethodReadIndex: {local.Nothing{}},
-		members.MethodApplied:   {local.Nothing{}},
-		members.MethodLogEnd:    {local.Nothing{}},
+		members.MethodReadIndex: {local.Empty{}},
+		members.MethodApplied:   {local.Empty{}},
+		members.MethodLogEnd:    {local.Empty{}},
 		members.MethodPeerIndex: {members.PeerIndexQuestion{}},
-		members.MethodKnownKey:  {local.Nothing{}},
-		members.MethodBoot:      {local.Nothing{}},
-		"node.word":             {local.Nothing{}},
+		members.MethodKnownKey:  {local.Empty{}},
+		members.MethodBoot:      {local.Empty{}},
+		"node.word":             {local.Empty{}},
 	}
 }
 
@@ -76,17 +76,17 @@ func Encoded(body any) []byte {
 
 // CallWith calls another member's method with arbitrary bytes.
 func (n *Node) CallWith(ctx context.Context, to *Node, method string, body []byte) ([]byte, error) {
-	return n.local.Server.Peers().Call(ctx, transport.Peer{Fingerprint: transport.Fingerprint(to.Fingerprint()), Addr: to.Addr()}, method, body)
+	return n.local.Server().Peers().Call(ctx, transport.Peer{Fingerprint: transport.Fingerprint(to.Fingerprint()), Addr: to.Addr()}, method, body)
 }
 
 // JoinSeed returns the join request of a node that has no token.
 func (n *Node) JoinSeed() []byte {
-	return Encoded(joinRequest{Cluster: n.Cluster(), Member: fsm.NewMember{ID: dkek.NodeID{9}, Name: "x", Public: n.local.Own.Load().SPKI, Addr: "127.0.0.9:7400", ReadsTo: 1}, Govern: 1})
+	return Encoded(joinRequest{Cluster: n.Cluster(), Member: fsm.NewMember{ID: dkek.NodeID{9}, Name: "x", Public: n.local.OwnKey().SPKI, Addr: "127.0.0.9:7400", ReadsTo: 1}, Govern: 1})
 }
 
 // AnswerJoin answers the join request of a node that has this node's own key and an unknown token.
 func (n *Node) AnswerJoin(ctx context.Context, body []byte) ([]byte, error) {
-	return n.answerJoin(ctx, transport.JoinRequest{Peer: transport.Fingerprint(n.Fingerprint()), PeerPublicKey: n.local.Own.Load().SPKI, Body: body})
+	return n.answerJoin(ctx, transport.JoinRequest{Peer: transport.Fingerprint(n.Fingerprint()), PeerPublicKey: n.local.OwnKey().SPKI, Body: body})
 }
 
 // AnswerAPI answers a request from a caller that the route allows, in the test's own goroutine.

@@ -14,7 +14,7 @@ import (
 
 // Access for the tests of keys.
 
-func (n *Node) SignerForTest() crypto.Signer { return n.local.Own.Load().Signer }
+func (n *Node) SignerForTest() crypto.Signer { return n.local.OwnKey().Signer }
 
 func (n *Node) DoForTest(ctx context.Context, body fsm.Body) error {
 	_, err := n.local.Do(ctx, body)
@@ -23,10 +23,10 @@ func (n *Node) DoForTest(ctx context.Context, body fsm.Body) error {
 
 func (n *Node) LoginForTest(ctx context.Context) error { return n.device.Login(ctx) }
 
-func (n *Node) FileForTest(name string) ([]byte, error) { return n.local.Files.Read(name) }
+func (n *Node) FileForTest(name string) ([]byte, error) { return n.local.Files().Read(name) }
 
 // RemoveFileForTest removes a file from the data folder.
-func (n *Node) RemoveFileForTest(name string) error { return n.local.Files.Remove(name) }
+func (n *Node) RemoveFileForTest(name string) error { return n.local.Files().Remove(name) }
 
 func (n *Node) CreateAsForTest(ctx context.Context, caller Caller, spec KeySpec) (KeyInfo, error) {
 	if err := n.keys.Create(ctx, local.Caller(caller), keys.Spec(spec)); err != nil {
@@ -36,7 +36,7 @@ func (n *Node) CreateAsForTest(ctx context.Context, caller Caller, spec KeySpec)
 }
 
 func (n *Node) ListAsForTest(caller Caller, filter KeyFilter) (KeyPage, error) {
-	return n.listKeys(n.local.Ctx, caller, filter)
+	return n.listKeys(n.local.Context(), caller, filter)
 }
 
 // TagForTest returns the tag that an object for this request gets in the current state.
@@ -54,7 +54,7 @@ func RequestOfForTest(object hsm.Object) (fsm.RequestID, bool) {
 }
 
 // ObjectsForTest returns the counts of the objects in the node's device.
-func (n *Node) ObjectsForTest() DeviceObjects { return publicObjects(n.device.Slots.Objects()) }
+func (n *Node) ObjectsForTest() DeviceObjects { return publicObjects(n.device.Slots().Objects()) }
 
 // ForgeUse requests a signature from another member in the name of any caller.
 func (n *Node) ForgeUse(ctx context.Context, to dkek.NodeID, who dkek.Fingerprint, key string, digest []byte) error {

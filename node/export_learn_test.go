@@ -12,7 +12,7 @@ import (
 
 // LieAboutMembers makes the node answer requests for the members with an additional one.
 func (n *Node) LieAboutMembers(also dkek.Fingerprint) {
-	local.Handle(n.local, members.MethodMembers, func(context.Context, *fsm.Member, local.Nothing) (members.MemberList, error) {
+	local.Handle(n.local, members.MethodMembers, func(context.Context, *fsm.Member, local.Empty) (members.MemberList, error) {
 		list := members.MemberListOf(n.local.View())
 		list.Index = 1 << 63
 		list.Members = append(list.Members, members.MemberIdentity{Node: dkek.NodeID{0xff}, Fingerprint: also, Addr: "sybil.example:1"})
@@ -31,7 +31,7 @@ func (n *Node) LetsIn(f dkek.Fingerprint) bool {
 // LieAboutMembersOften makes the node answer with the same additional member several
 // times, and between them with another entry for the same node.
 func (n *Node) LieAboutMembersOften(also dkek.Fingerprint) {
-	local.Handle(n.local, members.MethodMembers, func(context.Context, *fsm.Member, local.Nothing) (members.MemberList, error) {
+	local.Handle(n.local, members.MethodMembers, func(context.Context, *fsm.Member, local.Empty) (members.MemberList, error) {
 		list := members.MemberListOf(n.local.View())
 		for range 3 {
 			list.Members = append(list.Members, members.MemberIdentity{Node: dkek.NodeID{0xff}, Fingerprint: also, Addr: "sybil.example:1"},
@@ -43,5 +43,5 @@ func (n *Node) LieAboutMembersOften(also dkek.Fingerprint) {
 
 // Identity returns the node's own identity, for tests that act in its name after it was closed.
 func (n *Node) Identity() (*transport.Identity, error) {
-	return transport.NewIdentity(n.local.Own.Load().Signer)
+	return transport.NewIdentity(n.local.OwnKey().Signer)
 }

@@ -10,7 +10,7 @@ import (
 )
 
 // Context returns a context that ends with the node.
-func (n *Node) Context() context.Context { return n.local.Ctx }
+func (n *Node) Context() context.Context { return n.local.Context() }
 
 // Keys returns how many of its own keys the node has on its disk.
 func (n *Node) Keys() int {
@@ -18,7 +18,7 @@ func (n *Node) Keys() int {
 	if err != nil {
 		return 0
 	}
-	who, err := local.ReadIdentity(n.local.Files, box)
+	who, err := local.ReadIdentity(n.local.Files(), box)
 	if err != nil {
 		return 0
 	}
@@ -30,7 +30,7 @@ func (n *Node) RotateBack(ctx context.Context, to dkek.Fingerprint) error {
 	who := n.local.IdentityNow()
 	i := slices.IndexFunc(who.Past, func(public []byte) bool { return fsm.FingerprintOf(public) == to })
 	signed, err := fsm.SignStatement(who.Key.Signer, fsm.DomainRotate, &fsm.RotateStatement{
-		Cluster: n.Cluster(), Node: n.local.ID, Old: who.Key.Fingerprint, Public: who.Past[i],
+		Cluster: n.Cluster(), Node: n.local.ID(), Old: who.Key.Fingerprint, Public: who.Past[i],
 	})
 	if err != nil {
 		return err

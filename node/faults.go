@@ -18,11 +18,10 @@ import (
 // make it die, lie or fail at a given moment: see also package fault.
 
 // patch wraps the node's clock, files and device.
-func (n *Node) patch() {
-	n.local.Clock = shiftedClock(n.local.Clock)
-	n.local.Files = mortalFiles{n.local.Files}
-	if open := n.config.OpenDevice; open != nil {
-		n.config.OpenDevice = func(ctx context.Context, seal *hsm.Secret) (hsm.Token, error) {
+func (c *Config) patch(files datadir.Files) datadir.Files {
+	c.Now = shiftedClock(c.Now)
+	if open := c.OpenDevice; open != nil {
+		c.OpenDevice = func(ctx context.Context, seal *hsm.Secret) (hsm.Token, error) {
 			token, err := open(ctx, seal)
 			if err == nil {
 				token.Device = mortalDevice{token.Device}
@@ -30,6 +29,7 @@ func (n *Node) patch() {
 			return token, err
 		}
 	}
+	return mortalFiles{files}
 }
 
 // mortalFiles can kill the process before and after every change.

@@ -32,7 +32,7 @@ const (
 func (n *Node) HandOnLead(ctx context.Context) {
 	ctx, cancel := context.WithCancel(ctx)
 	defer cancel()
-	defer context.AfterFunc(n.local.Ctx, cancel)()
+	defer context.AfterFunc(n.local.Context(), cancel)()
 	var unready time.Time // since when this program leads with an unready node; zero: it does not
 	for wait.Sleep(ctx, handOnEvery) {
 		switch {
@@ -51,7 +51,7 @@ func (n *Node) hostIsLedHere() bool {
 		return false
 	}
 	log := hostlog.LogOf(n.config.Replica.host)
-	return log != nil && log.Leader() == n.local.Name
+	return log != nil && log.Leader() == n.local.Name()
 }
 
 // handOn lets another voter of the host's log lead if this member does and the other node can do more.
@@ -85,10 +85,10 @@ func (n *Node) handOn(ctx context.Context) {
 		return
 	}
 	if err := lead.Transfer(ctx, best); err != nil {
-		n.local.Logger.Error("the program's lead could not be handed on: make another member lead", "to", best, "reason", err)
+		n.local.Logger().Error("the program's lead could not be handed on: make another member lead", "to", best, "reason", err)
 		return
 	}
-	n.local.Logger.Info("the program's lead is handed on", "to", best, "reason", n.Ready())
+	n.local.Logger().Info("the program's lead is handed on", "to", best, "reason", n.Ready())
 }
 
 // ability is what the node of a leading program can do.
@@ -109,7 +109,7 @@ func (n *Node) abilities(ctx context.Context, view *fsm.View, own ability) map[s
 	able := map[string]ability{}
 	for m := range view.Members() {
 		switch {
-		case m.Name == n.local.Name:
+		case m.Name == n.local.Name():
 		case own == absent:
 			if n.listens(ctx, m) {
 				able[m.Name] = decides

@@ -50,7 +50,7 @@ func (n *Node) ride(ctx context.Context, m *local.Membership) (*hostlog.Log, err
 	n.local.Run(func(ctx context.Context) { n.followIncarnation(ctx, m.State, changed) })
 	peers := members.PeerLog{Node: n.local, Directory: n.members.Directory}
 	return hostlog.Open(hostlog.Config{
-		ID: n.local.ID.String(), Name: n.local.Name, Replica: n.config.Replica.host, AppliedFile: appliedFile, Files: n.local.Files, Peers: peers, TermOf: peers.HostTerm, Logger: n.local.Logger,
+		ID: n.local.ID().String(), Name: n.local.Name(), Replica: n.config.Replica.host, AppliedFile: appliedFile, Files: n.local.Files(), Peers: peers, TermOf: peers.HostTerm, Logger: n.local.Logger(),
 		Stamp: func(command []byte) ([]byte, error) { return n.stamp(m, command) },
 		Member: func(name string) (replog.Peer, bool) {
 			member, ok := local.MemberNamed(m.State.State(), name)
@@ -60,7 +60,7 @@ func (n *Node) ride(ctx context.Context, m *local.Membership) (*hostlog.Log, err
 			return replog.Peer{ID: member.ID.String(), Addr: member.Addr}, true
 		},
 		Known: func() string {
-			if own, ok := m.State.State().Member(n.local.ID); ok {
+			if own, ok := m.State.State().Member(n.local.ID()); ok {
 				return own.Name
 			}
 			return ""
@@ -81,7 +81,7 @@ func (n *Node) followIncarnation(ctx context.Context, now *state.State, changed 
 		}
 		now := state.PositionOf(now.State()).Incarnation
 		if now > last && last != 0 {
-			n.device.Slots.Close()
+			n.device.Slots().Close()
 			n.device.Suspect()
 		}
 		last = now
@@ -101,10 +101,10 @@ func (n *Node) hostLeads(ctx context.Context) error {
 			leader = log.Leader()
 		}
 		switch {
-		case leader == n.local.Name:
+		case leader == n.local.Name():
 			return nil
-		case leader != "" && !members.HasMember(log.Members(), n.local.Name):
-			return &fsm.Error{Code: fsm.WrongState, Message: fmt.Sprintf("the host's log has no member %.63s, and is led by %.63s: add it there first; where it is there under another name, that has to be Config.Name, or what RaftOptions.Name makes of it", n.local.Name, leader)}
+		case leader != "" && !members.HasMember(log.Members(), n.local.Name()):
+			return &fsm.Error{Code: fsm.WrongState, Message: fmt.Sprintf("the host's log has no member %.63s, and is led by %.63s: add it there first; where it is there under another name, that has to be Config.Name, or what RaftOptions.Name makes of it", n.local.Name(), leader)}
 		case leader != "":
 			return &fsm.Error{Code: fsm.WrongState, Message: fmt.Sprintf("the host's log is led by %.63s: begin the cluster there, and let this node join it", leader)}
 		case log == nil && (time.Since(start) > hostlog.AttachTime || !wait.Sleep(ctx, members.AskEvery)):

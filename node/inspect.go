@@ -23,7 +23,7 @@ func (n *Node) Leads() bool { return n.local.Leads() }
 // checks what the operator or client may do. This node vouches that the request really
 // came from them. A member that is needed is not removed: see [Node.Leave].
 func (n *Node) ProposeAs(ctx context.Context, who dkek.Fingerprint, body fsm.Body) error {
-	_, err := n.members.Propose(ctx, fsm.Command{Header: fsm.Header{Request: local.NewRequest(), Actor: fsm.Actor{Who: who, Node: n.local.ID}}, Body: body})
+	_, err := n.members.Propose(ctx, fsm.Command{Header: fsm.Header{Request: local.NewRequest(), Actor: fsm.Actor{Who: who, Node: n.local.ID()}}, Body: body})
 	return err
 }
 
@@ -34,7 +34,7 @@ func (n *Node) Self() Caller { return Caller(n.local.Self()) }
 // for the newest state. Without a majority the error is an [ErrNoLeader].
 func (n *Node) CallerOf(f dkek.Fingerprint) (Caller, error) {
 	var caller local.Caller
-	err := n.local.Decide(n.local.Ctx, n.local.View(), func(view *fsm.View) (err error) {
+	err := n.local.Decide(n.local.Context(), n.local.View(), func(view *fsm.View) (err error) {
 		caller, err = local.CallerIn(view, f)
 		return err
 	})

@@ -72,7 +72,7 @@ func (n *Node) Join(ctx context.Context, token *api.JoinToken) error {
 
 func (n *Node) askToJoin(ctx context.Context, cluster dkek.ClusterID, token *api.JoinToken) (joinAnswer, error) {
 	member := n.newMember()
-	signed, err := fsm.SignStatement(n.local.Own.Load().Signer, fsm.DomainJoin, &fsm.JoinStatement{
+	signed, err := fsm.SignStatement(n.local.OwnKey().Signer, fsm.DomainJoin, &fsm.JoinStatement{
 		Cluster: cluster, Token: tokenFingerprint(token), Member: member,
 	})
 	if err != nil {
@@ -83,7 +83,7 @@ func (n *Node) askToJoin(ctx context.Context, cluster dkek.ClusterID, token *api
 		return joinAnswer{}, err
 	}
 	body, err = transport.Join(ctx, transport.JoinAttempt{
-		Network: n.config.Network, Identity: n.local.Own.Load().TLS, Secret: token.Secret[:], Body: body,
+		Network: n.config.Network, Identity: n.local.OwnKey().TLS, Secret: token.Secret[:], Body: body,
 		Server: transport.Peer{Fingerprint: transport.Fingerprint(token.Fingerprint), Addr: token.Address},
 	})
 	if err != nil {
@@ -172,12 +172,12 @@ func (n *Node) tokenIsKnown(ctx context.Context, token dkek.Fingerprint) error {
 
 // newMember returns how this node introduces itself.
 func (n *Node) newMember() fsm.NewMember {
-	return fsm.NewMember{ID: n.local.ID, Name: n.local.Name, Public: n.local.Own.Load().SPKI, Addr: n.local.Advertise, ReadsTo: n.local.ReadsTo.Load()}
+	return fsm.NewMember{ID: n.local.ID(), Name: n.local.Name(), Public: n.local.OwnKey().SPKI, Addr: n.local.Advertise(), ReadsTo: n.local.ReadsTo()}
 }
 
 // ready returns an error if this node cannot enter a cluster.
 func (n *Node) ready() error {
-	if err := n.local.Ctx.Err(); err != nil {
+	if err := n.local.Context().Err(); err != nil {
 		return replog.ErrClosed
 	}
 	if err := n.Sealed(); err != nil {
@@ -254,7 +254,7 @@ func (n *Node) Init(ctx context.Context, options InitOptions) (dkek.ClusterID, e
 	}
 	// The cluster exists, so Init does not fail any more: the leader goes on raising the version.
 	if err := n.local.AwaitOwnVersion(ctx); err != nil {
-		n.local.Logger.Info("the new cluster does not have the newest command version yet", "reason", err)
+		n.local.Logger().Info("the new cluster does not have the newest command version yet", "reason", err)
 	}
 	return command.Cluster, nil
 }

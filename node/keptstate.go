@@ -105,7 +105,7 @@ func (n *Node) keepState() error {
 	const what = "the copy of the state"
 	err := datadir.CheckSpace(datadir.DiskOf(n.config.Dir), what, int64(content.Len()))
 	if err == nil {
-		err = n.local.Files.Write(keptFile, content.Bytes())
+		err = n.local.Files().Write(keptFile, content.Bytes())
 	}
 	if err != nil {
 		writeErr := datadir.NotWritten(what, err)
@@ -142,9 +142,9 @@ func (n *Node) keepUsed(caller Caller, use KeyUse, used keys.Used, err error) (K
 // keepFormer keeps the copy from before a new incarnation, which may have more than the
 // new state. No program reads it.
 func (n *Node) keepFormer(incarnation uint64) error {
-	content, err := n.local.Files.Read(keptFile)
+	content, err := n.local.Files().Read(keptFile)
 	if err == nil {
-		err = n.local.Files.Write(fmt.Sprintf("%s-before-%d", keptFile, incarnation+1), content)
+		err = n.local.Files().Write(fmt.Sprintf("%s-before-%d", keptFile, incarnation+1), content)
 	}
 	return err
 }
@@ -152,7 +152,7 @@ func (n *Node) keepFormer(incarnation uint64) error {
 // recallState lets the replica show the copy until the host's log has reached the same
 // position. A damaged copy is ignored and does no harm, because the log has the same data.
 func (n *Node) recallState() {
-	content, err := n.local.Files.Read(keptFile)
+	content, err := n.local.Files().Read(keptFile)
 	if errors.Is(err, fs.ErrNotExist) {
 		return
 	}
@@ -161,7 +161,7 @@ func (n *Node) recallState() {
 		err = machine.Restore(bytes.NewReader(content))
 	}
 	if err != nil {
-		n.local.Logger.Warn("the copy of the state cannot be read: no key can be used before the host's log is attached", "file", keptFile, "reason", err)
+		n.local.Logger().Warn("the copy of the state cannot be read: no key can be used before the host's log is attached", "file", keptFile, "reason", err)
 		return
 	}
 	n.kept.written.Store(machine.State())
@@ -171,7 +171,7 @@ func (n *Node) recallState() {
 func (n *Node) keepStates(ctx context.Context) {
 	for wait.Sleep(ctx, keepEvery) {
 		if err := n.keepState(); err != nil {
-			n.local.Logger.Error("the copy of the state could not be written", "reason", err)
+			n.local.Logger().Error("the copy of the state could not be written", "reason", err)
 		}
 	}
 }

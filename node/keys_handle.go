@@ -48,7 +48,7 @@ func (n *Node) Key(ctx context.Context, ref string) (*Key, error) {
 	if err != nil {
 		return nil, err
 	}
-	return &Key{n, n.Self(), key.Name, key.ID, version.N, key.Type, public, n.local.Ctx}, nil
+	return &Key{n, n.Self(), key.Name, key.ID, version.N, key.Type, public, n.local.Context()}, nil
 }
 
 // Name returns the key's name.

@@ -29,7 +29,6 @@ import (
 	"cmp"
 	"context"
 	"errors"
-	"fmt"
 	"path/filepath"
 	"sync"
 	"sync/atomic"
@@ -69,7 +68,6 @@ type Node struct {
 	release func() // releases the data folder
 	// certificate is the ordinary certificate of the API if it is in files, and nil otherwise.
 	certificate *certfile.Pair
-	started     time.Time
 
 	mu sync.Mutex // held while the node unseals, enters a cluster or closes
 	// sealCopied is when a copy of the seal secret was last shown; nil: never.
@@ -98,20 +96,16 @@ type Node struct {
 // config.Device from here on, even after an error.
 func Open(ctx context.Context, config Config) (*Node, error) {
 	if err := config.validate(); err != nil {
-		if config.Device.Device != nil {
-			config.Device.Close()
-		}
+		closeToken(config.Device)
 		return nil, err
 	}
 	if config.sharesAPI() {
 		config.Logger.Warn("the API is on a port of the program around this node: nodectl reaches it only if that program hands over plain TLS connections; otherwise set Config.APIListen", "address", config.Advertise)
 	}
-	n := newNode(config)
-	if err := n.openFiles(); err != nil {
-		return nil, errors.Join(err, n.closeDevice())
+	n, err := openNode(config)
+	if err != nil {
+		return nil, errors.Join(err, closeToken(config.Device))
 	}
-	starting := local.ErrStarting
-	n.local.WhySealed.Store(&starting) // the socket reports this until unseal has ended
 	n.openCertificate()
 	n.api = httpapi.New(n.local, wholeNode{n}, httpapi.Settings{Dir: n.config.Dir, Socket: n.config.Socket})
 	n.api.Members, n.api.Backups = n.members, n.backups
@@ -122,10 +116,10 @@ func Open(ctx context.Context, config Config) (*Node, error) {
 		return nil, err
 	}
 	n.mu.Lock()
-	err := n.unseal(ctx, config.Seal)
+	err = n.unseal(ctx, config.Seal)
 	n.mu.Unlock()
 	if errors.Is(err, local.ErrSealed) && config.Socket != "" {
-		n.local.Logger.Error("the node starts sealed", "reason", err)
+		n.local.Logger().Error("the node starts sealed", "reason", err)
 		return n, nil
 	}
 	if err != nil {
@@ -135,15 +129,35 @@ func Open(ctx context.Context, config Config) (*Node, error) {
 	return n, nil
 }
 
-func newNode(config Config) *Node {
-	apiAddress := config.APIListen
-	if apiAddress == "" {
-		apiAddress = config.Advertise
+// openNode takes the data folder and makes a sealed node on it.
+func openNode(config Config) (*Node, error) {
+	var files datadir.Files
+	var release func()
+	var err error
+	if config.Memory != nil {
+		files = &config.Memory.files
+		release, err = config.Memory.files.Open()
+	} else {
+		files, release, err = datadir.OpenFolder(config.Dir)
+		files = config.patch(files)
 	}
-	n := &Node{config: config, started: config.Now(), handingOn: wait.NewLock(), local: local.New(config.Name, config.Advertise, apiAddress, config.Logger, config.Now)}
-	n.local.RoundTrip = max(config.Timing.RoundTrip, transport.DefaultRoundTrip)
+	if err != nil {
+		return nil, err
+	}
+	n := newNode(config, files)
+	n.release = release
+	return n, nil
+}
+
+// newNode makes the parts that need no seal secret.
+func newNode(config Config, files datadir.Files) *Node {
+	n := &Node{config: config, handingOn: wait.NewLock()}
+	n.local = local.New(local.Config{
+		Name: config.Name, Advertise: config.Advertise, APIAddress: cmp.Or(config.APIListen, config.Advertise), Logger: config.Logger,
+		Files: files, RoundTrip: max(config.Timing.RoundTrip, transport.DefaultRoundTrip), Clock: config.Now,
+	})
 	if config.Memory != nil && config.Memory.readsTo != 0 {
-		n.local.ReadsTo.Store(config.Memory.readsTo)
+		n.local.ActAsVersion(config.Memory.readsTo)
 	}
 	n.members = members.New(n.local, config.Peers)
 	n.backups = backup.New(n.local, backup.Schedule(config.Backups))
@@ -151,18 +165,6 @@ func newNode(config Config) *Node {
 	n.members.RemoveAfter = cmp.Or(config.RemoveAfter, members.DefaultRemoveAfter)
 	n.drills = drill.New(n.local, config.DrillEvery)
 	return n
-}
-
-func (n *Node) openFiles() error {
-	if n.config.Memory != nil {
-		release, err := n.config.Memory.files.Open()
-		n.local.Files, n.release = &n.config.Memory.files, release
-		return err
-	}
-	folder, release, err := datadir.OpenFolder(n.config.Dir)
-	n.local.Files, n.release = folder, release
-	n.patch()
-	return err
 }
 
 // openParts makes the parts of the node and lets them read their files. It starts no goroutines.
@@ -185,7 +187,6 @@ func (n *Node) openParts() (err error) {
 	n.keys = keys.New(n.local, n.device, n.pins, rules, func(err error) api.Code { return n.api.Explain(err).Code })
 	n.keys.Open = n.openKeyUse
 	n.keys.Log.Named = n.config.LogKeys
-	n.local.Contact.Begin(n.local.Now)
 	n.scratch = ceremony.NewScratch(n.local, n.device, n.config.OpenScratch)
 	n.ceremonies = ceremony.New(n.local, n.pins, n.shares, n.device, n.scratch)
 	n.audit = &audit.Files{Node: n.local}
@@ -195,19 +196,13 @@ func (n *Node) openParts() (err error) {
 
 func (n *Node) listen() error {
 	n.members.Directory = members.NewDirectory(n.local)
-	var err error
-	n.local.Server, err = transport.Listen(transport.Config{
-		Identity: n.local.Own.Load().TLS, Network: n.config.Network, Listen: n.config.Listen, Advertise: n.local.Advertise,
-		APIListen: n.config.APIListen, APICertificate: n.apiCertificate(), Directory: n.members.Directory, Logger: n.local.Logger,
-		RoundTrip: n.local.RoundTrip,
-	})
-	if err != nil {
-		return fmt.Errorf("node: %w", err)
+	if err := n.local.Listen(transport.Config{
+		Network: n.config.Network, Listen: n.config.Listen, APIListen: n.config.APIListen, APICertificate: n.apiCertificate(),
+		Directory: n.members.Directory, RoundTrip: n.local.RoundTrip(),
+	}); err != nil {
+		return err
 	}
-	n.local.IdentityMu.Lock()
-	n.local.TakeOn(n.local.Identity) // during a rotation it has both keys
-	n.local.IdentityMu.Unlock()
-	n.api.Serve(n.local.Server.API())
+	n.api.Serve(n.local.Server().API())
 	n.renewCertificate()
 	return nil
 }
@@ -221,9 +216,9 @@ func (n *Node) enter(ctx context.Context, id dkek.ClusterID) error {
 	if err := n.members.Directory.Load(); err != nil {
 		return err
 	}
-	peerIndexes, err := members.OpenPeerIndexes(n.local.Files)
+	peerIndexes, err := members.OpenPeerIndexes(n.local.Files())
 	if err != nil {
-		n.local.Logger.Warn("the record of what the other members have cannot be read, and starts again", "reason", err)
+		n.local.Logger().Warn("the record of what the other members have cannot be read, and starts again", "reason", err)
 	}
 	n.members.PeerIndexes = peerIndexes
 	if err := errors.Join(n.members.AnswerBoot(), n.members.AnswerPeerIndexes()); err != nil {
@@ -234,7 +229,7 @@ func (n *Node) enter(ctx context.Context, id dkek.ClusterID) error {
 	if err != nil {
 		return err
 	}
-	n.members.Addresses.Load().Speak()
+	n.members.Addresses.Load().Announce()
 	m.Log = log
 	n.sinks.Start(m)
 	changes := recovery.NewChangesSinceBackup(n.local, n.pins)
@@ -243,7 +238,7 @@ func (n *Node) enter(ctx context.Context, id dkek.ClusterID) error {
 	if err := n.members.AnswerLogEnd(log); err != nil {
 		return err
 	}
-	n.local.Server.HandleJoin(n.answerJoin)
+	n.local.Server().HandleJoin(n.answerJoin)
 	n.members.StartMembers()
 	n.members.KeepPeerIndexes()
 	n.members.CompareStates()
@@ -257,8 +252,7 @@ func (n *Node) enter(ctx context.Context, id dkek.ClusterID) error {
 	n.pins.Start()
 	n.shares.Start()
 	n.keys.Start()
-	n.device.Upkeep.Rules = n.keys.Rules()
-	n.device.Upkeep.Start()
+	n.device.Reconciler().Start(n.keys.Rules())
 	n.ceremonies.Start()
 	n.scratch.Start()
 	n.drills.Start(n.ceremonies)
@@ -273,7 +267,7 @@ func (n *Node) enter(ctx context.Context, id dkek.ClusterID) error {
 func (n *Node) Close(ctx context.Context) error {
 	n.mu.Lock()
 	defer n.mu.Unlock()
-	if n.local.Ctx.Err() != nil {
+	if n.local.Context().Err() != nil {
 		if m := n.local.Joined.Load(); m != nil {
 			return m.Log.Close(ctx) // the first call may have returned before the log was closed
 		}
@@ -281,7 +275,7 @@ func (n *Node) Close(ctx context.Context) error {
 	}
 	var errs []error
 	n.api.Close()
-	n.local.Cancel()
+	n.local.BeginClose()
 	if m := n.local.Joined.Load(); m != nil {
 		if err := n.keepState(); err != nil {
 			errs = append(errs, err)
@@ -291,23 +285,19 @@ func (n *Node) Close(ctx context.Context) error {
 		}
 		errs = append(errs, m.Log.Close(ctx), n.members.PeerIndexes.Write(), n.members.Directory.Book.Write())
 	}
-	if n.local.Server != nil {
-		errs = append(errs, n.local.Server.Close())
-	}
-	n.local.Loops.Wait()
-	errs = append(errs, n.closeDevice())
+	errs = append(errs, n.local.Close(), closeToken(n.config.Device))
 	if n.keys != nil {
 		n.keys.Uses.Summarise(true) // the device is closed, so there are no more uses
 	}
 	n.sinks.Close()
-	n.local.Seal.Load().Wipe()
+	n.local.WipeSeal()
 	n.release()
 	return errors.Join(errs...)
 }
 
 // Done is closed when the node has stopped permanently by itself, because it was removed
 // or must not continue. Err says why. Close the node then.
-func (n *Node) Done() <-chan struct{} { return n.local.Stopped }
+func (n *Node) Done() <-chan struct{} { return n.local.Done() }
 
 // Err returns why the node has stopped by itself, or nil.
 func (n *Node) Err() error { return n.local.Err() }
@@ -316,13 +306,13 @@ func (n *Node) Err() error { return n.local.Err() }
 func (n *Node) Sealed() error { return n.local.Sealed() }
 
 // ID returns the node's ID, which never changes. It is zero while the node is sealed.
-func (n *Node) ID() dkek.NodeID { return n.local.ID }
+func (n *Node) ID() dkek.NodeID { return n.local.ID() }
 
 // Fingerprint returns that of the node's public key. It is zero while the node is sealed.
 func (n *Node) Fingerprint() dkek.Fingerprint { return n.local.Fingerprint() }
 
 // Addr returns the address at which others reach this node.
-func (n *Node) Addr() string { return n.local.Advertise }
+func (n *Node) Addr() string { return n.local.Advertise() }
 
 // Cluster returns the ID of the node's cluster, or zero if it is in none.
 func (n *Node) Cluster() dkek.ClusterID { return n.local.Cluster() }

@@ -67,7 +67,7 @@ func TestReleasedRemovalIsRead(t *testing.T) {
 		t.Fatalf("no released version has any: %v", err)
 	}
 	for _, folder := range folders {
-		n := &local.Node{Files: datadir.Folder(folder)}
+		n := local.New(local.Config{Files: datadir.Folder(folder)})
 		if err := n.WasRemoved(); !errors.Is(err, replog.ErrRemoved) {
 			t.Errorf("%s: of a removed node: %v", folder, err)
 		}

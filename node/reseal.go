@@ -39,7 +39,7 @@ func (n *Node) Reseal(ctx context.Context, present, next *hsm.Secret) error {
 	n.mu.Lock()
 	defer n.mu.Unlock()
 	switch {
-	case n.local.Ctx.Err() != nil:
+	case n.local.Context().Err() != nil:
 		return replog.ErrClosed
 	case n.Sealed() != nil:
 		return n.Sealed()
@@ -54,34 +54,33 @@ func (n *Node) Reseal(ctx context.Context, present, next *hsm.Secret) error {
 		return err
 	}
 	defer former.Wipe()
-	n.local.Logger.Info("reseal: the seal secret changes")
+	n.local.Logger().Info("reseal: the seal secret changes")
 	err = n.reseal(ctx, n.resealing(former, next))
 	if errors.Is(err, hsm.ErrOwnSeal) { // this is the first step, so nothing was changed
-		return fmt.Errorf("node: reseal: nothing was changed: %w", errors.Join(err, n.local.Files.Remove(resealFile), n.noteSealCopied(copied)))
+		return fmt.Errorf("node: reseal: nothing was changed: %w", errors.Join(err, n.local.Files().Remove(resealFile), n.noteSealCopied(copied)))
 	}
 	if err != nil {
 		return operr.Wrap(err, "reseal: half done; repeat it, or start the node with the new seal secret")
 	}
-	n.local.Logger.Info("reseal: the seal secret is changed")
+	n.local.Logger().Info("reseal: the seal secret is changed")
 	return nil
 }
 
 // beginReseal writes a file from which the former secret can be read with next, and
 // returns the former secret. It returns nil if next already is the node's secret.
 func (n *Node) beginReseal(present, next *secret.Bytes) (*secret.Bytes, error) {
-	former, err := formerSeal(n.local.Files, next)
+	former, err := formerSeal(n.local.Files(), next)
 	if errors.Is(err, local.ErrSealed) {
 		return nil, &fsm.Error{Code: fsm.Conflict, Message: "a change to another seal secret was begun and is not finished: repeat that one first"}
 	}
 	if err != nil {
 		return nil, err
 	}
-	is := n.local.Seal.Load()
 	switch {
-	case former != nil && !former.Equal(present), former == nil && !is.Equal(next) && !is.Equal(present):
+	case former != nil && !former.Equal(present), former == nil && !n.local.SealIs(next) && !n.local.SealIs(present):
 		former.Wipe()
 		return nil, &fsm.Error{Code: fsm.NotAllowed, Message: "the present seal secret is another one: nothing was changed"}
-	case former != nil || is.Equal(next):
+	case former != nil || n.local.SealIs(next):
 		return former, nil
 	}
 	box, err := secret.NewBox(next, resealPurpose)
@@ -89,11 +88,11 @@ func (n *Node) beginReseal(present, next *secret.Bytes) (*secret.Bytes, error) {
 		return nil, err
 	}
 	content := []byte(resealMagic)
-	is.With(func(p []byte) { content = append(content, box.Seal(p, []byte(resealMagic))...) })
-	if err := errors.Join(n.forgetSealCopied(), n.local.Files.Write(resealFile, content)); err != nil {
+	present.With(func(p []byte) { content = append(content, box.Seal(p, []byte(resealMagic))...) })
+	if err := errors.Join(n.forgetSealCopied(), n.local.Files().Write(resealFile, content)); err != nil {
 		return nil, operr.Wrap(err, "reseal: nothing was changed")
 	}
-	return is.Clone(), nil
+	return present.Clone(), nil
 }
 
 // formerSeal returns the former secret of an unfinished change to this secret, or nil if
@@ -126,21 +125,15 @@ func (n *Node) reseal(ctx context.Context, r *local.Resealing) error {
 	if err := n.resealDevice(ctx, r); err != nil {
 		return err
 	}
-	for _, part := range []func(*local.Resealing) error{n.pins.Reseal, n.shares.Releases.Reseal, n.shares.Reseal, n.device.Rejected.Reseal} {
+	for _, part := range []func(*local.Resealing) error{n.pins.Reseal, n.shares.Releases.Reseal, n.shares.Reseal, n.device.RejectedPINs().Reseal} {
 		if err := part(r); err != nil {
 			return err
 		}
 	}
-	n.local.IdentityMu.Lock()
-	err := r.Identity()
-	if err == nil {
-		n.local.Seal.Swap(r.Next.Clone()).Wipe()
-	}
-	n.local.IdentityMu.Unlock()
-	if err != nil {
+	if err := n.local.FinishReseal(r); err != nil {
 		return err
 	}
-	return n.local.Files.Remove(resealFile)
+	return n.local.Files().Remove(resealFile)
 }
 
 func (n *Node) resealDevice(ctx context.Context, r *local.Resealing) error {
@@ -155,7 +148,7 @@ func (n *Node) resealDevice(ctx context.Context, r *local.Resealing) error {
 
 // openBetween opens a node whose change of the secret was interrupted, and finishes the change.
 func (n *Node) openBetween(ctx context.Context, former, seal *secret.Bytes) (local.Identity, error) {
-	who, err := identityBetween(n.local.Files, former, seal)
+	who, err := identityBetween(n.local.Files(), former, seal)
 	if err != nil {
 		return local.Identity{}, err
 	}
@@ -174,10 +167,10 @@ func (n *Node) openBetween(ctx context.Context, former, seal *secret.Bytes) (loc
 			return local.Identity{}, errors.Join(operr.Wrap(err, "reseal"), n.dropDevice())
 		}
 	}
-	if err := n.local.Files.Remove(resealFile); err != nil {
+	if err := n.local.Files().Remove(resealFile); err != nil {
 		return local.Identity{}, errors.Join(operr.Wrap(err, "reseal"), n.dropDevice())
 	}
-	n.local.Logger.Info("reseal: a change of the seal secret that was interrupted is finished")
+	n.local.Logger().Info("reseal: a change of the seal secret that was interrupted is finished")
 	return who, nil
 }
 
@@ -197,5 +190,5 @@ func identityBetween(f datadir.Files, former, seal *secret.Bytes) (local.Identit
 }
 
 func (n *Node) resealing(former, next *secret.Bytes) *local.Resealing {
-	return &local.Resealing{Files: n.local.Files, Logger: n.local.Logger, ID: n.local.ID, Former: former, Next: next}
+	return &local.Resealing{Files: n.local.Files(), Logger: n.local.Logger(), ID: n.local.ID(), Former: former, Next: next}
 }

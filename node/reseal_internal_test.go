@@ -11,17 +11,18 @@ import (
 // 32 bytes, or the node stays sealed.
 func FuzzResealNote(f *testing.F) {
 	n := &Node{local: localtest.New(f)}
-	present, next := n.local.Seal.Load(), secret.Random(secret.KeySize)
+	present, next := secret.Random(secret.KeySize), secret.Random(secret.KeySize)
+	n.local.UseSeal(present)
 	former, err := n.beginReseal(present, next)
 	if err != nil || !former.Equal(present) {
 		f.Fatal(err)
 	}
-	seed, _ := n.local.Files.Read(resealFile)
+	seed, _ := n.local.Files().Read(resealFile)
 	f.Add(seed)
 	f.Add([]byte(resealMagic))
 	f.Fuzz(func(t *testing.T, content []byte) {
-		n.local.Files.Write(resealFile, content)
-		if former, err := formerSeal(n.local.Files, next); err == nil && !former.Equal(present) {
+		n.local.Files().Write(resealFile, content)
+		if former, err := formerSeal(n.local.Files(), next); err == nil && !former.Equal(present) {
 			t.Error("a secret that nobody sealed")
 		}
 	})

@@ -25,15 +25,15 @@ func (n *Node) CheckSeal(copied *hsm.Secret) error {
 	n.mu.Lock() // the secret must not change meanwhile
 	defer n.mu.Unlock()
 	switch {
-	case n.local.Ctx.Err() != nil:
+	case n.local.Context().Err() != nil:
 		return replog.ErrClosed
 	case n.Sealed() != nil:
 		return n.Sealed()
-	case !n.local.Seal.Load().Equal(copied):
+	case !n.local.SealIs(copied):
 		return &api.Error{Code: api.CodeWrongState, Message: "the node is not sealed, and runs under another seal secret than this one: nothing was changed",
 			Hint: "to seal it under a new one: nodectl device reseal"}
 	}
-	if _, err := n.local.Files.Read(resealFile); !errors.Is(err, fs.ErrNotExist) { // the copy may be of the former secret
+	if _, err := n.local.Files().Read(resealFile); !errors.Is(err, fs.ErrNotExist) { // the copy may be of the former secret
 		return &api.Error{Code: api.CodeConflict, Message: "a change of the seal secret was begun and is not finished: the date of this copy was not noted",
 			Hint: "repeat nodectl device reseal with the same two secrets, and then this with a copy of the new one"}
 	}
@@ -41,7 +41,7 @@ func (n *Node) CheckSeal(copied *hsm.Secret) error {
 	if err := n.noteSealCopied(&now); err != nil {
 		return operr.Wrap(err, "this is the node's seal secret, but the date of the check could not be stored")
 	}
-	n.local.Logger.Info("a copy of the seal secret was checked")
+	n.local.Logger().Info("a copy of the seal secret was checked")
 	n.device.Suspect() // this reports how the secret is kept
 	return nil
 }
@@ -51,7 +51,7 @@ func (n *Node) noteSealCopied(at *time.Time) error {
 	if at == nil {
 		return nil
 	}
-	if err := n.local.Files.Write(sealCopyFile, at.AppendFormat(nil, time.RFC3339)); err != nil {
+	if err := n.local.Files().Write(sealCopyFile, at.AppendFormat(nil, time.RFC3339)); err != nil {
 		return err
 	}
 	n.sealCopied.Store(at)
@@ -60,7 +60,7 @@ func (n *Node) noteSealCopied(at *time.Time) error {
 
 // readSealCopied reads when a copy was last checked. If the date cannot be read, no copy was.
 func (n *Node) readSealCopied() error {
-	content, err := n.local.Files.Read(sealCopyFile)
+	content, err := n.local.Files().Read(sealCopyFile)
 	if errors.Is(err, fs.ErrNotExist) {
 		return nil
 	}
@@ -76,7 +76,7 @@ func (n *Node) readSealCopied() error {
 // forgetSealCopied removes the date. Call it before the secret changes.
 func (n *Node) forgetSealCopied() error {
 	n.sealCopied.Store(nil)
-	return n.local.Files.Remove(sealCopyFile)
+	return n.local.Files().Remove(sealCopyFile)
 }
 
 // sealKept returns why the seal secret is not kept safely, for the other members; "" if it is.

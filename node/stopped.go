@@ -28,8 +28,8 @@ func OpenStopped(ctx context.Context, config Config) (_ *Stopped, err error) {
 	if err := config.validate(); err != nil {
 		return nil, err
 	}
-	n := newNode(config)
-	if err := n.openFiles(); err != nil {
+	n, err := openNode(config)
+	if err != nil {
 		return nil, err
 	}
 	s := &Stopped{recovery.Stopped{Node: n.local, Members: n.members, LogDir: n.logFolder(), Network: config.Network, Listen: config.Listen}, n.release}
@@ -55,8 +55,8 @@ func (n *Node) openIdentity(ctx context.Context) (*approval.Pins, error) {
 	if err != nil {
 		return nil, fmt.Errorf("%w: %w", local.ErrSealed, err)
 	}
-	n.local.Seal.Store(seal)
-	former, err := formerSeal(n.local.Files, seal)
+	n.local.UseSeal(seal)
+	former, err := formerSeal(n.local.Files(), seal)
 	if err != nil {
 		return nil, err
 	}
@@ -68,17 +68,14 @@ func (n *Node) openIdentity(ctx context.Context) (*approval.Pins, error) {
 	if err != nil {
 		return nil, err
 	}
-	who, err := local.ReadIdentity(n.local.Files, box)
+	who, err := local.ReadIdentity(n.local.Files(), box)
 	if err != nil {
 		return nil, err
 	}
 	if who.Cluster == (dkek.ClusterID{}) {
 		return nil, local.ErrNoCluster
 	}
-	n.local.ID = who.Node
-	n.local.IdentityMu.Lock()
-	n.local.TakeOn(who)
-	n.local.IdentityMu.Unlock()
+	n.local.UseIdentity(who)
 	pins, err := approval.Open(n.local)
 	if err != nil {
 		return nil, err
@@ -86,8 +83,8 @@ func (n *Node) openIdentity(ctx context.Context) (*approval.Pins, error) {
 	if err := pins.Complete(); err != nil {
 		return nil, err
 	}
-	if n.members.PeerIndexes, err = members.OpenPeerIndexes(n.local.Files); err != nil {
-		n.local.Logger.Warn("the record of what the other members have cannot be read, and starts again", "reason", err)
+	if n.members.PeerIndexes, err = members.OpenPeerIndexes(n.local.Files()); err != nil {
+		n.local.Logger().Warn("the record of what the other members have cannot be read, and starts again", "reason", err)
 	}
 	n.members.Directory = members.NewDirectory(n.local)
 	return pins, n.members.Directory.Load()

@@ -24,7 +24,7 @@ import (
 func (n *Node) Unseal(ctx context.Context, seal *hsm.Secret) error {
 	n.mu.Lock()
 	defer n.mu.Unlock()
-	if n.local.Ctx.Err() != nil {
+	if n.local.Context().Err() != nil {
 		return replog.ErrClosed
 	}
 	if n.Sealed() == nil {
@@ -36,21 +36,12 @@ func (n *Node) Unseal(ctx context.Context, seal *hsm.Secret) error {
 	err := n.unseal(ctx, secret.Fixed(seal))
 	switch {
 	case err == nil:
-		n.local.Logger.Info("the node is unsealed")
-	case n.local.Seal.Load() == nil:
-		err = n.remainSealed(err)
+		n.local.Logger().Info("the node is unsealed")
+	case !n.local.HasSeal():
+		err = n.local.RemainSealed(err)
 	default:
 		n.local.Stop(err)
 	}
-	return err
-}
-
-// remainSealed stores err as the reason why the node is sealed.
-func (n *Node) remainSealed(err error) error {
-	if !errors.Is(err, local.ErrSealed) {
-		err = fmt.Errorf("%w: %w", local.ErrSealed, err)
-	}
-	n.local.WhySealed.Store(&err)
 	return err
 }
 
@@ -59,26 +50,20 @@ func (n *Node) remainSealed(err error) error {
 func (n *Node) unseal(ctx context.Context, source secret.Source) error {
 	seal, err := secret.Key(ctx, source, "seal secret")
 	if err != nil {
-		return n.remainSealed(err)
+		return n.local.RemainSealed(err)
 	}
 	who, err := n.openSealed(ctx, seal)
 	if err != nil {
 		seal.Wipe()
 		if errors.Is(err, local.ErrSealed) || errors.Is(err, hsm.ErrNoSecret) {
-			return n.remainSealed(err)
+			return n.local.RemainSealed(err)
 		}
 		return err
 	}
-	n.local.Seal.Store(seal)
-	n.local.ID = who.Node
-	n.local.IdentityMu.Lock()
-	n.local.TakeOn(who)
-	n.local.IdentityMu.Unlock()
+	n.local.UseSeal(seal)
+	n.local.UseIdentity(who)
 	if err := n.openParts(); err != nil {
 		return err
-	}
-	if who.Cluster != (dkek.ClusterID{}) {
-		n.local.Belongs.Store(&who.Cluster)
 	}
 	if err := n.listen(); err != nil {
 		return err
@@ -87,7 +72,7 @@ func (n *Node) unseal(ctx context.Context, source secret.Source) error {
 	if inNone {
 		n.meetDevice(ctx)
 	}
-	n.local.WhySealed.Store(nil)
+	n.local.Unseal()
 	if inNone {
 		return nil
 	}
@@ -108,13 +93,13 @@ func (n *Node) meetDevice(ctx context.Context) {
 	}
 	switch {
 	case err != nil:
-		n.local.Logger.Warn("device: it is missing or does not answer", "reason", err)
+		n.local.Logger().Warn("device: it is missing or does not answer", "reason", err)
 		return
 	case info.State != hsm.Ready || info.StateHidden || holdsNoKeys(ctx, n.config.Device.Device, info):
 		return
 	}
-	n.local.UsedDevice = true
-	n.local.Logger.Warn("this node is in no cluster, but its device holds a DKEK: is its data folder mounted?", "device", info.Serial)
+	n.local.NoteUsedDevice()
+	n.local.Logger().Warn("this node is in no cluster, but its device holds a DKEK: is its data folder mounted?", "device", info.Serial)
 }
 
 // holdsNoKeys reports whether a device is known to be empty. An enrolment leaves it so, with a
@@ -131,7 +116,7 @@ func holdsNoKeys(ctx context.Context, device hsm.Device, info hsm.Info) bool {
 // openSealed opens the identity and the device with this secret. If there is no identity
 // yet, it makes one. After an error it closes a device that it opened.
 func (n *Node) openSealed(ctx context.Context, seal *secret.Bytes) (local.Identity, error) {
-	former, err := formerSeal(n.local.Files, seal)
+	former, err := formerSeal(n.local.Files(), seal)
 	if err != nil {
 		return local.Identity{}, err
 	}
@@ -143,7 +128,7 @@ func (n *Node) openSealed(ctx context.Context, seal *secret.Bytes) (local.Identi
 	if err != nil {
 		return local.Identity{}, err
 	}
-	who, err := local.ReadIdentity(n.local.Files, box)
+	who, err := local.ReadIdentity(n.local.Files(), box)
 	isNew := errors.Is(err, fs.ErrNotExist)
 	if err != nil && !isNew {
 		return local.Identity{}, err
@@ -151,7 +136,7 @@ func (n *Node) openSealed(ctx context.Context, seal *secret.Bytes) (local.Identi
 	if isNew {
 		// A node's files must not get a new identity: the sealed ones could not be opened
 		// any more, and the node would be lost.
-		if err := noneOf(n.local.Files, approval.PinsFile, members.MembersFile); err != nil {
+		if err := noneOf(n.local.Files(), approval.PinsFile, members.MembersFile); err != nil {
 			return local.Identity{}, err
 		}
 	}
@@ -161,8 +146,8 @@ func (n *Node) openSealed(ctx context.Context, seal *secret.Bytes) (local.Identi
 	// The identity is made last: a secret that does not fit the device must not become
 	// the node's seal secret.
 	if isNew {
-		if err = share.BeginReleases(n.local.Files); err == nil {
-			who, err = local.NewIdentity(n.local.Files, box)
+		if err = share.BeginReleases(n.local.Files()); err == nil {
+			who, err = local.NewIdentity(n.local.Files(), box)
 		}
 	}
 	if err != nil {
@@ -204,9 +189,10 @@ func (n *Node) dropDevice() error {
 	return err
 }
 
-func (n *Node) closeDevice() error {
-	if n.config.Device.Device == nil {
+// closeToken closes a device, if there is one.
+func closeToken(token hsm.Token) error {
+	if token.Device == nil {
 		return nil
 	}
-	return n.config.Device.Close()
+	return token.Close()
 }

@@ -96,7 +96,7 @@ func insideParts(parts []ImportPart) []ceremony.ImportPart {
 // node, or if it holds no share, the first node that deals.
 func (n *Node) OpenEscrow(ctx context.Context, people []fsm.EscrowPerson, options CeremonyOptions) (*CeremonyInfo, error) {
 	if n.local.Joined.Load() == nil {
-		return nil, n.local.Outside()
+		return nil, n.local.NotJoinedError()
 	}
 	return publicInfo(n.ceremonies.OpenEscrow(ctx, people, ceremony.Options(options)))
 }
@@ -106,7 +106,7 @@ func (n *Node) OpenEscrow(ctx context.Context, people []fsm.EscrowPerson, option
 // returns another file with the same share, until one is recorded ([Node.EscrowWritten]).
 func (n *Node) EscrowFile(ctx context.Context, id fsm.CeremonyID, name string) ([]byte, error) {
 	if n.local.Joined.Load() == nil {
-		return nil, n.local.Outside()
+		return nil, n.local.NotJoinedError()
 	}
 	return n.ceremonies.EscrowFile(ctx, id, name)
 }
@@ -116,7 +116,7 @@ func (n *Node) EscrowFile(ctx context.Context, id fsm.CeremonyID, name string) (
 // if the first call ended the escrow. A different file is fsm.Exists.
 func (n *Node) EscrowWritten(ctx context.Context, id fsm.CeremonyID, name string, file dkek.Hash) error {
 	if n.local.Joined.Load() == nil {
-		return n.local.Outside()
+		return n.local.NotJoinedError()
 	}
 	return n.ceremonies.EscrowWritten(ctx, id, name, file)
 }
@@ -127,7 +127,7 @@ func (n *Node) EscrowWritten(ctx context.Context, id fsm.CeremonyID, name string
 // Options.Holders are the t holders; if it is empty, the first t that can give their share.
 func (n *Node) OpenExport(ctx context.Context, options CeremonyOptions) (*CeremonyInfo, error) {
 	if n.local.Joined.Load() == nil {
-		return nil, n.local.Outside()
+		return nil, n.local.NotJoinedError()
 	}
 	return publicInfo(n.ceremonies.OpenExport(ctx, ceremony.Options(options)))
 }
@@ -138,7 +138,7 @@ func (n *Node) OpenExport(ctx context.Context, options CeremonyOptions) (*Ceremo
 // that with [Node.ShareWritten].
 func (n *Node) ExportShare(ctx context.Context, key *hsm.Secret) (fsm.CeremonyID, []byte, error) {
 	if n.local.Joined.Load() == nil {
-		return fsm.CeremonyID{}, nil, n.local.Outside()
+		return fsm.CeremonyID{}, nil, n.local.NotJoinedError()
 	}
 	return n.ceremonies.ExportShare(ctx, key)
 }
@@ -148,7 +148,7 @@ func (n *Node) ExportShare(ctx context.Context, key *hsm.Secret) (fsm.CeremonyID
 // is not an error, even if the first call ended the export. A different file is fsm.Exists.
 func (n *Node) ShareWritten(ctx context.Context, id fsm.CeremonyID, file dkek.Hash) error {
 	if n.local.Joined.Load() == nil {
-		return n.local.Outside()
+		return n.local.NotJoinedError()
 	}
 	return n.ceremonies.ShareWritten(ctx, id, file)
 }
@@ -160,7 +160,7 @@ func (n *Node) ShareWritten(ctx context.Context, id fsm.CeremonyID, file dkek.Ha
 // missing part is not noticed.
 func (n *Node) OpenImport(ctx context.Context, parts []ImportPart, kcv dkek.KCV, options CeremonyOptions) (*CeremonyInfo, error) {
 	if n.local.Joined.Load() == nil {
-		return nil, n.local.Outside()
+		return nil, n.local.NotJoinedError()
 	}
 	return publicInfo(n.ceremonies.OpenImport(ctx, insideParts(parts), kcv, ceremony.Options(options)))
 }
@@ -172,7 +172,7 @@ func (n *Node) OpenImport(ctx context.Context, parts []ImportPart, kcv dkek.KCV,
 // nothing has changed. From then on the origin of the DKEK is imported.
 func (n *Node) OpenReshareFrom(ctx context.Context, parts []ImportPart, options CeremonyOptions) (*CeremonyInfo, error) {
 	if n.local.Joined.Load() == nil {
-		return nil, n.local.Outside()
+		return nil, n.local.NotJoinedError()
 	}
 	return publicInfo(n.ceremonies.OpenReshareFrom(ctx, insideParts(parts), ceremony.Options(options)))
 }
@@ -184,7 +184,7 @@ func (n *Node) OpenReshareFrom(ctx context.Context, parts []ImportPart, options 
 // the process ends before the dealing is recorded, the shares must be entered again.
 func (n *Node) EnterShares(ctx context.Context, shares []*dkek.Secret) (fsm.CeremonyID, error) {
 	if n.local.Joined.Load() == nil {
-		return fsm.CeremonyID{}, n.local.Outside()
+		return fsm.CeremonyID{}, n.local.NotJoinedError()
 	}
 	return n.ceremonies.EnterShares(ctx, shares)
 }
@@ -193,7 +193,7 @@ func (n *Node) EnterShares(ctx context.Context, shares []*dkek.Secret) (fsm.Cere
 func (n *Node) Ceremony(ctx context.Context, id fsm.CeremonyID) (*CeremonyInfo, error) {
 	if n.local.Joined.Load() == nil {
 		if n.local.AwaitsState() {
-			return nil, n.local.Outside()
+			return nil, n.local.NotJoinedError()
 		}
 		return nil, local.NoCeremony(id)
 	}
@@ -216,7 +216,7 @@ func (n *Node) Ceremonies() []*CeremonyInfo {
 // Approve submits an operator's signature over the exact bytes of an Open.
 func (n *Node) Approve(ctx context.Context, id fsm.CeremonyID, approval fsm.Approval) error {
 	if n.local.Joined.Load() == nil {
-		return n.local.Outside()
+		return n.local.NotJoinedError()
 	}
 	return n.ceremonies.Approve(ctx, id, approval)
 }
@@ -226,7 +226,7 @@ func (n *Node) Approve(ctx context.Context, id fsm.CeremonyID, approval fsm.Appr
 // or an approver may stay open: see [fsm.CeremonyDeny].
 func (n *Node) Deny(ctx context.Context, id fsm.CeremonyID, denial fsm.Approval, reason string) error {
 	if n.local.Joined.Load() == nil {
-		return n.local.Outside()
+		return n.local.NotJoinedError()
 	}
 	return n.ceremonies.Deny(ctx, id, denial, reason)
 }
@@ -235,7 +235,7 @@ func (n *Node) Deny(ctx context.Context, id fsm.CeremonyID, denial fsm.Approval,
 // holder. It waits for the approvals of operators.
 func (n *Node) OpenCreate(ctx context.Context, options CeremonyOptions) (*CeremonyInfo, error) {
 	if n.local.Joined.Load() == nil {
-		return nil, n.local.Outside()
+		return nil, n.local.NotJoinedError()
 	}
 	return publicInfo(n.ceremonies.OpenCreate(ctx, ceremony.Options(options)))
 }
@@ -244,7 +244,7 @@ func (n *Node) OpenCreate(ctx context.Context, options CeremonyOptions) (*Ceremo
 // removed, for another threshold, or if a holder is suspected.
 func (n *Node) OpenReshare(ctx context.Context, options CeremonyOptions) (*CeremonyInfo, error) {
 	if n.local.Joined.Load() == nil {
-		return nil, n.local.Outside()
+		return nil, n.local.NotJoinedError()
 	}
 	return publicInfo(n.ceremonies.OpenReshare(ctx, ceremony.Options(options)))
 }
@@ -253,7 +253,7 @@ func (n *Node) OpenReshare(ctx context.Context, options CeremonyOptions) (*Cerem
 // It is refused if too few holders can give their share.
 func (n *Node) OpenProvision(ctx context.Context, options CeremonyOptions) (*CeremonyInfo, error) {
 	if n.local.Joined.Load() == nil {
-		return nil, n.local.Outside()
+		return nil, n.local.NotJoinedError()
 	}
 	return publicInfo(n.ceremonies.OpenProvision(ctx, ceremony.Options(options)))
 }
@@ -262,7 +262,7 @@ func (n *Node) OpenProvision(ctx context.Context, options CeremonyOptions) (*Cer
 // device. It can also prove a staged sharing.
 func (n *Node) OpenDrill(ctx context.Context, options CeremonyOptions) (*CeremonyInfo, error) {
 	if n.local.Joined.Load() == nil {
-		return nil, n.local.Outside()
+		return nil, n.local.NotJoinedError()
 	}
 	return publicInfo(n.ceremonies.OpenDrill(ctx, ceremony.Options(options)))
 }
@@ -271,7 +271,7 @@ func (n *Node) OpenDrill(ctx context.Context, options CeremonyOptions) (*Ceremon
 // the policy. The previous operators approve it.
 func (n *Node) OpenGovern(ctx context.Context, proposal fsm.Proposal, options CeremonyOptions) (*CeremonyInfo, error) {
 	if n.local.Joined.Load() == nil {
-		return nil, n.local.Outside()
+		return nil, n.local.NotJoinedError()
 	}
 	return publicInfo(n.ceremonies.OpenGovern(ctx, proposal, ceremony.Options(options)))
 }

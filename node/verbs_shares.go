@@ -42,7 +42,7 @@ func (n *Node) Distrust() []error {
 		return nil
 	}
 	_, releases := n.Releases()
-	list := append([]error{n.pins.Err(), releases, n.shares.ReportedDamage(), n.device.Slots.Damage()}, n.shares.BadProofs()...)
+	list := append([]error{n.pins.Err(), releases, n.shares.ReportedDamage(), n.device.Slots().Damage()}, n.shares.BadProofs()...)
 	list = append(list, n.keys.Rules().Errs()...)
 	if m := n.local.Joined.Load(); m != nil {
 		list = append(list, n.shares.Releases.Unrecorded(m.State.State(), m.Log.OpenedAt())...)

@@ -38,7 +38,7 @@ func (r *Rules) LogKeyStatement(view *fsm.View, name, reason string) (*fsm.Recov
 	if err != nil {
 		return nil, fsm.KeyRule{}, err
 	}
-	return &fsm.RecoverStatement{Cluster: signers.Cluster, Node: r.node.ID, Reason: reason, State: state, Time: r.node.Now().UnixMilli(), LogKey: name},
+	return &fsm.RecoverStatement{Cluster: signers.Cluster, Node: r.node.ID(), Reason: reason, State: state, Time: r.node.Now().UnixMilli(), LogKey: name},
 		fsm.KeyRule{Approvals: signers.Approvals, Approvers: signers.Operators}, nil
 }
 

@@ -8,6 +8,7 @@ import (
 	"fmt"
 	"io/fs"
 	"sync"
+	"time"
 
 	"github.com/keycustodian/keycustodian/dkek"
 	"github.com/keycustodian/keycustodian/fsm"
@@ -54,7 +55,7 @@ func Open(n *local.Node) (*Pins, error) {
 		return nil, err
 	}
 	p := &Pins{node: n, box: box}
-	content, err := n.Files.Read(PinsFile)
+	content, err := n.Files().Read(PinsFile)
 	if errors.Is(err, fs.ErrNotExist) {
 		return p, nil
 	}
@@ -77,7 +78,10 @@ func (p *Pins) Complete() error {
 	return nil
 }
 
-func (p *Pins) context() []byte { return append([]byte(pinMagic), p.node.ID[:]...) }
+func (p *Pins) context() []byte {
+	id := p.node.ID()
+	return append([]byte(pinMagic), id[:]...)
+}
 
 func (p *Pins) open(content []byte) ([]fsm.OperatorSet, error) {
 	if len(content) < len(pinMagic) || string(content[:len(pinMagic)]) != pinMagic {
@@ -117,7 +121,7 @@ func (p *Pins) save(sets []fsm.OperatorSet) error {
 	if err != nil {
 		return err
 	}
-	if err := p.node.Files.Write(PinsFile, append([]byte(pinMagic), p.box.Seal(plain, p.context())...)); err != nil {
+	if err := p.node.Files().Write(PinsFile, append([]byte(pinMagic), p.box.Seal(plain, p.context())...)); err != nil {
 		return fmt.Errorf("node: pins: %w", err)
 	}
 	p.sets = sets
@@ -217,7 +221,7 @@ func (p *Pins) Start() {
 				return
 			}
 			if err := p.follow(p.node.View()); err != nil {
-				p.node.Logger.Error("pins: the log names operators that this node does not believe: it releases no share for them", "reason", err)
+				p.node.Logger().Error("pins: the log names operators that this node does not believe: it releases no share for them", "reason", err)
 			}
 		}
 	})
@@ -278,7 +282,9 @@ func (p *Pins) Reseal(with *local.Resealing) error {
 func PinsOpenForTest(content []byte, id dkek.NodeID, seal *secret.Bytes) bool {
 	box, err := secret.NewBox(seal, pinPurpose)
 	if err == nil {
-		_, err = (&Pins{node: &local.Node{ID: id}, box: box}).open(content)
+		n := local.New(local.Config{Clock: time.Now})
+		n.UseIdentity(local.Identity{Node: id})
+		_, err = (&Pins{node: n, box: box}).open(content)
 	}
 	return err == nil
 }

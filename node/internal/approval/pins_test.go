@@ -101,17 +101,17 @@ func TestDamagedPins(t *testing.T) {
 	if err := p.Begin(set); err != nil {
 		t.Fatal(err)
 	}
-	content, _ := n.Files.Read(PinsFile)
+	content, _ := n.Files().Read(PinsFile)
 	for at := range content {
 		damaged := bytes.Clone(content)
 		damaged[at] ^= 1
-		n.Files.Write(PinsFile, damaged)
+		n.Files().Write(PinsFile, damaged)
 		if _, err := Open(n); err == nil {
 			t.Fatalf("byte %d changed: the pins are believed", at)
 		}
 	}
-	n.Files.Write(PinsFile, content)
-	n.Seal.Store(secret.Random(secret.KeySize))
+	n.Files().Write(PinsFile, content)
+	n.UseSeal(secret.Random(secret.KeySize))
 	if _, err := Open(n); err == nil {
 		t.Error("pins under another seal secret are believed")
 	}

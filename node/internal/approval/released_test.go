@@ -26,7 +26,7 @@ func TestReleasedUsesOfAnApprovalCount(t *testing.T) {
 		_, named := fmt.Sscanf(filepath.Base(file), "%d-%x", &open.Expires, &hash)
 		content, read := os.ReadFile(file)
 		message, err := os.ReadFile(filepath.Join(filepath.Dir(file), "../approved.message"))
-		if err = errors.Join(err, named, read, r.node.Files.Write(usesFolder+"/"+filepath.Base(file), content)); err != nil {
+		if err = errors.Join(err, named, read, r.node.Files().Write(usesFolder+"/"+filepath.Base(file), content)); err != nil {
 			t.Fatal(err)
 		}
 		count := func(message []byte) error {

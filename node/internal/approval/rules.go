@@ -59,12 +59,12 @@ type Rules struct {
 // OpenRules reads the rules that this node has pinned.
 func OpenRules(pins *Pins) (*Rules, error) {
 	r := &Rules{pins: pins, node: pins.node, byName: map[string]*pinnedRule{}, byHash: map[dkek.Hash]string{}, errs: map[string]error{}}
-	names, err := r.node.Files.List(rulesFolder)
+	names, err := r.node.Files().List(rulesFolder)
 	if err != nil {
 		return nil, fmt.Errorf("node: rules: %w", err)
 	}
 	for _, name := range names {
-		content, err := r.node.Files.Read(name)
+		content, err := r.node.Files().Read(name)
 		if err != nil {
 			return nil, fmt.Errorf("node: rules: %w", err)
 		}
@@ -103,7 +103,7 @@ func (r *Rules) save(pinned *pinnedRule) error {
 		return err
 	}
 	sum := sha256.Sum256(content)
-	if err := r.node.Files.Write(ruleFile(pinned.newest().Name), append(content, sum[:]...)); err != nil {
+	if err := r.node.Files().Write(ruleFile(pinned.newest().Name), append(content, sum[:]...)); err != nil {
 		return err
 	}
 	r.put(pinned)
@@ -287,7 +287,7 @@ func (r *Rules) Start() {
 	local.Handle(r.node, MethodPinned, r.answerPinned)
 	local.Handle(r.node, MethodLacks, r.answerLacks)
 	r.node.RunOnChange(r.node.Watch(fsm.TableRules, fsm.TableVersions), followEvery, func(ctx context.Context) {
-		met, view := r.node.Contact.Met(), r.node.View()
+		met, view := r.node.Confirmed(), r.node.View()
 		if view.Count(fsm.TableRules) == 0 && !r.some.Load() {
 			return
 		}

@@ -94,7 +94,7 @@ func (r *Rules) GuardedElsewhere(ctx context.Context, view *fsm.View, name strin
 	answers := make(chan bool, len(members))
 	var asking sync.WaitGroup
 	for _, m := range members {
-		if m.ID != r.node.ID {
+		if m.ID != r.node.ID() {
 			asking.Go(func() {
 				var guards bool
 				if r.node.Call(ctx, m.ID, MethodLacks, LacksQuestion{name, view.Index(), end}, &guards) == nil && guards {

@@ -36,7 +36,7 @@ func (r *Rules) PinnedAt(ctx context.Context, view *fsm.View, rule *fsm.RuleReco
 	var asking sync.WaitGroup
 	for i, m := range members {
 		asking.Go(func() {
-			if m.ID == r.node.ID {
+			if m.ID == r.node.ID() {
 				pinned[i] = r.hasPinned(q)
 			} else if r.node.Call(ctx, m.ID, MethodPinned, q, &pinned[i]) != nil {
 				pinned[i] = false

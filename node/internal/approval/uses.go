@@ -41,7 +41,7 @@ func (r *Rules) Count(o *fsm.Open, hash dkek.Hash, input *fsm.UseInput) error {
 	r.counting.Lock()
 	defer r.counting.Unlock()
 	name, sum := fmt.Sprintf("%s/%016d-%v", usesFolder, o.Expires, hash), input.Sum()
-	content, err := r.node.Files.Read(name)
+	content, err := r.node.Files().Read(name)
 	if errors.Is(err, fs.ErrNotExist) {
 		err = r.forgetUses()
 	}
@@ -56,18 +56,18 @@ func (r *Rules) Count(o *fsm.Open, hash dkek.Hash, input *fsm.UseInput) error {
 	if len(content) >= o.Use.Count*len(sum) {
 		return &fsm.Error{Code: fsm.NotAllowed, Message: fmt.Sprintf("this node has done all %d uses that ceremony %v permits", o.Use.Count, o.Ceremony)}
 	}
-	return r.node.Files.Write(name, slices.Concat(content, sum[:]))
+	return r.node.Files().Write(name, slices.Concat(content, sum[:]))
 }
 
 // forgetUses deletes the files of approvals that expired long ago.
 func (r *Rules) forgetUses() error {
-	names, err := r.node.Files.List(usesFolder)
+	names, err := r.node.Files().List(usesFolder)
 	if err != nil {
 		return err
 	}
 	old, _ := slices.BinarySearch(names, fmt.Sprintf("%s/%016d", usesFolder, r.node.Now().Add(-fsm.MaxCeremonyTime).UnixMilli()))
 	for _, name := range names[:old] {
-		if err := r.node.Files.Remove(name); err != nil {
+		if err := r.node.Files().Remove(name); err != nil {
 			return err
 		}
 	}

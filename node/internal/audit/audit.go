@@ -40,7 +40,7 @@ func (a *Files) Start() {
 	local.Handle(n, MethodRecords, a.answerRecords)
 	n.Run(func(ctx context.Context) {
 		written := map[string]bool{}
-		if names, err := n.Files.List(auditFolder); err == nil {
+		if names, err := n.Files().List(auditFolder); err == nil {
 			for _, name := range names {
 				written[name] = true
 			}
@@ -54,7 +54,7 @@ func (a *Files) Start() {
 			case <-ticker.C:
 			}
 			if err := a.write(n.View(), written); err != nil {
-				n.Logger.Error("audit: records are not written out yet", "reason", err)
+				n.Logger().Error("audit: records are not written out yet", "reason", err)
 			}
 		}
 	})
@@ -84,7 +84,7 @@ func (a *Files) write(view *fsm.View, written map[string]bool) error {
 			}
 			content.Write(append(line, '\n'))
 		}
-		if err := a.Node.Files.Write(name, []byte(content.String())); err != nil {
+		if err := a.Node.Files().Write(name, []byte(content.String())); err != nil {
 			return err
 		}
 		written[name] = true
@@ -121,22 +121,22 @@ func (a *Files) Forgotten(view *fsm.View, after uint64, limit int) []api.AuditRe
 func (a *Files) Between(oldest, after uint64, limit int) []api.AuditRecord {
 	n := a.Node
 	records := []api.AuditRecord{}
-	names, err := n.Files.List(auditFolder)
+	names, err := n.Files().List(auditFolder)
 	if err != nil {
-		n.Logger.Error("audit: old records cannot be listed", "reason", err)
+		n.Logger().Error("audit: old records cannot be listed", "reason", err)
 		return records
 	}
 	from, _ := slices.BinarySearch(names, auditFile(after/auditSegment))
 	for _, name := range names[min(from, len(names)):] {
-		content, err := n.Files.Read(name)
+		content, err := n.Files().Read(name)
 		if err != nil {
-			n.Logger.Error("audit: old records cannot be read", "file", name, "reason", err)
+			n.Logger().Error("audit: old records cannot be read", "file", name, "reason", err)
 			continue
 		}
 		for line := range strings.Lines(string(content)) {
 			var r auditLine
 			if err := json.Unmarshal([]byte(line), &r); err != nil {
-				n.Logger.Error("audit: a file is damaged", "file", name, "reason", err)
+				n.Logger().Error("audit: a file is damaged", "file", name, "reason", err)
 				break
 			}
 			if r.Seq <= after || r.Seq >= oldest {

@@ -89,7 +89,7 @@ func (s *Sinks) start(from source) {
 	s.beginRun(former)
 	s.mu.Unlock()
 	if err := s.save(); err != nil {
-		s.node.Logger.Warn("audit: the start of this run cannot be noted in the data folder", "reason", err)
+		s.node.Logger().Warn("audit: the start of this run cannot be noted in the data folder", "reason", err)
 	}
 	var ctx context.Context
 	ctx, s.stop = context.WithCancel(context.Background()) // the last uses end after the node's own context
@@ -121,7 +121,7 @@ func (s *Sinks) Close() {
 	case <-time.After(time.Second): // a write to a file cannot be interrupted
 	}
 	if err := errors.Join(s.saveUnsent(), s.save()); err != nil {
-		s.node.Logger.Error("audit: what the sinks lack cannot be noted in the data folder", "reason", err)
+		s.node.Logger().Error("audit: what the sinks lack cannot be noted in the data folder", "reason", err)
 	}
 }
 

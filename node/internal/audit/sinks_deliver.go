@@ -197,8 +197,8 @@ func (s *Sinks) sent(o *outlet, b batch, err error) {
 	s.delivered.Fire()
 	switch {
 	case err != nil && !failed:
-		s.node.Logger.Error("audit: a sink fails, and is tried again", "sink", o.Name, "required", o.Required, "reason", err)
+		s.node.Logger().Error("audit: a sink fails, and is tried again", "sink", o.Name, "required", o.Required, "reason", err)
 	case err == nil && failed:
-		s.node.Logger.Info("audit: a sink takes records again", "sink", o.Name, "lost", lost)
+		s.node.Logger().Info("audit: a sink takes records again", "sink", o.Name, "lost", lost)
 	}
 }

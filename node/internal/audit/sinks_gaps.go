@@ -44,7 +44,7 @@ type member struct {
 
 func (s *Sinks) otherMembers() (members []member) {
 	for _, m := range local.MembersByName(s.node.View()) {
-		if m.ID != s.node.ID {
+		if m.ID != s.node.ID() {
 			members = append(members, member{m.Name, func(ctx context.Context, q Range) (a Records, err error) {
 				err = s.node.Call(ctx, m.ID, MethodRecords, q, &a)
 				return a, err
@@ -80,7 +80,7 @@ func (a *Files) inRange(state history, q Range) []*fsm.AuditRecord {
 	if q.Last < q.First {
 		return newer
 	}
-	content, _ := a.Node.Files.Read(auditFile((q.First - 1) / auditSegment)) // a node that was away lacks files
+	content, _ := a.Node.Files().Read(auditFile((q.First - 1) / auditSegment)) // a node that was away lacks files
 	for line := range strings.Lines(string(content)) {
 		for found := range auditlog.In([]byte(line)) {
 			if r, err := found.Change(); err == nil && q.First <= r.Seq && r.Seq <= q.Last && len(older) < maxRange {
@@ -156,7 +156,7 @@ func (s *Sinks) fillEnd(ctx context.Context, o *outlet, g gap) error {
 		}
 		rest.Last, rest.Hash, lost = records[0].Seq-1, records[0].Previous, 0
 	} else {
-		s.node.Logger.Error("audit: records are lost for a sink: no member has them so that the chain proves them", "sink", o.Name, "first", q.First, "last", q.Last)
+		s.node.Logger().Error("audit: records are lost for a sink: no member has them so that the chain proves them", "sink", o.Name, "first", q.First, "last", q.Last)
 	}
 	s.mu.Lock()
 	defer s.mu.Unlock()

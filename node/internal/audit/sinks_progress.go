@@ -111,7 +111,7 @@ func contains(state history, m checkpoint) bool {
 func (s *Sinks) load() progressFile {
 	former, err := s.readProgress()
 	if err != nil {
-		s.node.Logger.Warn("audit: it is not known how far the sinks have come, so they get all changes again", "reason", err)
+		s.node.Logger().Warn("audit: it is not known how far the sinks have come, so they get all changes again", "reason", err)
 	}
 	s.inheritUnsent(&former)
 	var lacked uint64
@@ -120,8 +120,8 @@ func (s *Sinks) load() progressFile {
 	}
 	var unsent []byte
 	if lacked > 0 {
-		if unsent, err = s.node.Files.Read(unsentName); err != nil {
-			s.node.Logger.Error("audit: records of uses from before the start are lost", "reason", err)
+		if unsent, err = s.node.Files().Read(unsentName); err != nil {
+			s.node.Logger().Error("audit: records of uses from before the start are lost", "reason", err)
 		}
 	}
 	s.mu.Lock()
@@ -153,13 +153,13 @@ func (s *Sinks) inheritUnsent(former *progressFile) {
 		}
 	}
 	if !taken {
-		s.node.Logger.Warn("audit: a sink was removed before it had all records of uses", "records", orphans)
+		s.node.Logger().Warn("audit: a sink was removed before it had all records of uses", "records", orphans)
 	}
 }
 
 func (s *Sinks) readProgress() (progressFile, error) {
 	var file progressFile
-	content, err := s.node.Files.Read(progressName)
+	content, err := s.node.Files().Read(progressName)
 	if errors.Is(err, fs.ErrNotExist) {
 		return file, nil
 	}
@@ -203,7 +203,7 @@ func (s *Sinks) save() error {
 	s.dirty = false
 	s.mu.Unlock()
 	if err == nil {
-		err = s.node.Files.Write(progressName, content)
+		err = s.node.Files().Write(progressName, content)
 	}
 	if err != nil {
 		s.mu.Lock()
@@ -218,8 +218,8 @@ func (s *Sinks) saveUnsent() error {
 	s.mu.Lock()
 	content := bytes.Join(s.uses.backlog, []byte{'\n'})
 	s.mu.Unlock()
-	if err := s.node.Files.Remove(unsentName); err != nil || len(content) == 0 {
+	if err := s.node.Files().Remove(unsentName); err != nil || len(content) == 0 {
 		return err
 	}
-	return s.node.Files.Write(unsentName, append(content, '\n'))
+	return s.node.Files().Write(unsentName, append(content, '\n'))
 }

@@ -120,10 +120,9 @@ func newLab(t *testing.T, required bool) *lab {
 }
 
 func (l *lab) open() {
-	n := local.New("a", "", "", slog.New(slog.DiscardHandler), time.Now)
-	n.Files = &l.files
+	n := local.New(local.Config{Name: "a", Logger: slog.New(slog.DiscardHandler), Files: &l.files, Clock: time.Now})
 	l.Sinks = NewSinks(n, []*auditsink.Sink{{Destination: &l.store, Name: "store", ID: l.id, Required: l.required}})
-	n.Audit = l.Sinks
+	n.AuditTo(l.Sinks)
 	l.start(source{changed: l.changed.Next, members: func() []member { return l.others }, behind: func() bool { return false }, state: func() history {
 		l.stateMu.Lock()
 		defer l.stateMu.Unlock()
@@ -133,8 +132,7 @@ func (l *lab) open() {
 }
 
 func (l *lab) close() {
-	l.node.Cancel()
-	l.node.Loops.Wait()
+	l.node.Close()
 	l.Close()
 }
 
@@ -289,7 +287,7 @@ func TestAFileLeavesAReserve(t *testing.T) {
 // holder is a member that has these records.
 func holder(name string, c chain, answers *bool) member {
 	c.forgotten = 0
-	files := &Files{&local.Node{Files: &datadir.Memory{}}}
+	files := &Files{local.New(local.Config{Files: &datadir.Memory{}})}
 	return member{name, func(_ context.Context, q Range) (Records, error) {
 		if answers != nil && !*answers {
 			return Records{}, errors.New("no answer")

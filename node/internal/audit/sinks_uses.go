@@ -88,7 +88,7 @@ func (s *Sinks) freeSpace() bool {
 func (s *Sinks) add(r auditlog.Record) {
 	u := &s.uses
 	u.seq++
-	r.Format, r.Kind, r.Cluster, r.Node = auditlog.Format, auditlog.KindUse, s.source.cluster.String(), s.node.ID.String()
+	r.Format, r.Kind, r.Cluster, r.Node = auditlog.Format, auditlog.KindUse, s.source.cluster.String(), s.node.ID().String()
 	r.Run, r.Seq, r.At, r.Previous = u.run, u.seq, auditlog.Time(s.node.Now()), u.head.String()
 	u.head = r.UseDigest()
 	r.Hash = u.head.String()
@@ -110,7 +110,7 @@ func nudge(c chan struct{}) {
 func (s *Sinks) beginRun(former progressFile) {
 	s.uses.run = max(uint64(max(s.node.Now().UnixMilli(), 0)), former.Run+1)
 	s.uses.head = former.Head
-	s.add(auditlog.Record{Action: auditlog.ActionStart, Target: s.node.Name, Follows: former.Run})
+	s.add(auditlog.Record{Action: auditlog.ActionStart, Target: s.node.Name(), Follows: former.Run})
 }
 
 // endRun ends the chain, and returns the position after it.
@@ -119,7 +119,7 @@ func (s *Sinks) endRun() uint64 {
 		s.refusals.timer.Stop()
 		s.recordCounts()
 	}
-	s.add(auditlog.Record{Action: auditlog.ActionStop, Target: s.node.Name})
+	s.add(auditlog.Record{Action: auditlog.ActionStop, Target: s.node.Name()})
 	s.uses.ended = true
 	return s.uses.end()
 }

@@ -60,12 +60,12 @@ func New(n *local.Node, schedule Schedule) *Backups {
 func (b *Backups) Start() {
 	n := b.node
 	if err := b.load(); err != nil {
-		n.Logger.Warn("backup: the record of the newest backup cannot be read, and starts again", "reason", err)
+		n.Logger().Warn("backup: the record of the newest backup cannot be read, and starts again", "reason", err)
 	}
-	local.Handle(n, Method, func(context.Context, *fsm.Member, local.Nothing) (Report, error) {
+	local.Handle(n, Method, func(context.Context, *fsm.Member, local.Empty) (Report, error) {
 		b.mu.Lock()
 		defer b.mu.Unlock()
-		return Report{b.newest.forMembers(n.View()), b.trouble[n.ID]}, nil
+		return Report{b.newest.forMembers(n.View()), b.trouble[n.ID()]}, nil
 	})
 	n.RunOnChange(nil, lookEvery, func(ctx context.Context) { b.Refresh(ctx, n.View()) })
 	if b.schedule.Dir != "" {
@@ -74,7 +74,7 @@ func (b *Backups) Start() {
 }
 
 func (b *Backups) load() error {
-	content, err := b.node.Files.Read(recordFile)
+	content, err := b.node.Files().Read(recordFile)
 	if errors.Is(err, fs.ErrNotExist) {
 		return nil
 	}
@@ -104,12 +104,12 @@ func (b *Backups) Send(w io.Writer, view *fsm.View) error {
 }
 
 func (b *Backups) write(w io.Writer, view *fsm.View) (*Record, error) {
-	n, own := b.node, b.node.Own.Load()
-	if self, ok := view.Member(n.ID); !ok || self.Fingerprint != own.Fingerprint {
+	n, own := b.node, b.node.OwnKey()
+	if self, ok := view.Member(n.ID()); !ok || self.Fingerprint != own.Fingerprint {
 		return nil, ErrRotating
 	}
-	made := recordOf(view, n.ID, n.Now().UnixMilli())
-	return made, view.WriteBackup(w, n.ID, own.Signer, made.Time)
+	made := recordOf(view, n.ID(), n.Now().UnixMilli())
+	return made, view.WriteBackup(w, n.ID(), own.Signer, made.Time)
 }
 
 // note keeps a record if its backup has a later state than the newest one, or the same state and
@@ -126,10 +126,10 @@ func (b *Backups) note(r *Record) {
 	b.newest = r
 	content, err := local.WireEncoder.Marshal(r)
 	if err == nil {
-		err = b.node.Files.Write(recordFile, content)
+		err = b.node.Files().Write(recordFile, content)
 	}
 	if err != nil {
-		b.node.Logger.Warn("backup: the record of the newest backup cannot be written", "reason", err)
+		b.node.Logger().Warn("backup: the record of the newest backup cannot be written", "reason", err)
 	}
 }
 
@@ -139,12 +139,12 @@ func (b *Backups) Refresh(ctx context.Context, view *fsm.View) {
 	defer cancel()
 	var asking sync.WaitGroup
 	for m := range view.Members() {
-		if m.ID == b.node.ID {
+		if m.ID == b.node.ID() {
 			continue
 		}
 		asking.Go(func() {
 			var said Report
-			if b.node.Call(ctx, m.ID, Method, local.Nothing{}, &said) != nil {
+			if b.node.Call(ctx, m.ID, Method, local.Empty{}, &said) != nil {
 				said = Report{} // status says that the member does not answer; an older one has no schedule
 			}
 			b.setTrouble(m.ID, said.Trouble)

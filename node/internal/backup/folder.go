@@ -69,7 +69,7 @@ func (b *Backups) isOwn(name string) (incarnation uint64, own bool) {
 	}
 	defer in.Close()
 	statement, err := fsm.PeekBackup(in)
-	return statement.Incarnation, err == nil && statement.Node == b.node.ID && statement.Cluster == b.node.Cluster()
+	return statement.Incarnation, err == nil && statement.Node == b.node.ID() && statement.Cluster == b.node.Cluster()
 }
 
 // list returns this node's scheduled backups, the oldest first. Those with a time after now were
@@ -87,7 +87,7 @@ func (b *Backups) list(member string, now time.Time) ([]file, error) {
 // name has changed. A person who renames a backup keeps it for good, so takeOver leaves a file alone
 // if its name only adds to another one, or if it is not newer than all that have the member's name.
 func (b *Backups) takeOver(member string) error {
-	if b.takenOver || member == b.node.Name {
+	if b.takenOver || member == b.node.Name() {
 		return nil
 	}
 	files, err := b.ownFiles()
@@ -99,7 +99,7 @@ func (b *Backups) takeOver(member string) error {
 		extends := func(node string) bool {
 			return strings.HasSuffix(f.node, "-"+node) || strings.HasPrefix(f.node, node+"-")
 		}
-		if extends(member) || extends(b.node.Name) || slices.ContainsFunc(files, func(other file) bool {
+		if extends(member) || extends(b.node.Name()) || slices.ContainsFunc(files, func(other file) bool {
 			return extends(other.node) || other.node == member && !other.made.Before(f.made)
 		}) {
 			continue
@@ -111,7 +111,7 @@ func (b *Backups) takeOver(member string) error {
 		if err := os.Rename(b.path(f.name), b.path(name)); err != nil {
 			return err
 		}
-		b.node.Logger.Info("backup: a file under another name of this node is renamed", "from", f.name, "to", name)
+		b.node.Logger().Info("backup: a file under another name of this node is renamed", "from", f.name, "to", name)
 	}
 	b.takenOver = true
 	return nil

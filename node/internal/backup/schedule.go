@@ -30,22 +30,22 @@ type lastFile struct {
 
 // follow writes a backup if one is due, and deletes those that are no longer kept.
 func (b *Backups) follow(ctx context.Context) {
-	if !b.node.Contact.Met() {
+	if !b.node.Confirmed() {
 		return
 	}
 	trouble := ""
 	if err := b.writeIfDue(ctx); err != nil && ctx.Err() == nil {
 		trouble = err.Error()
-		if b.Trouble(b.node.ID) == "" {
-			b.node.Logger.Error("backup: a scheduled backup failed, and is tried again", "reason", err)
+		if b.Trouble(b.node.ID()) == "" {
+			b.node.Logger().Error("backup: a scheduled backup failed, and is tried again", "reason", err)
 		}
 	}
-	b.setTrouble(b.node.ID, trouble)
+	b.setTrouble(b.node.ID(), trouble)
 }
 
 func (b *Backups) writeIfDue(ctx context.Context) error {
 	view, now := b.node.View(), b.node.Now()
-	self, ok := view.Member(b.node.ID)
+	self, ok := view.Member(b.node.ID())
 	if !ok {
 		return nil
 	}
@@ -94,7 +94,7 @@ func (b *Backups) recordIn(name string) *Record {
 	defer in.Close()
 	read, err := fsm.ReadBackup(in)
 	if err != nil {
-		b.node.Logger.Warn("backup: the last scheduled backup cannot be restored", "file", in.Name(), "reason", err)
+		b.node.Logger().Warn("backup: the last scheduled backup cannot be restored", "file", in.Name(), "reason", err)
 		return nil
 	}
 	b.last = lastFile{name, recordOf(read.Machine.State(), read.Node, read.Time)}
@@ -146,7 +146,7 @@ func (b *Backups) writeFile(ctx context.Context, member string, now time.Time) e
 	}
 	b.last = lastFile{name, made}
 	b.note(made)
-	b.node.Logger.Info("backup: written and verified", "file", path, "index", made.Index)
+	b.node.Logger().Info("backup: written and verified", "file", path, "index", made.Index)
 	return nil
 }
 

@@ -14,7 +14,7 @@ import (
 // dealOwn deals this node's secret and commits the public half. Nobody gets a
 // sub-share before that is committed.
 func (r *runner) dealOwn(ctx context.Context, view *fsm.View, sharing *fsm.SharingRow) error {
-	me := r.node.ID
+	me := r.node.ID()
 	recorded := slices.IndexFunc(sharing.Dealings, func(d dkek.Dealing) bool { return d.Dealer == me })
 	dealt := r.all.dealtBy(r.id)
 	switch {
@@ -48,7 +48,7 @@ func (r *runner) recordDealing(ctx context.Context, a *approval.Approved) error 
 	if dealt == nil {
 		return ErrLost
 	}
-	signed, err := fsm.SignStatement(r.node.Own.Load().Signer, fsm.DomainDealing, &fsm.DealingStatement{
+	signed, err := fsm.SignStatement(r.node.OwnKey().Signer, fsm.DomainDealing, &fsm.DealingStatement{
 		Cluster: r.node.Cluster(), Ceremony: r.id, Plan: a.Plan().Hash(), Dealing: dealt.Public(),
 	})
 	if err != nil {
@@ -78,7 +78,7 @@ func (r *runner) draw(a *approval.Approved) (*dkek.SubShares, error) {
 		}
 		defer secret.Wipe()
 	}
-	dealt, err := dkek.Deal(a.Plan(), r.node.ID, secret)
+	dealt, err := dkek.Deal(a.Plan(), r.node.ID(), secret)
 	if err != nil {
 		return nil, err
 	}
@@ -95,7 +95,7 @@ func (c *Ceremonies) hasDealt(view *fsm.View, a *approval.Approved) (*dkek.SubSh
 	if row, ok := view.Sharing(a.Open.Plan.Epoch, a.Open.Plan.Attempt); ok {
 		for _, d := range row.Dealings {
 			switch {
-			case d.Dealer != c.node.ID:
+			case d.Dealer != c.node.ID():
 			case dealt == nil || !sameDealing(d, dealt.Public()):
 				return nil, ErrLost
 			default:
@@ -168,7 +168,7 @@ func (r *runner) collect(ctx context.Context, view *fsm.View, row *fsm.SharingRo
 			return err
 		}
 	}
-	bundle, err := dkek.NewBundle(&sharing, r.node.ID, subs)
+	bundle, err := dkek.NewBundle(&sharing, r.node.ID(), subs)
 	if err != nil {
 		return err
 	}
@@ -179,8 +179,8 @@ func (r *runner) collect(ctx context.Context, view *fsm.View, row *fsm.SharingRo
 	if err := r.node.Reach(ctx, "bundle written"); err != nil {
 		return err
 	}
-	signed, err := fsm.SignStatement(r.node.Own.Load().Signer, fsm.DomainAck, &fsm.AckStatement{
-		Cluster: r.node.Cluster(), Ceremony: r.id, Sharing: row.Hash, Holder: r.node.ID,
+	signed, err := fsm.SignStatement(r.node.OwnKey().Signer, fsm.DomainAck, &fsm.AckStatement{
+		Cluster: r.node.Cluster(), Ceremony: r.id, Sharing: row.Hash, Holder: r.node.ID(),
 	})
 	if err != nil {
 		return err
@@ -193,7 +193,7 @@ func (r *runner) collect(ctx context.Context, view *fsm.View, row *fsm.SharingRo
 
 // fetchSub gets one dealer's sub-share; this node's own never leaves it.
 func (r *runner) fetchSub(ctx context.Context, view *fsm.View, a *approval.Approved, dealing *dkek.Dealing) (*dkek.SubShare, error) {
-	key, me := r.all.key(r.id), r.node.ID
+	key, me := r.all.key(r.id), r.node.ID()
 	if key == nil {
 		return nil, ErrLost
 	}

@@ -21,12 +21,11 @@ func (r *runner) fill(ctx context.Context, open *fsm.Open, quorum []dkek.NodeID)
 	if err := r.all.device.MayInitialise(ctx); err != nil {
 		return dkek.KCV{}, err
 	}
-	device := r.all.device.Token
 	shares := len(quorum)
-	if !device.Capabilities().Combines {
+	if !r.all.device.Capabilities().Combines {
 		shares = 1
 	}
-	label := text.Clip("keycustodian "+r.node.Name, 32)
+	label := text.Clip("keycustodian "+r.node.Name(), 32)
 	if err := r.all.device.Initialise(ctx, label, shares, func() { r.device.begun = true }); err != nil {
 		return dkek.KCV{}, err
 	}

@@ -31,7 +31,7 @@ func (c *Ceremonies) GiveUp(ctx context.Context, id fsm.CeremonyID, detail strin
 // noWaitingDrill refuses a drill at a node where another one waits for approvals, and says how to go
 // on. The state would refuse it too, but only advises to wait. at is zero for this node.
 func (c *Ceremonies) noWaitingDrill(view *fsm.View, at dkek.NodeID) error {
-	at = cmp.Or(at, c.node.ID)
+	at = cmp.Or(at, c.node.ID())
 	for row := range view.Ceremonies() {
 		if row.Kind == fsm.CeremonyDrill && row.Outcome == fsm.OutcomeOpen && row.Approved == 0 && slices.Contains(row.Recipients, at) {
 			return &fsm.Error{Code: fsm.WrongState, Message: fmt.Sprintf(

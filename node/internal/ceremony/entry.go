@@ -41,10 +41,10 @@ func (c *Ceremonies) answerPrepare(ctx context.Context, _ *fsm.Member, q Prepare
 }
 
 func (c *Ceremonies) prepare(ctx context.Context, q PrepareRequest) (fsm.Signed, error) {
-	own := c.node.Own.Load()
+	own := c.node.OwnKey()
 	statement := fsm.RecipientStatement{
 		Cluster: c.node.Cluster(), Incarnation: q.Incarnation, Ceremony: q.Ceremony, Epoch: q.Epoch, Attempt: q.Attempt,
-		Node: own.Holder(c.node.ID), Public: own.SPKI,
+		Node: own.Holder(c.node.ID()), Public: own.SPKI,
 	}
 	target, err := c.target(ctx, q.Scratch)
 	if err != nil {
@@ -57,7 +57,7 @@ func (c *Ceremonies) prepare(ctx context.Context, q PrepareRequest) (fsm.Signed,
 	c.forgetUnopened(c.node.View())
 	c.mu.Lock()
 	defer c.mu.Unlock()
-	if k := c.keys[q.Ceremony]; k != nil && k.node == own.Holder(c.node.ID) {
+	if k := c.keys[q.Ceremony]; k != nil && k.node == own.Holder(c.node.ID()) {
 		return k.entry, nil
 	}
 	if _, exists := c.node.View().Ceremony(q.Ceremony); exists {
@@ -79,7 +79,7 @@ func (c *Ceremonies) prepare(ctx context.Context, q PrepareRequest) (fsm.Signed,
 	if k := c.keys[q.Ceremony]; k != nil { // signed before this node's key was rotated, and never opened
 		k.key.Wipe()
 	}
-	c.keys[q.Ceremony] = &recipientKey{key: key, entry: entry, node: own.Holder(c.node.ID), made: c.node.Now()}
+	c.keys[q.Ceremony] = &recipientKey{key: key, entry: entry, node: own.Holder(c.node.ID()), made: c.node.Now()}
 	return entry, nil
 }
 
@@ -89,13 +89,13 @@ func (c *Ceremonies) target(ctx context.Context, scratch bool) (hsm.Info, error)
 	if scratch {
 		return c.scratch.named(ctx)
 	}
-	info, err := c.device.Token.Info(ctx)
+	info, err := c.device.Info(ctx)
 	if err != nil {
-		name := c.node.Name
+		name := c.node.Name()
 		return info, &fsm.Error{Code: fsm.WrongState, Message: fmt.Sprintf("the device of %s does not answer: %s: repair or replace it, and see nodectl device info --node %s",
 			name, api.Plain(err.Error()), name)}
 	}
-	if len(c.device.Token.Capabilities().Types) == 0 {
+	if len(c.device.Capabilities().Types) == 0 {
 		return info, c.device.MakesNothing()
 	}
 	if err := c.wantsDKEK(ctx); err != nil {
@@ -134,13 +134,13 @@ func (c *Ceremonies) wantsDKEK(ctx context.Context) error {
 	if err := c.device.Locked(ctx); err != nil {
 		return &fsm.Error{Code: fsm.WrongState, Message: fmt.Sprintf(
 			"the device of %s is locked, and may hold all that it held: on that node, nodectl device enter pin, or device pin unblock; only where PIN and SO-PIN are lost: stop the node, "+
-				"erase the device by hand (delete a software device's file, reset a token with its own tool), start, and replace again (%.200s)", c.node.Name, api.Plain(err.Error()))}
+				"erase the device by hand (delete a software device's file, reset a token with its own tool), start, and replace again (%.200s)", c.node.Name(), api.Plain(err.Error()))}
 	}
 	if !c.device.HasDKEK(ctx, proven.KCV) {
 		return nil
 	}
 	return &fsm.Error{Code: fsm.WrongState, Message: fmt.Sprintf(
-		"the device of %s has the DKEK already: there is nothing to do; to start it afresh, wipe it first: nodectl device wipe --node %[1]s; to drop a lost node's share: nodectl dkek reshare", c.node.Name)}
+		"the device of %s has the DKEK already: there is nothing to do; to start it afresh, wipe it first: nodectl device wipe --node %[1]s; to drop a lost node's share: nodectl dkek reshare", c.node.Name())}
 }
 
 // entries asks every recipient for its entry, in the order given.
@@ -149,13 +149,13 @@ func (c *Ceremonies) entries(ctx context.Context, q PrepareRequest, recipients [
 	for _, id := range recipients {
 		var answer prepareAnswer
 		var err error
-		if id == c.node.ID {
+		if id == c.node.ID() {
 			answer.Entry, err = c.prepare(ctx, q)
 		} else {
 			err = c.ask(ctx, id, MethodPrepare, q, &answer)
 		}
 		name := c.nameOf(c.node.View(), id)
-		if err != nil && ctx.Err() == nil && id != c.node.ID && !local.IsAnswer(err) {
+		if err != nil && ctx.Err() == nil && id != c.node.ID() && !local.IsAnswer(err) {
 			err = local.Unanswered(c.node.View(), id, false, err)
 		}
 		if err != nil {
@@ -210,7 +210,7 @@ func (c *Ceremonies) healthy(ctx context.Context, sharing *fsm.SharingRow) []dke
 	for i, h := range sharing.Plan.Holders {
 		go func() {
 			defer func() { done <- struct{}{} }()
-			if h.Node == c.node.ID {
+			if h.Node == c.node.ID() {
 				good[i] = c.shareState(q)
 				return
 			}

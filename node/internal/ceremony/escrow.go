@@ -47,8 +47,8 @@ func (c *Ceremonies) OpenEscrow(ctx context.Context, people []fsm.EscrowPerson, 
 		for i := range people {
 			switch {
 			case people[i].Writer != dkek.NodeID{}:
-			case source.Plan.HolderIndex(c.node.ID) >= 0:
-				people[i].Writer = c.node.ID
+			case source.Plan.HolderIndex(c.node.ID()) >= 0:
+				people[i].Writer = c.node.ID()
 			default:
 				people[i].Writer = plan.Dealers[0].Node
 			}
@@ -71,7 +71,7 @@ func (c *Ceremonies) OpenEscrow(ctx context.Context, people []fsm.EscrowPerson, 
 // escrow deals to the people, and waits for their files. The leader closes when all are
 // written.
 func (r *runner) escrow(ctx context.Context, view *fsm.View, row *fsm.Ceremony, open *fsm.Open) error {
-	me := r.node.ID
+	me := r.node.ID()
 	var here, missing []string
 	for _, p := range open.Escrow.People {
 		if row.FileFor(p.Name) != (dkek.Hash{}) {
@@ -103,7 +103,7 @@ func (r *runner) escrow(ctx context.Context, view *fsm.View, row *fsm.Ceremony, 
 // dealToPeople deals this node's partial once and commits the public half. What it dealt
 // is in its memory only, until all files are written.
 func (r *runner) dealToPeople(ctx context.Context, view *fsm.View, row *fsm.Ceremony) error {
-	recorded, ok := row.DealtBy(r.node.ID)
+	recorded, ok := row.DealtBy(r.node.ID())
 	dealt := r.all.dealtBy(r.id)
 	switch {
 	case ok && (dealt == nil || !sameDealing(recorded, dealt.Public())):
@@ -160,12 +160,12 @@ func (c *Ceremonies) AnswerEscrow(ctx context.Context, from *fsm.Member, q Escro
 	if err != nil {
 		return ShareAnswer{}, err
 	}
-	transcript, err := a.EscrowTranscript(c.node.ID, from.ID, sharing, person)
+	transcript, err := a.EscrowTranscript(c.node.ID(), from.ID, sharing, person)
 	if err != nil {
 		return ShareAnswer{}, err
 	}
-	signature, err := fsm.SignMessage(c.node.Own.Load().Signer, fsm.DomainRelease, SignedRelease(transcript, ciphertext))
-	c.node.Logger.Info("ceremony: share released for a person", "ceremony", q.Ceremony, "to", from.Name, "person", person.Name)
+	signature, err := fsm.SignMessage(c.node.OwnKey().Signer, fsm.DomainRelease, SignedRelease(transcript, ciphertext))
+	c.node.Logger().Info("ceremony: share released for a person", "ceremony", q.Ceremony, "to", from.Name, "person", person.Name)
 	return ShareAnswer{Sealed: ciphertext, Signature: signature}, err
 }
 
@@ -211,7 +211,7 @@ func (c *Ceremonies) MayWrite(view *fsm.View, writer dkek.NodeID, id fsm.Ceremon
 
 // hasDealtTo returns what this node dealt, if it is what the log has recorded of it.
 func (c *Ceremonies) hasDealtTo(a *approval.Approved, sharing *dkek.Sharing) (*dkek.SubShares, error) {
-	i := sharing.Plan.DealerIndex(c.node.ID)
+	i := sharing.Plan.DealerIndex(c.node.ID())
 	if i < 0 {
 		return nil, &fsm.Error{Code: fsm.NotAllowed, Message: "this node deals nothing in this escrow"}
 	}
@@ -228,7 +228,7 @@ func (c *Ceremonies) EscrowFile(ctx context.Context, id fsm.CeremonyID, name str
 	if err != nil {
 		return nil, err
 	}
-	a, sharing, person, err := c.MayWrite(view, c.node.ID, id, name)
+	a, sharing, person, err := c.MayWrite(view, c.node.ID(), id, name)
 	if err != nil {
 		return nil, err
 	}
@@ -255,15 +255,15 @@ func (c *Ceremonies) EscrowFile(ctx context.Context, id fsm.CeremonyID, name str
 // askForPart asks one dealer for what it encrypts to a person.
 func (c *Ceremonies) askForPart(ctx context.Context, view *fsm.View, a *approval.Approved, sharing *dkek.Sharing, person fsm.EscrowPerson, dealer dkek.Holder) ([]byte, error) {
 	q := EscrowRequest{Ceremony: a.Open.Ceremony, Index: view.Index(), Person: person.Name}
-	if dealer.Node == c.node.ID {
-		self, ok := view.Member(c.node.ID)
+	if dealer.Node == c.node.ID() {
+		self, ok := view.Member(c.node.ID())
 		if !ok {
 			return nil, errors.New("node: this node is no member")
 		}
 		answer, err := c.AnswerEscrow(ctx, self, q)
 		return answer.Sealed, err
 	}
-	transcript, err := a.EscrowTranscript(dealer.Node, c.node.ID, sharing, person)
+	transcript, err := a.EscrowTranscript(dealer.Node, c.node.ID(), sharing, person)
 	if err != nil {
 		return nil, err
 	}

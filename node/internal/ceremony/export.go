@@ -63,7 +63,7 @@ func (c *Ceremonies) ExportShare(ctx context.Context, key *hsm.Secret) (fsm.Cere
 	}
 	defer bundle.Wipe()
 	note := share.Release{
-		Ceremony: id, Open: a.Hash, Recipient: c.node.Own.Load().Holder(c.node.ID), Purpose: fsm.ReleaseExport,
+		Ceremony: id, Open: a.Hash, Recipient: c.node.OwnKey().Holder(c.node.ID()), Purpose: fsm.ReleaseExport,
 		Epoch: a.Open.Source.Epoch, Attempt: a.Open.Source.Attempt, Time: c.node.Now().UnixMilli(),
 	}
 	if err := c.recordRelease(ctx, a, note); err != nil {
@@ -76,7 +76,7 @@ func (c *Ceremonies) ExportShare(ctx context.Context, key *hsm.Secret) (fsm.Cere
 	defer partial.Wipe()
 	file, err := keyblob.SealShareWith(key, partial)
 	if err == nil {
-		c.node.Logger.Info("ceremony: share released into a file", "ceremony", id)
+		c.node.Logger().Info("ceremony: share released into a file", "ceremony", id)
 	}
 	return id, file, err
 }
@@ -86,7 +86,7 @@ func (c *Ceremonies) ExportShare(ctx context.Context, key *hsm.Secret) (fsm.Cere
 func (c *Ceremonies) mayExport(view *fsm.View) (*approval.Approved, error) {
 	n := c.node
 	for row := range view.Ceremonies() {
-		if row.Kind != fsm.CeremonyExport || row.Outcome != fsm.OutcomeOpen || !slices.Contains(row.Holders, n.ID) {
+		if row.Kind != fsm.CeremonyExport || row.Outcome != fsm.OutcomeOpen || !slices.Contains(row.Holders, n.ID()) {
 			continue
 		}
 		if row.Approved == 0 {
@@ -97,16 +97,16 @@ func (c *Ceremonies) mayExport(view *fsm.View) (*approval.Approved, error) {
 			return nil, err
 		}
 		switch own := n.Now().UnixMilli(); {
-		case a.Open.Kind != fsm.CeremonyExport || !slices.Contains(a.Open.Quorum, n.ID):
+		case a.Open.Kind != fsm.CeremonyExport || !slices.Contains(a.Open.Quorum, n.ID()):
 			return nil, &fsm.Error{Code: fsm.NotAllowed, Message: "the operators approved no file of this node's"}
 		case max(view.Time(), own) > a.Open.Expires:
 			return nil, n.Expired(view, "ceremony "+row.ID.String(), a.Open.Expires)
-		case row.Written()[n.ID]:
-			return nil, &fsm.Error{Code: fsm.Exists, Message: fmt.Sprintf("%s has recorded its file in this export already, with SHA-256 %v: keep that one", n.Name, row.FileOf(n.ID))}
+		case row.Written()[n.ID()]:
+			return nil, &fsm.Error{Code: fsm.Exists, Message: fmt.Sprintf("%s has recorded its file in this export already, with SHA-256 %v: keep that one", n.Name(), row.FileOf(n.ID()))}
 		}
 		return a, nil
 	}
-	return nil, &fsm.Error{Code: fsm.NotFound, Message: "no export is open that " + n.Name + " has a part in: an operator opens one: nodectl dkek export"}
+	return nil, &fsm.Error{Code: fsm.NotFound, Message: "no export is open that " + n.Name() + " has a part in: an operator opens one: nodectl dkek export"}
 }
 
 // ShareWritten is Node.ShareWritten.
@@ -120,11 +120,11 @@ func (c *Ceremonies) FileWritten(ctx context.Context, id fsm.CeremonyID, person 
 	if err != nil {
 		return err
 	}
-	if row, ok := view.Ceremony(id); ok && row.FileBy(c.node.ID, person) == file && file != (dkek.Hash{}) {
+	if row, ok := view.Ceremony(id); ok && row.FileBy(c.node.ID(), person) == file && file != (dkek.Hash{}) {
 		return c.node.AwaitAudit(ctx)
 	}
-	signed, err := fsm.SignStatement(c.node.Own.Load().Signer, fsm.DomainFile, &fsm.FileStatement{
-		Cluster: c.node.Cluster(), Ceremony: id, Node: c.node.ID, File: file, Person: person,
+	signed, err := fsm.SignStatement(c.node.OwnKey().Signer, fsm.DomainFile, &fsm.FileStatement{
+		Cluster: c.node.Cluster(), Ceremony: id, Node: c.node.ID(), File: file, Person: person,
 	})
 	if err != nil {
 		return err
@@ -140,7 +140,7 @@ func (c *Ceremonies) FileWritten(ctx context.Context, id fsm.CeremonyID, person 
 func (r *runner) export(ctx context.Context, row *fsm.Ceremony, open *fsm.Open) error {
 	written := row.Written()
 	switch {
-	case slices.Contains(open.Quorum, r.node.ID) && !written[r.node.ID]:
+	case slices.Contains(open.Quorum, r.node.ID()) && !written[r.node.ID()]:
 		r.say("waiting for its file: on this node, nodectl dkek export FILE")
 	case len(written) < len(open.Quorum):
 		r.say("waiting for the other holders' files")

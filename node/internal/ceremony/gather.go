@@ -88,11 +88,11 @@ func (r *runner) giveUp(err error) error {
 // candidates are the holders, this node first: its own share need not travel.
 func (r *runner) candidates(plan *dkek.Plan) []dkek.NodeID {
 	var ids []dkek.NodeID
-	if plan.HolderIndex(r.node.ID) >= 0 {
-		ids = append(ids, r.node.ID)
+	if plan.HolderIndex(r.node.ID()) >= 0 {
+		ids = append(ids, r.node.ID())
 	}
 	for _, h := range plan.Holders {
-		if h.Node != r.node.ID {
+		if h.Node != r.node.ID() {
 			ids = append(ids, h.Node)
 		}
 	}
@@ -100,7 +100,7 @@ func (r *runner) candidates(plan *dkek.Plan) []dkek.NodeID {
 }
 
 func (r *runner) gatherOne(ctx context.Context, view *fsm.View, a *approval.Approved, sharing *dkek.Sharing, holder dkek.NodeID) error {
-	if holder == r.node.ID {
+	if holder == r.node.ID() {
 		bundle, _, err := r.all.shares.Bundle(share.NameOf(&sharing.Plan), sharing.Hash())
 		if err != nil {
 			return err
@@ -112,7 +112,7 @@ func (r *runner) gatherOne(ctx context.Context, view *fsm.View, a *approval.Appr
 		r.gathered.own = bundle
 		return nil
 	}
-	info, err := a.Transcript(fsm.ReleaseGather, holder, r.node.ID, sharing.Hash())
+	info, err := a.Transcript(fsm.ReleaseGather, holder, r.node.ID(), sharing.Hash())
 	if err != nil {
 		return err
 	}

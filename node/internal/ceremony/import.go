@@ -96,8 +96,8 @@ func (c *Ceremonies) EnterShares(ctx context.Context, shares []*dkek.Secret) (fs
 	if own := c.node.Now().UnixMilli(); max(view.Time(), own) > open.Expires {
 		return row.ID, c.node.Expired(view, "ceremony "+row.ID.String(), open.Expires)
 	}
-	if want := open.Files[open.Plan.DealerIndex(c.node.ID)]; len(shares) != want {
-		return refuse(fsm.BadRequest, "%d shares for %s, and %d were approved: give all of this node's at once", len(shares), c.node.Name, want)
+	if want := open.Files[open.Plan.DealerIndex(c.node.ID())]; len(shares) != want {
+		return refuse(fsm.BadRequest, "%d shares for %s, and %d were approved: give all of this node's at once", len(shares), c.node.Name(), want)
 	}
 	whole, err := dkek.Import(shares)
 	if errors.Is(err, dkek.Duplicate) {
@@ -128,7 +128,7 @@ func (c *Ceremonies) awaitingShares(view *fsm.View) (*fsm.Ceremony, *fsm.Open, e
 			continue
 		}
 		open, err := fsm.ParseOpen(row.Open)
-		if err == nil && len(open.Files) > 0 && open.Plan.DealerIndex(c.node.ID) >= 0 {
+		if err == nil && len(open.Files) > 0 && open.Plan.DealerIndex(c.node.ID()) >= 0 {
 			return row, open, nil
 		}
 	}
@@ -137,7 +137,7 @@ func (c *Ceremonies) awaitingShares(view *fsm.View) (*fsm.Ceremony, *fsm.Open, e
 		what, command = "reshare from share files", "reshare"
 	}
 	return nil, nil, &fsm.Error{Code: fsm.NotFound, Message: fmt.Sprintf(
-		"no open %s takes shares at %s: an operator must open one: nodectl dkek %s --at %[2]s", what, c.node.Name, command)}
+		"no open %s takes shares at %s: an operator must open one: nodectl dkek %s --at %[2]s", what, c.node.Name(), command)}
 }
 
 // dealTyped deals what was typed in, once.
@@ -145,10 +145,10 @@ func (c *Ceremonies) dealTyped(view *fsm.View, a *approval.Approved, s *dkek.Sec
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	row, ok := view.Sharing(a.Open.Plan.Epoch, a.Open.Plan.Attempt)
-	if !ok || recordedBy(row, c.node.ID) || c.dealt[a.Open.Ceremony] != nil {
-		return &fsm.Error{Code: fsm.Exists, Message: c.node.Name + " has got its shares for this ceremony already"}
+	if !ok || recordedBy(row, c.node.ID()) || c.dealt[a.Open.Ceremony] != nil {
+		return &fsm.Error{Code: fsm.Exists, Message: c.node.Name() + " has got its shares for this ceremony already"}
 	}
-	dealt, err := dkek.Deal(a.Open.Plan, c.node.ID, s)
+	dealt, err := dkek.Deal(a.Open.Plan, c.node.ID(), s)
 	if err != nil {
 		return err
 	}
@@ -158,7 +158,7 @@ func (c *Ceremonies) dealTyped(view *fsm.View, a *approval.Approved, s *dkek.Sec
 
 // awaitsShares reports whether this node is a dealer that waits for shares to be typed in.
 func (r *runner) awaitsShares(open *fsm.Open, sharing *fsm.SharingRow) bool {
-	return len(open.Files) > 0 && !recordedBy(sharing, r.node.ID) && r.all.dealtBy(r.id) == nil
+	return len(open.Files) > 0 && !recordedBy(sharing, r.node.ID()) && r.all.dealtBy(r.id) == nil
 }
 
 func recordedBy(sharing *fsm.SharingRow, dealer dkek.NodeID) bool {

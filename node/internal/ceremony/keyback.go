@@ -12,7 +12,6 @@ import (
 	"github.com/keycustodian/keycustodian/hsm"
 	"github.com/keycustodian/keycustodian/node/internal/approval"
 	"github.com/keycustodian/keycustodian/node/internal/device"
-	"github.com/keycustodian/keycustodian/node/internal/wait"
 )
 
 // A keyTrial restores keys in a scratch device that gave the right check value. It returns the
@@ -36,7 +35,7 @@ func isDKEK(ctx context.Context, s *scratchDevice, view *fsm.View) (string, erro
 				continue
 			}
 			if err != nil {
-				return "", fmt.Errorf("node: the device of %s failed when it had to show which keys are good: %w", s.scratch.node.Name, err)
+				return "", fmt.Errorf("node: the device of %s failed when it had to show which keys are good: %w", s.scratch.node.Name(), err)
 			}
 		}
 		if err = s.restore(ctx, view, version); err == nil {
@@ -108,7 +107,7 @@ func (s *scratchDevice) able(view *fsm.View) ([]*fsm.Version, error) {
 	versions, unable := device.Live(view, s.Capabilities())
 	if len(versions) == 0 && len(unable) > 0 {
 		return nil, &approval.Failure{Detail: fmt.Sprintf("the scratch device of %s, %s, can hold none of the keys that there are (%s), so nothing shows that these shares are the DKEK: "+
-			"configure one there that can hold one of these (scratch), and open this again", s.scratch.node.Name, s.name(), sortedOnce(unable))}
+			"configure one there that can hold one of these (scratch), and open this again", s.scratch.node.Name(), s.name(), sortedOnce(unable))}
 	}
 	return versions, nil
 }
@@ -124,7 +123,7 @@ func (s *scratchDevice) restore(ctx context.Context, view *fsm.View, version *fs
 		return err
 	}
 	// A card that was reset needs a new login, and gets it as the node's own device does.
-	spare := &device.Device{Token: s.Token, Logins: wait.NewLock(), Rejected: s.scratch.device.Rejected}
+	spare := s.scratch.device.Scratch(s.Token)
 	if _, err := device.WithLogin(ctx, spare, func(device hsm.Device) (hsm.Object, error) {
 		return device.Unwrap(ctx, slot, version.Material.Blob, hsm.Attributes{Type: key.Type})
 	}); err != nil {

@@ -62,7 +62,7 @@ func (c *Ceremonies) patch() {
 			answer, err = c.answerDeal(ctx, from, q)
 		} else {
 			answer, err = c.release(ctx, from, q, fsm.ReleaseDeal, func(a *approval.Approved, key dkek.PublicKey, info []byte) (dkek.Sealed, error) {
-				other, err := dkek.Deal(a.Open.Plan, c.node.ID, nil)
+				other, err := dkek.Deal(a.Open.Plan, c.node.ID(), nil)
 				if err != nil {
 					return dkek.Sealed{}, err
 				}
@@ -104,7 +104,7 @@ func (c *Ceremonies) patch() {
 		}
 		return nil
 	}
-	c.node.Reached.Store(&reached)
+	c.node.OnReach(reached)
 }
 
 // errCombinesNothing stops a lying node before its device shows it the true check value.
@@ -192,11 +192,11 @@ func (c *Ceremonies) spoil(lie string, purpose fsm.ReleasePurpose, from *fsm.Mem
 	if err != nil {
 		return err
 	}
-	info, err := a.Transcript(purpose, c.node.ID, from.ID, about)
+	info, err := a.Transcript(purpose, c.node.ID(), from.ID, about)
 	if err != nil {
 		return err
 	}
-	answer.Signature, err = fsm.SignMessage(c.node.Own.Load().Signer, fsm.DomainRelease, SignedRelease(info, answer.Sealed))
+	answer.Signature, err = fsm.SignMessage(c.node.OwnKey().Signer, fsm.DomainRelease, SignedRelease(info, answer.Sealed))
 	return err
 }
 
@@ -206,7 +206,7 @@ func (c *Ceremonies) otherPart(from *fsm.Member, q EscrowRequest) (answer ShareA
 	if err != nil {
 		return answer, err
 	}
-	other, err := dkek.Deal(&sharing.Plan, c.node.ID, secret.Random(dkek.Size))
+	other, err := dkek.Deal(&sharing.Plan, c.node.ID(), secret.Random(dkek.Size))
 	if err != nil {
 		return answer, err
 	}
@@ -214,11 +214,11 @@ func (c *Ceremonies) otherPart(from *fsm.Member, q EscrowRequest) (answer ShareA
 	if answer.Sealed, err = escrow.Seal(person.Who(), q.Ceremony, other); err != nil {
 		return answer, err
 	}
-	transcript, err := a.EscrowTranscript(c.node.ID, from.ID, sharing, person)
+	transcript, err := a.EscrowTranscript(c.node.ID(), from.ID, sharing, person)
 	if err != nil {
 		return answer, err
 	}
-	answer.Signature, err = fsm.SignMessage(c.node.Own.Load().Signer, fsm.DomainRelease, SignedRelease(transcript, answer.Sealed))
+	answer.Signature, err = fsm.SignMessage(c.node.OwnKey().Signer, fsm.DomainRelease, SignedRelease(transcript, answer.Sealed))
 	return answer, err
 }
 
@@ -227,7 +227,7 @@ func (c *Ceremonies) deals(kind fsm.CeremonyKind, do func(row *fsm.Ceremony, ope
 	var errs []error
 	for row := range c.node.View().Ceremonies() {
 		open, err := fsm.ParseOpen(row.Open)
-		if err == nil && row.Outcome == fsm.OutcomeOpen && row.Kind == kind && open.Plan.DealerIndex(c.node.ID) >= 0 {
+		if err == nil && row.Outcome == fsm.OutcomeOpen && row.Kind == kind && open.Plan.DealerIndex(c.node.ID()) >= 0 {
 			errs = append(errs, do(row, open))
 		}
 	}
@@ -237,7 +237,7 @@ func (c *Ceremonies) deals(kind fsm.CeremonyKind, do func(row *fsm.Ceremony, ope
 // dealWrongly deals a random secret instead of what was dealt.
 func (c *Ceremonies) dealWrongly() error {
 	return c.deals(fsm.CeremonyReshare, func(row *fsm.Ceremony, open *fsm.Open) error {
-		wrong, err := dkek.Deal(open.Plan, c.node.ID, secret.Random(dkek.Size))
+		wrong, err := dkek.Deal(open.Plan, c.node.ID(), secret.Random(dkek.Size))
 		return c.dealInstead(row, wrong, err)
 	})
 }
@@ -245,11 +245,11 @@ func (c *Ceremonies) dealWrongly() error {
 // dealBent deals points that lie on a polynomial, except for the point of one other holder.
 func (c *Ceremonies) dealBent() error {
 	return c.deals(fsm.CeremonyCreate, func(row *fsm.Ceremony, open *fsm.Open) error {
-		bent, err := dkek.Deal(open.Plan, c.node.ID, nil)
+		bent, err := dkek.Deal(open.Plan, c.node.ID(), nil)
 		if err != nil {
 			return err
 		}
-		others := slices.DeleteFunc(slices.Clone(open.Plan.Holders), func(h dkek.Holder) bool { return h.Node == c.node.ID })
+		others := slices.DeleteFunc(slices.Clone(open.Plan.Holders), func(h dkek.Holder) bool { return h.Node == c.node.ID() })
 		bent.Bend(others[len(others)-1].Node)
 		return c.dealInstead(row, bent, nil)
 	})
@@ -269,7 +269,7 @@ func (c *Ceremonies) dealInstead(row *fsm.Ceremony, wrong *dkek.SubShares, err e
 func (c *Ceremonies) reportUnseen(ctx context.Context) error {
 	report := func(row *fsm.Ceremony, open *fsm.Open) error {
 		sharing, ok := c.node.View().Sharing(open.Plan.Epoch, open.Plan.Attempt)
-		if !ok || sharing.KCV == (dkek.KCV{}) || reported(row.Reports, c.node.ID) {
+		if !ok || sharing.KCV == (dkek.KCV{}) || reported(row.Reports, c.node.ID()) {
 			return errCombinesNothing
 		}
 		return errors.Join(c.reportValue(ctx, row, open, sharing.KCV), errCombinesNothing)
@@ -299,8 +299,8 @@ func (c *Ceremonies) reportFirst(ctx context.Context) error {
 
 func (c *Ceremonies) reportValue(ctx context.Context, row *fsm.Ceremony, open *fsm.Open, kcv dkek.KCV) error {
 	sharing, _ := c.node.View().Sharing(open.Plan.Epoch, open.Plan.Attempt)
-	signed, err := fsm.SignStatement(c.node.Own.Load().Signer, fsm.DomainReport, &fsm.ReportStatement{
-		Cluster: c.node.Cluster(), Ceremony: row.ID, Sharing: sharing.Hash, Node: c.node.ID, Quorum: sorted(assigned(open.Plan, c.node.ID)), KCV: kcv,
+	signed, err := fsm.SignStatement(c.node.OwnKey().Signer, fsm.DomainReport, &fsm.ReportStatement{
+		Cluster: c.node.Cluster(), Ceremony: row.ID, Sharing: sharing.Hash, Node: c.node.ID(), Quorum: sorted(assigned(open.Plan, c.node.ID())), KCV: kcv,
 		DeviceKind: "soft", DeviceSerial: "none", Scratch: true,
 	})
 	if err != nil {

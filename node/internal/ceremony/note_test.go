@@ -14,7 +14,7 @@ import (
 // report that a step of them failed.
 func TestStepsInAnOldStateAreNotReported(t *testing.T) {
 	var log bytes.Buffer
-	r := &runner{node: &local.Node{Logger: slog.New(slog.NewTextHandler(&log, nil))}}
+	r := &runner{node: local.New(local.Config{Logger: slog.New(slog.NewTextHandler(&log, nil))})}
 	closed := errors.New("it is closed: success")
 	r.note(closed, true)
 	if log.Len() > 0 || r.lastErr != nil {

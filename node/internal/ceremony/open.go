@@ -164,10 +164,10 @@ func (c *Ceremonies) Open(ctx context.Context, kind fsm.CeremonyKind, options Op
 	if options.Expires == 0 {
 		options.Expires = defaultOpenFor
 	}
-	own := c.node.Own.Load()
+	own := c.node.OwnKey()
 	o := &fsm.Open{
 		Format: fsm.OpenFormat, Cluster: cluster.ID, Incarnation: cluster.Incarnation, Kind: kind,
-		Purpose: options.Purpose, Reason: options.Reason, Opener: own.Holder(c.node.ID),
+		Purpose: options.Purpose, Reason: options.Reason, Opener: own.Holder(c.node.ID()),
 		Expires: c.node.ExpiryOf(view, options.Expires, fsm.MaxCeremonyTime), Govern: cluster.Operators.Ref(),
 	}
 	if o.Ceremony = options.ID; o.Ceremony == (fsm.CeremonyID{}) {
@@ -209,7 +209,7 @@ func (c *Ceremonies) recipients(ctx context.Context, options Options, o *fsm.Ope
 		q.Scratch = o.Kind == fsm.CeremonyDrill
 		ids = []dkek.NodeID{options.Node}
 		if options.Node == (dkek.NodeID{}) {
-			ids[0] = c.node.ID
+			ids[0] = c.node.ID()
 		}
 	}
 	if !q.Scratch {

@@ -59,7 +59,7 @@ func (r *runner) prove(ctx context.Context, view *fsm.View, row *fsm.Ceremony, o
 			return err
 		}
 	}
-	info, err := r.all.device.Token.Info(ctx)
+	info, err := r.all.device.Info(ctx)
 	if err != nil {
 		return err
 	}
@@ -116,8 +116,8 @@ func (r *runner) report(ctx context.Context, state *fsm.SharingRow, quorum []dke
 	if err := r.all.shares.NoteReport(state); err != nil {
 		return err
 	}
-	signed, err := fsm.SignStatement(r.node.Own.Load().Signer, fsm.DomainReport, &fsm.ReportStatement{
-		Cluster: r.node.Cluster(), Ceremony: r.id, Sharing: state.Hash, Node: r.node.ID, Quorum: quorum, KCV: kcv,
+	signed, err := fsm.SignStatement(r.node.OwnKey().Signer, fsm.DomainReport, &fsm.ReportStatement{
+		Cluster: r.node.Cluster(), Ceremony: r.id, Sharing: state.Hash, Node: r.node.ID(), Quorum: quorum, KCV: kcv,
 		DeviceKind: info.Kind, DeviceSerial: info.Serial, Scratch: scratch,
 	})
 	if err != nil {

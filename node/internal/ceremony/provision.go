@@ -17,7 +17,7 @@ import (
 // provision runs a provision or a drill: the one recipient gathers t shares, combines them in a
 // device, and closes.
 func (r *runner) provision(ctx context.Context, view *fsm.View, row *fsm.Ceremony, open *fsm.Open) error {
-	if !slices.Contains(row.Recipients, r.node.ID) {
+	if !slices.Contains(row.Recipients, r.node.ID()) {
 		r.say("waiting for the recipient")
 		return nil
 	}
@@ -65,7 +65,7 @@ func (r *runner) provisionOwn(ctx context.Context, view *fsm.View, a *approval.A
 	if err != nil {
 		return err
 	}
-	info, err := r.all.device.Token.Info(ctx)
+	info, err := r.all.device.Info(ctx)
 	if err != nil {
 		return err
 	}
@@ -91,7 +91,7 @@ type filling struct {
 func (r *runner) noteFilling(quorum []dkek.NodeID) error {
 	content, err := local.WireEncoder.Marshal(filling{Ceremony: r.id, Quorum: quorum})
 	if err == nil {
-		err = r.node.Files.Write(fillingFile, content)
+		err = r.node.Files().Write(fillingFile, content)
 	}
 	if err != nil {
 		return fmt.Errorf("node: %s: %w", fillingFile, err)
@@ -102,13 +102,13 @@ func (r *runner) noteFilling(quorum []dkek.NodeID) error {
 // filledOf returns the quorum that filled the device in this ceremony before a restart. A
 // device that got the DKEK in another way proves nothing about these shares.
 func (c *Ceremonies) filledOf(id fsm.CeremonyID, plan *dkek.Plan) ([]dkek.NodeID, error) {
-	content, err := c.node.Files.Read(fillingFile)
+	content, err := c.node.Files().Read(fillingFile)
 	var f filling
 	if err == nil {
 		err = local.WireDecoder.Unmarshal(content, &f)
 	}
 	if err != nil && !errors.Is(err, fs.ErrNotExist) {
-		c.node.Logger.Warn("ceremony: the record of whose shares filled the device cannot be read", "file", fillingFile, "reason", err)
+		c.node.Logger().Warn("ceremony: the record of whose shares filled the device cannot be read", "file", fillingFile, "reason", err)
 	}
 	if err != nil || f.Ceremony != id || len(f.Quorum) != plan.Threshold {
 		return nil, &approval.Failure{Detail: "the device has the DKEK, and not from shares of this ceremony: reshare if the holders are to change, or wipe the device to have it filled again"}

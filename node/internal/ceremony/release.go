@@ -85,7 +85,7 @@ func (c *Ceremonies) release(ctx context.Context, from *fsm.Member, request Shar
 	if err := c.recordRelease(ctx, a, note); err != nil {
 		return ShareAnswer{}, err
 	}
-	info, err := a.Transcript(purpose, c.node.ID, to.Node.Node, about)
+	info, err := a.Transcript(purpose, c.node.ID(), to.Node.Node, about)
 	if err != nil {
 		return ShareAnswer{}, err
 	}
@@ -97,8 +97,8 @@ func (c *Ceremonies) release(ctx context.Context, from *fsm.Member, request Shar
 	if err != nil {
 		return ShareAnswer{}, err
 	}
-	signature, err := fsm.SignMessage(c.node.Own.Load().Signer, fsm.DomainRelease, SignedRelease(info, encoded))
-	c.node.Logger.Info("ceremony: share released", "ceremony", id, "to", from.Name, "purpose", string(purpose))
+	signature, err := fsm.SignMessage(c.node.OwnKey().Signer, fsm.DomainRelease, SignedRelease(info, encoded))
+	c.node.Logger().Info("ceremony: share released", "ceremony", id, "to", from.Name, "purpose", string(purpose))
 	return ShareAnswer{Sealed: encoded, Signature: signature}, err
 }
 
@@ -129,7 +129,7 @@ func (c *Ceremonies) catchUp(ctx context.Context, index uint64) {
 }
 
 func (c *Ceremonies) refused(from *fsm.Member, id fsm.CeremonyID, err error) error {
-	c.node.Logger.Warn("ceremony: release refused", "ceremony", id, "asked by", from.Name, "reason", err)
+	c.node.Logger().Warn("ceremony: release refused", "ceremony", id, "asked by", from.Name, "reason", err)
 	return err
 }
 
@@ -137,7 +137,7 @@ func (c *Ceremonies) refused(from *fsm.Member, id fsm.CeremonyID, err error) err
 // place in the log.
 func (c *Ceremonies) commitRelease(ctx context.Context, a *approval.Approved, note *share.Release) (uint64, error) {
 	_, err := c.node.Do(ctx, &fsm.Release{
-		Ceremony: note.Ceremony, Holder: c.node.ID, Recipient: note.Recipient.Node, Purpose: note.Purpose, Key: note.Key,
+		Ceremony: note.Ceremony, Holder: c.node.ID(), Recipient: note.Recipient.Node, Purpose: note.Purpose, Key: note.Key,
 	})
 	if err != nil {
 		return 0, err
@@ -148,7 +148,7 @@ func (c *Ceremonies) commitRelease(ctx context.Context, a *approval.Approved, no
 		return 0, fmt.Errorf("node: ceremony %v is over", note.Ceremony)
 	}
 	for _, r := range row.Releases {
-		if r.Holder == c.node.ID && r.Recipient == note.Recipient.Node && r.Purpose == note.Purpose && r.Key == note.Key {
+		if r.Holder == c.node.ID() && r.Recipient == note.Recipient.Node && r.Purpose == note.Purpose && r.Key == note.Key {
 			return r.Index, nil
 		}
 	}
@@ -177,7 +177,7 @@ func (c *Ceremonies) mayRelease(view *fsm.View, from *fsm.Member, id fsm.Ceremon
 	if to.Node != from.Holder() {
 		return nil, nil, &fsm.Error{Code: fsm.NotAllowed, Message: "the caller's key is not the one that was approved as recipient"}
 	}
-	if purpose == fsm.ReleaseDeal && (a.Open.Plan == nil || a.Open.Plan.DealerIndex(c.node.ID) < 0 || a.Open.Plan.HolderIndex(from.ID) < 0) {
+	if purpose == fsm.ReleaseDeal && (a.Open.Plan == nil || a.Open.Plan.DealerIndex(c.node.ID()) < 0 || a.Open.Plan.HolderIndex(from.ID) < 0) {
 		return nil, nil, &fsm.Error{Code: fsm.NotAllowed, Message: "this node deals nothing to the caller in this ceremony"}
 	}
 	if purpose == fsm.ReleaseDeal {

@@ -97,7 +97,7 @@ func (r *runner) note(err error, old bool) {
 	r.lastErr = err
 	r.mu.Unlock()
 	if changed {
-		r.node.Logger.Warn("ceremony: a step failed and is tried again", "ceremony", r.id, "reason", err)
+		r.node.Logger().Warn("ceremony: a step failed and is tried again", "ceremony", r.id, "reason", err)
 	}
 }
 
@@ -135,10 +135,10 @@ func (r *runner) step(ctx context.Context) (over bool, err error) {
 	err = r.act(ctx, view, row, open)
 	var failed *approval.Failure
 	switch {
-	case errors.As(err, &failed) && row.MayGiveUp(r.node.ID):
+	case errors.As(err, &failed) && row.MayGiveUp(r.node.ID()):
 		return false, r.close(ctx, fsm.OutcomeFailed, failed.Detail)
-	case errors.Is(err, ErrLost) && row.MayGiveUp(r.node.ID):
-		return false, r.close(ctx, fsm.OutcomeLost, "at "+r.node.Name)
+	case errors.Is(err, ErrLost) && row.MayGiveUp(r.node.ID()):
+		return false, r.close(ctx, fsm.OutcomeLost, "at "+r.node.Name())
 	}
 	if now, ok := r.node.View().Ceremony(r.id); ok && now.Outcome != fsm.OutcomeOpen {
 		return false, nil // it ended meanwhile
@@ -155,7 +155,7 @@ func (r *runner) act(ctx context.Context, view *fsm.View, row *fsm.Ceremony, ope
 		return nil // it ends when its file is fetched, see Export in package keys
 	case row.Kind == fsm.CeremonyKeyUse || row.Kind == fsm.CeremonyKeyRule:
 		return nil // it ends with its last use, or when it is approved
-	case slices.Contains(row.Recipients, r.node.ID) && r.all.key(r.id) == nil && !r.done(row) && !r.ready(ctx, row, open):
+	case slices.Contains(row.Recipients, r.node.ID()) && r.all.key(r.id) == nil && !r.done(row) && !r.ready(ctx, row, open):
 		return r.lost(ctx)
 	case row.Approved == 0:
 		r.say("waiting for approvals")
@@ -184,7 +184,7 @@ func (r *runner) lost(ctx context.Context) error {
 }
 
 // done reports whether this node has done its part, and needs its recipient key no longer.
-func (r *runner) done(row *fsm.Ceremony) bool { return reported(row.Reports, r.node.ID) }
+func (r *runner) done(row *fsm.Ceremony) bool { return reported(row.Reports, r.node.ID()) }
 
 // ready reports whether the device to be provisioned has the DKEK already: an earlier process
 // stopped after it had imported the last share.
@@ -195,8 +195,8 @@ func (r *runner) ready(ctx context.Context, row *fsm.Ceremony, open *fsm.Open) b
 // close commits how the ceremony ended, under this node's own signature.
 func (r *runner) close(ctx context.Context, outcome fsm.Outcome, detail string) error {
 	detail = text.Clip(detail, fsm.MaxReason)
-	signed, err := fsm.SignStatement(r.node.Own.Load().Signer, fsm.DomainClose, &fsm.CloseStatement{
-		Cluster: r.node.Cluster(), Ceremony: r.id, Node: r.node.ID, Outcome: outcome, Detail: detail,
+	signed, err := fsm.SignStatement(r.node.OwnKey().Signer, fsm.DomainClose, &fsm.CloseStatement{
+		Cluster: r.node.Cluster(), Ceremony: r.id, Node: r.node.ID(), Outcome: outcome, Detail: detail,
 	})
 	if err != nil {
 		return err
@@ -214,16 +214,16 @@ func (r *runner) deal(ctx context.Context, view *fsm.View, row *fsm.Ceremony, op
 	if err := r.fits(ctx, view, row); err != nil {
 		return err
 	}
-	if open.Plan.DealerIndex(r.node.ID) >= 0 {
+	if open.Plan.DealerIndex(r.node.ID()) >= 0 {
 		if r.awaitsShares(open, sharing) {
-			r.say(fmt.Sprintf("waiting for share files: on this node, nodectl %s FILE...", commandOf(open, r.node.Name)))
+			r.say(fmt.Sprintf("waiting for share files: on this node, nodectl %s FILE...", commandOf(open, r.node.Name())))
 			return nil
 		}
 		if err := r.dealOwn(ctx, view, sharing); err != nil {
 			return err
 		}
 	}
-	if open.Plan.HolderIndex(r.node.ID) >= 0 && !slices.Contains(sharing.Acked, r.node.ID) {
+	if open.Plan.HolderIndex(r.node.ID()) >= 0 && !slices.Contains(sharing.Acked, r.node.ID()) {
 		if !sharing.Dealt() {
 			r.say("waiting for the dealers")
 			return nil
@@ -235,7 +235,7 @@ func (r *runner) deal(ctx context.Context, view *fsm.View, row *fsm.Ceremony, op
 		return nil
 	}
 	r.all.dealsNoMore(r.id)
-	if quorum := assigned(open.Plan, r.node.ID); quorum != nil && !r.done(row) && proves(open, r.node.ID) {
+	if quorum := assigned(open.Plan, r.node.ID()); quorum != nil && !r.done(row) && proves(open, r.node.ID()) {
 		return r.prove(ctx, view, row, open, quorum)
 	}
 	if r.done(row) {
@@ -258,7 +258,7 @@ func (r *runner) deal(ctx context.Context, view *fsm.View, row *fsm.Ceremony, op
 // fits checks this node's device once, before the node deals in a create. If the device cannot
 // be used, the node deals nothing, and so no dealer gives anything to anybody.
 func (r *runner) fits(ctx context.Context, view *fsm.View, row *fsm.Ceremony) error {
-	if r.device.fits || row.Kind != fsm.CeremonyCreate || !slices.Contains(row.Recipients, r.node.ID) || r.done(row) {
+	if r.device.fits || row.Kind != fsm.CeremonyCreate || !slices.Contains(row.Recipients, r.node.ID()) || r.done(row) {
 		return nil
 	}
 	a, err := r.all.pins.Approved(view, r.id)

@@ -109,7 +109,7 @@ func (s *scratchDevice) guard(ctx context.Context, kind device.PINKind, pin *hsm
 	if !s.lasts() {
 		return send()
 	}
-	return s.scratch.device.Rejected.Guard(ctx, s.Device, kind, pin, send)
+	return s.scratch.device.RejectedPINs().Guard(ctx, s.Device, kind, pin, send)
 }
 
 // lasts reports whether what is in the device outlives this process.
@@ -149,7 +149,7 @@ func (s *scratchDevice) initialise(ctx context.Context, shares int) error {
 	if err != nil || !s.lasts() {
 		return err
 	}
-	return s.scratch.device.Rejected.Accepts(s.info.Serial, pin)
+	return s.scratch.device.RejectedPINs().Accepts(s.info.Serial, pin)
 }
 
 func (s *scratchDevice) login(ctx context.Context, pin *hsm.Secret) error {

@@ -71,7 +71,7 @@ func (s *Scratch) Start() {
 		defer again.Stop()
 		for {
 			if err := s.clean(ctx); err != nil && ctx.Err() == nil && !errors.Is(err, errScratchBusy) {
-				s.node.Logger.Error("the scratch device may hold the DKEK: plug it in, and it is erased; or nodectl device init; where it was destroyed, delete the file "+scratchFile+" in the data folder", "reason", err)
+				s.node.Logger().Error("the scratch device may hold the DKEK: plug it in, and it is erased; or nodectl device init; where it was destroyed, delete the file "+scratchFile+" in the data folder", "reason", err)
 			}
 			select {
 			case <-again.C:
@@ -101,7 +101,7 @@ func (s *Scratch) clean(ctx context.Context) error {
 
 // left returns the serials of the tokens that may hold the DKEK.
 func (s *Scratch) left() ([]string, error) {
-	content, err := s.node.Files.Read(scratchFile)
+	content, err := s.node.Files().Read(scratchFile)
 	if errors.Is(err, fs.ErrNotExist) {
 		return nil, nil
 	}
@@ -119,9 +119,9 @@ func (s *Scratch) leave(serial string, holds bool) error {
 		left = append(left, serial)
 	}
 	if len(left) == 0 {
-		return s.node.Files.Remove(scratchFile)
+		return s.node.Files().Remove(scratchFile)
 	}
-	return s.node.Files.Write(scratchFile, []byte(strings.Join(left, "\n")))
+	return s.node.Files().Write(scratchFile, []byte(strings.Join(left, "\n")))
 }
 
 // open opens the device, for one proof at a time. Its close lets the next proof begin.
@@ -178,7 +178,7 @@ func (s *Scratch) mayErase(ctx context.Context, d *scratchDevice) error {
 	}
 	// A token's host puts the DKEK together whenever the token gets it, so it may do that for
 	// a scratch one too. A card's host never does.
-	inHost := !d.Capabilities().Combines && s.device.Token.Capabilities().Combines
+	inHost := !d.Capabilities().Combines && s.device.Capabilities().Combines
 	if !s.device.InSoftware(ctx) && (d.info.Kind == soft.Kind || inHost) {
 		return fmt.Errorf("node: scratch device %s would have the DKEK put together in this host's memory: %w", d.name(), errNoScratch)
 	}
@@ -190,8 +190,8 @@ func (s *Scratch) mayErase(ctx context.Context, d *scratchDevice) error {
 		return fmt.Errorf("node: scratch device %s %w: %w", d.name(), errWhose, err)
 	}
 	owner := ""
-	if own, err := s.device.Token.Info(ctx); err == nil && own.Serial == d.info.Serial {
-		owner = s.node.Name
+	if own, err := s.device.Info(ctx); err == nil && own.Serial == d.info.Serial {
+		owner = s.node.Name()
 	}
 	for m := range view.Members() {
 		if m.Device != nil && m.Device.Serial == d.info.Serial {
@@ -201,7 +201,7 @@ func (s *Scratch) mayErase(ctx context.Context, d *scratchDevice) error {
 	if owner != "" {
 		return fmt.Errorf("node: scratch device %s is the device of %s, and is left alone: name another one", d.name(), owner)
 	}
-	if err := s.device.Rejected.CanInitialise(ctx, d.Device, d.PIN, d.SOPIN); err != nil {
+	if err := s.device.RejectedPINs().CanInitialise(ctx, d.Device, d.PIN, d.SOPIN); err != nil {
 		return fmt.Errorf("node: scratch device %s could not be initialised: %w: mend its pin-source and so-pin-source", d.name(), err)
 	}
 	return s.isFree(ctx, d)
@@ -258,6 +258,6 @@ func (s *Scratch) named(ctx context.Context) (hsm.Info, error) {
 	if err == nil {
 		return hsm.Info{Kind: d.info.Kind, Serial: d.info.Serial}, d.close(ctx) // its certificate may change at every proof
 	}
-	s.node.Logger.Warn("ceremony: this node proves no shares", "reason", err)
+	s.node.Logger().Warn("ceremony: this node proves no shares", "reason", err)
 	return hsm.Info{Kind: fsm.NoDevice, Serial: fsm.NoDevice}, nil
 }

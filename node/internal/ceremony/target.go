@@ -17,7 +17,7 @@ import (
 // was plugged in since. The error names the device by what. Certificates are compared if both
 // have one.
 func isApproved(n *local.Node, open *fsm.Open, what string, info hsm.Info) error {
-	entry, err := open.Recipient(n.ID)
+	entry, err := open.Recipient(n.ID())
 	if err != nil {
 		return err
 	}
@@ -30,7 +30,7 @@ func isApproved(n *local.Node, open *fsm.Open, what string, info hsm.Info) error
 		return nil
 	}
 	return &approval.Failure{Detail: fmt.Sprintf("shares were approved for the %s %s %s of %s, and the one here is %s: put the right one in, and have it approved: nodectl %s",
-		what, entry.DeviceKind, entry.DeviceSerial, n.Name, here, commandOf(open, n.Name))}
+		what, entry.DeviceKind, entry.DeviceSerial, n.Name(), here, commandOf(open, n.Name()))}
 }
 
 // commandOf returns the nodectl command that opens such a ceremony for a node.
@@ -51,7 +51,7 @@ func commandOf(open *fsm.Open, name string) string {
 // isTarget refuses to fill this node's own device if it is not the approved one, or if it has
 // also become another member's.
 func (r *runner) isTarget(ctx context.Context, open *fsm.Open) error {
-	info, err := r.all.device.Token.Info(ctx)
+	info, err := r.all.device.Info(ctx)
 	if err != nil {
 		return err
 	}
@@ -61,7 +61,7 @@ func (r *runner) isTarget(ctx context.Context, open *fsm.Open) error {
 	if err := isApproved(r.node, open, "device", info); err != nil {
 		return err
 	}
-	if shared := device.OnlyOf(r.node.View(), r.node.ID, device.ReplacedBy(open), info.Kind, info.Serial); shared != nil {
+	if shared := device.OnlyOf(r.node.View(), r.node.ID(), device.ReplacedBy(open), info.Kind, info.Serial); shared != nil {
 		return &approval.Failure{Detail: shared.Message}
 	}
 	return nil
@@ -88,7 +88,7 @@ func (r *runner) mayFill(ctx context.Context, open *fsm.Open) error {
 // canFill refuses, with an *fsm.Error, a device that could not be initialised because a PIN is
 // missing or unfit.
 func (c *Ceremonies) canFill(ctx context.Context) error {
-	info, err := c.device.Token.Info(ctx)
+	info, err := c.device.Info(ctx)
 	if err != nil {
 		return err
 	}
@@ -98,5 +98,5 @@ func (c *Ceremonies) canFill(ctx context.Context) error {
 		return err
 	}
 	return &fsm.Error{Code: fsm.WrongState, Message: fmt.Sprintf(
-		"the device %s %s of %s could not be initialised, so no share is asked for: %v: %s; then try again", info.Kind, info.Serial, c.node.Name, unfit, unfit.Hint())}
+		"the device %s %s of %s could not be initialised, so no share is asked for: %v: %s; then try again", info.Kind, info.Serial, c.node.Name(), unfit, unfit.Hint())}
 }

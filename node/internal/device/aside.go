@@ -62,40 +62,40 @@ func (d *Device) deleteUnlisted(ctx context.Context, slot hsm.Slot, unusable err
 // claimAside takes the slot of an object that is kept aside, or that is a copy of a key, if copies
 // is set. It refuses if the slot holds no such object any more, or if the state may still lack the
 // object's key.
-func (t *Slots) claimAside(slot hsm.Slot, copies bool) (aside SlotContent, err error) {
-	t.mu.Lock()
-	defer t.mu.Unlock()
-	c := t.content[slot]
+func (s *Slots) claimAside(slot hsm.Slot, copies bool) (aside SlotContent, err error) {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	c := s.content[slot]
 	if c == nil || c.use != slotAside && !(copies && c.use == slotCopy) {
 		return SlotContent{}, nothingAside(slot)
 	}
-	if c.early && t.device.node.AwaitsState() {
-		return SlotContent{}, fmt.Errorf("node: it is not known yet whether the object in slot %d belongs to a key: %w", slot, t.device.node.Behind())
+	if c.early && s.device.node.AwaitsState() {
+		return SlotContent{}, fmt.Errorf("node: it is not known yet whether the object in slot %d belongs to a key: %w", slot, s.device.node.Behind())
 	}
-	t.set(slot, SlotContent{use: slotTaken})
+	s.set(slot, SlotContent{use: slotTaken})
 	return *c, nil
 }
 
 // DeleteAside deletes an object that was kept aside, or another program's copy of a key. The caller
 // has checked that it may.
 func (d *Device) DeleteAside(ctx context.Context, slot hsm.Slot) error {
-	if err := d.Slots.Open(ctx); err != nil {
+	if err := d.slots.Open(ctx); err != nil {
 		return d.deleteUnlisted(ctx, slot, err)
 	}
-	if _, err := d.Slots.claimAside(slot, true); err != nil {
+	if _, err := d.slots.claimAside(slot, true); err != nil {
 		return err
 	}
 	if err := d.erase(ctx, slot); err != nil {
-		d.Slots.leave(slot)
+		d.slots.leave(slot)
 		return operr.Wrap(err, "delete the object in slot %d", slot)
 	}
-	d.Slots.PutBack(slot)
+	d.slots.PutBack(slot)
 	return d.Sync(ctx)
 }
 
 // WrapAside wraps an object that was kept aside. The object stays in the device.
 func (d *Device) WrapAside(ctx context.Context, slot hsm.Slot) (object hsm.Object, blob []byte, err error) {
-	if err := d.Slots.Open(ctx); err != nil {
+	if err := d.slots.Open(ctx); err != nil {
 		return object, nil, err
 	}
 	objects, err := d.list(ctx)
@@ -106,11 +106,11 @@ func (d *Device) WrapAside(ctx context.Context, slot hsm.Slot) (object hsm.Objec
 	if i < 0 {
 		return object, nil, nothingAside(slot)
 	}
-	aside, err := d.Slots.claimAside(slot, false) // otherwise it could become a key before it is wrapped
+	aside, err := d.slots.claimAside(slot, false) // otherwise it could become a key before it is wrapped
 	if err != nil {
 		return object, nil, err
 	}
 	blob, err = WithLogin(ctx, d, func(device hsm.Device) ([]byte, error) { return device.Wrap(ctx, slot, "") })
-	d.Slots.record(slot, aside)
+	d.slots.record(slot, aside)
 	return objects[i], blob, err
 }

@@ -53,7 +53,7 @@ func (d *Device) contents(ctx context.Context, info hsm.Info) ([]hsm.Object, err
 // copy of a key, or an object of another program. Every object in the device must be a key whose blob
 // is committed, so that it comes back, or one that was destroyed or aborted.
 func (d *Device) MayInitialise(ctx context.Context) error {
-	info, err := d.Token.Info(ctx)
+	info, err := d.token.Info(ctx)
 	if err != nil {
 		return err
 	}
@@ -72,7 +72,7 @@ func (d *Device) MayInitialise(ctx context.Context) error {
 		return err
 	}
 	if aside := d.onlyCopies(ctx, view, objects); len(aside) > 0 {
-		d.Slots.noticed(aside)
+		d.slots.noticed(aside)
 		return &approval.Failure{Detail: fmt.Sprintf("device %s holds in slot %d an object that is nowhere else (%s %q), so it is not initialised: %s",
 			info.Serial, aside[0].Slot, cmp.Or(aside[0].Type, "unknown type"), aside[0].Label, d.wayToEmpty(info, aside))}
 	}
@@ -81,7 +81,7 @@ func (d *Device) MayInitialise(ctx context.Context) error {
 
 // wayToEmpty says what to do about objects that prevent an initialisation.
 func (d *Device) wayToEmpty(info hsm.Info, aside []AsideObject) string {
-	decide := "adopt or delete what nodectl device aside --node " + d.node.Name + " lists"
+	decide := "adopt or delete what nodectl device aside --node " + d.node.Name() + " lists"
 	if info.Kind == tokenKind && hsm.NeedsSOPIN(d.bare) && slices.ContainsFunc(aside, func(o AsideObject) bool { return o.Why == whyForeign }) {
 		return "to keep what other programs have there, add initialised=yes to the device's URI and restart its node; otherwise " + decide
 	}

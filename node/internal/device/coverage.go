@@ -69,11 +69,11 @@ func (h *holdings) next(view *fsm.View, self dkek.NodeID, most int) (add, drop [
 }
 
 // Holds and gone note that the device holds a version, proven, or does not hold it any more.
-func (u *Upkeep) Holds(ref fsm.VersionRef) { u.holding.note(ref, true) }
-func (u *Upkeep) gone(ref fsm.VersionRef)  { u.holding.note(ref, false) }
+func (u *Reconciler) Holds(ref fsm.VersionRef) { u.holding.note(ref, true) }
+func (u *Reconciler) gone(ref fsm.VersionRef)  { u.holding.note(ref, false) }
 
 // cover tells the cluster which keys the device holds.
-func (u *Upkeep) cover(ctx context.Context) {
+func (u *Reconciler) cover(ctx context.Context) {
 	for {
 		select {
 		case <-ctx.Done():
@@ -84,7 +84,7 @@ func (u *Upkeep) cover(ctx context.Context) {
 			return
 		}
 		for {
-			add, drop := u.holding.next(u.node.View(), u.node.ID, fsm.MaxItems)
+			add, drop := u.holding.next(u.node.View(), u.node.ID(), fsm.MaxItems)
 			if len(add)+len(drop) == 0 {
 				break
 			}
@@ -92,14 +92,14 @@ func (u *Upkeep) cover(ctx context.Context) {
 				if ctx.Err() != nil || !wait.Sleep(ctx, time.Second) || u.node.Err() != nil {
 					return
 				}
-				u.node.Logger.Info("upkeep: the cluster could not be told yet which keys the device holds", "reason", err)
+				u.node.Logger().Info("upkeep: the cluster could not be told yet which keys the device holds", "reason", err)
 				u.retry(add, drop)
 			}
 		}
 	}
 }
 
-func (u *Upkeep) sayCover(ctx context.Context, add, drop []fsm.VersionRef) error {
+func (u *Reconciler) sayCover(ctx context.Context, add, drop []fsm.VersionRef) error {
 	d := u.device
 	if !d.Reported() {
 		if err := d.Report(ctx); err != nil {
@@ -111,32 +111,32 @@ func (u *Upkeep) sayCover(ctx context.Context, add, drop []fsm.VersionRef) error
 	}
 	ctx, cancel := context.WithTimeout(ctx, local.ProposeTime)
 	defer cancel()
-	_, err := u.node.Do(ctx, &fsm.Cover{Node: u.node.ID, Serial: d.Serial(), Add: add, Drop: drop})
+	_, err := u.node.Do(ctx, &fsm.Cover{Node: u.node.ID(), Serial: d.Serial(), Add: add, Drop: drop})
 	return err
 }
 
 // retry notes versions again that could not be reported, as the device holds them by then.
-func (u *Upkeep) retry(refs ...[]fsm.VersionRef) {
+func (u *Reconciler) retry(refs ...[]fsm.VersionRef) {
 	for _, ref := range slices.Concat(refs...) {
-		held, _ := u.device.Slots.holds(ref)
+		held, _ := u.device.slots.holds(ref)
 		u.holding.note(ref, held)
 	}
 }
 
 // forgetCoverage tells the cluster that a device without a DKEK holds no key, if the state says
 // otherwise.
-func (u *Upkeep) forgetCoverage(ctx context.Context) {
+func (u *Reconciler) forgetCoverage(ctx context.Context) {
 	d := u.device
-	h := d.Health.Load()
+	h := d.health.Load()
 	if h == nil || !errors.Is(h.Err, ErrDeviceBlank) || h.Info.State == hsm.Ready || !d.Reported() {
 		return
 	}
-	if u.node.View().Covered()[u.node.ID] == 0 {
+	if u.node.View().Covered()[u.node.ID()] == 0 {
 		return
 	}
 	ctx, cancel := context.WithTimeout(ctx, local.ProposeTime)
 	defer cancel()
-	if _, err := u.node.Do(ctx, &fsm.CoverReset{Node: u.node.ID, Serial: h.Info.Serial}); err != nil && ctx.Err() == nil {
-		u.node.Logger.Info("upkeep: the cluster could not be told yet that the device is blank", "reason", err)
+	if _, err := u.node.Do(ctx, &fsm.CoverReset{Node: u.node.ID(), Serial: h.Info.Serial}); err != nil && ctx.Err() == nil {
+		u.node.Logger().Info("upkeep: the cluster could not be told yet that the device is blank", "reason", err)
 	}
 }

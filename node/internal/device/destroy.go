@@ -13,7 +13,7 @@ import (
 
 // destroyDue commits the Destroy of versions whose waiting time is over. Only the leader does
 // this.
-func (u *Upkeep) destroyDue(ctx context.Context) (time.Duration, error) {
+func (u *Reconciler) destroyDue(ctx context.Context) (time.Duration, error) {
 	if !u.node.Joined.Load().Log.IsLeader() {
 		return 0, nil
 	}
@@ -25,7 +25,7 @@ func (u *Upkeep) destroyDue(ctx context.Context) (time.Duration, error) {
 		if v.State != fsm.Pending {
 			continue
 		}
-		if key, ok := view.KeyByID(v.Key); ok && u.Rules.Guards(view, key.Name) {
+		if key, ok := view.KeyByID(v.Key); ok && u.rules.Guards(view, key.Name) {
 			continue // the log did not know the rule when it accepted this deletion
 		}
 		if v.DeleteAfter <= now {
@@ -52,13 +52,13 @@ func (u *Upkeep) destroyDue(ctx context.Context) (time.Duration, error) {
 // confirms those that a later enumeration does not show. It also deletes destroyed versions that
 // are in the device although it has confirmed them: a node that starts goes through earlier
 // states again, in which they are live, and may load them.
-func (u *Upkeep) deleteDestroyed(ctx context.Context) (time.Duration, error) {
+func (u *Reconciler) deleteDestroyed(ctx context.Context) (time.Duration, error) {
 	d, view := u.device, u.node.View()
 	named := make(map[fsm.RequestID]bool)
 	refs := make(map[fsm.RequestID]fsm.VersionRef)
 	index := uint64(0)
 	for stone := range view.Tombstones() {
-		if !slices.Contains(stone.Awaiting, u.node.ID) {
+		if !slices.Contains(stone.Awaiting, u.node.ID()) {
 			continue
 		}
 		if version, ok := view.Version(stone.Key, stone.N); ok {
@@ -66,14 +66,14 @@ func (u *Upkeep) deleteDestroyed(ctx context.Context) (time.Duration, error) {
 			index = max(index, stone.Index)
 		}
 	}
-	for _, version := range d.Slots.dead(view) {
+	for _, version := range d.slots.dead(view) {
 		named[version.Request] = true
 		index = view.Index() // which is past its Destroy
 	}
 	if len(named) == 0 {
 		return 0, nil
 	}
-	if h := d.Health.Load(); d.Usable() != nil && (h == nil || h.Info.State != hsm.Blank) {
+	if h := d.health.Load(); d.Usable() != nil && (h == nil || h.Info.State != hsm.Blank) {
 		return 0, nil // the device can neither delete nor list
 	}
 	if err := u.boot(ctx); err != nil {
@@ -83,10 +83,10 @@ func (u *Upkeep) deleteDestroyed(ctx context.Context) (time.Duration, error) {
 		return 0, err
 	}
 	if d.Usable() == nil {
-		if err := d.Slots.Open(ctx); err != nil {
+		if err := d.slots.Open(ctx); err != nil {
 			return time.Second, err
 		}
-		if d.Slots.compareAES(ctx) {
+		if d.slots.compareAES(ctx) {
 			return time.Second, nil
 		}
 	}
@@ -108,10 +108,10 @@ func (u *Upkeep) deleteDestroyed(ctx context.Context) (time.Duration, error) {
 }
 
 // dead returns the destroyed versions of which the device holds an object.
-func (t *Slots) dead(view *fsm.View) (versions []*fsm.Version) {
-	t.mu.Lock()
-	defer t.mu.Unlock()
-	for _, c := range t.content {
+func (s *Slots) dead(view *fsm.View) (versions []*fsm.Version) {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	for _, c := range s.content {
 		if c.use != slotResident && c.use != slotFound && c.use != slotSpare {
 			continue
 		}
@@ -122,10 +122,10 @@ func (t *Slots) dead(view *fsm.View) (versions []*fsm.Version) {
 	return versions
 }
 
-func (u *Upkeep) confirm(ctx context.Context, refs []fsm.VersionRef) error {
+func (u *Reconciler) confirm(ctx context.Context, refs []fsm.VersionRef) error {
 	for batch := range slices.Chunk(refs, fsm.MaxItems) {
 		proposing, cancel := context.WithTimeout(ctx, local.ProposeTime)
-		_, err := u.node.Do(proposing, &fsm.DestroyConfirm{Node: u.node.ID, Serial: u.device.Serial(), Items: batch})
+		_, err := u.node.Do(proposing, &fsm.DestroyConfirm{Node: u.node.ID(), Serial: u.device.Serial(), Items: batch})
 		cancel()
 		if err != nil {
 			return err

@@ -31,25 +31,25 @@ const (
 // Device owns the node's device: its login, the content of its slots, and what the rest of the
 // node may expect of it. All calls of the device go through it.
 type Device struct {
-	node      *local.Node
-	Upkeep    *Upkeep
-	Token     hsm.Token
-	bare      hsm.Device     // without the wrapper that counts: it tells which PINs it refuses
-	Hardware  atomic.Bool    // its signatures are verified before they leave
-	Making    atomic.Int32   // keys that are being made in it
-	Queue     *balance.Queue // of uses, if it is a token
-	Creations *Creations
-	Slots     *Slots
-	Logins    wait.Lock // one login at a time
-	Rejected  *rejectedPINs
-	entered   atomic.Pointer[hsm.Secret] // the PIN that a person entered
-	soPIN     atomic.Pointer[hsm.Secret] // entered, for the next initialise
+	node       *local.Node
+	reconciler *Reconciler
+	token      hsm.Token
+	bare       hsm.Device   // without the wrapper that counts: it tells which PINs it refuses
+	hardware   atomic.Bool  // its signatures are verified before they leave
+	generating atomic.Int32 // keys that are being made in it
+	queue      *balance.Queue
+	creations  *Creations
+	slots      *Slots
+	logins     wait.Lock // one login at a time
+	rejected   *RejectedPINs
+	entered    atomic.Pointer[hsm.Secret] // the PIN that a person entered
+	soPIN      atomic.Pointer[hsm.Secret] // entered, for the next initialise
 	// soRejected is the device's answer to the last SO-PIN, if that was wrong and nobody has entered
 	// another one since.
 	soRejected atomic.Pointer[hsm.PINError]
-	Health     atomic.Pointer[DeviceHealth]
-	looks      wait.Lock     // one look at a time
-	doubt      chan struct{} // asks for a look; buffered 1
+	health     atomic.Pointer[DeviceHealth]
+	probing    wait.Lock     // one call of Look at a time
+	probeNow   chan struct{} // asks for a call of Look; buffered 1
 	sealKept   func() string
 	reports    wait.Lock // one report at a time
 	counts     Counts
@@ -80,25 +80,70 @@ func New(n *local.Node, token hsm.Token, counts Counts, sealKept func() string) 
 	bare := token.Device
 	token.Device = counted{bare, counts.Operated}
 	d := &Device{
-		node: n, Token: token, bare: bare, sealKept: sealKept, Creations: newCreations(), Queue: balance.NewQueue(),
-		Logins: wait.NewLock(), looks: wait.NewLock(), doubt: make(chan struct{}, 1), reports: wait.NewLock(), counts: counts,
+		node: n, token: token, bare: bare, sealKept: sealKept, creations: newCreations(), queue: balance.NewQueue(),
+		logins: wait.NewLock(), probing: wait.NewLock(), probeNow: make(chan struct{}, 1), reports: wait.NewLock(), counts: counts,
 	}
-	d.Rejected = newRejectedPINs(n)
-	d.Slots = newSlotTable(d)
-	d.Upkeep = newUpkeepRoom(d)
+	d.rejected = newRejectedPINs(n)
+	d.slots = newSlotTable(d)
+	d.reconciler = newReconciler(d)
 	d.samples.newer = d.sample()
 	d.samples.older = d.samples.newer
 	return d
 }
 
+// Scratch returns a device for keys that are tried in another token. It logs in to that as d does to its own, under
+// the same record of rejected PINs. It has no slots: only WithLogin and Prove may be used on it.
+func (d *Device) Scratch(token hsm.Token) *Device {
+	return &Device{token: token, logins: wait.NewLock(), rejected: d.rejected}
+}
+
+// Slots is the table of what the device holds.
+func (d *Device) Slots() *Slots { return d.slots }
+
+// Reconciler makes the device agree with the log.
+func (d *Device) Reconciler() *Reconciler { return d.reconciler }
+
+// Creations are the keys that this process makes in the device.
+func (d *Device) Creations() *Creations { return d.creations }
+
+// Queue has the uses that wait for the device, if that is hardware.
+func (d *Device) Queue() *balance.Queue { return d.queue }
+
+// RejectedPINs is the record of PINs that must not be sent again, to this device or a scratch device.
+func (d *Device) RejectedPINs() *RejectedPINs { return d.rejected }
+
+// Info asks the device what it is, and for its state. It needs no login.
+func (d *Device) Info(ctx context.Context) (hsm.Info, error) { return d.token.Info(ctx) }
+
+// Capabilities says what the device can do.
+func (d *Device) Capabilities() hsm.Capabilities { return d.token.Capabilities() }
+
+// HasDerivedPINs reports whether the device's PINs are derived from the seal secret.
+func (d *Device) HasDerivedPINs() bool { return d.token.PINDerived }
+
+// Health returns what Look found last, or nil before its first call.
+func (d *Device) Health() *DeviceHealth { return d.health.Load() }
+
+// IsHardware reports whether the device is not software, as Look found last.
+func (d *Device) IsHardware() bool { return d.hardware.Load() }
+
+// BeginGenerating records that the device is busy with a new key, until end is called.
+func (d *Device) BeginGenerating() (end func()) {
+	d.generating.Add(1)
+	return func() { d.generating.Add(-1) }
+}
+
+// IsGenerating reports whether the device is busy with a new key, so that uses are slow.
+func (d *Device) IsGenerating() bool { return d.generating.Load() > 0 }
+
 // Start begins to watch the device. The node must be in a cluster, because committed state
 // decides what the device should hold.
 func (d *Device) Start() {
 	changed := d.node.Watch(fsm.TableCluster, fsm.TableSharings, fsm.TableMembers)
-	d.node.Run(func(ctx context.Context) { d.reconcile(ctx, changed) })
+	d.node.Run(func(ctx context.Context) { d.watch(ctx, changed) })
 }
 
-func (d *Device) reconcile(ctx context.Context, changed <-chan struct{}) {
+func (d *Device) watch(ctx context.Context, changed <-chan struct{}) {
 	timer := time.NewTimer(deviceEvery)
 	defer timer.Stop()
 	away := deviceAway
@@ -109,12 +154,12 @@ func (d *Device) reconcile(ctx context.Context, changed <-chan struct{}) {
 			away = min(2*away, deviceEvery)
 		} else {
 			away = deviceAway
-			if err := d.Slots.Open(ctx); err != nil && ctx.Err() == nil && d.Usable() == nil {
-				d.node.Logger.Warn("device: its keys are not listed yet", "reason", err)
+			if err := d.slots.Open(ctx); err != nil && ctx.Err() == nil && d.Usable() == nil {
+				d.node.Logger().Warn("device: its keys are not listed yet", "reason", err)
 			}
 		}
 		if err := d.Report(ctx); err != nil && ctx.Err() == nil {
-			d.node.Logger.Info("device: its state is not reported yet", "reason", err)
+			d.node.Logger().Info("device: its state is not reported yet", "reason", err)
 		}
 		timer.Reset(every)
 		select {
@@ -122,8 +167,8 @@ func (d *Device) reconcile(ctx context.Context, changed <-chan struct{}) {
 			return
 		case <-timer.C:
 		case <-changed:
-		case <-d.doubt:
-		case <-d.Token.Pulled:
+		case <-d.probeNow:
+		case <-d.token.Pulled:
 		}
 	}
 }
@@ -131,7 +176,7 @@ func (d *Device) reconcile(ctx context.Context, changed <-chan struct{}) {
 // Suspect asks for a check of the device soon, after a failure that was not expected.
 func (d *Device) Suspect() {
 	select {
-	case d.doubt <- struct{}{}:
+	case d.probeNow <- struct{}{}:
 	default:
 	}
 }
@@ -139,14 +184,14 @@ func (d *Device) Suspect() {
 // WithLogin does one device operation. If the device says that nobody is logged in, WithLogin
 // logs in and repeats the operation once.
 func WithLogin[T any](ctx context.Context, d *Device, op func(hsm.Device) (T, error)) (T, error) {
-	result, err := op(d.Token.Device)
+	result, err := op(d.token.Device)
 	if err == nil || !errors.Is(err, hsm.ErrNotLoggedIn) {
 		return result, ofDevice(err)
 	}
 	if err := d.Login(ctx); err != nil {
 		return result, err
 	}
-	result, err = op(d.Token.Device)
+	result, err = op(d.token.Device)
 	return result, ofDevice(err)
 }
 
@@ -173,13 +218,13 @@ func IsOfDevice(err error) bool {
 
 // Look asks the device for its state and remembers the answer.
 func (d *Device) Look(ctx context.Context) (*DeviceHealth, error) {
-	if err := d.looks.Take(ctx); err != nil {
+	if err := d.probing.Take(ctx); err != nil {
 		return nil, err
 	}
-	defer d.looks.Give()
+	defer d.probing.Give()
 	h := &DeviceHealth{Looked: d.node.Now(), Tries: hsm.PINTries{User: -1, SO: -1, UserMax: -1, SOMax: -1}}
 	var err error
-	if h.Info, err = d.Token.Info(ctx); err != nil {
+	if h.Info, err = d.token.Info(ctx); err != nil {
 		if ctx.Err() != nil {
 			return nil, ctx.Err()
 		}
@@ -189,12 +234,12 @@ func (d *Device) Look(ctx context.Context) (*DeviceHealth, error) {
 		return h, err
 	}
 	if h.Info.StateHidden && d.Login(ctx) == nil {
-		if info, err := d.Token.Info(ctx); err == nil {
+		if info, err := d.token.Info(ctx); err == nil {
 			h.Info = info
 		}
 	}
 	switch state := h.Info.State; {
-	case !d.Token.Capabilities().Wraps():
+	case !d.token.Capabilities().Wraps():
 		h.Err = hsm.ErrWrapsNothing
 	case state == hsm.Ready || state == hsm.SharesMissing:
 		h.DKEK, h.Err = WithLogin(ctx, d, func(device hsm.Device) (hsm.DKEKStatus, error) { return device.DKEK(ctx) })
@@ -204,7 +249,7 @@ func (d *Device) Look(ctx context.Context) (*DeviceHealth, error) {
 	if h.Err == nil && (h.Info.State != hsm.Ready || h.DKEK.Missing > 0) {
 		h.Err = ErrDeviceBlank
 	}
-	if tries, err := d.Token.Tries(ctx); err == nil { // this costs no try
+	if tries, err := d.token.Tries(ctx); err == nil { // this costs no try
 		h.Tries = tries
 	}
 	if ctx.Err() != nil {
@@ -217,7 +262,7 @@ func (d *Device) Look(ctx context.Context) (*DeviceHealth, error) {
 // missing returns what is known of a device that does not answer: what it said since the start, or
 // else what the cluster knows. A state that is not up to date may have a former device.
 func (d *Device) missing() hsm.Info {
-	if last := d.Health.Load(); last != nil && last.Info.State != "" {
+	if last := d.health.Load(); last != nil && last.Info.State != "" {
 		info := last.Info
 		info.LoggedIn = false
 		return info
@@ -226,23 +271,23 @@ func (d *Device) missing() hsm.Info {
 	if d.node.AwaitsState() {
 		return info
 	}
-	if self, ok := d.node.View().Member(d.node.ID); ok && self.Device != nil {
+	if self, ok := d.node.View().Member(d.node.ID()); ok && self.Device != nil {
 		info.Kind, info.Serial, info.Label = self.Device.Kind, self.Device.Serial, self.Device.Label
 	}
 	return info
 }
 
 func (d *Device) remember(h *DeviceHealth) {
-	d.Hardware.Store(h.Info.Kind != soft.Kind)
-	last := d.Health.Swap(h)
+	d.hardware.Store(h.Info.Kind != soft.Kind)
+	last := d.health.Swap(h)
 	if h.isNews(last) {
-		d.node.Logger.Error("device: cannot be used", "device", h.Info.Serial, "reason", WithoutPath(h.Err))
+		d.node.Logger().Error("device: cannot be used", "device", h.Info.Serial, "reason", WithoutPath(h.Err))
 	}
 	if h.Err == nil && last != nil && last.Err != nil {
-		d.node.Logger.Info("device: can be used", "device", h.Info.Serial)
+		d.node.Logger().Info("device: can be used", "device", h.Info.Serial)
 	}
 	if h.Err != nil || last != nil && (last.Info.Serial != h.Info.Serial || last.DKEK.KCV != h.DKEK.KCV) {
-		d.Slots.Close()
+		d.slots.Close()
 	}
 }
 
@@ -270,7 +315,7 @@ func (d *Device) UsableIn(view *fsm.View) error {
 	if !ok {
 		return d.node.NoDKEK()
 	}
-	h := d.Health.Load()
+	h := d.health.Load()
 	switch {
 	case h == nil:
 		return hsm.ErrGone // not looked at yet
@@ -285,17 +330,17 @@ func (d *Device) UsableIn(view *fsm.View) error {
 // HasBegun reports whether this node has looked at its device since the start, and listed
 // its keys if it can be used.
 func (d *Device) HasBegun() bool {
-	if d.Health.Load() == nil {
+	if d.health.Load() == nil {
 		return false
 	}
-	d.Slots.mu.Lock()
-	defer d.Slots.mu.Unlock()
-	return d.Slots.isOpen || d.Usable() != nil
+	d.slots.mu.Lock()
+	defer d.slots.mu.Unlock()
+	return d.slots.isOpen || d.Usable() != nil
 }
 
 // Serial returns the serial number of the device, as last seen.
 func (d *Device) Serial() string {
-	if h := d.Health.Load(); h != nil {
+	if h := d.health.Load(); h != nil {
 		return h.Info.Serial
 	}
 	return ""

@@ -16,12 +16,12 @@ import (
 
 // loser classifies an object that is not the key of its request. A rival must meet the same
 // conditions as an orphan that may be aborted. With mu held.
-func (t *Slots) loser(view *fsm.View, c SlotContent) SlotContent {
+func (s *Slots) loser(view *fsm.View, c SlotContent) SlotContent {
 	if c.Tag == (ObjectTag{}) {
 		c.use, c.why = slotAside, whyForeign
 		return c
 	}
-	if c = t.classifyOrphan(view, c); c.use == slotOrphan {
+	if c = s.classifyOrphan(view, c); c.use == slotOrphan {
 		c.use = slotDuplicate
 	}
 	return c
@@ -29,32 +29,32 @@ func (t *Slots) loser(view *fsm.View, c SlotContent) SlotContent {
 
 // lostTo ends an operation whose slot holds a rival: an object that failed the proof for this
 // version, which is the key of its request.
-func (t *Slots) lostTo(version *fsm.Version, slot hsm.Slot, tag ObjectTag) {
-	view := t.device.node.View()
-	t.mu.Lock()
-	if t.knows(slot) {
-		t.set(slot, t.loser(view, SlotContent{use: slotAside, Tag: tag, ref: version.Ref(), Object: hsm.Object{Slot: slot, Attributes: hsm.Attributes{Tag: tag.Bytes()}}}))
+func (s *Slots) lostTo(version *fsm.Version, slot hsm.Slot, tag ObjectTag) {
+	view := s.device.node.View()
+	s.mu.Lock()
+	if s.knows(slot) {
+		s.set(slot, s.loser(view, SlotContent{use: slotAside, Tag: tag, ref: version.Ref(), Object: hsm.Object{Slot: slot, Attributes: hsm.Attributes{Tag: tag.Bytes()}}}))
 	}
-	t.mu.Unlock()
-	t.device.Upkeep.WakeUp()
+	s.mu.Unlock()
+	s.device.reconciler.WakeUp()
 }
 
 // claimDuplicate takes the slot of a rival, if it still holds that rival.
-func (t *Slots) claimDuplicate(o orphan) bool {
-	t.mu.Lock()
-	defer t.mu.Unlock()
-	c := t.content[o.slot]
+func (s *Slots) claimDuplicate(o orphan) bool {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	c := s.content[o.slot]
 	if c == nil || c.use != slotDuplicate || c.Tag != o.tag {
 		return false
 	}
-	t.set(o.slot, SlotContent{use: slotTaken, Tag: o.tag})
+	s.set(o.slot, SlotContent{use: slotTaken, Tag: o.tag})
 	return true
 }
 
 // deleteDuplicates deletes rivals. The newest state must have named the winner. In addition, a
 // proof must show that the rival is not the winner, or the winner must be destroyed.
-func (u *Upkeep) deleteDuplicates(ctx context.Context) error {
-	slots := u.device.Slots
+func (u *Reconciler) deleteDuplicates(ctx context.Context) error {
+	slots := u.device.slots
 	rivals := slots.leftOf(slotDuplicate)
 	if len(rivals) == 0 {
 		return nil
@@ -68,7 +68,7 @@ func (u *Upkeep) deleteDuplicates(ctx context.Context) error {
 	}
 	var errs []error
 	for _, o := range rivals {
-		if !u.device.Creations.inFlight(o.tag.request) && slots.claimDuplicate(o) {
+		if !u.device.creations.inFlight(o.tag.request) && slots.claimDuplicate(o) {
 			errs = append(errs, u.deleteDuplicate(ctx, view, o))
 		}
 	}
@@ -76,7 +76,7 @@ func (u *Upkeep) deleteDuplicates(ctx context.Context) error {
 }
 
 // deleteDuplicate deletes one rival. The caller has taken its slot.
-func (u *Upkeep) deleteDuplicate(ctx context.Context, view *fsm.View, o orphan) error {
+func (u *Reconciler) deleteDuplicate(ctx context.Context, view *fsm.View, o orphan) error {
 	d := u.device
 	version, ok := view.VersionByRequest(o.tag.request)
 	var key *fsm.Key
@@ -84,19 +84,19 @@ func (u *Upkeep) deleteDuplicate(ctx context.Context, view *fsm.View, o orphan) 
 		key, ok = view.KeyByID(version.Key)
 	}
 	if !ok {
-		d.Slots.leave(o.slot) // the next enumeration says what it is
+		d.slots.leave(o.slot) // the next enumeration says what it is
 		return nil
 	}
 	if u.isYounger(o.tag) {
-		d.Slots.setAside(o.slot, o.tag, whyYounger)
+		d.slots.setAside(o.slot, o.tag, whyYounger)
 		return nil
 	}
 	if !version.State.Live() { // a request's objects are all deleted with its key
 		if err := u.node.Joined.Load().Log.SyncAppliedIndex(view.Index()); err != nil {
-			d.Slots.leave(o.slot)
+			d.slots.leave(o.slot)
 			return err
 		}
-		d.Slots.Discard(ctx, o.slot)
+		d.slots.Discard(ctx, o.slot)
 		return nil
 	}
 	public, err := PublicOf(version)
@@ -105,13 +105,13 @@ func (u *Upkeep) deleteDuplicate(ctx context.Context, view *fsm.View, o orphan) 
 	}
 	switch {
 	case errors.Is(err, ErrWrongKey):
-		d.Slots.Discard(ctx, o.slot)
-		u.node.Logger.Info("upkeep: deleted an object, because another one became the key of its request", "slot", o.slot, "request", o.tag.request)
+		d.slots.Discard(ctx, o.slot)
+		u.node.Logger().Info("upkeep: deleted an object, because another one became the key of its request", "slot", o.slot, "request", o.tag.request)
 		return nil
 	case err != nil:
-		d.Slots.leave(o.slot)
+		d.slots.leave(o.slot)
 		return err
 	}
-	d.Slots.leave(o.slot)
+	d.slots.leave(o.slot)
 	return nil
 }

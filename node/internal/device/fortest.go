@@ -17,7 +17,7 @@ import (
 // LoadAgainForTest loads a key that is in the device into another slot too, as happens when a
 // load meets the key's creation.
 func LoadAgainForTest(ctx context.Context, d *Device, key *fsm.Key, version *fsm.Version) error {
-	slots, tag := d.Slots, ObjectTag{}
+	slots, tag := d.slots, ObjectTag{}
 	slots.mu.Lock()
 	tag = slots.held[version.Ref()].tag
 	slots.mu.Unlock()
@@ -39,13 +39,13 @@ func LoadAgainForTest(ctx context.Context, d *Device, key *fsm.Key, version *fsm
 // WakesUnderLocksForTest reports whether upkeep can be woken while its lock and that of the slots
 // are held.
 func WakesUnderLocksForTest(d *Device) bool {
-	d.Upkeep.mu.Lock()
-	defer d.Upkeep.mu.Unlock()
-	d.Slots.mu.Lock()
-	defer d.Slots.mu.Unlock()
+	d.reconciler.mu.Lock()
+	defer d.reconciler.mu.Unlock()
+	d.slots.mu.Lock()
+	defer d.slots.mu.Unlock()
 	woken := make(chan struct{})
 	go func() {
-		d.Upkeep.WakeUp()
+		d.reconciler.WakeUp()
 		close(woken)
 	}()
 	select {
@@ -59,7 +59,7 @@ func WakesUnderLocksForTest(d *Device) bool {
 // ListedEarlyForTest marks a key's object as one that was listed before the state knew the key,
 // as happens at a start while the log is still being replayed.
 func ListedEarlyForTest(d *Device, key *fsm.Key, version *fsm.Version) error {
-	slots := d.Slots
+	slots := d.slots
 	slots.mu.Lock()
 	defer slots.mu.Unlock()
 	held := slots.held[version.Ref()]
@@ -72,7 +72,7 @@ func ListedEarlyForTest(d *Device, key *fsm.Key, version *fsm.Version) error {
 
 // ListAnewForTest lists the device as after an operation with an unknown outcome.
 func ListAnewForTest(ctx context.Context, d *Device) error {
-	t := d.Slots
+	t := d.slots
 	doubt := func(more int) {
 		t.mu.Lock()
 		defer t.mu.Unlock()

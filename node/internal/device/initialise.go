@@ -21,7 +21,7 @@ func (d *Device) Initialise(ctx context.Context, label string, shares int, begin
 		return fmt.Errorf("node: initialise device: %w", err)
 	}
 	defer soPIN.Wipe()
-	d.Slots.Close()
+	d.slots.Close()
 	defer d.Suspect()
 	if !hsm.NeedsSOPIN(d.bare) { // it is initialised with this PIN, which counts like in every login
 		if err := d.Login(ctx); err != nil {
@@ -30,15 +30,15 @@ func (d *Device) Initialise(ctx context.Context, label string, shares int, begin
 	}
 	send := func() error {
 		begins()
-		return d.Token.Initialise(ctx, hsm.InitOptions{Label: label, PIN: pin, SOPIN: soPIN, Shares: shares})
+		return d.token.Initialise(ctx, hsm.InitOptions{Label: label, PIN: pin, SOPIN: soPIN, Shares: shares})
 	}
-	err = d.Rejected.Guard(ctx, d.Token, SOPINKind, soPIN, send)
+	err = d.rejected.Guard(ctx, d.token, SOPINKind, soPIN, send)
 	d.noteSOPIN(err)
 	if err != nil {
 		return fmt.Errorf("node: initialise device: %w", err)
 	}
 	// A new PIN was set, so earlier rejections do not matter.
-	return d.Rejected.forget(UserPINKind)
+	return d.rejected.forget(UserPINKind)
 }
 
 // ImportShare gives the device one share of its DKEK.
@@ -58,9 +58,9 @@ func (d *Device) list(ctx context.Context) ([]hsm.Object, error) {
 }
 
 // CanInitialise checks the PINs that Initialise would use, and sends none. See
-// rejectedPINs.CanInitialise.
+// RejectedPINs.CanInitialise.
 func (d *Device) CanInitialise(ctx context.Context) error {
-	return d.Rejected.CanInitialise(ctx, d.bare, d.pin, func(ctx context.Context) (*hsm.Secret, error) {
+	return d.rejected.CanInitialise(ctx, d.bare, d.pin, func(ctx context.Context) (*hsm.Secret, error) {
 		if entered := d.soPIN.Load(); entered != nil {
 			return entered.Clone(), nil // it is kept for Initialise
 		}

@@ -39,7 +39,7 @@ func hasBackup(view *fsm.View, version *fsm.Version) bool {
 // HasDKEK reports whether this node's device has the whole DKEK with this check value. It is
 // false if the device does not answer.
 func (d *Device) HasDKEK(ctx context.Context, kcv dkek.KCV) bool {
-	info, err := d.Token.Info(ctx)
+	info, err := d.token.Info(ctx)
 	if err != nil || info.State != hsm.Ready {
 		return false
 	}
@@ -50,7 +50,7 @@ func (d *Device) HasDKEK(ctx context.Context, kcv dkek.KCV) bool {
 // Locked returns why the node cannot log in to its device, or nil. It is nil for a device that is
 // not ready.
 func (d *Device) Locked(ctx context.Context) error {
-	info, err := d.Token.Info(ctx)
+	info, err := d.token.Info(ctx)
 	if err != nil || info.State != hsm.Ready {
 		return nil
 	}
@@ -67,7 +67,7 @@ func (d *Device) Canary(ctx context.Context) error {
 	if _, err := d.Look(ctx); err != nil {
 		return err
 	}
-	view, capabilities := d.node.View(), d.Token.Capabilities()
+	view, capabilities := d.node.View(), d.token.Capabilities()
 	versions, _ := Live(view, capabilities)
 	var err error
 	for _, version := range versions {
@@ -85,9 +85,9 @@ func (d *Device) ComesBackHere(ctx context.Context, view *fsm.View, version *fsm
 	if !ok {
 		return fmt.Errorf("node: version %d of key %v has no key", version.N, version.Key)
 	}
-	held, err := d.Slots.Acquire(ctx, key, version, true)
+	held, err := d.slots.Acquire(ctx, key, version, true)
 	if err == nil {
-		d.Slots.Release(held)
+		d.slots.Release(held)
 	}
 	return err
 }
@@ -126,9 +126,9 @@ func (d *Device) KnownHere(ctx context.Context, view *fsm.View, kcv dkek.KCV, ve
 		return versions, false
 	}
 	var proven, others []*fsm.Version
-	capabilities := d.Token.Capabilities()
+	capabilities := d.token.Capabilities()
 	for _, version := range versions {
-		if _, resident := d.Slots.residents.Load(version.Ref()); resident {
+		if _, resident := d.slots.residents.Load(version.Ref()); resident {
 			proven = append(proven, version)
 		} else if key, ok := view.KeyByID(version.Key); ok && capabilities.CanHold(key.Type, version.Material.BlobKind) {
 			others = append(others, version)
@@ -143,6 +143,6 @@ func (d *Device) KnownHere(ctx context.Context, view *fsm.View, kcv dkek.KCV, ve
 // InSoftware reports whether this node's own device is software. It is false if the device does
 // not answer.
 func (d *Device) InSoftware(ctx context.Context) bool {
-	info, err := d.Token.Info(ctx)
+	info, err := d.token.Info(ctx)
 	return err == nil && info.Kind == soft.Kind
 }

@@ -26,7 +26,7 @@ func (d *Device) Sync(ctx context.Context) error {
 // Capable returns an error if the device cannot make keys of this type or, if imports is set, hold
 // them. The error says which types it can make, and which members' devices can make this one.
 func (d *Device) Capable(keyType hsm.KeyType, imports bool) error {
-	capabilities := d.Token.Capabilities()
+	capabilities := d.token.Capabilities()
 	if capabilities.Makes(keyType) || imports && capabilities.Supports(keyType) {
 		return nil
 	}
@@ -36,7 +36,7 @@ func (d *Device) Capable(keyType hsm.KeyType, imports bool) error {
 	types := slices.SortedFunc(slices.Values(capabilities.Types), func(a, b hsm.KeyType) int { return cmp.Compare(a, b) })
 	types = slices.DeleteFunc(types, func(t hsm.KeyType) bool { return !capabilities.Makes(t) })
 	message := fmt.Sprintf("%s makes no keys of type %s, only %v", d.Serial(), keyType, types)
-	able := slices.DeleteFunc(makersOf(d.node.View(), keyType), func(name string) bool { return name == d.node.Name })
+	able := slices.DeleteFunc(makersOf(d.node.View(), keyType), func(name string) bool { return name == d.node.Name() })
 	if len(able) > 0 {
 		message += ": the devices of " + strings.Join(able, ", ") + " can, so make it there"
 	}
@@ -51,7 +51,7 @@ func WrapsNothing() string {
 // MakesNothing returns why the device makes no keys: it wraps none, or it is not enrolled, so it
 // is not known which keys would come back from their blobs.
 func (d *Device) MakesNothing() error {
-	if !d.Token.Capabilities().Wraps() {
+	if !d.token.Capabilities().Wraps() {
 		return &fsm.Error{Code: fsm.BadRequest, Message: fmt.Sprintf("device %s: %s", d.Serial(), WrapsNothing())}
 	}
 	return &fsm.Error{Code: fsm.BadRequest, Message: fmt.Sprintf("device %s makes and loads no keys before it is enrolled: stop its node, nodectl device enroll, and name the file in the device's URI (enrolment=FILE)", d.Serial())}
@@ -61,7 +61,7 @@ func (d *Device) MakesNothing() error {
 var ErrNotReported = errors.New("node: the device is not reported to the cluster yet: try again")
 
 func (d *Device) Reported() bool {
-	member, ok := d.node.View().Member(d.node.ID)
+	member, ok := d.node.View().Member(d.node.ID())
 	return ok && member.Device != nil && member.Device.Serial == d.Serial()
 }
 
@@ -72,13 +72,13 @@ func Fill(ctx context.Context, d *Device, slot hsm.Slot, op func(hsm.Device) (hs
 	for {
 		object, err := WithLogin(ctx, d, op)
 		if err == nil {
-			d.Slots.fitted()
+			d.slots.fitted()
 			return object, nil
 		}
-		if errors.Is(err, hsm.ErrFull) && d.Slots.freeSlot(ctx) == nil || d.Slots.evictConflicting(ctx, err) {
+		if errors.Is(err, hsm.ErrFull) && d.slots.freeSlot(ctx) == nil || d.slots.evictConflicting(ctx, err) {
 			continue
 		}
-		d.Slots.tidy(ctx, slot, err)
+		d.slots.tidy(ctx, slot, err)
 		return hsm.Object{}, err
 	}
 }
@@ -92,20 +92,20 @@ func FullError(d *Device, err error) error {
 
 // Orphan releases a slot whose object may or may not have become a key. A retry of the request
 // uses the object, or the sweep finds out what became of it.
-func (t *Slots) Orphan(slot hsm.Slot, tag ObjectTag, object hsm.Object) {
-	t.record(slot, SlotContent{use: slotOrphan, Tag: tag, Object: object})
+func (s *Slots) Orphan(slot hsm.Slot, tag ObjectTag, object hsm.Object) {
+	s.record(slot, SlotContent{use: slotOrphan, Tag: tag, Object: object})
 }
 
 // ClaimOrphan takes the slot of the object that an earlier try of this request left.
-func (t *Slots) ClaimOrphan(request fsm.RequestID) (hsm.Slot, *SlotContent) {
-	t.mu.Lock()
-	defer t.mu.Unlock()
-	if t.unclaimed[request] == 0 {
+func (s *Slots) ClaimOrphan(request fsm.RequestID) (hsm.Slot, *SlotContent) {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	if s.unclaimed[request] == 0 {
 		return 0, nil
 	}
-	for slot, c := range t.content {
+	for slot, c := range s.content {
 		if c.use == slotOrphan && c.Tag.request == request {
-			t.set(slot, SlotContent{use: slotTaken, Tag: c.Tag})
+			s.set(slot, SlotContent{use: slotTaken, Tag: c.Tag})
 			return slot, c
 		}
 	}
@@ -126,7 +126,7 @@ func (d *Device) Operate(ctx context.Context, r *residence, use Operation) ([]by
 	case fsm.Sign:
 		options := hsm.SignOptions{Scheme: use.Scheme, Hash: use.Hash}
 		signature, err := WithLogin(ctx, d, func(device hsm.Device) ([]byte, error) { return device.Sign(ctx, r.Slot, use.Input, options) })
-		if err == nil && d.Hardware.Load() && !VerifySignature(r.public, use.Input, signature, options) {
+		if err == nil && d.hardware.Load() && !VerifySignature(r.public, use.Input, signature, options) {
 			return nil, fmt.Errorf("node: device %s gave a signature that does not verify: %w", d.Serial(), ErrWrongKey)
 		}
 		return signature, err
@@ -158,23 +158,23 @@ func (d *Device) Operate(ctx context.Context, r *residence, use Operation) ([]by
 }
 
 // Lost takes a key out of use because the device does not hold it any more.
-func (t *Slots) Lost(r *residence) {
-	t.mu.Lock()
-	defer t.mu.Unlock()
-	if t.held[r.ref] != r {
+func (s *Slots) Lost(r *residence) {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	if s.held[r.ref] != r {
 		return
 	}
-	t.device.Upkeep.gone(r.ref)
-	if !t.retire(r) {
-		t.set(r.Slot, SlotContent{use: slotDoubtful})
-		t.device.Suspect()
+	s.device.reconciler.gone(r.ref)
+	if !s.retire(r) {
+		s.set(r.Slot, SlotContent{use: slotDoubtful})
+		s.device.Suspect()
 	}
 }
 
 // Reads returns an error if this node's device cannot read keys that were wrapped as this kind of
 // blob. The error says which members' devices can.
 func (d *Device) Reads(keyType hsm.KeyType, kind string) error {
-	kinds := d.Token.Capabilities().BlobKinds
+	kinds := d.token.Capabilities().BlobKinds
 	if slices.Contains(kinds, kind) {
 		return nil
 	}

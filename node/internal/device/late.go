@@ -115,7 +115,7 @@ func (l *newVersions) count(p Progress) Progress {
 
 // lookAtNew starts reconcile for new versions: at once if their makers wait for more copies, and
 // otherwise when no more are made.
-func (u *Upkeep) lookAtNew(context.Context) (time.Duration, error) {
+func (u *Reconciler) lookAtNew(context.Context) (time.Duration, error) {
 	urgent := u.noteNew()
 	left, any := u.late.due()
 	if urgent || any && left == 0 {
@@ -129,7 +129,7 @@ func (u *Upkeep) lookAtNew(context.Context) (time.Duration, error) {
 
 // noteNew notes the versions that were made since the last call. It reports whether reconcile has
 // something to do at once.
-func (u *Upkeep) noteNew() (urgent bool) {
+func (u *Reconciler) noteNew() (urgent bool) {
 	refs, all := u.node.Joined.Load().State.Made()
 	view := u.node.View()
 	var late []fsm.VersionRef
@@ -142,11 +142,11 @@ func (u *Upkeep) noteNew() (urgent bool) {
 			continue
 		}
 		key, ok := view.KeyByID(ref.Key)
-		held, _ := u.device.Slots.holds(ref)
+		held, _ := u.device.slots.holds(ref)
 		switch {
-		case held, u.device.Creations.inFlight(version.Request):
+		case held, u.device.creations.inFlight(version.Request):
 			own++
-		case !ok || version.Material.Maker == u.node.ID || u.short(view, key, version):
+		case !ok || version.Material.Maker == u.node.ID() || u.short(view, key, version):
 			urgent = true
 		default:
 			late = append(late, ref)

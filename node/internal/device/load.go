@@ -42,7 +42,7 @@ type samples struct {
 }
 
 func (d *Device) sample() sample {
-	s := sample{at: time.Now(), queue: d.Queue.Figures()}
+	s := sample{at: time.Now(), queue: d.queue.Figures()}
 	s.done, s.took = d.counts.Uses()
 	return s
 }
@@ -65,7 +65,7 @@ func (d *Device) Load() Load {
 	d.samples.mu.Unlock()
 	lasted := max(now.at.Sub(before.at), time.Second)
 	l := Load{Rate: (now.done - before.done) / lasted.Seconds()}
-	if !d.Hardware.Load() {
+	if !d.hardware.Load() {
 		l.UnderWay = int(math.Round(float64(now.took-before.took) / float64(lasted)))
 		l.AtOnce = runtime.GOMAXPROCS(0)
 		return l

@@ -66,11 +66,11 @@ func readPIN(ctx context.Context, source hsm.Source, name string) (*hsm.Secret, 
 
 // Login logs in to the device, unless it is logged in already. It sends the PIN at most once.
 func (d *Device) Login(ctx context.Context) error {
-	if err := d.Logins.Take(ctx); err != nil {
+	if err := d.logins.Take(ctx); err != nil {
 		return err
 	}
-	defer d.Logins.Give()
-	if info, err := d.Token.Info(ctx); err == nil && info.LoggedIn {
+	defer d.logins.Give()
+	if info, err := d.token.Info(ctx); err == nil && info.LoggedIn {
 		return nil
 	}
 	pin, err := d.pin(ctx)
@@ -78,7 +78,7 @@ func (d *Device) Login(ctx context.Context) error {
 		return operr.Wrap(err, "log in to the device")
 	}
 	defer pin.Wipe()
-	if err := d.Rejected.Guard(ctx, d.Token, UserPINKind, pin, func() error { return d.Token.Login(ctx, pin) }); err != nil {
+	if err := d.rejected.Guard(ctx, d.token, UserPINKind, pin, func() error { return d.token.Login(ctx, pin) }); err != nil {
 		return operr.Wrap(err, "log in to the device")
 	}
 	return nil
@@ -90,20 +90,20 @@ func (d *Device) pin(ctx context.Context) (*hsm.Secret, error) {
 	if entered := d.entered.Load(); entered != nil {
 		return entered.Clone(), nil
 	}
-	if d.Token.PIN == nil {
+	if d.token.PIN == nil {
 		return nil, ErrNoPIN
 	}
-	return readPIN(ctx, d.Token.PIN, "PIN")
+	return readPIN(ctx, d.token.PIN, "PIN")
 }
 
 // withPIN sends one PIN by calling send, if that is safe, and calls then after success. One call
 // runs at a time.
 func (d *Device) withPIN(ctx context.Context, what string, kind PINKind, pin *hsm.Secret, send, then func() error) error {
-	if err := d.Logins.Take(ctx); err != nil {
+	if err := d.logins.Take(ctx); err != nil {
 		return err
 	}
-	defer d.Logins.Give()
-	if err := d.Rejected.Guard(ctx, d.Token, kind, pin, send); err != nil {
+	defer d.logins.Give()
+	if err := d.rejected.Guard(ctx, d.token, kind, pin, send); err != nil {
 		return operr.Wrap(err, "%s", what)
 	}
 	return then()
@@ -112,7 +112,7 @@ func (d *Device) withPIN(ctx context.Context, what string, kind PINKind, pin *hs
 // EnterPIN logs in with a PIN that a person gives, and keeps it for the next login.
 func (d *Device) EnterPIN(ctx context.Context, pin *hsm.Secret) error {
 	return d.withPIN(ctx, "enter PIN", UserPINKind, pin,
-		func() error { return d.Token.Login(ctx, pin) },
+		func() error { return d.token.Login(ctx, pin) },
 		func() error {
 			d.entered.Swap(pin.Clone()).Wipe()
 			d.Suspect()
@@ -121,18 +121,18 @@ func (d *Device) EnterPIN(ctx context.Context, pin *hsm.Secret) error {
 }
 
 func (d *Device) ChangePIN(ctx context.Context, old, new *hsm.Secret) error {
-	if d.Token.PINDerived {
+	if d.token.PINDerived {
 		return operr.Wrap(ErrPINDerived, "change PIN")
 	}
 	return d.withPIN(ctx, "change PIN", UserPINKind, old,
-		func() error { return d.Token.ChangePIN(ctx, old, new) },
+		func() error { return d.token.ChangePIN(ctx, old, new) },
 		func() error { return d.pinIs(ctx, new, old) })
 }
 
 // UnblockPIN sets a new PIN with the SO-PIN. If one of them is nil, it is read from its source.
 func (d *Device) UnblockPIN(ctx context.Context, soPIN, new *hsm.Secret) error {
 	const what = "unblock PIN"
-	if new != nil && d.Token.PINDerived {
+	if new != nil && d.token.PINDerived {
 		return operr.Wrap(ErrPINDerived, what)
 	}
 	fetched := new == nil
@@ -152,7 +152,7 @@ func (d *Device) UnblockPIN(ctx context.Context, soPIN, new *hsm.Secret) error {
 	}
 	return d.withPIN(ctx, what, SOPINKind, soPIN,
 		func() error {
-			err := d.Token.UnblockPIN(ctx, soPIN, new)
+			err := d.token.UnblockPIN(ctx, soPIN, new)
 			d.noteSOPIN(err)
 			return err
 		},
@@ -168,10 +168,10 @@ func (d *Device) UnblockPIN(ctx context.Context, soPIN, new *hsm.Secret) error {
 // sourcePIN returns the PIN from the configured source, which every start uses, even if a person
 // has entered another one.
 func (d *Device) sourcePIN(ctx context.Context) (*hsm.Secret, error) {
-	if d.Token.PIN == nil {
+	if d.token.PIN == nil {
 		return nil, &api.Error{Code: api.CodeBadRequest, Message: "the new PIN is needed: the device's URI has no pin-source", Hint: "nodectl device pin unblock --new-source prompt"}
 	}
-	return readPIN(ctx, d.Token.PIN, "PIN")
+	return readPIN(ctx, d.token.PIN, "PIN")
 }
 
 // pinIs remembers a new PIN and records the old one as rejected. Otherwise a source that still
@@ -179,11 +179,11 @@ func (d *Device) sourcePIN(ctx context.Context) (*hsm.Secret, error) {
 func (d *Device) pinIs(ctx context.Context, new, old *hsm.Secret) error {
 	d.entered.Swap(new.Clone()).Wipe()
 	d.Suspect()
-	err := d.Rejected.forget(UserPINKind)
-	if info, infoErr := d.Token.Info(ctx); infoErr == nil && old != nil && !old.Equal(new) {
-		hash, hashErr := d.Rejected.hash(UserPINKind, info.Serial, old)
+	err := d.rejected.forget(UserPINKind)
+	if info, infoErr := d.token.Info(ctx); infoErr == nil && old != nil && !old.Equal(new) {
+		hash, hashErr := d.rejected.hash(UserPINKind, info.Serial, old)
 		if hashErr == nil {
-			hashErr = d.Rejected.reject(hash)
+			hashErr = d.rejected.reject(hash)
 		}
 		err = errors.Join(err, hashErr)
 	}

@@ -46,15 +46,15 @@ func (l Lost) Name() (string, bool) {
 }
 
 // LostVersions returns the lost versions that the device holds. The table must be open.
-func (t *Slots) LostVersions(view *fsm.View) (list []Lost) {
+func (s *Slots) LostVersions(view *fsm.View) (list []Lost) {
 	var objects []hsm.Object
-	t.mu.Lock()
-	for _, c := range t.content {
+	s.mu.Lock()
+	for _, c := range s.content {
 		if c.use == slotAside || c.use == slotOrphan {
 			objects = append(objects, c.Object)
 		}
 	}
-	t.mu.Unlock()
+	s.mu.Unlock()
 	for _, object := range objects {
 		if lost, ok := LostAs(view, object); ok {
 			list = append(list, lost)

@@ -32,10 +32,10 @@ const (
 	SOPINKind   PINKind = "so"
 )
 
-// rejectedPINs are the PINs that must not be sent again. They are kept as keyed hashes, so that a
+// RejectedPINs are the PINs that must not be sent again. They are kept as keyed hashes, so that a
 // thief of the disk who does not have the seal secret cannot try PINs against them. The key is
 // random and sealed in the same file, so that the hashes stay valid when the seal secret changes.
-type rejectedPINs struct {
+type RejectedPINs struct {
 	node   *local.Node
 	mu     sync.Mutex
 	read   bool
@@ -68,11 +68,17 @@ type pinHash struct {
 	noneWrong bool // the device says that no wrong PIN followed the last right one
 }
 
-func newRejectedPINs(n *local.Node) *rejectedPINs { return &rejectedPINs{node: n} }
+// context binds the sealed key to this node.
+func (r *RejectedPINs) context() []byte {
+	id := r.node.ID()
+	return id[:]
+}
+
+func newRejectedPINs(n *local.Node) *RejectedPINs { return &RejectedPINs{node: n} }
 
 // hash hashes a PIN: HMAC-SHA256 over kind, 0, serial, 0, PIN, under the file's
 // key.
-func (r *rejectedPINs) hash(kind PINKind, serial string, pin *hsm.Secret) (pinHash, error) {
+func (r *RejectedPINs) hash(kind PINKind, serial string, pin *hsm.Secret) (pinHash, error) {
 	r.mu.Lock()
 	defer r.mu.Unlock()
 	if err := r.load(); err != nil {
@@ -92,7 +98,7 @@ func (r *rejectedPINs) hash(kind PINKind, serial string, pin *hsm.Secret) (pinHa
 }
 
 // draw makes a key if there is none. It is stored with the first hash.
-func (r *rejectedPINs) draw() error {
+func (r *RejectedPINs) draw() error {
 	if r.key != nil {
 		return nil
 	}
@@ -101,7 +107,7 @@ func (r *rejectedPINs) draw() error {
 		return err
 	}
 	key := secret.Random(secret.KeySize)
-	key.With(func(p []byte) { r.sealed = box.Seal(p, r.node.ID[:]) })
+	key.With(func(p []byte) { r.sealed = box.Seal(p, r.context()) })
 	r.key = key
 	return nil
 }
@@ -113,7 +119,7 @@ func (m pinHash) same(o pinHash) bool {
 // Guard sends one PIN to a device, if that is safe. A PIN that the device rejected before is
 // never sent again, and the last try is never used. The PIN is recorded on disk before it is
 // sent, so that this node does not send it twice if it crashes in between.
-func (r *rejectedPINs) Guard(ctx context.Context, device hsm.Device, kind PINKind, pin *hsm.Secret, send func() error) error {
+func (r *RejectedPINs) Guard(ctx context.Context, device hsm.Device, kind PINKind, pin *hsm.Secret, send func() error) error {
 	hash, err := r.maySend(ctx, device, kind, pin)
 	if err != nil {
 		return err
@@ -139,7 +145,7 @@ func (r *rejectedPINs) Guard(ctx context.Context, device hsm.Device, kind PINKin
 // maySend returns an error if a PIN must not be sent, or else the hash that Guard records before
 // it sends the PIN. The hash is empty for the SO-PIN of a blank device, which adopts any SO-PIN
 // and compares nothing.
-func (r *rejectedPINs) maySend(ctx context.Context, device hsm.Device, kind PINKind, pin *hsm.Secret) (pinHash, error) {
+func (r *RejectedPINs) maySend(ctx context.Context, device hsm.Device, kind PINKind, pin *hsm.Secret) (pinHash, error) {
 	info, err := device.Info(ctx)
 	if err != nil || kind == SOPINKind && info.State == hsm.Blank {
 		return pinHash{}, err
@@ -176,7 +182,7 @@ func (r *rejectedPINs) maySend(ctx context.Context, device hsm.Device, kind PINK
 
 // refuses reports whether this PIN must not be sent because of an earlier answer. A PIN that was sent
 // with unknown outcome may be sent again only if the device shows that it cost no try.
-func (r *rejectedPINs) refuses(m pinHash) (bool, error) {
+func (r *RejectedPINs) refuses(m pinHash) (bool, error) {
 	r.mu.Lock()
 	defer r.mu.Unlock()
 	if err := r.load(); err != nil {
@@ -191,7 +197,7 @@ func (r *rejectedPINs) refuses(m pinHash) (bool, error) {
 }
 
 // has reports whether a device is known to have rejected this PIN.
-func (r *rejectedPINs) has(kind PINKind, serial string, pin *hsm.Secret) (bool, error) {
+func (r *RejectedPINs) has(kind PINKind, serial string, pin *hsm.Secret) (bool, error) {
 	hash, err := r.hash(kind, serial, pin)
 	hash.noneWrong = true
 	if err != nil {
@@ -202,7 +208,7 @@ func (r *rejectedPINs) has(kind PINKind, serial string, pin *hsm.Secret) (bool, 
 
 // sending records a PIN before it is sent. Other PINs that were sent with unknown outcome count
 // as rejected from then on, because this one may reset the count of tries that could tell.
-func (r *rejectedPINs) sending(m pinHash) error {
+func (r *RejectedPINs) sending(m pinHash) error {
 	r.mu.Lock()
 	for i := range r.list {
 		if old := &r.list[i]; old.Kind == m.Kind && old.Serial == m.Serial && !old.same(m) {
@@ -213,15 +219,15 @@ func (r *rejectedPINs) sending(m pinHash) error {
 	return r.change(m, false)
 }
 
-func (r *rejectedPINs) reject(m pinHash) error {
+func (r *RejectedPINs) reject(m pinHash) error {
 	m.Rejected = true
 	return r.change(m, false)
 }
 
-func (r *rejectedPINs) clear(m pinHash) error { return r.change(m, true) }
+func (r *RejectedPINs) clear(m pinHash) error { return r.change(m, true) }
 
 // Accepts drops the hash of a user PIN that was set in a device since it was rejected there.
-func (r *rejectedPINs) Accepts(serial string, pin *hsm.Secret) error {
+func (r *RejectedPINs) Accepts(serial string, pin *hsm.Secret) error {
 	hash, err := r.hash(UserPINKind, serial, pin)
 	if err != nil {
 		return err
@@ -230,7 +236,7 @@ func (r *rejectedPINs) Accepts(serial string, pin *hsm.Secret) error {
 }
 
 // forget drops all hashes of a kind, because the device has another PIN.
-func (r *rejectedPINs) forget(kind PINKind) error {
+func (r *RejectedPINs) forget(kind PINKind) error {
 	r.mu.Lock()
 	defer r.mu.Unlock()
 	if err := r.load(); err != nil { // a file that cannot be read is replaced
@@ -240,7 +246,7 @@ func (r *rejectedPINs) forget(kind PINKind) error {
 	return r.store()
 }
 
-func (r *rejectedPINs) change(m pinHash, drop bool) error {
+func (r *RejectedPINs) change(m pinHash, drop bool) error {
 	r.mu.Lock()
 	defer r.mu.Unlock()
 	if err := r.load(); err != nil {
@@ -254,23 +260,23 @@ func (r *rejectedPINs) change(m pinHash, drop bool) error {
 	return r.store()
 }
 
-func (r *rejectedPINs) store() error {
+func (r *RejectedPINs) store() error {
 	if len(r.list) == 0 {
-		return r.node.Files.Remove(rejectedFile)
+		return r.node.Files().Remove(rejectedFile)
 	}
 	content, err := json.MarshalIndent(rejectedRecord{Format: 1, SealedKey: r.sealed, Hashes: r.list}, "", "  ")
 	if err != nil {
 		return err
 	}
-	return r.node.Files.Write(rejectedFile, append(content, '\n'))
+	return r.node.Files().Write(rejectedFile, append(content, '\n'))
 }
 
 // load reads the file once.
-func (r *rejectedPINs) load() error {
+func (r *RejectedPINs) load() error {
 	if r.read {
 		return nil
 	}
-	content, err := r.node.Files.Read(rejectedFile)
+	content, err := r.node.Files().Read(rejectedFile)
 	if errors.Is(err, fs.ErrNotExist) {
 		r.read = true
 		return nil
@@ -285,7 +291,7 @@ func (r *rejectedPINs) load() error {
 	}
 	var key []byte
 	if err == nil {
-		key, err = box.Open(record.SealedKey, r.node.ID[:])
+		key, err = box.Open(record.SealedKey, r.context())
 	}
 	if err != nil {
 		return fmt.Errorf("node: the file %q cannot be read (%w): it says which PINs the device has rejected, so no PIN is sent; put a copy of the file back, or make sure that the PIN's source has the right PIN and remove the file", rejectedFile, err)
@@ -296,11 +302,11 @@ func (r *rejectedPINs) load() error {
 
 // Reseal seals the key under the next secret. If there is no key yet, it draws one, so that none
 // is sealed under the former secret meanwhile.
-func (r *rejectedPINs) Reseal(with *local.Resealing) error {
+func (r *RejectedPINs) Reseal(with *local.Resealing) error {
 	r.mu.Lock()
 	defer r.mu.Unlock()
 	if err := r.load(); err != nil {
-		r.node.Logger.Error("device: the rejected PINs stay as they are", "reason", err)
+		r.node.Logger().Error("device: the rejected PINs stay as they are", "reason", err)
 		return nil
 	}
 	if err := r.draw(); err != nil {
@@ -313,7 +319,7 @@ func (r *rejectedPINs) Reseal(with *local.Resealing) error {
 	if err != nil {
 		return err
 	}
-	r.key.With(func(p []byte) { r.sealed = box.Seal(p, r.node.ID[:]) })
+	r.key.With(func(p []byte) { r.sealed = box.Seal(p, r.context()) })
 	return nil
 }
 

@@ -48,11 +48,11 @@ func (h *DeviceHealth) row(d *Device, view *fsm.View, last *fsm.Device) *fsm.Dev
 	case h.Info.Serial == "":
 		return last
 	}
-	capabilities := d.Token.Capabilities()
+	capabilities := d.token.Capabilities()
 	row := &fsm.Device{
 		Kind: h.Info.Kind, Serial: h.Info.Serial, Label: text.Printable(h.Info.Label), State: h.standing(view),
 		KCV: dkek.KCV(h.DKEK.KCV), BlobKinds: capabilities.BlobKinds, Types: capabilities.Types,
-		Slots: uint32(max(h.Info.Slots, 0)), Combines: capabilities.Combines, Weakness: d.Token.Weakness,
+		Slots: uint32(max(h.Info.Slots, 0)), Combines: capabilities.Combines, Weakness: d.token.Weakness,
 	}
 	unknown := row.State == DeviceGone || row.State == DeviceLocked
 	if unknown && last != nil && last.Serial == row.Serial {
@@ -78,7 +78,7 @@ func (d *Device) Report(ctx context.Context) error {
 		return err
 	}
 	defer d.reports.Give()
-	h := d.Health.Load()
+	h := d.health.Load()
 	if h == nil || d.unreported(h, d.node.View()) == nil {
 		return nil
 	}
@@ -98,15 +98,15 @@ func (d *Device) Report(ctx context.Context) error {
 
 // unreported returns what the cluster should be told about the device, or nil.
 func (d *Device) unreported(h *DeviceHealth, view *fsm.View) *fsm.MemberReport {
-	member, ok := view.Member(d.node.ID)
+	member, ok := view.Member(d.node.ID())
 	if !ok {
 		return nil
 	}
 	row, kept := h.row(d, view, member.Device), d.sealKept()
-	if sameDevice(row, member.Device) && member.ReadsTo == d.node.ReadsTo.Load() && member.SealKept == kept {
+	if sameDevice(row, member.Device) && member.ReadsTo == d.node.ReadsTo() && member.SealKept == kept {
 		return nil
 	}
-	return &fsm.MemberReport{Node: d.node.ID, ReadsTo: d.node.ReadsTo.Load(), Device: row, SealKept: &kept}
+	return &fsm.MemberReport{Node: d.node.ID(), ReadsTo: d.node.ReadsTo(), Device: row, SealKept: &kept}
 }
 
 // Status looks at the device and returns its state.
@@ -120,12 +120,12 @@ func (d *Device) Status(ctx context.Context) (Status, error) {
 	}
 	awaits := d.node.AwaitsState()
 	view := d.node.View() // read after awaits: if that is false, this view is complete
-	d.Slots.recognise(view)
-	capabilities := d.Token.Capabilities()
+	d.slots.recognise(view)
+	capabilities := d.token.Capabilities()
 	s := Status{
 		Info: h.Info, State: h.standing(view), KCV: dkek.KCV(h.DKEK.KCV), Tries: h.Tries,
-		Combines: capabilities.Combines, Types: capabilities.Types, BlobKinds: capabilities.BlobKinds, Weakness: d.Token.Weakness, Looked: h.Looked,
-		Err: d.UsableIn(view), Objects: d.Slots.Objects(),
+		Combines: capabilities.Combines, Types: capabilities.Types, BlobKinds: capabilities.BlobKinds, Weakness: d.token.Weakness, Looked: h.Looked,
+		Err: d.UsableIn(view), Objects: d.slots.Objects(),
 	}
 	if h.Err != nil && !errors.Is(h.Err, ErrDeviceBlank) {
 		s.Err = h.Err // the device's own error comes first, also before there is a DKEK
@@ -141,7 +141,9 @@ func (d *Device) Status(ctx context.Context) (Status, error) {
 }
 
 // RestoreProgress returns the figures of the last look, and counts the versions that were made since.
-func (d *Device) RestoreProgress() Progress { return d.Upkeep.late.count(*d.Upkeep.progress.Load()) }
+func (d *Device) RestoreProgress() Progress {
+	return d.reconciler.late.count(*d.reconciler.progress.Load())
+}
 
 // Status is what a node says about its own device.
 type Status struct {

@@ -127,52 +127,52 @@ func newSlotTable(d *Device) *Slots {
 	return t
 }
 
-func (t *Slots) reset() {
-	t.unclaimed, t.doubts = make(map[fsm.RequestID]int), 0
-	t.held = make(map[fsm.VersionRef]*residence)
-	t.found = make(map[fsm.VersionRef]hsm.Slot)
-	t.loads = make(map[fsm.VersionRef]*keyLoad)
-	t.free, t.runs = nil, slotRuns{}
+func (s *Slots) reset() {
+	s.unclaimed, s.doubts = make(map[fsm.RequestID]int), 0
+	s.held = make(map[fsm.VersionRef]*residence)
+	s.found = make(map[fsm.VersionRef]hsm.Slot)
+	s.loads = make(map[fsm.VersionRef]*keyLoad)
+	s.free, s.runs = nil, slotRuns{}
 }
 
 // Close forgets what the device holds, because it was changed, wiped or lost. Operations keep the
 // slots that they own.
-func (t *Slots) Close() {
-	t.mu.Lock()
-	defer t.mu.Unlock()
-	t.isOpen = false
-	for _, r := range t.held {
-		t.retire(r)
+func (s *Slots) Close() {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	s.isOpen = false
+	for _, r := range s.held {
+		s.retire(r)
 	}
-	maps.DeleteFunc(t.content, func(_ hsm.Slot, c *SlotContent) bool { return c.use != slotTaken })
-	t.reset()
-	t.changes++
-	t.life = t.changes // always: a listing that is under way must not open the table
-	t.wake()
+	maps.DeleteFunc(s.content, func(_ hsm.Slot, c *SlotContent) bool { return c.use != slotTaken })
+	s.reset()
+	s.changes++
+	s.life = s.changes // always: a listing that is under way must not open the table
+	s.wake()
 }
 
 // retire takes a key out of use that is gone from the device, or may be. Uses that are under way
 // keep the slot, so that they cannot find another key there. The last one releases it. With mu
 // held.
-func (t *Slots) retire(r *residence) (inUse bool) {
-	delete(t.held, r.ref)
-	t.residents.Delete(r.ref)
+func (s *Slots) retire(r *residence) (inUse bool) {
+	delete(s.held, r.ref)
+	s.residents.Delete(r.ref)
 	if r.pins.Add(-retired) == -retired {
 		return false
 	}
-	t.set(r.Slot, SlotContent{use: slotTaken})
+	s.set(r.Slot, SlotContent{use: slotTaken})
 	return true
 }
 
 // wake makes every operation that waits for a slot look again. With mu held.
-func (t *Slots) wake() {
-	close(t.freed)
-	t.freed = make(chan struct{})
+func (s *Slots) wake() {
+	close(s.freed)
+	s.freed = make(chan struct{})
 }
 
 // pin returns a proven key, pinned until release, or nil if it is not here.
-func (t *Slots) pin(ref fsm.VersionRef) *residence {
-	value, ok := t.residents.Load(ref)
+func (s *Slots) pin(ref fsm.VersionRef) *residence {
+	value, ok := s.residents.Load(ref)
 	if !ok {
 		return nil
 	}
@@ -183,77 +183,77 @@ func (t *Slots) pin(ref fsm.VersionRef) *residence {
 			return nil
 		}
 		if r.pins.CompareAndSwap(pins, pins+1) {
-			r.used.Store(t.clock.Add(1))
+			r.used.Store(s.clock.Add(1))
 			return r
 		}
 	}
 }
 
 // Release ends a use.
-func (t *Slots) Release(r *residence) {
+func (s *Slots) Release(r *residence) {
 	switch pins := r.pins.Add(-1); {
 	case pins == -retired:
-		t.leave(r.Slot)
-	case pins == 0 && t.waiting.Load() > 0:
-		t.mu.Lock()
-		t.wake()
-		t.mu.Unlock()
+		s.leave(r.Slot)
+	case pins == 0 && s.waiting.Load() > 0:
+		s.mu.Lock()
+		s.wake()
+		s.mu.Unlock()
 	}
 }
 
 // set says what a slot holds. With mu held.
-func (t *Slots) set(slot hsm.Slot, c SlotContent) {
-	t.unset(slot)
-	t.changes++
-	c.since = t.changes
-	t.content[slot] = &c
+func (s *Slots) set(slot hsm.Slot, c SlotContent) {
+	s.unset(slot)
+	s.changes++
+	c.since = s.changes
+	s.content[slot] = &c
 	switch c.use {
 	case slotDoubtful:
-		t.doubts++
+		s.doubts++
 	case slotOrphan:
-		t.unclaimed[c.Tag.request]++
+		s.unclaimed[c.Tag.request]++
 	}
 }
 
 // unset forgets a slot: it is empty. With mu held.
-func (t *Slots) unset(slot hsm.Slot) {
-	c := t.content[slot]
+func (s *Slots) unset(slot hsm.Slot) {
+	c := s.content[slot]
 	if c == nil {
 		return
 	}
 	switch c.use {
 	case slotDoubtful:
-		t.doubts--
+		s.doubts--
 	case slotOrphan:
-		if t.unclaimed[c.Tag.request]--; t.unclaimed[c.Tag.request] == 0 {
-			delete(t.unclaimed, c.Tag.request)
+		if s.unclaimed[c.Tag.request]--; s.unclaimed[c.Tag.request] == 0 {
+			delete(s.unclaimed, c.Tag.request)
 		}
 	}
-	delete(t.content, slot)
+	delete(s.content, slot)
 }
 
 // Take gives one empty slot to an operation. If no slot is empty, it evicts a key, if evict
 // allows that, and waits while every key is in use. own is how many slots the operation has taken
 // already: Take does not wait for those.
-func (t *Slots) Take(ctx context.Context, evict bool, own int) (hsm.Slot, error) {
-	t.waiting.Add(1)
-	defer t.waiting.Add(-1)
+func (s *Slots) Take(ctx context.Context, evict bool, own int) (hsm.Slot, error) {
+	s.waiting.Add(1)
+	defer s.waiting.Add(-1)
 	for {
-		t.mu.Lock()
-		if !t.isOpen {
-			t.mu.Unlock()
-			return 0, t.notOpen()
+		s.mu.Lock()
+		if !s.isOpen {
+			s.mu.Unlock()
+			return 0, s.notOpen()
 		}
-		if len(t.free) > 0 {
-			slot := t.takeFree()
-			t.mu.Unlock()
+		if len(s.free) > 0 {
+			slot := s.takeFree()
+			s.mu.Unlock()
 			return slot, nil
 		}
-		hasSpace := t.runs.hasSpace(t.count)
-		freed, hopeless := t.freed, len(t.held) == 0 && t.underWay() <= own
-		t.mu.Unlock()
+		hasSpace := s.runs.hasSpace(s.count)
+		freed, hopeless := s.freed, len(s.held) == 0 && s.underWay() <= own
+		s.mu.Unlock()
 		if hasSpace {
-			if err := t.reserve(ctx); err != nil {
+			if err := s.reserve(ctx); err != nil {
 				return 0, err
 			}
 			continue
@@ -261,7 +261,7 @@ func (t *Slots) Take(ctx context.Context, evict bool, own int) (hsm.Slot, error)
 		if !evict || hopeless {
 			return 0, errDeviceFull
 		}
-		slot, err := t.evict(ctx)
+		slot, err := s.evict(ctx)
 		if err != nil || slot != 0 {
 			return slot, err
 		}
@@ -274,28 +274,28 @@ func (t *Slots) Take(ctx context.Context, evict bool, own int) (hsm.Slot, error)
 }
 
 // takeFree takes the last slot of free, which must not be empty. With mu held.
-func (t *Slots) takeFree() hsm.Slot {
-	last := len(t.free) - 1
-	slot := t.free[last]
-	t.free = t.free[:last]
-	t.set(slot, SlotContent{use: slotTaken})
+func (s *Slots) takeFree() hsm.Slot {
+	last := len(s.free) - 1
+	slot := s.free[last]
+	s.free = s.free[:last]
+	s.set(slot, SlotContent{use: slotTaken})
 	return slot
 }
 
 // TakeTwo gives two empty slots if they are free at once and the request has no object yet.
-func (t *Slots) TakeTwo(request fsm.RequestID) (one, two hsm.Slot, ok bool) {
-	t.mu.Lock()
-	defer t.mu.Unlock()
-	if !t.isOpen || len(t.free) < 2 || t.unclaimed[request] > 0 {
+func (s *Slots) TakeTwo(request fsm.RequestID) (one, two hsm.Slot, ok bool) {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	if !s.isOpen || len(s.free) < 2 || s.unclaimed[request] > 0 {
 		return 0, 0, false
 	}
-	return t.takeFree(), t.takeFree(), true
+	return s.takeFree(), s.takeFree(), true
 }
 
 // underWay counts the slots that operations own, which may become free. With mu held.
-func (t *Slots) underWay() int {
+func (s *Slots) underWay() int {
 	n := 0
-	for _, c := range t.content {
+	for _, c := range s.content {
 		if c.use == slotTaken {
 			n++
 		}
@@ -303,133 +303,133 @@ func (t *Slots) underWay() int {
 	return n
 }
 
-func (t *Slots) notOpen() error {
-	if err := t.device.Usable(); err != nil {
+func (s *Slots) notOpen() error {
+	if err := s.device.Usable(); err != nil {
 		return err
 	}
-	t.device.Suspect()
+	s.device.Suspect()
 	return fmt.Errorf("node: the device's keys are not listed yet: %w", hsm.ErrGone)
 }
 
 // knows reports whether an operation that ends can say what its slot holds. It cannot if the
 // table was closed after the operation took the slot. The slot is then in doubt until the next
 // enumeration. With mu held.
-func (t *Slots) knows(slot hsm.Slot) bool {
-	if c := t.content[slot]; c != nil && c.since > t.life {
+func (s *Slots) knows(slot hsm.Slot) bool {
+	if c := s.content[slot]; c != nil && c.since > s.life {
 		return true
 	}
-	t.set(slot, SlotContent{use: slotDoubtful})
-	t.device.Suspect()
+	s.set(slot, SlotContent{use: slotDoubtful})
+	s.device.Suspect()
 	return false
 }
 
 // PutBack ends an operation that left its slot empty.
-func (t *Slots) PutBack(slot hsm.Slot) {
-	t.mu.Lock()
-	defer t.mu.Unlock()
-	if !t.knows(slot) {
+func (s *Slots) PutBack(slot hsm.Slot) {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	if !s.knows(slot) {
 		return
 	}
-	t.changes++
-	t.unset(slot)
-	t.emptied[slot] = t.changes
-	if t.runs.holds(slot) {
-		t.free = append(t.free, slot)
+	s.changes++
+	s.unset(slot)
+	s.emptied[slot] = s.changes
+	if s.runs.holds(slot) {
+		s.free = append(s.free, slot)
 	}
-	t.wake()
+	s.wake()
 }
 
 // record ends an operation that left this content in its slot.
-func (t *Slots) record(slot hsm.Slot, c SlotContent) {
-	t.mu.Lock()
-	defer t.mu.Unlock()
-	if t.knows(slot) {
-		t.set(slot, c)
+func (s *Slots) record(slot hsm.Slot, c SlotContent) {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	if s.knows(slot) {
+		s.set(slot, c)
 	}
 }
 
 // leave ends an operation that cannot say what its slot holds. The next enumeration tells.
-func (t *Slots) leave(slot hsm.Slot) {
-	t.mu.Lock()
-	defer t.mu.Unlock()
-	t.set(slot, SlotContent{use: slotDoubtful})
-	t.device.Suspect()
+func (s *Slots) leave(slot hsm.Slot) {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	s.set(slot, SlotContent{use: slotDoubtful})
+	s.device.Suspect()
 }
 
 // noticed marks slots in which another program has put objects since the last enumeration. The
 // next one tells what they are.
-func (t *Slots) noticed(objects []AsideObject) {
-	t.mu.Lock()
-	defer t.mu.Unlock()
+func (s *Slots) noticed(objects []AsideObject) {
+	s.mu.Lock()
+	defer s.mu.Unlock()
 	for _, o := range objects {
-		if t.isOpen && t.content[o.Slot] == nil {
-			t.doubt(o.Slot)
+		if s.isOpen && s.content[o.Slot] == nil {
+			s.doubt(o.Slot)
 		}
 	}
 }
 
 // doubt marks a slot that should be empty and may not be. Nothing is put there before the next
 // enumeration has told. With mu held.
-func (t *Slots) doubt(slot hsm.Slot) {
-	t.free = slices.DeleteFunc(t.free, func(free hsm.Slot) bool { return free == slot })
-	t.set(slot, SlotContent{use: slotDoubtful})
-	t.device.Suspect()
+func (s *Slots) doubt(slot hsm.Slot) {
+	s.free = slices.DeleteFunc(s.free, func(free hsm.Slot) bool { return free == slot })
+	s.set(slot, SlotContent{use: slotDoubtful})
+	s.device.Suspect()
 }
 
 // Settle makes the object that an operation left in its slot a residence, pinned once. If the key
 // has a residence already, because its creation and a load met, Settle pins that one, and this
 // object becomes a spare.
-func (t *Slots) Settle(slot hsm.Slot, version *fsm.Version, tag ObjectTag, public crypto.PublicKey) (*residence, error) {
-	return t.settle(slot, version.Ref(), tag, identity{public, version.Material.Public, version.Material.Check})
+func (s *Slots) Settle(slot hsm.Slot, version *fsm.Version, tag ObjectTag, public crypto.PublicKey) (*residence, error) {
+	return s.settle(slot, version.Ref(), tag, identity{public, version.Material.Public, version.Material.Check})
 }
 
-func (t *Slots) settle(slot hsm.Slot, ref fsm.VersionRef, tag ObjectTag, proven identity) (*residence, error) {
-	t.mu.Lock()
-	defer t.mu.Unlock()
-	if !t.knows(slot) {
+func (s *Slots) settle(slot hsm.Slot, ref fsm.VersionRef, tag ObjectTag, proven identity) (*residence, error) {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	if !s.knows(slot) {
 		return nil, fmt.Errorf("node: the device was changed meanwhile: %w", hsm.ErrGone)
 	}
-	if old := t.held[ref]; old != nil && old.Slot != slot {
+	if old := s.held[ref]; old != nil && old.Slot != slot {
 		old.pins.Add(1) // it cannot be withdrawn meanwhile: that takes mu
-		old.used.Store(t.clock.Add(1))
-		t.set(slot, SlotContent{use: slotSpare, Tag: tag, ref: ref, Object: hsm.Object{Slot: slot}})
-		t.device.Upkeep.WakeUp()
+		old.used.Store(s.clock.Add(1))
+		s.set(slot, SlotContent{use: slotSpare, Tag: tag, ref: ref, Object: hsm.Object{Slot: slot}})
+		s.device.reconciler.WakeUp()
 		return old, nil
 	}
 	r := &residence{ref: ref, Slot: slot, tag: tag, identity: proven}
 	r.pins.Store(1)
-	r.used.Store(t.clock.Add(1))
-	t.set(slot, SlotContent{use: slotResident, Tag: tag, ref: ref})
-	if other, ok := t.found[ref]; ok { // another object of the key was listed meanwhile
-		spare := *t.content[other]
+	r.used.Store(s.clock.Add(1))
+	s.set(slot, SlotContent{use: slotResident, Tag: tag, ref: ref})
+	if other, ok := s.found[ref]; ok { // another object of the key was listed meanwhile
+		spare := *s.content[other]
 		spare.use = slotSpare
-		delete(t.found, ref)
-		t.set(other, spare)
-		t.device.Upkeep.WakeUp()
+		delete(s.found, ref)
+		s.set(other, spare)
+		s.device.reconciler.WakeUp()
 	}
-	t.held[ref] = r
-	t.residents.Store(ref, r)
+	s.held[ref] = r
+	s.residents.Store(ref, r)
 	return r, nil
 }
 
 // withdrawLocked takes a key out of use if nobody uses it, and gives its slot to
 // the caller.
-func (t *Slots) withdrawLocked(r *residence) bool {
-	if t.held[r.ref] != r || !r.pins.CompareAndSwap(0, -1) {
+func (s *Slots) withdrawLocked(r *residence) bool {
+	if s.held[r.ref] != r || !r.pins.CompareAndSwap(0, -1) {
 		return false
 	}
-	delete(t.held, r.ref)
-	t.residents.Delete(r.ref)
-	t.set(r.Slot, SlotContent{use: slotTaken})
+	delete(s.held, r.ref)
+	s.residents.Delete(r.ref)
+	s.set(r.Slot, SlotContent{use: slotTaken})
 	return true
 }
 
 // restore undoes withdrawLocked.
-func (t *Slots) restore(r *residence) {
-	fresh, err := t.settle(r.Slot, r.ref, r.tag, r.identity)
+func (s *Slots) restore(r *residence) {
+	fresh, err := s.settle(r.Slot, r.ref, r.tag, r.identity)
 	if err != nil {
 		return
 	}
 	fresh.used.Store(r.used.Load())
-	t.Release(fresh)
+	s.Release(fresh)
 }

@@ -12,36 +12,36 @@ import (
 
 // evict empties the slot of the key that oldest finds, and gives the slot to the caller. It
 // returns 0 if every key is in use.
-func (t *Slots) evict(ctx context.Context) (hsm.Slot, error) {
-	t.mu.Lock()
+func (s *Slots) evict(ctx context.Context) (hsm.Slot, error) {
+	s.mu.Lock()
 	var victim *residence
 	for sampled := 0; ; sampled++ {
-		victim = t.oldest()
-		if victim == nil || t.withdrawLocked(victim) {
+		victim = s.oldest()
+		if victim == nil || s.withdrawLocked(victim) {
 			break
 		}
 	}
-	t.mu.Unlock()
+	s.mu.Unlock()
 	if victim == nil {
 		return 0, nil
 	}
-	if err := t.drop(ctx, victim); err != nil {
+	if err := s.drop(ctx, victim); err != nil {
 		return 0, err
 	}
 	return victim.Slot, nil
 }
 
 // drop deletes a key that was withdrawn, and leaves its slot to the caller.
-func (t *Slots) drop(ctx context.Context, victim *residence) error {
-	if err := t.device.erase(ctx, victim.Slot); err != nil {
+func (s *Slots) drop(ctx context.Context, victim *residence) error {
+	if err := s.device.erase(ctx, victim.Slot); err != nil {
 		if errors.Is(err, errDoubtful) {
-			t.leave(victim.Slot)
+			s.leave(victim.Slot)
 		} else {
-			t.restore(victim)
+			s.restore(victim)
 		}
 		return fmt.Errorf("node: evict a key: %w", err)
 	}
-	t.device.Upkeep.gone(victim.ref)
+	s.device.reconciler.gone(victim.ref)
 	return nil
 }
 
@@ -53,26 +53,26 @@ func isClash(err error) bool {
 
 // evictConflicting evicts the key that is in the way of another one, if the device refused that one for this
 // reason. It waits while the key is in use. It returns false if the refused key need not be tried again.
-func (t *Slots) evictConflicting(ctx context.Context, refusal error) bool {
+func (s *Slots) evictConflicting(ctx context.Context, refusal error) bool {
 	var clash *hsm.ClashError
 	if !errors.As(refusal, &clash) {
 		return false
 	}
 	for range fullRetries {
-		t.mu.Lock()
+		s.mu.Lock()
 		var victim *residence
-		c := t.content[clash.Slot]
+		c := s.content[clash.Slot]
 		if c != nil && c.use == slotResident {
-			victim = t.held[c.ref]
+			victim = s.held[c.ref]
 		}
-		withdrawn := victim != nil && t.withdrawLocked(victim)
-		t.mu.Unlock()
+		withdrawn := victim != nil && s.withdrawLocked(victim)
+		s.mu.Unlock()
 		switch {
 		case withdrawn:
-			if t.drop(ctx, victim) != nil {
+			if s.drop(ctx, victim) != nil {
 				return false
 			}
-			t.PutBack(victim.Slot)
+			s.PutBack(victim.Slot)
 			return true
 		case victim == nil || !wait.Sleep(ctx, fullPause):
 			return false
@@ -83,10 +83,10 @@ func (t *Slots) evictConflicting(ctx context.Context, refusal error) bool {
 
 // oldest returns the least recently used key of a sample of those that are not in use, or nil.
 // With mu held.
-func (t *Slots) oldest() *residence {
+func (s *Slots) oldest() *residence {
 	var oldest *residence
 	sampled := 0
-	for _, r := range t.held {
+	for _, r := range s.held {
 		if r.pins.Load() != 0 {
 			continue
 		}
@@ -101,38 +101,38 @@ func (t *Slots) oldest() *residence {
 }
 
 // fitted records that the device had room for a key.
-func (t *Slots) fitted() {
-	t.mu.Lock()
-	defer t.mu.Unlock()
-	t.evicted = 0
+func (s *Slots) fitted() {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	s.evicted = 0
 }
 
 // freeSlot evicts one key and leaves its slot free. It is for a device that has slots left but no
 // memory. It waits while every key is in use. If evictions have made no room, it evicts no more
 // keys until one fits.
-func (t *Slots) freeSlot(ctx context.Context) error {
-	t.waiting.Add(1)
-	defer t.waiting.Add(-1)
+func (s *Slots) freeSlot(ctx context.Context) error {
+	s.waiting.Add(1)
+	defer s.waiting.Add(-1)
 	for idle := 0; idle < fullRetries; {
-		t.mu.Lock()
-		if t.evicted >= maxEvicted {
-			t.mu.Unlock()
+		s.mu.Lock()
+		if s.evicted >= maxEvicted {
+			s.mu.Unlock()
 			return errDeviceFull
 		}
-		freed := t.freed
-		if len(t.held) == 0 {
+		freed := s.freed
+		if len(s.held) == 0 {
 			idle++ // a key that is being loaded may soon be there to be evicted
 		}
-		t.mu.Unlock()
-		slot, err := t.evict(ctx)
+		s.mu.Unlock()
+		slot, err := s.evict(ctx)
 		if err != nil {
 			return err
 		}
 		if slot != 0 {
-			t.mu.Lock()
-			t.evicted++
-			t.mu.Unlock()
-			t.PutBack(slot)
+			s.mu.Lock()
+			s.evicted++
+			s.mu.Unlock()
+			s.PutBack(slot)
 			return nil
 		}
 		timer := time.NewTimer(fullPause)

@@ -84,19 +84,19 @@ func readRuns(f datadir.Files, serial string) (runs slotRuns, damage, err error)
 }
 
 // Damage returns what was wrong with the file when this process read it, or nil.
-func (t *Slots) Damage() error {
-	t.mu.Lock()
-	defer t.mu.Unlock()
-	return t.damaged
+func (s *Slots) Damage() error {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	return s.damaged
 }
 
 // foundDamaged records and logs the first damage. With mu held.
-func (t *Slots) foundDamaged(err error) {
-	if err == nil || t.damaged != nil {
+func (s *Slots) foundDamaged(err error) {
+	if err == nil || s.damaged != nil {
 		return
 	}
-	t.damaged = fmt.Errorf("%w: the node does not know which slots of the device it has used, so every object in the device without a key in the state is kept aside (nodectl device aside); no key is lost, and the file is written again", err)
-	t.device.node.Logger.Error("device: slots", "reason", t.damaged)
+	s.damaged = fmt.Errorf("%w: the node does not know which slots of the device it has used, so every object in the device without a key in the state is kept aside (nodectl device aside); no key is lost, and the file is written again", err)
+	s.device.node.Logger().Error("device: slots", "reason", s.damaged)
 }
 
 func parseRuns(content []byte) (slotRuns, error) {
@@ -118,53 +118,53 @@ func parseRuns(content []byte) (slotRuns, error) {
 }
 
 // reserve reserves one more run of slots, and writes it to the file first.
-func (t *Slots) reserve(ctx context.Context) error {
-	if err := t.reserving.Take(ctx); err != nil {
+func (s *Slots) reserve(ctx context.Context) error {
+	if err := s.reserving.Take(ctx); err != nil {
 		return err
 	}
-	defer t.reserving.Give()
-	t.mu.Lock()
-	if !t.isOpen || len(t.free) > 0 || !t.runs.hasSpace(t.count) {
-		t.mu.Unlock()
+	defer s.reserving.Give()
+	s.mu.Lock()
+	if !s.isOpen || len(s.free) > 0 || !s.runs.hasSpace(s.count) {
+		s.mu.Unlock()
 		return nil
 	}
-	from, life := t.runs.last()+1, t.life
-	next, to := t.runs.clone(), hsm.Slot(t.count)
+	from, life := s.runs.last()+1, s.life
+	next, to := s.runs.clone(), hsm.Slot(s.count)
 	// Occupied slots are skipped. The run ends when it has enough others.
-	fresh, run := 0, max(slotRun, t.count/slotShare)
+	fresh, run := 0, max(slotRun, s.count/slotShare)
 	for slot := from; slot <= to; slot++ {
-		if t.content[slot] == nil {
+		if s.content[slot] == nil {
 			if fresh++; fresh == run {
 				to = slot
 			}
 		}
 	}
-	occupied := func(slot hsm.Slot) bool { return t.content[slot] != nil }
+	occupied := func(slot hsm.Slot) bool { return s.content[slot] != nil }
 	if fresh == 0 {
-		t.count = int(t.runs.last()) // all the rest is occupied
-		t.mu.Unlock()
+		s.count = int(s.runs.last()) // all the rest is occupied
+		s.mu.Unlock()
 		return nil
 	}
 	next.add(from, to, occupied)
-	t.mu.Unlock()
+	s.mu.Unlock()
 	content, err := json.Marshal(next)
 	if err != nil {
 		return err
 	}
-	if err := t.device.node.Files.Write(slotsFile, append(content, '\n')); err != nil {
+	if err := s.device.node.Files().Write(slotsFile, append(content, '\n')); err != nil {
 		return fmt.Errorf("%w: %w", ErrSlots, err)
 	}
-	t.mu.Lock()
-	defer t.mu.Unlock()
-	if t.life != life || !t.isOpen {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	if s.life != life || !s.isOpen {
 		return nil
 	}
-	t.runs = next
+	s.runs = next
 	for slot := to; slot >= from; slot-- {
-		if t.content[slot] == nil && next.holds(slot) {
-			t.free = append(t.free, slot)
+		if s.content[slot] == nil && next.holds(slot) {
+			s.free = append(s.free, slot)
 		}
 	}
-	t.wake()
+	s.wake()
 	return nil
 }

@@ -22,52 +22,52 @@ type keyLoad struct {
 
 // Acquire returns a version of a key, proven and pinned. It loads the key if the device does not
 // hold it. evict allows it to evict other keys for that. The caller must call Release.
-func (t *Slots) Acquire(ctx context.Context, key *fsm.Key, version *fsm.Version, evict bool) (*residence, error) {
-	r, err := t.acquire(ctx, key, version, evict)
+func (s *Slots) Acquire(ctx context.Context, key *fsm.Key, version *fsm.Version, evict bool) (*residence, error) {
+	r, err := s.acquire(ctx, key, version, evict)
 	if err == nil && !r.is(version) { // a lying leader has changed the version's row since the proof
-		t.Release(r)
+		s.Release(r)
 		return nil, fmt.Errorf("%w: the device holds another key as %s@%d than the log now names", ErrWrongKey, key.Name, version.N)
 	}
 	return r, err
 }
 
-func (t *Slots) acquire(ctx context.Context, key *fsm.Key, version *fsm.Version, evict bool) (*residence, error) {
+func (s *Slots) acquire(ctx context.Context, key *fsm.Key, version *fsm.Version, evict bool) (*residence, error) {
 	ref := version.Ref()
 	for {
-		if r := t.pin(ref); r != nil {
+		if r := s.pin(ref); r != nil {
 			return r, nil
 		}
 		if err := ctx.Err(); err != nil {
 			return nil, err
 		}
-		t.mu.Lock()
-		if !t.isOpen {
-			t.mu.Unlock()
-			if err := t.Open(ctx); err != nil {
+		s.mu.Lock()
+		if !s.isOpen {
+			s.mu.Unlock()
+			if err := s.Open(ctx); err != nil {
 				return nil, err
 			}
 			continue
 		}
-		if t.held[ref] != nil && t.held[ref].pins.Load() >= 0 {
-			t.mu.Unlock()
+		if s.held[ref] != nil && s.held[ref].pins.Load() >= 0 {
+			s.mu.Unlock()
 			continue
 		}
-		running := t.loads[ref]
+		running := s.loads[ref]
 		if running == nil {
 			running = &keyLoad{done: make(chan struct{})}
-			t.loads[ref] = running
-			t.mu.Unlock()
-			r, err := t.load(ctx, key, version, evict)
-			t.mu.Lock()
-			if t.loads[ref] == running {
-				delete(t.loads, ref)
+			s.loads[ref] = running
+			s.mu.Unlock()
+			r, err := s.load(ctx, key, version, evict)
+			s.mu.Lock()
+			if s.loads[ref] == running {
+				delete(s.loads, ref)
 			}
-			t.mu.Unlock()
+			s.mu.Unlock()
 			running.err = err
 			close(running.done)
 			return r, err
 		}
-		t.mu.Unlock()
+		s.mu.Unlock()
 		select {
 		case <-running.done:
 			// If the other load failed because its context ended, or because it was not allowed
@@ -87,40 +87,40 @@ func isContextError(err error) bool {
 
 // load puts a key into a slot, or takes over the object that is there already,
 // and proves it.
-func (t *Slots) load(ctx context.Context, key *fsm.Key, version *fsm.Version, evict bool) (*residence, error) {
-	d, ref := t.device, version.Ref()
+func (s *Slots) load(ctx context.Context, key *fsm.Key, version *fsm.Version, evict bool) (*residence, error) {
+	d, ref := s.device, version.Ref()
 	public, err := ParsePublic(version.Material.Public)
 	if err != nil {
 		return nil, err
 	}
-	slot, tag, here := t.claimFound(ref)
-	if !here && t.hasOrphan(version.Request) { // it was listed before this state knew the key
-		t.recognise(d.node.View())
-		slot, tag, here = t.claimFound(ref)
+	slot, tag, here := s.claimFound(ref)
+	if !here && s.hasOrphan(version.Request) { // it was listed before this state knew the key
+		s.recognise(d.node.View())
+		slot, tag, here = s.claimFound(ref)
 	}
 	if !here {
 		tag = d.Tag(d.node.View(), version.Request)
-		if slot, err = t.unwrap(ctx, key, version, tag, evict); err != nil {
+		if slot, err = s.unwrap(ctx, key, version, tag, evict); err != nil {
 			return nil, err
 		}
 	}
-	if err := t.check(ctx, slot, key, version, public); err != nil {
+	if err := s.check(ctx, slot, key, version, public); err != nil {
 		switch {
 		case here && errors.Is(err, ErrWrongKey):
-			t.lostTo(version, slot, tag)
-			return t.load(ctx, key, version, evict) // from its blob
+			s.lostTo(version, slot, tag)
+			return s.load(ctx, key, version, evict) // from its blob
 		case here:
-			t.leave(slot) // the object is as it was; the next enumeration finds it again
+			s.leave(slot) // the object is as it was; the next enumeration finds it again
 		default:
-			t.Discard(ctx, slot)
+			s.Discard(ctx, slot)
 		}
 		return nil, err
 	}
-	r, err := t.Settle(slot, version, tag, public)
+	r, err := s.Settle(slot, version, tag, public)
 	if err == nil {
-		d.Upkeep.Holds(ref)
+		d.reconciler.Holds(ref)
 		if now, ok := d.node.View().Version(ref.Key, ref.N); ok && !now.State.Live() {
-			d.Upkeep.WakeUp() // destroyed since check: upkeep has not seen the object yet
+			d.reconciler.WakeUp() // destroyed since check: upkeep has not seen the object yet
 		}
 	}
 	return r, err
@@ -129,49 +129,49 @@ func (t *Slots) load(ctx context.Context, key *fsm.Key, version *fsm.Version, ev
 // check proves that the object is the key, if its version is still live. It runs when the object
 // is in the device already. So a Destroy that was applied meanwhile is either seen here, or finds
 // the object there.
-func (t *Slots) check(ctx context.Context, slot hsm.Slot, key *fsm.Key, version *fsm.Version, public crypto.PublicKey) error {
-	now, ok := t.device.node.View().Version(version.Key, version.N)
+func (s *Slots) check(ctx context.Context, slot hsm.Slot, key *fsm.Key, version *fsm.Version, public crypto.PublicKey) error {
+	now, ok := s.device.node.View().Version(version.Key, version.N)
 	if !ok || !now.State.Live() {
 		return &fsm.Error{Code: fsm.WrongState, Message: fmt.Sprintf("%s@%d is destroyed", key.Name, version.N)}
 	}
-	return t.device.Prove(ctx, slot, key, version, public)
+	return s.device.Prove(ctx, slot, key, version, public)
 }
 
 // setAside leaves an object alone until an operator decides.
-func (t *Slots) setAside(slot hsm.Slot, tag ObjectTag, why string) {
-	t.record(slot, SlotContent{use: slotAside, Tag: tag, Object: hsm.Object{Slot: slot}, why: why})
+func (s *Slots) setAside(slot hsm.Slot, tag ObjectTag, why string) {
+	s.record(slot, SlotContent{use: slotAside, Tag: tag, Object: hsm.Object{Slot: slot}, why: why})
 }
 
 // claimFound takes the slot of the object whose tag names this key, if there is one.
-func (t *Slots) claimFound(ref fsm.VersionRef) (hsm.Slot, ObjectTag, bool) {
-	t.mu.Lock()
-	defer t.mu.Unlock()
-	slot, ok := t.found[ref]
+func (s *Slots) claimFound(ref fsm.VersionRef) (hsm.Slot, ObjectTag, bool) {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	slot, ok := s.found[ref]
 	if !ok {
 		return 0, ObjectTag{}, false
 	}
-	tag := t.content[slot].Tag
-	delete(t.found, ref)
-	t.set(slot, SlotContent{use: slotTaken, Tag: tag})
+	tag := s.content[slot].Tag
+	delete(s.found, ref)
+	s.set(slot, SlotContent{use: slotTaken, Tag: tag})
 	return slot, tag, true
 }
 
 // hasOrphan reports whether the device has an orphan of a request.
-func (t *Slots) hasOrphan(request fsm.RequestID) bool {
-	t.mu.Lock()
-	defer t.mu.Unlock()
-	return t.unclaimed[request] > 0
+func (s *Slots) hasOrphan(request fsm.RequestID) bool {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	return s.unclaimed[request] > 0
 }
 
 // unwrap loads a key from its blob into an empty slot. If the device has slots left but no
 // memory, or holds a key that excludes this one, and evict allows it, keys are evicted until the key
 // fits.
-func (t *Slots) unwrap(ctx context.Context, key *fsm.Key, version *fsm.Version, tag ObjectTag, evict bool) (hsm.Slot, error) {
-	d := t.device
-	if c := d.Token.Capabilities(); !c.CanHold(key.Type, version.Material.BlobKind) {
+func (s *Slots) unwrap(ctx context.Context, key *fsm.Key, version *fsm.Version, tag ObjectTag, evict bool) (hsm.Slot, error) {
+	d := s.device
+	if c := d.token.Capabilities(); !c.CanHold(key.Type, version.Material.BlobKind) {
 		return 0, d.cannotHold(c, key, version)
 	}
-	slot, err := t.Take(ctx, evict, 0)
+	slot, err := s.Take(ctx, evict, 0)
 	if err != nil {
 		return 0, err
 	}
@@ -181,19 +181,19 @@ func (t *Slots) unwrap(ctx context.Context, key *fsm.Key, version *fsm.Version, 
 			return device.Unwrap(ctx, slot, version.Material.Blob, attributes)
 		})
 		if err == nil {
-			t.fitted()
+			s.fitted()
 		}
 		if err == nil && !samePublic(object, version) {
-			t.Discard(ctx, slot)
+			s.Discard(ctx, slot)
 			return 0, fmt.Errorf("%w: %s@%d unwraps to another public key", ErrWrongKey, key.Name, version.N)
 		}
 		if err == nil {
 			return slot, nil
 		}
-		if evict && (errors.Is(err, hsm.ErrFull) && t.freeSlot(ctx) == nil || t.evictConflicting(ctx, err)) {
+		if evict && (errors.Is(err, hsm.ErrFull) && s.freeSlot(ctx) == nil || s.evictConflicting(ctx, err)) {
 			continue
 		}
-		t.tidy(ctx, slot, err)
+		s.tidy(ctx, slot, err)
 		return 0, operr.Wrap(err, "load %s@%d", key.Name, version.N)
 	}
 }
@@ -208,28 +208,28 @@ func (d *Device) cannotHold(c hsm.Capabilities, key *fsm.Key, version *fsm.Versi
 
 // tidy ends an operation that failed to fill its slot. After an error that the device defines,
 // the slot is empty. After any other error, tidy deletes what may be there.
-func (t *Slots) tidy(ctx context.Context, slot hsm.Slot, err error) {
+func (s *Slots) tidy(ctx context.Context, slot hsm.Slot, err error) {
 	var known *hsm.Error
 	switch {
 	case errors.As(err, &known) && errors.Is(err, hsm.ErrSlotUsed):
-		t.leave(slot) // the slot holds an unknown object
+		s.leave(slot) // the slot holds an unknown object
 	case errors.As(err, &known):
-		t.PutBack(slot)
+		s.PutBack(slot)
 	default:
-		t.device.Suspect()
-		t.Discard(ctx, slot)
+		s.device.Suspect()
+		s.Discard(ctx, slot)
 	}
 }
 
 // Discard deletes what an operation of this node left in its slot: a copy of a committed key, or
 // a key that was certainly not proposed.
-func (t *Slots) Discard(ctx context.Context, slot hsm.Slot) {
-	if err := t.device.erase(ctx, slot); err != nil {
-		t.device.node.Logger.Warn("device: an object could not be deleted, and will be checked again", "slot", slot, "reason", err)
-		t.leave(slot)
+func (s *Slots) Discard(ctx context.Context, slot hsm.Slot) {
+	if err := s.device.erase(ctx, slot); err != nil {
+		s.device.node.Logger().Warn("device: an object could not be deleted, and will be checked again", "slot", slot, "reason", err)
+		s.leave(slot)
 		return
 	}
-	t.PutBack(slot)
+	s.PutBack(slot)
 }
 
 // erase empties a slot. An error that is not errDoubtful means that the object

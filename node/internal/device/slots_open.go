@@ -15,108 +15,108 @@ import (
 
 // Open lists the objects in the device and finds out what each one is. It deletes nothing. It
 // does not touch the entries of slots that an operation has taken or changed meanwhile.
-func (t *Slots) Open(ctx context.Context) error {
-	if t.areClean() {
-		return t.device.Usable()
+func (s *Slots) Open(ctx context.Context) error {
+	if s.areClean() {
+		return s.device.Usable()
 	}
-	if err := t.opening.Take(ctx); err != nil {
+	if err := s.opening.Take(ctx); err != nil {
 		return err
 	}
-	defer t.opening.Give()
-	if err := t.device.Usable(); err != nil || t.areClean() { // another call has listed them
+	defer s.opening.Give()
+	if err := s.device.Usable(); err != nil || s.areClean() { // another call has listed them
 		return err
 	}
-	health := t.device.Health.Load()
-	t.mu.Lock()
-	began, life := t.changes, t.life
-	t.mu.Unlock()
-	runs, damage, err := readRuns(t.device.node.Files, health.Info.Serial)
+	health := s.device.health.Load()
+	s.mu.Lock()
+	began, life := s.changes, s.life
+	s.mu.Unlock()
+	runs, damage, err := readRuns(s.device.node.Files(), health.Info.Serial)
 	if err != nil {
 		return err
 	}
-	listed, err := t.device.list(ctx)
+	listed, err := s.device.list(ctx)
 	if err != nil {
 		return fmt.Errorf("node: list the device's keys: %w", err)
 	}
-	view := t.device.node.View()
+	view := s.device.node.View()
 	known := originals(view, untaggedIn(listed))
-	t.mu.Lock()
-	defer t.mu.Unlock()
-	if t.life != life {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	if s.life != life {
 		return errors.New("node: the device was changed while its keys were listed")
 	}
-	t.foundDamaged(damage)
-	if !t.isOpen {
-		t.isOpen, t.runs, t.count = true, runs, health.Info.Slots
+	s.foundDamaged(damage)
+	if !s.isOpen {
+		s.isOpen, s.runs, s.count = true, runs, health.Info.Slots
 	}
-	t.enter(view, listed, known, began)
-	t.wake()
-	t.device.Upkeep.WakeUp()
+	s.enter(view, listed, known, began)
+	s.wake()
+	s.device.reconciler.WakeUp()
 	return nil
 }
 
 // areClean tells whether the table is open and knows what every slot holds.
-func (t *Slots) areClean() bool {
-	t.mu.Lock()
-	defer t.mu.Unlock()
-	return t.isOpen && t.doubts == 0
+func (s *Slots) areClean() bool {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	return s.isOpen && s.doubts == 0
 }
 
 // enter updates the table from an enumeration that began when changes had the value began. known
 // has the versions of listed objects without a tag. With mu held.
-func (t *Slots) enter(view *fsm.View, listed []hsm.Object, known map[hsm.Slot]*fsm.Version, began uint64) {
+func (s *Slots) enter(view *fsm.View, listed []hsm.Object, known map[hsm.Slot]*fsm.Version, began uint64) {
 	present := make(map[hsm.Slot]bool, len(listed))
 	for _, object := range listed {
 		present[object.Slot] = true
-		if c := t.content[object.Slot]; c != nil && (c.since > began || c.use == slotTaken || c.use == slotResident) {
+		if c := s.content[object.Slot]; c != nil && (c.since > began || c.use == slotTaken || c.use == slotResident) {
 			continue
 		}
-		if t.emptied[object.Slot] > began {
+		if s.emptied[object.Slot] > began {
 			continue // it was deleted after it was listed
 		}
-		t.forgetFound(object.Slot)
-		if c := t.classify(view, object); c.isUntagged() {
-			t.set(object.Slot, t.classifyUntagged(view, c, known[object.Slot]))
+		s.forgetFound(object.Slot)
+		if c := s.classify(view, object); c.isUntagged() {
+			s.set(object.Slot, s.classifyUntagged(view, c, known[object.Slot]))
 		} else {
-			t.set(object.Slot, c)
+			s.set(object.Slot, c)
 		}
 	}
-	for slot, c := range t.content {
+	for slot, c := range s.content {
 		if !present[slot] && c.since <= began && c.use != slotTaken {
-			t.vanished(slot, c)
+			s.vanished(slot, c)
 		}
 	}
-	t.free = t.free[:0]
-	for _, run := range slices.Backward(t.runs.Runs) {
-		for slot := min(run[1], hsm.Slot(t.count)); slot >= run[0]; slot-- {
-			if t.content[slot] == nil {
-				t.free = append(t.free, slot)
+	s.free = s.free[:0]
+	for _, run := range slices.Backward(s.runs.Runs) {
+		for slot := min(run[1], hsm.Slot(s.count)); slot >= run[0]; slot-- {
+			if s.content[slot] == nil {
+				s.free = append(s.free, slot)
 			}
 		}
 	}
 }
 
 // vanished removes the entry of an object that the device does not hold any more. With mu held.
-func (t *Slots) vanished(slot hsm.Slot, c *SlotContent) {
-	if r := t.held[c.ref]; c.use == slotResident && r != nil && r.Slot == slot {
-		t.device.Upkeep.gone(c.ref)
-		if t.retire(r) {
+func (s *Slots) vanished(slot hsm.Slot, c *SlotContent) {
+	if r := s.held[c.ref]; c.use == slotResident && r != nil && r.Slot == slot {
+		s.device.reconciler.gone(c.ref)
+		if s.retire(r) {
 			return
 		}
 	}
-	t.forgetFound(slot)
-	t.changes++
-	t.unset(slot)
+	s.forgetFound(slot)
+	s.changes++
+	s.unset(slot)
 }
 
-func (t *Slots) forgetFound(slot hsm.Slot) {
-	if c := t.content[slot]; c != nil && c.use == slotFound && t.found[c.ref] == slot {
-		delete(t.found, c.ref)
+func (s *Slots) forgetFound(slot hsm.Slot) {
+	if c := s.content[slot]; c != nil && c.use == slotFound && s.found[c.ref] == slot {
+		delete(s.found, c.ref)
 	}
 }
 
 // classify says what an object is, by its tag and the local state. With mu held.
-func (t *Slots) classify(view *fsm.View, object hsm.Object) SlotContent {
+func (s *Slots) classify(view *fsm.View, object hsm.Object) SlotContent {
 	tag, ours := parseTag(object.Tag)
 	c := SlotContent{use: slotAside, Tag: tag, Object: object}
 	if !ours {
@@ -125,7 +125,7 @@ func (t *Slots) classify(view *fsm.View, object hsm.Object) SlotContent {
 	}
 	version, ok := view.VersionByRequest(tag.request)
 	if !ok {
-		return t.classifyOrphan(view, c)
+		return s.classifyOrphan(view, c)
 	}
 	c.ref = version.Ref()
 	if key, ok := view.KeyByID(version.Key); !ok || key.Type != object.Type {
@@ -133,47 +133,47 @@ func (t *Slots) classify(view *fsm.View, object hsm.Object) SlotContent {
 		return c
 	}
 	if !samePublic(object, version) {
-		return t.loser(view, c)
+		return s.loser(view, c)
 	}
-	return t.classifyOwn(c)
+	return s.classifyOwn(c)
 }
 
 // classifyOwn classifies an object that is the key c.ref, as far as is known without a proof. With
 // mu held.
-func (t *Slots) classifyOwn(c SlotContent) SlotContent {
-	if _, found := t.found[c.ref]; found || t.held[c.ref] != nil {
+func (s *Slots) classifyOwn(c SlotContent) SlotContent {
+	if _, found := s.found[c.ref]; found || s.held[c.ref] != nil {
 		c.use = slotSpare
 		return c
 	}
 	c.use = slotFound
-	t.found[c.ref] = c.Object.Slot
+	s.found[c.ref] = c.Object.Slot
 	return c
 }
 
 // recognise classifies objects again that were listed before this state knew their keys: at a
 // start the device is listed while the log is still being replayed.
-func (t *Slots) recognise(view *fsm.View) {
-	t.recogniseUntagged(view)
-	t.mu.Lock()
-	defer t.mu.Unlock()
-	for slot, c := range t.content {
+func (s *Slots) recognise(view *fsm.View) {
+	s.recogniseUntagged(view)
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	for slot, c := range s.content {
 		if c.use != slotOrphan && !(c.use == slotAside && c.early) {
 			continue
 		}
 		if _, ok := view.VersionByRequest(c.Tag.request); ok {
-			t.set(slot, t.classify(view, c.Object))
-			t.device.Upkeep.WakeUp()
+			s.set(slot, s.classify(view, c.Object))
+			s.device.reconciler.WakeUp()
 		}
 	}
 }
 
 // classifyOrphan classifies an object that a custodian made and that is no key in this state. The
 // state may be old.
-func (t *Slots) classifyOrphan(view *fsm.View, c SlotContent) SlotContent {
+func (s *Slots) classifyOrphan(view *fsm.View, c SlotContent) SlotContent {
 	cluster, ok := view.Cluster()
 	c.early = true
 	switch {
-	case !t.runs.holds(c.Object.Slot):
+	case !s.runs.holds(c.Object.Slot):
 		c.why = "this node did not reserve its slot"
 	case !ok || c.Tag.Incarnation != cluster.Incarnation:
 		c.why = fmt.Sprintf("it was made in incarnation %d of the cluster", c.Tag.Incarnation)
@@ -193,15 +193,15 @@ func samePublic(object hsm.Object, version *fsm.Version) bool {
 	return err == nil && bytes.Equal(public, version.Material.Public)
 }
 
-func (t *Slots) Objects() Objects {
-	awaits := t.device.node.AwaitsState()
-	t.mu.Lock()
-	defer t.mu.Unlock()
-	o := Objects{Slots: t.count}
-	if !t.isOpen {
+func (s *Slots) Objects() Objects {
+	awaits := s.device.node.AwaitsState()
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	o := Objects{Slots: s.count}
+	if !s.isOpen {
 		return Objects{}
 	}
-	for slot, c := range t.content {
+	for slot, c := range s.content {
 		switch c.use {
 		case slotResident:
 			o.Resident++

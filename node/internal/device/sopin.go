@@ -42,8 +42,8 @@ func (d *Device) fetchSOPIN(ctx context.Context) (*hsm.Secret, error) {
 	if entered := d.soPIN.Swap(nil); entered != nil {
 		return entered, nil
 	}
-	if d.Token.SOPIN != nil {
-		return readPIN(ctx, d.Token.SOPIN, "SO-PIN")
+	if d.token.SOPIN != nil {
+		return readPIN(ctx, d.token.SOPIN, "SO-PIN")
 	}
 	if last := d.soRejected.Load(); last != nil {
 		return nil, neededAgain{last.Error()}
@@ -67,8 +67,8 @@ func (d *Device) EnterSOPIN(soPIN *hsm.Secret) error {
 	if err := hsm.CheckSOPIN(d.bare, soPIN); err != nil {
 		return fmt.Errorf("node: SO-PIN: %w", err)
 	}
-	if h := d.Health.Load(); h != nil && h.Info.State != hsm.Blank {
-		rejected, err := d.Rejected.has(SOPINKind, h.Info.Serial, soPIN)
+	if h := d.health.Load(); h != nil && h.Info.State != hsm.Blank {
+		rejected, err := d.rejected.has(SOPINKind, h.Info.Serial, soPIN)
 		if err != nil {
 			return operr.Wrap(err, what)
 		}

@@ -22,13 +22,13 @@ const whyYounger = "the state is older than this object: the cluster or this nod
 
 // sweep finds out what became of objects without a key, and deletes those that an applied Abort
 // names. If a key and its Abort compete, the one that is committed first wins.
-func (u *Upkeep) sweep(ctx context.Context) (time.Duration, error) {
+func (u *Reconciler) sweep(ctx context.Context) (time.Duration, error) {
 	d := u.device
 	if d.Usable() != nil {
 		return 0, nil
 	}
 	var errs []error
-	if orphans := d.Slots.leftOf(slotOrphan); len(orphans) > 0 {
+	if orphans := d.slots.leftOf(slotOrphan); len(orphans) > 0 {
 		// Without a quorum, an orphan may be a key that this node does not know yet.
 		if err := u.boot(ctx); err != nil {
 			return 0, err
@@ -47,7 +47,7 @@ func (u *Upkeep) sweep(ctx context.Context) (time.Duration, error) {
 
 // boot makes one linearizable read after the start. Before that, nothing is deleted that the log
 // has to decide on. Nor is it after the host was put back, until operators have signed a plan.
-func (u *Upkeep) boot(ctx context.Context) error {
+func (u *Reconciler) boot(ctx context.Context) error {
 	if err := u.node.PutBack(); err != nil {
 		return err
 	}
@@ -65,14 +65,14 @@ func (u *Upkeep) boot(ctx context.Context) error {
 // was not made by this process. That log is then an old copy: a node makes objects only at states
 // that are in its log. The object may have become a key in the part that is missing. The state
 // cannot tell, because new commands take it past the object's index.
-func (u *Upkeep) isYounger(tag ObjectTag) bool {
-	return tag.index > u.node.Joined.Load().Log.OpenedAt() && !u.device.Creations.isOwn(tag.request)
+func (u *Reconciler) isYounger(tag ObjectTag) bool {
+	return tag.index > u.node.Joined.Load().Log.OpenedAt() && !u.device.creations.isOwn(tag.request)
 }
 
 // abort aborts the request of one orphan, unless the request has made a key after all.
-func (u *Upkeep) abort(ctx context.Context, view *fsm.View, o orphan) error {
-	slots := u.device.Slots
-	if u.device.Creations.inFlight(o.tag.request) {
+func (u *Reconciler) abort(ctx context.Context, view *fsm.View, o orphan) error {
+	slots := u.device.slots
+	if u.device.creations.inFlight(o.tag.request) {
 		return nil
 	}
 	if _, ok := view.VersionByRequest(o.tag.request); ok {
@@ -88,7 +88,7 @@ func (u *Upkeep) abort(ctx context.Context, view *fsm.View, o orphan) error {
 	}
 	ctx, cancel := context.WithTimeout(ctx, local.ProposeTime)
 	defer cancel()
-	_, err := u.node.Do(ctx, &fsm.Abort{Request: o.tag.request, Incarnation: o.tag.Incarnation, Index: o.tag.index, Node: u.node.ID})
+	_, err := u.node.Do(ctx, &fsm.Abort{Request: o.tag.request, Incarnation: o.tag.Incarnation, Index: o.tag.index, Node: u.node.ID()})
 	var refused *fsm.Error
 	switch {
 	case errors.Is(err, fsm.Exists):
@@ -104,10 +104,10 @@ func (u *Upkeep) abort(ctx context.Context, view *fsm.View, o orphan) error {
 
 // deleteAborted deletes the objects of this node's aborted requests, and confirms
 // each after an enumeration that does not show it.
-func (u *Upkeep) deleteAborted(ctx context.Context) error {
+func (u *Reconciler) deleteAborted(ctx context.Context) error {
 	var own []*fsm.Aborted
 	for a := range u.node.View().Aborts() {
-		if a.Node == u.node.ID && !u.device.Creations.inFlight(a.Request) {
+		if a.Node == u.node.ID() && !u.device.creations.inFlight(a.Request) {
 			own = append(own, a)
 		}
 	}
@@ -134,7 +134,7 @@ func (u *Upkeep) deleteAborted(ctx context.Context) error {
 			continue
 		}
 		confirming, cancel := context.WithTimeout(ctx, local.ProposeTime)
-		_, err := u.node.Do(confirming, &fsm.AbortConfirm{Request: a.Request, Node: u.node.ID})
+		_, err := u.node.Do(confirming, &fsm.AbortConfirm{Request: a.Request, Node: u.node.ID()})
 		cancel()
 		errs = append(errs, err)
 	}
@@ -146,24 +146,24 @@ func (u *Upkeep) deleteAborted(ctx context.Context) error {
 // device's own list counts, not the table of slots, except that the table knows the keys of objects
 // without a tag.
 func (d *Device) deleteNamed(ctx context.Context, named map[fsm.RequestID]bool) (left map[fsm.RequestID]bool, err error) {
-	began := d.Slots.changed()
+	began := d.slots.changed()
 	listed, err := d.enumerate(ctx)
 	if err != nil {
 		return nil, err
 	}
 	view := d.node.View()
-	untagged := d.Slots.named(view, named)
+	untagged := d.slots.named(view, named)
 	var errs []error
 	for _, object := range listed {
-		if _, is := isNamed(view, object, named, untagged); !is || !d.Slots.seize(object.Slot, began) {
+		if _, is := isNamed(view, object, named, untagged); !is || !d.slots.seize(object.Slot, began) {
 			continue
 		}
 		if err := d.erase(ctx, object.Slot); err != nil {
-			d.Slots.leave(object.Slot)
+			d.slots.leave(object.Slot)
 			errs = append(errs, fmt.Errorf("node: delete the object in slot %d: %w", object.Slot, err))
 			continue
 		}
-		d.Slots.PutBack(object.Slot)
+		d.slots.PutBack(object.Slot)
 	}
 	if err := d.Sync(ctx); err != nil && len(listed) > 0 {
 		return nil, errors.Join(append(errs, err)...)
@@ -197,7 +197,7 @@ func isNamed(view *fsm.View, object hsm.Object, named map[fsm.RequestID]bool, un
 
 // enumerate lists the objects in the device. A blank device has none.
 func (d *Device) enumerate(ctx context.Context) ([]hsm.Object, error) {
-	info, err := d.Token.Info(ctx)
+	info, err := d.token.Info(ctx)
 	if err != nil {
 		return nil, err
 	}
@@ -208,11 +208,11 @@ func (d *Device) enumerate(ctx context.Context) ([]hsm.Object, error) {
 }
 
 // leftOf returns the objects with this use: slotOrphan or slotDuplicate.
-func (t *Slots) leftOf(use slotUse) []orphan {
-	t.mu.Lock()
-	defer t.mu.Unlock()
+func (s *Slots) leftOf(use slotUse) []orphan {
+	s.mu.Lock()
+	defer s.mu.Unlock()
 	var list []orphan
-	for slot, c := range t.content {
+	for slot, c := range s.content {
 		if c.use == use {
 			list = append(list, orphan{slot, c.Tag})
 		}
@@ -220,42 +220,42 @@ func (t *Slots) leftOf(use slotUse) []orphan {
 	return list
 }
 
-func (t *Slots) asideOrphan(o orphan, why string) {
-	t.mu.Lock()
-	defer t.mu.Unlock()
-	if c := t.content[o.slot]; c != nil && c.use == slotOrphan && c.Tag == o.tag {
-		t.set(o.slot, SlotContent{use: slotAside, Tag: o.tag, Object: c.Object, why: why, early: true})
-		t.device.Suspect()
+func (s *Slots) asideOrphan(o orphan, why string) {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	if c := s.content[o.slot]; c != nil && c.use == slotOrphan && c.Tag == o.tag {
+		s.set(o.slot, SlotContent{use: slotAside, Tag: o.tag, Object: c.Object, why: why, early: true})
+		s.device.Suspect()
 	}
 }
 
 // changed counts the changes of what the slots hold.
-func (t *Slots) changed() uint64 {
-	t.mu.Lock()
-	defer t.mu.Unlock()
-	return t.changes
+func (s *Slots) changed() uint64 {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	return s.changes
 }
 
 // seize takes a slot whose object is to be deleted, if no operation owns it. The object is from
 // an enumeration that began when changes had the value began. If the slot has changed since, it
 // holds another object and is left alone.
-func (t *Slots) seize(slot hsm.Slot, began uint64) bool {
-	t.mu.Lock()
-	defer t.mu.Unlock()
-	c := t.content[slot]
+func (s *Slots) seize(slot hsm.Slot, began uint64) bool {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	c := s.content[slot]
 	switch {
-	case !t.isOpen:
+	case !s.isOpen:
 		return false
 	case c == nil:
-		t.doubt(slot)
+		s.doubt(slot)
 		return false
 	case c.use == slotTaken || c.since > began:
 		return false
 	case c.use == slotResident:
-		r := t.held[c.ref]
-		return r != nil && t.withdrawLocked(r)
+		r := s.held[c.ref]
+		return r != nil && s.withdrawLocked(r)
 	}
-	t.forgetFound(slot)
-	t.set(slot, SlotContent{use: slotTaken})
+	s.forgetFound(slot)
+	s.set(slot, SlotContent{use: slotTaken})
 	return true
 }

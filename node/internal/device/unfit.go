@@ -19,7 +19,7 @@ type UnfitPIN struct {
 // CanInitialise checks the PINs with which a device would be initialised, and sends none: a wrong
 // SO-PIN costs a try for the life of the device. It returns an [UnfitPIN] if a person must
 // correct one. Only sending the SO-PIN would show whether it is the right one.
-func (r *rejectedPINs) CanInitialise(ctx context.Context, device hsm.Device, pin, soPIN hsm.Source) error {
+func (r *RejectedPINs) CanInitialise(ctx context.Context, device hsm.Device, pin, soPIN hsm.Source) error {
 	next, err := pin(ctx)
 	defer next.Wipe()
 	if err == nil {

@@ -70,15 +70,15 @@ func originals(view *fsm.View, objects []untagged) map[hsm.Slot]*fsm.Version {
 // classifyUntagged classifies an object without a tag. original is the version whose key it is, or
 // nil. Only in the slots that this node reserved can it be a key that this node made or loaded.
 // There, an imported key may still be its owner's. With mu held.
-func (t *Slots) classifyUntagged(view *fsm.View, c SlotContent, original *fsm.Version) SlotContent {
+func (s *Slots) classifyUntagged(view *fsm.View, c SlotContent, original *fsm.Version) SlotContent {
 	c.use, c.why = slotAside, whyForeign
 	if original == nil {
 		return c
 	}
 	c.ref = original.Ref()
 	switch {
-	case original.Imported == nil && t.runs.holds(c.Object.Slot):
-		return t.classifyOwn(c)
+	case original.Imported == nil && s.runs.holds(c.Object.Slot):
+		return s.classifyOwn(c)
 	case original.State.Live():
 		c.use, c.why = slotCopy, "it is "+nameOf(view, original)
 	default:
@@ -105,10 +105,10 @@ func (c *SlotContent) isUntagged() bool {
 }
 
 // untagged returns the objects without a tag that are no operation's, nor a key's in use.
-func (t *Slots) untagged() (list []untagged) {
-	t.mu.Lock()
-	defer t.mu.Unlock()
-	for slot, c := range t.content {
+func (s *Slots) untagged() (list []untagged) {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	for slot, c := range s.content {
 		if c.isUntagged() {
 			list = append(list, untagged{slot, c.since, publicOf(c.Object), c.importMAC})
 		}
@@ -118,26 +118,26 @@ func (t *Slots) untagged() (list []untagged) {
 
 // recogniseUntagged classifies objects without a tag again: the state may have their keys by now,
 // or these keys may be destroyed.
-func (t *Slots) recogniseUntagged(view *fsm.View) {
-	list := t.untagged()
+func (s *Slots) recogniseUntagged(view *fsm.View) {
+	list := s.untagged()
 	known := originals(view, list)
 	if len(known) == 0 {
 		return
 	}
-	t.mu.Lock()
-	defer t.mu.Unlock()
+	s.mu.Lock()
+	defer s.mu.Unlock()
 	for _, o := range list {
-		if c := t.content[o.slot]; known[o.slot] != nil && c != nil && c.since == o.since {
-			t.reclassify(view, o.slot, *c, known[o.slot])
+		if c := s.content[o.slot]; known[o.slot] != nil && c != nil && c.since == o.since {
+			s.reclassify(view, o.slot, *c, known[o.slot])
 		}
 	}
 }
 
 // reclassify says again what an object without a tag is. With mu held.
-func (t *Slots) reclassify(view *fsm.View, slot hsm.Slot, c SlotContent, original *fsm.Version) {
-	if next := t.classifyUntagged(view, c, original); next.use != c.use || next.why != c.why {
-		t.set(slot, next)
-		t.device.Upkeep.WakeUp()
+func (s *Slots) reclassify(view *fsm.View, slot hsm.Slot, c SlotContent, original *fsm.Version) {
+	if next := s.classifyUntagged(view, c, original); next.use != c.use || next.why != c.why {
+		s.set(slot, next)
+		s.device.reconciler.WakeUp()
 	}
 }
 
@@ -145,35 +145,35 @@ func (t *Slots) reclassify(view *fsm.View, slot hsm.Slot, c SlotContent, origina
 // once for each such object, and for each in a slot of this node once for each AES key. It returns
 // later if that has to wait for the cluster's state or for the device. An object that the device
 // fails to use is nobody's.
-func (t *Slots) compareAES(ctx context.Context) (later bool) {
-	for _, o := range t.untagged() {
+func (s *Slots) compareAES(ctx context.Context) (later bool) {
+	for _, o := range s.untagged() {
 		if o.public != nil || o.importMAC != nil {
 			continue
 		}
-		t.mu.Lock()
-		c, own := t.content[o.slot], t.runs.holds(o.slot)
+		s.mu.Lock()
+		c, own := s.content[o.slot], s.runs.holds(o.slot)
 		asks := c != nil && c.since == o.since && c.Object.Type.Symmetric()
-		t.mu.Unlock()
+		s.mu.Unlock()
 		if !asks {
 			continue
 		}
-		if t.device.node.AwaitsState() {
+		if s.device.node.AwaitsState() {
 			return true
 		}
-		view := t.device.node.View()
-		importMAC, original, err := t.device.originalOf(ctx, view, o.slot, own)
+		view := s.device.node.View()
+		importMAC, original, err := s.device.originalOf(ctx, view, o.slot, own)
 		if ctx.Err() != nil || errors.Is(err, hsm.ErrGone) || err != nil && IsPINError(err) {
 			return true
 		}
 		if err != nil {
 			importMAC, original = []byte{}, nil
 		}
-		t.mu.Lock()
-		if c := t.content[o.slot]; c != nil && c.since == o.since {
+		s.mu.Lock()
+		if c := s.content[o.slot]; c != nil && c.since == o.since {
 			c.importMAC = importMAC
-			t.reclassify(view, o.slot, *c, original)
+			s.reclassify(view, o.slot, *c, original)
 		}
-		t.mu.Unlock()
+		s.mu.Unlock()
 	}
 	return false
 }
@@ -220,11 +220,11 @@ func (d *Device) originalsIn(ctx context.Context, view *fsm.View, objects []hsm.
 
 // named returns the slots that hold the keys of these requests, as far as the table knows. It is for
 // objects that have lost their tags.
-func (t *Slots) named(view *fsm.View, named map[fsm.RequestID]bool) map[hsm.Slot]fsm.RequestID {
-	t.mu.Lock()
-	defer t.mu.Unlock()
+func (s *Slots) named(view *fsm.View, named map[fsm.RequestID]bool) map[hsm.Slot]fsm.RequestID {
+	s.mu.Lock()
+	defer s.mu.Unlock()
 	slots := make(map[hsm.Slot]fsm.RequestID)
-	for slot, c := range t.content {
+	for slot, c := range s.content {
 		if c.use != slotResident && c.use != slotFound && c.use != slotSpare {
 			continue
 		}
@@ -242,7 +242,7 @@ func (d *Device) Adopted(ctx context.Context, object hsm.Object, version *fsm.Ve
 	if _, ours := parseTag(object.Tag); ours {
 		return d.DeleteAside(ctx, object.Slot)
 	}
-	c, err := d.Slots.claimAside(object.Slot, false)
+	c, err := d.slots.claimAside(object.Slot, false)
 	if err != nil {
 		return err
 	}
@@ -250,15 +250,15 @@ func (d *Device) Adopted(ctx context.Context, object hsm.Object, version *fsm.Ve
 	if version.Imported != nil {
 		c.importMAC = version.Imported.Mark
 	}
-	d.Slots.record(object.Slot, c)
+	d.slots.record(object.Slot, c)
 	return nil
 }
 
 // CopyIn returns the version whose key another program's object is, if the slot holds one.
-func (t *Slots) CopyIn(slot hsm.Slot) (fsm.VersionRef, bool) {
-	t.mu.Lock()
-	defer t.mu.Unlock()
-	if c := t.content[slot]; c != nil && c.use == slotCopy {
+func (s *Slots) CopyIn(slot hsm.Slot) (fsm.VersionRef, bool) {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	if c := s.content[slot]; c != nil && c.use == slotCopy {
 		return c.ref, true
 	}
 	return fsm.VersionRef{}, false

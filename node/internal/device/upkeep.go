@@ -44,14 +44,13 @@ const (
 	maxServed = 10_000
 )
 
-// Upkeep makes the device agree with the log. It loads the keys that the device should hold,
+// Reconciler makes the device agree with the log. It loads the keys that the device should hold,
 // tells the cluster which keys it holds, and deletes what an applied Destroy or Abort names,
 // spare copies, and objects that lost against another of their request. It deletes nothing else.
-type Upkeep struct {
-	Rules *approval.Rules // set before Start
-
+type Reconciler struct {
 	node     *local.Node
 	device   *Device
+	rules    *approval.Rules // from Start on
 	waking   sync.Mutex      // nothing else is locked under it
 	wakes    []chan struct{} // of the parts
 	holding  *holdings
@@ -87,13 +86,15 @@ type fullness struct {
 // anyType stands for all types: the device has no slot left, so smaller keys do not fit either.
 const anyType hsm.KeyType = ""
 
-func newUpkeepRoom(d *Device) *Upkeep {
-	u := &Upkeep{node: d.node, device: d, holding: newHoldings(), failed: make(map[fsm.VersionRef]failedLoad), served: make(map[fsm.VersionRef]struct{}), full: make(map[hsm.KeyType]fullness)}
+func newReconciler(d *Device) *Reconciler {
+	u := &Reconciler{node: d.node, device: d, holding: newHoldings(), failed: make(map[fsm.VersionRef]failedLoad), served: make(map[fsm.VersionRef]struct{}), full: make(map[hsm.KeyType]fullness)}
 	u.progress.Store(&Progress{})
 	return u
 }
 
-func (u *Upkeep) Start() {
+// Start begins the work. rules say which keys must not be destroyed without approvals.
+func (u *Reconciler) Start(rules *approval.Rules) {
+	u.rules = rules
 	u.reconciles = u.part("reconcile", u.reconcile, fsm.TableVersions, fsm.TableSharings, fsm.TableCoverage, fsm.TableMembers)
 	u.part("sweep", u.sweep, fsm.TableAborts)
 	u.part("destroy", u.destroyDue, fsm.TableVersions)
@@ -105,7 +106,7 @@ func (u *Upkeep) Start() {
 
 // part calls look whenever something may have changed, or the channel that it returns gets a value.
 // A call that fails is tried again.
-func (u *Upkeep) part(name string, look func(context.Context) (time.Duration, error), tables ...fsm.Table) chan struct{} {
+func (u *Reconciler) part(name string, look func(context.Context) (time.Duration, error), tables ...fsm.Table) chan struct{} {
 	changed := u.node.Watch(tables...)
 	wakes := make(chan struct{}, 1)
 	u.waking.Lock()
@@ -125,7 +126,7 @@ func (u *Upkeep) part(name string, look func(context.Context) (time.Duration, er
 			began := time.Now()
 			again, err := look(ctx)
 			if err != nil && ctx.Err() == nil {
-				u.node.Logger.Info("upkeep: not done yet", "part", name, "reason", err)
+				u.node.Logger().Info("upkeep: not done yet", "part", name, "reason", err)
 			}
 			if !wait.Sleep(ctx, min(max(upkeepPause, upkeepShare*time.Since(began)), upkeepLonger)) {
 				return
@@ -151,7 +152,7 @@ func wake(part chan struct{}) {
 }
 
 // WakeUp makes every part of upkeep run again. It may be called with any other lock held.
-func (u *Upkeep) WakeUp() {
+func (u *Reconciler) WakeUp() {
 	if u == nil {
 		return
 	}
@@ -183,21 +184,21 @@ type missing struct {
 // reconcile loads the keys that the device should hold, while there is room. First come objects
 // that are in the device and only need a proof, then keys that too few devices hold, then the
 // newest keys.
-func (u *Upkeep) reconcile(ctx context.Context) (time.Duration, error) {
+func (u *Reconciler) reconcile(ctx context.Context) (time.Duration, error) {
 	d := u.device
 	if err := d.Usable(); err != nil {
 		u.forgetCoverage(ctx)
 		return 0, nil // upkeep is woken when the device can be used
 	}
-	if err := d.Slots.Open(ctx); err != nil {
+	if err := d.slots.Open(ctx); err != nil {
 		return time.Second, err
 	}
-	later := d.Slots.compareAES(ctx)
+	later := d.slots.compareAES(ctx)
 	late, since := u.late.take()
 	list, progress := u.lacking(late)
 	var again []fsm.VersionRef // of late, because keys are made once more
 	defer func() { u.late.putBack(again, since) }()
-	u.stillFull(d.Slots.changed())
+	u.stillFull(d.slots.changed())
 	progress.Room = progress.Room && len(u.full) == 0
 	u.report(progress)
 	if left := storagePause - time.Since(u.stuck); left > 0 {
@@ -217,11 +218,11 @@ func (u *Upkeep) reconcile(ctx context.Context) (time.Duration, error) {
 		if !ok || u.isFull(key.Type) && !m.found && !m.short {
 			continue
 		}
-		uses, content := d.Slots.clock.Load(), d.Slots.changed()
-		r, err := d.Slots.Acquire(ctx, key, m.version, m.short)
+		uses, content := d.slots.clock.Load(), d.slots.changed()
+		r, err := d.slots.Acquire(ctx, key, m.version, m.short)
 		switch {
 		case err == nil:
-			d.Slots.Release(r)
+			d.slots.Release(r)
 			progress.Done++
 			u.canWrite()
 			if m.short {
@@ -248,11 +249,11 @@ func (u *Upkeep) reconcile(ctx context.Context) (time.Duration, error) {
 			return storagePause, nil // other keys would fail too
 		}
 		if !m.short {
-			u.loadedInto(content, d.Slots.changed())
+			u.loadedInto(content, d.slots.changed())
 		}
 		progress.At = u.node.Now()
 		u.report(progress)
-		if d.Slots.clock.Load() > uses && i+1 < len(list) && !wait.Sleep(ctx, loadPause) {
+		if d.slots.clock.Load() > uses && i+1 < len(list) && !wait.Sleep(ctx, loadPause) {
 			return 0, ctx.Err()
 		}
 		if d.Usable() != nil {
@@ -270,7 +271,7 @@ func (u *Upkeep) reconcile(ctx context.Context) (time.Duration, error) {
 }
 
 // due returns how long it takes until the next failed load may be tried again; 0 if none failed.
-func (u *Upkeep) due() (left time.Duration) {
+func (u *Reconciler) due() (left time.Duration) {
 	u.mu.Lock()
 	defer u.mu.Unlock()
 	for _, f := range u.failed {
@@ -283,14 +284,14 @@ func (u *Upkeep) due() (left time.Duration) {
 
 // stillFull forgets that the device was full, if what it holds has changed since or the finding
 // is older than fullAgain.
-func (u *Upkeep) stillFull(content uint64) {
+func (u *Reconciler) stillFull(content uint64) {
 	maps.DeleteFunc(u.full, func(_ hsm.KeyType, f fullness) bool {
 		return f.content != content || time.Since(f.at) >= fullAgain
 	})
 }
 
 // isFull tells whether keys of a type are known not to fit.
-func (u *Upkeep) isFull(keyType hsm.KeyType) bool {
+func (u *Reconciler) isFull(keyType hsm.KeyType) bool {
 	_, nothing := u.full[anyType]
 	_, this := u.full[keyType]
 	return nothing || this
@@ -299,7 +300,7 @@ func (u *Upkeep) isFull(keyType hsm.KeyType) bool {
 // loadedInto is called after a try to load a key for which nothing was evicted. What did not fit
 // before does not fit now, so it keeps the findings of a full device valid for what the device
 // holds now.
-func (u *Upkeep) loadedInto(before, now uint64) {
+func (u *Reconciler) loadedInto(before, now uint64) {
 	for what, f := range u.full {
 		if f.content == before {
 			u.full[what] = fullness{f.at, now}
@@ -308,11 +309,11 @@ func (u *Upkeep) loadedInto(before, now uint64) {
 }
 
 // report publishes a copy of the progress.
-func (u *Upkeep) report(progress Progress) { u.progress.Store(&progress) }
+func (u *Reconciler) report(progress Progress) { u.progress.Store(&progress) }
 
 // serve remembers that room was made for a key. A full list is emptied first: old entries have no
 // effect.
-func (u *Upkeep) serve(ref fsm.VersionRef) {
+func (u *Reconciler) serve(ref fsm.VersionRef) {
 	u.mu.Lock()
 	defer u.mu.Unlock()
 	if len(u.served) >= maxServed {
@@ -321,16 +322,16 @@ func (u *Upkeep) serve(ref fsm.VersionRef) {
 	u.served[ref] = struct{}{}
 }
 
-func (u *Upkeep) loadFailed(ref fsm.VersionRef, err error) {
+func (u *Reconciler) loadFailed(ref fsm.VersionRef, err error) {
 	var refused *fsm.Error
 	if errors.As(err, &refused) {
 		return // destroyed meanwhile
 	}
-	u.node.Logger.Warn("upkeep: a key was not restored", "key", ref.Key, "version", ref.N, "reason", err)
+	u.node.Logger().Warn("upkeep: a key was not restored", "key", ref.Key, "version", ref.N, "reason", err)
 	u.note(ref, failedLoad{at: time.Now(), storage: errors.Is(err, hsm.ErrStorage), refused: RefusesKey(err)})
 }
 
-func (u *Upkeep) note(ref fsm.VersionRef, f failedLoad) {
+func (u *Reconciler) note(ref fsm.VersionRef, f failedLoad) {
 	u.mu.Lock()
 	defer u.mu.Unlock()
 	u.failed[ref] = f
@@ -340,7 +341,7 @@ func (u *Upkeep) note(ref fsm.VersionRef, f failedLoad) {
 const maxRefused = 100
 
 // Refused returns versions that the device refused when they were last loaded.
-func (u *Upkeep) Refused() (refs []fsm.VersionRef) {
+func (u *Reconciler) Refused() (refs []fsm.VersionRef) {
 	view := u.node.View()
 	u.mu.Lock()
 	defer u.mu.Unlock()
@@ -354,7 +355,7 @@ func (u *Upkeep) Refused() (refs []fsm.VersionRef) {
 
 // canWrite is called when the device has written a key. If it could not write before, the keys
 // that failed for that reason are tried again.
-func (u *Upkeep) canWrite() {
+func (u *Reconciler) canWrite() {
 	if u.stuck.IsZero() {
 		return
 	}
@@ -367,10 +368,10 @@ func (u *Upkeep) canWrite() {
 
 // lacking returns the live versions that the device does not hold and that may be loaded now, in
 // the order in which to load them. late are those that were not loaded earlier.
-func (u *Upkeep) lacking(late map[fsm.VersionRef]bool) ([]missing, Progress) {
+func (u *Reconciler) lacking(late map[fsm.VersionRef]bool) ([]missing, Progress) {
 	d, view := u.device, u.node.View()
-	d.Slots.recognise(view)
-	capabilities := d.Token.Capabilities()
+	d.slots.recognise(view)
+	capabilities := d.token.Capabilities()
 	progress := Progress{Room: true, At: u.node.Now()}
 	var list []missing
 	u.mu.Lock()
@@ -380,9 +381,9 @@ func (u *Upkeep) lacking(late map[fsm.VersionRef]bool) ([]missing, Progress) {
 			continue
 		}
 		ref := v.Ref()
-		held, found := d.Slots.holds(ref)
-		u.holding.compare(view, u.node.ID, ref, held)
-		if !held && (u.device.Creations.isArriving(v.Request) || u.late.waits(ref)) {
+		held, found := d.slots.holds(ref)
+		u.holding.compare(view, u.node.ID(), ref, held)
+		if !held && (u.device.creations.isArriving(v.Request) || u.late.waits(ref)) {
 			continue
 		}
 		progress.Total++
@@ -421,7 +422,7 @@ func (u *Upkeep) lacking(late map[fsm.VersionRef]bool) ([]missing, Progress) {
 // short reports whether a new key may not be acknowledged yet because too few devices hold it.
 // Only for such a key does a full device evict another one, and only once. Apart from that, use
 // decides which keys the device holds.
-func (u *Upkeep) short(view *fsm.View, key *fsm.Key, v *fsm.Version) bool {
+func (u *Reconciler) short(view *fsm.View, key *fsm.Key, v *fsm.Version) bool {
 	copies := CopiesOf(view, key)
 	if copies < 2 || view.Time()-v.Created > shortTime.Milliseconds() || len(view.Coverage(v.Key, v.N)) >= copies {
 		return false
@@ -438,25 +439,25 @@ func boolOrder(first bool) int {
 }
 
 // holds reports whether a version is in the device: proven, or found by its tag.
-func (t *Slots) holds(ref fsm.VersionRef) (held, found bool) {
-	t.mu.Lock()
-	defer t.mu.Unlock()
-	_, found = t.found[ref]
-	return t.held[ref] != nil, found
+func (s *Slots) holds(ref fsm.VersionRef) (held, found bool) {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	_, found = s.found[ref]
+	return s.held[ref] != nil, found
 }
 
 // dropSpares deletes second objects of keys, such as an interrupted proof leaves behind. Each is
 // proven first: an object that is not the key may not be deleted here.
-func (u *Upkeep) dropSpares(ctx context.Context) error {
+func (u *Reconciler) dropSpares(ctx context.Context) error {
 	var errs []error
-	for _, c := range u.device.Slots.claimSpares() { // each slot is taken and must be released
+	for _, c := range u.device.slots.claimSpares() { // each slot is taken and must be released
 		errs = append(errs, u.dropSpare(ctx, c))
 	}
 	return errors.Join(errs...)
 }
 
 // dropSpare deletes one spare. The caller has taken its slot.
-func (u *Upkeep) dropSpare(ctx context.Context, c SlotContent) error {
+func (u *Reconciler) dropSpare(ctx context.Context, c SlotContent) error {
 	d := u.device
 	view := u.node.View()
 	version, ok := view.Version(c.ref.Key, c.ref.N)
@@ -465,7 +466,7 @@ func (u *Upkeep) dropSpare(ctx context.Context, c SlotContent) error {
 		key, ok = view.KeyByID(c.ref.Key)
 	}
 	if !ok || !version.State.Live() {
-		d.Slots.leave(c.Object.Slot)
+		d.slots.leave(c.Object.Slot)
 		return nil
 	}
 	public, err := PublicOf(version)
@@ -474,25 +475,25 @@ func (u *Upkeep) dropSpare(ctx context.Context, c SlotContent) error {
 	}
 	switch {
 	case err == nil:
-		d.Slots.Discard(ctx, c.Object.Slot)
+		d.slots.Discard(ctx, c.Object.Slot)
 		return nil
 	case errors.Is(err, ErrWrongKey):
-		d.Slots.lostTo(version, c.Object.Slot, c.Tag)
+		d.slots.lostTo(version, c.Object.Slot, c.Tag)
 		return nil
 	}
-	d.Slots.leave(c.Object.Slot)
+	d.slots.leave(c.Object.Slot)
 	return err
 }
 
 // claimSpares takes the slots of the spares whose key has a proven residence.
-func (t *Slots) claimSpares() []SlotContent {
-	t.mu.Lock()
-	defer t.mu.Unlock()
+func (s *Slots) claimSpares() []SlotContent {
+	s.mu.Lock()
+	defer s.mu.Unlock()
 	var spares []SlotContent
-	for slot, c := range t.content {
-		if c.use == slotSpare && t.held[c.ref] != nil {
+	for slot, c := range s.content {
+		if c.use == slotSpare && s.held[c.ref] != nil {
 			spares = append(spares, *c)
-			t.set(slot, SlotContent{use: slotTaken, Tag: c.Tag})
+			s.set(slot, SlotContent{use: slotTaken, Tag: c.Tag})
 		}
 	}
 	return spares

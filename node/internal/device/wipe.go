@@ -13,20 +13,20 @@ import (
 // Wipe erases the device, unless a key would be lost or the device could not be filled again.
 // After that, the device waits for a provision.
 func (d *Device) Wipe(ctx context.Context, serial string, canRefill func(context.Context) error) error {
-	info, err := d.Token.Info(ctx)
+	info, err := d.token.Info(ctx)
 	if err != nil {
 		return err
 	}
 	if info.Serial != serial {
 		return &fsm.Error{Code: fsm.Conflict, Message: fmt.Sprintf("the device here has serial %.64s, not %.64s: nothing was erased", info.Serial, serial)}
 	}
-	if !d.Token.Capabilities().Wraps() {
+	if !d.token.Capabilities().Wraps() {
 		return d.MakesNothing()
 	}
 	if info.State == hsm.Blank {
 		return nil
 	}
-	if shared := OnlyOf(d.node.View(), d.node.ID, dkek.NodeID{}, info.Kind, info.Serial); shared != nil {
+	if shared := OnlyOf(d.node.View(), d.node.ID(), dkek.NodeID{}, info.Kind, info.Serial); shared != nil {
 		shared.Message = "nothing was erased: " + shared.Message
 		return shared
 	}
@@ -36,10 +36,10 @@ func (d *Device) Wipe(ctx context.Context, serial string, canRefill func(context
 	if err := d.MayInitialise(ctx); err != nil {
 		return err
 	}
-	if err := d.Initialise(ctx, text.Clip("keycustodian "+d.node.Name, 32), 1, func() {}); err != nil {
-		d.node.Logger.Error("the wipe of the device failed", "serial", serial, "reason", WithoutPath(err))
+	if err := d.Initialise(ctx, text.Clip("keycustodian "+d.node.Name(), 32), 1, func() {}); err != nil {
+		d.node.Logger().Error("the wipe of the device failed", "serial", serial, "reason", WithoutPath(err))
 		return err
 	}
-	d.node.Logger.Warn("the device is wiped", "serial", serial)
+	d.node.Logger().Warn("the device is wiped", "serial", serial)
 	return nil
 }

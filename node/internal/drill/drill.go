@@ -105,25 +105,25 @@ func (d *Drills) Start(ceremonies *ceremony.Ceremonies) {
 	n := d.node
 	d.ceremonies = ceremonies
 	if err := d.load(); err != nil {
-		n.Logger.Warn("drill: the record of the last drills cannot be read, and starts again", "reason", err)
+		n.Logger().Warn("drill: the record of the last drills cannot be read, and starts again", "reason", err)
 	}
-	d.setSchedule(n.ID, schedule{every: d.every})
-	local.Handle(n, Method, func(context.Context, *fsm.Member, local.Nothing) (Report, error) {
+	d.setSchedule(n.ID(), schedule{every: d.every})
+	local.Handle(n, Method, func(context.Context, *fsm.Member, local.Empty) (Report, error) {
 		d.mu.Lock()
 		defer d.mu.Unlock()
-		return Report{d.history, uint32(d.every / time.Second), d.schedules[n.ID].trouble}, nil
+		return Report{d.history, uint32(d.every / time.Second), d.schedules[n.ID()].trouble}, nil
 	})
 	n.RunOnChange(n.Watch(fsm.TableCeremonies), lookEvery, func(context.Context) { d.read(n.View()) })
 	n.RunOnChange(nil, lookEvery, func(ctx context.Context) {
 		d.Refresh(ctx, n.View())
-		if d.every > 0 && n.Contact.Met() {
+		if d.every > 0 && n.Confirmed() {
 			d.follow(ctx)
 		}
 	})
 }
 
 func (d *Drills) load() error {
-	content, err := d.node.Files.Read(historyFile)
+	content, err := d.node.Files().Read(historyFile)
 	if errors.Is(err, fs.ErrNotExist) {
 		return nil
 	}
@@ -186,10 +186,10 @@ func (d *Drills) note(records ...*Record) {
 	}
 	content, err := local.WireEncoder.Marshal(d.history)
 	if err == nil {
-		err = d.node.Files.Write(historyFile, content)
+		err = d.node.Files().Write(historyFile, content)
 	}
 	if err != nil {
-		d.node.Logger.Warn("drill: the record of the last drills cannot be written", "reason", err)
+		d.node.Logger().Warn("drill: the record of the last drills cannot be written", "reason", err)
 	}
 }
 
@@ -204,12 +204,12 @@ func (d *Drills) Refresh(ctx context.Context, view *fsm.View) {
 	defer cancel()
 	var asking sync.WaitGroup
 	for m := range view.Members() {
-		if m.ID == d.node.ID {
+		if m.ID == d.node.ID() {
 			continue
 		}
 		asking.Go(func() {
 			var said Report
-			if err := d.node.Call(ctx, m.ID, Method, local.Nothing{}, &said); err == nil || local.IsUnknownMethod(err) {
+			if err := d.node.Call(ctx, m.ID, Method, local.Empty{}, &said); err == nil || local.IsUnknownMethod(err) {
 				d.hear(view, m.ID, said)
 			}
 		})
@@ -221,7 +221,7 @@ func (d *Drills) Refresh(ctx context.Context, view *fsm.View) {
 func (d *Drills) started() bool {
 	d.mu.Lock()
 	defer d.mu.Unlock()
-	_, ok := d.schedules[d.node.ID]
+	_, ok := d.schedules[d.node.ID()]
 	return ok
 }
 

@@ -90,8 +90,8 @@ func (d *Drills) follow(ctx context.Context) {
 	if err := d.openIfDue(step); err != nil && ctx.Err() == nil {
 		now.trouble = api.Plain(err.Error())
 	}
-	if former := d.setSchedule(d.node.ID, now); now.trouble != "" && former.trouble == "" {
-		d.node.Logger.Warn("drill: a drill is due and cannot be opened: it is tried again", "reason", now.trouble)
+	if former := d.setSchedule(d.node.ID(), now); now.trouble != "" && former.trouble == "" {
+		d.node.Logger().Warn("drill: a drill is due and cannot be opened: it is tried again", "reason", now.trouble)
 	}
 }
 
@@ -128,8 +128,8 @@ func (d *Drills) openIfDue(ctx context.Context) error {
 		return nil
 	case errors.Is(err, fsm.WrongState):
 		d.tried = time.Now() // each attempt opens the scratch token
-	case err == nil && info.Opener == d.node.ID:
-		d.node.Logger.Warn("drill: a scheduled drill waits for the operators: nodectl ceremony approve "+info.ID.String(),
+	case err == nil && info.Opener == d.node.ID():
+		d.node.Logger().Warn("drill: a scheduled drill waits for the operators: nodectl ceremony approve "+info.ID.String(),
 			"reason", reason, "approvals", info.Needed, "expires", local.LogTime(info.Expires))
 	}
 	return err
@@ -158,14 +158,14 @@ func (d *Drills) obstacle(ctx context.Context, view *fsm.View) error {
 func (d *Drills) withdrawIfNeedless(ctx context.Context) {
 	row, scheduled := openDrill(d.node.View())
 	last := d.known().Succeeded
-	if !scheduled || row.Opener != d.node.ID || len(row.Approvals) > 0 || last == nil {
+	if !scheduled || row.Opener != d.node.ID() || len(row.Approvals) > 0 || last == nil {
 		return
 	}
 	if cluster, _ := d.node.View().Cluster(); last.Incarnation != cluster.Incarnation || last.Index < row.Opened {
 		return
 	}
 	if err := d.ceremonies.GiveUp(ctx, row.ID, "withdrawn: drill "+last.Ceremony.String()+" has succeeded meanwhile"); err != nil {
-		d.node.Logger.Info("drill: a drill that is no longer due could not be withdrawn yet", "reason", err)
+		d.node.Logger().Info("drill: a drill that is no longer due could not be withdrawn yet", "reason", err)
 	}
 }
 

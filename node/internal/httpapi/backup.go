@@ -39,7 +39,7 @@ func giveBackup(ctx context.Context, w http.ResponseWriter, r *request) error {
 	case !out.began:
 		return fmt.Errorf("node: %w", err)
 	}
-	r.node.Logger.Warn("a backup was cut off", "to", r.caller.Name, "reason", err)
+	r.node.Logger().Warn("a backup was cut off", "to", r.caller.Name, "reason", err)
 	panic(http.ErrAbortHandler) // so that the caller sees that it is not whole
 }
 

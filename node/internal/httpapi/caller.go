@@ -63,7 +63,7 @@ func (r *request) admit(ctx context.Context) error {
 	case refusal == nil || r.caller.Fingerprint == dkek.Fingerprint{}: // no state says anything about callers without a key
 		return refusal
 	case r.node.Joined.Load() == nil:
-		return r.node.Outside()
+		return r.node.NotJoinedError()
 	case r.readsAsPinned():
 		return nil
 	case !r.node.HasQuorum() && r.caller.Role == api.Anyone:

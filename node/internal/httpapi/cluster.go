@@ -120,7 +120,7 @@ func joinCluster(ctx context.Context, r *request, q *api.JoinRequest) (api.JoinR
 		return api.JoinResponse{}, err
 	}
 	r.catchUp(ctx)
-	answer := api.JoinResponse{Cluster: r.server.cluster(r.view), Node: r.node.ID.String(), Before: before}
+	answer := api.JoinResponse{Cluster: r.server.cluster(r.view), Node: r.node.ID().String(), Before: before}
 	answer.Cluster.ID = r.node.Cluster().String()
 	return answer, nil
 }
@@ -132,7 +132,7 @@ func (r *request) catchUp(ctx context.Context) {
 	for {
 		changed := r.node.Joined.Load().Log.AppliedChanged()
 		r.view = r.node.View()
-		if _, ok := r.view.Member(r.node.ID); ok {
+		if _, ok := r.view.Member(r.node.ID()); ok {
 			return
 		}
 		select {
@@ -172,8 +172,8 @@ func removeMember(ctx context.Context, r *request, q *api.MemberRemoveRequest) (
 }
 
 func rotateNodeKey(ctx context.Context, r *request, q *api.RotateNodeKeyRequest) (api.RotateNodeKeyResponse, error) {
-	if q.Node != "" && q.Node != r.node.Name && q.Node != r.node.ID.String() {
-		return api.RotateNodeKeyResponse{}, local.Malformed("this is node %s (%s), not %.64s: nothing was changed", r.node.Name, r.node.ID, q.Node)
+	if q.Node != "" && q.Node != r.node.Name() && q.Node != r.node.ID().String() {
+		return api.RotateNodeKeyResponse{}, local.Malformed("this is node %s (%s), not %.64s: nothing was changed", r.node.Name(), r.node.ID(), q.Node)
 	}
 	f, err := r.server.Members.RotateNodeKey(ctx)
 	if err != nil {
@@ -183,13 +183,13 @@ func rotateNodeKey(ctx context.Context, r *request, q *api.RotateNodeKeyRequest)
 }
 
 func leaveCluster(ctx context.Context, r *request, q *api.MemberLeaveRequest) (api.Ack, error) {
-	if q.Node != r.node.ID.String() {
-		return api.Ack{}, local.Malformed("this is node %s, not %.64s: nothing was changed", r.node.ID, q.Node)
+	if q.Node != r.node.ID().String() {
+		return api.Ack{}, local.Malformed("this is node %s, not %.64s: nothing was changed", r.node.ID(), q.Node)
 	}
 	if err := r.refreshView(ctx); err != nil {
 		return api.Ack{}, err
 	}
-	if _, err := r.change(ctx, &fsm.MemberRemove{Node: r.node.ID, Reason: "left at the request of " + r.caller.Name}); err != nil {
+	if _, err := r.change(ctx, &fsm.MemberRemove{Node: r.node.ID(), Reason: "left at the request of " + r.caller.Name}); err != nil {
 		return api.Ack{}, err
 	}
 	return api.Ack{Index: r.view.Index()}, nil

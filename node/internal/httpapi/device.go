@@ -57,7 +57,7 @@ func unblockPIN(ctx context.Context, r *request, secrets []*secret.Bytes) (api.A
 		return s
 	}
 	err := r.server.device.UnblockPIN(ctx, given(secrets[0]), given(secrets[1]))
-	if d := r.server.device; d != nil && d.Token.PINDerived && device.IsPINError(err) {
+	if d := r.server.device; d != nil && d.HasDerivedPINs() && device.IsPINError(err) {
 		said := r.server.Explain(err)
 		said.Hint = "nodectl device pin unblock, without a source: the node knows its device's SO-PIN"
 		if secrets[0].Len() == 0 {
@@ -100,7 +100,7 @@ func listDevices(ctx context.Context, r *request) (api.Devices, error) {
 
 // onMember calls here if id is this node, and otherwise asks the member with this ID.
 func onMember[Q, A any](ctx context.Context, r *request, id dkek.NodeID, method string, q Q, here func(ctx context.Context, q Q) (A, error)) (A, error) {
-	if id == r.node.ID {
+	if id == r.node.ID() {
 		return here(ctx, q)
 	}
 	var answer A
@@ -124,9 +124,9 @@ func deviceInfo(ctx context.Context, r *request, q *api.DeviceQuery) (api.Device
 	if err := r.refreshAnyView(ctx); err != nil {
 		return api.DeviceDetails{}, err
 	}
-	id := r.node.ID
+	id := r.node.ID()
 	_, known := r.view.Cluster()
-	if itself := q.Node == r.node.Name || q.Node == id.String(); q.Node != "" && (known || !itself) { // without a state, a node knows only itself
+	if itself := q.Node == r.node.Name() || q.Node == id.String(); q.Node != "" && (known || !itself) { // without a state, a node knows only itself
 		m, err := memberCalled(r.view, q.Node)
 		if err != nil {
 			return api.DeviceDetails{}, err
@@ -146,12 +146,12 @@ func (s *Server) deviceDetails(ctx context.Context, _ struct{}) (api.DeviceDetai
 		return api.DeviceDetails{}, err
 	}
 	view := n.View()
-	row := &fsm.Member{ID: n.ID, Name: n.Name, Device: &fsm.Device{
+	row := &fsm.Member{ID: n.ID(), Name: n.Name(), Device: &fsm.Device{
 		Kind: status.Info.Kind, Serial: status.Info.Serial, State: status.State, KCV: status.KCV, Types: status.Types, BlobKinds: status.BlobKinds,
 		Slots: uint32(max(status.Info.Slots, 0)), Combines: status.Combines, Weakness: status.Weakness,
 	}}
 	d := api.DeviceDetails{
-		Device: deviceToWire(row, view.Covered()[n.ID]), Label: text.Printable(status.Info.Label), Model: text.Printable(status.Info.Model),
+		Device: deviceToWire(row, view.Covered()[n.ID()]), Label: text.Printable(status.Info.Label), Model: text.Printable(status.Info.Model),
 		Firmware: text.Printable(status.Info.Firmware), LoggedIn: status.Info.LoggedIn, FreeSlots: status.Info.FreeSlots,
 		UserTries: status.Tries.User, SOTries: status.Tries.SO,
 	}
@@ -188,7 +188,7 @@ func wipe(ctx context.Context, r *request, q *api.WipeRequest) (api.Ack, error) 
 	switch {
 	case r.caller.Role != api.Socket:
 		return atDevice(ctx, r, m.ID, q.OperatorWord)
-	case m.ID != r.node.ID:
+	case m.ID != r.node.ID():
 		return api.Ack{}, &api.Error{Code: api.CodeForbidden, Message: "the socket wipes this node's own device only", Hint: "ask as an operator"}
 	}
 	return api.Ack{}, r.server.device.Wipe(ctx, q.Serial, r.server.ceremonies.CanRefill)

@@ -125,7 +125,7 @@ func (s *Server) Explain(err error) *api.Error {
 		said.Holder = local.MemberName(s.node.View(), bad.Holder)
 	}
 	if said.Node == "" {
-		said.Node = s.node.Name
+		said.Node = s.node.Name()
 	}
 	said.Message = api.Plain(said.Message)
 	return said
@@ -139,7 +139,7 @@ func (s *Server) translate(said *api.Error, err error) {
 		}
 	}
 	if said.Code == api.CodeInternal && device.IsOfDevice(err) {
-		said.Code, said.Hint = api.CodeDevice, "look at the device: nodectl device info --node "+s.node.Name
+		said.Code, said.Hint = api.CodeDevice, "look at the device: nodectl device info --node "+s.node.Name()
 	}
 	if errors.As(err, new(*hostlog.ResultError)) {
 		said.Hint = hintProgram
@@ -163,7 +163,7 @@ func (s *Server) translate(said *api.Error, err error) {
 func (s *Server) Refusal(err error) *api.Error {
 	said := s.Explain(err)
 	if said.Code == api.CodeInternal {
-		s.node.Logger.Error("api: a request failed", "reason", err)
+		s.node.Logger().Error("api: a request failed", "reason", err)
 	}
 	return said
 }

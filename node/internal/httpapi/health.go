@@ -39,7 +39,7 @@ func (s *Server) Standing(view *fsm.View) error {
 	}
 	m := n.Joined.Load()
 	if m == nil {
-		return n.Outside()
+		return n.NotJoinedError()
 	}
 	if err := m.Log.Err(); err != nil {
 		return err
@@ -64,7 +64,7 @@ func (s *Server) Standing(view *fsm.View) error {
 		return local.ErrStale
 	}
 	// No quorum confirms the state after the host was restored, and keys are used all the same.
-	if n.Contact.Met() || n.PutBack() != nil {
+	if n.Confirmed() || n.PutBack() != nil {
 		return n.Overdue(view)
 	}
 	if err := n.Behind(); err != local.ErrNothingYet {

@@ -26,7 +26,7 @@ type DeviceLoad struct {
 	Capacity uint64 `cbor:"5,keyasint,omitempty"`
 }
 
-func (s *Server) answerLoad(context.Context, *fsm.Member, local.Nothing) (DeviceLoad, error) {
+func (s *Server) answerLoad(context.Context, *fsm.Member, local.Empty) (DeviceLoad, error) {
 	l := s.device.Load()
 	return DeviceLoad{
 		Rate: uint64(max(l.Rate, 0) * 1000), Capacity: uint64(l.Capacity * 1000),
@@ -64,8 +64,8 @@ func (s *Server) loads(ctx context.Context, view *fsm.View) map[string]*api.Devi
 }
 
 func (s *Server) loadOf(ctx context.Context, id dkek.NodeID) (l DeviceLoad, err error) {
-	if id == s.node.ID {
-		return s.answerLoad(ctx, nil, local.Nothing{})
+	if id == s.node.ID() {
+		return s.answerLoad(ctx, nil, local.Empty{})
 	}
-	return l, s.node.Call(ctx, id, MethodLoad, local.Nothing{}, &l)
+	return l, s.node.Call(ctx, id, MethodLoad, local.Empty{}, &l)
 }

@@ -44,8 +44,8 @@ func answerMembers[Q, A any](s *Server, method string, answer func(ctx context.C
 
 func (s *Server) report() local.Report {
 	n, health := s.node, s.Health()
-	w := local.Report{Stuck: n.DiskErr() != nil, State: health.State, Missing: health.Missing, Version: buildVersion(), API: n.APIAddress,
-		Clock: n.Now().UnixMilli(), ReadsTo: n.ReadsTo.Load()}
+	w := local.Report{Stuck: n.DiskErr() != nil, State: health.State, Missing: health.Missing, Version: buildVersion(), API: n.APIAddress(),
+		Clock: n.Now().UnixMilli(), ReadsTo: n.ReadsTo()}
 	if err := s.lifecycle.SpaceErr(); err != nil && w.State == api.StateOpen && w.Missing == "" {
 		w.Missing = api.Plain(err.Error())
 	}
@@ -54,7 +54,7 @@ func (s *Server) report() local.Report {
 	}
 	if n.Sealed() == nil {
 		if local.TellsMore(n.View()) {
-			w.Waits, w.Refused = s.waits(), s.device.Upkeep.Refused()
+			w.Waits, w.Refused = s.waits(), s.device.Reconciler().Refused()
 		}
 		if local.TellsRemovals(n.View()) {
 			w.Removals = s.Members.Removals()
@@ -93,5 +93,5 @@ func (s *Server) refusedHere() []fsm.VersionRef {
 	if s.node.Sealed() != nil {
 		return nil
 	}
-	return s.device.Upkeep.Refused()
+	return s.device.Reconciler().Refused()
 }

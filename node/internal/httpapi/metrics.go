@@ -273,7 +273,7 @@ func coverageDesc() *prometheus.Desc {
 // Collect implements prometheus.Collector.
 func (g *gauges) Collect(out chan<- prometheus.Metric) {
 	f, n := g.server, g.server.node
-	in := &gaugeInput{view: n.View(), health: f.Health(), age: f.stateAge(false), disk: datadir.DiskOf(f.settings.Dir), gossip: n.Neighbours.Score()}
+	in := &gaugeInput{view: n.View(), health: f.Health(), age: f.stateAge(false), disk: datadir.DiskOf(f.settings.Dir), gossip: n.GossipScore()}
 	in.status, in.farthest = f.statusAsHeard(in.view, false), f.farthest()
 	in.clocks, in.backupAge = n.Clocks(in.view), -1
 	if newest := in.status.Backup; newest != nil && !slices.Contains(newest.Before, backup.BeforeDKEK) {
@@ -289,10 +289,10 @@ func (g *gauges) Collect(out chan<- prometheus.Metric) {
 	in.keys = f.counts.count(in.view, f.refused(in.view))
 	if m := n.Joined.Load(); m != nil {
 		in.log = m.Log.Stats()
-		in.self, _ = in.view.Member(n.ID)
-		in.back, in.aside = f.device.RestoreProgress(), len(f.device.Slots.Objects().Aside)
+		in.self, _ = in.view.Member(n.ID())
+		in.back, in.aside = f.device.RestoreProgress(), len(f.device.Slots().Objects().Aside)
 		in.load = f.device.Load()
-		in.device, in.usable = f.device.Health.Load(), f.device.UsableIn(in.view) == nil
+		in.device, in.usable = f.device.Health(), f.device.UsableIn(in.view) == nil
 	}
 	believed := map[string]int{"alive": 0, "dead": 0}
 	for m := range in.view.Members() {
@@ -300,8 +300,8 @@ func (g *gauges) Collect(out chan<- prometheus.Metric) {
 			in.near++
 		}
 		switch {
-		case m.ID == n.ID:
-		case n.Neighbours.Believes(m.ID):
+		case m.ID == n.ID():
+		case n.GossipSaysAlive(m.ID):
 			believed["alive"]++
 		default:
 			believed["dead"]++

@@ -20,7 +20,7 @@ func (r *request) terms(t api.CeremonyTerms) (ceremony.Options, error) {
 		return ceremony.Options{}, local.Malformed("expires_seconds: want 60 to %d", int64(fsm.MaxCeremonyTime/time.Second))
 	}
 	if r.node.Joined.Load() == nil {
-		return ceremony.Options{}, r.node.Outside()
+		return ceremony.Options{}, r.node.NotJoinedError()
 	}
 	return ceremony.Options{
 		ID: fsm.CeremonyID(r.id), Reason: t.Reason, Purpose: fsm.AskedForBy(r.caller.Name),

@@ -20,7 +20,7 @@ func reconnect(ctx context.Context, r *request, q *api.ReconnectRequest) (api.Re
 		}
 	}
 	if r.node.Joined.Load() == nil && r.server.Members.Addresses.Load() == nil {
-		return api.ReconnectResponse{}, r.node.Outside()
+		return api.ReconnectResponse{}, r.node.NotJoinedError()
 	}
 	answers := make([]api.ReconnectAnswer, len(q.Addresses))
 	var asking sync.WaitGroup

@@ -179,7 +179,7 @@ func (r *request) refreshView(ctx context.Context) error {
 // refreshAnyView is refreshView for the answers that a node can give without a state.
 func (r *request) refreshAnyView(ctx context.Context) error {
 	if r.node.Joined.Load() == nil {
-		return r.node.Outside()
+		return r.node.NotJoinedError()
 	}
 	r.view, r.unconfirmed = r.node.Look(ctx)
 	r.fresh = r.unconfirmed == nil
@@ -213,7 +213,7 @@ func (r *request) listed(count int, what string) error {
 // brings the view up to date.
 func (r *request) change(ctx context.Context, body fsm.Body) (fsm.Result, error) {
 	result, err := r.server.Members.Propose(local.WithLateRecord(ctx, &r.auditPending), fsm.Command{
-		Header: fsm.Header{Request: r.id, Actor: fsm.Actor{Who: r.caller.Fingerprint, Node: r.node.ID}}, Body: body,
+		Header: fsm.Header{Request: r.id, Actor: fsm.Actor{Who: r.caller.Fingerprint, Node: r.node.ID()}}, Body: body,
 	})
 	r.view = r.node.View()
 	if err == nil {

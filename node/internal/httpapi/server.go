@@ -89,7 +89,7 @@ type Settings struct {
 func New(n *local.Node, lifecycle Lifecycle, settings Settings) *Server {
 	s := &Server{node: n, lifecycle: lifecycle, settings: settings, routes: map[string]endpoint{}, closing: make(chan struct{})}
 	s.Metrics = newMetrics(s)
-	n.Describe, n.Refused = s.report, s.refusedHere
+	n.ReportBy(local.Reporter{Describe: s.report, Refused: s.refusedHere})
 	serve := Endpoints()
 	for _, route := range api.Routes() {
 		if e, ok := serve[route.Name]; ok {
@@ -104,8 +104,8 @@ func New(n *local.Node, lifecycle Lifecycle, settings Settings) *Server {
 func (s *Server) Serve(listener net.Listener) {
 	s.listenToMembers()
 	s.port = s.server(s.whoOnPort)
-	s.port.ConnState = s.node.Server.ConnState
-	s.node.Loops.Go(func() { s.run(s.port, listener) })
+	s.port.ConnState = s.node.Server().ConnState
+	s.node.Run(func(context.Context) { s.run(s.port, listener) })
 }
 
 func (s *Server) server(who func(*http.Request, *fsm.View) Caller) *http.Server {
@@ -116,14 +116,14 @@ func (s *Server) server(who func(*http.Request, *fsm.View) Caller) *http.Server 
 		Handler:           http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) { s.Answer(w, r, who) }),
 		ReadHeaderTimeout: readHeaderTimeout, ReadTimeout: readTimeout, WriteTimeout: writeTimeout, IdleTimeout: idleTimeout,
 		MaxHeaderBytes: maxHeader, Protocols: protocols,
-		ErrorLog:    slog.NewLogLogger(s.node.Logger.Handler(), slog.LevelDebug),
-		BaseContext: func(net.Listener) context.Context { return s.node.Ctx },
+		ErrorLog:    slog.NewLogLogger(s.node.Logger().Handler(), slog.LevelDebug),
+		BaseContext: func(net.Listener) context.Context { return s.node.Context() },
 	}
 }
 
 func (s *Server) run(server *http.Server, listener net.Listener) {
-	if err := server.Serve(listener); err != nil && !errors.Is(err, http.ErrServerClosed) && s.node.Ctx.Err() == nil {
-		s.node.Logger.Error("the API has stopped answering", "address", listener.Addr().String(), "reason", err)
+	if err := server.Serve(listener); err != nil && !errors.Is(err, http.ErrServerClosed) && s.node.Context().Err() == nil {
+		s.node.Logger().Error("the API has stopped answering", "address", listener.Addr().String(), "reason", err)
 	}
 }
 
@@ -190,8 +190,8 @@ func (s *Server) find(r *http.Request) (endpoint, error) {
 
 // heads sets what every answer says about its node and its freshness.
 func (s *Server) heads(w http.ResponseWriter, age float64) {
-	if s.node.Sealed() == nil && s.node.ID != [16]byte{} {
-		w.Header().Set(api.HeaderNode, s.node.ID.String())
+	if s.node.Sealed() == nil && s.node.ID() != [16]byte{} {
+		w.Header().Set(api.HeaderNode, s.node.ID().String())
 	}
 	w.Header().Set(api.HeaderStateAge, strconv.FormatFloat(age, 'f', -1, 64))
 }

@@ -54,7 +54,7 @@ func (r *request) signAll(ctx context.Context, use keys.Use, inputs, signatures 
 	var next atomic.Int64
 	group, ctx := errgroup.WithContext(ctx)
 	width := r.server.keys.Width(use.Here)
-	if r.server.device.Hardware.Load() {
+	if r.server.device.IsHardware() {
 		width *= 2
 	}
 	for range min(width, len(inputs)) {

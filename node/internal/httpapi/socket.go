@@ -1,6 +1,7 @@
 package httpapi
 
 import (
+	"context"
 	"fmt"
 	"net"
 	"os"
@@ -21,9 +22,9 @@ func (s *Server) StartSocket() error {
 		return &SocketError{path, err}
 	}
 	s.socket = s.server(whoOnSocket)
-	s.node.Loops.Go(func() {
+	s.node.Run(func(context.Context) {
 		s.run(s.socket, &ownUsers{UnixListener: listener, refused: func(why error) {
-			s.node.Logger.Warn("socket: a caller was refused", "reason", why)
+			s.node.Logger().Warn("socket: a caller was refused", "reason", why)
 		}})
 	})
 	return nil

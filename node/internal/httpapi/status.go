@@ -32,11 +32,11 @@ func (s *Server) statusAsHeard(view *fsm.View, fresh bool) api.Status {
 	health := s.Health()
 	status := api.Status{
 		Cluster: s.cluster(view), Quorum: health.Quorum && s.node.CanCommit(view), StateAgeSeconds: s.stateAge(fresh),
-		Node:    api.NodeStatus{Name: n.Name, Address: n.Advertise, State: health.State, Missing: health.Missing, Version: health.Version, Embedded: local.Embedded(), Time: n.Now().UTC(), Disk: datadir.DiskOf(s.settings.Dir), SealCopyChecked: s.lifecycle.SealCopied()},
+		Node:    api.NodeStatus{Name: n.Name(), Address: n.Advertise(), State: health.State, Missing: health.Missing, Version: health.Version, Embedded: local.Embedded(), Time: n.Now().UTC(), Disk: datadir.DiskOf(s.settings.Dir), SealCopyChecked: s.lifecycle.SealCopied()},
 		LogTime: local.LogTime(view.Time()),
 	}
 	if n.Sealed() == nil {
-		status.Node.ID, status.Node.Fingerprint = n.ID.String(), n.Fingerprint().String()
+		status.Node.ID, status.Node.Fingerprint = n.ID().String(), n.Fingerprint().String()
 	}
 	if m := n.Joined.Load(); m != nil {
 		status.Node.Applied, status.Node.Digest = view.Index(), view.Digest().String()
@@ -74,7 +74,7 @@ func (s *Server) cluster(view *fsm.View) api.Cluster {
 		c.ID, c.Name, c.Incarnation, c.Changes = row.ID.String(), row.Name, row.Incarnation, row.Changes
 	} else if id := s.node.Cluster(); id != (dkek.ClusterID{}) {
 		c.ID = id.String() // the state has not arrived yet
-	} else if entering := s.node.Belongs.Load(); entering != nil {
+	} else if entering, ok := s.node.ClusterOnDisk(); ok {
 		c.ID = entering.String()
 	}
 	for _, m := range local.MembersByName(view) {
@@ -86,10 +86,10 @@ func (s *Server) cluster(view *fsm.View) api.Cluster {
 // addressOf is where a member's API answers. If the member has not said so, it is the member's
 // own address: most have one port for both.
 func (s *Server) addressOf(m *fsm.Member) string {
-	if m.ID == s.node.ID {
-		return s.node.APIAddress
+	if m.ID == s.node.ID() {
+		return s.node.APIAddress()
 	}
-	if said := s.node.Reports.Last(m.ID).Report.API; said != "" {
+	if said := s.node.LastReport(m.ID).Report.API; said != "" {
 		return said
 	}
 	return local.PlainAddress(m.Addr)
@@ -113,7 +113,7 @@ func (s *Server) memberRows(view *fsm.View, at *times) []api.Member {
 			Share: shareToWire(m.Share, at), JoinedAt: at.of(m.Added), Removal: s.removal(view, m),
 		}
 		if !wire.Reachable {
-			wire.SilentSeconds = s.node.Reports.Last(m.ID).Silence()
+			wire.SilentSeconds = s.node.LastReport(m.ID).Silence()
 		}
 		wire.ReplacedBy = local.ReplacedBy(view, m.ID)
 		if s.node.Votes(m) {
@@ -147,11 +147,11 @@ func (s *Server) devices(view *fsm.View, at *times) []api.Device {
 
 // deviceReported is when a member last said how its device is.
 func (s *Server) deviceReported(id dkek.NodeID) time.Time {
-	if id != s.node.ID {
-		return s.node.Reports.Last(id).Spoke().UTC()
+	if id != s.node.ID() {
+		return s.node.LastReport(id).Spoke().UTC()
 	}
 	if s.device != nil {
-		if h := s.device.Health.Load(); h != nil {
+		if h := s.device.Health(); h != nil {
 			return h.Looked.UTC()
 		}
 	}

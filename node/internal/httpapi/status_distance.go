@@ -24,7 +24,7 @@ func (s *Server) farthest() (trip time.Duration) {
 func (s *Server) distanceWarning(w *warnings, view *fsm.View) {
 	var far []string
 	for _, d := range s.Members.Distances() {
-		if d.RoundTrip <= s.node.RoundTrip {
+		if d.RoundTrip <= s.node.RoundTrip() {
 			continue
 		}
 		name := local.PlainAddress(d.Addr)
@@ -45,5 +45,5 @@ func (s *Server) distanceWarning(w *warnings, view *fsm.View) {
 		hint = fmt.Sprintf("%s cannot be more than %v: move the members closer together", setting, transport.MaxRoundTrip)
 	}
 	w.add(api.TopicDistance, far != nil, "on this node: the round trip to %s is longer than the %v for which its timeouts are set: leaders may not last, and changes may fail. %s",
-		strings.Join(far, ", "), s.node.RoundTrip, hint)
+		strings.Join(far, ", "), s.node.RoundTrip(), hint)
 }

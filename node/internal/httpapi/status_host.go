@@ -21,7 +21,7 @@ func (s *Server) hostLog(view *fsm.View) *api.HostLog {
 		return nil
 	}
 	log, hosted := joined.Log.(*hostlog.Log)
-	if _, known := view.Member(s.node.ID); !hosted || !known {
+	if _, known := view.Member(s.node.ID()); !hosted || !known {
 		return nil
 	}
 	h := &api.HostLog{Leader: log.HostLeader()}

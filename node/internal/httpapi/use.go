@@ -51,7 +51,7 @@ func (r *request) useOne(ctx context.Context, use keys.Use, route *keys.Route) (
 
 // tookAge records the age of the state if another node did the operation.
 func (r *request) tookAge(used keys.Used) {
-	if used.Node != r.node.ID {
+	if used.Node != r.node.ID() {
 		r.age = max(r.age, used.Age)
 	}
 }

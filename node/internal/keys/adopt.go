@@ -46,7 +46,7 @@ func (k *Keys) Adopt(ctx context.Context, caller local.Caller, slot hsm.Slot, re
 		return nil, operr.Wrap(err, "adopt the object in slot %d", slot)
 	}
 	if err := k.device.Adopted(ctx, object, version); err != nil {
-		k.node.Logger.Warn("device: the adopted object is still kept aside", "slot", slot, "reason", err)
+		k.node.Logger().Warn("device: the adopted object is still kept aside", "slot", slot, "reason", err)
 	}
 	key, _ := k.node.View().KeyByID(version.Key)
 	return key, nil
@@ -174,10 +174,10 @@ func (k *Keys) returned(ctx context.Context, view *fsm.View, object hsm.Object, 
 // adoptedBefore returns the key that ref names if the object in the slot is that key already, as after
 // an adoption whose answer was lost. It refuses an object that is another key.
 func (k *Keys) adoptedBefore(ctx context.Context, slot hsm.Slot, ref string) (*fsm.Key, error) {
-	if err := k.device.Slots.Open(ctx); err != nil {
+	if err := k.device.Slots().Open(ctx); err != nil {
 		return nil, nil // WrapAside says why
 	}
-	is, ok := k.device.Slots.CopyIn(slot)
+	is, ok := k.device.Slots().CopyIn(slot)
 	if !ok {
 		return nil, nil
 	}
@@ -211,7 +211,7 @@ func (k *Keys) staysThere(slot hsm.Slot, err error) error {
 	for _, never := range []error{hsm.ErrUnsupported, hsm.ErrWrongState, hsm.ErrNoBackup, device.ErrForeignDKEK} {
 		if errors.Is(err, never) {
 			return &fsm.Error{Code: fsm.WrongState, Message: fmt.Sprintf("%s: such a key does not leave its device: leave it to the program that made it, or delete it: nodectl device aside delete %d --node %s",
-				api.Plain(err.Error()), slot, k.node.Name)}
+				api.Plain(err.Error()), slot, k.node.Name())}
 		}
 	}
 	return err

@@ -218,7 +218,7 @@ func (k *Keys) awaitChange(ctx context.Context, changed <-chan struct{}, d time.
 	case <-timer.C:
 	case <-ctx.Done():
 		return ctx.Err()
-	case <-k.node.Ctx.Done():
+	case <-k.node.Context().Done():
 		return k.Ready()
 	}
 	return nil

@@ -124,7 +124,7 @@ func (k *Keys) plan(ctx context.Context, caller local.Caller, spec Spec) (*makin
 	// key, or its host was put back: a key is made for one incarnation, and the next may have begun.
 	// If another node had an earlier try, the log answers that the key exists.
 	var err error
-	unsure := given && k.device.Creations.Tried(m.request) || k.node.PutBack() != nil
+	unsure := given && k.device.Creations().Tried(m.request) || k.node.PutBack() != nil
 	if !unsure {
 		err = check(k.node.Known(ctx))
 	}
@@ -192,19 +192,19 @@ func (k *Keys) make(ctx context.Context, m *making) (*fsm.Version, error) {
 		return nil, err
 	}
 	waiting, stop := local.WithProposeTime(ctx)
-	err := k.device.Creations.Begin(waiting, m.request)
+	err := k.device.Creations().Begin(waiting, m.request)
 	stop()
 	if err != nil {
 		return nil, &OutcomeUnknownError{m.request, err}
 	}
-	defer k.device.Creations.End(m.request)
+	defer k.device.Creations().End(m.request)
 	if version, ok := k.node.View().VersionByRequest(m.request); ok { // a retry
 		return version, k.awaitOwn(ctx, m, version)
 	}
 	if err := k.node.AuditErr(); err != nil {
 		return nil, replog.NotAppended(err)
 	}
-	m.resumes = k.device.Creations.Begun(m.request, m.from != nil)
+	m.resumes = k.device.Creations().Begun(m.request, m.from != nil)
 	made, err := k.generate(ctx, m)
 	if err != nil {
 		return nil, k.orElsewhere(m, err)
@@ -255,9 +255,9 @@ func (k *Keys) dealt(ctx context.Context) error {
 
 // commit proposes what was made and decides what becomes of the object.
 func (k *Keys) commit(ctx context.Context, m *making, made *madeKey) (*fsm.Version, error) {
-	slots := k.device.Slots
-	k.device.Creations.Arrives(m.request, true)
-	defer k.device.Creations.Arrives(m.request, false)
+	slots := k.device.Slots()
+	k.device.Creations().Arrives(m.request, true)
+	defer k.device.Creations().Arrives(m.request, false)
 	_, err := k.node.Propose(ctx, k.node.Command(m.caller, m.request, m.body(made.material)))
 	view := k.node.View()
 	var refused *fsm.Error
@@ -272,15 +272,15 @@ func (k *Keys) commit(ctx context.Context, m *making, made *madeKey) (*fsm.Versi
 		// This also happens after a refusal: this or another try of the same request, perhaps at
 		// another node, came first.
 		k.keep(ctx, m, made, version)
-		k.device.Creations.Settled(m.request)
+		k.device.Creations().Settled(m.request)
 		return version, nil
 	case err == nil:
 		err = fmt.Errorf("committed, but not in this node's state: %w", replog.ErrOutcomeUnknown)
 		fallthrough
 	case !local.IsKnownNotAppended(err):
 		slots.Orphan(made.slot, made.tag, made.object)
-		k.device.Creations.Arrives(m.request, false)
-		k.device.Upkeep.WakeUp()
+		k.device.Creations().Arrives(m.request, false)
+		k.device.Reconciler().WakeUp()
 		return nil, &OutcomeUnknownError{m.request, err}
 	}
 	slots.Discard(ctx, made.slot)
@@ -290,7 +290,7 @@ func (k *Keys) commit(ctx context.Context, m *making, made *madeKey) (*fsm.Versi
 // keep makes the new object the key's residence, if it is the key that was
 // committed.
 func (k *Keys) keep(ctx context.Context, m *making, made *madeKey, version *fsm.Version) {
-	slots := k.device.Slots
+	slots := k.device.Slots()
 	same := slices.Equal(made.material.Public, version.Material.Public) && slices.Equal(made.material.Check, version.Material.Check)
 	public, err := device.PublicOf(version)
 	if !same || err != nil {
@@ -303,12 +303,12 @@ func (k *Keys) keep(ctx context.Context, m *making, made *madeKey, version *fsm.
 		if residence, err := slots.Acquire(ctx, key, version, true); err == nil {
 			slots.Release(residence)
 		}
-		k.device.Upkeep.WakeUp()
+		k.device.Reconciler().WakeUp()
 		return
 	}
 	residence, err := slots.Settle(made.slot, version, made.tag, public)
 	if err == nil {
 		slots.Release(residence)
-		k.device.Upkeep.Holds(version.Ref())
+		k.device.Reconciler().Holds(version.Ref())
 	}
 }

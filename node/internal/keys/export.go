@@ -133,11 +133,11 @@ func (k *Keys) wrappedFile(ctx context.Context, view *fsm.View, e *fsm.KeyExport
 		return keyfile.Write(file, nil)
 	}
 	d := k.device
-	held, err := d.Slots.Acquire(ctx, key, version, true)
+	held, err := d.Slots().Acquire(ctx, key, version, true)
 	if err != nil {
 		return nil, fmt.Errorf("the key must sign its certificate request in this node's device: %w", err)
 	}
-	defer d.Slots.Release(held)
+	defer d.Slots().Release(held)
 	options := hsm.SignOptions{Scheme: hsm.ECDSA, Hash: crypto.SHA256}
 	if key.Type.Family() == hsm.FamilyRSA {
 		options.Scheme = hsm.PKCS1v15
@@ -151,9 +151,9 @@ func (k *Keys) wrappedFile(ctx context.Context, view *fsm.View, e *fsm.KeyExport
 // closing the ceremony, each time that the file is handed out.
 func (k *Keys) handedOut(ctx context.Context, id fsm.CeremonyID, caller local.Caller) error {
 	n := k.node
-	signed, err := fsm.SignStatement(n.Own.Load().Signer, fsm.DomainClose, &fsm.CloseStatement{
-		Cluster: n.Cluster(), Ceremony: id, Node: n.ID, Outcome: fsm.OutcomeSuccess,
-		Detail: text.Clip(fmt.Sprintf("handed to %s by %s", caller.Name, n.Name), fsm.MaxReason),
+	signed, err := fsm.SignStatement(n.OwnKey().Signer, fsm.DomainClose, &fsm.CloseStatement{
+		Cluster: n.Cluster(), Ceremony: id, Node: n.ID(), Outcome: fsm.OutcomeSuccess,
+		Detail: text.Clip(fmt.Sprintf("handed to %s by %s", caller.Name, n.Name()), fsm.MaxReason),
 	})
 	if err != nil {
 		return err

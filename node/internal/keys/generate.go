@@ -42,12 +42,11 @@ func (k *Keys) generate(ctx context.Context, m *making) (*madeKey, error) {
 			if m.from != nil {
 				return device.Unwrap(ctx, slot, m.from.file.Blob, attributes)
 			}
-			d.Making.Add(1)
-			defer d.Making.Add(-1)
+			defer d.BeginGenerating()()
 			return device.Generate(ctx, slot, m.key.Type, attributes)
 		})
 		if err != nil {
-			d.Slots.PutBack(spare)
+			d.Slots().PutBack(spare)
 			if m.from != nil {
 				return nil, m.from.refused(err)
 			}
@@ -57,16 +56,16 @@ func (k *Keys) generate(ctx context.Context, m *making) (*madeKey, error) {
 			err = k.unknownKey(ctx, m, slot)
 		}
 		if err != nil {
-			d.Slots.PutBack(spare)
-			d.Slots.Discard(ctx, slot)
+			d.Slots().PutBack(spare)
+			d.Slots().Discard(ctx, slot)
 			return nil, err
 		}
 	}
 	if err := k.backUp(ctx, m, made, spare); err != nil {
 		if resumed != nil {
-			d.Slots.Orphan(slot, made.tag, made.object)
+			d.Slots().Orphan(slot, made.tag, made.object)
 		} else {
-			d.Slots.Discard(ctx, slot)
+			d.Slots().Discard(ctx, slot)
 		}
 		return nil, err
 	}
@@ -101,14 +100,14 @@ func (k *Keys) deviceFor(ctx context.Context, m *making) error {
 	if err := k.chooseKind(k.node.View(), m); err != nil {
 		return err
 	}
-	return d.Slots.Open(ctx)
+	return d.Slots().Open(ctx)
 }
 
 // twoSlots takes a slot for the key and one for its proof. If they are not free, one creation at
 // a time waits for both: otherwise many creations could hold one slot each and wait for ever. A
 // retry continues with the object that its first try left.
 func (k *Keys) twoSlots(ctx context.Context, m *making) (slot, spare hsm.Slot, resumed *device.SlotContent, err error) {
-	slots := k.device.Slots
+	slots := k.device.Slots()
 	if slot, spare, ok := slots.TakeTwo(m.request); ok {
 		return slot, spare, nil, nil
 	}
@@ -147,11 +146,11 @@ func (k *Keys) backUp(ctx context.Context, m *making, made *madeKey, spare hsm.S
 		err = k.describe(ctx, m, made, blob)
 	}
 	if err != nil {
-		d.Slots.PutBack(spare)
+		d.Slots().PutBack(spare)
 		return fmt.Errorf("wrap: %w", err)
 	}
 	if known, err := d.ProveBlob(ctx, blob, m.key.Type, made.object.Public); known {
-		d.Slots.PutBack(spare)
+		d.Slots().PutBack(spare)
 		return err
 	}
 	attributes := hsm.Attributes{Label: device.Label(m.key.Name, m.n), Tag: made.tag.Bytes(), Type: m.key.Type}
@@ -159,7 +158,7 @@ func (k *Keys) backUp(ctx context.Context, m *making, made *madeKey, spare hsm.S
 	if err != nil {
 		return fmt.Errorf("unwrap again: %w", err)
 	}
-	defer d.Slots.Discard(ctx, spare)
+	defer d.Slots().Discard(ctx, spare)
 	public, err := device.ParsePublic(made.material.Public)
 	if err != nil {
 		return err
@@ -171,10 +170,10 @@ func (k *Keys) backUp(ctx context.Context, m *making, made *madeKey, spare hsm.S
 // describe fills in what the cluster keeps of the key.
 func (k *Keys) describe(ctx context.Context, m *making, made *madeKey, blob []byte) (err error) {
 	d := k.device
-	health := d.Health.Load()
+	health := d.Health()
 	made.material = fsm.Material{
 		Blob: blob, BlobKind: m.kind, KCV: dkek.KCV(health.DKEK.KCV),
-		Maker: k.node.ID, Serial: health.Info.Serial, Incarnation: made.tag.Incarnation,
+		Maker: k.node.ID(), Serial: health.Info.Serial, Incarnation: made.tag.Incarnation,
 	}
 	if m.key.Type.Symmetric() {
 		made.material.Check, err = d.CMAC(ctx, made.slot, fsm.CheckMessage(m.request))

@@ -19,7 +19,7 @@ import (
 // than its policy wants.
 func (k *Keys) chooseKind(view *fsm.View, m *making) error {
 	var homes []dkek.NodeID
-	m.kind, homes = device.BestKind(view, m.key.Type, k.device.Token.Capabilities().BlobKinds)
+	m.kind, homes = device.BestKind(view, m.key.Type, k.device.Capabilities().BlobKinds)
 	copies := device.CopiesOf(view, &m.key)
 	if copies <= 1 || len(homes) >= copies {
 		return nil
@@ -29,7 +29,7 @@ func (k *Keys) chooseKind(view *fsm.View, m *making) error {
 		hint = "make it at " + strings.Join(makers, " or ") + ": nodectl --addr"
 	}
 	return &fsm.Error{Code: fsm.WrongState, Message: fmt.Sprintf("%d copies are wanted, and a key of type %s that %s makes, wrapped as %q, can live in %d devices: %s; %s",
-		copies, m.key.Type, k.node.Name, m.kind, len(homes), device.WhoCanHold(view, m.key.Type, m.kind), hint)}
+		copies, m.key.Type, k.node.Name(), m.kind, len(homes), device.WhoCanHold(view, m.key.Type, m.kind), hint)}
 }
 
 // orElsewhere adds to an error of this node's device which members' devices could make the key.
@@ -42,12 +42,12 @@ func (k *Keys) orElsewhere(m *making, err error) error {
 	var able []string
 	for _, other := range local.MembersByName(view) {
 		d := other.Device
-		if other.ID != k.node.ID && d != nil && d.State == string(hsm.Ready) && proven != nil && d.KCV == proven.KCV && slices.Contains(d.Types, m.key.Type) {
+		if other.ID != k.node.ID() && d != nil && d.State == string(hsm.Ready) && proven != nil && d.KCV == proven.KCV && slices.Contains(d.Types, m.key.Type) {
 			able = append(able, other.Name)
 		}
 	}
 	if len(able) == 0 {
 		return err
 	}
-	return fmt.Errorf("the devices of %s can make it, so make it there; that of %s cannot: %w", strings.Join(able, ", "), k.node.Name, err)
+	return fmt.Errorf("the devices of %s can make it, so make it there; that of %s cannot: %w", strings.Join(able, ", "), k.node.Name(), err)
 }

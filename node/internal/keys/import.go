@@ -237,7 +237,7 @@ func importable(view *fsm.View, file *keyfile.Key) error {
 // a file that says its type is believed.
 func (k *Keys) sizeKnown(view *fsm.View, file *keyfile.Key) error {
 	d := k.device
-	if file.Type != "" || file.Family != hsm.FamilyAES || !d.Hardware.Load() {
+	if file.Type != "" || file.Family != hsm.FamilyAES || !d.IsHardware() {
 		return nil
 	}
 	var able []string

@@ -213,14 +213,14 @@ func (k *Keys) Ready() error {
 	if k == nil {
 		return local.ErrSealed
 	}
-	if k.node.Ctx.Err() != nil {
+	if k.node.Context().Err() != nil {
 		return replog.ErrClosed
 	}
 	if err := k.node.Err(); errors.Is(err, replog.ErrRemoved) { // its state would call its own program a stranger
 		return err
 	}
 	if k.node.Joined.Load() == nil {
-		return k.node.Outside()
+		return k.node.NotJoinedError()
 	}
 	return nil
 }

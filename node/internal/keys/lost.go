@@ -86,10 +86,10 @@ func (k *Keys) answerLost(ctx context.Context, _ *fsm.Member, q lostQuestion) (l
 	if k.device.Usable() != nil {
 		_, _ = k.device.Look(ctx) // just after a start; Open says what is wrong
 	}
-	if err := k.device.Slots.Open(ctx); err != nil {
+	if err := k.device.Slots().Open(ctx); err != nil {
 		return lostAnswer{}, err
 	}
-	all := k.device.Slots.LostVersions(view)
+	all := k.device.Slots().LostVersions(view)
 	answer := lostAnswer{None: len(all) == 0}
 	for _, lost := range all {
 		if lost.Of(q.Name) {
@@ -122,7 +122,7 @@ func (k *Keys) lostVersions(ctx context.Context, view *fsm.View, name string) (v
 		}
 		asking.Go(func() {
 			var err error
-			if m.ID == k.node.ID {
+			if m.ID == k.node.ID() {
 				answers[i], err = k.answerLost(bounded, nil, q)
 			} else {
 				err = k.node.Call(bounded, m.ID, MethodLost, q, &answers[i])

@@ -43,7 +43,7 @@ func (k *Keys) answerPassOn(ctx context.Context, from *fsm.Member, q PassedUse) 
 	began := time.Now()
 	var a PassedAnswer
 	var err error
-	work, hardware := k.workOf(q.Use), k.device.Hardware.Load()
+	work, hardware := k.workOf(q.Use), k.device.IsHardware()
 	if hardware && q.Within > 0 {
 		a.Busy = k.loadHere(work).Cost() > micros(q.Within)
 	}
@@ -74,7 +74,7 @@ const loadTime = time.Second
 
 // askLoad asks a node that gets no uses whether it could do some again. No use waits for the answer.
 func (k *Keys) askLoad(id dkek.NodeID, index uint64) {
-	ctx, cancel := context.WithTimeout(k.node.Ctx, k.node.Stretch(loadTime))
+	ctx, cancel := context.WithTimeout(k.node.Context(), k.node.Stretch(loadTime))
 	defer cancel()
 	var answer PassedAnswer
 	began := time.Now()
@@ -90,7 +90,7 @@ func (k *Keys) answerLoad(ctx context.Context, _ *fsm.Member, q LoadQuestion) (P
 	if err := k.awaitState(ctx, q.Index); err != nil {
 		return PassedAnswer{}, err
 	}
-	if _, _, err := k.node.Fresh(ctx); err != nil || !k.device.Hardware.Load() {
+	if _, _, err := k.node.Fresh(ctx); err != nil || !k.device.IsHardware() {
 		return PassedAnswer{}, err
 	}
 	l := k.loadHere(balance.Work{})
@@ -106,7 +106,7 @@ func (k *Keys) workOf(q ForwardedUse) balance.Work {
 			a.key, a.version = key, version
 		}
 	}
-	return a.work(fsm.Verbs(q.Verb), q.Input, k.node.ID)
+	return a.work(fsm.Verbs(q.Verb), q.Input, k.node.ID())
 }
 
 // nodesWithoutPassOn has the nodes that do not know MethodPassOn, because their version is older.

@@ -112,7 +112,7 @@ func (s *spread) unanswered() Used { return Used{Version: s.used.Version} }
 func (s *spread) prepare(caller local.Caller, failure error) error {
 	k, a := s.keys, s.allowed
 	if failure == nil {
-		s.places = []*place{{work: a.work(s.use.Verb, s.use.Input, k.node.ID)}}
+		s.places = []*place{{work: a.work(s.use.Verb, s.use.Input, k.node.ID())}}
 	}
 	if caller.Kind != local.CallerSelf && namesClients(a.key) {
 		switch {
@@ -183,7 +183,7 @@ func (s *spread) next() (attempt[outcome], bool) {
 // cheapest returns the device that is to be asked next, how much it has to do, and the lowest cost of
 // the remaining ones. While another node is late, that is this node's own device.
 func (s *spread) cheapest() (best *place, load balance.Load, after time.Duration) {
-	k, own := s.keys, s.allowed.work(s.use.Verb, s.use.Input, s.keys.node.ID)
+	k, own := s.keys, s.allowed.work(s.use.Verb, s.use.Input, s.keys.node.ID())
 	here := k.loadHere(own)
 	fastest := k.others.Fastest(own, here.Takes)
 	if here.Takes == 0 {
@@ -283,7 +283,7 @@ func (k *Keys) candidates(a *allowed) []*fsm.Member {
 	var able []*fsm.Member
 	for m := range a.view.Members() {
 		switch {
-		case m.ID == k.node.ID:
+		case m.ID == k.node.ID():
 		case a.holds(m.ID),
 			m.Device != nil && m.Device.KCV == proven.KCV && (a.key == nil || m.Device.CanHold(a.key.Type, a.version.Material.BlobKind)):
 			able = append(able, m)
@@ -312,8 +312,8 @@ func (a *allowed) work(verb fsm.Verbs, input []byte, id dkek.NodeID) balance.Wor
 
 // loadHere returns how much this node's device has to do.
 func (k *Keys) loadHere(w balance.Work) balance.Load {
-	l := k.device.Queue.Load(w)
-	if k.device.Making.Load() > 0 {
+	l := k.device.Queue().Load(w)
+	if k.device.IsGenerating() {
 		l.Wait += makingTime
 	}
 	return l
@@ -322,15 +322,15 @@ func (k *Keys) loadHere(w balance.Work) balance.Load {
 // Width returns how many uses the devices of the cluster do at a time, as seen from this node, or only
 // this node's own device if here is set. A software device does as many as there are processors.
 func (k *Keys) Width(here bool) int {
-	if !k.device.Hardware.Load() {
+	if !k.device.IsHardware() {
 		return runtime.GOMAXPROCS(0)
 	}
-	width := k.device.Queue.Load(balance.Work{}).Width
+	width := k.device.Queue().Load(balance.Work{}).Width
 	if here {
 		return width
 	}
 	for m := range k.node.View().Members() {
-		if m.ID != k.node.ID {
+		if m.ID != k.node.ID() {
 			width += k.others.Width(m.ID)
 		}
 	}

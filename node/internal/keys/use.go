@@ -109,7 +109,7 @@ func (k *Keys) wasRotated(ctx context.Context, name string, version uint64) bool
 // endedHere reports whether this node, or no node, did or refused a use. If another node
 // answered, the use is in that node's log.
 func (k *Keys) endedHere(used Used) bool {
-	return used.Node == k.node.ID || used.Node == dkek.NodeID{}
+	return used.Node == k.node.ID() || used.Node == dkek.NodeID{}
 }
 
 func (k *Keys) useSomewhere(ctx context.Context, caller local.Caller, use Use, number uint64, route *Route) (Used, error) {
@@ -130,7 +130,7 @@ func (k *Keys) useSomewhere(ctx context.Context, caller local.Caller, use Use, n
 // useAllowed does a use in this node's device. If that is a token which has more to do than another
 // node's, or if it fails, the other one does it, unless the use is for this device only.
 func (k *Keys) useAllowed(ctx context.Context, caller local.Caller, a *allowed, use Use, used Used) (Used, error) {
-	if !use.Here && k.device.Hardware.Load() && k.loadHere(a.work(use.Verb, use.Input, k.node.ID)).Cost() > hopGain {
+	if !use.Here && k.device.IsHardware() && k.loadHere(a.work(use.Verb, use.Input, k.node.ID())).Cost() > hopGain {
 		return k.useSoonest(ctx, caller, a, use, used, nil)
 	}
 	err := k.useHere(ctx, a, &use, &used)
@@ -186,7 +186,7 @@ func (k *Keys) allowBy(view *fsm.View, age time.Duration, caller local.Caller, u
 	if err := use.plan(key); err != nil {
 		return nil, used, err
 	}
-	used.Age, used.Node = age, k.node.ID
+	used.Age, used.Node = age, k.node.ID()
 	if use.Verb != fsm.Verify && (use.Verb != fsm.Encrypt || key.Type.Symmetric()) {
 		rule, err := k.ruleFor(view, key, version, use.Verb)
 		if err != nil {
@@ -239,9 +239,9 @@ func (k *Keys) lookUp(view *fsm.View, caller local.Caller, use *Use, number uint
 // useHere does a use in this node's device. A token gets as many uses as it does at a time.
 func (k *Keys) useHere(ctx context.Context, a *allowed, use *Use, used *Used) (err error) {
 	d := k.device
-	if d.Hardware.Load() {
+	if d.IsHardware() {
 		var turn *balance.Turn
-		if turn, err = d.Queue.Take(ctx, a.work(use.Verb, use.Input, k.node.ID)); err != nil {
+		if turn, err = d.Queue().Take(ctx, a.work(use.Verb, use.Input, k.node.ID())); err != nil {
 			return err
 		}
 		defer func() { turn.End(k.howEnded(ctx, err)) }()
@@ -253,10 +253,10 @@ func (k *Keys) useHere(ctx context.Context, a *allowed, use *Use, used *Used) (e
 // its place there until the token answers, or for hopTime after ctx has ended. The token works on it
 // anyway. So the queue knows that a token hangs, and when it answers again.
 func (k *Keys) useToEnd(ctx context.Context, a *allowed, use *Use, used *Used) error {
-	if !k.device.Hardware.Load() {
+	if !k.device.IsHardware() {
 		return k.operate(ctx, a, use, used)
 	}
-	turn, err := k.device.Queue.Take(ctx, a.work(use.Verb, use.Input, k.node.ID))
+	turn, err := k.device.Queue().Take(ctx, a.work(use.Verb, use.Input, k.node.ID()))
 	if err != nil {
 		return err
 	}
@@ -265,10 +265,10 @@ func (k *Keys) useToEnd(ctx context.Context, a *allowed, use *Use, used *Used) e
 	if err := ctx.Err(); err != nil {
 		return err
 	}
-	begun, giveUp := context.WithCancelCause(k.node.Ctx)
+	begun, giveUp := context.WithCancelCause(k.node.Context())
 	defer giveUp(nil)
 	defer context.AfterFunc(ctx, func() {
-		if wait.Sleep(begun, hopTime) && k.device.Making.Load() == 0 {
+		if wait.Sleep(begun, hopTime) && !k.device.IsGenerating() {
 			giveUp(context.DeadlineExceeded) // which counts as a failure of the token
 		}
 		giveUp(nil)
@@ -287,17 +287,17 @@ func (k *Keys) operate(ctx context.Context, a *allowed, use *Use, used *Used) (e
 		return err
 	}
 	for try := 0; ; try++ {
-		residence, err := d.Slots.Acquire(ctx, a.key, a.version, true)
+		residence, err := d.Slots().Acquire(ctx, a.key, a.version, true)
 		if err != nil {
 			return err
 		}
 		used.Output, err = d.Operate(ctx, residence, device.Operation{Verb: use.Verb, Input: use.Input, Additional: use.Additional, Hash: use.Hash, Scheme: use.Scheme})
-		d.Slots.Release(residence)
+		d.Slots().Release(residence)
 		if err == nil {
 			return nil
 		}
 		if (errors.Is(err, hsm.ErrNoKey) || errors.Is(err, device.ErrWrongKey)) && try == 0 {
-			d.Slots.Lost(residence) // somebody else emptied the slot, or put a key there: load it again
+			d.Slots().Lost(residence) // somebody else emptied the slot, or put a key there: load it again
 			continue
 		}
 		if elsewhere(ctx, err) && !isLimit(err) {
@@ -310,7 +310,7 @@ func (k *Keys) operate(ctx context.Context, a *allowed, use *Use, used *Used) (e
 // howEnded returns what a use says about the speed of this node's device.
 func (k *Keys) howEnded(ctx context.Context, err error) balance.End {
 	switch {
-	case k.device.Making.Load() > 0:
+	case k.device.IsGenerating():
 		return balance.Failed
 	case err == nil:
 		return balance.Done
@@ -363,7 +363,7 @@ func (k *Keys) randomSomewhere(ctx context.Context, caller local.Caller, count i
 	if err := k.node.Decide(ctx, view, func(view *fsm.View) error { return k.node.Authorise(view, caller, fsm.Random, "") }); err != nil {
 		return used, err
 	}
-	used.Node = k.node.ID
+	used.Node = k.node.ID()
 	return k.useAllowed(ctx, caller, &allowed{view: view}, Use{Verb: fsm.Random, Input: make([]byte, count)}, used)
 }
 

@@ -12,7 +12,7 @@ import (
 // result when each required sink has the record. Otherwise it withholds the result, even if that is an
 // error: a failed decryption tells something too. via is the member that forwarded the use, or nil.
 func (k *Keys) Recorded(ctx context.Context, caller local.Caller, via *fsm.Member, key string, number uint64, verb fsm.Verbs, used Used, err error) (Used, error) {
-	if k.node.Audit == nil {
+	if !k.node.HasAuditSinks() {
 		return used, err
 	}
 	if used.Version != 0 {
@@ -35,7 +35,7 @@ func (k *Keys) Recorded(ctx context.Context, caller local.Caller, via *fsm.Membe
 	if err != nil {
 		record.Outcome = k.Uses.codeOf(err)
 	}
-	if failure := k.node.Audit.RecordUse(ctx, record); failure != nil {
+	if failure := k.node.RecordUse(ctx, record); failure != nil {
 		secret.Wipe(used.Output)
 		return Used{Version: used.Version, Node: used.Node}, failure
 	}

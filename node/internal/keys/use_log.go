@@ -100,7 +100,7 @@ const useLogSeveral api.Code = "several"
 
 // Note counts one use that ended here. via is the member that forwarded it, or nil.
 func (l *useLog) Note(ctx context.Context, caller local.Caller, via *fsm.Member, key string, version uint64, verb fsm.Verbs, err error) {
-	logger := l.node.Logger
+	logger := l.node.Logger()
 	if !logger.Enabled(ctx, slog.LevelInfo) {
 		return
 	}
@@ -171,7 +171,7 @@ func (l *useLog) Summarise(end bool) {
 }
 
 func (l *useLog) write(row useRow, c useCount) {
-	l.node.Logger.LogAttrs(context.Background(), slog.LevelInfo, "key uses", append(row.attributes(),
+	l.node.Logger().LogAttrs(context.Background(), slog.LevelInfo, "key uses", append(row.attributes(),
 		slog.Uint64("count", c.count), slog.Time("first", time.UnixMilli(c.first).UTC()), slog.Time("last", time.UnixMilli(c.last).UTC()))...)
 }
 

@@ -39,18 +39,18 @@ func (l *Limits) save(last *saving) {
 		err = errors.Join(err, encoder.Encode(c))
 	}
 	if err == nil {
-		err = l.node.Files.Write(countsFile, content.Bytes())
+		err = l.node.Files().Write(countsFile, content.Bytes())
 	}
 	if err == nil {
 		last.version = all.Next.After
 	} else if !last.failed {
-		l.node.Logger.Warn("limits: the counts of uses cannot be written: they are lost if all nodes stop", "reason", err)
+		l.node.Logger().Warn("limits: the counts of uses cannot be written: they are lost if all nodes stop", "reason", err)
 	}
 	last.failed = err != nil
 }
 
 func (l *Limits) load() error {
-	rest, err := l.node.Files.Read(countsFile)
+	rest, err := l.node.Files().Read(countsFile)
 	if errors.Is(err, fs.ErrNotExist) {
 		return nil
 	}

@@ -35,7 +35,7 @@ type Limits struct {
 func Open(n *local.Node) *Limits {
 	l := &Limits{node: n, ledger: newLedger(), peers: map[dkek.NodeID]*peer{}}
 	if err := l.load(); err != nil {
-		n.Logger.Warn("limits: the counts of uses cannot be read, and are fetched from the other members", "reason", err)
+		n.Logger().Warn("limits: the counts of uses cannot be read, and are fetched from the other members", "reason", err)
 	}
 	return l
 }

@@ -11,6 +11,7 @@ import (
 	"github.com/keycustodian/keycustodian/dkek"
 	"github.com/keycustodian/keycustodian/fsm"
 	"github.com/keycustodian/keycustodian/node/api"
+	"github.com/keycustodian/keycustodian/node/internal/local"
 	"github.com/keycustodian/keycustodian/node/internal/localtest"
 )
 
@@ -146,17 +147,17 @@ func TestCopiesAddUp(t *testing.T) {
 
 func TestTimeBetweenStopAndStartCounts(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		n := localtest.New(t)
-		n.Clock = time.Now
+		years := 0
+		n := localtest.With(t, local.Config{Clock: func() time.Time { return time.Now().AddDate(years, 0, 0) }})
 		l := Open(n)
-		l.ledger.take(one(1, 3600), n.ID, time.Now())
+		l.ledger.take(one(1, 3600), n.ID(), time.Now())
 		l.save(&saving{})
 		time.Sleep(time.Hour)
-		if taken := Open(n).ledger.take(one(1, 3600), n.ID, time.Now()); taken.Wait != 60_000 {
+		if taken := Open(n).ledger.take(one(1, 3600), n.ID(), time.Now()); taken.Wait != 60_000 {
 			t.Errorf("an hour later: %+v", taken)
 		}
-		n.Clock = func() time.Time { return time.Now().AddDate(-1, 0, 0) }
-		if taken := Open(n).ledger.take(one(1, 3600), n.ID, time.Now()); taken.Wait != 61*60_000 {
+		years = -1
+		if taken := Open(n).ledger.take(one(1, 3600), n.ID(), time.Now()); taken.Wait != 61*60_000 {
 			t.Errorf("with a clock that was put back: %+v", taken)
 		}
 	})
@@ -224,11 +225,10 @@ func FuzzHours(f *testing.F) {
 
 func FuzzFile(f *testing.F) {
 	n := localtest.New(f)
-	n.Clock = time.Now
 	l := Open(n)
-	l.ledger.take(one(1, 3600), n.ID, time.Now())
+	l.ledger.take(one(1, 3600), n.ID(), time.Now())
 	l.save(&saving{})
-	seed, err := n.Files.Read(countsFile)
+	seed, err := n.Files().Read(countsFile)
 	if err != nil {
 		f.Fatal(err)
 	}

@@ -69,7 +69,7 @@ func counters(view *fsm.View, client dkek.Fingerprint) []dkek.NodeID {
 // latest.
 func (l *Limits) take(ctx context.Context, view *fsm.View, client dkek.Fingerprint, q Take) (taken Taken, err error) {
 	for _, id := range counters(view, client) {
-		if id == l.node.ID {
+		if id == l.node.ID() {
 			break
 		}
 		p := l.peer(id)
@@ -84,7 +84,7 @@ func (l *Limits) take(ctx context.Context, view *fsm.View, client dkek.Fingerpri
 		}
 		p.silent.Store(true)
 	}
-	return l.count(ctx, l.node.ID, q)
+	return l.count(ctx, l.node.ID(), q)
 }
 
 func (l *Limits) answerTake(ctx context.Context, from *fsm.Member, q Take) (Taken, error) {
@@ -105,7 +105,7 @@ func (l *Limits) answerTake(ctx context.Context, from *fsm.Member, q Take) (Take
 func (l *Limits) count(ctx context.Context, via dkek.NodeID, q Take) (Taken, error) {
 	var copying sync.WaitGroup
 	for m := range l.node.View().Members() {
-		if m.ID == l.node.ID {
+		if m.ID == l.node.ID() {
 			continue
 		}
 		p := l.peer(m.ID)
@@ -186,13 +186,13 @@ func anyCount(view *fsm.View) bool {
 // copyAll begins to copy from each member. One that is slow delays no other.
 func (l *Limits) copyAll(ctx context.Context) {
 	for m := range l.node.View().Members() {
-		if m.ID == l.node.ID {
+		if m.ID == l.node.ID() {
 			continue
 		}
 		p := l.peer(m.ID)
 		select {
 		case p.copying <- struct{}{}:
-			l.node.Loops.Go(func() {
+			l.node.Run(func(context.Context) {
 				defer p.copying.Give()
 				l.copyFrom(ctx, m.ID, p)
 			})

@@ -6,6 +6,7 @@ import (
 	"time"
 
 	"github.com/keycustodian/keycustodian/node/internal/datadir"
+	"github.com/keycustodian/keycustodian/node/internal/local"
 	"github.com/keycustodian/keycustodian/node/internal/localtest"
 )
 
@@ -17,8 +18,7 @@ func TestReleasedCountsAreRead(t *testing.T) {
 		t.Fatalf("no released version has any: %v", err)
 	}
 	for _, file := range files {
-		n := localtest.New(t)
-		n.Files, n.Clock = datadir.Folder(filepath.Dir(file)), func() time.Time { return began }
+		n := localtest.With(t, local.Config{Files: datadir.Folder(filepath.Dir(file)), Clock: func() time.Time { return began }})
 		l := &Limits{node: n, ledger: newLedger()}
 		if err := l.load(); err != nil {
 			t.Fatal(err)

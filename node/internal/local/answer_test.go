@@ -13,7 +13,7 @@ func TestTimeAsleepCountsBeforeAnAnswer(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		var slept time.Duration
 		var c contact
-		c.Begin(func() time.Time { return time.Now().Add(slept) })
+		c.begin(func() time.Time { return time.Now().Add(slept) })
 		asked := c.ask()
 		time.Sleep(time.Second)
 		slept = 48 * time.Hour

@@ -35,21 +35,33 @@ type AuditedUse struct {
 	Outcome api.Code // empty: done
 }
 
+// AuditTo makes the node record to these sinks. It is called once, before anything runs. New cannot take them,
+// because they are built on the node.
+func (n *Node) AuditTo(sinks AuditSinks) { n.audit = sinks }
+
+// HasAuditSinks reports whether uses are recorded.
+func (n *Node) HasAuditSinks() bool { return n.audit != nil }
+
+// RecordUse is that of [AuditSinks], for a node that has some.
+func (n *Node) RecordUse(ctx context.Context, use AuditedUse) error {
+	return n.audit.RecordUse(ctx, use)
+}
+
 // AuditErr returns an error while this node must refuse operations that are recorded.
 func (n *Node) AuditErr() error {
-	if n.Audit == nil {
+	if n.audit == nil {
 		return nil
 	}
-	return n.Audit.Err()
+	return n.audit.Err()
 }
 
 // AwaitAudit is called after a change is committed and applied here, and before it is acknowledged. It
 // returns when each required sink has the change's record. Its error is an [replog.ErrOutcomeUnknown].
 func (n *Node) AwaitAudit(ctx context.Context) error {
-	if n.Audit == nil {
+	if n.audit == nil {
 		return nil
 	}
-	if err := n.Audit.AwaitChanges(ctx); err != nil {
+	if err := n.audit.AwaitChanges(ctx); err != nil {
 		return replog.UnknownOutcome(err)
 	}
 	return nil
@@ -76,7 +88,7 @@ func (n *Node) proposeAudited(ctx context.Context, command fsm.Command) (fsm.Res
 		*late = err == nil && n.AwaitAudit(ctx) != nil
 		return result, err
 	}
-	if err := n.Audit.Err(); err != nil {
+	if err := n.audit.Err(); err != nil {
 		return fsm.Result{}, replog.NotAppended(err)
 	}
 	result, err := n.propose(ctx, command)

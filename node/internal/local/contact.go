@@ -43,7 +43,7 @@ func (m moment) age(now func() time.Time) time.Duration {
 	return max(time.Since(m.steady), now().Round(0).Sub(m.clock))
 }
 
-func (c *contact) Begin(now func() time.Time) {
+func (c *contact) begin(now func() time.Time) {
 	c.now = now
 	c.base = c.ask()
 }
@@ -65,20 +65,20 @@ func (c *contact) confirm(asked moment) {
 // age counts from the newest command in it, by the wall clock: a restart must not make a state
 // younger.
 func (n *Node) Age(view *fsm.View) time.Duration {
-	if last := n.Contact.last.Load(); last != nil {
-		return last.age(n.Contact.now)
+	if last := n.contact.last.Load(); last != nil {
+		return last.age(n.contact.now)
 	}
-	return max(n.Contact.base.age(n.Contact.now), n.Now().Sub(time.UnixMilli(view.Time())))
+	return max(n.contact.base.age(n.contact.now), n.Now().Sub(time.UnixMilli(view.Time())))
 }
 
-// Met reports whether a quorum has confirmed the state since the start. Until then the state
+// Confirmed reports whether a quorum has confirmed the state since the start. Until then the state
 // may lack what the cluster did while this node was down.
-func (c *contact) Met() bool { return c.last.Load() != nil }
+func (n *Node) Confirmed() bool { return n.contact.last.Load() != nil }
 
 // KeepContact asks for a read barrier at regular intervals.
 func (n *Node) KeepContact(ctx context.Context) {
 	for pause := time.Duration(0); wait.Sleep(ctx, pause); {
-		if pause = contactRetry; n.touch(ctx, contactTime) == nil || n.Contact.Met() {
+		if pause = contactRetry; n.touch(ctx, contactTime) == nil || n.Confirmed() {
 			pause = n.contactPause()
 		}
 	}
@@ -104,9 +104,9 @@ func (n *Node) touch(ctx context.Context, wait time.Duration) error {
 	defer cancel()
 	_, err := n.Consistent(ctx)
 	if err != nil {
-		n.Contact.why.Store(&err)
+		n.contact.why.Store(&err)
 	} else {
-		n.Contact.why.Store(nil)
+		n.contact.why.Store(nil)
 	}
 	return err
 }
@@ -116,7 +116,7 @@ func (n *Node) touch(ctx context.Context, wait time.Duration) error {
 // restored.
 func (n *Node) Overdue(view *fsm.View) error {
 	cluster, _ := view.Cluster()
-	limit, age, why := cluster.Policy.StaleTime(), n.Age(view), n.Contact.why.Load()
+	limit, age, why := cluster.Policy.StaleTime(), n.Age(view), n.contact.why.Load()
 	if why == nil || age <= limit || age <= n.contactPause()+n.Stretch(contactTime) { // the next question may be answered
 		return nil
 	}
@@ -154,7 +154,7 @@ func (n *Node) Fresh(ctx context.Context) (*fsm.View, time.Duration, error) {
 func (n *Node) Known(ctx context.Context) (*fsm.View, error) {
 	view := n.View()
 	_, some := view.Cluster()
-	if some && (n.Contact.Met() || !n.isLed()) {
+	if some && (n.Confirmed() || !n.isLed()) {
 		return view, nil
 	}
 	if err := n.touch(ctx, contactRetry); err != nil {

@@ -17,8 +17,9 @@ type neighbours struct {
 	gossip *transport.Gossip // nil before it runs
 }
 
-// Score is gossip's measure of this node's health: 0 is healthy, and more is worse.
-func (b *neighbours) Score() int {
+// GossipScore is gossip's measure of this node's health: 0 is healthy, and more is worse.
+func (n *Node) GossipScore() int {
+	b := &n.neighbours
 	b.mu.Lock()
 	defer b.mu.Unlock()
 	if b.gossip == nil {
@@ -47,8 +48,9 @@ func (b *neighbours) answers(id dkek.NodeID) bool {
 	return !known || kind == transport.PeerAlive
 }
 
-// Believes reports whether gossip has said that a member answers.
-func (b *neighbours) Believes(id dkek.NodeID) bool {
+// GossipSaysAlive reports whether gossip has said that a member answers.
+func (n *Node) GossipSaysAlive(id dkek.NodeID) bool {
+	b := &n.neighbours
 	b.mu.Lock()
 	defer b.mu.Unlock()
 	return b.last[id.String()] == transport.PeerAlive
@@ -56,8 +58,8 @@ func (b *neighbours) Believes(id dkek.NodeID) bool {
 
 // StartGossip lets this node gossip with the other members, over its streams to them.
 func (n *Node) StartGossip(m *Membership) error {
-	gossip, err := n.Server.Gossip(transport.GossipConfig{
-		Name: n.ID.String(), Meta: []byte(n.Advertise), Logger: n.Logger,
+	gossip, err := n.server.Gossip(transport.GossipConfig{
+		Name: n.id.String(), Meta: []byte(n.config.Advertise), Logger: n.config.Logger,
 		Members: func() []string {
 			var names []string
 			for member := range m.State.State().Members() {
@@ -76,14 +78,14 @@ func (n *Node) StartGossip(m *Membership) error {
 			}
 			return transport.Peer{Fingerprint: transport.Fingerprint(member.Fingerprint), Addr: PlainAddress(member.Addr)}, true
 		},
-		Notify: n.Neighbours.note,
+		Notify: n.neighbours.note,
 	})
 	if err != nil {
 		return fmt.Errorf("node: %w", err)
 	}
 	m.Gossip = gossip
-	n.Neighbours.mu.Lock()
-	n.Neighbours.gossip = gossip
-	n.Neighbours.mu.Unlock()
+	n.neighbours.mu.Lock()
+	n.neighbours.gossip = gossip
+	n.neighbours.mu.Unlock()
 	return nil
 }

@@ -164,9 +164,9 @@ func (who Identity) save(f datadir.Files, box *secret.Box) error {
 // ChangeIdentity writes a change of this node's identity to disk, then makes the node use it.
 // Nothing happens if change returns false.
 func (n *Node) ChangeIdentity(change func(who *Identity) bool) error {
-	n.IdentityMu.Lock()
-	defer n.IdentityMu.Unlock()
-	who := n.Identity
+	n.identityMu.Lock()
+	defer n.identityMu.Unlock()
+	who := n.identity
 	if !change(&who) {
 		return nil
 	}
@@ -174,35 +174,67 @@ func (n *Node) ChangeIdentity(change func(who *Identity) bool) error {
 	if err != nil {
 		return err
 	}
-	if err := who.save(n.Files, box); err != nil {
+	if err := who.save(n.config.Files, box); err != nil {
 		return err
 	}
-	n.TakeOn(who)
+	n.use(who)
 	return nil
 }
 
-// TakeOn makes this node use an identity. The caller holds IdentityMu.
-func (n *Node) TakeOn(who Identity) {
-	n.Identity = who
-	n.Own.Store(who.Key)
+// UseIdentity gives the node the identity that was read or drawn at its start. It is called once.
+func (n *Node) UseIdentity(who Identity) {
+	n.identityMu.Lock()
+	defer n.identityMu.Unlock()
+	n.id = who.Node
+	if who.Cluster != (dkek.ClusterID{}) {
+		n.clusterOnDisk.Store(&who.Cluster)
+	}
+	n.contact.begin(n.Now)
+	n.use(who)
+}
+
+// OwnKey returns the key with which the node signs now, or nil while it has no identity.
+func (n *Node) OwnKey() *Key { return n.own.Load() }
+
+// Listen opens the node's port. It adds the node's keys, address and logger to config.
+func (n *Node) Listen(config transport.Config) error {
+	config.Identity, config.Advertise, config.Logger = n.OwnKey().TLS, n.config.Advertise, n.config.Logger
+	server, err := transport.Listen(config)
+	if err != nil {
+		return fmt.Errorf("node: %w", err)
+	}
+	n.identityMu.Lock()
+	defer n.identityMu.Unlock()
+	n.server = server
+	n.use(n.identity) // during a rotation it has both keys
+	return nil
+}
+
+// Server is the node's port. It is nil before Listen.
+func (n *Node) Server() *transport.Server { return n.server }
+
+// use makes the node and its port use an identity. The caller holds identityMu.
+func (n *Node) use(who Identity) {
+	n.identity = who
+	n.own.Store(who.Key)
 	other := who.Next
 	if other == nil {
 		other = who.Former
 	}
 	switch {
-	case n.Server == nil:
+	case n.server == nil:
 	case other == nil:
-		n.Server.Identify(who.Key.TLS, nil)
+		n.server.Identify(who.Key.TLS, nil)
 	default:
-		n.Server.Identify(who.Key.TLS, other.TLS)
+		n.server.Identify(who.Key.TLS, other.TLS)
 	}
 }
 
 // IdentityNow returns the current identity.
 func (n *Node) IdentityNow() Identity {
-	n.IdentityMu.Lock()
-	defer n.IdentityMu.Unlock()
-	return n.Identity
+	n.identityMu.Lock()
+	defer n.identityMu.Unlock()
+	return n.identity
 }
 
 // HadKey tells whether a key is, or was, this node's.

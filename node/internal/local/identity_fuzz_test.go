@@ -12,35 +12,35 @@ import (
 
 // FuzzIdentity: an identity is read the same when it is written again.
 func FuzzIdentity(f *testing.F) {
-	n := &Node{Files: &datadir.Memory{}, ID: dkek.NodeID{1}}
-	n.Seal.Store(secret.Take(bytes.Repeat([]byte{1}, secret.KeySize))) // the same in each of the fuzzer's processes
+	n := &Node{config: Config{Files: &datadir.Memory{}}, id: dkek.NodeID{1}}
+	n.UseSeal(secret.Take(bytes.Repeat([]byte{1}, secret.KeySize))) // the same in each of the fuzzer's processes
 	box, err := n.Box(NodeKeyBox)
 	if err != nil {
 		f.Fatal(err)
 	}
-	who := Identity{Node: n.ID}
+	who := Identity{Node: n.id}
 	if who.Key, err = DrawKey(); err != nil {
 		f.Fatal(err)
 	}
-	if err := who.save(n.Files, box); err != nil {
+	if err := who.save(n.config.Files, box); err != nil {
 		f.Fatal(err)
 	}
-	seed, _ := n.Files.Read(IdentityFile)
+	seed, _ := n.config.Files.Read(IdentityFile)
 	f.Add(seed)
 	f.Add([]byte("null"))
 	f.Fuzz(func(t *testing.T, content []byte) {
-		n.Files.Write(IdentityFile, content)
-		who, err := ReadIdentity(n.Files, box)
+		n.config.Files.Write(IdentityFile, content)
+		who, err := ReadIdentity(n.config.Files, box)
 		if err != nil {
 			if !strings.Contains(err.Error(), IdentityFile) {
 				t.Fatalf("%q: the error does not name the file: %v", content, err)
 			}
 			return
 		}
-		if err := who.save(n.Files, box); err != nil {
+		if err := who.save(n.config.Files, box); err != nil {
 			t.Fatal(err)
 		}
-		if again, err := ReadIdentity(n.Files, box); err != nil || again.Node != who.Node || again.Key.Fingerprint != who.Key.Fingerprint {
+		if again, err := ReadIdentity(n.config.Files, box); err != nil || again.Node != who.Node || again.Key.Fingerprint != who.Key.Fingerprint {
 			t.Fatalf("%v became %v: %v", who.Node, again.Node, err)
 		}
 	})

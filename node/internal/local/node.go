@@ -26,52 +26,50 @@ import (
 	"github.com/keycustodian/keycustodian/transport"
 )
 
-// Node is what all parts of this node share.
-type Node struct {
-	Name       string // for people; this and the fields up to Clock are constant
+// Config has the constants of a node.
+type Config struct {
+	Name       string // for people
 	Advertise  string // where members reach this node
 	APIAddress string // where its API answers
 	Logger     *slog.Logger
 	Files      datadir.Files
-	Audit      AuditSinks    // nil: the node has none
 	RoundTrip  time.Duration // the greatest to a member: see Stretch
 	Clock      func() time.Time
+}
 
-	Ctx       context.Context // ends at Close
-	Cancel    context.CancelFunc
-	Loops     sync.WaitGroup
+// Node is what all parts of this node share. It begins sealed, and gets in this order its seal secret
+// (UseSeal), its identity (UseIdentity), its port (Listen) and its cluster (Enter).
+type Node struct {
+	config   Config
+	audit    AuditSinks // nil: the node has none
+	reporter Reporter
+
+	ctx       context.Context // ends at BeginClose
+	cancel    context.CancelFunc
+	loops     sync.WaitGroup
 	fatal     atomic.Pointer[error]
-	Stopped   chan struct{}                // closed once, when the node cannot go on
-	WhySealed atomic.Pointer[error]        // why the node is sealed; nil if it is not
-	Seal      atomic.Pointer[secret.Bytes] // changed by Reseal
+	stopped   chan struct{}                // closed once, when the node cannot go on
+	whySealed atomic.Pointer[error]        // nil: the node is not sealed
+	seal      atomic.Pointer[secret.Bytes] // changed by FinishReseal
 
 	// Set when the node is unsealed, in this order, and constant afterwards.
-	ID     dkek.NodeID
-	Server *transport.Server
-	// UsedDevice: the node is in no cluster, but its device holds a DKEK and keys.
-	UsedDevice bool
+	id         dkek.NodeID
+	server     *transport.Server
+	usedDevice bool // the node is in no cluster, but its device holds a DKEK and keys
 
-	IdentityMu sync.Mutex // the identity file
-	Identity   Identity
-	Own        atomic.Pointer[Key] // Identity.Key
-	// ReadsTo is the newest command version that this node reads.
-	ReadsTo atomic.Uint64
+	identityMu sync.Mutex // guards identity and its file
+	identity   Identity
+	own        atomic.Pointer[Key] // identity.Key
+	readsTo    atomic.Uint64
 
-	// Set when the node enters its cluster.
-	Joined       atomic.Pointer[Membership]
-	Belongs      atomic.Pointer[dkek.ClusterID] // the cluster that the node enters when it starts; nil if there is none
-	Contact      contact
-	unanswered   atomic.Pointer[time.Time] // see FreshForProgram; nil: never
-	refusalReads refusalReads
-	Neighbours   neighbours
-	Reports      reports
-	// Describe returns what this node says about itself.
-	Describe func() Report
-	// Refused returns the key versions that this node's device refuses.
-	Refused func() []fsm.VersionRef
-	// Reached is set by tests only. It is called at each point in the table of crash points,
-	// and its error ends the step there.
-	Reached atomic.Pointer[func(ctx context.Context, point string) error]
+	clusterOnDisk atomic.Pointer[dkek.ClusterID] // nil: the node was in none when it started
+	Joined        atomic.Pointer[Membership]
+	contact       contact
+	unanswered    atomic.Pointer[time.Time] // see FreshForProgram; nil: never
+	refusalReads  refusalReads
+	neighbours    neighbours
+	reports       reports
+	reached       atomic.Pointer[func(ctx context.Context, point string) error] // see OnReach
 }
 
 // Membership is what a node has from the moment it is in a cluster.
@@ -82,27 +80,68 @@ type Membership struct {
 	Gossip *transport.Gossip
 }
 
-func New(name, advertise, apiAddress string, logger *slog.Logger, clock func() time.Time) *Node {
-	n := &Node{Name: name, Advertise: advertise, APIAddress: apiAddress, Logger: logger, Clock: clock, Stopped: make(chan struct{})}
-	n.ReadsTo.Store(fsm.CommandVersion)
+// New returns a node that is sealed with [ErrStarting].
+func New(config Config) *Node {
+	n := &Node{config: config, stopped: make(chan struct{})}
+	n.RemainSealed(ErrStarting)
+	n.readsTo.Store(fsm.CommandVersion)
 	n.refusalReads.turn = wait.NewLock()
-	n.Ctx, n.Cancel = context.WithCancel(context.Background())
+	n.ctx, n.cancel = context.WithCancel(context.Background())
 	return n
 }
 
+// ID never changes. It is zero until the node has its identity.
+func (n *Node) ID() dkek.NodeID { return n.id }
+
+// Name is the node's name for people.
+func (n *Node) Name() string { return n.config.Name }
+
+// Advertise is the address at which members reach this node.
+func (n *Node) Advertise() string { return n.config.Advertise }
+
+// APIAddress is the address at which the node's API answers.
+func (n *Node) APIAddress() string { return n.config.APIAddress }
+
+func (n *Node) Logger() *slog.Logger { return n.config.Logger }
+
+// Files are the small files in the node's data folder.
+func (n *Node) Files() datadir.Files { return n.config.Files }
+
+// RoundTrip is the greatest round trip to a member that the configuration allows for.
+func (n *Node) RoundTrip() time.Duration { return n.config.RoundTrip }
+
+// Context ends when the node begins to close.
+func (n *Node) Context() context.Context { return n.ctx }
+
+// BeginClose ends the node's context, and so tells its loops to end.
+func (n *Node) BeginClose() { n.cancel() }
+
+// Close closes the node's port and waits until its loops have ended.
+func (n *Node) Close() (err error) {
+	n.cancel()
+	if n.server != nil {
+		err = n.server.Close()
+	}
+	n.loops.Wait()
+	return err
+}
+
+// Done is closed when the node has stopped by itself: see Stop.
+func (n *Node) Done() <-chan struct{} { return n.stopped }
+
 // Stretch returns a timeout that waits for members, as long as their distance demands.
 func (n *Node) Stretch(timeout time.Duration) time.Duration {
-	return transport.Stretch(timeout, n.RoundTrip)
+	return transport.Stretch(timeout, n.config.RoundTrip)
 }
 
 // Stop ends the node's work permanently; the process is expected to exit.
 func (n *Node) Stop(err error) {
 	if n.fatal.CompareAndSwap(nil, &err) {
-		n.Logger.Error("the node stops", "reason", err)
-		if removed, ok := n.View().Removed(n.ID); ok { // whichever part called Stop
+		n.config.Logger.Error("the node stops", "reason", err)
+		if removed, ok := n.View().Removed(n.id); ok { // whichever part called Stop
 			n.noteRemoval(removed.Index)
 		}
-		close(n.Stopped)
+		close(n.stopped)
 	}
 }
 
@@ -114,17 +153,9 @@ func (n *Node) Err() error {
 	return nil
 }
 
-// Sealed says why the node is sealed, or nil.
-func (n *Node) Sealed() error {
-	if err := n.WhySealed.Load(); err != nil {
-		return *err
-	}
-	return nil
-}
-
 // Fingerprint is that of the node's public key. Zero while sealed.
 func (n *Node) Fingerprint() dkek.Fingerprint {
-	if own := n.Own.Load(); own != nil {
+	if own := n.own.Load(); own != nil {
 		return own.Fingerprint
 	}
 	return dkek.Fingerprint{}
@@ -146,14 +177,14 @@ func (n *Node) Leads() bool {
 
 // Self is the program that this node runs in. It may do what a member may.
 func (n *Node) Self() Caller {
-	return Caller{Kind: CallerSelf, Fingerprint: n.Fingerprint(), Name: n.Name}
+	return Caller{Kind: CallerSelf, Fingerprint: n.Fingerprint(), Name: n.config.Name}
 }
 
-func (n *Node) Now() time.Time { return n.Clock() }
+func (n *Node) Now() time.Time { return n.config.Clock() }
 
 // Run starts a loop that ends with the node.
 func (n *Node) Run(loop func(ctx context.Context)) {
-	n.Loops.Go(func() { loop(n.Ctx) })
+	n.loops.Go(func() { loop(n.ctx) })
 }
 
 // RunOnChange runs step at each change and each tick until the node ends. A step that failed is
@@ -174,27 +205,39 @@ func (n *Node) RunOnChange(changed <-chan struct{}, every time.Duration, step fu
 	})
 }
 
-// Box derives the box that seals what one purpose keeps on disk.
-func (n *Node) Box(purpose string) (*secret.Box, error) {
-	return secret.NewBox(n.Seal.Load(), purpose)
+// ClusterOnDisk returns the cluster that the node's identity named when the node started.
+func (n *Node) ClusterOnDisk() (dkek.ClusterID, bool) {
+	if id := n.clusterOnDisk.Load(); id != nil {
+		return *id, true
+	}
+	return dkek.ClusterID{}, false
 }
 
-// Outside says why the node is in no cluster: it was in none when it started, or it is starting
+// NoteUsedDevice records, before the node is unsealed, that it is in no cluster although its device holds a
+// DKEK and keys. NotJoinedError then asks whether the data folder is mounted.
+func (n *Node) NoteUsedDevice() { n.usedDevice = true }
+
+// NotJoinedError says why the node is in no cluster: it was in none when it started, or it is starting
 // and has not entered its own yet.
-func (n *Node) Outside() error {
-	if n.Belongs.Load() != nil {
+func (n *Node) NotJoinedError() error {
+	if n.clusterOnDisk.Load() != nil {
 		return fmt.Errorf("%w: the node starts, and has yet to enter its cluster", replog.ErrNoLeader)
 	}
-	if n.UsedDevice {
+	if n.usedDevice {
 		return fmt.Errorf("%w. Its device holds a DKEK already: if the node was in a cluster, its data folder is not mounted: stop it, mount that, and start again", ErrNoCluster)
 	}
 	return ErrNoCluster
 }
 
+// OnReach is for tests and builds with faults. Reach calls reached from now on, and its error ends the step there.
+func (n *Node) OnReach(reached func(ctx context.Context, point string) error) {
+	n.reached.Store(&reached)
+}
+
 // Reach tells a test that a point in the table of crash points was reached.
 func (n *Node) Reach(ctx context.Context, point string) error {
 	fault.Reach(point)
-	if reached := n.Reached.Load(); reached != nil {
+	if reached := n.reached.Load(); reached != nil {
 		return (*reached)(ctx, point)
 	}
 	return nil
@@ -203,10 +246,11 @@ func (n *Node) Reach(ctx context.Context, point string) error {
 // ProposeTime limits a proposal whose caller set no deadline.
 const ProposeTime = 30 * time.Second
 
-type Nothing struct{}
+// Empty is the request or answer of a peer call that has no content.
+type Empty struct{}
 
 // PlainAddress returns an address as its member gives it. The table of members and Raft's
-// configuration may have it with zeros before the port: see otherwise in package members.
+// configuration may have it with zeros before the port: see freeAddress in package members.
 func PlainAddress(addr string) string {
 	host, port, err := net.SplitHostPort(addr)
 	if err != nil {
@@ -226,14 +270,14 @@ func RemovedAt(index string) error {
 
 // noteRemoval writes RemovedFile, before anything can see that this node has stopped.
 func (n *Node) noteRemoval(index uint64) {
-	if err := n.Files.Write(RemovedFile, strconv.AppendUint(nil, index, 10)); err != nil {
-		n.Logger.Warn("members: the removal could not be recorded", "reason", err)
+	if err := n.config.Files.Write(RemovedFile, strconv.AppendUint(nil, index, 10)); err != nil {
+		n.config.Logger.Warn("members: the removal could not be recorded", "reason", err)
 	}
 }
 
 // WasRemoved refuses the start of a node that was told of its removal.
 func (n *Node) WasRemoved() error {
-	index, err := n.Files.Read(RemovedFile)
+	index, err := n.config.Files.Read(RemovedFile)
 	if errors.Is(err, fs.ErrNotExist) {
 		return nil
 	}

@@ -39,5 +39,5 @@ func (n *Node) mayLag() bool {
 		return false
 	}
 	_, some := m.State.State().Cluster()
-	return some && (n.Contact.Met() || m.State.HasShown())
+	return some && (n.Confirmed() || m.State.HasShown())
 }

@@ -23,7 +23,7 @@ func NewRequest() (id fsm.RequestID) {
 }
 
 // Actor is this node as commands name it.
-func (n *Node) Actor() fsm.Actor { return fsm.Actor{Who: n.Fingerprint(), Node: n.ID} }
+func (n *Node) Actor() fsm.Actor { return fsm.Actor{Who: n.Fingerprint(), Node: n.id} }
 
 // Do proposes on this node's own behalf.
 func (n *Node) Do(ctx context.Context, body fsm.Body) (fsm.Result, error) {
@@ -35,7 +35,7 @@ func (n *Node) Do(ctx context.Context, body fsm.Body) (fsm.Result, error) {
 // command: nil, a *fsm.Error that every node agrees on, or an error that wraps
 // [ErrOutcomeUnknown] or [ErrNotAppended].
 func (n *Node) Propose(ctx context.Context, command fsm.Command) (fsm.Result, error) {
-	if n.Audit != nil && !isUpkeep(command.Body) {
+	if n.audit != nil && !isUpkeep(command.Body) {
 		return n.proposeAudited(ctx, command)
 	}
 	return n.propose(ctx, command)
@@ -52,10 +52,10 @@ func (n *Node) propose(ctx context.Context, command fsm.Command) (fsm.Result, er
 	}
 	unknown := false // an earlier try may have been appended
 	for {
-		asked := n.Contact.ask()
+		asked := n.contact.ask()
 		applied, err := m.Log.Propose(ctx, encoded)
 		if err == nil {
-			n.Contact.confirm(asked)
+			n.contact.confirm(asked)
 			return n.ResultOf(ctx, applied)
 		}
 		var refused *fsm.Error
@@ -104,12 +104,12 @@ func (n *Node) View() *fsm.View {
 func (n *Node) Consistent(ctx context.Context) (*fsm.View, error) {
 	m := n.Joined.Load()
 	if m == nil {
-		return nil, n.Outside()
+		return nil, n.NotJoinedError()
 	}
-	asked := n.Contact.ask()
+	asked := n.contact.ask()
 	if _, err := m.Log.ReadBarrier(ctx); err != nil {
 		return nil, operr.Wrap(err, "consistent read")
 	}
-	n.Contact.confirm(asked)
+	n.contact.confirm(asked)
 	return m.State.State(), nil
 }

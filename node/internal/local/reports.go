@@ -96,12 +96,12 @@ func (n *Node) RefreshReports(ctx context.Context, view *fsm.View) {
 	defer cancel()
 	var asking sync.WaitGroup
 	for m := range view.Members() {
-		if id := m.ID; id != n.ID && n.Reports.old(id) {
+		if id := m.ID; id != n.id && n.reports.old(id) {
 			asking.Go(func() {
 				var w Report
 				asked, began := n.Now(), time.Now()
 				err := n.Call(ctx, id, "node.word", struct{}{}, &w)
-				n.Reports.note(id, w, clockAhead(w.Clock, asked, time.Since(began)), err == nil || answered(err))
+				n.reports.note(id, w, clockAhead(w.Clock, asked, time.Since(began)), err == nil || answered(err))
 			})
 		}
 	}
@@ -136,7 +136,9 @@ func (w *reports) note(id dkek.NodeID, said Report, ahead time.Duration, lives b
 	w.last[id] = last
 }
 
-func (w *reports) Last(id dkek.NodeID) lastReport {
+// LastReport returns what a member said last, and when.
+func (n *Node) LastReport(id dkek.NodeID) lastReport {
+	w := &n.reports
 	w.mu.Lock()
 	defer w.mu.Unlock()
 	return w.last[id]
@@ -153,18 +155,28 @@ func (h lastReport) Silence() float64 {
 // Spoke is when a member last answered; zero if it never did.
 func (h lastReport) Spoke() time.Time { return h.spoke }
 
+// Reporter says about this node what other members say about themselves in their reports.
+type Reporter struct {
+	Describe func() Report
+	Refused  func() []fsm.VersionRef // Report.Refused alone, which costs less
+}
+
+// ReportBy names the source of this node's own report. It is called once, before anything runs. New cannot take
+// it, because the report is made of parts that are built on the node.
+func (n *Node) ReportBy(reporter Reporter) { n.reporter = reporter }
+
 // ReportOf is what a member said about itself last.
 func (n *Node) ReportOf(id dkek.NodeID) Report {
-	if id == n.ID {
-		return n.Describe()
+	if id == n.id {
+		return n.reporter.Describe()
 	}
-	return n.Reports.Last(id).Report
+	return n.LastReport(id).Report
 }
 
 // Refuses reports whether a member's device does not take a key version, as the member said last.
 func (n *Node) Refuses(id dkek.NodeID, ref fsm.VersionRef) bool {
-	if id == n.ID {
-		return slices.Contains(n.Refused(), ref)
+	if id == n.id {
+		return slices.Contains(n.reporter.Refused(), ref)
 	}
 	return slices.Contains(n.ReportOf(id).Refused, ref)
 }
@@ -194,11 +206,11 @@ func (n *Node) CanCommit(view *fsm.View) bool {
 // Reachable reports whether a member answered when it was last asked. For a member that was
 // never asked it says what gossip believes.
 func (n *Node) Reachable(id dkek.NodeID) bool {
-	if id == n.ID {
+	if id == n.id {
 		return true
 	}
-	if last := n.Reports.Last(id); !last.at.IsZero() {
+	if last := n.LastReport(id); !last.at.IsZero() {
 		return last.lives
 	}
-	return n.Neighbours.answers(id)
+	return n.neighbours.answers(id)
 }

@@ -120,7 +120,7 @@ func (n *Node) Call(ctx context.Context, to dkek.NodeID, method string, request,
 
 func (n *Node) CallPeer(ctx context.Context, peer transport.Peer, method string, request, answer any) error {
 	peer.Addr = PlainAddress(peer.Addr)
-	return CallBy(ctx, n.Server.Peers().Call, peer, method, request, answer)
+	return CallBy(ctx, n.server.Peers().Call, peer, method, request, answer)
 }
 
 func CallBy(ctx context.Context, call func(context.Context, transport.Peer, string, []byte) ([]byte, error), peer transport.Peer, method string, request, answer any) error {
@@ -155,7 +155,7 @@ func Handle[Q, A any](n *Node, method string, answer func(ctx context.Context, f
 // HandleEarly is Handle for methods that a peer may call before this node's state knows it as a
 // member.
 func HandleEarly[Q, A any](n *Node, method string, answer func(ctx context.Context, from dkek.Fingerprint, request Q) (A, error)) {
-	err := n.Server.Peers().Handle(method, func(ctx context.Context, from transport.Fingerprint, body []byte) ([]byte, error) {
+	err := n.server.Peers().Handle(method, func(ctx context.Context, from transport.Fingerprint, body []byte) ([]byte, error) {
 		var request Q
 		if err := WireDecoder.Unmarshal(body, &request); err != nil {
 			return nil, &transport.RemoteError{Code: transport.CodeMalformed, Message: "the request cannot be read"}

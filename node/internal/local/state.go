@@ -47,7 +47,7 @@ func (n *Node) BackupTooOld() bool {
 
 // AwaitsState tells whether this node's state may lack what its cluster did before the start.
 func (n *Node) AwaitsState() bool {
-	return (n.Joined.Load() != nil || n.Belongs.Load() != nil) && !n.Contact.Met()
+	return (n.Joined.Load() != nil || n.clusterOnDisk.Load() != nil) && !n.Confirmed()
 }
 
 // NoDKEK says why there is no proven DKEK in this node's state: the cluster has none, this node
@@ -55,8 +55,8 @@ func (n *Node) AwaitsState() bool {
 func (n *Node) NoDKEK() error {
 	switch {
 	case n.Joined.Load() == nil:
-		return n.Outside()
-	case n.Contact.Met():
+		return n.NotJoinedError()
+	case n.Confirmed():
 		for c := range n.View().Ceremonies() {
 			if c.Kind == fsm.CeremonyCreate && c.Outcome == fsm.OutcomeOpen {
 				return beingCreated{c.ID}

@@ -34,7 +34,7 @@ func (n *Node) RaiseVersions() {
 			if err := n.raiseVersion(ctx); errors.Is(err, errUnconfirmed) {
 				next, pause = pause, min(2*pause, raiseEvery)
 			} else if err != nil && ctx.Err() == nil {
-				n.Logger.Info("the command version could not be raised yet", "reason", err)
+				n.config.Logger.Info("the command version could not be raised yet", "reason", err)
 			}
 			select {
 			case <-ctx.Done():
@@ -69,7 +69,7 @@ func (n *Node) raiseVersion(ctx context.Context) error {
 		if _, err := n.Do(ctx, raise); err != nil {
 			return err
 		}
-		n.Logger.Info("the command version is raised: builds that do not read it cannot come back", "from", cluster.Version, "to", raise.Version)
+		n.config.Logger.Info("the command version is raised: builds that do not read it cannot come back", "from", cluster.Version, "to", raise.Version)
 	}
 }
 
@@ -88,7 +88,7 @@ func (n *Node) AwaitVersion(ctx context.Context, kind fsm.Kind, what string) err
 
 // AwaitOwnVersion waits until a new cluster has the newest command version of its first node.
 func (n *Node) AwaitOwnVersion(ctx context.Context) error {
-	return n.awaitVersion(ctx, n.ReadsTo.Load(), "all commands of this build")
+	return n.awaitVersion(ctx, n.readsTo.Load(), "all commands of this build")
 }
 
 func (n *Node) awaitVersion(ctx context.Context, version uint64, what string) error {
@@ -130,8 +130,14 @@ func allRead(view *fsm.View, version uint64) bool {
 // canRead is the newest command version that a member says it reads now; zero if it does not
 // answer.
 func (n *Node) canRead(m *fsm.Member) uint64 {
-	if last := n.Reports.Last(m.ID); m.ID != n.ID && !last.lives {
+	if last := n.LastReport(m.ID); m.ID != n.id && !last.lives {
 		return 0
 	}
 	return n.ReportOf(m.ID).ReadsTo
 }
+
+// ReadsTo is the newest command version that this node reads.
+func (n *Node) ReadsTo() uint64 { return n.readsTo.Load() }
+
+// ActAsVersion makes the node report that it reads commands up to this version, as another build would. It is for tests.
+func (n *Node) ActAsVersion(version uint64) { n.readsTo.Store(version) }

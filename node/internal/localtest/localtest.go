@@ -4,12 +4,14 @@ package localtest
 
 import (
 	"bytes"
+	"cmp"
 	"context"
 	"crypto/rand"
 	"log/slog"
 	"reflect"
 	"strings"
 	"testing"
+	"time"
 
 	"github.com/keycustodian/keycustodian/internal/secret"
 	"github.com/keycustodian/keycustodian/node/internal/datadir"
@@ -20,9 +22,24 @@ import (
 // New makes a node with what its own files need, and nothing more.
 func New(t testing.TB) *local.Node {
 	t.Helper()
-	n := &local.Node{Files: &datadir.Memory{}, Logger: slog.New(slog.DiscardHandler)}
-	n.Seal.Store(secret.Random(secret.KeySize))
-	rand.Read(n.ID[:])
+	return With(t, local.Config{})
+}
+
+// With is New with a configuration. The defaults are files in memory, the real clock and no log.
+func With(t testing.TB, config local.Config) *local.Node {
+	t.Helper()
+	if config.Files == nil {
+		config.Files = &datadir.Memory{}
+	}
+	if config.Clock == nil {
+		config.Clock = time.Now
+	}
+	config.Logger = cmp.Or(config.Logger, slog.New(slog.DiscardHandler))
+	n := local.New(config)
+	n.UseSeal(secret.Random(secret.KeySize))
+	var who local.Identity
+	rand.Read(who.Node[:])
+	n.UseIdentity(who)
 	return n
 }
 
@@ -47,7 +64,7 @@ func FuzzAnswers(f *testing.F, check func(t *testing.T, answer any), answers ...
 		}
 		ask := func(body []byte) (any, error) {
 			answer := reflect.New(reflect.TypeOf(answers[i])).Interface()
-			return answer, local.CallBy(t.Context(), func(context.Context, transport.Peer, string, []byte) ([]byte, error) { return body, nil }, transport.Peer{}, "a.method", local.Nothing{}, answer)
+			return answer, local.CallBy(t.Context(), func(context.Context, transport.Peer, string, []byte) ([]byte, error) { return body, nil }, transport.Peer{}, "a.method", local.Empty{}, answer)
 		}
 		answer, err := ask(body)
 		if err != nil {
@@ -74,9 +91,9 @@ func FuzzFile(f *testing.F, n *local.Node, name string, seed []byte, read func(t
 	f.Add([]byte("null"))
 	f.Add([]byte{})
 	f.Fuzz(func(t *testing.T, content []byte) {
-		n.Files.Write(name, content)
+		n.Files().Write(name, content)
 		err := read(t, content)
-		n.Files.Remove(name)
+		n.Files().Remove(name)
 		if err != nil && !strings.Contains(err.Error(), name) {
 			t.Fatalf("%s: %q: the error does not name the file: %v", name, content, err)
 		}

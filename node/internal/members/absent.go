@@ -87,11 +87,11 @@ func (ms *Members) RemovalTime(view *fsm.View, id dkek.NodeID) time.Time {
 		return time.Time{}
 	}
 	removals := ms.Removals()
-	if leader.ID != ms.node.ID.String() {
+	if leader.ID != ms.node.ID().String() {
 		removals = nil
 		for m := range view.Members() {
 			if m.ID.String() == leader.ID {
-				removals = ms.node.Reports.Last(m.ID).Report.Removals
+				removals = ms.node.LastReport(m.ID).Report.Removals
 			}
 		}
 	}

@@ -25,17 +25,17 @@ func (ms *Members) announceAddress(ctx context.Context) {
 	defer ticker.Stop()
 	for {
 		view := ms.node.View()
-		m, ok := view.Member(ms.node.ID)
+		m, ok := view.Member(ms.node.ID())
 		switch {
-		case ok && m.Addr == ms.node.Advertise:
+		case ok && m.Addr == ms.node.Advertise():
 			return
-		case ok || remembered.moved(ms.node.ID, ms.node.Advertise):
-			addr := freeAddress(listedAddresses(view), ms.node.ID.String(), ms.node.Advertise)
+		case ok || remembered.moved(ms.node.ID(), ms.node.Advertise()):
+			addr := freeAddress(listedAddresses(view), ms.node.ID().String(), ms.node.Advertise())
 			if ok && addr == m.Addr {
 				break // until the other member has said where it is
 			}
 			if err := ms.moveTo(ctx, addr, remembered); err != nil && ctx.Err() == nil && said.DueError(addr, err) {
-				ms.node.Logger.Warn("members: the new address is not announced yet", "address", ms.node.Advertise, "reason", err)
+				ms.node.Logger().Warn("members: the new address is not announced yet", "address", ms.node.Advertise(), "reason", err)
 			}
 		}
 		select {
@@ -88,7 +88,7 @@ func (l *MemberList) moved(id dkek.NodeID, addr string) bool {
 func (ms *Members) moveTo(ctx context.Context, addr string, remembered *MemberList) error {
 	ctx, cancel := context.WithTimeout(ctx, local.ProposeTime)
 	defer cancel()
-	command := fsm.Command{Header: fsm.Header{Request: local.NewRequest(), Actor: ms.node.Actor()}, Body: &fsm.MemberAddress{Node: ms.node.ID, Addr: addr}}
+	command := fsm.Command{Header: fsm.Header{Request: local.NewRequest(), Actor: ms.node.Actor()}, Body: &fsm.MemberAddress{Node: ms.node.ID(), Addr: addr}}
 	if _, ok := ms.node.Joined.Load().Log.Leader(); ok || remembered == nil {
 		_, err := ms.node.Propose(ctx, command)
 		return err
@@ -99,7 +99,7 @@ func (ms *Members) moveTo(ctx context.Context, addr string, remembered *MemberLi
 	}
 	errs := []error{replog.ErrNoLeader}
 	for _, m := range remembered.Members {
-		if m.Node == ms.node.ID {
+		if m.Node == ms.node.ID() {
 			continue
 		}
 		ask, stop := context.WithTimeout(ctx, ms.node.Stretch(2*time.Second))

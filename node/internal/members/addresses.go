@@ -86,14 +86,14 @@ func (x *addressExchange) run(ctx context.Context) {
 	for {
 		if x.speaks.Load() {
 			if err := x.say(0); err != nil {
-				x.node.Logger.Error("addresses: this node cannot sign where it is", "reason", err)
+				x.node.Logger().Error("addresses: this node cannot sign where it is", "reason", err)
 			}
 		}
 		view := x.node.View()
 		x.book.forget(func(id dkek.NodeID) bool { _, removed := view.Removed(id); return removed })
 		x.askDue(ctx)
 		if err := x.book.Write(); err != nil {
-			x.node.Logger.Error("addresses: they could not be saved", "reason", err)
+			x.node.Logger().Error("addresses: they could not be saved", "reason", err)
 		}
 		select {
 		case <-ctx.Done():
@@ -104,9 +104,9 @@ func (x *addressExchange) run(ctx context.Context) {
 	}
 }
 
-// Speak lets this node tell the others where it is. It is called when it is clear that no other
+// Announce lets this node tell the others where it is. It is called when it is clear that no other
 // process runs with its key: the others would look for the node here.
-func (x *addressExchange) Speak() {
+func (x *addressExchange) Announce() {
 	x.speaks.Store(true)
 	x.hurry()
 }
@@ -121,16 +121,16 @@ func (x *addressExchange) hurry() {
 // say signs where this node is. It does nothing if the node's newest statement is right, signed
 // with its present key, and has a number above the given one.
 func (x *addressExchange) say(above uint64) error {
-	own := x.node.Own.Load()
-	last, known := x.book.statement(x.node.ID)
+	own := x.node.OwnKey()
+	last, known := x.book.statement(x.node.ID())
 	if known && last.Number > above {
 		var said AddressStatement
-		if last.Said.Signed.Peek(&said) == nil && said.Addr == x.node.Advertise && said.Cluster == x.cluster && slices.Equal(last.Said.Public, own.SPKI) {
+		if last.Said.Signed.Peek(&said) == nil && said.Addr == x.node.Advertise() && said.Cluster == x.cluster && slices.Equal(last.Said.Public, own.SPKI) {
 			return nil
 		}
 	}
 	statement := AddressStatement{
-		Cluster: x.cluster, Node: x.node.ID, Addr: x.node.Advertise,
+		Cluster: x.cluster, Node: x.node.ID(), Addr: x.node.Advertise(),
 		Number: max(uint64(max(x.node.Now().UnixMilli(), 0)), last.Number+1, above+1),
 	}
 	signed, err := fsm.SignStatement(own.Signer, fsm.DomainAddress, &statement)
@@ -170,7 +170,7 @@ func (x *addressExchange) learnOne(said *SignedAddress, from dkek.Fingerprint) b
 		return false
 	}
 	key := fsm.FingerprintOf(said.Public)
-	if statement.Node == x.node.ID {
+	if statement.Node == x.node.ID() {
 		// This node's own statement, from before its data folder was put back or its file was
 		// lost.
 		if x.speaks.Load() && x.node.HadKey(key) && said.Signed.Open(fsm.DomainAddress, said.Public, &statement) == nil {
@@ -198,27 +198,27 @@ func (x *addressExchange) askDue(ctx context.Context) {
 	_, revision := x.book.statements()
 	missing := false
 	for _, m := range x.directory.everyone() {
-		if m.Node == x.node.ID {
+		if m.Node == x.node.ID() {
 			continue
 		}
 		missing = x.begin(ctx, m.Node.String(), revision, func(ctx context.Context) (bool, error) {
 			told, err := x.tell(ctx, x.node.CallPeer, transport.Peer{Fingerprint: transport.Fingerprint(m.Fingerprint), Addr: m.Addr})
 			for _, addr := range tookOver(err) {
 				if _, err := x.identify(ctx, addr); err != nil {
-					x.node.Logger.Debug("addresses: no other member answers at a former address", "address", addr, "reason", err)
+					x.node.Logger().Debug("addresses: no other member answers at a former address", "address", addr, "reason", err)
 				}
 			}
 			return told, err
 		}) || missing
 	}
 	// The member at a former address of this node may be one that exchanged addresses with it.
-	for _, addr := range append(x.book.Where(x.node.ID, x.node.Advertise), x.peers...) {
-		if missing && addr != x.node.Advertise {
+	for _, addr := range append(x.book.Where(x.node.ID(), x.node.Advertise()), x.peers...) {
+		if missing && addr != x.node.Advertise() {
 			x.begin(ctx, addr, revision, func(ctx context.Context) (bool, error) {
 				_, err := x.identify(ctx, addr)
 				if err != nil && !errors.Is(err, errOwnAddress) && !errors.Is(err, context.Canceled) &&
 					slices.Contains(x.peers, addr) && x.unanswered.DueError(addr, err) {
-					x.node.Logger.Warn("peers: no member of this cluster answers at this address", "address", addr, "reason", err)
+					x.node.Logger().Warn("peers: no member of this cluster answers at this address", "address", addr, "reason", err)
 				}
 				return err == nil, err
 			})
@@ -274,7 +274,7 @@ func (x *addressExchange) tell(ctx context.Context, call peerCall, peer transpor
 		return false, err
 	}
 	x.learn(answer, dkek.Fingerprint(peer.Fingerprint))
-	own, _ := x.book.statement(x.node.ID)
+	own, _ := x.book.statement(x.node.ID())
 	return own.Said == nil || slices.ContainsFunc(answer.Said, func(s SignedAddress) bool {
 		return slices.Equal(s.Signed.Statement, own.Said.Signed.Statement)
 	}), nil
@@ -302,7 +302,7 @@ var errOwnAddress = errors.New("is this node's own address")
 
 // identify finds out which member answers at an address, and exchanges statements with it.
 func (x *addressExchange) identify(ctx context.Context, addr string) (MemberIdentity, error) {
-	key, err := x.node.Server.WhoAnswers(ctx, addr)
+	key, err := x.node.Server().WhoAnswers(ctx, addr)
 	if err != nil {
 		return MemberIdentity{}, err
 	}
@@ -310,11 +310,11 @@ func (x *addressExchange) identify(ctx context.Context, addr string) (MemberIden
 	if !ok {
 		return member, fmt.Errorf("node: %s: %w", addr, transport.ErrNotMember)
 	}
-	if member.Node == x.node.ID {
+	if member.Node == x.node.ID() {
 		return member, fmt.Errorf("node: %s %w", addr, errOwnAddress)
 	}
 	at := func(ctx context.Context, peer transport.Peer, method string, request, answer any) error {
-		return local.CallBy(ctx, x.node.Server.Peers().CallAt, peer, method, request, answer)
+		return local.CallBy(ctx, x.node.Server().Peers().CallAt, peer, method, request, answer)
 	}
 	if _, err := x.tell(ctx, at, transport.Peer{Fingerprint: key, Addr: addr}); err != nil {
 		return member, err
@@ -336,7 +336,7 @@ func (ms *Members) LookedFor() (ids, addrs []string) {
 		a := x.addressees[m.Node.String()]
 		silent := a != nil && a.err != nil
 		x.mu.Unlock()
-		if silent && m.Node != ms.node.ID {
+		if silent && m.Node != ms.node.ID() {
 			ids = append(ids, m.Node.String())
 			addrs = append(addrs, x.book.Where(m.Node, m.Addr)...)
 		}
@@ -351,7 +351,7 @@ func (ms *Members) Reconnect(ctx context.Context, addr string) (dkek.NodeID, err
 	}
 	x := ms.Addresses.Load()
 	if x == nil {
-		return dkek.NodeID{}, ms.node.Outside()
+		return dkek.NodeID{}, ms.node.NotJoinedError()
 	}
 	ctx, cancel := context.WithTimeout(ctx, ms.node.Stretch(2*exchangeTime))
 	defer cancel()

@@ -42,9 +42,9 @@ type directory struct {
 }
 
 func NewDirectory(n *local.Node) *directory {
-	book, err := openAddressBook(n.Files)
+	book, err := openAddressBook(n.Files())
 	if err != nil {
-		n.Logger.Warn("addresses: the file cannot be read: the other members' addresses are known from the table of members only", "reason", err)
+		n.Logger().Warn("addresses: the file cannot be read: the other members' addresses are known from the table of members only", "reason", err)
 	}
 	return &directory{node: n, unknown: make(chan struct{}, 1), Book: book}
 }
@@ -122,7 +122,7 @@ func (d *directory) trusted() []Sponsor {
 	if sponsors == nil || d.CaughtUp.Load() {
 		return nil
 	}
-	if _, ok := d.node.View().Member(d.node.ID); ok {
+	if _, ok := d.node.View().Member(d.node.ID()); ok {
 		d.Sponsors.Store(nil)
 		return nil
 	}
@@ -135,7 +135,7 @@ func (d *directory) Sponsor(sponsors []Sponsor) error {
 	if err != nil {
 		return err
 	}
-	if err := d.node.Files.Write(sponsorsFile, content); err != nil {
+	if err := d.node.Files().Write(sponsorsFile, content); err != nil {
 		return fmt.Errorf("node: join: %w", err)
 	}
 	d.Sponsors.Store(&sponsors)
@@ -151,7 +151,7 @@ const MembersFile = "members"
 func (d *directory) Remember(list MemberList) error {
 	content, err := local.WireEncoder.Marshal(list)
 	if err == nil {
-		err = d.node.Files.Write(MembersFile, content)
+		err = d.node.Files().Write(MembersFile, content)
 	}
 	if err != nil {
 		return fmt.Errorf("node: members: %w", err)
@@ -175,7 +175,7 @@ func (d *directory) writtenKey(id dkek.NodeID) dkek.Fingerprint {
 // recall reads who was a member when this node ran last. That counts until the node's state has
 // come as far again.
 func (d *directory) recall() error {
-	content, err := d.node.Files.Read(MembersFile)
+	content, err := d.node.Files().Read(MembersFile)
 	if errors.Is(err, fs.ErrNotExist) {
 		return nil
 	}
@@ -186,11 +186,11 @@ func (d *directory) recall() error {
 	if err := local.WireDecoder.Unmarshal(content, &list); err != nil {
 		// This is no reason to refuse the start: the state and the members themselves say it
 		// too.
-		d.node.Logger.Warn("members: the file is damaged and is ignored", "file", MembersFile, "reason", err)
+		d.node.Logger().Warn("members: the file is damaged and is ignored", "file", MembersFile, "reason", err)
 		return nil
 	}
 	d.Learned.Store(&list)
-	d.CaughtUp.Store(slices.ContainsFunc(list.Members, func(m MemberIdentity) bool { return m.Node == d.node.ID }))
+	d.CaughtUp.Store(slices.ContainsFunc(list.Members, func(m MemberIdentity) bool { return m.Node == d.node.ID() }))
 	d.written.Store(&list)
 	return nil
 }
@@ -200,7 +200,7 @@ func (d *directory) Load() error {
 	if err := d.recall(); err != nil {
 		return err
 	}
-	content, err := d.node.Files.Read(sponsorsFile)
+	content, err := d.node.Files().Read(sponsorsFile)
 	if errors.Is(err, fs.ErrNotExist) {
 		return nil
 	}
@@ -211,7 +211,7 @@ func (d *directory) Load() error {
 	if err := json.Unmarshal(content, &sponsors); err != nil {
 		// Sponsors are of use only until the state has arrived once. If a join was cut off
 		// before that, it is repeated with another token.
-		d.node.Logger.Warn("sponsors: the file is damaged and is ignored: if this node does not catch up, join it again with an empty data folder",
+		d.node.Logger().Warn("sponsors: the file is damaged and is ignored: if this node does not catch up, join it again with an empty data folder",
 			"file", sponsorsFile, "reason", err)
 		return nil
 	}

@@ -52,7 +52,7 @@ func (ms *Members) compareOnce(ctx context.Context, state *state.State) {
 	members, differ := 0, 0
 	for m := range view.Members() {
 		members++
-		if m.ID == ms.node.ID {
+		if m.ID == ms.node.ID() {
 			continue
 		}
 		var answer digestAnswer
@@ -64,7 +64,7 @@ func (ms *Members) compareOnce(ctx context.Context, state *state.State) {
 		}
 		if err == nil && answer.Known && answer.Digest != own {
 			differ++
-			ms.node.Logger.Error("state differs between nodes", "index", index, "here", own.String(), "peer", m.Name, "there", answer.Digest.String())
+			ms.node.Logger().Error("state differs between nodes", "index", index, "here", own.String(), "peer", m.Name, "there", answer.Digest.String())
 		}
 	}
 	if differ > members/2 {

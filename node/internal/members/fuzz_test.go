@@ -18,8 +18,8 @@ func FuzzPeerMarks(f *testing.F) {
 	n := localtest.New(f)
 	localtest.FuzzFile(f, n, PeerIndexesFile, []byte(peerIndexesMagic+strings.Repeat("\x01", peerIndexSize)), func(t *testing.T, content []byte) error {
 		sum := sha256.Sum256(content) // the fuzzer would not find the right checksum
-		n.Files.Write(PeerIndexesFile, append(bytes.Clone(content), sum[:]...))
-		p, err := OpenPeerIndexes(n.Files)
+		n.Files().Write(PeerIndexesFile, append(bytes.Clone(content), sum[:]...))
+		p, err := OpenPeerIndexes(n.Files())
 		if err != nil && len(p.known) != 0 {
 			t.Fatal("a damaged file is believed in part")
 		}
@@ -34,7 +34,7 @@ func FuzzPeerMarks(f *testing.F) {
 // FuzzMembersFile: a damaged list of members is not believed.
 func FuzzMembersFile(f *testing.F) {
 	n := localtest.New(f)
-	seed, err := local.WireEncoder.Marshal(MemberList{7, []MemberIdentity{{Node: n.ID, Addr: "127.0.0.1:7400"}}})
+	seed, err := local.WireEncoder.Marshal(MemberList{7, []MemberIdentity{{Node: n.ID(), Addr: "127.0.0.1:7400"}}})
 	if err != nil {
 		f.Fatal(err)
 	}
@@ -45,7 +45,7 @@ func FuzzMembersFile(f *testing.F) {
 			if err := d.Remember(*list); err != nil {
 				t.Fatal(err)
 			}
-			d.writtenKey(n.ID)
+			d.writtenKey(n.ID())
 		} else if d.Learned.Load() != nil {
 			t.Fatal("a damaged file is believed")
 		}
@@ -57,7 +57,7 @@ func FuzzMembersFile(f *testing.F) {
 func FuzzSponsors(f *testing.F) {
 	n := localtest.New(f)
 	localtest.FuzzFile(f, n, sponsorsFile, []byte(`[{"node":"00","fingerprint":"ab","addr":"127.0.0.1:7400"}]`), func(*testing.T, []byte) error {
-		n.Files.Remove(MembersFile)
+		n.Files().Remove(MembersFile)
 		d := NewDirectory(n)
 		err := d.Load()
 		if s := d.Sponsors.Load(); s != nil {

@@ -90,11 +90,11 @@ func (ms *Members) noteAbsent(view *fsm.View) []*fsm.Member {
 	ends := ms.node.Now().Add(max(ms.RemoveAfter, 0))
 	gone, back := ms.absences.note(ids, ends)
 	for _, id := range gone {
-		ms.node.Logger.Warn("members: the host's log has no server of this member any more", "member", local.MemberName(view, id), "removed", ends)
+		ms.node.Logger().Warn("members: the host's log has no server of this member any more", "member", local.MemberName(view, id), "removed", ends)
 	}
 	for _, id := range back {
 		if m, ok := view.Member(id); ok {
-			ms.node.Logger.Info("members: the host's log has this member's server again", "member", m.Name)
+			ms.node.Logger().Info("members: the host's log has this member's server again", "member", m.Name)
 		}
 	}
 	return absent

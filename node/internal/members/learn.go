@@ -39,7 +39,7 @@ type MemberIdentity struct {
 // catch up. A single member that lies is not believed, unless there is no other. A node with no
 // known member left must join again by token.
 func (ms *Members) LearnMembers() {
-	local.Handle(ms.node, MethodMembers, func(context.Context, *fsm.Member, local.Nothing) (MemberList, error) {
+	local.Handle(ms.node, MethodMembers, func(context.Context, *fsm.Member, local.Empty) (MemberList, error) {
 		return MemberListOf(ms.node.View()), nil
 	})
 	ms.node.Run(func(ctx context.Context) {
@@ -79,13 +79,13 @@ func (ms *Members) askMembers(ctx context.Context) MemberList {
 	view := ms.node.View()
 	asked, named, oldest := 0, map[MemberIdentity]int{}, uint64(math.MaxUint64)
 	for m := range view.Members() {
-		if m.ID == ms.node.ID {
+		if m.ID == ms.node.ID() {
 			continue
 		}
 		asked++
 		var list MemberList
 		call, cancel := context.WithTimeout(ctx, ms.node.Stretch(2*time.Second))
-		err := ms.node.Call(call, m.ID, MethodMembers, local.Nothing{}, &list)
+		err := ms.node.Call(call, m.ID, MethodMembers, local.Empty{}, &list)
 		cancel()
 		if err != nil || len(list.Members) > fsm.MaxVoters+fsm.MaxNonvoters {
 			continue

@@ -13,9 +13,9 @@ import (
 // Leave is Node.Leave.
 func (ms *Members) Leave(ctx context.Context, reason string) error {
 	if ms.node.Joined.Load() == nil {
-		return ms.node.Outside()
+		return ms.node.NotJoinedError()
 	}
-	_, err := ms.Propose(ctx, ms.node.Command(ms.node.Self(), local.NewRequest(), &fsm.MemberRemove{Node: ms.node.ID, Reason: reason}))
+	_, err := ms.Propose(ctx, ms.node.Command(ms.node.Self(), local.NewRequest(), &fsm.MemberRemove{Node: ms.node.ID(), Reason: reason}))
 	return err
 }
 

@@ -90,7 +90,7 @@ func (ms *Members) reconcileMembers(ctx context.Context) {
 			err = ms.reconcile(ctx, log.(OwnGroup))
 		}
 		if err != nil && ctx.Err() == nil {
-			ms.node.Logger.Info("members: the log's members and the table of members still differ", "reason", err)
+			ms.node.Logger().Info("members: the log's members and the table of members still differ", "reason", err)
 		}
 	}
 }
@@ -143,7 +143,7 @@ func (ms *Members) cutRemoved(ctx context.Context, changed <-chan struct{}) {
 			return
 		case <-ticker.C:
 			if time.Now().After(until) {
-				ms.node.Server.CutFormer()
+				ms.node.Server().CutFormer()
 			}
 			continue
 		case <-changed:
@@ -154,11 +154,11 @@ func (ms *Members) cutRemoved(ctx context.Context, changed <-chan struct{}) {
 			if _, there := present[f]; !there && member {
 				until = time.Now().Add(farewell)
 			} else if !there {
-				ms.node.Server.Cut(transport.Fingerprint(f))
+				ms.node.Server().Cut(transport.Fingerprint(f))
 			}
 		}
 		known = present
-		if removed, ok := view.Removed(ms.node.ID); ok {
+		if removed, ok := view.Removed(ms.node.ID()); ok {
 			ms.node.Stop(local.RemovedAt(strconv.FormatUint(removed.Index, 10)))
 			return
 		}
@@ -196,7 +196,7 @@ func (ms *Members) rememberMembers(ctx context.Context, changed <-chan struct{})
 			continue // older than what is written, or the same
 		}
 		if err := ms.Directory.Remember(list); err != nil {
-			ms.node.Logger.Error("members: the list could not be saved", "reason", err)
+			ms.node.Logger().Error("members: the list could not be saved", "reason", err)
 			continue
 		}
 		last = list.Members

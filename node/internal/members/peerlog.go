@@ -73,7 +73,7 @@ func (p PeerLog) ProposeHere(ctx context.Context, leader replog.Peer, command []
 // ReadIndex implements PeerCalls.
 func (p PeerLog) ReadIndex(ctx context.Context, leader replog.Peer) (uint64, error) {
 	var at LogIndex
-	err := p.ask(ctx, leader, MethodReadIndex, local.Nothing{}, &at)
+	err := p.ask(ctx, leader, MethodReadIndex, local.Empty{}, &at)
 	if local.IsAnswer(err) {
 		err = replog.Answered(err)
 	}
@@ -83,14 +83,14 @@ func (p PeerLog) ReadIndex(ctx context.Context, leader replog.Peer) (uint64, err
 // AppliedIndex implements PeerCalls.
 func (p PeerLog) AppliedIndex(ctx context.Context, peer replog.Peer) (uint64, error) {
 	var at LogIndex
-	err := p.ask(ctx, peer, MethodApplied, local.Nothing{}, &at)
+	err := p.ask(ctx, peer, MethodApplied, local.Empty{}, &at)
 	return at.Index, err
 }
 
 // HostTerm asks a member for the Raft term of the program around it.
 func (p PeerLog) HostTerm(ctx context.Context, peer replog.Peer) (uint64, error) {
 	var at HostTerm
-	err := p.ask(ctx, peer, MethodHostTerm, local.Nothing{}, &at)
+	err := p.ask(ctx, peer, MethodHostTerm, local.Empty{}, &at)
 	return at.Term, err
 }
 
@@ -125,15 +125,15 @@ func (ms *Members) HandleLog(log replog.Log) {
 		result, _ := applied.Result.(fsm.Result)
 		return Proposed{applied.Index, result.Err, result.Value, result.Repeated}, nil
 	})
-	local.Handle(ms.node, MethodReadIndex, func(ctx context.Context, _ *fsm.Member, _ local.Nothing) (LogIndex, error) {
+	local.Handle(ms.node, MethodReadIndex, func(ctx context.Context, _ *fsm.Member, _ local.Empty) (LogIndex, error) {
 		index, err := log.ReadIndex(ctx)
 		return LogIndex{index}, err
 	})
-	local.Handle(ms.node, MethodApplied, func(context.Context, *fsm.Member, local.Nothing) (LogIndex, error) {
+	local.Handle(ms.node, MethodApplied, func(context.Context, *fsm.Member, local.Empty) (LogIndex, error) {
 		return LogIndex{log.AppliedIndex()}, nil
 	})
 	if hosted, ok := log.(*hostlog.Log); ok {
-		local.Handle(ms.node, MethodHostTerm, func(context.Context, *fsm.Member, local.Nothing) (HostTerm, error) {
+		local.Handle(ms.node, MethodHostTerm, func(context.Context, *fsm.Member, local.Empty) (HostTerm, error) {
 			return HostTerm{hosted.Term()}, nil
 		})
 	}
@@ -175,7 +175,7 @@ const MethodLogEnd = "log.end"
 // AnswerLogEnd tells members where this node's log ends, even while the node has no state yet:
 // a recovery of the cluster needs it.
 func (ms *Members) AnswerLogEnd(log replog.Log) error {
-	return ms.node.Server.Peers().Handle(MethodLogEnd, func(context.Context, transport.Fingerprint, []byte) ([]byte, error) {
+	return ms.node.Server().Peers().Handle(MethodLogEnd, func(context.Context, transport.Fingerprint, []byte) ([]byte, error) {
 		stats := log.Stats()
 		return local.WireEncoder.Marshal(replog.End{Term: stats.LastTerm, Index: stats.LastIndex})
 	})

@@ -14,8 +14,8 @@ import (
 func (ms *Members) Releasing(view *fsm.View, proven *fsm.SharingRow) []*fsm.Member {
 	var able []*fsm.Member
 	for _, m := range healthyHolders(view, proven) {
-		sealed := ms.node.Reports.Last(m.ID).Report.State == api.StateSealed
-		if m.ID == ms.node.ID {
+		sealed := ms.node.LastReport(m.ID).Report.State == api.StateSealed
+		if m.ID == ms.node.ID() {
 			sealed = ms.node.Sealed() != nil
 		}
 		if ms.node.TakesPart(m.ID) && !sealed {
@@ -53,7 +53,7 @@ func (ms *Members) whyNot(view *fsm.View, proven *fsm.SharingRow, id dkek.NodeID
 		return "has not reported its share"
 	case !m.Share.OK:
 		return m.Share.Text
-	case ms.node.Reports.Last(id).Report.State == api.StateSealed:
+	case ms.node.LastReport(id).Report.State == api.StateSealed:
 		return "sealed"
 	}
 	return ""

@@ -72,7 +72,7 @@ type peerIndexAnswer struct {
 // process with the caller's key. It needs no state, so that members which all start at the same
 // time can answer each other before any of them has a log.
 func (ms *Members) AnswerPeerIndexes() error {
-	return ms.node.Server.Peers().Handle(MethodPeerIndex, func(ctx context.Context, from transport.Fingerprint, body []byte) ([]byte, error) {
+	return ms.node.Server().Peers().Handle(MethodPeerIndex, func(ctx context.Context, from transport.Fingerprint, body []byte) ([]byte, error) {
 		var asked PeerIndexQuestion
 		if err := local.WireDecoder.Unmarshal(body, &asked); err != nil {
 			return nil, &transport.RemoteError{Code: transport.CodeMalformed, Message: "the request cannot be read"}
@@ -165,7 +165,7 @@ func (ms *Members) CheckRollback(ctx context.Context, last uint64) error {
 				answered++
 			}
 		case <-ctx.Done():
-			ms.node.Logger.Warn("starting without having asked all other members whether this data folder was rolled back", "answered", answered, "members", len(others))
+			ms.node.Logger().Warn("starting without having asked all other members whether this data folder was rolled back", "answered", answered, "members", len(others))
 			return nil
 		}
 	}
@@ -208,9 +208,9 @@ func (ms *Members) CheckAgainst(from raft.ServerID, last func() uint64) error {
 	if !ok || ms.peerIndexAnswers.has(m.Node) {
 		return nil
 	}
-	answer, err := ms.askPeerIndex(ms.node.Ctx, m)
+	answer, err := ms.askPeerIndex(ms.node.Context(), m)
 	if err != nil {
-		ms.node.Logger.Warn("entries are taken from a member that has not said whether this data folder was rolled back", "member", m.Addr, "reason", err)
+		ms.node.Logger().Warn("entries are taken from a member that has not said whether this data folder was rolled back", "member", m.Addr, "reason", err)
 		return nil
 	}
 	ms.peerIndexAnswers.note(m.Node)
@@ -240,7 +240,7 @@ func (ms *Members) KeepPeerIndexes() {
 func (ms *Members) askPeerIndexes(ctx context.Context) bool {
 	left := false
 	for m := range ms.node.View().Members() {
-		if m.ID == ms.node.ID || ms.peerIndexAnswers.has(m.ID) {
+		if m.ID == ms.node.ID() || ms.peerIndexAnswers.has(m.ID) {
 			continue
 		}
 		answer, err := ms.askPeerIndex(ctx, MemberIdentity{m.ID, m.Fingerprint, m.Addr})
@@ -263,7 +263,7 @@ func (ms *Members) writePeerIndexes() {
 	view := ms.node.View()
 	ms.PeerIndexes.forget(func(id dkek.NodeID) bool { _, removed := view.Removed(id); return removed })
 	if err := ms.PeerIndexes.Write(); err != nil {
-		ms.node.Logger.Error("members: what the other members have could not be saved", "reason", err)
+		ms.node.Logger().Error("members: what the other members have could not be saved", "reason", err)
 	}
 }
 
@@ -272,7 +272,7 @@ func (d *directory) OthersBefore() []MemberIdentity {
 	var others []MemberIdentity
 	if list := d.Learned.Load(); list != nil {
 		for _, m := range list.Members {
-			if m.Node != d.node.ID {
+			if m.Node != d.node.ID() {
 				others = append(others, m)
 			}
 		}

@@ -31,7 +31,7 @@ func (ms *Members) RotateNodeKey(ctx context.Context) (dkek.Fingerprint, error) 
 		return dkek.Fingerprint{}, err
 	}
 	if ms.node.Joined.Load() == nil {
-		return dkek.Fingerprint{}, ms.node.Outside()
+		return dkek.Fingerprint{}, ms.node.NotJoinedError()
 	}
 	if err := ms.node.AuditErr(); err != nil {
 		return dkek.Fingerprint{}, replog.NotAppended(err)
@@ -78,7 +78,7 @@ func (ms *Members) finishRotation(ctx context.Context) error {
 	}
 	who := ms.node.IdentityNow()
 	signed, err := fsm.SignStatement(who.Key.Signer, fsm.DomainRotate, &fsm.RotateStatement{
-		Cluster: ms.node.Cluster(), Node: ms.node.ID, Old: who.Key.Fingerprint, Public: who.Next.SPKI,
+		Cluster: ms.node.Cluster(), Node: ms.node.ID(), Old: who.Key.Fingerprint, Public: who.Next.SPKI,
 	})
 	if err != nil {
 		return err
@@ -99,7 +99,7 @@ func (ms *Members) finishRotation(ctx context.Context) error {
 // adoptKey makes the node use the next key if the table of members names it: the table decides
 // which key is the node's.
 func (ms *Members) adoptKey(view *fsm.View) error {
-	row, ok := view.Member(ms.node.ID)
+	row, ok := view.Member(ms.node.ID())
 	if !ok {
 		return nil
 	}
@@ -109,7 +109,7 @@ func (ms *Members) adoptKey(view *fsm.View) error {
 		}
 		who.Past = append(who.Past[:len(who.Past):len(who.Past)], who.Key.SPKI)
 		who.Former, who.Key, who.Next = who.Key, who.Next, nil
-		ms.node.Logger.Info("the node's key is rotated", "fingerprint", who.Key.Fingerprint)
+		ms.node.Logger().Info("the node's key is rotated", "fingerprint", who.Key.Fingerprint)
 		return true
 	})
 }
@@ -121,15 +121,15 @@ func (ms *Members) forgetFormer(ctx context.Context) error {
 	if err != nil {
 		return err
 	}
-	own := ms.node.Own.Load().Fingerprint
+	own := ms.node.OwnKey().Fingerprint
 	var missing []string
 	for m := range view.Members() {
-		if m.ID == ms.node.ID {
+		if m.ID == ms.node.ID() {
 			continue
 		}
 		var known knownKey
 		call, cancel := context.WithTimeout(ctx, ms.node.Stretch(2*time.Second))
-		err := ms.node.Call(call, m.ID, MethodKnownKey, local.Nothing{}, &known)
+		err := ms.node.Call(call, m.ID, MethodKnownKey, local.Empty{}, &known)
 		cancel()
 		if err != nil || known.Fingerprint != own {
 			missing = append(missing, m.Name)
@@ -148,12 +148,12 @@ func (ms *Members) forgetFormer(ctx context.Context) error {
 // StartKey finishes a rotation that an earlier process began, adopts the key that the table of
 // members names, and drops the former key when no member needs it.
 func (ms *Members) StartKey() {
-	local.Handle(ms.node, MethodKnownKey, func(_ context.Context, from *fsm.Member, _ local.Nothing) (knownKey, error) {
+	local.Handle(ms.node, MethodKnownKey, func(_ context.Context, from *fsm.Member, _ local.Empty) (knownKey, error) {
 		return knownKey{ms.Directory.writtenKey(from.ID)}, nil
 	})
 	ms.node.RunOnChange(ms.node.Watch(fsm.TableMembers), tendKeyEvery, func(ctx context.Context) {
 		if err := ms.reconcileKey(ctx); err != nil && ctx.Err() == nil {
-			ms.node.Logger.Debug("the rotation of the node's key is not finished yet", "reason", err)
+			ms.node.Logger().Debug("the rotation of the node's key is not finished yet", "reason", err)
 		}
 	})
 }

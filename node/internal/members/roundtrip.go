@@ -38,8 +38,8 @@ type Distance struct {
 
 // MeasureRoundTrips calls each member every echoEvery. It needs no quorum.
 func (ms *Members) MeasureRoundTrips() {
-	local.HandleEarly(ms.node, MethodEcho, func(context.Context, dkek.Fingerprint, local.Nothing) (local.Nothing, error) {
-		return local.Nothing{}, nil
+	local.HandleEarly(ms.node, MethodEcho, func(context.Context, dkek.Fingerprint, local.Empty) (local.Empty, error) {
+		return local.Empty{}, nil
 	})
 	ms.node.RunOnChange(nil, echoEvery, func(ctx context.Context) {
 		ctx, cancel := context.WithTimeout(ctx, echoTimeout)
@@ -48,7 +48,7 @@ func (ms *Members) MeasureRoundTrips() {
 		for _, m := range ms.measured() {
 			asking.Go(func() {
 				began := time.Now()
-				err := ms.node.CallPeer(ctx, transport.Peer{Fingerprint: transport.Fingerprint(m.Fingerprint), Addr: m.Addr}, MethodEcho, local.Nothing{}, &local.Nothing{})
+				err := ms.node.CallPeer(ctx, transport.Peer{Fingerprint: transport.Fingerprint(m.Fingerprint), Addr: m.Addr}, MethodEcho, local.Empty{}, &local.Empty{})
 				// A member of an earlier version refuses the method, which takes as long.
 				ms.trips.note(m.Node, time.Since(began), err == nil || errors.As(err, new(*local.PeerError)))
 			})
@@ -64,7 +64,7 @@ func (ms *Members) measured() []MemberIdentity {
 	if learned := ms.Directory.Learned.Load(); len(list) == 0 && learned != nil {
 		list = slices.Clone(learned.Members)
 	}
-	return slices.DeleteFunc(list, func(m MemberIdentity) bool { return m.Node == ms.node.ID })
+	return slices.DeleteFunc(list, func(m MemberIdentity) bool { return m.Node == ms.node.ID() })
 }
 
 func (r *roundTrips) note(id dkek.NodeID, took time.Duration, answered bool) {

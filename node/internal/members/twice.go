@@ -44,7 +44,7 @@ type bootAnswer struct {
 
 // AnswerBoot tells members, and another process with the same key, which process this is.
 func (ms *Members) AnswerBoot() error {
-	return ms.node.Server.Peers().Handle(MethodBoot, func(context.Context, transport.Fingerprint, []byte) ([]byte, error) {
+	return ms.node.Server().Peers().Handle(MethodBoot, func(context.Context, transport.Fingerprint, []byte) ([]byte, error) {
 		return local.WireEncoder.Marshal(bootAnswer{ms.boot})
 	})
 }
@@ -61,7 +61,7 @@ func (ms *Members) answersAs(ctx context.Context, m MemberIdentity, boot bootID,
 	for i, addr := range addrs {
 		asking.Go(func() {
 			var answer bootAnswer
-			err := local.CallBy(ctx, ms.node.Server.Peers().CallAt, transport.Peer{Fingerprint: transport.Fingerprint(m.Fingerprint), Addr: addr}, MethodBoot, local.Nothing{}, &answer)
+			err := local.CallBy(ctx, ms.node.Server().Peers().CallAt, transport.Peer{Fingerprint: transport.Fingerprint(m.Fingerprint), Addr: addr}, MethodBoot, local.Empty{}, &answer)
 			answers[i] = err == nil && answer.Boot != boot
 		})
 	}
@@ -75,9 +75,9 @@ func (ms *Members) answersAs(ctx context.Context, m MemberIdentity, boot bootID,
 // CheckTwice asks at this node's own addresses, before Raft starts, whether another process
 // runs as this node. Two processes would vote twice, and depose each other's leaders for ever.
 func (ms *Members) CheckTwice(ctx context.Context) error {
-	own := MemberIdentity{ms.node.ID, ms.node.Fingerprint(), ms.node.Advertise}
+	own := MemberIdentity{ms.node.ID(), ms.node.Fingerprint(), ms.node.Advertise()}
 	before, _ := ms.Directory.selfBefore()
-	addrs := ms.Directory.Book.Where(ms.node.ID, before.Addr)
+	addrs := ms.Directory.Book.Where(ms.node.ID(), before.Addr)
 	if !slices.Contains(addrs, own.Addr) {
 		addrs = append(addrs, own.Addr)
 	}
@@ -91,7 +91,7 @@ func (ms *Members) CheckTwice(ctx context.Context) error {
 func (d *directory) selfBefore() (MemberIdentity, bool) {
 	if list := d.Learned.Load(); list != nil {
 		for _, m := range list.Members {
-			if m.Node == d.node.ID {
+			if m.Node == d.node.ID() {
 				return m, true
 			}
 		}

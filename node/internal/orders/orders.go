@@ -77,7 +77,7 @@ func (o *Orders) Do(ctx context.Context, q Request) (api.Ack, error) {
 		return api.Ack{}, err
 	}
 	operator, _ := o.Pins.Set().Find(q.By.Operator)
-	log := n.Logger.With("act", s.Act, "serial", s.DeviceSerial, "slot", s.Slot, "name", s.Name, "operator", operator.Name)
+	log := n.Logger().With("act", s.Act, "serial", s.DeviceSerial, "slot", s.Slot, "name", s.Name, "operator", operator.Name)
 	log.Warn("device: an operator's order is received") // the node may end before the result is logged
 	if s.Act == fsm.ActWipe {
 		err = o.Device.Wipe(ctx, s.DeviceSerial, o.Ceremonies.CanRefill)
@@ -98,13 +98,13 @@ func (o *Orders) meansThis(ctx context.Context, s *fsm.DeviceStatement) error {
 	refuse := func(format string, args ...any) error {
 		return &fsm.Error{Code: fsm.Conflict, Message: "the operator's order is for " + fmt.Sprintf(format, args...) + ": nothing was done"}
 	}
-	if s.Node != n.ID {
-		return refuse("node %v, and this is %s", s.Node, n.Name)
+	if s.Node != n.ID() {
+		return refuse("node %v, and this is %s", s.Node, n.Name())
 	}
 	if cluster, ok := n.View().Cluster(); !ok || s.Incarnation != cluster.Incarnation {
 		return refuse("incarnation %d, and this is %d", s.Incarnation, cluster.Incarnation)
 	}
-	info, err := o.Device.Token.Info(ctx)
+	info, err := o.Device.Info(ctx)
 	if err != nil {
 		return err
 	}
@@ -139,7 +139,7 @@ func (o *Orders) use(s *fsm.DeviceStatement) error {
 	}
 	content, err := local.WireEncoder.Marshal(actRecord{append(used, usedOrder{s.Request, s.Expires})})
 	if err == nil {
-		err = o.Node.Files.Write(deviceActFile, content)
+		err = o.Node.Files().Write(deviceActFile, content)
 	}
 	if err != nil {
 		return fmt.Errorf("node: device: nothing was done: %w", err)
@@ -148,7 +148,7 @@ func (o *Orders) use(s *fsm.DeviceStatement) error {
 }
 
 func (o *Orders) load() ([]usedOrder, error) {
-	content, err := o.Node.Files.Read(deviceActFile)
+	content, err := o.Node.Files().Read(deviceActFile)
 	if errors.Is(err, fs.ErrNotExist) {
 		return nil, nil
 	}

@@ -30,7 +30,7 @@ func TestReleasedOrdersAreRead(t *testing.T) {
 		t.Fatalf("no released version has any: %v", err)
 	}
 	for _, folder := range folders {
-		acts := Orders{Node: &local.Node{Files: datadir.Folder(folder)}}
+		acts := Orders{Node: local.New(local.Config{Files: datadir.Folder(folder)})}
 		if used, err := acts.load(); err != nil || len(used) != 1 || used[0].Expires == 0 {
 			t.Errorf("%s: %v, %v", folder, used, err)
 		}

@@ -24,7 +24,7 @@ const changesRetryInterval = time.Second
 
 // readChanges reads ChangesSinceBackupFile. A missing file has no changes.
 func readChanges(n *local.Node) (*fsm.Later, error) {
-	content, err := n.Files.Read(ChangesSinceBackupFile)
+	content, err := n.Files().Read(ChangesSinceBackupFile)
 	if errors.Is(err, fs.ErrNotExist) {
 		return &fsm.Later{}, nil
 	}
@@ -77,7 +77,7 @@ func (k *ChangesSinceBackup) keep(view *fsm.View) {
 		return
 	}
 	if err := storeChanges(k.node, view); err != nil {
-		k.node.Logger.Error("the changes that a restore of an older backup needs cannot be written", "reason", err)
+		k.node.Logger().Error("the changes that a restore of an older backup needs cannot be written", "reason", err)
 		return
 	}
 	k.written = now
@@ -88,7 +88,7 @@ func (k *ChangesSinceBackup) keep(view *fsm.View) {
 func storeChanges(n *local.Node, view *fsm.View) error {
 	kept, err := readChanges(n)
 	if err != nil {
-		n.Logger.Warn("the changes that a restore of an older backup needs are written anew", "reason", err)
+		n.Logger().Warn("the changes that a restore of an older backup needs are written anew", "reason", err)
 		kept = &fsm.Later{}
 	}
 	now, changed := fsm.LaterOf(view), err != nil
@@ -114,7 +114,7 @@ func storeChanges(n *local.Node, view *fsm.View) error {
 	if err != nil {
 		return err
 	}
-	return n.Files.Write(ChangesSinceBackupFile, content)
+	return n.Files().Write(ChangesSinceBackupFile, content)
 }
 
 // follow returns a backup as it is after the changes that were signed since, and those changes.
@@ -123,11 +123,11 @@ func storeChanges(n *local.Node, view *fsm.View) error {
 func (s *Stopped) follow(b *fsm.Backup, planned *fsm.Later, by *fsm.RecoverStatement) (*fsm.Backup, *fsm.Later, error) {
 	own, err := readChanges(s.Node)
 	if err != nil {
-		s.Node.Logger.Warn("this node cannot tell which changes were signed after the backup", "reason", err)
+		s.Node.Logger().Warn("this node cannot tell which changes were signed after the backup", "reason", err)
 		own = &fsm.Later{}
 	}
 	if by == nil {
-		return b.Follow(own, s.Node.ID)
+		return b.Follow(own, s.Node.ID())
 	}
 	next, added, err := b.Follow(planned, by.Node)
 	if err != nil {

@@ -59,7 +59,7 @@ func waitAgain(view *fsm.View, statement *fsm.RecoverStatement) []string {
 func waitAgainOnHost(n *local.Node, view *fsm.View, statement *fsm.RecoverStatement) []string {
 	var older []string
 	for _, m := range local.MembersByName(n.View()) { // the state from before the host was put back
-		if m.ID != n.ID && max(m.ReadsTo, n.ReportOf(m.ID).ReadsTo) < waitSince {
+		if m.ID != n.ID() && max(m.ReadsTo, n.ReportOf(m.ID).ReadsTo) < waitSince {
 			older = append(older, m.Name)
 		}
 	}

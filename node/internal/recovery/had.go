@@ -94,7 +94,7 @@ func (s *Stopped) readAppliedIndex() (replog.Position, error) {
 		return replog.Position{}, err
 	}
 	if m.Index >= unreached || m.Incarnation >= fsm.MaxIncarnation {
-		s.Node.Logger.Warn("the mark is forged and is ignored", "index", m.Index, "incarnation", m.Incarnation)
+		s.Node.Logger().Warn("the mark is forged and is ignored", "index", m.Index, "incarnation", m.Incarnation)
 		return replog.Position{}, nil
 	}
 	return m, nil

@@ -30,7 +30,7 @@ func PlanIncarnation(ctx context.Context, n *local.Node, pins *approval.Pins, re
 		return nil, operr.Wrap(err, what)
 	}
 	statement := &fsm.RecoverStatement{
-		Cluster: cluster.ID, Incarnation: max(cluster.Incarnation, hostlog.IncarnationBefore(back)) + 1, Node: n.ID, Reason: reason, State: view.Digest(), Time: n.Now().UnixMilli(),
+		Cluster: cluster.ID, Incarnation: max(cluster.Incarnation, hostlog.IncarnationBefore(back)) + 1, Node: n.ID(), Reason: reason, State: view.Digest(), Time: n.Now().UnixMilli(),
 		Restore: &fsm.RestoreTerms{Loses: back.Had - min(back.Had, view.Index()), Epoch: shares.epoch},
 	}
 	notes := []string{fmt.Sprintf("the state ends at entry %d, and this node had come to entry %d: every key and every change in between is given up; what devices have of it is kept aside", view.Index(), back.Had)}
@@ -47,7 +47,7 @@ func PlanIncarnation(ctx context.Context, n *local.Node, pins *approval.Pins, re
 		}
 		notes = append(notes, fmt.Sprintf("shares were dealt anew since: epoch %d, which this node has seen proven, is in force", shares.newer.Plan.Epoch))
 	}
-	plan, err := newPlan(statement, append(notes, shares.unsettled(view, n.ID)...))
+	plan, err := newPlan(statement, append(notes, shares.unsettled(view, n.ID())...))
 	if err == nil {
 		plan.Sharing = sharing
 	}

@@ -39,14 +39,14 @@ func (s *Stopped) PlanRecovery(ctx context.Context, options RecoverOptions) (*Pl
 	}
 	view := r.state.State()
 	cluster, _ := view.Cluster() // replay has seen it
-	statement := &fsm.RecoverStatement{Cluster: cluster.ID, Incarnation: cluster.Incarnation + 1, Node: s.Node.ID, Reason: options.Reason,
+	statement := &fsm.RecoverStatement{Cluster: cluster.ID, Incarnation: cluster.Incarnation + 1, Node: s.Node.ID(), Reason: options.Reason,
 		State: view.Digest(), Time: s.Node.Now().UnixMilli()}
 	for _, name := range options.Lost {
 		m, err := local.MemberForGood(view, name)
 		if err != nil {
 			return nil, fmt.Errorf("node: recover: %w", err)
 		}
-		if m.ID == s.Node.ID || slices.Contains(statement.Lost, m.ID) {
+		if m.ID == s.Node.ID() || slices.Contains(statement.Lost, m.ID) {
 			return nil, fmt.Errorf("node: recover: %s is this node, or named twice", m.Name)
 		}
 		statement.Lost = append(statement.Lost, m.ID)
@@ -77,8 +77,8 @@ func (s *Stopped) Recover(ctx context.Context, plan *Plan, approvals []fsm.Appro
 	if statement.Restore != nil {
 		return errors.New("node: recover: the plan is to restore a backup: nodectl cluster restore")
 	}
-	if statement.Node != s.Node.ID {
-		return fmt.Errorf("node: recover: the plan is for node %v, and this is node %v", statement.Node, s.Node.ID)
+	if statement.Node != s.Node.ID() {
+		return fmt.Errorf("node: recover: the plan is for node %v, and this is node %v", statement.Node, s.Node.ID())
 	}
 	r, err := s.replay()
 	if err != nil {
@@ -128,7 +128,7 @@ func (s *Stopped) lookAround(ctx context.Context, r *replayed, lost []dkek.NodeI
 			voters++
 		}
 		end, err := r.end, error(nil)
-		if m.ID != s.Node.ID {
+		if m.ID != s.Node.ID() {
 			end, err = s.askEnd(ctx, transport.Peer{Fingerprint: transport.Fingerprint(m.Fingerprint), Addr: m.Addr})
 		}
 		switch isLost := slices.Contains(lost, m.ID); {
@@ -158,7 +158,7 @@ func (s *Stopped) askEnd(ctx context.Context, peer transport.Peer) (replog.End, 
 	ctx, cancel := context.WithTimeout(ctx, s.Node.Stretch(recoverTimeout))
 	defer cancel()
 	var end replog.End
-	err := s.Node.CallPeer(ctx, peer, members.MethodLogEnd, local.Nothing{}, &end)
+	err := s.Node.CallPeer(ctx, peer, members.MethodLogEnd, local.Empty{}, &end)
 	return end, err
 }
 

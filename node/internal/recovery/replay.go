@@ -26,7 +26,7 @@ var errNoLog = errors.New("this node's log is gone: recover at another node, or 
 // log is the log of this node's own Raft group.
 func (s *Stopped) log() *replog.StoppedLog {
 	n := s.Node
-	return &replog.StoppedLog{ID: n.ID.String(), Cluster: n.IdentityNow().Cluster.String(), Dir: s.LogDir, Memory: s.Memory, Logger: n.Logger}
+	return &replog.StoppedLog{ID: n.ID().String(), Cluster: n.IdentityNow().Cluster.String(), Dir: s.LogDir, Memory: s.Memory, Logger: n.Logger()}
 }
 
 // replay opens the stores as a start does, with the same refusals, and applies all

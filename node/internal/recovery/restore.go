@@ -69,7 +69,7 @@ func (s *Stopped) restorePlan(ctx context.Context, b *fsm.Backup, options Restor
 	if err != nil {
 		return nil, err
 	}
-	if slices.Contains(lost, s.Node.ID) {
+	if slices.Contains(lost, s.Node.ID()) {
 		return nil, errors.New("this node is not lost: it restores")
 	}
 	if err := s.wantNamed(b, lost, back); err != nil {
@@ -93,7 +93,7 @@ func (s *Stopped) restorePlan(ctx context.Context, b *fsm.Backup, options Restor
 	}
 	now := s.Node.Now().UnixMilli()
 	statement := &fsm.RecoverStatement{
-		Cluster: b.Cluster, Incarnation: max(b.Incarnation, had.incarnation) + 1, Node: s.Node.ID, Lost: lost, Reason: options.Reason,
+		Cluster: b.Cluster, Incarnation: max(b.Incarnation, had.incarnation) + 1, Node: s.Node.ID(), Lost: lost, Reason: options.Reason,
 		State: view.Digest(), Index: max(b.Index, had.Index) + skipped, Term: max(had.term, uint64(max(now, 0))) + 1, Time: now,
 		Restore: &fsm.RestoreTerms{Backup: b.Hash, Loses: loses, Epoch: shares.epoch, Back: back},
 	}
@@ -118,7 +118,7 @@ func (s *Stopped) restorePlan(ctx context.Context, b *fsm.Backup, options Restor
 		notes = append(notes, fmt.Sprintf("shares were dealt anew after the backup: epoch %d, which this node has seen proven, is in force", shares.newer.Plan.Epoch))
 	}
 	notes = append(notes, holdersNote(view, shares.inForce, lost))
-	notes = append(notes, shares.unsettled(view, s.Node.ID)...)
+	notes = append(notes, shares.unsettled(view, s.Node.ID())...)
 	if shares.missing != nil {
 		notes = append(notes, fmt.Sprintf("this node holds a share that cannot be had, and does not count among those: %v", shares.missing))
 	}
@@ -154,7 +154,7 @@ func (s *Stopped) NotesOn(plan *Plan, b *fsm.Backup) []string {
 	if err != nil {
 		return nil
 	}
-	return slices.DeleteFunc(shares.unsettled(view, s.Node.ID), func(note string) bool { return slices.Contains(plan.Notes, note) })
+	return slices.DeleteFunc(shares.unsettled(view, s.Node.ID()), func(note string) bool { return slices.Contains(plan.Notes, note) })
 }
 
 // Restore carries out a plan that enough operators have signed: the backup becomes the
@@ -195,7 +195,7 @@ func (s *Stopped) beginAnew(ctx context.Context, plan *Plan, approvals []fsm.App
 	if terms == nil || terms.Backup != b.Hash {
 		return errors.New("the plan is not of this backup")
 	}
-	if slices.Contains(statement.Lost, s.Node.ID) {
+	if slices.Contains(statement.Lost, s.Node.ID()) {
 		return errors.New("this node is lost by the plan, and must not come back")
 	}
 	if err := s.wantNamed(b, statement.Lost, terms.Back); err != nil {
@@ -232,7 +232,7 @@ func (s *Stopped) beginAnew(ctx context.Context, plan *Plan, approvals []fsm.App
 	if err := s.apply(b.Machine, statement, &fsm.Recover{Statement: plan.Statement, Approvals: approvals, Sharing: plan.Sharing}); err != nil {
 		return err
 	}
-	if err := audit.SetAside(s.Node.Files, old, statement.Incarnation); err != nil {
+	if err := audit.SetAside(s.Node.Files(), old, statement.Incarnation); err != nil {
 		return err
 	}
 	if err := s.forget(); err != nil { // before the new log is in place: a node that begins with it was not removed
@@ -243,7 +243,7 @@ func (s *Stopped) beginAnew(ctx context.Context, plan *Plan, approvals []fsm.App
 
 // forget deletes what the restore overrules: this node's removal, and how far others had come.
 func (s *Stopped) forget() error {
-	return errors.Join(s.Node.Files.Remove(local.RemovedFile), s.Node.Files.Remove(members.PeerIndexesFile))
+	return errors.Join(s.Node.Files().Remove(local.RemovedFile), s.Node.Files().Remove(members.PeerIndexesFile))
 }
 
 // ofCluster returns an error if a backup is of another cluster than this node.
@@ -266,7 +266,7 @@ func (s *Stopped) fits(b *fsm.Backup) error {
 	case !b.HasSet(pinned):
 		return fmt.Errorf("the backup has other operators in set %d than those pinned here: it is made up", pinned.Number)
 	}
-	member, ok := b.Machine.State().Member(n.ID)
+	member, ok := b.Machine.State().Member(n.ID())
 	if !ok {
 		return errors.New("this node is no member in the backup: restore at those that are, and join it again with an empty data folder")
 	}
@@ -281,8 +281,8 @@ func (s *Stopped) fits(b *fsm.Backup) error {
 // rotated, unless the plan names them. This node's own files show which. A member is removed
 // for a reason, so it does not become a member again unnoticed.
 func (s *Stopped) wantNamed(b *fsm.Backup, lost, back []dkek.NodeID) error {
-	if removed := s.Node.WasRemoved(); removed != nil && !slices.Contains(back, s.Node.ID) {
-		return fmt.Errorf("%w: if that was not right, name it: --back %s", removed, s.Node.ID)
+	if removed := s.Node.WasRemoved(); removed != nil && !slices.Contains(back, s.Node.ID()) {
+		return fmt.Errorf("%w: if that was not right, name it: --back %s", removed, s.Node.ID())
 	}
 	list := s.Members.Directory.Learned.Load()
 	if list == nil || list.Index <= b.Index {
@@ -343,7 +343,7 @@ func (s *Stopped) wantSilence(ctx context.Context, view *fsm.View, begun uint64)
 	}
 	others := s.Members.Directory.OthersBefore()
 	for _, m := range local.MembersByName(view) {
-		if one := (members.MemberIdentity{Node: m.ID, Fingerprint: m.Fingerprint, Addr: m.Addr}); m.ID != s.Node.ID && !slices.Contains(others, one) {
+		if one := (members.MemberIdentity{Node: m.ID, Fingerprint: m.Fingerprint, Addr: m.Addr}); m.ID != s.Node.ID() && !slices.Contains(others, one) {
 			others = append(others, one)
 		}
 	}

@@ -58,7 +58,7 @@ func sharesFor(n *local.Node, view *fsm.View, planned *dkek.Sharing) (*restoredS
 	if r.newer != nil {
 		hash = r.newer.Hash()
 	}
-	return r, r.look(n.ID, hash)
+	return r, r.look(n.ID(), hash)
 }
 
 // lookAtShares unseals every share that is here.

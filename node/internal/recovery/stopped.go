@@ -4,8 +4,6 @@
 package recovery
 
 import (
-	"fmt"
-
 	"github.com/keycustodian/keycustodian/node/internal/approval"
 	"github.com/keycustodian/keycustodian/node/internal/local"
 	"github.com/keycustodian/keycustodian/node/internal/members"
@@ -31,29 +29,14 @@ type Stopped struct {
 func (s *Stopped) connect(state *state.State) error {
 	n := s.Node
 	n.Joined.Store(&local.Membership{ID: state.Cluster, State: state})
-	if n.Server != nil {
+	if n.Server() != nil {
 		return nil
 	}
-	var err error
-	n.Server, err = transport.Listen(transport.Config{
-		Identity: n.Own.Load().TLS, Network: s.Network, Listen: s.Listen, Advertise: n.Advertise,
-		Directory: s.Members.Directory, Logger: n.Logger,
-	})
-	if err != nil {
-		return fmt.Errorf("node: %w", err)
-	}
-	return nil
+	return n.Listen(transport.Config{Network: s.Network, Listen: s.Listen, Directory: s.Members.Directory})
 }
 
 // Close ends its connections and wipes its seal secret.
 func (s *Stopped) Close() error {
-	n := s.Node
-	n.Cancel()
-	var err error
-	if n.Server != nil {
-		err = n.Server.Close()
-	}
-	n.Loops.Wait()
-	n.Seal.Load().Wipe()
-	return err
+	defer s.Node.WipeSeal()
+	return s.Node.Close()
 }

@@ -18,20 +18,20 @@ func shareOf(t *testing.T, n *local.Node, epoch, attempt uint64) (*dkek.Sharing,
 			t.Fatal(err)
 		}
 	}
-	holder := []dkek.Holder{{Node: n.ID, Fingerprint: dkek.Fingerprint{1}}}
+	holder := []dkek.Holder{{Node: n.ID(), Fingerprint: dkek.Fingerprint{1}}}
 	plan := &dkek.Plan{Cluster: dkek.ClusterID{1}, Epoch: epoch, Attempt: attempt, Origin: dkek.Single, Threshold: 1, Holders: holder, Dealers: holder}
-	dealt, err := dkek.Deal(plan, n.ID, nil)
+	dealt, err := dkek.Deal(plan, n.ID(), nil)
 	must(err)
 	key, err := dkek.NewRecipientKey(dkek.Suite{})
 	must(err)
-	sealed, err := dealt.SealFor(n.ID, key.Public(), nil)
+	sealed, err := dealt.SealFor(n.ID(), key.Public(), nil)
 	must(err)
 	public := dealt.Public()
-	sub, err := dkek.OpenSubShare(key, sealed, nil, plan, &public, n.ID)
+	sub, err := dkek.OpenSubShare(key, sealed, nil, plan, &public, n.ID())
 	must(err)
 	sharing, err := dkek.NewSharing(plan, []dkek.Dealing{public})
 	must(err)
-	bundle, err := dkek.NewBundle(sharing, n.ID, []*dkek.SubShare{sub})
+	bundle, err := dkek.NewBundle(sharing, n.ID(), []*dkek.SubShare{sub})
 	must(err)
 	return sharing, bundle
 }
@@ -59,7 +59,7 @@ func TestOneShareOfAnEpoch(t *testing.T) {
 func TestAShareIsReadBack(t *testing.T) {
 	t.Parallel()
 	n := shareNode(t)
-	n.Files = &forgetfulDisk{Files: n.Files}
+	diskOf(n).Files = &forgetfulDisk{Files: diskOf(n).Files}
 	room, err := Open(n, nil)
 	if err != nil {
 		t.Fatal(err)

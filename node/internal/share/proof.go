@@ -85,7 +85,7 @@ func (s *Shares) proven(view *fsm.View) provenSharing {
 	}
 	encoded, err := local.WireEncoder.Marshal(proof)
 	if err == nil {
-		err = s.Node.Files.Write(ProofFolder+"/"+name.String(), encoded)
+		err = s.Node.Files().Write(ProofFolder+"/"+name.String(), encoded)
 	}
 	if err == nil {
 		s.mu.Lock()
@@ -124,7 +124,7 @@ func (s *Shares) verifyFile(name Name) (*dkek.Sharing, error) {
 // checkProofs reads every proof again. A bad proof is not believed any more. The proof of the
 // sharing in force is then made again from what the state shows. s.mu is held.
 func (s *Shares) checkProofs() error {
-	files, err := s.Node.Files.List(ProofFolder)
+	files, err := s.Node.Files().List(ProofFolder)
 	if err != nil {
 		return fmt.Errorf("node: proofs: %w", err)
 	}
@@ -137,7 +137,7 @@ func (s *Shares) checkProofs() error {
 		if _, err := s.verifyFile(name); err != nil {
 			s.verified.Delete(name)
 			s.bad[name] = fmt.Errorf("node: the file %q is damaged (%w): without it this node does not know for itself that share %s was in force; put a copy of the file back, or move it away", file, err, name)
-			s.Node.Logger.Error("shares: a proof is damaged", "proof", name, "reason", err)
+			s.Node.Logger().Error("shares: a proof is damaged", "proof", name, "reason", err)
 		}
 	}
 	return nil
@@ -152,7 +152,7 @@ func (s *Shares) BadProofs() []error {
 }
 
 func (s *Shares) proofFile(name Name) (*proofRecord, error) {
-	content, err := s.Node.Files.Read(ProofFolder + "/" + name.String())
+	content, err := s.Node.Files().Read(ProofFolder + "/" + name.String())
 	if err != nil {
 		return nil, err
 	}
@@ -217,7 +217,7 @@ func (s *Shares) checkProof(view *fsm.View, row *fsm.SharingRow) (*proofRecord, 
 			proof.Public = append(proof.Public, proofKey{entry.Node.Node, entry.Public})
 		}
 	}
-	if sharing.Plan.HolderIndex(s.Node.ID) >= 0 && !s.sawItself(view, row) {
+	if sharing.Plan.HolderIndex(s.Node.ID()) >= 0 && !s.sawItself(view, row) {
 		return nil, fmt.Errorf("node: proof: sharing %s was proven without this node: run a drill at it", NameOf(&sharing.Plan))
 	}
 	return proof, nil
@@ -254,7 +254,7 @@ func (s *Shares) sawItself(view *fsm.View, row *fsm.SharingRow) bool {
 	for c := range view.Ceremonies() {
 		for _, signed := range c.Reports {
 			var report fsm.ReportStatement
-			if signed.Peek(&report) == nil && report.Node == s.Node.ID && report.Sharing == row.Hash && report.KCV == row.KCV &&
+			if signed.Peek(&report) == nil && report.Node == s.Node.ID() && report.Sharing == row.Hash && report.KCV == row.KCV &&
 				slices.ContainsFunc(mine, func(public []byte) bool { return signed.Open(fsm.DomainReport, public, &report) == nil }) {
 				return true
 			}

@@ -66,27 +66,27 @@ func openReleases(n *local.Node) (*Releases, error) {
 // released, and is cut off. If there is damage before the end, the file is kept aside and
 // reported, and a new one begins with the records before the damage.
 func (r *Releases) load() error {
-	if _, err := r.node.Files.Read(releaseAside); err == nil && r.damage == nil {
+	if _, err := r.node.Files().Read(releaseAside); err == nil && r.damage == nil {
 		r.damage = fmt.Errorf("node: releases: an earlier record was damaged, changed or missing; what was left of it is kept as %q: examine it, then move it away", releaseAside)
 	}
-	content, err := r.node.Files.Read(releaseFile)
+	content, err := r.node.Files().Read(releaseFile)
 	if errors.Is(err, fs.ErrNotExist) {
 		return r.beginAnew()
 	}
 	if err != nil {
 		return fmt.Errorf("node: releases: %w", err)
 	}
-	notes, whole, last := parseReleases(r.box, r.node.ID, content)
+	notes, whole, last := parseReleases(r.box, r.node.ID(), content)
 	switch {
 	case whole == len(content) && !r.torn:
 	case last: // after a failed sync, a later one says nothing about what was written before
-		if err := r.node.Files.Write(releaseFile, content[:whole]); err != nil {
+		if err := r.node.Files().Write(releaseFile, content[:whole]); err != nil {
 			return fmt.Errorf("node: releases: %w", err)
 		}
 	default:
 		r.damage = fmt.Errorf("node: releases: record %d and what follows cannot be read: the file was damaged or changed; it is kept as %q", len(notes), releaseAside)
-		r.node.Logger.Error("releases: the record of what this node released is damaged", "reason", r.damage)
-		if err := errors.Join(r.node.Files.Write(releaseAside, content), r.node.Files.Write(releaseFile, content[:whole])); err != nil {
+		r.node.Logger().Error("releases: the record of what this node released is damaged", "reason", r.damage)
+		if err := errors.Join(r.node.Files().Write(releaseAside, content), r.node.Files().Write(releaseFile, content[:whole])); err != nil {
 			return fmt.Errorf("node: releases: %w", err)
 		}
 	}
@@ -98,12 +98,12 @@ func (r *Releases) load() error {
 // from the moment it has an identity. An empty releaseAside records the loss.
 func (r *Releases) beginAnew() error {
 	r.damage = fmt.Errorf("node: releases: the file %q is missing, and what this node released is known from the log alone: put the file back if you have it, then move %q away", releaseFile, releaseAside)
-	r.node.Logger.Error("releases: the record of what this node released is missing", "reason", r.damage)
+	r.node.Logger().Error("releases: the record of what this node released is missing", "reason", r.damage)
 	var err error
-	if _, missing := r.node.Files.Read(releaseAside); missing != nil {
-		err = r.node.Files.Write(releaseAside, nil)
+	if _, missing := r.node.Files().Read(releaseAside); missing != nil {
+		err = r.node.Files().Write(releaseAside, nil)
 	}
-	if err = errors.Join(err, r.node.Files.Write(releaseFile, nil)); err != nil {
+	if err = errors.Join(err, r.node.Files().Write(releaseFile, nil)); err != nil {
 		return fmt.Errorf("node: releases: %w", err)
 	}
 	r.notes, r.torn = nil, false
@@ -167,12 +167,12 @@ func (r *Releases) Record(note Release) error {
 	if slices.ContainsFunc(r.notes, same) {
 		return nil
 	}
-	content, err := encodeRelease(r.box, r.node.ID, len(r.notes), note)
+	content, err := encodeRelease(r.box, r.node.ID(), len(r.notes), note)
 	if err != nil {
 		return err
 	}
 	r.torn = true
-	if err := r.node.Files.Append(releaseFile, content); err != nil {
+	if err := r.node.Files().Append(releaseFile, content); err != nil {
 		return fmt.Errorf("node: releases: %w", err)
 	}
 	r.torn = false
@@ -200,7 +200,7 @@ func (r *Releases) Unrecorded(view *fsm.View, upTo uint64) []error {
 	var missing []error
 	for c := range view.Ceremonies() {
 		for _, release := range c.Releases {
-			if release.Holder == r.node.ID && release.Index <= upTo && !recorded[release.Index] {
+			if release.Holder == r.node.ID() && release.Index <= upTo && !recorded[release.Index] {
 				missing = append(missing, fmt.Errorf("node: releases: the log has a release of this node to %v (ceremony %v, log index %d) that its own record lacks: it was interrupted before the share left, or the record was lost or put back", release.Recipient, c.ID, release.Index))
 			}
 		}

@@ -13,10 +13,15 @@ import (
 )
 
 // shareNode returns as much of a node as its shares need.
+// swappableFiles lets a test replace the disk of a node.
+type swappableFiles struct{ datadir.Files }
+
+func diskOf(n *local.Node) *swappableFiles { return n.Files().(*swappableFiles) }
+
 func shareNode(t testing.TB) *local.Node {
 	t.Helper()
-	n := localtest.New(t)
-	if err := BeginReleases(n.Files); err != nil {
+	n := localtest.With(t, local.Config{Name: "node-7", Files: &swappableFiles{&datadir.Memory{}}})
+	if err := BeginReleases(n.Files()); err != nil {
 		t.Fatal(err)
 	}
 	return n
@@ -39,7 +44,7 @@ func recordReleases(t *testing.T, n *local.Node, count byte) []byte {
 			}
 		}
 	}
-	content, err := n.Files.Read(releaseFile)
+	content, err := n.Files().Read(releaseFile)
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -54,7 +59,7 @@ func TestTornReleases(t *testing.T) {
 	content := recordReleases(t, n, 3)
 	last := len(content) / 3 * 2
 	for cut := last; cut < len(content); cut++ {
-		n.Files.Write(releaseFile, content[:cut])
+		n.Files().Write(releaseFile, content[:cut])
 		r, err := openReleases(n)
 		if err != nil || len(r.notes) != 2 || r.damage != nil {
 			t.Fatalf("cut at %d: %d records, %v, %v", cut, len(r.notes), r.damage, err)
@@ -82,13 +87,13 @@ func TestDamagedReleases(t *testing.T) {
 	for name, damaged := range map[string][]byte{
 		"a changed bit": changed, "the first is missing": slices.Concat(b, c), "two exchanged": slices.Concat(b, a, c),
 	} {
-		n.Files.Write(releaseFile, damaged)
+		n.Files().Write(releaseFile, damaged)
 		r, err := openReleases(n)
 		if err != nil || r.damage == nil {
 			t.Errorf("%s: not reported: %v", name, err)
 			continue
 		}
-		if aside, _ := n.Files.Read(releaseAside); !bytes.Equal(aside, damaged) {
+		if aside, _ := n.Files().Read(releaseAside); !bytes.Equal(aside, damaged) {
 			t.Errorf("%s: not kept aside", name)
 		}
 		if again, err := openReleases(n); err != nil || again.damage == nil {
@@ -109,7 +114,7 @@ func TestReleaseAppendFails(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
-	n.Files = &failingAppend{Files: n.Files}
+	diskOf(n).Files = &failingAppend{Files: diskOf(n).Files}
 	if err := r.Record(note(7)); err == nil {
 		t.Fatal("a failed append is no error")
 	}
@@ -142,8 +147,8 @@ func (f *failingAppend) Append(name string, content []byte) error {
 func TestAReleaseThatWasNotSynced(t *testing.T) {
 	t.Parallel()
 	n := shareNode(t)
-	disk := &unsynced{Files: n.Files}
-	n.Files = disk
+	disk := &unsynced{Files: diskOf(n).Files}
+	diskOf(n).Files = disk
 	r, err := openReleases(n)
 	if err != nil {
 		t.Fatal(err)
@@ -213,11 +218,11 @@ func FuzzReleases(f *testing.F) {
 	if err := r.Record(note(1)); err != nil {
 		f.Fatal(err)
 	}
-	seed, _ := n.Files.Read(releaseFile)
+	seed, _ := n.Files().Read(releaseFile)
 	f.Add(seed)
 	f.Add([]byte{0, 0, 0, 1})
 	f.Fuzz(func(t *testing.T, content []byte) {
-		if _, whole, _ := parseReleases(r.box, n.ID, content); whole > len(content) {
+		if _, whole, _ := parseReleases(r.box, n.ID(), content); whole > len(content) {
 			t.Error("the complete records are longer than the file")
 		}
 	})

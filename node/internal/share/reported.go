@@ -42,7 +42,7 @@ func parseReported(content []byte) (reported map[Name]bool, damaged bool) {
 // ReadReported reads the file. If it is damaged, ReadReported returns its content, and each share
 // that is here counts as reported.
 func (s *Shares) ReadReported() (damaged []byte, err error) {
-	content, err := s.Node.Files.Read(reportedFile)
+	content, err := s.Node.Files().Read(reportedFile)
 	if err != nil && !errors.Is(err, fs.ErrNotExist) {
 		return nil, fmt.Errorf("node: reported shares: %w", err)
 	}
@@ -68,20 +68,20 @@ func (s *Shares) openReported() error {
 	if err != nil || damaged == nil {
 		return err
 	}
-	if err = s.Node.Files.Write(reportedAside, damaged); err == nil {
+	if err = s.Node.Files().Write(reportedAside, damaged); err == nil {
 		err = s.writeReported(s.Reported)
 	}
 	if err != nil {
 		return fmt.Errorf("node: reported shares: %w", err)
 	}
-	s.Node.Logger.Error("shares: the record of reported shares is damaged", "reason", s.ReportedDamage())
+	s.Node.Logger().Error("shares: the record of reported shares is damaged", "reason", s.ReportedDamage())
 	return nil
 }
 
 // ReportedDamage returns an error if the file was found damaged, until somebody has moved the
 // damaged copy away.
 func (s *Shares) ReportedDamage() error {
-	if _, err := s.Node.Files.Read(reportedAside); errors.Is(err, fs.ErrNotExist) {
+	if _, err := s.Node.Files().Read(reportedAside); errors.Is(err, fs.ErrNotExist) {
 		return nil
 	}
 	return fmt.Errorf("node: the file %q was damaged, and is kept as %q: this node cannot tell on which of its shares others rely, and keeps all that were there until it has seen a later sharing proven: reshare (nodectl dkek reshare), then move %q away", reportedFile, reportedAside, reportedAside)
@@ -93,7 +93,7 @@ func (s *Shares) writeReported(reported map[Name]bool) error {
 	for _, name := range slices.SortedFunc(maps.Keys(reported), Name.Compare) {
 		content.WriteString(name.String() + "\n")
 	}
-	return s.Node.Files.Write(reportedFile, []byte(content.String()))
+	return s.Node.Files().Write(reportedFile, []byte(content.String()))
 }
 
 func (s Name) Compare(other Name) int {
@@ -113,7 +113,7 @@ func (s *Shares) NoteReport(row *fsm.SharingRow) error {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	name := NameOf(&row.Plan)
-	if row.Plan.HolderIndex(s.Node.ID) >= 0 {
+	if row.Plan.HolderIndex(s.Node.ID()) >= 0 {
 		bundle, sharing, err := s.open(name)
 		if err == nil {
 			bundle.Wipe()

@@ -39,7 +39,7 @@ func TestAPartOfAReportedLineIsNoDamage(t *testing.T) {
 	for cut := range line {
 		for _, content := range []string{"\n1-1\n" + line[:cut], "\n1-1\n" + line[:cut] + "\n3-1\n", line[:cut] + "\n1-1\n\n3-1\n"} {
 			n := shareNode(t)
-			n.Files.Write(reportedFile, []byte(content))
+			n.Files().Write(reportedFile, []byte(content))
 			room := reportedShares(t, n)
 			if why := room.ReportedDamage(); why != nil {
 				t.Errorf("%q: %v", content, why)
@@ -63,13 +63,13 @@ func TestADamagedReportedFileKeepsTheSharesThatThereAre(t *testing.T) {
 		n := shareNode(t)
 		before := reportedShares(t, n)
 		keptShare(t, before, 2, 1)
-		n.Files.Write(reportedFile, []byte(content))
+		n.Files().Write(reportedFile, []byte(content))
 		for range 2 { // starts
 			room := reportedShares(t, n)
 			if why := room.ReportedDamage(); why == nil || !strings.Contains(why.Error(), "nodectl dkek reshare") {
 				t.Errorf("%q: it says %v", content, why)
 			}
-			if kept, _ := n.Files.Read(reportedAside); string(kept) != content {
+			if kept, _ := n.Files().Read(reportedAside); string(kept) != content {
 				t.Errorf("%q: kept aside is %q", content, kept)
 			}
 			if err := room.drop(Name{2, 1}); err != nil || len(room.Shares()) != 1 {
@@ -83,7 +83,7 @@ func TestADamagedReportedFileKeepsTheSharesThatThereAre(t *testing.T) {
 				t.Errorf("%q: it reports on a share that it has not", content)
 			}
 		}
-		if err := n.Files.Remove(reportedAside); err != nil {
+		if err := n.Files().Remove(reportedAside); err != nil {
 			t.Fatal(err)
 		}
 		if why := reportedShares(t, n).ReportedDamage(); why != nil {
@@ -103,18 +103,18 @@ func TestAReportThatIsNotWrittenDown(t *testing.T) {
 		t.Fatal(err)
 	}
 	second := keptShare(t, room, 2, 1)
-	disk := n.Files
-	n.Files = &fullFiles{disk}
+	disk := diskOf(n).Files
+	diskOf(n).Files = &fullFiles{disk}
 	if err := room.NoteReport(second); err == nil || room.hasReported(Name{2, 1}) {
 		t.Errorf("it counts as noted: %v", err)
 	}
-	n.Files = disk
+	diskOf(n).Files = disk
 	for range 2 {
 		if err := room.NoteReport(second); err != nil {
 			t.Fatal(err)
 		}
 	}
-	if content, _ := n.Files.Read(reportedFile); string(content) != "1-1\n2-1\n" {
+	if content, _ := n.Files().Read(reportedFile); string(content) != "1-1\n2-1\n" {
 		t.Errorf("the file holds %q", content)
 	}
 }
@@ -147,7 +147,6 @@ func TestAShareThatOthersRelyOnIsNotReplaced(t *testing.T) {
 		"neither": {func(*Shares, *fsm.SharingRow) error { return nil }, 1, false},
 	} {
 		n := shareNode(t)
-		n.Name = "node-7"
 		room := reportedShares(t, n)
 		sharing, bundle := shareOf(t, n, 2, 1)
 		row := &fsm.SharingRow{Plan: sharing.Plan, Dealings: sharing.Dealings, Hash: sharing.Hash(), Status: fsm.SharingStaged}
@@ -185,12 +184,12 @@ func TestNoReportWithoutTheShare(t *testing.T) {
 		if err := room.NoteReport(&fsm.SharingRow{Plan: other.Plan, Hash: other.Hash(), Status: status}); err == nil || room.hasReported(Name{2, 1}) {
 			t.Errorf("%s: it reports with the share of another sharing: %v", status, err)
 		}
-		content, _ := n.Files.Read("shares/2-1")
-		n.Files.Remove("shares/2-1")
+		content, _ := n.Files().Read("shares/2-1")
+		n.Files().Remove("shares/2-1")
 		if err := room.NoteReport(here); err == nil || room.hasReported(Name{2, 1}) {
 			t.Errorf("%s: it reports without a share: %v", status, err)
 		}
-		n.Files.Write("shares/2-1", content)
+		n.Files().Write("shares/2-1", content)
 		if err := room.NoteReport(here); err != nil {
 			t.Errorf("%s: it does not report with its own share either: %v", status, err)
 		}
@@ -218,7 +217,7 @@ func FuzzReported(f *testing.F) {
 	f.Add([]byte("\n1-1\n\n2-\n3-1\n"))
 	f.Fuzz(func(t *testing.T, content []byte) {
 		names, damaged := parseReported(content)
-		n := &local.Node{Files: &datadir.Memory{}}
+		n := local.New(local.Config{Files: &datadir.Memory{}})
 		room := &Shares{Node: n}
 		if err := room.writeReported(names); err != nil {
 			t.Fatal(err)

@@ -84,7 +84,7 @@ func (s *Shares) Check() error {
 	if err := s.checkProofs(); err != nil {
 		return err
 	}
-	files, err := s.Node.Files.List(shareFolder)
+	files, err := s.Node.Files().List(shareFolder)
 	if err != nil {
 		return fmt.Errorf("node: shares: %w", err)
 	}
@@ -92,12 +92,12 @@ func (s *Shares) Check() error {
 	for _, file := range files {
 		name, ok := parseSharingName(file)
 		if !ok {
-			s.Node.Logger.Warn("shares: there is a file in their folder that is no share", "file", file)
+			s.Node.Logger().Warn("shares: there is a file in their folder that is no share", "file", file)
 			continue
 		}
 		bundle, sharing, err := s.open(name)
 		if err != nil {
-			s.Node.Logger.Error("shares: a share is bad: see nodectl dkek status", "share", name, "reason", err)
+			s.Node.Logger().Error("shares: a share is bad: see nodectl dkek status", "share", name, "reason", err)
 		} else {
 			bundle.Wipe()
 		}
@@ -108,7 +108,7 @@ func (s *Shares) Check() error {
 
 // open reads and unseals a share; the caller wipes it.
 func (s *Shares) open(name Name) (*dkek.Bundle, *dkek.Sharing, error) {
-	content, err := s.Node.Files.Read(name.File())
+	content, err := s.Node.Files().Read(name.File())
 	if err != nil {
 		return nil, nil, fmt.Errorf("node: share %s: %w", name, err)
 	}
@@ -117,7 +117,7 @@ func (s *Shares) open(name Name) (*dkek.Bundle, *dkek.Sharing, error) {
 		return nil, nil, fmt.Errorf("node: share %s: %w", name, err)
 	}
 	plan := &file.Sharing.Plan
-	if cluster := s.Node.Cluster(); file.Holder != s.Node.ID || NameOf(plan) != name || cluster != (dkek.ClusterID{}) && plan.Cluster != cluster {
+	if cluster := s.Node.Cluster(); file.Holder != s.Node.ID() || NameOf(plan) != name || cluster != (dkek.ClusterID{}) && plan.Cluster != cluster {
 		return nil, nil, fmt.Errorf("node: share %s: the file is of cluster %v, holder %v, epoch %d, attempt %d: put each share back to its holder", name, plan.Cluster, file.Holder, plan.Epoch, plan.Attempt)
 	}
 	bundle, err := file.Open(s.Box)
@@ -138,7 +138,7 @@ func (s *Shares) Bundle(name Name, hash dkek.Hash) (*dkek.Bundle, *dkek.Sharing,
 	bundle, sharing, err := s.open(name)
 	if err == nil && sharing.Hash() != hash {
 		bundle.Wipe()
-		err = &dkek.ShareError{Op: "open share file", Holder: s.Node.ID, Reason: dkek.WrongSharing}
+		err = &dkek.ShareError{Op: "open share file", Holder: s.Node.ID(), Reason: dkek.WrongSharing}
 	}
 	if err != nil {
 		s.Look()
@@ -168,7 +168,7 @@ func (s *Shares) hasSpace(name Name, hash dkek.Hash) error {
 
 // occupied says what to do about a share that is in the way of another one.
 func (s *Shares) occupied(by Name) string {
-	node := s.Node.Name
+	node := s.Node.Name()
 	return fmt.Sprintf("%s has share %s of another sharing, and a node keeps one share of an epoch: reshare without %s (nodectl dkek reshare --holder NODE, for each of the other holders), and then with it", node, by, node)
 }
 
@@ -185,17 +185,17 @@ func (s *Shares) Keep(sharing *dkek.Sharing, bundle *dkek.Bundle) error {
 	if err != nil {
 		return err
 	}
-	if err := s.Node.Files.Write(name.File(), content); err != nil {
+	if err := s.Node.Files().Write(name.File(), content); err != nil {
 		return fmt.Errorf("node: share %s: %w", name, err)
 	}
-	back, err := s.Node.Files.Read(name.File())
+	back, err := s.Node.Files().Read(name.File())
 	if err == nil && !bytes.Equal(back, content) {
 		err = errors.New("what was read back is not what was written: do not trust this disk")
 	}
 	if err != nil {
 		return fmt.Errorf("node: share %s: %w", name, err)
 	}
-	again, err := dkek.OpenAtRest(s.Box, back, sharing, s.Node.ID)
+	again, err := dkek.OpenAtRest(s.Box, back, sharing, s.Node.ID())
 	if err != nil {
 		return fmt.Errorf("node: share %s: read back: %w", name, err)
 	}
@@ -213,7 +213,7 @@ func (s *Shares) erase(name Name) error {
 
 // remove is erase; s.mu is held.
 func (s *Shares) remove(name Name) error {
-	if err := s.Node.Files.Remove(name.File()); err != nil {
+	if err := s.Node.Files().Remove(name.File()); err != nil {
 		return fmt.Errorf("node: share %s: erase: %w", name, err)
 	}
 	delete(s.held, name)
@@ -233,7 +233,7 @@ func (s *Shares) Shares() map[Name]HeldShare {
 
 // Numbered returns the sharings that have a file in a folder.
 func (s *Shares) Numbered(folder string) ([]Name, error) {
-	files, err := s.Node.Files.List(folder)
+	files, err := s.Node.Files().List(folder)
 	if err != nil {
 		return nil, fmt.Errorf("node: %s: %w", folder, err)
 	}

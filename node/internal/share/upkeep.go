@@ -51,7 +51,7 @@ func (s *Shares) reconcile(ctx context.Context, changed <-chan struct{}) {
 		view := s.Node.View()
 		errs = append(errs, s.Clear(ctx, view), s.report(ctx, view, look))
 		if err := errors.Join(errs...); err != nil && ctx.Err() == nil {
-			s.Node.Logger.Warn("shares: not in order yet", "reason", err)
+			s.Node.Logger().Warn("shares: not in order yet", "reason", err)
 			retry.Reset(shareRetry)
 		}
 	}
@@ -87,7 +87,7 @@ func (s *Shares) Clear(ctx context.Context, view *fsm.View) error {
 // safe reports whether this node has its share of a later sharing, or is no holder of it. It
 // reads the share again, and does not rely on the last check.
 func (s *Shares) safe(p provenSharing) bool {
-	if p.sharing.Plan.HolderIndex(s.Node.ID) < 0 {
+	if p.sharing.Plan.HolderIndex(s.Node.ID()) < 0 {
 		return true
 	}
 	s.mu.Lock()
@@ -107,14 +107,14 @@ func (s *Shares) tellErased(ctx context.Context, view *fsm.View) error {
 	for row := range view.Sharings() {
 		name := NameOf(&row.Plan)
 		_, here := held[name]
-		over := row.Status == fsm.SharingSuperseded || row.Status == fsm.SharingDropped && slices.Contains(row.Acked, s.Node.ID)
-		if here || !over || row.Plan.HolderIndex(s.Node.ID) < 0 || slices.Contains(row.Erased, s.Node.ID) {
+		over := row.Status == fsm.SharingSuperseded || row.Status == fsm.SharingDropped && slices.Contains(row.Acked, s.Node.ID())
+		if here || !over || row.Plan.HolderIndex(s.Node.ID()) < 0 || slices.Contains(row.Erased, s.Node.ID()) {
 			continue
 		}
 		if err := s.Node.Reach(ctx, "share erased"); err != nil {
 			return err
 		}
-		if _, err := s.Node.Do(ctx, &fsm.OldShareErased{Node: s.Node.ID, Epoch: name.Epoch, Attempt: name.Attempt}); err != nil {
+		if _, err := s.Node.Do(ctx, &fsm.OldShareErased{Node: s.Node.ID(), Epoch: name.Epoch, Attempt: name.Attempt}); err != nil {
 			return err
 		}
 	}
@@ -125,8 +125,8 @@ func (s *Shares) tellErased(ctx context.Context, view *fsm.View) error {
 // to do about a bad share depends on the other shares, so status says it.
 func (s *Shares) report(ctx context.Context, view *fsm.View, again bool) error {
 	row, ok := view.Proven()
-	self, member := view.Member(s.Node.ID)
-	if !ok || !member || row.Plan.HolderIndex(s.Node.ID) < 0 {
+	self, member := view.Member(s.Node.ID())
+	if !ok || !member || row.Plan.HolderIndex(s.Node.ID()) < 0 {
 		return nil
 	}
 	health := &fsm.ShareHealth{Epoch: row.Plan.Epoch, Attempt: row.Plan.Attempt, Index: view.Index()}
@@ -144,6 +144,6 @@ func (s *Shares) report(ctx context.Context, view *fsm.View, again bool) error {
 	if old := self.Share; !again && old != nil && old.Epoch == health.Epoch && old.Attempt == health.Attempt && old.OK == health.OK && old.Text == health.Text {
 		return nil
 	}
-	_, err := s.Node.Do(ctx, &fsm.MemberReport{Node: s.Node.ID, ReadsTo: s.Node.ReadsTo.Load(), Share: health})
+	_, err := s.Node.Do(ctx, &fsm.MemberReport{Node: s.Node.ID(), ReadsTo: s.Node.ReadsTo(), Share: health})
 	return err
 }
