@@ -58,7 +58,7 @@ func TestNoSectionDoesNotEmptyAState(t *testing.T) {
 // A replica that has only what it could not apply has a state too: the mark of its node says so.
 func TestNoSectionInPlaceOfALaterBuildsState(t *testing.T) {
 	t.Parallel()
-	r := &Replica{state: NewReplica().state, there: make(chan struct{}), unread: []byte("a state of a later version"), trouble: fsm.ErrUnknownKind}
+	r := &Replica{state: NewReplica().state, there: make(chan struct{}), unread: []byte("a state of a later version"), applyErr: fsm.ErrUnknownKind}
 	if err := r.Restore(strings.NewReader("")); err != nil {
 		t.Fatal(err)
 	}

@@ -232,7 +232,7 @@ func TestASnapshotCanBeWrittenTwice(t *testing.T) {
 	t.Parallel()
 	for name, replica := range map[string]*Replica{
 		"state":                    begunReplica(t, 3),
-		"state of a later version": {unread: []byte("a state of a later version"), trouble: fsm.ErrUnknownKind},
+		"state of a later version": {unread: []byte("a state of a later version"), applyErr: fsm.ErrUnknownKind},
 	} {
 		snapshot := replica.Snapshot()
 		var first, second bytes.Buffer
