@@ -233,3 +233,7 @@ type TokenRemoveRequest struct {
 	// Fingerprint of the token's public key, or a unique prefix of it.
 	Fingerprint string `json:"fingerprint"`
 }
+
+// ShortestID is the fewest characters of an ID that name a node. A shorter text, like b,
+// could be meant as the name of another node, which may have been removed meanwhile.
+const ShortestID = 4

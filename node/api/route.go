@@ -57,6 +57,9 @@ type Route struct {
 	// Changes is set where the request alters replicated state or a device. Such a request
 	// carries a request ID.
 	Changes bool
+	// Doing says in a few words what a caller waits for, such as "adding the client". It is empty
+	// for health, metrics and the OpenAPI document, which people do not wait for.
+	Doing string
 	// Doc says in a sentence or two what the route does.
 	Doc string
 }

@@ -81,14 +81,3 @@ type KeyUsesRequest struct {
 	// Count is how many different inputs the caller may choose, 1 to 1000.
 	Count int `json:"count"`
 }
-
-func ruleRoutes() []Route {
-	return []Route{
-		{Name: KeyRuleList, Method: get, Path: "/v1/key/rules", Who: readers(), Query: KeyRuleQuery{}, Response: KeyRules{},
-			Doc: "The rules of keys that need approvals."},
-		{Name: KeyRuleSet, Method: post, Path: "/v1/key/rule", Who: operators(), Request: KeyRuleRequest{}, Response: Ceremony{}, Changes: true,
-			Doc: "Opens the ceremony that changes the rule of a key. The present rule says who approves it; without one, the operators do."},
-		{Name: KeyUses, Method: post, Path: "/v1/key/request", Who: users(), Request: KeyUsesRequest{}, Response: Ceremony{}, Changes: true,
-			Doc: "Opens a ceremony that permits the caller a number of uses of a key that needs approvals, or answers with the open one that asks for the same. A single use opens its own ceremony."},
-	}
-}

@@ -20,7 +20,7 @@ func TestWaitsAreSaidInProse(t *testing.T) {
 		case api.HealthAlive, api.HealthReady, api.HealthState, api.OpenAPI, api.Metrics: // nodectl does not wait for these
 			continue
 		}
-		if text, ok := cli.RouteTexts()[route.Name]; !ok || text == "" || strings.Contains(text, ".") || strings.ToLower(text[:1]) != text[:1] {
+		if text := cli.Doing(route.Name); text != route.Doing || strings.Contains(text, ".") || strings.ToLower(text[:1]) != text[:1] {
 			t.Errorf("%s: %q", route.Name, text)
 		}
 	}
