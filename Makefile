@@ -16,7 +16,7 @@ STATICCHECK := honnef.co/go/tools/cmd/staticcheck@v0.8.2
 # programs are built with those of this file. `make test` runs with the former, `make race` with these.
 NEWEST := -modfile=$(CURDIR)/internal/newest/newest.mod
 
-.PHONY: help build build-hardware packages test clients plain hosted etcdraft faults hardware hardware-hosted deps race check modules fuzz bench fire model simulate mutants released rig rig-up rig-down rig-test rig-soak rig-speed
+.PHONY: help build build-hardware packages test clients plain hosted etcdraft faults hardware hardware-hosted deps race check modules fuzz bench chaos fire model simulate mutants released rig rig-up rig-down rig-test rig-soak rig-speed
 
 help: ## lists what make can do here
 	@awk -F ':.*## ' '/^[a-z-]+:.*## / { \
@@ -54,7 +54,7 @@ clients: ## builds them and tests with them, and with libraries that have a modu
 		there=$$(mktemp -d) && trap 'rm -rf "$$there"' EXIT && ( cd "$$there" && \
 			apt-get -o APT::Sandbox::User=root download -qq libhsm-bin && dpkg-deb -x libhsm-bin_*.deb . ) && \
 		install "$$there/usr/bin/ods-hsmutil" bin/clients/; }
-	KEYCUSTODIAN_CLIENTS=1 PATH=$(CURDIR)/bin/clients:$$PATH go test -vet=off -run '^TestAgent$$' ./cmd/nodectl
+	KEYCUSTODIAN_TESTS=all KEYCUSTODIAN_CLIENTS=1 PATH=$(CURDIR)/bin/clients:$$PATH go test -vet=off -run '^TestAgent$$' ./cmd/nodectl/e2e
 	for module in clients clients/kubernetes; do \
 		( cd $$module && go mod tidy -diff && go vet ./... && PATH=$(CURDIR)/bin/clients:$$PATH go test -vet=off -timeout 30m ./... ) || exit 1; \
 	done
@@ -79,7 +79,7 @@ etcdraft: ## the module for hosts on etcd's raft, with the oldest and the newest
 	cd node/etcdraft && go vet ./... && go test -vet=off ./... && go test -vet=off -modfile newest.mod .
 
 faults: deps ## processes that die at one instant, lose what they write, or lie; as root, for disks of its own
-	go test -vet=off -timeout 30m -tags faults -run '^(TestCrash|TestLiar|TestFire)' ./cmd/nodectl
+	go test -vet=off -timeout 30m -parallel 8 -tags faults ./cmd/nodectl/e2e/faults
 
 # All of the packages that are others with the tag, and of those that are large only the
 # tests in files that a build without it does not have.
@@ -153,8 +153,10 @@ fuzz: ## every fuzz target for FUZZTIME; one program for each package, which go 
 bench: ## the figures of docs/performance.md, on a machine that does nothing else: about an hour
 	go test -run '^$$' -bench . -benchtime 1s -p 1 -timeout 90m ./...
 
-fire: deps ## five nodes under load, and all that can befall them: minutes; as root, for disks of its own
-	KEYCUSTODIAN_FIRE=full go test -timeout 60m -tags faults -run '^TestFire$$' -v ./cmd/nodectl
+chaos: deps ## five nodes under load, with every known fault: minutes; as root, for disks of its own
+	KEYCUSTODIAN_CHAOS=full go test -timeout 60m -tags faults -run '^TestChaos$$' -v ./cmd/nodectl/e2e/faults
+
+fire: chaos
 
 model: ## larger searches of the model of key sharing, and longer walks by it: minutes, and 4 GB
 	KEYCUSTODIAN_MODEL=full go test -count=1 -p 1 -parallel 1 -timeout 60m -run '^TestModel' -v ./internal/model ./fsm
@@ -185,7 +187,7 @@ rig-down: ## ends them, and removes all that rig-up made: their data, their imag
 	rm -rf operator bin/debian.tar
 
 rig-test: ## breaks what rig-up has started, once in each way that it knows, under load: minutes
-	go test -vet=off -count=1 -timeout 30m -tags rig -run '^TestRig$$' -v ./cmd/nodectl
+	go test -vet=off -count=1 -timeout 30m -tags rig -run '^TestRig$$' -v ./cmd/nodectl/e2e/rig
 
 rig-soak: ## ten minutes of that at random; docker/rig-report.md says what came of it
 	KEYCUSTODIAN_RIG_TIME=10m KEYCUSTODIAN_RIG_REPORT=$(CURDIR)/docker/rig-report.md $(MAKE) rig-test
@@ -194,7 +196,7 @@ rig-speed: TAKES ?= 100ms
 rig-speed: ## starts containers whose cards need TAKES (100ms) for a signature, checks how well they share the work, and removes them: five minutes
 	@there=$$(docker ps -aq --filter 'name=^custodian-') && [ -z "$$there" ] || { echo "this needs Docker, and no rig that is up: make rig-down removes one" >&2; exit 1; }
 	@$(MAKE) rig-up DEVICE=smartcard-hsm TAKES=$(TAKES) && \
-		KEYCUSTODIAN_RIG_TAKES=$(TAKES) go test -vet=off -count=1 -timeout 60m -tags rig -run '^TestRigSpeed$$' -v ./cmd/nodectl; \
+		KEYCUSTODIAN_RIG_TAKES=$(TAKES) go test -vet=off -count=1 -timeout 60m -tags rig -run '^TestRigSpeed$$' -v ./cmd/nodectl/e2e/rig; \
 		failed=$$?; $(MAKE) rig-down; exit $$failed
 
 rig: deps ## two minutes of that in containers of its own, or in network namespaces where no Docker is; as root
@@ -202,4 +204,4 @@ rig: deps ## two minutes of that in containers of its own, or in network namespa
 	if docker info >/dev/null 2>&1 && $(MAKE) rig-up; then \
 		$(MAKE) rig-test; failed=$$?; $(MAKE) rig-down; exit $$failed; \
 	fi; \
-	export KEYCUSTODIAN_YARD=namespaces; $(MAKE) build-hardware && $(MAKE) rig-test
+	export KEYCUSTODIAN_ENVIRONMENT=namespaces; $(MAKE) build-hardware && $(MAKE) rig-test

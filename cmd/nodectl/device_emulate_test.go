@@ -3,7 +3,6 @@ package main
 import (
 	"bytes"
 	"context"
-	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/cli"
 	"io"
 	"net"
 	"os"
@@ -11,6 +10,9 @@ import (
 	"sync"
 	"testing"
 	"time"
+
+	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/cli"
+	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/proctest"
 )
 
 // overheard is the output of a command while it runs.
@@ -45,13 +47,13 @@ func emulate(ctx context.Context, reader net.Listener, more ...string) (said *ov
 // inserted waits for a card, and asks for its answer to reset, as pcscd does.
 func inserted(t *testing.T, reader net.Listener) net.Conn {
 	t.Helper()
-	reader.(*net.TCPListener).SetDeadline(time.Now().Add(settleTime))
+	reader.(*net.TCPListener).SetDeadline(time.Now().Add(proctest.SettleTime))
 	conn, err := reader.Accept()
 	if err != nil {
 		t.Fatal(err)
 	}
 	t.Cleanup(func() { conn.Close() })
-	conn.SetDeadline(time.Now().Add(settleTime))
+	conn.SetDeadline(time.Now().Add(proctest.SettleTime))
 	atr := make([]byte, 2+24)
 	if _, err := conn.Write([]byte{0, 1, 1, 0, 1, 4}); err != nil { // power on, and ask for the answer to reset
 		t.Fatal(err)
@@ -108,7 +110,7 @@ func TestEmulateBeforeReader(t *testing.T) {
 	ctx, cancel := context.WithCancel(t.Context())
 	defer cancel()
 	said, ended := emulate(ctx, reader)
-	for deadline := time.Now().Add(settleTime); !strings.Contains(said.String(), "is pcscd running"); {
+	for deadline := time.Now().Add(proctest.SettleTime); !strings.Contains(said.String(), "is pcscd running"); {
 		if time.Now().After(deadline) {
 			t.Fatalf("it said %s", said)
 		}

@@ -12,6 +12,7 @@ import (
 	"time"
 
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/cli"
+	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/proctest"
 	"github.com/keycustodian/keycustodian/hsm"
 	"github.com/keycustodian/keycustodian/hsm/applet"
 	"github.com/keycustodian/keycustodian/hsm/drivers"
@@ -90,7 +91,7 @@ func TestFromTheBox(t *testing.T) {
 		t.Fatal(err)
 	}
 	defer pull()
-	for deadline := time.Now().Add(settleTime); !strings.Contains(d.nodectl(0, "device", "list", "--local"), card.Serial()); {
+	for deadline := time.Now().Add(proctest.SettleTime); !strings.Contains(d.nodectl(0, "device", "list", "--local"), card.Serial()); {
 		if time.Now().After(deadline) {
 			t.Fatalf("no reader has %s: %s", card.Serial(), d.nodectl(0, "device", "list", "--local"))
 		}
@@ -132,7 +133,7 @@ func TestFromTheBox(t *testing.T) {
 
 	// The card is pulled, and then pcscd stops.
 	pull()
-	for deadline := time.Now().Add(settleTime); strings.Contains(d.nodectl(0, "device", "list", "--local"), card.Serial()); {
+	for deadline := time.Now().Add(proctest.SettleTime); strings.Contains(d.nodectl(0, "device", "list", "--local"), card.Serial()); {
 		if time.Now().After(deadline) {
 			t.Fatal("the card is still in its reader")
 		}

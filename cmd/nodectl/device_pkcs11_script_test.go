@@ -8,9 +8,11 @@ import (
 	"path/filepath"
 	"testing"
 
+	"github.com/rogpeppe/go-internal/testscript"
+
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/demo"
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/localdevice"
-	"github.com/rogpeppe/go-internal/testscript"
+	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/proctest"
 )
 
 // Each script has SoftHSM2's module in $MODULE, and a folder of tokens.
@@ -28,7 +30,7 @@ func TestPKCS11Scripts(t *testing.T) {
 			return nil
 		},
 		Cmds: map[string]func(*testscript.TestScript, bool, []string){
-			"exit": exit,
+			"exit": proctest.ExitCommand,
 			// token LABEL NAME sets $NAME and $NAME_SERIAL to the URI and the serial of a
 			// token.
 			"token": func(ts *testscript.TestScript, _ bool, args []string) {

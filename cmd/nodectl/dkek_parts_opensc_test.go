@@ -11,6 +11,7 @@ import (
 	"strings"
 	"testing"
 
+	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/proctest"
 	"github.com/keycustodian/keycustodian/dkek"
 	"github.com/keycustodian/keycustodian/hsm/applet"
 	"github.com/keycustodian/keycustodian/internal/secret"
@@ -36,9 +37,9 @@ func (z *zeroFirst) Transmit(command []byte) []byte {
 // sc-hsm-tool divides the password of a share file among three custodians, and two of them import
 // the file. The password begins with a zero byte: sc-hsm-tool itself cannot open such a file.
 func TestImportByCustodiansOfOpenSC(t *testing.T) {
-	p := newProcesses(t, 1)
-	p.nodectl(p.nodes[0], "cluster", "init", "--operator", p.path("alice.pem.pub"))
-	p.awaitVoters()
+	p := proctest.StartNodes(t, 1)
+	p.Nodectl(p.Nodes[0], "cluster", "init", "--operator", p.Path("alice.pem.pub"))
+	p.AwaitVoters()
 
 	rig, card := readerAndCard(t)
 	chip := &zeroFirst{Chip: card}
@@ -46,7 +47,7 @@ func TestImportByCustodiansOfOpenSC(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
-	file := p.path("share.pbe")
+	file := p.Path("share.pbe")
 	tool := exec.Command("sc-hsm-tool", "--create-dkek-share", file, "--pwd-shares-threshold", "2", "--pwd-shares-total", "3")
 	tool.Stdin = strings.NewReader(strings.Repeat("\n", 7)) // one before the parts, and two for each
 	shown, err := tool.CombinedOutput()
@@ -61,7 +62,7 @@ func TestImportByCustodiansOfOpenSC(t *testing.T) {
 		if !found || !ended {
 			t.Fatalf("no part of custodian %d:\n%s", custodian, shown)
 		}
-		path := p.path(fmt.Sprint("part-", custodian))
+		path := p.Path(fmt.Sprint("part-", custodian))
 		if err := os.WriteFile(path, []byte(part), 0o600); err != nil {
 			t.Fatal(err)
 		}
@@ -70,8 +71,8 @@ func TestImportByCustodiansOfOpenSC(t *testing.T) {
 
 	share := secret.Take(chip.random[len(chip.random)-dkek.Size:]) // what sc-hsm-tool asked for last
 	kcv := dkek.KCVOf(share).String()
-	p.nodectl(nil, "dkek", "import", "--at", "node-1", "--kcv", kcv, "--reason", "existing cards")
-	code, out, said := p.try(p.nodes[0], args...)
+	p.Nodectl(nil, "dkek", "import", "--at", "node-1", "--kcv", kcv, "--reason", "existing cards")
+	code, out, said := p.Try(p.Nodes[0], args...)
 	if code != 0 || out != "KCV  "+kcv+"\n" {
 		t.Errorf("exit %d\n%s%s", code, out, said)
 	}

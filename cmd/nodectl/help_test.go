@@ -14,6 +14,7 @@ import (
 
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/cli"
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/help"
+	"github.com/keycustodian/keycustodian/internal/testtier"
 )
 
 // eachCommand calls a function for the root and for all commands below it.
@@ -101,6 +102,8 @@ func swapped(word string) string {
 
 // Each command has a man page that groff accepts, with everything that the help has.
 func TestManual(t *testing.T) {
+	testtier.Programs(t, "groff")
+	t.Parallel()
 	folder := t.TempDir()
 	var said bytes.Buffer
 	if code := run(t.Context(), []string{"manual", folder}, cli.Streams{Out: &said, Err: &said}, os.Getenv, openIdle); code != 0 {

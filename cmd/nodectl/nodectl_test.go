@@ -220,37 +220,3 @@ func FuzzKeyFiles(f *testing.F) {
 		}
 	})
 }
-
-// make test runs some tests by name. They must exist, also under build tags that no other test
-// uses, since go test accepts names of missing tests.
-func TestNamedTestsAreThere(t *testing.T) {
-	makefile, err := os.ReadFile("../../Makefile")
-	if err != nil {
-		t.Fatal(err)
-	}
-	_, names, _ := strings.Cut(string(makefile), "-tags faults -run '^(")
-	names, _, found := strings.Cut(names, ")'")
-	if !found || !strings.Contains(string(makefile), "-run '^TestFire$$'") {
-		t.Fatalf("make test runs %q, or make fire nothing", names)
-	}
-	files, err := filepath.Glob("*_test.go")
-	if err != nil {
-		t.Fatal(err)
-	}
-	var tests []byte
-	for _, file := range files {
-		content, err := os.ReadFile(file)
-		if err != nil {
-			t.Fatal(err)
-		}
-		tests = append(tests, content...)
-	}
-	for name := range strings.SplitSeq(names, "|") {
-		if !bytes.Contains(tests, []byte("\nfunc "+name)) {
-			t.Errorf("make test runs %s, and there is none", name)
-		}
-	}
-	if !bytes.Contains(tests, []byte("\nfunc TestFire(")) {
-		t.Error("there is no TestFire")
-	}
-}

@@ -7,34 +7,51 @@ import (
 	"os"
 	"os/signal"
 	"path/filepath"
-	"strconv"
 	"syscall"
 	"testing"
 
+	"github.com/rogpeppe/go-internal/testscript"
+
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/cli"
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/daemon"
+	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/proctest"
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/settings"
-	"github.com/rogpeppe/go-internal/testscript"
+	"github.com/keycustodian/keycustodian/internal/testtier"
 )
 
+// realCommand is the name with which the test program is nodectl itself. As nodectl it has nodes
+// that do nothing, and emulated cards.
+const realCommand = "nodectl-real"
+
 func TestMain(m *testing.M) {
+	proctest.InProcess = func(ctx context.Context, args []string, s cli.Streams, getenv func(string) string) int {
+		return run(ctx, args, s, getenv, openIdle)
+	}
 	testscript.Main(m, map[string]func(){"nodectl": func() {
 		ctx, stop := signal.NotifyContext(context.Background(), os.Interrupt, syscall.SIGTERM)
 		a := &cli.App{Streams: cli.Streams{In: os.Stdin, Out: os.Stdout, Err: os.Stderr}, Getenv: os.Getenv, Commands: program{start: openIdle}.commands, Devices: openCard}
 		code := a.Run(ctx, os.Args[1:])
 		stop()
 		os.Exit(code)
-	}, realCommand: profiled})
+	}, realCommand: main, proctest.NodeCommand: proctest.RunNode})
 }
 
-// Every script has its own member, which answers like a real one on $ADDR and on the socket
-// $SOCKET.
-func TestScripts(t *testing.T) {
+func TestScripts(t *testing.T) { runScripts(t, "testdata") }
+
+func TestScriptsWithOtherPrograms(t *testing.T) {
+	testtier.Programs(t, "curl", "openssl", "ssh-keygen")
+	runScripts(t, "testdata/programs")
+}
+
+// runScripts runs the scripts in a folder. Every script has its own member, which answers like a
+// real one on $ADDR and on the socket $SOCKET.
+func runScripts(t *testing.T, folder string) {
+	t.Parallel()
 	if testing.Short() {
 		t.Skip("takes long: a process for each line")
 	}
 	testscript.Run(t, testscript.Params{
-		Dir: "testdata",
+		Dir: folder,
 		Setup: func(env *testscript.Env) error {
 			f, err := newFake(filepath.Join(env.WorkDir, "s"))
 			if err != nil {
@@ -63,7 +80,7 @@ func TestScripts(t *testing.T) {
 				fakeOf(ts).set(func(f *fake) { f.two, f.changes = args[0] == "2", f.changes+1 })
 			},
 			"unsigned": unsigned,
-			"exit":     exit,
+			"exit":     proctest.ExitCommand,
 			"oldcard":  oldCard,
 		},
 		RequireExplicitExec: true,
@@ -79,19 +96,6 @@ func unsigned(ts *testscript.TestScript, _ bool, _ []string) {
 			ts.Fatalf("%d approvals were signed", f.signed)
 		}
 	})
-}
-
-// exit runs a command, and checks its exit code.
-func exit(ts *testscript.TestScript, _ bool, args []string) {
-	err := ts.Exec(args[1], args[2:]...)
-	got := "0"
-	var ended interface{ ExitCode() int }
-	if errors.As(err, &ended) {
-		got = strconv.Itoa(ended.ExitCode())
-	}
-	if got != args[0] {
-		ts.Fatalf("exit code %s, not %s", got, args[0])
-	}
 }
 
 // idle is a node that does nothing.

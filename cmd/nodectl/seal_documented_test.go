@@ -12,6 +12,8 @@ import (
 	"testing"
 	"time"
 
+	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/proctest"
+	"github.com/keycustodian/keycustodian/internal/testtier"
 	"github.com/keycustodian/keycustodian/node/api"
 )
 
@@ -22,6 +24,7 @@ var bound = regexp.MustCompile(`^systemd-creds encrypt --name=seal --with-key=tp
 // No documentation makes a seal secret without a copy, or binds it to something that an update
 // changes.
 func TestDocumentedSealSecretsHaveACopy(t *testing.T) {
+	testtier.Programs(t, "git")
 	files, err := exec.Command("git", "-C", "../..", "ls-files", "--cached", "--others", "--exclude-standard", "*.md", "docs/examples", "docker", "*.go").Output()
 	if err != nil {
 		t.Fatal(err)
@@ -138,7 +141,7 @@ func (m *tpmMachine) boot(policy string) {
 	if err := m.tpm.Start(); err != nil {
 		m.t.Fatal(err)
 	}
-	for deadline := time.Now().Add(settleTime); ; time.Sleep(5 * time.Millisecond) {
+	for deadline := time.Now().Add(proctest.SettleTime); ; time.Sleep(5 * time.Millisecond) {
 		if _, err := os.Stat(socket); err == nil {
 			break
 		}
@@ -196,6 +199,8 @@ func (m *tpmMachine) up() string {
 // With another TPM it can be restored from its copy. A node that was set up as an earlier
 // README said does not open after such an update, unless its secret was moved before.
 func TestTheDocumentedSealSecretSurvives(t *testing.T) {
+	testtier.Programs(t, "swtpm", "tpm2_pcrextend", "tpm2_shutdown", "systemd-creds")
+	testtier.Root(t)
 	m := newTPMMachine(t)
 	readme := commands(t, "docs/deploy.md", "## Prepare each machine", "nodectl seal", "systemd-creds", "nodectl --addr unix:/run/keycustodian/socket seal")
 	m.boot("shim 1")

@@ -85,11 +85,12 @@ func TestMutantsAreSeen(t *testing.T) {
 			}
 			// It needs a program of its own, for example because the guard is in a process that
 			// does not inherit the variable.
-			list, err := m.Overlay(t.TempDir())
+			folder := t.TempDir()
+			list, err := m.Overlay(folder)
 			if err != nil {
 				t.Fatal(err)
 			}
-			program, err := compile(t.TempDir(), m.Package, list)
+			program, err := compile(folder, m.Package, list)
 			if err != nil {
 				t.Fatal(err)
 			}
@@ -222,6 +223,9 @@ func runTests(t *testing.T, binary, pkg, pattern, limit string, environment ...s
 	}
 	cmd := exec.Command(binary, args...)
 	cmd.Dir, cmd.Env = pkg, slices.Concat(os.Environ(), []string{testtier.Variable + "=" + testtier.All}, environment)
+	if pkg == "cmd/nodectl/e2e" { // its tests build nodectl, which needs the overlay too
+		cmd.Env = append(cmd.Env, "GOFLAGS="+os.Getenv("GOFLAGS")+" -overlay="+filepath.Join(filepath.Dir(binary), "overlay.json"))
+	}
 	out, err := cmd.CombinedOutput()
 	if strings.Contains(string(out), "no tests to run") {
 		t.Fatalf("%s has no test %s", pkg, pattern)

@@ -60,7 +60,7 @@ func TestTextIsReadInOnePlace(t *testing.T) {
 			}
 			return err
 		}
-		if entry.IsDir() || !strings.HasSuffix(path, ".go") || strings.HasSuffix(path, "_test.go") {
+		if entry.IsDir() || !strings.HasSuffix(path, ".go") || strings.HasSuffix(path, "_test.go") || filepath.Base(filepath.Dir(path)) == "proctest" {
 			return nil
 		}
 		content, err := os.ReadFile(path)

@@ -7,7 +7,7 @@
 // A test of a later tier is skipped. In its own tier it fails if something that it needs is missing.
 // The tier is in the environment:
 //
-//	KEYCUSTODIAN_TESTS=all go test -run TestAgent ./cmd/nodectl
+//	KEYCUSTODIAN_TESTS=all go test -run TestAgent ./cmd/nodectl/e2e
 package testtier
 
 import (

@@ -2,9 +2,9 @@ package ceremonycmd
 
 import (
 	"os"
-	"os/exec"
 	"path/filepath"
 	"strings"
+	"syscall"
 	"testing"
 	"time"
 
@@ -68,7 +68,7 @@ func TestReadingABackupSaysSo(t *testing.T) {
 	said := make(spoken, 1000)
 	a := &cli.App{Streams: cli.Streams{Err: said}, Slow: time.Millisecond, Getenv: func(string) string { return "" }}
 	backup := filepath.Join(t.TempDir(), "backup")
-	if err := exec.Command("mkfifo", backup).Run(); err != nil {
+	if err := syscall.Mkfifo(backup, 0o600); err != nil {
 		t.Fatal(err)
 	}
 	go func() {

@@ -1,0 +1,163 @@
+package e2e
+
+import (
+	"context"
+	"encoding/json"
+	"fmt"
+	"io"
+	"net"
+	"os"
+	"slices"
+	"strings"
+	"sync"
+	"testing"
+
+	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/diagnose"
+	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/localdevice"
+	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/proctest"
+	"github.com/keycustodian/keycustodian/internal/testtier"
+	"github.com/keycustodian/keycustodian/node/api"
+)
+
+// runDiagnose runs cluster diagnose as alice, which also asks these nodes' sockets.
+func runDiagnose(p *proctest.Cluster, sockets ...*proctest.Node) (causes []diagnose.Cause, code int, err error) {
+	args := []string{"cluster", "diagnose", "-o", "json"}
+	for _, n := range sockets {
+		args = append([]string{"--addr", n.Socket()}, args...)
+	}
+	code, out, said := p.Try(nil, args...)
+	if err := json.Unmarshal([]byte(out), &causes); err != nil {
+		return nil, code, fmt.Errorf("%w: %s%s", err, out, said)
+	}
+	return causes, code, nil
+}
+
+// awaitCause waits until the diagnosis has this finding, with all these words in it, and the
+// right exit code.
+func awaitCause(p *proctest.Cluster, v localdevice.Verdict, node, check string, words []string, sockets ...*proctest.Node) {
+	p.T.Helper()
+	p.Eventually(fmt.Sprintf("%s, %s %s: %s", v, node, check, words), func(context.Context) error {
+		causes, code, err := runDiagnose(p, sockets...)
+		if err != nil {
+			return err
+		}
+		if slices.ContainsFunc(causes, func(c diagnose.Cause) bool { return c.Verdict == localdevice.Broken }) != (code == api.ExitFailed) {
+			return fmt.Errorf("exit %d with %+v", code, causes)
+		}
+		for _, c := range causes {
+			text := c.What + " " + c.Fix
+			if c.Verdict == v && c.Node == node && c.Check == check && !slices.ContainsFunc(words, func(w string) bool { return !strings.Contains(text, w) }) {
+				return nil
+			}
+		}
+		text, _ := json.MarshalIndent(causes, "", " ")
+		return fmt.Errorf("%s", text)
+	})
+}
+
+// cluster diagnose names what is wrong, at which node, and what fixes it, also without a
+// quorum.
+func TestDiagnoseNamesCauses(t *testing.T) {
+	testtier.Long(t)
+	t.Parallel()
+	p := proctest.StartCluster(t, 3)
+	a, b, c := p.Nodes[0], p.Nodes[1], p.Nodes[2]
+	awaitCause(p, localdevice.Fine, "", "cluster", []string{"3 of 3 members answer"})
+
+	c.Pause()
+	awaitCause(p, localdevice.Broken, c.Name, "node", []string{"it is down", "stands still", "nor does it answer " + a.Name + ", " + b.Name, "systemctl"})
+	awaitCause(p, localdevice.Warned, "", "margin", []string{"no further node may be lost"})
+	c.Resume()
+	awaitCause(p, localdevice.Fine, "", "cluster", []string{"3 of 3 members answer"})
+
+	c.Stop()
+	if err := os.Remove(c.DevicePath()); err != nil {
+		t.Fatal(err)
+	}
+	c.Start()
+	awaitCause(p, localdevice.Broken, c.Name, "device", []string{"does not hold the DKEK", "nodectl device replace --node " + c.Name})
+
+	b.Stop()
+	if err := os.Rename(b.Seal, b.Seal+".away"); err != nil {
+		t.Fatal(err)
+	}
+	b.Start()
+	awaitCause(p, localdevice.Broken, b.Name, "node", []string{"nothing listens", "waits for its seal secret"})
+	awaitCause(p, localdevice.Broken, b.Name, "sealed", []string{"device enter seal"}, b)
+
+	c.Kill()
+	awaitCause(p, localdevice.Broken, "", "quorum", []string{"1 of 3 voters take part, and 2 are needed", "1 more must come back, of: " + b.Name + ", " + c.Name})
+	awaitCause(p, localdevice.Broken, "", "shares", []string{"1 more must come back"})
+	t.Log(p.Try(nil, "cluster", "diagnose"))
+}
+
+// front forwards connections to another address, and can cut them.
+type front struct {
+	net.Listener
+	to    string
+	mu    sync.Mutex
+	conns []net.Conn
+}
+
+func newFront(t *testing.T, to string) *front {
+	t.Helper()
+	listener, err := net.Listen("tcp", proctest.FreeAddress(t))
+	if err != nil {
+		t.Fatal(err)
+	}
+	f := &front{Listener: listener, to: to}
+	t.Cleanup(f.cut)
+	go func() {
+		for {
+			in, err := f.Accept()
+			if err != nil {
+				return
+			}
+			out, err := net.Dial("tcp", f.to)
+			if err != nil {
+				in.Close()
+				continue
+			}
+			f.mu.Lock()
+			f.conns = append(f.conns, in, out)
+			f.mu.Unlock()
+			go func() { io.Copy(out, in); out.Close() }()
+			go func() { io.Copy(in, out); in.Close() }()
+		}
+	}()
+	return f
+}
+
+func (f *front) cut() {
+	f.Close()
+	f.mu.Lock()
+	defer f.mu.Unlock()
+	for _, conn := range f.conns {
+		conn.Close()
+	}
+}
+
+// A node is not down if it answers here and reaches its peers, but they do not reach it.
+func TestDiagnoseNamesACutNetwork(t *testing.T) {
+	testtier.Long(t)
+	t.Parallel()
+	p := proctest.StartCluster(t, 3)
+	c := p.Nodes[2]
+	c.Stop()
+	former := c.Addr
+	c.Addr = proctest.FreeAddress(t) // at its former address its peers would find it
+	way := newFront(t, c.Addr)
+	config, err := os.ReadFile(c.Config())
+	if err != nil {
+		t.Fatal(err)
+	}
+	text := strings.Replace(string(config), former, c.Addr, 1) + fmt.Sprintf("advertise: %s\napi-listen: %s\n", way.Addr(), proctest.FreeAddress(t))
+	if err := os.WriteFile(c.Config(), []byte(text), 0o600); err != nil {
+		t.Fatal(err)
+	}
+	c.Start()
+	p.AwaitReady()
+	awaitCause(p, localdevice.Fine, "", "cluster", []string{"3 of 3 members answer"})
+	way.cut()
+	awaitCause(p, localdevice.Broken, c.Name, "network", []string{"it reaches " + p.Nodes[0].Name + ", " + p.Nodes[1].Name + ", but they do not reach it", "firewalls"})
+}

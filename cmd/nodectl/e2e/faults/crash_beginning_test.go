@@ -1,0 +1,144 @@
+//go:build faults
+
+package faults
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"os"
+	"slices"
+	"syscall"
+	"testing"
+
+	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/proctest"
+	"github.com/keycustodian/keycustodian/dkek"
+	"github.com/keycustodian/keycustodian/internal/secret"
+	"github.com/keycustodian/keycustodian/node/api"
+)
+
+// Nodes die while they form a cluster.
+func TestCrashInTheBeginning(t *testing.T) {
+	t.Parallel()
+	newCrashes(proctest.StartNodes(t, 3)).run(t, beginningRows())
+}
+
+func beginningRows() []crashRow {
+	return []crashRow{
+		{"24", crashInInit},
+		{"25", crashInJoin},
+		{"1", crashAfterPrepare},
+		{"3a", crashOfATypedShare},
+		{"11 create", crashWithDeviceReady},
+		{"12 create", crashOfTheLeaderAfterProof},
+	}
+}
+
+func crashInInit(t *testing.T, c *crashes) {
+	n := c.Nodes[0]
+	n.DieAt("after write identity")
+	if code, _, _ := c.Try(n, "cluster", "init", "--operator", c.Path("alice.pem.pub")); code == 0 {
+		t.Error("it answered")
+	}
+	n.AwaitDeath()
+	if !n.Has("identity") || !n.Has("pins") || n.Has("raft") {
+		t.Error("it died too early or too late")
+	}
+	n.Start()
+	n.AwaitUnsealed()
+	c.Nodectl(nil, "operator", "new", "--out", c.Path("mallory.pem"))
+	if code, _, _ := c.Try(n, "cluster", "init", "--operator", c.Path("mallory.pem.pub"), "--out", c.Path("mallory.json")); code == 0 {
+		t.Error("another operator's init goes on")
+	}
+	c.Nodectl(n, "cluster", "init", "--operator", c.Path("alice.pem.pub"))
+}
+
+func crashInJoin(t *testing.T, c *crashes) {
+	n := c.Nodes[1]
+	c.NewToken()
+	n.DieAt("after write identity")
+	if code, _, _ := c.Try(n, "cluster", "join", "--token-file", c.Path("token")); code == 0 {
+		t.Error("it answered")
+	}
+	n.AwaitDeath()
+	if !n.Has("identity") || !n.Has("pins") || n.Has("raft") {
+		t.Error("it died too early or too late")
+	}
+	if members := c.status(c.Nodes[0]).Members; len(members) != 2 || !slices.ContainsFunc(members, func(m api.Member) bool { return m.Name == n.Name && m.Suffrage != "voter" }) {
+		t.Errorf("members: %+v", members)
+	}
+	n.Start()
+	c.Join(c.Nodes[2])
+	c.AwaitVoters()
+}
+
+// The recipient is killed while the opener is between its entry and the Open.
+func crashAfterPrepare(t *testing.T, c *crashes) {
+	opener := c.follower()
+	victim := c.others(opener)[0]
+	opener.Order(1, syscall.SIGSTOP, "prepared")
+	asked := make(chan error, 1)
+	from := c.Client(opener)
+	go func() {
+		_, err := from.Do(context.WithoutCancel(t.Context()), api.DKEKCreate, api.CreateDKEKRequest{}, nil)
+		asked <- err
+	}()
+	c.Eventually("the opener has all entries", func(context.Context) error {
+		if _, err := os.Stat(opener.OrderFile()); !errors.Is(err, os.ErrNotExist) {
+			return errors.New("not yet")
+		}
+		return nil
+	})
+	victim.Kill()
+	victim.Start()
+	victim.AwaitHealth(func(h api.Health) bool { return h.Quorum })
+	opener.Resume()
+	t.Log("the opener was told:", <-asked)
+	c.Eventually("the ceremony is lost", func(ctx context.Context) error {
+		var list api.Ceremonies
+		_, err := c.Client(c.others(opener)...).Do(ctx, api.CeremonyList, api.CeremonyListQuery{}, &list)
+		if err != nil || len(list.Ceremonies) != 1 || list.Ceremonies[0].Outcome != "lost" || len(list.Ceremonies[0].Approvals) > 0 {
+			return fmt.Errorf("%+v, %v", list.Ceremonies, err)
+		}
+		return nil
+	})
+}
+
+// The share that was typed in is only in the memory of the process that dies.
+func crashOfATypedShare(t *testing.T, c *crashes) {
+	victim := c.follower()
+	victim.DieAt("dealt")
+	id := c.open("dkek", "import", "--at", victim.Name, at(c.others(victim)...))
+	c.enters(victim, api.SecretShares, new(api.Ceremony), secret.Random(dkek.Size))
+	victim.AwaitDeath()
+	victim.Start()
+	c.ends(id, "lost")
+	if count := c.audit(victim, "dealing", id); count != 0 {
+		t.Errorf("%d dealings are recorded", count)
+	}
+}
+
+func crashWithDeviceReady(t *testing.T, c *crashes) {
+	victim := c.follower()
+	victim.DieAt("device ready")
+	id := c.open("dkek", "create", "--no-wait", at(c.others(victim)...))
+	victim.AwaitDeath()
+	if status := deviceDKEK(victim); status.Shares == 0 || status.Missing != 0 {
+		t.Errorf("the device: %+v", status)
+	}
+	victim.Start()
+	c.ends(id, "lost")
+}
+
+func crashOfTheLeaderAfterProof(t *testing.T, c *crashes) {
+	victim := c.Leader()
+	victim.DieAt("proof committed")
+	id := c.open("dkek", "create", "--no-wait", at(c.others(victim)...))
+	victim.AwaitDeath()
+	victim.Start()
+	c.ends(id, "success")
+	c.AwaitReady()
+	for i, n := range c.Nodes {
+		c.create(n, fmt.Sprintf("first/%d", i), byte(i+1))
+	}
+}

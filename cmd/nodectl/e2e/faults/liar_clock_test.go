@@ -1,0 +1,66 @@
+//go:build faults
+
+package faults
+
+import (
+	"context"
+	"fmt"
+	"os"
+	"strings"
+	"testing"
+
+	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/proctest"
+)
+
+// The leader's clock is set ahead while everything runs. With one hour, everything works with
+// the default settings. With two hours nodectl names the clock and signs nothing, unless the
+// caller accepts the difference.
+func TestLiarByItsClock(t *testing.T) {
+	t.Parallel()
+	p := proctest.StartCluster(t, 3)
+	var leader, honest *proctest.Node
+	status, _, err := p.Client(p.Nodes[0]).Status(t.Context())
+	if err != nil {
+		t.Fatal(err)
+	}
+	for _, m := range status.Members {
+		for _, n := range p.Nodes {
+			if n.Name == m.Name && m.Leader {
+				leader = n
+			} else if n.Name == m.Name {
+				honest = n
+			}
+		}
+	}
+	setClock := func(hours int) {
+		t.Helper()
+		if err := os.WriteFile(leader.ClockFile(), fmt.Append(nil, hours*3600), 0o600); err != nil {
+			t.Fatal(err)
+		}
+		want := fmt.Sprintf("%s's clock is %dh0m0s ahead of", leader.Name, hours)
+		p.Eventually("status names the clock", func(ctx context.Context) error {
+			status, _, err := p.Client(honest).Status(ctx)
+			if !strings.Contains(strings.Join(status.Warnings, "\n"), want) {
+				return fmt.Errorf("%q, %w", status.Warnings, err)
+			}
+			return nil
+		})
+	}
+	at := func(args ...string) []string { return append([]string{"--addr", honest.Addr}, args...) }
+
+	setClock(1)
+	p.Nodectl(nil, at("cluster", "token")...)
+	p.Nodectl(nil, at("dkek", "drill")...)
+
+	setClock(2)
+	p.Nodectl(nil, at("cluster", "token")...)
+	code, _, said := p.Try(nil, at("dkek", "drill")...)
+	for _, part := range []string{"the node made it expire", leader.Name, "Nothing was signed but a denial", "--clocks-apart 2h1m0s"} {
+		if code != 1 || !strings.Contains(said, part) {
+			t.Errorf("exit %d, want %q in\n%s", code, part, said)
+		}
+	}
+	p.Nodectl(nil, at("dkek", "drill", "--clocks-apart", "2h1m")...)
+	p.Nodectl(nil, at("key", "create", "k", "--type", "ecdsa-p256")...)
+	p.Nodectl(nil, at("key", "delete", "k", "--yes")...)
+}

@@ -1,0 +1,12 @@
+package e2e
+
+import (
+	"testing"
+
+	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/proctest"
+)
+
+func TestMain(m *testing.M) {
+	profileOnSignal()
+	proctest.Main(m, "")
+}

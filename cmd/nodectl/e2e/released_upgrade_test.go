@@ -1,0 +1,107 @@
+package e2e
+
+import (
+	"bytes"
+	"context"
+	"fmt"
+	"os"
+	"os/exec"
+	"path/filepath"
+	"testing"
+
+	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/proctest"
+	"github.com/keycustodian/keycustodian/fsm"
+	"github.com/keycustodian/keycustodian/internal/testtier"
+	"github.com/keycustodian/keycustodian/node/api"
+)
+
+// upgradeClients is how many clients use keys all the time.
+const upgradeClients = 2
+
+// The nodes of a cluster of a released version are upgraded to this one, one after the other,
+// while clients make and use keys. Nodes of both versions deal new shares. No key is lost.
+func TestReleasedClusterIsUpgraded(t *testing.T) {
+	testtier.Programs(t, "git")
+	t.Parallel()
+	eachRelease(t, func(t *testing.T, r release) {
+		if testing.Short() {
+			t.Skip("takes long: in a short run only TestKillsUnderLoad has processes")
+		}
+		t.Parallel()
+		old := r.build()
+		p := proctest.StartCluster(t, 3, func(p *proctest.Cluster) { p.Program = old })
+		l := proctest.NewLedger(t)
+		stop := p.Load(proctest.Seed(t), l, upgradeClients, nil)
+		l.AwaitProgress(p)
+		for i, n := range p.Nodes {
+			n.Stop()
+			n.Program = ""
+			n.Start()
+			n.AwaitHealth(func(h api.Health) bool { return h.Ready && h.Quorum })
+			l.AwaitProgress(p)
+			if i == 0 {
+				p.Nodectl(nil, "--timeout", proctest.SettleTime.String(), "dkek", "reshare", "--reason", "half way")
+				l.AwaitProgress(p)
+			}
+		}
+		stop()
+		t.Log(l)
+		awaitNewestVersion(p)
+		l.States(p)
+		l.Revive(p)
+		keys := p.AwaitAgreement()
+		l.Compare(keys)
+		l.EveryKeyAnswers(p)
+		p.CheckDevices(keys)
+	})
+}
+
+func awaitNewestVersion(p *proctest.Cluster) {
+	p.T.Helper()
+	p.Eventually("the cluster uses all that this version knows", func(ctx context.Context) error {
+		status, _, err := p.Client().Status(ctx)
+		if err == nil && status.CommandVersion != fsm.CommandVersion {
+			err = fmt.Errorf("command version %d", status.CommandVersion)
+		}
+		return err
+	})
+}
+
+// build returns nodectl of the released version, built from the history of this checkout. It
+// keeps the program in the folder bin for later runs.
+func (r release) build() (program string) {
+	r.t.Helper()
+	commit, source := filepath.Base(r.folder), r.t.TempDir()
+	folder, err := filepath.Abs("../../../bin/released")
+	if err != nil {
+		r.t.Fatal(err)
+	}
+	program = filepath.Join(folder, commit)
+	if _, err := os.Stat(program); err == nil {
+		return program
+	}
+	var said bytes.Buffer
+	archive := exec.Command("git", "-C", "../../..", "archive", "--format=tar", commit)
+	archive.Stderr = &said
+	content, err := archive.Output()
+	if err != nil {
+		r.t.Fatalf("the test runs a build of %s, which is not in the history of this checkout: fetch all of it (git fetch --unshallow): %v\n%s", commit, err, said.Bytes())
+	}
+	if err := untar(bytes.NewReader(content), source); err != nil {
+		r.t.Fatal(err)
+	}
+	if err := os.MkdirAll(folder, 0o755); err != nil {
+		r.t.Fatal(err)
+	}
+	// Without -trimpath, which would compile the standard library and all modules once more.
+	unfinished := fmt.Sprintf("%s.%d", program, os.Getpid())
+	build := exec.Command("go", "build", "-o", unfinished, "./cmd/nodectl")
+	build.Dir = source
+	if out, err := build.CombinedOutput(); err != nil {
+		r.t.Fatalf("go build of %s: %v\n%s", commit, err, out)
+	}
+	if err := os.Rename(unfinished, program); err != nil {
+		r.t.Fatal(err)
+	}
+	return program
+}

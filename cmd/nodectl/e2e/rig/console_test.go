@@ -1,0 +1,30 @@
+//go:build rig
+
+package rig
+
+import (
+	"strings"
+
+	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/proctest"
+	"github.com/keycustodian/keycustodian/node/api"
+)
+
+// cardBurntInConsole is cardBurnt for an operator who has only a browser.
+func (r *rig) cardBurntInConsole(n *proctest.Node) func() {
+	key := "rig/-console" + strings.TrimPrefix(r.l.Folder, "rig") // first in the list of keys
+	public := r.Cluster.CreateKey(key)
+	b := proctest.StartBrowser(r.T)
+	b.Open(r.StartConsole().Address)
+	b.Sees(proctest.CardOf(n), "ready")
+	r.machines.at(n, "card.sh", "burn")
+	return func() {
+		r.machines.stop(n)
+		r.machines.start(n)
+		r.awaitDevice(n, "the blank card is there", func(d api.DeviceDetails) bool { return d.State != "gone" })
+		proctest.RefillByClicks(b, n, "foreign DKEK", key)
+		r.Cluster.AwaitSignature(n, key, public)
+		b.Inspect("rig")
+		b.Open("about:blank") // the page stops asking
+		r.destroyAll(key)
+	}
+}

@@ -1,0 +1,124 @@
+package proctest
+
+import (
+	"context"
+	"crypto"
+	"crypto/rand"
+	"crypto/sha256"
+	"errors"
+	"fmt"
+	"os"
+	"strings"
+
+	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/demo"
+	"github.com/keycustodian/keycustodian/node"
+	"github.com/keycustodian/keycustodian/node/api"
+)
+
+// MustFail runs a command as alice that must fail with this exit code, and returns its error
+// output.
+func (p *Cluster) MustFail(code int, args ...string) string {
+	p.T.Helper()
+	got, out, said := p.Try(nil, args...)
+	if got != code {
+		p.T.Fatalf("nodectl %s: exit %d, want %d\n%s%s", strings.Join(args, " "), got, code, out, said)
+	}
+	return said
+}
+
+// Leader is the node that leads now.
+func (p *Cluster) Leader() (leader *Node) {
+	p.T.Helper()
+	c := p.Client()
+	p.Eventually("there is a leader", func(ctx context.Context) error {
+		status, _, err := c.Status(ctx)
+		for _, m := range status.Members {
+			for _, n := range p.Nodes {
+				if m.Leader && m.Name == n.Name {
+					leader = n
+				}
+			}
+		}
+		if leader == nil {
+			return errors.Join(err, errors.New("nobody leads"))
+		}
+		return nil
+	})
+	return leader
+}
+
+// AwaitSignature signs with a key at a node, and verifies the signature with the public key.
+func (p *Cluster) AwaitSignature(n *Node, name string, public crypto.PublicKey) {
+	p.T.Helper()
+	p.Eventually(name+" signs", func(ctx context.Context) error {
+		key, err := p.Client(n).Key(ctx, name)
+		if err != nil {
+			return err
+		}
+		digest := sha256.Sum256([]byte(name))
+		signature, err := key.Sign(rand.Reader, digest[:], crypto.SHA256)
+		if err != nil {
+			return err
+		}
+		return demo.VerifyWithLibrary(public, digest[:], signature)
+	})
+}
+
+// CreateKey makes a key, and returns its public key.
+func (p *Cluster) CreateKey(name string) crypto.PublicKey {
+	p.T.Helper()
+	p.Nodectl(nil, "key", "create", name, "--type", "ecdsa-p256")
+	key, err := p.Client().Key(p.T.Context(), name)
+	if err != nil {
+		p.T.Fatal(err)
+	}
+	return key.Public()
+}
+
+// PlanRestore makes a plan at every node, since the nodes know different entries. It signs the
+// plan that gives up most, and all nodes carry out that one.
+func (p *Cluster) PlanRestore(file, signature string) (plan string) {
+	p.T.Helper()
+	most := uint64(0)
+	for _, n := range p.Nodes {
+		path := p.Path(n.Name + ".json")
+		p.Nodectl(nil, "cluster", "restore", file, "--config", n.Config(), "--accept-loss", "--reason", "all logs lost", "--plan", path)
+		content, err := os.ReadFile(path)
+		if err != nil {
+			p.T.Fatal(err)
+		}
+		_, statement, err := node.ParseRecoveryPlan(content)
+		if err != nil {
+			p.T.Fatal(err)
+		}
+		if plan == "" || statement.Restore.Loses > most {
+			plan, most = path, statement.Restore.Loses
+		}
+	}
+	p.Nodectl(nil, "operator", "sign", plan, "--out", signature, "--yes")
+	return plan
+}
+
+// ReplaceDevice deletes a node's device, and fills a blank one.
+func (p *Cluster) ReplaceDevice(n *Node) {
+	p.T.Helper()
+	n.LoseDevice()
+	p.FillDevice(n)
+}
+
+// FillDevice fills a node's blank device.
+func (p *Cluster) FillDevice(n *Node) {
+	p.T.Helper()
+	p.Eventually("the blank device is known", func(ctx context.Context) error {
+		var list api.Devices
+		_, err := p.Client().Do(ctx, api.DeviceList, nil, &list)
+		for _, d := range list.Devices {
+			if d.Name == n.Name && d.KCV != "" {
+				return fmt.Errorf("%+v", d)
+			}
+		}
+		return err
+	})
+	p.Nodectl(nil, "--timeout", SettleTime.String(), "device", "replace", "--node", n.Name, "--reason", "the card broke", "--wait")
+	n.AwaitHealth(func(h api.Health) bool { return h.Ready })
+}

@@ -1,0 +1,69 @@
+package proctest
+
+import (
+	"context"
+	"math/rand/v2"
+	"os"
+	"strconv"
+	"testing"
+	"time"
+
+	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/demo"
+)
+
+// SettleTime limits the wait for one step of a cluster. It says nothing about the usual time:
+// on a busy machine a step may take a minute, and only one that hangs takes this long.
+const SettleTime = 5 * time.Minute
+
+// IsOpen reports whether there is a channel that is not closed.
+func IsOpen(c chan struct{}) bool {
+	if c == nil {
+		return false
+	}
+	select {
+	case <-c:
+		return false
+	default:
+		return true
+	}
+}
+
+// Eventually repeats check until it returns no error.
+func Eventually(t testing.TB, what string, check func(ctx context.Context) error) {
+	t.Helper()
+	ctx, cancel := context.WithTimeout(t.Context(), SettleTime)
+	defer cancel()
+	var last error
+	for {
+		err := check(ctx)
+		if err == nil {
+			return
+		}
+		if ctx.Err() == nil || last == nil {
+			last = err
+		}
+		select {
+		case <-time.After(demo.PollEvery):
+		case <-ctx.Done():
+			t.Fatalf("not so after %v: %s: %v", SettleTime, what, last)
+		}
+	}
+}
+
+func (p *Cluster) Eventually(what string, check func(ctx context.Context) error) {
+	p.T.Helper()
+	Eventually(p.T, what, check)
+}
+
+func Seed(t *testing.T) uint64 {
+	seed, err := strconv.ParseUint(os.Getenv("KEYCUSTODIAN_SEED"), 10, 64)
+	if err != nil {
+		seed = rand.Uint64()
+	}
+	t.Logf("KEYCUSTODIAN_SEED=%d", seed)
+	return seed
+}
+
+func Between(rng *rand.Rand, least, most time.Duration) time.Duration {
+	return least + time.Duration(rng.Int64N(int64(most-least)))
+}
