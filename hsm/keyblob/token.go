@@ -15,8 +15,8 @@ import (
 	"github.com/keycustodian/keycustodian/internal/secret"
 )
 
-// tokenMark is in the place where a SmartCard-HSM's blob has the key type. No type has this value.
-const tokenMark = 0x11
+// tokenBlobKind is in the place where a SmartCard-HSM's blob has the key type. No type has this value.
+const tokenBlobKind = 0x11
 
 // TokenBlob is a key that a PKCS#11 token wrapped, with fields that the token's host
 // added. Only Wrapped is authenticated: a caller that unwraps it must check that Public
@@ -29,7 +29,7 @@ type TokenBlob struct {
 }
 
 // IsTokenBlob reports whether a blob is a [TokenBlob].
-func IsTokenBlob(blob []byte) bool { return len(blob) > KCVSize && blob[KCVSize] == tokenMark }
+func IsTokenBlob(blob []byte) bool { return len(blob) > KCVSize && blob[KCVSize] == tokenBlobKind }
 
 // Bytes returns the encoded blob. Errors: [ErrMalformed], [ErrUnsupported].
 func (b TokenBlob) Bytes() ([]byte, error) {
@@ -43,7 +43,7 @@ func (b TokenBlob) Bytes() ([]byte, error) {
 	}
 	w := newWriter()
 	w.raw(b.KCV[:])
-	w.byte(tokenMark)
+	w.byte(tokenBlobKind)
 	w.byte(byte(b.Type))
 	w.lv(public)
 	w.raw(b.Wrapped)

@@ -59,7 +59,7 @@ func (t *token) agree(slot hsm.Slot, peer []byte) (shared []byte, err error) {
 // random returns n bytes from the token's generator.
 func (t *token) random(n int) (out []byte, err error) {
 	const op = "random"
-	err = t.loggedInWith(op, false, func(s *session) error {
+	err = t.withLogin(op, false, func(s *session) error {
 		for len(out) < n {
 			piece, err := s.module.GenerateRandom(s.handle, min(randomPiece, n-len(out)))
 			if err != nil {

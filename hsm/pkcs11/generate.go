@@ -31,9 +31,9 @@ var inPair = map[uint][]uint{
 // uses sets what a key may do, and what not. Some tokens refuse attributes that do not fit the
 // type of the key, even if they are false: for these, uses only sets what it may do.
 func (t *token) uses(class uint, may func(use uint) bool) (out []*pkcs11.Attribute) {
-	lean := t.lean.Load()
+	short := t.shortTemplates.Load()
 	for _, use := range inPair[class] {
-		if may(use) || !lean {
+		if may(use) || !short {
 			out = append(out, attribute(use, may(use)))
 		}
 	}
@@ -44,7 +44,7 @@ func (t *token) uses(class uint, may func(use uint) bool) (out []*pkcs11.Attribu
 // templates that say what a key may not do, described calls do again with templates that do not.
 func (s *session) described(id []byte, do func() error, classes ...uint) error {
 	err := do()
-	if !isTemplate(err) || s.lean.Load() {
+	if !isTemplate(err) || s.shortTemplates.Load() {
 		return err
 	}
 	for _, class := range classes { // in case it was made all the same
@@ -52,10 +52,10 @@ func (s *session) described(id []byte, do func() error, classes ...uint) error {
 			return partly{err}
 		}
 	}
-	s.lean.Store(true)
+	s.shortTemplates.Store(true)
 	again := do()
 	if isTemplate(again) {
-		s.lean.Store(false)
+		s.shortTemplates.Store(false)
 		return err
 	}
 	return again
@@ -72,17 +72,20 @@ func (t *token) secretTemplate(class uint, family hsm.Family, id []byte, label s
 		out = append(out, attribute(pkcs11.CKA_WRAP_WITH_TRUSTED, true))
 	}
 	return append(out, t.uses(class, func(use uint) bool {
-		if t.numbered && family == hsm.FamilyAES && (use == pkcs11.CKA_SIGN || use == pkcs11.CKA_VERIFY) {
-			return false // it has no AES-CMAC
+		if !t.traits.aesSigns && family == hsm.FamilyAES && (use == pkcs11.CKA_SIGN || use == pkcs11.CKA_VERIFY) {
+			return false
 		}
 		return slices.Contains(allowed[family], use)
 	})...)
 }
 
 // publicTemplate describes the public half. It is a private object too: otherwise it could be
-// replaced without the PIN. In a YubiHSM it is no object of its own.
+// replaced without the PIN.
 func (t *token) publicTemplate(family hsm.Family, id []byte, label string) []*pkcs11.Attribute {
-	out := []*pkcs11.Attribute{attribute(pkcs11.CKA_TOKEN, true), attribute(pkcs11.CKA_PRIVATE, !t.numbered), attribute(pkcs11.CKA_ID, id), attribute(pkcs11.CKA_LABEL, label)}
+	out := []*pkcs11.Attribute{
+		attribute(pkcs11.CKA_TOKEN, true), attribute(pkcs11.CKA_PRIVATE, t.traits.publicKeyObjects),
+		attribute(pkcs11.CKA_ID, id), attribute(pkcs11.CKA_LABEL, label),
+	}
 	return append(out, t.uses(pkcs11.CKO_PUBLIC_KEY, func(use uint) bool {
 		return use == pkcs11.CKA_VERIFY || use == pkcs11.CKA_ENCRYPT && family == hsm.FamilyRSA
 	})...)
@@ -111,9 +114,9 @@ func (s *session) place(op string, slot hsm.Slot, keyType hsm.KeyType, a hsm.Att
 		}
 	}
 	s.mu.Lock()
-	used, half := s.known[slot] != nil || s.taken[slot], s.halves[slot]
+	used, half := s.known[slot] != nil || s.reserved[slot], s.orphanPublics[slot]
 	if !used {
-		s.taken[slot] = true
+		s.reserved[slot] = true
 	}
 	s.mu.Unlock()
 	if used {
@@ -122,7 +125,7 @@ func (s *session) place(op string, slot hsm.Slot, keyType hsm.KeyType, a hsm.Att
 	release = func(made *key) {
 		s.mu.Lock()
 		defer s.mu.Unlock()
-		delete(s.taken, slot)
+		delete(s.reserved, slot)
 		s.changes++
 		if made != nil && s.known != nil {
 			s.known[slot] = made
@@ -140,37 +143,50 @@ func (s *session) place(op string, slot hsm.Slot, keyType hsm.KeyType, a hsm.Att
 // generate makes a key in an empty slot.
 func (t *token) generate(slot hsm.Slot, keyType hsm.KeyType, a hsm.Attributes) (object hsm.Object, err error) {
 	const op = "generate"
-	err = t.loggedInWith(op, true, func(s *session) error {
+	err = t.withLogin(op, true, func(s *session) error {
 		release, r, err := s.place(op, slot, keyType, a)
 		if err != nil {
 			return err
 		}
 		var made *key
 		defer func() { release(made) }()
-		if s.numbered {
-			if made, err = s.generateNumbered(slot, keyType, a); err == nil {
-				object = made.object
-			}
-			return err
+		if made, err = s.vendor.generate(s, slot, keyType, a, r); err == nil {
+			object = made.object
 		}
-		id := identifier(slot, a.Tag)
-		k := &key{class: pkcs11.CKO_PRIVATE_KEY, id: id, name: a.Label, object: hsm.Object{Slot: slot, Type: keyType, Attributes: hsm.Attributes{Label: a.Label, Tag: id[len(magic)+4:]}}}
-		if keyType.Symmetric() {
-			k.class = pkcs11.CKO_SECRET_KEY
-			err = s.described(id, func() error { return s.generateAES(keyType, id, a.Label, r.trusted) }, k.class)
-		} else {
-			err = s.described(id, func() (err error) {
-				k.object.Public, err = s.generatePair(keyType, id, a.Label, r.trusted)
-				return err
-			}, k.class, pkcs11.CKO_PUBLIC_KEY)
-		}
-		if err != nil {
-			return err
-		}
-		made, object = k, k.object
-		return nil
+		return err
 	})
 	return object, err
+}
+
+// standardKey describes a key whose CKA_ID has its slot and its tag.
+func standardKey(slot hsm.Slot, keyType hsm.KeyType, a hsm.Attributes) *key {
+	id := identifier(slot, a.Tag)
+	object := hsm.Object{Slot: slot, Type: keyType, Attributes: hsm.Attributes{Label: a.Label, Tag: id[len(magic)+4:]}}
+	return &key{class: classOf(keyType), id: id, name: a.Label, object: object}
+}
+
+// classOf returns CKA_CLASS of the secret part of a key.
+func classOf(keyType hsm.KeyType) uint {
+	if keyType.Symmetric() {
+		return pkcs11.CKO_SECRET_KEY
+	}
+	return pkcs11.CKO_PRIVATE_KEY
+}
+
+func (standardToken) generate(s *session, slot hsm.Slot, keyType hsm.KeyType, a hsm.Attributes, r record) (_ *key, err error) {
+	k := standardKey(slot, keyType, a)
+	if keyType.Symmetric() {
+		err = s.described(k.id, func() error { return s.generateAES(keyType, k.id, a.Label, r.trusted) }, k.class)
+	} else {
+		err = s.described(k.id, func() (err error) {
+			k.object.Public, err = s.generatePair(keyType, k.id, a.Label, r.trusted)
+			return err
+		}, k.class, pkcs11.CKO_PUBLIC_KEY)
+	}
+	if err != nil {
+		return nil, err
+	}
+	return k, nil
 }
 
 func (s *session) generateAES(keyType hsm.KeyType, id []byte, label string, trusted bool) error {

@@ -22,8 +22,8 @@ func (t *token) initialise(so, pin []byte, label string, shares int) error {
 		return err
 	}
 	r := record{shares: shares}
-	if t.nameless { // it is found by its label
-		info, err := t.said()
+	if t.noSerial { // it is found by its label
+		info, err := t.tokenInfo()
 		if err != nil {
 			return err
 		}

@@ -94,10 +94,8 @@ func (s *session) list() (map[hsm.Slot]*key, error) {
 			}
 		}
 	}
-	if s.numbered {
-		if others, err = s.bySlot(known, others); err != nil {
-			return nil, err
-		}
+	if others, err = s.vendor.assignSlots(s, known, others); err != nil {
+		return nil, err
 	}
 	if s.options.Initialised { // the other keys are its owner's
 		others = nil
@@ -106,7 +104,7 @@ func (s *session) list() (map[hsm.Slot]*key, error) {
 		if err != nil {
 			return nil, err
 		}
-		others = slices.DeleteFunc(append(others, more...), s.isOwn)
+		others = slices.DeleteFunc(append(others, more...), s.vendor.isOwn)
 	}
 	slices.SortStableFunc(others, func(a, b *key) int {
 		return cmp.Or(bytes.Compare(a.id, b.id), cmp.Compare(a.class, b.class), cmp.Compare(a.object.Label, b.object.Label))
@@ -124,10 +122,10 @@ func (s *session) list() (map[hsm.Slot]*key, error) {
 	if s.changes != began { // a key was made or deleted meanwhile: do not cache this list
 		return known, nil
 	}
-	s.halves = map[hsm.Slot][]byte{}
+	s.orphanPublics = map[hsm.Slot][]byte{}
 	for id := range publics {
 		if slot, _, ours := parseIdentifier([]byte(id)); ours && known[slot] == nil {
-			s.halves[slot] = []byte(id)
+			s.orphanPublics[slot] = []byte(id)
 		}
 	}
 	for slot, k := range known {
@@ -137,6 +135,14 @@ func (s *session) list() (map[hsm.Slot]*key, error) {
 	}
 	s.known = known
 	return maps.Clone(known), nil
+}
+
+// forget makes the next operation list the keys again.
+func (t *token) forget() {
+	t.mu.Lock()
+	defer t.mu.Unlock()
+	t.known = nil
+	t.changes++
 }
 
 // key returns the key in a slot for its use, and the session's handle on it.
@@ -195,7 +201,7 @@ func (t *token) everything() (objects []hsm.Object, err error) {
 	return objects, err
 }
 
-// remove deletes an object. The private half of a key goes first: without it there is no key.
+// remove deletes the object in a slot.
 func (t *token) remove(slot hsm.Slot) error {
 	const op = "delete"
 	return t.inAnyState(op, true, func(s *session) error {
@@ -203,31 +209,38 @@ func (t *token) remove(slot hsm.Slot) error {
 		if err != nil {
 			return err
 		}
-		if s.numbered && slot <= slots {
-			return s.removeNumbered(slot, h)
+		if slot <= slots {
+			return s.vendor.remove(s, slot, h)
 		}
-		if slot > slots { // another program may have given several keys the same name
-			if alike, err := s.find(0, h.key.names()...); err != nil {
-				return err
-			} else if len(alike) != 1 {
-				return s.fail(op, hsm.ErrWrongState, fmt.Sprintf("%d objects of another program have this label and CKA_ID (%X): delete the right one with the token's own tool", len(alike), h.key.id))
-			}
-		}
-		if err := s.module.DestroyObject(s.handle, h.handle); err != nil {
+		// Another program may have given several keys the same name.
+		alike, err := s.find(0, h.key.names()...)
+		if err != nil {
 			return err
 		}
-		s.mu.Lock()
-		delete(s.known, slot)
-		s.changes++
-		s.mu.Unlock()
-		if h.key.class != pkcs11.CKO_PRIVATE_KEY || len(h.key.id) == 0 {
-			return nil // no public half, or one that cannot be told from others
+		if len(alike) != 1 {
+			const text = "%d objects of another program have this label and CKA_ID (%X): delete the right one with the token's own tool"
+			return s.fail(op, hsm.ErrWrongState, fmt.Sprintf(text, len(alike), h.key.id))
 		}
-		if err := s.destroy(pkcs11.CKO_PUBLIC_KEY, h.key.id); err != nil {
-			return partly{err}
-		}
-		return nil
+		return s.removeObject(slot, h)
 	})
+}
+
+// removeObject deletes an object. The private half of a key goes first: without it there is no key.
+func (s *session) removeObject(slot hsm.Slot, h held) error {
+	if err := s.module.DestroyObject(s.handle, h.handle); err != nil {
+		return err
+	}
+	s.mu.Lock()
+	delete(s.known, slot)
+	s.changes++
+	s.mu.Unlock()
+	if h.key.class != pkcs11.CKO_PRIVATE_KEY || len(h.key.id) == 0 {
+		return nil // no public half, or one that cannot be told from others
+	}
+	if err := s.destroy(pkcs11.CKO_PUBLIC_KEY, h.key.id); err != nil {
+		return partly{err}
+	}
+	return nil
 }
 
 // destroy deletes the objects of a class that have this CKA_ID.

@@ -7,7 +7,6 @@ import (
 	"errors"
 	"fmt"
 	"hash/fnv"
-	"strings"
 
 	"github.com/miekg/pkcs11"
 
@@ -126,9 +125,6 @@ func (s *session) other(handle pkcs11.ObjectHandle) (*key, error) {
 	return k, err
 }
 
-// isOwn reports whether this package has put an object into a YubiHSM, where CKA_ID does not tell.
-func (s *session) isOwn(k *key) bool { return s.numbered && strings.HasPrefix(k.name, yubihsmPrefix) }
-
 // optional reads an attribute that an object may not have.
 func (s *session) optional(handle pkcs11.ObjectHandle, attribute uint) ([]byte, error) {
 	values, err := s.get(handle, attribute)
@@ -152,19 +148,14 @@ func (k *key) slotOf() hsm.Slot {
 	return foreign + hsm.Slot(sum.Sum32()%foreign)
 }
 
-// inAnyState is loggedInWith, and also works on a token that has no user yet. On such a token
+// inAnyState is withLogin, and also works on a token that has no user yet. On such a token
 // everybody sees all objects. Without any it is blank.
 func (t *token) inAnyState(op string, changes bool, do func(*session) error) error {
-	err := t.loggedInWith(op, changes, do)
+	err := t.withLogin(op, changes, do)
 	if !errors.Is(err, hsm.ErrNotInitialised) || t.options.Initialised {
 		return err
 	}
-	defer func() { // its future user sees more
-		t.mu.Lock()
-		t.known = nil
-		t.changes++
-		t.mu.Unlock()
-	}()
+	defer t.forget() // its future user sees more
 	return t.with(op, changes, func(s *session) error {
 		if known, failed := s.list(); failed != nil || len(known) == 0 {
 			return firstOf(failed, err)

@@ -13,17 +13,17 @@ import (
 // ownersWay says how to use a token that cannot be initialised here.
 const ownersWay = "its owner initialises it with the vendor's tool, and adds initialised=yes to its URI: then its PIN and its other keys stay"
 
-// showsRecords reports whether everybody may create a data object. Then everybody sees the record,
-// too.
-func (t *token) showsRecords() (shows bool) {
+// allowsPublicData reports whether a data object can be created without a login. Then the record can
+// be read without a login, too.
+func (t *token) allowsPublicData() (allows bool) {
 	_ = t.with("open", false, func(s *session) error {
 		object, err := s.module.CreateObject(s.handle, append(passing(recordTemplate()), attribute(pkcs11.CKA_PRIVATE, false)))
-		if shows = err == nil; shows {
+		if allows = err == nil; allows {
 			_ = s.module.DestroyObject(s.handle, object) // otherwise it is deleted with the session
 		}
 		return nil
 	})
-	return shows
+	return allows
 }
 
 // ownedState returns the state of a token that its owner has initialised. It is hidden if only the
@@ -32,7 +32,7 @@ func (s *session) ownedState(r record) (state hsm.State, hidden bool, err error)
 	switch {
 	case r.shares > 0:
 		return r.state(), false, nil
-	case !s.loggedIn && s.shows:
+	case !s.loggedIn && s.recordsArePublic:
 		return hsm.Blank, false, nil
 	case !s.loggedIn:
 		return hsm.Ready, true, nil
@@ -54,10 +54,10 @@ func (t *token) reset(label string, shares int) error {
 	if !t.loggedIn {
 		return t.fail(op, hsm.ErrNotLoggedIn, "")
 	}
-	err := t.with(op, false, func(s *session) error { return s.trial(op) })
+	err := t.with(op, false, func(s *session) error { return s.vendor.trial(s, op) })
 	if err == nil {
 		err = t.with(op, true, func(s *session) error {
-			if err := s.clear(); err != nil {
+			if err := s.vendor.clear(s); err != nil {
 				return partly{err}
 			}
 			if err := s.keep(record{shares: shares, label: label}); err != nil {
@@ -66,19 +66,11 @@ func (t *token) reset(label string, shares int) error {
 			return nil
 		})
 	}
-	t.mu.Lock()
-	t.known = nil
-	t.changes++
-	t.mu.Unlock()
+	t.forget()
 	return firstOf(err, t.logOut(op))
 }
 
-// clear deletes the wrapping key, and then the host's keys. It leaves the record, which is not
-// trusted without the wrapping key.
-func (s *session) clear() error {
-	if s.numbered {
-		return s.clearYubiHSM()
-	}
+func (standardToken) clear(s *session) error {
 	if err := s.destroy(pkcs11.CKO_SECRET_KEY, identifier(0, nil)); err != nil {
 		return err
 	}

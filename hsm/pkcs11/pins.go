@@ -69,7 +69,7 @@ func (t *token) verdict(op string, so bool, err error) error {
 // tries reads the tries from the token's flags: 0, 1 for the last one, or -1 for an unknown
 // number.
 func (t *token) tries() (hsm.PINTries, error) {
-	info, err := t.said()
+	info, err := t.tokenInfo()
 	if err != nil {
 		return hsm.PINTries{}, err
 	}
@@ -100,10 +100,10 @@ func (t *token) login(pin []byte) error {
 	case info.State == hsm.Blank && !t.options.Initialised:
 		return t.fail(op, hsm.ErrNotInitialised, "")
 	}
-	if err := t.switchTo(op, pkcs11.CKU_USER, pin); err != nil || !t.numbered {
+	if err := t.switchTo(op, pkcs11.CKU_USER, pin); err != nil {
 		return err
 	}
-	_ = t.with(op, true, (*session).returning) // what is still missing is tried at the next login
+	t.vendor.afterLogin(t)
 	return nil
 }
 

@@ -5,6 +5,7 @@ package pkcs11
 import (
 	"bytes"
 	"crypto/aes"
+	"slices"
 	"unsafe"
 
 	"github.com/miekg/pkcs11"
@@ -46,21 +47,24 @@ func wrappingTemplate(value []byte, more ...*pkcs11.Attribute) []*pkcs11.Attribu
 	return append(out, more...)
 }
 
-// provision puts the wrapping key of a DKEK into the token. If the token can restrict the
-// host's keys to a wrapping key that only the SO can make, provision makes such a key, else a
-// private one. For a token that its owner keeps, it does not log in as the SO.
+// provision puts the wrapping key of a DKEK into the token.
 func (t *token) provision(so, pin, value []byte, kcv hsm.KCV, shares int) error {
 	const op = "import share"
 	if !t.loggedIn {
 		return t.fail(op, hsm.ErrNotLoggedIn, "")
 	}
-	block, err := aes.NewCipher(value)
-	if err != nil {
+	if !slices.Contains([]int{16, 24, 32}, len(value)) { // the sizes of AES keys
 		return t.fail(op, hsm.ErrBadInput, "")
 	}
-	r := record{shares: shares, complete: true, kcv: kcv}
-	if t.numbered {
-		return t.provisionYubiHSM(op, value, r)
+	return t.vendor.provision(t, op, so, pin, value, record{shares: shares, complete: true, kcv: kcv})
+}
+
+// provision makes a wrapping key that only the SO can make, if the token can restrict the host's keys
+// to such a key, else a private one. For a token that its owner keeps, it does not log in as the SO.
+func (v standardToken) provision(t *token, op string, so, pin, value []byte, r record) error {
+	block, err := aes.NewCipher(value)
+	if err != nil {
+		return err
 	}
 	if r.check, err = keyblob.WrapKey(block, []byte(checkKey)); err != nil {
 		return err
@@ -84,7 +88,7 @@ func (t *token) provision(so, pin, value []byte, kcv hsm.KCV, shares int) error 
 			}
 		}
 		if r.trusted {
-			under, err := s.wrappingKey(r)
+			under, err := v.wrappingKey(s, r)
 			if err != nil {
 				return err
 			}

@@ -109,7 +109,7 @@ func (s *session) records() (objects []pkcs11.ObjectHandle, contents [][]byte, e
 		return err
 	}
 	err = add(recordTemplate(), pkcs11.CKA_VALUE)
-	if !s.options.Initialised || s.numbered || err != nil && !isTemplate(err) {
+	if !s.options.Initialised || s.traits.privateRecord || err != nil && !isTemplate(err) {
 		return objects, contents, err
 	}
 	inData := len(contents)
@@ -151,8 +151,9 @@ func (s *session) keep(r record) error {
 	if err != nil {
 		return err
 	}
-	_, err = s.module.CreateObject(s.handle, append(recordTemplate(), attribute(pkcs11.CKA_PRIVATE, s.numbered), attribute(pkcs11.CKA_VALUE, r.bytes())))
-	if s.options.Initialised && !s.numbered && isTemplate(err) {
+	template := append(recordTemplate(), attribute(pkcs11.CKA_PRIVATE, s.traits.privateRecord), attribute(pkcs11.CKA_VALUE, r.bytes()))
+	_, err = s.module.CreateObject(s.handle, template)
+	if s.options.Initialised && !s.traits.privateRecord && isTemplate(err) {
 		_, err = s.module.CreateObject(s.handle, append(labelTemplate(), attribute(pkcs11.CKA_LABEL, base64.RawURLEncoding.EncodeToString(r.bytes())),
 			attribute(pkcs11.CKA_KEY_TYPE, pkcs11.CKK_AES), attribute(pkcs11.CKA_PRIVATE, true), attribute(pkcs11.CKA_VALUE, []byte(checkKey))))
 	}

@@ -66,10 +66,7 @@ func (t *token) with(op string, changes bool, do func(*session) error) error {
 		t.discard(s, err)
 		var code pkcs11.Error
 		if changes && errors.As(err, &code) { // the token may have changed, whatever the code: list it again
-			t.mu.Lock()
-			t.known = nil
-			t.changes++
-			t.mu.Unlock()
+			t.forget()
 		}
 		return t.judge(op, changes, err)
 	}
@@ -77,14 +74,14 @@ func (t *token) with(op string, changes bool, do func(*session) error) error {
 	return nil
 }
 
-// run calls do. If the token is software, a call that changes objects locks them. In a YubiHSM it also
-// waits for all uses.
+// run calls do. If the token is software, a call that changes objects locks them. With
+// traits.exclusiveChanges it also waits for all other calls.
 func (s *session) run(changes bool, do func(*session) error) error {
 	switch {
-	case changes && (s.software || s.numbered):
+	case changes && (s.software || s.traits.exclusiveChanges):
 		s.objects.Lock()
 		defer s.objects.Unlock()
-	case s.numbered:
+	case s.traits.exclusiveChanges:
 		s.objects.RLock()
 		defer s.objects.RUnlock()
 	default:

@@ -3,7 +3,6 @@
 package pkcs11
 
 import (
-	"crypto/sha256"
 	"fmt"
 	"slices"
 	"sync"
@@ -14,44 +13,45 @@ import (
 	"github.com/keycustodian/keycustodian/hsm"
 )
 
-// token is the token that this process has open. The Device in the parent process ensures that
-// requests that log in or out, or wipe the token, run alone.
+// token is the helper process's connection to one PKCS#11 token. Its methods may be called
+// concurrently, except those that log in, log out or wipe the token: the Device in the parent process
+// sends such a request only while no other is running.
 type token struct {
-	options    Options
-	module     *pkcs11.Ctx
-	slot       uint
-	serial     string
-	nameless   bool // it has no serial, and is found by its label
-	shows      bool // see showsRecords
-	pins       pinForm
-	mechanisms map[uint]pkcs11.MechanismInfo
-	types      []hsm.KeyType // that can be made and restored from a backup
-	lean       atomic.Bool   // see token.uses
-	numbered   bool          // it is a YubiHSM
+	// These fields are set by openToken.
+	options          Options
+	module           *pkcs11.Ctx
+	slot             uint // the module's slot that has the token; not an hsm.Slot
+	serial           string
+	noSerial         bool // the token reports no serial, so it is found by its label
+	software         bool // the token is SoftHSM
+	recordsArePublic bool // with Options.Initialised: the record can be read without a login
+	pins             pinForm
+	mechanisms       map[uint]pkcs11.MechanismInfo
+	types            []hsm.KeyType // the types that the token can both generate and restore from a blob
+	vendor           vendor
+	traits           traits // of vendor
 
-	anchor   pkcs11.SessionHandle // keeps the login: a module logs out with the last session
-	pool     pool
-	loggedIn bool
-	lost     atomic.Bool // and must be opened again
+	anchor         pkcs11.SessionHandle // stays open, because a module logs out when its last session closes
+	pool           pool
+	loggedIn       bool
+	lost           atomic.Bool // the connection is broken, and the token must be opened again
+	shortTemplates atomic.Bool // the token refuses templates that list what a key may not do: see uses
 
-	// SoftHSM 2.6 reads its folder again for each search, and mistakes an object that another
-	// thread is writing for a duplicate or a broken one.
-	software bool
-	objects  sync.RWMutex // in a YubiHSM, a change runs alone: see comeBack
+	// objects keeps changes of objects apart from other calls, for the tokens that need it: see
+	// session.run. SoftHSM 2.6 reads its folder again for each search, and mistakes an object that
+	// another thread is writing for a duplicate or a broken one.
+	objects sync.RWMutex
 
-	mu       sync.Mutex
-	known    map[hsm.Slot]*key   // nil: not listed yet
-	halves   map[hsm.Slot][]byte // CKA_ID of public keys whose private half was not made
-	taken    map[hsm.Slot]bool   // reserved for a key that is being made
-	recorded *record             // nil: not read
-	changes  int                 // how often known has changed
-
-	// Only for a YubiHSM.
-	stale  map[hsm.Slot]bool          // entries without a key
-	proven map[[sha256.Size]byte]bool // hashes of wrapped keys that came back
+	// mu guards the cache of the token's content.
+	mu            sync.Mutex
+	known         map[hsm.Slot]*key   // the object in each slot; nil: the token must be listed first
+	orphanPublics map[hsm.Slot][]byte // CKA_ID of each public key that has no private key
+	reserved      map[hsm.Slot]bool   // slots for which a key is being generated or unwrapped
+	recorded      *record             // nil: the record must be read first
+	changes       int                 // counts changes of known, so that a listing that overlaps one is not cached
 }
 
-// openToken finds a token in a module that was just initialised, and probes what it can do.
+// openToken finds a token in a module that was just initialised, and finds out what it can do.
 func openToken(module *pkcs11.Ctx, o Options) (*token, error) {
 	slot, err := find(module, o)
 	if err != nil {
@@ -61,23 +61,24 @@ func openToken(module *pkcs11.Ctx, o Options) (*token, error) {
 	if err != nil {
 		return nil, fmt.Errorf("C_GetTokenInfo: %w: %v", hsm.ErrGone, err)
 	}
-	t := &token{options: o, module: module, slot: slot, serial: serialOf(slot, info), pins: pinFormOf(info), software: text(info.ManufacturerID) == "SoftHSM project", taken: map[hsm.Slot]bool{}, proven: map[[sha256.Size]byte]bool{}}
+	t := &token{
+		options: o, module: module, slot: slot, serial: serialOf(slot, info), noSerial: text(info.SerialNumber) == "",
+		software: text(info.ManufacturerID) == "SoftHSM project", pins: pinFormOf(info), pool: newPool(info), reserved: map[hsm.Slot]bool{},
+	}
 	if t.serial == "" {
 		return nil, fmt.Errorf("slot %d of %s: %w", slot, o.Module, ErrNoSerial)
 	}
-	t.nameless = text(info.SerialNumber) == ""
-	t.pool = newPool(info)
 	if t.anchor, err = t.openSession(); err != nil {
 		return nil, fmt.Errorf("C_OpenSession: %w: %v", hsm.ErrGone, err)
 	}
 	if err := t.probe(); err != nil {
 		return nil, err
 	}
-	t.shows = o.Initialised && !t.numbered && t.showsRecords()
+	t.recordsArePublic = o.Initialised && !t.traits.privateRecord && t.allowsPublicData()
 	return t, nil
 }
 
-// probe finds out which mechanisms the token has, and which key types follow from them.
+// probe reads the token's mechanisms. They determine its vendor and its key types.
 func (t *token) probe() error {
 	list, err := t.module.GetMechanismList(t.slot)
 	if err != nil {
@@ -89,7 +90,8 @@ func (t *token) probe() error {
 			t.mechanisms[m.Mechanism] = info
 		}
 	}
-	t.numbered = t.has(mechanismYubicoWrap)
+	t.vendor = t.detectVendor()
+	t.traits = t.vendor.traits()
 	if !t.wraps() {
 		return nil
 	}
@@ -103,25 +105,19 @@ func (t *token) probe() error {
 
 func (t *token) has(mechanism uint) bool { _, has := t.mechanisms[mechanism]; return has }
 
-// wraps reports whether keys can leave the token.
-func (t *token) wraps() bool { return t.numbered || len(t.keyWraps()) > 0 }
+// wraps reports whether the token has a mechanism to wrap keys. Without one, no key can have a backup.
+func (t *token) wraps() bool { return slices.ContainsFunc(t.traits.wrapMechanisms, t.has) }
 
-// slots is how many keys of the host the token may hold.
-func (t *token) slots() int {
-	if t.numbered {
-		return min(t.options.slots(), yubihsmSlots)
-	}
-	return t.options.slots()
-}
+// slots returns how many keys of the host the token may hold.
+func (t *token) slots() int { return min(t.options.slots(), t.traits.maxSlots) }
 
-// makes reports whether the token has the mechanism that makes keys of this type, for keys of
-// this size.
+// makes reports whether the token has a mechanism that generates keys of this type and size.
 func (t *token) makes(keyType hsm.KeyType) bool {
-	if keyType == hsm.ECDSAP192 || t.numbered && keyType == hsm.Ed25519 { // no blob has such a key
+	if keyType == hsm.ECDSAP192 || slices.Contains(t.traits.excludedTypes, keyType) { // no blob can hold such a key
 		return false
 	}
 	info, has := t.mechanisms[generators[keyType.Family()]]
-	// For AES, modules count in bytes or in bits.
+	// The range of sizes is not checked for AES, where some modules give bytes and others bits.
 	if !has || keyType.Family() == hsm.FamilyAES || keyType == hsm.Ed25519 {
 		return has
 	}
@@ -129,8 +125,8 @@ func (t *token) makes(keyType hsm.KeyType) bool {
 	return info.MaxKeySize == 0 || info.MinKeySize <= bits && bits <= info.MaxKeySize
 }
 
-// wrapsEd25519 tries it with session keys: a token may make such keys but not wrap them, like
-// SoftHSM 2.6. If the token demands a login for this, the answer is no.
+// wrapsEd25519 reports whether the token can wrap Ed25519 keys. SoftHSM 2.6, for example, generates
+// them but cannot wrap them. It tries with session objects, and returns false if that needs a login.
 func (t *token) wrapsEd25519() (wraps bool) {
 	err := t.with("open", false, func(s *session) error {
 		under, err := s.fixedKey(attribute(pkcs11.CKA_WRAP, true))
@@ -161,10 +157,7 @@ func (t *token) wrapsEd25519() (wraps bool) {
 func (t *token) name() string { return Kind + " " + t.serial }
 
 func (t *token) capabilities() hsm.Capabilities {
-	c := hsm.Capabilities{Types: t.types, BlobKinds: []string{hsm.BlobPKCS11}, MaxSeal: maxSeal, MaxCMAC: maxCMAC}
-	if t.numbered {
-		c.BlobKinds = []string{hsm.BlobYubiHSM}
-	}
+	c := hsm.Capabilities{Types: t.types, BlobKinds: []string{t.traits.blobKind}, MaxSeal: maxSeal, MaxCMAC: maxCMAC}
 	if !t.wraps() {
 		c.BlobKinds = nil
 	}
@@ -177,14 +170,14 @@ func (t *token) capabilities() hsm.Capabilities {
 	return c
 }
 
-// weakness says how the token protects less than it could. For a hardware token that has no DKEK
-// yet, it is empty.
+// weakness returns a warning if the PIN is enough to get the keys out of the token, else "". That is
+// not known yet for a hardware token that has no DKEK.
 func (t *token) weakness() string {
 	const exports = "anyone with the PIN can export the token's keys, wrapped under a key of their own"
 	switch {
 	case t.software:
 		return "the token is software: anyone with its files and its PIN has its keys"
-	case t.options.Initialised: // its wrapping key is behind the PIN
+	case t.options.Initialised: // no SO has made its wrapping key, so the token accepts any other
 		return exports
 	}
 	weak := ""
@@ -198,9 +191,9 @@ func (t *token) weakness() string {
 	return weak
 }
 
-// said returns what the token reports about itself. After any error the token must be opened
-// again: SoftHSM fails permanently once its tokens were away.
-func (t *token) said() (pkcs11.TokenInfo, error) {
+// tokenInfo calls C_GetTokenInfo. After any error the token must be opened again, because SoftHSM
+// never recovers once its files were missing.
+func (t *token) tokenInfo() (pkcs11.TokenInfo, error) {
 	if t.lost.Load() {
 		return pkcs11.TokenInfo{}, errClosed
 	}
@@ -212,10 +205,10 @@ func (t *token) said() (pkcs11.TokenInfo, error) {
 	return info, nil
 }
 
-// info says who the token is and what state it is in.
+// info returns the token's identity and state.
 func (t *token) info() (hsm.Info, error) {
 	const op = "info"
-	info, err := t.said()
+	info, err := t.tokenInfo()
 	if err != nil {
 		return hsm.Info{}, err
 	}
@@ -242,8 +235,8 @@ func (t *token) info() (hsm.Info, error) {
 	return out, err
 }
 
-// loggedInWith is with for operations that need a login.
-func (t *token) loggedInWith(op string, changes bool, do func(*session) error) error {
+// withLogin calls do with a session, like with. It fails if the user is not logged in.
+func (t *token) withLogin(op string, changes bool, do func(*session) error) error {
 	if t.lost.Load() {
 		return errClosed
 	}
@@ -260,11 +253,11 @@ func (t *token) loggedInWith(op string, changes bool, do func(*session) error) e
 	return t.with(op, changes, do)
 }
 
-// dkek reports that all shares of the DKEK are missing, or none. The host counts the shares
-// that it has not yet handed over.
+// dkek returns the status of the DKEK. For the token, either all shares are missing or none: the
+// Device in the parent process collects them, and sends the wrapping key after the last one.
 func (t *token) dkek() (status hsm.DKEKStatus, err error) {
 	const op = "DKEK status"
-	err = t.loggedInWith(op, false, func(s *session) error {
+	err = t.withLogin(op, false, func(s *session) error {
 		r, err := s.record()
 		if err != nil {
 			return err
@@ -274,7 +267,7 @@ func (t *token) dkek() (status hsm.DKEKStatus, err error) {
 		}
 		status = hsm.DKEKStatus{Shares: r.shares, Missing: r.shares}
 		if r.complete {
-			_, _, err = s.backup(op) // so that the KCV is that of the token's own wrapping key
+			_, _, err = s.backup(op) // checks that the wrapping key belongs to the record's KCV
 			status.Missing, status.KCV = 0, r.kcv
 		}
 		return err

@@ -19,13 +19,9 @@ import (
 // trialKey is the value of the wrapping key in a trial. It is not secret.
 const trialKey = "keycustodian v1 pkcs11 trial key"
 
-// trial finds out whether the token can hold a DKEK, with objects that only this session has. It
-// does what a token with a DKEK must do: take a wrapping key, and wrap and unwrap a key according
-// to RFC 5649. The error is hsm.ErrWrapsNothing if the token cannot do that.
-func (s *session) trial(op string) error {
-	if s.numbered {
-		return s.trialOfYubiHSM(op)
-	}
+// trial uses objects that only this session has. It does what a token with a DKEK must do: take a
+// wrapping key, and wrap and unwrap a key according to RFC 5649.
+func (standardToken) trial(s *session, op string) error {
 	key, err := s.makeWrapping([]byte(trialKey), attribute(pkcs11.CKA_TOKEN, false), attribute(pkcs11.CKA_PRIVATE, s.loggedIn))
 	if isRefusal(err) {
 		return s.unable(op, fmt.Sprintf("it takes no wrapping key from its host: %v%s", err, s.importWay()))
@@ -72,10 +68,10 @@ func (t *token) try() error {
 		return t.unable(op, "")
 	}
 	if t.loggedIn {
-		return t.with(op, false, func(s *session) error { return s.trial(op) })
+		return t.with(op, false, func(s *session) error { return s.vendor.trial(s, op) })
 	}
 	var failed error
-	err := t.with(op, false, func(s *session) error { failed = s.trial(op); return nil })
+	err := t.with(op, false, func(s *session) error { failed = s.vendor.trial(s, op); return nil })
 	if err == nil && failed != nil {
 		return t.fail(op, hsm.ErrNotLoggedIn, "only its user can find out whether it can hold a DKEK")
 	}
@@ -103,16 +99,16 @@ func (t *token) unable(op, why string) error {
 // rehearse does the trial before an initialisation deletes anything: as the user who is logged
 // in, or else as the SO. Nothing can be tried on a token that was never initialised.
 func (t *token) rehearse(op string, so []byte) error {
-	info, err := t.said()
+	info, err := t.tokenInfo()
 	if err != nil || info.Flags&pkcs11.CKF_TOKEN_INITIALIZED == 0 {
 		return err
 	}
 	if t.loggedIn {
-		return t.with(op, false, func(s *session) error { return s.trial(op) })
+		return t.with(op, false, func(s *session) error { return s.vendor.trial(s, op) })
 	}
 	var failed error
 	err = t.asSO(op, so, func(pkcs11.SessionHandle) error {
-		return t.with(op, false, func(s *session) error { failed = s.trial(op); return nil })
+		return t.with(op, false, func(s *session) error { failed = s.vendor.trial(s, op); return nil })
 	})
 	if errors.Is(err, hsm.ErrUnsupported) {
 		return t.fail(op, hsm.ErrUnsupported, "it has no SO for programs: "+ownersWay)

@@ -28,7 +28,7 @@ var blobTypes = map[hsm.Family]keyblob.Type{
 // wrap returns a key's blob.
 func (t *token) wrap(slot hsm.Slot) (blob []byte, err error) {
 	const op = "wrap"
-	err = t.loggedInWith(op, false, func(s *session) error {
+	err = t.withLogin(op, false, func(s *session) error {
 		h, err := s.key(op, slot)
 		if err != nil {
 			return err
@@ -41,75 +41,83 @@ func (t *token) wrap(slot hsm.Slot) (blob []byte, err error) {
 		if err != nil {
 			return err
 		}
-		if s.numbered {
-			blob, err = s.yubihsmBlob(h, r, wrapped)
-			return err
-		}
-		blob, err = keyblob.TokenBlob{KCV: r.kcv, Type: blobTypes[h.key.object.Type.Family()], Public: h.key.object.Public, Wrapped: wrapped}.Bytes()
-		if err != nil {
-			return s.fail(op, hsm.ErrUnsupported, err.Error())
-		}
-		return nil
+		blob, err = s.vendor.blob(s, op, h, r, wrapped)
+		return err
 	})
 	return blob, err
 }
 
-// unwrap puts a wrapped key into an empty slot, and proves that its public key belongs to it:
-// the blob does not authenticate the public key.
+func (standardToken) blob(s *session, op string, h held, r record, wrapped []byte) ([]byte, error) {
+	blob, err := keyblob.TokenBlob{KCV: r.kcv, Type: blobTypes[h.key.object.Type.Family()], Public: h.key.object.Public, Wrapped: wrapped}.Bytes()
+	if err != nil {
+		return nil, s.fail(op, hsm.ErrUnsupported, err.Error())
+	}
+	return blob, nil
+}
+
+// unwrap puts a wrapped key into an empty slot.
 func (t *token) unwrap(slot hsm.Slot, blob []byte, a hsm.Attributes) (object hsm.Object, err error) {
 	const op = "unwrap"
-	if t.numbered {
-		return t.unwrapNumbered(slot, blob, a)
-	}
-	err = t.loggedInWith(op, true, func(s *session) error {
-		under, r, err := s.backup(op)
-		if err != nil {
-			return err
-		}
-		b, keyType, err := s.read(op, blob, r, a.Type)
-		if err != nil {
-			return err
-		}
-		release, _, err := s.place(op, slot, keyType, a)
-		if err != nil {
-			return err
-		}
-		var made *key
-		defer func() { release(made) }()
-		id := identifier(slot, a.Tag)
-		k := &key{class: pkcs11.CKO_PRIVATE_KEY, id: id, name: a.Label, object: hsm.Object{Slot: slot, Type: keyType, Public: b.Public, Attributes: hsm.Attributes{Label: a.Label, Tag: id[len(magic)+4:]}}}
-		kind := map[hsm.Family]uint{hsm.FamilyRSA: pkcs11.CKK_RSA, hsm.FamilyEC: pkcs11.CKK_EC, hsm.FamilyEd25519: keyTypeEdwards, hsm.FamilyAES: pkcs11.CKK_AES}[keyType.Family()]
-		if keyType.Symmetric() {
-			k.class = pkcs11.CKO_SECRET_KEY
-		} else if err := s.described(id, func() error { return s.putPublic(keyType, kind, id, a.Label, b.Public) }, pkcs11.CKO_PUBLIC_KEY); err != nil {
-			return err
-		}
-		var handle pkcs11.ObjectHandle
-		err = s.described(id, func() (err error) {
-			template := append(s.secretTemplate(k.class, keyType.Family(), id, a.Label, r.trusted), attribute(pkcs11.CKA_CLASS, k.class), attribute(pkcs11.CKA_KEY_TYPE, kind))
-			if handle, err = s.module.UnwrapKey(s.handle, mechanism(under.mechanism, nil), under.key, b.Wrapped, template); err == nil {
-				return nil
-			}
-			return s.unkept(err, func() ([]pkcs11.ObjectHandle, error) {
-				brief, err := s.module.UnwrapKey(s.handle, mechanism(under.mechanism, nil), under.key, b.Wrapped, passing(template))
-				return []pkcs11.ObjectHandle{brief}, err
-			})
-		}, k.class)
-		if err != nil {
-			return s.undo(op, k, under, r, err)
-		}
-		if keyType.Symmetric() {
-			err = s.proveAES(under, handle, b.Wrapped)
-		} else {
-			err = s.prove(held{k, handle})
-		}
-		if err != nil {
-			return s.undo(op, k, under, r, err)
-		}
-		made, object = k, k.object
-		return nil
+	err = t.withLogin(op, true, func(s *session) (err error) {
+		object, err = s.vendor.unwrap(s, op, slot, blob, a)
+		return err
 	})
 	return object, err
+}
+
+// keyKinds has CKA_KEY_TYPE of each family.
+var keyKinds = map[hsm.Family]uint{
+	hsm.FamilyRSA: pkcs11.CKK_RSA, hsm.FamilyEC: pkcs11.CKK_EC, hsm.FamilyEd25519: keyTypeEdwards, hsm.FamilyAES: pkcs11.CKK_AES,
+}
+
+// unwrap must prove that the public key belongs to the key: the blob does not authenticate it.
+func (standardToken) unwrap(s *session, op string, slot hsm.Slot, blob []byte, a hsm.Attributes) (hsm.Object, error) {
+	under, r, err := s.backup(op)
+	if err != nil {
+		return hsm.Object{}, err
+	}
+	b, keyType, err := s.read(op, blob, r, a.Type)
+	if err != nil {
+		return hsm.Object{}, err
+	}
+	release, _, err := s.place(op, slot, keyType, a)
+	if err != nil {
+		return hsm.Object{}, err
+	}
+	var made *key
+	defer func() { release(made) }()
+	k, kind := standardKey(slot, keyType, a), keyKinds[keyType.Family()]
+	k.object.Public = b.Public
+	if !keyType.Symmetric() {
+		if err := s.described(k.id, func() error { return s.putPublic(keyType, kind, k.id, a.Label, b.Public) }, pkcs11.CKO_PUBLIC_KEY); err != nil {
+			return hsm.Object{}, err
+		}
+	}
+	var handle pkcs11.ObjectHandle
+	err = s.described(k.id, func() (err error) {
+		template := s.secretTemplate(k.class, keyType.Family(), k.id, a.Label, r.trusted)
+		template = append(template, attribute(pkcs11.CKA_CLASS, k.class), attribute(pkcs11.CKA_KEY_TYPE, kind))
+		if handle, err = s.module.UnwrapKey(s.handle, mechanism(under.mechanism, nil), under.key, b.Wrapped, template); err == nil {
+			return nil
+		}
+		return s.unkept(err, func() ([]pkcs11.ObjectHandle, error) {
+			brief, err := s.module.UnwrapKey(s.handle, mechanism(under.mechanism, nil), under.key, b.Wrapped, passing(template))
+			return []pkcs11.ObjectHandle{brief}, err
+		})
+	}, k.class)
+	if err != nil {
+		return hsm.Object{}, s.undo(op, k, under, r, err)
+	}
+	if keyType.Symmetric() {
+		err = s.proveAES(under, handle, b.Wrapped)
+	} else {
+		err = s.prove(held{k, handle})
+	}
+	if err != nil {
+		return hsm.Object{}, s.undo(op, k, under, r, err)
+	}
+	made = k
+	return k.object, nil
 }
 
 // read parses a blob and checks it, as far as possible without the token.

@@ -89,18 +89,14 @@ func (s *session) backup(op string) (wrapping, record, error) {
 	case s.wrapping.mechanism != 0:
 		return s.wrapping, r, nil
 	}
-	if s.wrapping, err = s.wrappingKey(r); err == nil && s.wrapping.mechanism == 0 {
+	if s.wrapping, err = s.vendor.wrappingKey(s, r); err == nil && s.wrapping.mechanism == 0 {
 		err = s.fail(op, hsm.ErrWrongState, "its wrapping key is missing or does not match its DKEK: initialise it again")
 	}
 	return s.wrapping, r, err
 }
 
-// wrappingKey looks for the key that wraps as the record says. The mechanism is 0 if there is
-// none.
-func (s *session) wrappingKey(r record) (wrapping, error) {
-	if s.numbered {
-		return s.yubihsmWrapping(r.kcv)
-	}
+// wrappingKey looks for the key that wraps checkKey as the record says.
+func (standardToken) wrappingKey(s *session, r record) (wrapping, error) {
 	// Neither of these attributes can be set without a PIN.
 	mark := attribute(pkcs11.CKA_PRIVATE, true)
 	if r.trusted {

@@ -8,14 +8,30 @@ import (
 	"crypto/sha256"
 	"fmt"
 	"strings"
+	"sync"
 
 	"github.com/miekg/pkcs11"
 
 	"github.com/keycustodian/keycustodian/hsm"
 )
 
-// The files yubihsm*.go have what is different for a YubiHSM 2 (token.numbered): its keys have object
+// yubiHSM is the vendor implementation for a YubiHSM 2, in the files yubihsm*.go. Its keys have object
 // numbers, and are wrapped in the vendor's format.
+type yubiHSM struct {
+	mu     sync.Mutex
+	stale  map[hsm.Slot]bool          // slots that have an entry but no key
+	proven map[[sha256.Size]byte]bool // hashes of the wrapped keys that were restored
+}
+
+func newYubiHSM() *yubiHSM { return &yubiHSM{proven: map[[sha256.Size]byte]bool{}} }
+
+func (*yubiHSM) traits() traits {
+	return traits{
+		blobKind: hsm.BlobYubiHSM, wrapMechanisms: []uint{mechanismYubicoWrap}, maxSlots: yubihsmSlots,
+		excludedTypes: []hsm.KeyType{hsm.Ed25519}, privateRecord: true,
+		exclusiveChanges: true, // restoreInPlace deletes a key for a moment
+	}
+}
 
 const (
 	mechanismYubicoWrap = 0xD9554204 // CKM_YUBICO_AES_CCM_WRAP
@@ -31,7 +47,7 @@ const (
 	labelTrial     = yubihsmPrefix + "trial"
 	labelWrapping  = yubihsmPrefix + "DKEK "    // and the KCV
 	labelSlot      = yubihsmPrefix + "slot "    // and its number
-	labelReturning = yubihsmPrefix + "wrapped " // and the class and number of a key
+	labelRestoring = yubihsmPrefix + "wrapped " // and the class and number of a key
 )
 
 // yubihsmWrappingKey describes the wrapping key with this value. It does not encrypt data: whoever
@@ -46,18 +62,17 @@ func yubihsmWrappingKey(value []byte, label string) []*pkcs11.Attribute {
 
 func wrappingLabel(kcv hsm.KCV) string { return fmt.Sprintf("%s%X", labelWrapping, kcv) }
 
-// yubihsmWrapping finds the wrapping key of a DKEK. Its label names the DKEK. That is as safe as a
+// wrappingKey finds the wrapping key of a DKEK. Its label names the DKEK. That is as safe as a
 // record that the key confirms: both can be changed with the PIN only.
-func (s *session) yubihsmWrapping(kcv hsm.KCV) (wrapping, error) {
-	found, err := s.find(1, attribute(pkcs11.CKA_CLASS, pkcs11.CKO_SECRET_KEY), attribute(pkcs11.CKA_LABEL, wrappingLabel(kcv)))
+func (*yubiHSM) wrappingKey(s *session, r record) (wrapping, error) {
+	found, err := s.find(1, attribute(pkcs11.CKA_CLASS, pkcs11.CKO_SECRET_KEY), attribute(pkcs11.CKA_LABEL, wrappingLabel(r.kcv)))
 	if err != nil || len(found) == 0 {
 		return wrapping{}, err
 	}
 	return wrapping{found[0], mechanismYubicoWrap}, nil
 }
 
-// provisionYubiHSM stores the wrapping key of a DKEK, and the record.
-func (t *token) provisionYubiHSM(op string, value []byte, r record) error {
+func (*yubiHSM) provision(t *token, op string, _, _, value []byte, r record) error {
 	return t.with(op, true, func(s *session) error {
 		before, err := s.record()
 		if err != nil {
@@ -71,9 +86,8 @@ func (t *token) provisionYubiHSM(op string, value []byte, r record) error {
 	})
 }
 
-// trialOfYubiHSM does what trial does for other tokens. A YubiHSM has no session objects, so the
-// trial stores a few objects, and deletes them at the end.
-func (s *session) trialOfYubiHSM(op string) error {
+// trial stores a few objects and deletes them at the end, since a YubiHSM has no session objects.
+func (*yubiHSM) trial(s *session, op string) error {
 	if !s.loggedIn {
 		return s.fail(op, hsm.ErrNotLoggedIn, "")
 	}
@@ -85,7 +99,8 @@ func (s *session) trialOfYubiHSM(op string) error {
 	case code == 0 && err != errOther, lost[code], code == pkcs11.CKR_DEVICE_REMOVED, code == pkcs11.CKR_DEVICE_MEMORY:
 		return err
 	}
-	return s.unable(op, fmt.Sprintf("it does not give a key back that it has wrapped (the authentication key in the PIN needs all capabilities and delegated capabilities): %v", err))
+	const hint = "the authentication key in the PIN needs all capabilities and delegated capabilities"
+	return s.unable(op, fmt.Sprintf("it does not give a key back that it has wrapped (%s): %v", hint, err))
 }
 
 // tryYubiHSM stores a wrapping key and a data object, makes a key, and brings it back from its wrapped
@@ -184,7 +199,8 @@ func (s *session) dropData(label string) error {
 	return err
 }
 
-// clearYubiHSM deletes everything that this package has put there, except the record.
-func (s *session) clearYubiHSM() error {
+func (*yubiHSM) isOwn(k *key) bool { return strings.HasPrefix(k.name, yubihsmPrefix) }
+
+func (*yubiHSM) clear(s *session) error {
 	return s.discardLabelled(func(label string) bool { return strings.HasPrefix(label, yubihsmPrefix) })
 }

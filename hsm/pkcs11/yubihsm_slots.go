@@ -17,7 +17,7 @@ import (
 
 // A YubiHSM keeps only an object number and a label with a key, and both are the same wherever the key
 // is. So a data object for each slot, its entry, says which key is there, and has what the host stores
-// with the key. Two slots may have the same key: see session.comeBack.
+// with the key. Two slots may have the same key: see restoreInPlace.
 //
 // An entry is written before its key is there, and deleted after the key. So no key is without an entry,
 // and an entry without a key is an empty slot.
@@ -31,13 +31,10 @@ const (
 
 func slotLabel(slot hsm.Slot) string { return fmt.Sprintf("%s%d", labelSlot, slot) }
 
-// numberedKey describes a key with this object number in a slot.
-func numberedKey(slot hsm.Slot, keyType hsm.KeyType, id []byte, a hsm.Attributes) *key {
-	k := &key{class: pkcs11.CKO_PRIVATE_KEY, id: id, name: labelKey, object: hsm.Object{Slot: slot, Type: keyType, Attributes: hsm.Attributes{Label: a.Label, Tag: a.Tag}}}
-	if keyType.Symmetric() {
-		k.class = pkcs11.CKO_SECRET_KEY
-	}
-	return k
+// yubihsmKey describes a key with this object number in a slot.
+func yubihsmKey(slot hsm.Slot, keyType hsm.KeyType, id []byte, a hsm.Attributes) *key {
+	object := hsm.Object{Slot: slot, Type: keyType, Attributes: hsm.Attributes{Label: a.Label, Tag: a.Tag}}
+	return &key{class: classOf(keyType), id: id, name: labelKey, object: object}
 }
 
 // putEntry stores the entry of a key's slot.
@@ -57,7 +54,8 @@ func parseEntry(label string, value []byte) (*key, bool) {
 		return nil, false
 	}
 	text, tag := value[entryHeader:][:value[4]], value[entryHeader+int(value[4]):]
-	return &key{class: uint(value[1]), id: value[2:4], name: labelKey, object: hsm.Object{Slot: slot, Attributes: hsm.Attributes{Label: string(text), Tag: tag}}}, true
+	object := hsm.Object{Slot: slot, Attributes: hsm.Attributes{Label: string(text), Tag: tag}}
+	return &key{class: uint(value[1]), id: value[2:4], name: labelKey, object: object}, true
 }
 
 // isSame reports whether two slots have the same key.
@@ -65,8 +63,8 @@ func (k *key) isSame(other *key) bool {
 	return k.class == other.class && string(k.id) == string(other.id)
 }
 
-// bySlot adds the keys that entries name to known, each in its slot, and returns the other ones.
-func (s *session) bySlot(known map[hsm.Slot]*key, found []*key) (others []*key, err error) {
+// assignSlots adds the keys that entries name to known, each in its slot, and returns the other ones.
+func (y *yubiHSM) assignSlots(s *session, known map[hsm.Slot]*key, found []*key) (others []*key, err error) {
 	entries, err := s.labelled(pkcs11.CKO_DATA, func(label string) bool { return strings.HasPrefix(label, labelSlot) })
 	if err != nil {
 		return nil, err
@@ -90,9 +88,9 @@ func (s *session) bySlot(known map[hsm.Slot]*key, found []*key) (others []*key, 
 			}
 		}
 	}
-	s.mu.Lock()
-	s.stale = stale
-	s.mu.Unlock()
+	y.mu.Lock()
+	y.stale = stale
+	y.mu.Unlock()
 	for _, k := range found {
 		if k.name != labelKey {
 			others = append(others, k)
@@ -103,17 +101,17 @@ func (s *session) bySlot(known map[hsm.Slot]*key, found []*key) (others []*key, 
 
 // dropStale deletes the entries without a key. This comes before a key gets an object number: the entry
 // could name that number.
-func (s *session) dropStale() error {
-	s.mu.Lock()
-	stale := maps.Clone(s.stale)
-	s.mu.Unlock()
+func (y *yubiHSM) dropStale(s *session) error {
+	y.mu.Lock()
+	stale := maps.Clone(y.stale)
+	y.mu.Unlock()
 	for slot := range stale {
 		if err := s.dropData(slotLabel(slot)); err != nil {
 			return err
 		}
-		s.mu.Lock()
-		delete(s.stale, slot)
-		s.mu.Unlock()
+		y.mu.Lock()
+		delete(y.stale, slot)
+		y.mu.Unlock()
 	}
 	return nil
 }
@@ -146,12 +144,11 @@ func (s *session) freeNumber(class uint) ([]byte, error) {
 	}
 }
 
-// generateNumbered makes a key in a slot that place has reserved.
-func (s *session) generateNumbered(slot hsm.Slot, keyType hsm.KeyType, a hsm.Attributes) (*key, error) {
-	if err := s.dropStale(); err != nil {
+func (y *yubiHSM) generate(s *session, slot hsm.Slot, keyType hsm.KeyType, a hsm.Attributes, _ record) (*key, error) {
+	if err := y.dropStale(s); err != nil {
 		return nil, err
 	}
-	k := numberedKey(slot, keyType, nil, a)
+	k := yubihsmKey(slot, keyType, nil, a)
 	var err error
 	if k.id, err = s.freeNumber(k.class); err != nil {
 		return nil, err
@@ -172,8 +169,8 @@ func (s *session) generateNumbered(slot hsm.Slot, keyType hsm.KeyType, a hsm.Att
 	return k, nil
 }
 
-// removeNumbered empties a slot. The key stays if another slot has it too.
-func (s *session) removeNumbered(slot hsm.Slot, h held) error {
+// remove empties a slot. The key stays if another slot has it too.
+func (*yubiHSM) remove(s *session, slot hsm.Slot, h held) error {
 	if len(s.slotsOf(h.key)) < 2 {
 		if err := s.module.DestroyObject(s.handle, h.handle); err != nil {
 			return err
@@ -190,14 +187,6 @@ func (s *session) removeNumbered(slot hsm.Slot, h held) error {
 	return nil
 }
 
-// forget makes the next operation list the keys again.
-func (t *token) forget() {
-	t.mu.Lock()
-	defer t.mu.Unlock()
-	t.known = nil
-	t.changes++
-}
-
 // checkMessage is what an AES key authenticates to be recognised.
 const checkMessage = "keycustodian v1 yubihsm check value"
 
@@ -208,9 +197,11 @@ func (s *session) checkValue(h held) ([keyblob.CheckSize]byte, error) {
 	return sum, b.err
 }
 
-// yubihsmBlob returns the blob of a wrapped key.
-func (s *session) yubihsmBlob(h held, r record, wrapped []byte) ([]byte, error) {
-	b := keyblob.YubiHSMBlob{KCV: r.kcv, Type: blobTypes[h.key.object.Type.Family()], Number: binary.BigEndian.Uint16(h.key.id), Public: h.key.object.Public, Wrapped: wrapped}
+func (*yubiHSM) blob(s *session, _ string, h held, r record, wrapped []byte) ([]byte, error) {
+	b := keyblob.YubiHSMBlob{
+		KCV: r.kcv, Type: blobTypes[h.key.object.Type.Family()], Number: binary.BigEndian.Uint16(h.key.id),
+		Public: h.key.object.Public, Wrapped: wrapped,
+	}
 	if h.key.object.Type.Symmetric() {
 		var err error
 		if b.Check, err = s.checkValue(h); err != nil {

@@ -18,41 +18,37 @@ import (
 	"github.com/keycustodian/keycustodian/hsm/keyblob"
 )
 
-// unwrapNumbered is unwrap for a YubiHSM. A wrapped key comes back under its old object number. If the
-// key is there already, its backup is proven all the same: see comeBack.
-func (t *token) unwrapNumbered(slot hsm.Slot, blob []byte, a hsm.Attributes) (object hsm.Object, err error) {
-	const op = "unwrap"
-	err = t.loggedInWith(op, true, func(s *session) error {
-		under, r, err := s.backup(op)
-		if err != nil {
-			return err
-		}
-		b, keyType, err := s.readNumbered(op, blob, r, a.Type)
-		if err != nil {
-			return err
-		}
-		release, _, err := s.place(op, slot, keyType, a)
-		if err != nil {
-			return err
-		}
-		var made *key
-		defer func() { release(made) }()
-		if err := s.dropStale(); err != nil {
-			return err
-		}
-		k := numberedKey(slot, keyType, binary.BigEndian.AppendUint16(nil, b.Number), a)
-		k.object.Public = b.Public
-		if err := s.admit(op, k, under, b); err != nil {
-			return err
-		}
-		made, object = k, k.object
-		return nil
-	})
-	return object, err
+// unwrap restores a key under its old object number. If the key is there already, its backup is proven
+// all the same: see restoreInPlace.
+func (y *yubiHSM) unwrap(s *session, op string, slot hsm.Slot, blob []byte, a hsm.Attributes) (hsm.Object, error) {
+	under, r, err := s.backup(op)
+	if err != nil {
+		return hsm.Object{}, err
+	}
+	b, keyType, err := s.readYubiHSMBlob(op, blob, r, a.Type)
+	if err != nil {
+		return hsm.Object{}, err
+	}
+	release, _, err := s.place(op, slot, keyType, a)
+	if err != nil {
+		return hsm.Object{}, err
+	}
+	var made *key
+	defer func() { release(made) }()
+	if err := y.dropStale(s); err != nil {
+		return hsm.Object{}, err
+	}
+	k := yubihsmKey(slot, keyType, binary.BigEndian.AppendUint16(nil, b.Number), a)
+	k.object.Public = b.Public
+	if err := y.admit(s, op, k, under, b); err != nil {
+		return hsm.Object{}, err
+	}
+	made = k
+	return k.object, nil
 }
 
-// readNumbered parses a blob and checks it, as far as possible without the token.
-func (s *session) readNumbered(op string, blob []byte, r record, want hsm.KeyType) (keyblob.YubiHSMBlob, hsm.KeyType, error) {
+// readYubiHSMBlob parses a blob and checks it, as far as possible without the token.
+func (s *session) readYubiHSMBlob(op string, blob []byte, r record, want hsm.KeyType) (keyblob.YubiHSMBlob, hsm.KeyType, error) {
 	b, err := keyblob.ParseYubiHSMBlob(blob)
 	_, card := keyblob.ParseHeader(blob)
 	switch {
@@ -74,7 +70,7 @@ func (s *session) readNumbered(op string, blob []byte, r record, want hsm.KeyTyp
 }
 
 // admit puts a wrapped key into its slot.
-func (s *session) admit(op string, k *key, under wrapping, b keyblob.YubiHSMBlob) error {
+func (y *yubiHSM) admit(s *session, op string, k *key, under wrapping, b keyblob.YubiHSMBlob) error {
 	there := s.slotsOf(k)
 	if len(there) == 0 {
 		if err := s.putEntry(k); err != nil {
@@ -83,7 +79,7 @@ func (s *session) admit(op string, k *key, under wrapping, b keyblob.YubiHSMBlob
 		if err := s.bring(op, k, under, b); err != nil {
 			return s.withoutEntry(k, err)
 		}
-		s.restored(b)
+		y.restored(b)
 		return nil
 	}
 	h, err := s.key(op, there[0])
@@ -96,10 +92,10 @@ func (s *session) admit(op string, k *key, under wrapping, b keyblob.YubiHSMBlob
 		return err
 	case is != fingerprintOf(k.object.Type, b.Public, b.Check):
 		return s.fail(op, &hsm.ClashError{Slot: there[0]}, "")
-	case s.isRestored(b):
+	case y.isRestored(b):
 		return s.putEntry(k)
 	}
-	return s.comeBack(op, k, h, is, under, b)
+	return y.restoreInPlace(s, op, k, h, is, under, b)
 }
 
 // withoutEntry deletes the entry of a key that did not come. If that fails, a stale entry remains.
@@ -132,7 +128,8 @@ func (s *session) bring(op string, k *key, under wrapping, b keyblob.YubiHSMBlob
 	handle, err := s.unwrapped(under, b.Wrapped)
 	switch {
 	case isCode(err, pkcs11.CKR_ATTRIBUTE_VALUE_INVALID):
-		return s.fail(op, hsm.ErrWrongState, fmt.Sprintf("another program's object has the number of this key, %d (hexadecimal %04X): delete it with the vendor's tool", b.Number, b.Number))
+		const text = "another program's object has the number of this key, %d (hexadecimal %04X): delete it with the vendor's tool"
+		return s.fail(op, hsm.ErrWrongState, fmt.Sprintf(text, b.Number, b.Number))
 	case err == errRefused:
 		return s.fail(op, hsm.ErrBadBlob, err.Error())
 	case isCode(err, pkcs11.CKR_DEVICE_ERROR):
@@ -140,7 +137,7 @@ func (s *session) bring(op string, k *key, under wrapping, b keyblob.YubiHSMBlob
 	case err != nil:
 		return err
 	}
-	if err = s.proveNumbered(held{k, handle}, b); err == nil {
+	if err = s.proveYubiHSMKey(held{k, handle}, b); err == nil {
 		return nil
 	}
 	if undone := s.module.DestroyObject(s.handle, handle); undone != nil {
@@ -152,9 +149,9 @@ func (s *session) bring(op string, k *key, under wrapping, b keyblob.YubiHSMBlob
 	return err
 }
 
-// proveNumbered checks that an unwrapped key has the object number of its blob, and is the key that the
+// proveYubiHSMKey checks that an unwrapped key has the object number of its blob, and is the key that the
 // blob describes.
-func (s *session) proveNumbered(h held, b keyblob.YubiHSMBlob) error {
+func (s *session) proveYubiHSMKey(h held, b keyblob.YubiHSMBlob) error {
 	values, err := s.get(h.handle, pkcs11.CKA_ID)
 	if err == nil && !bytes.Equal(values[0], h.key.id) {
 		err = errOther

@@ -14,21 +14,21 @@ import (
 	"github.com/keycustodian/keycustodian/hsm/keyblob"
 )
 
-// comeBack replaces a key in the token by what a blob gives. A YubiHSM cannot hold a second copy with
+// restoreInPlace replaces a key in the token by what a blob gives. A YubiHSM cannot hold a second copy with
 // which a host could test the backup. So the key itself is deleted and restored, and two slots have it.
 //
-// Meanwhile, a data object has the key, as the token has just wrapped it. If comeBack is interrupted, the
+// Meanwhile, a data object has the key, as the token has just wrapped it. If restoreInPlace is interrupted, the
 // next login restores the key from there.
-func (s *session) comeBack(op string, k *key, h held, is [sha256.Size]byte, under wrapping, b keyblob.YubiHSMBlob) error {
+func (y *yubiHSM) restoreInPlace(s *session, op string, k *key, h held, is [sha256.Size]byte, under wrapping, b keyblob.YubiHSMBlob) error {
 	own, err := s.module.WrapKey(s.handle, mechanism(under.mechanism, nil), under.key, h.handle)
 	if err != nil {
 		return err
 	}
-	if err := s.putData(returningLabel(k), append(is[:], own...)); err != nil {
+	if err := s.putData(restoringLabel(k), append(is[:], own...)); err != nil {
 		return err
 	}
 	if err := s.putEntry(k); err != nil {
-		return firstOf(s.dropData(returningLabel(k)), err)
+		return firstOf(s.dropData(restoringLabel(k)), err)
 	}
 	if err := s.module.DestroyObject(s.handle, h.handle); err != nil {
 		s.lost.Store(true) // the login that follows finds out what is there
@@ -39,7 +39,7 @@ func (s *session) comeBack(op string, k *key, h held, is [sha256.Size]byte, unde
 		_, err := s.unwrapped(under, own)
 		if err == errRefused && h.key.fresh { // no host relies on it yet
 			s.forget()
-			if err := firstOf(s.dropData(returningLabel(k)), s.dropData(slotLabel(k.object.Slot))); err != nil {
+			if err := firstOf(s.dropData(restoringLabel(k)), s.dropData(slotLabel(k.object.Slot))); err != nil {
 				return partly{err}
 			}
 			return s.fail(op, hsm.ErrUnsupported, fmt.Sprintf("it does not restore a key of type %s that it has wrapped", k.object.Type))
@@ -50,14 +50,14 @@ func (s *session) comeBack(op string, k *key, h held, is [sha256.Size]byte, unde
 		}
 	}
 	s.renew(k)
-	if err := s.dropData(returningLabel(k)); err != nil {
+	if err := s.dropData(restoringLabel(k)); err != nil {
 		s.lost.Store(true)
 		return partly{err}
 	}
 	if failed != nil {
 		return s.withoutEntry(k, failed)
 	}
-	s.restored(b)
+	y.restored(b)
 	return nil
 }
 
@@ -76,43 +76,47 @@ func (s *session) renew(k *key) {
 
 // restored notes that a key came back from a blob. The same blob is not proven again, since the key may
 // be in use by then.
-func (s *session) restored(b keyblob.YubiHSMBlob) {
-	s.mu.Lock()
-	defer s.mu.Unlock()
-	if len(s.proven) >= maxProven {
-		clear(s.proven)
+func (y *yubiHSM) restored(b keyblob.YubiHSMBlob) {
+	y.mu.Lock()
+	defer y.mu.Unlock()
+	if len(y.proven) >= maxProven {
+		clear(y.proven)
 	}
-	s.proven[sha256.Sum256(b.Wrapped)] = true
+	y.proven[sha256.Sum256(b.Wrapped)] = true
 }
 
-func (s *session) isRestored(b keyblob.YubiHSMBlob) bool {
-	s.mu.Lock()
-	defer s.mu.Unlock()
-	return s.proven[sha256.Sum256(b.Wrapped)]
+func (y *yubiHSM) isRestored(b keyblob.YubiHSMBlob) bool {
+	y.mu.Lock()
+	defer y.mu.Unlock()
+	return y.proven[sha256.Sum256(b.Wrapped)]
 }
 
-// returningLabel names the data object that has a key while comeBack replaces it. Its content is the
+// restoringLabel names the data object that has a key while restoreInPlace replaces it. Its content is the
 // fingerprint (32) and the wrapped key.
-func returningLabel(k *key) string { return fmt.Sprintf("%s%d %X", labelReturning, k.class, k.id) }
+func restoringLabel(k *key) string { return fmt.Sprintf("%s%d %X", labelRestoring, k.class, k.id) }
 
-// returning restores the keys that an interrupted comeBack has left in data objects.
-func (s *session) returning() error {
+func (y *yubiHSM) afterLogin(t *token) {
+	_ = t.with("login", true, y.finishRestores) // what is still missing is tried at the next login
+}
+
+// finishRestores restores the keys that an interrupted restoreInPlace has left in data objects.
+func (y *yubiHSM) finishRestores(s *session) error {
 	r, err := s.record()
 	if err != nil {
 		return err
 	}
-	under, err := s.yubihsmWrapping(r.kcv)
+	under, err := y.wrappingKey(s, r)
 	if err != nil || under.mechanism == 0 {
 		return err
 	}
-	left, err := s.labelled(pkcs11.CKO_DATA, func(label string) bool { return strings.HasPrefix(label, labelReturning) })
+	left, err := s.labelled(pkcs11.CKO_DATA, func(label string) bool { return strings.HasPrefix(label, labelRestoring) })
 	for _, object := range left {
 		values, err := s.get(object.handle, pkcs11.CKA_VALUE)
 		if err != nil {
 			return err
 		}
 		k := &key{name: labelKey}
-		if n, err := fmt.Sscanf(object.label, labelReturning+"%d %X", &k.class, &k.id); n != 2 || len(values[0]) < sha256.Size {
+		if n, err := fmt.Sscanf(object.label, labelRestoring+"%d %X", &k.class, &k.id); n != 2 || len(values[0]) < sha256.Size {
 			return err
 		}
 		err = s.restore(k, under, values[0][:sha256.Size], values[0][sha256.Size:])
@@ -129,7 +133,7 @@ func (s *session) returning() error {
 	return err
 }
 
-// restore brings a key back unless it is there. Another key under its number is one that comeBack could
+// restore brings a key back unless it is there. Another key under its number is one that restoreInPlace could
 // not delete.
 func (s *session) restore(k *key, under wrapping, fingerprint, wrapped []byte) error {
 	found, err := s.find(1, k.names()...)
