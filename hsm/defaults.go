@@ -33,14 +33,14 @@ func (k known) Login(ctx context.Context, pin *Secret) error {
 	if isDefaultPIN(pin) {
 		return k.refuse(ctx, "login", "PIN")
 	}
-	return eitherWay(pin, func(pin *Secret) error { return k.Device.Login(ctx, pin) })
+	return sendInBothForms(pin, func(pin *Secret) error { return k.Device.Login(ctx, pin) })
 }
 
 func (k known) ChangePIN(ctx context.Context, old, new *Secret) error {
 	if isDefaultPIN(new) {
 		return k.refuse(ctx, "change PIN", "new PIN")
 	}
-	return eitherWay(old, func(old *Secret) error { return k.Device.ChangePIN(ctx, old, new) })
+	return sendInBothForms(old, func(old *Secret) error { return k.Device.ChangePIN(ctx, old, new) })
 }
 
 func (k known) UnblockPIN(ctx context.Context, soPIN, new *Secret) error {
@@ -50,7 +50,7 @@ func (k known) UnblockPIN(ctx context.Context, soPIN, new *Secret) error {
 	if isDefaultPIN(new) {
 		return k.refuse(ctx, "unblock PIN", "new PIN")
 	}
-	return eitherWay(soPIN, func(soPIN *Secret) error { return k.Device.UnblockPIN(ctx, soPIN, new) })
+	return sendInBothForms(soPIN, func(soPIN *Secret) error { return k.Device.UnblockPIN(ctx, soPIN, new) })
 }
 
 func (k known) Initialise(ctx context.Context, o InitOptions) error {
@@ -60,7 +60,7 @@ func (k known) Initialise(ctx context.Context, o InitOptions) error {
 	if isDefaultPIN(o.PIN) {
 		return k.refuse(ctx, "initialise", "PIN")
 	}
-	return eitherWay(o.SOPIN, func(soPIN *Secret) error {
+	return sendInBothForms(o.SOPIN, func(soPIN *Secret) error {
 		o.SOPIN = soPIN
 		return k.Device.Initialise(ctx, o)
 	})
@@ -72,7 +72,7 @@ func (k known) ChangeSOPIN(ctx context.Context, old, new *Secret) error {
 		return k.refuse(ctx, "change SO-PIN", "new SO-PIN")
 	}
 	if changer, ok := k.Device.(SOPINChanger); ok {
-		return eitherWay(old, func(old *Secret) error { return changer.ChangeSOPIN(ctx, old, new) })
+		return sendInBothForms(old, func(old *Secret) error { return changer.ChangeSOPIN(ctx, old, new) })
 	}
 	return &Error{Op: "change SO-PIN", Device: nameOf(ctx, k.Device), Err: ErrUnsupported}
 }

@@ -84,10 +84,10 @@ func CheckSOPIN(device Device, soPIN *Secret) error {
 // needs none: it keeps its PIN.
 func NeedsSOPIN(device Device) bool { return CheckSOPIN(device, nil) != nil }
 
-// eitherWay sends a PIN. If the device rejects it, and the PIN's file had a byte-order mark or
+// sendInBothForms sends a PIN. If the device rejects it, and the PIN's file had a byte-order mark or
 // blanks, it sends the PIN with them, as they are part of PINs that the first release has set. It
 // leaves one try.
-func eitherWay(pin *Secret, send func(*Secret) error) error {
+func sendInBothForms(pin *Secret, send func(*Secret) error) error {
 	err := send(pin)
 	others := secret.Others(pin)
 	if err == nil || len(others) == 0 {

@@ -77,12 +77,12 @@ func (c *Card) chained(cmd *command) (complete bool, err error) {
 
 // answer returns as much as was requested, and keeps the rest.
 func (c *Card) answer(data []byte, expected int, err error) ([]byte, error) {
-	room := min(expected, maxCommand)
-	if len(data) <= room {
+	space := min(expected, maxCommand)
+	if len(data) <= space {
 		return data, err
 	}
-	c.pending = data[room:]
-	return data[:room], statusMore | status(min(len(c.pending), 256)&0xFF)
+	c.pending = data[space:]
+	return data[:space], statusMore | status(min(len(c.pending), 256)&0xFF)
 }
 
 // more is GET RESPONSE: it returns the rest of the last answer.

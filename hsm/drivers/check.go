@@ -27,7 +27,7 @@ func Check(uri string) error {
 	}
 	for _, name := range []string{"pin-source", "so-pin-source", "seal-source"} {
 		if err == nil {
-			_, err = given(values[name], name)
+			_, err = optionalSource(values[name], name)
 		}
 	}
 	if err != nil {

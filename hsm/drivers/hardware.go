@@ -15,8 +15,8 @@ const HasHardware = true
 
 // withPINs returns a token with its PIN sources, but without its device.
 func withPINs(values map[string]string) (token hsm.Token, err error) {
-	if token.PIN, err = given(values["pin-source"], "PIN"); err == nil {
-		token.SOPIN, err = given(values["so-pin-source"], "SO-PIN")
+	if token.PIN, err = optionalSource(values["pin-source"], "PIN"); err == nil {
+		token.SOPIN, err = optionalSource(values["so-pin-source"], "SO-PIN")
 	}
 	return token, err
 }
@@ -47,7 +47,7 @@ func (h hardware) get(ctx context.Context, what purpose) (hsm.Device, error) {
 	switch {
 	case err == nil:
 	case what == toWait && ctx.Err() == nil && !errors.Is(err, enrol.ErrOtherDevice) && !errors.Is(err, enrol.ErrNoFirmware):
-		device = newLater(h, open)
+		device = newLazyDevice(h, open)
 	default:
 		return nil, err
 	}

@@ -30,10 +30,10 @@ func openSoft(ctx context.Context, rest string, host *secret.Bytes) (hsm.Token, 
 		return hsm.Token{}, err
 	}
 	token, seal := hsm.Token{}, (*secret.Bytes)(nil)
-	if token.PIN, err = given(values["pin-source"], "PIN"); err != nil {
+	if token.PIN, err = optionalSource(values["pin-source"], "PIN"); err != nil {
 		return hsm.Token{}, err
 	}
-	if token.SOPIN, err = given(values["so-pin-source"], "SO-PIN"); err != nil {
+	if token.SOPIN, err = optionalSource(values["so-pin-source"], "SO-PIN"); err != nil {
 		return hsm.Token{}, err
 	}
 	from, hosts := values["seal-source"], false // hosts: the device is sealed under the host's secret
@@ -47,7 +47,7 @@ func openSoft(ctx context.Context, rest string, host *secret.Bytes) (hsm.Token, 
 			return hsm.Token{}, errors.New("a path is needed, as in soft:/var/lib/keycustodian/device")
 		}
 		options.Path = inFolder(path)
-		_, err := os.Stat(besideOf(options.Path))
+		_, err := os.Stat(defaultSealPath(options.Path))
 		switch hosts = from == "" && host != nil && errors.Is(err, fs.ErrNotExist); {
 		case hosts:
 			seal = host.Clone()
@@ -112,21 +112,21 @@ func inFolder(path string) string {
 	return path
 }
 
-// besideOf returns the path of the seal secret for a device without a seal source.
-func besideOf(path string) string { return path + ".seal" }
+// defaultSealPath returns the path of the seal secret for a device without a seal source.
+func defaultSealPath(path string) string { return path + ".seal" }
 
 // sealOf fetches the seal secret from its source, or from the file next to the device. For a
 // new device, it makes that file.
 func sealOf(ctx context.Context, path, from string) (*secret.Bytes, error) {
 	const what = "seal secret"
 	if from != "" {
-		source, err := given(from, what)
+		source, err := optionalSource(from, what)
 		if err != nil {
 			return nil, err
 		}
 		return secret.Key(ctx, source, what)
 	}
-	beside := besideOf(path)
+	beside := defaultSealPath(path)
 	_, err := os.Stat(beside)
 	if errors.Is(err, fs.ErrNotExist) {
 		if _, err := os.Stat(path); err == nil {
@@ -171,9 +171,9 @@ func makeSeal(path string) error {
 	return secret.SyncFolder(filepath.Dir(path))
 }
 
-// given parses a source; nil if there is none. When the source cannot be read, its error is
+// optionalSource parses a source; nil if there is none. When the source cannot be read, its error is
 // hsm.ErrNoSecret.
-func given(from, what string) (secret.Source, error) {
+func optionalSource(from, what string) (secret.Source, error) {
 	if from == "" {
 		return nil, nil
 	}

@@ -3,10 +3,10 @@ package helper
 import "time"
 
 const (
-	patience     = 3                      // crashes in a row after which calls still wait for a new start
-	firstPause   = 100 * time.Millisecond // before the second start; doubles with each crash
-	longestPause = 30 * time.Second
-	calm         = 10 * time.Second // a process that lived longer starts a new count
+	crashesToWaitFor = 3                      // crashes in a row after which calls still wait for a new start
+	firstPause       = 100 * time.Millisecond // before the second start; doubles with each crash
+	longestPause     = 30 * time.Second
+	calm             = 10 * time.Second // a process that lived longer starts a new count
 )
 
 // crashes counts how often a helper died by itself in a row.
@@ -35,7 +35,7 @@ func (c *crashes) pause(service string, now time.Time) (time.Duration, error) {
 		pause = min(firstPause<<doubled, longestPause)
 	}
 	left := c.at.Add(pause).Sub(now)
-	if left > 0 && c.count > patience {
+	if left > 0 && c.count > crashesToWaitFor {
 		return 0, &CrashError{Service: service, Crashes: c.count, Pause: left, Last: c.last}
 	}
 	return left, nil

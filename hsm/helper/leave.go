@@ -82,7 +82,7 @@ func (p *process) callFor(ctx context.Context, limit time.Duration, how manner, 
 	c := newCall(request, how == together)
 	if !c.together {
 		select {
-		case p.room <- struct{}{}:
+		case p.running <- struct{}{}:
 		case <-ctx.Done():
 			return nil, ctx.Err()
 		}
@@ -98,7 +98,7 @@ func (p *process) callFor(ctx context.Context, limit time.Duration, how manner, 
 			p.longEnded()
 		}
 		if !c.together {
-			<-p.room
+			<-p.running
 		}
 		if r.err != nil && expired {
 			return nil, ErrLimit

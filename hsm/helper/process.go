@@ -24,7 +24,7 @@ type process struct {
 	service string
 	command *exec.Cmd
 	control endpoint      // sends lanes to the process; closing it ends the process
-	room    chan struct{} // one element for each separate call
+	running chan struct{} // one element for each separate call
 	born    time.Time
 	long    longCalls
 	exited  chan struct{} // closed when the process has ended; exit and died are set then
@@ -48,7 +48,7 @@ func start(ctx context.Context, options Options, closed <-chan struct{}) (*proce
 		return nil, err
 	}
 	p := &process{
-		service: options.Service, control: control, room: make(chan struct{}, atOnce), born: time.Now(), exited: make(chan struct{}),
+		service: options.Service, control: control, running: make(chan struct{}, atOnce), born: time.Now(), exited: make(chan struct{}),
 		command: &exec.Cmd{
 			Path: self, Args: []string{prefix + options.Service}, Env: environment(options.Environment),
 			Stderr: &discreet{to: options.Stderr}, ExtraFiles: []*os.File{theirs}, SysProcAttr: attributes(),
@@ -130,8 +130,8 @@ func (p *process) alive() bool {
 // call sends a request and waits for its answer.
 func (p *process) call(ctx context.Context, request []byte) ([]byte, error) {
 	select {
-	case p.room <- struct{}{}:
-		defer func() { <-p.room }()
+	case p.running <- struct{}{}:
+		defer func() { <-p.running }()
 	case <-ctx.Done():
 		return nil, ctx.Err()
 	}
@@ -171,11 +171,11 @@ func (p *process) wait() {
 	p.control.Close()
 	timer := time.AfterFunc(endTimeout, func() { p.command.Process.Kill() })
 	defer timer.Stop()
-	patience := time.NewTimer(2 * endTimeout)
-	defer patience.Stop()
+	giveUp := time.NewTimer(2 * endTimeout)
+	defer giveUp.Stop()
 	select {
 	case <-p.exited:
-	case <-patience.C:
+	case <-giveUp.C:
 	}
 }
 

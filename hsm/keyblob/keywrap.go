@@ -91,8 +91,8 @@ func countStep(b *[aes.BlockSize]byte, step uint64) {
 
 // unpadded checks the initial value and the zeros after the key, and returns the key's length.
 func unpadded(out []byte) (int, bool) {
-	n, room := int64(binary.BigEndian.Uint32(out[4:])), int64(len(out)-halfBlock)
-	if binary.BigEndian.Uint32(out) != keyWrapMagic || n <= room-halfBlock || n > room {
+	n, space := int64(binary.BigEndian.Uint32(out[4:])), int64(len(out)-halfBlock)
+	if binary.BigEndian.Uint32(out) != keyWrapMagic || n <= space-halfBlock || n > space {
 		return 0, false
 	}
 	rest := byte(0)

@@ -9,8 +9,8 @@ import (
 	"github.com/keycustodian/keycustodian/internal/secret"
 )
 
-// yubihsmMark is in the place where a SmartCard-HSM's blob has the key type. No type has this value.
-const yubihsmMark = 0x12
+// yubihsmBlobKind is in the place where a SmartCard-HSM's blob has the key type. No type has this value.
+const yubihsmBlobKind = 0x12
 
 // CheckSize is the length of YubiHSMBlob.Check in bytes: that of an AES-CMAC.
 const CheckSize = macSize
@@ -35,7 +35,7 @@ type YubiHSMBlob struct {
 }
 
 // IsYubiHSMBlob reports whether a blob is a [YubiHSMBlob].
-func IsYubiHSMBlob(blob []byte) bool { return len(blob) > KCVSize && blob[KCVSize] == yubihsmMark }
+func IsYubiHSMBlob(blob []byte) bool { return len(blob) > KCVSize && blob[KCVSize] == yubihsmBlobKind }
 
 // Bytes returns the encoded blob. Errors: [ErrMalformed], [ErrUnsupported].
 func (b YubiHSMBlob) Bytes() ([]byte, error) {
@@ -48,7 +48,7 @@ func (b YubiHSMBlob) Bytes() ([]byte, error) {
 	}
 	w := newWriter()
 	w.raw(b.KCV[:])
-	w.byte(yubihsmMark)
+	w.byte(yubihsmBlobKind)
 	w.byte(byte(b.Type))
 	w.uint16(int(b.Number))
 	w.lv(identity)

@@ -56,7 +56,7 @@ func (p *place) identifyShared(card *scard.Card) error {
 // for briefUse at most.
 func reach(system *scard.Context, reader string, mode scard.ShareMode) (*scard.Card, place, error) {
 	for began := time.Now(); time.Since(began) < briefUse; time.Sleep(releasePause) {
-		places, err := lookInto(system, reader)
+		places, err := readStates(system, reader)
 		switch {
 		case err != nil:
 			return nil, place{}, err

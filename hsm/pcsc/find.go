@@ -115,7 +115,7 @@ func (s *spot) taken() {
 		return
 	}
 	s.Err = &Error{Op: opConnect, Reader: s.Name, Code: codeInUse}
-	if serial := marked(s.Name, s.events); serial != "" {
+	if serial := announcedSerial(s.Name, s.events); serial != "" {
 		s.Serial = serial
 		s.Err = fmt.Errorf("pcsc: connect %s: %w", s.Name, hsm.ErrInUse) // without the advice to end the program
 	}

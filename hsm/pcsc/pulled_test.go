@@ -184,7 +184,7 @@ func TestSilentNeighbour(t *testing.T) {
 	plug(t, rig, 0, silent)
 	t.Cleanup(func() { close(quiet) })
 	plug(t, rig, 1, card)
-	device := open(t, card.Serial(), patience)
+	device := open(t, card.Serial(), shortTimeout)
 	prepare(t, device, 1)
 	must(t, sign(t.Context(), device))
 }

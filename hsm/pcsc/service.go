@@ -55,11 +55,11 @@ type place struct {
 
 // service is the helper's side: it keeps at most one card.
 type service struct {
-	mu     sync.Mutex
-	system *scard.Context // nil, or the context of the card
-	card   *scard.Card    // nil: none is kept
-	at     place          // where the card is
-	mark   io.Closer      // nil, or the mark of the card
+	mu           sync.Mutex
+	system       *scard.Context // nil, or the context of the card
+	card         *scard.Card    // nil: none is kept
+	at           place          // where the card is
+	announcement io.Closer      // nil, or the result of announce
 }
 
 // handle answers a request. Requests are handled one by one, since a card can only do one thing
@@ -107,7 +107,7 @@ func (s *service) list() []byte {
 		return failed(err)
 	}
 	defer system.Release()
-	places, err := look(system)
+	places, err := readAllStates(system)
 	if err != nil {
 		return failed(err)
 	}
@@ -122,7 +122,7 @@ func encode(value any) []byte {
 	return append([]byte{answerDone}, out...)
 }
 
-func look(system *scard.Context) ([]place, error) {
+func readAllStates(system *scard.Context) ([]place, error) {
 	names, err := system.ListReaders()
 	if err != nil {
 		return nil, err
@@ -130,11 +130,11 @@ func look(system *scard.Context) ([]place, error) {
 	if len(names) == 0 {
 		return nil, scard.ErrNoReadersAvailable
 	}
-	return lookInto(system, names...)
+	return readStates(system, names...)
 }
 
-// lookInto reads the state of these readers.
-func lookInto(system *scard.Context, names ...string) ([]place, error) {
+// readStates reads the state of these readers.
+func readStates(system *scard.Context, names ...string) ([]place, error) {
 	states := make([]scard.ReaderState, len(names))
 	for i, name := range names {
 		states[i].Reader = name
@@ -169,7 +169,7 @@ func (s *service) connect(reader, serial string) []byte {
 	if err != nil || at.Serial != serial {
 		s.drop(scard.LeaveCard)
 	} else {
-		s.at, s.mark = at, mark(reader, at.Events, serial)
+		s.at, s.announcement = at, announce(reader, at.Events, serial)
 	}
 	if err != nil {
 		return failed(err)
@@ -211,7 +211,7 @@ func (s *service) present() []byte {
 	if s.card == nil {
 		return []byte{answerNone}
 	}
-	places, err := lookInto(s.system, s.at.Name)
+	places, err := readStates(s.system, s.at.Name)
 	if err != nil || !places[0].Occupied || places[0].Events != s.at.Events {
 		s.drop(scard.LeaveCard)
 		return []byte{answerNone}
@@ -229,10 +229,10 @@ func (s *service) drop(what scard.Disposition) {
 	if s.system != nil {
 		_ = s.system.Release()
 	}
-	if s.mark != nil {
-		_ = s.mark.Close()
+	if s.announcement != nil {
+		_ = s.announcement.Close()
 	}
-	s.card, s.system, s.mark = nil, nil, nil
+	s.card, s.system, s.announcement = nil, nil, nil
 }
 
 // direct is a connected card, used without a helper.

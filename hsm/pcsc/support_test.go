@@ -150,9 +150,9 @@ func eventually(t testing.TB, what string, done func() bool) {
 	}
 }
 
-// patience is how long tests wait for an exchange with a card that will not answer. A card that
+// shortTimeout is how long tests wait for an exchange with a card that will not answer. A card that
 // does answer must do so within this time, even on a busy machine.
-const patience = 5 * time.Second
+const shortTimeout = 5 * time.Second
 
 // open opens a card through pcscd and a helper.
 func open(t testing.TB, serial string, timeout time.Duration) *smartcard.Device {

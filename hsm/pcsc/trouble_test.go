@@ -51,7 +51,7 @@ func TestSilentCard(t *testing.T) {
 	rig := newRig(t, 1)
 	card := newChip(t)
 	yank := plug(t, rig, 0, card)
-	device := open(t, card.Serial(), patience)
+	device := open(t, card.Serial(), shortTimeout)
 	prepare(t, device, 1)
 	before := helperOf(t)
 	quiet := make(chan struct{})
@@ -326,7 +326,7 @@ func TestStillSilent(t *testing.T) {
 	rig := newRig(t, 1)
 	card := newChip(t)
 	plug(t, rig, 0, card)
-	device := open(t, card.Serial(), patience)
+	device := open(t, card.Serial(), shortTimeout)
 	prepare(t, device, 1)
 	quiet := make(chan struct{})
 	t.Cleanup(func() { close(quiet) })
@@ -355,11 +355,11 @@ func TestLimits(t *testing.T) {
 	}{
 		"generate":         {[]byte{0, 0x46, 1, 0, 0, 0, 2, 0x91, 0}, pcsc.LongTimeout},
 		"initialise":       {[]byte{0x80, 0x50, 0, 0, 4, 0x80, 2, 0, 1}, pcsc.LongTimeout},
-		"free memory":      {[]byte{0x80, 0x50, 0, 0, 0}, patience},
-		"sign":             {[]byte{0x80, 0x68, 1, 0x70, 1, 0, 0}, patience},
-		"only a beginning": {[]byte{0x80, 0x50}, patience},
+		"free memory":      {[]byte{0x80, 0x50, 0, 0, 0}, shortTimeout},
+		"sign":             {[]byte{0x80, 0x68, 1, 0x70, 1, 0, 0}, shortTimeout},
+		"only a beginning": {[]byte{0x80, 0x50}, shortTimeout},
 	} {
-		if got := pcsc.LimitOf(pcsc.Options{Timeout: patience}, c.command); got != c.want {
+		if got := pcsc.LimitOf(pcsc.Options{Timeout: shortTimeout}, c.command); got != c.want {
 			t.Errorf("%s: %v, want %v", name, got, c.want)
 		}
 	}

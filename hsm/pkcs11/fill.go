@@ -91,13 +91,13 @@ func (d *Device) reset(op string, pin *secret.Bytes, seen bool, label string, sh
 	err = d.tellSecrets(op, askLogin, pin)
 	var wrong *hsm.PINError
 	if errors.As(err, &wrong) {
-		d.pins.rejected = d.pins.mark(pin)
+		d.pins.rejected = d.pins.hash(pin)
 		return d.fail(op, hsm.ErrNotLoggedIn, "the token rejected the PIN: use the one that its owner has set")
 	}
 	if err != nil {
 		return err
 	}
-	info, err := d.look(op)
+	info, err := d.readInfo(op)
 	if err != nil {
 		return err
 	}

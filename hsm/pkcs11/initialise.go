@@ -36,7 +36,7 @@ func (t *token) initialise(so, pin []byte, label string, shares int) error {
 		t.lost.Store(true)
 		// The causes are only quoted: wrapping them could say that nothing was done.
 		if errors.Is(err, hsm.ErrUnsupported) {
-			return fmt.Errorf("the token was wiped, and then: %v: %s", err, ownersWay)
+			return fmt.Errorf("the token was wiped, and then: %v: %s", err, ownerHint)
 		}
 		return fmt.Errorf("the token was wiped, and then: %v", err)
 	}
@@ -58,7 +58,7 @@ func (t *token) wipe(op string, so []byte, label string) error {
 		t.lost.Store(true)
 	}
 	if refusals[codeOf(err)] == hsm.ErrUnsupported {
-		return t.fail(op, hsm.ErrUnsupported, fmt.Sprintf("%v: %s", err, ownersWay))
+		return t.fail(op, hsm.ErrUnsupported, fmt.Sprintf("%v: %s", err, ownerHint))
 	}
 	return t.verdict(op, true, err)
 }

@@ -32,7 +32,7 @@ func (p *pins) forget() {
 	p.user = nil
 }
 
-func (p *pins) mark(pin *secret.Bytes) (sum [32]byte) {
+func (p *pins) hash(pin *secret.Bytes) (sum [32]byte) {
 	mac := hmac.New(sha256.New, p.key[:])
 	pin.With(func(b []byte) { mac.Write(b) })
 	mac.Sum(sum[:0])
@@ -41,7 +41,7 @@ func (p *pins) mark(pin *secret.Bytes) (sum [32]byte) {
 
 // right clears the record of a rejection if this PIN, which was just set, is the rejected one.
 func (p *pins) right(pin *secret.Bytes) {
-	if p.rejected == p.mark(pin) {
+	if p.rejected == p.hash(pin) {
 		p.rejected = [32]byte{}
 	}
 }
@@ -96,7 +96,7 @@ func (d *Device) loginAgain(op string) error {
 		d.pins.user, keep = pin, true
 		return nil
 	case errors.As(err, &wrong):
-		d.pins.rejected = d.pins.mark(pin)
+		d.pins.rejected = d.pins.hash(pin)
 		return d.fail(op, fmt.Errorf("%w: %w", hsm.ErrNotLoggedIn, wrong), "the token was lost, and the PIN was changed elsewhere: enter the right one")
 	}
 	return d.fail(op, hsm.ErrNotLoggedIn, "the token was lost, and logging in again failed: "+err.Error())
@@ -112,7 +112,7 @@ func (d *Device) left(op string) (tries hsm.PINTries, err error) {
 
 // held refuses a PIN that was rejected when the driver logged in again.
 func (d *Device) held(op string, pin *secret.Bytes) error {
-	if d.pins.rejected == [32]byte{} || d.pins.rejected != d.pins.mark(pin) {
+	if d.pins.rejected == [32]byte{} || d.pins.rejected != d.pins.hash(pin) {
 		return nil
 	}
 	return d.fail(op, &hsm.PINError{Left: -1}, "the token rejected this PIN when it was logged in again, so it was not sent again")
@@ -153,7 +153,7 @@ func (d *Device) Login(ctx context.Context, pin *hsm.Secret) error {
 	return d.guarded(ctx, op, []*secret.Bytes{pin}, func(own []*secret.Bytes) error {
 		d.pins.forget()
 		if unfit := d.about.PINs.check(own[0]); unfit != nil {
-			if info, err := d.look(op); err != nil || info.State == hsm.Blank {
+			if info, err := d.readInfo(op); err != nil || info.State == hsm.Blank {
 				return firstOf(err, d.fail(op, hsm.ErrNotInitialised, ""))
 			}
 			return d.fail(op, unfit, "")
@@ -169,8 +169,8 @@ func (d *Device) Login(ctx context.Context, pin *hsm.Secret) error {
 	})
 }
 
-// look is Info for an operation that runs alone.
-func (d *Device) look(op string) (info hsm.Info, err error) {
+// readInfo is Info for an operation that runs alone.
+func (d *Device) readInfo(op string) (info hsm.Info, err error) {
 	parts, err := d.insist(op, request{ask: askInfo})
 	if err == nil {
 		err = parse(parts, &info)

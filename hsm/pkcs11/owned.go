@@ -10,8 +10,8 @@ import (
 
 // This file has what is different for a token that its owner keeps (Options.Initialised).
 
-// ownersWay says how to use a token that cannot be initialised here.
-const ownersWay = "its owner initialises it with the vendor's tool, and adds initialised=yes to its URI: then its PIN and its other keys stay"
+// ownerHint says how to use a token that cannot be initialised here.
+const ownerHint = "its owner initialises it with the vendor's tool, and adds initialised=yes to its URI: then its PIN and its other keys stay"
 
 // allowsPublicData reports whether a data object can be created without a login. Then the record can
 // be read without a login, too.

@@ -29,9 +29,9 @@ type held struct {
 
 // pool has the sessions that no operation uses.
 type pool struct {
-	room chan struct{} // one entry for each session in use
-	free chan *session
-	sole bool // the token allows only one session: operations use the anchor
+	inUse chan struct{} // one entry for each session in use
+	free  chan *session
+	sole  bool // the token allows only one session: operations use the anchor
 }
 
 func newPool(info pkcs11.TokenInfo) pool {
@@ -43,7 +43,7 @@ func newPool(info pkcs11.TokenInfo) pool {
 	}
 	sole := size == 0
 	size = max(size, 1)
-	return pool{room: make(chan struct{}, size), free: make(chan *session, size), sole: sole}
+	return pool{inUse: make(chan struct{}, size), free: make(chan *session, size), sole: sole}
 }
 
 func (t *token) openSession() (pkcs11.SessionHandle, error) {
@@ -56,8 +56,8 @@ func (t *token) with(op string, changes bool, do func(*session) error) error {
 	if t.lost.Load() {
 		return errClosed
 	}
-	t.pool.room <- struct{}{}
-	defer func() { <-t.pool.room }()
+	t.pool.inUse <- struct{}{}
+	defer func() { <-t.pool.inUse }()
 	s, err := t.take()
 	if err != nil {
 		return t.judge(op, false, err)

@@ -24,7 +24,7 @@ const trialKey = "keycustodian v1 pkcs11 trial key"
 func (standardToken) trial(s *session, op string) error {
 	key, err := s.makeWrapping([]byte(trialKey), attribute(pkcs11.CKA_TOKEN, false), attribute(pkcs11.CKA_PRIVATE, s.loggedIn))
 	if isRefusal(err) {
-		return s.unable(op, fmt.Sprintf("it takes no wrapping key from its host: %v%s", err, s.importWay()))
+		return s.unable(op, fmt.Sprintf("it takes no wrapping key from its host: %v%s", err, s.importHint()))
 	}
 	if err != nil {
 		return err
@@ -84,8 +84,8 @@ func (d *Device) TryDKEK(ctx context.Context) error {
 	return err
 }
 
-// importWay says how an nShield takes keys from outside, which it refuses by default.
-func (t *token) importWay() string {
+// importHint says how an nShield takes keys from outside, which it refuses by default.
+func (t *token) importHint() string {
 	if !strings.Contains(filepath.Base(t.options.Module), "cknfast") {
 		return ""
 	}
@@ -111,7 +111,7 @@ func (t *token) rehearse(op string, so []byte) error {
 		return t.with(op, false, func(s *session) error { failed = s.vendor.trial(s, op); return nil })
 	})
 	if errors.Is(err, hsm.ErrUnsupported) {
-		return t.fail(op, hsm.ErrUnsupported, "it has no SO for programs: "+ownersWay)
+		return t.fail(op, hsm.ErrUnsupported, "it has no SO for programs: "+ownerHint)
 	}
 	if err != nil {
 		return err

@@ -98,11 +98,11 @@ func (s *session) backup(op string) (wrapping, record, error) {
 // wrappingKey looks for the key that wraps checkKey as the record says.
 func (standardToken) wrappingKey(s *session, r record) (wrapping, error) {
 	// Neither of these attributes can be set without a PIN.
-	mark := attribute(pkcs11.CKA_PRIVATE, true)
+	protected := attribute(pkcs11.CKA_PRIVATE, true)
 	if r.trusted {
-		mark = attribute(pkcs11.CKA_TRUSTED, true)
+		protected = attribute(pkcs11.CKA_TRUSTED, true)
 	}
-	found, err := s.find(0, attribute(pkcs11.CKA_CLASS, pkcs11.CKO_SECRET_KEY), attribute(pkcs11.CKA_ID, identifier(0, nil)), mark)
+	found, err := s.find(0, attribute(pkcs11.CKA_CLASS, pkcs11.CKO_SECRET_KEY), attribute(pkcs11.CKA_ID, identifier(0, nil)), protected)
 	for _, key := range found {
 		m, err := s.matching(key, r.check)
 		if err != nil || m != 0 {

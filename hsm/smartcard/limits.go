@@ -30,6 +30,6 @@ const (
 	maxAttempts = 8  // signatures to find a public key with
 )
 
-// readerWay is for errors that a reader may have caused: some readers drop long commands and
+// readerHint is for errors that a reader may have caused: some readers drop long commands and
 // answers, and the driver does not notice.
-const readerWay = "if its reader has limits, name them in the device's URI (max-command, max-answer)"
+const readerHint = "if its reader has limits, name them in the device's URI (max-command, max-answer)"

@@ -24,7 +24,7 @@ const (
 type pins struct {
 	user    *secret.Bytes // nil: not logged in
 	key     [32]byte
-	marks   map[[32]byte]int // by keyed hash: the tries left before the PIN was sent, or rejected
+	suspect map[[32]byte]int // by keyed hash: the tries left before the PIN was sent, or rejected
 	maximum int              // of tries; -1: unknown
 }
 
@@ -33,7 +33,7 @@ type pins struct {
 const rejected = 16
 
 func newPINs() pins {
-	p := pins{marks: map[[32]byte]int{}, maximum: -1}
+	p := pins{suspect: map[[32]byte]int{}, maximum: -1}
 	rand.Read(p.key[:])
 	return p
 }
@@ -44,8 +44,8 @@ func (p *pins) forget() {
 	p.user = nil
 }
 
-// mark returns the keyed hash of a PIN.
-func (p *pins) mark(pin *secret.Bytes) (sum [32]byte) {
+// hash returns the keyed hash of a PIN.
+func (p *pins) hash(pin *secret.Bytes) (sum [32]byte) {
 	mac := hmac.New(sha256.New, p.key[:])
 	pin.With(func(b []byte) { mac.Write(b) })
 	mac.Sum(sum[:0])
@@ -55,39 +55,39 @@ func (p *pins) mark(pin *secret.Bytes) (sum [32]byte) {
 // held reports whether a PIN must not be sent, given the number of tries left. A PIN that was
 // sent but not answered may be sent again if it has cost no try.
 func (p *pins) held(pin *secret.Bytes, left int) bool {
-	mark := p.mark(pin)
-	before, marked := p.marks[mark]
-	if marked && left >= before {
-		delete(p.marks, mark)
+	pinHash := p.hash(pin)
+	before, suspect := p.suspect[pinHash]
+	if suspect && left >= before {
+		delete(p.suspect, pinHash)
 		return false
 	}
-	return marked
+	return suspect
 }
 
-// sending marks a PIN before it is sent. settle handles the answer.
-func (p *pins) sending(pin *secret.Bytes, left int) (mark [32]byte) {
-	mark = p.mark(pin)
-	if left < 0 { // then no count removes the mark
+// sending notes a PIN as suspect before it is sent. settle handles the answer.
+func (p *pins) sending(pin *secret.Bytes, left int) (pinHash [32]byte) {
+	pinHash = p.hash(pin)
+	if left < 0 { // then it stays suspect, whatever the count
 		left = rejected
 	}
-	p.marks[mark] = left
-	return mark
+	p.suspect[pinHash] = left
+	return pinHash
 }
 
-// settle removes the mark if the card has answered, whatever the answer: loginAgain marks a
-// rejected PIN again. Without an answer, the PIN may have been rejected. Then the mark stays,
+// settle clears the suspicion if the card has answered, whatever the answer: loginAgain notes a
+// rejected PIN again. Without an answer, the PIN may have been rejected. Then it stays suspect,
 // and the login is dropped.
-func (p *pins) settle(mark [32]byte, err error) {
+func (p *pins) settle(pinHash [32]byte, err error) {
 	var known *hsm.Error
 	if err == nil || errors.As(err, &known) || errors.Is(err, ErrReset) {
-		delete(p.marks, mark)
+		delete(p.suspect, pinHash)
 		return
 	}
 	p.forget()
 }
 
-// right removes the mark of a PIN that was just set.
-func (p *pins) right(pin *secret.Bytes) { delete(p.marks, p.mark(pin)) }
+// right clears the suspicion of a PIN that was just set.
+func (p *pins) right(pin *secret.Bytes) { delete(p.suspect, p.hash(pin)) }
 
 // verify returns the command that checks a PIN. With nil data it asks how many tries are left.
 func verify(reference byte, data []byte) apdu {
@@ -200,12 +200,12 @@ func (d *Device) Login(ctx context.Context, pin *hsm.Secret) error {
 
 // send sends the user PIN exactly once. left is the number of tries left.
 func (d *Device) send(ctx context.Context, op string, pin *secret.Bytes, left int) error {
-	mark := d.pins.sending(pin, left)
+	pinHash := d.pins.sending(pin, left)
 	word, err := with(func(data []byte) ([]byte, status, error) { return d.plain(ctx, op, verify(userPIN, data)) }, pin)
 	if err == nil {
 		err = d.verdict(op, word, false)
 	}
-	d.pins.settle(mark, err)
+	d.pins.settle(pinHash, err)
 	if err != nil {
 		return err
 	}
@@ -246,7 +246,7 @@ func (d *Device) loginAgain(ctx context.Context, op string) error {
 	err = d.send(ctx, op, sent, left)
 	var wrong *hsm.PINError
 	if errors.As(err, &wrong) {
-		d.pins.marks[d.pins.mark(sent)] = rejected
+		d.pins.suspect[d.pins.hash(sent)] = rejected
 		d.pins.forget()
 		return d.fail(op, fmt.Errorf("%w: %w", hsm.ErrNotLoggedIn, wrong), "the card has lost the login, and the PIN was changed elsewhere: enter the right one")
 	}

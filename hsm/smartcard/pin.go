@@ -57,14 +57,14 @@ func (d *Device) ChangePIN(ctx context.Context, old, new *hsm.Secret) error {
 	}
 	wasIn := d.pins.user != nil
 	d.pins.forget() // also if the outcome is unknown: then neither PIN is sent automatically
-	mark := d.pins.sending(old, left)
+	pinHash := d.pins.sending(old, left)
 	word, err := with(func(data []byte) ([]byte, status, error) {
 		return d.plain(ctx, op, apdu{instruction: 0x24, p2: userPIN, data: data})
 	}, old, new)
 	if err == nil {
 		err = d.verdict(op, word, false)
 	}
-	d.pins.settle(mark, err)
+	d.pins.settle(pinHash, err)
 	if err != nil {
 		return err
 	}

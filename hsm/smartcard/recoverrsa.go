@@ -66,7 +66,7 @@ func (d *Device) privateOperation(ctx context.Context, op string, slot hsm.Slot)
 	command := func(number int64, size int) apdu {
 		return signCommand(slot, algorithmRSARaw, big.NewInt(number).FillBytes(make([]byte, size)))
 	}
-	why := "this RSA key does not work without padding, whatever its size: " + readerWay
+	why := "this RSA key does not work without padding, whatever its size: " + readerHint
 	for _, size := range []int{256, 128, 384, 512} {
 		out, word, err := d.ask(ctx, op, command(2, size))
 		if isCause(err, hsm.ErrTooLarge) { // for the reader; the key may be smaller

@@ -51,7 +51,7 @@ func (d *Device) Wrap(ctx context.Context, slot hsm.Slot, kind string) ([]byte, 
 		return nil, d.fail(op, hsm.ErrTooLarge, fmt.Sprintf("the reader carries answers of %d bytes, and the wrapped key is longer: use another reader", d.options.Answer))
 	}
 	if _, err := keyblob.ParseHeader(blob); err != nil {
-		return nil, d.fail(op, hsm.ErrUnsupported, fmt.Sprintf("the card's blob is malformed: %v: %s", err, readerWay))
+		return nil, d.fail(op, hsm.ErrUnsupported, fmt.Sprintf("the card's blob is malformed: %v: %s", err, readerHint))
 	}
 	return blob, nil
 }
@@ -136,7 +136,7 @@ func (d *Device) refused(op string, word status) error {
 	case statusData, statusInvalid:
 		return d.fail(op, hsm.ErrBadBlob, "the card answered with "+word.String())
 	case statusLength:
-		return d.fail(op, hsm.ErrTooLarge, fmt.Sprintf("the card answered with %s: %s", word, readerWay))
+		return d.fail(op, hsm.ErrTooLarge, fmt.Sprintf("the card answered with %s: %s", word, readerHint))
 	}
 	return d.refusal(op, word)
 }

@@ -60,7 +60,7 @@ func (r *Rig) Plug(ctx context.Context, n int, card applet.Chip) (pull func(), e
 	case <-ctx.Done():
 		pull()
 		return nil, ctx.Err()
-	case <-time.After(patience):
+	case <-time.After(timeout):
 		pull()
 		return nil, fmt.Errorf("pcsctest: pcscd does not see the card in reader %d", n)
 	}
@@ -99,7 +99,7 @@ func (r *Rig) knock(ctx context.Context, port int) error {
 		return err
 	}
 	defer conn.Close()
-	if err := conn.SetReadDeadline(time.Now().Add(patience)); err != nil {
+	if err := conn.SetReadDeadline(time.Now().Add(timeout)); err != nil {
 		return err
 	}
 	if _, err := conn.Read(make([]byte, 3)); err != nil {
@@ -111,7 +111,7 @@ func (r *Rig) knock(ctx context.Context, port int) error {
 // dial connects to a reader in the rig's network. The reader starts to listen soon after pcscd
 // does.
 func (r *Rig) dial(ctx context.Context, port int) (net.Conn, error) {
-	ctx, cancel := context.WithTimeout(ctx, patience)
+	ctx, cancel := context.WithTimeout(ctx, timeout)
 	defer cancel()
 	for {
 		conn, err := r.dialOnce(port)

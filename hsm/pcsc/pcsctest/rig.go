@@ -33,7 +33,7 @@ import (
 const (
 	driver    = "/usr/lib/pcsc/drivers/serial/libifdvpcd.so"
 	firstPort = 0x8C7B           // of the first reader; each driver uses two ports
-	patience  = 20 * time.Second // for starting or ending something
+	timeout   = 20 * time.Second // for starting or ending something
 )
 
 // Rig is a pcscd with virtual readers. Only one goroutine may use its methods.
@@ -147,7 +147,7 @@ func (r *Rig) StartDaemon() error {
 		_ = daemon.Wait()
 		close(gone)
 	}()
-	for deadline := time.Now().Add(patience); ; {
+	for deadline := time.Now().Add(timeout); ; {
 		if _, err := os.Stat(r.Socket()); err == nil {
 			return nil
 		}

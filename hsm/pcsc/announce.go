@@ -16,32 +16,32 @@ import (
 // ask for. It does so by the name of an abstract socket, which ends with the helper. The name
 // contains the reader's count of events, so that it does not count for the next card.
 
-// markOf returns the beginning of the name for the card in a reader. A serial follows.
-func markOf(reader string, events uint32) string {
+// announcementPrefix returns the beginning of the name for the card in a reader. A serial follows.
+func announcementPrefix(reader string, events uint32) string {
 	sum := sha256.Sum256(fmt.Appendf(nil, "%s\x00%s\x00%d", os.Getenv(socketVariable), reader, events))
 	return fmt.Sprintf("@keycustodian-card-%x-", sum[:16])
 }
 
-// mark tells other processes the serial of a card until the mark is closed. It returns nil where
+// announce tells other processes the serial of a card until the result is closed. It returns nil where
 // that is not possible.
-func mark(reader string, events uint32, serial string) io.Closer {
+func announce(reader string, events uint32, serial string) io.Closer {
 	if runtime.GOOS != "linux" { // only Linux has abstract sockets
 		return nil
 	}
-	conn, err := net.ListenPacket("unixgram", markOf(reader, events)+serial)
+	conn, err := net.ListenPacket("unixgram", announcementPrefix(reader, events)+serial)
 	if err != nil {
 		return nil
 	}
 	return conn
 }
 
-// marked returns the serial of a card that a process of keycustodian has, else "".
-func marked(reader string, events uint32) string {
+// announcedSerial returns the serial of a card that a process of keycustodian has, else "".
+func announcedSerial(reader string, events uint32) string {
 	sockets, err := os.ReadFile("/proc/self/net/unix")
 	if err != nil {
 		return ""
 	}
-	_, serial, _ := strings.Cut(string(sockets), " "+markOf(reader, events))
+	_, serial, _ := strings.Cut(string(sockets), " "+announcementPrefix(reader, events))
 	serial, _, _ = strings.Cut(serial, "\n")
 	return serial
 }

@@ -12,13 +12,13 @@ import (
 	"github.com/keycustodian/keycustodian/hsm"
 )
 
-// laterPause is the shortest time between two attempts to open a device.
-const laterPause = time.Second
+// openPause is the shortest time between two attempts to open a device.
+const openPause = time.Second
 
-// later is a device that is opened by the first call that finds it. A card's capabilities
+// lazyDevice is a device that is opened by the first call that finds it. A card's capabilities
 // follow from its enrolment, so they are known before that. A token reports its capabilities
 // when it is opened.
-type later struct {
+type lazyDevice struct {
 	name         string // kind and serial
 	capabilities atomic.Pointer[hsm.Capabilities]
 	pins         atomic.Pointer[hsm.PINRules] // nil: unknown until the device is opened
@@ -31,8 +31,8 @@ type later struct {
 	closed bool
 }
 
-func newLater(h hardware, open func(context.Context) (hsm.Device, error)) *later {
-	l := &later{name: h.name, open: open, turn: make(chan struct{}, 1)}
+func newLazyDevice(h hardware, open func(context.Context) (hsm.Device, error)) *lazyDevice {
+	l := &lazyDevice{name: h.name, open: open, turn: make(chan struct{}, 1)}
 	l.capabilities.Store(&h.capabilities)
 	if h.pins != nil {
 		l.pins.Store(&h.pins)
@@ -41,16 +41,16 @@ func newLater(h hardware, open func(context.Context) (hsm.Device, error)) *later
 }
 
 var (
-	_ hsm.Device       = (*later)(nil)
-	_ hsm.SOPINChanger = (*later)(nil)
-	_ hsm.Peeker       = (*later)(nil)
-	_ hsm.PINRules     = (*later)(nil)
-	_ hsm.Trier        = (*later)(nil)
+	_ hsm.Device       = (*lazyDevice)(nil)
+	_ hsm.SOPINChanger = (*lazyDevice)(nil)
+	_ hsm.Peeker       = (*lazyDevice)(nil)
+	_ hsm.PINRules     = (*lazyDevice)(nil)
+	_ hsm.Trier        = (*lazyDevice)(nil)
 )
 
 // opened returns the device. If it is absent, the error wraps hsm.ErrGone and the reason:
 // nothing was done.
-func (l *later) opened(ctx context.Context, op string) (hsm.Device, error) {
+func (l *lazyDevice) opened(ctx context.Context, op string) (hsm.Device, error) {
 	select {
 	case l.turn <- struct{}{}:
 		defer func() { <-l.turn }()
@@ -63,7 +63,7 @@ func (l *later) opened(ctx context.Context, op string) (hsm.Device, error) {
 	case l.closed:
 		return nil, &hsm.Error{Op: op, Device: l.name, Err: hsm.ErrGone}
 	}
-	if l.why == nil || time.Since(l.tried) >= laterPause {
+	if l.why == nil || time.Since(l.tried) >= openPause {
 		device, err := l.open(ctx)
 		switch {
 		case err == nil:
@@ -87,7 +87,7 @@ func (l *later) opened(ctx context.Context, op string) (hsm.Device, error) {
 }
 
 // with calls do with the device.
-func with[T any](ctx context.Context, l *later, op string, do func(hsm.Device) (T, error)) (T, error) {
+func with[T any](ctx context.Context, l *lazyDevice, op string, do func(hsm.Device) (T, error)) (T, error) {
 	device, err := l.opened(ctx, op)
 	if err != nil {
 		var none T
@@ -97,15 +97,15 @@ func with[T any](ctx context.Context, l *later, op string, do func(hsm.Device) (
 }
 
 // done is with for operations without a result.
-func (l *later) done(ctx context.Context, op string, do func(hsm.Device) error) error {
+func (l *lazyDevice) done(ctx context.Context, op string, do func(hsm.Device) error) error {
 	_, err := with(ctx, l, op, func(d hsm.Device) (struct{}, error) { return struct{}{}, do(d) })
 	return err
 }
 
-func (l *later) Capabilities() hsm.Capabilities { return *l.capabilities.Load() }
+func (l *lazyDevice) Capabilities() hsm.Capabilities { return *l.capabilities.Load() }
 
 // CheckPIN applies the device's rules. Until they are known, it accepts every PIN.
-func (l *later) CheckPIN(pin *hsm.Secret) error {
+func (l *lazyDevice) CheckPIN(pin *hsm.Secret) error {
 	if pins := l.pins.Load(); pins != nil {
 		return (*pins).CheckPIN(pin)
 	}
@@ -113,99 +113,99 @@ func (l *later) CheckPIN(pin *hsm.Secret) error {
 }
 
 // CheckSOPIN is CheckPIN for an SO-PIN.
-func (l *later) CheckSOPIN(soPIN *hsm.Secret) error {
+func (l *lazyDevice) CheckSOPIN(soPIN *hsm.Secret) error {
 	if pins := l.pins.Load(); pins != nil {
 		return (*pins).CheckSOPIN(soPIN)
 	}
 	return nil
 }
 
-func (l *later) Info(ctx context.Context) (hsm.Info, error) {
+func (l *lazyDevice) Info(ctx context.Context) (hsm.Info, error) {
 	return with(ctx, l, "info", func(d hsm.Device) (hsm.Info, error) { return d.Info(ctx) })
 }
 
-func (l *later) Initialise(ctx context.Context, options hsm.InitOptions) error {
+func (l *lazyDevice) Initialise(ctx context.Context, options hsm.InitOptions) error {
 	return l.done(ctx, "initialise", func(d hsm.Device) error { return d.Initialise(ctx, options) })
 }
 
-func (l *later) ImportShare(ctx context.Context, share *hsm.Secret) (hsm.DKEKStatus, error) {
+func (l *lazyDevice) ImportShare(ctx context.Context, share *hsm.Secret) (hsm.DKEKStatus, error) {
 	return with(ctx, l, "import share", func(d hsm.Device) (hsm.DKEKStatus, error) { return d.ImportShare(ctx, share) })
 }
 
-func (l *later) DKEK(ctx context.Context) (hsm.DKEKStatus, error) {
+func (l *lazyDevice) DKEK(ctx context.Context) (hsm.DKEKStatus, error) {
 	return with(ctx, l, "DKEK status", func(d hsm.Device) (hsm.DKEKStatus, error) { return d.DKEK(ctx) })
 }
 
-func (l *later) Generate(ctx context.Context, slot hsm.Slot, keyType hsm.KeyType, attributes hsm.Attributes) (hsm.Object, error) {
+func (l *lazyDevice) Generate(ctx context.Context, slot hsm.Slot, keyType hsm.KeyType, attributes hsm.Attributes) (hsm.Object, error) {
 	return with(ctx, l, "generate", func(d hsm.Device) (hsm.Object, error) { return d.Generate(ctx, slot, keyType, attributes) })
 }
 
-func (l *later) List(ctx context.Context) ([]hsm.Object, error) {
+func (l *lazyDevice) List(ctx context.Context) ([]hsm.Object, error) {
 	return with(ctx, l, "list", func(d hsm.Device) ([]hsm.Object, error) { return d.List(ctx) })
 }
 
-func (l *later) Delete(ctx context.Context, slot hsm.Slot) error {
+func (l *lazyDevice) Delete(ctx context.Context, slot hsm.Slot) error {
 	return l.done(ctx, "delete", func(d hsm.Device) error { return d.Delete(ctx, slot) })
 }
 
-func (l *later) Wrap(ctx context.Context, slot hsm.Slot, kind string) ([]byte, error) {
+func (l *lazyDevice) Wrap(ctx context.Context, slot hsm.Slot, kind string) ([]byte, error) {
 	return with(ctx, l, "wrap", func(d hsm.Device) ([]byte, error) { return d.Wrap(ctx, slot, kind) })
 }
 
-func (l *later) Unwrap(ctx context.Context, slot hsm.Slot, blob []byte, attributes hsm.Attributes) (hsm.Object, error) {
+func (l *lazyDevice) Unwrap(ctx context.Context, slot hsm.Slot, blob []byte, attributes hsm.Attributes) (hsm.Object, error) {
 	return with(ctx, l, "unwrap", func(d hsm.Device) (hsm.Object, error) { return d.Unwrap(ctx, slot, blob, attributes) })
 }
 
-func (l *later) Sync(ctx context.Context) error {
+func (l *lazyDevice) Sync(ctx context.Context) error {
 	return l.done(ctx, "sync", func(d hsm.Device) error { return d.Sync(ctx) })
 }
 
-func (l *later) Sign(ctx context.Context, slot hsm.Slot, input []byte, options hsm.SignOptions) ([]byte, error) {
+func (l *lazyDevice) Sign(ctx context.Context, slot hsm.Slot, input []byte, options hsm.SignOptions) ([]byte, error) {
 	return with(ctx, l, "sign", func(d hsm.Device) ([]byte, error) { return d.Sign(ctx, slot, input, options) })
 }
 
-func (l *later) Decrypt(ctx context.Context, slot hsm.Slot, ciphertext []byte, options hsm.DecryptOptions) ([]byte, error) {
+func (l *lazyDevice) Decrypt(ctx context.Context, slot hsm.Slot, ciphertext []byte, options hsm.DecryptOptions) ([]byte, error) {
 	return with(ctx, l, "decrypt", func(d hsm.Device) ([]byte, error) { return d.Decrypt(ctx, slot, ciphertext, options) })
 }
 
-func (l *later) ECDH(ctx context.Context, slot hsm.Slot, peer []byte) (*hsm.Secret, error) {
+func (l *lazyDevice) ECDH(ctx context.Context, slot hsm.Slot, peer []byte) (*hsm.Secret, error) {
 	return with(ctx, l, "ECDH", func(d hsm.Device) (*hsm.Secret, error) { return d.ECDH(ctx, slot, peer) })
 }
 
-func (l *later) Seal(ctx context.Context, slot hsm.Slot, plaintext, additional []byte) ([]byte, error) {
+func (l *lazyDevice) Seal(ctx context.Context, slot hsm.Slot, plaintext, additional []byte) ([]byte, error) {
 	return with(ctx, l, "seal", func(d hsm.Device) ([]byte, error) { return d.Seal(ctx, slot, plaintext, additional) })
 }
 
-func (l *later) Open(ctx context.Context, slot hsm.Slot, sealed, additional []byte) ([]byte, error) {
+func (l *lazyDevice) Open(ctx context.Context, slot hsm.Slot, sealed, additional []byte) ([]byte, error) {
 	return with(ctx, l, "open", func(d hsm.Device) ([]byte, error) { return d.Open(ctx, slot, sealed, additional) })
 }
 
-func (l *later) CMAC(ctx context.Context, slot hsm.Slot, message []byte) ([]byte, error) {
+func (l *lazyDevice) CMAC(ctx context.Context, slot hsm.Slot, message []byte) ([]byte, error) {
 	return with(ctx, l, "CMAC", func(d hsm.Device) ([]byte, error) { return d.CMAC(ctx, slot, message) })
 }
 
-func (l *later) Random(ctx context.Context, n int) ([]byte, error) {
+func (l *lazyDevice) Random(ctx context.Context, n int) ([]byte, error) {
 	return with(ctx, l, "random", func(d hsm.Device) ([]byte, error) { return d.Random(ctx, n) })
 }
 
-func (l *later) Login(ctx context.Context, pin *hsm.Secret) error {
+func (l *lazyDevice) Login(ctx context.Context, pin *hsm.Secret) error {
 	return l.done(ctx, "login", func(d hsm.Device) error { return d.Login(ctx, pin) })
 }
 
-func (l *later) Tries(ctx context.Context) (hsm.PINTries, error) {
+func (l *lazyDevice) Tries(ctx context.Context) (hsm.PINTries, error) {
 	return with(ctx, l, "tries", func(d hsm.Device) (hsm.PINTries, error) { return d.Tries(ctx) })
 }
 
-func (l *later) ChangePIN(ctx context.Context, old, new *hsm.Secret) error {
+func (l *lazyDevice) ChangePIN(ctx context.Context, old, new *hsm.Secret) error {
 	return l.done(ctx, "change PIN", func(d hsm.Device) error { return d.ChangePIN(ctx, old, new) })
 }
 
-func (l *later) UnblockPIN(ctx context.Context, soPIN, new *hsm.Secret) error {
+func (l *lazyDevice) UnblockPIN(ctx context.Context, soPIN, new *hsm.Secret) error {
 	return l.done(ctx, "unblock PIN", func(d hsm.Device) error { return d.UnblockPIN(ctx, soPIN, new) })
 }
 
 // ChangeSOPIN calls the device, if it is a SOPINChanger.
-func (l *later) ChangeSOPIN(ctx context.Context, old, new *hsm.Secret) error {
+func (l *lazyDevice) ChangeSOPIN(ctx context.Context, old, new *hsm.Secret) error {
 	const op = "change SO-PIN"
 	return l.done(ctx, op, func(d hsm.Device) error {
 		if changer, ok := d.(hsm.SOPINChanger); ok {
@@ -216,7 +216,7 @@ func (l *later) ChangeSOPIN(ctx context.Context, old, new *hsm.Secret) error {
 }
 
 // Peek calls the device, if it is a Peeker.
-func (l *later) Peek(ctx context.Context) ([]hsm.Object, error) {
+func (l *lazyDevice) Peek(ctx context.Context) ([]hsm.Object, error) {
 	const op = "peek"
 	return with(ctx, l, op, func(d hsm.Device) ([]hsm.Object, error) {
 		if peeker, ok := d.(hsm.Peeker); ok {
@@ -227,7 +227,7 @@ func (l *later) Peek(ctx context.Context) ([]hsm.Object, error) {
 }
 
 // TryDKEK calls the device, if it is a Trier.
-func (l *later) TryDKEK(ctx context.Context) error {
+func (l *lazyDevice) TryDKEK(ctx context.Context) error {
 	return l.done(ctx, "try", func(d hsm.Device) error {
 		if trier, ok := d.(hsm.Trier); ok {
 			return trier.TryDKEK(ctx)
@@ -238,7 +238,7 @@ func (l *later) TryDKEK(ctx context.Context) error {
 
 // Close closes the device, and later calls do not open it again. Close waits for a running
 // attempt to open it.
-func (l *later) Close() error {
+func (l *lazyDevice) Close() error {
 	l.turn <- struct{}{}
 	defer func() { <-l.turn }()
 	if l.closed = true; l.device == nil {
