@@ -64,7 +64,8 @@ func TestJarsigner(t *testing.T) {
 		archive.Close()
 		run(t, dir, []string{"P11_KIT_SERVER_ADDRESS=unix:path=" + s.socket}, "jarsigner",
 			"-keystore", "NONE", "-storetype", "PKCS11", "-storepass", "none", "-addprovider", "SunPKCS11", "-providerArg", "java.cfg", "app.jar", name)
-		if said := run(t, dir, nil, "jarsigner", "-verify", "-verbose", "-certs", "app.jar"); !strings.Contains(said, "jar verified") || !strings.Contains(said, "CN="+name) {
+		if said := run(t, dir, nil, "jarsigner", "-verify", "-verbose", "-certs", "app.jar"); !strings.Contains(said, "jar verified") ||
+			!strings.Contains(said, "CN="+name) {
 			t.Errorf("%s: the archive is not signed:\n%s", name, said)
 		}
 	}

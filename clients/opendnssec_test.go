@@ -64,7 +64,8 @@ func TestOpenDNSSEC(t *testing.T) {
 	test.Dir = dir
 	out, _ := test.CombinedOutput()
 	for want, count := range map[string]int{
-		"Signing (RSA/SHA256) with key... OK": 2, "Signing (RSA/SHA512) with key... OK": 2, "Curve P-256 key... OK": 1, "Curve P-384 key... OK": 1, "random data... OK": 1,
+		"Signing (RSA/SHA256) with key... OK": 2, "Signing (RSA/SHA512) with key... OK": 2,
+		"Curve P-256 key... OK": 1, "Curve P-384 key... OK": 1, "random data... OK": 1,
 	} {
 		if strings.Count(string(out), want) != count {
 			t.Errorf("want %d times %q:\n%s", count, want, out)

@@ -40,7 +40,9 @@ type token struct {
 }
 
 func serveToken(t *testing.T, socket string) *token {
-	s := &token{T: t, custodian: agent.FromClient(nodetest.Start(t, 1).Client()), socket: socket, certificates: t.TempDir(), stop: func() {}, offers: map[byte]bool{}}
+	s := &token{
+		T: t, custodian: agent.FromClient(nodetest.Start(t, 1).Client()), socket: socket, certificates: t.TempDir(), stop: func() {}, offers: map[byte]bool{},
+	}
 	t.Cleanup(func() { s.stop() })
 	s.restart()
 	return s
@@ -145,7 +147,10 @@ mkdir -p etc/sources.list.d etc/preferences.d state/lists/partial cache/archives
 for folder in bin sbin lib lib64; do ln -s usr/$folder root/$folder; done
 echo "deb [signed-by=/usr/share/keyrings/debian-archive-keyring.gpg] $archive $0 main" > etc/sources.list
 touch state/status
-own() { apt-get -qq -o APT::Sandbox::User=root -o Dir::Etc="$PWD/etc" -o Dir::State="$PWD/state" -o Dir::State::status="$PWD/state/status" -o Dir::Cache="$PWD/cache" "$@"; }
+own() {
+	apt-get -qq -o APT::Sandbox::User=root -o Dir::Etc="$PWD/etc" -o Dir::State="$PWD/state" \
+		-o Dir::State::status="$PWD/state/status" -o Dir::Cache="$PWD/cache" "$@"
+}
 own update
 own install --yes --no-install-recommends --download-only "$@"
 for package in cache/archives/*.deb; do dpkg -x "$package" root; done`
@@ -195,7 +200,9 @@ func TestReleasesOfP11Kit(t *testing.T) {
 					t.Errorf("p11tool does not show %s:\n%s", want, list)
 				}
 			}
-			for _, test := range [][]string{{"pkcs11:object=ec;type=private"}, {"pkcs11:object=rsa;type=private"}, {"pkcs11:object=rsa;type=private", "--sign-params", "rsa-pss"}} {
+			for _, test := range [][]string{
+				{"pkcs11:object=ec;type=private"}, {"pkcs11:object=rsa;type=private"}, {"pkcs11:object=rsa;type=private", "--sign-params", "rsa-pss"},
+			} {
 				if out := inside("/usr/bin/p11tool", append([]string{"--provider", module, "--test-sign"}, test...)...); strings.Count(out, "ok") < 2 {
 					t.Errorf("p11tool --test-sign %v:\n%s", test, out)
 				}
@@ -206,7 +213,9 @@ func TestReleasesOfP11Kit(t *testing.T) {
 				t.Helper()
 				write(t, root, "input", string(input))
 				os.Remove(filepath.Join(root, "output"))
-				inside("/usr/bin/pkcs11-tool", append([]string{"--module", module, "--id", hex.EncodeToString([]byte(id)), "--input-file", "/input", "--output-file", "/output"}, arguments...)...)
+				inside("/usr/bin/pkcs11-tool", append([]string{
+					"--module", module, "--id", hex.EncodeToString([]byte(id)), "--input-file", "/input", "--output-file", "/output",
+				}, arguments...)...)
 				output, _ := os.ReadFile(filepath.Join(root, "output"))
 				return output
 			}
@@ -228,7 +237,8 @@ func TestReleasesOfP11Kit(t *testing.T) {
 				if len(pss) > 1 {
 					input = digest[:]
 				}
-				if err := rsa.VerifyPSS(public, crypto.SHA256, digest[:], tool("rsa@1", input, append([]string{"--sign", "--mechanism"}, pss...)...), nil); err != nil {
+				if err := rsa.VerifyPSS(public, crypto.SHA256, digest[:],
+					tool("rsa@1", input, append([]string{"--sign", "--mechanism"}, pss...)...), nil); err != nil {
 					t.Errorf("%s: %v", pss[0], err)
 				}
 			}
@@ -238,7 +248,9 @@ func TestReleasesOfP11Kit(t *testing.T) {
 			write(t, root, "input", string(text))
 			openssl := func(key string, options ...string) []byte {
 				t.Helper()
-				inside("/usr/bin/openssl", append([]string{"pkeyutl", "-sign", "-inkey", "pkcs11:object=" + key + ";type=private", "-rawin", "-digest", "sha256", "-in", "/input", "-out", "/output"}, options...)...)
+				inside("/usr/bin/openssl", append([]string{
+					"pkeyutl", "-sign", "-inkey", "pkcs11:object=" + key + ";type=private", "-rawin", "-digest", "sha256", "-in", "/input", "-out", "/output",
+				}, options...)...)
 				signature, _ := os.ReadFile(filepath.Join(root, "output"))
 				return signature
 			}
@@ -248,7 +260,8 @@ func TestReleasesOfP11Kit(t *testing.T) {
 			if err := rsa.VerifyPKCS1v15(public, crypto.SHA256, digest[:], openssl("rsa")); err != nil {
 				t.Errorf("pkcs11-provider, PKCS #1 v1.5: %v", err)
 			}
-			if err := rsa.VerifyPSS(public, crypto.SHA256, digest[:], openssl("rsa", "-pkeyopt", "rsa_padding_mode:pss", "-pkeyopt", "rsa_pss_saltlen:digest"), nil); err != nil {
+			if err := rsa.VerifyPSS(public, crypto.SHA256, digest[:],
+				openssl("rsa", "-pkeyopt", "rsa_padding_mode:pss", "-pkeyopt", "rsa_pss_saltlen:digest"), nil); err != nil {
 				t.Errorf("pkcs11-provider, PSS: %v", err)
 			}
 
@@ -268,7 +281,8 @@ func TestReleasesOfP11Kit(t *testing.T) {
 				t.Fatal(err)
 			}
 			nonce, rest := encrypted.Ciphertext[:12], encrypted.Ciphertext[12:]
-			if opened := tool("aes@1", rest, "--decrypt", "--mechanism", "AES-GCM", "--iv", hex.EncodeToString(nonce), "--aad", hex.EncodeToString([]byte("more")), "--tag-bits-len", "128"); !bytes.Equal(opened, text) {
+			if opened := tool("aes@1", rest, "--decrypt", "--mechanism", "AES-GCM", "--iv", hex.EncodeToString(nonce),
+				"--aad", hex.EncodeToString([]byte("more")), "--tag-bits-len", "128"); !bytes.Equal(opened, text) {
 				t.Errorf("AES-GCM: %q", opened)
 			}
 

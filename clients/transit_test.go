@@ -118,7 +118,10 @@ func TestTerraformCalls(t *testing.T) {
 			t.Fatal(err)
 		}
 	}
-	config := map[string]any{"min_decryption_version": 1, "min_encryption_version": 0, "deletion_allowed": false, "exportable": false, "allow_plaintext_backup": false, "auto_rotate_period": 0}
+	config := map[string]any{
+		"min_decryption_version": 1, "min_encryption_version": 0, "deletion_allowed": false, "exportable": false,
+		"allow_plaintext_backup": false, "auto_rotate_period": 0,
+	}
 	write("db/keys/tables", map[string]any{"convergent_encryption": false, "derived": false, "type": "aes256-gcm96", "auto_rotate_period": 0, "key_size": 0})
 	write("db/keys/tables/config", config)
 	config["deletion_allowed"] = true
@@ -201,7 +204,8 @@ func TestSOPS(t *testing.T) {
 	write(t, dir, "secrets.yaml", "password: hunter2\n")
 	environment := []string{"VAULT_AGENT_ADDR=unix://" + a.socket}
 	run(t, dir, environment, "sops", "encrypt", "--in-place", "--hc-vault-transit", "https://keys.example/v1/db/keys/sops", "secrets.yaml")
-	if content, _ := os.ReadFile(filepath.Join(dir, "secrets.yaml")); strings.Contains(string(content), "hunter2") || !strings.Contains(string(content), "vault:v1:") {
+	if content, _ := os.ReadFile(filepath.Join(dir, "secrets.yaml")); strings.Contains(string(content), "hunter2") ||
+		!strings.Contains(string(content), "vault:v1:") {
 		t.Errorf("encrypted: %s", content)
 	}
 	if got := run(t, dir, environment, "sops", "decrypt", "secrets.yaml"); got != "password: hunter2\n" {
@@ -218,7 +222,8 @@ func TestCosign(t *testing.T) {
 	if public, err := os.ReadFile(filepath.Join(dir, "cosign.pub")); err != nil || !strings.Contains(string(public), "BEGIN PUBLIC KEY") {
 		t.Errorf("cosign.pub: %q, %v", public, err)
 	}
-	run(t, dir, environment, "cosign", "sign-blob", "--key", "hashivault://release", "--tlog-upload=false", "--use-signing-config=false", "--bundle", "release.json", "--yes", "release.tar")
+	run(t, dir, environment, "cosign", "sign-blob", "--key", "hashivault://release",
+		"--tlog-upload=false", "--use-signing-config=false", "--bundle", "release.json", "--yes", "release.tar")
 	for _, key := range []string{"hashivault://release", "cosign.pub"} {
 		run(t, dir, environment, "cosign", "verify-blob", "--key", key, "--insecure-ignore-tlog", "--bundle", "release.json", "release.tar")
 	}

@@ -38,7 +38,8 @@ func (p Person) Validate() error {
 		return fmt.Errorf("dkek: person: %w: a name has 1 to %d of a-z, 0-9, '.', '_' and '-', and begins with a letter or digit", ErrPlan, MaxPersonName)
 	}
 	if len(p.Recipient) != recipientSize || !strings.HasPrefix(p.Recipient, recipientStart) || strings.Trim(p.Recipient[len(recipientStart):], bech32) != "" {
-		return fmt.Errorf("dkek: person %s: %w: the given text is no age recipient: that is age1 and 58 more characters, the public line of an age key", p.Name, ErrPlan)
+		return fmt.Errorf("dkek: person %s: %w: the given text is no age recipient: that is age1 and 58 more characters, the public line of an age key",
+			p.Name, ErrPlan)
 	}
 	return nil
 }
@@ -103,7 +104,8 @@ func validatePeople(people []Person) error {
 			case person.Name == other.Name:
 				return fmt.Errorf("dkek: escrow plan: %w: two are called %s", ErrPlan, person.Name)
 			case person.Recipient == other.Recipient:
-				return fmt.Errorf("dkek: escrow plan: %w: %s and %s have one recipient, and each needs an age key of their own", ErrPlan, other.Name, person.Name)
+				return fmt.Errorf("dkek: escrow plan: %w: %s and %s have one recipient, and each needs an age key of their own",
+					ErrPlan, other.Name, person.Name)
 			}
 		}
 	}

@@ -78,7 +78,8 @@ func TestEscrowPlans(t *testing.T) {
 	two := people("alice", "bob")
 	two[1].Recipient = two[0].Recipient
 	dkek.SortPeople(escrowed, two)
-	if err := escrowPlan(s, 2, kcv, two).Escrows(escrowed, two); !errors.Is(err, dkek.ErrPlan) || !strings.Contains(err.Error(), two[0].Name+" and "+two[1].Name+" have one recipient") {
+	if err := escrowPlan(s, 2, kcv, two).Escrows(escrowed, two); !errors.Is(err, dkek.ErrPlan) ||
+		!strings.Contains(err.Error(), two[0].Name+" and "+two[1].Name+" have one recipient") {
 		t.Errorf("two names have one key: %v", err)
 	}
 	if good.Follows(s.Sharing, kcv) == nil {

@@ -63,9 +63,12 @@ func TestReleaseRefusals(t *testing.T) {
 		{name: "lies in x of dealer 3", sealed: forged(func(b []byte) []byte { b[98+32] ^= 128; return b }), reason: dkek.Forged, dealer: id(3)},
 		{name: "lies in the salt of dealer 1", sealed: forged(func(b []byte) []byte { b[48] ^= 1; return b }), reason: dkek.Forged, dealer: id(1)},
 		{name: "x = 0", sealed: forged(func(b []byte) []byte { b[49+32] = 0; return b }), reason: dkek.ZeroX, dealer: id(2)},
-		{name: "sub-shares swapped", sealed: forged(func(b []byte) []byte { return append(append(b[49:98:98], b[:49]...), b[98:]...) }), reason: dkek.Forged, dealer: id(1)},
-		{name: "holder 1's share under 2's name", sealed: forge(t, release(s, id(2)), s.Hash(), key.Public(), s.open(t, id(1))), reason: dkek.Forged, dealer: id(1)},
-		{name: "a share of another dealing", sealed: forge(t, release(s, id(2)), s.Hash(), key.Public(), stranger.open(t, id(2))), reason: dkek.Forged, dealer: id(1)},
+		{name: "sub-shares swapped", sealed: forged(func(b []byte) []byte { return append(append(b[49:98:98], b[:49]...), b[98:]...) }),
+			reason: dkek.Forged, dealer: id(1)},
+		{name: "holder 1's share under 2's name", sealed: forge(t, release(s, id(2)), s.Hash(), key.Public(), s.open(t, id(1))),
+			reason: dkek.Forged, dealer: id(1)},
+		{name: "a share of another dealing", sealed: forge(t, release(s, id(2)), s.Hash(), key.Public(), stranger.open(t, id(2))),
+			reason: dkek.Forged, dealer: id(1)},
 	} {
 		t.Run(c.name, func(t *testing.T) {
 			info := transcript

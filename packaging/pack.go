@@ -115,7 +115,10 @@ func (b *build) writeArchive(out, generated string) error {
 		packed := gzip.NewWriter(w)
 		archive := tar.NewWriter(packed)
 		for _, f := range all {
-			header := &tar.Header{Typeflag: tar.TypeReg, Name: name + "/" + f.path, Size: int64(len(f.content)), Mode: int64(f.mode), ModTime: b.time, Uname: "root", Gname: "root"}
+			header := &tar.Header{
+				Typeflag: tar.TypeReg, Name: name + "/" + f.path, Size: int64(len(f.content)),
+				Mode: int64(f.mode), ModTime: b.time, Uname: "root", Gname: "root",
+			}
 			if err := archive.WriteHeader(header); err != nil {
 				return err
 			}

@@ -110,7 +110,9 @@ func (s *Server) Gossip(config GossipConfig) (*Gossip, error) {
 	settings := memberlist.DefaultLANConfig()
 	settings.Name = config.Name
 	settings.Transport = g.transport
-	settings.ProbeInterval, settings.ProbeTimeout, settings.TCPTimeout = s.stretch(settings.ProbeInterval), s.stretch(settings.ProbeTimeout), s.stretch(settings.TCPTimeout)
+	settings.ProbeInterval = s.stretch(settings.ProbeInterval)
+	settings.ProbeTimeout = s.stretch(settings.ProbeTimeout)
+	settings.TCPTimeout = s.stretch(settings.TCPTimeout)
 	settings.RequireNodeNames = true
 	settings.DeadNodeReclaimTime = gossipReclaim
 	// The messages are small, and a decompressor would be one more parser.

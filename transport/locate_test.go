@@ -44,7 +44,8 @@ func TestAMemberIsFoundWhereItIs(t *testing.T) {
 		}
 		defer asks.Close()
 		r.members.add(asks.Fingerprint(), asks.Addr())
-		if err := r.nodes[1].Peers().Handle("who", func(context.Context, transport.Fingerprint, []byte) ([]byte, error) { return []byte("b"), nil }); err != nil {
+		if err := r.nodes[1].Peers().Handle("who",
+			func(context.Context, transport.Fingerprint, []byte) ([]byte, error) { return []byte("b"), nil }); err != nil {
 			t.Fatal(err)
 		}
 		start := time.Now()

@@ -137,8 +137,11 @@ func TestProgramsVerifyTheOrdinaryCertificate(t *testing.T) {
 			t.Errorf("curl %q: %v: %s", args, err, out)
 		}
 	}
-	for _, args := range [][]string{{"-verify_ip", "127.0.0.1"}, {"-alpn", "http/1.1", "-tls1_3", "-servername", "a.example.org", "-verify_hostname", "a.example.org"}} {
-		cmd := exec.CommandContext(t.Context(), openssl, append([]string{"s_client", "-connect", server.Addr(), "-CAfile", file, "-verify_return_error"}, args...)...)
+	for _, args := range [][]string{
+		{"-verify_ip", "127.0.0.1"}, {"-alpn", "http/1.1", "-tls1_3", "-servername", "a.example.org", "-verify_hostname", "a.example.org"},
+	} {
+		cmd := exec.CommandContext(t.Context(), openssl,
+			append([]string{"s_client", "-connect", server.Addr(), "-CAfile", file, "-verify_return_error"}, args...)...)
 		cmd.Stdin = strings.NewReader("Q\n")
 		if out, err := cmd.CombinedOutput(); err != nil {
 			t.Errorf("openssl %q: %v: %s", args, err, out)

@@ -65,7 +65,8 @@ func TestARemovedMemberIsTold(t *testing.T) {
 			t.Fatal(err)
 		}
 		r.members.expel(r.nodes[0].Fingerprint())
-		if _, err := r.nodes[0].Peers().Call(t.Context(), r.peer(1), "echo", nil); !errors.Is(err, transport.ErrRemoved) || !errors.Is(err, transport.ErrNotAdmitted) {
+		if _, err := r.nodes[0].Peers().Call(t.Context(), r.peer(1), "echo", nil); !errors.Is(err, transport.ErrRemoved) ||
+			!errors.Is(err, transport.ErrNotAdmitted) {
 			t.Errorf("a call: %v", err)
 		}
 		for _, protocol := range []string{"kc-raft/1", "kc-peer/1", "kc-gossip/1"} {

@@ -102,7 +102,8 @@ func backup(ctx context.Context, s *cli.Session, out string) (b *fsm.Backup, che
 		return nil, checks, fmt.Errorf("%s: %w", out, err)
 	}
 	if checks.Older { // a new backup has the newest operators
-		return nil, checks, cli.Hint("the node's state is old, or forged: take the backup at another node", fmt.Errorf("%s: the operator set that the cluster file pins is not in the backup", out))
+		return nil, checks, cli.Hint("the node's state is old, or forged: take the backup at another node",
+			fmt.Errorf("%s: the operator set that the cluster file pins is not in the backup", out))
 	}
 	if err := os.Rename(beside.Name(), out); err != nil {
 		return nil, checks, err

@@ -13,7 +13,8 @@ import (
 )
 
 func clientCommand(a *cli.App) *cobra.Command {
-	return cli.Noun("client", "programs and auditors that use the cluster", a.Repeats(clientAdd(a)), clientList(a), a.Repeats(clientLimit(a)), a.Repeats(clientUnlimit(a)), clientRemove(a))
+	return cli.Noun("client", "programs and auditors that use the cluster",
+		a.Repeats(clientAdd(a)), clientList(a), a.Repeats(clientLimit(a)), a.Repeats(clientUnlimit(a)), clientRemove(a))
 }
 
 func clientAdd(a *cli.App) *cobra.Command {

@@ -25,7 +25,8 @@ import (
 
 func clusterCommand(a *cli.App) *cobra.Command {
 	return cli.Noun("cluster", "the cluster and its members", clusterInit(a), clusterToken(a), clusterJoin(a),
-		clusterMembers(a), clusterRemove(a), clusterLeave(a), clusterRotateKey(a), clusterReconnect(a), clusterStatus(a), diagnose.ClusterDiagnose(a), clusterRefresh(a), clusterBackup(a), clusterRestore(a), clusterRecover(a), clusterGoOn(a))
+		clusterMembers(a), clusterRemove(a), clusterLeave(a), clusterRotateKey(a), clusterReconnect(a), clusterStatus(a),
+		diagnose.ClusterDiagnose(a), clusterRefresh(a), clusterBackup(a), clusterRestore(a), clusterRecover(a), clusterGoOn(a))
 }
 
 func clusterInit(a *cli.App) *cobra.Command {
@@ -97,7 +98,8 @@ func beginCluster(ctx context.Context, a *cli.App, request api.InitRequest, out 
 		return err
 	}
 	if made.Before {
-		a.Say("the node was in cluster %s (%s) already, and nothing was changed there; wrote %s: give operators and clients a copy", made.Cluster.ID, made.Cluster.Name, out)
+		a.Say("the node was in cluster %s (%s) already, and nothing was changed there; wrote %s: give operators and clients a copy",
+			made.Cluster.ID, made.Cluster.Name, out)
 	} else {
 		a.Say("made cluster %s (%s); wrote %s: give operators and clients a copy", made.Cluster.ID, made.Cluster.Name, out)
 	}
@@ -163,7 +165,8 @@ secret until it is used, and other users of the machine can see arguments: prefe
 				a.Say("node %s was a member of cluster %s already, and used no token", joined.Node, joined.Cluster.ID)
 				return a.Show(joined, func(w io.Writer) { cli.Row(w, joined.Node) })
 			}
-			a.Say("node %s joined cluster %s. next: nodectl dkek create; if there is a DKEK already, nodectl dkek reshare gives the node a share, and nodectl device replace fills its device", joined.Node, joined.Cluster.ID)
+			a.Say("node %s joined cluster %s. next: nodectl dkek create; if there is a DKEK already, "+
+				"nodectl dkek reshare gives the node a share, and nodectl device replace fills its device", joined.Node, joined.Cluster.ID)
 			a.Say("if the cluster has keys, make a backup now (nodectl cluster backup): this node cannot restore earlier ones")
 			return a.Show(joined, func(w io.Writer) { cli.Row(w, joined.Node) })
 		},

@@ -23,7 +23,8 @@ func deviceCommand(a *cli.App, machine *localdevice.Surroundings) *cobra.Command
 	here := localdevice.SurroundingsOf(a, machine)
 	return cli.Noun("device", "the nodes' HSMs", deviceList(a, here), deviceInfo(a), deviceSpeed(a), deviceReplace(a), deviceWipe(a),
 		deviceReseal(a), localdevice.DevicePIN(a), deviceEnter(a), deviceAside(a),
-		localdevice.DeviceInit(a), deviceMechanisms(a), deviceObjects(a), localdevice.DeviceEnroll(a), localdevice.DeviceDoctor(a, here), localdevice.DeviceEmulate(a))
+		localdevice.DeviceInit(a), deviceMechanisms(a), deviceObjects(a), localdevice.DeviceEnroll(a),
+		localdevice.DeviceDoctor(a, here), localdevice.DeviceEmulate(a))
 }
 
 func deviceList(a *cli.App, machine localdevice.Surroundings) *cobra.Command {
@@ -172,7 +173,8 @@ func showDetails(w io.Writer, d api.DeviceDetails) {
 		cli.Row(w, "restored", fmt.Sprintf("%d proven since the start, %d failed so far", d.Restored.Done, d.Restored.Failed))
 	}
 	if d.Restored != nil && d.Restored.Unable > 0 {
-		cli.Row(w, "elsewhere", fmt.Sprintf("it cannot hold %d keys because of their type or the way they are wrapped: other nodes' devices are used for them", d.Restored.Unable))
+		cli.Row(w, "elsewhere",
+			fmt.Sprintf("it cannot hold %d keys because of their type or the way they are wrapped: other nodes' devices are used for them", d.Restored.Unable))
 	}
 	if d.Restored != nil && d.Restored.Full {
 		cli.Row(w, "full", "to load another key when it is used, the node removes the one that is used least")
@@ -316,7 +318,8 @@ again before device replace.`,
 				if err != nil {
 					return err
 				}
-				what := fmt.Sprintf("device %s %s of node %s is erased, with its DKEK and %d key versions: those that no other device holds cannot be used until device replace has filled it again", d.Kind, d.Serial, d.Name, d.Keys)
+				what := fmt.Sprintf("device %s %s of node %s is erased, with its DKEK and %d key versions: "+
+					"those that no other device holds cannot be used until device replace has filled it again", d.Kind, d.Serial, d.Name, d.Keys)
 				if n := len(d.Copies); n > 0 {
 					what += fmt.Sprintf("; %d objects that other programs made are erased too, and do not come back", n)
 				}

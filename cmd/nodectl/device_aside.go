@@ -115,7 +115,8 @@ func adopt(ctx context.Context, a *cli.App, node string, slot uint32, name strin
 		return a.Done(ack, "%s, and was deleted there", adopted)
 	}
 	if !ours {
-		return a.Done(ack, "%s; an object of another program stays there too, with its label and ID: nodectl device aside delete %d --node %s deletes it", adopted, slot, node)
+		return a.Done(ack, "%s; an object of another program stays there too, with its label and ID: nodectl device aside delete %d --node %s deletes it",
+			adopted, slot, node)
 	}
 	if _, stays, err := custodiansObject(ctx, a, node, slot); stays || err != nil { // the node's deletion may fail
 		return a.Done(ack, "%s; nodectl device aside --node %s shows whether it is still kept aside", adopted, node)

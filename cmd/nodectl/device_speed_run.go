@@ -208,7 +208,8 @@ func (m *speedRun) withKey(ctx context.Context, s *cli.Session) (*speedResult, e
 		if err != nil {
 			m.app.Say("nodectl: %v", err)
 		}
-		return nil, cli.Hint("if it is there, delete it: nodectl key delete "+m.key+" --after 0s --yes", fmt.Errorf("the temporary key %s was not deleted: %w", m.key, kept))
+		return nil, cli.Hint("if it is there, delete it: nodectl key delete "+m.key+" --after 0s --yes",
+			fmt.Errorf("the temporary key %s was not deleted: %w", m.key, kept))
 	}
 	return result, err
 }

@@ -16,7 +16,8 @@ import (
 )
 
 func dkekCommand(a *cli.App) *cobra.Command {
-	return cli.Noun("dkek", "the DKEK (device key encryption key), which wraps every backup, and its shares", dkekCreate(a), dkekImport(a), dkekStatus(a), dkekReshare(a), dkekDrill(a), dkekExport(a), dkekEscrow(a), dkekCheck(a))
+	return cli.Noun("dkek", "the DKEK (device key encryption key), which wraps every backup, and its shares",
+		dkekCreate(a), dkekImport(a), dkekStatus(a), dkekReshare(a), dkekDrill(a), dkekExport(a), dkekEscrow(a), dkekCheck(a))
 }
 
 // wantPlan returns a check of a new sharing. The holders must be exactly these, or all members
@@ -200,7 +201,8 @@ Afterwards the DKEK counts as imported.`,
 		},
 	}
 	c.Flags().StringArrayVar(&names, "holder", nil, "`NODE` that gets a share; again for more; without it all members")
-	c.Flags().StringArrayVar(&where, "at", nil, "where too few shares are left, `NODE=COUNT`: a node at which share files are typed in, and how many (1); again for more")
+	c.Flags().StringArrayVar(&where, "at", nil,
+		"where too few shares are left, `NODE=COUNT`: a node at which share files are typed in, and how many (1); again for more")
 	passwords.add(c)
 	c.Flags().IntVar(&request.Threshold, "threshold", 0, "how `MANY` holders it takes; 0 is the majority")
 	people.add(c)

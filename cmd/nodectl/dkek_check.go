@@ -188,14 +188,17 @@ func partials(ctx context.Context, a *cli.App, f keeperFlags, kcv dkek.KCV) (sha
 		case first == nil:
 			first = file
 		case first.SharingHash() != file.SharingHash():
-			return shares, cli.Hint("compare the files with nodectl dkek check: the line sharing is the same in all files of one escrow", fmt.Errorf("%s is of another escrow than %s", name, f.files[0]))
+			return shares, cli.Hint("compare the files with nodectl dkek check: the line sharing is the same in all files of one escrow",
+				fmt.Errorf("%s is of another escrow than %s", name, f.files[0]))
 		}
 		if other := seen[file.Name]; other != "" {
-			return shares, cli.Hint("give each person's file once: the same share twice cancels itself out", fmt.Errorf("%s is %s's, as is %s", name, file.Name, other))
+			return shares, cli.Hint("give each person's file once: the same share twice cancels itself out",
+				fmt.Errorf("%s is %s's, as is %s", name, file.Name, other))
 		}
 		seen[file.Name] = name
 		if file.Sharing.Plan.KCV != kcv {
-			return shares, cli.Hint("open an import from an escrow with the --kcv of its files", fmt.Errorf("%s is of a DKEK with check value %v, and the open ceremony wants %v", name, file.Sharing.Plan.KCV, wanted(kcv)))
+			return shares, cli.Hint("open an import from an escrow with the --kcv of its files",
+				fmt.Errorf("%s is of a DKEK with check value %v, and the open ceremony wants %v", name, file.Sharing.Plan.KCV, wanted(kcv)))
 		}
 		partial, err := file.Partial(share, f.with)
 		if err != nil {
@@ -230,7 +233,8 @@ func typeEscrow(a *cli.App, c *cobra.Command, kind fsm.CeremonyKind, f keeperFla
 			total += n
 		}
 		if total != len(f.with) {
-			return nil, cli.Hint("open the ceremony for one file of each of these people", fmt.Errorf("%d people are named, and the open ceremony takes %d files", len(f.with), total))
+			return nil, cli.Hint("open the ceremony for one file of each of these people",
+				fmt.Errorf("%d people are named, and the open ceremony takes %d files", len(f.with), total))
 		}
 		return partials(ctx, a, f, o.Plan.KCV)
 	})

@@ -19,7 +19,8 @@ func dkekEscrow(a *cli.App) *cobra.Command {
 	var people []string
 	var f ceremonycmd.CeremonyFlags
 	c := &cobra.Command{
-		Use: "escrow (--person NAME=RECIPIENT... --threshold MANY | FOLDER)", Short: "deal shares of the DKEK to people, each in a file for that person's age key",
+		Use:   "escrow (--person NAME=RECIPIENT... --threshold MANY | FOLDER)",
+		Short: "deal shares of the DKEK to people, each in a file for that person's age key",
 		Long: `Deals the DKEK again, to people: any MANY of them, each with their file and age
 key, can put the DKEK together, and fewer learn nothing. That takes two steps:
 

@@ -162,7 +162,8 @@ func writeFor(ctx context.Context, s *cli.Session, o *fsm.Open, name, path strin
 	}
 	err = keepFile(path, content, good)
 	if errors.Is(err, fs.ErrExist) {
-		return "", cli.Hint("name another folder: as long as the escrow is open, the same share is written again; a file that an interrupted run left is a harmless copy",
+		return "", cli.Hint("name another folder: as long as the escrow is open, the same share is written again; "+
+			"a file that an interrupted run left is a harmless copy",
 			fmt.Errorf("%s is there already, and is not overwritten", path))
 	}
 	if err != nil {
@@ -170,7 +171,8 @@ func writeFor(ctx context.Context, s *cli.Session, o *fsm.Open, name, path strin
 	}
 	hash := sha256.Sum256(content)
 	if _, err := written(ctx, s, api.WrittenRequest{Ceremony: o.Ceremony.String(), Person: name, SHA256: hash[:]}); err != nil {
-		return "", cli.Hint(fmt.Sprintf("keep the file until the nodes answer: if nodectl audit then shows file.written with %x, the file counts; if not, delete it and run this again while the escrow is open", hash),
+		return "", cli.Hint(fmt.Sprintf("keep the file until the nodes answer: if nodectl audit then shows file.written with %x, the file counts; "+
+			"if not, delete it and run this again while the escrow is open", hash),
 			fmt.Errorf("%s is written, but the cluster may not have recorded it: %v", path, err))
 	}
 	s.App.Say("wrote %s: give it to %s, who checks it with nodectl dkek check", path, name)

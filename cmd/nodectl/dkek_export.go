@@ -109,7 +109,8 @@ func writeShare(a *cli.App, c *cobra.Command, name, source string) error {
 			a.Say("%s was written before, and the cluster has recorded it: keep it and its password apart from the others", name)
 			return a.Show(after, func(w io.Writer) { cli.Row(w, name) })
 		}
-		return cli.Hint("give another name; a file that an interrupted run left is a share too: destroy it, unless nodectl audit shows file.written with its SHA-256",
+		return cli.Hint("give another name; a file that an interrupted run left is a share too: "+
+			"destroy it, unless nodectl audit shows file.written with its SHA-256",
 			fmt.Errorf("%s exists: files are not overwritten", name))
 	}
 	if err := exporting(ctx, s); err != nil {
@@ -136,7 +137,8 @@ func writeShare(a *cli.App, c *cobra.Command, name, source string) error {
 	hash := sha256.Sum256(made.File)
 	after, err := written(ctx, s, api.WrittenRequest{Ceremony: made.Ceremony, SHA256: hash[:]})
 	if err != nil { // %v hides an unknown outcome, whose hint would replace this one
-		return cli.Hint(fmt.Sprintf("keep the file until the nodes answer: if nodectl audit then shows file.written with %x, the file counts; if not, destroy it and run this again while the export is open", hash),
+		return cli.Hint(fmt.Sprintf("keep the file until the nodes answer: if nodectl audit then shows file.written with %x, the file counts; "+
+			"if not, destroy it and run this again while the export is open", hash),
 			fmt.Errorf("%s is written, but the cluster may not have recorded it: %v", name, err))
 	}
 	a.Say("wrote %s, one of several files that are all needed: keep it and its password apart from the others", name)
@@ -241,7 +243,8 @@ func ceremonies(ctx context.Context, s *cli.Session, q api.CeremonyListQuery) ([
 }
 
 func notApproved(c api.Ceremony, what string) error {
-	return cli.Hint(fmt.Sprintf("%d of %d operators have approved; others run nodectl ceremony approve %s", len(c.Approvals), c.Needed, c.ID), errors.New(what+" is not approved yet"))
+	return cli.Hint(fmt.Sprintf("%d of %d operators have approved; others run nodectl ceremony approve %s", len(c.Approvals), c.Needed, c.ID),
+		errors.New(what+" is not approved yet"))
 }
 
 // shareKey asks for a password and derives the key of a share file from it. A password that

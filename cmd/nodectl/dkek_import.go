@@ -27,7 +27,8 @@ func dkekImport(a *cli.App) *cobra.Command {
 	var people keeperFlags
 	var f ceremonycmd.CeremonyFlags
 	c := &cobra.Command{
-		Use: "import (--at NODE=COUNT... | FILE.pbe... | --escrow FILE)", Short: "take over a DKEK that exists, from all its share files or from people's shares",
+		Use:   "import (--at NODE=COUNT... | FILE.pbe... | --escrow FILE)",
+		Short: "take over a DKEK that exists, from all its share files or from people's shares",
 		Long: `Makes the DKEK of existing SmartCard-HSMs the cluster's DKEK, instead of dkek
 create. It needs all the share files (.pbe) of that DKEK, and takes two steps:
 
@@ -86,7 +87,8 @@ share.`,
 		},
 	}
 	c.Flags().StringArrayVar(&where, "at", nil, "`NODE=COUNT`: a node at which share files are typed in, and how many (1); again for more")
-	c.Flags().StringVar(&request.KCV, "kcv", "", "the check value that the DKEK must have, 16 `HEX` digits, as nodectl device info --pin-source shows it of a card")
+	c.Flags().StringVar(&request.KCV, "kcv", "",
+		"the check value that the DKEK must have, 16 `HEX` digits, as nodectl device info --pin-source shows it of a card")
 	c.Flags().IntVar(&request.Threshold, "threshold", 0, "how `MANY` holders it takes; 0 is the majority")
 	passwords.add(c)
 	people.add(c)
@@ -189,7 +191,8 @@ func typeShares(a *cli.App, c *cobra.Command, kind fsm.CeremonyKind, files []str
 // enterShares gives count shares to the node that waits for them, and then waits for the end of
 // the ceremony. It calls open once the node has confirmed that it waits; open may refuse the
 // ceremony. enterShares wipes the shares that open returns, after an error too.
-func enterShares(ctx context.Context, a *cli.App, kind fsm.CeremonyKind, count int, open func(ctx context.Context, o *fsm.Open) ([]*secret.Bytes, error)) error {
+func enterShares(ctx context.Context, a *cli.App, kind fsm.CeremonyKind, count int,
+	open func(ctx context.Context, o *fsm.Open) ([]*secret.Bytes, error)) error {
 	socket, err := a.Socket()
 	if err != nil {
 		return err
@@ -263,13 +266,16 @@ func awaited(ctx context.Context, s *cli.Session, kind fsm.CeremonyKind, count i
 		i := slices.IndexFunc(o.Plan.Dealers, func(d dkek.Holder) bool { return d.Node.String() == answer.Node })
 		switch {
 		case i < 0:
-			return nil, cli.Hint("nodectl ceremony show "+c.ID+" shows which nodes do", fmt.Errorf("the %s that is open wants no share files at this node", what))
+			return nil, cli.Hint("nodectl ceremony show "+c.ID+" shows which nodes do",
+				fmt.Errorf("the %s that is open wants no share files at this node", what))
 		case c.State == api.CeremonyOpen:
 			return nil, notApproved(c, "the "+what)
 		case o.Files[i] != count:
-			return nil, cli.Hint("give all share files of this node at once", fmt.Errorf("got %d share files, but %d were approved for this node", count, o.Files[i]))
+			return nil, cli.Hint("give all share files of this node at once",
+				fmt.Errorf("got %d share files, but %d were approved for this node", count, o.Files[i]))
 		}
 		return o, nil
 	}
-	return nil, cli.Hint("an operator opens one first: nodectl dkek "+command+" --at NODE=COUNT; nodectl dkek status shows whether it is already done", fmt.Errorf("no %s is open", what))
+	return nil, cli.Hint("an operator opens one first: nodectl dkek "+command+" --at NODE=COUNT; nodectl dkek status shows whether it is already done",
+		fmt.Errorf("no %s is open", what))
 }

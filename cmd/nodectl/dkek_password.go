@@ -19,7 +19,8 @@ type passwordFlags struct {
 
 func (f *passwordFlags) add(c *cobra.Command) {
 	c.Flags().StringArrayVar(&f.sources, "password-source", nil, "the files' passwords, in their order, or one for all, "+cli.SourceHelp+" (the default)")
-	c.Flags().IntSliceVar(&f.parts, "password-parts", nil, "how `MANY` custodians give the part of the password that sc-hsm-tool showed them, for all files or for each; 1 is a whole password")
+	c.Flags().IntSliceVar(&f.parts, "password-parts", nil,
+		"how `MANY` custodians give the part of the password that sc-hsm-tool showed them, for all files or for each; 1 is a whole password")
 }
 
 func (f *passwordFlags) given() bool { return len(f.sources)+len(f.parts) > 0 }

@@ -51,7 +51,8 @@ func openShares(ctx context.Context, a *cli.App, files []string, contents [][]by
 		if custodians := len(sources[i]); custodians > 1 {
 			share, err = openShareFile(ctx, a, name, contents[i], parts[i].Passwords()...)
 			if errors.Is(err, keyblob.ErrWrongPassword) {
-				err = cli.Hint("compare every share value with what sc-hsm-tool showed; if all are right, it takes more custodians (its --pwd-shares-threshold), or the file was changed. The node was given nothing",
+				err = cli.Hint("compare every share value with what sc-hsm-tool showed; "+
+					"if all are right, it takes more custodians (its --pwd-shares-threshold), or the file was changed. The node was given nothing",
 					fmt.Errorf("the parts of %d custodians do not open %s", custodians, name))
 			}
 		} else {
@@ -63,7 +64,8 @@ func openShares(ctx context.Context, a *cli.App, files []string, contents [][]by
 		shares = append(shares, share)
 		for j, other := range shares[:i] {
 			if share.Equal(other) {
-				return shares, cli.Hint("give each share once: the same share twice cancels itself out", fmt.Errorf("%s holds the same share as %s", name, files[j]))
+				return shares, cli.Hint("give each share once: the same share twice cancels itself out",
+					fmt.Errorf("%s holds the same share as %s", name, files[j]))
 			}
 		}
 	}

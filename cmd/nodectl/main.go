@@ -45,7 +45,8 @@ type program struct {
 func (p program) commands(a *cli.App, root *cobra.Command) {
 	root.AddCommand(
 		clusterCommand(a), ceremonycmd.OperatorCommand(a), clientCommand(a), dkekCommand(a), ceremonycmd.CeremonyCommand(a),
-		deviceCommand(a, p.machine), sealCommand(a), keycmd.KeyCommand(a), keycmd.RandomCommand(a), auditCommand(a), agentcmd.AgentCommand(a), console.Command(a, wantTarget), daemon.RunCommand(a, p.start), demo.DevCommand(a), demo.DemoCommand(a), versionCommand(a), manualCommand(),
+		deviceCommand(a, p.machine), sealCommand(a), keycmd.KeyCommand(a), keycmd.RandomCommand(a), auditCommand(a), agentcmd.AgentCommand(a),
+		console.Command(a, wantTarget), daemon.RunCommand(a, p.start), demo.DevCommand(a), demo.DemoCommand(a), versionCommand(a), manualCommand(),
 	)
 	root.Version = version()
 	root.SetVersionTemplate("nodectl {{.Version}}\n")

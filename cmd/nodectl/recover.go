@@ -149,7 +149,8 @@ func wrotePlan(a *cli.App, path string, content []byte) error {
 	for _, note := range plan.Notes {
 		a.Say("%s", note)
 	}
-	return a.Done(plan, "wrote %s; nothing is changed yet. next: as many operators as must approve run nodectl operator sign, then repeat this command with --plan and --signature", path)
+	return a.Done(plan, "wrote %s; nothing is changed yet. next: "+
+		"as many operators as must approve run nodectl operator sign, then repeat this command with --plan and --signature", path)
 }
 
 // carrying says how a signed plan is carried out.

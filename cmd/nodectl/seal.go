@@ -83,7 +83,8 @@ func writeCopy(a *cli.App, seal *secret.Bytes, out, name string) error {
 	if err := cli.CheckName(name); err != nil {
 		return err
 	}
-	text, err := secret.CopyText(seal, fmt.Sprintf("keycustodian: seal secret of node %s, %s. With it, that node's disk can be read: keep them apart.", name, time.Now().Format(time.DateOnly)))
+	text, err := secret.CopyText(seal, fmt.Sprintf("keycustodian: seal secret of node %s, %s. With it, that node's disk can be read: keep them apart.",
+		name, time.Now().Format(time.DateOnly)))
 	if err != nil {
 		return err
 	}
@@ -128,7 +129,8 @@ A node that waits for its seal secret gets it from this command.`,
 func refusedWithAnother(err error) error {
 	var said *api.Error
 	if errors.As(err, &said) && said.Code == api.CodeWrongState {
-		return cli.Hint("find the right copy, or make one now, while the node runs: docs/operations.md, \"The seal secret\"", errors.New("this is another seal secret than the node's"))
+		return cli.Hint("find the right copy, or make one now, while the node runs: docs/operations.md, \"The seal secret\"",
+			errors.New("this is another seal secret than the node's"))
 	}
 	return err
 }

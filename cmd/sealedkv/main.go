@@ -117,7 +117,8 @@ func parse(args []string) (config, error) {
 	flags.StringVar(&c.dir, "dir", "", "data `FOLDER`")
 	flags.StringVar(&c.name, "name", "", "`NAME` of this process, one of peers")
 	peers := flags.String("peers", "", "`NAME=ADDRESS,...` of all processes: the same for each process, and never changed")
-	seal := flags.String("seal-source", "", "where the custodian's seal secret, 32 random bytes, comes from: file:PATH, credential:NAME or fd:N; keep it off the disk that holds dir, and a copy elsewhere")
+	seal := flags.String("seal-source", "", "where the custodian's seal secret, 32 random bytes, comes from: "+
+		"file:PATH, credential:NAME or fd:N; keep it off the disk that holds dir, and a copy elsewhere")
 	if err := flags.Parse(args); err != nil {
 		return c, err
 	}

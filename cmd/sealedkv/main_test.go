@@ -58,7 +58,8 @@ func TestAProcessUnderOtherFlags(t *testing.T) {
 func TestATooLongValue(t *testing.T) {
 	c := startCluster(t, "plain", "a")
 	c.must(c.nodes[0], "PUT", "/values/long", make([]byte, maxValue))
-	if status, said, err := c.ask(c.nodes[0], "PUT", "/values/longer", make([]byte, maxValue+1)); status != 413 || !strings.Contains(string(said), "up to 1048576 bytes") {
+	if status, said, err := c.ask(c.nodes[0], "PUT", "/values/longer", make([]byte, maxValue+1)); status != 413 ||
+		!strings.Contains(string(said), "up to 1048576 bytes") {
 		t.Errorf("%d %s %v", status, said, err)
 	}
 }

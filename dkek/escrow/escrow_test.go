@@ -235,7 +235,8 @@ func TestForeignIdentity(t *testing.T) {
 	e := newEstate(t, 3, 2)
 	f := e.files["person-0"]
 	_, err := f.Open(e.identities["person-1"], e.identities["person-2"])
-	if !errors.Is(err, escrow.ErrIdentity) || !strings.Contains(err.Error(), f.Person().Recipient) || !strings.Contains(err.Error(), e.identities["person-1"].Recipient().String()) {
+	if !errors.Is(err, escrow.ErrIdentity) || !strings.Contains(err.Error(), f.Person().Recipient) ||
+		!strings.Contains(err.Error(), e.identities["person-1"].Recipient().String()) {
 		t.Errorf("%v", err)
 	}
 	if _, err := f.Open(); !errors.Is(err, escrow.ErrIdentity) {

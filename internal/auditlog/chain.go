@@ -122,7 +122,8 @@ func (v *Verifier) checkLinks(c *chain) {
 		case before.seq+1 < l.seq:
 			r.problem("%s: %s missing between %s and %s", c, records(before.seq+1, l.seq-1), v.where(before.place), v.where(l.place))
 		default:
-			r.problem("%s: record %d at %s does not continue record %d at %s: one of them was rewritten, or the record that it continues is missing", c, l.seq, v.where(l.place), before.seq, v.where(before.place))
+			r.problem("%s: record %d at %s does not continue record %d at %s: one of them was rewritten, or the record that it continues is missing",
+				c, l.seq, v.where(l.place), before.seq, v.where(before.place))
 		}
 		if restores[i] {
 			continue
@@ -148,7 +149,10 @@ func (v *Verifier) checkEnd(c *chain, heads []dkek.Hash) Chain {
 			head = i
 		}
 	}
-	shown := Chain{Kind: c.kind, Cluster: c.cluster, Node: c.node, Name: c.name, Run: c.run, First: c.links[0].seq, Last: c.links[head].seq, Head: c.links[head].hash.String()}
+	shown := Chain{
+		Kind: c.kind, Cluster: c.cluster, Node: c.node, Name: c.name, Run: c.run, First: c.links[0].seq,
+		Last: c.links[head].seq, Head: c.links[head].hash.String(),
+	}
 	counts := make([]bool, len(c.links))
 	for i := head; i >= 0; i = c.parents[i] {
 		if counts[i] = true; shown.Anchored == 0 && slices.Contains(heads, c.links[i].hash) {
@@ -162,7 +166,8 @@ func (v *Verifier) checkEnd(c *chain, heads []dkek.Hash) Chain {
 		}
 	}
 	if len(undone) > 0 && v.report.ProblemCount == 0 {
-		v.report.note("%s: a restore or recovery undid %d records, from record %d at %s on, and their numbers were used again. A head from after the restore does not prove them, and one from before does not prove the restore",
+		v.report.note("%s: a restore or recovery undid %d records, from record %d at %s on, and their numbers were used again. "+
+			"A head from after the restore does not prove them, and one from before does not prove the restore",
 			c, len(undone), undone[0].seq, v.where(undone[0].place))
 	}
 	return shown

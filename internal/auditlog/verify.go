@@ -183,7 +183,8 @@ func (v *Verifier) checkBeginning(c, former *chain, fromStart bool) {
 	case first.previous == dkek.Hash{} || former.run > c.follows:
 		r.note("%s: the node did not stop in order, so nothing proves that record %d was the last", former, former.last().seq)
 	case first.previous != former.last().hash:
-		r.problem("%s: its end is missing or was rewritten: the next run does not continue record %d at %s", former, former.last().seq, v.where(former.last().place))
+		r.problem("%s: its end is missing or was rewritten: the next run does not continue record %d at %s",
+			former, former.last().seq, v.where(former.last().place))
 	}
 }
 
@@ -197,10 +198,12 @@ func (v *Verifier) noteEnds() {
 		v.report.Notes = append(v.report.Notes, "the files have no record of uses, not even of a node's start: the file of a sink always has one")
 	}
 	if open[KindChange] {
-		v.report.Notes = append(v.report.Notes, "not proven for changes after the last anchored one: that no end is cut off, and that nobody rewrote records with new hashes. Anchor them with the head that nodectl audit -o json shows")
+		v.report.Notes = append(v.report.Notes, "not proven for changes after the last anchored one: "+
+			"that no end is cut off, and that nobody rewrote records with new hashes. Anchor them with the head that nodectl audit -o json shows")
 	}
 	if open[KindUse] {
-		v.report.Notes = append(v.report.Notes, "not proven for uses after the last anchored one: that no end is cut off, and that nobody rewrote records with new hashes. Anchor them with a head from another sink, or check the files of two sinks together")
+		v.report.Notes = append(v.report.Notes, "not proven for uses after the last anchored one: that no end is cut off, "+
+			"and that nobody rewrote records with new hashes. Anchor them with a head from another sink, or check the files of two sinks together")
 	}
 }
 

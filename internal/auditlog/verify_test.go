@@ -52,7 +52,8 @@ func run(former []Record, uses int, stops bool) (all []Record) {
 	}
 	for i := range all {
 		r := &all[i]
-		r.Format, r.Kind, r.Cluster, r.Node, r.Run, r.Seq, r.At = Format, KindUse, dkek.ClusterID{1}.String(), dkek.NodeID{2}.String(), start.Run, uint64(i+1), Time(time.UnixMilli(1e12))
+		r.Format, r.Kind, r.Cluster, r.Node, r.Run, r.Seq, r.At = Format, KindUse, dkek.ClusterID{1}.String(),
+			dkek.NodeID{2}.String(), start.Run, uint64(i+1), Time(time.UnixMilli(1e12))
 		if i > 0 {
 			r.Previous = all[i-1].Hash
 		}
@@ -191,7 +192,8 @@ func TestFilesAsTheyAreSaved(t *testing.T) {
 		"own files":       {strings.Join(own[:3], ""), text(c[3:])},
 	} {
 		r := verify(t, head(c[5]), files...)
-		if r.ProblemCount != 0 || len(r.Notes) != 1 || !strings.Contains(r.Notes[0], "no record of uses") || len(r.Chains) != 1 || r.Chains[0].First != 1 || r.Chains[0].Anchored != 6 {
+		if r.ProblemCount != 0 || len(r.Notes) != 1 || !strings.Contains(r.Notes[0], "no record of uses") ||
+			len(r.Chains) != 1 || r.Chains[0].First != 1 || r.Chains[0].Anchored != 6 {
 			t.Errorf("%s: %+v", name, r)
 		}
 	}
@@ -202,7 +204,10 @@ func TestFilesAsTheyAreSaved(t *testing.T) {
 
 // The hash of a use is as docs/audit.md says, and covers each field.
 func TestHashOfAUse(t *testing.T) {
-	r := Record{Cluster: "a", Node: "b", Run: 3, Seq: 4, At: "e", Action: "f", Target: "g", Detail: "h", Actor: "i", Caller: "j", Name: "k", Via: "l", Device: "m", Outcome: "n", Follows: 5, Previous: "p"}
+	r := Record{
+		Cluster: "a", Node: "b", Run: 3, Seq: 4, At: "e", Action: "f", Target: "g", Detail: "h", Actor: "i", Caller: "j",
+		Name: "k", Via: "l", Device: "m", Outcome: "n", Follows: 5, Previous: "p",
+	}
 	content := "keycustodian v1 use\x00"
 	for _, field := range "ab34efghijklmn5p" {
 		content += "\x00\x00\x00\x01" + string(field)

@@ -316,7 +316,8 @@ func (s *syslog) message(now time.Time, line []byte) []byte {
 	if s.network == "unix" {
 		return fmt.Appendf(nil, "<%d>%s %s[%d]: %s", s.priority, now.Format(time.Stamp), application, os.Getpid(), line)
 	}
-	return fmt.Appendf(nil, "<%d>1 %s %s %s %d - - %s", s.priority, now.UTC().Format("2006-01-02T15:04:05.000Z"), cmp.Or(s.host, "-"), application, os.Getpid(), line)
+	return fmt.Appendf(nil, "<%d>1 %s %s %s %d - - %s",
+		s.priority, now.UTC().Format("2006-01-02T15:04:05.000Z"), cmp.Or(s.host, "-"), application, os.Getpid(), line)
 }
 
 func (s *syslog) Check(context.Context) error {

@@ -92,7 +92,8 @@ func TestParseRefuses(t *testing.T) {
 		sample(t, "pkcs8.pem")[:100]: "line 1",
 		strings.Replace(sample(t, "aes256.pem"), "MI", "MA", 1): "ENCRYPTED PRIVATE KEY",
 	} {
-		if _, err := callerkey.Parse([]byte(content), func() ([]string, error) { return []string{"x"}, nil }); err == nil || !strings.Contains(err.Error(), want) {
+		if _, err := callerkey.Parse([]byte(content), func() ([]string, error) { return []string{"x"}, nil }); err == nil ||
+			!strings.Contains(err.Error(), want) {
 			t.Errorf("want %q: %v", want, err)
 		}
 	}

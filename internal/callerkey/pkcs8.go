@@ -63,7 +63,8 @@ var (
 		"2.16.840.1.101.3.4.1.2": {16, aes.NewCipher}, "2.16.840.1.101.3.4.1.22": {24, aes.NewCipher},
 		"2.16.840.1.101.3.4.1.42": {32, aes.NewCipher}, "1.2.840.113549.3.7": {24, des.NewTripleDESCipher},
 	}
-	errScheme = errors.New("the ENCRYPTED PRIVATE KEY in it is damaged, or encrypted in a way that is not supported: openssl pkey -in FILE -aes256 -out NEW converts it")
+	errScheme = errors.New("the ENCRYPTED PRIVATE KEY in it is damaged, or encrypted in a way that is not supported: " +
+		"openssl pkey -in FILE -aes256 -out NEW converts it")
 )
 
 // decryptPKCS8 decrypts what openssl pkey -aes256 writes.

@@ -33,7 +33,8 @@ func load(certPath, keyPath string) (none tls.Certificate, err error) {
 	}
 	for _, block := range keys.Blocks {
 		if block.Type == "ENCRYPTED PRIVATE KEY" || block.Headers["DEK-Info"] != "" {
-			return none, fmt.Errorf("%s is encrypted, and nothing could decrypt it when the node starts: openssl pkey -in %s -out NEW writes it without a passphrase", keyPath, keyPath)
+			return none, fmt.Errorf("%s is encrypted, and nothing could decrypt it when the node starts: "+
+				"openssl pkey -in %s -out NEW writes it without a passphrase", keyPath, keyPath)
 		}
 		if block.Type == "OPENSSH PRIVATE KEY" {
 			return none, fmt.Errorf("%s holds an OPENSSH PRIVATE KEY: on a copy of it, ssh-keygen -p -m PKCS8 -f COPY converts it", keyPath)

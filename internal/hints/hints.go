@@ -16,15 +16,17 @@ const LaterBackup = "restore the program from a backup that was made after clust
 // Emptied says how a member comes back whose data folder was emptied. nodectl is the command with the address of
 // that node's socket.
 func Emptied(name, nodectl string) string {
-	return "if its data folder was emptied and cannot be put back: nodectl cluster remove " + name + "; then nodectl cluster token, and with that token, on its node: " +
+	return "if its data folder was emptied and cannot be put back: nodectl cluster remove " + name +
+		"; then nodectl cluster token, and with that token, on its node: " +
 		nodectl + "cluster join; then nodectl dkek reshare, and nodectl device replace --node " + name
 }
 
 var byCode = map[api.Code]string{
-	api.CodeBadRequest:      "correct the request; nothing was changed",
-	api.CodeNotFound:        "see what exists with the list command, such as nodectl key list",
-	api.CodeExists:          "choose another name, address or key: one that was used before is never used again",
-	api.CodeNotAllowed:      "the caller's rights, the key's type or usage, or the cluster's policy forbid it: an operator sees them with nodectl client list and nodectl key show, and gives rights with nodectl client add",
+	api.CodeBadRequest: "correct the request; nothing was changed",
+	api.CodeNotFound:   "see what exists with the list command, such as nodectl key list",
+	api.CodeExists:     "choose another name, address or key: one that was used before is never used again",
+	api.CodeNotAllowed: "the caller's rights, the key's type or usage, or the cluster's policy forbid it: " +
+		"an operator sees them with nodectl client list and nodectl key show, and gives rights with nodectl client add",
 	api.CodeConflict:        "something changed meanwhile: look at it again, then repeat the command without --request-id",
 	api.CodeExpired:         "start again; if it should not have expired yet, look for a wrong clock with nodectl cluster status",
 	api.CodeTooMany:         "a limit is reached: remove what is not needed",

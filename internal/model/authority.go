@@ -174,7 +174,8 @@ func (m *Authority) Next(s AuthorityState) (steps []Step[AuthorityState, Authori
 func (m *Authority) operate(s *AuthorityState, add func(bool, AuthorityAction, func(*AuthorityState))) {
 	for _, o := range []Operators{operatorA, operatorB, operatorC, operatorX} {
 		careless, is := o == operatorX, o&operatorSets[s.InForce] != 0
-		add(careless || is && s.InForce == 0 && !s.Denied, AuthorityAction{Kind: ApprovesProvision, Operator: o}, func(s *AuthorityState) { s.Approved[0] |= o })
+		add(careless || is && s.InForce == 0 && !s.Denied, AuthorityAction{Kind: ApprovesProvision, Operator: o},
+			func(s *AuthorityState) { s.Approved[0] |= o })
 		add(careless || is && s.InForce == 1, AuthorityAction{Kind: ApprovesLater, Operator: o}, func(s *AuthorityState) { s.Approved[1] |= o })
 		add(!careless && is && s.InForce == 0, AuthorityAction{Kind: ApprovesChange, Operator: o}, func(s *AuthorityState) { s.Change |= o })
 	}
@@ -199,7 +200,8 @@ func (m *Authority) run(s *AuthorityState, add func(bool, AuthorityAction, func(
 	add(open && approved && !s.Late, AuthorityAction{Kind: FillsDevice}, func(s *AuthorityState) { s.Device = true })
 	add(open && s.Device && !s.Late, AuthorityAction{Kind: ClosesProvision}, func(s *AuthorityState) { s.Provision = Succeeded })
 	mayCite := s.Provision == Succeeded || open && m.Fault&CiteEarly != 0
-	add(approved && mayCite && !s.Late && s.InForce == 0 && s.Successor == Unopened, AuthorityAction{Kind: OpensSuccessor}, func(s *AuthorityState) { s.Successor = Running })
+	add(approved && mayCite && !s.Late && s.InForce == 0 && s.Successor == Unopened,
+		AuthorityAction{Kind: OpensSuccessor}, func(s *AuthorityState) { s.Successor = Running })
 	add(s.Successor == Running && !s.Late, AuthorityAction{Kind: ClosesSuccessor}, func(s *AuthorityState) {
 		s.Successor = Succeeded
 		if s.Provision == Running && !s.Device { // it takes shares that are not in force any more

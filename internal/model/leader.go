@@ -89,7 +89,8 @@ type LeaderAction struct {
 func (a LeaderAction) String() string {
 	switch a.Kind {
 	case ShowsReshare:
-		return fmt.Sprintf("D shows a state with sharing %d in force: a reshare to %v, dealt by %v, is approved: sharing %d, number %v", a.Plan.Source, a.Plan.Holders, a.Plan.Dealers, a.Sharing, a.Number)
+		return fmt.Sprintf("D shows a state with sharing %d in force: a reshare to %v, dealt by %v, is approved: sharing %d, number %v",
+			a.Plan.Source, a.Plan.Holders, a.Plan.Dealers, a.Sharing, a.Number)
 	case Deals:
 		return fmt.Sprintf("%v deals sharing %d", a.Node, a.Sharing)
 	case KeepsShare:
@@ -191,7 +192,8 @@ func (m *LyingLeader) follow(s *LeaderState, i uint8, n Node, add func(LeaderAct
 	do(m.believes(s, i, n), BelievesProof, p.Number, func(p *ApprovedSharing, f *DataFolder) { f.Proofs[p.Number] = i + 1 })
 	proven := folder.Proofs[p.Number] == i+1
 	for number := range Number(numbers) {
-		do(proven && number.epoch() < p.Number.epoch() && (!receives || has), ErasesFormer, number, func(_ *ApprovedSharing, f *DataFolder) { f.Shares[number] = 0 })
+		do(proven && number.epoch() < p.Number.epoch() && (!receives || has), ErasesFormer, number,
+			func(_ *ApprovedSharing, f *DataFolder) { f.Shares[number] = 0 })
 	}
 	reported := folder.Reported[p.Number] && m.Fault&EraseReported == 0
 	do(has && folder.Proofs[p.Number] == 0 && !reported, ErasesDropped, p.Number, func(p *ApprovedSharing, f *DataFolder) { f.Shares[p.Number] = 0 })

@@ -56,15 +56,23 @@ var searches = []struct {
 	{"a reshare, two damaged files, a loss", usual, as(reshares, func(m *Ceremonies) { m.Damages, m.Losses = 2, 1 })},
 	{"a reshare and drills, restarts, a loss", usual, as(reshares, func(m *Ceremonies) { m.Drills, m.Restarts, m.Losses = true, true, 1 })},
 	{"a reshare and drills, a loss and a removal", usual, as(reshares, func(m *Ceremonies) { m.Drills, m.Losses, m.Removals = true, 1, 1 })},
-	{"a reshare and drills, a holder without a scratch device", usual, as(reshares, func(m *Ceremonies) { m.Drills, m.WithoutDevice, m.Losses = true, NodesOf(1), 1 })},
+	{"a reshare and drills, a holder without a scratch device", usual, as(reshares, func(m *Ceremonies) {
+		m.Drills, m.WithoutDevice, m.Losses = true, NodesOf(1), 1
+	})},
 	{"two reshares, restarts, a loss", usual, as(reshares, func(m *Ceremonies) { m.Sharings, m.Restarts, m.Losses = 2, true, 1 })},
 	{"two reshares, two losses, a removal", usual, as(reshares, func(m *Ceremonies) { m.Sharings, m.Losses, m.Removals = 2, 2, 1 })},
-	{"the first DKEK and a reshare, restarts, a loss", usual, as(reshares, func(m *Ceremonies) { m.Holders, m.Sharings, m.Restarts, m.Losses = 0, 2, true, 1 })},
+	{"the first DKEK and a reshare, restarts, a loss", usual, as(reshares, func(m *Ceremonies) {
+		m.Holders, m.Sharings, m.Restarts, m.Losses = 0, 2, true, 1
+	})},
 	{"two reshares and drills", large, as(reshares, func(m *Ceremonies) { m.Sharings, m.Drills = 2, true })},
 	{"two reshares to other holders and provisions", large, as(reshares, func(m *Ceremonies) { m.Sharings, m.Provisions, m.To = 2, true, m.To[1:] })},
-	{"a reshare, drills and provisions, restarts, a loss", large, as(reshares, func(m *Ceremonies) { m.Drills, m.Provisions, m.Restarts, m.Losses = true, true, true, 1 })},
+	{"a reshare, drills and provisions, restarts, a loss", large, as(reshares, func(m *Ceremonies) {
+		m.Drills, m.Provisions, m.Restarts, m.Losses = true, true, true, 1
+	})},
 	{"two reshares, two damaged files, a loss", large, as(reshares, func(m *Ceremonies) { m.Sharings, m.Damages, m.Losses = 2, 2, 1 })},
-	{"a reshare and drills, one of five away and one lost", large, as(reshares, func(m *Ceremonies) { m.Nodes, m.Absences, m.Losses, m.Drills = 5, 1, 1, true })},
+	{"a reshare and drills, one of five away and one lost", large, as(reshares, func(m *Ceremonies) {
+		m.Nodes, m.Absences, m.Losses, m.Drills = 5, 1, 1, true
+	})},
 	{"a reshare, drills and a restore", large, as(reshares, func(m *Ceremonies) { m.Drills, m.Backups = true, true })},
 	{"two reshares and a restore", large, as(reshares, func(m *Ceremonies) { m.Sharings, m.Backups = 2, true })},
 }

@@ -180,7 +180,8 @@ func (f function) choice(variants []variant) string {
 		return out
 	}
 	var out strings.Builder
-	fmt.Fprintf(&out, "func %s%s%s(%s) (%s) {\n\tswitch chosenMutant {\n", receiver, d.Name.Name, types, strings.Join(parameters, ", "), strings.Join(results, ", "))
+	fmt.Fprintf(&out, "func %s%s%s(%s) (%s) {\n\tswitch chosenMutant {\n",
+		receiver, d.Name.Name, types, strings.Join(parameters, ", "), strings.Join(results, ", "))
 	for _, v := range variants {
 		fmt.Fprintf(&out, "\tcase %q:\n\t\t%s\n", v.number, calls(v.number))
 	}

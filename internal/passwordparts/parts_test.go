@@ -176,7 +176,9 @@ func TestSamePassword(t *testing.T) {
 
 // FuzzPart checks that a text is read in one way only: what surrounds the digits changes nothing.
 func FuzzPart(f *testing.F) {
-	for _, text := range []string{tenth, strings.ToUpper(third), "\uFEFF" + fourth, "0xD6494718B6ACDA77\r\n0x0a\r\n00", "d6494718b6acda77\r1\rff", "\xFF\xFEd\x006\x00", prime} {
+	for _, text := range []string{
+		tenth, strings.ToUpper(third), "\uFEFF" + fourth, "0xD6494718B6ACDA77\r\n0x0a\r\n00", "d6494718b6acda77\r1\rff", "\xFF\xFEd\x006\x00", prime,
+	} {
 		f.Add(text)
 	}
 	f.Fuzz(func(t *testing.T, text string) {

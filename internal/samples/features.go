@@ -79,7 +79,8 @@ func (m *maker) features() {
 // counts copies the files with counted uses out of that archive, and the message that was signed
 // with the approval. The counts expire, so only tests with a clock of their own can always read them.
 func (m *maker) counts() {
-	m.run("tar", "-xzf", m.path("features.tar.gz"), "-C", m.path("files"), "--no-same-owner", "--strip-components=3", "D/node-1/data/approved", "D/node-1/data/uses")
+	m.run("tar", "-xzf", m.path("features.tar.gz"), "-C", m.path("files"),
+		"--no-same-owner", "--strip-components=3", "D/node-1/data/approved", "D/node-1/data/uses")
 	m.writeFile("files/approved.message", m.run("tar", "-xzOf", m.path("features.tar.gz"), "message"))
 }
 

@@ -91,7 +91,8 @@ func (m *maker) reseal() {
 	releases := c.at("D/node-1/data/releases")
 	check(os.Rename(releases, c.at("releases")))
 	check(os.Mkdir(releases, 0o700)) // this ends the change half way
-	half := exec.Command(m.program, "--addr", "unix:"+c.at("D/node-1/socket"), "device", "reseal", "--present", "file:"+c.at("D/seal/1"), "--new", "file:"+c.at("D/seal/next"))
+	half := exec.Command(m.program, "--addr", "unix:"+c.at("D/node-1/socket"), "device", "reseal",
+		"--present", "file:"+c.at("D/seal/1"), "--new", "file:"+c.at("D/seal/next"))
 	if said, err := half.CombinedOutput(); err == nil || !bytes.Contains(said, []byte("half done")) {
 		panic(fmt.Errorf("the change of the seal secret did not stop half way: %s", said))
 	}
@@ -136,7 +137,8 @@ func (c *devCluster) records(count int) {
 	asking := c.client()
 	defer asking.Close()
 	for i := range count {
-		_, err := asking.Do(context.Background(), api.KeyLabels, api.KeyLabelsRequest{Key: "released/both", Labels: map[string]string{"turn": fmt.Sprint(i)}}, new(api.Key))
+		_, err := asking.Do(context.Background(), api.KeyLabels,
+			api.KeyLabelsRequest{Key: "released/both", Labels: map[string]string{"turn": fmt.Sprint(i)}}, new(api.Key))
 		check(err)
 	}
 }

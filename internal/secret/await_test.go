@@ -45,7 +45,8 @@ func TestWhatComesTooLateIsWiped(t *testing.T) {
 		late, raw := secret.Take([]byte("648219")), []byte("648219")
 		ctx, cancel := context.WithTimeout(t.Context(), time.Second)
 		defer cancel()
-		if b, err := secret.Await(ctx, func() (*secret.Bytes, error) { time.Sleep(time.Minute); return late, nil }); b != nil || !errors.Is(err, context.DeadlineExceeded) {
+		if b, err := secret.Await(ctx, func() (*secret.Bytes, error) { time.Sleep(time.Minute); return late, nil }); b != nil ||
+			!errors.Is(err, context.DeadlineExceeded) {
 			t.Errorf("got %v, %v", b, err)
 		}
 		if b, err := secret.Await(ctx, func() ([]byte, error) { return raw, nil }); b != nil || !errors.Is(err, context.DeadlineExceeded) {

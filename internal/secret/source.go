@@ -84,7 +84,8 @@ func readFile(path string) (*Bytes, error) {
 	}
 	// Access by the group is allowed: a daemon may share a secret with its operators.
 	if mode := info.Mode(); checksMode && mode.IsRegular() && mode.Perm()&0o007 != 0 {
-		return nil, fmt.Errorf("%s has mode %04o, open to every user: run chmod o= on it, or if that changes nothing, mount its disk with -o umask=077; assume that others have read it", path, mode.Perm())
+		return nil, fmt.Errorf("%s has mode %04o, open to every user: "+
+			"run chmod o= on it, or if that changes nothing, mount its disk with -o umask=077; assume that others have read it", path, mode.Perm())
 	}
 	return read(file, file.Name())
 }
@@ -172,7 +173,8 @@ func Key(ctx context.Context, source Source, what string) (*Bytes, error) {
 	case KeySize:
 		if onlyDigits(text) {
 			text.Wipe()
-			return nil, fmt.Errorf("%s: 32 characters of hexadecimal digits and blanks are only a part of a secret: give 64 digits, or the %d digits of a copy", what, 2*copySize)
+			return nil, fmt.Errorf("%s: 32 characters of hexadecimal digits and blanks are only a part of a secret: give 64 digits, or the %d digits of a copy",
+				what, 2*copySize)
 		}
 		return text, nil
 	case 2 * KeySize:

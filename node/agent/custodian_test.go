@@ -84,7 +84,8 @@ func TestFromClient(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
-	if plain, err := custodian.Decrypt(ctx, agent.Ref("b/aes", encrypted.Version), encrypted.Ciphertext, []byte("row")); err != nil || string(plain) != "secret" {
+	if plain, err := custodian.Decrypt(ctx, agent.Ref("b/aes", encrypted.Version), encrypted.Ciphertext, []byte("row")); err != nil ||
+		string(plain) != "secret" {
 		t.Errorf("AES: %q, %v", plain, err)
 	}
 }

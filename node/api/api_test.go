@@ -169,7 +169,8 @@ func TestPlain(t *testing.T) {
 // or line ends.
 func TestErrorsAreReadWithoutControlCharacters(t *testing.T) {
 	dirty := "a\x1b[2J\r\nb\u009b1mc\x7f\x00\td"
-	content, err := json.Marshal(map[string]any{"code": dirty, "message": dirty, "hint": dirty, "node": dirty, "device": dirty, "leader": dirty, "holder": dirty, "tries_left": 2,
+	content, err := json.Marshal(map[string]any{"code": dirty, "message": dirty, "hint": dirty, "node": dirty,
+		"device": dirty, "leader": dirty, "holder": dirty, "tries_left": 2,
 		"pending": map[string]any{"ceremony": dirty}})
 	if err != nil {
 		t.Fatal(err)
@@ -179,7 +180,10 @@ func TestErrorsAreReadWithoutControlCharacters(t *testing.T) {
 		t.Fatal(err)
 	}
 	clean := "a [2J  b 1mc   d"
-	want := api.Error{Code: api.Code(clean), Message: clean, Hint: clean, Node: clean, Device: clean, Leader: clean, Holder: clean, TriesLeft: said.TriesLeft, Pending: said.Pending}
+	want := api.Error{
+		Code: api.Code(clean), Message: clean,
+		Hint: clean, Node: clean, Device: clean, Leader: clean, Holder: clean, TriesLeft: said.TriesLeft, Pending: said.Pending,
+	}
 	if *said != want || *said.TriesLeft != 2 || said.Pending.Ceremony != clean {
 		t.Errorf("%+v", said)
 	}

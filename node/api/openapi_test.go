@@ -79,8 +79,10 @@ func (g *generator) operation(r api.Route) object {
 		"operationId": r.Name, "summary": r.Doc, "x-who": r.Who,
 		"security": []object{{"clientKey": []string{}}},
 		"responses": object{
-			"200":     g.answer(r),
-			"default": object{"description": "What failed and what to do", "content": object{api.TypeJSON: object{"schema": g.schema(reflect.TypeFor[api.Error]())}}},
+			"200": g.answer(r),
+			"default": object{
+				"description": "What failed and what to do", "content": object{api.TypeJSON: object{"schema": g.schema(reflect.TypeFor[api.Error]())}},
+			},
 		},
 	}
 	if r.May(api.Anyone) || !r.May(api.Operator) && r.May(api.Socket) {

@@ -42,17 +42,19 @@ func TestBrokenRoutesAreFound(t *testing.T) {
 		change func(*document)
 		want   string
 	}{
-		"nothing":              {func(*document) {}, ""},
-		"a removed route":      {func(d *document) { delete(d.Paths, "/v1/key/sign") }, "POST /v1/key/sign is missing"},
-		"a caller kept out":    {func(d *document) { d.Paths["/v1/key/sign"]["post"].Who = nil }, "POST /v1/key/sign: not for user any more"},
-		"a field renamed":      {func(d *document) { d.rename("SignRequest", "inputs", "input") }, "POST /v1/key/sign: request.inputs is missing"},
-		"an answer renamed":    {func(d *document) { d.rename("SignResponse", "signatures", "all") }, "POST /v1/key/sign: answer.signatures is missing"},
-		"another type":         {func(d *document) { d.Components.Schemas["SignRequest"].Properties["hash"].Type = "integer" }, "POST /v1/key/sign: request.hash is integer, and was string"},
+		"nothing":           {func(*document) {}, ""},
+		"a removed route":   {func(d *document) { delete(d.Paths, "/v1/key/sign") }, "POST /v1/key/sign is missing"},
+		"a caller kept out": {func(d *document) { d.Paths["/v1/key/sign"]["post"].Who = nil }, "POST /v1/key/sign: not for user any more"},
+		"a field renamed":   {func(d *document) { d.rename("SignRequest", "inputs", "input") }, "POST /v1/key/sign: request.inputs is missing"},
+		"an answer renamed": {func(d *document) { d.rename("SignResponse", "signatures", "all") }, "POST /v1/key/sign: answer.signatures is missing"},
+		"another type": {func(d *document) { d.Components.Schemas["SignRequest"].Properties["hash"].Type = "integer" },
+			"POST /v1/key/sign: request.hash is integer, and was string"},
 		"one more is required": {func(d *document) { d.require("SignRequest", "hash") }, "POST /v1/key/sign: request.hash is required now"},
-		"an answer less sure":  {func(d *document) { d.Components.Schemas["SignResponse"].Required = nil }, "POST /v1/key/sign: answer.signatures may be left out now"},
-		"a field more":         {func(d *document) { d.Components.Schemas["SignRequest"].Properties["new"] = &schema{Type: "string"} }, ""},
-		"a sure answer more":   {func(d *document) { d.require("SignResponse", "key") }, ""},
-		"a route more":         {func(d *document) { d.Paths["/v1/new"] = map[string]*operation{"get": {}} }, ""},
+		"an answer less sure": {func(d *document) { d.Components.Schemas["SignResponse"].Required = nil },
+			"POST /v1/key/sign: answer.signatures may be left out now"},
+		"a field more":       {func(d *document) { d.Components.Schemas["SignRequest"].Properties["new"] = &schema{Type: "string"} }, ""},
+		"a sure answer more": {func(d *document) { d.require("SignResponse", "key") }, ""},
+		"a route more":       {func(d *document) { d.Paths["/v1/new"] = map[string]*operation{"get": {}} }, ""},
 	} {
 		now := parseDocument(t, old)
 		c.change(now)

@@ -32,7 +32,8 @@ func signAll(w http.ResponseWriter, r *http.Request) {
 
 // crowd starts nodes that wait for took before each answer, and a client whose key they
 // accept.
-func crowd(t *testing.T, nodes int, took time.Duration, listen func(i int) (transport.Network, string), dial func(context.Context, string) (net.Conn, error)) (c *client.Client, end func()) {
+func crowd(t *testing.T, nodes int, took time.Duration, listen func(i int) (transport.Network, string),
+	dial func(context.Context, string) (net.Conn, error)) (c *client.Client, end func()) {
 	own := newKey(t)
 	known, err := transport.FingerprintOf(own.Public())
 	if err != nil {
@@ -124,7 +125,10 @@ func TestManyUsesAtOnce(t *testing.T) {
 	for _, at := range []struct {
 		nodes     int
 		way, took time.Duration
-	}{{1, 0, time.Millisecond}, {1, 50 * time.Millisecond, time.Millisecond}, {1, time.Millisecond, 2 * time.Second}, {3, time.Millisecond, time.Millisecond}, {3, 0, 2 * time.Second}} {
+	}{
+		{1, 0, time.Millisecond}, {1, 50 * time.Millisecond, time.Millisecond}, {1, time.Millisecond, 2 * time.Second},
+		{3, time.Millisecond, time.Millisecond}, {3, 0, 2 * time.Second},
+	} {
 		t.Run(fmt.Sprintf("%d nodes, way %v, answers in %v", at.nodes, at.way, at.took), func(t *testing.T) {
 			synctest.Test(t, func(t *testing.T) {
 				network := transport.NewMemory()

@@ -74,7 +74,9 @@ func TestAddressesWithBlanks(t *testing.T) {
 func TestTextIsUTF8(t *testing.T) {
 	f := start(t, map[string]answer{api.KeyLabels: say(api.Key{})})
 	c := dial(t, client.Config{Addresses: []string{f.address()}, Members: []string{f.fingerprint}})
-	for text, good := range map[string]bool{"Köln": true, "\uFFFD": true, `\ufffd`: true, `\\ufffd`: true, "K\xF6ln": false, "\\\xF6": false, `\ufffd` + "\xF6": false} {
+	for text, good := range map[string]bool{
+		"Köln": true, "\uFFFD": true, `\ufffd`: true, `\\ufffd`: true, "K\xF6ln": false, "\\\xF6": false, `\ufffd` + "\xF6": false,
+	} {
 		_, err := c.Do(t.Context(), api.KeyLabels, api.KeyLabelsRequest{Key: "k", Labels: map[string]string{"city": text}}, nil)
 		if good != (err == nil) || err != nil && !strings.Contains(err.Error(), "UTF-8") {
 			t.Errorf("%q: %v", text, err)

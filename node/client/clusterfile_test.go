@@ -34,7 +34,8 @@ func TestClusterFileRoundTrip(t *testing.T) {
 }
 
 func TestClusterFileRefused(t *testing.T) {
-	good := `{"format":1,"cluster":{"id":"` + strings.Repeat("a", 32) + `","incarnation":1,"members":[{"id":"","name":"","address":"h:1","fingerprint":"` + strings.Repeat("0", 64) + `"}]}}`
+	good := `{"format":1,"cluster":{"id":"` + strings.Repeat("a", 32) +
+		`","incarnation":1,"members":[{"id":"","name":"","address":"h:1","fingerprint":"` + strings.Repeat("0", 64) + `"}]}}`
 	if _, err := client.ParseClusterFile([]byte(good)); err != nil {
 		t.Fatal(err)
 	}

@@ -60,7 +60,9 @@ func TestAnOrdinaryCertificateForTheNodesName(t *testing.T) {
 		t.Fatal(err)
 	}
 	for _, name := range []string{"a.example.org", "*.example.org"} {
-		server, err := transport.Listen(transport.Config{Identity: identity, Listen: "127.0.0.1:0", Directory: registered{}, APICertificate: certificateFor(t, name)})
+		server, err := transport.Listen(transport.Config{
+			Identity: identity, Listen: "127.0.0.1:0", Directory: registered{}, APICertificate: certificateFor(t, name),
+		})
 		if err != nil {
 			t.Fatal(err)
 		}

@@ -221,7 +221,8 @@ func TestWhatARestoreCanCost(t *testing.T) {
 				}
 				lost++
 				if v.killed.IsZero() || v.told || v.at.Sub(v.restored) > time.Second || v.killed.Sub(v.at) > time.Second/2 {
-					t.Errorf("seed %d: a value is lost that was sealed %v after the restore, %v before its sealer was killed; told: %v", seed, v.at.Sub(v.restored), v.killed.Sub(v.at), v.told)
+					t.Errorf("seed %d: a value is lost that was sealed %v after the restore, %v before its sealer was killed; told: %v",
+						seed, v.at.Sub(v.restored), v.killed.Sub(v.at), v.told)
 				}
 			}
 		})

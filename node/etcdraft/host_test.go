@@ -97,7 +97,10 @@ func startGroup(t *testing.T, n int) *group {
 }
 
 func (g *group) add() *host {
-	h := &host{group: g, id: uint64(len(g.hosts) + 1), storage: raft.NewMemoryStorage(), memory: &node.Memory{}, device: soft.NewMemory(soft.Options{}), seal: make([]byte, 32)}
+	h := &host{
+		group: g, id: uint64(len(g.hosts) + 1), storage: raft.NewMemoryStorage(), memory: &node.Memory{},
+		device: soft.NewMemory(soft.Options{}), seal: make([]byte, 32),
+	}
 	rand.Read(h.seal)
 	g.hosts = append(g.hosts, h)
 	return h

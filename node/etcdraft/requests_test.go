@@ -104,7 +104,9 @@ func (f fakeNode) Propose(ctx context.Context, data []byte) error   { return f.p
 func (f fakeNode) ReadIndex(ctx context.Context, data []byte) error { return f.read(ctx, data) }
 
 func config() *raft.Config {
-	return &raft.Config{ID: 1, ElectionTick: 10, Storage: raft.NewMemoryStorage(), CheckQuorum: true, Logger: &raft.DefaultLogger{Logger: log.New(io.Discard, "", 0)}}
+	return &raft.Config{
+		ID: 1, ElectionTick: 10, Storage: raft.NewMemoryStorage(), CheckQuorum: true, Logger: &raft.DefaultLogger{Logger: log.New(io.Discard, "", 0)},
+	}
 }
 
 var (

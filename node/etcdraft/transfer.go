@@ -23,7 +23,8 @@ type transfer struct {
 
 var _ node.HostTransfer = (*Log)(nil)
 
-var errTransferred = errors.New("the lead of the program's log was transferred without success a moment ago: the next attempt has to wait for 20 election timeouts")
+var errTransferred = errors.New("the lead of the program's log was transferred without success a moment ago: " +
+	"the next attempt has to wait for 20 election timeouts")
 
 // MayTransfer implements node.HostTransfer. After a transfer that failed, it reports false for 20
 // election timeouts, unless this member has lost the lead since.

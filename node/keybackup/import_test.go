@@ -15,7 +15,8 @@ import (
 // is then not the one whose public key the backup names, and others have.
 func TestABackupThatSwapsKeys(t *testing.T) {
 	said := &fsm.Version{N: 1, State: fsm.Enabled, Material: fsm.Material{Public: []byte("this one")}}
-	if err := asInBackup(said, api.KeyVersion{Number: 1, Public: []byte("another")}); err == nil || !strings.Contains(err.Error(), "not the one that the backup names") {
+	if err := asInBackup(said, api.KeyVersion{Number: 1, Public: []byte("another")}); err == nil ||
+		!strings.Contains(err.Error(), "not the one that the backup names") {
 		t.Errorf("another key: %v", err)
 	}
 	if err := asInBackup(said, api.KeyVersion{Number: 1, Public: []byte("this one")}); err != nil {

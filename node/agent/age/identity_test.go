@@ -108,7 +108,9 @@ func TestFilesOfOthers(t *testing.T) {
 func TestAKeyThatDoesNotFit(t *testing.T) {
 	t.Parallel()
 	identity, remote := newIdentity(t)
-	for _, spec := range []api.KeyCreateRequest{{Name: "signs", Type: "ecdsa-p256"}, {Name: "larger", Type: "ecdsa-p384", Usage: []api.Verb{api.VerbDerive}}, {Name: "rsa", Type: "rsa-2048"}} {
+	for _, spec := range []api.KeyCreateRequest{
+		{Name: "signs", Type: "ecdsa-p256"}, {Name: "larger", Type: "ecdsa-p384", Usage: []api.Verb{api.VerbDerive}}, {Name: "rsa", Type: "rsa-2048"},
+	} {
 		if _, err := remote.CreateKey(t.Context(), spec); err != nil {
 			t.Fatal(err)
 		}

@@ -110,7 +110,8 @@ func TestKeysOfEachType(t *testing.T) {
 				if err != nil {
 					l.Fatal(err)
 				}
-				if plain, err := l.Decrypt(l.Context(), agent.Ref(name, sealed.Version), sealed.Ciphertext, []byte("row")); err != nil || string(plain) != "secret" {
+				if plain, err := l.Decrypt(l.Context(), agent.Ref(name, sealed.Version), sealed.Ciphertext, []byte("row")); err != nil ||
+					string(plain) != "secret" {
 					l.Errorf("%s: %q, %v", name, plain, err)
 				}
 			default:
@@ -330,7 +331,8 @@ func TestKeysLookTheSame(t *testing.T) {
 		if err != nil {
 			t.Fatal(err)
 		}
-		if made.Type != full.Type || !slices.Equal(made.Usage, full.Usage) || made.Labels["for"] != "rows" || made.Copies != 2 || !slices.Equal(made.Clients, full.Clients) || !made.Legacy {
+		if made.Type != full.Type || !slices.Equal(made.Usage, full.Usage) || made.Labels["for"] != "rows" ||
+			made.Copies != 2 || !slices.Equal(made.Clients, full.Clients) || !made.Legacy {
 			t.Errorf("asked for %+v, got %+v", full, made)
 		}
 		for _, name := range []string{"a/plain", "b/other"} {

@@ -234,7 +234,8 @@ func TestRefusals(t *testing.T) {
 		t.Fatal(err)
 	}
 	defer answer.Body.Close()
-	if text, _ := io.ReadAll(answer.Body); answer.StatusCode != http.StatusUnsupportedMediaType || !strings.Contains(string(text), "KMS plugin for Kubernetes") {
+	if text, _ := io.ReadAll(answer.Body); answer.StatusCode != http.StatusUnsupportedMediaType ||
+		!strings.Contains(string(text), "KMS plugin for Kubernetes") {
 		t.Errorf("%s: %s", answer.Status, text)
 	}
 }

@@ -41,7 +41,8 @@ func (v version) stillIn(key api.Key) error {
 	switch {
 	case now.Number == 0:
 		return refuse(failedPrecondition, "%s is not known to the custodian that answers: either its state is old, "+
-			"or the cluster was restored from an older backup; in that case use nodectl key rotate until there is a newer version, and write all secrets again", ref)
+			"or the cluster was restored from an older backup; in that case use nodectl key rotate until there is a newer version, and write all secrets again",
+			ref)
 	case !now.CreatedAt.Equal(v.CreatedAt):
 		return refuse(failedPrecondition, "%s is another key than before, since the cluster was restored from an older backup: "+
 			"use nodectl key rotate, and write all secrets again", ref)

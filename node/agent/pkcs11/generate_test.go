@@ -31,18 +31,19 @@ func TestWhatIsNotMade(t *testing.T) {
 		public, private template
 		want            returnValue
 	}{
-		"a session's key":          {ecKeys, template{curve}, template{id}, ckrTemplateInconsistent},
-		"a key that can be read":   {ecKeys, template{curve}, template{kept, id, {ckaExtractable, truth(true)}}, ckrTemplateInconsistent},
-		"a key without any name":   {ecKeys, template{curve}, template{kept}, ckrTemplateIncomplete},
-		"two IDs":                  {ecKeys, template{curve, {ckaID, []byte{2}}}, template{kept, id}, ckrTemplateInconsistent},
-		"the ID of another key":    {ecKeys, template{curve}, template{kept, {ckaID, []byte("www@1")}}, ckrAttributeValueInvalid},
-		"an ID that is too long":   {ecKeys, template{curve}, template{kept, {ckaID, make([]byte, 80)}}, ckrAttributeValueInvalid},
-		"a label that is no text":  {ecKeys, template{curve}, template{kept, id, {ckaLabel, []byte("\xFF")}}, ckrAttributeValueInvalid},
-		"no curve":                 {ecKeys, nil, template{kept, id}, ckrTemplateIncomplete},
-		"another curve":            {ecKeys, template{{ckaECParams, []byte{6, 1, 1}}}, template{kept, id}, ckrCurveNotSupported},
-		"no size":                  {rsaKeys, nil, template{kept, id}, ckrTemplateIncomplete},
-		"a small RSA key":          {rsaKeys, template{{ckaModulusBits, number(uint64(1024))}}, template{kept, id}, ckrAttributeValueInvalid},
-		"an RSA key with e of 3":   {rsaKeys, template{{ckaModulusBits, number(uint64(2048))}, {ckaPublicExponent, []byte{3}}}, template{kept, id}, ckrAttributeValueInvalid},
+		"a session's key":         {ecKeys, template{curve}, template{id}, ckrTemplateInconsistent},
+		"a key that can be read":  {ecKeys, template{curve}, template{kept, id, {ckaExtractable, truth(true)}}, ckrTemplateInconsistent},
+		"a key without any name":  {ecKeys, template{curve}, template{kept}, ckrTemplateIncomplete},
+		"two IDs":                 {ecKeys, template{curve, {ckaID, []byte{2}}}, template{kept, id}, ckrTemplateInconsistent},
+		"the ID of another key":   {ecKeys, template{curve}, template{kept, {ckaID, []byte("www@1")}}, ckrAttributeValueInvalid},
+		"an ID that is too long":  {ecKeys, template{curve}, template{kept, {ckaID, make([]byte, 80)}}, ckrAttributeValueInvalid},
+		"a label that is no text": {ecKeys, template{curve}, template{kept, id, {ckaLabel, []byte("\xFF")}}, ckrAttributeValueInvalid},
+		"no curve":                {ecKeys, nil, template{kept, id}, ckrTemplateIncomplete},
+		"another curve":           {ecKeys, template{{ckaECParams, []byte{6, 1, 1}}}, template{kept, id}, ckrCurveNotSupported},
+		"no size":                 {rsaKeys, nil, template{kept, id}, ckrTemplateIncomplete},
+		"a small RSA key":         {rsaKeys, template{{ckaModulusBits, number(uint64(1024))}}, template{kept, id}, ckrAttributeValueInvalid},
+		"an RSA key with e of 3": {rsaKeys, template{{ckaModulusBits, number(uint64(2048))}, {ckaPublicExponent, []byte{3}}},
+			template{kept, id}, ckrAttributeValueInvalid},
 		"a key that wants its PIN": {ecKeys, template{curve}, template{kept, id, {ckaAlwaysAuthenticate, truth(true)}}, ckrTemplateInconsistent},
 	} {
 		if request, err := new(Config).request(try.mechanism, try.public, try.private); valueOf(err) != try.want {

@@ -87,14 +87,16 @@ func versionObjects(key api.Key, v api.KeyVersion) []*object {
 		{ckaLabel, []byte(label)}, {ckaID, id}, {ckaStartDate, nil}, {ckaEndDate, nil}, {ckaLocal, truth(v.Imported == "")},
 	}
 	secret := append(template{
-		{ckaSensitive, truth(true)}, {ckaExtractable, truth(false)}, {ckaAlwaysSensitive, truth(v.Imported == "")}, {ckaNeverExtractable, truth(v.Imported == "")},
+		{ckaSensitive, truth(true)}, {ckaExtractable, truth(false)},
+		{ckaAlwaysSensitive, truth(v.Imported == "")}, {ckaNeverExtractable, truth(v.Imported == "")},
 		{ckaAlwaysAuthenticate, truth(false)}, {ckaWrapWithTrusted, truth(false)}, {ckaUnwrap, truth(false)}, {ckaDecrypt, may(api.VerbDecrypt)},
 	}, common...)
 	if bits, ok := strings.CutPrefix(key.Type, "aes-"); ok {
 		size := map[string]uint64{"128": 16, "192": 24, "256": 32}[bits]
 		return []*object{{identity: "secret " + ref, ref: ref, template: append(template{
 			{ckaClass, number(ckoSecretKey)}, {ckaKeyType, number(ckkAES)}, {ckaValueLen, number(size)}, {ckaKeyGenMechanism, number(unavailable)},
-			{ckaEncrypt, truth(false)}, {ckaWrap, truth(false)}, {ckaSign, truth(false)}, {ckaVerify, truth(false)}, {ckaDerive, truth(false)}, {ckaTrusted, truth(false)},
+			{ckaEncrypt, truth(false)}, {ckaWrap, truth(false)}, {ckaSign, truth(false)}, {ckaVerify, truth(false)},
+			{ckaDerive, truth(false)}, {ckaTrusted, truth(false)},
 			{ckaSignRecover, truth(false)}, {ckaVerifyRecover, truth(false)},
 		}, secret...)}}
 	}

@@ -229,7 +229,8 @@ func TestPkcs11ToolSigns(t *testing.T) {
 			t.Errorf("%s: %v", mechanism, err)
 		}
 	}
-	if err := rsa.VerifyPSS(public, crypto.SHA256, digest[:], sign("rsa@1", "-m", "RSA-PKCS-PSS", "--hash-algorithm", "SHA256", "-i", "digest"), nil); err != nil {
+	if err := rsa.VerifyPSS(public, crypto.SHA256, digest[:],
+		sign("rsa@1", "-m", "RSA-PKCS-PSS", "--hash-algorithm", "SHA256", "-i", "digest"), nil); err != nil {
 		t.Errorf("PSS: %v", err)
 	}
 	sealed, err := rsa.EncryptOAEP(sha256.New(), rand.Reader, public, []byte("secret"), nil)
@@ -250,7 +251,8 @@ func TestPkcs11ToolMakesKeys(t *testing.T) {
 	r := begin(t, pkcs11.Config{Prefix: "dns/"})
 	r.create(api.KeyCreateRequest{Name: "other", Type: "ecdsa-p256"})
 	r.tool("--keypairgen", "--key-type", "EC:secp384r1", "--id", "0102", "--label", "Zone É 1")
-	if out, err := r.try("pkcs11-tool", "--module", module, "--keypairgen", "--key-type", "EC:secp384r1", "--id", "0102", "--label", "again"); err == nil || !strings.Contains(out, "CKR_ATTRIBUTE_VALUE_INVALID") {
+	if out, err := r.try("pkcs11-tool", "--module", module, "--keypairgen", "--key-type", "EC:secp384r1", "--id", "0102", "--label", "again"); err == nil ||
+		!strings.Contains(out, "CKR_ATTRIBUTE_VALUE_INVALID") {
 		t.Errorf("a second key of one ID: %v\n%s", err, out)
 	}
 	restarted := begin(t, pkcs11.Config{Custodian: r.custodian, Prefix: "dns/"})
@@ -335,7 +337,8 @@ func TestOpenSSL(t *testing.T) {
 		r.run("openssl", "dgst", "-sha256", "-verify", name+".pub", "-signature", "signature", "text")
 	}
 	pss := []string{"-sigopt", "rsa_padding_mode:pss", "-sigopt", "rsa_pss_saltlen:digest"}
-	r.run("openssl", slices.Concat([]string{"dgst", "-engine", "pkcs11", "-keyform", "engine", "-sign", "pkcs11:object=rsa", "-sha256", "-out", "signature"}, pss, []string{"text"})...)
+	r.run("openssl", slices.Concat([]string{"dgst", "-engine", "pkcs11", "-keyform", "engine", "-sign", "pkcs11:object=rsa", "-sha256", "-out", "signature"},
+		pss, []string{"text"})...)
 	r.run("openssl", slices.Concat([]string{"dgst", "-sha256", "-verify", "rsa.pub", "-signature", "signature"}, pss, []string{"text"})...)
 	r.run("openssl", "req", "-new", "-engine", "pkcs11", "-keyform", "engine", "-key", "pkcs11:object=ec", "-subj", "/CN=localhost", "-out", "request")
 	r.run("openssl", "req", "-in", "request", "-verify", "-noout")

@@ -207,7 +207,9 @@ func pssParameters(e *encoder) { e.uint64(uint64(ckmSHA256)); e.uint64(ckgMGF1SH
 func TestVersionsOfTheProtocol(t *testing.T) {
 	t.Parallel()
 	custodian := agent.FromClient(nodetest.Start(t, 1).Client())
-	for _, spec := range []api.KeyCreateRequest{{Name: "rsa", Type: "rsa-2048"}, {Name: "dh", Type: "ecdsa-p256", Usage: []api.Verb{api.VerbDerive}}, {Name: "aes", Type: "aes-256"}} {
+	for _, spec := range []api.KeyCreateRequest{
+		{Name: "rsa", Type: "rsa-2048"}, {Name: "dh", Type: "ecdsa-p256", Usage: []api.Verb{api.VerbDerive}}, {Name: "aes", Type: "aes-256"},
+	} {
 		if _, err := custodian.CreateKey(t.Context(), spec); err != nil {
 			t.Fatal(err)
 		}
@@ -386,7 +388,10 @@ func (f *fake) shown(name string) api.Key {
 	if err != nil {
 		panic(err)
 	}
-	return api.Key{Name: name, Type: "ecdsa-p256", Usage: []api.Verb{api.VerbSign, api.VerbVerify}, Labels: f.labels, Newest: 1, Versions: []api.KeyVersion{{Number: 1, State: "enabled", Public: public}}}
+	return api.Key{
+		Name: name, Type: "ecdsa-p256", Usage: []api.Verb{api.VerbSign, api.VerbVerify}, Labels: f.labels, Newest: 1,
+		Versions: []api.KeyVersion{{Number: 1, State: "enabled", Public: public}},
+	}
 }
 
 func (f *fake) Keys(context.Context, string) iter.Seq2[api.Key, error] {
@@ -506,8 +511,10 @@ func TestErrors(t *testing.T) {
 			c.mechanismOf(e, ckmRSAPSS, func(e *encoder) { e.uint64(uint64(ckmSHA256)); e.uint64(ckgMGF1SHA256); e.uint64(222) })
 			e.uint64(key)
 		}, ckrMechanismParamInvalid},
-		"another type of key":           {42, "uMu", func(e *encoder) { e.uint64(session); c.mechanismOf(e, ckmRSAPKCS, nil); e.uint64(key) }, ckrKeyTypeInconsistent},
-		"no such key":                   {42, "uMu", func(e *encoder) { e.uint64(session); c.mechanismOf(e, ckmECDSA, nil); e.uint64(999) }, ckrKeyHandleInvalid},
+		"another type of key": {42, "uMu", func(e *encoder) { e.uint64(session); c.mechanismOf(e, ckmRSAPKCS, nil); e.uint64(key) },
+			ckrKeyTypeInconsistent},
+		"no such key": {42, "uMu", func(e *encoder) { e.uint64(session); c.mechanismOf(e, ckmECDSA, nil); e.uint64(999) },
+			ckrKeyHandleInvalid},
 		"no such session":               {43, "uayfy", func(e *encoder) { e.uint64(999); e.given(nil); e.uint32(64) }, ckrSessionHandleInvalid},
 		"a signature that is not begun": {43, "uayfy", func(e *encoder) { e.uint64(session); e.given(nil); e.uint32(64) }, ckrOperationNotInitialized},
 		"to make a secret key":          {58, "uMaA", nil, ckrFunctionNotSupported},
@@ -515,7 +522,8 @@ func TestErrors(t *testing.T) {
 		"a function that there is not":  {4711, "", nil, ckrFunctionNotSupported},
 		"another signature":             {42, "uM", nil, ckrArgumentsBad},
 		"a request that is too short":   {43, "uayfy", func(e *encoder) { e.uint64(session) }, ckrArgumentsBad},
-		"a request that is too long":    {43, "uayfy", func(e *encoder) { e.uint64(session); e.given(make([]byte, maxMessage)); e.uint32(64) }, ckrDataLenRange},
+		"a request that is too long": {43, "uayfy",
+			func(e *encoder) { e.uint64(session); e.given(make([]byte, maxMessage)); e.uint32(64) }, ckrDataLenRange},
 	} {
 		if _, got := c.try(try.call, try.signature, try.values); got != try.want {
 			t.Errorf("%s: %v, want %v", name, got, try.want)

@@ -133,7 +133,8 @@ func TestTemplatesTravel(t *testing.T) {
 		}
 		d := decoder{rest: e.body}
 		got := d.template()
-		if d.malformed || len(d.rest) > 0 || !slices.EqualFunc(got, wanted, func(a, b attribute) bool { return a.kind == b.kind && bytes.Equal(a.value, b.value) }) {
+		if d.malformed || len(d.rest) > 0 ||
+			!slices.EqualFunc(got, wanted, func(a, b attribute) bool { return a.kind == b.kind && bytes.Equal(a.value, b.value) }) {
 			t.Fatalf("%x became %x, with %d bytes left", wanted, got, len(d.rest))
 		}
 	})

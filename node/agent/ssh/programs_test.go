@@ -121,7 +121,8 @@ func (u *user) serve(settings string) (port string) {
 	u.t.Helper()
 	u.write("host", u.public("ssh/host"))
 	// With another HOME, the shell reads none of root's own files, which may print something.
-	u.write("sshd_config", fmt.Sprintf("HostKeyAgent %s\nHostKey %s/host\nStrictModes no\nUsePAM no\nPidFile none\nSetEnv HOME=%[2]s\n%[3]s\n", u.socket, u.folder, settings))
+	u.write("sshd_config", fmt.Sprintf("HostKeyAgent %s\nHostKey %s/host\nStrictModes no\nUsePAM no\nPidFile none\nSetEnv HOME=%[2]s\n%[3]s\n",
+		u.socket, u.folder, settings))
 	l, err := net.Listen("tcp", "127.0.0.1:0")
 	if err != nil {
 		u.t.Fatal(err)

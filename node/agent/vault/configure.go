@@ -148,7 +148,8 @@ func deleteKey(s *server, ctx context.Context, q *request) (*answer, error) {
 	if err != nil {
 		return nil, s.explain(ctx, err, api.VerbManage, q.key)
 	}
-	return &answer{warnings: []string{fmt.Sprintf("key %s cannot be used any more, but is not destroyed before %s: until then nodectl key undelete %s brings it back. Its name is not used again",
+	return &answer{warnings: []string{fmt.Sprintf("key %s cannot be used any more, but is not destroyed before %s: "+
+		"until then nodectl key undelete %s brings it back. Its name is not used again",
 		q.key, destroyedAt(key).Format(time.RFC3339), q.key)}}, nil
 }
 

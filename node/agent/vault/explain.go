@@ -72,7 +72,8 @@ func (s *server) denied(ctx context.Context, said *api.Error, right api.Verb, na
 	}
 	prefix := name[:strings.LastIndex(name, "/")+1]
 	return refuse(http.StatusForbidden, "permission denied: %s. The agent's client needs the right %q for %s. "+
-		"An operator gives rights by nodectl client remove NAME, and then nodectl client add --name NAME --public FILE.pub --prefix %s --verbs %s,... with all that it needs",
+		"An operator gives rights by nodectl client remove NAME, and then nodectl client add --name NAME --public FILE.pub --prefix %s --verbs %s,... "+
+		"with all that it needs",
 		said.Message, right, name, prefix, right)
 }
 

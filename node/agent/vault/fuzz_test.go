@@ -19,16 +19,20 @@ func FuzzRequest(f *testing.F) {
 	s.must("PUT db/keys/app", "")
 	s.must("PUT db/keys/release", object("type", "ecdsa-p256"))
 	for _, seed := range [][3]string{ // as real clients send them
-		{"PUT", "db/encrypt/app", `{"plaintext":"MGI0ZmE0OTY="}`},                                                                                                            // SOPS
-		{"PUT", "db/decrypt/app", `{"ciphertext":"vault:v1:oaGhoaGhoaGhoaGhFYqzApZ4DOU7rQvgdTs+TJgOgMtRzmx3"}`},                                                              // SOPS
-		{"PUT", "db//sign/release/sha2-256", `{"input":"n4bQgYhMfWWaL+qgxVrQFaO/TxsrC4Is0V1sFbDwCgg=","key_version":"0","prehashed":true,"signature_algorithm":"pkcs1v15"}`}, // cosign
-		{"PUT", "db//verify/release/sha2-256", `{"input":"n4bQgYhMfWWaL+qgxVrQFaO/TxsrC4Is0V1sFbDwCgg=","prehashed":true,"signature":"vault:v1:MEUCIQDN"}`},                  // cosign
+		{"PUT", "db/encrypt/app", `{"plaintext":"MGI0ZmE0OTY="}`},                                               // SOPS
+		{"PUT", "db/decrypt/app", `{"ciphertext":"vault:v1:oaGhoaGhoaGhoaGhFYqzApZ4DOU7rQvgdTs+TJgOgMtRzmx3"}`}, // SOPS
+		{"PUT", "db//sign/release/sha2-256",
+			`{"input":"n4bQgYhMfWWaL+qgxVrQFaO/TxsrC4Is0V1sFbDwCgg=","key_version":"0","prehashed":true,"signature_algorithm":"pkcs1v15"}`}, // cosign
+		// cosign
+		{"PUT", "db//verify/release/sha2-256", `{"input":"n4bQgYhMfWWaL+qgxVrQFaO/TxsrC4Is0V1sFbDwCgg=","prehashed":true,"signature":"vault:v1:MEUCIQDN"}`},
 		{"GET", "db/keys/release", ""},                      // cosign
 		{"PUT", "auth/token/renew-self", `{"increment":0}`}, // the transit seal
-		{"POST", "db/keys/app/config", `{"allow_plaintext_backup":false,"auto_rotate_period":0,"deletion_allowed":false,"exportable":false,"min_decryption_version":1}`}, // Terraform
-		{"POST", "db/encrypt/app", `{"batch_input":[{"plaintext":"YQ==","reference":"1"},{"plaintext":"%","associated_data":"Yg=="}]}`},                                  // hvac
-		{"LIST", "db/keys", ""},                                                                                                                                                                                                   // hvac
-		{"POST", "db/datakey/plaintext/app", `{"bits":"256"}`}, {"POST", "db/rewrap/app", `{"ciphertext":"vault:v1:"}`}, {"POST", "db/random/platform/32", `{"format":"hex"}`}, {"DELETE", "db/keys/app", `{"batch_input":null}`}, //
+		{"POST", "db/keys/app/config",
+			`{"allow_plaintext_backup":false,"auto_rotate_period":0,"deletion_allowed":false,"exportable":false,"min_decryption_version":1}`}, // Terraform
+		{"POST", "db/encrypt/app", `{"batch_input":[{"plaintext":"YQ==","reference":"1"},{"plaintext":"%","associated_data":"Yg=="}]}`}, // hvac
+		{"LIST", "db/keys", ""}, // hvac
+		{"POST", "db/datakey/plaintext/app", `{"bits":"256"}`}, {"POST", "db/rewrap/app", `{"ciphertext":"vault:v1:"}`},
+		{"POST", "db/random/platform/32", `{"format":"hex"}`}, {"DELETE", "db/keys/app", `{"batch_input":null}`},
 	} {
 		f.Add(seed[0], seed[1], seed[2])
 	}
@@ -51,12 +55,18 @@ func TestAnyWords(t *testing.T) {
 	s.must("PUT db/keys/app", "")
 	s.must("PUT db/keys/release", object("type", "ecdsa-p256"))
 	s.must("PUT db/keys/rsa", object("type", "rsa-2048"))
-	words := rapid.SampledFrom(strings.Fields(`encrypt decrypt rewrap datakey plaintext wrapped sign verify keys random rotate config sha2-256 none 32 platform hmac
+	words := rapid.SampledFrom(strings.Fields(`encrypt decrypt rewrap datakey plaintext wrapped sign verify keys random rotate config sha2-256 none
+		32 platform hmac
 		app app app release release rsa rsa db sys auth token login health`))
-	names := rapid.SampledFrom(strings.Fields(`plaintext ciphertext associated_data context nonce key_version bits input prehashed hash_algorithm signature_algorithm
-		marshaling_algorithm salt_length signature batch_input reference partial_failure_response_code type deletion_allowed min_decryption_version bytes format`))
-	values := rapid.SampledFrom([]any{nil, true, "true", 0, 1, "1", 2, -1, 1.5, 400, "", "YQ==", "%", "vault:v1:YQ==", "vault:v1:" + b64(strings.Repeat("x", 256)), "vault:v4294967296:", "sha2-512", "pss", "pkcs1v15",
-		"jws", "hash", "hex", "ed25519", []any{}, []any{nil}, []any{map[string]any{"input": "YQ==", "plaintext": "YQ==", "ciphertext": "vault:v1:YQ=="}, map[string]any{"signature": "vault:v1:YQ=="}}, map[string]any{}})
+	names := rapid.SampledFrom(strings.Fields(`plaintext ciphertext associated_data context nonce key_version bits input prehashed
+		hash_algorithm signature_algorithm
+		marshaling_algorithm salt_length signature batch_input reference partial_failure_response_code
+		type deletion_allowed min_decryption_version bytes format`))
+	values := rapid.SampledFrom([]any{nil, true, "true", 0, 1, "1", 2, -1, 1.5, 400, "", "YQ==", "%", "vault:v1:YQ==",
+		"vault:v1:" + b64(strings.Repeat("x", 256)), "vault:v4294967296:", "sha2-512", "pss", "pkcs1v15",
+		"jws", "hash", "hex", "ed25519", []any{}, []any{nil}, []any{
+			map[string]any{"input": "YQ==", "plaintext": "YQ==", "ciphertext": "vault:v1:YQ=="}, map[string]any{"signature": "vault:v1:YQ=="},
+		}, map[string]any{}})
 	rapid.Check(t, func(t *rapid.T) {
 		method := rapid.SampledFrom([]string{"PUT", "PUT", "PUT", "GET", "LIST", "DELETE"}).Draw(t, "method")
 		path := append([]string{"db"}, rapid.SliceOfN(words, 1, 4).Draw(t, "path")...)

@@ -39,7 +39,9 @@ func (s *server) key(ctx context.Context, name string) (api.Key, error) {
 	key, err := s.custodian.Key(ctx, name)
 	if err == nil && deleted(key) {
 		if err = unusable.Confirm(ctx, s.custodian.Key, name); err == nil {
-			err = &api.Error{Code: api.CodeNotFound, Message: "key " + name + " is deleted", Hint: "nodectl key undelete " + name + " brings it back until it is destroyed"}
+			err = &api.Error{
+				Code: api.CodeNotFound, Message: "key " + name + " is deleted", Hint: "nodectl key undelete " + name + " brings it back until it is destroyed",
+			}
 		}
 	}
 	if err != nil {
@@ -98,8 +100,10 @@ func describe(mount string, key api.Key) map[string]any {
 	return map[string]any{
 		"name": strings.TrimPrefix(key.Name, mount+"/"), "type": typeOf(key), "keys": versions,
 		"latest_version": key.Newest, "min_available_version": oldestAvailable(key), "min_decryption_version": oldestUsable(key), "min_encryption_version": 0,
-		"deletion_allowed": deletionAllowed(key), "derived": false, "exportable": false, "allow_plaintext_backup": false, "auto_rotate_period": 0, "imported_key": imported,
-		"supports_encryption": can(api.VerbEncrypt), "supports_decryption": can(api.VerbDecrypt), "supports_signing": can(api.VerbSign), "supports_derivation": false,
+		"deletion_allowed": deletionAllowed(key), "derived": false, "exportable": false,
+		"allow_plaintext_backup": false, "auto_rotate_period": 0, "imported_key": imported,
+		"supports_encryption": can(api.VerbEncrypt), "supports_decryption": can(api.VerbDecrypt),
+		"supports_signing": can(api.VerbSign), "supports_derivation": false,
 	}
 }
 
@@ -137,7 +141,8 @@ func createKey(s *server, ctx context.Context, q *request) (*answer, error) {
 	case slices.Contains(sameTypes, wanted):
 		ours = wanted
 	case !known:
-		return nil, invalid("unknown key type %.40q: one of %s, %s", wanted, strings.Join(slices.Sorted(maps.Keys(keyTypes)), ", "), strings.Join(sameTypes, ", "))
+		return nil, invalid("unknown key type %.40q: one of %s, %s",
+			wanted, strings.Join(slices.Sorted(maps.Keys(keyTypes)), ", "), strings.Join(sameTypes, ", "))
 	}
 	key, err := s.key(ctx, q.key)
 	if err == nil {

@@ -43,7 +43,8 @@ func TestCurl(t *testing.T) {
 	defer server.Close()
 	curl := func(args ...string) string {
 		t.Helper()
-		out, err := exec.CommandContext(t.Context(), "curl", append([]string{"--silent", "--show-error", "--fail-with-body", "--unix-socket", socket}, args...)...).CombinedOutput()
+		out, err := exec.CommandContext(t.Context(), "curl",
+			append([]string{"--silent", "--show-error", "--fail-with-body", "--unix-socket", socket}, args...)...).CombinedOutput()
 		if err != nil {
 			t.Fatalf("%v: %v\n%s", args, err, out)
 		}

@@ -131,7 +131,8 @@ func split(path string) []string {
 }
 
 var (
-	errNoPath   = refuse(http.StatusNotFound, "no handler for this path: use /v1/MOUNT/encrypt/NAME, or a path with decrypt, rewrap, datakey, sign, verify, keys or random")
+	errNoPath = refuse(http.StatusNotFound,
+		"no handler for this path: use /v1/MOUNT/encrypt/NAME, or a path with decrypt, rewrap, datakey, sign, verify, keys or random")
 	errNoMethod = refuse(http.StatusMethodNotAllowed, "unsupported operation")
 )
 

@@ -95,7 +95,8 @@ func TestEncryption(t *testing.T) {
 			t.Errorf("wrapped again: %v", again)
 		}
 		for _, made := range []map[string]any{first, again} {
-			if got := s.must("PUT db/decrypt/"+key, object("ciphertext", made["ciphertext"], "associated_data", b64("row 7"))); got["plaintext"] != b64("secret") {
+			if got := s.must("PUT db/decrypt/"+key,
+				object("ciphertext", made["ciphertext"], "associated_data", b64("row 7"))); got["plaintext"] != b64("secret") {
 				t.Errorf("decrypted: %v", got)
 			}
 			s.refuses("PUT db/decrypt/"+key, object("ciphertext", made["ciphertext"], "associated_data", b64("row 8")), 400, "message authentication failed")
@@ -106,7 +107,8 @@ func TestEncryption(t *testing.T) {
 		}
 	}
 	data := s.must("PUT db/datakey/plaintext/app", object("bits", 512))
-	if got := s.must("PUT db/decrypt/app", object("ciphertext", data["ciphertext"])); got["plaintext"] != data["plaintext"] || len(data["plaintext"].(string)) != 88 {
+	if got := s.must("PUT db/decrypt/app", object("ciphertext", data["ciphertext"])); got["plaintext"] != data["plaintext"] ||
+		len(data["plaintext"].(string)) != 88 {
 		t.Errorf("data key: %v, decrypted %v", data, got)
 	}
 	if data = s.must("PUT db/datakey/wrapped/app", ""); data["plaintext"] != nil || data["ciphertext"] == nil {
@@ -169,10 +171,12 @@ func TestKeys(t *testing.T) {
 	s.refuses("PUT db/keys/app", object("type", "ed25519"), 400, "is of type aes256-gcm96")
 	s.must("PUT db/keys/app/rotate", "")
 	key := s.must("GET db/keys/app", "")
-	if key["name"] != "app" || key["type"] != "aes256-gcm96" || key["latest_version"] != 2.0 || len(key["keys"].(map[string]any)) != 2 || key["supports_encryption"] != true {
+	if key["name"] != "app" || key["type"] != "aes256-gcm96" || key["latest_version"] != 2.0 ||
+		len(key["keys"].(map[string]any)) != 2 || key["supports_encryption"] != true {
 		t.Errorf("key: %v", key)
 	}
-	if key = s.must("GET db/keys/ec", ""); !strings.Contains(fmt.Sprint(key["keys"]), "BEGIN PUBLIC KEY") || !strings.Contains(fmt.Sprint(key["keys"]), "name:P-256") {
+	if key = s.must("GET db/keys/ec", ""); !strings.Contains(fmt.Sprint(key["keys"]), "BEGIN PUBLIC KEY") ||
+		!strings.Contains(fmt.Sprint(key["keys"]), "name:P-256") {
 		t.Errorf("key with a public half: %v", key)
 	}
 }
@@ -192,7 +196,8 @@ func TestConfigureAndDelete(t *testing.T) {
 	s.must("PUT db/keys/app/rotate", "")
 	for oldest, decrypts := range map[int]int{2: 400, 1: 200} {
 		key := s.must("PUT db/keys/app/config", object("min_decryption_version", oldest))
-		if status, _ := s.ask("PUT db/decrypt/app", object("ciphertext", old["ciphertext"])); status != decrypts || key["min_decryption_version"] != float64(oldest) {
+		if status, _ := s.ask("PUT db/decrypt/app", object("ciphertext", old["ciphertext"])); status != decrypts ||
+			key["min_decryption_version"] != float64(oldest) {
 			t.Errorf("versions from %d on: %d, %v", oldest, status, key)
 		}
 	}
@@ -268,7 +273,8 @@ func TestRights(t *testing.T) {
 	s.must("PUT db/keys/app", "")
 	s.must("PUT db/keys/ec", object("type", "ecdsa-p256"))
 	for rights, lacks := range map[fsm.Verbs]map[string]string{
-		fsm.List:    {"PUT db/encrypt/app": "encrypt", "PUT db/sign/ec": "sign", "PUT db/keys/new": "create", "PUT db/keys/app/rotate": "rotate", "PUT db/random": "random"},
+		fsm.List: {"PUT db/encrypt/app": "encrypt", "PUT db/sign/ec": "sign", "PUT db/keys/new": "create",
+			"PUT db/keys/app/rotate": "rotate", "PUT db/random": "random"},
 		fsm.Encrypt: {"GET db/keys/app": "list", "PUT db/sign/ec": "list", "PUT db/verify/ec": "list"},
 	} {
 		few := &served{t, vault.New(vault.Config{Custodian: agent.FromClient(s.limited(rights))}), s.cluster}
@@ -310,7 +316,9 @@ func (s *served) limited(rights fsm.Verbs) *client.Client {
 		s.Fatal(err)
 	}
 	member := s.cluster.Members[0]
-	c, err := client.New(client.Config{Key: own.Key, Addresses: []string{member.Addr()}, Members: []string{member.Fingerprint().String()}, Dial: s.cluster.Network.Host("127.0.2.1").Dial})
+	c, err := client.New(client.Config{
+		Key: own.Key, Addresses: []string{member.Addr()}, Members: []string{member.Fingerprint().String()}, Dial: s.cluster.Network.Host("127.0.2.1").Dial,
+	})
 	if err != nil {
 		s.Fatal(err)
 	}
@@ -373,7 +381,8 @@ func TestMounts(t *testing.T) {
 	for _, mount := range []string{"transit", "a/b/c", "keys", "a/keys", "sign/encrypt", "a/datakey/plaintext"} {
 		s.must("PUT "+mount+"/keys/app", "")
 		made := s.must("PUT "+mount+"/encrypt/app", object("plaintext", b64(mount)))
-		if got := s.must("PUT /"+strings.ReplaceAll(mount, "/", "//")+"//decrypt/app/", object("ciphertext", made["ciphertext"])); got["plaintext"] != b64(mount) {
+		if got := s.must("PUT /"+strings.ReplaceAll(mount, "/", "//")+"//decrypt/app/",
+			object("ciphertext", made["ciphertext"])); got["plaintext"] != b64(mount) {
 			t.Errorf("%s: %v", mount, got)
 		}
 	}

@@ -65,18 +65,21 @@ docs/agent.md has a recipe for each program.`,
 	flags := c.Flags()
 	flags.SetInterspersed(false) // flags after COMMAND are its own
 	flags.StringVar(&o.dir, "dir", "", "`FOLDER` for the sockets; default: keycustodian in $XDG_RUNTIME_DIR, or $RUNTIME_DIRECTORY of a service")
-	flags.StringVar(&o.state, "state", "", "`FOLDER` for the files vault-token and kms.json; default: keycustodian in $XDG_STATE_HOME, or $STATE_DIRECTORY of a service")
+	flags.StringVar(&o.state, "state", "",
+		"`FOLDER` for the files vault-token and kms.json; default: keycustodian in $XDG_STATE_HOME, or $STATE_DIRECTORY of a service")
 	flags.StringVar(&o.group, "group", "", "`GROUP` whose members may use the sockets too")
 	flags.StringVar(&o.prefix, "prefix", "", "`PREFIX` of the keys that PKCS#11 shows, and of those that programs make through it")
 	flags.StringVar(&o.sshPrefix, "ssh-prefix", ssh.DefaultPrefix, "`PREFIX` of the keys that ssh is offered")
 	flags.StringVar(&o.certificates, "certificates", "", "`FOLDER` with certificates for the keys: X.509 for PKCS#11, *.pub for ssh")
 	flags.StringVar(&o.kmsKey, "kms-key", "", "AES `KEY` with which Kubernetes encrypts; opens the socket kms")
-	flags.StringVar(&o.listen, "listen", "", "`HOST:PORT` on loopback for Vault's clients that cannot use a socket; they need the token in the file vault-token")
+	flags.StringVar(&o.listen, "listen", "",
+		"`HOST:PORT` on loopback for Vault's clients that cannot use a socket; they need the token in the file vault-token")
 	flags.StringVar(&o.metrics, "metrics", "", "`HOST:PORT` for Prometheus")
 	flags.BoolVar(&a.Approval.Wait, "wait", false, "let programs wait for the approvals that a key needs; else their calls fail until those are given")
 	flags.StringVar(&a.Approval.Reason, "reason", "", "`TEXT` for the approvers of such calls")
 	flags.BoolVar(&o.env, "env", false, "print the variables of the agent that runs in --dir")
-	flags.BoolVar(&o.stdio, "stdio", false, "speak p11-kit's protocol on standard input and output, for \"remote: |nodectl agent --stdio\" in a module file of p11-kit")
+	flags.BoolVar(&o.stdio, "stdio", false,
+		"speak p11-kit's protocol on standard input and output, for \"remote: |nodectl agent --stdio\" in a module file of p11-kit")
 	return c
 }
 
@@ -154,7 +157,8 @@ func agentClient(ctx context.Context, a *cli.App, o agentOptions, uses *useLog) 
 	}
 	if s.Signer == nil {
 		s.Close()
-		return nil, nil, cli.Hint("leave out --addr and NODECTL_ADDR, or name the nodes' ports", cli.Usage("a node's own socket does not act on keys: the agent needs a client's key"))
+		return nil, nil, cli.Hint("leave out --addr and NODECTL_ADDR, or name the nodes' ports",
+			cli.Usage("a node's own socket does not act on keys: the agent needs a client's key"))
 	}
 	var state string
 	if o.kmsKey != "" {

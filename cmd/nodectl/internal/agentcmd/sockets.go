@@ -219,9 +219,11 @@ func socketFolder(path string, group int) error {
 	case !info.IsDir():
 		return cli.Usage("--dir %s: want a folder", path)
 	case info.Mode().Perm()&0o022 != 0:
-		return cli.Hint("chmod go-w "+Quoted(path)+", or name another folder with --dir", fmt.Errorf("%s: want a folder that only its owner can write to", path))
+		return cli.Hint("chmod go-w "+Quoted(path)+", or name another folder with --dir",
+			fmt.Errorf("%s: want a folder that only its owner can write to", path))
 	case group != nobodyElse && info.Mode().Perm()&0o011 == 0:
-		return cli.Hint("give the folder to the group and chmod g+x "+Quoted(path)+", or name another folder with --dir", fmt.Errorf("%s: the group of --group cannot enter this folder", path))
+		return cli.Hint("give the folder to the group and chmod g+x "+Quoted(path)+", or name another folder with --dir",
+			fmt.Errorf("%s: the group of --group cannot enter this folder", path))
 	}
 	return nil
 }
@@ -271,7 +273,8 @@ func givenSockets(a *cli.App) (list []agentSocket, err error) {
 		p, known := protocolCalled(filepath.Base(path))
 		if !known {
 			listener.Close()
-			return list, cli.Hint("name the files in ListenStream= pkcs11, vault, ssh or kms", fmt.Errorf("systemd gave the socket %s, whose name is no protocol", path))
+			return list, cli.Hint("name the files in ListenStream= pkcs11, vault, ssh or kms",
+				fmt.Errorf("systemd gave the socket %s, whose name is no protocol", path))
 		}
 		list = append(list, agentSocket{protocol: p, Listener: listener, path: path})
 	}

@@ -58,7 +58,8 @@ func CompareBackup(b *fsm.Backup, known *client.ClusterFile) (BackupChecks, erro
 		return c, nil
 	}
 	if b.Cluster.String() != known.Cluster.ID {
-		return c, cli.Hint("name the cluster file of that cluster, or the right backup", fmt.Errorf("it is a backup of cluster %s, and the cluster file is of %s", b.Cluster, known.Cluster.ID))
+		return c, cli.Hint("name the cluster file of that cluster, or the right backup",
+			fmt.Errorf("it is a backup of cluster %s, and the cluster file is of %s", b.Cluster, known.Cluster.ID))
 	}
 	signer, _ := b.Machine.State().Member(b.Node) // fsm.ReadBackup verified the signature with this member's key
 	c.UnknownSigner = !slices.ContainsFunc(known.Cluster.Members, func(m api.Endpoint) bool {
@@ -80,11 +81,13 @@ func CompareBackup(b *fsm.Backup, known *client.ClusterFile) (BackupChecks, erro
 	switch last := b.Sets[len(b.Sets)-1].Number; {
 	case last < pinned.Number:
 		c.Older = true
-		c.Unchecked = append(c.Unchecked, fmt.Sprintf("whether its operators were yours: it ends at set %d, and the cluster file pins only set %d. nodectl cluster restore checks that", last, pinned.Number))
+		c.Unchecked = append(c.Unchecked, fmt.Sprintf("whether its operators were yours: "+
+			"it ends at set %d, and the cluster file pins only set %d. nodectl cluster restore checks that", last, pinned.Number))
 	case b.HasSet(pinned):
 		c.Checked = append(c.Checked, fmt.Sprintf("it has operator set %d, which the cluster file pins", pinned.Number))
 	default:
-		return c, cli.Hint("it is forged, or the cluster file is: take another backup", fmt.Errorf("its operator set %d is not the one that the cluster file pins", pinned.Number))
+		return c, cli.Hint("it is forged, or the cluster file is: take another backup",
+			fmt.Errorf("its operator set %d is not the one that the cluster file pins", pinned.Number))
 	}
 	return c, nil
 }
@@ -95,6 +98,7 @@ func (c BackupChecks) Err() error {
 	if !c.Older || !c.UnknownSigner {
 		return nil
 	}
-	return cli.Hint("inspect it with a cluster file of its time, or compare the fingerprints with your own records; nodectl cluster restore checks its operators by itself",
+	return cli.Hint("inspect it with a cluster file of its time, or compare the fingerprints with your own records; "+
+		"nodectl cluster restore checks its operators by itself",
 		errors.New("the cluster file confirms neither its operators nor the key that signed it: it is older than changes of both, or forged"))
 }

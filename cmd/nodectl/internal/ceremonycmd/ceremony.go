@@ -36,7 +36,8 @@ type CeremonyFlags struct {
 func (f *CeremonyFlags) Add(c *cobra.Command) {
 	c.Flags().StringVar(&f.Reason, "reason", "", "`TEXT` for the record")
 	cli.SecondsVar(c.Flags(), &f.expires, "expires", time.Hour, "the ceremony ends after `DURATION`, 24h at most")
-	cli.DurationVar(c.Flags(), &f.apart, "clocks-apart", clockSlack, "sign even if the cluster's clocks differ from this machine's by up to `DURATION`, and the ceremony is open for that much longer")
+	cli.DurationVar(c.Flags(), &f.apart, "clocks-apart", clockSlack,
+		"sign even if the cluster's clocks differ from this machine's by up to `DURATION`, and the ceremony is open for that much longer")
 	if f.WaitsByDefault {
 		c.Flags().BoolVar(&f.NoWait, "no-wait", false, "do not wait for its end")
 	} else {
@@ -101,7 +102,8 @@ func OpenCeremony(ctx context.Context, s *cli.Session, route string, request any
 	rand.Read(id[:])
 	var opened api.Ceremony
 	if err := s.Call(client.WithRequestID(ctx, id), route, request, &opened); err != nil {
-		return opened, cli.RefusedWith(api.CodeWrongState, "nothing was opened: do what the error says; nodectl device list and nodectl dkek status show more", err)
+		return opened, cli.RefusedWith(api.CodeWrongState,
+			"nothing was opened: do what the error says; nodectl device list and nodectl dkek status show more", err)
 	}
 	s.App.Say("opened ceremony %s (%s), until %s", opened.ID, opened.Kind, cli.When(opened.ExpiresAt))
 	if opened.Needed == 0 {
@@ -157,7 +159,8 @@ func takeBack(ctx context.Context, s *cli.Session, id fsm.CeremonyID, c api.Cere
 		return cli.Hint(lookAt(c), cause)
 	}
 	if _, err := sign(ctx, s, api.CeremonyDeny, fsm.DomainDeny, c); err != nil {
-		return cli.Hint("deny it: nodectl ceremony deny "+c.ID+"; then "+hint, fmt.Errorf("%w. The ceremony stays open, because it could not be denied: %v", cause, err))
+		return cli.Hint("deny it: nodectl ceremony deny "+c.ID+"; then "+hint,
+			fmt.Errorf("%w. The ceremony stays open, because it could not be denied: %v", cause, err))
 	}
 	return cli.Hint(hint, fmt.Errorf("%w. Nothing was signed but a denial of ceremony %s, which has ended it", cause, c.ID))
 }

@@ -42,7 +42,8 @@ func checkExpired(o *fsm.Open, slack time.Duration) error {
 func (f *CeremonyFlags) checkExpiry(o *fsm.Open) error {
 	left := time.Until(time.UnixMilli(o.Expires))
 	if left > f.expires+f.apart {
-		return &expiryError{over: left - f.expires, text: fmt.Sprintf("the node made it expire at %s, in %v by this machine's clock, and %v was asked for", cli.When(time.UnixMilli(o.Expires)), left.Round(time.Second), f.expires)}
+		return &expiryError{over: left - f.expires, text: fmt.Sprintf("the node made it expire at %s, in %v by this machine's clock, and %v was asked for",
+			cli.When(time.UnixMilli(o.Expires)), left.Round(time.Second), f.expires)}
 	}
 	return checkExpired(o, f.apart)
 }
@@ -52,7 +53,8 @@ func (e *expiryError) hint() string {
 	hint := "set the clock that is wrong, find out why its time synchronisation does not (timedatectl), and try again"
 	if e.over > 0 && e.over < fsm.MaxCeremonyTime {
 		accept := (e.over + time.Minute).Truncate(time.Minute) + time.Minute
-		hint += fmt.Sprintf("; the log's time never goes back: until the clocks have reached it, --clocks-apart %v accepts that a ceremony is open for that much longer", accept)
+		hint += fmt.Sprintf("; the log's time never goes back: "+
+			"until the clocks have reached it, --clocks-apart %v accepts that a ceremony is open for that much longer", accept)
 	}
 	return hint
 }

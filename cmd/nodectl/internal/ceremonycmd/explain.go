@@ -75,7 +75,8 @@ func checkHolder(s *cli.Session, h dkek.Holder) error {
 	for _, m := range s.File.Cluster.Members {
 		if m.ID == h.Node.String() {
 			if m.Fingerprint != h.Fingerprint.String() {
-				return fmt.Errorf("node %s has the key %s in it, and %s in your cluster file", m.Name, cli.Short(h.Fingerprint.String()), cli.Short(m.Fingerprint))
+				return fmt.Errorf("node %s has the key %s in it, and %s in your cluster file",
+					m.Name, cli.Short(h.Fingerprint.String()), cli.Short(m.Fingerprint))
 			}
 			return nil
 		}

@@ -134,9 +134,11 @@ func strandedRules(rules []api.KeyRule, operators []fsm.Operator) (warnings []st
 		}
 		switch left := len(rule.Among(fsm.OperatorSet{Operators: operators})); {
 		case left < rule.Approvals:
-			warnings = append(warnings, fmt.Sprintf("key %s needs %s, and cannot be used afterwards: change its rule first (nodectl key rule set)", wire.Key, rule))
+			warnings = append(warnings,
+				fmt.Sprintf("key %s needs %s, and cannot be used afterwards: change its rule first (nodectl key rule set)", wire.Key, rule))
 		case left == rule.Approvals && left < len(wire.Approvers)-len(wire.Former):
-			warnings = append(warnings, fmt.Sprintf("key %s needs %s, and afterwards all who are left: if one of them loses their key, nobody can use it or change its rule. Name more approvers (nodectl key rule set)", wire.Key, rule))
+			warnings = append(warnings, fmt.Sprintf("key %s needs %s, and afterwards all who are left: "+
+				"if one of them loses their key, nobody can use it or change its rule. Name more approvers (nodectl key rule set)", wire.Key, rule))
 		}
 	}
 	return warnings
@@ -145,7 +147,8 @@ func strandedRules(rules []api.KeyRule, operators []fsm.Operator) (warnings []st
 // compareFile returns an error unless a file is the one input that a ceremony permits.
 func compareFile(ctx context.Context, a *cli.App, o *fsm.Open, path string) error {
 	if o.Use == nil || o.Use.Input == nil {
-		return cli.Hint("nothing was signed; leave out --file only if you approve what is shown above", errors.New("this ceremony names no input that a file could be compared with"))
+		return cli.Hint("nothing was signed; leave out --file only if you approve what is shown above",
+			errors.New("this ceremony names no input that a file could be compared with"))
 	}
 	what, name := inputOf(o.Use)
 	hash, err := api.HashNamed(name)

@@ -14,7 +14,8 @@ import (
 )
 
 func OperatorCommand(a *cli.App) *cobra.Command {
-	return cli.Noun("operator", "who approves ceremonies", operatorNew(a), operatorAdd(a), operatorRemove(a), operatorList(a), operatorPolicy(a), operatorPin(a), operatorSign(a))
+	return cli.Noun("operator", "who approves ceremonies",
+		operatorNew(a), operatorAdd(a), operatorRemove(a), operatorList(a), operatorPolicy(a), operatorPin(a), operatorSign(a))
 }
 
 func operatorNew(a *cli.App) *cobra.Command {

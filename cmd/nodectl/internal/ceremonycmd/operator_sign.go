@@ -48,7 +48,8 @@ nodectl cluster backup inspect shows.`,
 				return err
 			}
 			if file != nil && file.Cluster.ID != statement.Cluster.String() {
-				return cli.Hint("name the cluster file of that cluster", fmt.Errorf("the plan is for cluster %s, and the cluster file is of %s", statement.Cluster, file.Cluster.ID))
+				return cli.Hint("name the cluster file of that cluster",
+					fmt.Errorf("the plan is for cluster %s, and the cluster file is of %s", statement.Cluster, file.Cluster.ID))
 			}
 			nameOf := func(id string) string {
 				if file != nil {

@@ -27,7 +27,8 @@ func ReadPlan(ctx context.Context, a *cli.App, path string) (*node.RecoveryPlan,
 // describePlan describes what a signature would approve.
 func describePlan(statement *fsm.RecoverStatement, nameOf func(id string) string) string {
 	if statement.LogKey != "" {
-		return fmt.Sprintf("until %s, the programs around the nodes of cluster %s may encrypt, decrypt, derive and take MACs with key %q without approvals, even if it is not enabled: sign only if their log needs that key",
+		return fmt.Sprintf("until %s, the programs around the nodes of cluster %s may encrypt, decrypt, "+
+			"derive and take MACs with key %q without approvals, even if it is not enabled: sign only if their log needs that key",
 			time.UnixMilli(statement.Time).Add(fsm.MaxCeremonyTime).UTC().Format(time.RFC3339), statement.Cluster, statement.LogKey)
 	}
 	var lost []string

@@ -38,7 +38,8 @@ func checkDecision(ctx context.Context, s *cli.Session, c api.Ceremony, approve 
 		return nil, cli.Hint("do not approve it; ask the other operators", err)
 	}
 	if err := checkExpired(o, clockSlack); err != nil {
-		return nil, cli.Hint("open another one; if this one should have time left, set the clock that is wrong", fmt.Errorf("%w. Clocks: %s", err, clocks(ctx, s)))
+		return nil, cli.Hint("open another one; if this one should have time left, set the clock that is wrong",
+			fmt.Errorf("%w. Clocks: %s", err, clocks(ctx, s)))
 	}
 	return o, nil
 }

@@ -111,7 +111,8 @@ run only: the node permanently refuses its data folder.`,
 	flags.StringVar(&a.Addr, "addr", "", "addresses `HOST:PORT,...` or unix:/path (env NODECTL_ADDR)")
 	flags.StringVar(&a.cluster, "cluster", "", "cluster `FILE` (env NODECTL_CLUSTER)")
 	flags.StringVar(&a.Key, "key", "", "key `FILE` of an operator or client (env NODECTL_KEY)")
-	flags.StringVar(&a.Passphrase, "passphrase-file", "", "`FILE` with the passphrase of an encrypted key file (env NODECTL_PASSPHRASE_FILE); else it is asked for")
+	flags.StringVar(&a.Passphrase, "passphrase-file", "",
+		"`FILE` with the passphrase of an encrypted key file (env NODECTL_PASSPHRASE_FILE); else it is asked for")
 	flags.StringVarP(&a.Output, "output", "o", "text", "`FORMAT` of data: text or json")
 	DurationVar(flags, &a.timeout, "timeout", 0, "give up after `DURATION`; 0 is never")
 	root.SetFlagErrorFunc(wrongFlag)

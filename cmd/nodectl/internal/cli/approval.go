@@ -37,5 +37,6 @@ func (a *App) Asks(c *cobra.Command) *cobra.Command {
 
 // SayPending says what a command waits for.
 func (a *App) SayPending(p api.Pending) {
-	a.Say("waiting for approvals, %d of %d, for %v at most: nodectl ceremony approve %s", p.Approvals, p.Needed, time.Duration(p.SecondsLeft)*time.Second, p.Ceremony)
+	a.Say("waiting for approvals, %d of %d, for %v at most: nodectl ceremony approve %s",
+		p.Approvals, p.Needed, time.Duration(p.SecondsLeft)*time.Second, p.Ceremony)
 }

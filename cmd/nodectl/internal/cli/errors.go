@@ -85,7 +85,8 @@ func ExitCode(err error) int {
 		return api.ExitFailed
 	case errors.As(err, &said):
 		return said.Code.Exit()
-	case errors.As(err, &silent) && !errors.As(err, &pin) && !errors.Is(err, fs.ErrPermission): // waiting does not help if the key is no member's, or the user may not open the socket
+	case errors.As(err, &silent) && !errors.As(err, &pin) && !errors.Is(err, fs.ErrPermission):
+		// Waiting does not help if the key is no member's, or the user may not open the socket.
 		return api.ExitRetry
 	}
 	return api.ExitFailed
@@ -121,7 +122,8 @@ func (a *App) HintFor(err error) string {
 	case errors.As(err, &silent) && slices.ContainsFunc(silent.Tries, IsPortForNodes):
 		return PortForNodes
 	case errors.As(err, &silent) && slices.ContainsFunc(silent.Tries, isHungUp):
-		return "the program at that address takes no client of the nodes. If they run inside it and share its port, they need one for their API: APIListen in their Config"
+		return "the program at that address takes no client of the nodes. " +
+			"If they run inside it and share its port, they need one for their API: APIListen in their Config"
 	case errors.As(err, &silent) && errors.Is(err, fs.ErrPermission):
 		return SocketHint
 	case errors.As(err, &silent):

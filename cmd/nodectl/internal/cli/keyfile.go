@@ -49,11 +49,13 @@ func readPrivate(ctx context.Context, path string) ([]byte, error) {
 			return nil, err
 		}
 		if callerkey.IsPublic(content) {
-			return nil, Hint("name the file with the private half: mostly it has the same name, without .pub", fmt.Errorf("%s: not a private key, but a PUBLIC KEY", path))
+			return nil, Hint("name the file with the private half: mostly it has the same name, without .pub",
+				fmt.Errorf("%s: not a private key, but a PUBLIC KEY", path))
 		}
 		if info, err := file.Stat(); err == nil && info.Mode().Perm()&0o007 != 0 && !callerkey.IsLocked(content) {
 			secret.Wipe(content)
-			return nil, Hint("chmod 600 it, or if that changes nothing, "+noModes+"; if others had the time to read it, replace the key", fmt.Errorf("%s is open to every user", path))
+			return nil, Hint("chmod 600 it, or if that changes nothing, "+noModes+"; if others had the time to read it, replace the key",
+				fmt.Errorf("%s is open to every user", path))
 		}
 		return content, nil
 	})
@@ -177,7 +179,8 @@ func encryptKey(ctx context.Context, plain []byte, passphrase secret.Source) ([]
 		return nil, Hint("give the passphrase with --passphrase-file, or on a terminal", err)
 	}
 	if secret.IsBlank([]byte(all[0])) {
-		return nil, Hint("write one into the file, or leave out --passphrase-file", errors.New("the passphrase is empty, except for blanks or a byte-order mark"))
+		return nil, Hint("write one into the file, or leave out --passphrase-file",
+			errors.New("the passphrase is empty, except for blanks or a byte-order mark"))
 	}
 	recipient, err := age.NewScryptRecipient(all[0])
 	if err != nil {

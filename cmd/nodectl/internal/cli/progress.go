@@ -62,7 +62,8 @@ func (s *Session) FollowTo(ctx context.Context, c api.Ceremony, state string) (a
 		return c, Hint("see nodectl ceremony show "+c.ID, fmt.Errorf("ceremony %s ended: %s: %s", c.ID, c.Outcome, c.Detail))
 	}
 	if c.Outcome == string(fsm.OutcomeUnproven) {
-		return c, Hint("plug in a scratch device at each of them and run: nodectl dkek drill --node NODE", fmt.Errorf("the new shares wait for their proof: %s", c.Detail))
+		return c, Hint("plug in a scratch device at each of them and run: nodectl dkek drill --node NODE",
+			fmt.Errorf("the new shares wait for their proof: %s", c.Detail))
 	}
 	return c, nil
 }
@@ -79,7 +80,8 @@ func (s *Session) FollowOn(ctx context.Context, c api.Ceremony) error {
 	for since := time.Now(); c.Successor == ""; {
 		line.Show("waiting for the reshare that drops the old share")
 		if time.Since(since) > followTimeout {
-			return Hint("see nodectl ceremony list and nodectl cluster status", errors.New("the device is filled, but no node has opened the reshare that drops the old share"))
+			return Hint("see nodectl ceremony list and nodectl cluster status",
+				errors.New("the device is filled, but no node has opened the reshare that drops the old share"))
 		}
 		if err := Pause(ctx, time.Second); err != nil {
 			return err

@@ -33,7 +33,8 @@ func completionCommands(root *cobra.Command) {
 			}
 			for _, shell := range c.Commands() {
 				shell.Short = fmt.Sprintf("print the completion script for %s", shell.Name())
-				shell.Long = fmt.Sprintf("Prints the completion script for %s. Save it where the shell looks for such\nscripts, and open a new shell.", shell.Name())
+				shell.Long = fmt.Sprintf("Prints the completion script for %s. Save it where the shell looks for such\nscripts, and open a new shell.",
+					shell.Name())
 				shell.Example = "  " + shells[shell.Name()]
 			}
 		}

@@ -23,7 +23,8 @@ func openBrowser(a *cli.App, address string) (remove func(), err error) {
 	}
 	remove = func() { os.RemoveAll(folder) }
 	path := filepath.Join(folder, "open.html")
-	page := fmt.Sprintf(`<!doctype html><meta http-equiv="refresh" content="0;url=%s"><title>keycustodian</title><a href="%[1]s">Open the console</a>`, html.EscapeString(address))
+	page := fmt.Sprintf(`<!doctype html><meta http-equiv="refresh" content="0;url=%s"><title>keycustodian</title><a href="%[1]s">Open the console</a>`,
+		html.EscapeString(address))
 	if err := cli.WritePrivate(path, []byte(page)); err != nil {
 		return remove, err
 	}

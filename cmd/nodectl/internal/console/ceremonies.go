@@ -65,7 +65,8 @@ func (c *cluster) review(ctx context.Context, q reviewRequest) (any, error) {
 // the second. So a member counts only if the file had it when the console started, too.
 func unknownOf(keys []string, first, now *client.ClusterFile) []string {
 	return slices.DeleteFunc(slices.Clone(keys), func(key string) bool {
-		if now.Operators != nil && slices.ContainsFunc(now.Operators.Operators, func(o api.OperatorKey) bool { return fsm.FingerprintOf(o.Public).String() == key }) {
+		if now.Operators != nil &&
+			slices.ContainsFunc(now.Operators.Operators, func(o api.OperatorKey) bool { return fsm.FingerprintOf(o.Public).String() == key }) {
 			return true
 		}
 		return slices.Contains(first.Fingerprints(), key) && slices.Contains(now.Fingerprints(), key)

@@ -67,7 +67,8 @@ func connect(ctx context.Context, a *cli.App, target TargetCheck) (*cluster, err
 			cli.Usage("the console acts with your key, and a node's socket takes none"))
 	}
 	if info, err := os.Stat(a.ClusterPath()); err == nil && !info.Mode().IsRegular() {
-		return nil, cli.Hint("name a file with NODECTL_CLUSTER or --cluster", fmt.Errorf("%s is no regular file, and the console reads it again and again", a.ClusterPath()))
+		return nil, cli.Hint("name a file with NODECTL_CLUSTER or --cluster",
+			fmt.Errorf("%s is no regular file, and the console reads it again and again", a.ClusterPath()))
 	}
 	s, err := a.Connect(ctx)
 	if err != nil {

@@ -159,7 +159,8 @@ func (g *guard) handler(endpoints map[string]endpoint, hint func(error) string) 
 				reply(w, http.StatusOK, map[string]string{"token": token})
 				return
 			}
-			reply(w, http.StatusUnauthorized, problem{"this address was used already, or is of another console", again + "; if you have not used this one, end the console"})
+			reply(w, http.StatusUnauthorized,
+				problem{"this address was used already, or is of another console", again + "; if you have not used this one, end the console"})
 		case !g.knows(secret):
 			reply(w, http.StatusUnauthorized, problem{"this tab has no access to the console", again})
 		case endpoints[name] == nil:

@@ -137,7 +137,8 @@ func (c *checker) folder(ctx context.Context) error {
 	case err == nil, errors.Is(err, errNotRead):
 		return nil
 	case errors.Is(err, node.ErrSealed):
-		return cli.Hint("seal-source must give this node's seal secret; for one that is typed at each start, set it to prompt", fmt.Errorf("seal-source: %w", err))
+		return cli.Hint("seal-source must give this node's seal secret; for one that is typed at each start, set it to prompt",
+			fmt.Errorf("seal-source: %w", err))
 	case strings.HasPrefix(err.Error(), "node: config:"):
 		return &cli.UsageError{Cause: err}
 	default:
@@ -175,7 +176,8 @@ func (c *checker) sinks(ctx context.Context) error {
 		case errors.Is(err, secret.ErrNoCredentials):
 			c.warn("audit sink %s: %v", sink.Name, err)
 		default:
-			failed = append(failed, cli.Hint("see docs/audit.md; while a required sink fails, the node uses no keys", fmt.Errorf("audit sink %s: %w", sink.Name, err)))
+			failed = append(failed,
+				cli.Hint("see docs/audit.md; while a required sink fails, the node uses no keys", fmt.Errorf("audit sink %s: %w", sink.Name, err)))
 		}
 	}
 	return errors.Join(failed...)

@@ -21,7 +21,8 @@ func (c *checker) devices(ctx context.Context) error {
 	failed := c.deviceFiles(ctx, "device", c.cfg.Device)
 	if c.cfg.Scratch == "" {
 		if c.cfg.DrillEvery != "" && !strings.HasPrefix(c.cfg.Device, "soft:") {
-			failed = append(failed, cli.Hint("set scratch, or schedule the drills at another node", errors.New("drill-every: a node whose device is hardware needs a scratch device for a drill")))
+			failed = append(failed, cli.Hint("set scratch, or schedule the drills at another node",
+				errors.New("drill-every: a node whose device is hardware needs a scratch device for a drill")))
 		}
 		return errors.Join(failed...)
 	}

@@ -98,7 +98,8 @@ func Serve(ctx context.Context, a *cli.App, cfg *settings.Config, start Opener) 
 		return err
 	}
 	if stopped != nil {
-		return cli.Hint("see the log above; nodectl cluster status on another node shows the state of the cluster", fmt.Errorf("the node stopped by itself: %w", stopped))
+		return cli.Hint("see the log above; nodectl cluster status on another node shows the state of the cluster",
+			fmt.Errorf("the node stopped by itself: %w", stopped))
 	}
 	return nil
 }

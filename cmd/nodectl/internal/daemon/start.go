@@ -105,7 +105,8 @@ func advertised(cfg *settings.Config) (string, error) {
 		return "", cli.Usage("listen %.80q is not host:port", cfg.Listen)
 	}
 	if ip := net.ParseIP(host); host == "" || ip != nil && ip.IsUnspecified() {
-		return "", cli.Hint("add advertise: HOST:PORT of this machine", cli.Usage("listen %.80q means every address of the machine, and others need one of them", cfg.Listen))
+		return "", cli.Hint("add advertise: HOST:PORT of this machine",
+			cli.Usage("listen %.80q means every address of the machine, and others need one of them", cfg.Listen))
 	}
 	return cfg.Listen, nil
 }

@@ -94,7 +94,8 @@ func (d *Demo) tooFew(ctx context.Context) error {
 	if dkek.KCVOf(sum) == proven.KCV {
 		return errors.New("t-1 shares gave the DKEK")
 	}
-	d.proven("%d of %d shares, opened with their seal secrets, combine to check value %s and not %s", len(partials), proven.Plan.Threshold, dkek.KCVOf(sum), proven.KCV)
+	d.proven("%d of %d shares, opened with their seal secrets, combine to check value %s and not %s",
+		len(partials), proven.Plan.Threshold, dkek.KCVOf(sum), proven.KCV)
 	if _, err := dkek.Combine(&proven.Plan, partials, proven.KCV); !errors.Is(err, dkek.TooFew) {
 		return fmt.Errorf("combining too few was not refused: %w", err)
 	}

@@ -78,7 +78,8 @@ func (c *demoCards) plug(ctx context.Context, n *demoNode, what string) (uri str
 			return "", err
 		}
 	}
-	return fmt.Sprintf("smartcard-hsm:serial=%s?pin-source=file:%s&so-pin-source=file:%s", card.Serial(), filepath.Join(dir, "pin"), filepath.Join(dir, "so-pin")), nil
+	return fmt.Sprintf("smartcard-hsm:serial=%s?pin-source=file:%s&so-pin-source=file:%s",
+		card.Serial(), filepath.Join(dir, "pin"), filepath.Join(dir, "so-pin")), nil
 }
 
 // enrol tests which types of key a card can restore, under a DKEK that nobody keeps. It adds

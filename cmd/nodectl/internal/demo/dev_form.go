@@ -24,7 +24,8 @@ func (d *dev) call(in string, args ...string) (string, error) { return d.callAt(
 func (d *dev) callAt(addr, in string, args ...string) (string, error) {
 	var out, prose bytes.Buffer
 	env := map[string]string{"NODECTL_CLUSTER": d.cluster, "NODECTL_KEY": d.operator, "NODECTL_ADDR": addr}
-	code := d.app.Another(context.Background(), args, cli.Streams{In: strings.NewReader(in), Out: &out, Err: &prose}, func(name string) string { return env[name] })
+	code := d.app.Another(context.Background(), args, cli.Streams{In: strings.NewReader(in), Out: &out, Err: &prose},
+		func(name string) string { return env[name] })
 	if code != api.ExitDone {
 		lines := strings.Split(strings.TrimSpace(prose.String()), "\n")
 		for i, line := range lines {

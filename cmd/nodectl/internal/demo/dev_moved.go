@@ -123,7 +123,8 @@ func (d *dev) settle(ctx context.Context) error {
 		if n.former != "" {
 			where = n.former
 		}
-		return cli.Hint("a cluster and its copy have the same nodes, so only one of them can run: stop the other one first, or make a new cluster in an empty folder",
+		return cli.Hint("a cluster and its copy have the same nodes, so only one of them can run: "+
+			"stop the other one first, or make a new cluster in an empty folder",
 			fmt.Errorf("%s of %s runs already, from %s: one of the folders is a copy of the other", n.name, d.dir, where))
 	}
 	moved := ""

@@ -157,7 +157,8 @@ func (d *Demo) Led(ctx context.Context, do func() error) error {
 }
 
 // opens opens a ceremony, once there is a leader.
-func (d *Demo) opens(ctx context.Context, open func(context.Context, node.CeremonyOptions) (*node.CeremonyInfo, error), options node.CeremonyOptions) (opened *node.CeremonyInfo, err error) {
+func (d *Demo) opens(ctx context.Context, open func(context.Context, node.CeremonyOptions) (*node.CeremonyInfo, error),
+	options node.CeremonyOptions) (opened *node.CeremonyInfo, err error) {
 	err = d.Led(ctx, func() (err error) {
 		opened, err = open(ctx, options)
 		return err

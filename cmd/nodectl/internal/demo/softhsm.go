@@ -24,7 +24,9 @@ import (
 type SoftHSM struct{ dir, Module string }
 
 // softHSMModules are the paths at which distributions install the module.
-var softHSMModules = []string{"/usr/lib/softhsm/libsofthsm2.so", "/usr/lib64/softhsm/libsofthsm2.so", "/usr/lib64/pkcs11/libsofthsm2.so", "/usr/local/lib/softhsm/libsofthsm2.so"}
+var softHSMModules = []string{
+	"/usr/lib/softhsm/libsofthsm2.so", "/usr/lib64/softhsm/libsofthsm2.so", "/usr/lib64/pkcs11/libsofthsm2.so", "/usr/local/lib/softhsm/libsofthsm2.so",
+}
 
 // OpenSoftHSM makes the folder, or opens an existing one.
 func OpenSoftHSM(dir string) (*SoftHSM, error) {

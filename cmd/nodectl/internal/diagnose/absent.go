@@ -15,7 +15,8 @@ func (e *examination) findAbsent() {
 		if m.Removal == nil {
 			continue
 		}
-		what, fix := "its server is no longer in the host's log", "bring the server back, and add it to the host's log again; only if it never comes back: nodectl cluster remove "+m.Name
+		what := "its server is no longer in the host's log"
+		fix := "bring the server back, and add it to the host's log again; only if it never comes back: nodectl cluster remove " + m.Name
 		switch r := m.Removal; {
 		case r.Prevented != "":
 			what += "; the custodian stays a member, since it cannot be removed: " + r.Prevented

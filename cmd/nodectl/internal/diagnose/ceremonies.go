@@ -18,7 +18,8 @@ func (e *examination) findCeremonies() {
 			continue // the nodes warn of it
 		}
 		if c.State == api.CeremonyOpen && len(c.Approvals) < c.Needed {
-			e.found(localdevice.Warned, "", "ceremony", fmt.Sprintf("%s %s has %d of %d approvals, and ends at %s", c.Kind, c.ID, len(c.Approvals), c.Needed, cli.When(c.ExpiresAt)), "nodectl ceremony approve "+c.ID+", or nodectl ceremony deny "+c.ID)
+			e.found(localdevice.Warned, "", "ceremony", fmt.Sprintf("%s %s has %d of %d approvals, and ends at %s",
+				c.Kind, c.ID, len(c.Approvals), c.Needed, cli.When(c.ExpiresAt)), "nodectl ceremony approve "+c.ID+", or nodectl ceremony deny "+c.ID)
 		}
 	}
 }

@@ -116,7 +116,8 @@ func diagnose(cluster string, heard []*Witness) []Cause {
 	e := &examination{}
 	e.gather(cluster, heard)
 	for _, look := range []func(){
-		e.findMoved, e.findUntold, e.findRestored, e.findHostLog, e.findFar, e.findQuorum, e.findLost, e.findAbsent, e.findSilent, e.findStrange, e.findCuts, e.findSealed, e.findDisks, e.findDevices, e.findUnready,
+		e.findMoved, e.findUntold, e.findRestored, e.findHostLog, e.findFar, e.findQuorum, e.findLost, e.findAbsent, e.findSilent,
+		e.findStrange, e.findCuts, e.findSealed, e.findDisks, e.findDevices, e.findUnready,
 		e.findAlone, e.findLate, e.findDiffering, e.findRestore, e.findVersions, e.findCeremonies, e.findSaid,
 	} {
 		look()
@@ -147,7 +148,8 @@ func (e *examination) found(v localdevice.Verdict, node, check, what, fix string
 	if e.best != nil && e.best.Node.Embedded {
 		fix = ofProgram.Replace(fix)
 	}
-	e.causes = append(e.causes, Cause{localdevice.Finding{Check: check, Verdict: v, What: fmt.Sprintf("%.*s", most, what), Fix: fmt.Sprintf("%.*s", most, fix)}, node})
+	e.causes = append(e.causes,
+		Cause{localdevice.Finding{Check: check, Verdict: v, What: fmt.Sprintf("%.*s", most, what), Fix: fmt.Sprintf("%.*s", most, fix)}, node})
 }
 
 // gather finds the status that knows most, and each member's own answer.

@@ -26,10 +26,12 @@ func (p *subject) restored() bool {
 // findRestored reports such members together: one command mends all of them.
 func (e *examination) findRestored() {
 	if names := e.names(func(p *subject) bool { return p.speaks() && p.self.status.Node.BackupTooOld }); len(names) > 0 {
-		e.found(localdevice.Broken, "", "restored", "the program around the nodes was restored from a backup from before the custodians had a cluster, as "+strings.Join(names, ", ")+
-			" noticed: changes are refused, and the cluster cannot go on from that backup", hints.LaterBackup+"; see "+afterRestore)
+		e.found(localdevice.Broken, "", "restored",
+			"the program around the nodes was restored from a backup from before the custodians had a cluster, as "+strings.Join(names, ", ")+
+				" noticed: changes are refused, and the cluster cannot go on from that backup", hints.LaterBackup+"; see "+afterRestore)
 	} else if names := e.names((*subject).restored); len(names) > 0 {
-		e.found(localdevice.Broken, "", "restored", "the program around the nodes was restored from a backup, as "+strings.Join(names, ", ")+" noticed: changes are refused",
+		e.found(localdevice.Broken, "", "restored",
+			"the program around the nodes was restored from a backup, as "+strings.Join(names, ", ")+" noticed: changes are refused",
 			"at "+names[0]+": "+atSocket+"cluster go-on; see "+afterRestore)
 	}
 }
@@ -44,13 +46,16 @@ func (e *examination) findHostLog() {
 	join := "nodectl cluster token; and with that token, on its node: " + atSocket + "cluster join"
 	leader, without := e.best.HostLog.Leader, e.best.HostLog.WithoutCustodian
 	if e.ledElsewhere() && !slices.Contains(without, leader) {
-		e.found(localdevice.Broken, leader, "leader", "it leads the host's log, and its custodian does not answer: nothing can be changed, and no key can be made", lead+"; or bring its custodian back")
+		e.found(localdevice.Broken, leader, "leader",
+			"it leads the host's log, and its custodian does not answer: nothing can be changed, and no key can be made", lead+"; or bring its custodian back")
 	}
 	for _, name := range without {
 		if name == leader {
-			e.found(localdevice.Broken, name, "leader", "it leads the host's log, and has no custodian in this cluster: nothing can be changed, and no key can be made", lead+"; then "+join)
+			e.found(localdevice.Broken, name, "leader",
+				"it leads the host's log, and has no custodian in this cluster: nothing can be changed, and no key can be made", lead+"; then "+join)
 		} else {
-			e.found(localdevice.Warned, name, "custodian", "it is a member of the host's log, and has no custodian in this cluster: if it leads, nothing can be changed", join)
+			e.found(localdevice.Warned, name, "custodian",
+				"it is a member of the host's log, and has no custodian in this cluster: if it leads, nothing can be changed", join)
 		}
 	}
 }

@@ -24,11 +24,14 @@ func (e *examination) findUntold() {
 	switch {
 	case e.best == nil && len(e.heard) == 0: // all are in other clusters, or in none
 	case e.best == nil && slices.ContainsFunc(e.heard, func(w *Witness) bool { return w.health != nil }):
-		e.found(localdevice.Broken, "", "key", fmt.Sprintf("no node tells this caller more than its health, of %d that were asked", len(e.heard)), "give an operator's or auditor's key with NODECTL_KEY; or, "+onItsMachine)
+		e.found(localdevice.Broken, "", "key", fmt.Sprintf("no node tells this caller more than its health, of %d that were asked", len(e.heard)),
+			"give an operator's or auditor's key with NODECTL_KEY; or, "+onItsMachine)
 	case e.best == nil:
-		e.found(localdevice.Broken, "", "quorum", fmt.Sprintf("no node tells its status, of %d that were asked", len(e.heard)), "see below what each lacks; "+onItsMachine)
+		e.found(localdevice.Broken, "", "quorum",
+			fmt.Sprintf("no node tells its status, of %d that were asked", len(e.heard)), "see below what each lacks; "+onItsMachine)
 	case len(e.best.Members) == 0 && e.best.Node.State != api.StateSealed:
-		e.found(localdevice.Broken, e.best.Node.Name, "cluster", "the cluster's state has yet to reach it: "+e.best.Node.Missing, "check that it and the other members reach each other")
+		e.found(localdevice.Broken, e.best.Node.Name, "cluster", "the cluster's state has yet to reach it: "+e.best.Node.Missing,
+			"check that it and the other members reach each other")
 	}
 }
 
@@ -55,14 +58,19 @@ func (e *examination) findQuorum() {
 	case !alone && (e.best.Quorum || slices.ContainsFunc(e.heard, func(w *Witness) bool { return w.health != nil && w.health.Quorum })):
 		for i := range e.members {
 			if p := &e.members[i]; p.speaks() && !p.self.status.Quorum {
-				e.found(localdevice.Broken, p.Name, "quorum", "it hears from no majority"+since(p.self.status.StateAgeSeconds)+", and others do: it refuses changes", "see what cuts it off from the others")
+				e.found(localdevice.Broken, p.Name, "quorum",
+					"it hears from no majority"+since(p.self.status.StateAgeSeconds)+", and others do: it refuses changes",
+					"see what cuts it off from the others")
 			}
 		}
 	case able < need && len(unseen) >= need:
-		e.found(localdevice.Broken, "", "quorum", fmt.Sprintf("none is seen from here: %d of %d voters take part, and %s, which do not answer here, may have one", able, voters, strings.Join(unseen, ", ")),
+		e.found(localdevice.Broken, "", "quorum",
+			fmt.Sprintf("none is seen from here: %d of %d voters take part, and %s, which do not answer here, may have one",
+				able, voters, strings.Join(unseen, ", ")),
 			"first ask from a machine that reaches them: if they have a quorum, there is nothing to recover")
 	case able < need:
-		e.found(localdevice.Broken, "", "quorum", fmt.Sprintf("none: %d of %d voters take part, and %d are needed. %d more must come back, of: %s", able, voters, need, need-able, strings.Join(missing, ", ")),
+		e.found(localdevice.Broken, "", "quorum", fmt.Sprintf("none: %d of %d voters take part, and %d are needed. %d more must come back, of: %s",
+			able, voters, need, need-able, strings.Join(missing, ", ")),
 			"bring them back, as described for each below. Only if somebody has made sure at their machines that they can never come back: "+lastResort)
 	case e.ledElsewhere(): // findHostLog has reported it
 	default:
@@ -122,7 +130,8 @@ func (e *examination) findCuts() {
 			delete(both, cut{name, other})
 			delete(both, cut{other, name})
 		}
-		e.found(localdevice.Broken, name, "network", fmt.Sprintf("it and %s do not reach each other, but all of them answer here", strings.Join(others, ", ")), fmt.Sprintf(hint, name))
+		e.found(localdevice.Broken, name, "network",
+			fmt.Sprintf("it and %s do not reach each other, but all of them answer here", strings.Join(others, ", ")), fmt.Sprintf(hint, name))
 	}
 	for len(oneWay) > 0 {
 		name, others := mostCut(oneWay, func(c cut) (string, string) { return c.to, c.from })
@@ -131,13 +140,15 @@ func (e *examination) findCuts() {
 			for _, other := range fromOthers {
 				delete(oneWay, cut{from, other})
 			}
-			e.found(localdevice.Broken, from, "network", fmt.Sprintf("it does not reach %s, but they reach it: one direction is cut", strings.Join(fromOthers, ", ")), fmt.Sprintf(hint, fromOthers[0]))
+			e.found(localdevice.Broken, from, "network", fmt.Sprintf("it does not reach %s, but they reach it: one direction is cut",
+				strings.Join(fromOthers, ", ")), fmt.Sprintf(hint, fromOthers[0]))
 			continue
 		}
 		for _, other := range others {
 			delete(oneWay, cut{other, name})
 		}
-		e.found(localdevice.Broken, name, "network", fmt.Sprintf("it reaches %s, but they do not reach it: one direction is cut", strings.Join(others, ", ")), fmt.Sprintf(hint, name))
+		e.found(localdevice.Broken, name, "network",
+			fmt.Sprintf("it reaches %s, but they do not reach it: one direction is cut", strings.Join(others, ", ")), fmt.Sprintf(hint, name))
 	}
 }
 
@@ -181,7 +192,8 @@ func (e *examination) member(name string) *subject {
 func (e *examination) findSealed() {
 	for _, w := range e.heard {
 		if w.status != nil && w.status.Node.State == api.StateSealed && w.status.Node.ID == "" && first(e.heard, w) {
-			e.found(localdevice.Broken, w.Name, "sealed", cli.Standing(w.status.Node.State, w.status.Node.Missing), "what it says; or, on that node: "+atSocket+"device enter seal")
+			e.found(localdevice.Broken, w.Name, "sealed", cli.Standing(w.status.Node.State, w.status.Node.Missing),
+				"what it says; or, on that node: "+atSocket+"device enter seal")
 		}
 	}
 }
@@ -204,7 +216,8 @@ func (e *examination) findUnready() {
 		if !p.speaks() || p.self.status.Node.State == api.StateOpen || e.explained(p.Name) || p.restored() {
 			continue
 		}
-		e.found(localdevice.Broken, p.Name, "node", cli.Standing(p.self.status.Node.State, p.self.status.Node.Missing), "what it says; its log has more: journalctl -u keycustodian")
+		e.found(localdevice.Broken, p.Name, "node", cli.Standing(p.self.status.Node.State, p.self.status.Node.Missing),
+			"what it says; its log has more: journalctl -u keycustodian")
 	}
 }
 
@@ -220,7 +233,8 @@ func (e *examination) findLate() {
 	}
 	for i := range e.members {
 		if p := &e.members[i]; p.speaks() && p.self.behind > 0 && p.self.status.Node.State == api.StateOpen {
-			e.found(localdevice.Warned, p.Name, "log", fmt.Sprintf("it lags by %d entries, and did not catch up in %v", p.self.behind, catchUpFor), "see what slows it: its disk, its processor, the network")
+			e.found(localdevice.Warned, p.Name, "log", fmt.Sprintf("it lags by %d entries, and did not catch up in %v", p.self.behind, catchUpFor),
+				"see what slows it: its disk, its processor, the network")
 		}
 	}
 }
@@ -251,7 +265,8 @@ func (e *examination) findDiffering() {
 		}
 		slices.Sort(rest)
 		if most == nil && len(states[index]) > 1 {
-			e.found(localdevice.Broken, "", "state", fmt.Sprintf("the states of %s after entry %d differ, and no majority shows which is right", strings.Join(rest, ", "), index),
+			e.found(localdevice.Broken, "", "state",
+				fmt.Sprintf("the states of %s after entry %d differ, and no majority shows which is right", strings.Join(rest, ", "), index),
 				"remove none of them, and keep their data folders: bring the other members back, and look again")
 		}
 		for _, name := range rest {

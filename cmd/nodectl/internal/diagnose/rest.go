@@ -29,7 +29,8 @@ func (e *examination) findDisks() {
 			v = localdevice.Broken
 		}
 		if free < diskLow {
-			e.found(v, p.Name, "disk", fmt.Sprintf("%d MiB are left on the disk of its data folder", free>>20), "make room there: once it is full, the node takes part in no change")
+			e.found(v, p.Name, "disk", fmt.Sprintf("%d MiB are left on the disk of its data folder", free>>20),
+				"make room there: once it is full, the node takes part in no change")
 		}
 	}
 }
@@ -60,7 +61,8 @@ func (e *examination) findDevices() {
 			e.found(localdevice.Broken, p.Name, "device", what, fix)
 		}
 		if r := d.Restored; r != nil && r.Failed > 0 {
-			e.found(localdevice.Warned, p.Name, "device", fmt.Sprintf("%d key versions could not be loaded or proven, of %d", r.Failed, r.Total), "the node tries again by itself, and its log says why: journalctl -u keycustodian")
+			e.found(localdevice.Warned, p.Name, "device", fmt.Sprintf("%d key versions could not be loaded or proven, of %d", r.Failed, r.Total),
+				"the node tries again by itself, and its log says why: journalctl -u keycustodian")
 		}
 		if len(d.Aside) > 0 {
 			e.found(localdevice.Warned, p.Name, "device", fmt.Sprintf("%d objects in it belong to no key", len(d.Aside)), "nodectl device aside --node "+p.Name)
@@ -142,7 +144,8 @@ func (e *examination) findRestore() {
 			by = ", as far as " + e.best.Node.Name + " can tell"
 		}
 		e.found(localdevice.Broken, "", "shares", fmt.Sprintf("no blank device could be filled now%s: %s. %d more must come back", by, r.Why, missing),
-			"bring back the nodes that are missing, and lose no device until then; for shares that cannot be read nodectl dkek reshare, once enough others are there")
+			"bring back the nodes that are missing, and lose no device until then; "+
+				"for shares that cannot be read nodectl dkek reshare, once enough others are there")
 	case e.best.Quorum && !r.Possible:
 		e.found(localdevice.Broken, "", "shares", "no blank device could be filled now: "+r.Why, "mend what is above")
 	case e.best.Quorum && lose.Nodes == 0 && len(e.members) >= 3:
@@ -166,7 +169,9 @@ func (e *examination) findVersions() {
 	next := slices.ContainsFunc(e.best.Members, func(m api.Member) bool { return m.ReadsTo > e.best.CommandVersion })
 	for _, m := range e.best.Members {
 		if next && m.ReadsTo <= e.best.CommandVersion && m.ReplacedBy == "" {
-			e.found(localdevice.Warned, m.Name, "version", fmt.Sprintf("it reads commands up to version %d only, and holds the others back (%s)", m.ReadsTo, cmp.Or(m.Version, "its program is not known")), "bring it back if it is away, and upgrade it; only where it never comes back: nodectl cluster remove "+m.Name)
+			e.found(localdevice.Warned, m.Name, "version", fmt.Sprintf("it reads commands up to version %d only, and holds the others back (%s)",
+				m.ReadsTo, cmp.Or(m.Version, "its program is not known")),
+				"bring it back if it is away, and upgrade it; only where it never comes back: nodectl cluster remove "+m.Name)
 		}
 	}
 }
@@ -179,11 +184,16 @@ func (e *examination) findLost() {
 // findSaid passes on those warnings of the nodes that no check here covers.
 func (e *examination) findSaid() {
 	e.say(e.best, "", map[api.Topic]localdevice.Verdict{
-		api.TopicShared: localdevice.Broken, api.TopicClock: localdevice.Broken, api.TopicWeakKeys: localdevice.Broken, api.TopicDisk: localdevice.Warned, api.TopicCeremony: localdevice.Broken, api.TopicReshare: localdevice.Warned, api.TopicDrill: localdevice.Warned, api.TopicDrillDue: localdevice.Warned, api.TopicCopies: localdevice.Warned, api.TopicBackup: localdevice.Warned, api.TopicRule: localdevice.Broken, api.TopicWeakness: localdevice.Warned,
+		api.TopicShared: localdevice.Broken, api.TopicClock: localdevice.Broken, api.TopicWeakKeys: localdevice.Broken,
+		api.TopicDisk: localdevice.Warned, api.TopicCeremony: localdevice.Broken, api.TopicReshare: localdevice.Warned,
+		api.TopicDrill: localdevice.Warned, api.TopicDrillDue: localdevice.Warned, api.TopicCopies: localdevice.Warned,
+		api.TopicBackup: localdevice.Warned, api.TopicRule: localdevice.Broken, api.TopicWeakness: localdevice.Warned,
 	})
 	for i := range e.members {
 		if p := &e.members[i]; p.speaks() {
-			e.say(p.self.status, p.Name, map[api.Topic]localdevice.Verdict{api.TopicRecord: localdevice.Broken, api.TopicAudit: localdevice.Broken, api.TopicCertificate: localdevice.Warned})
+			e.say(p.self.status, p.Name, map[api.Topic]localdevice.Verdict{
+				api.TopicRecord: localdevice.Broken, api.TopicAudit: localdevice.Broken, api.TopicCertificate: localdevice.Warned,
+			})
 		}
 	}
 }

@@ -49,7 +49,8 @@ func (w *Witness) Silence() silence {
 		return silence{"a member at " + w.Address + " claims to be another one, but does not have its key", "",
 			"treat that machine as compromised, unless keys were rotated: nodectl cluster refresh"}
 	case errors.Is(w.Err, errEndless):
-		return silence{"the node at " + w.Address + " names more members, devices or ceremonies than a cluster can have", "", "treat that machine as compromised"}
+		return silence{"the node at " + w.Address + " names more members, devices or ceremonies than a cluster can have", "",
+			"treat that machine as compromised"}
 	case errors.As(w.Err, &plain), errors.Is(w.Err, http.ErrSchemeMismatch):
 		return silence{"a program that is no node answers at " + w.Address, "", "give the node's own port"}
 	case errors.Is(w.Err, fs.ErrPermission):
@@ -62,7 +63,8 @@ func (w *Witness) Silence() silence {
 	case w.hurried:
 		return silence{w.Address + " did not answer in time", "", "give it a longer --timeout"}
 	case w.Connects && !timedOut(w.Err):
-		return silence{w.Address + " accepts connections and closes them: it is no node, or a node that is stopping", "", "see on its machine what listens there, and what its log says"}
+		return silence{w.Address + " accepts connections and closes them: it is no node, or a node that is stopping", "",
+			"see on its machine what listens there, and what its log says"}
 	case w.Connects:
 		return silence{w.Address + " accepts connections, but does not answer", ": it stands still",
 			"see on its machine what blocks it (a stopped process, a disk that hangs), or systemctl restart keycustodian"}
@@ -162,12 +164,17 @@ func (e *examination) findStrange() {
 	for _, w := range e.outside {
 		switch id := w.status.Cluster.ID; {
 		case !first(e.outside, w):
-		case id == "" && slices.ContainsFunc(e.members, func(p subject) bool { return p.Name == w.Name && len(p.not) > 0 && len(p.seen) == 0 && p.self == nil }):
-			e.found(localdevice.Broken, w.Name, "cluster", "it is in no cluster, and has the name of a member that does not answer", hints.Emptied(w.Name, atSocket))
+		case id == "" && slices.ContainsFunc(e.members, func(p subject) bool {
+			return p.Name == w.Name && len(p.not) > 0 && len(p.seen) == 0 && p.self == nil
+		}):
+			e.found(localdevice.Broken, w.Name, "cluster", "it is in no cluster, and has the name of a member that does not answer",
+				hints.Emptied(w.Name, atSocket))
 		case id == "":
-			e.found(localdevice.Broken, w.Name, "cluster", "it is in no cluster", "on that node: "+atSocket+"cluster init to begin one, or cluster join with a token of an existing one")
+			e.found(localdevice.Broken, w.Name, "cluster", "it is in no cluster",
+				"on that node: "+atSocket+"cluster init to begin one, or cluster join with a token of an existing one")
 		default:
-			e.found(localdevice.Warned, w.Name, "cluster", fmt.Sprintf("it is in another cluster, %.32s", id), "leave it out of --addr and NODECTL_ADDR, or give the cluster file of that cluster")
+			e.found(localdevice.Warned, w.Name, "cluster", fmt.Sprintf("it is in another cluster, %.32s", id),
+				"leave it out of --addr and NODECTL_ADDR, or give the cluster file of that cluster")
 		}
 	}
 	for _, w := range e.heard {

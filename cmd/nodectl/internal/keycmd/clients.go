@@ -23,7 +23,8 @@ func findClients(ctx context.Context, s *cli.Session, named []string) ([]string,
 		return nil, nil
 	}
 	if count := len(slices.Compact(slices.Sorted(slices.Values(named)))); count > fsm.MaxKeyClients {
-		return nil, cli.Hint("leave out --client: then all clients with the key's prefix may use it", fmt.Errorf("%d clients: a key has %d at most", count, fsm.MaxKeyClients))
+		return nil, cli.Hint("leave out --client: then all clients with the key's prefix may use it",
+			fmt.Errorf("%d clients: a key has %d at most", count, fsm.MaxKeyClients))
 	}
 	byName, known, err := whoIsKnown(ctx, s)
 	secret := errors.Is(err, &api.Error{Code: api.CodeForbidden}) // a user may create keys, but not list clients
@@ -37,7 +38,8 @@ func findClients(ctx context.Context, s *cli.Session, named []string) ([]string,
 		case err != nil && byName[text] != "":
 			text = byName[text]
 		case err != nil && secret:
-			return nil, cli.Hint("give its fingerprint: only operators and auditors may list the clients' names", cli.Usage("--client %.80q is not a fingerprint", text))
+			return nil, cli.Hint("give its fingerprint: only operators and auditors may list the clients' names",
+				cli.Usage("--client %.80q is not a fingerprint", text))
 		case err != nil:
 			return nil, cli.Hint(seeClients, cli.Usage("no client is called %.80q", text))
 		case fingerprint == client.Fingerprint{}:

@@ -103,7 +103,8 @@ func encryptOAEP(key api.Key, version api.KeyVersion, plaintext []byte, label st
 		return nil, fmt.Errorf("the public key of %s is a %T", key.Name, public)
 	}
 	if most := rsaKey.Size() - 2*sha256.Size - 2; len(plaintext) > most {
-		return nil, cli.Hint("encrypt a random data key with it and the file with that", fmt.Errorf("%s encrypts up to %d bytes, not %d", key.Name, most, len(plaintext)))
+		return nil, cli.Hint("encrypt a random data key with it and the file with that",
+			fmt.Errorf("%s encrypts up to %d bytes, not %d", key.Name, most, len(plaintext)))
 	}
 	return rsa.EncryptOAEP(sha256.New(), rand.Reader, rsaKey, plaintext, []byte(label))
 }
@@ -180,7 +181,8 @@ func decrypt(ctx context.Context, a *cli.App, request api.DecryptRequest) (respo
 		}
 	}
 	if errors.Is(legacy, &api.Error{Code: api.CodeNotAllowed}) {
-		failed = cli.Hint("it was changed, or belongs to another key, version (NAME@2) or --aad; if openssl made it with OAEP, make it again with -pkeyopt rsa_oaep_md:sha256, since SHA-1 needs a key with the legacy permission", failed)
+		failed = cli.Hint("it was changed, or belongs to another key, version (NAME@2) or --aad; "+
+			"if openssl made it with OAEP, make it again with -pkeyopt rsa_oaep_md:sha256, since SHA-1 needs a key with the legacy permission", failed)
 	}
 	return response, failed
 }

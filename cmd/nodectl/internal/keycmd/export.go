@@ -136,26 +136,30 @@ func fetchKey(ctx context.Context, s *cli.Session, c api.Ceremony, out string, c
 	var file api.KeyFile
 	if err := s.Call(ctx, api.KeyFetch, api.KeyFileRequest{Ceremony: c.ID}, &file); err != nil {
 		err = cli.RefusedWith(api.CodeWrongState, lookAtState(c), err)
-		return cli.RefusedWith(api.CodeNotAllowed, fmt.Sprintf("open an export of your own: nodectl key export %s@%d --out %s", o.Export.Name, o.Export.N, out), err)
+		return cli.RefusedWith(api.CodeNotAllowed,
+			fmt.Sprintf("open an export of your own: nodectl key export %s@%d --out %s", o.Export.Name, o.Export.N, out), err)
 	}
 	approvals, err := ceremonycmd.ApprovalsFromWire(c.Approvals)
 	if err == nil {
 		err = fsm.VerifyApprovals(set, c.Open, approvals)
 	}
 	if err != nil {
-		return cli.Hint("ask another node with --addr, and check the one that answered", fmt.Errorf("the node gave a key that your operators have not approved: nothing is written: %w", err))
+		return cli.Hint("ask another node with --addr, and check the one that answered",
+			fmt.Errorf("the node gave a key that your operators have not approved: nothing is written: %w", err))
 	}
 	key, err := keyfile.Read(file.File)
 	if err != nil {
 		return err
 	}
 	if dkek.Hash(sha256.Sum256(key.Blob)) != o.Export.Blob || key.Type != o.Export.Type {
-		return cli.Hint("ask another node with --addr, and check the one that answered", errors.New("the node gave another key than the one that was approved: nothing is written"))
+		return cli.Hint("ask another node with --addr, and check the one that answered",
+			errors.New("the node gave another key than the one that was approved: nothing is written"))
 	}
 	if err := cli.WriteNew(out, file.File, 0o600); err != nil {
 		return cli.Hint("fetch it again, into a file that can be written: nodectl key export --ceremony "+c.ID+" --out FILE", err)
 	}
-	s.App.Say("wrote %s: %s@%d, wrapped under the DKEK with check value %X: keep it like a backup, and delete it once it is imported", out, o.Export.Name, o.Export.N, key.KCV[:])
+	s.App.Say("wrote %s: %s@%d, wrapped under the DKEK with check value %X: keep it like a backup, and delete it once it is imported",
+		out, o.Export.Name, o.Export.N, key.KCV[:])
 	return s.App.Show(c, func(w io.Writer) { cli.Row(w, c.ID) })
 }
 

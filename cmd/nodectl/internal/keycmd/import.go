@@ -145,7 +145,8 @@ func importKeys(ctx context.Context, s *cli.Session, request api.KeyImportReques
 		request.File = files[i]
 		if err := s.Call(ctx, api.KeyImport, request, &key); err != nil {
 			if i > 0 {
-				s.App.Say("the versions up to %s@%d are imported; go on with --version %d, without usage, labels or policy", request.Name, request.Version-1, request.Version)
+				s.App.Say("the versions up to %s@%d are imported; go on with --version %d, without usage, labels or policy",
+					request.Name, request.Version-1, request.Version)
 			}
 			return withImportHint(request, fmt.Errorf("%s: %w", path, err))
 		}

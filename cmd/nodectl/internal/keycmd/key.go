@@ -118,7 +118,8 @@ func (k *keyTerms) add(c *cobra.Command) {
 	f := c.Flags()
 	f.IntVar(&k.copies, "copies", 0, "how `MANY` devices must hold it before it is acknowledged; 0 is the cluster's policy")
 	f.StringArrayVar(&k.labels, "label", nil, "`NAME=VALUE`; again for more")
-	f.StringSliceVar(&k.usages, "usage", nil, "`VERBS` that the key is for; without it all that its type can do, but a signing key derives only if derive is named")
+	f.StringSliceVar(&k.usages, "usage", nil,
+		"`VERBS` that the key is for; without it all that its type can do, but a signing key derives only if derive is named")
 	f.StringArrayVar(&k.clients, "client", nil, "name or `FINGERPRINT` of a client that may use it, while others may not; again for more")
 	f.BoolVar(&k.legacy, "legacy", false, "permit weak types, SHA-1 and MD5 (the cluster's policy must too)")
 }

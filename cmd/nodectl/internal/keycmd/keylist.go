@@ -44,7 +44,8 @@ func warnOfOneHome(a *cli.App, key api.Key) {
 	}
 	v := key.Versions[len(key.Versions)-1]
 	if len(v.Homes) == 1 && v.DeleteAt == nil {
-		a.Say("warning: no second home: only the device of %s can hold %s@%d. If it dies, the key comes back only into one that does %s and reads keys wrapped as %s",
+		a.Say("warning: no second home: only the device of %s can hold %s@%d. "+
+			"If it dies, the key comes back only into one that does %s and reads keys wrapped as %s",
 			v.Homes[0], key.Name, v.Number, key.Type, v.BlobKind)
 	}
 }

@@ -119,7 +119,8 @@ func wantedRule(a *cli.App, set fsm.OperatorSet, request api.KeyRuleRequest) (fs
 		}
 	}
 	if rule.Approvals > len(rule.Approvers) {
-		return rule, cli.Hint("name more approvers; nodectl operator add adds operators", fmt.Errorf("%d approvals cannot come from %d approvers", rule.Approvals, len(rule.Approvers)))
+		return rule, cli.Hint("name more approvers; nodectl operator add adds operators",
+			fmt.Errorf("%d approvals cannot come from %d approvers", rule.Approvals, len(rule.Approvers)))
 	}
 	a.Say("key %s needs from then on: %s", request.Key, rule)
 	if rule.Approvals == len(rule.Approvers) {

@@ -71,7 +71,8 @@ func readInput(ctx context.Context, a *cli.App, i input, family hsm.Family) (dat
 	case family == hsm.FamilyEd25519 && (i.hash != "" || i.digest != "" || i.pss):
 		return nil, "", cli.Usage("Ed25519 signs the file itself: give --in, and no --hash, --digest or --pss")
 	case family == hsm.FamilyEd25519:
-		data, err = a.ReadIn(ctx, i.in, api.MaxMessage, "hash it first, and sign the hash: openssl dgst -sha256 -binary; keys of other types sign files of any length")
+		data, err = a.ReadIn(ctx, i.in, api.MaxMessage,
+			"hash it first, and sign the hash: openssl dgst -sha256 -binary; keys of other types sign files of any length")
 		return data, "", err
 	case i.pss && family == hsm.FamilyEC:
 		return nil, "", cli.Usage("--pss is for RSA keys")
@@ -133,7 +134,9 @@ func versionOfKey(ctx context.Context, s *cli.Session, name string) (api.Key, ap
 			return key, v, nil
 		}
 	}
-	return key, api.KeyVersion{}, &api.Error{Code: api.CodeNotFound, Message: fmt.Sprintf("key %s has no version %d", key.Name, want), Hint: "see nodectl key show " + key.Name}
+	return key, api.KeyVersion{}, &api.Error{
+		Code: api.CodeNotFound, Message: fmt.Sprintf("key %s has no version %d", key.Name, want), Hint: "see nodectl key show " + key.Name,
+	}
 }
 
 func keySign(a *cli.App) *cobra.Command {

@@ -195,7 +195,10 @@ func (s Sight) FindSOTries() Finding {
 // findDefaultPIN tries the PIN of the manuals, if that was asked for and is safe. It never
 // sends a PIN that the device rejected before.
 func (l *Local) findDefaultPIN(ctx context.Context, token hsm.Token, serial string, try bool) Finding {
-	f := Finding{Check: "default PIN", Verdict: Unchecked, What: "the check costs a try if the PIN is another one", Fix: "nodectl device doctor --device URI --try-default-pins"}
+	f := Finding{
+		Check: "default PIN", Verdict: Unchecked, What: "the check costs a try if the PIN is another one",
+		Fix: "nodectl device doctor --device URI --try-default-pins",
+	}
 	if token.PINDerived {
 		return Finding{"default PIN", Fine, "the PIN follows from the seal secret", ""}
 	}
@@ -226,7 +229,8 @@ func (l *Local) findDefaultPIN(ctx context.Context, token hsm.Token, serial stri
 }
 
 func (s Sight) findDefaultSOPIN() Finding {
-	return Finding{"default SO-PIN", Unchecked, "a wrong guess would cost a try for the life of the device", "if it may be the one of the manuals: nodectl device pin change --so --device URI"}
+	return Finding{"default SO-PIN", Unchecked, "a wrong guess would cost a try for the life of the device",
+		"if it may be the one of the manuals: nodectl device pin change --so --device URI"}
 }
 
 func (s Sight) findMemory() Finding {
@@ -247,5 +251,6 @@ func findEnrolment(token hsm.Token) Finding {
 	if n := len(token.Capabilities().Types); n > 0 {
 		return Finding{"enrolment", Fine, fmt.Sprintf("keys of %d types can be restored from their backup", n), ""}
 	}
-	return Finding{"enrolment", Warned, "the device's URI names no enrolment, so no key is made there", "nodectl device enroll --device URI --out FILE, then enrolment=FILE in the URI"}
+	return Finding{"enrolment", Warned, "the device's URI names no enrolment, so no key is made there",
+		"nodectl device enroll --device URI --out FILE, then enrolment=FILE in the URI"}
 }

@@ -106,7 +106,8 @@ func (s Surroundings) findService() Finding {
 		}
 		return Finding{check, Broken, "is not installed", "apt-get install pcscd"}
 	case errors.Is(err, fs.ErrPermission):
-		return Finding{check, Broken, fmt.Sprintf("user %d may not use %s", s.Uid, socket), "ls -l " + socket + "; it needs mode 0666, since polkit decides who may do what"}
+		return Finding{check, Broken, fmt.Sprintf("user %d may not use %s", s.Uid, socket),
+			"ls -l " + socket + "; it needs mode 0666, since polkit decides who may do what"}
 	case errors.Is(err, syscall.ECONNREFUSED):
 		return Finding{check, Broken, "does not run, and left its socket behind", "systemctl restart pcscd.socket"}
 	}

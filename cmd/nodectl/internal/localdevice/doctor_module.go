@@ -55,7 +55,8 @@ func (s Surroundings) findModule(module string) Finding {
 		return Finding{check, Broken, module + " is no shared library", install}
 	}
 	if want, known := Machines[runtime.GOARCH]; known && library.Machine != want {
-		return Finding{check, Broken, fmt.Sprintf("%s is for another processor (%v) than this nodectl (%s)", module, library.Machine, runtime.GOARCH), "install its maker's package for " + runtime.GOARCH}
+		return Finding{check, Broken, fmt.Sprintf("%s is for another processor (%v) than this nodectl (%s)", module, library.Machine, runtime.GOARCH),
+			"install its maker's package for " + runtime.GOARCH}
 	}
 	return Finding{check, Fine, module, ""}
 }
@@ -83,7 +84,8 @@ func (s Surroundings) findSoftHSM() Finding {
 	}
 	const write = 2 // W_OK
 	if errors.Is(syscall.Access(s.Path(folder), write), syscall.EROFS) {
-		return Finding{check, Broken, folder + " is on a read-only file system, and SoftHSM2 writes there at each login", "findmnt --target " + folder + ", then mount it with the option rw"}
+		return Finding{check, Broken, folder + " is on a read-only file system, and SoftHSM2 writes there at each login",
+			"findmnt --target " + folder + ", then mount it with the option rw"}
 	}
 	if info, err := os.Stat(s.Path(folder)); err == nil && info.Mode().Perm()&0o007 != 0 {
 		return Finding{check, Warned, folder + " is open to all users, and only its PINs keep them from the keys", "chmod o= " + folder}

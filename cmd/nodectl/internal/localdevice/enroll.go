@@ -217,7 +217,8 @@ func (e *enrolling) mayEmpty(ctx context.Context, token hsm.Token, info hsm.Info
 		return nil
 	}
 	return cli.Hint("delete it with its program; or delete everything there first: nodectl device init --device URI",
-		fmt.Errorf("%s %s is not initialised for the test: it holds in slot %d an object of another program (%s %q)", info.Kind, info.Serial, objects[0].Slot, objects[0].Type, objects[0].Label))
+		fmt.Errorf("%s %s is not initialised for the test: it holds in slot %d an object of another program (%s %q)",
+			info.Kind, info.Serial, objects[0].Slot, objects[0].Type, objects[0].Label))
 }
 
 // mayBegin returns an error for a device that cannot be enrolled as it is.

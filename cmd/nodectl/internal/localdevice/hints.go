@@ -22,7 +22,8 @@ var deviceHints = []struct {
 	{pcsc.ErrSilent, "pull the card, put it back, and run it again; nodectl device info shows what it did meanwhile"},
 	{pkcs11.ErrModule, "see what is wrong with it: nodectl device doctor --module PATH"},
 	{pkcs11.ErrAmbiguous, "name one by its serial: nodectl device list --local --module PATH"},
-	{pkcs11.ErrNotInFolder, "compare the URI with the tokens that are there: nodectl device list --local --module PATH; if yours is in another folder, " + otherFolderHint},
+	{pkcs11.ErrNotInFolder,
+		"compare the URI with the tokens that are there: nodectl device list --local --module PATH; if yours is in another folder, " + otherFolderHint},
 	{pkcs11.ErrNoSerial, "initialise it once with its maker's tool: softhsm2-util --init-token --free --label NAME"},
 	{pkcs11.ErrSilent, "see whether it is there: nodectl device doctor --module PATH; nodectl device info shows what it did meanwhile"},
 	{hsm.ErrWrapsNothing, "name it by smartcard-hsm:serial=SERIAL, as nodectl device list --local shows it; if it is no SmartCard-HSM, take another token"},
@@ -33,10 +34,12 @@ var deviceHints = []struct {
 	{hsm.ErrBadPINFormat, "give one of the form that the device takes: nothing was sent"},
 	{hsm.ErrFewTries, "log in with the right PIN first, which restores the tries"},
 	{hsm.ErrNotInitialised, "initialise it: nodectl device init --device URI; the device of a member is initialised by nodectl dkek create or device replace"},
-	{hsm.ErrSharesMissing, "the DKEK is put in by nodectl dkek create or device replace, never by hand; for a device to try things on: nodectl device enroll --scratch"},
+	{hsm.ErrSharesMissing,
+		"the DKEK is put in by nodectl dkek create or device replace, never by hand; for a device to try things on: nodectl device enroll --scratch"},
 	{hsm.ErrTooManyShares, "the DKEK is complete; for another one initialise the device again"},
 	{hsm.ErrNoBackup, "initialise it again, which deletes its keys: nodectl device init --device URI"},
-	{hsm.ErrFull, "see what is on it: nodectl device objects --device URI. A node makes room for its own keys; delete the keys of other programs with those programs"},
+	{hsm.ErrFull, "see what is on it: nodectl device objects --device URI. A node makes room for its own keys; " +
+		"delete the keys of other programs with those programs"},
 	{hsm.ErrWrongDKEK, "compare check values: nodectl device info --device URI --pin-source SOURCE, and nodectl dkek status"},
 	{hsm.ErrBadBlob, "fetch the wrapped key again: it was changed or cut short"},
 	{hsm.ErrUnsupported, "see what it can do: nodectl device mechanisms --device URI"},
@@ -62,4 +65,5 @@ func DeviceHint(err error) string {
 	return ""
 }
 
-const wrongPINHint = "see how many tries are left before you try again: nodectl device info --device URI; the right PIN restores them, but nothing restores those of the SO-PIN"
+const wrongPINHint = "see how many tries are left before you try again: nodectl device info --device URI; " +
+	"the right PIN restores them, but nothing restores those of the SO-PIN"

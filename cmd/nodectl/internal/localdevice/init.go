@@ -70,7 +70,8 @@ initialise it again, with the PINs that its node has.`,
 	c.Flags().StringVar(&i.PIN, "pin-source", "", "the new PIN, "+cli.SourceHelp+"; else that of the URI, else prompt")
 	c.Flags().StringVar(&i.so, "so-pin-source", "", "the SO-PIN, "+cli.SourceHelp+"; else that of the URI, else prompt")
 	c.Flags().StringVar(&i.newSO, "new-so-pin-source", "", "another SO-PIN for a device that has one, "+cli.SourceHelp)
-	c.Flags().StringVar(&i.present, "present-pin-source", "", "the present PIN of a PKCS#11 token, to see what is on it, "+cli.SourceHelp+"; else prompt, if the token needs it")
+	c.Flags().StringVar(&i.present, "present-pin-source", "",
+		"the present PIN of a PKCS#11 token, to see what is on it, "+cli.SourceHelp+"; else prompt, if the token needs it")
 	c.Flags().StringVar(&i.options.Label, "label", "", "`LABEL` of the device, up to 32 bytes; else it keeps the one that it has")
 	c.Flags().IntVar(&i.options.Shares, "shares", 1, "`NUMBER` of shares that make the DKEK, 1 to 255")
 	c.Flags().IntVar(&i.options.Tries, "tries", 3, "`NUMBER` of wrong PINs until it is blocked, 1 to 10; a PKCS#11 token decides that itself")

@@ -39,7 +39,8 @@ type Local struct {
 // LocalDevice gives a command the flags that name a device.
 func LocalDevice(a *cli.App, c *cobra.Command) *Local {
 	l := &Local{App: a}
-	c.Flags().StringVar(&l.cfg.Device, "device", "", "open the device of this `URI` here, while no node has it: smartcard-hsm:serial=..., pkcs11:serial=... or soft:/path")
+	c.Flags().StringVar(&l.cfg.Device, "device", "",
+		"open the device of this `URI` here, while no node has it: smartcard-hsm:serial=..., pkcs11:serial=... or soft:/path")
 	c.Flags().StringVar(&l.path, "config", "", "open the device of the node that this YAML `FILE` configures")
 	return l
 }

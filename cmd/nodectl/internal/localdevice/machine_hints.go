@@ -24,7 +24,8 @@ var machineHints = []struct {
 	{syscall.ENOSPC, "make room on the disk of the named file, and start again"},
 	{syscall.EDQUOT, "give its user more room on the disk of the named file, and start again"},
 	{syscall.EROFS, "mount the disk of the named file for writing, and start again; if the system made the disk read-only, check it first: nothing is lost"},
-	{syscall.ENODEV, "move the folder of the named file to a disk whose file system can map files into memory (ext4, xfs), and name it in the configuration: nothing is lost"},
+	{syscall.ENODEV, "move the folder of the named file to a disk whose file system can map files into memory (ext4, xfs), " +
+		"and name it in the configuration: nothing is lost"},
 	{syscall.EIO, "the disk fails: copy what it holds to another while it can be read, and start there; never start two copies"},
 	{syscall.EMFILE, "let the process open more files (LimitNOFILE, ulimit -n), and start again"},
 	{syscall.ENFILE, "let the machine open more files (fs.file-max), and start again"},
@@ -58,7 +59,8 @@ func WithDeviceHint(cfg *settings.Config, err error) error {
 	case errors.Is(err, fs.ErrNotExist):
 		return cli.Hint(noFolderHint, err)
 	case errors.Is(err, hsm.ErrStorage):
-		return cli.Hint("the device's file is damaged or was sealed under another secret: put the right one back, or delete the file and run nodectl device replace, which restores its keys from the cluster", err)
+		return cli.Hint("the device's file is damaged or was sealed under another secret: "+
+			"put the right one back, or delete the file and run nodectl device replace, which restores its keys from the cluster", err)
 	}
 	return cli.Hint("correct the device's URI, or plug it in", err)
 }

@@ -65,7 +65,9 @@ func (s Sight) findMember(types int) Finding {
 	case s.Member == cannotBeMember:
 		f.Verdict, f.What, f.Fix = Broken, "it cannot be a member's device: "+s.MemberWhy, DeviceHint(hsm.ErrWrapsNothing)
 	case s.Member == mayBeMember:
-		f.Verdict, f.What, f.Fix = Unchecked, "it is unknown whether it can be a member's device: "+s.MemberWhy, "nodectl device info --device URI --pin-source SOURCE"
+		f.Verdict = Unchecked
+		f.What = "it is unknown whether it can be a member's device: " + s.MemberWhy
+		f.Fix = "nodectl device info --device URI --pin-source SOURCE"
 	case types == 0: // its enrolment names none
 		f.Verdict, f.What, f.Fix = Broken, "it makes no keys that could be restored", "take another token"
 	}

@@ -97,7 +97,9 @@ func peek(ctx context.Context, token hsm.Token) ([]hsm.Object, error) {
 func SeenKeys(objects []hsm.Object) []seenKey {
 	keys := make([]seenKey, 0, len(objects))
 	for _, o := range objects {
-		keys = append(keys, seenKey{Slot: uint32(o.Slot), Type: string(o.Type), Label: o.Label, Fingerprint: publicFingerprint(o.Public), Tag: hex.EncodeToString(o.Tag)})
+		keys = append(keys, seenKey{
+			Slot: uint32(o.Slot), Type: string(o.Type), Label: o.Label, Fingerprint: publicFingerprint(o.Public), Tag: hex.EncodeToString(o.Tag),
+		})
 	}
 	return keys
 }

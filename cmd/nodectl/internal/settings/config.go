@@ -64,20 +64,26 @@ func (c *Config) Settings() []Setting {
 		{"dir", "/var/lib/keycustodian", "data `FOLDER`, mode 0700", &c.Dir},
 		{"listen", ":7400", "`ADDRESS` to listen on, for nodes and the API", &c.Listen},
 		{"advertise", "", "`HOST:PORT` at which other nodes reach this one; else from listen", &c.Advertise},
-		{"peers", "", "`ADDRESSES` at which other members may be now, HOST:PORT with commas between them: the node asks there if it does not find all members by itself", &c.Peers},
-		{"round-trip", "", "greatest round trip between two members, a `DURATION` of 200ms to 1s from which the timeouts follow; the same at all members; else 200ms", &c.RoundTrip},
+		{"peers", "", "`ADDRESSES` at which other members may be now, HOST:PORT with commas between them: " +
+			"the node asks there if it does not find all members by itself", &c.Peers},
+		{"round-trip", "", "greatest round trip between two members, a `DURATION` of 200ms to 1s from which the timeouts follow; " +
+			"the same at all members; else 200ms", &c.RoundTrip},
 		{"api-listen", "", "`ADDRESS` of a separate listener for the API; else the API is at listen", &c.APIListen},
 		{"device", "", "device `URI`; else soft: in the data folder, under the seal secret of the node", &c.Device},
-		{"scratch", "", "device `URI` of a token that is erased for every proof of shares; needed where device is hardware, see docs/operations.md", &c.Scratch},
-		{"drill-every", "", "`DURATION` after the last successful drill at which this node opens the next one, for operators to approve; else it opens none", &c.DrillEvery},
-		{"seal-source", "prompt", "where the 256-bit seal secret comes from: `SOURCE` is file:PATH, credential:NAME, fd:N or prompt (wait for device enter seal)", &c.SealSource},
+		{"scratch", "",
+			"device `URI` of a token that is erased for every proof of shares; needed where device is hardware, see docs/operations.md", &c.Scratch},
+		{"drill-every", "",
+			"`DURATION` after the last successful drill at which this node opens the next one, for operators to approve; else it opens none", &c.DrillEvery},
+		{"seal-source", "prompt",
+			"where the 256-bit seal secret comes from: `SOURCE` is file:PATH, credential:NAME, fd:N or prompt (wait for device enter seal)", &c.SealSource},
 		{"socket", "", "`PATH` of the unix socket; else socket in the data folder", &c.Socket},
 		{"api-cert", "", "PEM `FILE` of an ordinary server certificate for the API, for browsers and proxies; the node notices when it is renewed", &c.APICert},
 		{"api-cert-key", "", "PEM `FILE` of its key", &c.APICertKey},
 		{"backup-dir", "", "`FOLDER` into which the node writes backups of the cluster, best on another disk; else it writes none", &c.Backups.Dir},
 		{"backup-every", "", "`DURATION` between two backups; else 1d", &c.Backups.Every},
 		{"backup-keep", "", "`NUMBER` of its backups that the node keeps; else 30", &c.Backups.Keep},
-		{auditRequired, "", "`URLS` of audit sinks, with commas between them, without whose record no use of a key and no change succeeds: file:/PATH, syslog:, syslog+tls://HOST, https://HOST/PATH and others, see docs/audit.md", &c.AuditRequired},
+		{auditRequired, "", "`URLS` of audit sinks, with commas between them, without whose record no use of a key and no change succeeds: " +
+			"file:/PATH, syslog:, syslog+tls://HOST, https://HOST/PATH and others, see docs/audit.md", &c.AuditRequired},
 		{auditBestEffort, "", "`URLS` of audit sinks for which nothing waits", &c.AuditBestEffort},
 		{"pid-file", "", "`FILE` that holds the process ID while the node runs", &c.PIDFile},
 		{"log-level", "info", "`LEVEL`: debug, info, warn or error", &c.LogLevel},
@@ -245,7 +251,9 @@ func (c *Config) validate() error {
 		return cli.Usage("scratch: its PINs are fetched for every proof: give sources that can be read again, file:PATH or credential:NAME")
 	}
 	if strings.Contains(c.Device, "so-pin-source=fd:") || strings.Contains(c.Device, "so-pin-source=prompt") {
-		return cli.Hint("leave it out, and before a ceremony: nodectl device enter so-pin", cli.Usage("device: its SO-PIN is read before and after shares are asked for: so-pin-source needs a source that can be read again, file:PATH or credential:NAME"))
+		return cli.Hint("leave it out, and before a ceremony: nodectl device enter so-pin",
+			cli.Usage("device: its SO-PIN is read before and after shares are asked for: "+
+				"so-pin-source needs a source that can be read again, file:PATH or credential:NAME"))
 	}
 	if _, err := c.GreatestRoundTrip(); err != nil {
 		return err

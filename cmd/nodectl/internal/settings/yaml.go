@@ -28,7 +28,8 @@ func explainYAML(content []byte, err error) error {
 		switch {
 		case !found || value == "" || strings.HasPrefix(strings.TrimSpace(name), "#"):
 		case strings.ContainsAny(value[:1], "%@`&*!|>"), value[0] == '[' && !strings.HasSuffix(value, "]"):
-			return cli.Hint(fmt.Sprintf("put it in quotes: %s: \"%s\"", strings.TrimSpace(name), value), fmt.Errorf("line %d: the value begins with %q, which means something else in YAML", number, value[:1]))
+			return cli.Hint(fmt.Sprintf("put it in quotes: %s: \"%s\"", strings.TrimSpace(name), value),
+				fmt.Errorf("line %d: the value begins with %q, which means something else in YAML", number, value[:1]))
 		}
 	}
 	return err
