@@ -47,7 +47,11 @@ func (c Config) Check(ctx context.Context) error {
 	if err != nil {
 		return err
 	}
-	if _, err := share.Open(n.local, pins); err != nil {
+	releases, err := share.OpenReleases(n.local)
+	if err != nil {
+		return err
+	}
+	if _, err := share.Open(n.local, pins, releases); err != nil {
 		return err
 	}
 	_, err = approval.OpenRules(pins)

@@ -49,11 +49,18 @@ func CopyMemory(t *testing.T, m *Memory) *Memory {
 }
 
 // LastLogIndex returns the last index of the node's log.
-func (n *Node) LastLogIndex() uint64 { return n.local.Joined.Load().Log.Stats().LastIndex }
+func (n *Node) LastLogIndex() uint64 {
+	m, _ := n.local.Membership()
+	return m.Log.Stats().LastIndex
+}
 
 // TakeSnapshot makes the log write a snapshot now.
 func (n *Node) TakeSnapshot() error {
-	return n.local.Joined.Load().Log.(interface{ TakeSnapshot() error }).TakeSnapshot()
+	m, err := n.local.Membership()
+	if err != nil {
+		return err
+	}
+	return m.Log.(interface{ TakeSnapshot() error }).TakeSnapshot()
 }
 
 // AppliedIndexOnDisk returns the index in the mark of a data folder on disk.

@@ -17,7 +17,7 @@ func (m *Memory) Watch(f func(name string, before []byte)) {
 
 // Applied returns the index of the last command in the node's state; 0 outside a cluster.
 func (n *Node) Applied() uint64 {
-	if c := n.local.Joined.Load(); c != nil {
+	if c, err := n.local.Membership(); err == nil {
 		return c.Log.AppliedIndex()
 	}
 	return 0

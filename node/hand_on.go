@@ -70,7 +70,7 @@ func (n *Node) handOn(ctx context.Context) {
 	}
 	own, view := decides, hostlog.StateOf(n.config.Replica.host).State() // it has the members even if this node is not one
 	switch {
-	case n.local.Joined.Load() == nil || n.Err() != nil:
+	case !n.local.IsMember() || n.Err() != nil:
 		own = absent
 	case n.api.Health().State == api.StateOpen: // only its state is too old, which another leader does not mend
 		own = ready

@@ -186,7 +186,7 @@ func (n *Node) ready() error {
 	if err := n.Err(); err != nil { // for example, it was removed
 		return err
 	}
-	if n.local.Joined.Load() != nil {
+	if n.local.IsMember() {
 		return local.ErrHasCluster
 	}
 	return nil
@@ -244,7 +244,11 @@ func (n *Node) Init(ctx context.Context, options InitOptions) (dkek.ClusterID, e
 			return dkek.ClusterID{}, err
 		}
 	}
-	if group, own := n.local.Joined.Load().Log.(members.OwnGroup); own {
+	m, err := n.local.Membership()
+	if err != nil {
+		return dkek.ClusterID{}, err
+	}
+	if group, own := m.Log.(members.OwnGroup); own {
 		if err := group.Bootstrap(ctx); err != nil && !errors.Is(err, replog.ErrInitialised) {
 			return dkek.ClusterID{}, fmt.Errorf("node: init: %w", err)
 		}
@@ -262,7 +266,7 @@ func (n *Node) Init(ctx context.Context, options InitOptions) (dkek.ClusterID, e
 // begun reports whether an Init was interrupted: the operators are pinned, but their
 // cluster does not exist yet.
 func (n *Node) begun() bool {
-	if n.local.Joined.Load() == nil || n.members.Directory.Sponsors.Load() != nil {
+	if !n.local.IsMember() || n.members.Directory.Sponsors.Load() != nil {
 		return false
 	}
 	_, exists := n.local.View().Cluster()

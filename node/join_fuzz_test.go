@@ -23,7 +23,7 @@ func FuzzJoinAnswers(f *testing.F) {
 		if !ok {
 			return
 		}
-		p, err := approval.Open(n)
+		p, err := approval.Open(n, approval.Records{})
 		if err != nil {
 			t.Fatal(err)
 		}

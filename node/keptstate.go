@@ -72,15 +72,15 @@ func (k *keptState) position() replog.Position {
 // stale-for counts for the program too: a member that was cut off or removed stops using
 // keys. All this is only for the program itself, not for clients or other nodes.
 func (n *Node) KeepState(context.Context) error {
-	if n.config.Replica != nil && n.local.Joined.Load() != nil {
+	if n.config.Replica != nil && n.local.IsMember() {
 		n.keys.Log.Kept.Store(true)
 	}
 	return n.keepState()
 }
 
 func (n *Node) keepState() error {
-	m := n.local.Joined.Load()
-	if m == nil {
+	m, err := n.local.Membership()
+	if err != nil {
 		return local.ErrNoCluster
 	}
 	if n.config.Replica == nil {
@@ -103,7 +103,7 @@ func (n *Node) keepState() error {
 		return operr.Wrap(err, "keep the state")
 	}
 	const what = "the copy of the state"
-	err := datadir.CheckSpace(datadir.DiskOf(n.config.Dir), what, int64(content.Len()))
+	err = datadir.CheckSpace(datadir.DiskOf(n.config.Dir), what, int64(content.Len()))
 	if err == nil {
 		err = n.local.Files().Write(keptFile, content.Bytes())
 	}

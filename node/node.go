@@ -83,6 +83,7 @@ type Node struct {
 	device     *device.Device
 	keys       *keys.Keys
 	pins       *approval.Pins
+	changes    *recovery.ChangesSinceBackup
 	shares     *share.Shares
 	ceremonies *ceremony.Ceremonies
 	audit      *audit.Files
@@ -107,10 +108,8 @@ func Open(ctx context.Context, config Config) (*Node, error) {
 		return nil, errors.Join(err, closeToken(config.Device))
 	}
 	n.openCertificate()
-	n.api = httpapi.New(n.local, wholeNode{n}, httpapi.Settings{Dir: n.config.Dir, Socket: n.config.Socket})
-	n.api.Members, n.api.Backups = n.members, n.backups
-	n.api.Sinks = n.sinks
-	n.api.Drills = n.drills
+	n.api = httpapi.New(n.local, wholeNode{n}, httpapi.Settings{Dir: n.config.Dir, Socket: n.config.Socket},
+		httpapi.Parts{Members: n.members, Drills: n.drills, Backups: n.backups, Sinks: n.sinks})
 	if err := n.api.StartSocket(); err != nil {
 		n.Close(ctx)
 		return nil, err
@@ -159,10 +158,9 @@ func newNode(config Config, files datadir.Files) *Node {
 	if config.Memory != nil && config.Memory.readsTo != 0 {
 		n.local.ActAsVersion(config.Memory.readsTo)
 	}
-	n.members = members.New(n.local, config.Peers)
+	n.members = members.New(n.local, config.Peers, cmp.Or(config.RemoveAfter, members.DefaultRemoveAfter))
 	n.backups = backup.New(n.local, backup.Schedule(config.Backups))
 	n.makeSinks()
-	n.members.RemoveAfter = cmp.Or(config.RemoveAfter, members.DefaultRemoveAfter)
 	n.drills = drill.New(n.local, config.DrillEvery)
 	return n
 }
@@ -173,29 +171,33 @@ func (n *Node) openParts() (err error) {
 		return err
 	}
 	n.device = device.New(n.local, n.config.Device, n.api.Metrics, n.sealKept)
-	if n.pins, err = approval.Open(n.local); err != nil {
+	releases, err := share.OpenReleases(n.local)
+	if err != nil {
 		return err
 	}
-	if n.shares, err = share.Open(n.local, n.pins); err != nil {
+	n.changes = recovery.NewChangesSinceBackup(n.local)
+	if n.pins, err = approval.Open(n.local, approval.Records{Cited: releases.Cited, BeforeChange: n.changes.Keep}); err != nil {
 		return err
 	}
-	n.pins.Cited = n.shares.Releases.Cited
+	if n.shares, err = share.Open(n.local, n.pins, releases); err != nil {
+		return err
+	}
 	rules, err := approval.OpenRules(n.pins)
 	if err != nil {
 		return err
 	}
-	n.keys = keys.New(n.local, n.device, n.pins, rules, func(err error) api.Code { return n.api.Explain(err).Code })
-	n.keys.Open = n.openKeyUse
-	n.keys.Log.Named = n.config.LogKeys
 	n.scratch = ceremony.NewScratch(n.local, n.device, n.config.OpenScratch)
 	n.ceremonies = ceremony.New(n.local, n.pins, n.shares, n.device, n.scratch)
+	n.keys = keys.New(n.local, keys.Config{
+		Device: n.device, Pins: n.pins, Rules: rules, Opener: n.openKeyUse, LogKeys: n.config.LogKeys,
+		CodeOf: func(err error) api.Code { return n.api.Explain(err).Code },
+	})
 	n.audit = &audit.Files{Node: n.local}
 	n.api.Open(n.pins, n.device, n.keys, n.ceremonies, n.audit)
 	return nil
 }
 
 func (n *Node) listen() error {
-	n.members.Directory = members.NewDirectory(n.local)
 	if err := n.local.Listen(transport.Config{
 		Network: n.config.Network, Listen: n.config.Listen, APIListen: n.config.APIListen, APICertificate: n.apiCertificate(),
 		Directory: n.members.Directory, RoundTrip: n.local.RoundTrip(),
@@ -207,8 +209,14 @@ func (n *Node) listen() error {
 	return nil
 }
 
-// enter starts the node's part in the cluster: first the log, then everything else.
+// enter starts the node's part in the cluster. It is the one place that has the order of starting.
+//
+// Before it, [Open] has built the parts that need no seal secret (newNode) and opened the socket, so that a sealed
+// node can be given its secret. Then unseal has built the other parts (openParts) and opened the port (listen). So
+// requests arrive during all of enter, and are refused with the error of Membership until step 5.
 func (n *Node) enter(ctx context.Context, id dkek.ClusterID) error {
+	// 1. A removed node must not start. Any other one admits the members that it remembers, since its state has
+	// none until they have sent the log.
 	m := &local.Membership{ID: id, State: n.emptyState(id)}
 	if err := n.local.WasRemoved(); err != nil {
 		return err
@@ -216,48 +224,53 @@ func (n *Node) enter(ctx context.Context, id dkek.ClusterID) error {
 	if err := n.members.Directory.Load(); err != nil {
 		return err
 	}
-	peerIndexes, err := members.OpenPeerIndexes(n.local.Files())
-	if err != nil {
-		n.local.Logger().Warn("the record of what the other members have cannot be read, and starts again", "reason", err)
-	}
-	n.members.PeerIndexes = peerIndexes
+
+	// 2. The node answers what members ask before they open their logs, and learns where they are now. Nodes that
+	// start together need that from each other in step 3.
 	if err := errors.Join(n.members.AnswerBoot(), n.members.AnswerPeerIndexes()); err != nil {
 		return err
 	}
 	n.members.ExchangeAddresses(id)
+
+	// 3. The log opens, unless this node runs elsewhere too or its folder was rolled back. Only then does the node
+	// announce its address: a copy must not draw the members away from the original.
 	log, err := n.openLog(ctx, m)
 	if err != nil {
 		return err
 	}
-	n.members.Addresses.Load().Announce()
 	m.Log = log
+	n.members.Addresses.Load().Announce()
+
+	// 4. The audit sinks begin before any key can be used, so that no use lacks its record.
 	n.sinks.Start(m)
-	changes := recovery.NewChangesSinceBackup(n.local, n.pins)
-	n.local.Joined.Store(m)
+
+	// 5. The node is a member. Requests reach the state, the log and the keys from here on, even before their parts
+	// are started, and Close closes the log.
+	n.local.Enter(m)
+
+	// 6. Each part registers its peer calls, which need the membership, and starts its loops. Their order does not
+	// matter: each loop reads the state first, and repeats a step that failed.
 	n.members.HandleLog(log)
 	if err := n.members.AnswerLogEnd(log); err != nil {
 		return err
 	}
 	n.local.Server().HandleJoin(n.answerJoin)
-	n.members.StartMembers()
-	n.members.KeepPeerIndexes()
-	n.members.CompareStates()
-	n.members.LearnMembers()
-	n.members.MeasureRoundTrips()
+	n.members.Start(m)
 	n.local.CompareClocks()
-	n.local.RaiseVersions()
-	n.members.StartKey()
-	n.device.Start()
-	changes.Start()
-	n.pins.Start()
-	n.shares.Start()
-	n.keys.Start()
-	n.device.Reconciler().Start(n.keys.Rules())
-	n.ceremonies.Start()
+	n.local.RaiseVersions(m)
+	n.device.Start(m)
+	n.changes.Start(m, n.pins)
+	n.pins.Start(m)
+	n.shares.Start(m)
+	n.keys.Start(m)
+	n.device.Reconciler().Start(m, n.keys.Rules())
+	n.ceremonies.Start(m)
 	n.scratch.Start()
-	n.drills.Start(n.ceremonies)
+	n.drills.Start(m, n.ceremonies)
 	n.audit.Start()
-	n.backups.Start()
+	n.backups.Start(m)
+
+	// 7. Gossip is last, because members take it as the sign that this node answers.
 	return n.local.StartGossip(m)
 }
 
@@ -268,7 +281,7 @@ func (n *Node) Close(ctx context.Context) error {
 	n.mu.Lock()
 	defer n.mu.Unlock()
 	if n.local.Context().Err() != nil {
-		if m := n.local.Joined.Load(); m != nil {
+		if m, err := n.local.Membership(); err == nil {
 			return m.Log.Close(ctx) // the first call may have returned before the log was closed
 		}
 		return nil
@@ -276,14 +289,11 @@ func (n *Node) Close(ctx context.Context) error {
 	var errs []error
 	n.api.Close()
 	n.local.BeginClose()
-	if m := n.local.Joined.Load(); m != nil {
+	if m, err := n.local.Membership(); err == nil {
 		if err := n.keepState(); err != nil {
 			errs = append(errs, err)
 		}
-		if m.Gossip != nil {
-			errs = append(errs, m.Gossip.Close())
-		}
-		errs = append(errs, m.Log.Close(ctx), n.members.PeerIndexes.Write(), n.members.Directory.Book.Write())
+		errs = append(errs, n.local.StopGossip(), m.Log.Close(ctx), n.members.PeerIndexes.Write(), n.members.Directory.Book.Write())
 	}
 	errs = append(errs, n.local.Close(), closeToken(n.config.Device))
 	if n.keys != nil {

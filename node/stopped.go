@@ -9,7 +9,6 @@ import (
 	"github.com/keycustodian/keycustodian/internal/secret"
 	"github.com/keycustodian/keycustodian/node/internal/approval"
 	"github.com/keycustodian/keycustodian/node/internal/local"
-	"github.com/keycustodian/keycustodian/node/internal/members"
 	"github.com/keycustodian/keycustodian/node/internal/recovery"
 	"github.com/keycustodian/keycustodian/node/internal/replog"
 )
@@ -76,17 +75,13 @@ func (n *Node) openIdentity(ctx context.Context) (*approval.Pins, error) {
 		return nil, local.ErrNoCluster
 	}
 	n.local.UseIdentity(who)
-	pins, err := approval.Open(n.local)
+	pins, err := approval.Open(n.local, approval.Records{})
 	if err != nil {
 		return nil, err
 	}
 	if err := pins.Complete(); err != nil {
 		return nil, err
 	}
-	if n.members.PeerIndexes, err = members.OpenPeerIndexes(n.local.Files()); err != nil {
-		n.local.Logger().Warn("the record of what the other members have cannot be read, and starts again", "reason", err)
-	}
-	n.members.Directory = members.NewDirectory(n.local)
 	return pins, n.members.Directory.Load()
 }
 

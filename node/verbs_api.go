@@ -50,7 +50,7 @@ func (n wholeNode) SpaceErr() error {
 	if err := n.kept.writeErr.Load(); err != nil {
 		return *err
 	}
-	if m := n.local.Joined.Load(); m != nil {
+	if m, err := n.local.Membership(); err == nil {
 		return m.Log.SpaceErr()
 	}
 	return nil

@@ -95,8 +95,8 @@ func insideParts(parts []ImportPart) []ceremony.ImportPart {
 // person names a holder as Writer, and that node writes the person's file. Zero is this
 // node, or if it holds no share, the first node that deals.
 func (n *Node) OpenEscrow(ctx context.Context, people []fsm.EscrowPerson, options CeremonyOptions) (*CeremonyInfo, error) {
-	if n.local.Joined.Load() == nil {
-		return nil, n.local.NotJoinedError()
+	if _, err := n.local.Membership(); err != nil {
+		return nil, err
 	}
 	return publicInfo(n.ceremonies.OpenEscrow(ctx, people, ceremony.Options(options)))
 }
@@ -105,8 +105,8 @@ func (n *Node) OpenEscrow(ctx context.Context, people []fsm.EscrowPerson, option
 // has what each dealer encrypted for the person; no node can open it. Another call
 // returns another file with the same share, until one is recorded ([Node.EscrowWritten]).
 func (n *Node) EscrowFile(ctx context.Context, id fsm.CeremonyID, name string) ([]byte, error) {
-	if n.local.Joined.Load() == nil {
-		return nil, n.local.NotJoinedError()
+	if _, err := n.local.Membership(); err != nil {
+		return nil, err
 	}
 	return n.ceremonies.EscrowFile(ctx, id, name)
 }
@@ -115,8 +115,8 @@ func (n *Node) EscrowFile(ctx context.Context, id fsm.CeremonyID, name string) (
 // and read back. file is the SHA-256 of its content. A repetition is not an error, even
 // if the first call ended the escrow. A different file is fsm.Exists.
 func (n *Node) EscrowWritten(ctx context.Context, id fsm.CeremonyID, name string, file dkek.Hash) error {
-	if n.local.Joined.Load() == nil {
-		return n.local.NotJoinedError()
+	if _, err := n.local.Membership(); err != nil {
+		return err
 	}
 	return n.ceremonies.EscrowWritten(ctx, id, name, file)
 }
@@ -126,8 +126,8 @@ func (n *Node) EscrowWritten(ctx context.Context, id fsm.CeremonyID, name string
 // those t files are a DKEK of t shares. No node writes more than one of them.
 // Options.Holders are the t holders; if it is empty, the first t that can give their share.
 func (n *Node) OpenExport(ctx context.Context, options CeremonyOptions) (*CeremonyInfo, error) {
-	if n.local.Joined.Load() == nil {
-		return nil, n.local.NotJoinedError()
+	if _, err := n.local.Membership(); err != nil {
+		return nil, err
 	}
 	return publicInfo(n.ceremonies.OpenExport(ctx, ceremony.Options(options)))
 }
@@ -137,8 +137,8 @@ func (n *Node) OpenExport(ctx context.Context, options CeremonyOptions) (*Ceremo
 // once for any number of calls. The caller wipes the key, writes the file, and reports
 // that with [Node.ShareWritten].
 func (n *Node) ExportShare(ctx context.Context, key *hsm.Secret) (fsm.CeremonyID, []byte, error) {
-	if n.local.Joined.Load() == nil {
-		return fsm.CeremonyID{}, nil, n.local.NotJoinedError()
+	if _, err := n.local.Membership(); err != nil {
+		return fsm.CeremonyID{}, nil, err
 	}
 	return n.ceremonies.ExportShare(ctx, key)
 }
@@ -147,8 +147,8 @@ func (n *Node) ExportShare(ctx context.Context, key *hsm.Secret) (fsm.CeremonyID
 // machine: written, synced and read back. file is the SHA-256 of its content. A repetition
 // is not an error, even if the first call ended the export. A different file is fsm.Exists.
 func (n *Node) ShareWritten(ctx context.Context, id fsm.CeremonyID, file dkek.Hash) error {
-	if n.local.Joined.Load() == nil {
-		return n.local.NotJoinedError()
+	if _, err := n.local.Membership(); err != nil {
+		return err
 	}
 	return n.ceremonies.ShareWritten(ctx, id, file)
 }
@@ -159,8 +159,8 @@ func (n *Node) ShareWritten(ctx context.Context, id fsm.CeremonyID, file dkek.Ha
 // check value that all parts together must give. It is zero if nobody knows it; then a
 // missing part is not noticed.
 func (n *Node) OpenImport(ctx context.Context, parts []ImportPart, kcv dkek.KCV, options CeremonyOptions) (*CeremonyInfo, error) {
-	if n.local.Joined.Load() == nil {
-		return nil, n.local.NotJoinedError()
+	if _, err := n.local.Membership(); err != nil {
+		return nil, err
 	}
 	return publicInfo(n.ceremonies.OpenImport(ctx, insideParts(parts), kcv, ceremony.Options(options)))
 }
@@ -171,8 +171,8 @@ func (n *Node) OpenImport(ctx context.Context, parts []ImportPart, kcv dkek.KCV,
 // is proven by its check value and by restoring a key. Otherwise the ceremony fails, and
 // nothing has changed. From then on the origin of the DKEK is imported.
 func (n *Node) OpenReshareFrom(ctx context.Context, parts []ImportPart, options CeremonyOptions) (*CeremonyInfo, error) {
-	if n.local.Joined.Load() == nil {
-		return nil, n.local.NotJoinedError()
+	if _, err := n.local.Membership(); err != nil {
+		return nil, err
 	}
 	return publicInfo(n.ceremonies.OpenReshareFrom(ctx, insideParts(parts), ceremony.Options(options)))
 }
@@ -183,15 +183,15 @@ func (n *Node) OpenReshareFrom(ctx context.Context, parts []ImportPart, options 
 // others is the DKEK. The caller wipes the shares. EnterShares returns the ceremony. If
 // the process ends before the dealing is recorded, the shares must be entered again.
 func (n *Node) EnterShares(ctx context.Context, shares []*dkek.Secret) (fsm.CeremonyID, error) {
-	if n.local.Joined.Load() == nil {
-		return fsm.CeremonyID{}, n.local.NotJoinedError()
+	if _, err := n.local.Membership(); err != nil {
+		return fsm.CeremonyID{}, err
 	}
 	return n.ceremonies.EnterShares(ctx, shares)
 }
 
 // Ceremony returns a ceremony by its ID, from this node's state.
 func (n *Node) Ceremony(ctx context.Context, id fsm.CeremonyID) (*CeremonyInfo, error) {
-	if n.local.Joined.Load() == nil {
+	if !n.local.IsMember() {
 		if n.local.AwaitsState() {
 			return nil, n.local.NotJoinedError()
 		}
@@ -202,7 +202,7 @@ func (n *Node) Ceremony(ctx context.Context, id fsm.CeremonyID) (*CeremonyInfo, 
 
 // Ceremonies returns all ceremonies in the state, the newest first.
 func (n *Node) Ceremonies() []*CeremonyInfo {
-	if n.local.Joined.Load() == nil {
+	if !n.local.IsMember() {
 		return nil
 	}
 	var list []*CeremonyInfo
@@ -215,8 +215,8 @@ func (n *Node) Ceremonies() []*CeremonyInfo {
 
 // Approve submits an operator's signature over the exact bytes of an Open.
 func (n *Node) Approve(ctx context.Context, id fsm.CeremonyID, approval fsm.Approval) error {
-	if n.local.Joined.Load() == nil {
-		return n.local.NotJoinedError()
+	if _, err := n.local.Membership(); err != nil {
+		return err
 	}
 	return n.ceremonies.Approve(ctx, id, approval)
 }
@@ -225,8 +225,8 @@ func (n *Node) Approve(ctx context.Context, id fsm.CeremonyID, approval fsm.Appr
 // in the domain fsm.DomainDeny. The reason is not signed. A ceremony that removes an operator
 // or an approver may stay open: see [fsm.CeremonyDeny].
 func (n *Node) Deny(ctx context.Context, id fsm.CeremonyID, denial fsm.Approval, reason string) error {
-	if n.local.Joined.Load() == nil {
-		return n.local.NotJoinedError()
+	if _, err := n.local.Membership(); err != nil {
+		return err
 	}
 	return n.ceremonies.Deny(ctx, id, denial, reason)
 }
@@ -234,8 +234,8 @@ func (n *Node) Deny(ctx context.Context, id fsm.CeremonyID, denial fsm.Approval,
 // OpenCreate opens the ceremony that deals the DKEK and provisions the device of every
 // holder. It waits for the approvals of operators.
 func (n *Node) OpenCreate(ctx context.Context, options CeremonyOptions) (*CeremonyInfo, error) {
-	if n.local.Joined.Load() == nil {
-		return nil, n.local.NotJoinedError()
+	if _, err := n.local.Membership(); err != nil {
+		return nil, err
 	}
 	return publicInfo(n.ceremonies.OpenCreate(ctx, ceremony.Options(options)))
 }
@@ -243,8 +243,8 @@ func (n *Node) OpenCreate(ctx context.Context, options CeremonyOptions) (*Ceremo
 // OpenReshare opens the ceremony that deals the shares again: after a member was added or
 // removed, for another threshold, or if a holder is suspected.
 func (n *Node) OpenReshare(ctx context.Context, options CeremonyOptions) (*CeremonyInfo, error) {
-	if n.local.Joined.Load() == nil {
-		return nil, n.local.NotJoinedError()
+	if _, err := n.local.Membership(); err != nil {
+		return nil, err
 	}
 	return publicInfo(n.ceremonies.OpenReshare(ctx, ceremony.Options(options)))
 }
@@ -252,8 +252,8 @@ func (n *Node) OpenReshare(ctx context.Context, options CeremonyOptions) (*Cerem
 // OpenProvision opens the ceremony that puts the DKEK into the blank device of one node.
 // It is refused if too few holders can give their share.
 func (n *Node) OpenProvision(ctx context.Context, options CeremonyOptions) (*CeremonyInfo, error) {
-	if n.local.Joined.Load() == nil {
-		return nil, n.local.NotJoinedError()
+	if _, err := n.local.Membership(); err != nil {
+		return nil, err
 	}
 	return publicInfo(n.ceremonies.OpenProvision(ctx, ceremony.Options(options)))
 }
@@ -261,8 +261,8 @@ func (n *Node) OpenProvision(ctx context.Context, options CeremonyOptions) (*Cer
 // OpenDrill opens the ceremony that proves shares and a sample of keys in a scratch
 // device. It can also prove a staged sharing.
 func (n *Node) OpenDrill(ctx context.Context, options CeremonyOptions) (*CeremonyInfo, error) {
-	if n.local.Joined.Load() == nil {
-		return nil, n.local.NotJoinedError()
+	if _, err := n.local.Membership(); err != nil {
+		return nil, err
 	}
 	return publicInfo(n.ceremonies.OpenDrill(ctx, ceremony.Options(options)))
 }
@@ -270,8 +270,8 @@ func (n *Node) OpenDrill(ctx context.Context, options CeremonyOptions) (*Ceremon
 // OpenGovern opens the ceremony that changes the operators, the number of approvals, or
 // the policy. The previous operators approve it.
 func (n *Node) OpenGovern(ctx context.Context, proposal fsm.Proposal, options CeremonyOptions) (*CeremonyInfo, error) {
-	if n.local.Joined.Load() == nil {
-		return nil, n.local.NotJoinedError()
+	if _, err := n.local.Membership(); err != nil {
+		return nil, err
 	}
 	return publicInfo(n.ceremonies.OpenGovern(ctx, proposal, ceremony.Options(options)))
 }

@@ -44,7 +44,7 @@ func (n *Node) Distrust() []error {
 	_, releases := n.Releases()
 	list := append([]error{n.pins.Err(), releases, n.shares.ReportedDamage(), n.device.Slots().Damage()}, n.shares.BadProofs()...)
 	list = append(list, n.keys.Rules().Errs()...)
-	if m := n.local.Joined.Load(); m != nil {
+	if m, err := n.local.Membership(); err == nil {
 		list = append(list, n.shares.Releases.Unrecorded(m.State.State(), m.Log.OpenedAt())...)
 	}
 	return slices.DeleteFunc(list, func(err error) bool { return err == nil })

@@ -111,7 +111,7 @@ func (p *Pins) checkCited(view *fsm.View, a *Approved) error {
 		return refuse("it was approved by other operators or before a recovery")
 	case o.Expires > cited.Expires:
 		return refuse("it covers its successor until its own expiry only")
-	case p.Cited(o.Cites.Ceremony, o.Ceremony):
+	case p.records.Cited(o.Cites.Ceremony, o.Ceremony):
 		return refuse("another reshare has already followed it")
 	}
 	a.by = provision.by

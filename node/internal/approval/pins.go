@@ -30,18 +30,23 @@ type pinRecord struct {
 	Sets []fsm.OperatorSet `cbor:"1,keyasint"`
 }
 
-// Pins keeps the operators that this node believes. The replicated state names operators too, but
-// a lying leader could have written that. So pins change only by what the operators pinned before
-// have signed.
-type Pins struct {
-	node *local.Node
+// Records are the other records of a running node that the pins depend on. A node that does not run needs none.
+type Records struct {
 	// Cited reports whether a share went to another ceremony than by on the approvals of the same
 	// provision.
 	Cited func(provision, by fsm.CeremonyID) bool
 	// BeforeChange, if set, is called with a state whose later operators were verified, before they
 	// are pinned. It must not call the Pins.
 	BeforeChange func(*fsm.View)
-	box          *secret.Box
+}
+
+// Pins keeps the operators that this node believes. The replicated state names operators too, but
+// a lying leader could have written that. So pins change only by what the operators pinned before
+// have signed.
+type Pins struct {
+	node    *local.Node
+	records Records
+	box     *secret.Box
 
 	mu        sync.Mutex // the file and sets
 	sets      []fsm.OperatorSet
@@ -49,12 +54,12 @@ type Pins struct {
 }
 
 // Open reads the pins; there are none before init or join.
-func Open(n *local.Node) (*Pins, error) {
+func Open(n *local.Node, records Records) (*Pins, error) {
 	box, err := n.Box(pinPurpose)
 	if err != nil {
 		return nil, err
 	}
-	p := &Pins{node: n, box: box}
+	p := &Pins{node: n, records: records, box: box}
 	content, err := n.Files().Read(PinsFile)
 	if errors.Is(err, fs.ErrNotExist) {
 		return p, nil
@@ -208,8 +213,8 @@ func (p *Pins) Err() error {
 }
 
 // Start follows the govern records that were committed.
-func (p *Pins) Start() {
-	changed := p.node.Watch(fsm.TableGoverns)
+func (p *Pins) Start(m *local.Membership) {
+	changed := m.State.Watch(fsm.TableGoverns)
 	p.node.Run(func(ctx context.Context) {
 		for {
 			select {
@@ -250,8 +255,8 @@ func (p *Pins) follow(view *fsm.View) (err error) {
 	if len(sets) == len(p.sets) {
 		return nil
 	}
-	if p.BeforeChange != nil {
-		p.BeforeChange(view)
+	if p.records.BeforeChange != nil {
+		p.records.BeforeChange(view)
 	}
 	return p.save(sets)
 }

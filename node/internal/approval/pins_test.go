@@ -75,14 +75,14 @@ func TestAdoptChain(t *testing.T) {
 	} {
 		t.Run(name, func(t *testing.T) {
 			n := localtest.New(t)
-			p, err := Open(n)
+			p, err := Open(n, Records{})
 			if err != nil {
 				t.Fatal(err)
 			}
 			if err := p.Adopt(cluster, c.chain, c.number, c.digest); (err == nil) != (c.want != 0) {
 				t.Errorf("adopt: %v", err)
 			}
-			again, err := Open(n)
+			again, err := Open(n, Records{})
 			if err != nil || again.Set().Number != c.want {
 				t.Errorf("after a restart set %d is pinned, want %d: %v", again.Set().Number, c.want, err)
 			}
@@ -93,7 +93,7 @@ func TestAdoptChain(t *testing.T) {
 func TestDamagedPins(t *testing.T) {
 	t.Parallel()
 	n := localtest.New(t)
-	p, err := Open(n)
+	p, err := Open(n, Records{})
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -106,13 +106,13 @@ func TestDamagedPins(t *testing.T) {
 		damaged := bytes.Clone(content)
 		damaged[at] ^= 1
 		n.Files().Write(PinsFile, damaged)
-		if _, err := Open(n); err == nil {
+		if _, err := Open(n, Records{}); err == nil {
 			t.Fatalf("byte %d changed: the pins are believed", at)
 		}
 	}
 	n.Files().Write(PinsFile, content)
 	n.UseSeal(secret.Random(secret.KeySize))
-	if _, err := Open(n); err == nil {
+	if _, err := Open(n, Records{}); err == nil {
 		t.Error("pins under another seal secret are believed")
 	}
 }

@@ -283,10 +283,10 @@ func (r *Rules) setOf(view *fsm.View, open []byte) (fsm.OperatorSet, error) {
 }
 
 // Start pins the rules that are committed, and puts back those that a restored state lacks.
-func (r *Rules) Start() {
+func (r *Rules) Start(m *local.Membership) {
 	local.Handle(r.node, MethodPinned, r.answerPinned)
 	local.Handle(r.node, MethodLacks, r.answerLacks)
-	r.node.RunOnChange(r.node.Watch(fsm.TableRules, fsm.TableVersions), followEvery, func(ctx context.Context) {
+	r.node.RunOnChange(m.State.Watch(fsm.TableRules, fsm.TableVersions), followEvery, func(ctx context.Context) {
 		met, view := r.node.Confirmed(), r.node.View()
 		if view.Count(fsm.TableRules) == 0 && !r.some.Load() {
 			return

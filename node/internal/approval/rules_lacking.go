@@ -110,7 +110,7 @@ func (r *Rules) GuardedElsewhere(ctx context.Context, view *fsm.View, name strin
 func (r *Rules) answerLacks(ctx context.Context, _ *fsm.Member, q LacksQuestion) (bool, error) {
 	ctx, cancel := context.WithTimeout(ctx, r.node.Stretch(pinnedTimeout))
 	defer cancel()
-	if err := r.node.Joined.Load().Log.WaitApplied(ctx, q.Index); err != nil {
+	if err := r.node.WaitApplied(ctx, q.Index); err != nil {
 		return false, err
 	}
 	view := r.node.View()

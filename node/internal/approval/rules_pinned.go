@@ -57,7 +57,7 @@ func (r *Rules) PinnedAt(ctx context.Context, view *fsm.View, rule *fsm.RuleReco
 func (r *Rules) answerPinned(ctx context.Context, _ *fsm.Member, q PinnedQuestion) (bool, error) {
 	ctx, cancel := context.WithTimeout(ctx, r.node.Stretch(pinnedTimeout))
 	defer cancel()
-	if err := r.node.Joined.Load().Log.WaitApplied(ctx, q.Index); err != nil {
+	if err := r.node.WaitApplied(ctx, q.Index); err != nil {
 		return false, err
 	}
 	return r.hasPinned(q), nil

@@ -57,7 +57,7 @@ func New(n *local.Node, schedule Schedule) *Backups {
 }
 
 // Start answers the members, asks them, and follows the schedule, until the node ends.
-func (b *Backups) Start() {
+func (b *Backups) Start(m *local.Membership) {
 	n := b.node
 	if err := b.load(); err != nil {
 		n.Logger().Warn("backup: the record of the newest backup cannot be read, and starts again", "reason", err)
@@ -69,7 +69,7 @@ func (b *Backups) Start() {
 	})
 	n.RunOnChange(nil, lookEvery, func(ctx context.Context) { b.Refresh(ctx, n.View()) })
 	if b.schedule.Dir != "" {
-		n.RunOnChange(n.Watch(fsm.TableMembers, fsm.TableCluster, fsm.TableRules), min(lookEvery, b.schedule.Every), b.follow)
+		n.RunOnChange(m.State.Watch(fsm.TableMembers, fsm.TableCluster, fsm.TableRules), min(lookEvery, b.schedule.Every), b.follow)
 	}
 }
 

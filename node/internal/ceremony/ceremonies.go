@@ -55,14 +55,14 @@ func New(n *local.Node, pins *approval.Pins, shares *share.Shares, device *devic
 	}
 }
 
-func (c *Ceremonies) Start() {
+func (c *Ceremonies) Start(m *local.Membership) {
 	local.Handle(c.node, MethodPrepare, c.answerPrepare)
 	local.Handle(c.node, MethodShareState, c.answerShareState)
 	local.Handle(c.node, MethodDeal, c.answerDeal)
 	local.Handle(c.node, MethodRelease, c.AnswerRelease)
 	local.Handle(c.node, MethodEscrow, c.AnswerEscrow)
 	c.patch()
-	changed := c.node.Watch(fsm.TableCeremonies, fsm.TableSharings, fsm.TableGoverns, fsm.TableMembers)
+	changed := m.State.Watch(fsm.TableCeremonies, fsm.TableSharings, fsm.TableGoverns, fsm.TableMembers)
 	c.node.Run(func(ctx context.Context) { c.watch(ctx, changed) })
 }
 

@@ -111,7 +111,11 @@ func (c *Ceremonies) recordRelease(ctx context.Context, a *approval.Approved, no
 	if err := c.node.Reach(ctx, "release committed"); err != nil {
 		return err
 	}
-	if err := c.node.Joined.Load().Log.SyncAppliedIndex(note.Index); err != nil {
+	m, err := c.node.Membership()
+	if err != nil {
+		return err
+	}
+	if err := m.Log.SyncAppliedIndex(note.Index); err != nil {
 		return err
 	}
 	if err := c.shares.Releases.Record(note); err != nil {
@@ -125,7 +129,7 @@ func (c *Ceremonies) recordRelease(ctx context.Context, a *approval.Approved, no
 func (c *Ceremonies) catchUp(ctx context.Context, index uint64) {
 	ctx, cancel := context.WithTimeout(ctx, c.node.Stretch(catchUpTimeout))
 	defer cancel()
-	_ = c.node.Joined.Load().Log.WaitApplied(ctx, index)
+	_ = c.node.WaitApplied(ctx, index)
 }
 
 func (c *Ceremonies) refused(from *fsm.Member, id fsm.CeremonyID, err error) error {

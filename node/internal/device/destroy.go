@@ -14,7 +14,7 @@ import (
 // destroyDue commits the Destroy of versions whose waiting time is over. Only the leader does
 // this.
 func (u *Reconciler) destroyDue(ctx context.Context) (time.Duration, error) {
-	if !u.node.Joined.Load().Log.IsLeader() {
+	if !u.membership.Log.IsLeader() {
 		return 0, nil
 	}
 	now := u.node.Now().UnixMilli()
@@ -79,7 +79,7 @@ func (u *Reconciler) deleteDestroyed(ctx context.Context) (time.Duration, error)
 	if err := u.boot(ctx); err != nil {
 		return 0, err
 	}
-	if err := u.node.Joined.Load().Log.SyncAppliedIndex(index); err != nil {
+	if err := u.membership.Log.SyncAppliedIndex(index); err != nil {
 		return 0, err
 	}
 	if d.Usable() == nil {

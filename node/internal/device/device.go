@@ -138,8 +138,8 @@ func (d *Device) IsGenerating() bool { return d.generating.Load() > 0 }
 
 // Start begins to watch the device. The node must be in a cluster, because committed state
 // decides what the device should hold.
-func (d *Device) Start() {
-	changed := d.node.Watch(fsm.TableCluster, fsm.TableSharings, fsm.TableMembers)
+func (d *Device) Start(m *local.Membership) {
+	changed := m.State.Watch(fsm.TableCluster, fsm.TableSharings, fsm.TableMembers)
 	d.node.Run(func(ctx context.Context) { d.watch(ctx, changed) })
 }
 

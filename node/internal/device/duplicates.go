@@ -92,7 +92,7 @@ func (u *Reconciler) deleteDuplicate(ctx context.Context, view *fsm.View, o orph
 		return nil
 	}
 	if !version.State.Live() { // a request's objects are all deleted with its key
-		if err := u.node.Joined.Load().Log.SyncAppliedIndex(view.Index()); err != nil {
+		if err := u.membership.Log.SyncAppliedIndex(view.Index()); err != nil {
 			d.slots.leave(o.slot)
 			return err
 		}

@@ -130,7 +130,7 @@ func (u *Reconciler) lookAtNew(context.Context) (time.Duration, error) {
 // noteNew notes the versions that were made since the last call. It reports whether reconcile has
 // something to do at once.
 func (u *Reconciler) noteNew() (urgent bool) {
-	refs, all := u.node.Joined.Load().State.Made()
+	refs, all := u.membership.State.Made()
 	view := u.node.View()
 	var late []fsm.VersionRef
 	own := 0

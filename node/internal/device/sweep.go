@@ -66,7 +66,7 @@ func (u *Reconciler) boot(ctx context.Context) error {
 // that are in its log. The object may have become a key in the part that is missing. The state
 // cannot tell, because new commands take it past the object's index.
 func (u *Reconciler) isYounger(tag ObjectTag) bool {
-	return tag.index > u.node.Joined.Load().Log.OpenedAt() && !u.device.creations.isOwn(tag.request)
+	return tag.index > u.membership.Log.OpenedAt() && !u.device.creations.isOwn(tag.request)
 }
 
 // abort aborts the request of one orphan, unless the request has made a key after all.
@@ -119,7 +119,7 @@ func (u *Reconciler) deleteAborted(ctx context.Context) error {
 	}
 	named := make(map[fsm.RequestID]bool, len(own))
 	for _, a := range own {
-		if err := u.node.Joined.Load().Log.SyncAppliedIndex(a.Index); err != nil {
+		if err := u.membership.Log.SyncAppliedIndex(a.Index); err != nil {
 			return err
 		}
 		named[a.Request] = true

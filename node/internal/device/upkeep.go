@@ -48,14 +48,15 @@ const (
 // tells the cluster which keys it holds, and deletes what an applied Destroy or Abort names,
 // spare copies, and objects that lost against another of their request. It deletes nothing else.
 type Reconciler struct {
-	node     *local.Node
-	device   *Device
-	rules    *approval.Rules // from Start on
-	waking   sync.Mutex      // nothing else is locked under it
-	wakes    []chan struct{} // of the parts
-	holding  *holdings
-	progress atomic.Pointer[Progress]
-	booted   atomic.Bool // a linearizable read was answered since the start
+	node       *local.Node
+	device     *Device
+	membership *local.Membership // from Start on
+	rules      *approval.Rules   // from Start on
+	waking     sync.Mutex        // nothing else is locked under it
+	wakes      []chan struct{}   // of the parts
+	holding    *holdings
+	progress   atomic.Pointer[Progress]
+	booted     atomic.Bool // a linearizable read was answered since the start
 
 	reconciles chan struct{} // wakes that part
 	late       newVersions
@@ -93,8 +94,8 @@ func newReconciler(d *Device) *Reconciler {
 }
 
 // Start begins the work. rules say which keys must not be destroyed without approvals.
-func (u *Reconciler) Start(rules *approval.Rules) {
-	u.rules = rules
+func (u *Reconciler) Start(m *local.Membership, rules *approval.Rules) {
+	u.membership, u.rules = m, rules
 	u.reconciles = u.part("reconcile", u.reconcile, fsm.TableVersions, fsm.TableSharings, fsm.TableCoverage, fsm.TableMembers)
 	u.part("sweep", u.sweep, fsm.TableAborts)
 	u.part("destroy", u.destroyDue, fsm.TableVersions)
@@ -107,7 +108,7 @@ func (u *Reconciler) Start(rules *approval.Rules) {
 // part calls look whenever something may have changed, or the channel that it returns gets a value.
 // A call that fails is tried again.
 func (u *Reconciler) part(name string, look func(context.Context) (time.Duration, error), tables ...fsm.Table) chan struct{} {
-	changed := u.node.Watch(tables...)
+	changed := u.membership.State.Watch(tables...)
 	wakes := make(chan struct{}, 1)
 	u.waking.Lock()
 	u.wakes = append(u.wakes, wakes)

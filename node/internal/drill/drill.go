@@ -101,7 +101,7 @@ func New(n *local.Node, every time.Duration) *Drills {
 
 // Start records drills, exchanges reports with the members and follows the schedule, until the node
 // ends.
-func (d *Drills) Start(ceremonies *ceremony.Ceremonies) {
+func (d *Drills) Start(m *local.Membership, ceremonies *ceremony.Ceremonies) {
 	n := d.node
 	d.ceremonies = ceremonies
 	if err := d.load(); err != nil {
@@ -113,7 +113,7 @@ func (d *Drills) Start(ceremonies *ceremony.Ceremonies) {
 		defer d.mu.Unlock()
 		return Report{d.history, uint32(d.every / time.Second), d.schedules[n.ID()].trouble}, nil
 	})
-	n.RunOnChange(n.Watch(fsm.TableCeremonies), lookEvery, func(context.Context) { d.read(n.View()) })
+	n.RunOnChange(m.State.Watch(fsm.TableCeremonies), lookEvery, func(context.Context) { d.read(n.View()) })
 	n.RunOnChange(nil, lookEvery, func(ctx context.Context) {
 		d.Refresh(ctx, n.View())
 		if d.every > 0 && n.Confirmed() {
@@ -196,7 +196,7 @@ func (d *Drills) note(records ...*Record) {
 // Refresh reads a state, and asks the other members for their reports. It waits for askTimeout at
 // most. The schedule of a member that does not answer stays known.
 func (d *Drills) Refresh(ctx context.Context, view *fsm.View) {
-	if d.node.Joined.Load() == nil || !d.started() {
+	if !d.node.IsMember() || !d.started() {
 		return
 	}
 	d.read(view)

@@ -101,8 +101,12 @@ func showCeremony(ctx context.Context, r *request, q *api.CeremonyQuery) (api.Ce
 	r.node.RefreshReports(ctx, r.view)
 	waiting, cancel := context.WithTimeout(ctx, wait)
 	defer cancel()
+	m, err := r.node.Membership()
+	if err != nil {
+		return api.Ceremony{}, err
+	}
 	for {
-		changed := r.node.Joined.Load().Log.AppliedChanged()
+		changed := m.Log.AppliedChanged()
 		r.view = r.node.View()
 		if newer, ok := r.view.Ceremony(row.ID); ok {
 			row = newer

@@ -129,8 +129,12 @@ func joinCluster(ctx context.Context, r *request, q *api.JoinRequest) (api.JoinR
 func (r *request) catchUp(ctx context.Context) {
 	ctx, cancel := context.WithTimeout(ctx, r.node.Stretch(catchUpTime))
 	defer cancel()
+	m, err := r.node.Membership()
+	if err != nil {
+		return
+	}
 	for {
-		changed := r.node.Joined.Load().Log.AppliedChanged()
+		changed := m.Log.AppliedChanged()
 		r.view = r.node.View()
 		if _, ok := r.view.Member(r.node.ID()); ok {
 			return
@@ -175,7 +179,7 @@ func rotateNodeKey(ctx context.Context, r *request, q *api.RotateNodeKeyRequest)
 	if q.Node != "" && q.Node != r.node.Name() && q.Node != r.node.ID().String() {
 		return api.RotateNodeKeyResponse{}, local.Malformed("this is node %s (%s), not %.64s: nothing was changed", r.node.Name(), r.node.ID(), q.Node)
 	}
-	f, err := r.server.Members.RotateNodeKey(ctx)
+	f, err := r.server.parts.Members.RotateNodeKey(ctx)
 	if err != nil {
 		return api.RotateNodeKeyResponse{}, err
 	}

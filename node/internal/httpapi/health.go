@@ -37,9 +37,9 @@ func (s *Server) Standing(view *fsm.View) error {
 	if err := n.Err(); err != nil {
 		return err
 	}
-	m := n.Joined.Load()
-	if m == nil {
-		return n.NotJoinedError()
+	m, err := n.Membership()
+	if err != nil {
+		return err
 	}
 	if err := m.Log.Err(); err != nil {
 		return err

@@ -49,7 +49,7 @@ func (s *Server) report() local.Report {
 	if err := s.lifecycle.SpaceErr(); err != nil && w.State == api.StateOpen && w.Missing == "" {
 		w.Missing = api.Plain(err.Error())
 	}
-	if m := n.Joined.Load(); m != nil {
+	if m, err := n.Membership(); err == nil {
 		w.Applied = m.Log.AppliedIndex()
 	}
 	if n.Sealed() == nil {
@@ -57,7 +57,7 @@ func (s *Server) report() local.Report {
 			w.Waits, w.Refused = s.waits(), s.device.Reconciler().Refused()
 		}
 		if local.TellsRemovals(n.View()) {
-			w.Removals = s.Members.Removals()
+			w.Removals = s.parts.Members.Removals()
 		}
 		w.SinkFails = local.TellsOfSinks(n.View()) && n.AuditErr() != nil
 		if p := s.device.RestoreProgress(); !p.At.IsZero() {

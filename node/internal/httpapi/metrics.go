@@ -284,10 +284,10 @@ func (g *gauges) Collect(out chan<- prometheus.Metric) {
 			in.ceremonies++
 		}
 	}
-	in.drills, _ = f.Drills.Status(in.view)
+	in.drills, _ = f.parts.Drills.Status(in.view)
 	in.now = n.Now()
 	in.keys = f.counts.count(in.view, f.refused(in.view))
-	if m := n.Joined.Load(); m != nil {
+	if m, err := n.Membership(); err == nil {
 		in.log = m.Log.Stats()
 		in.self, _ = in.view.Member(n.ID())
 		in.back, in.aside = f.device.RestoreProgress(), len(f.device.Slots().Objects().Aside)

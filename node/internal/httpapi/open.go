@@ -19,8 +19,8 @@ func (r *request) terms(t api.CeremonyTerms) (ceremony.Options, error) {
 	if t.ExpiresSeconds != 0 && (t.ExpiresSeconds < 60 || t.ExpiresSeconds > int64(fsm.MaxCeremonyTime/time.Second)) {
 		return ceremony.Options{}, local.Malformed("expires_seconds: want 60 to %d", int64(fsm.MaxCeremonyTime/time.Second))
 	}
-	if r.node.Joined.Load() == nil {
-		return ceremony.Options{}, r.node.NotJoinedError()
+	if _, err := r.node.Membership(); err != nil {
+		return ceremony.Options{}, err
 	}
 	return ceremony.Options{
 		ID: fsm.CeremonyID(r.id), Reason: t.Reason, Purpose: fsm.AskedForBy(r.caller.Name),

@@ -19,7 +19,7 @@ func reconnect(ctx context.Context, r *request, q *api.ReconnectRequest) (api.Re
 			return api.ReconnectResponse{}, local.Malformed("%v", err)
 		}
 	}
-	if r.node.Joined.Load() == nil && r.server.Members.Addresses.Load() == nil {
+	if !r.node.IsMember() && r.server.parts.Members.Addresses.Load() == nil {
 		return api.ReconnectResponse{}, r.node.NotJoinedError()
 	}
 	answers := make([]api.ReconnectAnswer, len(q.Addresses))
@@ -27,7 +27,7 @@ func reconnect(ctx context.Context, r *request, q *api.ReconnectRequest) (api.Re
 	for i, addr := range q.Addresses {
 		asking.Go(func() {
 			answers[i].Address = addr
-			id, err := r.server.Members.Reconnect(ctx, addr)
+			id, err := r.server.parts.Members.Reconnect(ctx, addr)
 			if err != nil {
 				answers[i].Error = api.Plain(err.Error())
 				return

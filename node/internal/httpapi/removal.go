@@ -13,8 +13,8 @@ func (s *Server) removal(view *fsm.View, m *fsm.Member) *api.Removal {
 	if !s.node.Absent(m) {
 		return nil
 	}
-	r := &api.Removal{Prevented: s.Members.Keeps(view, m)}
-	if at := s.Members.RemovalTime(view, m.ID); !at.IsZero() {
+	r := &api.Removal{Prevented: s.parts.Members.Keeps(view, m)}
+	if at := s.parts.Members.RemovalTime(view, m.ID); !at.IsZero() {
 		r.At = &at
 	}
 	return r

@@ -178,8 +178,8 @@ func (r *request) refreshView(ctx context.Context) error {
 
 // refreshAnyView is refreshView for the answers that a node can give without a state.
 func (r *request) refreshAnyView(ctx context.Context) error {
-	if r.node.Joined.Load() == nil {
-		return r.node.NotJoinedError()
+	if _, err := r.node.Membership(); err != nil {
+		return err
 	}
 	r.view, r.unconfirmed = r.node.Look(ctx)
 	r.fresh = r.unconfirmed == nil
@@ -212,7 +212,7 @@ func (r *request) listed(count int, what string) error {
 // change proposes in the caller's name, under the caller's request ID, and
 // brings the view up to date.
 func (r *request) change(ctx context.Context, body fsm.Body) (fsm.Result, error) {
-	result, err := r.server.Members.Propose(local.WithLateRecord(ctx, &r.auditPending), fsm.Command{
+	result, err := r.server.parts.Members.Propose(local.WithLateRecord(ctx, &r.auditPending), fsm.Command{
 		Header: fsm.Header{Request: r.id, Actor: fsm.Actor{Who: r.caller.Fingerprint, Node: r.node.ID()}}, Body: body,
 	})
 	r.view = r.node.View()

@@ -46,12 +46,9 @@ type Server struct {
 	node      *local.Node
 	lifecycle Lifecycle
 	settings  Settings
+	parts     Parts
 
-	// Set before the node is unsealed.
-	Members    *members.Members
-	Drills     *drill.Drills
-	Backups    *backup.Backups
-	Sinks      *audit.Sinks // nil: none
+	// Set by Open, before the node is unsealed. The API answers before these parts can be built.
 	pins       *approval.Pins
 	device     *device.Device
 	keys       *keys.Keys
@@ -65,6 +62,14 @@ type Server struct {
 	closing chan struct{} // closed when the node stops, so that no request waits any longer
 	socket  *http.Server  // nil: none
 	port    *http.Server  // nil: sealed
+}
+
+// Parts are the parts that a node has even while it is sealed.
+type Parts struct {
+	Members *members.Members
+	Drills  *drill.Drills
+	Backups *backup.Backups
+	Sinks   *audit.Sinks // nil: none
 }
 
 // Lifecycle is what only the node as a whole can do.
@@ -86,8 +91,8 @@ type Settings struct {
 	Socket string // the path of the socket for local administration; empty for none
 }
 
-func New(n *local.Node, lifecycle Lifecycle, settings Settings) *Server {
-	s := &Server{node: n, lifecycle: lifecycle, settings: settings, routes: map[string]endpoint{}, closing: make(chan struct{})}
+func New(n *local.Node, lifecycle Lifecycle, settings Settings, parts Parts) *Server {
+	s := &Server{node: n, lifecycle: lifecycle, settings: settings, parts: parts, routes: map[string]endpoint{}, closing: make(chan struct{})}
 	s.Metrics = newMetrics(s)
 	n.ReportBy(local.Reporter{Describe: s.report, Refused: s.refusedHere})
 	serve := Endpoints()

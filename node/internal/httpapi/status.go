@@ -19,8 +19,8 @@ import (
 // or without a quorum.
 func (s *Server) Status(ctx context.Context, view *fsm.View, fresh bool) api.Status {
 	var asking sync.WaitGroup
-	asking.Go(func() { s.Backups.Refresh(ctx, view) })
-	asking.Go(func() { s.Drills.Refresh(ctx, view) })
+	asking.Go(func() { s.parts.Backups.Refresh(ctx, view) })
+	asking.Go(func() { s.parts.Drills.Refresh(ctx, view) })
 	s.node.RefreshReports(ctx, view)
 	asking.Wait()
 	return s.statusAsHeard(view, fresh)
@@ -38,7 +38,7 @@ func (s *Server) statusAsHeard(view *fsm.View, fresh bool) api.Status {
 	if n.Sealed() == nil {
 		status.Node.ID, status.Node.Fingerprint = n.ID().String(), n.Fingerprint().String()
 	}
-	if m := n.Joined.Load(); m != nil {
+	if m, err := n.Membership(); err == nil {
 		status.Node.Applied, status.Node.Digest = view.Index(), view.Digest().String()
 		if leader, ok := m.Log.Leader(); ok {
 			status.Leader = leader.ID
@@ -46,7 +46,7 @@ func (s *Server) statusAsHeard(view *fsm.View, fresh bool) api.Status {
 	}
 	status.HostLog, status.Node.BackupTooOld = s.hostLog(view), n.BackupTooOld()
 	status.Quorum = status.Quorum && s.hostLeaderErr(view, status.HostLog) == nil
-	status.Node.Silent, _ = s.Members.LookedFor()
+	status.Node.Silent, _ = s.parts.Members.LookedFor()
 	at := newTimes(view)
 	status.Members = s.memberRows(view, at)
 	status.DKEK = s.dkek(view, at)
@@ -59,8 +59,8 @@ func (s *Server) statusAsHeard(view *fsm.View, fresh bool) api.Status {
 	}
 	status.CanLose = s.canLose(view)
 	status.Restore = s.restore(view, status.Quorum)
-	status.Backup = s.Backups.Newest(view)
-	drills, due := s.Drills.Status(view)
+	status.Backup = s.parts.Backups.Newest(view)
+	drills, due := s.parts.Drills.Status(view)
 	status.Drills = &drills
 	w := s.warnings(view, status, due)
 	status.Warnings, status.Topics = w.texts, w.topics
@@ -98,10 +98,8 @@ func (s *Server) addressOf(m *fsm.Member) string {
 func (s *Server) memberRows(view *fsm.View, at *times) []api.Member {
 	members := []api.Member{}
 	leader := ""
-	if joined := s.node.Joined.Load(); joined != nil {
-		if peer, ok := joined.Log.Leader(); ok {
-			leader = peer.ID
-		}
+	if peer, ok := s.node.Leader(); ok {
+		leader = peer.ID
 	}
 	clocks := s.node.Clocks(view)
 	for _, m := range local.MembersByName(view) {

@@ -9,7 +9,7 @@ import (
 
 // sinkWarnings warns of this node's audit sinks.
 func (s *Server) sinkWarnings(w *warnings) {
-	for _, sink := range s.Sinks.States() {
+	for _, sink := range s.parts.Sinks.States() {
 		switch {
 		case sink.LastError != "" && sink.Required:
 			w.add(api.TopicAudit, true, "on this node: uses of keys and changes are refused until the required audit sink %s works again: %s", sink.Name, sink.LastError)
@@ -54,7 +54,7 @@ func (sinkMetrics) Describe(out chan<- *prometheus.Desc) {
 
 // Collect implements prometheus.Collector.
 func (c sinkMetrics) Collect(out chan<- prometheus.Metric) {
-	for _, s := range c.server.Sinks.States() {
+	for _, s := range c.server.parts.Sinks.States() {
 		mode := "best-effort"
 		if s.Required {
 			mode = "required"

@@ -14,7 +14,7 @@ import (
 
 // farthest is the longest round trip to a member; 0 if none was measured.
 func (s *Server) farthest() (trip time.Duration) {
-	for _, d := range s.Members.Distances() {
+	for _, d := range s.parts.Members.Distances() {
 		trip = max(trip, d.RoundTrip)
 	}
 	return trip
@@ -23,7 +23,7 @@ func (s *Server) farthest() (trip time.Duration) {
 // distanceWarning warns of members that are farther away than this node's timeouts allow.
 func (s *Server) distanceWarning(w *warnings, view *fsm.View) {
 	var far []string
-	for _, d := range s.Members.Distances() {
+	for _, d := range s.parts.Members.Distances() {
 		if d.RoundTrip <= s.node.RoundTrip() {
 			continue
 		}

@@ -163,7 +163,7 @@ func (s *Server) canLose(view *fsm.View) api.CanLose {
 		}
 	}
 	if proven, ok := view.Proven(); ok {
-		lose.Shares = max(0, len(s.Members.Releasing(view, proven))-proven.Plan.Threshold)
+		lose.Shares = max(0, len(s.parts.Members.Releasing(view, proven))-proven.Plan.Threshold)
 	}
 	lose.Nodes = min(lose.Voters, lose.Shares)
 	return lose
@@ -184,7 +184,7 @@ func (s *Server) restore(view *fsm.View, quorum bool) api.Restore {
 		return r
 	}
 	r.Needed = proven.Plan.Threshold
-	for _, m := range s.Members.Releasing(view, proven) {
+	for _, m := range s.parts.Members.Releasing(view, proven) {
 		r.Holders = append(r.Holders, m.Name)
 	}
 	slices.Sort(r.Holders)
@@ -192,7 +192,7 @@ func (s *Server) restore(view *fsm.View, quorum bool) api.Restore {
 	switch {
 	case !r.Possible:
 		r.Why = fmt.Sprintf("%d holders answer with a readable share and %d are needed; missing: %s",
-			len(r.Holders), r.Needed, strings.Join(s.Members.NotReleasing(view, proven), ", "))
+			len(r.Holders), r.Needed, strings.Join(s.parts.Members.NotReleasing(view, proven), ", "))
 	case !quorum:
 		r.Possible, r.Why = false, "there is no quorum to record a release"
 	case s.node.PutBack() != nil:

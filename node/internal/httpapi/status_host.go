@@ -16,11 +16,7 @@ import (
 // hostLog describes the log of the programs around the nodes. It is nil if the nodes have a log of
 // their own, or if this node does not know the members yet.
 func (s *Server) hostLog(view *fsm.View) *api.HostLog {
-	joined := s.node.Joined.Load()
-	if joined == nil {
-		return nil
-	}
-	log, hosted := joined.Log.(*hostlog.Log)
+	log, hosted := s.node.HostLog()
 	if _, known := view.Member(s.node.ID()); !hosted || !known {
 		return nil
 	}
@@ -37,11 +33,7 @@ func (s *Server) hostLog(view *fsm.View) *api.HostLog {
 // votersWithoutCustodian counts the voters of the host's log that have no custodian. They count for
 // its majority, and no node can tell whether they run.
 func (s *Server) votersWithoutCustodian(view *fsm.View) (count int) {
-	joined := s.node.Joined.Load()
-	if joined == nil {
-		return 0
-	}
-	if log, hosted := joined.Log.(*hostlog.Log); hosted {
+	if log, hosted := s.node.HostLog(); hosted {
 		for _, m := range log.Members() {
 			if _, ok := local.MemberNamed(view, m.Name); !ok && m.Voter && m.Name != "" {
 				count++

@@ -157,8 +157,12 @@ func (k *Keys) awaitApproval(ctx context.Context, asked *fsm.KeyUse) (*fsm.View,
 	asking := askingOf(ctx)
 	began, opened, confirmed := time.Now(), false, false
 	incarnation := incarnationOf(k.node.View())
+	m, err := k.node.Membership()
+	if err != nil {
+		return nil, nil, err
+	}
 	for {
-		changed := k.node.Joined.Load().State.Changed()
+		changed := m.State.Changed()
 		view := k.node.View()
 		if incarnationOf(view) != incarnation { // the ceremony is void, and the log may lack the rule
 			if err := k.awaitRule(WithAsking(ctx, Asking{Wait: asking.Wait - time.Since(began)}), asked.Name); err != nil {
@@ -304,7 +308,7 @@ var errDecided = errors.New("there is a ceremony already")
 func (k *Keys) openUse(ctx context.Context, asking Asking, asked *fsm.KeyUse) error {
 	ctx, cancel := local.WithProposeTime(ctx)
 	defer cancel()
-	err := k.Open(ctx, asking, func(_ context.Context, view *fsm.View, o *fsm.Open) error {
+	err := k.opener(ctx, asking, func(_ context.Context, view *fsm.View, o *fsm.Open) error {
 		if row, _ := findCeremony(view, asked, asking.Reason, max(view.Time(), k.node.Now().UnixMilli())); row != nil || k.isRemoved(view, asked.Name) {
 			return errDecided
 		}

@@ -20,8 +20,12 @@ const copiesTime = 30 * time.Second
 func (k *Keys) awaitCopies(ctx context.Context, m *making, version *fsm.Version) error {
 	ctx, cancel := context.WithTimeout(ctx, copiesTime)
 	defer cancel()
+	membership, err := k.node.Membership()
+	if err != nil {
+		return err
+	}
 	for {
-		changed := k.node.Joined.Load().State.Changed()
+		changed := membership.State.Changed()
 		view := k.node.View()
 		key, ok := view.KeyByID(version.Key)
 		if !ok || key.Name != m.key.Name {

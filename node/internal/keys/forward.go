@@ -125,7 +125,7 @@ func (k *Keys) awaitState(ctx context.Context, index uint64) error {
 	if k.node.PutBack() != nil { // the log of a restored host does not come as far as the state by which keys are used
 		return nil
 	}
-	return k.node.Joined.Load().Log.WaitApplied(ctx, index)
+	return k.node.WaitApplied(ctx, index)
 }
 
 // forwardedCaller returns the original caller. The member vouches for who that is. What the

@@ -30,7 +30,7 @@ type Keys struct {
 	device        *device.Device
 	pins          *approval.Pins
 	rules         *approval.Rules
-	Open          Opener // set before Start
+	opener        Opener
 	Uses          useLog
 	Log           LogKeys
 	Limits        *limit.Limits
@@ -41,21 +41,33 @@ type Keys struct {
 	pairs         wait.Lock // one creation at a time waits for its two slots
 }
 
-// New returns the keys of a node. codeOf returns the code with which callers are told of an
-// error, for the log of uses.
-func New(n *local.Node, device *device.Device, pins *approval.Pins, rules *approval.Rules, codeOf func(error) api.Code) *Keys {
-	return &Keys{node: n, device: device, pins: pins, rules: rules, others: balance.NewOthers(), Uses: useLog{node: n, codeOf: codeOf}, Limits: limit.Open(n), pairs: wait.NewLock()}
+// Config has what the keys need from the rest of the node.
+type Config struct {
+	Device  *device.Device
+	Pins    *approval.Pins
+	Rules   *approval.Rules
+	Opener  Opener
+	LogKeys []string             // the keys that the program around this node has named for its log
+	CodeOf  func(error) api.Code // the code with which callers are told of an error, for the log of uses
+}
+
+// New returns the keys of a node.
+func New(n *local.Node, config Config) *Keys {
+	return &Keys{
+		node: n, device: config.Device, pins: config.Pins, rules: config.Rules, opener: config.Opener, Log: LogKeys{named: config.LogKeys},
+		others: balance.NewOthers(), Uses: useLog{node: n, codeOf: config.CodeOf}, Limits: limit.Open(n), pairs: wait.NewLock(),
+	}
 }
 
 // Rules returns the rules of keys that this node has pinned.
 func (k *Keys) Rules() *approval.Rules { return k.rules }
 
-func (k *Keys) Start() {
-	k.rules.Start()
+func (k *Keys) Start(m *local.Membership) {
+	k.rules.Start(m)
 	local.Handle(k.node, MethodUse, k.answerUse)
 	local.Handle(k.node, MethodPassOn, k.answerPassOn)
 	local.Handle(k.node, MethodLost, k.answerLost)
-	k.Limits.Start()
+	k.Limits.Start(m)
 	local.Handle(k.node, MethodLoad, k.answerLoad)
 	k.node.Run(k.node.KeepContact)
 	k.node.Run(func(ctx context.Context) { k.Uses.keep(ctx, k.device.Sample) })
@@ -219,10 +231,8 @@ func (k *Keys) Ready() error {
 	if err := k.node.Err(); errors.Is(err, replog.ErrRemoved) { // its state would call its own program a stranger
 		return err
 	}
-	if k.node.Joined.Load() == nil {
-		return k.node.NotJoinedError()
-	}
-	return nil
+	_, err := k.node.Membership()
+	return err
 }
 
 // VersionRef returns NAME@VERSION.

@@ -17,7 +17,7 @@ const logVerbs = fsm.Encrypt | fsm.Decrypt | fsm.Derive | fsm.MAC
 // LogKeys knows the keys that the program around this node needs for its log. Approvals and every
 // change of a key need that log, so whatever stops such a key cannot be undone through the log.
 type LogKeys struct {
-	Named []string    // by the program; set before Start
+	named []string    // by the program
 	Kept  atomic.Bool // the program has called KeepState, so its log needs some key
 
 	used    sync.Map // names of keys that the log may need, if none are named
@@ -26,7 +26,7 @@ type LogKeys struct {
 
 // noteLogUse remembers a key that the program has used, if its log may need it.
 func (k *Keys) noteLogUse(caller local.Caller, use *Use) {
-	if caller.Kind != local.CallerSelf || use.Verb&logVerbs == 0 || len(k.Log.Named) > 0 || !k.Log.Kept.Load() && !k.isEarly(caller) {
+	if caller.Kind != local.CallerSelf || use.Verb&logVerbs == 0 || len(k.Log.named) > 0 || !k.Log.Kept.Load() && !k.isEarly(caller) {
 		return
 	}
 	if _, known := k.Log.used.Load(use.Key); !known {
@@ -37,7 +37,7 @@ func (k *Keys) noteLogUse(caller local.Caller, use *Use) {
 // mayGetRule refuses a rule for a key that the log needs.
 func (l *LogKeys) mayGetRule(name string) error {
 	const why = "approvals need that log, so with a rule the program could not start again"
-	if slices.Contains(l.Named, name) {
+	if slices.Contains(l.named, name) {
 		return &fsm.Error{Code: fsm.WrongState, Message: fmt.Sprintf("the program around this node needs key %s for its log: %s", name, why)}
 	}
 	if _, used := l.used.Load(name); used {
@@ -49,7 +49,7 @@ func (l *LogKeys) mayGetRule(name string) error {
 // mayStop refuses to disable or delete the newest version of a key that the program has named. n 0
 // is all versions. Apply does not check this, so it is decided by the newest state.
 func (k *Keys) mayStop(ctx context.Context, name string, n uint64) error {
-	if !slices.Contains(k.Log.Named, name) {
+	if !slices.Contains(k.Log.named, name) {
 		return nil
 	}
 	view, err := k.viewForChange(ctx)

@@ -76,7 +76,7 @@ func (l *lostMemory) skip(id dkek.NodeID, skip lostSkip) {
 func (k *Keys) answerLost(ctx context.Context, _ *fsm.Member, q lostQuestion) (lostAnswer, error) {
 	ctx, cancel := context.WithTimeout(ctx, k.node.Stretch(lostTimeout))
 	defer cancel()
-	if err := k.node.Joined.Load().Log.WaitApplied(ctx, q.Index); err != nil {
+	if err := k.node.WaitApplied(ctx, q.Index); err != nil {
 		return lostAnswer{}, err
 	}
 	view := k.node.View()

@@ -381,8 +381,12 @@ func (k *Keys) randomHere(ctx context.Context, count int) ([]byte, error) {
 // its log. It may need the key to do that, and until then no other node can be asked for a newer
 // state.
 func (k *Keys) isEarly(caller local.Caller) bool {
+	m, err := k.node.Membership()
+	if err != nil {
+		return false
+	}
 	select {
-	case <-k.node.Joined.Load().Log.Begun():
+	case <-m.Log.Begun():
 		return false
 	default:
 		return caller.Kind == local.CallerSelf

@@ -14,7 +14,11 @@ import (
 // older state, which comes into force with the new incarnation. A version that it lacks is lost then,
 // with everything that the version has encrypted.
 func (k *Keys) versionToEncrypt(view *fsm.View, key *fsm.Key, wanted uint64) (uint64, error) {
-	state, number := k.node.Joined.Load().State, cmp.Or(wanted, key.Newest)
+	m, err := k.node.Membership()
+	if err != nil {
+		return 0, err
+	}
+	state, number := m.State, cmp.Or(wanted, key.Newest)
 	inLog := state.Machine.State()
 	if !state.LagsBehind(view) || remains(inLog, key.ID, number) {
 		return number, nil

@@ -41,12 +41,12 @@ func Open(n *local.Node) *Limits {
 }
 
 // Start answers the members, copies their counts and saves them, until the node ends.
-func (l *Limits) Start() {
+func (l *Limits) Start(m *local.Membership) {
 	local.Handle(l.node, MethodTake, l.answerTake)
 	local.Handle(l.node, MethodCounts, func(_ context.Context, _ *fsm.Member, q CountsRequest) (Counts, error) {
 		return l.ledger.changes(q, maxPage, time.Now()), nil
 	})
-	changed := l.node.Watch(fsm.TableClients)
+	changed := m.State.Watch(fsm.TableClients)
 	l.node.Run(func(ctx context.Context) { l.keep(ctx, changed) })
 }
 

@@ -3,17 +3,12 @@ package local
 import (
 	"github.com/keycustodian/keycustodian/dkek"
 	"github.com/keycustodian/keycustodian/fsm"
-	"github.com/keycustodian/keycustodian/node/internal/hostlog"
 )
 
 // Absent reports whether a member's server is missing from the host's log. Such a member gets no
 // entries and has no vote, even if it answers. It goes on when its server is back.
 func (n *Node) Absent(m *fsm.Member) bool {
-	joined := n.Joined.Load()
-	if joined == nil {
-		return false
-	}
-	log, hosted := joined.Log.(*hostlog.Log)
+	log, hosted := n.HostLog()
 	return hosted && log.Lacks(m.Name)
 }
 

@@ -17,7 +17,7 @@ func (n *Node) StateAge() (time.Duration, bool) {
 }
 
 func (n *Node) since(when func(replog.Log) time.Time) (time.Duration, bool) {
-	m := n.Joined.Load()
+	m := n.membership.Load()
 	if m == nil {
 		return 0, false
 	}
@@ -37,7 +37,7 @@ func (n *Node) HasQuorum() bool {
 
 // DiskErr says why this node cannot take part in changes now, or nil.
 func (n *Node) DiskErr() error {
-	if m := n.Joined.Load(); m != nil {
+	if m := n.membership.Load(); m != nil {
 		return m.Log.DiskErr()
 	}
 	return nil

@@ -67,10 +67,8 @@ func clockAhead(said int64, asked time.Time, trip time.Duration) time.Duration {
 func (n *Node) Clocks(view *fsm.View) Clocks {
 	c := Clocks{now: n.Now()}
 	leader := ""
-	if m := n.Joined.Load(); m != nil {
-		if peer, ok := m.Log.Leader(); ok {
-			leader = peer.ID
-		}
+	if peer, ok := n.Leader(); ok {
+		leader = peer.ID
 	}
 	for _, m := range MembersByName(view) {
 		clock := memberClock{name: m.Name, leads: m.ID.String() == leader}

@@ -88,7 +88,7 @@ func (n *Node) KeepContact(ctx context.Context) {
 // is cut off then uses keys for up to a 60th less than the policy allows, and never for longer.
 func (n *Node) contactPause() time.Duration {
 	cluster, ok := n.View().Cluster()
-	log, hosted := n.Joined.Load().Log.(*hostlog.Log)
+	log, hosted := n.HostLog()
 	if !ok || !hosted || log.ReadsAreFree(func(peer replog.Peer) bool {
 		var id dkek.NodeID
 		return DecodeID(id[:], peer.ID) && n.Reachable(id)
@@ -183,6 +183,6 @@ func (n *Node) Known(ctx context.Context) (*fsm.View, error) {
 // isLed reports whether there is a leader. Unlike the answer of HasQuorum, this is known before
 // the first entry is read.
 func (n *Node) isLed() bool {
-	_, ok := n.Joined.Load().Log.Leader()
+	_, ok := n.Leader()
 	return ok
 }

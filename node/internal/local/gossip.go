@@ -83,9 +83,19 @@ func (n *Node) StartGossip(m *Membership) error {
 	if err != nil {
 		return fmt.Errorf("node: %w", err)
 	}
-	m.Gossip = gossip
 	n.neighbours.mu.Lock()
 	n.neighbours.gossip = gossip
 	n.neighbours.mu.Unlock()
 	return nil
+}
+
+// StopGossip ends what StartGossip began, if anything.
+func (n *Node) StopGossip() error {
+	n.neighbours.mu.Lock()
+	gossip := n.neighbours.gossip
+	n.neighbours.mu.Unlock()
+	if gossip == nil {
+		return nil
+	}
+	return gossip.Close()
 }

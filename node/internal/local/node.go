@@ -21,7 +21,6 @@ import (
 	"github.com/keycustodian/keycustodian/node/internal/datadir"
 	"github.com/keycustodian/keycustodian/node/internal/fault"
 	"github.com/keycustodian/keycustodian/node/internal/replog"
-	"github.com/keycustodian/keycustodian/node/internal/state"
 	"github.com/keycustodian/keycustodian/node/internal/wait"
 	"github.com/keycustodian/keycustodian/transport"
 )
@@ -63,21 +62,13 @@ type Node struct {
 	readsTo    atomic.Uint64
 
 	clusterOnDisk atomic.Pointer[dkek.ClusterID] // nil: the node was in none when it started
-	Joined        atomic.Pointer[Membership]
+	membership    atomic.Pointer[Membership]
 	contact       contact
 	unanswered    atomic.Pointer[time.Time] // see FreshForProgram; nil: never
 	refusalReads  refusalReads
 	neighbours    neighbours
 	reports       reports
 	reached       atomic.Pointer[func(ctx context.Context, point string) error] // see OnReach
-}
-
-// Membership is what a node has from the moment it is in a cluster.
-type Membership struct {
-	ID     dkek.ClusterID
-	State  *state.State
-	Log    replog.Log
-	Gossip *transport.Gossip
 }
 
 // New returns a node that is sealed with [ErrStarting].
@@ -161,20 +152,6 @@ func (n *Node) Fingerprint() dkek.Fingerprint {
 	return dkek.Fingerprint{}
 }
 
-// Cluster is the ID of the cluster that the node is in; zero for none.
-func (n *Node) Cluster() dkek.ClusterID {
-	if m := n.Joined.Load(); m != nil {
-		return m.ID
-	}
-	return dkek.ClusterID{}
-}
-
-// Leads tells whether this node leads its cluster and has finished taking over.
-func (n *Node) Leads() bool {
-	m := n.Joined.Load()
-	return m != nil && m.Log.IsLeader()
-}
-
 // Self is the program that this node runs in. It may do what a member may.
 func (n *Node) Self() Caller {
 	return Caller{Kind: CallerSelf, Fingerprint: n.Fingerprint(), Name: n.config.Name}
@@ -203,30 +180,6 @@ func (n *Node) RunOnChange(changed <-chan struct{}, every time.Duration, step fu
 			step(ctx)
 		}
 	})
-}
-
-// ClusterOnDisk returns the cluster that the node's identity named when the node started.
-func (n *Node) ClusterOnDisk() (dkek.ClusterID, bool) {
-	if id := n.clusterOnDisk.Load(); id != nil {
-		return *id, true
-	}
-	return dkek.ClusterID{}, false
-}
-
-// NoteUsedDevice records, before the node is unsealed, that it is in no cluster although its device holds a
-// DKEK and keys. NotJoinedError then asks whether the data folder is mounted.
-func (n *Node) NoteUsedDevice() { n.usedDevice = true }
-
-// NotJoinedError says why the node is in no cluster: it was in none when it started, or it is starting
-// and has not entered its own yet.
-func (n *Node) NotJoinedError() error {
-	if n.clusterOnDisk.Load() != nil {
-		return fmt.Errorf("%w: the node starts, and has yet to enter its cluster", replog.ErrNoLeader)
-	}
-	if n.usedDevice {
-		return fmt.Errorf("%w. Its device holds a DKEK already: if the node was in a cluster, its data folder is not mounted: stop it, mount that, and start again", ErrNoCluster)
-	}
-	return ErrNoCluster
 }
 
 // OnReach is for tests and builds with faults. Reach calls reached from now on, and its error ends the step there.
@@ -285,8 +238,4 @@ func (n *Node) WasRemoved() error {
 		return fmt.Errorf("node: %s: %w", RemovedFile, err)
 	}
 	return RemovedAt(fmt.Sprintf("%.20s", index))
-}
-
-func (n *Node) Watch(tables ...fsm.Table) <-chan struct{} {
-	return n.Joined.Load().State.Watch(tables...)
 }

@@ -5,7 +5,6 @@ import (
 	"time"
 
 	"github.com/keycustodian/keycustodian/fsm"
-	"github.com/keycustodian/keycustodian/node/internal/hostlog"
 )
 
 // FreshForProgram is Fresh for the program that embeds this node.
@@ -33,11 +32,11 @@ func (n *Node) FreshForProgram(ctx context.Context) (*fsm.View, time.Duration, e
 // mayLag reports whether the program may use keys by the last known state: its log has a leader,
 // and the state is not one of which only the beginning was read.
 func (n *Node) mayLag() bool {
-	m := n.Joined.Load()
-	log, hosted := m.Log.(*hostlog.Log)
+	log, hosted := n.HostLog()
 	if !hosted || log.HostLeader() == "" {
 		return false
 	}
+	m := n.membership.Load()
 	_, some := m.State.State().Cluster()
 	return some && (n.Confirmed() || m.State.HasShown())
 }

@@ -42,7 +42,7 @@ func (n *Node) Propose(ctx context.Context, command fsm.Command) (fsm.Result, er
 }
 
 func (n *Node) propose(ctx context.Context, command fsm.Command) (fsm.Result, error) {
-	m := n.Joined.Load()
+	m := n.membership.Load()
 	if m == nil {
 		return fsm.Result{}, ErrNoCluster
 	}
@@ -94,7 +94,7 @@ func (n *Node) ResultOf(ctx context.Context, applied replog.Applied) (fsm.Result
 
 // View is the local state as it is now; it may lag behind the cluster's.
 func (n *Node) View() *fsm.View {
-	if m := n.Joined.Load(); m != nil {
+	if m := n.membership.Load(); m != nil {
 		return m.State.State()
 	}
 	return fsm.New().State()
@@ -102,9 +102,9 @@ func (n *Node) View() *fsm.View {
 
 // Consistent returns a state that contains everything acknowledged before the call.
 func (n *Node) Consistent(ctx context.Context) (*fsm.View, error) {
-	m := n.Joined.Load()
-	if m == nil {
-		return nil, n.NotJoinedError()
+	m, err := n.Membership()
+	if err != nil {
+		return nil, err
 	}
 	asked := n.contact.ask()
 	if _, err := m.Log.ReadBarrier(ctx); err != nil {

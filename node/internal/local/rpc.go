@@ -178,8 +178,11 @@ const knowWithin = 3 * time.Second
 func (n *Node) awaitMember(ctx context.Context, f dkek.Fingerprint) (*fsm.Member, bool) {
 	ctx, cancel := context.WithTimeout(ctx, n.Stretch(knowWithin))
 	defer cancel()
+	m, err := n.Membership()
+	if err != nil {
+		return nil, false
+	}
 	for {
-		m := n.Joined.Load()
 		changed := m.State.Changed()
 		if member, ok := m.State.State().MemberByFingerprint(f); ok {
 			return member, true

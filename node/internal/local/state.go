@@ -2,7 +2,6 @@ package local
 
 import (
 	"github.com/keycustodian/keycustodian/fsm"
-	"github.com/keycustodian/keycustodian/node/internal/hostlog"
 )
 
 // Behind says why this node does not have all of the cluster's state yet.
@@ -19,7 +18,7 @@ func (n *Node) Behind() error {
 // hostErr says why the state does not arrive by itself from the log of the program around this
 // node, or nil.
 func (n *Node) hostErr() error {
-	if log, hosted := n.Joined.Load().Log.(*hostlog.Log); hosted {
+	if log, hosted := n.HostLog(); hosted {
 		return log.StateErr()
 	}
 	return nil
@@ -28,7 +27,7 @@ func (n *Node) hostErr() error {
 // PutBack returns a [hostlog.HostRestoredError] if the program around this node was restored from a
 // backup, and operators have not signed a new incarnation yet.
 func (n *Node) PutBack() error {
-	if log, hosted := n.Joined.Load().Log.(*hostlog.Log); hosted {
+	if log, hosted := n.HostLog(); hosted {
 		return log.PutBack()
 	}
 	return nil
@@ -37,7 +36,7 @@ func (n *Node) PutBack() error {
 // BackupTooOld reports whether the program around this node was restored to a state without a cluster. No new
 // incarnation can begin from such a state.
 func (n *Node) BackupTooOld() bool {
-	m := n.Joined.Load()
+	m := n.membership.Load()
 	if m == nil || n.PutBack() == nil {
 		return false
 	}
@@ -47,14 +46,14 @@ func (n *Node) BackupTooOld() bool {
 
 // AwaitsState tells whether this node's state may lack what its cluster did before the start.
 func (n *Node) AwaitsState() bool {
-	return (n.Joined.Load() != nil || n.clusterOnDisk.Load() != nil) && !n.Confirmed()
+	return (n.membership.Load() != nil || n.clusterOnDisk.Load() != nil) && !n.Confirmed()
 }
 
 // NoDKEK says why there is no proven DKEK in this node's state: the cluster has none, this node
 // has not caught up since its start, or it is in no cluster.
 func (n *Node) NoDKEK() error {
 	switch {
-	case n.Joined.Load() == nil:
+	case n.membership.Load() == nil:
 		return n.NotJoinedError()
 	case n.Confirmed():
 		for c := range n.View().Ceremonies() {

@@ -24,8 +24,8 @@ var errUnconfirmed = errors.New("a member has not confirmed that it reads the ne
 
 // RaiseVersions raises the command version while this node leads, as soon as every member reads
 // the next one. A build that does not read the new version cannot come back.
-func (n *Node) RaiseVersions() {
-	members, log := n.Watch(fsm.TableMembers), n.Joined.Load().Log
+func (n *Node) RaiseVersions(m *Membership) {
+	members, log := m.State.Watch(fsm.TableMembers), m.Log
 	n.Run(func(ctx context.Context) {
 		pause := confirmAfter
 		for {
@@ -92,11 +92,15 @@ func (n *Node) AwaitOwnVersion(ctx context.Context) error {
 }
 
 func (n *Node) awaitVersion(ctx context.Context, version uint64, what string) error {
+	m, err := n.Membership()
+	if err != nil {
+		return err
+	}
 	timeout := time.NewTimer(versionTimeout)
 	defer timeout.Stop()
 	var reached uint64
 	for {
-		changed := n.Joined.Load().Log.AppliedChanged()
+		changed := m.Log.AppliedChanged()
 		cluster, ok := n.View().Cluster()
 		switch {
 		case !ok:

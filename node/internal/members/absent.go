@@ -82,7 +82,7 @@ func (ms *Members) Removals() []local.Removal {
 // RemovalTime returns when the leader will remove an absent member, as the leader said last. It is
 // zero if the leader has not said so.
 func (ms *Members) RemovalTime(view *fsm.View, id dkek.NodeID) time.Time {
-	leader, ok := ms.node.Joined.Load().Log.Leader()
+	leader, ok := ms.node.Leader()
 	if !ok {
 		return time.Time{}
 	}

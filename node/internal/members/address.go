@@ -89,7 +89,7 @@ func (ms *Members) moveTo(ctx context.Context, addr string, remembered *MemberLi
 	ctx, cancel := context.WithTimeout(ctx, local.ProposeTime)
 	defer cancel()
 	command := fsm.Command{Header: fsm.Header{Request: local.NewRequest(), Actor: ms.node.Actor()}, Body: &fsm.MemberAddress{Node: ms.node.ID(), Addr: addr}}
-	if _, ok := ms.node.Joined.Load().Log.Leader(); ok || remembered == nil {
+	if _, ok := ms.node.Leader(); ok || remembered == nil {
 		_, err := ms.node.Propose(ctx, command)
 		return err
 	}

@@ -25,12 +25,11 @@ type digestAnswer struct {
 	Digest dkek.Hash `cbor:"2,keyasint"`
 }
 
-// CompareStates compares the digest of this node's state with the other members', at the same
+// compareStates compares the digest of this node's state with the other members', at the same
 // log index. A node that differs from a majority of all members stops: its answers and
 // snapshots would not be what was agreed. Nodes compare directly and not by a command, so that
 // a member that lies about its digest stops nobody.
-func (ms *Members) CompareStates() {
-	state := ms.node.Joined.Load().State
+func (ms *Members) compareStates(state *state.State) {
 	local.Handle(ms.node, MethodDigest, func(_ context.Context, _ *fsm.Member, q LogIndex) (digestAnswer, error) {
 		digest, known := state.DigestAt(q.Index)
 		return digestAnswer{known, digest}, nil

@@ -55,7 +55,7 @@ func (ms *Members) hostChanges(ctx context.Context, log *hostlog.Log) map[hostCh
 	changes := map[hostChange]bool{}
 	var over []*fsm.Member
 	for _, m := range ms.noteAbsent(view) {
-		if ms.absences.longer(m.ID, ms.RemoveAfter) {
+		if ms.absences.longer(m.ID, ms.removeAfter) {
 			over = append(over, m)
 		}
 	}
@@ -87,7 +87,7 @@ func (ms *Members) noteAbsent(view *fsm.View) []*fsm.Member {
 			absent, ids = append(absent, m), append(ids, m.ID)
 		}
 	}
-	ends := ms.node.Now().Add(max(ms.RemoveAfter, 0))
+	ends := ms.node.Now().Add(max(ms.removeAfter, 0))
 	gone, back := ms.absences.note(ids, ends)
 	for _, id := range gone {
 		ms.node.Logger().Warn("members: the host's log has no server of this member any more", "member", local.MemberName(view, id), "removed", ends)
@@ -103,7 +103,7 @@ func (ms *Members) noteAbsent(view *fsm.View) []*fsm.Member {
 // HostHas refuses a joiner that the host's log does not have: the joiner would be removed
 // again.
 func (ms *Members) HostHas(ctx context.Context, name string) error {
-	log, hosted := ms.node.Joined.Load().Log.(*hostlog.Log)
+	log, hosted := ms.node.HostLog()
 	if !hosted {
 		return nil
 	}

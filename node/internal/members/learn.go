@@ -33,12 +33,12 @@ type MemberIdentity struct {
 	Addr        string           `cbor:"3,keyasint"`
 }
 
-// LearnMembers keeps a node that was away for long from being cut off. When a peer with an
+// learnMembers keeps a node that was away for long from being cut off. When a peer with an
 // unknown fingerprint calls it, the node asks the members that it knows who is a member now.
 // What a majority of them says is believed for hearsayTime, in which the node's own log can
 // catch up. A single member that lies is not believed, unless there is no other. A node with no
 // known member left must join again by token.
-func (ms *Members) LearnMembers() {
+func (ms *Members) learnMembers() {
 	local.Handle(ms.node, MethodMembers, func(context.Context, *fsm.Member, local.Empty) (MemberList, error) {
 		return MemberListOf(ms.node.View()), nil
 	})

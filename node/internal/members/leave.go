@@ -12,8 +12,8 @@ import (
 
 // Leave is Node.Leave.
 func (ms *Members) Leave(ctx context.Context, reason string) error {
-	if ms.node.Joined.Load() == nil {
-		return ms.node.NotJoinedError()
+	if _, err := ms.node.Membership(); err != nil {
+		return err
 	}
 	_, err := ms.Propose(ctx, ms.node.Command(ms.node.Self(), local.NewRequest(), &fsm.MemberRemove{Node: ms.node.ID(), Reason: reason}))
 	return err

@@ -44,31 +44,45 @@ type Members struct {
 	peers []string // addresses from the configuration at which members may be
 
 	boot             bootID
-	Directory        *directory // set when the node is unsealed
+	Directory        *directory
 	Addresses        atomic.Pointer[addressExchange]
 	PeerIndexes      *peerIndexes
 	peerIndexAnswers peerIndexAnswers // which members have said in this boot what this node had
 	rotating         sync.Mutex       // held during an attempt to rotate the key
 
-	// RemoveAfter is how long a member may be absent.
-	RemoveAfter time.Duration
+	removeAfter time.Duration // how long a member may be absent
 	absences    absences
 }
 
-func New(n *local.Node, peers []string) *Members {
-	ms := &Members{node: n, peers: peers}
+// New reads what the node has noted of the members' addresses and logs. A damaged file is no error.
+func New(n *local.Node, peers []string, removeAfter time.Duration) *Members {
+	indexes, err := OpenPeerIndexes(n.Files())
+	if err != nil {
+		n.Logger().Warn("the record of what the other members have cannot be read, and starts again", "reason", err)
+	}
+	ms := &Members{node: n, peers: peers, removeAfter: removeAfter, Directory: NewDirectory(n), PeerIndexes: indexes}
 	rand.Read(ms.boot[:])
 	return ms
 }
 
-// StartMembers keeps connections, Raft's configuration and this node's own row
+// Start begins all work on members that needs the log. The order does not matter.
+func (ms *Members) Start(m *local.Membership) {
+	ms.followTable(m)
+	ms.keepPeerIndexes(m.Log)
+	ms.compareStates(m.State)
+	ms.learnMembers()
+	ms.measureRoundTrips()
+	ms.followKey(m)
+}
+
+// followTable keeps connections, Raft's configuration and this node's own row
 // in step with the table of members.
-func (ms *Members) StartMembers() {
-	members := ms.node.Watch(fsm.TableMembers, fsm.TableRemoved)
-	access := ms.node.Watch(fsm.TableRemoved, fsm.TableChanges, fsm.TableClients, fsm.TableGoverns)
-	ms.node.RunOnChange(members, tendEvery, ms.reconcileMembers)
+func (ms *Members) followTable(m *local.Membership) {
+	members := m.State.Watch(fsm.TableMembers, fsm.TableRemoved)
+	access := m.State.Watch(fsm.TableRemoved, fsm.TableChanges, fsm.TableClients, fsm.TableGoverns)
+	ms.node.RunOnChange(members, tendEvery, func(ctx context.Context) { ms.reconcileMembers(ctx, m.Log) })
 	ms.node.Run(func(ctx context.Context) { ms.cutRemoved(ctx, access) })
-	remembered := ms.node.Watch(fsm.TableMembers)
+	remembered := m.State.Watch(fsm.TableMembers)
 	ms.node.Run(func(ctx context.Context) { ms.rememberMembers(ctx, remembered) })
 	ms.node.Run(ms.announceAddress)
 }
@@ -76,8 +90,7 @@ func (ms *Members) StartMembers() {
 // reconcileMembers works while this node leads. It changes Raft's configuration to match the
 // table of members, or the table to match a host's log. What fails is tried again at the next
 // call.
-func (ms *Members) reconcileMembers(ctx context.Context) {
-	log := ms.node.Joined.Load().Log
+func (ms *Members) reconcileMembers(ctx context.Context, log replog.Log) {
 	host, hosted := log.(*hostlog.Log)
 	if hosted && !host.Leads() {
 		ms.absences.forget()

@@ -217,16 +217,16 @@ func (ms *Members) CheckAgainst(from raft.ServerID, last func() uint64) error {
 	return answer.against(last(), m.Addr)
 }
 
-// KeepPeerIndexes keeps asking the members that have not answered in this boot. When they do, it may
+// keepPeerIndexes keeps asking the members that have not answered in this boot. When they do, it may
 // be too late: others may have sent this node what it had lost, and nothing shows the loss any
 // more. It also writes to disk what this node learns of the others.
-func (ms *Members) KeepPeerIndexes() {
+func (ms *Members) keepPeerIndexes(log replog.Log) {
 	ms.node.Run(func(ctx context.Context) {
 		select {
-		case <-ms.node.Joined.Load().Log.Begun():
+		case <-log.Begun():
 		case <-ctx.Done():
 		}
-		for pause := firstAskPause; ms.askPeerIndexes(ctx) && wait.Sleep(ctx, pause); pause = min(2*pause, maxAskPause) {
+		for pause := firstAskPause; ms.askPeerIndexes(ctx, log) && wait.Sleep(ctx, pause); pause = min(2*pause, maxAskPause) {
 		}
 	})
 	ms.node.Run(func(ctx context.Context) {
@@ -237,7 +237,7 @@ func (ms *Members) KeepPeerIndexes() {
 }
 
 // askPeerIndexes asks each member that has not answered yet, and reports whether any is left.
-func (ms *Members) askPeerIndexes(ctx context.Context) bool {
+func (ms *Members) askPeerIndexes(ctx context.Context, log replog.Log) bool {
 	left := false
 	for m := range ms.node.View().Members() {
 		if m.ID == ms.node.ID() || ms.peerIndexAnswers.has(m.ID) {
@@ -251,7 +251,7 @@ func (ms *Members) askPeerIndexes(ctx context.Context) bool {
 		ms.peerIndexAnswers.note(m.ID)
 		// The end of the log is read after the answer: what this node has sent since its start
 		// is in its log by then.
-		if err := answer.against(ms.node.Joined.Load().Log.Stats().LastIndex, m.Addr); err != nil {
+		if err := answer.against(log.Stats().LastIndex, m.Addr); err != nil {
 			ms.node.Stop(err)
 			return false
 		}

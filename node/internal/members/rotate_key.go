@@ -30,8 +30,8 @@ func (ms *Members) RotateNodeKey(ctx context.Context) (dkek.Fingerprint, error) 
 	if err := ms.node.Sealed(); err != nil {
 		return dkek.Fingerprint{}, err
 	}
-	if ms.node.Joined.Load() == nil {
-		return dkek.Fingerprint{}, ms.node.NotJoinedError()
+	if _, err := ms.node.Membership(); err != nil {
+		return dkek.Fingerprint{}, err
 	}
 	if err := ms.node.AuditErr(); err != nil {
 		return dkek.Fingerprint{}, replog.NotAppended(err)
@@ -145,13 +145,13 @@ func (ms *Members) forgetFormer(ctx context.Context) error {
 	})
 }
 
-// StartKey finishes a rotation that an earlier process began, adopts the key that the table of
+// followKey finishes a rotation that an earlier process began, adopts the key that the table of
 // members names, and drops the former key when no member needs it.
-func (ms *Members) StartKey() {
+func (ms *Members) followKey(m *local.Membership) {
 	local.Handle(ms.node, MethodKnownKey, func(_ context.Context, from *fsm.Member, _ local.Empty) (knownKey, error) {
 		return knownKey{ms.Directory.writtenKey(from.ID)}, nil
 	})
-	ms.node.RunOnChange(ms.node.Watch(fsm.TableMembers), tendKeyEvery, func(ctx context.Context) {
+	ms.node.RunOnChange(m.State.Watch(fsm.TableMembers), tendKeyEvery, func(ctx context.Context) {
 		if err := ms.reconcileKey(ctx); err != nil && ctx.Err() == nil {
 			ms.node.Logger().Debug("the rotation of the node's key is not finished yet", "reason", err)
 		}

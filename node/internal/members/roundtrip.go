@@ -36,8 +36,8 @@ type Distance struct {
 	RoundTrip time.Duration
 }
 
-// MeasureRoundTrips calls each member every echoEvery. It needs no quorum.
-func (ms *Members) MeasureRoundTrips() {
+// measureRoundTrips calls each member every echoEvery. It needs no quorum.
+func (ms *Members) measureRoundTrips() {
 	local.HandleEarly(ms.node, MethodEcho, func(context.Context, dkek.Fingerprint, local.Empty) (local.Empty, error) {
 		return local.Empty{}, nil
 	})
@@ -83,7 +83,7 @@ func (r *roundTrips) note(id dkek.NodeID, took time.Duration, answered bool) {
 
 // Distances returns the round trips to the members that have answered the last calls.
 func (ms *Members) Distances() (all []Distance) {
-	if ms.node.Joined.Load() == nil {
+	if !ms.node.IsMember() {
 		return nil
 	}
 	others := ms.measured()

@@ -41,34 +41,28 @@ func readChanges(n *local.Node) (*fsm.Later, error) {
 // ChangesSinceBackup keeps ChangesSinceBackupFile up to date while the node runs.
 type ChangesSinceBackup struct {
 	node *local.Node
-	pins *approval.Pins
 
 	mu      sync.Mutex
 	written [2]uint64 // the numbers of the last operator set and change of members in the file
 }
 
-// NewChangesSinceBackup gives the file each change of the operators before the pins get it. Otherwise a node
-// that lost its log between the two could restore no backup, as each would end before its pinned
-// operators. Call it before the node has a state: from then on any request can pin operators.
-func NewChangesSinceBackup(n *local.Node, pins *approval.Pins) *ChangesSinceBackup {
-	k := &ChangesSinceBackup{node: n, pins: pins}
-	pins.BeforeChange = k.keep
-	return k
-}
+func NewChangesSinceBackup(n *local.Node) *ChangesSinceBackup { return &ChangesSinceBackup{node: n} }
 
 // Start follows the state until the node ends.
-func (k *ChangesSinceBackup) Start() {
-	k.node.RunOnChange(k.node.Watch(fsm.TableGoverns, fsm.TableMembers), changesRetryInterval, func(context.Context) {
+func (k *ChangesSinceBackup) Start(m *local.Membership, pins *approval.Pins) {
+	k.node.RunOnChange(m.State.Watch(fsm.TableGoverns, fsm.TableMembers), changesRetryInterval, func(context.Context) {
 		view := k.node.View()
 		if cluster, ok := view.Cluster(); ok {
-			if _, verified := k.pins.At(cluster.Operators.Ref()); verified {
-				k.keep(view)
+			if _, verified := pins.At(cluster.Operators.Ref()); verified {
+				k.Keep(view)
 			}
 		}
 	})
 }
 
-func (k *ChangesSinceBackup) keep(view *fsm.View) {
+// Keep adds the changes of a state to the file. The file must have each change of the operators before the pins do.
+// Otherwise a node that lost its log between the two could restore no backup, as each would end before its pinned operators.
+func (k *ChangesSinceBackup) Keep(view *fsm.View) {
 	k.mu.Lock()
 	defer k.mu.Unlock()
 	cluster, _ := view.Cluster()

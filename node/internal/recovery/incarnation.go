@@ -80,8 +80,8 @@ func BeginIncarnation(ctx context.Context, n *local.Node, pins *approval.Pins, p
 
 // wasPutBack returns the state that the host's log was put back to. It fails if that state has no cluster.
 func wasPutBack(ctx context.Context, n *local.Node) (*fsm.View, *hostlog.HostRestoredError, error) {
-	m := n.Joined.Load()
-	if m == nil {
+	m, err := n.Membership()
+	if err != nil {
 		return nil, nil, local.ErrNoCluster
 	}
 	var back *hostlog.HostRestoredError

@@ -28,7 +28,7 @@ type Stopped struct {
 // transport needs that, but answers no calls.
 func (s *Stopped) connect(state *state.State) error {
 	n := s.Node
-	n.Joined.Store(&local.Membership{ID: state.Cluster, State: state})
+	n.Enter(&local.Membership{ID: state.Cluster, State: state})
 	if n.Server() != nil {
 		return nil
 	}

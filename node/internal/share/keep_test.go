@@ -40,7 +40,7 @@ func shareOf(t *testing.T, n *local.Node, epoch, attempt uint64) (*dkek.Sharing,
 func TestOneShareOfAnEpoch(t *testing.T) {
 	t.Parallel()
 	n := shareNode(t)
-	room, err := Open(n, nil)
+	room, err := openShares(n)
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -60,7 +60,7 @@ func TestAShareIsReadBack(t *testing.T) {
 	t.Parallel()
 	n := shareNode(t)
 	diskOf(n).Files = &forgetfulDisk{Files: diskOf(n).Files}
-	room, err := Open(n, nil)
+	room, err := openShares(n)
 	if err != nil {
 		t.Fatal(err)
 	}

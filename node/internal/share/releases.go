@@ -53,7 +53,8 @@ type Releases struct {
 	damage error // what was found damaged at the start
 }
 
-func openReleases(n *local.Node) (*Releases, error) {
+// OpenReleases reads the record of releases.
+func OpenReleases(n *local.Node) (*Releases, error) {
 	box, err := n.Box(releasePurpose)
 	if err != nil {
 		return nil, err

@@ -27,13 +27,22 @@ func shareNode(t testing.TB) *local.Node {
 	return n
 }
 
+// openShares opens the shares of a node without pins.
+func openShares(n *local.Node) (*Shares, error) {
+	releases, err := OpenReleases(n)
+	if err != nil {
+		return nil, err
+	}
+	return Open(n, nil, releases)
+}
+
 func note(i byte) Release {
 	return Release{Ceremony: fsm.CeremonyID{i}, Purpose: fsm.ReleaseGather, Index: uint64(i)}
 }
 
 func recordReleases(t *testing.T, n *local.Node, count byte) []byte {
 	t.Helper()
-	r, err := openReleases(n)
+	r, err := OpenReleases(n)
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -60,14 +69,14 @@ func TestTornReleases(t *testing.T) {
 	last := len(content) / 3 * 2
 	for cut := last; cut < len(content); cut++ {
 		n.Files().Write(releaseFile, content[:cut])
-		r, err := openReleases(n)
+		r, err := OpenReleases(n)
 		if err != nil || len(r.notes) != 2 || r.damage != nil {
 			t.Fatalf("cut at %d: %d records, %v, %v", cut, len(r.notes), r.damage, err)
 		}
 		if err := r.Record(note(9)); err != nil {
 			t.Fatal(err)
 		}
-		again, err := openReleases(n)
+		again, err := OpenReleases(n)
 		if err != nil || len(again.notes) != 3 || again.notes[2] != note(9) {
 			t.Fatalf("cut at %d: the next record is lost: %v", cut, err)
 		}
@@ -88,7 +97,7 @@ func TestDamagedReleases(t *testing.T) {
 		"a changed bit": changed, "the first is missing": slices.Concat(b, c), "two exchanged": slices.Concat(b, a, c),
 	} {
 		n.Files().Write(releaseFile, damaged)
-		r, err := openReleases(n)
+		r, err := OpenReleases(n)
 		if err != nil || r.damage == nil {
 			t.Errorf("%s: not reported: %v", name, err)
 			continue
@@ -96,7 +105,7 @@ func TestDamagedReleases(t *testing.T) {
 		if aside, _ := n.Files().Read(releaseAside); !bytes.Equal(aside, damaged) {
 			t.Errorf("%s: not kept aside", name)
 		}
-		if again, err := openReleases(n); err != nil || again.damage == nil {
+		if again, err := OpenReleases(n); err != nil || again.damage == nil {
 			t.Errorf("%s: forgotten at the next start: %v", name, err)
 		}
 		if err := r.Record(note(9)); err != nil {
@@ -110,7 +119,7 @@ func TestReleaseAppendFails(t *testing.T) {
 	t.Parallel()
 	n := shareNode(t)
 	content := recordReleases(t, n, 2)
-	r, err := openReleases(n)
+	r, err := OpenReleases(n)
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -121,7 +130,7 @@ func TestReleaseAppendFails(t *testing.T) {
 	if err := r.Record(note(7)); err != nil {
 		t.Fatal(err)
 	}
-	again, err := openReleases(n)
+	again, err := OpenReleases(n)
 	if err != nil || len(again.notes) != 3 || again.damage != nil {
 		t.Errorf("%d records, %v, %v (of %d bytes before)", len(again.notes), again.damage, err, len(content))
 	}
@@ -149,7 +158,7 @@ func TestAReleaseThatWasNotSynced(t *testing.T) {
 	n := shareNode(t)
 	disk := &unsynced{Files: diskOf(n).Files}
 	diskOf(n).Files = disk
-	r, err := openReleases(n)
+	r, err := OpenReleases(n)
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -162,7 +171,7 @@ func TestAReleaseThatWasNotSynced(t *testing.T) {
 		}
 	}
 	disk.powerCut()
-	again, err := openReleases(n)
+	again, err := OpenReleases(n)
 	if err != nil || again.damage != nil || !slices.Equal(again.notes, []Release{note(1), note(2)}) {
 		t.Errorf("after a power cut: %v, %v, %v", again.notes, again.damage, err)
 	}
@@ -211,7 +220,7 @@ func TestSharingNames(t *testing.T) {
 
 func FuzzReleases(f *testing.F) {
 	n := shareNode(f)
-	r, err := openReleases(n)
+	r, err := OpenReleases(n)
 	if err != nil {
 		f.Fatal(err)
 	}

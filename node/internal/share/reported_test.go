@@ -14,7 +14,7 @@ import (
 
 func reportedShares(t *testing.T, n *local.Node) *Shares {
 	t.Helper()
-	room, err := Open(n, nil)
+	room, err := openShares(n)
 	if err != nil {
 		t.Fatal(err)
 	}

@@ -61,15 +61,12 @@ type HeldShare struct {
 }
 
 // Open unseals and checks every share.
-func Open(n *local.Node, pins *approval.Pins) (*Shares, error) {
+func Open(n *local.Node, pins *approval.Pins, releases *Releases) (*Shares, error) {
 	box, err := n.Box(dkek.SealPurpose)
 	if err != nil {
 		return nil, err
 	}
-	s := &Shares{Node: n, pins: pins, Box: box, Wake: make(chan struct{}, 1)}
-	if s.Releases, err = openReleases(n); err != nil {
-		return nil, err
-	}
+	s := &Shares{Node: n, pins: pins, Releases: releases, Box: box, Wake: make(chan struct{}, 1)}
 	if err := s.openReported(); err != nil {
 		return nil, err
 	}

@@ -8,6 +8,7 @@ import (
 	"time"
 
 	"github.com/keycustodian/keycustodian/fsm"
+	"github.com/keycustodian/keycustodian/node/internal/local"
 	"github.com/keycustodian/keycustodian/node/internal/text"
 	"github.com/keycustodian/keycustodian/node/internal/wait"
 )
@@ -23,8 +24,8 @@ const (
 // shares that are not needed any more, and reports the condition of this node's share. It watches
 // the members' table too. While the log is still being replayed after a start, that table may
 // have an older report than the last one, and what seems to be reported is wrong a moment later.
-func (s *Shares) Start() {
-	changed := s.Node.Watch(fsm.TableSharings, fsm.TableCeremonies, fsm.TableCluster, fsm.TableMembers)
+func (s *Shares) Start(m *local.Membership) {
+	changed := m.State.Watch(fsm.TableSharings, fsm.TableCeremonies, fsm.TableCluster, fsm.TableMembers)
 	s.Node.Run(func(ctx context.Context) { s.reconcile(ctx, changed) })
 }
 
