@@ -36,6 +36,7 @@ func Rotated(view *fsm.View, id dkek.NodeID, from, to dkek.Fingerprint) bool {
 	return from == to
 }
 
+// HashOf returns SHA-256 of the domain, a zero byte and the content.
 func HashOf(domain string, content []byte) dkek.Hash {
 	return sha256.Sum256(append([]byte(domain+"\x00"), content...))
 }

@@ -98,6 +98,7 @@ type auditLine struct {
 	Previous string `json:"previous"` // the Hash of the record before
 }
 
+// RecordOf converts an audit record of the state to its form in the API.
 func RecordOf(r *fsm.AuditRecord) api.AuditRecord {
 	return api.AuditRecord{
 		Seq: r.Seq, Index: r.Index, At: local.LogTime(r.Time), Actor: r.Actor.Who.String(), Node: r.Actor.Node.String(),

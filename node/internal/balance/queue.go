@@ -60,6 +60,7 @@ const (
 	// Failed operations, and those beside which the device did something else that takes long, say
 	// nothing about its speed.
 	Failed End = iota
+	// Done operations ran to their end, so their time shows the device's speed.
 	Done
 	// Cancelled operations would have taken longer than they did.
 	Cancelled

@@ -55,6 +55,7 @@ func New(n *local.Node, pins *approval.Pins, shares *share.Shares, device *devic
 	}
 }
 
+// Start registers the calls that other members make, and follows the open ceremonies until the node ends.
 func (c *Ceremonies) Start(m *local.Membership) {
 	local.Handle(c.node, MethodPrepare, c.answerPrepare)
 	local.Handle(c.node, MethodShareState, c.answerShareState)

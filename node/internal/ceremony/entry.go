@@ -16,7 +16,9 @@ import (
 )
 
 const (
-	MethodPrepare    = "ceremony.prepare"
+	// MethodPrepare asks a recipient for its signed key for one ceremony.
+	MethodPrepare = "ceremony.prepare"
+	// MethodShareState asks a holder whether it can read its share.
 	MethodShareState = "share.state"
 )
 

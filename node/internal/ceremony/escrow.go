@@ -17,6 +17,7 @@ import (
 	"github.com/keycustodian/keycustodian/node/internal/text"
 )
 
+// MethodEscrow asks a dealer for what it has dealt to a person, encrypted to that person.
 const MethodEscrow = "share.escrow"
 
 // OpenEscrow is Node.OpenEscrow.

@@ -13,7 +13,9 @@ import (
 )
 
 const (
-	MethodDeal    = "share.deal"
+	// MethodDeal asks a dealer for its sub-share for the caller.
+	MethodDeal = "share.deal"
+	// MethodRelease asks a holder for its share, sealed to the recipient that puts it into a device.
 	MethodRelease = "share.release"
 )
 
@@ -30,6 +32,7 @@ type ShareAnswer struct {
 	Signature []byte `cbor:"2,keyasint"` // domain release, over SHA-256 of the transcript || Sealed
 }
 
+// SignedRelease returns the bytes that a holder signs in a [ShareAnswer].
 func SignedRelease(transcript, sealed []byte) []byte {
 	hash := approval.HashOf("keycustodian v1 transcript", transcript)
 	return append(hash[:], sealed...)

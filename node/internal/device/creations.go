@@ -86,6 +86,7 @@ func (c *Creations) Begun(request fsm.RequestID, imports bool) (continues bool) 
 	return again && !imported && !imports
 }
 
+// Settled forgets a request that Begun has noted.
 func (c *Creations) Settled(request fsm.RequestID) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
@@ -99,6 +100,7 @@ func (c *Creations) isOwn(request fsm.RequestID) bool {
 	return ok
 }
 
+// End says that the running attempt at a request has ended, and wakes those that wait for it.
 func (c *Creations) End(request fsm.RequestID) {
 	c.mu.Lock()
 	defer c.mu.Unlock()

@@ -310,6 +310,8 @@ func (h *DeviceHealth) isNews(last *DeviceHealth) bool {
 // there and logged in, and has the proven DKEK.
 func (d *Device) Usable() error { return d.UsableIn(d.node.View()) }
 
+// UsableIn returns nil if the device was working at its last probe and has the DKEK that is in force in view.
+// Otherwise it returns the reason.
 func (d *Device) UsableIn(view *fsm.View) error {
 	proven, ok := view.Proven()
 	if !ok {

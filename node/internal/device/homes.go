@@ -33,6 +33,7 @@ func CountHomes(view *fsm.View, keyType hsm.KeyType, kind string) (count int) {
 	return count
 }
 
+// NamesOf returns the names of nodes, as [local.MemberName] does.
 func NamesOf(view *fsm.View, nodes []dkek.NodeID) []string {
 	names := make([]string, 0, len(nodes))
 	for _, id := range nodes {

@@ -60,6 +60,7 @@ func (d *Device) MakesNothing() error {
 // ErrNotReported: the cluster does not know this device yet.
 var ErrNotReported = errors.New("node: the device is not reported to the cluster yet: try again")
 
+// Reported reports whether the state has this device, by its serial number, as the device of this node.
 func (d *Device) Reported() bool {
 	member, ok := d.node.View().Member(d.node.ID())
 	return ok && member.Device != nil && member.Device.Serial == d.Serial()
@@ -83,6 +84,7 @@ func Fill(ctx context.Context, d *Device, slot hsm.Slot, op func(hsm.Device) (hs
 	}
 }
 
+// FullError turns the error for a lack of slots into one that matches [hsm.ErrFull]. It returns other errors unchanged.
 func FullError(d *Device, err error) error {
 	if !errors.Is(err, errDeviceFull) {
 		return err

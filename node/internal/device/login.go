@@ -23,6 +23,7 @@ var (
 	ErrPINDerived = errors.New("node: the device's PIN follows from its seal secret, so another one was not set: the node would not have it at its next start")
 )
 
+// IsPINError reports whether err is about the PIN, such as one that is missing, wrong or blocked.
 func IsPINError(err error) bool {
 	for _, pinErr := range []error{ErrPINRejected, ErrLastTry, ErrNoPIN, hsm.ErrNoSecret, hsm.ErrPINBlocked, hsm.ErrNotLoggedIn, hsm.ErrBadPINFormat, hsm.ErrDefaultPIN} {
 		if errors.Is(err, pinErr) {
@@ -120,6 +121,7 @@ func (d *Device) EnterPIN(ctx context.Context, pin *hsm.Secret) error {
 		})
 }
 
+// ChangePIN changes the user PIN. It refuses if the PIN is derived from the seal secret.
 func (d *Device) ChangePIN(ctx context.Context, old, new *hsm.Secret) error {
 	if d.token.PINDerived {
 		return operr.Wrap(ErrPINDerived, "change PIN")

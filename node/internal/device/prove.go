@@ -88,6 +88,7 @@ func (d *Device) proveCMAC(ctx context.Context, slot hsm.Slot, request fsm.Reque
 	return nil
 }
 
+// CMAC logs in if necessary, and returns the CMAC of a message under the AES key in a slot.
 func (d *Device) CMAC(ctx context.Context, slot hsm.Slot, message []byte) ([]byte, error) {
 	return WithLogin(ctx, d, func(device hsm.Device) ([]byte, error) { return device.CMAC(ctx, slot, message) })
 }

@@ -107,6 +107,7 @@ const (
 	slotDoubtful                     // an operation failed, and the content is unknown
 )
 
+// SlotContent is what the node knows about the object in one slot.
 type SlotContent struct {
 	use       slotUse
 	since     uint64 // value of changes when this was set

@@ -193,6 +193,7 @@ func samePublic(object hsm.Object, version *fsm.Version) bool {
 	return err == nil && bytes.Equal(public, version.Material.Public)
 }
 
+// Objects counts the slots by what they hold. It returns the zero value while the slots are not open.
 func (s *Slots) Objects() Objects {
 	awaits := s.device.node.AwaitsState()
 	s.mu.Lock()

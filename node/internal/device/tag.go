@@ -23,6 +23,7 @@ type ObjectTag struct {
 	index       uint64
 }
 
+// Bytes returns the tag as it is stored with an object: request ID, incarnation and index.
 func (t ObjectTag) Bytes() []byte {
 	out := make([]byte, 0, tagSize)
 	out = append(out, t.request[:]...)

@@ -58,6 +58,7 @@ type Log struct {
 
 var _ replog.Log = (*Log)(nil)
 
+// Open attaches a log to the replica in config and starts its background work.
 func Open(config Config) (*Log, error) {
 	config.Heartbeat = cmp.Or(config.Heartbeat, replog.DefaultHeartbeat)
 	back, err := openPutBack(config.Files)

@@ -136,6 +136,7 @@ func deviceInfo(ctx context.Context, r *request, q *api.DeviceQuery) (api.Device
 	return onMember(ctx, r, id, MethodDevice, struct{}{}, r.server.deviceDetails)
 }
 
+// MethodDevice asks a member for the details of its device.
 const MethodDevice = "node.device"
 
 // deviceDetails is what this node says about its own device now.

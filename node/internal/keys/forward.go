@@ -42,6 +42,7 @@ type ForwardedUse struct {
 	Index uint64 `cbor:"10,keyasint,omitempty"`
 }
 
+// ForwardedAnswer is a member's answer to a use of a key that was forwarded to it.
 type ForwardedAnswer struct {
 	Output []byte `cbor:"1,keyasint,omitempty"`
 	Age    int64  `cbor:"2,keyasint,omitempty"` // milliseconds

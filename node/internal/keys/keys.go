@@ -62,6 +62,7 @@ func New(n *local.Node, config Config) *Keys {
 // Rules returns the rules of keys that this node has pinned.
 func (k *Keys) Rules() *approval.Rules { return k.rules }
 
+// Start registers the calls that other members make, and starts the background work of rules, limits and the count of uses.
 func (k *Keys) Start(m *local.Membership) {
 	k.rules.Start(m)
 	local.Handle(k.node, MethodUse, k.answerUse)

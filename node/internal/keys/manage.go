@@ -11,12 +11,14 @@ import (
 	"github.com/keycustodian/keycustodian/node/internal/local"
 )
 
+// SetState enables or disables the key or version that ref names.
 func (k *Keys) SetState(ctx context.Context, caller local.Caller, request fsm.RequestID, ref string, disable bool) error {
 	return k.change(ctx, caller, request, ref, func(name string, version uint64) fsm.Body {
 		return &fsm.KeyState{Name: name, Version: version, Disable: disable}
 	})
 }
 
+// Remove schedules the destruction of the key or version that ref names. If after is 0, the policy's wait applies.
 func (k *Keys) Remove(ctx context.Context, caller local.Caller, request fsm.RequestID, ref string, after time.Duration) error {
 	if after < 0 || after > 0 && after < time.Millisecond {
 		return local.BadRequest("delete after %v: want a millisecond or more, or 0 for the policy's wait", after)
@@ -26,12 +28,14 @@ func (k *Keys) Remove(ctx context.Context, caller local.Caller, request fsm.Requ
 	})
 }
 
+// Undelete cancels a destruction that Remove has scheduled.
 func (k *Keys) Undelete(ctx context.Context, caller local.Caller, request fsm.RequestID, ref string) error {
 	return k.change(ctx, caller, request, ref, func(name string, version uint64) fsm.Body {
 		return &fsm.KeyUndelete{Name: name, Version: version}
 	})
 }
 
+// Label replaces the labels of a key.
 func (k *Keys) Label(ctx context.Context, caller local.Caller, request fsm.RequestID, name string, labels map[string]string) error {
 	body := &fsm.KeyLabels{Name: name}
 	for _, label := range slices.Sorted(maps.Keys(labels)) {

@@ -48,6 +48,7 @@ var ErrStarting = fmt.Errorf("%w: it is starting", ErrSealed)
 // ErrTooFew: the holders that can be reached are too few to put the DKEK together.
 var ErrTooFew = errors.New("bring more back, or if their shares are lost permanently, deal new shares from share files (nodectl dkek reshare --at NODE=COUNT)")
 
+// TooFew returns the error, matching [ErrTooFew], for fewer reachable holders than the threshold.
 func TooFew(able, threshold int) error {
 	return fmt.Errorf("node: %d holders were reached that can give their share, and it takes %d: %w", able, threshold, ErrTooFew)
 }

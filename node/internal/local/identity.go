@@ -41,6 +41,7 @@ func newOwnKey(signer ed25519.PrivateKey) (*Key, error) {
 	return &Key{signer, spki, fsm.FingerprintOf(spki), tls}, nil
 }
 
+// DrawKey generates a new Ed25519 key for a node.
 func DrawKey() (*Key, error) {
 	_, signer, err := ed25519.GenerateKey(rand.Reader)
 	if err != nil {
@@ -248,6 +249,7 @@ func (k *Key) Holder(node dkek.NodeID) dkek.Holder {
 	return dkek.Holder{Node: node, Fingerprint: k.Fingerprint}
 }
 
+// DecodeID decodes hexadecimal text into id, and reports whether it filled id exactly.
 func DecodeID(id []byte, text string) bool {
 	decoded, err := hex.DecodeString(text)
 	return err == nil && copy(id, decoded) == len(decoded) && len(decoded) == len(id)

@@ -16,6 +16,7 @@ func MembersByName(view *fsm.View) []*fsm.Member {
 	return slices.SortedFunc(view.Members(), func(x, y *fsm.Member) int { return strings.Compare(x.Name, y.Name) })
 }
 
+// MemberName returns a node's name for messages. A removed member is marked as such, and an unknown node has its ID.
 func MemberName(view *fsm.View, id dkek.NodeID) string {
 	if m, ok := view.Member(id); ok {
 		return m.Name
@@ -26,6 +27,7 @@ func MemberName(view *fsm.View, id dkek.NodeID) string {
 	return id.String()
 }
 
+// AllMembers reports whether every holder is a member.
 func AllMembers(view *fsm.View, holders []dkek.Holder) bool {
 	return !slices.ContainsFunc(holders, func(h dkek.Holder) bool { _, ok := view.Member(h.Node); return !ok })
 }

@@ -81,6 +81,7 @@ func (n *Node) propose(ctx context.Context, command fsm.Command) (fsm.Result, er
 	}
 }
 
+// ResultOf returns the state's result for an applied command, and the error if the state refused it.
 func (n *Node) ResultOf(ctx context.Context, applied replog.Applied) (fsm.Result, error) {
 	result, ok := applied.Result.(fsm.Result)
 	if !ok {

@@ -21,6 +21,7 @@ func BadRequest(format string, args ...any) error {
 	return &fsm.Error{Code: fsm.BadRequest, Message: fmt.Sprintf(format, args...)}
 }
 
+// NotFound returns an [fsm.Error] with the code NotFound.
 func NotFound(format string, args ...any) error {
 	return &fsm.Error{Code: fsm.NotFound, Message: fmt.Sprintf(format, args...)}
 }
@@ -81,4 +82,5 @@ func Embedded() bool {
 	return ok && !strings.HasPrefix(info.Path, "github.com/keycustodian/keycustodian/cmd/nodectl")
 }
 
+// NoCeremony returns the error for a ceremony that does not exist.
 func NoCeremony(id fsm.CeremonyID) error { return NotFound("no ceremony %v", id) }

@@ -23,6 +23,7 @@ type Resealing struct {
 	Former, Next *secret.Bytes
 }
 
+// Boxes returns the boxes of one purpose under the former and the next seal secret.
 func (r *Resealing) Boxes(purpose string) (former, next *secret.Box, err error) {
 	if former, err = secret.NewBox(r.Former, purpose); err != nil {
 		return nil, nil, err

@@ -35,6 +35,7 @@ type Caller struct {
 	Name        string           // for people
 }
 
+// CallerIn returns the operator, client or member with this fingerprint, or an error that matches [ErrForbidden].
 func CallerIn(view *fsm.View, f dkek.Fingerprint) (Caller, error) {
 	if o, ok := view.Operator(f); ok {
 		return Caller{CallerOperator, f, o.Name}, nil

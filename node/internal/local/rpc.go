@@ -118,11 +118,13 @@ func (n *Node) Call(ctx context.Context, to dkek.NodeID, method string, request,
 	return n.CallPeer(ctx, transport.Peer{Fingerprint: transport.Fingerprint(member.Fingerprint), Addr: member.Addr}, method, request, answer)
 }
 
+// CallPeer calls a method of another node, with request and answer in CBOR.
 func (n *Node) CallPeer(ctx context.Context, peer transport.Peer, method string, request, answer any) error {
 	peer.Addr = PlainAddress(peer.Addr)
 	return CallBy(ctx, n.server.Peers().Call, peer, method, request, answer)
 }
 
+// CallBy is [Node.CallPeer] with another function that makes the call.
 func CallBy(ctx context.Context, call func(context.Context, transport.Peer, string, []byte) ([]byte, error), peer transport.Peer, method string, request, answer any) error {
 	body, err := WireEncoder.Marshal(request)
 	if err != nil {

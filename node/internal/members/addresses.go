@@ -19,6 +19,7 @@ import (
 )
 
 const (
+	// MethodAddresses exchanges the members' signed statements on where they are.
 	MethodAddresses = "member.addresses"
 	// exchangeTime limits one exchange with a member, over all its addresses.
 	exchangeTime = 3 * time.Second

@@ -15,6 +15,7 @@ import (
 )
 
 const (
+	// MethodDigest asks a member for the digest of its state at a log index.
 	MethodDigest = "state.digest"
 	// digestEvery is how often a node compares its state with the others'.
 	digestEvery = 30 * time.Second

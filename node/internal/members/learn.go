@@ -14,6 +14,7 @@ import (
 )
 
 const (
+	// MethodMembers asks a member for its [MemberList].
 	MethodMembers = "member.list"
 	// learnEvery limits how often calls of unknown peers make this node ask who is a member.
 	learnEvery = 2 * time.Second
@@ -27,6 +28,7 @@ type MemberList struct {
 	Members []MemberIdentity `cbor:"2,keyasint"`
 }
 
+// MemberIdentity is what it takes to reach a member and to recognise it.
 type MemberIdentity struct {
 	Node        dkek.NodeID      `cbor:"1,keyasint"`
 	Fingerprint dkek.Fingerprint `cbor:"2,keyasint"`

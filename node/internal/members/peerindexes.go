@@ -20,6 +20,7 @@ import (
 )
 
 const (
+	// PeerIndexesFile is the file in which peerIndexes are kept.
 	PeerIndexesFile = "peers"
 	// peerIndexesMagic begins the file; its last byte is the format.
 	peerIndexesMagic = "KCPEER\x00\x01"

@@ -16,8 +16,10 @@ import (
 	"github.com/keycustodian/keycustodian/transport"
 )
 
+// MethodPropose asks the leader to append a [Proposal] to the log.
 const MethodPropose = "log.propose"
 
+// MethodReadIndex asks the leader for the index that a state must have reached for a current read.
 const MethodReadIndex = "log.read-index"
 
 // Methods of peer calls that carry the log.
@@ -28,6 +30,7 @@ const (
 	MethodHostTerm = "log.host-term"
 )
 
+// Proposal is an encoded command that a member passes to the leader.
 type Proposal struct {
 	Command []byte `cbor:"1,keyasint"`
 }
@@ -40,10 +43,12 @@ type Proposed struct {
 	Repeated bool       `cbor:"4,keyasint,omitempty"`
 }
 
+// LogIndex is a request or an answer that consists of an index in the log.
 type LogIndex struct {
 	Index uint64 `cbor:"1,keyasint"`
 }
 
+// HostTerm is a member's answer with the term of its host's log.
 type HostTerm struct {
 	Term uint64 `cbor:"1,keyasint"`
 }

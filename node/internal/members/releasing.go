@@ -71,6 +71,7 @@ func healthyHolders(view *fsm.View, proven *fsm.SharingRow) []*fsm.Member {
 	return healthy
 }
 
+// OfSharing reports whether a reported share belongs to this sharing.
 func OfSharing(share *fsm.ShareHealth, s *fsm.SharingRow) bool {
 	return share.Epoch == s.Plan.Epoch && share.Attempt == s.Plan.Attempt
 }

@@ -18,6 +18,7 @@ import (
 )
 
 const (
+	// MethodPeerIndex asks a member for the highest committed entry that it knows the caller to have had.
 	MethodPeerIndex = "member.mark"
 	// startTimeout is how long a start waits for the other members to say what
 	// this node had.
@@ -59,6 +60,7 @@ func (a peerIndexAnswer) against(last uint64, peer string) error {
 	return nil
 }
 
+// PeerIndexQuestion is the request of [MethodPeerIndex].
 type PeerIndexQuestion struct {
 	Boot bootID `cbor:"1,keyasint"` // the asking process
 }

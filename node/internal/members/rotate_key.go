@@ -18,6 +18,7 @@ import (
 // the table of members.
 const tendKeyEvery = time.Second
 
+// MethodKnownKey asks a member which key of the caller it has written to its disk.
 const MethodKnownKey = "member.known-key"
 
 // knownKey is the caller's key in the answering node's MembersFile.

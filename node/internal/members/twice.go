@@ -13,6 +13,7 @@ import (
 )
 
 const (
+	// MethodBoot asks a node for the random ID that it drew at its start.
 	MethodBoot = "member.boot"
 	// twiceTime limits the question whether a process answers at an address. It is one dial. A
 	// start waits for all of it if the address neither answers nor refuses.

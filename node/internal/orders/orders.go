@@ -22,6 +22,7 @@ import (
 )
 
 const (
+	// Method passes an operator's signed order to the member whose device it is for.
 	Method        = "node.act"
 	deviceActFile = "device-words"
 	// maxDeviceActs limits the file, and so the orders that operators can give in an hour.

@@ -276,10 +276,12 @@ func (r *Router) whileLeads(ctx context.Context, leader Peer) (context.Context, 
 	return ctx, func() { cancel(nil) }
 }
 
+// NotAppended wraps cause in [ErrNotAppended]: the command is certainly not in the log.
 func NotAppended(cause error) error {
 	return fmt.Errorf("%w: %w", ErrNotAppended, cause)
 }
 
+// UnknownOutcome wraps cause in [ErrOutcomeUnknown]: the command may be in the log.
 func UnknownOutcome(cause error) error {
 	return fmt.Errorf("%w: %w", ErrOutcomeUnknown, cause)
 }

@@ -61,6 +61,7 @@ func (l *Raft) mayAppend(ctx context.Context) error {
 	return nil
 }
 
+// ErrTakingOver says that a new leader is not ready for commands yet.
 var ErrTakingOver = errors.New("the leader is still taking over")
 
 // appendError says what Raft's error means for the command. Unless an error is known to come
@@ -90,6 +91,8 @@ func (l *Raft) notLeader() error {
 // the wait for a place in its queue.
 type Pending[F raft.Future] struct{ Of F }
 
+// Wait calls start and waits for its future, or for the end of ctx. The gate stays entered until the future ends.
+// p.Of may be read only if Wait returns nil.
 func (p *Pending[F]) Wait(ctx context.Context, gate *wait.Gate, start func() F) error {
 	if !gate.Enter() {
 		return NotAppended(ErrClosed)

@@ -84,8 +84,8 @@ func (s *snapshotStore) plenty(disk *api.Disk) bool {
 	return disk == nil || err == nil && len(list) > 0 && disk.Free >= 2*list[0].Size+datadir.MaxReserve
 }
 
-// lookEvery is the number of bytes of a snapshot that are written between two checks of the disk.
-const lookEvery = 1 << 20
+// checkEveryBytes is the number of bytes of a snapshot that are written between two checks of the disk.
+const checkEveryBytes = 1 << 20
 
 // spaceCheckedSink stops writing a snapshot before it takes the space that other files need.
 type spaceCheckedSink struct {
@@ -125,7 +125,7 @@ func (c *counter) Write(content []byte) (int, error) {
 }
 
 func (s *spaceCheckedSink) Write(content []byte) (int, error) {
-	if s.written-s.looked >= lookEvery {
+	if s.written-s.looked >= checkEveryBytes {
 		s.looked = s.written
 		if disk := s.store.free(); disk != nil {
 			before := &api.Disk{Size: disk.Size, Free: disk.Free + s.written}

@@ -36,6 +36,7 @@ type End struct {
 	Index uint64 `cbor:"2,keyasint"`
 }
 
+// Before reports whether a log that ends at e is less up to date than one that ends at o, as Raft compares logs.
 func (e End) Before(o End) bool {
 	return e.Term < o.Term || e.Term == o.Term && e.Index < o.Index
 }

@@ -35,6 +35,7 @@ func entrySum(entry *raft.Log) []byte {
 
 func (c *CheckedLog) StoreLog(entry *raft.Log) error { return c.StoreLogs([]*raft.Log{entry}) }
 
+// StoreLogs stores copies of the entries, each with its checksum in Extensions.
 func (c *CheckedLog) StoreLogs(entries []*raft.Log) error {
 	summed := make([]*raft.Log, len(entries))
 	for i, entry := range entries {

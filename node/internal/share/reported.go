@@ -96,6 +96,7 @@ func (s *Shares) writeReported(reported map[Name]bool) error {
 	return s.Node.Files().Write(reportedFile, []byte(content.String()))
 }
 
+// Compare orders names by epoch, then by attempt.
 func (s Name) Compare(other Name) int {
 	return cmp.Or(cmp.Compare(s.Epoch, other.Epoch), cmp.Compare(s.Attempt, other.Attempt))
 }

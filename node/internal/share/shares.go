@@ -42,8 +42,11 @@ type Shares struct {
 type Name struct{ Epoch, Attempt uint64 }
 
 func (s Name) String() string { return fmt.Sprintf("%d-%d", s.Epoch, s.Attempt) }
-func (s Name) File() string   { return shareFolder + "/" + s.String() }
 
+// File returns the path of the share's file in the data folder.
+func (s Name) File() string { return shareFolder + "/" + s.String() }
+
+// NameOf returns the name of a share of the sharing with this plan.
 func NameOf(plan *dkek.Plan) Name { return Name{plan.Epoch, plan.Attempt} }
 
 func parseSharingName(file string) (Name, bool) {

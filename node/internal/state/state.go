@@ -190,6 +190,7 @@ func (s *State) LagsBehind(view *fsm.View) bool { return s.Position().Before(Pos
 // Position returns how far the log has brought the state in the history of its cluster.
 func (s *State) Position() replog.Position { return PositionOf(s.Machine.State()) }
 
+// PositionOf returns the incarnation and index of a state, or the zero position if it has no cluster.
 func PositionOf(view *fsm.View) replog.Position {
 	if cluster, ok := view.Cluster(); ok {
 		return replog.Position{Incarnation: cluster.Incarnation, Index: view.Index()}

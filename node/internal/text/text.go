@@ -18,6 +18,7 @@ func Clip(text string, most int) string {
 	return text[:most]
 }
 
+// Printable replaces control characters and invalid UTF-8 by question marks, and cuts the text to [hsm.MaxLabel] bytes.
 func Printable(text string) string {
 	text = strings.Map(func(r rune) rune {
 		if r < 0x20 || 0x7f <= r && r < 0xa0 || r == 0xfffd {

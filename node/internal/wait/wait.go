@@ -30,6 +30,7 @@ type Lock chan struct{}
 
 func NewLock() Lock { return make(Lock, 1) }
 
+// Take waits for the lock. If ctx ends first, it returns the cause and does not hold the lock.
 func (l Lock) Take(ctx context.Context) error {
 	select {
 	case l <- struct{}{}:
@@ -39,6 +40,7 @@ func (l Lock) Take(ctx context.Context) error {
 	}
 }
 
+// Give releases the lock.
 func (l Lock) Give() { <-l }
 
 // Signal tells any number of waiters that something changed. A waiter first calls Next, then
@@ -48,6 +50,7 @@ type Signal struct {
 	ch chan struct{}
 }
 
+// Next returns a channel that the next Fire closes.
 func (s *Signal) Next() <-chan struct{} {
 	s.mu.Lock()
 	defer s.mu.Unlock()
@@ -57,6 +60,7 @@ func (s *Signal) Next() <-chan struct{} {
 	return s.ch
 }
 
+// Fire wakes all that wait on a channel from Next.
 func (s *Signal) Fire() {
 	s.mu.Lock()
 	defer s.mu.Unlock()
@@ -75,6 +79,7 @@ type Gate struct {
 	empty  chan struct{} // closed when inside reaches zero; nil while no caller waits for that
 }
 
+// Enter counts the caller as inside, and must be followed by Leave. It returns false if the gate is closed.
 func (g *Gate) Enter() bool {
 	g.mu.Lock()
 	defer g.mu.Unlock()
@@ -85,6 +90,7 @@ func (g *Gate) Enter() bool {
 	return true
 }
 
+// Leave ends what a successful Enter began.
 func (g *Gate) Leave() {
 	g.mu.Lock()
 	defer g.mu.Unlock()

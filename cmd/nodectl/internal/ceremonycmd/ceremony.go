@@ -33,6 +33,7 @@ type CeremonyFlags struct {
 	apart          time.Duration
 }
 
+// Add adds the flags to a command.
 func (f *CeremonyFlags) Add(c *cobra.Command) {
 	c.Flags().StringVar(&f.Reason, "reason", "", "`TEXT` for the record")
 	cli.SecondsVar(c.Flags(), &f.expires, "expires", time.Hour, "the ceremony ends after `DURATION`, 24h at most")
@@ -45,12 +46,15 @@ func (f *CeremonyFlags) Add(c *cobra.Command) {
 	}
 }
 
+// Terms returns the reason and the lifetime that the flags ask for.
 func (f *CeremonyFlags) Terms() api.CeremonyTerms {
 	return api.CeremonyTerms{Reason: f.Reason, ExpiresSeconds: int64(f.expires / time.Second)}
 }
 
+// Waits reports whether the command is to wait for the end of the ceremony.
 func (f *CeremonyFlags) Waits() bool { return f.wait || f.WaitsByDefault && !f.NoWait }
 
+// Validate returns a usage error if a duration is out of its range.
 func (f *CeremonyFlags) Validate() error {
 	if f.expires < time.Minute || f.expires > fsm.MaxCeremonyTime {
 		return cli.Usage("--expires is between 1m and %v", fsm.MaxCeremonyTime)
@@ -258,6 +262,7 @@ func ceremonyShow(a *cli.App) *cobra.Command {
 	}
 }
 
+// FindCeremony asks a node for a ceremony. It does not verify the answer.
 func FindCeremony(ctx context.Context, s *cli.Session, id string) (api.Ceremony, error) {
 	var found api.Ceremony
 	err := s.Call(ctx, api.CeremonyShow, api.CeremonyQuery{ID: id}, &found)

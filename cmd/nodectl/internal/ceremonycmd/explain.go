@@ -96,6 +96,7 @@ func holdersOf(o *fsm.Open) []dkek.Holder {
 	return holders
 }
 
+// RecipientsOf returns the recipients' statements of an opened ceremony, each checked by [fsm.Open.Recipient].
 func RecipientsOf(o *fsm.Open) ([]*fsm.RecipientStatement, error) {
 	var list []*fsm.RecipientStatement
 	for _, entry := range o.Recipients {

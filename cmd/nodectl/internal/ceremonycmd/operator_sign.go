@@ -116,6 +116,7 @@ func ReadSignatures(ctx context.Context, a *cli.App, paths []string) ([]fsm.Appr
 	return approvals, nil
 }
 
+// ParseSignature reads a file that nodectl operator sign wrote. It does not verify the signature.
 func ParseSignature(content []byte) (fsm.Approval, error) {
 	var signed signatureFile
 	if err := textfile.JSON(content, &signed, false); err != nil {

@@ -34,6 +34,7 @@ func setFromWire(cluster string, wire api.OperatorSet) (fsm.OperatorSet, error) 
 	return set, nil
 }
 
+// MakeSet returns an operator set with its operators sorted by fingerprint.
 func MakeSet(cluster dkek.ClusterID, number uint64, approvals int, operators []api.OperatorKey) fsm.OperatorSet {
 	set := fsm.OperatorSet{Cluster: cluster, Number: number, Approvals: approvals}
 	for _, o := range operators {
@@ -46,6 +47,7 @@ func MakeSet(cluster dkek.ClusterID, number uint64, approvals int, operators []a
 	return set
 }
 
+// SetToWire converts an operator set to its form in the API.
 func SetToWire(set fsm.OperatorSet) api.OperatorSet {
 	wire := api.OperatorSet{Number: set.Number, Digest: set.Digest().String(), Approvals: set.Approvals}
 	for _, o := range set.Operators {
@@ -71,6 +73,7 @@ func followChain(pinned fsm.OperatorSet, chain api.GovernChain) (fsm.OperatorSet
 	return pinned, nil
 }
 
+// ApprovalsFromWire converts approvals from their form in the API. It does not verify them.
 func ApprovalsFromWire(list []api.Approval) ([]fsm.Approval, error) {
 	var approvals []fsm.Approval
 	for _, a := range list {

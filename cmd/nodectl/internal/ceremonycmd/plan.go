@@ -12,6 +12,7 @@ import (
 	"github.com/keycustodian/keycustodian/node"
 )
 
+// ReadPlan reads the file of a plan to recover or restore, and returns the plan and the statement that operators sign.
 func ReadPlan(ctx context.Context, a *cli.App, path string) (*node.RecoveryPlan, *fsm.RecoverStatement, error) {
 	content, err := a.ReadText(ctx, path, maxPlan, "that is no plan: give the file that nodectl cluster recover or restore wrote")
 	if err != nil {

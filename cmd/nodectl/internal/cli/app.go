@@ -65,6 +65,7 @@ func (a *App) Run(ctx context.Context, args []string) int {
 	return a.Report(err)
 }
 
+// Root returns the command nodectl with the flags that all commands share.
 func (a *App) Root() *cobra.Command {
 	root := &cobra.Command{
 		Use:   "nodectl NOUN VERB",
@@ -190,6 +191,7 @@ func (a *App) Repeats(c *cobra.Command) *cobra.Command {
 	return c
 }
 
+// ParseRequestID reads the value of --request-id: 32 hexadecimal digits that are not all zero.
 func ParseRequestID(text string) (id [16]byte, err error) {
 	raw, err := hex.DecodeString(text)
 	if err != nil || len(raw) != len(id) || [16]byte(raw) == id {

@@ -50,6 +50,7 @@ func (a *App) home(name string) string {
 	return filepath.Join(folder, "keycustodian", name)
 }
 
+// ClusterPath returns the path of the cluster file: from --cluster, else from NODECTL_CLUSTER, else the default.
 func (a *App) ClusterPath() string {
 	return a.First(a.cluster, "NODECTL_CLUSTER", a.home("cluster.json"))
 }
@@ -300,6 +301,8 @@ func (s *Session) Members() []api.Endpoint {
 	return s.File.Cluster.Members
 }
 
+// FindMember returns the member with this name or ID, or else the only one whose name or ID begins with text.
+// The beginning of an ID needs at least [api.ShortestID] characters.
 func FindMember(members []api.Endpoint, text string) (api.Endpoint, error) {
 	var found []api.Endpoint
 	for _, m := range members {

@@ -26,6 +26,7 @@ type UsageError struct {
 func (e *UsageError) Error() string { return e.Cause.Error() }
 func (e *UsageError) Unwrap() error { return e.Cause }
 
+// Usage returns a [UsageError] with a formatted message.
 func Usage(format string, args ...any) error {
 	return &UsageError{Cause: fmt.Errorf(format, args...)}
 }
@@ -39,6 +40,7 @@ type Hinted struct {
 func (e *Hinted) Error() string { return e.Cause.Error() }
 func (e *Hinted) Unwrap() error { return e.Cause }
 
+// Hint adds to err a hint, which tells the user what to do.
 func Hint(hint string, err error) error { return &Hinted{Cause: err, Hint: hint} }
 
 // RefusedWith adds a hint to a refusal with this code, if the node gave none.
@@ -69,6 +71,7 @@ func (a *App) Report(err error) int {
 	return ExitCode(err)
 }
 
+// ExitCode returns the code with which nodectl exits after this error.
 func ExitCode(err error) int {
 	var wrong *UsageError
 	var said *api.Error
@@ -92,6 +95,7 @@ func ExitCode(err error) int {
 	return api.ExitFailed
 }
 
+// HintFor returns what the user can do about err, or "" if nothing is known.
 func (a *App) HintFor(err error) string {
 	var known *Hinted
 	var wrong *UsageError

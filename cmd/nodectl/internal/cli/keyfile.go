@@ -107,6 +107,8 @@ func withBusy[T any](a *App, ctx context.Context, path, hint string, read func(a
 	return key, Hint(hint, err)
 }
 
+// PassphraseSource returns where the passphrase of a key file comes from: the file that the user named, or else a
+// prompt. With confirm, the prompt asks twice.
 func (a *App) PassphraseSource(confirm bool) (secret.Source, error) {
 	if path := a.First(a.Passphrase, "NODECTL_PASSPHRASE_FILE", ""); path != "" {
 		return secret.ParseSource("file:"+path, "passphrase")
@@ -260,6 +262,7 @@ func WriteNew(path string, content []byte, mode os.FileMode) error {
 	return err
 }
 
+// ParseSPKI reads a public key from its SubjectPublicKeyInfo in DER.
 func ParseSPKI(spki []byte) (crypto.PublicKey, error) {
 	public, err := x509.ParsePKIXPublicKey(spki)
 	if err != nil {

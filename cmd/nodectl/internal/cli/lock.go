@@ -10,6 +10,7 @@ import (
 	"golang.org/x/sys/unix"
 )
 
+// ErrTaken is the error of [TakeFile] if another process holds the lock.
 var ErrTaken = errors.New("another nodectl has it")
 
 // TakeFile makes and locks a file, until the file is closed or the process ends. If another

@@ -82,6 +82,7 @@ func (a *App) Say(format string, args ...any) {
 	fmt.Fprintln(a.Err, api.OneLine(fmt.Sprintf(format, args...)))
 }
 
+// When formats a time for output, as RFC 3339 in UTC. The zero time is "".
 func When(t time.Time) string {
 	if t.IsZero() {
 		return ""
@@ -152,6 +153,7 @@ func UnknownObjects(count int) string {
 	return fmt.Sprintf("it is not known yet whether %d objects in it belong to keys: the cluster's state has yet to reach its node", count)
 }
 
+// JoinVerbs returns the verbs with commas between them.
 func JoinVerbs(verbs []api.Verb) string {
 	names := make([]string, len(verbs))
 	for i, v := range verbs {
@@ -160,6 +162,7 @@ func JoinVerbs(verbs []api.Verb) string {
 	return strings.Join(names, ",")
 }
 
+// ParseVerbs reads the names of verbs. The single name "all" stands for every verb.
 func ParseVerbs(names []string) ([]api.Verb, error) {
 	if len(names) == 1 && names[0] == "all" {
 		return api.Verbs(), nil

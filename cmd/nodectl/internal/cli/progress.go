@@ -105,6 +105,7 @@ func Passing(err error) bool {
 	return errors.As(err, &silent)
 }
 
+// Pause waits for d. If ctx ends first, it returns the error of ctx.
 func Pause(ctx context.Context, d time.Duration) error {
 	select {
 	case <-ctx.Done():
@@ -142,6 +143,7 @@ type progressLine struct {
 	last     string
 }
 
+// ProgressLine returns a line on standard error that shows the progress of a long command.
 func (a *App) ProgressLine() *progressLine {
 	file, ok := a.Err.(*os.File)
 	return &progressLine{app: a, Terminal: ok && term.IsTerminal(int(file.Fd()))}
@@ -193,6 +195,7 @@ func (a *App) Busy(what string) (done func()) {
 	return func() { close(stop); <-stopped }
 }
 
+// StateOf returns the outcome of a ceremony that has ended, and else its state.
 func StateOf(c api.Ceremony) string {
 	if c.Outcome != "" {
 		return c.Outcome

@@ -9,6 +9,7 @@ import (
 	"github.com/keycustodian/keycustodian/node/api"
 )
 
+// SourceHelp is the part of a flag's help that lists the sources of a secret.
 const SourceHelp = "where it comes from: `SOURCE` is file:PATH, credential:NAME, fd:N or prompt"
 
 // Question is a secret to fetch: its name and its source.

@@ -21,6 +21,7 @@ func Start(ctx context.Context, cfg *settings.Config, logger *slog.Logger) (Daem
 	return StartTimed(ctx, cfg, logger, node.Timing{})
 }
 
+// StartTimed checks the settings and starts a node with this timing. The round trip comes from the settings.
 func StartTimed(ctx context.Context, cfg *settings.Config, logger *slog.Logger, timing node.Timing) (Daemon, error) {
 	if err := (&checker{cfg: cfg, starting: true}).refusal(); err != nil {
 		return nil, err

@@ -29,6 +29,7 @@ import (
 const (
 	// startTime is how long a node may take to start while its process runs.
 	startTime = 3 * time.Minute
+	// PollEvery is the pause between two checks while a command waits for a node.
 	PollEvery = 50 * time.Millisecond
 	// maxSocketPath is the longest path of a socket. The system's limit is a little higher.
 	maxSocketPath = 100

@@ -55,6 +55,7 @@ func OpenSoftHSM(dir string) (*SoftHSM, error) {
 	return s, nil
 }
 
+// Conf returns the path of SoftHSM2's configuration file.
 func (s *SoftHSM) Conf() string { return filepath.Join(s.dir, "softhsm2.conf") }
 
 // use makes this process, and the processes that it starts, see these tokens and no others.

@@ -12,7 +12,7 @@ import (
 	"github.com/keycustodian/keycustodian/node/api"
 )
 
-// Room on a node's disk, in bytes.
+// Free space on a node's disk, in bytes.
 const (
 	diskFull = 64 << 20
 	diskLow  = 512 << 20 // as docs/examples/alerts.yaml has it

@@ -33,6 +33,7 @@ const (
 	elseStranger = "else another host has its address, or it is in another cluster"
 )
 
+// Silence explains, from its error, why the witness gave no status, and what to do about it.
 func (w *Witness) Silence() silence {
 	var stranger *client.PinError
 	var said *api.Error

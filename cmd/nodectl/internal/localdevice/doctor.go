@@ -170,6 +170,7 @@ func (s Sight) findDKEK() Finding {
 	return f
 }
 
+// FindTries examines how many tries the PIN has left.
 func (s Sight) FindTries() Finding {
 	f := Finding{Check: "PIN tries", Verdict: Fine, What: Count(s.UserTries) + " left"}
 	switch s.UserTries {
@@ -181,6 +182,7 @@ func (s Sight) FindTries() Finding {
 	return f
 }
 
+// FindSOTries examines how many tries the SO-PIN has left.
 func (s Sight) FindSOTries() Finding {
 	f := Finding{Check: "SO-PIN tries", Verdict: Fine, What: Count(s.SOTries) + " left for the life of the device"}
 	switch {

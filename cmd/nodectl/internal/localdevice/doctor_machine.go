@@ -193,6 +193,7 @@ func (r Reader) finding() Finding {
 	return f
 }
 
+// SmartCardHSM is how the output names a card of this kind.
 const SmartCardHSM = "smartcard-hsm"
 
 // findOpenSC checks OpenSC's configuration, for people who use its PKCS#11 module or tools in

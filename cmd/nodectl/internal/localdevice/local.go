@@ -17,6 +17,7 @@ import (
 	"github.com/keycustodian/keycustodian/internal/secret"
 )
 
+// OpenDevice opens the device that a URI names. With enrols, it opens it for an enrolment.
 func OpenDevice(ctx context.Context, uri string, seal *hsm.Secret, enrols bool) (hsm.Token, error) {
 	if enrols {
 		return drivers.OpenToEnrol(ctx, uri, seal)

@@ -94,6 +94,7 @@ func peek(ctx context.Context, token hsm.Token) ([]hsm.Object, error) {
 	return nil, hsm.ErrUnsupported
 }
 
+// SeenKeys converts the objects of a device to the form in which commands show them.
 func SeenKeys(objects []hsm.Object) []seenKey {
 	keys := make([]seenKey, 0, len(objects))
 	for _, o := range objects {
@@ -125,6 +126,7 @@ func (s Sight) show(w io.Writer) {
 	t.Flush()
 }
 
+// Rows writes the description of the device as rows of a table.
 func (s Sight) Rows(w io.Writer) {
 	cli.Row(w, "device", s.Kind+" "+s.Serial)
 	cli.Row(w, "label", s.Label)

@@ -32,6 +32,7 @@ type Browser struct {
 	Complaints []string // exceptions of scripts, and violations of the content policy
 }
 
+// StartBrowser starts Chromium for the time of the test.
 func StartBrowser(t testing.TB) *Browser {
 	t.Helper()
 	folder, err := os.MkdirTemp("", "chromium") // short, for the paths of its sockets
@@ -82,8 +83,10 @@ func StartBrowser(t testing.TB) *Browser {
 	return b
 }
 
+// Object is a JSON object.
 type Object = map[string]any
 
+// Call calls a method of the DevTools protocol, and fails the test on an error.
 func (b *Browser) Call(method string, params Object, result any) {
 	b.T.Helper()
 	if err := b.try(method, params, result); err != nil {
@@ -178,6 +181,7 @@ func (b *Browser) Await(expression string) {
 	})
 }
 
+// WithPage adds the browser's complaints and the text of the page to err.
 func (b *Browser) WithPage(err error) error {
 	var page string
 	b.eval(&page, "document.body.innerText")

@@ -11,6 +11,7 @@ import (
 	"testing"
 )
 
+// CardOf returns the CSS selector of a node's card in the console.
 func CardOf(n *Node) string { return fmt.Sprintf("#nodes [data-node=%q]", n.Name) }
 
 // RefillByClicks fills the new device of a node, which shows a state, and follows the restore until

@@ -112,6 +112,7 @@ func (d *Dev) Nodectl(args ...string) (string, int) {
 	return string(out), c.ProcessState.ExitCode()
 }
 
+// Must runs nodectl and returns its output. It fails the test if nodectl fails.
 func (d *Dev) Must(args ...string) string {
 	d.T.Helper()
 	out, code := d.Nodectl(args...)

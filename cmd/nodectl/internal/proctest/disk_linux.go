@@ -47,6 +47,7 @@ func FillDisk(t testing.TB, dir string) {
 	}
 }
 
+// SetDisk mounts a tmpfs of this size at dir, or resizes it if it is mounted.
 func SetDisk(dir string, size uint64, mounted bool) error {
 	var flags uintptr
 	if mounted {

@@ -461,6 +461,7 @@ func (l *Ledger) answer(ctx context.Context, c *client.Client, k *ackedKey) erro
 // errWrongAnswer: another key has answered.
 var ErrWrongAnswer = errors.New("the answer is not that of the key that was acknowledged")
 
+// Verifies reports whether a signature is good under a public key.
 func Verifies(public crypto.PublicKey, digest, signature []byte) bool {
 	switch public := public.(type) {
 	case *ecdsa.PublicKey:
@@ -541,6 +542,7 @@ func (l *Ledger) String() string {
 		len(l.acked), len(l.keys), len(l.unknown), l.Acts, l.Signed, l.slowest.Round(time.Millisecond), l.Refused)
 }
 
+// Uses returns how many signatures were made.
 func (l *Ledger) Uses() int {
 	l.mu.Lock()
 	defer l.mu.Unlock()

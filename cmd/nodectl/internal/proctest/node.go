@@ -53,6 +53,7 @@ func (n *Node) DevicePath() string { return filepath.Join(n.Dir, "device") }
 // LogFile is outside the node's folder, which may be a full disk.
 func (n *Node) LogFile() string { return n.Dir + ".log" }
 
+// Socket returns the address of the node's local API.
 func (n *Node) Socket() string {
 	return cmp.Or(n.APIAddress, "unix:"+filepath.Join(n.Dir, "data", "socket"))
 }

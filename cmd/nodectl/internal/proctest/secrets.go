@@ -89,6 +89,7 @@ func (s *SecretSearch) Token(file, text string) {
 	s.Plant("token for "+file, file, token.Secret[:])
 }
 
+// Plant adds a secret to those that are searched for.
 func (s *SecretSearch) Plant(name, home string, value []byte) {
 	for s.Planted[name] != nil {
 		name += ", later"

@@ -55,6 +55,7 @@ func (p *Cluster) Eventually(what string, check func(ctx context.Context) error)
 	Eventually(p.T, what, check)
 }
 
+// Seed returns the seed in KEYCUSTODIAN_SEED, or else a random one, and logs it.
 func Seed(t *testing.T) uint64 {
 	seed, err := strconv.ParseUint(os.Getenv("KEYCUSTODIAN_SEED"), 10, 64)
 	if err != nil {
@@ -64,6 +65,7 @@ func Seed(t *testing.T) uint64 {
 	return seed
 }
 
+// Between returns a random duration from least up to, but not including, most.
 func Between(rng *rand.Rand, least, most time.Duration) time.Duration {
 	return least + time.Duration(rng.Int64N(int64(most-least)))
 }

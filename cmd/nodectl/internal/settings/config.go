@@ -58,6 +58,7 @@ type Setting struct {
 	value                 *string
 }
 
+// Settings lists all settings with their defaults and help, each bound to its field of c.
 func (c *Config) Settings() []Setting {
 	return []Setting{
 		{"name", "", "`NAME` of the node, unique in the cluster; else the host's name", &c.Name},
