@@ -60,23 +60,6 @@ func (t *txn) version() uint64 {
 	return 1
 }
 
-// Since returns the command version that introduced a kind.
-func Since(kind Kind) uint64 {
-	switch kind {
-	case KindClientLimit:
-		return 6
-	case KindKeyImport, KindFileWritten:
-		return 2
-	case KindKeyImportAt, KindKeyReserve:
-		return numbersSince
-	case KindKeyWeak:
-		return 4
-	case KindRuleRestore, KindKeyUsed:
-		return rulesSince
-	}
-	return 1
-}
-
 // put writes a row. It replaces the row with the same key.
 func (t *txn) put(r row) {
 	next := newRecord(r, hashRow(r, &t.scratch))

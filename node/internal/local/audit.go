@@ -67,19 +67,6 @@ func (n *Node) AwaitAudit(ctx context.Context) error {
 	return nil
 }
 
-// isUpkeep reports whether a command does not depend on the sinks. With these a node begins a cluster,
-// stays a member, and reports what has happened to it. None of them lets anybody use or get a key.
-func isUpkeep(body fsm.Body) bool {
-	switch body.(type) {
-	case *fsm.Init, *fsm.Recover, *fsm.VersionRaise, *fsm.MemberPromote, *fsm.MemberAddress, *fsm.MemberReport,
-		*fsm.Cover, *fsm.CoverReset, *fsm.KeyWeak, *fsm.Abort, *fsm.AbortConfirm, *fsm.DestroyConfirm, *fsm.OldShareErased:
-		return true
-	case *fsm.MemberRotateKey:
-		return true // the node must use its new key at once: RotateNodeKey waits for the sinks afterwards
-	}
-	return false
-}
-
 // proposeAudited refuses a command while a required sink fails, and succeeds only when each of them
 // has its record. [WithLateRecord] makes an exception.
 func (n *Node) proposeAudited(ctx context.Context, command fsm.Command) (fsm.Result, error) {
