@@ -53,7 +53,7 @@ func (b *KeyCreate) validate(t *txn) *Error {
 	if err := CheckKeyName(b.Name); err != nil {
 		return err
 	}
-	if b.Type.Family() == "" {
+	if !HasKeyType(&t.View, b.Type) {
 		return refuse(BadRequest, "unknown key type %.40q", b.Type)
 	}
 	if b.Usage == 0 || !b.Usage.valid(Usable(b.Type)) {

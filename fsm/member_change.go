@@ -4,7 +4,6 @@ import (
 	"slices"
 
 	"github.com/keycustodian/keycustodian/dkek"
-	"github.com/keycustodian/keycustodian/hsm"
 )
 
 // MemberRemove removes a member, at an operator's request or at its own. In a cluster
@@ -192,7 +191,7 @@ func (b *MemberReport) apply(t *txn) (Value, *Error) {
 	if err := t.bySelf(b.Node); err != nil {
 		return Value{}, err
 	}
-	if err := b.validate(); err != nil {
+	if err := b.validate(&t.View); err != nil {
 		return Value{}, err
 	}
 	if b.ReadsTo < t.cluster().Version {
@@ -218,7 +217,7 @@ func (b *MemberReport) apply(t *txn) (Value, *Error) {
 	return Value{}, nil
 }
 
-func (b *MemberReport) validate() *Error {
+func (b *MemberReport) validate(v *View) *Error {
 	if b.SealKept != nil {
 		if err := checkText("seal weakness", *b.SealKept, MaxText); err != nil {
 			return err
@@ -246,11 +245,11 @@ func (b *MemberReport) validate() *Error {
 				return err
 			}
 		}
-		if len(d.Types) > len(hsm.KeyTypes()) {
+		if len(d.Types) > countKeyTypes(v) {
 			return refuse(BadRequest, "device with %d key types", len(d.Types))
 		}
 		for _, keyType := range d.Types {
-			if keyType.Family() == "" {
+			if !HasKeyType(v, keyType) {
 				return refuse(BadRequest, "device with unknown key type %.40q", keyType)
 			}
 		}

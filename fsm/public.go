@@ -16,27 +16,11 @@ import (
 // releases, and two builds must accept the same commands.
 var (
 	ed25519Head = []byte{0x30, 0x2a, 0x30, 0x05, 0x06, 0x03, 0x2b, 0x65, 0x70, 0x03, 0x21, 0x00}
-	// AlgorithmIdentifier of rsaEncryption, and OIDs of id-ecPublicKey and the
-	// curves, each with its tag and length.
+	// AlgorithmIdentifier of rsaEncryption, and the OID of id-ecPublicKey, each with
+	// its tag and length. The OIDs of the curves are in keyTypes.
 	rsaAlgorithm = []byte{0x30, 0x0d, 0x06, 0x09, 0x2a, 0x86, 0x48, 0x86, 0xf7, 0x0d, 0x01, 0x01, 0x01, 0x05, 0x00}
 	ecOID        = []byte{0x06, 0x07, 0x2a, 0x86, 0x48, 0xce, 0x3d, 0x02, 0x01}
 )
-
-func curveOID(t hsm.KeyType) []byte {
-	switch t {
-	case hsm.ECDSAP192:
-		return []byte{0x06, 0x08, 0x2a, 0x86, 0x48, 0xce, 0x3d, 0x03, 0x01, 0x01}
-	case hsm.ECDSAP224:
-		return []byte{0x06, 0x05, 0x2b, 0x81, 0x04, 0x00, 0x21}
-	case hsm.ECDSAP256:
-		return []byte{0x06, 0x08, 0x2a, 0x86, 0x48, 0xce, 0x3d, 0x03, 0x01, 0x07}
-	case hsm.ECDSAP384:
-		return []byte{0x06, 0x05, 0x2b, 0x81, 0x04, 0x00, 0x22}
-	case hsm.ECDSAP521:
-		return []byte{0x06, 0x05, 0x2b, 0x81, 0x04, 0x00, 0x23}
-	}
-	return nil
-}
 
 // der reads one element with a definite, minimal length and returns its content
 // and what follows it.
@@ -83,7 +67,7 @@ func checkPublic(public []byte, keyType hsm.KeyType) *Error {
 	}
 	head := rsaAlgorithm
 	if keyType.Family() == hsm.FamilyEC {
-		curve := curveOID(keyType)
+		curve := keyTypes[keyType].curveOID
 		head = append([]byte{0x30, byte(len(ecOID) + len(curve))}, append(bytes.Clone(ecOID), curve...)...)
 	}
 	body, found := bytes.CutPrefix(whole, head)

@@ -53,8 +53,8 @@ func (t *txn) run() (Value, *Error) {
 }
 
 // version returns the cluster's command version, which begins at 1.
-func (t *txn) version() uint64 {
-	if cluster, ok := t.Cluster(); ok {
+func (v *View) version() uint64 {
+	if cluster, ok := v.Cluster(); ok {
 		return cluster.Version
 	}
 	return 1

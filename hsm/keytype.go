@@ -3,6 +3,8 @@ package hsm
 import (
 	"fmt"
 	"strings"
+
+	"github.com/keycustodian/keycustodian/internal/keytype"
 )
 
 // KeyType names a kind and size of key. The text is part of the API and of
@@ -28,11 +30,11 @@ const (
 
 // KeyTypes returns all key types, in the order of the list above.
 func KeyTypes() []KeyType {
-	return []KeyType{
-		RSA1024, RSA2048, RSA3072, RSA4096,
-		ECDSAP192, ECDSAP224, ECDSAP256, ECDSAP384, ECDSAP521,
-		Ed25519, AES128, AES192, AES256,
+	var types []KeyType
+	for _, t := range keytype.All() {
+		types = append(types, KeyType(t.Name))
 	}
+	return types
 }
 
 // Family is a family of key types.
@@ -47,48 +49,18 @@ const (
 )
 
 // Family returns the type's family; empty for an unknown type.
-func (t KeyType) Family() Family {
-	if _, err := ParseKeyType(string(t)); err != nil {
-		return ""
-	}
-	family, _, _ := strings.Cut(string(t), "-")
-	return Family(family)
-}
+func (t KeyType) Family() Family { return Family(keytype.Named(t).Family) }
 
 // Bits returns the size in bits: modulus, curve field, or AES key; 0 for an
 // unknown type.
-func (t KeyType) Bits() int {
-	switch t {
-	case AES128:
-		return 128
-	case AES192, ECDSAP192:
-		return 192
-	case ECDSAP224:
-		return 224
-	case AES256, ECDSAP256, Ed25519:
-		return 256
-	case ECDSAP384:
-		return 384
-	case ECDSAP521:
-		return 521
-	case RSA1024:
-		return 1024
-	case RSA2048:
-		return 2048
-	case RSA3072:
-		return 3072
-	case RSA4096:
-		return 4096
-	}
-	return 0
-}
+func (t KeyType) Bits() int { return keytype.Named(t).Bits }
 
 // Symmetric reports whether keys of this type have no public half.
 func (t KeyType) Symmetric() bool { return t.Family() == FamilyAES }
 
 // Legacy reports whether a key of this type needs the legacy permission: RSA
 // under 2048 bits and P-192.
-func (t KeyType) Legacy() bool { return t == RSA1024 || t == ECDSAP192 }
+func (t KeyType) Legacy() bool { return keytype.Named(t).Legacy }
 
 // ParseKeyType accepts exactly the names of KeyTypes.
 func ParseKeyType(name string) (KeyType, error) {

@@ -2,12 +2,12 @@ package applet
 
 import (
 	"bytes"
-	"crypto/elliptic"
 	"fmt"
 
 	"github.com/keycustodian/keycustodian/hsm"
 	"github.com/keycustodian/keycustodian/hsm/cvc"
 	"github.com/keycustodian/keycustodian/hsm/keyblob"
+	"github.com/keycustodian/keycustodian/internal/keytype"
 )
 
 // The algorithms, as they appear in a key's list and in commands.
@@ -148,15 +148,8 @@ func requested(public []byte) (hsm.KeyType, error) {
 	if err != nil {
 		return "", statusData
 	}
-	switch curve {
-	case elliptic.P224():
-		return hsm.ECDSAP224, nil
-	case elliptic.P256():
-		return hsm.ECDSAP256, nil
-	case elliptic.P384():
-		return hsm.ECDSAP384, nil
-	case elliptic.P521():
-		return hsm.ECDSAP521, nil
+	if t := keytype.OfCurve(curve); t.HasPrivateCurve() {
+		return hsm.KeyType(t.Name), nil
 	}
 	return "", statusUnsupported
 }

@@ -6,29 +6,13 @@ import (
 	"crypto/elliptic"
 	"fmt"
 	"math/big"
-	"sync"
+
+	"github.com/keycustodian/keycustodian/internal/keytype"
 )
 
 // P192 is NIST P-192 (FIPS 186-4), which crypto/elliptic lacks. Its arithmetic is not
 // constant time: use it only for public keys.
-var P192 = sync.OnceValue(func() elliptic.Curve {
-	number := func(s string) *big.Int {
-		n, _ := new(big.Int).SetString(s, 16)
-		return n
-	}
-	return &elliptic.CurveParams{
-		Name: "P-192", BitSize: 192,
-		P:  number("fffffffffffffffffffffffffffffffeffffffffffffffff"),
-		N:  number("ffffffffffffffffffffffff99def836146bc9b1b4d22831"),
-		B:  number("64210519e59c80e70fa7e9ab72243049feb8deecc146b9b1"),
-		Gx: number("188da80eb03090f67cbf20eb43a18800f4ff0afd82ff1012"),
-		Gy: number("07192b95ffc8da78631011ed6b24cdd573f977a11e794811"),
-	}
-})
-
-func curves() []elliptic.Curve {
-	return []elliptic.Curve{elliptic.P256(), elliptic.P384(), elliptic.P521(), elliptic.P224(), P192()}
-}
+var P192 = func() elliptic.Curve { return keytype.P192 }
 
 // domain has a curve's parameters, each as long as the field; only the order has its own length.
 type domain struct{ p, a, b, base, order []byte }
@@ -59,7 +43,7 @@ func findCurve(fields []Element) (elliptic.Curve, error) {
 		value, _ := Find(fields, tagPrime+uint32(i))
 		given[i] = trimmed(value)
 	}
-	for _, curve := range curves() {
+	for _, curve := range keytype.Curves() {
 		d := domainOf(curve)
 		if !bytes.Equal(given[0], trimmed(d.p)) {
 			continue
@@ -71,12 +55,12 @@ func findCurve(fields []Element) (elliptic.Curve, error) {
 		}
 		return curve, nil
 	}
-	return nil, fmt.Errorf("%w: an unknown curve: only P-192, P-224, P-256, P-384 and P-521", ErrUnsupported)
+	return nil, fmt.Errorf("%w: an unknown curve: only %s", ErrUnsupported, keytype.CurveNames(keytype.Curves(), "and"))
 }
 
 // ParsePoint reads a public point, 04 || X || Y, on a curve that this package supports.
 func ParsePoint(curve elliptic.Curve, point []byte) (*ecdsa.PublicKey, error) {
-	if curve != P192() {
+	if !keytype.OfCurve(curve).PublicOnly {
 		key, err := ecdsa.ParseUncompressedPublicKey(curve, point)
 		if err != nil {
 			return nil, fmt.Errorf("%w: the point is not on %s", ErrMalformed, curve.Params().Name)
@@ -101,7 +85,7 @@ func ParsePoint(curve elliptic.Curve, point []byte) (*ecdsa.PublicKey, error) {
 
 // Point returns a public key's point, 04 || X || Y.
 func Point(key *ecdsa.PublicKey) ([]byte, error) {
-	if key.Curve != P192() {
+	if !keytype.OfCurve(key.Curve).PublicOnly {
 		return key.Bytes()
 	}
 	size := key.Curve.Params().BitSize / 8

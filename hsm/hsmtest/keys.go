@@ -11,6 +11,7 @@ import (
 
 	"github.com/keycustodian/keycustodian/hsm"
 	"github.com/keycustodian/keycustodian/hsm/keyblob"
+	"github.com/keycustodian/keycustodian/internal/keytype"
 )
 
 // keys tests one key of each type from its creation to its deletion. Each is made only once,
@@ -148,14 +149,14 @@ func (b *bench) fingerprint(object hsm.Object) []byte {
 // same checks that the object is the key that was made, and that the device lists it.
 func (b *bench) same(object, made hsm.Object, proof []byte) {
 	b.t.Helper()
-	if object.Type != made.Type || !samePublic(object.Public, made.Public) {
+	if object.Type != made.Type || !keytype.SamePublic(object.Public, made.Public) {
 		b.t.Fatalf("%s came back as another key: %s", made.Type, object.Type)
 	}
 	if !bytes.Equal(b.fingerprint(object), proof) {
 		b.t.Fatalf("%s came back as another key", made.Type)
 	}
 	objects := b.list()
-	if len(objects) != 1 || objects[0].Slot != object.Slot || objects[0].Type != made.Type || !samePublic(objects[0].Public, made.Public) {
+	if len(objects) != 1 || objects[0].Slot != object.Slot || objects[0].Type != made.Type || !keytype.SamePublic(objects[0].Public, made.Public) {
 		b.t.Fatal("List does not show the key that came back")
 	}
 }
@@ -170,7 +171,7 @@ func (b *bench) blobOf(object hsm.Object, kind string, blob []byte) {
 	b.ok(err, "NewKeys")
 	key, err := keys.Unwrap(blob)
 	b.ok(err, "opening the blob under the DKEK")
-	if !samePublic(key.Public(), object.Public) {
+	if !keytype.SamePublic(key.Public(), object.Public) {
 		b.t.Error("the blob holds another key")
 	}
 }

@@ -10,6 +10,7 @@ import (
 	"testing"
 
 	"github.com/keycustodian/keycustodian/hsm"
+	"github.com/keycustodian/keycustodian/internal/keytype"
 )
 
 func (s Suite) slots(t *testing.T) {
@@ -66,7 +67,7 @@ func (s Suite) slots(t *testing.T) {
 	b.refused(err, hsm.ErrNoKey, "Wrap of an empty slot")
 	_, err = b.Sign(ctx, 2, random(32), hsm.SignOptions{Scheme: hsm.ECDSA, Hash: crypto.SHA256})
 	b.refused(err, hsm.ErrNoKey, "Sign with an empty slot")
-	if again := b.generate(2, keyType); first.Public != nil && samePublic(again.Public, first.Public) {
+	if again := b.generate(2, keyType); first.Public != nil && keytype.SamePublic(again.Public, first.Public) {
 		t.Error("a new key in an old slot has the old public key")
 	}
 }
@@ -108,14 +109,6 @@ func (s Suite) attributes(t *testing.T) {
 	if object.Label != "moved" || !bytes.Equal(object.Tag, []byte{9}) || object.Type != keyType {
 		t.Errorf("Unwrap answers %q %x %s", object.Label, object.Tag, object.Type)
 	}
-}
-
-func samePublic(a, b crypto.PublicKey) bool {
-	if a == nil || b == nil {
-		return a == nil && b == nil
-	}
-	comparable, ok := a.(interface{ Equal(crypto.PublicKey) bool })
-	return ok && comparable.Equal(b)
 }
 
 func (s Suite) reopen(t *testing.T) {
@@ -163,7 +156,7 @@ func (s Suite) reopen(t *testing.T) {
 	for i, object := range objects {
 		was := before[i]
 		if object.Slot != was.Slot || object.Type != was.Type || object.Label != was.Label ||
-			!bytes.Equal(object.Tag, was.Tag) || !samePublic(object.Public, was.Public) {
+			!bytes.Equal(object.Tag, was.Tag) || !keytype.SamePublic(object.Public, was.Public) {
 			t.Errorf("slot %d: %+v, was %+v", was.Slot, object, was)
 		}
 		b.use(object)
@@ -197,7 +190,7 @@ func (s Suite) concurrency(t *testing.T) {
 					if err != nil {
 						return err
 					}
-					if !samePublic(back.Public, object.Public) {
+					if !keytype.SamePublic(back.Public, object.Public) {
 						return errors.New("another public key came back")
 					}
 					if _, err := b.List(ctx); err != nil {

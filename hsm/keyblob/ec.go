@@ -8,13 +8,13 @@ import (
 	"fmt"
 	"math/big"
 
+	"github.com/keycustodian/keycustodian/internal/keytype"
 	"github.com/keycustodian/keycustodian/internal/secret"
 )
 
-// curves returns the supported curves. A blob does not name its curve, so the curve is
-// found by its parameters.
-func curves() []elliptic.Curve {
-	return []elliptic.Curve{elliptic.P256(), elliptic.P384(), elliptic.P521(), elliptic.P224()}
+// unsupportedCurve returns the error for a curve whose keys no blob holds.
+func unsupportedCurve(curve string) error {
+	return fmt.Errorf("%w: %s: only %s", ErrUnsupported, curve, keytype.CurveNames(keytype.PrivateCurves(), "and"))
 }
 
 // domain has the parameters of a curve y^2 = x^3 + ax + b over the field of p, to compare
@@ -76,7 +76,7 @@ func scalarOf(key *ecdsa.PrivateKey) ([]byte, error) {
 
 // check finds the key's curve, and checks that the public key belongs to the private key.
 func (k EC) check() (domain, error) {
-	for _, curve := range curves() {
+	for _, curve := range keytype.PrivateCurves() {
 		if k.Key.Curve != curve {
 			continue
 		}
@@ -96,7 +96,7 @@ func (k EC) check() (domain, error) {
 		}
 		return domainOf(curve), nil
 	}
-	return domain{}, fmt.Errorf("%w: curve %s: only P-224, P-256, P-384 and P-521", ErrUnsupported, k.Key.Curve.Params().Name)
+	return domain{}, unsupportedCurve("curve " + k.Key.Curve.Params().Name)
 }
 
 func decodeEC(r *reader, size int, algorithms []byte) (PrivateKey, error) {
@@ -132,10 +132,10 @@ func decodeEC(r *reader, size int, algorithms []byte) (PrivateKey, error) {
 	return EC{Key: key, Algorithms: algorithms}, nil
 }
 
-// findDomain returns the curve with exactly these parameters. Some devices leave out A on
-// curves where it is -3.
+// findDomain returns the curve with exactly these parameters: a blob does not name its curve. Some
+// devices leave out A on curves where it is -3.
 func findDomain(bits int, a, b, p, order, basePoint []byte) (domain, error) {
-	for _, curve := range curves() {
+	for _, curve := range keytype.PrivateCurves() {
 		d := domainOf(curve)
 		if !sameNumber(p, d.p) {
 			continue
@@ -148,9 +148,9 @@ func findDomain(bits int, a, b, p, order, basePoint []byte) (domain, error) {
 		return d, nil
 	}
 	if name := refusedCurve(p); name != "" {
-		return domain{}, fmt.Errorf("%w: curve %s: only P-224, P-256, P-384 and P-521", ErrUnsupported, name)
+		return domain{}, unsupportedCurve("curve " + name)
 	}
-	return domain{}, fmt.Errorf("%w: an unknown curve of %d bits: only P-224, P-256, P-384 and P-521", ErrUnsupported, bits)
+	return domain{}, unsupportedCurve(fmt.Sprintf("an unknown curve of %d bits", bits))
 }
 
 // sameNumber compares without regard to leading zeros.

@@ -12,6 +12,7 @@ import (
 	"errors"
 	"fmt"
 
+	"github.com/keycustodian/keycustodian/internal/keytype"
 	"github.com/keycustodian/keycustodian/internal/secret"
 )
 
@@ -184,16 +185,9 @@ func unwrapFromToken(blob, derived []byte) (PrivateKey, error) {
 	if err != nil {
 		return nil, fmt.Errorf("%s: %w", b.Type, err)
 	}
-	if !samePublic(key.Public(), b.Public) {
+	if !keytype.SamePublic(key.Public(), b.Public) {
 		key.Wipe()
 		return nil, fmt.Errorf("%s: %w: public key does not belong to the private key", b.Type, ErrMalformed)
 	}
 	return key, nil
-}
-
-func samePublic(a, b crypto.PublicKey) bool {
-	if a == nil || b == nil {
-		return a == nil && b == nil
-	}
-	return a.(interface{ Equal(crypto.PublicKey) bool }).Equal(b)
 }

@@ -17,8 +17,6 @@ package keyfile
 
 import (
 	"crypto"
-	"crypto/ecdsa"
-	"crypto/rsa"
 	"crypto/x509"
 	"errors"
 	"fmt"
@@ -27,6 +25,7 @@ import (
 	"github.com/keycustodian/keycustodian/hsm"
 	"github.com/keycustodian/keycustodian/hsm/cvc"
 	"github.com/keycustodian/keycustodian/hsm/keyblob"
+	"github.com/keycustodian/keycustodian/internal/keytype"
 )
 
 // MaxFile is the largest file that is read, in bytes.
@@ -249,22 +248,14 @@ func ciphertextOf(blob []byte) int {
 
 // typeOf returns the type of a key with this public half, or "".
 func typeOf(public crypto.PublicKey) hsm.KeyType {
-	switch p := public.(type) {
-	case *rsa.PublicKey:
-		return typeNamed(hsm.FamilyRSA, p.N.BitLen())
-	case *ecdsa.PublicKey:
-		return typeNamed(hsm.FamilyEC, p.Curve.Params().BitSize)
+	if t := keytype.OfPublic(public); t.Family != keytype.Ed25519 { // no file has such a key
+		return hsm.KeyType(t.Name)
 	}
 	return ""
 }
 
 func typeNamed(family hsm.Family, bits int) hsm.KeyType {
-	for _, t := range hsm.KeyTypes() {
-		if t.Family() == family && t.Bits() == bits {
-			return t
-		}
-	}
-	return ""
+	return hsm.KeyType(keytype.OfSize(family, bits).Name)
 }
 
 var errFormat = errors.New("the description cannot be read")

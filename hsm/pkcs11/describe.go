@@ -3,7 +3,6 @@
 package pkcs11
 
 import (
-	"bytes"
 	"crypto"
 	"crypto/ecdsa"
 	"crypto/ed25519"
@@ -16,6 +15,7 @@ import (
 
 	"github.com/keycustodian/keycustodian/hsm"
 	"github.com/keycustodian/keycustodian/hsm/keyblob"
+	"github.com/keycustodian/keycustodian/internal/keytype"
 )
 
 // publics returns the points of all public keys on curves, by CKA_ID. RSA keys have no point
@@ -104,11 +104,7 @@ func (s *session) sizeOf(key pkcs11.ObjectHandle) int {
 
 // named returns the key type of a family and a size in bits, or "" if there is none.
 func named(family hsm.Family, bits int) hsm.KeyType {
-	t := hsm.KeyType(string(family) + "-" + strconv.Itoa(bits))
-	if t.Family() != family {
-		return ""
-	}
-	return t
+	return hsm.KeyType(keytype.OfSize(family, bits).Name)
 }
 
 func rsaPublic(modulus, exponent []byte) crypto.PublicKey {
@@ -120,34 +116,23 @@ func rsaPublic(modulus, exponent []byte) crypto.PublicKey {
 }
 
 // typeOf returns the key type of a public key, or "" if there is none.
-func typeOf(public crypto.PublicKey) hsm.KeyType {
-	switch p := public.(type) {
-	case *rsa.PublicKey:
-		return named(hsm.FamilyRSA, p.N.BitLen())
-	case *ecdsa.PublicKey:
-		for _, c := range curves {
-			if c.curve == p.Curve {
-				return c.keyType
-			}
-		}
-	case ed25519.PublicKey:
-		return hsm.Ed25519
+func typeOf(public crypto.PublicKey) hsm.KeyType { return supported(keytype.OfPublic(public)) }
+
+// supported returns the name of a type, or "" if no blob holds its keys.
+func supported(t keytype.Type) hsm.KeyType {
+	if t.PublicOnly {
+		return ""
 	}
-	return ""
+	return hsm.KeyType(t.Name)
 }
 
 // onCurve returns the key type for these CKA_EC_PARAMS. Some tokens give the name of Ed25519
 // instead of its identifier.
 func onCurve(params []byte) hsm.KeyType {
-	for _, c := range curves {
-		if bytes.Equal(c.params, params) {
-			return c.keyType
-		}
-	}
-	if bytes.Equal(params, oidEd25519) || string(params) == "\x13\x0Cedwards25519" {
+	if string(params) == "\x13\x0Cedwards25519" {
 		return hsm.Ed25519
 	}
-	return ""
+	return supported(keytype.OfOID(params))
 }
 
 // pointOf reads CKA_EC_POINT: an OCTET STRING that contains the point or, in some tokens, the
@@ -163,20 +148,10 @@ func pointOf(keyType hsm.KeyType, value []byte) crypto.PublicKey {
 		}
 		return nil
 	}
-	for _, c := range curves {
-		if c.keyType == keyType {
-			if public, err := ecdsa.ParseUncompressedPublicKey(c.curve, point); err == nil {
-				return public
-			}
+	if t := keytype.Named(keyType); t.HasPrivateCurve() {
+		if public, err := ecdsa.ParseUncompressedPublicKey(t.Curve, point); err == nil {
+			return public
 		}
 	}
 	return nil
-}
-
-// samePublic compares two public keys, either of which may be nil.
-func samePublic(a, b crypto.PublicKey) bool {
-	if a == nil || b == nil {
-		return a == nil && b == nil
-	}
-	return a.(interface{ Equal(crypto.PublicKey) bool }).Equal(b)
 }

@@ -10,6 +10,7 @@ import (
 	"github.com/miekg/pkcs11"
 
 	"github.com/keycustodian/keycustodian/hsm"
+	"github.com/keycustodian/keycustodian/internal/keytype"
 )
 
 // allowed lists the uses of a family's private or secret keys.
@@ -207,14 +208,8 @@ func (s *session) generatePair(keyType hsm.KeyType, id []byte, label string, tru
 	switch family {
 	case hsm.FamilyRSA:
 		public = append(public, attribute(pkcs11.CKA_MODULUS_BITS, keyType.Bits()), attribute(pkcs11.CKA_PUBLIC_EXPONENT, []byte{1, 0, 1}))
-	case hsm.FamilyEd25519:
-		public = append(public, attribute(pkcs11.CKA_EC_PARAMS, oidEd25519))
 	default:
-		for _, c := range curves {
-			if c.keyType == keyType {
-				public = append(public, attribute(pkcs11.CKA_EC_PARAMS, c.params))
-			}
-		}
+		public = append(public, attribute(pkcs11.CKA_EC_PARAMS, keytype.Named(keyType).OID))
 	}
 	private := s.secretTemplate(pkcs11.CKO_PRIVATE_KEY, family, id, label, trusted)
 	half, _, err := s.module.GenerateKeyPair(s.handle, mechanism(generators[family], nil), public, private)

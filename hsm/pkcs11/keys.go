@@ -13,6 +13,7 @@ import (
 	"github.com/miekg/pkcs11"
 
 	"github.com/keycustodian/keycustodian/hsm"
+	"github.com/keycustodian/keycustodian/internal/keytype"
 )
 
 // key describes the key in a slot and the attributes by which a session finds it.
@@ -44,7 +45,7 @@ func parseIdentifier(id []byte) (slot hsm.Slot, tag []byte, ours bool) {
 // same reports whether other, from a later listing of the token, is the same key.
 func (k *key) same(other *key) bool {
 	return k != nil && k.class == other.class && bytes.Equal(k.id, other.id) && k.object.Type == other.object.Type &&
-		k.object.Label == other.object.Label && samePublic(k.object.Public, other.object.Public)
+		k.object.Label == other.object.Label && keytype.SamePublic(k.object.Public, other.object.Public)
 }
 
 // names returns the attributes by which a session finds the key.

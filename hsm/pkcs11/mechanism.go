@@ -3,13 +3,12 @@
 package pkcs11
 
 import (
-	"crypto/elliptic"
-	"encoding/asn1"
 	"encoding/binary"
 
 	"github.com/miekg/pkcs11"
 
 	"github.com/keycustodian/keycustodian/hsm"
+	"github.com/keycustodian/keycustodian/internal/keytype"
 )
 
 // Names that are in version 3 of the standard but not in the binding.
@@ -30,27 +29,7 @@ var generators = map[hsm.Family]uint{
 }
 
 // oidEd25519 is CKA_EC_PARAMS of Ed25519 (RFC 8410).
-var oidEd25519 = []byte{0x06, 0x03, 0x2B, 0x65, 0x70}
-
-// curves maps the named curves to their CKA_EC_PARAMS.
-var curves = []struct {
-	keyType hsm.KeyType
-	curve   elliptic.Curve
-	params  []byte
-}{
-	{hsm.ECDSAP224, elliptic.P224(), oid(1, 3, 132, 0, 33)},
-	{hsm.ECDSAP256, elliptic.P256(), oid(1, 2, 840, 10045, 3, 1, 7)},
-	{hsm.ECDSAP384, elliptic.P384(), oid(1, 3, 132, 0, 34)},
-	{hsm.ECDSAP521, elliptic.P521(), oid(1, 3, 132, 0, 35)},
-}
-
-func oid(arcs ...int) []byte {
-	der, err := asn1.Marshal(asn1.ObjectIdentifier(arcs))
-	if err != nil {
-		panic(err) // cannot happen: the arcs are constants
-	}
-	return der
-}
+var oidEd25519 = keytype.Named(hsm.Ed25519).OID
 
 func mechanism(m uint, parameter any) []*pkcs11.Mechanism {
 	return []*pkcs11.Mechanism{pkcs11.NewMechanism(m, parameter)}

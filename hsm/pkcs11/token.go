@@ -11,6 +11,7 @@ import (
 	"github.com/miekg/pkcs11"
 
 	"github.com/keycustodian/keycustodian/hsm"
+	"github.com/keycustodian/keycustodian/internal/keytype"
 )
 
 // token is the helper process's connection to one PKCS#11 token. Its methods may be called
@@ -113,7 +114,7 @@ func (t *token) slots() int { return min(t.options.slots(), t.traits.maxSlots) }
 
 // makes reports whether the token has a mechanism that generates keys of this type and size.
 func (t *token) makes(keyType hsm.KeyType) bool {
-	if keyType == hsm.ECDSAP192 || slices.Contains(t.traits.excludedTypes, keyType) { // no blob can hold such a key
+	if keytype.Named(keyType).PublicOnly || slices.Contains(t.traits.excludedTypes, keyType) { // no blob can hold such a key
 		return false
 	}
 	info, has := t.mechanisms[generators[keyType.Family()]]

@@ -7,7 +7,6 @@ import (
 	"crypto"
 	"crypto/ecdsa"
 	"crypto/ed25519"
-	"crypto/elliptic"
 	"crypto/rand"
 	"crypto/rsa"
 	"crypto/sha256"
@@ -19,6 +18,7 @@ import (
 
 	"github.com/keycustodian/keycustodian/hsm"
 	"github.com/keycustodian/keycustodian/hsm/keyblob"
+	"github.com/keycustodian/keycustodian/internal/keytype"
 )
 
 var blobTypes = map[hsm.Family]keyblob.Type{
@@ -159,14 +159,9 @@ func (s *session) putPublic(keyType hsm.KeyType, kind uint, id []byte, label str
 	case ed25519.PublicKey:
 		err = onCurve(oidEd25519, p)
 	case *ecdsa.PublicKey:
-		for _, c := range curves {
-			if c.curve != elliptic.Curve(p.Curve) {
-				continue
-			}
-			var point []byte
-			if point, err = p.Bytes(); err == nil {
-				err = onCurve(c.params, point)
-			}
+		var point []byte
+		if point, err = p.Bytes(); err == nil {
+			err = onCurve(keytype.OfCurve(p.Curve).OID, point)
 		}
 	}
 	if err != nil {

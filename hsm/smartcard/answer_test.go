@@ -14,6 +14,7 @@ import (
 	"github.com/keycustodian/keycustodian/hsm/cvc"
 	"github.com/keycustodian/keycustodian/hsm/keyblob"
 	"github.com/keycustodian/keycustodian/hsm/smartcard"
+	"github.com/keycustodian/keycustodian/internal/keytype"
 )
 
 // The driver accepts the different forms in which cards give the same answer.
@@ -224,7 +225,7 @@ func TestRecoverRSAOfMultiplesWithACommonFactor(t *testing.T) {
 	blob, err := keysOf(t).Wrap(keyblob.RSA{Key: made})
 	must(t, err)
 	object, err := ready(t, newCard(t), smartcard.Options{}).Unwrap(t.Context(), 1, blob, hsm.Attributes{})
-	if err != nil || !samePublic(object.Public, &made.PublicKey) {
+	if err != nil || !keytype.SamePublic(object.Public, &made.PublicKey) {
 		t.Errorf("%+v, %v", object, err)
 	}
 }
@@ -250,7 +251,7 @@ func TestRecoverRSAWithoutLeadingZeros(t *testing.T) {
 		return trimmed, nil
 	}
 	object, err := device.Unwrap(t.Context(), 1, blob, hsm.Attributes{})
-	if err != nil || !samePublic(object.Public, &made.PublicKey) || !shorter {
+	if err != nil || !keytype.SamePublic(object.Public, &made.PublicKey) || !shorter {
 		t.Errorf("%+v, %v, an answer was shorter: %v", object, err, shorter)
 	}
 }

@@ -9,6 +9,7 @@ import (
 	"github.com/keycustodian/keycustodian/hsm"
 	"github.com/keycustodian/keycustodian/hsm/applet"
 	"github.com/keycustodian/keycustodian/hsm/smartcard"
+	"github.com/keycustodian/keycustodian/internal/keytype"
 )
 
 var errPulled = errors.New("the card was pulled")
@@ -60,7 +61,7 @@ func TestPulled(t *testing.T) {
 				for n := 1; !done; n++ {
 					for _, after := range []bool{false, true} {
 						done = cut(t, newCardWith(t, c.quirks), c.options, n, after, act, func(public any) bool {
-							return name == "generate" || keyType.Symmetric() || samePublic(public, made.Public)
+							return name == "generate" || keyType.Symmetric() || keytype.SamePublic(public, made.Public)
 						})
 					}
 				}

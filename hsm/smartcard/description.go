@@ -1,18 +1,16 @@
 package smartcard
 
 import (
-	"crypto/elliptic"
 	"errors"
-	"fmt"
 
 	"github.com/keycustodian/keycustodian/hsm"
 	"github.com/keycustodian/keycustodian/hsm/cvc"
+	"github.com/keycustodian/keycustodian/internal/keytype"
 )
 
 var (
-	errShares  = errors.New("the card's count of shares makes no sense")
-	errFormat  = errors.New("does not read")
-	errNoCurve = errors.New("no such curve")
+	errShares = errors.New("the card's count of shares makes no sense")
+	errFormat = errors.New("does not read")
 )
 
 func isCause(err, cause error) bool { return errors.Is(err, cause) }
@@ -145,15 +143,7 @@ func sizeIn(inner []byte) int {
 
 // keyType returns the key type of a family and size, or "" if it is unknown.
 func keyType(family hsm.Family, bits int) hsm.KeyType {
-	name := fmt.Sprintf("%s-%d", family, bits)
-	if family == hsm.FamilyEC {
-		name = fmt.Sprintf("%s-p%d", family, bits)
-	}
-	t, err := hsm.ParseKeyType(name)
-	if err != nil {
-		return ""
-	}
-	return t
+	return hsm.KeyType(keytype.OfSize(family, bits).Name)
 }
 
 // token makes the file 2F03 (PKCS#15 TokenInfo) with a label.
@@ -174,21 +164,4 @@ func parseToken(data []byte) string {
 	}
 	label, _ := cvc.Find(fields, 0x80)
 	return string(label)
-}
-
-// curveOf returns the curve whose field has this number of bits.
-func curveOf(bits int) (elliptic.Curve, error) {
-	switch bits {
-	case 192:
-		return cvc.P192(), nil
-	case 224:
-		return elliptic.P224(), nil
-	case 256:
-		return elliptic.P256(), nil
-	case 384:
-		return elliptic.P384(), nil
-	case 521:
-		return elliptic.P521(), nil
-	}
-	return nil, errNoCurve
 }

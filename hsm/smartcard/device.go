@@ -32,6 +32,7 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"slices"
 	"sync"
 
 	"github.com/keycustodian/keycustodian/hsm"
@@ -116,9 +117,17 @@ func DefaultTypes() []hsm.KeyType {
 	}
 }
 
-// AllTypes are the key types that an enrolment may try. P-192 was tried with no card, not even
-// an emulated one.
-func AllTypes() []hsm.KeyType { return append(DefaultTypes(), hsm.RSA4096, hsm.ECDSAP192) }
+// AllTypes are the key types that an enrolment may try: all that a card can be asked to make. P-192 was
+// tried with no card, not even an emulated one.
+func AllTypes() []hsm.KeyType {
+	types := DefaultTypes()
+	for _, t := range hsm.KeyTypes() {
+		if _, err := parametersOf(t, ""); err == nil && !slices.Contains(types, t) {
+			types = append(types, t)
+		}
+	}
+	return types
+}
 
 // Device is an open card. It implements hsm.Device and runs one call at a time.
 type Device struct {

@@ -4,12 +4,11 @@ import (
 	"bytes"
 	"context"
 	"crypto"
-	"crypto/ecdsa"
-	"crypto/rsa"
 	"fmt"
 
 	"github.com/keycustodian/keycustodian/hsm"
 	"github.com/keycustodian/keycustodian/hsm/cvc"
+	"github.com/keycustodian/keycustodian/internal/keytype"
 )
 
 // Algorithm lists of the keys that are made here, with the algorithms of hsm/keyblob. Each list has
@@ -39,11 +38,7 @@ func parametersOf(t hsm.KeyType, holder string) (parameters, error) {
 	case hsm.FamilyRSA:
 		return pair(cvc.RequestRSA(t.Bits()), listRSA), nil
 	case hsm.FamilyEC:
-		curve, err := curveOf(t.Bits())
-		if err != nil {
-			return parameters{}, err
-		}
-		return pair(cvc.RequestCurve(curve), listEC), nil
+		return pair(cvc.RequestCurve(keytype.Named(t).Curve), listEC), nil
 	case hsm.FamilyAES:
 		sizes := map[int]byte{128: 0xB0, 192: 0xB1, 256: 0xB2}
 		return parameters{instruction: 0x48, p2: sizes[t.Bits()], data: cvc.Append(nil, 0x91, []byte(listAES))}, nil
@@ -197,12 +192,10 @@ func made(answer []byte, t hsm.KeyType) (crypto.PublicKey, error) {
 	return request.Public, request.Check(request.Public)
 }
 
+// typeOf returns the type of a key with this public half, or "" if no card has such keys.
 func typeOf(public crypto.PublicKey) hsm.KeyType {
-	switch p := public.(type) {
-	case *rsa.PublicKey:
-		return keyType(hsm.FamilyRSA, p.N.BitLen())
-	case *ecdsa.PublicKey:
-		return keyType(hsm.FamilyEC, p.Curve.Params().BitSize)
+	if t := keytype.OfPublic(public); t.Family != keytype.Ed25519 {
+		return hsm.KeyType(t.Name)
 	}
 	return ""
 }

@@ -19,6 +19,7 @@ import (
 	"github.com/keycustodian/keycustodian/hsm/cvc"
 	"github.com/keycustodian/keycustodian/hsm/keyblob"
 	"github.com/keycustodian/keycustodian/hsm/smartcard"
+	"github.com/keycustodian/keycustodian/internal/keytype"
 )
 
 // A key that was made elsewhere and wrapped under the same DKEK keeps its type and public half
@@ -37,7 +38,7 @@ func TestKeysOfOthers(t *testing.T) {
 		sent := card.counter(t, insUnwrap, smartcard.DefaultBuffer)
 		object, err := device.Unwrap(t.Context(), slot, blob, hsm.Attributes{Label: "from outside"})
 		must(t, err)
-		if object.Type != want || wrapped.Public() != nil && !samePublic(object.Public, wrapped.Public()) || *sent != 1 {
+		if object.Type != want || wrapped.Public() != nil && !keytype.SamePublic(object.Public, wrapped.Public()) || *sent != 1 {
 			t.Errorf("%s came in as %s", want, object.Type)
 		}
 		if _, err := device.Unwrap(t.Context(), slot, blob, hsm.Attributes{}); *sent != 1 {
@@ -47,7 +48,7 @@ func TestKeysOfOthers(t *testing.T) {
 		must(t, err)
 		out, err := keys.Unwrap(back)
 		must(t, err)
-		if wrapped.Public() != nil && !samePublic(out.Public(), wrapped.Public()) {
+		if wrapped.Public() != nil && !keytype.SamePublic(out.Public(), wrapped.Public()) {
 			t.Errorf("%s goes out as another key", want)
 		}
 	}
@@ -157,7 +158,7 @@ func TestStrangersAreListed(t *testing.T) {
 	if o := objects[0]; o.Type != hsm.ECDSAP256 || o.Label != "" || o.Tag != nil {
 		t.Errorf("without description: %+v", o)
 	}
-	if o := objects[1]; !samePublic(o.Public, &private.PublicKey) || o.Label != "ours" {
+	if o := objects[1]; !keytype.SamePublic(o.Public, &private.PublicKey) || o.Label != "ours" {
 		t.Errorf("with a certificate: %+v", o)
 	}
 	if o := objects[2]; o.Type != "" || o.Public != nil {
@@ -213,7 +214,7 @@ func TestCertificatesOfStrangers(t *testing.T) {
 	peeked, err := device.Peek(t.Context())
 	must(t, err)
 	for i, o := range list {
-		if want := made[o.Slot]; o.Slot != 4 && (!samePublic(o.Public, want.Public) || o.Type != hsm.ECDSAP256) {
+		if want := made[o.Slot]; o.Slot != 4 && (!keytype.SamePublic(o.Public, want.Public) || o.Type != hsm.ECDSAP256) {
 			t.Errorf("%+v, want %+v", o, want)
 		} else if o.Slot == 4 && (o.Public != nil || o.Type != "" || peeked[i].Type != "" || o.Label != "a key") {
 			t.Errorf("on another curve: %+v and %+v", o, peeked[i])
@@ -247,7 +248,7 @@ func TestStrangersFilesAreNotWritten(t *testing.T) {
 	again, err := device.List(t.Context())
 	must(t, err)
 	for i, o := range again {
-		if !samePublic(o.Public, objects[i].Public) || o.Label != "a key" || o.Type != hsm.ECDSAP256 {
+		if !keytype.SamePublic(o.Public, objects[i].Public) || o.Label != "a key" || o.Type != hsm.ECDSAP256 {
 			t.Errorf("%+v", o)
 		}
 	}

@@ -11,6 +11,7 @@ import (
 	"github.com/keycustodian/keycustodian/hsm/cvc"
 	"github.com/keycustodian/keycustodian/hsm/enrol"
 	"github.com/keycustodian/keycustodian/hsm/smartcard"
+	"github.com/keycustodian/keycustodian/internal/keytype"
 )
 
 // A card that replaces descriptions loses the tag of a key if it is pulled right after it has
@@ -36,7 +37,7 @@ func TestUnwrapPulledFromACardThatDescribes(t *testing.T) {
 		objects, err := again.List(t.Context())
 		must(t, err)
 		for _, o := range objects {
-			if left++; !samePublic(o.Public, made.Public) || o.Type != hsm.ECDSAP256 {
+			if left++; !keytype.SamePublic(o.Public, made.Public) || o.Type != hsm.ECDSAP256 {
 				t.Errorf("pulled at command %d, the card has %+v", n, o)
 			}
 		}

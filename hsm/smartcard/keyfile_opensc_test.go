@@ -15,6 +15,7 @@ import (
 	"github.com/keycustodian/keycustodian/hsm"
 	"github.com/keycustodian/keycustodian/hsm/keyfile"
 	"github.com/keycustodian/keycustodian/hsm/soft"
+	"github.com/keycustodian/keycustodian/internal/keytype"
 )
 
 // exported writes files of keys from a software device, one for each type.
@@ -95,7 +96,7 @@ func TestOpenSCUnwrapsKeyFiles(t *testing.T) {
 		t.Errorf("%d objects", len(objects))
 	}
 	for i, o := range objects {
-		if o.Type != types[i] || o.Label != "out/"+string(types[i]) || made[types[i]].Public != nil && !samePublic(o.Public, made[types[i]].Public) {
+		if o.Type != types[i] || o.Label != "out/"+string(types[i]) || made[types[i]].Public != nil && !keytype.SamePublic(o.Public, made[types[i]].Public) {
 			t.Errorf("slot %d: %+v", o.Slot, o)
 		}
 	}
@@ -133,7 +134,7 @@ func TestKeyFilesOfSCHSMTool(t *testing.T) {
 	for _, object := range objects {
 		key, err := keyfile.Read(files[object.Slot])
 		must(t, err)
-		if key.Type != object.Type || key.Label != object.Label || (object.Public == nil) != (key.Public == nil) || object.Public != nil && !samePublic(key.Public, object.Public) {
+		if key.Type != object.Type || key.Label != object.Label || (object.Public == nil) != (key.Public == nil) || object.Public != nil && !keytype.SamePublic(key.Public, object.Public) {
 			t.Errorf("slot %d, %s %q: read %s %q", object.Slot, object.Type, object.Label, key.Type, key.Label)
 		}
 		if strings.HasPrefix(object.Label, "their") {

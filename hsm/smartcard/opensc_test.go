@@ -23,6 +23,7 @@ import (
 	"github.com/keycustodian/keycustodian/hsm/keyblob"
 	"github.com/keycustodian/keycustodian/hsm/pcsc/pcsctest"
 	"github.com/keycustodian/keycustodian/hsm/smartcard"
+	"github.com/keycustodian/keycustodian/internal/keytype"
 )
 
 // These tests check card and driver with OpenSC, over a pcscd of their own with the emulated
@@ -153,7 +154,7 @@ func TestOpenSCSeesOurKeys(t *testing.T) {
 	must(t, err)
 	object, err := device.Unwrap(t.Context(), 40, theirs.Blob, hsm.Attributes{})
 	must(t, err)
-	if !samePublic(object.Public, made[2].Public) {
+	if !keytype.SamePublic(object.Public, made[2].Public) {
 		t.Error("another key came out of sc-hsm-tool's file")
 	}
 	objects, err := device.List(t.Context())

@@ -2,6 +2,7 @@ package smartcard
 
 import (
 	"bytes"
+	"crypto/elliptic"
 	"encoding/hex"
 	"slices"
 	"testing"
@@ -126,7 +127,7 @@ func FuzzParsers(f *testing.F) {
 			}
 		}
 		if s, err := parseSignature(data, make([]byte, 20)); err == nil {
-			s.candidates(256)
+			s.candidates(elliptic.P256())
 		}
 	})
 }

@@ -4,10 +4,12 @@ import (
 	"context"
 	"crypto"
 	"crypto/ecdsa"
+	"crypto/elliptic"
 	"encoding/asn1"
 	"math/big"
 
 	"github.com/keycustodian/keycustodian/hsm"
+	"github.com/keycustodian/keycustodian/internal/keytype"
 )
 
 // A card does not return the public half of a key that it has unwrapped. But the public half
@@ -38,11 +40,12 @@ func (d *Device) recoverEC(ctx context.Context, op string, slot hsm.Slot) (crypt
 		if first, second = s, first; second == nil {
 			continue
 		}
-		for _, bits := range []int{192, 224, 256, 384, 521} {
+		for _, curve := range keytype.Curves() {
+			bits := curve.Params().BitSize
 			if bits < first.bits() || bits < second.bits() || bits > first.bits()+64 && bits > second.bits()+64 {
 				continue
 			}
-			for _, public := range second.candidates(bits) {
+			for _, public := range second.candidates(curve) {
 				if ecdsa.Verify(public, first.digest, first.r, first.s) {
 					return public, nil
 				}
@@ -73,11 +76,7 @@ func (s *ecSignature) bits() int { return max(s.r.BitLen(), s.s.BitLen()) }
 // candidates returns the public keys of a curve that this signature verifies under: (s R - z G)
 // / r for the two points R with the X coordinate r (SEC 1, section 4.1.6). X coordinates above
 // the order are too rare to be considered.
-func (s *ecSignature) candidates(bits int) []*ecdsa.PublicKey {
-	curve, err := curveOf(bits)
-	if err != nil {
-		return nil
-	}
+func (s *ecSignature) candidates(curve elliptic.Curve) []*ecdsa.PublicKey {
 	c := curve.Params()
 	inverse := new(big.Int).ModInverse(s.r, c.N)
 	x := s.r

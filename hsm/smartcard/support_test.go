@@ -72,11 +72,6 @@ func keysOf(t testing.TB) *keyblob.Keys {
 	return keys
 }
 
-func samePublic(a, b crypto.PublicKey) bool {
-	comparable, ok := a.(interface{ Equal(crypto.PublicKey) bool })
-	return ok && comparable.Equal(b)
-}
-
 func sign(t testing.TB, device hsm.Device, slot hsm.Slot) error {
 	t.Helper()
 	_, err := device.Sign(t.Context(), slot, make([]byte, 32), hsm.SignOptions{Scheme: hsm.ECDSA, Hash: crypto.SHA256})

@@ -7,7 +7,6 @@ import (
 	"crypto/cipher"
 	"crypto/ecdsa"
 	"crypto/ed25519"
-	"crypto/elliptic"
 	"crypto/rand"
 	"crypto/rsa"
 	"crypto/x509"
@@ -16,6 +15,7 @@ import (
 	"sync/atomic"
 
 	"github.com/keycustodian/keycustodian/hsm"
+	"github.com/keycustodian/keycustodian/internal/keytype"
 )
 
 // entry is a key in a slot: what List shows, and where its record lies. The private key
@@ -53,7 +53,7 @@ func generate(keyType hsm.KeyType) (k *key, err error) {
 		k.private, err = rsa.GenerateKey(rand.Reader, keyType.Bits())
 	case hsm.FamilyEC:
 		k = &key{}
-		k.private, err = ecdsa.GenerateKey(curve(keyType), rand.Reader)
+		k.private, err = ecdsa.GenerateKey(keytype.Named(keyType).Curve, rand.Reader)
 	case hsm.FamilyEd25519:
 		k = &key{}
 		_, k.private, err = ed25519.GenerateKey(rand.Reader)
@@ -71,18 +71,6 @@ func newAES(raw []byte) (*key, error) {
 		return nil, err
 	}
 	return &key{block: block, raw: raw}, nil
-}
-
-func curve(keyType hsm.KeyType) elliptic.Curve {
-	switch keyType {
-	case hsm.ECDSAP224:
-		return elliptic.P224()
-	case hsm.ECDSAP256:
-		return elliptic.P256()
-	case hsm.ECDSAP384:
-		return elliptic.P384()
-	}
-	return elliptic.P521()
 }
 
 // encode returns the public and the private part of a key record. The caller
@@ -121,7 +109,7 @@ func decodePublic(keyType hsm.KeyType, b []byte) (crypto.PublicKey, error) {
 		}
 		return &rsa.PublicKey{E: int(binary.BigEndian.Uint32(b)), N: new(big.Int).SetBytes(b[4:])}, nil
 	case hsm.FamilyEC:
-		return ecdsa.ParseUncompressedPublicKey(curve(keyType), b)
+		return ecdsa.ParseUncompressedPublicKey(keytype.Named(keyType).Curve, b)
 	case hsm.FamilyEd25519:
 		if len(b) != ed25519.PublicKeySize {
 			return nil, errRecord
@@ -142,7 +130,7 @@ func decodePrivate(keyType hsm.KeyType, b []byte) (k *key, err error) {
 		k.private, err = x509.ParsePKCS1PrivateKey(b)
 	case hsm.FamilyEC:
 		k = &key{}
-		k.private, err = ecdsa.ParseRawPrivateKey(curve(keyType), b)
+		k.private, err = ecdsa.ParseRawPrivateKey(keytype.Named(keyType).Curve, b)
 	case hsm.FamilyEd25519:
 		if len(b) != ed25519.SeedSize {
 			return nil, errRecord

@@ -9,6 +9,7 @@ import (
 
 	"github.com/keycustodian/keycustodian/hsm"
 	"github.com/keycustodian/keycustodian/hsm/keyblob"
+	"github.com/keycustodian/keycustodian/internal/keytype"
 )
 
 // portable returns the key in the form that keyblob wraps, with this algorithm list; nil is
@@ -35,8 +36,7 @@ func fromPortable(wrapped keyblob.PrivateKey) (hsm.KeyType, *key, error) {
 	case keyblob.RSA:
 		return typed(fmt.Sprintf("rsa-%d", p.Key.N.BitLen()), &key{private: p.Key})
 	case keyblob.EC:
-		name := map[string]string{"P-224": "ecdsa-p224", "P-256": "ecdsa-p256", "P-384": "ecdsa-p384", "P-521": "ecdsa-p521"}
-		return typed(name[p.Key.Curve.Params().Name], &key{private: p.Key})
+		return typed(keytype.OfCurve(p.Key.Curve).Name, &key{private: p.Key})
 	case keyblob.Ed25519:
 		return typed(string(hsm.Ed25519), &key{private: p.Key})
 	case keyblob.AES:

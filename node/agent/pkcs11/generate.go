@@ -4,13 +4,13 @@ import (
 	"bytes"
 	"context"
 	"crypto/sha256"
-	"encoding/asn1"
 	"encoding/hex"
 	"errors"
 	"fmt"
 	"unicode"
 	"unicode/utf8"
 
+	"github.com/keycustodian/keycustodian/internal/keytype"
 	"github.com/keycustodian/keycustodian/node/agent"
 	"github.com/keycustodian/keycustodian/node/api"
 )
@@ -102,12 +102,10 @@ func typeOf(m mechanism, public template) (string, error) {
 	if !given {
 		return "", refuse(ckrTemplateIncomplete, "no CKA_EC_PARAMS")
 	}
-	for curve, oid := range curveOIDs {
-		if der, err := asn1.Marshal(oid); err == nil && bytes.Equal(der, wanted) {
-			return fmt.Sprintf("ecdsa-p%d", curve.Params().BitSize), nil
-		}
+	if t := keytype.OfOID(wanted); t.HasPrivateCurve() {
+		return t.Name, nil
 	}
-	return "", refuse(ckrCurveNotSupported, "curve %x: want P-224, P-256, P-384 or P-521, by name", wanted)
+	return "", refuse(ckrCurveNotSupported, "curve %x: want %s, by name", wanted, keytype.CurveNames(keytype.PrivateCurves(), "or"))
 }
 
 // usage returns the uses that the template asks for. None stands for the default of the key's

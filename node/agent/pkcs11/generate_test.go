@@ -1,7 +1,6 @@
 package pkcs11
 
 import (
-	"crypto/elliptic"
 	"encoding/asn1"
 	"errors"
 	"regexp"
@@ -16,7 +15,7 @@ import (
 var ecKeys = mechanism{kind: ckmECKeyPairGen, mechanismInfo: mechanisms[ckmECKeyPairGen]}
 
 func p256(t interface{ Fatal(...any) }) attribute {
-	curve, err := asn1.Marshal(curveOIDs[elliptic.P256()])
+	curve, err := asn1.Marshal(asn1.ObjectIdentifier{1, 2, 840, 10045, 3, 1, 7})
 	if err != nil {
 		t.Fatal(err)
 	}

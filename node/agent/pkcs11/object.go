@@ -4,7 +4,6 @@ import (
 	"bytes"
 	"crypto"
 	"crypto/ecdsa"
-	"crypto/elliptic"
 	"crypto/rsa"
 	"crypto/x509"
 	"encoding/asn1"
@@ -12,8 +11,8 @@ import (
 	"encoding/hex"
 	"math/big"
 	"slices"
-	"strings"
 
+	"github.com/keycustodian/keycustodian/internal/keytype"
 	"github.com/keycustodian/keycustodian/node/agent"
 	"github.com/keycustodian/keycustodian/node/api"
 )
@@ -91,8 +90,8 @@ func versionObjects(key api.Key, v api.KeyVersion) []*object {
 		{ckaAlwaysSensitive, truth(v.Imported == "")}, {ckaNeverExtractable, truth(v.Imported == "")},
 		{ckaAlwaysAuthenticate, truth(false)}, {ckaWrapWithTrusted, truth(false)}, {ckaUnwrap, truth(false)}, {ckaDecrypt, may(api.VerbDecrypt)},
 	}, common...)
-	if bits, ok := strings.CutPrefix(key.Type, "aes-"); ok {
-		size := map[string]uint64{"128": 16, "192": 24, "256": 32}[bits]
+	if t := keytype.Named(key.Type); t.Family == keytype.AES {
+		size := uint64(t.Bits / 8)
 		return []*object{{identity: "secret " + ref, ref: ref, template: append(template{
 			{ckaClass, number(ckoSecretKey)}, {ckaKeyType, number(ckkAES)}, {ckaValueLen, number(size)}, {ckaKeyGenMechanism, number(unavailable)},
 			{ckaEncrypt, truth(false)}, {ckaWrap, truth(false)}, {ckaSign, truth(false)}, {ckaVerify, truth(false)},
@@ -119,13 +118,6 @@ func versionObjects(key api.Key, v api.KeyVersion) []*object {
 	}
 }
 
-var curveOIDs = map[elliptic.Curve]asn1.ObjectIdentifier{
-	elliptic.P224(): {1, 3, 132, 0, 33},
-	elliptic.P256(): {1, 2, 840, 10045, 3, 1, 7},
-	elliptic.P384(): {1, 3, 132, 0, 34},
-	elliptic.P521(): {1, 3, 132, 0, 35},
-}
-
 // publicAttributes returns the attributes of a public key, or nil for a type that is not
 // supported.
 func publicAttributes(public crypto.PublicKey) template {
@@ -136,9 +128,9 @@ func publicAttributes(public crypto.PublicKey) template {
 			{ckaModulusBits, number(uint64(public.N.BitLen()))}, {ckaPublicExponent, big.NewInt(int64(public.E)).Bytes()},
 		}
 	case *ecdsa.PublicKey:
-		curve, err := asn1.Marshal(curveOIDs[public.Curve])
-		point, invalid := public.Bytes()
-		if err != nil || invalid != nil {
+		curve := keytype.OfCurve(public.Curve).OID
+		point, err := public.Bytes()
+		if curve == nil || err != nil {
 			return nil
 		}
 		wrapped, err := asn1.Marshal(point)

@@ -345,7 +345,7 @@ func (c *caller) derives(session uint64) {
 func (c *caller) makesKeys(session uint64) {
 	c.Helper()
 	id := []byte{0, 0xFF, c.offered}
-	curve, err := asn1.Marshal(curveOIDs[elliptic.P256()])
+	curve, err := asn1.Marshal(asn1.ObjectIdentifier{1, 2, 840, 10045, 3, 1, 7})
 	if err != nil {
 		c.Fatal(err)
 	}

@@ -13,6 +13,7 @@ import (
 	"strings"
 	"time"
 
+	"github.com/keycustodian/keycustodian/internal/keytype"
 	"github.com/keycustodian/keycustodian/node/agent/internal/unusable"
 	"github.com/keycustodian/keycustodian/node/api"
 )
@@ -113,8 +114,8 @@ func describeVersion(key api.Key, v api.KeyVersion) any {
 		return v.CreatedAt.Unix()
 	}
 	name, public := key.Type, string(pem.EncodeToMemory(&pem.Block{Type: "PUBLIC KEY", Bytes: v.Public}))
-	if size, ok := strings.CutPrefix(key.Type, "ecdsa-p"); ok {
-		name = "P-" + size
+	if curve := keytype.Named(key.Type).Curve; curve != nil {
+		name = curve.Params().Name
 	}
 	if found, err := x509.ParsePKIXPublicKey(v.Public); err == nil {
 		if raw, ok := found.(ed25519.PublicKey); ok {

@@ -49,9 +49,11 @@ func (h *DeviceHealth) row(d *Device, view *fsm.View, last *fsm.Device) *fsm.Dev
 		return last
 	}
 	capabilities := d.token.Capabilities()
+	// Members with an older build refuse a key type that came with a later command version.
+	types := slices.DeleteFunc(slices.Clone(capabilities.Types), func(t hsm.KeyType) bool { return !fsm.HasKeyType(view, t) })
 	row := &fsm.Device{
 		Kind: h.Info.Kind, Serial: h.Info.Serial, Label: text.Printable(h.Info.Label), State: h.standing(view),
-		KCV: dkek.KCV(h.DKEK.KCV), BlobKinds: capabilities.BlobKinds, Types: capabilities.Types,
+		KCV: dkek.KCV(h.DKEK.KCV), BlobKinds: capabilities.BlobKinds, Types: types,
 		Slots: uint32(max(h.Info.Slots, 0)), Combines: capabilities.Combines, Weakness: d.token.Weakness,
 	}
 	unknown := row.State == DeviceGone || row.State == DeviceLocked

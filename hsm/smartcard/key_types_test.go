@@ -1,0 +1,19 @@
+package smartcard_test
+
+import (
+	"slices"
+	"testing"
+
+	"github.com/keycustodian/keycustodian/hsm"
+	"github.com/keycustodian/keycustodian/hsm/smartcard"
+	"github.com/keycustodian/keycustodian/internal/keytype"
+	"github.com/keycustodian/keycustodian/internal/keytype/keytypetest"
+)
+
+// Supported means that an enrolment tries the type.
+func TestEveryKeyTypeIsSupportedOrRefused(t *testing.T) {
+	keytypetest.Each(t,
+		"rsa-1024 rsa-2048 rsa-3072 rsa-4096 ecdsa-p192 ecdsa-p224 ecdsa-p256 ecdsa-p384 ecdsa-p521 aes-128 aes-192 aes-256",
+		"ed25519",
+		func(row keytype.Type) bool { return slices.Contains(smartcard.AllTypes(), hsm.KeyType(row.Name)) })
+}

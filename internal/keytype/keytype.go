@@ -1,0 +1,74 @@
+// Package keytype is the table of key types: the name, family and size of each, and its curve.
+//
+// A row says what a type is. Whether a device or a protocol supports it is decided there. Formats
+// that are frozen keep their own numbers and bytes (fsm, hsm/soft), and tests compare them with this
+// table. CONTRIBUTING.md says how to add a row.
+package keytype
+
+import (
+	"crypto/elliptic"
+	"encoding/asn1"
+	"math/big"
+)
+
+// The families, as hsm.Family names them.
+const (
+	RSA     = "rsa"
+	EC      = "ecdsa"
+	Ed25519 = "ed25519"
+	AES     = "aes"
+)
+
+// Type is a row of the table. Lookups return the zero Type if no row fits.
+type Type struct {
+	Name   string // the value of its hsm.KeyType
+	Family string
+	Bits   int  // of the modulus, of the curve's field, or of the AES key
+	Legacy bool // a key needs the legacy permission
+
+	Curve elliptic.Curve // nil outside the family EC
+	OID   []byte         // of the curve, also of Ed25519, in DER; callers must not change it
+	// PublicOnly means that crypto/ecdsa and crypto/x509 lack the curve. No code here handles its private keys.
+	PublicOnly bool
+}
+
+// table is in the order of hsm.KeyTypes.
+var table = []Type{
+	{Name: "rsa-1024", Family: RSA, Bits: 1024, Legacy: true},
+	{Name: "rsa-2048", Family: RSA, Bits: 2048},
+	{Name: "rsa-3072", Family: RSA, Bits: 3072},
+	{Name: "rsa-4096", Family: RSA, Bits: 4096},
+	{Name: "ecdsa-p192", Family: EC, Bits: 192, Curve: P192, OID: oid(1, 2, 840, 10045, 3, 1, 1), Legacy: true, PublicOnly: true},
+	{Name: "ecdsa-p224", Family: EC, Bits: 224, Curve: elliptic.P224(), OID: oid(1, 3, 132, 0, 33)},
+	{Name: "ecdsa-p256", Family: EC, Bits: 256, Curve: elliptic.P256(), OID: oid(1, 2, 840, 10045, 3, 1, 7)},
+	{Name: "ecdsa-p384", Family: EC, Bits: 384, Curve: elliptic.P384(), OID: oid(1, 3, 132, 0, 34)},
+	{Name: "ecdsa-p521", Family: EC, Bits: 521, Curve: elliptic.P521(), OID: oid(1, 3, 132, 0, 35)},
+	{Name: "ed25519", Family: Ed25519, Bits: 256, OID: oid(1, 3, 101, 112)},
+	{Name: "aes-128", Family: AES, Bits: 128},
+	{Name: "aes-192", Family: AES, Bits: 192},
+	{Name: "aes-256", Family: AES, Bits: 256},
+}
+
+// P192 is NIST P-192 (FIPS 186-4), which crypto/elliptic lacks. Its arithmetic is not
+// constant time: use it only for public keys.
+var P192 elliptic.Curve = &elliptic.CurveParams{
+	Name: "P-192", BitSize: 192,
+	P:  number("fffffffffffffffffffffffffffffffeffffffffffffffff"),
+	N:  number("ffffffffffffffffffffffff99def836146bc9b1b4d22831"),
+	B:  number("64210519e59c80e70fa7e9ab72243049feb8deecc146b9b1"),
+	Gx: number("188da80eb03090f67cbf20eb43a18800f4ff0afd82ff1012"),
+	Gy: number("07192b95ffc8da78631011ed6b24cdd573f977a11e794811"),
+}
+
+func number(hex string) *big.Int {
+	n, _ := new(big.Int).SetString(hex, 16)
+	return n
+}
+
+func oid(arcs ...int) []byte {
+	der, err := asn1.Marshal(asn1.ObjectIdentifier(arcs))
+	if err != nil {
+		panic(err) // cannot happen: the arcs are constants
+	}
+	return der
+}

@@ -1,0 +1,95 @@
+package keytype
+
+import (
+	"bytes"
+	"crypto"
+	"crypto/ecdsa"
+	"crypto/ed25519"
+	"crypto/elliptic"
+	"crypto/rsa"
+	"slices"
+	"strings"
+)
+
+// All returns every type.
+func All() []Type { return slices.Clone(table) }
+
+func find(fits func(*Type) bool) Type {
+	for i := range table {
+		if fits(&table[i]) {
+			return table[i]
+		}
+	}
+	return Type{}
+}
+
+// Named returns the type with a name, which is an hsm.KeyType or a string.
+func Named[Name ~string](name Name) Type {
+	return find(func(t *Type) bool { return t.Name == string(name) })
+}
+
+// OfSize returns the type of a family that has a size in bits.
+func OfSize[Family ~string](family Family, bits int) Type {
+	return find(func(t *Type) bool { return t.Family == string(family) && t.Bits == bits })
+}
+
+// OfCurve returns the type of the keys on a curve.
+func OfCurve(curve elliptic.Curve) Type {
+	return find(func(t *Type) bool { return t.Curve != nil && t.Curve == curve })
+}
+
+// OfOID returns the type whose curve has an identifier, given in DER.
+func OfOID(der []byte) Type {
+	return find(func(t *Type) bool { return t.OID != nil && bytes.Equal(t.OID, der) })
+}
+
+// OfPublic returns the type of a public key.
+func OfPublic(public crypto.PublicKey) Type {
+	switch p := public.(type) {
+	case *rsa.PublicKey:
+		return OfSize(RSA, p.N.BitLen())
+	case *ecdsa.PublicKey:
+		return OfCurve(p.Curve)
+	case ed25519.PublicKey:
+		return OfSize(Ed25519, 8*ed25519.PublicKeySize)
+	}
+	return Type{}
+}
+
+// SamePublic compares two public keys, either of which may be nil.
+func SamePublic(a, b crypto.PublicKey) bool {
+	if a == nil || b == nil {
+		return a == nil && b == nil
+	}
+	key, ok := a.(interface{ Equal(crypto.PublicKey) bool })
+	return ok && key.Equal(b)
+}
+
+// HasPrivateCurve reports whether the type is of the family EC, and not PublicOnly.
+func (t Type) HasPrivateCurve() bool { return t.Curve != nil && !t.PublicOnly }
+
+// Curves returns the curves of all types.
+func Curves() []elliptic.Curve { return curves(func(t Type) bool { return t.Curve != nil }) }
+
+// PrivateCurves returns the curves of the types that are not PublicOnly.
+func PrivateCurves() []elliptic.Curve { return curves(Type.HasPrivateCurve) }
+
+func curves(wanted func(Type) bool) []elliptic.Curve {
+	var list []elliptic.Curve
+	for _, t := range table {
+		if wanted(t) {
+			list = append(list, t.Curve)
+		}
+	}
+	return list
+}
+
+// CurveNames lists two or more curves for a message: "P-256, P-384 or P-521", with "or" as the conjunction.
+func CurveNames(curves []elliptic.Curve, conjunction string) string {
+	names := make([]string, len(curves))
+	for i, curve := range curves {
+		names[i] = curve.Params().Name
+	}
+	last := len(names) - 1
+	return strings.Join(names[:last], ", ") + " " + conjunction + " " + names[last]
+}

@@ -1,0 +1,20 @@
+package age
+
+import (
+	"testing"
+
+	"github.com/keycustodian/keycustodian/internal/keytype"
+	"github.com/keycustodian/keycustodian/internal/keytype/keytypetest"
+	"github.com/keycustodian/keycustodian/node/api"
+)
+
+// Supported means that a key has a recipient.
+func TestEveryKeyTypeIsSupportedOrRefused(t *testing.T) {
+	keytypetest.Each(t,
+		"ecdsa-p256",
+		"rsa-1024 rsa-2048 rsa-3072 rsa-4096 ecdsa-p192 ecdsa-p224 ecdsa-p384 ecdsa-p521 ed25519 aes-128 aes-192 aes-256",
+		func(row keytype.Type) bool {
+			_, _, err := recipientOf(api.KeyVersion{Public: keytypetest.PublicDER(t, row)})
+			return err == nil
+		})
+}

@@ -1,0 +1,36 @@
+package pkcs11
+
+import (
+	"testing"
+
+	"github.com/keycustodian/keycustodian/internal/keytype"
+	"github.com/keycustodian/keycustodian/internal/keytype/keytypetest"
+	"github.com/keycustodian/keycustodian/node/api"
+)
+
+// Supported means that a key has objects.
+func TestEveryKeyTypeIsSupportedOrRefused(t *testing.T) {
+	keytypetest.Each(t,
+		"rsa-1024 rsa-2048 rsa-3072 rsa-4096 ecdsa-p224 ecdsa-p256 ecdsa-p384 ecdsa-p521 aes-128 aes-192 aes-256",
+		"ecdsa-p192 ed25519",
+		func(row keytype.Type) bool {
+			return len(versionObjects(api.Key{Name: "k", Type: row.Name}, api.KeyVersion{Number: 1, Public: keytypetest.PublicDER(t, row)})) > 0
+		})
+}
+
+func TestEveryKeyTypeIsMadeOrRefused(t *testing.T) {
+	keytypetest.Each(t,
+		"rsa-2048 rsa-3072 rsa-4096 ecdsa-p224 ecdsa-p256 ecdsa-p384 ecdsa-p521",
+		"rsa-1024 ecdsa-p192 ed25519 aes-128 aes-192 aes-256",
+		func(row keytype.Type) bool {
+			m := mechanism{mechanismInfo: mechanismInfo{key: ckkEC}}
+			if row.Family == keytype.RSA {
+				m.key = ckkRSA
+			}
+			name, err := typeOf(m, template{{ckaModulusBits, number(uint64(row.Bits))}, {ckaECParams, row.OID}})
+			if sizes := keySizes[m.key]; err == nil && (name != row.Name || uint64(row.Bits) < sizes[0] || uint64(row.Bits) > sizes[1]) {
+				t.Errorf("%s is made as %s, and the mechanism has the sizes %v", row.Name, name, sizes)
+			}
+			return err == nil
+		})
+}
