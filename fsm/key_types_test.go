@@ -24,7 +24,8 @@ func TestKeyTypesAreThoseOfTheTable(t *testing.T) {
 		case since == 0:
 			t.Errorf("%s has no row in key_types.go", keyType)
 		case since > fsm.CommandVersion || got != frozen[keyType]:
-			t.Errorf("%s is %q, listed here as %q: a new type needs a command version that is not released, %d at most", keyType, got, frozen[keyType], fsm.CommandVersion)
+			t.Errorf("%s is %q, listed here as %q: a new type needs a command version that is not released, %d at most",
+				keyType, got, frozen[keyType], fsm.CommandVersion)
 		case row.Legacy && since > 1:
 			t.Errorf("%s: a policy may name every legacy type at every command version, and older builds would refuse this one", keyType)
 		case row.Family == keytype.EC && curveOID != string(row.OID):

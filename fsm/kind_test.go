@@ -82,7 +82,8 @@ func TestCommandVersionsOfKinds(t *testing.T) {
 	}
 	for kind, name := range kindConstants(t) {
 		if since := fsm.Since(kind); since > fsm.CommandVersion || !slices.Contains(introduced[since], kind) {
-			t.Errorf("%s has command version %d of %d, and is not listed here under it: a new kind needs a version that is not released", name, since, fsm.CommandVersion)
+			t.Errorf("%s has command version %d of %d, and is not listed here under it: a new kind needs a version that is not released",
+				name, since, fsm.CommandVersion)
 		}
 	}
 }

@@ -134,7 +134,8 @@ func TestKeyFilesOfSCHSMTool(t *testing.T) {
 	for _, object := range objects {
 		key, err := keyfile.Read(files[object.Slot])
 		must(t, err)
-		if key.Type != object.Type || key.Label != object.Label || (object.Public == nil) != (key.Public == nil) || object.Public != nil && !keytype.SamePublic(key.Public, object.Public) {
+		if key.Type != object.Type || key.Label != object.Label || (object.Public == nil) != (key.Public == nil) ||
+			object.Public != nil && !keytype.SamePublic(key.Public, object.Public) {
 			t.Errorf("slot %d, %s %q: read %s %q", object.Slot, object.Type, object.Label, key.Type, key.Label)
 		}
 		if strings.HasPrefix(object.Label, "their") {
