@@ -16,6 +16,7 @@ import (
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/localdevice"
 	"github.com/keycustodian/keycustodian/fsm"
 	"github.com/keycustodian/keycustodian/hsm"
+	"github.com/keycustodian/keycustodian/internal/devicekind"
 	"github.com/keycustodian/keycustodian/node/api"
 )
 
@@ -114,7 +115,7 @@ func whereDKEK(d api.Device) string {
 		return "unknown"
 	case d.KCV == "":
 		return "none"
-	case d.Kind == "soft":
+	case devicekind.Named(d.Kind).Software:
 		return "in software"
 	case d.Combines:
 		return "put together by the device"

@@ -94,19 +94,11 @@ func openURI(ctx context.Context, uri string, seal *hsm.Secret, what purpose) (h
 	if err := ctx.Err(); err != nil {
 		return hsm.Token{}, err
 	}
-	scheme, rest, found := strings.Cut(uri, ":")
-	var token hsm.Token
-	var err error
-	switch {
-	case found && scheme == "soft":
-		token, err = openSoft(ctx, rest, seal)
-	case found && scheme == "smartcard-hsm":
-		token, err = openSmartcard(ctx, rest, what)
-	case found && scheme == "pkcs11":
-		token, err = openPKCS11(ctx, rest, what)
-	default:
-		return hsm.Token{}, fmt.Errorf("drivers: open: %w", errScheme)
+	d, rest, err := driverOf(uri)
+	if err != nil {
+		return hsm.Token{}, fmt.Errorf("drivers: open: %w", err)
 	}
+	token, err := d.open(ctx, rest, seal, what)
 	if err != nil {
 		return hsm.Token{}, fmt.Errorf("drivers: open %s: %w", Redact(uri), err)
 	}

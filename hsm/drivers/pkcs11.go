@@ -14,7 +14,7 @@ import (
 )
 
 // openPKCS11 opens a token through its vendor's module.
-func openPKCS11(ctx context.Context, rest string, what purpose) (hsm.Token, error) {
+func openPKCS11(ctx context.Context, rest string, _ *hsm.Secret, what purpose) (hsm.Token, error) {
 	options, values, err := parseToken(rest)
 	if err != nil {
 		return hsm.Token{}, err

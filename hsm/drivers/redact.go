@@ -4,6 +4,8 @@ import (
 	"slices"
 	"strings"
 	"time"
+
+	"github.com/keycustodian/keycustodian/internal/devicekind"
 )
 
 // shown lists the parameters whose value is the name or place of something, never a secret.
@@ -34,7 +36,7 @@ func Redact(uri string) string {
 			}
 		}
 		out.WriteString(prefix)
-		isPath := i == 0 && (prefix == "" || prefix == "soft:")
+		isPath := i == 0 && (prefix == "" || devicekind.OfURI(prefix).Software)
 		out.WriteString(redactPart(part, isPath))
 		if i += end; i < len(uri) {
 			out.WriteByte(uri[i])

@@ -15,7 +15,7 @@ import (
 
 // openSmartcard opens a SmartCard-HSM through PC/SC, for the key types in its enrolment or, to
 // enrol it, for all types.
-func openSmartcard(ctx context.Context, rest string, what purpose) (hsm.Token, error) {
+func openSmartcard(ctx context.Context, rest string, _ *hsm.Secret, what purpose) (hsm.Token, error) {
 	path, values, err := parse(rest, cardParameters...)
 	if err != nil {
 		return hsm.Token{}, err

@@ -14,6 +14,7 @@ import (
 
 	"github.com/keycustodian/keycustodian/hsm"
 	"github.com/keycustodian/keycustodian/hsm/soft"
+	"github.com/keycustodian/keycustodian/internal/devicekind"
 	"github.com/keycustodian/keycustodian/internal/secret"
 )
 
@@ -24,7 +25,7 @@ const (
 )
 
 // openSoft opens a software device. host is the host's seal secret, or nil.
-func openSoft(ctx context.Context, rest string, host *secret.Bytes) (hsm.Token, error) {
+func openSoft(ctx context.Context, rest string, host *secret.Bytes, _ purpose) (hsm.Token, error) {
 	path, values, options, err := parseSoft(rest)
 	if err != nil {
 		return hsm.Token{}, err
@@ -87,13 +88,17 @@ func openSoft(ctx context.Context, rest string, host *secret.Bytes) (hsm.Token, 
 	return token, nil
 }
 
+// checkSoft returns the parameters of a software device's URI if it is well formed.
+func checkSoft(rest string) (map[string]string, error) {
+	_, values, _, err := parseSoft(rest)
+	return values, err
+}
+
 // Absent returns the path of a software device's file if there is none, so that [Open] would make
 // it. For all other devices it returns "".
 func Absent(uri string) string {
-	rest, isSoft := strings.CutPrefix(uri, "soft:")
-	path, _, _ := strings.Cut(rest, "?")
-	path, err := url.PathUnescape(path)
-	if !isSoft || path == "" || err != nil {
+	path, err := url.PathUnescape(devicekind.EscapedPath(uri))
+	if path == "" || err != nil {
 		return ""
 	}
 	path = inFolder(path)

@@ -13,6 +13,7 @@ import (
 	"github.com/keycustodian/keycustodian/fsm"
 	"github.com/keycustodian/keycustodian/hsm"
 	"github.com/keycustodian/keycustodian/hsm/soft"
+	"github.com/keycustodian/keycustodian/internal/devicekind"
 	"github.com/keycustodian/keycustodian/node/internal/device"
 	"github.com/keycustodian/keycustodian/node/internal/local"
 	"github.com/keycustodian/keycustodian/node/internal/wait"
@@ -179,7 +180,7 @@ func (s *Scratch) mayErase(ctx context.Context, d *scratchDevice) error {
 	// A token's host puts the DKEK together whenever the token gets it, so it may do that for
 	// a scratch one too. A card's host never does.
 	inHost := !d.Capabilities().Combines && s.device.Capabilities().Combines
-	if !s.device.InSoftware(ctx) && (d.info.Kind == soft.Kind || inHost) {
+	if !s.device.InSoftware(ctx) && (devicekind.Named(d.info.Kind).Software || inHost) {
 		return fmt.Errorf("node: scratch device %s would have the DKEK put together in this host's memory: %w", d.name(), errNoScratch)
 	}
 	if d.info.State != hsm.Blank && d.info.Label != ScratchLabel {

@@ -8,13 +8,9 @@ import (
 	"slices"
 
 	"github.com/keycustodian/keycustodian/hsm"
-	"github.com/keycustodian/keycustodian/hsm/soft"
+	"github.com/keycustodian/keycustodian/internal/devicekind"
 	"github.com/keycustodian/keycustodian/node/internal/approval"
 )
-
-// tokenKind is the hsm.Info.Kind of a PKCS#11 token. Its owner may keep it, see initialised=yes in
-// docs/devices.md.
-const tokenKind = "pkcs11"
 
 // Contents lists what a device would lose by an initialisation. It calls login only if the device
 // shows its objects to nobody else.
@@ -43,7 +39,7 @@ func (d *Device) contents(ctx context.Context, info hsm.Info) ([]hsm.Object, err
 	switch {
 	case info.State != hsm.Blank && info.State != hsm.SharesMissing:
 		return d.list(ctx)
-	case info.Kind == soft.Kind: // nobody else has access to it
+	case devicekind.Named(info.Kind).Software: // nobody else has access to it
 		return nil, nil
 	}
 	return Contents(ctx, d.bare, func() error { return d.Login(ctx) })
@@ -82,7 +78,8 @@ func (d *Device) MayInitialise(ctx context.Context) error {
 // wayToEmpty says what to do about objects that prevent an initialisation.
 func (d *Device) wayToEmpty(info hsm.Info, aside []AsideObject) string {
 	decide := "adopt or delete what nodectl device aside --node " + d.node.Name() + " lists"
-	if info.Kind == tokenKind && hsm.NeedsSOPIN(d.bare) && slices.ContainsFunc(aside, func(o AsideObject) bool { return o.Why == whyForeign }) {
+	foreign := slices.ContainsFunc(aside, func(o AsideObject) bool { return o.Why == whyForeign })
+	if devicekind.Named(info.Kind).SharedWithOthers && hsm.NeedsSOPIN(d.bare) && foreign {
 		return "to keep what other programs have there, add initialised=yes to the device's URI and restart its node; otherwise " + decide
 	}
 	return decide + ", or wipe the device by hand"

@@ -13,7 +13,7 @@ import (
 	"github.com/keycustodian/keycustodian/dkek"
 	"github.com/keycustodian/keycustodian/fsm"
 	"github.com/keycustodian/keycustodian/hsm"
-	"github.com/keycustodian/keycustodian/hsm/soft"
+	"github.com/keycustodian/keycustodian/internal/devicekind"
 	"github.com/keycustodian/keycustodian/node/internal/balance"
 	"github.com/keycustodian/keycustodian/node/internal/local"
 	"github.com/keycustodian/keycustodian/node/internal/wait"
@@ -278,7 +278,7 @@ func (d *Device) missing() hsm.Info {
 }
 
 func (d *Device) remember(h *DeviceHealth) {
-	d.hardware.Store(h.Info.Kind != soft.Kind)
+	d.hardware.Store(!devicekind.Named(h.Info.Kind).Software)
 	last := d.health.Swap(h)
 	if h.isNews(last) {
 		d.node.Logger().Error("device: cannot be used", "device", h.Info.Serial, "reason", WithoutPath(h.Err))

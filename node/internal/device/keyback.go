@@ -9,7 +9,7 @@ import (
 	"github.com/keycustodian/keycustodian/dkek"
 	"github.com/keycustodian/keycustodian/fsm"
 	"github.com/keycustodian/keycustodian/hsm"
-	"github.com/keycustodian/keycustodian/hsm/soft"
+	"github.com/keycustodian/keycustodian/internal/devicekind"
 )
 
 // comesBack reports whether a device's object can be wiped without losing a key. original is the
@@ -144,5 +144,5 @@ func (d *Device) KnownHere(ctx context.Context, view *fsm.View, kcv dkek.KCV, ve
 // not answer.
 func (d *Device) InSoftware(ctx context.Context) bool {
 	info, err := d.token.Info(ctx)
-	return err == nil && info.Kind == soft.Kind
+	return err == nil && devicekind.Named(info.Kind).Software
 }

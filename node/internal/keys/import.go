@@ -13,7 +13,7 @@ import (
 	"github.com/keycustodian/keycustodian/fsm"
 	"github.com/keycustodian/keycustodian/hsm"
 	"github.com/keycustodian/keycustodian/hsm/keyfile"
-	"github.com/keycustodian/keycustodian/hsm/soft"
+	"github.com/keycustodian/keycustodian/internal/devicekind"
 	"github.com/keycustodian/keycustodian/node/internal/device"
 	"github.com/keycustodian/keycustodian/node/internal/local"
 	"github.com/keycustodian/keycustodian/node/internal/operr"
@@ -242,7 +242,7 @@ func (k *Keys) sizeKnown(view *fsm.View, file *keyfile.Key) error {
 	}
 	var able []string
 	for _, m := range local.MembersByName(view) {
-		if m.Device != nil && m.Device.Kind == soft.Kind && m.Device.KCV == dkek.KCV(file.KCV) {
+		if m.Device != nil && devicekind.Named(m.Device.Kind).TellsAESSize && m.Device.KCV == dkek.KCV(file.KCV) {
 			able = append(able, m.Name)
 		}
 	}

@@ -12,6 +12,7 @@ import (
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/cli"
 	"github.com/keycustodian/keycustodian/hsm/drivers"
 	"github.com/keycustodian/keycustodian/hsm/enrol"
+	"github.com/keycustodian/keycustodian/internal/devicekind"
 	"github.com/keycustodian/keycustodian/internal/secret"
 )
 
@@ -20,7 +21,7 @@ import (
 func (c *checker) devices(ctx context.Context) error {
 	failed := c.deviceFiles(ctx, "device", c.cfg.Device)
 	if c.cfg.Scratch == "" {
-		if c.cfg.DrillEvery != "" && !strings.HasPrefix(c.cfg.Device, "soft:") {
+		if c.cfg.DrillEvery != "" && !devicekind.OfURI(c.cfg.Device).Software {
 			failed = append(failed, cli.Hint("set scratch, or schedule the drills at another node",
 				errors.New("drill-every: a node whose device is hardware needs a scratch device for a drill")))
 		}
@@ -39,12 +40,10 @@ func (c *checker) deviceFiles(ctx context.Context, setting, uri string) (failed 
 			failed = append(failed, cli.Hint("correct the URI, or let the node's user have the file that it names", fmt.Errorf("%s: %w", setting, err)))
 		}
 	}
-	place, query, _ := strings.Cut(uri, "?")
+	_, query, _ := strings.Cut(uri, "?")
 	values, _ := url.ParseQuery(strings.ReplaceAll(query, "+", "%2B")) // as the drivers read it
-	if escaped, soft := strings.CutPrefix(place, "soft:"); soft {
-		if path, _ := url.PathUnescape(escaped); filepath.IsAbs(path) {
-			note(c.canCreate(path))
-		}
+	if path, _ := url.PathUnescape(devicekind.EscapedPath(uri)); filepath.IsAbs(path) {
+		note(c.canCreate(path))
 	}
 	if path := values.Get("module-path"); filepath.IsAbs(path) {
 		_, err := os.Stat(path)

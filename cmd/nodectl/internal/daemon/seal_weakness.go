@@ -3,12 +3,14 @@ package daemon
 import (
 	"errors"
 	"fmt"
-	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/settings"
 	"io/fs"
 	"os"
 	"path/filepath"
 	"slices"
 	"strings"
+
+	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/settings"
+	"github.com/keycustodian/keycustodian/internal/devicekind"
 )
 
 // sealKeeping finds out how safely a node's seal secret is stored.
@@ -38,7 +40,7 @@ func thisSealKeeping() sealKeeping {
 // it is bound to PCRs that an update changes, it does not open after the update.
 func (k sealKeeping) sealWeakness(cfg *settings.Config) string {
 	what := "this node's share"
-	if strings.HasPrefix(cfg.Device, "soft:") && !strings.HasPrefix(cfg.Device, "soft:?") {
+	if devicekind.EscapedPath(cfg.Device) != "" {
 		what = "the DKEK, and this node's share"
 	}
 	if path, ok := strings.CutPrefix(cfg.SealSource, "file:"); ok {

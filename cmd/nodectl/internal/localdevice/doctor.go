@@ -5,7 +5,6 @@ import (
 	"errors"
 	"fmt"
 	"io"
-	"strings"
 
 	"github.com/spf13/cobra"
 
@@ -13,6 +12,7 @@ import (
 	"github.com/keycustodian/keycustodian/hsm"
 	"github.com/keycustodian/keycustodian/hsm/drivers"
 	"github.com/keycustodian/keycustodian/hsm/pkcs11"
+	"github.com/keycustodian/keycustodian/internal/devicekind"
 	"github.com/keycustodian/keycustodian/node/api"
 )
 
@@ -64,7 +64,7 @@ costs a try for the life of the device.`,
 				module = drivers.ModuleOf(l.cfg.Device)
 			}
 			switch {
-			case strings.HasPrefix(l.cfg.Device, "soft:"): // needs nothing of the machine
+			case devicekind.OfURI(l.cfg.Device).Software: // needs nothing of the machine
 				return diagnosis(a, device)
 			case module != "":
 				return diagnosis(a, append(here.examineModule(ctx, module), device...))
@@ -127,7 +127,7 @@ func (l *Local) examine(ctx context.Context, tryDefault bool) []Finding {
 		case errors.Is(err, pkcs11.ErrModule):
 			f.Verdict, f.Fix = Unchecked, "fix the module first, as described above"
 		case errors.Is(err, pkcs11.ErrNotInFolder): // its error has its own hint
-		case errors.Is(err, hsm.ErrGone) && strings.HasPrefix(l.cfg.Device, "pkcs11:"):
+		case errors.Is(err, hsm.ErrGone) && devicekind.OfURI(l.cfg.Device).Module:
 			f.Fix = noTokenHint
 		case errors.Is(err, hsm.ErrGone): // its usual hint is to run the doctor
 			f.Fix = noCardHint
@@ -144,7 +144,7 @@ func (l *Local) examine(ctx context.Context, tryDefault bool) []Finding {
 		findings = append(findings, seen.findDKEK())
 	}
 	switch {
-	case seen.Kind == pkcs11.Kind: // the findings of the module cover its PINs
+	case devicekind.Named(seen.Kind).Module: // the findings of the module cover its PINs
 		return append(findings, seen.findMember(len(token.Capabilities().Types)))
 	case seen.State != string(hsm.Blank):
 		findings = append(findings, seen.FindTries(), seen.FindSOTries(), l.findDefaultPIN(ctx, token, seen.Serial, tryDefault), seen.findDefaultSOPIN())
@@ -161,7 +161,7 @@ func (s Sight) findDKEK() Finding {
 		f.Verdict, f.Fix = Warned, "nodectl dkek create, or nodectl device replace --node NODE"
 	case hsm.NoBackup:
 		f.Verdict, f.Fix = Broken, "nodectl device init --device URI, which deletes its keys"
-		if s.Kind == pkcs11.Kind { // another program has initialised it
+		if devicekind.Named(s.Kind).SharedWithOthers { // another program has initialised it
 			f.Verdict, f.Fix = Warned, f.Fix+"; to keep those of other programs, add initialised=yes to the URI"
 		}
 	case unseen:

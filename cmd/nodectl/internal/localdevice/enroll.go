@@ -17,7 +17,7 @@ import (
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/cli"
 	"github.com/keycustodian/keycustodian/hsm"
 	"github.com/keycustodian/keycustodian/hsm/enrol"
-	"github.com/keycustodian/keycustodian/hsm/pkcs11"
+	"github.com/keycustodian/keycustodian/internal/devicekind"
 	"github.com/keycustodian/keycustodian/internal/secret"
 )
 
@@ -154,7 +154,7 @@ func (e *enrolling) prepare(ctx context.Context, token hsm.Token) error {
 		return e.WithHint(err)
 	}
 	options, in := e.options, false
-	if !hsm.NeedsSOPIN(token.Device) || info.State == hsm.NoBackup && info.Kind == pkcs11.Kind { // only its user sees what it can do
+	if !hsm.NeedsSOPIN(token.Device) || info.State == hsm.NoBackup && devicekind.Named(info.Kind).SharedWithOthers { // only its user sees what it can do
 		if options.PIN, err = e.enter(ctx, token, e.PIN, token.PIN, "PIN"); err != nil {
 			return err
 		}
@@ -173,7 +173,7 @@ func (e *enrolling) prepare(ctx context.Context, token hsm.Token) error {
 	switch {
 	case in && !blank:
 		return e.fill(ctx, token)
-	case !blank && (info.State != hsm.SharesMissing || info.Kind != pkcs11.Kind):
+	case !blank && (info.State != hsm.SharesMissing || !devicekind.Named(info.Kind).HostKeepsShares):
 		if err := e.Login(ctx, token); err != nil {
 			return err
 		}

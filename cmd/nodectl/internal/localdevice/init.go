@@ -10,7 +10,7 @@ import (
 
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/cli"
 	"github.com/keycustodian/keycustodian/hsm"
-	"github.com/keycustodian/keycustodian/hsm/pkcs11"
+	"github.com/keycustodian/keycustodian/internal/devicekind"
 	"github.com/keycustodian/keycustodian/internal/secret"
 )
 
@@ -107,7 +107,7 @@ func (i *initialising) run(ctx context.Context, token hsm.Token) error {
 	if seen.Objects == nil {
 		i.App.Say("give --present-pin-source to see what is on it")
 	}
-	if i.setsTries && seen.Kind == pkcs11.Kind {
+	if i.setsTries && devicekind.Named(seen.Kind).FixedTries {
 		i.App.Say("--tries has no effect: a PKCS#11 token decides itself how many wrong PINs block it")
 	}
 	if i.keepsLabel {
@@ -172,7 +172,7 @@ func (i *initialising) loginAtPresent(ctx context.Context, token hsm.Token) erro
 func (i *initialising) initialise(ctx context.Context, token hsm.Token, kind, serial string, blank bool, options hsm.InitOptions) error {
 	defer i.App.Busy("initialising")()
 	send := func() error { return token.Initialise(ctx, options) }
-	if blank && kind != pkcs11.Kind || token.PINDerived || !hsm.NeedsSOPIN(token.Device) {
+	if blank && !devicekind.Named(kind).ChecksSOPINWhenBlank || token.PINDerived || !hsm.NeedsSOPIN(token.Device) {
 		return send()
 	}
 	return i.guardOnce(ctx, serial, soPIN, triesOf(ctx, token, soPIN), options.SOPIN, send)

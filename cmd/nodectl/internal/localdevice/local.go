@@ -14,6 +14,7 @@ import (
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/settings"
 	"github.com/keycustodian/keycustodian/hsm"
 	"github.com/keycustodian/keycustodian/hsm/drivers"
+	"github.com/keycustodian/keycustodian/internal/devicekind"
 	"github.com/keycustodian/keycustodian/internal/secret"
 )
 
@@ -109,7 +110,7 @@ func (l *Local) load(ctx context.Context) error {
 
 // seal returns the seal secret of the configured node, if the node's device is sealed under it.
 func (l *Local) seal(ctx context.Context) (*secret.Bytes, error) {
-	if l.path == "" || !strings.HasPrefix(l.cfg.Device, "soft:") || strings.Contains(l.cfg.Device, "seal-source=") {
+	if l.path == "" || !devicekind.OfURI(l.cfg.Device).Software || strings.Contains(l.cfg.Device, "seal-source=") {
 		return nil, nil
 	}
 	const what = "seal secret"

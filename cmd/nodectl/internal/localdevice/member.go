@@ -6,7 +6,7 @@ import (
 	"fmt"
 
 	"github.com/keycustodian/keycustodian/hsm"
-	"github.com/keycustodian/keycustodian/hsm/pkcs11"
+	"github.com/keycustodian/keycustodian/internal/devicekind"
 )
 
 // Whether a PKCS#11 token can be a member's device, in Sight.Member.
@@ -30,7 +30,7 @@ func unfit(ctx context.Context, token hsm.Token) error {
 // tryAsMember finds out whether a token can be a member's device.
 func (s *Sight) tryAsMember(ctx context.Context, token hsm.Token) {
 	trier, ok := token.Device.(hsm.Trier)
-	if !ok || s.Kind != pkcs11.Kind { // for a card, its enrolment says it
+	if !ok || !devicekind.Named(s.Kind).MayLackWrapping { // for a card, its enrolment says it
 		return
 	}
 	err := trier.TryDKEK(ctx)

@@ -14,7 +14,7 @@ import (
 
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/cli"
 	"github.com/keycustodian/keycustodian/hsm"
-	"github.com/keycustodian/keycustodian/hsm/pkcs11"
+	"github.com/keycustodian/keycustodian/internal/devicekind"
 )
 
 // Sight is what a command can see of a device that it opened itself.
@@ -172,7 +172,7 @@ func (s Sight) dkek() string {
 	case hsm.SharesMissing:
 		return "incomplete: shares are missing"
 	case hsm.NoBackup:
-		if s.Kind == pkcs11.Kind {
+		if devicekind.Named(s.Kind).SharedWithOthers {
 			return "none: the token has no record of one"
 		}
 		return "none: initialised without shares, so no key can leave it"

@@ -6,6 +6,7 @@ import (
 
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/cli"
 	"github.com/keycustodian/keycustodian/internal/auditsink"
+	"github.com/keycustodian/keycustodian/internal/devicekind"
 )
 
 // The settings that name audit sinks.
@@ -52,8 +53,8 @@ func (c *Config) Sinks() (sinks []*auditsink.Sink, err error) {
 
 // isNodesOwn reports whether records at the end of a file could damage the node.
 func (c *Config) isNodesOwn(path string) bool {
-	device, _, _ := strings.Cut(c.Device, "?")
-	return strings.HasPrefix(path, filepath.Clean(c.Dir)+"/") || c.SealSource == "file:"+path || device == "soft:"+path
+	device := devicekind.EscapedPath(c.Device)
+	return strings.HasPrefix(path, filepath.Clean(c.Dir)+"/") || c.SealSource == "file:"+path || device != "" && device == path
 }
 
 // showSinks replaces the URLs of sinks by their names: the path of a webhook may be a secret.

@@ -1,0 +1,37 @@
+package drivers
+
+import (
+	"context"
+	"errors"
+	"strings"
+
+	"github.com/keycustodian/keycustodian/hsm"
+)
+
+// driver has the functions of one kind of device. Both get the part of a URI after its scheme.
+type driver struct {
+	// check returns the parameters of a URI if it is well formed. It opens no device and reads no file.
+	check func(rest string) (map[string]string, error)
+	// open opens the device. seal is the host's seal secret, or nil.
+	open func(ctx context.Context, rest string, seal *hsm.Secret, what purpose) (hsm.Token, error)
+}
+
+// table has the drivers by the schemes of their URIs. Each also has a row in internal/devicekind.
+var table = map[string]driver{
+	"soft":          {checkSoft, openSoft},
+	"smartcard-hsm": {checkSmartcard, openSmartcard},
+	"pkcs11":        {checkPKCS11, openPKCS11},
+}
+
+// errScheme is the error for a URI that names no driver.
+var errScheme = errors.New("a device URI begins with soft:, with smartcard-hsm: or with pkcs11: in front of its path")
+
+// driverOf returns the driver that a URI names, and the part after the scheme.
+func driverOf(uri string) (driver, string, error) {
+	scheme, rest, found := strings.Cut(uri, ":")
+	d, known := table[scheme]
+	if !found || !known {
+		return driver{}, "", errScheme
+	}
+	return d, rest, nil
+}
