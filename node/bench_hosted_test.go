@@ -10,6 +10,7 @@ import (
 
 	"github.com/keycustodian/keycustodian/hsm"
 	"github.com/keycustodian/keycustodian/node"
+	"github.com/keycustodian/keycustodian/node/internal/clustertest"
 	"github.com/keycustodian/keycustodian/node/nodetest"
 )
 
@@ -18,7 +19,7 @@ import (
 // custodians. So the difference is the cost of the tag of an entry and of the custodians'
 // section in each snapshot.
 func BenchmarkHost(b *testing.B) {
-	l := startKeys(b, 1, nodetest.Options{Hosted: true})
+	l := clustertest.Start(b, 1, nodetest.Options{Hosted: true})
 	for i := range 1000 {
 		if _, err := l.Members[0].CreateKey(b.Context(), node.KeySpec{Name: fmt.Sprint(i), Type: hsm.ECDSAP256}); err != nil {
 			b.Fatal(err)

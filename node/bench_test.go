@@ -26,6 +26,7 @@ import (
 	"github.com/keycustodian/keycustodian/hsm"
 	"github.com/keycustodian/keycustodian/hsm/hsmtest"
 	"github.com/keycustodian/keycustodian/node"
+	"github.com/keycustodian/keycustodian/node/internal/clustertest"
 	"github.com/keycustodian/keycustodian/node/nodetest"
 )
 
@@ -71,7 +72,7 @@ func BenchmarkSignP256(b *testing.B) {
 			signs := func(signer crypto.Signer) func() float64 {
 				return func() float64 {
 					return rate(b, 20_000, goroutines, func() error {
-						_, err := signer.Sign(rand.Reader, digest[:], crypto.SHA256)
+						_, err := signer.Sign(rand.Reader, clustertest.Digest[:], crypto.SHA256)
 						return err
 					})
 				}
@@ -297,7 +298,7 @@ func BenchmarkRestore(b *testing.B) {
 }
 
 func benchmarkRestore(b *testing.B, keys, rounds int) {
-	l := startKeys(b, 3, nodetest.Options{Dir: b.TempDir()})
+	l := clustertest.Start(b, 3, nodetest.Options{Dir: b.TempDir()})
 	m := l.Follower()
 	var number atomic.Int64
 	rate(b, keys, 64, func() error {
@@ -319,8 +320,8 @@ func benchmarkRestore(b *testing.B, keys, rounds int) {
 			if err != nil {
 				b.Fatal(err)
 			}
-			signature, err := m.Device.Sign(b.Context(), slot, digest[:], hsm.SignOptions{Scheme: hsm.ECDSA, Hash: crypto.SHA256})
-			if err != nil || !ecdsa.VerifyASN1(object.Public.(*ecdsa.PublicKey), digest[:], signature) {
+			signature, err := m.Device.Sign(b.Context(), slot, clustertest.Digest[:], hsm.SignOptions{Scheme: hsm.ECDSA, Hash: crypto.SHA256})
+			if err != nil || !ecdsa.VerifyASN1(object.Public.(*ecdsa.PublicKey), clustertest.Digest[:], signature) {
 				b.Fatalf("%v", err)
 			}
 		}
@@ -334,7 +335,7 @@ func benchmarkRestore(b *testing.B, keys, rounds int) {
 		m.Start()
 		l.Leader()
 		began := time.Now()
-		l.provision(m)
+		l.Provision(m)
 		ceremonies = append(ceremonies, time.Since(began).Seconds())
 		already, proven := m.RestoreProgress().Done, time.Now()
 		for m.RestoreProgress().Done < keys {

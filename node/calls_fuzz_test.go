@@ -16,6 +16,7 @@ import (
 	"github.com/keycustodian/keycustodian/hsm"
 	"github.com/keycustodian/keycustodian/node"
 	"github.com/keycustodian/keycustodian/node/api"
+	"github.com/keycustodian/keycustodian/node/internal/clustertest"
 	"github.com/keycustodian/keycustodian/node/nodetest"
 	"github.com/keycustodian/keycustodian/transport"
 )
@@ -121,11 +122,11 @@ func FuzzAPI(f *testing.F) {
 		if route.Secrets != nil {
 			r.Header.Set("Content-Type", api.TypeSecrets)
 		}
-		r.Header.Set(api.HeaderRequest, newRequest())
+		r.Header.Set(api.HeaderRequest, clustertest.NewRequestID())
 		w := httptest.NewRecorder()
 		m.AnswerAPI(w, r, route.Who[0], operator)
 		if w.Code/100 != 2 && w.Code != http.StatusServiceUnavailable {
-			said := reply{body: w.Body.Bytes()}.failure()
+			said := clustertest.Reply{Body: w.Body.Bytes()}.Failure()
 			if said.Code == "" || said.Code.Status() != w.Code || said.Code == api.CodeInternal {
 				t.Fatalf("%s?%s %q: %d %s", route.Name, query, body, w.Code, w.Body)
 			}

@@ -15,6 +15,7 @@ import (
 	"testing/synctest"
 	"time"
 
+	"github.com/keycustodian/keycustodian/node/internal/clustertest"
 	"github.com/keycustodian/keycustodian/node/nodetest"
 )
 
@@ -49,7 +50,7 @@ func TestTheCertificateOfTheAPIIsRenewed(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
 		c := nodetest.Start(t, 3)
-		m, b := c.Follower(), browse(t, c, c.Operators[0].Key)
+		m, b := c.Follower(), clustertest.Browse(t, c, c.Operators[0].Key)
 		dir := t.TempDir()
 		cert, key := filepath.Join(dir, "cert"), filepath.Join(dir, "key")
 		m.Crash()
@@ -67,9 +68,9 @@ func TestTheCertificateOfTheAPIIsRenewed(t *testing.T) {
 			}
 			return conn.ConnectionState().PeerCertificates[0].SerialNumber
 		}
-		says := func(what string) bool { return strings.Contains(string(b.get(m, "/v1/status").body), what) }
+		says := func(what string) bool { return strings.Contains(string(b.Get(m, "/v1/status").Body), what) }
 		counted := func(line string) bool {
-			return strings.Contains(string(b.get(m, "/metrics").body), "\nkeycustodian_warnings{topic=\"certificate\"} "+line+"\n")
+			return strings.Contains(string(b.Get(m, "/metrics").Body), "\nkeycustodian_warnings{topic=\"certificate\"} "+line+"\n")
 		}
 		c.Eventually("the node runs without, and says so", func() bool { return says(cert) && says("cannot be used") && counted("1") })
 		for range 2 {

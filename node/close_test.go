@@ -6,6 +6,7 @@ import (
 	"testing/synctest"
 	"time"
 
+	"github.com/keycustodian/keycustodian/node/internal/clustertest"
 	"github.com/keycustodian/keycustodian/node/nodetest"
 )
 
@@ -14,7 +15,7 @@ import (
 // very little time.
 func TestCloseBesideAMemberThatStandsStill(t *testing.T) {
 	t.Parallel()
-	ownRaft(t)
+	clustertest.NeedsOwnRaft(t)
 	for name, patience := range map[string]time.Duration{"patient": 5 * time.Second, "in a hurry": time.Millisecond} {
 		t.Run(name, func(t *testing.T) {
 			synctest.Test(t, func(t *testing.T) {

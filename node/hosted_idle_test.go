@@ -7,6 +7,7 @@ import (
 
 	"github.com/keycustodian/keycustodian/hsm"
 	"github.com/keycustodian/keycustodian/node"
+	"github.com/keycustodian/keycustodian/node/internal/clustertest"
 	"github.com/keycustodian/keycustodian/node/nodetest"
 )
 
@@ -16,9 +17,9 @@ type onlyHostLog struct{ node.HostLog }
 // Custodians that are idle for an hour add nothing to the host's log. If the log does not tell its
 // term, each custodian asks for a barrier once a minute.
 func TestIdleCustodiansAndTheHostsLog(t *testing.T) {
-	unraced(t)
+	clustertest.SkipUnderRace(t)
 	t.Parallel()
-	for name, test := range anyCase(map[string]struct {
+	for name, test := range clustertest.AnyCase(t, map[string]struct {
 		meddle func(node.HostLog) node.HostLog
 		most   uint64
 	}{
@@ -27,13 +28,13 @@ func TestIdleCustodiansAndTheHostsLog(t *testing.T) {
 	}) {
 		t.Run(name, func(t *testing.T) {
 			synctest.Test(t, func(t *testing.T) {
-				l := startKeys(t, 3, nodetest.Options{Hosted: true})
+				l := clustertest.Start(t, 3, nodetest.Options{Hosted: true})
 				for _, m := range l.Members {
 					m.Embedder.Meddle = test.meddle
 					m.Restart()
-					l.ready(m)
+					l.Ready(m)
 				}
-				l.create(l.Leader(), "k", hsm.Ed25519)
+				l.Create(l.Leader(), "k", hsm.Ed25519)
 				time.Sleep(time.Minute)
 				before := l.Leader().Embedder.LastIndex()
 				time.Sleep(time.Hour)
@@ -53,10 +54,10 @@ func TestIdleCustodiansAndTheHostsLog(t *testing.T) {
 // A custodian whose others do not answer needs barriers to know that its state is current. It asks
 // for few.
 func TestACustodianThatIsLeftAloneOnTheHostsLog(t *testing.T) {
-	unraced(t)
+	clustertest.SkipUnderRace(t)
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
-		l := startKeys(t, 3, nodetest.Options{Hosted: true})
+		l := clustertest.Start(t, 3, nodetest.Options{Hosted: true})
 		leader := l.Leader()
 		for _, m := range l.Members {
 			if m != leader {

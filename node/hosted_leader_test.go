@@ -17,24 +17,25 @@ import (
 	"github.com/keycustodian/keycustodian/hsm"
 	"github.com/keycustodian/keycustodian/node"
 	"github.com/keycustodian/keycustodian/node/api"
+	"github.com/keycustodian/keycustodian/node/internal/clustertest"
 	"github.com/keycustodian/keycustodian/node/nodetest"
 )
 
 // otherProgram starts a program whose custodian is in no cluster, and makes it a voter of the host's
 // log.
-func (l *keyLab) otherProgram() *nodetest.Member {
-	l.t.Helper()
+func otherProgram(l *clustertest.Fixture) *nodetest.Member {
+	l.T.Helper()
 	m := l.NewMember()
 	m.Start()
 	if err := l.Leader().Embedder.AddVoter(raft.ServerID(m.Name), raft.ServerAddress(m.Host+":7300"), 0, 0).Error(); err != nil {
-		l.t.Fatal(err)
+		l.T.Fatal(err)
 	}
 	return m
 }
 
 // hostLeader makes a member's program lead the host's log.
-func (l *keyLab) hostLeader(m *nodetest.Member) {
-	l.t.Helper()
+func hostLeader(l *clustertest.Fixture, m *nodetest.Member) {
+	l.T.Helper()
 	l.Eventually(m.Name+" leads the host's log", func() bool {
 		for _, other := range l.Members {
 			if other.Node != nil && other != m && other.Embedder.State() == raft.Leader {
@@ -50,26 +51,26 @@ func (l *keyLab) hostLeader(m *nodetest.Member) {
 func TestAHostLeaderWithoutACustodian(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
-		l := startKeys(t, 3, nodetest.Options{Hosted: true})
-		l.create(l.Leader(), "before", hsm.Ed25519)
-		m := l.otherProgram()
-		l.hostLeader(m)
+		l := clustertest.Start(t, 3, nodetest.Options{Hosted: true})
+		l.Create(l.Leader(), "before", hsm.Ed25519)
+		m := otherProgram(l)
+		hostLeader(l, m)
 		for _, member := range l.Members[:3] {
 			_, err := member.CreateKey(t.Context(), node.KeySpec{Name: "k", Type: hsm.Ed25519})
 			var led *node.HostLeaderError
 			if !errors.Is(err, node.ErrNoLeader) || !errors.As(err, &led) || led.Leader != m.Name || strings.Contains(err.Error(), "majority") {
 				t.Errorf("%s: %v", member.Name, err)
 			}
-			l.signs(member, "before")
+			l.Signs(member, "before")
 		}
-		l.hostLeader(l.Members[0])
+		hostLeader(l, l.Members[0])
 		// A node that has long had no leader refuses at once, until it hears of the new one.
 		l.Eventually("the follower knows the new leader", func() bool {
 			_, leader := l.Members[1].Embedder.LeaderWithID()
 			return string(leader) == l.Members[0].Name
 		})
 		synctest.Wait()
-		l.create(l.Members[1], "after", hsm.Ed25519)
+		l.Create(l.Members[1], "after", hsm.Ed25519)
 	})
 }
 
@@ -77,32 +78,32 @@ func TestAHostLeaderWithoutACustodian(t *testing.T) {
 // the commands that mend it.
 func TestWhatIsSaidOfTheHostsLeader(t *testing.T) {
 	t.Parallel()
-	for name, test := range anyCase(map[string]struct {
-		leads func(l *keyLab) *nodetest.Member
+	for name, test := range clustertest.AnyCase(t, map[string]struct {
+		leads func(l *clustertest.Fixture) *nodetest.Member
 		mends string
 	}{
-		"it has no custodian": {func(l *keyLab) *nodetest.Member {
-			m := l.otherProgram()
-			l.hostLeader(m)
+		"it has no custodian": {func(l *clustertest.Fixture) *nodetest.Member {
+			m := otherProgram(l)
+			hostLeader(l, m)
 			return m
 		}, "nodectl cluster join"},
-		"its custodian is down": {func(l *keyLab) *nodetest.Member {
+		"its custodian is down": {func(l *clustertest.Fixture) *nodetest.Member {
 			m := l.Leader()
-			m.Node.Close(l.t.Context()) // its host goes on
+			m.Node.Close(l.T.Context()) // its host goes on
 			return m
 		}, "nodectl device enter seal"},
 	}) {
 		t.Run(name, func(t *testing.T) {
 			synctest.Test(t, func(t *testing.T) {
-				l := startKeys(t, 3, nodetest.Options{Hosted: true})
-				b, asked := browse(t, l.Cluster, l.Operators[0].Key), l.Follower()
-				status := read[api.Status](t, b.get(asked, "/v1/status"))
+				l := clustertest.Start(t, 3, nodetest.Options{Hosted: true})
+				b, asked := clustertest.Browse(t, l.Cluster, l.Operators[0].Key), l.Follower()
+				status := clustertest.Read[api.Status](t, b.Get(asked, "/v1/status"))
 				if !status.Quorum || status.HostLog == nil || len(status.HostLog.WithoutCustodian) != 0 || slices.Contains(status.Topics, api.TopicLeader) {
 					t.Errorf("at first: %+v", status)
 				}
 				m := test.leads(l)
 				time.Sleep(30 * time.Second)
-				status = read[api.Status](t, b.get(asked, "/v1/status"))
+				status = clustertest.Read[api.Status](t, b.Get(asked, "/v1/status"))
 				at := slices.Index(status.Topics, api.TopicLeader)
 				if status.Quorum || status.HostLog.Leader != m.Name || at < 0 || !strings.Contains(status.Warnings[at], m.Name) || !strings.Contains(status.Warnings[at], test.mends) {
 					t.Errorf("%+v", status)
@@ -110,7 +111,7 @@ func TestWhatIsSaidOfTheHostsLeader(t *testing.T) {
 				if without := slices.Contains(l.Members[:3], m); slices.Contains(status.HostLog.WithoutCustodian, m.Name) == without || slices.Contains(status.Topics, api.TopicHost) == without {
 					t.Errorf("%+v", status)
 				}
-				refused := b.post(asked, "/v1/tokens", api.TokenCreateRequest{Fingerprint: strings.Repeat("cd", 32)}).failure()
+				refused := b.Post(asked, "/v1/tokens", api.TokenCreateRequest{Fingerprint: strings.Repeat("cd", 32)}).Failure()
 				if refused.Code != api.CodeNoQuorum || !strings.Contains(refused.Message, m.Name) || !strings.Contains(refused.Hint, test.mends) || strings.Contains(refused.Message, "majority") {
 					t.Errorf("%+v", refused)
 				}
@@ -123,32 +124,32 @@ func TestWhatIsSaidOfTheHostsLeader(t *testing.T) {
 // again, and keeps the lead where nobody else could do more.
 func TestAProgramHandsOnTheLead(t *testing.T) {
 	t.Parallel()
-	for name, test := range anyCase(map[string]struct {
-		leads func(l *keyLab) *nodetest.Member
+	for name, test := range clustertest.AnyCase(t, map[string]struct {
+		leads func(l *clustertest.Fixture) *nodetest.Member
 		stays bool
 	}{
-		"its node is in no cluster": {func(l *keyLab) *nodetest.Member { return l.otherProgram() }, false},
-		"its device is blank": {func(l *keyLab) *nodetest.Member {
+		"its node is in no cluster": {func(l *clustertest.Fixture) *nodetest.Member { return otherProgram(l) }, false},
+		"its device is blank": {func(l *clustertest.Fixture) *nodetest.Member {
 			m := l.Follower()
 			m.Crash()
 			m.NewDevice()
 			m.Start()
 			return m
 		}, false},
-		"its node is ready": {func(l *keyLab) *nodetest.Member { return l.Follower() }, true},
-		"no other node answers": {func(l *keyLab) *nodetest.Member {
-			m := l.otherProgram()
+		"its node is ready": {func(l *clustertest.Fixture) *nodetest.Member { return l.Follower() }, true},
+		"no other node answers": {func(l *clustertest.Fixture) *nodetest.Member {
+			m := otherProgram(l)
 			for _, other := range l.Members[:3] {
-				other.Node.Close(l.t.Context()) // its host goes on
+				other.Node.Close(l.T.Context()) // its host goes on
 			}
 			return m
 		}, true},
 	}) {
 		t.Run(name, func(t *testing.T) {
 			synctest.Test(t, func(t *testing.T) {
-				l := startKeys(t, 3, nodetest.Options{Hosted: true})
+				l := clustertest.Start(t, 3, nodetest.Options{Hosted: true})
 				m := test.leads(l)
-				l.hostLeader(m)
+				hostLeader(l, m)
 				term := m.Embedder.CurrentTerm()
 				go m.HandOnLead(t.Context())
 				time.Sleep(time.Minute)
@@ -159,7 +160,7 @@ func TestAProgramHandsOnTheLead(t *testing.T) {
 					t.Errorf("%d elections", now-term)
 				}
 				if !test.stays {
-					l.create(l.Members[0], "after", hsm.Ed25519)
+					l.Create(l.Members[0], "after", hsm.Ed25519)
 				}
 			})
 		})
@@ -187,9 +188,9 @@ func TestTheLeadIsHandedOnOnceInATerm(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
 		failed := &counted{text: "lead could not be handed on"}
-		l := startKeys(t, 4, nodetest.Options{Hosted: true, Logger: slog.New(failed)})
-		m := l.otherProgram()
-		l.hostLeader(m)
+		l := clustertest.Start(t, 4, nodetest.Options{Hosted: true, Logger: slog.New(failed)})
+		m := otherProgram(l)
+		hostLeader(l, m)
 		for _, other := range l.Members[1:4] {
 			other.Node.Close(t.Context()) // its host goes on
 		}
@@ -209,14 +210,14 @@ func TestTheLeadIsHandedOnOnceInATerm(t *testing.T) {
 func TestTheHostsLeaderJoins(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
-		l := startKeys(t, 3, nodetest.Options{Hosted: true})
+		l := clustertest.Start(t, 3, nodetest.Options{Hosted: true})
 		token := l.Token()
-		m := l.otherProgram()
-		l.hostLeader(m)
+		m := otherProgram(l)
+		hostLeader(l, m)
 		if err := m.Node.Join(t.Context(), token); err != nil {
 			t.Fatal(err)
 		}
-		l.create(l.Members[0], "after", hsm.Ed25519)
+		l.Create(l.Members[0], "after", hsm.Ed25519)
 	})
 }
 
@@ -252,9 +253,9 @@ func TestTheCustodianOfTheHostsLeaderStaysDown(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
 		var ahead atomic.Int64
-		l := startKeys(t, 3, nodetest.Options{Hosted: true, Now: func(int) time.Time { return time.Now().Add(time.Duration(ahead.Load())) }})
-		alice := client(l, "alice", []string{""}, fsm.Sign)
-		l.create(l.Leader(), "k", hsm.Ed25519)
+		l := clustertest.Start(t, 3, nodetest.Options{Hosted: true, Now: func(int) time.Time { return time.Now().Add(time.Duration(ahead.Load())) }})
+		alice := clustertest.AddUser(l, "alice", []string{""}, fsm.Sign)
+		l.Create(l.Leader(), "k", hsm.Ed25519)
 		time.Sleep(time.Minute)
 		down := l.Leader()
 		down.Node.Close(t.Context()) // its host goes on
@@ -263,7 +264,7 @@ func TestTheCustodianOfTheHostsLeaderStaysDown(t *testing.T) {
 				ahead.Store(int64(2 * time.Hour))
 			}
 			time.Sleep(time.Minute)
-			for _, m := range others(l.Cluster, down) {
+			for _, m := range clustertest.Others(l.Cluster, down) {
 				_, used := m.UseKey(t.Context(), alice, node.KeyUse{Key: "k", Verb: fsm.Sign, Input: []byte("text")})
 				for what, err := range map[string]error{"a use": used, "Ready": m.Ready()} {
 					var led *node.HostLeaderError

@@ -12,6 +12,7 @@ import (
 	"github.com/keycustodian/keycustodian/fsm"
 	"github.com/keycustodian/keycustodian/hsm"
 	"github.com/keycustodian/keycustodian/node"
+	"github.com/keycustodian/keycustodian/node/internal/clustertest"
 	"github.com/keycustodian/keycustodian/node/nodetest"
 	"github.com/keycustodian/keycustodian/transport"
 )
@@ -55,7 +56,7 @@ func restartRenamed(cluster *nodetest.Cluster, name func(string) string) {
 func TestCustodiansWithNewNames(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
-		l := startKeys(t, 5, nodetest.Options{Hosted: true})
+		l := clustertest.Start(t, 5, nodetest.Options{Hosted: true})
 		for _, m := range l.Members {
 			m.Config.Name = "db-" + m.Name
 		}
@@ -67,7 +68,7 @@ func TestCustodiansWithNewNames(t *testing.T) {
 			m.Config.Name = m.Name
 		}
 		restartRenamed(l.Cluster, func(name string) string { return name })
-		l.create(l.Leader(), "after", hsm.Ed25519)
+		l.Create(l.Leader(), "after", hsm.Ed25519)
 		if members := slices.Collect(l.Leader().View().Members()); len(members) != 5 {
 			t.Errorf("%d members are left of 5", len(members))
 		}
@@ -78,7 +79,7 @@ func TestCustodiansWithNewNames(t *testing.T) {
 func TestAServerWithoutAName(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
-		l := startKeys(t, 3, nodetest.Options{Hosted: true})
+		l := clustertest.Start(t, 3, nodetest.Options{Hosted: true})
 		restartRenamed(l.Cluster, func(name string) string {
 			if name == l.Members[2].Name {
 				return ""

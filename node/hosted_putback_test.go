@@ -15,49 +15,18 @@ import (
 	"github.com/keycustodian/keycustodian/hsm/hsmtest"
 	"github.com/keycustodian/keycustodian/node"
 	"github.com/keycustodian/keycustodian/node/api"
+	"github.com/keycustodian/keycustodian/node/internal/clustertest"
 	"github.com/keycustodian/keycustodian/node/nodetest"
 )
-
-// restoreHost restores the host from a backup that was made before since. It returns when all members
-// have noticed that.
-func (l *keyLab) restoreHost(since func()) {
-	l.t.Helper()
-	snapshot := l.Leader().Embedder.Raft.Snapshot()
-	if err := snapshot.Error(); err != nil {
-		l.t.Fatal(err)
-	}
-	since()
-	time.Sleep(time.Minute)
-	meta, backup, err := snapshot.Open()
-	if err != nil {
-		l.t.Fatal(err)
-	}
-	if err := l.Leader().Embedder.Raft.Restore(meta, backup, time.Minute); err != nil {
-		l.t.Fatal(err)
-	}
-	time.Sleep(time.Minute)
-}
-
-// goOn begins a new incarnation.
-func (l *keyLab) goOn(t *testing.T) {
-	t.Helper()
-	plan, err := l.Leader().PlanNewIncarnation(t.Context(), "the host was restored")
-	if err != nil {
-		t.Fatal(err)
-	}
-	if err := l.Leader().BeginIncarnation(t.Context(), plan, signedBy(t, plan, l.Operators...)); err != nil {
-		t.Fatal(err)
-	}
-}
 
 // A host that is restored from before a rotation loses the newest version of the key. Nothing
 // more is encrypted under it, or that would be lost too.
 func TestAfterAPutBackNothingIsEncryptedUnderALostVersion(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
-		l := startKeys(t, 3, nodetest.Options{Hosted: true})
-		l.create(l.Leader(), "tables", hsm.AES256)
-		l.restoreHost(func() {
+		l := clustertest.Start(t, 3, nodetest.Options{Hosted: true})
+		l.Create(l.Leader(), "tables", hsm.AES256)
+		l.RestoreHost(func() {
 			if _, err := l.Leader().RotateKey(t.Context(), "tables", fsm.RequestID{}); err != nil {
 				t.Fatal(err)
 			}
@@ -70,7 +39,7 @@ func TestAfterAPutBackNothingIsEncryptedUnderALostVersion(t *testing.T) {
 			}
 			all = append(all, made.Ciphertext)
 		}
-		l.goOn(t)
+		l.GoOn(t)
 		for _, m := range l.Members {
 			for _, ciphertext := range all {
 				if plain, err := m.Decrypt(t.Context(), "tables@1", ciphertext, nil); string(plain) != "a data key" {
@@ -86,9 +55,9 @@ func TestAfterAPutBackNothingIsEncryptedUnderALostVersion(t *testing.T) {
 func TestAfterAPutBackAnEncryptionWithoutAFutureIsRefused(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
-		l := startKeys(t, 3, nodetest.Options{Hosted: true})
+		l := clustertest.Start(t, 3, nodetest.Options{Hosted: true})
 		for _, name := range []string{"disabled", "twice", "kept"} {
-			l.create(l.Leader(), name, hsm.AES256)
+			l.Create(l.Leader(), name, hsm.AES256)
 		}
 		rotate := func(name string) {
 			t.Helper()
@@ -104,14 +73,14 @@ func TestAfterAPutBackAnEncryptionWithoutAFutureIsRefused(t *testing.T) {
 		}
 		rotate("twice")
 		before := map[string][]byte{}
-		l.restoreHost(func() {
+		l.RestoreHost(func() {
 			rotate("disabled")
 			disable("disabled@1")
 			rotate("twice")
 			disable("twice@2")
-			l.create(l.Leader(), "new", hsm.AES256)
-			l.create(l.Leader(), "pair", hsm.RSA2048)
-			l.create(l.Leader(), "signer", hsm.Ed25519)
+			l.Create(l.Leader(), "new", hsm.AES256)
+			l.Create(l.Leader(), "pair", hsm.RSA2048)
+			l.Create(l.Leader(), "signer", hsm.Ed25519)
 			for _, name := range []string{"disabled", "new"} {
 				made, err := l.Leader().Encrypt(t.Context(), name, []byte("text"), nil)
 				if err != nil {
@@ -121,7 +90,7 @@ func TestAfterAPutBackAnEncryptionWithoutAFutureIsRefused(t *testing.T) {
 			}
 		})
 		l.Members[2].Restart() // it is told that the host was restored by its own file
-		l.ready(l.Members[2])
+		l.Ready(l.Members[2])
 		time.Sleep(time.Minute)
 		for _, m := range l.Members {
 			for _, ref := range []string{"disabled", "disabled@2", "twice@3", "new", "new@1", "pair"} {
@@ -145,9 +114,9 @@ func TestAfterAPutBackAnEncryptionWithoutAFutureIsRefused(t *testing.T) {
 					t.Errorf("%s: %s: %q, %v", m.Name, ref, plain, err)
 				}
 			}
-			l.signs(m, "signer")
+			l.Signs(m, "signer")
 		}
-		l.goOn(t)
+		l.GoOn(t)
 		for _, m := range l.Members {
 			l.Eventually("everything is as in the backup", func() bool {
 				made, err := m.Encrypt(t.Context(), "twice", []byte("text"), nil)
@@ -164,15 +133,15 @@ func TestAfterAPutBackAnEncryptionWithoutAFutureIsRefused(t *testing.T) {
 func TestAfterAPutBackNothingIsEncryptedUnderAVersionThatWillBeDeleted(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
-		l := startKeys(t, 3, nodetest.Options{Hosted: true})
-		l.create(l.Leader(), "k", hsm.AES256)
+		l := clustertest.Start(t, 3, nodetest.Options{Hosted: true})
+		l.Create(l.Leader(), "k", hsm.AES256)
 		if _, err := l.Leader().RotateKey(t.Context(), "k", fsm.RequestID{}); err != nil {
 			t.Fatal(err)
 		}
 		if err := l.Leader().DeleteKey(t.Context(), "k@2", 0); err != nil {
 			t.Fatal(err)
 		}
-		l.restoreHost(func() {
+		l.RestoreHost(func() {
 			if err := l.Leader().UndeleteKey(t.Context(), "k@2"); err != nil {
 				t.Fatal(err)
 			}
@@ -189,13 +158,13 @@ func TestKeysAreUsedAfterAPutBack(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
 		var ahead atomic.Int64
-		l := startKeys(t, 3, nodetest.Options{Hosted: true, Now: func(int) time.Time { return time.Now().Add(time.Duration(ahead.Load())) }})
-		alice := client(l, "alice", []string{""}, fsm.Sign)
-		l.create(l.Leader(), "before", hsm.Ed25519)
-		l.restoreHost(func() { l.create(l.Leader(), "since", hsm.Ed25519) })
+		l := clustertest.Start(t, 3, nodetest.Options{Hosted: true, Now: func(int) time.Time { return time.Now().Add(time.Duration(ahead.Load())) }})
+		alice := clustertest.AddUser(l, "alice", []string{""}, fsm.Sign)
+		l.Create(l.Leader(), "before", hsm.Ed25519)
+		l.RestoreHost(func() { l.Create(l.Leader(), "since", hsm.Ed25519) })
 		restarted, broken := l.Members[0], l.Members[1]
 		restarted.Restart()
-		l.ready(restarted)
+		l.Ready(restarted)
 		time.Sleep(time.Minute) // so that it knows the leader
 		use := func(m *nodetest.Member, key string) error {
 			_, err := m.UseKey(t.Context(), alice, node.KeyUse{Key: key, Verb: fsm.Sign, Input: []byte("text")})
@@ -222,7 +191,7 @@ func TestKeysAreUsedAfterAPutBack(t *testing.T) {
 			if err := m.Ready(); err == nil || !strings.Contains(err.Error(), "put back") {
 				t.Errorf("%s is ready: %v", m.Name, err)
 			}
-			l.signs(m, "before") // the program itself
+			l.Signs(m, "before") // the program itself
 			go m.HandOnLead(t.Context())
 		}
 		term := l.Leader().Embedder.CurrentTerm()
@@ -238,22 +207,22 @@ func TestKeysAreUsedAfterAPutBack(t *testing.T) {
 func TestStatusWarnsOfAPutBack(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
-		l := startKeys(t, 3, nodetest.Options{Hosted: true})
-		b := browse(t, l.Cluster, l.Operators[0].Key)
+		l := clustertest.Start(t, 3, nodetest.Options{Hosted: true})
+		b := clustertest.Browse(t, l.Cluster, l.Operators[0].Key)
 		warns := func(m *nodetest.Member) bool {
 			t.Helper()
-			status := read[api.Status](t, b.get(m, "/v1/status"))
+			status := clustertest.Read[api.Status](t, b.Get(m, "/v1/status"))
 			at := slices.Index(status.Topics, api.TopicRestored)
 			if at >= 0 && !strings.Contains(status.Warnings[at], "nodectl cluster go-on") {
 				t.Errorf("%s does not say what to do: %s", m.Name, status.Warnings[at])
 			}
 			return at >= 0
 		}
-		l.create(l.Leader(), "before", hsm.Ed25519)
+		l.Create(l.Leader(), "before", hsm.Ed25519)
 		if warns(l.Leader()) {
 			t.Error("a warning without a restore")
 		}
-		l.restoreHost(func() { l.create(l.Leader(), "since", hsm.Ed25519) })
+		l.RestoreHost(func() { l.Create(l.Leader(), "since", hsm.Ed25519) })
 		restarted := l.Members[0]
 		restarted.Restart()
 		l.Eventually("the restarted node is ready", func() bool { return restarted.Ready() == nil })
@@ -264,9 +233,9 @@ func TestStatusWarnsOfAPutBack(t *testing.T) {
 			if err := m.Ready(); err != nil {
 				t.Errorf("%s uses keys, and is not ready: %v", m.Name, err)
 			}
-			l.signs(m, "before")
+			l.Signs(m, "before")
 		}
-		l.goOn(t)
+		l.GoOn(t)
 		time.Sleep(time.Minute)
 		for _, m := range l.Members {
 			if warns(m) {
@@ -281,9 +250,9 @@ func TestStatusWarnsOfAPutBack(t *testing.T) {
 func TestABackupFromBeforeTheClusterIsRefused(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
-		l := startKeys(t, 3, nodetest.Options{Hosted: true})
-		b := browse(t, l.Cluster, l.Operators[0].Key)
-		l.create(l.Leader(), "before", hsm.Ed25519)
+		l := clustertest.Start(t, 3, nodetest.Options{Hosted: true})
+		b := clustertest.Browse(t, l.Cluster, l.Operators[0].Key)
+		l.Create(l.Leader(), "before", hsm.Ed25519)
 		host := l.Leader().Embedder.Raft
 		snapshot := host.Snapshot()
 		if err := snapshot.Error(); err != nil {
@@ -293,7 +262,7 @@ func TestABackupFromBeforeTheClusterIsRefused(t *testing.T) {
 		if err != nil {
 			t.Fatal(err)
 		}
-		l.create(l.Leader(), "since", hsm.Ed25519)
+		l.Create(l.Leader(), "since", hsm.Ed25519)
 		early := bytes.NewBuffer(make([]byte, 8)) // the host has a section before and after that of the custodians
 		if _, err := node.NewReplica().Snapshot().WriteTo(early); err != nil {
 			t.Fatal(err)
@@ -322,7 +291,7 @@ func TestABackupFromBeforeTheClusterIsRefused(t *testing.T) {
 				}
 			}
 		}
-		status := read[api.Status](t, b.get(running, "/v1/status"))
+		status := clustertest.Read[api.Status](t, b.Get(running, "/v1/status"))
 		at := slices.Index(status.Topics, api.TopicRestored)
 		if !status.Node.BackupTooOld || at < 0 || !strings.Contains(status.Warnings[at], "restore a later backup") || strings.Contains(strings.Join(status.Warnings, " "), "go-on") {
 			t.Errorf("too old: %v: %q", status.Node.BackupTooOld, status.Warnings)
@@ -332,13 +301,13 @@ func TestABackupFromBeforeTheClusterIsRefused(t *testing.T) {
 			t.Fatal(err)
 		}
 		time.Sleep(time.Minute)
-		if read[api.Status](t, b.get(running, "/v1/status")).Node.BackupTooOld {
+		if clustertest.Read[api.Status](t, b.Get(running, "/v1/status")).Node.BackupTooOld {
 			t.Error("the later backup is called too old")
 		}
-		l.goOn(t)
+		l.GoOn(t)
 		time.Sleep(time.Minute)
 		for _, m := range l.Members {
-			l.signs(m, "before")
+			l.Signs(m, "before")
 		}
 	})
 }

@@ -17,29 +17,30 @@ import (
 	"github.com/keycustodian/keycustodian/hsm"
 	"github.com/keycustodian/keycustodian/node"
 	"github.com/keycustodian/keycustodian/node/api"
+	"github.com/keycustodian/keycustodian/node/internal/clustertest"
 	"github.com/keycustodian/keycustodian/node/nodetest"
 	"github.com/keycustodian/keycustodian/transport"
 )
 
 // startHosted starts a cluster on a host's log that removes custodians some time after their
 // servers.
-func startHosted(t *testing.T, n int, removeAfter time.Duration) *keyLab {
+func startHosted(t *testing.T, n int, removeAfter time.Duration) *clustertest.Fixture {
 	t.Helper()
-	l := startKeys(t, n, nodetest.Options{Hosted: true})
+	l := clustertest.Start(t, n, nodetest.Options{Hosted: true})
 	l.CrashAll()
 	for _, m := range l.Members {
 		m.Config.RemoveAfter = removeAfter
 		m.Start()
 	}
 	for _, m := range l.Members {
-		l.ready(m)
+		l.Ready(m)
 	}
 	return l
 }
 
 // hostRemoves makes the host remove the servers of these members, as it does when they are dead.
-func (l *keyLab) hostRemoves(members ...*nodetest.Member) {
-	l.t.Helper()
+func hostRemoves(l *clustertest.Fixture, members ...*nodetest.Member) {
+	l.T.Helper()
 	for _, m := range members {
 		l.Eventually("the host removes "+m.Name, func() bool {
 			return l.Leader().Embedder.RemoveServer(raft.ServerID(m.Name), 0, time.Second).Error() == nil
@@ -48,25 +49,25 @@ func (l *keyLab) hostRemoves(members ...*nodetest.Member) {
 }
 
 // hostTakesBack starts a member that is down, and makes the host add its server again.
-func (l *keyLab) hostTakesBack(m *nodetest.Member) {
-	l.t.Helper()
+func hostTakesBack(l *clustertest.Fixture, m *nodetest.Member) {
+	l.T.Helper()
 	leader := l.Leader()
 	m.Start()
 	if err := leader.Embedder.AddVoter(raft.ServerID(m.Name), raft.ServerAddress(m.Host+":7300"), 0, time.Second).Error(); err != nil {
-		l.t.Fatal(err)
+		l.T.Fatal(err)
 	}
 }
 
 // sharePort lets a member that is down use a port on which its program listens, so that it cannot
 // have another address.
-func (l *keyLab) sharePort(m *nodetest.Member) {
-	l.t.Helper()
+func sharePort(l *clustertest.Fixture, m *nodetest.Member) {
+	l.T.Helper()
 	own := l.Network.Host(m.Host)
 	listener, err := own.Listen(m.Config.Listen)
 	if err != nil {
-		l.t.Fatal(err)
+		l.T.Fatal(err)
 	}
-	l.t.Cleanup(func() { listener.Close() })
+	l.T.Cleanup(func() { listener.Close() })
 	shared := transport.NewShared(m.Config.Listen, own.Dial)
 	m.Config.Network = shared
 	go func() {
@@ -80,7 +81,7 @@ func (l *keyLab) sharePort(m *nodetest.Member) {
 	}()
 }
 
-func (l *keyLab) isMember(id dkek.NodeID) bool {
+func isMember(l *clustertest.Fixture, id dkek.NodeID) bool {
 	_, ok := l.Leader().View().Member(id)
 	return ok
 }
@@ -88,7 +89,7 @@ func (l *keyLab) isMember(id dkek.NodeID) bool {
 // removalSaid returns what the status of a node says of a member's removal, and its warning.
 func removalSaid(t *testing.T, at *nodetest.Member, name string) (*api.Removal, string) {
 	t.Helper()
-	status := at.StatusOnSocket(t.Context())
+	status := clustertest.StatusOnSocket(t.Context(), at.Node)
 	var removal *api.Removal
 	for _, m := range status.Members {
 		if m.Name == name {
@@ -108,21 +109,21 @@ func TestACustodianComesBackWithItsServer(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
 		l := startHosted(t, 4, time.Minute)
-		l.create(l.Leader(), "before", hsm.Ed25519)
+		l.Create(l.Leader(), "before", hsm.Ed25519)
 		away := l.Follower()
 		id := away.ID()
 		away.Crash()
-		l.hostRemoves(away)
+		hostRemoves(l, away)
 		time.Sleep(50 * time.Second)
-		l.create(l.Leader(), "meanwhile", hsm.Ed25519)
-		l.hostTakesBack(away)
+		l.Create(l.Leader(), "meanwhile", hsm.Ed25519)
+		hostTakesBack(l, away)
 		time.Sleep(time.Minute)
-		if away.ID() != id || !l.isMember(id) {
+		if away.ID() != id || !isMember(l, id) {
 			t.Fatal("the custodian is no member any more")
 		}
-		l.create(away, "after", hsm.Ed25519)
+		l.Create(away, "after", hsm.Ed25519)
 		for _, key := range []string{"before", "meanwhile"} {
-			l.signs(away, key)
+			l.Signs(away, key)
 		}
 		if removal, warning := removalSaid(t, l.Leader(), away.Name); removal != nil || warning != "" {
 			t.Errorf("status still says %+v, %q", removal, warning)
@@ -145,23 +146,23 @@ func TestACustodianIsRemovedAfterItsServer(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
 		l := startHosted(t, 4, time.Minute)
-		l.create(l.Leader(), "before", hsm.Ed25519)
+		l.Create(l.Leader(), "before", hsm.Ed25519)
 		away := l.Follower()
 		id := away.ID()
 		away.Crash()
-		l.hostRemoves(away)
+		hostRemoves(l, away)
 		time.Sleep(50 * time.Second)
-		if !l.isMember(id) {
+		if !isMember(l, id) {
 			t.Fatal("the custodian was removed too early")
 		}
 		time.Sleep(20 * time.Second)
-		if l.isMember(id) {
+		if isMember(l, id) {
 			t.Fatal("the custodian is still a member")
 		}
-		l.sharePort(away)
+		sharePort(l, away)
 		var logged lineCounter
 		away.Config.Logger = slog.New(slog.NewTextHandler(&logged, nil))
-		l.hostTakesBack(away)
+		hostTakesBack(l, away)
 		<-away.Done()
 		time.Sleep(5 * time.Second)
 		before := logged.Load()
@@ -181,15 +182,15 @@ func TestACustodianIsRemovedAfterItsServer(t *testing.T) {
 			}
 		}
 		away.Crash()
-		emptied(away)
-		l.sharePort(away)
-		joinAgain(t, l.Cluster, away)
-		reshare := openReshare(t, l.Leader(), node.CeremonyOptions{})
+		clustertest.Emptied(away)
+		sharePort(l, away)
+		clustertest.JoinAgain(t, l.Cluster, away)
+		reshare := clustertest.OpenReshare(t, l.Leader(), node.CeremonyOptions{})
 		l.Approve(reshare, 1)
 		l.Done(reshare)
-		l.provision(away)
-		l.ready(away)
-		l.signs(away, "before")
+		l.Provision(away)
+		l.Ready(away)
+		l.Signs(away, "before")
 	})
 }
 
@@ -203,7 +204,7 @@ func TestEachLeaderCountsTheAbsenceAgain(t *testing.T) {
 		id := away.ID()
 		second := l.Members[slices.IndexFunc(l.Members, func(m *nodetest.Member) bool { return m != away && m != first })]
 		away.Crash()
-		l.hostRemoves(away)
+		hostRemoves(l, away)
 		time.Sleep(50 * time.Second)
 		for _, next := range []*nodetest.Member{second, first} {
 			l.Eventually(next.Name+" leads", func() bool {
@@ -211,12 +212,12 @@ func TestEachLeaderCountsTheAbsenceAgain(t *testing.T) {
 				return l.Leader() == next
 			})
 			time.Sleep(50 * time.Second)
-			if !l.isMember(id) {
+			if !isMember(l, id) {
 				t.Fatal("the custodian was removed too early")
 			}
 		}
 		time.Sleep(20 * time.Second)
-		if l.isMember(id) {
+		if isMember(l, id) {
 			t.Error("the custodian is still a member")
 		}
 	})
@@ -228,13 +229,13 @@ func TestAHostThatRemovesSeveralServers(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
 		l := startHosted(t, 5, time.Minute) // it takes 3 holders
-		l.create(l.Leader(), "before", hsm.Ed25519)
+		l.Create(l.Leader(), "before", hsm.Ed25519)
 		var away []*nodetest.Member
 		for range 3 {
 			m := l.Follower()
 			away = append(away, m)
 			m.Crash()
-			l.hostRemoves(m)
+			hostRemoves(l, m)
 		}
 		ids := map[dkek.NodeID]bool{}
 		for m := range l.Leader().View().Members() {
@@ -242,19 +243,19 @@ func TestAHostThatRemovesSeveralServers(t *testing.T) {
 		}
 		time.Sleep(6 * time.Minute)
 		for id := range ids {
-			if !l.isMember(id) {
+			if !isMember(l, id) {
 				t.Fatal("a custodian was removed whose share is needed")
 			}
 		}
 		if removal, warning := removalSaid(t, l.Leader(), away[0].Name); removal == nil || !strings.Contains(removal.Prevented, "3 are needed") || !strings.Contains(warning, removal.Prevented) {
 			t.Errorf("status says %+v, %q", removal, warning)
 		}
-		l.hostTakesBack(away[0])
+		hostTakesBack(l, away[0])
 		l.Eventually("the two others are removed", func() bool { return l.Leader().View().Count(fsm.TableMembers) == 3 })
-		if !l.isMember(away[0].ID()) {
+		if !isMember(l, away[0].ID()) {
 			t.Error("the custodian that is back was removed")
 		}
-		l.signs(away[0], "before")
+		l.Signs(away[0], "before")
 	})
 }
 
@@ -267,7 +268,7 @@ func TestStatusNamesAnAbsentMember(t *testing.T) {
 		away := l.Follower()
 		id := away.ID()
 		away.Crash()
-		l.hostRemoves(away)
+		hostRemoves(l, away)
 		gone := time.Now()
 		time.Sleep(10 * time.Second)
 		for _, m := range l.Members {
@@ -284,12 +285,12 @@ func TestStatusNamesAnAbsentMember(t *testing.T) {
 				}
 			}
 		}
-		if lose := l.Leader().StatusOnSocket(t.Context()).CanLose; lose.Voters != 1 || lose.Shares != 0 { // 3 of 3 voters, 3 of 4 holders with a threshold of 3
+		if lose := clustertest.StatusOnSocket(t.Context(), l.Leader().Node).CanLose; lose.Voters != 1 || lose.Shares != 0 { // 3 of 3 voters, 3 of 4 holders with a threshold of 3
 			t.Errorf("what can be lost: %+v", lose)
 		}
-		b := browse(t, l.Cluster, l.Operators[0].Key)
-		read[api.Ack](t, b.post(l.Leader(), "/v1/members/remove", api.MemberRemoveRequest{Node: away.Name}))
-		if l.isMember(id) {
+		b := clustertest.Browse(t, l.Cluster, l.Operators[0].Key)
+		clustertest.Read[api.Ack](t, b.Post(l.Leader(), "/v1/members/remove", api.MemberRemoveRequest{Node: away.Name}))
+		if isMember(l, id) {
 			t.Error("it is still a member")
 		}
 	})
@@ -303,10 +304,10 @@ func TestAnAbsentMemberThatAnswers(t *testing.T) {
 		l := startHosted(t, 4, 0) // it takes 3 holders
 		away := l.Follower()
 		id := away.ID()
-		l.hostRemoves(away)
+		hostRemoves(l, away)
 		time.Sleep(10 * time.Second)
 		leader := l.Leader()
-		status := leader.StatusOnSocket(t.Context())
+		status := clustertest.StatusOnSocket(t.Context(), leader.Node)
 		for _, m := range status.Members {
 			if voter := m.Suffrage == "voter"; !m.Reachable || voter != (m.Name != away.Name) {
 				t.Errorf("status says of %s: %s, reached: %v", m.Name, m.Suffrage, m.Reachable)
@@ -322,11 +323,11 @@ func TestAnAbsentMemberThatAnswers(t *testing.T) {
 		blank.Crash()
 		blank.NewDevice()
 		blank.Start()
-		l.provision(blank)
-		l.ready(blank)
-		b := browse(t, l.Cluster, l.Operators[0].Key)
-		read[api.Ack](t, b.post(leader, "/v1/members/remove", api.MemberRemoveRequest{Node: away.Name}))
-		if l.isMember(id) {
+		l.Provision(blank)
+		l.Ready(blank)
+		b := clustertest.Browse(t, l.Cluster, l.Operators[0].Key)
+		clustertest.Read[api.Ack](t, b.Post(leader, "/v1/members/remove", api.MemberRemoveRequest{Node: away.Name}))
+		if isMember(l, id) {
 			t.Error("it is still a member")
 		}
 	})

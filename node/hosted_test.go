@@ -22,6 +22,7 @@ import (
 	"github.com/keycustodian/keycustodian/hsm/hsmtest"
 	"github.com/keycustodian/keycustodian/node"
 	"github.com/keycustodian/keycustodian/node/api"
+	"github.com/keycustodian/keycustodian/node/internal/clustertest"
 	"github.com/keycustodian/keycustodian/node/nodetest"
 )
 
@@ -140,7 +141,7 @@ func (m meddler) Append(ctx context.Context, entry []byte) (uint64, any, error) 
 // all members agree.
 func TestAHostThatMeddles(t *testing.T) {
 	t.Parallel()
-	for name, meddle := range anyCase(map[string]func(context.Context, node.HostLog, []byte) (uint64, any, error){
+	for name, meddle := range clustertest.AnyCase(t, map[string]func(context.Context, node.HostLog, []byte) (uint64, any, error){
 		"drops": func(ctx context.Context, log node.HostLog, entry []byte) (uint64, any, error) {
 			if rand.IntN(3) == 0 {
 				return 0, nil, errors.New("who knows")
@@ -174,20 +175,20 @@ func TestAHostThatMeddles(t *testing.T) {
 	}) {
 		t.Run(name, func(t *testing.T) {
 			synctest.Test(t, func(t *testing.T) {
-				l := startKeys(t, 3, nodetest.Options{Hosted: true})
+				l := clustertest.Start(t, 3, nodetest.Options{Hosted: true})
 				for _, m := range l.Members {
 					m.Embedder.Meddle = func(log node.HostLog) node.HostLog { return meddler{log, meddle} }
 					m.Restart()
-					l.ready(m)
+					l.Ready(m)
 				}
 				const count = 12
 				var making sync.WaitGroup
 				for i := range count {
-					making.Go(func() { l.create(l.Members[i%3], fmt.Sprintf("key-%d", i), hsm.Ed25519) })
+					making.Go(func() { l.Create(l.Members[i%3], fmt.Sprintf("key-%d", i), hsm.Ed25519) })
 				}
 				making.Wait()
 				for i := range count {
-					l.signs(l.Members[(i+1)%3], fmt.Sprintf("key-%d", i))
+					l.Signs(l.Members[(i+1)%3], fmt.Sprintf("key-%d", i))
 				}
 				l.Eventually("all agree", func() bool {
 					digest := l.Leader().View().Digest()
@@ -209,11 +210,11 @@ func TestAHostThatMeddles(t *testing.T) {
 func TestAHostThatForges(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
-		l := startKeys(t, 3, nodetest.Options{Hosted: true})
-		l.create(l.Leader(), "before", hsm.Ed25519)
+		l := clustertest.Start(t, 3, nodetest.Options{Hosted: true})
+		l.Create(l.Leader(), "before", hsm.Ed25519)
 		leader := l.Leader()
 		foreign, err := fsm.Encode(fsm.Command{
-			Header: fsm.Header{Request: request(1), Time: leader.Now().UnixMilli(), Actor: fsm.Actor{Who: leader.Fingerprint(), Node: leader.ID()}},
+			Header: fsm.Header{Request: clustertest.RequestID(1), Time: leader.Now().UnixMilli(), Actor: fsm.Actor{Who: leader.Fingerprint(), Node: leader.ID()}},
 			Body:   &fsm.TokenCreate{Name: "a way in", Expires: leader.Now().Add(time.Hour).UnixMilli()},
 		})
 		if err != nil {
@@ -227,10 +228,10 @@ func TestAHostThatForges(t *testing.T) {
 		for range leader.View().Tokens() {
 			t.Error("a member made a join token")
 		}
-		l.create(l.Follower(), "after", hsm.Ed25519)
+		l.Create(l.Follower(), "after", hsm.Ed25519)
 		for _, m := range l.Members {
-			l.signs(m, "before")
-			l.signs(m, "after")
+			l.Signs(m, "before")
+			l.Signs(m, "after")
 		}
 	})
 }
@@ -241,7 +242,7 @@ func TestAMemberThatTheHostRemoves(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
 		l := startHosted(t, 4, -1)
-		l.create(l.Leader(), "key", hsm.Ed25519)
+		l.Create(l.Leader(), "key", hsm.Ed25519)
 		gone := l.Follower()
 		id := gone.ID()
 		if err := l.Leader().Embedder.RemoveServer(raft.ServerID(gone.Name), 0, time.Second).Error(); err != nil {
@@ -252,12 +253,12 @@ func TestAMemberThatTheHostRemoves(t *testing.T) {
 			return ok
 		})
 		gone.Crash()
-		l.create(l.Leader(), "after", hsm.Ed25519)
-		l.signs(l.Follower(), "key")
-		reshare := openReshare(t, l.Leader(), node.CeremonyOptions{})
+		l.Create(l.Leader(), "after", hsm.Ed25519)
+		l.Signs(l.Follower(), "key")
+		reshare := clustertest.OpenReshare(t, l.Leader(), node.CeremonyOptions{})
 		l.Approve(reshare, 1)
 		l.Done(reshare)
-		if row := provenEverywhere(t, l.Cluster, 2); row.Plan.HolderIndex(id) >= 0 || len(row.Plan.Holders) != 3 {
+		if row := clustertest.ProvenEverywhere(t, l.Cluster, 2); row.Plan.HolderIndex(id) >= 0 || len(row.Plan.Holders) != 3 {
 			t.Errorf("holders after the reshare: %v", row.Plan.Holders)
 		}
 	})
@@ -268,7 +269,7 @@ func TestAMemberThatTheHostRemoves(t *testing.T) {
 func TestASlowDeviceAndTheHost(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
-		l := startKeys(t, 3, nodetest.Options{Hosted: true})
+		l := clustertest.Start(t, 3, nodetest.Options{Hosted: true})
 		for _, m := range l.Members {
 			m.Device.Hook(func(hsmtest.Call) { time.Sleep(5 * time.Second) }, nil)
 		}
@@ -301,9 +302,9 @@ func TestASlowDeviceAndTheHost(t *testing.T) {
 // Idle custodians write almost nothing into the host's log.
 func TestIdleCustodiansLeaveTheHostsLogAlone(t *testing.T) {
 	t.Parallel()
-	unraced(t)
+	clustertest.SkipUnderRace(t)
 	synctest.Test(t, func(t *testing.T) {
-		l := startKeys(t, 3, nodetest.Options{Hosted: true})
+		l := clustertest.Start(t, 3, nodetest.Options{Hosted: true})
 		time.Sleep(time.Minute)
 		before := l.Leader().Embedder.LastIndex()
 		time.Sleep(10 * time.Minute)
@@ -318,14 +319,14 @@ func TestIdleCustodiansLeaveTheHostsLogAlone(t *testing.T) {
 func TestAnUnknownCommandSealsCustodyAlone(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
-		l := startKeys(t, 3, nodetest.Options{Hosted: true})
+		l := clustertest.Start(t, 3, nodetest.Options{Hosted: true})
 		for _, m := range l.Members {
-			upgrade(t, m)
+			clustertest.Upgrade(t, m)
 		}
 		for _, m := range l.Members {
 			l.Eventually("the next version is in force", func() bool {
 				cluster, _ := m.View().Cluster()
-				return cluster.Version == nextVersion || m.Err() != nil
+				return cluster.Version == clustertest.NextVersion || m.Err() != nil
 			})
 		}
 		if err := l.Leader().Embedder.Raft.Apply(nodetest.Tag([]byte("of the next version")), time.Second).Error(); err != nil {
@@ -369,14 +370,14 @@ func TestAnUnknownCommandSealsCustodyAlone(t *testing.T) {
 func TestAHostThatIsPutBack(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
-		l := startKeys(t, 3, nodetest.Options{Hosted: true})
-		l.create(l.Leader(), "before", hsm.Ed25519)
+		l := clustertest.Start(t, 3, nodetest.Options{Hosted: true})
+		l.Create(l.Leader(), "before", hsm.Ed25519)
 		snapshot := l.Leader().Embedder.Raft.Snapshot()
 		if err := snapshot.Error(); err != nil {
 			t.Fatal(err)
 		}
 		for i := range 3 {
-			l.create(l.Members[i], fmt.Sprintf("since-%d", i), hsm.Ed25519)
+			l.Create(l.Members[i], fmt.Sprintf("since-%d", i), hsm.Ed25519)
 		}
 		time.Sleep(time.Minute)
 		meta, backup, err := snapshot.Open()
@@ -395,8 +396,8 @@ func TestAHostThatIsPutBack(t *testing.T) {
 				t.Errorf("%s: a key is disabled in a state that was put back: %v", m.Name, err)
 			}
 			cancel()
-			l.signs(m, "before")
-			l.signs(m, "since-1") // the node still has it
+			l.Signs(m, "before")
+			l.Signs(m, "since-1") // the node still has it
 		}
 		l.Eventually("it has noticed that itself", func() bool {
 			_, err := l.Members[1].PlanNewIncarnation(t.Context(), "to see")
@@ -416,28 +417,28 @@ func TestAHostThatIsPutBack(t *testing.T) {
 		}
 
 		operator := l.Operators[0]
-		b := browse(t, l.Cluster, operator.Key)
-		refused := b.post(l.Members[1], "/v1/keys", api.KeyCreateRequest{Name: "new", Type: "ed25519"})
-		wantCode(t, refused, api.CodeWrongState)
-		if said := refused.failure(); !strings.Contains(said.Hint, "nodectl cluster go-on") {
+		b := clustertest.Browse(t, l.Cluster, operator.Key)
+		refused := b.Post(l.Members[1], "/v1/keys", api.KeyCreateRequest{Name: "new", Type: "ed25519"})
+		clustertest.WantCode(t, refused, api.CodeWrongState)
+		if said := refused.Failure(); !strings.Contains(said.Hint, "nodectl cluster go-on") {
 			t.Errorf("the error does not say what to do: %+v", said)
 		}
-		file := read[api.IncarnationPlan](t, b.post(l.Members[1], "/v1/cluster/plan", api.IncarnationPlanRequest{Reason: "the host was restored"})).Plan
+		file := clustertest.Read[api.IncarnationPlan](t, b.Post(l.Members[1], "/v1/cluster/plan", api.IncarnationPlanRequest{Reason: "the host was restored"})).Plan
 		plan, _, err := node.ParseRecoveryPlan(file)
 		if err != nil {
 			t.Fatal(err)
 		}
-		wantCode(t, b.post(l.Members[1], "/v1/cluster/go-on", api.IncarnationRequest{Plan: file}), api.CodeNotAllowed)
+		clustertest.WantCode(t, b.Post(l.Members[1], "/v1/cluster/go-on", api.IncarnationRequest{Plan: file}), api.CodeNotAllowed)
 		signature, err := fsm.SignMessage(operator.Key, fsm.DomainRecover, plan.Statement)
 		if err != nil {
 			t.Fatal(err)
 		}
 		approvals := []api.Approval{{Operator: operator.Public().Fingerprint().String(), Signature: signature}}
-		read[api.Ack](t, b.post(l.Members[1], "/v1/cluster/go-on", api.IncarnationRequest{Plan: file, Approvals: approvals}))
+		clustertest.Read[api.Ack](t, b.Post(l.Members[1], "/v1/cluster/go-on", api.IncarnationRequest{Plan: file, Approvals: approvals}))
 		for _, m := range l.Members {
-			l.create(m, "new-"+m.Name, hsm.Ed25519)
-			l.signs(m, "before")
-			l.Eventually("what was made since is kept aside", func() bool { return len(m.ObjectsForTest().Aside) > 0 })
+			l.Create(m, "new-"+m.Name, hsm.Ed25519)
+			l.Signs(m, "before")
+			l.Eventually("what was made since is kept aside", func() bool { return len(clustertest.CountedObjects(m.Node).Aside) > 0 })
 		}
 	})
 }
@@ -448,15 +449,15 @@ func TestAHostThatIsPutBack(t *testing.T) {
 func TestALeaderThatKnowsNothingOfWhatIsGone(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
-		l := startKeys(t, 3, nodetest.Options{Hosted: true})
-		l.create(l.Leader(), "before", hsm.Ed25519)
+		l := clustertest.Start(t, 3, nodetest.Options{Hosted: true})
+		l.Create(l.Leader(), "before", hsm.Ed25519)
 		unaware := l.Follower()
 		snapshot := l.Leader().Embedder.Raft.Snapshot()
 		if err := snapshot.Error(); err != nil {
 			t.Fatal(err)
 		}
 		unaware.Crash()
-		l.create(l.Leader(), "since", hsm.Ed25519)
+		l.Create(l.Leader(), "since", hsm.Ed25519)
 		l.Eventually("both have it", func() bool { return l.Leader().View().Digest() == l.Follower().View().Digest() })
 		meta, backup, err := snapshot.Open()
 		if err != nil {
@@ -470,7 +471,7 @@ func TestALeaderThatKnowsNothingOfWhatIsGone(t *testing.T) {
 			l.Leader().Embedder.LeadershipTransferToServer(raft.ServerID(unaware.Name), raft.ServerAddress(unaware.Host+":7300")).Error()
 			return l.Leader() == unaware
 		})
-		l.create(unaware, "new", hsm.Ed25519)
+		l.Create(unaware, "new", hsm.Ed25519)
 		for _, m := range l.Members {
 			if m == unaware {
 				continue

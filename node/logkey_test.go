@@ -10,6 +10,7 @@ import (
 	"github.com/keycustodian/keycustodian/fsm"
 	"github.com/keycustodian/keycustodian/hsm"
 	"github.com/keycustodian/keycustodian/node"
+	"github.com/keycustodian/keycustodian/node/internal/clustertest"
 )
 
 func TestWhatWouldStopTheKeyOfALogIsRefused(t *testing.T) {
@@ -97,7 +98,7 @@ func TestApproversLetALogStartAgain(t *testing.T) {
 				if n.PermitLogKey(plan, nil) == nil {
 					t.Fatal("a plan counts without signatures")
 				}
-				if err := n.PermitLogKey(plan, signedBy(t, plan, operator)); err != nil {
+				if err := n.PermitLogKey(plan, clustertest.SignedBy(t, plan, operator)); err != nil {
 					t.Fatal(err)
 				}
 				if _, err := n.Decrypt(t.Context(), "vault", sealed, nil); err == nil {

@@ -16,7 +16,6 @@ import (
 	"net/http"
 	"os"
 	"path/filepath"
-	"sync"
 	"testing"
 
 	"github.com/keycustodian/keycustodian/dkek"
@@ -26,6 +25,7 @@ import (
 	"github.com/keycustodian/keycustodian/internal/secret"
 	"github.com/keycustodian/keycustodian/node"
 	"github.com/keycustodian/keycustodian/node/api"
+	"github.com/keycustodian/keycustodian/node/internal/clustertest"
 	"github.com/keycustodian/keycustodian/node/nodetest"
 )
 
@@ -35,19 +35,19 @@ type life struct {
 	*nodetest.Cluster
 	t       *testing.T
 	dir     string
-	logs    *lockedBuffer
+	logs    *clustertest.LockedBuffer
 	planted nodetest.Planted
 	said    map[string][]byte // output that must not have any secret, by place
 	own     map[string][]byte // answers to callers who asked for the secret with that name
-	browser *browser
+	browser *clustertest.Browser
 	socket  *nodetest.Member // the member with a socket
 }
 
 func startLife(t *testing.T, options nodetest.Options) *life {
-	l := &life{t: t, dir: t.TempDir(), logs: &lockedBuffer{}, planted: nodetest.Planted{}, said: map[string][]byte{}, own: map[string][]byte{}}
+	l := &life{t: t, dir: t.TempDir(), logs: &clustertest.LockedBuffer{}, planted: nodetest.Planted{}, said: map[string][]byte{}, own: map[string][]byte{}}
 	options.Dir, options.Logger = l.dir, slog.New(slog.NewTextHandler(l.logs, &slog.HandlerOptions{Level: slog.LevelDebug}))
 	l.Cluster = nodetest.StartWith(t, 3, options)
-	l.browser = browse(t, l.Cluster, l.Operators[0].Key)
+	l.browser = clustertest.Browse(t, l.Cluster, l.Operators[0].Key)
 	l.planted["PIN"], l.planted["SO-PIN"] = []byte(nodetest.PIN), []byte(nodetest.SOPIN)
 	l.planted["operator's key"] = l.Operators[0].Key.Seed()
 	for _, m := range l.Members {
@@ -61,8 +61,8 @@ func startLife(t *testing.T, options nodetest.Options) *life {
 }
 
 // heard records an answer with its headers.
-func (l *life) heard(what string, r reply) reply {
-	l.said[fmt.Sprintf("answer %d, %s", len(l.said), what)] = fmt.Append(r.body, r.header)
+func (l *life) heard(what string, r clustertest.Reply) clustertest.Reply {
+	l.said[fmt.Sprintf("answer %d, %s", len(l.said), what)] = fmt.Append(r.Body, r.Header)
 	return r
 }
 
@@ -124,13 +124,13 @@ func (l *life) reshares() {
 
 // usesKeys makes the cluster return secrets that the callers asked for.
 func (l *life) usesKeys() {
-	ask := func(path string, q any) reply { return l.browser.post(l.Leader(), path, q) }
+	ask := func(path string, q any) clustertest.Reply { return l.browser.Post(l.Leader(), path, q) }
 	plaintext := make([]byte, 40)
 	rand.Read(plaintext)
 	l.planted["plaintext"] = plaintext
 	for _, key := range []hsm.KeyType{hsm.AES256, hsm.RSA2048} {
-		sealed := read[api.EncryptResponse](l.t, l.heard("encrypt", ask("/v1/key/encrypt", api.EncryptRequest{Key: string(key), Plaintext: plaintext})))
-		l.own["plaintext"] = ask("/v1/key/decrypt", api.DecryptRequest{Key: string(key), Ciphertext: sealed.Ciphertext}).body
+		sealed := clustertest.Read[api.EncryptResponse](l.t, l.heard("encrypt", ask("/v1/key/encrypt", api.EncryptRequest{Key: string(key), Plaintext: plaintext})))
+		l.own["plaintext"] = ask("/v1/key/decrypt", api.DecryptRequest{Key: string(key), Ciphertext: sealed.Ciphertext}).Body
 		sealed.Ciphertext[20] ^= 1
 		l.heard("decrypt what was changed", ask("/v1/key/decrypt", api.DecryptRequest{Key: string(key), Ciphertext: sealed.Ciphertext}))
 	}
@@ -143,9 +143,9 @@ func (l *life) usesKeys() {
 		l.t.Fatal(err)
 	}
 	derived := ask("/v1/key/derive", api.DeriveRequest{Key: string(hsm.ECDSAP256), Peer: public})
-	l.planted["agreement"], l.own["agreement"] = read[api.DeriveResponse](l.t, derived).Shared, derived.body
-	drawn := l.browser.get(l.Leader(), "/v1/random?bytes=32")
-	l.planted["random bytes"], l.own["random bytes"] = read[api.RandomResponse](l.t, drawn).Random, drawn.body
+	l.planted["agreement"], l.own["agreement"] = clustertest.Read[api.DeriveResponse](l.t, derived).Shared, derived.Body
+	drawn := l.browser.Get(l.Leader(), "/v1/random?bytes=32")
+	l.planted["random bytes"], l.own["random bytes"] = clustertest.Read[api.RandomResponse](l.t, drawn).Random, drawn.Body
 	l.heard("a wrong peer", ask("/v1/key/derive", api.DeriveRequest{Key: string(hsm.ECDSAP521), Peer: public}))
 }
 
@@ -192,13 +192,13 @@ func (l *life) isToldSecrets() {
 	} {
 		body := secrets(try.secrets...)
 		r := l.heard(fmt.Sprint(try.path, try.secrets), l.onSocket(try.path, api.TypeSecrets, body))
-		if try.status != 0 && r.status != try.status {
-			l.t.Errorf("%s %v: %d %s", try.path, try.secrets, r.status, r.body)
+		if try.status != 0 && r.Status != try.status {
+			l.t.Errorf("%s %v: %d %s", try.path, try.secrets, r.Status, r.Body)
 		}
 		l.heard("the same as JSON", l.onSocket(try.path, api.TypeJSON, body))
 		l.heard("the same in JSON", l.onSocket(try.path, api.TypeJSON, fmt.Appendf(nil, `{"secret":%q}`, body)))
 		l.heard("the same cut", l.onSocket(try.path, api.TypeSecrets, body[:len(body)-1]))
-		l.heard("the same on the port", l.browser.send(l.socket, "POST", try.path, newRequest(), body))
+		l.heard("the same on the port", l.browser.Send(l.socket, "POST", try.path, clustertest.NewRequestID(), body))
 	}
 }
 
@@ -206,7 +206,7 @@ func (l *life) isToldSecrets() {
 // them it uses the socket.
 func (l *life) imports() {
 	l.t.Helper()
-	e := newEstate(l.t, 3)
+	e := clustertest.NewExistingCards(l.t, 3)
 	body := func(shares ...*dkek.Secret) []byte {
 		var all []byte
 		for _, s := range shares {
@@ -219,39 +219,39 @@ func (l *life) imports() {
 		return encoded
 	}
 	foreign := secret.Random(dkek.Size)
-	for i, s := range append(e.shares[:3:3], foreign) {
+	for i, s := range append(e.Shares[:3:3], foreign) {
 		l.planted.Plant(fmt.Sprintf("share %d", i), s)
 	}
-	whole, err := dkek.Import(e.shares[:2])
+	whole, err := dkek.Import(e.Shares[:2])
 	if err != nil {
 		l.t.Fatal(err)
 	}
 	l.planted.Plant("what two share files deal", whole)
 	other := l.Leader()
-	id := openImport(l.t, other, e.kcv, at(l.socket, 2), at(other, 1))
+	id := clustertest.OpenImport(l.t, other, e.Kcv, clustertest.ImportPart(l.socket, 2), clustertest.ImportPart(other, 1))
 	const path = "/v1/secret/shares"
-	l.heard("shares before the approval", l.onSocket(path, api.TypeSecrets, body(e.shares[:2]...)))
+	l.heard("shares before the approval", l.onSocket(path, api.TypeSecrets, body(e.Shares[:2]...)))
 	l.Approve(id, 1)
 	l.Eventually("the approval is known", func() bool { row, ok := l.socket.View().Ceremony(id); return ok && row.Approved != 0 })
 	for what, content := range map[string][]byte{
-		"too few": body(foreign), "twice": body(foreign, foreign), "cut": body(e.shares[:2]...)[:40], "odd": append([]byte{0, 33}, body(foreign)[1:]...),
+		"too few": body(foreign), "twice": body(foreign, foreign), "cut": body(e.Shares[:2]...)[:40], "odd": append([]byte{0, 33}, body(foreign)[1:]...),
 	} {
-		if r := l.heard(what, l.onSocket(path, api.TypeSecrets, content)); r.status == 200 {
+		if r := l.heard(what, l.onSocket(path, api.TypeSecrets, content)); r.Status == 200 {
 			l.t.Errorf("%s: taken", what)
 		}
 	}
-	l.heard("shares on the port", l.browser.send(l.socket, "POST", path, newRequest(), body(e.shares[:2]...)))
-	l.heard("shares as JSON", l.onSocket(path, api.TypeJSON, body(e.shares[:2]...)))
-	if r := l.heard("shares", l.onSocket(path, api.TypeSecrets, body(e.shares[:2]...))); r.status != 200 {
-		l.t.Fatalf("shares: %d %s", r.status, r.body)
+	l.heard("shares on the port", l.browser.Send(l.socket, "POST", path, clustertest.NewRequestID(), body(e.Shares[:2]...)))
+	l.heard("shares as JSON", l.onSocket(path, api.TypeJSON, body(e.Shares[:2]...)))
+	if r := l.heard("shares", l.onSocket(path, api.TypeSecrets, body(e.Shares[:2]...))); r.Status != 200 {
+		l.t.Fatalf("shares: %d %s", r.Status, r.Body)
 	}
-	l.heard("shares again", l.onSocket(path, api.TypeSecrets, body(e.shares[:2]...)))
-	enterShares(l.Cluster, other, e.shares[2])
+	l.heard("shares again", l.onSocket(path, api.TypeSecrets, body(e.Shares[:2]...)))
+	clustertest.EnterShares(l.Cluster, other, e.Shares[2])
 	l.Done(id)
 	for _, m := range l.Members {
 		l.Eventually(m.Name+" knows of the DKEK", func() bool {
 			row, ok := m.View().Proven()
-			return ok && row.KCV == e.kcv
+			return ok && row.KCV == e.Kcv
 		})
 	}
 }
@@ -260,7 +260,7 @@ func (l *life) imports() {
 func (l *life) exports() {
 	l.t.Helper()
 	other := l.Leader()
-	id := openExport(l.t, other, node.CeremonyOptions{Holders: []dkek.NodeID{l.socket.ID(), other.ID()}})
+	id := clustertest.OpenExport(l.t, other, node.CeremonyOptions{Holders: []dkek.NodeID{l.socket.ID(), other.ID()}})
 	const path = "/v1/secret/share-key"
 	key := secret.Random(keyblob.ShareKeySize)
 	l.planted.Plant("share key", key)
@@ -271,24 +271,24 @@ func (l *life) exports() {
 	l.heard("an export before the approval", l.onSocket(path, api.TypeSecrets, body))
 	l.Approve(id, 1)
 	l.Eventually("the approval is known", func() bool { row, ok := l.socket.View().Ceremony(id); return ok && row.Approved != 0 })
-	l.heard("an export on the port", l.browser.send(l.socket, "POST", path, newRequest(), body))
+	l.heard("an export on the port", l.browser.Send(l.socket, "POST", path, clustertest.NewRequestID(), body))
 	l.heard("a short key", l.onSocket(path, api.TypeSecrets, append([]byte{0, 55}, body[3:]...)))
 	r := l.heard("a share file", l.onSocket(path, api.TypeSecrets, body))
-	made := read[api.ShareFile](l.t, r)
+	made := clustertest.Read[api.ShareFile](l.t, r)
 	partial, err := keyblob.OpenShareWith(key, made.File)
 	if err != nil {
 		l.t.Fatal(err)
 	}
 	l.planted.Plant("partial in the share file", partial)
-	_, share := exportShare(l.Cluster, other)
+	_, share := clustertest.ExportShare(l.Cluster, other)
 	l.planted.Plant("partial in the other share file", share)
-	written(l.Cluster, l.socket, id)
+	clustertest.Written(l.Cluster, l.socket, id)
 	l.heard("a share file once more", l.onSocket(path, api.TypeSecrets, body))
-	written(l.Cluster, other, id)
+	clustertest.Written(l.Cluster, other, id)
 	l.Done(id)
 }
 
-func (l *life) onSocket(path, kind string, body []byte) reply {
+func (l *life) onSocket(path, kind string, body []byte) clustertest.Reply {
 	l.t.Helper()
 	client := &http.Client{Transport: &http.Transport{DisableKeepAlives: true, DialContext: func(ctx context.Context, _, _ string) (net.Conn, error) {
 		return new(net.Dialer).DialContext(ctx, "unix", l.socket.Config.Socket)
@@ -298,7 +298,7 @@ func (l *life) onSocket(path, kind string, body []byte) reply {
 		l.t.Fatal(err)
 	}
 	r.Header.Set("Content-Type", kind)
-	r.Header.Set(api.HeaderRequest, newRequest())
+	r.Header.Set(api.HeaderRequest, clustertest.NewRequestID())
 	answer, err := client.Do(r)
 	if err != nil {
 		l.t.Fatal(err)
@@ -308,7 +308,7 @@ func (l *life) onSocket(path, kind string, body []byte) reply {
 	if err != nil {
 		l.t.Fatal(err)
 	}
-	return reply{answer.StatusCode, answer.Header, content}
+	return clustertest.Reply{answer.StatusCode, answer.Header, content}
 }
 
 // isAskedEverything calls each route at each member, as the operator and as strangers.
@@ -324,13 +324,13 @@ func (l *life) isAskedEverything() {
 	}
 	for _, route := range api.Routes() {
 		for _, m := range l.Members {
-			r := l.heard(route.Name, l.browser.send(m, route.Method, route.Path+query[route.Name], newRequest(), []byte(`{"surprise":1}`)))
-			if route.Method == "GET" && r.status != 200 {
-				l.t.Errorf("%s: %d %s", route.Name, r.status, r.body)
+			r := l.heard(route.Name, l.browser.Send(m, route.Method, route.Path+query[route.Name], clustertest.NewRequestID(), []byte(`{"surprise":1}`)))
+			if route.Method == "GET" && r.Status != 200 {
+				l.t.Errorf("%s: %d %s", route.Name, r.Status, r.Body)
 			}
 		}
-		for who, b := range map[string]*browser{"no key": browse(l.t, l.Cluster, nil), "an unknown key": browse(l.t, l.Cluster, key)} {
-			l.heard(route.Name+" with "+who, b.send(l.Leader(), route.Method, route.Path, newRequest(), nil))
+		for who, b := range map[string]*clustertest.Browser{"no key": clustertest.Browse(l.t, l.Cluster, nil), "an unknown key": clustertest.Browse(l.t, l.Cluster, key)} {
+			l.heard(route.Name+" with "+who, b.Send(l.Leader(), route.Method, route.Path, clustertest.NewRequestID(), nil))
 		}
 	}
 	for _, info := range l.Leader().Ceremonies() {
@@ -359,22 +359,4 @@ func (l *life) ends() {
 	}); err != nil {
 		l.t.Fatal(err)
 	}
-}
-
-// lockedBuffer collects the log output of several nodes.
-type lockedBuffer struct {
-	mu     sync.Mutex
-	buffer bytes.Buffer
-}
-
-func (b *lockedBuffer) Write(p []byte) (int, error) {
-	b.mu.Lock()
-	defer b.mu.Unlock()
-	return b.buffer.Write(p)
-}
-
-func (b *lockedBuffer) Bytes() []byte {
-	b.mu.Lock()
-	defer b.mu.Unlock()
-	return bytes.Clone(b.buffer.Bytes())
 }

@@ -15,6 +15,7 @@ import (
 	"github.com/keycustodian/keycustodian/fsm"
 	"github.com/keycustodian/keycustodian/hsm/keyblob"
 	"github.com/keycustodian/keycustodian/internal/secret"
+	"github.com/keycustodian/keycustodian/node/internal/clustertest"
 	"github.com/keycustodian/keycustodian/node/nodetest"
 )
 
@@ -23,7 +24,7 @@ import (
 // answered. A secret that a caller asked for is in that answer, and nowhere else.
 func TestNoSecretLeaves(t *testing.T) {
 	t.Parallel()
-	unraced(t)
+	clustertest.SkipUnderRace(t)
 	l := startLife(t, nodetest.Options{})
 	l.makesKeys()
 	first := l.plantShares()
@@ -50,7 +51,7 @@ func TestNoSecretLeaves(t *testing.T) {
 // deals of them, the keys and partials of the files that are written, and the DKEK itself.
 func TestNoImportedSecretLeaves(t *testing.T) {
 	t.Parallel()
-	unraced(t)
+	clustertest.SkipUnderRace(t)
 	l := startLife(t, nodetest.Options{Blank: true})
 	l.imports()
 	l.makesKeys()

@@ -15,6 +15,7 @@ import (
 	"github.com/keycustodian/keycustodian/hsm"
 	"github.com/keycustodian/keycustodian/internal/secret"
 	"github.com/keycustodian/keycustodian/node"
+	"github.com/keycustodian/keycustodian/node/internal/clustertest"
 	"github.com/keycustodian/keycustodian/node/nodetest"
 )
 
@@ -93,7 +94,7 @@ func (r *resealed) dies(after int) {
 	} else {
 		r.steps = 1000
 	}
-	r.Config.Memory.Changing(dying)
+	clustertest.OnChange(r.Config.Memory, dying)
 }
 
 // isWhole checks that the node is sealed only under this secret, and that its share, its
@@ -125,7 +126,7 @@ func (r *resealed) isWhole(seal *hsm.Secret) {
 	if err != nil {
 		r.t.Fatal(err)
 	}
-	err = r.EnterPIN(r.t.Context(), secretOf(wrongPIN))
+	err = r.EnterPIN(r.t.Context(), clustertest.SecretOf(clustertest.WrongPIN))
 	if after, _ := r.Device.Tries(r.t.Context()); r.files != nil && (!errors.Is(err, node.ErrPINRejected) || after != tries) {
 		r.t.Errorf("a PIN that was rejected before: %v, %v tries after %v", err, after, tries)
 	}
@@ -137,7 +138,7 @@ func (r *resealed) opensNothing(seal *hsm.Secret) {
 	if opens := r.Config.Memory.OpensUnder(r.ID(), seal); len(opens) > 0 {
 		r.t.Errorf("still opens under the former secret: %v", opens)
 	}
-	if r.Config.Memory.Content("reseal") != nil {
+	if clustertest.ReadFile(r.Config.Memory, "reseal") != nil {
 		r.t.Error("the former secret is still there, sealed under the new one")
 	}
 }
@@ -170,18 +171,18 @@ func TestReseal(t *testing.T) {
 		r.opensNothing(present)
 
 		// What the running node writes later is sealed under the new secret too.
-		before := r.Config.Memory.Content("releases")
+		before := clustertest.ReadFile(r.Config.Memory, "releases")
 		opened, err := r.cluster.Leader().OpenReshare(t.Context(), node.CeremonyOptions{})
 		if err != nil {
 			t.Fatal(err)
 		}
 		r.cluster.Approve(opened.ID, 1)
 		r.cluster.Done(opened.ID)
-		r.cluster.Eventually("the old share is erased", func() bool { return len(r.Config.Memory.Files("shares/")) == 1 })
-		if bytes.Equal(before, r.Config.Memory.Content("releases")) {
+		r.cluster.Eventually("the old share is erased", func() bool { return len(clustertest.FileNames(r.Config.Memory, "shares/")) == 1 })
+		if bytes.Equal(before, clustertest.ReadFile(r.Config.Memory, "releases")) {
 			t.Fatal("the reshare released nothing here")
 		}
-		r.files = slices.Replace(r.files, 4, 5, r.Config.Memory.Files("shares/")...)
+		r.files = slices.Replace(r.files, 4, 5, clustertest.FileNames(r.Config.Memory, "shares/")...)
 		r.isWhole(next)
 		r.opensNothing(present)
 
@@ -211,12 +212,12 @@ func TestResealRefusedByTheDevice(t *testing.T) {
 		if err := r.CheckSeal(r.Seal); err != nil {
 			t.Fatal(err)
 		}
-		copied := r.Config.Memory.Content("seal-copy")
+		copied := clustertest.ReadFile(r.Config.Memory, "seal-copy")
 		next := secret.Random(secret.KeySize)
 		if err := r.Reseal(t.Context(), r.Seal, next); !errors.Is(err, hsm.ErrOwnSeal) || !strings.Contains(err.Error(), "nothing was changed") {
 			t.Errorf("reseal: %v", err)
 		}
-		if now := r.Config.Memory.Content("seal-copy"); string(now) != string(copied) {
+		if now := clustertest.ReadFile(r.Config.Memory, "seal-copy"); string(now) != string(copied) {
 			t.Errorf("a copy of the secret was checked at %q, and now at %q", copied, now)
 		}
 		r.Close()
@@ -313,14 +314,14 @@ func TestResealPassesOverDamage(t *testing.T) {
 		r := startResealed(t)
 		present, next := r.Seal, secret.Random(secret.KeySize)
 		share := r.files[4]
-		damaged := r.Config.Memory.Content(share)
+		damaged := clustertest.ReadFile(r.Config.Memory, share)
 		damaged[len(damaged)/2] ^= 1
-		r.Config.Memory.SetContent(share, damaged)
+		clustertest.WriteFile(r.Config.Memory, share, damaged)
 		r.dies(-1)
 		if err := r.Reseal(t.Context(), present, next); err != nil {
 			t.Fatal(err)
 		}
-		if !bytes.Equal(r.Config.Memory.Content(share), damaged) {
+		if !bytes.Equal(clustertest.ReadFile(r.Config.Memory, share), damaged) {
 			t.Error("a damaged share was changed")
 		}
 		r.opensNothing(present)

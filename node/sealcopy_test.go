@@ -11,6 +11,7 @@ import (
 	"github.com/keycustodian/keycustodian/internal/secret"
 	"github.com/keycustodian/keycustodian/node"
 	"github.com/keycustodian/keycustodian/node/api"
+	"github.com/keycustodian/keycustodian/node/internal/clustertest"
 	"github.com/keycustodian/keycustodian/node/nodetest"
 )
 
@@ -23,7 +24,7 @@ func TestAMissingCopyOfTheSealSecretIsWarnedOf(t *testing.T) {
 		m, other := c.Members[1], c.Members[2]
 		about := func() []string {
 			time.Sleep(2 * time.Minute) // on the virtual clock: time for a check of the device and its report
-			status := read[api.Status](t, browse(t, c, c.Operators[0].Key).get(other, "/v1/status"))
+			status := clustertest.Read[api.Status](t, clustertest.Browse(t, c, c.Operators[0].Key).Get(other, "/v1/status"))
 			return slices.DeleteFunc(status.Warnings, func(w string) bool { return !strings.Contains(w, "the seal secret") })
 		}
 		want := func(when string, want ...string) {

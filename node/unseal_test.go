@@ -15,6 +15,7 @@ import (
 	"github.com/keycustodian/keycustodian/hsm/soft"
 	"github.com/keycustodian/keycustodian/internal/secret"
 	"github.com/keycustodian/keycustodian/node"
+	"github.com/keycustodian/keycustodian/node/internal/clustertest"
 	"github.com/keycustodian/keycustodian/transport"
 )
 
@@ -111,7 +112,7 @@ func TestSealedByItsDevice(t *testing.T) {
 		if !errors.Is(err, node.ErrSealed) || !errors.Is(n.Sealed(), l.fail) {
 			t.Errorf("%v: %v, sealed: %v", l.fail, err, n.Sealed())
 		}
-		if len(l.memory.Files("")) > 0 {
+		if len(clustertest.FileNames(&l.memory, "")) > 0 {
 			t.Errorf("%v: an identity was written under a secret that fits no device", l.fail)
 		}
 	}

@@ -8,7 +8,6 @@ import (
 	"fmt"
 	"io/fs"
 	"sync"
-	"time"
 
 	"github.com/keycustodian/keycustodian/dkek"
 	"github.com/keycustodian/keycustodian/fsm"
@@ -281,15 +280,4 @@ func (p *Pins) Reseal(with *local.Resealing) error {
 	p.mu.Lock()
 	defer p.mu.Unlock()
 	return with.Change(pinPurpose, &p.box, ResealPins)
-}
-
-// PinsOpenForTest reports whether a file of pins opens under a seal secret.
-func PinsOpenForTest(content []byte, id dkek.NodeID, seal *secret.Bytes) bool {
-	box, err := secret.NewBox(seal, pinPurpose)
-	if err == nil {
-		n := local.New(local.Config{Clock: time.Now})
-		n.UseIdentity(local.Identity{Node: id})
-		_, err = (&Pins{node: n, box: box}).open(content)
-	}
-	return err == nil
 }

@@ -251,13 +251,3 @@ func (r *Releases) List() ([]Release, error) {
 	defer r.mu.Unlock()
 	return slices.Clone(r.notes), r.damage
 }
-
-// ReleasesOpenForTest reports whether a record of releases opens completely under a seal secret.
-func ReleasesOpenForTest(content []byte, id dkek.NodeID, seal *secret.Bytes) bool {
-	box, err := secret.NewBox(seal, releasePurpose)
-	if err != nil {
-		return false
-	}
-	notes, whole, _ := parseReleases(box, id, content)
-	return len(notes) > 0 && whole == len(content)
-}

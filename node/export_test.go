@@ -1,0 +1,175 @@
+package node
+
+import (
+	"bytes"
+	"context"
+	"log/slog"
+	"net/http"
+
+	"github.com/keycustodian/keycustodian/dkek"
+	"github.com/keycustodian/keycustodian/fsm"
+	"github.com/keycustodian/keycustodian/internal/secret"
+	"github.com/keycustodian/keycustodian/node/api"
+	"github.com/keycustodian/keycustodian/node/internal/approval"
+	"github.com/keycustodian/keycustodian/node/internal/audit"
+	"github.com/keycustodian/keycustodian/node/internal/backup"
+	"github.com/keycustodian/keycustodian/node/internal/ceremony"
+	"github.com/keycustodian/keycustodian/node/internal/datadir"
+	"github.com/keycustodian/keycustodian/node/internal/device"
+	"github.com/keycustodian/keycustodian/node/internal/drill"
+	"github.com/keycustodian/keycustodian/node/internal/httpapi"
+	"github.com/keycustodian/keycustodian/node/internal/keys"
+	"github.com/keycustodian/keycustodian/node/internal/limit"
+	"github.com/keycustodian/keycustodian/node/internal/local"
+	"github.com/keycustodian/keycustodian/node/internal/members"
+	"github.com/keycustodian/keycustodian/node/internal/orders"
+	"github.com/keycustodian/keycustodian/node/internal/share"
+	"github.com/keycustodian/keycustodian/transport"
+)
+
+// Explained returns what a caller of the API gets for an error of this node.
+func (n *Node) Explained(err error) *api.Error { return n.api.Explain(err) }
+
+// PeerMethods returns the methods that members call on each other, with requests that a
+// member could send.
+func PeerMethods() map[string][]any {
+	return map[string][]any{
+		ceremony.MethodPrepare:    {ceremony.PrepareRequest{Ceremony: fsm.CeremonyID{1}, Incarnation: 1, Epoch: 2, Attempt: 1, Scratch: true}},
+		ceremony.MethodShareState: {local.Empty{}},
+		ceremony.MethodDeal:       {ceremony.ShareRequest{Ceremony: fsm.CeremonyID{1}}, ceremony.ShareRequest{Index: 1 << 63}},
+		ceremony.MethodRelease:    {ceremony.ShareRequest{Ceremony: fsm.CeremonyID{1}}, ceremony.ShareRequest{}},
+		ceremony.MethodEscrow:     {ceremony.EscrowRequest{Ceremony: fsm.CeremonyID{1}, Person: "alice"}, ceremony.EscrowRequest{Index: 1 << 63}},
+		orders.Method:             {orders.Request{Statement: []byte{0xa0}, By: fsm.Approval{}}},
+		members.MethodDigest:      {members.LogIndex{Index: 1}, members.LogIndex{Index: 1 << 63}},
+		keys.MethodUse: {
+			keys.ForwardedUse{Key: "k", Version: 1, Verb: uint32(fsm.Sign), Input: make([]byte, 32), Hash: 5},
+			keys.ForwardedUse{Key: "k", Verb: uint32(fsm.Sign), Input: []byte{1}, Hash: 1 << 40, Scheme: "pss"},
+			keys.ForwardedUse{Verb: uint32(fsm.Random), Count: 1 << 40},
+			keys.ForwardedUse{Verb: uint32(fsm.Random), Count: -1},
+			keys.ForwardedUse{Key: "a", Verb: uint32(fsm.Decrypt), Input: []byte{1}},
+		},
+		keys.MethodPassOn: {
+			keys.PassedUse{Use: keys.ForwardedUse{Key: "k", Version: 1, Verb: uint32(fsm.Sign), Input: make([]byte, 32), Hash: 5}, Within: 1},
+			keys.PassedUse{Use: keys.ForwardedUse{Verb: uint32(fsm.Random), Count: 1}, Within: -1 << 63},
+		},
+		approval.MethodPinned:   {approval.PinnedQuestion{Name: "k", Hashes: []dkek.Hash{{1}}}, approval.PinnedQuestion{Index: 1 << 63}},
+		approval.MethodLacks:    {approval.LacksQuestion{Name: "k"}, approval.LacksQuestion{Index: 1 << 63}},
+		audit.MethodRecords:     {audit.Range{First: 1, Last: 250}, audit.Range{First: 1<<64 - 1, Last: 1<<64 - 1}},
+		keys.MethodLoad:         {keys.LoadQuestion{}, keys.LoadQuestion{Index: 1 << 63}},
+		backup.Method:           {local.Empty{}},
+		httpapi.MethodDevice:    {local.Empty{}},
+		limit.MethodTake:        {limit.Take{Quotas: []limit.Quota{{Count: 2, Seconds: 60}}, Uses: 1, Digest: make([]byte, 32)}},
+		limit.MethodCounts:      {limit.CountsRequest{Run: 1, After: 1}},
+		httpapi.MethodLoad:      {local.Empty{}},
+		drill.Method:            {local.Empty{}},
+		members.MethodMembers:   {local.Empty{}},
+		members.MethodPropose:   {members.Proposal{}, members.Proposal{Command: []byte{1, 0, 0xa0}}},
+		members.MethodReadIndex: {local.Empty{}},
+		members.MethodApplied:   {local.Empty{}},
+		members.MethodLogEnd:    {local.Empty{}},
+		members.MethodPeerIndex: {members.PeerIndexQuestion{}},
+		members.MethodKnownKey:  {local.Empty{}},
+		members.MethodBoot:      {local.Empty{}},
+		"node.word":             {local.Empty{}},
+	}
+}
+
+// Encoded returns a request or an answer in its encoded form.
+func Encoded(body any) []byte {
+	content, err := local.WireEncoder.Marshal(body)
+	if err != nil {
+		panic(err)
+	}
+	return content
+}
+
+// CallWith calls another member's method with arbitrary bytes.
+func (n *Node) CallWith(ctx context.Context, to *Node, method string, body []byte) ([]byte, error) {
+	return n.local.Server().Peers().Call(ctx, transport.Peer{Fingerprint: transport.Fingerprint(to.Fingerprint()), Addr: to.Addr()}, method, body)
+}
+
+// JoinSeed returns the join request of a node that has no token.
+func (n *Node) JoinSeed() []byte {
+	return Encoded(joinRequest{Cluster: n.Cluster(), Member: fsm.NewMember{ID: dkek.NodeID{9}, Name: "x", Public: n.local.OwnKey().SPKI, Addr: "127.0.0.9:7400", ReadsTo: 1}, Govern: 1})
+}
+
+// AnswerJoin answers the join request of a node that has this node's own key and an unknown token.
+func (n *Node) AnswerJoin(ctx context.Context, body []byte) ([]byte, error) {
+	return n.answerJoin(ctx, transport.JoinRequest{Peer: transport.Fingerprint(n.Fingerprint()), PeerPublicKey: n.local.OwnKey().SPKI, Body: body})
+}
+
+// AnswerAPI answers a request from a caller that the route allows, in the test's own goroutine.
+func (n *Node) AnswerAPI(w http.ResponseWriter, r *http.Request, who api.Who, fingerprint dkek.Fingerprint) {
+	n.api.Answer(w, r, func(*http.Request, *fsm.View) httpapi.Caller {
+		return httpapi.Caller{Role: who, Name: "fuzzer", Fingerprint: fingerprint}
+	})
+}
+
+func (n *Node) CreateAsForTest(ctx context.Context, caller Caller, spec KeySpec) (KeyInfo, error) {
+	if err := n.keys.Create(ctx, local.Caller(caller), keys.Spec(spec)); err != nil {
+		return KeyInfo{}, err
+	}
+	return n.showKey(n.Self(), spec.Name)
+}
+
+func (n *Node) ListAsForTest(caller Caller, filter KeyFilter) (KeyPage, error) {
+	return n.listKeys(n.local.Context(), caller, filter)
+}
+
+// OpensUnder returns which files of a node open under a seal secret.
+func (m *Memory) OpensUnder(id dkek.NodeID, seal *secret.Bytes) map[string]bool {
+	box := func(purpose string) *secret.Box {
+		b, err := secret.NewBox(seal, purpose)
+		if err != nil {
+			panic(err)
+		}
+		return b
+	}
+	opens := map[string]bool{}
+	note := func(name string, is bool) {
+		if is {
+			opens[name] = true
+		}
+	}
+	_, err := local.ReadIdentity(&m.files, box(local.NodeKeyBox))
+	note(local.IdentityFile, err == nil)
+	// A file opens if its part seals it anew under another secret.
+	reseals := func(name string, reseal func(*local.Resealing) error) bool {
+		scratch := &datadir.Memory{}
+		m.files.CopyTo(scratch)
+		err := reseal(&local.Resealing{Files: scratch, Logger: slog.New(slog.DiscardHandler), ID: id, Former: seal, Next: secret.Random(secret.KeySize)})
+		before, _ := m.files.Read(name)
+		after, _ := scratch.Read(name)
+		if name == "releases" { // it keeps the records that do not open, at its end
+			before, after = before[max(len(before)-8, 0):], after[max(len(after)-8, 0):]
+		}
+		return err == nil && !bytes.Equal(before, after)
+	}
+	note("pins", reseals("pins", approval.ResealPins))
+	note("releases", reseals("releases", share.ResealReleases))
+	for _, name := range m.files.Names("shares") {
+		content, _ := m.files.Read(name)
+		file, err := dkek.ParseShareFile(content)
+		if err == nil {
+			_, err = file.Open(box(dkek.SealPurpose))
+		}
+		note(name, err == nil)
+	}
+	note("pin-rejected", reseals("pin-rejected", device.ResealRejected))
+	former, err := formerSeal(&m.files, seal)
+	note(resealFile, err == nil && former != nil)
+	return opens
+}
+
+// ShareErr returns what is wrong with a share of this node.
+func (n *Node) ShareErr() error {
+	if err := n.shares.Check(); err != nil {
+		return err
+	}
+	for _, held := range n.shares.Shares() {
+		if held.Err != nil {
+			return held.Err
+		}
+	}
+	return nil
+}

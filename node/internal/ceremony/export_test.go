@@ -1,0 +1,43 @@
+package ceremony
+
+import (
+	"github.com/keycustodian/keycustodian/dkek"
+	"github.com/keycustodian/keycustodian/fsm"
+)
+
+// DealForTest replaces what this node deals in a ceremony.
+func DealForTest(c *Ceremonies, id fsm.CeremonyID, dealt *dkek.SubShares) {
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	c.dealt[id] = dealt
+}
+
+// DealersForTest returns the dealers that a reshare would have if all holders answered.
+func DealersForTest(view *fsm.View) ([]dkek.Holder, error) {
+	source, _ := view.Proven()
+	return dealers(view, new(fsm.Open), source, source.Plan.Holders)
+}
+
+// FromMemoryForTest puts the DKEK together from what this node has in memory of a ceremony, as
+// an attacker on the node could. ErrLost: it has nothing in memory.
+func FromMemoryForTest(c *Ceremonies, id fsm.CeremonyID) (dkek.KCV, error) {
+	r := c.running(id)
+	if r == nil || r.gathered == nil || c.key(id) == nil {
+		return dkek.KCV{}, ErrLost
+	}
+	quorum := r.gathered.Good()
+	var partials []*dkek.Secret
+	for _, holder := range quorum {
+		partial, err := r.gathered.Partial(quorum, holder)
+		if err != nil {
+			return dkek.KCV{}, err
+		}
+		partials = append(partials, partial)
+	}
+	whole, err := dkek.Combine(&r.gathered.sharing.Plan, partials, dkek.KCV{})
+	if err != nil {
+		return dkek.KCV{}, err
+	}
+	defer whole.Wipe()
+	return dkek.KCVOf(whole), nil
+}

@@ -1,0 +1,120 @@
+package ceremony_test
+
+import (
+	"errors"
+	"fmt"
+	"strings"
+	"testing"
+	"testing/synctest"
+	"time"
+
+	"github.com/keycustodian/keycustodian/hsm/hsmtest"
+	"github.com/keycustodian/keycustodian/node"
+	"github.com/keycustodian/keycustodian/node/api"
+	"github.com/keycustodian/keycustodian/node/internal/clustertest"
+	"github.com/keycustodian/keycustodian/node/nodetest"
+)
+
+// A device that vanished while it was filled needs its SO-PIN again, which somebody has to enter.
+// Every node says so, of the ceremony and in its status, and none tells people to create a DKEK
+// while one is being created.
+func TestACeremonySaysWhatItWaitsFor(t *testing.T) {
+	t.Parallel()
+	synctest.Test(t, func(t *testing.T) {
+		c := nodetest.StartWith(t, 3, nodetest.Options{Blank: true})
+		for _, m := range c.Members {
+			m.Close()
+			m.Config.Device.SOPIN = nil
+			m.Start()
+		}
+		c.Leader()
+		for _, m := range c.Members {
+			if err := m.EnterSOPIN(clustertest.SecretOf(nodetest.SOPIN)); err != nil {
+				t.Fatal(err)
+			}
+		}
+		stuck, other := c.Members[2], c.Members[0]
+		stuck.Device.Plan(hsmtest.Plan{Op: hsmtest.OpInitialise})
+		opened, err := c.Leader().OpenCreate(t.Context(), node.CeremonyOptions{})
+		if err != nil {
+			t.Fatal(err)
+		}
+		c.Approve(opened.ID, 1)
+		b := clustertest.Browse(t, c, c.Operators[0].Key)
+		show := func() api.Ceremony {
+			return clustertest.Read[api.Ceremony](t, b.Get(other, "/v1/ceremony?id="+opened.ID.String()))
+		}
+		c.Eventually("the ceremony says what it waits for", func() bool { return len(show().Waiting) > 0 })
+		time.Sleep(time.Minute)
+		waiting := show().Waiting
+		if len(waiting) != 1 || waiting[0].Node != stuck.Name || !strings.Contains(waiting[0].Why, "the SO-PIN is needed") || !strings.Contains(waiting[0].Why, "nodectl device enter so-pin") {
+			t.Errorf("it waits for %+v", waiting)
+		}
+		status := clustertest.Read[api.Status](t, b.Get(other, "/v1/status"))
+		warned := false
+		for i, topic := range status.Topics {
+			warned = warned || topic == api.TopicCeremony && strings.Contains(status.Warnings[i], stuck.Name+": ") && strings.Contains(status.Warnings[i], "SO-PIN")
+		}
+		if !warned || len(status.Ceremonies) != 1 || len(status.Ceremonies[0].Waiting) != 1 {
+			t.Errorf("the status warns of %q", status.Warnings)
+		}
+		if missing := status.Node.Missing; strings.Contains(missing, "run dkek create") || !strings.Contains(missing, "nodectl ceremony show "+opened.ID.String()) {
+			t.Errorf("a node says that it lacks %q", missing)
+		}
+
+		if err := stuck.EnterSOPIN(clustertest.SecretOf(nodetest.SOPIN)); err != nil {
+			t.Fatal(err)
+		}
+		c.Done(opened.ID)
+		if waiting := show().Waiting; len(waiting) != 0 {
+			t.Errorf("after its end it waits for %+v", waiting)
+		}
+	})
+}
+
+// After a wrong SO-PIN was entered, everybody sees that the device has rejected it, until somebody
+// enters another one.
+func TestARejectedSOPINStaysVisible(t *testing.T) {
+	t.Parallel()
+	synctest.Test(t, func(t *testing.T) {
+		c, m, _, _ := startGiven(t, false)
+		m.Close()
+		m.Config.Device.SOPIN = nil
+		m.Start()
+		c.Leader()
+		const wrong = "4444444444444444"
+		tries := soTries(t, m)
+		if err := m.EnterSOPIN(clustertest.SecretOf(wrong)); err != nil {
+			t.Fatal(err)
+		}
+		id := clustertest.OpenProvision(t, c.Leader(), node.CeremonyOptions{Node: m.ID()})
+		c.Approve(id, 1)
+		b := clustertest.Browse(t, c, c.Operators[0].Key)
+		says := func() string {
+			for _, w := range clustertest.Read[api.Ceremony](t, b.Get(c.Leader(), "/v1/ceremony?id="+id.String())).Waiting {
+				if w.Node == m.Name {
+					return w.Why
+				}
+			}
+			return ""
+		}
+		c.Eventually("the rejection is shown", func() bool { return strings.Contains(says(), "SO-PIN") })
+		time.Sleep(2 * time.Minute)
+		if why := says(); !strings.Contains(why, fmt.Sprintf("wrong SO-PIN: %d tries left", tries-1)) || !strings.Contains(why, "nodectl device enter so-pin") {
+			t.Errorf("after two minutes it says %q", why)
+		}
+		if err := m.EnterSOPIN(clustertest.SecretOf(wrong)); !errors.Is(err, node.ErrPINRejected) || !strings.Contains(err.Error(), "device enter so-pin") || strings.Contains(err.Error(), "enter pin") {
+			t.Errorf("the same one again: %v", err)
+		}
+		if why := says(); !strings.Contains(why, "wrong SO-PIN") {
+			t.Errorf("then it says %q", why)
+		}
+		if left := soTries(t, m); left != tries-1 {
+			t.Errorf("%d tries are left of %d", left, tries)
+		}
+		if err := m.EnterSOPIN(clustertest.SecretOf(clustertest.OwnSOPIN)); err != nil {
+			t.Fatal(err)
+		}
+		c.Done(id)
+	})
+}

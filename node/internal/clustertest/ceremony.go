@@ -1,0 +1,135 @@
+package clustertest
+
+import (
+	"context"
+	"fmt"
+	"testing"
+
+	"github.com/keycustodian/keycustodian/dkek"
+	"github.com/keycustodian/keycustodian/fsm"
+	"github.com/keycustodian/keycustodian/node"
+	"github.com/keycustodian/keycustodian/node/nodetest"
+)
+
+// Ended waits for a ceremony's end and returns its row.
+func Ended(c *nodetest.Cluster, id fsm.CeremonyID) *fsm.Ceremony {
+	c.T.Helper()
+	var row *fsm.Ceremony
+	defer func() {
+		if row != nil {
+			return
+		}
+		for _, m := range c.Members { // log where it is stuck
+			if info, err := m.Ceremony(context.Background(), id); err == nil {
+				c.T.Logf("%s, leading %v: %s: %s %s: %+v", m.Name, m.Leads(), info.Kind, info.Doing, info.Trouble, info.Steps)
+			}
+		}
+	}()
+	c.Eventually("the ceremony ends", func() bool {
+		for _, m := range c.Members {
+			if m.Node != nil {
+				if r, ok := m.View().Ceremony(id); ok && r.Outcome != fsm.OutcomeOpen {
+					row = r
+				}
+			}
+		}
+		return row != nil
+	})
+	return row
+}
+
+// OnlyShares checks that every holder has a share of the sharing in force, and no other share.
+func OnlyShares(c *nodetest.Cluster, row *fsm.SharingRow) {
+	c.T.Helper()
+	want := shareFile(row)
+	c.Eventually("nobody has another share than "+want, func() bool {
+		for _, m := range c.Members {
+			if m.Node == nil {
+				continue
+			}
+			files := FileNames(m.Config.Memory, "shares/")
+			if held := row.Plan.HolderIndex(m.ID()) >= 0; !held && len(files) > 0 || held && (len(files) != 1 || files[0] != want) {
+				return false
+			}
+		}
+		return true
+	})
+}
+
+func shareFile(row *fsm.SharingRow) string { return ShareFileName(row.Plan.Epoch, row.Plan.Attempt) }
+
+func OpenProvision(t *testing.T, m *nodetest.Member, options node.CeremonyOptions) fsm.CeremonyID {
+	t.Helper()
+	opened, err := m.OpenProvision(t.Context(), options)
+	if err != nil {
+		t.Fatal(err)
+	}
+	return opened.ID
+}
+
+func OpenReshare(t *testing.T, m *nodetest.Member, options node.CeremonyOptions) fsm.CeremonyID {
+	t.Helper()
+	opened, err := m.OpenReshare(t.Context(), options)
+	if err != nil {
+		t.Fatal(err)
+	}
+	return opened.ID
+}
+
+// Covers waits until a member's device is known to hold this number of keys.
+func Covers(c *nodetest.Cluster, m *nodetest.Member, keys int) {
+	c.T.Helper()
+	c.Eventually(fmt.Sprintf("%s holds %d keys", m.Name, keys), func() bool {
+		return c.Leader().View().Covered()[m.ID()] == keys
+	})
+}
+
+// ProvenEverywhere checks that every member sees the same proven sharing, holds its share
+// of it, and has checked the proof.
+func ProvenEverywhere(t *testing.T, c *nodetest.Cluster, epoch uint64) *fsm.SharingRow {
+	t.Helper()
+	leader := c.Leader()
+	row, ok := leader.View().Proven()
+	if !ok || row.Plan.Epoch != epoch {
+		t.Fatalf("epoch %d is not in force: %v %+v", epoch, ok, row)
+	}
+	c.Eventually("every holder reports its share", func() bool {
+		for _, h := range row.Plan.Holders {
+			m, ok := leader.View().Member(h.Node)
+			if !ok || m.Share == nil || !m.Share.OK || m.Share.Epoch != epoch {
+				return false
+			}
+		}
+		return true
+	})
+	return row
+}
+
+func DeviceKCV(t *testing.T, m *nodetest.Member) dkek.KCV {
+	t.Helper()
+	status, err := m.Device.DKEK(t.Context())
+	if err != nil {
+		t.Fatalf("%s: %v", m.Name, err)
+	}
+	return dkek.KCV(status.KCV)
+}
+
+// Deny ends a ceremony by an operator's signature.
+func Deny(t *testing.T, c *nodetest.Cluster, id fsm.CeremonyID) {
+	t.Helper()
+	row, _ := c.Leader().View().Ceremony(id)
+	signature, err := fsm.SignMessage(c.Operators[0].Key, fsm.DomainDeny, row.Open)
+	if err != nil {
+		t.Fatal(err)
+	}
+	if err := c.Leader().Deny(t.Context(), id, fsm.Approval{Operator: c.Operators[0].Public().Fingerprint(), Signature: signature}, ""); err != nil {
+		t.Fatal(err)
+	}
+}
+
+func Reshared(t *testing.T, c *nodetest.Cluster, options node.CeremonyOptions) *fsm.Ceremony {
+	t.Helper()
+	id := OpenReshare(t, c.Leader(), options)
+	c.Approve(id, 1)
+	return Ended(c, id)
+}

@@ -1,0 +1,93 @@
+package clustertest
+
+import (
+	"errors"
+	"testing"
+
+	"github.com/keycustodian/keycustodian/dkek"
+	"github.com/keycustodian/keycustodian/fsm"
+	"github.com/keycustodian/keycustodian/hsm/keyblob"
+	"github.com/keycustodian/keycustodian/internal/secret"
+	"github.com/keycustodian/keycustodian/node"
+	"github.com/keycustodian/keycustodian/node/nodetest"
+)
+
+func OpenExport(t *testing.T, m *nodetest.Member, options node.CeremonyOptions) fsm.CeremonyID {
+	t.Helper()
+	opened, err := m.OpenExport(t.Context(), options)
+	if err != nil {
+		t.Fatal(err)
+	}
+	return opened.ID
+}
+
+// ExportShare lets a member make its file, once the member knows that the export was
+// approved. It returns the file and the share in it.
+func ExportShare(c *nodetest.Cluster, m *nodetest.Member) (file []byte, share *secret.Bytes) {
+	c.T.Helper()
+	key := secret.Random(keyblob.ShareKeySize)
+	c.Eventually(m.Name+" makes its file", func() bool {
+		var err error
+		if _, file, err = m.ExportShare(c.T.Context(), key); err != nil && !errors.Is(err, fsm.WrongState) {
+			c.T.Fatalf("%s: %v", m.Name, err)
+		}
+		return err == nil
+	})
+	share, err := keyblob.OpenShareWith(key, file)
+	if err != nil {
+		c.T.Fatal(err)
+	}
+	return file, share
+}
+
+func Written(c *nodetest.Cluster, m *nodetest.Member, id fsm.CeremonyID) {
+	c.T.Helper()
+	if err := m.ShareWritten(c.T.Context(), id, dkek.Hash{1}); err != nil {
+		c.T.Fatalf("%s: %v", m.Name, err)
+	}
+}
+
+// ExistingCards is an existing DKEK, as the shares in its files.
+type ExistingCards struct {
+	Shares []*dkek.Secret
+	Kcv    dkek.KCV
+}
+
+func NewExistingCards(t *testing.T, n int) *ExistingCards {
+	t.Helper()
+	e := &ExistingCards{}
+	for range n {
+		e.Shares = append(e.Shares, secret.Random(dkek.Size))
+	}
+	whole, err := dkek.Import(e.Shares)
+	if err != nil {
+		t.Fatal(err)
+	}
+	e.Kcv = dkek.KCVOf(whole)
+	return e
+}
+
+func OpenImport(t *testing.T, m *nodetest.Member, kcv dkek.KCV, parts ...node.ImportPart) fsm.CeremonyID {
+	t.Helper()
+	opened, err := m.OpenImport(t.Context(), parts, kcv, node.CeremonyOptions{})
+	if err != nil {
+		t.Fatal(err)
+	}
+	return opened.ID
+}
+
+func ImportPart(m *nodetest.Member, files int) node.ImportPart {
+	return node.ImportPart{Node: m.ID(), Files: files}
+}
+
+// EnterShares enters the shares once the member knows that the import was approved.
+func EnterShares(c *nodetest.Cluster, m *nodetest.Member, shares ...*dkek.Secret) {
+	c.T.Helper()
+	c.Eventually(m.Name+" takes its shares", func() bool {
+		_, err := m.EnterShares(c.T.Context(), shares)
+		if err != nil && !errors.Is(err, fsm.WrongState) {
+			c.T.Fatalf("%s: %v", m.Name, err)
+		}
+		return err == nil
+	})
+}

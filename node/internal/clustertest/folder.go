@@ -1,0 +1,65 @@
+package clustertest
+
+import (
+	"path/filepath"
+	"testing"
+
+	"github.com/keycustodian/keycustodian/node"
+	"github.com/keycustodian/keycustodian/node/internal/replog"
+	"github.com/keycustodian/keycustodian/node/internal/share"
+	"github.com/keycustodian/keycustodian/node/nodetest"
+)
+
+// RemoveKeptState removes the copy of the state that a stopped member keeps next to a host's log.
+// At its start the member then knows only what the log has, like a member with its own Raft.
+func RemoveKeptState(m *nodetest.Member) { WriteFile(m.Config.Memory, "state", nil) }
+
+// FileNames returns the names of the files in memory that begin with a prefix.
+func FileNames(m *node.Memory, prefix string) []string {
+	return FilesOf(m).Names(prefix)
+}
+
+// ReadFile returns the content of a file, or nil if there is none.
+func ReadFile(m *node.Memory, name string) []byte {
+	content, _ := FilesOf(m).Read(name)
+	return content
+}
+
+// WriteFile replaces a file.
+func WriteFile(m *node.Memory, name string, content []byte) { FilesOf(m).Write(name, content) }
+
+// RemoveFile deletes a file.
+func RemoveFile(m *node.Memory, name string) { FilesOf(m).Remove(name) }
+
+// ShareFileName returns the name of a share's file.
+func ShareFileName(epoch, attempt uint64) string {
+	return share.Name{Epoch: epoch, Attempt: attempt}.File()
+}
+
+// OnChange makes the files call f before every change. f may refuse the change.
+func OnChange(m *node.Memory, f func(name string) error) {
+	if f == nil {
+		FilesOf(m).OnChange(nil)
+		return
+	}
+	FilesOf(m).OnChange(func(name string, _ []byte) error { return f(name) })
+}
+
+// LoseLog removes the log and snapshots of an unused folder.
+func LoseLog(m *node.Memory) { *LogOf(m) = replog.MemoryStores{} }
+
+// KnownIndex returns the highest log entry that a stopped node knows about.
+func KnownIndex(s *node.Stopped) (uint64, error) {
+	had, err := StoppedOf(s).Had()
+	return had.Index, err
+}
+
+// AppliedIndexOnDisk returns the index in the mark of a data folder on disk.
+func AppliedIndexOnDisk(t *testing.T, dir string) uint64 {
+	t.Helper()
+	reached, err := (&replog.StoppedLog{Dir: filepath.Join(dir, "raft")}).AppliedIndex()
+	if err != nil {
+		t.Error(err)
+	}
+	return reached.Index
+}

@@ -1,0 +1,181 @@
+package clustertest
+
+import (
+	"crypto"
+	"crypto/ecdsa"
+	"crypto/ed25519"
+	"crypto/rand"
+	"crypto/rsa"
+	"crypto/sha256"
+	"crypto/x509"
+	"fmt"
+	"testing"
+	"time"
+
+	"github.com/keycustodian/keycustodian/fsm"
+	"github.com/keycustodian/keycustodian/hsm"
+	"github.com/keycustodian/keycustodian/hsm/hsmtest"
+	"github.com/keycustodian/keycustodian/node"
+	"github.com/keycustodian/keycustodian/node/internal/keys"
+	"github.com/keycustodian/keycustodian/node/nodetest"
+)
+
+func MakeKey(t *testing.T, m *nodetest.Member, name string) *node.Key {
+	t.Helper()
+	key, err := m.CreateKey(t.Context(), node.KeySpec{Name: name, Type: hsm.ECDSAP256})
+	if err != nil {
+		t.Fatal(err)
+	}
+	return key
+}
+
+// Waits lets a member sign for some time. It returns the longest wait, and how many uses
+// had to wait for a late node.
+func (l *Fixture) Waits(m *nodetest.Member) (longest time.Duration, waits int) {
+	l.T.Helper()
+	for range 200 {
+		began := time.Now()
+		use := node.KeyUse{Key: "k", Verb: fsm.Sign, Input: make([]byte, 32), Hash: crypto.SHA256}
+		if _, err := m.UseKey(l.T.Context(), m.Self(), use); err != nil {
+			l.T.Error(err)
+		}
+		took := time.Since(began)
+		if longest = max(longest, took); took >= keys.HopSoon {
+			waits++
+		}
+		time.Sleep(20 * time.Millisecond)
+	}
+	return longest, waits
+}
+
+// SignUpTo begins a signature, and returns when the device is about to do an operation
+// for it. The device continues when goOn is closed. The result comes through signed.
+func SignUpTo(t *testing.T, m *nodetest.Member, key *node.Key, op hsmtest.Op) (goOn chan struct{}, signed chan error) {
+	t.Helper()
+	there := make(chan struct{})
+	goOn, signed = make(chan struct{}), make(chan error)
+	m.Device.Hook(func(call hsmtest.Call) {
+		if call.Op == op {
+			close(there)
+			<-goOn
+		}
+	}, nil)
+	go func() {
+		_, err := key.SignContext(t.Context(), Digest[:], SignerOpts(key))
+		signed <- err
+	}()
+	<-there
+	return goOn, signed
+}
+
+// Tidy waits until a member's device holds exactly one object for each live
+// version, and no others.
+func (l *Fixture) Tidy(m *nodetest.Member) {
+	l.T.Helper()
+	defer func() {
+		if why := l.untidy(m); why != "" {
+			l.T.Logf("%s: %s", m.Name, why)
+		}
+	}()
+	l.Eventually(m.Name+"'s device agrees with the log", func() bool { return l.untidy(m) == "" })
+}
+
+func (l *Fixture) untidy(m *nodetest.Member) string {
+	view := m.View()
+	seen := make(map[fsm.RequestID]bool)
+	for _, object := range l.Objects(m) {
+		request, ours := RequestOf(object)
+		version, ok := view.VersionByRequest(request)
+		switch {
+		case !ours || !ok || !version.State.Live():
+			return fmt.Sprintf("object %q is no key", object.Label)
+		case seen[request]:
+			return fmt.Sprintf("object %q is there twice", object.Label)
+		}
+		seen[request] = true
+	}
+	for version := range view.AllVersions(fsm.VersionRef{}) {
+		if version.State.Live() && !seen[version.Request] {
+			return fmt.Sprintf("version %d of %s is missing", version.N, version.Key)
+		}
+	}
+	for range view.Aborts() {
+		return "an abort is not confirmed"
+	}
+	return ""
+}
+
+// Signs makes a signature with a key and checks it.
+func (l *Fixture) Signs(m *nodetest.Member, name string) {
+	l.T.Helper()
+	key, err := m.Key(l.T.Context(), name)
+	if err != nil {
+		l.T.Fatal(err)
+	}
+	signature, err := key.SignContext(l.T.Context(), Digest[:], SignerOpts(key))
+	if err != nil {
+		l.T.Fatalf("sign with %s: %v", name, err)
+	}
+	Verify(l.T, key.Public(), signature)
+}
+
+func RequestID(b byte) (id fsm.RequestID) {
+	for i := range id {
+		id[i] = b
+	}
+	return id
+}
+
+var Digest = sha256.Sum256([]byte("what is signed"))
+
+// Verify checks a signature over digest with the standard library only.
+func Verify(t testing.TB, public crypto.PublicKey, signature []byte) {
+	t.Helper()
+	good := false
+	switch public := public.(type) {
+	case *ecdsa.PublicKey:
+		good = ecdsa.VerifyASN1(public, Digest[:], signature)
+	case *rsa.PublicKey:
+		good = rsa.VerifyPKCS1v15(public, crypto.SHA256, Digest[:], signature) == nil
+	case ed25519.PublicKey:
+		good = ed25519.Verify(public, Digest[:], signature)
+	}
+	if !good {
+		t.Fatalf("the signature does not verify under %T", public)
+	}
+}
+
+func SignerOpts(key *node.Key) crypto.SignerOpts {
+	if key.Type() == hsm.Ed25519 {
+		return crypto.Hash(0)
+	}
+	return crypto.SHA256
+}
+
+func MakeKeys(t *testing.T, m *nodetest.Member, prefix string, count int) {
+	t.Helper()
+	for i := range count {
+		if _, err := m.CreateKey(t.Context(), node.KeySpec{Name: fmt.Sprintf("%s-%d", prefix, i), Type: hsm.ECDSAP256}); err != nil {
+			t.Fatal(err)
+		}
+	}
+}
+
+// AddUser adds a client with its own fingerprint.
+func AddUser(l *Fixture, name string, prefixes []string, verbs fsm.Verbs) node.Caller {
+	l.T.Helper()
+	public, _, err := ed25519.GenerateKey(rand.Reader)
+	if err != nil {
+		l.T.Fatal(err)
+	}
+	der, err := x509.MarshalPKIXPublicKey(public)
+	if err != nil {
+		l.T.Fatal(err)
+	}
+	f := fsm.FingerprintOf(der)
+	body := &fsm.ClientAdd{Name: name, Fingerprint: f, Role: fsm.RoleUser, Prefixes: prefixes, Verbs: verbs}
+	if err := l.Leader().ProposeAs(l.T.Context(), l.Operators[0].Public().Fingerprint(), body); err != nil {
+		l.T.Fatal(err)
+	}
+	return node.Caller{Kind: node.CallerClient, Fingerprint: f, Name: name}
+}

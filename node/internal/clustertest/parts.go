@@ -1,0 +1,79 @@
+// Package clustertest has what the cluster tests of several packages share: steps on a cluster of
+// package nodetest, clients, and access to the parts of a node. Only tests import it.
+//
+// It imports the whole node, so a test that uses it is in an external test package, such as keys_test.
+package clustertest
+
+import (
+	"fmt"
+	"reflect"
+
+	"github.com/keycustodian/keycustodian/node"
+	"github.com/keycustodian/keycustodian/node/internal/approval"
+	"github.com/keycustodian/keycustodian/node/internal/audit"
+	"github.com/keycustodian/keycustodian/node/internal/ceremony"
+	"github.com/keycustodian/keycustodian/node/internal/datadir"
+	"github.com/keycustodian/keycustodian/node/internal/device"
+	"github.com/keycustodian/keycustodian/node/internal/httpapi"
+	"github.com/keycustodian/keycustodian/node/internal/keys"
+	"github.com/keycustodian/keycustodian/node/internal/local"
+	"github.com/keycustodian/keycustodian/node/internal/members"
+	"github.com/keycustodian/keycustodian/node/internal/recovery"
+	"github.com/keycustodian/keycustodian/node/internal/replog"
+	"github.com/keycustodian/keycustodian/node/internal/share"
+)
+
+// LocalOf returns what all parts of a node share.
+func LocalOf(n *node.Node) *local.Node { return *field[*local.Node](n) }
+
+// MembersOf returns the part of a node that knows the other members.
+func MembersOf(n *node.Node) *members.Members { return *field[*members.Members](n) }
+
+// DeviceOf returns the part of a node that uses its device.
+func DeviceOf(n *node.Node) *device.Device { return *field[*device.Device](n) }
+
+// KeysOf returns the part of a node that makes and uses keys.
+func KeysOf(n *node.Node) *keys.Keys { return *field[*keys.Keys](n) }
+
+// PinsOf returns the operator sets that a node has pinned.
+func PinsOf(n *node.Node) *approval.Pins { return *field[*approval.Pins](n) }
+
+// SharesOf returns the part of a node that keeps its shares.
+func SharesOf(n *node.Node) *share.Shares { return *field[*share.Shares](n) }
+
+// CeremoniesOf returns the part of a node that runs ceremonies.
+func CeremoniesOf(n *node.Node) *ceremony.Ceremonies { return *field[*ceremony.Ceremonies](n) }
+
+// ScratchOf returns the part of a node that opens scratch devices.
+func ScratchOf(n *node.Node) *ceremony.Scratch { return *field[*ceremony.Scratch](n) }
+
+// AuditOf returns the audit files of a node.
+func AuditOf(n *node.Node) *audit.Files { return *field[*audit.Files](n) }
+
+// APIOf returns the server of a node's API.
+func APIOf(n *node.Node) *httpapi.Server { return *field[*httpapi.Server](n) }
+
+// FilesOf returns the files of a data folder in memory.
+func FilesOf(m *node.Memory) *datadir.Memory { return field[datadir.Memory](m) }
+
+// LogOf returns the log and the snapshots of a data folder in memory.
+func LogOf(m *node.Memory) *replog.MemoryStores { return field[replog.MemoryStores](m) }
+
+// StoppedOf returns the part of a stopped node that recovers and restores it.
+func StoppedOf(s *node.Stopped) *recovery.Stopped { return field[recovery.Stopped](s) }
+
+// field returns the address of the only field of type T in the struct to which owner points.
+// It uses reflection, so that package node needs no exported name and no hook for tests.
+func field[T any](owner any) *T {
+	var found []*T
+	value := reflect.ValueOf(owner).Elem()
+	for i := range value.NumField() {
+		if f := value.Field(i); f.Type() == reflect.TypeFor[T]() {
+			found = append(found, (*T)(f.Addr().UnsafePointer()))
+		}
+	}
+	if len(found) != 1 {
+		panic(fmt.Sprintf("clustertest: %T has %d fields of type %v, want 1", owner, len(found), reflect.TypeFor[T]()))
+	}
+	return found[0]
+}

@@ -1,0 +1,6 @@
+//go:build !race
+
+package clustertest
+
+// UnderRace is true under the race detector.
+const UnderRace = false

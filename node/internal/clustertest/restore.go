@@ -1,0 +1,234 @@
+package clustertest
+
+import (
+	"bytes"
+	"crypto"
+	"crypto/sha256"
+	"errors"
+	"fmt"
+	"testing"
+	"time"
+
+	"github.com/keycustodian/keycustodian/fsm"
+	"github.com/keycustodian/keycustodian/node"
+	"github.com/keycustodian/keycustodian/node/nodetest"
+)
+
+// RestoreHost restores the host from a backup that was made before since. It returns when all members
+// have noticed that.
+func (l *Fixture) RestoreHost(since func()) {
+	l.T.Helper()
+	snapshot := l.Leader().Embedder.Raft.Snapshot()
+	if err := snapshot.Error(); err != nil {
+		l.T.Fatal(err)
+	}
+	since()
+	time.Sleep(time.Minute)
+	meta, backup, err := snapshot.Open()
+	if err != nil {
+		l.T.Fatal(err)
+	}
+	if err := l.Leader().Embedder.Raft.Restore(meta, backup, time.Minute); err != nil {
+		l.T.Fatal(err)
+	}
+	time.Sleep(time.Minute)
+}
+
+// GoOn begins a new incarnation.
+func (l *Fixture) GoOn(t *testing.T) {
+	t.Helper()
+	plan, err := l.Leader().PlanNewIncarnation(t.Context(), "the host was restored")
+	if err != nil {
+		t.Fatal(err)
+	}
+	if err := l.Leader().BeginIncarnation(t.Context(), plan, SignedBy(t, plan, l.Operators...)); err != nil {
+		t.Fatal(err)
+	}
+}
+
+// Offline opens a member that does not run.
+func Offline(t *testing.T, c *nodetest.Cluster, m *nodetest.Member) *node.Stopped {
+	t.Helper()
+	c.Network.Resume(m.Host)
+	s, err := node.OpenStopped(t.Context(), m.Config)
+	if err != nil {
+		t.Fatalf("%s: %v", m.Name, err)
+	}
+	return s
+}
+
+// SignedBy returns the signatures of operators over a plan.
+func SignedBy(t *testing.T, plan *node.RecoveryPlan, operators ...*nodetest.Operator) []fsm.Approval {
+	t.Helper()
+	var approvals []fsm.Approval
+	for _, o := range operators {
+		signature, err := fsm.SignMessage(o.Key, fsm.DomainRecover, plan.Statement)
+		if err != nil {
+			t.Fatal(err)
+		}
+		approvals = append(approvals, fsm.Approval{Operator: o.Public().Fingerprint(), Signature: signature})
+	}
+	return approvals
+}
+
+// RecoverAt carries out a recovery at a member, with the signatures of all operators, and
+// starts the member.
+func RecoverAt(t *testing.T, c *nodetest.Cluster, m *nodetest.Member, lost ...string) *node.RecoveryPlan {
+	t.Helper()
+	s := Offline(t, c, m)
+	plan, err := s.PlanRecovery(t.Context(), node.RecoverOptions{Lost: lost, Reason: "burnt"})
+	if err == nil {
+		err = s.Recover(t.Context(), plan, SignedBy(t, plan, c.Operators...))
+	}
+	if err := errors.Join(err, s.Close()); err != nil {
+		t.Fatal(err)
+	}
+	m.Start()
+	return plan
+}
+
+// Works signs with a key at a member, and verifies the signature there.
+func Works(t *testing.T, m *nodetest.Member, name string) {
+	t.Helper()
+	key, err := m.Key(t.Context(), name)
+	if err != nil {
+		t.Fatalf("%s: %s: %v", m.Name, name, err)
+	}
+	digest := sha256.Sum256([]byte(name))
+	signature, err := key.SignContext(t.Context(), digest[:], crypto.SHA256)
+	if err == nil {
+		err = key.Verify(t.Context(), digest[:], signature, crypto.SHA256)
+	}
+	if err != nil {
+		t.Fatalf("%s: %s: %v", m.Name, name, err)
+	}
+}
+
+// HeldBy waits until the devices of this number of members have the keys.
+func HeldBy(t *testing.T, c *nodetest.Cluster, at *nodetest.Member, count int, names ...string) {
+	t.Helper()
+	for _, name := range names {
+		c.Eventually(fmt.Sprintf("%d devices have %s", count, name), func() bool {
+			key, ok := at.View().Key(name)
+			return ok && len(at.View().Coverage(key.ID, 1)) >= count
+		})
+	}
+}
+
+// StartBackedUp starts three members that all hold the key k-0, and returns a backup of them.
+func StartBackedUp(t *testing.T) (*nodetest.Cluster, []byte) {
+	t.Helper()
+	c := nodetest.Start(t, 3)
+	MakeKeys(t, c.Leader(), "k", 1)
+	HeldBy(t, c, c.Leader(), 3, "k-0")
+	return c, BackedUp(t, c)
+}
+
+// BackedUp returns a backup file of a cluster, as an operator fetches it.
+func BackedUp(t *testing.T, c *nodetest.Cluster) []byte {
+	t.Helper()
+	taken := Browse(t, c, c.Operators[0].Key).Get(c.Leader(), "/v1/cluster/backup")
+	if taken.Status != 200 {
+		t.Fatalf("%d: %.300s", taken.Status, taken.Body)
+	}
+	return taken.Body
+}
+
+func ReadBackup(t *testing.T, file []byte) *fsm.Backup {
+	t.Helper()
+	b, err := fsm.ReadBackup(bytes.NewReader(file))
+	if err != nil {
+		t.Fatal(err)
+	}
+	return b
+}
+
+// LoseLogs ends all members and removes their logs. Identities, pins, shares and devices are left.
+func LoseLogs(c *nodetest.Cluster) {
+	c.CrashAll()
+	for _, m := range c.Members {
+		LoseLog(m.Config.Memory)
+	}
+}
+
+func PlanRestore(t *testing.T, c *nodetest.Cluster, at *nodetest.Member, file []byte, options node.RestoreOptions) (*node.RecoveryPlan, error) {
+	t.Helper()
+	s := Offline(t, c, at)
+	defer s.Close()
+	return s.PlanRestore(t.Context(), ReadBackup(t, file), options)
+}
+
+func CarryOut(t *testing.T, c *nodetest.Cluster, at *nodetest.Member, file []byte, plan *node.RecoveryPlan, approvals []fsm.Approval) error {
+	t.Helper()
+	s := Offline(t, c, at)
+	return errors.Join(s.Restore(t.Context(), plan, approvals, ReadBackup(t, file)), s.Close())
+}
+
+// KnownTo returns the highest log entry that any of the members knows.
+func KnownTo(t *testing.T, c *nodetest.Cluster, members []*nodetest.Member) (known uint64) {
+	t.Helper()
+	for _, m := range members {
+		s := Offline(t, c, m)
+		index, err := KnownIndex(s)
+		if err := errors.Join(err, s.Close()); err != nil {
+			t.Fatal(err)
+		}
+		known = max(known, index)
+	}
+	return known
+}
+
+// RestoreAll makes a plan at the first of the members, lets all operators sign it,
+// carries it out at each member and starts them.
+func RestoreAll(t *testing.T, c *nodetest.Cluster, members []*nodetest.Member, file []byte, options node.RestoreOptions) *node.RecoveryPlan {
+	t.Helper()
+	options.Known = KnownTo(t, c, members)
+	plan, err := PlanRestore(t, c, members[0], file, options)
+	if err != nil {
+		t.Fatal(err)
+	}
+	approvals := SignedBy(t, plan, c.Operators...)
+	for _, m := range members {
+		if err := CarryOut(t, c, m, file, plan, approvals); err != nil {
+			t.Fatalf("%s: %v", m.Name, err)
+		}
+	}
+	for _, m := range members {
+		m.Start()
+	}
+	return plan
+}
+
+// Replaced lets a member's device die, and fills a blank one with t shares.
+func Replaced(t *testing.T, c *nodetest.Cluster, m *nodetest.Member, keys ...string) {
+	t.Helper()
+	BlankDevice(c, m)
+	c.Eventually("the blank device is known", func() bool {
+		row, ok := c.Leader().View().Member(m.ID())
+		return ok && row.Device != nil && row.Device.KCV == [8]byte{}
+	})
+	id := OpenProvision(t, c.Leader(), node.CeremonyOptions{Node: m.ID(), Reason: "the card broke"})
+	c.Approve(id, len(c.Operators))
+	c.Done(id)
+	for _, key := range keys {
+		Works(t, m, key)
+	}
+}
+
+// RestoredEverywhere waits until every member is in this incarnation and has this
+// number of members.
+func RestoredEverywhere(t *testing.T, c *nodetest.Cluster, incarnation uint64, members int) {
+	t.Helper()
+	c.Eventually("all are in it", func() bool {
+		for _, m := range c.Members {
+			if m.Node == nil {
+				continue
+			}
+			row, ok := m.View().Cluster()
+			if !ok || row.Incarnation != incarnation || m.View().Count(fsm.TableMembers) != members {
+				return false
+			}
+		}
+		return true
+	})
+}

@@ -1,0 +1,84 @@
+package device
+
+import (
+	"context"
+	"errors"
+	"time"
+
+	"github.com/keycustodian/keycustodian/fsm"
+	"github.com/keycustodian/keycustodian/hsm"
+)
+
+// LoadAgainForTest loads a key that is in the device into another slot too, as happens when a
+// load meets the key's creation.
+func LoadAgainForTest(ctx context.Context, d *Device, key *fsm.Key, version *fsm.Version) error {
+	slots, tag := d.slots, ObjectTag{}
+	slots.mu.Lock()
+	tag = slots.held[version.Ref()].tag
+	slots.mu.Unlock()
+	slot, err := slots.unwrap(ctx, key, version, tag, false)
+	if err != nil {
+		return err
+	}
+	public, err := PublicOf(version)
+	if err != nil {
+		return err
+	}
+	residence, err := slots.Settle(slot, version, tag, public)
+	if err == nil {
+		slots.Release(residence)
+	}
+	return err
+}
+
+// WakesUnderLocksForTest reports whether upkeep can be woken while its lock and that of the slots
+// are held.
+func WakesUnderLocksForTest(d *Device) bool {
+	d.reconciler.mu.Lock()
+	defer d.reconciler.mu.Unlock()
+	d.slots.mu.Lock()
+	defer d.slots.mu.Unlock()
+	woken := make(chan struct{})
+	go func() {
+		d.reconciler.WakeUp()
+		close(woken)
+	}()
+	select {
+	case <-woken:
+		return true
+	case <-time.After(5 * time.Second):
+		return false
+	}
+}
+
+// ListedEarlyForTest marks a key's object as one that was listed before the state knew the key,
+// as happens at a start while the log is still being replayed.
+func ListedEarlyForTest(d *Device, key *fsm.Key, version *fsm.Version) error {
+	slots := d.slots
+	slots.mu.Lock()
+	defer slots.mu.Unlock()
+	held := slots.held[version.Ref()]
+	if held == nil || slots.retire(held) {
+		return errors.New("the key is not here, or in use")
+	}
+	slots.set(held.Slot, SlotContent{use: slotOrphan, Tag: held.tag, Object: hsm.Object{Slot: held.Slot, Type: key.Type, Attributes: hsm.Attributes{Tag: held.tag.Bytes()}}})
+	return nil
+}
+
+// ListAnewForTest lists the device as after an operation with an unknown outcome.
+func ListAnewForTest(ctx context.Context, d *Device) error {
+	t := d.slots
+	doubt := func(more int) {
+		t.mu.Lock()
+		defer t.mu.Unlock()
+		t.doubts += more
+	}
+	doubt(1)
+	defer doubt(-1)
+	return t.Open(ctx)
+}
+
+// TagForTest returns the tag of an object that was made for a request.
+func TagForTest(request fsm.RequestID, incarnation, index uint64) []byte {
+	return ObjectTag{request, incarnation, index}.Bytes()
+}

@@ -1,0 +1,68 @@
+package device_test
+
+import (
+	"context"
+	"testing"
+	"testing/synctest"
+	"time"
+
+	"github.com/keycustodian/keycustodian/hsm"
+	"github.com/keycustodian/keycustodian/hsm/hsmtest"
+	"github.com/keycustodian/keycustodian/hsm/soft"
+	"github.com/keycustodian/keycustodian/node/internal/clustertest"
+	"github.com/keycustodian/keycustodian/node/nodetest"
+)
+
+// A node checks its device as soon as the driver says that it was pulled, and the other members
+// learn that.
+func TestADeviceIsPulled(t *testing.T) {
+	t.Parallel()
+	synctest.Test(t, func(t *testing.T) {
+		l := clustertest.Start(t, 2, nodetest.Options{})
+		m, other := l.Members[0], l.Members[1]
+		m.Close()
+		pulled := make(chan struct{}, 1)
+		m.Config.Device.Pulled = pulled
+		m.Start()
+		l.Leader()
+		l.Ready(m)
+		m.Device.Plan(hsmtest.Plan{Times: -1, Err: &hsm.Error{Op: "any", Device: "test", Err: hsm.ErrGone}})
+		pulled <- struct{}{}
+		began := time.Now()
+		l.Eventually(other.Name+" knows it", func() bool { row, _ := other.View().Member(m.ID()); return row.Device.State == "gone" })
+		if took := time.Since(began); took > 5*time.Second {
+			t.Errorf("it took %v", took)
+		}
+		m.Device.Heal()
+	})
+}
+
+// A node that is started without its device names the one that it had last, and not an earlier
+// one, which it finds in an old state.
+func TestAMissingDeviceIsNotTheFormerOne(t *testing.T) {
+	t.Parallel()
+	synctest.Test(t, func(t *testing.T) {
+		l := startMixed(t, 3, nodetest.Options{})
+		m := l.Members[0]
+		l.Create(m, "k", hsm.ECDSAP256)
+		if err := clustertest.TakeSnapshot(m.Node); err != nil { // a start begins with this state
+			t.Fatal(err)
+		}
+		l.replaces(m, l.insert)
+		m.Close()
+		m.Plug(func(context.Context) (hsm.Device, error) {
+			return hsmtest.Fault(soft.NewMemory(soft.Options{}), hsmtest.Plan{Op: hsmtest.OpInfo, Times: -1, Err: hsm.ErrGone}), nil
+		})
+		m.Start()
+		l.Leader()
+		var info hsm.Info // empty until the node's state is known to be complete
+		l.Eventually(m.Name+" names its device", func() bool {
+			status, err := m.Node.Device(t.Context())
+			info = status.Info
+			return err == nil && info.Serial != ""
+		})
+		if info.Kind != "smartcard-hsm" || info.Serial != l.cards[m].Serial() {
+			t.Errorf("the missing device is %s %s", info.Kind, info.Serial)
+		}
+	})
+}

@@ -1,0 +1,113 @@
+package device_test
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"sync"
+	"testing"
+	"testing/synctest"
+	"time"
+
+	"github.com/keycustodian/keycustodian/hsm"
+	"github.com/keycustodian/keycustodian/hsm/soft"
+	"github.com/keycustodian/keycustodian/node"
+	"github.com/keycustodian/keycustodian/node/internal/clustertest"
+	"github.com/keycustodian/keycustodian/node/nodetest"
+)
+
+// small is a device with memory for a number of keys. In some cards a deletion frees none of it,
+// until something else does.
+type small struct {
+	hsm.Device
+	tells bool // Info says how much is free
+
+	mu    sync.Mutex
+	free  int
+	frees bool // at a deletion
+}
+
+func (*small) Close() error { return nil }
+
+func (d *small) Info(ctx context.Context) (hsm.Info, error) {
+	info, err := d.Device.Info(ctx)
+	d.mu.Lock()
+	defer d.mu.Unlock()
+	if info.FreeBytes = -1; d.tells {
+		info.FreeBytes = 500 * d.free
+	}
+	return info, err
+}
+
+func (d *small) put(do func() (hsm.Object, error)) (hsm.Object, error) {
+	d.mu.Lock()
+	defer d.mu.Unlock()
+	if d.free == 0 {
+		return hsm.Object{}, &hsm.Error{Op: "put", Device: "small", Err: hsm.ErrFull}
+	}
+	object, err := do()
+	if err == nil {
+		d.free--
+	}
+	return object, err
+}
+
+func (d *small) Generate(ctx context.Context, slot hsm.Slot, keyType hsm.KeyType, attributes hsm.Attributes) (hsm.Object, error) {
+	return d.put(func() (hsm.Object, error) { return d.Device.Generate(ctx, slot, keyType, attributes) })
+}
+
+func (d *small) Unwrap(ctx context.Context, slot hsm.Slot, blob []byte, attributes hsm.Attributes) (hsm.Object, error) {
+	return d.put(func() (hsm.Object, error) { return d.Device.Unwrap(ctx, slot, blob, attributes) })
+}
+
+func (d *small) Delete(ctx context.Context, slot hsm.Slot) error {
+	err := d.Device.Delete(ctx, slot)
+	d.mu.Lock()
+	defer d.mu.Unlock()
+	if err == nil && d.frees {
+		d.free++
+	}
+	return err
+}
+
+// Where deleting keys makes no room for another one, a node stops deleting them.
+func TestADeviceThatFreesNothingKeepsItsKeys(t *testing.T) {
+	t.Parallel()
+	for _, tells := range []bool{true, false} {
+		t.Run(fmt.Sprintf("it tells its free memory: %v", tells), func(t *testing.T) {
+			synctest.Test(t, func(t *testing.T) {
+				const keys = 60
+				d := &small{Device: soft.NewMemory(soft.Options{}), tells: tells, free: keys + 1, frees: true}
+				l := clustertest.Start(t, 1, nodetest.Options{Plug: func(int) nodetest.Opener {
+					return func(context.Context) (hsm.Device, error) { return d, nil }
+				}})
+				m := l.Members[0]
+				for i := range keys + 10 { // keys are evicted while that makes room
+					l.Create(m, fmt.Sprintf("key-%d", i), hsm.Ed25519)
+				}
+				if n := len(l.Objects(m)); n < keys {
+					t.Fatalf("%d keys are in a device for %d", n, keys)
+				}
+				d.mu.Lock()
+				d.frees = false
+				d.mu.Unlock()
+				for i := range 20 {
+					if _, err := m.CreateKey(t.Context(), node.KeySpec{Name: fmt.Sprintf("late-%d", i), Type: hsm.Ed25519}); i > 0 && !errors.Is(err, hsm.ErrFull) {
+						t.Fatalf("created: %v", err)
+					}
+					time.Sleep(time.Minute)
+				}
+				if n := len(l.Objects(m)); n < keys/2 {
+					t.Errorf("%d keys are left in the device of %d", n, keys)
+				}
+
+				d.mu.Lock()
+				d.frees, d.free = true, keys+1-len(l.Objects(m))
+				d.mu.Unlock()
+				for i := range keys {
+					l.Signs(m, fmt.Sprintf("key-%d", i))
+				}
+			})
+		})
+	}
+}

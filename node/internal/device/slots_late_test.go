@@ -1,0 +1,246 @@
+package device_test
+
+import (
+	"fmt"
+	"sync/atomic"
+	"testing"
+	"testing/synctest"
+
+	"github.com/keycustodian/keycustodian/hsm"
+	"github.com/keycustodian/keycustodian/hsm/hsmtest"
+	"github.com/keycustodian/keycustodian/node"
+	"github.com/keycustodian/keycustodian/node/internal/clustertest"
+	"github.com/keycustodian/keycustodian/node/internal/device"
+	"github.com/keycustodian/keycustodian/node/internal/keys"
+	"github.com/keycustodian/keycustodian/node/nodetest"
+)
+
+// hiccup lets a member's device fail for a moment. The node then lists the device again.
+func hiccup(l *clustertest.Fixture, m *nodetest.Member) {
+	l.T.Helper()
+	m.Device.Plan(hsmtest.Plan{Op: hsmtest.OpInfo, Times: -1})
+	l.Eventually("the device is missed", func() bool { return clustertest.CountedObjects(m.Node).Slots == 0 })
+	m.Device.Heal()
+	l.Ready(m)
+}
+
+// stall delays the next call of an operation before it reaches the device.
+func stall(m *nodetest.Member, op hsmtest.Op) (reached func() bool, release func()) {
+	var began atomic.Bool
+	held := make(chan struct{})
+	m.Device.Hook(func(call hsmtest.Call) {
+		if call.Op == op && began.CompareAndSwap(false, true) {
+			<-held
+		}
+	}, nil)
+	return began.Load, func() { close(held) }
+}
+
+// A use that is on its way to the device finds its own key in the slot or none, whatever
+// happens to the key meanwhile.
+func TestALateUseFindsNoOtherKey(t *testing.T) {
+	t.Parallel()
+	remove := func(l *clustertest.Fixture, m *nodetest.Member) { // as another program could
+		for _, object := range l.Objects(m) {
+			if err := m.Device.Unwrapped().Delete(l.T.Context(), object.Slot); err != nil {
+				l.T.Fatal(err)
+			}
+		}
+	}
+	for name, leaves := range map[string]func(*clustertest.Fixture, *nodetest.Member){
+		"the device was missed": hiccup,
+		"a list does not show it": func(l *clustertest.Fixture, m *nodetest.Member) {
+			remove(l, m)
+			if err := listAnew(l.T.Context(), m.Node); err != nil {
+				l.T.Fatal(err)
+			}
+		},
+		"another use did not find it": func(l *clustertest.Fixture, m *nodetest.Member) {
+			remove(l, m)
+			l.Signs(m, "k")
+		},
+	} {
+		t.Run(name, func(t *testing.T) {
+			synctest.Test(t, func(t *testing.T) {
+				l := clustertest.Start(t, 1, nodetest.Options{Slots: 4})
+				m := l.Members[0]
+				l.Create(m, "k", hsm.Ed25519)
+				reached, release := stall(m, hsmtest.OpSign)
+				done := make(chan struct{})
+				go func() {
+					defer close(done)
+					l.Signs(m, "k")
+				}()
+				l.Eventually("the use is on its way", reached)
+				leaves(l, m)
+				for i := range 8 {
+					l.Create(m, fmt.Sprintf("other-%d", i), hsm.Ed25519)
+				}
+				for i := range 8 { // no slot may be empty
+					l.Signs(m, fmt.Sprintf("other-%d", i))
+				}
+				release()
+				<-done
+			})
+		})
+	}
+}
+
+// An operation took its slot before the device was listed again, and then fails. It must
+// not clear or release a slot that another key has now.
+func TestALateFailureTouchesNoSlotOfOthers(t *testing.T) {
+	t.Parallel()
+	for name, failure := range map[string]error{
+		"nobody knows how it ended": nil,
+		"it did nothing":            &hsm.Error{Op: "generate", Device: "soft", Err: hsm.ErrStorage},
+	} {
+		t.Run(name, func(t *testing.T) {
+			synctest.Test(t, func(t *testing.T) {
+				l := clustertest.Start(t, 1, nodetest.Options{})
+				m := l.Members[0]
+				create := func(name string) chan error {
+					made := make(chan error, 1)
+					go func() {
+						_, err := m.CreateKey(t.Context(), node.KeySpec{Name: name, Type: hsm.Ed25519})
+						made <- err
+					}()
+					return made
+				}
+				m.Device.Plan(hsmtest.Plan{Op: hsmtest.OpGenerate, Err: failure})
+				reached, fail := stall(m, hsmtest.OpGenerate)
+				late := create("late")
+				l.Eventually("a creation is on its way", reached)
+				hiccup(l, m)
+				reached, goOn := stall(m, hsmtest.OpWrap)
+				next := create("next")
+				l.Eventually("the next one has its slot", reached)
+				fail()
+				if err := <-late; err == nil {
+					t.Error("the device failed, and there is a key")
+				}
+				if err := <-create("third"); err != nil {
+					t.Error(err)
+				}
+				goOn()
+				if err := <-next; err != nil {
+					t.Fatal(err)
+				}
+				l.Tidy(m)
+				for _, name := range []string{"next", "third"} {
+					l.Signs(m, name)
+				}
+			})
+		})
+	}
+}
+
+// Objects that are deleted while the device is being listed are not in the result.
+func TestALateListFillsNoEmptySlot(t *testing.T) {
+	t.Parallel()
+	synctest.Test(t, func(t *testing.T) {
+		l := clustertest.Start(t, 1, nodetest.Options{})
+		m := l.Members[0]
+		listed, failed := make(chan struct{}), make(chan struct{})
+		var once atomic.Bool
+		m.Device.Hook(func(call hsmtest.Call) {
+			if call.Op == hsmtest.OpDelete && once.CompareAndSwap(false, true) {
+				go func() {
+					if err := listAnew(t.Context(), m.Node); err != nil {
+						t.Error(err)
+					}
+				}()
+				<-listed
+			}
+		}, func(call hsmtest.Call, _ error) {
+			if call.Op == hsmtest.OpList {
+				m.Device.Hook(nil, nil)
+				close(listed)
+				<-failed
+			}
+		})
+		m.Device.Plan(hsmtest.Plan{Op: hsmtest.OpSign}) // the proof fails
+		if _, err := m.CreateKey(t.Context(), node.KeySpec{Name: "k", Type: hsm.Ed25519}); err == nil {
+			t.Error("there is a key without a proof")
+		}
+		close(failed)
+		synctest.Wait() // until the list has been applied
+		if objects := clustertest.CountedObjects(m.Node); objects.Orphans+len(objects.Aside) > 0 || len(l.Objects(m)) > 0 {
+			t.Errorf("%d objects are believed to be %+v", len(l.Objects(m)), objects)
+		}
+	})
+}
+
+// An adoption applies only to the object that was kept aside. If another operator deletes the
+// object meanwhile and a key gets its slot, that key must not be adopted under a second name.
+func TestALateAdoptionTakesNoOtherKey(t *testing.T) {
+	t.Parallel()
+	synctest.Test(t, func(t *testing.T) {
+		l := clustertest.Start(t, 1, nodetest.Options{})
+		m := l.Members[0]
+		l.Create(m, "first", hsm.AES256) // this reserves slots
+		slot := l.Objects(m)[0].Slot + 5
+		if _, err := m.Device.Unwrapped().Generate(t.Context(), slot, hsm.AES256, hsm.Attributes{Label: "theirs"}); err != nil {
+			t.Fatal(err)
+		}
+		if err := listAnew(t.Context(), m.Node); err != nil {
+			t.Fatal(err)
+		}
+		reached, release := stall(m, hsmtest.OpWrap)
+		done := make(chan struct{})
+		go func() {
+			defer close(done)
+			m.AdoptAside(t.Context(), m.Self(), slot, "adopted") // the object may be gone
+		}()
+		l.Eventually("the object is about to be wrapped", reached)
+		if err := m.DeleteAside(t.Context(), m.Self(), slot); err == nil {
+			t.Error("the object was deleted while it was adopted")
+		}
+		key := l.Create(m, "key", hsm.AES256)
+		release()
+		<-done
+		sealed, err := key.Encrypt(t.Context(), []byte("plain"), nil)
+		if err != nil {
+			t.Fatal(err)
+		}
+		if adopted, err := m.Key(t.Context(), "adopted"); err == nil {
+			if _, err := adopted.DecryptContext(t.Context(), sealed, nil); err == nil {
+				t.Error("a key exists under a second name")
+			}
+		}
+	})
+}
+
+// If a key's object was listed before the node's state had the key, a use does not load
+// the key into the device again.
+func TestAnObjectThatWasListedEarlyIsUsed(t *testing.T) {
+	t.Parallel()
+	synctest.Test(t, func(t *testing.T) {
+		l := clustertest.Start(t, 1, nodetest.Options{})
+		m := l.Members[0]
+		l.Create(m, "k", hsm.Ed25519)
+		before := l.Objects(m)
+		if err := listedEarly(m.Node, "k"); err != nil {
+			t.Fatal(err)
+		}
+		unwraps := 0
+		m.Device.Hook(func(call hsmtest.Call) {
+			if call.Op == hsmtest.OpUnwrap {
+				unwraps++
+			}
+		}, nil)
+		l.Signs(m, "k")
+		if after := l.Objects(m); unwraps > 0 || len(after) != 1 || after[0].Slot != before[0].Slot {
+			t.Errorf("unwrapped %d times: %v became %v", unwraps, before, after)
+		}
+	})
+}
+
+// listedEarly makes a key's object look as if it had been listed before the node's
+// state had the key, as at a start while the log is being replayed.
+func listedEarly(n *node.Node, name string) error {
+	key, version, err := keys.FindVersion(clustertest.LocalOf(n).View(), name)
+	if err != nil {
+		return err
+	}
+	return device.ListedEarlyForTest(clustertest.DeviceOf(n), key, version)
+}

@@ -1,0 +1,161 @@
+package device_test
+
+import (
+	"context"
+	"slices"
+	"testing"
+	"testing/synctest"
+	"time"
+
+	"github.com/keycustodian/keycustodian/hsm"
+	"github.com/keycustodian/keycustodian/hsm/hsmtest"
+	"github.com/keycustodian/keycustodian/hsm/soft"
+	"github.com/keycustodian/keycustodian/node/api"
+	"github.com/keycustodian/keycustodian/node/internal/clustertest"
+	"github.com/keycustodian/keycustodian/node/nodetest"
+)
+
+// untagged is a device that replaces the label and the tag of each key by its own, as a card does
+// that writes the description of a key itself.
+type untagged struct{ hsm.Device }
+
+func (untagged) Close() error { return nil }
+
+func (d untagged) Generate(ctx context.Context, slot hsm.Slot, keyType hsm.KeyType, _ hsm.Attributes) (hsm.Object, error) {
+	return d.Device.Generate(ctx, slot, keyType, hsm.Attributes{Label: "SmartCard-HSM"})
+}
+
+func (d untagged) Unwrap(ctx context.Context, slot hsm.Slot, blob []byte, attributes hsm.Attributes) (hsm.Object, error) {
+	return d.Device.Unwrap(ctx, slot, blob, hsm.Attributes{Label: "SmartCard-HSM", Type: attributes.Type})
+}
+
+func startUntagged(t *testing.T) *clustertest.Fixture {
+	return clustertest.Start(t, 1, nodetest.Options{Plug: func(int) nodetest.Opener {
+		device := untagged{soft.NewMemory(soft.Options{Slots: 40})}
+		return func(context.Context) (hsm.Device, error) { return device, nil }
+	}})
+}
+
+// Keys are recognised in a device that has lost their tags: by their public halves, and AES keys
+// by their check values. No start loads them into further slots.
+func TestKeysAreRecognisedWithoutTheirTags(t *testing.T) {
+	t.Parallel()
+	synctest.Test(t, func(t *testing.T) {
+		l := startUntagged(t)
+		m := l.Members[0]
+		names := []string{"p256", "ed", "rsa", "aes", "aes-2"}
+		for i, keyType := range []hsm.KeyType{hsm.ECDSAP256, hsm.Ed25519, hsm.RSA2048, hsm.AES128, hsm.AES128} {
+			l.Create(m, names[i], keyType)
+		}
+		for range 3 {
+			l.Again(m)
+			l.Eventually("all keys are proven, and nothing else is there", func() bool {
+				o := clustertest.CountedObjects(m.Node)
+				return o.Resident == len(names) && o.Found+o.Orphans+len(o.Aside) == 0 && len(l.Objects(m)) == len(names)
+			})
+			time.Sleep(2 * time.Minute)
+			if n := len(l.Objects(m)); n != len(names) {
+				t.Fatalf("%d objects of %d keys", n, len(names))
+			}
+		}
+		l.Signs(m, "p256")
+
+		l.Again(m)
+		for i, name := range []string{"p256", "aes"} {
+			l.Destroyed(m, name)
+			if n := len(l.Objects(m)); n != len(names)-i-1 {
+				t.Errorf("%s is destroyed, and the device has %d objects", name, n)
+			}
+		}
+	})
+}
+
+// A device is wiped where all that it holds are keys of the cluster, with or without their tags.
+func TestADeviceWithUntaggedKeysIsWiped(t *testing.T) {
+	t.Parallel()
+	synctest.Test(t, func(t *testing.T) {
+		l := startUntagged(t)
+		m := l.Members[0]
+		l.Create(m, "p256", hsm.ECDSAP256)
+		l.Create(m, "aes", hsm.AES256)
+		b := clustertest.Browse(t, l.Cluster, l.Operators[0].Key)
+		if r := b.Post(m, "/v1/device/wipe", clustertest.WipeRequest(t, l.Operators[0], m)); r.Status != 200 {
+			t.Errorf("%s", r.Body)
+		}
+	})
+}
+
+// The object of an adopted key stays where it is, as its owner's programs know it. It is not
+// offered again, and is deleted at an operator's word only, also where the cluster's key is
+// destroyed. From then on it keeps the device from being wiped.
+func TestAnAdoptedObjectStays(t *testing.T) {
+	t.Parallel()
+	for _, keyType := range []hsm.KeyType{hsm.ECDSAP384, hsm.AES256} {
+		for _, where := range []string{"a slot that no node reserved", "a slot of the node"} {
+			t.Run(string(keyType)+" in "+where, func(t *testing.T) {
+				synctest.Test(t, func(t *testing.T) { adoptedObjectStays(t, keyType, where == "a slot of the node") })
+			})
+		}
+	}
+}
+
+func adoptedObjectStays(t *testing.T, keyType hsm.KeyType, reserved bool) {
+	l := clustertest.Start(t, 1, nodetest.Options{})
+	m := l.Members[0]
+	l.Create(m, "first", hsm.Ed25519)
+	file, _ := l.KeyOfExistingCard(keyType)
+	_, slot := l.Elsewhere()
+	if reserved {
+		slot = 40
+	}
+	l.Stranger(slot, keyType, clustertest.BlobOf(t, file))
+	l.Again(m)
+	for range 2 { // the answer to the first was lost
+		if _, err := m.AdoptAside(t.Context(), m.Self(), slot, "k"); err != nil {
+			t.Fatal(err)
+		}
+	}
+	stays := func() bool {
+		return slices.ContainsFunc(l.Objects(m), func(o hsm.Object) bool {
+			return o.Slot == slot && o.Label == "owner" && string(o.Tag) == "owner's ID"
+		})
+	}
+	for range 2 {
+		l.Eventually("nothing is aside", func() bool { return len(clustertest.CountedObjects(m.Node).Aside) == 0 })
+		time.Sleep(2 * time.Minute)
+		if o := clustertest.CountedObjects(m.Node); !stays() || len(o.Aside) != 0 || len(o.Copies) != 1 || o.Copies[0].Slot != slot {
+			t.Fatalf("it stays: %v; %+v", stays(), o)
+		}
+		l.Again(m)
+	}
+	l.Eventually("the device is listed", func() bool { return len(clustertest.CountedObjects(m.Node).Copies) == 1 })
+	b := clustertest.Browse(t, l.Cluster, l.Operators[0].Key)
+	if d := clustertest.Read[api.DeviceDetails](t, b.Get(m, "/v1/device")); len(d.Copies) != 1 || d.Copies[0].Label != "owner" || d.Copies[0].Why != "it is k@1" {
+		t.Errorf("device info: %+v", d.Copies)
+	}
+	l.Destroyed(m, "k")
+	l.Eventually("its owner has the only copy", func() bool { return len(clustertest.CountedObjects(m.Node).Aside) == 1 })
+	if r := b.Post(m, "/v1/device/wipe", clustertest.WipeRequest(t, l.Operators[0], m)); r.Status == 200 || !stays() {
+		t.Errorf("the owner's only copy is gone, or would be: %s", r.Body)
+	}
+	if err := m.DeleteAside(t.Context(), m.Self(), slot); err != nil || stays() {
+		t.Errorf("deleted: %v", err)
+	}
+}
+
+// An object that the device fails to use keeps no key from being loaded.
+func TestAnObjectThatFailsStopsNoRestore(t *testing.T) {
+	t.Parallel()
+	synctest.Test(t, func(t *testing.T) {
+		l := clustertest.Start(t, 1, nodetest.Options{})
+		m := l.Members[0]
+		l.Create(m, "k", hsm.ECDSAP256)
+		file, _ := l.KeyOfExistingCard(hsm.AES128)
+		_, slot := l.Elsewhere()
+		l.Stranger(slot, hsm.AES128, clustertest.BlobOf(t, file))
+		m.Device.Plan(hsmtest.Plan{Op: hsmtest.OpCMAC, Slot: slot, Times: -1})
+		l.Again(m)
+		l.Eventually("the key is proven", func() bool { return clustertest.CountedObjects(m.Node).Resident == 1 })
+		l.Destroyed(m, "k")
+	})
+}

@@ -1,0 +1,50 @@
+package httpapi_test
+
+import (
+	"bytes"
+	"testing"
+	"testing/synctest"
+	"time"
+
+	"github.com/keycustodian/keycustodian/fsm"
+	"github.com/keycustodian/keycustodian/node/api"
+	"github.com/keycustodian/keycustodian/node/internal/clustertest"
+	"github.com/keycustodian/keycustodian/node/nodetest"
+)
+
+// A backup has everything that was acknowledged before the request, whichever member
+// makes it. Without a majority there is no backup.
+func TestABackupIsOfTheNewestState(t *testing.T) {
+	t.Parallel()
+	synctest.Test(t, func(t *testing.T) {
+		c := nodetest.Start(t, 3)
+		operator := clustertest.Browse(t, c, c.Operators[0].Key)
+		clustertest.MakeKeys(t, c.Leader(), "k", 3)
+		m := c.Follower()
+		taken := operator.Get(m, "/v1/cluster/backup")
+		if taken.Status != 200 || taken.Header.Get("Content-Type") != api.TypeBackup || taken.Header.Get(api.HeaderStateAge) != "0" {
+			t.Fatalf("%d %v: %.200s", taken.Status, taken.Header, taken.Body)
+		}
+		b, err := fsm.ReadBackup(bytes.NewReader(taken.Body))
+		if err != nil {
+			t.Fatal(err)
+		}
+		view := b.Machine.State()
+		if b.Node != m.ID() || b.Cluster != m.Cluster() || b.Time != time.Now().UnixMilli() || view.Count(fsm.TableKeys) != 3 {
+			t.Errorf("%+v, %d keys", b.BackupStatement, view.Count(fsm.TableKeys))
+		}
+		set, _ := m.View().Cluster()
+		if !b.HasSet(set.Operators) {
+			t.Error("it lacks the operators")
+		}
+		clustertest.WantCode(t, operator.Get(m, "/v1/cluster/backup?x=1"), api.CodeBadRequest)
+		clustertest.WantCode(t, operator.Get(m, "/v1/cluster/backup?x=%"), api.CodeBadRequest)
+		for _, o := range c.Members {
+			if o != m {
+				o.Crash()
+			}
+		}
+		time.Sleep(10 * time.Second)
+		clustertest.WantCode(t, operator.Get(m, "/v1/cluster/backup"), api.CodeNoQuorum)
+	})
+}

@@ -1,0 +1,31 @@
+package httpapi_test
+
+import (
+	"fmt"
+	"testing"
+	"testing/synctest"
+
+	"github.com/keycustodian/keycustodian/node/api"
+	"github.com/keycustodian/keycustodian/node/internal/clustertest"
+	"github.com/keycustodian/keycustodian/node/nodetest"
+)
+
+// Status includes what was just done through another node. Otherwise it could recommend
+// something that has just been done.
+func TestStatusIsFresh(t *testing.T) {
+	t.Parallel()
+	synctest.Test(t, func(t *testing.T) {
+		c := nodetest.Start(t, 3)
+		clustertest.DevicesReady(c)
+		b, leader := clustertest.Browse(t, c, c.Operators[0].Key), c.Leader()
+		for i := range 4 {
+			clustertest.MakeKey(t, leader, fmt.Sprintf("k%d", i))
+			for _, m := range c.Members {
+				reply := b.Get(m, "/v1/status")
+				if st := clustertest.Read[api.Status](t, reply); st.Keys.Keys != i+1 || st.StateAgeSeconds != 0 || reply.Header.Get(api.HeaderStateAge) != "0" {
+					t.Errorf("%s counts %d keys of %d, %v s old", m.Name, st.Keys.Keys, i+1, st.StateAgeSeconds)
+				}
+			}
+		}
+	})
+}

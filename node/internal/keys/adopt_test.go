@@ -1,0 +1,158 @@
+package keys_test
+
+import (
+	"bytes"
+	"context"
+	"errors"
+	"strings"
+	"testing"
+	"testing/synctest"
+	"time"
+
+	"github.com/keycustodian/keycustodian/dkek"
+	"github.com/keycustodian/keycustodian/fsm"
+	"github.com/keycustodian/keycustodian/hsm"
+	"github.com/keycustodian/keycustodian/hsm/hsmtest"
+	"github.com/keycustodian/keycustodian/node"
+	"github.com/keycustodian/keycustodian/node/internal/clustertest"
+	"github.com/keycustodian/keycustodian/node/nodetest"
+)
+
+// strangers puts wrapped keys into the first member's device, as a person does with
+// sc-hsm-tool while the node is stopped. It returns their slots.
+func strangers(l *clustertest.Fixture, keyType hsm.KeyType, blobs ...[]byte) (slots []hsm.Slot) {
+	l.T.Helper()
+	_, slot := l.Elsewhere()
+	for _, blob := range blobs {
+		l.Stranger(slot, keyType, blob)
+		slots = append(slots, slot)
+		slot--
+	}
+	l.Again(l.Members[0])
+	return slots
+}
+
+// A key that the cluster has, or had, gets no second name by an adoption.
+func TestAdoptionChecksWhatAnImportDoes(t *testing.T) {
+	t.Parallel()
+	for _, keyType := range []hsm.KeyType{hsm.ECDSAP256, hsm.AES256} {
+		t.Run(string(keyType), func(t *testing.T) {
+			synctest.Test(t, func(t *testing.T) {
+				l := clustertest.Start(t, 1, nodetest.Options{})
+				m := l.Members[0]
+				l.Create(m, "gone", keyType)
+				l.Create(m, "there", keyType)
+				gone, there := clustertest.CommittedBlob(t, m, "gone"), clustertest.CommittedBlob(t, m, "there")
+				l.Destroyed(m, "gone")
+				for i, slot := range strangers(l, keyType, gone, there) {
+					if _, err := m.AdoptAside(t.Context(), m.Self(), slot, "again"); !errors.Is(err, fsm.Exists) || !strings.Contains(err.Error(), []string{"gone@1, which is destroyed", "there@1, which is enabled"}[i]) {
+						t.Errorf("adopted: %v", err)
+					}
+				}
+				if _, ok := m.View().Key("again"); ok {
+					t.Error("there is a key again")
+				}
+			})
+		})
+	}
+}
+
+// Whoever owned an adopted key may have copies of it, so it counts as imported.
+func TestAnAdoptedKeyCountsAsImported(t *testing.T) {
+	t.Parallel()
+	synctest.Test(t, func(t *testing.T) {
+		l := clustertest.Start(t, 1, nodetest.Options{})
+		m := l.Members[0]
+		for _, keyType := range []hsm.KeyType{hsm.RSA2048, hsm.Ed25519, hsm.AES192} {
+			file, _ := l.KeyOfExistingCard(keyType)
+			name := string(keyType)
+			slot := strangers(l, keyType, clustertest.BlobOf(t, file))[0]
+			info, err := m.AdoptAside(t.Context(), m.Self(), slot, name)
+			if err != nil {
+				t.Fatalf("%s: %v", keyType, err)
+			}
+			if info.Type != keyType || info.Versions[0].Imported == (dkek.Hash{}) {
+				t.Errorf("%+v", info)
+			}
+			spec := clustertest.ImportOf("again", file)
+			if spec.Type = keyType; keyType == hsm.RSA2048 {
+				spec.Type = ""
+			}
+			if _, err := m.ImportKey(t.Context(), spec); !errors.Is(err, fsm.Exists) {
+				t.Errorf("%s is imported too: %v", keyType, err)
+			}
+			if err := m.DeleteAside(t.Context(), m.Self(), slot); err != nil {
+				t.Error(err)
+			}
+		}
+	})
+}
+
+// An import that got no further than its object leaves nothing that a creation under the same
+// request ID makes a key of: the file may hold a key that was destroyed.
+func TestACreationUnderTheIDOfAnImport(t *testing.T) {
+	t.Parallel()
+	for _, keyType := range []hsm.KeyType{hsm.ECDSAP256, hsm.AES128} {
+		t.Run(string(keyType), func(t *testing.T) {
+			synctest.Test(t, func(t *testing.T) {
+				l := clustertest.Start(t, 3, nodetest.Options{})
+				m := l.Leader()
+				file, _ := l.KeyOfExistingCard(keyType)
+				m.Device.Hook(func(call hsmtest.Call) {
+					if call.Op == hsmtest.OpDelete { // of the proof, the last before the proposal
+						l.Network.Isolate(m.Host)
+					}
+				}, nil)
+				ctx, cancel := context.WithTimeout(t.Context(), 20*time.Second)
+				defer cancel()
+				spec := node.ImportSpec{KeySpec: node.KeySpec{Name: "k", Type: keyType, RequestID: clustertest.RequestID(7)}, File: clustertest.BlobOf(t, file)}
+				if _, err := m.ImportKey(ctx, spec); !errors.Is(err, node.ErrOutcomeUnknown) {
+					t.Fatalf("import: %v", err)
+				}
+				m.Device.Hook(nil, nil)
+				// Another node imports the same key, and it is destroyed.
+				other := clustertest.Others(l.Cluster, m)[0]
+				spec.RequestID, spec.Name = clustertest.RequestID(8), "gone"
+				l.Eventually("another node imports it", func() bool { _, err := other.ImportKey(t.Context(), spec); return err == nil })
+				l.Network.HealAll()
+				l.Destroyed(other, "gone")
+				l.Eventually("the creation is answered", func() bool {
+					_, err := m.CreateKey(t.Context(), node.KeySpec{Name: "k", Type: keyType, RequestID: clustertest.RequestID(7)})
+					return err == nil || errors.Is(err, fsm.Conflict) || errors.Is(err, fsm.Exists)
+				})
+				if _, made := m.View().Key("k"); made && sameKey(l, m, "k", "gone") {
+					t.Error("k is the key that was destroyed")
+				}
+			})
+		})
+	}
+}
+
+// sameKey reports whether the first versions of two keys are the same key. The first must be live.
+func sameKey(l *clustertest.Fixture, m *nodetest.Member, live, other string) bool {
+	l.T.Helper()
+	var versions []*fsm.Version
+	for _, name := range []string{live, other} {
+		key, _ := m.View().Key(name)
+		version, ok := m.View().Version(key.ID, 1)
+		if !ok {
+			l.T.Fatalf("no key %s", name)
+		}
+		versions = append(versions, version)
+	}
+	if len(versions[0].Material.Public) > 0 {
+		return bytes.Equal(versions[0].Material.Public, versions[1].Material.Public)
+	}
+	device, slot := l.Elsewhere()
+	if _, err := device.Unwrap(l.T.Context(), slot, versions[0].Material.Blob, hsm.Attributes{}); err != nil {
+		l.T.Fatal(err)
+	}
+	check, err := device.CMAC(l.T.Context(), slot, fsm.CheckMessage(versions[1].Request))
+	if err != nil {
+		l.T.Fatal(err)
+	}
+	if err := device.Delete(l.T.Context(), slot); err != nil {
+		l.T.Fatal(err)
+	}
+	return bytes.Equal(check, versions[1].Material.Check)
+}

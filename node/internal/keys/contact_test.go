@@ -1,0 +1,106 @@
+package keys_test
+
+import (
+	"crypto"
+	"crypto/ed25519"
+	"errors"
+	"strings"
+	"sync/atomic"
+	"testing"
+	"testing/synctest"
+	"time"
+
+	"github.com/keycustodian/keycustodian/fsm"
+	"github.com/keycustodian/keycustodian/hsm"
+	"github.com/keycustodian/keycustodian/node"
+	"github.com/keycustodian/keycustodian/node/api"
+	"github.com/keycustodian/keycustodian/node/internal/clustertest"
+	"github.com/keycustodian/keycustodian/node/nodetest"
+)
+
+// A member that starts alone has no state of its cluster until it reaches a majority. It
+// reports that, and recommends neither a join nor a deal.
+func TestAMemberThatStartsAloneSaysSo(t *testing.T) {
+	t.Parallel()
+	synctest.Test(t, func(t *testing.T) {
+		l := clustertest.Start(t, 3, nodetest.Options{})
+		key := l.Create(l.Leader(), "k", hsm.Ed25519)
+		l.CrashAll()
+		alone := l.Members[0]
+		clustertest.RemoveKeptState(alone)
+		alone.Start()
+		use := node.KeyUse{Key: "k", Verb: fsm.Sign, Input: []byte("text")}
+		_, used := alone.UseKey(t.Context(), alone.Self(), use)
+		_, created := alone.CreateKey(t.Context(), node.KeySpec{Name: "k2", Type: hsm.Ed25519})
+		for what, err := range map[string]error{"use": used, "create": created} {
+			if !errors.Is(err, node.ErrNoLeader) || errors.Is(err, node.ErrNoCluster) {
+				t.Errorf("%s: %v", what, err)
+			}
+		}
+		health := clustertest.Read[api.Health](t, clustertest.Browse(t, l.Cluster, nil).Get(alone, "/health/state"))
+		if health.Ready || !strings.Contains(health.Missing, "majority") {
+			t.Errorf("%+v", health)
+		}
+		l.Members[1].Start()
+		l.Leader()
+		answer, err := alone.UseKey(t.Context(), alone.Self(), use)
+		if err != nil || !ed25519.Verify(key.Public().(ed25519.PublicKey), use.Input, answer.Output) {
+			t.Errorf("with a majority: %v", err)
+		}
+	})
+}
+
+// A closed node refuses requests with the error for a closed node. The keys that it
+// returned do so too.
+func TestAClosedNodeUsesNoKeys(t *testing.T) {
+	t.Parallel()
+	synctest.Test(t, func(t *testing.T) {
+		l := clustertest.Start(t, 1, nodetest.Options{})
+		key := l.Create(l.Leader(), "k", hsm.Ed25519)
+		n := l.Members[0].Node
+		l.Members[0].Close()
+		_, signed := key.Sign(nil, []byte("text"), crypto.Hash(0))
+		_, signedContext := key.SignContext(t.Context(), []byte("text"), crypto.Hash(0))
+		_, found := n.Key(t.Context(), "k")
+		_, created := n.CreateKey(t.Context(), node.KeySpec{Name: "k2", Type: hsm.Ed25519})
+		_, random := n.Random(t.Context(), 8)
+		for what, err := range map[string]error{"sign": signed, "sign with a context": signedContext, "key": found, "create": created, "random": random} {
+			if !errors.Is(err, node.ErrClosed) {
+				t.Errorf("%s: %v", what, err)
+			}
+		}
+	})
+}
+
+// The time that a machine was asleep counts for the age of its state, although the
+// monotonic clock stops: a client that was removed meanwhile must not be served.
+func TestTimeAsleepCountsForTheAgeOfTheState(t *testing.T) {
+	t.Parallel()
+	synctest.Test(t, func(t *testing.T) {
+		var slept atomic.Int64
+		l := clustertest.Start(t, 3, nodetest.Options{Now: func(member int) time.Time {
+			if member == 0 {
+				return time.Now().Add(time.Duration(slept.Load()))
+			}
+			return time.Now()
+		}})
+		l.Create(l.Leader(), "k", hsm.Ed25519)
+		sleeper := l.Members[0]
+		use := func() error {
+			_, err := sleeper.UseKey(t.Context(), sleeper.Self(), node.KeyUse{Key: "k", Verb: fsm.Sign, Input: []byte("text")})
+			return err
+		}
+		l.Eventually("it uses the key", func() bool { return use() == nil })
+		l.Network.Isolate(sleeper.Host)
+		time.Sleep(time.Minute)
+		if err := use(); err != nil {
+			t.Errorf("cut off for a minute: %v", err)
+		}
+		slept.Store(int64(48 * time.Hour))
+		if err := use(); !errors.Is(err, node.ErrStale) {
+			t.Errorf("after two days asleep, cut off: %v", err)
+		}
+		l.Network.HealAll()
+		l.Eventually("it uses the key, with a majority", func() bool { return use() == nil })
+	})
+}

@@ -1,0 +1,241 @@
+package keys_test
+
+import (
+	"bytes"
+	"context"
+	"crypto"
+	"errors"
+	"testing"
+	"testing/synctest"
+	"time"
+
+	"github.com/keycustodian/keycustodian/fsm"
+	"github.com/keycustodian/keycustodian/hsm"
+	"github.com/keycustodian/keycustodian/hsm/hsmtest"
+	"github.com/keycustodian/keycustodian/node"
+	"github.com/keycustodian/keycustodian/node/internal/clustertest"
+	"github.com/keycustodian/keycustodian/node/internal/keys"
+	"github.com/keycustodian/keycustodian/node/nodetest"
+)
+
+// A forwarded use does not wait for a node that does not answer, and the next uses ask
+// other nodes first.
+func TestAForwardedUseLeavesALateNode(t *testing.T) {
+	t.Parallel()
+	synctest.Test(t, func(t *testing.T) {
+		l := clustertest.Start(t, 5, nodetest.Options{})
+		l.Create(l.Leader(), "k", hsm.ECDSAP256)
+		time.Sleep(time.Minute)
+		m := l.Members[0]
+		m.Device.Plan(hsmtest.Plan{Times: -1, Err: hsm.ErrGone})
+		for what, strike := range map[string]func(){
+			"deaf to a peer": func() { l.Network.PartitionOneWay(l.Members[1].Host, m.Host) },
+			"a paused peer":  func() { l.Network.Hang(l.Members[1].Host) },
+			"a peer whose device hangs": func() {
+				l.Members[1].Device.Plan(hsmtest.Plan{Op: hsmtest.OpSign, Times: -1, Flavour: hsmtest.HangBefore})
+			},
+		} {
+			strike()
+			if longest, waits := l.Waits(m); longest >= 2*keys.HopSoon || waits > 1 {
+				t.Errorf("%s: waited %d times, %v at most", what, waits, longest)
+			}
+			l.Network.HealAll()
+			l.Members[1].Device.Heal()
+			time.Sleep(time.Minute)
+		}
+		m.Device.Heal()
+	})
+}
+
+// A use may take long in every device. Then not all devices are asked for each use.
+func TestASlowUseIsForwardedOnce(t *testing.T) {
+	t.Parallel()
+	synctest.Test(t, func(t *testing.T) {
+		l := clustertest.Start(t, 4, nodetest.Options{})
+		l.Create(l.Leader(), "k", hsm.ECDSAP256)
+		time.Sleep(time.Minute)
+		l.Members[0].Device.Plan(hsmtest.Plan{Times: -1, Err: hsm.ErrGone})
+		before := 0
+		for _, m := range l.Members[1:] {
+			m.Device.Plan(hsmtest.Plan{Op: hsmtest.OpSign, Times: -1, Flavour: hsmtest.Slow, Delay: time.Second})
+			before += m.Device.Calls(hsmtest.OpSign)
+		}
+		l.Waits(l.Members[0])
+		after := 0
+		for _, m := range l.Members[1:] {
+			after += m.Device.Calls(hsmtest.OpSign)
+		}
+		if more := after - before - 200; more > 2 {
+			t.Errorf("devices were asked %d times too often", more)
+		}
+		l.Members[0].Device.Heal()
+	})
+}
+
+// The same holds for a slow key among others that are fast and used far more often.
+func TestASlowUseAmongFastOnesIsForwardedOnce(t *testing.T) {
+	t.Parallel()
+	synctest.Test(t, func(t *testing.T) {
+		l := clustertest.Start(t, 4, nodetest.Options{})
+		l.Create(l.Leader(), "k", hsm.ECDSAP256)
+		l.Create(l.Leader(), "slow", hsm.AES128)
+		time.Sleep(time.Minute)
+		l.Members[0].Device.Plan(hsmtest.Plan{Times: -1, Err: hsm.ErrGone})
+		asked := func() (calls int) {
+			for _, m := range l.Members[1:] {
+				calls += m.Device.Calls(hsmtest.OpCMAC)
+			}
+			return calls
+		}
+		before := asked()
+		for _, m := range l.Members[1:] {
+			m.Device.Plan(hsmtest.Plan{Op: hsmtest.OpCMAC, Times: -1, Flavour: hsmtest.Slow, Delay: time.Second})
+		}
+		const rounds = 5
+		for range rounds {
+			if _, err := l.Members[0].UseKey(t.Context(), l.Members[0].Self(), node.KeyUse{Key: "slow", Verb: fsm.MAC, Input: []byte("m")}); err != nil {
+				t.Error(err)
+			}
+			l.Waits(l.Members[0])
+		}
+		if more := asked() - before - rounds; more > 2 {
+			t.Errorf("devices were asked %d times too often", more)
+		}
+		l.Members[0].Device.Heal()
+	})
+}
+
+// After one slow answer, later uses do not wait for a node that does not answer.
+func TestALateNodeIsLeftAfterASlowUse(t *testing.T) {
+	t.Parallel()
+	synctest.Test(t, func(t *testing.T) {
+		l := clustertest.Start(t, 4, nodetest.Options{})
+		l.Create(l.Leader(), "k", hsm.ECDSAP256)
+		time.Sleep(time.Minute)
+		m := l.Members[0]
+		m.Device.Plan(hsmtest.Plan{Times: -1, Err: hsm.ErrGone})
+		for _, other := range l.Members[1:] {
+			other.Device.Plan(hsmtest.Plan{Op: hsmtest.OpSign, Flavour: hsmtest.Slow, Delay: 9 * time.Second})
+		}
+		if _, err := m.UseKey(t.Context(), m.Self(), node.KeyUse{Key: "k", Verb: fsm.Sign, Input: clustertest.Digest[:], Hash: crypto.SHA256}); err != nil {
+			t.Fatal(err)
+		}
+		l.Members[1].Device.Plan(hsmtest.Plan{Op: hsmtest.OpSign, Times: -1, Flavour: hsmtest.HangBefore})
+		if longest, waits := l.Waits(m); longest > 6*time.Second || waits > 1 {
+			t.Errorf("waited %d times, %v at most", waits, longest)
+		}
+		m.Device.Heal()
+		l.Members[1].Device.Heal()
+	})
+}
+
+// lingering is a device that may still read a digest after its caller has left.
+type lingering struct {
+	clustertest.AsHardware
+	read chan []byte
+}
+
+func (l lingering) Sign(ctx context.Context, slot hsm.Slot, input []byte, o hsm.SignOptions) ([]byte, error) {
+	time.Sleep(time.Second)
+	l.read <- bytes.Clone(input)
+	return l.AsHardware.Sign(ctx, slot, input, o)
+}
+
+// A caller that has its signature may reuse the memory of the digest, even if a late
+// device is still working on it.
+func TestALateDeviceReadsNothingOfItsCallers(t *testing.T) {
+	t.Parallel()
+	synctest.Test(t, func(t *testing.T) {
+		l := clustertest.Start(t, 3, nodetest.Options{})
+		l.Create(l.Leader(), "k", hsm.ECDSAP256)
+		m, read := l.Follower(), make(chan []byte, 10)
+		m.Close()
+		m.Config.Device.Device = lingering{clustertest.AsHardware{m.Device}, read}
+		m.Start()
+		time.Sleep(time.Minute)
+		for len(read) > 0 { // digests that upkeep has sent for signing
+			<-read
+		}
+		for _, other := range l.Members {
+			if other != m {
+				other.Device.Plan(hsmtest.Plan{Op: hsmtest.OpSign, Times: -1, Flavour: hsmtest.Slow, Delay: 3 * keys.HopSoon / 2})
+			}
+		}
+		m.Device.Plan(hsmtest.Plan{Op: hsmtest.OpGenerate, Flavour: hsmtest.Slow, Delay: 10 * time.Second})
+		made := make(chan error)
+		go func() {
+			_, err := m.CreateKey(t.Context(), node.KeySpec{Name: "slow", Type: hsm.ECDSAP256})
+			made <- err
+		}()
+		synctest.Wait()
+		input := bytes.Clone(clustertest.Digest[:])
+		if _, err := m.UseKey(t.Context(), m.Self(), node.KeyUse{Key: "k", Verb: fsm.Sign, Input: input, Hash: crypto.SHA256}); err != nil {
+			t.Fatal(err)
+		}
+		clear(input)
+		if got := <-read; !bytes.Equal(got, clustertest.Digest[:]) {
+			t.Errorf("the device reads %x", got)
+		}
+		if err := <-made; err != nil {
+			t.Error(err)
+		}
+	})
+}
+
+// If a node refuses the caller, no other node is asked: the other may be as far behind as
+// the node that forwards the use.
+func TestARemovedClientIsRefusedForGood(t *testing.T) {
+	t.Parallel()
+	synctest.Test(t, func(t *testing.T) {
+		l := clustertest.Start(t, 4, nodetest.Options{})
+		l.Create(l.Leader(), "k", hsm.ECDSAP256)
+		l.Client()
+		time.Sleep(time.Minute)
+		m, leader := l.Follower(), l.Leader()
+		var client node.Caller
+		for row := range m.View().Clients() {
+			client, _ = m.CallerOf(row.Fingerprint)
+		}
+		m.Device.Plan(hsmtest.Plan{Times: -1, Err: hsm.ErrGone})
+		l.Network.Partition(m.Host, leader.Host)
+		if err := leader.ProposeAs(t.Context(), l.Operators[0].Public().Fingerprint(), &fsm.ClientRemove{Fingerprint: client.Fingerprint}); err != nil {
+			t.Fatal(err)
+		}
+		time.Sleep(100 * time.Millisecond)
+		_, err := m.UseKey(t.Context(), client, node.KeyUse{Key: "k", Verb: fsm.Sign, Input: clustertest.Digest[:], Hash: crypto.SHA256})
+		if !errors.Is(err, node.ErrForbidden) || errors.Is(err, node.ErrNotHere) {
+			t.Error(err)
+		}
+		l.Network.HealAll()
+		m.Device.Heal()
+	})
+}
+
+// If uses were cancelled at some nodes because another node was as slow, these nodes do
+// not count as late: the next uses are spread over all.
+func TestASlowUseLeavesNoNodeOut(t *testing.T) {
+	t.Parallel()
+	synctest.Test(t, func(t *testing.T) {
+		l := clustertest.Start(t, 4, nodetest.Options{})
+		l.Create(l.Leader(), "k", hsm.ECDSAP256)
+		l.Create(l.Leader(), "slow", hsm.AES128)
+		time.Sleep(time.Minute)
+		m, others := l.Members[0], l.Members[1:]
+		m.Device.Plan(hsmtest.Plan{Times: -1, Err: hsm.ErrGone})
+		before := make([]int, len(others))
+		for i, other := range others {
+			other.Device.Plan(hsmtest.Plan{Op: hsmtest.OpCMAC, Flavour: hsmtest.Slow, Delay: time.Second})
+			before[i] = other.Device.Calls(hsmtest.OpSign)
+		}
+		if _, err := m.UseKey(t.Context(), m.Self(), node.KeyUse{Key: "slow", Verb: fsm.MAC, Input: []byte("m")}); err != nil {
+			t.Error(err)
+		}
+		l.Waits(m)
+		for i, other := range others {
+			if signed := other.Device.Calls(hsmtest.OpSign) - before[i]; signed < 20 {
+				t.Errorf("%s made %d of 200 signatures", other.Name, signed)
+			}
+		}
+		m.Device.Heal()
+	})
+}

@@ -1,0 +1,139 @@
+package keys_test
+
+import (
+	"context"
+	"crypto/ecdsa"
+	"sync"
+	"testing"
+	"testing/synctest"
+	"time"
+
+	"github.com/keycustodian/keycustodian/hsm"
+	"github.com/keycustodian/keycustodian/hsm/hsmtest"
+	"github.com/keycustodian/keycustodian/node"
+	"github.com/keycustodian/keycustodian/node/internal/clustertest"
+	"github.com/keycustodian/keycustodian/node/nodetest"
+)
+
+// A node dies while it makes a key, and its caller repeats the request at another node
+// with the same request ID. The first node comes back with an object for a request that
+// made another key. It deletes the object and loads the key.
+func TestTheSameRequestAtAnotherNode(t *testing.T) {
+	t.Parallel()
+	for _, keyType := range []hsm.KeyType{hsm.ECDSAP256, hsm.AES256} {
+		for _, op := range []hsmtest.Op{hsmtest.OpWrap, hsmtest.OpDelete} { // the first case leaves one object, the second two
+			t.Run(string(keyType)+" "+string(op), func(t *testing.T) {
+				synctest.Test(t, func(t *testing.T) {
+					l := clustertest.Start(t, 3, nodetest.Options{})
+					died, other := l.Members[0], l.Members[1]
+					spec := node.KeySpec{Name: "k", Type: keyType, RequestID: clustertest.RequestID(7)}
+					l.Dies(died, hsmtest.Plan{Op: op}, func(ctx context.Context) { died.CreateKey(ctx, spec) })
+					if len(l.Objects(died)) == 0 {
+						t.Fatal("the crash must leave an object")
+					}
+					l.Leader()
+					l.Eventually("the other node makes it", func() bool { _, err := other.CreateKey(t.Context(), spec); return err == nil })
+					died.Start()
+					l.Tidy(died)
+					l.Eventually("it holds the key", func() bool {
+						o := clustertest.CountedObjects(died.Node)
+						return o.Resident == 1 && o.Orphans == 0 && len(o.Aside) == 0
+					})
+				})
+			})
+		}
+	}
+}
+
+// The winning key is destroyed before the first node comes back. The losing object is
+// deleted with it.
+func TestWhatLostAgainstADestroyedKey(t *testing.T) {
+	t.Parallel()
+	synctest.Test(t, func(t *testing.T) {
+		l := clustertest.Start(t, 3, nodetest.Options{})
+		died, other := l.Members[0], l.Members[1]
+		spec := node.KeySpec{Name: "k", Type: hsm.ECDSAP256, RequestID: clustertest.RequestID(7)}
+		l.Dies(died, hsmtest.Plan{Op: hsmtest.OpWrap}, func(ctx context.Context) { died.CreateKey(ctx, spec) })
+		l.Leader()
+		l.Eventually("the other node makes it", func() bool { _, err := other.CreateKey(t.Context(), spec); return err == nil })
+		if err := other.DeleteKey(t.Context(), "k", time.Millisecond); err != nil {
+			t.Fatal(err)
+		}
+		l.Eventually("it is destroyed", func() bool { return len(l.Objects(other)) == 0 })
+		died.Start()
+		l.Eventually("nothing is left in the device", func() bool { return clustertest.CountedObjects(died.Node).Slots > 0 && len(l.Objects(died)) == 0 })
+	})
+}
+
+// Two nodes die while each makes a key for the same request. Neither key was committed,
+// so both objects are deleted, in whatever order the nodes come back.
+func TestTheSameRequestLeftAtTwoNodes(t *testing.T) {
+	t.Parallel()
+	synctest.Test(t, func(t *testing.T) {
+		l := clustertest.Start(t, 3, nodetest.Options{})
+		spec := node.KeySpec{Name: "k", Type: hsm.ECDSAP256, RequestID: clustertest.RequestID(7)}
+		for _, m := range l.Members[:2] {
+			l.Dies(m, hsmtest.Plan{Op: hsmtest.OpWrap}, func(ctx context.Context) { m.CreateKey(ctx, spec) })
+		}
+		for _, m := range l.Members[:2] {
+			m.Start()
+		}
+		for _, m := range l.Members[:2] {
+			l.Tidy(m)
+			l.Eventually("nothing is left", func() bool {
+				o := clustertest.CountedObjects(m.Node)
+				return o.Slots > 0 && o.Orphans == 0 && len(o.Aside) == 0
+			})
+		}
+	})
+}
+
+// A node makes a key while another one commits a key for the same request. Its caller
+// gets the committed key, even if the node's log does not have it yet.
+func TestTheSameRequestAtTwoNodesAtOnce(t *testing.T) {
+	t.Parallel()
+	synctest.Test(t, func(t *testing.T) {
+		l := clustertest.Start(t, 3, nodetest.Options{})
+		m, leader := l.Follower(), l.Leader()
+		spec := node.KeySpec{Name: "k", Type: hsm.ECDSAP256, RequestID: clustertest.RequestID(7)}
+		var once sync.Once
+		m.Device.Hook(func(call hsmtest.Call) {
+			if call.Op == hsmtest.OpDelete { // the deletion of the copy: only the proposal is missing
+				once.Do(func() { leader.CreateKey(t.Context(), spec) })
+			}
+		}, nil)
+		key, err := m.CreateKey(t.Context(), spec)
+		if err != nil {
+			t.Fatal(err)
+		}
+		want, err := leader.Key(t.Context(), "k")
+		if err != nil || !want.Public().(*ecdsa.PublicKey).Equal(key.Public()) {
+			t.Errorf("another key: %v", err)
+		}
+		for _, m := range l.Members {
+			l.Tidy(m)
+		}
+	})
+}
+
+// If a caller disconnects and repeats a request that is still running, it gets the key of
+// the first request.
+func TestARequestThatIsUnderWay(t *testing.T) {
+	t.Parallel()
+	synctest.Test(t, func(t *testing.T) {
+		l := clustertest.Start(t, 3, nodetest.Options{})
+		m := l.Follower()
+		spec := node.KeySpec{Name: "k", Type: hsm.ECDSAP256, RequestID: clustertest.RequestID(7)}
+		var callers sync.WaitGroup
+		for range 4 {
+			callers.Go(func() {
+				if _, err := m.CreateKey(t.Context(), spec); err != nil {
+					t.Error(err)
+				}
+			})
+		}
+		callers.Wait()
+		l.Signs(m, "k")
+		l.Tidy(m)
+	})
+}

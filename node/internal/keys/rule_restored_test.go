@@ -1,0 +1,191 @@
+package keys_test
+
+import (
+	"context"
+	"errors"
+	"strings"
+	"testing"
+	"testing/synctest"
+	"time"
+
+	"github.com/keycustodian/keycustodian/fsm"
+	"github.com/keycustodian/keycustodian/hsm"
+	"github.com/keycustodian/keycustodian/node"
+	"github.com/keycustodian/keycustodian/node/api"
+	remote "github.com/keycustodian/keycustodian/node/client"
+	"github.com/keycustodian/keycustodian/node/internal/clustertest"
+	"github.com/keycustodian/keycustodian/node/nodetest"
+)
+
+func firstVersionOf(m *nodetest.Member, name string) *fsm.Version {
+	key, _ := m.View().Key(name)
+	version, _ := m.View().Version(key.ID, 1)
+	return version
+}
+
+// wantNewWait checks that the plan names a key, and that its deletion can still be taken back.
+func wantNewWait(t *testing.T, m *nodetest.Member, plan *node.RecoveryPlan, name string) {
+	t.Helper()
+	if !strings.Contains(strings.Join(plan.Notes, "\n"), name+"@1") {
+		t.Errorf("the plan does not name %s: %q", name, plan.Notes)
+	}
+	if v := firstVersionOf(m, name); v.State != fsm.Pending || time.Until(time.UnixMilli(v.DeleteAfter)) < fsm.DefaultDeleteWait-time.Hour {
+		t.Fatalf("%s is %s, until %v", name, v.State, time.UnixMilli(v.DeleteAfter))
+	}
+	if err := m.UndeleteKey(t.Context(), name); err != nil {
+		t.Fatal(err)
+	}
+}
+
+func TestWaitsBeginAgainAtARestore(t *testing.T) {
+	t.Parallel()
+	clustertest.NeedsOwnRaft(t)
+	synctest.Test(t, func(t *testing.T) {
+		c, _ := clustertest.StartBackedUp(t)
+		if err := c.Leader().DeleteKey(t.Context(), "k-0", time.Minute); err != nil {
+			t.Fatal(err)
+		}
+		file := clustertest.BackedUp(t, c)
+		if err := c.Leader().UndeleteKey(t.Context(), "k-0"); err != nil {
+			t.Fatal(err)
+		}
+		clustertest.LoseLogs(c)
+		old, err := clustertest.PlanRestore(t, c, c.Members[0], file, node.RestoreOptions{AcceptLoss: true})
+		if err != nil {
+			t.Fatal(err)
+		}
+		time.Sleep(fsm.DefaultDeleteWait)
+		if err := clustertest.CarryOut(t, c, c.Members[0], file, old, clustertest.SignedBy(t, old, c.Operators...)); err == nil || !strings.Contains(err.Error(), "make a new plan") {
+			t.Fatalf("a plan whose waits are over: %v", err)
+		}
+		plan := clustertest.RestoreAll(t, c, c.Members[:2], file, node.RestoreOptions{AcceptLoss: true})
+		time.Sleep(45 * time.Second)
+		wantNewWait(t, c.Leader(), plan, "k-0")
+		clustertest.Works(t, c.Leader(), "k-0")
+	})
+}
+
+func TestWaitsBeginAgainAfterAPutBack(t *testing.T) {
+	t.Parallel()
+	synctest.Test(t, func(t *testing.T) {
+		l := clustertest.Start(t, 3, nodetest.Options{Hosted: true})
+		l.Create(l.Leader(), "tables", hsm.AES256)
+		if err := l.Leader().DeleteKey(t.Context(), "tables", 30*time.Second); err != nil {
+			t.Fatal(err)
+		}
+		l.RestoreHost(func() {
+			if err := l.Leader().UndeleteKey(t.Context(), "tables"); err != nil {
+				t.Fatal(err)
+			}
+		})
+		l.Follower().Crash()
+		plan, err := l.Leader().PlanNewIncarnation(t.Context(), "")
+		if err == nil {
+			err = l.Leader().BeginIncarnation(t.Context(), plan, clustertest.SignedBy(t, plan, l.Operators...))
+		}
+		if err != nil {
+			t.Fatal(err)
+		}
+		time.Sleep(45 * time.Second)
+		wantNewWait(t, l.Leader(), plan, "tables")
+	})
+}
+
+// The backup is from before the rules. It has one key as pending, which was taken back since.
+func TestAPinnedRuleHoldsForDeletionsAfterARestore(t *testing.T) {
+	t.Parallel()
+	clustertest.NeedsOwnRaft(t)
+	synctest.Test(t, func(t *testing.T) {
+		r := ruled{nodetest.StartWith(t, 3, nodetest.Options{Operators: 4}), t}
+		r.create("root", hsm.ECDSAP256)
+		r.create("kept", hsm.ECDSAP256)
+		client := r.Client()
+		if err := r.Leader().DeleteKey(t.Context(), "kept", time.Hour); err != nil {
+			t.Fatal(err)
+		}
+		file := clustertest.BackedUp(t, r.Cluster)
+		if err := r.Leader().UndeleteKey(t.Context(), "kept"); err != nil {
+			t.Fatal(err)
+		}
+		r.setRule("root")
+		r.setRule("kept")
+		time.Sleep(5 * time.Second)
+		ctx, cancel := context.WithCancel(remote.WithApproval(t.Context(), remote.Approval{Wait: true}))
+		defer cancel()
+		ended, now := make(chan error, 1), int64(0)
+		go func() {
+			_, err := client.Do(ctx, api.KeyDelete, api.KeyDeleteRequest{Key: "root", AfterSeconds: &now}, nil)
+			ended <- err
+		}()
+		time.Sleep(5 * time.Second)
+		clustertest.LoseLogs(r.Cluster)
+		clustertest.RestoreAll(t, r.Cluster, r.Members, file, node.RestoreOptions{AcceptLoss: true})
+		r.pending(r.Leader().DeleteKey(t.Context(), "root", time.Millisecond))
+		time.Sleep(30 * time.Second)
+		for _, name := range []string{"root", "kept"} {
+			if state := firstVersionOf(r.Leader(), name).State; state != fsm.Enabled {
+				t.Errorf("%s is %s without approvals", name, state)
+			}
+		}
+		cancel()
+		if err := <-ended; !errors.Is(err, context.Canceled) {
+			t.Errorf("the caller did not go on waiting: %v", err)
+		}
+	})
+}
+
+// The member that is asked was away when the rule was set.
+func TestAMemberWithoutThePinAsksTheOthers(t *testing.T) {
+	t.Parallel()
+	clustertest.NeedsOwnRaft(t)
+	synctest.Test(t, func(t *testing.T) {
+		r := ruled{nodetest.StartWith(t, 3, nodetest.Options{Operators: 4}), t}
+		r.create("root", hsm.ECDSAP256)
+		file := clustertest.BackedUp(t, r.Cluster)
+		away := r.Follower()
+		away.Crash()
+		r.setRule("root")
+		time.Sleep(5 * time.Second)
+		clustertest.LoseLog(away.Config.Memory)
+		for _, m := range r.Members {
+			if m != away {
+				m.Crash()
+				clustertest.LoseLog(m.Config.Memory)
+			}
+		}
+		clustertest.RestoreAll(t, r.Cluster, r.Members, file, node.RestoreOptions{AcceptLoss: true})
+		r.Eventually("the deletion waits for approvals", func() bool {
+			err := away.DeleteKey(t.Context(), "root", time.Millisecond)
+			if err == nil {
+				t.Fatal("the key is deleted without approvals")
+			}
+			return errors.Is(err, &api.Error{Code: api.CodeUnapproved})
+		})
+	})
+}
+
+// The new incarnation has neither the caller's ceremony nor, at first, the rule.
+func TestAProgramGoesOnWaitingAfterAPutBack(t *testing.T) {
+	t.Parallel()
+	synctest.Test(t, func(t *testing.T) {
+		l := clustertest.Start(t, 3, nodetest.Options{Hosted: true, Operators: 3})
+		l.Create(l.Leader(), "root", hsm.ECDSAP256)
+		m := l.Leader()
+		r, ended := ruled{l.Cluster, t}, make(chan error, 1)
+		l.RestoreHost(func() {
+			r.setRule("root")
+			go func() {
+				ended <- m.DeleteKey(node.WithApproval(t.Context(), node.ApprovalOptions{Wait: time.Hour}), "root", time.Hour)
+			}()
+		})
+		l.GoOn(t)
+		time.Sleep(10 * time.Second)
+		if len(ended) > 0 {
+			t.Fatalf("the caller did not go on waiting: %v", <-ended)
+		}
+		r.approve(r.pending(m.DeleteKey(t.Context(), "root", time.Hour)), 0, 1)
+		if err := <-ended; err != nil {
+			t.Fatal(err)
+		}
+	})
+}

@@ -1,0 +1,64 @@
+package keys_test
+
+import (
+	"crypto"
+	"errors"
+	"fmt"
+	"testing"
+	"testing/synctest"
+	"time"
+
+	"github.com/keycustodian/keycustodian/fsm"
+	"github.com/keycustodian/keycustodian/hsm"
+	"github.com/keycustodian/keycustodian/node"
+	"github.com/keycustodian/keycustodian/node/internal/clustertest"
+	"github.com/keycustodian/keycustodian/node/nodetest"
+)
+
+// A key that another node has acknowledged can be rotated at a node that does not
+// know the key yet.
+func TestANodeBehindRotatesAKey(t *testing.T) {
+	t.Parallel()
+	synctest.Test(t, func(t *testing.T) {
+		l := clustertest.Start(t, 3, nodetest.Options{})
+		leader, behind := l.Leader(), l.Follower()
+		l.Network.Delay(leader.Host, behind.Host, 100*time.Millisecond)
+		l.Create(leader, "k", hsm.Ed25519)
+		if key, err := behind.RotateKey(t.Context(), "k", fsm.RequestID{}); err != nil || key.Version() != 2 {
+			t.Errorf("%v", err)
+		}
+	})
+}
+
+// A node that has read only a part of its log since the start decides nothing from that
+// part: it does not know who may use a key, or which version is the newest.
+func TestAHalfReadLogDecidesNothing(t *testing.T) {
+	t.Parallel()
+	synctest.Test(t, func(t *testing.T) {
+		l := clustertest.Start(t, 3, nodetest.Options{})
+		leader, behind := l.Leader(), l.Follower()
+		l.Create(leader, "k", hsm.ECDSAP256)
+		behind.Crash()
+		for i := range 200 { // more than Raft sends in one message
+			if err := leader.LabelKey(t.Context(), "k", map[string]string{"n": fmt.Sprint(i)}); err != nil {
+				t.Fatal(err)
+			}
+		}
+		alice := clustertest.AddUser(l, "alice", []string{"k"}, fsm.Sign)
+		if _, err := leader.RotateKey(t.Context(), "k", fsm.RequestID{}); err != nil {
+			t.Fatal(err)
+		}
+		l.Network.Delay(leader.Host, behind.Host, 100*time.Millisecond)
+		clustertest.RemoveKeptState(behind)
+		behind.Start()
+		l.Eventually("a part is read", func() bool { _, ok := behind.View().Cluster(); return ok })
+		if key, ok := behind.View().Key("k"); ok && key.Newest == 2 {
+			t.Fatal("the whole log has been read")
+		}
+		use := node.KeyUse{Key: "k", Verb: fsm.Sign, Input: clustertest.Digest[:], Hash: crypto.SHA256}
+		used, err := behind.UseKey(t.Context(), alice, use)
+		if errors.Is(err, fsm.NotAllowed) || err != nil || used.Version != 2 {
+			t.Errorf("version %d: %v", used.Version, err)
+		}
+	})
+}

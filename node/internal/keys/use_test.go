@@ -1,0 +1,464 @@
+package keys_test
+
+import (
+	"bytes"
+	"context"
+	"crypto"
+	"crypto/ecdh"
+	"crypto/ecdsa"
+	"crypto/ed25519"
+	"crypto/elliptic"
+	"crypto/rand"
+	"crypto/rsa"
+	"crypto/sha1"
+	"errors"
+	"fmt"
+	"slices"
+	"strings"
+	"testing"
+	"testing/synctest"
+	"time"
+
+	"github.com/keycustodian/keycustodian/fsm"
+	"github.com/keycustodian/keycustodian/hsm"
+	"github.com/keycustodian/keycustodian/hsm/hsmtest"
+	"github.com/keycustodian/keycustodian/node"
+	"github.com/keycustodian/keycustodian/node/internal/clustertest"
+	"github.com/keycustodian/keycustodian/node/nodetest"
+)
+
+func TestAnyNodeServesAnyKey(t *testing.T) {
+	t.Parallel()
+	synctest.Test(t, func(t *testing.T) {
+		l := clustertest.Start(t, 3, nodetest.Options{})
+		l.Create(l.Leader(), "k", hsm.ECDSAP256)
+		for _, m := range l.Members {
+			l.Eventually("the key is known", func() bool { _, ok := m.View().Key("k"); return ok })
+			l.Signs(m, "k")
+		}
+	})
+}
+
+// A key that one node has acknowledged is known to every node from that moment, even if
+// the node's log does not have it yet. A node that cannot ask a quorum does not say that
+// the key does not exist.
+func TestAnAcknowledgedKeyIsKnownEverywhere(t *testing.T) {
+	t.Parallel()
+	synctest.Test(t, func(t *testing.T) {
+		l := clustertest.Start(t, 3, nodetest.Options{})
+		behind := l.Follower()
+		for i := range 5 {
+			name := fmt.Sprintf("key-%d", i)
+			key := l.Create(l.Leader(), name, hsm.Ed25519)
+			used, err := behind.UseKey(t.Context(), behind.Self(), node.KeyUse{Key: name + "@1", Verb: fsm.Sign, Input: []byte("text")})
+			if err != nil || !ed25519.Verify(key.Public().(ed25519.PublicKey), []byte("text"), used.Output) {
+				t.Fatalf("%s at a follower: %v", name, err)
+			}
+			if _, err := l.Leader().RotateKey(t.Context(), name, fsm.RequestID{}); err != nil {
+				t.Fatal(err)
+			}
+			if _, err := behind.Key(t.Context(), name+"@2"); err != nil {
+				t.Fatalf("%s, version 2, at a follower: %v", name, err)
+			}
+		}
+		if _, err := behind.Key(t.Context(), "never-made"); !errors.Is(err, fsm.NotFound) {
+			t.Errorf("a key that nobody made: %v", err)
+		}
+		for _, m := range l.Members {
+			if m != behind {
+				m.Crash()
+			}
+		}
+		time.Sleep(5 * time.Second)
+		for _, name := range []string{"never-made", "key-0@9"} {
+			_, err := behind.UseKey(t.Context(), behind.Self(), node.KeyUse{Key: name, Verb: fsm.Sign, Input: []byte("text")})
+			if !errors.Is(err, node.ErrNoLeader) || errors.Is(err, fsm.NotFound) {
+				t.Errorf("%s in a minority: %v", name, err)
+			}
+		}
+	})
+}
+
+func TestADeviceThatFailsIsReplacedByOneHop(t *testing.T) {
+	t.Parallel()
+	synctest.Test(t, func(t *testing.T) {
+		l := clustertest.Start(t, 3, nodetest.Options{Policy: fsm.Policy{Copies: 2}})
+		m := l.Follower()
+		l.Create(m, "sign", hsm.ECDSAP256)
+		l.Create(m, "seal", hsm.AES256)
+		m.Device.Plan(hsmtest.Plan{Times: -1, Err: &hsm.Error{Op: "any", Device: "test", Err: hsm.ErrGone}})
+		key, err := m.Key(t.Context(), "sign")
+		if err != nil {
+			t.Fatal(err)
+		}
+		used, err := key.Use(t.Context(), node.KeyUse{Verb: fsm.Sign, Input: clustertest.Digest[:], Hash: crypto.SHA256})
+		if err != nil {
+			t.Fatal(err)
+		}
+		clustertest.Verify(t, key.Public(), used.Output)
+		if used.Node == m.ID() || used.Version != 1 {
+			t.Fatalf("done by %s with version %d", used.Node, used.Version)
+		}
+		seal, _ := m.Key(t.Context(), "seal")
+		sealed, err := seal.Encrypt(t.Context(), []byte("plain"), nil)
+		if err != nil {
+			t.Fatal(err)
+		}
+		if plain, err := seal.DecryptContext(t.Context(), sealed, nil); err != nil || string(plain) != "plain" {
+			t.Fatalf("%q, %v", plain, err)
+		}
+		sealed[20] ^= 1
+		if _, err := seal.DecryptContext(t.Context(), sealed, nil); !errors.Is(err, hsm.ErrDecryption) {
+			t.Fatalf("a changed ciphertext, one hop away: %v", err)
+		}
+		if random, err := m.Random(t.Context(), 32); err != nil || len(random) != 32 {
+			t.Fatalf("random: %d bytes, %v", len(random), err)
+		}
+
+		// If no device is left, the error says so. A use is not forwarded in circles.
+		for _, other := range l.Members {
+			other.Device.Plan(hsmtest.Plan{Times: -1, Err: &hsm.Error{Op: "any", Device: "test", Err: hsm.ErrGone}})
+		}
+		if _, err := key.SignContext(t.Context(), clustertest.Digest[:], crypto.SHA256); !errors.Is(err, node.ErrNotHere) || !errors.Is(err, hsm.ErrGone) {
+			t.Fatalf("no device is left: %v", err)
+		}
+	})
+}
+
+// An invalid signature never leaves the node.
+func TestASignatureThatDoesNotVerifyNeverLeaves(t *testing.T) {
+	t.Parallel()
+	synctest.Test(t, func(t *testing.T) {
+		l := clustertest.Start(t, 1, nodetest.Options{})
+		m := l.Members[0]
+		m.Close()
+		device := &brokenDevice{Device: m.Device}
+		m.Config.Device.Device = device
+		m.Start()
+		l.Leader()
+		l.Ready(m)
+		key := l.Create(m, "k", hsm.ECDSAP256)
+		device.broken = true
+		if signature, err := key.SignContext(t.Context(), clustertest.Digest[:], crypto.SHA256); err == nil {
+			t.Fatalf("a broken device's signature left: %x", signature)
+		}
+	})
+}
+
+// Another program deletes a key and makes its own, which may get the same slot.
+func TestAKeyThatWasReplacedComesBack(t *testing.T) {
+	t.Parallel()
+	synctest.Test(t, func(t *testing.T) {
+		l := clustertest.Start(t, 1, nodetest.Options{})
+		m := l.Members[0]
+		m.Close()
+		m.Config.Device.Device = &brokenDevice{Device: m.Device}
+		m.Start()
+		l.Leader()
+		l.Ready(m)
+		l.Create(m, "k", hsm.ECDSAP256)
+		device, slot := m.Device.Unwrapped(), l.Objects(m)[0].Slot
+		if err := device.Delete(t.Context(), slot); err != nil {
+			t.Fatal(err)
+		}
+		if _, err := device.Generate(t.Context(), slot, hsm.ECDSAP256, hsm.Attributes{Label: "theirs"}); err != nil {
+			t.Fatal(err)
+		}
+		l.Signs(m, "k")
+		l.Eventually("theirs is kept aside", func() bool {
+			aside := clustertest.CountedObjects(m.Node).Aside
+			return len(aside) == 1 && aside[0].Slot == slot
+		})
+		l.Signs(m, "k")
+	})
+}
+
+// brokenDevice is hardware that returns wrong results.
+type brokenDevice struct {
+	hsm.Device
+	broken bool
+}
+
+func (d *brokenDevice) Info(ctx context.Context) (hsm.Info, error) {
+	info, err := d.Device.Info(ctx)
+	info.Kind = "smartcard-hsm"
+	return info, err
+}
+
+func (d *brokenDevice) Sign(ctx context.Context, slot hsm.Slot, input []byte, options hsm.SignOptions) ([]byte, error) {
+	if d.broken {
+		input = slices.Clone(input)
+		input[0] ^= 1
+	}
+	return d.Device.Sign(ctx, slot, input, options)
+}
+
+func TestAMinorityWorksForAWhile(t *testing.T) {
+	t.Parallel()
+	synctest.Test(t, func(t *testing.T) {
+		l := clustertest.Start(t, 3, nodetest.Options{Policy: fsm.Policy{Copies: 3, StaleFor: (5 * time.Minute).Milliseconds()}})
+		l.Create(l.Leader(), "k", hsm.ECDSAP256)
+		m := l.Members[0]
+		l.Network.Isolate(m.Host)
+		time.Sleep(3 * time.Minute)
+		key, err := m.Key(t.Context(), "k")
+		if err != nil {
+			t.Fatal(err)
+		}
+		sign := func() (node.KeyUsed, error) {
+			return key.Use(t.Context(), node.KeyUse{Verb: fsm.Sign, Input: clustertest.Digest[:], Hash: crypto.SHA256})
+		}
+		used, err := sign()
+		if err != nil || used.Age < 2*time.Minute || used.Age > 4*time.Minute {
+			t.Fatalf("after three minutes alone: age %v, %v", used.Age, err)
+		}
+		if _, err := m.CreateKey(t.Context(), node.KeySpec{Name: "new", Type: hsm.Ed25519, Copies: 1}); err == nil {
+			t.Fatal("a minority made a key")
+		}
+		if n := len(l.Objects(m)); n != 1 {
+			t.Fatalf("%d objects: the object of a proposal that was certainly not appended must be deleted", n)
+		}
+
+		time.Sleep(3 * time.Minute)
+		if _, err := sign(); !errors.Is(err, node.ErrStale) {
+			t.Fatalf("after more than the policy allows: %v", err)
+		}
+		l.Network.HealAll()
+		l.Eventually("it is heard again", func() bool { _, err := sign(); return err == nil })
+	})
+}
+
+// A node that starts without a majority has only its last snapshot. It does not say of a
+// later key, which it cannot know, that it does not exist.
+func TestAMinorityThatStartsKnowsItsSnapshot(t *testing.T) {
+	t.Parallel()
+	synctest.Test(t, func(t *testing.T) {
+		l := clustertest.Start(t, 3, nodetest.Options{Policy: fsm.Policy{Copies: 3}})
+		l.Create(l.Leader(), "k", hsm.ECDSAP256)
+		l.CrashAll()
+		alone := l.Members[0]
+		clustertest.RemoveKeptState(alone)
+		alone.Start()
+		time.Sleep(10 * time.Second)
+		sign := func() error {
+			_, err := alone.UseKey(t.Context(), alone.Self(), node.KeyUse{Key: "k", Verb: fsm.Sign, Input: clustertest.Digest[:], Hash: crypto.SHA256})
+			return err
+		}
+		if _, known := alone.View().Key("k"); known {
+			t.Error("it knows a key that is in no snapshot, and that no leader has reported as committed")
+		}
+		if err := sign(); err == nil || errors.Is(err, fsm.NotFound) {
+			t.Errorf("a key that it cannot know: %v", err)
+		}
+		for _, m := range l.Members[1:] {
+			m.Start()
+		}
+		l.Eventually("the key is back", func() bool { return sign() == nil })
+	})
+}
+
+func TestVersionsAndStates(t *testing.T) {
+	t.Parallel()
+	synctest.Test(t, func(t *testing.T) {
+		l := clustertest.Start(t, 1, nodetest.Options{})
+		m, ctx := l.Members[0], t.Context()
+		first := l.Create(m, "k", hsm.ECDSAP256)
+		second, err := m.RotateKey(ctx, "k", clustertest.RequestID(9))
+		if err != nil || second.Version() != 2 {
+			t.Fatalf("rotate: %v", err)
+		}
+		if err := m.DeleteKey(ctx, "k@2", time.Hour); err != nil {
+			t.Fatal(err)
+		}
+		// Later changes of the version do not change the answer to the rotation.
+		if again, err := m.RotateKey(ctx, "k", clustertest.RequestID(9)); err != nil || again.Version() != 2 {
+			t.Fatalf("repeated when its version waits to be deleted: %v", err)
+		}
+		if _, err := m.RotateKey(ctx, "k", clustertest.RequestID(10)); !errors.Is(err, fsm.WrongState) {
+			t.Fatalf("another rotation then: %v", err)
+		}
+		if err := m.UndeleteKey(ctx, "k@2"); err != nil {
+			t.Fatal(err)
+		}
+		if again, err := m.RotateKey(ctx, "k", clustertest.RequestID(9)); err != nil || again.Version() != 2 {
+			t.Fatalf("the same rotation again: %v", err)
+		}
+		for _, key := range []*node.Key{first, second} {
+			signature, err := key.SignContext(ctx, clustertest.Digest[:], crypto.SHA256)
+			if err != nil {
+				t.Fatal(err)
+			}
+			clustertest.Verify(t, key.Public(), signature)
+		}
+		if newest, _ := m.Key(ctx, "k"); newest.Version() != 2 {
+			t.Fatalf("the default is version %d", newest.Version())
+		}
+		fails := func(key *node.Key, code fsm.Code) {
+			t.Helper()
+			if _, err := key.SignContext(ctx, clustertest.Digest[:], crypto.SHA256); !errors.Is(err, code) {
+				t.Fatalf("%v, want %s", err, code)
+			}
+		}
+		must := func(err error) {
+			t.Helper()
+			if err != nil {
+				t.Fatal(err)
+			}
+		}
+		must(m.DisableKey(ctx, "k@1"))
+		fails(first, fsm.WrongState)
+		l.Signs(m, "k")
+		must(m.EnableKey(ctx, "k"))
+		l.Signs(m, "k@1")
+		must(m.DeleteKey(ctx, "k", 0))
+		fails(second, fsm.WrongState)
+		must(m.UndeleteKey(ctx, "k@2"))
+		l.Signs(m, "k@2")
+		must(m.LabelKey(ctx, "k", map[string]string{"env": "test"}))
+		page, err := m.ListKeys(ctx, node.KeyFilter{Label: "env=test"})
+		if err != nil || len(page.Keys) != 1 || len(page.Keys[0].Versions) != 2 || page.Keys[0].Versions[0].DeleteAfter.IsZero() {
+			t.Fatalf("list: %+v, %v", page, err)
+		}
+		for _, name := range []string{"", "Upper", "k@", "k@0", "k@x", "k@99999999", "no-such", "k@3"} {
+			if _, err := m.Key(ctx, name); !errors.Is(err, fsm.BadRequest) && !errors.Is(err, fsm.NotFound) {
+				t.Errorf("key %q: %v", name, err)
+			}
+		}
+		if _, err := m.CreateKey(ctx, node.KeySpec{Name: "k", Type: hsm.ECDSAP256}); !errors.Is(err, fsm.Exists) ||
+			err.Error() != "node: create key: there is a key k already: names are not used again" {
+			t.Errorf("a name again: %v", err)
+		}
+	})
+}
+
+func TestCopies(t *testing.T) {
+	t.Parallel()
+	synctest.Test(t, func(t *testing.T) {
+		l := clustertest.Start(t, 3, nodetest.Options{Slots: 4})
+		m, ctx := l.Leader(), t.Context()
+		for range 3 { // more keys than slots; each is in all devices when it is acknowledged
+			for _, name := range []string{"a", "b", "c"} {
+				name += string(rune('0' + len(slices.Collect(m.View().Keys("", "")))))
+				key, err := m.CreateKey(ctx, node.KeySpec{Name: name, Type: hsm.Ed25519, Copies: 3})
+				if err != nil {
+					t.Fatal(err)
+				}
+				info, err := key.Info()
+				if err != nil || len(info.Versions[0].HeldBy) != 3 {
+					t.Fatalf("%s is acknowledged and held by %d devices, %v", name, len(info.Versions[0].HeldBy), err)
+				}
+			}
+		}
+		if _, err := m.CreateKey(ctx, node.KeySpec{Name: "four", Type: hsm.Ed25519, Copies: 4}); !errors.Is(err, fsm.WrongState) {
+			t.Fatalf("four copies in three devices: %v", err)
+		}
+	})
+}
+
+// A creation waits for the device of a node that does not respond. It ends in time and
+// names that node. The key exists, and is acknowledged when the request is repeated.
+func TestCopiesDoNotComeInTime(t *testing.T) {
+	t.Parallel()
+	synctest.Test(t, func(t *testing.T) {
+		l := clustertest.Start(t, 3, nodetest.Options{})
+		m, other := l.Leader(), l.Members[0]
+		if other == m {
+			other = l.Members[1]
+		}
+		l.Network.Hang(other.Host)
+		ctx, cancel := context.WithTimeout(t.Context(), 2*time.Minute)
+		defer cancel()
+		spec := node.KeySpec{Name: "k", Type: hsm.Ed25519, Copies: 3, RequestID: clustertest.RequestID(1)}
+		if _, err := m.CreateKey(ctx, spec); !errors.Is(err, node.ErrOutcomeUnknown) || !strings.Contains(err.Error(), "2 of 3 devices hold it, not yet "+other.Name) {
+			t.Errorf("while %s stands still: %v", other.Name, err)
+		}
+		if ctx.Err() != nil {
+			t.Error("it used up all the time of the caller")
+		}
+		l.Network.Resume(other.Host)
+		if _, err := m.CreateKey(t.Context(), spec); err != nil {
+			t.Errorf("again: %v", err)
+		}
+	})
+}
+
+func TestCryptoInterfaces(t *testing.T) {
+	t.Parallel()
+	synctest.Test(t, func(t *testing.T) {
+		l := clustertest.Start(t, 1, nodetest.Options{})
+		m, ctx := l.Members[0], t.Context()
+		key := l.Create(m, "rsa", hsm.RSA2048)
+		public := key.Public().(*rsa.PublicKey)
+		pss, err := key.Sign(nil, clustertest.Digest[:], &rsa.PSSOptions{SaltLength: rsa.PSSSaltLengthEqualsHash, Hash: crypto.SHA256})
+		if err != nil || rsa.VerifyPSS(public, crypto.SHA256, clustertest.Digest[:], pss, &rsa.PSSOptions{SaltLength: 32}) != nil {
+			t.Fatalf("PSS: %v", err)
+		}
+		oaep, err := rsa.EncryptOAEP(crypto.SHA256.New(), rand.Reader, public, []byte("secret"), []byte("label"))
+		if err != nil {
+			t.Fatal(err)
+		}
+		decrypter, err := key.Decrypter()
+		if err != nil {
+			t.Fatal(err)
+		}
+		plain, err := decrypter.Decrypt(nil, oaep, &rsa.OAEPOptions{Hash: crypto.SHA256, Label: []byte("label")})
+		if err != nil || string(plain) != "secret" {
+			t.Fatalf("OAEP: %q, %v", plain, err)
+		}
+		//lint:ignore SA1019 old clients send this
+		old, err := rsa.EncryptPKCS1v15(rand.Reader, public, bytes.Repeat([]byte{7}, 32))
+		if err != nil {
+			t.Fatal(err)
+		}
+		//lint:ignore SA1019 callers with such ciphertexts ask for it; OAEP is the default
+		session := &rsa.PKCS1v15DecryptOptions{SessionKeyLen: 32}
+		if plain, err := decrypter.Decrypt(nil, old, session); err != nil || !bytes.Equal(plain, bytes.Repeat([]byte{7}, 32)) {
+			t.Fatalf("session key: %x, %v", plain, err)
+		}
+		old[9] ^= 1
+		if plain, err := decrypter.Decrypt(nil, old, session); err != nil || len(plain) != 32 {
+			t.Fatalf("a wrong padding shows: %d bytes, %v", len(plain), err)
+		}
+
+		weak := sha1.Sum([]byte("old"))
+		if _, err := key.Sign(nil, weak[:], crypto.SHA1); !errors.Is(err, fsm.NotAllowed) {
+			t.Fatalf("SHA-1 without permission: %v", err)
+		}
+		if _, err := key.Sign(nil, clustertest.Digest[:], crypto.Hash(0)); !errors.Is(err, fsm.NotAllowed) {
+			t.Fatalf("an unnamed digest without permission: %v", err)
+		}
+		legacy, err := m.CreateKey(ctx, node.KeySpec{Name: "legacy", Type: hsm.RSA2048, Legacy: true})
+		if err != nil {
+			t.Fatal(err)
+		}
+		signature, err := legacy.Sign(nil, weak[:], crypto.SHA1)
+		if err != nil || rsa.VerifyPKCS1v15(legacy.Public().(*rsa.PublicKey), crypto.SHA1, weak[:], signature) != nil {
+			t.Fatalf("SHA-1 with permission: %v", err)
+		}
+		if _, err := m.CreateKey(ctx, node.KeySpec{Name: "weak", Type: hsm.RSA1024, Legacy: true}); !errors.Is(err, fsm.NotAllowed) {
+			t.Fatalf("RSA-1024 against the policy: %v", err)
+		}
+
+		agree := l.Create(m, "agree", hsm.ECDSAP384)
+		peer, err := ecdsa.GenerateKey(elliptic.P384(), rand.Reader)
+		if err != nil {
+			t.Fatal(err)
+		}
+		shared, err := agree.Derive(ctx, &peer.PublicKey)
+		if err != nil {
+			t.Fatal(err)
+		}
+		var mine *ecdh.PrivateKey
+		if mine, err = peer.ECDH(); err != nil {
+			t.Fatal(err)
+		}
+		theirs, _ := agree.Public().(*ecdsa.PublicKey).ECDH()
+		if want, err := mine.ECDH(theirs); err != nil || !bytes.Equal(want, shared) {
+			t.Fatalf("the two sides differ: %v", err)
+		}
+		mac, err := l.Create(m, "mac", hsm.AES128).MAC(ctx, []byte("message"))
+		if err != nil || len(mac) != 16 {
+			t.Fatalf("MAC: %x, %v", mac, err)
+		}
+	})
+}

@@ -1,0 +1,46 @@
+package members_test
+
+import (
+	"errors"
+	"strings"
+	"testing"
+	"testing/synctest"
+
+	"github.com/keycustodian/keycustodian/fsm"
+	"github.com/keycustodian/keycustodian/hsm"
+	"github.com/keycustodian/keycustodian/node/internal/clustertest"
+	"github.com/keycustodian/keycustodian/node/nodetest"
+)
+
+// A machine that died is replaced by a new one with the same name and address, as soon as
+// the former member is removed. The new member can lead, also when all have restarted.
+func TestANewMemberWithTheAddressOfARemovedOne(t *testing.T) {
+	t.Parallel()
+	synctest.Test(t, func(t *testing.T) {
+		l := clustertest.Start(t, 3, nodetest.Options{})
+		l.Create(l.Leader(), "before", hsm.Ed25519)
+		m := l.Leader()
+		former := m.ID()
+		m.Crash()
+		clustertest.Emptied(m)
+		token := l.Token()
+		m.Start()
+		if err := m.Join(t.Context(), token); !errors.Is(err, fsm.Exists) || !strings.Contains(err.Error(), "nodectl cluster remove "+former.String()) {
+			t.Errorf("joined while the former member is there: %v", err)
+		}
+		m.Crash()
+		if err := l.Leader().ProposeAs(t.Context(), l.Operators[0].Public().Fingerprint(), &fsm.MemberRemove{Node: former}); err != nil {
+			t.Fatal(err)
+		}
+		clustertest.JoinAgain(t, l.Cluster, m)
+		l.CrashAll()
+		for _, member := range l.Members {
+			member.Start()
+		}
+		for l.Leader() != m {
+			l.Leader().Restart()
+		}
+		l.Create(l.Follower(), "after", hsm.Ed25519)
+		l.Signs(l.Follower(), "before")
+	})
+}

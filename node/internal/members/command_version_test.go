@@ -1,0 +1,230 @@
+package members_test
+
+import (
+	"errors"
+	"strings"
+	"testing"
+	"testing/synctest"
+	"time"
+
+	"github.com/keycustodian/keycustodian/dkek"
+	"github.com/keycustodian/keycustodian/fsm"
+	"github.com/keycustodian/keycustodian/node"
+	"github.com/keycustodian/keycustodian/node/api"
+	"github.com/keycustodian/keycustodian/node/internal/clustertest"
+	"github.com/keycustodian/keycustodian/node/nodetest"
+	"github.com/keycustodian/keycustodian/transport"
+)
+
+// stays checks that the command version does not change for some time.
+func stays(t *testing.T, c *nodetest.Cluster, when string) {
+	t.Helper()
+	time.Sleep(time.Minute)
+	if cluster, _ := c.Leader().View().Cluster(); cluster.Version != fsm.CommandVersion {
+		t.Fatalf("%s the command version is %d", when, cluster.Version)
+	}
+}
+
+// The leader raises the command version when every member, voter or not, is reachable and
+// has reported that it reads the next one.
+func TestTheVersionIsRaisedAfterTheLast(t *testing.T) {
+	t.Parallel()
+	clustertest.SkipUnderRace(t)
+	synctest.Test(t, func(t *testing.T) {
+		c := nodetest.StartWith(t, 3, nodetest.Options{Blank: true})
+		clustertest.Upgrade(t, c.Members[0])
+		clustertest.Upgrade(t, c.Members[2])
+		stays(t, c, "with one member that does not read it")
+		status := clustertest.StatusOnSocket(t.Context(), c.Members[1].Node)
+		if status.CommandVersion != fsm.CommandVersion {
+			t.Errorf("status says command version %d", status.CommandVersion)
+		}
+		for _, m := range status.Members {
+			if want := map[bool]uint64{true: fsm.CommandVersion, false: clustertest.NextVersion}[m.Name == "node-1"]; m.ReadsTo != want {
+				t.Errorf("status says that %s reads to %d", m.Name, m.ReadsTo)
+			}
+		}
+
+		// A member that was started with the new build goes away and comes back
+		// with the old build.
+		c.Members[2].Crash()
+		clustertest.Upgrade(t, c.Members[1])
+		if s := clustertest.StatusOnSocket(t.Context(), c.Leader().Node); !reads(s, "node-1", clustertest.NextVersion) || !reads(s, "node-2", clustertest.NextVersion) {
+			t.Fatal("not all members have reported")
+		}
+		stays(t, c, "with a member that is away")
+		c.Members[2].Start()
+		c.Eventually("it says what it reads now", func() bool {
+			return reads(clustertest.StatusOnSocket(t.Context(), c.Leader().Node), "node-2", fsm.CommandVersion)
+		})
+		stays(t, c, "with a member that was put back")
+
+		clustertest.Upgrade(t, c.Members[2])
+		raised := 0
+		c.Eventually("the version is raised", func() bool {
+			for _, m := range c.Members {
+				if cluster, _ := m.View().Cluster(); cluster.Version == clustertest.NextVersion {
+					for r := range m.View().Audit(0) {
+						if r.Action == "version raise" {
+							raised++
+						}
+					}
+					return true
+				}
+			}
+			return false
+		})
+		if raised != clustertest.NextVersion-1 { // a cluster begins with version 1
+			t.Errorf("%d audit records of it", raised)
+		}
+	})
+}
+
+func commandVersion(m *nodetest.Member) uint64 {
+	cluster, _ := m.View().Cluster()
+	return cluster.Version
+}
+
+// beginAt makes a cluster of one node whose build reads commands up to this version.
+func beginAt(t *testing.T, version uint64) (*nodetest.Cluster, *nodetest.Member) {
+	c := &nodetest.Cluster{T: t, Network: transport.NewMemory(), Operators: []*nodetest.Operator{nodetest.NewOperator("alice")}}
+	m := c.NewMember()
+	m.Start()
+	t.Cleanup(func() {
+		for _, m := range c.Members {
+			m.Close()
+		}
+		time.Sleep(time.Minute) // see nodetest: some goroutines end by their own timeouts
+	})
+	_ = clustertest.ReadUpTo(t.Context(), m.Node, version) // it is in no cluster yet that it could report to
+	if _, err := m.Init(t.Context(), node.InitOptions{Name: "new", Operators: []fsm.Operator{c.Operators[0].Public()}}); err != nil {
+		t.Fatal(err)
+	}
+	return c, m
+}
+
+// When Init returns, the cluster has the newest command version of its first node. A node of an
+// older build is told to upgrade, and can join with the same token after that.
+func TestANewClusterHasTheNewestVersion(t *testing.T) {
+	t.Parallel()
+	synctest.Test(t, func(t *testing.T) {
+		c, first := beginAt(t, fsm.CommandVersion)
+		if version := commandVersion(first); version != fsm.CommandVersion {
+			t.Fatalf("the command version is %d", version)
+		}
+		m, token := c.NewMember(), c.Token()
+		m.Start()
+		_ = clustertest.ReadUpTo(t.Context(), m.Node, fsm.CommandVersion-1)
+		if err := m.Join(t.Context(), token); err == nil || !strings.Contains(err.Error(), "upgrade it first") {
+			t.Fatalf("an older build joins: %v", err)
+		}
+		m.Restart()
+		if err := m.Join(t.Context(), token); err != nil {
+			t.Errorf("after its upgrade: %v", err)
+		}
+	})
+}
+
+// The last upgrade is followed by all steps of the command version at once, although the leader
+// has just heard the member's former answer.
+func TestAnUpgradedClusterHasTheNewestVersionAtOnce(t *testing.T) {
+	t.Parallel()
+	synctest.Test(t, func(t *testing.T) {
+		c, first := beginAt(t, 2)
+		last := c.NewMember()
+		last.Start()
+		_ = clustertest.ReadUpTo(t.Context(), last.Node, 2)
+		if err := last.Join(t.Context(), c.Token()); err != nil {
+			t.Fatal(err)
+		}
+		if err := clustertest.ReadUpTo(t.Context(), first.Node, fsm.CommandVersion); err != nil {
+			t.Fatal(err)
+		}
+		time.Sleep(time.Minute)
+		if clustertest.StatusOnSocket(t.Context(), first.Node).CommandVersion != 2 {
+			t.Fatal("the version is raised before the last upgrade")
+		}
+		if err := clustertest.ReadUpTo(t.Context(), last.Node, fsm.CommandVersion); err != nil {
+			t.Fatal(err)
+		}
+		time.Sleep(time.Second)
+		if version := commandVersion(first); version != fsm.CommandVersion {
+			t.Errorf("after a second the command version is %d", version)
+		}
+	})
+}
+
+func reads(s api.Status, name string, version uint64) bool {
+	for _, m := range s.Members {
+		if m.Name == name {
+			return m.ReadsTo == version
+		}
+	}
+	return false
+}
+
+// Members that do not vote must also be able to read every command.
+func TestTheVersionWaitsForNonvoters(t *testing.T) {
+	t.Parallel()
+	clustertest.SkipUnderRace(t)
+	clustertest.NeedsOwnRaft(t)
+	synctest.Test(t, func(t *testing.T) {
+		c := nodetest.StartWith(t, 3, nodetest.Options{Blank: true})
+		c.Eventually("the cluster is at the command version of this build", func() bool {
+			cluster, _ := c.Leader().View().Cluster()
+			return cluster.Version == fsm.CommandVersion
+		})
+		m := c.NewMember()
+		m.Start()
+		if err := m.Join(t.Context(), c.Token()); err != nil {
+			t.Fatal(err)
+		}
+		id := m.ID()
+		m.Crash()
+		for _, m := range c.Members[:3] {
+			clustertest.Upgrade(t, m)
+		}
+		stays(t, c, "with a non-voter that does not read it")
+		if row, ok := c.Leader().View().Member(id); !ok || row.Voter {
+			t.Errorf("the member that joined last votes, or is none: %+v", row)
+		}
+		c.Members = c.Members[:3]
+		if err := c.Leader().ProposeAs(t.Context(), c.Operators[0].Public().Fingerprint(), &fsm.MemberRemove{Node: id}); err != nil {
+			t.Fatal(err)
+		}
+		c.Eventually("without it the version is raised", func() bool {
+			for _, m := range c.Members {
+				if cluster, _ := m.View().Cluster(); cluster.Version == clustertest.NextVersion {
+					return true
+				}
+			}
+			return false
+		})
+	})
+}
+
+// In a new cluster, an import waits until the command version that it needs is in force.
+// If a member does not read that version, the import is refused for this reason.
+func TestAnImportWaitsForItsVersion(t *testing.T) {
+	t.Parallel()
+	synctest.Test(t, func(t *testing.T) {
+		_, m := beginAt(t, 1)
+		began := time.Now()
+		_, err := m.OpenImport(t.Context(), []node.ImportPart{clustertest.ImportPart(m, 1)}, dkek.KCV{}, node.CeremonyOptions{})
+		if !errors.Is(err, fsm.WrongState) || !strings.Contains(err.Error(), "an import of a DKEK") || time.Since(began) > 20*time.Second {
+			t.Fatalf("where a member does not read it, after %v: %v", time.Since(began), err)
+		}
+		opened := make(chan error, 1)
+		go func() {
+			_, err := m.OpenImport(t.Context(), []node.ImportPart{clustertest.ImportPart(m, 1)}, dkek.KCV{}, node.CeremonyOptions{})
+			opened <- err
+		}()
+		time.Sleep(time.Second)
+		if err := clustertest.ReadUpTo(t.Context(), m.Node, 2); err != nil {
+			t.Fatal(err)
+		}
+		if err := <-opened; err != nil {
+			t.Errorf("while the version is raised: %v", err)
+		}
+	})
+}

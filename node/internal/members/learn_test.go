@@ -1,0 +1,104 @@
+package members_test
+
+import (
+	"context"
+	"testing"
+	"testing/synctest"
+	"time"
+
+	"github.com/keycustodian/keycustodian/dkek"
+	"github.com/keycustodian/keycustodian/fsm"
+	"github.com/keycustodian/keycustodian/node"
+	"github.com/keycustodian/keycustodian/node/internal/clustertest"
+	"github.com/keycustodian/keycustodian/node/internal/local"
+	"github.com/keycustodian/keycustodian/node/internal/members"
+	"github.com/keycustodian/keycustodian/node/nodetest"
+)
+
+// If a member lies about who is a member, that must not give anybody access after the
+// liar was removed.
+func TestSybilOfARemovedMemberIsOut(t *testing.T) {
+	t.Parallel()
+	synctest.Test(t, func(t *testing.T) {
+		c := nodetest.StartWith(t, 3, nodetest.Options{Blank: true})
+		leader, liar := c.Leader(), c.Follower()
+		sybil := dkek.Fingerprint{1, 2, 3}
+		lieAboutMembers(liar.Node, sybil)
+		meetStranger(leader.Node)
+		time.Sleep(10 * time.Second)
+		if letsIn(leader.Node, sybil) {
+			t.Error("a stranger was admitted because one member named it")
+		}
+		if err := leader.ProposeAs(t.Context(), c.Operators[0].Public().Fingerprint(), &fsm.MemberRemove{Node: liar.ID()}); err != nil {
+			t.Fatal(err)
+		}
+		time.Sleep(3 * time.Minute)
+		if letsIn(leader.Node, sybil) {
+			t.Error("a key that no committed change ever named can still speak Raft")
+		}
+	})
+}
+
+// A node trusts what a majority of the others says about the members, for a limited time.
+func TestMembersAreHeardOf(t *testing.T) {
+	t.Parallel()
+	synctest.Test(t, func(t *testing.T) {
+		c := nodetest.StartWith(t, 3, nodetest.Options{Blank: true})
+		leader, newcomer := c.Leader(), dkek.Fingerprint{1, 2, 3}
+		for _, m := range c.Members {
+			if m != leader {
+				lieAboutMembers(m.Node, newcomer)
+			}
+		}
+		meetStranger(leader.Node)
+		time.Sleep(10 * time.Second)
+		if !letsIn(leader.Node, newcomer) {
+			t.Error("two of two others name a member, but it is not admitted")
+		}
+		time.Sleep(2 * time.Minute)
+		if letsIn(leader.Node, newcomer) {
+			t.Error("a member that was only named by others is admitted forever")
+		}
+	})
+}
+
+// A member counts once, however often it repeats a name.
+func TestMemberIsCountedOnce(t *testing.T) {
+	t.Parallel()
+	synctest.Test(t, func(t *testing.T) {
+		c := nodetest.StartWith(t, 3, nodetest.Options{Blank: true})
+		leader, sybil := c.Leader(), dkek.Fingerprint{1, 2, 3}
+		lieAboutMembersOften(c.Follower().Node, sybil)
+		meetStranger(leader.Node)
+		time.Sleep(10 * time.Second)
+		if letsIn(leader.Node, sybil) {
+			t.Error("a stranger was admitted because one member named it several times")
+		}
+	})
+}
+
+// lieAboutMembers makes the node answer requests for the members with an additional one.
+func lieAboutMembers(n *node.Node, also dkek.Fingerprint) {
+	local.Handle(clustertest.LocalOf(n), members.MethodMembers, func(context.Context, *fsm.Member, local.Empty) (members.MemberList, error) {
+		list := members.MemberListOf(clustertest.LocalOf(n).View())
+		list.Index = 1 << 63
+		list.Members = append(list.Members, members.MemberIdentity{Node: dkek.NodeID{0xff}, Fingerprint: also, Addr: "sybil.example:1"})
+		return list, nil
+	})
+}
+
+// meetStranger acts as if a stranger had connected.
+func meetStranger(n *node.Node) { clustertest.MembersOf(n).Directory.NoteUnknown() }
+
+// lieAboutMembersOften makes the node answer with the same additional member several
+// times, and between them with another entry for the same node.
+func lieAboutMembersOften(n *node.Node, also dkek.Fingerprint) {
+	local.Handle(clustertest.LocalOf(n), members.MethodMembers, func(context.Context, *fsm.Member, local.Empty) (members.MemberList, error) {
+		list := members.MemberListOf(clustertest.LocalOf(n).View())
+		for range 3 {
+			list.Members = append(list.Members, members.MemberIdentity{Node: dkek.NodeID{0xff}, Fingerprint: also, Addr: "sybil.example:1"},
+				members.MemberIdentity{Node: dkek.NodeID{0xff}, Fingerprint: dkek.Fingerprint{9}, Addr: "sybil.example:1"})
+		}
+		return list, nil
+	})
+}

@@ -1,0 +1,166 @@
+package recovery_test
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"slices"
+	"strings"
+	"testing"
+	"testing/synctest"
+	"time"
+
+	"github.com/keycustodian/keycustodian/fsm"
+	"github.com/keycustodian/keycustodian/node"
+	"github.com/keycustodian/keycustodian/node/api"
+	"github.com/keycustodian/keycustodian/node/internal/clustertest"
+	"github.com/keycustodian/keycustodian/node/nodetest"
+)
+
+// All logs are lost. Members that have t shares continue from the backup. The keys in it
+// come back, even in a blank device. Later keys are lost, and their objects are kept
+// aside. An invalid restore is refused and changes nothing.
+func TestRestoreIntoAnEmptyCluster(t *testing.T) {
+	t.Parallel()
+	clustertest.NeedsOwnRaft(t)
+	synctest.Test(t, func(t *testing.T) {
+		c := nodetest.StartWith(t, 3, nodetest.Options{Operators: 2, Approvals: 2})
+		clustertest.MakeKeys(t, c.Leader(), "k", 3)
+		clustertest.HeldBy(t, c, c.Leader(), 3, "k-0", "k-1", "k-2")
+		token := c.Token()
+		file := clustertest.BackedUp(t, c)
+		clustertest.MakeKeys(t, c.Leader(), "after", 2)
+		clustertest.HeldBy(t, c, c.Leader(), 3, "after-0", "after-1")
+		time.Sleep(5 * time.Second) // the members store what the others have
+		all := c.Members
+		all[0].Crash()
+		if _, err := clustertest.PlanRestore(t, c, all[0], file, node.RestoreOptions{AcceptLoss: true}); err == nil || !strings.Contains(err.Error(), "the cluster lives and needs no restore") {
+			t.Errorf("while it lives: %v", err)
+		}
+		clustertest.LoseLogs(c)
+		cut, cancel := context.WithCancel(t.Context())
+		cancel()
+		s := clustertest.Offline(t, c, all[0])
+		if _, err := s.PlanRestore(cut, clustertest.ReadBackup(t, file), node.RestoreOptions{AcceptLoss: true}); !errors.Is(err, context.Canceled) {
+			t.Errorf("with nobody asked: %v", err)
+		}
+		s.Close()
+		if _, err := clustertest.PlanRestore(t, c, all[0], file, node.RestoreOptions{}); err == nil || !strings.Contains(err.Error(), "the backup is older than what this node knows of") {
+			t.Errorf("stale: %v", err)
+		}
+		plan, err := clustertest.PlanRestore(t, c, all[0], file, node.RestoreOptions{AcceptLoss: true, Known: clustertest.KnownTo(t, c, all), Reason: "all disks"})
+		if err != nil {
+			t.Fatal(err)
+		}
+		for _, want := range []string{"entries of the log are given up", "node-1 goes on at 127.0.0.2:7400", "2 of 3 voters have to run", "3 holders of epoch 1 are left"} {
+			if notes := strings.Join(plan.Notes, "\n"); !strings.Contains(notes, want) {
+				t.Errorf("the plan does not say %q:\n%s", want, notes)
+			}
+		}
+		good := clustertest.SignedBy(t, plan, c.Operators...)
+		other := clustertest.ReadBackup(t, file)
+		other.Hash[0] ^= 1
+		for what, try := range map[string]func(s *node.Stopped) error{
+			"one signature of two": func(s *node.Stopped) error {
+				return s.Restore(t.Context(), plan, good[:1], clustertest.ReadBackup(t, file))
+			},
+			"a stranger's signature": func(s *node.Stopped) error {
+				return s.Restore(t.Context(), plan, append(good[:1:1], clustertest.SignedBy(t, plan, nodetest.NewOperator("stranger"))...), clustertest.ReadBackup(t, file))
+			},
+			"another backup": func(s *node.Stopped) error { return s.Restore(t.Context(), plan, good, other) },
+			"as a recovery":  func(s *node.Stopped) error { return s.Recover(t.Context(), plan, good) },
+			"without its statement": func(s *node.Stopped) error {
+				return s.Restore(t.Context(), &node.RecoveryPlan{}, good, clustertest.ReadBackup(t, file))
+			},
+		} {
+			s := clustertest.Offline(t, c, all[0])
+			if err := try(s); err == nil {
+				t.Errorf("%s: restored", what)
+			}
+			s.Close()
+		}
+		restored := func() {
+			t.Helper()
+			for _, m := range all {
+				if err := clustertest.CarryOut(t, c, m, file, plan, good); err != nil {
+					t.Fatalf("%s: %v", m.Name, err)
+				}
+			}
+		}
+		restored()
+		restored() // a repetition is not an error
+		for _, m := range all {
+			m.Start()
+		}
+		clustertest.Works(t, c.Leader(), "k-1")
+		clustertest.RestoredEverywhere(t, c, 2, 3)
+		for _, m := range all {
+			c.Eventually("the later keys are kept aside", func() bool { return len(clustertest.CountedObjects(m.Node).Aside) >= 2 })
+			for i := range 3 {
+				clustertest.Works(t, m, fmt.Sprintf("k-%d", i))
+			}
+			if _, err := m.Key(t.Context(), "after-0"); !errors.Is(err, fsm.NotFound) {
+				t.Errorf("a key that was made after the backup: %v", err)
+			}
+		}
+		late := c.NewMember()
+		late.Start()
+		if err := late.Join(t.Context(), token); !errors.Is(err, fsm.NotFound) {
+			t.Errorf("a token from before the restore: %v", err)
+		}
+		late.Close()
+		c.Members = all
+		clustertest.MakeKeys(t, c.Leader(), "again", 1)
+		clustertest.Replaced(t, c, c.Follower(), "k-0", "k-1", "k-2", "again-0")
+		status := clustertest.Read[api.Status](t, clustertest.Browse(t, c, c.Operators[0].Key).Get(c.Leader(), "/v1/status"))
+		if !status.Restore.Possible || status.CanLose.Nodes != 1 {
+			t.Errorf("status says %+v, %+v\n%s", status.Restore, status.CanLose, strings.Join(status.Warnings, "\n"))
+		}
+		runs(t, all...)
+		for _, m := range all {
+			m.Restart()
+		}
+		clustertest.Works(t, c.Leader(), "again-0")
+
+		// The same again, from a backup of the new incarnation.
+		file = clustertest.BackedUp(t, c)
+		clustertest.LoseLogs(c)
+		clustertest.RestoreAll(t, c, all, file, node.RestoreOptions{AcceptLoss: true})
+		clustertest.RestoredEverywhere(t, c, 3, 3)
+		clustertest.Works(t, c.Leader(), "again-0")
+		runs(t, all...)
+	})
+}
+
+// A member that knows of more entries than a plan gives up refuses the plan, and names the last
+// of them. The next plan works even at a member where the first restore was begun already.
+func TestRestorePlannedAgainAfterARefusal(t *testing.T) {
+	t.Parallel()
+	clustertest.NeedsOwnRaft(t)
+	synctest.Test(t, func(t *testing.T) {
+		c, file := clustertest.StartBackedUp(t)
+		lags := c.Follower()
+		lags.Crash()
+		clustertest.MakeKeys(t, c.Leader(), "after", 2)
+		time.Sleep(5 * time.Second)
+		clustertest.LoseLogs(c)
+		plan, err := clustertest.PlanRestore(t, c, lags, file, node.RestoreOptions{AcceptLoss: true})
+		if err != nil {
+			t.Fatal(err)
+		}
+		approvals := clustertest.SignedBy(t, plan, c.Operators...)
+		if err := clustertest.CarryOut(t, c, lags, file, plan, approvals); err != nil {
+			t.Fatal(err)
+		}
+		others := slices.DeleteFunc(slices.Clone(c.Members), func(m *nodetest.Member) bool { return m == lags })
+		for _, m := range others {
+			if err := clustertest.CarryOut(t, c, m, file, plan, approvals); err == nil || !strings.Contains(err.Error(), "make a new plan with --known") {
+				t.Errorf("%s: %v", m.Name, err)
+			}
+		}
+		clustertest.RestoreAll(t, c, append([]*nodetest.Member{lags}, others...), file, node.RestoreOptions{AcceptLoss: true})
+		clustertest.RestoredEverywhere(t, c, 3, 3)
+		clustertest.Works(t, lags, "k-0")
+		runs(t, c.Members...)
+	})
+}

@@ -1,0 +1,95 @@
+package node_test
+
+import (
+	"crypto"
+	"errors"
+	"testing"
+	"testing/synctest"
+
+	"github.com/keycustodian/keycustodian/dkek"
+	"github.com/keycustodian/keycustodian/fsm"
+	"github.com/keycustodian/keycustodian/hsm"
+	"github.com/keycustodian/keycustodian/hsm/hsmtest"
+	"github.com/keycustodian/keycustodian/node"
+	"github.com/keycustodian/keycustodian/node/internal/clustertest"
+	"github.com/keycustodian/keycustodian/node/nodetest"
+)
+
+func TestRights(t *testing.T) {
+	t.Parallel()
+	synctest.Test(t, func(t *testing.T) {
+		l := clustertest.Start(t, 3, nodetest.Options{})
+		m := l.Leader()
+		alice := clustertest.AddUser(l, "alice", []string{"app/"}, fsm.Create|fsm.Sign|fsm.List)
+		bob := clustertest.AddUser(l, "bob", []string{"app/"}, fsm.Sign)
+		ctx := t.Context()
+		sign := func(caller node.Caller, key string) error {
+			_, err := m.UseKey(ctx, caller, node.KeyUse{Key: key, Verb: fsm.Sign, Input: clustertest.Digest[:], Hash: crypto.SHA256})
+			return err
+		}
+		if _, err := m.CreateAsForTest(ctx, alice, node.KeySpec{Name: "other/k", Type: hsm.ECDSAP256}); !errors.Is(err, fsm.NotAllowed) {
+			t.Fatalf("create outside the prefix: %v", err)
+		}
+		if _, err := m.CreateAsForTest(ctx, alice, node.KeySpec{Name: "app/k", Type: hsm.ECDSAP256, Usage: fsm.Sign}); err != nil {
+			t.Fatal(err)
+		}
+		only := []dkek.Fingerprint{alice.Fingerprint}
+		if _, err := m.CreateAsForTest(ctx, alice, node.KeySpec{Name: "app/hers", Type: hsm.ECDSAP256, Clients: only}); err != nil {
+			t.Fatal(err)
+		}
+		l.Create(m, "theirs", hsm.ECDSAP256)
+		for _, c := range []struct {
+			who     node.Caller
+			key     string
+			allowed bool
+		}{
+			{alice, "app/k", true}, {bob, "app/k", true}, {alice, "app/hers", true}, {bob, "app/hers", false},
+			{m.Self(), "app/hers", false}, {m.Self(), "theirs", true}, {alice, "theirs", false},
+			{node.Caller{Kind: node.CallerSocket}, "theirs", false}, {node.Caller{}, "theirs", false},
+			{node.Caller{Kind: node.CallerClient, Fingerprint: dkek.Fingerprint{1}}, "app/k", false},
+			{node.Caller{Kind: node.CallerSelf, Fingerprint: dkek.Fingerprint{1}}, "theirs", false},
+		} {
+			if err := sign(c.who, c.key); (err == nil) != c.allowed {
+				t.Errorf("%s %q signs with %s: %v, want allowed %v", c.who.Kind, c.who.Name, c.key, err, c.allowed)
+			}
+		}
+		if _, err := m.UseKey(ctx, alice, node.KeyUse{Key: "app/k", Verb: fsm.Derive}); !errors.Is(err, fsm.NotAllowed) {
+			t.Errorf("a use that the key is not for: %v", err)
+		}
+		page, err := m.ListAsForTest(alice, node.KeyFilter{})
+		if err != nil || len(page.Keys) != 2 {
+			t.Errorf("alice sees %d keys, %v", len(page.Keys), err)
+		}
+
+		// Another node checks the rights again, and a removal applies there too.
+		m.Device.Plan(hsmtest.Plan{Times: -1, Err: &hsm.Error{Op: "any", Err: hsm.ErrGone}})
+		if err := sign(bob, "app/k"); err != nil {
+			t.Errorf("bob, one hop away: %v", err)
+		}
+		if err := sign(bob, "app/hers"); !errors.Is(err, fsm.NotAllowed) {
+			t.Errorf("bob with alice's key, one hop away: %v", err)
+		}
+		// Only the node that alice is connected to can know that she is alice.
+		if err := sign(alice, "app/hers"); !errors.Is(err, node.ErrNotHere) {
+			t.Errorf("alice with her own key, one hop away: %v", err)
+		}
+		m.Device.Heal()
+		for _, other := range l.Members {
+			if other == m {
+				continue
+			}
+			if err := clustertest.ForgeUse(ctx, m.Node, other.ID(), alice.Fingerprint, "app/hers", clustertest.Digest[:]); !errors.Is(err, node.ErrForbidden) {
+				t.Errorf("a member that says it asks for alice: %v", err)
+			}
+			if err := clustertest.ForgeUse(ctx, m.Node, other.ID(), alice.Fingerprint, "app/k", clustertest.Digest[:]); err != nil {
+				t.Errorf("a key that names nobody: %v", err)
+			}
+		}
+		if err := m.ProposeAs(ctx, l.Operators[0].Public().Fingerprint(), &fsm.ClientRemove{Fingerprint: bob.Fingerprint}); err != nil {
+			t.Fatal(err)
+		}
+		if err := sign(bob, "app/k"); !errors.Is(err, fsm.NotAllowed) {
+			t.Errorf("bob, removed: %v", err)
+		}
+	})
+}
