@@ -302,8 +302,10 @@ func TestALostVersionWhoseNumberIsTaken(t *testing.T) {
 		}
 		away.Crash()
 		h.must(h.Leader().CreateKey(t.Context(), node.KeySpec{Name: "other", Type: hsm.AES256}))
-		go func() { time.Sleep(3 * time.Second); away.Start() }() // the key wants three copies
+		var starting sync.WaitGroup
+		starting.Go(func() { time.Sleep(3 * time.Second); away.Start() }) // the key wants three copies
 		h.rotate("k")
+		starting.Wait()
 		if err := h.adopt(away, "k@2", ""); !errors.Is(err, fsm.Exists) {
 			t.Errorf("under a number that is taken: %v", err)
 		}
