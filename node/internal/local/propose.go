@@ -98,8 +98,11 @@ func (n *Node) View() *fsm.View {
 	if m := n.membership.Load(); m != nil {
 		return m.State.State()
 	}
-	return fsm.New().State()
+	return emptyView
 }
+
+// emptyView is the state of a node that is in no cluster. Views never change, so all nodes share it.
+var emptyView = fsm.New().State()
 
 // Consistent returns a state that contains everything acknowledged before the call.
 func (n *Node) Consistent(ctx context.Context) (*fsm.View, error) {
