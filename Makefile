@@ -1,4 +1,4 @@
-# What the tests need besides Go: Debian package names; commands and files to look for.
+# What `make test-all` needs besides Go: Debian package names; commands and files to look for.
 PACKAGES := openssl groff-base mmdebstrap openssh-client python3 curl gcc libc6-dev pkg-config libpcsclite-dev pcscd vsmartcard-vpcd opensc opensc-pkcs11 iproute2 iptables procps util-linux softhsm2 age systemd swtpm tpm2-tools git libwrap0 p11-kit-modules libp11-kit-dev gnutls-bin libengine-pkcs11-openssl python3-hvac chromium
 # Of these only the programs are taken: to install them would start servers.
 PROMETHEUS := prometheus usr/bin/prometheus usr/bin/promtool
@@ -16,7 +16,17 @@ STATICCHECK := honnef.co/go/tools/cmd/staticcheck@v0.8.2
 # programs are built with those of this file. `make test` runs with the former, `make race` with these.
 NEWEST := -modfile=$(CURDIR)/internal/newest/newest.mod
 
-.PHONY: help build build-hardware packages test clients plain hosted etcdraft faults hardware hardware-hosted deps race check modules fuzz bench chaos fire model simulate mutants released rig rig-up rig-down rig-test rig-soak rig-speed
+# go test, with a record of each test's result and time. Tests that wait leave room for others.
+RECORD  := $(CURDIR)/bin/tests.jsonl
+TESTRUN := go run ./internal/testrun -record $(RECORD)
+GOTEST  := -vet=off -p=3 -parallel=8 -timeout=20m
+# The tier of the tests that follow the first: see internal/testtier.
+ALL     := KEYCUSTODIAN_TESTS=all
+SIDE_BY_SIDE := $(MAKE) --no-print-directory --output-sync=target
+
+.PHONY: help build build-hardware packages deps test test-all test-rest plain plain-rest hardware faults modules etcdraft slowest
+.PHONY: check race race-all hosted hosted-all fuzz release-check clients mutants model simulate chaos fire bench released
+.PHONY: rig rig-up rig-down rig-test rig-soak rig-speed
 
 help: ## lists what make can do here
 	@awk -F ':.*## ' '/^[a-z-]+:.*## / { \
@@ -36,10 +46,47 @@ build-hardware: ## the same with the drivers of hardware; needs gcc, pkg-config 
 packages: ## bin/packages: deb, rpm and tar.gz of this commit, with checksums and lists of their modules; needs what build-hardware needs
 	cd packaging && go run . -out $(CURDIR)/bin/packages
 
-test: deps ## everything; what needs disks of its own, only as root
-	go build ./...
-	@echo "three parts run side by side, and each one's output comes when it has ended"
-	@$(MAKE) --no-print-directory -j3 --output-sync=target plain faults hardware-hosted
+test: ## the tests that need only Go: minutes
+	@rm -f $(RECORD)
+	$(TESTRUN) -- $(GOTEST) ./...
+
+test-all: deps test ## also those that need other programs, emulated hardware, root or more time
+	@$(MAKE) --no-print-directory test-rest
+
+# What `make test` has left. Each part's output comes when it has ended.
+test-rest: deps
+	@$(SIDE_BY_SIDE) -j3 plain-rest faults hardware modules
+
+plain: test plain-rest
+
+plain-rest: deps
+	$(ALL) $(TESTRUN) -rest -- $(GOTEST) ./...
+
+hardware: deps ## emulated cards behind a pcscd of their own, and SoftHSM2 tokens; as root, for namespaces
+	$(ALL) $(TESTRUN) -tagged -- $(GOTEST) -tags=pkcs11 ./...
+	$(ALL) $(TESTRUN) -mode pkcs11 -- $(GOTEST) -tags=pkcs11 ./hsm/drivers
+
+faults: deps ## processes that die at one instant, lose what they write, or lie; as root, for disks of its own
+	$(ALL) $(TESTRUN) -tagged -- $(GOTEST) -tags=faults ./...
+
+slowest: ## the 20 slowest tests since `make test` began
+	@$(TESTRUN) -slowest 20
+
+race: deps ## the tests of internal/testrun/race.txt under the race detector, with the newest modules
+	$(ALL) $(TESTRUN) -mode race -list internal/testrun/race.txt -- $(GOTEST) $(NEWEST) -race -short
+
+# Not the tests of the source tree, which run nothing of the product, nor the model, in which nothing is concurrent.
+race-all: deps
+	$(ALL) $(TESTRUN) -mode race -- $(GOTEST) -timeout=60m $(NEWEST) -race -short $$(go list ./... | grep -vE '/internal/(model|mutant|repotest)$$')
+
+hosted: deps ## the tests of internal/testrun/hosted.txt on the logs of programs that embed nodes
+	$(ALL) KEYCUSTODIAN_TEST_HOSTED=1 $(TESTRUN) -mode hosted -list internal/testrun/hosted.txt -- $(GOTEST) -short
+
+hosted-all: deps
+	$(ALL) KEYCUSTODIAN_TEST_HOSTED=1 $(TESTRUN) -mode hosted -- $(GOTEST) ./node ./node/internal/...
+
+release-check: ## everything in every mode, with mutants, model and clients: hours
+	for target in test-all check hosted-all race-all fuzz rig chaos simulate model mutants clients; do $(MAKE) $$target || exit 1; done
 
 # Programs of others that use a cluster by nodectl agent, and are in no package of Debian's.
 # OpenDNSSEC's is taken out of its package, which would set up a user for the services.
@@ -54,48 +101,15 @@ clients: ## builds them and tests with them, and with libraries that have a modu
 		there=$$(mktemp -d) && trap 'rm -rf "$$there"' EXIT && ( cd "$$there" && \
 			apt-get -o APT::Sandbox::User=root download -qq libhsm-bin && dpkg-deb -x libhsm-bin_*.deb . ) && \
 		install "$$there/usr/bin/ods-hsmutil" bin/clients/; }
-	KEYCUSTODIAN_TESTS=all KEYCUSTODIAN_CLIENTS=1 PATH=$(CURDIR)/bin/clients:$$PATH go test -vet=off -run '^TestAgent$$' ./cmd/nodectl/e2e
+	$(ALL) KEYCUSTODIAN_CLIENTS=1 PATH=$(CURDIR)/bin/clients:$$PATH go test -vet=off -run '^TestAgent$$' ./cmd/nodectl/e2e
 	for module in clients clients/kubernetes; do \
 		( cd $$module && go mod tidy -diff && go vet ./... && PATH=$(CURDIR)/bin/clients:$$PATH go test -vet=off -timeout 30m ./... ) || exit 1; \
 	done
 
-# The parts of `make test` run side by side, as each one mostly waits: for elections, for
-# processes, for pcscd.
-plain: deps ## the tests of a build without tags
-	go test -vet=off -parallel 4 -timeout 60m ./...
-
-hardware-hosted: # one after the other: the tests of nodes are compiled by `make plain` meanwhile
-	$(MAKE) --no-print-directory hardware
-	$(MAKE) --no-print-directory hosted
-
-# Tests that ask for such a log themselves would do the same again.
-hosted: ## the tests of nodes once more, on the logs of programs that embed them
-	@same=$$(awk -F'[ (]' '/^func /{test=$$2} /Hosted: true|startHosted\(/{if (test ~ /^Test/) print test}' node/*_test.go | sort -u | paste -sd '|') && \
-	[ -n "$$same" ] && echo "KEYCUSTODIAN_TEST_HOSTED=1 go test ./node" && \
-	KEYCUSTODIAN_TEST_HOSTED=1 go test -vet=off -short -parallel 4 -timeout 30m -skip "^($$same)\$$" ./node
-	$(MAKE) --no-print-directory etcdraft
-
 etcdraft: ## the module for hosts on etcd's raft, with the oldest and the newest version of that: seconds once built
-	cd node/etcdraft && go vet ./... && go test -vet=off ./... && go test -vet=off -modfile newest.mod .
+	cd node/etcdraft && export $(ALL) && go test -vet=off ./... && go test -vet=off -modfile newest.mod .
 
-faults: deps ## processes that die at one instant, lose what they write, or lie; as root, for disks of its own
-	go test -vet=off -timeout 30m -parallel 8 -tags faults ./cmd/nodectl/e2e/faults
-
-# All of the packages that are others with the tag, and of those that are large only the
-# tests in files that a build without it does not have.
-FILES_OF_TESTS := {{$$folder := .Dir}}{{range .TestGoFiles}}{{$$folder}}/{{.}}{{"\n"}}{{end}}{{range .XTestGoFiles}}{{$$folder}}/{{.}}{{"\n"}}{{end}}
-hardware: deps ## emulated cards behind a pcscd of their own, and SoftHSM2 tokens: two minutes; as root, for namespaces
-	go build -tags pkcs11 ./...
-	@large="./hsm/smartcard ./cmd/nodectl"; \
-	both=$$(go list -f '$(FILES_OF_TESTS)' $$large) && all=$$(go list -tags pkcs11 -f '$(FILES_OF_TESTS)' $$large) && \
-	only=$$(echo "$$all" | grep -vxF "$$both" | xargs sed -n 's/^func \(Test[A-Za-z0-9_]*\)(.*/\1/p' | paste -sd '|') && [ -n "$$only" ] || exit 1; \
-	echo "go test -tags pkcs11 ./hsm ./hsm/drivers ./hsm/pcsc ./hsm/pkcs11"; \
-	go test -vet=off -timeout 30m -tags pkcs11 ./hsm ./hsm/drivers ./hsm/pcsc ./hsm/pkcs11 & small=$$!; \
-	echo "go test -tags pkcs11 -run '$$only' $$large"; \
-	go test -vet=off -timeout 30m -tags pkcs11 -run "^($$only)\$$" $$large; failed=$$?; \
-	wait $$small && exit $$failed
-
-deps: ## installs what the tests need (root on Debian), or names what is missing
+deps: ## installs what `make test-all` needs (root on Debian), or names what is missing
 	@missing=""; for c in $(COMMANDS); do command -v $$c >/dev/null || missing="$$missing $$c"; done; \
 	for f in $(FILES); do [ -e $$f ] || missing="$$missing $$f"; done; \
 	[ -z "$$missing" ] && exit 0; \
@@ -109,27 +123,26 @@ deps: ## installs what the tests need (root on Debian), or names what is missing
 		take $(PROMETHEUS) && take $(SSHD) && take $(NGINX); \
 	else echo "the tests need:$$missing (Debian packages: $(PACKAGES), and the programs of $(firstword $(PROMETHEUS)), $(firstword $(SSHD)) and $(firstword $(NGINX)))" >&2; exit 1; fi
 
-race: deps ## without the tests that only are large, those of the source tree, which run nothing of the product, and those of the model, in which nothing is concurrent
-	go test $(NEWEST) -race -vet=off -short -parallel 4 -timeout 45m $$(go list ./... | grep -vE '/internal/(model|mutant|repotest)$$')
-
 # The packages that are also checked in a build that erases secrets from the heap. The others would
 # compile every node for that, or know no secret.
-ERASING = $$(go list ./internal/... | grep -vE '/internal/(model|mutant|repotest|samples)$$')
+ERASING := ./internal/secret ./internal/callerkey ./internal/passwordparts ./internal/auditsink
 
-# With all tags at once, every file is seen in one of two builds. What go test would have vetted once
-# more is vetted here.
-check: deps modules
+# With all tags at once, every file is seen in one of two builds. The second has only the packages with such files.
+TAGS   := faults,rig,pkcs11
+TAGGED  = $$(grep -rlE --include='*.go' '^//go:build .*(faults|rig|pkcs11)' cmd hsm internal node | sed 's|^|./|; s|/[^/]*$$||' | sort -u)
+
+check: deps ## gofmt, go vet and staticcheck
 	@unformatted=$$(gofmt -l .); [ -z "$$unformatted" ] || { echo "gofmt: $$unformatted" >&2; exit 1; }
 	go vet ./...
-	go vet -tags faults,rig,pkcs11 ./...
+	go vet -tags $(TAGS) $(TAGGED)
 	go run $(STATICCHECK) ./...
-	go run $(STATICCHECK) -tags faults,rig,pkcs11 ./...
+	go run $(STATICCHECK) -tags $(TAGS) $(TAGGED)
 	cd node/etcdraft && go vet ./... && go mod tidy -diff && go mod tidy -diff -modfile newest.mod && go run $(STATICCHECK) ./...
 	GOEXPERIMENT=runtimesecret go vet $(ERASING)
-	GOEXPERIMENT=runtimesecret go test $(ERASING)
+	$(ALL) GOEXPERIMENT=runtimesecret go test -vet=off $(ERASING)
 
-modules: ## the module files, the packaging tool, and our replacement of github.com/hashicorp/vault
-	cd packaging && go mod tidy -diff && go vet ./... && go run $(STATICCHECK) ./... && go test -vet=off ./...
+modules: deps etcdraft ## the module files, the packaging tool, and our replacement of github.com/hashicorp/vault
+	cd packaging && go mod tidy -diff && go vet ./... && go run $(STATICCHECK) ./... && $(ALL) go test -vet=off ./...
 	go mod tidy -diff
 	go mod tidy $(NEWEST) -diff
 	cd dkek/vault && go vet ./...
@@ -154,12 +167,12 @@ bench: ## the figures of docs/performance.md, on a machine that does nothing els
 	go test -run '^$$' -bench . -benchtime 1s -p 1 -timeout 90m ./...
 
 chaos: deps ## five nodes under load, with every known fault: minutes; as root, for disks of its own
-	KEYCUSTODIAN_CHAOS=full go test -timeout 60m -tags faults -run '^TestChaos$$' -v ./cmd/nodectl/e2e/faults
+	$(ALL) KEYCUSTODIAN_CHAOS=full go test -timeout 60m -tags faults -run '^TestChaos$$' -v ./cmd/nodectl/e2e/faults
 
 fire: chaos
 
 model: ## larger searches of the model of key sharing, and longer walks by it: minutes, and 4 GB
-	KEYCUSTODIAN_MODEL=full go test -count=1 -p 1 -parallel 1 -timeout 60m -run '^TestModel' -v ./internal/model ./fsm
+	$(ALL) KEYCUSTODIAN_MODEL=full go test -count=1 -p 1 -parallel 1 -timeout 60m -run '^TestModel' -v ./internal/model ./fsm
 
 simulate: TIME ?= 10m
 simulate: ## draws all features and faults at random, with new seeds, for TIME (10m)
