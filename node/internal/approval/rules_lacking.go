@@ -6,7 +6,6 @@ import (
 	"fmt"
 	"slices"
 	"strings"
-	"sync"
 
 	"github.com/keycustodian/keycustodian/fsm"
 	"github.com/keycustodian/keycustodian/node/api"
@@ -88,23 +87,12 @@ func (r *Rules) GuardedElsewhere(ctx context.Context, view *fsm.View, name strin
 	if cluster, ok := view.Cluster(); !ok || cluster.Incarnation == 1 {
 		return false
 	}
-	ctx, cancel := context.WithTimeout(ctx, r.node.Stretch(pinnedTimeout))
-	defer cancel()
-	members := local.MembersByName(view)
-	answers := make(chan bool, len(members))
-	var asking sync.WaitGroup
-	for _, m := range members {
-		if m.ID != r.node.ID() {
-			asking.Go(func() {
-				var guards bool
-				if r.node.Call(ctx, m.ID, MethodLacks, LacksQuestion{name, view.Index(), end}, &guards) == nil && guards {
-					answers <- true
-				}
-			})
-		}
-	}
-	asking.Wait()
-	return len(answers) > 0
+	q := LacksQuestion{name, view.Index(), end}
+	answers := local.AskMembers(ctx, r.node, view, pinnedTimeout, func(ctx context.Context, m *fsm.Member) bool {
+		var guards bool
+		return m.ID != r.node.ID() && r.node.Call(ctx, m.ID, MethodLacks, q, &guards) == nil && guards
+	})
+	return slices.ContainsFunc(answers, func(a local.MemberAnswer[bool]) bool { return a.Answer })
 }
 
 func (r *Rules) answerLacks(ctx context.Context, _ *fsm.Member, q LacksQuestion) (bool, error) {

@@ -2,7 +2,6 @@ package approval
 
 import (
 	"context"
-	"sync"
 	"time"
 
 	"github.com/keycustodian/keycustodian/dkek"
@@ -28,27 +27,19 @@ type PinnedQuestion struct {
 // PinnedAt asks each member whether it has pinned a rule of a state, with all versions of its key.
 // It returns the names of those that say so, and of the others.
 func (r *Rules) PinnedAt(ctx context.Context, view *fsm.View, rule *fsm.RuleRecord) (yes, no []string) {
-	ctx, cancel := context.WithTimeout(ctx, r.node.Stretch(pinnedTimeout))
-	defer cancel()
 	q := PinnedQuestion{Name: rule.Name, Rule: *rule.Ref(), Hashes: keyHashes(view, rule.Name), Index: view.Index()}
-	members := local.MembersByName(view)
-	pinned := make([]bool, len(members))
-	var asking sync.WaitGroup
-	for i, m := range members {
-		asking.Go(func() {
-			if m.ID == r.node.ID() {
-				pinned[i] = r.hasPinned(q)
-			} else if r.node.Call(ctx, m.ID, MethodPinned, q, &pinned[i]) != nil {
-				pinned[i] = false
-			}
-		})
-	}
-	asking.Wait()
-	for i, m := range members {
-		if pinned[i] {
-			yes = append(yes, m.Name)
+	answers := local.AskMembers(ctx, r.node, view, pinnedTimeout, func(ctx context.Context, m *fsm.Member) bool {
+		if m.ID == r.node.ID() {
+			return r.hasPinned(q)
+		}
+		var pinned bool
+		return r.node.Call(ctx, m.ID, MethodPinned, q, &pinned) == nil && pinned
+	})
+	for _, a := range answers {
+		if a.Answer {
+			yes = append(yes, a.Member.Name)
 		} else {
-			no = append(no, m.Name)
+			no = append(no, a.Member.Name)
 		}
 	}
 	return yes, no

@@ -7,7 +7,6 @@ import (
 	"errors"
 	"fmt"
 	"io"
-	"io/fs"
 	"slices"
 	"sync"
 	"time"
@@ -15,6 +14,7 @@ import (
 	"github.com/keycustodian/keycustodian/dkek"
 	"github.com/keycustodian/keycustodian/fsm"
 	"github.com/keycustodian/keycustodian/node/api"
+	"github.com/keycustodian/keycustodian/node/internal/exchange"
 	"github.com/keycustodian/keycustodian/node/internal/local"
 )
 
@@ -23,12 +23,6 @@ const (
 	recordFile = "backup"
 	// Method asks a member for its Report.
 	Method = "backup.newest"
-
-	lookEvery  = time.Minute // how often a node asks the others, and looks whether a backup is due
-	askTimeout = time.Second
-	// clockSlack is how far a member's backup may lie in this node's future. A later one would hide
-	// that no more backups are made.
-	clockSlack = 5 * time.Minute
 )
 
 // Report is what a member tells another one about backups.
@@ -46,49 +40,26 @@ type Backups struct {
 	last      lastFile
 	takenOver bool // see takeOver
 
+	newest *exchange.Record[*Record, Report] // nil in it: none is known
+
 	mu      sync.Mutex
-	newest  *Record
 	trouble map[dkek.NodeID]string
 }
 
 // New returns the backups of a node. It reads no file and starts nothing.
 func New(n *local.Node, schedule Schedule) *Backups {
-	return &Backups{node: n, schedule: schedule, trouble: map[dkek.NodeID]string{}}
+	names := exchange.Names{File: recordFile, Method: Method, Subject: "backup: the record of the newest backup"}
+	return &Backups{node: n, schedule: schedule, newest: exchange.New[*Record, Report](n, names), trouble: map[dkek.NodeID]string{}}
 }
 
 // Start answers the members, asks them, and follows the schedule, until the node ends.
 func (b *Backups) Start(m *local.Membership) {
 	n := b.node
-	if err := b.load(); err != nil {
-		n.Logger().Warn("backup: the record of the newest backup cannot be read, and starts again", "reason", err)
-	}
-	local.Handle(n, Method, func(context.Context, *fsm.Member, local.Empty) (Report, error) {
-		b.mu.Lock()
-		defer b.mu.Unlock()
-		return Report{b.newest.forMembers(n.View()), b.trouble[n.ID()]}, nil
-	})
-	n.RunOnChange(nil, lookEvery, func(ctx context.Context) { b.Refresh(ctx, n.View()) })
+	b.newest.Start(func(r *Record) Report { return Report{r.forMembers(n.View()), b.Trouble(n.ID())} })
+	n.RunOnChange(nil, exchange.Interval, func(ctx context.Context) { b.Refresh(ctx, n.View()) })
 	if b.schedule.Dir != "" {
-		n.RunOnChange(m.State.Watch(fsm.TableMembers, fsm.TableCluster, fsm.TableRules), min(lookEvery, b.schedule.Every), b.follow)
+		n.RunOnChange(m.State.Watch(fsm.TableMembers, fsm.TableCluster, fsm.TableRules), min(exchange.Interval, b.schedule.Every), b.follow)
 	}
-}
-
-func (b *Backups) load() error {
-	content, err := b.node.Files().Read(recordFile)
-	if errors.Is(err, fs.ErrNotExist) {
-		return nil
-	}
-	if err != nil {
-		return err
-	}
-	var r Record
-	if err := local.WireDecoder.Unmarshal(content, &r); err != nil {
-		return err
-	}
-	b.mu.Lock()
-	defer b.mu.Unlock()
-	b.newest = &r
-	return nil
 }
 
 // ErrRotating means that a backup would not verify, because the state has another key for this node.
@@ -115,45 +86,27 @@ func (b *Backups) write(w io.Writer, view *fsm.View) (*Record, error) {
 // note keeps a record if its backup has a later state than the newest one, or the same state and
 // was made later.
 func (b *Backups) note(r *Record) {
-	b.mu.Lock()
-	defer b.mu.Unlock()
-	if old := b.newest; old != nil {
-		order := slices.Compare(r.order(), old.order())
-		if tellsMore := old.Contents == nil && r.Contents != nil; order < 0 || order == 0 && !tellsMore {
-			return
+	b.newest.Update(func(newest **Record) bool {
+		if old := *newest; old != nil {
+			order := slices.Compare(r.order(), old.order())
+			if tellsMore := old.Contents == nil && r.Contents != nil; order < 0 || order == 0 && !tellsMore {
+				return false
+			}
 		}
-	}
-	b.newest = r
-	content, err := local.WireEncoder.Marshal(r)
-	if err == nil {
-		err = b.node.Files().Write(recordFile, content)
-	}
-	if err != nil {
-		b.node.Logger().Warn("backup: the record of the newest backup cannot be written", "reason", err)
-	}
+		*newest = r
+		return true
+	})
 }
 
-// Refresh asks the other members for their reports. It waits for askTimeout at most.
+// Refresh asks the other members for their reports. A member that gives none has no trouble to show:
+// status says that it does not answer, and an older one has no schedule.
 func (b *Backups) Refresh(ctx context.Context, view *fsm.View) {
-	ctx, cancel := context.WithTimeout(ctx, b.node.Stretch(askTimeout))
-	defer cancel()
-	var asking sync.WaitGroup
-	for m := range view.Members() {
-		if m.ID == b.node.ID() {
-			continue
+	b.newest.Ask(ctx, view, func(from dkek.NodeID, said Report, _ error) {
+		b.setTrouble(from, said.Trouble)
+		if said.Newest != nil && b.possible(said.Newest) {
+			b.note(said.Newest)
 		}
-		asking.Go(func() {
-			var said Report
-			if b.node.Call(ctx, m.ID, Method, local.Empty{}, &said) != nil {
-				said = Report{} // status says that the member does not answer; an older one has no schedule
-			}
-			b.setTrouble(m.ID, said.Trouble)
-			if said.Newest != nil && b.possible(said.Newest) {
-				b.note(said.Newest)
-			}
-		})
-	}
-	asking.Wait()
+	})
 }
 
 // possible reports whether a backup can have been made by now. The record of one that cannot would
@@ -161,7 +114,7 @@ func (b *Backups) Refresh(ctx context.Context, view *fsm.View) {
 func (b *Backups) possible(r *Record) bool {
 	view := b.node.View()
 	cluster, ok := view.Cluster()
-	return ok && r.Incarnation <= cluster.Incarnation && r.Index <= view.Index() && r.Time <= b.node.Now().Add(clockSlack).UnixMilli()
+	return ok && r.Incarnation <= cluster.Incarnation && r.Index <= view.Index() && !exchange.InFuture(b.node, r.Time)
 }
 
 func (b *Backups) setTrouble(id dkek.NodeID, text string) {
@@ -179,9 +132,7 @@ func (b *Backups) Trouble(id dkek.NodeID) string {
 
 // Newest describes the newest backup that this node knows of. It is nil if there is none.
 func (b *Backups) Newest(view *fsm.View) *api.Backup {
-	b.mu.Lock()
-	r := b.newest
-	b.mu.Unlock()
+	r := b.newest.Value()
 	if r == nil {
 		return nil
 	}

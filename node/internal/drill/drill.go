@@ -4,9 +4,6 @@ package drill
 
 import (
 	"context"
-	"errors"
-	"fmt"
-	"io/fs"
 	"slices"
 	"sync"
 	"time"
@@ -15,6 +12,7 @@ import (
 	"github.com/keycustodian/keycustodian/fsm"
 	"github.com/keycustodian/keycustodian/node/api"
 	"github.com/keycustodian/keycustodian/node/internal/ceremony"
+	"github.com/keycustodian/keycustodian/node/internal/exchange"
 	"github.com/keycustodian/keycustodian/node/internal/local"
 	"github.com/keycustodian/keycustodian/node/internal/text"
 )
@@ -25,12 +23,7 @@ const (
 	// Method asks a member for its Report.
 	Method = "drill.history"
 
-	lookEvery  = time.Minute // how often a node asks the others, and looks whether a drill is due
-	askTimeout = time.Second
-	// clockSlack is how far a member's record may lie in this node's future. A later one would hide
-	// that a drill is due.
-	clockSlack = 5 * time.Minute
-	maxText    = 400 // bytes of another member's text
+	maxText = 400 // bytes of another member's text
 )
 
 // Record describes a drill that has ended.
@@ -88,15 +81,16 @@ type Drills struct {
 	every      time.Duration // 0: this node opens no drills
 	ceremonies *ceremony.Ceremonies
 	tried      time.Time // when the scratch device last was of no use; only follow uses it
+	history    *exchange.Record[History, Report]
 
 	mu        sync.Mutex
-	history   History
 	schedules map[dkek.NodeID]schedule
 }
 
 // New returns the drills of a node. It reads no file and starts nothing.
 func New(n *local.Node, every time.Duration) *Drills {
-	return &Drills{node: n, every: every, schedules: map[dkek.NodeID]schedule{}}
+	names := exchange.Names{File: historyFile, Method: Method, Subject: "drill: the record of the last drills"}
+	return &Drills{node: n, every: every, history: exchange.New[History, Report](n, names), schedules: map[dkek.NodeID]schedule{}}
 }
 
 // Start records drills, exchanges reports with the members and follows the schedule, until the node
@@ -104,40 +98,19 @@ func New(n *local.Node, every time.Duration) *Drills {
 func (d *Drills) Start(m *local.Membership, ceremonies *ceremony.Ceremonies) {
 	n := d.node
 	d.ceremonies = ceremonies
-	if err := d.load(); err != nil {
-		n.Logger().Warn("drill: the record of the last drills cannot be read, and starts again", "reason", err)
-	}
-	d.setSchedule(n.ID(), schedule{every: d.every})
-	local.Handle(n, Method, func(context.Context, *fsm.Member, local.Empty) (Report, error) {
+	d.history.Start(func(h History) Report {
 		d.mu.Lock()
 		defer d.mu.Unlock()
-		return Report{d.history, uint32(d.every / time.Second), d.schedules[n.ID()].trouble}, nil
+		return Report{h, uint32(d.every / time.Second), d.schedules[n.ID()].trouble}
 	})
-	n.RunOnChange(m.State.Watch(fsm.TableCeremonies), lookEvery, func(context.Context) { d.read(n.View()) })
-	n.RunOnChange(nil, lookEvery, func(ctx context.Context) {
+	d.setSchedule(n.ID(), schedule{every: d.every})
+	n.RunOnChange(m.State.Watch(fsm.TableCeremonies), exchange.Interval, func(context.Context) { d.read(n.View()) })
+	n.RunOnChange(nil, exchange.Interval, func(ctx context.Context) {
 		d.Refresh(ctx, n.View())
 		if d.every > 0 && n.Confirmed() {
 			d.follow(ctx)
 		}
 	})
-}
-
-func (d *Drills) load() error {
-	content, err := d.node.Files().Read(historyFile)
-	if errors.Is(err, fs.ErrNotExist) {
-		return nil
-	}
-	var h History
-	if err == nil {
-		err = local.WireDecoder.Unmarshal(content, &h)
-	}
-	if err != nil {
-		return fmt.Errorf("%s: %w", historyFile, err)
-	}
-	d.mu.Lock()
-	defer d.mu.Unlock()
-	d.history = h
-	return nil
 }
 
 // read records the last drills of a state.
@@ -175,46 +148,26 @@ func (d *Drills) recordOf(c *fsm.Ceremony) *Record {
 
 // note keeps those records that are later than the known ones.
 func (d *Drills) note(records ...*Record) {
-	d.mu.Lock()
-	defer d.mu.Unlock()
-	changed := false
-	for _, r := range records {
-		changed = r != nil && d.history.add(r) || changed
-	}
-	if !changed {
-		return
-	}
-	content, err := local.WireEncoder.Marshal(d.history)
-	if err == nil {
-		err = d.node.Files().Write(historyFile, content)
-	}
-	if err != nil {
-		d.node.Logger().Warn("drill: the record of the last drills cannot be written", "reason", err)
-	}
+	d.history.Update(func(h *History) (changed bool) {
+		for _, r := range records {
+			changed = r != nil && h.add(r) || changed
+		}
+		return changed
+	})
 }
 
-// Refresh reads a state, and asks the other members for their reports. It waits for askTimeout at
-// most. The schedule of a member that does not answer stays known.
+// Refresh reads a state, and asks the other members for their reports. The schedule of a member that
+// does not answer stays known.
 func (d *Drills) Refresh(ctx context.Context, view *fsm.View) {
 	if !d.node.IsMember() || !d.started() {
 		return
 	}
 	d.read(view)
-	ctx, cancel := context.WithTimeout(ctx, d.node.Stretch(askTimeout))
-	defer cancel()
-	var asking sync.WaitGroup
-	for m := range view.Members() {
-		if m.ID == d.node.ID() {
-			continue
+	d.history.Ask(ctx, view, func(from dkek.NodeID, said Report, err error) {
+		if err == nil || local.IsUnknownMethod(err) {
+			d.hear(view, from, said)
 		}
-		asking.Go(func() {
-			var said Report
-			if err := d.node.Call(ctx, m.ID, Method, local.Empty{}, &said); err == nil || local.IsUnknownMethod(err) {
-				d.hear(view, m.ID, said)
-			}
-		})
-	}
-	asking.Wait()
+	})
 }
 
 // started reports whether the file was read. An earlier record would overwrite it.
@@ -234,7 +187,7 @@ func (d *Drills) hear(view *fsm.View, from dkek.NodeID, said Report) {
 	}
 	known := extent{cluster.Incarnation, view.Index(), view.Count(fsm.TableCeremonies) < fsm.MaxCeremonies}
 	for _, r := range []*Record{said.History.Succeeded, said.History.Ended} {
-		if r != nil && known.mayLack(r) && r.Time <= d.node.Now().Add(clockSlack).UnixMilli() {
+		if r != nil && known.mayLack(r) && !exchange.InFuture(d.node, r.Time) {
 			r.Outcome, r.Detail = fsm.Outcome(clean(string(r.Outcome))), clean(r.Detail)
 			d.note(r)
 		}
@@ -260,10 +213,4 @@ func (d *Drills) setSchedule(id dkek.NodeID, s schedule) schedule {
 	former := d.schedules[id]
 	d.schedules[id] = s
 	return former
-}
-
-func (d *Drills) known() History {
-	d.mu.Lock()
-	defer d.mu.Unlock()
-	return d.history
 }

@@ -60,8 +60,8 @@ func FuzzFile(f *testing.F) {
 	}
 	localtest.FuzzFile(f, n, historyFile, seed, func(*testing.T, []byte) error {
 		d := New(n, time.Hour)
-		err := d.load()
-		d.known().next(time.Hour)
+		err := d.history.Load()
+		d.history.Value().next(time.Hour)
 		return err
 	})
 }

@@ -98,7 +98,7 @@ func (d *Drills) follow(ctx context.Context) {
 // wanted reports whether this node's schedule asks for a new drill.
 func (d *Drills) wanted(view *fsm.View) bool {
 	open, _ := openDrill(view)
-	return open == nil && hasKeys(view) && !d.node.Now().Before(d.known().next(d.every))
+	return open == nil && hasKeys(view) && !d.node.Now().Before(d.history.Value().next(d.every))
 }
 
 func (d *Drills) openIfDue(ctx context.Context) error {
@@ -111,7 +111,7 @@ func (d *Drills) openIfDue(ctx context.Context) error {
 	}
 	d.read(view)
 	cluster, _ := view.Cluster()
-	history := d.known()
+	history := d.history.Value()
 	if !d.wanted(view) {
 		return nil
 	}
@@ -157,7 +157,7 @@ func (d *Drills) obstacle(ctx context.Context, view *fsm.View) error {
 // operator has approved this one.
 func (d *Drills) withdrawIfNeedless(ctx context.Context) {
 	row, scheduled := openDrill(d.node.View())
-	last := d.known().Succeeded
+	last := d.history.Value().Succeeded
 	if !scheduled || row.Opener != d.node.ID() || len(row.Approvals) > 0 || last == nil {
 		return
 	}

@@ -13,7 +13,7 @@ import (
 // Status describes the last successful drill and the schedule. warning says what operators have to do
 // about them, and is empty if there is nothing.
 func (d *Drills) Status(view *fsm.View) (shown api.Drills, warning string) {
-	history := d.known()
+	history := d.history.Value()
 	if r := history.Succeeded; r != nil {
 		shown.Last = &api.Drill{Ceremony: r.Ceremony.String(), At: local.LogTime(r.Time), Node: local.MemberName(view, r.Node), Epoch: r.Epoch, Detail: r.Detail}
 	}

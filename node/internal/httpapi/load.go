@@ -2,7 +2,6 @@ package httpapi
 
 import (
 	"context"
-	"sync"
 	"time"
 
 	"github.com/keycustodian/keycustodian/dkek"
@@ -37,29 +36,25 @@ func (s *Server) answerLoad(context.Context, *fsm.Member, local.Empty) (DeviceLo
 // loads returns how much the members' devices have to do, by the members' IDs. It is nil for members
 // that do not know the question. Those that do not answer are missing.
 func (s *Server) loads(ctx context.Context, view *fsm.View) map[string]*api.DeviceLoad {
-	ctx, cancel := context.WithTimeout(ctx, s.node.Stretch(loadTimeout))
-	defer cancel()
-	var mu sync.Mutex
-	var asking sync.WaitGroup
-	all := map[string]*api.DeviceLoad{}
-	for m := range view.Members() {
-		asking.Go(func() {
-			l, err := s.loadOf(ctx, m.ID)
-			if err != nil && !local.IsAnswer(err) {
-				return
-			}
-			mu.Lock()
-			defer mu.Unlock()
-			if err != nil {
-				all[m.ID.String()] = nil
-				return
-			}
-			all[m.ID.String()] = &api.DeviceLoad{
-				Rate: float64(l.Rate) / 1000, Waiting: int(l.Waiting), UnderWay: int(l.UnderWay), AtOnce: int(l.AtOnce), Capacity: float64(l.Capacity) / 1000,
-			}
-		})
+	type answer struct {
+		load  *api.DeviceLoad
+		given bool
 	}
-	asking.Wait()
+	answers := local.AskMembers(ctx, s.node, view, loadTimeout, func(ctx context.Context, m *fsm.Member) answer {
+		l, err := s.loadOf(ctx, m.ID)
+		if err != nil {
+			return answer{nil, local.IsAnswer(err)}
+		}
+		return answer{&api.DeviceLoad{
+			Rate: float64(l.Rate) / 1000, Waiting: int(l.Waiting), UnderWay: int(l.UnderWay), AtOnce: int(l.AtOnce), Capacity: float64(l.Capacity) / 1000,
+		}, true}
+	})
+	all := map[string]*api.DeviceLoad{}
+	for _, a := range answers {
+		if a.Answer.given {
+			all[a.Member.ID.String()] = a.Answer.load
+		}
+	}
 	return all
 }
 

@@ -106,36 +106,29 @@ func (k *Keys) lostVersions(ctx context.Context, view *fsm.View, name string) (v
 	if !ok || cluster.Incarnation == 1 {
 		return nil
 	}
-	bounded, cancel := context.WithTimeout(ctx, k.node.Stretch(lostTimeout))
-	defer cancel()
 	q := lostQuestion{Name: name, Incarnation: cluster.Incarnation, Index: view.Index()}
-	members := local.MembersByName(view)
-	answers := make([]lostAnswer, len(members))
-	var asking sync.WaitGroup
-	for i, m := range members {
+	answers := local.AskMembers(ctx, k.node, view, lostTimeout, func(bounded context.Context, m *fsm.Member) (answer lostAnswer) {
 		of := lostHolder{incarnation: cluster.Incarnation}
 		if m.Device != nil {
 			of.serial = m.Device.Serial
 		}
 		if k.lost.skipped(m.ID, of) {
-			continue
+			return answer
 		}
-		asking.Go(func() {
-			var err error
-			if m.ID == k.node.ID() {
-				answers[i], err = k.answerLost(bounded, nil, q)
-			} else {
-				err = k.node.Call(bounded, m.ID, MethodLost, q, &answers[i])
-			}
-			if err == nil && answers[i].None || err != nil && bounded.Err() != nil && ctx.Err() == nil {
-				k.lost.skip(m.ID, lostSkip{of, time.Now().Add(lostPause)})
-			}
-		})
-	}
-	asking.Wait()
-	for i, answer := range answers {
-		for _, v := range answer.Versions {
-			if v.node = members[i].Name; v.N <= fsm.MaxVersions {
+		var err error
+		if m.ID == k.node.ID() {
+			answer, err = k.answerLost(bounded, nil, q)
+		} else {
+			err = k.node.Call(bounded, m.ID, MethodLost, q, &answer)
+		}
+		if err == nil && answer.None || err != nil && bounded.Err() != nil && ctx.Err() == nil {
+			k.lost.skip(m.ID, lostSkip{of, time.Now().Add(lostPause)})
+		}
+		return answer
+	})
+	for _, a := range answers {
+		for _, v := range a.Answer.Versions {
+			if v.node = a.Member.Name; v.N <= fsm.MaxVersions {
 				versions = append(versions, v)
 			}
 		}

@@ -92,20 +92,15 @@ type lastReport struct {
 // RefreshReports asks all members that were not asked within reportLifetime. It waits for reportTimeout
 // at most.
 func (n *Node) RefreshReports(ctx context.Context, view *fsm.View) {
-	ctx, cancel := context.WithTimeout(ctx, n.Stretch(reportTimeout))
-	defer cancel()
-	var asking sync.WaitGroup
-	for m := range view.Members() {
-		if id := m.ID; id != n.id && n.reports.old(id) {
-			asking.Go(func() {
-				var w Report
-				asked, began := n.Now(), time.Now()
-				err := n.Call(ctx, id, "node.word", struct{}{}, &w)
-				n.reports.note(id, w, clockAhead(w.Clock, asked, time.Since(began)), err == nil || answered(err))
-			})
+	n.AskOthers(ctx, view, reportTimeout, func(ctx context.Context, id dkek.NodeID) {
+		if !n.reports.old(id) {
+			return
 		}
-	}
-	asking.Wait()
+		var w Report
+		asked, began := n.Now(), time.Now()
+		err := n.Call(ctx, id, "node.word", struct{}{}, &w)
+		n.reports.note(id, w, clockAhead(w.Clock, asked, time.Since(began)), err == nil || answered(err))
+	})
 }
 
 // answered reports whether an error is a member's answer: a member that has not caught up yet
