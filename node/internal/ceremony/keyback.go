@@ -3,13 +3,11 @@ package ceremony
 import (
 	"cmp"
 	"context"
-	"errors"
 	"fmt"
 	"slices"
 	"strings"
 
 	"github.com/keycustodian/keycustodian/fsm"
-	"github.com/keycustodian/keycustodian/hsm"
 	"github.com/keycustodian/keycustodian/node/internal/approval"
 	"github.com/keycustodian/keycustodian/node/internal/device"
 )
@@ -113,7 +111,6 @@ func (s *scratchDevice) able(view *fsm.View) ([]*fsm.Version, error) {
 }
 
 func (s *scratchDevice) restore(ctx context.Context, view *fsm.View, version *fsm.Version) error {
-	const slot = 1
 	key, ok := view.KeyByID(version.Key)
 	if !ok {
 		return fmt.Errorf("node: version %d of key %v has no key", version.N, version.Key)
@@ -122,14 +119,5 @@ func (s *scratchDevice) restore(ctx context.Context, view *fsm.View, version *fs
 	if err != nil {
 		return err
 	}
-	// A card that was reset needs a new login, and gets it as the node's own device does.
-	spare := s.scratch.device.Scratch(s.Token)
-	if _, err := device.WithLogin(ctx, spare, func(device hsm.Device) (hsm.Object, error) {
-		return device.Unwrap(ctx, slot, version.Material.Blob, hsm.Attributes{Type: key.Type})
-	}); err != nil {
-		return fmt.Errorf("node: %s@%d does not come back: %w", key.Name, version.N, err)
-	}
-	err = spare.Prove(ctx, slot, key, version, public)
-	_, left := device.WithLogin(ctx, spare, func(device hsm.Device) (struct{}, error) { return struct{}{}, device.Delete(ctx, slot) })
-	return errors.Join(err, left)
+	return s.scratch.device.ProveInScratch(ctx, s.Token, key, version, public)
 }

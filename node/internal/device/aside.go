@@ -110,7 +110,7 @@ func (d *Device) WrapAside(ctx context.Context, slot hsm.Slot) (object hsm.Objec
 	if err != nil {
 		return object, nil, err
 	}
-	blob, err = WithLogin(ctx, d, func(device hsm.Device) ([]byte, error) { return device.Wrap(ctx, slot, "") })
+	blob, err = withLogin(ctx, d, func(device hsm.Device) ([]byte, error) { return device.Wrap(ctx, slot, "") })
 	d.slots.record(slot, aside)
 	return objects[i], blob, err
 }

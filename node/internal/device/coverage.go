@@ -69,38 +69,38 @@ func (h *holdings) next(view *fsm.View, self dkek.NodeID, most int) (add, drop [
 }
 
 // Holds and gone note that the device holds a version, proven, or does not hold it any more.
-func (u *Reconciler) Holds(ref fsm.VersionRef) { u.holding.note(ref, true) }
-func (u *Reconciler) gone(ref fsm.VersionRef)  { u.holding.note(ref, false) }
+func (r *Reconciler) Holds(ref fsm.VersionRef) { r.holding.note(ref, true) }
+func (r *Reconciler) gone(ref fsm.VersionRef)  { r.holding.note(ref, false) }
 
 // cover tells the cluster which keys the device holds.
-func (u *Reconciler) cover(ctx context.Context) {
+func (r *Reconciler) cover(ctx context.Context) {
 	for {
 		select {
 		case <-ctx.Done():
 			return
-		case <-u.holding.wake:
+		case <-r.holding.wake:
 		}
 		if !wait.Sleep(ctx, coverDelay) {
 			return
 		}
 		for {
-			add, drop := u.holding.next(u.node.View(), u.node.ID(), fsm.MaxItems)
+			add, drop := r.holding.next(r.node.View(), r.node.ID(), fsm.MaxItems)
 			if len(add)+len(drop) == 0 {
 				break
 			}
-			if err := u.sayCover(ctx, add, drop); err != nil {
-				if ctx.Err() != nil || !wait.Sleep(ctx, time.Second) || u.node.Err() != nil {
+			if err := r.sayCover(ctx, add, drop); err != nil {
+				if ctx.Err() != nil || !wait.Sleep(ctx, time.Second) || r.node.Err() != nil {
 					return
 				}
-				u.node.Logger().Info("upkeep: the cluster could not be told yet which keys the device holds", "reason", err)
-				u.retry(add, drop)
+				r.node.Logger().Info("upkeep: the cluster could not be told yet which keys the device holds", "reason", err)
+				r.retry(add, drop)
 			}
 		}
 	}
 }
 
-func (u *Reconciler) sayCover(ctx context.Context, add, drop []fsm.VersionRef) error {
-	d := u.device
+func (r *Reconciler) sayCover(ctx context.Context, add, drop []fsm.VersionRef) error {
+	d := r.device
 	if !d.Reported() {
 		if err := d.Report(ctx); err != nil {
 			return err
@@ -111,32 +111,32 @@ func (u *Reconciler) sayCover(ctx context.Context, add, drop []fsm.VersionRef) e
 	}
 	ctx, cancel := context.WithTimeout(ctx, local.ProposeTime)
 	defer cancel()
-	_, err := u.node.Do(ctx, &fsm.Cover{Node: u.node.ID(), Serial: d.Serial(), Add: add, Drop: drop})
+	_, err := r.node.Do(ctx, &fsm.Cover{Node: r.node.ID(), Serial: d.Serial(), Add: add, Drop: drop})
 	return err
 }
 
 // retry notes versions again that could not be reported, as the device holds them by then.
-func (u *Reconciler) retry(refs ...[]fsm.VersionRef) {
+func (r *Reconciler) retry(refs ...[]fsm.VersionRef) {
 	for _, ref := range slices.Concat(refs...) {
-		held, _ := u.device.slots.holds(ref)
-		u.holding.note(ref, held)
+		held, _ := r.device.slots.holds(ref)
+		r.holding.note(ref, held)
 	}
 }
 
 // forgetCoverage tells the cluster that a device without a DKEK holds no key, if the state says
 // otherwise.
-func (u *Reconciler) forgetCoverage(ctx context.Context) {
-	d := u.device
+func (r *Reconciler) forgetCoverage(ctx context.Context) {
+	d := r.device
 	h := d.health.Load()
 	if h == nil || !errors.Is(h.Err, ErrDeviceBlank) || h.Info.State == hsm.Ready || !d.Reported() {
 		return
 	}
-	if u.node.View().Covered()[u.node.ID()] == 0 {
+	if r.node.View().Covered()[r.node.ID()] == 0 {
 		return
 	}
 	ctx, cancel := context.WithTimeout(ctx, local.ProposeTime)
 	defer cancel()
-	if _, err := u.node.Do(ctx, &fsm.CoverReset{Node: u.node.ID(), Serial: h.Info.Serial}); err != nil && ctx.Err() == nil {
-		u.node.Logger().Info("upkeep: the cluster could not be told yet that the device is blank", "reason", err)
+	if _, err := r.node.Do(ctx, &fsm.CoverReset{Node: r.node.ID(), Serial: h.Info.Serial}); err != nil && ctx.Err() == nil {
+		r.node.Logger().Info("upkeep: the cluster could not be told yet that the device is blank", "reason", err)
 	}
 }

@@ -61,7 +61,7 @@ func (c *Creations) Begin(ctx context.Context, request fsm.RequestID) error {
 }
 
 // Arrives says whether a creation's object is about to become the residence of its key. If it is,
-// upkeep does not load the key from its blob as well.
+// the reconciler does not load the key from its blob as well.
 func (c *Creations) Arrives(request fsm.RequestID, arriving bool) {
 	c.mu.Lock()
 	defer c.mu.Unlock()

@@ -13,19 +13,19 @@ import (
 
 // destroyDue commits the Destroy of versions whose waiting time is over. Only the leader does
 // this.
-func (u *Reconciler) destroyDue(ctx context.Context) (time.Duration, error) {
-	if !u.membership.Log.IsLeader() {
+func (r *Reconciler) destroyDue(ctx context.Context) (time.Duration, error) {
+	if !r.membership.Log.IsLeader() {
 		return 0, nil
 	}
-	now := u.node.Now().UnixMilli()
+	now := r.node.Now().UnixMilli()
 	var due []fsm.VersionRef
 	next := time.Duration(0)
-	view := u.node.View()
+	view := r.node.View()
 	for v := range view.AllVersions(fsm.VersionRef{}) {
 		if v.State != fsm.Pending {
 			continue
 		}
-		if key, ok := view.KeyByID(v.Key); ok && u.rules.Guards(view, key.Name) {
+		if key, ok := view.KeyByID(v.Key); ok && r.rules.Guards(view, key.Name) {
 			continue // the log did not know the rule when it accepted this deletion
 		}
 		if v.DeleteAfter <= now {
@@ -36,9 +36,9 @@ func (u *Reconciler) destroyDue(ctx context.Context) (time.Duration, error) {
 	}
 	for batch := range slices.Chunk(due, fsm.MaxItems/2) {
 		proposing, cancel := context.WithTimeout(ctx, local.ProposeTime)
-		_, err := u.node.Consistent(proposing) // which fails if the host was put back
+		_, err := r.node.Consistent(proposing) // which fails if the host was put back
 		if err == nil {
-			_, err = u.node.Do(proposing, &fsm.Destroy{Items: batch})
+			_, err = r.node.Do(proposing, &fsm.Destroy{Items: batch})
 		}
 		cancel()
 		if err != nil {
@@ -52,13 +52,13 @@ func (u *Reconciler) destroyDue(ctx context.Context) (time.Duration, error) {
 // confirms those that a later enumeration does not show. It also deletes destroyed versions that
 // are in the device although it has confirmed them: a node that starts goes through earlier
 // states again, in which they are live, and may load them.
-func (u *Reconciler) deleteDestroyed(ctx context.Context) (time.Duration, error) {
-	d, view := u.device, u.node.View()
+func (r *Reconciler) deleteDestroyed(ctx context.Context) (time.Duration, error) {
+	d, view := r.device, r.node.View()
 	named := make(map[fsm.RequestID]bool)
 	refs := make(map[fsm.RequestID]fsm.VersionRef)
 	index := uint64(0)
 	for stone := range view.Tombstones() {
-		if !slices.Contains(stone.Awaiting, u.node.ID()) {
+		if !slices.Contains(stone.Awaiting, r.node.ID()) {
 			continue
 		}
 		if version, ok := view.Version(stone.Key, stone.N); ok {
@@ -76,10 +76,10 @@ func (u *Reconciler) deleteDestroyed(ctx context.Context) (time.Duration, error)
 	if h := d.health.Load(); d.Usable() != nil && (h == nil || h.Info.State != hsm.Blank) {
 		return 0, nil // the device can neither delete nor list
 	}
-	if err := u.boot(ctx); err != nil {
+	if err := r.boot(ctx); err != nil {
 		return 0, err
 	}
-	if err := u.membership.Log.SyncAppliedIndex(index); err != nil {
+	if err := r.membership.Log.SyncAppliedIndex(index); err != nil {
 		return 0, err
 	}
 	if d.Usable() == nil {
@@ -100,7 +100,7 @@ func (u *Reconciler) deleteDestroyed(ctx context.Context) (time.Duration, error)
 			confirmed = append(confirmed, ref)
 		}
 	}
-	errs := []error{err, u.confirm(ctx, confirmed)}
+	errs := []error{err, r.confirm(ctx, confirmed)}
 	if len(left) > 0 {
 		return 100 * time.Millisecond, errors.Join(errs...) // still in use
 	}
@@ -122,10 +122,10 @@ func (s *Slots) dead(view *fsm.View) (versions []*fsm.Version) {
 	return versions
 }
 
-func (u *Reconciler) confirm(ctx context.Context, refs []fsm.VersionRef) error {
+func (r *Reconciler) confirm(ctx context.Context, refs []fsm.VersionRef) error {
 	for batch := range slices.Chunk(refs, fsm.MaxItems) {
 		proposing, cancel := context.WithTimeout(ctx, local.ProposeTime)
-		_, err := u.node.Do(proposing, &fsm.DestroyConfirm{Node: u.node.ID(), Serial: u.device.Serial(), Items: batch})
+		_, err := r.node.Do(proposing, &fsm.DestroyConfirm{Node: r.node.ID(), Serial: r.device.Serial(), Items: batch})
 		cancel()
 		if err != nil {
 			return err

@@ -91,12 +91,6 @@ func New(n *local.Node, token hsm.Token, counts Counts, sealKept func() string) 
 	return d
 }
 
-// Scratch returns a device for keys that are tried in another token. It logs in to that as d does to its own, under
-// the same record of rejected PINs. It has no slots: only WithLogin and Prove may be used on it.
-func (d *Device) Scratch(token hsm.Token) *Device {
-	return &Device{token: token, logins: wait.NewLock(), rejected: d.rejected}
-}
-
 // Slots is the table of what the device holds.
 func (d *Device) Slots() *Slots { return d.slots }
 
@@ -126,15 +120,6 @@ func (d *Device) Health() *DeviceHealth { return d.health.Load() }
 
 // IsHardware reports whether the device is not software, as Look found last.
 func (d *Device) IsHardware() bool { return d.hardware.Load() }
-
-// BeginGenerating records that the device is busy with a new key, until end is called.
-func (d *Device) BeginGenerating() (end func()) {
-	d.generating.Add(1)
-	return func() { d.generating.Add(-1) }
-}
-
-// IsGenerating reports whether the device is busy with a new key, so that uses are slow.
-func (d *Device) IsGenerating() bool { return d.generating.Load() > 0 }
 
 // Start begins to watch the device. The node must be in a cluster, because committed state
 // decides what the device should hold.
@@ -181,9 +166,9 @@ func (d *Device) Suspect() {
 	}
 }
 
-// WithLogin does one device operation. If the device says that nobody is logged in, WithLogin
+// withLogin does one device operation. If the device says that nobody is logged in, withLogin
 // logs in and repeats the operation once.
-func WithLogin[T any](ctx context.Context, d *Device, op func(hsm.Device) (T, error)) (T, error) {
+func withLogin[T any](ctx context.Context, d *Device, op func(hsm.Device) (T, error)) (T, error) {
 	result, err := op(d.token.Device)
 	if err == nil || !errors.Is(err, hsm.ErrNotLoggedIn) {
 		return result, ofDevice(err)
@@ -242,7 +227,7 @@ func (d *Device) Look(ctx context.Context) (*DeviceHealth, error) {
 	case !d.token.Capabilities().Wraps():
 		h.Err = hsm.ErrWrapsNothing
 	case state == hsm.Ready || state == hsm.SharesMissing:
-		h.DKEK, h.Err = WithLogin(ctx, d, func(device hsm.Device) (hsm.DKEKStatus, error) { return device.DKEK(ctx) })
+		h.DKEK, h.Err = withLogin(ctx, d, func(device hsm.Device) (hsm.DKEKStatus, error) { return device.DKEK(ctx) })
 	case state == hsm.NoBackup:
 		h.Err = hsm.ErrNoBackup
 	}

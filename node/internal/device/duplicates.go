@@ -53,31 +53,31 @@ func (s *Slots) claimDuplicate(o orphan) bool {
 
 // deleteDuplicates deletes rivals. The newest state must have named the winner. In addition, a
 // proof must show that the rival is not the winner, or the winner must be destroyed.
-func (u *Reconciler) deleteDuplicates(ctx context.Context) error {
-	slots := u.device.slots
+func (r *Reconciler) deleteDuplicates(ctx context.Context) error {
+	slots := r.device.slots
 	rivals := slots.leftOf(slotDuplicate)
 	if len(rivals) == 0 {
 		return nil
 	}
-	if err := u.boot(ctx); err != nil {
+	if err := r.boot(ctx); err != nil {
 		return err
 	}
-	view, err := u.node.Consistent(ctx)
+	view, err := r.node.Consistent(ctx)
 	if err != nil {
 		return err
 	}
 	var errs []error
 	for _, o := range rivals {
-		if !u.device.creations.inFlight(o.tag.request) && slots.claimDuplicate(o) {
-			errs = append(errs, u.deleteDuplicate(ctx, view, o))
+		if !r.device.creations.inFlight(o.tag.request) && slots.claimDuplicate(o) {
+			errs = append(errs, r.deleteDuplicate(ctx, view, o))
 		}
 	}
 	return errors.Join(errs...)
 }
 
 // deleteDuplicate deletes one rival. The caller has taken its slot.
-func (u *Reconciler) deleteDuplicate(ctx context.Context, view *fsm.View, o orphan) error {
-	d := u.device
+func (r *Reconciler) deleteDuplicate(ctx context.Context, view *fsm.View, o orphan) error {
+	d := r.device
 	version, ok := view.VersionByRequest(o.tag.request)
 	var key *fsm.Key
 	if ok {
@@ -87,12 +87,12 @@ func (u *Reconciler) deleteDuplicate(ctx context.Context, view *fsm.View, o orph
 		d.slots.leave(o.slot) // the next enumeration says what it is
 		return nil
 	}
-	if u.isYounger(o.tag) {
+	if r.isYounger(o.tag) {
 		d.slots.setAside(o.slot, o.tag, whyYounger)
 		return nil
 	}
 	if !version.State.Live() { // a request's objects are all deleted with its key
-		if err := u.membership.Log.SyncAppliedIndex(view.Index()); err != nil {
+		if err := r.membership.Log.SyncAppliedIndex(view.Index()); err != nil {
 			d.slots.leave(o.slot)
 			return err
 		}
@@ -106,7 +106,7 @@ func (u *Reconciler) deleteDuplicate(ctx context.Context, view *fsm.View, o orph
 	switch {
 	case errors.Is(err, ErrWrongKey):
 		d.slots.Discard(ctx, o.slot)
-		u.node.Logger().Info("upkeep: deleted an object, because another one became the key of its request", "slot", o.slot, "request", o.tag.request)
+		r.node.Logger().Info("upkeep: deleted an object, because another one became the key of its request", "slot", o.slot, "request", o.tag.request)
 		return nil
 	case err != nil:
 		d.slots.leave(o.slot)

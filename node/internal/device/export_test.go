@@ -31,7 +31,7 @@ func LoadAgainForTest(ctx context.Context, d *Device, key *fsm.Key, version *fsm
 	return err
 }
 
-// WakesUnderLocksForTest reports whether upkeep can be woken while its lock and that of the slots
+// WakesUnderLocksForTest reports whether the reconciler can be woken while its lock and that of the slots
 // are held.
 func WakesUnderLocksForTest(d *Device) bool {
 	d.reconciler.mu.Lock()

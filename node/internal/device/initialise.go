@@ -44,17 +44,17 @@ func (d *Device) Initialise(ctx context.Context, label string, shares int, begin
 // ImportShare gives the device one share of its DKEK.
 func (d *Device) ImportShare(ctx context.Context, share *hsm.Secret) (hsm.DKEKStatus, error) {
 	defer d.Suspect()
-	return WithLogin(ctx, d, func(device hsm.Device) (hsm.DKEKStatus, error) { return device.ImportShare(ctx, share) })
+	return withLogin(ctx, d, func(device hsm.Device) (hsm.DKEKStatus, error) { return device.ImportShare(ctx, share) })
 }
 
 // DKEK asks the device how many shares of its DKEK are missing, and for the check value.
 func (d *Device) DKEK(ctx context.Context) (hsm.DKEKStatus, error) {
-	return WithLogin(ctx, d, func(device hsm.Device) (hsm.DKEKStatus, error) { return device.DKEK(ctx) })
+	return withLogin(ctx, d, func(device hsm.Device) (hsm.DKEKStatus, error) { return device.DKEK(ctx) })
 }
 
 // list asks the device for all its keys.
 func (d *Device) list(ctx context.Context) ([]hsm.Object, error) {
-	return WithLogin(ctx, d, func(device hsm.Device) ([]hsm.Object, error) { return device.List(ctx) })
+	return withLogin(ctx, d, func(device hsm.Device) ([]hsm.Object, error) { return device.List(ctx) })
 }
 
 // CanInitialise checks the PINs that Initialise would use, and sends none. See

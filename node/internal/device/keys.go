@@ -19,7 +19,7 @@ import (
 
 // Sync returns when all earlier changes to the device are in its permanent storage.
 func (d *Device) Sync(ctx context.Context) error {
-	_, err := WithLogin(ctx, d, func(device hsm.Device) (struct{}, error) { return struct{}{}, device.Sync(ctx) })
+	_, err := withLogin(ctx, d, func(device hsm.Device) (struct{}, error) { return struct{}{}, device.Sync(ctx) })
 	return err
 }
 
@@ -66,24 +66,6 @@ func (d *Device) Reported() bool {
 	return ok && member.Device != nil && member.Device.Serial == d.Serial()
 }
 
-// Fill does an operation that puts an object into a slot that the caller has taken. If the device
-// is out of memory, or holds a key that excludes the object, keys are evicted until the object fits.
-// After an error the slot is released.
-func Fill(ctx context.Context, d *Device, slot hsm.Slot, op func(hsm.Device) (hsm.Object, error)) (hsm.Object, error) {
-	for {
-		object, err := WithLogin(ctx, d, op)
-		if err == nil {
-			d.slots.fitted()
-			return object, nil
-		}
-		if errors.Is(err, hsm.ErrFull) && d.slots.freeSlot(ctx) == nil || d.slots.evictConflicting(ctx, err) {
-			continue
-		}
-		d.slots.tidy(ctx, slot, err)
-		return hsm.Object{}, err
-	}
-}
-
 // FullError turns the error for a lack of slots into one that matches [hsm.ErrFull]. It returns other errors unchanged.
 func FullError(d *Device, err error) error {
 	if !errors.Is(err, errDeviceFull) {
@@ -127,19 +109,19 @@ func (d *Device) Operate(ctx context.Context, r *residence, use Operation) ([]by
 	switch use.Verb {
 	case fsm.Sign:
 		options := hsm.SignOptions{Scheme: use.Scheme, Hash: use.Hash}
-		signature, err := WithLogin(ctx, d, func(device hsm.Device) ([]byte, error) { return device.Sign(ctx, r.Slot, use.Input, options) })
+		signature, err := withLogin(ctx, d, func(device hsm.Device) ([]byte, error) { return device.Sign(ctx, r.Slot, use.Input, options) })
 		if err == nil && d.hardware.Load() && !VerifySignature(r.public, use.Input, signature, options) {
 			return nil, fmt.Errorf("node: device %s gave a signature that does not verify: %w", d.Serial(), ErrWrongKey)
 		}
 		return signature, err
 	case fsm.Decrypt:
 		if r.public == nil {
-			return WithLogin(ctx, d, func(device hsm.Device) ([]byte, error) { return device.Open(ctx, r.Slot, use.Input, use.Additional) })
+			return withLogin(ctx, d, func(device hsm.Device) ([]byte, error) { return device.Open(ctx, r.Slot, use.Input, use.Additional) })
 		}
 		options := hsm.DecryptOptions{Scheme: use.Scheme, Hash: use.Hash, Label: use.Additional}
-		return WithLogin(ctx, d, func(device hsm.Device) ([]byte, error) { return device.Decrypt(ctx, r.Slot, use.Input, options) })
+		return withLogin(ctx, d, func(device hsm.Device) ([]byte, error) { return device.Decrypt(ctx, r.Slot, use.Input, options) })
 	case fsm.Encrypt:
-		return WithLogin(ctx, d, func(device hsm.Device) ([]byte, error) { return device.Seal(ctx, r.Slot, use.Input, use.Additional) })
+		return withLogin(ctx, d, func(device hsm.Device) ([]byte, error) { return device.Seal(ctx, r.Slot, use.Input, use.Additional) })
 	case fsm.MAC:
 		return d.CMAC(ctx, r.Slot, use.Input)
 	case fsm.Derive:
@@ -147,7 +129,7 @@ func (d *Device) Operate(ctx context.Context, r *residence, use Operation) ([]by
 		if err != nil {
 			return nil, err
 		}
-		shared, err := WithLogin(ctx, d, func(device hsm.Device) (*hsm.Secret, error) { return device.ECDH(ctx, r.Slot, point) })
+		shared, err := withLogin(ctx, d, func(device hsm.Device) (*hsm.Secret, error) { return device.ECDH(ctx, r.Slot, point) })
 		if err != nil {
 			return nil, err
 		}

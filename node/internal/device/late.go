@@ -115,11 +115,11 @@ func (l *newVersions) count(p Progress) Progress {
 
 // lookAtNew starts reconcile for new versions: at once if their makers wait for more copies, and
 // otherwise when no more are made.
-func (u *Reconciler) lookAtNew(context.Context) (time.Duration, error) {
-	urgent := u.noteNew()
-	left, any := u.late.due()
+func (r *Reconciler) lookAtNew(context.Context) (time.Duration, error) {
+	urgent := r.noteNew()
+	left, any := r.late.due()
 	if urgent || any && left == 0 {
-		wake(u.reconciles)
+		wake(r.reconciles)
 	}
 	if any {
 		return left, nil
@@ -129,29 +129,29 @@ func (u *Reconciler) lookAtNew(context.Context) (time.Duration, error) {
 
 // noteNew notes the versions that were made since the last call. It reports whether reconcile has
 // something to do at once.
-func (u *Reconciler) noteNew() (urgent bool) {
-	refs, all := u.membership.State.Made()
-	view := u.node.View()
+func (r *Reconciler) noteNew() (urgent bool) {
+	refs, all := r.membership.State.Made()
+	view := r.node.View()
 	var late []fsm.VersionRef
 	own := 0
-	u.mu.Lock()
-	defer u.mu.Unlock()
+	r.mu.Lock()
+	defer r.mu.Unlock()
 	for _, ref := range refs {
 		version, ok := view.Version(ref.Key, ref.N)
 		if !ok {
 			continue
 		}
 		key, ok := view.KeyByID(ref.Key)
-		held, _ := u.device.slots.holds(ref)
+		held, _ := r.device.slots.holds(ref)
 		switch {
-		case held, u.device.creations.inFlight(version.Request):
+		case held, r.device.creations.inFlight(version.Request):
 			own++
-		case !ok || version.Material.Maker == u.node.ID() || u.short(view, key, version):
+		case !ok || version.Material.Maker == r.node.ID() || r.short(view, key, version):
 			urgent = true
 		default:
 			late = append(late, ref)
 		}
 	}
-	u.late.add(late, own)
+	r.late.add(late, own)
 	return urgent || !all
 }

@@ -65,7 +65,7 @@ func (d *Device) ProveBlob(ctx context.Context, blob []byte, keyType hsm.KeyType
 	if family := keyType.Family(); family != hsm.FamilyEC && family != hsm.FamilyEd25519 {
 		return false, nil
 	}
-	found, err := WithLogin(ctx, d, func(device hsm.Device) (crypto.PublicKey, error) {
+	found, err := withLogin(ctx, d, func(device hsm.Device) (crypto.PublicKey, error) {
 		return device.(counted).publicOf(ctx, blob, keyType)
 	})
 	if errors.Is(err, hsm.ErrUnsupported) {
@@ -90,7 +90,7 @@ func (d *Device) proveCMAC(ctx context.Context, slot hsm.Slot, request fsm.Reque
 
 // CMAC logs in if necessary, and returns the CMAC of a message under the AES key in a slot.
 func (d *Device) CMAC(ctx context.Context, slot hsm.Slot, message []byte) ([]byte, error) {
-	return WithLogin(ctx, d, func(device hsm.Device) ([]byte, error) { return device.CMAC(ctx, slot, message) })
+	return withLogin(ctx, d, func(device hsm.Device) ([]byte, error) { return device.CMAC(ctx, slot, message) })
 }
 
 func (d *Device) provePublic(ctx context.Context, slot hsm.Slot, public crypto.PublicKey, usage fsm.Verbs) error {
@@ -115,7 +115,7 @@ func (d *Device) proveSignature(ctx context.Context, slot hsm.Slot, public crypt
 			options.Scheme = hsm.PKCS1v15
 		}
 	}
-	signature, err := WithLogin(ctx, d, func(device hsm.Device) ([]byte, error) { return device.Sign(ctx, slot, input, options) })
+	signature, err := withLogin(ctx, d, func(device hsm.Device) ([]byte, error) { return device.Sign(ctx, slot, input, options) })
 	if err != nil {
 		return err
 	}
@@ -138,7 +138,7 @@ func (d *Device) proveAgreement(ctx context.Context, slot hsm.Slot, public *ecds
 	if err != nil {
 		return err
 	}
-	got, err := WithLogin(ctx, d, func(device hsm.Device) (*hsm.Secret, error) {
+	got, err := withLogin(ctx, d, func(device hsm.Device) (*hsm.Secret, error) {
 		return device.ECDH(ctx, slot, ephemeral.PublicKey().Bytes())
 	})
 	if err != nil {

@@ -120,7 +120,7 @@ func (s *Slots) load(ctx context.Context, key *fsm.Key, version *fsm.Version, ev
 	if err == nil {
 		d.reconciler.Holds(ref)
 		if now, ok := d.node.View().Version(ref.Key, ref.N); ok && !now.State.Live() {
-			d.reconciler.WakeUp() // destroyed since check: upkeep has not seen the object yet
+			d.reconciler.WakeUp() // destroyed since check: the reconciler has not seen the object yet
 		}
 	}
 	return r, err
@@ -177,7 +177,7 @@ func (s *Slots) unwrap(ctx context.Context, key *fsm.Key, version *fsm.Version, 
 	}
 	attributes := hsm.Attributes{Label: Label(key.Name, version.N), Tag: tag.Bytes(), Type: key.Type}
 	for {
-		object, err := WithLogin(ctx, d, func(device hsm.Device) (hsm.Object, error) {
+		object, err := withLogin(ctx, d, func(device hsm.Device) (hsm.Object, error) {
 			return device.Unwrap(ctx, slot, version.Material.Blob, attributes)
 		})
 		if err == nil {
@@ -239,7 +239,7 @@ func (d *Device) erase(ctx context.Context, slot hsm.Slot) error {
 	defer cancel()
 	var err error
 	for range 2 {
-		_, err = WithLogin(ctx, d, func(device hsm.Device) (struct{}, error) { return struct{}{}, device.Delete(ctx, slot) })
+		_, err = withLogin(ctx, d, func(device hsm.Device) (struct{}, error) { return struct{}{}, device.Delete(ctx, slot) })
 		var known *hsm.Error
 		if err == nil || errors.Is(err, hsm.ErrNoKey) {
 			return nil

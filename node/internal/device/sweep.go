@@ -22,42 +22,42 @@ const whyYounger = "the state is older than this object: the cluster or this nod
 
 // sweep finds out what became of objects without a key, and deletes those that an applied Abort
 // names. If a key and its Abort compete, the one that is committed first wins.
-func (u *Reconciler) sweep(ctx context.Context) (time.Duration, error) {
-	d := u.device
+func (r *Reconciler) sweep(ctx context.Context) (time.Duration, error) {
+	d := r.device
 	if d.Usable() != nil {
 		return 0, nil
 	}
 	var errs []error
 	if orphans := d.slots.leftOf(slotOrphan); len(orphans) > 0 {
 		// Without a quorum, an orphan may be a key that this node does not know yet.
-		if err := u.boot(ctx); err != nil {
+		if err := r.boot(ctx); err != nil {
 			return 0, err
 		}
-		view, err := u.node.Consistent(ctx)
+		view, err := r.node.Consistent(ctx)
 		if err != nil {
 			return 0, err
 		}
 		for _, o := range orphans {
-			errs = append(errs, u.abort(ctx, view, o))
+			errs = append(errs, r.abort(ctx, view, o))
 		}
 	}
-	errs = append(errs, u.deleteDuplicates(ctx), u.deleteAborted(ctx))
+	errs = append(errs, r.deleteDuplicates(ctx), r.deleteAborted(ctx))
 	return 0, errors.Join(errs...)
 }
 
 // boot makes one linearizable read after the start. Before that, nothing is deleted that the log
 // has to decide on. Nor is it after the host was put back, until operators have signed a plan.
-func (u *Reconciler) boot(ctx context.Context) error {
-	if err := u.node.PutBack(); err != nil {
+func (r *Reconciler) boot(ctx context.Context) error {
+	if err := r.node.PutBack(); err != nil {
 		return err
 	}
-	if u.booted.Load() {
+	if r.booted.Load() {
 		return nil
 	}
-	if _, err := u.node.Consistent(ctx); err != nil {
+	if _, err := r.node.Consistent(ctx); err != nil {
 		return err
 	}
-	u.booted.Store(true)
+	r.booted.Store(true)
 	return nil
 }
 
@@ -65,14 +65,14 @@ func (u *Reconciler) boot(ctx context.Context) error {
 // was not made by this process. That log is then an old copy: a node makes objects only at states
 // that are in its log. The object may have become a key in the part that is missing. The state
 // cannot tell, because new commands take it past the object's index.
-func (u *Reconciler) isYounger(tag ObjectTag) bool {
-	return tag.index > u.membership.Log.OpenedAt() && !u.device.creations.isOwn(tag.request)
+func (r *Reconciler) isYounger(tag ObjectTag) bool {
+	return tag.index > r.membership.Log.OpenedAt() && !r.device.creations.isOwn(tag.request)
 }
 
 // abort aborts the request of one orphan, unless the request has made a key after all.
-func (u *Reconciler) abort(ctx context.Context, view *fsm.View, o orphan) error {
-	slots := u.device.slots
-	if u.device.creations.inFlight(o.tag.request) {
+func (r *Reconciler) abort(ctx context.Context, view *fsm.View, o orphan) error {
+	slots := r.device.slots
+	if r.device.creations.inFlight(o.tag.request) {
 		return nil
 	}
 	if _, ok := view.VersionByRequest(o.tag.request); ok {
@@ -82,13 +82,13 @@ func (u *Reconciler) abort(ctx context.Context, view *fsm.View, o orphan) error 
 	if _, ok := view.Aborted(o.tag.request); ok {
 		return nil
 	}
-	if u.isYounger(o.tag) {
+	if r.isYounger(o.tag) {
 		slots.asideOrphan(o, whyYounger)
 		return nil
 	}
 	ctx, cancel := context.WithTimeout(ctx, local.ProposeTime)
 	defer cancel()
-	_, err := u.node.Do(ctx, &fsm.Abort{Request: o.tag.request, Incarnation: o.tag.Incarnation, Index: o.tag.index, Node: u.node.ID()})
+	_, err := r.node.Do(ctx, &fsm.Abort{Request: o.tag.request, Incarnation: o.tag.Incarnation, Index: o.tag.index, Node: r.node.ID()})
 	var refused *fsm.Error
 	switch {
 	case errors.Is(err, fsm.Exists):
@@ -104,27 +104,27 @@ func (u *Reconciler) abort(ctx context.Context, view *fsm.View, o orphan) error 
 
 // deleteAborted deletes the objects of this node's aborted requests, and confirms
 // each after an enumeration that does not show it.
-func (u *Reconciler) deleteAborted(ctx context.Context) error {
+func (r *Reconciler) deleteAborted(ctx context.Context) error {
 	var own []*fsm.Aborted
-	for a := range u.node.View().Aborts() {
-		if a.Node == u.node.ID() && !u.device.creations.inFlight(a.Request) {
+	for a := range r.node.View().Aborts() {
+		if a.Node == r.node.ID() && !r.device.creations.inFlight(a.Request) {
 			own = append(own, a)
 		}
 	}
 	if len(own) == 0 {
 		return nil
 	}
-	if err := u.boot(ctx); err != nil {
+	if err := r.boot(ctx); err != nil {
 		return err
 	}
 	named := make(map[fsm.RequestID]bool, len(own))
 	for _, a := range own {
-		if err := u.membership.Log.SyncAppliedIndex(a.Index); err != nil {
+		if err := r.membership.Log.SyncAppliedIndex(a.Index); err != nil {
 			return err
 		}
 		named[a.Request] = true
 	}
-	left, err := u.device.deleteNamed(ctx, named)
+	left, err := r.device.deleteNamed(ctx, named)
 	if err != nil {
 		return err
 	}
@@ -134,7 +134,7 @@ func (u *Reconciler) deleteAborted(ctx context.Context) error {
 			continue
 		}
 		confirming, cancel := context.WithTimeout(ctx, local.ProposeTime)
-		_, err := u.node.Do(confirming, &fsm.AbortConfirm{Request: a.Request, Node: u.node.ID()})
+		_, err := r.node.Do(confirming, &fsm.AbortConfirm{Request: a.Request, Node: r.node.ID()})
 		cancel()
 		errs = append(errs, err)
 	}

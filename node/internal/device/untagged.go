@@ -10,19 +10,20 @@ import (
 	"github.com/keycustodian/keycustodian/hsm"
 )
 
-// An object without a tag may still be a key of the cluster. A card may replace the description of
-// a key that a node made, and the tag with it. And the owner's object of a key that was imported or
-// adopted stays in its device. Such an object is recognised by its public key, or, as an AES key
-// has none, by CMACs.
+// A node writes a tag into every object that it makes. An object without a tag can still hold a key of the cluster:
+// some cards overwrite the description of a key, which contains the tag, and the source object of an imported or
+// adopted key stays in its device. This file matches such objects to key versions: by the public key, or for an AES
+// key by a CMAC. The version that matches is called the object's original.
 
-// untagged is an object without a tag, and what it is recognised by.
+// untagged identifies the key in an object that has no tag.
 type untagged struct {
 	slot      hsm.Slot
-	since     uint64 // of its SlotContent
+	since     uint64 // SlotContent.since when the object was listed; it differs once the slot has changed
 	public    []byte // DER; nil for an AES key
-	importMAC []byte // of an AES key: the CMAC that fsm.Imported has; nil if not asked for yet
+	importMAC []byte // of an AES key, as in fsm.Imported; nil: not computed yet; empty: the device failed to compute it
 }
 
+// untaggedIn returns the objects that have no valid tag.
 func untaggedIn(objects []hsm.Object) (list []untagged) {
 	for _, o := range objects {
 		if _, ours := parseTag(o.Tag); !ours {
@@ -32,6 +33,7 @@ func untaggedIn(objects []hsm.Object) (list []untagged) {
 	return list
 }
 
+// publicOf returns an object's public key in DER, or nil if it has none that can be encoded.
 func publicOf(o hsm.Object) []byte {
 	der, err := MarshalPublic(o.Public)
 	if err != nil {
@@ -40,8 +42,8 @@ func publicOf(o hsm.Object) []byte {
 	return der
 }
 
-// originals finds the versions whose keys these objects are. Of two versions with one key, it
-// prefers a live one.
+// originals returns the original of each object that has one, by slot. If several versions have the same key, a live
+// one is chosen.
 func originals(view *fsm.View, objects []untagged) map[hsm.Slot]*fsm.Version {
 	slots := make(map[string][]hsm.Slot)
 	for _, o := range objects {
@@ -67,9 +69,13 @@ func originals(view *fsm.View, objects []untagged) map[hsm.Slot]*fsm.Version {
 	return found
 }
 
-// classifyUntagged classifies an object without a tag. original is the version whose key it is, or
-// nil. Only in the slots that this node reserved can it be a key that this node made or loaded.
-// There, an imported key may still be its owner's. With mu held.
+// classifyUntagged decides what an object without a tag is, given its original or nil:
+//   - this node's own object, if the cluster made the key and the slot is one that this node reserved;
+//   - otherwise another program's copy, if the original is live. An imported key is always a copy, even in a
+//     reserved slot, because its owner may have put it there;
+//   - otherwise an object that is kept aside.
+//
+// The caller holds mu.
 func (s *Slots) classifyUntagged(view *fsm.View, c SlotContent, original *fsm.Version) SlotContent {
 	c.use, c.why = slotAside, whyForeign
 	if original == nil {
@@ -91,6 +97,7 @@ func whyDestroyed(view *fsm.View, version *fsm.Version) string {
 	return "it is " + nameOf(view, version) + ", which was destroyed"
 }
 
+// nameOf returns NAME@VERSION, with the key's ID instead of the name if the state no longer has the key.
 func nameOf(view *fsm.View, version *fsm.Version) string {
 	if key, ok := view.KeyByID(version.Key); ok {
 		return fmt.Sprintf("%s@%d", key.Name, version.N)
@@ -98,13 +105,13 @@ func nameOf(view *fsm.View, version *fsm.Version) string {
 	return fmt.Sprintf("%v@%d", version.Key, version.N)
 }
 
-// isUntagged reports whether an operator may decide about an object, or could have, that carries
-// no tag.
+// isUntagged reports whether the slot has an object without a tag that is kept aside or is another program's copy.
 func (c *SlotContent) isUntagged() bool {
 	return (c.use == slotAside || c.use == slotCopy) && c.Tag == ObjectTag{}
 }
 
-// untagged returns the objects without a tag that are no operation's, nor a key's in use.
+// untagged returns the objects for which isUntagged is true. It leaves out slots that an operation has taken, and
+// objects that were recognised as this node's own.
 func (s *Slots) untagged() (list []untagged) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
@@ -116,8 +123,8 @@ func (s *Slots) untagged() (list []untagged) {
 	return list
 }
 
-// recogniseUntagged classifies objects without a tag again: the state may have their keys by now,
-// or these keys may be destroyed.
+// recogniseUntagged classifies the objects without a tag by a newer state, in which their keys may have been added or
+// destroyed. It skips slots that change in the meantime.
 func (s *Slots) recogniseUntagged(view *fsm.View) {
 	list := s.untagged()
 	known := originals(view, list)
@@ -133,7 +140,7 @@ func (s *Slots) recogniseUntagged(view *fsm.View) {
 	}
 }
 
-// reclassify says again what an object without a tag is. With mu held.
+// reclassify stores the result of classifyUntagged and wakes the reconciler, if the result is new. The caller holds mu.
 func (s *Slots) reclassify(view *fsm.View, slot hsm.Slot, c SlotContent, original *fsm.Version) {
 	if next := s.classifyUntagged(view, c, original); next.use != c.use || next.why != c.why {
 		s.set(slot, next)
@@ -141,10 +148,10 @@ func (s *Slots) reclassify(view *fsm.View, slot hsm.Slot, c SlotContent, origina
 	}
 }
 
-// compareAES finds out which AES keys without a tag are keys of the cluster. It asks the device
-// once for each such object, and for each in a slot of this node once for each AES key. It returns
-// later if that has to wait for the cluster's state or for the device. An object that the device
-// fails to use is nobody's.
+// compareAES finds the originals of AES objects without a tag. Each object is examined once. That costs one CMAC, and
+// in a slot that this node reserved up to one more for each AES version. An object with which the device cannot compute
+// a CMAC has no original. later is true if the call must be repeated: the node lacks the cluster's state, the device is
+// gone or refuses the login, or ctx has ended.
 func (s *Slots) compareAES(ctx context.Context) (later bool) {
 	for _, o := range s.untagged() {
 		if o.public != nil || o.importMAC != nil {
@@ -178,9 +185,8 @@ func (s *Slots) compareAES(ctx context.Context) (later bool) {
 	return false
 }
 
-// originalOf finds the version whose key the AES key in a slot is, or nil. An imported key is
-// recognised by its import MAC, which is returned too. thorough compares the keys that the cluster made
-// as well, at the cost of one CMAC each.
+// originalOf returns the import MAC of the AES key in a slot, and its original or nil. The import MAC identifies imported
+// versions only. With thorough, the versions that the cluster made are compared too, at the cost of one CMAC each.
 func (d *Device) originalOf(ctx context.Context, view *fsm.View, slot hsm.Slot, thorough bool) (importMAC []byte, original *fsm.Version, err error) {
 	if importMAC, err = d.CMAC(ctx, slot, fsm.ImportMessage()); err != nil {
 		return nil, nil, err
@@ -203,8 +209,8 @@ func (d *Device) originalOf(ctx context.Context, view *fsm.View, slot hsm.Slot, 
 	return importMAC, nil, nil
 }
 
-// originalsIn finds the versions whose keys the objects without a tag are, in a device whose table of
-// slots may be closed. What the device does not answer about an AES key stays unknown.
+// originalsIn is originals for objects that were listed directly from the device, so it works while the table of slots
+// is closed. An AES object with which the device cannot compute a CMAC has no original.
 func (d *Device) originalsIn(ctx context.Context, view *fsm.View, objects []hsm.Object) map[hsm.Slot]*fsm.Version {
 	known := originals(view, untaggedIn(objects))
 	for _, o := range objects {
@@ -218,8 +224,8 @@ func (d *Device) originalsIn(ctx context.Context, view *fsm.View, objects []hsm.
 	return known
 }
 
-// named returns the slots that hold the keys of these requests, as far as the table knows. It is for
-// objects that have lost their tags.
+// named returns the slots whose keys were made by one of these requests, with the request of each. It reads the table of
+// slots and not the tags, so it also finds objects whose tags were overwritten.
 func (s *Slots) named(view *fsm.View, named map[fsm.RequestID]bool) map[hsm.Slot]fsm.RequestID {
 	s.mu.Lock()
 	defer s.mu.Unlock()
@@ -235,9 +241,9 @@ func (s *Slots) named(view *fsm.View, named map[fsm.RequestID]bool) map[hsm.Slot
 	return slots
 }
 
-// Adopted ends the adoption of an object that was kept aside: its key is a key of the cluster now.
-// An object that another program made stays, as its owner finds it by its label and ID. One that a
-// custodian made is deleted.
+// Adopted is called when the key of an object that was kept aside has become a key of the cluster. Another program's
+// object stays and counts as a copy, because that program finds it by its label and ID. An object that a node made is
+// deleted.
 func (d *Device) Adopted(ctx context.Context, object hsm.Object, version *fsm.Version) error {
 	if _, ours := parseTag(object.Tag); ours {
 		return d.DeleteAside(ctx, object.Slot)
@@ -254,7 +260,7 @@ func (d *Device) Adopted(ctx context.Context, object hsm.Object, version *fsm.Ve
 	return nil
 }
 
-// CopyIn returns the version whose key another program's object is, if the slot holds one.
+// CopyIn returns the original of the object in a slot, if that object is another program's copy of a key.
 func (s *Slots) CopyIn(slot hsm.Slot) (fsm.VersionRef, bool) {
 	s.mu.Lock()
 	defer s.mu.Unlock()

@@ -12,8 +12,8 @@ import (
 
 // markWeak marks the keys that were made in this node's device, of types that it must not make: an
 // older build had it make them. The marks stay in the state when the device is replaced.
-func (u *Reconciler) markWeak(ctx context.Context) (time.Duration, error) {
-	d, view := u.device, u.node.View()
+func (r *Reconciler) markWeak(ctx context.Context) (time.Duration, error) {
+	d, view := r.device, r.node.View()
 	cluster, ok := view.Cluster()
 	if h := d.health.Load(); !ok || cluster.Version < fsm.Since(fsm.KindKeyWeak) || h == nil || !d.Reported() {
 		return 0, nil
@@ -34,12 +34,12 @@ func (u *Reconciler) markWeak(ctx context.Context) (time.Duration, error) {
 	reason := fmt.Sprintf("it was made in %s %.64s with firmware %.32s, whose keys of this type can be guessed", info.Kind, info.Serial, info.Firmware)
 	for batch := range slices.Chunk(weak, fsm.MaxItems) {
 		proposing, cancel := context.WithTimeout(ctx, local.ProposeTime)
-		_, err := u.node.Do(proposing, &fsm.KeyWeak{Node: u.node.ID(), Serial: info.Serial, Items: batch, Reason: reason})
+		_, err := r.node.Do(proposing, &fsm.KeyWeak{Node: r.node.ID(), Serial: info.Serial, Items: batch, Reason: reason})
 		cancel()
 		if err != nil {
 			return time.Second, err
 		}
-		u.node.Logger().Error("upkeep: keys that can be guessed must be replaced: nodectl cluster status names them", "versions", len(batch), "reason", reason)
+		r.node.Logger().Error("upkeep: keys that can be guessed must be replaced: nodectl cluster status names them", "versions", len(batch), "reason", reason)
 	}
 	return 0, nil
 }

@@ -143,7 +143,7 @@ func (k *Keys) wrappedFile(ctx context.Context, view *fsm.View, e *fsm.KeyExport
 		options.Scheme = hsm.PKCS1v15
 	}
 	return keyfile.Write(file, func(digest []byte) ([]byte, error) {
-		return device.WithLogin(ctx, d, func(device hsm.Device) ([]byte, error) { return device.Sign(ctx, held.Slot, digest, options) })
+		return d.SignRequest(ctx, held, digest, options)
 	})
 }
 

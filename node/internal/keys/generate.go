@@ -38,13 +38,11 @@ func (k *Keys) generate(ctx context.Context, m *making) (*madeKey, error) {
 	} else {
 		made.tag = d.Tag(k.node.View(), m.request)
 		attributes := hsm.Attributes{Label: device.Label(m.key.Name, m.n), Tag: made.tag.Bytes(), Type: m.key.Type}
-		made.object, err = device.Fill(ctx, d, slot, func(device hsm.Device) (hsm.Object, error) {
-			if m.from != nil {
-				return device.Unwrap(ctx, slot, m.from.file.Blob, attributes)
-			}
-			defer d.BeginGenerating()()
-			return device.Generate(ctx, slot, m.key.Type, attributes)
-		})
+		if m.from != nil {
+			made.object, err = d.Unwrap(ctx, slot, m.from.file.Blob, attributes)
+		} else {
+			made.object, err = d.Generate(ctx, slot, m.key.Type, attributes)
+		}
 		if err != nil {
 			d.Slots().PutBack(spare)
 			if m.from != nil {
@@ -138,7 +136,7 @@ func (k *Keys) twoSlots(ctx context.Context, m *making) (slot, spare hsm.Slot, r
 // that, and use the copy. Then backUp deletes the copy.
 func (k *Keys) backUp(ctx context.Context, m *making, made *madeKey, spare hsm.Slot) error {
 	d := k.device
-	blob, err := device.WithLogin(ctx, d, func(device hsm.Device) ([]byte, error) { return device.Wrap(ctx, made.slot, m.kind) })
+	blob, err := d.Wrap(ctx, made.slot, m.kind)
 	if err == nil && len(blob) > fsm.MaxBlob {
 		err = fmt.Errorf("the wrapped key has %d bytes: %d at most", len(blob), fsm.MaxBlob)
 	}
@@ -154,7 +152,7 @@ func (k *Keys) backUp(ctx context.Context, m *making, made *madeKey, spare hsm.S
 		return err
 	}
 	attributes := hsm.Attributes{Label: device.Label(m.key.Name, m.n), Tag: made.tag.Bytes(), Type: m.key.Type}
-	_, err = device.Fill(ctx, d, spare, func(device hsm.Device) (hsm.Object, error) { return device.Unwrap(ctx, spare, blob, attributes) })
+	_, err = d.Unwrap(ctx, spare, blob, attributes)
 	if err != nil {
 		return fmt.Errorf("unwrap again: %w", err)
 	}

@@ -369,7 +369,7 @@ func (k *Keys) randomSomewhere(ctx context.Context, caller local.Caller, count i
 
 func (k *Keys) randomHere(ctx context.Context, count int) ([]byte, error) {
 	d := k.device
-	out, err := device.WithLogin(ctx, d, func(device hsm.Device) ([]byte, error) { return device.Random(ctx, count) })
+	out, err := d.Random(ctx, count)
 	if err == nil && len(out) != count {
 		secret.Wipe(out)
 		return nil, fmt.Errorf("node: device %s gave %d random bytes of %d", d.Serial(), len(out), count)

@@ -113,7 +113,7 @@ func (e *examination) findTries(name string, d api.DeviceDetails) {
 	if d.State == "blank" { // it has no PINs yet
 		return
 	}
-	s := localdevice.Sight{UserTries: d.UserTries, SOTries: d.SOTries}
+	s := localdevice.DeviceSummary{UserTries: d.UserTries, SOTries: d.SOTries}
 	if f := s.FindTries(); f.Verdict != localdevice.Fine {
 		fix := "find the right PIN before another one is sent; on that node: " + atSocket + "device enter pin"
 		if f.Verdict == localdevice.Broken {

@@ -50,7 +50,7 @@ PIN of the manuals, if at least three tries are left, and all of them if the dev
 says how many it allows. If the device has another PIN, that costs a try, which the
 next login with the right PIN restores. It never tries the SO-PIN: a wrong one
 costs a try for the life of the device.`,
-		Example: `  nodectl device doctor
+		Example: ` nodectl device doctor
   nodectl device doctor --device smartcard-hsm:serial=DENK0100000 --try-default-pins
   nodectl device doctor --module /usr/lib/softhsm/libsofthsm2.so`,
 		RunE: func(c *cobra.Command, _ []string) error {
@@ -152,7 +152,7 @@ func (l *Local) examine(ctx context.Context, tryDefault bool) []Finding {
 	return append(findings, seen.findMemory(), findEnrolment(token))
 }
 
-func (s Sight) findDKEK() Finding {
+func (s DeviceSummary) findDKEK() Finding {
 	f := Finding{Check: "DKEK", Verdict: Fine, What: s.dkek()}
 	switch hsm.State(s.State) {
 	case hsm.Blank:
@@ -171,7 +171,7 @@ func (s Sight) findDKEK() Finding {
 }
 
 // FindTries examines how many tries the PIN has left.
-func (s Sight) FindTries() Finding {
+func (s DeviceSummary) FindTries() Finding {
 	f := Finding{Check: "PIN tries", Verdict: Fine, What: Count(s.UserTries) + " left"}
 	switch s.UserTries {
 	case 0:
@@ -183,7 +183,7 @@ func (s Sight) FindTries() Finding {
 }
 
 // FindSOTries examines how many tries the SO-PIN has left.
-func (s Sight) FindSOTries() Finding {
+func (s DeviceSummary) FindSOTries() Finding {
 	f := Finding{Check: "SO-PIN tries", Verdict: Fine, What: Count(s.SOTries) + " left for the life of the device"}
 	switch {
 	case s.SOTries == 0:
@@ -230,12 +230,12 @@ func (l *Local) findDefaultPIN(ctx context.Context, token hsm.Token, serial stri
 	return f
 }
 
-func (s Sight) findDefaultSOPIN() Finding {
+func (s DeviceSummary) findDefaultSOPIN() Finding {
 	return Finding{"default SO-PIN", Unchecked, "a wrong guess would cost a try for the life of the device",
 		"if it may be the one of the manuals: nodectl device pin change --so --device URI"}
 }
 
-func (s Sight) findMemory() Finding {
+func (s DeviceSummary) findMemory() Finding {
 	f := Finding{Check: "memory", Verdict: Fine, What: fmt.Sprintf("%s of %d slots free, %s bytes", Count(s.FreeSlots), s.Slots, Count(s.FreeBytes))}
 	const rsa4096 = 4 << 10 // space for a key of the largest type and its files
 	switch {

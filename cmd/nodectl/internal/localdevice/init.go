@@ -147,7 +147,7 @@ func (i *initialising) run(ctx context.Context, token hsm.Token) error {
 }
 
 // look is Look, with the present PIN if the device shows its content only to its user.
-func (i *initialising) look(ctx context.Context, token hsm.Token) (Sight, error) {
+func (i *initialising) look(ctx context.Context, token hsm.Token) (DeviceSummary, error) {
 	seen, err := Look(ctx, token)
 	if err == nil && seen.Objects == nil && i.present != "" {
 		if err := i.loginAtPresent(ctx, token); err != nil {
@@ -189,7 +189,7 @@ func (i *initialising) done(ctx context.Context, token hsm.Token) error {
 }
 
 // confirm asks before keys are deleted. happens says what happens to the device.
-func (i *initialising) confirm(ctx context.Context, seen Sight, happens string) error {
+func (i *initialising) confirm(ctx context.Context, seen DeviceSummary, happens string) error {
 	switch {
 	case i.yes == seen.Serial:
 		return nil

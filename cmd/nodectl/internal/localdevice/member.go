@@ -9,7 +9,7 @@ import (
 	"github.com/keycustodian/keycustodian/internal/devicekind"
 )
 
-// Whether a PKCS#11 token can be a member's device, in Sight.Member.
+// Whether a PKCS#11 token can be a member's device, in DeviceSummary.Member.
 const (
 	canBeMember    = "yes"
 	cannotBeMember = "no"
@@ -28,7 +28,7 @@ func unfit(ctx context.Context, token hsm.Token) error {
 }
 
 // tryAsMember finds out whether a token can be a member's device.
-func (s *Sight) tryAsMember(ctx context.Context, token hsm.Token) {
+func (s *DeviceSummary) tryAsMember(ctx context.Context, token hsm.Token) {
 	trier, ok := token.Device.(hsm.Trier)
 	if !ok || !devicekind.Named(s.Kind).MayLackWrapping { // for a card, its enrolment says it
 		return
@@ -51,7 +51,7 @@ func (s *Sight) tryAsMember(ctx context.Context, token hsm.Token) {
 }
 
 // asMember says in one line whether the token can be a member's device.
-func (s Sight) asMember() string {
+func (s DeviceSummary) asMember() string {
 	if s.MemberWhy == "" {
 		return s.Member
 	}
@@ -59,7 +59,7 @@ func (s Sight) asMember() string {
 }
 
 // findMember is asMember for the doctor. types is how many types of key the token makes and wraps.
-func (s Sight) findMember(types int) Finding {
+func (s DeviceSummary) findMember(types int) Finding {
 	f := Finding{Check: "member", Verdict: Fine, What: fmt.Sprintf("it can be a member's device, and makes and wraps keys of %d types", types)}
 	switch {
 	case s.Member == cannotBeMember:

@@ -17,8 +17,8 @@ import (
 	"github.com/keycustodian/keycustodian/internal/devicekind"
 )
 
-// Sight is what a command can see of a device that it opened itself.
-type Sight struct {
+// DeviceSummary is what a command can see of a device that it opened itself.
+type DeviceSummary struct {
 	Kind      string    `json:"kind"`
 	Serial    string    `json:"serial"`
 	Label     string    `json:"label"`
@@ -50,12 +50,12 @@ type seenKey struct {
 const unseen = "not shown without a login"
 
 // Look reads what a device shows. Some show more after a login.
-func Look(ctx context.Context, token hsm.Token) (Sight, error) {
+func Look(ctx context.Context, token hsm.Token) (DeviceSummary, error) {
 	info, err := token.Info(ctx)
 	if err != nil {
-		return Sight{}, err
+		return DeviceSummary{}, err
 	}
-	s := Sight{
+	s := DeviceSummary{
 		Kind: info.Kind, Serial: info.Serial, Label: info.Label, Model: info.Model, Firmware: info.Firmware, State: string(info.State),
 		Slots: info.Slots, FreeSlots: info.FreeSlots, FreeBytes: info.FreeBytes, UserTries: -1, SOTries: -1, Weakness: token.Weakness,
 	}
@@ -73,7 +73,7 @@ func Look(ctx context.Context, token hsm.Token) (Sight, error) {
 	}
 	tries, err := token.Tries(ctx)
 	if err != nil {
-		return Sight{}, err
+		return DeviceSummary{}, err
 	}
 	s.UserTries, s.SOTries = tries.User, tries.SO
 	objects, err := peek(ctx, token)
@@ -120,14 +120,14 @@ func publicFingerprint(public crypto.PublicKey) string {
 }
 
 // show prints the device before something is done to it.
-func (s Sight) show(w io.Writer) {
+func (s DeviceSummary) show(w io.Writer) {
 	t := tabwriter.NewWriter(w, 0, 8, 2, ' ', 0)
 	s.Rows(t)
 	t.Flush()
 }
 
 // Rows writes the description of the device as rows of a table.
-func (s Sight) Rows(w io.Writer) {
+func (s DeviceSummary) Rows(w io.Writer) {
 	cli.Row(w, "device", s.Kind+" "+s.Serial)
 	cli.Row(w, "label", s.Label)
 	cli.Row(w, "model", strings.TrimSpace(s.Model+" "+s.Firmware))
@@ -155,7 +155,7 @@ func (s Sight) Rows(w io.Writer) {
 }
 
 // loss says which keys are lost with the device.
-func (s Sight) loss() string {
+func (s DeviceSummary) loss() string {
 	if s.Objects == nil {
 		return "all keys on it that are not proven in another device are lost"
 	}
@@ -163,7 +163,7 @@ func (s Sight) loss() string {
 }
 
 // dkek says whether the device has a complete DKEK.
-func (s Sight) dkek() string {
+func (s DeviceSummary) dkek() string {
 	switch hsm.State(s.State) {
 	case unseen:
 		return unseen

@@ -17,19 +17,19 @@ import (
 )
 
 const (
-	// upkeepEvery is the longest time between two runs of each part of upkeep.
-	upkeepEvery = 30 * time.Second
-	// upkeepRetry is the longest time until a part that failed runs again. Most failures are for
+	// reconcileEvery is the longest time between two runs of each part of the reconciler.
+	reconcileEvery = 30 * time.Second
+	// reconcileRetry is the longest time until a part that failed runs again. Most failures are for
 	// want of a leader, and there soon is one.
-	upkeepRetry = 2 * time.Second
-	// upkeepPause is the shortest pause between two runs. After a long run, the pause is
-	// upkeepShare times as long as the run, up to upkeepLonger: checking every key must stay a
+	reconcileRetry = 2 * time.Second
+	// minPause is the shortest pause between two runs. After a long run, the pause is
+	// pauseFactor times as long as the run, up to maxPause: checking every key must stay a
 	// small part of the work while keys are made.
-	upkeepPause = 20 * time.Millisecond
-	upkeepShare = 20
-	// upkeepLonger is the longest such pause, so that the next run soon follows one that had much
+	minPause    = 20 * time.Millisecond
+	pauseFactor = 20
+	// maxPause is the longest such pause, so that the next run soon follows one that had much
 	// to do.
-	upkeepLonger = time.Second
+	maxPause = time.Second
 	// loadPause is how long a restore pauses after a key if other keys were used meanwhile.
 	loadPause = 2 * time.Millisecond
 	// failedPause is how long a key that could not be loaded is left alone. storagePause is the
@@ -88,32 +88,32 @@ type fullness struct {
 const anyType hsm.KeyType = ""
 
 func newReconciler(d *Device) *Reconciler {
-	u := &Reconciler{node: d.node, device: d, holding: newHoldings(), failed: make(map[fsm.VersionRef]failedLoad), served: make(map[fsm.VersionRef]struct{}), full: make(map[hsm.KeyType]fullness)}
-	u.progress.Store(&Progress{})
-	return u
+	r := &Reconciler{node: d.node, device: d, holding: newHoldings(), failed: make(map[fsm.VersionRef]failedLoad), served: make(map[fsm.VersionRef]struct{}), full: make(map[hsm.KeyType]fullness)}
+	r.progress.Store(&Progress{})
+	return r
 }
 
 // Start begins the work. rules say which keys must not be destroyed without approvals.
-func (u *Reconciler) Start(m *local.Membership, rules *approval.Rules) {
-	u.membership, u.rules = m, rules
-	u.reconciles = u.part("reconcile", u.reconcile, fsm.TableVersions, fsm.TableSharings, fsm.TableCoverage, fsm.TableMembers)
-	u.part("sweep", u.sweep, fsm.TableAborts)
-	u.part("destroy", u.destroyDue, fsm.TableVersions)
-	u.part("tombstones", u.deleteDestroyed, fsm.TableTombstones)
-	u.part("weak keys", u.markWeak, fsm.TableKeys, fsm.TableVersions, fsm.TableMembers, fsm.TableCluster)
-	u.part("new keys", u.lookAtNew, fsm.TableKeys)
-	u.node.Run(u.cover)
+func (r *Reconciler) Start(m *local.Membership, rules *approval.Rules) {
+	r.membership, r.rules = m, rules
+	r.reconciles = r.part("reconcile", r.reconcile, fsm.TableVersions, fsm.TableSharings, fsm.TableCoverage, fsm.TableMembers)
+	r.part("sweep", r.sweep, fsm.TableAborts)
+	r.part("destroy", r.destroyDue, fsm.TableVersions)
+	r.part("tombstones", r.deleteDestroyed, fsm.TableTombstones)
+	r.part("weak keys", r.markWeak, fsm.TableKeys, fsm.TableVersions, fsm.TableMembers, fsm.TableCluster)
+	r.part("new keys", r.lookAtNew, fsm.TableKeys)
+	r.node.Run(r.cover)
 }
 
 // part calls look whenever something may have changed, or the channel that it returns gets a value.
 // A call that fails is tried again.
-func (u *Reconciler) part(name string, look func(context.Context) (time.Duration, error), tables ...fsm.Table) chan struct{} {
-	changed := u.membership.State.Watch(tables...)
+func (r *Reconciler) part(name string, look func(context.Context) (time.Duration, error), tables ...fsm.Table) chan struct{} {
+	changed := r.membership.State.Watch(tables...)
 	wakes := make(chan struct{}, 1)
-	u.waking.Lock()
-	u.wakes = append(u.wakes, wakes)
-	u.waking.Unlock()
-	u.node.Run(func(ctx context.Context) {
+	r.waking.Lock()
+	r.wakes = append(r.wakes, wakes)
+	r.waking.Unlock()
+	r.node.Run(func(ctx context.Context) {
 		timer := time.NewTimer(wait.AtOnce)
 		defer timer.Stop()
 		for {
@@ -127,16 +127,16 @@ func (u *Reconciler) part(name string, look func(context.Context) (time.Duration
 			began := time.Now()
 			again, err := look(ctx)
 			if err != nil && ctx.Err() == nil {
-				u.node.Logger().Info("upkeep: not done yet", "part", name, "reason", err)
+				r.node.Logger().Info("upkeep: not done yet", "part", name, "reason", err)
 			}
-			if !wait.Sleep(ctx, min(max(upkeepPause, upkeepShare*time.Since(began)), upkeepLonger)) {
+			if !wait.Sleep(ctx, min(max(minPause, pauseFactor*time.Since(began)), maxPause)) {
 				return
 			}
-			if again <= 0 || again > upkeepEvery {
-				again = upkeepEvery
+			if again <= 0 || again > reconcileEvery {
+				again = reconcileEvery
 			}
 			if err != nil {
-				again = min(again, upkeepRetry)
+				again = min(again, reconcileRetry)
 			}
 			timer.Reset(again)
 		}
@@ -152,14 +152,14 @@ func wake(part chan struct{}) {
 	}
 }
 
-// WakeUp makes every part of upkeep run again. It may be called with any other lock held.
-func (u *Reconciler) WakeUp() {
-	if u == nil {
+// WakeUp makes every part of the reconciler run again. It may be called with any other lock held.
+func (r *Reconciler) WakeUp() {
+	if r == nil {
 		return
 	}
-	u.waking.Lock()
-	defer u.waking.Unlock()
-	for _, part := range u.wakes {
+	r.waking.Lock()
+	defer r.waking.Unlock()
+	for _, part := range r.wakes {
 		wake(part)
 	}
 }
@@ -185,49 +185,49 @@ type missing struct {
 // reconcile loads the keys that the device should hold, while there is room. First come objects
 // that are in the device and only need a proof, then keys that too few devices hold, then the
 // newest keys.
-func (u *Reconciler) reconcile(ctx context.Context) (time.Duration, error) {
-	d := u.device
+func (r *Reconciler) reconcile(ctx context.Context) (time.Duration, error) {
+	d := r.device
 	if err := d.Usable(); err != nil {
-		u.forgetCoverage(ctx)
-		return 0, nil // upkeep is woken when the device can be used
+		r.forgetCoverage(ctx)
+		return 0, nil // the reconciler is woken when the device can be used
 	}
 	if err := d.slots.Open(ctx); err != nil {
 		return time.Second, err
 	}
 	later := d.slots.compareAES(ctx)
-	late, since := u.late.take()
-	list, progress := u.lacking(late)
+	late, since := r.late.take()
+	list, progress := r.lacking(late)
 	var again []fsm.VersionRef // of late, because keys are made once more
-	defer func() { u.late.putBack(again, since) }()
-	u.stillFull(d.slots.changed())
-	progress.Room = progress.Room && len(u.full) == 0
-	u.report(progress)
-	if left := storagePause - time.Since(u.stuck); left > 0 {
+	defer func() { r.late.putBack(again, since) }()
+	r.stillFull(d.slots.changed())
+	progress.Room = progress.Room && len(r.full) == 0
+	r.report(progress)
+	if left := storagePause - time.Since(r.stuck); left > 0 {
 		return left, nil
 	}
 	for i, m := range list {
 		if ctx.Err() != nil {
 			return 0, ctx.Err()
 		}
-		if m.late && !m.short && u.late.mustWait(since) {
+		if m.late && !m.short && r.late.mustWait(since) {
 			again = append(again, m.version.Ref())
 			progress.Total--
-			u.report(progress)
+			r.report(progress)
 			continue
 		}
-		key, ok := u.node.View().KeyByID(m.version.Key)
-		if !ok || u.isFull(key.Type) && !m.found && !m.short {
+		key, ok := r.node.View().KeyByID(m.version.Key)
+		if !ok || r.isFull(key.Type) && !m.found && !m.short {
 			continue
 		}
 		uses, content := d.slots.clock.Load(), d.slots.changed()
-		r, err := d.slots.Acquire(ctx, key, m.version, m.short)
+		held, err := d.slots.Acquire(ctx, key, m.version, m.short)
 		switch {
 		case err == nil:
-			d.slots.Release(r)
+			d.slots.Release(held)
 			progress.Done++
-			u.canWrite()
+			r.canWrite()
 			if m.short {
-				u.serve(m.version.Ref())
+				r.serve(m.version.Ref())
 			}
 			uses++ // this load counts as a use too
 		case errors.Is(err, errDeviceFull), errors.Is(err, hsm.ErrFull):
@@ -235,25 +235,25 @@ func (u *Reconciler) reconcile(ctx context.Context) (time.Duration, error) {
 			if errors.Is(err, errDeviceFull) {
 				what = anyType
 			}
-			u.full[what] = fullness{time.Now(), content}
+			r.full[what] = fullness{time.Now(), content}
 			progress.Room = false
 		case isClash(err): // a use of this key evicts the other one
-			u.note(m.version.Ref(), failedLoad{at: time.Now(), clash: true})
+			r.note(m.version.Ref(), failedLoad{at: time.Now(), clash: true})
 			progress.Room = false
 		case ctx.Err() == nil:
 			progress.Failed++
-			u.loadFailed(m.version.Ref(), err)
+			r.loadFailed(m.version.Ref(), err)
 		}
 		if errors.Is(err, hsm.ErrStorage) {
-			u.stuck = time.Now()
-			u.report(progress)
+			r.stuck = time.Now()
+			r.report(progress)
 			return storagePause, nil // other keys would fail too
 		}
 		if !m.short {
-			u.loadedInto(content, d.slots.changed())
+			r.loadedInto(content, d.slots.changed())
 		}
-		progress.At = u.node.Now()
-		u.report(progress)
+		progress.At = r.node.Now()
+		r.report(progress)
 		if d.slots.clock.Load() > uses && i+1 < len(list) && !wait.Sleep(ctx, loadPause) {
 			return 0, ctx.Err()
 		}
@@ -261,22 +261,22 @@ func (u *Reconciler) reconcile(ctx context.Context) (time.Duration, error) {
 			return time.Second, nil
 		}
 	}
-	next := u.due()
+	next := r.due()
 	if later {
-		next = upkeepRetry
+		next = reconcileRetry
 	}
 	if len(again) > 0 {
 		next = createsPause
 	}
-	return next, u.dropSpares(ctx)
+	return next, r.dropSpares(ctx)
 }
 
 // due returns how long it takes until the next failed load may be tried again; 0 if none failed.
-func (u *Reconciler) due() (left time.Duration) {
-	u.mu.Lock()
-	defer u.mu.Unlock()
-	for _, f := range u.failed {
-		if pause := max(failedPause-time.Since(f.at), upkeepPause); left == 0 || pause < left {
+func (r *Reconciler) due() (left time.Duration) {
+	r.mu.Lock()
+	defer r.mu.Unlock()
+	for _, f := range r.failed {
+		if pause := max(failedPause-time.Since(f.at), minPause); left == 0 || pause < left {
 			left = pause
 		}
 	}
@@ -285,68 +285,68 @@ func (u *Reconciler) due() (left time.Duration) {
 
 // stillFull forgets that the device was full, if what it holds has changed since or the finding
 // is older than fullAgain.
-func (u *Reconciler) stillFull(content uint64) {
-	maps.DeleteFunc(u.full, func(_ hsm.KeyType, f fullness) bool {
+func (r *Reconciler) stillFull(content uint64) {
+	maps.DeleteFunc(r.full, func(_ hsm.KeyType, f fullness) bool {
 		return f.content != content || time.Since(f.at) >= fullAgain
 	})
 }
 
 // isFull tells whether keys of a type are known not to fit.
-func (u *Reconciler) isFull(keyType hsm.KeyType) bool {
-	_, nothing := u.full[anyType]
-	_, this := u.full[keyType]
+func (r *Reconciler) isFull(keyType hsm.KeyType) bool {
+	_, nothing := r.full[anyType]
+	_, this := r.full[keyType]
 	return nothing || this
 }
 
 // loadedInto is called after a try to load a key for which nothing was evicted. What did not fit
 // before does not fit now, so it keeps the findings of a full device valid for what the device
 // holds now.
-func (u *Reconciler) loadedInto(before, now uint64) {
-	for what, f := range u.full {
+func (r *Reconciler) loadedInto(before, now uint64) {
+	for what, f := range r.full {
 		if f.content == before {
-			u.full[what] = fullness{f.at, now}
+			r.full[what] = fullness{f.at, now}
 		}
 	}
 }
 
 // report publishes a copy of the progress.
-func (u *Reconciler) report(progress Progress) { u.progress.Store(&progress) }
+func (r *Reconciler) report(progress Progress) { r.progress.Store(&progress) }
 
 // serve remembers that room was made for a key. A full list is emptied first: old entries have no
 // effect.
-func (u *Reconciler) serve(ref fsm.VersionRef) {
-	u.mu.Lock()
-	defer u.mu.Unlock()
-	if len(u.served) >= maxServed {
-		clear(u.served)
+func (r *Reconciler) serve(ref fsm.VersionRef) {
+	r.mu.Lock()
+	defer r.mu.Unlock()
+	if len(r.served) >= maxServed {
+		clear(r.served)
 	}
-	u.served[ref] = struct{}{}
+	r.served[ref] = struct{}{}
 }
 
-func (u *Reconciler) loadFailed(ref fsm.VersionRef, err error) {
+func (r *Reconciler) loadFailed(ref fsm.VersionRef, err error) {
 	var refused *fsm.Error
 	if errors.As(err, &refused) {
 		return // destroyed meanwhile
 	}
-	u.node.Logger().Warn("upkeep: a key was not restored", "key", ref.Key, "version", ref.N, "reason", err)
-	u.note(ref, failedLoad{at: time.Now(), storage: errors.Is(err, hsm.ErrStorage), refused: RefusesKey(err)})
+	r.node.Logger().Warn("upkeep: a key was not restored", "key", ref.Key, "version", ref.N, "reason", err)
+	r.note(ref, failedLoad{at: time.Now(), storage: errors.Is(err, hsm.ErrStorage), refused: RefusesKey(err)})
 }
 
-func (u *Reconciler) note(ref fsm.VersionRef, f failedLoad) {
-	u.mu.Lock()
-	defer u.mu.Unlock()
-	u.failed[ref] = f
+func (r *Reconciler) note(ref fsm.VersionRef, f failedLoad) {
+	r.mu.Lock()
+	defer r.mu.Unlock()
+	r.failed[ref] = f
 }
 
 // maxRefused is how many refused keys a node names to the others.
 const maxRefused = 100
 
 // Refused returns versions that the device refused when they were last loaded.
-func (u *Reconciler) Refused() (refs []fsm.VersionRef) {
-	view := u.node.View()
-	u.mu.Lock()
-	defer u.mu.Unlock()
-	for ref, f := range u.failed {
+func (r *Reconciler) Refused() (refs []fsm.VersionRef) {
+	view := r.node.View()
+	r.mu.Lock()
+	defer r.mu.Unlock()
+	for ref, f := range r.failed {
 		if v, ok := view.Version(ref.Key, ref.N); f.refused && ok && v.State.Live() && len(refs) < maxRefused {
 			refs = append(refs, ref)
 		}
@@ -356,44 +356,44 @@ func (u *Reconciler) Refused() (refs []fsm.VersionRef) {
 
 // canWrite is called when the device has written a key. If it could not write before, the keys
 // that failed for that reason are tried again.
-func (u *Reconciler) canWrite() {
-	if u.stuck.IsZero() {
+func (r *Reconciler) canWrite() {
+	if r.stuck.IsZero() {
 		return
 	}
-	u.stuck = time.Time{}
-	u.mu.Lock()
-	maps.DeleteFunc(u.failed, func(_ fsm.VersionRef, f failedLoad) bool { return f.storage })
-	u.mu.Unlock()
-	u.WakeUp()
+	r.stuck = time.Time{}
+	r.mu.Lock()
+	maps.DeleteFunc(r.failed, func(_ fsm.VersionRef, f failedLoad) bool { return f.storage })
+	r.mu.Unlock()
+	r.WakeUp()
 }
 
 // lacking returns the live versions that the device does not hold and that may be loaded now, in
 // the order in which to load them. late are those that were not loaded earlier.
-func (u *Reconciler) lacking(late map[fsm.VersionRef]bool) ([]missing, Progress) {
-	d, view := u.device, u.node.View()
+func (r *Reconciler) lacking(late map[fsm.VersionRef]bool) ([]missing, Progress) {
+	d, view := r.device, r.node.View()
 	d.slots.recognise(view)
 	capabilities := d.token.Capabilities()
-	progress := Progress{Room: true, At: u.node.Now()}
+	progress := Progress{Room: true, At: r.node.Now()}
 	var list []missing
-	u.mu.Lock()
-	defer u.mu.Unlock()
+	r.mu.Lock()
+	defer r.mu.Unlock()
 	for v := range view.AllVersions(fsm.VersionRef{}) {
 		if !v.State.Live() {
 			continue
 		}
 		ref := v.Ref()
 		held, found := d.slots.holds(ref)
-		u.holding.compare(view, u.node.ID(), ref, held)
-		if !held && (u.device.creations.isArriving(v.Request) || u.late.waits(ref)) {
+		r.holding.compare(view, r.node.ID(), ref, held)
+		if !held && (r.device.creations.isArriving(v.Request) || r.late.waits(ref)) {
 			continue
 		}
 		progress.Total++
 		if held {
 			progress.Done++
-			delete(u.failed, ref)
+			delete(r.failed, ref)
 			continue
 		}
-		if f, ok := u.failed[ref]; ok && time.Since(f.at) < failedPause {
+		if f, ok := r.failed[ref]; ok && time.Since(f.at) < failedPause {
 			if f.clash {
 				progress.Room = false
 			} else {
@@ -406,7 +406,7 @@ func (u *Reconciler) lacking(late map[fsm.VersionRef]bool) ([]missing, Progress)
 			progress.Unable++
 			continue
 		}
-		list = append(list, missing{version: v, found: found, short: u.short(view, key, v), late: late[ref]})
+		list = append(list, missing{version: v, found: found, short: r.short(view, key, v), late: late[ref]})
 	}
 	slices.SortStableFunc(list, func(a, b missing) int {
 		switch {
@@ -423,12 +423,12 @@ func (u *Reconciler) lacking(late map[fsm.VersionRef]bool) ([]missing, Progress)
 // short reports whether a new key may not be acknowledged yet because too few devices hold it.
 // Only for such a key does a full device evict another one, and only once. Apart from that, use
 // decides which keys the device holds.
-func (u *Reconciler) short(view *fsm.View, key *fsm.Key, v *fsm.Version) bool {
+func (r *Reconciler) short(view *fsm.View, key *fsm.Key, v *fsm.Version) bool {
 	copies := CopiesOf(view, key)
 	if copies < 2 || view.Time()-v.Created > shortTime.Milliseconds() || len(view.Coverage(v.Key, v.N)) >= copies {
 		return false
 	}
-	_, served := u.served[v.Ref()]
+	_, served := r.served[v.Ref()]
 	return !served
 }
 
@@ -449,18 +449,18 @@ func (s *Slots) holds(ref fsm.VersionRef) (held, found bool) {
 
 // dropSpares deletes second objects of keys, such as an interrupted proof leaves behind. Each is
 // proven first: an object that is not the key may not be deleted here.
-func (u *Reconciler) dropSpares(ctx context.Context) error {
+func (r *Reconciler) dropSpares(ctx context.Context) error {
 	var errs []error
-	for _, c := range u.device.slots.claimSpares() { // each slot is taken and must be released
-		errs = append(errs, u.dropSpare(ctx, c))
+	for _, c := range r.device.slots.claimSpares() { // each slot is taken and must be released
+		errs = append(errs, r.dropSpare(ctx, c))
 	}
 	return errors.Join(errs...)
 }
 
 // dropSpare deletes one spare. The caller has taken its slot.
-func (u *Reconciler) dropSpare(ctx context.Context, c SlotContent) error {
-	d := u.device
-	view := u.node.View()
+func (r *Reconciler) dropSpare(ctx context.Context, c SlotContent) error {
+	d := r.device
+	view := r.node.View()
 	version, ok := view.Version(c.ref.Key, c.ref.N)
 	var key *fsm.Key
 	if ok {
