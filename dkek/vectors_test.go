@@ -11,6 +11,7 @@ import (
 	"testing"
 
 	"github.com/keycustodian/keycustodian/dkek"
+	"github.com/keycustodian/keycustodian/internal/testtier"
 )
 
 // testdata/vectors.json was made by testdata/vectors.py, which is written from docs/format.md
@@ -114,12 +115,10 @@ func TestSharingGolden(t *testing.T) {
 	}
 }
 
-// python runs a script of testdata. The test fails if Python is not installed.
+// python runs a script of testdata.
 func python(t *testing.T, args ...string) []byte {
 	t.Helper()
-	if _, err := exec.LookPath("python3"); err != nil {
-		t.Fatal("python3 is not installed: make deps")
-	}
+	testtier.Programs(t, "python3")
 	out, err := exec.Command("python3", args...).CombinedOutput()
 	if err != nil {
 		t.Fatalf("python3 %v: %v\n%s", args, err, out)

@@ -10,14 +10,12 @@ import (
 	"testing"
 
 	"github.com/keycustodian/keycustodian/fsm"
+	"github.com/keycustodian/keycustodian/internal/testtier"
 )
 
 // Another program, written from docs/format.md alone, reads what this one wrote.
 func TestAnotherProgramReadsOurFormats(t *testing.T) {
-	python, err := exec.LookPath("python3")
-	if err != nil {
-		t.Fatal("python3 is not installed: make deps")
-	}
+	testtier.Programs(t, "python3")
 	l := story(t)
 	run := func(what string, content []byte, into any) {
 		t.Helper()
@@ -25,7 +23,7 @@ func TestAnotherProgramReadsOurFormats(t *testing.T) {
 		if err := os.WriteFile(file, content, 0o600); err != nil {
 			t.Fatal(err)
 		}
-		out, err := exec.Command(python, "testdata/decode.py", what, file).CombinedOutput()
+		out, err := exec.Command("python3", "testdata/decode.py", what, file).CombinedOutput()
 		if err != nil {
 			t.Fatalf("%s: %v: %s", what, err, out)
 		}

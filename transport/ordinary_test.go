@@ -19,6 +19,7 @@ import (
 	"testing/synctest"
 	"time"
 
+	"github.com/keycustodian/keycustodian/internal/testtier"
 	"github.com/keycustodian/keycustodian/transport"
 )
 
@@ -118,6 +119,7 @@ func TestWhoSeesTheOrdinaryCertificate(t *testing.T) {
 // Programs verify the ordinary certificate by name and by address, also with only TLS 1.3 and
 // HTTP/1.1.
 func TestProgramsVerifyTheOrdinaryCertificate(t *testing.T) {
+	testtier.Programs(t, "curl", "openssl")
 	server := loopback(t)
 	ordinary, _ := certificateFor(t, []string{"a.example.org"}, net.IPv4(127, 0, 0, 1))
 	server.SetAPICertificate(ordinary)
@@ -127,20 +129,19 @@ func TestProgramsVerifyTheOrdinaryCertificate(t *testing.T) {
 		t.Fatal(err)
 	}
 	_, port, _ := net.SplitHostPort(server.Addr())
-	curl, openssl := program(t, "curl"), program(t, "openssl")
 	for _, args := range [][]string{
 		{"https://" + server.Addr()},
 		{"--http1.1", "--tlsv1.3", "https://" + server.Addr()},
 		{"--http1.1", "--tlsv1.3", "--resolve", "a.example.org:" + port + ":127.0.0.1", "https://a.example.org:" + port},
 	} {
-		if out, err := exec.Command(curl, append([]string{"-sS", "--cacert", file}, args...)...).CombinedOutput(); err != nil {
+		if out, err := exec.Command("curl", append([]string{"-sS", "--cacert", file}, args...)...).CombinedOutput(); err != nil {
 			t.Errorf("curl %q: %v: %s", args, err, out)
 		}
 	}
 	for _, args := range [][]string{
 		{"-verify_ip", "127.0.0.1"}, {"-alpn", "http/1.1", "-tls1_3", "-servername", "a.example.org", "-verify_hostname", "a.example.org"},
 	} {
-		cmd := exec.CommandContext(t.Context(), openssl,
+		cmd := exec.CommandContext(t.Context(), "openssl",
 			append([]string{"s_client", "-connect", server.Addr(), "-CAfile", file, "-verify_return_error"}, args...)...)
 		cmd.Stdin = strings.NewReader("Q\n")
 		if out, err := cmd.CombinedOutput(); err != nil {

@@ -14,6 +14,7 @@ import (
 	"testing"
 	"time"
 
+	"github.com/keycustodian/keycustodian/internal/testtier"
 	"github.com/keycustodian/keycustodian/transport"
 )
 
@@ -38,23 +39,13 @@ func loopback(t *testing.T) *transport.Server {
 	return server
 }
 
-// program returns the path of a program with which these tests connect to a server.
-func program(t *testing.T, name string) string {
-	t.Helper()
-	path, err := exec.LookPath(name)
-	if err != nil {
-		t.Fatalf("%s is not installed: make deps", name)
-	}
-	return path
-}
-
 func TestCurlPinsTheNodesKey(t *testing.T) {
-	curl := program(t, "curl")
+	testtier.Programs(t, "curl")
 	server := loopback(t)
 	f := server.Fingerprint()
 	get := func(pin []byte, more ...string) (string, error) {
 		args := append([]string{"-sS", "-k", "--pinnedpubkey", "sha256//" + base64.StdEncoding.EncodeToString(pin)}, more...)
-		out, err := exec.Command(curl, append(args, "https://"+server.Addr()+"/")...).CombinedOutput()
+		out, err := exec.Command("curl", append(args, "https://"+server.Addr()+"/")...).CombinedOutput()
 		return string(out), err
 	}
 	for _, version := range []struct{ flag, want string }{{"--http1.1", "HTTP/1.1 nobody"}, {"--http2", "HTTP/2.0 nobody"}, {"--no-alpn", "HTTP/1.1 nobody"}} {
@@ -69,12 +60,12 @@ func TestCurlPinsTheNodesKey(t *testing.T) {
 }
 
 func TestOpenSSLIsToldWhatIsSpoken(t *testing.T) {
-	openssl := program(t, "openssl")
+	testtier.Programs(t, "openssl")
 	server := loopback(t)
 	ctx, cancel := context.WithTimeout(t.Context(), 5*time.Minute)
 	defer cancel()
 	client := func(args ...string) (string, error) {
-		cmd := exec.CommandContext(ctx, openssl, append([]string{"s_client", "-connect", server.Addr()}, args...)...)
+		cmd := exec.CommandContext(ctx, "openssl", append([]string{"s_client", "-connect", server.Addr()}, args...)...)
 		if !slices.Contains(args, "-ign_eof") { // otherwise it runs until the server closes
 			cmd.Stdin = strings.NewReader("Q\n")
 		}

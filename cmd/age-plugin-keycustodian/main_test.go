@@ -18,6 +18,7 @@ import (
 	"filippo.io/age/plugin"
 	"filippo.io/age/tag"
 
+	"github.com/keycustodian/keycustodian/internal/testtier"
 	"github.com/keycustodian/keycustodian/node/api"
 	"github.com/keycustodian/keycustodian/node/client"
 	"github.com/keycustodian/keycustodian/node/nodetest"
@@ -122,6 +123,7 @@ func install(t *testing.T, program string) (path string) {
 
 // age 1.3 encrypts to the recipient, older releases to the identity. Both decrypt both.
 func TestAge(t *testing.T) {
+	testtier.Files(t, "/usr/bin/age")
 	newer, older := install(t, "filippo.io/age/cmd/age@v1.3.2"), "/usr/bin/age"
 	folder := setUp(t)
 	identities, err := run(t, "", "age-plugin-keycustodian", "files/backup")

@@ -18,6 +18,7 @@ import (
 	"github.com/keycustodian/keycustodian/dkek"
 	"github.com/keycustodian/keycustodian/dkek/escrow"
 	"github.com/keycustodian/keycustodian/internal/secret"
+	"github.com/keycustodian/keycustodian/internal/testtier"
 )
 
 var ceremony = [16]byte{7, 7, 7}
@@ -351,6 +352,7 @@ func TestRecipientsThatAreRefused(t *testing.T) {
 
 // The program age opens what a dealer encrypted. It is 49 bytes long.
 func TestAgeOpensACiphertext(t *testing.T) {
+	testtier.Programs(t, "age")
 	e := newEstate(t, 3, 2)
 	f, _ := e.open(t, "person-0")
 	folder := t.TempDir()
@@ -362,7 +364,7 @@ func TestAgeOpensACiphertext(t *testing.T) {
 	run.Stderr = &said
 	plain, err := run.Output()
 	if err != nil {
-		t.Fatalf("age -d: %v: %s (make deps installs age)", err, &said)
+		t.Fatalf("age -d: %v: %s", err, &said)
 	}
 	data := secret.Take(plain)
 	holder := f.Person().Holder(ceremony).Node

@@ -21,12 +21,14 @@ import (
 	"time"
 
 	"golang.org/x/crypto/ssh"
+
+	"github.com/keycustodian/keycustodian/internal/testtier"
 )
 
 // program runs an external program in a folder, and returns its whole output.
 func program(t *testing.T, dir, name string, arguments ...string) string {
 	t.Helper()
-	ctx, cancel := context.WithTimeout(t.Context(), time.Minute)
+	ctx, cancel := context.WithTimeout(t.Context(), 5*time.Minute) // only for a program that hangs
 	defer cancel()
 	command := exec.CommandContext(ctx, name, arguments...)
 	command.Dir = dir
@@ -55,6 +57,7 @@ func writePEM(t *testing.T, dir, name, kind string, der []byte, err error) {
 // OpenSSL accepts the requests, certificates and revocation lists that keys sign, and
 // speaks TLS with them.
 func TestOpenSSLTakesTheirSignatures(t *testing.T) {
+	testtier.Programs(t, "openssl")
 	for name, key := range signers() {
 		t.Run(name, func(t *testing.T) {
 			dir := t.TempDir()
@@ -104,6 +107,7 @@ func serve(t *testing.T, own *x509.Certificate, key crypto.Signer) string {
 // OpenSSH reads a user certificate that a key signed, and logs in with it at a host that
 // has the same key.
 func TestOpenSSHTakesTheirSignatures(t *testing.T) {
+	testtier.Programs(t, "ssh", "ssh-keygen")
 	for name, key := range signers() {
 		t.Run(name, func(t *testing.T) {
 			dir := t.TempDir()

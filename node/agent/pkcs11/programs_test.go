@@ -29,6 +29,7 @@ import (
 	"testing"
 	"time"
 
+	"github.com/keycustodian/keycustodian/internal/testtier"
 	"github.com/keycustodian/keycustodian/node/agent"
 	"github.com/keycustodian/keycustodian/node/agent/pkcs11"
 	"github.com/keycustodian/keycustodian/node/api"
@@ -36,13 +37,18 @@ import (
 )
 
 // module is the module of p11-kit, from Debian's package p11-kit-modules.
-var module = installed("/usr/lib/*/pkcs11/p11-kit-client.so")
+var module = installed(modulePattern)
+
+const (
+	modulePattern = "/usr/lib/*/pkcs11/p11-kit-client.so"
+	enginePattern = "/usr/lib/*/engines-3/pkcs11.so"
+)
 
 func installed(pattern string) string {
 	if found, _ := filepath.Glob(pattern); len(found) > 0 {
 		return found[0]
 	}
-	return pattern // programs then report that it is missing
+	return pattern // testtier.Files then reports that it is missing
 }
 
 // rig is a cluster with an agent that serves its keys, and a folder for the programs that use
@@ -202,6 +208,8 @@ func (r *rig) certify(key api.Key) string {
 func hexID(ref string) string { return hex.EncodeToString([]byte(ref)) }
 
 func TestPkcs11ToolSigns(t *testing.T) {
+	testtier.Programs(t, "pkcs11-tool")
+	testtier.Files(t, modulePattern)
 	t.Parallel()
 	r := begin(t, pkcs11.Config{})
 	ec := r.create(api.KeyCreateRequest{Name: "ec", Type: "ecdsa-p256"})
@@ -247,6 +255,8 @@ func TestPkcs11ToolSigns(t *testing.T) {
 // A key that a program makes is found by the ID and the label that it chose, even through
 // another agent.
 func TestPkcs11ToolMakesKeys(t *testing.T) {
+	testtier.Programs(t, "pkcs11-tool")
+	testtier.Files(t, modulePattern)
 	t.Parallel()
 	r := begin(t, pkcs11.Config{Prefix: "dns/"})
 	r.create(api.KeyCreateRequest{Name: "other", Type: "ecdsa-p256"})
@@ -276,6 +286,8 @@ func TestPkcs11ToolMakesKeys(t *testing.T) {
 }
 
 func TestP11toolLists(t *testing.T) {
+	testtier.Programs(t, "p11tool")
+	testtier.Files(t, modulePattern)
 	t.Parallel()
 	certificates := t.TempDir()
 	r := begin(t, pkcs11.Config{Certificates: certificates})
@@ -296,6 +308,8 @@ func TestP11toolLists(t *testing.T) {
 }
 
 func TestSSH(t *testing.T) {
+	testtier.Programs(t, "ssh-keygen")
+	testtier.Files(t, modulePattern)
 	t.Parallel()
 	r := begin(t, pkcs11.Config{Prefix: "ssh/"})
 	r.create(api.KeyCreateRequest{Name: "ssh/me", Type: "ecdsa-p256"})
@@ -326,6 +340,8 @@ init = 1
 `
 
 func TestOpenSSL(t *testing.T) {
+	testtier.Programs(t, "openssl")
+	testtier.Files(t, modulePattern, enginePattern)
 	t.Parallel()
 	r := begin(t, pkcs11.Config{})
 	r.write("openssl.cnf", engine)
@@ -346,6 +362,8 @@ func TestOpenSSL(t *testing.T) {
 
 // nginx forks its workers after it has loaded the keys.
 func TestNginx(t *testing.T) {
+	testtier.Programs(t, "nginx")
+	testtier.Files(t, modulePattern, enginePattern)
 	t.Parallel()
 	r := begin(t, pkcs11.Config{})
 	r.write("openssl.cnf", engine)
@@ -411,6 +429,8 @@ func handshake(socket string, version uint16, ended <-chan struct{}) error {
 
 // A program can fork after C_Initialize, and use threads in each process.
 func TestForks(t *testing.T) {
+	testtier.Programs(t, "gcc")
+	testtier.Files(t, modulePattern, "/usr/include/p11-kit-1/p11-kit/pkcs11.h")
 	t.Parallel()
 	r := begin(t, pkcs11.Config{})
 	r.create(api.KeyCreateRequest{Name: "ec", Type: "ecdsa-p256"})

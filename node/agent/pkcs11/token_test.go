@@ -9,6 +9,7 @@ import (
 	"testing"
 	"unicode/utf16"
 
+	"github.com/keycustodian/keycustodian/internal/testtier"
 	"github.com/keycustodian/keycustodian/node/agent/pkcs11"
 	"github.com/keycustodian/keycustodian/node/api"
 )
@@ -37,6 +38,8 @@ func (r *rig) objects() []string {
 // After a rotation each version keeps its ID, and the newest version has the key's name as
 // label.
 func TestRotation(t *testing.T) {
+	testtier.Programs(t, "pkcs11-tool")
+	testtier.Files(t, modulePattern)
 	t.Parallel()
 	r := begin(t, pkcs11.Config{})
 	r.create(api.KeyCreateRequest{Name: "www", Type: "ecdsa-p256"})
@@ -55,6 +58,8 @@ func TestRotation(t *testing.T) {
 
 // Certificates are read as people save them, and files that cannot be read are reported.
 func TestCertificateFiles(t *testing.T) {
+	testtier.Programs(t, "p11tool")
+	testtier.Files(t, modulePattern)
 	t.Parallel()
 	folder := t.TempDir()
 	r := begin(t, pkcs11.Config{Certificates: folder})

@@ -13,6 +13,7 @@ import (
 	"golang.org/x/crypto/ssh"
 	sshagent "golang.org/x/crypto/ssh/agent"
 
+	"github.com/keycustodian/keycustodian/internal/testtier"
 	"github.com/keycustodian/keycustodian/node/api"
 )
 
@@ -102,6 +103,7 @@ func TestVersions(t *testing.T) {
 
 // Go programs get signers, with their certificates.
 func TestSigners(t *testing.T) {
+	testtier.Programs(t, "ssh-keygen")
 	t.Parallel()
 	u := newUser(t, api.KeyCreateRequest{Name: "ssh/ca", Type: "ecdsa-p256"}, api.KeyCreateRequest{Name: "ssh/rsa", Type: "rsa-2048"})
 	u.write("rsa.pub", u.public("ssh/rsa"))

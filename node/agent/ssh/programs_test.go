@@ -13,6 +13,7 @@ import (
 	"golang.org/x/crypto/ssh"
 	sshagent "golang.org/x/crypto/ssh/agent"
 
+	"github.com/keycustodian/keycustodian/internal/testtier"
 	"github.com/keycustodian/keycustodian/node/agent"
 	keyssh "github.com/keycustodian/keycustodian/node/agent/ssh"
 	"github.com/keycustodian/keycustodian/node/api"
@@ -153,6 +154,8 @@ func (u *user) login(port string, options ...string) (string, error) {
 
 // ssh logs in with keys of three types, at a server whose own key is in the agent too.
 func TestLogin(t *testing.T) {
+	testtier.Programs(t, "ssh", "sshd", "unshare")
+	testtier.Root(t)
 	t.Parallel()
 	u := newUser(t, api.KeyCreateRequest{Name: "ssh/host", Type: "ecdsa-p256"}, api.KeyCreateRequest{Name: "ssh/ec", Type: "ecdsa-p384"},
 		api.KeyCreateRequest{Name: "ssh/ed", Type: "ed25519"}, api.KeyCreateRequest{Name: "ssh/rsa", Type: "rsa-2048"})
@@ -174,6 +177,8 @@ func TestLogin(t *testing.T) {
 // ssh-keygen signs certificates with an authority's key in the agent, and ssh logs in with a
 // certificate for a key in the agent.
 func TestAuthority(t *testing.T) {
+	testtier.Programs(t, "ssh", "ssh-keygen", "sshd", "unshare")
+	testtier.Root(t)
 	t.Parallel()
 	for _, kind := range []string{"ecdsa-p256", "rsa-2048"} {
 		t.Run(kind, func(t *testing.T) {
@@ -197,6 +202,7 @@ func TestAuthority(t *testing.T) {
 // git signs a commit with a key in the agent and verifies it, also with a version that is not
 // the newest.
 func TestGit(t *testing.T) {
+	testtier.Programs(t, "git", "ssh-keygen")
 	t.Parallel()
 	u := newUser(t, api.KeyCreateRequest{Name: "ssh/git", Type: "ecdsa-p256"})
 	first := strings.TrimSpace(u.public("ssh/git@1"))
@@ -232,6 +238,7 @@ func TestGit(t *testing.T) {
 
 // ssh-add lists the keys and can change nothing.
 func TestSSHAdd(t *testing.T) {
+	testtier.Programs(t, "ssh-add", "ssh-keygen")
 	t.Parallel()
 	u := newUser(t, api.KeyCreateRequest{Name: "ssh/a", Type: "ecdsa-p256"}, api.KeyCreateRequest{Name: "db/b", Type: "ecdsa-p256"},
 		api.KeyCreateRequest{Name: "ssh/derive", Type: "ecdsa-p256", Usage: []api.Verb{api.VerbDerive}}, api.KeyCreateRequest{Name: "ssh/aes", Type: "aes-256"})

@@ -10,6 +10,7 @@ import (
 	"strings"
 	"testing"
 
+	"github.com/keycustodian/keycustodian/internal/testtier"
 	"github.com/keycustodian/keycustodian/node/agent"
 	"github.com/keycustodian/keycustodian/node/agent/vault"
 	"github.com/keycustodian/keycustodian/node/nodetest"
@@ -17,6 +18,7 @@ import (
 
 // Debian's hvac can use the agent. It speaks only TCP.
 func TestHVAC(t *testing.T) {
+	testtier.Files(t, "/usr/bin/python3", "/usr/lib/python3/dist-packages/hvac/__init__.py")
 	t.Parallel()
 	custodian := agent.FromClient(nodetest.Start(t, 1).Client())
 	server := httptest.NewServer(vault.New(vault.Config{Custodian: custodian, Token: "hvs.secret"}))
@@ -31,6 +33,7 @@ func TestHVAC(t *testing.T) {
 // curl can use the agent on a unix socket, without a token or a header, and with the
 // Content-Type of a form.
 func TestCurl(t *testing.T) {
+	testtier.Programs(t, "curl")
 	t.Parallel()
 	s := serve(t)
 	socket := filepath.Join(t.TempDir(), "vault")
