@@ -2,6 +2,7 @@ package repotest
 
 import (
 	"cmp"
+	"errors"
 	"go/ast"
 	"go/build"
 	"go/importer"
@@ -10,9 +11,11 @@ import (
 	"go/types"
 	"io"
 	"io/fs"
+	"maps"
 	"os"
-	"os/exec"
+	"path"
 	"path/filepath"
+	"regexp"
 	"slices"
 	"strings"
 	"testing"
@@ -21,75 +24,90 @@ import (
 // ownModule is the published package that is a module of its own.
 const ownModule = "node/etcdraft"
 
-// loadPublished returns the published packages, from the compiler's export data. That of
-// ownModule is read from its source, because its module would compile all of ours once more.
+// loadPublished returns the published packages, from the compiler's export data.
 func loadPublished(t *testing.T) []*types.Package {
-	source, err := build.ImportDir(ownModule, 0)
-	if err != nil {
-		t.Fatal(err)
-	}
-	var ours, foreign []string
+	var ours []string
 	for _, name := range published {
 		if name != ownModule {
 			ours = append(ours, module+"/"+name)
 		}
 	}
-	for _, name := range source.Imports {
-		if !strings.HasPrefix(name, module+"/") {
-			foreign = append(foreign, name)
-		}
-	}
 	files := map[string]string{}
-	exportData(t, ownModule, foreign, files)
-	exportData(t, ".", ours, files)
+	for line := range strings.Lines(goCommand(t, ".", append([]string{"list", "-export", "-deps", "-f", "{{.ImportPath}} {{.Export}}"}, ours...)...)) {
+		path, file, _ := strings.Cut(strings.TrimSpace(line), " ")
+		files[path] = file
+	}
 	set := token.NewFileSet()
 	compiled := importer.ForCompiler(set, "gc", func(path string) (io.ReadCloser, error) { return os.Open(files[path]) })
-	var packages []*types.Package
-	for _, name := range ours {
-		p, err := compiled.Import(name)
-		if err != nil {
-			t.Fatal(err)
-		}
-		packages = append(packages, p)
-	}
-	// Export data has only what its package mentions of others.
-	for name := range files {
-		if strings.HasPrefix(name, module+"/") {
-			if _, err := compiled.Import(name); err != nil {
+	// Export data has only what its package mentions of others, so all of ours are imported.
+	loaded := map[string]*types.Package{}
+	for _, name := range slices.Sorted(maps.Keys(files)) {
+		if folder, ok := strings.CutPrefix(name, module+"/"); ok {
+			dependOn(folder)
+			p, err := compiled.Import(name)
+			if err != nil {
 				t.Fatal(err)
 			}
+			loaded[folder] = p
 		}
+	}
+	var packages []*types.Package
+	for _, name := range published {
+		if name != ownModule {
+			packages = append(packages, loaded[name])
+		}
+	}
+	return append(packages, loadOwnModule(t, set, func(path string) (*types.Package, error) {
+		if files[path] == "" {
+			return nil, fs.ErrNotExist
+		}
+		return compiled.Import(path)
+	}))
+}
+
+// loadOwnModule reads the declarations of ownModule from its source. Packages that only its module
+// requires are not downloaded or compiled: the list needs only the names of their types.
+func loadOwnModule(t *testing.T, set *token.FileSet, compiled importerFunc) *types.Package {
+	source, err := build.ImportDir(ownModule, 0)
+	if err != nil {
+		t.Fatal(err)
 	}
 	var parsed []*ast.File
 	for _, name := range source.GoFiles {
-		file, err := parser.ParseFile(set, filepath.Join(ownModule, name), nil, 0)
+		file, err := parser.ParseFile(set, filepath.Join(ownModule, name), nil, parser.SkipObjectResolution)
 		if err != nil {
 			t.Fatal(err)
 		}
 		parsed = append(parsed, file)
 	}
-	p, err := (&types.Config{Importer: compiled}).Check(module+"/"+ownModule, set, parsed, nil)
+	config := types.Config{IgnoreFuncBodies: true, Importer: importerFunc(func(path string) (*types.Package, error) {
+		p, err := compiled(path)
+		if errors.Is(err, fs.ErrNotExist) {
+			return namesOnly(path, parsed), nil
+		}
+		return p, err
+	})}
+	p, err := config.Check(module+"/"+ownModule, set, parsed, nil)
 	if err != nil {
 		t.Fatal(err)
 	}
-	return append(packages, p)
+	return p
 }
 
-// exportData notes the files with the export data of packages and of all that they import.
-func exportData(t *testing.T, dir string, packages []string, files map[string]string) {
-	command, said := exec.Command("go", append([]string{"list", "-export", "-deps", "-f", "{{.ImportPath}} {{.Export}}"}, packages...)...), &strings.Builder{}
-	command.Dir, command.Stderr = dir, said
-	out, err := command.Output()
-	if err != nil {
-		t.Fatalf("go list: %v\n%s", err, said)
-	}
-	for line := range strings.Lines(string(out)) {
-		path, file, _ := strings.Cut(strings.TrimSpace(line), " ")
-		files[path] = file
-		if folder, ours := strings.CutPrefix(path, module+"/"); ours {
-			dependOn(folder)
+// namesOnly returns a package in which each name that the files use of it is an empty type.
+func namesOnly(importPath string, files []*ast.File) *types.Package {
+	p := types.NewPackage(importPath, path.Base(regexp.MustCompile(`/v\d+$`).ReplaceAllString(importPath, "")))
+	for _, file := range files {
+		for n := range ast.Preorder(file) {
+			if selector, ok := n.(*ast.SelectorExpr); ok && types.ExprString(selector.X) == p.Name() {
+				name := types.NewTypeName(token.NoPos, p, selector.Sel.Name, nil)
+				types.NewNamed(name, types.NewStruct(nil, nil), nil)
+				p.Scope().Insert(name)
+			}
 		}
 	}
+	p.MarkComplete()
+	return p
 }
 
 // entries are what programs are told to use of packages that are not published, although no

@@ -13,7 +13,7 @@ import (
 	"testing"
 )
 
-var updateAPI = flag.Bool("update", false, "update testdata/api.txt")
+var updateAPI = flag.Bool("update", false, "update testdata/api.txt and testdata/hosts")
 
 // published are the packages for programs that embed a custodian or talk to a cluster.
 // testdata/api.txt has one line for each thing that they export. Of the packages that
@@ -114,8 +114,14 @@ func TestAPIChangesAreTold(t *testing.T) {
 	}
 }
 
+// exportedOnce is the result of exported, which several tests need.
+var exportedOnce []string
+
 // exported lists what the published packages export, and then what programs reach in the others.
 func exported(t *testing.T) []string {
+	if exportedOnce != nil {
+		return exportedOnce
+	}
 	var lines []string
 	var objects []types.Object
 	for _, p := range loadPublished(t) {
@@ -128,6 +134,7 @@ func exported(t *testing.T) []string {
 	for _, o := range slices.Concat(objects, reached(objects)) {
 		lines = append(lines, describe(o)...)
 	}
+	exportedOnce = lines
 	return lines
 }
 

@@ -10,6 +10,8 @@ import (
 	"strings"
 	"testing"
 	"time"
+
+	"github.com/keycustodian/keycustodian/internal/testtier"
 )
 
 // aroundExample is the program into which a reader pastes the example.
@@ -39,6 +41,7 @@ func main() {
 // The example of docs/embedding.md starts on a machine on which nothing was prepared for it but its
 // seal secret, and says what it waits for.
 func TestTheEmbeddingExampleStartsAsPasted(t *testing.T) {
+	testtier.Long(t)
 	t.Chdir(root)
 	example := regexp.MustCompile("(?s)## Be a node\n.*?```go\n(.*?)```").FindStringSubmatch(read(t, "docs/embedding.md"))
 	if example == nil {
@@ -64,7 +67,7 @@ func TestTheEmbeddingExampleStartsAsPasted(t *testing.T) {
 			t.Fatal(err)
 		}
 	}
-	goCommand(t, ".", "build", "-o", filepath.Join(machine, "app"), filepath.Join(machine, "main.go"))
+	goCommand(t, ".", "build", "-ldflags=-s -w", "-o", filepath.Join(machine, "app"), filepath.Join(machine, "main.go"))
 
 	ctx, stop := context.WithTimeout(t.Context(), 5*time.Minute) // only for a program that hangs
 	defer stop()

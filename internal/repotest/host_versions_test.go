@@ -10,6 +10,8 @@ import (
 	"slices"
 	"strings"
 	"testing"
+
+	"github.com/keycustodian/keycustodian/internal/testtier"
 )
 
 // hosts are databases in which nodes were embedded. Each has a file in testdata/hosts, with the
@@ -22,7 +24,8 @@ var hosts = map[string]string{
 
 // raised lists what an older host has to take newer versions of, by the reason.
 var raised = map[string]string{
-	"the tests run with none that is older": "github.com/hashicorp/memberlist github.com/hashicorp/raft github.com/hashicorp/raft-boltdb/v2 github.com/rogpeppe/go-internal",
+	"the tests run with none that is older": "github.com/hashicorp/memberlist github.com/hashicorp/raft github.com/hashicorp/raft-boltdb/v2 " +
+		"github.com/rogpeppe/go-internal",
 	"memberlist 0.6.0 requires it": "github.com/google/btree github.com/hashicorp/go-metrics github.com/hashicorp/go-msgpack/v2 github.com/miekg/dns " +
 		"github.com/stretchr/testify",
 	"go-metrics 0.6.0 requires it": "github.com/Microsoft/go-winio github.com/google/go-cmp github.com/klauspost/compress github.com/prometheus/client_golang " +
@@ -37,6 +40,7 @@ var raised = map[string]string{
 // them. With -update it asks the go command for the newest version of each host first, and writes
 // its file anew.
 func TestHosts(t *testing.T) {
+	testtier.Long(t)
 	t.Chdir(root)
 	mayRise := map[string]bool{}
 	for _, modules := range raised {
@@ -124,7 +128,9 @@ func updateHost(t *testing.T, path, host string) {
 	}
 	needed := versionsIn(t, programBeside(t, "module host\n"))
 	var out strings.Builder
-	fmt.Fprintf(&out, "// What %s requires of our modules. `go test -run TestHosts ./internal/repotest -update` writes it anew.\nmodule %s\n\nrequire (\n", newest.Version, host)
+	fmt.Fprintf(&out, "// What %s requires of our modules. `KEYCUSTODIAN_TESTS=all go test -run TestHosts ./internal/repotest -update` writes it anew.\n",
+		newest.Version)
+	fmt.Fprintf(&out, "module %s\n\nrequire (\n", host)
 	for _, required := range readModuleFile(t, newest.GoMod).Require {
 		if needed[required.Path] != "" {
 			fmt.Fprintf(&out, "\t%s %s\n", required.Path, required.Version)

@@ -33,6 +33,7 @@ func allowedImports(t *testing.T) map[string][]string {
 // Each package imports only what importsFile allows it.
 func TestArrows(t *testing.T) {
 	t.Chdir(root)
+	t.Setenv("CGO_ENABLED", "1") // go list then sees all files, and needs no C compiler for that
 	allowed := allowedImports(t)
 	var all strings.Builder
 	for _, tags := range []string{"", "pkcs11"} {

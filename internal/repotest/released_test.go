@@ -7,6 +7,8 @@ import (
 	"strings"
 	"testing"
 	"unicode"
+
+	"github.com/keycustodian/keycustodian/internal/testtier"
 )
 
 // released lists the folders of the versions that later builds must not break, see
@@ -42,6 +44,7 @@ func TestReleasedAPIIsThere(t *testing.T) {
 
 // Programs that were written against a released version compile with this one, and run.
 func TestReleasedProgramsRun(t *testing.T) {
+	testtier.Long(t)
 	t.Chdir(root)
 	programs, err := filepath.Glob("testdata/released/*/program")
 	if err != nil || len(programs) == 0 {
