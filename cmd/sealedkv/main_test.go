@@ -18,6 +18,7 @@ func TestOnlyLoopbackAddresses(t *testing.T) {
 
 // A process that cannot decrypt ends, so that it does not lead the others.
 func TestAProcessWithoutItsSealSecretEnds(t *testing.T) {
+	t.Parallel()
 	c := startCluster(t, "sealed", "a")
 	c.nodes[0].end(os.Kill)
 	if err := os.Remove(c.path("a.seal")); err != nil {
@@ -34,6 +35,7 @@ func TestAProcessWithoutItsSealSecretEnds(t *testing.T) {
 
 // A process ends and says why if its flags do not fit its data.
 func TestAProcessUnderOtherFlags(t *testing.T) {
+	t.Parallel()
 	c := startCluster(t, "sealed", "a")
 	c.must(c.nodes[0], "GET", "/values/", nil) // waits until it leads
 	began := c.peers
@@ -56,6 +58,7 @@ func TestAProcessUnderOtherFlags(t *testing.T) {
 
 // A value that is too long for the log is refused, and the error says how long it may be.
 func TestATooLongValue(t *testing.T) {
+	t.Parallel()
 	c := startCluster(t, "plain", "a")
 	c.must(c.nodes[0], "PUT", "/values/long", make([]byte, maxValue))
 	if status, said, err := c.ask(c.nodes[0], "PUT", "/values/longer", make([]byte, maxValue+1)); status != 413 ||

@@ -15,6 +15,8 @@ import (
 	"path/filepath"
 	"slices"
 	"strings"
+	"sync"
+	"sync/atomic"
 	"syscall"
 	"testing"
 	"time"
@@ -29,7 +31,9 @@ const childSetting = "SEALEDKV_TEST_PROCESS"
 func TestMain(m *testing.M) {
 	kind := os.Getenv(childSetting)
 	if kind == "" {
-		os.Exit(m.Run())
+		m.Run()
+		os.RemoveAll(programFolder)
+		return
 	}
 	go func() { // ends with the test, however the test ends: its stdin is then closed
 		io.Copy(io.Discard, os.Stdin)
@@ -50,6 +54,20 @@ func TestMain(m *testing.M) {
 		os.Exit(1)
 	}
 }
+
+// programFolder has nodectl, once it is built.
+var programFolder string
+
+// buildNodectl builds nodectl for all tests.
+var buildNodectl = sync.OnceValue(func() (err error) {
+	if programFolder, err = os.MkdirTemp("", "sealedkv"); err != nil {
+		return err
+	}
+	if out, err := exec.Command("go", "build", "-ldflags=-s -w", "-o", programFolder, "../nodectl").CombinedOutput(); err != nil {
+		return fmt.Errorf("%w\n%s", err, out)
+	}
+	return nil
+})
 
 // plain is a sealer that does not encrypt.
 type plain struct{}
@@ -79,16 +97,16 @@ type process struct {
 }
 
 // networks counts the clusters of this test run. Each cluster has its own network 127.x.y.0.
-var networks = byte(0)
+var networks atomic.Uint32
 
 func startCluster(t testing.TB, kind string, names ...string) *cluster {
 	c := &cluster{t: t, dir: t.TempDir()}
 	var run [1]byte
 	rand.Read(run[:])
-	networks++
+	network := byte(networks.Add(1))
 	var peers []string
 	for i, name := range names {
-		p := &process{name: name, address: fmt.Sprintf("127.%d.%d.%d", 1+run[0]%250, networks, i+1)}
+		p := &process{name: name, address: fmt.Sprintf("127.%d.%d.%d", 1+run[0]%250, network, i+1)}
 		peers = append(peers, name+"="+p.address)
 		c.nodes = append(c.nodes, p)
 		seal := make([]byte, 32)
@@ -195,7 +213,7 @@ func (c *cluster) nodectl(at *process, args ...string) (string, error) {
 	if at != nil {
 		args = append([]string{"--addr", "unix:" + c.path(at.name+"/custodian/socket")}, args...)
 	}
-	cmd := exec.CommandContext(c.t.Context(), c.path("nodectl"), append([]string{"--timeout", settleTime.String()}, args...)...)
+	cmd := exec.CommandContext(c.t.Context(), filepath.Join(programFolder, "nodectl"), append([]string{"--timeout", settleTime.String()}, args...)...)
 	cmd.Env = append(os.Environ(), "NODECTL_CLUSTER="+c.path("cluster.json"), "NODECTL_KEY="+c.path("alice.pem"))
 	var prose bytes.Buffer
 	cmd.Stderr = &prose
@@ -218,8 +236,8 @@ func (c *cluster) mustNodectl(at *process, args ...string) string {
 // begin makes the custodian of the process that leads a cluster of its own, and returns that process.
 func (c *cluster) begin() *process {
 	c.t.Helper()
-	if out, err := exec.Command("go", "build", "-o", c.path("nodectl"), "../nodectl").CombinedOutput(); err != nil {
-		c.t.Fatalf("%v\n%s", err, out)
+	if err := buildNodectl(); err != nil {
+		c.t.Fatal(err)
 	}
 	c.mustNodectl(nil, "operator", "new", "--out", c.path("alice.pem"))
 	first := c.leader()

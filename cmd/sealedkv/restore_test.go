@@ -14,6 +14,7 @@ import (
 
 	"github.com/hashicorp/raft"
 
+	"github.com/keycustodian/keycustodian/internal/testtier"
 	"github.com/keycustodian/keycustodian/node"
 	answers "github.com/keycustodian/keycustodian/node/api"
 	"github.com/keycustodian/keycustodian/node/envelope"
@@ -23,6 +24,8 @@ import (
 // and an older version of the custodians' key. What is put afterwards can be read at another
 // process, after the custodians went on, and after a restart.
 func TestARestoredDatabaseKeepsWhatIsPut(t *testing.T) {
+	testtier.Long(t)
+	t.Parallel()
 	c := startSealed(t, "a", "b", "c")
 	backup := c.must(c.nodes[0], "GET", "/backup", nil)
 	c.mustNodectl(nil, "key", "rotate", custodianKey)
@@ -59,7 +62,7 @@ func TestARestoredDatabaseKeepsWhatIsPut(t *testing.T) {
 	}
 	c.start(at, "sealed")
 	for _, p := range c.nodes {
-		p.end(os.Interrupt)
+		p.end(syscall.SIGTERM) // not SIGINT: in a background job of a shell, a process that has just started ignores that
 	}
 	for _, p := range c.nodes {
 		c.start(p, "sealed")
@@ -75,10 +78,10 @@ type member struct {
 
 // startMembers starts a database whose data keys one key wraps.
 func startMembers(t *testing.T, names ...string) (members []*member) {
-	networks++
+	network := byte(networks.Add(1))
 	peers := map[string]string{}
 	for i, name := range names {
-		peers[name] = fmt.Sprintf("127.%d.%d.%d", 1+os.Getpid()%250, networks, i+1)
+		peers[name] = fmt.Sprintf("127.%d.%d.%d", 1+os.Getpid()%250, network, i+1)
 	}
 	for _, name := range names {
 		rows := newTable(node.NewReplica())
@@ -142,6 +145,7 @@ func (k oneKey) Decrypt(_ context.Context, _ string, ciphertext, additional []by
 // A former leader gets a snapshot without the data key that it made. When it leads again, it
 // does not seal under that key alone.
 func TestAFollowerWhoseDataKeyARestoreRemoved(t *testing.T) {
+	t.Parallel()
 	all := startMembers(t, "a", "b", "c")
 	a, b := all[0], all[1]
 	a.lead(t, all)
@@ -171,6 +175,7 @@ func TestAFollowerWhoseDataKeyARestoreRemoved(t *testing.T) {
 
 // A dump is read into the table row by row, so nobody tells the sealer.
 func TestADumpWithoutTheDataKey(t *testing.T) {
+	t.Parallel()
 	all := startMembers(t, "a")
 	a := all[0]
 	a.lead(t, all)
@@ -193,6 +198,7 @@ func TestADumpWithoutTheDataKey(t *testing.T) {
 }
 
 func TestWhatIsNoBackup(t *testing.T) {
+	t.Parallel()
 	a := startMembers(t, "a")[0]
 	a.lead(t, nil)
 	if err := a.put(t.Context(), "name", []byte("a value")); err != nil {

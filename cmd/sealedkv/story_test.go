@@ -9,6 +9,8 @@ import (
 	"path/filepath"
 	"syscall"
 	"testing"
+
+	"github.com/keycustodian/keycustodian/internal/testtier"
 )
 
 // These texts must not be in any file.
@@ -20,6 +22,8 @@ const (
 // A process is killed, a device breaks, the key is rotated, and the power is cut. Everything
 // acknowledged remains, and no file reveals it.
 func TestADatabaseOnItsCustodians(t *testing.T) {
+	testtier.Long(t)
+	t.Parallel()
 	c := startSealed(t, "a", "b", "c")
 	there := map[string]string{plantedName: plantedValue}
 	put := func(p *process) {
@@ -87,6 +91,8 @@ func TestADatabaseOnItsCustodians(t *testing.T) {
 // A process whose custodian has yet to join gets the lead, and hands it on. Otherwise no custodian
 // could join any more.
 func TestAProcessWithoutACustodianDoesNotKeepTheLead(t *testing.T) {
+	testtier.Long(t)
+	t.Parallel()
 	c := startCluster(t, "sealed", "a", "b", "c")
 	first := c.begin()
 	first.end(syscall.SIGKILL)
@@ -105,6 +111,7 @@ func TestAProcessWithoutACustodianDoesNotKeepTheLead(t *testing.T) {
 
 // If nothing is encrypted, the search of the test above finds the texts.
 func TestThePlainCopyIsFound(t *testing.T) {
+	t.Parallel()
 	c := startCluster(t, "plain", "a")
 	c.must(c.nodes[0], "PUT", "/values/"+plantedName, []byte(plantedValue))
 	for _, planted := range []string{plantedName, plantedValue} {
