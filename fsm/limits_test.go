@@ -8,6 +8,7 @@ import (
 
 	"github.com/keycustodian/keycustodian/dkek"
 	"github.com/keycustodian/keycustodian/fsm"
+	"github.com/keycustodian/keycustodian/internal/testtier"
 )
 
 func TestTimeNeverRunsBackwards(t *testing.T) {
@@ -72,6 +73,7 @@ func TestRefusalsWordsAreNoState(t *testing.T) {
 // Only the newest requests are remembered, by their place in the log. A key's row
 // always remembers its own request.
 func TestOldRequestsAreForgotten(t *testing.T) {
+	testtier.Long(t)
 	if testing.Short() {
 		t.Skip("applies 100,000 commands")
 	}
@@ -203,6 +205,7 @@ func TestOpenCeremoniesHaveAMaximum(t *testing.T) {
 }
 
 func TestClosedCeremoniesAreForgottenOnceExpired(t *testing.T) {
+	testtier.Long(t)
 	if testing.Short() {
 		t.Skip("opens 1,000 ceremonies")
 	}
@@ -227,6 +230,7 @@ func TestClosedCeremoniesAreForgottenOnceExpired(t *testing.T) {
 // Any member can open ceremonies and give them up. Without an operator's signature,
 // they must not fill the state.
 func TestCeremoniesThatNobodyApprovedAreForgotten(t *testing.T) {
+	testtier.Long(t)
 	if testing.Short() {
 		t.Skip("opens 1,000 ceremonies")
 	}

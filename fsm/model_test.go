@@ -13,6 +13,7 @@ import (
 	"github.com/keycustodian/keycustodian/dkek"
 	"github.com/keycustodian/keycustodian/fsm"
 	"github.com/keycustodian/keycustodian/internal/model"
+	"github.com/keycustodian/keycustodian/internal/testtier"
 )
 
 // walked are the models that the random walks use.
@@ -25,7 +26,20 @@ var walked = map[string]model.Ceremonies{
 
 // On random walks, the state machine must do the same as the model of key sharing.
 // KEYCUSTODIAN_SEED repeats them.
-func TestModelWalks(t *testing.T) {
+func TestModelWalks(t *testing.T) { walkAll(t, 2) }
+
+func TestModelWalksMore(t *testing.T) {
+	testtier.Long(t)
+	walkAll(t, 8)
+}
+
+func TestModelWalksForMinutes(t *testing.T) {
+	testtier.Release(t)
+	walkAll(t, 2000)
+}
+
+// walkAll does a number of walks for each model and command version.
+func walkAll(t *testing.T, walks int) {
 	seed := uint64(time.Now().UnixNano())
 	if text := os.Getenv("KEYCUSTODIAN_SEED"); text != "" {
 		var err error
@@ -34,13 +48,6 @@ func TestModelWalks(t *testing.T) {
 		}
 	}
 	t.Logf("KEYCUSTODIAN_SEED=%d", seed)
-	walks := 10
-	switch {
-	case os.Getenv("KEYCUSTODIAN_MODEL") == "full":
-		walks = 2000
-	case testing.Short():
-		walks = 2
-	}
 	for name, everything := range walked {
 		for version := uint64(2); version <= fsm.CommandVersion; version++ {
 			m := everything

@@ -13,6 +13,7 @@ import (
 	"testing/synctest"
 	"time"
 
+	"github.com/keycustodian/keycustodian/internal/testtier"
 	"github.com/keycustodian/keycustodian/transport"
 )
 
@@ -52,6 +53,7 @@ func (r *rig) asksOnce(host string, identity *transport.Identity) error {
 
 // Many clients behind one address, even with one key, are not treated as an attack.
 func TestManyHonestConnectionsAtOnce(t *testing.T) {
+	testtier.Long(t)
 	for _, at := range []struct{ way, took time.Duration }{{0, 0}, {100 * time.Millisecond, 0}, {time.Millisecond, 2 * time.Second}} {
 		synctest.Test(t, func(t *testing.T) {
 			r := newRig(t, "10.0.0.1")
@@ -96,6 +98,7 @@ func TestIdleConnectionsOfAClientMakeRoom(t *testing.T) {
 // Callers that begin a handshake and stop there do not keep out other clients, neither those
 // behind other addresses nor those behind their own.
 func TestHandshakesThatStop(t *testing.T) {
+	testtier.Long(t)
 	synctest.Test(t, func(t *testing.T) {
 		r := newRig(t, "10.0.0.1")
 		go http.Serve(r.nodes[0].API(), whoami)

@@ -18,6 +18,7 @@ import (
 	"testing/synctest"
 	"time"
 
+	"github.com/keycustodian/keycustodian/internal/testtier"
 	"github.com/keycustodian/keycustodian/transport"
 )
 
@@ -277,6 +278,7 @@ func TestSilentHandshakeEnds(t *testing.T) {
 }
 
 func TestStrangersCannotUseUpTheAPI(t *testing.T) {
+	testtier.Long(t)
 	synctest.Test(t, func(t *testing.T) {
 		r := newRig(t, "10.0.0.1")
 		go http.Serve(r.nodes[0].API(), whoami)

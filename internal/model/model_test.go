@@ -2,9 +2,10 @@ package model
 
 import (
 	"fmt"
-	"os"
 	"slices"
 	"testing"
+
+	"github.com/keycustodian/keycustodian/internal/testtier"
 )
 
 // reshares is a cluster of four nodes. A, B and C hold the sharing in force. A
@@ -23,16 +24,9 @@ type size int
 
 const (
 	small size = iota // always: some ten thousand states
-	usual             // not in -short
+	usual             // in `make test-all`: seconds
 	large             // in `make model`: minutes
 )
-
-// wanted skips a test that is too large for this run.
-func wanted(t *testing.T, s size) {
-	if s == usual && testing.Short() || s == large && os.Getenv("KEYCUSTODIAN_MODEL") != "full" {
-		t.Skip("too large for this run: make model")
-	}
-}
 
 // searches are those that docs/threats.md describes.
 var searches = []struct {
@@ -77,19 +71,40 @@ var searches = []struct {
 	{"two reshares and a restore", large, as(reshares, func(m *Ceremonies) { m.Sharings, m.Backups = 2, true })},
 }
 
-func TestModelOfCeremonies(t *testing.T) {
+func TestModelOfCeremonies(t *testing.T) { searchAll(t, small) }
+
+func TestModelOfMoreCeremonies(t *testing.T) {
+	testtier.Long(t)
+	searchAll(t, usual)
+}
+
+func TestModelOfManyCeremonies(t *testing.T) {
+	testtier.Release(t)
+	searchAll(t, large)
+}
+
+// searchAll does the searches of one size. Large ones take gigabytes each, and so do not run in parallel.
+func searchAll(t *testing.T, s size) {
 	for _, search := range searches {
-		t.Run(search.name, func(t *testing.T) { holds(t, search.size, search.model) })
+		if search.size == s {
+			t.Run(search.name, func(t *testing.T) {
+				if s != large {
+					t.Parallel()
+				}
+				holds(t, search.model)
+			})
+		}
 	}
 }
 
 func TestModelOfALyingLeader(t *testing.T) {
-	holds(t, usual, &LyingLeader{})
+	testtier.Long(t)
+	holds(t, &LyingLeader{})
 }
 
 func TestModelOfAuthority(t *testing.T) {
 	for _, lies := range []bool{false, true} {
-		t.Run(fmt.Sprintf("the leader lies: %v", lies), func(t *testing.T) { holds(t, small, &Authority{Lies: lies}) })
+		t.Run(fmt.Sprintf("the leader lies: %v", lies), func(t *testing.T) { holds(t, &Authority{Lies: lies}) })
 	}
 }
 
@@ -97,9 +112,7 @@ func TestModelOfAuthority(t *testing.T) {
 const limit = 25_000_000
 
 // holds searches all states of a model, and expects no violation.
-func holds[S comparable, A fmt.Stringer](t *testing.T, s size, m Model[S, A]) {
-	wanted(t, s)
-	t.Parallel()
+func holds[S comparable, A fmt.Stringer](t *testing.T, m Model[S, A]) {
 	found := Search(m, limit)
 	t.Logf("%d states, %d steps", found.States, found.Steps)
 	if !found.Complete {
@@ -112,6 +125,7 @@ func holds[S comparable, A fmt.Stringer](t *testing.T, s size, m Model[S, A]) {
 
 // Each rule is needed: without it, a property is violated.
 func TestModelWithoutARule(t *testing.T) {
+	testtier.Long(t)
 	ceremonies := func(f Fault, change func(*Ceremonies)) func() []Property {
 		return func() []Property { return broken(as(reshares, func(m *Ceremonies) { m.Fault = f; change(m) })) }
 	}

@@ -18,6 +18,7 @@ import (
 	"testing/synctest"
 	"time"
 
+	"github.com/keycustodian/keycustodian/internal/testtier"
 	"github.com/keycustodian/keycustodian/node/api"
 	"github.com/keycustodian/keycustodian/node/client"
 	"github.com/keycustodian/keycustodian/transport"
@@ -122,6 +123,7 @@ func manyAtOnce(t *testing.T, c *client.Client) {
 // Nodes do not treat a busy program as an attack, whatever the network delay and the time of
 // their answers.
 func TestManyUsesAtOnce(t *testing.T) {
+	testtier.Long(t)
 	for _, at := range []struct {
 		nodes     int
 		way, took time.Duration
@@ -146,6 +148,7 @@ func TestManyUsesAtOnce(t *testing.T) {
 }
 
 func TestManyUsesAtOnceOverTCP(t *testing.T) {
+	testtier.Long(t)
 	for _, nodes := range []int{1, 3} {
 		c, end := crowd(t, nodes, time.Millisecond, func(int) (transport.Network, string) { return nil, "127.0.0.1:0" }, nil)
 		manyAtOnce(t, c)

@@ -13,6 +13,8 @@ import (
 
 	"github.com/hashicorp/raft"
 	"go.etcd.io/bbolt"
+
+	"github.com/keycustodian/keycustodian/internal/testtier"
 )
 
 // agedLog stores entries and deletes old ones, in several rounds. It returns the file as it was
@@ -64,6 +66,7 @@ func agedLog(t *testing.T, path string, rng *rand.Rand) (times [][]byte) {
 // path. bbolt must never read a page that makes it panic where nobody can catch it, or loop for
 // ever.
 func TestALogOfSeveralTimesIsNoPanic(t *testing.T) {
+	testtier.Long(t)
 	t.Parallel()
 	if testing.Short() {
 		t.Skip("takes long")

@@ -3,12 +3,15 @@ package simulation_test
 import (
 	"flag"
 	"fmt"
+	"iter"
 	"math/rand/v2"
 	"slices"
 	"strings"
 	"testing"
 	"testing/synctest"
 	"time"
+
+	"github.com/keycustodian/keycustodian/internal/testtier"
 )
 
 var (
@@ -21,7 +24,8 @@ var (
 )
 
 const (
-	usualSeeds  = 16 // without flags, the seeds from 1 to this number run
+	fewSeeds    = 2  // without flags, TestSimulation runs the seeds from 1 to this number
+	usualSeeds  = 16 // and TestMoreSeeds goes on to this one
 	stepsPerRun = 60
 )
 
@@ -131,16 +135,25 @@ func seeds(yield func(uint64) bool) {
 			seed++
 		}
 	default:
-		last := uint64(usualSeeds)
-		if testing.Short() {
-			last = 2
-		}
-		for seed := uint64(1); seed <= last && yield(seed); seed++ {
+		between(1, fewSeeds)(yield)
+	}
+}
+
+func between(first, last uint64) iter.Seq[uint64] {
+	return func(yield func(uint64) bool) {
+		for seed := first; seed <= last && yield(seed); seed++ {
 		}
 	}
 }
 
-func TestSimulation(t *testing.T) {
+func TestSimulation(t *testing.T) { simulate(t, seeds) }
+
+func TestMoreSeeds(t *testing.T) {
+	testtier.Long(t)
+	simulate(t, between(fewSeeds+1, usualSeeds))
+}
+
+func simulate(t *testing.T, seeds iter.Seq[uint64]) {
 	runs, steps, taken := 0, 0, map[string]int{}
 	for seed := range seeds {
 		t.Logf("seed %d", seed) // a node that panics ends the process
@@ -158,7 +171,8 @@ func TestSimulation(t *testing.T) {
 		}
 		first := len(o.taken)
 		o = s.shortened(t, o)
-		t.Errorf("seed %d fails at its step %d, after %d steps in all. Shortened to %d steps:\n%s\nThis does not hold: %s.\n%s\nRepeat it: go test ./node/internal/simulation -run Simulation -seed %[1]d",
+		t.Errorf("seed %d fails at its step %d, after %d steps in all. Shortened to %d steps:\n%s\nThis does not hold: %s.\n%s\n"+
+			"Repeat it: go test ./node/internal/simulation -run Simulation -seed %[1]d",
 			seed, first, steps, len(o.taken), strings.Join(o.story, "\n"), o.failure.property, o.failure.detail)
 		if !*goOn {
 			return
