@@ -50,7 +50,7 @@ func TestTheCertificateOfTheAPIIsRenewed(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
 		c := nodetest.Start(t, 3)
-		m, b := c.Follower(), clustertest.Browse(t, c, c.Operators[0].Key)
+		m, b := c.Follower(), clustertest.NewBrowser(t, c, c.Operators[0].Key)
 		dir := t.TempDir()
 		cert, key := filepath.Join(dir, "cert"), filepath.Join(dir, "key")
 		m.Crash()

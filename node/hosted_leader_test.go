@@ -96,7 +96,7 @@ func TestWhatIsSaidOfTheHostsLeader(t *testing.T) {
 		t.Run(name, func(t *testing.T) {
 			synctest.Test(t, func(t *testing.T) {
 				l := clustertest.Start(t, 3, nodetest.Options{Hosted: true})
-				b, asked := clustertest.Browse(t, l.Cluster, l.Operators[0].Key), l.Follower()
+				b, asked := clustertest.NewBrowser(t, l.Cluster, l.Operators[0].Key), l.Follower()
 				status := clustertest.Read[api.Status](t, b.Get(asked, "/v1/status"))
 				if !status.Quorum || status.HostLog == nil || len(status.HostLog.WithoutCustodian) != 0 || slices.Contains(status.Topics, api.TopicLeader) {
 					t.Errorf("at first: %+v", status)

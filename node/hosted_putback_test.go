@@ -208,7 +208,7 @@ func TestStatusWarnsOfAPutBack(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
 		l := clustertest.Start(t, 3, nodetest.Options{Hosted: true})
-		b := clustertest.Browse(t, l.Cluster, l.Operators[0].Key)
+		b := clustertest.NewBrowser(t, l.Cluster, l.Operators[0].Key)
 		warns := func(m *nodetest.Member) bool {
 			t.Helper()
 			status := clustertest.Read[api.Status](t, b.Get(m, "/v1/status"))
@@ -251,7 +251,7 @@ func TestABackupFromBeforeTheClusterIsRefused(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
 		l := clustertest.Start(t, 3, nodetest.Options{Hosted: true})
-		b := clustertest.Browse(t, l.Cluster, l.Operators[0].Key)
+		b := clustertest.NewBrowser(t, l.Cluster, l.Operators[0].Key)
 		l.Create(l.Leader(), "before", hsm.Ed25519)
 		host := l.Leader().Embedder.Raft
 		snapshot := host.Snapshot()

@@ -182,7 +182,7 @@ func TestACustodianIsRemovedAfterItsServer(t *testing.T) {
 			}
 		}
 		away.Crash()
-		clustertest.Emptied(away)
+		clustertest.Empty(away)
 		sharePort(l, away)
 		clustertest.JoinAgain(t, l.Cluster, away)
 		reshare := clustertest.OpenReshare(t, l.Leader(), node.CeremonyOptions{})
@@ -288,7 +288,7 @@ func TestStatusNamesAnAbsentMember(t *testing.T) {
 		if lose := clustertest.StatusOnSocket(t.Context(), l.Leader().Node).CanLose; lose.Voters != 1 || lose.Shares != 0 { // 3 of 3 voters, 3 of 4 holders with a threshold of 3
 			t.Errorf("what can be lost: %+v", lose)
 		}
-		b := clustertest.Browse(t, l.Cluster, l.Operators[0].Key)
+		b := clustertest.NewBrowser(t, l.Cluster, l.Operators[0].Key)
 		clustertest.Read[api.Ack](t, b.Post(l.Leader(), "/v1/members/remove", api.MemberRemoveRequest{Node: away.Name}))
 		if isMember(l, id) {
 			t.Error("it is still a member")
@@ -325,7 +325,7 @@ func TestAnAbsentMemberThatAnswers(t *testing.T) {
 		blank.Start()
 		l.Provision(blank)
 		l.Ready(blank)
-		b := clustertest.Browse(t, l.Cluster, l.Operators[0].Key)
+		b := clustertest.NewBrowser(t, l.Cluster, l.Operators[0].Key)
 		clustertest.Read[api.Ack](t, b.Post(leader, "/v1/members/remove", api.MemberRemoveRequest{Node: away.Name}))
 		if isMember(l, id) {
 			t.Error("it is still a member")

@@ -417,7 +417,7 @@ func TestAHostThatIsPutBack(t *testing.T) {
 		}
 
 		operator := l.Operators[0]
-		b := clustertest.Browse(t, l.Cluster, operator.Key)
+		b := clustertest.NewBrowser(t, l.Cluster, operator.Key)
 		refused := b.Post(l.Members[1], "/v1/keys", api.KeyCreateRequest{Name: "new", Type: "ed25519"})
 		clustertest.WantCode(t, refused, api.CodeWrongState)
 		if said := refused.Failure(); !strings.Contains(said.Hint, "nodectl cluster go-on") {

@@ -29,8 +29,8 @@ import (
 	"github.com/keycustodian/keycustodian/node/nodetest"
 )
 
-// lab is a cluster, with a custodian that uses either a client or an embedded node.
-type lab struct {
+// fixture is a cluster, with a custodian that uses either a client or an embedded node.
+type fixture struct {
 	*testing.T
 	agent.Custodian
 	cluster *nodetest.Cluster
@@ -38,7 +38,7 @@ type lab struct {
 
 // both runs a test twice, with a client of a cluster and with an embedded node of another
 // cluster.
-func both(t *testing.T, members int, test func(*lab)) {
+func both(t *testing.T, members int, test func(*fixture)) {
 	t.Parallel()
 	for name, custodian := range map[string]func(*nodetest.Cluster) agent.Custodian{
 		"client": func(c *nodetest.Cluster) agent.Custodian { return agent.FromClient(c.Client()) },
@@ -48,13 +48,13 @@ func both(t *testing.T, members int, test func(*lab)) {
 			t.Parallel()
 			synctest.Test(t, func(t *testing.T) {
 				cluster := nodetest.Start(t, members)
-				test(&lab{t, custodian(cluster), cluster})
+				test(&fixture{t, custodian(cluster), cluster})
 			})
 		})
 	}
 }
 
-func (l *lab) create(name string, keyType hsm.KeyType, usage ...api.Verb) api.Key {
+func (l *fixture) create(name string, keyType hsm.KeyType, usage ...api.Verb) api.Key {
 	l.Helper()
 	key, err := l.CreateKey(l.Context(), api.KeyCreateRequest{Name: name, Type: string(keyType), Usage: usage})
 	if err != nil {
@@ -63,7 +63,7 @@ func (l *lab) create(name string, keyType hsm.KeyType, usage ...api.Verb) api.Ke
 	return key
 }
 
-func (l *lab) public(key api.Key, number uint32) crypto.PublicKey {
+func (l *fixture) public(key api.Key, number uint32) crypto.PublicKey {
 	l.Helper()
 	version, usable := agent.Version(key, number)
 	public, err := x509.ParsePKIXPublicKey(version.Public)
@@ -76,7 +76,7 @@ func (l *lab) public(key api.Key, number uint32) crypto.PublicKey {
 var digest = sha256.Sum256([]byte("text"))
 
 // signs reports whether the key with this public half signs for ref.
-func (l *lab) signs(ref string, public crypto.PublicKey) bool {
+func (l *fixture) signs(ref string, public crypto.PublicKey) bool {
 	l.Helper()
 	message, hash := digest[:], crypto.SHA256
 	if _, whole := public.(ed25519.PublicKey); whole {
@@ -98,7 +98,7 @@ func (l *lab) signs(ref string, public crypto.PublicKey) bool {
 }
 
 func TestKeysOfEachType(t *testing.T) {
-	both(t, 1, func(l *lab) {
+	both(t, 1, func(l *fixture) {
 		for _, keyType := range hsm.KeyTypes() {
 			name := "types/" + string(keyType)
 			switch {
@@ -124,7 +124,7 @@ func TestKeysOfEachType(t *testing.T) {
 }
 
 func TestRSA(t *testing.T) {
-	both(t, 1, func(l *lab) {
+	both(t, 1, func(l *fixture) {
 		public := l.public(l.create("rsa", hsm.RSA2048), 0).(*rsa.PublicKey)
 		pss := &rsa.PSSOptions{SaltLength: rsa.PSSSaltLengthEqualsHash, Hash: crypto.SHA256}
 		if signature, err := l.Sign(l.Context(), "rsa", digest[:], pss); err != nil || rsa.VerifyPSS(public, crypto.SHA256, digest[:], signature, pss) != nil {
@@ -142,7 +142,7 @@ func TestRSA(t *testing.T) {
 }
 
 func TestDerive(t *testing.T) {
-	both(t, 1, func(l *lab) {
+	both(t, 1, func(l *fixture) {
 		public, err := l.public(l.create("ecdh", hsm.ECDSAP256, api.VerbDerive), 0).(*ecdsa.PublicKey).ECDH()
 		if err != nil {
 			l.Fatal(err)
@@ -166,7 +166,7 @@ func TestDerive(t *testing.T) {
 }
 
 func TestVersions(t *testing.T) {
-	both(t, 1, func(l *lab) {
+	both(t, 1, func(l *fixture) {
 		l.create("ec", hsm.ECDSAP256)
 		key, err := l.RotateKey(l.Context(), "ec")
 		if err != nil || key.Newest != 2 || len(key.Versions) != 2 {
@@ -196,7 +196,7 @@ func TestVersions(t *testing.T) {
 
 // Refusals have the same code from a client and from an embedded node.
 func TestRefusals(t *testing.T) {
-	both(t, 1, func(l *lab) {
+	both(t, 1, func(l *fixture) {
 		ctx := l.Context()
 		manager := l.Custodian.(agent.Manager)
 		l.create("ec", hsm.ECDSAP256)
@@ -269,7 +269,7 @@ func TestRefusals(t *testing.T) {
 }
 
 func TestManage(t *testing.T) {
-	both(t, 1, func(l *lab) {
+	both(t, 1, func(l *fixture) {
 		ctx := l.Context()
 		manager := l.Custodian.(agent.Manager)
 		l.create("k", hsm.AES256)
@@ -301,7 +301,7 @@ func TestManage(t *testing.T) {
 // A version that was made at another node can be used at once, because programs check a
 // signature with the version that it names.
 func TestOtherNodesKeysAreThere(t *testing.T) {
-	both(t, 3, func(l *lab) {
+	both(t, 3, func(l *fixture) {
 		maker := l.cluster.Leader()
 		if _, err := maker.CreateKey(l.Context(), node.KeySpec{Name: "k", Type: hsm.AES256}); err != nil {
 			l.Fatal(err)
@@ -365,7 +365,7 @@ func TestKeysLookTheSame(t *testing.T) {
 
 // When a caller's context ends, the error is that of the context, not a refusal.
 func TestContextEnds(t *testing.T) {
-	both(t, 1, func(l *lab) {
+	both(t, 1, func(l *fixture) {
 		l.create("k", hsm.AES256)
 		ctx, cancel := context.WithCancel(l.Context())
 		cancel()
@@ -378,7 +378,7 @@ func TestContextEnds(t *testing.T) {
 
 // A call to a device that does not answer ends after a time.
 func TestDeviceHangs(t *testing.T) {
-	both(t, 1, func(l *lab) {
+	both(t, 1, func(l *fixture) {
 		l.create("k", hsm.AES256)
 		l.cluster.Members[0].Device.Plan(hsmtest.Plan{Op: hsmtest.OpSeal, Flavour: hsmtest.HangBefore, Times: -1})
 		ctx, cancel := context.WithTimeout(l.Context(), time.Hour)

@@ -13,7 +13,7 @@ import (
 	"github.com/keycustodian/keycustodian/hsm"
 	"github.com/keycustodian/keycustodian/node"
 	"github.com/keycustodian/keycustodian/node/api"
-	"github.com/keycustodian/keycustodian/node/client"
+	"github.com/keycustodian/keycustodian/node/internal/clustertest"
 	"github.com/keycustodian/keycustodian/node/nodetest"
 )
 
@@ -21,25 +21,17 @@ func TestOperatorsRevokeWhileARequiredSinkFails(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		c, ctx := nodetest.StartWith(t, 1, nodetest.Options{}), t.Context()
 		m, alice, app, carol := c.Members[0], c.Operators[0], nodetest.NewOperator("app"), nodetest.NewOperator("carol")
-		check := func(err error) {
-			t.Helper()
-			if err != nil {
-				t.Fatal(err)
-			}
-		}
 		path := filepath.Join(t.TempDir(), "sink", "audit.jsonl")
-		check(os.Mkdir(filepath.Dir(path), 0o700))
+		clustertest.Must(t, os.Mkdir(filepath.Dir(path), 0o700))
 		t.Cleanup(func() { c.CrashAll(m) }) // before the folder is removed
 		m.Close()
 		m.Config.AuditSinks = []node.AuditSink{{URL: "file:" + path, Required: true}}
 		m.Start()
 		c.Eventually("it is ready", func() bool { return m.Ready() == nil })
 		as := func(who *nodetest.Operator, route string, request, answer any) error {
-			conn, err := client.New(client.Config{Key: who.Key, Dial: c.Network.Host("127.0.2.1").Dial,
-				Addresses: []string{m.Addr()}, Members: []string{m.Fingerprint().String()}})
-			check(err)
+			conn := clustertest.Dial(c, who, m)
 			defer conn.Close()
-			_, err = conn.Do(ctx, route, request, answer)
+			_, err := conn.Do(ctx, route, request, answer)
 			return err
 		}
 		govern := func(q api.GovernRequest) (opened, approved api.Ceremony, err error) {
@@ -49,18 +41,18 @@ func TestOperatorsRevokeWhileARequiredSinkFails(t *testing.T) {
 				return opened, approved, err
 			}
 			signature, err := fsm.SignMessage(alice.Key, fsm.DomainApproval, opened.Open)
-			check(err)
+			clustertest.Must(t, err)
 			err = as(alice, api.CeremonyApprove, api.CeremonySignRequest{ID: opened.ID, Operator: alice.Public().Fingerprint().String(), Signature: signature}, &approved)
 			return opened, approved, err
 		}
 		_, err := m.CreateKey(ctx, node.KeySpec{Name: "k", Type: hsm.ECDSAP256})
-		check(err)
-		check(as(alice, api.ClientAdd, api.ClientAddRequest{Name: "app", Public: app.Public().Public, Role: api.User, Prefixes: []string{""}, Verbs: api.Verbs()}, nil))
+		clustertest.Must(t, err)
+		clustertest.Must(t, as(alice, api.ClientAdd, api.ClientAddRequest{Name: "app", Public: app.Public().Public, Role: api.User, Prefixes: []string{""}, Verbs: api.Verbs()}, nil))
 		addCarol := api.GovernRequest{Add: []api.OperatorKey{{Name: "carol", Public: carol.Public().Public}}}
 		_, _, err = govern(addCarol)
-		check(err)
+		clustertest.Must(t, err)
 
-		check(os.Rename(filepath.Dir(path), filepath.Dir(path)+".away"))
+		clustertest.Must(t, os.Rename(filepath.Dir(path), filepath.Dir(path)+".away"))
 		if _, err := m.Random(ctx, 1); !errors.Is(err, node.ErrAuditSink) {
 			t.Fatal(err)
 		}
@@ -69,10 +61,10 @@ func TestOperatorsRevokeWhileARequiredSinkFails(t *testing.T) {
 		}
 		var key api.Key
 		var ack api.Ack
-		check(as(alice, api.KeyDisable, api.KeyRequest{Key: "k"}, &key))
-		check(as(alice, api.ClientRemove, api.ClientRemoveRequest{Client: "app"}, &ack))
+		clustertest.Must(t, as(alice, api.KeyDisable, api.KeyRequest{Key: "k"}, &key))
+		clustertest.Must(t, as(alice, api.ClientRemove, api.ClientRemoveRequest{Client: "app"}, &ack))
 		opened, approved, err := govern(api.GovernRequest{Remove: []string{carol.Public().Fingerprint().String()}})
-		check(err)
+		clustertest.Must(t, err)
 		if !key.AuditPending || !ack.AuditPending || !opened.AuditPending || !approved.AuditPending || approved.Outcome != "success" {
 			t.Errorf("an answer does not say that its record is pending: %+v, %+v, %+v", key, ack, approved)
 		}
@@ -80,10 +72,10 @@ func TestOperatorsRevokeWhileARequiredSinkFails(t *testing.T) {
 			t.Error("rights were given without a record")
 		}
 
-		check(os.Rename(filepath.Dir(path)+".away", filepath.Dir(path)))
+		clustertest.Must(t, os.Rename(filepath.Dir(path)+".away", filepath.Dir(path)))
 		time.Sleep(5 * time.Second)
 		records, err := os.ReadFile(path)
-		check(err)
+		clustertest.Must(t, err)
 		if !strings.Contains(string(records), "client.remove") || !strings.Contains(string(records), "key.disable") {
 			t.Error("the records do not follow")
 		}

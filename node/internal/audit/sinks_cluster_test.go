@@ -93,7 +93,7 @@ func TestNoOperationWithoutItsRecord(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		l := clustertest.Start(t, 2, nodetest.Options{Policy: fsm.Policy{Copies: 2}})
 		m, other, ctx := l.Members[1], l.Members[0], t.Context()
-		sink, b := withSink(l, m), clustertest.Browse(t, l.Cluster, l.Operators[0].Key)
+		sink, b := withSink(l, m), clustertest.NewBrowser(t, l.Cluster, l.Operators[0].Key)
 		key := l.Create(m, "k", hsm.ECDSAP256)
 		sign := func() ([]byte, error) { return key.Sign(nil, clustertest.Digest[:], crypto.SHA256) }
 		if _, err := sign(); err != nil || !sink.has("key.create k") || !sink.has("key.sign k@1 "+m.Name+" ok") {

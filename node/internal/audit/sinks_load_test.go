@@ -14,7 +14,7 @@ import (
 
 func TestASlowSinkGetsSmallerBatches(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		l := newLab(t, true)
+		l := newFixture(t, true)
 		l.store.mu.Lock()
 		l.store.perLine = 20 * time.Millisecond
 		l.store.mu.Unlock()
@@ -29,7 +29,7 @@ func TestASlowSinkGetsSmallerBatches(t *testing.T) {
 
 func TestRepeatedRefusalsAreCounted(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		l := newLab(t, true)
+		l := newFixture(t, true)
 		fail := func(key string, outcome api.Code) {
 			if err := l.RecordUse(t.Context(), local.AuditedUse{Key: key, Verb: fsm.Sign, Outcome: outcome}); err != nil {
 				t.Fatal(err)

@@ -98,8 +98,8 @@ func (s *store) count() (lines, batches int) {
 	return len(s.lines), s.batches
 }
 
-// lab is a node with one sink.
-type lab struct {
+// fixture is a node with one sink.
+type fixture struct {
 	*Sinks
 	t        *testing.T
 	store    store
@@ -112,14 +112,14 @@ type lab struct {
 	state    chain
 }
 
-func newLab(t *testing.T, required bool) *lab {
-	l := &lab{t: t, required: required, id: "1", state: chain{incarnation: 1}}
+func newFixture(t *testing.T, required bool) *fixture {
+	l := &fixture{t: t, required: required, id: "1", state: chain{incarnation: 1}}
 	l.open()
 	t.Cleanup(l.close)
 	return l
 }
 
-func (l *lab) open() {
+func (l *fixture) open() {
 	n := local.New(local.Config{Name: "a", Logger: slog.New(slog.DiscardHandler), Files: &l.files, Clock: time.Now})
 	l.Sinks = NewSinks(n, []*auditsink.Sink{{Destination: &l.store, Name: "store", ID: l.id, Required: l.required}})
 	n.AuditTo(l.Sinks)
@@ -131,24 +131,24 @@ func (l *lab) open() {
 	synctest.Wait()
 }
 
-func (l *lab) close() {
+func (l *fixture) close() {
 	l.node.Close()
 	l.Close()
 }
 
-func (l *lab) apply(state chain) {
+func (l *fixture) apply(state chain) {
 	l.stateMu.Lock()
 	l.state = state
 	l.stateMu.Unlock()
 	l.changed.Fire()
 }
 
-func (l *lab) use() error {
+func (l *fixture) use() error {
 	return l.RecordUse(l.t.Context(), local.AuditedUse{Key: "k@1", Verb: fsm.Sign})
 }
 
 // verify checks what the sink has, which must include the head of the state. It returns the problems.
-func (l *lab) verify() (problems string, duplicates int) {
+func (l *fixture) verify() (problems string, duplicates int) {
 	synctest.Wait()
 	l.store.mu.Lock()
 	defer l.store.mu.Unlock()
@@ -164,7 +164,7 @@ func (l *lab) verify() (problems string, duplicates int) {
 	return strings.Join(r.Problems, "\n"), r.Duplicates
 }
 
-func (l *lab) complete(mostDuplicates int) {
+func (l *fixture) complete(mostDuplicates int) {
 	l.t.Helper()
 	if problems, duplicates := l.verify(); problems != "" || duplicates > mostDuplicates {
 		l.t.Errorf("%d duplicates: %s", duplicates, problems)
@@ -174,7 +174,7 @@ func (l *lab) complete(mostDuplicates int) {
 // Uses wait for a required sink, and share its batches.
 func TestUsesWaitForARequiredSink(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		l := newLab(t, true)
+		l := newFixture(t, true)
 		l.store.set(false, time.Second)
 		var uses sync.WaitGroup
 		for range 100 {
@@ -196,7 +196,7 @@ func TestUsesWaitForARequiredSink(t *testing.T) {
 func TestARequiredSinkThatFails(t *testing.T) {
 	for name, takes := range map[string]time.Duration{"down": 0, "hangs": time.Minute} {
 		synctest.Test(t, func(t *testing.T) {
-			l := newLab(t, true)
+			l := newFixture(t, true)
 			l.store.set(true, takes)
 			began := time.Now()
 			l.apply(l.state.with(1, "key create"))
@@ -219,7 +219,7 @@ func TestARequiredSinkThatFails(t *testing.T) {
 // Nothing waits for a best-effort sink. It gets what it missed, also after a restart, and nothing twice.
 func TestABestEffortSinkCatchesUp(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		l := newLab(t, false)
+		l := newFixture(t, false)
 		l.apply(l.state.with(3, "key create"))
 		synctest.Wait()
 		l.store.set(true, 0)
@@ -243,7 +243,7 @@ func TestABestEffortSinkCatchesUp(t *testing.T) {
 // A sink whose address is corrected gets the uses that waited for the wrong one.
 func TestACorrectedSinkGetsWhatWaited(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		l := newLab(t, false)
+		l := newFixture(t, false)
 		l.store.set(true, 0)
 		if err := l.use(); err != nil {
 			t.Fatal(err)
@@ -260,7 +260,7 @@ func TestACorrectedSinkGetsWhatWaited(t *testing.T) {
 func TestTheBacklogIsBounded(t *testing.T) {
 	for _, required := range []bool{false, true} {
 		synctest.Test(t, func(t *testing.T) {
-			l := newLab(t, required)
+			l := newFixture(t, required)
 			l.store.set(true, 0)
 			l.use()
 			synctest.Wait()
@@ -297,7 +297,7 @@ func holder(name string, c chain, answers *bool) member {
 }
 
 // keep writes the first segment of a chain to the node's own files.
-func (l *lab) keep(c chain) {
+func (l *fixture) keep(c chain) {
 	var content []byte
 	for _, r := range c.records[:auditSegment] {
 		line, _ := json.Marshal(auditLine{RecordOf(r), r.Previous.String()})
@@ -309,7 +309,7 @@ func (l *lab) keep(c chain) {
 // A node that was away fills the gap from its files and from members, and takes only what the chain proves.
 func TestAGapIsFilled(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		l := newLab(t, true)
+		l := newFixture(t, true)
 		l.apply(l.state.with(10, "key create"))
 		synctest.Wait()
 		later, answers := l.state.with(fsm.MaxAudit+1300, "key create"), false
@@ -344,7 +344,7 @@ func TestAGapIsFilled(t *testing.T) {
 // Records that no member has are counted as lost. Those before them come from the node's own files.
 func TestAGapThatNobodyCanFill(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		l := newLab(t, false)
+		l := newFixture(t, false)
 		later := l.state.with(1400, "key create")
 		later.forgotten = 1300
 		l.keep(later)
@@ -363,7 +363,7 @@ func TestAGapThatNobodyCanFill(t *testing.T) {
 // same incarnation, as after a start, makes it get nothing again.
 func TestARestoreUsesNumbersAgain(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		l := newLab(t, true)
+		l := newFixture(t, true)
 		var backup chain
 		for i := range 200 {
 			if l.apply(l.state.with(1, "key create")); i == 189 {

@@ -12,31 +12,31 @@ import (
 	"github.com/keycustodian/keycustodian/fsm"
 	"github.com/keycustodian/keycustodian/node"
 	"github.com/keycustodian/keycustodian/node/api"
-	"github.com/keycustodian/keycustodian/node/client"
 	"github.com/keycustodian/keycustodian/node/internal/backup"
+	"github.com/keycustodian/keycustodian/node/internal/clustertest"
 	"github.com/keycustodian/keycustodian/node/nodetest"
 )
 
 // look is longer than a node takes to notice that a backup is due.
 const look = 61 * time.Second
 
-// lab is a cluster and a folder for its backups.
-type lab struct {
+// fixture is a cluster and a folder for its backups.
+type fixture struct {
 	*nodetest.Cluster
 	t   *testing.T
 	dir string
 }
 
-func inLab(t *testing.T, members int, options nodetest.Options, test func(*lab)) {
+func withFixture(t *testing.T, members int, options nodetest.Options, test func(*fixture)) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
 		dir := t.TempDir() // before the cluster, so that it is removed after the nodes have stopped
-		test(&lab{nodetest.StartWith(t, members, options), t, dir})
+		test(&fixture{nodetest.StartWith(t, members, options), t, dir})
 	})
 }
 
 // schedule restarts a member with daily backups.
-func (l *lab) schedule(m *nodetest.Member, keep int) {
+func (l *fixture) schedule(m *nodetest.Member, keep int) {
 	m.Close()
 	m.Config.Backups = node.BackupSchedule{Dir: l.dir, Keep: keep}
 	m.Start()
@@ -44,45 +44,29 @@ func (l *lab) schedule(m *nodetest.Member, keep int) {
 }
 
 // files returns the names that begin with a prefix.
-func (l *lab) files(prefix string) []string {
+func (l *fixture) files(prefix string) []string {
 	paths, err := filepath.Glob(filepath.Join(l.dir, prefix+"*.backup"))
-	l.must(err)
+	clustertest.Must(l.t, err)
 	for i := range paths {
 		paths[i] = filepath.Base(paths[i])
 	}
 	return paths
 }
 
-func (l *lab) newest(m *nodetest.Member) *fsm.View {
+func (l *fixture) newest(m *nodetest.Member) *fsm.View {
 	l.t.Helper()
 	names := l.files(m.Name)
 	file, err := os.Open(filepath.Join(l.dir, names[len(names)-1]))
-	l.must(err)
+	clustertest.Must(l.t, err)
 	defer file.Close()
 	b, err := fsm.ReadBackup(file)
-	l.must(err)
+	clustertest.Must(l.t, err)
 	return b.Machine.State()
 }
 
-func (l *lab) must(err error) {
+func (l *fixture) setRule(key string) {
 	l.t.Helper()
-	if err != nil {
-		l.t.Fatal(err)
-	}
-}
-
-func (l *lab) ask(m *nodetest.Member, route string, request, answer any) {
-	l.t.Helper()
-	c, err := client.New(client.Config{Key: l.Operators[0].Key, Dial: l.Network.Host("127.0.2.1").Dial, Addresses: []string{m.Addr()}, Members: []string{m.Fingerprint().String()}})
-	l.must(err)
-	defer c.Close()
-	_, err = c.Do(l.t.Context(), route, request, answer)
-	l.must(err)
-}
-
-func (l *lab) setRule(key string) {
-	l.t.Helper()
-	l.ask(l.Leader(), api.KeyRuleSet, api.KeyRuleRequest{Key: key, Approvals: 1}, new(api.Ceremony))
+	clustertest.Ask(l.Cluster, l.Leader(), api.KeyRuleSet, api.KeyRuleRequest{Key: key, Approvals: 1}, new(api.Ceremony))
 	for c := range l.Leader().View().Ceremonies() {
 		if c.Outcome == fsm.OutcomeOpen {
 			l.Approve(c.ID, 1)
@@ -93,20 +77,14 @@ func (l *lab) setRule(key string) {
 }
 
 // warning returns what a member's status says about backups.
-func (l *lab) warning(m *nodetest.Member) (text string) {
-	var s api.Status
-	l.ask(m, api.ClusterStatus, nil, &s)
-	for i, topic := range s.Topics {
-		if topic == api.TopicBackup {
-			text += s.Warnings[i]
-		}
-	}
+func (l *fixture) warning(m *nodetest.Member) string {
+	_, text := clustertest.StatusOn(l.Cluster, m, api.TopicBackup)
 	return text
 }
 
 // Each member with a schedule has a backup that has the DKEK, the rules and the command version.
 func TestABackupFollowsWhatARestoreNeeds(t *testing.T) {
-	inLab(t, 2, nodetest.Options{Blank: true}, func(l *lab) {
+	withFixture(t, 2, nodetest.Options{Blank: true}, func(l *fixture) {
 		for _, m := range l.Members {
 			l.schedule(m, 0)
 		}
@@ -133,7 +111,7 @@ func TestABackupFollowsWhatARestoreNeeds(t *testing.T) {
 }
 
 func TestStatusWarnsOfAnOutdatedBackup(t *testing.T) {
-	inLab(t, 2, nodetest.Options{Blank: true}, func(l *lab) {
+	withFixture(t, 2, nodetest.Options{Blank: true}, func(l *fixture) {
 		maker, other := l.Members[0], l.Members[1]
 		l.schedule(maker, 0)
 		maker.Close()
@@ -148,18 +126,18 @@ func TestStatusWarnsOfAnOutdatedBackup(t *testing.T) {
 }
 
 func TestADamagedBackupIsFollowedByAnother(t *testing.T) {
-	inLab(t, 1, nodetest.Options{}, func(l *lab) {
+	withFixture(t, 1, nodetest.Options{}, func(l *fixture) {
 		m := l.Members[0]
 		l.schedule(m, 0)
 		names := l.files("")
-		l.must(os.Truncate(filepath.Join(l.dir, names[len(names)-1]), 1000))
+		clustertest.Must(l.t, os.Truncate(filepath.Join(l.dir, names[len(names)-1]), 1000))
 		l.schedule(m, 0)
 		l.newest(m)
 	})
 }
 
 func TestManyChangesDoNotPushOutOlderBackups(t *testing.T) {
-	inLab(t, 1, nodetest.Options{}, func(l *lab) {
+	withFixture(t, 1, nodetest.Options{}, func(l *fixture) {
 		l.schedule(l.Members[0], 2)
 		first := l.files("")[0]
 		for _, key := range []string{"a", "b", "c"} {
@@ -173,11 +151,11 @@ func TestManyChangesDoNotPushOutOlderBackups(t *testing.T) {
 
 // Lowering the number frees room, even while no backup can be written.
 func TestBackupsAreDeletedWhileNoneCanBeWritten(t *testing.T) {
-	inLab(t, 1, nodetest.Options{}, func(l *lab) {
+	withFixture(t, 1, nodetest.Options{}, func(l *fixture) {
 		m := l.Members[0]
 		l.schedule(m, 0)
 		l.setRule("a")
-		l.must(os.Mkdir(filepath.Join(l.dir, "."+m.Name+"-"+m.Cluster().String()[:8]+"-new"), 0o700))
+		clustertest.Must(l.t, os.Mkdir(filepath.Join(l.dir, "."+m.Name+"-"+m.Cluster().String()[:8]+"-new"), 0o700))
 		l.setRule("b")
 		l.schedule(m, 1)
 		if kept, warning := l.files(""), l.warning(m); len(kept) != 1 || !strings.Contains(warning, "writes no scheduled backups") {
@@ -188,7 +166,7 @@ func TestBackupsAreDeletedWhileNoneCanBeWritten(t *testing.T) {
 
 // A file belongs to the node that signed it, whatever that node's host was called then.
 func TestARenamedNodeDeletesItsOwnBackupsOnly(t *testing.T) {
-	inLab(t, 2, nodetest.Options{}, func(l *lab) {
+	withFixture(t, 2, nodetest.Options{}, func(l *fixture) {
 		if l.Members[0].Embedder != nil {
 			l.t.Skip("on a host's log a node cannot have another name")
 		}
@@ -197,16 +175,16 @@ func TestARenamedNodeDeletesItsOwnBackupsOnly(t *testing.T) {
 		l.schedule(other, 1)
 		own, others := l.files(m.Name)[0], l.files(other.Name)[0]
 		content, err := os.ReadFile(filepath.Join(l.dir, own))
-		l.must(err)
+		clustertest.Must(l.t, err)
 		rest := strings.TrimPrefix(own, m.Name)
 		kept := "keep-former-host-" + m.Cluster().String()[:8] + time.Now().UTC().Format("-20060102T150405Z.backup")
 		m.Close()
 		for _, name := range []string{"former-host" + rest, kept, "keep-" + own} {
-			l.must(os.WriteFile(filepath.Join(l.dir, name), content, 0o600))
+			clustertest.Must(l.t, os.WriteFile(filepath.Join(l.dir, name), content, 0o600))
 		}
-		l.must(os.Remove(filepath.Join(l.dir, own)))
+		clustertest.Must(l.t, os.Remove(filepath.Join(l.dir, own)))
 		namesake := m.Name + "-" + other.Cluster().String()[:8] + "-19990101T000000Z.backup" // as of a removed member
-		l.must(os.Link(filepath.Join(l.dir, others), filepath.Join(l.dir, namesake)))
+		clustertest.Must(l.t, os.Link(filepath.Join(l.dir, others), filepath.Join(l.dir, namesake)))
 		other.Config.Backups = node.BackupSchedule{}
 		other.Restart()
 		m.Config.Name = other.Name
@@ -222,7 +200,7 @@ func TestARenamedNodeDeletesItsOwnBackupsOnly(t *testing.T) {
 }
 
 func TestWhatOutdatesARecord(t *testing.T) {
-	inLab(t, 1, nodetest.Options{}, func(l *lab) {
+	withFixture(t, 1, nodetest.Options{}, func(l *fixture) {
 		time.Sleep(look) // for the command version
 		view := l.Leader().View()
 		for _, c := range []struct {

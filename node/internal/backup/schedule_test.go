@@ -112,7 +112,7 @@ func TestStatusWarnsOfBackups(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		inTheWay := filepath.Join(t.TempDir(), "backups")
 		c := nodetest.Start(t, 3)
-		b, maker, asked := clustertest.Browse(t, c, c.Operators[0].Key), c.Members[1], c.Members[2]
+		b, maker, asked := clustertest.NewBrowser(t, c, c.Operators[0].Key), c.Members[1], c.Members[2]
 		age := func(m *nodetest.Member, want string) {
 			t.Helper()
 			_, rest, _ := strings.Cut(string(b.Get(m, "/metrics").Body), "\nkeycustodian_backup_age_seconds ")

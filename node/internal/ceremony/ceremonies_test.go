@@ -56,7 +56,7 @@ func TestProvisionOfAReadyDevice(t *testing.T) {
 		if _, err := target.OpenProvision(t.Context(), node.CeremonyOptions{}); !errors.Is(err, fsm.WrongState) {
 			t.Fatalf("asked to provision its own device that has the DKEK: %v", err)
 		}
-		b := clustertest.Browse(t, c, c.Operators[0].Key)
+		b := clustertest.NewBrowser(t, c, c.Operators[0].Key)
 		clustertest.Read[api.Ack](t, b.Post(target, "/v1/device/wipe", clustertest.WipeRequest(t, c.Operators[0], target)))
 		id := clustertest.OpenProvision(t, opener, node.CeremonyOptions{Node: target.ID()})
 		c.Approve(id, 1)
@@ -134,7 +134,7 @@ func TestProgressOfAReshareEndsAtItsTotal(t *testing.T) {
 		}
 		id := clustertest.OpenReshare(t, leader, node.CeremonyOptions{})
 		c.Approve(id, 1)
-		b := clustertest.Browse(t, c, c.Operators[0].Key)
+		b := clustertest.NewBrowser(t, c, c.Operators[0].Key)
 		most := 0
 		c.Eventually("the reshare ends", func() bool {
 			shown := clustertest.Read[api.Ceremony](t, b.Get(leader, "/v1/ceremony?id="+id.String()))

@@ -46,7 +46,7 @@ func makeToken(t *testing.T, c *nodetest.Cluster, at *nodetest.Member, seconds i
 	if err != nil {
 		t.Fatal(err)
 	}
-	clustertest.Read[api.Token](t, clustertest.Browse(t, c, c.Operators[0].Key).Post(at, "/v1/tokens", api.TokenCreateRequest{Fingerprint: fingerprint.String(), ExpiresSeconds: seconds}))
+	clustertest.Read[api.Token](t, clustertest.NewBrowser(t, c, c.Operators[0].Key).Post(at, "/v1/tokens", api.TokenCreateRequest{Fingerprint: fingerprint.String(), ExpiresSeconds: seconds}))
 	return token
 }
 
@@ -93,7 +93,7 @@ func TestTheLeadersClockIsWrong(t *testing.T) {
 						t.Errorf("%s says: %s", m.Name, said)
 					}
 				}
-				_, figure, _ := strings.Cut(string(clustertest.Browse(t, c, c.Operators[0].Key).Get(leader, "/metrics").Body), "\nkeycustodian_clock_ahead_seconds ")
+				_, figure, _ := strings.Cut(string(clustertest.NewBrowser(t, c, c.Operators[0].Key).Get(leader, "/metrics").Body), "\nkeycustodian_clock_ahead_seconds ")
 				figure, _, _ = strings.Cut(figure, "\n")
 				if seconds, err := strconv.ParseFloat(figure, 64); err != nil || math.Abs(seconds-ahead.Seconds()) > 1 {
 					t.Errorf("the metrics say that it is %q ahead", figure)

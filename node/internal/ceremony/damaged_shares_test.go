@@ -76,7 +76,7 @@ func TestTheWayOutOfLostSharesIsOne(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
 		c := nodetest.Start(t, 3)
-		b, last := clustertest.Browse(t, c, c.Operators[0].Key), c.Members[2]
+		b, last := clustertest.NewBrowser(t, c, c.Operators[0].Key), c.Members[2]
 		const from = "nodectl dkek reshare --at NODE=COUNT"
 		for i, m := range c.Members[:2] {
 			loseShares(c, m)

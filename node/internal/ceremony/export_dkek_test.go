@@ -50,10 +50,10 @@ func TestExport(t *testing.T) {
 				t.Errorf("%s wrote %d bytes", m.Name, len(file))
 			}
 			shares = append(shares, share)
-			clustertest.Written(c, m, id)
+			clustertest.ConfirmWritten(c, m, id)
 		}
 		c.Done(id)
-		clustertest.Written(c, exporters(c, id)[0], id) // again, from a node that does not know about it yet
+		clustertest.ConfirmWritten(c, exporters(c, id)[0], id) // again, from a node that does not know about it yet
 		if err := exporters(c, id)[0].ShareWritten(t.Context(), id, dkek.Hash{2}); !errors.Is(err, fsm.WrongState) {
 			t.Errorf("another file after the end: %v", err)
 		}
@@ -150,7 +150,7 @@ func TestExportsThatAreRefused(t *testing.T) {
 		}
 		clustertest.ExportShare(c, m)
 		clustertest.ExportShare(c, m) // the file was lost
-		clustertest.Written(c, m, id)
+		clustertest.ConfirmWritten(c, m, id)
 		refused(m, key, fsm.Exists, "with SHA-256 "+dkek.Hash{1}.String()+": keep that one")
 		if row, _ := c.Leader().View().Ceremony(id); len(row.Releases) != 1 || row.Outcome != fsm.OutcomeOpen {
 			t.Fatalf("%d releases, %s", len(row.Releases), row.Outcome)
@@ -236,7 +236,7 @@ func TestCrashInExport(t *testing.T) {
 				for _, m := range members {
 					_, share := clustertest.ExportShare(c, m)
 					shares = append(shares, share)
-					clustertest.Written(c, m, id)
+					clustertest.ConfirmWritten(c, m, id)
 				}
 				c.Done(id)
 				if whole, err := dkek.Import(shares); err != nil || dkek.KCVOf(whole) != proven.KCV {

@@ -81,7 +81,7 @@ func (s *slowProof) inForce() uint64 {
 func (s *slowProof) fillable(when string) {
 	s.t.Helper()
 	time.Sleep(2 * time.Minute)
-	status := clustertest.Read[api.Status](s.t, clustertest.Browse(s.t, s.Cluster, s.Operators[0].Key).Get(s.opener, "/v1/status"))
+	status := clustertest.Read[api.Status](s.t, clustertest.NewBrowser(s.t, s.Cluster, s.Operators[0].Key).Get(s.opener, "/v1/status"))
 	if !status.Restore.Possible {
 		s.t.Errorf("%s: no device can be filled: %s", when, status.Restore.Why)
 	}
@@ -177,7 +177,7 @@ func TestRemovalsDuringAReshare(t *testing.T) {
 			cluster, _ := s.opener.View().Cluster()
 			return cluster.Version == fsm.CommandVersion
 		})
-		b := clustertest.Browse(t, s.Cluster, s.Operators[0].Key)
+		b := clustertest.NewBrowser(t, s.Cluster, s.Operators[0].Key)
 		for _, gone := range []*nodetest.Member{s.Members[0], s.Members[3]} {
 			clustertest.Read[api.Ack](t, b.Post(s.opener, "/v1/members/remove", api.MemberRemoveRequest{Node: gone.ID().String()}))
 			<-gone.Done()
@@ -287,7 +287,7 @@ func TestDrillBesideStagedShares(t *testing.T) {
 		s.expires()
 		away := s.Members[3]
 		away.Crash()
-		b := clustertest.Browse(t, s.Cluster, s.Operators[0].Key)
+		b := clustertest.NewBrowser(t, s.Cluster, s.Operators[0].Key)
 		s.Eventually("status names who is missing", func() bool {
 			warnings := clustertest.Read[api.Status](t, b.Get(s.opener, "/v1/status")).Warnings
 			return slices.ContainsFunc(warnings, func(w string) bool { return strings.HasPrefix(w, "unproven") && strings.Contains(w, away.Name) })

@@ -24,28 +24,28 @@ func TestImport(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		c := nodetest.StartWith(t, 3, nodetest.Options{Blank: true, Operators: 2, Approvals: 2})
 		e := clustertest.NewExistingCards(t, 3)
-		id := clustertest.OpenImport(t, c.Follower(), e.Kcv, clustertest.ImportPart(c.Members[2], 2), clustertest.ImportPart(c.Members[0], 1))
+		id := clustertest.OpenImport(t, c.Follower(), e.KCV, clustertest.ImportPart(c.Members[2], 2), clustertest.ImportPart(c.Members[0], 1))
 		c.Approve(id, 2)
 		clustertest.EnterShares(c, c.Members[0], e.Shares[1])
 		clustertest.EnterShares(c, c.Members[2], e.Shares[0], e.Shares[2])
 		c.Done(id)
 		row := clustertest.ProvenEverywhere(t, c, 1)
-		if row.Plan.Origin != dkek.Imported || row.KCV != e.Kcv || len(row.Plan.Dealers) != 2 || len(row.Plan.Holders) != 3 {
-			t.Errorf("sharing: %+v, KCV %v, want %v", row.Plan, row.KCV, e.Kcv)
+		if row.Plan.Origin != dkek.Imported || row.KCV != e.KCV || len(row.Plan.Dealers) != 2 || len(row.Plan.Holders) != 3 {
+			t.Errorf("sharing: %+v, KCV %v, want %v", row.Plan, row.KCV, e.KCV)
 		}
 		for _, m := range c.Members {
-			if kcv := clustertest.DeviceKCV(t, m); kcv != e.Kcv {
-				t.Errorf("%s: KCV %v, want %v", m.Name, kcv, e.Kcv)
+			if kcv := clustertest.DeviceKCV(t, m); kcv != e.KCV {
+				t.Errorf("%s: KCV %v, want %v", m.Name, kcv, e.KCV)
 			}
 		}
-		_, err := c.Leader().OpenImport(t.Context(), []node.ImportPart{clustertest.ImportPart(c.Members[0], 3)}, e.Kcv, node.CeremonyOptions{})
+		_, err := c.Leader().OpenImport(t.Context(), []node.ImportPart{clustertest.ImportPart(c.Members[0], 3)}, e.KCV, node.CeremonyOptions{})
 		if !errors.Is(err, fsm.WrongState) || !strings.Contains(err.Error(), "new cluster") {
 			t.Errorf("another import: %v", err)
 		}
 		id = clustertest.OpenReshare(t, c.Leader(), node.CeremonyOptions{})
 		c.Approve(id, 2)
 		c.Done(id)
-		if row := clustertest.ProvenEverywhere(t, c, 2); row.Plan.Origin != dkek.Imported || row.KCV != e.Kcv {
+		if row := clustertest.ProvenEverywhere(t, c, 2); row.Plan.Origin != dkek.Imported || row.KCV != e.KCV {
 			t.Errorf("after a reshare: origin %s, KCV %v", row.Plan.Origin, row.KCV)
 		}
 	})
@@ -66,8 +66,8 @@ func TestImportIntoOneNode(t *testing.T) {
 		}
 		clustertest.EnterShares(c, c.Members[0], e.Shares...)
 		c.Done(id)
-		if row, _ := c.Leader().View().Proven(); row.Plan.Origin != dkek.Single || row.KCV != e.Kcv {
-			t.Errorf("origin %s, KCV %v, want %v", row.Plan.Origin, row.KCV, e.Kcv)
+		if row, _ := c.Leader().View().Proven(); row.Plan.Origin != dkek.Single || row.KCV != e.KCV {
+			t.Errorf("origin %s, KCV %v, want %v", row.Plan.Origin, row.KCV, e.KCV)
 		}
 	})
 }
@@ -83,7 +83,7 @@ func TestSharesThatAreRefused(t *testing.T) {
 		if !errors.Is(err, fsm.NotFound) || !strings.Contains(err.Error(), "dkek import --at "+m.Name) {
 			t.Errorf("before it is opened: %v", err)
 		}
-		id := clustertest.OpenImport(t, c.Leader(), e.Kcv, clustertest.ImportPart(m, 2))
+		id := clustertest.OpenImport(t, c.Leader(), e.KCV, clustertest.ImportPart(m, 2))
 		if _, err := m.EnterShares(t.Context(), e.Shares); !errors.Is(err, fsm.WrongState) || !strings.Contains(err.Error(), "approved") {
 			t.Errorf("before it is approved: %v", err)
 		}
@@ -99,8 +99,8 @@ func TestSharesThatAreRefused(t *testing.T) {
 			"too many":             {m, append(e.Shares[:2:2], secret.Random(dkek.Size)), fsm.BadRequest, "3 shares"},
 			"one twice":            {m, []*dkek.Secret{e.Shares[0], e.Shares[0].Clone()}, fsm.BadRequest, "twice"},
 			"short":                {m, []*dkek.Secret{e.Shares[0], secret.Random(31)}, fsm.BadRequest, "32 bytes"},
-			"one of another DKEK":  {m, []*dkek.Secret{e.Shares[0], secret.Random(dkek.Size)}, fsm.Conflict, e.Kcv.String() + " was approved"},
-			"another DKEK, wholly": {m, clustertest.NewExistingCards(t, 2).Shares, fsm.Conflict, e.Kcv.String() + " was approved"},
+			"one of another DKEK":  {m, []*dkek.Secret{e.Shares[0], secret.Random(dkek.Size)}, fsm.Conflict, e.KCV.String() + " was approved"},
+			"another DKEK, wholly": {m, clustertest.NewExistingCards(t, 2).Shares, fsm.Conflict, e.KCV.String() + " was approved"},
 		} {
 			if _, err := try.at.EnterShares(t.Context(), try.shares); !errors.Is(err, try.code) || !strings.Contains(err.Error(), try.says) {
 				t.Errorf("%s: %v, want %s and %q", name, err, try.code, try.says)
@@ -131,7 +131,7 @@ func TestSharesAreNotDealtUnapproved(t *testing.T) {
 		c := nodetest.StartWith(t, 3, nodetest.Options{Blank: true})
 		e := clustertest.NewExistingCards(t, 1)
 		m := c.Leader()
-		id := clustertest.OpenImport(t, c.Follower(), e.Kcv, clustertest.ImportPart(m, 1))
+		id := clustertest.OpenImport(t, c.Follower(), e.KCV, clustertest.ImportPart(m, 1))
 		c.Eventually("the import is known", func() bool { _, ok := m.View().Ceremony(id); return ok })
 		row, _ := m.View().Ceremony(id)
 		row.Approved = 1
@@ -153,12 +153,12 @@ func TestImportOfAnotherDKEKThanApproved(t *testing.T) {
 		c := nodetest.StartWith(t, 3, nodetest.Options{Blank: true})
 		e := clustertest.NewExistingCards(t, 2)
 		for _, wrong := range map[string]*dkek.Secret{"another": secret.Random(dkek.Size), "the same at two nodes": e.Shares[0].Clone()} {
-			id := clustertest.OpenImport(t, c.Leader(), e.Kcv, clustertest.ImportPart(c.Members[0], 1), clustertest.ImportPart(c.Members[1], 1))
+			id := clustertest.OpenImport(t, c.Leader(), e.KCV, clustertest.ImportPart(c.Members[0], 1), clustertest.ImportPart(c.Members[1], 1))
 			c.Approve(id, 1)
 			clustertest.EnterShares(c, c.Members[0], e.Shares[0])
 			clustertest.EnterShares(c, c.Members[1], wrong)
 			row := clustertest.Ended(c, id)
-			if row.Outcome != fsm.OutcomeFailed || !strings.Contains(row.Detail, "share file") || !strings.Contains(row.Detail, e.Kcv.String()) {
+			if row.Outcome != fsm.OutcomeFailed || !strings.Contains(row.Detail, "share file") || !strings.Contains(row.Detail, e.KCV.String()) {
 				t.Fatalf("%s: %s", row.Outcome, row.Detail)
 			}
 			if _, ok := c.Leader().View().Proven(); ok {
@@ -173,7 +173,7 @@ func TestImportOfAnotherDKEKThanApproved(t *testing.T) {
 				return true
 			})
 		}
-		id := clustertest.OpenImport(t, c.Leader(), e.Kcv, clustertest.ImportPart(c.Members[0], 1), clustertest.ImportPart(c.Members[1], 1))
+		id := clustertest.OpenImport(t, c.Leader(), e.KCV, clustertest.ImportPart(c.Members[0], 1), clustertest.ImportPart(c.Members[1], 1))
 		c.Approve(id, 1)
 		clustertest.EnterShares(c, c.Members[0], e.Shares[0])
 		clustertest.EnterShares(c, c.Members[1], e.Shares[1])
@@ -199,7 +199,7 @@ func TestCrashInImport(t *testing.T) {
 				e := clustertest.NewExistingCards(t, 2)
 				victim, other := c.Follower(), c.Leader()
 				s := clustertest.HoldAt(victim, point)
-				id := clustertest.OpenImport(t, other, e.Kcv, clustertest.ImportPart(victim, 1), clustertest.ImportPart(other, 1))
+				id := clustertest.OpenImport(t, other, e.KCV, clustertest.ImportPart(victim, 1), clustertest.ImportPart(other, 1))
 				c.Approve(id, 1)
 				clustertest.EnterShares(c, victim, e.Shares[0])
 				clustertest.EnterShares(c, other, e.Shares[1])
@@ -208,14 +208,14 @@ func TestCrashInImport(t *testing.T) {
 					t.Fatalf("it ended as %s (%s), want %s", row.Outcome, row.Detail, want)
 				}
 				if want == fsm.OutcomeLost {
-					id = clustertest.OpenImport(t, c.Leader(), e.Kcv, clustertest.ImportPart(victim, 1), clustertest.ImportPart(other, 1))
+					id = clustertest.OpenImport(t, c.Leader(), e.KCV, clustertest.ImportPart(victim, 1), clustertest.ImportPart(other, 1))
 					c.Approve(id, 1)
 					clustertest.EnterShares(c, victim, e.Shares[0])
 					clustertest.EnterShares(c, other, e.Shares[1])
 					c.Done(id)
 				}
-				if row, _ := c.Leader().View().Proven(); row.KCV != e.Kcv {
-					t.Errorf("KCV %v, want %v", row.KCV, e.Kcv)
+				if row, _ := c.Leader().View().Proven(); row.KCV != e.KCV {
+					t.Errorf("KCV %v, want %v", row.KCV, e.KCV)
 				}
 			})
 		})
@@ -235,7 +235,7 @@ func TestCrashOfAnImportingNodeThatHoldsNothing(t *testing.T) {
 			holders = append(holders, m.ID())
 		}
 		s := clustertest.HoldAt(victim, "dealt")
-		opened, err := c.Leader().OpenImport(t.Context(), []node.ImportPart{clustertest.ImportPart(victim, 2)}, e.Kcv, node.CeremonyOptions{Holders: holders})
+		opened, err := c.Leader().OpenImport(t.Context(), []node.ImportPart{clustertest.ImportPart(victim, 2)}, e.KCV, node.CeremonyOptions{Holders: holders})
 		if err != nil {
 			t.Fatal(err)
 		}
@@ -244,8 +244,8 @@ func TestCrashOfAnImportingNodeThatHoldsNothing(t *testing.T) {
 		s.Kill(c, victim)
 		clustertest.EnterShares(c, victim, e.Shares...)
 		c.Done(opened.ID)
-		if row, _ := c.Leader().View().Proven(); row.KCV != e.Kcv || row.Plan.HolderIndex(victim.ID()) >= 0 {
-			t.Errorf("KCV %v, want %v", row.KCV, e.Kcv)
+		if row, _ := c.Leader().View().Proven(); row.KCV != e.KCV || row.Plan.HolderIndex(victim.ID()) >= 0 {
+			t.Errorf("KCV %v, want %v", row.KCV, e.KCV)
 		}
 	})
 }
@@ -306,7 +306,7 @@ func TestImportByADealerThatLies(t *testing.T) {
 					m.Start()
 				}
 			}
-			id := clustertest.OpenImport(t, c.Leader(), e.Kcv, clustertest.ImportPart(liar, 1), clustertest.ImportPart(c.Members[1], 1))
+			id := clustertest.OpenImport(t, c.Leader(), e.KCV, clustertest.ImportPart(liar, 1), clustertest.ImportPart(c.Members[1], 1))
 			c.Approve(id, 1)
 			clustertest.EnterShares(c, liar, e.Shares[0])
 			clustertest.EnterShares(c, c.Members[1], e.Shares[1])

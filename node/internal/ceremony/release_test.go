@@ -75,7 +75,7 @@ func TestDestroyedExcept(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
 		l := clustertest.Start(t, 5, nodetest.Options{})
-		operator := clustertest.Browse(t, l.Cluster, l.Operators[0].Key)
+		operator := clustertest.NewBrowser(t, l.Cluster, l.Operators[0].Key)
 		user := clustertest.AddBrowser(t, l.Cluster, operator, api.User)
 		at := l.Leader()
 		away, late := clustertest.Others(l.Cluster, at)[0], clustertest.Others(l.Cluster, at)[1]

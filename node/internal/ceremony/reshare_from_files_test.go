@@ -24,7 +24,7 @@ func exported(t *testing.T, c *nodetest.Cluster) (shares []*dkek.Secret) {
 	for _, m := range exporters(c, id) {
 		_, share := clustertest.ExportShare(c, m)
 		shares = append(shares, share)
-		clustertest.Written(c, m, id)
+		clustertest.ConfirmWritten(c, m, id)
 	}
 	c.Done(id)
 	return shares
@@ -101,7 +101,7 @@ func TestReshareFromFiles(t *testing.T) {
 			t.Errorf("the ceremony that needed the lost shares ended as %q", row.Outcome)
 		}
 
-		clustertest.Replaced(t, c, target, "k")
+		clustertest.ReplaceDevice(t, c, target, "k")
 		id = clustertest.OpenReshare(t, c.Leader(), node.CeremonyOptions{})
 		c.Approve(id, 2)
 		c.Done(id)
@@ -326,7 +326,7 @@ func filled(t *testing.T, c *nodetest.Cluster, members ...*nodetest.Member) {
 		id := clustertest.OpenProvision(t, c.Leader(), node.CeremonyOptions{Node: m.ID()})
 		c.Approve(id, 1)
 		c.Done(id)
-		clustertest.Works(t, m, "k")
+		clustertest.SignsAt(t, m, "k")
 	}
 }
 
@@ -389,7 +389,7 @@ func TestRestoreWithoutAShareAndReshareFromFiles(t *testing.T) {
 		clustertest.MakeKey(t, c.Leader(), "k")
 		shares := exported(t, c)
 		before, _ := c.Leader().View().Proven()
-		file := clustertest.BackedUp(t, c)
+		file := clustertest.Backup(t, c)
 		clustertest.LoseLogs(c)
 		for _, m := range c.Members {
 			for _, share := range clustertest.FileNames(m.Config.Memory, "shares/") {

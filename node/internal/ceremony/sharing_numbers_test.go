@@ -57,7 +57,7 @@ func TestAnInterruptedReportEndsNoLaterReshare(t *testing.T) {
 		m.Start()
 		c.Leader()
 		reshareThatEnds(t, c, m, "some sub-shares", func(fsm.CeremonyID) bool { return clustertest.ReadFile(m.Config.Memory, "shares/2-1") != nil })
-		if row := clustertest.Reshared(t, c, node.CeremonyOptions{}); row.Outcome != fsm.OutcomeSuccess {
+		if row := clustertest.Reshare(t, c, node.CeremonyOptions{}); row.Outcome != fsm.OutcomeSuccess {
 			t.Fatalf("the next reshare: %s: %s", row.Outcome, row.Detail)
 		}
 		clustertest.OnlyShares(c, clustertest.ProvenEverywhere(t, c, 2))
@@ -78,7 +78,7 @@ func TestADamagedRecordOfReportsIsSaid(t *testing.T) {
 		c.Eventually("it is said", func() bool {
 			return clustertest.Warned(t, c, m, "on this node", `"reported" was damaged`, "nodectl dkek reshare")
 		})
-		if row := clustertest.Reshared(t, c, node.CeremonyOptions{}); row.Outcome != fsm.OutcomeSuccess {
+		if row := clustertest.Reshare(t, c, node.CeremonyOptions{}); row.Outcome != fsm.OutcomeSuccess {
 			t.Fatalf("%s: %s", row.Outcome, row.Detail)
 		}
 		clustertest.OnlyShares(c, clustertest.ProvenEverywhere(t, c, 2))
@@ -97,7 +97,7 @@ func TestANumberThatIsGivenAgainAfterARestore(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		c := nodetest.Start(t, 3)
 		clustertest.DevicesReady(c)
-		file := clustertest.BackedUp(t, c)
+		file := clustertest.Backup(t, c)
 		away := c.Follower()
 		rest := clustertest.Others(c, away)
 		for _, share := range []string{"shares/2-1", "shares/3-1"} {
@@ -123,7 +123,7 @@ func TestANumberThatIsGivenAgainAfterARestore(t *testing.T) {
 		clustertest.DevicesReady(c)
 
 		former := clustertest.ReadFile(away.Config.Memory, "shares/3-1")
-		row := clustertest.Reshared(t, c, node.CeremonyOptions{})
+		row := clustertest.Reshare(t, c, node.CeremonyOptions{})
 		if row.Outcome != fsm.OutcomeFailed || !strings.Contains(row.Detail, "reshare without "+away.Name) {
 			t.Errorf("%s: %s", row.Outcome, row.Detail)
 		}
@@ -131,7 +131,7 @@ func TestANumberThatIsGivenAgainAfterARestore(t *testing.T) {
 			t.Error("a share on which others may rely was replaced")
 		}
 		for _, holders := range [][]dkek.NodeID{{rest[0].ID(), rest[1].ID()}, nil} {
-			if row := clustertest.Reshared(t, c, node.CeremonyOptions{Holders: holders}); row.Outcome != fsm.OutcomeSuccess {
+			if row := clustertest.Reshare(t, c, node.CeremonyOptions{Holders: holders}); row.Outcome != fsm.OutcomeSuccess {
 				t.Fatalf("the recommended reshare with holders %v: %s: %s", holders, row.Outcome, row.Detail)
 			}
 		}

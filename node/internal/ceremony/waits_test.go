@@ -40,7 +40,7 @@ func TestACeremonySaysWhatItWaitsFor(t *testing.T) {
 			t.Fatal(err)
 		}
 		c.Approve(opened.ID, 1)
-		b := clustertest.Browse(t, c, c.Operators[0].Key)
+		b := clustertest.NewBrowser(t, c, c.Operators[0].Key)
 		show := func() api.Ceremony {
 			return clustertest.Read[api.Ceremony](t, b.Get(other, "/v1/ceremony?id="+opened.ID.String()))
 		}
@@ -89,7 +89,7 @@ func TestARejectedSOPINStaysVisible(t *testing.T) {
 		}
 		id := clustertest.OpenProvision(t, c.Leader(), node.CeremonyOptions{Node: m.ID()})
 		c.Approve(id, 1)
-		b := clustertest.Browse(t, c, c.Operators[0].Key)
+		b := clustertest.NewBrowser(t, c, c.Operators[0].Key)
 		says := func() string {
 			for _, w := range clustertest.Read[api.Ceremony](t, b.Get(c.Leader(), "/v1/ceremony?id="+id.String())).Waiting {
 				if w.Node == m.Name {

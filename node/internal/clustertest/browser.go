@@ -23,19 +23,19 @@ import (
 	"github.com/keycustodian/keycustodian/node/nodetest"
 )
 
-// Loads returns what the list of devices says about each member's load, in the order of the members.
-func Loads(t *testing.T, l *Fixture) (all []*api.DeviceLoad) {
+// DeviceLoads returns what the list of devices says about each member's load, in the order of the members.
+func DeviceLoads(t *testing.T, l *Fixture) (all []*api.DeviceLoad) {
 	t.Helper()
-	for _, d := range Listed(t, l) {
+	for _, d := range ListedDevices(t, l) {
 		all = append(all, d.Load)
 	}
 	return all
 }
 
-// Listed returns the list of devices in the order of the members.
-func Listed(t *testing.T, l *Fixture) (all []api.Device) {
+// ListedDevices returns the list of devices in the order of the members.
+func ListedDevices(t *testing.T, l *Fixture) (all []api.Device) {
 	t.Helper()
-	list := Read[api.Devices](t, Browse(t, l.Cluster, l.Operators[0].Key).Get(l.Members[0], "/v1/devices"))
+	list := Read[api.Devices](t, NewBrowser(t, l.Cluster, l.Operators[0].Key).Get(l.Members[0], "/v1/devices"))
 	for _, m := range l.Members {
 		for _, d := range list.Devices {
 			if d.Name == m.Name {
@@ -52,8 +52,8 @@ type Browser struct {
 	client *http.Client
 }
 
-// Browse makes a browser. With a nil key it presents no certificate.
-func Browse(t *testing.T, c *nodetest.Cluster, key crypto.Signer) *Browser {
+// NewBrowser makes a browser. With a nil key it presents no certificate.
+func NewBrowser(t *testing.T, c *nodetest.Cluster, key crypto.Signer) *Browser {
 	settings := &tls.Config{InsecureSkipVerify: true, MinVersion: tls.VersionTLS13, NextProtos: []string{"h2", "http/1.1"}}
 	if key != nil {
 		now := time.Now()
@@ -88,6 +88,7 @@ type Reply struct {
 // Failure returns the error in the body.
 func (r Reply) Failure() (e api.Error) { json.Unmarshal(r.Body, &e); return }
 
+// Send sends a request with this request ID, if it is not empty. more has further headers, as names and values in turn.
 func (b *Browser) Send(m *nodetest.Member, method, path, request string, body []byte, more ...string) Reply {
 	b.t.Helper()
 	r, err := http.NewRequestWithContext(b.t.Context(), method, "https://"+m.Addr()+path, bytes.NewReader(body))
@@ -116,12 +117,15 @@ func (b *Browser) Send(m *nodetest.Member, method, path, request string, body []
 	return Reply{answer.StatusCode, answer.Header, content}
 }
 
+// Get sends a GET request.
 func (b *Browser) Get(m *nodetest.Member, path string) Reply { return b.Send(m, "GET", path, "", nil) }
 
+// Post sends a body as JSON, under a new request ID.
 func (b *Browser) Post(m *nodetest.Member, path string, body any) Reply {
 	return b.PostAs(m, path, NewRequestID(), body)
 }
 
+// PostAs is Post under the given request ID.
 func (b *Browser) PostAs(m *nodetest.Member, path, request string, body any) Reply {
 	content, err := json.Marshal(body)
 	if err != nil {
@@ -130,6 +134,7 @@ func (b *Browser) PostAs(m *nodetest.Member, path, request string, body any) Rep
 	return b.Send(m, "POST", path, request, content)
 }
 
+// NewRequestID returns a new request ID in the form of the header.
 func NewRequestID() string {
 	id := make([]byte, 16)
 	rand.Read(id)
@@ -148,6 +153,7 @@ func Read[A any](t *testing.T, r Reply) (answer A) {
 	return answer
 }
 
+// WantCode checks that an answer is an error with this code, which names its node.
 func WantCode(t *testing.T, r Reply, code api.Code) {
 	t.Helper()
 	said := r.Failure()
@@ -178,5 +184,5 @@ func AddBrowser(t *testing.T, c *nodetest.Cluster, operator *Browser, role api.W
 	if added.Role != role || added.Fingerprint != fsm.FingerprintOf(public).String() || added.AddedAt.IsZero() {
 		t.Errorf("added %+v", added)
 	}
-	return Browse(t, c, key)
+	return NewBrowser(t, c, key)
 }

@@ -58,6 +58,7 @@ func OnlyShares(c *nodetest.Cluster, row *fsm.SharingRow) {
 
 func shareFile(row *fsm.SharingRow) string { return ShareFileName(row.Plan.Epoch, row.Plan.Attempt) }
 
+// OpenProvision opens a provision at a member.
 func OpenProvision(t *testing.T, m *nodetest.Member, options node.CeremonyOptions) fsm.CeremonyID {
 	t.Helper()
 	opened, err := m.OpenProvision(t.Context(), options)
@@ -67,6 +68,7 @@ func OpenProvision(t *testing.T, m *nodetest.Member, options node.CeremonyOption
 	return opened.ID
 }
 
+// OpenReshare opens a reshare at a member.
 func OpenReshare(t *testing.T, m *nodetest.Member, options node.CeremonyOptions) fsm.CeremonyID {
 	t.Helper()
 	opened, err := m.OpenReshare(t.Context(), options)
@@ -105,6 +107,7 @@ func ProvenEverywhere(t *testing.T, c *nodetest.Cluster, epoch uint64) *fsm.Shar
 	return row
 }
 
+// DeviceKCV returns the check value of the DKEK in a member's device.
 func DeviceKCV(t *testing.T, m *nodetest.Member) dkek.KCV {
 	t.Helper()
 	status, err := m.Device.DKEK(t.Context())
@@ -127,7 +130,8 @@ func Deny(t *testing.T, c *nodetest.Cluster, id fsm.CeremonyID) {
 	}
 }
 
-func Reshared(t *testing.T, c *nodetest.Cluster, options node.CeremonyOptions) *fsm.Ceremony {
+// Reshare opens and approves a reshare, and returns its row when it has ended.
+func Reshare(t *testing.T, c *nodetest.Cluster, options node.CeremonyOptions) *fsm.Ceremony {
 	t.Helper()
 	id := OpenReshare(t, c.Leader(), options)
 	c.Approve(id, 1)

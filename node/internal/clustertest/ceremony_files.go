@@ -12,6 +12,7 @@ import (
 	"github.com/keycustodian/keycustodian/node/nodetest"
 )
 
+// OpenExport opens an export of the DKEK at a member.
 func OpenExport(t *testing.T, m *nodetest.Member, options node.CeremonyOptions) fsm.CeremonyID {
 	t.Helper()
 	opened, err := m.OpenExport(t.Context(), options)
@@ -40,7 +41,8 @@ func ExportShare(c *nodetest.Cluster, m *nodetest.Member) (file []byte, share *s
 	return file, share
 }
 
-func Written(c *nodetest.Cluster, m *nodetest.Member, id fsm.CeremonyID) {
+// ConfirmWritten tells a member that the file with its share was written.
+func ConfirmWritten(c *nodetest.Cluster, m *nodetest.Member, id fsm.CeremonyID) {
 	c.T.Helper()
 	if err := m.ShareWritten(c.T.Context(), id, dkek.Hash{1}); err != nil {
 		c.T.Fatalf("%s: %v", m.Name, err)
@@ -50,9 +52,10 @@ func Written(c *nodetest.Cluster, m *nodetest.Member, id fsm.CeremonyID) {
 // ExistingCards is an existing DKEK, as the shares in its files.
 type ExistingCards struct {
 	Shares []*dkek.Secret
-	Kcv    dkek.KCV
+	KCV    dkek.KCV
 }
 
+// NewExistingCards makes a DKEK of n random shares.
 func NewExistingCards(t *testing.T, n int) *ExistingCards {
 	t.Helper()
 	e := &ExistingCards{}
@@ -63,10 +66,11 @@ func NewExistingCards(t *testing.T, n int) *ExistingCards {
 	if err != nil {
 		t.Fatal(err)
 	}
-	e.Kcv = dkek.KCVOf(whole)
+	e.KCV = dkek.KCVOf(whole)
 	return e
 }
 
+// OpenImport opens an import of a DKEK at a member.
 func OpenImport(t *testing.T, m *nodetest.Member, kcv dkek.KCV, parts ...node.ImportPart) fsm.CeremonyID {
 	t.Helper()
 	opened, err := m.OpenImport(t.Context(), parts, kcv, node.CeremonyOptions{})
@@ -76,6 +80,7 @@ func OpenImport(t *testing.T, m *nodetest.Member, kcv dkek.KCV, parts ...node.Im
 	return opened.ID
 }
 
+// ImportPart says that this number of files is entered at a member.
 func ImportPart(m *nodetest.Member, files int) node.ImportPart {
 	return node.ImportPart{Node: m.ID(), Files: files}
 }

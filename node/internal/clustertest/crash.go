@@ -50,6 +50,7 @@ type Pause struct {
 	there, passed chan struct{}
 }
 
+// PauseAt makes a member pause when it first reaches a point.
 func PauseAt(m *nodetest.Member, point string) *Pause {
 	p := &Pause{point, make(chan struct{}), make(chan struct{})}
 	var once sync.Once
@@ -78,9 +79,9 @@ func (p *Pause) Pass(c *nodetest.Cluster, do func()) {
 	close(p.passed)
 }
 
-// Dies ends a node during an operation of its device. Whatever it does afterwards reaches
+// CrashDuring ends a node during an operation of its device. Whatever it does afterwards reaches
 // neither the device nor the other members.
-func (l *Fixture) Dies(m *nodetest.Member, at hsmtest.Plan, do func(ctx context.Context)) {
+func (l *Fixture) CrashDuring(m *nodetest.Member, at hsmtest.Plan, do func(ctx context.Context)) {
 	l.T.Helper()
 	ctx, cancel := context.WithCancel(l.T.Context())
 	defer cancel()

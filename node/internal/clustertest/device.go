@@ -35,10 +35,11 @@ func DevicesReady(c *nodetest.Cluster) {
 	})
 }
 
+// PINs other than those of package nodetest.
 const (
 	OwnPIN   = "271828"
 	OwnSOPIN = "0123456789abcdef"
-	// misplacedPIN is a PIN that somebody wrote where the path of its file belongs.
+	// MisplacedPIN is a PIN that somebody wrote where the path of its file belongs.
 	MisplacedPIN = "3537363231383830"
 )
 
@@ -78,6 +79,7 @@ func WipeRequest(t *testing.T, o *nodetest.Operator, m *nodetest.Member) api.Wip
 // WrongPIN is what the source returns if the PIN was changed and the file was not.
 const WrongPIN = "111111"
 
+// SecretOf returns a text as a secret.
 func SecretOf(text string) *hsm.Secret { return hsm.NewSecret([]byte(text)) }
 
 // AsHardware is a device that reports that it is a card.
@@ -89,6 +91,7 @@ func (h AsHardware) Info(ctx context.Context) (hsm.Info, error) {
 	return info, err
 }
 
+// MakeHardware restarts a member with its device as [AsHardware].
 func MakeHardware(m *nodetest.Member) {
 	m.Close()
 	m.Config.Device.Device = AsHardware{m.Device}
@@ -109,6 +112,7 @@ func StartScratch(t *testing.T, n int, open func(context.Context) (hsm.Token, er
 	return c, m
 }
 
+// OpenDrillAt opens and approves a drill at a member.
 func OpenDrillAt(c *nodetest.Cluster, m *nodetest.Member) (fsm.CeremonyID, error) {
 	opened, err := c.Leader().OpenDrill(c.T.Context(), node.CeremonyOptions{Node: m.ID(), Expires: 10 * time.Minute})
 	if err != nil {

@@ -9,12 +9,13 @@ import (
 	"github.com/keycustodian/keycustodian/node/nodetest"
 )
 
-// Fixture is a cluster with a DKEK, for tests of keys.
+// Fixture is a cluster with a DKEK, for tests of keys and devices.
 type Fixture struct {
 	*nodetest.Cluster
 	T testing.TB
 }
 
+// Start starts a cluster of n members, and waits until their devices can be used.
 func Start(t testing.TB, n int, options nodetest.Options) *Fixture {
 	t.Helper()
 	l := &Fixture{Cluster: nodetest.StartWith(t, n, options), T: t}

@@ -14,24 +14,25 @@ import (
 	"github.com/keycustodian/keycustodian/node/nodetest"
 )
 
-func (l *Fixture) Stranger(slot hsm.Slot, keyType hsm.KeyType, blob []byte) {
+// PutForeignObject unwraps a blob into a slot of the first member's device, as the device's owner would.
+func (l *Fixture) PutForeignObject(slot hsm.Slot, keyType hsm.KeyType, blob []byte) {
 	l.T.Helper()
-	device, _ := l.Elsewhere()
+	device, _ := l.SpareSlot()
 	if _, err := device.Unwrap(l.T.Context(), slot, blob, hsm.Attributes{Label: "owner", Tag: []byte("owner's ID"), Type: keyType}); err != nil {
 		l.T.Fatal(err)
 	}
 }
 
-// Again restarts a member, and waits until its device can be used.
-func (l *Fixture) Again(m *nodetest.Member) {
+// RestartReady restarts a member, and waits until its device can be used.
+func (l *Fixture) RestartReady(m *nodetest.Member) {
 	l.T.Helper()
 	m.Restart()
 	l.Leader()
 	l.Ready(m)
 }
 
-// Destroyed deletes a key and waits until all devices have confirmed it.
-func (l *Fixture) Destroyed(m *nodetest.Member, name string) {
+// Destroy deletes a key and waits until all devices have confirmed it.
+func (l *Fixture) Destroy(m *nodetest.Member, name string) {
 	l.T.Helper()
 	if err := m.DeleteKey(l.T.Context(), name, time.Millisecond); err != nil {
 		l.T.Fatal(err)
@@ -57,7 +58,7 @@ func (l *Fixture) OpenExport(m *nodetest.Member, ref string) fsm.CeremonyID {
 func (l *Fixture) Unwraps(file []byte, want *node.Key) {
 	l.T.Helper()
 	ctx := l.T.Context()
-	device, elsewhere := l.Elsewhere()
+	device, elsewhere := l.SpareSlot()
 	key, err := keyfile.Read(file)
 	if err != nil {
 		l.T.Fatal(err)
@@ -81,9 +82,9 @@ func (l *Fixture) Unwraps(file []byte, want *node.Key) {
 	}
 }
 
-// Elsewhere returns the first member's device, logged in, and its last slot, which no
+// SpareSlot returns the first member's device, logged in, and its last slot, which no
 // node has reserved.
-func (l *Fixture) Elsewhere() (hsm.Device, hsm.Slot) {
+func (l *Fixture) SpareSlot() (hsm.Device, hsm.Slot) {
 	l.T.Helper()
 	l.Objects(l.Members[0]) // logs in
 	device := l.Members[0].Device.Unwrapped()
@@ -99,7 +100,7 @@ func (l *Fixture) Elsewhere() (hsm.Device, hsm.Slot) {
 func (l *Fixture) KeyOfExistingCard(keyType hsm.KeyType) (file []byte, public crypto.PublicKey) {
 	l.T.Helper()
 	ctx := l.T.Context()
-	device, elsewhere := l.Elsewhere()
+	device, elsewhere := l.SpareSlot()
 	object, err := device.Generate(ctx, elsewhere, keyType, hsm.Attributes{})
 	if err != nil {
 		l.T.Fatal(err)
@@ -125,10 +126,12 @@ func (l *Fixture) KeyOfExistingCard(keyType hsm.KeyType) (file []byte, public cr
 	return file, object.Public
 }
 
+// ImportOf returns the request to import a file under a name.
 func ImportOf(name string, file []byte) node.ImportSpec {
 	return node.ImportSpec{KeySpec: node.KeySpec{Name: name}, File: file}
 }
 
+// BlobOf returns the wrapped key in a file.
 func BlobOf(t testing.TB, file []byte) []byte {
 	t.Helper()
 	key, err := keyfile.Read(file)

@@ -20,6 +20,7 @@ import (
 	"github.com/keycustodian/keycustodian/node/nodetest"
 )
 
+// MakeKey makes a P-256 key at a member.
 func MakeKey(t *testing.T, m *nodetest.Member, name string) *node.Key {
 	t.Helper()
 	key, err := m.CreateKey(t.Context(), node.KeySpec{Name: name, Type: hsm.ECDSAP256})
@@ -68,9 +69,9 @@ func SignUpTo(t *testing.T, m *nodetest.Member, key *node.Key, op hsmtest.Op) (g
 	return goOn, signed
 }
 
-// Tidy waits until a member's device holds exactly one object for each live
+// AwaitTidy waits until a member's device holds exactly one object for each live
 // version, and no others.
-func (l *Fixture) Tidy(m *nodetest.Member) {
+func (l *Fixture) AwaitTidy(m *nodetest.Member) {
 	l.T.Helper()
 	defer func() {
 		if why := l.untidy(m); why != "" {
@@ -119,6 +120,7 @@ func (l *Fixture) Signs(m *nodetest.Member, name string) {
 	Verify(l.T, key.Public(), signature)
 }
 
+// RequestID returns the request ID that consists of one byte, repeated.
 func RequestID(b byte) (id fsm.RequestID) {
 	for i := range id {
 		id[i] = b
@@ -126,9 +128,10 @@ func RequestID(b byte) (id fsm.RequestID) {
 	return id
 }
 
+// Digest is what the tests sign.
 var Digest = sha256.Sum256([]byte("what is signed"))
 
-// Verify checks a signature over digest with the standard library only.
+// Verify checks a signature over [Digest] with the standard library only.
 func Verify(t testing.TB, public crypto.PublicKey, signature []byte) {
 	t.Helper()
 	good := false
@@ -145,6 +148,7 @@ func Verify(t testing.TB, public crypto.PublicKey, signature []byte) {
 	}
 }
 
+// SignerOpts returns the options with which a key signs [Digest].
 func SignerOpts(key *node.Key) crypto.SignerOpts {
 	if key.Type() == hsm.Ed25519 {
 		return crypto.Hash(0)
@@ -152,6 +156,7 @@ func SignerOpts(key *node.Key) crypto.SignerOpts {
 	return crypto.SHA256
 }
 
+// MakeKeys makes P-256 keys with the names prefix-0, prefix-1 and so on.
 func MakeKeys(t *testing.T, m *nodetest.Member, prefix string, count int) {
 	t.Helper()
 	for i := range count {

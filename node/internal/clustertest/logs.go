@@ -19,7 +19,7 @@ import (
 func Warned(t *testing.T, c *nodetest.Cluster, m *nodetest.Member, words ...string) bool {
 	t.Helper()
 	c.Eventually("it knows whom to answer", func() bool { _, ok := m.View().Cluster(); return ok })
-	status := Read[api.Status](t, Browse(t, c, c.Operators[0].Key).Get(m, "/v1/status"))
+	status := Read[api.Status](t, NewBrowser(t, c, c.Operators[0].Key).Get(m, "/v1/status"))
 	return slices.ContainsFunc(status.Warnings, func(w string) bool {
 		return !slices.ContainsFunc(words, func(word string) bool { return !strings.Contains(w, word) })
 	})
@@ -37,6 +37,7 @@ func (b *LockedBuffer) Write(p []byte) (int, error) {
 	return b.Buffer.Write(p)
 }
 
+// Bytes returns what was written so far.
 func (b *LockedBuffer) Bytes() []byte {
 	b.mu.Lock()
 	defer b.mu.Unlock()
@@ -49,6 +50,7 @@ type UseLines struct {
 	T *testing.T
 }
 
+// Logger returns a logger that writes to this log.
 func (l *UseLines) Logger(level slog.Level) *slog.Logger {
 	return slog.New(slog.NewJSONHandler(l, &slog.HandlerOptions{Level: level}))
 }
@@ -75,6 +77,7 @@ func (u UseLine) String() string {
 	return fmt.Sprintf("%s x%d", said, u.Count)
 }
 
+// All returns the lines that have this message.
 func (l *UseLines) All(message string) (lines []UseLine) {
 	l.T.Helper()
 	for text := range bytes.Lines(l.Bytes()) {

@@ -9,9 +9,9 @@ import (
 	"github.com/keycustodian/keycustodian/node/nodetest"
 )
 
-// Emptied gives a stopped member an empty data folder and a blank device. Its name, its
+// Empty gives a stopped member an empty data folder and a blank device. Its name, its
 // address and its host stay.
-func Emptied(m *nodetest.Member) {
+func Empty(m *nodetest.Member) {
 	m.Config.Memory = &node.Memory{}
 	m.NewDevice()
 }
@@ -72,8 +72,10 @@ func KnownToAll(c *nodetest.Cluster, m *nodetest.Member) {
 	})
 }
 
+// NextVersion is the command version of a later build.
 const NextVersion = fsm.CommandVersion + 1
 
+// Upgrade makes a member report that it reads commands up to [NextVersion].
 func Upgrade(t *testing.T, m *nodetest.Member) {
 	t.Helper()
 	if err := ReadUpTo(t.Context(), m.Node, NextVersion); err != nil {

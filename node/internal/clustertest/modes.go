@@ -5,8 +5,8 @@ import (
 	"testing"
 )
 
-// NeedsOwnRaft skips a test if all clusters use the logs of hosts (`make test` runs the tests
-// both ways): the test is about something that exists only with a node's own Raft.
+// NeedsOwnRaft skips a test if all clusters use the logs of hosts (KEYCUSTODIAN_TEST_HOSTED=1):
+// the test is about something that exists only with a node's own Raft.
 func NeedsOwnRaft(t *testing.T) {
 	t.Helper()
 	if Hosted() {

@@ -46,8 +46,8 @@ func (l *Fixture) GoOn(t *testing.T) {
 	}
 }
 
-// Offline opens a member that does not run.
-func Offline(t *testing.T, c *nodetest.Cluster, m *nodetest.Member) *node.Stopped {
+// OpenStopped opens a member that does not run.
+func OpenStopped(t *testing.T, c *nodetest.Cluster, m *nodetest.Member) *node.Stopped {
 	t.Helper()
 	c.Network.Resume(m.Host)
 	s, err := node.OpenStopped(t.Context(), m.Config)
@@ -75,7 +75,7 @@ func SignedBy(t *testing.T, plan *node.RecoveryPlan, operators ...*nodetest.Oper
 // starts the member.
 func RecoverAt(t *testing.T, c *nodetest.Cluster, m *nodetest.Member, lost ...string) *node.RecoveryPlan {
 	t.Helper()
-	s := Offline(t, c, m)
+	s := OpenStopped(t, c, m)
 	plan, err := s.PlanRecovery(t.Context(), node.RecoverOptions{Lost: lost, Reason: "burnt"})
 	if err == nil {
 		err = s.Recover(t.Context(), plan, SignedBy(t, plan, c.Operators...))
@@ -87,8 +87,8 @@ func RecoverAt(t *testing.T, c *nodetest.Cluster, m *nodetest.Member, lost ...st
 	return plan
 }
 
-// Works signs with a key at a member, and verifies the signature there.
-func Works(t *testing.T, m *nodetest.Member, name string) {
+// SignsAt signs with a key at a member, and verifies the signature there.
+func SignsAt(t *testing.T, m *nodetest.Member, name string) {
 	t.Helper()
 	key, err := m.Key(t.Context(), name)
 	if err != nil {
@@ -121,19 +121,20 @@ func StartBackedUp(t *testing.T) (*nodetest.Cluster, []byte) {
 	c := nodetest.Start(t, 3)
 	MakeKeys(t, c.Leader(), "k", 1)
 	HeldBy(t, c, c.Leader(), 3, "k-0")
-	return c, BackedUp(t, c)
+	return c, Backup(t, c)
 }
 
-// BackedUp returns a backup file of a cluster, as an operator fetches it.
-func BackedUp(t *testing.T, c *nodetest.Cluster) []byte {
+// Backup returns a backup file of a cluster, as an operator fetches it.
+func Backup(t *testing.T, c *nodetest.Cluster) []byte {
 	t.Helper()
-	taken := Browse(t, c, c.Operators[0].Key).Get(c.Leader(), "/v1/cluster/backup")
+	taken := NewBrowser(t, c, c.Operators[0].Key).Get(c.Leader(), "/v1/cluster/backup")
 	if taken.Status != 200 {
 		t.Fatalf("%d: %.300s", taken.Status, taken.Body)
 	}
 	return taken.Body
 }
 
+// ReadBackup reads a backup file, which must be valid.
 func ReadBackup(t *testing.T, file []byte) *fsm.Backup {
 	t.Helper()
 	b, err := fsm.ReadBackup(bytes.NewReader(file))
@@ -151,16 +152,18 @@ func LoseLogs(c *nodetest.Cluster) {
 	}
 }
 
+// PlanRestore plans a restore at a member that does not run.
 func PlanRestore(t *testing.T, c *nodetest.Cluster, at *nodetest.Member, file []byte, options node.RestoreOptions) (*node.RecoveryPlan, error) {
 	t.Helper()
-	s := Offline(t, c, at)
+	s := OpenStopped(t, c, at)
 	defer s.Close()
 	return s.PlanRestore(t.Context(), ReadBackup(t, file), options)
 }
 
-func CarryOut(t *testing.T, c *nodetest.Cluster, at *nodetest.Member, file []byte, plan *node.RecoveryPlan, approvals []fsm.Approval) error {
+// Restore carries out a plan at a member that does not run.
+func Restore(t *testing.T, c *nodetest.Cluster, at *nodetest.Member, file []byte, plan *node.RecoveryPlan, approvals []fsm.Approval) error {
 	t.Helper()
-	s := Offline(t, c, at)
+	s := OpenStopped(t, c, at)
 	return errors.Join(s.Restore(t.Context(), plan, approvals, ReadBackup(t, file)), s.Close())
 }
 
@@ -168,7 +171,7 @@ func CarryOut(t *testing.T, c *nodetest.Cluster, at *nodetest.Member, file []byt
 func KnownTo(t *testing.T, c *nodetest.Cluster, members []*nodetest.Member) (known uint64) {
 	t.Helper()
 	for _, m := range members {
-		s := Offline(t, c, m)
+		s := OpenStopped(t, c, m)
 		index, err := KnownIndex(s)
 		if err := errors.Join(err, s.Close()); err != nil {
 			t.Fatal(err)
@@ -189,7 +192,7 @@ func RestoreAll(t *testing.T, c *nodetest.Cluster, members []*nodetest.Member, f
 	}
 	approvals := SignedBy(t, plan, c.Operators...)
 	for _, m := range members {
-		if err := CarryOut(t, c, m, file, plan, approvals); err != nil {
+		if err := Restore(t, c, m, file, plan, approvals); err != nil {
 			t.Fatalf("%s: %v", m.Name, err)
 		}
 	}
@@ -199,8 +202,8 @@ func RestoreAll(t *testing.T, c *nodetest.Cluster, members []*nodetest.Member, f
 	return plan
 }
 
-// Replaced lets a member's device die, and fills a blank one with t shares.
-func Replaced(t *testing.T, c *nodetest.Cluster, m *nodetest.Member, keys ...string) {
+// ReplaceDevice lets a member's device die, and fills a blank one with t shares.
+func ReplaceDevice(t *testing.T, c *nodetest.Cluster, m *nodetest.Member, keys ...string) {
 	t.Helper()
 	BlankDevice(c, m)
 	c.Eventually("the blank device is known", func() bool {
@@ -211,7 +214,7 @@ func Replaced(t *testing.T, c *nodetest.Cluster, m *nodetest.Member, keys ...str
 	c.Approve(id, len(c.Operators))
 	c.Done(id)
 	for _, key := range keys {
-		Works(t, m, key)
+		SignsAt(t, m, key)
 	}
 }
 

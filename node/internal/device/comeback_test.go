@@ -48,7 +48,7 @@ func TestADeviceThatComesBack(t *testing.T) {
 		m.Device.Plan(hsmtest.Plan{Op: hsmtest.OpInfo, Times: -1, Err: hsm.ErrGone})
 		m.Start()
 		l.Leader()
-		b := clustertest.Browse(t, l.Cluster, l.Operators[0].Key)
+		b := clustertest.NewBrowser(t, l.Cluster, l.Operators[0].Key)
 		device := func() api.Device { return clustertest.Read[api.Devices](t, b.Get(m, "/v1/devices")).Devices[0] }
 		l.Eventually("the device is gone", func() bool { return device().State == "gone" })
 		if r := device().Restored; r != nil {

@@ -34,7 +34,7 @@ func TestDamagedSlotsAreSaid(t *testing.T) {
 				})
 				l.Signs(m, "before")
 				l.Create(m, "after", hsm.ECDSAP256)
-				l.Tidy(m)
+				l.AwaitTidy(m)
 				if got := len(l.Objects(m)); got != before+1 {
 					t.Errorf("%d objects, and %d before", got, before)
 				}
@@ -86,7 +86,7 @@ func TestObjectsKeptAsideTooEarlyAreTheirKeys(t *testing.T) {
 			return known
 		})
 		l.Signs(m, "k")
-		l.Tidy(m)
+		l.AwaitTidy(m)
 	})
 }
 

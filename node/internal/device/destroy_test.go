@@ -51,12 +51,12 @@ func staysDestroyed(t *testing.T, keyType hsm.KeyType, begin func(*testing.T, *n
 	l.Create(m, "there", keyType)
 	l.Create(m, "gone", keyType)
 	blob, tag := clustertest.CommittedBlob(t, m, "gone"), tagOf(l, m, "gone")
-	l.Destroyed(m, "gone")
-	file := clustertest.BackedUp(t, l.Cluster)
+	l.Destroy(m, "gone")
+	file := clustertest.Backup(t, l.Cluster)
 	time.Sleep(5 * time.Second) // the members store what the others have
 	l.CrashAll()
 
-	device, far := l.Elsewhere()
+	device, far := l.SpareSlot()
 	for slot, tag := range map[hsm.Slot][]byte{40: tag, 41: nil, far: nil} { // the first two are slots of the node
 		if _, err := device.Unwrap(t.Context(), slot, blob, hsm.Attributes{Label: "old", Tag: tag, Type: keyType}); err != nil {
 			t.Fatal(err)

@@ -85,7 +85,7 @@ func TestObjectsOfOthersStayInEveryState(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
 		c := nodetest.Start(t, 3)
-		b, m := clustertest.Browse(t, c, c.Operators[0].Key), c.Follower()
+		b, m := clustertest.NewBrowser(t, c, c.Operators[0].Key), c.Follower()
 		token := plugShared(t, c, m)
 		replace := func() (*node.CeremonyInfo, error) {
 			return c.Leader().OpenProvision(t.Context(), node.CeremonyOptions{Node: m.ID(), Expires: 10 * time.Minute})

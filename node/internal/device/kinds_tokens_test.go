@@ -182,7 +182,7 @@ func TestATypeThatADeviceDoesNotMake(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
 		l := startMixed(t, 4, withTokens(t, 1, 2), 0)
-		operator := clustertest.Browse(t, l.Cluster, l.Operators[0].Key)
+		operator := clustertest.NewBrowser(t, l.Cluster, l.Operators[0].Key)
 		refused := operator.Post(l.Members[0], "/v1/keys", api.KeyCreateRequest{Name: "k", Type: "ed25519"})
 		clustertest.WantCode(t, refused, api.CodeUnsupported)
 		if said := refused.Failure(); !strings.Contains(said.Message, "the devices of node-1, node-2, node-3 can, so make it there") {
@@ -202,7 +202,7 @@ func TestImportOfEitherKind(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		l := startMixed(t, 4, withTokens(t, 1, 2), 3)
 		soft, token, card := l.Members[0], l.Members[1], l.Members[3]
-		device, slot := l.Elsewhere()
+		device, slot := l.SpareSlot()
 		for kind, test := range map[string]struct {
 			not  *nodetest.Member
 			able string
@@ -239,7 +239,7 @@ func TestStatusCountsKeysWithoutASecondHome(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
 		l := startMixed(t, 3, withTokens(t, 1, 2), 0)
-		b := clustertest.Browse(t, l.Cluster, l.Operators[0].Key)
+		b := clustertest.NewBrowser(t, l.Cluster, l.Operators[0].Key)
 		oneHome := func(want int) {
 			t.Helper()
 			st := clustertest.Read[api.Status](t, b.Get(l.Leader(), "/v1/status"))

@@ -111,7 +111,7 @@ func TestCrashBetweenEvictionAndLoad(t *testing.T) { // 22
 			l.Create(m, fmt.Sprintf("key-%d", i), hsm.Ed25519)
 		}
 		l.Signs(m, "key-3")
-		l.Dies(m, hsmtest.Plan{Op: hsmtest.OpUnwrap}, func(ctx context.Context) {
+		l.CrashDuring(m, hsmtest.Plan{Op: hsmtest.OpUnwrap}, func(ctx context.Context) {
 			for i := range 4 {
 				if key, err := m.Key(ctx, fmt.Sprintf("key-%d", i)); err == nil {
 					key.SignContext(ctx, clustertest.Digest[:], clustertest.SignerOpts(key))
@@ -156,7 +156,7 @@ func TestARestoreGoesOnWhereItWasCutOff(t *testing.T) { // 16
 		}
 		before := m.Device.Calls(hsmtest.OpUnwrap)
 		m.Start()
-		l.Tidy(m)
+		l.AwaitTidy(m)
 		l.Eventually("all keys are covered", func() bool {
 			return m.RestoreProgress().Done == count && m.View().Covered()[m.ID()] == count
 		})
@@ -199,7 +199,7 @@ func TestAKeyThatIsHereIsNotUnwrappedAgain(t *testing.T) {
 			l.Network.Delay(m.Host, other.Host, 50*time.Millisecond)
 		}
 		l.Network.HealAll()
-		l.Tidy(m)
+		l.AwaitTidy(m)
 		l.Eventually("all keys are proven", func() bool { return m.RestoreProgress().Done == count })
 		if unwraps := m.Device.Calls(hsmtest.OpUnwrap) - before; unwraps != 0 {
 			t.Errorf("%d of %d keys that are in the device were unwrapped again", unwraps, count)
@@ -223,7 +223,7 @@ func TestAnObjectThatIsListedDuringALoadGoes(t *testing.T) {
 		m.Start()
 		l.Eventually("the proof has failed and the device is listed again", func() bool { return m.Device.Pending() == 1 })
 		l.Signs(m, "k") // loaded from its blob
-		l.Tidy(m)
+		l.AwaitTidy(m)
 		l.Signs(m, "k")
 	})
 }
@@ -278,7 +278,7 @@ func TestADeletionByAnOldListTakesNoSlotOfOthers(t *testing.T) {
 					l.Create(m, name, hsm.Ed25519)
 					l.Signs(m, name)
 				}
-				l.Tidy(m)
+				l.AwaitTidy(m)
 			})
 		})
 	}
@@ -297,7 +297,7 @@ func TestALoadThatMeetsTheCreationLeavesOneObject(t *testing.T) {
 		if err := loadAgain(t.Context(), m.Node, "k"); err != nil {
 			t.Fatal(err)
 		}
-		l.Tidy(m)
+		l.AwaitTidy(m)
 		l.Signs(m, "k")
 	})
 }

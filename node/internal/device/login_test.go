@@ -402,7 +402,7 @@ func TestDeviceStates(t *testing.T) {
 			t.Fatalf("create in a device with another DKEK: %v", err)
 		}
 		// The error tells a client to use another node.
-		clustertest.WantCode(t, clustertest.Browse(t, l.Cluster, l.Operators[0].Key).Post(m, "/v1/keys", api.KeyCreateRequest{Name: "other", Type: "ecdsa-p256"}), api.CodeNoDKEK)
+		clustertest.WantCode(t, clustertest.NewBrowser(t, l.Cluster, l.Operators[0].Key).Post(m, "/v1/keys", api.KeyCreateRequest{Name: "other", Type: "ecdsa-p256"}), api.CodeNoDKEK)
 		m.Device.Plan(hsmtest.Plan{Op: hsmtest.OpInfo, Times: -1, Err: &hsm.Error{Op: "info", Err: hsm.ErrGone}})
 		expect("gone", hsm.ErrGone)
 		if status, err := m.Node.Device(t.Context()); err != nil || status.Info.LoggedIn {
@@ -542,7 +542,7 @@ func TestADeviceThatIsAwayAtTheStart(t *testing.T) {
 		if err != nil || status.State != "gone" || !errors.Is(status.Err, hsm.ErrGone) || status.Info.Serial == "" {
 			t.Errorf("%+v, %v", status, err)
 		}
-		b := clustertest.Browse(t, l.Cluster, l.Operators[0].Key)
+		b := clustertest.NewBrowser(t, l.Cluster, l.Operators[0].Key)
 		if d := clustertest.Read[api.DeviceDetails](t, b.Get(other, "/v1/device?node="+m.Name)); !strings.Contains(d.Why, hsm.ErrGone.Error()) {
 			t.Errorf("status tells the operator %q", d.Why)
 		}
@@ -574,7 +574,7 @@ func TestADeviceThatFailsVaguely(t *testing.T) {
 		m := l.Members[0]
 		for _, op := range []hsmtest.Op{hsmtest.OpGenerate, hsmtest.OpWrap, hsmtest.OpUnwrap} {
 			m.Device.Plan(hsmtest.Plan{Op: op, Flavour: hsmtest.DoneButFailed})
-			refused := clustertest.Browse(t, l.Cluster, l.Operators[0].Key).Post(m, "/v1/keys", api.KeyCreateRequest{Name: "k", Type: "ecdsa-p256"})
+			refused := clustertest.NewBrowser(t, l.Cluster, l.Operators[0].Key).Post(m, "/v1/keys", api.KeyCreateRequest{Name: "k", Type: "ecdsa-p256"})
 			clustertest.WantCode(t, refused, api.CodeDevice)
 			elsewhere := "the devices of " + l.Members[1].Name + ", " + l.Members[2].Name + " can make it"
 			if said := refused.Failure(); !strings.Contains(said.Message, elsewhere) || !strings.Contains(said.Hint, "--node "+m.Name) {
@@ -585,7 +585,7 @@ func TestADeviceThatFailsVaguely(t *testing.T) {
 		for _, why := range []error{fmt.Errorf("open: no card in the reader: %w", hsm.ErrGone), errors.New("open: pcscd is not running")} {
 			m.Device.Plan(hsmtest.Plan{Times: -1, Err: why})
 			time.Sleep(2 * time.Minute) // the node has seen that
-			clustertest.WantCode(t, clustertest.Browse(t, l.Cluster, l.Operators[0].Key).Post(m, "/v1/keys", api.KeyCreateRequest{Name: "k", Type: "ecdsa-p256"}), api.CodeDevice)
+			clustertest.WantCode(t, clustertest.NewBrowser(t, l.Cluster, l.Operators[0].Key).Post(m, "/v1/keys", api.KeyCreateRequest{Name: "k", Type: "ecdsa-p256"}), api.CodeDevice)
 			m.Device.Heal()
 		}
 		l.Create(m, "k", hsm.ECDSAP256)

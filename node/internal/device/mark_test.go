@@ -20,7 +20,7 @@ func TestMarkIsOnDiskBeforeADestroyedKeyIsDeleted(t *testing.T) {
 	m := l.Members[0]
 	for _, name := range []string{"a", "b", "c"} { // the mark is also written at other times
 		l.Create(m, name, hsm.Ed25519)
-		l.Tidy(m) // the copy with which the key was proven is deleted too, but not because of an entry
+		l.AwaitTidy(m) // the copy with which the key was proven is deleted too, but not because of an entry
 		row, _ := m.View().Key(name)
 		looked := atDeletion(m, func() {
 			stone, _ := m.View().Tombstone(row.ID, 1)
@@ -43,7 +43,7 @@ func TestMarkIsOnDiskBeforeAnAbortedObjectIsDeleted(t *testing.T) {
 	l := clustertest.Start(t, 1, nodetest.Options{Dir: t.TempDir()})
 	m := l.Members[0]
 	for i := range byte(2) {
-		l.Dies(m, hsmtest.Plan{Op: hsmtest.OpWrap}, func(ctx context.Context) {
+		l.CrashDuring(m, hsmtest.Plan{Op: hsmtest.OpWrap}, func(ctx context.Context) {
 			m.CreateKey(ctx, node.KeySpec{Name: "k", Type: hsm.Ed25519, RequestID: clustertest.RequestID(i + 1)})
 		})
 		m.Device.Unwrapped().Close()
@@ -67,7 +67,7 @@ func TestMarkIsOnDiskBeforeAnAbortedObjectIsDeleted(t *testing.T) {
 		}
 		close(opened)
 		<-looked
-		l.Tidy(m)
+		l.AwaitTidy(m)
 		m.Device.Hook(nil, nil)
 	}
 }

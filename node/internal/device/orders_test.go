@@ -84,7 +84,7 @@ func TestOrderAboutADeviceCountsOnce(t *testing.T) {
 	clustertest.SkipUnderRace(t)
 	synctest.Test(t, func(t *testing.T) {
 		c := nodetest.Start(t, 3)
-		b, front, victim := clustertest.Browse(t, c, c.Operators[0].Key), c.Leader(), c.Follower()
+		b, front, victim := clustertest.NewBrowser(t, c, c.Operators[0].Key), c.Leader(), c.Follower()
 		request := clustertest.WipeRequest(t, c.Operators[0], victim)
 		clustertest.Read[api.Ack](t, b.Post(front, "/v1/device/wipe", request))
 		if info, err := victim.Device.Info(t.Context()); err != nil || info.State == hsm.Ready {
@@ -114,7 +114,7 @@ func TestTheLastDeviceIsNotWipedWithoutShares(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
 		l := clustertest.Start(t, 1, nodetest.Options{})
-		m, b := l.Members[0], clustertest.Browse(t, l.Cluster, l.Operators[0].Key)
+		m, b := l.Members[0], clustertest.NewBrowser(t, l.Cluster, l.Operators[0].Key)
 		l.Create(m, "k", hsm.ECDSAP256)
 		good := clustertest.ReadFile(m.Config.Memory, "shares/1-1")
 		restart := func(share []byte, ok bool) {
@@ -144,7 +144,7 @@ func TestAWipeThatFailsIsLoggedAsOne(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		log := &clustertest.LockedBuffer{}
 		c := nodetest.StartWith(t, 1, nodetest.Options{Logger: slog.New(slog.NewTextHandler(log, nil))})
-		m, b := c.Members[0], clustertest.Browse(t, c, c.Operators[0].Key)
+		m, b := c.Members[0], clustertest.NewBrowser(t, c, c.Operators[0].Key)
 		const wiped = "the device is wiped"
 		m.Device.Plan(hsmtest.Plan{Op: hsmtest.OpInitialise, Times: 1, Err: &hsm.Error{Op: "initialise", Err: hsm.ErrUnsupported}})
 		if reply := b.Post(m, "/v1/device/wipe", clustertest.WipeRequest(t, c.Operators[0], m)); reply.Status == 200 {
@@ -166,7 +166,7 @@ func TestADeviceIsNotWipedWhereTooFewCouldFillIt(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
 		c := nodetest.Start(t, 3)
-		b := clustertest.Browse(t, c, c.Operators[0].Key)
+		b := clustertest.NewBrowser(t, c, c.Operators[0].Key)
 		target, blank := c.Members[0], c.Members[1]
 		clustertest.Read[api.Ack](t, b.Post(target, "/v1/device/wipe", clustertest.WipeRequest(t, c.Operators[0], blank)))
 		for _, m := range c.Members[1:] {
@@ -198,7 +198,7 @@ func TestDeviceWantsASignature(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
 		c := nodetest.Start(t, 1)
-		b, m := clustertest.Browse(t, c, c.Operators[0].Key), c.Members[0]
+		b, m := clustertest.NewBrowser(t, c, c.Operators[0].Key), c.Members[0]
 		s := clustertest.OrderAbout(t, m, fsm.ActWipe)
 		clustertest.WantCode(t, b.Post(m, "/v1/device/wipe", api.WipeRequest{Node: m.Name, Serial: s.DeviceSerial}), api.CodeBadRequest)
 		clustertest.WantCode(t, b.Post(m, "/v1/device/aside", api.AsideRequest{Node: m.Name}), api.CodeBadRequest)
@@ -214,7 +214,7 @@ func TestAWipeNamesTheSOPIN(t *testing.T) {
 		victim.Close()
 		victim.Config.Device.SOPIN = nil
 		victim.Start()
-		b := clustertest.Browse(t, c, c.Operators[0].Key)
+		b := clustertest.NewBrowser(t, c, c.Operators[0].Key)
 		c.Eventually("it is back", func() bool { return b.Get(front, "/v1/device?node="+victim.Name).Status == 200 })
 		refused := b.Post(front, "/v1/device/wipe", clustertest.WipeRequest(t, c.Operators[0], victim))
 		clustertest.WantCode(t, refused, api.CodeWrongState)

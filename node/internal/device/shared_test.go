@@ -131,7 +131,7 @@ func TestADeviceOfTwoMembers(t *testing.T) {
 		b.Close()
 		b.NewDevice()
 		names(c, b, "P1")
-		browser := clustertest.Browse(t, c, c.Operators[0].Key)
+		browser := clustertest.NewBrowser(t, c, c.Operators[0].Key)
 		warned := func() bool {
 			st := clustertest.Read[api.Status](t, browser.Get(c.Leader(), "/v1/status"))
 			return strings.Contains(strings.Join(st.Warnings, "\n"), a.Name+" and "+b.Name+" have one and the same device, soft P1")

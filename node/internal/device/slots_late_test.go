@@ -125,7 +125,7 @@ func TestALateFailureTouchesNoSlotOfOthers(t *testing.T) {
 				if err := <-next; err != nil {
 					t.Fatal(err)
 				}
-				l.Tidy(m)
+				l.AwaitTidy(m)
 				for _, name := range []string{"next", "third"} {
 					l.Signs(m, name)
 				}

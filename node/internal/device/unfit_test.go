@@ -23,7 +23,7 @@ func TestARefusedKeyHasOneHomeLess(t *testing.T) {
 		l.Eventually("the other device has the first key", func() bool { return other.RestoreProgress().Done == 1 })
 		other.Device.Plan(hsmtest.Plan{Op: hsmtest.OpUnwrap, Times: -1, Err: &hsm.Error{Op: "unwrap", Device: "picky", Err: hsm.ErrBadBlob}})
 		l.Create(m, "refused", hsm.ECDSAP521)
-		b := clustertest.Browse(t, l.Cluster, l.Operators[0].Key)
+		b := clustertest.NewBrowser(t, l.Cluster, l.Operators[0].Key)
 		homes := func(at *nodetest.Member, name string) []string {
 			return clustertest.Read[api.Key](t, b.Get(at, "/v1/key?key="+name)).Versions[0].Homes
 		}

@@ -48,7 +48,7 @@ func TestKeysAreRecognisedWithoutTheirTags(t *testing.T) {
 			l.Create(m, names[i], keyType)
 		}
 		for range 3 {
-			l.Again(m)
+			l.RestartReady(m)
 			l.Eventually("all keys are proven, and nothing else is there", func() bool {
 				o := clustertest.CountedObjects(m.Node)
 				return o.Resident == len(names) && o.Found+o.Orphans+len(o.Aside) == 0 && len(l.Objects(m)) == len(names)
@@ -60,9 +60,9 @@ func TestKeysAreRecognisedWithoutTheirTags(t *testing.T) {
 		}
 		l.Signs(m, "p256")
 
-		l.Again(m)
+		l.RestartReady(m)
 		for i, name := range []string{"p256", "aes"} {
-			l.Destroyed(m, name)
+			l.Destroy(m, name)
 			if n := len(l.Objects(m)); n != len(names)-i-1 {
 				t.Errorf("%s is destroyed, and the device has %d objects", name, n)
 			}
@@ -78,7 +78,7 @@ func TestADeviceWithUntaggedKeysIsWiped(t *testing.T) {
 		m := l.Members[0]
 		l.Create(m, "p256", hsm.ECDSAP256)
 		l.Create(m, "aes", hsm.AES256)
-		b := clustertest.Browse(t, l.Cluster, l.Operators[0].Key)
+		b := clustertest.NewBrowser(t, l.Cluster, l.Operators[0].Key)
 		if r := b.Post(m, "/v1/device/wipe", clustertest.WipeRequest(t, l.Operators[0], m)); r.Status != 200 {
 			t.Errorf("%s", r.Body)
 		}
@@ -104,12 +104,12 @@ func adoptedObjectStays(t *testing.T, keyType hsm.KeyType, reserved bool) {
 	m := l.Members[0]
 	l.Create(m, "first", hsm.Ed25519)
 	file, _ := l.KeyOfExistingCard(keyType)
-	_, slot := l.Elsewhere()
+	_, slot := l.SpareSlot()
 	if reserved {
 		slot = 40
 	}
-	l.Stranger(slot, keyType, clustertest.BlobOf(t, file))
-	l.Again(m)
+	l.PutForeignObject(slot, keyType, clustertest.BlobOf(t, file))
+	l.RestartReady(m)
 	for range 2 { // the answer to the first was lost
 		if _, err := m.AdoptAside(t.Context(), m.Self(), slot, "k"); err != nil {
 			t.Fatal(err)
@@ -126,14 +126,14 @@ func adoptedObjectStays(t *testing.T, keyType hsm.KeyType, reserved bool) {
 		if o := clustertest.CountedObjects(m.Node); !stays() || len(o.Aside) != 0 || len(o.Copies) != 1 || o.Copies[0].Slot != slot {
 			t.Fatalf("it stays: %v; %+v", stays(), o)
 		}
-		l.Again(m)
+		l.RestartReady(m)
 	}
 	l.Eventually("the device is listed", func() bool { return len(clustertest.CountedObjects(m.Node).Copies) == 1 })
-	b := clustertest.Browse(t, l.Cluster, l.Operators[0].Key)
+	b := clustertest.NewBrowser(t, l.Cluster, l.Operators[0].Key)
 	if d := clustertest.Read[api.DeviceDetails](t, b.Get(m, "/v1/device")); len(d.Copies) != 1 || d.Copies[0].Label != "owner" || d.Copies[0].Why != "it is k@1" {
 		t.Errorf("device info: %+v", d.Copies)
 	}
-	l.Destroyed(m, "k")
+	l.Destroy(m, "k")
 	l.Eventually("its owner has the only copy", func() bool { return len(clustertest.CountedObjects(m.Node).Aside) == 1 })
 	if r := b.Post(m, "/v1/device/wipe", clustertest.WipeRequest(t, l.Operators[0], m)); r.Status == 200 || !stays() {
 		t.Errorf("the owner's only copy is gone, or would be: %s", r.Body)
@@ -151,11 +151,11 @@ func TestAnObjectThatFailsStopsNoRestore(t *testing.T) {
 		m := l.Members[0]
 		l.Create(m, "k", hsm.ECDSAP256)
 		file, _ := l.KeyOfExistingCard(hsm.AES128)
-		_, slot := l.Elsewhere()
-		l.Stranger(slot, hsm.AES128, clustertest.BlobOf(t, file))
+		_, slot := l.SpareSlot()
+		l.PutForeignObject(slot, hsm.AES128, clustertest.BlobOf(t, file))
 		m.Device.Plan(hsmtest.Plan{Op: hsmtest.OpCMAC, Slot: slot, Times: -1})
-		l.Again(m)
+		l.RestartReady(m)
 		l.Eventually("the key is proven", func() bool { return clustertest.CountedObjects(m.Node).Resident == 1 })
-		l.Destroyed(m, "k")
+		l.Destroy(m, "k")
 	})
 }

@@ -39,7 +39,7 @@ func TestEverySpareGoesThoughOneProofFails(t *testing.T) {
 			t.Fatalf("%d objects of %d keys", held, count)
 		}
 		m.Start()
-		l.Tidy(m)
+		l.AwaitTidy(m)
 	})
 }
 
@@ -71,7 +71,7 @@ func TestUpkeepLeavesACreationAlone(t *testing.T) {
 	for i := range keys {
 		l.Create(m, fmt.Sprintf("key-%d", i), hsm.Ed25519)
 	}
-	l.Tidy(m)
+	l.AwaitTidy(m)
 	if n := unwrapped.Load(); n != keys { // once for the proof of each key
 		t.Errorf("%d unwraps for %d keys", n, keys)
 	}

@@ -51,8 +51,8 @@ func TestWeakKeysMustBeReplaced(t *testing.T) {
 		l.Create(m, "pair", hsm.ECDSAP256)
 		l.Create(other, "good", hsm.AES256)
 		known.Store(true)
-		l.Again(m)
-		b := clustertest.Browse(t, l.Cluster, l.Operators[0].Key)
+		l.RestartReady(m)
+		b := clustertest.NewBrowser(t, l.Cluster, l.Operators[0].Key)
 		warned := func() (texts []string) {
 			status := clustertest.Read[api.Status](t, b.Get(other, "/v1/status"))
 			for i, topic := range status.Topics {

@@ -15,14 +15,14 @@ import (
 	"github.com/keycustodian/keycustodian/hsm"
 	"github.com/keycustodian/keycustodian/node"
 	"github.com/keycustodian/keycustodian/node/api"
-	"github.com/keycustodian/keycustodian/node/client"
+	"github.com/keycustodian/keycustodian/node/internal/clustertest"
 	"github.com/keycustodian/keycustodian/node/nodetest"
 )
 
 const day = 24 * time.Hour
 
-// lab is a cluster with a key, whose clocks a test can set ahead.
-type lab struct {
+// fixture is a cluster with a key, whose clocks a test can set ahead.
+type fixture struct {
 	*nodetest.Cluster
 	t     *testing.T
 	ahead atomic.Int64
@@ -31,20 +31,20 @@ type lab struct {
 	log strings.Builder
 }
 
-func (l *lab) Write(line []byte) (int, error) {
+func (l *fixture) Write(line []byte) (int, error) {
 	l.mu.Lock()
 	defer l.mu.Unlock()
 	return l.log.Write(line)
 }
 
-func (l *lab) logged(text string) int {
+func (l *fixture) logged(text string) int {
 	l.mu.Lock()
 	defer l.mu.Unlock()
 	return strings.Count(l.log.String(), text)
 }
 
-func start(t *testing.T, members int) *lab {
-	l := &lab{t: t}
+func start(t *testing.T, members int) *fixture {
+	l := &fixture{t: t}
 	l.Cluster = nodetest.StartWith(t, members, nodetest.Options{
 		Now:    func(int) time.Time { return time.Now().Add(time.Duration(l.ahead.Load())) },
 		Logger: slog.New(slog.NewTextHandler(l, nil)),
@@ -56,7 +56,7 @@ func start(t *testing.T, members int) *lab {
 }
 
 // schedule restarts members together, so that they look at their schedules at the same moments.
-func (l *lab) schedule(every time.Duration, members ...*nodetest.Member) {
+func (l *fixture) schedule(every time.Duration, members ...*nodetest.Member) {
 	l.CrashAll(members...)
 	var starting sync.WaitGroup
 	for _, m := range members {
@@ -68,13 +68,13 @@ func (l *lab) schedule(every time.Duration, members ...*nodetest.Member) {
 }
 
 // pass sets the clocks ahead, and lets each node look at its schedule.
-func (l *lab) pass(d time.Duration) {
+func (l *fixture) pass(d time.Duration) {
 	l.ahead.Add(int64(d))
 	time.Sleep(65 * time.Second)
 }
 
 // drills checks how many drills were opened so far, and returns the newest.
-func (l *lab) drills(want int) (newest *fsm.Ceremony) {
+func (l *fixture) drills(want int) (newest *fsm.Ceremony) {
 	l.t.Helper()
 	count := 0
 	for c := range l.Leader().View().Ceremonies() {
@@ -88,39 +88,20 @@ func (l *lab) drills(want int) (newest *fsm.Ceremony) {
 	return newest
 }
 
-func (l *lab) ask(m *nodetest.Member, route string, answer any) {
-	l.t.Helper()
-	c, err := client.New(client.Config{Key: l.Operators[0].Key, Dial: l.Network.Host("127.0.2.1").Dial, Addresses: []string{m.Addr()}, Members: []string{m.Fingerprint().String()}})
-	if err != nil {
-		l.t.Fatal(err)
-	}
-	defer c.Close()
-	if _, err := c.Do(l.t.Context(), route, nil, answer); err != nil {
-		l.t.Fatal(err)
-	}
-}
-
 // status checks that a member's warning about drills has a text, or that there is none.
-func (l *lab) status(m *nodetest.Member, want string) api.Drills {
+func (l *fixture) status(m *nodetest.Member, want string) api.Drills {
 	l.t.Helper()
-	var s api.Status
-	l.ask(m, api.ClusterStatus, &s)
-	warning := ""
-	for i, topic := range s.Topics {
-		if topic == api.TopicDrillDue {
-			warning += s.Warnings[i]
-		}
-	}
+	s, warning := clustertest.StatusOn(l.Cluster, m, api.TopicDrillDue)
 	if !strings.Contains(warning, want) || want == "" && warning != "" {
 		l.t.Errorf("%s warns %q, want %q", m.Name, warning, want)
 	}
 	return *s.Drills
 }
 
-func (l *lab) metrics(m *nodetest.Member, lines ...string) {
+func (l *fixture) metrics(m *nodetest.Member, lines ...string) {
 	l.t.Helper()
 	var scrape []byte
-	l.ask(m, api.Metrics, &scrape)
+	clustertest.Ask(l.Cluster, m, api.Metrics, nil, &scrape)
 	for _, line := range lines {
 		if !strings.Contains(string(scrape), "\nkeycustodian_"+line) {
 			l.t.Errorf("the metrics of %s lack %q", m.Name, line)
@@ -128,7 +109,7 @@ func (l *lab) metrics(m *nodetest.Member, lines ...string) {
 	}
 }
 
-func (l *lab) deny(c *fsm.Ceremony) {
+func (l *fixture) deny(c *fsm.Ceremony) {
 	l.t.Helper()
 	o := l.Operators[0]
 	signature, err := fsm.SignMessage(o.Key, fsm.DomainDeny, c.Open)
@@ -140,7 +121,7 @@ func (l *lab) deny(c *fsm.Ceremony) {
 	}
 }
 
-func (l *lab) byHand(m *nodetest.Member) fsm.CeremonyID {
+func (l *fixture) byHand(m *nodetest.Member) fsm.CeremonyID {
 	l.t.Helper()
 	opened, err := m.OpenDrill(l.t.Context(), node.CeremonyOptions{})
 	if err != nil {
@@ -151,7 +132,7 @@ func (l *lab) byHand(m *nodetest.Member) fsm.CeremonyID {
 	return opened.ID
 }
 
-func (l *lab) openGovern(expires time.Duration) *fsm.Ceremony {
+func (l *fixture) openGovern(expires time.Duration) *fsm.Ceremony {
 	l.t.Helper()
 	cluster, _ := l.Leader().View().Cluster()
 	proposal := fsm.Proposal{Operators: cluster.Operators.Operators, Approvals: 1, Policy: cluster.Policy}

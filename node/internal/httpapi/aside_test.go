@@ -26,7 +26,7 @@ func TestAsideIsDecidedByAnOperator(t *testing.T) {
 	clustertest.SkipUnderRace(t)
 	synctest.Test(t, func(t *testing.T) {
 		c := nodetest.Start(t, 3)
-		b, m := clustertest.Browse(t, c, c.Operators[0].Key), c.Members[1]
+		b, m := clustertest.NewBrowser(t, c, c.Operators[0].Key), c.Members[1]
 		var public ed25519.PublicKey
 		for slot := hsm.Slot(100000); slot < 100002; slot++ {
 			object, err := m.Device.Generate(t.Context(), slot, hsm.Ed25519, hsm.Attributes{Label: "stranger"})
@@ -85,7 +85,7 @@ func TestAsideInADeviceThatCannotBeUsed(t *testing.T) {
 				t.Errorf("the log has %d orders that were carried out and %d that failed, want %d and %d", d, f, done, failed)
 			}
 		}
-		b, m := clustertest.Browse(t, c, c.Operators[0].Key), c.Members[2]
+		b, m := clustertest.NewBrowser(t, c, c.Operators[0].Key), c.Members[2]
 		clustertest.Read[api.Key](t, b.Post(m, "/v1/keys", api.KeyCreateRequest{Name: "kept", Type: "ecdsa-p256"}))
 		m.Close()
 		m.NewDevice()
@@ -142,7 +142,7 @@ func TestWithoutAStateNoKeyIsKeptAside(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
 		c := nodetest.Start(t, 3)
-		b, m := clustertest.Browse(t, c, c.Operators[0].Key), c.Members[0]
+		b, m := clustertest.NewBrowser(t, c, c.Operators[0].Key), c.Members[0]
 		clustertest.Read[api.Key](t, b.Post(m, "/v1/keys", api.KeyCreateRequest{Name: "kept", Type: "ecdsa-p256"}))
 		if _, err := m.Device.Generate(t.Context(), 100000, hsm.Ed25519, hsm.Attributes{Label: "stranger"}); err != nil {
 			t.Fatal(err)
@@ -183,7 +183,7 @@ func TestWipeLosesNoKey(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
 		c := nodetest.Start(t, 3)
-		b, m := clustertest.Browse(t, c, c.Operators[0].Key), c.Members[2]
+		b, m := clustertest.NewBrowser(t, c, c.Operators[0].Key), c.Members[2]
 		clustertest.Read[api.Key](t, b.Post(m, "/v1/keys", api.KeyCreateRequest{Name: "kept", Type: "ecdsa-p256"}))
 		wipe := func() clustertest.Reply {
 			return b.Post(c.Members[0], "/v1/device/wipe", clustertest.WipeRequest(t, c.Operators[0], m))

@@ -18,7 +18,7 @@ func TestABackupIsOfTheNewestState(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
 		c := nodetest.Start(t, 3)
-		operator := clustertest.Browse(t, c, c.Operators[0].Key)
+		operator := clustertest.NewBrowser(t, c, c.Operators[0].Key)
 		clustertest.MakeKeys(t, c.Leader(), "k", 3)
 		m := c.Follower()
 		taken := operator.Get(m, "/v1/cluster/backup")

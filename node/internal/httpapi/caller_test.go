@@ -36,7 +36,7 @@ func TestANewClientMayAskTwiceAtOnce(t *testing.T) {
 		if err := leader.ProposeAs(t.Context(), c.Operators[0].Public().Fingerprint(), added); err != nil {
 			t.Fatal(err)
 		}
-		b := clustertest.Browse(t, c, private)
+		b := clustertest.NewBrowser(t, c, private)
 		answers := make(chan clustertest.Reply, 4)
 		for range 4 {
 			go func() { answers <- b.Get(late, "/v1/whoami") }()

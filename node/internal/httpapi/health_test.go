@@ -87,7 +87,7 @@ func TestWhatIsYetToArriveIsNotMissing(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		c := nodetest.StartWith(t, 3, nodetest.Options{Blank: true})
 		m := c.Members[0]
-		b := clustertest.Browse(t, c, c.Operators[0].Key)
+		b := clustertest.NewBrowser(t, c, c.Operators[0].Key)
 		c.Eventually("it knows that there is no DKEK", func() bool { return strings.Contains(healthOf(m.Node).Missing, "no DKEK yet") })
 		if err := clustertest.TakeSnapshot(m.Node); err != nil {
 			t.Fatal(err)

@@ -25,7 +25,7 @@ func TestTheLoadOfASoftwareDeviceIsShown(t *testing.T) {
 			time.Sleep(250 * time.Millisecond)
 		}
 		l.Members[2].Close()
-		shown := clustertest.Loads(t, l)
+		shown := clustertest.DeviceLoads(t, l)
 		if load := shown[0]; load == nil || math.Abs(load.Rate-4) > 0.5 || load.AtOnce != runtime.GOMAXPROCS(0) || load.Capacity != 0 {
 			t.Errorf("a device that signs 4 times a second: %+v", load)
 		}
@@ -44,7 +44,7 @@ func TestTheListOfDevicesTellsWhoIsSilent(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		l := clustertest.Start(t, 3, nodetest.Options{})
 		time.Sleep(time.Minute)
-		for i, d := range clustertest.Listed(t, l) {
+		for i, d := range clustertest.ListedDevices(t, l) {
 			if age := time.Since(d.ReportedAt); d.Silent || age < 0 || age > time.Minute {
 				t.Errorf("device %d: silent %v, reported %v ago", i, d.Silent, age)
 			}
@@ -52,7 +52,7 @@ func TestTheListOfDevicesTellsWhoIsSilent(t *testing.T) {
 		l.Members[2].Close()
 		closed := time.Now()
 		time.Sleep(time.Hour)
-		for i, d := range clustertest.Listed(t, l) {
+		for i, d := range clustertest.ListedDevices(t, l) {
 			if d.State != "ready" || d.Silent != (i == 2) || d.ReportedAt.IsZero() || d.ReportedAt.After(closed) != (i != 2) {
 				t.Errorf("device %d after node 2 was closed: %s, silent %v, reported at %v", i, d.State, d.Silent, d.ReportedAt)
 			}

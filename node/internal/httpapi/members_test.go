@@ -15,7 +15,7 @@ func TestAMemberIsNotNamedByTooLittle(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
 		c := nodetest.StartWith(t, 1, nodetest.Options{Blank: true})
-		m, b := c.Members[0], clustertest.Browse(t, c, c.Operators[0].Key)
+		m, b := c.Members[0], clustertest.NewBrowser(t, c, c.Operators[0].Key)
 		id := m.ID().String()
 		for _, text := range []string{m.Name, "no", id, id[:api.ShortestID]} {
 			if d := clustertest.Read[api.DeviceDetails](t, b.Get(m, "/v1/device?node="+text)); d.Name != m.Name {

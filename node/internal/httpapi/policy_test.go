@@ -18,7 +18,7 @@ func TestPolicyIsGoverned(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
 		c := nodetest.Start(t, 3)
-		b, m := clustertest.Browse(t, c, c.Operators[0].Key), c.Members[1]
+		b, m := clustertest.NewBrowser(t, c, c.Operators[0].Key), c.Members[1]
 		before := clustertest.Read[api.Policy](t, b.Get(m, "/v1/policy"))
 		if want := (api.Policy{Copies: 1, StaleForSeconds: 3600, DeleteAfterSeconds: 7 * 24 * 3600, Legacy: []string{}}); !reflect.DeepEqual(before, want) {
 			t.Fatalf("at first %+v, want %+v", before, want)

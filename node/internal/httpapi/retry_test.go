@@ -40,7 +40,7 @@ func TestWhatIsToBeTriedAgainSaysSo(t *testing.T) {
 		c.Eventually("it has caught up", func() bool { return stuck.View().Index() == c.Leader().View().Index() })
 		fill(true)
 		clustertest.MakeKey(t, c.Leader(), "k") // a full disk is noticed only when something is written
-		b := clustertest.Browse(t, c, c.Operators[0].Key)
+		b := clustertest.NewBrowser(t, c, c.Operators[0].Key)
 		c.Eventually("its disk is full", func() bool { return clustertest.StatusOnSocket(t.Context(), stuck.Node).Node.State == api.StateUnready })
 		refused := b.Post(stuck, "/v1/keys", api.KeyCreateRequest{Name: "k2", Type: "aes-256"})
 		clustertest.WantCode(t, refused, api.CodeNoQuorum)
@@ -63,7 +63,7 @@ func TestSlotsThatCannotBeReservedAreToBeTriedElsewhere(t *testing.T) {
 			}
 			return nil
 		})
-		refused := clustertest.Browse(t, c, c.Operators[0].Key).Post(m, "/v1/keys", api.KeyCreateRequest{Name: "k", Type: "ecdsa-p256"})
+		refused := clustertest.NewBrowser(t, c, c.Operators[0].Key).Post(m, "/v1/keys", api.KeyCreateRequest{Name: "k", Type: "ecdsa-p256"})
 		clustertest.WantCode(t, refused, api.CodeNoQuorum)
 		if said := refused.Failure(); !strings.Contains(said.Message, syscall.ENOSPC.Error()) || !strings.Contains(said.Hint, "another node") {
 			t.Errorf("%+v", said)

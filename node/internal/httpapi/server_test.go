@@ -26,12 +26,12 @@ func TestEveryRouteKnowsItsCallers(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		c := nodetest.StartWith(t, 1, nodetest.Options{Blank: true})
 		m := c.Members[0]
-		operator := clustertest.Browse(t, c, c.Operators[0].Key)
+		operator := clustertest.NewBrowser(t, c, c.Operators[0].Key)
 		user, auditor := clustertest.AddBrowser(t, c, operator, "user"), clustertest.AddBrowser(t, c, operator, "auditor")
 		_, unknown, _ := ed25519.GenerateKey(rand.Reader)
 		callers := map[api.Who]*clustertest.Browser{
 			api.Operator: operator, api.User: user, api.Auditor: auditor,
-			"no key": clustertest.Browse(t, c, nil), "unknown key": clustertest.Browse(t, c, unknown),
+			"no key": clustertest.NewBrowser(t, c, nil), "unknown key": clustertest.NewBrowser(t, c, unknown),
 		}
 		for _, route := range api.Routes() {
 			for who, b := range callers {
@@ -55,7 +55,7 @@ func TestRemovedClientIsOut(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
 		c := nodetest.StartWith(t, 3, nodetest.Options{Blank: true})
-		operator := clustertest.Browse(t, c, c.Operators[0].Key)
+		operator := clustertest.NewBrowser(t, c, c.Operators[0].Key)
 		auditor := clustertest.AddBrowser(t, c, operator, api.Auditor)
 		for _, m := range c.Members {
 			c.Eventually("the auditor is known", func() bool { return auditor.Get(m, "/v1/members").Status == http.StatusOK })
@@ -72,7 +72,7 @@ func TestBadRequestsAreRefused(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
 		c := nodetest.StartWith(t, 1, nodetest.Options{Blank: true})
-		m, b := c.Members[0], clustertest.Browse(t, c, c.Operators[0].Key)
+		m, b := c.Members[0], clustertest.NewBrowser(t, c, c.Operators[0].Key)
 		token := func(content string, more ...string) clustertest.Reply {
 			return b.Send(m, "POST", "/v1/tokens", clustertest.NewRequestID(), []byte(content), more...)
 		}
@@ -122,7 +122,7 @@ func TestRequestIDsMakeRepeatingHarmless(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
 		c := nodetest.StartWith(t, 3, nodetest.Options{Blank: true})
-		b, id := clustertest.Browse(t, c, c.Operators[0].Key), clustertest.NewRequestID()
+		b, id := clustertest.NewBrowser(t, c, c.Operators[0].Key), clustertest.NewRequestID()
 		token := api.TokenCreateRequest{Fingerprint: strings.Repeat("ab", 32), Name: "first"}
 		first := clustertest.Read[api.Token](t, b.PostAs(c.Members[0], "/v1/tokens", id, token))
 		time.Sleep(time.Minute)
@@ -148,7 +148,7 @@ func TestMinorityAnswersWithItsAge(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
 		c := nodetest.StartWith(t, 3, nodetest.Options{Blank: true})
-		b, alone := clustertest.Browse(t, c, c.Operators[0].Key), c.Follower()
+		b, alone := clustertest.NewBrowser(t, c, c.Operators[0].Key), c.Follower()
 		if age := b.Get(alone, "/v1/members").Header.Get(api.HeaderStateAge); age != "0" {
 			t.Errorf("a linearizable answer has age %q", age)
 		}
@@ -182,9 +182,10 @@ func TestMinorityAnswersWithItsAge(t *testing.T) {
 // reads everything.
 func TestAClusterOverHTTP(t *testing.T) {
 	t.Parallel()
+	var metrics string
 	synctest.Test(t, func(t *testing.T) {
 		c := nodetest.StartWith(t, 3, nodetest.Options{Blank: true})
-		b, checked := clustertest.Browse(t, c, c.Operators[0].Key), newContract(t)
+		b, checked := clustertest.NewBrowser(t, c, c.Operators[0].Key), newContract(t)
 		m := c.Members[1]
 		status := clustertest.Read[api.Status](t, checked(api.ClusterStatus, b.Get(m, "/v1/status")))
 		if status.DKEK.State != "none" || status.Restore.Possible || status.Node.State != api.StateUnready {
@@ -258,7 +259,7 @@ func TestAClusterOverHTTP(t *testing.T) {
 		if !status.DKEK.Proven || status.CanLose.Nodes != 1 || !status.Restore.Possible || status.Keys.Keys != 2 || len(status.Devices) != 3 {
 			t.Errorf("%+v", status)
 		}
-		metrics := string(b.Get(m, "/metrics").Body)
+		metrics = string(b.Get(m, "/metrics").Body)
 		for _, line := range []string{"keycustodian_keys 2", "keycustodian_ready 1", "keycustodian_members 3", "keycustodian_share_healthy 1",
 			"keycustodian_restore_failed 0", "keycustodian_device_pin_tries 3", `keycustodian_device_operations_total{failed="false",operation="generate"}`, `route="key.create"`} {
 			if !strings.Contains(metrics, line) {
@@ -270,4 +271,5 @@ func TestAClusterOverHTTP(t *testing.T) {
 			t.Errorf("%+v", audit)
 		}
 	})
+	t.Run("Prometheus accepts the metrics", func(t *testing.T) { promtool(t, metrics, "check", "metrics") })
 }

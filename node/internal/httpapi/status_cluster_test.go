@@ -12,33 +12,9 @@ import (
 	"github.com/keycustodian/keycustodian/hsm"
 	"github.com/keycustodian/keycustodian/node"
 	"github.com/keycustodian/keycustodian/node/api"
-	"github.com/keycustodian/keycustodian/node/client"
+	"github.com/keycustodian/keycustodian/node/internal/clustertest"
 	"github.com/keycustodian/keycustodian/node/nodetest"
 )
-
-func askAsOperator(c *nodetest.Cluster, m *nodetest.Member, route string, request, answer any) {
-	c.T.Helper()
-	remote, err := client.New(client.Config{Key: c.Operators[0].Key, Dial: c.Network.Host("127.0.2.1").Dial, Addresses: []string{m.Addr()}, Members: []string{m.Fingerprint().String()}})
-	if err != nil {
-		c.T.Fatal(err)
-	}
-	defer remote.Close()
-	if _, err := remote.Do(c.T.Context(), route, request, answer); err != nil {
-		c.T.Fatal(err)
-	}
-}
-
-// statusOn returns a member's status, and its warnings of one topic.
-func statusOn(c *nodetest.Cluster, m *nodetest.Member, topic api.Topic) (s api.Status, warnings string) {
-	c.T.Helper()
-	askAsOperator(c, m, api.ClusterStatus, nil, &s)
-	for i := range s.Topics {
-		if s.Topics[i] == topic {
-			warnings += s.Warnings[i] + "\n"
-		}
-	}
-	return s, warnings
-}
 
 func TestNoApproverCanBeLostWhomARuleNeeds(t *testing.T) {
 	t.Parallel()
@@ -49,14 +25,14 @@ func TestNoApproverCanBeLostWhomARuleNeeds(t *testing.T) {
 			key              string
 			approvals, spare int
 		}{{"a", 2, 2}, {"b", 3, 1}, {"c", 4, 0}} {
-			askAsOperator(c, m, api.KeyRuleSet, api.KeyRuleRequest{Key: step.key, Approvals: step.approvals}, new(api.Ceremony))
+			clustertest.Ask(c, m, api.KeyRuleSet, api.KeyRuleRequest{Key: step.key, Approvals: step.approvals}, new(api.Ceremony))
 			for row := range m.View().Ceremonies() {
 				if row.Outcome == fsm.OutcomeOpen {
 					c.Approve(row.ID, 1)
 					c.Done(row.ID)
 				}
 			}
-			s, warnings := statusOn(c, m, api.TopicWeakness)
+			s, warnings := clustertest.StatusOn(c, m, api.TopicWeakness)
 			if s.CanLose.Operators != step.spare || strings.Contains(warnings, "locks key "+step.key) != (step.spare == 0) {
 				t.Errorf("with %d of 4 approvers, %d keys can be lost: %s", step.approvals, s.CanLose.Operators, warnings)
 			}
@@ -76,7 +52,7 @@ func TestNoRestoreWhileAllRequiredSinksFail(t *testing.T) {
 			m.Config.AuditSinks = []node.AuditSink{{URL: "file:" + filepath.Join(dir, m.Name, "audit"), Required: true}}
 			m.Start()
 			time.Sleep(10 * time.Second)
-			if s, _ := statusOn(c, c.Members[0], api.TopicRestore); s.Restore.Possible != (i == 0) {
+			if s, _ := clustertest.StatusOn(c, c.Members[0], api.TopicRestore); s.Restore.Possible != (i == 0) {
 				t.Errorf("with %d of 2 sinks failing: %+v", i+1, s.Restore)
 			}
 		}
@@ -84,7 +60,7 @@ func TestNoRestoreWhileAllRequiredSinksFail(t *testing.T) {
 			t.Fatal(err)
 		}
 		c.Eventually("a restore works again", func() bool {
-			s, _ := statusOn(c, c.Members[0], api.TopicRestore)
+			s, _ := clustertest.StatusOn(c, c.Members[0], api.TopicRestore)
 			return s.Restore.Possible
 		})
 	})
@@ -121,12 +97,12 @@ func TestMembersWorkAtTheGreatestRoundTrip(t *testing.T) {
 						if _, err := m.CreateKey(t.Context(), node.KeySpec{Name: round + m.Name, Type: hsm.ECDSAP256}); err != nil {
 							t.Fatal(err)
 						}
-						if s, warnings := statusOn(c, m, api.TopicDistance); !s.Quorum || s.CanLose.Nodes != 1 || s.StateAgeSeconds != 0 || warnings != "" {
+						if s, warnings := clustertest.StatusOn(c, m, api.TopicDistance); !s.Quorum || s.CanLose.Nodes != 1 || s.StateAgeSeconds != 0 || warnings != "" {
 							t.Fatalf("%s: state age %v: %q", m.Name, s.StateAgeSeconds, s.Warnings)
 						}
 					}
 					var drill api.Ceremony
-					askAsOperator(c, c.Follower(), api.DKEKDrill, api.DrillRequest{}, &drill)
+					clustertest.Ask(c, c.Follower(), api.DKEKDrill, api.DrillRequest{}, &drill)
 					for row := range leader.View().Ceremonies() {
 						if row.ID.String() == drill.ID {
 							c.Approve(row.ID, 1)
@@ -154,7 +130,7 @@ func TestStatusNamesMembersThatAreTooFarApart(t *testing.T) {
 					c.Network.Delay(c.Members[0].Host, m.Host, trip/2)
 				}
 				time.Sleep(time.Minute)
-				if _, warnings := statusOn(c, c.Members[1], api.TopicDistance); !strings.Contains(warnings, "node-0 ("+trip.String()+")") || strings.Contains(warnings, "node-2") {
+				if _, warnings := clustertest.StatusOn(c, c.Members[1], api.TopicDistance); !strings.Contains(warnings, "node-0 ("+trip.String()+")") || strings.Contains(warnings, "node-2") {
 					t.Errorf("the warning is %q", warnings)
 				}
 			})
@@ -171,7 +147,7 @@ func TestAVoterWithoutCustodianCountsAsLost(t *testing.T) {
 			t.Fatal(err)
 		}
 		time.Sleep(5 * time.Second)
-		if s, _ := statusOn(c, c.Leader(), api.TopicMargin); s.CanLose.Voters != 0 {
+		if s, _ := clustertest.StatusOn(c, c.Leader(), api.TopicMargin); s.CanLose.Voters != 0 {
 			t.Errorf("with 3 of 4 voters: %+v", s.CanLose)
 		}
 	})

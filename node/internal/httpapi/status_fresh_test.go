@@ -17,7 +17,7 @@ func TestStatusIsFresh(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		c := nodetest.Start(t, 3)
 		clustertest.DevicesReady(c)
-		b, leader := clustertest.Browse(t, c, c.Operators[0].Key), c.Leader()
+		b, leader := clustertest.NewBrowser(t, c, c.Operators[0].Key), c.Leader()
 		for i := range 4 {
 			clustertest.MakeKey(t, leader, fmt.Sprintf("k%d", i))
 			for _, m := range c.Members {

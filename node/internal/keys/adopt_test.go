@@ -22,13 +22,13 @@ import (
 // sc-hsm-tool while the node is stopped. It returns their slots.
 func strangers(l *clustertest.Fixture, keyType hsm.KeyType, blobs ...[]byte) (slots []hsm.Slot) {
 	l.T.Helper()
-	_, slot := l.Elsewhere()
+	_, slot := l.SpareSlot()
 	for _, blob := range blobs {
-		l.Stranger(slot, keyType, blob)
+		l.PutForeignObject(slot, keyType, blob)
 		slots = append(slots, slot)
 		slot--
 	}
-	l.Again(l.Members[0])
+	l.RestartReady(l.Members[0])
 	return slots
 }
 
@@ -43,7 +43,7 @@ func TestAdoptionChecksWhatAnImportDoes(t *testing.T) {
 				l.Create(m, "gone", keyType)
 				l.Create(m, "there", keyType)
 				gone, there := clustertest.CommittedBlob(t, m, "gone"), clustertest.CommittedBlob(t, m, "there")
-				l.Destroyed(m, "gone")
+				l.Destroy(m, "gone")
 				for i, slot := range strangers(l, keyType, gone, there) {
 					if _, err := m.AdoptAside(t.Context(), m.Self(), slot, "again"); !errors.Is(err, fsm.Exists) || !strings.Contains(err.Error(), []string{"gone@1, which is destroyed", "there@1, which is enabled"}[i]) {
 						t.Errorf("adopted: %v", err)
@@ -115,7 +115,7 @@ func TestACreationUnderTheIDOfAnImport(t *testing.T) {
 				spec.RequestID, spec.Name = clustertest.RequestID(8), "gone"
 				l.Eventually("another node imports it", func() bool { _, err := other.ImportKey(t.Context(), spec); return err == nil })
 				l.Network.HealAll()
-				l.Destroyed(other, "gone")
+				l.Destroy(other, "gone")
 				l.Eventually("the creation is answered", func() bool {
 					_, err := m.CreateKey(t.Context(), node.KeySpec{Name: "k", Type: keyType, RequestID: clustertest.RequestID(7)})
 					return err == nil || errors.Is(err, fsm.Conflict) || errors.Is(err, fsm.Exists)
@@ -143,7 +143,7 @@ func sameKey(l *clustertest.Fixture, m *nodetest.Member, live, other string) boo
 	if len(versions[0].Material.Public) > 0 {
 		return bytes.Equal(versions[0].Material.Public, versions[1].Material.Public)
 	}
-	device, slot := l.Elsewhere()
+	device, slot := l.SpareSlot()
 	if _, err := device.Unwrap(l.T.Context(), slot, versions[0].Material.Blob, hsm.Attributes{}); err != nil {
 		l.T.Fatal(err)
 	}

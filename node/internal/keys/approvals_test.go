@@ -157,7 +157,7 @@ func TestAWaitForApprovalsEnds(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
 		r := startRuled(t)
-		m, b := r.Follower(), clustertest.Browse(t, r.Cluster, r.Operators[3].Key)
+		m, b := r.Follower(), clustertest.NewBrowser(t, r.Cluster, r.Operators[3].Key)
 		id := r.pending(signText(t.Context(), m, "root", "a"))
 		ended := make(chan error)
 		go func() {
@@ -221,7 +221,7 @@ func TestAnApprovalOfSeveralUses(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
 		r := startRuled(t)
-		b := clustertest.Browse(t, r.Cluster, r.Operators[3].Key)
+		b := clustertest.NewBrowser(t, r.Cluster, r.Operators[3].Key)
 		grant := func(request byte, count int) {
 			id := fsm.CeremonyID{request}
 			if got := b.Send(r.Leader(), "POST", "/v1/key/request", id.String(), fmt.Appendf(nil, `{"key":"root","verb":"sign","count":%d,"expires_seconds":60}`, count)); got.Status != 200 {
@@ -307,7 +307,7 @@ func TestARuleOutlastsARestore(t *testing.T) {
 			t.Fatal(err)
 		}
 		r.approve(opened.ID, 0)
-		shown := string(clustertest.Browse(t, c, c.Operators[0].Key).Get(c.Leader(), "/v1/key/rules?key=k-0").Body)
+		shown := string(clustertest.NewBrowser(t, c, c.Operators[0].Key).Get(c.Leader(), "/v1/key/rules?key=k-0").Body)
 		if !strings.Contains(shown, `"pinned":["node-0","node-1","node-2"]`) {
 			t.Fatal(shown)
 		}

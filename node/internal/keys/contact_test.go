@@ -37,7 +37,7 @@ func TestAMemberThatStartsAloneSaysSo(t *testing.T) {
 				t.Errorf("%s: %v", what, err)
 			}
 		}
-		health := clustertest.Read[api.Health](t, clustertest.Browse(t, l.Cluster, nil).Get(alone, "/health/state"))
+		health := clustertest.Read[api.Health](t, clustertest.NewBrowser(t, l.Cluster, nil).Get(alone, "/health/state"))
 		if health.Ready || !strings.Contains(health.Missing, "majority") {
 			t.Errorf("%+v", health)
 		}

@@ -42,7 +42,7 @@ func TestEveryDeviceFaultInACreation(t *testing.T) {
 						t.Fatalf("the key is in the state: %v; create said: %v", committed, err)
 					}
 					m.Device.Heal()
-					l.Tidy(m)
+					l.AwaitTidy(m)
 					if err != nil {
 						l.Create(m, "k", hsm.ECDSAP256)
 					}
@@ -62,7 +62,7 @@ func TestCrashAfterGenerate(t *testing.T) { // 17
 				l := clustertest.Start(t, 1, nodetest.Options{})
 				m := l.Members[0]
 				l.Create(m, "before", hsm.ECDSAP256)
-				l.Dies(m, hsmtest.Plan{Op: op}, func(ctx context.Context) {
+				l.CrashDuring(m, hsmtest.Plan{Op: op}, func(ctx context.Context) {
 					if _, err := m.CreateKey(ctx, node.KeySpec{Name: "k", Type: hsm.ECDSAP256}); err == nil {
 						t.Error("a key was acknowledged")
 					}
@@ -71,7 +71,7 @@ func TestCrashAfterGenerate(t *testing.T) { // 17
 					t.Fatalf("%d objects: the crash must leave one", n)
 				}
 				m.Start()
-				l.Tidy(m)
+				l.AwaitTidy(m)
 				l.Create(m, "k", hsm.ECDSAP256)
 				l.Signs(m, "k")
 				l.Signs(m, "before")
@@ -86,7 +86,7 @@ func TestCrashBeforeTheAcknowledgement(t *testing.T) { // 19
 		l := clustertest.Start(t, 1, nodetest.Options{})
 		m := l.Members[0]
 		spec := node.KeySpec{Name: "k", Type: hsm.ECDSAP256, RequestID: clustertest.RequestID(7)}
-		l.Dies(m, hsmtest.Plan{Op: hsmtest.OpSync}, func(ctx context.Context) {
+		l.CrashDuring(m, hsmtest.Plan{Op: hsmtest.OpSync}, func(ctx context.Context) {
 			l.Eventually("the key is committed", func() bool { _, ok := m.View().Key("k"); return ok || m.Device.Calls(hsmtest.OpSync) == 0 })
 			if _, err := m.CreateKey(ctx, spec); !errors.Is(err, node.ErrOutcomeUnknown) {
 				t.Errorf("create: %v", err)
@@ -103,7 +103,7 @@ func TestCrashBeforeTheAcknowledgement(t *testing.T) { // 19
 		if again, _ := m.View().Key("k"); first == nil || again.ID != first.ID || key.Version() != 1 {
 			t.Fatal("the retry made another key")
 		}
-		l.Tidy(m)
+		l.AwaitTidy(m)
 		l.Signs(m, "k")
 	})
 }
@@ -145,7 +145,7 @@ func TestProposalOfUnknownOutcome(t *testing.T) { // 18
 					})
 				}
 				for _, member := range l.Members {
-					l.Tidy(member)
+					l.AwaitTidy(member)
 				}
 				if _, ok := m.View().Key("k"); ok {
 					l.Signs(m, "k")
@@ -160,7 +160,7 @@ func TestCrashBetweenAbortAndDeletion(t *testing.T) { // 20
 	synctest.Test(t, func(t *testing.T) {
 		l := clustertest.Start(t, 1, nodetest.Options{})
 		m := l.Members[0]
-		l.Dies(m, hsmtest.Plan{Op: hsmtest.OpWrap}, func(ctx context.Context) {
+		l.CrashDuring(m, hsmtest.Plan{Op: hsmtest.OpWrap}, func(ctx context.Context) {
 			m.CreateKey(ctx, node.KeySpec{Name: "k", Type: hsm.ECDSAP256, RequestID: clustertest.RequestID(7)})
 		})
 		m.Device.Plan(hsmtest.Plan{Op: hsmtest.OpDelete, Times: -1})
@@ -173,7 +173,7 @@ func TestCrashBetweenAbortAndDeletion(t *testing.T) { // 20
 		m.Crash()
 		m.Device.Heal()
 		m.Start()
-		l.Tidy(m)
+		l.AwaitTidy(m)
 	})
 }
 
@@ -207,7 +207,7 @@ func TestCrashBetweenDestroyAndDeletion(t *testing.T) { // 21
 		m.Start()
 		l.Eventually("destroyed", func() bool { return state() == fsm.Destroyed })
 		for _, member := range l.Members {
-			l.Tidy(member)
+			l.AwaitTidy(member)
 			l.Signs(member, "other")
 		}
 		if _, err := m.Key(t.Context(), "k"); err != nil {

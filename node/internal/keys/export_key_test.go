@@ -244,7 +244,7 @@ func TestExportOverTheAPI(t *testing.T) {
 		l := clustertest.Start(t, 3, nodetest.Options{Operators: 2})
 		m := l.Follower()
 		key := l.Create(m, "db/k", hsm.ECDSAP256)
-		operator := clustertest.Browse(t, l.Cluster, l.Operators[0].Key)
+		operator := clustertest.NewBrowser(t, l.Cluster, l.Operators[0].Key)
 		user := clustertest.AddBrowser(t, l.Cluster, operator, api.User)
 		l.Eventually("the user is known", func() bool { return user.Get(m, "/v1/whoami").Status == 200 })
 		q := api.KeyExportRequest{Key: "db/k@1", CeremonyTerms: api.CeremonyTerms{Reason: "moves"}}
@@ -271,7 +271,7 @@ func TestExportOverTheAPI(t *testing.T) {
 		if !bytes.Equal(clustertest.BlobOf(t, again.File), clustertest.BlobOf(t, file.File)) {
 			t.Error("the second file has another blob")
 		}
-		refused := clustertest.Browse(t, l.Cluster, l.Operators[1].Key).Post(m, "/v1/key/export/file", fetch)
+		refused := clustertest.NewBrowser(t, l.Cluster, l.Operators[1].Key).Post(m, "/v1/key/export/file", fetch)
 		clustertest.WantCode(t, refused, api.CodeNotAllowed)
 		if name := l.Operators[0].Public().Name; !bytes.Contains(refused.Body, []byte("to "+name)) {
 			t.Errorf("the refusal does not name %s as the owner of the export: %s", name, refused.Body)

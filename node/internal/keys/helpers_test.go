@@ -13,7 +13,7 @@ import (
 func metricsOf(t *testing.T, l *clustertest.Fixture, m *nodetest.Member) map[string]float64 {
 	t.Helper()
 	all := map[string]float64{}
-	for line := range strings.Lines(string(clustertest.Browse(t, l.Cluster, l.Operators[0].Key).Get(m, "/metrics").Body)) {
+	for line := range strings.Lines(string(clustertest.NewBrowser(t, l.Cluster, l.Operators[0].Key).Get(m, "/metrics").Body)) {
 		if strings.HasPrefix(line, "#") {
 			continue
 		}

@@ -61,7 +61,7 @@ func TestKeysOfEveryKindAreImportedAndUsed(t *testing.T) {
 			t.Errorf("a key that was made in the cluster is marked as imported: %+v, %v", info, err)
 		}
 		for _, member := range l.Members {
-			l.Tidy(member)
+			l.AwaitTidy(member)
 		}
 	})
 }
@@ -226,7 +226,7 @@ func TestAKeyIsImportedOnce(t *testing.T) {
 				t.Errorf("%s, after it was destroyed: %v", name, err)
 			}
 		}
-		l.Tidy(m)
+		l.AwaitTidy(m)
 	})
 }
 
@@ -323,7 +323,7 @@ func TestAnImportUnderTheIDOfACreation(t *testing.T) {
 		m.Crash() // the process that made the losing object keeps it aside
 		m.Start()
 		for _, member := range l.Members {
-			l.Tidy(member)
+			l.AwaitTidy(member)
 		}
 
 		l.Create(m, "made", hsm.ECDSAP256)
@@ -350,7 +350,7 @@ func TestAnImportIsRepeated(t *testing.T) {
 			}
 		}
 		for _, m := range l.Members {
-			l.Tidy(m)
+			l.AwaitTidy(m)
 		}
 	})
 }
@@ -378,7 +378,7 @@ func TestEveryDeviceFaultInAnImport(t *testing.T) {
 						t.Fatalf("the key is in the state: %v; the import said: %v", committed, err)
 					}
 					m.Device.Heal()
-					l.Tidy(m)
+					l.AwaitTidy(m)
 					if err != nil {
 						spec.RequestID = clustertest.RequestID(8)
 						if _, err := m.ImportKey(t.Context(), spec); err != nil {
@@ -404,7 +404,7 @@ func TestCrashInAnImport(t *testing.T) { // 17b
 				file, _ := l.KeyOfExistingCard(hsm.ECDSAP256)
 				spec := clustertest.ImportOf("k", file)
 				spec.RequestID = clustertest.RequestID(7)
-				l.Dies(m, hsmtest.Plan{Op: op}, func(ctx context.Context) {
+				l.CrashDuring(m, hsmtest.Plan{Op: op}, func(ctx context.Context) {
 					if _, err := m.ImportKey(ctx, spec); err == nil {
 						t.Error("an import was acknowledged")
 					}
@@ -413,13 +413,13 @@ func TestCrashInAnImport(t *testing.T) { // 17b
 					t.Fatal("the crash must leave an object")
 				}
 				m.Start()
-				l.Tidy(m)
+				l.AwaitTidy(m)
 				spec.RequestID = clustertest.RequestID(8) // the first request was ended by an Abort
 				if _, err := m.ImportKey(t.Context(), spec); err != nil {
 					t.Fatal(err)
 				}
 				l.Signs(m, "k")
-				l.Tidy(m)
+				l.AwaitTidy(m)
 			})
 		})
 	}
@@ -434,7 +434,7 @@ func TestCrashBeforeAnImportIsAcknowledged(t *testing.T) { // 19
 		file, _ := l.KeyOfExistingCard(hsm.ECDSAP256)
 		spec := clustertest.ImportOf("k", file)
 		spec.RequestID = clustertest.RequestID(7)
-		l.Dies(m, hsmtest.Plan{Op: hsmtest.OpSync}, func(ctx context.Context) {
+		l.CrashDuring(m, hsmtest.Plan{Op: hsmtest.OpSync}, func(ctx context.Context) {
 			_, _ = m.ImportKey(ctx, spec)
 		})
 		rest := clustertest.Others(l.Cluster, m)
@@ -443,7 +443,7 @@ func TestCrashBeforeAnImportIsAcknowledged(t *testing.T) { // 19
 			return ok
 		})
 		m.Start()
-		l.Tidy(m)
+		l.AwaitTidy(m)
 		if _, err := rest[0].ImportKey(t.Context(), spec); err != nil {
 			t.Errorf("the same request again: %v", err)
 		}
@@ -460,7 +460,7 @@ func TestWhoImports(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		l := clustertest.Start(t, 3, nodetest.Options{})
 		m := l.Follower()
-		operator := clustertest.Browse(t, l.Cluster, l.Operators[0].Key)
+		operator := clustertest.NewBrowser(t, l.Cluster, l.Operators[0].Key)
 		user := clustertest.AddBrowser(t, l.Cluster, operator, api.User)
 		l.Eventually("the user is known", func() bool { return user.Get(m, "/v1/whoami").Status == http.StatusOK })
 		file, public := l.KeyOfExistingCard(hsm.ECDSAP256)

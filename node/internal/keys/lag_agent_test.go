@@ -12,6 +12,7 @@ import (
 	"github.com/keycustodian/keycustodian/node/agent/embedded"
 	"github.com/keycustodian/keycustodian/node/agent/vault"
 	"github.com/keycustodian/keycustodian/node/api"
+	"github.com/keycustodian/keycustodian/node/internal/clustertest"
 	"github.com/keycustodian/keycustodian/node/nodetest"
 )
 
@@ -22,10 +23,10 @@ func TestTransitAtANodeThatIsCutOffSaysToTryAgain(t *testing.T) {
 		for _, name := range []string{"app/on", "app/off", "app/gone"} {
 			l.create(name, hsm.ECDSAP256)
 		}
-		l.check(l.leader.DisableKey(t.Context(), "app/off"))
-		l.check(l.leader.DeleteKey(t.Context(), "app/gone", 0))
+		clustertest.Must(l.t, l.leader.DisableKey(t.Context(), "app/off"))
+		clustertest.Must(l.t, l.leader.DeleteKey(t.Context(), "app/gone", 0))
 		l.settle()
-		custodians := []agent.Custodian{agent.FromClient(l.dial(l.app, l.follower)), embedded.FromNode(l.follower.Node)}
+		custodians := []agent.Custodian{agent.FromClient(clustertest.Dial(l.Cluster, l.app, l.follower)), embedded.FromNode(l.follower.Node)}
 		want := func(status int, key, more string) {
 			t.Helper()
 			for i, custodian := range custodians {

@@ -14,6 +14,7 @@ import (
 	"github.com/keycustodian/keycustodian/hsm"
 	"github.com/keycustodian/keycustodian/node"
 	"github.com/keycustodian/keycustodian/node/api"
+	"github.com/keycustodian/keycustodian/node/internal/clustertest"
 	"github.com/keycustodian/keycustodian/node/internal/local"
 	"github.com/keycustodian/keycustodian/node/nodetest"
 )
@@ -25,9 +26,9 @@ type grant struct {
 	ask            func() error // at the follower
 }
 
-func (l *lab) grants() []grant {
+func (l *fixture) grants() []grant {
 	ctx := l.t.Context()
-	app, operator := l.dial(l.app, l.follower), l.dial(l.Operators[0], l.follower)
+	app, operator := clustertest.Dial(l.Cluster, l.app, l.follower), clustertest.Dial(l.Cluster, l.Operators[0], l.follower)
 	signs := func(key string) func() error { return func() error { return sign(ctx, app, key, "text") } }
 	named := func(route, key string) func() { return func() { l.must(route, api.KeyRequest{Key: key}) } }
 	makes := func(key string) func() { return func() { l.create(key, hsm.ECDSAP256) } }
@@ -41,7 +42,7 @@ func (l *lab) grants() []grant {
 	open := func() {
 		var err error
 		opened, err = l.leader.OpenKeyRule(ctx, fmt.Sprint("any", time.Now().UnixNano()), 1, nil, node.CeremonyOptions{})
-		l.check(err)
+		clustertest.Must(l.t, err)
 	}
 	some := func(n int, err error) error {
 		if err == nil && n == 0 {
@@ -50,11 +51,11 @@ func (l *lab) grants() []grant {
 		return err
 	}
 	return []grant{
-		{"a client is added", nil, func() { l.add(late, "") }, func() error { return sign(ctx, l.dial(late, l.follower), "k", "text") }},
-		{"a client gets more keys", func() { l.add(wider, "other/") }, again(wider), func() error { return sign(ctx, l.dial(wider, l.follower), "k", "text") }},
+		{"a client is added", nil, func() { l.add(late, "") }, func() error { return sign(ctx, clustertest.Dial(l.Cluster, late, l.follower), "k", "text") }},
+		{"a client gets more keys", func() { l.add(wider, "other/") }, again(wider), func() error { return sign(ctx, clustertest.Dial(l.Cluster, wider, l.follower), "k", "text") }},
 		{"an auditor becomes a user", func() {
 			l.must(api.ClientAdd, api.ClientAddRequest{Name: reader.Name, Public: reader.Public().Public, Role: api.Auditor})
-		}, again(reader), func() error { return sign(ctx, l.dial(reader, l.follower), "k", "text") }},
+		}, again(reader), func() error { return sign(ctx, clustertest.Dial(l.Cluster, reader, l.follower), "k", "text") }},
 		{"a key is made", nil, makes("made"), signs("made")},
 		{"a key is made and shown", nil, makes("shown"), func() error { return do(ctx, app, api.KeyShow, api.KeyQuery{Key: "shown"}) }},
 		{"a key is made and shown to the program", nil, makes("own"), func() error { _, err := l.follower.ShowKey(ctx, "own"); return err }},
@@ -69,11 +70,11 @@ func (l *lab) grants() []grant {
 		}},
 		{"a key is rotated", makes("rotated"), named(api.KeyRotate, "rotated"), signs("rotated@2")},
 		{"a key is enabled", with("off", named(api.KeyDisable, "off")), named(api.KeyEnable, "off"), signs("off")},
-		{"a key is undeleted", with("gone", func() { l.check(l.leader.DeleteKey(ctx, "gone", 0)) }), named(api.KeyUndelete, "gone"), signs("gone")},
+		{"a key is undeleted", with("gone", func() { clustertest.Must(l.t, l.leader.DeleteKey(ctx, "gone", 0)) }), named(api.KeyUndelete, "gone"), signs("gone")},
 		{"a limit is lifted", with("rare", func() {
 			l.must(api.ClientLimit, api.ClientLimitRequest{Client: "app", Limit: api.Limit{Keys: "rare", Count: 1, PerSeconds: 3600}})
 			l.settle()
-			l.check(sign(ctx, app, "rare", "the only one"))
+			clustertest.Must(l.t, sign(ctx, app, "rare", "the only one"))
 		}), func() { l.must(api.ClientUnlimit, api.ClientUnlimitRequest{Client: "app", Keys: "rare"}) }, signs("rare")},
 		{"a rule is removed", with("freed", func() { l.rule("freed", 1) }), func() { l.rule("freed", 0) }, signs("freed")},
 		{"a use is approved", with("ruled", func() {
@@ -87,14 +88,14 @@ func (l *lab) grants() []grant {
 			cluster, _ := l.leader.View().Cluster()
 			proposal := fsm.Proposal{Approvals: 1, Policy: cluster.Policy, Operators: []fsm.Operator{l.Operators[0].Public(), second.Public()}}
 			govern, err := l.leader.OpenGovern(ctx, proposal, node.CeremonyOptions{})
-			l.check(err)
+			clustertest.Must(l.t, err)
 			l.Approve(govern.ID, 1)
 			l.Done(govern.ID)
-		}, func() error { return do(ctx, l.dial(second, l.follower), api.MemberList, nil) }},
+		}, func() error { return do(ctx, clustertest.Dial(l.Cluster, second, l.follower), api.MemberList, nil) }},
 	}
 }
 
-func (l *lab) prepare(grants []grant) {
+func (l *fixture) prepare(grants []grant) {
 	for _, g := range grants {
 		if g.before != nil {
 			g.before()
@@ -127,20 +128,20 @@ func TestAFollowerThatLagsFindsTheVersionOfASignatureOrCiphertext(t *testing.T) 
 		l.create("aes", hsm.AES256)
 		l.settle()
 		l.Network.Delay(l.leader.Host, l.follower.Host, 80*time.Millisecond)
-		app := l.dial(l.app, l.follower)
+		app := clustertest.Dial(l.Cluster, l.app, l.follower)
 		key, err := l.leader.RotateKey(ctx, "k", node.RequestID{})
-		l.check(err)
+		clustertest.Must(l.t, err)
 		signature, err := key.Sign(nil, digest("text"), crypto.SHA256)
-		l.check(err)
+		clustertest.Must(l.t, err)
 		var verified api.VerifyResponse
 		if _, err = app.Do(ctx, api.KeyVerify, api.VerifyRequest{Key: "k", Hash: "sha256", Input: digest("text"), Signature: signature}, &verified); err != nil || !verified.Valid {
 			t.Errorf("verify: %+v, %v", verified, err)
 		}
 		l.must(api.KeyRotate, api.KeyRequest{Key: "aes"})
 		sealed, err := l.operator.Encrypt(ctx, "aes", []byte("text"), nil)
-		l.check(err)
+		clustertest.Must(l.t, err)
 		_, err = app.Decrypt(ctx, "aes", sealed.Ciphertext, nil)
-		l.check(err)
+		clustertest.Must(l.t, err)
 	})
 }
 
@@ -155,12 +156,12 @@ func TestAFollowerThatIsCutOffSaysToTryAgain(t *testing.T) {
 			g.change()
 			l.wantCode(g.name, g.ask(), api.CodeNoQuorum)
 		}
-		if err := sign(t.Context(), l.dial(l.app, l.follower), "k", "text"); err != nil {
+		if err := sign(t.Context(), clustertest.Dial(l.Cluster, l.app, l.follower), "k", "text"); err != nil {
 			t.Errorf("a key that the node knows: %v", err)
 		}
 		for _, members := range [][]*nodetest.Member{{l.follower}, {l.follower, l.leader}} {
 			var page api.Keys
-			answer, err := l.dial(l.app, members...).Do(t.Context(), api.KeyList, api.KeyListQuery{}, &page)
+			answer, err := clustertest.Dial(l.Cluster, l.app, members...).Do(t.Context(), api.KeyList, api.KeyListQuery{}, &page)
 			if err != nil || len(page.Keys) == 0 || (answer.StateAge == 0) != (len(members) > 1) {
 				t.Errorf("a client of %d nodes lists %d keys by a state of %v ago: %v", len(members), len(page.Keys), answer.StateAge, err)
 			}
@@ -181,7 +182,7 @@ func TestANodeWithoutAStateSaysToTryAgain(t *testing.T) {
 		if _, known := l.follower.View().Cluster(); known {
 			t.Fatal("the node has a state")
 		}
-		operator := l.dial(l.Operators[0], l.follower)
+		operator := clustertest.Dial(l.Cluster, l.Operators[0], l.follower)
 		for _, route := range api.Routes() {
 			if route.Method != "GET" || route.May(api.Anyone) {
 				continue
@@ -215,7 +216,7 @@ func TestStrangersShareTheQuestionsToTheLeader(t *testing.T) {
 		l := start(t, nodetest.Options{})
 		l.settle()
 		l.Network.Delay(l.leader.Host, l.follower.Host, 100*time.Millisecond)
-		stranger, began := l.dial(nodetest.NewOperator("stranger"), l.follower), time.Now()
+		stranger, began := clustertest.Dial(l.Cluster, nodetest.NewOperator("stranger"), l.follower), time.Now()
 		var asking sync.WaitGroup
 		for range 50 {
 			asking.Go(func() { l.wantCode("a stranger", do(t.Context(), stranger, api.KeyList, nil), api.CodeForbidden) })

@@ -7,6 +7,7 @@ import (
 
 	"github.com/keycustodian/keycustodian/hsm"
 	"github.com/keycustodian/keycustodian/node/api"
+	"github.com/keycustodian/keycustodian/node/internal/clustertest"
 	"github.com/keycustodian/keycustodian/node/nodetest"
 )
 
@@ -27,7 +28,7 @@ func TestAFollowerThatLagsKeepsTheNewestVersionOfALogKey(t *testing.T) {
 		rotate()
 		l.wantCode("disable a new version", l.follower.DisableKey(ctx, "log@3"), api.CodeWrongState)
 		rotate()
-		l.check(l.follower.DisableKey(ctx, "log@3"))
+		clustertest.Must(l.t, l.follower.DisableKey(ctx, "log@3"))
 		l.wantCode("disable a version that may be next", l.follower.DisableKey(ctx, "log@5"), api.CodeNotFound)
 	})
 }

@@ -19,6 +19,7 @@ import (
 	"github.com/keycustodian/keycustodian/node"
 	"github.com/keycustodian/keycustodian/node/api"
 	"github.com/keycustodian/keycustodian/node/client"
+	"github.com/keycustodian/keycustodian/node/internal/clustertest"
 	"github.com/keycustodian/keycustodian/node/keybackup"
 	"github.com/keycustodian/keycustodian/node/nodetest"
 )
@@ -45,14 +46,7 @@ func (h history) must(_ any, err error) {
 
 // operator returns a client with an operator's key.
 func (h history) operator() *client.Client {
-	config := client.Config{Key: h.Operators[0].Key, Dial: h.Network.Host("127.0.2.1").Dial}
-	for _, m := range h.Members {
-		config.Addresses, config.Members = append(config.Addresses, m.Addr()), append(config.Members, m.Fingerprint().String())
-	}
-	c, err := client.New(config)
-	h.must(nil, err)
-	h.t.Cleanup(c.Close)
-	return c
+	return clustertest.Dial(h.Cluster, h.Operators[0], h.Members...)
 }
 
 func (h history) create(name string, keyType hsm.KeyType) {

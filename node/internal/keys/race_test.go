@@ -27,14 +27,14 @@ func TestTheSameRequestAtAnotherNode(t *testing.T) {
 					l := clustertest.Start(t, 3, nodetest.Options{})
 					died, other := l.Members[0], l.Members[1]
 					spec := node.KeySpec{Name: "k", Type: keyType, RequestID: clustertest.RequestID(7)}
-					l.Dies(died, hsmtest.Plan{Op: op}, func(ctx context.Context) { died.CreateKey(ctx, spec) })
+					l.CrashDuring(died, hsmtest.Plan{Op: op}, func(ctx context.Context) { died.CreateKey(ctx, spec) })
 					if len(l.Objects(died)) == 0 {
 						t.Fatal("the crash must leave an object")
 					}
 					l.Leader()
 					l.Eventually("the other node makes it", func() bool { _, err := other.CreateKey(t.Context(), spec); return err == nil })
 					died.Start()
-					l.Tidy(died)
+					l.AwaitTidy(died)
 					l.Eventually("it holds the key", func() bool {
 						o := clustertest.CountedObjects(died.Node)
 						return o.Resident == 1 && o.Orphans == 0 && len(o.Aside) == 0
@@ -53,7 +53,7 @@ func TestWhatLostAgainstADestroyedKey(t *testing.T) {
 		l := clustertest.Start(t, 3, nodetest.Options{})
 		died, other := l.Members[0], l.Members[1]
 		spec := node.KeySpec{Name: "k", Type: hsm.ECDSAP256, RequestID: clustertest.RequestID(7)}
-		l.Dies(died, hsmtest.Plan{Op: hsmtest.OpWrap}, func(ctx context.Context) { died.CreateKey(ctx, spec) })
+		l.CrashDuring(died, hsmtest.Plan{Op: hsmtest.OpWrap}, func(ctx context.Context) { died.CreateKey(ctx, spec) })
 		l.Leader()
 		l.Eventually("the other node makes it", func() bool { _, err := other.CreateKey(t.Context(), spec); return err == nil })
 		if err := other.DeleteKey(t.Context(), "k", time.Millisecond); err != nil {
@@ -73,13 +73,13 @@ func TestTheSameRequestLeftAtTwoNodes(t *testing.T) {
 		l := clustertest.Start(t, 3, nodetest.Options{})
 		spec := node.KeySpec{Name: "k", Type: hsm.ECDSAP256, RequestID: clustertest.RequestID(7)}
 		for _, m := range l.Members[:2] {
-			l.Dies(m, hsmtest.Plan{Op: hsmtest.OpWrap}, func(ctx context.Context) { m.CreateKey(ctx, spec) })
+			l.CrashDuring(m, hsmtest.Plan{Op: hsmtest.OpWrap}, func(ctx context.Context) { m.CreateKey(ctx, spec) })
 		}
 		for _, m := range l.Members[:2] {
 			m.Start()
 		}
 		for _, m := range l.Members[:2] {
-			l.Tidy(m)
+			l.AwaitTidy(m)
 			l.Eventually("nothing is left", func() bool {
 				o := clustertest.CountedObjects(m.Node)
 				return o.Slots > 0 && o.Orphans == 0 && len(o.Aside) == 0
@@ -111,7 +111,7 @@ func TestTheSameRequestAtTwoNodesAtOnce(t *testing.T) {
 			t.Errorf("another key: %v", err)
 		}
 		for _, m := range l.Members {
-			l.Tidy(m)
+			l.AwaitTidy(m)
 		}
 	})
 }
@@ -134,6 +134,6 @@ func TestARequestThatIsUnderWay(t *testing.T) {
 		}
 		callers.Wait()
 		l.Signs(m, "k")
-		l.Tidy(m)
+		l.AwaitTidy(m)
 	})
 }

@@ -45,7 +45,7 @@ func TestWaitsBeginAgainAtARestore(t *testing.T) {
 		if err := c.Leader().DeleteKey(t.Context(), "k-0", time.Minute); err != nil {
 			t.Fatal(err)
 		}
-		file := clustertest.BackedUp(t, c)
+		file := clustertest.Backup(t, c)
 		if err := c.Leader().UndeleteKey(t.Context(), "k-0"); err != nil {
 			t.Fatal(err)
 		}
@@ -55,13 +55,13 @@ func TestWaitsBeginAgainAtARestore(t *testing.T) {
 			t.Fatal(err)
 		}
 		time.Sleep(fsm.DefaultDeleteWait)
-		if err := clustertest.CarryOut(t, c, c.Members[0], file, old, clustertest.SignedBy(t, old, c.Operators...)); err == nil || !strings.Contains(err.Error(), "make a new plan") {
+		if err := clustertest.Restore(t, c, c.Members[0], file, old, clustertest.SignedBy(t, old, c.Operators...)); err == nil || !strings.Contains(err.Error(), "make a new plan") {
 			t.Fatalf("a plan whose waits are over: %v", err)
 		}
 		plan := clustertest.RestoreAll(t, c, c.Members[:2], file, node.RestoreOptions{AcceptLoss: true})
 		time.Sleep(45 * time.Second)
 		wantNewWait(t, c.Leader(), plan, "k-0")
-		clustertest.Works(t, c.Leader(), "k-0")
+		clustertest.SignsAt(t, c.Leader(), "k-0")
 	})
 }
 
@@ -103,7 +103,7 @@ func TestAPinnedRuleHoldsForDeletionsAfterARestore(t *testing.T) {
 		if err := r.Leader().DeleteKey(t.Context(), "kept", time.Hour); err != nil {
 			t.Fatal(err)
 		}
-		file := clustertest.BackedUp(t, r.Cluster)
+		file := clustertest.Backup(t, r.Cluster)
 		if err := r.Leader().UndeleteKey(t.Context(), "kept"); err != nil {
 			t.Fatal(err)
 		}
@@ -141,7 +141,7 @@ func TestAMemberWithoutThePinAsksTheOthers(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		r := ruled{nodetest.StartWith(t, 3, nodetest.Options{Operators: 4}), t}
 		r.create("root", hsm.ECDSAP256)
-		file := clustertest.BackedUp(t, r.Cluster)
+		file := clustertest.Backup(t, r.Cluster)
 		away := r.Follower()
 		away.Crash()
 		r.setRule("root")

@@ -293,7 +293,7 @@ func TestTheLoadOfTokensIsShown(t *testing.T) {
 		const fast, slow = 20 * time.Millisecond, 100 * time.Millisecond
 		l := startSlow(t, newSlowDevice(fast, 1), newSlowDevice(slow, 1), newSlowDevice(slow, 4))
 		time.Sleep(time.Minute) // the keys of the beginning were proven before
-		for i, load := range clustertest.Loads(t, l.Fixture) {
+		for i, load := range clustertest.DeviceLoads(t, l.Fixture) {
 			if load == nil || *load != (api.DeviceLoad{AtOnce: 1}) {
 				t.Errorf("device %d has nothing to do: %+v", i, load)
 			}
@@ -314,7 +314,7 @@ func TestTheLoadOfTokensIsShown(t *testing.T) {
 			}
 		}
 		time.Sleep(time.Minute)
-		for i, load := range clustertest.Loads(t, l.Fixture) {
+		for i, load := range clustertest.DeviceLoads(t, l.Fixture) {
 			can, atOnce := []float64{50, 10, 40}[i], []int{1, 1, 4}[i]
 			if load == nil || math.Abs(load.Rate/can-1) > 0.05 || math.Abs(load.Capacity/can-1) > 0.05 ||
 				load.AtOnce != atOnce || load.UnderWay != atOnce || load.Waiting != 10-atOnce {

@@ -213,13 +213,13 @@ func TestCallersWithoutTheRightAreLogged(t *testing.T) {
 			t.Fatal(err)
 		}
 		for _, private := range keys {
-			if r := clustertest.Browse(t, c, private).Post(m, "/v1/key/sign", api.SignRequest{Key: "k"}); r.Failure().Code != api.CodeForbidden {
+			if r := clustertest.NewBrowser(t, c, private).Post(m, "/v1/key/sign", api.SignRequest{Key: "k"}); r.Failure().Code != api.CodeForbidden {
 				t.Errorf("%s", r.Body)
 			}
 			time.Sleep(time.Millisecond)
 		}
-		clustertest.Browse(t, c, nil).Get(m, "/v1/random?bytes=8")
-		clustertest.Browse(t, c, keys[0]).Get(m, "/v1/keys")
+		clustertest.NewBrowser(t, c, nil).Get(m, "/v1/random?bytes=8")
+		clustertest.NewBrowser(t, c, keys[0]).Get(m, "/v1/keys")
 		time.Sleep(11 * time.Second)
 		log.Want("client auditor sign forbidden x1", "nobody sign forbidden x1", "nobody random unauthenticated x1")
 	})

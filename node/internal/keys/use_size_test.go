@@ -22,7 +22,7 @@ func TestTheLongestPlaintextComesBack(t *testing.T) {
 		l := clustertest.Start(t, 2, nodetest.Options{Policy: fsm.Policy{Copies: 2}})
 		m := l.Follower()
 		key := l.Create(m, "k", hsm.AES256)
-		b := clustertest.Browse(t, l.Cluster, l.Operators[0].Key)
+		b := clustertest.NewBrowser(t, l.Cluster, l.Operators[0].Key)
 		for _, name := range []string{"here", "one hop away"} {
 			if name != "here" {
 				m.Device.Plan(hsmtest.Plan{Times: -1, Err: &hsm.Error{Op: "any", Device: "test", Err: hsm.ErrGone}})

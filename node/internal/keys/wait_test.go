@@ -21,6 +21,7 @@ import (
 	"github.com/keycustodian/keycustodian/node/api"
 	"github.com/keycustodian/keycustodian/node/client"
 	"github.com/keycustodian/keycustodian/node/envelope"
+	"github.com/keycustodian/keycustodian/node/internal/clustertest"
 	"github.com/keycustodian/keycustodian/node/nodetest"
 )
 
@@ -67,12 +68,12 @@ func TestNoInnerTimeoutEndsAWaitForApprovals(t *testing.T) {
 		l.rule("aes", 1)
 		l.settle()
 		shown, err := l.leader.ShowKey(ctx, "ssh/me")
-		l.check(err)
+		clustertest.Must(l.t, err)
 		raw, err := x509.ParsePKIXPublicKey(shown.Versions[0].Public)
-		l.check(err)
+		clustertest.Must(l.t, err)
 		public, err := ssh.NewPublicKey(raw)
-		l.check(err)
-		app := l.dial(l.app, l.follower)
+		clustertest.Must(l.t, err)
+		app := clustertest.Dial(l.Cluster, l.app, l.follower)
 		var calls []func() error
 		for _, custodian := range []agent.Custodian{agent.FromClient(app), embedded.FromNode(l.follower.Node)} {
 			calls = append(calls, func() error {
@@ -83,12 +84,12 @@ func TestNoInnerTimeoutEndsAWaitForApprovals(t *testing.T) {
 		for _, custodian := range []envelope.Custodian{app, l.follower.Node} {
 			config := envelope.Config{Custodian: custodian, Key: "aes", Store: &rows{}}
 			first, err := envelope.New(config)
-			l.check(err)
+			clustertest.Must(l.t, err)
 			defer first.Close()
 			sealed, err := first.Seal(ctx, []byte("text"), nil)
-			l.check(err)
+			clustertest.Must(l.t, err)
 			second, err := envelope.New(config)
-			l.check(err)
+			clustertest.Must(l.t, err)
 			defer second.Close()
 			open := func(ctx context.Context) error { _, err := second.Open(ctx, sealed, nil); return err }
 			calls = append(calls, func() error { return open(ctx) }, func() error {
@@ -117,7 +118,7 @@ func TestChecksAreRepeatedAfterAWaitForApprovals(t *testing.T) {
 		l.rule("k", 1)
 		l.settle()
 		app, err := l.follower.CallerOf(l.app.Public().Fingerprint())
-		l.check(err)
+		clustertest.Must(l.t, err)
 		signs := func(text string) func() error {
 			return func() error {
 				_, err := l.follower.UseKey(ctx, app, node.KeyUse{Key: "k", Verb: node.Sign, Input: digest(text), Hash: crypto.SHA256})
@@ -142,7 +143,7 @@ func TestASecondRequestOfUsesIsNotTakenForTheFirst(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		l, ctx := start(t, nodetest.Options{}), t.Context()
 		l.rule("k", 1)
-		app := l.dial(l.app, l.follower)
+		app := clustertest.Dial(l.Cluster, l.app, l.follower)
 		request := func(reason string, seconds int64) (c api.Ceremony, err error) {
 			q := api.KeyUsesRequest{Key: "k", Verb: api.VerbSign, Count: 2}
 			q.Reason, q.ExpiresSeconds = reason, seconds
@@ -156,16 +157,16 @@ func TestASecondRequestOfUsesIsNotTakenForTheFirst(t *testing.T) {
 			}
 		}
 		first, err := request("1.4", 0)
-		l.check(err)
+		clustertest.Must(l.t, err)
 		l.approveUses()
 		if same, err := request("1.4", 0); same.ID != first.ID {
 			t.Errorf("the same request: %+v, %v", same, err)
 		}
 		refused("1.5", 0, "2 of 2 uses")
 		refused("1.4", 7200, "2 of 2 uses")
-		l.check(sign(ctx, app, "k", "one"))
+		clustertest.Must(l.t, sign(ctx, app, "k", "one"))
 		refused("1.4", 0, "1 of 2 uses")
-		l.check(sign(ctx, app, "k", "two"))
+		clustertest.Must(l.t, sign(ctx, app, "k", "two"))
 		if next, err := request("1.5", 0); err != nil || next.State != api.CeremonyOpen {
 			t.Errorf("after the last use: %+v, %v", next, err)
 		}

@@ -17,14 +17,13 @@ import (
 	"github.com/keycustodian/keycustodian/node"
 	"github.com/keycustodian/keycustodian/node/api"
 	"github.com/keycustodian/keycustodian/node/client"
+	"github.com/keycustodian/keycustodian/node/internal/clustertest"
 	"github.com/keycustodian/keycustodian/node/internal/limit"
 	"github.com/keycustodian/keycustodian/node/nodetest"
 )
 
-const clientHost = "127.0.2.1"
-
-// lab is a cluster of three with the keys db/a, db/b and other, and the client app.
-type lab struct {
+// fixture is a cluster of three with the keys db/a, db/b and other, and the client app.
+type fixture struct {
 	*nodetest.Cluster
 	t        *testing.T
 	app      *nodetest.Operator
@@ -33,14 +32,14 @@ type lab struct {
 	a, b, c *nodetest.Member
 }
 
-func start(t *testing.T, options nodetest.Options) *lab {
-	l := &lab{Cluster: nodetest.StartWith(t, 3, options), t: t, app: nodetest.NewOperator("app")}
+func start(t *testing.T, options nodetest.Options) *fixture {
+	l := &fixture{Cluster: nodetest.StartWith(t, 3, options), t: t, app: nodetest.NewOperator("app")}
 	for _, name := range []string{"db/a", "db/b", "other"} {
 		if _, err := l.Leader().CreateKey(t.Context(), node.KeySpec{Name: name, Type: hsm.ECDSAP256}); err != nil {
 			t.Fatal(err)
 		}
 	}
-	l.operator = l.dial(l.Operators[0], l.Members...)
+	l.operator = clustertest.Dial(l.Cluster, l.Operators[0], l.Members...)
 	l.must(api.ClientAdd, api.ClientAddRequest{Name: "app", Public: l.app.Public().Public, Role: api.User, Prefixes: []string{""}, Verbs: api.Verbs()}, nil)
 	order := limit.Counters(l.Leader().View(), l.app.Public().Fingerprint())
 	for i, place := range []**nodetest.Member{&l.a, &l.b, &l.c} {
@@ -53,34 +52,21 @@ func start(t *testing.T, options nodetest.Options) *lab {
 	return l
 }
 
-func (l *lab) dial(who *nodetest.Operator, members ...*nodetest.Member) *client.Client {
-	config := client.Config{Key: who.Key, Dial: l.Network.Host(clientHost).Dial}
-	for _, m := range members {
-		config.Addresses, config.Members = append(config.Addresses, m.Addr()), append(config.Members, m.Fingerprint().String())
-	}
-	c, err := client.New(config)
-	if err != nil {
-		l.t.Fatal(err)
-	}
-	l.t.Cleanup(c.Close)
-	return c
-}
-
-func (l *lab) must(route string, request, answer any) {
+func (l *fixture) must(route string, request, answer any) {
 	l.t.Helper()
 	if _, err := l.operator.Do(l.t.Context(), route, request, answer); err != nil {
 		l.t.Fatal(err)
 	}
 }
 
-func (l *lab) limit(to api.Limit) {
+func (l *fixture) limit(to api.Limit) {
 	l.t.Helper()
 	l.must(api.ClientLimit, api.ClientLimitRequest{Client: "app", Limit: to}, nil)
 	time.Sleep(1500 * time.Millisecond) // all nodes have the limit
 }
 
 // wantUsed checks the count of app's first limit, when all nodes have heard of it.
-func (l *lab) wantUsed(want int64) {
+func (l *fixture) wantUsed(want int64) {
 	l.t.Helper()
 	time.Sleep(2 * time.Second)
 	var list api.Clients
@@ -90,7 +76,7 @@ func (l *lab) wantUsed(want int64) {
 }
 
 // sign sends one request with so many different digests.
-func (l *lab) sign(c *client.Client, key string, digests int) error {
+func (l *fixture) sign(c *client.Client, key string, digests int) error {
 	q := api.SignRequest{Key: key, Hash: "sha256"}
 	for range digests {
 		q.Inputs = append(q.Inputs, []byte(rand.Text()+"......"))
@@ -99,19 +85,19 @@ func (l *lab) sign(c *client.Client, key string, digests int) error {
 	return err
 }
 
-func (l *lab) signAt(m *nodetest.Member, key string, digests int) error {
-	c := l.dial(l.app, m)
+func (l *fixture) signAt(m *nodetest.Member, key string, digests int) error {
+	c := clustertest.Dial(l.Cluster, l.app, m)
 	defer c.Close()
 	return l.sign(c, key, digests)
 }
 
 // wantSigned signs at all these members at once, tries times at each, and checks how often that succeeds.
-func (l *lab) wantSigned(want, tries int, members ...*nodetest.Member) {
+func (l *fixture) wantSigned(want, tries int, members ...*nodetest.Member) {
 	l.t.Helper()
 	var signed atomic.Int64
 	var signing sync.WaitGroup
 	for i, m := range members {
-		c := l.dial(l.app, m)
+		c := clustertest.Dial(l.Cluster, l.app, m)
 		signing.Go(func() {
 			defer c.Close()
 			for range tries {
@@ -128,20 +114,13 @@ func (l *lab) wantSigned(want, tries int, members ...*nodetest.Member) {
 	}
 }
 
-func (l *lab) wantCode(err error, code api.Code, text string) (retry time.Duration) {
+func (l *fixture) wantCode(err error, code api.Code, text string) (retry time.Duration) {
 	l.t.Helper()
 	var said *api.Error
 	if !errors.As(err, &said) || said.Code != code || !strings.Contains(said.Message, text) {
 		l.t.Fatalf("%v, want %s: %s", err, code, text)
 	}
 	return time.Duration(said.RetryAfterSeconds * float64(time.Second))
-}
-
-func (l *lab) ok(err error) {
-	l.t.Helper()
-	if err != nil {
-		l.t.Fatal(err)
-	}
 }
 
 // breakDevice makes a member pass all signatures on to the others.
@@ -160,27 +139,27 @@ func TestOneCountForTheCluster(t *testing.T) {
 		if now := l.Leader().View().Index(); now != index {
 			t.Errorf("the uses made %d log entries", now-index)
 		}
-		l.ok(l.signAt(l.c, "other", 20))
-		l.ok(l.sign(l.operator, "db/a", 20))
+		clustertest.Must(t, l.signAt(l.c, "other", 20))
+		clustertest.Must(t, l.sign(l.operator, "db/a", 20))
 		retry := l.wantCode(l.signAt(l.c, "db/a", 1), api.CodeLimited, "client app may use db/* 10 times in 30s, and has reached this limit: try again in 31s")
 		time.Sleep(retry - 50*time.Millisecond) // a refusal takes a moment
 		l.wantSigned(0, 1, l.Members...)
 		time.Sleep(50 * time.Millisecond)
 
 		l.wantCode(l.signAt(l.b, "db/a", 11), api.CodeTooLarge, "11 inputs")
-		l.ok(l.signAt(l.b, "db/a", 4))
+		clustertest.Must(t, l.signAt(l.b, "db/a", 4))
 		l.wantCode(l.signAt(l.b, "db/a", 7), api.CodeLimited, "")
 		l.wantUsed(4)
 
 		breakDevice(l.c)
-		l.ok(l.signAt(l.c, "db/a", 2))
+		clustertest.Must(t, l.signAt(l.c, "db/a", 2))
 		l.wantUsed(6)
 
 		// The first node's answer is late, so the client asks the second too.
-		slow := l.dial(l.app, l.b, l.a)
-		l.ok(l.sign(slow, "other", 1))
+		slow := clustertest.Dial(l.Cluster, l.app, l.b, l.a)
+		clustertest.Must(t, l.sign(slow, "other", 1))
 		l.Network.Delay(l.a.Host, l.b.Host, 200*time.Millisecond)
-		l.ok(l.sign(slow, "db/a", 1))
+		clustertest.Must(t, l.sign(slow, "db/a", 1))
 		if slow.Addresses()[0] != l.a.Addr() {
 			t.Error("the second node did not answer")
 		}
@@ -207,7 +186,7 @@ func TestNodesThatAreCutOff(t *testing.T) {
 		l.Network.Partition(l.a.Host, l.b.Host)
 		l.Network.Partition(l.a.Host, l.c.Host)
 		l.wantSigned(6, 10, l.b, l.c)
-		l.wantCode(l.sign(l.dial(l.app, l.b, l.a), "db/a", 1), api.CodeLimited, "")
+		l.wantCode(l.sign(clustertest.Dial(l.Cluster, l.app, l.b, l.a), "db/a", 1), api.CodeLimited, "")
 		l.wantSigned(3, 3, l.a)
 
 		// Their counts are added up.
@@ -236,13 +215,13 @@ func TestCountsOutlastRestarts(t *testing.T) {
 
 		// The next member takes over, and the first comes back without its file.
 		l.a.Crash()
-		l.ok(os.Remove(filepath.Join(l.a.Config.Dir, "uses")))
+		clustertest.Must(t, os.Remove(filepath.Join(l.a.Config.Dir, "uses")))
 		l.wantSigned(4, 2, l.b, l.c)
 		l.Leader()
 		l.a.Start()
 		l.Eventually("the node has its state", func() bool { return l.a.Ready() == nil })
 		l.wantCode(l.signAt(l.a, "db/a", 4), api.CodeLimited, "")
-		l.ok(l.signAt(l.a, "db/a", 1))
+		clustertest.Must(t, l.signAt(l.a, "db/a", 1))
 
 		l.CrashAll()
 		time.Sleep(30 * time.Minute)
@@ -267,16 +246,16 @@ func TestHoursAtEveryNode(t *testing.T) {
 		var retry time.Duration
 		for _, m := range l.Members {
 			retry = l.wantCode(l.signAt(m, "db/a", 1), api.CodeLimited, "only at these hours: sat 09:10-17:00 Asia/Tokyo: try again in 9m")
-			l.ok(l.signAt(m, "db/b", 1))
+			clustertest.Must(t, l.signAt(m, "db/b", 1))
 		}
 
 		first := l.Members[0]
 		ahead[0].Store(int64(retry))
-		l.ok(l.signAt(first, "db/a", 1))
+		clustertest.Must(t, l.signAt(first, "db/a", 1))
 		breakDevice(first)
 		l.wantCode(l.signAt(first, "db/a", 1), api.CodeUnavailable, "only at these hours")
 		ahead[1].Store(int64(retry))
-		l.ok(l.signAt(first, "db/a", 1))
+		clustertest.Must(t, l.signAt(first, "db/a", 1))
 	})
 }
 
@@ -286,7 +265,7 @@ func TestUsesThatNeedApprovalsAreNotCounted(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		l := start(t, nodetest.Options{})
 		rule, err := l.Leader().OpenKeyRule(t.Context(), "db/a", 1, nil, node.CeremonyOptions{})
-		l.ok(err)
+		clustertest.Must(t, err)
 		l.Approve(rule.ID, 1)
 		l.Done(rule.ID)
 		l.limit(api.Limit{Keys: "db/*", Count: 1, PerSeconds: 3600})

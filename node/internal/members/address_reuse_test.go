@@ -22,7 +22,7 @@ func TestANewMemberWithTheAddressOfARemovedOne(t *testing.T) {
 		m := l.Leader()
 		former := m.ID()
 		m.Crash()
-		clustertest.Emptied(m)
+		clustertest.Empty(m)
 		token := l.Token()
 		m.Start()
 		if err := m.Join(t.Context(), token); !errors.Is(err, fsm.Exists) || !strings.Contains(err.Error(), "nodectl cluster remove "+former.String()) {

@@ -107,7 +107,7 @@ func TestNobodyLeavesWhomTheOthersNeed(t *testing.T) {
 		if err := leader.ProposeAs(t.Context(), c.Operators[0].Public().Fingerprint(), remove); !errors.Is(err, fsm.WrongState) {
 			t.Errorf("the program around a node removed it: %v", err)
 		}
-		b := clustertest.Browse(t, c, c.Operators[0].Key)
+		b := clustertest.NewBrowser(t, c, c.Operators[0].Key)
 		refused := b.Post(leader, "/v1/members/remove", api.MemberRemoveRequest{Node: leaves.ID().String()})
 		clustertest.WantCode(t, refused, api.CodeWrongState)
 		clustertest.WantCode(t, b.Post(leaves, "/v1/members/leave", api.MemberLeaveRequest{Node: leaves.ID().String()}), api.CodeWrongState)
@@ -125,7 +125,7 @@ func TestWhatIsForGoodWantsTheWholeName(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		c := nodetest.Start(t, 3)
 		clustertest.DevicesReady(c)
-		b, leader, goes := clustertest.Browse(t, c, c.Operators[0].Key), c.Leader(), c.Follower()
+		b, leader, goes := clustertest.NewBrowser(t, c, c.Operators[0].Key), c.Leader(), c.Follower()
 		id := goes.ID().String()
 		for _, text := range []string{"", goes.Name[:len(goes.Name)-1], id[:8], id[:31], strings.ToUpper(goes.Name)} {
 			clustertest.WantCode(t, b.Post(leader, "/v1/members/remove", api.MemberRemoveRequest{Node: text}), api.CodeNotFound)

@@ -42,7 +42,7 @@ func TestRecoverAtTheLastNode(t *testing.T) {
 		last.Crash()
 		refused := func(why string, lost ...string) {
 			t.Helper()
-			s := clustertest.Offline(t, c, last)
+			s := clustertest.OpenStopped(t, c, last)
 			defer s.Close()
 			if _, err := s.PlanRecovery(t.Context(), node.RecoverOptions{Lost: lost}); err == nil || !strings.Contains(err.Error(), why) {
 				t.Errorf("lost %v: %v", lost, err)
@@ -56,7 +56,7 @@ func TestRecoverAtTheLastNode(t *testing.T) {
 		refused("no member is called", "node-0", "node-7")
 		refused("is this node", "node-2")
 
-		s := clustertest.Offline(t, c, last)
+		s := clustertest.OpenStopped(t, c, last)
 		plan, err := s.PlanRecovery(t.Context(), node.RecoverOptions{Lost: []string{"node-0", "node-1"}, Reason: "burnt"})
 		if err != nil {
 			t.Fatal(err)
@@ -89,23 +89,23 @@ func TestRecoverAtTheLastNode(t *testing.T) {
 		s.Close()
 		last.Start()
 		for i := range 3 {
-			clustertest.Works(t, c.Leader(), fmt.Sprintf("k-%d", i))
+			clustertest.SignsAt(t, c.Leader(), fmt.Sprintf("k-%d", i))
 		}
 		clustertest.MakeKeys(t, last, "after", 1)
-		clustertest.Works(t, last, "after-0")
+		clustertest.SignsAt(t, last, "after-0")
 		view := last.View()
 		row, _ := view.Cluster()
 		if row.Incarnation != 2 || view.Count(fsm.TableMembers) != 1 {
 			t.Errorf("incarnation %d, %d members", row.Incarnation, view.Count(fsm.TableMembers))
 		}
-		status := clustertest.Read[api.Status](t, clustertest.Browse(t, c, c.Operators[0].Key).Get(last, "/v1/status"))
+		status := clustertest.Read[api.Status](t, clustertest.NewBrowser(t, c, c.Operators[0].Key).Get(last, "/v1/status"))
 		if warnings := strings.Join(status.Warnings, "\n"); !strings.Contains(warnings, "the DKEK cannot be put together any more: 1 holders of epoch 1 are left (node-2), and 2 are needed") ||
 			strings.Contains(warnings, "reshare is due") || status.Restore.Possible {
 			t.Errorf("status warns\n%s", warnings)
 		}
 		runs(t, last)
 		last.Restart()
-		clustertest.Works(t, c.Leader(), "after-0")
+		clustertest.SignsAt(t, c.Leader(), "after-0")
 	})
 }
 
@@ -139,7 +139,7 @@ func TestRecoverAtTheFurthestSurvivor(t *testing.T) {
 		c.Network.HealAll()
 		furthest.Start()
 		behind.Crash()
-		s := clustertest.Offline(t, c, behind)
+		s := clustertest.OpenStopped(t, c, behind)
 		_, err := s.PlanRecovery(t.Context(), node.RecoverOptions{Lost: lost})
 		if err == nil || !strings.Contains(err.Error(), furthest.Name+" has come further") {
 			t.Errorf("at the one behind: %v", err)
@@ -160,7 +160,7 @@ func TestRecoverAtTheFurthestSurvivor(t *testing.T) {
 		})
 		for _, m := range both {
 			for i := range 3 {
-				clustertest.Works(t, m, fmt.Sprintf("k-%d", i))
+				clustertest.SignsAt(t, m, fmt.Sprintf("k-%d", i))
 			}
 		}
 		clustertest.MakeKeys(t, c.Leader(), "after", 2)
@@ -170,7 +170,7 @@ func TestRecoverAtTheFurthestSurvivor(t *testing.T) {
 		for _, m := range both {
 			m.Restart()
 		}
-		clustertest.Works(t, c.Leader(), "after-1")
+		clustertest.SignsAt(t, c.Leader(), "after-1")
 	})
 }
 
@@ -185,7 +185,7 @@ func TestLostMembersThatComeBackAreRefused(t *testing.T) {
 		clustertest.HeldBy(t, c, c.Members[0], 3, "k-0")
 		c.CrashAll()
 		clustertest.RecoverAt(t, c, c.Members[0], "node-1", "node-2")
-		clustertest.Works(t, c.Leader(), "k-0")
+		clustertest.SignsAt(t, c.Leader(), "k-0")
 		for _, m := range c.Members[1:] {
 			c.Network.Resume(m.Host)
 			opened, err := node.Open(t.Context(), m.Config)
@@ -212,7 +212,7 @@ func TestRecoverIsFinishedAfterACrash(t *testing.T) {
 	c.CrashAll()
 	m := c.Members[0]
 	folder := m.Config.Dir + "/raft"
-	s := clustertest.Offline(t, c, m)
+	s := clustertest.OpenStopped(t, c, m)
 	plan, err := s.PlanRecovery(t.Context(), node.RecoverOptions{Lost: []string{"node-1", "node-2"}})
 	if err != nil {
 		t.Fatal(err)
@@ -221,7 +221,7 @@ func TestRecoverIsFinishedAfterACrash(t *testing.T) {
 	s.Close()
 	again := func() {
 		t.Helper()
-		s := clustertest.Offline(t, c, m)
+		s := clustertest.OpenStopped(t, c, m)
 		if err := errors.Join(s.Recover(t.Context(), plan, approvals), s.Close()); err != nil {
 			t.Fatal(err)
 		}
@@ -241,14 +241,14 @@ func TestRecoverIsFinishedAfterACrash(t *testing.T) {
 		t.Fatal(err)
 	}
 	m.Start()
-	clustertest.Works(t, c.Leader(), "k-0")
+	clustertest.SignsAt(t, c.Leader(), "k-0")
 	m.Close()
 	if err := os.Rename(folder, folder+".next"); err != nil {
 		t.Fatal(err)
 	}
 	again()
 	m.Start()
-	clustertest.Works(t, c.Leader(), "k-0")
+	clustertest.SignsAt(t, c.Leader(), "k-0")
 }
 
 // If t holders are among the survivors, devices can still be filled. Here three of five
@@ -286,7 +286,7 @@ func TestRecoverWithEnoughHolders(t *testing.T) {
 		c.Approve(opened.ID, 1)
 		c.Done(opened.ID)
 		for i := range 2 {
-			clustertest.Works(t, replaced, fmt.Sprintf("k-%d", i))
+			clustertest.SignsAt(t, replaced, fmt.Sprintf("k-%d", i))
 		}
 	})
 }
@@ -315,7 +315,7 @@ func TestRecoverVoidsWhatIsOpen(t *testing.T) {
 		if row, ok := c.Members[0].View().Ceremony(opened.ID); !ok || row.Outcome != fsm.OutcomeVoid {
 			t.Errorf("the ceremony is %+v", row)
 		}
-		clustertest.Works(t, c.Members[0], "k")
+		clustertest.SignsAt(t, c.Members[0], "k")
 	})
 }
 
@@ -335,7 +335,7 @@ func TestRecoverSaysThatTheLogIsGone(t *testing.T) {
 		if err := spoil(); err != nil {
 			t.Fatal(err)
 		}
-		s := clustertest.Offline(t, c, m)
+		s := clustertest.OpenStopped(t, c, m)
 		_, err := s.PlanRecovery(t.Context(), node.RecoverOptions{})
 		if err == nil || !strings.Contains(err.Error(), "this node's log is gone") {
 			t.Errorf("%s: %v", what, err)

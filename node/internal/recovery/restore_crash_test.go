@@ -30,7 +30,7 @@ func startOnDisk(t *testing.T) *onDisk {
 	clustertest.MakeKeys(t, c.Leader(), "k", 1)
 	clustertest.HeldBy(t, c, c.Members[0], 3, "k-0")
 	d := &onDisk{Cluster: c, m: c.Members[0], dir: c.Members[0].Config.Dir}
-	d.file = clustertest.BackedUp(t, c)
+	d.file = clustertest.Backup(t, c)
 	b := clustertest.ReadBackup(t, d.file)
 	clustertest.MakeKeys(t, c.Leader(), "after", 1)
 	c.Eventually("the marks are written", func() bool { return clustertest.AppliedIndexOnDisk(t, d.dir) > b.Index })
@@ -73,7 +73,7 @@ func TestRestoreIsFinishedAfterACrash(t *testing.T) {
 		}
 		again := func() {
 			t.Helper()
-			if err := clustertest.CarryOut(t, d.Cluster, d.m, d.file, plan, approvals); err != nil {
+			if err := clustertest.Restore(t, d.Cluster, d.m, d.file, plan, approvals); err != nil {
 				t.Fatal(err)
 			}
 			for _, left := range []string{"raft.new", "raft.next"} {
@@ -111,7 +111,7 @@ func TestRestoreIsFinishedAfterACrash(t *testing.T) {
 			t.Fatal(err)
 		}
 		again()
-		if err := clustertest.CarryOut(t, d.Cluster, d.m, d.file, other, otherApprovals); err == nil || !strings.Contains(err.Error(), "incarnation 2 already") {
+		if err := clustertest.Restore(t, d.Cluster, d.m, d.file, other, otherApprovals); err == nil || !strings.Contains(err.Error(), "incarnation 2 already") {
 			t.Errorf("another plan: %v", err)
 		}
 		// If its log is lost again, the node is refused, because it may have voted.
@@ -119,7 +119,7 @@ func TestRestoreIsFinishedAfterACrash(t *testing.T) {
 		if err := os.Rename(d.path("raft"), lost); err != nil {
 			t.Fatal(err)
 		}
-		if err := clustertest.CarryOut(t, d.Cluster, d.m, d.file, plan, approvals); err == nil || !strings.Contains(err.Error(), "its log is lost again") {
+		if err := clustertest.Restore(t, d.Cluster, d.m, d.file, plan, approvals); err == nil || !strings.Contains(err.Error(), "its log is lost again") {
 			t.Errorf("after its log was lost again: %v", err)
 		}
 		if err := os.Rename(lost, d.path("raft")); err != nil {
@@ -132,12 +132,12 @@ func TestRestoreIsFinishedAfterACrash(t *testing.T) {
 		d.m.Start()
 		d.Eventually("the mark is written", func() bool { return clustertest.AppliedIndexOnDisk(t, d.dir) > began })
 		// Another member may restore while the first one runs.
-		if err := clustertest.CarryOut(t, d.Cluster, d.Members[1], d.file, plan, approvals); err != nil {
+		if err := clustertest.Restore(t, d.Cluster, d.Members[1], d.file, plan, approvals); err != nil {
 			t.Fatal(err)
 		}
 		d.Members[1].Start()
-		clustertest.Works(t, d.Leader(), "k-0")
-		if err := clustertest.CarryOut(t, d.Cluster, d.Members[2], d.file, plan, approvals); err != nil {
+		clustertest.SignsAt(t, d.Leader(), "k-0")
+		if err := clustertest.Restore(t, d.Cluster, d.Members[2], d.file, plan, approvals); err != nil {
 			t.Fatal(err)
 		}
 		d.Members[2].Start()
@@ -145,7 +145,7 @@ func TestRestoreIsFinishedAfterACrash(t *testing.T) {
 			row, ok := d.Members[2].View().Cluster()
 			return ok && row.Incarnation == 2
 		})
-		clustertest.Works(t, d.Members[2], "k-0")
+		clustertest.SignsAt(t, d.Members[2], "k-0")
 		runs(t, d.Members...)
 	})
 }
@@ -169,7 +169,7 @@ func TestRestoreLosesNoMoreThanWasSigned(t *testing.T) {
 		d.Eventually("the mark is written", func() bool { return clustertest.AppliedIndexOnDisk(t, d.dir) > known })
 		d.Members[0].Crash()
 		d.Members[1].Crash()
-		if err := clustertest.CarryOut(t, d.Cluster, d.m, d.file, plan, approvals); err == nil || !strings.Contains(err.Error(), "make a new plan with --known") {
+		if err := clustertest.Restore(t, d.Cluster, d.m, d.file, plan, approvals); err == nil || !strings.Contains(err.Error(), "make a new plan with --known") {
 			t.Errorf("with an old plan: %v", err)
 		}
 		if err := os.Remove(d.path("mark")); err != nil {
@@ -212,7 +212,7 @@ func TestRestoreOverALogThatDoesNotRead(t *testing.T) {
 		}
 		clustertest.RestoreAll(t, d.Cluster, d.Members, d.file, node.RestoreOptions{AcceptLoss: true})
 		clustertest.RestoredEverywhere(t, d.Cluster, 2, 3)
-		clustertest.Works(t, d.Leader(), "k-0")
+		clustertest.SignsAt(t, d.Leader(), "k-0")
 		if _, err := os.Stat(d.path("raft-before-2/log.db")); err != nil {
 			t.Errorf("the former log: %v", err)
 		}
@@ -254,7 +254,7 @@ func TestRestoreOnNewMachines(t *testing.T) {
 				key, ok := m.View().Key("k-0")
 				return ok && slices.Contains(m.View().Coverage(key.ID, 1), m.ID())
 			})
-			clustertest.Works(t, m, "k-0")
+			clustertest.SignsAt(t, m, "k-0")
 		}
 		runs(t, d.Members...)
 	})

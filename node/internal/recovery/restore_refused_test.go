@@ -49,8 +49,8 @@ func TestRestoreRefusesABackupThatDoesNotFit(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		c := nodetest.Start(t, 3)
 		foreign := nodetest.Start(t, 1)
-		stranger := clustertest.BackedUp(t, foreign)
-		without := clustertest.BackedUp(t, c)
+		stranger := clustertest.Backup(t, foreign)
+		without := clustertest.Backup(t, c)
 		late := c.Add()
 		rotated := c.Members[1]
 		if _, err := rotated.RotateNodeKey(t.Context()); err != nil {
@@ -92,7 +92,7 @@ func TestRestoreRefusesFormerOperators(t *testing.T) {
 	clustertest.NeedsOwnRaft(t)
 	synctest.Test(t, func(t *testing.T) {
 		c := nodetest.StartWith(t, 3, nodetest.Options{Operators: 2})
-		before := clustertest.BackedUp(t, c)
+		before := clustertest.Backup(t, c)
 		proposal := fsm.Proposal{Operators: []fsm.Operator{c.Operators[0].Public()}, Approvals: 1}
 		opened, err := c.Leader().OpenGovern(t.Context(), proposal, node.CeremonyOptions{})
 		if err != nil {
@@ -110,17 +110,17 @@ func TestRestoreRefusesFormerOperators(t *testing.T) {
 		if err != nil {
 			t.Fatal(err)
 		}
-		if err := clustertest.CarryOut(t, c, c.Members[1], before, plan, clustertest.SignedBy(t, plan, c.Operators[1])); err == nil {
+		if err := clustertest.Restore(t, c, c.Members[1], before, plan, clustertest.SignedBy(t, plan, c.Operators[1])); err == nil {
 			t.Error("a former operator's signature was enough")
 		}
 		without := *plan
 		without.Later = nil
-		if err := clustertest.CarryOut(t, c, c.Members[1], before, &without, clustertest.SignedBy(t, plan, c.Operators...)); err == nil || !strings.Contains(err.Error(), "the plan lacks changes") {
+		if err := clustertest.Restore(t, c, c.Members[1], before, &without, clustertest.SignedBy(t, plan, c.Operators...)); err == nil || !strings.Contains(err.Error(), "the plan lacks changes") {
 			t.Errorf("with the former operators: %v", err)
 		}
 		c.Operators = c.Operators[:1]
 		for _, m := range c.Members {
-			if err := clustertest.CarryOut(t, c, m, before, plan, clustertest.SignedBy(t, plan, c.Operators...)); err != nil {
+			if err := clustertest.Restore(t, c, m, before, plan, clustertest.SignedBy(t, plan, c.Operators...)); err != nil {
 				t.Fatalf("%s: %v", m.Name, err)
 			}
 		}
@@ -162,14 +162,14 @@ func TestRestoreKeepsThePresentRulesAndNodeKeys(t *testing.T) {
 		if row, _ := c.Leader().View().Cluster(); row.Operators.Number != 2 || row.Policy.Copies != 2 {
 			t.Errorf("the cluster is %+v", row)
 		}
-		clustertest.Works(t, c.Leader(), "k-0")
+		clustertest.SignsAt(t, c.Leader(), "k-0")
 		runs(t, c.Members...)
-		clustertest.Replaced(t, c, c.Follower(), "k-0")
+		clustertest.ReplaceDevice(t, c, c.Follower(), "k-0")
 
 		// The same backup again: the changes are known after the restore too.
 		settled(c)
 		clustertest.RestoreAll(t, c, c.Members, file, node.RestoreOptions{AcceptLoss: true})
-		clustertest.Works(t, c.Leader(), "k-0")
+		clustertest.SignsAt(t, c.Leader(), "k-0")
 		runs(t, c.Members...)
 	})
 }
@@ -188,13 +188,13 @@ func TestRestoreBringsOperatorsToANodeThatLagged(t *testing.T) {
 		}
 		c.Approve(opened.ID, 1)
 		c.Done(opened.ID)
-		file := clustertest.BackedUp(t, c)
+		file := clustertest.Backup(t, c)
 		settled(c)
 		c.Operators = c.Operators[:1]
 		clustertest.RestoreAll(t, c, c.Members, file, node.RestoreOptions{AcceptLoss: true})
 		clustertest.RestoredEverywhere(t, c, 2, 3)
 		c.Eventually("the set of the backup is pinned", func() bool { return clustertest.Pinned(lags.Node).Number == 2 })
-		clustertest.Replaced(t, c, lags)
+		clustertest.ReplaceDevice(t, c, lags)
 	})
 }
 
@@ -218,14 +218,14 @@ func TestRestoreBringsARemovedMemberBackWhenAsked(t *testing.T) {
 		if err != nil {
 			t.Fatal(err)
 		}
-		if err := clustertest.CarryOut(t, c, gone, file, without, clustertest.SignedBy(t, without, c.Operators...)); err == nil || !strings.Contains(err.Error(), "must not come back") {
+		if err := clustertest.Restore(t, c, gone, file, without, clustertest.SignedBy(t, without, c.Operators...)); err == nil || !strings.Contains(err.Error(), "must not come back") {
 			t.Errorf("at the one that is lost: %v", err)
 		}
 		clustertest.RestoreAll(t, c, c.Members, file, node.RestoreOptions{AcceptLoss: true, Back: []string{"node-2"}})
 		clustertest.RestoredEverywhere(t, c, 2, 3)
-		clustertest.Works(t, gone, "k-0")
+		clustertest.SignsAt(t, gone, "k-0")
 		gone.Restart()
-		clustertest.Works(t, gone, "k-0")
+		clustertest.SignsAt(t, gone, "k-0")
 	})
 }
 
@@ -241,8 +241,8 @@ func TestRestoreWithoutLostMembers(t *testing.T) {
 		c.Members = all[:2]
 		clustertest.RestoreAll(t, c, all[:2], file, node.RestoreOptions{AcceptLoss: true, Lost: []string{"node-2"}})
 		clustertest.RestoredEverywhere(t, c, 2, 2)
-		clustertest.Works(t, all[1], "k-0")
-		clustertest.Replaced(t, c, all[1], "k-0") // t is 2, and two holders are left
+		clustertest.SignsAt(t, all[1], "k-0")
+		clustertest.ReplaceDevice(t, c, all[1], "k-0") // t is 2, and two holders are left
 		runs(t, all[:2]...)
 	})
 }
@@ -254,7 +254,7 @@ func TestRestoreGoesOnWithTheSharesThatThereAre(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		c := nodetest.Start(t, 3)
 		clustertest.MakeKeys(t, c.Leader(), "k", 2)
-		file := clustertest.BackedUp(t, c)
+		file := clustertest.Backup(t, c)
 		id := clustertest.OpenReshare(t, c.Leader(), node.CeremonyOptions{})
 		c.Approve(id, 1)
 		c.Done(id)
@@ -274,14 +274,14 @@ func TestRestoreGoesOnWithTheSharesThatThereAre(t *testing.T) {
 		}
 		clustertest.RestoredEverywhere(t, c, 2, 3)
 		clustertest.ProvenEverywhere(t, c, 2)
-		clustertest.Replaced(t, c, c.Follower(), "k-0", "k-1")
+		clustertest.ReplaceDevice(t, c, c.Follower(), "k-0", "k-1")
 		id = clustertest.OpenReshare(t, c.Leader(), node.CeremonyOptions{})
 		c.Approve(id, 1)
 		c.Done(id)
 		clustertest.ProvenEverywhere(t, c, 4) // the backup may not have had an epoch 3
 		clustertest.MakeKeys(t, c.Leader(), "after", 1)
 		for _, m := range c.Members {
-			clustertest.Works(t, m, "after-0")
+			clustertest.SignsAt(t, m, "after-0")
 		}
 		runs(t, c.Members...)
 	})
@@ -293,9 +293,9 @@ func TestRestoreRefusesSharesThatAreGone(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
 		c := nodetest.StartWith(t, 3, nodetest.Options{Blank: true})
-		blank := clustertest.BackedUp(t, c)
+		blank := clustertest.Backup(t, c)
 		c.CreateDKEK()
-		file := clustertest.BackedUp(t, c)
+		file := clustertest.Backup(t, c)
 		away := c.Members[2]
 		clustertest.MakeKeys(t, c.Leader(), "k", 1)
 		id := clustertest.OpenReshare(t, c.Leader(), node.CeremonyOptions{})
@@ -320,7 +320,7 @@ func TestRestoreRefusesSharesThatAreGone(t *testing.T) {
 			t.Fatal(err)
 		}
 		for _, m := range c.Members { // the proof of one holder is enough
-			if err := clustertest.CarryOut(t, c, m, file, plan, clustertest.SignedBy(t, plan, c.Operators...)); err != nil {
+			if err := clustertest.Restore(t, c, m, file, plan, clustertest.SignedBy(t, plan, c.Operators...)); err != nil {
 				t.Errorf("%s: %v", m.Name, err)
 			}
 		}
@@ -333,7 +333,7 @@ func TestRestoreRefusesAPlanThatKnowsLessOfTheShares(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		c := nodetest.Start(t, 3)
 		clustertest.MakeKeys(t, c.Leader(), "k", 1)
-		file := clustertest.BackedUp(t, c)
+		file := clustertest.Backup(t, c)
 		clustertest.ProvenEverywhere(t, c, 1)
 		late, knows := c.Members[2], c.Members[0]
 		former := mustRead(late.Config.Memory, t, "shares/1-1")
@@ -355,7 +355,7 @@ func TestRestoreRefusesAPlanThatKnowsLessOfTheShares(t *testing.T) {
 			if err != nil {
 				t.Fatal(err)
 			}
-			if err := clustertest.CarryOut(t, c, knows, file, plan, clustertest.SignedBy(t, plan, c.Operators...)); err == nil || !strings.Contains(err.Error(), s.why) {
+			if err := clustertest.Restore(t, c, knows, file, plan, clustertest.SignedBy(t, plan, c.Operators...)); err == nil || !strings.Contains(err.Error(), s.why) {
 				t.Errorf("without %s: %v", s.forget, err)
 			}
 		}
@@ -375,7 +375,7 @@ func TestRestoreWinsOverALogThatIsLeft(t *testing.T) {
 			clustertest.HeldBy(t, c, c.Leader(), 3, "k-0")
 			left := c.Leader()
 			others := slices.DeleteFunc(slices.Clone(c.Members), func(m *nodetest.Member) bool { return m == left })
-			file := clustertest.BackedUp(t, c)
+			file := clustertest.Backup(t, c)
 			if further { // with entries that the others do not know
 				time.Sleep(5 * time.Second)
 				others[0].Crash()
@@ -403,7 +403,7 @@ func TestRestoreWinsOverALogThatIsLeft(t *testing.T) {
 				t.Fatal(err)
 			}
 			for _, m := range others {
-				if err := clustertest.CarryOut(t, c, m, file, plan, clustertest.SignedBy(t, plan, c.Operators...)); err != nil {
+				if err := clustertest.Restore(t, c, m, file, plan, clustertest.SignedBy(t, plan, c.Operators...)); err != nil {
 					t.Fatal(err)
 				}
 			}
@@ -414,7 +414,7 @@ func TestRestoreWinsOverALogThatIsLeft(t *testing.T) {
 			}
 			clustertest.RestoredEverywhere(t, c, 2, 3)
 			clustertest.MakeKeys(t, others[0], "again", 1)
-			clustertest.Works(t, others[1], "k-0")
+			clustertest.SignsAt(t, others[1], "k-0")
 			for _, m := range others {
 				if _, err := m.Key(t.Context(), "after-0"); !errors.Is(err, fsm.NotFound) {
 					t.Errorf("the former state is back: %v", err)
@@ -422,7 +422,7 @@ func TestRestoreWinsOverALogThatIsLeft(t *testing.T) {
 			}
 			time.Sleep(time.Minute)
 			runs(t, c.Members...)
-			clustertest.Works(t, left, "again-0")
+			clustertest.SignsAt(t, left, "again-0")
 		})
 	}
 }
@@ -459,11 +459,11 @@ func TestRestoreOverForgedNumbers(t *testing.T) {
 		}
 		clustertest.RestoreAll(t, d.Cluster, d.Members, d.file, node.RestoreOptions{AcceptLoss: true})
 		clustertest.RestoredEverywhere(t, d.Cluster, 2, 3)
-		clustertest.Works(t, d.Leader(), "k-0")
+		clustertest.SignsAt(t, d.Leader(), "k-0")
 		for _, m := range d.Members {
 			m.Restart()
 		}
-		clustertest.Works(t, d.Leader(), "k-0")
+		clustertest.SignsAt(t, d.Leader(), "k-0")
 		runs(t, d.Members...)
 	})
 }
@@ -473,7 +473,7 @@ func TestARestoreThatTheStateRefusesChangesNothing(t *testing.T) {
 	t.Parallel()
 	clustertest.NeedsOwnRaft(t)
 	c := nodetest.StartWith(t, 3, nodetest.Options{Dir: t.TempDir()})
-	file := clustertest.BackedUp(t, c)
+	file := clustertest.Backup(t, c)
 	m := c.Members[0]
 	c.Eventually("it has noted how far others are", func() bool {
 		_, err := os.Stat(filepath.Join(m.Config.Dir, "peers"))
@@ -489,7 +489,7 @@ func TestARestoreThatTheStateRefusesChangesNothing(t *testing.T) {
 	}
 	plan.Statement = bytes.Replace(plan.Statement, []byte("two lines"), []byte("two\nlines"), 1)
 	before := folderContent(t, m.Config.Dir)
-	if err := clustertest.CarryOut(t, c, m, file, plan, clustertest.SignedBy(t, plan, c.Operators[0])); err == nil || !strings.Contains(err.Error(), "control characters") {
+	if err := clustertest.Restore(t, c, m, file, plan, clustertest.SignedBy(t, plan, c.Operators[0])); err == nil || !strings.Contains(err.Error(), "control characters") {
 		t.Errorf("%v", err)
 	}
 	if after := folderContent(t, m.Config.Dir); !maps.Equal(before, after) {

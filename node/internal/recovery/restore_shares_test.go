@@ -16,7 +16,7 @@ import (
 
 func notesOn(t *testing.T, c *nodetest.Cluster, at *nodetest.Member, file []byte, plan *node.RecoveryPlan) string {
 	t.Helper()
-	s := clustertest.Offline(t, c, at)
+	s := clustertest.OpenStopped(t, c, at)
 	defer s.Close()
 	return strings.Join(s.NotesOn(plan, clustertest.ReadBackup(t, file)), "\n")
 }
@@ -31,7 +31,7 @@ func TestARestoreSaysThatLaterSharesMayBeInForce(t *testing.T) {
 		c := nodetest.Start(t, 3)
 		clustertest.MakeKeys(t, c.Leader(), "k", 1)
 		clustertest.HeldBy(t, c, c.Leader(), 3, "k-0")
-		file := clustertest.BackedUp(t, c)
+		file := clustertest.Backup(t, c)
 		knows := c.Members[2]
 		for _, m := range c.Members[:2] {
 			clustertest.OnCrashPoint(m.Node, func(_ context.Context, point string) error {
@@ -61,14 +61,14 @@ func TestARestoreSaysThatLaterSharesMayBeInForce(t *testing.T) {
 		if notes := notesOn(t, c, c.Members[1], file, plan); !strings.Contains(notes, "node-1"+says) {
 			t.Errorf("a member that follows says %q", notes)
 		}
-		if err := clustertest.CarryOut(t, c, knows, file, plan, clustertest.SignedBy(t, plan, c.Operators...)); err == nil || !strings.Contains(err.Error(), "epoch 2 came into force here") {
+		if err := clustertest.Restore(t, c, knows, file, plan, clustertest.SignedBy(t, plan, c.Operators...)); err == nil || !strings.Contains(err.Error(), "epoch 2 came into force here") {
 			t.Errorf("the member that has seen the proof follows: %v", err)
 		}
 
 		clustertest.RestoreAll(t, c, c.Members[:2], file, node.RestoreOptions{AcceptLoss: true})
 		c.Leader()
-		clustertest.Works(t, c.Members[0], "k-0")
-		later := clustertest.BackedUp(t, c)
+		clustertest.SignsAt(t, c.Members[0], "k-0")
+		later := clustertest.Backup(t, c)
 		settled(c)
 		back := []*nodetest.Member{knows, c.Members[0], c.Members[1]}
 		plan = clustertest.RestoreAll(t, c, back, later, node.RestoreOptions{AcceptLoss: true})
@@ -76,8 +76,8 @@ func TestARestoreSaysThatLaterSharesMayBeInForce(t *testing.T) {
 			t.Errorf("the later plan says\n%s", notes)
 		}
 		clustertest.RestoredEverywhere(t, c, 3, 3)
-		clustertest.Replaced(t, c, c.Follower(), "k-0")
-		if row := clustertest.Reshared(t, c, node.CeremonyOptions{}); row.Outcome != fsm.OutcomeSuccess {
+		clustertest.ReplaceDevice(t, c, c.Follower(), "k-0")
+		if row := clustertest.Reshare(t, c, node.CeremonyOptions{}); row.Outcome != fsm.OutcomeSuccess {
 			t.Fatalf("a reshare then: %s: %s", row.Outcome, row.Detail)
 		}
 		row, _ := c.Leader().View().Proven()
@@ -92,7 +92,7 @@ func TestARestoreKnowsWhichSharesNeverCameIntoForce(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		c := nodetest.Start(t, 3)
 		clustertest.DevicesReady(c)
-		file := clustertest.BackedUp(t, c)
+		file := clustertest.Backup(t, c)
 		slow := c.Members[0]
 		clustertest.OnCrashPoint(slow.Node, func(_ context.Context, point string) error {
 			if point == "gathered" {

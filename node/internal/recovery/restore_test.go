@@ -28,7 +28,7 @@ func TestRestoreIntoAnEmptyCluster(t *testing.T) {
 		clustertest.MakeKeys(t, c.Leader(), "k", 3)
 		clustertest.HeldBy(t, c, c.Leader(), 3, "k-0", "k-1", "k-2")
 		token := c.Token()
-		file := clustertest.BackedUp(t, c)
+		file := clustertest.Backup(t, c)
 		clustertest.MakeKeys(t, c.Leader(), "after", 2)
 		clustertest.HeldBy(t, c, c.Leader(), 3, "after-0", "after-1")
 		time.Sleep(5 * time.Second) // the members store what the others have
@@ -40,7 +40,7 @@ func TestRestoreIntoAnEmptyCluster(t *testing.T) {
 		clustertest.LoseLogs(c)
 		cut, cancel := context.WithCancel(t.Context())
 		cancel()
-		s := clustertest.Offline(t, c, all[0])
+		s := clustertest.OpenStopped(t, c, all[0])
 		if _, err := s.PlanRestore(cut, clustertest.ReadBackup(t, file), node.RestoreOptions{AcceptLoss: true}); !errors.Is(err, context.Canceled) {
 			t.Errorf("with nobody asked: %v", err)
 		}
@@ -73,7 +73,7 @@ func TestRestoreIntoAnEmptyCluster(t *testing.T) {
 				return s.Restore(t.Context(), &node.RecoveryPlan{}, good, clustertest.ReadBackup(t, file))
 			},
 		} {
-			s := clustertest.Offline(t, c, all[0])
+			s := clustertest.OpenStopped(t, c, all[0])
 			if err := try(s); err == nil {
 				t.Errorf("%s: restored", what)
 			}
@@ -82,7 +82,7 @@ func TestRestoreIntoAnEmptyCluster(t *testing.T) {
 		restored := func() {
 			t.Helper()
 			for _, m := range all {
-				if err := clustertest.CarryOut(t, c, m, file, plan, good); err != nil {
+				if err := clustertest.Restore(t, c, m, file, plan, good); err != nil {
 					t.Fatalf("%s: %v", m.Name, err)
 				}
 			}
@@ -92,12 +92,12 @@ func TestRestoreIntoAnEmptyCluster(t *testing.T) {
 		for _, m := range all {
 			m.Start()
 		}
-		clustertest.Works(t, c.Leader(), "k-1")
+		clustertest.SignsAt(t, c.Leader(), "k-1")
 		clustertest.RestoredEverywhere(t, c, 2, 3)
 		for _, m := range all {
 			c.Eventually("the later keys are kept aside", func() bool { return len(clustertest.CountedObjects(m.Node).Aside) >= 2 })
 			for i := range 3 {
-				clustertest.Works(t, m, fmt.Sprintf("k-%d", i))
+				clustertest.SignsAt(t, m, fmt.Sprintf("k-%d", i))
 			}
 			if _, err := m.Key(t.Context(), "after-0"); !errors.Is(err, fsm.NotFound) {
 				t.Errorf("a key that was made after the backup: %v", err)
@@ -111,8 +111,8 @@ func TestRestoreIntoAnEmptyCluster(t *testing.T) {
 		late.Close()
 		c.Members = all
 		clustertest.MakeKeys(t, c.Leader(), "again", 1)
-		clustertest.Replaced(t, c, c.Follower(), "k-0", "k-1", "k-2", "again-0")
-		status := clustertest.Read[api.Status](t, clustertest.Browse(t, c, c.Operators[0].Key).Get(c.Leader(), "/v1/status"))
+		clustertest.ReplaceDevice(t, c, c.Follower(), "k-0", "k-1", "k-2", "again-0")
+		status := clustertest.Read[api.Status](t, clustertest.NewBrowser(t, c, c.Operators[0].Key).Get(c.Leader(), "/v1/status"))
 		if !status.Restore.Possible || status.CanLose.Nodes != 1 {
 			t.Errorf("status says %+v, %+v\n%s", status.Restore, status.CanLose, strings.Join(status.Warnings, "\n"))
 		}
@@ -120,14 +120,14 @@ func TestRestoreIntoAnEmptyCluster(t *testing.T) {
 		for _, m := range all {
 			m.Restart()
 		}
-		clustertest.Works(t, c.Leader(), "again-0")
+		clustertest.SignsAt(t, c.Leader(), "again-0")
 
 		// The same again, from a backup of the new incarnation.
-		file = clustertest.BackedUp(t, c)
+		file = clustertest.Backup(t, c)
 		clustertest.LoseLogs(c)
 		clustertest.RestoreAll(t, c, all, file, node.RestoreOptions{AcceptLoss: true})
 		clustertest.RestoredEverywhere(t, c, 3, 3)
-		clustertest.Works(t, c.Leader(), "again-0")
+		clustertest.SignsAt(t, c.Leader(), "again-0")
 		runs(t, all...)
 	})
 }
@@ -149,18 +149,18 @@ func TestRestorePlannedAgainAfterARefusal(t *testing.T) {
 			t.Fatal(err)
 		}
 		approvals := clustertest.SignedBy(t, plan, c.Operators...)
-		if err := clustertest.CarryOut(t, c, lags, file, plan, approvals); err != nil {
+		if err := clustertest.Restore(t, c, lags, file, plan, approvals); err != nil {
 			t.Fatal(err)
 		}
 		others := slices.DeleteFunc(slices.Clone(c.Members), func(m *nodetest.Member) bool { return m == lags })
 		for _, m := range others {
-			if err := clustertest.CarryOut(t, c, m, file, plan, approvals); err == nil || !strings.Contains(err.Error(), "make a new plan with --known") {
+			if err := clustertest.Restore(t, c, m, file, plan, approvals); err == nil || !strings.Contains(err.Error(), "make a new plan with --known") {
 				t.Errorf("%s: %v", m.Name, err)
 			}
 		}
 		clustertest.RestoreAll(t, c, append([]*nodetest.Member{lags}, others...), file, node.RestoreOptions{AcceptLoss: true})
 		clustertest.RestoredEverywhere(t, c, 3, 3)
-		clustertest.Works(t, lags, "k-0")
+		clustertest.SignsAt(t, lags, "k-0")
 		runs(t, c.Members...)
 	})
 }

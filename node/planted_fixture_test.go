@@ -47,7 +47,7 @@ func startLife(t *testing.T, options nodetest.Options) *life {
 	l := &life{t: t, dir: t.TempDir(), logs: &clustertest.LockedBuffer{}, planted: nodetest.Planted{}, said: map[string][]byte{}, own: map[string][]byte{}}
 	options.Dir, options.Logger = l.dir, slog.New(slog.NewTextHandler(l.logs, &slog.HandlerOptions{Level: slog.LevelDebug}))
 	l.Cluster = nodetest.StartWith(t, 3, options)
-	l.browser = clustertest.Browse(t, l.Cluster, l.Operators[0].Key)
+	l.browser = clustertest.NewBrowser(t, l.Cluster, l.Operators[0].Key)
 	l.planted["PIN"], l.planted["SO-PIN"] = []byte(nodetest.PIN), []byte(nodetest.SOPIN)
 	l.planted["operator's key"] = l.Operators[0].Key.Seed()
 	for _, m := range l.Members {
@@ -228,7 +228,7 @@ func (l *life) imports() {
 	}
 	l.planted.Plant("what two share files deal", whole)
 	other := l.Leader()
-	id := clustertest.OpenImport(l.t, other, e.Kcv, clustertest.ImportPart(l.socket, 2), clustertest.ImportPart(other, 1))
+	id := clustertest.OpenImport(l.t, other, e.KCV, clustertest.ImportPart(l.socket, 2), clustertest.ImportPart(other, 1))
 	const path = "/v1/secret/shares"
 	l.heard("shares before the approval", l.onSocket(path, api.TypeSecrets, body(e.Shares[:2]...)))
 	l.Approve(id, 1)
@@ -251,7 +251,7 @@ func (l *life) imports() {
 	for _, m := range l.Members {
 		l.Eventually(m.Name+" knows of the DKEK", func() bool {
 			row, ok := m.View().Proven()
-			return ok && row.KCV == e.Kcv
+			return ok && row.KCV == e.KCV
 		})
 	}
 }
@@ -282,9 +282,9 @@ func (l *life) exports() {
 	l.planted.Plant("partial in the share file", partial)
 	_, share := clustertest.ExportShare(l.Cluster, other)
 	l.planted.Plant("partial in the other share file", share)
-	clustertest.Written(l.Cluster, l.socket, id)
+	clustertest.ConfirmWritten(l.Cluster, l.socket, id)
 	l.heard("a share file once more", l.onSocket(path, api.TypeSecrets, body))
-	clustertest.Written(l.Cluster, other, id)
+	clustertest.ConfirmWritten(l.Cluster, other, id)
 	l.Done(id)
 }
 
@@ -329,7 +329,7 @@ func (l *life) isAskedEverything() {
 				l.t.Errorf("%s: %d %s", route.Name, r.Status, r.Body)
 			}
 		}
-		for who, b := range map[string]*clustertest.Browser{"no key": clustertest.Browse(l.t, l.Cluster, nil), "an unknown key": clustertest.Browse(l.t, l.Cluster, key)} {
+		for who, b := range map[string]*clustertest.Browser{"no key": clustertest.NewBrowser(l.t, l.Cluster, nil), "an unknown key": clustertest.NewBrowser(l.t, l.Cluster, key)} {
 			l.heard(route.Name+" with "+who, b.Send(l.Leader(), route.Method, route.Path, clustertest.NewRequestID(), nil))
 		}
 	}
