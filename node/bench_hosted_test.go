@@ -19,14 +19,14 @@ import (
 // custodians. So the difference is the cost of the tag of an entry and of the custodians'
 // section in each snapshot.
 func BenchmarkHost(b *testing.B) {
-	l := clustertest.Start(b, 1, nodetest.Options{Hosted: true})
+	f := clustertest.Start(b, 1, nodetest.Options{Hosted: true})
 	for i := range 1000 {
-		if _, err := l.Members[0].CreateKey(b.Context(), node.KeySpec{Name: fmt.Sprint(i), Type: hsm.ECDSAP256}); err != nil {
+		if _, err := f.Members[0].CreateKey(b.Context(), node.KeySpec{Name: fmt.Sprint(i), Type: hsm.ECDSAP256}); err != nil {
 			b.Fatal(err)
 		}
 	}
 	var section bytes.Buffer
-	if _, err := l.Members[0].Embedder.Replica.Snapshot().WriteTo(&section); err != nil {
+	if _, err := f.Members[0].Embedder.Replica.Snapshot().WriteTo(&section); err != nil {
 		b.Fatal(err)
 	}
 	shared := &sharedMachine{replica: node.NewReplica()}

@@ -298,14 +298,14 @@ func BenchmarkRestore(b *testing.B) {
 }
 
 func benchmarkRestore(b *testing.B, keys, rounds int) {
-	l := clustertest.Start(b, 3, nodetest.Options{Dir: b.TempDir()})
-	m := l.Follower()
+	f := clustertest.Start(b, 3, nodetest.Options{Dir: b.TempDir()})
+	m := f.Follower()
 	var number atomic.Int64
 	rate(b, keys, 64, func() error {
-		_, err := l.Leader().CreateKey(b.Context(), node.KeySpec{Name: fmt.Sprintf("bench/%d", number.Add(1)), Type: hsm.ECDSAP256})
+		_, err := f.Leader().CreateKey(b.Context(), node.KeySpec{Name: fmt.Sprintf("bench/%d", number.Add(1)), Type: hsm.ECDSAP256})
 		return err
 	})
-	l.Eventually("devices hold every key", func() bool { return covered(m.Node) })
+	f.Eventually("devices hold every key", func() bool { return covered(m.Node) })
 	var ceremonies []float64
 	beside(b, rounds, func() float64 {
 		const first = 30_000
@@ -333,9 +333,9 @@ func benchmarkRestore(b *testing.B, keys, rounds int) {
 		m.Crash()
 		m.NewDevice()
 		m.Start()
-		l.Leader()
+		f.Leader()
 		began := time.Now()
-		l.Provision(m)
+		f.Provision(m)
 		ceremonies = append(ceremonies, time.Since(began).Seconds())
 		already, proven := m.RestoreProgress().Done, time.Now()
 		for m.RestoreProgress().Done < keys {

@@ -101,7 +101,8 @@ func FuzzAPI(f *testing.F) {
 		}
 	}
 	f.Add(slices.IndexFunc(routes, func(r api.Route) bool { return r.Name == api.KeySign }), "", []byte(`{"key":"k@1","hash":"sha256","inputs":["AA=="]}`))
-	f.Add(slices.IndexFunc(routes, func(r api.Route) bool { return r.Name == api.KeyImport }), "", []byte(`{"name":"i","type":"aes-128","file":"AQIDBAUGBwgPAAhghkgBZQMEAQAAAAAAAAA="}`))
+	f.Add(slices.IndexFunc(routes, func(r api.Route) bool { return r.Name == api.KeyImport }), "",
+		[]byte(`{"name":"i","type":"aes-128","file":"AQIDBAUGBwgPAAhghkgBZQMEAQAAAAAAAAA="}`))
 	f.Add(slices.IndexFunc(routes, func(r api.Route) bool { return r.Name == api.KeyDecrypt }), "", []byte(`{"key":"a","ciphertext":"AA==","scheme":"x"}`))
 	f.Fuzz(func(t *testing.T, i int, query string, body []byte) {
 		if i < 0 || i >= len(routes) {

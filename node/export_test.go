@@ -90,7 +90,8 @@ func (n *Node) CallWith(ctx context.Context, to *Node, method string, body []byt
 
 // JoinSeed returns the join request of a node that has no token.
 func (n *Node) JoinSeed() []byte {
-	return Encoded(joinRequest{Cluster: n.Cluster(), Member: fsm.NewMember{ID: dkek.NodeID{9}, Name: "x", Public: n.local.OwnKey().SPKI, Addr: "127.0.0.9:7400", ReadsTo: 1}, Govern: 1})
+	return Encoded(joinRequest{Cluster: n.Cluster(),
+		Member: fsm.NewMember{ID: dkek.NodeID{9}, Name: "x", Public: n.local.OwnKey().SPKI, Addr: "127.0.0.9:7400", ReadsTo: 1}, Govern: 1})
 }
 
 // AnswerJoin answers the join request of a node that has this node's own key and an unknown token.

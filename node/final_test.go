@@ -13,7 +13,8 @@ import (
 func TestFinal(t *testing.T) {
 	t.Parallel()
 	for _, err := range []error{
-		node.ErrRemoved, &node.RolledBackError{}, &node.BehindMarkError{}, &node.ForeignLogError{}, &node.DamagedLogError{Cause: errors.New("a checksum is wrong")},
+		node.ErrRemoved, &node.RolledBackError{}, &node.BehindMarkError{}, &node.ForeignLogError{},
+		&node.DamagedLogError{Cause: errors.New("a checksum is wrong")},
 	} {
 		if !node.Final(fmt.Errorf("a start: %w", err)) {
 			t.Errorf("%v counts as temporary", err)

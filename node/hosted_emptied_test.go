@@ -28,7 +28,8 @@ func TestAReshareNamesAnEmptiedDataFolder(t *testing.T) {
 			t.Fatal("a reshare was opened")
 		}
 		said := c.Leader().Explain(err).(*api.Error)
-		if said.Code != api.CodeUnavailable || !strings.Contains(said.Hint, "data folder was emptied") || !strings.Contains(said.Hint, "nodectl cluster remove "+emptied.Name) {
+		if said.Code != api.CodeUnavailable || !strings.Contains(said.Hint, "data folder was emptied") ||
+			!strings.Contains(said.Hint, "nodectl cluster remove "+emptied.Name) {
 			t.Errorf("%#v", said)
 		}
 	})

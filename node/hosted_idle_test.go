@@ -28,20 +28,20 @@ func TestIdleCustodiansAndTheHostsLog(t *testing.T) {
 	}) {
 		t.Run(name, func(t *testing.T) {
 			synctest.Test(t, func(t *testing.T) {
-				l := clustertest.Start(t, 3, nodetest.Options{Hosted: true})
-				for _, m := range l.Members {
+				f := clustertest.Start(t, 3, nodetest.Options{Hosted: true})
+				for _, m := range f.Members {
 					m.Embedder.Meddle = test.meddle
 					m.Restart()
-					l.Ready(m)
+					f.Ready(m)
 				}
-				l.Create(l.Leader(), "k", hsm.Ed25519)
+				f.Create(f.Leader(), "k", hsm.Ed25519)
 				time.Sleep(time.Minute)
-				before := l.Leader().Embedder.LastIndex()
+				before := f.Leader().Embedder.LastIndex()
 				time.Sleep(time.Hour)
-				if added := l.Leader().Embedder.LastIndex() - before; added > test.most {
+				if added := f.Leader().Embedder.LastIndex() - before; added > test.most {
 					t.Errorf("%d entries in an hour, want %d at most", added, test.most)
 				}
-				for _, m := range l.Members {
+				for _, m := range f.Members {
 					if age := m.StateAge(); age > 2*time.Minute {
 						t.Errorf("%s: its state was confirmed %v ago", m.Name, age)
 					}
@@ -57,9 +57,9 @@ func TestACustodianThatIsLeftAloneOnTheHostsLog(t *testing.T) {
 	clustertest.SkipUnderRace(t)
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
-		l := clustertest.Start(t, 3, nodetest.Options{Hosted: true})
-		leader := l.Leader()
-		for _, m := range l.Members {
+		f := clustertest.Start(t, 3, nodetest.Options{Hosted: true})
+		leader := f.Leader()
+		for _, m := range f.Members {
 			if m != leader {
 				m.Node.Close(t.Context()) // its host goes on
 			}

@@ -23,21 +23,21 @@ import (
 
 // otherProgram starts a program whose custodian is in no cluster, and makes it a voter of the host's
 // log.
-func otherProgram(l *clustertest.Fixture) *nodetest.Member {
-	l.T.Helper()
-	m := l.NewMember()
+func otherProgram(f *clustertest.Fixture) *nodetest.Member {
+	f.T.Helper()
+	m := f.NewMember()
 	m.Start()
-	if err := l.Leader().Embedder.AddVoter(raft.ServerID(m.Name), raft.ServerAddress(m.Host+":7300"), 0, 0).Error(); err != nil {
-		l.T.Fatal(err)
+	if err := f.Leader().Embedder.AddVoter(raft.ServerID(m.Name), raft.ServerAddress(m.Host+":7300"), 0, 0).Error(); err != nil {
+		f.T.Fatal(err)
 	}
 	return m
 }
 
 // hostLeader makes a member's program lead the host's log.
-func hostLeader(l *clustertest.Fixture, m *nodetest.Member) {
-	l.T.Helper()
-	l.Eventually(m.Name+" leads the host's log", func() bool {
-		for _, other := range l.Members {
+func hostLeader(f *clustertest.Fixture, m *nodetest.Member) {
+	f.T.Helper()
+	f.Eventually(m.Name+" leads the host's log", func() bool {
+		for _, other := range f.Members {
 			if other.Node != nil && other != m && other.Embedder.State() == raft.Leader {
 				other.Embedder.LeadershipTransferToServer(raft.ServerID(m.Name), raft.ServerAddress(m.Host+":7300")).Error()
 			}
@@ -51,26 +51,26 @@ func hostLeader(l *clustertest.Fixture, m *nodetest.Member) {
 func TestAHostLeaderWithoutACustodian(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
-		l := clustertest.Start(t, 3, nodetest.Options{Hosted: true})
-		l.Create(l.Leader(), "before", hsm.Ed25519)
-		m := otherProgram(l)
-		hostLeader(l, m)
-		for _, member := range l.Members[:3] {
+		f := clustertest.Start(t, 3, nodetest.Options{Hosted: true})
+		f.Create(f.Leader(), "before", hsm.Ed25519)
+		m := otherProgram(f)
+		hostLeader(f, m)
+		for _, member := range f.Members[:3] {
 			_, err := member.CreateKey(t.Context(), node.KeySpec{Name: "k", Type: hsm.Ed25519})
 			var led *node.HostLeaderError
 			if !errors.Is(err, node.ErrNoLeader) || !errors.As(err, &led) || led.Leader != m.Name || strings.Contains(err.Error(), "majority") {
 				t.Errorf("%s: %v", member.Name, err)
 			}
-			l.Signs(member, "before")
+			f.Signs(member, "before")
 		}
-		hostLeader(l, l.Members[0])
+		hostLeader(f, f.Members[0])
 		// A node that has long had no leader refuses at once, until it hears of the new one.
-		l.Eventually("the follower knows the new leader", func() bool {
-			_, leader := l.Members[1].Embedder.LeaderWithID()
-			return string(leader) == l.Members[0].Name
+		f.Eventually("the follower knows the new leader", func() bool {
+			_, leader := f.Members[1].Embedder.LeaderWithID()
+			return string(leader) == f.Members[0].Name
 		})
 		synctest.Wait()
-		l.Create(l.Members[1], "after", hsm.Ed25519)
+		f.Create(f.Members[1], "after", hsm.Ed25519)
 	})
 }
 
@@ -79,40 +79,43 @@ func TestAHostLeaderWithoutACustodian(t *testing.T) {
 func TestWhatIsSaidOfTheHostsLeader(t *testing.T) {
 	t.Parallel()
 	for name, test := range clustertest.AnyCase(t, map[string]struct {
-		leads func(l *clustertest.Fixture) *nodetest.Member
+		leads func(f *clustertest.Fixture) *nodetest.Member
 		mends string
 	}{
-		"it has no custodian": {func(l *clustertest.Fixture) *nodetest.Member {
-			m := otherProgram(l)
-			hostLeader(l, m)
+		"it has no custodian": {func(f *clustertest.Fixture) *nodetest.Member {
+			m := otherProgram(f)
+			hostLeader(f, m)
 			return m
 		}, "nodectl cluster join"},
-		"its custodian is down": {func(l *clustertest.Fixture) *nodetest.Member {
-			m := l.Leader()
-			m.Node.Close(l.T.Context()) // its host goes on
+		"its custodian is down": {func(f *clustertest.Fixture) *nodetest.Member {
+			m := f.Leader()
+			m.Node.Close(f.T.Context()) // its host goes on
 			return m
 		}, "nodectl device enter seal"},
 	}) {
 		t.Run(name, func(t *testing.T) {
 			synctest.Test(t, func(t *testing.T) {
-				l := clustertest.Start(t, 3, nodetest.Options{Hosted: true})
-				b, asked := clustertest.NewBrowser(t, l.Cluster, l.Operators[0].Key), l.Follower()
+				f := clustertest.Start(t, 3, nodetest.Options{Hosted: true})
+				b, asked := clustertest.NewBrowser(t, f.Cluster, f.Operators[0].Key), f.Follower()
 				status := clustertest.Read[api.Status](t, b.Get(asked, "/v1/status"))
 				if !status.Quorum || status.HostLog == nil || len(status.HostLog.WithoutCustodian) != 0 || slices.Contains(status.Topics, api.TopicLeader) {
 					t.Errorf("at first: %+v", status)
 				}
-				m := test.leads(l)
+				m := test.leads(f)
 				time.Sleep(30 * time.Second)
 				status = clustertest.Read[api.Status](t, b.Get(asked, "/v1/status"))
 				at := slices.Index(status.Topics, api.TopicLeader)
-				if status.Quorum || status.HostLog.Leader != m.Name || at < 0 || !strings.Contains(status.Warnings[at], m.Name) || !strings.Contains(status.Warnings[at], test.mends) {
+				if status.Quorum || status.HostLog.Leader != m.Name || at < 0 || !strings.Contains(status.Warnings[at], m.Name) ||
+					!strings.Contains(status.Warnings[at], test.mends) {
 					t.Errorf("%+v", status)
 				}
-				if without := slices.Contains(l.Members[:3], m); slices.Contains(status.HostLog.WithoutCustodian, m.Name) == without || slices.Contains(status.Topics, api.TopicHost) == without {
+				if without := slices.Contains(f.Members[:3], m); slices.Contains(status.HostLog.WithoutCustodian, m.Name) == without ||
+					slices.Contains(status.Topics, api.TopicHost) == without {
 					t.Errorf("%+v", status)
 				}
 				refused := b.Post(asked, "/v1/tokens", api.TokenCreateRequest{Fingerprint: strings.Repeat("cd", 32)}).Failure()
-				if refused.Code != api.CodeNoQuorum || !strings.Contains(refused.Message, m.Name) || !strings.Contains(refused.Hint, test.mends) || strings.Contains(refused.Message, "majority") {
+				if refused.Code != api.CodeNoQuorum || !strings.Contains(refused.Message, m.Name) || !strings.Contains(refused.Hint, test.mends) ||
+					strings.Contains(refused.Message, "majority") {
 					t.Errorf("%+v", refused)
 				}
 			})
@@ -125,31 +128,31 @@ func TestWhatIsSaidOfTheHostsLeader(t *testing.T) {
 func TestAProgramHandsOnTheLead(t *testing.T) {
 	t.Parallel()
 	for name, test := range clustertest.AnyCase(t, map[string]struct {
-		leads func(l *clustertest.Fixture) *nodetest.Member
+		leads func(f *clustertest.Fixture) *nodetest.Member
 		stays bool
 	}{
-		"its node is in no cluster": {func(l *clustertest.Fixture) *nodetest.Member { return otherProgram(l) }, false},
-		"its device is blank": {func(l *clustertest.Fixture) *nodetest.Member {
-			m := l.Follower()
+		"its node is in no cluster": {func(f *clustertest.Fixture) *nodetest.Member { return otherProgram(f) }, false},
+		"its device is blank": {func(f *clustertest.Fixture) *nodetest.Member {
+			m := f.Follower()
 			m.Crash()
 			m.NewDevice()
 			m.Start()
 			return m
 		}, false},
-		"its node is ready": {func(l *clustertest.Fixture) *nodetest.Member { return l.Follower() }, true},
-		"no other node answers": {func(l *clustertest.Fixture) *nodetest.Member {
-			m := otherProgram(l)
-			for _, other := range l.Members[:3] {
-				other.Node.Close(l.T.Context()) // its host goes on
+		"its node is ready": {func(f *clustertest.Fixture) *nodetest.Member { return f.Follower() }, true},
+		"no other node answers": {func(f *clustertest.Fixture) *nodetest.Member {
+			m := otherProgram(f)
+			for _, other := range f.Members[:3] {
+				other.Node.Close(f.T.Context()) // its host goes on
 			}
 			return m
 		}, true},
 	}) {
 		t.Run(name, func(t *testing.T) {
 			synctest.Test(t, func(t *testing.T) {
-				l := clustertest.Start(t, 3, nodetest.Options{Hosted: true})
-				m := test.leads(l)
-				hostLeader(l, m)
+				f := clustertest.Start(t, 3, nodetest.Options{Hosted: true})
+				m := test.leads(f)
+				hostLeader(f, m)
 				term := m.Embedder.CurrentTerm()
 				go m.HandOnLead(t.Context())
 				time.Sleep(time.Minute)
@@ -160,7 +163,7 @@ func TestAProgramHandsOnTheLead(t *testing.T) {
 					t.Errorf("%d elections", now-term)
 				}
 				if !test.stays {
-					l.Create(l.Members[0], "after", hsm.Ed25519)
+					f.Create(f.Members[0], "after", hsm.Ed25519)
 				}
 			})
 		})
@@ -188,14 +191,14 @@ func TestTheLeadIsHandedOnOnceInATerm(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
 		failed := &counted{text: "lead could not be handed on"}
-		l := clustertest.Start(t, 4, nodetest.Options{Hosted: true, Logger: slog.New(failed)})
-		m := otherProgram(l)
-		hostLeader(l, m)
-		for _, other := range l.Members[1:4] {
+		f := clustertest.Start(t, 4, nodetest.Options{Hosted: true, Logger: slog.New(failed)})
+		m := otherProgram(f)
+		hostLeader(f, m)
+		for _, other := range f.Members[1:4] {
 			other.Node.Close(t.Context()) // its host goes on
 		}
-		l.Members[0].Embedder.Shutdown() // only its node goes on
-		l.Network.Delay(m.Host, l.Members[0].Host, 100*time.Millisecond)
+		f.Members[0].Embedder.Shutdown() // only its node goes on
+		f.Network.Delay(m.Host, f.Members[0].Host, 100*time.Millisecond)
 		for range 2 { // Join can try at the same time
 			go m.HandOnLead(t.Context())
 		}
@@ -210,14 +213,14 @@ func TestTheLeadIsHandedOnOnceInATerm(t *testing.T) {
 func TestTheHostsLeaderJoins(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
-		l := clustertest.Start(t, 3, nodetest.Options{Hosted: true})
-		token := l.Token()
-		m := otherProgram(l)
-		hostLeader(l, m)
+		f := clustertest.Start(t, 3, nodetest.Options{Hosted: true})
+		token := f.Token()
+		m := otherProgram(f)
+		hostLeader(f, m)
 		if err := m.Node.Join(t.Context(), token); err != nil {
 			t.Fatal(err)
 		}
-		l.Create(l.Members[0], "after", hsm.Ed25519)
+		f.Create(f.Members[0], "after", hsm.Ed25519)
 	})
 }
 
@@ -253,18 +256,18 @@ func TestTheCustodianOfTheHostsLeaderStaysDown(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
 		var ahead atomic.Int64
-		l := clustertest.Start(t, 3, nodetest.Options{Hosted: true, Now: func(int) time.Time { return time.Now().Add(time.Duration(ahead.Load())) }})
-		alice := clustertest.AddUser(l, "alice", []string{""}, fsm.Sign)
-		l.Create(l.Leader(), "k", hsm.Ed25519)
+		f := clustertest.Start(t, 3, nodetest.Options{Hosted: true, Now: func(int) time.Time { return time.Now().Add(time.Duration(ahead.Load())) }})
+		alice := clustertest.AddUser(f, "alice", []string{""}, fsm.Sign)
+		f.Create(f.Leader(), "k", hsm.Ed25519)
 		time.Sleep(time.Minute)
-		down := l.Leader()
+		down := f.Leader()
 		down.Node.Close(t.Context()) // its host goes on
 		for _, old := range []bool{false, true} {
 			if old {
 				ahead.Store(int64(2 * time.Hour))
 			}
 			time.Sleep(time.Minute)
-			for _, m := range clustertest.Others(l.Cluster, down) {
+			for _, m := range clustertest.Others(f.Cluster, down) {
 				_, used := m.UseKey(t.Context(), alice, node.KeyUse{Key: "k", Verb: fsm.Sign, Input: []byte("text")})
 				for what, err := range map[string]error{"a use": used, "Ready": m.Ready()} {
 					var led *node.HostLeaderError

@@ -56,20 +56,20 @@ func restartRenamed(cluster *nodetest.Cluster, name func(string) string) {
 func TestCustodiansWithNewNames(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
-		l := clustertest.Start(t, 5, nodetest.Options{Hosted: true})
-		for _, m := range l.Members {
+		f := clustertest.Start(t, 5, nodetest.Options{Hosted: true})
+		for _, m := range f.Members {
 			m.Config.Name = "db-" + m.Name
 		}
-		restartRenamed(l.Cluster, func(name string) string { return "db-" + name })
-		for _, m := range l.Members {
+		restartRenamed(f.Cluster, func(name string) string { return "db-" + name })
+		for _, m := range f.Members {
 			if err := m.Err(); err == nil || !strings.Contains(err.Error(), "this node joined its cluster as "+m.Name+",") {
 				t.Errorf("%s, renamed to %s, continues: %v", m.Name, m.Config.Name, err)
 			}
 			m.Config.Name = m.Name
 		}
-		restartRenamed(l.Cluster, func(name string) string { return name })
-		l.Create(l.Leader(), "after", hsm.Ed25519)
-		if members := slices.Collect(l.Leader().View().Members()); len(members) != 5 {
+		restartRenamed(f.Cluster, func(name string) string { return name })
+		f.Create(f.Leader(), "after", hsm.Ed25519)
+		if members := slices.Collect(f.Leader().View().Members()); len(members) != 5 {
 			t.Errorf("%d members are left of 5", len(members))
 		}
 	})
@@ -79,14 +79,14 @@ func TestCustodiansWithNewNames(t *testing.T) {
 func TestAServerWithoutAName(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
-		l := clustertest.Start(t, 3, nodetest.Options{Hosted: true})
-		restartRenamed(l.Cluster, func(name string) string {
-			if name == l.Members[2].Name {
+		f := clustertest.Start(t, 3, nodetest.Options{Hosted: true})
+		restartRenamed(f.Cluster, func(name string) string {
+			if name == f.Members[2].Name {
 				return ""
 			}
 			return name
 		})
-		if members := slices.Collect(l.Members[0].View().Members()); len(members) != 3 {
+		if members := slices.Collect(f.Members[0].View().Members()); len(members) != 3 {
 			t.Errorf("%d members are left of 3", len(members))
 		}
 	})

@@ -24,23 +24,23 @@ import (
 func TestAfterAPutBackNothingIsEncryptedUnderALostVersion(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
-		l := clustertest.Start(t, 3, nodetest.Options{Hosted: true})
-		l.Create(l.Leader(), "tables", hsm.AES256)
-		l.RestoreHost(func() {
-			if _, err := l.Leader().RotateKey(t.Context(), "tables", fsm.RequestID{}); err != nil {
+		f := clustertest.Start(t, 3, nodetest.Options{Hosted: true})
+		f.Create(f.Leader(), "tables", hsm.AES256)
+		f.RestoreHost(func() {
+			if _, err := f.Leader().RotateKey(t.Context(), "tables", fsm.RequestID{}); err != nil {
 				t.Fatal(err)
 			}
 		})
 		var all [][]byte
-		for _, m := range l.Members {
+		for _, m := range f.Members {
 			made, err := m.Encrypt(t.Context(), "tables", []byte("a data key"), nil)
 			if err != nil || made.Version != 1 {
 				t.Fatalf("%s encrypts under version %d, %v", m.Name, made.Version, err)
 			}
 			all = append(all, made.Ciphertext)
 		}
-		l.GoOn(t)
-		for _, m := range l.Members {
+		f.GoOn(t)
+		for _, m := range f.Members {
 			for _, ciphertext := range all {
 				if plain, err := m.Decrypt(t.Context(), "tables@1", ciphertext, nil); string(plain) != "a data key" {
 					t.Errorf("%s: %q, %v", m.Name, plain, err)
@@ -55,44 +55,44 @@ func TestAfterAPutBackNothingIsEncryptedUnderALostVersion(t *testing.T) {
 func TestAfterAPutBackAnEncryptionWithoutAFutureIsRefused(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
-		l := clustertest.Start(t, 3, nodetest.Options{Hosted: true})
+		f := clustertest.Start(t, 3, nodetest.Options{Hosted: true})
 		for _, name := range []string{"disabled", "twice", "kept"} {
-			l.Create(l.Leader(), name, hsm.AES256)
+			f.Create(f.Leader(), name, hsm.AES256)
 		}
 		rotate := func(name string) {
 			t.Helper()
-			if _, err := l.Leader().RotateKey(t.Context(), name, fsm.RequestID{}); err != nil {
+			if _, err := f.Leader().RotateKey(t.Context(), name, fsm.RequestID{}); err != nil {
 				t.Fatal(err)
 			}
 		}
 		disable := func(ref string) {
 			t.Helper()
-			if err := l.Leader().DisableKey(t.Context(), ref); err != nil {
+			if err := f.Leader().DisableKey(t.Context(), ref); err != nil {
 				t.Fatal(err)
 			}
 		}
 		rotate("twice")
 		before := map[string][]byte{}
-		l.RestoreHost(func() {
+		f.RestoreHost(func() {
 			rotate("disabled")
 			disable("disabled@1")
 			rotate("twice")
 			disable("twice@2")
-			l.Create(l.Leader(), "new", hsm.AES256)
-			l.Create(l.Leader(), "pair", hsm.RSA2048)
-			l.Create(l.Leader(), "signer", hsm.Ed25519)
+			f.Create(f.Leader(), "new", hsm.AES256)
+			f.Create(f.Leader(), "pair", hsm.RSA2048)
+			f.Create(f.Leader(), "signer", hsm.Ed25519)
 			for _, name := range []string{"disabled", "new"} {
-				made, err := l.Leader().Encrypt(t.Context(), name, []byte("text"), nil)
+				made, err := f.Leader().Encrypt(t.Context(), name, []byte("text"), nil)
 				if err != nil {
 					t.Fatal(err)
 				}
 				before[name] = made.Ciphertext
 			}
 		})
-		l.Members[2].Restart() // it is told that the host was restored by its own file
-		l.Ready(l.Members[2])
+		f.Members[2].Restart() // it is told that the host was restored by its own file
+		f.Ready(f.Members[2])
 		time.Sleep(time.Minute)
-		for _, m := range l.Members {
+		for _, m := range f.Members {
 			for _, ref := range []string{"disabled", "disabled@2", "twice@3", "new", "new@1", "pair"} {
 				_, err := m.Encrypt(t.Context(), ref, []byte("text"), nil)
 				var back *node.HostRestoredError
@@ -114,11 +114,11 @@ func TestAfterAPutBackAnEncryptionWithoutAFutureIsRefused(t *testing.T) {
 					t.Errorf("%s: %s: %q, %v", m.Name, ref, plain, err)
 				}
 			}
-			l.Signs(m, "signer")
+			f.Signs(m, "signer")
 		}
-		l.GoOn(t)
-		for _, m := range l.Members {
-			l.Eventually("everything is as in the backup", func() bool {
+		f.GoOn(t)
+		for _, m := range f.Members {
+			f.Eventually("everything is as in the backup", func() bool {
 				made, err := m.Encrypt(t.Context(), "twice", []byte("text"), nil)
 				return err == nil && made.Version == 2
 			})
@@ -133,20 +133,20 @@ func TestAfterAPutBackAnEncryptionWithoutAFutureIsRefused(t *testing.T) {
 func TestAfterAPutBackNothingIsEncryptedUnderAVersionThatWillBeDeleted(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
-		l := clustertest.Start(t, 3, nodetest.Options{Hosted: true})
-		l.Create(l.Leader(), "k", hsm.AES256)
-		if _, err := l.Leader().RotateKey(t.Context(), "k", fsm.RequestID{}); err != nil {
+		f := clustertest.Start(t, 3, nodetest.Options{Hosted: true})
+		f.Create(f.Leader(), "k", hsm.AES256)
+		if _, err := f.Leader().RotateKey(t.Context(), "k", fsm.RequestID{}); err != nil {
 			t.Fatal(err)
 		}
-		if err := l.Leader().DeleteKey(t.Context(), "k@2", 0); err != nil {
+		if err := f.Leader().DeleteKey(t.Context(), "k@2", 0); err != nil {
 			t.Fatal(err)
 		}
-		l.RestoreHost(func() {
-			if err := l.Leader().UndeleteKey(t.Context(), "k@2"); err != nil {
+		f.RestoreHost(func() {
+			if err := f.Leader().UndeleteKey(t.Context(), "k@2"); err != nil {
 				t.Fatal(err)
 			}
 		})
-		if made, err := l.Follower().Encrypt(t.Context(), "k", []byte("text"), nil); err != nil || made.Version != 1 {
+		if made, err := f.Follower().Encrypt(t.Context(), "k", []byte("text"), nil); err != nil || made.Version != 1 {
 			t.Errorf("encrypted under version %d: %v", made.Version, err)
 		}
 	})
@@ -158,13 +158,13 @@ func TestKeysAreUsedAfterAPutBack(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
 		var ahead atomic.Int64
-		l := clustertest.Start(t, 3, nodetest.Options{Hosted: true, Now: func(int) time.Time { return time.Now().Add(time.Duration(ahead.Load())) }})
-		alice := clustertest.AddUser(l, "alice", []string{""}, fsm.Sign)
-		l.Create(l.Leader(), "before", hsm.Ed25519)
-		l.RestoreHost(func() { l.Create(l.Leader(), "since", hsm.Ed25519) })
-		restarted, broken := l.Members[0], l.Members[1]
+		f := clustertest.Start(t, 3, nodetest.Options{Hosted: true, Now: func(int) time.Time { return time.Now().Add(time.Duration(ahead.Load())) }})
+		alice := clustertest.AddUser(f, "alice", []string{""}, fsm.Sign)
+		f.Create(f.Leader(), "before", hsm.Ed25519)
+		f.RestoreHost(func() { f.Create(f.Leader(), "since", hsm.Ed25519) })
+		restarted, broken := f.Members[0], f.Members[1]
 		restarted.Restart()
-		l.Ready(restarted)
+		f.Ready(restarted)
 		time.Sleep(time.Minute) // so that it knows the leader
 		use := func(m *nodetest.Member, key string) error {
 			_, err := m.UseKey(t.Context(), alice, node.KeyUse{Key: key, Verb: fsm.Sign, Input: []byte("text")})
@@ -183,7 +183,7 @@ func TestKeysAreUsedAfterAPutBack(t *testing.T) {
 		}
 		broken.Device.Heal()
 		ahead.Store(int64(2 * time.Hour))
-		for _, m := range l.Members {
+		for _, m := range f.Members {
 			err := use(m, "before")
 			if said := m.Explain(err); !errors.Is(err, node.ErrStale) || !strings.Contains(said.(*api.Error).Hint, "cluster go-on") {
 				t.Errorf("%s uses keys for longer than without a majority: %v, %+v", m.Name, err, said)
@@ -191,12 +191,12 @@ func TestKeysAreUsedAfterAPutBack(t *testing.T) {
 			if err := m.Ready(); err == nil || !strings.Contains(err.Error(), "put back") {
 				t.Errorf("%s is ready: %v", m.Name, err)
 			}
-			l.Signs(m, "before") // the program itself
+			f.Signs(m, "before") // the program itself
 			go m.HandOnLead(t.Context())
 		}
-		term := l.Leader().Embedder.CurrentTerm()
+		term := f.Leader().Embedder.CurrentTerm()
 		time.Sleep(time.Minute)
-		if now := l.Leader().Embedder.CurrentTerm(); now > term+1 { // once, if the member that has restarted led
+		if now := f.Leader().Embedder.CurrentTerm(); now > term+1 { // once, if the member that has restarted led
 			t.Errorf("the lead was handed on %d times between nodes that can do the same", now-term)
 		}
 	})
@@ -207,8 +207,8 @@ func TestKeysAreUsedAfterAPutBack(t *testing.T) {
 func TestStatusWarnsOfAPutBack(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
-		l := clustertest.Start(t, 3, nodetest.Options{Hosted: true})
-		b := clustertest.NewBrowser(t, l.Cluster, l.Operators[0].Key)
+		f := clustertest.Start(t, 3, nodetest.Options{Hosted: true})
+		b := clustertest.NewBrowser(t, f.Cluster, f.Operators[0].Key)
 		warns := func(m *nodetest.Member) bool {
 			t.Helper()
 			status := clustertest.Read[api.Status](t, b.Get(m, "/v1/status"))
@@ -218,26 +218,26 @@ func TestStatusWarnsOfAPutBack(t *testing.T) {
 			}
 			return at >= 0
 		}
-		l.Create(l.Leader(), "before", hsm.Ed25519)
-		if warns(l.Leader()) {
+		f.Create(f.Leader(), "before", hsm.Ed25519)
+		if warns(f.Leader()) {
 			t.Error("a warning without a restore")
 		}
-		l.RestoreHost(func() { l.Create(l.Leader(), "since", hsm.Ed25519) })
-		restarted := l.Members[0]
+		f.RestoreHost(func() { f.Create(f.Leader(), "since", hsm.Ed25519) })
+		restarted := f.Members[0]
 		restarted.Restart()
-		l.Eventually("the restarted node is ready", func() bool { return restarted.Ready() == nil })
-		for _, m := range l.Members {
+		f.Eventually("the restarted node is ready", func() bool { return restarted.Ready() == nil })
+		for _, m := range f.Members {
 			if !warns(m) {
 				t.Errorf("%s has no warning", m.Name)
 			}
 			if err := m.Ready(); err != nil {
 				t.Errorf("%s uses keys, and is not ready: %v", m.Name, err)
 			}
-			l.Signs(m, "before")
+			f.Signs(m, "before")
 		}
-		l.GoOn(t)
+		f.GoOn(t)
 		time.Sleep(time.Minute)
-		for _, m := range l.Members {
+		for _, m := range f.Members {
 			if warns(m) {
 				t.Errorf("%s still warns after the cluster has gone on", m.Name)
 			}
@@ -250,10 +250,10 @@ func TestStatusWarnsOfAPutBack(t *testing.T) {
 func TestABackupFromBeforeTheClusterIsRefused(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
-		l := clustertest.Start(t, 3, nodetest.Options{Hosted: true})
-		b := clustertest.NewBrowser(t, l.Cluster, l.Operators[0].Key)
-		l.Create(l.Leader(), "before", hsm.Ed25519)
-		host := l.Leader().Embedder.Raft
+		f := clustertest.Start(t, 3, nodetest.Options{Hosted: true})
+		b := clustertest.NewBrowser(t, f.Cluster, f.Operators[0].Key)
+		f.Create(f.Leader(), "before", hsm.Ed25519)
+		host := f.Leader().Embedder.Raft
 		snapshot := host.Snapshot()
 		if err := snapshot.Error(); err != nil {
 			t.Fatal(err)
@@ -262,7 +262,7 @@ func TestABackupFromBeforeTheClusterIsRefused(t *testing.T) {
 		if err != nil {
 			t.Fatal(err)
 		}
-		l.Create(l.Leader(), "since", hsm.Ed25519)
+		f.Create(f.Leader(), "since", hsm.Ed25519)
 		early := bytes.NewBuffer(make([]byte, 8)) // the host has a section before and after that of the custodians
 		if _, err := node.NewReplica().Snapshot().WriteTo(early); err != nil {
 			t.Fatal(err)
@@ -275,7 +275,7 @@ func TestABackupFromBeforeTheClusterIsRefused(t *testing.T) {
 			t.Fatal(err)
 		}
 		time.Sleep(time.Minute)
-		running, restarted := l.Leader(), l.Follower()
+		running, restarted := f.Leader(), f.Follower()
 		restarted.Restart()
 		time.Sleep(time.Minute)
 		for _, m := range []*nodetest.Member{running, restarted} {
@@ -286,14 +286,16 @@ func TestABackupFromBeforeTheClusterIsRefused(t *testing.T) {
 					t.Fatalf("%s does not refuse", m.Name)
 				}
 				said := m.Explain(err).(*api.Error)
-				if said.Code != api.CodeWrongState || !strings.Contains(said.Message+said.Hint, "before the custodians had a cluster") || !strings.Contains(said.Hint, "made after cluster init") {
+				if said.Code != api.CodeWrongState || !strings.Contains(said.Message+said.Hint, "before the custodians had a cluster") ||
+					!strings.Contains(said.Hint, "made after cluster init") {
 					t.Errorf("%s: %#v", m.Name, said)
 				}
 			}
 		}
 		status := clustertest.Read[api.Status](t, b.Get(running, "/v1/status"))
 		at := slices.Index(status.Topics, api.TopicRestored)
-		if !status.Node.BackupTooOld || at < 0 || !strings.Contains(status.Warnings[at], "restore a later backup") || strings.Contains(strings.Join(status.Warnings, " "), "go-on") {
+		if !status.Node.BackupTooOld || at < 0 || !strings.Contains(status.Warnings[at], "restore a later backup") ||
+			strings.Contains(strings.Join(status.Warnings, " "), "go-on") {
 			t.Errorf("too old: %v: %q", status.Node.BackupTooOld, status.Warnings)
 		}
 
@@ -304,10 +306,10 @@ func TestABackupFromBeforeTheClusterIsRefused(t *testing.T) {
 		if clustertest.Read[api.Status](t, b.Get(running, "/v1/status")).Node.BackupTooOld {
 			t.Error("the later backup is called too old")
 		}
-		l.GoOn(t)
+		f.GoOn(t)
 		time.Sleep(time.Minute)
-		for _, m := range l.Members {
-			l.Signs(m, "before")
+		for _, m := range f.Members {
+			f.Signs(m, "before")
 		}
 	})
 }

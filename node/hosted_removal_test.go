@@ -26,48 +26,48 @@ import (
 // servers.
 func startHosted(t *testing.T, n int, removeAfter time.Duration) *clustertest.Fixture {
 	t.Helper()
-	l := clustertest.Start(t, n, nodetest.Options{Hosted: true})
-	l.CrashAll()
-	for _, m := range l.Members {
+	f := clustertest.Start(t, n, nodetest.Options{Hosted: true})
+	f.CrashAll()
+	for _, m := range f.Members {
 		m.Config.RemoveAfter = removeAfter
 		m.Start()
 	}
-	for _, m := range l.Members {
-		l.Ready(m)
+	for _, m := range f.Members {
+		f.Ready(m)
 	}
-	return l
+	return f
 }
 
 // hostRemoves makes the host remove the servers of these members, as it does when they are dead.
-func hostRemoves(l *clustertest.Fixture, members ...*nodetest.Member) {
-	l.T.Helper()
+func hostRemoves(f *clustertest.Fixture, members ...*nodetest.Member) {
+	f.T.Helper()
 	for _, m := range members {
-		l.Eventually("the host removes "+m.Name, func() bool {
-			return l.Leader().Embedder.RemoveServer(raft.ServerID(m.Name), 0, time.Second).Error() == nil
+		f.Eventually("the host removes "+m.Name, func() bool {
+			return f.Leader().Embedder.RemoveServer(raft.ServerID(m.Name), 0, time.Second).Error() == nil
 		})
 	}
 }
 
 // hostTakesBack starts a member that is down, and makes the host add its server again.
-func hostTakesBack(l *clustertest.Fixture, m *nodetest.Member) {
-	l.T.Helper()
-	leader := l.Leader()
+func hostTakesBack(f *clustertest.Fixture, m *nodetest.Member) {
+	f.T.Helper()
+	leader := f.Leader()
 	m.Start()
 	if err := leader.Embedder.AddVoter(raft.ServerID(m.Name), raft.ServerAddress(m.Host+":7300"), 0, time.Second).Error(); err != nil {
-		l.T.Fatal(err)
+		f.T.Fatal(err)
 	}
 }
 
 // sharePort lets a member that is down use a port on which its program listens, so that it cannot
 // have another address.
-func sharePort(l *clustertest.Fixture, m *nodetest.Member) {
-	l.T.Helper()
-	own := l.Network.Host(m.Host)
+func sharePort(f *clustertest.Fixture, m *nodetest.Member) {
+	f.T.Helper()
+	own := f.Network.Host(m.Host)
 	listener, err := own.Listen(m.Config.Listen)
 	if err != nil {
-		l.T.Fatal(err)
+		f.T.Fatal(err)
 	}
-	l.T.Cleanup(func() { listener.Close() })
+	f.T.Cleanup(func() { listener.Close() })
 	shared := transport.NewShared(m.Config.Listen, own.Dial)
 	m.Config.Network = shared
 	go func() {
@@ -81,8 +81,8 @@ func sharePort(l *clustertest.Fixture, m *nodetest.Member) {
 	}()
 }
 
-func isMember(l *clustertest.Fixture, id dkek.NodeID) bool {
-	_, ok := l.Leader().View().Member(id)
+func isMember(f *clustertest.Fixture, id dkek.NodeID) bool {
+	_, ok := f.Leader().View().Member(id)
 	return ok
 }
 
@@ -108,24 +108,24 @@ func removalSaid(t *testing.T, at *nodetest.Member, name string) (*api.Removal, 
 func TestACustodianComesBackWithItsServer(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
-		l := startHosted(t, 4, time.Minute)
-		l.Create(l.Leader(), "before", hsm.Ed25519)
-		away := l.Follower()
+		f := startHosted(t, 4, time.Minute)
+		f.Create(f.Leader(), "before", hsm.Ed25519)
+		away := f.Follower()
 		id := away.ID()
 		away.Crash()
-		hostRemoves(l, away)
+		hostRemoves(f, away)
 		time.Sleep(50 * time.Second)
-		l.Create(l.Leader(), "meanwhile", hsm.Ed25519)
-		hostTakesBack(l, away)
+		f.Create(f.Leader(), "meanwhile", hsm.Ed25519)
+		hostTakesBack(f, away)
 		time.Sleep(time.Minute)
-		if away.ID() != id || !isMember(l, id) {
+		if away.ID() != id || !isMember(f, id) {
 			t.Fatal("the custodian is no member any more")
 		}
-		l.Create(away, "after", hsm.Ed25519)
+		f.Create(away, "after", hsm.Ed25519)
 		for _, key := range []string{"before", "meanwhile"} {
-			l.Signs(away, key)
+			f.Signs(away, key)
 		}
-		if removal, warning := removalSaid(t, l.Leader(), away.Name); removal != nil || warning != "" {
+		if removal, warning := removalSaid(t, f.Leader(), away.Name); removal != nil || warning != "" {
 			t.Errorf("status still says %+v, %q", removal, warning)
 		}
 	})
@@ -145,24 +145,24 @@ func (c *lineCounter) Write(line []byte) (int, error) {
 func TestACustodianIsRemovedAfterItsServer(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
-		l := startHosted(t, 4, time.Minute)
-		l.Create(l.Leader(), "before", hsm.Ed25519)
-		away := l.Follower()
+		f := startHosted(t, 4, time.Minute)
+		f.Create(f.Leader(), "before", hsm.Ed25519)
+		away := f.Follower()
 		id := away.ID()
 		away.Crash()
-		hostRemoves(l, away)
+		hostRemoves(f, away)
 		time.Sleep(50 * time.Second)
-		if !isMember(l, id) {
+		if !isMember(f, id) {
 			t.Fatal("the custodian was removed too early")
 		}
 		time.Sleep(20 * time.Second)
-		if isMember(l, id) {
+		if isMember(f, id) {
 			t.Fatal("the custodian is still a member")
 		}
-		sharePort(l, away)
+		sharePort(f, away)
 		var logged lineCounter
 		away.Config.Logger = slog.New(slog.NewTextHandler(&logged, nil))
-		hostTakesBack(l, away)
+		hostTakesBack(f, away)
 		<-away.Done()
 		time.Sleep(5 * time.Second)
 		before := logged.Load()
@@ -183,14 +183,14 @@ func TestACustodianIsRemovedAfterItsServer(t *testing.T) {
 		}
 		away.Crash()
 		clustertest.Empty(away)
-		sharePort(l, away)
-		clustertest.JoinAgain(t, l.Cluster, away)
-		reshare := clustertest.OpenReshare(t, l.Leader(), node.CeremonyOptions{})
-		l.Approve(reshare, 1)
-		l.Done(reshare)
-		l.Provision(away)
-		l.Ready(away)
-		l.Signs(away, "before")
+		sharePort(f, away)
+		clustertest.JoinAgain(t, f.Cluster, away)
+		reshare := clustertest.OpenReshare(t, f.Leader(), node.CeremonyOptions{})
+		f.Approve(reshare, 1)
+		f.Done(reshare)
+		f.Provision(away)
+		f.Ready(away)
+		f.Signs(away, "before")
 	})
 }
 
@@ -199,25 +199,25 @@ func TestACustodianIsRemovedAfterItsServer(t *testing.T) {
 func TestEachLeaderCountsTheAbsenceAgain(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
-		l := startHosted(t, 4, time.Minute)
-		first, away := l.Leader(), l.Follower()
+		f := startHosted(t, 4, time.Minute)
+		first, away := f.Leader(), f.Follower()
 		id := away.ID()
-		second := l.Members[slices.IndexFunc(l.Members, func(m *nodetest.Member) bool { return m != away && m != first })]
+		second := f.Members[slices.IndexFunc(f.Members, func(m *nodetest.Member) bool { return m != away && m != first })]
 		away.Crash()
-		hostRemoves(l, away)
+		hostRemoves(f, away)
 		time.Sleep(50 * time.Second)
 		for _, next := range []*nodetest.Member{second, first} {
-			l.Eventually(next.Name+" leads", func() bool {
-				l.Leader().Embedder.LeadershipTransferToServer(raft.ServerID(next.Name), raft.ServerAddress(next.Host+":7300")).Error()
-				return l.Leader() == next
+			f.Eventually(next.Name+" leads", func() bool {
+				f.Leader().Embedder.LeadershipTransferToServer(raft.ServerID(next.Name), raft.ServerAddress(next.Host+":7300")).Error()
+				return f.Leader() == next
 			})
 			time.Sleep(50 * time.Second)
-			if !isMember(l, id) {
+			if !isMember(f, id) {
 				t.Fatal("the custodian was removed too early")
 			}
 		}
 		time.Sleep(20 * time.Second)
-		if isMember(l, id) {
+		if isMember(f, id) {
 			t.Error("the custodian is still a member")
 		}
 	})
@@ -228,34 +228,35 @@ func TestEachLeaderCountsTheAbsenceAgain(t *testing.T) {
 func TestAHostThatRemovesSeveralServers(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
-		l := startHosted(t, 5, time.Minute) // it takes 3 holders
-		l.Create(l.Leader(), "before", hsm.Ed25519)
+		f := startHosted(t, 5, time.Minute) // it takes 3 holders
+		f.Create(f.Leader(), "before", hsm.Ed25519)
 		var away []*nodetest.Member
 		for range 3 {
-			m := l.Follower()
+			m := f.Follower()
 			away = append(away, m)
 			m.Crash()
-			hostRemoves(l, m)
+			hostRemoves(f, m)
 		}
 		ids := map[dkek.NodeID]bool{}
-		for m := range l.Leader().View().Members() {
+		for m := range f.Leader().View().Members() {
 			ids[m.ID] = true
 		}
 		time.Sleep(6 * time.Minute)
 		for id := range ids {
-			if !isMember(l, id) {
+			if !isMember(f, id) {
 				t.Fatal("a custodian was removed whose share is needed")
 			}
 		}
-		if removal, warning := removalSaid(t, l.Leader(), away[0].Name); removal == nil || !strings.Contains(removal.Prevented, "3 are needed") || !strings.Contains(warning, removal.Prevented) {
+		if removal, warning := removalSaid(t, f.Leader(), away[0].Name); removal == nil || !strings.Contains(removal.Prevented, "3 are needed") ||
+			!strings.Contains(warning, removal.Prevented) {
 			t.Errorf("status says %+v, %q", removal, warning)
 		}
-		hostTakesBack(l, away[0])
-		l.Eventually("the two others are removed", func() bool { return l.Leader().View().Count(fsm.TableMembers) == 3 })
-		if !isMember(l, away[0].ID()) {
+		hostTakesBack(f, away[0])
+		f.Eventually("the two others are removed", func() bool { return f.Leader().View().Count(fsm.TableMembers) == 3 })
+		if !isMember(f, away[0].ID()) {
 			t.Error("the custodian that is back was removed")
 		}
-		l.Signs(away[0], "before")
+		f.Signs(away[0], "before")
 	})
 }
 
@@ -264,14 +265,14 @@ func TestAHostThatRemovesSeveralServers(t *testing.T) {
 func TestStatusNamesAnAbsentMember(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
-		l := startHosted(t, 4, 0)
-		away := l.Follower()
+		f := startHosted(t, 4, 0)
+		away := f.Follower()
 		id := away.ID()
 		away.Crash()
-		hostRemoves(l, away)
+		hostRemoves(f, away)
 		gone := time.Now()
 		time.Sleep(10 * time.Second)
-		for _, m := range l.Members {
+		for _, m := range f.Members {
 			if m == away {
 				continue
 			}
@@ -285,12 +286,13 @@ func TestStatusNamesAnAbsentMember(t *testing.T) {
 				}
 			}
 		}
-		if lose := clustertest.StatusOnSocket(t.Context(), l.Leader().Node).CanLose; lose.Voters != 1 || lose.Shares != 0 { // 3 of 3 voters, 3 of 4 holders with a threshold of 3
+		// 3 of 3 voters, 3 of 4 holders with a threshold of 3
+		if lose := clustertest.StatusOnSocket(t.Context(), f.Leader().Node).CanLose; lose.Voters != 1 || lose.Shares != 0 {
 			t.Errorf("what can be lost: %+v", lose)
 		}
-		b := clustertest.NewBrowser(t, l.Cluster, l.Operators[0].Key)
-		clustertest.Read[api.Ack](t, b.Post(l.Leader(), "/v1/members/remove", api.MemberRemoveRequest{Node: away.Name}))
-		if isMember(l, id) {
+		b := clustertest.NewBrowser(t, f.Cluster, f.Operators[0].Key)
+		clustertest.Read[api.Ack](t, b.Post(f.Leader(), "/v1/members/remove", api.MemberRemoveRequest{Node: away.Name}))
+		if isMember(f, id) {
 			t.Error("it is still a member")
 		}
 	})
@@ -301,33 +303,35 @@ func TestStatusNamesAnAbsentMember(t *testing.T) {
 func TestAnAbsentMemberThatAnswers(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
-		l := startHosted(t, 4, 0) // it takes 3 holders
-		away := l.Follower()
+		f := startHosted(t, 4, 0) // it takes 3 holders
+		away := f.Follower()
 		id := away.ID()
-		hostRemoves(l, away)
+		hostRemoves(f, away)
 		time.Sleep(10 * time.Second)
-		leader := l.Leader()
+		leader := f.Leader()
 		status := clustertest.StatusOnSocket(t.Context(), leader.Node)
 		for _, m := range status.Members {
 			if voter := m.Suffrage == "voter"; !m.Reachable || voter != (m.Name != away.Name) {
 				t.Errorf("status says of %s: %s, reached: %v", m.Name, m.Suffrage, m.Reachable)
 			}
 		}
-		if holders := status.Restore.Holders; len(holders) != 3 || slices.Contains(holders, away.Name) || status.CanLose.Voters != 1 || status.CanLose.Shares != 0 {
+		if holders := status.Restore.Holders; len(holders) != 3 || slices.Contains(holders, away.Name) || status.CanLose.Voters != 1 ||
+			status.CanLose.Shares != 0 {
 			t.Errorf("holders %v, what can be lost %+v", holders, status.CanLose)
 		}
-		if _, err := leader.OpenReshare(t.Context(), node.CeremonyOptions{}); !errors.Is(err, fsm.WrongState) || !strings.Contains(err.Error(), "no server of "+away.Name) {
+		if _, err := leader.OpenReshare(t.Context(), node.CeremonyOptions{}); !errors.Is(err, fsm.WrongState) ||
+			!strings.Contains(err.Error(), "no server of "+away.Name) {
 			t.Errorf("a reshare that gives it a share: %v", err)
 		}
-		blank := l.Members[slices.IndexFunc(l.Members, func(m *nodetest.Member) bool { return m != away && m != leader })]
+		blank := f.Members[slices.IndexFunc(f.Members, func(m *nodetest.Member) bool { return m != away && m != leader })]
 		blank.Crash()
 		blank.NewDevice()
 		blank.Start()
-		l.Provision(blank)
-		l.Ready(blank)
-		b := clustertest.NewBrowser(t, l.Cluster, l.Operators[0].Key)
+		f.Provision(blank)
+		f.Ready(blank)
+		b := clustertest.NewBrowser(t, f.Cluster, f.Operators[0].Key)
 		clustertest.Read[api.Ack](t, b.Post(leader, "/v1/members/remove", api.MemberRemoveRequest{Node: away.Name}))
-		if isMember(l, id) {
+		if isMember(f, id) {
 			t.Error("it is still a member")
 		}
 	})

@@ -175,27 +175,27 @@ func TestAHostThatMeddles(t *testing.T) {
 	}) {
 		t.Run(name, func(t *testing.T) {
 			synctest.Test(t, func(t *testing.T) {
-				l := clustertest.Start(t, 3, nodetest.Options{Hosted: true})
-				for _, m := range l.Members {
+				f := clustertest.Start(t, 3, nodetest.Options{Hosted: true})
+				for _, m := range f.Members {
 					m.Embedder.Meddle = func(log node.HostLog) node.HostLog { return meddler{log, meddle} }
 					m.Restart()
-					l.Ready(m)
+					f.Ready(m)
 				}
 				const count = 12
 				var making sync.WaitGroup
 				for i := range count {
-					making.Go(func() { l.Create(l.Members[i%3], fmt.Sprintf("key-%d", i), hsm.Ed25519) })
+					making.Go(func() { f.Create(f.Members[i%3], fmt.Sprintf("key-%d", i), hsm.Ed25519) })
 				}
 				making.Wait()
 				for i := range count {
-					l.Signs(l.Members[(i+1)%3], fmt.Sprintf("key-%d", i))
+					f.Signs(f.Members[(i+1)%3], fmt.Sprintf("key-%d", i))
 				}
-				l.Eventually("all agree", func() bool {
-					digest := l.Leader().View().Digest()
-					return !slices.ContainsFunc(l.Members, func(m *nodetest.Member) bool { return m.View().Digest() != digest })
+				f.Eventually("all agree", func() bool {
+					digest := f.Leader().View().Digest()
+					return !slices.ContainsFunc(f.Members, func(m *nodetest.Member) bool { return m.View().Digest() != digest })
 				})
 				keys := 0
-				for range l.Leader().View().Keys("", "") {
+				for range f.Leader().View().Keys("", "") {
 					keys++
 				}
 				if keys != count {
@@ -210,12 +210,13 @@ func TestAHostThatMeddles(t *testing.T) {
 func TestAHostThatForges(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
-		l := clustertest.Start(t, 3, nodetest.Options{Hosted: true})
-		l.Create(l.Leader(), "before", hsm.Ed25519)
-		leader := l.Leader()
+		f := clustertest.Start(t, 3, nodetest.Options{Hosted: true})
+		f.Create(f.Leader(), "before", hsm.Ed25519)
+		leader := f.Leader()
 		foreign, err := fsm.Encode(fsm.Command{
-			Header: fsm.Header{Request: clustertest.RequestID(1), Time: leader.Now().UnixMilli(), Actor: fsm.Actor{Who: leader.Fingerprint(), Node: leader.ID()}},
-			Body:   &fsm.TokenCreate{Name: "a way in", Expires: leader.Now().Add(time.Hour).UnixMilli()},
+			Header: fsm.Header{Request: clustertest.RequestID(1), Time: leader.Now().UnixMilli(),
+				Actor: fsm.Actor{Who: leader.Fingerprint(), Node: leader.ID()}},
+			Body: &fsm.TokenCreate{Name: "a way in", Expires: leader.Now().Add(time.Hour).UnixMilli()},
 		})
 		if err != nil {
 			t.Fatal(err)
@@ -228,10 +229,10 @@ func TestAHostThatForges(t *testing.T) {
 		for range leader.View().Tokens() {
 			t.Error("a member made a join token")
 		}
-		l.Create(l.Follower(), "after", hsm.Ed25519)
-		for _, m := range l.Members {
-			l.Signs(m, "before")
-			l.Signs(m, "after")
+		f.Create(f.Follower(), "after", hsm.Ed25519)
+		for _, m := range f.Members {
+			f.Signs(m, "before")
+			f.Signs(m, "after")
 		}
 	})
 }
@@ -241,24 +242,24 @@ func TestAHostThatForges(t *testing.T) {
 func TestAMemberThatTheHostRemoves(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
-		l := startHosted(t, 4, -1)
-		l.Create(l.Leader(), "key", hsm.Ed25519)
-		gone := l.Follower()
+		f := startHosted(t, 4, -1)
+		f.Create(f.Leader(), "key", hsm.Ed25519)
+		gone := f.Follower()
 		id := gone.ID()
-		if err := l.Leader().Embedder.RemoveServer(raft.ServerID(gone.Name), 0, time.Second).Error(); err != nil {
+		if err := f.Leader().Embedder.RemoveServer(raft.ServerID(gone.Name), 0, time.Second).Error(); err != nil {
 			t.Fatal(err)
 		}
-		l.Eventually("it is no member", func() bool {
-			_, ok := l.Leader().View().Removed(id)
+		f.Eventually("it is no member", func() bool {
+			_, ok := f.Leader().View().Removed(id)
 			return ok
 		})
 		gone.Crash()
-		l.Create(l.Leader(), "after", hsm.Ed25519)
-		l.Signs(l.Follower(), "key")
-		reshare := clustertest.OpenReshare(t, l.Leader(), node.CeremonyOptions{})
-		l.Approve(reshare, 1)
-		l.Done(reshare)
-		if row := clustertest.ProvenEverywhere(t, l.Cluster, 2); row.Plan.HolderIndex(id) >= 0 || len(row.Plan.Holders) != 3 {
+		f.Create(f.Leader(), "after", hsm.Ed25519)
+		f.Signs(f.Follower(), "key")
+		reshare := clustertest.OpenReshare(t, f.Leader(), node.CeremonyOptions{})
+		f.Approve(reshare, 1)
+		f.Done(reshare)
+		if row := clustertest.ProvenEverywhere(t, f.Cluster, 2); row.Plan.HolderIndex(id) >= 0 || len(row.Plan.Holders) != 3 {
 			t.Errorf("holders after the reshare: %v", row.Plan.Holders)
 		}
 	})
@@ -269,31 +270,31 @@ func TestAMemberThatTheHostRemoves(t *testing.T) {
 func TestASlowDeviceAndTheHost(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
-		l := clustertest.Start(t, 3, nodetest.Options{Hosted: true})
-		for _, m := range l.Members {
+		f := clustertest.Start(t, 3, nodetest.Options{Hosted: true})
+		for _, m := range f.Members {
 			m.Device.Hook(func(hsmtest.Call) { time.Sleep(5 * time.Second) }, nil)
 		}
-		term := l.Leader().Embedder.CurrentTerm()
+		term := f.Leader().Embedder.CurrentTerm()
 		var making sync.WaitGroup
 		ctx, cancel := context.WithCancel(t.Context())
 		for i := range 9 {
-			making.Go(func() { l.Members[i%3].CreateKey(ctx, node.KeySpec{Name: fmt.Sprintf("key-%d", i), Type: hsm.Ed25519}) })
+			making.Go(func() { f.Members[i%3].CreateKey(ctx, node.KeySpec{Name: fmt.Sprintf("key-%d", i), Type: hsm.Ed25519}) })
 		}
 		longest := time.Duration(0)
 		for range 1000 {
 			start := time.Now()
-			if _, err := l.Leader().Embedder.Count(); err != nil {
+			if _, err := f.Leader().Embedder.Count(); err != nil {
 				t.Fatal(err)
 			}
 			longest = max(longest, time.Since(start))
 			time.Sleep(20 * time.Millisecond)
 		}
-		if now := l.Leader().Embedder.CurrentTerm(); longest > 100*time.Millisecond || now != term {
+		if now := f.Leader().Embedder.CurrentTerm(); longest > 100*time.Millisecond || now != term {
 			t.Errorf("an entry of the host's took %v, and term %d became %d", longest, term, now)
 		}
 		cancel()
 		making.Wait()
-		for _, m := range l.Members {
+		for _, m := range f.Members {
 			m.Device.Hook(nil, nil)
 		}
 	})
@@ -304,11 +305,11 @@ func TestIdleCustodiansLeaveTheHostsLogAlone(t *testing.T) {
 	t.Parallel()
 	clustertest.SkipUnderRace(t)
 	synctest.Test(t, func(t *testing.T) {
-		l := clustertest.Start(t, 3, nodetest.Options{Hosted: true})
+		f := clustertest.Start(t, 3, nodetest.Options{Hosted: true})
 		time.Sleep(time.Minute)
-		before := l.Leader().Embedder.LastIndex()
+		before := f.Leader().Embedder.LastIndex()
 		time.Sleep(10 * time.Minute)
-		if entries := l.Leader().Embedder.LastIndex() - before; entries > 200 { // a barrier every ten seconds from each member
+		if entries := f.Leader().Embedder.LastIndex() - before; entries > 200 { // a barrier every ten seconds from each member
 			t.Errorf("%d entries in ten minutes", entries)
 		}
 	})
@@ -319,20 +320,20 @@ func TestIdleCustodiansLeaveTheHostsLogAlone(t *testing.T) {
 func TestAnUnknownCommandSealsCustodyAlone(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
-		l := clustertest.Start(t, 3, nodetest.Options{Hosted: true})
-		for _, m := range l.Members {
+		f := clustertest.Start(t, 3, nodetest.Options{Hosted: true})
+		for _, m := range f.Members {
 			clustertest.Upgrade(t, m)
 		}
-		for _, m := range l.Members {
-			l.Eventually("the next version is in force", func() bool {
+		for _, m := range f.Members {
+			f.Eventually("the next version is in force", func() bool {
 				cluster, _ := m.View().Cluster()
 				return cluster.Version == clustertest.NextVersion || m.Err() != nil
 			})
 		}
-		if err := l.Leader().Embedder.Raft.Apply(nodetest.Tag([]byte("of the next version")), time.Second).Error(); err != nil {
+		if err := f.Leader().Embedder.Raft.Apply(nodetest.Tag([]byte("of the next version")), time.Second).Error(); err != nil {
 			t.Fatal(err)
 		}
-		for _, m := range l.Members {
+		for _, m := range f.Members {
 			<-m.Done()
 			if err := m.Err(); !errors.Is(err, fsm.ErrUnknownKind) {
 				t.Errorf("%s stopped: %v", m.Name, err)
@@ -340,12 +341,12 @@ func TestAnUnknownCommandSealsCustodyAlone(t *testing.T) {
 		}
 		count := func() {
 			t.Helper()
-			l.Eventually("the host goes on", func() bool {
-				return slices.ContainsFunc(l.Members, func(m *nodetest.Member) bool { _, err := m.Embedder.Count(); return err == nil })
+			f.Eventually("the host goes on", func() bool {
+				return slices.ContainsFunc(f.Members, func(m *nodetest.Member) bool { _, err := m.Embedder.Count(); return err == nil })
 			})
 		}
 		count()
-		m := l.Members[0]
+		m := f.Members[0]
 		if err := m.Embedder.Raft.Snapshot().Error(); err != nil {
 			t.Fatal(err)
 		}
@@ -370,24 +371,24 @@ func TestAnUnknownCommandSealsCustodyAlone(t *testing.T) {
 func TestAHostThatIsPutBack(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
-		l := clustertest.Start(t, 3, nodetest.Options{Hosted: true})
-		l.Create(l.Leader(), "before", hsm.Ed25519)
-		snapshot := l.Leader().Embedder.Raft.Snapshot()
+		f := clustertest.Start(t, 3, nodetest.Options{Hosted: true})
+		f.Create(f.Leader(), "before", hsm.Ed25519)
+		snapshot := f.Leader().Embedder.Raft.Snapshot()
 		if err := snapshot.Error(); err != nil {
 			t.Fatal(err)
 		}
 		for i := range 3 {
-			l.Create(l.Members[i], fmt.Sprintf("since-%d", i), hsm.Ed25519)
+			f.Create(f.Members[i], fmt.Sprintf("since-%d", i), hsm.Ed25519)
 		}
 		time.Sleep(time.Minute)
 		meta, backup, err := snapshot.Open()
 		if err != nil {
 			t.Fatal(err)
 		}
-		if err := l.Leader().Embedder.Raft.Restore(meta, backup, time.Minute); err != nil {
+		if err := f.Leader().Embedder.Raft.Restore(meta, backup, time.Minute); err != nil {
 			t.Fatal(err)
 		}
-		for _, m := range l.Members {
+		for _, m := range f.Members {
 			if _, err := m.CreateKey(t.Context(), node.KeySpec{Name: "new", Type: hsm.Ed25519}); err == nil || !strings.Contains(err.Error(), "put back") {
 				t.Errorf("%s: a key is made in a state that was put back: %v", m.Name, err)
 			}
@@ -396,49 +397,50 @@ func TestAHostThatIsPutBack(t *testing.T) {
 				t.Errorf("%s: a key is disabled in a state that was put back: %v", m.Name, err)
 			}
 			cancel()
-			l.Signs(m, "before")
-			l.Signs(m, "since-1") // the node still has it
+			f.Signs(m, "before")
+			f.Signs(m, "since-1") // the node still has it
 		}
-		l.Eventually("it has noticed that itself", func() bool {
-			_, err := l.Members[1].PlanNewIncarnation(t.Context(), "to see")
+		f.Eventually("it has noticed that itself", func() bool {
+			_, err := f.Members[1].PlanNewIncarnation(t.Context(), "to see")
 			return err == nil
 		})
 		// If a host ends before its leader has learned that the host has entries after
 		// the restored snapshot, the leader sends that snapshot forever: hashicorp/raft
 		// up to 1.8.0 does, see seamLog.
 		time.Sleep(time.Second)
-		l.Members[1].Restart() // a restart does not help either
-		if _, err := l.Members[1].CreateKey(t.Context(), node.KeySpec{Name: "new", Type: hsm.Ed25519}); err == nil {
+		f.Members[1].Restart() // a restart does not help either
+		if _, err := f.Members[1].CreateKey(t.Context(), node.KeySpec{Name: "new", Type: hsm.Ed25519}); err == nil {
 			t.Error("a key is made after a restart in a state that was put back")
 		}
-		l.Eventually("it is ready, as keys can be used", func() bool { return l.Members[1].Ready() == nil })
-		if _, err := l.Members[1].Key(t.Context(), "before"); err != nil && strings.Contains(err.Error(), "by itself") {
+		f.Eventually("it is ready, as keys can be used", func() bool { return f.Members[1].Ready() == nil })
+		if _, err := f.Members[1].Key(t.Context(), "before"); err != nil && strings.Contains(err.Error(), "by itself") {
 			t.Errorf("status does not say that operators must act: %v", err)
 		}
 
-		operator := l.Operators[0]
-		b := clustertest.NewBrowser(t, l.Cluster, operator.Key)
-		refused := b.Post(l.Members[1], "/v1/keys", api.KeyCreateRequest{Name: "new", Type: "ed25519"})
+		operator := f.Operators[0]
+		b := clustertest.NewBrowser(t, f.Cluster, operator.Key)
+		refused := b.Post(f.Members[1], "/v1/keys", api.KeyCreateRequest{Name: "new", Type: "ed25519"})
 		clustertest.WantCode(t, refused, api.CodeWrongState)
 		if said := refused.Failure(); !strings.Contains(said.Hint, "nodectl cluster go-on") {
 			t.Errorf("the error does not say what to do: %+v", said)
 		}
-		file := clustertest.Read[api.IncarnationPlan](t, b.Post(l.Members[1], "/v1/cluster/plan", api.IncarnationPlanRequest{Reason: "the host was restored"})).Plan
+		file := clustertest.Read[api.IncarnationPlan](t,
+			b.Post(f.Members[1], "/v1/cluster/plan", api.IncarnationPlanRequest{Reason: "the host was restored"})).Plan
 		plan, _, err := node.ParseRecoveryPlan(file)
 		if err != nil {
 			t.Fatal(err)
 		}
-		clustertest.WantCode(t, b.Post(l.Members[1], "/v1/cluster/go-on", api.IncarnationRequest{Plan: file}), api.CodeNotAllowed)
+		clustertest.WantCode(t, b.Post(f.Members[1], "/v1/cluster/go-on", api.IncarnationRequest{Plan: file}), api.CodeNotAllowed)
 		signature, err := fsm.SignMessage(operator.Key, fsm.DomainRecover, plan.Statement)
 		if err != nil {
 			t.Fatal(err)
 		}
 		approvals := []api.Approval{{Operator: operator.Public().Fingerprint().String(), Signature: signature}}
-		clustertest.Read[api.Ack](t, b.Post(l.Members[1], "/v1/cluster/go-on", api.IncarnationRequest{Plan: file, Approvals: approvals}))
-		for _, m := range l.Members {
-			l.Create(m, "new-"+m.Name, hsm.Ed25519)
-			l.Signs(m, "before")
-			l.Eventually("what was made since is kept aside", func() bool { return len(clustertest.CountedObjects(m.Node).Aside) > 0 })
+		clustertest.Read[api.Ack](t, b.Post(f.Members[1], "/v1/cluster/go-on", api.IncarnationRequest{Plan: file, Approvals: approvals}))
+		for _, m := range f.Members {
+			f.Create(m, "new-"+m.Name, hsm.Ed25519)
+			f.Signs(m, "before")
+			f.Eventually("what was made since is kept aside", func() bool { return len(clustertest.CountedObjects(m.Node).Aside) > 0 })
 		}
 	})
 }
@@ -449,30 +451,30 @@ func TestAHostThatIsPutBack(t *testing.T) {
 func TestALeaderThatKnowsNothingOfWhatIsGone(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
-		l := clustertest.Start(t, 3, nodetest.Options{Hosted: true})
-		l.Create(l.Leader(), "before", hsm.Ed25519)
-		unaware := l.Follower()
-		snapshot := l.Leader().Embedder.Raft.Snapshot()
+		f := clustertest.Start(t, 3, nodetest.Options{Hosted: true})
+		f.Create(f.Leader(), "before", hsm.Ed25519)
+		unaware := f.Follower()
+		snapshot := f.Leader().Embedder.Raft.Snapshot()
 		if err := snapshot.Error(); err != nil {
 			t.Fatal(err)
 		}
 		unaware.Crash()
-		l.Create(l.Leader(), "since", hsm.Ed25519)
-		l.Eventually("both have it", func() bool { return l.Leader().View().Digest() == l.Follower().View().Digest() })
+		f.Create(f.Leader(), "since", hsm.Ed25519)
+		f.Eventually("both have it", func() bool { return f.Leader().View().Digest() == f.Follower().View().Digest() })
 		meta, backup, err := snapshot.Open()
 		if err != nil {
 			t.Fatal(err)
 		}
-		if err := l.Leader().Embedder.Raft.Restore(meta, backup, time.Minute); err != nil {
+		if err := f.Leader().Embedder.Raft.Restore(meta, backup, time.Minute); err != nil {
 			t.Fatal(err)
 		}
 		unaware.Start()
-		l.Eventually("it leads", func() bool {
-			l.Leader().Embedder.LeadershipTransferToServer(raft.ServerID(unaware.Name), raft.ServerAddress(unaware.Host+":7300")).Error()
-			return l.Leader() == unaware
+		f.Eventually("it leads", func() bool {
+			f.Leader().Embedder.LeadershipTransferToServer(raft.ServerID(unaware.Name), raft.ServerAddress(unaware.Host+":7300")).Error()
+			return f.Leader() == unaware
 		})
-		l.Create(unaware, "new", hsm.Ed25519)
-		for _, m := range l.Members {
+		f.Create(unaware, "new", hsm.Ed25519)
+		for _, m := range f.Members {
 			if m == unaware {
 				continue
 			}

@@ -46,16 +46,16 @@ func TestOnlyTheProgramUsesKeysByAnOldState(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		var ahead atomic.Int64
 		var held atomic.Bool
-		l := clustertest.Start(t, 3, nodetest.Options{Hosted: true, Now: func(int) time.Time { return time.Now().Add(time.Duration(ahead.Load())) }})
-		l.Create(l.Leader(), "k", hsm.ECDSAP256)
-		alice := clustertest.AddUser(l, "alice", []string{"k"}, fsm.Sign)
-		for _, m := range l.Members {
+		f := clustertest.Start(t, 3, nodetest.Options{Hosted: true, Now: func(int) time.Time { return time.Now().Add(time.Duration(ahead.Load())) }})
+		f.Create(f.Leader(), "k", hsm.ECDSAP256)
+		alice := clustertest.AddUser(f, "alice", []string{"k"}, fsm.Sign)
+		for _, m := range f.Members {
 			m.Embedder.Meddle = func(log node.HostLog) node.HostLog { return stuck{log, &held} }
 			m.Restart()
-			l.Signs(m, "k")
+			f.Signs(m, "k")
 		}
-		m := l.Follower()
-		other := node.Caller{Kind: node.CallerMember, Fingerprint: l.Leader().Fingerprint(), Name: l.Leader().Name}
+		m := f.Follower()
+		other := node.Caller{Kind: node.CallerMember, Fingerprint: f.Leader().Fingerprint(), Name: f.Leader().Name}
 		use := func(caller node.Caller) error {
 			_, err := m.UseKey(t.Context(), caller, node.KeyUse{Key: "k", Verb: fsm.Sign, Input: clustertest.Digest[:], Hash: crypto.SHA256})
 			return err
@@ -75,13 +75,13 @@ func TestOnlyTheProgramUsesKeysByAnOldState(t *testing.T) {
 				t.Errorf("%s: %v", name, err)
 			}
 		}
-		l.Network.Isolate(m.Host)
-		l.Eventually("it has no leader", func() bool { return m.Embedder.Leader() == "" })
+		f.Network.Isolate(m.Host)
+		f.Eventually("it has no leader", func() bool { return m.Embedder.Leader() == "" })
 		if err := use(m.Self()); !errors.Is(err, node.ErrStale) {
 			t.Errorf("the program of a member that is cut off: %v", err)
 		}
 		m.Restart()
-		l.Network.Isolate(m.Host)
+		f.Network.Isolate(m.Host)
 		if err := use(m.Self()); !errors.Is(err, node.ErrStale) {
 			t.Errorf("after a restart: %v", err)
 		}
@@ -92,28 +92,29 @@ func TestOnlyTheProgramUsesKeysByAnOldState(t *testing.T) {
 func TestAProgramThatComesBackUsesNoDisabledKey(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
-		l := clustertest.Start(t, 3, nodetest.Options{Hosted: true})
-		l.Create(l.Leader(), "k", hsm.ECDSAP256)
-		m := l.Follower()
-		l.Signs(m, "k")
+		f := clustertest.Start(t, 3, nodetest.Options{Hosted: true})
+		f.Create(f.Leader(), "k", hsm.ECDSAP256)
+		m := f.Follower()
+		f.Signs(m, "k")
 		m.Crash()
 		for i := range 100 { // more than Raft sends in one message
-			if err := l.Leader().LabelKey(t.Context(), "k", map[string]string{"n": fmt.Sprint(i)}); err != nil {
+			if err := f.Leader().LabelKey(t.Context(), "k", map[string]string{"n": fmt.Sprint(i)}); err != nil {
 				t.Fatal(err)
 			}
 		}
-		if err := l.Leader().DisableKey(t.Context(), "k"); err != nil {
+		if err := f.Leader().DisableKey(t.Context(), "k"); err != nil {
 			t.Fatal(err)
 		}
-		l.Network.Delay(l.Leader().Host, m.Host, 100*time.Millisecond)
+		f.Network.Delay(f.Leader().Host, m.Host, 100*time.Millisecond)
 		m.Start()
-		l.Eventually("its log has a leader", func() bool { return m.Embedder.Leader() != "" })
+		f.Eventually("its log has a leader", func() bool { return m.Embedder.Leader() != "" })
 		if key, _ := m.View().Key("k"); key == nil {
 			t.Fatal("the member has not kept its state")
 		} else if version, _ := m.View().Version(key.ID, 1); version.State != fsm.Enabled {
 			t.Fatal("the member knows already that the key is disabled")
 		}
-		if _, err := m.UseKey(t.Context(), m.Self(), node.KeyUse{Key: "k", Verb: fsm.Sign, Input: clustertest.Digest[:], Hash: crypto.SHA256}); !errors.Is(err, fsm.WrongState) {
+		if _, err := m.UseKey(t.Context(), m.Self(), node.KeyUse{Key: "k", Verb: fsm.Sign, Input: clustertest.Digest[:], Hash: crypto.SHA256}); !errors.Is(err,
+			fsm.WrongState) {
 			t.Errorf("a disabled key is used: %v", err)
 		}
 	})

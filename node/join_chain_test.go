@@ -30,7 +30,8 @@ func TestJoinAfterManyGoverns(t *testing.T) {
 			return size
 		}
 		for i := 0; records() < 1<<20; i++ {
-			opened, err := m.OpenGovern(t.Context(), fsm.Proposal{Operators: operators, Approvals: 1}, node.CeremonyOptions{Reason: strings.Repeat("r", fsm.MaxReason)})
+			opened, err := m.OpenGovern(t.Context(), fsm.Proposal{Operators: operators, Approvals: 1},
+				node.CeremonyOptions{Reason: strings.Repeat("r", fsm.MaxReason)})
 			if err != nil {
 				t.Fatal(err)
 			}

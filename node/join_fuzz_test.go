@@ -31,5 +31,6 @@ func FuzzJoinAnswers(f *testing.F) {
 			t.Fatalf("%+v is accepted", join.Chain)
 		}
 	}, joinAnswer{[]members.Sponsor{{Node: "n"}}, []fsm.GovernRecord{{Number: 1, Set: set}}},
-		local.Report{State: api.StateSealed, Restored: &local.Restored{Total: 1, Done: 2, Failed: 3, Unable: 1, Full: true}}, api.DeviceDetails{Label: "l"}, api.Ack{Index: 1})
+		local.Report{State: api.StateSealed, Restored: &local.Restored{Total: 1, Done: 2, Failed: 3, Unable: 1, Full: true}}, api.DeviceDetails{Label: "l"},
+		api.Ack{Index: 1})
 }

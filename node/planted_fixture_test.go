@@ -129,7 +129,8 @@ func (l *life) usesKeys() {
 	rand.Read(plaintext)
 	l.planted["plaintext"] = plaintext
 	for _, key := range []hsm.KeyType{hsm.AES256, hsm.RSA2048} {
-		sealed := clustertest.Read[api.EncryptResponse](l.t, l.heard("encrypt", ask("/v1/key/encrypt", api.EncryptRequest{Key: string(key), Plaintext: plaintext})))
+		sealed := clustertest.Read[api.EncryptResponse](l.t,
+			l.heard("encrypt", ask("/v1/key/encrypt", api.EncryptRequest{Key: string(key), Plaintext: plaintext})))
 		l.own["plaintext"] = ask("/v1/key/decrypt", api.DecryptRequest{Key: string(key), Ciphertext: sealed.Ciphertext}).Body
 		sealed.Ciphertext[20] ^= 1
 		l.heard("decrypt what was changed", ask("/v1/key/decrypt", api.DecryptRequest{Key: string(key), Ciphertext: sealed.Ciphertext}))
@@ -329,7 +330,8 @@ func (l *life) isAskedEverything() {
 				l.t.Errorf("%s: %d %s", route.Name, r.Status, r.Body)
 			}
 		}
-		for who, b := range map[string]*clustertest.Browser{"no key": clustertest.NewBrowser(l.t, l.Cluster, nil), "an unknown key": clustertest.NewBrowser(l.t, l.Cluster, key)} {
+		for who, b := range map[string]*clustertest.Browser{"no key": clustertest.NewBrowser(l.t, l.Cluster, nil),
+			"an unknown key": clustertest.NewBrowser(l.t, l.Cluster, key)} {
 			l.heard(route.Name+" with "+who, b.Send(l.Leader(), route.Method, route.Path, clustertest.NewRequestID(), nil))
 		}
 	}

@@ -18,10 +18,10 @@ import (
 func TestRights(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
-		l := clustertest.Start(t, 3, nodetest.Options{})
-		m := l.Leader()
-		alice := clustertest.AddUser(l, "alice", []string{"app/"}, fsm.Create|fsm.Sign|fsm.List)
-		bob := clustertest.AddUser(l, "bob", []string{"app/"}, fsm.Sign)
+		f := clustertest.Start(t, 3, nodetest.Options{})
+		m := f.Leader()
+		alice := clustertest.AddUser(f, "alice", []string{"app/"}, fsm.Create|fsm.Sign|fsm.List)
+		bob := clustertest.AddUser(f, "bob", []string{"app/"}, fsm.Sign)
 		ctx := t.Context()
 		sign := func(caller node.Caller, key string) error {
 			_, err := m.UseKey(ctx, caller, node.KeyUse{Key: key, Verb: fsm.Sign, Input: clustertest.Digest[:], Hash: crypto.SHA256})
@@ -37,7 +37,7 @@ func TestRights(t *testing.T) {
 		if _, err := m.CreateAsForTest(ctx, alice, node.KeySpec{Name: "app/hers", Type: hsm.ECDSAP256, Clients: only}); err != nil {
 			t.Fatal(err)
 		}
-		l.Create(m, "theirs", hsm.ECDSAP256)
+		f.Create(m, "theirs", hsm.ECDSAP256)
 		for _, c := range []struct {
 			who     node.Caller
 			key     string
@@ -74,7 +74,7 @@ func TestRights(t *testing.T) {
 			t.Errorf("alice with her own key, one hop away: %v", err)
 		}
 		m.Device.Heal()
-		for _, other := range l.Members {
+		for _, other := range f.Members {
 			if other == m {
 				continue
 			}
@@ -85,7 +85,7 @@ func TestRights(t *testing.T) {
 				t.Errorf("a key that names nobody: %v", err)
 			}
 		}
-		if err := m.ProposeAs(ctx, l.Operators[0].Public().Fingerprint(), &fsm.ClientRemove{Fingerprint: bob.Fingerprint}); err != nil {
+		if err := m.ProposeAs(ctx, f.Operators[0].Public().Fingerprint(), &fsm.ClientRemove{Fingerprint: bob.Fingerprint}); err != nil {
 			t.Fatal(err)
 		}
 		if err := sign(bob, "app/k"); !errors.Is(err, fsm.NotAllowed) {

@@ -191,7 +191,8 @@ func TestAStaleTokenIsCalledSo(t *testing.T) {
 	if err := json.Unmarshal(answer, &said); err != nil {
 		t.Fatal(err)
 	}
-	if said.Code != api.CodeExpired || !strings.Contains(said.Message, "the token is stale: ") || !strings.Contains(said.Message, "127.0.0.1:7400 holds the key") || !strings.Contains(said.Hint, "cluster token") {
+	if said.Code != api.CodeExpired || !strings.Contains(said.Message, "the token is stale: ") ||
+		!strings.Contains(said.Message, "127.0.0.1:7400 holds the key") || !strings.Contains(said.Hint, "cluster token") {
 		t.Errorf("%+v", said)
 	}
 	text, err = (&api.JoinToken{Cluster: [16]byte{1}, Address: "127.0.0.1:7401", Fingerprint: [32]byte{2}, Govern: 1}).Text()

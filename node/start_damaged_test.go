@@ -81,23 +81,24 @@ func TestADamagedMemoryOfTheMembersIsLeftAside(t *testing.T) {
 func TestAnEmptyFolderBesideAUsedDeviceIsTold(t *testing.T) {
 	t.Parallel()
 	clustertest.NeedsOwnRaft(t)
-	l := clustertest.Start(t, 1, nodetest.Options{})
-	m := l.Members[0]
+	f := clustertest.Start(t, 1, nodetest.Options{})
+	m := f.Members[0]
 	folder := m.Config.Memory
 	for _, used := range []bool{false, true} { // an enrolment leaves a DKEK and no key
 		if used {
-			l.Create(m, "k", hsm.ECDSAP256)
+			f.Create(m, "k", hsm.ECDSAP256)
 		}
 		m.Close()
 		m.Config.Memory = &node.Memory{}
 		m.Start()
-		if missing := clustertest.StatusOnSocket(t.Context(), m.Node).Node.Missing; !strings.Contains(missing, "in no cluster") || strings.Contains(missing, "not mounted") != used {
+		if missing := clustertest.StatusOnSocket(t.Context(), m.Node).Node.Missing; !strings.Contains(missing, "in no cluster") ||
+			strings.Contains(missing, "not mounted") != used {
 			t.Errorf("with a key in the device %v, it says %q", used, missing)
 		}
 		m.Close()
 		m.Config.Memory = folder
 		m.Start()
-		l.Leader()
-		l.Ready(m)
+		f.Leader()
+		f.Ready(m)
 	}
 }

@@ -54,21 +54,21 @@ func both(t *testing.T, members int, test func(*fixture)) {
 	}
 }
 
-func (l *fixture) create(name string, keyType hsm.KeyType, usage ...api.Verb) api.Key {
-	l.Helper()
-	key, err := l.CreateKey(l.Context(), api.KeyCreateRequest{Name: name, Type: string(keyType), Usage: usage})
+func (f *fixture) create(name string, keyType hsm.KeyType, usage ...api.Verb) api.Key {
+	f.Helper()
+	key, err := f.CreateKey(f.Context(), api.KeyCreateRequest{Name: name, Type: string(keyType), Usage: usage})
 	if err != nil {
-		l.Fatalf("create %s: %v", name, err)
+		f.Fatalf("create %s: %v", name, err)
 	}
 	return key
 }
 
-func (l *fixture) public(key api.Key, number uint32) crypto.PublicKey {
-	l.Helper()
+func (f *fixture) public(key api.Key, number uint32) crypto.PublicKey {
+	f.Helper()
 	version, usable := agent.Version(key, number)
 	public, err := x509.ParsePKIXPublicKey(version.Public)
 	if !usable || err != nil {
-		l.Fatalf("%s@%d: usable %v, %v", key.Name, number, usable, err)
+		f.Fatalf("%s@%d: usable %v, %v", key.Name, number, usable, err)
 	}
 	return public
 }
@@ -76,15 +76,15 @@ func (l *fixture) public(key api.Key, number uint32) crypto.PublicKey {
 var digest = sha256.Sum256([]byte("text"))
 
 // signs reports whether the key with this public half signs for ref.
-func (l *fixture) signs(ref string, public crypto.PublicKey) bool {
-	l.Helper()
+func (f *fixture) signs(ref string, public crypto.PublicKey) bool {
+	f.Helper()
 	message, hash := digest[:], crypto.SHA256
 	if _, whole := public.(ed25519.PublicKey); whole {
 		hash = 0
 	}
-	signature, err := l.Sign(l.Context(), ref, message, hash)
+	signature, err := f.Sign(f.Context(), ref, message, hash)
 	if err != nil {
-		l.Fatalf("sign with %s: %v", ref, err)
+		f.Fatalf("sign with %s: %v", ref, err)
 	}
 	switch public := public.(type) {
 	case ed25519.PublicKey:
@@ -98,25 +98,25 @@ func (l *fixture) signs(ref string, public crypto.PublicKey) bool {
 }
 
 func TestKeysOfEachType(t *testing.T) {
-	both(t, 1, func(l *fixture) {
+	both(t, 1, func(f *fixture) {
 		for _, keyType := range hsm.KeyTypes() {
 			name := "types/" + string(keyType)
 			switch {
 			case keyType == hsm.RSA3072 || keyType == hsm.RSA4096: // skipped: they work like shorter ones, and take long to make
 			case keyType == hsm.RSA1024 || keyType == hsm.ECDSAP192: // weak: the cluster's policy forbids them
 			case keyType.Symmetric():
-				l.create(name, keyType)
-				sealed, err := l.Encrypt(l.Context(), name, []byte("secret"), []byte("row"))
+				f.create(name, keyType)
+				sealed, err := f.Encrypt(f.Context(), name, []byte("secret"), []byte("row"))
 				if err != nil {
-					l.Fatal(err)
+					f.Fatal(err)
 				}
-				if plain, err := l.Decrypt(l.Context(), agent.Ref(name, sealed.Version), sealed.Ciphertext, []byte("row")); err != nil ||
+				if plain, err := f.Decrypt(f.Context(), agent.Ref(name, sealed.Version), sealed.Ciphertext, []byte("row")); err != nil ||
 					string(plain) != "secret" {
-					l.Errorf("%s: %q, %v", name, plain, err)
+					f.Errorf("%s: %q, %v", name, plain, err)
 				}
 			default:
-				if !l.signs(name, l.public(l.create(name, keyType), 0)) {
-					l.Errorf("%s: another key signed", name)
+				if !f.signs(name, f.public(f.create(name, keyType), 0)) {
+					f.Errorf("%s: another key signed", name)
 				}
 			}
 		}
@@ -124,110 +124,110 @@ func TestKeysOfEachType(t *testing.T) {
 }
 
 func TestRSA(t *testing.T) {
-	both(t, 1, func(l *fixture) {
-		public := l.public(l.create("rsa", hsm.RSA2048), 0).(*rsa.PublicKey)
+	both(t, 1, func(f *fixture) {
+		public := f.public(f.create("rsa", hsm.RSA2048), 0).(*rsa.PublicKey)
 		pss := &rsa.PSSOptions{SaltLength: rsa.PSSSaltLengthEqualsHash, Hash: crypto.SHA256}
-		if signature, err := l.Sign(l.Context(), "rsa", digest[:], pss); err != nil || rsa.VerifyPSS(public, crypto.SHA256, digest[:], signature, pss) != nil {
-			l.Errorf("PSS: %v", err)
+		if signature, err := f.Sign(f.Context(), "rsa", digest[:], pss); err != nil || rsa.VerifyPSS(public, crypto.SHA256, digest[:], signature, pss) != nil {
+			f.Errorf("PSS: %v", err)
 		}
 		sealed, err := rsa.EncryptOAEP(sha256.New(), rand.Reader, public, []byte("secret"), []byte("label"))
 		if err != nil {
-			l.Fatal(err)
+			f.Fatal(err)
 		}
 		oaep := &rsa.OAEPOptions{Hash: crypto.SHA256, Label: []byte("label")}
-		if plain, err := l.DecryptRSA(l.Context(), "rsa@1", sealed, oaep); err != nil || string(plain) != "secret" {
-			l.Errorf("OAEP: %q, %v", plain, err)
+		if plain, err := f.DecryptRSA(f.Context(), "rsa@1", sealed, oaep); err != nil || string(plain) != "secret" {
+			f.Errorf("OAEP: %q, %v", plain, err)
 		}
 	})
 }
 
 func TestDerive(t *testing.T) {
-	both(t, 1, func(l *fixture) {
-		public, err := l.public(l.create("ecdh", hsm.ECDSAP256, api.VerbDerive), 0).(*ecdsa.PublicKey).ECDH()
+	both(t, 1, func(f *fixture) {
+		public, err := f.public(f.create("ecdh", hsm.ECDSAP256, api.VerbDerive), 0).(*ecdsa.PublicKey).ECDH()
 		if err != nil {
-			l.Fatal(err)
+			f.Fatal(err)
 		}
 		peer, err := ecdh.P256().GenerateKey(rand.Reader)
 		if err != nil {
-			l.Fatal(err)
+			f.Fatal(err)
 		}
 		want, err := peer.ECDH(public)
 		if err != nil {
-			l.Fatal(err)
+			f.Fatal(err)
 		}
 		der, err := x509.MarshalPKIXPublicKey(peer.PublicKey())
 		if err != nil {
-			l.Fatal(err)
+			f.Fatal(err)
 		}
-		if shared, err := l.Derive(l.Context(), "ecdh", der); err != nil || !bytes.Equal(shared, want) {
-			l.Errorf("derived %x, %v, want %x", shared, err, want)
+		if shared, err := f.Derive(f.Context(), "ecdh", der); err != nil || !bytes.Equal(shared, want) {
+			f.Errorf("derived %x, %v, want %x", shared, err, want)
 		}
 	})
 }
 
 func TestVersions(t *testing.T) {
-	both(t, 1, func(l *fixture) {
-		l.create("ec", hsm.ECDSAP256)
-		key, err := l.RotateKey(l.Context(), "ec")
+	both(t, 1, func(f *fixture) {
+		f.create("ec", hsm.ECDSAP256)
+		key, err := f.RotateKey(f.Context(), "ec")
 		if err != nil || key.Newest != 2 || len(key.Versions) != 2 {
-			l.Fatalf("rotated: %+v, %v", key, err)
+			f.Fatalf("rotated: %+v, %v", key, err)
 		}
 		for ref, number := range map[string]uint32{"ec": 2, "ec@1": 1, "ec@2": 2} {
-			if !l.signs(ref, l.public(key, number)) {
-				l.Errorf("%s does not sign by version %d", ref, number)
+			if !f.signs(ref, f.public(key, number)) {
+				f.Errorf("%s does not sign by version %d", ref, number)
 			}
 		}
-		l.create("aes", hsm.AES256)
-		old, err := l.Encrypt(l.Context(), "aes", []byte("old"), nil)
+		f.create("aes", hsm.AES256)
+		old, err := f.Encrypt(f.Context(), "aes", []byte("old"), nil)
 		if err != nil {
-			l.Fatal(err)
+			f.Fatal(err)
 		}
-		if _, err := l.RotateKey(l.Context(), "aes"); err != nil {
-			l.Fatal(err)
+		if _, err := f.RotateKey(f.Context(), "aes"); err != nil {
+			f.Fatal(err)
 		}
-		if sealed, err := l.Encrypt(l.Context(), "aes", []byte("new"), nil); err != nil || old.Version != 1 || sealed.Version != 2 {
-			l.Errorf("encrypted by version %d, then by %d, %v", old.Version, sealed.Version, err)
+		if sealed, err := f.Encrypt(f.Context(), "aes", []byte("new"), nil); err != nil || old.Version != 1 || sealed.Version != 2 {
+			f.Errorf("encrypted by version %d, then by %d, %v", old.Version, sealed.Version, err)
 		}
-		if plain, err := l.Decrypt(l.Context(), "aes@1", old.Ciphertext, nil); err != nil || string(plain) != "old" {
-			l.Errorf("version 1 decrypts to %q, %v", plain, err)
+		if plain, err := f.Decrypt(f.Context(), "aes@1", old.Ciphertext, nil); err != nil || string(plain) != "old" {
+			f.Errorf("version 1 decrypts to %q, %v", plain, err)
 		}
 	})
 }
 
 // Refusals have the same code from a client and from an embedded node.
 func TestRefusals(t *testing.T) {
-	both(t, 1, func(l *fixture) {
-		ctx := l.Context()
-		manager := l.Custodian.(agent.Manager)
-		l.create("ec", hsm.ECDSAP256)
-		l.create("aes", hsm.AES256)
-		l.create("off", hsm.ECDSAP256)
-		if _, err := l.RotateKey(ctx, "off"); err != nil {
-			l.Fatal(err)
+	both(t, 1, func(f *fixture) {
+		ctx := f.Context()
+		manager := f.Custodian.(agent.Manager)
+		f.create("ec", hsm.ECDSAP256)
+		f.create("aes", hsm.AES256)
+		f.create("off", hsm.ECDSAP256)
+		if _, err := f.RotateKey(ctx, "off"); err != nil {
+			f.Fatal(err)
 		}
 		if _, err := manager.DisableKey(ctx, "off@1"); err != nil {
-			l.Fatal(err)
+			f.Fatal(err)
 		}
-		l.create("gone", hsm.AES256)
+		f.create("gone", hsm.AES256)
 		if _, err := manager.DeleteKey(ctx, "gone"); err != nil {
-			l.Fatal(err)
+			f.Fatal(err)
 		}
 		somebody := strings.Repeat("ab", 32)
-		if _, err := l.CreateKey(ctx, api.KeyCreateRequest{Name: "theirs", Type: "aes-256", Clients: []string{somebody}}); err != nil {
-			l.Fatal(err)
+		if _, err := f.CreateKey(ctx, api.KeyCreateRequest{Name: "theirs", Type: "aes-256", Clients: []string{somebody}}); err != nil {
+			f.Fatal(err)
 		}
-		sign := func(ref string) error { _, err := l.Sign(ctx, ref, digest[:], crypto.SHA256); return err }
+		sign := func(ref string) error { _, err := f.Sign(ctx, ref, digest[:], crypto.SHA256); return err }
 		encrypt := func(ref string, text, additional int) error {
-			_, err := l.Encrypt(ctx, ref, make([]byte, text), make([]byte, additional))
+			_, err := f.Encrypt(ctx, ref, make([]byte, text), make([]byte, additional))
 			return err
 		}
-		decrypt := func(ref string, size int) error { _, err := l.Decrypt(ctx, ref, make([]byte, size), nil); return err }
-		show := func(name string) error { _, err := l.Key(ctx, name); return err }
-		create := func(request api.KeyCreateRequest) error { _, err := l.CreateKey(ctx, request); return err }
-		rotate := func(name string) error { _, err := l.RotateKey(ctx, name); return err }
-		random := func(n int) error { _, err := l.Random(ctx, n); return err }
-		derive := func(ref string) error { _, err := l.Derive(ctx, ref, []byte("peer")); return err }
-		decryptRSA := func(ref string) error { _, err := l.DecryptRSA(ctx, ref, make([]byte, 256), nil); return err }
+		decrypt := func(ref string, size int) error { _, err := f.Decrypt(ctx, ref, make([]byte, size), nil); return err }
+		show := func(name string) error { _, err := f.Key(ctx, name); return err }
+		create := func(request api.KeyCreateRequest) error { _, err := f.CreateKey(ctx, request); return err }
+		rotate := func(name string) error { _, err := f.RotateKey(ctx, name); return err }
+		random := func(n int) error { _, err := f.Random(ctx, n); return err }
+		derive := func(ref string) error { _, err := f.Derive(ctx, ref, []byte("peer")); return err }
+		decryptRSA := func(ref string) error { _, err := f.DecryptRSA(ctx, ref, make([]byte, 256), nil); return err }
 		for _, c := range []struct {
 			what string
 			err  error
@@ -262,38 +262,38 @@ func TestRefusals(t *testing.T) {
 		} {
 			var said *api.Error
 			if !errors.As(c.err, &said) || said.Code != c.want || said.Node == "" {
-				l.Errorf("%s: %#v, want code %s", c.what, c.err, c.want)
+				f.Errorf("%s: %#v, want code %s", c.what, c.err, c.want)
 			}
 		}
 	})
 }
 
 func TestManage(t *testing.T) {
-	both(t, 1, func(l *fixture) {
-		ctx := l.Context()
-		manager := l.Custodian.(agent.Manager)
-		l.create("k", hsm.AES256)
+	both(t, 1, func(f *fixture) {
+		ctx := f.Context()
+		manager := f.Custodian.(agent.Manager)
+		f.create("k", hsm.AES256)
 		state := func(key api.Key, err error) string {
-			l.Helper()
+			f.Helper()
 			if err != nil {
-				l.Fatal(err)
+				f.Fatal(err)
 			}
 			return key.Versions[0].State
 		}
 		if got := state(manager.DisableKey(ctx, "k@1")); got != api.VersionDisabled {
-			l.Errorf("disabled: %s", got)
+			f.Errorf("disabled: %s", got)
 		}
 		if got := state(manager.EnableKey(ctx, "k")); got != api.VersionEnabled {
-			l.Errorf("enabled: %s", got)
+			f.Errorf("enabled: %s", got)
 		}
 		if key, err := manager.LabelKey(ctx, "k", map[string]string{"for": "rows"}); err != nil || key.Labels["for"] != "rows" {
-			l.Errorf("labels: %v, %v", key.Labels, err)
+			f.Errorf("labels: %v, %v", key.Labels, err)
 		}
 		if got := state(manager.DeleteKey(ctx, "k")); got != api.VersionPending {
-			l.Errorf("deleted: %s", got)
+			f.Errorf("deleted: %s", got)
 		}
-		if random, err := l.Random(ctx, 20); err != nil || len(random) != 20 {
-			l.Errorf("%d random bytes, %v", len(random), err)
+		if random, err := f.Random(ctx, 20); err != nil || len(random) != 20 {
+			f.Errorf("%d random bytes, %v", len(random), err)
 		}
 	})
 }
@@ -301,17 +301,17 @@ func TestManage(t *testing.T) {
 // A version that was made at another node can be used at once, because programs check a
 // signature with the version that it names.
 func TestOtherNodesKeysAreThere(t *testing.T) {
-	both(t, 3, func(l *fixture) {
-		maker := l.cluster.Leader()
-		if _, err := maker.CreateKey(l.Context(), node.KeySpec{Name: "k", Type: hsm.AES256}); err != nil {
-			l.Fatal(err)
+	both(t, 3, func(f *fixture) {
+		maker := f.cluster.Leader()
+		if _, err := maker.CreateKey(f.Context(), node.KeySpec{Name: "k", Type: hsm.AES256}); err != nil {
+			f.Fatal(err)
 		}
 		for number := uint32(2); number < 10; number++ {
-			if _, err := maker.RotateKey(l.Context(), "k", node.RequestID{}); err != nil {
-				l.Fatal(err)
+			if _, err := maker.RotateKey(f.Context(), "k", node.RequestID{}); err != nil {
+				f.Fatal(err)
 			}
-			if key, err := l.Key(l.Context(), "k"); err != nil || key.Newest != number {
-				l.Fatalf("the newest version is %d, %v, want %d", key.Newest, err, number)
+			if key, err := f.Key(f.Context(), "k"); err != nil || key.Newest != number {
+				f.Fatalf("the newest version is %d, %v, want %d", key.Newest, err, number)
 			}
 		}
 	})
@@ -365,26 +365,26 @@ func TestKeysLookTheSame(t *testing.T) {
 
 // When a caller's context ends, the error is that of the context, not a refusal.
 func TestContextEnds(t *testing.T) {
-	both(t, 1, func(l *fixture) {
-		l.create("k", hsm.AES256)
-		ctx, cancel := context.WithCancel(l.Context())
+	both(t, 1, func(f *fixture) {
+		f.create("k", hsm.AES256)
+		ctx, cancel := context.WithCancel(f.Context())
 		cancel()
 		var said *api.Error
-		if _, err := l.RotateKey(ctx, "k"); !errors.Is(err, context.Canceled) || errors.As(err, &said) {
-			l.Errorf("rotate: %v", err)
+		if _, err := f.RotateKey(ctx, "k"); !errors.Is(err, context.Canceled) || errors.As(err, &said) {
+			f.Errorf("rotate: %v", err)
 		}
 	})
 }
 
 // A call to a device that does not answer ends after a time.
 func TestDeviceHangs(t *testing.T) {
-	both(t, 1, func(l *fixture) {
-		l.create("k", hsm.AES256)
-		l.cluster.Members[0].Device.Plan(hsmtest.Plan{Op: hsmtest.OpSeal, Flavour: hsmtest.HangBefore, Times: -1})
-		ctx, cancel := context.WithTimeout(l.Context(), time.Hour)
+	both(t, 1, func(f *fixture) {
+		f.create("k", hsm.AES256)
+		f.cluster.Members[0].Device.Plan(hsmtest.Plan{Op: hsmtest.OpSeal, Flavour: hsmtest.HangBefore, Times: -1})
+		ctx, cancel := context.WithTimeout(f.Context(), time.Hour)
 		defer cancel()
-		if _, err := l.Encrypt(ctx, "k", []byte("secret"), nil); err == nil || ctx.Err() != nil {
-			l.Errorf("encrypt: %v", err)
+		if _, err := f.Encrypt(ctx, "k", []byte("secret"), nil); err == nil || ctx.Err() != nil {
+			f.Errorf("encrypt: %v", err)
 		}
 	})
 }

@@ -42,12 +42,14 @@ func TestOperatorsRevokeWhileARequiredSinkFails(t *testing.T) {
 			}
 			signature, err := fsm.SignMessage(alice.Key, fsm.DomainApproval, opened.Open)
 			clustertest.Must(t, err)
-			err = as(alice, api.CeremonyApprove, api.CeremonySignRequest{ID: opened.ID, Operator: alice.Public().Fingerprint().String(), Signature: signature}, &approved)
+			err = as(alice, api.CeremonyApprove, api.CeremonySignRequest{ID: opened.ID, Operator: alice.Public().Fingerprint().String(), Signature: signature},
+				&approved)
 			return opened, approved, err
 		}
 		_, err := m.CreateKey(ctx, node.KeySpec{Name: "k", Type: hsm.ECDSAP256})
 		clustertest.Must(t, err)
-		clustertest.Must(t, as(alice, api.ClientAdd, api.ClientAddRequest{Name: "app", Public: app.Public().Public, Role: api.User, Prefixes: []string{""}, Verbs: api.Verbs()}, nil))
+		clustertest.Must(t, as(alice, api.ClientAdd,
+			api.ClientAddRequest{Name: "app", Public: app.Public().Public, Role: api.User, Prefixes: []string{""}, Verbs: api.Verbs()}, nil))
 		addCarol := api.GovernRequest{Add: []api.OperatorKey{{Name: "carol", Public: carol.Public().Public}}}
 		_, _, err = govern(addCarol)
 		clustertest.Must(t, err)

@@ -31,13 +31,13 @@ type fileSink struct {
 }
 
 // withSink restarts a member with a required sink.
-func withSink(l *clustertest.Fixture, m *nodetest.Member) fileSink {
-	s := fileSink{l.T, filepath.Join(l.T.TempDir(), "audit.jsonl")}
-	l.T.Cleanup(func() { l.CrashAll(m) }) // before the folder is removed: the node would make the file again
+func withSink(f *clustertest.Fixture, m *nodetest.Member) fileSink {
+	s := fileSink{f.T, filepath.Join(f.T.TempDir(), "audit.jsonl")}
+	f.T.Cleanup(func() { f.CrashAll(m) }) // before the folder is removed: the node would make the file again
 	m.Close()
 	m.Config.AuditSinks = []node.AuditSink{{URL: "file:" + s.path, Required: true}}
 	m.Start()
-	l.Eventually("it is ready", func() bool { return m.Ready() == nil || errors.Is(m.Ready(), node.ErrDeviceBlank) })
+	f.Eventually("it is ready", func() bool { return m.Ready() == nil || errors.Is(m.Ready(), node.ErrDeviceBlank) })
 	time.Sleep(5 * time.Second) // it has reported its device
 	return s
 }
@@ -58,7 +58,8 @@ func (s fileSink) fail() (mend func()) {
 func (s fileSink) has(words string) bool {
 	content, _ := os.ReadFile(s.path)
 	for r := range auditlog.In(content) {
-		if strings.Join(strings.Fields(fmt.Sprintln(r.Action, r.Target, r.Name, r.Outcome, prefixed("via=", r.Via), prefixed("device=", r.Device))), " ") == words {
+		if strings.Join(strings.Fields(fmt.Sprintln(r.Action, r.Target, r.Name, r.Outcome, prefixed("via=", r.Via), prefixed("device=", r.Device))),
+			" ") == words {
 			return true
 		}
 	}
@@ -91,10 +92,10 @@ func verifySinks(t *testing.T, sinks ...fileSink) {
 func TestNoOperationWithoutItsRecord(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
-		l := clustertest.Start(t, 2, nodetest.Options{Policy: fsm.Policy{Copies: 2}})
-		m, other, ctx := l.Members[1], l.Members[0], t.Context()
-		sink, b := withSink(l, m), clustertest.NewBrowser(t, l.Cluster, l.Operators[0].Key)
-		key := l.Create(m, "k", hsm.ECDSAP256)
+		f := clustertest.Start(t, 2, nodetest.Options{Policy: fsm.Policy{Copies: 2}})
+		m, other, ctx := f.Members[1], f.Members[0], t.Context()
+		sink, b := withSink(f, m), clustertest.NewBrowser(t, f.Cluster, f.Operators[0].Key)
+		key := f.Create(m, "k", hsm.ECDSAP256)
 		sign := func() ([]byte, error) { return key.Sign(nil, clustertest.Digest[:], crypto.SHA256) }
 		if _, err := sign(); err != nil || !sink.has("key.create k") || !sink.has("key.sign k@1 "+m.Name+" ok") {
 			t.Fatalf("a record is missing: %v", err)
@@ -128,7 +129,8 @@ func TestNoOperationWithoutItsRecord(t *testing.T) {
 		}
 		mend = sink.fail()
 		propose := func(name string) error {
-			return m.ProposeAs(ctx, l.Operators[0].Public().Fingerprint(), &fsm.ClientAdd{Name: name, Fingerprint: fsm.FingerprintOf([]byte(name)), Role: fsm.RoleAuditor})
+			return m.ProposeAs(ctx, f.Operators[0].Public().Fingerprint(),
+				&fsm.ClientAdd{Name: name, Fingerprint: fsm.FingerprintOf([]byte(name)), Role: fsm.RoleAuditor})
 		}
 		if err := propose("first"); !errors.Is(err, node.ErrOutcomeUnknown) {
 			t.Errorf("a change is acknowledged without a record: %v", err)
@@ -138,16 +140,18 @@ func TestNoOperationWithoutItsRecord(t *testing.T) {
 		if err := propose("second"); !errors.Is(err, node.ErrNotAppended) || !errors.Is(err, node.ErrAuditSink) {
 			t.Errorf("a change is not refused: %v", err)
 		}
-		if _, err := key.Sign(nil, make([]byte, 48), crypto.SHA384); !errors.Is(m.Ready(), node.ErrAuditSink) || m.Explain(err).(*api.Error).Code != api.CodeUnavailable {
+		if _, err := key.Sign(nil, make([]byte, 48), crypto.SHA384); !errors.Is(m.Ready(), node.ErrAuditSink) ||
+			m.Explain(err).(*api.Error).Code != api.CodeUnavailable {
 			t.Errorf("%v, %v", m.Ready(), err)
 		}
-		l.Create(other, "meanwhile", hsm.AES256) // needs m's vote, and its report of a copy
+		f.Create(other, "meanwhile", hsm.AES256) // needs m's vote, and its report of a copy
 		var status api.Status
 		json.Unmarshal(b.Get(m, "/v1/status").Body, &status)
 		if i := slices.Index(status.Topics, api.TopicAudit); i < 0 || !strings.Contains(status.Warnings[i], sink.path) {
 			t.Errorf("%q", status.Warnings)
 		}
-		if want := fmt.Sprintf("\nkeycustodian_audit_sink_up{mode=\"required\",sink=\"file:%s\"} 0\n", sink.path); !strings.Contains(string(b.Get(m, "/metrics").Body), want) {
+		if want := fmt.Sprintf("\nkeycustodian_audit_sink_up{mode=\"required\",sink=\"file:%s\"} 0\n",
+			sink.path); !strings.Contains(string(b.Get(m, "/metrics").Body), want) {
 			t.Errorf("the metrics lack %s", want)
 		}
 		mend()
@@ -162,11 +166,11 @@ func TestNoOperationWithoutItsRecord(t *testing.T) {
 func TestAForwardedUseNeedsBothRecords(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
-		l := clustertest.Start(t, 2, nodetest.Options{Policy: fsm.Policy{Copies: 2}})
-		asked, worker := l.Members[0], l.Members[1]
-		front, back := withSink(l, asked), withSink(l, worker)
-		l.Create(asked, "k", hsm.AES256)
-		bob := clustertest.AddUser(l, "bob", []string{"k"}, fsm.MAC)
+		f := clustertest.Start(t, 2, nodetest.Options{Policy: fsm.Policy{Copies: 2}})
+		asked, worker := f.Members[0], f.Members[1]
+		front, back := withSink(f, asked), withSink(f, worker)
+		f.Create(asked, "k", hsm.AES256)
+		bob := clustertest.AddUser(f, "bob", []string{"k"}, fsm.MAC)
 		time.Sleep(time.Second)
 		asked.Device.Plan(hsmtest.Plan{Times: -1, Err: &hsm.Error{Op: "any", Device: "test", Err: hsm.ErrGone}})
 		use := func() error {
@@ -190,23 +194,24 @@ func TestASinkIsFilledFromAnotherMember(t *testing.T) {
 	t.Parallel()
 	clustertest.SkipUnderRace(t)
 	synctest.Test(t, func(t *testing.T) {
-		l := clustertest.Start(t, 1, nodetest.Options{})
-		first := l.Members[0]
-		l.Create(first, "k", hsm.AES256)
+		f := clustertest.Start(t, 1, nodetest.Options{})
+		first := f.Members[0]
+		f.Create(first, "k", hsm.AES256)
 		for i := range fsm.MaxAudit + 100 {
-			if err := first.ProposeAs(t.Context(), l.Operators[0].Public().Fingerprint(), &fsm.KeyLabels{Name: "k"}); err != nil {
+			if err := first.ProposeAs(t.Context(), f.Operators[0].Public().Fingerprint(), &fsm.KeyLabels{Name: "k"}); err != nil {
 				t.Fatal(err)
 			}
 			if i == 1000 {
 				time.Sleep(time.Second) // it writes its first audit file
 			}
 		}
-		later := l.Add()
+		later := f.Add()
 		time.Sleep(5 * time.Second)
-		if err := errors.Join(clustertest.TakeSnapshot(later.Node), removeFile(later.Node, "audit/000000000000")); err != nil { // as if it had begun with a snapshot
+		// as if it had begun with a snapshot
+		if err := errors.Join(clustertest.TakeSnapshot(later.Node), removeFile(later.Node, "audit/000000000000")); err != nil {
 			t.Fatal(err)
 		}
-		sink := withSink(l, later)
+		sink := withSink(f, later)
 		time.Sleep(11 * time.Second)
 		verifySinks(t, sink)
 	})

@@ -14,33 +14,33 @@ import (
 
 func TestASlowSinkGetsSmallerBatches(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		l := newFixture(t, true)
-		l.store.mu.Lock()
-		l.store.perLine = 20 * time.Millisecond
-		l.store.mu.Unlock()
-		l.apply(l.state.with(1000, "key create"))
+		f := newFixture(t, true)
+		f.store.mu.Lock()
+		f.store.perLine = 20 * time.Millisecond
+		f.store.mu.Unlock()
+		f.apply(f.state.with(1000, "key create"))
 		time.Sleep(time.Minute)
-		if err := l.use(); err != nil {
+		if err := f.use(); err != nil {
 			t.Fatal(err)
 		}
-		l.complete(2 * maxBatch)
+		f.complete(2 * maxBatch)
 	})
 }
 
 func TestRepeatedRefusalsAreCounted(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		l := newFixture(t, true)
+		f := newFixture(t, true)
 		fail := func(key string, outcome api.Code) {
-			if err := l.RecordUse(t.Context(), local.AuditedUse{Key: key, Verb: fsm.Sign, Outcome: outcome}); err != nil {
+			if err := f.RecordUse(t.Context(), local.AuditedUse{Key: key, Verb: fsm.Sign, Outcome: outcome}); err != nil {
 				t.Fatal(err)
 			}
 		}
 		want := func(text string, count int) {
 			t.Helper()
 			synctest.Wait()
-			l.store.mu.Lock()
-			defer l.store.mu.Unlock()
-			if got := bytes.Count(bytes.Join(l.store.lines, nil), []byte(text)); got != count {
+			f.store.mu.Lock()
+			defer f.store.mu.Unlock()
+			if got := bytes.Count(bytes.Join(f.store.lines, nil), []byte(text)); got != count {
 				t.Errorf("%d records with %s, want %d", got, text, count)
 			}
 		}
@@ -62,9 +62,9 @@ func TestRepeatedRefusalsAreCounted(t *testing.T) {
 			fail("k@1", api.CodeLimited)
 		}
 		want(`"limited"`, 3)
-		l.close()
-		l.open()
+		f.close()
+		f.open()
 		want(`"2 more since `, 1)
-		l.complete(0)
+		f.complete(0)
 	})
 }

@@ -113,105 +113,105 @@ type fixture struct {
 }
 
 func newFixture(t *testing.T, required bool) *fixture {
-	l := &fixture{t: t, required: required, id: "1", state: chain{incarnation: 1}}
-	l.open()
-	t.Cleanup(l.close)
-	return l
+	f := &fixture{t: t, required: required, id: "1", state: chain{incarnation: 1}}
+	f.open()
+	t.Cleanup(f.close)
+	return f
 }
 
-func (l *fixture) open() {
-	n := local.New(local.Config{Name: "a", Logger: slog.New(slog.DiscardHandler), Files: &l.files, Clock: time.Now})
-	l.Sinks = NewSinks(n, []*auditsink.Sink{{Destination: &l.store, Name: "store", ID: l.id, Required: l.required}})
-	n.AuditTo(l.Sinks)
-	l.start(source{changed: l.changed.Next, members: func() []member { return l.others }, behind: func() bool { return false }, state: func() history {
-		l.stateMu.Lock()
-		defer l.stateMu.Unlock()
-		return l.state
+func (f *fixture) open() {
+	n := local.New(local.Config{Name: "a", Logger: slog.New(slog.DiscardHandler), Files: &f.files, Clock: time.Now})
+	f.Sinks = NewSinks(n, []*auditsink.Sink{{Destination: &f.store, Name: "store", ID: f.id, Required: f.required}})
+	n.AuditTo(f.Sinks)
+	f.start(source{changed: f.changed.Next, members: func() []member { return f.others }, behind: func() bool { return false }, state: func() history {
+		f.stateMu.Lock()
+		defer f.stateMu.Unlock()
+		return f.state
 	}})
 	synctest.Wait()
 }
 
-func (l *fixture) close() {
-	l.node.Close()
-	l.Close()
+func (f *fixture) close() {
+	f.node.Close()
+	f.Close()
 }
 
-func (l *fixture) apply(state chain) {
-	l.stateMu.Lock()
-	l.state = state
-	l.stateMu.Unlock()
-	l.changed.Fire()
+func (f *fixture) apply(state chain) {
+	f.stateMu.Lock()
+	f.state = state
+	f.stateMu.Unlock()
+	f.changed.Fire()
 }
 
-func (l *fixture) use() error {
-	return l.RecordUse(l.t.Context(), local.AuditedUse{Key: "k@1", Verb: fsm.Sign})
+func (f *fixture) use() error {
+	return f.RecordUse(f.t.Context(), local.AuditedUse{Key: "k@1", Verb: fsm.Sign})
 }
 
 // verify checks what the sink has, which must include the head of the state. It returns the problems.
-func (l *fixture) verify() (problems string, duplicates int) {
+func (f *fixture) verify() (problems string, duplicates int) {
 	synctest.Wait()
-	l.store.mu.Lock()
-	defer l.store.mu.Unlock()
+	f.store.mu.Lock()
+	defer f.store.mu.Unlock()
 	var v auditlog.Verifier
-	if err := v.Read("store", bytes.NewReader(bytes.Join(l.store.lines, []byte("\n")))); err != nil {
-		l.t.Fatal(err)
+	if err := v.Read("store", bytes.NewReader(bytes.Join(f.store.lines, []byte("\n")))); err != nil {
+		f.t.Fatal(err)
 	}
 	wanted := auditlog.Wanted{FromStart: true}
-	if seq, head := l.state.AuditHead(); seq > 0 {
+	if seq, head := f.state.AuditHead(); seq > 0 {
 		wanted.Heads = append(wanted.Heads, head)
 	}
 	r := v.Report(wanted)
 	return strings.Join(r.Problems, "\n"), r.Duplicates
 }
 
-func (l *fixture) complete(mostDuplicates int) {
-	l.t.Helper()
-	if problems, duplicates := l.verify(); problems != "" || duplicates > mostDuplicates {
-		l.t.Errorf("%d duplicates: %s", duplicates, problems)
+func (f *fixture) complete(mostDuplicates int) {
+	f.t.Helper()
+	if problems, duplicates := f.verify(); problems != "" || duplicates > mostDuplicates {
+		f.t.Errorf("%d duplicates: %s", duplicates, problems)
 	}
 }
 
 // Uses wait for a required sink, and share its batches.
 func TestUsesWaitForARequiredSink(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		l := newFixture(t, true)
-		l.store.set(false, time.Second)
+		f := newFixture(t, true)
+		f.store.set(false, time.Second)
 		var uses sync.WaitGroup
 		for range 100 {
 			uses.Go(func() {
 				began := time.Now()
-				if err := l.use(); err != nil || time.Since(began) < time.Second {
+				if err := f.use(); err != nil || time.Since(began) < time.Second {
 					t.Errorf("after %v: %v", time.Since(began), err)
 				}
 			})
 		}
 		uses.Wait()
-		if lines, batches := l.store.count(); lines != 101 || batches > 3 {
+		if lines, batches := f.store.count(); lines != 101 || batches > 3 {
 			t.Errorf("%d lines in %d batches", lines, batches)
 		}
-		l.complete(0)
+		f.complete(0)
 	})
 }
 
 func TestARequiredSinkThatFails(t *testing.T) {
 	for name, takes := range map[string]time.Duration{"down": 0, "hangs": time.Minute} {
 		synctest.Test(t, func(t *testing.T) {
-			l := newFixture(t, true)
-			l.store.set(true, takes)
+			f := newFixture(t, true)
+			f.store.set(true, takes)
 			began := time.Now()
-			l.apply(l.state.with(1, "key create"))
-			if err := l.node.AwaitAudit(t.Context()); !errors.Is(err, local.ErrAuditSink) || !errors.Is(err, replog.ErrOutcomeUnknown) {
+			f.apply(f.state.with(1, "key create"))
+			if err := f.node.AwaitAudit(t.Context()); !errors.Is(err, local.ErrAuditSink) || !errors.Is(err, replog.ErrOutcomeUnknown) {
 				t.Errorf("%s: a change: %v", name, err)
 			}
-			if err := l.use(); !errors.Is(err, local.ErrAuditSink) || l.Err() == nil || time.Since(began) > sendTime {
+			if err := f.use(); !errors.Is(err, local.ErrAuditSink) || f.Err() == nil || time.Since(began) > sendTime {
 				t.Errorf("%s: a use, after %v: %v", name, time.Since(began), err)
 			}
-			l.store.set(false, 0)
+			f.store.set(false, 0)
 			time.Sleep(takes + lastRetry + time.Second)
-			if err := errors.Join(l.Err(), l.use(), l.AwaitChanges(t.Context())); err != nil {
+			if err := errors.Join(f.Err(), f.use(), f.AwaitChanges(t.Context())); err != nil {
 				t.Errorf("%s: afterwards: %v", name, err)
 			}
-			l.complete(1)
+			f.complete(1)
 		})
 	}
 }
@@ -219,22 +219,22 @@ func TestARequiredSinkThatFails(t *testing.T) {
 // Nothing waits for a best-effort sink. It gets what it missed, also after a restart, and nothing twice.
 func TestABestEffortSinkCatchesUp(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		l := newFixture(t, false)
-		l.apply(l.state.with(3, "key create"))
+		f := newFixture(t, false)
+		f.apply(f.state.with(3, "key create"))
 		synctest.Wait()
-		l.store.set(true, 0)
+		f.store.set(true, 0)
 		for range 2 {
-			l.apply(l.state.with(600, "key create"))
-			if err := errors.Join(l.use(), l.AwaitChanges(t.Context()), l.Err()); err != nil {
+			f.apply(f.state.with(600, "key create"))
+			if err := errors.Join(f.use(), f.AwaitChanges(t.Context()), f.Err()); err != nil {
 				t.Fatal(err)
 			}
-			l.close()
-			l.open()
+			f.close()
+			f.open()
 		}
-		l.store.set(false, 0)
+		f.store.set(false, 0)
 		time.Sleep(lastRetry)
-		l.complete(0)
-		if lines, _ := l.store.count(); lines != 1203+3+3+1 {
+		f.complete(0)
+		if lines, _ := f.store.count(); lines != 1203+3+3+1 {
 			t.Errorf("%d lines", lines)
 		}
 	})
@@ -243,16 +243,16 @@ func TestABestEffortSinkCatchesUp(t *testing.T) {
 // A sink whose address is corrected gets the uses that waited for the wrong one.
 func TestACorrectedSinkGetsWhatWaited(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		l := newFixture(t, false)
-		l.store.set(true, 0)
-		if err := l.use(); err != nil {
+		f := newFixture(t, false)
+		f.store.set(true, 0)
+		if err := f.use(); err != nil {
 			t.Fatal(err)
 		}
-		l.close()
-		l.id = "2"
-		l.store.set(false, 0)
-		l.open()
-		l.complete(0)
+		f.close()
+		f.id = "2"
+		f.store.set(false, 0)
+		f.open()
+		f.complete(0)
 	})
 }
 
@@ -260,16 +260,16 @@ func TestACorrectedSinkGetsWhatWaited(t *testing.T) {
 func TestTheBacklogIsBounded(t *testing.T) {
 	for _, required := range []bool{false, true} {
 		synctest.Test(t, func(t *testing.T) {
-			l := newFixture(t, required)
-			l.store.set(true, 0)
-			l.use()
+			f := newFixture(t, required)
+			f.store.set(true, 0)
+			f.use()
 			synctest.Wait()
-			l.mu.Lock()
-			l.uses.backlog = append(l.uses.backlog, make([][]byte, maxBacklog-1)...)
-			l.mu.Unlock()
-			l.use()
-			l.use()
-			if s := l.States()[0]; s.Behind != maxBacklog || s.Lost != map[bool]uint64{false: 2}[required] || s.LastError != "it is down" {
+			f.mu.Lock()
+			f.uses.backlog = append(f.uses.backlog, make([][]byte, maxBacklog-1)...)
+			f.mu.Unlock()
+			f.use()
+			f.use()
+			if s := f.States()[0]; s.Behind != maxBacklog || s.Lost != map[bool]uint64{false: 2}[required] || s.LastError != "it is down" {
 				t.Errorf("%+v", s)
 			}
 		})
@@ -277,7 +277,8 @@ func TestTheBacklogIsBounded(t *testing.T) {
 }
 
 func TestAFileLeavesAReserve(t *testing.T) {
-	for disk, full := range map[api.Disk]bool{{Size: 1 << 40, Free: 63 << 20}: true, {Size: 1 << 40, Free: 64 << 20}: false, {Size: 16 << 20, Free: 1 << 20}: false, {Size: 16 << 20, Free: 1 << 19}: true} {
+	for disk, full := range map[api.Disk]bool{{Size: 1 << 40, Free: 63 << 20}: true, {Size: 1 << 40, Free: 64 << 20}: false,
+		{Size: 16 << 20, Free: 1 << 20}: false, {Size: 16 << 20, Free: 1 << 19}: true} {
 		if err := checkReserve(&disk); (err != nil) != full {
 			t.Errorf("%+v: %v", disk, err)
 		}
@@ -297,23 +298,23 @@ func holder(name string, c chain, answers *bool) member {
 }
 
 // keep writes the first segment of a chain to the node's own files.
-func (l *fixture) keep(c chain) {
+func (f *fixture) keep(c chain) {
 	var content []byte
 	for _, r := range c.records[:auditSegment] {
 		line, _ := json.Marshal(auditLine{RecordOf(r), r.Previous.String()})
 		content = append(append(content, line...), '\n')
 	}
-	l.files.Write(auditFile(0), content)
+	f.files.Write(auditFile(0), content)
 }
 
 // A node that was away fills the gap from its files and from members, and takes only what the chain proves.
 func TestAGapIsFilled(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		l := newFixture(t, true)
-		l.apply(l.state.with(10, "key create"))
+		f := newFixture(t, true)
+		f.apply(f.state.with(10, "key create"))
 		synctest.Wait()
-		later, answers := l.state.with(fsm.MaxAudit+1300, "key create"), false
-		l.keep(later)
+		later, answers := f.state.with(fsm.MaxAudit+1300, "key create"), false
+		f.keep(later)
 		forged := later
 		forged.records = slices.Clone(later.records)
 		for i, r := range forged.records[:1310] {
@@ -321,21 +322,21 @@ func TestAGapIsFilled(t *testing.T) {
 			changed.Action = "key forged" // with the hash of the true record
 			forged.records[i] = &changed
 		}
-		l.others = []member{holder("b", l.state.with(1300, "key other"), nil), holder("c", forged, nil),
+		f.others = []member{holder("b", f.state.with(1300, "key other"), nil), holder("c", forged, nil),
 			holder("d", chain{records: slices.Concat(make([]*fsm.AuditRecord, auditSegment), later.records[auditSegment:])}, &answers)}
-		l.apply(later)
-		if err := l.AwaitChanges(t.Context()); err != nil {
+		f.apply(later)
+		if err := f.AwaitChanges(t.Context()); err != nil {
 			t.Errorf("a change waits for the gap: %v", err)
 		}
 		synctest.Wait()
-		if s := l.States()[0]; s.Behind != 1300 || !strings.HasPrefix(s.Gap, "records 11 to 1310: ") || !strings.HasSuffix(s.Gap, ": d") {
+		if s := f.States()[0]; s.Behind != 1300 || !strings.HasPrefix(s.Gap, "records 11 to 1310: ") || !strings.HasSuffix(s.Gap, ": d") {
 			t.Errorf("%+v", s)
 		}
-		l.close()
+		f.close()
 		answers = true
-		l.open()
-		l.complete(0)
-		if s := l.States()[0]; s != (SinkState{Name: "store", Required: true}) {
+		f.open()
+		f.complete(0)
+		if s := f.States()[0]; s != (SinkState{Name: "store", Required: true}) {
 			t.Errorf("%+v", s)
 		}
 	})
@@ -344,16 +345,16 @@ func TestAGapIsFilled(t *testing.T) {
 // Records that no member has are counted as lost. Those before them come from the node's own files.
 func TestAGapThatNobodyCanFill(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		l := newFixture(t, false)
-		later := l.state.with(1400, "key create")
+		f := newFixture(t, false)
+		later := f.state.with(1400, "key create")
 		later.forgotten = 1300
-		l.keep(later)
-		l.others = []member{holder("b", chain{}, nil)}
-		l.apply(later)
-		if problems, _ := l.verify(); !strings.Contains(problems, "records 1001 to 1300 are missing") || strings.Contains(problems, "\n") {
+		f.keep(later)
+		f.others = []member{holder("b", chain{}, nil)}
+		f.apply(later)
+		if problems, _ := f.verify(); !strings.Contains(problems, "records 1001 to 1300 are missing") || strings.Contains(problems, "\n") {
 			t.Error(problems)
 		}
-		if s := l.States()[0]; s.Lost != 300 || s.Behind != 0 {
+		if s := f.States()[0]; s.Lost != 300 || s.Behind != 0 {
 			t.Errorf("%+v", s)
 		}
 	})
@@ -363,37 +364,38 @@ func TestAGapThatNobodyCanFill(t *testing.T) {
 // same incarnation, as after a start, makes it get nothing again.
 func TestARestoreUsesNumbersAgain(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		l := newFixture(t, true)
+		f := newFixture(t, true)
 		var backup chain
 		for i := range 200 {
-			if l.apply(l.state.with(1, "key create")); i == 189 {
-				backup = l.state
+			if f.apply(f.state.with(1, "key create")); i == 189 {
+				backup = f.state
 			}
 			synctest.Wait()
 		}
-		newest := l.state
-		l.close()
-		l.state = backup
-		l.open()
-		l.apply(newest)
-		l.complete(0)
+		newest := f.state
+		f.close()
+		f.state = backup
+		f.open()
+		f.apply(newest)
+		f.complete(0)
 
-		l.close()
-		l.state = backup.with(1, fsm.ActionRestore)
-		l.state.incarnation++
-		l.store.set(false, time.Second)
-		l.open()
-		l.apply(l.state.with(2, "key rotate"))
-		if err := l.AwaitChanges(t.Context()); err != nil {
+		f.close()
+		f.state = backup.with(1, fsm.ActionRestore)
+		f.state.incarnation++
+		f.store.set(false, time.Second)
+		f.open()
+		f.apply(f.state.with(2, "key rotate"))
+		if err := f.AwaitChanges(t.Context()); err != nil {
 			t.Fatal(err)
 		}
-		l.complete(40)
+		f.complete(40)
 	})
 }
 
 func FuzzProgress(f *testing.F) {
 	n := localtest.New(f)
-	seed, _ := local.WireEncoder.Marshal(progressFile{Run: 1, Sinks: map[string]progress{"1": {Sent: 9, Checkpoints: []checkpoint{{Seq: 9}}, Gaps: []gap{{After: 1, Last: 3}}}}})
+	seed, _ := local.WireEncoder.Marshal(progressFile{Run: 1,
+		Sinks: map[string]progress{"1": {Sent: 9, Checkpoints: []checkpoint{{Seq: 9}}, Gaps: []gap{{After: 1, Last: 3}}}}})
 	state := chain{incarnation: 2}.with(5, "key create")
 	localtest.FuzzFile(f, n, progressName, seed, func(t *testing.T, _ []byte) error {
 		file, err := (&Sinks{node: n}).readProgress()

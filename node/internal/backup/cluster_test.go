@@ -36,173 +36,173 @@ func withFixture(t *testing.T, members int, options nodetest.Options, test func(
 }
 
 // schedule restarts a member with daily backups.
-func (l *fixture) schedule(m *nodetest.Member, keep int) {
+func (f *fixture) schedule(m *nodetest.Member, keep int) {
 	m.Close()
-	m.Config.Backups = node.BackupSchedule{Dir: l.dir, Keep: keep}
+	m.Config.Backups = node.BackupSchedule{Dir: f.dir, Keep: keep}
 	m.Start()
 	time.Sleep(look)
 }
 
 // files returns the names that begin with a prefix.
-func (l *fixture) files(prefix string) []string {
-	paths, err := filepath.Glob(filepath.Join(l.dir, prefix+"*.backup"))
-	clustertest.Must(l.t, err)
+func (f *fixture) files(prefix string) []string {
+	paths, err := filepath.Glob(filepath.Join(f.dir, prefix+"*.backup"))
+	clustertest.Must(f.t, err)
 	for i := range paths {
 		paths[i] = filepath.Base(paths[i])
 	}
 	return paths
 }
 
-func (l *fixture) newest(m *nodetest.Member) *fsm.View {
-	l.t.Helper()
-	names := l.files(m.Name)
-	file, err := os.Open(filepath.Join(l.dir, names[len(names)-1]))
-	clustertest.Must(l.t, err)
+func (f *fixture) newest(m *nodetest.Member) *fsm.View {
+	f.t.Helper()
+	names := f.files(m.Name)
+	file, err := os.Open(filepath.Join(f.dir, names[len(names)-1]))
+	clustertest.Must(f.t, err)
 	defer file.Close()
 	b, err := fsm.ReadBackup(file)
-	clustertest.Must(l.t, err)
+	clustertest.Must(f.t, err)
 	return b.Machine.State()
 }
 
-func (l *fixture) setRule(key string) {
-	l.t.Helper()
-	clustertest.Ask(l.Cluster, l.Leader(), api.KeyRuleSet, api.KeyRuleRequest{Key: key, Approvals: 1}, new(api.Ceremony))
-	for c := range l.Leader().View().Ceremonies() {
+func (f *fixture) setRule(key string) {
+	f.t.Helper()
+	clustertest.Ask(f.Cluster, f.Leader(), api.KeyRuleSet, api.KeyRuleRequest{Key: key, Approvals: 1}, new(api.Ceremony))
+	for c := range f.Leader().View().Ceremonies() {
 		if c.Outcome == fsm.OutcomeOpen {
-			l.Approve(c.ID, 1)
-			l.Done(c.ID)
+			f.Approve(c.ID, 1)
+			f.Done(c.ID)
 		}
 	}
 	time.Sleep(2 * time.Second)
 }
 
 // warning returns what a member's status says about backups.
-func (l *fixture) warning(m *nodetest.Member) string {
-	_, text := clustertest.StatusOn(l.Cluster, m, api.TopicBackup)
+func (f *fixture) warning(m *nodetest.Member) string {
+	_, text := clustertest.StatusOn(f.Cluster, m, api.TopicBackup)
 	return text
 }
 
 // Each member with a schedule has a backup that has the DKEK, the rules and the command version.
 func TestABackupFollowsWhatARestoreNeeds(t *testing.T) {
-	withFixture(t, 2, nodetest.Options{Blank: true}, func(l *fixture) {
-		for _, m := range l.Members {
-			l.schedule(m, 0)
+	withFixture(t, 2, nodetest.Options{Blank: true}, func(f *fixture) {
+		for _, m := range f.Members {
+			f.schedule(m, 0)
 		}
-		l.CreateDKEK()
+		f.CreateDKEK()
 		time.Sleep(2 * time.Second)
-		for _, m := range l.Members {
-			if _, ok := l.newest(m).Proven(); !ok {
-				l.t.Errorf("the newest backup of %s has no DKEK", m.Name)
+		for _, m := range f.Members {
+			if _, ok := f.newest(m).Proven(); !ok {
+				f.t.Errorf("the newest backup of %s has no DKEK", m.Name)
 			}
 		}
-		l.setRule("root")
-		for _, m := range l.Members {
-			view := l.newest(m)
+		f.setRule("root")
+		for _, m := range f.Members {
+			view := f.newest(m)
 			if cluster, _ := view.Cluster(); view.Rule("root") == nil || cluster.Version != fsm.CommandVersion {
-				l.t.Errorf("the newest backup of %s has command version %d and the rule %v", m.Name, cluster.Version, view.Rule("root"))
+				f.t.Errorf("the newest backup of %s has command version %d and the rule %v", m.Name, cluster.Version, view.Rule("root"))
 			}
 		}
-		before := l.files("")
-		l.schedule(l.Members[0], 0)
-		if after, warning := l.files(""), l.warning(l.Members[0]); !slices.Equal(before, after) || warning != "" {
-			l.t.Errorf("after a restart: %v, and before: %v; %s", after, before, warning)
+		before := f.files("")
+		f.schedule(f.Members[0], 0)
+		if after, warning := f.files(""), f.warning(f.Members[0]); !slices.Equal(before, after) || warning != "" {
+			f.t.Errorf("after a restart: %v, and before: %v; %s", after, before, warning)
 		}
 	})
 }
 
 func TestStatusWarnsOfAnOutdatedBackup(t *testing.T) {
-	withFixture(t, 2, nodetest.Options{Blank: true}, func(l *fixture) {
-		maker, other := l.Members[0], l.Members[1]
-		l.schedule(maker, 0)
+	withFixture(t, 2, nodetest.Options{Blank: true}, func(f *fixture) {
+		maker, other := f.Members[0], f.Members[1]
+		f.schedule(maker, 0)
 		maker.Close()
 		maker.Config.Backups = node.BackupSchedule{}
 		maker.Start()
-		l.CreateDKEK()
-		l.setRule("root")
-		if warning := l.warning(other); !strings.Contains(warning, "the DKEK was made") || !strings.Contains(warning, "a rule was changed") {
-			l.t.Errorf("the warning is %q", warning)
+		f.CreateDKEK()
+		f.setRule("root")
+		if warning := f.warning(other); !strings.Contains(warning, "the DKEK was made") || !strings.Contains(warning, "a rule was changed") {
+			f.t.Errorf("the warning is %q", warning)
 		}
 	})
 }
 
 func TestADamagedBackupIsFollowedByAnother(t *testing.T) {
-	withFixture(t, 1, nodetest.Options{}, func(l *fixture) {
-		m := l.Members[0]
-		l.schedule(m, 0)
-		names := l.files("")
-		clustertest.Must(l.t, os.Truncate(filepath.Join(l.dir, names[len(names)-1]), 1000))
-		l.schedule(m, 0)
-		l.newest(m)
+	withFixture(t, 1, nodetest.Options{}, func(f *fixture) {
+		m := f.Members[0]
+		f.schedule(m, 0)
+		names := f.files("")
+		clustertest.Must(f.t, os.Truncate(filepath.Join(f.dir, names[len(names)-1]), 1000))
+		f.schedule(m, 0)
+		f.newest(m)
 	})
 }
 
 func TestManyChangesDoNotPushOutOlderBackups(t *testing.T) {
-	withFixture(t, 1, nodetest.Options{}, func(l *fixture) {
-		l.schedule(l.Members[0], 2)
-		first := l.files("")[0]
+	withFixture(t, 1, nodetest.Options{}, func(f *fixture) {
+		f.schedule(f.Members[0], 2)
+		first := f.files("")[0]
 		for _, key := range []string{"a", "b", "c"} {
-			l.setRule(key)
+			f.setRule(key)
 		}
-		if kept := l.files(""); len(kept) != 2 || kept[0] != first || l.newest(l.Members[0]).Rule("c") == nil {
-			l.t.Errorf("kept: %v; the first was %s", kept, first)
+		if kept := f.files(""); len(kept) != 2 || kept[0] != first || f.newest(f.Members[0]).Rule("c") == nil {
+			f.t.Errorf("kept: %v; the first was %s", kept, first)
 		}
 	})
 }
 
 // Lowering the number frees room, even while no backup can be written.
 func TestBackupsAreDeletedWhileNoneCanBeWritten(t *testing.T) {
-	withFixture(t, 1, nodetest.Options{}, func(l *fixture) {
-		m := l.Members[0]
-		l.schedule(m, 0)
-		l.setRule("a")
-		clustertest.Must(l.t, os.Mkdir(filepath.Join(l.dir, "."+m.Name+"-"+m.Cluster().String()[:8]+"-new"), 0o700))
-		l.setRule("b")
-		l.schedule(m, 1)
-		if kept, warning := l.files(""), l.warning(m); len(kept) != 1 || !strings.Contains(warning, "writes no scheduled backups") {
-			l.t.Errorf("kept: %v; %s", kept, warning)
+	withFixture(t, 1, nodetest.Options{}, func(f *fixture) {
+		m := f.Members[0]
+		f.schedule(m, 0)
+		f.setRule("a")
+		clustertest.Must(f.t, os.Mkdir(filepath.Join(f.dir, "."+m.Name+"-"+m.Cluster().String()[:8]+"-new"), 0o700))
+		f.setRule("b")
+		f.schedule(m, 1)
+		if kept, warning := f.files(""), f.warning(m); len(kept) != 1 || !strings.Contains(warning, "writes no scheduled backups") {
+			f.t.Errorf("kept: %v; %s", kept, warning)
 		}
 	})
 }
 
 // A file belongs to the node that signed it, whatever that node's host was called then.
 func TestARenamedNodeDeletesItsOwnBackupsOnly(t *testing.T) {
-	withFixture(t, 2, nodetest.Options{}, func(l *fixture) {
-		if l.Members[0].Embedder != nil {
-			l.t.Skip("on a host's log a node cannot have another name")
+	withFixture(t, 2, nodetest.Options{}, func(f *fixture) {
+		if f.Members[0].Embedder != nil {
+			f.t.Skip("on a host's log a node cannot have another name")
 		}
-		m, other := l.Members[0], l.Members[1]
-		l.schedule(m, 1)
-		l.schedule(other, 1)
-		own, others := l.files(m.Name)[0], l.files(other.Name)[0]
-		content, err := os.ReadFile(filepath.Join(l.dir, own))
-		clustertest.Must(l.t, err)
+		m, other := f.Members[0], f.Members[1]
+		f.schedule(m, 1)
+		f.schedule(other, 1)
+		own, others := f.files(m.Name)[0], f.files(other.Name)[0]
+		content, err := os.ReadFile(filepath.Join(f.dir, own))
+		clustertest.Must(f.t, err)
 		rest := strings.TrimPrefix(own, m.Name)
 		kept := "keep-former-host-" + m.Cluster().String()[:8] + time.Now().UTC().Format("-20060102T150405Z.backup")
 		m.Close()
 		for _, name := range []string{"former-host" + rest, kept, "keep-" + own} {
-			clustertest.Must(l.t, os.WriteFile(filepath.Join(l.dir, name), content, 0o600))
+			clustertest.Must(f.t, os.WriteFile(filepath.Join(f.dir, name), content, 0o600))
 		}
-		clustertest.Must(l.t, os.Remove(filepath.Join(l.dir, own)))
+		clustertest.Must(f.t, os.Remove(filepath.Join(f.dir, own)))
 		namesake := m.Name + "-" + other.Cluster().String()[:8] + "-19990101T000000Z.backup" // as of a removed member
-		clustertest.Must(l.t, os.Link(filepath.Join(l.dir, others), filepath.Join(l.dir, namesake)))
+		clustertest.Must(f.t, os.Link(filepath.Join(f.dir, others), filepath.Join(f.dir, namesake)))
 		other.Config.Backups = node.BackupSchedule{}
 		other.Restart()
 		m.Config.Name = other.Name
 		m.Start()
 		time.Sleep(look)
-		l.setRule("a")
-		l.schedule(m, 1)
-		want := []string{kept, "keep-" + own, namesake, slices.Max(l.files(m.Name)), others}
-		if got := l.files(""); !slices.Equal(got, want) || got[3] == own {
-			l.t.Errorf("the folder has %v, want %v", got, want)
+		f.setRule("a")
+		f.schedule(m, 1)
+		want := []string{kept, "keep-" + own, namesake, slices.Max(f.files(m.Name)), others}
+		if got := f.files(""); !slices.Equal(got, want) || got[3] == own {
+			f.t.Errorf("the folder has %v, want %v", got, want)
 		}
 	})
 }
 
 func TestWhatOutdatesARecord(t *testing.T) {
-	withFixture(t, 1, nodetest.Options{}, func(l *fixture) {
+	withFixture(t, 1, nodetest.Options{}, func(f *fixture) {
 		time.Sleep(look) // for the command version
-		view := l.Leader().View()
+		view := f.Leader().View()
 		for _, c := range []struct {
 			change func(*backup.Record)
 			want   string
@@ -213,15 +213,15 @@ func TestWhatOutdatesARecord(t *testing.T) {
 			{func(r *backup.Record) { r.Incarnation-- }, "the cluster was recovered or restored"},
 			{func(r *backup.Record) { r.Contents.Rules++ }, ""}, // the state is behind after a start
 		} {
-			r := backup.RecordOf(view, l.Leader().ID(), 0)
+			r := backup.RecordOf(view, f.Leader().ID(), 0)
 			c.change(r)
 			if got := strings.Join(backup.Before(r, view), ", "); got != c.want {
-				l.t.Errorf("%+v: %q, want %q", r, got, c.want)
+				f.t.Errorf("%+v: %q, want %q", r, got, c.want)
 			}
 		}
 		// Members of earlier versions refuse a field that they do not know.
-		if r := backup.RecordOf(view, l.Leader().ID(), 0); backup.ForMembers(r, fsm.New().State()).Contents != nil || r.Contents == nil {
-			l.t.Error("the contents are sent below their command version, or were dropped from the record")
+		if r := backup.RecordOf(view, f.Leader().ID(), 0); backup.ForMembers(r, fsm.New().State()).Contents != nil || r.Contents == nil {
+			f.t.Error("the contents are sent below their command version, or were dropped from the record")
 		}
 	})
 }

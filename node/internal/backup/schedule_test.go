@@ -74,7 +74,8 @@ func TestBackupsFollowTheirSchedule(t *testing.T) {
 		dir := t.TempDir() // before the cluster, so that it is removed after the node has stopped
 		c := nodetest.StartWith(t, 1, nodetest.Options{Now: func(int) time.Time { return time.Now().Add(-time.Duration(behind.Load())) }})
 		m := c.Members[0]
-		others := []string{"by-hand.backup", "other-00000000-19990101T000000Z.backup", m.Name + "-" + m.Cluster().String()[:8] + "-19990101T000000Z.backup.kept"}
+		others := []string{"by-hand.backup", "other-00000000-19990101T000000Z.backup",
+			m.Name + "-" + m.Cluster().String()[:8] + "-19990101T000000Z.backup.kept"}
 		for _, name := range others {
 			if err := os.WriteFile(filepath.Join(dir, name), nil, 0o600); err != nil {
 				t.Fatal(err)

@@ -81,7 +81,8 @@ func TestReplaceALostNode(t *testing.T) {
 		member, _ := c.Leader().View().Member(lost)
 		gone := member.Name
 		status := clustertest.StatusOnSocket(t.Context(), c.Leader().Node)
-		if all := strings.Join(status.Warnings, "\n"); !strings.Contains(all, gone+" was replaced by "+target.Name+": nodectl cluster remove "+gone) || strings.Contains(all, "reshare") || status.DKEK.ReshareDue != "" {
+		if all := strings.Join(status.Warnings, "\n"); !strings.Contains(all, gone+" was replaced by "+target.Name+": nodectl cluster remove "+gone) ||
+			strings.Contains(all, "reshare") || status.DKEK.ReshareDue != "" {
 			t.Errorf("the advice about the lost node: %s; a reshare is due: %q", all, status.DKEK.ReshareDue)
 		}
 		if _, err := c.Leader().OpenReshare(t.Context(), node.CeremonyOptions{}); !errors.As(err, new(*api.Error)) {

@@ -46,7 +46,8 @@ func makeToken(t *testing.T, c *nodetest.Cluster, at *nodetest.Member, seconds i
 	if err != nil {
 		t.Fatal(err)
 	}
-	clustertest.Read[api.Token](t, clustertest.NewBrowser(t, c, c.Operators[0].Key).Post(at, "/v1/tokens", api.TokenCreateRequest{Fingerprint: fingerprint.String(), ExpiresSeconds: seconds}))
+	clustertest.Read[api.Token](t, clustertest.NewBrowser(t, c, c.Operators[0].Key).Post(at, "/v1/tokens",
+		api.TokenCreateRequest{Fingerprint: fingerprint.String(), ExpiresSeconds: seconds}))
 	return token
 }
 
@@ -81,7 +82,8 @@ func clockWarnings(t *testing.T, m *nodetest.Member) string {
 func TestTheLeadersClockIsWrong(t *testing.T) {
 	t.Parallel()
 	clustertest.SkipUnderRace(t)
-	for name, ahead := range clustertest.AnyCase(t, map[string]time.Duration{"an hour ahead": time.Hour, "two hours ahead": 2 * time.Hour, "an hour behind": -time.Hour}) {
+	for name, ahead := range clustertest.AnyCase(t,
+		map[string]time.Duration{"an hour ahead": time.Hour, "two hours ahead": 2 * time.Hour, "an hour behind": -time.Hour}) {
 		t.Run(name, func(t *testing.T) {
 			synctest.Test(t, func(t *testing.T) {
 				c := withClock(t, 0, ahead)
@@ -93,7 +95,8 @@ func TestTheLeadersClockIsWrong(t *testing.T) {
 						t.Errorf("%s says: %s", m.Name, said)
 					}
 				}
-				_, figure, _ := strings.Cut(string(clustertest.NewBrowser(t, c, c.Operators[0].Key).Get(leader, "/metrics").Body), "\nkeycustodian_clock_ahead_seconds ")
+				_, figure, _ := strings.Cut(string(clustertest.NewBrowser(t, c, c.Operators[0].Key).Get(leader, "/metrics").Body),
+					"\nkeycustodian_clock_ahead_seconds ")
 				figure, _, _ = strings.Cut(figure, "\n")
 				if seconds, err := strconv.ParseFloat(figure, 64); err != nil || math.Abs(seconds-ahead.Seconds()) > 1 {
 					t.Errorf("the metrics say that it is %q ahead", figure)

@@ -85,7 +85,8 @@ func TestTheWayOutOfLostSharesIsOne(t *testing.T) {
 				status = clustertest.Read[api.Status](t, b.Get(last, "/v1/status"))
 				return strings.Contains(status.DKEK.ReshareDue, m.Name)
 			})
-			if gone := i == 1; strings.Contains(status.DKEK.ReshareDue, from) != gone || strings.Contains(strings.Join(status.Warnings, "\n"), "a reshare is due") == gone {
+			if gone := i == 1; strings.Contains(status.DKEK.ReshareDue, from) != gone ||
+				strings.Contains(strings.Join(status.Warnings, "\n"), "a reshare is due") == gone {
 				t.Errorf("with %d lost: %q, %q", i+1, status.DKEK.ReshareDue, status.Warnings)
 			}
 			for _, h := range status.DKEK.Holders {
@@ -134,7 +135,8 @@ func TestNoShareForADeviceWithAnUnknownKey(t *testing.T) {
 		if row := clustertest.Ended(c, id); row.Outcome != fsm.OutcomeFailed || !strings.Contains(row.Detail, "precious") || len(row.Releases) != 0 {
 			t.Errorf("it ended as %s after %d releases: %s", row.Outcome, len(row.Releases), row.Detail)
 		}
-		if _, err := c.Leader().OpenProvision(t.Context(), node.CeremonyOptions{Node: m.ID()}); err == nil || !strings.Contains(err.Error(), "nodectl device aside --node "+m.Name) {
+		if _, err := c.Leader().OpenProvision(t.Context(), node.CeremonyOptions{Node: m.ID()}); err == nil ||
+			!strings.Contains(err.Error(), "nodectl device aside --node "+m.Name) {
 			t.Errorf("another one is opened: %v", err)
 		}
 	})

@@ -167,7 +167,8 @@ func TestEscrow(t *testing.T) {
 		row := clustertest.Ended(c, id)
 		f, err := escrow.Parse(files["bob"])
 		cluster, _ := c.Leader().View().Cluster()
-		if err != nil || f.Cluster != cluster.Name || f.Sharing.Plan.Cluster != cluster.ID || f.Name != "bob" || f.Ceremony != [16]byte(id) || f.Time != row.Time ||
+		if err != nil || f.Cluster != cluster.Name || f.Sharing.Plan.Cluster != cluster.ID || f.Name != "bob" || f.Ceremony != [16]byte(id) ||
+			f.Time != row.Time ||
 			f.Person().Recipient != k.identities["bob"].Recipient().String() || f.Sharing.Plan.KCV != proven.KCV {
 			t.Errorf("%+v: %v", f, err)
 		}
@@ -462,23 +463,25 @@ func TestEscrowThatExpires(t *testing.T) {
 // lieToPeople makes the node encrypt something else to people than it dealt: its honest
 // answer, changed and signed again.
 func lieToPeople(n *node.Node, change func(q fsm.EscrowPerson, ciphertext []byte) []byte) {
-	local.Handle(clustertest.LocalOf(n), ceremony.MethodEscrow, func(ctx context.Context, from *fsm.Member, q ceremony.EscrowRequest) (ceremony.ShareAnswer, error) {
-		answer, err := clustertest.CeremoniesOf(n).AnswerEscrow(ctx, from, q)
-		if err != nil {
+	local.Handle(clustertest.LocalOf(n), ceremony.MethodEscrow,
+		func(ctx context.Context, from *fsm.Member, q ceremony.EscrowRequest) (ceremony.ShareAnswer, error) {
+			answer, err := clustertest.CeremoniesOf(n).AnswerEscrow(ctx, from, q)
+			if err != nil {
+				return answer, err
+			}
+			a, sharing, person, err := clustertest.CeremoniesOf(n).MayWrite(clustertest.LocalOf(n).View(), from.ID, q.Ceremony, q.Person)
+			if err != nil {
+				return answer, err
+			}
+			transcript, err := a.EscrowTranscript(clustertest.LocalOf(n).ID(), from.ID, sharing, person)
+			if err != nil {
+				return answer, err
+			}
+			answer.Sealed = change(person, answer.Sealed)
+			answer.Signature, err = fsm.SignMessage(clustertest.LocalOf(n).OwnKey().Signer, fsm.DomainRelease,
+				ceremony.SignedRelease(transcript, answer.Sealed))
 			return answer, err
-		}
-		a, sharing, person, err := clustertest.CeremoniesOf(n).MayWrite(clustertest.LocalOf(n).View(), from.ID, q.Ceremony, q.Person)
-		if err != nil {
-			return answer, err
-		}
-		transcript, err := a.EscrowTranscript(clustertest.LocalOf(n).ID(), from.ID, sharing, person)
-		if err != nil {
-			return answer, err
-		}
-		answer.Sealed = change(person, answer.Sealed)
-		answer.Signature, err = fsm.SignMessage(clustertest.LocalOf(n).OwnKey().Signer, fsm.DomainRelease, ceremony.SignedRelease(transcript, answer.Sealed))
-		return answer, err
-	})
+		})
 }
 
 // askEscrow requests from a dealer what it encrypts to a person.

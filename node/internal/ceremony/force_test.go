@@ -294,7 +294,8 @@ func TestDrillBesideStagedShares(t *testing.T) {
 		})
 		s.goesOn.Store(true)
 		request := api.DrillRequest{Node: s.slow.Name}
-		if said := b.Post(s.opener, "/v1/dkek/drill", request).Failure(); !strings.Contains(said.Message, away.Name) || !strings.Contains(said.Message, "--in-force") {
+		if said := b.Post(s.opener, "/v1/dkek/drill", request).Failure(); !strings.Contains(said.Message, away.Name) ||
+			!strings.Contains(said.Message, "--in-force") {
 			t.Errorf("a drill that cannot work: %+v", said)
 		}
 		request.InForce = true

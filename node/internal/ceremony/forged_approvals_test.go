@@ -326,6 +326,7 @@ func recipientEntry(n *node.Node, o *fsm.Open) (fsm.Signed, error) {
 	}
 	return fsm.SignStatement(clustertest.LocalOf(n).OwnKey().Signer, fsm.DomainRecipient, &fsm.RecipientStatement{
 		Cluster: o.Cluster, Incarnation: o.Incarnation, Ceremony: o.Ceremony, Epoch: o.Source.Epoch, Attempt: o.Source.Attempt,
-		Node: clustertest.LocalOf(n).OwnKey().Holder(clustertest.LocalOf(n).ID()), Public: clustertest.LocalOf(n).OwnKey().SPKI, DeviceKind: "soft", DeviceSerial: "forged", Key: key.Public(),
+		Node: clustertest.LocalOf(n).OwnKey().Holder(clustertest.LocalOf(n).ID()), Public: clustertest.LocalOf(n).OwnKey().SPKI, DeviceKind: "soft",
+		DeviceSerial: "forged", Key: key.Public(),
 	})
 }

@@ -334,7 +334,8 @@ func TestScratchDeviceFailsWhileAKeyComesBack(t *testing.T) {
 				clustertest.EnterShares(c, m, shares...)
 				c.Eventually("the device's failure is told", func() bool {
 					info, err := m.Ceremony(t.Context(), id)
-					return err == nil && (info.Outcome != fsm.OutcomeOpen || strings.Contains(info.Trouble, "scratch device "+soft.Kind) && strings.Contains(info.Trouble, "failed"))
+					return err == nil && (info.Outcome != fsm.OutcomeOpen ||
+						strings.Contains(info.Trouble, "scratch device "+soft.Kind) && strings.Contains(info.Trouble, "failed"))
 				})
 				healed.Store(true)
 				c.Done(id)

@@ -269,25 +269,26 @@ func TestJoinWithForeignOperators(t *testing.T) {
 // lieInRelease makes the node answer requests for its share with something else: its honest
 // answer, changed and signed again.
 func lieInRelease(n *node.Node, change func(sealed []byte) []byte) {
-	local.Handle(clustertest.LocalOf(n), ceremony.MethodRelease, func(ctx context.Context, from *fsm.Member, q ceremony.ShareRequest) (ceremony.ShareAnswer, error) {
-		answer, err := clustertest.CeremoniesOf(n).AnswerRelease(ctx, from, q)
-		if err != nil {
+	local.Handle(clustertest.LocalOf(n), ceremony.MethodRelease,
+		func(ctx context.Context, from *fsm.Member, q ceremony.ShareRequest) (ceremony.ShareAnswer, error) {
+			answer, err := clustertest.CeremoniesOf(n).AnswerRelease(ctx, from, q)
+			if err != nil {
+				return answer, err
+			}
+			a, err := clustertest.PinsOf(n).Approved(clustertest.LocalOf(n).View(), q.Ceremony)
+			if err != nil {
+				return answer, err
+			}
+			about, err := clustertest.CeremoniesOf(n).About(clustertest.LocalOf(n).View(), a, fsm.ReleaseGather)
+			if err != nil {
+				return answer, err
+			}
+			info, err := a.Transcript(fsm.ReleaseGather, clustertest.LocalOf(n).ID(), from.ID, about)
+			if err != nil {
+				return answer, err
+			}
+			answer.Sealed = change(answer.Sealed)
+			answer.Signature, err = fsm.SignMessage(clustertest.LocalOf(n).OwnKey().Signer, fsm.DomainRelease, ceremony.SignedRelease(info, answer.Sealed))
 			return answer, err
-		}
-		a, err := clustertest.PinsOf(n).Approved(clustertest.LocalOf(n).View(), q.Ceremony)
-		if err != nil {
-			return answer, err
-		}
-		about, err := clustertest.CeremoniesOf(n).About(clustertest.LocalOf(n).View(), a, fsm.ReleaseGather)
-		if err != nil {
-			return answer, err
-		}
-		info, err := a.Transcript(fsm.ReleaseGather, clustertest.LocalOf(n).ID(), from.ID, about)
-		if err != nil {
-			return answer, err
-		}
-		answer.Sealed = change(answer.Sealed)
-		answer.Signature, err = fsm.SignMessage(clustertest.LocalOf(n).OwnKey().Signer, fsm.DomainRelease, ceremony.SignedRelease(info, answer.Sealed))
-		return answer, err
-	})
+		})
 }

@@ -25,20 +25,20 @@ import (
 func TestAnEarlierProofProvesNothing(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
-		l := clustertest.Start(t, 1, nodetest.Options{})
-		m := l.Members[0]
+		f := clustertest.Start(t, 1, nodetest.Options{})
+		m := f.Members[0]
 		m.Close()
 		device := &repeatingDevice{Device: m.Device}
 		m.Config.Device.Device = device
 		m.Start()
-		l.Leader()
-		l.Ready(m)
-		l.Create(m, "k", hsm.Ed25519)
+		f.Leader()
+		f.Ready(m)
+		f.Create(m, "k", hsm.Ed25519)
 		m.Close()
 		device.repeats = true
 		m.Start()
-		l.Leader()
-		l.Ready(m)
+		f.Leader()
+		f.Ready(m)
 		key, err := m.Key(t.Context(), "k")
 		if err != nil {
 			t.Fatal(err)
@@ -74,13 +74,13 @@ func (d *repeatingDevice) Sign(ctx context.Context, slot hsm.Slot, input []byte,
 func TestDestroyedExcept(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
-		l := clustertest.Start(t, 5, nodetest.Options{})
-		operator := clustertest.NewBrowser(t, l.Cluster, l.Operators[0].Key)
-		user := clustertest.AddBrowser(t, l.Cluster, operator, api.User)
-		at := l.Leader()
-		away, late := clustertest.Others(l.Cluster, at)[0], clustertest.Others(l.Cluster, at)[1]
+		f := clustertest.Start(t, 5, nodetest.Options{})
+		operator := clustertest.NewBrowser(t, f.Cluster, f.Operators[0].Key)
+		user := clustertest.AddBrowser(t, f.Cluster, operator, api.User)
+		at := f.Leader()
+		away, late := clustertest.Others(f.Cluster, at)[0], clustertest.Others(f.Cluster, at)[1]
 		lateID := late.ID()
-		l.Create(at, "db/k", hsm.Ed25519)
+		f.Create(at, "db/k", hsm.Ed25519)
 		except := func(b *clustertest.Browser, nodes ...string) clustertest.Reply {
 			return b.Post(at, "/v1/key/destroy-except", api.DestroyExceptRequest{Key: "db/k@1", Nodes: nodes})
 		}
@@ -98,7 +98,7 @@ func TestDestroyedExcept(t *testing.T) {
 			}
 			return stone.Awaiting
 		}
-		l.Eventually("the others confirm", func() bool { return len(awaited()) == 2 })
+		f.Eventually("the others confirm", func() bool { return len(awaited()) == 2 })
 		clustertest.WantCode(t, except(user, away.Name, late.Name), api.CodeForbidden)
 		clustertest.WantCode(t, except(operator, lateID.String()[:8]), api.CodeNotFound) // the ID must be complete, because this is permanent
 		clustertest.Read[api.Key](t, except(operator, away.Name))
@@ -115,12 +115,13 @@ func TestDestroyedExcept(t *testing.T) {
 		shown := func() api.KeyVersion {
 			return clustertest.Read[api.Key](t, operator.Get(at, "/v1/key?key=db/k")).Versions[0]
 		}
-		if v := shown(); v.State != api.VersionDestroying || !v.Gone() || !slices.Equal(v.Awaiting, []string{late.Name}) || !slices.Equal(v.Except, []string{away.Name}) {
+		if v := shown(); v.State != api.VersionDestroying || !v.Gone() || !slices.Equal(v.Awaiting, []string{late.Name}) ||
+			!slices.Equal(v.Except, []string{away.Name}) {
 			t.Errorf("while it is awaited the version is shown as %+v", v)
 		}
 		clustertest.WantCode(t, except(operator, away.Name), api.CodeWrongState) // not a second time
 		late.Start()
-		l.Eventually("destroyed but for one", func() bool { return state() == fsm.DestroyedExcept })
+		f.Eventually("destroyed but for one", func() bool { return state() == fsm.DestroyedExcept })
 		if v := shown(); v.State != api.VersionDestroyedExcept || !v.Gone() || len(v.Awaiting) != 0 || !slices.Equal(v.Except, []string{away.Name}) {
 			t.Errorf("it is shown as %+v", v)
 		}
@@ -176,7 +177,8 @@ func TestSecondSuccessor(t *testing.T) {
 			o.Sample, o.Cites, o.Recipients = 0, &fsm.Cite{Ceremony: id, Hash: provision.Hash}, real.Recipients
 		})
 		f.row.Cited, f.row.Approved = true, f.row.Opened
-		if _, err := askShare(t.Context(), target.Node, holder.ID(), "share.deal", f.id); err == nil || !strings.Contains(err.Error(), "another reshare has already followed it") {
+		if _, err := askShare(t.Context(), target.Node, holder.ID(), "share.deal", f.id); err == nil ||
+			!strings.Contains(err.Error(), "another reshare has already followed it") {
 			t.Errorf("a second successor: %v", err)
 		}
 		f.nothingLeaves(target)

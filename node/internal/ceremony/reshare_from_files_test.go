@@ -142,7 +142,8 @@ func TestReshareFromOtherFiles(t *testing.T) {
 			clustertest.EnterShares(c, a, first)
 			clustertest.EnterShares(c, b, second)
 			row := clustertest.Ended(c, id)
-			if now, _ := c.Leader().View().Proven(); what != "" && (row.Outcome != fsm.OutcomeFailed || !strings.Contains(row.Detail, "share file") || now.Ref() != before.Ref()) {
+			if now, _ := c.Leader().View().Proven(); what != "" &&
+				(row.Outcome != fsm.OutcomeFailed || !strings.Contains(row.Detail, "share file") || now.Ref() != before.Ref()) {
 				t.Fatalf("%s: %s (%s), in force is %d.%d", what, row.Outcome, row.Detail, now.Plan.Epoch, now.Plan.Attempt)
 			}
 			return row
@@ -251,7 +252,8 @@ func TestADealerThatReceivesNothingIsRestarted(t *testing.T) {
 		for _, m := range clustertest.Others(c, dealer) {
 			holders = append(holders, m.ID())
 		}
-		opened, err := opener.OpenReshareFrom(t.Context(), []node.ImportPart{clustertest.ImportPart(dealer, 1), clustertest.ImportPart(opener, len(shares)-1)}, node.CeremonyOptions{Holders: holders, Expires: time.Hour})
+		opened, err := opener.OpenReshareFrom(t.Context(), []node.ImportPart{clustertest.ImportPart(dealer, 1), clustertest.ImportPart(opener, len(shares)-1)},
+			node.CeremonyOptions{Holders: holders, Expires: time.Hour})
 		if err != nil {
 			t.Fatal(err)
 		}

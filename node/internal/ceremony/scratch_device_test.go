@@ -76,7 +76,8 @@ func TestNoHostOfAHardwareDeviceHasTheDKEK(t *testing.T) {
 			wrapScratch(m.Node, func(d hsm.Device) hsm.Device { inHost++; return d })
 		}
 		clustertest.MakeKey(t, c.Leader(), "k")
-		if _, err := c.Leader().OpenDrill(t.Context(), node.CeremonyOptions{}); err == nil || !strings.Contains(err.Error(), c.Leader().Name+" has no scratch device") {
+		if _, err := c.Leader().OpenDrill(t.Context(), node.CeremonyOptions{}); err == nil ||
+			!strings.Contains(err.Error(), c.Leader().Name+" has no scratch device") {
 			t.Errorf("a drill without a scratch device: %v", err)
 		}
 		id := clustertest.OpenReshare(t, c.Leader(), node.CeremonyOptions{})
@@ -283,7 +284,8 @@ func TestNoShareForAnotherScratchDevice(t *testing.T) {
 		device.now.Store(true)
 		c.Approve(opened.ID, 1)
 		row := clustertest.Ended(c, opened.ID)
-		if row.Outcome != fsm.OutcomeFailed || len(row.Releases) != 0 || !strings.Contains(row.Detail, " of "+m.Name+", and the one here is smartcard-hsm another: ") {
+		if row.Outcome != fsm.OutcomeFailed || len(row.Releases) != 0 ||
+			!strings.Contains(row.Detail, " of "+m.Name+", and the one here is smartcard-hsm another: ") {
 			t.Errorf("%s after %d releases: %s", row.Outcome, len(row.Releases), row.Detail)
 		}
 	})
@@ -334,7 +336,8 @@ func TestDrillInADeviceThatDoesNoKey(t *testing.T) {
 		if err != nil {
 			t.Fatal(err)
 		}
-		if row := clustertest.Ended(c, id); row.Outcome != fsm.OutcomeFailed || !strings.Contains(row.Detail, "the scratch device of "+m.Name+", smartcard-hsm ") {
+		if row := clustertest.Ended(c, id); row.Outcome != fsm.OutcomeFailed ||
+			!strings.Contains(row.Detail, "the scratch device of "+m.Name+", smartcard-hsm ") {
 			t.Errorf("it ended as %s: %s", row.Outcome, row.Detail)
 		}
 	})

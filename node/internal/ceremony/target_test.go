@@ -81,7 +81,8 @@ func TestAnotherDeviceThanApprovedIsNotFilled(t *testing.T) {
 		}
 		device.now.Store(true)
 		c.Approve(opened.ID, 1)
-		if row := clustertest.Ended(c, opened.ID); row.Outcome != fsm.OutcomeFailed || len(row.Releases) != 0 || !strings.Contains(row.Detail, " of "+m.Name+", and the one here is soft another: ") ||
+		if row := clustertest.Ended(c, opened.ID); row.Outcome != fsm.OutcomeFailed || len(row.Releases) != 0 ||
+			!strings.Contains(row.Detail, " of "+m.Name+", and the one here is soft another: ") ||
 			!strings.Contains(row.Detail, "nodectl device replace --node "+m.Name) {
 			t.Errorf("%s after %d releases: %s", row.Outcome, len(row.Releases), row.Detail)
 		}
@@ -242,7 +243,8 @@ var unfitPINs = map[string]struct {
 	spoil func(pin, soPIN *given)
 	says  []string
 }{
-	"no SO-PIN":                  {func(_, so *given) { so.text.Store(nil) }, []string{"SO-PIN", "cannot be read: no such file", "nodectl device enter so-pin"}},
+	"no SO-PIN": {func(_, so *given) { so.text.Store(nil) },
+		[]string{"SO-PIN", "cannot be read: no such file", "nodectl device enter so-pin"}},
 	"a SO-PIN of another form":   {func(_, so *given) { so.set("12345678x") }, []string{"SO-PIN", "16 hexadecimal digits", "nodectl device enter so-pin"}},
 	"the SO-PIN of the manuals":  {func(_, so *given) { so.set(hsm.DefaultSOPIN) }, []string{"SO-PIN", "manuals", "nodectl device pin change --so"}},
 	"a SO-PIN that was rejected": {func(_, so *given) { so.set("5555555555555555") }, []string{"SO-PIN", "rejected", "nodectl device enter so-pin"}},
@@ -261,7 +263,8 @@ func startGiven(t *testing.T, blank bool) (c *nodetest.Cluster, m *nodetest.Memb
 	soPIN.set(clustertest.OwnSOPIN)
 	m.Close()
 	m.NewDevice()
-	if err := m.Device.Initialise(t.Context(), hsm.InitOptions{PIN: clustertest.SecretOf(clustertest.OwnPIN), SOPIN: clustertest.SecretOf(clustertest.OwnSOPIN), Shares: 1}); err != nil {
+	if err := m.Device.Initialise(t.Context(), hsm.InitOptions{PIN: clustertest.SecretOf(clustertest.OwnPIN), SOPIN: clustertest.SecretOf(clustertest.OwnSOPIN),
+		Shares: 1}); err != nil {
 		t.Fatal(err)
 	}
 	m.Config.Device = hsm.Token{Device: hsm.RefuseDefaultPINs(m.Device), PIN: pin.fetch, SOPIN: soPIN.fetch}

@@ -94,7 +94,8 @@ func (tr *trace) follow() {
 	tr.mu.Lock()
 	defer tr.mu.Unlock()
 	leader := tr.c.Leader()
-	log := &logReader{t: t, machine: fsm.New(), nodes: map[dkek.NodeID]model.Node{}, sharings: map[string]uint8{}, ceremonies: map[fsm.CeremonyID]model.Action{}}
+	log := &logReader{t: t, machine: fsm.New(), nodes: map[dkek.NodeID]model.Node{}, sharings: map[string]uint8{},
+		ceremonies: map[fsm.CeremonyID]model.Action{}}
 	ids := slices.Clone(tr.ids)
 	slices.SortFunc(ids, func(a, b dkek.NodeID) int { return bytes.Compare(a[:], b[:]) }) // a plan has its holders in this order
 	for i, id := range ids {
@@ -113,7 +114,8 @@ func (tr *trace) follow() {
 		files[i] = log.fileEvents(log.nodes[tr.ids[i]], tr.changes[i], func(name string) []byte { return clustertest.ReadFile(m.Config.Memory, name) })
 	}
 	f := follower{model: &model.Ceremonies{
-		Nodes: len(tr.members), Sharings: model.MaxSharings, FromFiles: true, Drills: true, Provisions: true, Restarts: true, Removals: len(tr.members), Rotations: true,
+		Nodes: len(tr.members), Sharings: model.MaxSharings, FromFiles: true, Drills: true, Provisions: true, Restarts: true, Removals: len(tr.members),
+		Rotations: true,
 	}, unseen: tr.before, files: files}
 	if line, ok := f.follow(commands); !ok {
 		t.Errorf("the model has no such step:\n%s", line)
@@ -181,7 +183,8 @@ func (l *logReader) read(index uint64, encoded []byte) (a model.Action, ok bool)
 		l.peek(b.Signed, &s)
 		a, ok = of(s.Ceremony, model.Closes, s.Node)
 		a.Outcome = map[fsm.Outcome]model.Outcome{
-			fsm.OutcomeSuccess: model.Success, fsm.OutcomeUnproven: model.Unproven, fsm.OutcomeLost: model.LostKey, fsm.OutcomeFailed: model.Denied, fsm.OutcomeExpired: model.Expired,
+			fsm.OutcomeSuccess: model.Success, fsm.OutcomeUnproven: model.Unproven, fsm.OutcomeLost: model.LostKey, fsm.OutcomeFailed: model.Denied,
+			fsm.OutcomeExpired: model.Expired,
 		}[s.Outcome]
 		if a.Outcome != model.LostKey {
 			a.Node = 0

@@ -47,18 +47,21 @@ func TestACeremonySaysWhatItWaitsFor(t *testing.T) {
 		c.Eventually("the ceremony says what it waits for", func() bool { return len(show().Waiting) > 0 })
 		time.Sleep(time.Minute)
 		waiting := show().Waiting
-		if len(waiting) != 1 || waiting[0].Node != stuck.Name || !strings.Contains(waiting[0].Why, "the SO-PIN is needed") || !strings.Contains(waiting[0].Why, "nodectl device enter so-pin") {
+		if len(waiting) != 1 || waiting[0].Node != stuck.Name || !strings.Contains(waiting[0].Why, "the SO-PIN is needed") ||
+			!strings.Contains(waiting[0].Why, "nodectl device enter so-pin") {
 			t.Errorf("it waits for %+v", waiting)
 		}
 		status := clustertest.Read[api.Status](t, b.Get(other, "/v1/status"))
 		warned := false
 		for i, topic := range status.Topics {
-			warned = warned || topic == api.TopicCeremony && strings.Contains(status.Warnings[i], stuck.Name+": ") && strings.Contains(status.Warnings[i], "SO-PIN")
+			warned = warned || topic == api.TopicCeremony && strings.Contains(status.Warnings[i], stuck.Name+": ") &&
+				strings.Contains(status.Warnings[i], "SO-PIN")
 		}
 		if !warned || len(status.Ceremonies) != 1 || len(status.Ceremonies[0].Waiting) != 1 {
 			t.Errorf("the status warns of %q", status.Warnings)
 		}
-		if missing := status.Node.Missing; strings.Contains(missing, "run dkek create") || !strings.Contains(missing, "nodectl ceremony show "+opened.ID.String()) {
+		if missing := status.Node.Missing; strings.Contains(missing, "run dkek create") ||
+			!strings.Contains(missing, "nodectl ceremony show "+opened.ID.String()) {
 			t.Errorf("a node says that it lacks %q", missing)
 		}
 
@@ -103,7 +106,8 @@ func TestARejectedSOPINStaysVisible(t *testing.T) {
 		if why := says(); !strings.Contains(why, fmt.Sprintf("wrong SO-PIN: %d tries left", tries-1)) || !strings.Contains(why, "nodectl device enter so-pin") {
 			t.Errorf("after two minutes it says %q", why)
 		}
-		if err := m.EnterSOPIN(clustertest.SecretOf(wrong)); !errors.Is(err, node.ErrPINRejected) || !strings.Contains(err.Error(), "device enter so-pin") || strings.Contains(err.Error(), "enter pin") {
+		if err := m.EnterSOPIN(clustertest.SecretOf(wrong)); !errors.Is(err, node.ErrPINRejected) || !strings.Contains(err.Error(), "device enter so-pin") ||
+			strings.Contains(err.Error(), "enter pin") {
 			t.Errorf("the same one again: %v", err)
 		}
 		if why := says(); !strings.Contains(why, "wrong SO-PIN") {

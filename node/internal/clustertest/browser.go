@@ -24,19 +24,19 @@ import (
 )
 
 // DeviceLoads returns what the list of devices says about each member's load, in the order of the members.
-func DeviceLoads(t *testing.T, l *Fixture) (all []*api.DeviceLoad) {
+func DeviceLoads(t *testing.T, f *Fixture) (all []*api.DeviceLoad) {
 	t.Helper()
-	for _, d := range ListedDevices(t, l) {
+	for _, d := range ListedDevices(t, f) {
 		all = append(all, d.Load)
 	}
 	return all
 }
 
 // ListedDevices returns the list of devices in the order of the members.
-func ListedDevices(t *testing.T, l *Fixture) (all []api.Device) {
+func ListedDevices(t *testing.T, f *Fixture) (all []api.Device) {
 	t.Helper()
-	list := Read[api.Devices](t, NewBrowser(t, l.Cluster, l.Operators[0].Key).Get(l.Members[0], "/v1/devices"))
-	for _, m := range l.Members {
+	list := Read[api.Devices](t, NewBrowser(t, f.Cluster, f.Operators[0].Key).Get(f.Members[0], "/v1/devices"))
+	for _, m := range f.Members {
 		for _, d := range list.Devices {
 			if d.Name == m.Name {
 				all = append(all, d)

@@ -81,9 +81,9 @@ func (p *Pause) Pass(c *nodetest.Cluster, do func()) {
 
 // CrashDuring ends a node during an operation of its device. Whatever it does afterwards reaches
 // neither the device nor the other members.
-func (l *Fixture) CrashDuring(m *nodetest.Member, at hsmtest.Plan, do func(ctx context.Context)) {
-	l.T.Helper()
-	ctx, cancel := context.WithCancel(l.T.Context())
+func (f *Fixture) CrashDuring(m *nodetest.Member, at hsmtest.Plan, do func(ctx context.Context)) {
+	f.T.Helper()
+	ctx, cancel := context.WithCancel(f.T.Context())
 	defer cancel()
 	at.Flavour = hsmtest.HangBefore
 	m.Device.Plan(at)
@@ -92,9 +92,9 @@ func (l *Fixture) CrashDuring(m *nodetest.Member, at hsmtest.Plan, do func(ctx c
 		defer close(done)
 		do(ctx)
 	}()
-	l.Eventually("the operation is reached", func() bool { return m.Device.Pending() == 0 })
+	f.Eventually("the operation is reached", func() bool { return m.Device.Pending() == 0 })
 	m.Device.Plan(hsmtest.Plan{Times: -1}) // the device cannot be reached any more
-	l.Network.Crash(m.Host)
+	f.Network.Crash(m.Host)
 	cancel()
 	<-done
 	m.Close()

@@ -18,53 +18,53 @@ type Fixture struct {
 // Start starts a cluster of n members, and waits until their devices can be used.
 func Start(t testing.TB, n int, options nodetest.Options) *Fixture {
 	t.Helper()
-	l := &Fixture{Cluster: nodetest.StartWith(t, n, options), T: t}
-	for _, m := range l.Members {
-		l.Ready(m)
+	f := &Fixture{Cluster: nodetest.StartWith(t, n, options), T: t}
+	for _, m := range f.Members {
+		f.Ready(m)
 	}
-	return l
+	return f
 }
 
 // Provision opens and approves the ceremony that puts the DKEK into a member's blank device.
-func (l *Fixture) Provision(m *nodetest.Member) {
-	l.T.Helper()
-	opened, err := m.OpenProvision(l.T.Context(), node.CeremonyOptions{})
+func (f *Fixture) Provision(m *nodetest.Member) {
+	f.T.Helper()
+	opened, err := m.OpenProvision(f.T.Context(), node.CeremonyOptions{})
 	if err != nil {
-		l.T.Fatalf("open provision: %v", err)
+		f.T.Fatalf("open provision: %v", err)
 	}
-	l.Approve(opened.ID, 1)
-	l.Done(opened.ID)
+	f.Approve(opened.ID, 1)
+	f.Done(opened.ID)
 }
 
 // Ready waits until a member's device can be used.
-func (l *Fixture) Ready(m *nodetest.Member) {
-	l.T.Helper()
-	l.Eventually(m.Name+"'s device is ready", func() bool {
+func (f *Fixture) Ready(m *nodetest.Member) {
+	f.T.Helper()
+	f.Eventually(m.Name+"'s device is ready", func() bool {
 		row, ok := m.View().Member(m.ID())
 		return ok && row.Device != nil && row.Device.State == string(hsm.Ready) && CountedObjects(m.Node).Slots > 0
 	})
 }
 
 // Create makes a key at a member.
-func (l *Fixture) Create(m *nodetest.Member, name string, keyType hsm.KeyType) *node.Key {
-	l.T.Helper()
-	key, err := m.CreateKey(l.T.Context(), node.KeySpec{Name: name, Type: keyType, Usage: fsm.Usable(keyType)})
+func (f *Fixture) Create(m *nodetest.Member, name string, keyType hsm.KeyType) *node.Key {
+	f.T.Helper()
+	key, err := m.CreateKey(f.T.Context(), node.KeySpec{Name: name, Type: keyType, Usage: fsm.Usable(keyType)})
 	if err != nil {
-		l.T.Fatalf("create %s: %v", name, err)
+		f.T.Fatalf("create %s: %v", name, err)
 	}
 	return key
 }
 
 // Objects returns what is really in a member's device.
-func (l *Fixture) Objects(m *nodetest.Member) []hsm.Object {
-	l.T.Helper()
+func (f *Fixture) Objects(m *nodetest.Member) []hsm.Object {
+	f.T.Helper()
 	pin := hsm.NewSecret([]byte(nodetest.PIN))
-	if err := m.Device.Unwrapped().Login(l.T.Context(), pin); err != nil {
-		l.T.Fatal(err)
+	if err := m.Device.Unwrapped().Login(f.T.Context(), pin); err != nil {
+		f.T.Fatal(err)
 	}
-	objects, err := m.Device.Unwrapped().List(l.T.Context())
+	objects, err := m.Device.Unwrapped().List(f.T.Context())
 	if err != nil {
-		l.T.Fatal(err)
+		f.T.Fatal(err)
 	}
 	return objects
 }

@@ -15,29 +15,29 @@ import (
 )
 
 // PutForeignObject unwraps a blob into a slot of the first member's device, as the device's owner would.
-func (l *Fixture) PutForeignObject(slot hsm.Slot, keyType hsm.KeyType, blob []byte) {
-	l.T.Helper()
-	device, _ := l.SpareSlot()
-	if _, err := device.Unwrap(l.T.Context(), slot, blob, hsm.Attributes{Label: "owner", Tag: []byte("owner's ID"), Type: keyType}); err != nil {
-		l.T.Fatal(err)
+func (f *Fixture) PutForeignObject(slot hsm.Slot, keyType hsm.KeyType, blob []byte) {
+	f.T.Helper()
+	device, _ := f.SpareSlot()
+	if _, err := device.Unwrap(f.T.Context(), slot, blob, hsm.Attributes{Label: "owner", Tag: []byte("owner's ID"), Type: keyType}); err != nil {
+		f.T.Fatal(err)
 	}
 }
 
 // RestartReady restarts a member, and waits until its device can be used.
-func (l *Fixture) RestartReady(m *nodetest.Member) {
-	l.T.Helper()
+func (f *Fixture) RestartReady(m *nodetest.Member) {
+	f.T.Helper()
 	m.Restart()
-	l.Leader()
-	l.Ready(m)
+	f.Leader()
+	f.Ready(m)
 }
 
 // Destroy deletes a key and waits until all devices have confirmed it.
-func (l *Fixture) Destroy(m *nodetest.Member, name string) {
-	l.T.Helper()
-	if err := m.DeleteKey(l.T.Context(), name, time.Millisecond); err != nil {
-		l.T.Fatal(err)
+func (f *Fixture) Destroy(m *nodetest.Member, name string) {
+	f.T.Helper()
+	if err := m.DeleteKey(f.T.Context(), name, time.Millisecond); err != nil {
+		f.T.Fatal(err)
 	}
-	l.Eventually(name+" is destroyed", func() bool {
+	f.Eventually(name+" is destroyed", func() bool {
 		key, _ := m.View().Key(name)
 		version, ok := m.View().Version(key.ID, 1)
 		return ok && version.State == fsm.Destroyed
@@ -45,27 +45,27 @@ func (l *Fixture) Destroy(m *nodetest.Member, name string) {
 }
 
 // OpenExport opens the export of a key and waits until every member knows it.
-func (l *Fixture) OpenExport(m *nodetest.Member, ref string) fsm.CeremonyID {
-	l.T.Helper()
-	opened, err := m.OpenKeyExport(l.T.Context(), ref, node.CeremonyOptions{Purpose: "moves", Expires: 10 * time.Minute})
+func (f *Fixture) OpenExport(m *nodetest.Member, ref string) fsm.CeremonyID {
+	f.T.Helper()
+	opened, err := m.OpenKeyExport(f.T.Context(), ref, node.CeremonyOptions{Purpose: "moves", Expires: 10 * time.Minute})
 	if err != nil {
-		l.T.Fatalf("open the export of %s: %v", ref, err)
+		f.T.Fatalf("open the export of %s: %v", ref, err)
 	}
 	return opened.ID
 }
 
 // Unwraps checks, in a device that has the DKEK, that the blob of a file is this key.
-func (l *Fixture) Unwraps(file []byte, want *node.Key) {
-	l.T.Helper()
-	ctx := l.T.Context()
-	device, elsewhere := l.SpareSlot()
+func (f *Fixture) Unwraps(file []byte, want *node.Key) {
+	f.T.Helper()
+	ctx := f.T.Context()
+	device, elsewhere := f.SpareSlot()
 	key, err := keyfile.Read(file)
 	if err != nil {
-		l.T.Fatal(err)
+		f.T.Fatal(err)
 	}
 	object, err := device.Unwrap(ctx, elsewhere, key.Blob, hsm.Attributes{Type: key.Type})
 	if err != nil {
-		l.T.Fatal(err)
+		f.T.Fatal(err)
 	}
 	defer device.Delete(ctx, elsewhere)
 	same := func(public crypto.PublicKey) bool {
@@ -75,39 +75,39 @@ func (l *Fixture) Unwraps(file []byte, want *node.Key) {
 		return want.Public().(interface{ Equal(crypto.PublicKey) bool }).Equal(public)
 	}
 	if object.Type != want.Type() || key.Type != want.Type() || !same(object.Public) || !same(key.Public) {
-		l.T.Errorf("%s: the file says %s, and holds %s", want.Name(), key.Type, object.Type)
+		f.T.Errorf("%s: the file says %s, and holds %s", want.Name(), key.Type, object.Type)
 	}
 	if !strings.HasPrefix(key.Label, want.Name()+"@") {
-		l.T.Errorf("label %q", key.Label)
+		f.T.Errorf("label %q", key.Label)
 	}
 }
 
 // SpareSlot returns the first member's device, logged in, and its last slot, which no
 // node has reserved.
-func (l *Fixture) SpareSlot() (hsm.Device, hsm.Slot) {
-	l.T.Helper()
-	l.Objects(l.Members[0]) // logs in
-	device := l.Members[0].Device.Unwrapped()
-	info, err := device.Info(l.T.Context())
+func (f *Fixture) SpareSlot() (hsm.Device, hsm.Slot) {
+	f.T.Helper()
+	f.Objects(f.Members[0]) // logs in
+	device := f.Members[0].Device.Unwrapped()
+	info, err := device.Info(f.T.Context())
 	if err != nil {
-		l.T.Fatal(err)
+		f.T.Fatal(err)
 	}
 	return device, hsm.Slot(info.Slots)
 }
 
 // KeyOfExistingCard makes and wraps a key outside the cluster, in a device that has the cluster's
 // DKEK, and deletes it there. The file is in the format of sc-hsm-tool.
-func (l *Fixture) KeyOfExistingCard(keyType hsm.KeyType) (file []byte, public crypto.PublicKey) {
-	l.T.Helper()
-	ctx := l.T.Context()
-	device, elsewhere := l.SpareSlot()
+func (f *Fixture) KeyOfExistingCard(keyType hsm.KeyType) (file []byte, public crypto.PublicKey) {
+	f.T.Helper()
+	ctx := f.T.Context()
+	device, elsewhere := f.SpareSlot()
 	object, err := device.Generate(ctx, elsewhere, keyType, hsm.Attributes{})
 	if err != nil {
-		l.T.Fatal(err)
+		f.T.Fatal(err)
 	}
 	blob, err := device.Wrap(ctx, elsewhere, "")
 	if err != nil {
-		l.T.Fatal(err)
+		f.T.Fatal(err)
 	}
 	file = blob
 	if keyType != hsm.Ed25519 {
@@ -117,11 +117,11 @@ func (l *Fixture) KeyOfExistingCard(keyType hsm.KeyType) (file []byte, public cr
 		}
 		key := keyfile.Key{Blob: blob, Type: keyType, Public: object.Public, Label: "estate"}
 		if file, err = keyfile.Write(key, func(digest []byte) ([]byte, error) { return device.Sign(ctx, elsewhere, digest, options) }); err != nil {
-			l.T.Fatal(err)
+			f.T.Fatal(err)
 		}
 	}
 	if err := device.Delete(ctx, elsewhere); err != nil {
-		l.T.Fatal(err)
+		f.T.Fatal(err)
 	}
 	return file, object.Public
 }

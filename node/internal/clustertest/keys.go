@@ -32,13 +32,13 @@ func MakeKey(t *testing.T, m *nodetest.Member, name string) *node.Key {
 
 // Waits lets a member sign for some time. It returns the longest wait, and how many uses
 // had to wait for a late node.
-func (l *Fixture) Waits(m *nodetest.Member) (longest time.Duration, waits int) {
-	l.T.Helper()
+func (f *Fixture) Waits(m *nodetest.Member) (longest time.Duration, waits int) {
+	f.T.Helper()
 	for range 200 {
 		began := time.Now()
 		use := node.KeyUse{Key: "k", Verb: fsm.Sign, Input: make([]byte, 32), Hash: crypto.SHA256}
-		if _, err := m.UseKey(l.T.Context(), m.Self(), use); err != nil {
-			l.T.Error(err)
+		if _, err := m.UseKey(f.T.Context(), m.Self(), use); err != nil {
+			f.T.Error(err)
 		}
 		took := time.Since(began)
 		if longest = max(longest, took); took >= keys.HopSoon {
@@ -71,20 +71,20 @@ func SignUpTo(t *testing.T, m *nodetest.Member, key *node.Key, op hsmtest.Op) (g
 
 // AwaitTidy waits until a member's device holds exactly one object for each live
 // version, and no others.
-func (l *Fixture) AwaitTidy(m *nodetest.Member) {
-	l.T.Helper()
+func (f *Fixture) AwaitTidy(m *nodetest.Member) {
+	f.T.Helper()
 	defer func() {
-		if why := l.untidy(m); why != "" {
-			l.T.Logf("%s: %s", m.Name, why)
+		if why := f.untidy(m); why != "" {
+			f.T.Logf("%s: %s", m.Name, why)
 		}
 	}()
-	l.Eventually(m.Name+"'s device agrees with the log", func() bool { return l.untidy(m) == "" })
+	f.Eventually(m.Name+"'s device agrees with the log", func() bool { return f.untidy(m) == "" })
 }
 
-func (l *Fixture) untidy(m *nodetest.Member) string {
+func (f *Fixture) untidy(m *nodetest.Member) string {
 	view := m.View()
 	seen := make(map[fsm.RequestID]bool)
-	for _, object := range l.Objects(m) {
+	for _, object := range f.Objects(m) {
 		request, ours := RequestOf(object)
 		version, ok := view.VersionByRequest(request)
 		switch {
@@ -107,17 +107,17 @@ func (l *Fixture) untidy(m *nodetest.Member) string {
 }
 
 // Signs makes a signature with a key and checks it.
-func (l *Fixture) Signs(m *nodetest.Member, name string) {
-	l.T.Helper()
-	key, err := m.Key(l.T.Context(), name)
+func (f *Fixture) Signs(m *nodetest.Member, name string) {
+	f.T.Helper()
+	key, err := m.Key(f.T.Context(), name)
 	if err != nil {
-		l.T.Fatal(err)
+		f.T.Fatal(err)
 	}
-	signature, err := key.SignContext(l.T.Context(), Digest[:], SignerOpts(key))
+	signature, err := key.SignContext(f.T.Context(), Digest[:], SignerOpts(key))
 	if err != nil {
-		l.T.Fatalf("sign with %s: %v", name, err)
+		f.T.Fatalf("sign with %s: %v", name, err)
 	}
-	Verify(l.T, key.Public(), signature)
+	Verify(f.T, key.Public(), signature)
 }
 
 // RequestID returns the request ID that consists of one byte, repeated.
@@ -167,20 +167,20 @@ func MakeKeys(t *testing.T, m *nodetest.Member, prefix string, count int) {
 }
 
 // AddUser adds a client with its own fingerprint.
-func AddUser(l *Fixture, name string, prefixes []string, verbs fsm.Verbs) node.Caller {
-	l.T.Helper()
+func AddUser(f *Fixture, name string, prefixes []string, verbs fsm.Verbs) node.Caller {
+	f.T.Helper()
 	public, _, err := ed25519.GenerateKey(rand.Reader)
 	if err != nil {
-		l.T.Fatal(err)
+		f.T.Fatal(err)
 	}
 	der, err := x509.MarshalPKIXPublicKey(public)
 	if err != nil {
-		l.T.Fatal(err)
+		f.T.Fatal(err)
 	}
-	f := fsm.FingerprintOf(der)
-	body := &fsm.ClientAdd{Name: name, Fingerprint: f, Role: fsm.RoleUser, Prefixes: prefixes, Verbs: verbs}
-	if err := l.Leader().ProposeAs(l.T.Context(), l.Operators[0].Public().Fingerprint(), body); err != nil {
-		l.T.Fatal(err)
+	fingerprint := fsm.FingerprintOf(der)
+	body := &fsm.ClientAdd{Name: name, Fingerprint: fingerprint, Role: fsm.RoleUser, Prefixes: prefixes, Verbs: verbs}
+	if err := f.Leader().ProposeAs(f.T.Context(), f.Operators[0].Public().Fingerprint(), body); err != nil {
+		f.T.Fatal(err)
 	}
-	return node.Caller{Kind: node.CallerClient, Fingerprint: f, Name: name}
+	return node.Caller{Kind: node.CallerClient, Fingerprint: fingerprint, Name: name}
 }

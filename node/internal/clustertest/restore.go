@@ -16,32 +16,32 @@ import (
 
 // RestoreHost restores the host from a backup that was made before since. It returns when all members
 // have noticed that.
-func (l *Fixture) RestoreHost(since func()) {
-	l.T.Helper()
-	snapshot := l.Leader().Embedder.Raft.Snapshot()
+func (f *Fixture) RestoreHost(since func()) {
+	f.T.Helper()
+	snapshot := f.Leader().Embedder.Raft.Snapshot()
 	if err := snapshot.Error(); err != nil {
-		l.T.Fatal(err)
+		f.T.Fatal(err)
 	}
 	since()
 	time.Sleep(time.Minute)
 	meta, backup, err := snapshot.Open()
 	if err != nil {
-		l.T.Fatal(err)
+		f.T.Fatal(err)
 	}
-	if err := l.Leader().Embedder.Raft.Restore(meta, backup, time.Minute); err != nil {
-		l.T.Fatal(err)
+	if err := f.Leader().Embedder.Raft.Restore(meta, backup, time.Minute); err != nil {
+		f.T.Fatal(err)
 	}
 	time.Sleep(time.Minute)
 }
 
 // GoOn begins a new incarnation.
-func (l *Fixture) GoOn(t *testing.T) {
+func (f *Fixture) GoOn(t *testing.T) {
 	t.Helper()
-	plan, err := l.Leader().PlanNewIncarnation(t.Context(), "the host was restored")
+	plan, err := f.Leader().PlanNewIncarnation(t.Context(), "the host was restored")
 	if err != nil {
 		t.Fatal(err)
 	}
-	if err := l.Leader().BeginIncarnation(t.Context(), plan, SignedBy(t, plan, l.Operators...)); err != nil {
+	if err := f.Leader().BeginIncarnation(t.Context(), plan, SignedBy(t, plan, f.Operators...)); err != nil {
 		t.Fatal(err)
 	}
 }

@@ -23,24 +23,24 @@ import (
 func TestAnOldStateDeletesNothing(t *testing.T) {
 	t.Parallel()
 	clustertest.NeedsOwnRaft(t)
-	l := clustertest.Start(t, 1, nodetest.Options{Dir: t.TempDir()})
-	m := l.Members[0]
-	l.Create(m, "before", hsm.ECDSAP256)
+	f := clustertest.Start(t, 1, nodetest.Options{Dir: t.TempDir()})
+	m := f.Members[0]
+	f.Create(m, "before", hsm.ECDSAP256)
 	m.Close()
 	saved := t.TempDir()
 	if err := os.CopyFS(saved, os.DirFS(m.Config.Dir)); err != nil {
 		t.Fatal(err)
 	}
 	m.Start()
-	l.Leader()
+	f.Leader()
 	for i := range 10 {
 		if err := m.LabelKey(t.Context(), "before", map[string]string{"n": fmt.Sprint(i)}); err != nil {
 			t.Fatal(err)
 		}
 	}
-	l.Ready(m)
+	f.Ready(m)
 	for i := range 3 {
-		l.Create(m, fmt.Sprintf("lost-%d", i), hsm.ECDSAP256)
+		f.Create(m, fmt.Sprintf("lost-%d", i), hsm.ECDSAP256)
 	}
 	m.Close()
 	if err := os.RemoveAll(m.Config.Dir); err != nil {
@@ -61,7 +61,7 @@ func TestAnOldStateDeletesNothing(t *testing.T) {
 	if m.Node, err = node.Open(t.Context(), m.Config); err != nil {
 		t.Fatal(err)
 	}
-	l.Leader()
+	f.Leader()
 	for i := range 40 { // the state's index must pass those of the objects
 		if err := m.LabelKey(t.Context(), "before", map[string]string{"n": fmt.Sprint(i)}); err != nil {
 			t.Fatal(err)
@@ -70,20 +70,20 @@ func TestAnOldStateDeletesNothing(t *testing.T) {
 	if err := m.EnterPIN(t.Context(), clustertest.SecretOf(nodetest.PIN)); err != nil {
 		t.Fatal(err)
 	}
-	l.Ready(m)
+	f.Ready(m)
 	time.Sleep(500 * time.Millisecond) // time for a wrong sweep to delete something
-	l.Eventually("three keys are kept aside", func() bool { return len(clustertest.CountedObjects(m.Node).Aside) == 3 })
-	if n := len(l.Objects(m)); n != 4 {
+	f.Eventually("three keys are kept aside", func() bool { return len(clustertest.CountedObjects(m.Node).Aside) == 3 })
+	if n := len(f.Objects(m)); n != 4 {
 		t.Fatalf("%d objects in the device, want 4", n)
 	}
-	l.Signs(m, "before")
+	f.Signs(m, "before")
 
 	// An operator can make them keys again.
 	aside := clustertest.CountedObjects(m.Node).Aside[0]
 	if _, err := m.AdoptAside(t.Context(), m.Self(), aside.Slot, "found"); err != nil {
 		t.Fatal(err)
 	}
-	l.Signs(m, "found")
+	f.Signs(m, "found")
 	if n := len(clustertest.CountedObjects(m.Node).Aside); n != 2 {
 		t.Fatalf("%d are still aside", n)
 	}
@@ -92,11 +92,11 @@ func TestAnOldStateDeletesNothing(t *testing.T) {
 func TestForeignObjectsAreLeftAlone(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
-		l := clustertest.Start(t, 1, nodetest.Options{Slots: 6})
-		m, ctx := l.Members[0], t.Context()
+		f := clustertest.Start(t, 1, nodetest.Options{Slots: 6})
+		m, ctx := f.Members[0], t.Context()
 		m.Close()
 		inside := m.Device.Unwrapped()
-		l.Objects(m) // logs in
+		f.Objects(m) // logs in
 		for slot, tag := range map[hsm.Slot][]byte{
 			2: nil,                                        // of another program
 			3: []byte("short"),                            // of nobody
@@ -108,13 +108,13 @@ func TestForeignObjectsAreLeftAlone(t *testing.T) {
 			}
 		}
 		m.Start()
-		l.Leader()
-		l.Ready(m)
+		f.Leader()
+		f.Ready(m)
 		for i := range 5 { // two slots are left, and keys come and go in them
-			l.Create(m, fmt.Sprintf("key-%d", i), hsm.Ed25519)
+			f.Create(m, fmt.Sprintf("key-%d", i), hsm.Ed25519)
 		}
 		for i := range 5 {
-			l.Signs(m, fmt.Sprintf("key-%d", i))
+			f.Signs(m, fmt.Sprintf("key-%d", i))
 		}
 		time.Sleep(2 * time.Minute)
 		aside := clustertest.CountedObjects(m.Node).Aside
@@ -128,11 +128,11 @@ func TestForeignObjectsAreLeftAlone(t *testing.T) {
 		if n := len(clustertest.CountedObjects(m.Node).Aside); n != 4 {
 			t.Fatalf("%d are aside, want 4", n)
 		}
-		bob := clustertest.AddUser(l, "bob", []string{""}, fsm.AllVerbs)
+		bob := clustertest.AddUser(f, "bob", []string{""}, fsm.AllVerbs)
 		if err := m.DeleteAside(ctx, bob, aside[0].Slot); !errors.Is(err, fsm.NotAllowed) {
 			t.Fatalf("a client deletes: %v", err)
 		}
-		operator, err := m.CallerOf(l.Operators[0].Public().Fingerprint())
+		operator, err := m.CallerOf(f.Operators[0].Public().Fingerprint())
 		if err != nil {
 			t.Fatal(err)
 		}

@@ -21,11 +21,11 @@ import (
 )
 
 // SignedBy signs with a key at a member, and returns the member whose device did it.
-func (l *mixedFixture) signedBy(m *nodetest.Member, name string) (*nodetest.Member, error) {
-	l.T.Helper()
-	l.Eventually(m.Name+" knows the key", func() bool { _, ok := m.View().Key(name); return ok })
-	used, err := m.UseKey(l.T.Context(), m.Self(), node.KeyUse{Key: name, Verb: fsm.Sign, Input: clustertest.Digest[:], Hash: crypto.SHA256})
-	for _, by := range l.Members {
+func (f *mixedFixture) signedBy(m *nodetest.Member, name string) (*nodetest.Member, error) {
+	f.T.Helper()
+	f.Eventually(m.Name+" knows the key", func() bool { _, ok := m.View().Key(name); return ok })
+	used, err := m.UseKey(f.T.Context(), m.Self(), node.KeyUse{Key: name, Verb: fsm.Sign, Input: clustertest.Digest[:], Hash: crypto.SHA256})
+	for _, by := range f.Members {
 		if err == nil && by.ID() == used.Node {
 			return by, nil
 		}
@@ -34,10 +34,10 @@ func (l *mixedFixture) signedBy(m *nodetest.Member, name string) (*nodetest.Memb
 }
 
 // signsHere checks that the member's own device signs.
-func (l *mixedFixture) signsHere(m *nodetest.Member, name string) {
-	l.T.Helper()
-	if by, err := l.signedBy(m, name); by != m {
-		l.T.Fatalf("%s signs at %v, %v, not in the device of %s", name, by, err, m.Name)
+func (f *mixedFixture) signsHere(m *nodetest.Member, name string) {
+	f.T.Helper()
+	if by, err := f.signedBy(m, name); by != m {
+		f.T.Fatalf("%s signs at %v, %v, not in the device of %s", name, by, err, m.Name)
 	}
 }
 
@@ -48,19 +48,19 @@ func TestACardsPINIsChangedElsewhere(t *testing.T) {
 	t.Parallel()
 	clustertest.SkipUnderRace(t)
 	synctest.Test(t, func(t *testing.T) {
-		l := startMixed(t, 3, nodetest.Options{}, 0, 1)
-		m := l.Members[0]
-		l.Create(m, "k", hsm.ECDSAP256)
-		l.signsHere(m, "k")
+		f := startMixed(t, 3, nodetest.Options{}, 0, 1)
+		m := f.Members[0]
+		f.Create(m, "k", hsm.ECDSAP256)
+		f.signsHere(m, "k")
 		const changed = "731902"
-		card := l.cards[m]
+		card := f.cards[m]
 		card.other(t, append([]byte{0, insVerify, 0, 0x81, byte(len(nodetest.PIN))}, nodetest.PIN...))
 		card.other(t, append([]byte{0, 0x24, 0, 0x81, byte(len(nodetest.PIN) + len(changed))}, nodetest.PIN+changed...))
 		sent := card.counts(insVerify)
 		card.other(t, selectCommand)
 		for range 2 {
 			for range 3 {
-				if by, err := l.signedBy(m, "k"); err != nil || by == m {
+				if by, err := f.signedBy(m, "k"); err != nil || by == m {
 					t.Errorf("signed by %v, %v", by, err)
 				}
 				time.Sleep(time.Minute) // time for another check by upkeep
@@ -69,7 +69,7 @@ func TestACardsPINIsChangedElsewhere(t *testing.T) {
 				t.Errorf("the device is said to be %q, %v, %v", status.State, status.Err, err)
 			}
 			m.Restart()
-			l.Leader()
+			f.Leader()
 		}
 		if sent.Load() != 1 {
 			t.Errorf("the old PIN was sent %d times", sent.Load())
@@ -77,8 +77,8 @@ func TestACardsPINIsChangedElsewhere(t *testing.T) {
 		if err := m.EnterPIN(t.Context(), clustertest.SecretOf(changed)); err != nil {
 			t.Fatal(err)
 		}
-		l.Ready(m)
-		l.signsHere(m, "k")
+		f.Ready(m)
+		f.signsHere(m, "k")
 	})
 }
 
@@ -87,14 +87,14 @@ func TestACardWithOneTryLeft(t *testing.T) {
 	t.Parallel()
 	clustertest.SkipUnderRace(t)
 	synctest.Test(t, func(t *testing.T) {
-		l := startMixed(t, 3, nodetest.Options{}, 0)
-		m, card := l.Members[0], l.cards[l.Members[0]]
-		l.Create(m, "k", hsm.ECDSAP256)
+		f := startMixed(t, 3, nodetest.Options{}, 0)
+		m, card := f.Members[0], f.cards[f.Members[0]]
+		f.Create(m, "k", hsm.ECDSAP256)
 		for range 2 {
 			card.Card.Transmit([]byte("\x00\x20\x00\x81\x06000000"))
 		}
 		sent := card.counts(insVerify)
-		if by, err := l.signedBy(m, "k"); err != nil || by == m {
+		if by, err := f.signedBy(m, "k"); err != nil || by == m {
 			t.Errorf("signed by %v, %v", by, err)
 		}
 		time.Sleep(5 * time.Minute)
@@ -104,8 +104,8 @@ func TestACardWithOneTryLeft(t *testing.T) {
 		if err := m.UnblockPIN(t.Context(), clustertest.SecretOf(nodetest.SOPIN), clustertest.SecretOf(nodetest.PIN)); err != nil {
 			t.Fatal(err)
 		}
-		l.Ready(m)
-		l.signsHere(m, "k")
+		f.Ready(m)
+		f.signsHere(m, "k")
 	})
 }
 
@@ -128,9 +128,9 @@ func TestACardIsDisturbed(t *testing.T) {
 	} {
 		t.Run(name, func(t *testing.T) {
 			synctest.Test(t, func(t *testing.T) {
-				l := startMixed(t, 3, nodetest.Options{}, 0)
-				m, card := l.Members[0], l.cards[l.Members[0]]
-				made := l.Create(m, "before", hsm.ECDSAP256)
+				f := startMixed(t, 3, nodetest.Options{}, 0)
+				m, card := f.Members[0], f.cards[f.Members[0]]
+				made := f.Create(m, "before", hsm.ECDSAP256)
 				var count atomic.Int64
 				card.watch(func(command []byte) ([]byte, error) {
 					if count.Add(1)%53 != 0 || command[1] == insVerify && len(command) > 5 {
@@ -141,19 +141,19 @@ func TestACardIsDisturbed(t *testing.T) {
 				for i := range 10 {
 					name := fmt.Sprint("k", i)
 					request := clustertest.RequestID(byte(i + 1))
-					l.Eventually(name+" is made", func() bool {
+					f.Eventually(name+" is made", func() bool {
 						_, err := m.CreateKey(t.Context(), node.KeySpec{Name: name, Type: hsm.ECDSAP256, RequestID: request})
 						return err == nil
 					})
-					if _, err := l.signedBy(m, name); err != nil {
+					if _, err := f.signedBy(m, name); err != nil {
 						t.Errorf("%s: %v", name, err)
 					}
 				}
 				card.watch(nil)
-				l.Ready(m)
-				l.signsHere(m, "before")
+				f.Ready(m)
+				f.signsHere(m, "before")
 				clustertest.Verify(t, made.Public(), signature(t, m, "before"))
-				l.Eventually("nothing is left over", func() bool {
+				f.Eventually("nothing is left over", func() bool {
 					o := clustertest.CountedObjects(m.Node)
 					return o.Resident == 11 && o.Found+o.Orphans+len(o.Aside) == 0
 				})
@@ -168,12 +168,12 @@ func TestACardMakesAKeyForAMinute(t *testing.T) {
 	t.Parallel()
 	clustertest.SkipUnderRace(t)
 	synctest.Test(t, func(t *testing.T) {
-		l := startMixed(t, 3, nodetest.Options{}, 0)
-		m, other := l.Members[0], l.Members[1]
-		l.Create(m, "k", hsm.ECDSAP256)
-		l.Eventually(other.Name+" has the key", func() bool { return other.RestoreProgress().Done == 1 })
+		f := startMixed(t, 3, nodetest.Options{}, 0)
+		m, other := f.Members[0], f.Members[1]
+		f.Create(m, "k", hsm.ECDSAP256)
+		f.Eventually(other.Name+" has the key", func() bool { return other.RestoreProgress().Done == 1 })
 		started := make(chan struct{}, 1)
-		l.cards[m].watch(func(command []byte) ([]byte, error) {
+		f.cards[m].watch(func(command []byte) ([]byte, error) {
 			if command[1] == insGenerate {
 				started <- struct{}{}
 				time.Sleep(time.Minute)
@@ -188,12 +188,12 @@ func TestACardMakesAKeyForAMinute(t *testing.T) {
 			}()
 			<-started
 			if alone { // the other members run, but their devices do not work
-				for _, n := range l.Members[1:] {
+				for _, n := range f.Members[1:] {
 					n.Device.Plan(hsmtest.Plan{Times: -1, Err: &hsm.Error{Op: "any", Device: "test", Err: hsm.ErrGone}})
 				}
 			}
 			began := time.Now()
-			by, err := l.signedBy(m, "k")
+			by, err := f.signedBy(m, "k")
 			if took := time.Since(began); err != nil || (by == m) != alone || took < 30*time.Second != !alone {
 				t.Errorf("alone: %v: signed by %v after %v, %v", alone, by, took, err)
 			}
@@ -214,12 +214,12 @@ func TestACardLosesPowerBetweenShares(t *testing.T) {
 		for _, done := range []bool{false, true} {
 			t.Run(fmt.Sprintf("share %d, done: %v", at, done), func(t *testing.T) {
 				synctest.Test(t, func(t *testing.T) {
-					l := startMixed(t, 3, nodetest.Options{}, 0)
-					m := l.Members[0]
-					l.Create(l.Members[1], "k", hsm.ECDSAP256)
+					f := startMixed(t, 3, nodetest.Options{}, 0)
+					m := f.Members[0]
+					f.Create(f.Members[1], "k", hsm.ECDSAP256)
 					m.Crash()
-					l.insert(m)
-					card := l.cards[m]
+					f.insert(m)
+					card := f.cards[m]
 					var imports atomic.Int64
 					card.watch(func(command []byte) ([]byte, error) {
 						if command[1] != insDKEK || len(command) < hsm.ShareSize || imports.Add(1) != at {
@@ -232,10 +232,10 @@ func TestACardLosesPowerBetweenShares(t *testing.T) {
 						return nil, errors.New("no power")
 					})
 					m.Start()
-					l.Leader()
-					l.Provision(m)
-					l.allBack(m)
-					l.signsHere(m, "k")
+					f.Leader()
+					f.Provision(m)
+					f.allBack(m)
+					f.signsHere(m, "k")
 					want := at + 2
 					if done && at == 2 { // the card has all shares and reports that
 						want = 2
@@ -253,9 +253,9 @@ func TestACardLosesPowerBetweenShares(t *testing.T) {
 func TestACardLosesPowerWhenTheDKEKIsCreated(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
-		l := &mixedFixture{Fixture: &clustertest.Fixture{T: t}, cards: make(map[*nodetest.Member]*emulatedCard)}
+		f := &mixedFixture{Fixture: &clustertest.Fixture{T: t}, cards: make(map[*nodetest.Member]*emulatedCard)}
 		card := newCard(t, applet.Options{})
-		l.Cluster = nodetest.StartWith(t, 3, nodetest.Options{Blank: true, Plug: func(member int) nodetest.Opener {
+		f.Cluster = nodetest.StartWith(t, 3, nodetest.Options{Blank: true, Plug: func(member int) nodetest.Opener {
 			if member == 1 {
 				return card.open
 			}
@@ -272,12 +272,12 @@ func TestACardLosesPowerWhenTheDKEKIsCreated(t *testing.T) {
 			}
 			return nil, nil
 		})
-		l.CreateDKEK()
-		for _, m := range l.Members {
-			l.Ready(m)
+		f.CreateDKEK()
+		for _, m := range f.Members {
+			f.Ready(m)
 		}
-		l.Create(l.Members[1], "k", hsm.ECDSAP256)
-		l.signsHere(l.Members[0], "k")
+		f.Create(f.Members[1], "k", hsm.ECDSAP256)
+		f.signsHere(f.Members[0], "k")
 		if imports < 4 {
 			t.Errorf("%d shares were imported, want two, and then two again", imports)
 		}
@@ -303,26 +303,26 @@ func signature(t *testing.T, m *nodetest.Member, name string) []byte {
 func TestAUseBesideAKeyThatIsMade(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
-		l := startMixed(t, 3, nodetest.Options{}, 1)
-		l.Create(l.Leader(), "k", hsm.ECDSAP256)
+		f := startMixed(t, 3, nodetest.Options{}, 1)
+		f.Create(f.Leader(), "k", hsm.ECDSAP256)
 		time.Sleep(time.Minute)
-		m := l.Members[1]
+		m := f.Members[1]
 		m.Device.Plan(hsmtest.Plan{Op: hsmtest.OpGenerate, Flavour: hsmtest.Slow, Delay: time.Minute})
 		made := make(chan error)
 		go func() {
-			_, err := m.CreateKey(l.T.Context(), node.KeySpec{Name: "slow", Type: hsm.ECDSAP256})
+			_, err := m.CreateKey(f.T.Context(), node.KeySpec{Name: "slow", Type: hsm.ECDSAP256})
 			made <- err
 		}()
 		synctest.Wait()
 		signed := m.Device.Calls(hsmtest.OpSign)
-		if longest, _ := l.Waits(m); longest >= keys.HopSoon || m.Device.Calls(hsmtest.OpSign) != signed {
+		if longest, _ := f.Waits(m); longest >= keys.HopSoon || m.Device.Calls(hsmtest.OpSign) != signed {
 			t.Errorf("others in reach: waited for %v, asked the device %d times", longest, m.Device.Calls(hsmtest.OpSign)-signed)
 		}
-		l.Network.Isolate(m.Host)
-		if longest, _ := l.Waits(m); longest >= 2*keys.HopSoon {
+		f.Network.Isolate(m.Host)
+		if longest, _ := f.Waits(m); longest >= 2*keys.HopSoon {
 			t.Errorf("cut off: waited for %v", longest)
 		}
-		l.Network.HealAll()
+		f.Network.HealAll()
 		if err := <-made; err != nil && !errors.Is(err, node.ErrOutcomeUnknown) {
 			t.Error(err)
 		}

@@ -45,16 +45,16 @@ func TestCardsWithQuirks(t *testing.T) {
 		t.Run(name, func(t *testing.T) {
 			t.Parallel()
 			synctest.Test(t, func(t *testing.T) {
-				l := startQuirky(t, c.quirks, c.driver)
-				l.makesTypes()
-				l.usedWherePossible()
-				l.replaces(l.Members[0], func(m *nodetest.Member) { m.Plug(l.card(m).open) })
-				l.usedWherePossible()
-				l.fills(l.Members[0])
-				l.usedWherePossible()
-				l.pulls(l.Members[1])
-				l.drills(l.Members[1])
-				l.usedWherePossible()
+				f := startQuirky(t, c.quirks, c.driver)
+				f.makesTypes()
+				f.usedWherePossible()
+				f.replaces(f.Members[0], func(m *nodetest.Member) { m.Plug(f.card(m).open) })
+				f.usedWherePossible()
+				f.fills(f.Members[0])
+				f.usedWherePossible()
+				f.pulls(f.Members[1])
+				f.drills(f.Members[1])
+				f.usedWherePossible()
 			})
 		})
 	}
@@ -69,42 +69,42 @@ type quirkyFixture struct {
 
 func startQuirky(t *testing.T, quirks applet.Quirks, driver smartcard.Options) *quirkyFixture {
 	t.Helper()
-	l := &quirkyFixture{emulation: applet.Options{Memory: 12 << 10, Quirks: quirks}, driver: driver}
+	f := &quirkyFixture{emulation: applet.Options{Memory: 12 << 10, Quirks: quirks}, driver: driver}
 	cards := make([]*emulatedCard, 2)
-	l.mixedFixture = startMixed(t, 3, nodetest.Options{Plug: func(member int) nodetest.Opener {
+	f.mixedFixture = startMixed(t, 3, nodetest.Options{Plug: func(member int) nodetest.Opener {
 		if member == len(cards) {
 			return nil
 		}
-		cards[member] = l.newCard(t)
+		cards[member] = f.newCard(t)
 		return cards[member].open
 	}})
 	for i, card := range cards {
-		l.cards[l.Members[i]] = card
+		f.cards[f.Members[i]] = card
 	}
-	return l
+	return f
 }
 
-func (l *quirkyFixture) newCard(t testing.TB) *emulatedCard {
+func (f *quirkyFixture) newCard(t testing.TB) *emulatedCard {
 	t.Helper()
-	card := newCard(t, l.emulation)
-	card.driver = l.driver
+	card := newCard(t, f.emulation)
+	card.driver = f.driver
 	return card
 }
 
 // card gives a member another card.
-func (l *quirkyFixture) card(m *nodetest.Member) *emulatedCard {
-	l.T.Helper()
-	l.cards[m] = l.newCard(l.T)
-	return l.cards[m]
+func (f *quirkyFixture) card(m *nodetest.Member) *emulatedCard {
+	f.T.Helper()
+	f.cards[m] = f.newCard(f.T)
+	return f.cards[m]
 }
 
 // makesTypes makes a key of each type at the first member whose device makes it.
-func (l *quirkyFixture) makesTypes() {
-	l.T.Helper()
+func (f *quirkyFixture) makesTypes() {
+	f.T.Helper()
 	for _, keyType := range []hsm.KeyType{hsm.RSA2048, hsm.ECDSAP256, hsm.ECDSAP521, hsm.AES128, hsm.AES256} {
-		for _, m := range l.Members {
+		for _, m := range f.Members {
 			if m.Device.Capabilities().Makes(keyType) {
-				l.makes(m, keyType)
+				f.makes(m, keyType)
 				break
 			}
 		}
@@ -112,72 +112,72 @@ func (l *quirkyFixture) makesTypes() {
 }
 
 // usedWherePossible uses every key in the device of each member that supports its type.
-func (l *quirkyFixture) usedWherePossible() {
-	l.T.Helper()
-	for _, m := range l.Members {
-		l.Eventually(m.Name+" knows every key", func() bool { return m.View().Index() >= l.Leader().View().Index() })
-		for _, key := range l.made {
+func (f *quirkyFixture) usedWherePossible() {
+	f.T.Helper()
+	for _, m := range f.Members {
+		f.Eventually(m.Name+" knows every key", func() bool { return m.View().Index() >= f.Leader().View().Index() })
+		for _, key := range f.made {
 			if m.Device.Capabilities().Supports(key.Type()) {
-				l.used(m, key)
+				f.used(m, key)
 			}
 		}
 	}
 }
 
 // fills makes keys until a card has no room for more.
-func (l *quirkyFixture) fills(m *nodetest.Member) {
-	l.T.Helper()
+func (f *quirkyFixture) fills(m *nodetest.Member) {
+	f.T.Helper()
 	keyType := hsm.ECDSAP256
 	if !m.Device.Capabilities().Supports(keyType) {
 		keyType = hsm.AES256
 	}
 	full := false
 	for i := 0; !full; i++ {
-		l.made = append(l.made, l.Create(l.Members[2], fmt.Sprint("many-", i), keyType))
-		l.Eventually(m.Name+" has tried to load the key", func() bool {
+		f.made = append(f.made, f.Create(f.Members[2], fmt.Sprint("many-", i), keyType))
+		f.Eventually(m.Name+" has tried to load the key", func() bool {
 			p := m.RestoreProgress()
 			full = !p.Room
-			return p.Total == len(l.made) && (full || p.Done+p.Unable == p.Total)
+			return p.Total == len(f.made) && (full || p.Done+p.Unable == p.Total)
 		})
 	}
 }
 
 // pulls pulls a card and puts it back. Meanwhile other devices do its work.
-func (l *quirkyFixture) pulls(m *nodetest.Member) {
-	l.T.Helper()
-	l.cards[m].watch(func([]byte) ([]byte, error) { return nil, hsm.ErrGone })
-	for _, key := range l.made {
+func (f *quirkyFixture) pulls(m *nodetest.Member) {
+	f.T.Helper()
+	f.cards[m].watch(func([]byte) ([]byte, error) { return nil, hsm.ErrGone })
+	for _, key := range f.made {
 		if key.Type().Symmetric() {
 			continue
 		}
-		if by, err := l.signedBy(m, key.Name()); err != nil || by == m {
-			l.T.Errorf("without its card, %s signs with %s by %v, %v", m.Name, key.Name(), by, err)
+		if by, err := f.signedBy(m, key.Name()); err != nil || by == m {
+			f.T.Errorf("without its card, %s signs with %s by %v, %v", m.Name, key.Name(), by, err)
 		}
 	}
-	l.Eventually("the card is gone", func() bool { row, _ := l.Leader().View().Member(m.ID()); return row.Device.State == "gone" })
-	l.cards[m].Reset()
-	l.cards[m].watch(nil)
-	l.Ready(m)
+	f.Eventually("the card is gone", func() bool { row, _ := f.Leader().View().Member(m.ID()); return row.Device.State == "gone" })
+	f.cards[m].Reset()
+	f.cards[m].watch(nil)
+	f.Ready(m)
 }
 
 // drills proves the shares and some keys in a scratch card of a member.
-func (l *quirkyFixture) drills(m *nodetest.Member) {
-	l.T.Helper()
-	scratch := l.newCard(l.T)
+func (f *quirkyFixture) drills(m *nodetest.Member) {
+	f.T.Helper()
+	scratch := f.newCard(f.T)
 	m.Close()
 	m.Config.OpenScratch = func(ctx context.Context) (hsm.Token, error) {
 		device, err := scratch.open(ctx)
 		return hsm.Token{Device: device, PIN: m.Config.Device.PIN, SOPIN: m.Config.Device.SOPIN}, err
 	}
 	m.Start()
-	l.Leader()
-	l.Ready(m)
-	opened, err := l.Leader().OpenDrill(l.T.Context(), node.CeremonyOptions{Node: m.ID(), Sample: 3})
+	f.Leader()
+	f.Ready(m)
+	opened, err := f.Leader().OpenDrill(f.T.Context(), node.CeremonyOptions{Node: m.ID(), Sample: 3})
 	if err != nil {
-		l.T.Fatal(err)
+		f.T.Fatal(err)
 	}
-	l.Approve(opened.ID, 1)
-	if row := clustertest.Ended(l.Cluster, opened.ID); row.Outcome != fsm.OutcomeSuccess {
-		l.T.Errorf("the drill ended as %s: %s", row.Outcome, row.Detail)
+	f.Approve(opened.ID, 1)
+	if row := clustertest.Ended(f.Cluster, opened.ID); row.Outcome != fsm.OutcomeSuccess {
+		f.T.Errorf("the drill ended as %s: %s", row.Outcome, row.Detail)
 	}
 }

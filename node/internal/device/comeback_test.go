@@ -39,18 +39,18 @@ func TestADeviceThatComesBack(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
 		log := &lines{}
-		l := clustertest.Start(t, 1, nodetest.Options{Logger: slog.New(slog.NewTextHandler(log, nil))})
-		m := l.Members[0]
-		l.Create(m, "k", hsm.ECDSAP256)
+		f := clustertest.Start(t, 1, nodetest.Options{Logger: slog.New(slog.NewTextHandler(log, nil))})
+		m := f.Members[0]
+		f.Create(m, "k", hsm.ECDSAP256)
 		back := func() int { return strings.Count(log.String(), "device: can be used") }
 		before := back()
 		m.Close()
 		m.Device.Plan(hsmtest.Plan{Op: hsmtest.OpInfo, Times: -1, Err: hsm.ErrGone})
 		m.Start()
-		l.Leader()
-		b := clustertest.NewBrowser(t, l.Cluster, l.Operators[0].Key)
+		f.Leader()
+		b := clustertest.NewBrowser(t, f.Cluster, f.Operators[0].Key)
 		device := func() api.Device { return clustertest.Read[api.Devices](t, b.Get(m, "/v1/devices")).Devices[0] }
-		l.Eventually("the device is gone", func() bool { return device().State == "gone" })
+		f.Eventually("the device is gone", func() bool { return device().State == "gone" })
 		if r := device().Restored; r != nil {
 			t.Errorf("without its device it counts %+v", *r)
 		}
@@ -58,7 +58,7 @@ func TestADeviceThatComesBack(t *testing.T) {
 			t.Error("the log calls the device back")
 		}
 		m.Device.Heal()
-		l.Eventually("the keys are counted", func() bool { r := device().Restored; return r != nil && r.Total == 1 && r.Done == 1 })
+		f.Eventually("the keys are counted", func() bool { r := device().Restored; return r != nil && r.Total == 1 && r.Done == 1 })
 		if back() != before+1 {
 			t.Error("the log does not say that the device is back")
 		}

@@ -17,25 +17,26 @@ import (
 // A damaged reservation of slots is reported. It causes no loss of a key and no deletion.
 func TestDamagedSlotsAreSaid(t *testing.T) {
 	t.Parallel()
-	for name, content := range clustertest.AnyCase(t, map[string]string{"empty": "", "cut": `{"format":1,"serial":"KC`, "out of order": `{"format":1,"serial":"x","runs":[[9,3]]}`}) {
+	for name, content := range clustertest.AnyCase(t,
+		map[string]string{"empty": "", "cut": `{"format":1,"serial":"KC`, "out of order": `{"format":1,"serial":"x","runs":[[9,3]]}`}) {
 		t.Run(name, func(t *testing.T) {
 			synctest.Test(t, func(t *testing.T) {
-				l := clustertest.Start(t, 3, nodetest.Options{})
-				m := l.Follower()
-				l.Create(m, "before", hsm.ECDSAP256)
+				f := clustertest.Start(t, 3, nodetest.Options{})
+				m := f.Follower()
+				f.Create(m, "before", hsm.ECDSAP256)
 				m.Crash()
-				before := len(l.Objects(m))
+				before := len(f.Objects(m))
 				clustertest.WriteFile(m.Config.Memory, "slots", []byte(content))
 				m.Start()
-				l.Leader()
-				l.Ready(m)
-				l.Eventually("it is said", func() bool {
-					return clustertest.Warned(t, l.Cluster, m, "on this node", `"slots"`, "kept aside", "no key is lost")
+				f.Leader()
+				f.Ready(m)
+				f.Eventually("it is said", func() bool {
+					return clustertest.Warned(t, f.Cluster, m, "on this node", `"slots"`, "kept aside", "no key is lost")
 				})
-				l.Signs(m, "before")
-				l.Create(m, "after", hsm.ECDSAP256)
-				l.AwaitTidy(m)
-				if got := len(l.Objects(m)); got != before+1 {
+				f.Signs(m, "before")
+				f.Create(m, "after", hsm.ECDSAP256)
+				f.AwaitTidy(m)
+				if got := len(f.Objects(m)); got != before+1 {
 					t.Errorf("%d objects, and %d before", got, before)
 				}
 			})
@@ -49,44 +50,44 @@ func TestDamagedSlotsAreSaid(t *testing.T) {
 func TestObjectsKeptAsideTooEarlyAreTheirKeys(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
-		l := clustertest.Start(t, 3, nodetest.Options{})
-		m := l.Follower()
+		f := clustertest.Start(t, 3, nodetest.Options{})
+		m := f.Follower()
 		if err := clustertest.TakeSnapshot(m.Node); err != nil {
 			t.Fatal(err)
 		}
-		l.Create(m, "k", hsm.ECDSAP256)
-		l.CrashAll()
+		f.Create(m, "k", hsm.ECDSAP256)
+		f.CrashAll()
 		clustertest.WriteFile(m.Config.Memory, "slots", nil)
 		clustertest.RemoveKeptState(m)
 		m.Start()
-		l.Eventually("it has listed its object", func() bool {
+		f.Eventually("it has listed its object", func() bool {
 			status, err := m.Node.Device(t.Context())
 			if len(status.Objects.Aside) > 0 {
 				t.Fatalf("a key's object is said to belong to none: %+v", status.Objects)
 			}
 			return err == nil && status.Objects.Unknown == 1
 		})
-		objects := l.Objects(m)
+		objects := f.Objects(m)
 		for _, object := range objects {
 			if err := m.DeleteAside(t.Context(), m.Self(), object.Slot); !errors.Is(err, node.ErrNoLeader) {
 				t.Errorf("delete the object in slot %d: %v", object.Slot, err)
 			}
 		}
-		if left := len(l.Objects(m)); left != len(objects) {
+		if left := len(f.Objects(m)); left != len(objects) {
 			t.Errorf("%d objects are left of %d", left, len(objects))
 		}
-		for _, other := range l.Members {
+		for _, other := range f.Members {
 			if other != m {
 				other.Start()
 			}
 		}
-		l.Leader()
-		l.Eventually("it has heard of the key", func() bool {
+		f.Leader()
+		f.Eventually("it has heard of the key", func() bool {
 			_, known := m.View().Key("k")
 			return known
 		})
-		l.Signs(m, "k")
-		l.AwaitTidy(m)
+		f.Signs(m, "k")
+		f.AwaitTidy(m)
 	})
 }
 
@@ -95,7 +96,7 @@ func TestObjectsKeptAsideTooEarlyAreTheirKeys(t *testing.T) {
 func TestWithoutTheRejectedPINsNoneIsSent(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
-		l, m, device := startMoody(t)
+		f, m, device := startMoody(t)
 		m.Close()
 		m.Config.Device.PIN = source(clustertest.WrongPIN)
 		device.out.Store(true)
@@ -107,7 +108,7 @@ func TestWithoutTheRejectedPINsNoneIsSent(t *testing.T) {
 		if len(whole) == 0 {
 			t.Fatal("no PIN was rejected: the test needs one")
 		}
-		left := tries(l, m)
+		left := tries(f, m)
 		mark := bytes.Index(whole, []byte(`"hash": "`))
 		for name, content := range map[string][]byte{
 			"empty": {}, "cut": whole[:len(whole)/2], "without its end": whole[:len(whole)-3], "no object": []byte("{}"),
@@ -123,13 +124,13 @@ func TestWithoutTheRejectedPINsNoneIsSent(t *testing.T) {
 				}
 			}
 			synctest.Wait()
-			l.Leader()
-			l.Eventually("the device's state says it", func() bool {
+			f.Leader()
+			f.Eventually("the device's state says it", func() bool {
 				status, err := m.Node.Device(t.Context())
 				return err == nil && status.Err != nil && strings.Contains(status.Err.Error(), `"pin-rejected"`)
 			})
 			m.Close()
-			if got := tries(l, m); got != left {
+			if got := tries(f, m); got != left {
 				t.Fatalf("%s: a PIN was sent: %d tries left, and %d before", name, got, left)
 			}
 		}

@@ -21,12 +21,12 @@ import (
 func TestADefaultPINOpensNoNode(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
-		l, m, device := startMoody(t)
+		f, m, device := startMoody(t)
 		m.Close()
 		m.Config.Device.Device = hsm.RefuseDefaultPINs(device)
 		m.Config.Device.PIN = source(hsm.DefaultPIN)
 		device.out.Store(true)
-		before := tries(l, m)
+		before := tries(f, m)
 		m.Start()
 		for range 2 {
 			if err := logIn(t.Context(), m.Node); !errors.Is(err, hsm.ErrDefaultPIN) {
@@ -36,7 +36,7 @@ func TestADefaultPINOpensNoNode(t *testing.T) {
 				t.Errorf("by hand: %v", err)
 			}
 		}
-		if left := tries(l, m); left != before {
+		if left := tries(f, m); left != before {
 			t.Errorf("%d tries are gone", before-left)
 		}
 		if err := m.EnterPIN(t.Context(), clustertest.SecretOf(nodetest.PIN)); err != nil {
@@ -80,26 +80,28 @@ func TestADeviceThatWrapsNothing(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		says := func(what, said string) {
 			t.Helper()
-			if !strings.Contains(said, "device wraps no keys") || !strings.Contains(said, "smartcard-hsm:") || strings.Contains(said, "enroll") || strings.Contains(said, "wipe") {
+			if !strings.Contains(said, "device wraps no keys") || !strings.Contains(said, "smartcard-hsm:") || strings.Contains(said, "enroll") ||
+				strings.Contains(said, "wipe") {
 				t.Errorf("%s: %s", what, said)
 			}
 		}
-		l := clustertest.Start(t, 1, nodetest.Options{})
-		m := l.Members[0]
+		f := clustertest.Start(t, 1, nodetest.Options{})
+		m := f.Members[0]
 		m.Close()
 		m.NewDevice()
 		m.Config.Device.Device = poorToken{m.Device}
 		log := &clustertest.LockedBuffer{}
 		m.Config.Logger = slog.New(slog.NewTextHandler(log, nil))
 		m.Start()
-		l.Leader()
+		f.Leader()
 		_, err := m.CreateKey(t.Context(), node.KeySpec{Name: "k", Type: hsm.ECDSAP256})
 		says("a new key", fmt.Sprint(err))
 		_, err = m.OpenProvision(t.Context(), node.CeremonyOptions{Node: m.ID()})
 		says("a provision", fmt.Sprint(err))
 		says("the log", string(log.Bytes()))
-		says("a wipe", clustertest.NewBrowser(t, l.Cluster, l.Operators[0].Key).Post(m, "/v1/device/wipe", clustertest.WipeRequest(t, l.Operators[0], m)).Failure().Message)
-		l.Eventually("the cluster knows the device", func() bool {
+		says("a wipe", clustertest.NewBrowser(t, f.Cluster, f.Operators[0].Key).Post(m, "/v1/device/wipe",
+			clustertest.WipeRequest(t, f.Operators[0], m)).Failure().Message)
+		f.Eventually("the cluster knows the device", func() bool {
 			row, _ := m.View().Member(m.ID())
 			return row.Device.State == string(hsm.NoBackup)
 		})
@@ -142,12 +144,12 @@ func TestADeviceThatWrapsNothingBeforeTheDKEK(t *testing.T) {
 func TestNoKeyBeforeTheEnrolment(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
-		l := clustertest.Start(t, 1, nodetest.Options{})
-		m := l.Members[0]
+		f := clustertest.Start(t, 1, nodetest.Options{})
+		m := f.Members[0]
 		m.Close()
 		m.Config.Device.Device = unenrolled{m.Device}
 		m.Start()
-		l.Leader()
+		f.Leader()
 		_, err := m.CreateKey(t.Context(), node.KeySpec{Name: "k", Type: hsm.ECDSAP256})
 		if err == nil || !strings.Contains(err.Error(), "nodectl device enroll") {
 			t.Errorf("got %v", err)
@@ -157,7 +159,7 @@ func TestNoKeyBeforeTheEnrolment(t *testing.T) {
 		m.NewDevice()
 		m.Config.Device.Device = unenrolled{m.Device}
 		m.Start()
-		l.Leader()
+		f.Leader()
 		_, err = m.OpenProvision(t.Context(), node.CeremonyOptions{Node: m.ID()})
 		if err == nil || !strings.Contains(err.Error(), "nodectl device enroll") {
 			t.Errorf("a provision: %v", err)

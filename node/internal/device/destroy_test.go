@@ -46,29 +46,31 @@ func TestADestroyedKeyStaysDestroyed(t *testing.T) {
 }
 
 func staysDestroyed(t *testing.T, keyType hsm.KeyType, begin func(*testing.T, *nodetest.Cluster, []byte)) {
-	l := clustertest.Start(t, 3, nodetest.Options{})
-	m := l.Members[0]
-	l.Create(m, "there", keyType)
-	l.Create(m, "gone", keyType)
-	blob, tag := clustertest.CommittedBlob(t, m, "gone"), tagOf(l, m, "gone")
-	l.Destroy(m, "gone")
-	file := clustertest.Backup(t, l.Cluster)
+	f := clustertest.Start(t, 3, nodetest.Options{})
+	m := f.Members[0]
+	f.Create(m, "there", keyType)
+	f.Create(m, "gone", keyType)
+	blob, tag := clustertest.CommittedBlob(t, m, "gone"), tagOf(f, m, "gone")
+	f.Destroy(m, "gone")
+	file := clustertest.Backup(t, f.Cluster)
 	time.Sleep(5 * time.Second) // the members store what the others have
-	l.CrashAll()
+	f.CrashAll()
 
-	device, far := l.SpareSlot()
+	device, far := f.SpareSlot()
 	for slot, tag := range map[hsm.Slot][]byte{40: tag, 41: nil, far: nil} { // the first two are slots of the node
 		if _, err := device.Unwrap(t.Context(), slot, blob, hsm.Attributes{Label: "old", Tag: tag, Type: keyType}); err != nil {
 			t.Fatal(err)
 		}
 	}
-	begin(t, l.Cluster, file)
-	l.Leader()
-	l.Ready(m)
-	l.Eventually("only the copy elsewhere is left", func() bool {
-		return !slices.ContainsFunc(l.Objects(m), func(o hsm.Object) bool { return o.Slot == 40 || o.Slot == 41 }) && len(clustertest.CountedObjects(m.Node).Aside) == 1
+	begin(t, f.Cluster, file)
+	f.Leader()
+	f.Ready(m)
+	f.Eventually("only the copy elsewhere is left", func() bool {
+		return !slices.ContainsFunc(f.Objects(m), func(o hsm.Object) bool { return o.Slot == 40 || o.Slot == 41 }) &&
+			len(clustertest.CountedObjects(m.Node).Aside) == 1
 	})
-	if _, err := m.AdoptAside(t.Context(), m.Self(), far, "again"); !errors.Is(err, fsm.Exists) || !strings.Contains(err.Error(), "gone@1, which is destroyed") {
+	if _, err := m.AdoptAside(t.Context(), m.Self(), far, "again"); !errors.Is(err, fsm.Exists) ||
+		!strings.Contains(err.Error(), "gone@1, which is destroyed") {
 		t.Errorf("adopted: %v", err)
 	}
 	spec := clustertest.ImportOf("again", blob)
@@ -84,15 +86,15 @@ func staysDestroyed(t *testing.T, keyType hsm.KeyType, begin func(*testing.T, *n
 }
 
 // tagOf returns the tag of a key's object in a member's device.
-func tagOf(l *clustertest.Fixture, m *nodetest.Member, name string) []byte {
-	l.T.Helper()
+func tagOf(f *clustertest.Fixture, m *nodetest.Member, name string) []byte {
+	f.T.Helper()
 	key, _ := m.View().Key(name)
-	for _, object := range l.Objects(m) {
+	for _, object := range f.Objects(m) {
 		if request, ours := clustertest.RequestOf(object); ours && request == fsm.RequestID(key.ID) {
 			return object.Tag
 		}
 	}
-	l.T.Fatalf("the device does not hold %s", name)
+	f.T.Fatalf("the device does not hold %s", name)
 	return nil
 }
 
@@ -106,13 +108,13 @@ func tagNow(n *node.Node, request fsm.RequestID) []byte {
 func TestDestroyedWhileItIsLoaded(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
-		l := clustertest.Start(t, 1, nodetest.Options{Slots: 3})
-		m := l.Members[0]
+		f := clustertest.Start(t, 1, nodetest.Options{Slots: 3})
+		m := f.Members[0]
 		for _, name := range []string{"a", "b", "c", "d", "e"} {
-			l.Create(m, name, hsm.Ed25519)
+			f.Create(m, name, hsm.Ed25519)
 		}
 		in := func(name string) bool {
-			for _, o := range l.Objects(m) {
+			for _, o := range f.Objects(m) {
 				if o.Label == name+"@1" {
 					return true
 				}
@@ -133,7 +135,7 @@ func TestDestroyedWhileItIsLoaded(t *testing.T) {
 			t.Fatal(err)
 		}
 		row, _ := m.View().Key(name)
-		l.Eventually("the device has confirmed", func() bool {
+		f.Eventually("the device has confirmed", func() bool {
 			version, _ := m.View().Version(row.ID, 1)
 			return version.State == fsm.Destroyed
 		})
@@ -153,31 +155,31 @@ func TestDestroyedWhileItIsLoaded(t *testing.T) {
 func TestADestroyedKeyThatCameBackIsDeleted(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
-		l := clustertest.Start(t, 3, nodetest.Options{Policy: fsm.Policy{Copies: 3}})
-		m := l.Follower()
-		l.Create(m, "k", hsm.ECDSAP256)
-		l.Create(m, "other", hsm.ECDSAP256)
+		f := clustertest.Start(t, 3, nodetest.Options{Policy: fsm.Policy{Copies: 3}})
+		m := f.Follower()
+		f.Create(m, "k", hsm.ECDSAP256)
+		f.Create(m, "other", hsm.ECDSAP256)
 		key, _ := m.View().Key("k")
 		version, _ := m.View().Version(key.ID, 1)
 		blob, tag := version.Material.Blob, tagNow(m.Node, version.Request)
 		if err := m.DeleteKey(t.Context(), "k", time.Millisecond); err != nil {
 			t.Fatal(err)
 		}
-		l.Eventually("every device has confirmed", func() bool {
+		f.Eventually("every device has confirmed", func() bool {
 			version, _ := m.View().Version(key.ID, 1)
 			return version.State == fsm.Destroyed
 		})
-		last := l.Objects(m)[0].Slot
+		last := f.Objects(m)[0].Slot
 		if _, err := m.Device.Unwrapped().Unwrap(t.Context(), last+1, blob, hsm.Attributes{Label: "k@1", Tag: tag}); err != nil {
 			t.Fatal(err)
 		}
 		if err := listAnew(t.Context(), m.Node); err != nil {
 			t.Fatal(err)
 		}
-		l.Eventually("the destroyed key is gone from the device, and the other one is not", func() bool {
-			objects := l.Objects(m)
+		f.Eventually("the destroyed key is gone from the device, and the other one is not", func() bool {
+			objects := f.Objects(m)
 			return len(objects) == 1 && objects[0].Label == "other@1"
 		})
-		l.Signs(m, "other")
+		f.Signs(m, "other")
 	})
 }

@@ -49,14 +49,14 @@ func TestKeysThatExcludeEachOther(t *testing.T) {
 		for i := range devices {
 			devices[i] = &numbered{Device: soft.NewMemory(soft.Options{})}
 		}
-		l := clustertest.Start(t, 2, nodetest.Options{Plug: func(i int) nodetest.Opener {
+		f := clustertest.Start(t, 2, nodetest.Options{Plug: func(i int) nodetest.Opener {
 			return func(context.Context) (hsm.Device, error) { return devices[i], nil }
 		}})
 		holds := func(m *nodetest.Member, want ...string) {
 			t.Helper()
 			time.Sleep(10 * time.Minute)
 			var labels []string
-			for _, o := range l.Objects(m) {
+			for _, o := range f.Objects(m) {
 				labels = append(labels, o.Label)
 			}
 			if got := strings.Join(labels, " "); got != strings.Join(want, " ") {
@@ -64,13 +64,13 @@ func TestKeysThatExcludeEachOther(t *testing.T) {
 			}
 		}
 		for i, name := range []string{"a-1", "a-2"} {
-			if _, err := l.Members[i].CreateKey(t.Context(), node.KeySpec{Name: name, Type: hsm.Ed25519, Copies: 1}); err != nil {
+			if _, err := f.Members[i].CreateKey(t.Context(), node.KeySpec{Name: name, Type: hsm.Ed25519, Copies: 1}); err != nil {
 				t.Fatal(err)
 			}
 		}
-		for _, m := range l.Members {
+		for _, m := range f.Members {
 			for _, name := range []string{"a-1", "a-2", "a-1"} {
-				l.Signs(m, name)
+				f.Signs(m, name)
 				holds(m, name+"@1")
 			}
 		}

@@ -18,10 +18,10 @@ import (
 func TestEstatesOfCards(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
-		l := startMixed(t, 3, nodetest.Options{}, 0)
-		for _, m := range []*nodetest.Member{l.Members[0], l.Members[2]} {
+		f := startMixed(t, 3, nodetest.Options{}, 0)
+		for _, m := range []*nodetest.Member{f.Members[0], f.Members[2]} {
 			for _, keyType := range []hsm.KeyType{hsm.RSA2048, hsm.ECDSAP256, hsm.ECDSAP521, hsm.AES128, hsm.AES192, hsm.AES256} {
-				file, _ := l.KeyOfExistingCard(keyType) // in the first member's device, the card
+				file, _ := f.KeyOfExistingCard(keyType) // in the first member's device, the card
 				name := m.Name + "/" + string(keyType)
 				spec := clustertest.ImportOf(name, file)
 				spec.Usage = fsm.Usable(keyType)
@@ -29,17 +29,17 @@ func TestEstatesOfCards(t *testing.T) {
 				if err != nil {
 					t.Fatalf("%s: %v", name, err)
 				}
-				l.made = append(l.made, key)
-				id := l.OpenExport(m, name)
-				l.Approve(id, 1)
+				f.made = append(f.made, key)
+				id := f.OpenExport(m, name)
+				f.Approve(id, 1)
 				out, err := m.ExportKey(t.Context(), id)
 				if err != nil {
 					t.Fatalf("%s: %v", name, err)
 				}
-				l.Unwraps(out, key)
+				f.Unwraps(out, key)
 			}
 		}
-		l.usedEverywhere()
+		f.usedEverywhere()
 	})
 }
 
@@ -50,12 +50,13 @@ func TestEstatesOfCards(t *testing.T) {
 func TestWhichAESKeyIsInABareBlob(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
-		l := startMixed(t, 3, nodetest.Options{}, 0)
-		card, soft := l.Members[0], l.Members[1]
-		file, _ := l.KeyOfExistingCard(hsm.AES192)
+		f := startMixed(t, 3, nodetest.Options{}, 0)
+		card, soft := f.Members[0], f.Members[1]
+		file, _ := f.KeyOfExistingCard(hsm.AES192)
 		bare := clustertest.ImportOf("bare", clustertest.BlobOf(t, file))
 		for _, bare.Type = range []hsm.KeyType{hsm.AES256, hsm.AES192} {
-			if _, err := card.ImportKey(t.Context(), bare); !errors.Is(err, fsm.BadRequest) || !strings.Contains(err.Error(), "the devices of node-1, node-2 can") || !strings.Contains(err.Error(), "--trust-type") {
+			if _, err := card.ImportKey(t.Context(), bare); !errors.Is(err, fsm.BadRequest) ||
+				!strings.Contains(err.Error(), "the devices of node-1, node-2 can") || !strings.Contains(err.Error(), "--trust-type") {
 				t.Errorf("%s at the card: %v", bare.Type, err)
 			}
 		}
@@ -68,7 +69,7 @@ func TestWhichAESKeyIsInABareBlob(t *testing.T) {
 			t.Error(err)
 		}
 		// This works even if those devices are gone and only their reports are left.
-		sure, _ := l.KeyOfExistingCard(hsm.AES256)
+		sure, _ := f.KeyOfExistingCard(hsm.AES256)
 		typed, err := keyfile.Write(keyfile.Key{Blob: clustertest.BlobOf(t, sure), Type: hsm.AES256}, nil)
 		if err != nil {
 			t.Fatal(err)
@@ -76,17 +77,17 @@ func TestWhichAESKeyIsInABareBlob(t *testing.T) {
 		if _, err := card.ImportKey(t.Context(), clustertest.ImportOf("typed", typed)); err != nil {
 			t.Errorf("in a file that says its type: %v", err)
 		}
-		short, _ := l.KeyOfExistingCard(hsm.AES128)
+		short, _ := f.KeyOfExistingCard(hsm.AES128)
 		if _, err := card.ImportKey(t.Context(), clustertest.ImportOf("short", clustertest.BlobOf(t, short))); err != nil {
 			t.Errorf("of 128 bits: %v", err)
 		}
 	})
 	synctest.Test(t, func(t *testing.T) {
-		l := startMixed(t, 1, nodetest.Options{}, 0)
-		file, _ := l.KeyOfExistingCard(hsm.AES192)
+		f := startMixed(t, 1, nodetest.Options{}, 0)
+		file, _ := f.KeyOfExistingCard(hsm.AES192)
 		bare := clustertest.ImportOf("bare", clustertest.BlobOf(t, file))
 		bare.Type = hsm.AES192
-		if _, err := l.Members[0].ImportKey(t.Context(), bare); err != nil {
+		if _, err := f.Members[0].ImportKey(t.Context(), bare); err != nil {
 			t.Errorf("in a cluster with cards only: %v", err)
 		}
 	})

@@ -61,7 +61,8 @@ func ListedEarlyForTest(d *Device, key *fsm.Key, version *fsm.Version) error {
 	if held == nil || slots.retire(held) {
 		return errors.New("the key is not here, or in use")
 	}
-	slots.set(held.Slot, SlotContent{use: slotOrphan, Tag: held.tag, Object: hsm.Object{Slot: held.Slot, Type: key.Type, Attributes: hsm.Attributes{Tag: held.tag.Bytes()}}})
+	slots.set(held.Slot, SlotContent{use: slotOrphan, Tag: held.tag,
+		Object: hsm.Object{Slot: held.Slot, Type: key.Type, Attributes: hsm.Attributes{Tag: held.tag.Bytes()}}})
 	return nil
 }
 

@@ -91,7 +91,8 @@ func TestObjectsOfOthersStayInEveryState(t *testing.T) {
 			return c.Leader().OpenProvision(t.Context(), node.CeremonyOptions{Node: m.ID(), Expires: 10 * time.Minute})
 		}
 		initialise := func() error {
-			return token.Initialise(t.Context(), hsm.InitOptions{PIN: clustertest.SecretOf(clustertest.OwnPIN), SOPIN: clustertest.SecretOf(clustertest.OwnSOPIN), Shares: 1})
+			return token.Initialise(t.Context(), hsm.InitOptions{PIN: clustertest.SecretOf(clustertest.OwnPIN),
+				SOPIN: clustertest.SecretOf(clustertest.OwnSOPIN), Shares: 1})
 		}
 		for _, state := range []struct {
 			is    hsm.State
@@ -117,7 +118,8 @@ func TestObjectsOfOthersStayInEveryState(t *testing.T) {
 			token.have(theirCertificate)
 			if state.is != hsm.Ready {
 				var refused *fsm.Error
-				if _, err := replace(); !errors.As(err, &refused) || refused.Code != fsm.WrongState || !strings.Contains(err.Error(), `certificate "theirs"`) || !strings.Contains(err.Error(), "initialised=yes") {
+				if _, err := replace(); !errors.As(err, &refused) || refused.Code != fsm.WrongState || !strings.Contains(err.Error(), `certificate "theirs"`) ||
+					!strings.Contains(err.Error(), "initialised=yes") {
 					t.Errorf("%s: a ceremony is opened: %v", state.is, err)
 				}
 			}
@@ -127,7 +129,8 @@ func TestObjectsOfOthersStayInEveryState(t *testing.T) {
 			}
 			order := clustertest.OrderAbout(t, m, fsm.ActWipe)
 			order.DeviceKind, order.DeviceSerial = info.Kind, info.Serial
-			wipe := b.Post(c.Leader(), "/v1/device/wipe", api.WipeRequest{Node: m.Name, Serial: info.Serial, OperatorWord: clustertest.SignOrder(t, c.Operators[0], order)})
+			wipe := b.Post(c.Leader(), "/v1/device/wipe",
+				api.WipeRequest{Node: m.Name, Serial: info.Serial, OperatorWord: clustertest.SignOrder(t, c.Operators[0], order)})
 			if state.is != hsm.Blank && !strings.Contains(wipe.Failure().Message, "certificate") {
 				t.Errorf("%s: the answer to a wipe is %d %s", state.is, wipe.Status, wipe.Body)
 			}
@@ -158,7 +161,8 @@ func TestAnObjectOfOthersThatCameLater(t *testing.T) {
 		id := clustertest.OpenProvision(t, c.Leader(), node.CeremonyOptions{Node: m.ID()})
 		token.have(theirCertificate)
 		c.Approve(id, 1)
-		if row := clustertest.Ended(c, id); row.Outcome != fsm.OutcomeFailed || !strings.Contains(row.Detail, "initialised=yes") || len(row.Releases) != 0 || len(token.holds()) != 1 {
+		if row := clustertest.Ended(c, id); row.Outcome != fsm.OutcomeFailed || !strings.Contains(row.Detail, "initialised=yes") || len(row.Releases) != 0 ||
+			len(token.holds()) != 1 {
 			t.Errorf("it ended as %s after %d releases: %s", row.Outcome, len(row.Releases), row.Detail)
 		}
 	})
@@ -173,7 +177,8 @@ func TestObjectsOfOthersInAScratchToken(t *testing.T) {
 			return hsm.Token{Device: token, PIN: source(clustertest.OwnPIN), SOPIN: source(clustertest.OwnSOPIN)}, nil
 		})
 		plugShared(t, c, m) // a host of a card would not prove shares in a token
-		if err := token.Initialise(t.Context(), hsm.InitOptions{Label: node.ScratchLabel, PIN: clustertest.SecretOf(clustertest.OwnPIN), SOPIN: clustertest.SecretOf(clustertest.OwnSOPIN), Shares: 1}); err != nil {
+		if err := token.Initialise(t.Context(), hsm.InitOptions{Label: node.ScratchLabel, PIN: clustertest.SecretOf(clustertest.OwnPIN),
+			SOPIN: clustertest.SecretOf(clustertest.OwnSOPIN), Shares: 1}); err != nil {
 			t.Fatal(err)
 		}
 		token.have(theirCertificate)

@@ -107,18 +107,18 @@ func startMixed(t testing.TB, members int, options nodetest.Options, withCard ..
 		made[member] = newCard(t, applet.Options{})
 		return made[member].open
 	}
-	l := &mixedFixture{Fixture: clustertest.Start(t, members, options), cards: make(map[*nodetest.Member]*emulatedCard)}
+	f := &mixedFixture{Fixture: clustertest.Start(t, members, options), cards: make(map[*nodetest.Member]*emulatedCard)}
 	for i, card := range made {
-		l.cards[l.Members[i]] = card
+		f.cards[f.Members[i]] = card
 	}
-	return l
+	return f
 }
 
 // insert replaces a member's dead device by a blank card.
-func (l *mixedFixture) insert(m *nodetest.Member) {
-	l.T.Helper()
-	card := newCard(l.T, applet.Options{})
-	l.cards[m] = card
+func (f *mixedFixture) insert(m *nodetest.Member) {
+	f.T.Helper()
+	card := newCard(f.T, applet.Options{})
+	f.cards[m] = card
 	m.Plug(card.open)
 }
 

@@ -72,12 +72,12 @@ func withTokens(t testing.TB, members ...int) nodetest.Options {
 	}}
 }
 
-func (l *mixedFixture) kindOf(name string) string {
-	l.T.Helper()
-	view := l.Leader().View()
+func (f *mixedFixture) kindOf(name string) string {
+	f.T.Helper()
+	view := f.Leader().View()
 	key, ok := view.Key(name)
 	if !ok {
-		l.T.Fatalf("there is no key %s", name)
+		f.T.Fatalf("there is no key %s", name)
 	}
 	version, _ := view.Version(key.ID, key.Newest)
 	return version.Material.BlobKind
@@ -89,33 +89,33 @@ func (l *mixedFixture) kindOf(name string) string {
 func TestAKeyLivesWithCardsOrWithTokens(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
-		l := startMixed(t, 4, withTokens(t, 1, 2), 0)
-		card, token, soft := l.Members[0], l.Members[1], l.Members[3]
-		unwraps := l.cards[card].counts(insUnwrap)
-		info, err := l.Create(soft, "of-soft", hsm.ECDSAP256).Info()
-		if homes := []dkek.NodeID{token.ID(), l.Members[2].ID(), soft.ID()}; err != nil || !slices.Equal(info.Versions[0].Homes, homes) {
+		f := startMixed(t, 4, withTokens(t, 1, 2), 0)
+		card, token, soft := f.Members[0], f.Members[1], f.Members[3]
+		unwraps := f.cards[card].counts(insUnwrap)
+		info, err := f.Create(soft, "of-soft", hsm.ECDSAP256).Info()
+		if homes := []dkek.NodeID{token.ID(), f.Members[2].ID(), soft.ID()}; err != nil || !slices.Equal(info.Versions[0].Homes, homes) {
 			t.Errorf("it can live at %v, not %v (%v)", info.Versions[0].Homes, homes, err)
 		}
-		l.Create(token, "of-token", hsm.AES256)
+		f.Create(token, "of-token", hsm.AES256)
 		if unwraps.Load() != 0 {
 			t.Error("the card received a token's blob")
 		}
-		l.Create(card, "of-card", hsm.ECDSAP256)
+		f.Create(card, "of-card", hsm.ECDSAP256)
 		for name, want := range map[string]string{"of-soft": hsm.BlobPKCS11, "of-token": hsm.BlobPKCS11, "of-card": hsm.BlobSmartCardHSM} {
-			if got := l.kindOf(name); got != want {
+			if got := f.kindOf(name); got != want {
 				t.Errorf("%s is wrapped as %s, not %s", name, got, want)
 			}
 		}
-		for m, unable := range map[*nodetest.Member]int{card: 2, token: 1, l.Members[2]: 1, soft: 0} {
-			l.Eventually(m.Name+" has what it can hold", func() bool {
+		for m, unable := range map[*nodetest.Member]int{card: 2, token: 1, f.Members[2]: 1, soft: 0} {
+			f.Eventually(m.Name+" has what it can hold", func() bool {
 				p := m.RestoreProgress()
 				return p.Total == 3 && p.Unable == unable && p.Done == 3-unable && p.Failed == 0
 			})
 		}
-		l.signsHere(soft, "of-card")
+		f.signsHere(soft, "of-card")
 		for _, m := range []*nodetest.Member{card, token} {
 			for _, name := range []string{"of-soft", "of-card"} {
-				if by, err := l.signedBy(m, name); err != nil || by == card && name == "of-soft" || by == token && name == "of-card" {
+				if by, err := f.signedBy(m, name); err != nil || by == card && name == "of-soft" || by == token && name == "of-card" {
 					t.Errorf("%s at %s: signed by %v, %v", name, m.Name, by, err)
 				}
 			}
@@ -123,10 +123,10 @@ func TestAKeyLivesWithCardsOrWithTokens(t *testing.T) {
 
 		// A token dies, and another one gets its keys. Then a software device replaces
 		// the second token, so there are as many cards as tokens.
-		l.replaces(token, func(m *nodetest.Member) { m.Plug(newToken(t).open) })
-		l.replaces(l.Members[2], (*nodetest.Member).NewDevice)
-		l.Create(soft, "later", hsm.ECDSAP256)
-		if got := l.kindOf("later"); got != hsm.BlobSmartCardHSM {
+		f.replaces(token, func(m *nodetest.Member) { m.Plug(newToken(t).open) })
+		f.replaces(f.Members[2], (*nodetest.Member).NewDevice)
+		f.Create(soft, "later", hsm.ECDSAP256)
+		if got := f.kindOf("later"); got != hsm.BlobSmartCardHSM {
 			t.Errorf("one card and one token: wrapped as %s", got)
 		}
 	})
@@ -137,8 +137,8 @@ func TestAKeyLivesWithCardsOrWithTokens(t *testing.T) {
 func TestCopiesThatNoDeviceCouldHold(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
-		l := startMixed(t, 4, withTokens(t, 1, 2), 0)
-		card, token, soft := l.Members[0], l.Members[1], l.Members[3]
+		f := startMixed(t, 4, withTokens(t, 1, 2), 0)
+		card, token, soft := f.Members[0], f.Members[1], f.Members[3]
 		refused := func(what string, err error, words ...string) {
 			t.Helper()
 			if !errors.Is(err, fsm.WrongState) {
@@ -153,7 +153,8 @@ func TestCopiesThatNoDeviceCouldHold(t *testing.T) {
 		}
 		spec := node.KeySpec{Name: "k", Type: hsm.ECDSAP256, Copies: 3}
 		_, err := card.CreateKey(t.Context(), spec)
-		refused("three copies of a card's key", err, "can live in 2 devices: of node-0, node-3", `not of node-1 (reads ["pkcs11"]), node-2`, "make it at node-1 or node-2 or node-3")
+		refused("three copies of a card's key", err, "can live in 2 devices: of node-0, node-3", `not of node-1 (reads ["pkcs11"]), node-2`,
+			"make it at node-1 or node-2 or node-3")
 		if objects, err := card.Device.List(t.Context()); err != nil || len(objects) != 0 {
 			t.Errorf("%d objects in the card after a refusal (%v)", len(objects), err)
 		}
@@ -164,7 +165,7 @@ func TestCopiesThatNoDeviceCouldHold(t *testing.T) {
 		if held := soft.View().Coverage(key.ID, 1); len(held) < 3 || slices.Contains(held, card.ID()) {
 			t.Errorf("acknowledged with %d devices", len(held))
 		}
-		l.Eventually("the card's node knows the key", func() bool { _, ok := card.View().Key("k"); return ok })
+		f.Eventually("the card's node knows the key", func() bool { _, ok := card.View().Key("k"); return ok })
 		_, err = card.RotateKey(t.Context(), "k", fsm.RequestID{})
 		refused("a further version by the card", err, "3 copies are wanted")
 		if _, err := token.RotateKey(t.Context(), "k", fsm.RequestID{}); err != nil {
@@ -181,14 +182,14 @@ func TestCopiesThatNoDeviceCouldHold(t *testing.T) {
 func TestATypeThatADeviceDoesNotMake(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
-		l := startMixed(t, 4, withTokens(t, 1, 2), 0)
-		operator := clustertest.NewBrowser(t, l.Cluster, l.Operators[0].Key)
-		refused := operator.Post(l.Members[0], "/v1/keys", api.KeyCreateRequest{Name: "k", Type: "ed25519"})
+		f := startMixed(t, 4, withTokens(t, 1, 2), 0)
+		operator := clustertest.NewBrowser(t, f.Cluster, f.Operators[0].Key)
+		refused := operator.Post(f.Members[0], "/v1/keys", api.KeyCreateRequest{Name: "k", Type: "ed25519"})
 		clustertest.WantCode(t, refused, api.CodeUnsupported)
 		if said := refused.Failure(); !strings.Contains(said.Message, "the devices of node-1, node-2, node-3 can, so make it there") {
 			t.Errorf("%+v", said)
 		}
-		if _, err := l.Members[3].CreateKey(t.Context(), node.KeySpec{Name: "k", Type: hsm.Ed25519}); err != nil {
+		if _, err := f.Members[3].CreateKey(t.Context(), node.KeySpec{Name: "k", Type: hsm.Ed25519}); err != nil {
 			t.Error(err)
 		}
 	})
@@ -200,9 +201,9 @@ func TestATypeThatADeviceDoesNotMake(t *testing.T) {
 func TestImportOfEitherKind(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
-		l := startMixed(t, 4, withTokens(t, 1, 2), 3)
-		soft, token, card := l.Members[0], l.Members[1], l.Members[3]
-		device, slot := l.SpareSlot()
+		f := startMixed(t, 4, withTokens(t, 1, 2), 3)
+		soft, token, card := f.Members[0], f.Members[1], f.Members[3]
+		device, slot := f.SpareSlot()
 		for kind, test := range map[string]struct {
 			not  *nodetest.Member
 			able string
@@ -221,12 +222,13 @@ func TestImportOfEitherKind(t *testing.T) {
 			}
 			spec := clustertest.ImportOf(kind, blob)
 			spec.Type = hsm.ECDSAP256
-			if _, err := test.not.ImportKey(t.Context(), spec); !errors.Is(err, fsm.BadRequest) || !strings.Contains(err.Error(), "the devices of "+test.able+" can") {
+			if _, err := test.not.ImportKey(t.Context(), spec); !errors.Is(err, fsm.BadRequest) ||
+				!strings.Contains(err.Error(), "the devices of "+test.able+" can") {
 				t.Errorf("%s at %s: %v", kind, test.not.Name, err)
 			}
 			if _, err := soft.ImportKey(t.Context(), spec); err != nil {
 				t.Errorf("%s: %v", kind, err)
-			} else if got := l.kindOf(kind); got != hsm.BlobPKCS11 {
+			} else if got := f.kindOf(kind); got != hsm.BlobPKCS11 {
 				t.Errorf("%s is wrapped as %s", kind, got)
 			}
 		}
@@ -238,22 +240,22 @@ func TestImportOfEitherKind(t *testing.T) {
 func TestStatusCountsKeysWithoutASecondHome(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
-		l := startMixed(t, 3, withTokens(t, 1, 2), 0)
-		b := clustertest.NewBrowser(t, l.Cluster, l.Operators[0].Key)
+		f := startMixed(t, 3, withTokens(t, 1, 2), 0)
+		b := clustertest.NewBrowser(t, f.Cluster, f.Operators[0].Key)
 		oneHome := func(want int) {
 			t.Helper()
-			st := clustertest.Read[api.Status](t, b.Get(l.Leader(), "/v1/status"))
+			st := clustertest.Read[api.Status](t, b.Get(f.Leader(), "/v1/status"))
 			warned := slices.ContainsFunc(st.Warnings, func(w string) bool { return strings.Contains(w, "have no second home") })
 			if st.Keys.OneHome != want || warned != (want > 0) {
 				t.Errorf("%d of %d versions have one home, want %d; warned: %v", st.Keys.OneHome, st.Keys.Versions, want, warned)
 			}
 		}
-		l.Create(l.Members[1], "of-token", hsm.AES256)
+		f.Create(f.Members[1], "of-token", hsm.AES256)
 		oneHome(0)
-		l.Create(l.Members[0], "of-card", hsm.ECDSAP256)
+		f.Create(f.Members[0], "of-card", hsm.ECDSAP256)
 		oneHome(1)
-		names(l.Cluster, l.Members[1], "P1")
-		names(l.Cluster, l.Members[2], "P1")
+		names(f.Cluster, f.Members[1], "P1")
+		names(f.Cluster, f.Members[2], "P1")
 		oneHome(2)
 	})
 }

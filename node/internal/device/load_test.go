@@ -22,8 +22,8 @@ import (
 func TestOtherDevicesLoadKeysWhenNoMoreAreMade(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
-		l := clustertest.Start(t, 3, nodetest.Options{})
-		maker, other := l.Leader(), l.Follower()
+		f := clustertest.Start(t, 3, nodetest.Options{})
+		maker, other := f.Leader(), f.Follower()
 		count, copied := 0, 0
 		unwrapped := other.Device.Calls(hsmtest.OpUnwrap)
 		for began := time.Now(); time.Since(began) < 10*time.Second; time.Sleep(50 * time.Millisecond) {
@@ -73,10 +73,10 @@ func TestEveryDeviceFaultInALoad(t *testing.T) {
 		for _, flavour := range []hsmtest.Flavour{hsmtest.NotDone, hsmtest.DoneButFailed} {
 			t.Run(fmt.Sprintf("%s %d", op, flavour), func(t *testing.T) {
 				synctest.Test(t, func(t *testing.T) {
-					l := clustertest.Start(t, 1, nodetest.Options{Slots: 3})
-					m := l.Members[0]
+					f := clustertest.Start(t, 1, nodetest.Options{Slots: 3})
+					m := f.Members[0]
 					for i := range 6 {
-						l.Create(m, fmt.Sprintf("key-%d", i), hsm.Ed25519)
+						f.Create(m, fmt.Sprintf("key-%d", i), hsm.Ed25519)
 					}
 					m.Device.Plan(hsmtest.Plan{Op: op, Flavour: flavour})
 					for i := range 6 {
@@ -91,7 +91,7 @@ func TestEveryDeviceFaultInALoad(t *testing.T) {
 					m.Device.Heal()
 					time.Sleep(2 * time.Minute)
 					for i := range 6 {
-						l.Signs(m, fmt.Sprintf("key-%d", i))
+						f.Signs(m, fmt.Sprintf("key-%d", i))
 					}
 					if o := clustertest.CountedObjects(m.Node); o.Orphans+len(o.Aside) > 0 {
 						t.Fatalf("left behind: %+v", o)
@@ -105,13 +105,13 @@ func TestEveryDeviceFaultInALoad(t *testing.T) {
 func TestCrashBetweenEvictionAndLoad(t *testing.T) { // 22
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
-		l := clustertest.Start(t, 1, nodetest.Options{Slots: 2})
-		m := l.Members[0]
+		f := clustertest.Start(t, 1, nodetest.Options{Slots: 2})
+		m := f.Members[0]
 		for i := range 4 {
-			l.Create(m, fmt.Sprintf("key-%d", i), hsm.Ed25519)
+			f.Create(m, fmt.Sprintf("key-%d", i), hsm.Ed25519)
 		}
-		l.Signs(m, "key-3")
-		l.CrashDuring(m, hsmtest.Plan{Op: hsmtest.OpUnwrap}, func(ctx context.Context) {
+		f.Signs(m, "key-3")
+		f.CrashDuring(m, hsmtest.Plan{Op: hsmtest.OpUnwrap}, func(ctx context.Context) {
 			for i := range 4 {
 				if key, err := m.Key(ctx, fmt.Sprintf("key-%d", i)); err == nil {
 					key.SignContext(ctx, clustertest.Digest[:], clustertest.SignerOpts(key))
@@ -119,10 +119,10 @@ func TestCrashBetweenEvictionAndLoad(t *testing.T) { // 22
 			}
 		})
 		m.Start()
-		l.Leader()
-		l.Ready(m)
+		f.Leader()
+		f.Ready(m)
 		for i := range 4 {
-			l.Signs(m, fmt.Sprintf("key-%d", i))
+			f.Signs(m, fmt.Sprintf("key-%d", i))
 		}
 	})
 }
@@ -131,40 +131,40 @@ func TestARestoreGoesOnWhereItWasCutOff(t *testing.T) { // 16
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
 		const count = 20
-		l := clustertest.Start(t, 3, nodetest.Options{})
-		m := l.Follower()
+		f := clustertest.Start(t, 3, nodetest.Options{})
+		m := f.Follower()
 		for i := range count {
-			l.Create(m, fmt.Sprintf("key-%d", i), hsm.Ed25519)
+			f.Create(m, fmt.Sprintf("key-%d", i), hsm.Ed25519)
 		}
 		m.Close()
 		m.NewDevice()
 		m.Start()
-		l.Eventually("the blank device is known", func() bool {
-			row, _ := l.Leader().View().Member(m.ID())
+		f.Eventually("the blank device is known", func() bool {
+			row, _ := f.Leader().View().Member(m.ID())
 			return row.Device != nil && row.Device.State == string(hsm.Blank)
 		})
-		l.Signs(m, "key-3") // in another node's device
+		f.Signs(m, "key-3") // in another node's device
 		m.Device.Plan(hsmtest.Plan{Op: hsmtest.OpUnwrap, Flavour: hsmtest.Slow, Delay: time.Second, Times: -1})
-		l.Provision(m)
-		l.Eventually("half of the keys are back", func() bool { return len(l.Objects(m)) >= count/2 })
+		f.Provision(m)
+		f.Eventually("half of the keys are back", func() bool { return len(f.Objects(m)) >= count/2 })
 		progress := m.RestoreProgress()
 		m.Crash()
 		m.Device.Heal()
-		back := len(l.Objects(m))
+		back := len(f.Objects(m))
 		if back == count || progress.Total != count || progress.Done > back {
 			t.Fatalf("progress half way, with %d keys back: %+v", back, progress)
 		}
 		before := m.Device.Calls(hsmtest.OpUnwrap)
 		m.Start()
-		l.AwaitTidy(m)
-		l.Eventually("all keys are covered", func() bool {
+		f.AwaitTidy(m)
+		f.Eventually("all keys are covered", func() bool {
 			return m.RestoreProgress().Done == count && m.View().Covered()[m.ID()] == count
 		})
 		if unwraps := m.Device.Calls(hsmtest.OpUnwrap) - before; unwraps != count-back {
 			t.Fatalf("%d keys were unwrapped after the restart, but %d were there already and only had to be proven", unwraps, back)
 		}
 		for i := range count {
-			l.Signs(m, fmt.Sprintf("key-%d", i))
+			f.Signs(m, fmt.Sprintf("key-%d", i))
 		}
 	})
 }
@@ -177,30 +177,30 @@ func TestAKeyThatIsHereIsNotUnwrappedAgain(t *testing.T) {
 	clustertest.NeedsOwnRaft(t)
 	synctest.Test(t, func(t *testing.T) {
 		const count = 10
-		l := clustertest.Start(t, 3, nodetest.Options{})
-		m := l.Follower()
+		f := clustertest.Start(t, 3, nodetest.Options{})
+		m := f.Follower()
 		m.Config.Timing.SnapshotAfter = 1
 		m.Restart()
-		l.Ready(m)
+		f.Ready(m)
 		time.Sleep(2 * time.Minute) // a snapshot is taken
 		m.Close()
 		m.Config.Timing.SnapshotAfter = 0
 		m.Start()
-		l.Ready(m)
+		f.Ready(m)
 		for i := range count {
-			l.Create(m, fmt.Sprintf("key-%d", i), hsm.Ed25519)
+			f.Create(m, fmt.Sprintf("key-%d", i), hsm.Ed25519)
 		}
 		m.Crash()
-		l.Network.Isolate(m.Host)
+		f.Network.Isolate(m.Host)
 		before := m.Device.Calls(hsmtest.OpUnwrap)
 		m.Start()
-		l.Eventually("the device is listed", func() bool { return clustertest.CountedObjects(m.Node).Orphans == count })
-		for _, other := range l.Members { // the log must be there well before a read
-			l.Network.Delay(m.Host, other.Host, 50*time.Millisecond)
+		f.Eventually("the device is listed", func() bool { return clustertest.CountedObjects(m.Node).Orphans == count })
+		for _, other := range f.Members { // the log must be there well before a read
+			f.Network.Delay(m.Host, other.Host, 50*time.Millisecond)
 		}
-		l.Network.HealAll()
-		l.AwaitTidy(m)
-		l.Eventually("all keys are proven", func() bool { return m.RestoreProgress().Done == count })
+		f.Network.HealAll()
+		f.AwaitTidy(m)
+		f.Eventually("all keys are proven", func() bool { return m.RestoreProgress().Done == count })
 		if unwraps := m.Device.Calls(hsmtest.OpUnwrap) - before; unwraps != 0 {
 			t.Errorf("%d of %d keys that are in the device were unwrapped again", unwraps, count)
 		}
@@ -212,19 +212,19 @@ func TestAKeyThatIsHereIsNotUnwrappedAgain(t *testing.T) {
 func TestAnObjectThatIsListedDuringALoadGoes(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
-		l := clustertest.Start(t, 1, nodetest.Options{})
-		m := l.Members[0]
-		l.Create(m, "k", hsm.Ed25519)
+		f := clustertest.Start(t, 1, nodetest.Options{})
+		m := f.Members[0]
+		f.Create(m, "k", hsm.Ed25519)
 		m.Crash()
 		m.Device.Plan(
 			hsmtest.Plan{Op: hsmtest.OpSign},
 			hsmtest.Plan{Op: hsmtest.OpList, Skip: 1, Flavour: hsmtest.Slow, Delay: 10 * time.Second},
 			hsmtest.Plan{Op: hsmtest.OpUnwrap, Flavour: hsmtest.Slow, Delay: 20 * time.Second})
 		m.Start()
-		l.Eventually("the proof has failed and the device is listed again", func() bool { return m.Device.Pending() == 1 })
-		l.Signs(m, "k") // loaded from its blob
-		l.AwaitTidy(m)
-		l.Signs(m, "k")
+		f.Eventually("the proof has failed and the device is listed again", func() bool { return m.Device.Pending() == 1 })
+		f.Signs(m, "k") // loaded from its blob
+		f.AwaitTidy(m)
+		f.Signs(m, "k")
 	})
 }
 
@@ -236,8 +236,8 @@ func TestADeletionByAnOldListTakesNoSlotOfOthers(t *testing.T) {
 	for _, next := range []string{"nothing", "another key"} {
 		t.Run(next+" is in the slot", func(t *testing.T) {
 			synctest.Test(t, func(t *testing.T) {
-				l := clustertest.Start(t, 3, nodetest.Options{})
-				m := l.Follower()
+				f := clustertest.Start(t, 3, nodetest.Options{})
+				m := f.Follower()
 				destroyed := func() bool {
 					key, ok := m.View().Key("k")
 					if !ok {
@@ -258,27 +258,27 @@ func TestADeletionByAnOldListTakesNoSlotOfOthers(t *testing.T) {
 						if err := m.DeleteKey(t.Context(), "k", time.Millisecond); err != nil {
 							t.Error(err)
 						}
-						l.Eventually("the device is listed", func() bool { return stage.Load() == listed })
+						f.Eventually("the device is listed", func() bool { return stage.Load() == listed })
 					case call.Op == hsmtest.OpList && destroyed() && stage.CompareAndSwap(loaded, listed):
-						l.Eventually("the slot is cleared", func() bool { return stage.Load() == cleared })
+						f.Eventually("the slot is cleared", func() bool { return stage.Load() == cleared })
 						if next != "nothing" {
-							l.Create(m, "next", hsm.Ed25519)
+							f.Create(m, "next", hsm.Ed25519)
 						}
 						stage.Store(known)
 					case call.Op == hsmtest.OpDelete:
 						stage.CompareAndSwap(listed, cleared)
 					}
 				})
-				l.Create(l.Leader(), "k", hsm.Ed25519)
-				l.Eventually("the list is known", func() bool { return stage.Load() == known })
+				f.Create(f.Leader(), "k", hsm.Ed25519)
+				f.Eventually("the list is known", func() bool { return stage.Load() == known })
 				synctest.Wait() // until upkeep has worked through the list
 				m.Device.Hook(nil, nil)
 				for i := range 3 {
 					name := fmt.Sprintf("later-%d", i)
-					l.Create(m, name, hsm.Ed25519)
-					l.Signs(m, name)
+					f.Create(m, name, hsm.Ed25519)
+					f.Signs(m, name)
 				}
-				l.AwaitTidy(m)
+				f.AwaitTidy(m)
 			})
 		})
 	}
@@ -289,15 +289,15 @@ func TestADeletionByAnOldListTakesNoSlotOfOthers(t *testing.T) {
 func TestALoadThatMeetsTheCreationLeavesOneObject(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
-		l := clustertest.Start(t, 1, nodetest.Options{})
-		m := l.Members[0]
+		f := clustertest.Start(t, 1, nodetest.Options{})
+		m := f.Members[0]
 		if _, err := m.CreateKey(t.Context(), node.KeySpec{Name: "k", Type: hsm.ECDSAP256}); err != nil {
 			t.Fatal(err)
 		}
 		if err := loadAgain(t.Context(), m.Node, "k"); err != nil {
 			t.Fatal(err)
 		}
-		l.AwaitTidy(m)
-		l.Signs(m, "k")
+		f.AwaitTidy(m)
+		f.Signs(m, "k")
 	})
 }

@@ -85,23 +85,23 @@ func (d *moodyDevice) Login(ctx context.Context, pin *hsm.Secret) error {
 // startMoody starts a cluster of one member with such a device.
 func startMoody(t *testing.T) (*clustertest.Fixture, *nodetest.Member, *moodyDevice) {
 	t.Helper()
-	l := clustertest.Start(t, 1, nodetest.Options{})
-	m := l.Members[0]
+	f := clustertest.Start(t, 1, nodetest.Options{})
+	m := f.Members[0]
 	m.Close()
 	device := &moodyDevice{Device: m.Device}
 	m.Config.Device.Device = device
 	m.Start()
-	l.Leader()
-	l.Ready(m)
-	return l, m, device
+	f.Leader()
+	f.Ready(m)
+	return f, m, device
 }
 
 // tries returns how many wrong PINs the device still accepts.
-func tries(l *clustertest.Fixture, m *nodetest.Member) int {
-	l.T.Helper()
-	left, err := m.Device.Unwrapped().Tries(l.T.Context())
+func tries(f *clustertest.Fixture, m *nodetest.Member) int {
+	f.T.Helper()
+	left, err := m.Device.Unwrapped().Tries(f.T.Context())
 	if err != nil {
-		l.T.Fatal(err)
+		f.T.Fatal(err)
 	}
 	return left.User
 }
@@ -109,12 +109,12 @@ func tries(l *clustertest.Fixture, m *nodetest.Member) int {
 func TestARejectedPINIsNeverSentAgain(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
-		l, m, device := startMoody(t)
-		key := l.Create(m, "k", hsm.ECDSAP256)
+		f, m, device := startMoody(t)
+		key := f.Create(m, "k", hsm.ECDSAP256)
 		m.Close()
 		m.Config.Device.PIN = source(clustertest.WrongPIN)
 		device.out.Store(true)
-		before := tries(l, m)
+		before := tries(f, m)
 		for range 3 {
 			m.Start()
 			for range 3 {
@@ -127,7 +127,7 @@ func TestARejectedPINIsNeverSentAgain(t *testing.T) {
 			synctest.Wait()
 			m.Close()
 		}
-		if left := tries(l, m); left != before-1 {
+		if left := tries(f, m); left != before-1 {
 			t.Fatalf("one wrong PIN cost %d tries in three starts", before-left)
 		}
 
@@ -139,8 +139,8 @@ func TestARejectedPINIsNeverSentAgain(t *testing.T) {
 		if err := m.EnterPIN(t.Context(), clustertest.SecretOf(nodetest.PIN)); err != nil {
 			t.Fatal(err)
 		}
-		l.Leader()
-		l.Ready(m)
+		f.Leader()
+		f.Ready(m)
 		again, err := m.Key(t.Context(), "k")
 		if err != nil {
 			t.Fatal(err)
@@ -169,14 +169,14 @@ func TestAWrongPINAtTheStartIsSaid(t *testing.T) {
 	} {
 		t.Run(name, func(t *testing.T) {
 			synctest.Test(t, func(t *testing.T) {
-				l, m, device := startMoody(t)
+				f, m, device := startMoody(t)
 				m.Close()
 				log := &clustertest.LockedBuffer{}
 				m.Config.Logger, m.Config.Device.PIN = slog.New(slog.NewTextHandler(log, nil)), c.pin
 				device.out.Store(true)
 				m.Start()
 				var said string
-				l.Eventually("its status says why", func() bool {
+				f.Eventually("its status says why", func() bool {
 					said = strings.Join(clustertest.StatusOnSocket(t.Context(), m.Node).Warnings, "\n")
 					return strings.Contains(said, c.status)
 				})
@@ -197,30 +197,30 @@ func TestAWrongPINAtTheStartIsSaid(t *testing.T) {
 func TestALockedDeviceIsNotReplaced(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
-		l, m, device := startMoody(t)
-		l.Create(m, "k", hsm.ECDSAP256)
+		f, m, device := startMoody(t)
+		f.Create(m, "k", hsm.ECDSAP256)
 		m.Close()
 		m.Config.Device.PIN = source(clustertest.WrongPIN)
 		device.out.Store(true)
 		m.Start()
-		l.Leader()
+		f.Leader()
 		if _, err := m.OpenProvision(t.Context(), node.CeremonyOptions{}); !errors.Is(err, fsm.WrongState) || !strings.Contains(err.Error(), "is locked") {
 			t.Fatalf("a ceremony for a locked device: %v", err)
 		}
 		m.Close()
 		m.NewDevice()
 		m.Start()
-		l.Leader()
-		l.Provision(m)
-		l.Ready(m)
-		l.Signs(m, "k")
+		f.Leader()
+		f.Provision(m)
+		f.Ready(m)
+		f.Signs(m, "k")
 	})
 }
 
 func TestAPINOfUnknownOutcomeCountsAsRejected(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
-		l, m, device := startMoody(t)
+		f, m, device := startMoody(t)
 		m.Close()
 		m.Config.Device.PIN = source(clustertest.WrongPIN)
 		device.out.Store(true)
@@ -234,7 +234,7 @@ func TestAPINOfUnknownOutcomeCountsAsRejected(t *testing.T) {
 			t.Fatal(err)
 		}
 		synctest.Wait() // the node itself must not log in meanwhile
-		before := tries(l, m)
+		before := tries(f, m)
 		device.silent.Store(true)
 		other := "222222"
 		if err := m.EnterPIN(t.Context(), clustertest.SecretOf(other)); !errors.Is(err, hsmtest.ErrInjected) {
@@ -246,7 +246,7 @@ func TestAPINOfUnknownOutcomeCountsAsRejected(t *testing.T) {
 		if err := m.EnterPIN(t.Context(), clustertest.SecretOf(other)); !errors.Is(err, node.ErrPINRejected) {
 			t.Fatalf("a PIN that cost a try, after a restart: %v", err)
 		}
-		if left := tries(l, m); left != before-1 {
+		if left := tries(f, m); left != before-1 {
 			t.Fatalf("%d tries were spent, want 1", before-left)
 		}
 
@@ -266,7 +266,7 @@ func TestAPINOfUnknownOutcomeCountsAsRejected(t *testing.T) {
 func TestAnAnswerWasLostOfADeviceThatDoesNotCount(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
-		l, m, device := startMoody(t)
+		f, m, device := startMoody(t)
 		device.vague.Store(true)
 		lost := func(pin string) {
 			t.Helper()
@@ -282,8 +282,8 @@ func TestAnAnswerWasLostOfADeviceThatDoesNotCount(t *testing.T) {
 		}
 		lost("222222")
 		synctest.Wait() // the node may log in again with the right one
-		before := tries(l, m)
-		if err := m.EnterPIN(t.Context(), clustertest.SecretOf("222222")); !errors.Is(err, node.ErrPINRejected) || tries(l, m) != before {
+		before := tries(f, m)
+		if err := m.EnterPIN(t.Context(), clustertest.SecretOf("222222")); !errors.Is(err, node.ErrPINRejected) || tries(f, m) != before {
 			t.Errorf("a wrong PIN, again: %v", err)
 		}
 	})
@@ -292,15 +292,15 @@ func TestAnAnswerWasLostOfADeviceThatDoesNotCount(t *testing.T) {
 func TestTheLastTryIsNeverSpent(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
-		l, m, device := startMoody(t)
-		for tries(l, m) > 1 {
+		f, m, device := startMoody(t)
+		for tries(f, m) > 1 {
 			m.Device.Unwrapped().Login(t.Context(), clustertest.SecretOf("999999"))
 		}
 		device.out.Store(true)
 		if err := logIn(t.Context(), m.Node); !errors.Is(err, node.ErrLastTry) {
 			t.Fatalf("log in on the last try: %v", err)
 		}
-		if left := tries(l, m); left != 1 {
+		if left := tries(f, m); left != 1 {
 			t.Fatalf("%d tries left, want 1", left)
 		}
 		if err := m.UnblockPIN(t.Context(), clustertest.SecretOf("0000000000000000"), clustertest.SecretOf("333333")); err == nil {
@@ -312,7 +312,7 @@ func TestTheLastTryIsNeverSpent(t *testing.T) {
 		if err := m.UnblockPIN(t.Context(), clustertest.SecretOf(nodetest.SOPIN), clustertest.SecretOf("333333")); err != nil {
 			t.Fatal(err)
 		}
-		if left := tries(l, m); left != 3 {
+		if left := tries(f, m); left != 3 {
 			t.Fatalf("%d tries after unblocking, want 3", left)
 		}
 		if err := logIn(t.Context(), m.Node); err != nil {
@@ -324,7 +324,7 @@ func TestTheLastTryIsNeverSpent(t *testing.T) {
 func TestChangingThePINForgetsWhatWasRejected(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
-		l, m, device := startMoody(t)
+		f, m, device := startMoody(t)
 		if err := m.EnterPIN(t.Context(), clustertest.SecretOf(clustertest.WrongPIN)); err == nil {
 			t.Fatal("a wrong PIN was accepted")
 		}
@@ -338,12 +338,12 @@ func TestChangingThePINForgetsWhatWasRejected(t *testing.T) {
 		// The source still returns the old PIN. The node knows that it is wrong and spends no try.
 		m.Close()
 		device.out.Store(true)
-		before := tries(l, m)
+		before := tries(f, m)
 		m.Start()
 		if err := logIn(t.Context(), m.Node); !errors.Is(err, node.ErrPINRejected) {
 			t.Fatalf("log in with the old PIN: %v", err)
 		}
-		if left := tries(l, m); left != before {
+		if left := tries(f, m); left != before {
 			t.Fatal("the old PIN was sent")
 		}
 	})
@@ -352,8 +352,8 @@ func TestChangingThePINForgetsWhatWasRejected(t *testing.T) {
 func TestALostLoginIsMadeOnceAndTheOperationRepeated(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
-		l, m, device := startMoody(t)
-		key := l.Create(m, "k", hsm.Ed25519)
+		f, m, device := startMoody(t)
+		key := f.Create(m, "k", hsm.Ed25519)
 		device.out.Store(true)
 		logins := m.Device.Calls(hsmtest.OpLogin)
 		signature, err := key.Sign(nil, clustertest.Digest[:], clustertest.SignerOpts(key))
@@ -370,8 +370,8 @@ func TestALostLoginIsMadeOnceAndTheOperationRepeated(t *testing.T) {
 func TestDeviceStates(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
-		l := &clustertest.Fixture{Cluster: nodetest.StartWith(t, 1, nodetest.Options{Blank: true}), T: t}
-		m := l.Members[0]
+		f := &clustertest.Fixture{Cluster: nodetest.StartWith(t, 1, nodetest.Options{Blank: true}), T: t}
+		m := f.Members[0]
 		expect := func(state string, want error) {
 			t.Helper()
 			status, err := m.Node.Device(t.Context())
@@ -383,9 +383,9 @@ func TestDeviceStates(t *testing.T) {
 			}
 		}
 		expect("blank", node.ErrNoDKEK)
-		l.CreateDKEK()
+		f.CreateDKEK()
 		expect("ready", nil)
-		l.Create(m, "k", hsm.ECDSAP256)
+		f.Create(m, "k", hsm.ECDSAP256)
 
 		// Somebody initialises the device for another DKEK, and the node does not know it.
 		inside, pin := m.Device.Unwrapped(), clustertest.SecretOf(nodetest.PIN)
@@ -393,7 +393,7 @@ func TestDeviceStates(t *testing.T) {
 			t.Fatal(err)
 		}
 		expect("shares missing", node.ErrDeviceBlank)
-		l.Eventually("the cluster knows that the device holds nothing", func() bool { return m.View().Covered()[m.ID()] == 0 })
+		f.Eventually("the cluster knows that the device holds nothing", func() bool { return m.View().Covered()[m.ID()] == 0 })
 		if _, err := inside.ImportShare(t.Context(), clustertest.SecretOf("another DKEK, of thirty-two byte")); err != nil {
 			t.Fatal(err)
 		}
@@ -402,14 +402,15 @@ func TestDeviceStates(t *testing.T) {
 			t.Fatalf("create in a device with another DKEK: %v", err)
 		}
 		// The error tells a client to use another node.
-		clustertest.WantCode(t, clustertest.NewBrowser(t, l.Cluster, l.Operators[0].Key).Post(m, "/v1/keys", api.KeyCreateRequest{Name: "other", Type: "ecdsa-p256"}), api.CodeNoDKEK)
+		clustertest.WantCode(t, clustertest.NewBrowser(t, f.Cluster, f.Operators[0].Key).Post(m, "/v1/keys",
+			api.KeyCreateRequest{Name: "other", Type: "ecdsa-p256"}), api.CodeNoDKEK)
 		m.Device.Plan(hsmtest.Plan{Op: hsmtest.OpInfo, Times: -1, Err: &hsm.Error{Op: "info", Err: hsm.ErrGone}})
 		expect("gone", hsm.ErrGone)
 		if status, err := m.Node.Device(t.Context()); err != nil || status.Info.LoggedIn {
 			t.Errorf("somebody is logged in to a device that is gone (%v)", err)
 		}
 		asked := time.Now()
-		l.Eventually("the cluster is told", func() bool {
+		f.Eventually("the cluster is told", func() bool {
 			row, _ := m.View().Member(m.ID())
 			return row.Device.State == "gone"
 		})
@@ -422,20 +423,20 @@ func TestDeviceStates(t *testing.T) {
 // startDerived starts such a cluster with a device whose PINs are derived from its seal secret.
 func startDerived(t *testing.T) (*clustertest.Fixture, *nodetest.Member, *moodyDevice) {
 	t.Helper()
-	l, m, device := startMoody(t)
+	f, m, device := startMoody(t)
 	m.Config.Device.PINDerived = true
 	m.Restart()
-	l.Leader()
+	f.Leader()
 	synctest.Wait()
-	return l, m, device
+	return f, m, device
 }
 
 // A derived PIN must not be changed: the node could not find the new one at its next start.
 func TestADerivedPINIsNotChanged(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
-		l, m, device := startDerived(t)
-		before := tries(l, m)
+		f, m, device := startDerived(t)
+		before := tries(f, m)
 		if err := m.ChangePIN(t.Context(), clustertest.SecretOf(clustertest.WrongPIN), clustertest.SecretOf("222222")); !errors.Is(err, node.ErrPINDerived) {
 			t.Errorf("change: %v", err)
 		}
@@ -445,7 +446,7 @@ func TestADerivedPINIsNotChanged(t *testing.T) {
 		if err := m.UnblockPIN(t.Context(), clustertest.SecretOf(nodetest.SOPIN), clustertest.SecretOf("222222")); !errors.Is(err, node.ErrPINDerived) {
 			t.Errorf("unblock: %v", err)
 		}
-		if left := tries(l, m); left != before {
+		if left := tries(f, m); left != before {
 			t.Errorf("%d tries left of %d: a PIN was sent", left, before)
 		}
 		device.out.Store(true)
@@ -460,7 +461,7 @@ func TestADerivedPINIsNotChanged(t *testing.T) {
 func TestUnblockingHealsADerivedPIN(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
-		l, m, device := startDerived(t)
+		f, m, device := startDerived(t)
 		for _, pin := range []string{"111111", "222222"} {
 			if err := m.EnterPIN(t.Context(), clustertest.SecretOf(pin)); err == nil {
 				t.Fatal("a wrong PIN was accepted")
@@ -473,7 +474,7 @@ func TestUnblockingHealsADerivedPIN(t *testing.T) {
 		if err := m.UnblockPIN(t.Context(), nil, nil); err != nil {
 			t.Fatal(err)
 		}
-		if left := tries(l, m); left != 3 {
+		if left := tries(f, m); left != 3 {
 			t.Fatalf("%d tries left, want 3", left)
 		}
 		if err := logIn(t.Context(), m.Node); err != nil {
@@ -526,15 +527,15 @@ func TestADeviceThatIsAwayAtTheStart(t *testing.T) {
 	t.Parallel()
 	clustertest.SkipUnderRace(t)
 	synctest.Test(t, func(t *testing.T) {
-		l := clustertest.Start(t, 3, nodetest.Options{})
-		m, other := l.Members[0], l.Members[1]
-		l.Create(m, "k", hsm.ECDSAP256)
+		f := clustertest.Start(t, 3, nodetest.Options{})
+		m, other := f.Members[0], f.Members[1]
+		f.Create(m, "k", hsm.ECDSAP256)
 		m.Close()
 		for _, op := range []hsmtest.Op{hsmtest.OpInfo, hsmtest.OpLogin, hsmtest.OpDKEK, hsmtest.OpList, hsmtest.OpTries, hsmtest.OpUnwrap, hsmtest.OpSign} {
 			m.Device.Plan(hsmtest.Plan{Op: op, Times: -1, Err: &hsm.Error{Op: string(op), Device: "soft", Err: hsm.ErrGone}})
 		}
 		m.Start()
-		l.Eventually("all are told that it is gone", func() bool {
+		f.Eventually("all are told that it is gone", func() bool {
 			row, ok := other.View().Member(m.ID())
 			return ok && row.Device != nil && row.Device.State == "gone" && row.Device.Serial != "" && row.Device.KCV != (dkek.KCV{})
 		})
@@ -542,12 +543,13 @@ func TestADeviceThatIsAwayAtTheStart(t *testing.T) {
 		if err != nil || status.State != "gone" || !errors.Is(status.Err, hsm.ErrGone) || status.Info.Serial == "" {
 			t.Errorf("%+v, %v", status, err)
 		}
-		b := clustertest.NewBrowser(t, l.Cluster, l.Operators[0].Key)
+		b := clustertest.NewBrowser(t, f.Cluster, f.Operators[0].Key)
 		if d := clustertest.Read[api.DeviceDetails](t, b.Get(other, "/v1/device?node="+m.Name)); !strings.Contains(d.Why, hsm.ErrGone.Error()) {
 			t.Errorf("status tells the operator %q", d.Why)
 		}
-		elsewhere := "the devices of " + other.Name + ", " + l.Members[2].Name + " can make it"
-		if _, err := m.CreateKey(t.Context(), node.KeySpec{Name: "other", Type: hsm.ECDSAP256}); !errors.Is(err, hsm.ErrGone) || !strings.Contains(err.Error(), elsewhere) {
+		elsewhere := "the devices of " + other.Name + ", " + f.Members[2].Name + " can make it"
+		if _, err := m.CreateKey(t.Context(), node.KeySpec{Name: "other", Type: hsm.ECDSAP256}); !errors.Is(err, hsm.ErrGone) ||
+			!strings.Contains(err.Error(), elsewhere) {
 			t.Errorf("create: %v", err)
 		}
 		if _, err := m.UseKey(t.Context(), m.Self(), node.KeyUse{Key: "k", Verb: fsm.Sign, Input: clustertest.Digest[:], Hash: crypto.SHA256}); err != nil {
@@ -557,7 +559,7 @@ func TestADeviceThatIsAwayAtTheStart(t *testing.T) {
 		m.Device.Heal()
 		began := time.Now()
 		time.Sleep(5 * time.Second) // the node checks the device once a minute, and does not wait longer than that for anything
-		l.Ready(m)
+		f.Ready(m)
 		if took := time.Since(began); took > time.Minute+5*time.Second {
 			t.Errorf("it was back after %v", took)
 		}
@@ -570,13 +572,13 @@ func TestADeviceThatFailsVaguely(t *testing.T) {
 	t.Parallel()
 	clustertest.SkipUnderRace(t)
 	synctest.Test(t, func(t *testing.T) {
-		l := clustertest.Start(t, 3, nodetest.Options{})
-		m := l.Members[0]
+		f := clustertest.Start(t, 3, nodetest.Options{})
+		m := f.Members[0]
 		for _, op := range []hsmtest.Op{hsmtest.OpGenerate, hsmtest.OpWrap, hsmtest.OpUnwrap} {
 			m.Device.Plan(hsmtest.Plan{Op: op, Flavour: hsmtest.DoneButFailed})
-			refused := clustertest.NewBrowser(t, l.Cluster, l.Operators[0].Key).Post(m, "/v1/keys", api.KeyCreateRequest{Name: "k", Type: "ecdsa-p256"})
+			refused := clustertest.NewBrowser(t, f.Cluster, f.Operators[0].Key).Post(m, "/v1/keys", api.KeyCreateRequest{Name: "k", Type: "ecdsa-p256"})
 			clustertest.WantCode(t, refused, api.CodeDevice)
-			elsewhere := "the devices of " + l.Members[1].Name + ", " + l.Members[2].Name + " can make it"
+			elsewhere := "the devices of " + f.Members[1].Name + ", " + f.Members[2].Name + " can make it"
 			if said := refused.Failure(); !strings.Contains(said.Message, elsewhere) || !strings.Contains(said.Hint, "--node "+m.Name) {
 				t.Errorf("%s: %+v", op, said)
 			}
@@ -585,10 +587,11 @@ func TestADeviceThatFailsVaguely(t *testing.T) {
 		for _, why := range []error{fmt.Errorf("open: no card in the reader: %w", hsm.ErrGone), errors.New("open: pcscd is not running")} {
 			m.Device.Plan(hsmtest.Plan{Times: -1, Err: why})
 			time.Sleep(2 * time.Minute) // the node has seen that
-			clustertest.WantCode(t, clustertest.NewBrowser(t, l.Cluster, l.Operators[0].Key).Post(m, "/v1/keys", api.KeyCreateRequest{Name: "k", Type: "ecdsa-p256"}), api.CodeDevice)
+			clustertest.WantCode(t, clustertest.NewBrowser(t, f.Cluster, f.Operators[0].Key).Post(m, "/v1/keys",
+				api.KeyCreateRequest{Name: "k", Type: "ecdsa-p256"}), api.CodeDevice)
 			m.Device.Heal()
 		}
-		l.Create(m, "k", hsm.ECDSAP256)
+		f.Create(m, "k", hsm.ECDSAP256)
 	})
 }
 
@@ -597,8 +600,8 @@ func TestADeviceThatFailsVaguely(t *testing.T) {
 func TestReplaceOfADeviceThatIsGone(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
-		l := clustertest.Start(t, 3, nodetest.Options{})
-		m, leader := l.Follower(), l.Leader()
+		f := clustertest.Start(t, 3, nodetest.Options{})
+		m, leader := f.Follower(), f.Leader()
 		whose := node.CeremonyOptions{Node: m.ID()}
 		m.Device.Plan(hsmtest.Plan{Op: hsmtest.OpInfo, Times: -1, Err: &hsm.Error{Op: "info", Device: "card", Err: hsm.ErrGone}})
 		_, err := leader.OpenProvision(t.Context(), whose)

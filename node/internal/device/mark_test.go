@@ -16,11 +16,11 @@ import (
 
 func TestMarkIsOnDiskBeforeADestroyedKeyIsDeleted(t *testing.T) {
 	t.Parallel()
-	l := clustertest.Start(t, 1, nodetest.Options{Dir: t.TempDir()})
-	m := l.Members[0]
+	f := clustertest.Start(t, 1, nodetest.Options{Dir: t.TempDir()})
+	m := f.Members[0]
 	for _, name := range []string{"a", "b", "c"} { // the mark is also written at other times
-		l.Create(m, name, hsm.Ed25519)
-		l.AwaitTidy(m) // the copy with which the key was proven is deleted too, but not because of an entry
+		f.Create(m, name, hsm.Ed25519)
+		f.AwaitTidy(m) // the copy with which the key was proven is deleted too, but not because of an entry
 		row, _ := m.View().Key(name)
 		looked := atDeletion(m, func() {
 			stone, _ := m.View().Tombstone(row.ID, 1)
@@ -32,7 +32,7 @@ func TestMarkIsOnDiskBeforeADestroyedKeyIsDeleted(t *testing.T) {
 			t.Fatal(err)
 		}
 		<-looked
-		l.Eventually("it is confirmed", func() bool { stone, _ := m.View().Tombstone(row.ID, 1); return len(stone.Awaiting) == 0 })
+		f.Eventually("it is confirmed", func() bool { stone, _ := m.View().Tombstone(row.ID, 1); return len(stone.Awaiting) == 0 })
 		m.Device.Hook(nil, nil)
 	}
 }
@@ -40,10 +40,10 @@ func TestMarkIsOnDiskBeforeADestroyedKeyIsDeleted(t *testing.T) {
 func TestMarkIsOnDiskBeforeAnAbortedObjectIsDeleted(t *testing.T) {
 	t.Parallel()
 	clustertest.NeedsOwnRaft(t)
-	l := clustertest.Start(t, 1, nodetest.Options{Dir: t.TempDir()})
-	m := l.Members[0]
+	f := clustertest.Start(t, 1, nodetest.Options{Dir: t.TempDir()})
+	m := f.Members[0]
 	for i := range byte(2) {
-		l.CrashDuring(m, hsmtest.Plan{Op: hsmtest.OpWrap}, func(ctx context.Context) {
+		f.CrashDuring(m, hsmtest.Plan{Op: hsmtest.OpWrap}, func(ctx context.Context) {
 			m.CreateKey(ctx, node.KeySpec{Name: "k", Type: hsm.Ed25519, RequestID: clustertest.RequestID(i + 1)})
 		})
 		m.Device.Unwrapped().Close()
@@ -61,13 +61,13 @@ func TestMarkIsOnDiskBeforeAnAbortedObjectIsDeleted(t *testing.T) {
 				t.Errorf("an object is deleted for entry %d, and the mark is at %d", abort.Index, mark)
 			}
 		})
-		l.Network.Resume(m.Host)
+		f.Network.Resume(m.Host)
 		if m.Node, err = node.Open(t.Context(), m.Config); err != nil {
 			t.Fatal(err)
 		}
 		close(opened)
 		<-looked
-		l.AwaitTidy(m)
+		f.AwaitTidy(m)
 		m.Device.Hook(nil, nil)
 	}
 }

@@ -53,13 +53,17 @@ func TestForgedOrdersAboutADevice(t *testing.T) {
 			"another incarnation":                 {operator, fsm.DomainDevice, func(s *fsm.DeviceStatement) { s.Incarnation++ }, fsm.Conflict},
 			"another node":                        {operator, fsm.DomainDevice, func(s *fsm.DeviceStatement) { s.Node = other.ID() }, fsm.Conflict},
 			"another device":                      {operator, fsm.DomainDevice, func(s *fsm.DeviceStatement) { s.DeviceSerial += "x" }, fsm.Conflict},
-			"an object of another device":         {operator, fsm.DomainDevice, func(s *fsm.DeviceStatement) { s.Act, s.DeviceSerial = fsm.ActDelete, "x" }, fsm.Conflict},
-			"a delete under a name":               {operator, fsm.DomainDevice, func(s *fsm.DeviceStatement) { s.Act, s.Name = fsm.ActDelete, "x" }, fsm.BadRequest},
-			"a device of another kind":            {operator, fsm.DomainDevice, func(s *fsm.DeviceStatement) { s.DeviceKind = "pkcs11" }, fsm.Conflict},
-			"expired":                             {operator, fsm.DomainDevice, func(s *fsm.DeviceStatement) { s.Expires = time.Now().UnixMilli() }, fsm.Expired},
-			"too long":                            {operator, fsm.DomainDevice, func(s *fsm.DeviceStatement) { s.Expires += time.Hour.Milliseconds() }, fsm.BadRequest},
-			"an unknown act":                      {operator, fsm.DomainDevice, func(s *fsm.DeviceStatement) { s.Act = "format" }, fsm.BadRequest},
-			"a wipe of a slot":                    {operator, fsm.DomainDevice, func(s *fsm.DeviceStatement) { s.Slot = 1 }, fsm.BadRequest},
+			"an object of another device": {operator, fsm.DomainDevice, func(s *fsm.DeviceStatement) { s.Act, s.DeviceSerial = fsm.ActDelete, "x" },
+				fsm.Conflict},
+			"a delete under a name": {operator, fsm.DomainDevice, func(s *fsm.DeviceStatement) { s.Act, s.Name = fsm.ActDelete, "x" },
+				fsm.BadRequest},
+			"a device of another kind": {operator, fsm.DomainDevice, func(s *fsm.DeviceStatement) { s.DeviceKind = "pkcs11" }, fsm.Conflict},
+			"expired": {operator, fsm.DomainDevice, func(s *fsm.DeviceStatement) { s.Expires = time.Now().UnixMilli() },
+				fsm.Expired},
+			"too long": {operator, fsm.DomainDevice, func(s *fsm.DeviceStatement) { s.Expires += time.Hour.Milliseconds() },
+				fsm.BadRequest},
+			"an unknown act":   {operator, fsm.DomainDevice, func(s *fsm.DeviceStatement) { s.Act = "format" }, fsm.BadRequest},
+			"a wipe of a slot": {operator, fsm.DomainDevice, func(s *fsm.DeviceStatement) { s.Slot = 1 }, fsm.BadRequest},
 		} {
 			s := clustertest.OrderAbout(t, victim, fsm.ActWipe)
 			forge.change(s)
@@ -113,28 +117,28 @@ func TestOrderAboutADeviceCountsOnce(t *testing.T) {
 func TestTheLastDeviceIsNotWipedWithoutShares(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
-		l := clustertest.Start(t, 1, nodetest.Options{})
-		m, b := l.Members[0], clustertest.NewBrowser(t, l.Cluster, l.Operators[0].Key)
-		l.Create(m, "k", hsm.ECDSAP256)
+		f := clustertest.Start(t, 1, nodetest.Options{})
+		m, b := f.Members[0], clustertest.NewBrowser(t, f.Cluster, f.Operators[0].Key)
+		f.Create(m, "k", hsm.ECDSAP256)
 		good := clustertest.ReadFile(m.Config.Memory, "shares/1-1")
 		restart := func(share []byte, ok bool) {
 			m.Close()
 			clustertest.WriteFile(m.Config.Memory, "shares/1-1", share)
 			m.Start()
-			l.Leader()
-			l.Eventually("its share is reported", func() bool {
+			f.Leader()
+			f.Eventually("its share is reported", func() bool {
 				row, _ := m.View().Member(m.ID())
 				return row.Share != nil && row.Share.OK == ok
 			})
 		}
 		restart(good[:len(good)/2], false)
-		clustertest.WantCode(t, b.Post(m, "/v1/device/wipe", clustertest.WipeRequest(t, l.Operators[0], m)), api.CodeWrongState)
-		l.Signs(m, "k")
+		clustertest.WantCode(t, b.Post(m, "/v1/device/wipe", clustertest.WipeRequest(t, f.Operators[0], m)), api.CodeWrongState)
+		f.Signs(m, "k")
 
 		restart(good, true)
-		clustertest.Read[api.Ack](t, b.Post(m, "/v1/device/wipe", clustertest.WipeRequest(t, l.Operators[0], m)))
-		l.Provision(m)
-		l.Signs(m, "k")
+		clustertest.Read[api.Ack](t, b.Post(m, "/v1/device/wipe", clustertest.WipeRequest(t, f.Operators[0], m)))
+		f.Provision(m)
+		f.Signs(m, "k")
 	})
 }
 
@@ -185,7 +189,8 @@ func TestADeviceIsNotWipedWhereTooFewCouldFillIt(t *testing.T) {
 		}
 		for _, of := range []*nodetest.Member{target, blank} {
 			_, err := target.OpenProvision(t.Context(), node.CeremonyOptions{Node: of.ID()})
-			if err == nil || !strings.Contains(err.Error(), "1 holders were reached that can give their share, and it takes 2") || strings.Contains(err.Error(), "wipe") {
+			if err == nil || !strings.Contains(err.Error(), "1 holders were reached that can give their share, and it takes 2") ||
+				strings.Contains(err.Error(), "wipe") {
 				t.Errorf("a provision of %s that cannot end: %v", of.Name, err)
 			}
 		}

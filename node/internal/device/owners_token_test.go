@@ -96,7 +96,8 @@ func TestATokenThatHidesItsStateHasNoDKEK(t *testing.T) {
 			token.hides = true
 			m.Config.Device = hsm.Token{Device: token, PIN: pin}
 			m.Start()
-			if missing := clustertest.StatusOnSocket(t.Context(), m.Node).Node.Missing; !strings.Contains(missing, "in no cluster") || strings.Contains(missing, "DKEK") {
+			if missing := clustertest.StatusOnSocket(t.Context(), m.Node).Node.Missing; !strings.Contains(missing, "in no cluster") ||
+				strings.Contains(missing, "DKEK") {
 				t.Errorf("%s: it says %q", name, missing)
 			}
 		}
@@ -109,16 +110,16 @@ func TestATokenThatHidesItsStateHasADKEK(t *testing.T) {
 	t.Parallel()
 	clustertest.NeedsOwnRaft(t)
 	synctest.Test(t, func(t *testing.T) {
-		l := clustertest.Start(t, 2, nodetest.Options{})
-		m, token := l.Members[0], newOwnersToken()
+		f := clustertest.Start(t, 2, nodetest.Options{})
+		m, token := f.Members[0], newOwnersToken()
 		token.hides = true
 		m.Close()
 		m.Config.Device = token.token(ownersPIN)
 		m.Start()
-		l.Leader()
-		l.Provision(m)
-		l.Ready(m)
-		l.Create(m, "k", hsm.ECDSAP256)
+		f.Leader()
+		f.Provision(m)
+		f.Ready(m)
+		f.Create(m, "k", hsm.ECDSAP256)
 		m.Close()
 		m.Config.Memory = &node.Memory{}
 		m.Start()
@@ -157,7 +158,8 @@ func TestAnOwnersTokenWithAWrongPIN(t *testing.T) {
 		clustertest.Deny(t, c, opened.ID) // some of its shares may be on their way
 		plug("custodian:passwort")
 		var refused *fsm.Error
-		if _, err := replace(); !errors.As(err, &refused) || !strings.Contains(err.Error(), "it rejected this PIN before") || !strings.Contains(err.Error(), "that its owner has set") {
+		if _, err := replace(); !errors.As(err, &refused) || !strings.Contains(err.Error(), "it rejected this PIN before") ||
+			!strings.Contains(err.Error(), "that its owner has set") {
 			t.Errorf("with a PIN that was rejected: %v", err)
 		}
 		if wrong := token.wrong.Load(); wrong != 1 {

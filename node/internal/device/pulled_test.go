@@ -18,18 +18,18 @@ import (
 func TestADeviceIsPulled(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
-		l := clustertest.Start(t, 2, nodetest.Options{})
-		m, other := l.Members[0], l.Members[1]
+		f := clustertest.Start(t, 2, nodetest.Options{})
+		m, other := f.Members[0], f.Members[1]
 		m.Close()
 		pulled := make(chan struct{}, 1)
 		m.Config.Device.Pulled = pulled
 		m.Start()
-		l.Leader()
-		l.Ready(m)
+		f.Leader()
+		f.Ready(m)
 		m.Device.Plan(hsmtest.Plan{Times: -1, Err: &hsm.Error{Op: "any", Device: "test", Err: hsm.ErrGone}})
 		pulled <- struct{}{}
 		began := time.Now()
-		l.Eventually(other.Name+" knows it", func() bool { row, _ := other.View().Member(m.ID()); return row.Device.State == "gone" })
+		f.Eventually(other.Name+" knows it", func() bool { row, _ := other.View().Member(m.ID()); return row.Device.State == "gone" })
 		if took := time.Since(began); took > 5*time.Second {
 			t.Errorf("it took %v", took)
 		}
@@ -42,26 +42,26 @@ func TestADeviceIsPulled(t *testing.T) {
 func TestAMissingDeviceIsNotTheFormerOne(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
-		l := startMixed(t, 3, nodetest.Options{})
-		m := l.Members[0]
-		l.Create(m, "k", hsm.ECDSAP256)
+		f := startMixed(t, 3, nodetest.Options{})
+		m := f.Members[0]
+		f.Create(m, "k", hsm.ECDSAP256)
 		if err := clustertest.TakeSnapshot(m.Node); err != nil { // a start begins with this state
 			t.Fatal(err)
 		}
-		l.replaces(m, l.insert)
+		f.replaces(m, f.insert)
 		m.Close()
 		m.Plug(func(context.Context) (hsm.Device, error) {
 			return hsmtest.Fault(soft.NewMemory(soft.Options{}), hsmtest.Plan{Op: hsmtest.OpInfo, Times: -1, Err: hsm.ErrGone}), nil
 		})
 		m.Start()
-		l.Leader()
+		f.Leader()
 		var info hsm.Info // empty until the node's state is known to be complete
-		l.Eventually(m.Name+" names its device", func() bool {
+		f.Eventually(m.Name+" names its device", func() bool {
 			status, err := m.Node.Device(t.Context())
 			info = status.Info
 			return err == nil && info.Serial != ""
 		})
-		if info.Kind != "smartcard-hsm" || info.Serial != l.cards[m].Serial() {
+		if info.Kind != "smartcard-hsm" || info.Serial != f.cards[m].Serial() {
 			t.Errorf("the missing device is %s %s", info.Kind, info.Serial)
 		}
 	})

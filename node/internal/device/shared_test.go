@@ -98,7 +98,8 @@ func TestADeviceThatBecomesSharedIsNotFilled(t *testing.T) {
 			return ok && row.Device.Serial == "P1"
 		})
 		c.Approve(opened.ID, 1)
-		if row := clustertest.Ended(c, opened.ID); row.Outcome != fsm.OutcomeFailed || len(row.Releases) != 0 || !strings.Contains(row.Detail, "is that of "+a.Name+" too") {
+		if row := clustertest.Ended(c, opened.ID); row.Outcome != fsm.OutcomeFailed || len(row.Releases) != 0 ||
+			!strings.Contains(row.Detail, "is that of "+a.Name+" too") {
 			t.Errorf("%s after %d releases: %s", row.Outcome, len(row.Releases), row.Detail)
 		}
 		if state := stateOf(t, b); state != hsm.Blank {

@@ -78,34 +78,35 @@ func TestADeviceThatFreesNothingKeepsItsKeys(t *testing.T) {
 			synctest.Test(t, func(t *testing.T) {
 				const keys = 60
 				d := &small{Device: soft.NewMemory(soft.Options{}), tells: tells, free: keys + 1, frees: true}
-				l := clustertest.Start(t, 1, nodetest.Options{Plug: func(int) nodetest.Opener {
+				f := clustertest.Start(t, 1, nodetest.Options{Plug: func(int) nodetest.Opener {
 					return func(context.Context) (hsm.Device, error) { return d, nil }
 				}})
-				m := l.Members[0]
+				m := f.Members[0]
 				for i := range keys + 10 { // keys are evicted while that makes room
-					l.Create(m, fmt.Sprintf("key-%d", i), hsm.Ed25519)
+					f.Create(m, fmt.Sprintf("key-%d", i), hsm.Ed25519)
 				}
-				if n := len(l.Objects(m)); n < keys {
+				if n := len(f.Objects(m)); n < keys {
 					t.Fatalf("%d keys are in a device for %d", n, keys)
 				}
 				d.mu.Lock()
 				d.frees = false
 				d.mu.Unlock()
 				for i := range 20 {
-					if _, err := m.CreateKey(t.Context(), node.KeySpec{Name: fmt.Sprintf("late-%d", i), Type: hsm.Ed25519}); i > 0 && !errors.Is(err, hsm.ErrFull) {
+					if _, err := m.CreateKey(t.Context(), node.KeySpec{Name: fmt.Sprintf("late-%d", i), Type: hsm.Ed25519}); i > 0 &&
+						!errors.Is(err, hsm.ErrFull) {
 						t.Fatalf("created: %v", err)
 					}
 					time.Sleep(time.Minute)
 				}
-				if n := len(l.Objects(m)); n < keys/2 {
+				if n := len(f.Objects(m)); n < keys/2 {
 					t.Errorf("%d keys are left in the device of %d", n, keys)
 				}
 
 				d.mu.Lock()
-				d.frees, d.free = true, keys+1-len(l.Objects(m))
+				d.frees, d.free = true, keys+1-len(f.Objects(m))
 				d.mu.Unlock()
 				for i := range keys {
-					l.Signs(m, fmt.Sprintf("key-%d", i))
+					f.Signs(m, fmt.Sprintf("key-%d", i))
 				}
 			})
 		})

@@ -16,12 +16,12 @@ import (
 )
 
 // hiccup lets a member's device fail for a moment. The node then lists the device again.
-func hiccup(l *clustertest.Fixture, m *nodetest.Member) {
-	l.T.Helper()
+func hiccup(f *clustertest.Fixture, m *nodetest.Member) {
+	f.T.Helper()
 	m.Device.Plan(hsmtest.Plan{Op: hsmtest.OpInfo, Times: -1})
-	l.Eventually("the device is missed", func() bool { return clustertest.CountedObjects(m.Node).Slots == 0 })
+	f.Eventually("the device is missed", func() bool { return clustertest.CountedObjects(m.Node).Slots == 0 })
 	m.Device.Heal()
-	l.Ready(m)
+	f.Ready(m)
 }
 
 // stall delays the next call of an operation before it reaches the device.
@@ -40,44 +40,44 @@ func stall(m *nodetest.Member, op hsmtest.Op) (reached func() bool, release func
 // happens to the key meanwhile.
 func TestALateUseFindsNoOtherKey(t *testing.T) {
 	t.Parallel()
-	remove := func(l *clustertest.Fixture, m *nodetest.Member) { // as another program could
-		for _, object := range l.Objects(m) {
-			if err := m.Device.Unwrapped().Delete(l.T.Context(), object.Slot); err != nil {
-				l.T.Fatal(err)
+	remove := func(f *clustertest.Fixture, m *nodetest.Member) { // as another program could
+		for _, object := range f.Objects(m) {
+			if err := m.Device.Unwrapped().Delete(f.T.Context(), object.Slot); err != nil {
+				f.T.Fatal(err)
 			}
 		}
 	}
 	for name, leaves := range map[string]func(*clustertest.Fixture, *nodetest.Member){
 		"the device was missed": hiccup,
-		"a list does not show it": func(l *clustertest.Fixture, m *nodetest.Member) {
-			remove(l, m)
-			if err := listAnew(l.T.Context(), m.Node); err != nil {
-				l.T.Fatal(err)
+		"a list does not show it": func(f *clustertest.Fixture, m *nodetest.Member) {
+			remove(f, m)
+			if err := listAnew(f.T.Context(), m.Node); err != nil {
+				f.T.Fatal(err)
 			}
 		},
-		"another use did not find it": func(l *clustertest.Fixture, m *nodetest.Member) {
-			remove(l, m)
-			l.Signs(m, "k")
+		"another use did not find it": func(f *clustertest.Fixture, m *nodetest.Member) {
+			remove(f, m)
+			f.Signs(m, "k")
 		},
 	} {
 		t.Run(name, func(t *testing.T) {
 			synctest.Test(t, func(t *testing.T) {
-				l := clustertest.Start(t, 1, nodetest.Options{Slots: 4})
-				m := l.Members[0]
-				l.Create(m, "k", hsm.Ed25519)
+				f := clustertest.Start(t, 1, nodetest.Options{Slots: 4})
+				m := f.Members[0]
+				f.Create(m, "k", hsm.Ed25519)
 				reached, release := stall(m, hsmtest.OpSign)
 				done := make(chan struct{})
 				go func() {
 					defer close(done)
-					l.Signs(m, "k")
+					f.Signs(m, "k")
 				}()
-				l.Eventually("the use is on its way", reached)
-				leaves(l, m)
+				f.Eventually("the use is on its way", reached)
+				leaves(f, m)
 				for i := range 8 {
-					l.Create(m, fmt.Sprintf("other-%d", i), hsm.Ed25519)
+					f.Create(m, fmt.Sprintf("other-%d", i), hsm.Ed25519)
 				}
 				for i := range 8 { // no slot may be empty
-					l.Signs(m, fmt.Sprintf("other-%d", i))
+					f.Signs(m, fmt.Sprintf("other-%d", i))
 				}
 				release()
 				<-done
@@ -96,8 +96,8 @@ func TestALateFailureTouchesNoSlotOfOthers(t *testing.T) {
 	} {
 		t.Run(name, func(t *testing.T) {
 			synctest.Test(t, func(t *testing.T) {
-				l := clustertest.Start(t, 1, nodetest.Options{})
-				m := l.Members[0]
+				f := clustertest.Start(t, 1, nodetest.Options{})
+				m := f.Members[0]
 				create := func(name string) chan error {
 					made := make(chan error, 1)
 					go func() {
@@ -109,11 +109,11 @@ func TestALateFailureTouchesNoSlotOfOthers(t *testing.T) {
 				m.Device.Plan(hsmtest.Plan{Op: hsmtest.OpGenerate, Err: failure})
 				reached, fail := stall(m, hsmtest.OpGenerate)
 				late := create("late")
-				l.Eventually("a creation is on its way", reached)
-				hiccup(l, m)
+				f.Eventually("a creation is on its way", reached)
+				hiccup(f, m)
 				reached, goOn := stall(m, hsmtest.OpWrap)
 				next := create("next")
-				l.Eventually("the next one has its slot", reached)
+				f.Eventually("the next one has its slot", reached)
 				fail()
 				if err := <-late; err == nil {
 					t.Error("the device failed, and there is a key")
@@ -125,9 +125,9 @@ func TestALateFailureTouchesNoSlotOfOthers(t *testing.T) {
 				if err := <-next; err != nil {
 					t.Fatal(err)
 				}
-				l.AwaitTidy(m)
+				f.AwaitTidy(m)
 				for _, name := range []string{"next", "third"} {
-					l.Signs(m, name)
+					f.Signs(m, name)
 				}
 			})
 		})
@@ -138,8 +138,8 @@ func TestALateFailureTouchesNoSlotOfOthers(t *testing.T) {
 func TestALateListFillsNoEmptySlot(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
-		l := clustertest.Start(t, 1, nodetest.Options{})
-		m := l.Members[0]
+		f := clustertest.Start(t, 1, nodetest.Options{})
+		m := f.Members[0]
 		listed, failed := make(chan struct{}), make(chan struct{})
 		var once atomic.Bool
 		m.Device.Hook(func(call hsmtest.Call) {
@@ -164,8 +164,8 @@ func TestALateListFillsNoEmptySlot(t *testing.T) {
 		}
 		close(failed)
 		synctest.Wait() // until the list has been applied
-		if objects := clustertest.CountedObjects(m.Node); objects.Orphans+len(objects.Aside) > 0 || len(l.Objects(m)) > 0 {
-			t.Errorf("%d objects are believed to be %+v", len(l.Objects(m)), objects)
+		if objects := clustertest.CountedObjects(m.Node); objects.Orphans+len(objects.Aside) > 0 || len(f.Objects(m)) > 0 {
+			t.Errorf("%d objects are believed to be %+v", len(f.Objects(m)), objects)
 		}
 	})
 }
@@ -175,10 +175,10 @@ func TestALateListFillsNoEmptySlot(t *testing.T) {
 func TestALateAdoptionTakesNoOtherKey(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
-		l := clustertest.Start(t, 1, nodetest.Options{})
-		m := l.Members[0]
-		l.Create(m, "first", hsm.AES256) // this reserves slots
-		slot := l.Objects(m)[0].Slot + 5
+		f := clustertest.Start(t, 1, nodetest.Options{})
+		m := f.Members[0]
+		f.Create(m, "first", hsm.AES256) // this reserves slots
+		slot := f.Objects(m)[0].Slot + 5
 		if _, err := m.Device.Unwrapped().Generate(t.Context(), slot, hsm.AES256, hsm.Attributes{Label: "theirs"}); err != nil {
 			t.Fatal(err)
 		}
@@ -191,11 +191,11 @@ func TestALateAdoptionTakesNoOtherKey(t *testing.T) {
 			defer close(done)
 			m.AdoptAside(t.Context(), m.Self(), slot, "adopted") // the object may be gone
 		}()
-		l.Eventually("the object is about to be wrapped", reached)
+		f.Eventually("the object is about to be wrapped", reached)
 		if err := m.DeleteAside(t.Context(), m.Self(), slot); err == nil {
 			t.Error("the object was deleted while it was adopted")
 		}
-		key := l.Create(m, "key", hsm.AES256)
+		key := f.Create(m, "key", hsm.AES256)
 		release()
 		<-done
 		sealed, err := key.Encrypt(t.Context(), []byte("plain"), nil)
@@ -215,10 +215,10 @@ func TestALateAdoptionTakesNoOtherKey(t *testing.T) {
 func TestAnObjectThatWasListedEarlyIsUsed(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
-		l := clustertest.Start(t, 1, nodetest.Options{})
-		m := l.Members[0]
-		l.Create(m, "k", hsm.Ed25519)
-		before := l.Objects(m)
+		f := clustertest.Start(t, 1, nodetest.Options{})
+		m := f.Members[0]
+		f.Create(m, "k", hsm.Ed25519)
+		before := f.Objects(m)
 		if err := listedEarly(m.Node, "k"); err != nil {
 			t.Fatal(err)
 		}
@@ -228,8 +228,8 @@ func TestAnObjectThatWasListedEarlyIsUsed(t *testing.T) {
 				unwraps++
 			}
 		}, nil)
-		l.Signs(m, "k")
-		if after := l.Objects(m); unwraps > 0 || len(after) != 1 || after[0].Slot != before[0].Slot {
+		f.Signs(m, "k")
+		if after := f.Objects(m); unwraps > 0 || len(after) != 1 || after[0].Slot != before[0].Slot {
 			t.Errorf("unwrapped %d times: %v became %v", unwraps, before, after)
 		}
 	})

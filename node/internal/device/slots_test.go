@@ -21,11 +21,11 @@ func TestThreeTimesMoreKeysThanSlots(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
 		const slots, count = 8, 24
-		l := clustertest.Start(t, 1, nodetest.Options{Slots: slots})
-		m := l.Members[0]
+		f := clustertest.Start(t, 1, nodetest.Options{Slots: slots})
+		m := f.Members[0]
 		keys := make([]*node.Key, count)
 		for i := range keys {
-			keys[i] = l.Create(m, fmt.Sprintf("key-%d", i), hsm.ECDSAP256)
+			keys[i] = f.Create(m, fmt.Sprintf("key-%d", i), hsm.ECDSAP256)
 		}
 		// Long enough for other uses to need the slot.
 		m.Device.Plan(hsmtest.Plan{Op: hsmtest.OpSign, Flavour: hsmtest.Slow, Delay: time.Millisecond, Times: -1})
@@ -45,7 +45,7 @@ func TestThreeTimesMoreKeysThanSlots(t *testing.T) {
 			})
 		}
 		users.Wait()
-		if n := len(l.Objects(m)); n > slots {
+		if n := len(f.Objects(m)); n > slots {
 			t.Fatalf("%d objects in %d slots", n, slots)
 		}
 		objects := clustertest.CountedObjects(m.Node)
@@ -58,8 +58,8 @@ func TestThreeTimesMoreKeysThanSlots(t *testing.T) {
 func TestKeysAreMadeWhileAllSlotsAreInUse(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
-		l := clustertest.Start(t, 1, nodetest.Options{Slots: 4})
-		m := l.Members[0]
+		f := clustertest.Start(t, 1, nodetest.Options{Slots: 4})
+		m := f.Members[0]
 		var makers sync.WaitGroup
 		for i := range 12 {
 			makers.Go(func() {
@@ -85,11 +85,11 @@ func TestKeysAreMadeWhileAllSlotsAreInUse(t *testing.T) {
 func TestADeviceOfOneSlotRefusesAKeyAtOnce(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
-		l := clustertest.Start(t, 1, nodetest.Options{Slots: 1})
+		f := clustertest.Start(t, 1, nodetest.Options{Slots: 1})
 		ctx, cancel := context.WithTimeout(t.Context(), time.Minute)
 		defer cancel()
 		began := time.Now()
-		_, err := l.Members[0].CreateKey(ctx, node.KeySpec{Name: "key", Type: hsm.Ed25519})
+		_, err := f.Members[0].CreateKey(ctx, node.KeySpec{Name: "key", Type: hsm.Ed25519})
 		if took := time.Since(began); !errors.Is(err, hsm.ErrFull) || took > time.Second {
 			t.Fatalf("after %v: %v", took, err)
 		}

@@ -17,25 +17,25 @@ import (
 func TestARefusedKeyHasOneHomeLess(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
-		l := clustertest.Start(t, 2, nodetest.Options{})
-		m, other := l.Members[0], l.Members[1]
-		l.Create(m, "good", hsm.ECDSAP521)
-		l.Eventually("the other device has the first key", func() bool { return other.RestoreProgress().Done == 1 })
+		f := clustertest.Start(t, 2, nodetest.Options{})
+		m, other := f.Members[0], f.Members[1]
+		f.Create(m, "good", hsm.ECDSAP521)
+		f.Eventually("the other device has the first key", func() bool { return other.RestoreProgress().Done == 1 })
 		other.Device.Plan(hsmtest.Plan{Op: hsmtest.OpUnwrap, Times: -1, Err: &hsm.Error{Op: "unwrap", Device: "picky", Err: hsm.ErrBadBlob}})
-		l.Create(m, "refused", hsm.ECDSAP521)
-		b := clustertest.NewBrowser(t, l.Cluster, l.Operators[0].Key)
+		f.Create(m, "refused", hsm.ECDSAP521)
+		b := clustertest.NewBrowser(t, f.Cluster, f.Operators[0].Key)
 		homes := func(at *nodetest.Member, name string) []string {
 			return clustertest.Read[api.Key](t, b.Get(at, "/v1/key?key="+name)).Versions[0].Homes
 		}
-		for _, at := range l.Members {
-			l.Eventually("it has one home at "+at.Name, func() bool { return slices.Equal(homes(at, "refused"), []string{m.Name}) })
+		for _, at := range f.Members {
+			f.Eventually("it has one home at "+at.Name, func() bool { return slices.Equal(homes(at, "refused"), []string{m.Name}) })
 			if got := homes(at, "good"); len(got) != 2 {
 				t.Errorf("the other key's homes are %q", got)
 			}
-			l.Eventually("the status counts it", func() bool { return clustertest.Read[api.Status](t, b.Get(at, "/v1/status")).Keys.OneHome == 1 })
+			f.Eventually("the status counts it", func() bool { return clustertest.Read[api.Status](t, b.Get(at, "/v1/status")).Keys.OneHome == 1 })
 		}
 		other.Device.Heal()
 		time.Sleep(time.Minute) // a key that could not be loaded is left alone for this long
-		l.Eventually("it is loaded after all", func() bool { return len(homes(m, "refused")) == 2 })
+		f.Eventually("it is loaded after all", func() bool { return len(homes(m, "refused")) == 2 })
 	})
 }

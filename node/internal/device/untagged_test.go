@@ -41,29 +41,29 @@ func startUntagged(t *testing.T) *clustertest.Fixture {
 func TestKeysAreRecognisedWithoutTheirTags(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
-		l := startUntagged(t)
-		m := l.Members[0]
+		f := startUntagged(t)
+		m := f.Members[0]
 		names := []string{"p256", "ed", "rsa", "aes", "aes-2"}
 		for i, keyType := range []hsm.KeyType{hsm.ECDSAP256, hsm.Ed25519, hsm.RSA2048, hsm.AES128, hsm.AES128} {
-			l.Create(m, names[i], keyType)
+			f.Create(m, names[i], keyType)
 		}
 		for range 3 {
-			l.RestartReady(m)
-			l.Eventually("all keys are proven, and nothing else is there", func() bool {
+			f.RestartReady(m)
+			f.Eventually("all keys are proven, and nothing else is there", func() bool {
 				o := clustertest.CountedObjects(m.Node)
-				return o.Resident == len(names) && o.Found+o.Orphans+len(o.Aside) == 0 && len(l.Objects(m)) == len(names)
+				return o.Resident == len(names) && o.Found+o.Orphans+len(o.Aside) == 0 && len(f.Objects(m)) == len(names)
 			})
 			time.Sleep(2 * time.Minute)
-			if n := len(l.Objects(m)); n != len(names) {
+			if n := len(f.Objects(m)); n != len(names) {
 				t.Fatalf("%d objects of %d keys", n, len(names))
 			}
 		}
-		l.Signs(m, "p256")
+		f.Signs(m, "p256")
 
-		l.RestartReady(m)
+		f.RestartReady(m)
 		for i, name := range []string{"p256", "aes"} {
-			l.Destroy(m, name)
-			if n := len(l.Objects(m)); n != len(names)-i-1 {
+			f.Destroy(m, name)
+			if n := len(f.Objects(m)); n != len(names)-i-1 {
 				t.Errorf("%s is destroyed, and the device has %d objects", name, n)
 			}
 		}
@@ -74,12 +74,12 @@ func TestKeysAreRecognisedWithoutTheirTags(t *testing.T) {
 func TestADeviceWithUntaggedKeysIsWiped(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
-		l := startUntagged(t)
-		m := l.Members[0]
-		l.Create(m, "p256", hsm.ECDSAP256)
-		l.Create(m, "aes", hsm.AES256)
-		b := clustertest.NewBrowser(t, l.Cluster, l.Operators[0].Key)
-		if r := b.Post(m, "/v1/device/wipe", clustertest.WipeRequest(t, l.Operators[0], m)); r.Status != 200 {
+		f := startUntagged(t)
+		m := f.Members[0]
+		f.Create(m, "p256", hsm.ECDSAP256)
+		f.Create(m, "aes", hsm.AES256)
+		b := clustertest.NewBrowser(t, f.Cluster, f.Operators[0].Key)
+		if r := b.Post(m, "/v1/device/wipe", clustertest.WipeRequest(t, f.Operators[0], m)); r.Status != 200 {
 			t.Errorf("%s", r.Body)
 		}
 	})
@@ -100,42 +100,43 @@ func TestAnAdoptedObjectStays(t *testing.T) {
 }
 
 func adoptedObjectStays(t *testing.T, keyType hsm.KeyType, reserved bool) {
-	l := clustertest.Start(t, 1, nodetest.Options{})
-	m := l.Members[0]
-	l.Create(m, "first", hsm.Ed25519)
-	file, _ := l.KeyOfExistingCard(keyType)
-	_, slot := l.SpareSlot()
+	f := clustertest.Start(t, 1, nodetest.Options{})
+	m := f.Members[0]
+	f.Create(m, "first", hsm.Ed25519)
+	file, _ := f.KeyOfExistingCard(keyType)
+	_, slot := f.SpareSlot()
 	if reserved {
 		slot = 40
 	}
-	l.PutForeignObject(slot, keyType, clustertest.BlobOf(t, file))
-	l.RestartReady(m)
+	f.PutForeignObject(slot, keyType, clustertest.BlobOf(t, file))
+	f.RestartReady(m)
 	for range 2 { // the answer to the first was lost
 		if _, err := m.AdoptAside(t.Context(), m.Self(), slot, "k"); err != nil {
 			t.Fatal(err)
 		}
 	}
 	stays := func() bool {
-		return slices.ContainsFunc(l.Objects(m), func(o hsm.Object) bool {
+		return slices.ContainsFunc(f.Objects(m), func(o hsm.Object) bool {
 			return o.Slot == slot && o.Label == "owner" && string(o.Tag) == "owner's ID"
 		})
 	}
 	for range 2 {
-		l.Eventually("nothing is aside", func() bool { return len(clustertest.CountedObjects(m.Node).Aside) == 0 })
+		f.Eventually("nothing is aside", func() bool { return len(clustertest.CountedObjects(m.Node).Aside) == 0 })
 		time.Sleep(2 * time.Minute)
 		if o := clustertest.CountedObjects(m.Node); !stays() || len(o.Aside) != 0 || len(o.Copies) != 1 || o.Copies[0].Slot != slot {
 			t.Fatalf("it stays: %v; %+v", stays(), o)
 		}
-		l.RestartReady(m)
+		f.RestartReady(m)
 	}
-	l.Eventually("the device is listed", func() bool { return len(clustertest.CountedObjects(m.Node).Copies) == 1 })
-	b := clustertest.NewBrowser(t, l.Cluster, l.Operators[0].Key)
-	if d := clustertest.Read[api.DeviceDetails](t, b.Get(m, "/v1/device")); len(d.Copies) != 1 || d.Copies[0].Label != "owner" || d.Copies[0].Why != "it is k@1" {
+	f.Eventually("the device is listed", func() bool { return len(clustertest.CountedObjects(m.Node).Copies) == 1 })
+	b := clustertest.NewBrowser(t, f.Cluster, f.Operators[0].Key)
+	if d := clustertest.Read[api.DeviceDetails](t, b.Get(m, "/v1/device")); len(d.Copies) != 1 || d.Copies[0].Label != "owner" ||
+		d.Copies[0].Why != "it is k@1" {
 		t.Errorf("device info: %+v", d.Copies)
 	}
-	l.Destroy(m, "k")
-	l.Eventually("its owner has the only copy", func() bool { return len(clustertest.CountedObjects(m.Node).Aside) == 1 })
-	if r := b.Post(m, "/v1/device/wipe", clustertest.WipeRequest(t, l.Operators[0], m)); r.Status == 200 || !stays() {
+	f.Destroy(m, "k")
+	f.Eventually("its owner has the only copy", func() bool { return len(clustertest.CountedObjects(m.Node).Aside) == 1 })
+	if r := b.Post(m, "/v1/device/wipe", clustertest.WipeRequest(t, f.Operators[0], m)); r.Status == 200 || !stays() {
 		t.Errorf("the owner's only copy is gone, or would be: %s", r.Body)
 	}
 	if err := m.DeleteAside(t.Context(), m.Self(), slot); err != nil || stays() {
@@ -147,15 +148,15 @@ func adoptedObjectStays(t *testing.T, keyType hsm.KeyType, reserved bool) {
 func TestAnObjectThatFailsStopsNoRestore(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
-		l := clustertest.Start(t, 1, nodetest.Options{})
-		m := l.Members[0]
-		l.Create(m, "k", hsm.ECDSAP256)
-		file, _ := l.KeyOfExistingCard(hsm.AES128)
-		_, slot := l.SpareSlot()
-		l.PutForeignObject(slot, hsm.AES128, clustertest.BlobOf(t, file))
+		f := clustertest.Start(t, 1, nodetest.Options{})
+		m := f.Members[0]
+		f.Create(m, "k", hsm.ECDSAP256)
+		file, _ := f.KeyOfExistingCard(hsm.AES128)
+		_, slot := f.SpareSlot()
+		f.PutForeignObject(slot, hsm.AES128, clustertest.BlobOf(t, file))
 		m.Device.Plan(hsmtest.Plan{Op: hsmtest.OpCMAC, Slot: slot, Times: -1})
-		l.RestartReady(m)
-		l.Eventually("the key is proven", func() bool { return clustertest.CountedObjects(m.Node).Resident == 1 })
-		l.Destroy(m, "k")
+		f.RestartReady(m)
+		f.Eventually("the key is proven", func() bool { return clustertest.CountedObjects(m.Node).Resident == 1 })
+		f.Destroy(m, "k")
 	})
 }

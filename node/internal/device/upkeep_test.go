@@ -25,21 +25,21 @@ func wakesUnderLocks(n *node.Node) bool {
 func TestEverySpareGoesThoughOneProofFails(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
-		l := clustertest.Start(t, 1, nodetest.Options{})
-		m := l.Members[0]
+		f := clustertest.Start(t, 1, nodetest.Options{})
+		m := f.Members[0]
 		const count = 3
 		m.Device.Plan(hsmtest.Plan{Op: hsmtest.OpDelete, Times: -1})
 		for i := range count { // each key leaves the copy with which it was proven
-			l.Create(m, fmt.Sprintf("k%d", i), hsm.Ed25519)
+			f.Create(m, fmt.Sprintf("k%d", i), hsm.Ed25519)
 		}
 		m.Crash()
 		m.Device.Heal()
 		m.Device.Plan(hsmtest.Plan{Op: hsmtest.OpSign, Skip: count}) // of the first spare object
-		if held := len(l.Objects(m)); held != 2*count {
+		if held := len(f.Objects(m)); held != 2*count {
 			t.Fatalf("%d objects of %d keys", held, count)
 		}
 		m.Start()
-		l.AwaitTidy(m)
+		f.AwaitTidy(m)
 	})
 }
 
@@ -48,8 +48,8 @@ func TestEverySpareGoesThoughOneProofFails(t *testing.T) {
 func TestUpkeepIsWokenUnderAnyLock(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
-		l := clustertest.Start(t, 1, nodetest.Options{})
-		if !wakesUnderLocks(l.Members[0].Node) {
+		f := clustertest.Start(t, 1, nodetest.Options{})
+		if !wakesUnderLocks(f.Members[0].Node) {
 			t.Error("waking upkeep waits for a lock")
 		}
 	})
@@ -59,8 +59,8 @@ func TestUpkeepIsWokenUnderAnyLock(t *testing.T) {
 // there from its blob.
 func TestUpkeepLeavesACreationAlone(t *testing.T) {
 	t.Parallel()
-	l := clustertest.Start(t, 1, nodetest.Options{})
-	m := l.Members[0]
+	f := clustertest.Start(t, 1, nodetest.Options{})
+	m := f.Members[0]
 	var unwrapped atomic.Int32
 	m.Device.Hook(func(call hsmtest.Call) {
 		if call.Op == hsmtest.OpUnwrap {
@@ -69,9 +69,9 @@ func TestUpkeepLeavesACreationAlone(t *testing.T) {
 	}, nil)
 	const keys = 200
 	for i := range keys {
-		l.Create(m, fmt.Sprintf("key-%d", i), hsm.Ed25519)
+		f.Create(m, fmt.Sprintf("key-%d", i), hsm.Ed25519)
 	}
-	l.AwaitTidy(m)
+	f.AwaitTidy(m)
 	if n := unwrapped.Load(); n != keys { // once for the proof of each key
 		t.Errorf("%d unwraps for %d keys", n, keys)
 	}
@@ -83,11 +83,11 @@ func TestADeviceThatCannotWriteIsTriedAgain(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
 		const count, full = 100, 3 * time.Minute
-		l := clustertest.Start(t, 3, nodetest.Options{})
-		m := l.Members[0]
+		f := clustertest.Start(t, 3, nodetest.Options{})
+		m := f.Members[0]
 		m.Device.Plan(hsmtest.Plan{Op: hsmtest.OpUnwrap, Times: -1, Err: &hsm.Error{Op: "unwrap", Device: "soft", Err: hsm.ErrStorage}})
 		for i := range count {
-			l.Create(l.Members[1], fmt.Sprintf("k%d", i), hsm.ECDSAP256)
+			f.Create(f.Members[1], fmt.Sprintf("k%d", i), hsm.ECDSAP256)
 		}
 		before := m.Device.Calls(hsmtest.OpUnwrap)
 		time.Sleep(full)

@@ -40,19 +40,19 @@ func TestWeakKeysMustBeReplaced(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
 		known, device := new(atomic.Bool), soft.NewMemory(soft.Options{})
-		l := clustertest.Start(t, 3, nodetest.Options{Plug: func(i int) nodetest.Opener {
+		f := clustertest.Start(t, 3, nodetest.Options{Plug: func(i int) nodetest.Opener {
 			if i != 0 {
 				return nil
 			}
 			return func(context.Context) (hsm.Device, error) { return guessable{device, known}, nil }
 		}})
-		m, other := l.Members[0], l.Members[1]
-		l.Create(m, "weak", hsm.AES256)
-		l.Create(m, "pair", hsm.ECDSAP256)
-		l.Create(other, "good", hsm.AES256)
+		m, other := f.Members[0], f.Members[1]
+		f.Create(m, "weak", hsm.AES256)
+		f.Create(m, "pair", hsm.ECDSAP256)
+		f.Create(other, "good", hsm.AES256)
 		known.Store(true)
-		l.RestartReady(m)
-		b := clustertest.NewBrowser(t, l.Cluster, l.Operators[0].Key)
+		f.RestartReady(m)
+		b := clustertest.NewBrowser(t, f.Cluster, f.Operators[0].Key)
 		warned := func() (texts []string) {
 			status := clustertest.Read[api.Status](t, b.Get(other, "/v1/status"))
 			for i, topic := range status.Topics {
@@ -65,7 +65,7 @@ func TestWeakKeysMustBeReplaced(t *testing.T) {
 			}
 			return texts
 		}
-		l.Eventually("the status warns", func() bool { return len(warned()) == 1 })
+		f.Eventually("the status warns", func() bool { return len(warned()) == 1 })
 		if text := warned()[0]; !strings.Contains(text, "1 key versions can be guessed: weak@1. ") || !strings.Contains(text, "nodectl key rotate NAME") {
 			t.Errorf("%s", text)
 		}
@@ -79,7 +79,7 @@ func TestWeakKeysMustBeReplaced(t *testing.T) {
 		if _, err := m.CreateKey(t.Context(), node.KeySpec{Name: "again", Type: hsm.AES256}); !errors.Is(err, hsm.ErrUnsupported) {
 			t.Errorf("another weak key is made: %v", err)
 		}
-		file, _ := l.KeyOfExistingCard(hsm.AES128)
+		file, _ := f.KeyOfExistingCard(hsm.AES128)
 		if _, err := m.ImportKey(t.Context(), clustertest.ImportOf("elsewhere", file)); err != nil {
 			t.Errorf("a key from elsewhere is refused: %v", err)
 		}
@@ -87,7 +87,7 @@ func TestWeakKeysMustBeReplaced(t *testing.T) {
 		m.Close()
 		m.NewDevice()
 		m.Start()
-		l.Provision(m)
+		f.Provision(m)
 		if len(warned()) != 1 {
 			t.Error("the mark is gone with the device")
 		}

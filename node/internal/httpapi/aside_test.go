@@ -81,7 +81,8 @@ func TestAsideInADeviceThatCannotBeUsed(t *testing.T) {
 		c := nodetest.StartWith(t, 3, nodetest.Options{Logger: log.Logger(slog.LevelWarn)})
 		wantOrders := func(done, failed int) {
 			t.Helper()
-			if d, f := len(log.All("device: an operator's order is carried out")), len(log.All("device: an operator's order has failed")); d != done || f != failed {
+			if d, f := len(log.All("device: an operator's order is carried out")), len(log.All("device: an operator's order has failed")); d != done ||
+				f != failed {
 				t.Errorf("the log has %d orders that were carried out and %d that failed, want %d and %d", d, f, done, failed)
 			}
 		}
@@ -89,7 +90,8 @@ func TestAsideInADeviceThatCannotBeUsed(t *testing.T) {
 		clustertest.Read[api.Key](t, b.Post(m, "/v1/keys", api.KeyCreateRequest{Name: "kept", Type: "ecdsa-p256"}))
 		m.Close()
 		m.NewDevice()
-		if err := m.Device.Initialise(t.Context(), hsm.InitOptions{PIN: clustertest.SecretOf(nodetest.PIN), SOPIN: clustertest.SecretOf(nodetest.SOPIN), Shares: 1}); err != nil {
+		if err := m.Device.Initialise(t.Context(), hsm.InitOptions{PIN: clustertest.SecretOf(nodetest.PIN), SOPIN: clustertest.SecretOf(nodetest.SOPIN),
+			Shares: 1}); err != nil {
 			t.Fatal(err)
 		}
 		if err := m.Device.Login(t.Context(), clustertest.SecretOf(nodetest.PIN)); err != nil {
@@ -122,7 +124,8 @@ func TestAsideInADeviceThatCannotBeUsed(t *testing.T) {
 			s.Slot, s.Name = slot, name
 			return b.Post(c.Leader(), "/v1/device/aside", api.AsideRequest{Node: m.Name, OperatorWord: clustertest.SignOrder(t, c.Operators[0], s)})
 		}
-		if said := decide(fsm.ActAdopt, 7, "found").Failure(); said.Node != m.Name || !strings.Contains(said.Message, "nodectl device aside delete 7 --node "+m.Name) {
+		if said := decide(fsm.ActAdopt, 7, "found").Failure(); said.Node != m.Name ||
+			!strings.Contains(said.Message, "nodectl device aside delete 7 --node "+m.Name) {
 			t.Errorf("adopt: %+v", said)
 		}
 		clustertest.WantCode(t, decide(fsm.ActDelete, 8, ""), api.CodeNotFound)

@@ -33,7 +33,8 @@ func FuzzDecodeBody(f *testing.F) {
 	f.Add([]byte("\xFF\xFE{\x00}\x00"))
 	f.Fuzz(func(t *testing.T, content []byte) {
 		var q api.KeyCreateRequest
-		if err := decodeBody(content, &q); err == nil && strings.Contains(q.Name, "\uFFFD") && !strings.Contains(string(content), "\uFFFD") && !strings.Contains(strings.ToLower(string(content)), `\ufffd`) {
+		if err := decodeBody(content, &q); err == nil && strings.Contains(q.Name, "\uFFFD") && !strings.Contains(string(content), "\uFFFD") &&
+			!strings.Contains(strings.ToLower(string(content)), `\ufffd`) {
 			t.Fatalf("%q gives the name %q", content, q.Name)
 		}
 	})

@@ -16,16 +16,16 @@ import (
 func TestTheLoadOfASoftwareDeviceIsShown(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
-		l := clustertest.Start(t, 3, nodetest.Options{})
-		m := l.Members[0]
-		l.Create(m, "k", hsm.ECDSAP256)
+		f := clustertest.Start(t, 3, nodetest.Options{})
+		m := f.Members[0]
+		f.Create(m, "k", hsm.ECDSAP256)
 		time.Sleep(time.Minute)
 		for range 100 {
-			l.Signs(m, "k")
+			f.Signs(m, "k")
 			time.Sleep(250 * time.Millisecond)
 		}
-		l.Members[2].Close()
-		shown := clustertest.DeviceLoads(t, l)
+		f.Members[2].Close()
+		shown := clustertest.DeviceLoads(t, f)
 		if load := shown[0]; load == nil || math.Abs(load.Rate-4) > 0.5 || load.AtOnce != runtime.GOMAXPROCS(0) || load.Capacity != 0 {
 			t.Errorf("a device that signs 4 times a second: %+v", load)
 		}
@@ -42,17 +42,17 @@ func TestTheLoadOfASoftwareDeviceIsShown(t *testing.T) {
 func TestTheListOfDevicesTellsWhoIsSilent(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
-		l := clustertest.Start(t, 3, nodetest.Options{})
+		f := clustertest.Start(t, 3, nodetest.Options{})
 		time.Sleep(time.Minute)
-		for i, d := range clustertest.ListedDevices(t, l) {
+		for i, d := range clustertest.ListedDevices(t, f) {
 			if age := time.Since(d.ReportedAt); d.Silent || age < 0 || age > time.Minute {
 				t.Errorf("device %d: silent %v, reported %v ago", i, d.Silent, age)
 			}
 		}
-		l.Members[2].Close()
+		f.Members[2].Close()
 		closed := time.Now()
 		time.Sleep(time.Hour)
-		for i, d := range clustertest.ListedDevices(t, l) {
+		for i, d := range clustertest.ListedDevices(t, f) {
 			if d.State != "ready" || d.Silent != (i == 2) || d.ReportedAt.IsZero() || d.ReportedAt.After(closed) != (i != 2) {
 				t.Errorf("device %d after node 2 was closed: %s, silent %v, reported at %v", i, d.State, d.Silent, d.ReportedAt)
 			}

@@ -101,7 +101,8 @@ func TestMetricsShowACutBetweenTwo(t *testing.T) {
 				c.Network.Partition(one.Host, other.Host)
 			}
 		}
-		for _, line := range []string{"keycustodian_members_reachable 2", `keycustodian_warnings{topic="reach"} 1`, "keycustodian_quorum 1", "keycustodian_members 3"} {
+		for _, line := range []string{"keycustodian_members_reachable 2", `keycustodian_warnings{topic="reach"} 1`, "keycustodian_quorum 1",
+			"keycustodian_members 3"} {
 			c.Eventually("the metrics have "+line, func() bool { return strings.Contains(string(b.Get(one, "/metrics").Body), "\n"+line+"\n") })
 		}
 	})
@@ -120,7 +121,8 @@ func TestMetricsShowWarnings(t *testing.T) {
 		m.Start()
 		c.Eventually("what it warns of is counted, and its device has no tries to tell", func() bool {
 			scrape := string(b.Get(m, "/metrics").Body)
-			return regexp.MustCompile(`\nkeycustodian_warnings{topic="record"} [1-9]`).MatchString(scrape) && strings.Contains(scrape, "\nkeycustodian_warnings{topic=\"lost\"} 0\n") &&
+			return regexp.MustCompile(`\nkeycustodian_warnings{topic="record"} [1-9]`).MatchString(scrape) &&
+				strings.Contains(scrape, "\nkeycustodian_warnings{topic=\"lost\"} 0\n") &&
 				strings.Contains(scrape, "\nkeycustodian_device_usable 0\n") && strings.Contains(scrape, "\nkeycustodian_device_pin_tries -1\n")
 		})
 	})

@@ -42,7 +42,8 @@ func TestPolicyIsGoverned(t *testing.T) {
 		} {
 			bad := after
 			spoil(&bad)
-			if r := b.Post(m, "/v1/operators/govern", api.GovernRequest{Number: 1, Policy: &bad}); r.Status != http.StatusBadRequest || r.Failure().Code != api.CodeBadRequest {
+			if r := b.Post(m, "/v1/operators/govern", api.GovernRequest{Number: 1, Policy: &bad}); r.Status != http.StatusBadRequest ||
+				r.Failure().Code != api.CodeBadRequest {
 				t.Errorf("%s: %d %s", name, r.Status, r.Body)
 			}
 		}

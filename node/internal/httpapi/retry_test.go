@@ -26,7 +26,8 @@ func TestWhatIsToBeTriedAgainSaysSo(t *testing.T) {
 			"no leader":      fmt.Errorf("node: read index: %w", &node.NotLeaderError{}),
 			"another leader": fmt.Errorf("node: read index: %w", &node.NotLeaderError{Leader: node.Peer{ID: "x", Addr: "y:1"}}),
 		} {
-			if said := toldOf(c.Members[0].Node, err); said.Code != api.CodeNoQuorum || said.Code.Exit() != api.ExitRetry || !strings.Contains(said.Hint, "try again") {
+			if said := toldOf(c.Members[0].Node, err); said.Code != api.CodeNoQuorum || said.Code.Exit() != api.ExitRetry ||
+				!strings.Contains(said.Hint, "try again") {
 				t.Errorf("%s: %+v", name, said)
 			}
 		}

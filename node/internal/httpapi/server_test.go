@@ -78,10 +78,11 @@ func TestBadRequestsAreRefused(t *testing.T) {
 		}
 		good := fmt.Sprintf(`{"fingerprint":%q}`, strings.Repeat("ab", 32))
 		for what, r := range map[string]clustertest.Reply{
-			"unknown field":       token(`{"fingerprint":"ab","surprise":1}`),
-			"a field twice":       token(good[:len(good)-1] + "," + good[1:]),
-			"in another case":     token(good[:len(good)-1] + `,"FingerPrint":"ab"}`),
-			"a label twice":       b.Send(m, "POST", "/v1/keys", clustertest.NewRequestID(), []byte(`{"name":"k","type":"ed25519","labels":{"a":"1","a":"2"}}`)),
+			"unknown field":   token(`{"fingerprint":"ab","surprise":1}`),
+			"a field twice":   token(good[:len(good)-1] + "," + good[1:]),
+			"in another case": token(good[:len(good)-1] + `,"FingerPrint":"ab"}`),
+			"a label twice": b.Send(m, "POST", "/v1/keys", clustertest.NewRequestID(),
+				[]byte(`{"name":"k","type":"ed25519","labels":{"a":"1","a":"2"}}`)),
 			"two bodies":          token(good + good),
 			"no JSON":             token(`fingerprint=ab`),
 			"empty":               token(``),
@@ -95,13 +96,15 @@ func TestBadRequestsAreRefused(t *testing.T) {
 			"a semicolon":         b.Get(m, "/v1/keys?limit=1;prefix=l"),
 			"a query not UTF-8":   b.Get(m, "/v1/keys?prefix=K%F6ln"),
 			"a query on a change": b.Send(m, "POST", "/v1/tokens?expires_seconds=60", clustertest.NewRequestID(), []byte(good)),
-			"no UTF-8":            b.Send(m, "POST", "/v1/keys", clustertest.NewRequestID(), []byte("{\"name\":\"k\",\"type\":\"ed25519\",\"labels\":{\"city\":\"K\xF6ln\"}}")),
-			"limit too large":     b.Get(m, "/v1/keys?limit=1001"),
-			"wait too long":       b.Get(m, "/v1/ceremony?id=ab&wait=31"),
-			"a bad key name":      b.Get(m, "/v1/key?key=Tables"),
-			"a version of zero":   b.Get(m, "/v1/key?key=tables@0"),
-			"expiry too short":    token(fmt.Sprintf(`{"fingerprint":%q,"expires_seconds":1}`, strings.Repeat("ab", 32))),
-			"a KCV of nothing":    b.Post(m, "/v1/dkek/import", api.ImportDKEKRequest{KCV: strings.Repeat("00", 8), At: []api.ImportPart{{Node: m.Name, Files: 1}}}),
+			"no UTF-8": b.Send(m, "POST", "/v1/keys", clustertest.NewRequestID(),
+				[]byte("{\"name\":\"k\",\"type\":\"ed25519\",\"labels\":{\"city\":\"K\xF6ln\"}}")),
+			"limit too large":   b.Get(m, "/v1/keys?limit=1001"),
+			"wait too long":     b.Get(m, "/v1/ceremony?id=ab&wait=31"),
+			"a bad key name":    b.Get(m, "/v1/key?key=Tables"),
+			"a version of zero": b.Get(m, "/v1/key?key=tables@0"),
+			"expiry too short":  token(fmt.Sprintf(`{"fingerprint":%q,"expires_seconds":1}`, strings.Repeat("ab", 32))),
+			"a KCV of nothing": b.Post(m, "/v1/dkek/import",
+				api.ImportDKEKRequest{KCV: strings.Repeat("00", 8), At: []api.ImportPart{{Node: m.Name, Files: 1}}}),
 			"another node's exit": b.Post(m, "/v1/members/leave", api.MemberLeaveRequest{Node: strings.Repeat("00", 16)}),
 		} {
 			if said := r.Failure(); said.Code != api.CodeBadRequest {
@@ -252,7 +255,8 @@ func TestAClusterOverHTTP(t *testing.T) {
 			if route.Method != "GET" || !route.May(api.Operator) || route.Response == nil {
 				continue
 			}
-			query := map[string]string{api.KeyShow: "?key=db/tables", api.KeyPublic: "?key=db/tables", api.CeremonyShow: "?id=" + opened.ID, api.Random: "?bytes=16"}
+			query := map[string]string{api.KeyShow: "?key=db/tables", api.KeyPublic: "?key=db/tables", api.CeremonyShow: "?id=" + opened.ID,
+				api.Random: "?bytes=16"}
 			clustertest.Read[any](t, checked(route.Name, b.Get(m, route.Path+query[route.Name])))
 		}
 		status = clustertest.Read[api.Status](t, b.Get(m, "/v1/status"))
@@ -261,13 +265,15 @@ func TestAClusterOverHTTP(t *testing.T) {
 		}
 		metrics = string(b.Get(m, "/metrics").Body)
 		for _, line := range []string{"keycustodian_keys 2", "keycustodian_ready 1", "keycustodian_members 3", "keycustodian_share_healthy 1",
-			"keycustodian_restore_failed 0", "keycustodian_device_pin_tries 3", `keycustodian_device_operations_total{failed="false",operation="generate"}`, `route="key.create"`} {
+			"keycustodian_restore_failed 0", "keycustodian_device_pin_tries 3", `keycustodian_device_operations_total{failed="false",operation="generate"}`,
+			`route="key.create"`} {
 			if !strings.Contains(metrics, line) {
 				t.Errorf("metrics lack %s", line)
 			}
 		}
 		metricsAreDocumented(t, metrics)
-		if audit := clustertest.Read[api.Audit](t, b.Get(m, "/v1/audit?limit=3")); len(audit.Records) != 3 || audit.Next != 3 || audit.Records[0].Action != "cluster.init" {
+		if audit := clustertest.Read[api.Audit](t, b.Get(m, "/v1/audit?limit=3")); len(audit.Records) != 3 || audit.Next != 3 ||
+			audit.Records[0].Action != "cluster.init" {
 			t.Errorf("%+v", audit)
 		}
 	})

@@ -97,7 +97,8 @@ func TestMembersWorkAtTheGreatestRoundTrip(t *testing.T) {
 						if _, err := m.CreateKey(t.Context(), node.KeySpec{Name: round + m.Name, Type: hsm.ECDSAP256}); err != nil {
 							t.Fatal(err)
 						}
-						if s, warnings := clustertest.StatusOn(c, m, api.TopicDistance); !s.Quorum || s.CanLose.Nodes != 1 || s.StateAgeSeconds != 0 || warnings != "" {
+						if s, warnings := clustertest.StatusOn(c, m, api.TopicDistance); !s.Quorum || s.CanLose.Nodes != 1 || s.StateAgeSeconds != 0 ||
+							warnings != "" {
 							t.Fatalf("%s: state age %v: %q", m.Name, s.StateAgeSeconds, s.Warnings)
 						}
 					}
@@ -130,7 +131,8 @@ func TestStatusNamesMembersThatAreTooFarApart(t *testing.T) {
 					c.Network.Delay(c.Members[0].Host, m.Host, trip/2)
 				}
 				time.Sleep(time.Minute)
-				if _, warnings := clustertest.StatusOn(c, c.Members[1], api.TopicDistance); !strings.Contains(warnings, "node-0 ("+trip.String()+")") || strings.Contains(warnings, "node-2") {
+				if _, warnings := clustertest.StatusOn(c, c.Members[1], api.TopicDistance); !strings.Contains(warnings, "node-0 ("+trip.String()+")") ||
+					strings.Contains(warnings, "node-2") {
 					t.Errorf("the warning is %q", warnings)
 				}
 			})

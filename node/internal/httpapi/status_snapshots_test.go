@@ -71,7 +71,8 @@ type hinderedSnapshots struct {
 	failing func() error
 }
 
-func (h hinderedSnapshots) Create(version raft.SnapshotVersion, index, term uint64, members raft.Configuration, membersIndex uint64, transport raft.Transport) (raft.SnapshotSink, error) {
+func (h hinderedSnapshots) Create(version raft.SnapshotVersion, index, term uint64, members raft.Configuration, membersIndex uint64,
+	transport raft.Transport) (raft.SnapshotSink, error) {
 	if err := h.failing(); err != nil {
 		return nil, err
 	}

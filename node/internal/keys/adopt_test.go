@@ -20,15 +20,15 @@ import (
 
 // strangers puts wrapped keys into the first member's device, as a person does with
 // sc-hsm-tool while the node is stopped. It returns their slots.
-func strangers(l *clustertest.Fixture, keyType hsm.KeyType, blobs ...[]byte) (slots []hsm.Slot) {
-	l.T.Helper()
-	_, slot := l.SpareSlot()
+func strangers(f *clustertest.Fixture, keyType hsm.KeyType, blobs ...[]byte) (slots []hsm.Slot) {
+	f.T.Helper()
+	_, slot := f.SpareSlot()
 	for _, blob := range blobs {
-		l.PutForeignObject(slot, keyType, blob)
+		f.PutForeignObject(slot, keyType, blob)
 		slots = append(slots, slot)
 		slot--
 	}
-	l.RestartReady(l.Members[0])
+	f.RestartReady(f.Members[0])
 	return slots
 }
 
@@ -38,14 +38,15 @@ func TestAdoptionChecksWhatAnImportDoes(t *testing.T) {
 	for _, keyType := range []hsm.KeyType{hsm.ECDSAP256, hsm.AES256} {
 		t.Run(string(keyType), func(t *testing.T) {
 			synctest.Test(t, func(t *testing.T) {
-				l := clustertest.Start(t, 1, nodetest.Options{})
-				m := l.Members[0]
-				l.Create(m, "gone", keyType)
-				l.Create(m, "there", keyType)
+				f := clustertest.Start(t, 1, nodetest.Options{})
+				m := f.Members[0]
+				f.Create(m, "gone", keyType)
+				f.Create(m, "there", keyType)
 				gone, there := clustertest.CommittedBlob(t, m, "gone"), clustertest.CommittedBlob(t, m, "there")
-				l.Destroy(m, "gone")
-				for i, slot := range strangers(l, keyType, gone, there) {
-					if _, err := m.AdoptAside(t.Context(), m.Self(), slot, "again"); !errors.Is(err, fsm.Exists) || !strings.Contains(err.Error(), []string{"gone@1, which is destroyed", "there@1, which is enabled"}[i]) {
+				f.Destroy(m, "gone")
+				for i, slot := range strangers(f, keyType, gone, there) {
+					if _, err := m.AdoptAside(t.Context(), m.Self(), slot, "again"); !errors.Is(err, fsm.Exists) ||
+						!strings.Contains(err.Error(), []string{"gone@1, which is destroyed", "there@1, which is enabled"}[i]) {
 						t.Errorf("adopted: %v", err)
 					}
 				}
@@ -61,12 +62,12 @@ func TestAdoptionChecksWhatAnImportDoes(t *testing.T) {
 func TestAnAdoptedKeyCountsAsImported(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
-		l := clustertest.Start(t, 1, nodetest.Options{})
-		m := l.Members[0]
+		f := clustertest.Start(t, 1, nodetest.Options{})
+		m := f.Members[0]
 		for _, keyType := range []hsm.KeyType{hsm.RSA2048, hsm.Ed25519, hsm.AES192} {
-			file, _ := l.KeyOfExistingCard(keyType)
+			file, _ := f.KeyOfExistingCard(keyType)
 			name := string(keyType)
-			slot := strangers(l, keyType, clustertest.BlobOf(t, file))[0]
+			slot := strangers(f, keyType, clustertest.BlobOf(t, file))[0]
 			info, err := m.AdoptAside(t.Context(), m.Self(), slot, name)
 			if err != nil {
 				t.Fatalf("%s: %v", keyType, err)
@@ -95,12 +96,12 @@ func TestACreationUnderTheIDOfAnImport(t *testing.T) {
 	for _, keyType := range []hsm.KeyType{hsm.ECDSAP256, hsm.AES128} {
 		t.Run(string(keyType), func(t *testing.T) {
 			synctest.Test(t, func(t *testing.T) {
-				l := clustertest.Start(t, 3, nodetest.Options{})
-				m := l.Leader()
-				file, _ := l.KeyOfExistingCard(keyType)
+				f := clustertest.Start(t, 3, nodetest.Options{})
+				m := f.Leader()
+				file, _ := f.KeyOfExistingCard(keyType)
 				m.Device.Hook(func(call hsmtest.Call) {
 					if call.Op == hsmtest.OpDelete { // of the proof, the last before the proposal
-						l.Network.Isolate(m.Host)
+						f.Network.Isolate(m.Host)
 					}
 				}, nil)
 				ctx, cancel := context.WithTimeout(t.Context(), 20*time.Second)
@@ -111,16 +112,16 @@ func TestACreationUnderTheIDOfAnImport(t *testing.T) {
 				}
 				m.Device.Hook(nil, nil)
 				// Another node imports the same key, and it is destroyed.
-				other := clustertest.Others(l.Cluster, m)[0]
+				other := clustertest.Others(f.Cluster, m)[0]
 				spec.RequestID, spec.Name = clustertest.RequestID(8), "gone"
-				l.Eventually("another node imports it", func() bool { _, err := other.ImportKey(t.Context(), spec); return err == nil })
-				l.Network.HealAll()
-				l.Destroy(other, "gone")
-				l.Eventually("the creation is answered", func() bool {
+				f.Eventually("another node imports it", func() bool { _, err := other.ImportKey(t.Context(), spec); return err == nil })
+				f.Network.HealAll()
+				f.Destroy(other, "gone")
+				f.Eventually("the creation is answered", func() bool {
 					_, err := m.CreateKey(t.Context(), node.KeySpec{Name: "k", Type: keyType, RequestID: clustertest.RequestID(7)})
 					return err == nil || errors.Is(err, fsm.Conflict) || errors.Is(err, fsm.Exists)
 				})
-				if _, made := m.View().Key("k"); made && sameKey(l, m, "k", "gone") {
+				if _, made := m.View().Key("k"); made && sameKey(f, m, "k", "gone") {
 					t.Error("k is the key that was destroyed")
 				}
 			})
@@ -129,30 +130,30 @@ func TestACreationUnderTheIDOfAnImport(t *testing.T) {
 }
 
 // sameKey reports whether the first versions of two keys are the same key. The first must be live.
-func sameKey(l *clustertest.Fixture, m *nodetest.Member, live, other string) bool {
-	l.T.Helper()
+func sameKey(f *clustertest.Fixture, m *nodetest.Member, live, other string) bool {
+	f.T.Helper()
 	var versions []*fsm.Version
 	for _, name := range []string{live, other} {
 		key, _ := m.View().Key(name)
 		version, ok := m.View().Version(key.ID, 1)
 		if !ok {
-			l.T.Fatalf("no key %s", name)
+			f.T.Fatalf("no key %s", name)
 		}
 		versions = append(versions, version)
 	}
 	if len(versions[0].Material.Public) > 0 {
 		return bytes.Equal(versions[0].Material.Public, versions[1].Material.Public)
 	}
-	device, slot := l.SpareSlot()
-	if _, err := device.Unwrap(l.T.Context(), slot, versions[0].Material.Blob, hsm.Attributes{}); err != nil {
-		l.T.Fatal(err)
+	device, slot := f.SpareSlot()
+	if _, err := device.Unwrap(f.T.Context(), slot, versions[0].Material.Blob, hsm.Attributes{}); err != nil {
+		f.T.Fatal(err)
 	}
-	check, err := device.CMAC(l.T.Context(), slot, fsm.CheckMessage(versions[1].Request))
+	check, err := device.CMAC(f.T.Context(), slot, fsm.CheckMessage(versions[1].Request))
 	if err != nil {
-		l.T.Fatal(err)
+		f.T.Fatal(err)
 	}
-	if err := device.Delete(l.T.Context(), slot); err != nil {
-		l.T.Fatal(err)
+	if err := device.Delete(f.T.Context(), slot); err != nil {
+		f.T.Fatal(err)
 	}
 	return bytes.Equal(check, versions[1].Material.Check)
 }

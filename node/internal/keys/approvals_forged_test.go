@@ -92,7 +92,8 @@ func TestANodeCountsApprovedUsesItself(t *testing.T) {
 		r := startRuled(t)
 		m, id := r.Follower(), fsm.CeremonyID{1}
 		caller := node.Caller{Kind: node.CallerOperator, Fingerprint: r.Operators[3].Public().Fingerprint()}
-		clustertest.NewBrowser(t, r.Cluster, r.Operators[3].Key).Send(m, "POST", "/v1/key/request", id.String(), []byte(`{"key":"root","verb":"sign","count":1}`))
+		clustertest.NewBrowser(t, r.Cluster, r.Operators[3].Key).Send(m, "POST", "/v1/key/request", id.String(),
+			[]byte(`{"key":"root","verb":"sign","count":1}`))
 		r.approve(id, 0, 1)
 		sign := func(text string) error {
 			digest := sha256.Sum256([]byte(text))

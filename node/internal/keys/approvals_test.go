@@ -39,7 +39,8 @@ func startRuled(t *testing.T) ruled {
 
 func (r ruled) setRule(name string) {
 	r.t.Helper()
-	opened, err := r.Leader().OpenKeyRule(r.t.Context(), name, 2, []string{r.Operators[0].Name, r.Operators[1].Name, r.Operators[2].Name}, node.CeremonyOptions{})
+	opened, err := r.Leader().OpenKeyRule(r.t.Context(), name, 2, []string{r.Operators[0].Name, r.Operators[1].Name, r.Operators[2].Name},
+		node.CeremonyOptions{})
 	if err != nil {
 		r.t.Fatal(err)
 	}
@@ -181,7 +182,8 @@ func TestAWaitForApprovalsEnds(t *testing.T) {
 		}
 		began, before := time.Now(), m.View().Count(fsm.TableCeremonies)
 		_, err = key.WithContext(remote.WithApproval(t.Context(), remote.Approval{Wait: true, Expires: time.Minute})).Sign(nil, make([]byte, 32), crypto.SHA256)
-		if took := time.Since(began); !errors.Is(err, &api.Error{Code: api.CodeExpired}) || took < 55*time.Second || m.View().Count(fsm.TableCeremonies) != before+1 {
+		if took := time.Since(began); !errors.Is(err, &api.Error{Code: api.CodeExpired}) || took < 55*time.Second ||
+			m.View().Count(fsm.TableCeremonies) != before+1 {
 			t.Errorf("after %v, with %d new ceremonies: %v", took, m.View().Count(fsm.TableCeremonies)-before, err)
 		}
 
@@ -224,7 +226,8 @@ func TestAnApprovalOfSeveralUses(t *testing.T) {
 		b := clustertest.NewBrowser(t, r.Cluster, r.Operators[3].Key)
 		grant := func(request byte, count int) {
 			id := fsm.CeremonyID{request}
-			if got := b.Send(r.Leader(), "POST", "/v1/key/request", id.String(), fmt.Appendf(nil, `{"key":"root","verb":"sign","count":%d,"expires_seconds":60}`, count)); got.Status != 200 {
+			if got := b.Send(r.Leader(), "POST", "/v1/key/request", id.String(),
+				fmt.Appendf(nil, `{"key":"root","verb":"sign","count":%d,"expires_seconds":60}`, count)); got.Status != 200 {
 				t.Fatalf("%s", got.Body)
 			}
 			r.approve(id, 0, 1)
@@ -232,7 +235,8 @@ func TestAnApprovalOfSeveralUses(t *testing.T) {
 		sign := func(i int) clustertest.Reply {
 			defer r.caughtUp()
 			digest := sha256.Sum256([]byte{byte(i)})
-			return b.Send(r.Members[i%3], "POST", "/v1/key/sign", "", fmt.Appendf(nil, `{"key":"root","hash":"sha256","inputs":[%q]}`, base64.StdEncoding.EncodeToString(digest[:])))
+			return b.Send(r.Members[i%3], "POST", "/v1/key/sign", "",
+				fmt.Appendf(nil, `{"key":"root","hash":"sha256","inputs":[%q]}`, base64.StdEncoding.EncodeToString(digest[:])))
 		}
 		grant(1, 3)
 		for _, i := range []int{0, 1, 0, 2, 1} {
@@ -242,10 +246,12 @@ func TestAnApprovalOfSeveralUses(t *testing.T) {
 		}
 		clustertest.WantCode(t, sign(3), api.CodeUnapproved)
 		grant(3, 2)
-		batch := fmt.Appendf(nil, `{"key":"root","hash":"sha256","inputs":["A%[1]s","B%[1]s","C%[1]s","D%[1]s"]}`, base64.StdEncoding.EncodeToString(make([]byte, 32))[1:])
+		batch := fmt.Appendf(nil, `{"key":"root","hash":"sha256","inputs":["A%[1]s","B%[1]s","C%[1]s","D%[1]s"]}`,
+			base64.StdEncoding.EncodeToString(make([]byte, 32))[1:])
 		clustertest.WantCode(t, b.Send(r.Follower(), "POST", "/v1/key/sign", "", batch), api.CodeUnapproved) // its inputs race for the last use
 		grant(2, 5)
-		if again := b.Send(r.Leader(), "POST", "/v1/key/request", fsm.CeremonyID{9}.String(), []byte(`{"key":"root","verb":"sign","count":5}`)); !strings.Contains(string(again.Body), fsm.CeremonyID{2}.String()) {
+		if again := b.Send(r.Leader(), "POST", "/v1/key/request", fsm.CeremonyID{9}.String(),
+			[]byte(`{"key":"root","verb":"sign","count":5}`)); !strings.Contains(string(again.Body), fsm.CeremonyID{2}.String()) {
 			t.Errorf("the same request under another ID: %s", again.Body)
 		}
 		time.Sleep(61 * time.Second)

@@ -23,10 +23,10 @@ import (
 func TestAMemberThatStartsAloneSaysSo(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
-		l := clustertest.Start(t, 3, nodetest.Options{})
-		key := l.Create(l.Leader(), "k", hsm.Ed25519)
-		l.CrashAll()
-		alone := l.Members[0]
+		f := clustertest.Start(t, 3, nodetest.Options{})
+		key := f.Create(f.Leader(), "k", hsm.Ed25519)
+		f.CrashAll()
+		alone := f.Members[0]
 		clustertest.RemoveKeptState(alone)
 		alone.Start()
 		use := node.KeyUse{Key: "k", Verb: fsm.Sign, Input: []byte("text")}
@@ -37,12 +37,12 @@ func TestAMemberThatStartsAloneSaysSo(t *testing.T) {
 				t.Errorf("%s: %v", what, err)
 			}
 		}
-		health := clustertest.Read[api.Health](t, clustertest.NewBrowser(t, l.Cluster, nil).Get(alone, "/health/state"))
+		health := clustertest.Read[api.Health](t, clustertest.NewBrowser(t, f.Cluster, nil).Get(alone, "/health/state"))
 		if health.Ready || !strings.Contains(health.Missing, "majority") {
 			t.Errorf("%+v", health)
 		}
-		l.Members[1].Start()
-		l.Leader()
+		f.Members[1].Start()
+		f.Leader()
 		answer, err := alone.UseKey(t.Context(), alone.Self(), use)
 		if err != nil || !ed25519.Verify(key.Public().(ed25519.PublicKey), use.Input, answer.Output) {
 			t.Errorf("with a majority: %v", err)
@@ -55,10 +55,10 @@ func TestAMemberThatStartsAloneSaysSo(t *testing.T) {
 func TestAClosedNodeUsesNoKeys(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
-		l := clustertest.Start(t, 1, nodetest.Options{})
-		key := l.Create(l.Leader(), "k", hsm.Ed25519)
-		n := l.Members[0].Node
-		l.Members[0].Close()
+		f := clustertest.Start(t, 1, nodetest.Options{})
+		key := f.Create(f.Leader(), "k", hsm.Ed25519)
+		n := f.Members[0].Node
+		f.Members[0].Close()
 		_, signed := key.Sign(nil, []byte("text"), crypto.Hash(0))
 		_, signedContext := key.SignContext(t.Context(), []byte("text"), crypto.Hash(0))
 		_, found := n.Key(t.Context(), "k")
@@ -78,20 +78,20 @@ func TestTimeAsleepCountsForTheAgeOfTheState(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
 		var slept atomic.Int64
-		l := clustertest.Start(t, 3, nodetest.Options{Now: func(member int) time.Time {
+		f := clustertest.Start(t, 3, nodetest.Options{Now: func(member int) time.Time {
 			if member == 0 {
 				return time.Now().Add(time.Duration(slept.Load()))
 			}
 			return time.Now()
 		}})
-		l.Create(l.Leader(), "k", hsm.Ed25519)
-		sleeper := l.Members[0]
+		f.Create(f.Leader(), "k", hsm.Ed25519)
+		sleeper := f.Members[0]
 		use := func() error {
 			_, err := sleeper.UseKey(t.Context(), sleeper.Self(), node.KeyUse{Key: "k", Verb: fsm.Sign, Input: []byte("text")})
 			return err
 		}
-		l.Eventually("it uses the key", func() bool { return use() == nil })
-		l.Network.Isolate(sleeper.Host)
+		f.Eventually("it uses the key", func() bool { return use() == nil })
+		f.Network.Isolate(sleeper.Host)
 		time.Sleep(time.Minute)
 		if err := use(); err != nil {
 			t.Errorf("cut off for a minute: %v", err)
@@ -100,7 +100,7 @@ func TestTimeAsleepCountsForTheAgeOfTheState(t *testing.T) {
 		if err := use(); !errors.Is(err, node.ErrStale) {
 			t.Errorf("after two days asleep, cut off: %v", err)
 		}
-		l.Network.HealAll()
-		l.Eventually("it uses the key, with a majority", func() bool { return use() == nil })
+		f.Network.HealAll()
+		f.Eventually("it uses the key, with a majority", func() bool { return use() == nil })
 	})
 }

@@ -21,14 +21,15 @@ import (
 // left in the device. If the outcome is unknown, a repeated request gets an answer.
 func TestEveryDeviceFaultInACreation(t *testing.T) {
 	t.Parallel()
-	ops := []hsmtest.Op{hsmtest.OpInfo, hsmtest.OpGenerate, hsmtest.OpWrap, hsmtest.OpUnwrap, hsmtest.OpSign, hsmtest.OpECDH, hsmtest.OpDelete, hsmtest.OpSync, hsmtest.OpList}
+	ops := []hsmtest.Op{hsmtest.OpInfo, hsmtest.OpGenerate, hsmtest.OpWrap, hsmtest.OpUnwrap, hsmtest.OpSign, hsmtest.OpECDH, hsmtest.OpDelete, hsmtest.OpSync,
+		hsmtest.OpList}
 	for _, op := range ops {
 		for _, flavour := range []hsmtest.Flavour{hsmtest.NotDone, hsmtest.DoneButFailed} {
 			t.Run(fmt.Sprintf("%s %d", op, flavour), func(t *testing.T) {
 				synctest.Test(t, func(t *testing.T) {
-					l := clustertest.Start(t, 1, nodetest.Options{})
-					m := l.Members[0]
-					l.Create(m, "before", hsm.ECDSAP256)
+					f := clustertest.Start(t, 1, nodetest.Options{})
+					m := f.Members[0]
+					f.Create(m, "before", hsm.ECDSAP256)
 					m.Device.Plan(hsmtest.Plan{Op: op, Flavour: flavour})
 					spec := node.KeySpec{Name: "k", Type: hsm.ECDSAP256, RequestID: clustertest.RequestID(7)}
 					_, err := m.CreateKey(t.Context(), spec)
@@ -42,12 +43,12 @@ func TestEveryDeviceFaultInACreation(t *testing.T) {
 						t.Fatalf("the key is in the state: %v; create said: %v", committed, err)
 					}
 					m.Device.Heal()
-					l.AwaitTidy(m)
+					f.AwaitTidy(m)
 					if err != nil {
-						l.Create(m, "k", hsm.ECDSAP256)
+						f.Create(m, "k", hsm.ECDSAP256)
 					}
-					l.Signs(m, "k")
-					l.Signs(m, "before")
+					f.Signs(m, "k")
+					f.Signs(m, "before")
 				})
 			})
 		}
@@ -59,22 +60,22 @@ func TestCrashAfterGenerate(t *testing.T) { // 17
 	for _, op := range []hsmtest.Op{hsmtest.OpWrap, hsmtest.OpUnwrap, hsmtest.OpSign, hsmtest.OpDelete} {
 		t.Run(string(op), func(t *testing.T) {
 			synctest.Test(t, func(t *testing.T) {
-				l := clustertest.Start(t, 1, nodetest.Options{})
-				m := l.Members[0]
-				l.Create(m, "before", hsm.ECDSAP256)
-				l.CrashDuring(m, hsmtest.Plan{Op: op}, func(ctx context.Context) {
+				f := clustertest.Start(t, 1, nodetest.Options{})
+				m := f.Members[0]
+				f.Create(m, "before", hsm.ECDSAP256)
+				f.CrashDuring(m, hsmtest.Plan{Op: op}, func(ctx context.Context) {
 					if _, err := m.CreateKey(ctx, node.KeySpec{Name: "k", Type: hsm.ECDSAP256}); err == nil {
 						t.Error("a key was acknowledged")
 					}
 				})
-				if n := len(l.Objects(m)); n < 2 {
+				if n := len(f.Objects(m)); n < 2 {
 					t.Fatalf("%d objects: the crash must leave one", n)
 				}
 				m.Start()
-				l.AwaitTidy(m)
-				l.Create(m, "k", hsm.ECDSAP256)
-				l.Signs(m, "k")
-				l.Signs(m, "before")
+				f.AwaitTidy(m)
+				f.Create(m, "k", hsm.ECDSAP256)
+				f.Signs(m, "k")
+				f.Signs(m, "before")
 			})
 		})
 	}
@@ -83,19 +84,19 @@ func TestCrashAfterGenerate(t *testing.T) { // 17
 func TestCrashBeforeTheAcknowledgement(t *testing.T) { // 19
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
-		l := clustertest.Start(t, 1, nodetest.Options{})
-		m := l.Members[0]
+		f := clustertest.Start(t, 1, nodetest.Options{})
+		m := f.Members[0]
 		spec := node.KeySpec{Name: "k", Type: hsm.ECDSAP256, RequestID: clustertest.RequestID(7)}
-		l.CrashDuring(m, hsmtest.Plan{Op: hsmtest.OpSync}, func(ctx context.Context) {
-			l.Eventually("the key is committed", func() bool { _, ok := m.View().Key("k"); return ok || m.Device.Calls(hsmtest.OpSync) == 0 })
+		f.CrashDuring(m, hsmtest.Plan{Op: hsmtest.OpSync}, func(ctx context.Context) {
+			f.Eventually("the key is committed", func() bool { _, ok := m.View().Key("k"); return ok || m.Device.Calls(hsmtest.OpSync) == 0 })
 			if _, err := m.CreateKey(ctx, spec); !errors.Is(err, node.ErrOutcomeUnknown) {
 				t.Errorf("create: %v", err)
 			}
 		})
 		m.Start()
-		l.Leader()
+		f.Leader()
 		first, _ := m.View().Key("k")
-		l.Ready(m)
+		f.Ready(m)
 		key, err := m.CreateKey(t.Context(), spec)
 		if err != nil {
 			t.Fatalf("retry: %v", err)
@@ -103,8 +104,8 @@ func TestCrashBeforeTheAcknowledgement(t *testing.T) { // 19
 		if again, _ := m.View().Key("k"); first == nil || again.ID != first.ID || key.Version() != 1 {
 			t.Fatal("the retry made another key")
 		}
-		l.AwaitTidy(m)
-		l.Signs(m, "k")
+		f.AwaitTidy(m)
+		f.Signs(m, "k")
 	})
 }
 
@@ -115,11 +116,11 @@ func TestProposalOfUnknownOutcome(t *testing.T) { // 18
 	for _, retry := range []bool{false, true} {
 		t.Run(fmt.Sprintf("retry %v", retry), func(t *testing.T) {
 			synctest.Test(t, func(t *testing.T) {
-				l := clustertest.Start(t, 3, nodetest.Options{})
-				m := l.Leader()
+				f := clustertest.Start(t, 3, nodetest.Options{})
+				m := f.Leader()
 				m.Device.Hook(func(call hsmtest.Call) {
 					if call.Op == hsmtest.OpSync {
-						l.Network.Isolate(m.Host)
+						f.Network.Isolate(m.Host)
 					}
 				}, nil)
 				ctx, cancel := context.WithTimeout(t.Context(), 20*time.Second)
@@ -133,22 +134,22 @@ func TestProposalOfUnknownOutcome(t *testing.T) { // 18
 				if !errors.As(err, &unknown) || unknown.Request != spec.RequestID {
 					t.Fatalf("create: %v", err)
 				}
-				if n := len(l.Objects(m)); n != 1 {
+				if n := len(f.Objects(m)); n != 1 {
 					t.Fatalf("%d objects: an object of unknown outcome is kept", n)
 				}
 				m.Device.Hook(nil, nil)
-				l.Network.HealAll()
+				f.Network.HealAll()
 				if retry {
-					l.Eventually("the retry is answered", func() bool {
+					f.Eventually("the retry is answered", func() bool {
 						_, err := m.CreateKey(t.Context(), spec)
 						return err == nil || errors.Is(err, fsm.Conflict)
 					})
 				}
-				for _, member := range l.Members {
-					l.AwaitTidy(member)
+				for _, member := range f.Members {
+					f.AwaitTidy(member)
 				}
 				if _, ok := m.View().Key("k"); ok {
-					l.Signs(m, "k")
+					f.Signs(m, "k")
 				}
 			})
 		})
@@ -158,39 +159,39 @@ func TestProposalOfUnknownOutcome(t *testing.T) { // 18
 func TestCrashBetweenAbortAndDeletion(t *testing.T) { // 20
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
-		l := clustertest.Start(t, 1, nodetest.Options{})
-		m := l.Members[0]
-		l.CrashDuring(m, hsmtest.Plan{Op: hsmtest.OpWrap}, func(ctx context.Context) {
+		f := clustertest.Start(t, 1, nodetest.Options{})
+		m := f.Members[0]
+		f.CrashDuring(m, hsmtest.Plan{Op: hsmtest.OpWrap}, func(ctx context.Context) {
 			m.CreateKey(ctx, node.KeySpec{Name: "k", Type: hsm.ECDSAP256, RequestID: clustertest.RequestID(7)})
 		})
 		m.Device.Plan(hsmtest.Plan{Op: hsmtest.OpDelete, Times: -1})
 		m.Start()
-		l.Eventually("the abort is committed", func() bool { _, ok := m.View().Aborted(clustertest.RequestID(7)); return ok })
+		f.Eventually("the abort is committed", func() bool { _, ok := m.View().Aborted(clustertest.RequestID(7)); return ok })
 		synctest.Wait()
-		if n := len(l.Objects(m)); n != 1 {
+		if n := len(f.Objects(m)); n != 1 {
 			t.Fatalf("%d objects", n)
 		}
 		m.Crash()
 		m.Device.Heal()
 		m.Start()
-		l.AwaitTidy(m)
+		f.AwaitTidy(m)
 	})
 }
 
 func TestCrashBetweenDestroyAndDeletion(t *testing.T) { // 21
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
-		l := clustertest.Start(t, 3, nodetest.Options{Policy: fsm.Policy{Copies: 3}})
-		m := l.Follower()
-		l.Create(m, "k", hsm.ECDSAP256)
-		l.Create(m, "other", hsm.ECDSAP256)
+		f := clustertest.Start(t, 3, nodetest.Options{Policy: fsm.Policy{Copies: 3}})
+		m := f.Follower()
+		f.Create(m, "k", hsm.ECDSAP256)
+		f.Create(m, "other", hsm.ECDSAP256)
 		m.Device.Plan(hsmtest.Plan{Op: hsmtest.OpDelete, Times: -1})
 		if err := m.DeleteKey(t.Context(), "k", 5*time.Minute); err != nil {
 			t.Fatal(err)
 		}
 		key, _ := m.View().Key("k")
 		state := func() fsm.VersionState {
-			version, _ := l.Leader().View().Version(key.ID, 1)
+			version, _ := f.Leader().View().Version(key.ID, 1)
 			return version.State
 		}
 		time.Sleep(4 * time.Minute)
@@ -198,17 +199,17 @@ func TestCrashBetweenDestroyAndDeletion(t *testing.T) { // 21
 			t.Fatalf("before its time the version is %s", state())
 		}
 		time.Sleep(2 * time.Minute)
-		l.Eventually("destroyed by the others", func() bool {
-			stone, ok := l.Leader().View().Tombstone(key.ID, 1)
+		f.Eventually("destroyed by the others", func() bool {
+			stone, ok := f.Leader().View().Tombstone(key.ID, 1)
 			return ok && len(stone.Awaiting) == 1 && stone.Awaiting[0] == m.ID()
 		})
 		m.Crash()
 		m.Device.Heal()
 		m.Start()
-		l.Eventually("destroyed", func() bool { return state() == fsm.Destroyed })
-		for _, member := range l.Members {
-			l.AwaitTidy(member)
-			l.Signs(member, "other")
+		f.Eventually("destroyed", func() bool { return state() == fsm.Destroyed })
+		for _, member := range f.Members {
+			f.AwaitTidy(member)
+			f.Signs(member, "other")
 		}
 		if _, err := m.Key(t.Context(), "k"); err != nil {
 			t.Fatal(err) // its public half must still be visible

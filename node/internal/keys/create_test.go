@@ -13,10 +13,10 @@ import (
 func TestKeysOfEveryKindAreMadeAndUsed(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
-		l := clustertest.Start(t, 1, nodetest.Options{})
-		m := l.Members[0]
+		f := clustertest.Start(t, 1, nodetest.Options{})
+		m := f.Members[0]
 		for _, keyType := range []hsm.KeyType{hsm.RSA2048, hsm.ECDSAP224, hsm.ECDSAP256, hsm.ECDSAP384, hsm.ECDSAP521, hsm.Ed25519, hsm.AES128, hsm.AES256} {
-			key := l.Create(m, string(keyType), keyType)
+			key := f.Create(m, string(keyType), keyType)
 			if !keyType.Symmetric() {
 				signature, err := key.Sign(rand.Reader, clustertest.Digest[:], clustertest.SignerOpts(key))
 				if err != nil {

@@ -32,35 +32,36 @@ func exports(m *nodetest.Member, target string) (n int) {
 func TestKeysAreExported(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
-		l := clustertest.Start(t, 3, nodetest.Options{Operators: 3, Approvals: 2})
-		m, other := l.Leader(), l.Follower()
+		f := clustertest.Start(t, 3, nodetest.Options{Operators: 3, Approvals: 2})
+		m, other := f.Leader(), f.Follower()
 		for _, keyType := range []hsm.KeyType{hsm.RSA2048, hsm.ECDSAP256, hsm.ECDSAP521, hsm.AES128, hsm.AES256} {
-			key := l.Create(m, string(keyType), keyType)
-			id := l.OpenExport(m, string(keyType))
+			key := f.Create(m, string(keyType), keyType)
+			id := f.OpenExport(m, string(keyType))
 			if _, err := m.ExportKey(t.Context(), id); !errors.Is(err, fsm.WrongState) {
 				t.Fatalf("%s, before anybody approved: %v", keyType, err)
 			}
-			l.Approve(id, 1)
+			f.Approve(id, 1)
 			if _, err := m.ExportKey(t.Context(), id); !errors.Is(err, fsm.WrongState) {
 				t.Fatalf("%s, with one approval of two: %v", keyType, err)
 			}
-			l.Approve(id, 2)
+			f.Approve(id, 2)
 			file, err := m.ExportKey(t.Context(), id)
 			if err != nil {
 				t.Fatalf("%s: %v", keyType, err)
 			}
-			l.Unwraps(file, key)
+			f.Unwraps(file, key)
 			again, err := m.ExportKey(t.Context(), id)
 			if err != nil {
 				t.Fatalf("%s, again: %v", keyType, err)
 			}
-			l.Unwraps(again, key)
-			l.Eventually("everybody knows", func() bool { return exports(other, string(keyType)+"@1") == 2 })
+			f.Unwraps(again, key)
+			f.Eventually("everybody knows", func() bool { return exports(other, string(keyType)+"@1") == 2 })
 			if _, err := other.ExportKey(t.Context(), id); !errors.Is(err, fsm.NotAllowed) {
 				t.Errorf("%s, by another program: %v", keyType, err)
 			}
 			row, _ := m.View().Ceremony(id)
-			if row.Outcome != fsm.OutcomeSuccess || len(row.Releases) > 0 || !strings.HasPrefix(row.Detail, "handed to ") || exports(m, string(keyType)+"@1") != 2 {
+			if row.Outcome != fsm.OutcomeSuccess || len(row.Releases) > 0 || !strings.HasPrefix(row.Detail, "handed to ") ||
+				exports(m, string(keyType)+"@1") != 2 {
 				t.Errorf("%s: %+v", keyType, row)
 			}
 		}
@@ -70,10 +71,10 @@ func TestKeysAreExported(t *testing.T) {
 func TestExportRefuses(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
-		l := clustertest.Start(t, 1, nodetest.Options{})
-		m := l.Members[0]
-		l.Create(m, "k", hsm.ECDSAP256)
-		l.Create(m, "ours", hsm.Ed25519)
+		f := clustertest.Start(t, 1, nodetest.Options{})
+		m := f.Members[0]
+		f.Create(m, "k", hsm.ECDSAP256)
+		f.Create(m, "ours", hsm.Ed25519)
 		for ref, code := range map[string]fsm.Code{"none": fsm.NotFound, "k@2": fsm.NotFound, "ours": fsm.BadRequest, "K": fsm.BadRequest} {
 			if _, err := m.OpenKeyExport(t.Context(), ref, node.CeremonyOptions{}); !errors.Is(err, code) {
 				t.Errorf("%s: %v", ref, err)
@@ -90,13 +91,14 @@ func TestExportRefuses(t *testing.T) {
 			t.Errorf("of nothing: %v", err)
 		}
 		approved := func() fsm.CeremonyID {
-			id := l.OpenExport(m, "k")
-			l.Approve(id, 1)
+			id := f.OpenExport(m, "k")
+			f.Approve(id, 1)
 			return id
 		}
 
 		id := approved()
-		for _, caller := range []node.Caller{{Kind: node.CallerSocket}, {Kind: node.CallerMember, Fingerprint: m.Fingerprint()}, {Kind: node.CallerClient, Fingerprint: l.Operators[0].Public().Fingerprint()}} {
+		for _, caller := range []node.Caller{{Kind: node.CallerSocket}, {Kind: node.CallerMember, Fingerprint: m.Fingerprint()},
+			{Kind: node.CallerClient, Fingerprint: f.Operators[0].Public().Fingerprint()}} {
 			if _, err := exportAs(t.Context(), m.Node, caller, id); !errors.Is(err, fsm.NotAllowed) {
 				t.Errorf("%s: %v", caller.Kind, err)
 			}
@@ -119,11 +121,11 @@ func TestExportRefuses(t *testing.T) {
 
 		id = approved()
 		row, _ := m.View().Ceremony(id)
-		denial, err := fsm.SignMessage(l.Operators[0].Key, fsm.DomainDeny, row.Open)
+		denial, err := fsm.SignMessage(f.Operators[0].Key, fsm.DomainDeny, row.Open)
 		if err != nil {
 			t.Fatal(err)
 		}
-		if err := m.Deny(t.Context(), id, fsm.Approval{Operator: l.Operators[0].Public().Fingerprint(), Signature: denial}, ""); err != nil {
+		if err := m.Deny(t.Context(), id, fsm.Approval{Operator: f.Operators[0].Public().Fingerprint(), Signature: denial}, ""); err != nil {
 			t.Fatal(err)
 		}
 		if _, err := m.ExportKey(t.Context(), id); !errors.Is(err, fsm.WrongState) {
@@ -134,7 +136,7 @@ func TestExportRefuses(t *testing.T) {
 		if err := m.DeleteKey(t.Context(), "k", time.Millisecond); err != nil {
 			t.Fatal(err)
 		}
-		l.Eventually("it is destroyed", func() bool {
+		f.Eventually("it is destroyed", func() bool {
 			key, _ := m.View().Key("k")
 			version, _ := m.View().Version(key.ID, 1)
 			return version.State == fsm.Destroyed
@@ -156,10 +158,10 @@ func TestAForgedExport(t *testing.T) {
 		t.Skip("forges the state of running nodes: see underRace")
 	}
 	synctest.Test(t, func(t *testing.T) {
-		l := clustertest.Start(t, 1, nodetest.Options{Operators: 2, Approvals: 2})
-		m := l.Members[0]
-		l.Create(m, "k", hsm.ECDSAP256)
-		l.Create(m, "precious", hsm.ECDSAP256)
+		f := clustertest.Start(t, 1, nodetest.Options{Operators: 2, Approvals: 2})
+		m := f.Members[0]
+		f.Create(m, "k", hsm.ECDSAP256)
+		f.Create(m, "precious", hsm.ECDSAP256)
 		sign := func(o *nodetest.Operator, open []byte) fsm.Approval {
 			signature, err := fsm.SignMessage(o.Key, fsm.DomainApproval, open)
 			if err != nil {
@@ -170,13 +172,13 @@ func TestAForgedExport(t *testing.T) {
 		stranger := nodetest.NewOperator("stranger")
 		for name, forge := range map[string]func(row *fsm.Ceremony){
 			"no approvals":        func(row *fsm.Ceremony) {},
-			"one operator":        func(row *fsm.Ceremony) { row.Approvals = []fsm.Approval{sign(l.Operators[0], row.Open)} },
-			"one operator, twice": func(row *fsm.Ceremony) { a := sign(l.Operators[0], row.Open); row.Approvals = []fsm.Approval{a, a} },
+			"one operator":        func(row *fsm.Ceremony) { row.Approvals = []fsm.Approval{sign(f.Operators[0], row.Open)} },
+			"one operator, twice": func(row *fsm.Ceremony) { a := sign(f.Operators[0], row.Open); row.Approvals = []fsm.Approval{a, a} },
 			"a stranger": func(row *fsm.Ceremony) {
-				row.Approvals = []fsm.Approval{sign(l.Operators[0], row.Open), sign(stranger, row.Open)}
+				row.Approvals = []fsm.Approval{sign(f.Operators[0], row.Open), sign(stranger, row.Open)}
 			},
 			"approvals of another key's open": func(row *fsm.Ceremony) {
-				row.Approvals = []fsm.Approval{sign(l.Operators[0], row.Open), sign(l.Operators[1], row.Open)}
+				row.Approvals = []fsm.Approval{sign(f.Operators[0], row.Open), sign(f.Operators[1], row.Open)}
 				o, err := fsm.ParseOpen(row.Open)
 				if err != nil {
 					t.Fatal(err)
@@ -190,7 +192,7 @@ func TestAForgedExport(t *testing.T) {
 				row.Open, row.Hash, row.Signature = forged.Open, fsm.OpenHash(forged.Open), forged.Signature
 			},
 		} {
-			id := l.OpenExport(m, "k")
+			id := f.OpenExport(m, "k")
 			row, _ := m.View().Ceremony(id)
 			forge(row)
 			row.Approved = row.Opened
@@ -206,11 +208,11 @@ func TestAForgedExport(t *testing.T) {
 func TestCrashBeforeAnExportIsAnswered(t *testing.T) { // 36
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
-		l := clustertest.Start(t, 3, nodetest.Options{})
-		m := l.Follower()
-		key := l.Create(m, "k", hsm.ECDSAP256)
-		id := l.OpenExport(m, "k")
-		l.Approve(id, 1)
+		f := clustertest.Start(t, 3, nodetest.Options{})
+		m := f.Follower()
+		key := f.Create(m, "k", hsm.ECDSAP256)
+		id := f.OpenExport(m, "k")
+		f.Approve(id, 1)
 		held := clustertest.HoldAt(m, "export committed")
 		done := make(chan struct{})
 		ctx, cancel := context.WithCancel(t.Context())
@@ -220,16 +222,16 @@ func TestCrashBeforeAnExportIsAnswered(t *testing.T) { // 36
 				t.Error("a file was handed out")
 			}
 		}()
-		l.Eventually("it is recorded", held.Reached.Load)
+		f.Eventually("it is recorded", held.Reached.Load)
 		cancel()
 		<-done
 		m.Restart()
-		l.Ready(m)
+		f.Ready(m)
 		file, err := m.ExportKey(t.Context(), id)
 		if err != nil {
 			t.Fatal(err)
 		}
-		l.Unwraps(file, key)
+		f.Unwraps(file, key)
 		if n := exports(m, "k@1"); n != 2 {
 			t.Errorf("%d audit records", n)
 		}
@@ -241,12 +243,12 @@ func TestCrashBeforeAnExportIsAnswered(t *testing.T) { // 36
 func TestExportOverTheAPI(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
-		l := clustertest.Start(t, 3, nodetest.Options{Operators: 2})
-		m := l.Follower()
-		key := l.Create(m, "db/k", hsm.ECDSAP256)
-		operator := clustertest.NewBrowser(t, l.Cluster, l.Operators[0].Key)
-		user := clustertest.AddBrowser(t, l.Cluster, operator, api.User)
-		l.Eventually("the user is known", func() bool { return user.Get(m, "/v1/whoami").Status == 200 })
+		f := clustertest.Start(t, 3, nodetest.Options{Operators: 2})
+		m := f.Follower()
+		key := f.Create(m, "db/k", hsm.ECDSAP256)
+		operator := clustertest.NewBrowser(t, f.Cluster, f.Operators[0].Key)
+		user := clustertest.AddBrowser(t, f.Cluster, operator, api.User)
+		f.Eventually("the user is known", func() bool { return user.Get(m, "/v1/whoami").Status == 200 })
 		q := api.KeyExportRequest{Key: "db/k@1", CeremonyTerms: api.CeremonyTerms{Reason: "moves"}}
 		clustertest.WantCode(t, user.Post(m, "/v1/key/export", q), api.CodeForbidden)
 		opened := clustertest.Read[api.Ceremony](t, operator.Post(m, "/v1/key/export", q))
@@ -255,28 +257,29 @@ func TestExportOverTheAPI(t *testing.T) {
 		}
 		fetch := api.KeyFileRequest{Ceremony: opened.ID}
 		clustertest.WantCode(t, operator.Post(m, "/v1/key/export/file", fetch), api.CodeWrongState)
-		signature, err := fsm.SignMessage(l.Operators[0].Key, fsm.DomainApproval, opened.Open)
+		signature, err := fsm.SignMessage(f.Operators[0].Key, fsm.DomainApproval, opened.Open)
 		if err != nil {
 			t.Fatal(err)
 		}
-		sign := api.CeremonySignRequest{ID: opened.ID, Operator: l.Operators[0].Public().Fingerprint().String(), Signature: signature}
-		if c := clustertest.Read[api.Ceremony](t, operator.Post(m, "/v1/ceremony/approve", sign)); c.State != api.CeremonyApproved || c.Progress == nil || c.Progress.Step != "waiting to be fetched" {
+		sign := api.CeremonySignRequest{ID: opened.ID, Operator: f.Operators[0].Public().Fingerprint().String(), Signature: signature}
+		if c := clustertest.Read[api.Ceremony](t, operator.Post(m, "/v1/ceremony/approve", sign)); c.State != api.CeremonyApproved || c.Progress == nil ||
+			c.Progress.Step != "waiting to be fetched" {
 			t.Errorf("%+v", c)
 		}
 		clustertest.WantCode(t, user.Post(m, "/v1/key/export/file", fetch), api.CodeForbidden)
 		clustertest.WantCode(t, operator.Post(m, "/v1/key/export/file", api.KeyFileRequest{Ceremony: opened.ID[:8]}), api.CodeBadRequest)
 		file := clustertest.Read[api.KeyFile](t, operator.Post(m, "/v1/key/export/file", fetch))
-		l.Unwraps(file.File, key)
-		again := clustertest.Read[api.KeyFile](t, operator.Post(l.Leader(), "/v1/key/export/file", fetch))
+		f.Unwraps(file.File, key)
+		again := clustertest.Read[api.KeyFile](t, operator.Post(f.Leader(), "/v1/key/export/file", fetch))
 		if !bytes.Equal(clustertest.BlobOf(t, again.File), clustertest.BlobOf(t, file.File)) {
 			t.Error("the second file has another blob")
 		}
-		refused := clustertest.NewBrowser(t, l.Cluster, l.Operators[1].Key).Post(m, "/v1/key/export/file", fetch)
+		refused := clustertest.NewBrowser(t, f.Cluster, f.Operators[1].Key).Post(m, "/v1/key/export/file", fetch)
 		clustertest.WantCode(t, refused, api.CodeNotAllowed)
-		if name := l.Operators[0].Public().Name; !bytes.Contains(refused.Body, []byte("to "+name)) {
+		if name := f.Operators[0].Public().Name; !bytes.Contains(refused.Body, []byte("to "+name)) {
 			t.Errorf("the refusal does not name %s as the owner of the export: %s", name, refused.Body)
 		}
-		l.Eventually("both are recorded", func() bool { return exports(m, "db/k@1") == 2 })
+		f.Eventually("both are recorded", func() bool { return exports(m, "db/k@1") == 2 })
 	})
 }
 

@@ -26,69 +26,69 @@ type fixture struct {
 }
 
 func start(t *testing.T, options nodetest.Options) *fixture {
-	l := &fixture{Cluster: nodetest.StartWith(t, 3, options), t: t, app: nodetest.NewOperator("app")}
-	l.leader, l.follower = l.Leader(), l.Follower()
-	l.operator = clustertest.Dial(l.Cluster, l.Operators[0], l.leader)
-	l.create("k", hsm.ECDSAP256)
-	l.add(l.app, "")
-	return l
+	f := &fixture{Cluster: nodetest.StartWith(t, 3, options), t: t, app: nodetest.NewOperator("app")}
+	f.leader, f.follower = f.Leader(), f.Follower()
+	f.operator = clustertest.Dial(f.Cluster, f.Operators[0], f.leader)
+	f.create("k", hsm.ECDSAP256)
+	f.add(f.app, "")
+	return f
 }
 
 // must asks the leader as an operator.
-func (l *fixture) must(route string, request any) {
-	l.t.Helper()
-	_, err := l.operator.Do(l.t.Context(), route, request, nil)
-	clustertest.Must(l.t, err)
+func (f *fixture) must(route string, request any) {
+	f.t.Helper()
+	_, err := f.operator.Do(f.t.Context(), route, request, nil)
+	clustertest.Must(f.t, err)
 }
 
-func (l *fixture) create(name string, keyType hsm.KeyType) {
-	l.t.Helper()
-	_, err := l.leader.CreateKey(l.t.Context(), node.KeySpec{Name: name, Type: keyType})
-	clustertest.Must(l.t, err)
+func (f *fixture) create(name string, keyType hsm.KeyType) {
+	f.t.Helper()
+	_, err := f.leader.CreateKey(f.t.Context(), node.KeySpec{Name: name, Type: keyType})
+	clustertest.Must(f.t, err)
 }
 
-func (l *fixture) add(who *nodetest.Operator, prefix string) {
-	l.t.Helper()
-	l.must(api.ClientAdd, api.ClientAddRequest{Name: who.Name, Public: who.Public().Public, Role: api.User, Prefixes: []string{prefix}, Verbs: api.Verbs()})
+func (f *fixture) add(who *nodetest.Operator, prefix string) {
+	f.t.Helper()
+	f.must(api.ClientAdd, api.ClientAddRequest{Name: who.Name, Public: who.Public().Public, Role: api.User, Prefixes: []string{prefix}, Verbs: api.Verbs()})
 }
 
-func (l *fixture) rule(key string, approvals int) {
-	l.t.Helper()
-	opened, err := l.leader.OpenKeyRule(l.t.Context(), key, approvals, nil, node.CeremonyOptions{})
-	clustertest.Must(l.t, err)
-	l.Approve(opened.ID, 1)
-	l.Done(opened.ID)
+func (f *fixture) rule(key string, approvals int) {
+	f.t.Helper()
+	opened, err := f.leader.OpenKeyRule(f.t.Context(), key, approvals, nil, node.CeremonyOptions{})
+	clustertest.Must(f.t, err)
+	f.Approve(opened.ID, 1)
+	f.Done(opened.ID)
 }
 
 // approveUses approves all uses that wait.
-func (l *fixture) approveUses() {
-	l.t.Helper()
-	for c := range l.leader.View().Ceremonies() {
+func (f *fixture) approveUses() {
+	f.t.Helper()
+	for c := range f.leader.View().Ceremonies() {
 		if c.Kind == fsm.CeremonyKeyUse && c.Outcome == fsm.OutcomeOpen && c.Approved == 0 {
-			l.Approve(c.ID, 1)
+			f.Approve(c.ID, 1)
 		}
 	}
 }
 
 // cutOff leaves a member only its clients.
-func (l *fixture) cutOff(member *nodetest.Member) {
-	for _, m := range l.Members {
+func (f *fixture) cutOff(member *nodetest.Member) {
+	for _, m := range f.Members {
 		if m != member {
-			l.Network.Partition(m.Host, member.Host)
+			f.Network.Partition(m.Host, member.Host)
 		}
 	}
 }
 
 // settle lets all members that are reached catch up.
-func (l *fixture) settle() { time.Sleep(2 * time.Second) }
+func (f *fixture) settle() { time.Sleep(2 * time.Second) }
 
-func (l *fixture) wantCode(what string, err error, code api.Code) {
-	l.t.Helper()
+func (f *fixture) wantCode(what string, err error, code api.Code) {
+	f.t.Helper()
 	if err != nil && !errors.As(err, new(*api.Error)) {
-		err = l.leader.Explain(err)
+		err = f.leader.Explain(err)
 	}
 	if !errors.Is(err, &api.Error{Code: code}) {
-		l.t.Errorf("%s: %v, want the code %s", what, err, code)
+		f.t.Errorf("%s: %v, want the code %s", what, err, code)
 	}
 }
 

@@ -23,24 +23,24 @@ import (
 func TestAForwardedUseLeavesALateNode(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
-		l := clustertest.Start(t, 5, nodetest.Options{})
-		l.Create(l.Leader(), "k", hsm.ECDSAP256)
+		f := clustertest.Start(t, 5, nodetest.Options{})
+		f.Create(f.Leader(), "k", hsm.ECDSAP256)
 		time.Sleep(time.Minute)
-		m := l.Members[0]
+		m := f.Members[0]
 		m.Device.Plan(hsmtest.Plan{Times: -1, Err: hsm.ErrGone})
 		for what, strike := range map[string]func(){
-			"deaf to a peer": func() { l.Network.PartitionOneWay(l.Members[1].Host, m.Host) },
-			"a paused peer":  func() { l.Network.Hang(l.Members[1].Host) },
+			"deaf to a peer": func() { f.Network.PartitionOneWay(f.Members[1].Host, m.Host) },
+			"a paused peer":  func() { f.Network.Hang(f.Members[1].Host) },
 			"a peer whose device hangs": func() {
-				l.Members[1].Device.Plan(hsmtest.Plan{Op: hsmtest.OpSign, Times: -1, Flavour: hsmtest.HangBefore})
+				f.Members[1].Device.Plan(hsmtest.Plan{Op: hsmtest.OpSign, Times: -1, Flavour: hsmtest.HangBefore})
 			},
 		} {
 			strike()
-			if longest, waits := l.Waits(m); longest >= 2*keys.HopSoon || waits > 1 {
+			if longest, waits := f.Waits(m); longest >= 2*keys.HopSoon || waits > 1 {
 				t.Errorf("%s: waited %d times, %v at most", what, waits, longest)
 			}
-			l.Network.HealAll()
-			l.Members[1].Device.Heal()
+			f.Network.HealAll()
+			f.Members[1].Device.Heal()
 			time.Sleep(time.Minute)
 		}
 		m.Device.Heal()
@@ -51,24 +51,24 @@ func TestAForwardedUseLeavesALateNode(t *testing.T) {
 func TestASlowUseIsForwardedOnce(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
-		l := clustertest.Start(t, 4, nodetest.Options{})
-		l.Create(l.Leader(), "k", hsm.ECDSAP256)
+		f := clustertest.Start(t, 4, nodetest.Options{})
+		f.Create(f.Leader(), "k", hsm.ECDSAP256)
 		time.Sleep(time.Minute)
-		l.Members[0].Device.Plan(hsmtest.Plan{Times: -1, Err: hsm.ErrGone})
+		f.Members[0].Device.Plan(hsmtest.Plan{Times: -1, Err: hsm.ErrGone})
 		before := 0
-		for _, m := range l.Members[1:] {
+		for _, m := range f.Members[1:] {
 			m.Device.Plan(hsmtest.Plan{Op: hsmtest.OpSign, Times: -1, Flavour: hsmtest.Slow, Delay: time.Second})
 			before += m.Device.Calls(hsmtest.OpSign)
 		}
-		l.Waits(l.Members[0])
+		f.Waits(f.Members[0])
 		after := 0
-		for _, m := range l.Members[1:] {
+		for _, m := range f.Members[1:] {
 			after += m.Device.Calls(hsmtest.OpSign)
 		}
 		if more := after - before - 200; more > 2 {
 			t.Errorf("devices were asked %d times too often", more)
 		}
-		l.Members[0].Device.Heal()
+		f.Members[0].Device.Heal()
 	})
 }
 
@@ -76,32 +76,32 @@ func TestASlowUseIsForwardedOnce(t *testing.T) {
 func TestASlowUseAmongFastOnesIsForwardedOnce(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
-		l := clustertest.Start(t, 4, nodetest.Options{})
-		l.Create(l.Leader(), "k", hsm.ECDSAP256)
-		l.Create(l.Leader(), "slow", hsm.AES128)
+		f := clustertest.Start(t, 4, nodetest.Options{})
+		f.Create(f.Leader(), "k", hsm.ECDSAP256)
+		f.Create(f.Leader(), "slow", hsm.AES128)
 		time.Sleep(time.Minute)
-		l.Members[0].Device.Plan(hsmtest.Plan{Times: -1, Err: hsm.ErrGone})
+		f.Members[0].Device.Plan(hsmtest.Plan{Times: -1, Err: hsm.ErrGone})
 		asked := func() (calls int) {
-			for _, m := range l.Members[1:] {
+			for _, m := range f.Members[1:] {
 				calls += m.Device.Calls(hsmtest.OpCMAC)
 			}
 			return calls
 		}
 		before := asked()
-		for _, m := range l.Members[1:] {
+		for _, m := range f.Members[1:] {
 			m.Device.Plan(hsmtest.Plan{Op: hsmtest.OpCMAC, Times: -1, Flavour: hsmtest.Slow, Delay: time.Second})
 		}
 		const rounds = 5
 		for range rounds {
-			if _, err := l.Members[0].UseKey(t.Context(), l.Members[0].Self(), node.KeyUse{Key: "slow", Verb: fsm.MAC, Input: []byte("m")}); err != nil {
+			if _, err := f.Members[0].UseKey(t.Context(), f.Members[0].Self(), node.KeyUse{Key: "slow", Verb: fsm.MAC, Input: []byte("m")}); err != nil {
 				t.Error(err)
 			}
-			l.Waits(l.Members[0])
+			f.Waits(f.Members[0])
 		}
 		if more := asked() - before - rounds; more > 2 {
 			t.Errorf("devices were asked %d times too often", more)
 		}
-		l.Members[0].Device.Heal()
+		f.Members[0].Device.Heal()
 	})
 }
 
@@ -109,23 +109,23 @@ func TestASlowUseAmongFastOnesIsForwardedOnce(t *testing.T) {
 func TestALateNodeIsLeftAfterASlowUse(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
-		l := clustertest.Start(t, 4, nodetest.Options{})
-		l.Create(l.Leader(), "k", hsm.ECDSAP256)
+		f := clustertest.Start(t, 4, nodetest.Options{})
+		f.Create(f.Leader(), "k", hsm.ECDSAP256)
 		time.Sleep(time.Minute)
-		m := l.Members[0]
+		m := f.Members[0]
 		m.Device.Plan(hsmtest.Plan{Times: -1, Err: hsm.ErrGone})
-		for _, other := range l.Members[1:] {
+		for _, other := range f.Members[1:] {
 			other.Device.Plan(hsmtest.Plan{Op: hsmtest.OpSign, Flavour: hsmtest.Slow, Delay: 9 * time.Second})
 		}
 		if _, err := m.UseKey(t.Context(), m.Self(), node.KeyUse{Key: "k", Verb: fsm.Sign, Input: clustertest.Digest[:], Hash: crypto.SHA256}); err != nil {
 			t.Fatal(err)
 		}
-		l.Members[1].Device.Plan(hsmtest.Plan{Op: hsmtest.OpSign, Times: -1, Flavour: hsmtest.HangBefore})
-		if longest, waits := l.Waits(m); longest > 6*time.Second || waits > 1 {
+		f.Members[1].Device.Plan(hsmtest.Plan{Op: hsmtest.OpSign, Times: -1, Flavour: hsmtest.HangBefore})
+		if longest, waits := f.Waits(m); longest > 6*time.Second || waits > 1 {
 			t.Errorf("waited %d times, %v at most", waits, longest)
 		}
 		m.Device.Heal()
-		l.Members[1].Device.Heal()
+		f.Members[1].Device.Heal()
 	})
 }
 
@@ -146,9 +146,9 @@ func (l lingering) Sign(ctx context.Context, slot hsm.Slot, input []byte, o hsm.
 func TestALateDeviceReadsNothingOfItsCallers(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
-		l := clustertest.Start(t, 3, nodetest.Options{})
-		l.Create(l.Leader(), "k", hsm.ECDSAP256)
-		m, read := l.Follower(), make(chan []byte, 10)
+		f := clustertest.Start(t, 3, nodetest.Options{})
+		f.Create(f.Leader(), "k", hsm.ECDSAP256)
+		m, read := f.Follower(), make(chan []byte, 10)
 		m.Close()
 		m.Config.Device.Device = lingering{clustertest.AsHardware{m.Device}, read}
 		m.Start()
@@ -156,7 +156,7 @@ func TestALateDeviceReadsNothingOfItsCallers(t *testing.T) {
 		for len(read) > 0 { // digests that upkeep has sent for signing
 			<-read
 		}
-		for _, other := range l.Members {
+		for _, other := range f.Members {
 			if other != m {
 				other.Device.Plan(hsmtest.Plan{Op: hsmtest.OpSign, Times: -1, Flavour: hsmtest.Slow, Delay: 3 * keys.HopSoon / 2})
 			}
@@ -187,18 +187,18 @@ func TestALateDeviceReadsNothingOfItsCallers(t *testing.T) {
 func TestARemovedClientIsRefusedForGood(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
-		l := clustertest.Start(t, 4, nodetest.Options{})
-		l.Create(l.Leader(), "k", hsm.ECDSAP256)
-		l.Client()
+		f := clustertest.Start(t, 4, nodetest.Options{})
+		f.Create(f.Leader(), "k", hsm.ECDSAP256)
+		f.Client()
 		time.Sleep(time.Minute)
-		m, leader := l.Follower(), l.Leader()
+		m, leader := f.Follower(), f.Leader()
 		var client node.Caller
 		for row := range m.View().Clients() {
 			client, _ = m.CallerOf(row.Fingerprint)
 		}
 		m.Device.Plan(hsmtest.Plan{Times: -1, Err: hsm.ErrGone})
-		l.Network.Partition(m.Host, leader.Host)
-		if err := leader.ProposeAs(t.Context(), l.Operators[0].Public().Fingerprint(), &fsm.ClientRemove{Fingerprint: client.Fingerprint}); err != nil {
+		f.Network.Partition(m.Host, leader.Host)
+		if err := leader.ProposeAs(t.Context(), f.Operators[0].Public().Fingerprint(), &fsm.ClientRemove{Fingerprint: client.Fingerprint}); err != nil {
 			t.Fatal(err)
 		}
 		time.Sleep(100 * time.Millisecond)
@@ -206,7 +206,7 @@ func TestARemovedClientIsRefusedForGood(t *testing.T) {
 		if !errors.Is(err, node.ErrForbidden) || errors.Is(err, node.ErrNotHere) {
 			t.Error(err)
 		}
-		l.Network.HealAll()
+		f.Network.HealAll()
 		m.Device.Heal()
 	})
 }
@@ -216,11 +216,11 @@ func TestARemovedClientIsRefusedForGood(t *testing.T) {
 func TestASlowUseLeavesNoNodeOut(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
-		l := clustertest.Start(t, 4, nodetest.Options{})
-		l.Create(l.Leader(), "k", hsm.ECDSAP256)
-		l.Create(l.Leader(), "slow", hsm.AES128)
+		f := clustertest.Start(t, 4, nodetest.Options{})
+		f.Create(f.Leader(), "k", hsm.ECDSAP256)
+		f.Create(f.Leader(), "slow", hsm.AES128)
 		time.Sleep(time.Minute)
-		m, others := l.Members[0], l.Members[1:]
+		m, others := f.Members[0], f.Members[1:]
 		m.Device.Plan(hsmtest.Plan{Times: -1, Err: hsm.ErrGone})
 		before := make([]int, len(others))
 		for i, other := range others {
@@ -230,7 +230,7 @@ func TestASlowUseLeavesNoNodeOut(t *testing.T) {
 		if _, err := m.UseKey(t.Context(), m.Self(), node.KeyUse{Key: "slow", Verb: fsm.MAC, Input: []byte("m")}); err != nil {
 			t.Error(err)
 		}
-		l.Waits(m)
+		f.Waits(m)
 		for i, other := range others {
 			if signed := other.Device.Calls(hsmtest.OpSign) - before[i]; signed < 20 {
 				t.Errorf("%s made %d of 200 signatures", other.Name, signed)

@@ -10,10 +10,10 @@ import (
 )
 
 // metricsOf returns a member's metrics by their names with labels.
-func metricsOf(t *testing.T, l *clustertest.Fixture, m *nodetest.Member) map[string]float64 {
+func metricsOf(t *testing.T, f *clustertest.Fixture, m *nodetest.Member) map[string]float64 {
 	t.Helper()
 	all := map[string]float64{}
-	for line := range strings.Lines(string(clustertest.NewBrowser(t, l.Cluster, l.Operators[0].Key).Get(m, "/metrics").Body)) {
+	for line := range strings.Lines(string(clustertest.NewBrowser(t, f.Cluster, f.Operators[0].Key).Get(m, "/metrics").Body)) {
 		if strings.HasPrefix(line, "#") {
 			continue
 		}

@@ -31,10 +31,11 @@ import (
 func TestKeysOfEveryKindAreImportedAndUsed(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
-		l := clustertest.Start(t, 3, nodetest.Options{})
-		m := l.Follower()
-		for _, keyType := range []hsm.KeyType{hsm.RSA2048, hsm.ECDSAP224, hsm.ECDSAP256, hsm.ECDSAP384, hsm.ECDSAP521, hsm.Ed25519, hsm.AES128, hsm.AES192, hsm.AES256} {
-			file, public := l.KeyOfExistingCard(keyType)
+		f := clustertest.Start(t, 3, nodetest.Options{})
+		m := f.Follower()
+		for _, keyType := range []hsm.KeyType{hsm.RSA2048, hsm.ECDSAP224, hsm.ECDSAP256, hsm.ECDSAP384, hsm.ECDSAP521, hsm.Ed25519, hsm.AES128, hsm.AES192,
+			hsm.AES256} {
+			file, public := f.KeyOfExistingCard(keyType)
 			spec := clustertest.ImportOf("old/"+string(keyType), file)
 			spec.Usage, spec.Copies = fsm.Usable(keyType), 2
 			key, err := m.ImportKey(t.Context(), spec)
@@ -42,52 +43,53 @@ func TestKeysOfEveryKindAreImportedAndUsed(t *testing.T) {
 				t.Fatalf("%s: %v", keyType, err)
 			}
 			info, err := key.Info()
-			if err != nil || key.Type() != keyType || info.Usage != fsm.Usable(keyType) || info.Versions[0].Imported == (dkek.Hash{}) || len(info.Versions[0].HeldBy) < 2 {
+			if err != nil || key.Type() != keyType || info.Usage != fsm.Usable(keyType) || info.Versions[0].Imported == (dkek.Hash{}) ||
+				len(info.Versions[0].HeldBy) < 2 {
 				t.Errorf("%s: %+v, %v", keyType, info, err)
 			}
 			if keyType.Symmetric() {
-				opens(l, m, key)
+				opens(f, m, key)
 				continue
 			}
 			if !key.Public().(interface{ Equal(crypto.PublicKey) bool }).Equal(public) {
 				t.Errorf("%s has another public key", keyType)
 			}
-			for _, other := range l.Members {
-				l.Eventually("it is known everywhere", func() bool { _, ok := other.View().Key(spec.Name); return ok })
-				l.Signs(other, spec.Name)
+			for _, other := range f.Members {
+				f.Eventually("it is known everywhere", func() bool { _, ok := other.View().Key(spec.Name); return ok })
+				f.Signs(other, spec.Name)
 			}
 		}
-		if info, err := l.Create(m, "made", hsm.ECDSAP256).Info(); err != nil || info.Versions[0].Imported != (dkek.Hash{}) {
+		if info, err := f.Create(m, "made", hsm.ECDSAP256).Info(); err != nil || info.Versions[0].Imported != (dkek.Hash{}) {
 			t.Errorf("a key that was made in the cluster is marked as imported: %+v, %v", info, err)
 		}
-		for _, member := range l.Members {
-			l.AwaitTidy(member)
+		for _, member := range f.Members {
+			f.AwaitTidy(member)
 		}
 	})
 }
 
 // opens encrypts and decrypts with an AES key.
-func opens(l *clustertest.Fixture, m *nodetest.Member, key *node.Key) {
-	l.T.Helper()
-	sealed, err := key.Encrypt(l.T.Context(), []byte("plain"), nil)
+func opens(f *clustertest.Fixture, m *nodetest.Member, key *node.Key) {
+	f.T.Helper()
+	sealed, err := key.Encrypt(f.T.Context(), []byte("plain"), nil)
 	if err != nil {
-		l.T.Fatal(err)
+		f.T.Fatal(err)
 	}
-	if opened, err := key.DecryptContext(l.T.Context(), sealed, nil); err != nil || string(opened) != "plain" {
-		l.T.Fatalf("decrypted %q, %v", opened, err)
+	if opened, err := key.DecryptContext(f.T.Context(), sealed, nil); err != nil || string(opened) != "plain" {
+		f.T.Fatalf("decrypted %q, %v", opened, err)
 	}
 }
 
 func TestImportRefuses(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
-		l := clustertest.Start(t, 1, nodetest.Options{})
-		m := l.Members[0]
-		file, _ := l.KeyOfExistingCard(hsm.ECDSAP256)
-		other, _ := l.KeyOfExistingCard(hsm.ECDSAP256)
-		aes, _ := l.KeyOfExistingCard(hsm.AES256)
-		l.Create(m, "taken", hsm.Ed25519)
-		l.Create(m, "made", hsm.ECDSAP256)
+		f := clustertest.Start(t, 1, nodetest.Options{})
+		m := f.Members[0]
+		file, _ := f.KeyOfExistingCard(hsm.ECDSAP256)
+		other, _ := f.KeyOfExistingCard(hsm.ECDSAP256)
+		aes, _ := f.KeyOfExistingCard(hsm.AES256)
+		f.Create(m, "taken", hsm.Ed25519)
+		f.Create(m, "made", hsm.ECDSAP256)
 		parts, err := keyblob.ParseFile(file)
 		if err != nil {
 			t.Fatal(err)
@@ -111,32 +113,39 @@ func TestImportRefuses(t *testing.T) {
 		typed := func(file []byte, keyType hsm.KeyType) node.ImportSpec {
 			return with(clustertest.ImportOf("k", file), func(s *node.ImportSpec) { s.Type = keyType })
 		}
-		objects := len(l.Objects(m))
+		objects := len(f.Objects(m))
 		for name, test := range map[string]struct {
 			spec node.ImportSpec
 			code fsm.Code
 			says string
 		}{
-			"nothing":                     {clustertest.ImportOf("k", nil), fsm.BadRequest, "neither a wrapped-key file"},
-			"text":                        {clustertest.ImportOf("k", []byte("hello")), fsm.BadRequest, "neither a wrapped-key file"},
-			"too large":                   {clustertest.ImportOf("k", make([]byte, keyfile.MaxFile+1)), fsm.BadRequest, "neither a wrapped-key file"},
-			"another DKEK":                {typed(foreign, hsm.ECDSAP256), fsm.Conflict, fmt.Sprintf("check value %X, the cluster's is %X", foreign[:8], parts.Blob[:8])},
-			"damaged":                     {typed(damaged, hsm.ECDSAP256), fsm.BadRequest, "refuses the blob"},
-			"a type that is not told":     {clustertest.ImportOf("k", parts.Blob), fsm.BadRequest, "does not say which type of key of ecdsa"},
-			"another type, of the file":   {typed(file, hsm.ECDSAP384), fsm.BadRequest, "holds a key of ecdsa-p256, not of type ecdsa-p384"},
-			"another type, of the blob":   {typed(parts.Blob, hsm.ECDSAP384), fsm.BadRequest, "holds a key of type ecdsa-p256, not ecdsa-p384"},
-			"another AES type":            {typed(clustertest.BlobOf(t, aes), hsm.AES192), fsm.BadRequest, "aes"},
-			"another family":              {typed(parts.Blob, hsm.RSA2048), fsm.BadRequest, "holds a key of ecdsa"},
-			"another key's certificate":   {clustertest.ImportOf("k", mixed), fsm.BadRequest, "certificate in the file is for another key"},
-			"a taken name":                {clustertest.ImportOf("taken", file), fsm.Exists, "there is a key taken already"},
-			"a bad name":                  {clustertest.ImportOf("K", file), fsm.BadRequest, ""},
-			"usage that the type lacks":   {with(clustertest.ImportOf("k", file), func(s *node.ImportSpec) { s.Usage = fsm.Decrypt }), fsm.BadRequest, "usage of a key of type ecdsa-p256"},
-			"more copies than devices":    {with(clustertest.ImportOf("k", file), func(s *node.ImportSpec) { s.Copies = 2 }), fsm.WrongState, "2 copies are wanted"},
-			"a version of nothing":        {with(clustertest.ImportOf("k", file), func(s *node.ImportSpec) { s.Version = 2 }), fsm.NotFound, ""},
-			"a version of another type":   {with(clustertest.ImportOf("taken", file), func(s *node.ImportSpec) { s.Version = 2 }), fsm.BadRequest, "key taken is of type ed25519"},
-			"a version with a usage":      {with(clustertest.ImportOf("taken", file), func(s *node.ImportSpec) { s.Version, s.Usage = 2, fsm.Sign }), fsm.BadRequest, "usage, labels"},
-			"a version that is not next":  {with(clustertest.ImportOf("taken", clustertest.BlobOf(t, ed25519File(l))), func(s *node.ImportSpec) { s.Version = 3 }), fsm.WrongState, "next version of key taken is 2"},
-			"a version after a made one":  {with(clustertest.ImportOf("made", file), func(s *node.ImportSpec) { s.Version = 2 }), fsm.WrongState, "an import cannot replace it"},
+			"nothing":   {clustertest.ImportOf("k", nil), fsm.BadRequest, "neither a wrapped-key file"},
+			"text":      {clustertest.ImportOf("k", []byte("hello")), fsm.BadRequest, "neither a wrapped-key file"},
+			"too large": {clustertest.ImportOf("k", make([]byte, keyfile.MaxFile+1)), fsm.BadRequest, "neither a wrapped-key file"},
+			"another DKEK": {typed(foreign, hsm.ECDSAP256), fsm.Conflict,
+				fmt.Sprintf("check value %X, the cluster's is %X", foreign[:8], parts.Blob[:8])},
+			"damaged":                   {typed(damaged, hsm.ECDSAP256), fsm.BadRequest, "refuses the blob"},
+			"a type that is not told":   {clustertest.ImportOf("k", parts.Blob), fsm.BadRequest, "does not say which type of key of ecdsa"},
+			"another type, of the file": {typed(file, hsm.ECDSAP384), fsm.BadRequest, "holds a key of ecdsa-p256, not of type ecdsa-p384"},
+			"another type, of the blob": {typed(parts.Blob, hsm.ECDSAP384), fsm.BadRequest, "holds a key of type ecdsa-p256, not ecdsa-p384"},
+			"another AES type":          {typed(clustertest.BlobOf(t, aes), hsm.AES192), fsm.BadRequest, "aes"},
+			"another family":            {typed(parts.Blob, hsm.RSA2048), fsm.BadRequest, "holds a key of ecdsa"},
+			"another key's certificate": {clustertest.ImportOf("k", mixed), fsm.BadRequest, "certificate in the file is for another key"},
+			"a taken name":              {clustertest.ImportOf("taken", file), fsm.Exists, "there is a key taken already"},
+			"a bad name":                {clustertest.ImportOf("K", file), fsm.BadRequest, ""},
+			"usage that the type lacks": {with(clustertest.ImportOf("k", file), func(s *node.ImportSpec) { s.Usage = fsm.Decrypt }), fsm.BadRequest,
+				"usage of a key of type ecdsa-p256"},
+			"more copies than devices": {with(clustertest.ImportOf("k", file), func(s *node.ImportSpec) { s.Copies = 2 }), fsm.WrongState,
+				"2 copies are wanted"},
+			"a version of nothing": {with(clustertest.ImportOf("k", file), func(s *node.ImportSpec) { s.Version = 2 }), fsm.NotFound, ""},
+			"a version of another type": {with(clustertest.ImportOf("taken", file), func(s *node.ImportSpec) { s.Version = 2 }), fsm.BadRequest,
+				"key taken is of type ed25519"},
+			"a version with a usage": {with(clustertest.ImportOf("taken", file), func(s *node.ImportSpec) { s.Version, s.Usage = 2, fsm.Sign }),
+				fsm.BadRequest, "usage, labels"},
+			"a version that is not next": {with(clustertest.ImportOf("taken", clustertest.BlobOf(t, ed25519File(f))),
+				func(s *node.ImportSpec) { s.Version = 3 }), fsm.WrongState, "next version of key taken is 2"},
+			"a version after a made one": {with(clustertest.ImportOf("made", file), func(s *node.ImportSpec) { s.Version = 2 }), fsm.WrongState,
+				"an import cannot replace it"},
 			"a name that has its version": {with(clustertest.ImportOf("taken@1", file), func(s *node.ImportSpec) { s.Version = 2 }), fsm.BadRequest, ""},
 		} {
 			key, err := m.ImportKey(t.Context(), test.spec)
@@ -144,7 +153,7 @@ func TestImportRefuses(t *testing.T) {
 				t.Errorf("%s: %v, %v", name, key, err)
 			}
 		}
-		if now := len(l.Objects(m)); now != objects {
+		if now := len(f.Objects(m)); now != objects {
 			t.Errorf("%d objects are left behind", now-objects)
 		}
 		if n := m.View().Count(fsm.TableKeys); n != 2 {
@@ -156,8 +165,8 @@ func TestImportRefuses(t *testing.T) {
 	})
 }
 
-func ed25519File(l *clustertest.Fixture) []byte {
-	file, _ := l.KeyOfExistingCard(hsm.Ed25519)
+func ed25519File(f *clustertest.Fixture) []byte {
+	file, _ := f.KeyOfExistingCard(hsm.Ed25519)
 	return file
 }
 
@@ -165,14 +174,14 @@ func ed25519File(l *clustertest.Fixture) []byte {
 func TestLegacyKeysAreImportedWithPermissionOnly(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
-		l := clustertest.Start(t, 1, nodetest.Options{})
-		file, _ := l.KeyOfExistingCard(hsm.RSA1024)
+		f := clustertest.Start(t, 1, nodetest.Options{})
+		file, _ := f.KeyOfExistingCard(hsm.RSA1024)
 		spec := clustertest.ImportOf("weak", file)
-		if _, err := l.Members[0].ImportKey(t.Context(), spec); !errors.Is(err, fsm.NotAllowed) {
+		if _, err := f.Members[0].ImportKey(t.Context(), spec); !errors.Is(err, fsm.NotAllowed) {
 			t.Errorf("got %v", err)
 		}
 		spec.Legacy = true
-		if _, err := l.Members[0].ImportKey(t.Context(), spec); !errors.Is(err, fsm.NotAllowed) {
+		if _, err := f.Members[0].ImportKey(t.Context(), spec); !errors.Is(err, fsm.NotAllowed) {
 			t.Errorf("without the policy's: %v", err)
 		}
 	})
@@ -183,10 +192,10 @@ func TestLegacyKeysAreImportedWithPermissionOnly(t *testing.T) {
 func TestAKeyIsImportedOnce(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
-		l := clustertest.Start(t, 1, nodetest.Options{})
-		m := l.Members[0]
-		file, _ := l.KeyOfExistingCard(hsm.ECDSAP256)
-		aes, _ := l.KeyOfExistingCard(hsm.AES256)
+		f := clustertest.Start(t, 1, nodetest.Options{})
+		m := f.Members[0]
+		file, _ := f.KeyOfExistingCard(hsm.ECDSAP256)
+		aes, _ := f.KeyOfExistingCard(hsm.AES256)
 		for name, content := range map[string][]byte{"pair": file, "aes": aes} {
 			if _, err := m.ImportKey(t.Context(), clustertest.ImportOf(name, content)); err != nil {
 				t.Fatal(err)
@@ -194,10 +203,10 @@ func TestAKeyIsImportedOnce(t *testing.T) {
 		}
 		bare := clustertest.ImportOf("again", clustertest.BlobOf(t, file))
 		bare.Type = hsm.ECDSAP256
-		made := l.Create(m, "made", hsm.ECDSAP384)
+		made := f.Create(m, "made", hsm.ECDSAP384)
 		own := clustertest.ImportOf("again", clustertest.CommittedBlob(t, m, "made"))
 		own.Type = made.Type()
-		l.Create(m, "gone", hsm.AES128)
+		f.Create(m, "gone", hsm.AES128)
 		gone := clustertest.ImportOf("again", clustertest.CommittedBlob(t, m, "gone"))
 		gone.Type = hsm.AES128
 		for what, test := range map[string]struct {
@@ -217,7 +226,7 @@ func TestAKeyIsImportedOnce(t *testing.T) {
 			if err := m.DeleteKey(t.Context(), name, time.Millisecond); err != nil {
 				t.Fatal(err)
 			}
-			l.Eventually("it is destroyed", func() bool {
+			f.Eventually("it is destroyed", func() bool {
 				key, _ := m.View().Key(name)
 				version, ok := m.View().Version(key.ID, 1)
 				return ok && version.State == fsm.Destroyed
@@ -226,18 +235,18 @@ func TestAKeyIsImportedOnce(t *testing.T) {
 				t.Errorf("%s, after it was destroyed: %v", name, err)
 			}
 		}
-		l.AwaitTidy(m)
+		f.AwaitTidy(m)
 	})
 }
 
 func TestVersionsAreImported(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
-		l := clustertest.Start(t, 1, nodetest.Options{})
-		m := l.Members[0]
+		f := clustertest.Start(t, 1, nodetest.Options{})
+		m := f.Members[0]
 		var publics []crypto.PublicKey
 		for n := range uint64(3) {
-			file, public := l.KeyOfExistingCard(hsm.ECDSAP256)
+			file, public := f.KeyOfExistingCard(hsm.ECDSAP256)
 			publics = append(publics, public)
 			spec := clustertest.ImportOf("k", file)
 			spec.Version = n + 1
@@ -253,7 +262,7 @@ func TestVersionsAreImported(t *testing.T) {
 			if err != nil || !key.Public().(interface{ Equal(crypto.PublicKey) bool }).Equal(public) {
 				t.Errorf("version %d: %v", n+1, err)
 			}
-			l.Signs(m, fmt.Sprintf("k@%d", n+1))
+			f.Signs(m, fmt.Sprintf("k@%d", n+1))
 		}
 	})
 }
@@ -262,10 +271,10 @@ func TestVersionsAreImported(t *testing.T) {
 func TestADisabledImportIsNeverUsed(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
-		l := clustertest.Start(t, 3, nodetest.Options{})
-		m := l.Follower()
+		f := clustertest.Start(t, 3, nodetest.Options{})
+		m := f.Follower()
 		for n := range uint64(2) {
-			file, _ := l.KeyOfExistingCard(hsm.ECDSAP256)
+			file, _ := f.KeyOfExistingCard(hsm.ECDSAP256)
 			spec := clustertest.ImportOf("k", file)
 			if spec.Version, spec.Disabled = n+1, true; n == 0 {
 				spec.Copies = 3
@@ -276,7 +285,7 @@ func TestADisabledImportIsNeverUsed(t *testing.T) {
 		}
 		use := node.KeyUse{Verb: fsm.Sign, Input: clustertest.Digest[:], Hash: crypto.SHA256}
 		for _, use.Key = range []string{"k@1", "k"} {
-			for _, member := range l.Members {
+			for _, member := range f.Members {
 				if _, err := member.UseKey(t.Context(), member.Self(), use); !errors.Is(err, fsm.WrongState) {
 					t.Errorf("%s at %s: %v", use.Key, member.Name, err)
 				}
@@ -285,8 +294,8 @@ func TestADisabledImportIsNeverUsed(t *testing.T) {
 		if err := m.EnableKey(t.Context(), "k"); err != nil {
 			t.Fatal(err)
 		}
-		l.Signs(m, "k@1")
-		l.Signs(m, "k")
+		f.Signs(m, "k@1")
+		f.Signs(m, "k")
 	})
 }
 
@@ -296,12 +305,12 @@ func TestADisabledImportIsNeverUsed(t *testing.T) {
 func TestAnImportUnderTheIDOfACreation(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
-		l := clustertest.Start(t, 3, nodetest.Options{})
-		m := l.Leader()
-		file, public := l.KeyOfExistingCard(hsm.ECDSAP256)
+		f := clustertest.Start(t, 3, nodetest.Options{})
+		m := f.Leader()
+		file, public := f.KeyOfExistingCard(hsm.ECDSAP256)
 		m.Device.Hook(func(call hsmtest.Call) {
 			if call.Op == hsmtest.OpDelete { // the deletion after the proof is the last step before the proposal
-				l.Network.Isolate(m.Host)
+				f.Network.Isolate(m.Host)
 			}
 		}, nil)
 		ctx, cancel := context.WithTimeout(t.Context(), 20*time.Second)
@@ -311,9 +320,9 @@ func TestAnImportUnderTheIDOfACreation(t *testing.T) {
 			t.Fatalf("create: %v", err)
 		}
 		m.Device.Hook(nil, nil)
-		l.Network.HealAll()
+		f.Network.HealAll()
 		spec := node.ImportSpec{KeySpec: create, File: clustertest.BlobOf(t, file)}
-		l.Eventually("the import is answered", func() bool {
+		f.Eventually("the import is answered", func() bool {
 			key, err := m.ImportKey(t.Context(), spec)
 			if err == nil && !key.Public().(interface{ Equal(crypto.PublicKey) bool }).Equal(public) {
 				t.Fatal("the import brought the key of the creation")
@@ -322,11 +331,11 @@ func TestAnImportUnderTheIDOfACreation(t *testing.T) {
 		})
 		m.Crash() // the process that made the losing object keeps it aside
 		m.Start()
-		for _, member := range l.Members {
-			l.AwaitTidy(member)
+		for _, member := range f.Members {
+			f.AwaitTidy(member)
 		}
 
-		l.Create(m, "made", hsm.ECDSAP256)
+		f.Create(m, "made", hsm.ECDSAP256)
 		key, _ := m.View().Key("made")
 		spec.RequestID, spec.Name = fsm.RequestID(key.ID), "made"
 		if _, err := m.ImportKey(t.Context(), spec); !errors.Is(err, fsm.Conflict) {
@@ -339,18 +348,18 @@ func TestAnImportUnderTheIDOfACreation(t *testing.T) {
 func TestAnImportIsRepeated(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
-		l := clustertest.Start(t, 3, nodetest.Options{})
-		file, public := l.KeyOfExistingCard(hsm.ECDSAP256)
+		f := clustertest.Start(t, 3, nodetest.Options{})
+		file, public := f.KeyOfExistingCard(hsm.ECDSAP256)
 		spec := clustertest.ImportOf("k", file)
 		spec.RequestID = clustertest.RequestID(7)
-		for _, m := range l.Members {
+		for _, m := range f.Members {
 			key, err := m.ImportKey(t.Context(), spec)
 			if err != nil || !key.Public().(interface{ Equal(crypto.PublicKey) bool }).Equal(public) {
 				t.Fatalf("%s: %v", m.Name, err)
 			}
 		}
-		for _, m := range l.Members {
-			l.AwaitTidy(m)
+		for _, m := range f.Members {
+			f.AwaitTidy(m)
 		}
 	})
 }
@@ -362,9 +371,9 @@ func TestEveryDeviceFaultInAnImport(t *testing.T) {
 		for _, flavour := range []hsmtest.Flavour{hsmtest.NotDone, hsmtest.DoneButFailed} {
 			t.Run(fmt.Sprintf("%s %d", op, flavour), func(t *testing.T) {
 				synctest.Test(t, func(t *testing.T) {
-					l := clustertest.Start(t, 1, nodetest.Options{})
-					m := l.Members[0]
-					file, _ := l.KeyOfExistingCard(hsm.ECDSAP256)
+					f := clustertest.Start(t, 1, nodetest.Options{})
+					m := f.Members[0]
+					file, _ := f.KeyOfExistingCard(hsm.ECDSAP256)
 					m.Device.Plan(hsmtest.Plan{Op: op, Flavour: flavour})
 					spec := clustertest.ImportOf("k", file)
 					spec.RequestID = clustertest.RequestID(7)
@@ -378,14 +387,14 @@ func TestEveryDeviceFaultInAnImport(t *testing.T) {
 						t.Fatalf("the key is in the state: %v; the import said: %v", committed, err)
 					}
 					m.Device.Heal()
-					l.AwaitTidy(m)
+					f.AwaitTidy(m)
 					if err != nil {
 						spec.RequestID = clustertest.RequestID(8)
 						if _, err := m.ImportKey(t.Context(), spec); err != nil {
 							t.Fatal(err)
 						}
 					}
-					l.Signs(m, "k")
+					f.Signs(m, "k")
 				})
 			})
 		}
@@ -399,27 +408,27 @@ func TestCrashInAnImport(t *testing.T) { // 17b
 	for _, op := range []hsmtest.Op{hsmtest.OpWrap, hsmtest.OpSign, hsmtest.OpDelete} {
 		t.Run(string(op), func(t *testing.T) {
 			synctest.Test(t, func(t *testing.T) {
-				l := clustertest.Start(t, 1, nodetest.Options{})
-				m := l.Members[0]
-				file, _ := l.KeyOfExistingCard(hsm.ECDSAP256)
+				f := clustertest.Start(t, 1, nodetest.Options{})
+				m := f.Members[0]
+				file, _ := f.KeyOfExistingCard(hsm.ECDSAP256)
 				spec := clustertest.ImportOf("k", file)
 				spec.RequestID = clustertest.RequestID(7)
-				l.CrashDuring(m, hsmtest.Plan{Op: op}, func(ctx context.Context) {
+				f.CrashDuring(m, hsmtest.Plan{Op: op}, func(ctx context.Context) {
 					if _, err := m.ImportKey(ctx, spec); err == nil {
 						t.Error("an import was acknowledged")
 					}
 				})
-				if len(l.Objects(m)) == 0 {
+				if len(f.Objects(m)) == 0 {
 					t.Fatal("the crash must leave an object")
 				}
 				m.Start()
-				l.AwaitTidy(m)
+				f.AwaitTidy(m)
 				spec.RequestID = clustertest.RequestID(8) // the first request was ended by an Abort
 				if _, err := m.ImportKey(t.Context(), spec); err != nil {
 					t.Fatal(err)
 				}
-				l.Signs(m, "k")
-				l.AwaitTidy(m)
+				f.Signs(m, "k")
+				f.AwaitTidy(m)
 			})
 		})
 	}
@@ -429,26 +438,26 @@ func TestCrashInAnImport(t *testing.T) { // 17b
 func TestCrashBeforeAnImportIsAcknowledged(t *testing.T) { // 19
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
-		l := clustertest.Start(t, 3, nodetest.Options{})
-		m := l.Follower()
-		file, _ := l.KeyOfExistingCard(hsm.ECDSAP256)
+		f := clustertest.Start(t, 3, nodetest.Options{})
+		m := f.Follower()
+		file, _ := f.KeyOfExistingCard(hsm.ECDSAP256)
 		spec := clustertest.ImportOf("k", file)
 		spec.RequestID = clustertest.RequestID(7)
-		l.CrashDuring(m, hsmtest.Plan{Op: hsmtest.OpSync}, func(ctx context.Context) {
+		f.CrashDuring(m, hsmtest.Plan{Op: hsmtest.OpSync}, func(ctx context.Context) {
 			_, _ = m.ImportKey(ctx, spec)
 		})
-		rest := clustertest.Others(l.Cluster, m)
-		l.Eventually("the import is committed or given up", func() bool {
+		rest := clustertest.Others(f.Cluster, m)
+		f.Eventually("the import is committed or given up", func() bool {
 			_, ok := rest[0].View().Key("k")
 			return ok
 		})
 		m.Start()
-		l.AwaitTidy(m)
+		f.AwaitTidy(m)
 		if _, err := rest[0].ImportKey(t.Context(), spec); err != nil {
 			t.Errorf("the same request again: %v", err)
 		}
-		for _, member := range l.Members {
-			l.Signs(member, "k")
+		for _, member := range f.Members {
+			f.Signs(member, "k")
 		}
 	})
 }
@@ -458,12 +467,12 @@ func TestCrashBeforeAnImportIsAcknowledged(t *testing.T) { // 19
 func TestWhoImports(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
-		l := clustertest.Start(t, 3, nodetest.Options{})
-		m := l.Follower()
-		operator := clustertest.NewBrowser(t, l.Cluster, l.Operators[0].Key)
-		user := clustertest.AddBrowser(t, l.Cluster, operator, api.User)
-		l.Eventually("the user is known", func() bool { return user.Get(m, "/v1/whoami").Status == http.StatusOK })
-		file, public := l.KeyOfExistingCard(hsm.ECDSAP256)
+		f := clustertest.Start(t, 3, nodetest.Options{})
+		m := f.Follower()
+		operator := clustertest.NewBrowser(t, f.Cluster, f.Operators[0].Key)
+		user := clustertest.AddBrowser(t, f.Cluster, operator, api.User)
+		f.Eventually("the user is known", func() bool { return user.Get(m, "/v1/whoami").Status == http.StatusOK })
+		file, public := f.KeyOfExistingCard(hsm.ECDSAP256)
 		q := api.KeyImportRequest{Name: "db/old", File: file, Usage: []api.Verb{api.VerbSign}, Labels: map[string]string{"from": "card"}}
 		clustertest.WantCode(t, user.Post(m, "/v1/key/import", q), api.CodeForbidden)
 		made := clustertest.Read[api.Key](t, operator.Post(m, "/v1/key/import", q))
@@ -472,7 +481,8 @@ func TestWhoImports(t *testing.T) {
 			t.Fatal(err)
 		}
 		v := made.Versions[0]
-		if made.Type != "ecdsa-p256" || !slices.Equal(made.Usage, q.Usage) || made.Labels["from"] != "card" || !bytes.Equal(v.Public, der) || len(v.Imported) != 64 {
+		if made.Type != "ecdsa-p256" || !slices.Equal(made.Usage, q.Usage) || made.Labels["from"] != "card" || !bytes.Equal(v.Public, der) ||
+			len(v.Imported) != 64 {
 			t.Errorf("%+v", made)
 		}
 		clustertest.WantCode(t, operator.Post(m, "/v1/key/import", q), api.CodeExists)
@@ -490,8 +500,8 @@ func TestWhoImports(t *testing.T) {
 		if imports != 1 {
 			t.Errorf("%d audit records of the import", imports)
 		}
-		other, _ := l.KeyOfExistingCard(hsm.ECDSAP256)
-		for _, caller := range []node.Caller{{Kind: node.CallerSocket}, {Kind: node.CallerClient, Fingerprint: l.Operators[0].Public().Fingerprint()}} {
+		other, _ := f.KeyOfExistingCard(hsm.ECDSAP256)
+		for _, caller := range []node.Caller{{Kind: node.CallerSocket}, {Kind: node.CallerClient, Fingerprint: f.Operators[0].Public().Fingerprint()}} {
 			if err := importAs(t.Context(), m.Node, caller, clustertest.ImportOf("db/socket", other)); !errors.Is(err, fsm.NotAllowed) {
 				t.Errorf("%s: %v", caller.Kind, err)
 			}

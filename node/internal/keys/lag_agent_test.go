@@ -19,14 +19,14 @@ import (
 func TestTransitAtANodeThatIsCutOffSaysToTryAgain(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
-		l := start(t, nodetest.Options{})
+		f := start(t, nodetest.Options{})
 		for _, name := range []string{"app/on", "app/off", "app/gone"} {
-			l.create(name, hsm.ECDSAP256)
+			f.create(name, hsm.ECDSAP256)
 		}
-		clustertest.Must(l.t, l.leader.DisableKey(t.Context(), "app/off"))
-		clustertest.Must(l.t, l.leader.DeleteKey(t.Context(), "app/gone", 0))
-		l.settle()
-		custodians := []agent.Custodian{agent.FromClient(clustertest.Dial(l.Cluster, l.app, l.follower)), embedded.FromNode(l.follower.Node)}
+		clustertest.Must(f.t, f.leader.DisableKey(t.Context(), "app/off"))
+		clustertest.Must(f.t, f.leader.DeleteKey(t.Context(), "app/gone", 0))
+		f.settle()
+		custodians := []agent.Custodian{agent.FromClient(clustertest.Dial(f.Cluster, f.app, f.follower)), embedded.FromNode(f.follower.Node)}
 		want := func(status int, key, more string) {
 			t.Helper()
 			for i, custodian := range custodians {
@@ -46,8 +46,8 @@ func TestTransitAtANodeThatIsCutOffSaysToTryAgain(t *testing.T) {
 			}
 		}
 		wantRefused(http.StatusBadRequest)
-		l.cutOff(l.follower)
-		l.must(api.KeyEnable, api.KeyRequest{Key: "app/off"})
+		f.cutOff(f.follower)
+		f.must(api.KeyEnable, api.KeyRequest{Key: "app/off"})
 		wantRefused(http.StatusServiceUnavailable)
 	})
 }

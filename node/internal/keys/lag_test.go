@@ -26,23 +26,23 @@ type grant struct {
 	ask            func() error // at the follower
 }
 
-func (l *fixture) grants() []grant {
-	ctx := l.t.Context()
-	app, operator := clustertest.Dial(l.Cluster, l.app, l.follower), clustertest.Dial(l.Cluster, l.Operators[0], l.follower)
+func (f *fixture) grants() []grant {
+	ctx := f.t.Context()
+	app, operator := clustertest.Dial(f.Cluster, f.app, f.follower), clustertest.Dial(f.Cluster, f.Operators[0], f.follower)
 	signs := func(key string) func() error { return func() error { return sign(ctx, app, key, "text") } }
-	named := func(route, key string) func() { return func() { l.must(route, api.KeyRequest{Key: key}) } }
-	makes := func(key string) func() { return func() { l.create(key, hsm.ECDSAP256) } }
+	named := func(route, key string) func() { return func() { f.must(route, api.KeyRequest{Key: key}) } }
+	makes := func(key string) func() { return func() { f.create(key, hsm.ECDSAP256) } }
 	with := func(key string, then func()) func() { return func() { makes(key)(); then() } }
 	late, wider, reader := nodetest.NewOperator("late"), nodetest.NewOperator("wider"), nodetest.NewOperator("reader")
 	again := func(who *nodetest.Operator) func() {
-		return func() { l.must(api.ClientRemove, api.ClientRemoveRequest{Client: who.Name}); l.add(who, "") }
+		return func() { f.must(api.ClientRemove, api.ClientRemoveRequest{Client: who.Name}); f.add(who, "") }
 	}
 	second := nodetest.NewOperator("second")
 	var opened *node.CeremonyInfo
 	open := func() {
 		var err error
-		opened, err = l.leader.OpenKeyRule(ctx, fmt.Sprint("any", time.Now().UnixNano()), 1, nil, node.CeremonyOptions{})
-		clustertest.Must(l.t, err)
+		opened, err = f.leader.OpenKeyRule(ctx, fmt.Sprint("any", time.Now().UnixNano()), 1, nil, node.CeremonyOptions{})
+		clustertest.Must(f.t, err)
 	}
 	some := func(n int, err error) error {
 		if err == nil && n == 0 {
@@ -51,72 +51,74 @@ func (l *fixture) grants() []grant {
 		return err
 	}
 	return []grant{
-		{"a client is added", nil, func() { l.add(late, "") }, func() error { return sign(ctx, clustertest.Dial(l.Cluster, late, l.follower), "k", "text") }},
-		{"a client gets more keys", func() { l.add(wider, "other/") }, again(wider), func() error { return sign(ctx, clustertest.Dial(l.Cluster, wider, l.follower), "k", "text") }},
+		{"a client is added", nil, func() { f.add(late, "") }, func() error { return sign(ctx, clustertest.Dial(f.Cluster, late, f.follower), "k", "text") }},
+		{"a client gets more keys", func() { f.add(wider, "other/") }, again(wider),
+			func() error { return sign(ctx, clustertest.Dial(f.Cluster, wider, f.follower), "k", "text") }},
 		{"an auditor becomes a user", func() {
-			l.must(api.ClientAdd, api.ClientAddRequest{Name: reader.Name, Public: reader.Public().Public, Role: api.Auditor})
-		}, again(reader), func() error { return sign(ctx, clustertest.Dial(l.Cluster, reader, l.follower), "k", "text") }},
+			f.must(api.ClientAdd, api.ClientAddRequest{Name: reader.Name, Public: reader.Public().Public, Role: api.Auditor})
+		}, again(reader), func() error { return sign(ctx, clustertest.Dial(f.Cluster, reader, f.follower), "k", "text") }},
 		{"a key is made", nil, makes("made"), signs("made")},
 		{"a key is made and shown", nil, makes("shown"), func() error { return do(ctx, app, api.KeyShow, api.KeyQuery{Key: "shown"}) }},
-		{"a key is made and shown to the program", nil, makes("own"), func() error { _, err := l.follower.ShowKey(ctx, "own"); return err }},
+		{"a key is made and shown to the program", nil, makes("own"), func() error { _, err := f.follower.ShowKey(ctx, "own"); return err }},
 		{"a key is made and listed", nil, makes("listed"), func() error {
 			var page api.Keys
 			_, err := app.Do(ctx, api.KeyList, api.KeyListQuery{Prefix: "listed"}, &page)
 			return some(len(page.Keys), err)
 		}},
 		{"a key is made and listed for the program", nil, makes("paged"), func() error {
-			page, err := l.follower.ListKeys(ctx, node.KeyFilter{Prefix: "paged"})
+			page, err := f.follower.ListKeys(ctx, node.KeyFilter{Prefix: "paged"})
 			return some(len(page.Keys), err)
 		}},
 		{"a key is rotated", makes("rotated"), named(api.KeyRotate, "rotated"), signs("rotated@2")},
 		{"a key is enabled", with("off", named(api.KeyDisable, "off")), named(api.KeyEnable, "off"), signs("off")},
-		{"a key is undeleted", with("gone", func() { clustertest.Must(l.t, l.leader.DeleteKey(ctx, "gone", 0)) }), named(api.KeyUndelete, "gone"), signs("gone")},
+		{"a key is undeleted", with("gone", func() { clustertest.Must(f.t, f.leader.DeleteKey(ctx, "gone", 0)) }), named(api.KeyUndelete, "gone"),
+			signs("gone")},
 		{"a limit is lifted", with("rare", func() {
-			l.must(api.ClientLimit, api.ClientLimitRequest{Client: "app", Limit: api.Limit{Keys: "rare", Count: 1, PerSeconds: 3600}})
-			l.settle()
-			clustertest.Must(l.t, sign(ctx, app, "rare", "the only one"))
-		}), func() { l.must(api.ClientUnlimit, api.ClientUnlimitRequest{Client: "app", Keys: "rare"}) }, signs("rare")},
-		{"a rule is removed", with("freed", func() { l.rule("freed", 1) }), func() { l.rule("freed", 0) }, signs("freed")},
+			f.must(api.ClientLimit, api.ClientLimitRequest{Client: "app", Limit: api.Limit{Keys: "rare", Count: 1, PerSeconds: 3600}})
+			f.settle()
+			clustertest.Must(f.t, sign(ctx, app, "rare", "the only one"))
+		}), func() { f.must(api.ClientUnlimit, api.ClientUnlimitRequest{Client: "app", Keys: "rare"}) }, signs("rare")},
+		{"a rule is removed", with("freed", func() { f.rule("freed", 1) }), func() { f.rule("freed", 0) }, signs("freed")},
 		{"a use is approved", with("ruled", func() {
-			l.rule("ruled", 1)
-			l.settle()
-			l.wantCode("before the approval", signs("ruled")(), api.CodeUnapproved)
-		}), l.approveUses, signs("ruled")},
+			f.rule("ruled", 1)
+			f.settle()
+			f.wantCode("before the approval", signs("ruled")(), api.CodeUnapproved)
+		}), f.approveUses, signs("ruled")},
 		{"a ceremony is opened", nil, open, func() error { return do(ctx, operator, api.CeremonyShow, api.CeremonyQuery{ID: opened.ID.String()}) }},
-		{"a ceremony is opened and shown to the program", nil, open, func() error { _, err := l.follower.Ceremony(ctx, opened.ID); return err }},
+		{"a ceremony is opened and shown to the program", nil, open, func() error { _, err := f.follower.Ceremony(ctx, opened.ID); return err }},
 		{"an operator is added", nil, func() {
-			cluster, _ := l.leader.View().Cluster()
-			proposal := fsm.Proposal{Approvals: 1, Policy: cluster.Policy, Operators: []fsm.Operator{l.Operators[0].Public(), second.Public()}}
-			govern, err := l.leader.OpenGovern(ctx, proposal, node.CeremonyOptions{})
-			clustertest.Must(l.t, err)
-			l.Approve(govern.ID, 1)
-			l.Done(govern.ID)
-		}, func() error { return do(ctx, clustertest.Dial(l.Cluster, second, l.follower), api.MemberList, nil) }},
+			cluster, _ := f.leader.View().Cluster()
+			proposal := fsm.Proposal{Approvals: 1, Policy: cluster.Policy, Operators: []fsm.Operator{f.Operators[0].Public(), second.Public()}}
+			govern, err := f.leader.OpenGovern(ctx, proposal, node.CeremonyOptions{})
+			clustertest.Must(f.t, err)
+			f.Approve(govern.ID, 1)
+			f.Done(govern.ID)
+		}, func() error { return do(ctx, clustertest.Dial(f.Cluster, second, f.follower), api.MemberList, nil) }},
 	}
 }
 
-func (l *fixture) prepare(grants []grant) {
+func (f *fixture) prepare(grants []grant) {
 	for _, g := range grants {
 		if g.before != nil {
 			g.before()
 		}
 	}
-	l.settle()
+	f.settle()
 }
 
 func TestAFollowerThatLagsRefusesNothingThatWasGranted(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
-		l := start(t, nodetest.Options{})
-		grants := l.grants()
-		l.prepare(grants)
-		l.Network.Delay(l.leader.Host, l.follower.Host, 80*time.Millisecond)
+		f := start(t, nodetest.Options{})
+		grants := f.grants()
+		f.prepare(grants)
+		f.Network.Delay(f.leader.Host, f.follower.Host, 80*time.Millisecond)
 		for _, g := range grants {
 			g.change()
 			if err := g.ask(); err != nil {
 				t.Errorf("%s: %v", g.name, err)
 			}
-			l.settle()
+			f.settle()
 		}
 	})
 }
@@ -124,44 +126,45 @@ func TestAFollowerThatLagsRefusesNothingThatWasGranted(t *testing.T) {
 func TestAFollowerThatLagsFindsTheVersionOfASignatureOrCiphertext(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
-		l, ctx := start(t, nodetest.Options{}), t.Context()
-		l.create("aes", hsm.AES256)
-		l.settle()
-		l.Network.Delay(l.leader.Host, l.follower.Host, 80*time.Millisecond)
-		app := clustertest.Dial(l.Cluster, l.app, l.follower)
-		key, err := l.leader.RotateKey(ctx, "k", node.RequestID{})
-		clustertest.Must(l.t, err)
+		f, ctx := start(t, nodetest.Options{}), t.Context()
+		f.create("aes", hsm.AES256)
+		f.settle()
+		f.Network.Delay(f.leader.Host, f.follower.Host, 80*time.Millisecond)
+		app := clustertest.Dial(f.Cluster, f.app, f.follower)
+		key, err := f.leader.RotateKey(ctx, "k", node.RequestID{})
+		clustertest.Must(f.t, err)
 		signature, err := key.Sign(nil, digest("text"), crypto.SHA256)
-		clustertest.Must(l.t, err)
+		clustertest.Must(f.t, err)
 		var verified api.VerifyResponse
-		if _, err = app.Do(ctx, api.KeyVerify, api.VerifyRequest{Key: "k", Hash: "sha256", Input: digest("text"), Signature: signature}, &verified); err != nil || !verified.Valid {
+		if _, err = app.Do(ctx, api.KeyVerify, api.VerifyRequest{Key: "k", Hash: "sha256", Input: digest("text"), Signature: signature},
+			&verified); err != nil || !verified.Valid {
 			t.Errorf("verify: %+v, %v", verified, err)
 		}
-		l.must(api.KeyRotate, api.KeyRequest{Key: "aes"})
-		sealed, err := l.operator.Encrypt(ctx, "aes", []byte("text"), nil)
-		clustertest.Must(l.t, err)
+		f.must(api.KeyRotate, api.KeyRequest{Key: "aes"})
+		sealed, err := f.operator.Encrypt(ctx, "aes", []byte("text"), nil)
+		clustertest.Must(f.t, err)
 		_, err = app.Decrypt(ctx, "aes", sealed.Ciphertext, nil)
-		clustertest.Must(l.t, err)
+		clustertest.Must(f.t, err)
 	})
 }
 
 func TestAFollowerThatIsCutOffSaysToTryAgain(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
-		l := start(t, nodetest.Options{})
-		grants := l.grants()
-		l.prepare(grants)
-		l.cutOff(l.follower)
+		f := start(t, nodetest.Options{})
+		grants := f.grants()
+		f.prepare(grants)
+		f.cutOff(f.follower)
 		for _, g := range grants {
 			g.change()
-			l.wantCode(g.name, g.ask(), api.CodeNoQuorum)
+			f.wantCode(g.name, g.ask(), api.CodeNoQuorum)
 		}
-		if err := sign(t.Context(), clustertest.Dial(l.Cluster, l.app, l.follower), "k", "text"); err != nil {
+		if err := sign(t.Context(), clustertest.Dial(f.Cluster, f.app, f.follower), "k", "text"); err != nil {
 			t.Errorf("a key that the node knows: %v", err)
 		}
-		for _, members := range [][]*nodetest.Member{{l.follower}, {l.follower, l.leader}} {
+		for _, members := range [][]*nodetest.Member{{f.follower}, {f.follower, f.leader}} {
 			var page api.Keys
-			answer, err := clustertest.Dial(l.Cluster, l.app, members...).Do(t.Context(), api.KeyList, api.KeyListQuery{}, &page)
+			answer, err := clustertest.Dial(f.Cluster, f.app, members...).Do(t.Context(), api.KeyList, api.KeyListQuery{}, &page)
 			if err != nil || len(page.Keys) == 0 || (answer.StateAge == 0) != (len(members) > 1) {
 				t.Errorf("a client of %d nodes lists %d keys by a state of %v ago: %v", len(members), len(page.Keys), answer.StateAge, err)
 			}
@@ -175,14 +178,14 @@ func TestANodeWithoutAStateSaysToTryAgain(t *testing.T) {
 		t.Skip("a member of a host has a state after this start")
 	}
 	synctest.Test(t, func(t *testing.T) {
-		l, ctx := start(t, nodetest.Options{}), t.Context()
-		l.CrashAll(l.Members...)
-		l.follower.Start()
+		f, ctx := start(t, nodetest.Options{}), t.Context()
+		f.CrashAll(f.Members...)
+		f.follower.Start()
 		time.Sleep(30 * time.Second)
-		if _, known := l.follower.View().Cluster(); known {
+		if _, known := f.follower.View().Cluster(); known {
 			t.Fatal("the node has a state")
 		}
-		operator := clustertest.Dial(l.Cluster, l.Operators[0], l.follower)
+		operator := clustertest.Dial(f.Cluster, f.Operators[0], f.follower)
 		for _, route := range api.Routes() {
 			if route.Method != "GET" || route.May(api.Anyone) {
 				continue
@@ -193,19 +196,19 @@ func TestANodeWithoutAStateSaysToTryAgain(t *testing.T) {
 					t.Errorf("%s: %v", route.Name, err)
 				}
 			default:
-				l.wantCode(route.Name, err, api.CodeNoQuorum)
+				f.wantCode(route.Name, err, api.CodeNoQuorum)
 			}
 		}
-		_, err := l.follower.ListKeys(ctx, node.KeyFilter{})
-		l.leader = l.follower // which explains the errors
-		l.wantCode("ListKeys", err, api.CodeNoQuorum)
-		_, err = l.follower.ShowKeys(ctx, "")
-		l.wantCode("ShowKeys", err, api.CodeNoQuorum)
+		_, err := f.follower.ListKeys(ctx, node.KeyFilter{})
+		f.leader = f.follower // which explains the errors
+		f.wantCode("ListKeys", err, api.CodeNoQuorum)
+		_, err = f.follower.ShowKeys(ctx, "")
+		f.wantCode("ShowKeys", err, api.CodeNoQuorum)
 		if !errors.Is(err, local.ErrNothingYet) {
 			t.Errorf("ShowKeys does not say that the node has no state: %v", err)
 		}
-		_, err = l.follower.CallerOf(l.app.Public().Fingerprint())
-		l.wantCode("CallerOf", err, api.CodeNoQuorum)
+		_, err = f.follower.CallerOf(f.app.Public().Fingerprint())
+		f.wantCode("CallerOf", err, api.CodeNoQuorum)
 	})
 }
 
@@ -213,13 +216,13 @@ func TestANodeWithoutAStateSaysToTryAgain(t *testing.T) {
 func TestStrangersShareTheQuestionsToTheLeader(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
-		l := start(t, nodetest.Options{})
-		l.settle()
-		l.Network.Delay(l.leader.Host, l.follower.Host, 100*time.Millisecond)
-		stranger, began := clustertest.Dial(l.Cluster, nodetest.NewOperator("stranger"), l.follower), time.Now()
+		f := start(t, nodetest.Options{})
+		f.settle()
+		f.Network.Delay(f.leader.Host, f.follower.Host, 100*time.Millisecond)
+		stranger, began := clustertest.Dial(f.Cluster, nodetest.NewOperator("stranger"), f.follower), time.Now()
 		var asking sync.WaitGroup
 		for range 50 {
-			asking.Go(func() { l.wantCode("a stranger", do(t.Context(), stranger, api.KeyList, nil), api.CodeForbidden) })
+			asking.Go(func() { f.wantCode("a stranger", do(t.Context(), stranger, api.KeyList, nil), api.CodeForbidden) })
 		}
 		if asking.Wait(); time.Since(began) > time.Second {
 			t.Errorf("50 refusals took %v", time.Since(began))

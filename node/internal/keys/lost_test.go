@@ -375,7 +375,8 @@ func TestAnImportedBackupKeepsNumbers(t *testing.T) {
 		}
 		report, err := keybackup.Import(ctx, noRules, full, keybackup.Options{})
 		if said := fmt.Sprint(report.LeftOut); !errors.Is(err, keybackup.ErrNeedsRule) || report.Imported != 2 || len(report.LeftOut) != 4 ||
-			!strings.Contains(said, "gone:") || !strings.Contains(said, "k@4:") || !strings.Contains(said, "ruled:") || !strings.Contains(fmt.Sprint(report.Notes), "k@3:") {
+			!strings.Contains(said, "gone:") || !strings.Contains(said, "k@4:") || !strings.Contains(said, "ruled:") ||
+			!strings.Contains(fmt.Sprint(report.Notes), "k@3:") {
 			t.Fatalf("%+v, %v", report, err)
 		}
 		h.numbers("ruled")

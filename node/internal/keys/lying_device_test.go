@@ -84,23 +84,23 @@ func (d *lyingDevice) ECDH(ctx context.Context, slot hsm.Slot, point []byte) (*h
 }
 
 // lie replaces a member's device by such a device.
-func lie(l *clustertest.Fixture, m *nodetest.Member) *lyingDevice {
-	l.T.Helper()
+func lie(f *clustertest.Fixture, m *nodetest.Member) *lyingDevice {
+	f.T.Helper()
 	m.Close()
 	device := newLyingDevice(m.Device)
 	m.Config.Device.Device = device
 	m.Start()
-	l.Leader()
-	l.Ready(m)
+	f.Leader()
+	f.Ready(m)
 	return device
 }
 
 // startLying starts one member with such a device, with this number of slots.
 func startLying(t *testing.T, slots int) (*clustertest.Fixture, *nodetest.Member, *lyingDevice) {
 	t.Helper()
-	l := clustertest.Start(t, 1, nodetest.Options{Slots: slots})
-	m := l.Members[0]
-	return l, m, lie(l, m)
+	f := clustertest.Start(t, 1, nodetest.Options{Slots: slots})
+	m := f.Members[0]
+	return f, m, lie(f, m)
 }
 
 // If the wrapped form of a new key is that of another key, the new key is not
@@ -110,7 +110,7 @@ func TestABackupThatIsNotTheKeyMakesNone(t *testing.T) {
 	for _, keyType := range []hsm.KeyType{hsm.ECDSAP256, hsm.AES256} {
 		t.Run(string(keyType), func(t *testing.T) {
 			synctest.Test(t, func(t *testing.T) {
-				l, m, device := startLying(t, 0)
+				f, m, device := startLying(t, 0)
 				var first []byte
 				device.tell(lies{wraps: func(blob []byte) []byte {
 					if first == nil {
@@ -118,7 +118,7 @@ func TestABackupThatIsNotTheKeyMakesNone(t *testing.T) {
 					}
 					return first
 				}})
-				l.Create(m, "first", keyType)
+				f.Create(m, "first", keyType)
 				if _, err := m.CreateKey(t.Context(), node.KeySpec{Name: "second", Type: keyType}); err == nil {
 					t.Error("a key was acknowledged although its blob is that of another key")
 				}
@@ -126,7 +126,7 @@ func TestABackupThatIsNotTheKeyMakesNone(t *testing.T) {
 					t.Error("it is in the state")
 				}
 				device.tell(lies{})
-				l.Create(m, "second", keyType)
+				f.Create(m, "second", keyType)
 			})
 		})
 	}
@@ -168,9 +168,9 @@ func TestALoadedKeyIsProven(t *testing.T) {
 	} {
 		t.Run(name, func(t *testing.T) {
 			synctest.Test(t, func(t *testing.T) {
-				l, m, device := startLying(t, 2)
-				key := l.Create(m, "a", test.keyType)
-				l.Create(m, "b", test.keyType) // its proof takes the slot of the first key
+				f, m, device := startLying(t, 2)
+				key := f.Create(m, "a", test.keyType)
+				f.Create(m, "b", test.keyType) // its proof takes the slot of the first key
 				row, _ := m.View().Key("b")
 				other, _ := m.View().Version(row.ID, 1)
 				device.tell(test.lies(other.Material.Blob, key.Public()))
@@ -193,8 +193,8 @@ func TestALoadedKeyIsProven(t *testing.T) {
 func TestACreationWaitsForItsDevice(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
-		l := clustertest.Start(t, 1, nodetest.Options{})
-		m := l.Members[0]
+		f := clustertest.Start(t, 1, nodetest.Options{})
+		m := f.Members[0]
 		m.Device.Plan(hsmtest.Plan{Op: hsmtest.OpSync, Times: -1})
 		spec := node.KeySpec{Name: "k", Type: hsm.Ed25519, RequestID: clustertest.RequestID(7)}
 		if _, err := m.CreateKey(t.Context(), spec); !errors.Is(err, node.ErrOutcomeUnknown) {
@@ -212,15 +212,15 @@ func TestACreationWaitsForItsDevice(t *testing.T) {
 func TestACreationIsRepeatedWithoutItsDevice(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
-		l := clustertest.Start(t, 1, nodetest.Options{})
-		m := l.Members[0]
+		f := clustertest.Start(t, 1, nodetest.Options{})
+		m := f.Members[0]
 		m.Device.Plan(hsmtest.Plan{Op: hsmtest.OpSync, Times: -1})
 		spec := node.KeySpec{Name: "k", Type: hsm.Ed25519, RequestID: clustertest.RequestID(7)}
 		if _, err := m.CreateKey(t.Context(), spec); !errors.Is(err, node.ErrOutcomeUnknown) {
 			t.Errorf("created: %v", err)
 		}
 		m.Device.Plan(hsmtest.Plan{Times: -1, Err: &hsm.Error{Op: "info", Err: hsm.ErrGone}})
-		l.Eventually("the device is missed", func() bool { return clustertest.CountedObjects(m.Node).Slots == 0 })
+		f.Eventually("the device is missed", func() bool { return clustertest.CountedObjects(m.Node).Slots == 0 })
 		if _, err := m.CreateKey(t.Context(), spec); err != nil {
 			t.Errorf("again: %v", err)
 		}
@@ -231,22 +231,22 @@ func TestACreationIsRepeatedWithoutItsDevice(t *testing.T) {
 func TestDestroyWaitsForAUse(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
-		l := clustertest.Start(t, 1, nodetest.Options{})
-		m := l.Members[0]
-		key := l.Create(m, "k", hsm.Ed25519)
+		f := clustertest.Start(t, 1, nodetest.Options{})
+		m := f.Members[0]
+		key := f.Create(m, "k", hsm.Ed25519)
 		goOn, signed := clustertest.SignUpTo(t, m, key, hsmtest.OpSign)
 		if err := m.DeleteKey(t.Context(), "k", time.Millisecond); err != nil {
 			t.Fatal(err)
 		}
 		time.Sleep(time.Minute)
-		if n := len(l.Objects(m)); n != 1 {
+		if n := len(f.Objects(m)); n != 1 {
 			t.Errorf("%d objects: it was deleted in the middle of a signature", n)
 		}
 		close(goOn)
 		if err := <-signed; err != nil {
 			t.Errorf("the signature that was under way: %v", err)
 		}
-		l.Eventually("it is deleted", func() bool { return len(l.Objects(m)) == 0 })
+		f.Eventually("it is deleted", func() bool { return len(f.Objects(m)) == 0 })
 	})
 }
 
@@ -255,13 +255,13 @@ func TestDestroyWaitsForAUse(t *testing.T) {
 func TestAForwardedUseIsCheckedAndGoesNoFurther(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
-		l := clustertest.Start(t, 3, nodetest.Options{Policy: fsm.Policy{Copies: 3}})
+		f := clustertest.Start(t, 3, nodetest.Options{Policy: fsm.Policy{Copies: 3}})
 		var devices []*lyingDevice
-		for _, m := range l.Members {
-			devices = append(devices, lie(l, m))
+		for _, m := range f.Members {
+			devices = append(devices, lie(f, m))
 		}
-		m := l.Members[0]
-		key := l.Create(m, "k", hsm.ECDSAP256)
+		m := f.Members[0]
+		key := f.Create(m, "k", hsm.ECDSAP256)
 		gone := func(input []byte) ([]byte, error) {
 			return nil, &hsm.Error{Op: "sign", Device: "test", Err: hsm.ErrGone}
 		}
@@ -286,7 +286,7 @@ func TestAForwardedUseIsCheckedAndGoesNoFurther(t *testing.T) {
 		}
 		for i := range asked {
 			if n := asked[i].Load(); n != 1 {
-				t.Errorf("%s was asked %d times", l.Members[i].Name, n)
+				t.Errorf("%s was asked %d times", f.Members[i].Name, n)
 			}
 		}
 	})

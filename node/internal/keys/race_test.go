@@ -24,18 +24,18 @@ func TestTheSameRequestAtAnotherNode(t *testing.T) {
 		for _, op := range []hsmtest.Op{hsmtest.OpWrap, hsmtest.OpDelete} { // the first case leaves one object, the second two
 			t.Run(string(keyType)+" "+string(op), func(t *testing.T) {
 				synctest.Test(t, func(t *testing.T) {
-					l := clustertest.Start(t, 3, nodetest.Options{})
-					died, other := l.Members[0], l.Members[1]
+					f := clustertest.Start(t, 3, nodetest.Options{})
+					died, other := f.Members[0], f.Members[1]
 					spec := node.KeySpec{Name: "k", Type: keyType, RequestID: clustertest.RequestID(7)}
-					l.CrashDuring(died, hsmtest.Plan{Op: op}, func(ctx context.Context) { died.CreateKey(ctx, spec) })
-					if len(l.Objects(died)) == 0 {
+					f.CrashDuring(died, hsmtest.Plan{Op: op}, func(ctx context.Context) { died.CreateKey(ctx, spec) })
+					if len(f.Objects(died)) == 0 {
 						t.Fatal("the crash must leave an object")
 					}
-					l.Leader()
-					l.Eventually("the other node makes it", func() bool { _, err := other.CreateKey(t.Context(), spec); return err == nil })
+					f.Leader()
+					f.Eventually("the other node makes it", func() bool { _, err := other.CreateKey(t.Context(), spec); return err == nil })
 					died.Start()
-					l.AwaitTidy(died)
-					l.Eventually("it holds the key", func() bool {
+					f.AwaitTidy(died)
+					f.Eventually("it holds the key", func() bool {
 						o := clustertest.CountedObjects(died.Node)
 						return o.Resident == 1 && o.Orphans == 0 && len(o.Aside) == 0
 					})
@@ -50,18 +50,18 @@ func TestTheSameRequestAtAnotherNode(t *testing.T) {
 func TestWhatLostAgainstADestroyedKey(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
-		l := clustertest.Start(t, 3, nodetest.Options{})
-		died, other := l.Members[0], l.Members[1]
+		f := clustertest.Start(t, 3, nodetest.Options{})
+		died, other := f.Members[0], f.Members[1]
 		spec := node.KeySpec{Name: "k", Type: hsm.ECDSAP256, RequestID: clustertest.RequestID(7)}
-		l.CrashDuring(died, hsmtest.Plan{Op: hsmtest.OpWrap}, func(ctx context.Context) { died.CreateKey(ctx, spec) })
-		l.Leader()
-		l.Eventually("the other node makes it", func() bool { _, err := other.CreateKey(t.Context(), spec); return err == nil })
+		f.CrashDuring(died, hsmtest.Plan{Op: hsmtest.OpWrap}, func(ctx context.Context) { died.CreateKey(ctx, spec) })
+		f.Leader()
+		f.Eventually("the other node makes it", func() bool { _, err := other.CreateKey(t.Context(), spec); return err == nil })
 		if err := other.DeleteKey(t.Context(), "k", time.Millisecond); err != nil {
 			t.Fatal(err)
 		}
-		l.Eventually("it is destroyed", func() bool { return len(l.Objects(other)) == 0 })
+		f.Eventually("it is destroyed", func() bool { return len(f.Objects(other)) == 0 })
 		died.Start()
-		l.Eventually("nothing is left in the device", func() bool { return clustertest.CountedObjects(died.Node).Slots > 0 && len(l.Objects(died)) == 0 })
+		f.Eventually("nothing is left in the device", func() bool { return clustertest.CountedObjects(died.Node).Slots > 0 && len(f.Objects(died)) == 0 })
 	})
 }
 
@@ -70,17 +70,17 @@ func TestWhatLostAgainstADestroyedKey(t *testing.T) {
 func TestTheSameRequestLeftAtTwoNodes(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
-		l := clustertest.Start(t, 3, nodetest.Options{})
+		f := clustertest.Start(t, 3, nodetest.Options{})
 		spec := node.KeySpec{Name: "k", Type: hsm.ECDSAP256, RequestID: clustertest.RequestID(7)}
-		for _, m := range l.Members[:2] {
-			l.CrashDuring(m, hsmtest.Plan{Op: hsmtest.OpWrap}, func(ctx context.Context) { m.CreateKey(ctx, spec) })
+		for _, m := range f.Members[:2] {
+			f.CrashDuring(m, hsmtest.Plan{Op: hsmtest.OpWrap}, func(ctx context.Context) { m.CreateKey(ctx, spec) })
 		}
-		for _, m := range l.Members[:2] {
+		for _, m := range f.Members[:2] {
 			m.Start()
 		}
-		for _, m := range l.Members[:2] {
-			l.AwaitTidy(m)
-			l.Eventually("nothing is left", func() bool {
+		for _, m := range f.Members[:2] {
+			f.AwaitTidy(m)
+			f.Eventually("nothing is left", func() bool {
 				o := clustertest.CountedObjects(m.Node)
 				return o.Slots > 0 && o.Orphans == 0 && len(o.Aside) == 0
 			})
@@ -93,8 +93,8 @@ func TestTheSameRequestLeftAtTwoNodes(t *testing.T) {
 func TestTheSameRequestAtTwoNodesAtOnce(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
-		l := clustertest.Start(t, 3, nodetest.Options{})
-		m, leader := l.Follower(), l.Leader()
+		f := clustertest.Start(t, 3, nodetest.Options{})
+		m, leader := f.Follower(), f.Leader()
 		spec := node.KeySpec{Name: "k", Type: hsm.ECDSAP256, RequestID: clustertest.RequestID(7)}
 		var once sync.Once
 		m.Device.Hook(func(call hsmtest.Call) {
@@ -110,8 +110,8 @@ func TestTheSameRequestAtTwoNodesAtOnce(t *testing.T) {
 		if err != nil || !want.Public().(*ecdsa.PublicKey).Equal(key.Public()) {
 			t.Errorf("another key: %v", err)
 		}
-		for _, m := range l.Members {
-			l.AwaitTidy(m)
+		for _, m := range f.Members {
+			f.AwaitTidy(m)
 		}
 	})
 }
@@ -121,8 +121,8 @@ func TestTheSameRequestAtTwoNodesAtOnce(t *testing.T) {
 func TestARequestThatIsUnderWay(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
-		l := clustertest.Start(t, 3, nodetest.Options{})
-		m := l.Follower()
+		f := clustertest.Start(t, 3, nodetest.Options{})
+		m := f.Follower()
 		spec := node.KeySpec{Name: "k", Type: hsm.ECDSAP256, RequestID: clustertest.RequestID(7)}
 		var callers sync.WaitGroup
 		for range 4 {
@@ -133,7 +133,7 @@ func TestARequestThatIsUnderWay(t *testing.T) {
 			})
 		}
 		callers.Wait()
-		l.Signs(m, "k")
-		l.AwaitTidy(m)
+		f.Signs(m, "k")
+		f.AwaitTidy(m)
 	})
 }

@@ -55,7 +55,8 @@ func TestWaitsBeginAgainAtARestore(t *testing.T) {
 			t.Fatal(err)
 		}
 		time.Sleep(fsm.DefaultDeleteWait)
-		if err := clustertest.Restore(t, c, c.Members[0], file, old, clustertest.SignedBy(t, old, c.Operators...)); err == nil || !strings.Contains(err.Error(), "make a new plan") {
+		if err := clustertest.Restore(t, c, c.Members[0], file, old, clustertest.SignedBy(t, old, c.Operators...)); err == nil ||
+			!strings.Contains(err.Error(), "make a new plan") {
 			t.Fatalf("a plan whose waits are over: %v", err)
 		}
 		plan := clustertest.RestoreAll(t, c, c.Members[:2], file, node.RestoreOptions{AcceptLoss: true})
@@ -68,26 +69,26 @@ func TestWaitsBeginAgainAtARestore(t *testing.T) {
 func TestWaitsBeginAgainAfterAPutBack(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
-		l := clustertest.Start(t, 3, nodetest.Options{Hosted: true})
-		l.Create(l.Leader(), "tables", hsm.AES256)
-		if err := l.Leader().DeleteKey(t.Context(), "tables", 30*time.Second); err != nil {
+		f := clustertest.Start(t, 3, nodetest.Options{Hosted: true})
+		f.Create(f.Leader(), "tables", hsm.AES256)
+		if err := f.Leader().DeleteKey(t.Context(), "tables", 30*time.Second); err != nil {
 			t.Fatal(err)
 		}
-		l.RestoreHost(func() {
-			if err := l.Leader().UndeleteKey(t.Context(), "tables"); err != nil {
+		f.RestoreHost(func() {
+			if err := f.Leader().UndeleteKey(t.Context(), "tables"); err != nil {
 				t.Fatal(err)
 			}
 		})
-		l.Follower().Crash()
-		plan, err := l.Leader().PlanNewIncarnation(t.Context(), "")
+		f.Follower().Crash()
+		plan, err := f.Leader().PlanNewIncarnation(t.Context(), "")
 		if err == nil {
-			err = l.Leader().BeginIncarnation(t.Context(), plan, clustertest.SignedBy(t, plan, l.Operators...))
+			err = f.Leader().BeginIncarnation(t.Context(), plan, clustertest.SignedBy(t, plan, f.Operators...))
 		}
 		if err != nil {
 			t.Fatal(err)
 		}
 		time.Sleep(45 * time.Second)
-		wantNewWait(t, l.Leader(), plan, "tables")
+		wantNewWait(t, f.Leader(), plan, "tables")
 	})
 }
 
@@ -168,17 +169,17 @@ func TestAMemberWithoutThePinAsksTheOthers(t *testing.T) {
 func TestAProgramGoesOnWaitingAfterAPutBack(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
-		l := clustertest.Start(t, 3, nodetest.Options{Hosted: true, Operators: 3})
-		l.Create(l.Leader(), "root", hsm.ECDSAP256)
-		m := l.Leader()
-		r, ended := ruled{l.Cluster, t}, make(chan error, 1)
-		l.RestoreHost(func() {
+		f := clustertest.Start(t, 3, nodetest.Options{Hosted: true, Operators: 3})
+		f.Create(f.Leader(), "root", hsm.ECDSAP256)
+		m := f.Leader()
+		r, ended := ruled{f.Cluster, t}, make(chan error, 1)
+		f.RestoreHost(func() {
 			r.setRule("root")
 			go func() {
 				ended <- m.DeleteKey(node.WithApproval(t.Context(), node.ApprovalOptions{Wait: time.Hour}), "root", time.Hour)
 			}()
 		})
-		l.GoOn(t)
+		f.GoOn(t)
 		time.Sleep(10 * time.Second)
 		if len(ended) > 0 {
 			t.Fatalf("the caller did not go on waiting: %v", <-ended)

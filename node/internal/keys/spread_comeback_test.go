@@ -69,12 +69,12 @@ func TestADeviceThatComesBackGetsWork(t *testing.T) {
 		"a card hangs for long":     {away: hangs(13 * time.Second), cancellable: true, fails: true},
 		"a module hangs":            {away: hangs(5 * time.Second), asked: true},
 		"the key names its client":  {away: hangs(5 * time.Second), cancellable: true, named: true},
-		"another node is paused": {away: func(l *clustertest.Fixture, m *nodetest.Member, _ *slowDevice) {
-			l.Network.Hang(m.Host)
+		"another node is paused": {away: func(f *clustertest.Fixture, m *nodetest.Member, _ *slowDevice) {
+			f.Network.Hang(m.Host)
 			time.Sleep(5 * time.Second)
-			l.Network.HealAll()
+			f.Network.HealAll()
 		}},
-		"another node makes a key": {away: func(l *clustertest.Fixture, m *nodetest.Member, _ *slowDevice) { l.Create(m, "long", hsm.RSA2048) }},
+		"another node makes a key": {away: func(f *clustertest.Fixture, m *nodetest.Member, _ *slowDevice) { f.Create(m, "long", hsm.RSA2048) }},
 	} {
 		t.Run(what, func(t *testing.T) {
 			t.Parallel()
@@ -83,23 +83,23 @@ func TestADeviceThatComesBackGetsWork(t *testing.T) {
 			}
 			synctest.Test(t, func(t *testing.T) {
 				devices := equalDevices(4, takes)
-				l := startSlowAs(t, devices, func(d *slowDevice) nodetest.Opener {
+				f := startSlowAs(t, devices, func(d *slowDevice) nodetest.Opener {
 					if c.cancellable {
 						return cancellable{d}.open
 					}
 					return d.open
 				})
-				m := l.Follower()
-				device := devices[slices.Index(l.Members, m)]
-				asked := slices.DeleteFunc(slices.Clone(l.Members), func(other *nodetest.Member) bool { return other == m && !c.asked })
+				m := f.Follower()
+				device := devices[slices.Index(f.Members, m)]
+				asked := slices.DeleteFunc(slices.Clone(f.Members), func(other *nodetest.Member) bool { return other == m && !c.asked })
 				sign := func(caller int) error {
 					at := asked[caller%len(asked)]
 					_, err := at.UseKey(t.Context(), at.Self(), node.KeyUse{Key: "k", Verb: fsm.Sign, Input: clustertest.Digest[:], Hash: crypto.SHA256})
 					return err
 				}
 				if c.named {
-					remote := l.Client()
-					key, err := remote.Key(t.Context(), l.createNamed())
+					remote := f.Client()
+					key, err := remote.Key(t.Context(), f.createNamed())
 					if err != nil {
 						t.Fatal(err)
 					}
@@ -129,22 +129,22 @@ func TestADeviceThatComesBackGetsWork(t *testing.T) {
 					}
 				}
 				time.Sleep(3 * time.Second) // until the nodes know how fast the devices are
-				twice, signed := l.uses()-done.Load(), done.Load()
-				reaches("while it is away", 3, func() { c.away(l.Fixture, m, device) })
+				twice, signed := f.uses()-done.Load(), done.Load()
+				reaches("while it is away", 3, func() { c.away(f.Fixture, m, device) })
 				before := device.uses.Load()
 				time.Sleep(1200 * time.Millisecond)
 				if uses := device.uses.Load() - before; uses < 5 {
 					t.Errorf("the device is back, and got %d uses", uses)
 				}
 				reaches("when it is back", 4, func() { time.Sleep(2 * time.Second) })
-				twice, signed = l.uses()-done.Load()-twice, done.Load()-signed
+				twice, signed = f.uses()-done.Load()-twice, done.Load()-signed
 				if t.Logf("%d of %d signatures were made twice", twice, signed); 100*twice >= signed {
 					t.Error("too many")
 				}
 				cancel()
 				callers.Wait()
 				time.Sleep(time.Second) // until every device is idle
-				if failed := metricsOf(t, l.Fixture, m)[failedSignatures]; (failed > 0) != c.fails {
+				if failed := metricsOf(t, f.Fixture, m)[failedSignatures]; (failed > 0) != c.fails {
 					t.Errorf("%v signatures count as failed", failed)
 				}
 			})
@@ -157,15 +157,16 @@ func TestACancelledUseIsNoFailure(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
 		const takes = 30 * time.Millisecond
-		l := startSlowAs(t, equalDevices(1, takes), func(d *slowDevice) nodetest.Opener { return cancellable{d}.open })
-		m := l.Members[0]
+		f := startSlowAs(t, equalDevices(1, takes), func(d *slowDevice) nodetest.Opener { return cancellable{d}.open })
+		m := f.Members[0]
 		failures := func(ctx context.Context) float64 {
 			t.Helper()
-			if _, err := m.UseKey(ctx, m.Self(), node.KeyUse{Key: "k", Verb: fsm.Sign, Input: clustertest.Digest[:], Hash: crypto.SHA256, Here: true}); err == nil {
+			if _, err := m.UseKey(ctx, m.Self(), node.KeyUse{Key: "k", Verb: fsm.Sign, Input: clustertest.Digest[:], Hash: crypto.SHA256,
+				Here: true}); err == nil {
 				t.Error("it is signed")
 			}
 			time.Sleep(takes)
-			return metricsOf(t, l.Fixture, m)[failedSignatures]
+			return metricsOf(t, f.Fixture, m)[failedSignatures]
 		}
 		ctx, cancel := context.WithCancel(t.Context())
 		time.AfterFunc(takes/2, cancel)

@@ -38,15 +38,16 @@ func TestOthersWorkForADevice(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
 		const takes = 30 * time.Millisecond
-		l := startSlow(t, equalDevices(4, takes)...)
-		m := l.Members[0]
+		f := startSlow(t, equalDevices(4, takes)...)
+		m := f.Members[0]
 		var done atomic.Int64
 		var working sync.WaitGroup
 		ctx, cancel := context.WithCancel(t.Context())
 		for range 16 {
 			working.Go(func() {
 				for ctx.Err() == nil {
-					if _, err := m.UseKey(t.Context(), m.Self(), node.KeyUse{Key: "k", Verb: fsm.Sign, Input: clustertest.Digest[:], Hash: crypto.SHA256}); err != nil {
+					if _, err := m.UseKey(t.Context(), m.Self(),
+						node.KeyUse{Key: "k", Verb: fsm.Sign, Input: clustertest.Digest[:], Hash: crypto.SHA256}); err != nil {
 						t.Error(err)
 					}
 					done.Add(1)
@@ -77,7 +78,7 @@ func TestOthersWorkForADevice(t *testing.T) {
 		m.Device.Plan(hsmtest.Plan{Times: -1, Err: &hsm.Error{Op: "any", Device: "test", Err: hsm.ErrGone}})
 		rate("one is gone", 3)
 		m.Device.Heal()
-		l.Ready(m)
+		f.Ready(m)
 		rate("it is back", 4)
 		cancel()
 		working.Wait()
@@ -89,14 +90,14 @@ func TestDevicesShareEveryOperation(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
 		const takes = 30 * time.Millisecond
-		l := startSlow(t, equalDevices(3, takes)...)
-		m := l.Members[0]
-		l.Create(m, "a", hsm.AES256)
-		everywhere(l.Fixture, "a")
+		f := startSlow(t, equalDevices(3, takes)...)
+		m := f.Members[0]
+		f.Create(m, "a", hsm.AES256)
+		everywhere(f.Fixture, "a")
 		if _, err := m.CreateKey(t.Context(), node.KeySpec{Name: "r", Type: hsm.RSA2048, Usage: fsm.Encrypt | fsm.Decrypt}); err != nil {
 			t.Fatal(err)
 		}
-		everywhere(l.Fixture, "r")
+		everywhere(f.Fixture, "r")
 		use := func(u node.KeyUse) func() ([]byte, error) {
 			return func() ([]byte, error) {
 				used, err := m.UseKey(t.Context(), m.Self(), u)
@@ -152,16 +153,16 @@ func TestDevicesShareABatch(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
 		const takes = 30 * time.Millisecond
-		l := startSlow(t, equalDevices(5, takes)...)
-		remote := l.Client()
+		f := startSlow(t, equalDevices(5, takes)...)
+		remote := f.Client()
 		request := api.SignRequest{Key: "k", Hash: api.SHA256}
 		for i := range api.MaxInputs {
 			sum := sha256.Sum256(binary.BigEndian.AppendUint64(nil, uint64(i)))
 			request.Inputs = append(request.Inputs, sum[:])
 		}
 		time.Sleep(time.Minute) // until the nodes have reported their devices
-		index := l.Leader().View().Index()
-		before, began := l.uses(), time.Now()
+		index := f.Leader().View().Index()
+		before, began := f.uses(), time.Now()
 		var response api.SignResponse
 		if _, err := remote.Do(t.Context(), api.KeySign, request, &response); err != nil {
 			t.Fatal(err)
@@ -170,18 +171,18 @@ func TestDevicesShareABatch(t *testing.T) {
 			t.Fatalf("%d signatures of %d digests", len(response.Signatures), len(request.Inputs))
 		}
 		took, could := time.Since(began), api.MaxInputs*takes/5
-		t.Logf("%v, %d uses", took, l.uses()-before)
+		t.Logf("%v, %d uses", took, f.uses()-before)
 		if took > could*100/95 {
 			t.Errorf("it took %v, and the devices could do it in %v", took, could)
 		}
-		if more := l.uses() - before - api.MaxInputs; more > 10 {
+		if more := f.uses() - before - api.MaxInputs; more > 10 {
 			t.Errorf("%d signatures were made twice", more)
 		}
 		time.Sleep(time.Minute) // a report would have come by then
-		if now := l.Leader().View().Index(); now != index {
+		if now := f.Leader().View().Index(); now != index {
 			t.Errorf("the log has grown from %d to %d entries", index, now)
 		}
-		key, err := l.Leader().Key(t.Context(), "k")
+		key, err := f.Leader().Key(t.Context(), "k")
 		if err != nil {
 			t.Fatal(err)
 		}
@@ -212,10 +213,10 @@ func TestALongValueIsEncryptedOnce(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
 		devices := equalDevices(3, 30*time.Millisecond)
-		l := clustertest.Start(t, len(devices), nodetest.Options{Plug: func(member int) nodetest.Opener { return blockwise{devices[member]}.open }})
-		m := l.Members[0]
-		l.Create(m, "a", hsm.AES256)
-		everywhere(l, "a")
+		f := clustertest.Start(t, len(devices), nodetest.Options{Plug: func(member int) nodetest.Opener { return blockwise{devices[member]}.open }})
+		m := f.Members[0]
+		f.Create(m, "a", hsm.AES256)
+		everywhere(f, "a")
 		sizes := []int{16, 16, 16, 16, 16, 16, 16, 16, 1000}
 		rounds := func(n int) (uses int) {
 			for _, d := range devices {
@@ -253,10 +254,10 @@ func TestASoftwareDeviceKeepsItsUses(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
 		devices := equalDevices(3, 5*time.Millisecond)
-		l := clustertest.Start(t, len(devices), nodetest.Options{Plug: func(member int) nodetest.Opener { return inSoftware{devices[member]}.open }})
-		m := l.Members[0]
-		l.Create(m, "k", hsm.ECDSAP256)
-		everywhere(l, "k")
+		f := clustertest.Start(t, len(devices), nodetest.Options{Plug: func(member int) nodetest.Opener { return inSoftware{devices[member]}.open }})
+		m := f.Members[0]
+		f.Create(m, "k", hsm.ECDSAP256)
+		everywhere(f, "k")
 		var callers sync.WaitGroup
 		for range 8 {
 			callers.Go(func() {
@@ -273,9 +274,9 @@ func TestASoftwareDeviceKeepsItsUses(t *testing.T) {
 }
 
 // wantGauges compares the gauges of a member's device with a load. The capacity may differ by 5 %.
-func wantGauges(t *testing.T, l *clustertest.Fixture, m *nodetest.Member, want api.DeviceLoad) {
+func wantGauges(t *testing.T, f *clustertest.Fixture, m *nodetest.Member, want api.DeviceLoad) {
 	t.Helper()
-	all := metricsOf(t, l, m)
+	all := metricsOf(t, f, m)
 	for name, value := range map[string]int{"waiting": want.Waiting, "under_way": want.UnderWay, "at_once": want.AtOnce} {
 		if got, ok := all["keycustodian_device_"+name]; !ok || got != float64(value) {
 			t.Errorf("%s: the gauge %s is %v, want %d", m.Name, name, got, value)
@@ -291,20 +292,20 @@ func TestTheLoadOfTokensIsShown(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
 		const fast, slow = 20 * time.Millisecond, 100 * time.Millisecond
-		l := startSlow(t, newSlowDevice(fast, 1), newSlowDevice(slow, 1), newSlowDevice(slow, 4))
+		f := startSlow(t, newSlowDevice(fast, 1), newSlowDevice(slow, 1), newSlowDevice(slow, 4))
 		time.Sleep(time.Minute) // the keys of the beginning were proven before
-		for i, load := range clustertest.DeviceLoads(t, l.Fixture) {
+		for i, load := range clustertest.DeviceLoads(t, f.Fixture) {
 			if load == nil || *load != (api.DeviceLoad{AtOnce: 1}) {
 				t.Errorf("device %d has nothing to do: %+v", i, load)
 			}
-			wantGauges(t, l.Fixture, l.Members[i], api.DeviceLoad{AtOnce: 1, Capacity: -1})
+			wantGauges(t, f.Fixture, f.Members[i], api.DeviceLoad{AtOnce: 1, Capacity: -1})
 		}
 		ctx, cancel := context.WithCancel(t.Context())
 		var callers sync.WaitGroup
 		defer callers.Wait()
 		defer cancel()
 		use := node.KeyUse{Key: "k", Verb: fsm.Sign, Input: clustertest.Digest[:], Hash: crypto.SHA256, Here: true}
-		for _, m := range l.Members {
+		for _, m := range f.Members {
 			for range 10 {
 				callers.Go(func() {
 					for ctx.Err() == nil {
@@ -314,13 +315,13 @@ func TestTheLoadOfTokensIsShown(t *testing.T) {
 			}
 		}
 		time.Sleep(time.Minute)
-		for i, load := range clustertest.DeviceLoads(t, l.Fixture) {
+		for i, load := range clustertest.DeviceLoads(t, f.Fixture) {
 			can, atOnce := []float64{50, 10, 40}[i], []int{1, 1, 4}[i]
 			if load == nil || math.Abs(load.Rate/can-1) > 0.05 || math.Abs(load.Capacity/can-1) > 0.05 ||
 				load.AtOnce != atOnce || load.UnderWay != atOnce || load.Waiting != 10-atOnce {
 				t.Errorf("device %d does %v a second: %+v", i, can, load)
 			}
-			wantGauges(t, l.Fixture, l.Members[i], api.DeviceLoad{Waiting: 10 - atOnce, UnderWay: atOnce, AtOnce: atOnce, Capacity: can})
+			wantGauges(t, f.Fixture, f.Members[i], api.DeviceLoad{Waiting: 10 - atOnce, UnderWay: atOnce, AtOnce: atOnce, Capacity: can})
 		}
 	})
 }

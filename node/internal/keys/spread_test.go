@@ -116,45 +116,45 @@ func startSlow(t *testing.T, devices ...*slowDevice) *slowFixture {
 // startSlowAs is startSlow with another way to open each device.
 func startSlowAs(t *testing.T, devices []*slowDevice, opener func(*slowDevice) nodetest.Opener) *slowFixture {
 	t.Helper()
-	l := clustertest.Start(t, len(devices), nodetest.Options{Plug: func(member int) nodetest.Opener { return opener(devices[member]) }})
-	l.Create(l.Leader(), "k", hsm.ECDSAP256)
-	everywhere(l, "k")
-	for i, m := range l.Members {
-		for _, other := range l.Members[:i] {
-			l.Network.Delay(m.Host, other.Host, hop)
+	f := clustertest.Start(t, len(devices), nodetest.Options{Plug: func(member int) nodetest.Opener { return opener(devices[member]) }})
+	f.Create(f.Leader(), "k", hsm.ECDSAP256)
+	everywhere(f, "k")
+	for i, m := range f.Members {
+		for _, other := range f.Members[:i] {
+			f.Network.Delay(m.Host, other.Host, hop)
 		}
 	}
-	return &slowFixture{l, devices}
+	return &slowFixture{f, devices}
 }
 
 // uses returns how many uses all devices have begun.
-func (l *slowFixture) uses() (n int64) {
-	for _, d := range l.devices {
+func (f *slowFixture) uses() (n int64) {
+	for _, d := range f.devices {
 		n += d.uses.Load()
 	}
 	return n
 }
 
 // createNamed makes a key whose policy names all clients that there are.
-func (l *slowFixture) createNamed() string {
-	l.T.Helper()
+func (f *slowFixture) createNamed() string {
+	f.T.Helper()
 	spec := node.KeySpec{Name: "named", Type: hsm.ECDSAP256}
-	for c := range l.Leader().View().Clients() {
+	for c := range f.Leader().View().Clients() {
 		spec.Clients = append(spec.Clients, c.Fingerprint)
 	}
-	if _, err := l.Leader().CreateKey(l.T.Context(), spec); err != nil {
-		l.T.Fatal(err)
+	if _, err := f.Leader().CreateKey(f.T.Context(), spec); err != nil {
+		f.T.Fatal(err)
 	}
-	everywhere(l.Fixture, spec.Name)
+	everywhere(f.Fixture, spec.Name)
 	return spec.Name
 }
 
 // everywhere waits until every member knows that all devices hold a key.
-func everywhere(l *clustertest.Fixture, name string) {
-	l.T.Helper()
-	l.Eventually(name+" is in all devices", func() bool {
-		for _, m := range l.Members {
-			if key, ok := m.View().Key(name); !ok || len(m.View().Coverage(key.ID, key.Newest)) < len(l.Members) {
+func everywhere(f *clustertest.Fixture, name string) {
+	f.T.Helper()
+	f.Eventually(name+" is in all devices", func() bool {
+		for _, m := range f.Members {
+			if key, ok := m.View().Key(name); !ok || len(m.View().Coverage(key.ID, key.Newest)) < len(f.Members) {
 				return false
 			}
 		}
@@ -171,35 +171,35 @@ type served struct {
 
 // sign lets callers sign without a pause, and measures them after four seconds. If named is set, the
 // key's policy names its clients, so that no node passes a use on.
-func (l *slowFixture) sign(clients, callers int, named bool, lasts time.Duration) served {
-	l.T.Helper()
+func (f *slowFixture) sign(clients, callers int, named bool, lasts time.Duration) served {
+	f.T.Helper()
 	var mu sync.Mutex
 	var took []time.Duration
 	var working sync.WaitGroup
-	ctx, cancel := context.WithCancel(l.T.Context())
+	ctx, cancel := context.WithCancel(f.T.Context())
 	defer cancel()
 	var remotes []*remote.Client
 	for i := range clients {
-		remotes = append(remotes, l.Client())
-		for _, m := range l.Members {
-			l.Network.Delay(m.Host, fmt.Sprintf("127.0.1.%d", i+1), hop)
+		remotes = append(remotes, f.Client())
+		for _, m := range f.Members {
+			f.Network.Delay(m.Host, fmt.Sprintf("127.0.1.%d", i+1), hop)
 		}
 	}
 	name := "k"
 	if named {
-		name = l.createNamed()
+		name = f.createNamed()
 	}
 	for _, r := range remotes {
 		key, err := r.Key(ctx, name)
 		if err != nil {
-			l.T.Fatal(err)
+			f.T.Fatal(err)
 		}
 		for range callers {
 			working.Go(func() {
 				for ctx.Err() == nil {
 					began := time.Now()
 					if _, err := key.Sign(nil, clustertest.Digest[:], crypto.SHA256); err != nil {
-						l.T.Error(err)
+						f.T.Error(err)
 					}
 					mu.Lock()
 					took = append(took, time.Since(began))
@@ -212,15 +212,15 @@ func (l *slowFixture) sign(clients, callers int, named bool, lasts time.Duration
 	mu.Lock()
 	took = nil
 	mu.Unlock()
-	before := l.uses()
+	before := f.uses()
 	time.Sleep(lasts)
 	mu.Lock()
-	all, used := slices.Sorted(slices.Values(took)), l.uses()-before
+	all, used := slices.Sorted(slices.Values(took)), f.uses()-before
 	mu.Unlock()
 	cancel()
 	working.Wait()
 	if len(all) == 0 {
-		l.T.Fatal("nothing was signed")
+		f.T.Fatal("nothing was signed")
 	}
 	return served{float64(len(all)) / lasts.Seconds(), all[len(all)/2], float64(used)/float64(len(all)) - 1}
 }
@@ -240,19 +240,20 @@ func TestDevicesShareTheWork(t *testing.T) {
 		share            float64       // of what the devices can do; 0: as many as there are callers
 		median           time.Duration // at most
 	}{
-		"one client with 4 callers":                        {takes: equal, clients: 1, callers: 4, share: 0.95 * 4 / 5, median: fast + 3*time.Millisecond},
-		"4 clients":                                        {takes: equal, clients: 4, callers: 1, share: 0.95 * 4 / 5, median: fast + 3*time.Millisecond},
-		"one client with 5 callers":                        {takes: equal, clients: 1, callers: 5, share: 0.95},
-		"one client with 32 callers":                       {takes: equal, clients: 1, callers: 32, share: 0.95},
-		"5 clients":                                        {takes: equal, clients: 5, callers: 1, share: 0.95},
-		"32 clients":                                       {short: true, takes: equal, clients: 32, callers: 1, share: 0.95},
-		"a slow device among fast ones":                    {short: true, takes: []time.Duration{fast, fast, slow}, clients: 16, callers: 1, share: 0.95},
-		"a slow device and as many callers":                {takes: []time.Duration{fast, fast, slow}, clients: 1, callers: 3, share: 0.95},
-		"a very slow device":                               {takes: []time.Duration{slow * 4, fast, fast}, clients: 8, callers: 1, share: 0.95},
-		"a very slow device of another node":               {takes: []time.Duration{fast, fast, slow * 4}, clients: 8, callers: 1, share: 0.95},
-		"a key that names its only client":                 {short: true, takes: equal, clients: 1, callers: 10, named: true, share: 0.95},
-		"a key that names its client, which has 4 callers": {takes: equal, clients: 1, callers: 4, named: true, share: 0.95 * 4 / 5, median: fast + 3*time.Millisecond},
-		"devices that do 8 at a time":                      {takes: []time.Duration{fast, fast, fast}, width: 8, clients: 1, callers: 48, share: 0.95},
+		"one client with 4 callers":          {takes: equal, clients: 1, callers: 4, share: 0.95 * 4 / 5, median: fast + 3*time.Millisecond},
+		"4 clients":                          {takes: equal, clients: 4, callers: 1, share: 0.95 * 4 / 5, median: fast + 3*time.Millisecond},
+		"one client with 5 callers":          {takes: equal, clients: 1, callers: 5, share: 0.95},
+		"one client with 32 callers":         {takes: equal, clients: 1, callers: 32, share: 0.95},
+		"5 clients":                          {takes: equal, clients: 5, callers: 1, share: 0.95},
+		"32 clients":                         {short: true, takes: equal, clients: 32, callers: 1, share: 0.95},
+		"a slow device among fast ones":      {short: true, takes: []time.Duration{fast, fast, slow}, clients: 16, callers: 1, share: 0.95},
+		"a slow device and as many callers":  {takes: []time.Duration{fast, fast, slow}, clients: 1, callers: 3, share: 0.95},
+		"a very slow device":                 {takes: []time.Duration{slow * 4, fast, fast}, clients: 8, callers: 1, share: 0.95},
+		"a very slow device of another node": {takes: []time.Duration{fast, fast, slow * 4}, clients: 8, callers: 1, share: 0.95},
+		"a key that names its only client":   {short: true, takes: equal, clients: 1, callers: 10, named: true, share: 0.95},
+		"a key that names its client, which has 4 callers": {takes: equal, clients: 1, callers: 4, named: true, share: 0.95 * 4 / 5,
+			median: fast + 3*time.Millisecond},
+		"devices that do 8 at a time": {takes: []time.Duration{fast, fast, fast}, width: 8, clients: 1, callers: 48, share: 0.95},
 	} {
 		t.Run(what, func(t *testing.T) {
 			t.Parallel()

@@ -20,10 +20,10 @@ import (
 func TestANodeBehindRotatesAKey(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
-		l := clustertest.Start(t, 3, nodetest.Options{})
-		leader, behind := l.Leader(), l.Follower()
-		l.Network.Delay(leader.Host, behind.Host, 100*time.Millisecond)
-		l.Create(leader, "k", hsm.Ed25519)
+		f := clustertest.Start(t, 3, nodetest.Options{})
+		leader, behind := f.Leader(), f.Follower()
+		f.Network.Delay(leader.Host, behind.Host, 100*time.Millisecond)
+		f.Create(leader, "k", hsm.Ed25519)
 		if key, err := behind.RotateKey(t.Context(), "k", fsm.RequestID{}); err != nil || key.Version() != 2 {
 			t.Errorf("%v", err)
 		}
@@ -35,23 +35,23 @@ func TestANodeBehindRotatesAKey(t *testing.T) {
 func TestAHalfReadLogDecidesNothing(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
-		l := clustertest.Start(t, 3, nodetest.Options{})
-		leader, behind := l.Leader(), l.Follower()
-		l.Create(leader, "k", hsm.ECDSAP256)
+		f := clustertest.Start(t, 3, nodetest.Options{})
+		leader, behind := f.Leader(), f.Follower()
+		f.Create(leader, "k", hsm.ECDSAP256)
 		behind.Crash()
 		for i := range 200 { // more than Raft sends in one message
 			if err := leader.LabelKey(t.Context(), "k", map[string]string{"n": fmt.Sprint(i)}); err != nil {
 				t.Fatal(err)
 			}
 		}
-		alice := clustertest.AddUser(l, "alice", []string{"k"}, fsm.Sign)
+		alice := clustertest.AddUser(f, "alice", []string{"k"}, fsm.Sign)
 		if _, err := leader.RotateKey(t.Context(), "k", fsm.RequestID{}); err != nil {
 			t.Fatal(err)
 		}
-		l.Network.Delay(leader.Host, behind.Host, 100*time.Millisecond)
+		f.Network.Delay(leader.Host, behind.Host, 100*time.Millisecond)
 		clustertest.RemoveKeptState(behind)
 		behind.Start()
-		l.Eventually("a part is read", func() bool { _, ok := behind.View().Cluster(); return ok })
+		f.Eventually("a part is read", func() bool { _, ok := behind.View().Cluster(); return ok })
 		if key, ok := behind.View().Key("k"); ok && key.Newest == 2 {
 			t.Fatal("the whole log has been read")
 		}

@@ -22,11 +22,11 @@ func TestAUseForOneDeviceStaysThere(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
 		const takes = 10 * time.Millisecond
-		l := startSlow(t, newSlowDevice(takes, 1), newSlowDevice(takes, 1), newSlowDevice(takes, 1))
-		remote := l.Client()
+		f := startSlow(t, newSlowDevice(takes, 1), newSlowDevice(takes, 1), newSlowDevice(takes, 1))
+		remote := f.Client()
 		request := api.SignRequest{Key: "k", Inputs: [][]byte{clustertest.Digest[:], clustertest.Digest[:]}, Hash: api.SHA256, Here: true}
 		uses := func() (all []int64) {
-			for _, d := range l.devices {
+			for _, d := range f.devices {
 				all = append(all, d.uses.Load())
 			}
 			return all
@@ -47,7 +47,7 @@ func TestAUseForOneDeviceStaysThere(t *testing.T) {
 		callers.Wait()
 		for i, now := range uses() {
 			want := int64(0)
-			if l.Members[i].ID().String() == answer.Node {
+			if f.Members[i].ID().String() == answer.Node {
 				want = 8
 			}
 			if made := now - before[i]; made != want {
@@ -61,10 +61,10 @@ func TestAUseForOneDeviceStaysThere(t *testing.T) {
 func TestAUseForOneDeviceFailsWithIt(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
-		l := clustertest.Start(t, 2, nodetest.Options{})
-		m := l.Members[0]
-		l.Create(m, "k", hsm.ECDSAP256)
-		everywhere(l, "k")
+		f := clustertest.Start(t, 2, nodetest.Options{})
+		m := f.Members[0]
+		f.Create(m, "k", hsm.ECDSAP256)
+		everywhere(f, "k")
 		gone := hsmtest.Plan{Op: hsmtest.OpSign, Err: hsm.ErrGone}
 		m.Device.Plan(gone, gone)
 		use := node.KeyUse{Key: "k", Verb: fsm.Sign, Input: clustertest.Digest[:], Hash: crypto.SHA256}

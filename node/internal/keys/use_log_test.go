@@ -27,10 +27,10 @@ func TestUsesAreLogged(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
 		log := &clustertest.UseLines{T: t}
-		l := clustertest.Start(t, 1, nodetest.Options{Logger: log.Logger(slog.LevelInfo)})
-		m, ctx := l.Members[0], t.Context()
-		key := l.Create(m, "app/k", hsm.ECDSAP256)
-		bob := clustertest.AddUser(l, "bob", []string{"app/"}, fsm.Sign|fsm.Random)
+		f := clustertest.Start(t, 1, nodetest.Options{Logger: log.Logger(slog.LevelInfo)})
+		m, ctx := f.Members[0], t.Context()
+		key := f.Create(m, "app/k", hsm.ECDSAP256)
+		bob := clustertest.AddUser(f, "bob", []string{"app/"}, fsm.Sign|fsm.Random)
 		started := time.Now().Truncate(time.Millisecond)
 		use := func(caller node.Caller, key string, verb fsm.Verbs) {
 			m.UseKey(ctx, caller, node.KeyUse{Key: key, Verb: verb, Input: clustertest.Digest[:], Hash: crypto.SHA256})
@@ -55,7 +55,8 @@ func TestUsesAreLogged(t *testing.T) {
 		log.Want()
 		time.Sleep(11 * time.Second)
 		lines := log.All("key uses")
-		if len(lines) == 0 || lines[0].First.Before(started) || lines[0].Last.Sub(lines[0].First) != 2*time.Millisecond || lines[0].Last.After(started.Add(time.Second)) {
+		if len(lines) == 0 || lines[0].First.Before(started) || lines[0].Last.Sub(lines[0].First) != 2*time.Millisecond ||
+			lines[0].Last.After(started.Add(time.Second)) {
 			t.Errorf("first and last: %+v, began %v", lines, started)
 		}
 		if len(lines) > 1 && lines[1].Fingerprint != bob.Fingerprint.String() {
@@ -85,11 +86,11 @@ func TestAForwardedUseIsLoggedWhereItIsDone(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
 		log := &clustertest.UseLines{T: t}
-		l := clustertest.Start(t, 3, nodetest.Options{Policy: fsm.Policy{Copies: 3}, Logger: log.Logger(slog.LevelInfo)})
-		m, ctx := l.Follower(), t.Context()
-		l.Create(l.Leader(), "app/k", hsm.AES256)
-		bob := clustertest.AddUser(l, "bob", []string{"app/"}, fsm.Decrypt|fsm.MAC|fsm.Random)
-		l.Eventually("bob is known", func() bool { _, err := m.CallerOf(bob.Fingerprint); return err == nil })
+		f := clustertest.Start(t, 3, nodetest.Options{Policy: fsm.Policy{Copies: 3}, Logger: log.Logger(slog.LevelInfo)})
+		m, ctx := f.Follower(), t.Context()
+		f.Create(f.Leader(), "app/k", hsm.AES256)
+		bob := clustertest.AddUser(f, "bob", []string{"app/"}, fsm.Decrypt|fsm.MAC|fsm.Random)
+		f.Eventually("bob is known", func() bool { _, err := m.CallerOf(bob.Fingerprint); return err == nil })
 		gone := hsmtest.Plan{Times: -1, Err: &hsm.Error{Op: "any", Device: "test", Err: hsm.ErrGone}}
 		m.Device.Plan(gone)
 		if used, err := m.UseKey(ctx, bob, node.KeyUse{Key: "app/k", Verb: fsm.MAC, Input: clustertest.Digest[:]}); err != nil || used.Node == m.ID() {
@@ -112,7 +113,8 @@ func TestAForwardedUseIsLoggedWhereItIsDone(t *testing.T) {
 			}
 		}
 		for _, want := range []string{
-			"client bob app/k@1 mac ok via " + m.Name + " x1", "client bob app/k@1 decrypt decryption_failed via " + m.Name + " x1", "member " + m.Name + " random ok x1",
+			"client bob app/k@1 mac ok via " + m.Name + " x1", "client bob app/k@1 decrypt decryption_failed via " + m.Name + " x1",
+			"member " + m.Name + " random ok x1",
 		} {
 			if counts[want] != 1 || len(lines) != 3 {
 				t.Errorf("%d times %s, in %v", counts[want], want, counts)
@@ -120,7 +122,7 @@ func TestAForwardedUseIsLoggedWhereItIsDone(t *testing.T) {
 		}
 
 		log.Buffer.Reset()
-		for _, other := range l.Members {
+		for _, other := range f.Members {
 			other.Device.Plan(gone)
 		}
 		if _, err := m.UseKey(ctx, bob, node.KeyUse{Key: "app/k", Verb: fsm.MAC, Input: clustertest.Digest[:]}); err == nil {
@@ -140,9 +142,9 @@ func TestTheUseLogIsBounded(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
 		log := &clustertest.UseLines{T: t}
-		l := clustertest.Start(t, 1, nodetest.Options{Logger: log.Logger(slog.LevelInfo)})
-		m := l.Members[0]
-		key := l.Create(m, "k", hsm.Ed25519)
+		f := clustertest.Start(t, 1, nodetest.Options{Logger: log.Logger(slog.LevelInfo)})
+		m := f.Members[0]
+		key := f.Create(m, "k", hsm.Ed25519)
 		var asking sync.WaitGroup // one after the other, the refusals would take longer than the log's interval
 		for i := range 1000 {
 			asking.Go(func() { m.UseKey(t.Context(), m.Self(), node.KeyUse{Key: fmt.Sprintf("none-%d", i), Verb: fsm.Sign}) })
@@ -174,8 +176,8 @@ func TestEachUseIsLoggedAtDebug(t *testing.T) {
 	for level, want := range map[slog.Level]int{slog.LevelDebug: 2, slog.LevelInfo: 0} {
 		synctest.Test(t, func(t *testing.T) {
 			log := &clustertest.UseLines{T: t}
-			l := clustertest.Start(t, 1, nodetest.Options{Logger: log.Logger(level)})
-			key := l.Create(l.Members[0], "k", hsm.Ed25519)
+			f := clustertest.Start(t, 1, nodetest.Options{Logger: log.Logger(level)})
+			key := f.Create(f.Members[0], "k", hsm.Ed25519)
 			for range 2 {
 				if _, err := key.Sign(nil, []byte("text"), crypto.Hash(0)); err != nil {
 					t.Fatal(err)

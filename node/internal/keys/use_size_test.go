@@ -19,10 +19,10 @@ import (
 func TestTheLongestPlaintextComesBack(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
-		l := clustertest.Start(t, 2, nodetest.Options{Policy: fsm.Policy{Copies: 2}})
-		m := l.Follower()
-		key := l.Create(m, "k", hsm.AES256)
-		b := clustertest.NewBrowser(t, l.Cluster, l.Operators[0].Key)
+		f := clustertest.Start(t, 2, nodetest.Options{Policy: fsm.Policy{Copies: 2}})
+		m := f.Follower()
+		key := f.Create(m, "k", hsm.AES256)
+		b := clustertest.NewBrowser(t, f.Cluster, f.Operators[0].Key)
 		for _, name := range []string{"here", "one hop away"} {
 			if name != "here" {
 				m.Device.Plan(hsmtest.Plan{Times: -1, Err: &hsm.Error{Op: "any", Device: "test", Err: hsm.ErrGone}})
@@ -35,7 +35,8 @@ func TestTheLongestPlaintextComesBack(t *testing.T) {
 			if opened, err := key.DecryptContext(t.Context(), sealed, additional); err != nil || !bytes.Equal(opened, plaintext) {
 				t.Errorf("%s: %d bytes, %v", name, len(opened), err)
 			}
-			opened := clustertest.Read[api.DecryptResponse](t, b.Post(m, "/v1/key/decrypt", api.DecryptRequest{Key: "k", Ciphertext: sealed, Additional: additional}))
+			opened := clustertest.Read[api.DecryptResponse](t,
+				b.Post(m, "/v1/key/decrypt", api.DecryptRequest{Key: "k", Ciphertext: sealed, Additional: additional}))
 			if !bytes.Equal(opened.Plaintext, plaintext) {
 				t.Errorf("%s, over HTTP: %d bytes", name, len(opened.Plaintext))
 			}

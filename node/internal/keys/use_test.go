@@ -30,11 +30,11 @@ import (
 func TestAnyNodeServesAnyKey(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
-		l := clustertest.Start(t, 3, nodetest.Options{})
-		l.Create(l.Leader(), "k", hsm.ECDSAP256)
-		for _, m := range l.Members {
-			l.Eventually("the key is known", func() bool { _, ok := m.View().Key("k"); return ok })
-			l.Signs(m, "k")
+		f := clustertest.Start(t, 3, nodetest.Options{})
+		f.Create(f.Leader(), "k", hsm.ECDSAP256)
+		for _, m := range f.Members {
+			f.Eventually("the key is known", func() bool { _, ok := m.View().Key("k"); return ok })
+			f.Signs(m, "k")
 		}
 	})
 }
@@ -45,16 +45,16 @@ func TestAnyNodeServesAnyKey(t *testing.T) {
 func TestAnAcknowledgedKeyIsKnownEverywhere(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
-		l := clustertest.Start(t, 3, nodetest.Options{})
-		behind := l.Follower()
+		f := clustertest.Start(t, 3, nodetest.Options{})
+		behind := f.Follower()
 		for i := range 5 {
 			name := fmt.Sprintf("key-%d", i)
-			key := l.Create(l.Leader(), name, hsm.Ed25519)
+			key := f.Create(f.Leader(), name, hsm.Ed25519)
 			used, err := behind.UseKey(t.Context(), behind.Self(), node.KeyUse{Key: name + "@1", Verb: fsm.Sign, Input: []byte("text")})
 			if err != nil || !ed25519.Verify(key.Public().(ed25519.PublicKey), []byte("text"), used.Output) {
 				t.Fatalf("%s at a follower: %v", name, err)
 			}
-			if _, err := l.Leader().RotateKey(t.Context(), name, fsm.RequestID{}); err != nil {
+			if _, err := f.Leader().RotateKey(t.Context(), name, fsm.RequestID{}); err != nil {
 				t.Fatal(err)
 			}
 			if _, err := behind.Key(t.Context(), name+"@2"); err != nil {
@@ -64,7 +64,7 @@ func TestAnAcknowledgedKeyIsKnownEverywhere(t *testing.T) {
 		if _, err := behind.Key(t.Context(), "never-made"); !errors.Is(err, fsm.NotFound) {
 			t.Errorf("a key that nobody made: %v", err)
 		}
-		for _, m := range l.Members {
+		for _, m := range f.Members {
 			if m != behind {
 				m.Crash()
 			}
@@ -82,10 +82,10 @@ func TestAnAcknowledgedKeyIsKnownEverywhere(t *testing.T) {
 func TestADeviceThatFailsIsReplacedByOneHop(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
-		l := clustertest.Start(t, 3, nodetest.Options{Policy: fsm.Policy{Copies: 2}})
-		m := l.Follower()
-		l.Create(m, "sign", hsm.ECDSAP256)
-		l.Create(m, "seal", hsm.AES256)
+		f := clustertest.Start(t, 3, nodetest.Options{Policy: fsm.Policy{Copies: 2}})
+		m := f.Follower()
+		f.Create(m, "sign", hsm.ECDSAP256)
+		f.Create(m, "seal", hsm.AES256)
 		m.Device.Plan(hsmtest.Plan{Times: -1, Err: &hsm.Error{Op: "any", Device: "test", Err: hsm.ErrGone}})
 		key, err := m.Key(t.Context(), "sign")
 		if err != nil {
@@ -116,7 +116,7 @@ func TestADeviceThatFailsIsReplacedByOneHop(t *testing.T) {
 		}
 
 		// If no device is left, the error says so. A use is not forwarded in circles.
-		for _, other := range l.Members {
+		for _, other := range f.Members {
 			other.Device.Plan(hsmtest.Plan{Times: -1, Err: &hsm.Error{Op: "any", Device: "test", Err: hsm.ErrGone}})
 		}
 		if _, err := key.SignContext(t.Context(), clustertest.Digest[:], crypto.SHA256); !errors.Is(err, node.ErrNotHere) || !errors.Is(err, hsm.ErrGone) {
@@ -129,15 +129,15 @@ func TestADeviceThatFailsIsReplacedByOneHop(t *testing.T) {
 func TestASignatureThatDoesNotVerifyNeverLeaves(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
-		l := clustertest.Start(t, 1, nodetest.Options{})
-		m := l.Members[0]
+		f := clustertest.Start(t, 1, nodetest.Options{})
+		m := f.Members[0]
 		m.Close()
 		device := &brokenDevice{Device: m.Device}
 		m.Config.Device.Device = device
 		m.Start()
-		l.Leader()
-		l.Ready(m)
-		key := l.Create(m, "k", hsm.ECDSAP256)
+		f.Leader()
+		f.Ready(m)
+		key := f.Create(m, "k", hsm.ECDSAP256)
 		device.broken = true
 		if signature, err := key.SignContext(t.Context(), clustertest.Digest[:], crypto.SHA256); err == nil {
 			t.Fatalf("a broken device's signature left: %x", signature)
@@ -149,27 +149,27 @@ func TestASignatureThatDoesNotVerifyNeverLeaves(t *testing.T) {
 func TestAKeyThatWasReplacedComesBack(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
-		l := clustertest.Start(t, 1, nodetest.Options{})
-		m := l.Members[0]
+		f := clustertest.Start(t, 1, nodetest.Options{})
+		m := f.Members[0]
 		m.Close()
 		m.Config.Device.Device = &brokenDevice{Device: m.Device}
 		m.Start()
-		l.Leader()
-		l.Ready(m)
-		l.Create(m, "k", hsm.ECDSAP256)
-		device, slot := m.Device.Unwrapped(), l.Objects(m)[0].Slot
+		f.Leader()
+		f.Ready(m)
+		f.Create(m, "k", hsm.ECDSAP256)
+		device, slot := m.Device.Unwrapped(), f.Objects(m)[0].Slot
 		if err := device.Delete(t.Context(), slot); err != nil {
 			t.Fatal(err)
 		}
 		if _, err := device.Generate(t.Context(), slot, hsm.ECDSAP256, hsm.Attributes{Label: "theirs"}); err != nil {
 			t.Fatal(err)
 		}
-		l.Signs(m, "k")
-		l.Eventually("theirs is kept aside", func() bool {
+		f.Signs(m, "k")
+		f.Eventually("theirs is kept aside", func() bool {
 			aside := clustertest.CountedObjects(m.Node).Aside
 			return len(aside) == 1 && aside[0].Slot == slot
 		})
-		l.Signs(m, "k")
+		f.Signs(m, "k")
 	})
 }
 
@@ -196,10 +196,10 @@ func (d *brokenDevice) Sign(ctx context.Context, slot hsm.Slot, input []byte, op
 func TestAMinorityWorksForAWhile(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
-		l := clustertest.Start(t, 3, nodetest.Options{Policy: fsm.Policy{Copies: 3, StaleFor: (5 * time.Minute).Milliseconds()}})
-		l.Create(l.Leader(), "k", hsm.ECDSAP256)
-		m := l.Members[0]
-		l.Network.Isolate(m.Host)
+		f := clustertest.Start(t, 3, nodetest.Options{Policy: fsm.Policy{Copies: 3, StaleFor: (5 * time.Minute).Milliseconds()}})
+		f.Create(f.Leader(), "k", hsm.ECDSAP256)
+		m := f.Members[0]
+		f.Network.Isolate(m.Host)
 		time.Sleep(3 * time.Minute)
 		key, err := m.Key(t.Context(), "k")
 		if err != nil {
@@ -215,7 +215,7 @@ func TestAMinorityWorksForAWhile(t *testing.T) {
 		if _, err := m.CreateKey(t.Context(), node.KeySpec{Name: "new", Type: hsm.Ed25519, Copies: 1}); err == nil {
 			t.Fatal("a minority made a key")
 		}
-		if n := len(l.Objects(m)); n != 1 {
+		if n := len(f.Objects(m)); n != 1 {
 			t.Fatalf("%d objects: the object of a proposal that was certainly not appended must be deleted", n)
 		}
 
@@ -223,8 +223,8 @@ func TestAMinorityWorksForAWhile(t *testing.T) {
 		if _, err := sign(); !errors.Is(err, node.ErrStale) {
 			t.Fatalf("after more than the policy allows: %v", err)
 		}
-		l.Network.HealAll()
-		l.Eventually("it is heard again", func() bool { _, err := sign(); return err == nil })
+		f.Network.HealAll()
+		f.Eventually("it is heard again", func() bool { _, err := sign(); return err == nil })
 	})
 }
 
@@ -233,10 +233,10 @@ func TestAMinorityWorksForAWhile(t *testing.T) {
 func TestAMinorityThatStartsKnowsItsSnapshot(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
-		l := clustertest.Start(t, 3, nodetest.Options{Policy: fsm.Policy{Copies: 3}})
-		l.Create(l.Leader(), "k", hsm.ECDSAP256)
-		l.CrashAll()
-		alone := l.Members[0]
+		f := clustertest.Start(t, 3, nodetest.Options{Policy: fsm.Policy{Copies: 3}})
+		f.Create(f.Leader(), "k", hsm.ECDSAP256)
+		f.CrashAll()
+		alone := f.Members[0]
 		clustertest.RemoveKeptState(alone)
 		alone.Start()
 		time.Sleep(10 * time.Second)
@@ -250,19 +250,19 @@ func TestAMinorityThatStartsKnowsItsSnapshot(t *testing.T) {
 		if err := sign(); err == nil || errors.Is(err, fsm.NotFound) {
 			t.Errorf("a key that it cannot know: %v", err)
 		}
-		for _, m := range l.Members[1:] {
+		for _, m := range f.Members[1:] {
 			m.Start()
 		}
-		l.Eventually("the key is back", func() bool { return sign() == nil })
+		f.Eventually("the key is back", func() bool { return sign() == nil })
 	})
 }
 
 func TestVersionsAndStates(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
-		l := clustertest.Start(t, 1, nodetest.Options{})
-		m, ctx := l.Members[0], t.Context()
-		first := l.Create(m, "k", hsm.ECDSAP256)
+		f := clustertest.Start(t, 1, nodetest.Options{})
+		m, ctx := f.Members[0], t.Context()
+		first := f.Create(m, "k", hsm.ECDSAP256)
 		second, err := m.RotateKey(ctx, "k", clustertest.RequestID(9))
 		if err != nil || second.Version() != 2 {
 			t.Fatalf("rotate: %v", err)
@@ -307,13 +307,13 @@ func TestVersionsAndStates(t *testing.T) {
 		}
 		must(m.DisableKey(ctx, "k@1"))
 		fails(first, fsm.WrongState)
-		l.Signs(m, "k")
+		f.Signs(m, "k")
 		must(m.EnableKey(ctx, "k"))
-		l.Signs(m, "k@1")
+		f.Signs(m, "k@1")
 		must(m.DeleteKey(ctx, "k", 0))
 		fails(second, fsm.WrongState)
 		must(m.UndeleteKey(ctx, "k@2"))
-		l.Signs(m, "k@2")
+		f.Signs(m, "k@2")
 		must(m.LabelKey(ctx, "k", map[string]string{"env": "test"}))
 		page, err := m.ListKeys(ctx, node.KeyFilter{Label: "env=test"})
 		if err != nil || len(page.Keys) != 1 || len(page.Keys[0].Versions) != 2 || page.Keys[0].Versions[0].DeleteAfter.IsZero() {
@@ -334,8 +334,8 @@ func TestVersionsAndStates(t *testing.T) {
 func TestCopies(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
-		l := clustertest.Start(t, 3, nodetest.Options{Slots: 4})
-		m, ctx := l.Leader(), t.Context()
+		f := clustertest.Start(t, 3, nodetest.Options{Slots: 4})
+		m, ctx := f.Leader(), t.Context()
 		for range 3 { // more keys than slots; each is in all devices when it is acknowledged
 			for _, name := range []string{"a", "b", "c"} {
 				name += string(rune('0' + len(slices.Collect(m.View().Keys("", "")))))
@@ -360,22 +360,23 @@ func TestCopies(t *testing.T) {
 func TestCopiesDoNotComeInTime(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
-		l := clustertest.Start(t, 3, nodetest.Options{})
-		m, other := l.Leader(), l.Members[0]
+		f := clustertest.Start(t, 3, nodetest.Options{})
+		m, other := f.Leader(), f.Members[0]
 		if other == m {
-			other = l.Members[1]
+			other = f.Members[1]
 		}
-		l.Network.Hang(other.Host)
+		f.Network.Hang(other.Host)
 		ctx, cancel := context.WithTimeout(t.Context(), 2*time.Minute)
 		defer cancel()
 		spec := node.KeySpec{Name: "k", Type: hsm.Ed25519, Copies: 3, RequestID: clustertest.RequestID(1)}
-		if _, err := m.CreateKey(ctx, spec); !errors.Is(err, node.ErrOutcomeUnknown) || !strings.Contains(err.Error(), "2 of 3 devices hold it, not yet "+other.Name) {
+		if _, err := m.CreateKey(ctx, spec); !errors.Is(err, node.ErrOutcomeUnknown) ||
+			!strings.Contains(err.Error(), "2 of 3 devices hold it, not yet "+other.Name) {
 			t.Errorf("while %s stands still: %v", other.Name, err)
 		}
 		if ctx.Err() != nil {
 			t.Error("it used up all the time of the caller")
 		}
-		l.Network.Resume(other.Host)
+		f.Network.Resume(other.Host)
 		if _, err := m.CreateKey(t.Context(), spec); err != nil {
 			t.Errorf("again: %v", err)
 		}
@@ -385,9 +386,9 @@ func TestCopiesDoNotComeInTime(t *testing.T) {
 func TestCryptoInterfaces(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
-		l := clustertest.Start(t, 1, nodetest.Options{})
-		m, ctx := l.Members[0], t.Context()
-		key := l.Create(m, "rsa", hsm.RSA2048)
+		f := clustertest.Start(t, 1, nodetest.Options{})
+		m, ctx := f.Members[0], t.Context()
+		key := f.Create(m, "rsa", hsm.RSA2048)
 		public := key.Public().(*rsa.PublicKey)
 		pss, err := key.Sign(nil, clustertest.Digest[:], &rsa.PSSOptions{SaltLength: rsa.PSSSaltLengthEqualsHash, Hash: crypto.SHA256})
 		if err != nil || rsa.VerifyPSS(public, crypto.SHA256, clustertest.Digest[:], pss, &rsa.PSSOptions{SaltLength: 32}) != nil {
@@ -439,7 +440,7 @@ func TestCryptoInterfaces(t *testing.T) {
 			t.Fatalf("RSA-1024 against the policy: %v", err)
 		}
 
-		agree := l.Create(m, "agree", hsm.ECDSAP384)
+		agree := f.Create(m, "agree", hsm.ECDSAP384)
 		peer, err := ecdsa.GenerateKey(elliptic.P384(), rand.Reader)
 		if err != nil {
 			t.Fatal(err)
@@ -456,7 +457,7 @@ func TestCryptoInterfaces(t *testing.T) {
 		if want, err := mine.ECDH(theirs); err != nil || !bytes.Equal(want, shared) {
 			t.Fatalf("the two sides differ: %v", err)
 		}
-		mac, err := l.Create(m, "mac", hsm.AES128).MAC(ctx, []byte("message"))
+		mac, err := f.Create(m, "mac", hsm.AES128).MAC(ctx, []byte("message"))
 		if err != nil || len(mac) != 16 {
 			t.Fatalf("MAC: %x, %v", mac, err)
 		}

@@ -61,40 +61,40 @@ func (r *rows) Get(_ context.Context, id [16]byte) ([]byte, error) {
 func TestNoInnerTimeoutEndsAWaitForApprovals(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
-		l, ctx := start(t, nodetest.Options{}), waiting(t.Context())
-		l.create("ssh/me", hsm.ECDSAP256)
-		l.create("aes", hsm.AES256)
-		l.rule("ssh/me", 1)
-		l.rule("aes", 1)
-		l.settle()
-		shown, err := l.leader.ShowKey(ctx, "ssh/me")
-		clustertest.Must(l.t, err)
+		f, ctx := start(t, nodetest.Options{}), waiting(t.Context())
+		f.create("ssh/me", hsm.ECDSAP256)
+		f.create("aes", hsm.AES256)
+		f.rule("ssh/me", 1)
+		f.rule("aes", 1)
+		f.settle()
+		shown, err := f.leader.ShowKey(ctx, "ssh/me")
+		clustertest.Must(f.t, err)
 		raw, err := x509.ParsePKIXPublicKey(shown.Versions[0].Public)
-		clustertest.Must(l.t, err)
+		clustertest.Must(f.t, err)
 		public, err := ssh.NewPublicKey(raw)
-		clustertest.Must(l.t, err)
-		app := clustertest.Dial(l.Cluster, l.app, l.follower)
+		clustertest.Must(f.t, err)
+		app := clustertest.Dial(f.Cluster, f.app, f.follower)
 		var calls []func() error
-		for _, custodian := range []agent.Custodian{agent.FromClient(app), embedded.FromNode(l.follower.Node)} {
+		for _, custodian := range []agent.Custodian{agent.FromClient(app), embedded.FromNode(f.follower.Node)} {
 			calls = append(calls, func() error {
 				_, err := agentssh.New(ctx, custodian, agentssh.Config{}).Sign(public, []byte("text"))
 				return err
 			})
 		}
-		for _, custodian := range []envelope.Custodian{app, l.follower.Node} {
+		for _, custodian := range []envelope.Custodian{app, f.follower.Node} {
 			config := envelope.Config{Custodian: custodian, Key: "aes", Store: &rows{}}
 			first, err := envelope.New(config)
-			clustertest.Must(l.t, err)
+			clustertest.Must(f.t, err)
 			defer first.Close()
 			sealed, err := first.Seal(ctx, []byte("text"), nil)
-			clustertest.Must(l.t, err)
+			clustertest.Must(f.t, err)
 			second, err := envelope.New(config)
-			clustertest.Must(l.t, err)
+			clustertest.Must(f.t, err)
 			defer second.Close()
 			open := func(ctx context.Context) error { _, err := second.Open(ctx, sealed, nil); return err }
 			calls = append(calls, func() error { return open(ctx) }, func() error {
 				time.Sleep(time.Minute) // others are not held up by the wait, and do not end it
-				l.wantCode("a caller that does not wait", open(t.Context()), api.CodeUnapproved)
+				f.wantCode("a caller that does not wait", open(t.Context()), api.CodeUnapproved)
 				short, cancel := context.WithTimeout(ctx, time.Minute)
 				defer cancel()
 				if err := open(short); !errors.Is(err, context.DeadlineExceeded) || !strings.Contains(err.Error(), "ceremony") {
@@ -103,7 +103,7 @@ func TestNoInnerTimeoutEndsAWaitForApprovals(t *testing.T) {
 				return nil
 			})
 		}
-		for i, err := range after(3*time.Minute, l.approveUses, calls...) {
+		for i, err := range after(3*time.Minute, f.approveUses, calls...) {
 			if err != nil {
 				t.Errorf("call %d: %v", i, err)
 			}
@@ -114,36 +114,36 @@ func TestNoInnerTimeoutEndsAWaitForApprovals(t *testing.T) {
 func TestChecksAreRepeatedAfterAWaitForApprovals(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
-		l, ctx := start(t, nodetest.Options{}), waiting(t.Context())
-		l.rule("k", 1)
-		l.settle()
-		app, err := l.follower.CallerOf(l.app.Public().Fingerprint())
-		clustertest.Must(l.t, err)
+		f, ctx := start(t, nodetest.Options{}), waiting(t.Context())
+		f.rule("k", 1)
+		f.settle()
+		app, err := f.follower.CallerOf(f.app.Public().Fingerprint())
+		clustertest.Must(f.t, err)
 		signs := func(text string) func() error {
 			return func() error {
-				_, err := l.follower.UseKey(ctx, app, node.KeyUse{Key: "k", Verb: node.Sign, Input: digest(text), Hash: crypto.SHA256})
+				_, err := f.follower.UseKey(ctx, app, node.KeyUse{Key: "k", Verb: node.Sign, Input: digest(text), Hash: crypto.SHA256})
 				return err
 			}
 		}
 		until := time.Now().UTC().Add(time.Minute + time.Second).Format("15:04")
-		l.must(api.ClientLimit, api.ClientLimitRequest{Client: "app", Limit: api.Limit{Keys: "k", Hours: &api.Hours{From: "00:00", Until: until, Zone: "UTC"}}})
-		l.wantCode("after the hours", after(62*time.Second, l.approveUses, signs("late"))[0], api.CodeLimited)
+		f.must(api.ClientLimit, api.ClientLimitRequest{Client: "app", Limit: api.Limit{Keys: "k", Hours: &api.Hours{From: "00:00", Until: until, Zone: "UTC"}}})
+		f.wantCode("after the hours", after(62*time.Second, f.approveUses, signs("late"))[0], api.CodeLimited)
 
-		l.must(api.ClientLimit, api.ClientLimitRequest{Client: "app", Limit: api.Limit{Keys: "k", Count: 1, PerSeconds: 3600}})
-		errs := after(time.Second, func() { l.rule("k", 0) }, signs("one"), signs("two"))
+		f.must(api.ClientLimit, api.ClientLimitRequest{Client: "app", Limit: api.Limit{Keys: "k", Count: 1, PerSeconds: 3600}})
+		errs := after(time.Second, func() { f.rule("k", 0) }, signs("one"), signs("two"))
 		if (errs[0] == nil) == (errs[1] == nil) {
 			t.Errorf("without the rule, a rate of one gives %v", errs)
 		}
-		l.wantCode("over the rate", errors.Join(errs...), api.CodeLimited)
+		f.wantCode("over the rate", errors.Join(errs...), api.CodeLimited)
 	})
 }
 
 func TestASecondRequestOfUsesIsNotTakenForTheFirst(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
-		l, ctx := start(t, nodetest.Options{}), t.Context()
-		l.rule("k", 1)
-		app := clustertest.Dial(l.Cluster, l.app, l.follower)
+		f, ctx := start(t, nodetest.Options{}), t.Context()
+		f.rule("k", 1)
+		app := clustertest.Dial(f.Cluster, f.app, f.follower)
 		request := func(reason string, seconds int64) (c api.Ceremony, err error) {
 			q := api.KeyUsesRequest{Key: "k", Verb: api.VerbSign, Count: 2}
 			q.Reason, q.ExpiresSeconds = reason, seconds
@@ -157,16 +157,16 @@ func TestASecondRequestOfUsesIsNotTakenForTheFirst(t *testing.T) {
 			}
 		}
 		first, err := request("1.4", 0)
-		clustertest.Must(l.t, err)
-		l.approveUses()
+		clustertest.Must(f.t, err)
+		f.approveUses()
 		if same, err := request("1.4", 0); same.ID != first.ID {
 			t.Errorf("the same request: %+v, %v", same, err)
 		}
 		refused("1.5", 0, "2 of 2 uses")
 		refused("1.4", 7200, "2 of 2 uses")
-		clustertest.Must(l.t, sign(ctx, app, "k", "one"))
+		clustertest.Must(f.t, sign(ctx, app, "k", "one"))
 		refused("1.4", 0, "1 of 2 uses")
-		clustertest.Must(l.t, sign(ctx, app, "k", "two"))
+		clustertest.Must(f.t, sign(ctx, app, "k", "two"))
 		if next, err := request("1.5", 0); err != nil || next.State != api.CeremonyOpen {
 			t.Errorf("after the last use: %+v, %v", next, err)
 		}

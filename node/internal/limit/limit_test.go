@@ -197,7 +197,8 @@ func TestHours(t *testing.T) {
 	}
 	for _, bad := range []api.Hours{
 		{From: "08:00", Until: "18:00"}, {From: "08:00", Until: "18:00", Zone: "Local"}, {From: "08:00", Until: "18:00", Zone: "Europe/Bern"},
-		{From: "8", Until: "18:00", Zone: "UTC"}, {From: "08:00", Until: "24:01", Zone: "UTC"}, {Days: []string{"mo"}, From: "08:00", Until: "18:00", Zone: "UTC"},
+		{From: "8", Until: "18:00", Zone: "UTC"}, {From: "08:00", Until: "24:01", Zone: "UTC"},
+		{Days: []string{"mo"}, From: "08:00", Until: "18:00", Zone: "UTC"},
 	} {
 		if _, err := HoursFromWire(&bad); err == nil {
 			t.Errorf("%v is accepted", bad)

@@ -17,30 +17,30 @@ import (
 func TestANewMemberWithTheAddressOfARemovedOne(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
-		l := clustertest.Start(t, 3, nodetest.Options{})
-		l.Create(l.Leader(), "before", hsm.Ed25519)
-		m := l.Leader()
+		f := clustertest.Start(t, 3, nodetest.Options{})
+		f.Create(f.Leader(), "before", hsm.Ed25519)
+		m := f.Leader()
 		former := m.ID()
 		m.Crash()
 		clustertest.Empty(m)
-		token := l.Token()
+		token := f.Token()
 		m.Start()
 		if err := m.Join(t.Context(), token); !errors.Is(err, fsm.Exists) || !strings.Contains(err.Error(), "nodectl cluster remove "+former.String()) {
 			t.Errorf("joined while the former member is there: %v", err)
 		}
 		m.Crash()
-		if err := l.Leader().ProposeAs(t.Context(), l.Operators[0].Public().Fingerprint(), &fsm.MemberRemove{Node: former}); err != nil {
+		if err := f.Leader().ProposeAs(t.Context(), f.Operators[0].Public().Fingerprint(), &fsm.MemberRemove{Node: former}); err != nil {
 			t.Fatal(err)
 		}
-		clustertest.JoinAgain(t, l.Cluster, m)
-		l.CrashAll()
-		for _, member := range l.Members {
+		clustertest.JoinAgain(t, f.Cluster, m)
+		f.CrashAll()
+		for _, member := range f.Members {
 			member.Start()
 		}
-		for l.Leader() != m {
-			l.Leader().Restart()
+		for f.Leader() != m {
+			f.Leader().Restart()
 		}
-		l.Create(l.Follower(), "after", hsm.Ed25519)
-		l.Signs(l.Follower(), "before")
+		f.Create(f.Follower(), "after", hsm.Ed25519)
+		f.Signs(f.Follower(), "before")
 	})
 }

@@ -208,7 +208,8 @@ func TestAMemberSaysOnlyWhereItIsItself(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		c := nodetest.StartWith(t, 3, nodetest.Options{Blank: true})
 		liar, asked, victim := c.Members[0], c.Members[1], c.Members[2]
-		if believed, err := saysIsAt(t.Context(), liar.Node, asked.ID(), victim.ID(), "127.0.9.9:7400"); err != nil || believed || looksAt(asked.Node, victim.ID(), "127.0.9.9:7400") {
+		if believed, err := saysIsAt(t.Context(), liar.Node, asked.ID(), victim.ID(), "127.0.9.9:7400"); err != nil || believed ||
+			looksAt(asked.Node, victim.ID(), "127.0.9.9:7400") {
 			t.Errorf("about another member: %v, %v", believed, err)
 		}
 		if believed, err := saysIsAt(t.Context(), liar.Node, asked.ID(), liar.ID(), "127.0.9.9:7400"); err != nil || !believed {
@@ -226,7 +227,8 @@ func saysIsAt(ctx context.Context, n *node.Node, to, of dkek.NodeID, addr string
 		return false, err
 	}
 	var answer members.AddressList
-	if err := clustertest.LocalOf(n).Call(ctx, to, members.MethodAddresses, members.AddressList{Said: []members.SignedAddress{{Signed: signed, Public: own.SPKI}}}, &answer); err != nil {
+	if err := clustertest.LocalOf(n).Call(ctx, to, members.MethodAddresses,
+		members.AddressList{Said: []members.SignedAddress{{Signed: signed, Public: own.SPKI}}}, &answer); err != nil {
 		return false, err
 	}
 	return slices.ContainsFunc(answer.Said, func(s members.SignedAddress) bool { return slices.Equal(s.Signed.Statement, signed.Statement) }), nil

@@ -49,7 +49,8 @@ func TestTheVersionIsRaisedAfterTheLast(t *testing.T) {
 		// with the old build.
 		c.Members[2].Crash()
 		clustertest.Upgrade(t, c.Members[1])
-		if s := clustertest.StatusOnSocket(t.Context(), c.Leader().Node); !reads(s, "node-1", clustertest.NextVersion) || !reads(s, "node-2", clustertest.NextVersion) {
+		if s := clustertest.StatusOnSocket(t.Context(), c.Leader().Node); !reads(s, "node-1", clustertest.NextVersion) ||
+			!reads(s, "node-2", clustertest.NextVersion) {
 			t.Fatal("not all members have reported")
 		}
 		stays(t, c, "with a member that is away")

@@ -22,13 +22,13 @@ func TestANodeThatDiffersStops(t *testing.T) {
 	t.Parallel()
 	clustertest.NeedsOwnRaft(t)
 	synctest.Test(t, func(t *testing.T) {
-		l := clustertest.Start(t, 3, nodetest.Options{})
-		m := l.Follower()
-		l.Create(l.Leader(), "k", hsm.Ed25519)
-		if err := l.Leader().LabelKey(t.Context(), "k", map[string]string{"colour": "green"}); err != nil {
+		f := clustertest.Start(t, 3, nodetest.Options{})
+		m := f.Follower()
+		f.Create(f.Leader(), "k", hsm.Ed25519)
+		if err := f.Leader().LabelKey(t.Context(), "k", map[string]string{"colour": "green"}); err != nil {
 			t.Fatal(err)
 		}
-		l.Eventually("it has that", func() bool { return m.View().Index() >= l.Leader().View().Index() })
+		f.Eventually("it has that", func() bool { return m.View().Index() >= f.Leader().View().Index() })
 		m.Crash()
 		alterLog(t, m.Config.Memory, "green", "brown")
 		m.Start()
@@ -36,12 +36,12 @@ func TestANodeThatDiffersStops(t *testing.T) {
 		if err := m.Err(); err == nil || !strings.Contains(err.Error(), "differs") {
 			t.Errorf("it goes on: %v", err)
 		}
-		for _, other := range clustertest.Others(l.Cluster, m) {
+		for _, other := range clustertest.Others(f.Cluster, m) {
 			if err := other.Err(); err != nil {
 				t.Errorf("%s stopped: %v", other.Name, err)
 			}
 		}
-		if err := l.Leader().LabelKey(t.Context(), "k", nil); err != nil && !errors.Is(err, node.ErrOutcomeUnknown) {
+		if err := f.Leader().LabelKey(t.Context(), "k", nil); err != nil && !errors.Is(err, node.ErrOutcomeUnknown) {
 			t.Errorf("the others: %v", err)
 		}
 	})

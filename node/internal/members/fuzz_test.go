@@ -70,6 +70,7 @@ func FuzzSponsors(f *testing.F) {
 }
 
 func FuzzMemberAnswers(f *testing.F) {
-	localtest.FuzzAnswers(f, nil, digestAnswer{Known: true}, MemberList{1, []MemberIdentity{{Addr: "a"}}}, Proposed{Index: 1, Err: &fsm.Error{Code: fsm.NotFound}},
+	localtest.FuzzAnswers(f, nil, digestAnswer{Known: true}, MemberList{1, []MemberIdentity{{Addr: "a"}}},
+		Proposed{Index: 1, Err: &fsm.Error{Code: fsm.NotFound}},
 		LogIndex{1}, peerIndexAnswer{Index: 1}, knownKey{})
 }

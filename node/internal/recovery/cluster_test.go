@@ -41,7 +41,8 @@ func startHosts(t *testing.T) (c *nodetest.Cluster, goOn func()) {
 		clustertest.Must(t, err)
 		signature, err := fsm.SignMessage(c.Operators[0].Key, fsm.DomainRecover, plan.Statement)
 		clustertest.Must(t, err)
-		clustertest.Must(t, c.Leader().BeginIncarnation(t.Context(), plan, []fsm.Approval{{Operator: c.Operators[0].Public().Fingerprint(), Signature: signature}}))
+		clustertest.Must(t, c.Leader().BeginIncarnation(t.Context(), plan,
+			[]fsm.Approval{{Operator: c.Operators[0].Public().Fingerprint(), Signature: signature}}))
 	}
 }
 

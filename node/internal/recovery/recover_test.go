@@ -61,7 +61,8 @@ func TestRecoverAtTheLastNode(t *testing.T) {
 		if err != nil {
 			t.Fatal(err)
 		}
-		if notes := strings.Join(plan.Notes, "\n"); !strings.Contains(notes, "node-0 is lost") || !strings.Contains(notes, "1 of the holders") || !strings.Contains(notes, "2 are needed") {
+		if notes := strings.Join(plan.Notes, "\n"); !strings.Contains(notes, "node-0 is lost") || !strings.Contains(notes, "1 of the holders") ||
+			!strings.Contains(notes, "2 are needed") {
 			t.Errorf("the plan says\n%s", notes)
 		}
 		stranger := nodetest.NewOperator("stranger")
@@ -99,7 +100,8 @@ func TestRecoverAtTheLastNode(t *testing.T) {
 			t.Errorf("incarnation %d, %d members", row.Incarnation, view.Count(fsm.TableMembers))
 		}
 		status := clustertest.Read[api.Status](t, clustertest.NewBrowser(t, c, c.Operators[0].Key).Get(last, "/v1/status"))
-		if warnings := strings.Join(status.Warnings, "\n"); !strings.Contains(warnings, "the DKEK cannot be put together any more: 1 holders of epoch 1 are left (node-2), and 2 are needed") ||
+		if warnings := strings.Join(status.Warnings, "\n"); !strings.Contains(warnings,
+			"the DKEK cannot be put together any more: 1 holders of epoch 1 are left (node-2), and 2 are needed") ||
 			strings.Contains(warnings, "reshare is due") || status.Restore.Possible {
 			t.Errorf("status warns\n%s", warnings)
 		}
@@ -127,7 +129,8 @@ func TestRecoverAtTheFurthestSurvivor(t *testing.T) {
 		if furthest == leader {
 			furthest = others[1]
 		}
-		c.Eventually("the other survivor has everything", func() bool { return clustertest.LastLogIndex(furthest.Node) == clustertest.LastLogIndex(leader.Node) })
+		c.Eventually("the other survivor has everything",
+			func() bool { return clustertest.LastLogIndex(furthest.Node) == clustertest.LastLogIndex(leader.Node) })
 		clustertest.HeldBy(t, c, leader, 4, "k-0", "k-1", "k-2")
 		var lost []string
 		c.CrashAll(others...)

@@ -62,7 +62,8 @@ func TestRestoreIsFinishedAfterACrash(t *testing.T) {
 				t.Fatal(err)
 			}
 		}
-		if _, err := clustertest.PlanRestore(t, d.Cluster, d.m, d.file, node.RestoreOptions{}); err == nil || !strings.Contains(err.Error(), "this node's mark reaches entry") {
+		if _, err := clustertest.PlanRestore(t, d.Cluster, d.m, d.file, node.RestoreOptions{}); err == nil ||
+			!strings.Contains(err.Error(), "this node's mark reaches entry") {
 			t.Errorf("by the mark alone: %v", err)
 		}
 		plan, approvals := d.plan(t)
@@ -84,7 +85,8 @@ func TestRestoreIsFinishedAfterACrash(t *testing.T) {
 		}
 		// A crash while the log was built: unknown audit records have already been moved away.
 		foreign := d.path("audit/000000000000")
-		if err := errors.Join(os.MkdirAll(d.path("raft.new/snapshots"), 0o700), os.MkdirAll(d.path("audit"), 0o700), os.WriteFile(foreign, []byte("{}\n"), 0o600)); err != nil {
+		if err := errors.Join(os.MkdirAll(d.path("raft.new/snapshots"), 0o700), os.MkdirAll(d.path("audit"), 0o700),
+			os.WriteFile(foreign, []byte("{}\n"), 0o600)); err != nil {
 			t.Fatal(err)
 		}
 		former, err := os.ReadFile(d.path("mark"))
@@ -169,13 +171,15 @@ func TestRestoreLosesNoMoreThanWasSigned(t *testing.T) {
 		d.Eventually("the mark is written", func() bool { return clustertest.AppliedIndexOnDisk(t, d.dir) > known })
 		d.Members[0].Crash()
 		d.Members[1].Crash()
-		if err := clustertest.Restore(t, d.Cluster, d.m, d.file, plan, approvals); err == nil || !strings.Contains(err.Error(), "make a new plan with --known") {
+		if err := clustertest.Restore(t, d.Cluster, d.m, d.file, plan, approvals); err == nil ||
+			!strings.Contains(err.Error(), "make a new plan with --known") {
 			t.Errorf("with an old plan: %v", err)
 		}
 		if err := os.Remove(d.path("mark")); err != nil {
 			t.Fatal(err)
 		}
-		if _, err := clustertest.PlanRestore(t, d.Cluster, d.m, d.file, node.RestoreOptions{AcceptLoss: true}); err == nil || !strings.Contains(err.Error(), "the file \"mark\" is missing") {
+		if _, err := clustertest.PlanRestore(t, d.Cluster, d.m, d.file, node.RestoreOptions{AcceptLoss: true}); err == nil ||
+			!strings.Contains(err.Error(), "the file \"mark\" is missing") {
 			t.Errorf("without a mark: %v", err)
 		}
 		for _, m := range d.Members[:2] { // nothing was changed
@@ -233,7 +237,8 @@ func TestRestoreOnNewMachines(t *testing.T) {
 			if err := os.CopyFS(copied, os.DirFS(m.Config.Dir)); err != nil {
 				t.Fatal(err)
 			}
-			if err := errors.Join(os.RemoveAll(filepath.Join(copied, "raft")), os.RemoveAll(m.Config.Dir), os.CopyFS(m.Config.Dir, os.DirFS(copied))); err != nil {
+			if err := errors.Join(os.RemoveAll(filepath.Join(copied, "raft")), os.RemoveAll(m.Config.Dir),
+				os.CopyFS(m.Config.Dir, os.DirFS(copied))); err != nil {
 				t.Fatal(err)
 			}
 			m.NewDevice()

@@ -115,7 +115,8 @@ func TestRestoreRefusesFormerOperators(t *testing.T) {
 		}
 		without := *plan
 		without.Later = nil
-		if err := clustertest.Restore(t, c, c.Members[1], before, &without, clustertest.SignedBy(t, plan, c.Operators...)); err == nil || !strings.Contains(err.Error(), "the plan lacks changes") {
+		if err := clustertest.Restore(t, c, c.Members[1], before, &without, clustertest.SignedBy(t, plan, c.Operators...)); err == nil ||
+			!strings.Contains(err.Error(), "the plan lacks changes") {
 			t.Errorf("with the former operators: %v", err)
 		}
 		c.Operators = c.Operators[:1]
@@ -155,7 +156,8 @@ func TestRestoreKeepsThePresentRulesAndNodeKeys(t *testing.T) {
 		}
 		settled(c)
 		plan := clustertest.RestoreAll(t, c, c.Members, file, node.RestoreOptions{AcceptLoss: true})
-		if notes := strings.Join(plan.Notes, "\n"); !strings.Contains(notes, "the present ones stay in force (set 2: ") || !strings.Contains(notes, "rotated 6 times") {
+		if notes := strings.Join(plan.Notes, "\n"); !strings.Contains(notes, "the present ones stay in force (set 2: ") ||
+			!strings.Contains(notes, "rotated 6 times") {
 			t.Errorf("the plan says\n%s", notes)
 		}
 		clustertest.RestoredEverywhere(t, c, 2, 3)
@@ -182,7 +184,8 @@ func TestRestoreBringsOperatorsToANodeThatLagged(t *testing.T) {
 		c := nodetest.StartWith(t, 3, nodetest.Options{Operators: 2})
 		lags := c.Follower()
 		lags.Crash()
-		opened, err := c.Leader().OpenGovern(t.Context(), fsm.Proposal{Operators: []fsm.Operator{c.Operators[0].Public()}, Approvals: 1}, node.CeremonyOptions{})
+		opened, err := c.Leader().OpenGovern(t.Context(), fsm.Proposal{Operators: []fsm.Operator{c.Operators[0].Public()}, Approvals: 1},
+			node.CeremonyOptions{})
 		if err != nil {
 			t.Fatal(err)
 		}
@@ -218,7 +221,8 @@ func TestRestoreBringsARemovedMemberBackWhenAsked(t *testing.T) {
 		if err != nil {
 			t.Fatal(err)
 		}
-		if err := clustertest.Restore(t, c, gone, file, without, clustertest.SignedBy(t, without, c.Operators...)); err == nil || !strings.Contains(err.Error(), "must not come back") {
+		if err := clustertest.Restore(t, c, gone, file, without, clustertest.SignedBy(t, without, c.Operators...)); err == nil ||
+			!strings.Contains(err.Error(), "must not come back") {
 			t.Errorf("at the one that is lost: %v", err)
 		}
 		clustertest.RestoreAll(t, c, c.Members, file, node.RestoreOptions{AcceptLoss: true, Back: []string{"node-2"}})
@@ -269,7 +273,8 @@ func TestRestoreGoesOnWithTheSharesThatThereAre(t *testing.T) {
 		})
 		settled(c)
 		plan := clustertest.RestoreAll(t, c, c.Members, file, node.RestoreOptions{AcceptLoss: true})
-		if notes := strings.Join(plan.Notes, "\n"); !strings.Contains(notes, "epoch 2, which this node has seen proven, is in force") || !strings.Contains(notes, "3 holders of epoch 2 are left") {
+		if notes := strings.Join(plan.Notes, "\n"); !strings.Contains(notes, "epoch 2, which this node has seen proven, is in force") ||
+			!strings.Contains(notes, "3 holders of epoch 2 are left") {
 			t.Errorf("the plan says\n%s", notes)
 		}
 		clustertest.RestoredEverywhere(t, c, 2, 3)
@@ -355,7 +360,8 @@ func TestRestoreRefusesAPlanThatKnowsLessOfTheShares(t *testing.T) {
 			if err != nil {
 				t.Fatal(err)
 			}
-			if err := clustertest.Restore(t, c, knows, file, plan, clustertest.SignedBy(t, plan, c.Operators...)); err == nil || !strings.Contains(err.Error(), s.why) {
+			if err := clustertest.Restore(t, c, knows, file, plan, clustertest.SignedBy(t, plan, c.Operators...)); err == nil ||
+				!strings.Contains(err.Error(), s.why) {
 				t.Errorf("without %s: %v", s.forget, err)
 			}
 		}
@@ -489,7 +495,8 @@ func TestARestoreThatTheStateRefusesChangesNothing(t *testing.T) {
 	}
 	plan.Statement = bytes.Replace(plan.Statement, []byte("two lines"), []byte("two\nlines"), 1)
 	before := folderContent(t, m.Config.Dir)
-	if err := clustertest.Restore(t, c, m, file, plan, clustertest.SignedBy(t, plan, c.Operators[0])); err == nil || !strings.Contains(err.Error(), "control characters") {
+	if err := clustertest.Restore(t, c, m, file, plan, clustertest.SignedBy(t, plan, c.Operators[0])); err == nil ||
+		!strings.Contains(err.Error(), "control characters") {
 		t.Errorf("%v", err)
 	}
 	if after := folderContent(t, m.Config.Dir); !maps.Equal(before, after) {

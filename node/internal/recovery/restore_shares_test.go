@@ -52,7 +52,8 @@ func TestARestoreSaysThatLaterSharesMayBeInForce(t *testing.T) {
 			t.Fatal(err)
 		}
 		const says = " has reported on shares of epoch 2, and cannot know whether they came into force"
-		if notes := strings.Join(plan.Notes, "\n"); !strings.Contains(notes, "node-0"+says) || !strings.Contains(notes, "Make a plan at the other holders of epoch 2 (node-1, node-2) too") {
+		if notes := strings.Join(plan.Notes, "\n"); !strings.Contains(notes, "node-0"+says) ||
+			!strings.Contains(notes, "Make a plan at the other holders of epoch 2 (node-1, node-2) too") {
 			t.Errorf("the plan says\n%s", notes)
 		}
 		if notes := notesOn(t, c, c.Members[0], file, plan); notes != "" {
@@ -61,7 +62,8 @@ func TestARestoreSaysThatLaterSharesMayBeInForce(t *testing.T) {
 		if notes := notesOn(t, c, c.Members[1], file, plan); !strings.Contains(notes, "node-1"+says) {
 			t.Errorf("a member that follows says %q", notes)
 		}
-		if err := clustertest.Restore(t, c, knows, file, plan, clustertest.SignedBy(t, plan, c.Operators...)); err == nil || !strings.Contains(err.Error(), "epoch 2 came into force here") {
+		if err := clustertest.Restore(t, c, knows, file, plan, clustertest.SignedBy(t, plan, c.Operators...)); err == nil ||
+			!strings.Contains(err.Error(), "epoch 2 came into force here") {
 			t.Errorf("the member that has seen the proof follows: %v", err)
 		}
 
@@ -72,7 +74,8 @@ func TestARestoreSaysThatLaterSharesMayBeInForce(t *testing.T) {
 		settled(c)
 		back := []*nodetest.Member{knows, c.Members[0], c.Members[1]}
 		plan = clustertest.RestoreAll(t, c, back, later, node.RestoreOptions{AcceptLoss: true})
-		if notes := strings.Join(plan.Notes, "\n"); !strings.Contains(notes, "epoch 2, which this node has seen proven, is in force") || strings.Contains(notes, says) {
+		if notes := strings.Join(plan.Notes, "\n"); !strings.Contains(notes, "epoch 2, which this node has seen proven, is in force") ||
+			strings.Contains(notes, says) {
 			t.Errorf("the later plan says\n%s", notes)
 		}
 		clustertest.RestoredEverywhere(t, c, 3, 3)

@@ -34,7 +34,8 @@ func TestRestoreIntoAnEmptyCluster(t *testing.T) {
 		time.Sleep(5 * time.Second) // the members store what the others have
 		all := c.Members
 		all[0].Crash()
-		if _, err := clustertest.PlanRestore(t, c, all[0], file, node.RestoreOptions{AcceptLoss: true}); err == nil || !strings.Contains(err.Error(), "the cluster lives and needs no restore") {
+		if _, err := clustertest.PlanRestore(t, c, all[0], file, node.RestoreOptions{AcceptLoss: true}); err == nil ||
+			!strings.Contains(err.Error(), "the cluster lives and needs no restore") {
 			t.Errorf("while it lives: %v", err)
 		}
 		clustertest.LoseLogs(c)
@@ -45,14 +46,17 @@ func TestRestoreIntoAnEmptyCluster(t *testing.T) {
 			t.Errorf("with nobody asked: %v", err)
 		}
 		s.Close()
-		if _, err := clustertest.PlanRestore(t, c, all[0], file, node.RestoreOptions{}); err == nil || !strings.Contains(err.Error(), "the backup is older than what this node knows of") {
+		if _, err := clustertest.PlanRestore(t, c, all[0], file, node.RestoreOptions{}); err == nil ||
+			!strings.Contains(err.Error(), "the backup is older than what this node knows of") {
 			t.Errorf("stale: %v", err)
 		}
-		plan, err := clustertest.PlanRestore(t, c, all[0], file, node.RestoreOptions{AcceptLoss: true, Known: clustertest.KnownTo(t, c, all), Reason: "all disks"})
+		plan, err := clustertest.PlanRestore(t, c, all[0], file,
+			node.RestoreOptions{AcceptLoss: true, Known: clustertest.KnownTo(t, c, all), Reason: "all disks"})
 		if err != nil {
 			t.Fatal(err)
 		}
-		for _, want := range []string{"entries of the log are given up", "node-1 goes on at 127.0.0.2:7400", "2 of 3 voters have to run", "3 holders of epoch 1 are left"} {
+		for _, want := range []string{"entries of the log are given up", "node-1 goes on at 127.0.0.2:7400", "2 of 3 voters have to run",
+			"3 holders of epoch 1 are left"} {
 			if notes := strings.Join(plan.Notes, "\n"); !strings.Contains(notes, want) {
 				t.Errorf("the plan does not say %q:\n%s", want, notes)
 			}
@@ -65,7 +69,8 @@ func TestRestoreIntoAnEmptyCluster(t *testing.T) {
 				return s.Restore(t.Context(), plan, good[:1], clustertest.ReadBackup(t, file))
 			},
 			"a stranger's signature": func(s *node.Stopped) error {
-				return s.Restore(t.Context(), plan, append(good[:1:1], clustertest.SignedBy(t, plan, nodetest.NewOperator("stranger"))...), clustertest.ReadBackup(t, file))
+				return s.Restore(t.Context(), plan, append(good[:1:1], clustertest.SignedBy(t, plan, nodetest.NewOperator("stranger"))...),
+					clustertest.ReadBackup(t, file))
 			},
 			"another backup": func(s *node.Stopped) error { return s.Restore(t.Context(), plan, good, other) },
 			"as a recovery":  func(s *node.Stopped) error { return s.Recover(t.Context(), plan, good) },
