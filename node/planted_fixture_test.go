@@ -309,7 +309,7 @@ func (l *life) onSocket(path, kind string, body []byte) clustertest.Reply {
 	if err != nil {
 		l.t.Fatal(err)
 	}
-	return clustertest.Reply{answer.StatusCode, answer.Header, content}
+	return clustertest.Reply{Status: answer.StatusCode, Header: answer.Header, Body: content}
 }
 
 // isAskedEverything calls each route at each member, as the operator and as strangers.

@@ -150,7 +150,7 @@ func TestALateDeviceReadsNothingOfItsCallers(t *testing.T) {
 		f.Create(f.Leader(), "k", hsm.ECDSAP256)
 		m, read := f.Follower(), make(chan []byte, 10)
 		m.Close()
-		m.Config.Device.Device = lingering{clustertest.AsHardware{m.Device}, read}
+		m.Config.Device.Device = lingering{clustertest.AsHardware{Device: m.Device}, read}
 		m.Start()
 		time.Sleep(time.Minute)
 		for len(read) > 0 { // digests that upkeep has sent for signing
