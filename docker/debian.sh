@@ -1,8 +1,8 @@
 #!/bin/sh
 # Says where a new Debian system is, as an archive. It is made of Debian's packages once, as root
-# and with mmdebstrap.
+# and with mmdebstrap. An argument names another file for it than bin/debian.tar.
 set -eu
-archive=$(cd "$(dirname "$0")/.." && pwd)/bin/debian.tar
+archive=${1:-$(cd "$(dirname "$0")/.." && pwd)/bin/debian.tar}
 [ -e "$archive" ] && echo "$archive" && exit
 if ! command -v mmdebstrap >/dev/null; then
 	install="apt-get -o DPkg::Lock::Timeout=300 install -y -qq --no-install-recommends mmdebstrap"

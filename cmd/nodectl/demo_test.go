@@ -11,6 +11,7 @@ import (
 
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/cli"
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/demo"
+	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/proctest"
 	"github.com/keycustodian/keycustodian/fsm"
 	"github.com/keycustodian/keycustodian/node"
 )
@@ -42,6 +43,10 @@ func TestTheDemoWaitsForALeader(t *testing.T) {
 
 func runDemo(t *testing.T, proven int, flags ...string) {
 	t.Helper()
+	if !proctest.InOwnProcess(t) {
+		return
+	}
+	t.Setenv("SOFTHSM2_CONF", "") // the demo sets it, if it has tokens
 	t.Setenv("TMPDIR", t.TempDir())
 	var out, errs bytes.Buffer
 	code := run(t.Context(), append([]string{"demo"}, flags...), cli.Streams{In: strings.NewReader(""), Out: &out, Err: &errs}, os.Getenv, nil)

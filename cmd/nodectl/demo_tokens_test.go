@@ -5,7 +5,4 @@ package main
 import "testing"
 
 // The same demo with SoftHSM2 tokens, which cannot restore Ed25519 keys.
-func TestDemoWithTokens(t *testing.T) {
-	t.Setenv("SOFTHSM2_CONF", "") // the demo sets it
-	runDemo(t, 28, "--device", "pkcs11")
-}
+func TestDemoWithTokens(t *testing.T) { runDemo(t, 28, "--device", "pkcs11") }

@@ -15,6 +15,7 @@ import (
 // One cluster has software devices and a SoftHSM2 token. Each kind restores the other's keys,
 // shares are proven in both, and a wiped token gets all keys back.
 func TestMixedDevices(t *testing.T) {
+	t.Parallel()
 	program, err := exec.LookPath(realCommand)
 	if err != nil {
 		t.Fatal(err)
@@ -74,7 +75,8 @@ func TestMixedDevices(t *testing.T) {
 	}
 	d.Eventually("the diagnosis misses the token", func() bool {
 		out, code := d.Nodectl("cluster", "diagnose")
-		return code == 1 && strings.Contains(out, "broken   node-2  device") && strings.Contains(out, " is gone") && strings.Contains(out, "nodectl device replace --node node-2")
+		return code == 1 && strings.Contains(out, "broken   node-2  device") && strings.Contains(out, " is gone") &&
+			strings.Contains(out, "nodectl device replace --node node-2")
 	})
 	if err := os.Rename(tokens+".away", tokens); err != nil {
 		t.Fatal(err)

@@ -42,7 +42,8 @@ func healthy(t *testing.T) *patient {
 	p.write("/usr/sbin/pcscd", "")
 	p.write("/usr/lib/polkit-1/polkitd", "")
 	p.write("/etc/polkit-1/rules.d/60-x.rules", `action.id == "org.debian.pcsc-lite.access_pcsc"`)
-	p.write("/etc/opensc/opensc.conf", "app opensc-pkcs11 { pkcs11 { max_virtual_slots = 64; slots_per_card = 1; lock_login = true; } }\napp default { framework pkcs15 { use_pin_caching = false; } }\n")
+	p.write("/etc/opensc/opensc.conf", "app opensc-pkcs11 { pkcs11 { max_virtual_slots = 64; slots_per_card = 1; "+
+		"lock_login = true; } }\napp default { framework pkcs15 { use_pin_caching = false; } }\n")
 	p.write("/sys/bus/usb/devices/1-2/idVendor", "20a0\n")
 	p.write("/sys/bus/usb/devices/1-2/idProduct", "4230\n")
 	p.listen()
@@ -87,7 +88,10 @@ func (p *patient) examined(args ...string) (findings map[string]localdevice.Find
 		}
 		return ""
 	}
-	a := &cli.App{Streams: cli.Streams{In: strings.NewReader(""), Out: &out, Err: &errs}, Getenv: getenv, Devices: openCard, Commands: program{machine: &p.Surroundings}.commands}
+	a := &cli.App{
+		Streams: cli.Streams{In: strings.NewReader(""), Out: &out, Err: &errs}, Getenv: getenv,
+		Devices: openCard, Commands: program{machine: &p.Surroundings}.commands,
+	}
 	code = a.Run(p.Context(), append([]string{"device", "doctor", "-o", "json"}, args...))
 	var list []localdevice.Finding
 	if err := json.Unmarshal(out.Bytes(), &list); err != nil {
@@ -134,26 +138,39 @@ func TestIllMachines(t *testing.T) {
 		v         localdevice.Verdict
 		what, fix string
 	}{
-		"no tag":                          {func(p *patient) { p.Hardware = false }, "driver", localdevice.Warned, "without the tag pkcs11", "-tags pkcs11"},
-		"no token":                        {func(p *patient) { p.remove("/sys") }, "USB", localdevice.Unchecked, "no Nitrokey HSM", "lsusb"},
-		"another token":                   {func(p *patient) { p.write("/sys/bus/usb/devices/1-2/idProduct", "0001\n") }, "USB", localdevice.Unchecked, "no Nitrokey HSM", "lsusb"},
-		"no CCID":                         {func(p *patient) { p.remove("/usr/lib/pcsc") }, "reader driver", localdevice.Warned, "no driver", "libccid"},
-		"pcscd not running":               {func(p *patient) { p.remove("/run") }, "pcscd", localdevice.Broken, "is not running", "systemctl enable --now pcscd.socket"},
-		"pcscd not installed":             {func(p *patient) { p.remove("/run"); p.remove("/usr/sbin") }, "pcscd", localdevice.Broken, "is not installed", "apt-get install pcscd"},
-		"pcscd dead":                      {dead, "pcscd", localdevice.Broken, "left its socket behind", "systemctl restart pcscd.socket"},
-		"pcscd elsewhere":                 {func(p *patient) { p.env("PCSCLITE_CSOCK_NAME", "/none/comm") }, "pcscd", localdevice.Broken, "no /none/comm", "systemctl"},
-		"no polkit rule":                  {func(p *patient) { p.remove("/etc/polkit-1") }, "polkit", localdevice.Warned, "no rule lets user 1000", "keycustodian-pcsc.rules"},
-		"no polkit":                       {func(p *patient) { p.remove("/etc/polkit-1"); p.remove("/usr/lib/polkit-1") }, "polkit", localdevice.Fine, "is not installed", ""},
-		"root":                            {func(p *patient) { p.remove("/etc/polkit-1"); p.Uid = 0 }, "polkit", localdevice.Fine, "root", ""},
-		"no reader":                       {readers(), "reader", localdevice.Broken, "there is none", "lsusb"},
-		"an empty reader":                 {readers(localdevice.Reader{Name: "R"}), "reader", localdevice.Warned, "no card", "put the card in"},
-		"another card":                    {readers(localdevice.Reader{Name: "R", Card: "other"}), "reader", localdevice.Warned, "no SmartCard-HSM", "put a SmartCard-HSM in"},
-		"a card that is taken":            {readers(localdevice.ReaderOf(pcsc.Reader{Name: "R", Occupied: true, ATR: []byte("THSM1"), Err: &pcsc.Error{Op: "connect", Reader: "R", Code: 0x8010000B}})), "reader", localdevice.Warned, "in use by another process (8010000B)", "end the other program"},
-		"a card that is silent":           {readers(localdevice.ReaderOf(pcsc.Reader{Name: "R", Occupied: true, Err: pcsc.ErrSilent})), "reader", localdevice.Warned, "does not answer", "pull the card"},
-		"a card of no such kind":          {readers(localdevice.ReaderOf(pcsc.Reader{Name: "R", Occupied: true, Err: hsm.ErrUnsupported})), "reader", localdevice.Warned, "no SmartCard-HSM", "put a SmartCard-HSM in"},
-		"OpenSC as it comes":              {func(p *patient) { p.write("/etc/opensc/opensc.conf", "app default {\n # max_virtual_slots = 64;\n}\n") }, "OpenSC", localdevice.Warned, "lacks max_virtual_slots = 64, slots_per_card = 1, use_pin_caching = false, lock_login = true", "docs/examples/opensc.conf"},
-		"no OpenSC":                       {func(p *patient) { p.remove("/etc/opensc") }, "OpenSC", localdevice.Fine, "is not installed", ""},
-		"OPENSC_CONF to where nothing is": {func(p *patient) { p.env("OPENSC_CONF", "/none") }, "OpenSC", localdevice.Broken, "names /none", "unset OPENSC_CONF"},
+		"no tag":   {func(p *patient) { p.Hardware = false }, "driver", localdevice.Warned, "without the tag pkcs11", "-tags pkcs11"},
+		"no token": {func(p *patient) { p.remove("/sys") }, "USB", localdevice.Unchecked, "no Nitrokey HSM", "lsusb"},
+		"another token": {func(p *patient) { p.write("/sys/bus/usb/devices/1-2/idProduct", "0001\n") },
+			"USB", localdevice.Unchecked, "no Nitrokey HSM", "lsusb"},
+		"no CCID": {func(p *patient) { p.remove("/usr/lib/pcsc") }, "reader driver", localdevice.Warned, "no driver", "libccid"},
+		"pcscd not running": {func(p *patient) { p.remove("/run") }, "pcscd", localdevice.Broken, "is not running",
+			"systemctl enable --now pcscd.socket"},
+		"pcscd not installed": {func(p *patient) { p.remove("/run"); p.remove("/usr/sbin") },
+			"pcscd", localdevice.Broken, "is not installed", "apt-get install pcscd"},
+		"pcscd dead": {dead, "pcscd", localdevice.Broken, "left its socket behind", "systemctl restart pcscd.socket"},
+		"pcscd elsewhere": {func(p *patient) { p.env("PCSCLITE_CSOCK_NAME", "/none/comm") },
+			"pcscd", localdevice.Broken, "no /none/comm", "systemctl"},
+		"no polkit rule": {func(p *patient) { p.remove("/etc/polkit-1") }, "polkit",
+			localdevice.Warned, "no rule lets user 1000", "keycustodian-pcsc.rules"},
+		"no polkit": {func(p *patient) { p.remove("/etc/polkit-1"); p.remove("/usr/lib/polkit-1") },
+			"polkit", localdevice.Fine, "is not installed", ""},
+		"root":            {func(p *patient) { p.remove("/etc/polkit-1"); p.Uid = 0 }, "polkit", localdevice.Fine, "root", ""},
+		"no reader":       {readers(), "reader", localdevice.Broken, "there is none", "lsusb"},
+		"an empty reader": {readers(localdevice.Reader{Name: "R"}), "reader", localdevice.Warned, "no card", "put the card in"},
+		"another card": {readers(localdevice.Reader{Name: "R", Card: "other"}), "reader",
+			localdevice.Warned, "no SmartCard-HSM", "put a SmartCard-HSM in"},
+		"a card that is taken": {readers(localdevice.ReaderOf(pcsc.Reader{
+			Name: "R", Occupied: true, ATR: []byte("THSM1"), Err: &pcsc.Error{Op: "connect", Reader: "R", Code: 0x8010000B},
+		})), "reader", localdevice.Warned, "in use by another process (8010000B)", "end the other program"},
+		"a card that is silent": {readers(localdevice.ReaderOf(pcsc.Reader{Name: "R", Occupied: true, Err: pcsc.ErrSilent})),
+			"reader", localdevice.Warned, "does not answer", "pull the card"},
+		"a card of no such kind": {readers(localdevice.ReaderOf(pcsc.Reader{Name: "R", Occupied: true, Err: hsm.ErrUnsupported})),
+			"reader", localdevice.Warned, "no SmartCard-HSM", "put a SmartCard-HSM in"},
+		"OpenSC as it comes": {func(p *patient) { p.write("/etc/opensc/opensc.conf", "app default {\n # max_virtual_slots = 64;\n}\n") }, "OpenSC",
+			localdevice.Warned, "lacks max_virtual_slots = 64, slots_per_card = 1, use_pin_caching = false, lock_login = true", "docs/examples/opensc.conf"},
+		"no OpenSC": {func(p *patient) { p.remove("/etc/opensc") }, "OpenSC", localdevice.Fine, "is not installed", ""},
+		"OPENSC_CONF to where nothing is": {func(p *patient) { p.env("OPENSC_CONF", "/none") },
+			"OpenSC", localdevice.Broken, "names /none", "unset OPENSC_CONF"},
 	} {
 		t.Run(name, func(t *testing.T) {
 			p := healthy(t)
@@ -183,7 +200,9 @@ func readers(list ...localdevice.Reader) func(*patient) {
 func TestAdvisedFiles(t *testing.T) {
 	p := healthy(t)
 	p.remove("/etc")
-	for path, example := range map[string]string{"/etc/opensc/opensc.conf": "opensc.conf", "/etc/polkit-1/rules.d/60-keycustodian.rules": "keycustodian-pcsc.rules"} {
+	for path, example := range map[string]string{
+		"/etc/opensc/opensc.conf": "opensc.conf", "/etc/polkit-1/rules.d/60-keycustodian.rules": "keycustodian-pcsc.rules",
+	} {
 		content, err := os.ReadFile("../../docs/examples/" + example)
 		if err != nil {
 			t.Fatal(err)
@@ -264,7 +283,8 @@ func TestDoctorAndPINs(t *testing.T) {
 	change(func(d hsm.Device) { _ = d.Login(t.Context(), hsm.NewSecret([]byte("000000"))) })
 	for range 2 {
 		findings, _, _ = p.examined("--device", uri, "--try-default-pins")
-		if f := findings["default PIN"]; f.Verdict != localdevice.Unchecked || !strings.Contains(f.What, "too few tries") || !strings.Contains(f.Fix, "right PIN") {
+		if f := findings["default PIN"]; f.Verdict != localdevice.Unchecked ||
+			!strings.Contains(f.What, "too few tries") || !strings.Contains(f.Fix, "right PIN") {
 			t.Errorf("%+v", f)
 		}
 	}
@@ -308,7 +328,8 @@ func TestDoctorAndDevices(t *testing.T) {
 	uri, change := initialisedCard(t, "271828")
 	change(func(hsm.Device) {
 		findings, code, _ = p.examined("--device", uri)
-		if f := findings["device"]; f.Verdict != localdevice.Unchecked || !strings.Contains(f.What, "in use") || !strings.Contains(f.Fix, "ask the node") || code != 0 {
+		if f := findings["device"]; f.Verdict != localdevice.Unchecked || !strings.Contains(f.What, "in use") ||
+			!strings.Contains(f.Fix, "ask the node") || code != 0 {
 			t.Errorf("%+v, exit code %d", f, code)
 		}
 	})
@@ -328,7 +349,8 @@ func TestDoctorAndDevices(t *testing.T) {
 
 func TestReadersOfThisMachine(t *testing.T) {
 	p := healthy(t)
-	readers(localdevice.Reader{Name: "A", Card: localdevice.SmartCardHSM, Serial: "DENK0100000"}, localdevice.Reader{Name: "B"}, localdevice.Reader{Name: "C", Card: localdevice.SmartCardHSM, Why: "in use"})(p)
+	readers(localdevice.Reader{Name: "A", Card: localdevice.SmartCardHSM, Serial: "DENK0100000"}, localdevice.Reader{Name: "B"},
+		localdevice.Reader{Name: "C", Card: localdevice.SmartCardHSM, Why: "in use"})(p)
 	list := func() (out, errs string, code int) {
 		var o, e bytes.Buffer
 		a := &cli.App{Streams: cli.Streams{In: strings.NewReader(""), Out: &o, Err: &e}, Getenv: p.Getenv, Commands: program{machine: &p.Surroundings}.commands}
@@ -336,7 +358,8 @@ func TestReadersOfThisMachine(t *testing.T) {
 		return o.String(), e.String(), code
 	}
 	out, errs, code := list()
-	if lines := strings.Split(out, "\n"); code != 0 || len(lines) != 5 || strings.Join(strings.Fields(lines[1]), " ") != "A smartcard-hsm DENK0100000 -" || !strings.HasSuffix(lines[3], "in use") {
+	if lines := strings.Split(out, "\n"); code != 0 || len(lines) != 5 ||
+		strings.Join(strings.Fields(lines[1]), " ") != "A smartcard-hsm DENK0100000 -" || !strings.HasSuffix(lines[3], "in use") {
 		t.Errorf("exit code %d: %s%s", code, out, errs)
 	}
 	p.Surroundings.Readers = readersWithout

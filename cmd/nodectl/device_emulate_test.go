@@ -80,7 +80,8 @@ func TestEmulate(t *testing.T) {
 		inserted(t, reader).Close()
 		inserted(t, reader)
 		var second bytes.Buffer
-		if code := run(t.Context(), []string{"device", "emulate", "--dir", dir}, cli.Streams{In: strings.NewReader(""), Out: &second, Err: &second}, func(string) string { return "" }, openIdle); code != 1 || !strings.Contains(second.String(), "one reader at a time") {
+		if code := run(t.Context(), []string{"device", "emulate", "--dir", dir}, cli.Streams{In: strings.NewReader(""), Out: &second, Err: &second},
+			func(string) string { return "" }, openIdle); code != 1 || !strings.Contains(second.String(), "one reader at a time") {
 			t.Errorf("a second one ended with %d: %s", code, &second)
 		}
 		cancel()

@@ -8,6 +8,7 @@ import (
 	"strings"
 	"testing"
 
+	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/proctest"
 	"github.com/keycustodian/keycustodian/hsm"
 	"github.com/keycustodian/keycustodian/hsm/drivers"
 )
@@ -25,6 +26,9 @@ func openSC(t *testing.T) string {
 // A SmartCard-HSM cannot wrap keys through OpenSC's module. Every command then says which
 // driver to use, and never advises to wipe or enrol the card.
 func TestSmartCardHSMThroughOpenSC(t *testing.T) {
+	if !proctest.InOwnProcess(t) {
+		return
+	}
 	module := openSC(t)
 	rig, card := readerAndCard(t)
 	pull, err := rig.Plug(context.Background(), 0, card)

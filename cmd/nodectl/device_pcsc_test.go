@@ -83,6 +83,9 @@ func readerAndCard(t *testing.T) (*pcsctest.Rig, *applet.Card) {
 // The steps for a new device in docs/operations.md, before its node runs, through a real pcscd.
 // Also what can go wrong there.
 func TestFromTheBox(t *testing.T) {
+	if !proctest.InOwnProcess(t) {
+		return
+	}
 	rig, card := readerAndCard(t)
 	d := &desk{t, t.TempDir()}
 	d.says(d.nodectl(0, "device", "list", "--local"), pcsctest.Reader(0))
@@ -105,7 +108,8 @@ func TestFromTheBox(t *testing.T) {
 	d.says(d.nodectl(0, "device", "init", "--device", uri, "--pin-source", pin, "--so-pin-source", so, "--label", "box"), "is initialised", "box")
 	d.says(d.nodectl(0, "device", "mechanisms", "--device", uri), "before it is enrolled")
 	record := filepath.Join(d.dir, "enrolment.json")
-	d.says(d.nodectl(0, "device", "enroll", "--device", uri, "--pin-source", pin, "--scratch", "--out", record, "--types", "rsa-1024,ecdsa-p256,ecdsa-p192,aes-128"), "3 of 4 types can be restored")
+	d.says(d.nodectl(0, "device", "enroll", "--device", uri, "--pin-source", pin, "--scratch", "--out", record,
+		"--types", "rsa-1024,ecdsa-p256,ecdsa-p192,aes-128"), "3 of 4 types can be restored")
 
 	enrolled := uri + "?pin-source=" + pin + "&enrolment=" + record
 	said := d.nodectl(0, "device", "mechanisms", "--device", enrolled)

@@ -17,6 +17,7 @@ import (
 
 // Each script has SoftHSM2's module in $MODULE, and a folder of tokens.
 func TestPKCS11Scripts(t *testing.T) {
+	t.Parallel()
 	testscript.Run(t, testscript.Params{
 		Dir: "testdata/pkcs11",
 		Setup: func(env *testscript.Env) error {

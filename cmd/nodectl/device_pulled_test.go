@@ -7,6 +7,7 @@ import (
 	"strings"
 	"testing"
 
+	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/proctest"
 	"github.com/keycustodian/keycustodian/hsm/applet"
 	"github.com/keycustodian/keycustodian/hsm/drivers"
 	"github.com/keycustodian/keycustodian/hsm/pcsc/pcsctest"
@@ -15,6 +16,9 @@ import (
 // If another card is in use, a card that is in no reader is not called so: the advice is to put
 // it in.
 func TestPulledBesideACardInUse(t *testing.T) {
+	if !proctest.InOwnProcess(t) {
+		return
+	}
 	rig, card := readerAndCard(t)
 	pull, err := rig.Plug(context.Background(), 0, card)
 	if err != nil {

@@ -102,7 +102,8 @@ func TestTokenWithoutItsVariable(t *testing.T) {
 	uri := w.token(s)
 	home := t.TempDir()
 	elsewhere := filepath.Join(home, ".config/softhsm2/softhsm2.conf")
-	if err := errors.Join(os.MkdirAll(filepath.Dir(elsewhere), 0o700), os.WriteFile(elsewhere, []byte("directories.tokendir = "+t.TempDir()+"\n"), 0o600)); err != nil {
+	if err := errors.Join(os.MkdirAll(filepath.Dir(elsewhere), 0o700),
+		os.WriteFile(elsewhere, []byte("directories.tokendir = "+t.TempDir()+"\n"), 0o600)); err != nil {
 		t.Fatal(err)
 	}
 	t.Setenv("HOME", home)
@@ -111,7 +112,8 @@ func TestTokenWithoutItsVariable(t *testing.T) {
 	d := &desk{t, w.dir}
 	for _, command := range []string{"info", "doctor"} {
 		said := d.nodectl(1, "device", command, "--device", uri)
-		if !strings.Contains(said, elsewhere+", as SOFTHSM2_CONF is not set") || !strings.Contains(said, "export SOFTHSM2_CONF=FILE") || strings.Contains(said, "plug it in") {
+		if !strings.Contains(said, elsewhere+", as SOFTHSM2_CONF is not set") ||
+			!strings.Contains(said, "export SOFTHSM2_CONF=FILE") || strings.Contains(said, "plug it in") {
 			t.Errorf("%s says:\n%s", command, said)
 		}
 	}

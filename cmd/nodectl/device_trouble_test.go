@@ -30,7 +30,10 @@ type ward struct {
 func newWard(t *testing.T) *ward {
 	t.Helper()
 	w := &ward{T: t, dir: t.TempDir(), opener: openCard}
-	for name, pin := range map[string]string{"pin": "271828", "other": "314159", "wrong": "000000", "short": "1", "so": "0123456789abcdef", "other-so": "fedcba9876543210", "default": hsm.DefaultPIN} {
+	for name, pin := range map[string]string{
+		"pin": "271828", "other": "314159", "wrong": "000000", "short": "1", "so": "0123456789abcdef",
+		"other-so": "fedcba9876543210", "default": hsm.DefaultPIN,
+	} {
 		if err := os.WriteFile(filepath.Join(w.dir, name), []byte(pin), 0o600); err != nil {
 			t.Fatal(err)
 		}
@@ -251,7 +254,8 @@ func troubles() map[string]func(w *ward) string {
 		},
 		"The device is full": func(w *ward) string {
 			uri := "card:" + w.TempDir() + "?memory=200"
-			return w.says("device", "enroll", "--device", uri, "--pin-source", w.source("pin"), "--so-pin-source", w.source("so"), "--scratch", "--out", filepath.Join(w.dir, "e"))
+			return w.says("device", "enroll", "--device", uri, "--pin-source", w.source("pin"),
+				"--so-pin-source", w.source("so"), "--scratch", "--out", filepath.Join(w.dir, "e"))
 		},
 		"The device cannot do this": func(w *ward) string {
 			_, err := w.shared(1).Generate(w.Context(), 1, hsm.Ed25519, hsm.Attributes{})

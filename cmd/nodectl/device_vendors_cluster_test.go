@@ -33,7 +33,7 @@ func switchDevice(n *proctest.Node, uri string) {
 
 var deviceSetting = regexp.MustCompile(`(?m)^device: .*$`)
 
-// startPlugged is startProcesses for nodes with these devices.
+// startPlugged is StartCluster for nodes with these devices.
 func startPlugged(t *testing.T, devices ...string) *proctest.Cluster {
 	t.Helper()
 	p := proctest.StartNodes(t, len(devices))
@@ -66,6 +66,9 @@ func awaitKeysInDevice(p *proctest.Cluster, n *proctest.Node, keys int, full boo
 // Three nodes have tokens of one vendor, as the vendor's tool leaves them. The tokens get the DKEK,
 // one is replaced, all nodes are started again, and one token is full. Every key works at every node.
 func TestClusterOfVendorsTokens(t *testing.T) {
+	if !proctest.InOwnProcess(t) {
+		return
+	}
 	for name, v := range map[string]struct{ module, pin, soPIN, uri string }{
 		"Luna":     {module: "luna", pin: "officer 1", soPIN: "partition owner"},
 		"CloudHSM": {module: "cloudhsm", pin: "custodian:password", soPIN: "not for modules", uri: "&initialised=yes"},
@@ -126,6 +129,9 @@ func TestClusterOfVendorsTokens(t *testing.T) {
 // Two nodes have YubiHSMs, and one has a software device, which reads no key of theirs. Such a key has two
 // homes, and works at every node.
 func TestYubiHSMsBesideAnotherDevice(t *testing.T) {
+	if !proctest.InOwnProcess(t) {
+		return
+	}
 	d := &desk{t, t.TempDir()}
 	var uris []string
 	for _, token := range d.vendorTokens(vendorModule(t, "yubihsm_pkcs11"), "0001password", "not for modules", "&initialised=yes", "one", "two") {
@@ -150,7 +156,8 @@ func TestYubiHSMsBesideAnotherDevice(t *testing.T) {
 			p.AwaitSignature(n, name, public)
 		}
 	}
-	if code, _, said := p.Try(nil, "--addr", p.Nodes[2].Addr, "key", "create", "d", "--type", "ecdsa-p256", "--copies", "2"); code == 0 || !strings.Contains(said, p.Nodes[0].Name) {
+	if code, _, said := p.Try(nil, "--addr", p.Nodes[2].Addr, "key", "create", "d", "--type", "ecdsa-p256", "--copies", "2"); code == 0 ||
+		!strings.Contains(said, p.Nodes[0].Name) {
 		t.Errorf("exit %d, and it does not say where two devices can hold the key: %s", code, said)
 	}
 }

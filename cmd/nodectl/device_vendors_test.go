@@ -10,6 +10,7 @@ import (
 	"strings"
 	"testing"
 
+	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/proctest"
 	"github.com/keycustodian/keycustodian/hsm/drivers"
 	"github.com/keycustodian/keycustodian/hsm/hsmtest"
 )
@@ -60,6 +61,9 @@ func (v vendorToken) inits(command string, more ...string) []string {
 // The commands say of each vendor's token whether it can be a member's device. If not, they say why,
 // and that its keys can be used. If only its user can find out, they say so.
 func TestVendorsTokens(t *testing.T) {
+	if !proctest.InOwnProcess(t) {
+		return
+	}
 	const yes, no, unknown = "yes", "no", "unknown"
 	for name, v := range map[string]struct {
 		module, pin, soPIN string
@@ -69,16 +73,22 @@ func TestVendorsTokens(t *testing.T) {
 		anybody, user      string // whether it can be a member's device, without and with a login
 		why                string
 	}{
-		"openCryptoki":             {module: "opencryptoki", pin: "12345678", soPIN: "87654321", anybody: yes, user: yes},
-		"Kryoptic":                 {module: "kryoptic", pin: "correct horse", soPIN: "battery staple", setting: "KRYOPTIC_CONF=" + os.DevNull, anybody: yes, user: yes},
+		"openCryptoki": {module: "opencryptoki", pin: "12345678", soPIN: "87654321", anybody: yes, user: yes},
+		"Kryoptic": {module: "kryoptic", pin: "correct horse", soPIN: "battery staple",
+			setting: "KRYOPTIC_CONF=" + os.DevNull, anybody: yes, user: yes},
 		"Luna":                     {module: "luna", pin: "officer 1", soPIN: "partition owner", anybody: yes, user: yes},
 		"Luna with an old version": {module: "luna", old: true, pin: "officer 1", soPIN: "partition owner", anybody: unknown, user: no, why: "RFC 5649"},
-		"CloudHSM":                 {module: "cloudhsm", uri: "&initialised=yes", pin: "custodian:password", soPIN: "not for modules", anybody: unknown, user: yes},
-		"nShield":                  {module: "cknfast", uri: "&initialised=yes", pin: "a softcard", soPIN: "a world's", setting: "CKNFAST_OVERRIDE_SECURITY_ASSURANCES=import", anybody: yes, user: yes},
-		"nShield without imports":  {module: "cknfast", uri: "&initialised=yes", pin: "a softcard", soPIN: "a world's", anybody: unknown, user: no, why: "CKNFAST_OVERRIDE_SECURITY_ASSURANCES"},
-		"NetHSM":                   {module: "nethsm", pin: "an operator", soPIN: "12345678", setting: "P11NETHSM_CONFIG_FILE=" + os.DevNull, anybody: no, user: no, why: "wraps no keys"},
-		"TPM 2":                    {module: "tpm2", pin: "1234", soPIN: "12345678", anybody: no, user: no, why: "wraps no keys"},
-		"YubiHSM":                  {module: "yubihsm_pkcs11", uri: "&initialised=yes", pin: "0001password", soPIN: "not for modules", anybody: unknown, user: yes},
+		"CloudHSM": {module: "cloudhsm", uri: "&initialised=yes",
+			pin: "custodian:password", soPIN: "not for modules", anybody: unknown, user: yes},
+		"nShield": {module: "cknfast", uri: "&initialised=yes", pin: "a softcard", soPIN: "a world's",
+			setting: "CKNFAST_OVERRIDE_SECURITY_ASSURANCES=import", anybody: yes, user: yes},
+		"nShield without imports": {module: "cknfast", uri: "&initialised=yes", pin: "a softcard", soPIN: "a world's", anybody: unknown, user: no,
+			why: "CKNFAST_OVERRIDE_SECURITY_ASSURANCES"},
+		"NetHSM": {module: "nethsm", pin: "an operator", soPIN: "12345678",
+			setting: "P11NETHSM_CONFIG_FILE=" + os.DevNull, anybody: no, user: no, why: "wraps no keys"},
+		"TPM 2": {module: "tpm2", pin: "1234", soPIN: "12345678", anybody: no, user: no, why: "wraps no keys"},
+		"YubiHSM": {module: "yubihsm_pkcs11", uri: "&initialised=yes", pin: "0001password",
+			soPIN: "not for modules", anybody: unknown, user: yes},
 	} {
 		t.Run(name, func(t *testing.T) {
 			if name, value, is := strings.Cut(v.setting, "="); is {
@@ -128,7 +138,8 @@ func TestInitOfATokenThatOnlyItsUserCanTry(t *testing.T) {
 	token := d.vendorTokens(vendorModule(t, "luna"), pin, soPIN, "", "a token")[0]
 	init := func(code int, present string) string {
 		t.Helper()
-		return d.nodectl(code, "device", "init", "--device", token.uri, "--pin-source", d.file("next", "officer 2"), "--so-pin-source", token.soPIN, "--yes", token.serial, "--present-pin-source", present)
+		return d.nodectl(code, "device", "init", "--device", token.uri, "--pin-source", d.file("next", "officer 2"),
+			"--so-pin-source", token.soPIN, "--yes", token.serial, "--present-pin-source", present)
 	}
 	wrong := d.file("wrong", "officer 3")
 	d.says(init(1, wrong), "wrong PIN")
@@ -161,7 +172,8 @@ func TestInitOfAnOwnersTokenSpendsOneTry(t *testing.T) {
 func TestFormOfATokensPIN(t *testing.T) {
 	d := &desk{t, t.TempDir()}
 	token := d.vendorTokens(vendorModule(t, "opencryptoki"), "12345678", "87654321", "", "a token")[0]
-	said := d.nodectl(1, "device", "init", "--device", token.uri, "--pin-source", d.file("long", "123456789"), "--so-pin-source", token.soPIN, "--yes", token.serial)
+	said := d.nodectl(1, "device", "init", "--device", token.uri, "--pin-source", d.file("long", "123456789"),
+		"--so-pin-source", token.soPIN, "--yes", token.serial)
 	if d.says(said, "a PIN of this token has 4 to 8 characters", "nothing was sent"); strings.Contains(said, "to 15") {
 		t.Errorf("it tells the limits of another device:\n%s", said)
 	}

@@ -19,7 +19,9 @@ func TestAnAgeKeyIsNotRepeated(t *testing.T) {
 	}
 	key := identity.String()
 	other := "bob=" + identity.Recipient().String()
-	for _, person := range []string{"alice=" + key, "alice=" + key + "@", key, key + "=alice", "alice=" + strings.ToLower(key), "alice=age1" + key[4:62], "alice=" + key + "@node-2"} {
+	for _, person := range []string{
+		"alice=" + key, "alice=" + key + "@", key, key + "=alice", "alice=" + strings.ToLower(key), "alice=age1" + key[4:62], "alice=" + key + "@node-2",
+	} {
 		request := api.EscrowRequest{Threshold: 2}
 		_, err := escrowTo(new(cli.App), nil, &request, []string{person, other})
 		if err == nil || !strings.Contains(err.Error(), "--person, number 1") {

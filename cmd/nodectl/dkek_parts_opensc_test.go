@@ -37,6 +37,9 @@ func (z *zeroFirst) Transmit(command []byte) []byte {
 // sc-hsm-tool divides the password of a share file among three custodians, and two of them import
 // the file. The password begins with a zero byte: sc-hsm-tool itself cannot open such a file.
 func TestImportByCustodiansOfOpenSC(t *testing.T) {
+	if !proctest.InOwnProcess(t) {
+		return
+	}
 	p := proctest.StartNodes(t, 1)
 	p.Nodectl(p.Nodes[0], "cluster", "init", "--operator", p.Path("alice.pem.pub"))
 	p.AwaitVoters()

@@ -168,7 +168,9 @@ func (f *fake) open(kind fsm.CeremonyKind, terms api.CeremonyTerms, request any)
 	}
 	target, key := f.target()
 	if kind == fsm.CeremonyCreate || kind == fsm.CeremonyReshare {
-		o.Plan = &dkek.Plan{Cluster: f.cluster, Epoch: 1, Attempt: 1, Threshold: 1, Origin: dkek.Single, Holders: []dkek.Holder{target}, Dealers: []dkek.Holder{target}}
+		o.Plan = &dkek.Plan{
+			Cluster: f.cluster, Epoch: 1, Attempt: 1, Threshold: 1, Origin: dkek.Single, Holders: []dkek.Holder{target}, Dealers: []dkek.Holder{target},
+		}
 	}
 	f.imports(o, request)
 	if kind == fsm.CeremonyGovern {
@@ -208,7 +210,8 @@ func (f *fake) open(kind fsm.CeremonyKind, terms api.CeremonyTerms, request any)
 		return nil, err
 	}
 	c := &api.Ceremony{ID: o.Ceremony.String(), Kind: o.Kind.String(), State: api.CeremonyOpen, Reason: terms.Reason, OpenedBy: "node-1",
-		OpenedAt: time.Now().UTC(), ExpiresAt: time.UnixMilli(o.Expires).UTC(), Open: encoded, Needed: f.set_.Approvals, Approvals: []api.Approval{}, Revision: 1}
+		OpenedAt: time.Now().UTC(), ExpiresAt: time.UnixMilli(o.Expires).UTC(), Open: encoded,
+		Needed: f.set_.Approvals, Approvals: []api.Approval{}, Revision: 1}
 	f.ceremonies = append(f.ceremonies, c)
 	return c, nil
 }

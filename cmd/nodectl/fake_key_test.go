@@ -33,7 +33,8 @@ type fakeKey struct {
 
 func (k *fakeKey) rotate() {
 	var private any
-	v := api.KeyVersion{Number: uint32(len(k.secrets) + 1), State: api.VersionEnabled, CreatedAt: time.Unix(1e9, 0).UTC(), HeldBy: []string{"node-1"}, KCV: "0123456789ABCDEF",
+	v := api.KeyVersion{Number: uint32(len(k.secrets) + 1), State: api.VersionEnabled,
+		CreatedAt: time.Unix(1e9, 0).UTC(), HeldBy: []string{"node-1"}, KCV: "0123456789ABCDEF",
 		BlobKind: "smartcard-hsm", Homes: []string{"node-1", "node-2"}}
 	if k.Type == "ed25519" {
 		v.Homes = v.HeldBy
@@ -98,7 +99,10 @@ func (f *fake) keyHandlers() handlers {
 			if f.keys[r.Name] != nil {
 				return nil, refuse(api.CodeExists, "key "+r.Name+" is there already")
 			}
-			k := &fakeKey{Key: api.Key{Name: r.Name, Type: r.Type, Usage: []api.Verb{api.VerbSign}, Labels: r.Labels, Clients: r.Clients, Copies: 1, CreatedAt: time.Unix(1e9, 0).UTC()}}
+			k := &fakeKey{Key: api.Key{
+				Name: r.Name, Type: r.Type, Usage: []api.Verb{api.VerbSign}, Labels: r.Labels,
+				Clients: r.Clients, Copies: 1, CreatedAt: time.Unix(1e9, 0).UTC(),
+			}}
 			k.rotate()
 			if f.lie == "confined" {
 				k.Versions[0].Homes = []string{"node-2"}
@@ -120,7 +124,9 @@ func (f *fake) keyHandlers() handlers {
 			case k == nil && r.Version > 1, k != nil && r.Version != k.Newest+1:
 				return nil, refuse(api.CodeWrongState, "that is not the next version")
 			case k == nil:
-				k = &fakeKey{Key: api.Key{Name: r.Name, Type: string(file.Type), Usage: r.Usage, Labels: r.Labels, Clients: r.Clients, Copies: 1, CreatedAt: time.Unix(1e9, 0).UTC()}}
+				k = &fakeKey{Key: api.Key{
+					Name: r.Name, Type: string(file.Type), Usage: r.Usage, Labels: r.Labels, Clients: r.Clients, Copies: 1, CreatedAt: time.Unix(1e9, 0).UTC(),
+				}}
 				f.keys[r.Name] = k
 			}
 			k.rotate()

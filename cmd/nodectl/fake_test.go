@@ -308,7 +308,10 @@ func (f *fake) clusterHandlers() handlers {
 		api.PolicyShow:    func(api.Who, any, any) (any, error) { return ceremonycmd.PolicyOf(f.policy), nil },
 		api.ClientAdd: func(_ api.Who, _, request any) (any, error) {
 			r := request.(*api.ClientAddRequest)
-			c := api.Client{Name: r.Name, Fingerprint: fsm.FingerprintOf(r.Public).String(), Role: r.Role, Prefixes: r.Prefixes, Verbs: r.Verbs, AddedAt: time.Unix(1e9, 0).UTC()}
+			c := api.Client{
+				Name: r.Name, Fingerprint: fsm.FingerprintOf(r.Public).String(), Role: r.Role,
+				Prefixes: r.Prefixes, Verbs: r.Verbs, AddedAt: time.Unix(1e9, 0).UTC(),
+			}
 			f.clients = append(f.clients, c)
 			return c, nil
 		},
@@ -323,14 +326,17 @@ func (f *fake) clusterHandlers() handlers {
 			if f.lie == "lost key" {
 				aside = []api.AsideObject{{Slot: 7, Label: "lost@2", Incarnation: 1}}
 			}
-			return api.DeviceDetails{Aside: aside, Device: api.Device{Node: id.String(), Name: "node-1", Kind: "soft", Serial: "S1", State: "ready", Slots: 8}, FreeSlots: 8, UserTries: 3, SOTries: 15,
+			return api.DeviceDetails{Aside: aside, Device: api.Device{Node: id.String(), Name: "node-1", Kind: "soft", Serial: "S1", State: "ready", Slots: 8},
+				FreeSlots: 8, UserTries: 3, SOTries: 15,
 				Copies: []api.AsideObject{{Slot: 9, Label: "owner", Why: "it is k@1"}}}, nil
 		},
 		api.DeviceList: func(api.Who, any, any) (any, error) {
 			restored := &api.Restored{Total: 9, Done: 7, Failed: 2}
 			return api.Devices{Devices: []api.Device{
-				{Name: "node-1", Kind: "soft", Serial: "S1", State: "ready", KCV: "ab", Slots: 8, Keys: 7, Restored: restored, Combines: true, Load: &api.DeviceLoad{Rate: 1234.5, AtOnce: 2}},
-				{Name: "node-2", Kind: "smartcard-hsm", Serial: "S2", State: "ready", KCV: "ab", Slots: 8, Keys: 7, Combines: true, Load: &api.DeviceLoad{Rate: 9.876, Waiting: 3, UnderWay: 1, AtOnce: 1, Capacity: 10.04}},
+				{Name: "node-1", Kind: "soft", Serial: "S1", State: "ready", KCV: "ab", Slots: 8, Keys: 7, Restored: restored,
+					Combines: true, Load: &api.DeviceLoad{Rate: 1234.5, AtOnce: 2}},
+				{Name: "node-2", Kind: "smartcard-hsm", Serial: "S2", State: "ready", KCV: "ab", Slots: 8, Keys: 7, Combines: true,
+					Load: &api.DeviceLoad{Rate: 9.876, Waiting: 3, UnderWay: 1, AtOnce: 1, Capacity: 10.04}},
 				{Name: "node-3", Kind: "pkcs11", Serial: "S3", State: "ready", KCV: "ab", Slots: 8},
 				{Name: "node-4", Kind: "soft", Serial: "S4", State: "blank", Slots: 8},
 				{Name: "node-5", Kind: "soft", Serial: "S5", State: "ready", KCV: "ab", Slots: 8, Silent: true},
@@ -361,7 +367,9 @@ func (f *fake) clusterHandlers() handlers {
 			records := []api.AuditRecord{{Seq: 1, Index: 1, At: time.Unix(1e9, 0).UTC(), Node: "n", Action: "cluster init", Target: "test\x1b[2J", Hash: "h"}}
 			for _, c := range f.ceremonies {
 				if c.Kind == fsm.CeremonyExport.String() && c.State == api.CeremonyDone {
-					records = append(records, api.AuditRecord{Seq: 2, Index: 2, Node: "n", Action: "file.written", Target: c.ID, Detail: fmt.Sprintf("node-1 %x", f.file), Hash: "h"})
+					records = append(records, api.AuditRecord{
+						Seq: 2, Index: 2, Node: "n", Action: "file.written", Target: c.ID, Detail: fmt.Sprintf("node-1 %x", f.file), Hash: "h",
+					})
 				}
 			}
 			return api.Audit{Records: records, Head: "h"}, nil
@@ -408,7 +416,9 @@ func (f *fake) chainAfter(_ api.Who, query, _ any) (any, error) {
 
 // putBack returns the plan of a node whose host program was restored from a backup.
 func (f *fake) putBack(reason string) ([]byte, error) {
-	statement, err := fsm.EncodeRecover(&fsm.RecoverStatement{Cluster: f.cluster, Incarnation: 2, Node: f.id, Reason: reason, Time: 1, Restore: &fsm.RestoreTerms{Loses: 7}})
+	statement, err := fsm.EncodeRecover(&fsm.RecoverStatement{
+		Cluster: f.cluster, Incarnation: 2, Node: f.id, Reason: reason, Time: 1, Restore: &fsm.RestoreTerms{Loses: 7},
+	})
 	if err != nil {
 		return nil, err
 	}

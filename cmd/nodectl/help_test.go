@@ -60,7 +60,8 @@ func TestMistypedCommandsAreNamed(t *testing.T) {
 	try := func(want string, args ...string) {
 		t.Helper()
 		var said bytes.Buffer
-		if code := run(t.Context(), args, cli.Streams{In: strings.NewReader(""), Out: &said, Err: &said}, func(string) string { return "" }, openIdle); code != 2 {
+		if code := run(t.Context(), args, cli.Streams{In: strings.NewReader(""), Out: &said, Err: &said},
+			func(string) string { return "" }, openIdle); code != 2 {
 			t.Errorf("nodectl %s: exit %d\n%s", strings.Join(args, " "), code, said.String())
 		}
 		if !strings.Contains(said.String(), "hint: did you mean ") || !strings.Contains(said.String(), want) {

@@ -117,7 +117,10 @@ func TestExamplesAreUnderstood(t *testing.T) {
 
 func TestFindMember(t *testing.T) {
 	members := []api.Endpoint{{ID: "aaaa11", Name: "node-1"}, {ID: "aaaa22", Name: "node-12"}, {ID: "bbbb33", Name: "other"}}
-	for text, want := range map[string]string{"node-1": "aaaa11", "node-12": "aaaa22", "aaaa22": "aaaa22", "o": "bbbb33", "bbbb": "bbbb33", "b": "", "bbb": "", "aaaa": "", "node": "", "": "", "x": ""} {
+	for text, want := range map[string]string{
+		"node-1": "aaaa11", "node-12": "aaaa22", "aaaa22": "aaaa22", "o": "bbbb33", "bbbb": "bbbb33",
+		"b": "", "bbb": "", "aaaa": "", "node": "", "": "", "x": "",
+	} {
 		if m, err := cli.FindMember(members, text); m.ID != want || (err == nil) != (want != "") {
 			t.Errorf("%q: %v, %v", text, m, err)
 		}
@@ -169,7 +172,8 @@ func TestServeEnds(t *testing.T) {
 	start = func(context.Context, *settings.Config, *slog.Logger) (daemon.Daemon, error) {
 		return &cramped{stopped{idle{done}}}, nil
 	}
-	if err := daemon.Serve(t.Context(), a, cfg, start); err == nil || !strings.Contains(err.Error(), "removed from the cluster") || !strings.Contains(a.HintFor(err), "make room") {
+	if err := daemon.Serve(t.Context(), a, cfg, start); err == nil || !strings.Contains(err.Error(), "removed from the cluster") ||
+		!strings.Contains(a.HintFor(err), "make room") {
 		t.Errorf("%v, and the way out is %q", err, a.HintFor(err))
 	}
 	for code, err := range map[int]error{

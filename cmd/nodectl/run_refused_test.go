@@ -54,7 +54,8 @@ func TestRunRefusesAndSaysWhy(t *testing.T) {
 	m := newMachine(t)
 	seal := []string{"--seal-source", m.newSeal("seal")}
 	m.start(seal...)
-	m.refused("a second process", []string{"node late: data folder " + m.data + ": the data folder is in use", "by another process"}, "stop the other one", seal...)
+	m.refused("a second process", []string{"node late: data folder " + m.data + ": the data folder is in use", "by another process"},
+		"stop the other one", seal...)
 	m.refused("a port in use", []string{"node late", "address already in use"}, "another with listen", append(seal, "--dir", filepath.Join(m.dir, "other"))...)
 	if code := m.stop(); code != 0 {
 		t.Fatalf("it ended with %d", code)
@@ -74,7 +75,8 @@ func TestRunRefusesAndSaysWhy(t *testing.T) {
 		m.refused(what, []string{"node late", path, what}, "correct the setting socket", append(seal, "--socket", path)...)
 	}
 	m.refused("no folder for the socket", []string{"node late", "no such file"}, "make or mount the folder", append(seal, "--socket", "/none/socket")...)
-	m.refused("a socket's path that is too long", []string{"node late", "set a shorter one"}, "correct the setting socket", append(seal, "--socket", "/"+strings.Repeat("x", 120))...)
+	m.refused("a socket's path that is too long", []string{"node late", "set a shorter one"}, "correct the setting socket",
+		append(seal, "--socket", "/"+strings.Repeat("x", 120))...)
 	m.refused("no folder for the device", []string{"node late", "no such file"}, "make the folder",
 		append(seal, "--device", "soft:"+filepath.Join(m.dir, "none/device")+"?seal-source="+seal[1])...)
 	device := filepath.Join(m.data, "device")
@@ -103,7 +105,9 @@ func TestTheMachinesTroubleCostsNoNode(t *testing.T) {
 		syscall.EISDIR: "put the file back", syscall.ENODEV: "map files into memory", syscall.ENOENT: "mount", syscall.EADDRNOTAVAIL: "address of this machine",
 	} {
 		device := &hsm.Error{Op: "open", Err: fmt.Errorf("%w: %w", hsm.ErrStorage, open(cause))}
-		for what, err := range map[string]error{"node": daemon.WithStartHint(cfg, open(cause)), "device": daemon.WithStartHint(cfg, localdevice.WithDeviceHint(cfg, device))} {
+		for what, err := range map[string]error{
+			"node": daemon.WithStartHint(cfg, open(cause)), "device": daemon.WithStartHint(cfg, localdevice.WithDeviceHint(cfg, device)),
+		} {
 			said := new(cli.App).HintFor(err)
 			if !strings.Contains(said, way) || strings.Contains(said, "remove") || strings.Contains(said, "replace") {
 				t.Errorf("%s, %v: %q", what, cause, said)

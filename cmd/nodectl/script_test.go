@@ -29,7 +29,10 @@ func TestMain(m *testing.M) {
 	}
 	testscript.Main(m, map[string]func(){"nodectl": func() {
 		ctx, stop := signal.NotifyContext(context.Background(), os.Interrupt, syscall.SIGTERM)
-		a := &cli.App{Streams: cli.Streams{In: os.Stdin, Out: os.Stdout, Err: os.Stderr}, Getenv: os.Getenv, Commands: program{start: openIdle}.commands, Devices: openCard}
+		a := &cli.App{
+			Streams: cli.Streams{In: os.Stdin, Out: os.Stdout, Err: os.Stderr}, Getenv: os.Getenv,
+			Commands: program{start: openIdle}.commands, Devices: openCard,
+		}
 		code := a.Run(ctx, os.Args[1:])
 		stop()
 		os.Exit(code)
@@ -41,6 +44,12 @@ func TestScripts(t *testing.T) { runScripts(t, "testdata") }
 func TestScriptsWithOtherPrograms(t *testing.T) {
 	testtier.Programs(t, "curl", "openssl", "ssh-keygen")
 	runScripts(t, "testdata/programs")
+}
+
+// The format of share files prescribes a derivation that takes seconds for each password.
+func TestScriptsWithShareFiles(t *testing.T) {
+	testtier.Long(t)
+	runScripts(t, "testdata/share_files")
 }
 
 // runScripts runs the scripts in a folder. Every script has its own member, which answers like a

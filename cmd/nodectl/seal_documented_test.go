@@ -25,7 +25,8 @@ var bound = regexp.MustCompile(`^systemd-creds encrypt --name=seal --with-key=tp
 // changes.
 func TestDocumentedSealSecretsHaveACopy(t *testing.T) {
 	testtier.Programs(t, "git")
-	files, err := exec.Command("git", "-C", "../..", "ls-files", "--cached", "--others", "--exclude-standard", "*.md", "docs/examples", "docker", "*.go").Output()
+	files, err := exec.Command("git", "-C", "../..", "ls-files",
+		"--cached", "--others", "--exclude-standard", "*.md", "docs/examples", "docker", "*.go").Output()
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -201,6 +202,9 @@ func (m *tpmMachine) up() string {
 func TestTheDocumentedSealSecretSurvives(t *testing.T) {
 	testtier.Programs(t, "swtpm", "tpm2_pcrextend", "tpm2_shutdown", "systemd-creds")
 	testtier.Root(t)
+	if !proctest.InOwnProcess(t) {
+		return
+	}
 	m := newTPMMachine(t)
 	readme := commands(t, "docs/deploy.md", "## Prepare each machine", "nodectl seal", "systemd-creds", "nodectl --addr unix:/run/keycustodian/socket seal")
 	m.boot("shim 1")

@@ -37,7 +37,8 @@ func TestExampleUnits(t *testing.T) {
 	}
 	for _, service := range []string{"keycustodian.service", "keycustodian-agent.service"} {
 		unit := filepath.Join(folder, service)
-		for _, args := range [][]string{{"verify", unit}, {"security", "--offline=true", "--threshold=20", "--no-pager", unit}} { // 20 means an exposure of 2.0 out of 10
+		// 20 means an exposure of 2.0 out of 10
+		for _, args := range [][]string{{"verify", unit}, {"security", "--offline=true", "--threshold=20", "--no-pager", unit}} {
 			out, err := exec.Command("systemd-analyze", args...).CombinedOutput()
 			if err != nil || args[0] == "verify" && strings.Contains(string(out), "keycustodian") {
 				t.Errorf("systemd-analyze %s: %v\n%s", args[0], err, out)

@@ -10,6 +10,7 @@ import (
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/ceremonycmd"
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/proctest"
 	"github.com/keycustodian/keycustodian/fsm"
+	"github.com/keycustodian/keycustodian/internal/testtier"
 	"github.com/keycustodian/keycustodian/node/client"
 )
 
@@ -25,6 +26,7 @@ type backupShown struct {
 // A backup is a file that only its owner can read, and it verifies. A damaged or foreign file
 // is refused, and so is one that exists already. Nothing is left behind.
 func TestBackupIsWrittenAndVerified(t *testing.T) {
+	testtier.Long(t)
 	t.Parallel()
 	p := proctest.StartCluster(t, 3)
 	p.Nodectl(nil, "key", "create", "db/one", "--type", "ecdsa-p256")
@@ -39,7 +41,8 @@ func TestBackupIsWrittenAndVerified(t *testing.T) {
 	if err := json.Unmarshal([]byte(p.Nodectl(nil, "cluster", "backup", "inspect", file, "-o", "json")), &shown); err != nil {
 		t.Fatal(err)
 	}
-	if !shown.Verified || shown.Keys != 1 || shown.Versions[fsm.Enabled.String()] != 1 || len(shown.Members) != 3 || len(shown.Holders) != 3 || shown.Threshold != 2 ||
+	if !shown.Verified || shown.Keys != 1 || shown.Versions[fsm.Enabled.String()] != 1 ||
+		len(shown.Members) != 3 || len(shown.Holders) != 3 || shown.Threshold != 2 ||
 		!strings.Contains(shown.Restore, "2 of these holders") || !strings.Contains(shown.Restore, "1 of 1 operators") {
 		t.Errorf("%+v", shown)
 	}
@@ -52,11 +55,13 @@ func TestBackupIsWrittenAndVerified(t *testing.T) {
 	if err := os.Symlink("/dev/full", p.Path(".full.new")); err != nil { // the backup is first written to this file
 		t.Fatal(err)
 	}
-	if said := p.MustFail(1, "cluster", "backup", "--out", p.Path("full")); !strings.Contains(said, "full cannot be written: no space left") || !strings.Contains(said, "make room on this machine") {
+	if said := p.MustFail(1, "cluster", "backup", "--out", p.Path("full")); !strings.Contains(said, "full cannot be written: no space left") ||
+		!strings.Contains(said, "make room on this machine") {
 		t.Errorf("on a full disk: %s", said)
 	}
 	damagedCopy(p, file, "bad")
-	if said := p.MustFail(1, "cluster", "backup", "inspect", p.Path("bad")); !strings.Contains(said, "not a backup file, or a damaged one") || !strings.Contains(said, "hint: ") {
+	if said := p.MustFail(1, "cluster", "backup", "inspect", p.Path("bad")); !strings.Contains(said, "not a backup file, or a damaged one") ||
+		!strings.Contains(said, "hint: ") {
 		t.Errorf("of a damaged one: %s", said)
 	}
 	known, err := os.ReadFile(p.Path("cluster.json"))
@@ -64,7 +69,8 @@ func TestBackupIsWrittenAndVerified(t *testing.T) {
 	if err := errors.Join(err, os.WriteFile(p.Path("foreign.json"), []byte(foreign), 0o600)); err != nil {
 		t.Fatal(err)
 	}
-	if said := p.MustFail(1, "--cluster", p.Path("foreign.json"), "cluster", "backup", "inspect", file); !strings.Contains(said, "backup of cluster "+shown.Cluster) {
+	if said := p.MustFail(1, "--cluster", p.Path("foreign.json"), "cluster", "backup", "inspect",
+		file); !strings.Contains(said, "backup of cluster "+shown.Cluster) {
 		t.Errorf("of a foreign one: %s", said)
 	}
 	inspectsOlderBackup(p, file, shown)
@@ -111,7 +117,8 @@ func inspectsOlderBackup(p *proctest.Cluster, file string, before backupShown) {
 	inspect := func(known string, code int, verified, unchecked string) {
 		p.T.Helper()
 		got, out, said := p.Try(nil, "--cluster", known, "cluster", "backup", "inspect", file)
-		if text := strings.Join(strings.Fields(out), " "); got != code || !strings.Contains(text, "hash "+before.Hash+" verified "+verified) || !strings.Contains(text, unchecked) {
+		if text := strings.Join(strings.Fields(out), " "); got != code || !strings.Contains(text, "hash "+before.Hash+" verified "+verified) ||
+			!strings.Contains(text, unchecked) {
 			p.T.Errorf("exit %d, want %d and verified %s\n%s%s", got, code, verified, out, said)
 		}
 		_, out, _ = p.Try(nil, "--cluster", known, "cluster", "backup", "inspect", file, "-o", "json")
@@ -127,7 +134,8 @@ func inspectsOlderBackup(p *proctest.Cluster, file string, before backupShown) {
 		known.Operators.Operators[0].Name = "mallory"
 		*known.Operators = ceremonycmd.SetToWire(ceremonycmd.MakeSet(id, known.Operators.Number, 1, known.Operators.Operators))
 	})
-	if said := p.MustFail(1, "--cluster", otherOperators, "cluster", "backup", "inspect", file); !strings.Contains(said, "is not the one that the cluster file pins") {
+	if said := p.MustFail(1, "--cluster", otherOperators, "cluster", "backup", "inspect", file); !strings.Contains(said,
+		"is not the one that the cluster file pins") {
 		p.T.Errorf("with other operators: %s", said)
 	}
 	p.Nodectl(nil, "operator", "new", "--out", p.Path("later.pem"))

@@ -31,7 +31,8 @@ func BenchmarkReleasedCreate(b *testing.B) {
 				for _, c := range writers[p] {
 					working.Go(func() {
 						for i := next.Add(1); i <= int64(keys); i = next.Add(1) {
-							if _, err := c.CreateKey(b.Context(), api.KeyCreateRequest{Name: fmt.Sprintf("bench/%06d", made[p]+int(i)), Type: "ecdsa-p256"}); err != nil {
+							if _, err := c.CreateKey(b.Context(),
+								api.KeyCreateRequest{Name: fmt.Sprintf("bench/%06d", made[p]+int(i)), Type: "ecdsa-p256"}); err != nil {
 								b.Error(err)
 								return
 							}

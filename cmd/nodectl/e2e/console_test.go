@@ -109,7 +109,8 @@ func decidesCeremonies(p *proctest.Cluster, b *proctest.Browser) {
 		b.Click("#review button", step.button)
 		p.Eventually("the ceremony is "+step.state, func(ctx context.Context) error {
 			var now api.Ceremony
-			if _, err := p.Client().Do(ctx, api.CeremonyShow, api.CeremonyQuery{ID: opened.ID}, &now); err != nil || now.State != step.state && now.Outcome != step.state {
+			if _, err := p.Client().Do(ctx, api.CeremonyShow, api.CeremonyQuery{ID: opened.ID}, &now); err != nil ||
+				now.State != step.state && now.Outcome != step.state {
 				return b.WithPage(fmt.Errorf("%s %s, %v", now.State, now.Outcome, err))
 			}
 			return nil

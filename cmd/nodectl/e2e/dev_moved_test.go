@@ -20,12 +20,14 @@ func movedFolder(t *testing.T, d *proctest.Dev) {
 		t.Fatal(err)
 	}
 	before := contents(t, d.Dir)
-	if out, code := d.Nodectl("run", "--config", filepath.Join(copied, "node-1/config.yaml")); code != 2 || !strings.Contains(out, "was moved or copied") || !strings.Contains(out, "hint: correct the paths in it") {
+	if out, code := d.Nodectl("run", "--config", filepath.Join(copied, "node-1/config.yaml")); code != 2 ||
+		!strings.Contains(out, "was moved or copied") || !strings.Contains(out, "hint: correct the paths in it") {
 		t.Errorf("a node of the copy, before nodectl dev has started there: exit %d: %s", code, out)
 	}
 	c := proctest.StartDev(t, d.Program, copied)
 	c.Must("key", "create", "made-in-the-copy", "--type", "ecdsa-p256")
-	if out, err := exec.Command(d.Program, "dev", "--dir", d.Dir).CombinedOutput(); err == nil || !strings.Contains(string(out), "one of the folders is a copy of the other") {
+	if out, err := exec.Command(d.Program, "dev", "--dir", d.Dir).CombinedOutput(); err == nil ||
+		!strings.Contains(string(out), "one of the folders is a copy of the other") {
 		t.Errorf("a folder whose copy runs: %v: %s", err, out)
 	}
 	c.Interrupt()

@@ -34,10 +34,10 @@ func realBinary(t *testing.T) string {
 func alive(pid int) bool { return syscall.Kill(pid, 0) == nil }
 
 // A development cluster from the first deal to a replaced device, only with nodectl commands.
-// All parts use one cluster, one after the other.
+// All parts use one cluster, one after the other. The scripts expect that its leader stays, so
+// this test does not run in parallel with those that keep the processors busy.
 func TestDev(t *testing.T) {
 	testtier.Programs(t, "openssl")
-	t.Parallel()
 	program := realBinary(t)
 	d := proctest.StartDev(t, program, filepath.Join(t.TempDir(), "d"))
 	s := proctest.NewSecretSearch(t)
@@ -75,6 +75,10 @@ func scripts(t *testing.T, d *proctest.Dev) {
 				env.Setenv(name, value)
 			}
 			env.Setenv("D", d.Dir)
+			for _, name := range []string{"PORT", "OTHER_PORT"} {
+				_, port, _ := strings.Cut(proctest.FreeAddress(t), ":")
+				env.Setenv(name, port)
+			}
 			return nil
 		},
 		Cmds:                map[string]func(*testscript.TestScript, bool, []string){"exit": proctest.ExitCommand},
@@ -111,7 +115,8 @@ func killed(t *testing.T, d *proctest.Dev) {
 	d.Must("key", "import", "existing/old", wrapped, "--type", "ecdsa-p256", "--usage", "sign,verify")
 	d.Must("key", "sign", "existing/old", "--in", wrapped, "--out", d.Path("signature"))
 	d.Must("key", "verify", "existing/old", "--in", wrapped, "--sig", d.Path("signature"))
-	if out, code := d.Nodectl("key", "import", "existing/again", wrapped, "--type", "ecdsa-p256"); code != 1 || !strings.Contains(out, "this key is existing/old@1") {
+	if out, code := d.Nodectl("key", "import", "existing/again", wrapped, "--type", "ecdsa-p256"); code != 1 ||
+		!strings.Contains(out, "this key is existing/old@1") {
 		t.Errorf("imported twice: exit %d: %s", code, out)
 	}
 	d.Must("key", "export", "existing/old", "--out", d.Path("exported"), "--reason", "back")
@@ -254,7 +259,8 @@ func copied(t *testing.T, d *proctest.Dev) {
 			t.Fatal(err)
 		}
 	}
-	if out, code := d.Nodectl("run", "--config", filepath.Join(place, "config.yaml")); code != 1 || !strings.Contains(out, "another process with this node's key answers at 127.0.0.1:") {
+	if out, code := d.Nodectl("run", "--config", filepath.Join(place, "config.yaml")); code != 1 ||
+		!strings.Contains(out, "another process with this node's key answers at 127.0.0.1:") {
 		t.Errorf("a copy: exit %d: %s", code, out)
 	}
 }

@@ -86,7 +86,8 @@ func TestDiagnoseNamesCauses(t *testing.T) {
 	awaitCause(p, localdevice.Broken, b.Name, "sealed", []string{"device enter seal"}, b)
 
 	c.Kill()
-	awaitCause(p, localdevice.Broken, "", "quorum", []string{"1 of 3 voters take part, and 2 are needed", "1 more must come back, of: " + b.Name + ", " + c.Name})
+	awaitCause(p, localdevice.Broken, "", "quorum",
+		[]string{"1 of 3 voters take part, and 2 are needed", "1 more must come back, of: " + b.Name + ", " + c.Name})
 	awaitCause(p, localdevice.Broken, "", "shares", []string{"1 more must come back"})
 	t.Log(p.Try(nil, "cluster", "diagnose"))
 }
@@ -159,5 +160,6 @@ func TestDiagnoseNamesACutNetwork(t *testing.T) {
 	p.AwaitReady()
 	awaitCause(p, localdevice.Fine, "", "cluster", []string{"3 of 3 members answer"})
 	way.cut()
-	awaitCause(p, localdevice.Broken, c.Name, "network", []string{"it reaches " + p.Nodes[0].Name + ", " + p.Nodes[1].Name + ", but they do not reach it", "firewalls"})
+	awaitCause(p, localdevice.Broken, c.Name, "network",
+		[]string{"it reaches " + p.Nodes[0].Name + ", " + p.Nodes[1].Name + ", but they do not reach it", "firewalls"})
 }

@@ -73,7 +73,8 @@ func TestEscrowBringsAClusterBack(t *testing.T) {
 			Good                 bool
 		}
 		out := p.Nodectl(nil, "dkek", "check", p.Path(name+".escrow"), "--identity", p.Path(name+".key"), "-o", "json")
-		if err := json.Unmarshal([]byte(out), &said); err != nil || !said.Good || said.Person != name || said.KCV != kcv || said.Threshold != 2 || !slices.Equal(said.People, names) {
+		if err := json.Unmarshal([]byte(out), &said); err != nil || !said.Good || said.Person != name ||
+			said.KCV != kcv || said.Threshold != 2 || !slices.Equal(said.People, names) {
 			t.Errorf("%s: %s%v", name, out, err)
 		}
 		if !strings.Contains(shown, said.Sharing) {
@@ -83,7 +84,8 @@ func TestEscrowBringsAClusterBack(t *testing.T) {
 			t.Errorf("%v: %v", info.Mode(), err)
 		}
 	}
-	if code, _, said := p.Try(nil, "dkek", "check", p.Path("alice.escrow"), "--identity", p.Path("bob.key")); code != 1 || !strings.Contains(said, "another age key") {
+	if code, _, said := p.Try(nil, "dkek", "check", p.Path("alice.escrow"), "--identity", p.Path("bob.key")); code != 1 ||
+		!strings.Contains(said, "another age key") {
 		t.Errorf("bob's key for alice's file: exit %d, %q", code, said)
 	}
 	var partials []*dkek.Secret
@@ -131,7 +133,8 @@ func TestEscrowBringsAClusterBack(t *testing.T) {
 	give := func(n *proctest.Node, name string) []string {
 		return []string{"dkek", "import", "--escrow", p.Path(name + ".escrow"), "--identity", p.Path(name + ".key"), "--with", "carol,bob"}
 	}
-	if code, _, said := again.Try(a, append(give(a, "carol")[:6], "--with", "alice,bob")...); code != 1 || !strings.Contains(said, "who is not among those named") {
+	if code, _, said := again.Try(a, append(give(a, "carol")[:6], "--with", "alice,bob")...); code != 1 ||
+		!strings.Contains(said, "who is not among those named") {
 		t.Errorf("carol without carol: exit %d, %q", code, said)
 	}
 	first := make(chan string, 1)

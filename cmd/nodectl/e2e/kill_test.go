@@ -19,7 +19,10 @@ const (
 )
 
 // killedActs says how many of each act must be acknowledged while nodes are killed.
-var killedActs = map[proctest.Act]int{proctest.ActCreate: 20, proctest.ActRotate: 3, proctest.ActDisable: 3, proctest.ActEnable: 1, proctest.ActDelete: 1, proctest.ActDestroy: 1, proctest.ActList: 3}
+var killedActs = map[proctest.Act]int{
+	proctest.ActCreate: 20, proctest.ActRotate: 3, proctest.ActDisable: 3, proctest.ActEnable: 1,
+	proctest.ActDelete: 1, proctest.ActDestroy: 1, proctest.ActList: 3,
+}
 
 // Nodes are killed one at a time, at any instant, while clients make and use keys. An
 // acknowledged key is never lost, and keeps its public key. A key that was not acknowledged

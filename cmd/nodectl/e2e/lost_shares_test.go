@@ -59,7 +59,8 @@ func TestNoShareIsLeft(t *testing.T) {
 	if said := p.MustFail(1, "dkek", "reshare"); !strings.Contains(said, "nodectl dkek reshare --at") {
 		t.Errorf("a reshare of one share: %s", said)
 	}
-	if said := p.MustFail(1, "device", "replace", "--node", c.Name, "--reason", "the card broke", "--wait"); !strings.Contains(said, "nodectl dkek reshare --at") {
+	if said := p.MustFail(1, "device", "replace", "--node", c.Name, "--reason", "the card broke", "--wait"); !strings.Contains(said,
+		"nodectl dkek reshare --at") {
 		t.Errorf("a device to be filled by one share: %s", said)
 	}
 

@@ -7,6 +7,7 @@ import (
 	"os/exec"
 	"path/filepath"
 	"regexp"
+	"runtime"
 	"strings"
 	"testing"
 
@@ -90,9 +91,9 @@ type debian struct {
 func newDebian(t *testing.T) *debian {
 	t.Helper()
 	m := &debian{t: t, root: t.TempDir(), asked: map[string]int{}}
+	archive := cached(t, "debian-bookworm-"+runtime.GOARCH+".tar", func(path string) { m.shell(`../../../docker/debian.sh "$1"`, path) })
 	m.shell(`
-archive=$(../../../docker/debian.sh)
-tar -C "$1" --exclude './dev/*' -xf "$archive"
+tar -C "$1" --exclude './dev/*' -xf "$2"
 chmod 755 "$1"
 cd "$1"
 : >dev/null
@@ -104,7 +105,7 @@ cat >usr/bin/systemctl <<'END'
 echo "$*" >/run/asked
 exit "$(cat /run/answer)"
 END
-chmod 755 usr/bin/systemctl`, m.root)
+chmod 755 usr/bin/systemctl`, m.root, archive)
 	return m
 }
 
@@ -119,7 +120,7 @@ func (m *debian) shell(script string, args ...string) {
 func (m *debian) pack(program, version string) string {
 	m.t.Helper()
 	out := filepath.Join(m.root, "packages", version)
-	cmd := exec.Command("go", "run", ".", "-out", out, "-program", program, "-version", version)
+	cmd := exec.Command("go", "run", proctest.Trimpath(), ".", "-out", out, "-program", program, "-version", version)
 	cmd.Dir = "../../../packaging"
 	if said, err := cmd.CombinedOutput(); err != nil {
 		m.t.Fatalf("packaging: %v\n%s", err, said)
@@ -210,8 +211,10 @@ func (m *debian) takeOver(n *proctest.Node) {
 	n.Stop()
 	n.Program = filepath.Join(m.t.TempDir(), "unit")
 	// The user's ID is the system's own.
-	start := fmt.Sprintf("#!/bin/sh\nexec chroot %s setpriv --reuid %[2]s --regid %[2]s --clear-groups --pdeathsig KILL %[3]s\n", m.root, setting("User"), setting("ExecStart"))
-	config := fmt.Sprintf("name: %s\ndir: /var/lib/keycustodian\nlisten: %q\nsocket: /run/keycustodian/socket\nseal-source: file:/var/lib/keycustodian.seal\ndevice: soft:/var/lib/keycustodian/device\n", n.Name, n.Addr)
+	start := fmt.Sprintf("#!/bin/sh\nexec chroot %s setpriv --reuid %[2]s --regid %[2]s --clear-groups --pdeathsig KILL %[3]s\n",
+		m.root, setting("User"), setting("ExecStart"))
+	config := fmt.Sprintf("name: %s\ndir: /var/lib/keycustodian\nlisten: %q\nsocket: /run/keycustodian/socket\nseal-source: "+
+		"file:/var/lib/keycustodian.seal\ndevice: soft:/var/lib/keycustodian/device\n", n.Name, n.Addr)
 	if err := proctest.WriteScript(n.Program, start); err != nil {
 		m.t.Fatal(err)
 	}

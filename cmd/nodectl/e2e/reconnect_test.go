@@ -52,8 +52,10 @@ func TestNodesThatMovedAreBroughtTogether(t *testing.T) {
 		t.Errorf("the status of a node without a quorum does not say what to do:\n%s", said)
 	}
 	p.Addresses = strings.Join([]string{a.Addr, b.Addr, c.Addr}, ",") // alice knows the new addresses
-	awaitCause(p, localdevice.Broken, "", "address", []string{"look for each other at old addresses", "on " + a.Name, "cluster reconnect " + b.Addr + " " + c.Addr})
-	if code, out, said := p.Try(a, "cluster", "reconnect", proctest.FreeAddress(t), a.Addr); code != api.ExitFailed || !strings.Contains(said, "no member answers there") {
+	awaitCause(p, localdevice.Broken, "", "address",
+		[]string{"look for each other at old addresses", "on " + a.Name, "cluster reconnect " + b.Addr + " " + c.Addr})
+	if code, out, said := p.Try(a, "cluster", "reconnect", proctest.FreeAddress(t), a.Addr); code != api.ExitFailed ||
+		!strings.Contains(said, "no member answers there") {
 		t.Errorf("exit %d where nobody else answers\n%s%s", code, out, said)
 	}
 	p.Nodectl(a, "cluster", "reconnect", b.Addr, c.Addr)

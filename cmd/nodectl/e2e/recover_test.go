@@ -137,7 +137,8 @@ func TestRecoverWhereThreeOfFiveAreLost(t *testing.T) {
 	p := proctest.StartCluster(t, 5)
 	publics := map[string]crypto.PublicKey{"early/0": p.CreateKey("early/0"), "early/1": p.CreateKey("early/1")}
 	lags, ahead := p.Nodes[3], p.Nodes[4]
-	p.Nodectl(nil, "--timeout", proctest.SettleTime.String(), "dkek", "reshare", "--holder", "node-3", "--holder", "node-4", "--holder", "node-5", "--threshold", "2", "--reason", "two are enough")
+	p.Nodectl(nil, "--timeout", proctest.SettleTime.String(), "dkek", "reshare", "--holder", "node-3", "--holder", "node-4",
+		"--holder", "node-5", "--threshold", "2", "--reason", "two are enough")
 	p.AwaitAgreement()
 	lags.Stop()
 	all := p.Nodes

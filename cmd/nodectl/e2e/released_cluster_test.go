@@ -180,7 +180,8 @@ func (e *existingKeys) worksIn(t *testing.T, p *proctest.Cluster) {
 			}
 			continue
 		}
-		if now.Type != key.Type || fmt.Sprint(now.Usage, now.Labels, now.Copies) != fmt.Sprint(key.Usage, key.Labels, key.Copies) || len(now.Versions) != len(key.Versions) {
+		if now.Type != key.Type || fmt.Sprint(now.Usage, now.Labels, now.Copies) != fmt.Sprint(key.Usage, key.Labels, key.Copies) ||
+			len(now.Versions) != len(key.Versions) {
 			t.Errorf("%s is %+v, and was %+v", key.Name, now, key)
 			continue
 		}

@@ -209,11 +209,13 @@ func (f *oldFeatures) sinks(t *testing.T) {
 
 // oldCiphertexts runs under the agent, in the folder of what the released one made.
 const oldCiphertexts = `
-transit() { curl --silent --show-error --fail-with-body --header "X-Vault-Request: true" --header "X-Vault-Token: $token" --data "@$2" "$VAULT_ADDR/v1/released/$1"; }
+transit() { curl --silent --show-error --fail-with-body \
+	--header "X-Vault-Request: true" --header "X-Vault-Token: $token" --data "@$2" "$VAULT_ADDR/v1/released/$1"; }
 for file in decrypt.*.json; do transit "decrypt/$(echo $file | cut -d . -f 2)" $file | grep -F "\"$(base64 < ../plain)\""; done
 for file in verify.*.json; do transit "verify/$(echo $file | cut -d . -f 2)" $file | grep '"valid": *true'; done
 
-kms() { curl --silent --show-error --fail --http2-prior-knowledge --unix-socket "$HOME/kms" --header 'Content-Type: application/grpc' --data-binary @- --dump-header headers "http://localhost/v2.KeyManagementService/$1"; }
+kms() { curl --silent --show-error --fail --http2-prior-knowledge --unix-socket "$HOME/kms" \
+	--header 'Content-Type: application/grpc' --data-binary @- --dump-header headers "http://localhost/v2.KeyManagementService/$1"; }
 nodectl key disable released/etcd@2
 printf '\0\0\0\0\0' | kms Status
 grep -F 'released/etcd@2 is disabled' headers # the state keeps it from going back to version 1
@@ -231,5 +233,6 @@ func (f *oldFeatures) agent(t *testing.T) {
 		t.Fatal(err)
 	}
 	newPrograms(t, f.p).run(t, "cd "+f.path("agent")+`
-		token=$(cat state/vault-token) nodectl agent --dir "$HOME" --state "$PWD/state" --kms-key released/etcd --listen 127.0.0.1:0 -- bash -eux check`, func(string) {})
+		token=$(cat state/vault-token) nodectl agent --dir "$HOME" --state "$PWD/state" --kms-key released/etcd --listen 127.0.0.1:0 -- bash -eux check`,
+		func(string) {})
 }

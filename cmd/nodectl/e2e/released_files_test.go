@@ -167,7 +167,8 @@ func (r release) joinToken(t *testing.T, dir string) {
 		t.Fatal(err)
 	}
 	file := clusterFile(t, dir)
-	if hex.EncodeToString(token.Cluster[:]) != file.Cluster.ID || token.Govern != file.Operators.Number || hex.EncodeToString(token.Operators[:]) != file.Operators.Digest {
+	if hex.EncodeToString(token.Cluster[:]) != file.Cluster.ID || token.Govern != file.Operators.Number ||
+		hex.EncodeToString(token.Operators[:]) != file.Operators.Digest {
 		t.Errorf("it is for another cluster: %x, operators %d %x", token.Cluster, token.Govern, token.Operators)
 	}
 	if again, err := token.Text(); err != nil || again != text {
@@ -177,7 +178,10 @@ func (r release) joinToken(t *testing.T, dir string) {
 
 func (r release) lockedKey(t *testing.T, _ string) {
 	path := filepath.Join(r.folder, "files", "locked")
-	a := &cli.App{Streams: cli.Streams{Err: io.Discard}, Getenv: func(string) string { return "" }, Key: privateCopy(t, path+".pem"), Passphrase: privateCopy(t, path+".passphrase")}
+	a := &cli.App{
+		Streams: cli.Streams{Err: io.Discard}, Getenv: func(string) string { return "" },
+		Key: privateCopy(t, path+".pem"), Passphrase: privateCopy(t, path+".passphrase"),
+	}
 	key, err := a.LoadKey(t.Context())
 	if err != nil {
 		t.Fatal(err)

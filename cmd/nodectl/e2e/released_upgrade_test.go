@@ -4,9 +4,9 @@ import (
 	"bytes"
 	"context"
 	"fmt"
-	"os"
 	"os/exec"
 	"path/filepath"
+	"runtime"
 	"testing"
 
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/proctest"
@@ -67,41 +67,27 @@ func awaitNewestVersion(p *proctest.Cluster) {
 	})
 }
 
-// build returns nodectl of the released version, built from the history of this checkout. It
-// keeps the program in the folder bin for later runs.
-func (r release) build() (program string) {
+// build returns nodectl of the released version, built from the history of this checkout.
+func (r release) build() string {
 	r.t.Helper()
-	commit, source := filepath.Base(r.folder), r.t.TempDir()
-	folder, err := filepath.Abs("../../../bin/released")
-	if err != nil {
-		r.t.Fatal(err)
-	}
-	program = filepath.Join(folder, commit)
-	if _, err := os.Stat(program); err == nil {
-		return program
-	}
-	var said bytes.Buffer
-	archive := exec.Command("git", "-C", "../../..", "archive", "--format=tar", commit)
-	archive.Stderr = &said
-	content, err := archive.Output()
-	if err != nil {
-		r.t.Fatalf("the test runs a build of %s, which is not in the history of this checkout: fetch all of it (git fetch --unshallow): %v\n%s", commit, err, said.Bytes())
-	}
-	if err := untar(bytes.NewReader(content), source); err != nil {
-		r.t.Fatal(err)
-	}
-	if err := os.MkdirAll(folder, 0o755); err != nil {
-		r.t.Fatal(err)
-	}
-	// Without -trimpath, which would compile the standard library and all modules once more.
-	unfinished := fmt.Sprintf("%s.%d", program, os.Getpid())
-	build := exec.Command("go", "build", "-o", unfinished, "./cmd/nodectl")
-	build.Dir = source
-	if out, err := build.CombinedOutput(); err != nil {
-		r.t.Fatalf("go build of %s: %v\n%s", commit, err, out)
-	}
-	if err := os.Rename(unfinished, program); err != nil {
-		r.t.Fatal(err)
-	}
-	return program
+	commit := filepath.Base(r.folder)
+	return cached(r.t, "nodectl-"+commit+"-"+runtime.GOARCH, func(program string) {
+		var said bytes.Buffer
+		archive := exec.Command("git", "-C", "../../..", "archive", "--format=tar", commit)
+		archive.Stderr = &said
+		content, err := archive.Output()
+		if err != nil {
+			r.t.Fatalf("the test runs a build of %s, which is not in the history of this checkout: "+
+				"fetch all of it (git fetch --unshallow): %v\n%s", commit, err, said.Bytes())
+		}
+		source := r.t.TempDir()
+		if err := untar(bytes.NewReader(content), source); err != nil {
+			r.t.Fatal(err)
+		}
+		build := exec.Command("go", "build", proctest.Trimpath(), "-ldflags=-s -w", "-o", program, "./cmd/nodectl")
+		build.Dir = source
+		if out, err := build.CombinedOutput(); err != nil {
+			r.t.Fatalf("go build of %s: %v\n%s", commit, err, out)
+		}
+	})
 }

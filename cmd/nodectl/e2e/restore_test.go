@@ -10,11 +10,13 @@ import (
 	"testing"
 
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/proctest"
+	"github.com/keycustodian/keycustodian/internal/testtier"
 )
 
 // All nodes lose their logs. The test follows docs/operations.md, and fills a blank device on
 // the way.
 func TestRestoreByCommandLine(t *testing.T) {
+	testtier.Long(t)
 	t.Parallel()
 	p := proctest.StartCluster(t, 3)
 	publics := map[string]crypto.PublicKey{}
@@ -49,11 +51,13 @@ func TestRestoreByCommandLine(t *testing.T) {
 		t.Errorf("of a stale one: %s", said)
 	}
 	damagedCopy(p, file, "bad")
-	if said := p.MustFail(1, "cluster", "restore", p.Path("bad"), "--config", first.Config(), "--plan", plan, "--accept-loss"); !strings.Contains(said, "not a backup file, or a damaged one") {
+	if said := p.MustFail(1, "cluster", "restore", p.Path("bad"), "--config", first.Config(), "--plan", plan,
+		"--accept-loss"); !strings.Contains(said, "not a backup file, or a damaged one") {
 		t.Errorf("of a damaged one: %s", said)
 	}
 	plan = p.PlanRestore(file, signature)
-	if said := p.MustFail(2, "operator", "sign", plan, "--out", p.Path("other.sig")); !strings.Contains(said, "hash "+shown.Hash) || !strings.Contains(said, "no member is removed") || strings.Contains(said, "for ever") {
+	if said := p.MustFail(2, "operator", "sign", plan, "--out", p.Path("other.sig")); !strings.Contains(said, "hash "+shown.Hash) ||
+		!strings.Contains(said, "no member is removed") || strings.Contains(said, "for ever") {
 		t.Errorf("what is signed: %s", said)
 	}
 	for _, n := range p.Nodes {

@@ -40,21 +40,33 @@ func (f *chaos) plan() (plan []fault) {
 	times(1, fault{name: "burnt and replaced", alone: true, strike: (*chaos).burnt})
 	for _, how := range []string{"cut", "fail", "lost"} {
 		for _, what := range []string{"device", "mark", "log", "snapshots"} {
-			times(1, fault{name: how + " " + what, ends: how == "fail", strike: func(f *chaos, n *proctest.Node) func() *proctest.Node { return f.torn(n, how, what, nil) }})
+			times(1, fault{
+				name: how + " " + what, ends: how == "fail",
+				strike: func(f *chaos, n *proctest.Node) func() *proctest.Node { return f.torn(n, how, what, nil) },
+			})
 		}
 		for _, what := range []string{"shares", "releases"} {
-			times(1, fault{name: how + " " + what, alone: true, ends: how == "fail", strike: func(f *chaos, n *proctest.Node) func() *proctest.Node { return f.torn(n, how, what, f.reshare) }})
+			times(1, fault{
+				name: how + " " + what, alone: true, ends: how == "fail",
+				strike: func(f *chaos, n *proctest.Node) func() *proctest.Node { return f.torn(n, how, what, f.reshare) },
+			})
 		}
 	}
 	for _, how := range []string{"cut", "fail"} { // "lost" would be the same as "cut" here
 		for _, what := range []string{"term", "vote"} {
-			times(1, fault{name: how + " " + what, alone: true, ends: how == "fail", strike: func(f *chaos, n *proctest.Node) func() *proctest.Node { return f.torn(n, how, what, f.elect(n)) }})
+			times(1, fault{
+				name: how + " " + what, alone: true, ends: how == "fail",
+				strike: func(f *chaos, n *proctest.Node) func() *proctest.Node { return f.torn(n, how, what, f.elect(n)) },
+			})
 		}
 	}
 	for _, d := range logDamages {
 		times(1, fault{name: "its log is " + d.name, strike: func(f *chaos, n *proctest.Node) func() *proctest.Node { return f.damaged(n, "log", nil, d) }})
 		if d.starts {
-			times(1, fault{name: "its vote is " + d.name, alone: true, strike: func(f *chaos, n *proctest.Node) func() *proctest.Node { return f.damaged(n, "vote", f.elect(n), d) }})
+			times(1, fault{
+				name: "its vote is " + d.name, alone: true,
+				strike: func(f *chaos, n *proctest.Node) func() *proctest.Node { return f.damaged(n, "vote", f.elect(n), d) },
+			})
 		}
 	}
 	f.rng.Shuffle(len(plan), func(i, j int) { plan[i], plan[j] = plan[j], plan[i] })
@@ -98,7 +110,8 @@ func (f *chaos) burnt(n *proctest.Node) func() *proctest.Node {
 		f.Nodes[slices.Index(f.Nodes, n)] = next
 		f.Join(next, "--via", f.Nodes[(slices.Index(f.Nodes, next)+1)%len(f.Nodes)].Name)
 		f.Nodectl(nil, "cluster", "refresh")
-		f.Nodectl(nil, "--timeout", proctest.SettleTime.String(), "device", "replace", "--node", next.Name, "--replaces", n.Name, "--reason", "its machine burnt", "--wait")
+		f.Nodectl(nil, "--timeout", proctest.SettleTime.String(), "device", "replace", "--node", next.Name,
+			"--replaces", n.Name, "--reason", "its machine burnt", "--wait")
 		f.Nodectl(nil, "cluster", "remove", n.Name, "--yes")
 		f.AwaitVoters()
 		f.Eventually("the cluster file lacks it", func(context.Context) error { // the node that refresh asks may not know of the removal yet

@@ -28,7 +28,10 @@ const (
 )
 
 // chaosActs says how many of each act must be acknowledged, in addition to the creates.
-var chaosActs = map[proctest.Act]int{proctest.ActRotate: 50, proctest.ActDisable: 50, proctest.ActEnable: 20, proctest.ActDelete: 20, proctest.ActUndelete: 5, proctest.ActDestroy: 5, proctest.ActList: 10}
+var chaosActs = map[proctest.Act]int{
+	proctest.ActRotate: 50, proctest.ActDisable: 50, proctest.ActEnable: 20, proctest.ActDelete: 20,
+	proctest.ActUndelete: 5, proctest.ActDestroy: 5, proctest.ActList: 10,
+}
 
 // chaos is a cluster under load, in which things go wrong.
 type chaos struct {
@@ -73,7 +76,10 @@ func TestChaos(t *testing.T) {
 		p.Disk = func(dir string) { proctest.MountDisk(t, dir) }
 		p.Env = []string{fmt.Sprintf("KEYCUSTODIAN_SNAPSHOT_AFTER=%d", chaosSnapshots)}
 	})
-	f := &chaos{Cluster: p, rng: rand.New(rand.NewPCG(seed, 1<<32)), l: proctest.NewLedger(t), creates: chaosCreates, done: map[string]int{}, out: map[*proctest.Node]bool{}}
+	f := &chaos{
+		Cluster: p, rng: rand.New(rand.NewPCG(seed, 1<<32)), l: proctest.NewLedger(t), creates: chaosCreates,
+		done: map[string]int{}, out: map[*proctest.Node]bool{},
+	}
 	if os.Getenv("KEYCUSTODIAN_CHAOS") == "full" {
 		f.creates = fullChaosCreates
 	}

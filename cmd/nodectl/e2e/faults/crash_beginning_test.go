@@ -64,7 +64,8 @@ func crashInJoin(t *testing.T, c *crashes) {
 	if !n.Has("identity") || !n.Has("pins") || n.Has("raft") {
 		t.Error("it died too early or too late")
 	}
-	if members := c.status(c.Nodes[0]).Members; len(members) != 2 || !slices.ContainsFunc(members, func(m api.Member) bool { return m.Name == n.Name && m.Suffrage != "voter" }) {
+	if members := c.status(c.Nodes[0]).Members; len(members) != 2 ||
+		!slices.ContainsFunc(members, func(m api.Member) bool { return m.Name == n.Name && m.Suffrage != "voter" }) {
 		t.Errorf("members: %+v", members)
 	}
 	n.Start()

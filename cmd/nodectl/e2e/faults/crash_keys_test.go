@@ -46,7 +46,7 @@ func keyRows() []crashRow {
 	}
 }
 
-// The device that is smaller than the set of keys has a cluster of its own, because agree
+// The device that is smaller than the set of keys has a cluster of its own, because AwaitAgreement
 // checks that every key is in every device.
 func TestCrashWithASmallDevice(t *testing.T) {
 	t.Parallel()

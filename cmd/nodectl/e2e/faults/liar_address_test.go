@@ -49,7 +49,9 @@ func (l *liar) elsewhere() {
 		})
 	}
 	_, victims := l.honest[1].NodeKey()
-	for what, key := range map[string][2]ed25519.PrivateKey{"its own key": {l.Key, l.Key}, "a stranger's key": {l.stranger, l.stranger}, "the member's name": {l.Key, victims}} {
+	for what, key := range map[string][2]ed25519.PrivateKey{
+		"its own key": {l.Key, l.Key}, "a stranger's key": {l.stranger, l.stranger}, "the member's name": {l.Key, victims},
+	} {
 		if says(victim, key[0], key[1], addr) {
 			l.T.Errorf("a member was believed that said, under %s, where another one is", what)
 		}

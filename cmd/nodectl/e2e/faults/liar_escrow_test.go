@@ -50,7 +50,8 @@ func wrongPart(p *proctest.Cluster, liar, writer *proctest.Node) {
 		p.Nodectl(nil, "dkek", "escrow", "--threshold", "2", "--person", "alice="+alice+"@"+writer.Name, "--person", "bob="+bob+"@"+writer.Name)
 		p.Nodectl(writer, "dkek", "escrow", folder)
 		code, _, said := p.Try(nil, "dkek", "check", folder+"/alice.escrow", "--identity", key)
-		if bad := strings.Contains(said, "node "+id.String()+" dealt alice a bad share: does not match its commitment"); bad != (lie != "") || bad != (code == 1) {
+		if bad := strings.Contains(said, "node "+id.String()+" dealt alice a bad share: does not match its commitment"); bad != (lie != "") ||
+			bad != (code == 1) {
 			p.T.Errorf("%q by %s, %v: exit %d, %s", lie, liar.Name, id, code, said)
 		}
 	}
@@ -84,7 +85,8 @@ func (l *liar) othersFile() {
 		})
 		answer, err := ask(n, "alice")
 		var said *transport.RemoteError
-		if !errors.As(err, &said) || said.Code != string(fsm.NotAllowed) || !strings.Contains(said.Message, "approved no file for \"alice\" at node") || len(answer.Sealed) > 0 {
+		if !errors.As(err, &said) || said.Code != string(fsm.NotAllowed) ||
+			!strings.Contains(said.Message, "approved no file for \"alice\" at node") || len(answer.Sealed) > 0 {
 			l.T.Errorf("%s: alice's part, for a node that does not write her file: %v", n.Name, err)
 		}
 	}

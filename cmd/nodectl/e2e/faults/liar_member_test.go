@@ -102,8 +102,10 @@ func (l *liar) forgedOrders() {
 	for what, act := range deviceActs {
 		orders = append(orders,
 			forgedOrder{what + " by a stranger", as(l.stranger, fsm.DomainDevice, act), api.CodeNotAllowed, "is not an operator"},
-			forgedOrder{what + " for another node", operators(func(s *fsm.DeviceStatement) { act(s); s.Node = l.ID }), api.CodeConflict, "for node " + l.ID.String()},
-			forgedOrder{what + " for another device", operators(func(s *fsm.DeviceStatement) { act(s); s.DeviceSerial = l.devices[other].Serial }), api.CodeConflict, "for device soft " + l.devices[other].Serial},
+			forgedOrder{what + " for another node", operators(func(s *fsm.DeviceStatement) { act(s); s.Node = l.ID }),
+				api.CodeConflict, "for node " + l.ID.String()},
+			forgedOrder{what + " for another device", operators(func(s *fsm.DeviceStatement) { act(s); s.DeviceSerial = l.devices[other].Serial }),
+				api.CodeConflict, "for device soft " + l.devices[other].Serial},
 			// a correct order, but sent to a node that it is not for
 			forgedOrder{what + " for whom it is not brought to", l.order(other, l.alice, fsm.DomainDevice, act), api.CodeConflict, "for node "},
 		)

@@ -128,7 +128,8 @@ func (u *lyingLeader) install(state *forgedState) {
 				Configuration: raft.EncodeConfiguration(servers), ConfigurationIndex: index, Size: int64(len(content)),
 			}
 			var answer raft.InstallSnapshotResponse
-			if err := u.carrier.InstallSnapshot(u.voters[n], raft.ServerAddress(n.Addr), request, &answer, bytes.NewReader(content)); err != nil || !answer.Success {
+			if err := u.carrier.InstallSnapshot(u.voters[n], raft.ServerAddress(n.Addr), request, &answer, bytes.NewReader(content)); err != nil ||
+				!answer.Success {
 				return fmt.Errorf("%s: %+v, %w", n.Name, answer, err)
 			}
 		}

@@ -74,7 +74,7 @@ func TestRigSeesBrokenBuilds(t *testing.T) {
 	for _, broken := range brokenBuilds {
 		t.Run(broken.name, func(t *testing.T) {
 			cmd := exec.Command(self, "-test.run=^TestRig$", "-test.v")
-			cmd.Env = slices.DeleteFunc(os.Environ(), func(setting string) bool { return strings.HasPrefix(setting, proctest.OwnMountsVariable+"=") })
+			cmd.Env = slices.DeleteFunc(os.Environ(), func(setting string) bool { return strings.HasPrefix(setting, proctest.OwnProcessVariable+"=") })
 			cmd.Env = append(cmd.Env, environmentSetting+"=namespaces", rigProgram+"="+broken.build(t), rigOnly+"="+broken.happens, rigTime+"=20s")
 			out, err := cmd.CombinedOutput()
 			said := regexp.MustCompile(".*(" + broken.says + ").*").Find(out)

@@ -69,7 +69,8 @@ func (c *containers) at(n *proctest.Node, command ...string) string {
 
 func (c *containers) sh(n *proctest.Node, script string, stdin io.Reader) []byte {
 	c.t.Helper()
-	return order(c.t, stdin, "docker", "run", "--rm", "-i", "--user", "root", "--cap-add", "IPC_LOCK", "--network", "none", "--volumes-from", container(n), "--entrypoint", "sh",
+	return order(c.t, stdin, "docker", "run", "--rm", "-i", "--user", "root", "--cap-add", "IPC_LOCK",
+		"--network", "none", "--volumes-from", container(n), "--entrypoint", "sh",
 		"keycustodian", "-euc", script)
 }
 

@@ -181,7 +181,8 @@ func (m *namespaces) start(n *proctest.Node) {
 		m.t.Fatal(err)
 	}
 	defer log.Close()
-	m.begun[site(n)] = m.begin(site(n), m.folders(n), nil, log, log, "env", "-i", "PATH="+machinePath, "HOME=/data", "DEVICE="+m.device, "TAKES="+os.Getenv("TAKES"),
+	m.begun[site(n)] = m.begin(site(n), m.folders(n), nil, log, log, "env",
+		"-i", "PATH="+machinePath, "HOME=/data", "DEVICE="+m.device, "TAKES="+os.Getenv("TAKES"),
 		"TYPES=ecdsa-p256,aes-256", "NAME="+site(n), fmt.Sprintf("PEER=10.74.0.%d", lastByte(n)), fmt.Sprintf("EDGE=10.75.0.%d", lastByte(n)), "node.sh")
 	proctest.Eventually(m.t, "there is a machine for "+n.Name, func(context.Context) error {
 		there := m.begun[site(n)]

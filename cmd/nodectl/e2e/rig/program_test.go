@@ -63,7 +63,8 @@ func (r *rig) build(name string, version uint64, tags ...string) (program string
 // replaces a source file.
 func buildNode(t testing.TB, program, overlay string, tags ...string) string {
 	t.Helper()
-	order(t, nil, "env", "GOEXPERIMENT=runtimesecret", "go", "build", "-modfile=../../../../internal/newest/newest.mod", "-trimpath", "-overlay", overlay, "-tags", strings.Join(append(tags, "pkcs11"), ","), "-o", program, "../..")
+	order(t, nil, "env", "GOEXPERIMENT=runtimesecret", "go", "build", "-modfile=../../../../internal/newest/newest.mod", "-trimpath", "-overlay", overlay,
+		"-tags", strings.Join(append(tags, "pkcs11"), ","), "-o", program, "../..")
 	return program
 }
 

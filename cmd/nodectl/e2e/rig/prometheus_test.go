@@ -55,7 +55,8 @@ scrape_configs:
 	if err != nil {
 		r.T.Fatal(err)
 	}
-	cmd := exec.CommandContext(r.T.Context(), "prometheus", "--config.file", dir+"/prometheus.yml", "--storage.tsdb.path", dir+"/data", "--web.listen-address", address)
+	cmd := exec.CommandContext(r.T.Context(), "prometheus", "--config.file", dir+"/prometheus.yml",
+		"--storage.tsdb.path", dir+"/data", "--web.listen-address", address)
 	cmd.Cancel = func() error { return cmd.Process.Signal(syscall.SIGTERM) }
 	cmd.SysProcAttr = demo.ChildAttributes()
 	runtime.LockOSThread() // a child is killed when the thread that started it ends, also if the test is killed

@@ -281,7 +281,8 @@ func (r *rig) destroyAll(prefix string) {
 			continue
 		}
 		if slices.ContainsFunc(key.Versions, func(v api.KeyVersion) bool { return v.State == api.VersionPending }) {
-			_, _ = r.Client().Do(r.T.Context(), api.KeyUndelete, api.KeyRequest{Key: key.Name}, new(api.Key)) // a deletion that comes due in a month is too late
+			// a deletion that comes due in a month is too late
+			_, _ = r.Client().Do(r.T.Context(), api.KeyUndelete, api.KeyRequest{Key: key.Name}, new(api.Key))
 		}
 		_, err := r.Client().Do(r.T.Context(), api.KeyDelete, api.KeyDeleteRequest{Key: key.Name, AfterSeconds: &now}, new(api.Key))
 		if errors.Is(err, &api.Error{Code: api.CodeWrongState}) { // a pending deletion may have come due meanwhile

@@ -15,7 +15,8 @@ func TestWhatAPlanSaysOfMembers(t *testing.T) {
 	for _, restore := range []*fsm.RestoreTerms{nil, {Loses: 3}, {Back: []dkek.NodeID{{2}}}} {
 		for _, lost := range [][]dkek.NodeID{nil, {{1}}} {
 			said := describePlan(&fsm.RecoverStatement{Lost: lost, Restore: restore}, func(id string) string { return names[id] })
-			if strings.Contains(said, "nobody") || strings.Contains(said, "removed for ever") != (lost != nil) || strings.Contains(said, "without anna") != (lost != nil) {
+			if strings.Contains(said, "nobody") || strings.Contains(said, "removed for ever") != (lost != nil) ||
+				strings.Contains(said, "without anna") != (lost != nil) {
 				t.Errorf("%d members are lost: %s", len(lost), said)
 			}
 			if back := restore != nil && restore.Back != nil; strings.Contains(said, "bert") != back {

@@ -23,7 +23,10 @@ func (r renamed) Open(name string) (fs.File, error) {
 }
 
 func TestAFolderInUseIsCopied(t *testing.T) {
-	files := fstest.MapFS{"members": {Data: []byte("m")}, ".members.X.new": {Data: []byte("n")}, "raft/log.db": {Data: []byte("l")}, "raft/snapshots/1/state": {Data: []byte("s")}}
+	files := fstest.MapFS{
+		"members": {Data: []byte("m")}, ".members.X.new": {Data: []byte("n")}, "raft/log.db": {Data: []byte("l")},
+		"raft/snapshots/1/state": {Data: []byte("s")},
+	}
 	for gone, kept := range map[string]int{"": 4, ".members.X.new": 3, "raft/snapshots/1": 3} {
 		to := filepath.Join(t.TempDir(), "copy")
 		if err := CopyInUse(to, renamed{files, gone}); err != nil {

@@ -14,7 +14,8 @@ func TestParseDuration(t *testing.T) {
 	const day = 24 * time.Hour
 	for text, want := range map[string]time.Duration{
 		"30d": 30 * day, "1w": 7 * day, "1 week": 7 * day, "2 Weeks": 14 * day, "36 h": 36 * time.Hour, "1d12h": 36 * time.Hour, "1w 2d": 9 * day,
-		"1.5d": 36 * time.Hour, "7 days": 7 * day, "90 min": 90 * time.Minute, "0": 0, "0d": 0, "720h": 30 * day, "-1h": -time.Hour, "900ms": 900 * time.Millisecond,
+		"1.5d": 36 * time.Hour, "7 days": 7 * day, "90 min": 90 * time.Minute, "0": 0, "0d": 0,
+		"720h": 30 * day, "-1h": -time.Hour, "900ms": 900 * time.Millisecond,
 		" 24h ": day, "15 minutes": 15 * time.Minute,
 	} {
 		if got, err := cli.ParseDuration(text); err != nil || got != want {

@@ -83,7 +83,10 @@ func goodConfig(t *testing.T) (*settings.Config, string) {
 	t.Cleanup(func() { os.RemoveAll(root) })
 	seal, dir := filepath.Join(root, "seal"), filepath.Join(root, "data")
 	must(t, os.WriteFile(seal, []byte(strings.Repeat("a5", 32)), 0o600))
-	return &settings.Config{Name: "a", Dir: dir, Listen: "127.0.0.1:0", Advertise: "127.0.0.1:7400", Socket: dir + "/socket", Device: "soft:" + dir + "/device", SealSource: "file:" + seal}, seal
+	return &settings.Config{
+		Name: "a", Dir: dir, Listen: "127.0.0.1:0", Advertise: "127.0.0.1:7400", Socket: dir + "/socket",
+		Device: "soft:" + dir + "/device", SealSource: "file:" + seal,
+	}, seal
 }
 
 func quietCheck(t *testing.T, cfg *settings.Config) error {

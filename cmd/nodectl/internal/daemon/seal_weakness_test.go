@@ -49,9 +49,12 @@ func TestSealWeakness(t *testing.T) {
 		apart          string // a file on another disk than the data
 		want           string
 	}{
-		"file beside the data":  {source: "file:ROOT/seal", device: "soft:/data/device", want: "it lies on the disk that holds the data: one disk is the DKEK, and this node's share"},
-		"and a card":            {source: "file:ROOT/seal", device: "smartcard-hsm:serial=1", want: "it lies on the disk that holds the data: one disk is this node's share"},
-		"in the data folder":    {source: "file:ROOT/data/seal", device: "soft:/data/device", want: "it lies in the data folder: one copy of that folder is the DKEK, and this node's share"},
+		"file beside the data": {source: "file:ROOT/seal", device: "soft:/data/device",
+			want: "it lies on the disk that holds the data: one disk is the DKEK, and this node's share"},
+		"and a card": {source: "file:ROOT/seal", device: "smartcard-hsm:serial=1",
+			want: "it lies on the disk that holds the data: one disk is this node's share"},
+		"in the data folder": {source: "file:ROOT/data/seal", device: "soft:/data/device",
+			want: "it lies in the data folder: one copy of that folder is the DKEK, and this node's share"},
 		"file elsewhere":        {source: "file:ROOT/seal", apart: "/seal"},
 		"a person":              {source: "prompt"},
 		"no unit that is found": {source: "credential:seal", cred: byTPMAndPCR, unit: "[Service]\n"},
@@ -128,10 +131,17 @@ func TestCredentialOfAUnit(t *testing.T) {
 		"the vendor's unit": {files: map[string]string{"usr/lib/systemd/system/k.service": enc + "/a"}, want: credential{"/a", true}},
 		"the first folder's": {files: map[string]string{"usr/lib/systemd/system/k.service": enc + "/a", "etc/systemd/system/k.service": enc + "/b"},
 			want: credential{"/b", true}},
-		"dropped in": {files: map[string]string{"etc/systemd/system/k.service": enc + "/a", "etc/systemd/system/k.service.d/seal.conf": "[Service]\nLoadCredentialEncrypted=\nLoadCredential=seal:/b\n"},
+		"dropped in": {files: map[string]string{
+			"etc/systemd/system/k.service":             enc + "/a",
+			"etc/systemd/system/k.service.d/seal.conf": "[Service]\nLoadCredentialEncrypted=\nLoadCredential=seal:/b\n",
+		},
 			want: credential{"/b", false}},
-		"taken away": {files: map[string]string{"etc/systemd/system/k.service": enc + "/a", "run/systemd/system/k.service.d/seal.conf": "LoadCredential="}, none: true},
-		"the first folder's file of a name": {files: map[string]string{"run/systemd/system/k.service.d/1.conf": enc + "/a", "etc/systemd/system/k.service.d/1.conf": enc + "/b"},
+		"taken away": {files: map[string]string{
+			"etc/systemd/system/k.service": enc + "/a", "run/systemd/system/k.service.d/seal.conf": "LoadCredential=",
+		}, none: true},
+		"the first folder's file of a name": {files: map[string]string{
+			"run/systemd/system/k.service.d/1.conf": enc + "/a", "etc/systemd/system/k.service.d/1.conf": enc + "/b",
+		},
 			want: credential{"/b", true}},
 	} {
 		root := laid(t, c.files)
@@ -162,7 +172,8 @@ func TestStorage(t *testing.T) {
 	})
 	link := func(from, to string) {
 		t.Helper()
-		if err := errors.Join(os.MkdirAll(filepath.Dir(filepath.Join(sys, from)), 0o755), os.Symlink(filepath.Join(sys, to), filepath.Join(sys, from))); err != nil {
+		if err := errors.Join(os.MkdirAll(filepath.Dir(filepath.Join(sys, from)), 0o755),
+			os.Symlink(filepath.Join(sys, to), filepath.Join(sys, from))); err != nil {
 			t.Fatal(err)
 		}
 	}
@@ -171,7 +182,8 @@ func TestStorage(t *testing.T) {
 	link("devices/dm-1/slaves/sda2", "devices/sda/sda2") // an encrypted partition
 	link("devices/dm-2/slaves/dm-1", "devices/dm-1")     // a volume in that partition
 	for device, want := range map[string]storage{
-		"sda/sda2": {disks: []string{"sda"}}, "sdb": {disks: []string{"sdb"}}, "dm-0": {disks: []string{"sda", "sdb"}}, "dm-2": {disks: []string{"sda"}, crypt: true},
+		"sda/sda2": {disks: []string{"sda"}}, "sdb": {disks: []string{"sdb"}}, "dm-0": {disks: []string{"sda", "sdb"}},
+		"dm-2": {disks: []string{"sda"}, crypt: true},
 		"none": {},
 	} {
 		var s storage

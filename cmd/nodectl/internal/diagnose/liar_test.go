@@ -43,11 +43,14 @@ func newTeller(t *testing.T, name string) *teller {
 		json.NewEncoder(w).Encode(api.DeviceDetails{Device: api.Device{State: "ready"}, UserTries: 3, SOTries: 15})
 	}))
 	_, key, _ := ed25519.GenerateKey(rand.Reader)
-	der, err := x509.CreateCertificate(rand.Reader, &x509.Certificate{SerialNumber: big.NewInt(1)}, &x509.Certificate{SerialNumber: big.NewInt(1)}, key.Public(), key)
+	der, err := x509.CreateCertificate(rand.Reader, &x509.Certificate{SerialNumber: big.NewInt(1)}, &x509.Certificate{SerialNumber: big.NewInt(1)},
+		key.Public(), key)
 	if err != nil {
 		t.Fatal(err)
 	}
-	server.TLS = &tls.Config{MinVersion: tls.VersionTLS13, ClientAuth: tls.RequestClientCert, Certificates: []tls.Certificate{{Certificate: [][]byte{der}, PrivateKey: key}}}
+	server.TLS = &tls.Config{
+		MinVersion: tls.VersionTLS13, ClientAuth: tls.RequestClientCert, Certificates: []tls.Certificate{{Certificate: [][]byte{der}, PrivateKey: key}},
+	}
 	server.StartTLS()
 	t.Cleanup(server.Close)
 	fingerprint, err := client.KeyFingerprint(key.Public())
@@ -120,7 +123,8 @@ func TestDiagnoseIsNotBuried(t *testing.T) {
 			r.askAll(t.Context())
 			causes := diagnose("ours", r.heard)
 			said, _ := json.Marshal(causes)
-			if len(said) > 100_000 || !slices.ContainsFunc(causes, func(c Cause) bool { return c.Node == honest.Name && strings.Contains(c.What, "a reason") }) {
+			if len(said) > 100_000 ||
+				!slices.ContainsFunc(causes, func(c Cause) bool { return c.Node == honest.Name && strings.Contains(c.What, "a reason") }) {
 				t.Errorf("%d bytes: %.2000s", len(said), said)
 			}
 		})
@@ -195,7 +199,9 @@ func TestDiagnoseTellsWhatItHeardInTime(t *testing.T) {
 
 // A program that accepts connections, but is no node, is not reported as hanging.
 func TestDiagnoseKnowsWhatIsNoNode(t *testing.T) {
-	for name, answer := range map[string]string{"a web server": "HTTP/1.1 400 Bad Request\r\n\r\n", "one that hangs up": "", "half of TLS": "\x16\x03\x03\x00\x01\x00"} {
+	for name, answer := range map[string]string{
+		"a web server": "HTTP/1.1 400 Bad Request\r\n\r\n", "one that hangs up": "", "half of TLS": "\x16\x03\x03\x00\x01\x00",
+	} {
 		t.Run(name, func(t *testing.T) {
 			listener, err := net.Listen("tcp", "127.0.0.1:0")
 			if err != nil {

@@ -21,7 +21,8 @@ func TestDeviceWithReadOnlyStorage(t *testing.T) {
 
 // The distance comes before the lack of a quorum, which follows from it.
 func TestDistanceIsNamedFirst(t *testing.T) {
-	status := &api.Status{Node: api.NodeStatus{ID: "1", Name: "a"}, Cluster: api.Cluster{ID: "c"}, Members: []api.Member{{ID: "1", Name: "a", Suffrage: "voter"}},
+	status := &api.Status{Node: api.NodeStatus{ID: "1", Name: "a"}, Cluster: api.Cluster{ID: "c"},
+		Members:  []api.Member{{ID: "1", Name: "a", Suffrage: "voter"}},
 		Warnings: []string{"the round trip to b (600ms) is longer"}, Topics: []api.Topic{api.TopicDistance}}
 	first := diagnose("c", []*Witness{{Endpoint: api.Endpoint{ID: "1", Name: "a"}, status: status}})[0]
 	if first.Check != "distance" || first.Node != "a" || first.Verdict != "broken" {

@@ -23,10 +23,13 @@ func ward3() []*Witness {
 			Cluster: api.Cluster{ID: "ours"},
 			Quorum:  true, CommandVersion: 3, DKEK: api.DKEK{State: "proven", Proven: true, KCV: "ab", Threshold: 2}, CanLose: api.CanLose{Nodes: 1},
 			Restore: api.Restore{Possible: true, Needed: 2, Holders: []string{"a", "b", "c"}},
-			Node:    api.NodeStatus{ID: fmt.Sprint(i), Name: "abc"[i : i+1], State: api.StateOpen, Applied: 9, Digest: "d", Disk: &api.Disk{Size: 1 << 40, Free: 1 << 39}},
+			Node: api.NodeStatus{
+				ID: fmt.Sprint(i), Name: "abc"[i : i+1], State: api.StateOpen, Applied: 9, Digest: "d", Disk: &api.Disk{Size: 1 << 40, Free: 1 << 39},
+			},
 		}
 		for j := range 3 {
-			st.Members = append(st.Members, api.Member{ID: fmt.Sprint(j), Name: "abc"[j : j+1], Suffrage: "voter", Reachable: true, ReadsTo: 3, Address: "x", APIAddress: "x"})
+			st.Members = append(st.Members,
+				api.Member{ID: fmt.Sprint(j), Name: "abc"[j : j+1], Suffrage: "voter", Reachable: true, ReadsTo: 3, Address: "x", APIAddress: "x"})
 		}
 		all = append(all, &Witness{
 			Endpoint: api.Endpoint{ID: st.Node.ID, Name: st.Node.Name, Address: "unix:/none"}, status: st,
@@ -76,7 +79,9 @@ func TestDiagnoseConcludes(t *testing.T) {
 			b.misses(2)
 			a.status.Members[2].ReplacedBy, b.status.Members[2].ReplacedBy = "d", "d"
 			a.status.CanLose.Nodes, b.status.CanLose.Nodes = 0, 0
-		}, []string{"warning/c/member/it was replaced by d, and is still a member", "warning//margin/no further node may be lost", "ok//cluster/2 of 3 members answer"}},
+		}, []string{
+			"warning/c/member/it was replaced by d, and is still a member", "warning//margin/no further node may be lost", "ok//cluster/2 of 3 members answer",
+		}},
 		"c is cut off": {func(a, b, c *Witness) {
 			a.misses(2)
 			b.misses(2)
@@ -90,7 +95,9 @@ func TestDiagnoseConcludes(t *testing.T) {
 			for _, w := range []*Witness{a, b, c} {
 				w.status.Quorum = false
 			}
-		}, []string{"broken//quorum/none, although 3 of 3 voters run and 2 are enough", "broken/a/network/it and b, c do not", "broken/b/network/it and c do not"}},
+		}, []string{
+			"broken//quorum/none, although 3 of 3 voters run and 2 are enough", "broken/a/network/it and b, c do not", "broken/b/network/it and c do not",
+		}},
 		"a has yet to notice that it is alone": {func(a, b, c *Witness) { b.silent(); c.silent(); a.misses(1, 2) },
 			[]string{"broken//quorum/none: 1 of 3 voters take part, and 2 are needed", "broken/b/node/it is down", "broken/c/node/it is down"}},
 		"c does not reach the others": {func(a, b, c *Witness) { c.misses(0, 1) }, []string{"broken/c/network/it does not reach a, b, but they reach it"}},
@@ -98,9 +105,13 @@ func TestDiagnoseConcludes(t *testing.T) {
 		"c is not reached from here only": {func(a, b, c *Witness) { c.silent() },
 			[]string{"warning/c/node/it runs and answers a, b, but not here: nothing listens at unix:/none", "ok//cluster/2 of 3 members answer here"}},
 		"c is down": {func(a, b, c *Witness) { c.silent(); a.misses(2); b.misses(2) },
-			[]string{"broken/c/node/it is down: nothing listens at unix:/none: it does not run, or waits for its seal secret; nor does it answer a, b for 1m30s"}},
+			[]string{"broken/c/node/it is down: nothing listens at unix:/none: " +
+				"it does not run, or waits for its seal secret; nor does it answer a, b for 1m30s"}},
 		"nobody answers": {func(a, b, c *Witness) { a.silent(); b.silent(); c.silent() },
-			[]string{"broken//quorum/no node tells its status, of 3 that were asked", "broken/a/node/it is down", "broken/b/node/it is down", "broken/c/node/it is down"}},
+			[]string{
+				"broken//quorum/no node tells its status, of 3 that were asked", "broken/a/node/it is down",
+				"broken/b/node/it is down", "broken/c/node/it is down",
+			}},
 		"only a answers, and the others may go on without it": {func(a, b, c *Witness) {
 			b.fails(syscall.EHOSTUNREACH)
 			c.fails(syscall.EHOSTUNREACH)
@@ -119,13 +130,19 @@ func TestDiagnoseConcludes(t *testing.T) {
 			c.tells(nil)
 			a.misses(1, 2)
 			a.status.Quorum, b.health.Quorum, c.health.Quorum = false, false, false
-		}, []string{"broken//quorum/none, although 3 of 3 voters run", "not checked/b/node/it tells this caller only that it is open, and hears from no majority", "not checked/c/node/"}},
+		}, []string{
+			"broken//quorum/none, although 3 of 3 voters run",
+			"not checked/b/node/it tells this caller only that it is open, and hears from no majority", "not checked/c/node/",
+		}},
 		"only a answers, and one other may run": {func(a, b, c *Witness) {
 			b.fails(syscall.EHOSTUNREACH)
 			c.silent()
 			a.misses(1, 2)
 			a.status.Quorum = false
-		}, []string{"broken//quorum/none: 1 of 3 voters take part, and 2 are needed. 1 more must come back, of: b, c", "broken/b/node/it does not answer", "broken/c/node/it is down"}},
+		}, []string{
+			"broken//quorum/none: 1 of 3 voters take part, and 2 are needed. 1 more must come back, of: b, c",
+			"broken/b/node/it does not answer", "broken/c/node/it is down",
+		}},
 		"this user may not open the socket": {func(a, b, c *Witness) { c.fails(syscall.EACCES) },
 			[]string{"warning/c/node/it runs and answers a, b, but not here: this user may not open unix:/none", "ok//"}},
 		"c's name is not known here": {func(a, b, c *Witness) { c.fails(&net.DNSError{Name: "c.example", IsNotFound: true}) },
@@ -138,7 +155,10 @@ func TestDiagnoseConcludes(t *testing.T) {
 			for _, w := range []*Witness{a, b, c} {
 				w.tells(&api.Error{Code: api.CodeForbidden})
 			}
-		}, []string{"broken//key/no node tells this caller more than its health, of 3 that were asked", "not checked/a/node/", "not checked/b/node/", "not checked/c/node/"}},
+		}, []string{
+			"broken//key/no node tells this caller more than its health, of 3 that were asked",
+			"not checked/a/node/", "not checked/b/node/", "not checked/c/node/",
+		}},
 		"c waits for its PIN": {func(a, b, c *Witness) {
 			c.status.Node.State, c.status.Node.Missing = api.StateSealed, "sealed: no PIN"
 			c.device.State, c.device.Why = "locked", "no PIN"
@@ -220,11 +240,18 @@ func TestDiagnoseConcludes(t *testing.T) {
 		"the host has removed c": {func(a, b, c *Witness) {
 			at := time.Unix(1e9, 0)
 			a.status.Members[2].Removal = &api.Removal{At: &at}
-		}, []string{"warning/c/removal/its server is no longer in the host's log; the custodian will be removed at 2001-09-09T01:46:40Z, unless", "ok//cluster/"}},
+		}, []string{
+			"warning/c/removal/its server is no longer in the host's log; the custodian will be removed at 2001-09-09T01:46:40Z, unless", "ok//cluster/",
+		}},
 		"the host has removed c, whose share is needed": {func(a, b, c *Witness) { a.status.Members[2].Removal = &api.Removal{Prevented: "too few"} },
-			[]string{"warning/c/removal/its server is no longer in the host's log; the custodian stays a member, since it cannot be removed: too few", "ok//cluster/"}},
+			[]string{
+				"warning/c/removal/its server is no longer in the host's log; the custodian stays a member, since it cannot be removed: too few",
+				"ok//cluster/",
+			}},
 		"a ceremony waits": {func(a, b, c *Witness) {
-			a.status.Ceremonies = []api.Ceremony{{ID: "1", Kind: "drill", State: api.CeremonyOpen, Needed: 2, ExpiresAt: time.Unix(1e9, 0), Approvals: make([]api.Approval, 1)}}
+			a.status.Ceremonies = []api.Ceremony{
+				{ID: "1", Kind: "drill", State: api.CeremonyOpen, Needed: 2, ExpiresAt: time.Unix(1e9, 0), Approvals: make([]api.Approval, 1)},
+			}
 		}, []string{"warning//ceremony/drill 1 has 1 of 2 approvals, and ends at 2001-09-09T01:46:40Z", "ok//cluster/"}},
 		"d leads the host's log without a custodian": {func(a, b, c *Witness) {
 			for _, w := range []*Witness{a, b, c} {
@@ -260,7 +287,8 @@ func TestDiagnoseConcludes(t *testing.T) {
 			test.says(heard[0], heard[1], heard[2])
 			var got []string
 			for _, c := range diagnose("ours", heard) {
-				if c.Verdict != localdevice.Fine && c.Verdict != localdevice.Unchecked && c.Fix == "" && !slices.Contains([]string{"clock", "record", "lost", "address"}, c.Check) {
+				if c.Verdict != localdevice.Fine && c.Verdict != localdevice.Unchecked && c.Fix == "" &&
+					!slices.Contains([]string{"clock", "record", "lost", "address"}, c.Check) {
 					t.Errorf("nothing mends %+v", c)
 				}
 				got = append(got, fmt.Sprintf("%s/%s/%s/%s", c.Verdict, c.Node, c.Check, c.What))
@@ -345,7 +373,8 @@ func TestAdviceForDevices(t *testing.T) {
 			c.device.State, c.device.KCV = "blank", ""
 			a.status.Ceremonies = []api.Ceremony{{ID: "7", Kind: "govern", State: api.CeremonyOpen}}
 		}, replace},
-		"keys that were not loaded": {func(_, c *Witness) { c.device.Restored = &api.Restored{Total: 3, Failed: 2} }, "the node tries again by itself, and its log says why"},
+		"keys that were not loaded": {func(_, c *Witness) { c.device.Restored = &api.Restored{Total: 3, Failed: 2} },
+			"the node tries again by itself, and its log says why"},
 	} {
 		t.Run(name, func(t *testing.T) {
 			heard := ward3()
@@ -367,7 +396,8 @@ func TestDiagnoseAsksForALaterBackup(t *testing.T) {
 		w.status.Warnings, w.status.Topics = []string{"too old"}, []api.Topic{api.TopicRestored}
 	}
 	causes := diagnose("ours", heard)
-	if len(causes) != 1 || !strings.Contains(causes[0].What, "before the custodians had a cluster, as b, c noticed") || !strings.HasPrefix(causes[0].Fix, "restore the program from a backup that was made after") ||
+	if len(causes) != 1 || !strings.Contains(causes[0].What, "before the custodians had a cluster, as b, c noticed") ||
+		!strings.HasPrefix(causes[0].Fix, "restore the program from a backup that was made after") ||
 		!strings.Contains(causes[0].Fix, "begin a new cluster") {
 		t.Errorf("%+v", causes)
 	}
@@ -383,12 +413,15 @@ func TestDiagnoseNamesAnEmptiedDataFolder(t *testing.T) {
 		if !reached {
 			heard[0].misses(2)
 			heard[1].misses(2)
-			socket := &Witness{Endpoint: api.Endpoint{Name: "c", Address: "unix:/c"}, status: &api.Status{Node: api.NodeStatus{Name: "c", State: api.StateOpen}}}
+			socket := &Witness{
+				Endpoint: api.Endpoint{Name: "c", Address: "unix:/c"}, status: &api.Status{Node: api.NodeStatus{Name: "c", State: api.StateOpen}},
+			}
 			heard, want = append(heard, socket), 2
 		}
 		causes, got := diagnose("ours", heard), 0
 		for _, c := range causes {
-			if strings.Contains(c.Fix, "data folder was emptied") && strings.Contains(c.Fix, "nodectl cluster remove c;") && strings.Contains(c.Fix, "cluster join") {
+			if strings.Contains(c.Fix, "data folder was emptied") && strings.Contains(c.Fix, "nodectl cluster remove c;") &&
+				strings.Contains(c.Fix, "cluster join") {
 				got++
 			}
 			if strings.Contains(c.Fix, "cluster init") {

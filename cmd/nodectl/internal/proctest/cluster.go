@@ -124,6 +124,7 @@ func (p *Cluster) AwaitVoters() {
 	})
 }
 
+// Path returns a path in the operator's folder.
 func (p *Cluster) Path(name string) string { return filepath.Join(p.Dir, name) }
 
 // Add makes a node's folder, seal secret and configuration, and starts the node. Its seal

@@ -137,6 +137,7 @@ func (d *Dev) Pid(node string) int {
 	return pid
 }
 
+// Eventually waits until is returns true.
 func (d *Dev) Eventually(what string, is func() bool) {
 	d.T.Helper()
 	for limit := time.Now().Add(SettleTime); !is(); time.Sleep(50 * time.Millisecond) {

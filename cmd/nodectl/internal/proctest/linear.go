@@ -17,7 +17,7 @@ import (
 // delete, undelete, and a list from the newest state take effect at one instant between request
 // and answer. All changes are of all versions.
 
-// An act is a request about one key. A fate is its result.
+// An Act is a request about one key. A fate is its result.
 type (
 	Act  string
 	fate string
@@ -286,7 +286,8 @@ func (h *history) badSigns() (bad []string) {
 			}
 		}
 		if why != "" {
-			bad = append(bad, fmt.Sprintf("%s: sign by version %d from %v to %v -> %s: %s", h.name, s.version, time.Duration(s.call), time.Duration(s.ret), s.fate, why))
+			bad = append(bad, fmt.Sprintf("%s: sign by version %d from %v to %v -> %s: %s",
+				h.name, s.version, time.Duration(s.call), time.Duration(s.ret), s.fate, why))
 		}
 	}
 	return bad

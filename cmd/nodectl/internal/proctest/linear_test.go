@@ -24,16 +24,25 @@ func TestHistoriesThatAreNotLinearizable(t *testing.T) {
 		bystands bool
 	}{
 		{"a list that lacks an acknowledged key", []porcupine.Operation{at(1, 2, ActCreate, ok)}, at(3, 4, ActList, list()), false},
-		{"a list that lacks an acknowledged version", []porcupine.Operation{at(1, 2, ActCreate, ok), at(3, 4, ActRotate, ok)}, at(5, 6, ActList, list(enabled("a"))), false},
-		{"a list from before a disable", []porcupine.Operation{at(1, 2, ActCreate, ok), at(3, 4, ActDisable, ok)}, at(5, 6, ActList, list(enabled("a"))), false},
-		{"a list that goes back", []porcupine.Operation{at(1, 2, ActCreate, ok), at(3, forever, ActRotate, outcome{fate: perhaps}), at(4, 5, ActList, list(enabled("a"), enabled("b")))},
+		{"a list that lacks an acknowledged version", []porcupine.Operation{at(1, 2, ActCreate, ok), at(3, 4, ActRotate, ok)},
+			at(5, 6, ActList, list(enabled("a"))), false},
+		{"a list from before a disable", []porcupine.Operation{at(1, 2, ActCreate, ok), at(3, 4, ActDisable, ok)},
+			at(5, 6, ActList, list(enabled("a"))), false},
+		{"a list that goes back", []porcupine.Operation{
+			at(1, 2, ActCreate, ok), at(3, forever, ActRotate, outcome{fate: perhaps}), at(4, 5, ActList, list(enabled("a"), enabled("b"))),
+		},
 			at(6, 7, ActList, list(enabled("a"))), false},
-		{"a key of two minds", []porcupine.Operation{at(1, 2, ActCreate, ok), at(3, 4, ActList, list(enabled("a")))}, at(5, 6, ActList, list(enabled("b"))), false},
+		{"a key of two minds", []porcupine.Operation{at(1, 2, ActCreate, ok), at(3, 4, ActList, list(enabled("a")))},
+			at(5, 6, ActList, list(enabled("b"))), false},
 		{"two keys of one name", []porcupine.Operation{at(1, 2, ActCreate, ok)}, at(1, 3, ActCreate, ok), false},
 		{"a key that nobody asked for", nil, at(1, 2, ActList, list(enabled("a"))), false},
-		{"a key that comes back", []porcupine.Operation{at(1, 2, ActCreate, ok), at(3, 4, ActDestroy, ok), at(5, 6, ActList, list(seen{api.VersionDestroyed, "a"}))}, at(7, 8, ActUndelete, ok), false},
-		{"a key destroyed before its time", []porcupine.Operation{at(1, 2, ActCreate, ok), at(3, 4, ActDelete, ok)}, at(5, 6, ActList, list(seen{api.VersionDestroyed, "a"})), false},
-		{"a refusal that was none", []porcupine.Operation{at(1, 2, ActCreate, ok), at(5, 6, ActList, list(enabled("a"), enabled("b")))}, at(3, 4, ActRotate, outcome{fate: wrongState}), true},
+		{"a key that comes back", []porcupine.Operation{
+			at(1, 2, ActCreate, ok), at(3, 4, ActDestroy, ok), at(5, 6, ActList, list(seen{api.VersionDestroyed, "a"})),
+		}, at(7, 8, ActUndelete, ok), false},
+		{"a key destroyed before its time", []porcupine.Operation{at(1, 2, ActCreate, ok), at(3, 4, ActDelete, ok)},
+			at(5, 6, ActList, list(seen{api.VersionDestroyed, "a"})), false},
+		{"a refusal that was none", []porcupine.Operation{at(1, 2, ActCreate, ok), at(5, 6, ActList, list(enabled("a"), enabled("b")))},
+			at(3, 4, ActRotate, outcome{fate: wrongState}), true},
 	} {
 		if !test.bystands && (&history{acts: test.good}).linearizable(0) != porcupine.Ok {
 			t.Errorf("%s: refused without it", test.name)

@@ -26,6 +26,7 @@ import (
 )
 
 const (
+	// LoadClients is how many clients with keys of their own a load usually has.
 	LoadClients = 4
 	// loadStay is how many acts a client does before it connects again.
 	loadStay = 50
@@ -65,7 +66,7 @@ type ackedKey struct {
 	name   string
 	typ    string
 	public []byte // DER SubjectPublicKeyInfo; nil for AES
-	mac    []byte // of an AES key: the first answer for macMessage
+	mac    []byte // of an AES key: the first answer for MACMessage
 	key    *ownKey
 }
 
@@ -82,10 +83,13 @@ type ownKey struct {
 // stateBits has a bit for each state of a version.
 var stateBits = map[string]uint32{api.VersionEnabled: 1, api.VersionDisabled: 2, api.VersionPending: 4, api.VersionDestroying: 8, api.VersionDestroyed: 8}
 
+// MACMessage is the input for which an AES key must always give the same MAC.
 var MACMessage = []byte("what this key answers, first and last")
 
 func NewLedger(t testing.TB) *Ledger {
-	return &Ledger{t: t, Folder: "load", Creates: 12, KeyType: loadType, Limit: loadKeys, Acts: map[Act]int{}, unknown: map[string]bool{}, Refused: map[string]int{}}
+	return &Ledger{
+		t: t, Folder: "load", Creates: 12, KeyType: loadType, Limit: loadKeys, Acts: map[Act]int{}, unknown: map[string]bool{}, Refused: map[string]int{},
+	}
 }
 
 // movesOn makes a client connect again before its first act, and after every loadStay acts. A
@@ -199,7 +203,10 @@ func (l *Ledger) turn(ctx context.Context, rng *rand.Rand, c *client.Client, key
 	case dice < 9:
 		what, route, to, request = ActDelete, api.KeyDelete, stateBits[api.VersionPending], api.KeyDeleteRequest{Key: key.name, AfterSeconds: &wait}
 	default:
-		what, route, to, request = ActDestroy, api.KeyDelete, stateBits[api.VersionPending]|stateBits[api.VersionDestroyed], api.KeyDeleteRequest{Key: key.name, AfterSeconds: &now}
+		what = ActDestroy
+		route = api.KeyDelete
+		to = stateBits[api.VersionPending] | stateBits[api.VersionDestroyed]
+		request = api.KeyDeleteRequest{Key: key.name, AfterSeconds: &now}
 	}
 	key.touched.Store(true)
 	before := key.may.Load()

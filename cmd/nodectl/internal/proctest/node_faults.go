@@ -14,10 +14,13 @@ import (
 // lieFile holds the name of the node's lie: see node/internal/ceremony/lies.go.
 func (n *Node) lieFile() string { return filepath.Join(n.Dir, "lie") }
 
+// OrderFile holds the point at which the node sends itself a signal: see Order.
 func (n *Node) OrderFile() string { return filepath.Join(n.Dir, "crash") }
 
+// TornFile holds the write that is to fail: see internal/secret/file_faults.go.
 func (n *Node) TornFile() string { return n.Dir + ".torn" }
 
+// ClockFile holds the number of seconds by which the node's clock is wrong.
 func (n *Node) ClockFile() string { return n.Dir + ".clock" }
 
 // Order makes the node send itself a signal when it reaches a point for the count'th time from

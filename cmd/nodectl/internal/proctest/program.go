@@ -98,6 +98,10 @@ func BuildSetting(name string) string {
 	return ""
 }
 
+// Trimpath returns the flag -trimpath of the test program's build. With another value, a build
+// would compile the standard library and all modules again.
+func Trimpath() string { return "-trimpath=" + cmp.Or(BuildSetting("-trimpath"), "false") }
+
 // Program returns the path of a program in cmd, which is built once for all tests. The build has
 // the test's -trimpath and the flags in GOFLAGS, so it reuses the packages that go test has compiled.
 func Program(t testing.TB, name string) string {
@@ -114,7 +118,7 @@ func Program(t testing.TB, name string) string {
 	}
 	goTool := func(verb string, args ...string) string {
 		t.Helper()
-		flags := []string{verb, "-buildvcs=false", "-tags=" + builds.tags, "-trimpath=" + cmp.Or(BuildSetting("-trimpath"), "false")}
+		flags := []string{verb, "-buildvcs=false", "-tags=" + builds.tags, Trimpath()}
 		out, err := exec.Command("go", slices.Concat(flags, args, []string{module + "cmd/" + name})...).CombinedOutput()
 		if err != nil {
 			t.Fatalf("go %s of %s: %v\n%s", verb, name, err, out)

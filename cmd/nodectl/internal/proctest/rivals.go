@@ -321,7 +321,8 @@ func (r *Rivals) Check() {
 			r.t.Errorf("%s\n%s", strings.Join(bad, "\n"), h.describe())
 		}
 	}
-	r.t.Logf("%d histories of %d acts, %d of them unknown, %d histories not decided; %d signatures and refusals of one, %d verified", len(r.histories), acts, unknown, undecided, signs, verified)
+	r.t.Logf("%d histories of %d acts, %d of them unknown, %d histories not decided; %d signatures and refusals of one, %d verified",
+		len(r.histories), acts, unknown, undecided, signs, verified)
 	if verified == 0 || undecided > len(r.histories)/10 {
 		r.t.Errorf("too little was checked: %d signatures verified, %d histories of %d not decided", verified, undecided, len(r.histories))
 	}

@@ -21,7 +21,7 @@ import (
 	"github.com/keycustodian/keycustodian/node/nodetest"
 )
 
-// SecretSearch are the secrets that are searched for after a run of processes, and the place where
+// SecretSearch has the secrets that are searched for after a run of processes, and the place where
 // each belongs.
 type SecretSearch struct {
 	t       testing.TB
@@ -132,7 +132,7 @@ func (s *SecretSearch) search(folder string, said map[string][]byte) {
 
 // Secret is a secret that the test has made itself.
 type Secret struct {
-	Name, Home string // see sought
+	Name, Home string // see SecretSearch
 	Value      []byte
 }
 

@@ -1,0 +1,39 @@
+package e2e
+
+import (
+	"fmt"
+	"os"
+	"path/filepath"
+	"sync"
+	"testing"
+)
+
+// cacheLock is held while a file of the cache is made.
+var cacheLock sync.Mutex
+
+// cached returns the path of a file in the user's cache, where later runs and other checkouts find it.
+// If it is missing, create writes it.
+func cached(t testing.TB, name string, create func(path string)) string {
+	t.Helper()
+	folder, err := os.UserCacheDir()
+	if err == nil {
+		folder = filepath.Join(folder, "keycustodian-tests")
+		err = os.MkdirAll(folder, 0o755)
+	}
+	if err != nil {
+		t.Fatal(err)
+	}
+	cacheLock.Lock()
+	defer cacheLock.Unlock()
+	path := filepath.Join(folder, name)
+	if _, err := os.Stat(path); err == nil {
+		return path
+	}
+	unfinished := fmt.Sprintf("%s.%d", path, os.Getpid())
+	defer os.Remove(unfinished)
+	create(unfinished)
+	if err := os.Rename(unfinished, path); err != nil {
+		t.Fatal(err)
+	}
+	return path
+}
