@@ -2,5 +2,14 @@
 
 package hsm_test
 
-// tokenKinds is empty: the column for tokens is measured only with the tag pkcs11.
-var tokenKinds []kind
+import (
+	"testing"
+
+	"github.com/keycustodian/keycustodian/internal/testtier"
+)
+
+// The column for tokens is measured only with the tag pkcs11.
+func TestDevicesTable(t *testing.T) {
+	testtier.Long(t)
+	checkDevicesTable(t)
+}

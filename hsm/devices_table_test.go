@@ -16,16 +16,18 @@ import (
 
 var update = flag.Bool("update", false, "write the table in docs/devices.md again")
 
+const updateCommand = "KEYCUSTODIAN_TESTS=all go test -tags pkcs11 ./hsm -run TestDevicesTable -update"
+
 const (
 	devicesFile = "../docs/devices.md"
 	tableBegin  = "<!-- measured: begin -->\n"
 	tableEnd    = "<!-- measured: end -->\n"
 )
 
-// The table in docs/devices.md shows what the devices do: every operation with every type and
-// size of key that the project was asked for. It does not cover physical cards. Without the tag
-// pkcs11, the last column is not checked.
-func TestDevicesTable(t *testing.T) {
+// checkDevicesTable checks that the table in docs/devices.md shows what the devices do: every
+// operation with every type and size of key. It does not cover physical cards. Without tokenKinds,
+// the last column is not checked.
+func checkDevicesTable(t *testing.T, tokenKinds ...kind) {
 	if *update && len(tokenKinds) == 0 {
 		t.Fatal("-update wants -tags pkcs11, and Linux: else a column would be lost")
 	}
@@ -68,7 +70,7 @@ func TestDevicesTable(t *testing.T) {
 			lines[i] = lines[i][:min(len(now), len(lines[i]))]
 		}
 		if i >= len(lines) || !bytes.Equal(lines[i], now) {
-			t.Fatalf("%s is out of date: run go test -tags pkcs11 ./hsm -run TestDevicesTable -update\nmeasured: %s", devicesFile, now)
+			t.Fatalf("%s is out of date: run %s\nmeasured: %s", devicesFile, updateCommand, now)
 		}
 	}
 }

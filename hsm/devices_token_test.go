@@ -8,10 +8,13 @@ import (
 	"github.com/keycustodian/keycustodian/hsm"
 	"github.com/keycustodian/keycustodian/hsm/hsmtest"
 	"github.com/keycustodian/keycustodian/hsm/pkcs11"
+	"github.com/keycustodian/keycustodian/internal/testtier"
 )
 
-// tokenKinds are the kinds of device that need the tag pkcs11.
-var tokenKinds = []kind{{"pkcs11, SoftHSM2", openToken}}
+func TestDevicesTable(t *testing.T) {
+	testtier.Programs(t, "softhsm2-util")
+	checkDevicesTable(t, kind{"pkcs11, SoftHSM2", openToken})
+}
 
 func openToken(t *testing.T) hsm.Device {
 	device, err := pkcs11.Open(t.Context(), pkcs11.Options{Module: hsmtest.SoftHSM(t, pin, soPIN, "measured"), Token: "measured"})

@@ -16,6 +16,7 @@ import (
 	"github.com/keycustodian/keycustodian/hsm/enrol"
 	"github.com/keycustodian/keycustodian/hsm/hsmtest"
 	"github.com/keycustodian/keycustodian/hsm/pkcs11"
+	"github.com/keycustodian/keycustodian/internal/testtier"
 )
 
 // serials returns the serials of a module's tokens, by their labels.
@@ -33,7 +34,7 @@ func serials(t *testing.T, module string) map[string]string {
 // A token can be opened by its serial, or by other attributes that match only this token. Its
 // PINs come from the sources in the URI.
 func TestPKCS11(t *testing.T) {
-	module := hsmtest.SoftHSM(t, "271828", "0123456789abcdef", "one", "two + more")
+	module := newTokens(t, "one", "two + more")
 	folder := t.TempDir()
 	write(t, filepath.Join(folder, "pin"), "271828\n")
 	write(t, filepath.Join(folder, "so-pin"), "0123456789abcdef\n")
@@ -88,7 +89,7 @@ func TestPKCS11(t *testing.T) {
 // A host can wait for a token that is absent at first. Its capabilities are known once it is
 // there.
 func TestWaitForAToken(t *testing.T) {
-	module := hsmtest.SoftHSM(t, "271828", "0123456789abcdef", "one")
+	module := newTokens(t, "one")
 	uri := "pkcs11:serial=" + serials(t, module)["one"] + "?module-path=" + module
 	conf := os.Getenv("SOFTHSM2_CONF")
 	hidden := conf + ".hidden"
@@ -124,7 +125,7 @@ func TestWaitForAToken(t *testing.T) {
 // A token that its owner keeps is initialised with the owner's PIN and no SO-PIN, and keeps its
 // label and its keys.
 func TestPKCS11OfAnOwner(t *testing.T) {
-	module := hsmtest.SoftHSM(t, "271828", "0123456789abcdef", "one")
+	module := newTokens(t, "one")
 	uri := "pkcs11:serial=" + serials(t, module)["one"] + "?initialised=yes&module-path=" + module
 	token := open(t, uri)
 	so, err := token.SOPIN(t.Context())
@@ -141,7 +142,7 @@ func TestPKCS11OfAnOwner(t *testing.T) {
 }
 
 func TestPKCS11Refused(t *testing.T) {
-	module := hsmtest.SoftHSM(t, "271828", "0123456789abcdef", "one", "two")
+	module := newTokens(t, "one", "two")
 	const planted = "planted-secret-4711"
 	for uri, want := range map[string]string{
 		"pkcs11:":                              "module is needed",
@@ -182,4 +183,11 @@ func TestPKCS11Refused(t *testing.T) {
 	if _, err := drivers.Open(t.Context(), "pkcs11:model=SoftHSM%20v2?module-path="+module); !errors.Is(err, pkcs11.ErrAmbiguous) {
 		t.Errorf("got %v", err)
 	}
+}
+
+// newTokens makes SoftHSM2 tokens with these labels, and returns the path of the module.
+func newTokens(t *testing.T, labels ...string) (module string) {
+	t.Helper()
+	testtier.Programs(t, "softhsm2-util")
+	return hsmtest.SoftHSM(t, "271828", "0123456789abcdef", labels...)
 }

@@ -13,16 +13,12 @@ import (
 	"github.com/keycustodian/keycustodian/hsm/applet"
 	"github.com/keycustodian/keycustodian/hsm/drivers"
 	"github.com/keycustodian/keycustodian/hsm/enrol"
-	"github.com/keycustodian/keycustodian/hsm/pcsc/pcsctest"
 )
 
 // The URI says what the reader can do. With short lengths only, a card that takes no chains works
 // too, as far as its commands are short.
 func TestLimitsOfAReader(t *testing.T) {
-	rig, err := pcsctest.Start(1)
-	must(t, err)
-	t.Cleanup(func() { must(t, rig.Close()) })
-	t.Setenv("PCSCLITE_CSOCK_NAME", rig.Socket())
+	rig := newRig(t, 1)
 	card, err := applet.New(applet.Options{Quirks: applet.Quirks{MaxCommand: 261, MaxAnswer: 258, NoChains: true}})
 	must(t, err)
 	t.Cleanup(func() { card.Close() })
@@ -68,10 +64,7 @@ func TestBadLimitsOfAReader(t *testing.T) {
 // A card whose firmware makes weak AES keys says so. An enrolment finds that it makes none, and it
 // holds those that were made elsewhere, also while it is absent.
 func TestCardWithWeakFirmware(t *testing.T) {
-	rig, err := pcsctest.Start(1)
-	must(t, err)
-	t.Cleanup(func() { must(t, rig.Close()) })
-	t.Setenv("PCSCLITE_CSOCK_NAME", rig.Socket())
+	rig := newRig(t, 1)
 	card, err := applet.New(applet.Options{Quirks: applet.Quirks{Firmware: "3.2"}})
 	must(t, err)
 	t.Cleanup(func() { card.Close() })

@@ -18,6 +18,7 @@ import (
 	"github.com/keycustodian/keycustodian/hsm/enrol"
 	"github.com/keycustodian/keycustodian/hsm/pcsc"
 	"github.com/keycustodian/keycustodian/hsm/pcsc/pcsctest"
+	"github.com/keycustodian/keycustodian/internal/testtier"
 )
 
 // blankCard puts a blank card into the n-th reader, and waits until the driver finds it there.
@@ -43,12 +44,21 @@ func blankCard(t *testing.T, rig *pcsctest.Rig, n int) (serial string) {
 	}
 }
 
-// A card is opened by its serial. Its PINs come from the sources in the URI.
-func TestSmartcard(t *testing.T) {
-	rig, err := pcsctest.Start(2)
+// newRig starts a pcscd, which all processes that this test starts use.
+func newRig(t *testing.T, readers int) *pcsctest.Rig {
+	t.Helper()
+	testtier.Root(t)
+	testtier.Programs(t, "pcscd")
+	rig, err := pcsctest.Start(readers)
 	must(t, err)
 	t.Cleanup(func() { must(t, rig.Close()) })
 	t.Setenv("PCSCLITE_CSOCK_NAME", rig.Socket())
+	return rig
+}
+
+// A card is opened by its serial. Its PINs come from the sources in the URI.
+func TestSmartcard(t *testing.T) {
+	rig := newRig(t, 2)
 	blankCard(t, rig, 0)
 	serial := blankCard(t, rig, 1)
 	folder := t.TempDir()
@@ -166,10 +176,7 @@ func TestWaitForACard(t *testing.T) {
 	}
 	must(t, token.Close())
 
-	rig, err := pcsctest.Start(2)
-	must(t, err)
-	t.Cleanup(func() { must(t, rig.Close()) })
-	t.Setenv("PCSCLITE_CSOCK_NAME", rig.Socket())
+	rig := newRig(t, 2)
 	blankCard(t, rig, 0)
 	token, err = drivers.OpenOrWait(t.Context(), uri, nil)
 	must(t, err)

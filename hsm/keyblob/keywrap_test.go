@@ -9,6 +9,7 @@ import (
 	"testing"
 
 	"github.com/keycustodian/keycustodian/hsm/keyblob"
+	"github.com/keycustodian/keycustodian/internal/testtier"
 )
 
 // The vectors of RFC 5649, section 6.
@@ -33,6 +34,7 @@ func TestKeyWrapVectors(t *testing.T) {
 
 // openssl wraps keys of each length modulo 8 to the same bytes.
 func TestKeyWrapIsOpenSSLs(t *testing.T) {
+	testtier.Programs(t, "openssl")
 	key := random(32)
 	block, err := aes.NewCipher(key)
 	if err != nil {

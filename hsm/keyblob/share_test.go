@@ -11,6 +11,7 @@ import (
 	"testing"
 
 	"github.com/keycustodian/keycustodian/internal/secret"
+	"github.com/keycustodian/keycustodian/internal/testtier"
 )
 
 // These tests are inside the package for one reason: the round count is fixed by the
@@ -36,6 +37,7 @@ func TestOpenForeignShare(t *testing.T) {
 // testdata/blob.py made this file once from the bytes 00 to 1f, with the format's
 // ten million rounds.
 func TestOpenShareInFull(t *testing.T) {
+	testtier.Long(t)
 	if testing.Short() {
 		t.Skip("takes seconds")
 	}
@@ -64,9 +66,7 @@ func TestOpenShareInFull(t *testing.T) {
 
 // This uses the openssl command itself, which supports only one round.
 func TestOpenSSLOpensShare(t *testing.T) {
-	if _, err := exec.LookPath("openssl"); err != nil {
-		t.Fatal("needs openssl: make deps")
-	}
+	testtier.Programs(t, "openssl")
 	share := secret.Random(DKEKSize)
 	file, err := sealShare(t.Context(), secret.Take([]byte("pa55word")), share, nil, 1)
 	if err != nil {
@@ -148,9 +148,7 @@ func FuzzOpenShare(f *testing.F) {
 
 func pythonShare(t *testing.T, password, salt, share string, rounds int) []byte {
 	t.Helper()
-	if _, err := exec.LookPath("python3"); err != nil {
-		t.Fatal("needs python3: make deps")
-	}
+	testtier.Programs(t, "python3", "openssl")
 	input, err := json.Marshal([]map[string]any{{
 		"op": "share", "password": hex.EncodeToString([]byte(password)), "salt": salt, "share": share, "rounds": rounds,
 	}})

@@ -13,6 +13,7 @@ import (
 
 	"github.com/keycustodian/keycustodian/hsm/keyblob"
 	"github.com/keycustodian/keycustodian/internal/secret"
+	"github.com/keycustodian/keycustodian/internal/testtier"
 )
 
 // request and answer are the messages of testdata/blob.py. That program shares no code
@@ -264,11 +265,7 @@ func algorithmsOf(key keyblob.PrivateKey) []byte {
 // ask runs blob.py once for all requests.
 func ask(t *testing.T, requests []request) []answer {
 	t.Helper()
-	for _, name := range []string{"python3", "openssl"} {
-		if _, err := exec.LookPath(name); err != nil {
-			t.Fatalf("needs %s: make deps", name)
-		}
-	}
+	testtier.Programs(t, "python3", "openssl")
 	input, err := json.Marshal(requests)
 	if err != nil {
 		t.Fatal(err)

@@ -28,17 +28,6 @@ const (
 	benchCards = 3
 )
 
-func TestMain(m *testing.M) {
-	if os.Getenv(rigProcess) == "" {
-		os.Exit(m.Run())
-	}
-	if err := beRig(); err != nil {
-		fmt.Fprintln(os.Stderr, err)
-		os.Exit(1)
-	}
-	os.Exit(0)
-}
-
 // beRig prints the socket of its pcscd and the serials of its cards, and ends when its input
 // does.
 func beRig() error {

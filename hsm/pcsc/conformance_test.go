@@ -11,6 +11,9 @@ import (
 
 // A card behind pcscd and a helper passes the conformance suite.
 func TestConformanceOverPCSC(t *testing.T) {
+	if ranInChild(t) {
+		return
+	}
 	rig := newRig(t, 1)
 	types := []hsm.KeyType{hsm.RSA1024, hsm.RSA2048, hsm.ECDSAP256, hsm.ECDSAP521, hsm.AES128, hsm.AES256, hsm.Ed25519}
 	if testing.Short() {

@@ -5,6 +5,7 @@ package pcsc
 import (
 	"context"
 	"errors"
+	"sync/atomic"
 	"time"
 
 	"github.com/ebfe/scard"
@@ -24,6 +25,33 @@ func (h here) CallFor(_ context.Context, _ time.Duration, request []byte, _ func
 }
 
 func (h here) Close() error { return nil }
+
+// OpenAndCountTimeouts is Open, and also returns the sum of the timeouts that expired. Unlike the
+// time that Open takes, that sum is the same on a busy machine.
+func OpenAndCountTimeouts(ctx context.Context, options Options) (*Card, time.Duration, error) {
+	p, err := newHelper()
+	if err != nil {
+		return nil, 0, err
+	}
+	counter := &timeoutCounter{port: p}
+	card, err := open(ctx, options, counter)
+	return card, time.Duration(counter.expired.Load()), err
+}
+
+type timeoutCounter struct {
+	port
+	expired atomic.Int64
+}
+
+func (c *timeoutCounter) Call(ctx context.Context, request []byte) ([]byte, error) {
+	deadline, _ := ctx.Deadline()
+	timeout := time.Until(deadline)
+	answer, err := c.port.Call(ctx, request)
+	if errors.Is(err, context.DeadlineExceeded) {
+		c.expired.Add(int64(timeout))
+	}
+	return answer, err
+}
 
 // LimitOf returns how long a command may take.
 func LimitOf(options Options, command []byte) time.Duration {

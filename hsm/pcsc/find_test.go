@@ -31,6 +31,9 @@ func openAsStranger(t *testing.T, rig *pcsctest.Rig, serial string) {
 // If another program uses another card, a card that was pulled is gone and not in use. The
 // error names the reader that could not be asked.
 func TestPulledBesideACardInUse(t *testing.T) {
+	if ranInChild(t) {
+		return
+	}
 	rig := newRig(t, 2)
 	card, other := newChip(t), newChip(t)
 	yank := plug(t, rig, 0, card)
@@ -51,6 +54,9 @@ func TestPulledBesideACardInUse(t *testing.T) {
 
 // While nodes look for their missing cards, another program can use every other card.
 func TestOtherProgramsDuringASearch(t *testing.T) {
+	if ranInChild(t) {
+		return
+	}
 	rig := newRig(t, 2)
 	plug(t, rig, 0, newChip(t))
 	done := make(chan struct{})
@@ -81,6 +87,9 @@ func TestOtherProgramsDuringASearch(t *testing.T) {
 // A card in use is only called so while it is known to be in its reader, also by a process that
 // could never ask it.
 func TestKnownToBeInUse(t *testing.T) {
+	if ranInChild(t) {
+		return
+	}
 	rig := newRig(t, 1)
 	card := newChip(t)
 	yank := plug(t, rig, 0, card)
@@ -103,6 +112,9 @@ func TestKnownToBeInUse(t *testing.T) {
 // A search asks another card once, and again only after a minute. Then it sends no SELECT, which
 // would end the login of another program, unless the card has lost its power and so has no login.
 func TestAskedSeldom(t *testing.T) {
+	if ranInChild(t) {
+		return
+	}
 	rig := newRig(t, 1)
 	other := newChip(t)
 	plug(t, rig, 0, other)
@@ -148,6 +160,9 @@ func TestAskedSeldom(t *testing.T) {
 // A search sends a SELECT to a card that has no application selected. A program that connects
 // just before this SELECT keeps its login.
 func TestSearchKeepsALoginThatBeginsMeanwhile(t *testing.T) {
+	if ranInChild(t) {
+		return
+	}
 	rig := newRig(t, 1)
 	card := newChip(t)
 	plug(t, rig, 0, card)

@@ -3,7 +3,6 @@
 package pcsc_test
 
 import (
-	"context"
 	"errors"
 	"sync/atomic"
 	"testing"
@@ -64,6 +63,9 @@ func bothWays(t *testing.T, test func(t *testing.T, rig *pcsctest.Rig, card *chi
 // If a card is pulled during a signature and put into another reader, it is logged in again and
 // signs.
 func TestPulledInASignature(t *testing.T) {
+	if ranInChild(t) {
+		return
+	}
 	bothWays(t, func(t *testing.T, rig *pcsctest.Rig, card *chip, yank func(), after bool) {
 		device := open(t, card.Serial(), 0)
 		prepare(t, device, 1)
@@ -80,6 +82,9 @@ func TestPulledInASignature(t *testing.T) {
 
 // If a card is pulled while idle and put back, the next operation succeeds.
 func TestPulledMeanwhile(t *testing.T) {
+	if ranInChild(t) {
+		return
+	}
 	rig := newRig(t, 2)
 	card := newChip(t)
 	yank := plug(t, rig, 0, card)
@@ -93,6 +98,9 @@ func TestPulledMeanwhile(t *testing.T) {
 
 // After an interrupted import, the card reports whether the share counts.
 func TestPulledInAnImport(t *testing.T) {
+	if ranInChild(t) {
+		return
+	}
 	bothWays(t, func(t *testing.T, rig *pcsctest.Rig, card *chip, yank func(), after bool) {
 		device := open(t, card.Serial(), 0)
 		prepare(t, device, 3)
@@ -120,6 +128,9 @@ func TestPulledInAnImport(t *testing.T) {
 
 // An interrupted restore succeeds when it is repeated.
 func TestPulledInAnUnwrap(t *testing.T) {
+	if ranInChild(t) {
+		return
+	}
 	bothWays(t, func(t *testing.T, rig *pcsctest.Rig, card *chip, yank func(), after bool) {
 		device := open(t, card.Serial(), 0)
 		prepare(t, device, 1)
@@ -145,6 +156,9 @@ func TestPulledInAnUnwrap(t *testing.T) {
 
 // Another card in the same reader is only asked for its identity.
 func TestAnotherCardInItsPlace(t *testing.T) {
+	if ranInChild(t) {
+		return
+	}
 	rig := newRig(t, 1)
 	card, other := newChip(t), newChip(t)
 	yank := plug(t, rig, 0, card)
@@ -174,6 +188,9 @@ func TestAnotherCardInItsPlace(t *testing.T) {
 
 // A silent card in another reader does not keep the driver from finding this card.
 func TestSilentNeighbour(t *testing.T) {
+	if ranInChild(t) {
+		return
+	}
 	rig := newRig(t, 2)
 	silent, card := newChip(t), newChip(t)
 	quiet := make(chan struct{})
@@ -192,6 +209,9 @@ func TestSilentNeighbour(t *testing.T) {
 // With two silent cards, this card is still found within the time that a node waits when it
 // starts.
 func TestSilentNeighbours(t *testing.T) {
+	if ranInChild(t) {
+		return
+	}
 	rig := newRig(t, 3)
 	quiet := make(chan struct{})
 	for reader := range 2 {
@@ -205,15 +225,19 @@ func TestSilentNeighbours(t *testing.T) {
 	t.Cleanup(func() { close(quiet) })
 	card := newChip(t)
 	plug(t, rig, 2, card)
-	ctx, cancel := context.WithTimeout(t.Context(), 10*time.Second)
-	defer cancel()
-	found, err := pcsc.Open(ctx, pcsc.Options{Serial: card.Serial()})
+	found, waited, err := pcsc.OpenAndCountTimeouts(t.Context(), pcsc.Options{Serial: card.Serial()})
 	must(t, err)
+	if waited == 0 || waited > 9*time.Second { // a node waits ten
+		t.Errorf("the search waited %v for the silent cards", waited)
+	}
 	must(t, found.Close())
 }
 
 // A card that was pulled leaves its reader to the next card at once, also if its owner is idle.
 func TestAPulledCardLeavesItsReader(t *testing.T) {
+	if ranInChild(t) {
+		return
+	}
 	rig := newRig(t, 1)
 	card, next := newChip(t), newChip(t)
 	yank := plug(t, rig, 0, card)
@@ -239,6 +263,9 @@ func TestAPulledCardLeavesItsReader(t *testing.T) {
 
 // The owner of an idle card is told once that it was pulled. A card that stays is not disturbed.
 func TestTheOwnerIsToldOfAPulledCard(t *testing.T) {
+	if ranInChild(t) {
+		return
+	}
 	rig := newRig(t, 2)
 	var told [2]atomic.Int32
 	var yanks [2]func()

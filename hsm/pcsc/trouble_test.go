@@ -21,6 +21,9 @@ import (
 
 // If pcscd is killed and restarted, the calls in between fail, and their errors name the cause.
 func TestDaemonRestarted(t *testing.T) {
+	if ranInChild(t) {
+		return
+	}
 	rig := newRig(t, 1)
 	card := newChip(t)
 	plug(t, rig, 0, card)
@@ -48,6 +51,9 @@ func TestDaemonRestarted(t *testing.T) {
 // If a card falls silent during a signature, the call ends in time and its helper is killed.
 // The card works again after it was pulled and put back.
 func TestSilentCard(t *testing.T) {
+	if ranInChild(t) {
+		return
+	}
 	rig := newRig(t, 1)
 	card := newChip(t)
 	yank := plug(t, rig, 0, card)
@@ -101,6 +107,9 @@ func TestSilentCard(t *testing.T) {
 // While this process has the card, no other program can select or reset it. If the card itself
 // is reset, the driver logs in again.
 func TestOtherPrograms(t *testing.T) {
+	if ranInChild(t) {
+		return
+	}
 	rig := newRig(t, 1)
 	card := newChip(t)
 	plug(t, rig, 0, card)
@@ -147,6 +156,9 @@ func opensc(args ...string) error {
 
 // The next program does not inherit a login, not even after the helper was killed.
 func TestLoginIsNotLeft(t *testing.T) {
+	if ranInChild(t) {
+		return
+	}
 	rig := newRig(t, 1)
 	card := newChip(t)
 	plug(t, rig, 0, card)
@@ -165,6 +177,9 @@ func TestLoginIsNotLeft(t *testing.T) {
 // If a helper dies while idle, the next call succeeds. If helpers die again and again, they are
 // not restarted for a while, and the error says so.
 func TestHelperKilled(t *testing.T) {
+	if ranInChild(t) {
+		return
+	}
 	rig := newRig(t, 1)
 	card := newChip(t)
 	plug(t, rig, 0, card)
@@ -172,24 +187,27 @@ func TestHelperKilled(t *testing.T) {
 	prepare(t, device, 1)
 	var loop *helper.CrashError
 	kills := 0
+	var lastCall time.Time
 	for ; loop == nil && kills < 10; kills++ {
 		killHelper(t)
+		lastCall = time.Now()
 		err := sign(t.Context(), device)
 		if err != nil && !errors.As(err, &loop) {
 			t.Fatal(err)
 		}
 	}
-	if loop == nil || kills != 4 || loop.Service != "pcsc" || loop.Pause <= 0 {
+	// It is four kills, unless the machine is so busy that a whole pause passes before the next call.
+	if loop == nil || kills < 4 || loop.Crashes != kills || loop.Service != "pcsc" || loop.Pause <= 0 {
 		t.Fatalf("after %d kills: %+v", kills, loop)
 	}
-	began := time.Now()
-	for range 100 {
-		if err := sign(t.Context(), device); !errors.As(err, &loop) {
-			t.Fatal(err)
+	for n, pauseEnds := 0, lastCall.Add(loop.Pause); n < 100; n++ {
+		err, running := sign(t.Context(), device), helpers(t)
+		if time.Now().After(pauseEnds) {
+			break
 		}
-	}
-	if len(helpers(t)) != 0 || time.Since(began) > loop.Pause+time.Second {
-		t.Errorf("%d helpers, %v", len(helpers(t)), time.Since(began))
+		if !errors.As(err, &loop) || len(running) != 0 {
+			t.Fatalf("%d helpers, %v", len(running), err)
+		}
 	}
 	eventually(t, "signs again", func() bool { return sign(t.Context(), device) == nil })
 }
@@ -197,6 +215,9 @@ func TestHelperKilled(t *testing.T) {
 // If a helper dies during a signature, the outcome is unknown. The next signature succeeds,
 // even if pcscd still waits for the card to finish the first one.
 func TestHelperKilledInASignature(t *testing.T) {
+	if ranInChild(t) {
+		return
+	}
 	rig := newRig(t, 1)
 	card := newChip(t)
 	plug(t, rig, 0, card)
@@ -220,6 +241,9 @@ func TestHelperKilledInASignature(t *testing.T) {
 // Closed devices leave no helpers or goroutines behind, whatever happened to them. Close ends
 // running calls.
 func TestNothingIsLeft(t *testing.T) {
+	if ranInChild(t) {
+		return
+	}
 	rig := newRig(t, 1)
 	card := newChip(t)
 	plug(t, rig, 0, card)
@@ -246,9 +270,9 @@ func TestNothingIsLeft(t *testing.T) {
 		}, nil)
 		signed := make(chan error)
 		go func() { signed <- sign(t.Context(), device) }()
-		<-reached
+		receive(t, reached)
 		must(t, device.Close())
-		notKnown(t, <-signed)
+		notKnown(t, receive(t, signed))
 		card.faults(nil, nil)
 		close(quiet)
 	}
@@ -258,6 +282,9 @@ func TestNothingIsLeft(t *testing.T) {
 
 // If a card cannot be opened, the error says why.
 func TestOpenFails(t *testing.T) {
+	if ranInChild(t) {
+		return
+	}
 	t.Setenv("PCSCLITE_CSOCK_NAME", t.TempDir()+"/none")
 	_, err := pcsc.Open(t.Context(), pcsc.Options{Serial: "DENK0100000"})
 	wants(t, err, pcsc.ErrNoService)
@@ -273,6 +300,9 @@ func TestOpenFails(t *testing.T) {
 // If a caller gives up, the card finishes its command. The next call waits for that, and uses
 // the same connection and login. Its caller may give up too.
 func TestCallersGiveUp(t *testing.T) {
+	if ranInChild(t) {
+		return
+	}
 	rig := newRig(t, 1)
 	card := newChip(t)
 	plug(t, rig, 0, card)
@@ -298,16 +328,16 @@ func TestCallersGiveUp(t *testing.T) {
 		ctx, leave := context.WithCancel(t.Context())
 		signed := make(chan error, 1)
 		go func() { signed <- sign(ctx, device) }()
-		<-reached
+		receive(t, reached)
 		leave()
-		wants(t, <-signed, context.Canceled)
+		wants(t, receive(t, signed), context.Canceled)
 		short, cancel := context.WithTimeout(t.Context(), 20*time.Millisecond)
 		wants(t, sign(short, device), context.DeadlineExceeded)
 		cancel()
 		card.faults(login, nil)
 		go func() { signed <- sign(t.Context(), device) }()
 		close(quiet)
-		must(t, <-signed)
+		must(t, receive(t, signed))
 	}
 	if now := helperOf(t); now != before {
 		t.Errorf("another helper: %d was %d", now, before)
@@ -323,6 +353,9 @@ func TestCallersGiveUp(t *testing.T) {
 // If a card is still busy with an exchange that was cut off, the error says that it is silent,
 // and not that another program uses it.
 func TestStillSilent(t *testing.T) {
+	if ranInChild(t) {
+		return
+	}
 	rig := newRig(t, 1)
 	card := newChip(t)
 	plug(t, rig, 0, card)

@@ -12,13 +12,11 @@ import (
 
 // SoftHSM2 behind a helper passes the conformance suite.
 func TestConformance(t *testing.T) {
-	made := 0
+	needs(t, "softhsm2-util")
 	hsmtest.Run(t, hsmtest.Suite{
 		SpendSOTries: true, NeverBlocks: true, Plain: true,
 		Open: func(t *testing.T) hsmtest.Fixture {
-			if made++; made > 0 {
-				newTokens(t, "a token")
-			}
+			newTokens(t, "a token")
 			device := open(t, pkcs11.Options{Token: "a token"})
 			return hsmtest.Fixture{Device: device, Reopen: func(t *testing.T) hsm.Device {
 				must(t, device.Close())

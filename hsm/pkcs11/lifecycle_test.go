@@ -13,7 +13,6 @@ import (
 	"testing"
 
 	"github.com/keycustodian/keycustodian/hsm"
-	"github.com/keycustodian/keycustodian/hsm/hsmtest"
 	"github.com/keycustodian/keycustodian/hsm/pkcs11"
 )
 
@@ -106,7 +105,7 @@ func TestTokensOfVendors(t *testing.T) {
 			for name, value := range v.environment {
 				t.Setenv(name, value)
 			}
-			hsmtest.SoftHSM(t, v.pin, v.soPIN, "one", "two")
+			newTokensWithPINs(t, v.pin, v.soPIN, "one", "two")
 			owners := func(arguments ...string) string {
 				return run(t, "pkcs11-tool", append([]string{"--module", softHSM, "--token-label", "one", "--login", "--pin", v.pin}, arguments...)...)
 			}

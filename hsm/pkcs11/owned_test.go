@@ -9,7 +9,6 @@ import (
 	vendor "github.com/miekg/pkcs11"
 
 	"github.com/keycustodian/keycustodian/hsm"
-	"github.com/keycustodian/keycustodian/hsm/hsmtest"
 	"github.com/keycustodian/keycustodian/hsm/pkcs11"
 )
 
@@ -42,7 +41,7 @@ func TestStatesOfAnOwnersToken(t *testing.T) {
 		"cloudhsm": {hsm.Ready, hsm.Ready}, // so that its host logs in
 	} {
 		t.Run(name, func(t *testing.T) {
-			hsmtest.SoftHSM(t, pin, soPIN, "a token")
+			newTokensWithPINs(t, pin, soPIN, "a token")
 			module := built(t, name)
 			device := owned(t, module)
 			ctx := t.Context()

@@ -7,7 +7,6 @@ import (
 	"testing"
 
 	"github.com/keycustodian/keycustodian/hsm"
-	"github.com/keycustodian/keycustodian/hsm/hsmtest"
 	"github.com/keycustodian/keycustodian/hsm/pkcs11"
 )
 
@@ -15,7 +14,7 @@ import (
 // a user and a password, or a passphrase.
 func TestPINsOfOtherTools(t *testing.T) {
 	const pin, soPIN, next = "custodian:pass word 42", "correct horse", "custodian:another"
-	hsmtest.SoftHSM(t, pin, soPIN, "a token")
+	newTokensWithPINs(t, pin, soPIN, "a token")
 	device := open(t, pkcs11.Options{Token: "a token"})
 	ctx := t.Context()
 	must(t, device.Login(ctx, text(pin)))
@@ -29,7 +28,7 @@ func TestPINsOfOtherTools(t *testing.T) {
 // A PIN that the token cannot have is refused before anything is sent, and the error says what
 // the token takes.
 func TestPINsAreAsLongAsTheTokenSays(t *testing.T) {
-	hsmtest.SoftHSM(t, "1234", "87654321", "a token")
+	newTokensWithPINs(t, "1234", "87654321", "a token")
 	device := open(t, pkcs11.Options{Module: built(t, "opencryptoki")})
 	for _, pin := range []string{"123", "123456789"} {
 		for what, err := range map[string]error{

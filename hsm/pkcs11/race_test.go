@@ -30,12 +30,13 @@ func TestEightClients(t *testing.T) {
 	}
 	ctx, cancel := context.WithTimeout(t.Context(), lasts)
 	defer cancel()
+	hangs := time.Now().Add(5 * time.Minute)
 	var group sync.WaitGroup
 	var signed, failed atomic.Int64
 	for client := range 8 {
 		group.Go(func() {
 			slot := hsm.Slot(10 + 2*client)
-			for ctx.Err() == nil {
+			for ctx.Err() == nil || signed.Load() == 0 && time.Now().Before(hangs) { // a busy machine may need longer for one key
 				if err := live(t.Context(), t, device, slot); err != nil {
 					known(t, "a key's life", err)
 					failed.Add(1)

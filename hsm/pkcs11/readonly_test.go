@@ -13,11 +13,13 @@ import (
 
 	"github.com/keycustodian/keycustodian/hsm"
 	"github.com/keycustodian/keycustodian/hsm/pkcs11"
+	"github.com/keycustodian/keycustodian/internal/testtier"
 )
 
 // A token whose folder cannot be written is not called gone, and can be used again as soon as the folder
 // can be written. The test needs root: it runs itself in a mount namespace of its own.
 func TestReadOnlyFolderOfTokens(t *testing.T) {
+	testtier.Root(t)
 	const inside = "KEYCUSTODIAN_TEST_MOUNTS"
 	if os.Getenv(inside) == "" {
 		again := exec.Command(os.Args[0], "-test.run=^"+t.Name()+"$")

@@ -10,6 +10,7 @@ import (
 	"github.com/keycustodian/keycustodian/hsm"
 	"github.com/keycustodian/keycustodian/hsm/hsmtest"
 	"github.com/keycustodian/keycustodian/hsm/pkcs11"
+	"github.com/keycustodian/keycustodian/internal/testtier"
 )
 
 const (
@@ -22,11 +23,26 @@ const (
 // uses this folder.
 func newTokens(t testing.TB, labels ...string) {
 	t.Helper()
+	newTokensWithPINs(t, pin, soPIN, labels...)
+}
+
+func newTokensWithPINs(t testing.TB, pin, soPIN string, labels ...string) {
+	t.Helper()
+	needs(t, "softhsm2-util")
 	hsmtest.SoftHSM(t, pin, soPIN, labels...)
+}
+
+// needs marks a test that starts programs. Benchmarks belong to no tier.
+func needs(t testing.TB, programs ...string) {
+	t.Helper()
+	if _, benchmark := t.(*testing.B); !benchmark {
+		testtier.Programs(t, programs...)
+	}
 }
 
 func run(t testing.TB, name string, arguments ...string) string {
 	t.Helper()
+	needs(t, name)
 	out, err := exec.Command(name, arguments...).CombinedOutput()
 	if err != nil {
 		t.Fatalf("%s %v: %v\n%s", name, arguments, err, out)

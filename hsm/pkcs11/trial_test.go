@@ -9,7 +9,6 @@ import (
 	"testing"
 
 	"github.com/keycustodian/keycustodian/hsm"
-	"github.com/keycustodian/keycustodian/hsm/hsmtest"
 	"github.com/keycustodian/keycustodian/hsm/pkcs11"
 )
 
@@ -34,7 +33,7 @@ func TestATokenIsNotWipedInVain(t *testing.T) {
 	} {
 		t.Run(name, func(t *testing.T) {
 			const pin = "64821900"
-			hsmtest.SoftHSM(t, pin, soPIN, "a token")
+			newTokensWithPINs(t, pin, soPIN, "a token")
 			tool := func(arguments ...string) string {
 				return run(t, "pkcs11-tool", append([]string{"--module", softHSM, "--token-label", "a token", "--login", "--pin", pin}, arguments...)...)
 			}
@@ -79,7 +78,7 @@ func TestTryDKEK(t *testing.T) {
 	} {
 		t.Run(name, func(t *testing.T) {
 			const pin = "my:12345"
-			hsmtest.SoftHSM(t, pin, soPIN, "a token")
+			newTokensWithPINs(t, pin, soPIN, "a token")
 			module := built(t, c.module)
 			if c.old {
 				must(t, os.WriteFile(module+".old", nil, 0o600))

@@ -12,7 +12,9 @@ import (
 	"os"
 	"os/exec"
 	"path/filepath"
+	"strconv"
 	"strings"
+	"syscall"
 	"testing"
 	"time"
 
@@ -391,6 +393,9 @@ func TestCallerLeaves(t *testing.T) {
 	must(t, sign(t.Context(), device))
 	before := helpers(t)
 	module.at(t, "C_Sign", "slow 30000") // hexadecimal: 200 ms
+	pid, err := strconv.Atoi(before[0])
+	must(t, err)
+	must(t, syscall.Kill(pid, syscall.SIGSTOP)) // so that no answer comes before the deadline
 	ctx, cancel := context.WithTimeout(t.Context(), 20*time.Millisecond)
 	defer cancel()
 	others := make(chan error, 4)
@@ -398,6 +403,7 @@ func TestCallerLeaves(t *testing.T) {
 		go func() { others <- sign(t.Context(), device) }()
 	}
 	wants(t, sign(ctx, device), context.DeadlineExceeded)
+	must(t, syscall.Kill(pid, syscall.SIGCONT))
 	for range cap(others) {
 		must(t, <-others)
 	}

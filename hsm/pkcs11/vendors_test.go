@@ -10,16 +10,25 @@ import (
 	"testing"
 
 	"github.com/keycustodian/keycustodian/hsm"
-	"github.com/keycustodian/keycustodian/hsm/hsmtest"
 	"github.com/keycustodian/keycustodian/hsm/pkcs11"
 )
 
-// built compiles a module of testdata, and returns its path.
+// modules has the content of each module that was compiled, by name. The tests are not parallel.
+var modules = map[string][]byte{}
+
+// built compiles a module of testdata once, and returns the path of a copy that only this test uses.
 func built(t testing.TB, name string) (path string) {
 	t.Helper()
-	headers := strings.TrimSpace(run(t, "go", "list", "-m", "-f", "{{.Dir}}", "github.com/miekg/pkcs11"))
 	path = filepath.Join(t.TempDir(), name+".so")
+	if content, ok := modules[name]; ok {
+		must(t, os.WriteFile(path, content, 0o700))
+		return path
+	}
+	headers := strings.TrimSpace(run(t, "go", "list", "-m", "-f", "{{.Dir}}", "github.com/miekg/pkcs11"))
 	run(t, "gcc", "-shared", "-fPIC", "-I", headers, "-o", path, "testdata/"+name+".c", "-ldl")
+	content, err := os.ReadFile(path)
+	must(t, err)
+	modules[name] = content
 	return path
 }
 
@@ -43,7 +52,7 @@ func TestModulesFindTheirSettings(t *testing.T) {
 // own label, but Info reports the label that the host has given.
 func TestTokenWithoutASerial(t *testing.T) {
 	const pin, soPIN = "1234", "87654321"
-	hsmtest.SoftHSM(t, pin, soPIN, "one", "two")
+	newTokensWithPINs(t, pin, soPIN, "one", "two")
 	module := built(t, "opencryptoki")
 	found, err := pkcs11.List(t.Context(), module)
 	must(t, err)
@@ -83,7 +92,7 @@ func TestTokenThatChoosesNoNonce(t *testing.T) {
 // A PIN that the SO has set may be good for a login only. Then every call says what to do.
 func TestExpiredPIN(t *testing.T) {
 	const pin, next = "officer 1", "officer 2"
-	hsmtest.SoftHSM(t, pin, soPIN, "a token")
+	newTokensWithPINs(t, pin, soPIN, "a token")
 	device := open(t, pkcs11.Options{Module: built(t, "luna")})
 	must(t, device.UnblockPIN(t.Context(), text(soPIN), text(pin)))
 	must(t, device.Login(t.Context(), text(pin)))

@@ -11,7 +11,6 @@ import (
 	"testing"
 
 	"github.com/keycustodian/keycustodian/hsm"
-	"github.com/keycustodian/keycustodian/hsm/hsmtest"
 	"github.com/keycustodian/keycustodian/hsm/keyblob"
 	"github.com/keycustodian/keycustodian/hsm/pkcs11"
 )
@@ -20,7 +19,7 @@ import (
 func newYubiHSMs(t *testing.T, labels ...string) (lives []*tokenLife, module string) {
 	t.Helper()
 	const pin = "0001password"
-	hsmtest.SoftHSM(t, pin, soPIN, labels...)
+	newTokensWithPINs(t, pin, soPIN, labels...)
 	module = built(t, "yubihsm_pkcs11")
 	others := module
 	if len(labels) > 1 {
@@ -175,7 +174,7 @@ func (l *tokenLife) stored() int {
 // owner's keys stay, and the error says what to do.
 func TestTrialOfAYubiHSM(t *testing.T) {
 	const pin = "0001password"
-	hsmtest.SoftHSM(t, pin, soPIN, "one")
+	newTokensWithPINs(t, pin, soPIN, "one")
 	module := built(t, "yubihsm_pkcs11")
 	l := &tokenLife{T: t, pin: pin, options: pkcs11.Options{Module: module, Token: "one"}}
 	l.device = open(t, l.options)

@@ -9,6 +9,7 @@ import (
 	"github.com/keycustodian/keycustodian/hsm/applet"
 	"github.com/keycustodian/keycustodian/hsm/hsmtest"
 	"github.com/keycustodian/keycustodian/hsm/smartcard"
+	"github.com/keycustodian/keycustodian/internal/testtier"
 )
 
 // emulated is an emulated card in a reader. The test must close its card.
@@ -90,42 +91,67 @@ func suiteWith(emulation applet.Options, options smartcard.Options, types []hsm.
 
 func TestConformance(t *testing.T) {
 	t.Parallel()
-	hsmtest.Run(t, everything(smartcard.Options{}))
+	hsmtest.Run(t, usualSuite(smartcard.Options{}))
 }
 
-// everything returns the suite with every type that the emulated card makes; with -short,
-// without the types that take seconds to make.
-func everything(options smartcard.Options) hsmtest.Suite {
+// isLarge reports whether keys of a type take seconds to make.
+func isLarge(t hsm.KeyType) bool { return t.Family() == hsm.FamilyRSA && t.Bits() > 2048 }
+
+// usualSuite returns the suite with every type but the large ones; with -short, with the quick ones.
+func usualSuite(options smartcard.Options) hsmtest.Suite {
 	if testing.Short() {
 		return suite(options, quick())
 	}
-	options.Types = append(smartcard.DefaultTypes(), hsm.RSA4096)
-	return suite(options, hsm.KeyTypes())
+	return suite(options, slices.DeleteFunc(hsm.KeyTypes(), isLarge))
+}
+
+// The suite passes with large RSA keys, with extended lengths, without them, and with the smallest buffer.
+func TestConformanceWithLargeKeys(t *testing.T) {
+	testtier.Long(t)
+	if testing.Short() {
+		t.Skip("takes seconds")
+	}
+	t.Parallel()
+	large := slices.DeleteFunc(hsm.KeyTypes(), func(t hsm.KeyType) bool { return !isLarge(t) })
+	types := append(smartcard.DefaultTypes(), hsm.RSA4096)
+	for name, s := range map[string]hsmtest.Suite{
+		"extended lengths": suite(smartcard.Options{Types: types}, large),
+		"short commands":   suite(smartcard.Options{Types: types, ShortOnly: true}, large),
+		"a small buffer":   suite(smartcard.Options{Buffer: 300, Chains: true}, []hsm.KeyType{hsm.RSA3072}), // its signature command needs a chain
+	} {
+		t.Run(name, func(t *testing.T) {
+			t.Parallel()
+			hsmtest.Run(t, s)
+		})
+	}
 }
 
 // The suite passes with a reader without extended lengths, which needs chains and answers in
 // pieces.
 func TestConformanceInShortCommands(t *testing.T) {
 	t.Parallel()
-	hsmtest.Run(t, everything(smartcard.Options{ShortOnly: true}))
+	hsmtest.Run(t, usualSuite(smartcard.Options{ShortOnly: true}))
 }
 
 // The suite passes with the smallest buffer.
 func TestConformanceInASmallBuffer(t *testing.T) {
 	t.Parallel()
 	types := []hsm.KeyType{hsm.RSA1024, hsm.ECDSAP521, hsm.AES256}
-	if !testing.Short() {
-		types = append(types, hsm.RSA3072) // its signature command needs a chain
-	}
 	hsmtest.Run(t, suite(smartcard.Options{Buffer: 300, Chains: true}, types))
 }
 
-// The suite passes with each quirk that a card or a reader may have, and with all of them.
-func TestConformanceWithQuirks(t *testing.T) {
+// The suite passes with all quirks that a card or a reader may have.
+func TestConformanceWithAllQuirks(t *testing.T) {
+	t.Parallel()
+	hsmtest.Run(t, suiteWith(applet.Options{Quirks: applet.AllQuirks()}, smartcard.Options{}, quick()))
+}
+
+// The suite passes with each quirk alone.
+func TestConformanceWithEachQuirk(t *testing.T) {
+	testtier.Long(t)
 	t.Parallel()
 	all := applet.AllQuirks()
 	for name, quirks := range map[string]applet.Quirks{
-		"all":                 all,
 		"firmware 3.1":        {Firmware: "3.1"},
 		"firmware 3.2":        {Firmware: "3.2"},
 		"firmware 3.3":        {Firmware: "3.3"},

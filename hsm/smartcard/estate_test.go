@@ -58,14 +58,17 @@ func TestOpenSCAndAClusterHaveOneDKEK(t *testing.T) {
 	for i, id := range ceremony.Terms.Quorum {
 		m := c.Members[slices.IndexFunc(c.Members, func(m *nodetest.Member) bool { return m.ID() == id })]
 		password := fmt.Sprintf("of holder %d", i)
-		key, err := keyblob.NewShareKey(t.Context(), text(password), nil)
-		must(t, err)
+		key := secret.Random(keyblob.ShareKeySize)
+		if i == 0 { // only this file is opened with its password, which takes seconds
+			key, err = keyblob.NewShareKey(t.Context(), text(password), nil)
+			must(t, err)
+		}
 		var file []byte
 		soon(c, func() (err error) {
 			_, file, err = m.ExportShare(t.Context(), key)
 			return err
 		})
-		if i > 0 { // sc-hsm-tool would take ten seconds for each
+		if i > 0 {
 			share, err := keyblob.OpenShareWith(key, file)
 			must(t, err)
 			l.enter(share)

@@ -24,6 +24,7 @@ import (
 	"github.com/keycustodian/keycustodian/hsm/pcsc/pcsctest"
 	"github.com/keycustodian/keycustodian/hsm/smartcard"
 	"github.com/keycustodian/keycustodian/internal/keytype"
+	"github.com/keycustodian/keycustodian/internal/testtier"
 )
 
 // These tests check card and driver with OpenSC, over a pcscd of their own with the emulated
@@ -41,11 +42,8 @@ type lab struct {
 
 func newLab(t *testing.T) *lab {
 	t.Helper()
-	for _, tool := range []string{"opensc-tool", "pkcs11-tool", "pkcs15-tool", "sc-hsm-tool"} {
-		if _, err := exec.LookPath(tool); err != nil {
-			t.Fatalf("%s is not installed (Debian: opensc)", tool)
-		}
-	}
+	testtier.Root(t)
+	testtier.Programs(t, "pcscd", "opensc-tool", "pkcs11-tool", "pkcs15-tool", "sc-hsm-tool")
 	rig, err := pcsctest.Start(1)
 	must(t, err)
 	t.Cleanup(func() { must(t, rig.Close()) })

@@ -2,21 +2,23 @@ package soft_test
 
 import (
 	"path/filepath"
+	"slices"
 	"testing"
 
 	"github.com/keycustodian/keycustodian/hsm"
 	"github.com/keycustodian/keycustodian/hsm/hsmtest"
 	"github.com/keycustodian/keycustodian/hsm/soft"
+	"github.com/keycustodian/keycustodian/internal/testtier"
 )
 
-// quick leaves out RSA, which the other of the two suites covers.
-func quick() (types []hsm.KeyType) {
-	for _, t := range hsm.KeyTypes() {
-		if t.Family() != hsm.FamilyRSA {
-			types = append(types, t)
-		}
-	}
-	return types
+// keyTypes returns either the types whose keys take seconds to make, or all others.
+func keyTypes(slow bool) []hsm.KeyType {
+	return slices.DeleteFunc(hsm.KeyTypes(), func(t hsm.KeyType) bool { return (t.Family() == hsm.FamilyRSA && t.Bits() > 2048) != slow })
+}
+
+// quick leaves out RSA, which the suites in files cover.
+func quick() []hsm.KeyType {
+	return slices.DeleteFunc(hsm.KeyTypes(), func(t hsm.KeyType) bool { return t.Family() == hsm.FamilyRSA })
 }
 
 func TestConformanceInMemory(t *testing.T) {
@@ -34,7 +36,24 @@ func TestConformanceInMemory(t *testing.T) {
 
 func TestConformanceInFile(t *testing.T) {
 	t.Parallel()
-	suite := hsmtest.Suite{SpendSOTries: true, Open: func(t *testing.T) hsmtest.Fixture {
+	types := keyTypes(false)
+	if testing.Short() {
+		types = quick()
+	}
+	hsmtest.Run(t, suiteInFile(types))
+}
+
+func TestConformanceWithLargeKeys(t *testing.T) {
+	testtier.Long(t)
+	if testing.Short() {
+		t.Skip("takes seconds")
+	}
+	t.Parallel()
+	hsmtest.Run(t, suiteInFile(keyTypes(true)))
+}
+
+func suiteInFile(types []hsm.KeyType) hsmtest.Suite {
+	return hsmtest.Suite{SpendSOTries: true, Types: types, Open: func(t *testing.T) hsmtest.Fixture {
 		options := soft.Options{Path: filepath.Join(t.TempDir(), "device"), Seal: newSeal(), Bytes: 76 << 10}
 		device := mustOpen(t, options)
 		return hsmtest.Fixture{Device: device, Reopen: func(t *testing.T) hsm.Device {
@@ -45,10 +64,6 @@ func TestConformanceInFile(t *testing.T) {
 			return device
 		}}
 	}}
-	if testing.Short() {
-		suite.Types = quick()
-	}
-	hsmtest.Run(t, suite)
 }
 
 func newSeal() *hsm.Secret {

@@ -18,6 +18,7 @@ import (
 
 	"github.com/keycustodian/keycustodian/hsm"
 	"github.com/keycustodian/keycustodian/hsm/soft"
+	"github.com/keycustodian/keycustodian/internal/testtier"
 )
 
 func TestNewFileIsABlankDeviceWithItsOwnSerial(t *testing.T) {
@@ -51,13 +52,11 @@ func TestNewFileIsABlankDeviceWithItsOwnSerial(t *testing.T) {
 
 // A device belongs to its node's user. Root may open and change it, and the user still can.
 func TestRootLeavesADeviceToItsOwner(t *testing.T) {
-	user := uint32(12345)
-	if os.Geteuid() != 0 {
-		user = uint32(os.Geteuid()) // others cannot give files away
-	}
+	testtier.Root(t)
+	const user = 12345
 	options := soft.Options{Path: filepath.Join(t.TempDir(), "device"), Seal: newSeal()}
 	mustOpen(t, options).Close()
-	if err := errors.Join(os.Remove(options.Path+".lock"), os.Chown(options.Path, int(user), -1)); err != nil {
+	if err := errors.Join(os.Remove(options.Path+".lock"), os.Chown(options.Path, user, -1)); err != nil {
 		t.Fatal(err)
 	}
 	device := mustOpen(t, options)
@@ -198,10 +197,7 @@ func TestMemoryDeviceInABubble(t *testing.T) {
 
 // An independent program verifies what the device signed.
 func TestOpenSSLVerifies(t *testing.T) {
-	openssl, err := exec.LookPath("openssl")
-	if err != nil {
-		t.Fatal("openssl is not installed: make deps")
-	}
+	testtier.Programs(t, "openssl")
 	device := soft.NewMemory(soft.Options{})
 	defer device.Close()
 	if err := prepare(device); err != nil {
@@ -250,7 +246,7 @@ func TestOpenSSLVerifies(t *testing.T) {
 		args := append([]string{"pkeyutl", "-verify", "-rawin", "-pubin",
 			"-inkey", file("public", pem.EncodeToMemory(&pem.Block{Type: "PUBLIC KEY", Bytes: der})),
 			"-in", in, "-sigfile", file("signature", signature)}, c.args...)
-		if out, err := exec.Command(openssl, args...).CombinedOutput(); err != nil {
+		if out, err := exec.Command("openssl", args...).CombinedOutput(); err != nil {
 			t.Errorf("%s %s: %v: %s", c.keyType, c.scheme, err, out)
 		}
 	}
