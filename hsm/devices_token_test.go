@@ -11,7 +11,7 @@ import (
 	"github.com/keycustodian/keycustodian/internal/testtier"
 )
 
-func TestDevicesTable(t *testing.T) {
+func TestDevicesTableWithTokens(t *testing.T) {
 	testtier.Programs(t, "softhsm2-util")
 	checkDevicesTable(t, kind{"pkcs11, SoftHSM2", openToken})
 }

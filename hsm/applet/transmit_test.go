@@ -194,7 +194,9 @@ func TestStoredBeforeAnswered(t *testing.T) {
 }
 
 func FuzzTransmit(f *testing.F) {
-	for _, seed := range []string{selectIt, initialise("02"), pair(1, ecList), "0020008106363438323139", "80580000000000", "00B12F020454020000 00", "10D7CF01 04 54020000"} {
+	for _, seed := range []string{
+		selectIt, initialise("02"), pair(1, ecList), "0020008106363438323139", "80580000000000", "00B12F020454020000 00", "10D7CF01 04 54020000",
+	} {
 		command := unhex(seed)
 		f.Add(append([]byte{byte(len(command) >> 8), byte(len(command))}, command...))
 	}

@@ -218,7 +218,8 @@ func FuzzParse(f *testing.F) {
 	if err != nil {
 		f.Fatal(err)
 	}
-	request, err := cvc.Template{Authority: "A", Holder: "B", Public: &key.PublicKey}.Certificate(func(d []byte) ([]byte, error) { return make([]byte, 64), nil })
+	template := cvc.Template{Authority: "A", Holder: "B", Public: &key.PublicKey}
+	request, err := template.Certificate(func(d []byte) ([]byte, error) { return make([]byte, 64), nil })
 	if err != nil {
 		f.Fatal(err)
 	}

@@ -98,7 +98,8 @@ func (d *derivedPINs) reseal(ctx context.Context, device *soft.Device, present, 
 func keepApart(device *soft.Device, present *secret.Bytes) error {
 	same, err := device.SealedUnder(present)
 	if err == nil && same {
-		return fmt.Errorf("drivers: %w that gives the same secret: take seal-source out of the device's URI and start again, then both change together", hsm.ErrOwnSeal)
+		return fmt.Errorf("drivers: %w that gives the same secret: take seal-source out of the device's URI and start again, then both change together",
+			hsm.ErrOwnSeal)
 	}
 	return err
 }

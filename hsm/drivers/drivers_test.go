@@ -345,7 +345,10 @@ func TestTokenURI(t *testing.T) {
 	if want := "pkcs11:serial=1%20%25%3B%26=%3F%C3%A9?module-path=/usr/lib/a%26b%3F.so&pin-source=file:/a%20b&so-pin-source=prompt"; uri != want {
 		t.Errorf("%s is not %s", uri, want)
 	}
-	for uri, want := range map[string]string{uri: "/usr/lib/a&b?.so", "pkcs11:?module-path=/a&unknown=1": "", "pkcs11:token=a": "", "pkcs11:model=v2%00%00;token=a%00?module-path=/m": "/m", "soft:/a?module-path=/b": ""} {
+	for uri, want := range map[string]string{
+		uri: "/usr/lib/a&b?.so", "pkcs11:?module-path=/a&unknown=1": "", "pkcs11:token=a": "",
+		"pkcs11:model=v2%00%00;token=a%00?module-path=/m": "/m", "soft:/a?module-path=/b": "",
+	} {
 		if got := drivers.ModuleOf(uri); got != want {
 			t.Errorf("%s has module %q", uri, got)
 		}

@@ -20,7 +20,8 @@ func openPKCS11(ctx context.Context, rest string, _ *hsm.Secret, what purpose) (
 		return hsm.Token{}, err
 	}
 	if what == toWait && options.Serial == "" {
-		return hsm.Token{}, errors.New("a node's token is named by its serial, since its label changes when it gets the DKEK: nodectl device list --local --module PATH shows URIs")
+		return hsm.Token{}, errors.New("a node's token is named by its serial, since its label changes when it gets the DKEK: " +
+			"nodectl device list --local --module PATH shows URIs")
 	}
 	// If the module is missing, waiting does not help, as for other errors in the URI.
 	if _, err := os.Stat(options.Module); err != nil {

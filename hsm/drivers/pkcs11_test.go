@@ -177,7 +177,8 @@ func TestPKCS11Refused(t *testing.T) {
 			t.Errorf("%s: the error repeats a value: %v", uri, err)
 		}
 	}
-	if _, err := drivers.OpenOrWait(t.Context(), "pkcs11:token=one?module-path="+module, nil); err == nil || !strings.Contains(err.Error(), "named by its serial") {
+	_, err := drivers.OpenOrWait(t.Context(), "pkcs11:token=one?module-path="+module, nil)
+	if err == nil || !strings.Contains(err.Error(), "named by its serial") {
 		t.Errorf("a node's token by its label: %v", err)
 	}
 	if _, err := drivers.Open(t.Context(), "pkcs11:model=SoftHSM%20v2?module-path="+module); !errors.Is(err, pkcs11.ErrAmbiguous) {

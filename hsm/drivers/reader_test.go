@@ -28,7 +28,8 @@ func TestLimitsOfAReader(t *testing.T) {
 	folder := t.TempDir()
 	write(t, filepath.Join(folder, "pin"), "271828")
 	write(t, filepath.Join(folder, "so-pin"), "0123456789abcdef")
-	uri := "smartcard-hsm:serial=" + card.Serial() + "?max-command=261&max-answer=258&pin-source=file:" + folder + "/pin&so-pin-source=file:" + folder + "/so-pin"
+	uri := "smartcard-hsm:serial=" + card.Serial() + "?max-command=261&max-answer=258" +
+		"&pin-source=file:" + folder + "/pin&so-pin-source=file:" + folder + "/so-pin"
 	token, err := drivers.OpenToEnrol(t.Context(), uri, nil)
 	must(t, err)
 	defer token.Close()
@@ -89,7 +90,8 @@ func TestCardWithWeakFirmware(t *testing.T) {
 	check := func(token hsm.Token) {
 		t.Helper()
 		c := token.Capabilities()
-		if !c.Makes(hsm.ECDSAP256) || c.Makes(hsm.AES256) || !c.Supports(hsm.AES256) || c.Supports(hsm.AES128) || !strings.Contains(token.Weakness, "firmware 3.2") {
+		if !c.Makes(hsm.ECDSAP256) || c.Makes(hsm.AES256) || !c.Supports(hsm.AES256) || c.Supports(hsm.AES128) ||
+			!strings.Contains(token.Weakness, "firmware 3.2") {
 			t.Errorf("%+v, weakness %q", c, token.Weakness)
 		}
 	}

@@ -10,7 +10,8 @@ import (
 
 // shown lists the parameters whose value is the name or place of something, never a secret.
 var shown = []string{"memory", "enrolment", "serial", "token", "manufacturer", "model", "object", "id", "slot-id", "type",
-	"library-manufacturer", "library-description", "library-version", "slot-manufacturer", "slot-description", "module-name", "module-path", "environment", "initialised"}
+	"library-manufacturer", "library-description", "library-version", "slot-manufacturer", "slot-description",
+	"module-name", "module-path", "environment", "initialised"}
 
 // numbers lists the parameters whose value is a number, which is shown.
 var numbers = []string{"slots", "max-command", "max-answer"}

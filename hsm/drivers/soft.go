@@ -135,7 +135,8 @@ func sealOf(ctx context.Context, path, from string) (*secret.Bytes, error) {
 	_, err := os.Stat(beside)
 	if errors.Is(err, fs.ErrNotExist) {
 		if _, err := os.Stat(path); err == nil {
-			return nil, fmt.Errorf("%w: %s is there but its seal secret %s is not: put that file back or name the secret by seal-source; if it is lost, delete the device file and replace this device, its keys come back from the cluster", hsm.ErrNoSecret, path, beside)
+			return nil, fmt.Errorf("%w: %s is there but its seal secret %s is not: put that file back or name the secret by seal-source; "+
+				"if it is lost, delete the device file and replace this device, its keys come back from the cluster", hsm.ErrNoSecret, path, beside)
 		}
 		err = makeSeal(beside)
 	}

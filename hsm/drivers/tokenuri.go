@@ -64,7 +64,9 @@ func parseToken(rest string) (o pkcs11.Options, values map[string]string, err er
 	if err != nil {
 		return o, nil, err
 	}
-	o = pkcs11.Options{Module: values["module-path"], Serial: names["serial"], Token: names["token"], Manufacturer: names["manufacturer"], Model: names["model"]}
+	o = pkcs11.Options{
+		Module: values["module-path"], Serial: names["serial"], Token: names["token"], Manufacturer: names["manufacturer"], Model: names["model"],
+	}
 	if o.Module == "" {
 		return o, nil, errors.New("the vendor's module is needed, as in pkcs11:serial=0123456789abcdef?module-path=/usr/lib/softhsm/libsofthsm2.so")
 	}

@@ -74,7 +74,8 @@ func (r Record) Check(info hsm.Info) error {
 	case r.Kind != info.Kind || r.Serial != info.Serial:
 		return fmt.Errorf("enrol: %w: it belongs to %s %s, and this is %s %s", ErrOtherDevice, r.Kind, r.Serial, info.Kind, info.Serial)
 	case r.Firmware != info.Firmware:
-		return fmt.Errorf("enrol: %w: %s %s had firmware %s when it was enrolled, and has %s now: enrol it again", ErrOtherDevice, r.Kind, r.Serial, r.Firmware, info.Firmware)
+		return fmt.Errorf("enrol: %w: %s %s had firmware %s when it was enrolled, and has %s now: enrol it again",
+			ErrOtherDevice, r.Kind, r.Serial, r.Firmware, info.Firmware)
 	}
 	return KnowsFirmware(info)
 }

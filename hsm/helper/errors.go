@@ -30,7 +30,8 @@ type CrashError struct {
 }
 
 func (e *CrashError) Error() string {
-	return fmt.Sprintf("helper %s: it crashed %d times in a row and is started again in %v at the earliest: %v", e.Service, e.Crashes, e.Pause.Round(time.Millisecond), e.Last)
+	return fmt.Sprintf("helper %s: it crashed %d times in a row and is started again in %v at the earliest: %v",
+		e.Service, e.Crashes, e.Pause.Round(time.Millisecond), e.Last)
 }
 
 func (e *CrashError) Is(target error) bool { return target == ErrNotSent }

@@ -369,7 +369,8 @@ func TestCrashLoop(t *testing.T) {
 				errors.As(err, &loop)
 			}
 			// It is four crashes, unless the machine is so busy that a whole pause passes between two calls.
-			if loop.Crashes < 4 || loop.Crashes != calls-1 || loop.Pause <= 0 || loop.Service != service || !errors.Is(loop, helper.ErrNotSent) || loop.Last == nil {
+			if loop.Crashes < 4 || loop.Crashes != calls-1 || loop.Pause <= 0 || loop.Service != service ||
+				!errors.Is(loop, helper.ErrNotSent) || loop.Last == nil {
 				t.Errorf("%+v", loop)
 			}
 			if waited := time.Since(began); waited < 700*time.Millisecond { // the pauses are 100, 200 and 400 ms

@@ -52,7 +52,8 @@ func TestFile(t *testing.T) {
 			t.Errorf("%s: %v", name, err)
 			continue
 		}
-		if !bytes.Equal(got.Blob, want.Blob) || !bytes.Equal(got.Description, want.Description) || !bytes.Equal(got.Certificate, want.Certificate) || !bytes.Equal(got.Issuers, want.Issuers) {
+		if !bytes.Equal(got.Blob, want.Blob) || !bytes.Equal(got.Description, want.Description) ||
+			!bytes.Equal(got.Certificate, want.Certificate) || !bytes.Equal(got.Issuers, want.Issuers) {
 			t.Errorf("%s: other parts", name)
 		}
 		again, err := want.Bytes()

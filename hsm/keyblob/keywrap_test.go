@@ -84,7 +84,8 @@ func TestUnwrapKeyRefuses(t *testing.T) {
 		"length zero": "a65959a600000000", "a length of the block before": "a65959a600000008",
 		"a length over the end": "a65959a600000011", "something in the padding": "a65959a60000000f",
 	} {
-		if _, err := keyblob.UnwrapKey(block, rawWrap(block, append(fromHex(t, initial), bytes.Repeat([]byte{1}, 16)...))); !errors.Is(err, keyblob.ErrDamaged) {
+		wrapped := rawWrap(block, append(fromHex(t, initial), bytes.Repeat([]byte{1}, 16)...))
+		if _, err := keyblob.UnwrapKey(block, wrapped); !errors.Is(err, keyblob.ErrDamaged) {
 			t.Errorf("%s: %v", name, err)
 		}
 	}

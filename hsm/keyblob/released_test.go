@@ -31,7 +31,8 @@ func TestReleasedYubiHSMBlobIsRead(t *testing.T) {
 		if err != nil {
 			t.Fatalf("%s: %v", file, err)
 		}
-		if public, _ := x509.MarshalPKIXPublicKey(blob.Public); !bytes.Equal(public, old.Public) || !bytes.Equal(blob.Wrapped, old.Wrapped) || blob.Number != 258 {
+		if public, _ := x509.MarshalPKIXPublicKey(blob.Public); !bytes.Equal(public, old.Public) ||
+			!bytes.Equal(blob.Wrapped, old.Wrapped) || blob.Number != 258 {
 			t.Errorf("%s: %+v", file, blob)
 		}
 		keys, err := keyblob.NewKeys(secret.Take(old.DKEK))

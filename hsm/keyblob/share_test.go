@@ -41,7 +41,8 @@ func TestOpenShareInFull(t *testing.T) {
 	if testing.Short() {
 		t.Skip("takes seconds")
 	}
-	file, err := hex.DecodeString("53616c7465645f5f01020304050607082f15423e1f23eadae79222e54d238123c415547f3452d4b05a8d4c5b5509f4fb2442c03a29e87444073666fca21564b1")
+	file, err := hex.DecodeString("53616c7465645f5f0102030405060708" +
+		"2f15423e1f23eadae79222e54d238123c415547f3452d4b05a8d4c5b5509f4fb2442c03a29e87444073666fca21564b1")
 	if err != nil {
 		t.Fatal(err)
 	}

@@ -91,7 +91,8 @@ func TestWhatIsWrittenIsRead(t *testing.T) {
 	for keyType, p := range pairs(t) {
 		content := must(keyfile.Write(p.key, p.sign))(t)
 		got := must(keyfile.Read(content))(t)
-		if !bytes.Equal(got.Blob, p.key.Blob) || got.KCV != kcv() || got.Type != keyType || got.Family != keyType.Family() || got.Label != p.key.Label || !same(got.Public, p.key.Public) {
+		if !bytes.Equal(got.Blob, p.key.Blob) || got.KCV != kcv() || got.Type != keyType || got.Family != keyType.Family() ||
+			got.Label != p.key.Label || !same(got.Public, p.key.Public) {
 			t.Errorf("%s: read %+v", keyType, got)
 		}
 		file := must(keyblob.ParseFile(content))(t)
@@ -140,7 +141,8 @@ func TestBlobsOfTokens(t *testing.T) {
 	} {
 		blob := must(keys.WrapForToken(private))(t)
 		key, err := keyfile.Read(blob)
-		if err != nil || key.Kind != hsm.BlobPKCS11 || key.Type != keyType || key.Family != keyType.Family() || key.KCV != hsm.KCV(keys.KCV()) || !bytes.Equal(key.Blob, blob) {
+		if err != nil || key.Kind != hsm.BlobPKCS11 || key.Type != keyType || key.Family != keyType.Family() || key.KCV != hsm.KCV(keys.KCV()) ||
+			!bytes.Equal(key.Blob, blob) {
 			t.Errorf("%s: got %+v, %v", keyType, key, err)
 		} else if public, ok := key.Public.(interface{ Equal(crypto.PublicKey) bool }); ok == keyType.Symmetric() || ok && !public.Equal(private.Public()) {
 			t.Errorf("%s: the public key is %v", keyType, key.Public)
@@ -162,7 +164,8 @@ func TestBlobsOfYubiHSMs(t *testing.T) {
 		b.KCV, b.Wrapped = [8]byte{1}, make([]byte, 100)
 		blob := must(b.Bytes())(t)
 		key, err := keyfile.Read(blob)
-		if err != nil || key.Kind != hsm.BlobYubiHSM || key.Type != keyType || key.Family != keyType.Family() || key.KCV != b.KCV || !bytes.Equal(key.Blob, blob) {
+		if err != nil || key.Kind != hsm.BlobYubiHSM || key.Type != keyType || key.Family != keyType.Family() || key.KCV != b.KCV ||
+			!bytes.Equal(key.Blob, blob) {
 			t.Errorf("%s: got %+v, %v", keyType, key, err)
 		} else if keyType != hsm.AES192 && !same(key.Public, b.Public) {
 			t.Errorf("%s: the public key is %v", keyType, key.Public)
@@ -205,17 +208,19 @@ func TestReadRefuses(t *testing.T) {
 		data []byte
 		want error
 	}{
-		"nothing":                          {nil, keyfile.ErrMalformed},
-		"text":                             {[]byte("-----BEGIN PRIVATE KEY-----"), keyfile.ErrMalformed},
-		"too large":                        {make([]byte, keyfile.MaxFile+1), keyfile.ErrMalformed},
-		"unknown type of blob":             {other, keyfile.ErrUnsupported},
-		"description of another family":    {mix(hsm.ECDSAP256, hsm.RSA2048, hsm.AES128), keyfile.ErrMalformed},
-		"certificate of another family":    {mix(hsm.ECDSAP256, hsm.ECDSAP256, hsm.RSA2048), keyfile.ErrMalformed},
-		"certificate of another size":      {mix(hsm.ECDSAP256, hsm.ECDSAP256, hsm.ECDSAP384), keyfile.ErrMalformed},
-		"AES-128 described as AES-256":     {mix(hsm.AES128, hsm.AES256, hsm.AES128), keyfile.ErrMalformed},
-		"AES-256 described as AES-128":     {mix(hsm.AES256, hsm.AES128, hsm.AES128), keyfile.ErrMalformed},
-		"certificate request of nothing":   {brainpool, keyfile.ErrMalformed},
-		"description that is an empty tag": {must((&keyblob.File{Blob: all[hsm.AES128].key.Blob, Description: []byte{0xA8, 0}}).Bytes())(t), keyfile.ErrMalformed},
+		"nothing":                        {nil, keyfile.ErrMalformed},
+		"text":                           {[]byte("-----BEGIN PRIVATE KEY-----"), keyfile.ErrMalformed},
+		"too large":                      {make([]byte, keyfile.MaxFile+1), keyfile.ErrMalformed},
+		"unknown type of blob":           {other, keyfile.ErrUnsupported},
+		"description of another family":  {mix(hsm.ECDSAP256, hsm.RSA2048, hsm.AES128), keyfile.ErrMalformed},
+		"certificate of another family":  {mix(hsm.ECDSAP256, hsm.ECDSAP256, hsm.RSA2048), keyfile.ErrMalformed},
+		"certificate of another size":    {mix(hsm.ECDSAP256, hsm.ECDSAP256, hsm.ECDSAP384), keyfile.ErrMalformed},
+		"AES-128 described as AES-256":   {mix(hsm.AES128, hsm.AES256, hsm.AES128), keyfile.ErrMalformed},
+		"AES-256 described as AES-128":   {mix(hsm.AES256, hsm.AES128, hsm.AES128), keyfile.ErrMalformed},
+		"certificate request of nothing": {brainpool, keyfile.ErrMalformed},
+		"description that is an empty tag": {
+			must((&keyblob.File{Blob: all[hsm.AES128].key.Blob, Description: []byte{0xA8, 0}}).Bytes())(t), keyfile.ErrMalformed,
+		},
 	} {
 		if got, err := keyfile.Read(test.data); !errors.Is(err, test.want) {
 			t.Errorf("%s: %+v, %v", name, got, err)

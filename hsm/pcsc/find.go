@@ -36,7 +36,8 @@ func (c *Card) connect(ctx context.Context) error {
 			return nil
 		case busy && time.Since(killed) <= releaseTime:
 		case c.silent && errors.Is(err, hsm.ErrInUse):
-			return fmt.Errorf("pcsc: card %s: %w: it is still busy with an exchange that was cut off, or another program uses it: %s (%v)", c.options.Serial, ErrSilent, replug, err)
+			return fmt.Errorf("pcsc: card %s: %w: it is still busy with an exchange that was cut off, or another program uses it: %s (%v)",
+				c.options.Serial, ErrSilent, replug, err)
 		default:
 			return err
 		}
@@ -153,7 +154,8 @@ func connectTo(reader, serial string) []byte {
 func (c *Card) ask(ctx context.Context, r *Reader, request []byte, timeout time.Duration) error {
 	answer, err := c.call(ctx, opConnect, r.Name, request, timeout)
 	switch {
-	case err != nil && (ctx.Err() != nil || errors.Is(err, ErrNoService) || errors.Is(err, ErrRefused) || errors.Is(err, helper.ErrNotSent) || errors.Is(err, helper.ErrClosed)):
+	case err != nil && (ctx.Err() != nil || errors.Is(err, ErrNoService) || errors.Is(err, ErrRefused) ||
+		errors.Is(err, helper.ErrNotSent) || errors.Is(err, helper.ErrClosed)):
 		return err
 	case err != nil:
 		r.Err = err

@@ -26,7 +26,8 @@ func (t *token) agree(slot hsm.Slot, peer []byte) (shared []byte, err error) {
 		}
 		size := (public.Curve.Params().BitSize + 7) / 8
 		derive := func(point []byte) (pkcs11.ObjectHandle, error) {
-			return s.module.DeriveKey(s.handle, mechanism(pkcs11.CKM_ECDH1_DERIVE, pkcs11.NewECDH1DeriveParams(pkcs11.CKD_NULL, nil, point)), h.handle, []*pkcs11.Attribute{
+			ecdh := mechanism(pkcs11.CKM_ECDH1_DERIVE, pkcs11.NewECDH1DeriveParams(pkcs11.CKD_NULL, nil, point))
+			return s.module.DeriveKey(s.handle, ecdh, h.handle, []*pkcs11.Attribute{
 				attribute(pkcs11.CKA_CLASS, pkcs11.CKO_SECRET_KEY), attribute(pkcs11.CKA_KEY_TYPE, pkcs11.CKK_GENERIC_SECRET),
 				attribute(pkcs11.CKA_TOKEN, false), attribute(pkcs11.CKA_PRIVATE, true), attribute(pkcs11.CKA_SENSITIVE, false),
 				attribute(pkcs11.CKA_EXTRACTABLE, true), attribute(pkcs11.CKA_VALUE_LEN, size),

@@ -122,7 +122,8 @@ func (t *token) judge(op string, changes bool, err error) error {
 			return fmt.Errorf("%v", err)
 		}
 		return err
-	case !unsure && isCode(code, pkcs11.CKR_KEY_HANDLE_INVALID, pkcs11.CKR_OBJECT_HANDLE_INVALID, pkcs11.CKR_WRAPPING_KEY_HANDLE_INVALID, pkcs11.CKR_UNWRAPPING_KEY_HANDLE_INVALID):
+	case !unsure && isCode(code, pkcs11.CKR_KEY_HANDLE_INVALID, pkcs11.CKR_OBJECT_HANDLE_INVALID,
+		pkcs11.CKR_WRAPPING_KEY_HANDLE_INVALID, pkcs11.CKR_UNWRAPPING_KEY_HANDLE_INVALID):
 		return errStale
 	case lost[code] || sudden[code]:
 		t.lost.Store(true)

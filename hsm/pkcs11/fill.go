@@ -103,7 +103,8 @@ func (d *Device) reset(op string, pin *secret.Bytes, seen bool, label string, sh
 	}
 	if info.State == hsm.NoBackup && !seen {
 		d.pins.user = pin.Clone()
-		return d.fail(op, hsm.ErrWrongState, "its record is gone, but it has keys of a node: see which they are, and initialise it again with this login, or delete them with the vendor's tool")
+		return d.fail(op, hsm.ErrWrongState, "its record is gone, but it has keys of a node: "+
+			"see which they are, and initialise it again with this login, or delete them with the vendor's tool")
 	}
 	_, err = d.tell(op, request{ask: askReset, number: uint32(shares), parts: [][]byte{[]byte(label)}})
 	if err == errClosed {

@@ -23,10 +23,12 @@ var vendors = map[string]struct {
 	initialised bool // by its owner
 	environment map[string]string
 }{
-	"opencryptoki":   {pin: "12345678", soPIN: "87654321"},
-	"kryoptic":       {pin: "correct horse", soPIN: "battery staple", environment: map[string]string{"KRYOPTIC_CONF": os.DevNull}},
-	"luna":           {pin: "officer 1", soPIN: "partition owner"},
-	"cknfast":        {pin: "a softcard", soPIN: "a world's", initialised: true, environment: map[string]string{"CKNFAST_OVERRIDE_SECURITY_ASSURANCES": "import"}},
+	"opencryptoki": {pin: "12345678", soPIN: "87654321"},
+	"kryoptic":     {pin: "correct horse", soPIN: "battery staple", environment: map[string]string{"KRYOPTIC_CONF": os.DevNull}},
+	"luna":         {pin: "officer 1", soPIN: "partition owner"},
+	"cknfast": {
+		pin: "a softcard", soPIN: "a world's", initialised: true, environment: map[string]string{"CKNFAST_OVERRIDE_SECURITY_ASSURANCES": "import"},
+	},
 	"cloudhsm":       {pin: "custodian:password", soPIN: "not for modules", initialised: true},
 	"yubihsm_pkcs11": {pin: "0001password", soPIN: "not for modules", initialised: true},
 }
@@ -114,7 +116,8 @@ func TestTokensOfVendors(t *testing.T) {
 			must(t, err)
 			lives := map[string]*tokenLife{}
 			for _, f := range found {
-				lives[f.Token] = &tokenLife{T: t, pin: v.pin, soPIN: v.soPIN, options: pkcs11.Options{Module: module, Serial: f.Serial, Initialised: v.initialised}}
+				options := pkcs11.Options{Module: module, Serial: f.Serial, Initialised: v.initialised}
+				lives[f.Token] = &tokenLife{T: t, pin: v.pin, soPIN: v.soPIN, options: options}
 			}
 			one, two := lives["one"], lives["two"]
 			if v.initialised {

@@ -27,7 +27,8 @@ func TestList(t *testing.T) {
 	for _, f := range found {
 		seen[f.Token] = f
 	}
-	if len(found) != 3 || seen["one"].PIN != pkcs11.PINFine || seen["two"].PIN != pkcs11.PINLow || seen["two"].Serial != info.Serial || seen[""].PIN != pkcs11.PINMissing || seen[""].Serial != "" {
+	if len(found) != 3 || seen["one"].PIN != pkcs11.PINFine || seen["two"].PIN != pkcs11.PINLow || seen["two"].Serial != info.Serial ||
+		seen[""].PIN != pkcs11.PINMissing || seen[""].Serial != "" {
 		t.Errorf("%+v", found)
 	}
 	if _, err := pkcs11.List(t.Context(), "/none"); !errors.Is(err, pkcs11.ErrModule) {

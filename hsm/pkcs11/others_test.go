@@ -26,7 +26,8 @@ func writeObject(t *testing.T, kind, label string, login ...string) {
 		run(t, "openssl", "req", "-x509", "-newkey", "ec", "-pkeyopt", "ec_paramgen_curve:P-256", "-nodes", "-subj", "/CN=somebody",
 			"-keyout", filepath.Join(dir, "key"), "-outform", "DER", "-out", file)
 	}
-	run(t, "pkcs11-tool", append([]string{"--module", softHSM, "--token-label", "a token", "--write-object", file, "--type", kind, "--label", label}, login...)...)
+	arguments := []string{"--module", softHSM, "--token-label", "a token", "--write-object", file, "--type", kind, "--label", label}
+	run(t, "pkcs11-tool", append(arguments, login...)...)
 }
 
 func typesOf(objects []hsm.Object) map[string]hsm.KeyType {
@@ -100,7 +101,8 @@ func TestOtherObjectsInEveryState(t *testing.T) {
 	}
 	writeObject(t, "cert", "theirs")
 	objects, err := device.List(t.Context())
-	if info, failed := device.Info(t.Context()); err != nil || failed != nil || info.State != hsm.Blank || len(objects) != 1 || objects[0].Type != "certificate" {
+	if info, failed := device.Info(t.Context()); err != nil || failed != nil || info.State != hsm.Blank ||
+		len(objects) != 1 || objects[0].Type != "certificate" {
 		t.Fatalf("on a token without a user: %+v, %v; %+v, %v", objects, err, info, failed)
 	}
 	must(t, device.Delete(t.Context(), objects[0].Slot))

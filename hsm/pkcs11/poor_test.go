@@ -127,7 +127,8 @@ func TestTokenWithoutTrustedKeys(t *testing.T) {
 		t.Error("another key came back")
 	}
 	listed := tool(t, "--list-objects", "--type", "secrkey")
-	if !strings.Contains(listed, "keycustodian wrapping key") || strings.Contains(run(t, "pkcs11-tool", "--module", softHSM, "--token-label", "a token", "--list-objects"), "wrapping key") {
+	if !strings.Contains(listed, "keycustodian wrapping key") ||
+		strings.Contains(run(t, "pkcs11-tool", "--module", softHSM, "--token-label", "a token", "--list-objects"), "wrapping key") {
 		t.Errorf("the wrapping key is not private:\n%s", listed)
 	}
 }

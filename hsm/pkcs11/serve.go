@@ -45,7 +45,8 @@ type about struct {
 
 // alone lists the requests that must run alone: they log in or out, or wipe.
 var alone = map[byte]bool{
-	askOpen: true, askTokens: true, askEnd: true, askTry: true, askInit: true, askReset: true, askProvision: true, askLogin: true, askChange: true, askUnblock: true, askChangeSO: true,
+	askOpen: true, askTokens: true, askEnd: true, askTry: true, askInit: true, askReset: true, askProvision: true,
+	askLogin: true, askChange: true, askUnblock: true, askChangeSO: true,
 }
 
 // handle answers a request. It wipes the parts of the answer after copying them.
@@ -227,7 +228,10 @@ func decodeObjects(parts [][]byte) ([]hsm.Object, error) {
 		if len(parts[0]) != 4 {
 			return nil, fmt.Errorf("a slot of %d bytes", len(parts[0]))
 		}
-		o := hsm.Object{Slot: hsm.Slot(binary.BigEndian.Uint32(parts[0])), Type: hsm.KeyType(parts[1]), Attributes: hsm.Attributes{Label: string(parts[3]), Tag: append([]byte(nil), parts[4]...)}}
+		o := hsm.Object{
+			Slot: hsm.Slot(binary.BigEndian.Uint32(parts[0])), Type: hsm.KeyType(parts[1]),
+			Attributes: hsm.Attributes{Label: string(parts[3]), Tag: append([]byte(nil), parts[4]...)},
+		}
 		if len(parts[2]) > 0 {
 			var err error
 			if o.Public, err = x509.ParsePKIXPublicKey(parts[2]); err != nil {

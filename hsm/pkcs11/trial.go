@@ -123,7 +123,8 @@ func (t *token) rehearse(op string, so []byte) error {
 		return err // an interrupted initialisation has left it without keys
 	}
 	// Many tokens let the SO do nothing with keys.
-	return t.fail(op, hsm.ErrNotLoggedIn, fmt.Sprintf("only its user can find out whether the token can hold a DKEK, so nothing was deleted: log in first (the SO's trial: %v)", failed))
+	return t.fail(op, hsm.ErrNotLoggedIn, fmt.Sprintf("only its user can find out whether the token can hold a DKEK, "+
+		"so nothing was deleted: log in first (the SO's trial: %v)", failed))
 }
 
 // looked returns the token's record.

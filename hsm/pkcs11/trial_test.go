@@ -91,7 +91,8 @@ func TestTryDKEK(t *testing.T) {
 			if err := device.TryDKEK(t.Context()); !errors.Is(err, c.users) {
 				t.Errorf("with a login: %v, want %v", err, c.users)
 			}
-			if left := run(t, "pkcs11-tool", "--module", softHSM, "--token-label", "a token", "--login", "--pin", pin, "--list-objects"); strings.Contains(left, "Object;") {
+			left := run(t, "pkcs11-tool", "--module", softHSM, "--token-label", "a token", "--login", "--pin", pin, "--list-objects")
+			if strings.Contains(left, "Object;") {
 				t.Errorf("it left\n%s", left)
 			}
 		})

@@ -263,7 +263,10 @@ func TestForeignBlobsInAYubiHSM(t *testing.T) {
 	for _, c := range []struct {
 		blob []byte
 		want error
-	}{{card, hsm.ErrUnsupported}, {token, hsm.ErrUnsupported}, {damaged, hsm.ErrBadBlob}, {renamed, hsm.ErrBadBlob}, {foreign, hsm.ErrWrongDKEK}, {nil, hsm.ErrBadBlob}} {
+	}{
+		{card, hsm.ErrUnsupported}, {token, hsm.ErrUnsupported},
+		{damaged, hsm.ErrBadBlob}, {renamed, hsm.ErrBadBlob}, {foreign, hsm.ErrWrongDKEK}, {nil, hsm.ErrBadBlob},
+	} {
 		_, err := one.device.Unwrap(t.Context(), 1, c.blob, sameKey)
 		wants(t, err, c.want)
 	}

@@ -90,7 +90,8 @@ func TestUnknownPublicHalf(t *testing.T) {
 	command := append([]byte{0, 0x46, 5, 0, 0, byte(len(data) >> 8), byte(len(data))}, data...)
 	card.other(t, append(command, 0, 0))
 	card.other(t, []byte{0, 0xE4, 2, 0, 2, 0xCE, 5})
-	description := []byte("\xA0\x29\x30\x0E\x0C\x05eckey\x03\x02\x06\xC0\x04\x01\x01\x30\x0B\x04\x01\x20\x03\x03\x07\x30\x80\x02\x01\x05\xA1\x0A\x30\x08\x30\x02\x04\x00\x02\x02\x01\x00")
+	description := []byte("\xA0\x29\x30\x0E\x0C\x05eckey\x03\x02\x06\xC0\x04\x01\x01\x30\x0B\x04\x01\x20\x03\x03\x07\x30\x80\x02\x01\x05" +
+		"\xA1\x0A\x30\x08\x30\x02\x04\x00\x02\x02\x01\x00")
 	data = cvc.Append([]byte{0x54, 2, 0, 0}, 0x53, description)
 	card.other(t, append([]byte{0, 0xD7, 0xC4, 5, byte(len(data))}, data...))
 	objects, err := device.List(t.Context())

@@ -37,7 +37,9 @@ func TestPulled(t *testing.T) {
 		options smartcard.Options
 		quirks  applet.Quirks
 	}{
-		{hsm.ECDSAP256, smartcard.Options{}, applet.Quirks{}}, {hsm.RSA1024, smartcard.Options{}, applet.Quirks{}}, {hsm.AES256, smartcard.Options{}, applet.Quirks{}},
+		{hsm.ECDSAP256, smartcard.Options{}, applet.Quirks{}},
+		{hsm.RSA1024, smartcard.Options{}, applet.Quirks{}},
+		{hsm.AES256, smartcard.Options{}, applet.Quirks{}},
 		{hsm.ECDSAP256, smartcard.Options{ShortOnly: true}, applet.Quirks{}}, {hsm.RSA1024, smartcard.Options{ShortOnly: true}, applet.Quirks{}},
 		{hsm.ECDSAP256, smartcard.Options{}, describes}, {hsm.RSA1024, smartcard.Options{}, describes}, {hsm.AES256, smartcard.Options{}, describes},
 	} {
@@ -72,7 +74,9 @@ func TestPulled(t *testing.T) {
 
 // cut calls act with the card removed at the n-th command, and reports whether act needed fewer
 // commands.
-func cut(t *testing.T, card *emulated, options smartcard.Options, n int, after bool, act func(hsm.Device) (hsm.Object, error), right func(public any) bool) bool {
+func cut(t *testing.T, card *emulated, options smartcard.Options, n int, after bool,
+	act func(hsm.Device) (hsm.Object, error), right func(public any) bool,
+) bool {
 	t.Helper()
 	device := ready(t, card, options)
 	card.pullAt(n, after)

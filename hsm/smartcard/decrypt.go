@@ -31,7 +31,8 @@ func (d *Device) Decrypt(ctx context.Context, slot hsm.Slot, ciphertext []byte, 
 	if len(ciphertext) != public.Size() || bytes.Compare(ciphertext, public.N.Bytes()) >= 0 {
 		return nil, d.fail(op, hsm.ErrDecryption, "")
 	}
-	padded, err := d.private(ctx, op, slot, apdu{class: 0x80, instruction: 0x62, p1: byte(slot), p2: algorithmRSADecrypt, data: ciphertext, expected: anyLength, onlyUses: true}, public.Size())
+	command := apdu{class: 0x80, instruction: 0x62, p1: byte(slot), p2: algorithmRSADecrypt, data: ciphertext, expected: anyLength, onlyUses: true}
+	padded, err := d.private(ctx, op, slot, command, public.Size())
 	if err != nil {
 		return nil, err
 	}
@@ -65,7 +66,8 @@ func (d *Device) ECDH(ctx context.Context, slot hsm.Slot, peer []byte) (*hsm.Sec
 	if _, err := cvc.ParsePoint(public.Curve, peer); err != nil {
 		return nil, d.fail(op, hsm.ErrBadInput, "the peer's point is not on the key's curve")
 	}
-	answer, err := d.use(ctx, op, slot, apdu{class: 0x80, instruction: 0x62, p1: byte(slot), p2: algorithmECDH, data: peer, expected: anyLength, onlyUses: true})
+	command := apdu{class: 0x80, instruction: 0x62, p1: byte(slot), p2: algorithmECDH, data: peer, expected: anyLength, onlyUses: true}
+	answer, err := d.use(ctx, op, slot, command)
 	if err != nil {
 		return nil, err
 	}

@@ -164,7 +164,10 @@ func Open(ctx context.Context, card Card, options Options) (*Device, error) {
 	if err := options.check(); err != nil {
 		return nil, fmt.Errorf("smartcard: open: %w", err)
 	}
-	d := &Device{card: card, options: options, turn: make(chan struct{}, 1), letGo: sync.OnceValue(card.Close), known: map[hsm.Slot]hsm.Object{}, keeps: map[byte]bool{}, pins: newPINs()}
+	d := &Device{
+		card: card, options: options, turn: make(chan struct{}, 1), letGo: sync.OnceValue(card.Close),
+		known: map[hsm.Slot]hsm.Object{}, keeps: map[byte]bool{}, pins: newPINs(),
+	}
 	var err error
 	if d.identity, err = d.identify(ctx); err != nil {
 		return nil, err

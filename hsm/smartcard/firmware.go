@@ -61,7 +61,8 @@ func (d *Device) mayGenerate(op string, t hsm.KeyType) error {
 	case c.Makes(t):
 		return nil
 	case c.Supports(t):
-		return d.fail(op, hsm.ErrUnsupported, fmt.Sprintf("AES keys that are made in firmware %s can be guessed: make the key in another device, and %s", d.version, updateFirmware))
+		return d.fail(op, hsm.ErrUnsupported,
+			fmt.Sprintf("AES keys that are made in firmware %s can be guessed: make the key in another device, and %s", d.version, updateFirmware))
 	case slices.Contains(d.options.Types, t):
 		return d.fail(op, hsm.ErrUnsupported, fmt.Sprintf("firmware %s takes back no %s key: %s", d.version, t, updateFirmware))
 	}

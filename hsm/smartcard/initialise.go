@@ -95,7 +95,8 @@ func (d *Device) checkInit(op string, o hsm.InitOptions, so *secret.Bytes) error
 	case so == nil:
 		return d.badSOPIN(op)
 	case o.Tries > mostTries(o.PIN.Len()):
-		return d.fail(op, hsm.ErrBadInput, fmt.Sprintf("a PIN of %d characters has at most %d tries: choose a longer PIN, or fewer tries", o.PIN.Len(), mostTries(o.PIN.Len())))
+		return d.fail(op, hsm.ErrBadInput,
+			fmt.Sprintf("a PIN of %d characters has at most %d tries: choose a longer PIN, or fewer tries", o.PIN.Len(), mostTries(o.PIN.Len())))
 	}
 	return nil
 }

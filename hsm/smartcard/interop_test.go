@@ -144,7 +144,8 @@ func TestStrangersAreListed(t *testing.T) {
 	remove(0xCE02) // a certificate
 	private, err := ecdsa.GenerateKey(elliptic.P256(), rand.Reader)
 	must(t, err)
-	certificate, err := x509.CreateCertificate(rand.Reader, &x509.Certificate{SerialNumber: big.NewInt(1), Subject: pkix.Name{CommonName: "x"}, NotAfter: time.Unix(1<<33, 0)},
+	certificate, err := x509.CreateCertificate(rand.Reader,
+		&x509.Certificate{SerialNumber: big.NewInt(1), Subject: pkix.Name{CommonName: "x"}, NotAfter: time.Unix(1<<33, 0)},
 		&x509.Certificate{SerialNumber: big.NewInt(1), Subject: pkix.Name{CommonName: "x"}}, &private.PublicKey, private)
 	must(t, err)
 	write(0xCE02, certificate)
@@ -237,8 +238,10 @@ func TestStrangersFilesAreNotWritten(t *testing.T) {
 	objects, err := device.List(t.Context())
 	must(t, err)
 	// CKA_ID 0x99, label "a key", with the size and without.
-	sized := []byte("\xA0\x29\x30\x0E\x0C\x05a key\x03\x02\x06\xC0\x04\x01\x01\x30\x0B\x04\x01\x99\x03\x03\x07\x30\x80\x02\x01\x01\xA1\x0A\x30\x08\x30\x02\x04\x00\x02\x02\x01\x00")
-	bare := []byte("\xA0\x25\x30\x0E\x0C\x05a key\x03\x02\x06\xC0\x04\x01\x01\x30\x0B\x04\x01\x99\x03\x03\x07\x30\x80\x02\x01\x02\xA1\x06\x30\x04\x30\x02\x04\x00")
+	sized := []byte("\xA0\x29\x30\x0E\x0C\x05a key\x03\x02\x06\xC0\x04\x01\x01\x30\x0B\x04\x01\x99\x03\x03\x07\x30\x80\x02\x01\x01" +
+		"\xA1\x0A\x30\x08\x30\x02\x04\x00\x02\x02\x01\x00")
+	bare := []byte("\xA0\x25\x30\x0E\x0C\x05a key\x03\x02\x06\xC0\x04\x01\x01\x30\x0B\x04\x01\x99\x03\x03\x07\x30\x80\x02\x01\x02" +
+		"\xA1\x06\x30\x04\x30\x02\x04\x00")
 	card.write(t, 0xC401, sized)
 	card.remove(t, 0xCE01)
 	card.write(t, 0xC402, bare)

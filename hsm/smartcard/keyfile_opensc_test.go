@@ -19,8 +19,8 @@ import (
 )
 
 // exported writes files of keys from a software device, one for each type.
-func (l *lab) exported(types ...hsm.KeyType) map[hsm.KeyType]hsm.Object {
-	t, ctx := l.t, l.t.Context()
+func (f *fixture) exported(types ...hsm.KeyType) map[hsm.KeyType]hsm.Object {
+	t, ctx := f.t, f.t.Context()
 	t.Helper()
 	device := soft.NewMemory(soft.Options{})
 	defer device.Close()
@@ -42,7 +42,7 @@ func (l *lab) exported(types ...hsm.KeyType) map[hsm.KeyType]hsm.Object {
 		key := keyfile.Key{Blob: blob, Type: keyType, Public: made[keyType].Public, Label: "out/" + string(keyType)}
 		content, err := keyfile.Write(key, func(digest []byte) ([]byte, error) { return device.Sign(ctx, slot, digest, options) })
 		must(t, err)
-		must(t, os.WriteFile(l.path(string(keyType)), content, 0o600))
+		must(t, os.WriteFile(f.path(string(keyType)), content, 0o600))
 	}
 	return made
 }
@@ -50,44 +50,44 @@ func (l *lab) exported(types ...hsm.KeyType) map[hsm.KeyType]hsm.Object {
 // A file that keyfile writes can be imported into a card with OpenSC's own tool. The card then
 // shows it with its label and public key, and openssl verifies its signatures.
 func TestOpenSCUnwrapsKeyFiles(t *testing.T) {
-	l := newLab(t)
-	dir := l.path("card")
+	f := newFixture(t)
+	dir := f.path("card")
 	types := []hsm.KeyType{hsm.RSA2048, hsm.ECDSAP256, hsm.ECDSAP384, hsm.ECDSAP521, hsm.AES128, hsm.AES256}
-	made := l.exported(types...)
-	pull := l.plug(dir)
-	l.run("sc-hsm-tool", "--initialize", "--so-pin", soPIN, "--pin", pin, "--dkek-shares", "1", "--label", "estate")
+	made := f.exported(types...)
+	pull := f.plug(dir)
+	f.run("sc-hsm-tool", "--initialize", "--so-pin", soPIN, "--pin", pin, "--dkek-shares", "1", "--label", "estate")
 	share := dkek()
-	share.With(func(p []byte) { l.run("opensc-tool", "-s", fmt.Sprintf("8052000020%x00", p)) })
+	share.With(func(p []byte) { f.run("opensc-tool", "-s", fmt.Sprintf("8052000020%x00", p)) })
 	share.Wipe()
 	for i, keyType := range types {
-		out := l.run("sc-hsm-tool", "--unwrap-key", l.path(string(keyType)), "--key-reference", fmt.Sprint(i+1), "--pin", pin)
-		l.has(out, "successfully imported")
+		out := f.run("sc-hsm-tool", "--unwrap-key", f.path(string(keyType)), "--key-reference", fmt.Sprint(i+1), "--pin", pin)
+		f.has(out, "successfully imported")
 	}
-	dump := l.run("pkcs15-tool", "-D")
+	dump := f.run("pkcs15-tool", "-D")
 	message := []byte("signed by a key that came out")
-	must(t, os.WriteFile(l.path("message"), message, 0o600))
+	must(t, os.WriteFile(f.path("message"), message, 0o600))
 	for _, keyType := range types {
 		if keyType.Symmetric() {
 			continue // OpenSC 0.23 shows no AES keys of this card
 		}
 		label := "out/" + string(keyType)
-		l.has(dump, label)
+		f.has(dump, label)
 		der, err := x509.MarshalPKIXPublicKey(made[keyType].Public)
 		must(t, err)
 		id := fmt.Sprintf("%x", sha256.Sum256(der))[:40]
-		l.has(dump, id)
-		must(t, os.WriteFile(l.path("public.pem"), pem.EncodeToMemory(&pem.Block{Type: "PUBLIC KEY", Bytes: der}), 0o600))
+		f.has(dump, id)
+		must(t, os.WriteFile(f.path("public.pem"), pem.EncodeToMemory(&pem.Block{Type: "PUBLIC KEY", Bytes: der}), 0o600))
 		args := []string{"-m", "ECDSA-SHA256", "--signature-format", "openssl"}
 		if keyType.Family() == hsm.FamilyRSA {
 			args = []string{"-m", "SHA256-RSA-PKCS"}
 		}
-		l.pkcs11(append([]string{"--sign", "--id", id, "-i", l.path("message"), "-o", l.path("signature")}, args...)...)
-		l.has(l.run("openssl", "dgst", "-sha256", "-verify", l.path("public.pem"), "-signature", l.path("signature"), l.path("message")), "Verified OK")
+		f.pkcs11(append([]string{"--sign", "--id", id, "-i", f.path("message"), "-o", f.path("signature")}, args...)...)
+		f.has(f.run("openssl", "dgst", "-sha256", "-verify", f.path("public.pem"), "-signature", f.path("signature"), f.path("message")), "Verified OK")
 	}
 	pull()
 
 	// This driver sees the same keys, with the same labels and public keys.
-	device, done := l.direct(dir)
+	device, done := f.direct(dir)
 	defer done()
 	must(t, device.Login(t.Context(), text(pin)))
 	objects, err := device.List(t.Context())
@@ -105,16 +105,16 @@ func TestOpenSCUnwrapsKeyFiles(t *testing.T) {
 // keyfile reads from a file that sc-hsm-tool has wrapped which key is in it, whether
 // sc-hsm-tool or this driver made the key.
 func TestKeyFilesOfSCHSMTool(t *testing.T) {
-	l := newLab(t)
-	dir := l.path("card")
-	made, _ := l.makeKeys(dir)
-	pull := l.plug(dir)
-	l.pkcs11("--keypairgen", "--key-type", "rsa:2048", "--id", "50", "--label", "their rsa")
-	l.pkcs11("--keypairgen", "--key-type", "EC:secp384r1", "--id", "60", "--label", "their ec")
+	f := newFixture(t)
+	dir := f.path("card")
+	made, _ := f.makeKeys(dir)
+	pull := f.plug(dir)
+	f.pkcs11("--keypairgen", "--key-type", "rsa:2048", "--id", "50", "--label", "their rsa")
+	f.pkcs11("--keypairgen", "--key-type", "EC:secp384r1", "--id", "60", "--label", "their ec")
 	files := map[hsm.Slot][]byte{}
 	for slot := hsm.Slot(1); slot <= 14; slot++ { // OpenSC uses the lowest free slots
-		file := l.path(fmt.Sprintf("wrapped-%d", slot))
-		if _, err := l.try("sc-hsm-tool", "--wrap-key", file, "--key-reference", fmt.Sprint(slot), "--pin", pin); err == nil {
+		file := f.path(fmt.Sprintf("wrapped-%d", slot))
+		if _, err := f.try("sc-hsm-tool", "--wrap-key", file, "--key-reference", fmt.Sprint(slot), "--pin", pin); err == nil {
 			content, err := os.ReadFile(file)
 			must(t, err)
 			files[slot] = content
@@ -122,7 +122,7 @@ func TestKeyFilesOfSCHSMTool(t *testing.T) {
 	}
 	pull()
 
-	device, done := l.direct(dir)
+	device, done := f.direct(dir)
 	defer done()
 	must(t, device.Login(t.Context(), text(pin)))
 	objects, err := device.List(t.Context())

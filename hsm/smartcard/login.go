@@ -248,7 +248,8 @@ func (d *Device) loginAgain(ctx context.Context, op string) error {
 	if errors.As(err, &wrong) {
 		d.pins.suspect[d.pins.hash(sent)] = rejected
 		d.pins.forget()
-		return d.fail(op, fmt.Errorf("%w: %w", hsm.ErrNotLoggedIn, wrong), "the card has lost the login, and the PIN was changed elsewhere: enter the right one")
+		return d.fail(op, fmt.Errorf("%w: %w", hsm.ErrNotLoggedIn, wrong),
+			"the card has lost the login, and the PIN was changed elsewhere: enter the right one")
 	}
 	return err
 }

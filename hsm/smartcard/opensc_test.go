@@ -33,14 +33,14 @@ import (
 
 const module = "opensc-pkcs11.so"
 
-// lab is a PC/SC service with one reader, and OpenSC's tools.
-type lab struct {
+// fixture is a PC/SC service with one reader, and OpenSC's tools.
+type fixture struct {
 	t   *testing.T
 	rig *pcsctest.Rig
 	dir string
 }
 
-func newLab(t *testing.T) *lab {
+func newFixture(t *testing.T) *fixture {
 	t.Helper()
 	testtier.Root(t)
 	testtier.Programs(t, "pcscd", "opensc-tool", "pkcs11-tool", "pkcs15-tool", "sc-hsm-tool")
@@ -48,27 +48,27 @@ func newLab(t *testing.T) *lab {
 	must(t, err)
 	t.Cleanup(func() { must(t, rig.Close()) })
 	t.Setenv("PCSCLITE_CSOCK_NAME", rig.Socket())
-	return &lab{t: t, rig: rig, dir: t.TempDir()}
+	return &fixture{t: t, rig: rig, dir: t.TempDir()}
 }
 
 // plug puts the card in a folder into the reader until pull is called.
-func (l *lab) plug(dir string) (pull func()) {
-	l.t.Helper()
+func (f *fixture) plug(dir string) (pull func()) {
+	f.t.Helper()
 	card, err := applet.Open(applet.Options{Dir: dir})
-	must(l.t, err)
-	out, err := l.rig.Plug(context.Background(), 0, card)
-	must(l.t, err)
+	must(f.t, err)
+	out, err := f.rig.Plug(context.Background(), 0, card)
+	must(f.t, err)
 	pull = sync.OnceFunc(func() {
 		out()
-		must(l.t, card.Close())
+		must(f.t, card.Close())
 	})
-	l.t.Cleanup(pull)
+	f.t.Cleanup(pull)
 	return pull
 }
 
-func (l *lab) try(name string, args ...string) (string, error) {
+func (f *fixture) try(name string, args ...string) (string, error) {
 	command := exec.Command(name, args...)
-	command.Dir = l.dir
+	command.Dir = f.dir
 	// This is only for commands that hang: OpenSC needs seconds for a share file, and minutes
 	// if the processor is busy.
 	kill := time.AfterFunc(15*time.Minute, func() { command.Process.Kill() })
@@ -77,76 +77,76 @@ func (l *lab) try(name string, args ...string) (string, error) {
 	return string(out), err
 }
 
-func (l *lab) run(name string, args ...string) string {
-	l.t.Helper()
-	out, err := l.try(name, args...)
+func (f *fixture) run(name string, args ...string) string {
+	f.t.Helper()
+	out, err := f.try(name, args...)
 	if err != nil {
-		l.t.Fatalf("%s %s: %v\n%s", name, strings.Join(args, " "), err, out)
+		f.t.Fatalf("%s %s: %v\n%s", name, strings.Join(args, " "), err, out)
 	}
 	return out
 }
 
-func (l *lab) pkcs11(args ...string) string {
-	l.t.Helper()
-	return l.run("pkcs11-tool", append([]string{"--module", module, "--login", "--pin", pin}, args...)...)
+func (f *fixture) pkcs11(args ...string) string {
+	f.t.Helper()
+	return f.run("pkcs11-tool", append([]string{"--module", module, "--login", "--pin", pin}, args...)...)
 }
 
-func (l *lab) has(out string, wanted ...string) {
-	l.t.Helper()
+func (f *fixture) has(out string, wanted ...string) {
+	f.t.Helper()
 	for _, w := range wanted {
 		if !strings.Contains(out, w) {
-			l.t.Errorf("%q is not in:\n%s", w, out)
+			f.t.Errorf("%q is not in:\n%s", w, out)
 		}
 	}
 }
 
-func (l *lab) path(name string) string { return filepath.Join(l.dir, name) }
+func (f *fixture) path(name string) string { return filepath.Join(f.dir, name) }
 
 // direct opens the card in a folder with this driver, without a reader.
-func (l *lab) direct(dir string) (*smartcard.Device, func()) {
-	l.t.Helper()
+func (f *fixture) direct(dir string) (*smartcard.Device, func()) {
+	f.t.Helper()
 	card, err := applet.Open(applet.Options{Dir: dir})
-	must(l.t, err)
-	device, err := smartcard.Open(l.t.Context(), &emulated{Card: card}, smartcard.Options{})
-	must(l.t, err)
+	must(f.t, err)
+	device, err := smartcard.Open(f.t.Context(), &emulated{Card: card}, smartcard.Options{})
+	must(f.t, err)
 	return device, func() {
-		must(l.t, device.Close())
-		must(l.t, card.Close())
+		must(f.t, device.Close())
+		must(f.t, card.Close())
 	}
 }
 
 // OpenSC shows and uses the keys of this driver, and wrapped keys can be exchanged both ways.
 func TestOpenSCSeesOurKeys(t *testing.T) {
-	l := newLab(t)
-	dir := l.path("card")
-	made, serial := l.makeKeys(dir)
-	pull := l.plug(dir)
-	l.has(l.run("pkcs11-tool", "--module", module, "-L"), "our token", serial)
-	l.has(l.run("sc-hsm-tool"), "User PIN tries left  : 3", "SO-PIN tries left    : 15", "DKEK shares          : 1")
-	dump := l.run("pkcs15-tool", "-D")
+	f := newFixture(t)
+	dir := f.path("card")
+	made, serial := f.makeKeys(dir)
+	pull := f.plug(dir)
+	f.has(f.run("pkcs11-tool", "--module", module, "-L"), "our token", serial)
+	f.has(f.run("sc-hsm-tool"), "User PIN tries left  : 3", "SO-PIN tries left    : 15", "DKEK shares          : 1")
+	dump := f.run("pkcs15-tool", "-D")
 	for slot, object := range made {
 		if object.Public == nil {
 			continue // OpenSC 0.23 shows no AES keys of this card
 		}
-		l.has(dump, object.Label, fmt.Sprintf("ID             : %02xab%02x", int(slot), int(slot)))
+		f.has(dump, object.Label, fmt.Sprintf("ID             : %02xab%02x", int(slot), int(slot)))
 	}
 	for slot, object := range made {
 		if object.Public != nil {
-			l.verify(slot, object.Public)
+			f.verify(slot, object.Public)
 		}
 	}
 
 	// One key is wrapped by sc-hsm-tool for this driver, another by this driver for
 	// sc-hsm-tool.
-	l.run("sc-hsm-tool", "--wrap-key", l.path("theirs.bin"), "--key-reference", "2", "--pin", pin)
-	l.run("sc-hsm-tool", "--unwrap-key", l.path("ours.bin"), "--key-reference", "30", "--pin", pin)
-	l.pkcs11("--delete-object", "--type", "privkey", "--id", "02ab02")
+	f.run("sc-hsm-tool", "--wrap-key", f.path("theirs.bin"), "--key-reference", "2", "--pin", pin)
+	f.run("sc-hsm-tool", "--unwrap-key", f.path("ours.bin"), "--key-reference", "30", "--pin", pin)
+	f.pkcs11("--delete-object", "--type", "privkey", "--id", "02ab02")
 	pull()
 
-	device, done := l.direct(dir)
+	device, done := f.direct(dir)
 	defer done()
 	must(t, device.Login(t.Context(), text(pin)))
-	content, err := os.ReadFile(l.path("theirs.bin"))
+	content, err := os.ReadFile(f.path("theirs.bin"))
 	must(t, err)
 	theirs, err := keyblob.ParseFile(content)
 	must(t, err)
@@ -168,10 +168,10 @@ func TestOpenSCSeesOurKeys(t *testing.T) {
 
 // makeKeys makes keys of every family with this driver. It adds unwrapped keys, whose public
 // half was computed, and writes a wrapped key to a file.
-func (l *lab) makeKeys(dir string) (made map[hsm.Slot]hsm.Object, serial string) {
-	t, ctx := l.t, l.t.Context()
+func (f *fixture) makeKeys(dir string) (made map[hsm.Slot]hsm.Object, serial string) {
+	t, ctx := f.t, f.t.Context()
 	t.Helper()
-	device, done := l.direct(dir)
+	device, done := f.direct(dir)
 	defer done()
 	must(t, device.Initialise(ctx, hsm.InitOptions{Label: "our token", SOPIN: text(soPIN), PIN: text(pin), Shares: 1}))
 	must(t, device.Login(ctx, text(pin)))
@@ -192,55 +192,55 @@ func (l *lab) makeKeys(dir string) (made map[hsm.Slot]hsm.Object, serial string)
 	must(t, err)
 	file, err := (&keyblob.File{Blob: blob}).Bytes()
 	must(t, err)
-	must(t, os.WriteFile(l.path("ours.bin"), file, 0o600))
+	must(t, os.WriteFile(f.path("ours.bin"), file, 0o600))
 	info, err := device.Info(ctx)
 	must(t, err)
 	return made, info.Serial
 }
 
 // verify signs with one of this driver's keys through OpenSC, and verifies the signature.
-func (l *lab) verify(slot hsm.Slot, public crypto.PublicKey) {
-	l.t.Helper()
+func (f *fixture) verify(slot hsm.Slot, public crypto.PublicKey) {
+	f.t.Helper()
 	message := []byte("signed by way of OpenSC")
-	must(l.t, os.WriteFile(l.path("message"), message, 0o600))
+	must(f.t, os.WriteFile(f.path("message"), message, 0o600))
 	digest := sha256.Sum256(message)
-	id, out := fmt.Sprintf("%02xab%02x", int(slot), int(slot)), l.path("signature")
+	id, out := fmt.Sprintf("%02xab%02x", int(slot), int(slot)), f.path("signature")
 	var err error
 	switch p := public.(type) {
 	case *rsa.PublicKey:
-		l.pkcs11("--sign", "-m", "SHA256-RSA-PKCS", "--id", id, "-i", l.path("message"), "-o", out)
+		f.pkcs11("--sign", "-m", "SHA256-RSA-PKCS", "--id", id, "-i", f.path("message"), "-o", out)
 		signature, _ := os.ReadFile(out)
 		err = rsa.VerifyPKCS1v15(p, crypto.SHA256, digest[:], signature)
 	case *ecdsa.PublicKey:
-		l.pkcs11("--sign", "-m", "ECDSA-SHA256", "--signature-format", "openssl", "--id", id, "-i", l.path("message"), "-o", out)
+		f.pkcs11("--sign", "-m", "ECDSA-SHA256", "--signature-format", "openssl", "--id", id, "-i", f.path("message"), "-o", out)
 		signature, _ := os.ReadFile(out)
 		if !ecdsa.VerifyASN1(p, digest[:], signature) {
 			err = errors.New("the signature does not verify")
 		}
 	}
 	if err != nil {
-		l.t.Errorf("slot %d: %v", slot, err)
+		f.t.Errorf("slot %d: %v", slot, err)
 	}
 }
 
 // This driver shows and uses the keys of OpenSC.
 func TestWeSeeOpenSCsKeys(t *testing.T) {
-	l := newLab(t)
-	dir := l.path("card")
-	pull := l.plug(dir)
-	l.run("sc-hsm-tool", "--initialize", "--so-pin", soPIN, "--pin", pin, "--dkek-shares", "1", "--label", "their token")
-	l.run("opensc-tool", "-s", "8052000020"+strings.Repeat("42", 32)+"00")
-	l.pkcs11("--keypairgen", "--key-type", "rsa:1024", "--id", "10", "--label", "their rsa")
-	l.pkcs11("--keypairgen", "--key-type", "EC:secp384r1", "--id", "20", "--label", "their ec")
-	l.run("pkcs11-tool", "--module", module, "--login", "--login-type", "so", "--so-pin", soPIN, "--init-pin", "--new-pin", "111111")
-	l.run("pkcs11-tool", "--module", module, "--login", "--pin", "111111", "--change-pin", "--new-pin", "2222222")
-	if out, err := l.try("pkcs11-tool", "--module", module, "--login", "--pin", pin, "-O"); err == nil {
+	f := newFixture(t)
+	dir := f.path("card")
+	pull := f.plug(dir)
+	f.run("sc-hsm-tool", "--initialize", "--so-pin", soPIN, "--pin", pin, "--dkek-shares", "1", "--label", "their token")
+	f.run("opensc-tool", "-s", "8052000020"+strings.Repeat("42", 32)+"00")
+	f.pkcs11("--keypairgen", "--key-type", "rsa:1024", "--id", "10", "--label", "their rsa")
+	f.pkcs11("--keypairgen", "--key-type", "EC:secp384r1", "--id", "20", "--label", "their ec")
+	f.run("pkcs11-tool", "--module", module, "--login", "--login-type", "so", "--so-pin", soPIN, "--init-pin", "--new-pin", "111111")
+	f.run("pkcs11-tool", "--module", module, "--login", "--pin", "111111", "--change-pin", "--new-pin", "2222222")
+	if out, err := f.try("pkcs11-tool", "--module", module, "--login", "--pin", pin, "-O"); err == nil {
 		t.Errorf("the former PIN logs in:\n%s", out)
 	}
-	l.has(l.run("sc-hsm-tool"), "User PIN tries left  : 2")
+	f.has(f.run("sc-hsm-tool"), "User PIN tries left  : 2")
 	pull()
 
-	device, done := l.direct(dir)
+	device, done := f.direct(dir)
 	defer done()
 	info, err := device.Info(t.Context())
 	if err != nil || info.Label != "their token" || info.State != hsm.Ready {
@@ -249,7 +249,8 @@ func TestWeSeeOpenSCsKeys(t *testing.T) {
 	must(t, device.Login(t.Context(), text("2222222")))
 	objects, err := device.List(t.Context())
 	must(t, err)
-	if len(objects) != 2 || objects[0].Type != hsm.RSA1024 || objects[0].Label != "their rsa" || objects[1].Type != hsm.ECDSAP384 || objects[1].Label != "their ec" {
+	if len(objects) != 2 || objects[0].Type != hsm.RSA1024 || objects[0].Label != "their rsa" ||
+		objects[1].Type != hsm.ECDSAP384 || objects[1].Label != "their ec" {
 		t.Fatalf("%+v", objects)
 	}
 	digest := sha256.Sum256([]byte("x"))
@@ -263,14 +264,14 @@ func TestWeSeeOpenSCsKeys(t *testing.T) {
 
 // OpenSC's tool understands the card's refusals.
 func TestRefusalsAsOpenSCHasThem(t *testing.T) {
-	l := newLab(t)
-	l.plug(l.path("card"))
-	l.run("sc-hsm-tool", "--initialize", "--so-pin", soPIN, "--pin", pin)
+	f := newFixture(t)
+	f.plug(f.path("card"))
+	f.run("sc-hsm-tool", "--initialize", "--so-pin", soPIN, "--pin", pin)
 	// The tool exits with 0, whatever the card answers.
-	out, _ := l.try("sc-hsm-tool", "--initialize", "--so-pin", "0000000000000000", "--pin", pin, "--dkek-shares", "1")
-	l.has(out, "PIN code or key incorrect")
-	state := l.run("sc-hsm-tool")
-	l.has(state, "SO-PIN tries left    : 14")
+	out, _ := f.try("sc-hsm-tool", "--initialize", "--so-pin", "0000000000000000", "--pin", pin, "--dkek-shares", "1")
+	f.has(out, "PIN code or key incorrect")
+	state := f.run("sc-hsm-tool")
+	f.has(state, "SO-PIN tries left    : 14")
 	if strings.Contains(state, "DKEK") { // nor an error about it
 		t.Errorf("a card without shares has a DKEK:\n%s", state)
 	}

@@ -37,7 +37,9 @@ func TestDescriptionsOfOpenSC(t *testing.T) {
 
 func TestDescriptionsReadBack(t *testing.T) {
 	for _, keyType := range AllTypes() {
-		for _, a := range []hsm.Attributes{{}, {Label: "a"}, {Label: string(bytes.Repeat([]byte("é"), 32)), Tag: bytes.Repeat([]byte{200}, hsm.MaxTag)}, {Tag: []byte{0}}} {
+		for _, a := range []hsm.Attributes{
+			{}, {Label: "a"}, {Label: string(bytes.Repeat([]byte("é"), 32)), Tag: bytes.Repeat([]byte{200}, hsm.MaxTag)}, {Tag: []byte{0}},
+		} {
 			d, err := parseDescription(describe(200, keyType.Family(), keyType.Bits(), a).encode(200))
 			got := d.attributes(200)
 			if err != nil || got.Label != a.Label || !bytes.Equal(got.Tag, a.Tag) {
@@ -79,7 +81,8 @@ func TestSerials(t *testing.T) {
 		"DENK010000000001": "DENK0100000", "DECM01234567890100001": "", "DECM0123456789000001": "DECM01234567890",
 		"DECM012345600001": "DECM0123456", "00001": "", "DE\x00M00001": "",
 	} {
-		certificate := cvc.Append(nil, 0x7F21, cvc.Append(nil, 0x7F4E, brainpool, cvc.Append(nil, 0x5F20, []byte(holder))), cvc.Append(nil, 0x5F37, make([]byte, 64)))
+		certificate := cvc.Append(nil, 0x7F21, cvc.Append(nil, 0x7F4E, brainpool, cvc.Append(nil, 0x5F20, []byte(holder))),
+			cvc.Append(nil, 0x5F37, make([]byte, 64)))
 		request := cvc.Append(nil, 0x67, certificate, cvc.Append(nil, 0x42, []byte("ANOTHER00001")), cvc.Append(nil, 0x5F37, make([]byte, 64)))
 		for _, file := range [][]byte{certificate, request, append(request, certificate...)} {
 			if serial, err := serialOf(file); serial != want || (err == nil) != (want != "") {

@@ -48,7 +48,8 @@ func (d *Device) Wrap(ctx context.Context, slot hsm.Slot, kind string) ([]byte, 
 		return nil, err
 	}
 	if d.cut(blob) {
-		return nil, d.fail(op, hsm.ErrTooLarge, fmt.Sprintf("the reader carries answers of %d bytes, and the wrapped key is longer: use another reader", d.options.Answer))
+		return nil, d.fail(op, hsm.ErrTooLarge,
+			fmt.Sprintf("the reader carries answers of %d bytes, and the wrapped key is longer: use another reader", d.options.Answer))
 	}
 	if _, err := keyblob.ParseHeader(blob); err != nil {
 		return nil, d.fail(op, hsm.ErrUnsupported, fmt.Sprintf("the card's blob is malformed: %v: %s", err, readerHint))
@@ -176,7 +177,8 @@ func (d *Device) foreign(ctx context.Context, op string, blob []byte, want hsm.K
 		return "", 0, d.fail(op, hsm.ErrBadBlob, "a SmartCard-HSM has no keys of "+header.Type.String())
 	}
 	if d.version == firmware31 && family != hsm.FamilyAES && len(header.Algorithms) > 0 {
-		return "", 0, d.fail(op, hsm.ErrUnsupported, fmt.Sprintf("firmware %s takes back no %s key that has an algorithm list: %s", d.version, header.Type, updateFirmware))
+		return "", 0, d.fail(op, hsm.ErrUnsupported,
+			fmt.Sprintf("firmware %s takes back no %s key that has an algorithm list: %s", d.version, header.Type, updateFirmware))
 	}
 	switch {
 	case want == "" || want.Family() == family && bits == 0:

@@ -26,7 +26,8 @@ func TestFirmwareChangePINAlwaysCosts(t *testing.T) {
 	} {
 		device := soft.NewMemory(soft.Options{})
 		defer device.Close()
-		if err := device.Initialise(t.Context(), hsm.InitOptions{PIN: hsm.NewSecret([]byte(right)), SOPIN: hsm.NewSecret([]byte("12345678")), Shares: 1}); err != nil {
+		options := hsm.InitOptions{PIN: hsm.NewSecret([]byte(right)), SOPIN: hsm.NewSecret([]byte("12345678")), Shares: 1}
+		if err := device.Initialise(t.Context(), options); err != nil {
 			t.Fatal(err)
 		}
 		err := device.Firmware().ChangePIN(t.Context(), hsm.NewSecret([]byte(c.both)))

@@ -22,7 +22,8 @@ func (d *damage) Error() string {
 }
 
 // errSeal is the error for a file whose first record does not open.
-var errSeal = errors.New("does not open: wrong seal secret, or the beginning of the file is damaged (give the seal secret under which the file was written, or wipe and replace this device: keys come back from the cluster)")
+var errSeal = errors.New("does not open: wrong seal secret, or the beginning of the file is damaged " +
+	"(give the seal secret under which the file was written, or wipe and replace this device: keys come back from the cluster)")
 
 // open reads all records in order. It cuts off a torn tail; any other record that cannot
 // be read is an error.

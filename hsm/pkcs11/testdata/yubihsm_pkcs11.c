@@ -302,7 +302,8 @@ static CK_RV publish(CK_SESSION_HANDLE s, CK_OBJECT_HANDLE key, CK_BYTE *id, CK_
 	CK_KEY_TYPE type = size > 0 ? CKK_EC : CKK_RSA;
 	CK_BYTE values[3][1024];
 	CK_OBJECT_HANDLE made;
-	CK_ATTRIBUTE t[10] = {{CKA_CLASS, &public_key, sizeof public_key}, {CKA_KEY_TYPE, &type, sizeof type}, {CKA_TOKEN, &yes, 1}, {CKA_PRIVATE, &yes, 1}, {CKA_ID, id, 2}};
+	CK_ATTRIBUTE t[10] = {{CKA_CLASS, &public_key, sizeof public_key}, {CKA_KEY_TYPE, &type, sizeof type},
+		{CKA_TOKEN, &yes, 1}, {CKA_PRIVATE, &yes, 1}, {CKA_ID, id, 2}};
 	CK_ULONG n = 5;
 	for (int i = size > 0 ? 0 : 1; i < (size > 0 ? 1 : 3); i++)
 		t[n++] = (CK_ATTRIBUTE){parts[i], values[i], get(s, key, parts[i], values[i], sizeof values[i])};

@@ -11,7 +11,7 @@ import (
 	"strings"
 	"testing"
 
-	estate "github.com/keycustodian/keycustodian/dkek"
+	clusterdkek "github.com/keycustodian/keycustodian/dkek"
 	"github.com/keycustodian/keycustodian/fsm"
 	"github.com/keycustodian/keycustodian/hsm/keyblob"
 	"github.com/keycustodian/keycustodian/internal/secret"
@@ -23,27 +23,28 @@ import (
 // exported to files that sc-hsm-tool can import into a card. The check value stays the same,
 // and a key that was wrapped before can be unwrapped.
 func TestOpenSCAndAClusterHaveOneDKEK(t *testing.T) {
-	l := newLab(t)
-	l.plug(l.path("card"))
+	f := newFixture(t)
+	f.plug(f.path("card"))
 	initialise := func() {
-		l.run("sc-hsm-tool", "--initialize", "--so-pin", soPIN, "--pin", pin, "--dkek-shares", "2")
+		f.run("sc-hsm-tool", "--initialize", "--so-pin", soPIN, "--pin", pin, "--dkek-shares", "2")
 	}
 	initialise()
-	l.run("sc-hsm-tool", "--create-dkek-share", l.path("theirs.pbe"), "--password", "of the tool")
-	content, err := os.ReadFile(l.path("theirs.pbe"))
+	f.run("sc-hsm-tool", "--create-dkek-share", f.path("theirs.pbe"), "--password", "of the tool")
+	content, err := os.ReadFile(f.path("theirs.pbe"))
 	must(t, err)
 	theirs, err := keyblob.OpenShare(t.Context(), text("of the tool"), content, nil)
 	must(t, err)
-	typed := []*estate.Secret{theirs, secret.Random(keyblob.DKEKSize)}
+	typed := []*clusterdkek.Secret{theirs, secret.Random(keyblob.DKEKSize)}
 	for _, share := range typed {
-		l.enter(share)
+		f.enter(share)
 	}
-	kcv := l.checkValue()
-	l.pkcs11("--keypairgen", "--key-type", "EC:secp256r1", "--id", "10", "--label", "of the card")
-	l.run("sc-hsm-tool", "--wrap-key", l.path("wrapped.bin"), "--key-reference", "1", "--pin", pin)
+	kcv := f.checkValue()
+	f.pkcs11("--keypairgen", "--key-type", "EC:secp256r1", "--id", "10", "--label", "of the card")
+	f.run("sc-hsm-tool", "--wrap-key", f.path("wrapped.bin"), "--key-reference", "1", "--pin", pin)
 
 	c := nodetest.StartWith(t, 3, nodetest.Options{Blank: true})
-	ceremony, err := c.Leader().OpenImport(t.Context(), []node.ImportPart{{Node: c.Members[0].ID(), Files: 1}, {Node: c.Members[1].ID(), Files: 1}}, kcv, node.CeremonyOptions{})
+	parts := []node.ImportPart{{Node: c.Members[0].ID(), Files: 1}, {Node: c.Members[1].ID(), Files: 1}}
+	ceremony, err := c.Leader().OpenImport(t.Context(), parts, kcv, node.CeremonyOptions{})
 	must(t, err)
 	c.Approve(ceremony.ID, 1)
 	for i, m := range c.Members[:2] {
@@ -71,35 +72,35 @@ func TestOpenSCAndAClusterHaveOneDKEK(t *testing.T) {
 		if i > 0 {
 			share, err := keyblob.OpenShareWith(key, file)
 			must(t, err)
-			l.enter(share)
+			f.enter(share)
 			continue
 		}
-		must(t, os.WriteFile(l.path(m.Name), file, 0o600))
-		l.run("sc-hsm-tool", "--import-dkek-share", l.path(m.Name), "--password", password)
+		must(t, os.WriteFile(f.path(m.Name), file, 0o600))
+		f.run("sc-hsm-tool", "--import-dkek-share", f.path(m.Name), "--password", password)
 	}
-	if again := l.checkValue(); again != kcv {
+	if again := f.checkValue(); again != kcv {
 		t.Errorf("the card has the check value %v, not %v", again, kcv)
 	}
-	l.run("sc-hsm-tool", "--unwrap-key", l.path("wrapped.bin"), "--key-reference", "7", "--pin", pin)
-	l.has(l.pkcs11("--list-objects", "--type", "privkey"), "of the card")
+	f.run("sc-hsm-tool", "--unwrap-key", f.path("wrapped.bin"), "--key-reference", "7", "--pin", pin)
+	f.has(f.pkcs11("--list-objects", "--type", "privkey"), "of the card")
 }
 
 // enter gives the card a DKEK share in the clear.
-func (l *lab) enter(share *estate.Secret) {
-	l.t.Helper()
-	share.With(func(p []byte) { l.run("opensc-tool", "-s", "8052000020"+hex.EncodeToString(p)+"00") })
+func (f *fixture) enter(share *clusterdkek.Secret) {
+	f.t.Helper()
+	share.With(func(p []byte) { f.run("opensc-tool", "-s", "8052000020"+hex.EncodeToString(p)+"00") })
 }
 
 // checkValue reads the card's check value, which needs a login.
-func (l *lab) checkValue() (kcv estate.KCV) {
-	l.t.Helper()
-	out := l.run("opensc-tool", "-s", hex.EncodeToString(verifyPIN(pin)), "-s", "8052000000")
+func (f *fixture) checkValue() (kcv clusterdkek.KCV) {
+	f.t.Helper()
+	out := f.run("opensc-tool", "-s", hex.EncodeToString(verifyPIN(pin)), "-s", "8052000000")
 	_, answer, _ := strings.Cut(out[strings.LastIndex(out, "Received"):], "\n")
 	raw, err := hex.DecodeString(strings.Join(strings.Fields(answer)[:10], ""))
 	if err != nil || raw[1] != 0 {
-		l.t.Fatalf("no check value: %v\n%s", err, out)
+		f.t.Fatalf("no check value: %v\n%s", err, out)
 	}
-	return estate.KCV(raw[2:])
+	return clusterdkek.KCV(raw[2:])
 }
 
 // soon repeats an operation that a node refuses until it knows of an approval.
