@@ -118,7 +118,7 @@ func (n *Node) EscrowWritten(ctx context.Context, id fsm.CeremonyID, name string
 	if _, err := n.local.Membership(); err != nil {
 		return err
 	}
-	return n.ceremonies.EscrowWritten(ctx, id, name, file)
+	return n.ceremonies.FileWritten(ctx, id, name, file)
 }
 
 // OpenExport opens the ceremony in which each of t holders writes its partial of one quorum
@@ -150,7 +150,7 @@ func (n *Node) ShareWritten(ctx context.Context, id fsm.CeremonyID, file dkek.Ha
 	if _, err := n.local.Membership(); err != nil {
 		return err
 	}
-	return n.ceremonies.ShareWritten(ctx, id, file)
+	return n.ceremonies.FileWritten(ctx, id, "", file)
 }
 
 // OpenImport opens the create ceremony of a cluster whose DKEK exists already. After
@@ -218,7 +218,7 @@ func (n *Node) Approve(ctx context.Context, id fsm.CeremonyID, approval fsm.Appr
 	if _, err := n.local.Membership(); err != nil {
 		return err
 	}
-	return n.ceremonies.Approve(ctx, id, approval)
+	return n.ceremonies.Approve(ctx, n.local.Self(), fsm.RequestID{}, id, approval)
 }
 
 // Deny ends a ceremony for an operator. The operator signs the exact bytes of its Open,
@@ -228,7 +228,7 @@ func (n *Node) Deny(ctx context.Context, id fsm.CeremonyID, denial fsm.Approval,
 	if _, err := n.local.Membership(); err != nil {
 		return err
 	}
-	return n.ceremonies.Deny(ctx, id, denial, reason)
+	return n.ceremonies.Deny(ctx, n.local.Self(), fsm.RequestID{}, id, denial, reason)
 }
 
 // OpenCreate opens the ceremony that deals the DKEK and provisions the device of every

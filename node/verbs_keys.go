@@ -5,8 +5,6 @@ import (
 	"crypto"
 	"fmt"
 	"iter"
-	"slices"
-	"strings"
 	"time"
 
 	"github.com/keycustodian/keycustodian/dkek"
@@ -142,33 +140,14 @@ func (n *Node) ListKeys(ctx context.Context, filter KeyFilter) (KeyPage, error) 
 }
 
 func (n *Node) listKeys(ctx context.Context, caller Caller, filter KeyFilter) (KeyPage, error) {
-	if filter.Limit == 0 {
-		filter.Limit = 100
-	}
-	if filter.Limit < 0 || filter.Limit > maxKeyPage {
-		return KeyPage{}, local.BadRequest("limit %d: want 1 to %d", filter.Limit, maxKeyPage)
-	}
-	if caller.Kind == CallerSocket {
-		return KeyPage{}, n.local.Authorise(n.local.View(), local.Caller(caller), fsm.List, "")
-	}
 	view, unconfirmed := n.local.Look(ctx)
-	page := KeyPage{Age: n.local.Age(view)}
-	label, value, wantValue := strings.Cut(filter.Label, "=")
-	for key := range view.Keys(filter.Prefix, filter.After) {
-		if n.local.Authorise(view, local.Caller(caller), fsm.List, key.Name) != nil {
-			continue
-		}
-		if filter.Label != "" && !slices.ContainsFunc(key.Labels, func(l fsm.Label) bool { return l.Key == label && (!wantValue || l.Value == value) }) {
-			continue
-		}
-		if len(page.Keys) == filter.Limit {
-			page.Next = page.Keys[filter.Limit-1].Name
-			break
-		}
-		page.Keys = append(page.Keys, n.keyInfo(view, key))
+	found, next, err := n.keys.List(view, unconfirmed, local.Caller(caller), keys.Filter(filter))
+	if err != nil {
+		return KeyPage{}, err
 	}
-	if len(page.Keys) == 0 && unconfirmed != nil {
-		return KeyPage{}, local.Unconfirmed(local.NotFound("there are no such keys"), unconfirmed)
+	page := KeyPage{Next: next, Age: n.local.Age(view)}
+	for _, key := range found {
+		page.Keys = append(page.Keys, n.keyInfo(view, key))
 	}
 	return page, nil
 }
@@ -178,15 +157,8 @@ func (n *Node) showKey(caller Caller, ref string) (KeyInfo, error) {
 	if err := n.keys.Ready(); err != nil {
 		return KeyInfo{}, err
 	}
-	name, _, err := keys.SplitVersion(ref)
-	if err != nil {
-		return KeyInfo{}, err
-	}
 	view := n.local.View()
-	if err := n.local.Authorise(view, local.Caller(caller), fsm.List, name); err != nil {
-		return KeyInfo{}, err
-	}
-	key, _, err := keys.FindVersion(view, ref)
+	key, _, err := n.keys.Show(view, local.Caller(caller), ref)
 	if err != nil {
 		return KeyInfo{}, operr.Wrap(err, "show key")
 	}
@@ -241,9 +213,6 @@ func (n *Node) UseKey(ctx context.Context, caller Caller, use KeyUse) (KeyUsed, 
 func (n *Node) Random(ctx context.Context, count int) ([]byte, error) {
 	return n.keys.Random(ctx, n.local.Self(), count)
 }
-
-// maxKeyPage is the longest page of keys.
-const maxKeyPage = 1000
 
 // ShowKey returns a key by NAME or NAME@VERSION, in the form of the HTTP API. If a
 // majority answers within a second, the result includes everything that any node

@@ -22,6 +22,9 @@ const MethodEscrow = "share.escrow"
 
 // OpenEscrow is Node.OpenEscrow.
 func (c *Ceremonies) OpenEscrow(ctx context.Context, people []fsm.EscrowPerson, options Options) (*Info, error) {
+	if len(people) > dkek.MaxHolders {
+		return nil, local.BadRequest("%d people: %d at most", len(people), dkek.MaxHolders)
+	}
 	for _, p := range people {
 		if err := escrow.CheckRecipient(p.Who()); err != nil {
 			return nil, &fsm.Error{Code: fsm.BadRequest, Message: text.Clip(err.Error(), fsm.MaxMessage)}
@@ -269,9 +272,4 @@ func (c *Ceremonies) askForPart(ctx context.Context, view *fsm.View, a *approval
 		return nil, err
 	}
 	return c.askSigned(ctx, view, MethodEscrow, q, dealer, transcript)
-}
-
-// EscrowWritten is Node.EscrowWritten.
-func (c *Ceremonies) EscrowWritten(ctx context.Context, id fsm.CeremonyID, name string, file dkek.Hash) error {
-	return c.FileWritten(ctx, id, name, file)
 }

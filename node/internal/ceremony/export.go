@@ -109,11 +109,6 @@ func (c *Ceremonies) mayExport(view *fsm.View) (*approval.Approved, error) {
 	return nil, &fsm.Error{Code: fsm.NotFound, Message: "no export is open that " + n.Name() + " has a part in: an operator opens one: nodectl dkek export"}
 }
 
-// ShareWritten is Node.ShareWritten.
-func (c *Ceremonies) ShareWritten(ctx context.Context, id fsm.CeremonyID, file dkek.Hash) error {
-	return c.FileWritten(ctx, id, "", file)
-}
-
 // FileWritten records a file of an export, or a person's of an escrow.
 func (c *Ceremonies) FileWritten(ctx context.Context, id fsm.CeremonyID, person string, file dkek.Hash) error {
 	view, err := c.node.Consistent(ctx)

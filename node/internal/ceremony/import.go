@@ -21,6 +21,9 @@ type ImportPart struct {
 
 // OpenImport is Node.OpenImport.
 func (c *Ceremonies) OpenImport(ctx context.Context, parts []ImportPart, kcv dkek.KCV, options Options) (*Info, error) {
+	if err := checkParts(c.node.View(), parts); err != nil {
+		return nil, err
+	}
 	if err := c.node.AwaitVersion(ctx, fsm.KindFileWritten, "an import of a DKEK"); err != nil { // it brought share files
 		return nil, err
 	}
@@ -43,6 +46,9 @@ func (c *Ceremonies) OpenImport(ctx context.Context, parts []ImportPart, kcv dke
 
 // OpenReshareFrom is Node.OpenReshareFrom.
 func (c *Ceremonies) OpenReshareFrom(ctx context.Context, parts []ImportPart, options Options) (*Info, error) {
+	if err := checkParts(c.node.View(), parts); err != nil {
+		return nil, err
+	}
 	if err := c.node.AwaitVersion(ctx, fsm.KindFileWritten, "a reshare from share files"); err != nil { // it brought share files
 		return nil, err
 	}
@@ -58,6 +64,22 @@ func (c *Ceremonies) OpenReshareFrom(ctx context.Context, parts []ImportPart, op
 		o.Plan, o.Source = plan, source.Ref()
 		return typedAt(view, o, parts)
 	})
+}
+
+// checkParts refuses parts that no state accepts, before any member prepares for the ceremony.
+func checkParts(view *fsm.View, parts []ImportPart) error {
+	if len(parts) == 0 {
+		return local.BadRequest("at: name the nodes at which share files are typed in")
+	}
+	for i, part := range parts {
+		if part.Files < 1 || part.Files > fsm.MaxShareFiles {
+			return local.BadRequest("files at %s: want 1 to %d", local.MemberName(view, part.Node), fsm.MaxShareFiles)
+		}
+		if slices.ContainsFunc(parts[:i], func(other ImportPart) bool { return other.Node == part.Node }) {
+			return local.BadRequest("%s is named twice", local.MemberName(view, part.Node))
+		}
+	}
+	return nil
 }
 
 // typedAt sets the plan's dealers: the nodes at which shares are typed in.

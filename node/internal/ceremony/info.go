@@ -38,15 +38,16 @@ func (c *Ceremonies) All() []*Info {
 	return list
 }
 
-// Approve is Node.Approve.
-func (c *Ceremonies) Approve(ctx context.Context, id fsm.CeremonyID, approval fsm.Approval) error {
-	_, err := c.node.Do(ctx, &fsm.CeremonyApprove{Ceremony: id, Approval: approval})
+// Approve hands in an operator's approval in a caller's name. The state verifies the signature, so the
+// caller need not be that operator. A zero request ID is replaced by a new one.
+func (c *Ceremonies) Approve(ctx context.Context, caller local.Caller, request fsm.RequestID, id fsm.CeremonyID, approval fsm.Approval) error {
+	_, err := c.node.Propose(ctx, c.node.Command(caller, request, &fsm.CeremonyApprove{Ceremony: id, Approval: approval}))
 	return err
 }
 
-// Deny is Node.Deny.
-func (c *Ceremonies) Deny(ctx context.Context, id fsm.CeremonyID, denial fsm.Approval, reason string) error {
-	_, err := c.node.Do(ctx, &fsm.CeremonyDeny{Ceremony: id, Denial: denial, Reason: reason})
+// Deny is [Ceremonies.Approve] for a denial.
+func (c *Ceremonies) Deny(ctx context.Context, caller local.Caller, request fsm.RequestID, id fsm.CeremonyID, denial fsm.Approval, reason string) error {
+	_, err := c.node.Propose(ctx, c.node.Command(caller, request, &fsm.CeremonyDeny{Ceremony: id, Denial: denial, Reason: reason}))
 	return err
 }
 

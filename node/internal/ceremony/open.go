@@ -107,6 +107,9 @@ func (c *Ceremonies) OpenProvision(ctx context.Context, options Options) (*Info,
 
 // OpenDrill is Node.OpenDrill.
 func (c *Ceremonies) OpenDrill(ctx context.Context, options Options) (*Info, error) {
+	if options.Sample < 0 || options.Sample > fsm.MaxSample {
+		return nil, local.BadRequest("sample: want 1 to %d, or 0 for %d", fsm.MaxSample, defaultSample)
+	}
 	return c.Open(ctx, fsm.CeremonyDrill, options, func(ctx context.Context, view *fsm.View, o *fsm.Open) error {
 		if err := c.noWaitingDrill(view, options.Node); err != nil {
 			return err

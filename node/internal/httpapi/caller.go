@@ -130,12 +130,6 @@ func whoAmI(r *request) api.Identity {
 	return id
 }
 
-// mayUse returns an error if the caller may not do this with a key of this name. A route's verb
-// is the fsm verb of the same name.
-func (r *request) mayUse(verb fsm.Verbs, name string) error {
-	return r.view.May(r.caller.Fingerprint, verb, name)
-}
-
 func verbsToWire(verbs fsm.Verbs) []api.Verb {
 	wire := []api.Verb{}
 	for _, name := range verbs.Names() {

@@ -12,31 +12,23 @@ import (
 
 func ceremonyEndpoints() map[string]endpoint {
 	return map[string]endpoint{
-		api.DKEKStatus:   withoutBody(showDKEK),
-		api.CeremonyList: withBody(listCeremonies),
-		api.CeremonyShow: withBody(showCeremony),
-		api.CeremonyApprove: withBody(func(ctx context.Context, r *request, q *api.CeremonySignRequest) (api.Ceremony, error) {
-			return signCeremony(ctx, r, q, func(id fsm.CeremonyID, signed fsm.Approval) fsm.Body {
-				return &fsm.CeremonyApprove{Ceremony: id, Approval: signed}
-			})
-		}),
-		api.CeremonyDeny: withBody(func(ctx context.Context, r *request, q *api.CeremonySignRequest) (api.Ceremony, error) {
-			return signCeremony(ctx, r, q, func(id fsm.CeremonyID, signed fsm.Approval) fsm.Body {
-				return &fsm.CeremonyDeny{Ceremony: id, Denial: signed}
-			})
-		}),
-		api.DKEKCreate:     withBody(openCreate),
-		api.DKEKImport:     withBody(openImport),
-		api.SecretShares:   withSecrets(1, enterShares),
-		api.DKEKReshare:    withBody(openReshare),
-		api.DKEKExport:     withBody(openExport),
-		api.DKEKWritten:    withBody(shareWritten),
-		api.DKEKEscrow:     withBody(openEscrow),
-		api.EscrowFetch:    withBody(escrowFile),
-		api.SecretShareKey: withSecrets(1, exportShare),
-		api.DKEKDrill:      withBody(openDrill),
-		api.DeviceReplace:  withBody(openReplace),
-		api.OperatorGovern: withBody(openGovern),
+		api.DKEKStatus:      withoutBody(showDKEK),
+		api.CeremonyList:    withBody(listCeremonies),
+		api.CeremonyShow:    withBody(showCeremony),
+		api.CeremonyApprove: withBody(approveCeremony),
+		api.CeremonyDeny:    withBody(denyCeremony),
+		api.DKEKCreate:      withBody(openCreate),
+		api.DKEKImport:      withBody(openImport),
+		api.SecretShares:    withSecrets(1, enterShares),
+		api.DKEKReshare:     withBody(openReshare),
+		api.DKEKExport:      withBody(openExport),
+		api.DKEKWritten:     withBody(shareWritten),
+		api.DKEKEscrow:      withBody(openEscrow),
+		api.EscrowFetch:     withBody(escrowFile),
+		api.SecretShareKey:  withSecrets(1, exportShare),
+		api.DKEKDrill:       withBody(openDrill),
+		api.DeviceReplace:   withBody(openReplace),
+		api.OperatorGovern:  withBody(openGovern),
 	}
 }
 
@@ -49,7 +41,7 @@ func showDKEK(ctx context.Context, r *request) (api.DKEK, error) {
 }
 
 func listCeremonies(ctx context.Context, r *request, q *api.CeremonyListQuery) (api.Ceremonies, error) {
-	limit, err := pageLimit(q.Limit)
+	limit, err := local.PageLimit(q.Limit)
 	if err != nil {
 		return api.Ceremonies{}, err
 	}

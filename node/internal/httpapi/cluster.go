@@ -169,7 +169,7 @@ func removeMember(ctx context.Context, r *request, q *api.MemberRemoveRequest) (
 	if err != nil {
 		return api.Ack{}, err
 	}
-	if _, err := r.change(ctx, &fsm.MemberRemove{Node: m.ID, Reason: "removed by " + r.caller.Name}); err != nil {
+	if err := r.change(ctx, &fsm.MemberRemove{Node: m.ID, Reason: "removed by " + r.caller.Name}); err != nil {
 		return api.Ack{}, err
 	}
 	return api.Ack{Index: r.view.Index()}, nil
@@ -193,7 +193,7 @@ func leaveCluster(ctx context.Context, r *request, q *api.MemberLeaveRequest) (a
 	if err := r.refreshView(ctx); err != nil {
 		return api.Ack{}, err
 	}
-	if _, err := r.change(ctx, &fsm.MemberRemove{Node: r.node.ID(), Reason: "left at the request of " + r.caller.Name}); err != nil {
+	if err := r.change(ctx, &fsm.MemberRemove{Node: r.node.ID(), Reason: "left at the request of " + r.caller.Name}); err != nil {
 		return api.Ack{}, err
 	}
 	return api.Ack{Index: r.view.Index()}, nil
@@ -237,7 +237,7 @@ func createToken(ctx context.Context, r *request, q *api.TokenCreateRequest) (ap
 	token, ok := r.view.Token(fingerprint)
 	if !ok || token.Name != q.Name {
 		body := &fsm.TokenCreate{Fingerprint: fingerprint, Name: q.Name, Expires: r.node.ExpiryOf(r.view, wait, fsm.MaxTokenTime)}
-		if _, err := r.change(ctx, body); err != nil {
+		if err := r.change(ctx, body); err != nil {
 			return api.Token{}, err
 		}
 		token, ok = r.view.Token(fingerprint)
@@ -265,7 +265,7 @@ func removeToken(ctx context.Context, r *request, q *api.TokenRemoveRequest) (ap
 	default:
 		return api.Ack{}, local.Malformed("%d join tokens begin with %.64s: give the whole fingerprint", len(found), q.Fingerprint)
 	}
-	if _, err := r.change(ctx, &fsm.TokenRemove{Fingerprint: found[0].Fingerprint}); err != nil {
+	if err := r.change(ctx, &fsm.TokenRemove{Fingerprint: found[0].Fingerprint}); err != nil {
 		return api.Ack{}, err
 	}
 	return api.Ack{Index: r.view.Index()}, nil

@@ -176,8 +176,7 @@ func asideToWire(objects []device.AsideObject) (list []api.AsideObject) {
 	return list
 }
 
-// wipe erases a member's device. On the socket it needs no signature for this node's own
-// device: the administrator of this machine could take the device out as well.
+// wipe erases a member's device.
 func wipe(ctx context.Context, r *request, q *api.WipeRequest) (api.Ack, error) {
 	if err := r.refreshView(ctx); err != nil {
 		return api.Ack{}, err
@@ -186,11 +185,8 @@ func wipe(ctx context.Context, r *request, q *api.WipeRequest) (api.Ack, error) 
 	if err != nil {
 		return api.Ack{}, err
 	}
-	switch {
-	case r.caller.Role != api.Socket:
-		return atDevice(ctx, r, m.ID, q.OperatorWord)
-	case m.ID != r.node.ID():
-		return api.Ack{}, &api.Error{Code: api.CodeForbidden, Message: "the socket wipes this node's own device only", Hint: "ask as an operator"}
+	if r.caller.Role == api.Socket {
+		return api.Ack{}, r.server.acts.WipeForSocket(ctx, m.ID, q.Serial)
 	}
-	return api.Ack{}, r.server.device.Wipe(ctx, q.Serial, r.server.ceremonies.CanRefill)
+	return atDevice(ctx, r, m.ID, q.OperatorWord)
 }

@@ -3,10 +3,8 @@ package httpapi
 import (
 	"context"
 
-	"github.com/keycustodian/keycustodian/dkek"
 	"github.com/keycustodian/keycustodian/fsm"
 	"github.com/keycustodian/keycustodian/node/api"
-	"github.com/keycustodian/keycustodian/node/internal/local"
 )
 
 func openEscrow(ctx context.Context, r *request, q *api.EscrowRequest) (api.Ceremony, error) {
@@ -15,9 +13,6 @@ func openEscrow(ctx context.Context, r *request, q *api.EscrowRequest) (api.Cere
 		return api.Ceremony{}, err
 	}
 	options.Threshold = q.Threshold
-	if len(q.People) > dkek.MaxHolders {
-		return api.Ceremony{}, local.Malformed("%d people: %d at most", len(q.People), dkek.MaxHolders)
-	}
 	if err := r.refreshView(ctx); err != nil {
 		return api.Ceremony{}, err
 	}

@@ -4,7 +4,6 @@ import (
 	"context"
 
 	"github.com/keycustodian/keycustodian/dkek"
-	"github.com/keycustodian/keycustodian/fsm"
 	"github.com/keycustodian/keycustodian/internal/secret"
 	"github.com/keycustodian/keycustodian/node/api"
 	"github.com/keycustodian/keycustodian/node/internal/ceremony"
@@ -41,18 +40,7 @@ func (r *request) parts(at []api.ImportPart) ([]ceremony.ImportPart, error) {
 		if err != nil {
 			return nil, err
 		}
-		if part.Files < 1 || part.Files > fsm.MaxShareFiles {
-			return nil, local.Malformed("files at %s: want 1 to %d", m.Name, fsm.MaxShareFiles)
-		}
-		for _, other := range parts {
-			if other.Node == m.ID {
-				return nil, local.Malformed("%s is named twice", m.Name)
-			}
-		}
 		parts = append(parts, ceremony.ImportPart{Node: m.ID, Files: part.Files})
-	}
-	if len(parts) == 0 {
-		return nil, local.Malformed("at: name the nodes at which share files are typed in")
 	}
 	return parts, nil
 }

@@ -6,6 +6,7 @@ import (
 	"math"
 	"slices"
 	"strings"
+	"time"
 
 	"github.com/keycustodian/keycustodian/dkek"
 	"github.com/keycustodian/keycustodian/fsm"
@@ -18,26 +19,18 @@ import (
 
 func keyEndpoints() map[string]endpoint {
 	return map[string]endpoint{
-		api.KeyList:   withBody(listKeys),
-		api.KeyShow:   withBody(showKey),
-		api.KeyPublic: withBody(publicKey),
-		api.KeyCreate: withBody(createKey),
-		api.KeyImport: withBody(importKey),
-		api.KeyExport: withBody(openKeyExport),
-		api.KeyFetch:  withBody(fetchKey),
-		api.KeyRotate: withBody(rotateKey),
-		api.KeyEnable: withBody(func(ctx context.Context, r *request, q *api.KeyRequest) (api.Key, error) {
-			return changeKey(ctx, r, q.Key, func(name string, n uint64) fsm.Body { return &fsm.KeyState{Name: name, Version: n} })
-		}),
-		api.KeyDisable: withBody(func(ctx context.Context, r *request, q *api.KeyRequest) (api.Key, error) {
-			return changeKey(ctx, r, q.Key, func(name string, n uint64) fsm.Body {
-				return &fsm.KeyState{Name: name, Version: n, Disable: true}
-			})
-		}),
-		api.KeyDelete: withBody(deleteKey),
-		api.KeyUndelete: withBody(func(ctx context.Context, r *request, q *api.KeyRequest) (api.Key, error) {
-			return changeKey(ctx, r, q.Key, func(name string, n uint64) fsm.Body { return &fsm.KeyUndelete{Name: name, Version: n} })
-		}),
+		api.KeyList:          withBody(listKeys),
+		api.KeyShow:          withBody(showKey),
+		api.KeyPublic:        withBody(publicKey),
+		api.KeyCreate:        withBody(createKey),
+		api.KeyImport:        withBody(importKey),
+		api.KeyExport:        withBody(openKeyExport),
+		api.KeyFetch:         withBody(fetchKey),
+		api.KeyRotate:        withBody(rotateKey),
+		api.KeyEnable:        withBody(enableKey),
+		api.KeyDisable:       withBody(disableKey),
+		api.KeyDelete:        withBody(deleteKey),
+		api.KeyUndelete:      withBody(undeleteKey),
 		api.KeyLabels:        withBody(labelKey),
 		api.KeyDestroyExcept: withBody(destroyExcept),
 	}
@@ -55,54 +48,17 @@ func (r *request) asCaller() local.Caller {
 	return c
 }
 
-// prefixesOf returns the prefixes of all names that the caller can see, limited to names that
-// begin with prefix. They are sorted, and none is within another. So the list of a user with
-// few keys need not go through all keys.
-func (r *request) prefixesOf(prefix string) []string {
-	if r.caller.client == nil || r.caller.Role != api.User {
-		return []string{prefix}
-	}
-	var all []string
-	for _, own := range r.caller.client.Prefixes {
-		switch {
-		case strings.HasPrefix(own, prefix):
-			all = append(all, own)
-		case strings.HasPrefix(prefix, own):
-			return []string{prefix}
-		}
-	}
-	slices.Sort(all)
-	return slices.CompactFunc(all, func(outer, inner string) bool { return strings.HasPrefix(inner, outer) })
-}
-
 func listKeys(ctx context.Context, r *request, q *api.KeyListQuery) (api.Keys, error) {
-	limit, err := pageLimit(q.Limit)
-	if err != nil {
-		return api.Keys{}, err
-	}
 	if err := r.refreshView(ctx); err != nil {
 		return api.Keys{}, err
 	}
-	page := api.Keys{Keys: []api.Key{}}
-	for _, prefix := range r.prefixesOf(q.Prefix) {
-		for key := range r.view.Keys(prefix, q.After) {
-			if r.mayUse(fsm.List, key.Name) != nil || !labelled(key, q.Label) || key.Name <= q.After {
-				continue
-			}
-			if len(page.Keys) == limit {
-				page.Next = page.Keys[limit-1].Name
-				return page, nil
-			}
-			page.Keys = append(page.Keys, r.keyToWire(key))
-		}
+	filter := keys.Filter{Prefix: q.Prefix, After: q.After, Limit: q.Limit, Label: q.Label}
+	found, next, err := r.server.keys.List(r.view, r.unconfirmed, r.asCaller(), filter)
+	page := api.Keys{Keys: []api.Key{}, Next: next}
+	for _, key := range found {
+		page.Keys = append(page.Keys, r.keyToWire(key))
 	}
-	return page, r.listed(len(page.Keys), "such keys")
-}
-
-// labelled tells whether a key has a label NAME, or NAME=VALUE.
-func labelled(key *fsm.Key, want string) bool {
-	name, value, exact := strings.Cut(want, "=")
-	return want == "" || slices.ContainsFunc(key.Labels, func(l fsm.Label) bool { return l.Key == name && (!exact || l.Value == value) })
+	return page, err
 }
 
 func (r *request) keyToWire(key *fsm.Key) api.Key {
@@ -162,16 +118,7 @@ func (r *request) key(ctx context.Context, ref string) (*fsm.Key, *fsm.Version, 
 	if err := r.refreshView(ctx); err != nil {
 		return nil, nil, err
 	}
-	name, _, err := keys.SplitVersion(ref)
-	if err != nil {
-		return nil, nil, err
-	}
-	// Rights are checked first, so that a caller without them does not learn whether the key
-	// exists.
-	if err := r.mayUse(fsm.List, name); err != nil {
-		return nil, nil, err
-	}
-	return keys.FindVersion(r.view, ref)
+	return r.server.keys.Show(r.view, r.asCaller(), ref)
 }
 
 func showKey(ctx context.Context, r *request, q *api.KeyQuery) (api.Key, error) {
@@ -200,10 +147,7 @@ func createKey(ctx context.Context, r *request, q *api.KeyCreateRequest) (api.Ke
 	if err := restrict(&spec, q.Usage, q.Clients); err != nil {
 		return api.Key{}, err
 	}
-	if err := r.server.keys.Create(ctx, r.asCaller(), spec); err != nil {
-		return api.Key{}, err
-	}
-	return r.changed(q.Name)
+	return r.changed(q.Name, r.server.keys.Create(ctx, r.asCaller(), spec))
 }
 
 // restrict reads who may use the key, and for what.
@@ -227,10 +171,8 @@ func importKey(ctx context.Context, r *request, q *api.KeyImportRequest) (api.Ke
 	if err := restrict(&spec.Spec, q.Usage, q.Clients); err != nil {
 		return api.Key{}, err
 	}
-	if _, err := r.server.keys.ImportKey(ctx, r.asCaller(), spec); err != nil {
-		return api.Key{}, err
-	}
-	return r.changed(q.Name)
+	_, err := r.server.keys.ImportKey(ctx, r.asCaller(), spec)
+	return r.changed(q.Name, err)
 }
 
 func openKeyExport(ctx context.Context, r *request, q *api.KeyExportRequest) (api.Ceremony, error) {
@@ -255,31 +197,17 @@ func fetchKey(ctx context.Context, r *request, q *api.KeyFileRequest) (api.KeyFi
 }
 
 func rotateKey(ctx context.Context, r *request, q *api.KeyRequest) (api.Key, error) {
-	if _, err := r.server.keys.Rotate(ctx, r.asCaller(), q.Key, r.id); err != nil {
-		return api.Key{}, err
-	}
-	return r.changed(q.Key)
+	_, err := r.server.keys.Rotate(ctx, r.asCaller(), q.Key, r.id)
+	return r.changed(q.Key, err)
 }
 
-// changeKey proposes a change that needs no device.
-func changeKey(ctx context.Context, r *request, ref string, body func(name string, version uint64) fsm.Body) (api.Key, error) {
-	name, version, err := keys.SplitVersion(ref)
+// changed returns the key of NAME or NAME@VERSION after a change, or the error of that change.
+func (r *request) changed(ref string, err error) (api.Key, error) {
 	if err != nil {
 		return api.Key{}, err
 	}
-	change := body(name, version)
-	if err := r.server.keys.ApproveChange(ctx, r.asCaller(), r.node.Command(r.asCaller(), r.id, change)); err != nil {
-		return api.Key{}, err
-	}
-	if _, err := r.change(ctx, change); err != nil {
-		return api.Key{}, err
-	}
-	return r.changed(name)
-}
-
-// changed returns a key after it was changed.
-func (r *request) changed(name string) (api.Key, error) {
 	r.view, r.fresh = r.node.View(), true
+	name, _, _ := strings.Cut(ref, "@")
 	key, ok := r.view.Key(name)
 	if !ok {
 		return api.Key{}, local.NotFound("there is no key %.128s", name)
@@ -287,22 +215,32 @@ func (r *request) changed(name string) (api.Key, error) {
 	return r.keyToWire(key), nil
 }
 
+func enableKey(ctx context.Context, r *request, q *api.KeyRequest) (api.Key, error) {
+	return r.changed(q.Key, r.server.keys.SetState(ctx, r.asCaller(), r.id, q.Key, false))
+}
+
+func disableKey(ctx context.Context, r *request, q *api.KeyRequest) (api.Key, error) {
+	return r.changed(q.Key, r.server.keys.SetState(r.withLateRecord(ctx), r.asCaller(), r.id, q.Key, true))
+}
+
+func undeleteKey(ctx context.Context, r *request, q *api.KeyRequest) (api.Key, error) {
+	return r.changed(q.Key, r.server.keys.Undelete(ctx, r.asCaller(), r.id, q.Key))
+}
+
 func deleteKey(ctx context.Context, r *request, q *api.KeyDeleteRequest) (api.Key, error) {
-	after := int64(0)
+	var after time.Duration // 0 is the time of the policy
 	if q.AfterSeconds != nil {
-		if *q.AfterSeconds < 0 || *q.AfterSeconds > math.MaxInt64/1000 {
+		if *q.AfterSeconds < 0 {
 			return api.Key{}, local.Malformed("after_seconds: want 0 or more")
 		}
-		after = max(1, *q.AfterSeconds*1000) // to the state, 0 means the time of the policy
+		seconds := min(*q.AfterSeconds, math.MaxInt64/int64(time.Second)) // the state refuses far less
+		after = max(time.Millisecond, time.Duration(seconds)*time.Second)
 	}
-	return changeKey(ctx, r, q.Key, func(name string, n uint64) fsm.Body { return &fsm.KeyDelete{Name: name, Version: n, After: after} })
+	return r.changed(q.Key, r.server.keys.Remove(ctx, r.asCaller(), r.id, q.Key, after))
 }
 
 func labelKey(ctx context.Context, r *request, q *api.KeyLabelsRequest) (api.Key, error) {
-	if err := r.server.keys.Label(ctx, r.asCaller(), r.id, q.Key, q.Labels); err != nil {
-		return api.Key{}, err
-	}
-	return r.changed(q.Key)
+	return r.changed(q.Key, r.server.keys.Label(ctx, r.asCaller(), r.id, q.Key, q.Labels))
 }
 
 func destroyExcept(ctx context.Context, r *request, q *api.DestroyExceptRequest) (api.Key, error) {
@@ -320,8 +258,5 @@ func destroyExcept(ctx context.Context, r *request, q *api.DestroyExceptRequest)
 	}
 	slices.SortFunc(nodes, func(x, y dkek.NodeID) int { return slices.Compare(x[:], y[:]) })
 	err = r.server.keys.DestroyExcept(ctx, r.asCaller(), r.id, q.Key, nodes, "waived by "+r.caller.Name)
-	if err != nil {
-		return api.Key{}, err
-	}
-	return r.changed(key.Name)
+	return r.changed(key.Name, err)
 }

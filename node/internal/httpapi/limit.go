@@ -33,7 +33,7 @@ func (r *request) setLimit(ctx context.Context, name string, to fsm.UseLimit) (a
 	if err := r.node.AwaitVersion(ctx, fsm.KindClientLimit, "limits of clients"); err != nil {
 		return api.Client{}, err
 	}
-	if _, err := r.change(ctx, &fsm.ClientLimit{Fingerprint: client.Fingerprint, Limit: to}); err != nil {
+	if err := r.change(ctx, &fsm.ClientLimit{Fingerprint: client.Fingerprint, Limit: to}); err != nil {
 		return api.Client{}, err
 	}
 	client, ok := r.view.Client(client.Fingerprint)

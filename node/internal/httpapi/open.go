@@ -87,9 +87,6 @@ func openDrill(ctx context.Context, r *request, q *api.DrillRequest) (api.Ceremo
 	if err != nil {
 		return api.Ceremony{}, err
 	}
-	if q.Sample < 0 || q.Sample > fsm.MaxSample {
-		return api.Ceremony{}, local.Malformed("sample: want 1 to %d, or 0 for 10", fsm.MaxSample)
-	}
 	options.Sample = q.Sample
 	if err := r.refreshView(ctx); err != nil {
 		return api.Ceremony{}, err
@@ -196,12 +193,23 @@ func openGovern(ctx context.Context, r *request, q *api.GovernRequest) (api.Cere
 	for _, o := range q.Add {
 		proposal.Operators = append(proposal.Operators, fsm.Operator{Name: o.Name, Public: o.Public})
 	}
-	return r.opened(r.server.ceremonies.OpenGovern(local.WithLateRecord(ctx, &r.auditPending), proposal, options))
+	return r.opened(r.server.ceremonies.OpenGovern(r.withLateRecord(ctx), proposal, options))
 }
 
-// signCeremony hands in an operator's signature. Any caller that the route admits may do so:
-// the state verifies the signature.
-func signCeremony(ctx context.Context, r *request, q *api.CeremonySignRequest, body func(fsm.CeremonyID, fsm.Approval) fsm.Body) (api.Ceremony, error) {
+func approveCeremony(ctx context.Context, r *request, q *api.CeremonySignRequest) (api.Ceremony, error) {
+	return r.handIn(q, func(id fsm.CeremonyID, approval fsm.Approval) error {
+		return r.server.ceremonies.Approve(r.withLateRecord(ctx), r.asCaller(), r.id, id, approval)
+	})
+}
+
+func denyCeremony(ctx context.Context, r *request, q *api.CeremonySignRequest) (api.Ceremony, error) {
+	return r.handIn(q, func(id fsm.CeremonyID, denial fsm.Approval) error {
+		return r.server.ceremonies.Deny(ctx, r.asCaller(), r.id, id, denial, "")
+	})
+}
+
+// handIn gives an operator's signature to a verb, and answers with the ceremony.
+func (r *request) handIn(q *api.CeremonySignRequest, verb func(fsm.CeremonyID, fsm.Approval) error) (api.Ceremony, error) {
 	id, err := ceremonyID(q.ID)
 	if err != nil {
 		return api.Ceremony{}, err
@@ -210,7 +218,7 @@ func signCeremony(ctx context.Context, r *request, q *api.CeremonySignRequest, b
 	if err != nil {
 		return api.Ceremony{}, err
 	}
-	if _, err := r.change(ctx, body(id, fsm.Approval{Operator: operator, Signature: q.Signature})); err != nil {
+	if err := verb(id, fsm.Approval{Operator: operator, Signature: q.Signature}); err != nil {
 		return api.Ceremony{}, err
 	}
 	return r.ceremonyNow(id)

@@ -111,7 +111,7 @@ func addClient(ctx context.Context, r *request, q *api.ClientAddRequest) (api.Cl
 		Name: q.Name, Fingerprint: fsm.FingerprintOf(q.Public), Role: fsm.Role(q.Role),
 		Prefixes: slices.Compact(slices.Sorted(slices.Values(q.Prefixes))), Verbs: verbs,
 	}
-	if _, err := r.change(ctx, body); err != nil {
+	if err := r.change(ctx, body); err != nil {
 		return api.Client{}, err
 	}
 	client, ok := r.view.Client(body.Fingerprint)
@@ -126,7 +126,7 @@ func removeClient(ctx context.Context, r *request, q *api.ClientRemoveRequest) (
 	if err != nil {
 		return api.Ack{}, err
 	}
-	if _, err := r.change(ctx, &fsm.ClientRemove{Fingerprint: c.Fingerprint}); err != nil {
+	if err := r.change(ctx, &fsm.ClientRemove{Fingerprint: c.Fingerprint}); err != nil {
 		return api.Ack{}, err
 	}
 	return api.Ack{Index: r.view.Index()}, nil
@@ -145,21 +145,10 @@ func (r *request) clientCalled(ctx context.Context, name string) (*fsm.Client, e
 	return nil, &api.Error{Code: api.CodeNotFound, Message: "no client is called " + local.Quoted(name), Hint: "see nodectl client list"}
 }
 
-// pageLimit checks the length of a page, and sets the default.
-func pageLimit(limit int) (int, error) {
-	switch {
-	case limit == 0:
-		return api.DefaultPage, nil
-	case limit < 0 || limit > api.MaxPage:
-		return 0, local.Malformed("limit %d: want 1 to %d", limit, api.MaxPage)
-	}
-	return limit, nil
-}
-
 // listAudit returns a page of records. Those that the state has forgotten come from this node's
 // files, the others from the state.
 func listAudit(ctx context.Context, r *request, q *api.AuditQuery) (api.Audit, error) {
-	limit, err := pageLimit(q.Limit)
+	limit, err := local.PageLimit(q.Limit)
 	if err != nil {
 		return api.Audit{}, err
 	}

@@ -209,19 +209,22 @@ func (r *request) listed(count int, what string) error {
 	return local.NotFound("there are no %s", what)
 }
 
+// withLateRecord returns the context for a change whose answer can say that its audit record is pending.
+func (r *request) withLateRecord(ctx context.Context) context.Context {
+	return local.WithLateRecord(ctx, &r.auditPending)
+}
+
 // change proposes in the caller's name, under the caller's request ID, and
 // brings the view up to date.
-func (r *request) change(ctx context.Context, body fsm.Body) (fsm.Result, error) {
-	result, err := r.server.parts.Members.Propose(local.WithLateRecord(ctx, &r.auditPending), fsm.Command{
-		Header: fsm.Header{Request: r.id, Actor: fsm.Actor{Who: r.caller.Fingerprint, Node: r.node.ID()}}, Body: body,
-	})
+func (r *request) change(ctx context.Context, body fsm.Body) error {
+	_, err := r.server.parts.Members.Propose(r.withLateRecord(ctx), r.node.Command(r.asCaller(), r.id, body))
 	r.view = r.node.View()
 	if err == nil {
 		r.fresh = true // it contains the change, and everything before it
 	} else if local.IsAnswer(err) {
 		r.unconfirmed = nil // the leader has refused it
 	}
-	return result, err
+	return err
 }
 
 // write sends an answer. Endpoints made by content have sent theirs already.

@@ -111,31 +111,22 @@ func openUses(ctx context.Context, r *request, q *api.KeyUsesRequest) (api.Cerem
 	if err != nil {
 		return api.Ceremony{}, err
 	}
-	terms, err := r.server.keys.UsesTerms(r.asCaller(), q.Key, verb, q.Count)
-	if err != nil {
-		return api.Ceremony{}, err
-	}
 	if err := r.refreshView(ctx); err != nil {
 		return api.Ceremony{}, err
 	}
-	var asked fsm.Open
-	if _, repeated := r.view.Ceremony(options.ID); !repeated && terms(ctx, r.view, &asked) == nil {
-		id, found, err := r.server.keys.OpenFor(r.view, asked.Use, keys.Asking{Reason: options.Reason, Expires: options.Expires})
+	asking := keys.Asking{Reason: options.Reason, Expires: options.Expires}
+	uses := keys.UsesRequest{Ceremony: options.ID, Key: q.Key, Verb: verb, Count: q.Count, Asking: asking}
+	id, err := r.server.keys.RequestUses(ctx, r.view, r.asCaller(), uses, func(fill func(context.Context, *fsm.View, *fsm.Open) error) (*fsm.Open, error) {
+		info, err := r.server.ceremonies.Open(ctx, fsm.CeremonyKeyUse, options, fill)
 		if err != nil {
-			return api.Ceremony{}, err
+			return nil, err
 		}
-		if found {
-			if err := r.node.AwaitAudit(ctx); err != nil {
-				return api.Ceremony{}, err
-			}
-			return r.ceremonyNow(id)
-		}
+		return info.Terms, nil
+	})
+	if err != nil {
+		return api.Ceremony{}, err
 	}
-	info, err := r.server.ceremonies.Open(ctx, fsm.CeremonyKeyUse, options, terms)
-	if err == nil && (info.Terms.Use == nil || info.Terms.Use.By != r.caller.Fingerprint) { // a user may not read other ceremonies
-		err = &fsm.Error{Code: fsm.Exists, Message: "another ceremony has this request ID"}
-	}
-	return r.opened(info, err)
+	return r.ceremonyNow(id)
 }
 
 // tightNamed is how many keys a warning names whose rules need all their approvers.

@@ -15,7 +15,7 @@ func (s *Server) ShowKey(ctx context.Context, ref string) (api.Key, error) {
 	if err := r.refreshView(ctx); err != nil {
 		return api.Key{}, err
 	}
-	key, _, err := keys.FindVersion(r.view, ref)
+	key, _, err := s.keys.Show(r.view, s.node.Self(), ref)
 	if err != nil {
 		return api.Key{}, operr.Wrap(r.confirmed(err), "show key")
 	}
@@ -29,16 +29,12 @@ func (s *Server) ShowKeys(ctx context.Context, prefix string) (iter.Seq[api.Key]
 	if err := r.refreshView(ctx); err != nil {
 		return nil, err
 	}
-	count := 0
-	for range r.view.Keys(prefix, "") {
-		count++
-		break
-	}
-	if err := r.confirmed(r.listed(count, "such keys")); err != nil {
+	caller, filter := s.node.Self(), keys.Filter{Prefix: prefix, Limit: 1}
+	if _, _, err := s.keys.List(r.view, r.unconfirmed, caller, filter); err != nil {
 		return nil, err
 	}
 	return func(yield func(api.Key) bool) {
-		for key := range r.view.Keys(prefix, "") {
+		for key := range s.keys.Visible(r.view, caller, filter) {
 			if !yield(r.keyToWire(key)) {
 				return
 			}

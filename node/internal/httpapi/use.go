@@ -41,9 +41,9 @@ func (r *request) use(ctx context.Context, use keys.Use) (keys.Used, error) {
 
 // useOne does one operation. It is safe for concurrent use.
 func (r *request) useOne(ctx context.Context, use keys.Use, route *keys.Route) (keys.Used, error) {
-	if limit := keys.InputLimit(use.Verb); len(use.Input) > limit || len(use.Additional) > api.MaxMessage {
+	if use.CheckSize() != nil { // HTTP has a status for this
 		return keys.Used{}, &api.Error{Code: api.CodeTooLarge,
-			Message: fmt.Sprintf("the input is longer than %d bytes, or the additional data than %d", limit, api.MaxMessage),
+			Message: fmt.Sprintf("the input is longer than %d bytes, or the additional data than %d", keys.InputLimit(use.Verb), api.MaxMessage),
 			Hint:    "sign its digest, or encrypt a random data key with the custodians and the document with that"}
 	}
 	return r.server.keys.UseNamed(ctx, r.asCaller(), use, route)
@@ -67,10 +67,7 @@ func (r *request) noteRefusal(ctx context.Context, err error) {
 	if r.caller.Role == api.Anyone {
 		caller.Kind = 0 // a caller that is unknown here
 	}
-	r.server.keys.Uses.Note(ctx, caller, nil, "", 0, verbs, err)
-	if caller.Kind != 0 && r.node.AuditErr() == nil { // strangers must not be able to fill a sink
-		_, _ = r.server.keys.Recorded(ctx, caller, nil, "", 0, verbs, keys.Used{}, err) // the caller is refused in any case
-	}
+	r.server.keys.NoteRefusal(ctx, caller, verbs, err)
 }
 
 // hashNamed is a hash by its name in requests; none for the empty name.

@@ -276,10 +276,10 @@ func findCeremony(view *fsm.View, asked *fsm.KeyUse, reason string, now int64) (
 	return found, terms
 }
 
-// OpenFor returns the open ceremony of which a request for several uses is a repetition, if there is one.
-// The state takes no second ceremony for the same uses. So OpenFor refuses if the open one is for another
+// openFor returns the open ceremony of which a request for several uses is a repetition, if there is one.
+// The state takes no second ceremony for the same uses. So openFor refuses if the open one is for another
 // reason or a shorter time, or has been used: the caller would not get what it asks for.
-func (k *Keys) OpenFor(view *fsm.View, asked *fsm.KeyUse, asking Asking) (id fsm.CeremonyID, found bool, err error) {
+func (k *Keys) openFor(view *fsm.View, asked *fsm.KeyUse, asking Asking) (id fsm.CeremonyID, found bool, err error) {
 	now := max(view.Time(), k.node.Now().UnixMilli())
 	for c := range view.Ceremonies() {
 		if c.Kind != fsm.CeremonyKeyUse || c.Outcome != fsm.OutcomeOpen || now > c.Expires {
@@ -336,26 +336,20 @@ func unapproved(view *fsm.View, row *fsm.Ceremony, o *fsm.Open, left time.Durati
 	}
 }
 
-// ApproveChange returns nil if the rule of a key does not stand against a command. Otherwise it
+// approveChange returns nil if the rule of a key does not stand against a command. Otherwise it
 // asks for the approvals to enable or delete the key. The state checks and uses them up.
-func (k *Keys) ApproveChange(ctx context.Context, caller local.Caller, command fsm.Command) error {
+func (k *Keys) approveChange(ctx context.Context, caller local.Caller, command fsm.Command) error {
 	var asked fsm.KeyUse
 	switch b := command.Body.(type) {
 	case *fsm.KeyState:
 		if b.Disable {
-			return k.mayStop(ctx, b.Name, b.Version)
+			return nil
 		}
 		asked = fsm.KeyUse{Name: b.Name, N: b.Version, Action: fsm.ActionEnable}
 	case *fsm.KeyDelete:
-		if err := k.mayStop(ctx, b.Name, b.Version); err != nil {
-			return err
-		}
 		asked = fsm.KeyUse{Name: b.Name, N: b.Version, Action: fsm.ActionDelete, After: b.After}
 	default:
 		return nil
-	}
-	if err := k.awaitRule(ctx, asked.Name); err != nil {
-		return err
 	}
 	view := k.node.View()
 	key, ok := view.Key(asked.Name)

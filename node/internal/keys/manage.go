@@ -57,12 +57,40 @@ func (k *Keys) change(ctx context.Context, caller local.Caller, request fsm.Requ
 		return k.node.Authorise(k.node.View(), caller, fsm.Manage, name)
 	}
 	command := k.node.Command(caller, request, body(name, version))
-	if err := k.ApproveChange(ctx, caller, command); err != nil {
+	if err := k.CheckChange(ctx, command.Body); err != nil {
+		return err
+	}
+	if err := k.approveChange(ctx, caller, command); err != nil {
 		return err
 	}
 	ctx, cancel := local.WithProposeTime(ctx)
 	defer cancel()
 	_, err = k.node.Propose(ctx, command)
+	return err
+}
+
+// CheckChange has the guards of a change of a key that the state cannot have: the program around this
+// node may need the key for its log, and after a restore the log may lack the key's rule. It returns nil
+// for every other command.
+func (k *Keys) CheckChange(ctx context.Context, body fsm.Body) error {
+	var name string
+	var version uint64
+	var stops, needsRule bool
+	switch b := body.(type) {
+	case *fsm.KeyState:
+		name, version, stops, needsRule = b.Name, b.Version, b.Disable, !b.Disable
+	case *fsm.KeyDelete:
+		name, version, stops, needsRule = b.Name, b.Version, true, true
+	default:
+		return nil
+	}
+	err := k.Ready()
+	if err == nil && stops {
+		err = k.mayStop(ctx, name, version)
+	}
+	if err == nil && needsRule {
+		err = k.awaitRule(ctx, name)
+	}
 	return err
 }
 

@@ -50,9 +50,46 @@ func (k *Keys) RuleTerms(ctx context.Context, name string, approvals int, approv
 	}, nil
 }
 
-// UsesTerms returns the function that writes into an Open that a caller may use a key with count
+// UsesRequest asks for the approval of several uses of a key.
+type UsesRequest struct {
+	Ceremony fsm.CeremonyID // that a new ceremony gets
+	Key      string         // NAME or NAME@VERSION
+	Verb     fsm.Verbs
+	Count    int
+	Asking   Asking
+}
+
+// RequestUses returns the ceremony that permits a caller several uses: an open one of the state that asks
+// for the same, or else a new one. open opens that one, and returns its terms.
+func (k *Keys) RequestUses(ctx context.Context, view *fsm.View, caller local.Caller, q UsesRequest,
+	open func(fill func(context.Context, *fsm.View, *fsm.Open) error) (*fsm.Open, error)) (fsm.CeremonyID, error) {
+	fill, err := k.usesTerms(caller, q.Key, q.Verb, q.Count)
+	if err != nil {
+		return fsm.CeremonyID{}, err
+	}
+	var asked fsm.Open
+	if _, repeated := view.Ceremony(q.Ceremony); !repeated && fill(ctx, view, &asked) == nil {
+		id, found, err := k.openFor(view, asked.Use, q.Asking)
+		if err != nil {
+			return fsm.CeremonyID{}, err
+		}
+		if found {
+			return id, k.node.AwaitAudit(ctx)
+		}
+	}
+	terms, err := open(fill)
+	if err != nil {
+		return fsm.CeremonyID{}, err
+	}
+	if terms.Use == nil || terms.Use.By != caller.Fingerprint { // a user may not read other ceremonies
+		return fsm.CeremonyID{}, &fsm.Error{Code: fsm.Exists, Message: "another ceremony has this request ID"}
+	}
+	return terms.Ceremony, nil
+}
+
+// usesTerms returns the function that writes into an Open that a caller may use a key with count
 // inputs of its own choice.
-func (k *Keys) UsesTerms(caller local.Caller, ref string, verb fsm.Verbs, count int) (func(context.Context, *fsm.View, *fsm.Open) error, error) {
+func (k *Keys) usesTerms(caller local.Caller, ref string, verb fsm.Verbs, count int) (func(context.Context, *fsm.View, *fsm.Open) error, error) {
 	if err := k.Ready(); err != nil {
 		return nil, err
 	}

@@ -41,3 +41,12 @@ func (k *Keys) Recorded(ctx context.Context, caller local.Caller, via *fsm.Membe
 	}
 	return used, err
 }
+
+// NoteRefusal records that a caller may not use keys at all. A caller without a kind is a stranger. Its
+// refusal goes only to the log of uses, since strangers must not be able to fill a sink.
+func (k *Keys) NoteRefusal(ctx context.Context, caller local.Caller, verb fsm.Verbs, refusal error) {
+	k.Uses.Note(ctx, caller, nil, "", 0, verb, refusal)
+	if caller.Kind != 0 && k.node.AuditErr() == nil {
+		_, _ = k.Recorded(ctx, caller, nil, "", 0, verb, Used{}, refusal) // the caller is refused in any case
+	}
+}

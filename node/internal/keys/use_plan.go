@@ -29,14 +29,22 @@ func legacyHash(hash crypto.Hash) bool {
 	return hash == 0 || hash == crypto.MD5 || hash == crypto.SHA1 || hash == crypto.MD5SHA1
 }
 
-// plan fills in a use's defaults, and refuses what the key's type cannot do or
-// its permissions do not cover.
-func (u *Use) plan(key *fsm.Key) error {
+// CheckSize refuses a use whose input or additional data is too long for any key.
+func (u *Use) CheckSize() error {
 	if limit := InputLimit(u.Verb); len(u.Input) > limit {
 		return local.BadRequest("input longer than %d bytes", limit)
 	}
 	if len(u.Additional) > api.MaxMessage {
 		return local.BadRequest("additional data longer than %d bytes", api.MaxMessage)
+	}
+	return nil
+}
+
+// plan fills in a use's defaults, and refuses what the key's type cannot do or
+// its permissions do not cover.
+func (u *Use) plan(key *fsm.Key) error {
+	if err := u.CheckSize(); err != nil {
+		return err
 	}
 	if u.Verb&fsm.Usable(key.Type) != u.Verb || u.Verb&(u.Verb-1) != 0 || u.Verb == 0 {
 		return local.BadRequest("a key of type %s cannot %s: it can %s", key.Type, u.Verb, fsm.Usable(key.Type))

@@ -84,3 +84,14 @@ func Embedded() bool {
 
 // NoCeremony returns the error for a ceremony that does not exist.
 func NoCeremony(id fsm.CeremonyID) error { return NotFound("no ceremony %v", id) }
+
+// PageLimit checks the length that a caller wants for a page, and replaces 0 by the default.
+func PageLimit(limit int) (int, error) {
+	switch {
+	case limit == 0:
+		return api.DefaultPage, nil
+	case limit < 0 || limit > api.MaxPage:
+		return 0, BadRequest("limit %d: want 1 to %d", limit, api.MaxPage)
+	}
+	return limit, nil
+}

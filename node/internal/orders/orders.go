@@ -10,6 +10,7 @@ import (
 	"slices"
 	"sync"
 
+	"github.com/keycustodian/keycustodian/dkek"
 	"github.com/keycustodian/keycustodian/fsm"
 	"github.com/keycustodian/keycustodian/hsm"
 	"github.com/keycustodian/keycustodian/node/api"
@@ -91,6 +92,15 @@ func (o *Orders) Do(ctx context.Context, q Request) (api.Ack, error) {
 		log.Warn("device: an operator's order is carried out")
 	}
 	return api.Ack{Index: n.View().Index()}, err
+}
+
+// WipeForSocket erases this node's device without a signature, for the administrator of this machine,
+// who could take the device out as well. It refuses the device of any other node.
+func (o *Orders) WipeForSocket(ctx context.Context, node dkek.NodeID, serial string) error {
+	if node != o.Node.ID() {
+		return &api.Error{Code: api.CodeForbidden, Message: "the socket wipes this node's own device only", Hint: "ask as an operator"}
+	}
+	return o.Device.Wipe(ctx, serial, o.Ceremonies.CanRefill)
 }
 
 // meansThis refuses an order for another node, device or incarnation.

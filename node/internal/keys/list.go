@@ -1,0 +1,95 @@
+package keys
+
+import (
+	"iter"
+	"slices"
+	"strings"
+
+	"github.com/keycustodian/keycustodian/fsm"
+	"github.com/keycustodian/keycustodian/node/internal/local"
+)
+
+// Filter selects keys.
+type Filter struct {
+	Prefix string // of the names
+	After  string // the last name of the previous page
+	Limit  int    // of a page: see local.PageLimit
+	Label  string // NAME or NAME=VALUE
+}
+
+// Show returns the key and the version that NAME or NAME@VERSION means in a state. It checks rights
+// first, so that a caller without them does not learn whether the key exists.
+func (k *Keys) Show(view *fsm.View, caller local.Caller, ref string) (*fsm.Key, *fsm.Version, error) {
+	name, _, err := SplitVersion(ref)
+	if err != nil {
+		return nil, nil, err
+	}
+	if err := k.node.Authorise(view, caller, fsm.List, name); err != nil {
+		return nil, nil, err
+	}
+	return FindVersion(view, ref)
+}
+
+// List returns a page of [Keys.Visible], and the After of the next page, which is empty at the end.
+// unconfirmed says why no majority has confirmed the state, or is nil. An empty page of such a state is
+// refused, since it would say that there are no such keys.
+func (k *Keys) List(view *fsm.View, unconfirmed error, caller local.Caller, filter Filter) (page []*fsm.Key, next string, err error) {
+	limit, err := local.PageLimit(filter.Limit)
+	if err != nil {
+		return nil, "", err
+	}
+	if caller.Kind == local.CallerSocket {
+		return nil, "", k.node.Authorise(view, caller, fsm.List, "")
+	}
+	for key := range k.Visible(view, caller, filter) {
+		if len(page) == limit {
+			return page, page[limit-1].Name, nil
+		}
+		page = append(page, key)
+	}
+	if len(page) == 0 && unconfirmed != nil {
+		return nil, "", local.Unconfirmed(local.NotFound("there are no such keys"), unconfirmed)
+	}
+	return page, "", nil
+}
+
+// Visible yields the keys of a state that a filter selects and a caller may see, sorted by name. It
+// ignores the filter's limit.
+func (k *Keys) Visible(view *fsm.View, caller local.Caller, filter Filter) iter.Seq[*fsm.Key] {
+	return func(yield func(*fsm.Key) bool) {
+		for _, prefix := range prefixesOf(view, caller, filter.Prefix) {
+			for key := range view.Keys(prefix, filter.After) {
+				if k.node.Authorise(view, caller, fsm.List, key.Name) == nil && labelled(key, filter.Label) && !yield(key) {
+					return
+				}
+			}
+		}
+	}
+}
+
+// prefixesOf returns the prefixes of all names that the caller can see, limited to names that
+// begin with prefix. They are sorted, and none is within another. So the list of a user with
+// few keys need not go through all keys.
+func prefixesOf(view *fsm.View, caller local.Caller, prefix string) []string {
+	client, ok := view.Client(caller.Fingerprint)
+	if !ok || caller.Kind != local.CallerClient || client.Role != fsm.RoleUser {
+		return []string{prefix}
+	}
+	var all []string
+	for _, own := range client.Prefixes {
+		switch {
+		case strings.HasPrefix(own, prefix):
+			all = append(all, own)
+		case strings.HasPrefix(prefix, own):
+			return []string{prefix}
+		}
+	}
+	slices.Sort(all)
+	return slices.CompactFunc(all, func(outer, inner string) bool { return strings.HasPrefix(inner, outer) })
+}
+
+// labelled reports whether a key has a label NAME, or NAME=VALUE. Every key has the empty one.
+func labelled(key *fsm.Key, want string) bool {
+	name, value, exact := strings.Cut(want, "=")
+	return want == "" || slices.ContainsFunc(key.Labels, func(l fsm.Label) bool { return l.Key == name && (!exact || l.Value == value) })
+}
