@@ -21,8 +21,13 @@ func (n *Node) Leads() bool { return n.local.Leads() }
 
 // ProposeAs commits a command that an operator or client asked of this node. The state
 // checks what the operator or client may do. This node vouches that the request really
-// came from them. A member that is needed is not removed: see [Node.Leave].
+// came from them. A member that is needed is not removed: see [Node.Leave]. A key is disabled,
+// enabled or deleted only if [Node.DisableKey] and its siblings would do it, but ProposeAs asks for no
+// approvals.
 func (n *Node) ProposeAs(ctx context.Context, who dkek.Fingerprint, body fsm.Body) error {
+	if err := n.keys.CheckChange(ctx, body); err != nil {
+		return err
+	}
 	_, err := n.members.Propose(ctx, fsm.Command{Header: fsm.Header{Request: local.NewRequest(), Actor: fsm.Actor{Who: who, Node: n.local.ID()}}, Body: body})
 	return err
 }

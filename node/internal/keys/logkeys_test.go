@@ -5,6 +5,7 @@ import (
 	"testing/synctest"
 	"time"
 
+	"github.com/keycustodian/keycustodian/fsm"
 	"github.com/keycustodian/keycustodian/hsm"
 	"github.com/keycustodian/keycustodian/node/api"
 	"github.com/keycustodian/keycustodian/node/internal/clustertest"
@@ -30,5 +31,22 @@ func TestAFollowerThatLagsKeepsTheNewestVersionOfALogKey(t *testing.T) {
 		rotate()
 		clustertest.Must(f.t, f.follower.DisableKey(ctx, "log@3"))
 		f.wantCode("disable a version that may be next", f.follower.DisableKey(ctx, "log@5"), api.CodeNotFound)
+	})
+}
+
+// A command that a program proposes in an operator's name meets the same guards as the verbs.
+func TestProposeAsKeepsALogKey(t *testing.T) {
+	t.Parallel()
+	synctest.Test(t, func(t *testing.T) {
+		l := start(t, nodetest.Options{Hosted: true, Configure: func(m *nodetest.Member) { m.Config.LogKeys = []string{"log"} }})
+		l.create("log", hsm.AES256)
+		l.create("other", hsm.AES256)
+		propose := func(body fsm.Body) error {
+			return l.follower.ProposeAs(t.Context(), l.Operators[0].Public().Fingerprint(), body)
+		}
+		l.wantCode("disable", propose(&fsm.KeyState{Name: "log", Disable: true}), api.CodeWrongState)
+		l.wantCode("delete", propose(&fsm.KeyDelete{Name: "log"}), api.CodeWrongState)
+		l.check(propose(&fsm.KeyState{Name: "other", Disable: true}))
+		l.check(propose(&fsm.KeyDelete{Name: "other"}))
 	})
 }
