@@ -33,6 +33,8 @@ func TestStatusCountsFullDisks(t *testing.T) {
 			return err
 		}
 		stuck := c.Follower()
+		// With a full disk the node cannot report its device, and a warning about that would come first.
+		c.Eventually("its device is reported", func() bool { return !says(c.Leader(), stuck.Name+": its device") })
 		stuck.Close()
 		fill := onTightDisk(stuck.Config.Memory)
 		stuck.Start()
