@@ -106,17 +106,6 @@ func (n *Node) AnswerAPI(w http.ResponseWriter, r *http.Request, who api.Who, fi
 	})
 }
 
-func (n *Node) CreateAsForTest(ctx context.Context, caller Caller, spec KeySpec) (KeyInfo, error) {
-	if err := n.keys.Create(ctx, local.Caller(caller), keys.Spec(spec)); err != nil {
-		return KeyInfo{}, err
-	}
-	return n.showKey(n.Self(), spec.Name)
-}
-
-func (n *Node) ListAsForTest(caller Caller, filter KeyFilter) (KeyPage, error) {
-	return n.listKeys(n.local.Context(), caller, filter)
-}
-
 // OpensUnder returns which files of a node open under a seal secret.
 func (m *Memory) OpensUnder(id dkek.NodeID, seal *secret.Bytes) map[string]bool {
 	box := func(purpose string) *secret.Box {

@@ -38,15 +38,15 @@ func TestAFollowerThatLagsKeepsTheNewestVersionOfALogKey(t *testing.T) {
 func TestProposeAsKeepsALogKey(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
-		l := start(t, nodetest.Options{Hosted: true, Configure: func(m *nodetest.Member) { m.Config.LogKeys = []string{"log"} }})
-		l.create("log", hsm.AES256)
-		l.create("other", hsm.AES256)
+		f := start(t, nodetest.Options{Hosted: true, Configure: func(m *nodetest.Member) { m.Config.LogKeys = []string{"log"} }})
+		f.create("log", hsm.AES256)
+		f.create("other", hsm.AES256)
 		propose := func(body fsm.Body) error {
-			return l.follower.ProposeAs(t.Context(), l.Operators[0].Public().Fingerprint(), body)
+			return f.follower.ProposeAs(t.Context(), f.Operators[0].Public().Fingerprint(), body)
 		}
-		l.wantCode("disable", propose(&fsm.KeyState{Name: "log", Disable: true}), api.CodeWrongState)
-		l.wantCode("delete", propose(&fsm.KeyDelete{Name: "log"}), api.CodeWrongState)
-		l.check(propose(&fsm.KeyState{Name: "other", Disable: true}))
-		l.check(propose(&fsm.KeyDelete{Name: "other"}))
+		f.wantCode("disable", propose(&fsm.KeyState{Name: "log", Disable: true}), api.CodeWrongState)
+		f.wantCode("delete", propose(&fsm.KeyDelete{Name: "log"}), api.CodeWrongState)
+		clustertest.Must(t, propose(&fsm.KeyState{Name: "other", Disable: true}))
+		clustertest.Must(t, propose(&fsm.KeyDelete{Name: "other"}))
 	})
 }

@@ -1,4 +1,4 @@
-package node_test
+package keys_test
 
 import (
 	"crypto"
@@ -12,6 +12,8 @@ import (
 	"github.com/keycustodian/keycustodian/hsm/hsmtest"
 	"github.com/keycustodian/keycustodian/node"
 	"github.com/keycustodian/keycustodian/node/internal/clustertest"
+	"github.com/keycustodian/keycustodian/node/internal/keys"
+	"github.com/keycustodian/keycustodian/node/internal/local"
 	"github.com/keycustodian/keycustodian/node/nodetest"
 )
 
@@ -22,19 +24,19 @@ func TestRights(t *testing.T) {
 		m := f.Leader()
 		alice := clustertest.AddUser(f, "alice", []string{"app/"}, fsm.Create|fsm.Sign|fsm.List)
 		bob := clustertest.AddUser(f, "bob", []string{"app/"}, fsm.Sign)
-		ctx := t.Context()
+		ctx, k := t.Context(), clustertest.KeysOf(m.Node)
 		sign := func(caller node.Caller, key string) error {
 			_, err := m.UseKey(ctx, caller, node.KeyUse{Key: key, Verb: fsm.Sign, Input: clustertest.Digest[:], Hash: crypto.SHA256})
 			return err
 		}
-		if _, err := m.CreateAsForTest(ctx, alice, node.KeySpec{Name: "other/k", Type: hsm.ECDSAP256}); !errors.Is(err, fsm.NotAllowed) {
+		if err := k.Create(ctx, local.Caller(alice), keys.Spec{Name: "other/k", Type: hsm.ECDSAP256}); !errors.Is(err, fsm.NotAllowed) {
 			t.Fatalf("create outside the prefix: %v", err)
 		}
-		if _, err := m.CreateAsForTest(ctx, alice, node.KeySpec{Name: "app/k", Type: hsm.ECDSAP256, Usage: fsm.Sign}); err != nil {
+		if err := k.Create(ctx, local.Caller(alice), keys.Spec{Name: "app/k", Type: hsm.ECDSAP256, Usage: fsm.Sign}); err != nil {
 			t.Fatal(err)
 		}
 		only := []dkek.Fingerprint{alice.Fingerprint}
-		if _, err := m.CreateAsForTest(ctx, alice, node.KeySpec{Name: "app/hers", Type: hsm.ECDSAP256, Clients: only}); err != nil {
+		if err := k.Create(ctx, local.Caller(alice), keys.Spec{Name: "app/hers", Type: hsm.ECDSAP256, Clients: only}); err != nil {
 			t.Fatal(err)
 		}
 		f.Create(m, "theirs", hsm.ECDSAP256)
@@ -56,9 +58,9 @@ func TestRights(t *testing.T) {
 		if _, err := m.UseKey(ctx, alice, node.KeyUse{Key: "app/k", Verb: fsm.Derive}); !errors.Is(err, fsm.NotAllowed) {
 			t.Errorf("a use that the key is not for: %v", err)
 		}
-		page, err := m.ListAsForTest(alice, node.KeyFilter{})
-		if err != nil || len(page.Keys) != 2 {
-			t.Errorf("alice sees %d keys, %v", len(page.Keys), err)
+		page, _, err := k.List(m.View(), nil, local.Caller(alice), keys.Filter{})
+		if err != nil || len(page) != 2 {
+			t.Errorf("alice sees %d keys, %v", len(page), err)
 		}
 
 		// Another node checks the rights again, and a removal applies there too.
