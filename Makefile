@@ -57,7 +57,7 @@ test-all: deps test ## also those that need other programs, emulated hardware, r
 test-rest: deps
 	@$(SIDE_BY_SIDE) -j3 plain-rest faults hardware modules
 
-plain: test plain-rest
+plain: test plain-rest ## both tiers of a build without tags
 
 plain-rest: deps
 	$(ALL) $(TESTRUN) -rest -- $(GOTEST) ./...
@@ -76,13 +76,13 @@ race: deps ## the tests of internal/testrun/race.txt under the race detector, wi
 	$(ALL) $(TESTRUN) -mode race -list internal/testrun/race.txt -- $(GOTEST) $(NEWEST) -race -short
 
 # Not the tests of the source tree, which run nothing of the product, nor the model, in which nothing is concurrent.
-race-all: deps
+race-all: deps ## the same for all tests
 	$(ALL) $(TESTRUN) -mode race -- $(GOTEST) -timeout=60m $(NEWEST) -race -short $$(go list ./... | grep -vE '/internal/(model|mutant|repotest)$$')
 
 hosted: deps ## the tests of internal/testrun/hosted.txt on the logs of programs that embed nodes
 	$(ALL) KEYCUSTODIAN_TEST_HOSTED=1 $(TESTRUN) -mode hosted -list internal/testrun/hosted.txt -- $(GOTEST) -short
 
-hosted-all: deps
+hosted-all: deps ## the same for all tests with a cluster
 	$(ALL) KEYCUSTODIAN_TEST_HOSTED=1 $(TESTRUN) -mode hosted -- $(GOTEST) ./node ./node/internal/...
 
 release-check: ## everything in every mode, with mutants, model and clients: hours
