@@ -1,6 +1,7 @@
 package settings
 
 import (
+	"net/url"
 	"path/filepath"
 	"strings"
 
@@ -53,8 +54,13 @@ func (c *Config) Sinks() (sinks []*auditsink.Sink, err error) {
 
 // isNodesOwn reports whether records at the end of a file could damage the node.
 func (c *Config) isNodesOwn(path string) bool {
-	device := devicekind.EscapedPath(c.Device)
-	return strings.HasPrefix(path, filepath.Clean(c.Dir)+"/") || c.SealSource == "file:"+path || device != "" && device == path
+	if strings.HasPrefix(path, filepath.Clean(c.Dir)+"/") || c.SealSource == "file:"+path {
+		return true
+	}
+	// The URI names the device's file or its folder. The device's own seal secret may lie beside the file.
+	device, _ := url.PathUnescape(devicekind.EscapedPath(c.Device))
+	file := strings.TrimSuffix(path, ".seal")
+	return device != "" && (file == filepath.Clean(device) || file == filepath.Join(device, "device"))
 }
 
 // showSinks replaces the URLs of sinks by their names: the path of a webhook may be a secret.
