@@ -20,7 +20,7 @@ const rigProgram = "KEYCUSTODIAN_RIG_PROGRAM"
 // brokenBuild is a build without one of the product's guarantees.
 type brokenBuild struct {
 	name        string
-	file        string // of node
+	file        string // in node/internal
 	lines, then string
 	happens     string // the faults that reveal it
 	says        string // the check that finds it
@@ -28,13 +28,10 @@ type brokenBuild struct {
 
 var brokenBuilds = []brokenBuild{
 	{
-		name: "a create is acknowledged before it is committed", file: "http_keys.go",
-		lines: "\tif _, err := a.node.keys.create(ctx, a.caller(), spec); err != nil {\n",
+		name: "a create is acknowledged before it is committed", file: "httpapi/keys.go",
+		lines: "\tif err := r.server.keys.Create(ctx, r.asCaller(), spec); err != nil {\n",
 		then: `	made := make(chan error, 1)
-	go func() {
-		_, err := a.node.keys.create(context.WithoutCancel(ctx), a.caller(), spec)
-		made <- err
-	}()
+	go func() { made <- r.server.keys.Create(context.WithoutCancel(ctx), r.asCaller(), spec) }()
 	second, stop := context.WithTimeout(ctx, 1e9)
 	defer stop()
 	var err error
@@ -48,13 +45,13 @@ var brokenBuilds = []brokenBuild{
 		happens: "^majority lost$", says: "without a majority . has made|LOST: .* was acknowledged",
 	},
 	{
-		name: "a share is released without a release on record", file: "ceremony_release.go",
-		lines:   "\t_, err := c.node.do(ctx, &fsm.Release{\n",
-		then:    "\treturn c.node.view().Index(), nil\n\t_, err := c.node.do(ctx, &fsm.Release{\n",
+		name: "a share is released without a release on record", file: "ceremony/release.go",
+		lines:   "\t_, err := c.node.Do(ctx, &fsm.Release{\n",
+		then:    "\treturn c.node.View().Index(), nil\n\t_, err := c.node.Do(ctx, &fsm.Release{\n",
 		happens: "^card burnt and replaced$", says: "shares were released, and the record has",
 	},
 	{
-		name: "a node skips an entry", file: "raftfsm.go",
+		name: "a node skips an entry", file: "replog/fsm.go",
 		lines:   "\tcase raft.LogCommand:\n",
 		then:    "\tcase raft.LogCommand:\n\t\tif entry.Index > 500 && entry.Index%64 == uint64(m.id[0]) {\n\t\t\tbreak\n\t\t}\n",
 		happens: "^killed$", says: "the state at log index .* differs",
@@ -88,7 +85,7 @@ func TestRigSeesBrokenBuilds(t *testing.T) {
 
 func (b *brokenBuild) build(t *testing.T) (program string) {
 	t.Helper()
-	path := "../../../../node/" + b.file
+	path := "../../../../node/internal/" + b.file
 	content, err := os.ReadFile(path)
 	if err != nil {
 		t.Fatal(err)
