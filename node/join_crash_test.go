@@ -4,6 +4,7 @@ import (
 	"context"
 	"testing"
 	"testing/synctest"
+	"time"
 
 	"github.com/keycustodian/keycustodian/fsm"
 	"github.com/keycustodian/keycustodian/node"
@@ -30,6 +31,7 @@ func TestCrashInInit(t *testing.T) {
 		}
 		begun := m.Cluster()
 		m.Restart()
+		time.Sleep(time.Minute) // longer than a request waits for a leader
 		if _, err := m.Init(t.Context(), node.InitOptions{Operators: []fsm.Operator{mallory.Public()}}); err == nil {
 			t.Error("an init with another operator finishes it")
 		}

@@ -70,6 +70,15 @@ func (r *Router) SeesLeader(known bool) time.Time {
 	return r.leaderless
 }
 
+// expectLeader makes requests wait for a leader again, however long there has been none.
+func (r *Router) expectLeader() {
+	r.leaderMu.Lock()
+	defer r.leaderMu.Unlock()
+	if !r.leaderless.IsZero() {
+		r.leaderless = time.Now()
+	}
+}
+
 // LeaderSeen returns when a leader was last known: the current time if one is known, zero if none
 // was known since the log was opened.
 func (r *Router) LeaderSeen() time.Time {

@@ -299,6 +299,7 @@ func (l *Raft) Bootstrap(ctx context.Context) error {
 	if err != nil {
 		return fmt.Errorf("node: bootstrap: %w", err)
 	}
+	l.expectLeader() // no election was possible until now
 	return nil
 }
 
