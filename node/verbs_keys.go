@@ -136,12 +136,8 @@ func (n *Node) ListKeys(ctx context.Context, filter KeyFilter) (KeyPage, error) 
 	if err := n.keys.Ready(); err != nil {
 		return KeyPage{}, err
 	}
-	return n.listKeys(ctx, n.Self(), filter)
-}
-
-func (n *Node) listKeys(ctx context.Context, caller Caller, filter KeyFilter) (KeyPage, error) {
 	view, unconfirmed := n.local.Look(ctx)
-	found, next, err := n.keys.List(view, unconfirmed, local.Caller(caller), keys.Filter(filter))
+	found, next, err := n.keys.List(view, unconfirmed, n.local.Self(), keys.Filter(filter))
 	if err != nil {
 		return KeyPage{}, err
 	}
