@@ -59,8 +59,8 @@ func (c *Config) isNodesOwn(path string) bool {
 	}
 	// The URI names the device's file or its folder. The device's own seal secret may lie beside the file.
 	device, _ := url.PathUnescape(devicekind.EscapedPath(c.Device))
-	file := strings.TrimSuffix(path, ".seal")
-	return device != "" && (file == filepath.Clean(device) || file == filepath.Join(device, "device"))
+	isDevice := func(file string) bool { return file == filepath.Clean(device) || file == filepath.Join(device, "device") }
+	return device != "" && (isDevice(path) || isDevice(strings.TrimSuffix(path, ".seal")))
 }
 
 // showSinks replaces the URLs of sinks by their names: the path of a webhook may be a secret.

@@ -13,6 +13,7 @@ func TestASinkIsNoFileOfTheDevice(t *testing.T) {
 		{"soft:/keys/", "file:/keys/device", true},
 		{"soft:/keys", "file:/keys/device", true},
 		{"soft:/keys/device", "file:/keys/device.seal", true},
+		{"soft:/keys/a.seal", "file:/keys/a.seal", true},
 		{"soft:/keys/", "file:/keys/audit.jsonl", false},
 		{"soft:?memory", "file:/device", false},
 	} {
