@@ -59,7 +59,9 @@ func (c *Config) isNodesOwn(path string) bool {
 	}
 	// The URI names the device's file or its folder. The device's own seal secret may lie beside the file.
 	device, _ := url.PathUnescape(devicekind.EscapedPath(c.Device))
-	isDevice := func(file string) bool { return file == filepath.Clean(device) || file == filepath.Join(device, "device") }
+	isDevice := func(file string) bool {
+		return file == filepath.Clean(device) || file == filepath.Join(device, "device")
+	}
 	return device != "" && (isDevice(path) || isDevice(strings.TrimSuffix(path, ".seal")))
 }
 
