@@ -6,6 +6,7 @@ import (
 	"time"
 
 	"github.com/keycustodian/keycustodian/hsm"
+	"github.com/keycustodian/keycustodian/internal/testtier"
 	"github.com/keycustodian/keycustodian/node"
 	"github.com/keycustodian/keycustodian/node/internal/clustertest"
 	"github.com/keycustodian/keycustodian/node/nodetest"
@@ -17,6 +18,7 @@ type onlyHostLog struct{ node.HostLog }
 // Custodians that are idle for an hour add nothing to the host's log. If the log does not tell its
 // term, each custodian asks for a barrier once a minute.
 func TestIdleCustodiansAndTheHostsLog(t *testing.T) {
+	testtier.Long(t)
 	clustertest.SkipUnderRace(t)
 	t.Parallel()
 	for name, test := range clustertest.AnyCase(t, map[string]struct {
@@ -54,6 +56,7 @@ func TestIdleCustodiansAndTheHostsLog(t *testing.T) {
 // A custodian whose others do not answer needs barriers to know that its state is current. It asks
 // for few.
 func TestACustodianThatIsLeftAloneOnTheHostsLog(t *testing.T) {
+	testtier.Long(t)
 	clustertest.SkipUnderRace(t)
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {

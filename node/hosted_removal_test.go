@@ -15,6 +15,7 @@ import (
 	"github.com/keycustodian/keycustodian/dkek"
 	"github.com/keycustodian/keycustodian/fsm"
 	"github.com/keycustodian/keycustodian/hsm"
+	"github.com/keycustodian/keycustodian/internal/testtier"
 	"github.com/keycustodian/keycustodian/node"
 	"github.com/keycustodian/keycustodian/node/api"
 	"github.com/keycustodian/keycustodian/node/internal/clustertest"
@@ -143,6 +144,7 @@ func (c *lineCounter) Write(line []byte) (int, error) {
 // says how to join again. That works under the same name, and on a port that it shares with the
 // program.
 func TestACustodianIsRemovedAfterItsServer(t *testing.T) {
+	testtier.Long(t)
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
 		f := startHosted(t, 4, time.Minute)

@@ -12,6 +12,7 @@ import (
 
 	"github.com/keycustodian/keycustodian/dkek"
 	"github.com/keycustodian/keycustodian/fsm"
+	"github.com/keycustodian/keycustodian/internal/testtier"
 	"github.com/keycustodian/keycustodian/node"
 	"github.com/keycustodian/keycustodian/node/api"
 	"github.com/keycustodian/keycustodian/node/internal/ceremony"
@@ -383,6 +384,7 @@ func closed(m *nodetest.Member, id fsm.CeremonyID) bool {
 // Rows 3 and 4 for a reshare. A dealer that is not a new holder deals again, because
 // nobody has seen its first dealing. A recorded dealing cannot be repeated.
 func TestCrashOfADealer(t *testing.T) {
+	testtier.Long(t)
 	t.Parallel()
 	for point, want := range clustertest.AnyCase(t, map[string]fsm.Outcome{
 		"dealt":             fsm.OutcomeSuccess,

@@ -12,6 +12,7 @@ import (
 
 	"github.com/keycustodian/keycustodian/fsm"
 	"github.com/keycustodian/keycustodian/hsm"
+	"github.com/keycustodian/keycustodian/internal/testtier"
 	"github.com/keycustodian/keycustodian/node"
 	"github.com/keycustodian/keycustodian/node/api"
 	"github.com/keycustodian/keycustodian/node/internal/clustertest"
@@ -80,6 +81,7 @@ func clockWarnings(t *testing.T, m *nodetest.Member) string {
 // If the leader's clock is wrong by hours, every member still works with the defaults,
 // and the status of every member names the wrong clock.
 func TestTheLeadersClockIsWrong(t *testing.T) {
+	testtier.Long(t)
 	t.Parallel()
 	clustertest.SkipUnderRace(t)
 	for name, ahead := range clustertest.AnyCase(t,

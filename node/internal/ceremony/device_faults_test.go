@@ -10,6 +10,7 @@ import (
 	"github.com/keycustodian/keycustodian/fsm"
 	"github.com/keycustodian/keycustodian/hsm"
 	"github.com/keycustodian/keycustodian/hsm/hsmtest"
+	"github.com/keycustodian/keycustodian/internal/testtier"
 	"github.com/keycustodian/keycustodian/node"
 	"github.com/keycustodian/keycustodian/node/internal/clustertest"
 	"github.com/keycustodian/keycustodian/node/nodetest"
@@ -171,6 +172,7 @@ func TestDeviceFailsInDrill(t *testing.T) {
 // If a device always fails, a provision stays open and shows the reason until it expires.
 // A later ceremony with a working device succeeds.
 func TestDeviceThatNeverTakesTheDKEK(t *testing.T) {
+	testtier.Long(t)
 	t.Parallel()
 	clustertest.SkipUnderRace(t)
 	for _, op := range []hsmtest.Op{hsmtest.OpInitialise, hsmtest.OpImportShare, hsmtest.OpDKEK} {

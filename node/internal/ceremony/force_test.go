@@ -12,6 +12,7 @@ import (
 
 	"github.com/keycustodian/keycustodian/dkek"
 	"github.com/keycustodian/keycustodian/fsm"
+	"github.com/keycustodian/keycustodian/internal/testtier"
 	"github.com/keycustodian/keycustodian/node"
 	"github.com/keycustodian/keycustodian/node/api"
 	"github.com/keycustodian/keycustodian/node/internal/ceremony"
@@ -91,6 +92,7 @@ func (s *slowProof) fillable(when string) {
 // of three holders of the sharing in force is lost, which is not too many. Of the new
 // sharing two are lost.
 func TestReshareWaitsForLostHolders(t *testing.T) {
+	testtier.Long(t)
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
 		s := startSlowProof(t, 5)
@@ -130,6 +132,7 @@ func TestReshareWithOneLostHolder(t *testing.T) {
 
 // Shares that come into force later, through a drill, also wait for their holders.
 func TestDrillWaitsForLostHolders(t *testing.T) {
+	testtier.Long(t)
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
 		s := startSlowProof(t, 5)
@@ -209,6 +212,7 @@ func TestNothingIsKeptAfterTheProof(t *testing.T) {
 // A host that is cut off keeps no share in memory after the expiry, although it cannot
 // end the ceremony.
 func TestNothingIsKeptAfterTheExpiry(t *testing.T) {
+	testtier.Long(t)
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
 		s := startSlowProof(t, 4)
@@ -279,6 +283,7 @@ func TestNoSuccessorBeforeTheEnd(t *testing.T) {
 // Status says which holder of staged shares does not answer and is needed. Meanwhile,
 // drills use the shares in force.
 func TestDrillBesideStagedShares(t *testing.T) {
+	testtier.Long(t)
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
 		s := startSlowProof(t, 5)

@@ -9,6 +9,7 @@ import (
 
 	"github.com/keycustodian/keycustodian/dkek"
 	"github.com/keycustodian/keycustodian/fsm"
+	"github.com/keycustodian/keycustodian/internal/testtier"
 	"github.com/keycustodian/keycustodian/node"
 	"github.com/keycustodian/keycustodian/node/internal/clustertest"
 	"github.com/keycustodian/keycustodian/node/nodetest"
@@ -192,6 +193,7 @@ func (f *forgery) nothingLeaves(asks *nodetest.Member) {
 // An approved share goes only to the approved recipient and key, and only until the
 // ceremony expires or is closed.
 func TestApprovedForAnother(t *testing.T) {
+	testtier.Long(t)
 	t.Parallel()
 	if clustertest.UnderRace {
 		t.Skip("forges the state of running nodes: see underRace")

@@ -11,6 +11,7 @@ import (
 	"github.com/keycustodian/keycustodian/dkek"
 	"github.com/keycustodian/keycustodian/fsm"
 	"github.com/keycustodian/keycustodian/internal/secret"
+	"github.com/keycustodian/keycustodian/internal/testtier"
 	"github.com/keycustodian/keycustodian/node"
 	"github.com/keycustodian/keycustodian/node/internal/clustertest"
 	"github.com/keycustodian/keycustodian/node/nodetest"
@@ -187,6 +188,7 @@ func denied(t *testing.T, c *nodetest.Cluster, id fsm.CeremonyID) {
 // Rows 3 to 15 of the crash table for a reshare from files: it is lost or succeeds, and
 // it can always be opened again.
 func TestCrashInReshareFromFiles(t *testing.T) {
+	testtier.Long(t)
 	t.Parallel()
 	for point, want := range clustertest.AnyCase(t, map[string]fsm.Outcome{
 		"dealt":             fsm.OutcomeLost,

@@ -10,6 +10,7 @@ import (
 
 	"github.com/keycustodian/keycustodian/hsm"
 	"github.com/keycustodian/keycustodian/hsm/soft"
+	"github.com/keycustodian/keycustodian/internal/testtier"
 	"github.com/keycustodian/keycustodian/node"
 	"github.com/keycustodian/keycustodian/node/internal/clustertest"
 	"github.com/keycustodian/keycustodian/node/nodetest"
@@ -43,6 +44,7 @@ func (d *numbered) Unwrap(ctx context.Context, slot hsm.Slot, blob []byte, attri
 // A device that cannot hold two keys at once holds the one that was used last. Upkeep does not evict one
 // for the other.
 func TestKeysThatExcludeEachOther(t *testing.T) {
+	testtier.Long(t)
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
 		devices := make([]*numbered, 2)

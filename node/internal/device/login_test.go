@@ -18,6 +18,7 @@ import (
 	"github.com/keycustodian/keycustodian/fsm"
 	"github.com/keycustodian/keycustodian/hsm"
 	"github.com/keycustodian/keycustodian/hsm/hsmtest"
+	"github.com/keycustodian/keycustodian/internal/testtier"
 	"github.com/keycustodian/keycustodian/node"
 	"github.com/keycustodian/keycustodian/node/api"
 	"github.com/keycustodian/keycustodian/node/internal/clustertest"
@@ -524,6 +525,7 @@ func TestUnblockingByAnEnteredSOPIN(t *testing.T) {
 // A node whose device is missing at its start takes part without it and reports that.
 // When the device is back, the node uses it again within a minute.
 func TestADeviceThatIsAwayAtTheStart(t *testing.T) {
+	testtier.Long(t)
 	t.Parallel()
 	clustertest.SkipUnderRace(t)
 	synctest.Test(t, func(t *testing.T) {

@@ -8,6 +8,7 @@ import (
 	"time"
 
 	"github.com/keycustodian/keycustodian/hsm"
+	"github.com/keycustodian/keycustodian/internal/testtier"
 	"github.com/keycustodian/keycustodian/node/internal/clustertest"
 	"github.com/keycustodian/keycustodian/node/nodetest"
 )
@@ -40,6 +41,7 @@ func TestTheLoadOfASoftwareDeviceIsShown(t *testing.T) {
 
 // The list of devices says which nodes do not answer, and when each node last reported.
 func TestTheListOfDevicesTellsWhoIsSilent(t *testing.T) {
+	testtier.Long(t)
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
 		f := clustertest.Start(t, 3, nodetest.Options{})

@@ -12,6 +12,7 @@ import (
 
 	"github.com/keycustodian/keycustodian/fsm"
 	"github.com/keycustodian/keycustodian/hsm"
+	"github.com/keycustodian/keycustodian/internal/testtier"
 	"github.com/keycustodian/keycustodian/node"
 	"github.com/keycustodian/keycustodian/node/internal/clustertest"
 	"github.com/keycustodian/keycustodian/node/nodetest"
@@ -51,6 +52,7 @@ const failedSignatures = `keycustodian_device_operations_total{failed="true",ope
 // While a device does not answer, the others do all that they can, and hardly anything twice. A second
 // after its return it does its part again.
 func TestADeviceThatComesBackGetsWork(t *testing.T) {
+	testtier.Long(t)
 	t.Parallel()
 	const takes = 30 * time.Millisecond
 	hangs := func(lasts time.Duration) func(*clustertest.Fixture, *nodetest.Member, *slowDevice) {

@@ -19,6 +19,7 @@ import (
 	"github.com/keycustodian/keycustodian/fsm"
 	"github.com/keycustodian/keycustodian/hsm"
 	"github.com/keycustodian/keycustodian/hsm/hsmtest"
+	"github.com/keycustodian/keycustodian/internal/testtier"
 	"github.com/keycustodian/keycustodian/node"
 	"github.com/keycustodian/keycustodian/node/api"
 	"github.com/keycustodian/keycustodian/node/internal/clustertest"
@@ -35,6 +36,7 @@ func equalDevices(n int, takes time.Duration) (devices []*slowDevice) {
 // The other devices do all the work while one makes a key for 20 seconds or is gone. Later it does its
 // part again.
 func TestOthersWorkForADevice(t *testing.T) {
+	testtier.Long(t)
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
 		const takes = 30 * time.Millisecond

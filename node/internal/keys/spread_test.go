@@ -13,6 +13,7 @@ import (
 
 	"github.com/keycustodian/keycustodian/hsm"
 	"github.com/keycustodian/keycustodian/hsm/soft"
+	"github.com/keycustodian/keycustodian/internal/testtier"
 	"github.com/keycustodian/keycustodian/node"
 	remote "github.com/keycustodian/keycustodian/node/client"
 	"github.com/keycustodian/keycustodian/node/internal/clustertest"
@@ -228,6 +229,7 @@ func (f *slowFixture) sign(clients, callers int, named bool, lasts time.Duration
 // Together, the devices sign about as fast as the sum of them, and hardly anything twice. If there are
 // fewer callers than devices, each waits only for its own signature.
 func TestDevicesShareTheWork(t *testing.T) {
+	testtier.Long(t)
 	t.Parallel()
 	const fast, slow = 30 * time.Millisecond, 120 * time.Millisecond
 	equal := []time.Duration{fast, fast, fast, fast, fast}

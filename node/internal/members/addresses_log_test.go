@@ -7,6 +7,7 @@ import (
 	"testing/synctest"
 	"time"
 
+	"github.com/keycustodian/keycustodian/internal/testtier"
 	"github.com/keycustodian/keycustodian/node/internal/clustertest"
 	"github.com/keycustodian/keycustodian/node/nodetest"
 )
@@ -14,6 +15,7 @@ import (
 // A configured address at which no member answers causes one warning. So does a node's
 // new address that the others do not accept. Both are tried again all the time.
 func TestAddressesThatLeadNowhereAreLoggedOnce(t *testing.T) {
+	testtier.Long(t)
 	t.Parallel()
 	noAddressRace(t)
 	synctest.Test(t, func(t *testing.T) {

@@ -9,6 +9,7 @@ import (
 	"testing/synctest"
 	"time"
 
+	"github.com/keycustodian/keycustodian/internal/testtier"
 	"github.com/keycustodian/keycustodian/node/internal/clustertest"
 	"github.com/keycustodian/keycustodian/node/nodetest"
 )
@@ -17,6 +18,7 @@ import (
 // end every member serves again, if each reaches another one; a member that does not is
 // given one current address. KEYCUSTODIAN_SEED repeats a run.
 func TestMembersThatMoveAtRandomFindEachOther(t *testing.T) {
+	testtier.Long(t)
 	t.Parallel()
 	noAddressRace(t)
 	clustertest.NeedsOwnRaft(t) // a host has its own address, which Crash takes down with a member that moved there

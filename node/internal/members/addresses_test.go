@@ -9,6 +9,7 @@ import (
 
 	"github.com/keycustodian/keycustodian/dkek"
 	"github.com/keycustodian/keycustodian/fsm"
+	"github.com/keycustodian/keycustodian/internal/testtier"
 	"github.com/keycustodian/keycustodian/node"
 	"github.com/keycustodian/keycustodian/node/internal/clustertest"
 	"github.com/keycustodian/keycustodian/node/internal/members"
@@ -80,6 +81,7 @@ func noAddressRace(t *testing.T) {
 // Members can stop, move and start in any order. They find each other again if one of
 // them reaches another, or is given one current address.
 func TestMembersThatMovedFindEachOther(t *testing.T) {
+	testtier.Long(t)
 	t.Parallel()
 	noAddressRace(t)
 	for name, order := range map[string]func(moves){

@@ -6,6 +6,7 @@ import (
 	"testing/synctest"
 
 	"github.com/keycustodian/keycustodian/fsm"
+	"github.com/keycustodian/keycustodian/internal/testtier"
 	"github.com/keycustodian/keycustodian/node"
 	"github.com/keycustodian/keycustodian/node/internal/clustertest"
 	"github.com/keycustodian/keycustodian/node/nodetest"
@@ -15,6 +16,7 @@ import (
 // back: the next leader continues the ceremony. For a leader that has a part see
 // TestCrashInCreate.
 func TestLeaderLoss(t *testing.T) {
+	testtier.Long(t)
 	t.Parallel()
 	for _, c := range []struct {
 		ceremony string

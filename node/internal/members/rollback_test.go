@@ -14,6 +14,7 @@ import (
 	"github.com/keycustodian/keycustodian/dkek"
 	"github.com/keycustodian/keycustodian/fsm"
 	"github.com/keycustodian/keycustodian/hsm"
+	"github.com/keycustodian/keycustodian/internal/testtier"
 	"github.com/keycustodian/keycustodian/node"
 	"github.com/keycustodian/keycustodian/node/internal/clustertest"
 	"github.com/keycustodian/keycustodian/node/nodetest"
@@ -158,6 +159,7 @@ func TestAStartDoesNotWaitForWhoIsDown(t *testing.T) {
 
 // Every start asks the other members, and lawful changes never lead to a refusal.
 func TestNoFalseAlarmOfARollback(t *testing.T) {
+	testtier.Long(t)
 	t.Parallel()
 	clustertest.SkipUnderRace(t)
 	clustertest.NeedsOwnRaft(t)
