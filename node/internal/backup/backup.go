@@ -28,8 +28,8 @@ const (
 // Report is what a member tells another one about backups.
 type Report struct {
 	Newest *Record `cbor:"1,keyasint,omitempty"`
-	// Trouble says why the member's last scheduled backup failed.
-	Trouble string `cbor:"2,keyasint,omitempty"`
+	// LastError says why the member's last scheduled backup failed.
+	LastError string `cbor:"2,keyasint,omitempty"`
 }
 
 // Backups makes this node's backups, and knows of the others'.
@@ -42,20 +42,20 @@ type Backups struct {
 
 	newest *exchange.Record[*Record, Report] // nil in it: none is known
 
-	mu      sync.Mutex
-	trouble map[dkek.NodeID]string
+	mu        sync.Mutex
+	lastError map[dkek.NodeID]string
 }
 
 // New returns the backups of a node. It reads no file and starts nothing.
 func New(n *local.Node, schedule Schedule) *Backups {
 	names := exchange.Names{File: recordFile, Method: Method, Subject: "backup: the record of the newest backup"}
-	return &Backups{node: n, schedule: schedule, newest: exchange.New[*Record, Report](n, names), trouble: map[dkek.NodeID]string{}}
+	return &Backups{node: n, schedule: schedule, newest: exchange.New[*Record, Report](n, names), lastError: map[dkek.NodeID]string{}}
 }
 
 // Start answers the members, asks them, and follows the schedule, until the node ends.
 func (b *Backups) Start(m *local.Membership) {
 	n := b.node
-	b.newest.Start(func(r *Record) Report { return Report{r.forMembers(n.View()), b.Trouble(n.ID())} })
+	b.newest.Start(func(r *Record) Report { return Report{r.forMembers(n.View()), b.LastError(n.ID())} })
 	n.RunOnChange(nil, exchange.Interval, func(ctx context.Context) { b.Refresh(ctx, n.View()) })
 	if b.schedule.Dir != "" {
 		n.RunOnChange(m.State.Watch(fsm.TableMembers, fsm.TableCluster, fsm.TableRules), min(exchange.Interval, b.schedule.Every), b.follow)
@@ -102,7 +102,7 @@ func (b *Backups) note(r *Record) {
 // status says that it does not answer, and an older one has no schedule.
 func (b *Backups) Refresh(ctx context.Context, view *fsm.View) {
 	b.newest.Ask(ctx, view, func(from dkek.NodeID, said Report, _ error) {
-		b.setTrouble(from, said.Trouble)
+		b.setLastError(from, said.LastError)
 		if said.Newest != nil && b.possible(said.Newest) {
 			b.note(said.Newest)
 		}
@@ -117,17 +117,17 @@ func (b *Backups) possible(r *Record) bool {
 	return ok && r.Incarnation <= cluster.Incarnation && r.Index <= view.Index() && !exchange.InFuture(b.node, r.Time)
 }
 
-func (b *Backups) setTrouble(id dkek.NodeID, text string) {
+func (b *Backups) setLastError(id dkek.NodeID, text string) {
 	b.mu.Lock()
 	defer b.mu.Unlock()
-	b.trouble[id] = api.OneLine(fmt.Sprintf("%.400s", text))
+	b.lastError[id] = api.OneLine(fmt.Sprintf("%.400s", text))
 }
 
-// Trouble says why the last scheduled backup of a member failed. It is empty if none did.
-func (b *Backups) Trouble(id dkek.NodeID) string {
+// LastError says why the last scheduled backup of a member failed. It is empty if none did.
+func (b *Backups) LastError(id dkek.NodeID) string {
 	b.mu.Lock()
 	defer b.mu.Unlock()
-	return b.trouble[id]
+	return b.lastError[id]
 }
 
 // Newest describes the newest backup that this node knows of. It is nil if there is none.

@@ -33,14 +33,14 @@ func (b *Backups) follow(ctx context.Context) {
 	if !b.node.Confirmed() {
 		return
 	}
-	trouble := ""
+	lastError := ""
 	if err := b.writeIfDue(ctx); err != nil && ctx.Err() == nil {
-		trouble = err.Error()
-		if b.Trouble(b.node.ID()) == "" {
+		lastError = err.Error()
+		if b.LastError(b.node.ID()) == "" {
 			b.node.Logger().Error("backup: a scheduled backup failed, and is tried again", "reason", err)
 		}
 	}
-	b.setTrouble(b.node.ID(), trouble)
+	b.setLastError(b.node.ID(), lastError)
 }
 
 func (b *Backups) writeIfDue(ctx context.Context) error {

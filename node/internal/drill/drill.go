@@ -65,14 +65,14 @@ type Report struct {
 	History History `cbor:"1,keyasint"`
 	// Every is the member's time between drills, in seconds; 0 if it has no schedule.
 	Every uint32 `cbor:"2,keyasint,omitempty"`
-	// Trouble says why the member cannot open the drill that is due.
-	Trouble string `cbor:"3,keyasint,omitempty"`
+	// LastError says why the member cannot open the drill that is due.
+	LastError string `cbor:"3,keyasint,omitempty"`
 }
 
 // schedule is a member's schedule, as the member last reported it.
 type schedule struct {
-	every   time.Duration // 0: it has none
-	trouble string
+	every     time.Duration // 0: it has none
+	lastError string
 }
 
 // Drills knows the last drills and the members' schedules, and follows this node's schedule.
@@ -101,7 +101,7 @@ func (d *Drills) Start(m *local.Membership, ceremonies *ceremony.Ceremonies) {
 	d.history.Start(func(h History) Report {
 		d.mu.Lock()
 		defer d.mu.Unlock()
-		return Report{h, uint32(d.every / time.Second), d.schedules[n.ID()].trouble}
+		return Report{h, uint32(d.every / time.Second), d.schedules[n.ID()].lastError}
 	})
 	d.setSchedule(n.ID(), schedule{every: d.every})
 	n.RunOnChange(m.State.Watch(fsm.TableCeremonies), exchange.Interval, func(context.Context) { d.read(n.View()) })
@@ -180,7 +180,7 @@ func (d *Drills) started() bool {
 
 func (d *Drills) hear(view *fsm.View, from dkek.NodeID, said Report) {
 	clean := func(s string) string { return text.Clip(api.OneLine(s), maxText) }
-	d.setSchedule(from, schedule{time.Duration(said.Every) * time.Second, clean(said.Trouble)})
+	d.setSchedule(from, schedule{time.Duration(said.Every) * time.Second, clean(said.LastError)})
 	cluster, ok := view.Cluster()
 	if !ok {
 		return

@@ -88,10 +88,10 @@ func (d *Drills) follow(ctx context.Context) {
 	d.withdrawIfNeedless(step)
 	now := schedule{every: d.every}
 	if err := d.openIfDue(step); err != nil && ctx.Err() == nil {
-		now.trouble = api.Plain(err.Error())
+		now.lastError = api.Plain(err.Error())
 	}
-	if former := d.setSchedule(d.node.ID(), now); now.trouble != "" && former.trouble == "" {
-		d.node.Logger().Warn("drill: a drill is due and cannot be opened: it is tried again", "reason", now.trouble)
+	if former := d.setSchedule(d.node.ID(), now); now.lastError != "" && former.lastError == "" {
+		d.node.Logger().Warn("drill: a drill is due and cannot be opened: it is tried again", "reason", now.lastError)
 	}
 }
 

@@ -17,7 +17,7 @@ func (d *Drills) Status(view *fsm.View) (shown api.Drills, warning string) {
 	if r := history.Succeeded; r != nil {
 		shown.Last = &api.Drill{Ceremony: r.Ceremony.String(), At: local.LogTime(r.Time), Node: local.MemberName(view, r.Node), Epoch: r.Epoch, Detail: r.Detail}
 	}
-	every, nodes, troubles := d.scheduled(view)
+	every, nodes, failures := d.scheduled(view)
 	shown.EverySeconds, shown.Nodes = int64(every/time.Second), nodes
 	row, scheduled := openDrill(view)
 	if scheduled && !d.node.Reachable(row.Recipients[0]) {
@@ -42,8 +42,8 @@ func (d *Drills) Status(view *fsm.View) (shown api.Drills, warning string) {
 	case now.Before(next):
 		ended := history.Ended
 		warning += fmt.Sprintf(". Drill %s ended as %s (%s), so the next is opened at %s. To run one now: nodectl dkek drill", ended.Ceremony, ended.Outcome, ended.Detail, when(next))
-	case len(troubles) > 0:
-		warning += ". " + strings.Join(troubles, ". ") + ". To run one at another node: nodectl dkek drill --node NODE"
+	case len(failures) > 0:
+		warning += ". " + strings.Join(failures, ". ") + ". To run one at another node: nodectl dkek drill --node NODE"
 	default:
 		warning += ". A node opens it within a minute, or: nodectl dkek drill"
 	}
@@ -52,7 +52,7 @@ func (d *Drills) Status(view *fsm.View) (shown api.Drills, warning string) {
 
 // scheduled returns the shortest time between drills that a member has, the members that have one, and
 // why they cannot open a drill.
-func (d *Drills) scheduled(view *fsm.View) (every time.Duration, nodes, troubles []string) {
+func (d *Drills) scheduled(view *fsm.View) (every time.Duration, nodes, failures []string) {
 	for _, m := range local.MembersByName(view) {
 		d.mu.Lock()
 		s := d.schedules[m.ID]
@@ -64,11 +64,11 @@ func (d *Drills) scheduled(view *fsm.View) (every time.Duration, nodes, troubles
 			every = s.every
 		}
 		if !d.node.Reachable(m.ID) {
-			s.trouble = "it does not answer"
+			s.lastError = "it does not answer"
 		}
-		if s.trouble != "" {
-			troubles = append(troubles, m.Name+" cannot open it: "+s.trouble)
+		if s.lastError != "" {
+			failures = append(failures, m.Name+" cannot open it: "+s.lastError)
 		}
 	}
-	return every, nodes, troubles
+	return every, nodes, failures
 }

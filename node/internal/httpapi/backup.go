@@ -53,7 +53,7 @@ func (s *Server) backupWarnings(w *warnings, view *fsm.View, newest *api.Backup)
 		w.add(api.TopicBackup, true, "make a backup now (nodectl cluster backup): the newest one, of %s, is from before %s", newest.At.Format(time.RFC3339), strings.Join(newest.Before, ", and before "))
 	}
 	for _, m := range local.MembersByName(view) {
-		failure := s.parts.Backups.Trouble(m.ID)
+		failure := s.parts.Backups.LastError(m.ID)
 		w.add(api.TopicBackup, failure != "", "%s writes no scheduled backups, and tries again each minute: %s", m.Name, failure)
 	}
 }

@@ -157,6 +157,7 @@ func (n *Node) Self() Caller {
 	return Caller{Kind: CallerSelf, Fingerprint: n.Fingerprint(), Name: n.config.Name}
 }
 
+// Now returns the time of the node's configured clock.
 func (n *Node) Now() time.Time { return n.config.Clock() }
 
 // Run starts a loop that ends with the node.
@@ -217,6 +218,7 @@ func PlainAddress(addr string) string {
 // the other members tell it nothing.
 const RemovedFile = "removed"
 
+// RemovedAt returns the error, matching [replog.ErrRemoved], of a node that was removed at this log index.
 func RemovedAt(index string) error {
 	return fmt.Errorf("node: %w (log index %s)", replog.ErrRemoved, index)
 }

@@ -246,8 +246,8 @@ type signing struct {
 	signature []byte
 }
 
-func (h *history) linearizable(patience time.Duration) porcupine.CheckResult {
-	return porcupine.CheckOperationsTimeout(keyModel(), h.acts, patience)
+func (h *history) linearizable(timeout time.Duration) porcupine.CheckResult {
+	return porcupine.CheckOperationsTimeout(keyModel(), h.acts, timeout)
 }
 
 // describe returns the history as text, in the order of the calls.
