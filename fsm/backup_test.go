@@ -29,7 +29,8 @@ func TestABackupIsTheState(t *testing.T) {
 	}
 	view := l.machine.State()
 	row, _ := view.Cluster()
-	if b.Machine.Digest() != view.Digest() || b.Index != view.Index() || b.Cluster != row.ID || b.Incarnation != row.Incarnation || b.Time != l.now || b.Node != l.nodes[0].id {
+	if b.Machine.Digest() != view.Digest() || b.Index != view.Index() || b.Cluster != row.ID ||
+		b.Incarnation != row.Incarnation || b.Time != l.now || b.Node != l.nodes[0].id {
 		t.Errorf("got %+v", b.BackupStatement)
 	}
 	if !b.HasSet(row.Operators) {

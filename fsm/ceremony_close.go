@@ -173,7 +173,8 @@ func (t *txn) succeeded(c *Ceremony) *Error {
 			return refuse(WrongState, "sharing %d.%d is %s: dealings or acknowledgements are missing", sharing.Plan.Epoch, sharing.Plan.Attempt, sharing.Status)
 		}
 		if !sharing.proven() {
-			return refuse(WrongState, "sharing %d.%d is not proven: devices have not reported quorums with every holder", sharing.Plan.Epoch, sharing.Plan.Attempt)
+			return refuse(WrongState, "sharing %d.%d is not proven: devices have not reported quorums with every holder",
+				sharing.Plan.Epoch, sharing.Plan.Attempt)
 		}
 		for _, id := range c.Recipients {
 			// At a create, each node's own device must be ready. At a reshare, a
@@ -289,6 +290,7 @@ func (t *txn) endOvertaken(s *SharingRow) {
 		if ok && source.Status == SharingSuperseded && t.succeeded(c) == nil {
 			continue
 		}
-		t.closeCeremony(c, OutcomeVoid, fmt.Sprintf("it takes shares of epoch %d, and those of epoch %d came into force: open it again", o.Source.Epoch, s.Plan.Epoch))
+		t.closeCeremony(c, OutcomeVoid,
+			fmt.Sprintf("it takes shares of epoch %d, and those of epoch %d came into force: open it again", o.Source.Epoch, s.Plan.Epoch))
 	}
 }

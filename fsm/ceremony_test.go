@@ -62,7 +62,9 @@ func TestOpenIsCheckedWhole(t *testing.T) {
 		{"no recipient", fsm.BadRequest, a, a, with(func(o *fsm.Open) { o.Recipients = nil })},
 		{"two recipients", fsm.BadRequest, a, a, with(func(o *fsm.Open) { l.addRecipients(o, a, b) })},
 		{"recipient who is no member", fsm.NotAllowed, a, a, with(func(o *fsm.Open) { l.addRecipients(o, newPerson("stranger")) })},
-		{"recipient signed by another", fsm.NotAllowed, a, a, with(func(o *fsm.Open) { o.Recipients = []fsm.Signed{l.sign(a, fsm.DomainRecipient, l.recipient(o, b))} })},
+		{"recipient signed by another", fsm.NotAllowed, a, a, with(func(o *fsm.Open) {
+			o.Recipients = []fsm.Signed{l.sign(a, fsm.DomainRecipient, l.recipient(o, b))}
+		})},
 		{"recipient with a stranger's key", fsm.NotAllowed, a, a, with(func(o *fsm.Open) {
 			evil := newPerson("evil")
 			evil.id = b.id
@@ -134,7 +136,9 @@ func TestCreateIsCheckedWhole(t *testing.T) {
 		{"an import with share files for one dealer", fsm.BadRequest, a, a, imported(func(o *fsm.Open) { o.Files = o.Files[:1] })},
 		{"an import with no file for a dealer", fsm.BadRequest, a, a, imported(func(o *fsm.Open) { o.Files[1] = 0 })},
 		{"an import with more files than one dealer takes", fsm.BadRequest, a, a, imported(func(o *fsm.Open) { o.Files[1] = fsm.MaxShareFiles + 1 })},
-		{"an import by a stranger", fsm.NotAllowed, a, a, imported(func(o *fsm.Open) { o.Plan.Dealers, o.Files = []dkek.Holder{newPerson("stranger").holder()}, []int{2} })},
+		{"an import by a stranger", fsm.NotAllowed, a, a, imported(func(o *fsm.Open) {
+			o.Plan.Dealers, o.Files = []dkek.Holder{newPerson("stranger").holder()}, []int{2}
+		})},
 		{"provision of nothing", fsm.Conflict, a, a, func() fsm.Body {
 			o := l.open(fsm.CeremonyProvision, a)
 			l.addRecipients(o, a)
@@ -184,11 +188,16 @@ func TestCreateStepByStep(t *testing.T) {
 	l.self(a, l.dealingRecord(o, a)) // a repetition changes nothing
 	other := dealing(o.Plan, a.id)
 	other.Commitments[0][0]++
-	l.refused(fsm.Conflict, a, a, &fsm.DealingRecord{Signed: l.sign(a, fsm.DomainDealing, &fsm.DealingStatement{Cluster: cluster, Ceremony: o.Ceremony, Plan: o.Plan.Hash(), Dealing: other})})
+	l.refused(fsm.Conflict, a, a, &fsm.DealingRecord{
+		Signed: l.sign(a, fsm.DomainDealing, &fsm.DealingStatement{Cluster: cluster, Ceremony: o.Ceremony, Plan: o.Plan.Hash(), Dealing: other}),
+	})
 	other = dealing(o.Plan, b.id)
 	other.X[0] = 0
-	l.refused(fsm.BadRequest, b, b, &fsm.DealingRecord{Signed: l.sign(b, fsm.DomainDealing, &fsm.DealingStatement{Cluster: cluster, Ceremony: o.Ceremony, Plan: o.Plan.Hash(), Dealing: other})})
-	l.refused(fsm.NotAllowed, a, a, &fsm.DealingRecord{Signed: l.sign(a, fsm.DomainDealing, &fsm.DealingStatement{Cluster: cluster, Ceremony: o.Ceremony, Plan: o.Plan.Hash(), Dealing: dealing(o.Plan, b.id)})})
+	l.refused(fsm.BadRequest, b, b, &fsm.DealingRecord{
+		Signed: l.sign(b, fsm.DomainDealing, &fsm.DealingStatement{Cluster: cluster, Ceremony: o.Ceremony, Plan: o.Plan.Hash(), Dealing: other}),
+	})
+	l.refused(fsm.NotAllowed, a, a, &fsm.DealingRecord{Signed: l.sign(a, fsm.DomainDealing,
+		&fsm.DealingStatement{Cluster: cluster, Ceremony: o.Ceremony, Plan: o.Plan.Hash(), Dealing: dealing(o.Plan, b.id)})})
 	l.self(c, l.dealingRecord(o, c))
 	l.refused(fsm.Conflict, a, a, l.ack(o, a)) // not all have dealt
 	l.self(b, l.dealingRecord(o, b))
@@ -295,7 +304,9 @@ func TestWhoMayCloseAndHow(t *testing.T) {
 		{"denied by a node", fsm.BadRequest, a, a, func() fsm.Body { return l.close(o, a, fsm.OutcomeDenied) }},
 		{"opened again", fsm.BadRequest, a, a, func() fsm.Body { return l.close(o, a, fsm.OutcomeOpen) }},
 		{"signed by another", fsm.NotAllowed, a, a, func() fsm.Body {
-			return &fsm.CeremonyClose{Signed: l.sign(c, fsm.DomainClose, &fsm.CloseStatement{Cluster: cluster, Ceremony: o.Ceremony, Node: a.id, Outcome: fsm.OutcomeFailed})}
+			return &fsm.CeremonyClose{
+				Signed: l.sign(c, fsm.DomainClose, &fsm.CloseStatement{Cluster: cluster, Ceremony: o.Ceremony, Node: a.id, Outcome: fsm.OutcomeFailed}),
+			}
 		}},
 	})
 	source, _ := l.machine.State().Proven()

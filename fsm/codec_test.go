@@ -100,7 +100,8 @@ func TestEncodeRefusesOversize(t *testing.T) {
 // any build. It is skipped, and a later command is applied.
 func TestUnreadableEntryIsPassedOver(t *testing.T) {
 	for name, bad := range map[string][]byte{
-		"unknown kind": {1, 99, 0xa0}, "unknown format": {9, 9}, "damaged": {1, byte(fsm.KindCover), 0xff}, "empty": {}, "too large": make([]byte, fsm.MaxCommand+1),
+		"unknown kind": {1, 99, 0xa0}, "unknown format": {9, 9}, "damaged": {1, byte(fsm.KindCover), 0xff},
+		"empty": {}, "too large": make([]byte, fsm.MaxCommand+1),
 	} {
 		l := ready(t, 1)
 		before := l.machine.Digest()

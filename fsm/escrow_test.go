@@ -94,7 +94,9 @@ func TestEscrowStepByStep(t *testing.T) {
 		{"dealt otherwise", fsm.Conflict, q, q, func() fsm.Body {
 			d := dealing(&o.Escrow.Plan, q.id)
 			slices.Reverse(d.X)
-			return &fsm.DealingRecord{Signed: l.sign(q, fsm.DomainDealing, &fsm.DealingStatement{Cluster: cluster, Ceremony: o.Ceremony, Plan: o.Escrow.Plan.Hash(), Dealing: d})}
+			return &fsm.DealingRecord{
+				Signed: l.sign(q, fsm.DomainDealing, &fsm.DealingStatement{Cluster: cluster, Ceremony: o.Ceremony, Plan: o.Escrow.Plan.Hash(), Dealing: d}),
+			}
 		}},
 	})
 	if row().Escrowed(o) != nil {
@@ -151,7 +153,9 @@ func TestEscrowIsCheckedWhole(t *testing.T) {
 		{"no people", fsm.BadRequest, a, a, with(func(o *fsm.Open) { o.Escrow = nil })},
 		{"one person left out", fsm.BadRequest, a, a, with(func(o *fsm.Open) { o.Escrow.People = o.Escrow.People[1:] })},
 		{"one person is enough", fsm.BadRequest, a, a, with(func(o *fsm.Open) { o.Escrow.Plan.Threshold, o.Escrow.Plan.Origin = 1, dkek.Single })},
-		{"another recipient than the plan's", fsm.BadRequest, a, a, with(func(o *fsm.Open) { o.Escrow.People[0].Recipient = "age1" + strings.Repeat("m", 58) })},
+		{"another recipient than the plan's", fsm.BadRequest, a, a, with(func(o *fsm.Open) {
+			o.Escrow.People[0].Recipient = "age1" + strings.Repeat("m", 58)
+		})},
 		{"no recipient", fsm.BadRequest, a, a, with(func(o *fsm.Open) { o.Escrow.People[0].Recipient = "alice@example.org" })},
 		{"another ceremony's people", fsm.BadRequest, a, a, with(func(o *fsm.Open) { o.Ceremony[0]++ })},
 		{"a writer that is no member", fsm.NotAllowed, a, a, with(func(o *fsm.Open) { o.Escrow.People[0].Writer = stranger.id })},

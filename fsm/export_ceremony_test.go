@@ -57,7 +57,9 @@ func TestExportStepByStep(t *testing.T) {
 	l.self(p, exports(o, p)) // a repetition changes nothing
 	l.refusals([]refusal{
 		{"signed by another", fsm.NotAllowed, p, p, func() fsm.Body {
-			return &fsm.FileWritten{Signed: l.sign(q, fsm.DomainFile, &fsm.FileStatement{Cluster: cluster, Ceremony: o.Ceremony, Node: p.id, File: dkek.Hash{1}})}
+			return &fsm.FileWritten{
+				Signed: l.sign(q, fsm.DomainFile, &fsm.FileStatement{Cluster: cluster, Ceremony: o.Ceremony, Node: p.id, File: dkek.Hash{1}}),
+			}
 		}},
 		{"a file without a hash", fsm.BadRequest, p, p, func() fsm.Body {
 			return &fsm.FileWritten{Signed: l.sign(p, fsm.DomainFile, &fsm.FileStatement{Cluster: cluster, Ceremony: o.Ceremony, Node: p.id})}

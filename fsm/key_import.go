@@ -67,7 +67,8 @@ func (b *KeyImport) commit(t *txn, target func(*txn) (*Key, *Error), adopted boo
 		return Value{}, err
 	}
 	if known, name := t.knownKey(&b.Material, &b.Import); known != nil {
-		return Value{}, refuse(Exists, "this key is %s, which is %s: a key is imported once, and one that was destroyed stays destroyed", versionName(name, known.N), known.State)
+		return Value{}, refuse(Exists, "this key is %s, which is %s: a key is imported once, and one that was destroyed stays destroyed",
+			versionName(name, known.N), known.State)
 	}
 	if err := t.notAborted(); err != nil {
 		return Value{}, err
@@ -80,7 +81,9 @@ func (b *KeyImport) commit(t *txn, target func(*txn) (*Key, *Error), adopted boo
 	if adopted {
 		detail += ", adopted"
 	}
-	t.put(&Version{Key: key.ID, N: b.Version, State: state, Request: t.command.Request, Created: t.now, Material: b.Material, Imported: &b.Import, Adopted: adopted})
+	t.put(&Version{
+		Key: key.ID, N: b.Version, State: state, Request: t.command.Request, Created: t.now, Material: b.Material, Imported: &b.Import, Adopted: adopted,
+	})
 	t.cover(VersionRef{Key: key.ID, N: b.Version}, b.Material.Maker) // the maker's device holds it
 	t.audit("key import", versionName(b.Name, b.Version), detail)
 	return Value{Number: b.Version}, nil
@@ -133,7 +136,8 @@ func (v *View) mayFollow(key *Key) *Error {
 	case !ok || newest.State != Enabled && newest.State != Disabled:
 		return refuse(WrongState, "key %s is deleted", key.Name)
 	case !newest.Foreign():
-		return refuse(WrongState, "%s was made in this cluster, and an import cannot replace it: import the key under a name of its own", versionName(key.Name, key.Newest))
+		return refuse(WrongState, "%s was made in this cluster, and an import cannot replace it: import the key under a name of its own",
+			versionName(key.Name, key.Newest))
 	}
 	return nil
 }

@@ -24,7 +24,9 @@ func TestKeyImport(t *testing.T) {
 	a, b := l.nodes[0], l.nodes[1]
 	pair := newPerson("estate")
 	user := newPerson("user")
-	l.must(l.alice, a, &fsm.ClientAdd{Name: "user", Fingerprint: user.fingerprint(), Role: fsm.RoleUser, Prefixes: []string{""}, Verbs: fsm.Create | fsm.Rotate | fsm.Manage})
+	l.must(l.alice, a, &fsm.ClientAdd{
+		Name: "user", Fingerprint: user.fingerprint(), Role: fsm.RoleUser, Prefixes: []string{""}, Verbs: fsm.Create | fsm.Rotate | fsm.Manage,
+	})
 	with := func(change func(*fsm.KeyImport)) func() fsm.Body {
 		return func() fsm.Body { c := l.importOf("k", pair); change(c); return c }
 	}

@@ -84,7 +84,9 @@ func TestPublicKeysOfEachType(t *testing.T) {
 	a := l.init(fsm.Policy{Legacy: []hsm.KeyType{hsm.ECDSAP192, hsm.RSA1024}})
 	l.createDKEK(1)
 	publics := map[hsm.KeyType][]byte{}
-	for keyType, curve := range map[hsm.KeyType]elliptic.Curve{hsm.ECDSAP224: elliptic.P224(), hsm.ECDSAP256: elliptic.P256(), hsm.ECDSAP384: elliptic.P384(), hsm.ECDSAP521: elliptic.P521()} {
+	for keyType, curve := range map[hsm.KeyType]elliptic.Curve{
+		hsm.ECDSAP224: elliptic.P224(), hsm.ECDSAP256: elliptic.P256(), hsm.ECDSAP384: elliptic.P384(), hsm.ECDSAP521: elliptic.P521(),
+	} {
 		key, err := ecdsa.GenerateKey(curve, rand.Reader)
 		if err != nil {
 			t.Fatal(err)
@@ -121,7 +123,8 @@ func TestWhoMayDoWhat(t *testing.T) {
 	l := ready(t, 2)
 	a, b := l.nodes[0], l.nodes[1]
 	user, auditor := newPerson("user"), newPerson("auditor")
-	l.must(l.alice, a, &fsm.ClientAdd{Name: "user", Fingerprint: user.fingerprint(), Role: fsm.RoleUser, Prefixes: []string{"app/"}, Verbs: fsm.Create | fsm.Sign})
+	l.must(l.alice, a,
+		&fsm.ClientAdd{Name: "user", Fingerprint: user.fingerprint(), Role: fsm.RoleUser, Prefixes: []string{"app/"}, Verbs: fsm.Create | fsm.Sign})
 	l.must(l.alice, a, &fsm.ClientAdd{Name: "auditor", Fingerprint: auditor.fingerprint(), Role: fsm.RoleAuditor})
 	l.must(user, a, l.keyCreate("app/k"))
 	own := l.keyCreate("app/named")

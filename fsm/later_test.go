@@ -43,7 +43,8 @@ func TestABackupFollowsLaterChanges(t *testing.T) {
 	}
 	row, _ := now.Machine.State().Cluster()
 	member, _ := now.Machine.State().Member(b.id)
-	if len(added.Governs) != 1 || len(added.Rotations) != 2 || row.Policy.Copies != 2 || row.Operators.Approvals != 2 || now.Sets[len(now.Sets)-1].Digest() != row.Operators.Digest() || member.Fingerprint != l.nodes[1].fingerprint() {
+	if len(added.Governs) != 1 || len(added.Rotations) != 2 || row.Policy.Copies != 2 || row.Operators.Approvals != 2 ||
+		now.Sets[len(now.Sets)-1].Digest() != row.Operators.Digest() || member.Fingerprint != l.nodes[1].fingerprint() {
 		t.Errorf("added %d and %d, cluster %+v, member %+v", len(added.Governs), len(added.Rotations), row, member)
 	}
 	if before.Machine.Digest() != digest || len(before.Sets) != 1 {
@@ -102,9 +103,11 @@ func TestABackupFollowsNoForgedChange(t *testing.T) {
 	next := newPerson("next")
 	for name, signed := range map[string]fsm.Signed{
 		"signed by another member": l.sign(a, fsm.DomainRotate, &fsm.RotateStatement{Cluster: cluster, Node: b.id, Old: b.fingerprint(), Public: next.public}),
-		"of another cluster":       l.sign(b, fsm.DomainRotate, &fsm.RotateStatement{Cluster: [16]byte{9}, Node: b.id, Old: b.fingerprint(), Public: next.public}),
-		"of another node":          l.sign(b, fsm.DomainRotate, &fsm.RotateStatement{Cluster: cluster, Node: a.id, Old: b.fingerprint(), Public: next.public}),
-		"to an operator's key":     l.sign(b, fsm.DomainRotate, &fsm.RotateStatement{Cluster: cluster, Node: b.id, Old: b.fingerprint(), Public: l.alice.public}),
+		"of another cluster": l.sign(b, fsm.DomainRotate,
+			&fsm.RotateStatement{Cluster: [16]byte{9}, Node: b.id, Old: b.fingerprint(), Public: next.public}),
+		"of another node": l.sign(b, fsm.DomainRotate, &fsm.RotateStatement{Cluster: cluster, Node: a.id, Old: b.fingerprint(), Public: next.public}),
+		"to an operator's key": l.sign(b, fsm.DomainRotate,
+			&fsm.RotateStatement{Cluster: cluster, Node: b.id, Old: b.fingerprint(), Public: l.alice.public}),
 	} {
 		now, added, err := before.Follow(&fsm.Later{Rotations: []fsm.Signed{signed}}, a.id)
 		if err != nil || len(added.Rotations) != 0 || now.Machine.Digest() != before.Machine.Digest() {

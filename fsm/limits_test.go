@@ -160,8 +160,10 @@ func TestTablesHaveAMaximum(t *testing.T) {
 	l.refused(fsm.BadRequest, a, a, many)
 	l.refused(fsm.BadRequest, a, a, &fsm.Cover{Node: a.id, Serial: "node-a-device"})
 	l.refused(fsm.BadRequest, l.alice, a, &fsm.MemberRemove{Node: l.nodes[1].id, Reason: strings.Repeat("r", fsm.MaxReason+1)})
-	l.refused(fsm.BadRequest, l.alice, a, &fsm.ClientAdd{Name: strings.Repeat("n", fsm.MaxMemberName+1), Fingerprint: dkek.Fingerprint{1}, Role: fsm.RoleAuditor})
-	l.refused(fsm.TooMany, l.alice, a, &fsm.ClientAdd{Name: "many", Fingerprint: dkek.Fingerprint{1}, Role: fsm.RoleUser, Verbs: 1, Prefixes: make([]string, fsm.MaxPrefixes+1)})
+	l.refused(fsm.BadRequest, l.alice, a,
+		&fsm.ClientAdd{Name: strings.Repeat("n", fsm.MaxMemberName+1), Fingerprint: dkek.Fingerprint{1}, Role: fsm.RoleAuditor})
+	l.refused(fsm.TooMany, l.alice, a,
+		&fsm.ClientAdd{Name: "many", Fingerprint: dkek.Fingerprint{1}, Role: fsm.RoleUser, Verbs: 1, Prefixes: make([]string, fsm.MaxPrefixes+1)})
 	l.refused(fsm.BadRequest, a, a, &fsm.MemberAddress{Node: a.id, Addr: strings.Repeat("h", fsm.MaxAddress) + ":1"})
 }
 

@@ -53,7 +53,8 @@ func (t *txn) enoughHoldersWithout(m *Member) *Error {
 		}
 	}
 	if remain < proven.Plan.Threshold {
-		return refuse(WrongState, "without %s only %d holders of epoch %d would remain and %d are needed: reshare to the others first", m.Name, remain, proven.Plan.Epoch, proven.Plan.Threshold)
+		return refuse(WrongState, "without %s only %d holders of epoch %d would remain and %d are needed: reshare to the others first",
+			m.Name, remain, proven.Plan.Epoch, proven.Plan.Threshold)
 	}
 	return nil
 }

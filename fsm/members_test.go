@@ -179,7 +179,9 @@ func TestMembersSpeakForThemselvesOnly(t *testing.T) {
 			return &fsm.MemberReport{Node: b.id, ReadsTo: fsm.CommandVersion, Device: &fsm.Device{Kind: "soft"}}
 		}},
 		{"device with too many kinds of blob", fsm.BadRequest, b, b, func() fsm.Body {
-			return &fsm.MemberReport{Node: b.id, ReadsTo: fsm.CommandVersion, Device: &fsm.Device{Kind: "soft", Serial: "x", BlobKinds: make([]string, fsm.MaxBlobKinds+1)}}
+			return &fsm.MemberReport{
+				Node: b.id, ReadsTo: fsm.CommandVersion, Device: &fsm.Device{Kind: "soft", Serial: "x", BlobKinds: make([]string, fsm.MaxBlobKinds+1)},
+			}
 		}},
 		{"older than the cluster", fsm.WrongState, b, b, func() fsm.Body { return &fsm.MemberReport{Node: b.id} }},
 	})

@@ -18,10 +18,12 @@ import (
 
 // walked are the models that the random walks use.
 var walked = map[string]model.Ceremonies{
-	"reshares":                         {Nodes: 5, Holders: 3, Sharings: 2, Drills: true, Restarts: true, Losses: 3, Removals: 2},
-	"a restore, and drills that prove": {Nodes: 5, Holders: 3, Sharings: 2, Drills: true, WithoutDevice: model.NodesOf(1), Backups: true, Losses: 1, Removals: 1},
-	"provisions and their reshares":    {Nodes: 4, Holders: 3, Sharings: 2, To: []model.Nodes{model.First(3), model.First(4)}, Provisions: true, Restarts: true, Rotations: true, Losses: 1, Removals: 1},
-	"a create, files and new keys":     {Nodes: 4, Sharings: 3, Drills: true, Restarts: true, Losses: 2, Removals: 1, FromFiles: true, Rotations: true},
+	"reshares": {Nodes: 5, Holders: 3, Sharings: 2, Drills: true, Restarts: true, Losses: 3, Removals: 2},
+	"a restore, and drills that prove": {Nodes: 5, Holders: 3, Sharings: 2, Drills: true,
+		WithoutDevice: model.NodesOf(1), Backups: true, Losses: 1, Removals: 1},
+	"provisions and their reshares": {Nodes: 4, Holders: 3, Sharings: 2, To: []model.Nodes{model.First(3), model.First(4)},
+		Provisions: true, Restarts: true, Rotations: true, Losses: 1, Removals: 1},
+	"a create, files and new keys": {Nodes: 4, Sharings: 3, Drills: true, Restarts: true, Losses: 2, Removals: 1, FromFiles: true, Rotations: true},
 }
 
 // On random walks, the state machine must do the same as the model of key sharing.
@@ -325,7 +327,8 @@ func (f *follower) end(a model.Action, o *fsm.Open, p person) {
 	switch {
 	case a.Outcome == model.LostKey:
 		f.self(p, f.close(o, p, fsm.OutcomeLost))
-	case a.Outcome == model.Denied, a.Outcome == model.Expired && (a.Ceremony == model.Drill || a.Ceremony == model.Provision): // if the log's time moved on, a reshare would expire too
+	case a.Outcome == model.Denied, a.Outcome == model.Expired && (a.Ceremony == model.Drill || a.Ceremony == model.Provision):
+		// if the log's time moved on, a reshare would expire too
 		f.must(f.bob, by, &fsm.CeremonyDeny{Ceremony: o.Ceremony, Denial: f.approval(o, f.bob, fsm.DomainDeny)})
 	case a.Outcome == model.Expired:
 		f.now = max(f.now, o.Expires+1)
@@ -379,7 +382,8 @@ func (f *follower) compare() string {
 		}
 	}
 	proven, ok := view.Proven()
-	if inForce := s.Sharings[s.InForce]; ok != s.HasDKEK() || ok && (proven.Plan.Epoch != uint64(inForce.Epoch) || proven.Plan.Attempt != uint64(inForce.Attempt)) {
+	if inForce := s.Sharings[s.InForce]; ok != s.HasDKEK() ||
+		ok && (proven.Plan.Epoch != uint64(inForce.Epoch) || proven.Plan.Attempt != uint64(inForce.Attempt)) {
 		return "another sharing is in force in the model"
 	}
 	if cluster, _ := view.Cluster(); (cluster.ReshareDue != "") != s.Due {

@@ -109,7 +109,8 @@ func (t *txn) checkReport(signed Signed, s *ReportStatement, c *Ceremony) (*Shar
 	case s.KCV == dkek.KCV{}, s.DeviceSerial == "":
 		return nil, refuse(BadRequest, "report without a check value or a device")
 	case sharing.KCV != dkek.KCV{} && s.KCV != sharing.KCV:
-		return nil, refuse(Conflict, "check value %v of %s's device, and %v %s: a share, a dealing or a report is wrong", s.KCV, m.Name, sharing.KCV, t.knownBy(sharing))
+		return nil, refuse(Conflict, "check value %v of %s's device, and %v %s: a share, a dealing or a report is wrong",
+			s.KCV, m.Name, sharing.KCV, t.knownBy(sharing))
 	}
 	if s.KCV.OfZeros() { // of shares that cancel each other out
 		return nil, refuse(Conflict, "%s's device has a DKEK of zeros: the shares cancel each other out", m.Name)

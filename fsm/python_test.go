@@ -59,7 +59,8 @@ func TestAnotherProgramReadsOurFormats(t *testing.T) {
 		}
 		run("command", command, &got)
 		c, _ := fsm.Decode(command)
-		if got.Kind != c.Body.Kind() || got.Message["1"] != c.Request.String() || got.Message["2"] != float64(c.Time) || got.Message["4"] != hex.EncodeToString(c.Actor.Node[:]) {
+		if got.Kind != c.Body.Kind() || got.Message["1"] != c.Request.String() || got.Message["2"] != float64(c.Time) ||
+			got.Message["4"] != hex.EncodeToString(c.Actor.Node[:]) {
 			t.Fatalf("command: got %+v, want %+v", got, c)
 		}
 	}

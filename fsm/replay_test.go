@@ -96,5 +96,7 @@ func (l *lab) anyKeyCommand(r *rapid.T) fsm.Body {
 		}
 		return b
 	}
-	return &fsm.MemberReport{Node: a.id, ReadsTo: fsm.CommandVersion, Device: &fsm.Device{Kind: "soft", Serial: rapid.SampledFrom([]string{"node-a-device", "x"}).Draw(r, "serial")}}
+	return &fsm.MemberReport{
+		Node: a.id, ReadsTo: fsm.CommandVersion, Device: &fsm.Device{Kind: "soft", Serial: rapid.SampledFrom([]string{"node-a-device", "x"}).Draw(r, "serial")},
+	}
 }

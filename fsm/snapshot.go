@@ -47,7 +47,10 @@ func (v *View) Snapshot() *Snapshot { return &Snapshot{view: v} }
 // Header returns the header that WriteTo writes.
 func (s *Snapshot) Header() SnapshotHeader {
 	r := s.view.head
-	h := SnapshotHeader{Format: snapshotFormat, Index: r.Index, Time: r.Time, AuditSeq: r.AuditSeq, AuditHead: r.AuditHead, Counts: r.Counts[1 : r.tables()+1], Digest: r.digest()}
+	h := SnapshotHeader{
+		Format: snapshotFormat, Index: r.Index, Time: r.Time, AuditSeq: r.AuditSeq, AuditHead: r.AuditHead,
+		Counts: r.Counts[1 : r.tables()+1], Digest: r.digest(),
+	}
 	if cluster, ok := s.view.Cluster(); ok {
 		h.Version, h.Cluster, h.Incarnation = cluster.Version, cluster.ID, cluster.Incarnation
 	}

@@ -17,9 +17,13 @@ func story(t testing.TB) *lab {
 	l.must(l.alice, a, &fsm.TokenCreate{Fingerprint: newPerson("spare").fingerprint(), Name: "spare", Expires: l.now + 1000})
 	l.must(l.alice, a, &fsm.TokenRemove{Fingerprint: newPerson("spare").fingerprint()})
 	user := newPerson("user")
-	l.must(l.alice, a, &fsm.ClientAdd{Name: "user", Fingerprint: user.fingerprint(), Role: fsm.RoleUser, Prefixes: []string{"app/"}, Verbs: fsm.Create | fsm.Sign | fsm.Manage | fsm.Rotate})
+	l.must(l.alice, a, &fsm.ClientAdd{
+		Name: "user", Fingerprint: user.fingerprint(), Role: fsm.RoleUser, Prefixes: []string{"app/"}, Verbs: fsm.Create | fsm.Sign | fsm.Manage | fsm.Rotate,
+	})
 	l.must(user, a, l.keyCreate("app/one"))
-	l.must(l.alice, a, &fsm.ClientLimit{Fingerprint: user.fingerprint(), Limit: fsm.UseLimit{Keys: "app/*", Count: 5, Seconds: 60, Hours: &fsm.UseHours{Days: 1, Until: 60, Zone: "UTC"}}})
+	l.must(l.alice, a, &fsm.ClientLimit{
+		Fingerprint: user.fingerprint(), Limit: fsm.UseLimit{Keys: "app/*", Count: 5, Seconds: 60, Hours: &fsm.UseHours{Days: 1, Until: 60, Zone: "UTC"}},
+	})
 	l.must(user, a, &fsm.KeyRotate{Name: "app/one", Material: l.material(a)})
 	l.must(l.alice, a, l.keyImport("estate", 1))
 	l.must(user, b, &fsm.KeyLabels{Name: "app/one", Labels: []fsm.Label{{Key: "env", Value: "test"}}})

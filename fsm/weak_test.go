@@ -70,7 +70,8 @@ func TestNoMarkBeforeItsCommandVersion(t *testing.T) {
 	key := l.createKey("k")
 	for version := uint64(2); version <= 4; version++ {
 		before := l.machine.Digest()
-		if r := l.apply(l.as(a, a, weak(a, "x", fsm.VersionRef{Key: key.ID, N: 1}))); r.Err == nil || r.Err.Code != fsm.UnknownKind || l.machine.Digest() != before {
+		if r := l.apply(l.as(a, a, weak(a, "x", fsm.VersionRef{Key: key.ID, N: 1}))); r.Err == nil ||
+			r.Err.Code != fsm.UnknownKind || l.machine.Digest() != before {
 			t.Errorf("at version %d: %+v", version-1, r)
 		}
 		l.self(a, &fsm.VersionRaise{Version: version})

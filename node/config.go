@@ -161,7 +161,8 @@ func (c *Config) validate() error {
 		return errors.New("node: config: set one of Dir and Memory")
 	}
 	if _, _, err := net.SplitHostPort(c.Name); err == nil {
-		return fmt.Errorf("node: config: Name %.80q is an address: choose a name of a-z 0-9 -. If the servers of the program's own Raft have addresses as IDs, RaftOptions.Name returns the name that belongs to each", c.Name)
+		return fmt.Errorf("node: config: Name %.80q is an address: choose a name of a-z 0-9 -. "+
+			"If the servers of the program's own Raft have addresses as IDs, RaftOptions.Name returns the name that belongs to each", c.Name)
 	}
 	if !nodeName.MatchString(c.Name) {
 		return fmt.Errorf("node: config: Name %.80q: must be a letter or digit, then up to 62 of a-z 0-9 -", c.Name)

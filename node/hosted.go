@@ -50,7 +50,8 @@ func (n *Node) ride(ctx context.Context, m *local.Membership) (*hostlog.Log, err
 	n.local.Run(func(ctx context.Context) { n.followIncarnation(ctx, m.State, changed) })
 	peers := members.PeerLog{Node: n.local, Directory: n.members.Directory}
 	return hostlog.Open(hostlog.Config{
-		ID: n.local.ID().String(), Name: n.local.Name(), Replica: n.config.Replica.host, AppliedFile: appliedFile, Files: n.local.Files(), Peers: peers, TermOf: peers.HostTerm, Logger: n.local.Logger(),
+		ID: n.local.ID().String(), Name: n.local.Name(), Replica: n.config.Replica.host, AppliedFile: appliedFile,
+		Files: n.local.Files(), Peers: peers, TermOf: peers.HostTerm, Logger: n.local.Logger(),
 		Stamp: func(command []byte) ([]byte, error) { return n.stamp(m, command) },
 		Member: func(name string) (replog.Peer, bool) {
 			member, ok := local.MemberNamed(m.State.State(), name)
@@ -104,9 +105,13 @@ func (n *Node) hostLeads(ctx context.Context) error {
 		case leader == n.local.Name():
 			return nil
 		case leader != "" && !members.HasMember(log.Members(), n.local.Name()):
-			return &fsm.Error{Code: fsm.WrongState, Message: fmt.Sprintf("the host's log has no member %.63s, and is led by %.63s: add it there first; where it is there under another name, that has to be Config.Name, or what RaftOptions.Name makes of it", n.local.Name(), leader)}
+			return &fsm.Error{Code: fsm.WrongState, Message: fmt.Sprintf("the host's log has no member %.63s, and is led by %.63s: add it there first; "+
+				"where it is there under another name, that has to be Config.Name, or what RaftOptions.Name makes of it", n.local.Name(), leader)}
 		case leader != "":
-			return &fsm.Error{Code: fsm.WrongState, Message: fmt.Sprintf("the host's log is led by %.63s: begin the cluster there, and let this node join it", leader)}
+			return &fsm.Error{
+				Code:    fsm.WrongState,
+				Message: fmt.Sprintf("the host's log is led by %.63s: begin the cluster there, and let this node join it", leader),
+			}
 		case log == nil && (time.Since(start) > hostlog.AttachTime || !wait.Sleep(ctx, members.AskEvery)):
 			return hostlog.ErrDetached
 		case log != nil && (time.Since(start) > local.ProposeTime || !wait.Sleep(ctx, members.AskEvery)):

@@ -119,7 +119,10 @@ func (n *Node) letIn(ctx context.Context, request transport.JoinRequest) (joinAn
 		return joinAnswer{}, &transport.RemoteError{Code: transport.CodeMalformed, Message: "the join request cannot be read"}
 	}
 	if asked.Cluster != n.Cluster() {
-		return joinAnswer{}, &fsm.Error{Code: fsm.NotFound, Message: fmt.Sprintf("this is a member of cluster %s, the token is for %s", n.Cluster(), asked.Cluster)}
+		return joinAnswer{}, &fsm.Error{
+			Code:    fsm.NotFound,
+			Message: fmt.Sprintf("this is a member of cluster %s, the token is for %s", n.Cluster(), asked.Cluster),
+		}
 	}
 	if fsm.FingerprintOf(asked.Member.Public) != dkek.Fingerprint(request.Peer) {
 		return joinAnswer{}, &fsm.Error{Code: fsm.NotAllowed, Message: "the joining node did not name its own key"}
@@ -294,7 +297,8 @@ func (n *Node) initCommand(options InitOptions, again bool) (*fsm.Init, error) {
 	if err := fsm.Validate(fsm.New().State(), trial); err != nil {
 		return nil, fmt.Errorf("node: init: %w", err)
 	}
-	if set := (fsm.OperatorSet{Cluster: command.Cluster, Number: 1, Approvals: command.Approvals, Operators: command.Operators}); again && n.pins.Set().Digest() != set.Digest() {
+	if set := (fsm.OperatorSet{Cluster: command.Cluster, Number: 1, Approvals: command.Approvals, Operators: command.Operators}); again &&
+		n.pins.Set().Digest() != set.Digest() {
 		return nil, fmt.Errorf("node: init: this node began a cluster with other operators: give the same operators again, or begin with an empty data folder")
 	}
 	return command, nil

@@ -36,6 +36,7 @@ func (n *Node) PermitLogKey(plan *RecoveryPlan, approvals []fsm.Approval) error 
 		return operr.Wrap(err, "permit the key of the log")
 	}
 	n.keys.Log.Permit(statement)
-	n.local.Logger().Warn("the program may use a key for its log without approvals, even if it is not enabled", "key", statement.LogKey, "reason", statement.Reason)
+	n.local.Logger().Warn("the program may use a key for its log without approvals, even if it is not enabled",
+		"key", statement.LogKey, "reason", statement.Reason)
 	return nil
 }

@@ -49,10 +49,12 @@ func (n *Node) openLog(ctx context.Context, m *local.Membership) (replog.Log, er
 	}
 	streams := members.MemberStreams{RaftLayer: n.local.Server().Raft(), Directory: n.members.Directory}
 	carrier := raft.NewNetworkTransportWithConfig(&raft.NetworkTransportConfig{
-		Stream: streams, ServerAddressProvider: streams, MaxPool: replog.MaxPool, Timeout: n.local.Stretch(10 * time.Second), Logger: replog.RaftLogger(n.local.Logger()),
+		Stream: streams, ServerAddressProvider: streams, MaxPool: replog.MaxPool,
+		Timeout: n.local.Stretch(10 * time.Second), Logger: replog.RaftLogger(n.local.Logger()),
 	})
 	config := replog.RaftConfig{
-		ID: n.local.ID().String(), Cluster: m.ID.String(), Dir: n.logFolder(), Machine: m.State, Peers: members.PeerLog{Node: n.local, Directory: n.members.Directory}, Logger: n.local.Logger(),
+		ID: n.local.ID().String(), Cluster: m.ID.String(), Dir: n.logFolder(), Machine: m.State,
+		Peers: members.PeerLog{Node: n.local, Directory: n.members.Directory}, Logger: n.local.Logger(),
 		Transport: carrier, Departures: streams,
 		Stamp: func(command []byte, now time.Time) ([]byte, error) { return n.stamp(m, command) },
 		Settled: func(last uint64) error {

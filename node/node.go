@@ -101,7 +101,8 @@ func Open(ctx context.Context, config Config) (*Node, error) {
 		return nil, err
 	}
 	if config.sharesAPI() {
-		config.Logger.Warn("the API is on a port of the program around this node: nodectl reaches it only if that program hands over plain TLS connections; otherwise set Config.APIListen", "address", config.Advertise)
+		config.Logger.Warn("the API is on a port of the program around this node: "+
+			"nodectl reaches it only if that program hands over plain TLS connections; otherwise set Config.APIListen", "address", config.Advertise)
 	}
 	n, err := openNode(config)
 	if err != nil {

@@ -114,7 +114,8 @@ func formerSeal(f datadir.Files, seal *secret.Bytes) (*secret.Bytes, error) {
 		former, err = box.Open(content[len(resealMagic):], []byte(resealMagic))
 	}
 	if err != nil || len(former) != secret.KeySize {
-		return nil, fmt.Errorf("%w: a change of the seal secret was begun and is not finished, and this is not the new one: give the secret with which the change was begun, and let the node read that at its starts", local.ErrSealed)
+		return nil, fmt.Errorf("%w: a change of the seal secret was begun and is not finished, and this is not the new one: "+
+			"give the secret with which the change was begun, and let the node read that at its starts", local.ErrSealed)
 	}
 	return secret.Take(former), nil
 }
@@ -162,7 +163,9 @@ func (n *Node) openBetween(ctx context.Context, former, seal *secret.Bytes) (loc
 	if err := n.resealDevice(ctx, r); err != nil {
 		return local.Identity{}, errors.Join(operr.Wrap(err, "reseal"), n.dropDevice())
 	}
-	for _, step := range []func(*local.Resealing) error{approval.ResealPins, share.ResealReleases, share.ResealShares, device.ResealRejected, (*local.Resealing).Identity} {
+	for _, step := range []func(*local.Resealing) error{
+		approval.ResealPins, share.ResealReleases, share.ResealShares, device.ResealRejected, (*local.Resealing).Identity,
+	} {
 		if err := step(r); err != nil {
 			return local.Identity{}, errors.Join(operr.Wrap(err, "reseal"), n.dropDevice())
 		}

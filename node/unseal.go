@@ -160,7 +160,8 @@ func (n *Node) openSealed(ctx context.Context, seal *secret.Bytes) (local.Identi
 func noneOf(f datadir.Files, names ...string) error {
 	for _, name := range names {
 		if _, err := f.Read(name); !errors.Is(err, fs.ErrNotExist) {
-			return fmt.Errorf("node: identity: the file %q is missing and %q is there: put it back, or remove this node and join again with an empty data folder", local.IdentityFile, name)
+			return fmt.Errorf("node: identity: the file %q is missing and %q is there: "+
+				"put it back, or remove this node and join again with an empty data folder", local.IdentityFile, name)
 		}
 	}
 	return nil

@@ -28,7 +28,8 @@ var raised = map[string]string{
 		"github.com/rogpeppe/go-internal",
 	"memberlist 0.6.0 requires it": "github.com/google/btree github.com/hashicorp/go-metrics github.com/hashicorp/go-msgpack/v2 github.com/miekg/dns " +
 		"github.com/stretchr/testify",
-	"go-metrics 0.6.0 requires it": "github.com/Microsoft/go-winio github.com/google/go-cmp github.com/klauspost/compress github.com/prometheus/client_golang " +
+	"go-metrics 0.6.0 requires it": "github.com/Microsoft/go-winio github.com/google/go-cmp " +
+		"github.com/klauspost/compress github.com/prometheus/client_golang " +
 		"github.com/prometheus/client_model github.com/prometheus/common github.com/prometheus/procfs go.uber.org/goleak golang.org/x/oauth2",
 	"tink-go 2.8.0 requires it, and older ones do not end a stream as they should": "golang.org/x/crypto golang.org/x/mod golang.org/x/net golang.org/x/sync " +
 		"golang.org/x/sys golang.org/x/term golang.org/x/text golang.org/x/tools google.golang.org/protobuf",

@@ -78,7 +78,8 @@ func TestOpenSSLTakesTheirSignatures(t *testing.T) {
 			program(t, dir, "openssl", "verify", "-CAfile", "own.pem", "-CRLfile", "revoked.pem", "-crl_check", "leaf.pem")
 			for _, version := range []string{"-tls1_2", "-tls1_3"} {
 				address := serve(t, own, key)
-				program(t, dir, "openssl", "s_client", version, "-connect", address, "-CAfile", "own.pem", "-verify_return_error", "-verify_hostname", "custodian")
+				program(t, dir, "openssl", "s_client", version, "-connect", address, "-CAfile", "own.pem",
+					"-verify_return_error", "-verify_hostname", "custodian")
 			}
 		})
 	}
@@ -120,7 +121,9 @@ func TestOpenSSHTakesTheirSignatures(t *testing.T) {
 			if err != nil {
 				t.Fatal(err)
 			}
-			certificate := &ssh.Certificate{Key: user, CertType: ssh.UserCert, KeyId: "tables", ValidPrincipals: []string{"custodian"}, ValidBefore: ssh.CertTimeInfinity}
+			certificate := &ssh.Certificate{
+				Key: user, CertType: ssh.UserCert, KeyId: "tables", ValidPrincipals: []string{"custodian"}, ValidBefore: ssh.CertTimeInfinity,
+			}
 			if err := certificate.SignCert(rand.Reader, authority); err != nil {
 				t.Fatal(err)
 			}

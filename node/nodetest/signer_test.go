@@ -165,7 +165,8 @@ func TestAContextEndsTheWait(t *testing.T) {
 		if err != nil {
 			t.Fatal(err)
 		}
-		member.Device.Plan(hsmtest.Plan{Op: hsmtest.OpSign, Times: -1, Flavour: hsmtest.HangBefore}, hsmtest.Plan{Op: hsmtest.OpDecrypt, Times: -1, Flavour: hsmtest.HangBefore})
+		member.Device.Plan(hsmtest.Plan{Op: hsmtest.OpSign, Times: -1, Flavour: hsmtest.HangBefore},
+			hsmtest.Plan{Op: hsmtest.OpDecrypt, Times: -1, Flavour: hsmtest.HangBefore})
 		digest := sha256.Sum256([]byte("tables"))
 		for name, with := range map[string]func(context.Context) signerAndDecrypter{
 			"node":   func(ctx context.Context) signerAndDecrypter { return own.WithContext(ctx) },

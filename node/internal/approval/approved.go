@@ -35,7 +35,8 @@ func (p *Pins) Approved(view *fsm.View, id fsm.CeremonyID) (*Approved, error) {
 	}
 	cluster, ok := view.Cluster()
 	if pinned := p.Set(); !ok || a.Open.Incarnation != cluster.Incarnation || a.Open.Govern != pinned.Ref() {
-		return nil, fmt.Errorf("node: ceremony %v: opened under operator set %d in incarnation %d, and set %d is pinned here", id, a.Open.Govern.Number, a.Open.Incarnation, pinned.Number)
+		return nil, fmt.Errorf("node: ceremony %v: opened under operator set %d in incarnation %d, and set %d is pinned here",
+			id, a.Open.Govern.Number, a.Open.Incarnation, pinned.Number)
 	}
 	return a, nil
 }

@@ -67,7 +67,8 @@ func Open(n *local.Node, records Records) (*Pins, error) {
 		return nil, fmt.Errorf("node: pins: %w", err)
 	}
 	if p.sets, err = p.open(content); err != nil {
-		return nil, fmt.Errorf("node: pins: the file %q is damaged, so this node cannot tell who may approve: restore it, or remove this node and join again with an empty data folder: %w", PinsFile, err)
+		return nil, fmt.Errorf("node: pins: the file %q is damaged, so this node cannot tell who may approve: "+
+			"restore it, or remove this node and join again with an empty data folder: %w", PinsFile, err)
 	}
 	return p, nil
 }
@@ -77,7 +78,8 @@ func Open(n *local.Node, records Records) (*Pins, error) {
 // share.
 func (p *Pins) Complete() error {
 	if p.Set().Number == 0 {
-		return fmt.Errorf("node: pins: the file %q is missing, so this node cannot tell who may approve: put it back, or remove this node and join again with an empty data folder", PinsFile)
+		return fmt.Errorf("node: pins: the file %q is missing, so this node cannot tell who may approve: "+
+			"put it back, or remove this node and join again with an empty data folder", PinsFile)
 	}
 	return nil
 }
@@ -163,7 +165,8 @@ func (p *Pins) Adopt(cluster dkek.ClusterID, chain []fsm.GovernRecord, govern ui
 		}
 	}
 	if len(sets) == 0 {
-		return fmt.Errorf("node: pins: the member did not show the operators that the token names (number %d, digest %v): ask an operator for a new token, and distrust that member", govern, digest)
+		return fmt.Errorf("node: pins: the member did not show the operators that the token names (number %d, digest %v): "+
+			"ask an operator for a new token, and distrust that member", govern, digest)
 	}
 	p.mu.Lock()
 	defer p.mu.Unlock()

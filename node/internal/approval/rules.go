@@ -70,7 +70,8 @@ func OpenRules(pins *Pins) (*Rules, error) {
 		}
 		pinned, err := parsePinnedRule(content)
 		if err != nil {
-			return nil, fmt.Errorf("node: rules: the file %q is damaged, so this node cannot tell which key needs approvals: copy it from a member that you trust, or delete it to believe the log: %w", name, err)
+			return nil, fmt.Errorf("node: rules: the file %q is damaged, so this node cannot tell which key needs approvals: "+
+				"copy it from a member that you trust, or delete it to believe the log: %w", name, err)
 		}
 		r.put(pinned)
 	}
@@ -162,7 +163,11 @@ func (r *Rules) Of(view *fsm.View, key *fsm.Key, version *fsm.Version) (*fsm.Rul
 	defer r.mu.RUnlock()
 	for _, hash := range hashes {
 		if name, ok := r.byHash[hash]; ok && name != key.Name {
-			return nil, &fsm.Error{Code: fsm.NotAllowed, Message: fmt.Sprintf("%s@%d is a version of key %s, which needs approvals: this node uses it under that name only", key.Name, version.N, name)}
+			return nil, &fsm.Error{
+				Code: fsm.NotAllowed,
+				Message: fmt.Sprintf("%s@%d is a version of key %s, which needs approvals: this node uses it under that name only",
+					key.Name, version.N, name),
+			}
 		}
 	}
 	return pinned.newest(), nil

@@ -69,7 +69,10 @@ func (r *Rules) Complete(ctx context.Context, view *fsm.View, name string) error
 		return nil
 	}
 	if !isRestorable(view, pinned.newest()) {
-		return &fsm.Error{Code: fsm.NotAllowed, Message: fmt.Sprintf("the log lacks the rule of key %s that this node has pinned: see nodectl cluster status", name)}
+		return &fsm.Error{
+			Code:    fsm.NotAllowed,
+			Message: fmt.Sprintf("the log lacks the rule of key %s that this node has pinned: see nodectl cluster status", name),
+		}
 	}
 	if r.putBack(ctx, pinned) != nil {
 		_, _ = r.node.Consistent(ctx) // another member may have been faster

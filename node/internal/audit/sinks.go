@@ -79,7 +79,9 @@ func (s *Sinks) Start(m *local.Membership) {
 	if s == nil {
 		return
 	}
-	s.start(source{cluster: m.ID, state: func() history { return m.State.State() }, changed: m.State.Changed, members: s.otherMembers, behind: s.node.AwaitsState})
+	s.start(source{
+		cluster: m.ID, state: func() history { return m.State.State() }, changed: m.State.Changed, members: s.otherMembers, behind: s.node.AwaitsState,
+	})
 }
 
 func (s *Sinks) start(from source) {

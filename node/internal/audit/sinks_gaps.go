@@ -156,7 +156,8 @@ func (s *Sinks) fillEnd(ctx context.Context, o *outlet, g gap) error {
 		}
 		rest.Last, rest.Hash, lost = records[0].Seq-1, records[0].Previous, 0
 	} else {
-		s.node.Logger().Error("audit: records are lost for a sink: no member has them so that the chain proves them", "sink", o.Name, "first", q.First, "last", q.Last)
+		s.node.Logger().Error("audit: records are lost for a sink: no member has them so that the chain proves them",
+			"sink", o.Name, "first", q.First, "last", q.Last)
 	}
 	s.mu.Lock()
 	defer s.mu.Unlock()

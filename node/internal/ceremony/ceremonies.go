@@ -50,7 +50,9 @@ type recipientKey struct {
 
 func New(n *local.Node, pins *approval.Pins, shares *share.Shares, device *device.Device, scratch *Scratch) *Ceremonies {
 	return &Ceremonies{
-		node: n, pins: pins, shares: shares, device: device, scratch: scratch, keys: make(map[fsm.CeremonyID]*recipientKey), dealt: make(map[fsm.CeremonyID]*dkek.SubShares),
+		node: n, pins: pins, shares: shares, device: device, scratch: scratch,
+		keys:    make(map[fsm.CeremonyID]*recipientKey),
+		dealt:   make(map[fsm.CeremonyID]*dkek.SubShares),
 		runners: make(map[fsm.CeremonyID]*runner),
 	}
 }

@@ -52,7 +52,8 @@ func (r *runner) fill(ctx context.Context, open *fsm.Open, quorum []dkek.NodeID)
 		return dkek.KCV{}, err
 	}
 	if status.Shares != shares || status.Missing != 0 {
-		return dkek.KCV{}, fmt.Errorf("node: the device counts %d of %d shares missing after all were imported: it is initialised again", status.Missing, status.Shares)
+		return dkek.KCV{}, fmt.Errorf("node: the device counts %d of %d shares missing after all were imported: it is initialised again",
+			status.Missing, status.Shares)
 	}
 	return dkek.KCV(status.KCV), nil
 }

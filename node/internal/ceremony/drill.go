@@ -35,7 +35,8 @@ func (c *Ceremonies) noWaitingDrill(view *fsm.View, at dkek.NodeID) error {
 	for row := range view.Ceremonies() {
 		if row.Kind == fsm.CeremonyDrill && row.Outcome == fsm.OutcomeOpen && row.Approved == 0 && slices.Contains(row.Recipients, at) {
 			return &fsm.Error{Code: fsm.WrongState, Message: fmt.Sprintf(
-				"a drill at %s waits for approvals already: approve that one (nodectl ceremony approve %v), end it (nodectl ceremony deny %[2]v), or drill at another node (--node)", c.nameOf(view, at), row.ID)}
+				"a drill at %s waits for approvals already: approve that one (nodectl ceremony approve %v), "+
+					"end it (nodectl ceremony deny %[2]v), or drill at another node (--node)", c.nameOf(view, at), row.ID)}
 		}
 	}
 	return nil

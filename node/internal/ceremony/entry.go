@@ -94,8 +94,9 @@ func (c *Ceremonies) target(ctx context.Context, scratch bool) (hsm.Info, error)
 	info, err := c.device.Info(ctx)
 	if err != nil {
 		name := c.node.Name()
-		return info, &fsm.Error{Code: fsm.WrongState, Message: fmt.Sprintf("the device of %s does not answer: %s: repair or replace it, and see nodectl device info --node %s",
-			name, api.Plain(err.Error()), name)}
+		return info, &fsm.Error{Code: fsm.WrongState,
+			Message: fmt.Sprintf("the device of %s does not answer: %s: repair or replace it, and see nodectl device info --node %s",
+				name, api.Plain(err.Error()), name)}
 	}
 	if len(c.device.Capabilities().Types) == 0 {
 		return info, c.device.MakesNothing()
@@ -135,14 +136,17 @@ func (c *Ceremonies) wantsDKEK(ctx context.Context) error {
 	}
 	if err := c.device.Locked(ctx); err != nil {
 		return &fsm.Error{Code: fsm.WrongState, Message: fmt.Sprintf(
-			"the device of %s is locked, and may hold all that it held: on that node, nodectl device enter pin, or device pin unblock; only where PIN and SO-PIN are lost: stop the node, "+
-				"erase the device by hand (delete a software device's file, reset a token with its own tool), start, and replace again (%.200s)", c.node.Name(), api.Plain(err.Error()))}
+			"the device of %s is locked, and may hold all that it held: on that node, nodectl device enter pin, or device pin unblock; "+
+				"only where PIN and SO-PIN are lost: stop the node, "+
+				"erase the device by hand (delete a software device's file, reset a token with its own tool), start, and replace again (%.200s)",
+			c.node.Name(), api.Plain(err.Error()))}
 	}
 	if !c.device.HasDKEK(ctx, proven.KCV) {
 		return nil
 	}
 	return &fsm.Error{Code: fsm.WrongState, Message: fmt.Sprintf(
-		"the device of %s has the DKEK already: there is nothing to do; to start it afresh, wipe it first: nodectl device wipe --node %[1]s; to drop a lost node's share: nodectl dkek reshare", c.node.Name())}
+		"the device of %s has the DKEK already: there is nothing to do; to start it afresh, wipe it first: "+
+			"nodectl device wipe --node %[1]s; to drop a lost node's share: nodectl dkek reshare", c.node.Name())}
 }
 
 // entries asks every recipient for its entry, in the order given.
@@ -172,7 +176,10 @@ func (c *Ceremonies) entries(ctx context.Context, q PrepareRequest, recipients [
 // which could answer but not record what it does.
 func (c *Ceremonies) ask(ctx context.Context, id dkek.NodeID, method string, question, answer any) error {
 	if m, ok := c.node.View().Member(id); ok && c.node.Absent(m) {
-		return &fsm.Error{Code: fsm.WrongState, Message: fmt.Sprintf("the host's log has no server of %s: name the other members, or wait until it is back", m.Name)}
+		return &fsm.Error{
+			Code:    fsm.WrongState,
+			Message: fmt.Sprintf("the host's log has no server of %s: name the other members, or wait until it is back", m.Name),
+		}
 	}
 	ctx, cancel := context.WithTimeout(ctx, c.node.Stretch(StepTimeout))
 	defer cancel()
@@ -240,7 +247,8 @@ func (c *Ceremonies) tooFewShares(ctx context.Context, sharing *fsm.SharingRow) 
 		return nil
 	}
 	return &fsm.Error{Code: fsm.WrongState, Message: fmt.Sprintf(
-		"%d holders were reached that can give their share, and it takes %d: bring more back, or if they are lost permanently, reshare from share files (nodectl dkek reshare --at NODE=COUNT)", able, t)}
+		"%d holders were reached that can give their share, and it takes %d: "+
+			"bring more back, or if they are lost permanently, reshare from share files (nodectl dkek reshare --at NODE=COUNT)", able, t)}
 }
 
 // CanRefill refuses to erase this node's device if too few holders can give their share to fill

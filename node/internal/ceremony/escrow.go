@@ -99,7 +99,8 @@ func (r *runner) escrow(ctx context.Context, view *fsm.View, row *fsm.Ceremony, 
 	case len(missing) > 0:
 		r.say("waiting for the other nodes' files")
 	case r.node.Leads():
-		return r.close(ctx, fsm.OutcomeSuccess, fmt.Sprintf("sharing %v, any %d of %d people", sharing.Hash(), sharing.Plan.Threshold, len(sharing.Plan.Holders)))
+		return r.close(ctx, fsm.OutcomeSuccess,
+			fmt.Sprintf("sharing %v, any %d of %d people", sharing.Hash(), sharing.Plan.Threshold, len(sharing.Plan.Holders)))
 	}
 	return nil
 }
@@ -257,7 +258,8 @@ func (c *Ceremonies) EscrowFile(ctx context.Context, id fsm.CeremonyID, name str
 }
 
 // askForPart asks one dealer for what it encrypts to a person.
-func (c *Ceremonies) askForPart(ctx context.Context, view *fsm.View, a *approval.Approved, sharing *dkek.Sharing, person fsm.EscrowPerson, dealer dkek.Holder) ([]byte, error) {
+func (c *Ceremonies) askForPart(ctx context.Context, view *fsm.View, a *approval.Approved, sharing *dkek.Sharing,
+	person fsm.EscrowPerson, dealer dkek.Holder) ([]byte, error) {
 	q := EscrowRequest{Ceremony: a.Open.Ceremony, Index: view.Index(), Person: person.Name}
 	if dealer.Node == c.node.ID() {
 		self, ok := view.Member(c.node.ID())

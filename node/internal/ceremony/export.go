@@ -102,7 +102,10 @@ func (c *Ceremonies) mayExport(view *fsm.View) (*approval.Approved, error) {
 		case max(view.Time(), own) > a.Open.Expires:
 			return nil, n.Expired(view, "ceremony "+row.ID.String(), a.Open.Expires)
 		case row.Written()[n.ID()]:
-			return nil, &fsm.Error{Code: fsm.Exists, Message: fmt.Sprintf("%s has recorded its file in this export already, with SHA-256 %v: keep that one", n.Name(), row.FileOf(n.ID()))}
+			return nil, &fsm.Error{
+				Code:    fsm.Exists,
+				Message: fmt.Sprintf("%s has recorded its file in this export already, with SHA-256 %v: keep that one", n.Name(), row.FileOf(n.ID())),
+			}
 		}
 		return a, nil
 	}

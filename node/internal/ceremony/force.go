@@ -59,6 +59,7 @@ func (c *Ceremonies) allHoldersOf(ctx context.Context, view *fsm.View, staged *f
 		return nil
 	}
 	return &fsm.Error{Code: fsm.WrongState, Message: fmt.Sprintf(
-		"a drill of epoch %d needs the shares of all its holders, and these cannot give theirs: %s: bring them back, or reshare among others (nodectl dkek reshare). To prove the shares in force: nodectl dkek drill --in-force",
+		"a drill of epoch %d needs the shares of all its holders, and these cannot give theirs: %s: "+
+			"bring them back, or reshare among others (nodectl dkek reshare). To prove the shares in force: nodectl dkek drill --in-force",
 		staged.Plan.Epoch, strings.Join(missing, ", "))}
 }

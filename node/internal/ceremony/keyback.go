@@ -104,7 +104,8 @@ func sortedOnce(texts []string) string {
 func (s *scratchDevice) able(view *fsm.View) ([]*fsm.Version, error) {
 	versions, unable := device.Live(view, s.Capabilities())
 	if len(versions) == 0 && len(unable) > 0 {
-		return nil, &approval.Failure{Detail: fmt.Sprintf("the scratch device of %s, %s, can hold none of the keys that there are (%s), so nothing shows that these shares are the DKEK: "+
+		return nil, &approval.Failure{Detail: fmt.Sprintf("the scratch device of %s, %s, "+
+			"can hold none of the keys that there are (%s), so nothing shows that these shares are the DKEK: "+
 			"configure one there that can hold one of these (scratch), and open this again", s.scratch.node.Name(), s.name(), sortedOnce(unable))}
 	}
 	return versions, nil

@@ -229,7 +229,8 @@ func (c *Ceremonies) recipients(ctx context.Context, options Options, o *fsm.Ope
 		return nil, err
 	}
 	if entry.DeviceKind == fsm.NoDevice {
-		return nil, &fsm.Error{Code: fsm.WrongState, Message: fmt.Sprintf("%s has no scratch device that can be used, its log says why: configure one there (scratch), or name a node that has one", c.nameOf(c.node.View(), ids[0]))}
+		return nil, &fsm.Error{Code: fsm.WrongState, Message: fmt.Sprintf("%s has no scratch device that can be used, its log says why: "+
+			"configure one there (scratch), or name a node that has one", c.nameOf(c.node.View(), ids[0]))}
 	}
 	return entries, nil
 }

@@ -111,7 +111,8 @@ func (c *Ceremonies) filledOf(id fsm.CeremonyID, plan *dkek.Plan) ([]dkek.NodeID
 		c.node.Logger().Warn("ceremony: the record of whose shares filled the device cannot be read", "file", fillingFile, "reason", err)
 	}
 	if err != nil || f.Ceremony != id || len(f.Quorum) != plan.Threshold {
-		return nil, &approval.Failure{Detail: "the device has the DKEK, and not from shares of this ceremony: reshare if the holders are to change, or wipe the device to have it filled again"}
+		return nil, &approval.Failure{Detail: "the device has the DKEK, and not from shares of this ceremony: " +
+			"reshare if the holders are to change, or wipe the device to have it filled again"}
 	}
 	return f.Quorum, nil
 }

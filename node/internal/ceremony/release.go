@@ -64,7 +64,8 @@ func (c *Ceremonies) AnswerRelease(ctx context.Context, from *fsm.Member, reques
 // release is the only way in which a share leaves this node for another node; AnswerEscrow
 // gives one to a person, and ExportShare puts one into a file. All three keep this order:
 // check, commit, record on disk, and only then encrypt.
-func (c *Ceremonies) release(ctx context.Context, from *fsm.Member, request ShareRequest, purpose fsm.ReleasePurpose, seal func(*approval.Approved, dkek.PublicKey, []byte) (dkek.Sealed, error)) (ShareAnswer, error) {
+func (c *Ceremonies) release(ctx context.Context, from *fsm.Member, request ShareRequest, purpose fsm.ReleasePurpose,
+	seal func(*approval.Approved, dkek.PublicKey, []byte) (dkek.Sealed, error)) (ShareAnswer, error) {
 	id := request.Ceremony
 	c.catchUp(ctx, request.Index)
 	a, to, err := c.mayRelease(c.node.View(), from, id, purpose)
@@ -165,7 +166,8 @@ func (c *Ceremonies) commitRelease(ctx context.Context, a *approval.Approved, no
 // mayRelease checks a request for a share. It relies on this node's own pins and clock, and on
 // the exact bytes that operators signed. from is the member at the other end of the TLS
 // connection.
-func (c *Ceremonies) mayRelease(view *fsm.View, from *fsm.Member, id fsm.CeremonyID, purpose fsm.ReleasePurpose) (*approval.Approved, *fsm.RecipientStatement, error) {
+func (c *Ceremonies) mayRelease(view *fsm.View, from *fsm.Member, id fsm.CeremonyID,
+	purpose fsm.ReleasePurpose) (*approval.Approved, *fsm.RecipientStatement, error) {
 	a, err := c.pins.Approved(view, id)
 	if err != nil {
 		return nil, nil, err
@@ -230,7 +232,8 @@ func (c *Ceremonies) sourceShare(view *fsm.View, a *approval.Approved) (*dkek.Bu
 }
 
 // askForShare asks a dealer or holder for what it is to release to this node.
-func (c *Ceremonies) askForShare(ctx context.Context, view *fsm.View, method string, a *approval.Approved, holder dkek.Holder, transcript []byte) (*dkek.Sealed, error) {
+func (c *Ceremonies) askForShare(ctx context.Context, view *fsm.View, method string, a *approval.Approved,
+	holder dkek.Holder, transcript []byte) (*dkek.Sealed, error) {
 	sealed, err := c.askSigned(ctx, view, method, ShareRequest{Ceremony: a.Open.Ceremony, Index: view.Index()}, holder, transcript)
 	if err != nil {
 		return nil, err

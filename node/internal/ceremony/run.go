@@ -250,7 +250,8 @@ func (r *runner) deal(ctx context.Context, view *fsm.View, row *fsm.Ceremony, op
 		return nil
 	}
 	if without := r.all.provingNothing(view, open); len(without) > 0 {
-		return r.close(ctx, fsm.OutcomeUnproven, "no scratch device at "+strings.Join(without, ", ")+": the shares of before stay until a drill at each has proven the new ones")
+		return r.close(ctx, fsm.OutcomeUnproven,
+			"no scratch device at "+strings.Join(without, ", ")+": the shares of before stay until a drill at each has proven the new ones")
 	}
 	return r.succeed(ctx, view, sharing, "")
 }

@@ -36,7 +36,8 @@ const (
 var (
 	// errNoScratch: a proof must not put the DKEK together in a host if no host has it
 	// otherwise.
-	errNoScratch = errors.New("this node's own device is hardware, and its host must not get the DKEK for a proof: configure a scratch device of the same kind here, or have it proven at a node that has one")
+	errNoScratch = errors.New("this node's own device is hardware, and its host must not get the DKEK for a proof: " +
+		"configure a scratch device of the same kind here, or have it proven at a node that has one")
 	// errScratchBusy: one proof at a time.
 	errScratchBusy = errors.New("node: the scratch device is in use for another proof: try again when that has ended")
 	// errWhose: no majority could be asked whether the token is a member's device.
@@ -72,7 +73,8 @@ func (s *Scratch) Start() {
 		defer again.Stop()
 		for {
 			if err := s.clean(ctx); err != nil && ctx.Err() == nil && !errors.Is(err, errScratchBusy) {
-				s.node.Logger().Error("the scratch device may hold the DKEK: plug it in, and it is erased; or nodectl device init; where it was destroyed, delete the file "+scratchFile+" in the data folder", "reason", err)
+				s.node.Logger().Error("the scratch device may hold the DKEK: plug it in, and it is erased; or nodectl device init; "+
+					"where it was destroyed, delete the file "+scratchFile+" in the data folder", "reason", err)
 			}
 			select {
 			case <-again.C:
@@ -184,7 +186,8 @@ func (s *Scratch) mayErase(ctx context.Context, d *scratchDevice) error {
 		return fmt.Errorf("node: scratch device %s would have the DKEK put together in this host's memory: %w", d.name(), errNoScratch)
 	}
 	if d.info.State != hsm.Blank && d.info.Label != ScratchLabel {
-		return fmt.Errorf("node: scratch device %s is not blank (%s, label %.32q), and is left alone: initialise it with the label %q, which erases it", d.name(), d.info.State, d.info.Label, ScratchLabel)
+		return fmt.Errorf("node: scratch device %s is not blank (%s, label %.32q), and is left alone: initialise it with the label %q, which erases it",
+			d.name(), d.info.State, d.info.Label, ScratchLabel)
 	}
 	view, err := s.members(ctx, d.info.Serial)
 	if err != nil {
@@ -230,7 +233,8 @@ func (s *Scratch) isFree(ctx context.Context, d *scratchDevice) error {
 		return fmt.Errorf("node: the objects in scratch device %s cannot be listed: %w", d.name(), err)
 	}
 	if len(objects) > 0 {
-		return fmt.Errorf("node: scratch device %s holds in slot %d an object of another program (%s %.64q), and is left alone: delete it there, or name another device", d.name(), objects[0].Slot, objects[0].Type, objects[0].Label)
+		return fmt.Errorf("node: scratch device %s holds in slot %d an object of another program (%s %.64q), and is left alone: "+
+			"delete it there, or name another device", d.name(), objects[0].Slot, objects[0].Type, objects[0].Label)
 	}
 	return nil
 }

@@ -29,7 +29,8 @@ func isApproved(n *local.Node, open *fsm.Open, what string, info hsm.Info) error
 	default:
 		return nil
 	}
-	return &approval.Failure{Detail: fmt.Sprintf("shares were approved for the %s %s %s of %s, and the one here is %s: put the right one in, and have it approved: nodectl %s",
+	return &approval.Failure{Detail: fmt.Sprintf("shares were approved for the %s %s %s of %s, and the one here is %s: "+
+		"put the right one in, and have it approved: nodectl %s",
 		what, entry.DeviceKind, entry.DeviceSerial, n.Name(), here, commandOf(open, n.Name()))}
 }
 
@@ -98,5 +99,6 @@ func (c *Ceremonies) canFill(ctx context.Context) error {
 		return err
 	}
 	return &fsm.Error{Code: fsm.WrongState, Message: fmt.Sprintf(
-		"the device %s %s of %s could not be initialised, so no share is asked for: %v: %s; then try again", info.Kind, info.Serial, c.node.Name(), unfit, unfit.Hint())}
+		"the device %s %s of %s could not be initialised, so no share is asked for: %v: %s; then try again",
+		info.Kind, info.Serial, c.node.Name(), unfit, unfit.Hint())}
 }

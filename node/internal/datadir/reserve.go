@@ -40,7 +40,8 @@ func NotWritten(what string, err error) error {
 }
 
 func (e *spaceError) Error() string {
-	return fmt.Sprintf(NoSpace+"%s: %s are free on the disk of the data folder, and %s are needed: make room there, and it goes on by itself", e.what, mebibytes(e.free), mebibytes(e.wants+1<<20-1))
+	return fmt.Sprintf(NoSpace+"%s: %s are free on the disk of the data folder, and %s are needed: make room there, and it goes on by itself",
+		e.what, mebibytes(e.free), mebibytes(e.wants+1<<20-1))
 }
 
 // Is makes a spaceError match the error of a full disk.

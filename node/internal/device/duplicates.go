@@ -33,7 +33,8 @@ func (s *Slots) lostTo(version *fsm.Version, slot hsm.Slot, tag ObjectTag) {
 	view := s.device.node.View()
 	s.mu.Lock()
 	if s.knows(slot) {
-		s.set(slot, s.loser(view, SlotContent{use: slotAside, Tag: tag, ref: version.Ref(), Object: hsm.Object{Slot: slot, Attributes: hsm.Attributes{Tag: tag.Bytes()}}}))
+		s.set(slot, s.loser(view,
+			SlotContent{use: slotAside, Tag: tag, ref: version.Ref(), Object: hsm.Object{Slot: slot, Attributes: hsm.Attributes{Tag: tag.Bytes()}}}))
 	}
 	s.mu.Unlock()
 	s.device.reconciler.WakeUp()

@@ -54,7 +54,8 @@ func (d *Device) MakesNothing() error {
 	if !d.token.Capabilities().Wraps() {
 		return &fsm.Error{Code: fsm.BadRequest, Message: fmt.Sprintf("device %s: %s", d.Serial(), WrapsNothing())}
 	}
-	return &fsm.Error{Code: fsm.BadRequest, Message: fmt.Sprintf("device %s makes and loads no keys before it is enrolled: stop its node, nodectl device enroll, and name the file in the device's URI (enrolment=FILE)", d.Serial())}
+	return &fsm.Error{Code: fsm.BadRequest, Message: fmt.Sprintf("device %s makes and loads no keys before it is enrolled: "+
+		"stop its node, nodectl device enroll, and name the file in the device's URI (enrolment=FILE)", d.Serial())}
 }
 
 // ErrNotReported: the cluster does not know this device yet.

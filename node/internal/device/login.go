@@ -13,7 +13,8 @@ import (
 
 var (
 	// ErrPINRejected: the device rejected this PIN before, so it was not sent again.
-	ErrPINRejected = errors.New("node: the device rejected this PIN before, so it was not sent again: enter the right one (device enter pin), or set a new one (device pin unblock)")
+	ErrPINRejected = errors.New("node: the device rejected this PIN before, so it was not sent again: " +
+		"enter the right one (device enter pin), or set a new one (device pin unblock)")
 	// ErrLastTry: one more wrong PIN would block the device, so none was sent.
 	ErrLastTry = errors.New("node: only one try is left before the device blocks its PIN, so none was sent: unblock it with the SO-PIN (device pin unblock)")
 	// ErrNoPIN: the device wants a PIN and there is none.
@@ -25,7 +26,9 @@ var (
 
 // IsPINError reports whether err is about the PIN, such as one that is missing, wrong or blocked.
 func IsPINError(err error) bool {
-	for _, pinErr := range []error{ErrPINRejected, ErrLastTry, ErrNoPIN, hsm.ErrNoSecret, hsm.ErrPINBlocked, hsm.ErrNotLoggedIn, hsm.ErrBadPINFormat, hsm.ErrDefaultPIN} {
+	for _, pinErr := range []error{
+		ErrPINRejected, ErrLastTry, ErrNoPIN, hsm.ErrNoSecret, hsm.ErrPINBlocked, hsm.ErrNotLoggedIn, hsm.ErrBadPINFormat, hsm.ErrDefaultPIN,
+	} {
 		if errors.Is(err, pinErr) {
 			return true
 		}
@@ -171,7 +174,11 @@ func (d *Device) UnblockPIN(ctx context.Context, soPIN, new *hsm.Secret) error {
 // has entered another one.
 func (d *Device) sourcePIN(ctx context.Context) (*hsm.Secret, error) {
 	if d.token.PIN == nil {
-		return nil, &api.Error{Code: api.CodeBadRequest, Message: "the new PIN is needed: the device's URI has no pin-source", Hint: "nodectl device pin unblock --new-source prompt"}
+		return nil, &api.Error{
+			Code:    api.CodeBadRequest,
+			Message: "the new PIN is needed: the device's URI has no pin-source",
+			Hint:    "nodectl device pin unblock --new-source prompt",
+		}
 	}
 	return readPIN(ctx, d.token.PIN, "PIN")
 }

@@ -88,7 +88,10 @@ type fullness struct {
 const anyType hsm.KeyType = ""
 
 func newReconciler(d *Device) *Reconciler {
-	r := &Reconciler{node: d.node, device: d, holding: newHoldings(), failed: make(map[fsm.VersionRef]failedLoad), served: make(map[fsm.VersionRef]struct{}), full: make(map[hsm.KeyType]fullness)}
+	r := &Reconciler{
+		node: d.node, device: d, holding: newHoldings(), failed: make(map[fsm.VersionRef]failedLoad),
+		served: make(map[fsm.VersionRef]struct{}), full: make(map[hsm.KeyType]fullness),
+	}
 	r.progress.Store(&Progress{})
 	return r
 }

@@ -294,7 +294,8 @@ func (r *RejectedPINs) load() error {
 		key, err = box.Open(record.SealedKey, r.context())
 	}
 	if err != nil {
-		return fmt.Errorf("node: the file %q cannot be read (%w): it says which PINs the device has rejected, so no PIN is sent; put a copy of the file back, or make sure that the PIN's source has the right PIN and remove the file", rejectedFile, err)
+		return fmt.Errorf("node: the file %q cannot be read (%w): it says which PINs the device has rejected, so no PIN is sent; "+
+			"put a copy of the file back, or make sure that the PIN's source has the right PIN and remove the file", rejectedFile, err)
 	}
 	r.read, r.key, r.sealed, r.list = true, secret.Take(key), record.SealedKey, record.Hashes
 	return nil

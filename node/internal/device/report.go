@@ -69,7 +69,8 @@ func sameDevice(a, b *fsm.Device) bool {
 	}
 	x, y := *a, *b
 	x.Types, y.Types = nil, nil
-	return slices.Equal(a.Types, b.Types) && slices.Equal(a.BlobKinds, b.BlobKinds) && x.Kind == y.Kind && x.Serial == y.Serial && x.Label == y.Label && x.State == y.State &&
+	return slices.Equal(a.Types, b.Types) && slices.Equal(a.BlobKinds, b.BlobKinds) &&
+		x.Kind == y.Kind && x.Serial == y.Serial && x.Label == y.Label && x.State == y.State &&
 		x.KCV == y.KCV && x.Slots == y.Slots && x.Combines == y.Combines && x.Weakness == y.Weakness
 }
 

@@ -39,7 +39,8 @@ func OnlyOf(view *fsm.View, id, replaced dkek.NodeID, kind, serial string) *fsm.
 			hint = fmt.Sprintf("nodectl device replace --node %s --replaces %s, or %s", name, m.Name, hint)
 		}
 		return &fsm.Error{Code: fsm.WrongState, Message: fmt.Sprintf(
-			"the device %s %s of %s is that of %s too, which would lose what is in it: give each member a device of its own, or a partition of its own in a network HSM; "+
+			"the device %s %s of %s is that of %s too, which would lose what is in it: "+
+				"give each member a device of its own, or a partition of its own in a network HSM; "+
 				"if the device was moved, start %[4]s without it, or if %[4]s does not come back: %s", kind, serial, name, m.Name, hint)}
 	}
 	return nil
@@ -78,8 +79,10 @@ func SharedWarnings(view *fsm.View) (w []string) {
 			for _, other := range all {
 				names = append(names, other.Name)
 			}
-			w = append(w, fmt.Sprintf("%s have one and the same device, %s %s: if one of them initialises it, the others lose what is in it, and a key in it has fewer copies than are counted. "+
-				"Give each member a device of its own, or a partition of its own in a network HSM. If the device was moved, start the node that had it without it, or if that node does not come back: nodectl cluster remove NODE",
+			w = append(w, fmt.Sprintf("%s have one and the same device, %s %s: "+
+				"if one of them initialises it, the others lose what is in it, and a key in it has fewer copies than are counted. "+
+				"Give each member a device of its own, or a partition of its own in a network HSM. "+
+				"If the device was moved, start the node that had it without it, or if that node does not come back: nodectl cluster remove NODE",
 				strings.Join(names, " and "), m.Device.Kind, m.Device.Serial))
 		}
 	}

@@ -95,7 +95,8 @@ func (s *Slots) foundDamaged(err error) {
 	if err == nil || s.damaged != nil {
 		return
 	}
-	s.damaged = fmt.Errorf("%w: the node does not know which slots of the device it has used, so every object in the device without a key in the state is kept aside (nodectl device aside); no key is lost, and the file is written again", err)
+	s.damaged = fmt.Errorf("%w: the node does not know which slots of the device it has used, "+
+		"so every object in the device without a key in the state is kept aside (nodectl device aside); no key is lost, and the file is written again", err)
 	s.device.node.Logger().Error("device: slots", "reason", s.damaged)
 }
 

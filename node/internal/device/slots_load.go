@@ -203,7 +203,8 @@ func (d *Device) cannotHold(c hsm.Capabilities, key *fsm.Key, version *fsm.Versi
 	if !c.Supports(key.Type) {
 		return fmt.Errorf("node: %s cannot hold keys of type %s: %w", d.Serial(), key.Type, hsm.ErrUnsupported)
 	}
-	return fmt.Errorf("node: %s reads keys that were wrapped as %q, and %s@%d was wrapped as %q: %w", d.Serial(), c.BlobKinds, key.Name, version.N, version.Material.BlobKind, hsm.ErrUnsupported)
+	return fmt.Errorf("node: %s reads keys that were wrapped as %q, and %s@%d was wrapped as %q: %w",
+		d.Serial(), c.BlobKinds, key.Name, version.N, version.Material.BlobKind, hsm.ErrUnsupported)
 }
 
 // tidy ends an operation that failed to fill its slot. After an error that the device defines,

@@ -13,7 +13,8 @@ var (
 	// ErrNoSOPIN: an SO-PIN is needed, and nobody has entered one.
 	ErrNoSOPIN = errors.New("the SO-PIN is needed: give the device's URI a so-pin-source, or enter it")
 	// ErrSOPINRejected is [ErrPINRejected] for an SO-PIN.
-	ErrSOPINRejected = error(soPINError{ErrPINRejected, "the device rejected this SO-PIN before, so it was not sent again: enter the right one (nodectl device enter so-pin)"})
+	ErrSOPINRejected = error(soPINError{ErrPINRejected,
+		"the device rejected this SO-PIN before, so it was not sent again: enter the right one (nodectl device enter so-pin)"})
 	// ErrSOPINLastTry is [ErrLastTry] for an SO-PIN.
 	ErrSOPINLastTry = error(soPINError{ErrLastTry, "only one try of the SO-PIN is left for the life of the device, so none was sent: take another device"})
 )

@@ -98,7 +98,8 @@ func (u *UnfitPIN) Hint() string {
 	case u.blocked():
 		return "take another device"
 	case errors.Is(u.err, hsm.ErrDefaultPIN):
-		return "a blank device takes another one: on that node, nodectl device enter so-pin; for any other device, stop the node, then nodectl device pin change --so --device URI"
+		return "a blank device takes another one: on that node, nodectl device enter so-pin; " +
+			"for any other device, stop the node, then nodectl device pin change --so --device URI"
 	}
 	return "on that node, nodectl device enter so-pin"
 }

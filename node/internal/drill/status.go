@@ -15,13 +15,16 @@ import (
 func (d *Drills) Status(view *fsm.View) (shown api.Drills, warning string) {
 	history := d.history.Value()
 	if r := history.Succeeded; r != nil {
-		shown.Last = &api.Drill{Ceremony: r.Ceremony.String(), At: local.LogTime(r.Time), Node: local.MemberName(view, r.Node), Epoch: r.Epoch, Detail: r.Detail}
+		shown.Last = &api.Drill{
+			Ceremony: r.Ceremony.String(), At: local.LogTime(r.Time), Node: local.MemberName(view, r.Node), Epoch: r.Epoch, Detail: r.Detail,
+		}
 	}
 	every, nodes, failures := d.scheduled(view)
 	shown.EverySeconds, shown.Nodes = int64(every/time.Second), nodes
 	row, scheduled := openDrill(view)
 	if scheduled && !d.node.Reachable(row.Recipients[0]) {
-		return shown, fmt.Sprintf("the scheduled drill waits for %s, which does not answer: start it, or end the drill (nodectl ceremony deny %s) and run one at another node: nodectl dkek drill --node NODE",
+		return shown, fmt.Sprintf("the scheduled drill waits for %s, which does not answer: "+
+			"start it, or end the drill (nodectl ceremony deny %s) and run one at another node: nodectl dkek drill --node NODE",
 			local.MemberName(view, row.Recipients[0]), row.ID)
 	}
 	if scheduled && row.Approved == 0 {
@@ -41,7 +44,8 @@ func (d *Drills) Status(view *fsm.View) (shown api.Drills, warning string) {
 	switch next := history.next(every); {
 	case now.Before(next):
 		ended := history.Ended
-		warning += fmt.Sprintf(". Drill %s ended as %s (%s), so the next is opened at %s. To run one now: nodectl dkek drill", ended.Ceremony, ended.Outcome, ended.Detail, when(next))
+		warning += fmt.Sprintf(". Drill %s ended as %s (%s), so the next is opened at %s. To run one now: nodectl dkek drill",
+			ended.Ceremony, ended.Outcome, ended.Detail, when(next))
 	case len(failures) > 0:
 		warning += ". " + strings.Join(failures, ". ") + ". To run one at another node: nodectl dkek drill --node NODE"
 	default:

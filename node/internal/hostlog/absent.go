@@ -7,8 +7,10 @@ import (
 )
 
 // errNoBeginning: every state begins with the entry that makes the cluster, and it cannot come later.
-var errNoBeginning = &fsm.Error{Code: fsm.WrongState, Message: "this member has the custodians' entries, but not those with which their cluster began: its host was restored from a snapshot of a build without custodians. " +
-	"Upgrade the host on all members. Then remove this member from the host's log and add it again with an empty log of the host, so that it gets everything from a member with the new build"}
+var errNoBeginning = &fsm.Error{Code: fsm.WrongState, Message: "this member has the custodians' entries, but not those with which their cluster began: " +
+	"its host was restored from a snapshot of a build without custodians. " +
+	"Upgrade the host on all members. Then remove this member from the host's log and add it again with an empty log of the host, " +
+	"so that it gets everything from a member with the new build"}
 
 // BeginningOf returns an error if the replica can never get the state of the cluster, because it lacks
 // the first entries.

@@ -33,7 +33,10 @@ func (l *termLog) Barrier(context.Context) error {
 func (l *termLog) Append(ctx context.Context, _ []byte) (uint64, any, error) { return l.append(ctx) }
 
 func (*termLog) Members() []HostMember {
-	return []HostMember{{Name: "a", Voter: true}, {Name: "b", Voter: true}, {Name: "c", Voter: true}, {Name: "d", Voter: true}, {Name: "e", Voter: true}, {Name: "f", Voter: false}}
+	return []HostMember{
+		{Name: "a", Voter: true}, {Name: "b", Voter: true}, {Name: "c", Voter: true}, {Name: "d", Voter: true},
+		{Name: "e", Voter: true}, {Name: "f", Voter: false},
+	}
 }
 
 // openLeader opens a node that leads in term 7. The others know the terms in known; those that are

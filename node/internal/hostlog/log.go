@@ -132,7 +132,8 @@ func (l *Log) misnamed() bool {
 	if known == "" || known == l.config.Name {
 		return false
 	}
-	l.fail(fmt.Errorf("node: Config.Name is %s, but this node joined its cluster as %s, and that name cannot change: set Config.Name to it, and if the host's servers have other IDs, set RaftOptions.Name", l.config.Name, known))
+	l.fail(fmt.Errorf("node: Config.Name is %s, but this node joined its cluster as %s, and that name cannot change: "+
+		"set Config.Name to it, and if the host's servers have other IDs, set RaftOptions.Name", l.config.Name, known))
 	return true
 }
 

@@ -41,7 +41,8 @@ func restoredFrom(had replog.Position) error {
 func IncarnationBefore(back *HostRestoredError) uint64 { return back.incarnation }
 
 func (e *HostRestoredError) Error() string {
-	return fmt.Sprintf("the host's log was put back to before entry %d, which this node has applied: operators have to approve a new incarnation (unless the host left the custodians' section out of a snapshot: correct that first)", e.Had)
+	return fmt.Sprintf("the host's log was put back to before entry %d, which this node has applied: "+
+		"operators have to approve a new incarnation (unless the host left the custodians' section out of a snapshot: correct that first)", e.Had)
 }
 
 func (e *HostRestoredError) Unwrap() error { return replog.ErrPutBack }
@@ -51,7 +52,8 @@ func (e *HostRestoredError) Unwrap() error { return replog.ErrPutBack }
 type olderLeaderError struct{ leader, own uint64 }
 
 func (e *olderLeaderError) Error() string {
-	return fmt.Sprintf("the leader's state ends at entry %d, and this node has applied entry %d: the host was put back, and has not restored this member yet", e.leader, e.own)
+	return fmt.Sprintf("the leader's state ends at entry %d, and this node has applied entry %d: the host was put back, and has not restored this member yet",
+		e.leader, e.own)
 }
 
 // Is makes the error an ErrNoLeader: this member cannot get the newest state.

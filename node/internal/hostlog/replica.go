@@ -47,7 +47,8 @@ type missedEntry struct {
 const maxMissed = 64 << 20
 
 // errMissed: too many entries were missed, and they were dropped.
-var errMissed = fmt.Errorf("this build cannot apply the entries of the host's log, and more than %d MiB of them came: remove this member from the host's log and add it again, so that its custodian gets its state from another member", maxMissed>>20)
+var errMissed = fmt.Errorf("this build cannot apply the entries of the host's log, and more than %d MiB of them came: "+
+	"remove this member from the host's log and add it again, so that its custodian gets its state from another member", maxMissed>>20)
 
 // NewReplica returns a replica with an empty state, as at the beginning of a log.
 func NewReplica() *Replica {

@@ -28,7 +28,8 @@ const pieceSize = 64 << 10
 
 // ErrNoSection: the host's snapshot continues with something else than a section of the custodians.
 var ErrNoSection = errors.New("the host's snapshot has no section of the custodians at this place. " +
-	"If it was written with one, a decoder of the program has probably read ahead: after a json.Decoder, give Replica.Restore io.MultiReader(decoder.Buffered(), r), and after a bufio.Reader, that reader")
+	"If it was written with one, a decoder of the program has probably read ahead: " +
+	"after a json.Decoder, give Replica.Restore io.MultiReader(decoder.Buffered(), r), and after a bufio.Reader, that reader")
 
 // errSection: the section begins as one, and is not as it was written.
 var errSection = errors.New("the custodians' section of the host's snapshot is damaged")
@@ -133,7 +134,8 @@ func readMagic(r io.Reader) error {
 	case string(magic) == sectionMagic:
 		return nil
 	case string(magic[:version]) == sectionMagic[:version]:
-		return fmt.Errorf("the custodians' section of the host's snapshot has format %d, and this build reads format %d: start the build that wrote it", magic[version], sectionMagic[version])
+		return fmt.Errorf("the custodians' section of the host's snapshot has format %d, and this build reads format %d: start the build that wrote it",
+			magic[version], sectionMagic[version])
 	}
 	return ErrNoSection
 }

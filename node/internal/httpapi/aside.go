@@ -24,7 +24,11 @@ func decideAside(ctx context.Context, r *request, q *api.AsideRequest) (api.Ack,
 func atDevice(ctx context.Context, r *request, id dkek.NodeID, order api.OperatorWord) (api.Ack, error) {
 	operator, err := parseFingerprint(order.Operator)
 	if err != nil || len(order.Statement) == 0 {
-		return api.Ack{}, &api.Error{Code: api.CodeBadRequest, Message: "a device is changed by an order of an operator, who signs it", Hint: "nodectl signs by itself: device wipe, device aside"}
+		return api.Ack{}, &api.Error{
+			Code:    api.CodeBadRequest,
+			Message: "a device is changed by an order of an operator, who signs it",
+			Hint:    "nodectl signs by itself: device wipe, device aside",
+		}
 	}
 	q := orders.Request{Statement: order.Statement, By: fsm.Approval{Operator: operator, Signature: order.Signature}}
 	return onMember(ctx, r, id, orders.Method, q, r.server.acts.Do)

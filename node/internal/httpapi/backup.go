@@ -50,7 +50,8 @@ func (s *Server) backupWarnings(w *warnings, view *fsm.View, newest *api.Backup)
 			newest.At.Format(time.RFC3339), strings.Join(newest.Lacks, ", "))
 	}
 	if newest != nil && len(newest.Before) > 0 {
-		w.add(api.TopicBackup, true, "make a backup now (nodectl cluster backup): the newest one, of %s, is from before %s", newest.At.Format(time.RFC3339), strings.Join(newest.Before, ", and before "))
+		w.add(api.TopicBackup, true, "make a backup now (nodectl cluster backup): the newest one, of %s, is from before %s",
+			newest.At.Format(time.RFC3339), strings.Join(newest.Before, ", and before "))
 	}
 	for _, m := range local.MembersByName(view) {
 		failure := s.parts.Backups.LastError(m.ID)

@@ -111,7 +111,8 @@ func joinCluster(ctx context.Context, r *request, q *api.JoinRequest) (api.JoinR
 	}
 	if dial := new(net.OpError); ctx.Err() == nil && (errors.Is(err, syscall.ECONNREFUSED) || errors.As(err, &dial) && dial.Op == "dial") {
 		return api.JoinResponse{}, &api.Error{Code: api.CodeInternal, Message: err.Error(),
-			Hint: "the member that the token names cannot be reached from here: if it is down, was removed or has moved, make another token with nodectl cluster token --via NODE"}
+			Hint: "the member that the token names cannot be reached from here: " +
+				"if it is down, was removed or has moved, make another token with nodectl cluster token --via NODE"}
 	}
 	if errors.Is(err, replog.ErrRemoved) { // the error says how the node can join again
 		return api.JoinResponse{}, &api.Error{Code: api.CodeWrongState, Message: err.Error()}

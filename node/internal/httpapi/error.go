@@ -38,7 +38,8 @@ const (
 
 func meanings() []meaning {
 	return []meaning{
-		{replog.ErrOutcomeUnknown, api.CodeTimeout, "repeat it with the same " + api.HeaderRequest + ": it is done only once, even if this one was carried out"},
+		{replog.ErrOutcomeUnknown, api.CodeTimeout,
+			"repeat it with the same " + api.HeaderRequest + ": it is done only once, even if this one was carried out"},
 		{local.ErrAuditSink, api.CodeUnavailable, "ask another node; this one goes on by itself when the sink works again"},
 		{local.ErrStarting, api.CodeSealed, "try again in a moment"},
 		{local.ErrSealed, api.CodeSealed, hints.Of(api.CodeSealed)},
@@ -52,7 +53,8 @@ func meanings() []meaning {
 		{local.ErrNoDKEK, api.CodeNoDKEK, hints.Of(api.CodeNoDKEK)},
 		{local.ErrTooFew, api.CodeWrongState, "nodectl dkek status names the holders without a readable share, and says why"},
 		{device.ErrDeviceBlank, api.CodeNoDKEK, hintFill},
-		{device.ErrForeignDKEK, api.CodeNoDKEK, "use the device that belongs to this node; or, where nothing in this one is needed: nodectl device replace, which initialises it"},
+		{device.ErrForeignDKEK, api.CodeNoDKEK,
+			"use the device that belongs to this node; or, where nothing in this one is needed: nodectl device replace, which initialises it"},
 		{local.ErrNotHere, api.CodeUnavailable, "see nodectl cluster status: the nodes whose devices hold the key do not answer"},
 		{local.ErrForbidden, api.CodeForbidden, hints.Of(api.CodeForbidden)},
 		{replog.ErrRemoved, api.CodeUnavailable, "ask another node"},
@@ -69,10 +71,12 @@ func meanings() []meaning {
 		{device.ErrSOPINLastTry, api.CodePINBlocked, "put in another device, then nodectl device replace"},
 		{device.ErrPINRejected, api.CodeWrongPIN, "enter another PIN, or set a new one by the SO-PIN, on that node: nodectl device pin unblock"},
 		{device.ErrLastTry, api.CodePINBlocked, hints.Of(api.CodePINBlocked)},
-		{device.ErrPINDerived, api.CodeNotAllowed, "put the PIN into a file, name that in the device's URI (pin-source=file:PATH), start again, then nodectl device pin unblock; or keep the derived PIN: pin unblock without a source sets it again"},
+		{device.ErrPINDerived, api.CodeNotAllowed, "put the PIN into a file, name that in the device's URI (pin-source=file:PATH), " +
+			"start again, then nodectl device pin unblock; or keep the derived PIN: pin unblock without a source sets it again"},
 		{device.ErrNoSOPIN, api.CodeWrongState, "on that node: nodectl device enter so-pin, then try again"},
 		{device.ErrNoPIN, api.CodeSealed, hintPIN},
-		{hsm.ErrDefaultPIN, api.CodeNotAllowed, "stop the node, set PINs of your own with nodectl device pin change --device URI (and --so), put them where the node reads them, and start it"},
+		{hsm.ErrDefaultPIN, api.CodeNotAllowed,
+			"stop the node, set PINs of your own with nodectl device pin change --device URI (and --so), put them where the node reads them, and start it"},
 		{hsm.ErrPINBlocked, api.CodePINBlocked, hints.Of(api.CodePINBlocked)},
 		{hsm.ErrDecryption, api.CodeDecryption, "the ciphertext was changed, or belongs to another key, version (NAME@2) or additional data"},
 		{hsm.ErrUnsupported, api.CodeUnsupported, hints.Of(api.CodeUnsupported)},
@@ -104,7 +108,8 @@ func (s *Server) Explain(err error) *api.Error {
 		if refused.Message == hostlog.ErrNoCommand.Message { // also from another node
 			said.Hint = hintProgram
 		}
-	case errors.As(err, &far) && far.Base == nil && api.Code(far.Code).Known() && !errors.Is(err, local.ErrNotHere): // ErrNotHere has the errors of several nodes
+	case errors.As(err, &far) && far.Base == nil && api.Code(far.Code).Known() && !errors.Is(err, local.ErrNotHere):
+		// ErrNotHere is left out, because it has the errors of several nodes.
 		said.Code, said.Message, said.Hint = api.Code(far.Code), far.Text, ""
 	case errors.As(err, &over):
 		said.Code, said.Message, said.Hint = api.CodeWrongState, over.Detail, ""

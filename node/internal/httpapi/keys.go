@@ -78,7 +78,10 @@ func (r *request) keyToWire(key *fsm.Key) api.Key {
 }
 
 func (r *request) versionToWire(v keys.VersionDetails) api.KeyVersion {
-	wire := api.KeyVersion{Number: uint32(v.Number), State: versionState(v.State), Public: v.Public, CreatedAt: v.Created.UTC(), KCV: v.KCV.String(), BlobKind: v.BlobKind, Weak: v.Weak}
+	wire := api.KeyVersion{
+		Number: uint32(v.Number), State: versionState(v.State), Public: v.Public, CreatedAt: v.Created.UTC(),
+		KCV: v.KCV.String(), BlobKind: v.BlobKind, Weak: v.Weak,
+	}
 	if v.Imported != (dkek.Hash{}) {
 		wire.Imported = v.Imported.String()
 	}

@@ -40,11 +40,13 @@ func newMetrics(s *Server) *metrics {
 		requests: prometheus.NewCounterVec(prometheus.CounterOpts{
 			Name: "keycustodian_api_requests_total", Help: "API requests by route and error code; an empty code is success."}, []string{"route", "code"}),
 		latency: prometheus.NewHistogramVec(prometheus.HistogramOpts{
-			Name: "keycustodian_api_request_seconds", Help: "How long API requests took.", Buckets: prometheus.ExponentialBuckets(0.001, 4, 8)}, []string{"route"}),
+			Name: "keycustodian_api_request_seconds", Help: "How long API requests took.",
+			Buckets: prometheus.ExponentialBuckets(0.001, 4, 8)}, []string{"route"}),
 		device: prometheus.NewCounterVec(prometheus.CounterOpts{
 			Name: "keycustodian_device_operations_total", Help: "Device operations by kind and whether they failed."}, []string{"operation", "failed"}),
 		took: prometheus.NewHistogramVec(prometheus.HistogramOpts{
-			Name: "keycustodian_device_operation_seconds", Help: "How long device operations took.", Buckets: prometheus.ExponentialBuckets(0.0001, 4, 10)}, []string{"operation"}),
+			Name: "keycustodian_device_operation_seconds", Help: "How long device operations took.",
+			Buckets: prometheus.ExponentialBuckets(0.0001, 4, 10)}, []string{"operation"}),
 	}
 	m.registry.MustRegister(m.requests, m.latency, m.device, m.took, &gauges{s}, sinkMetrics{s}, collectors.NewGoCollector(),
 		collectors.NewProcessCollector(collectors.ProcessCollectorOpts{}))
@@ -138,7 +140,9 @@ func gaugeTable() []gauge {
 		{"keycustodian_sealed", "1 where the node is sealed.", func(g *gaugeInput) float64 { return one(g.health.State == api.StateSealed) }},
 		{"keycustodian_quorum", "1 where the node hears from a majority.", func(g *gaugeInput) float64 { return one(g.health.Quorum) }},
 		{"keycustodian_state_age_seconds", "How long ago the node heard from a majority; -1 if never.", func(g *gaugeInput) float64 { return g.age }},
-		{"keycustodian_backup_age_seconds", "How long ago a member last wrote a scheduled backup, or sent a whole one; -1 if none is known, or if it lacks the DKEK.", func(g *gaugeInput) float64 { return g.backupAge }},
+		{"keycustodian_backup_age_seconds",
+			"How long ago a member last wrote a scheduled backup, or sent a whole one; -1 if none is known, or if it lacks the DKEK.",
+			func(g *gaugeInput) float64 { return g.backupAge }},
 		{"keycustodian_raft_leader", "1 where this node leads.", func(g *gaugeInput) float64 { return one(g.log.State == "leader") }},
 		{"keycustodian_raft_term", "Raft's term.", func(g *gaugeInput) float64 { return float64(g.log.Term) }},
 		{"keycustodian_raft_applied_index", "Last log index applied.", func(g *gaugeInput) float64 { return float64(g.log.AppliedIndex) }},
@@ -147,9 +151,8 @@ func gaugeTable() []gauge {
 			return max(0, float64(g.log.CommitIndex)-float64(g.log.AppliedIndex))
 		}},
 		{"keycustodian_raft_store_bytes", "Size of the log's file.", func(g *gaugeInput) float64 { return float64(g.log.StoreBytes) }},
-		{"keycustodian_clock_ahead_seconds", "How far this node's clock is ahead of the median of the members' clocks; negative behind.", func(g *gaugeInput) float64 {
-			return -g.clocks.Median.Seconds()
-		}},
+		{"keycustodian_clock_ahead_seconds", "How far this node's clock is ahead of the median of the members' clocks; negative behind.",
+			func(g *gaugeInput) float64 { return -g.clocks.Median.Seconds() }},
 		{"keycustodian_log_time_ahead_seconds", "How far the log's time is ahead of the median of the members' clocks.", func(g *gaugeInput) float64 {
 			return max(0, g.clocks.Log.Seconds())
 		}},
@@ -162,16 +165,20 @@ func gaugeTable() []gauge {
 		}},
 		{"keycustodian_members", "Members of the cluster.", func(g *gaugeInput) float64 { return float64(g.view.Count(fsm.TableMembers)) }},
 		{"keycustodian_members_reachable", "Members that answer this one, itself included.", func(g *gaugeInput) float64 { return float64(g.near) }},
-		{"keycustodian_round_trip_seconds", "The longest round trip from this node to a member that answers; 0 if none was measured.", func(g *gaugeInput) float64 { return g.farthest.Seconds() }},
-		{"keycustodian_can_lose_nodes", "How many more nodes can be lost, with a majority and enough shares left.", func(g *gaugeInput) float64 { return float64(g.status.CanLose.Nodes) }},
-		{"keycustodian_can_lose_operators", "How many operators' keys can be lost, with enough left for ceremonies and for the rule of each key.", func(g *gaugeInput) float64 {
-			return float64(g.status.CanLose.Operators)
-		}},
+		{"keycustodian_round_trip_seconds", "The longest round trip from this node to a member that answers; 0 if none was measured.",
+			func(g *gaugeInput) float64 { return g.farthest.Seconds() }},
+		{"keycustodian_can_lose_nodes", "How many more nodes can be lost, with a majority and enough shares left.",
+			func(g *gaugeInput) float64 { return float64(g.status.CanLose.Nodes) }},
+		{"keycustodian_can_lose_operators", "How many operators' keys can be lost, with enough left for ceremonies and for the rule of each key.",
+			func(g *gaugeInput) float64 { return float64(g.status.CanLose.Operators) }},
 		{"keycustodian_keys", "Keys by name.", func(g *gaugeInput) float64 { return float64(g.keys.Keys) }},
 		{"keycustodian_key_versions", "Key versions that are not destroyed.", func(g *gaugeInput) float64 { return float64(g.keys.Versions) }},
-		{"keycustodian_key_versions_short", "Key versions on fewer devices than their policy wants.", func(g *gaugeInput) float64 { return float64(g.keys.Short) }},
-		{"keycustodian_key_versions_one_home", "Key versions that one device at most can hold.", func(g *gaugeInput) float64 { return float64(g.keys.OneHome) }},
-		{"keycustodian_key_versions_weak", "Key versions that can be guessed, and must be replaced.", func(g *gaugeInput) float64 { return float64(g.keys.Weak) }},
+		{"keycustodian_key_versions_short", "Key versions on fewer devices than their policy wants.",
+			func(g *gaugeInput) float64 { return float64(g.keys.Short) }},
+		{"keycustodian_key_versions_one_home", "Key versions that one device at most can hold.",
+			func(g *gaugeInput) float64 { return float64(g.keys.OneHome) }},
+		{"keycustodian_key_versions_weak", "Key versions that can be guessed, and must be replaced.",
+			func(g *gaugeInput) float64 { return float64(g.keys.Weak) }},
 		{"keycustodian_ceremonies_open", "Ceremonies that have not ended.", func(g *gaugeInput) float64 { return float64(g.ceremonies) }},
 		{"keycustodian_drill_age_seconds", "How long ago a drill last succeeded; -1 if none is known.", func(g *gaugeInput) float64 {
 			if g.drills.Last == nil {
@@ -179,23 +186,28 @@ func gaugeTable() []gauge {
 			}
 			return max(0, g.now.Sub(g.drills.Last.At).Seconds())
 		}},
-		{"keycustodian_drill_every_seconds", "The age of the last successful drill at which a member opens the next one; 0 if none does.", func(g *gaugeInput) float64 { return float64(g.drills.EverySeconds) }},
+		{"keycustodian_drill_every_seconds", "The age of the last successful drill at which a member opens the next one; 0 if none does.",
+			func(g *gaugeInput) float64 { return float64(g.drills.EverySeconds) }},
 		{"keycustodian_drill_waiting", "1 while a scheduled drill waits for approvals.", func(g *gaugeInput) float64 { return one(g.drills.Waiting != "") }},
-		{"keycustodian_restore_wanted", "Key versions that this node's device should hold.", func(g *gaugeInput) float64 { return float64(g.back.Total - g.back.Unable) }},
-		{"keycustodian_restore_done", "Key versions that this node's device holds, and that were proven since the start.", func(g *gaugeInput) float64 { return float64(g.back.Done) }},
-		{"keycustodian_restore_failed", "Key versions that this node's device could not load or prove yet.", func(g *gaugeInput) float64 { return float64(g.back.Failed) }},
+		{"keycustodian_restore_wanted", "Key versions that this node's device should hold.",
+			func(g *gaugeInput) float64 { return float64(g.back.Total - g.back.Unable) }},
+		{"keycustodian_restore_done", "Key versions that this node's device holds, and that were proven since the start.",
+			func(g *gaugeInput) float64 { return float64(g.back.Done) }},
+		{"keycustodian_restore_failed", "Key versions that this node's device could not load or prove yet.",
+			func(g *gaugeInput) float64 { return float64(g.back.Failed) }},
 		{"keycustodian_device_usable", "1 where keys can be used in this node's device.", func(g *gaugeInput) float64 { return one(g.usable) }},
 		{"keycustodian_device_waiting", "Uses of keys that wait for the device.", func(g *gaugeInput) float64 { return float64(g.load.Waiting) }},
 		{"keycustodian_device_under_way", "Uses of keys in the device; for a software device the average of the last seconds.", func(g *gaugeInput) float64 {
 			return float64(g.load.UnderWay)
 		}},
 		{"keycustodian_device_at_once", "How many uses of keys the device does at a time.", func(g *gaugeInput) float64 { return float64(g.load.AtOnce) }},
-		{"keycustodian_device_capacity", "How many uses of keys the device can do a second, of the kinds that it did lately; -1 if unknown.", func(g *gaugeInput) float64 {
-			if g.load.Capacity == 0 {
-				return -1
-			}
-			return g.load.Capacity
-		}},
+		{"keycustodian_device_capacity", "How many uses of keys the device can do a second, of the kinds that it did lately; -1 if unknown.",
+			func(g *gaugeInput) float64 {
+				if g.load.Capacity == 0 {
+					return -1
+				}
+				return g.load.Capacity
+			}},
 		{"keycustodian_device_free_slots", "How many more keys fit into the device at least; -1 where it cannot tell.", func(g *gaugeInput) float64 {
 			if g.device == nil {
 				return -1
@@ -220,7 +232,8 @@ func gaugeTable() []gauge {
 			}
 			return float64(g.disk.Free)
 		}},
-		{"keycustodian_gossip_score", "How badly this node takes part in gossip, by its own measure: 0 is good; it grows if others do not answer or consider the node dead.", func(g *gaugeInput) float64 {
+		{"keycustodian_gossip_score", "How badly this node takes part in gossip, by its own measure: 0 is good; " +
+			"it grows if others do not answer or consider the node dead.", func(g *gaugeInput) float64 {
 			return float64(g.gossip)
 		}},
 		{"keycustodian_device_aside", "Objects in the device that belong to no key.", func(g *gaugeInput) float64 { return float64(g.aside) }},
@@ -231,13 +244,14 @@ func gaugeTable() []gauge {
 			}
 			return float64(proven.Plan.Epoch)
 		}},
-		{"keycustodian_share_healthy", "1 where this node's share of the proven epoch was unsealed and checked; -1 where the epoch has none for it.", func(g *gaugeInput) float64 {
-			proven, ok := g.view.Proven()
-			if ok && g.self != nil && !slices.ContainsFunc(proven.Plan.Holders, func(h dkek.Holder) bool { return h.Node == g.self.ID }) {
-				return -1
-			}
-			return one(ok && g.self != nil && g.self.Share != nil && members.OfSharing(g.self.Share, proven) && g.self.Share.OK)
-		}},
+		{"keycustodian_share_healthy", "1 where this node's share of the proven epoch was unsealed and checked; -1 where the epoch has none for it.",
+			func(g *gaugeInput) float64 {
+				proven, ok := g.view.Proven()
+				if ok && g.self != nil && !slices.ContainsFunc(proven.Plan.Holders, func(h dkek.Holder) bool { return h.Node == g.self.ID }) {
+					return -1
+				}
+				return one(ok && g.self != nil && g.self.Share != nil && members.OfSharing(g.self.Share, proven) && g.self.Share.OK)
+			}},
 	}
 }
 
@@ -252,14 +266,17 @@ func (g *gauges) Describe(out chan<- *prometheus.Desc) {
 }
 
 func warningsDesc() *prometheus.Desc {
-	return prometheus.NewDesc("keycustodian_warnings", "Warnings in the status of this node, by topic; cluster status shows their text.", []string{"topic"}, nil)
+	return prometheus.NewDesc("keycustodian_warnings", "Warnings in the status of this node, by topic; cluster status shows their text.",
+		[]string{"topic"}, nil)
 }
 
 // topics are the topics of a status, in its order. A topic without a warning has a value too,
 // so that a dashboard shows when a warning began.
 var topics = []api.Topic{
-	api.TopicStopped, api.TopicRecord, api.TopicAudit, api.TopicDistance, api.TopicRestored, api.TopicLeader, api.TopicHost, api.TopicQuorum, api.TopicLost, api.TopicRestore, api.TopicMargin, api.TopicShared, api.TopicReach, api.TopicAddress, api.TopicRemoval, api.TopicReplaced, api.TopicSealed,
-	api.TopicDevice, api.TopicUnready, api.TopicDisk, api.TopicClock, api.TopicCeremony, api.TopicDrill, api.TopicReshare, api.TopicDrillDue, api.TopicWeakKeys, api.TopicCopies, api.TopicBackup, api.TopicRule, api.TopicWeakness, api.TopicCertificate,
+	api.TopicStopped, api.TopicRecord, api.TopicAudit, api.TopicDistance, api.TopicRestored, api.TopicLeader, api.TopicHost, api.TopicQuorum, api.TopicLost,
+	api.TopicRestore, api.TopicMargin, api.TopicShared, api.TopicReach, api.TopicAddress, api.TopicRemoval, api.TopicReplaced, api.TopicSealed,
+	api.TopicDevice, api.TopicUnready, api.TopicDisk, api.TopicClock, api.TopicCeremony, api.TopicDrill, api.TopicReshare, api.TopicDrillDue,
+	api.TopicWeakKeys, api.TopicCopies, api.TopicBackup, api.TopicRule, api.TopicWeakness, api.TopicCertificate,
 }
 
 func gossipDesc() *prometheus.Desc {

@@ -89,7 +89,9 @@ func listClients(ctx context.Context, r *request) (api.Clients, error) {
 }
 
 func (r *request) clientToWire(c *fsm.Client, at *times) api.Client {
-	wire := api.Client{Name: c.Name, Fingerprint: c.Fingerprint.String(), Role: api.Who(c.Role), Prefixes: c.Prefixes, Limits: r.limitsToWire(c), AddedAt: at.of(c.Index)}
+	wire := api.Client{
+		Name: c.Name, Fingerprint: c.Fingerprint.String(), Role: api.Who(c.Role), Prefixes: c.Prefixes, Limits: r.limitsToWire(c), AddedAt: at.of(c.Index),
+	}
 	if c.Verbs != 0 {
 		wire.Verbs = verbsToWire(c.Verbs)
 	}

@@ -29,5 +29,6 @@ func removalWarning(m api.Member) string {
 	if r.At != nil {
 		when = " at " + r.At.Format(time.RFC3339)
 	}
-	return fmt.Sprintf("%s: its server is no longer in the host's log. The custodian will be removed%s, unless the server comes back. To remove it now: nodectl cluster remove %[1]s", m.Name, when)
+	return fmt.Sprintf("%s: its server is no longer in the host's log. The custodian will be removed%s, unless the server comes back. "+
+		"To remove it now: nodectl cluster remove %[1]s", m.Name, when)
 }

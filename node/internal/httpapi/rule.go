@@ -139,7 +139,8 @@ func ruleWarnings(w *warnings, view *fsm.View, operators fsm.OperatorSet) {
 	var tight []string
 	for rule := range view.NewestRules() {
 		left := len(rule.Rule.Among(operators))
-		w.add(api.TopicRule, left < rule.Rule.Approvals, "key %s cannot be used: it needs %s, and %d of them are still operators. Add the others again, with their keys: nodectl operator add",
+		w.add(api.TopicRule, left < rule.Rule.Approvals,
+			"key %s cannot be used: it needs %s, and %d of them are still operators. Add the others again, with their keys: nodectl operator add",
 			rule.Name, rule.Rule, left)
 		if rule.Demands() && left == rule.Rule.Approvals {
 			tight = append(tight, rule.Name)
@@ -153,7 +154,8 @@ func ruleWarnings(w *warnings, view *fsm.View, operators fsm.OperatorSet) {
 		if len(tight) > tightNamed {
 			names += fmt.Sprintf(" and %d more (nodectl key rule list)", len(tight)-tightNamed)
 		}
-		w.add(api.TopicWeakness, true, "one lost approver's key locks key %s for ever: all approvers who are operators must sign, also to change the rule. Name more approvers: nodectl key rule set", names)
+		w.add(api.TopicWeakness, true, "one lost approver's key locks key %s for ever: "+
+			"all approvers who are operators must sign, also to change the rule. Name more approvers: nodectl key rule set", names)
 	}
 	if strictest != nil && strictest.Rule.Approvals > operators.Approvals {
 		w.add(api.TopicWeakness, true, "key %s needs %d approvals, but %d can take the DKEK, and with it every key: nodectl operator policy --approvals %[2]d",

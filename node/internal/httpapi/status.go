@@ -32,7 +32,10 @@ func (s *Server) statusAsHeard(view *fsm.View, fresh bool) api.Status {
 	health := s.Health()
 	status := api.Status{
 		Cluster: s.cluster(view), Quorum: health.Quorum && s.node.CanCommit(view), StateAgeSeconds: s.stateAge(fresh),
-		Node:    api.NodeStatus{Name: n.Name(), Address: n.Advertise(), State: health.State, Missing: health.Missing, Version: health.Version, Embedded: local.Embedded(), Time: n.Now().UTC(), Disk: datadir.DiskOf(s.settings.Dir), SealCopyChecked: s.lifecycle.SealCopied()},
+		Node: api.NodeStatus{
+			Name: n.Name(), Address: n.Advertise(), State: health.State, Missing: health.Missing, Version: health.Version,
+			Embedded: local.Embedded(), Time: n.Now().UTC(), Disk: datadir.DiskOf(s.settings.Dir), SealCopyChecked: s.lifecycle.SealCopied(),
+		},
 		LogTime: local.LogTime(view.Time()),
 	}
 	if n.Sealed() == nil {

@@ -94,8 +94,11 @@ func (s *Server) reshareDue(view *fsm.View, cluster *fsm.Cluster) string {
 	for _, part := range []struct {
 		names []string
 		text  string
-	}{{without, "without a share: "}, {gone, "holders that are no members any more: "}, {lost, "holders whose rotations are no longer remembered: "}, {broken, "shares that cannot be read: "},
-		{keepFormerShares(view, proven), "members that cannot erase their former shares, as a ceremony of the present ones is no longer remembered: "}} {
+	}{
+		{without, "without a share: "}, {gone, "holders that are no members any more: "},
+		{lost, "holders whose rotations are no longer remembered: "}, {broken, "shares that cannot be read: "},
+		{keepFormerShares(view, proven), "members that cannot erase their former shares, as a ceremony of the present ones is no longer remembered: "},
+	} {
 		if len(part.names) > 0 {
 			why = append(why, part.text+strings.Join(part.names, ", "))
 		}

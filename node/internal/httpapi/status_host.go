@@ -70,7 +70,8 @@ func (s *Server) hostWarnings(w *warnings, view *fsm.View, h *api.HostLog) {
 		w.add(api.TopicLeader, true, "%v. Until another member leads, nothing can be changed, and no key can be made: %s", leaderErr, leadElsewhere(leaderErr))
 	}
 	if h != nil && len(h.WithoutCustodian) > 0 {
-		w.add(api.TopicHost, true, "members of the host's log have no custodian in this cluster: %s. If one of them leads, nothing can be changed. For each of them: nodectl cluster token, and with that token, on its node, nodectl cluster join",
+		w.add(api.TopicHost, true, "members of the host's log have no custodian in this cluster: %s. If one of them leads, nothing can be changed. "+
+			"For each of them: nodectl cluster token, and with that token, on its node, nodectl cluster join",
 			strings.Join(h.WithoutCustodian, ", "))
 	}
 }
@@ -85,7 +86,9 @@ func (s *Server) restoredWarning(w *warnings, view *fsm.View) {
 		return
 	}
 	cluster, _ := view.Cluster()
-	w.add(api.TopicRestored, true, "%v. Until then, changes are refused, and clients can use keys for %v at most. To go on, at this node: nodectl cluster go-on", err, cluster.Policy.StaleTime())
+	w.add(api.TopicRestored, true,
+		"%v. Until then, changes are refused, and clients can use keys for %v at most. To go on, at this node: nodectl cluster go-on",
+		err, cluster.Policy.StaleTime())
 }
 
 // leadElsewhere says what to do about a member that leads a host's log and can change nothing.

@@ -48,7 +48,8 @@ func (s *Server) warnings(view *fsm.View, status api.Status, drillDue string) wa
 	s.sinkWarnings(&w)
 	s.distanceWarning(&w, view)
 	_, silent := s.parts.Members.LookedFor()
-	w.add(api.TopicAddress, len(silent) > 0, "no quorum, and no member answers at %s: start those that are down. Where they have moved, give this node one present address: nodectl --addr unix:%s cluster reconnect HOST:PORT",
+	w.add(api.TopicAddress, len(silent) > 0, "no quorum, and no member answers at %s: start those that are down. "+
+		"Where they have moved, give this node one present address: nodectl --addr unix:%s cluster reconnect HOST:PORT",
 		strings.Join(silent, ", "), cmp.Or(s.settings.Socket, "SOCKET"))
 	certificate := s.lifecycle.CertificateWarning()
 	w.add(api.TopicCertificate, certificate != "", "on this node: the API's certificate %s", certificate)
@@ -58,7 +59,8 @@ func (s *Server) warnings(view *fsm.View, status api.Status, drillDue string) wa
 		return w
 	}
 	s.hostWarnings(&w, view, status.HostLog)
-	w.add(api.TopicQuorum, !status.Quorum, "no quorum: changes are refused, keys are used under the policy last seen for %v at most", cluster.Policy.StaleTime())
+	w.add(api.TopicQuorum, !status.Quorum, "no quorum: changes are refused, keys are used under the policy last seen for %v at most",
+		cluster.Policy.StaleTime())
 	proven, hasDKEK := view.Proven()
 	beyond := ""
 	if hasDKEK {
@@ -87,11 +89,14 @@ func (s *Server) warnings(view *fsm.View, status api.Status, drillDue string) wa
 	}
 	w.add(api.TopicReshare, status.DKEK.ReshareDue != "" && beyond == "", "a reshare is due (nodectl dkek reshare): %s", status.DKEK.ReshareDue)
 	w.add(api.TopicDrillDue, drillDue != "", "%s", drillDue)
-	w.add(api.TopicWeakKeys, status.Keys.Weak > 0, "%d key versions can be guessed: %s. Make a new version of each key: nodectl key rotate NAME. Encrypt again what the weak version protects, then delete it: nodectl key delete NAME@VERSION",
+	w.add(api.TopicWeakKeys, status.Keys.Weak > 0, "%d key versions can be guessed: %s. Make a new version of each key: "+
+		"nodectl key rotate NAME. Encrypt again what the weak version protects, then delete it: nodectl key delete NAME@VERSION",
 		status.Keys.Weak, s.counts.weakNames())
 	w.add(api.TopicCopies, status.Keys.Short > 0, "%d key versions are on fewer devices than their policy wants", status.Keys.Short)
-	w.add(api.TopicCopies, status.Keys.OneHome > 0 && voters > 1, "%d key versions have no second home: if the one device that can hold them dies, nobody uses them until another of its kind is provisioned. "+
-		"Have two of that kind, or make new versions at a node whose keys live in more devices: nodectl key list -o json has the homes of each", status.Keys.OneHome)
+	w.add(api.TopicCopies, status.Keys.OneHome > 0 && voters > 1,
+		"%d key versions have no second home: if the one device that can hold them dies, nobody uses them until another of its kind is provisioned. "+
+			"Have two of that kind, or make new versions at a node whose keys live in more devices: nodectl key list -o json has the homes of each",
+		status.Keys.OneHome)
 	s.backupWarnings(&w, view, status.Backup)
 	ruleWarnings(&w, view, cluster.Operators)
 	for _, m := range local.MembersByName(view) {
@@ -123,9 +128,11 @@ func beyondReach(view *fsm.View, proven *fsm.SharingRow) string {
 	if len(left) >= proven.Plan.Threshold {
 		return ""
 	}
-	return fmt.Sprintf("the DKEK cannot be put together any more: %d holders of epoch %d are left (%s), and %d are needed. The keys live as long as a device that has them does. Bring the shares of the others back, "+
+	return fmt.Sprintf("the DKEK cannot be put together any more: %d holders of epoch %d are left (%s), and %d are needed. "+
+		"The keys live as long as a device that has them does. Bring the shares of the others back, "+
 		"or deal all anew from share files, if there are any: nodectl dkek reshare --at NODE=COUNT. Where neither can be, no device can be filled again: "+
-		"make a new cluster with new keys now, and move to it what these keys protect", len(left), proven.Plan.Epoch, strings.Join(left, ", "), proven.Plan.Threshold)
+		"make a new cluster with new keys now, and move to it what these keys protect",
+		len(left), proven.Plan.Epoch, strings.Join(left, ", "), proven.Plan.Threshold)
 }
 
 // unproven says what brings a staged sharing into force. A drill of it needs all holders.
@@ -137,7 +144,8 @@ func (s *Server) unproven(view *fsm.View, staged *fsm.SharingRow) string {
 		}
 	}
 	if len(silent) > 0 {
-		return fmt.Sprintf("unproven: not all holders have proven epoch %d, a drill needs all of them, and these do not answer: %s: bring them back, or reshare among others (nodectl dkek reshare)",
+		return fmt.Sprintf("unproven: not all holders have proven epoch %d, a drill needs all of them, and these do not answer: "+
+			"%s: bring them back, or reshare among others (nodectl dkek reshare)",
 			staged.Plan.Epoch, strings.Join(silent, ", "))
 	}
 	return fmt.Sprintf("unproven: run a drill at each holder (nodectl dkek drill --node NODE): not all have proven epoch %d yet", staged.Plan.Epoch)
@@ -161,7 +169,8 @@ func (s *Server) membersWarnings(w *warnings, view *fsm.View, status api.Status)
 	proven, ok := view.Proven()
 	for _, m := range local.MembersByName(view) {
 		said := s.node.ReportOf(m.ID)
-		w.add(api.TopicSealed, said.State == api.StateSealed && s.node.Reachable(m.ID), "%s is %.300s: on that node, nodectl device enter seal (or pin)", m.Name, said.Missing)
+		w.add(api.TopicSealed, said.State == api.StateSealed && s.node.Reachable(m.ID),
+			"%s is %.300s: on that node, nodectl device enter seal (or pin)", m.Name, said.Missing)
 		unwritten := strings.HasPrefix(said.Missing, datadir.NoSpace) || strings.HasPrefix(said.Missing, datadir.NoWriting)
 		w.add(api.TopicDisk, said.State == api.StateOpen && s.node.Reachable(m.ID) && unwritten, "%s has %.300s", m.Name, said.Missing)
 		if m.Device != nil && (len(m.Device.BlobKinds) == 0 || ok && m.Device.KCV != proven.KCV) { // without a DKEK, dkek create fills the others

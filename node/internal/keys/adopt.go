@@ -115,7 +115,8 @@ func (k *Keys) adoptedAs(view *fsm.View, object hsm.Object, ref string) (spec Im
 		}
 	}
 	if isLost && !ruled { // this node may not have pinned the version
-		if names := slices.DeleteFunc(k.rules.Demanding(view), func(name string) bool { return !lost.Of(name) }); len(names) > 0 && !slices.Contains(names, spec.Name) {
+		if names := slices.DeleteFunc(k.rules.Demanding(view), func(name string) bool { return !lost.Of(name) }); len(names) > 0 &&
+			!slices.Contains(names, spec.Name) {
 			return spec, keepsItsName(names[0])
 		}
 	}
@@ -164,7 +165,10 @@ func (k *Keys) returned(ctx context.Context, view *fsm.View, object hsm.Object, 
 	}
 	switch {
 	case !same:
-		return nil, &fsm.Error{Code: fsm.Exists, Message: fmt.Sprintf("%s@%d is another key by now: adopt this one under a free number, such as %[1]s@%[3]d", key.Name, version.N, key.Next())}
+		return nil, &fsm.Error{
+			Code:    fsm.Exists,
+			Message: fmt.Sprintf("%s@%d is another key by now: adopt this one under a free number, such as %[1]s@%[3]d", key.Name, version.N, key.Next()),
+		}
 	case !version.State.Live():
 		return nil, alreadyKnown(view, version)
 	}
@@ -210,7 +214,8 @@ func (k *Keys) staysThere(slot hsm.Slot, err error) error {
 	err = operr.Wrap(err, "adopt the object in slot %d", slot)
 	for _, never := range []error{hsm.ErrUnsupported, hsm.ErrWrongState, hsm.ErrNoBackup, device.ErrForeignDKEK} {
 		if errors.Is(err, never) {
-			return &fsm.Error{Code: fsm.WrongState, Message: fmt.Sprintf("%s: such a key does not leave its device: leave it to the program that made it, or delete it: nodectl device aside delete %d --node %s",
+			return &fsm.Error{Code: fsm.WrongState, Message: fmt.Sprintf("%s: such a key does not leave its device: "+
+				"leave it to the program that made it, or delete it: nodectl device aside delete %d --node %s",
 				api.Plain(err.Error()), slot, k.node.Name())}
 		}
 	}

@@ -179,7 +179,10 @@ func (k *Keys) awaitApproval(ctx context.Context, asked *fsm.KeyUse) (*fsm.View,
 		case k.isRemoved(view, asked.Name):
 			return view, nil, nil
 		case row == nil && opened:
-			refusal = &fsm.Error{Code: fsm.Expired, Message: fmt.Sprintf("the request to %s with key %s has ended without its approvals", asked.Action, asked.Name)}
+			refusal = &fsm.Error{
+				Code:    fsm.Expired,
+				Message: fmt.Sprintf("the request to %s with key %s has ended without its approvals", asked.Action, asked.Name),
+			}
 		case row == nil:
 			if err := k.openUse(ctx, asking, asked); err != nil {
 				return nil, nil, err
@@ -313,7 +316,10 @@ func (k *Keys) openUse(ctx context.Context, asking Asking, asked *fsm.KeyUse) er
 			return errDecided
 		}
 		if o.Use, o.Rule = asked, view.Rule(asked.Name).Ref(); o.Rule == nil {
-			return &fsm.Error{Code: fsm.NotAllowed, Message: fmt.Sprintf("key %s needs approvals, and the log lacks its rule: see nodectl cluster status", asked.Name)}
+			return &fsm.Error{
+				Code:    fsm.NotAllowed,
+				Message: fmt.Sprintf("key %s needs approvals, and the log lacks its rule: see nodectl cluster status", asked.Name),
+			}
 		}
 		return nil
 	})
@@ -329,8 +335,9 @@ func (k *Keys) openUse(ctx context.Context, asking Asking, asked *fsm.KeyUse) er
 // unapproved is the answer while a ceremony waits for approvals.
 func unapproved(view *fsm.View, row *fsm.Ceremony, o *fsm.Open, left time.Duration) error {
 	return &api.Error{
-		Code:    api.CodeUnapproved,
-		Message: fmt.Sprintf("to %s, key %s needs the approval of %s: ceremony %v has %d so far", o.Use.Action, o.Use.Name, view.Rule(o.Use.Name).Rule, row.ID, len(row.Approvals)),
+		Code: api.CodeUnapproved,
+		Message: fmt.Sprintf("to %s, key %s needs the approval of %s: ceremony %v has %d so far",
+			o.Use.Action, o.Use.Name, view.Rule(o.Use.Name).Rule, row.ID, len(row.Approvals)),
 		Hint:    fmt.Sprintf("approvers run nodectl ceremony approve %v; then send the same request again", row.ID),
 		Pending: &api.Pending{Ceremony: row.ID.String(), Approvals: len(row.Approvals), Needed: o.Rule.Approvals, SecondsLeft: int64(left / time.Second)},
 	}

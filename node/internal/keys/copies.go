@@ -42,7 +42,8 @@ func (k *Keys) awaitCopies(ctx context.Context, m *making, version *fsm.Version)
 			if names := notHolding(view, key, version); len(names) > 0 {
 				others = "not yet " + strings.Join(names, ", ")
 			}
-			return &OutcomeUnknownError{m.request, fmt.Errorf("the key is committed, and %d of %d devices hold it, %s: %w", have, want, others, context.Cause(ctx))}
+			return &OutcomeUnknownError{m.request,
+				fmt.Errorf("the key is committed, and %d of %d devices hold it, %s: %w", have, want, others, context.Cause(ctx))}
 		}
 	}
 }

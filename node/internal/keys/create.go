@@ -174,7 +174,10 @@ func (k *Keys) mayBeMade(view *fsm.View, m *making, body *fsm.KeyCreate) error {
 		return local.ErrNothingYet
 	}
 	if body.Type.Legacy() && (!body.Legacy || !slices.Contains(cluster.Policy.Legacy, body.Type)) {
-		return &fsm.Error{Code: fsm.NotAllowed, Message: fmt.Sprintf("a key of type %s needs the legacy permission, for the key and in the cluster's policy", body.Type)}
+		return &fsm.Error{
+			Code:    fsm.NotAllowed,
+			Message: fmt.Sprintf("a key of type %s needs the legacy permission, for the key and in the cluster's policy", body.Type),
+		}
 	}
 	if old, ok := view.Key(body.Name); ok && old.ID != m.key.ID {
 		return &fsm.Error{Code: fsm.Exists, Message: fmt.Sprintf("there is a key %s already: names are not used again", body.Name)}

@@ -40,7 +40,8 @@ func (k *Keys) ExportTerms(ctx context.Context, to local.Caller, ref string) (fu
 		case key.Type == hsm.Ed25519:
 			return local.BadRequest("key %s is of type ed25519, which no SmartCard-HSM supports, so nothing could read its file", key.Name)
 		case version.Material.BlobKind != hsm.BlobSmartCardHSM:
-			return local.BadRequest("%s@%d is wrapped as %q, not as a SmartCard-HSM does it, so nothing could read its file", key.Name, version.N, version.Material.BlobKind)
+			return local.BadRequest("%s@%d is wrapped as %q, not as a SmartCard-HSM does it, so nothing could read its file",
+				key.Name, version.N, version.Material.BlobKind)
 		case !version.State.Live():
 			return &fsm.Error{Code: fsm.WrongState, Message: fmt.Sprintf("%s@%d is %s", key.Name, version.N, version.State)}
 		}
@@ -88,7 +89,10 @@ func (k *Keys) mayExport(view *fsm.View, caller local.Caller, id fsm.CeremonyID)
 	} else if row.Kind != fsm.CeremonyKeyExport {
 		return nil, nil, local.BadRequest("ceremony %v is a %s and exports no key", id, row.Kind)
 	} else if row.Approved == 0 && row.Outcome == fsm.OutcomeOpen {
-		return nil, nil, &fsm.Error{Code: fsm.WrongState, Message: fmt.Sprintf("ceremony %v is not approved: %d of the operators have signed", id, len(row.Approvals))}
+		return nil, nil, &fsm.Error{
+			Code:    fsm.WrongState,
+			Message: fmt.Sprintf("ceremony %v is not approved: %d of the operators have signed", id, len(row.Approvals)),
+		}
 	}
 	a, err := k.pins.Approved(view, id)
 	if err != nil {

@@ -28,8 +28,9 @@ func (k *Keys) chooseKind(view *fsm.View, m *making) error {
 	if makers := device.MakersFor(view, m.key.Type, copies); len(makers) > 0 {
 		hint = "make it at " + strings.Join(makers, " or ") + ": nodectl --addr"
 	}
-	return &fsm.Error{Code: fsm.WrongState, Message: fmt.Sprintf("%d copies are wanted, and a key of type %s that %s makes, wrapped as %q, can live in %d devices: %s; %s",
-		copies, m.key.Type, k.node.Name(), m.kind, len(homes), device.WhoCanHold(view, m.key.Type, m.kind), hint)}
+	return &fsm.Error{Code: fsm.WrongState,
+		Message: fmt.Sprintf("%d copies are wanted, and a key of type %s that %s makes, wrapped as %q, can live in %d devices: %s; %s",
+			copies, m.key.Type, k.node.Name(), m.kind, len(homes), device.WhoCanHold(view, m.key.Type, m.kind), hint)}
 }
 
 // orElsewhere adds to an error of this node's device which members' devices could make the key.

@@ -107,7 +107,10 @@ func (k *Keys) planImport(ctx context.Context, caller local.Caller, spec ImportS
 }
 
 func keepsItsName(name string) error {
-	return &fsm.Error{Code: fsm.NotAllowed, Message: fmt.Sprintf("this is a version of key %s, which needs approvals: it comes back under that name only", name)}
+	return &fsm.Error{
+		Code:    fsm.NotAllowed,
+		Message: fmt.Sprintf("this is a version of key %s, which needs approvals: it comes back under that name only", name),
+	}
 }
 
 // typeOfImport returns the key's type: what the file says, or what the caller has given.
@@ -206,7 +209,11 @@ func (k *Keys) importedVersion(view *fsm.View, caller local.Caller, spec ImportS
 	case !repeated && newest.State != fsm.Enabled && newest.State != fsm.Disabled:
 		return nil, &fsm.Error{Code: fsm.WrongState, Message: fmt.Sprintf("key %s is %s", key.Name, newest.State)}
 	case !repeated && !newest.Foreign():
-		return nil, &fsm.Error{Code: fsm.WrongState, Message: fmt.Sprintf("%s@%d was made in this cluster, and an import cannot replace it: import the key under a name of its own", key.Name, newest.N)}
+		return nil, &fsm.Error{
+			Code: fsm.WrongState,
+			Message: fmt.Sprintf("%s@%d was made in this cluster, and an import cannot replace it: import the key under a name of its own",
+				key.Name, newest.N),
+		}
 	}
 	m := &making{caller: caller, request: spec.RequestID, key: *key, n: spec.Version}
 	m.body = func(material fsm.Material) fsm.Body {
@@ -222,7 +229,8 @@ func importable(view *fsm.View, file *keyfile.Key) error {
 		return local.ErrNoDKEK
 	}
 	if kcv := dkek.KCV(file.KCV); kcv != proven.KCV {
-		return &fsm.Error{Code: fsm.Conflict, Message: fmt.Sprintf("the key is wrapped under a DKEK with check value %v, the cluster's is %v: only a device that has the other DKEK unwraps it", kcv, proven.KCV)}
+		return &fsm.Error{Code: fsm.Conflict, Message: fmt.Sprintf("the key is wrapped under a DKEK with check value %v, the cluster's is %v: "+
+			"only a device that has the other DKEK unwraps it", kcv, proven.KCV)}
 	}
 	known, ok := knownFile(view, file)
 	if !ok {
@@ -249,7 +257,8 @@ func (k *Keys) sizeKnown(view *fsm.View, file *keyfile.Key) error {
 	if len(able) == 0 {
 		return nil
 	}
-	return local.BadRequest("device %s cannot tell aes-192 from aes-256 in a bare blob, the devices of %s can: import it there; or if they are not available, and you are certain of the type, import it with nodectl key import --trust-type", d.Serial(), strings.Join(able, ", "))
+	return local.BadRequest("device %s cannot tell aes-192 from aes-256 in a bare blob, the devices of %s can: import it there; "+
+		"or if they are not available, and you are certain of the type, import it with nodectl key import --trust-type", d.Serial(), strings.Join(able, ", "))
 }
 
 func alreadyKnown(view *fsm.View, known *fsm.Version) error {
@@ -257,7 +266,11 @@ func alreadyKnown(view *fsm.View, known *fsm.Version) error {
 	if key, ok := view.KeyByID(known.Key); ok {
 		name = key.Name
 	}
-	return &fsm.Error{Code: fsm.Exists, Message: fmt.Sprintf("this key is %s@%d, which is %s: a key is imported once, and one that was destroyed stays destroyed", name, known.N, known.State)}
+	return &fsm.Error{
+		Code: fsm.Exists,
+		Message: fmt.Sprintf("this key is %s@%d, which is %s: a key is imported once, and one that was destroyed stays destroyed",
+			name, known.N, known.State),
+	}
 }
 
 // knownFile finds the version that is the key in the file, as far as this shows before the key is

@@ -41,7 +41,8 @@ func (l *LogKeys) mayGetRule(name string) error {
 		return &fsm.Error{Code: fsm.WrongState, Message: fmt.Sprintf("the program around this node needs key %s for its log: %s", name, why)}
 	}
 	if _, used := l.used.Load(name); used {
-		return &fsm.Error{Code: fsm.WrongState, Message: fmt.Sprintf("the program around this node uses key %s, and may need it for its log: %s. If the log needs other keys only, name those in node.Config.LogKeys", name, why)}
+		return &fsm.Error{Code: fsm.WrongState, Message: fmt.Sprintf("the program around this node uses key %s, and may need it for its log: "+
+			"%s. If the log needs other keys only, name those in node.Config.LogKeys", name, why)}
 	}
 	return nil
 }
@@ -63,8 +64,9 @@ func (k *Keys) mayStop(ctx context.Context, name string, n uint64) error {
 	if err != nil || n != 0 && n != key.Newest {
 		return err
 	}
-	return &fsm.Error{Code: fsm.WrongState, Message: fmt.Sprintf("the program around this node needs %s@%d for its log, and could neither write nor start without it: "+
-		"rotate the key, let every member wrap its data keys again, and then disable or delete the older version", name, key.Newest)}
+	return &fsm.Error{Code: fsm.WrongState,
+		Message: fmt.Sprintf("the program around this node needs %s@%d for its log, and could neither write nor start without it: "+
+			"rotate the key, let every member wrap its data keys again, and then disable or delete the older version", name, key.Newest)}
 }
 
 // Permit lets the program use the key of a statement whose signatures are checked.

@@ -155,7 +155,8 @@ func (k *Keys) notLost(ctx context.Context, view *fsm.View, m *making, public []
 	if other == nil {
 		return ctx.Err()
 	}
-	return &fsm.Error{Code: fsm.WrongState, Message: fmt.Sprintf("%s@%d is a key from before a restore or recovery, which the device of %s keeps aside: adopt it, or delete it at each node to free the name: nodectl device aside --node %[3]s", m.key.Name, other.N, other.node)}
+	return &fsm.Error{Code: fsm.WrongState, Message: fmt.Sprintf("%s@%d is a key from before a restore or recovery, which the device of %s keeps aside: "+
+		"adopt it, or delete it at each node to free the name: nodectl device aside --node %[3]s", m.key.Name, other.N, other.node)}
 }
 
 // reserveLost keeps a rotation from taking the number of a lost version. It returns the number that

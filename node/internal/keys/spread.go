@@ -122,9 +122,11 @@ func (s *spread) prepare(caller local.Caller, failure error) error {
 			}
 			return nil
 		case errors.Is(failure, hsm.ErrTooLarge):
-			return fmt.Errorf("node: %w: key %s names its clients, so other nodes refuse forwarded uses of it: ask a node whose device takes more", failure, a.key.Name)
+			return fmt.Errorf("node: %w: key %s names its clients, so other nodes refuse forwarded uses of it: ask a node whose device takes more",
+				failure, a.key.Name)
 		}
-		return fmt.Errorf("%w: here: %w: key %s names its clients, so other nodes refuse forwarded uses of it: ask a node whose device works", local.ErrNotHere, failure, a.key.Name)
+		return fmt.Errorf("%w: here: %w: key %s names its clients, so other nodes refuse forwarded uses of it: ask a node whose device works",
+			local.ErrNotHere, failure, a.key.Name)
 	}
 	s.request = ForwardedUse{Verb: uint32(s.use.Verb), Index: a.view.Index()}
 	if caller.Kind != local.CallerSelf {

@@ -153,7 +153,8 @@ type allowed struct {
 // allow looks up the key, and checks its state and the caller's rights. limits then checks the caller's
 // limits. If the use needs no device, allow does it at once and returns nil for allowed. Only the newest
 // state refuses a use.
-func (k *Keys) allow(ctx context.Context, caller local.Caller, use *Use, number uint64, limits func(context.Context, local.Caller, *allowed, *Use) error) (a *allowed, used Used, err error) {
+func (k *Keys) allow(ctx context.Context, caller local.Caller, use *Use, number uint64,
+	limits func(context.Context, local.Caller, *allowed, *Use) error) (a *allowed, used Used, err error) {
 	known, age, err := k.freshFor(ctx, caller)
 	if err != nil {
 		return nil, used, err
@@ -291,7 +292,8 @@ func (k *Keys) operate(ctx context.Context, a *allowed, use *Use, used *Used) (e
 		if err != nil {
 			return err
 		}
-		used.Output, err = d.Operate(ctx, residence, device.Operation{Verb: use.Verb, Input: use.Input, Additional: use.Additional, Hash: use.Hash, Scheme: use.Scheme})
+		used.Output, err = d.Operate(ctx, residence,
+			device.Operation{Verb: use.Verb, Input: use.Input, Additional: use.Additional, Hash: use.Hash, Scheme: use.Scheme})
 		d.Slots().Release(residence)
 		if err == nil {
 			return nil

@@ -11,7 +11,8 @@ import (
 // Recorded gives the record of a use to this node's audit sinks, if it has any, and returns the use's
 // result when each required sink has the record. Otherwise it withholds the result, even if that is an
 // error: a failed decryption tells something too. via is the member that forwarded the use, or nil.
-func (k *Keys) Recorded(ctx context.Context, caller local.Caller, via *fsm.Member, key string, number uint64, verb fsm.Verbs, used Used, err error) (Used, error) {
+func (k *Keys) Recorded(ctx context.Context, caller local.Caller, via *fsm.Member, key string,
+	number uint64, verb fsm.Verbs, used Used, err error) (Used, error) {
 	if !k.node.HasAuditSinks() {
 		return used, err
 	}

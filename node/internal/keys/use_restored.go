@@ -40,7 +40,8 @@ func (k *Keys) versionToEncrypt(view *fsm.View, key *fsm.Key, wanted uint64) (ui
 	if other > 0 {
 		instead = fmt.Sprintf("use %s@%d instead", key.Name, other)
 	}
-	return 0, fmt.Errorf("node: %s@%d does not encrypt: the host was restored from a backup that lacks or deletes that version, and what it encrypts would be lost; %s: %w", key.Name, number, instead, back)
+	return 0, fmt.Errorf("node: %s@%d does not encrypt: the host was restored from a backup that lacks or deletes that version, "+
+		"and what it encrypts would be lost; %s: %w", key.Name, number, instead, back)
 }
 
 // remains reports whether a state has a version and will not delete it.

@@ -136,15 +136,18 @@ func (c *Clocks) Wrong() []string {
 			if m.leads {
 				follows = ", and it leads, so that the log's time follows it"
 			}
-			said = append(said, fmt.Sprintf("%s's clock is %s most members' clocks%s: set it, and see on %s why its time synchronisation does not (timedatectl)", m.name, apart(off), follows, m.name))
+			said = append(said, fmt.Sprintf("%s's clock is %s most members' clocks%s: "+
+				"set it, and see on %s why its time synchronisation does not (timedatectl)", m.name, apart(off), follows, m.name))
 		}
 	}
 	if !c.agree {
-		said = append(said, fmt.Sprintf("the members' clocks differ, and no majority of them agrees (compared with the clock of the node that answers: %s): set the wrong ones, and see why their time synchronisation does not (timedatectl)", strings.Join(spread, ", ")))
+		said = append(said, fmt.Sprintf("the members' clocks differ, and no majority of them agrees (compared with the clock of the node that answers: %s): "+
+			"set the wrong ones, and see why their time synchronisation does not (timedatectl)", strings.Join(spread, ", ")))
 	}
 	if c.Log-leads > clocksApart {
 		until := c.now.Add(c.Median + c.Log).UTC().Format(time.RFC3339)
-		said = append(said, fmt.Sprintf("the log's time is %s most members' clocks, and never goes back: until these reach it, at %s, what is opened now lasts that much longer (docs/operations.md, Clocks)", apart(c.Log), until))
+		said = append(said, fmt.Sprintf("the log's time is %s most members' clocks, and never goes back: "+
+			"until these reach it, at %s, what is opened now lasts that much longer (docs/operations.md, Clocks)", apart(c.Log), until))
 	}
 	return said
 }

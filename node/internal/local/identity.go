@@ -92,7 +92,8 @@ func ReadIdentity(f datadir.Files, box *secret.Box) (Identity, error) {
 	}
 	var record identityRecord
 	if err := json.Unmarshal(content, &record); err != nil || record.Format != 1 {
-		return Identity{}, fmt.Errorf("node: identity: the file %q is damaged or of another version: restore it, or remove this node and join again with an empty data folder", IdentityFile)
+		return Identity{}, fmt.Errorf("node: identity: the file %q is damaged or of another version: "+
+			"restore it, or remove this node and join again with an empty data folder", IdentityFile)
 	}
 	who := Identity{Past: record.Past}
 	if !DecodeID(who.Node[:], record.Node) || record.Cluster != "" && !DecodeID(who.Cluster[:], record.Cluster) {
@@ -117,7 +118,8 @@ func ReadIdentity(f datadir.Files, box *secret.Box) (Identity, error) {
 func openKey(box *secret.Box, sealed []byte, node dkek.NodeID) (*Key, error) {
 	seed, err := box.Open(sealed, node[:])
 	if err != nil {
-		return nil, fmt.Errorf("%w: the node key does not open: this is not the seal secret that it was sealed under, or the file %q was changed", ErrSealed, IdentityFile)
+		return nil, fmt.Errorf("%w: the node key does not open: this is not the seal secret that it was sealed under, or the file %q was changed",
+			ErrSealed, IdentityFile)
 	}
 	defer secret.Wipe(seed)
 	if len(seed) != ed25519.SeedSize {

@@ -90,7 +90,8 @@ func (n *Node) NotJoinedError() error {
 		return fmt.Errorf("%w: the node starts, and has yet to enter its cluster", replog.ErrNoLeader)
 	}
 	if n.usedDevice {
-		return fmt.Errorf("%w. Its device holds a DKEK already: if the node was in a cluster, its data folder is not mounted: stop it, mount that, and start again", ErrNoCluster)
+		return fmt.Errorf("%w. Its device holds a DKEK already: if the node was in a cluster, its data folder is not mounted: "+
+			"stop it, mount that, and start again", ErrNoCluster)
 	}
 	return ErrNoCluster
 }

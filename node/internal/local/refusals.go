@@ -59,12 +59,16 @@ func WithProposeTime(ctx context.Context) (context.Context, context.CancelFunc) 
 // something: it may have done it, unless the connection was refused.
 func Unanswered(view *fsm.View, id dkek.NodeID, acts bool, err error) error {
 	name := MemberName(view, id)
-	said := &api.Error{Code: api.CodeUnavailable, Node: name, Message: "does not answer: " + err.Error(), Hint: "start it, or see why it cannot be reached: systemctl status keycustodian on its machine"}
+	said := &api.Error{
+		Code: api.CodeUnavailable, Node: name, Message: "does not answer: " + err.Error(),
+		Hint: "start it, or see why it cannot be reached: systemctl status keycustodian on its machine",
+	}
 	if Embedded() {
 		said.Hint = "start the program that it runs in, or see on its machine why it cannot be reached"
 	}
 	if errors.As(err, new(*transport.FingerprintError)) {
-		said.Hint = "a node with another key answers at its address; " + hints.Emptied(name, "nodectl --addr unix:SOCKET ") + "; for other causes see nodectl cluster diagnose"
+		said.Hint = "a node with another key answers at its address; " + hints.Emptied(name, "nodectl --addr unix:SOCKET ") +
+			"; for other causes see nodectl cluster diagnose"
 	}
 	if by := ReplacedBy(view, id); by != "" {
 		said.Hint = "it was replaced by " + by + ": nodectl cluster remove " + name

@@ -13,7 +13,8 @@ import (
 // Nodes inside another program, as in this test, have no service of their own.
 func TestNoServiceIsNamedInAnotherProgram(t *testing.T) {
 	var said *api.Error
-	if err := Unanswered(fsm.New().State(), dkek.NodeID{1}, false, errors.New("no route")); !errors.As(err, &said) || said.Hint == "" || strings.Contains(said.Hint, "systemctl") {
+	if err := Unanswered(fsm.New().State(), dkek.NodeID{1}, false, errors.New("no route")); !errors.As(err, &said) ||
+		said.Hint == "" || strings.Contains(said.Hint, "systemctl") {
 		t.Errorf("%+v", said)
 	}
 }

@@ -125,7 +125,8 @@ func (n *Node) CallPeer(ctx context.Context, peer transport.Peer, method string,
 }
 
 // CallBy is [Node.CallPeer] with another function that makes the call.
-func CallBy(ctx context.Context, call func(context.Context, transport.Peer, string, []byte) ([]byte, error), peer transport.Peer, method string, request, answer any) error {
+func CallBy(ctx context.Context, call func(context.Context, transport.Peer, string, []byte) ([]byte, error),
+	peer transport.Peer, method string, request, answer any) error {
 	body, err := WireEncoder.Marshal(request)
 	if err != nil {
 		return operr.Wrap(err, "call %s", method)

@@ -114,7 +114,11 @@ func (n *Node) awaitVersion(ctx context.Context, version uint64, what string) er
 		select {
 		case <-changed:
 		case <-timeout.C:
-			return &fsm.Error{Code: fsm.WrongState, Message: fmt.Sprintf("the cluster is at command version %d, which does not have %s yet: upgrade the members that status names", cluster.Version, what)}
+			return &fsm.Error{
+				Code: fsm.WrongState,
+				Message: fmt.Sprintf("the cluster is at command version %d, which does not have %s yet: upgrade the members that status names",
+					cluster.Version, what),
+			}
 		case <-ctx.Done():
 			return ctx.Err()
 		}

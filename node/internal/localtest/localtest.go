@@ -64,7 +64,8 @@ func FuzzAnswers(f *testing.F, check func(t *testing.T, answer any), answers ...
 		}
 		ask := func(body []byte) (any, error) {
 			answer := reflect.New(reflect.TypeOf(answers[i])).Interface()
-			return answer, local.CallBy(t.Context(), func(context.Context, transport.Peer, string, []byte) ([]byte, error) { return body, nil }, transport.Peer{}, "a.method", local.Empty{}, answer)
+			return answer, local.CallBy(t.Context(), func(context.Context, transport.Peer, string, []byte) ([]byte, error) { return body, nil },
+				transport.Peer{}, "a.method", local.Empty{}, answer)
 		}
 		answer, err := ask(body)
 		if err != nil {

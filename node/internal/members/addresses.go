@@ -71,7 +71,8 @@ func (ms *Members) ExchangeAddresses(cluster dkek.ClusterID) {
 	if x := ms.Addresses.Load(); x != nil && x.cluster == cluster {
 		return // a join that failed is repeated
 	}
-	x := &addressExchange{node: ms.node, directory: ms.Directory, peers: ms.peers, cluster: cluster, book: ms.Directory.Book, wake: make(chan struct{}, 1), addressees: map[string]*addressee{},
+	x := &addressExchange{node: ms.node, directory: ms.Directory, peers: ms.peers, cluster: cluster,
+		book: ms.Directory.Book, wake: make(chan struct{}, 1), addressees: map[string]*addressee{},
 		unanswered: throttle.Log{Every: math.MaxInt64}}
 	ms.Addresses.Store(x)
 	local.HandleEarly(ms.node, MethodAddresses, func(_ context.Context, from dkek.Fingerprint, said AddressList) (AddressList, error) {

@@ -68,6 +68,7 @@ func (ms *Members) compareOnce(ctx context.Context, state *state.State) {
 		}
 	}
 	if differ > members/2 {
-		ms.node.Stop(fmt.Errorf("node: the state at log index %d differs from that of %d of %d members: this node must not go on; remove it, keep its data folder for a report, and join again with an empty one", index, differ, members))
+		ms.node.Stop(fmt.Errorf("node: the state at log index %d differs from that of %d of %d members: this node must not go on; "+
+			"remove it, keep its data folder for a report, and join again with an empty one", index, differ, members))
 	}
 }

@@ -123,7 +123,8 @@ func (ms *Members) HostHas(ctx context.Context, name string) error {
 func (ms *Members) Replaces(joiner fsm.NewMember) error {
 	for m := range ms.node.View().Members() {
 		if m.ID != joiner.ID && (m.Name == joiner.Name || m.Addr == joiner.Addr) {
-			return &fsm.Error{Code: fsm.Exists, Message: fmt.Sprintf("there is a member %s at %s already, with ID %s: if this node replaces it, first remove that member for ever: nodectl cluster remove %s",
+			return &fsm.Error{Code: fsm.Exists, Message: fmt.Sprintf("there is a member %s at %s already, with ID %s: "+
+				"if this node replaces it, first remove that member for ever: nodectl cluster remove %s",
 				m.Name, local.PlainAddress(m.Addr), m.ID, m.ID)}
 		}
 	}

@@ -65,7 +65,8 @@ func (ms *Members) canSpareVoter(view *fsm.View, gone *fsm.Member) error {
 	if voters == 0 || able > voters/2 || !ms.node.TakesPart(gone.ID) {
 		return nil
 	}
-	return &fsm.Error{Code: fsm.WrongState, Message: fmt.Sprintf("without %s there is no quorum: of %d voters only %d take part (not %.80s); bring those back, or remove them first: nodectl cluster remove",
+	return &fsm.Error{Code: fsm.WrongState, Message: fmt.Sprintf("without %s there is no quorum: "+
+		"of %d voters only %d take part (not %.80s); bring those back, or remove them first: nodectl cluster remove",
 		gone.Name, voters, able, strings.Join(silent, ", "))}
 }
 
@@ -85,6 +86,7 @@ func (ms *Members) canSpareShare(view *fsm.View, id dkek.NodeID) error {
 	if !gives || left >= proven.Plan.Threshold {
 		return nil
 	}
-	return &fsm.Error{Code: fsm.WrongState, Message: fmt.Sprintf("without %s no device could be filled: %d holders answer with a readable share and %d are needed (not %.100s); bring those back, or nodectl dkek reshare among others first",
+	return &fsm.Error{Code: fsm.WrongState, Message: fmt.Sprintf("without %s no device could be filled: "+
+		"%d holders answer with a readable share and %d are needed (not %.100s); bring those back, or nodectl dkek reshare among others first",
 		local.MemberName(view, id), left, proven.Plan.Threshold, strings.Join(ms.NotReleasing(view, proven), ", "))}
 }

@@ -45,7 +45,8 @@ type RolledBackError struct {
 }
 
 func (e *RolledBackError) Error() string {
-	return fmt.Sprintf("node: data folder was rolled back: its log ends at index %d, and this node told %s that it had entry %d: a copy of a data folder must not be started; remove this node and join again with an empty one", e.Last, e.Peer, e.Known)
+	return fmt.Sprintf("node: data folder was rolled back: its log ends at index %d, and this node told %s that it had entry %d: "+
+		"a copy of a data folder must not be started; remove this node and join again with an empty one", e.Last, e.Peer, e.Known)
 }
 
 // against refuses a log that ends before the member's answer, and a second process of this
@@ -92,7 +93,8 @@ func (ms *Members) askPeerIndex(ctx context.Context, m MemberIdentity) (peerInde
 	var answer peerIndexAnswer
 	ctx, cancel := context.WithTimeout(ctx, ms.node.Stretch(2*time.Second))
 	defer cancel()
-	err := ms.node.CallPeer(ctx, transport.Peer{Fingerprint: transport.Fingerprint(m.Fingerprint), Addr: m.Addr}, MethodPeerIndex, PeerIndexQuestion{ms.boot}, &answer)
+	err := ms.node.CallPeer(ctx, transport.Peer{Fingerprint: transport.Fingerprint(m.Fingerprint), Addr: m.Addr},
+		MethodPeerIndex, PeerIndexQuestion{ms.boot}, &answer)
 	return answer, err
 }
 
@@ -167,7 +169,8 @@ func (ms *Members) CheckRollback(ctx context.Context, last uint64) error {
 				answered++
 			}
 		case <-ctx.Done():
-			ms.node.Logger().Warn("starting without having asked all other members whether this data folder was rolled back", "answered", answered, "members", len(others))
+			ms.node.Logger().Warn("starting without having asked all other members whether this data folder was rolled back",
+				"answered", answered, "members", len(others))
 			return nil
 		}
 	}

@@ -41,7 +41,10 @@ func (ms *Members) RotateNodeKey(ctx context.Context) (dkek.Fingerprint, error) 
 	defer ms.rotating.Unlock()
 	if who := ms.node.IdentityNow(); who.Former != nil {
 		if err := ms.forgetFormer(ctx); err != nil {
-			return dkek.Fingerprint{}, &fsm.Error{Code: fsm.WrongState, Message: "the key was rotated, and not every member knows it yet: bring it back or remove it: " + err.Error()}
+			return dkek.Fingerprint{}, &fsm.Error{
+				Code:    fsm.WrongState,
+				Message: "the key was rotated, and not every member knows it yet: bring it back or remove it: " + err.Error(),
+			}
 		}
 	}
 	fresh := ms.node.IdentityNow().Next == nil

@@ -48,7 +48,8 @@ func (ms *Members) measureRoundTrips() {
 		for _, m := range ms.measured() {
 			asking.Go(func() {
 				began := time.Now()
-				err := ms.node.CallPeer(ctx, transport.Peer{Fingerprint: transport.Fingerprint(m.Fingerprint), Addr: m.Addr}, MethodEcho, local.Empty{}, &local.Empty{})
+				err := ms.node.CallPeer(ctx, transport.Peer{Fingerprint: transport.Fingerprint(m.Fingerprint), Addr: m.Addr},
+					MethodEcho, local.Empty{}, &local.Empty{})
 				// A member of an earlier version refuses the method, which takes as long.
 				ms.trips.note(m.Node, time.Since(began), err == nil || errors.As(err, new(*local.PeerError)))
 			})

@@ -36,7 +36,8 @@ func (e *RunningTwiceError) Error() string {
 	if e.Peer != "" {
 		by = ", says the member at " + e.Peer
 	}
-	return fmt.Sprintf("node: another process with this node's key answers at %s%s: a data folder and its copy must not run at once; stop that process, or remove this node and join again with an empty data folder", e.Addr, by)
+	return fmt.Sprintf("node: another process with this node's key answers at %s%s: a data folder and its copy must not run at once; "+
+		"stop that process, or remove this node and join again with an empty data folder", e.Addr, by)
 }
 
 type bootAnswer struct {
@@ -62,7 +63,8 @@ func (ms *Members) answersAs(ctx context.Context, m MemberIdentity, boot bootID,
 	for i, addr := range addrs {
 		asking.Go(func() {
 			var answer bootAnswer
-			err := local.CallBy(ctx, ms.node.Server().Peers().CallAt, transport.Peer{Fingerprint: transport.Fingerprint(m.Fingerprint), Addr: addr}, MethodBoot, local.Empty{}, &answer)
+			err := local.CallBy(ctx, ms.node.Server().Peers().CallAt,
+				transport.Peer{Fingerprint: transport.Fingerprint(m.Fingerprint), Addr: addr}, MethodBoot, local.Empty{}, &answer)
 			answers[i] = err == nil && answer.Boot != boot
 		})
 	}

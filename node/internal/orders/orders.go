@@ -120,7 +120,8 @@ func (o *Orders) meansThis(ctx context.Context, s *fsm.DeviceStatement) error {
 		return err
 	}
 	if s.DeviceKind != info.Kind || s.DeviceSerial != info.Serial {
-		return refuse("device %.32s %.64s, and the one here is %s %.64s", text.Printable(s.DeviceKind), text.Printable(s.DeviceSerial), info.Kind, text.Printable(info.Serial))
+		return refuse("device %.32s %.64s, and the one here is %s %.64s",
+			text.Printable(s.DeviceKind), text.Printable(s.DeviceSerial), info.Kind, text.Printable(info.Serial))
 	}
 	return nil
 }
@@ -135,14 +136,20 @@ func (o *Orders) use(s *fsm.DeviceStatement) error {
 	case now >= s.Expires:
 		return o.Node.Expired(o.Node.View(), "the operator's order, which can be signed again,", s.Expires)
 	case s.Expires-now > fsm.MaxDeviceWord.Milliseconds():
-		return &fsm.Error{Code: fsm.BadRequest, Message: fmt.Sprintf("the operator's order lasts longer than %v from now: see whether the clocks are right", fsm.MaxDeviceWord)}
+		return &fsm.Error{
+			Code:    fsm.BadRequest,
+			Message: fmt.Sprintf("the operator's order lasts longer than %v from now: see whether the clocks are right", fsm.MaxDeviceWord),
+		}
 	}
 	used, err := o.load()
 	if err != nil {
 		return err
 	}
 	if slices.ContainsFunc(used, func(u usedOrder) bool { return u.Request == s.Request }) {
-		return &fsm.Error{Code: fsm.Exists, Message: "the operator's order was used before, and counts once: look with nodectl device info, and sign another one if it had no effect"}
+		return &fsm.Error{
+			Code:    fsm.Exists,
+			Message: "the operator's order was used before, and counts once: look with nodectl device info, and sign another one if it had no effect",
+		}
 	}
 	used = slices.DeleteFunc(used, func(u usedOrder) bool { return now >= u.Expires })
 	if len(used) >= maxDeviceActs {
@@ -168,7 +175,8 @@ func (o *Orders) load() ([]usedOrder, error) {
 		err = local.WireDecoder.Unmarshal(content, &record)
 	}
 	if err != nil {
-		return nil, fmt.Errorf("node: device: the file %q cannot be read, so it is not known which orders of operators were used: move it away when %v have passed, or act over this node's socket: %w", deviceActFile, fsm.MaxDeviceWord, err)
+		return nil, fmt.Errorf("node: device: the file %q cannot be read, so it is not known which orders of operators were used: "+
+			"move it away when %v have passed, or act over this node's socket: %w", deviceActFile, fsm.MaxDeviceWord, err)
 	}
 	return record.Used, nil
 }

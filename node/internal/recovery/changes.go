@@ -132,7 +132,8 @@ func (s *Stopped) follow(b *fsm.Backup, planned *fsm.Later, by *fsm.RecoverState
 		return nil, nil, err
 	}
 	if len(missing.Governs)+len(missing.Rotations) > 0 {
-		return nil, nil, errors.New("the plan lacks changes of the operators, of the policy or of a member's key that this node knows: make the plan at this node")
+		return nil, nil, errors.New("the plan lacks changes of the operators, of the policy or of a member's key that this node knows: " +
+			"make the plan at this node")
 	}
 	return next, added, nil
 }

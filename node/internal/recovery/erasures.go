@@ -50,7 +50,8 @@ func waitAgain(view *fsm.View, statement *fsm.RecoverStatement) []string {
 	if pending == "" {
 		return nil
 	}
-	return []string{fmt.Sprintf("these versions are pending deletion, and their waits begin again: they are destroyed at %s or later, unless you take that back (nodectl key undelete): %s",
+	return []string{fmt.Sprintf("these versions are pending deletion, and their waits begin again: "+
+		"they are destroyed at %s or later, unless you take that back (nodectl key undelete): %s",
 		utc(statement.Time+statement.Wait), pending)}
 }
 
@@ -70,7 +71,8 @@ func waitAgainOnHost(n *local.Node, view *fsm.View, statement *fsm.RecoverStatem
 	if pending == "" {
 		return nil
 	}
-	return []string{fmt.Sprintf("waits cannot begin again while an older build may run at %s: upgrade and start these members, and make a new plan. With this plan, these versions are destroyed when their former waits end, which may be at once: %s",
+	return []string{fmt.Sprintf("waits cannot begin again while an older build may run at %s: upgrade and start these members, and make a new plan. "+
+		"With this plan, these versions are destroyed when their former waits end, which may be at once: %s",
 		strings.Join(older, ", "), pending)}
 }
 
@@ -92,5 +94,6 @@ func wantTimeLeft(n *local.Node, statement *fsm.RecoverStatement) error {
 	if statement.Wait == 0 || n.Now().UnixMilli() <= statement.Time+statement.Wait/2 {
 		return nil
 	}
-	return fmt.Errorf("the plan was made %s, and leaves too little time to take back the deletions that are due at %s: make a new plan", utc(statement.Time), utc(statement.Time+statement.Wait))
+	return fmt.Errorf("the plan was made %s, and leaves too little time to take back the deletions that are due at %s: make a new plan",
+		utc(statement.Time), utc(statement.Time+statement.Wait))
 }

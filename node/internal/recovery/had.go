@@ -76,9 +76,11 @@ func (h hadLog) words() string {
 func (h hadLog) allow(s *fsm.RecoverStatement, b *fsm.Backup) error {
 	switch beyond := h.beyond(b); {
 	case beyond > s.Restore.Loses:
-		return fmt.Errorf("%s entry %d, so %d entries would be lost here, and operators signed for %d: make a new plan with --known %d", h.by, h.Index, beyond, s.Restore.Loses, h.Index)
+		return fmt.Errorf("%s entry %d, so %d entries would be lost here, and operators signed for %d: make a new plan with --known %d",
+			h.by, h.Index, beyond, s.Restore.Loses, h.Index)
 	case h.Index >= s.Index || h.term >= s.Term || h.incarnation >= s.Incarnation:
-		return fmt.Errorf("this node has been at entry %d, term %d, incarnation %d, and the plan begins at entry %d, term %d, incarnation %d: make the plan at this node",
+		return fmt.Errorf("this node has been at entry %d, term %d, incarnation %d, and the plan begins at entry %d, term %d, incarnation %d: "+
+			"make the plan at this node",
 			h.Index, h.term, h.incarnation, s.Index, s.Term, s.Incarnation)
 	}
 	return nil
@@ -88,7 +90,8 @@ func (h hadLog) allow(s *fsm.RecoverStatement, b *fsm.Backup) error {
 func (s *Stopped) readAppliedIndex() (replog.Position, error) {
 	m, err := s.log().AppliedIndex()
 	if errors.Is(err, fs.ErrNotExist) {
-		return replog.Position{}, errors.New("the file \"mark\" is missing, so this node cannot tell what a backup would lose: restore at other members, name this one as lost there, and join it again with an empty data folder")
+		return replog.Position{}, errors.New("the file \"mark\" is missing, so this node cannot tell what a backup would lose: " +
+			"restore at other members, name this one as lost there, and join it again with an empty data folder")
 	}
 	if err != nil {
 		return replog.Position{}, err

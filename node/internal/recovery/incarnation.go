@@ -23,17 +23,20 @@ func PlanIncarnation(ctx context.Context, n *local.Node, pins *approval.Pins, re
 	}
 	cluster, _ := view.Cluster()
 	if pinned := pins.Set(); pinned.Number > cluster.Operators.Number {
-		return nil, operr.Wrap(fmt.Errorf("the host was put back to operator set %d, and set %d is in force here: those who were removed since would approve again: restore the host from a later backup", cluster.Operators.Number, pinned.Number), what)
+		return nil, operr.Wrap(fmt.Errorf("the host was put back to operator set %d, and set %d is in force here: "+
+			"those who were removed since would approve again: restore the host from a later backup", cluster.Operators.Number, pinned.Number), what)
 	}
 	shares, err := sharesFor(n, view, nil)
 	if err != nil {
 		return nil, operr.Wrap(err, what)
 	}
 	statement := &fsm.RecoverStatement{
-		Cluster: cluster.ID, Incarnation: max(cluster.Incarnation, hostlog.IncarnationBefore(back)) + 1, Node: n.ID(), Reason: reason, State: view.Digest(), Time: n.Now().UnixMilli(),
+		Cluster: cluster.ID, Incarnation: max(cluster.Incarnation, hostlog.IncarnationBefore(back)) + 1,
+		Node: n.ID(), Reason: reason, State: view.Digest(), Time: n.Now().UnixMilli(),
 		Restore: &fsm.RestoreTerms{Loses: back.Had - min(back.Had, view.Index()), Epoch: shares.epoch},
 	}
-	notes := []string{fmt.Sprintf("the state ends at entry %d, and this node had come to entry %d: every key and every change in between is given up; what devices have of it is kept aside", view.Index(), back.Had)}
+	notes := []string{fmt.Sprintf("the state ends at entry %d, and this node had come to entry %d: "+
+		"every key and every change in between is given up; what devices have of it is kept aside", view.Index(), back.Had)}
 	n.RefreshReports(ctx, n.View())
 	notes = append(notes, waitAgainOnHost(n, view, statement)...)
 	before, _ := n.View().Cluster()
@@ -86,7 +89,10 @@ func wasPutBack(ctx context.Context, n *local.Node) (*fsm.View, *hostlog.HostRes
 	}
 	var back *hostlog.HostRestoredError
 	if _, err := m.Log.ReadBarrier(ctx); !errors.As(err, &back) {
-		return nil, nil, errors.Join(&fsm.Error{Code: fsm.WrongState, Message: "this node has not seen that a host was put back: ask one that refuses changes for that"}, err)
+		return nil, nil, errors.Join(&fsm.Error{
+			Code:    fsm.WrongState,
+			Message: "this node has not seen that a host was put back: ask one that refuses changes for that",
+		}, err)
 	}
 	view := m.State.Machine.State()
 	if _, ok := view.Cluster(); !ok {

@@ -43,7 +43,8 @@ func refusalOf(result fsm.Result) error {
 // to the new one.
 func (s *Stopped) replaceLog(view *fsm.View, statement *fsm.RecoverStatement) error {
 	err := s.log().Replace(replog.Beginning{
-		Position: replog.Position{Incarnation: statement.Incarnation, Index: statement.Index}, Term: statement.Term, Members: membersOf(view), State: view.Snapshot(),
+		Position: replog.Position{Incarnation: statement.Incarnation, Index: statement.Index},
+		Term:     statement.Term, Members: membersOf(view), State: view.Snapshot(),
 	})
 	if err != nil {
 		return err
@@ -68,7 +69,8 @@ func membersOf(view *fsm.View) raft.Configuration {
 		if m.Voter {
 			suffrage = raft.Voter
 		}
-		configuration.Servers = append(configuration.Servers, raft.Server{ID: raft.ServerID(m.ID.String()), Address: raft.ServerAddress(m.Addr), Suffrage: suffrage})
+		configuration.Servers = append(configuration.Servers,
+			raft.Server{ID: raft.ServerID(m.ID.String()), Address: raft.ServerAddress(m.Addr), Suffrage: suffrage})
 	}
 	return configuration
 }

@@ -31,7 +31,8 @@ func VerifyLogKey(view *fsm.View, rules *approval.Rules, plan *Plan, approvals [
 	}
 	statement, err := fsm.VerifyRecover(signers, plan.Statement, approvals)
 	if err != nil {
-		return nil, fmt.Errorf("the plan must be signed by %s, and by nobody else: %w", fsm.KeyRule{Approvals: signers.Approvals, Approvers: signers.Operators}, err)
+		return nil, fmt.Errorf("the plan must be signed by %s, and by nobody else: %w",
+			fsm.KeyRule{Approvals: signers.Approvals, Approvers: signers.Operators}, err)
 	}
 	return statement, nil
 }

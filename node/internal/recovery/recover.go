@@ -57,7 +57,8 @@ func (s *Stopped) PlanRecovery(ctx context.Context, options RecoverOptions) (*Pl
 	}
 	ahead := s.rememberedAhead(view, r.end.Index)
 	if len(ahead) > 0 && !options.AcceptLoss {
-		return nil, fmt.Errorf("node: recover: nothing was changed: %s: bring one of those back, or go on and lose these entries: --accept-loss", strings.Join(ahead, "; "))
+		return nil, fmt.Errorf("node: recover: nothing was changed: %s: bring one of those back, or go on and lose these entries: --accept-loss",
+			strings.Join(ahead, "; "))
 	}
 	statement.Index, statement.Term = found.highest.Index+1, max(r.term, found.highest.Term)+1
 	found.notes = append(found.notes, waitAgain(view, statement)...)
@@ -138,9 +139,12 @@ func (s *Stopped) lookAround(ctx context.Context, r *replayed, lost []dkek.NodeI
 			found.notes = append(found.notes, m.Name+" is lost, and removed for ever, with its share")
 			continue
 		case err != nil:
-			return nil, fmt.Errorf("node: recover: nothing was changed: %s does not answer at %s: start it, and give it its seal secret, or name it as lost: %w", m.Name, m.Addr, err)
+			return nil, fmt.Errorf("node: recover: nothing was changed: %s does not answer at %s: "+
+				"start it, and give it its seal secret, or name it as lost: %w", m.Name, m.Addr, err)
 		case r.end.Before(end):
-			return nil, fmt.Errorf("node: recover: nothing was changed: %s has come further (term %d, index %d) than this node (term %d, index %d): recover there", m.Name, end.Term, end.Index, r.end.Term, r.end.Index)
+			return nil, fmt.Errorf("node: recover: nothing was changed: "+
+				"%s has come further (term %d, index %d) than this node (term %d, index %d): recover there",
+				m.Name, end.Term, end.Index, r.end.Term, r.end.Index)
 		}
 		found.notes = append(found.notes, fmt.Sprintf("%s goes on; its log ends at term %d, index %d", m.Name, end.Term, end.Index))
 		found.highest = replog.End{Term: max(found.highest.Term, end.Term), Index: max(found.highest.Index, end.Index)}
@@ -149,7 +153,8 @@ func (s *Stopped) lookAround(ctx context.Context, r *replayed, lost []dkek.NodeI
 		}
 	}
 	if left > voters/2 {
-		return nil, fmt.Errorf("node: recover: nothing was changed: %d of %d voters are left, which is a majority: start this node, the cluster goes on by itself", left, voters)
+		return nil, fmt.Errorf("node: recover: nothing was changed: %d of %d voters are left, which is a majority: "+
+			"start this node, the cluster goes on by itself", left, voters)
 	}
 	return found, nil
 }
@@ -201,7 +206,10 @@ func holdersNote(view *fsm.View, plan *dkek.Plan, lost []dkek.NodeID) string {
 		}
 	}
 	if t := plan.Threshold; len(left) < t {
-		return fmt.Sprintf("%d of the holders of epoch %d are left (%s) and %d are needed: no device can be filled any more, unless the shares are dealt anew from share files (nodectl dkek reshare --at); keys live as long as a device that has them", len(left), plan.Epoch, strings.Join(left, ", "), t)
+		return fmt.Sprintf("%d of the holders of epoch %d are left (%s) and %d are needed: no device can be filled any more, "+
+			"unless the shares are dealt anew from share files (nodectl dkek reshare --at); keys live as long as a device that has them",
+			len(left), plan.Epoch, strings.Join(left, ", "), t)
 	}
-	return fmt.Sprintf("%d holders of epoch %d are left (%s), %d are needed: devices can be filled; reshare soon", len(left), plan.Epoch, strings.Join(left, ", "), plan.Threshold)
+	return fmt.Sprintf("%d holders of epoch %d are left (%s), %d are needed: devices can be filled; reshare soon",
+		len(left), plan.Epoch, strings.Join(left, ", "), plan.Threshold)
 }

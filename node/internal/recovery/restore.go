@@ -82,7 +82,9 @@ func (s *Stopped) restorePlan(ctx context.Context, b *fsm.Backup, options Restor
 	had.raise(options.Known, "another member knows of")
 	loses := had.beyond(b)
 	if loses > 0 && !options.AcceptLoss {
-		return nil, fmt.Errorf("the backup is older than what this node knows of: it ends at entry %d, made %s, and %s: take a newer backup, or go on at a node whose log is whole (nodectl cluster recover), or give up what was acknowledged since: --accept-loss", b.Index, utc(b.Time), had.words())
+		return nil, fmt.Errorf("the backup is older than what this node knows of: it ends at entry %d, made %s, and %s: "+
+			"take a newer backup, or go on at a node whose log is whole (nodectl cluster recover), or give up what was acknowledged since: --accept-loss",
+			b.Index, utc(b.Time), had.words())
 	}
 	shares, err := sharesFor(s.Node, view, nil)
 	if err != nil {
@@ -99,10 +101,12 @@ func (s *Stopped) restorePlan(ctx context.Context, b *fsm.Backup, options Restor
 	}
 	notes := []string{fmt.Sprintf("the backup was made %s in incarnation %d and ends at entry %d; %s", utc(b.Time), b.Incarnation, b.Index, had.words())}
 	if loses > 0 {
-		notes = append(notes, fmt.Sprintf("%d entries of the log are given up, and with them every key and every change that was acknowledged after the backup; what devices have of it is kept aside", loses))
+		notes = append(notes, fmt.Sprintf("%d entries of the log are given up, "+
+			"and with them every key and every change that was acknowledged after the backup; what devices have of it is kept aside", loses))
 	}
 	if loses > 0 && had.incarnation > b.Incarnation {
-		notes = append(notes, fmt.Sprintf("the cluster was recovered or restored since (it is in incarnation %d): that count has the numbers that were skipped then", had.incarnation))
+		notes = append(notes, fmt.Sprintf("the cluster was recovered or restored since (it is in incarnation %d): "+
+			"that count has the numbers that were skipped then", had.incarnation))
 	}
 	notes = append(notes, waitAgain(view, statement)...)
 	notes = append(notes, destroyedNotes(view, had.incarnation > b.Incarnation)...)
@@ -115,7 +119,8 @@ func (s *Stopped) restorePlan(ctx context.Context, b *fsm.Backup, options Restor
 		if sharing, err = shares.newer.Encode(); err != nil {
 			return nil, err
 		}
-		notes = append(notes, fmt.Sprintf("shares were dealt anew after the backup: epoch %d, which this node has seen proven, is in force", shares.newer.Plan.Epoch))
+		notes = append(notes,
+			fmt.Sprintf("shares were dealt anew after the backup: epoch %d, which this node has seen proven, is in force", shares.newer.Plan.Epoch))
 	}
 	notes = append(notes, holdersNote(view, shares.inForce, lost))
 	notes = append(notes, shares.unsettled(view, s.Node.ID())...)
@@ -262,7 +267,9 @@ func (s *Stopped) fits(b *fsm.Backup) error {
 	newest := b.Sets[len(b.Sets)-1]
 	switch pinned := s.Pins.Set(); {
 	case pinned.Number > newest.Number:
-		return fmt.Errorf("the backup ends at operator set %d, and set %d is in force here: the file %q here does not have the signed changes in between, and without them those who were removed since would approve again: make the plan at another member, or take a backup that was made after the change", newest.Number, pinned.Number, ChangesSinceBackupFile)
+		return fmt.Errorf("the backup ends at operator set %d, and set %d is in force here: "+
+			"the file %q here does not have the signed changes in between, and without them those who were removed since would approve again: "+
+			"make the plan at another member, or take a backup that was made after the change", newest.Number, pinned.Number, ChangesSinceBackupFile)
 	case !b.HasSet(pinned):
 		return fmt.Errorf("the backup has other operators in set %d than those pinned here: it is made up", pinned.Number)
 	}
@@ -297,7 +304,8 @@ func (s *Stopped) wantNamed(b *fsm.Backup, lost, back []dkek.NodeID) error {
 		case i < 0 && !slices.Contains(back, m.ID):
 			return fmt.Errorf("%s is a member in the backup and was removed since: name it with --lost, or if it shall be a member again with --back", m.Name)
 		case i >= 0 && list.Members[i].Fingerprint != m.Fingerprint:
-			return fmt.Errorf("the key of %s was rotated after the backup was made, and its former key would count again: name it with --lost, and join it again with an empty data folder", m.Name)
+			return fmt.Errorf("the key of %s was rotated after the backup was made, and its former key would count again: "+
+				"name it with --lost, and join it again with an empty data folder", m.Name)
 		}
 	}
 	return nil
@@ -317,10 +325,12 @@ func (s *Stopped) hasBegun(statement *fsm.RecoverStatement) (bool, error) {
 				return true, s.finish(r.state.State(), statement)
 			}
 		}
-		return false, fmt.Errorf("this node is in incarnation %d already: another plan was carried out here, or this one so long ago that nothing shows it", r.state.Incarnation())
+		return false, fmt.Errorf("this node is in incarnation %d already: another plan was carried out here, or this one so long ago that nothing shows it",
+			r.state.Incarnation())
 	}
 	if m.Incarnation >= statement.Incarnation {
-		return false, fmt.Errorf("this node was in incarnation %d already, and its log is lost again: remove it from the cluster and join with an empty data folder", m.Incarnation)
+		return false, fmt.Errorf("this node was in incarnation %d already, and its log is lost again: "+
+			"remove it from the cluster and join with an empty data folder", m.Incarnation)
 	}
 	return false, nil
 }
@@ -353,7 +363,8 @@ func (s *Stopped) wantSilence(ctx context.Context, view *fsm.View, begun uint64)
 		asking.Go(func() {
 			end, err := s.askEnd(ctx, transport.Peer{Fingerprint: transport.Fingerprint(m.Fingerprint), Addr: m.Addr})
 			if err == nil && (begun == 0 || end.Term < begun) || lives(err) {
-				answers[i] = fmt.Errorf("%s answers at %s: if a majority of the members runs, the cluster lives and needs no restore; else stop that node first", local.MemberName(view, m.Node), m.Addr)
+				answers[i] = fmt.Errorf("%s answers at %s: if a majority of the members runs, the cluster lives and needs no restore; "+
+					"else stop that node first", local.MemberName(view, m.Node), m.Addr)
 			}
 		})
 	}
@@ -370,7 +381,8 @@ func changesNotes(b *fsm.Backup, changes *fsm.Later) []string {
 		for i, o := range set.Operators {
 			names[i] = o.Name
 		}
-		notes = append(notes, fmt.Sprintf("the operators or the policy were changed after the backup was made: the present ones stay in force (set %d: %s; %d must approve)", set.Number, strings.Join(names, ", "), set.Approvals))
+		notes = append(notes, fmt.Sprintf("the operators or the policy were changed after the backup was made: "+
+			"the present ones stay in force (set %d: %s; %d must approve)", set.Number, strings.Join(names, ", "), set.Approvals))
 	}
 	if n := len(changes.Rotations); n > 0 {
 		notes = append(notes, fmt.Sprintf("members' keys were rotated %d times after the backup was made: the present keys stay in force", n))
@@ -401,7 +413,8 @@ func (s *Stopped) memberNotes(b *fsm.Backup, lost, back []dkek.NodeID) []string 
 	if list := s.Members.Directory.Learned.Load(); list != nil {
 		for _, m := range list.Members {
 			if _, ok := view.Member(m.Node); !ok {
-				notes = append(notes, fmt.Sprintf("the member %s at %s joined after the backup was made, and is none any more: let it join again with an empty data folder", m.Node, m.Addr))
+				notes = append(notes, fmt.Sprintf("the member %s at %s joined after the backup was made, and is none any more: "+
+					"let it join again with an empty data folder", m.Node, m.Addr))
 			}
 		}
 	}

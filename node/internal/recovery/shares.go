@@ -103,7 +103,8 @@ func (r *restoredShares) look(self dkek.NodeID, hash dkek.Hash) error {
 	case here && held.Sharing.Hash() != hash:
 		return fmt.Errorf("this node's share %s is of another sharing than the backup's", name)
 	case !here && len(r.held) > 0:
-		return fmt.Errorf("this node has shares, and none of sharing %s: shares were dealt anew after the backup was made, and this node has no good proof of it: make the plan at another holder", name)
+		return fmt.Errorf("this node has shares, and none of sharing %s: "+
+			"shares were dealt anew after the backup was made, and this node has no good proof of it: make the plan at another holder", name)
 	case !here:
 		r.missing = fmt.Errorf("share %s is not here", name)
 	}
@@ -134,7 +135,8 @@ func (r *restoredShares) unsettled(view *fsm.View, self dkek.NodeID) (notes []st
 			slices.Sort(names)
 			others = fmt.Sprintf("the other holders of epoch %d (%s)", name.Epoch, strings.Join(names, ", "))
 		}
-		notes = append(notes, fmt.Sprintf("%s has reported on shares of epoch %d, and cannot know whether they came into force: if they did, others have erased those of epoch %d, with which this plan goes on. Make a plan at %s too, and take one that says that epoch %d is in force, if any does",
+		notes = append(notes, fmt.Sprintf("%s has reported on shares of epoch %d, and cannot know whether they came into force: if they did, others have "+
+			"erased those of epoch %d, with which this plan goes on. Make a plan at %s too, and take one that says that epoch %d is in force, if any does",
 			local.MemberName(view, self), name.Epoch, r.inForce.Epoch, others, name.Epoch))
 	}
 	return notes
@@ -146,7 +148,8 @@ func (r *restoredShares) allow(terms *fsm.RestoreTerms) error {
 	case r.epoch > terms.Epoch:
 		return fmt.Errorf("this node has seen epoch %d, and the plan knows of epoch %d: make the plan at this node", r.epoch, terms.Epoch)
 	case r.newer != nil && (terms.Sharing == nil || *terms.Sharing != r.newer.Hash()):
-		return fmt.Errorf("epoch %d came into force here after the backup was made, and the plan goes on with another sharing: make the plan at this node", r.newer.Plan.Epoch)
+		return fmt.Errorf("epoch %d came into force here after the backup was made, and the plan goes on with another sharing: make the plan at this node",
+			r.newer.Plan.Epoch)
 	}
 	return nil
 }

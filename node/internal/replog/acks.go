@@ -40,7 +40,8 @@ func newAckedTransport(t raftTransport, peerHas func(raft.ServerID, uint64)) *ac
 
 // AppendEntries records the answers that count for rounds. Heartbeats come this way; answers in a
 // pipeline of entries do not count.
-func (t *ackedTransport) AppendEntries(id raft.ServerID, target raft.ServerAddress, request *raft.AppendEntriesRequest, response *raft.AppendEntriesResponse) error {
+func (t *ackedTransport) AppendEntries(id raft.ServerID, target raft.ServerAddress,
+	request *raft.AppendEntriesRequest, response *raft.AppendEntriesResponse) error {
 	t.mu.Lock()
 	round := t.round
 	t.mu.Unlock()
@@ -98,7 +99,8 @@ func (t *ackedTransport) RequestVote(id raft.ServerID, target raft.ServerAddress
 }
 
 // RequestPreVote repeats a request as RequestVote does.
-func (t *ackedTransport) RequestPreVote(id raft.ServerID, target raft.ServerAddress, request *raft.RequestPreVoteRequest, response *raft.RequestPreVoteResponse) error {
+func (t *ackedTransport) RequestPreVote(id raft.ServerID, target raft.ServerAddress,
+	request *raft.RequestPreVoteRequest, response *raft.RequestPreVoteResponse) error {
 	return overFresh(func() error { return t.raftTransport.RequestPreVote(id, target, request, response) })
 }
 

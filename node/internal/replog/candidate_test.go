@@ -19,8 +19,10 @@ func TestGuard11AVoteBelongsToAMember(t *testing.T) {
 		cluster.until(func() bool { _, known := c.Leader(); return !known })
 		term := c.raft.CurrentTerm() + 1
 		asks := func(id string, last uint64) bool {
-			request := &raft.RequestVoteRequest{RPCHeader: raft.RPCHeader{ProtocolVersion: raft.ProtocolVersionMax, ID: []byte(id), Addr: []byte("127.0.0.1:7400")},
-				Term: term, LastLogIndex: last, LastLogTerm: c.raft.CurrentTerm(), LeadershipTransfer: true}
+			request := &raft.RequestVoteRequest{
+				RPCHeader: raft.RPCHeader{ProtocolVersion: raft.ProtocolVersionMax, ID: []byte(id), Addr: []byte("127.0.0.1:7400")},
+				Term:      term, LastLogIndex: last, LastLogTerm: c.raft.CurrentTerm(), LeadershipTransfer: true,
+			}
 			if last == 0 {
 				request.LastLogTerm = 0
 			}

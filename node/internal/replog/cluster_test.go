@@ -306,7 +306,8 @@ func (t *testTransport) AppendEntriesPipeline(raft.ServerID, raft.ServerAddress)
 	return nil, raft.ErrPipelineReplicationNotSupported
 }
 
-func (t *testTransport) AppendEntries(id raft.ServerID, target raft.ServerAddress, request *raft.AppendEntriesRequest, response *raft.AppendEntriesResponse) error {
+func (t *testTransport) AppendEntries(id raft.ServerID, target raft.ServerAddress,
+	request *raft.AppendEntriesRequest, response *raft.AppendEntriesResponse) error {
 	return t.over(id, func() error { return t.InmemTransport.AppendEntries(id, target, request, response) })
 }
 
@@ -314,11 +315,13 @@ func (t *testTransport) RequestVote(id raft.ServerID, target raft.ServerAddress,
 	return t.over(id, func() error { return t.InmemTransport.RequestVote(id, target, request, response) })
 }
 
-func (t *testTransport) RequestPreVote(id raft.ServerID, target raft.ServerAddress, request *raft.RequestPreVoteRequest, response *raft.RequestPreVoteResponse) error {
+func (t *testTransport) RequestPreVote(id raft.ServerID, target raft.ServerAddress,
+	request *raft.RequestPreVoteRequest, response *raft.RequestPreVoteResponse) error {
 	return t.over(id, func() error { return t.InmemTransport.RequestPreVote(id, target, request, response) })
 }
 
-func (t *testTransport) InstallSnapshot(id raft.ServerID, target raft.ServerAddress, request *raft.InstallSnapshotRequest, response *raft.InstallSnapshotResponse, data io.Reader) error {
+func (t *testTransport) InstallSnapshot(id raft.ServerID, target raft.ServerAddress, request *raft.InstallSnapshotRequest,
+	response *raft.InstallSnapshotResponse, data io.Reader) error {
 	return t.over(id, func() error { return t.InmemTransport.InstallSnapshot(id, target, request, response, data) })
 }
 

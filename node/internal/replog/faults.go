@@ -115,7 +115,8 @@ func (b *tornBolt) write(what string, write func() error) error {
 // tornSnapshots interrupts the next snapshot.
 type tornSnapshots struct{ raft.SnapshotStore }
 
-func (s tornSnapshots) Create(version raft.SnapshotVersion, index, term uint64, members raft.Configuration, membersIndex uint64, transport raft.Transport) (raft.SnapshotSink, error) {
+func (s tornSnapshots) Create(version raft.SnapshotVersion, index, term uint64, members raft.Configuration,
+	membersIndex uint64, transport raft.Transport) (raft.SnapshotSink, error) {
 	sink, err := s.SnapshotStore.Create(version, index, term, members, membersIndex, transport)
 	if err != nil {
 		return nil, err

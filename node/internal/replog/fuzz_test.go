@@ -15,7 +15,8 @@ import (
 // written, and a snapshot without an index is refused.
 func FuzzLogRecords(f *testing.F) {
 	entry := &raft.Log{Index: 3, Term: 2, Data: []byte("command")}
-	f.Add(entry.Index, entry.Term, uint8(entry.Type), entry.Data, entrySum(entry), []byte("\x00\x00\x00\x00\x00\x00\x00\x07node"), []byte(`{"Version":1,"ID":"x","Index":5,"Term":2}`))
+	f.Add(entry.Index, entry.Term, uint8(entry.Type), entry.Data, entrySum(entry), []byte("\x00\x00\x00\x00\x00\x00\x00\x07node"),
+		[]byte(`{"Version":1,"ID":"x","Index":5,"Term":2}`))
 	f.Add(uint64(0), uint64(0), uint8(9), []byte{}, []byte{}, []byte("short"), []byte("null"))
 	f.Fuzz(func(t *testing.T, index, term uint64, kind uint8, data, sum, vote, meta []byte) {
 		store := raft.NewInmemStore()
@@ -28,7 +29,8 @@ func FuzzLogRecords(f *testing.F) {
 		var got raft.Log
 		err := log.GetLog(index, &got)
 		var damaged *DamagedLogError
-		if (err == nil) != want || err != nil && (!errors.As(err, &damaged) || got.Data != nil || !strings.Contains(err.Error(), fmt.Sprintf("entry %d", index))) {
+		if (err == nil) != want ||
+			err != nil && (!errors.As(err, &damaged) || got.Data != nil || !strings.Contains(err.Error(), fmt.Sprintf("entry %d", index))) {
 			t.Fatalf("%+v is read as %+v: %v", entry, got, err)
 		}
 

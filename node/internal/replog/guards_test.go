@@ -265,7 +265,10 @@ func TestGuard08ALogThatDiffersFromItsSnapshotIsDropped(t *testing.T) {
 func TestGuard08RepeatedRestoresStopTheNode(t *testing.T) {
 	t.Parallel()
 	var failed error
-	m := &appliedMachine{id: "a", machine: &register{}, appliedFile: &AppliedIndex{}, joins: (&seamLog{tailLog: &tailLog{LogStore: raft.NewInmemStore()}}).join, inARow: -1, fail: func(err error) { failed = err }}
+	m := &appliedMachine{
+		id: "a", machine: &register{}, appliedFile: &AppliedIndex{}, joins: (&seamLog{tailLog: &tailLog{LogStore: raft.NewInmemStore()}}).join,
+		inARow: -1, fail: func(err error) { failed = err },
+	}
 	restore := func() {
 		t.Helper()
 		content := &openSnapshot{io.NopCloser(jsonReader(`{"Index":9}`)), raft.SnapshotMeta{Index: 9}}

@@ -141,7 +141,9 @@ var (
 	// ErrNoLeader: no leader is known, so no majority of members is in reach.
 	ErrNoLeader = errors.New("no leader: a majority of the members is not in reach")
 	// ErrRemoved: this node is no longer a member.
-	ErrRemoved = errors.New("this node was removed from the cluster and does not come back under its ID. It can join as a new node: stop it, move its data folder away, start it with an empty data folder, and give it a token: nodectl cluster token at another node, then nodectl cluster join at this one")
+	ErrRemoved = errors.New("this node was removed from the cluster and does not come back under its ID. It can join as a new node: " +
+		"stop it, move its data folder away, start it with an empty data folder, and give it a token: " +
+		"nodectl cluster token at another node, then nodectl cluster join at this one")
 	// ErrClosed: the node was closed.
 	ErrClosed = errors.New("the node is closed")
 	// ErrInitialised: a cluster was already created or joined in this data folder.

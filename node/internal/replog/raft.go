@@ -166,7 +166,8 @@ func OpenRaft(config RaftConfig) (_ *Raft, err error) {
 	l.batches.apply = l.apply
 	l.Router = NewRouter(l, config.ID, config.Peers, config.Heartbeat, config.LeaderTimeout, config.Deadline)
 	seam := &seamLog{tailLog: tail}
-	l.machine = &appliedMachine{id: raft.ServerID(config.ID), machine: config.Machine, appliedFile: appliedFile, joins: seam.join, fail: l.fail, inARow: -1} // the restore at the start does not count
+	// inARow begins at -1, because the restore at the start does not count.
+	l.machine = &appliedMachine{id: raft.ServerID(config.ID), machine: config.Machine, appliedFile: appliedFile, joins: seam.join, fail: l.fail, inARow: -1}
 	stores.stable.fail, stores.disk.fail, stores.summed.fail = l.fail, l.fail, l.fail
 	// Raft's loop waits until leadLoop reads from this channel, which may take a moment.
 	notify := make(chan bool, 64)

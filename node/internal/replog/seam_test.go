@@ -59,7 +59,9 @@ func TestGuard08ATailBehindABareSnapshotGivesWay(t *testing.T) {
 					if id == "c" {
 						stores = snapshotOnly(t, has.snapshot, has.term, "a", "b", "c")
 						for i, term := range has.entries {
-							cluster.must((&CheckedLog{LogStore: stores.Log}).StoreLog(&raft.Log{Index: has.snapshot + 1 + uint64(i), Term: term, Type: raft.LogCommand, Data: []byte("lost")}))
+							cluster.must((&CheckedLog{LogStore: stores.Log}).StoreLog(&raft.Log{
+								Index: has.snapshot + 1 + uint64(i), Term: term, Type: raft.LogCommand, Data: []byte("lost"),
+							}))
 						}
 					}
 					cluster.must(stores.Log.SetUint64([]byte(keyCurrentTerm), 6))

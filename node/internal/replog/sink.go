@@ -34,7 +34,8 @@ type snapshotMeta struct {
 }
 
 // Create implements raft.SnapshotStore.
-func (f *snapshotFiles) Create(version raft.SnapshotVersion, index, term uint64, members raft.Configuration, membersIndex uint64, _ raft.Transport) (raft.SnapshotSink, error) {
+func (f *snapshotFiles) Create(version raft.SnapshotVersion, index, term uint64, members raft.Configuration,
+	membersIndex uint64, _ raft.Transport) (raft.SnapshotSink, error) {
 	if version != raft.SnapshotVersionMax {
 		return nil, fmt.Errorf("node: write a snapshot of version %d: only %d is known", version, raft.SnapshotVersionMax)
 	}

@@ -62,7 +62,8 @@ func (r *snapshotSpace) free() *api.Disk {
 
 // Create implements raft.SnapshotStore. The size of a snapshot is known here only if a leader
 // sends it; fits checks the others.
-func (s *snapshotStore) Create(version raft.SnapshotVersion, index, term uint64, members raft.Configuration, membersIndex uint64, transport raft.Transport) (raft.SnapshotSink, error) {
+func (s *snapshotStore) Create(version raft.SnapshotVersion, index, term uint64, members raft.Configuration,
+	membersIndex uint64, transport raft.Transport) (raft.SnapshotSink, error) {
 	sink := &spaceCheckedSink{store: s, what: "a snapshot of the state"}
 	var err error
 	if coming := s.coming.Load(); coming != nil && coming.LastLogIndex == index && coming.LastLogTerm == term {

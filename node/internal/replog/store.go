@@ -104,7 +104,9 @@ func layered(store logAndVotes, snapshots *snapshotStore, path string, close fun
 	if err != nil {
 		return nil, errors.Join(fmt.Errorf("node: open log: %w", err), close())
 	}
-	return &raftStores{log: &cachedLog{cache, disk}, disk: disk, summed: summed, stable: &voteStore{StableStore: store}, snapshots: snapshots, path: path, close: close}, nil
+	return &raftStores{
+		log: &cachedLog{cache, disk}, disk: disk, summed: summed, stable: &voteStore{StableStore: store}, snapshots: snapshots, path: path, close: close,
+	}, nil
 }
 
 // cachedLog is Raft's cache, but returns the store's own errors: the cache keeps only their text,
@@ -194,7 +196,8 @@ type DamagedLogError struct {
 }
 
 func (e *DamagedLogError) Error() string {
-	return fmt.Sprintf("node: %s is damaged: %v; remove this node from the cluster and join with an empty data folder; where no member has a log that is whole, go on from a backup (nodectl cluster restore)", e.Path, e.Cause)
+	return fmt.Sprintf("node: %s is damaged: %v; remove this node from the cluster and join with an empty data folder; "+
+		"where no member has a log that is whole, go on from a backup (nodectl cluster restore)", e.Path, e.Cause)
 }
 
 func (e *DamagedLogError) Unwrap() error { return e.Cause }

@@ -136,7 +136,8 @@ func (s *Shares) checkProofs() error {
 		}
 		if _, err := s.verifyFile(name); err != nil {
 			s.verified.Delete(name)
-			s.bad[name] = fmt.Errorf("node: the file %q is damaged (%w): without it this node does not know for itself that share %s was in force; put a copy of the file back, or move it away", file, err, name)
+			s.bad[name] = fmt.Errorf("node: the file %q is damaged (%w): without it this node does not know for itself that share %s was in force; "+
+				"put a copy of the file back, or move it away", file, err, name)
 			s.Node.Logger().Error("shares: a proof is damaged", "proof", name, "reason", err)
 		}
 	}
@@ -210,7 +211,8 @@ func (s *Shares) checkProof(view *fsm.View, row *fsm.SharingRow) (*proofRecord, 
 		if err != nil {
 			return nil, err
 		}
-		if at := sharing.Plan.HolderIndex(report.Node); at >= 0 && !approval.Rotated(view, report.Node, sharing.Plan.Holders[at].Fingerprint, entry.Node.Fingerprint) {
+		if at := sharing.Plan.HolderIndex(report.Node); at >= 0 &&
+			!approval.Rotated(view, report.Node, sharing.Plan.Holders[at].Fingerprint, entry.Node.Fingerprint) {
 			return nil, fmt.Errorf("node: proof: reporter %v has another key than as a holder", report.Node)
 		}
 		if by != a {

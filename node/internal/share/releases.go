@@ -68,7 +68,8 @@ func OpenReleases(n *local.Node) (*Releases, error) {
 // reported, and a new one begins with the records before the damage.
 func (r *Releases) load() error {
 	if _, err := r.node.Files().Read(releaseAside); err == nil && r.damage == nil {
-		r.damage = fmt.Errorf("node: releases: an earlier record was damaged, changed or missing; what was left of it is kept as %q: examine it, then move it away", releaseAside)
+		r.damage = fmt.Errorf("node: releases: an earlier record was damaged, changed or missing; "+
+			"what was left of it is kept as %q: examine it, then move it away", releaseAside)
 	}
 	content, err := r.node.Files().Read(releaseFile)
 	if errors.Is(err, fs.ErrNotExist) {
@@ -85,7 +86,8 @@ func (r *Releases) load() error {
 			return fmt.Errorf("node: releases: %w", err)
 		}
 	default:
-		r.damage = fmt.Errorf("node: releases: record %d and what follows cannot be read: the file was damaged or changed; it is kept as %q", len(notes), releaseAside)
+		r.damage = fmt.Errorf("node: releases: record %d and what follows cannot be read: the file was damaged or changed; it is kept as %q",
+			len(notes), releaseAside)
 		r.node.Logger().Error("releases: the record of what this node released is damaged", "reason", r.damage)
 		if err := errors.Join(r.node.Files().Write(releaseAside, content), r.node.Files().Write(releaseFile, content[:whole])); err != nil {
 			return fmt.Errorf("node: releases: %w", err)
@@ -98,7 +100,8 @@ func (r *Releases) load() error {
 // beginAnew makes the file if it is missing, which means that it was lost: every node has one
 // from the moment it has an identity. An empty releaseAside records the loss.
 func (r *Releases) beginAnew() error {
-	r.damage = fmt.Errorf("node: releases: the file %q is missing, and what this node released is known from the log alone: put the file back if you have it, then move %q away", releaseFile, releaseAside)
+	r.damage = fmt.Errorf("node: releases: the file %q is missing, and what this node released is known from the log alone: "+
+		"put the file back if you have it, then move %q away", releaseFile, releaseAside)
 	r.node.Logger().Error("releases: the record of what this node released is missing", "reason", r.damage)
 	var err error
 	if _, missing := r.node.Files().Read(releaseAside); missing != nil {
@@ -202,7 +205,9 @@ func (r *Releases) Unrecorded(view *fsm.View, upTo uint64) []error {
 	for c := range view.Ceremonies() {
 		for _, release := range c.Releases {
 			if release.Holder == r.node.ID() && release.Index <= upTo && !recorded[release.Index] {
-				missing = append(missing, fmt.Errorf("node: releases: the log has a release of this node to %v (ceremony %v, log index %d) that its own record lacks: it was interrupted before the share left, or the record was lost or put back", release.Recipient, c.ID, release.Index))
+				missing = append(missing,
+					fmt.Errorf("node: releases: the log has a release of this node to %v (ceremony %v, log index %d) that its own record lacks: "+
+						"it was interrupted before the share left, or the record was lost or put back", release.Recipient, c.ID, release.Index))
 			}
 		}
 	}

@@ -84,7 +84,9 @@ func (s *Shares) ReportedDamage() error {
 	if _, err := s.Node.Files().Read(reportedAside); errors.Is(err, fs.ErrNotExist) {
 		return nil
 	}
-	return fmt.Errorf("node: the file %q was damaged, and is kept as %q: this node cannot tell on which of its shares others rely, and keeps all that were there until it has seen a later sharing proven: reshare (nodectl dkek reshare), then move %q away", reportedFile, reportedAside, reportedAside)
+	return fmt.Errorf("node: the file %q was damaged, and is kept as %q: this node cannot tell on which of its shares others rely, "+
+		"and keeps all that were there until it has seen a later sharing proven: reshare (nodectl dkek reshare), then move %q away",
+		reportedFile, reportedAside, reportedAside)
 }
 
 // writeReported replaces the file as a whole, so that no part of a line is ever left.

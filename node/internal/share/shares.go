@@ -118,7 +118,8 @@ func (s *Shares) open(name Name) (*dkek.Bundle, *dkek.Sharing, error) {
 	}
 	plan := &file.Sharing.Plan
 	if cluster := s.Node.Cluster(); file.Holder != s.Node.ID() || NameOf(plan) != name || cluster != (dkek.ClusterID{}) && plan.Cluster != cluster {
-		return nil, nil, fmt.Errorf("node: share %s: the file is of cluster %v, holder %v, epoch %d, attempt %d: put each share back to its holder", name, plan.Cluster, file.Holder, plan.Epoch, plan.Attempt)
+		return nil, nil, fmt.Errorf("node: share %s: the file is of cluster %v, holder %v, epoch %d, attempt %d: put each share back to its holder",
+			name, plan.Cluster, file.Holder, plan.Epoch, plan.Attempt)
 	}
 	bundle, err := file.Open(s.Box)
 	if err != nil && s.former != nil {
@@ -169,7 +170,8 @@ func (s *Shares) hasSpace(name Name, hash dkek.Hash) error {
 // occupied says what to do about a share that is in the way of another one.
 func (s *Shares) occupied(by Name) string {
 	node := s.Node.Name()
-	return fmt.Sprintf("%s has share %s of another sharing, and a node keeps one share of an epoch: reshare without %s (nodectl dkek reshare --holder NODE, for each of the other holders), and then with it", node, by, node)
+	return fmt.Sprintf("%s has share %s of another sharing, and a node keeps one share of an epoch: "+
+		"reshare without %s (nodectl dkek reshare --holder NODE, for each of the other holders), and then with it", node, by, node)
 }
 
 // Keep stores a share. When it returns nil the file is synced and renamed, its

@@ -127,7 +127,8 @@ func (w *world) restore() {
 	for _, v := range w.inState(api.VersionPending) {
 		if v.due.After(b.at) { // otherwise the backup may have it as destroyed
 			v.due = w.now().Add(min(v.wait, time.Hour) - patience)
-			statusHolds.require(strings.Contains(strings.Join(plan.Notes, "\n"), v.name), "the plan does not name %v, which waits for its deletion: %q", v, plan.Notes)
+			statusHolds.require(strings.Contains(strings.Join(plan.Notes, "\n"), v.name),
+				"the plan does not name %v, which waits for its deletion: %q", v, plan.Notes)
 		}
 	}
 	for r, v := range aside {
@@ -142,7 +143,8 @@ func (w *world) restore() {
 		if _, shown := w.show(w.operator(), v); shown.State == v.before {
 			v.state = v.before
 		}
-		approvals.require(v.state == v.before || w.rules[v.name] == nil || b.rules == nil || v.mayBeGone(b.at), "%v is to be destroyed without the approvals of its rule", v)
+		approvals.require(v.state == v.before || w.rules[v.name] == nil || b.rules == nil || v.mayBeGone(b.at),
+			"%v is to be destroyed without the approvals of its rule", v)
 	}
 }
 
