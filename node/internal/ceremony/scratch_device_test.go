@@ -43,7 +43,7 @@ func (s *scratchCard) Initialise(ctx context.Context, o hsm.InitOptions) error {
 }
 
 func newScratchCard() *scratchCard {
-	return &scratchCard{AsHardware: clustertest.AsHardware{soft.NewMemory(soft.Options{})}}
+	return &scratchCard{AsHardware: clustertest.AsHardware{Device: soft.NewMemory(soft.Options{})}}
 }
 
 func (s *scratchCard) open(context.Context) (hsm.Token, error) {
