@@ -122,6 +122,13 @@ func TestLiarLeader(t *testing.T) {
 
 func startLiar(t *testing.T) *liar {
 	p := proctest.StartCluster(t, 3)
+	t.Cleanup(func() {
+		if t.Failed() {
+			for _, n := range p.Nodes[1:] {
+				t.Log(n.LogTail())
+			}
+		}
+	})
 	l := &liar{p: p, alice: p.Key.(ed25519.PrivateKey), devices: map[*proctest.Node]api.DeviceDetails{}, publics: map[string]crypto.PublicKey{}}
 	p.Nodectl(nil, "operator", "new", "--out", p.Path("bob.pem"))
 	bob := &cli.App{Getenv: func(string) string { return "" }, Key: p.Path("bob.pem")}
