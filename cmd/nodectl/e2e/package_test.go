@@ -9,6 +9,7 @@ import (
 	"regexp"
 	"runtime"
 	"strings"
+	"sync"
 	"testing"
 
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/proctest"
@@ -116,9 +117,14 @@ func (m *debian) shell(script string, args ...string) {
 	}
 }
 
+// packing is held while the packaging tool runs. Two at once would both compile it.
+var packing sync.Mutex
+
 // pack makes a package of a program, and returns its path in the system.
 func (m *debian) pack(program, version string) string {
 	m.t.Helper()
+	packing.Lock()
+	defer packing.Unlock()
 	out := filepath.Join(m.root, "packages", version)
 	cmd := exec.Command("go", "run", proctest.Trimpath(), ".", "-out", out, "-program", program, "-version", version)
 	cmd.Dir = "../../../packaging"
