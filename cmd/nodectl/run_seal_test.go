@@ -10,6 +10,7 @@ import (
 	"path/filepath"
 	"strings"
 	"sync"
+	"syscall"
 	"testing"
 	"time"
 
@@ -50,8 +51,10 @@ func newMachine(t *testing.T) *machine {
 		t.Fatal(err)
 	}
 	m := &machine{t: t, dir: dir, data: filepath.Join(dir, "data"), listen: listen, stop: func() int { return 0 }}
+	umask := syscall.Umask(0o077) // as the daemon sets it, for the whole process
 	t.Cleanup(func() {
 		m.stop()
+		syscall.Umask(umask)
 		os.RemoveAll(dir)
 		if t.Failed() {
 			t.Logf("the node said:\n%s", m.log.b.String())
