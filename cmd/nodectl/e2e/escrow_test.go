@@ -99,7 +99,7 @@ func TestEscrowBringsAClusterBack(t *testing.T) {
 			t.Fatal(err)
 		}
 		for _, ciphertext := range f.Ciphertexts { // these ciphertexts must not be found elsewhere either
-			p.Secrets = append(p.Secrets, proctest.Secret{"part of " + name + "'s share", p.Path(name + ".escrow"), ciphertext})
+			p.Secrets = append(p.Secrets, proctest.Secret{Name: "part of " + name + "'s share", Home: p.Path(name + ".escrow"), Value: ciphertext})
 		}
 		share, err := f.Open(identities[name])
 		if err != nil {

@@ -125,14 +125,14 @@ func newPassword(p *proctest.Cluster, name string) (file string) {
 	if err := os.WriteFile(file, text, 0o600); err != nil {
 		p.T.Fatal(err)
 	}
-	p.Secrets = append(p.Secrets, proctest.Secret{"password " + name, file, text})
+	p.Secrets = append(p.Secrets, proctest.Secret{Name: "password " + name, Home: file, Value: text})
 	return file
 }
 
 // addSecret adds a secret that must not be found in the clear at the end.
 func addSecret(p *proctest.Cluster, name string, s *secret.Bytes) {
 	s.With(func(value []byte) {
-		p.Secrets = append(p.Secrets, proctest.Secret{name, "", append([]byte(nil), value...)})
+		p.Secrets = append(p.Secrets, proctest.Secret{Name: name, Value: append([]byte(nil), value...)})
 	})
 }
 

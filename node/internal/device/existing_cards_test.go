@@ -15,7 +15,7 @@ import (
 
 // A key that a card wrapped can be imported at a node of either kind, and used in every
 // device. The card can unwrap what either kind of node exports.
-func TestEstatesOfCards(t *testing.T) {
+func TestExistingCards(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
 		f := startMixed(t, 3, nodetest.Options{}, 0)
