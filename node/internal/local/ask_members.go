@@ -34,7 +34,7 @@ func AskMembers[A any](ctx context.Context, n *Node, view *fsm.View, timeout tim
 // AskOthers is [AskMembers] without this node, for callers that deal with each answer as it comes.
 func (n *Node) AskOthers(ctx context.Context, view *fsm.View, timeout time.Duration, ask func(context.Context, dkek.NodeID)) {
 	AskMembers(ctx, n, view, timeout, func(ctx context.Context, m *fsm.Member) Empty {
-		if m.ID != n.id {
+		if m.ID != n.ID() {
 			ask(ctx, m.ID)
 		}
 		return Empty{}

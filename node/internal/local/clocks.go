@@ -72,7 +72,7 @@ func (n *Node) Clocks(view *fsm.View) Clocks {
 	}
 	for _, m := range MembersByName(view) {
 		clock := memberClock{name: m.Name, leads: m.ID.String() == leader}
-		if m.ID != n.id {
+		if m.ID != n.ID() {
 			last := n.LastReport(m.ID)
 			if !last.lives || last.Report.Clock == 0 {
 				continue

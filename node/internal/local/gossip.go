@@ -59,7 +59,7 @@ func (n *Node) GossipSaysAlive(id dkek.NodeID) bool {
 // StartGossip lets this node gossip with the other members, over its streams to them.
 func (n *Node) StartGossip(m *Membership) error {
 	gossip, err := n.server.Gossip(transport.GossipConfig{
-		Name: n.id.String(), Meta: []byte(n.config.Advertise), Logger: n.config.Logger,
+		Name: n.ID().String(), Meta: []byte(n.config.Advertise), Logger: n.config.Logger,
 		Members: func() []string {
 			var names []string
 			for member := range m.State.State().Members() {

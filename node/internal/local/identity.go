@@ -188,9 +188,9 @@ func (n *Node) ChangeIdentity(change func(who *Identity) bool) error {
 func (n *Node) UseIdentity(who Identity) {
 	n.identityMu.Lock()
 	defer n.identityMu.Unlock()
-	n.id = who.Node
+	n.id.Store(new(who.Node))
 	if who.Cluster != (dkek.ClusterID{}) {
-		n.clusterOnDisk.Store(&who.Cluster)
+		n.clusterOnDisk.Store(new(who.Cluster))
 	}
 	n.contact.begin(n.Now)
 	n.use(who)

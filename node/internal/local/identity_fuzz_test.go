@@ -12,13 +12,14 @@ import (
 
 // FuzzIdentity: an identity is read the same when it is written again.
 func FuzzIdentity(f *testing.F) {
-	n := &Node{config: Config{Files: &datadir.Memory{}}, id: dkek.NodeID{1}}
+	n := &Node{config: Config{Files: &datadir.Memory{}}}
+	n.id.Store(&dkek.NodeID{1})
 	n.UseSeal(secret.Take(bytes.Repeat([]byte{1}, secret.KeySize))) // the same in each of the fuzzer's processes
 	box, err := n.Box(NodeKeyBox)
 	if err != nil {
 		f.Fatal(err)
 	}
-	who := Identity{Node: n.id}
+	who := Identity{Node: n.ID()}
 	if who.Key, err = DrawKey(); err != nil {
 		f.Fatal(err)
 	}

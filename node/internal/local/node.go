@@ -51,8 +51,9 @@ type Node struct {
 	whySealed atomic.Pointer[error]        // nil: the node is not sealed
 	seal      atomic.Pointer[secret.Bytes] // changed by FinishReseal
 
+	id atomic.Pointer[dkek.NodeID] // callers may ask for it while the node is being unsealed
+
 	// Set when the node is unsealed, in this order, and constant afterwards.
-	id         dkek.NodeID
 	server     *transport.Server
 	usedDevice bool // the node is in no cluster, but its device holds a DKEK and keys
 
@@ -82,7 +83,12 @@ func New(config Config) *Node {
 }
 
 // ID never changes. It is zero until the node has its identity.
-func (n *Node) ID() dkek.NodeID { return n.id }
+func (n *Node) ID() dkek.NodeID {
+	if id := n.id.Load(); id != nil {
+		return *id
+	}
+	return dkek.NodeID{}
+}
 
 // Name is the node's name for people.
 func (n *Node) Name() string { return n.config.Name }
@@ -129,7 +135,7 @@ func (n *Node) Stretch(timeout time.Duration) time.Duration {
 func (n *Node) Stop(err error) {
 	if n.fatal.CompareAndSwap(nil, &err) {
 		n.config.Logger.Error("the node stops", "reason", err)
-		if removed, ok := n.View().Removed(n.id); ok { // whichever part called Stop
+		if removed, ok := n.View().Removed(n.ID()); ok { // whichever part called Stop
 			n.noteRemoval(removed.Index)
 		}
 		close(n.stopped)

@@ -23,7 +23,7 @@ func NewRequest() (id fsm.RequestID) {
 }
 
 // Actor is this node as commands name it.
-func (n *Node) Actor() fsm.Actor { return fsm.Actor{Who: n.Fingerprint(), Node: n.id} }
+func (n *Node) Actor() fsm.Actor { return fsm.Actor{Who: n.Fingerprint(), Node: n.ID()} }
 
 // Do proposes on this node's own behalf.
 func (n *Node) Do(ctx context.Context, body fsm.Body) (fsm.Result, error) {

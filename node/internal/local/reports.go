@@ -162,7 +162,7 @@ func (n *Node) ReportBy(reporter Reporter) { n.reporter = reporter }
 
 // ReportOf is what a member said about itself last.
 func (n *Node) ReportOf(id dkek.NodeID) Report {
-	if id == n.id {
+	if id == n.ID() {
 		return n.reporter.Describe()
 	}
 	return n.LastReport(id).Report
@@ -170,7 +170,7 @@ func (n *Node) ReportOf(id dkek.NodeID) Report {
 
 // Refuses reports whether a member's device does not take a key version, as the member said last.
 func (n *Node) Refuses(id dkek.NodeID, ref fsm.VersionRef) bool {
-	if id == n.id {
+	if id == n.ID() {
 		return slices.Contains(n.reporter.Refused(), ref)
 	}
 	return slices.Contains(n.ReportOf(id).Refused, ref)
@@ -201,7 +201,7 @@ func (n *Node) CanCommit(view *fsm.View) bool {
 // Reachable reports whether a member answered when it was last asked. For a member that was
 // never asked it says what gossip believes.
 func (n *Node) Reachable(id dkek.NodeID) bool {
-	if id == n.id {
+	if id == n.ID() {
 		return true
 	}
 	if last := n.LastReport(id); !last.at.IsZero() {

@@ -53,7 +53,7 @@ func CallerIn(view *fsm.View, f dkek.Fingerprint) (Caller, error) {
 // in, that is the node's current one: the key may have been rotated since the caller was made.
 func (n *Node) as(caller Caller, view *fsm.View) Caller {
 	if caller.Kind == CallerSelf && n.HadKey(caller.Fingerprint) {
-		if m, ok := view.Member(n.id); ok {
+		if m, ok := view.Member(n.ID()); ok {
 			caller.Fingerprint = m.Fingerprint
 		}
 	}
@@ -85,7 +85,7 @@ func (n *Node) AuthoriseUse(view *fsm.View, caller Caller, verb fsm.Verbs, key *
 		return err
 	}
 	if caller.Kind == CallerSelf && key.Usage&verb == verb && (len(key.Policy.Clients) == 0 || slices.Contains(key.Policy.Clients, caller.Fingerprint)) {
-		if m, ok := view.Member(n.id); ok && m.Fingerprint == caller.Fingerprint {
+		if m, ok := view.Member(n.ID()); ok && m.Fingerprint == caller.Fingerprint {
 			return nil
 		}
 	}
@@ -97,7 +97,7 @@ func (n *Node) ActorOf(caller Caller) fsm.Actor {
 	if caller.Kind == CallerSelf {
 		return n.Actor()
 	}
-	return fsm.Actor{Who: caller.Fingerprint, Node: n.id}
+	return fsm.Actor{Who: caller.Fingerprint, Node: n.ID()}
 }
 
 // Command makes a caller's command. A zero request ID is replaced by a new one.

@@ -138,7 +138,7 @@ func allRead(view *fsm.View, version uint64) bool {
 // canRead is the newest command version that a member says it reads now; zero if it does not
 // answer.
 func (n *Node) canRead(m *fsm.Member) uint64 {
-	if last := n.LastReport(m.ID); m.ID != n.id && !last.lives {
+	if last := n.LastReport(m.ID); m.ID != n.ID() && !last.lives {
 		return 0
 	}
 	return n.ReportOf(m.ID).ReadsTo
