@@ -60,7 +60,7 @@ func TestReleaseRefusals(t *testing.T) {
 		{name: "one byte short", sealed: forged(func(b []byte) []byte { return b[1:] }), reason: dkek.BadLength},
 		{name: "one sub-share more", sealed: forged(func(b []byte) []byte { return append(b, b[:49]...) }), reason: dkek.BadLength},
 		{name: "lies in y of dealer 2", sealed: forged(func(b []byte) []byte { b[49+5] ^= 1; return b }), reason: dkek.Forged, dealer: id(2)},
-		{name: "lies in x of dealer 3", sealed: forged(func(b []byte) []byte { b[98+32] ^= 128; return b }), reason: dkek.Forged, dealer: id(3)},
+		{name: "lies in x of dealer 3", sealed: forged(func(b []byte) []byte { b[98+32] = b[98+32]%255 + 1; return b }), reason: dkek.Forged, dealer: id(3)},
 		{name: "lies in the salt of dealer 1", sealed: forged(func(b []byte) []byte { b[48] ^= 1; return b }), reason: dkek.Forged, dealer: id(1)},
 		{name: "x = 0", sealed: forged(func(b []byte) []byte { b[49+32] = 0; return b }), reason: dkek.ZeroX, dealer: id(2)},
 		{name: "sub-shares swapped", sealed: forged(func(b []byte) []byte { return append(append(b[49:98:98], b[:49]...), b[98:]...) }),
