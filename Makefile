@@ -1,10 +1,10 @@
 # What `make test-all` needs besides Go: Debian package names; commands and files to look for.
-PACKAGES := openssl groff-base mmdebstrap openssh-client python3 curl gcc libc6-dev pkg-config libpcsclite-dev pcscd vsmartcard-vpcd opensc opensc-pkcs11 iproute2 iptables procps util-linux softhsm2 age systemd swtpm tpm2-tools git libwrap0 p11-kit-modules libp11-kit-dev gnutls-bin libengine-pkcs11-openssl python3-hvac chromium
+PACKAGES := openssl groff-base mmdebstrap openssh-client python3 curl gcc libc6-dev pkg-config libpcsclite-dev pcscd vsmartcard-vpcd opensc opensc-pkcs11 iproute2 iptables procps util-linux softhsm2 age systemd systemd-container swtpm tpm2-tools git libwrap0 p11-kit-modules libp11-kit-dev gnutls-bin libengine-pkcs11-openssl python3-hvac lintian chromium apache2-bin
 # Of these only the programs are taken: to install them would start servers.
 PROMETHEUS := prometheus usr/bin/prometheus usr/bin/promtool
 SSHD       := openssh-server usr/sbin/sshd
 NGINX      := nginx usr/sbin/nginx
-COMMANDS := openssl groff mmdebstrap ssh ssh-add ssh-keygen sshd git python3 curl gcc pkg-config opensc-tool pkcs11-tool sc-hsm-tool ip iptables pgrep unshare nsenter softhsm2-util age systemd-creds systemd-analyze swtpm tpm2_pcrextend promtool prometheus nginx p11tool chromium
+COMMANDS := openssl groff mmdebstrap ssh ssh-add ssh-keygen sshd git python3 curl gcc pkg-config opensc-tool pkcs11-tool sc-hsm-tool ip iptables pgrep unshare nsenter softhsm2-util age systemd-creds systemd-analyze systemd-nspawn swtpm tpm2_pcrextend promtool prometheus nginx apache2 p11tool lintian chromium
 FILES    := /usr/sbin/pcscd /usr/include/PCSC/winscard.h /usr/lib/pcsc/drivers/serial/libifdvpcd.so /usr/lib/softhsm/libsofthsm2.so /usr/lib/*/pkcs11/p11-kit-client.so /usr/lib/*/engines-3/pkcs11.so /usr/include/p11-kit-1/p11-kit/pkcs11.h /usr/lib/python3/dist-packages/hvac/__init__.py
 
 # Each fuzz target runs this long in `make fuzz`, or so often: 1000x.
@@ -19,12 +19,12 @@ NEWEST := -modfile=$(CURDIR)/internal/newest/newest.mod
 # go test, with a record of each test's result and time. Tests that wait leave room for others.
 RECORD  := $(CURDIR)/bin/tests.jsonl
 TESTRUN := go run ./internal/testrun -record $(RECORD)
-GOTEST  := -vet=off -p=3 -parallel=8 -timeout=20m
+GOTEST  := -vet=off -p=3 -parallel=8 -timeout=40m
 # The tier of the tests that follow the first: see internal/testtier.
 ALL     := KEYCUSTODIAN_TESTS=all
 SIDE_BY_SIDE := $(MAKE) --no-print-directory --output-sync=target
 
-.PHONY: help build build-hardware packages deps test test-all test-rest plain plain-rest hardware faults modules etcdraft slowest
+.PHONY: help build build-hardware packages packages-check deps test test-all test-rest plain plain-rest hardware faults modules etcdraft slowest
 .PHONY: check race race-all hosted hosted-all fuzz release-check clients mutants model simulate chaos fire bench released
 .PHONY: rig rig-up rig-down rig-test rig-soak rig-speed
 
@@ -43,8 +43,11 @@ build: ## bin/nodectl and bin/age-plugin-keycustodian, with secrets erased from 
 build-hardware: ## the same with the drivers of hardware; needs gcc, pkg-config and libpcsclite-dev
 	GOEXPERIMENT=runtimesecret go build $(NEWEST) -trimpath -tags pkcs11 -o bin/nodectl ./cmd/nodectl
 
-packages: ## bin/packages: deb, rpm and tar.gz of this commit, with checksums and lists of their modules; needs what build-hardware needs
+packages: ## bin/packages: deb, rpm and tar.gz of this commit, also for macOS, with licences, checksums and lists of their modules; needs what build-hardware needs
 	cd packaging && go run . -out $(CURDIR)/bin/packages
+
+packages-check: deps packages ## the same, and lintian on the debs, where `make test-all` gives it only stand-ins for the programs
+	lintian --no-cfg --fail-on error,warning bin/packages/*.deb
 
 test: ## the tests that need only Go: minutes
 	@rm -f $(RECORD)
@@ -82,18 +85,19 @@ race-all: deps ## the same for all tests
 hosted: deps ## the tests of internal/testrun/hosted.txt on the logs of programs that embed nodes
 	$(ALL) KEYCUSTODIAN_TEST_HOSTED=1 $(TESTRUN) -mode hosted -list internal/testrun/hosted.txt -- $(GOTEST) -short
 
+# Not the simulation, which draws for each run whether it has a host.
 hosted-all: deps ## the same for all tests with a cluster
-	$(ALL) KEYCUSTODIAN_TEST_HOSTED=1 $(TESTRUN) -mode hosted -- $(GOTEST) ./node ./node/internal/...
+	$(ALL) KEYCUSTODIAN_TEST_HOSTED=1 $(TESTRUN) -mode hosted -- $(GOTEST) $$(go list ./node ./node/internal/... | grep -v '/simulation$$')
 
 release-check: ## everything in every mode, with mutants, model and clients: hours
-	for target in test-all check hosted-all race-all fuzz rig chaos simulate model mutants clients; do $(MAKE) $$target || exit 1; done
+	for target in test-all check hosted-all race-all fuzz rig chaos simulate model mutants clients packages-check; do $(MAKE) $$target || exit 1; done
 
 # Programs of others that use a cluster by nodectl agent, and are in no package of Debian's.
 # OpenDNSSEC's is taken out of its package, which would set up a user for the services.
 SOPS   := github.com/getsops/sops/v3/cmd/sops@v3.13.3
 COSIGN := github.com/sigstore/cosign/v3/cmd/cosign@v3.1.1
 STEP   := github.com/smallstep/certificates/cmd/step-ca@v0.30.2
-clients: ## builds them and tests with them, and with libraries that have a module of their own: minutes, the first time more
+clients: ## builds them and tests with them, and with libraries that have a module of their own: minutes, the first time more; needs KEYCUSTODIAN_OPENBAO
 	mkdir -p bin/clients
 	for program in $(SOPS) $(COSIGN) $(STEP); do GOBIN=$(CURDIR)/bin/clients go install $$program || exit 1; done
 	[ -e bin/clients/ods-hsmutil ] || { \
@@ -105,6 +109,7 @@ clients: ## builds them and tests with them, and with libraries that have a modu
 	for module in clients clients/kubernetes; do \
 		( cd $$module && go mod tidy -diff && go vet ./... && PATH=$(CURDIR)/bin/clients:$$PATH go test -vet=off -timeout 30m ./... ) || exit 1; \
 	done
+	KEYCUSTODIAN_TESTS=release go test -vet=off -run '^TestOpenBao$$' ./node/agent/vault
 
 etcdraft: ## the module for hosts on etcd's raft, with the oldest and the newest version of that: seconds once built
 	cd node/etcdraft && export $(ALL) && go test -vet=off ./... && go test -vet=off -modfile newest.mod .
@@ -163,8 +168,13 @@ fuzz: ## every fuzz target for FUZZTIME; one program for each package, which go 
 			[ $$failed = 0 ] || exit 255; \
 		done' sh
 
-bench: ## the figures of docs/performance.md, on a machine that does nothing else: about an hour
-	go test -run '^$$' -bench . -benchtime 1s -p 1 -timeout 90m ./...
+BENCH := go test -vet=off -run '^$$' -timeout 60m
+bench: deps ## the figures of docs/performance.md, on a machine that does nothing else: ten minutes
+	$(BENCH) -benchtime 1x -bench '^Benchmark(SignP256|CreateP256|Restore)$$' ./node
+	$(BENCH) -benchtime 1x -bench '^Benchmark(APISign|Agent|Keys)$$' -skip '/keys=100000' -tags pkcs11 ./cmd/nodectl/e2e
+	$(BENCH) -benchtime 1s -bench '^Benchmark(Value|DataKey)$$' ./node/envelope
+	$(BENCH) -benchtime 15x -bench '^BenchmarkSealed$$' ./cmd/sealedkv
+	$(BENCH) -benchtime 1x -bench '^BenchmarkFailover$$/idle' -tags pkcs11 ./cmd/nodectl/e2e
 
 chaos: deps ## five nodes under load, with every known fault: minutes; as root, for disks of its own
 	$(ALL) KEYCUSTODIAN_CHAOS=full go test -timeout 60m -tags faults -run '^TestChaos$$' -v ./cmd/nodectl/e2e/faults
@@ -179,7 +189,7 @@ simulate: ## draws all features and faults at random, with new seeds, for TIME (
 	go test -vet=off -count=1 -timeout 0 -run '^TestSimulation$$' -v ./node/internal/simulation -for $(TIME)
 
 mutants: deps ## removes each guard of internal/mutant/testdata, and checks that its test fails
-	KEYCUSTODIAN_TESTS=release go test -run '^TestMutantsAreSeen$$' -v -timeout 120m ./internal/repotest
+	KEYCUSTODIAN_TESTS=release go test -vet=off -run '^TestMutantsAreSeen$$' -v -parallel 6 -timeout 180m ./internal/repotest
 
 released: deps ## records COMMIT (this one) as a released version, which later builds must not break
 	internal/samples/record.sh $(or $(COMMIT),HEAD)

@@ -1,6 +1,6 @@
 #!/bin/sh
 # Says where a new Debian system is, as an archive. It is made of Debian's packages once, as root
-# and with mmdebstrap. An argument names another file for it than bin/debian.tar.
+# and with mmdebstrap. An argument names another file for it than bin/debian.tar, and a second one more packages, with commas.
 set -eu
 archive=${1:-$(cd "$(dirname "$0")/.." && pwd)/bin/debian.tar}
 [ -e "$archive" ] && echo "$archive" && exit
@@ -12,6 +12,6 @@ fi
 mkdir -p "$(dirname "$archive")"
 unfinished=$(mktemp "$archive.XXXXXX")
 trap 'rm -f "$unfinished"' EXIT
-mmdebstrap --quiet --variant=minbase --format=tar bookworm "$unfinished" >&2 # not into a pipe, which would hide a failure
+mmdebstrap --quiet --variant=minbase ${2:+--include="$2"} --format=tar bookworm "$unfinished" >&2 # not into a pipe, which would hide a failure
 mv "$unfinished" "$archive"
 echo "$archive"

@@ -19,7 +19,7 @@ for node in $nodes; do
 done
 nodectl dkek status | grep -q proven || nodectl dkek create --reason "first deal"
 if [ ! -e app.pem ]; then
-	nodectl operator new --out app.pem
+	nodectl client new --out app.pem
 	nodectl client add --name app --public app.pem.pub --role user --prefix app/ --verbs create,sign,list
 fi
 nodectl cluster status

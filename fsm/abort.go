@@ -57,7 +57,7 @@ func (b *Abort) apply(t *txn) (Value, *Error) {
 	if _, answered := get[*request](&t.View, TableRequests, string(b.Request[:])); !answered {
 		t.put(&request{ID: b.Request, Index: t.index, Code: Conflict, Message: "the request was aborted and made no key: ask again under a new ID"})
 	}
-	t.audit("key abort", b.Request.String(), "")
+	t.audit("key abort", b.Request.String(), "", fact("member", t.node(b.Node)))
 	return Value{}, nil
 }
 

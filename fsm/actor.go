@@ -76,6 +76,9 @@ func (v *View) mayByTable(who dkek.Fingerprint, verb Verbs, name string) *Error 
 	client, known := v.Client(who)
 	var err *Error
 	if known {
+		if client.Role == RoleApprover && verb == List && v.Rule(name).Names(who) {
+			return nil
+		}
 		if err = client.may(verb, name); err == nil {
 			return nil
 		}

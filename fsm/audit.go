@@ -5,8 +5,10 @@ import (
 	"crypto/sha256"
 	"fmt"
 	"iter"
+	"strings"
 
 	"github.com/keycustodian/keycustodian/dkek"
+	"github.com/keycustodian/keycustodian/internal/subject"
 )
 
 // AuditRecord is one accepted change. Records are chained by hash. The newest [MaxAudit] are
@@ -16,9 +18,9 @@ type AuditRecord struct {
 	Index  uint64 `cbor:"2,keyasint"` // in the log
 	Time   int64  `cbor:"3,keyasint"` // the log's, Unix milliseconds
 	Actor  Actor  `cbor:"4,keyasint"`
-	Action string `cbor:"5,keyasint"` // "key create"
-	Target string `cbor:"6,keyasint"` // what it was done to
-	Detail string `cbor:"7,keyasint,omitempty"`
+	Action string `cbor:"5,keyasint"`           // "key create"
+	Target string `cbor:"6,keyasint"`           // what it was done to
+	Detail string `cbor:"7,keyasint,omitempty"` // a text, and since version 8 a tab before each fact
 	// Previous is the Hash of the record before; zero in the first.
 	Previous dkek.Hash `cbor:"8,keyasint"`
 	// Hash is SHA-256 over "keycustodian v1 audit", 0 and the CBOR of this
@@ -41,11 +43,71 @@ func (r AuditRecord) Digest() dkek.Hash {
 	return sha256.Sum256(buffer.Bytes())
 }
 
-// audit appends an audit record.
-func (t *txn) audit(action, target, detail string) {
+// factsSince is the first command version whose audit records have facts.
+const factsSince = 8
+
+// audit appends an audit record. detail is a text for people, of at most about MaxReason bytes; a released one
+// stays as it is. about is the subject, with which the record can be understood by itself. The names of actor and
+// node are added to it:
+//
+//	t.audit("client add", name, text, client.facts(), fact("reason", reason).and("made_by", t.person(who)))
+//
+// Give users' text as it is. Facts for which the record has no room follow in further records. For a
+// record about a ceremony, call auditCeremony. A new action needs a row in docs/audit-records.md.
+func (t *txn) audit(action, target, detail string, about ...facts) {
+	detail = cleanText(detail)
+	if t.version() < factsSince {
+		t.putAudit(action, target, detail)
+		return
+	}
+	// The first facts are in every part, so that a search for an actor or a key finds all of them.
+	name, role := t.whoIs(t.command.Actor.Who)
+	first := fact(subject.ActorName, name)
+	rest := make(facts, 0, 8).and("actor_role", role).and(subject.NodeName, t.nodeName(t.command.Actor.Node))
+	for _, list := range about {
+		for _, f := range list {
+			if f.Value = cleanText(f.Value); f.Name == subject.Key || f.Name == subject.Asker {
+				first = append(first, f)
+			} else {
+				rest = append(rest, f)
+			}
+		}
+	}
+	part, rest := fill(detail, first, rest, 0)
+	t.putAudit(action, target, part)
+	if len(rest) > 0 {
+		first = first.and(subject.Continues, decimal(t.state.AuditSeq)).and(subject.Action, strings.ReplaceAll(action, " ", "."))
+	}
+	for len(rest) > 0 {
+		part, rest = fill("", first, rest, 1)
+		t.putAudit("audit more", target, part)
+	}
+}
+
+// fill returns a detail with the first facts and as many of the others as fit, but no fewer than least. It
+// also returns those that are left. If there are any, the detail ends with their number.
+func fill(text string, first, others facts, least int) (string, facts) {
+	const spare = len("\t\tmore=100000")
+	detail := append(make([]byte, 0, 256), text...)
+	for _, f := range first {
+		detail = subject.Append(detail, f)
+	}
+	size := subject.Size(detail)
+	for i, f := range others {
+		longer := subject.Append(detail, f)
+		size += subject.Size(longer[len(detail):])
+		if i >= least && (len(longer)+spare > MaxAuditDetail || size+spare > MaxAuditJSON) {
+			return string(subject.Append(detail, subject.Fact{Name: "more", Value: decimal(len(others) - i)})), others[i:]
+		}
+		detail = longer
+	}
+	return string(detail), nil
+}
+
+func (t *txn) putAudit(action, target, detail string) {
 	r := &AuditRecord{
 		Seq: t.state.AuditSeq + 1, Index: t.index, Time: t.now, Actor: t.command.Actor,
-		Action: action, Target: target, Detail: cleanText(detail), Previous: t.state.AuditHead,
+		Action: action, Target: target, Detail: detail, Previous: t.state.AuditHead,
 	}
 	r.Hash = r.Digest()
 	t.state.AuditSeq, t.state.AuditHead = r.Seq, r.Hash

@@ -2,6 +2,7 @@ package fsm
 
 import (
 	"slices"
+	"strconv"
 
 	"github.com/keycustodian/keycustodian/dkek"
 )
@@ -50,6 +51,8 @@ type Ceremony struct {
 	Files      []Signed      `cbor:"22,keyasint,omitempty"` // [FileStatement]s
 	Dealings   []Signed      `cbor:"23,keyasint,omitempty"` // of an escrow: [DealingStatement]s
 	Used       []dkek.Hash   `cbor:"24,keyasint,omitempty"` // of a key use: [UseInput.Sum] of each input so far
+	// Objections are the reasons of the Denials, in their order. Those at the end may be left out. Since version 8.
+	Objections []string `cbor:"26,keyasint,omitempty"`
 }
 
 func (*Ceremony) table() Table     { return TableCeremonies }
@@ -61,7 +64,9 @@ func (c *Ceremony) involves(id dkek.NodeID) bool {
 }
 
 // needsOpener is false where only the approvers' signatures count, and any node goes on from there.
-func (c *Ceremony) needsOpener() bool { return c.Kind != CeremonyKeyUse && c.Kind != CeremonyKeyRule }
+func (c *Ceremony) needsOpener() bool {
+	return c.Kind != CeremonyKeyUse && c.Kind != CeremonyKeyRule && c.Kind != CeremonyChange
+}
 
 // Live tells whether releases are legal at this log time.
 func (c *Ceremony) Live(now int64) bool {
@@ -95,7 +100,7 @@ type CeremonyOpen struct {
 
 func (*CeremonyOpen) Kind() Kind { return KindCeremonyOpen }
 
-// CeremonyApprove adds an operator's approval.
+// CeremonyApprove adds the approval of an operator, or of a client that the key's rule names.
 type CeremonyApprove struct {
 	Ceremony CeremonyID `cbor:"1,keyasint"`
 	Approval Approval   `cbor:"2,keyasint"`
@@ -112,11 +117,11 @@ func (b *CeremonyApprove) apply(t *txn) (Value, *Error) {
 		return Value{}, refuse(Expired, "ceremony %v has expired", c.ID)
 	}
 	set := t.cluster().Operators
-	operator, ok := set.Find(b.Approval.Operator)
-	if !ok {
-		return Value{}, refuse(NotAllowed, "%v is no operator", b.Approval.Operator)
+	operator, err := t.signer(c, b.Approval.Operator)
+	if err != nil {
+		return Value{}, err
 	}
-	if slices.ContainsFunc(c.Approvals, func(a Approval) bool { return a.Operator == b.Approval.Operator }) {
+	if signedBy(c.Approvals, b.Approval.Operator) {
 		return Value{}, nil
 	}
 	if c.deniedBy(b.Approval.Operator) {
@@ -134,11 +139,12 @@ func (b *CeremonyApprove) apply(t *txn) (Value, *Error) {
 	}
 	next := *c
 	next.Approvals = append(slices.Clone(c.Approvals), b.Approval)
-	if next.Approved == 0 && o.missing(set, t.ruleOf(o), next.Approvals) == 0 {
+	if next.Approved == 0 && o.missing(set, t.RuleOf(o), next.Approvals) == 0 {
 		next.Approved = t.index
 	}
 	t.put(&next)
-	t.audit("ceremony approve", c.ID.String(), operator.Name)
+	t.auditCeremony("ceremony approve", c, operator.Name,
+		fact("approved_by", t.signers(next.Approvals)...).and("approved", strconv.FormatBool(next.Approved != 0)))
 	if next.Approved != 0 && next.Kind == CeremonyGovern {
 		return Value{}, t.govern(&next)
 	}
@@ -177,7 +183,7 @@ func (t *txn) operatorsNoClients(operators []Operator) {
 	for _, o := range operators {
 		if c, ok := t.Client(o.Fingerprint()); ok {
 			t.remove(c)
-			t.audit("client remove", c.Name, "its key is operator "+o.Name+"'s")
+			t.audit("client remove", c.Name, "its key is operator "+o.Name+"'s", c.facts())
 		}
 	}
 }

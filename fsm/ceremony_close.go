@@ -204,7 +204,9 @@ func (t *txn) succeeded(c *Ceremony) *Error {
 		if _, err := t.exported(o.Export); err != nil {
 			return err
 		}
-	case CeremonyKeyUse:
+	case CeremonyKeyImport:
+		return t.allImported(c)
+	case CeremonyKeyUse, CeremonyChange:
 		return refuse(WrongState, "a %s is closed by its last use", c.Kind)
 	default:
 		return refuse(WrongState, "a %s is closed by its approval", c.Kind)
@@ -213,12 +215,13 @@ func (t *txn) succeeded(c *Ceremony) *Error {
 }
 
 // closeCeremony ends a ceremony and does everything that follows from it. The caller
-// has checked that the outcome is legal.
-func (t *txn) closeCeremony(c *Ceremony, outcome Outcome, detail string) {
+// has checked that the outcome is legal. more is for the audit record.
+func (t *txn) closeCeremony(c *Ceremony, outcome Outcome, detail string, more ...facts) {
 	next := *c
 	next.Outcome, next.Detail, next.Closed, next.ClosedAt = outcome, cleanText(detail), t.index, t.now
 	t.put(&next)
-	t.audit("ceremony close", c.ID.String(), string(outcome)+" "+detail)
+	t.auditCeremony("ceremony close", c, string(outcome)+" "+detail,
+		slices.Concat(more...).and("result", string(outcome)).and("approved_by", t.signers(c.Approvals)...))
 	if c.Kind == CeremonyKeyExport && outcome == OutcomeSuccess {
 		t.handedOut(c, detail)
 	}

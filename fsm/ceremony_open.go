@@ -5,6 +5,7 @@ import (
 	"slices"
 
 	"github.com/keycustodian/keycustodian/dkek"
+	"github.com/keycustodian/keycustodian/internal/words"
 )
 
 func (b *CeremonyOpen) apply(t *txn) (Value, *Error) {
@@ -34,7 +35,7 @@ func (b *CeremonyOpen) apply(t *txn) (Value, *Error) {
 	}
 	t.put(next)
 	t.forgetCeremonies()
-	t.audit("ceremony open", o.Ceremony.String(), o.Kind.String()+": "+o.Purpose)
+	t.auditCeremony("ceremony open", next, o.Kind.String()+": "+o.Purpose, t.openingFacts(next, o))
 	epoch, _ := o.attempt()
 	return Value{Number: epoch}, nil
 }
@@ -70,7 +71,7 @@ func (t *txn) checkOpen(o *Open, b *CeremonyOpen) *Error {
 	case o.Expires <= t.now:
 		return refuse(Expired, "the Open has expired")
 	case o.Expires-t.now > MaxCeremonyTime.Milliseconds():
-		return refuse(BadRequest, "a ceremony is open for %v at most", MaxCeremonyTime)
+		return refuse(BadRequest, "a ceremony is open for %v at most", words.Duration(MaxCeremonyTime))
 	}
 	if _, ok := t.Ceremony(o.Ceremony); ok {
 		return refuse(Exists, "there is a ceremony %v", o.Ceremony)
@@ -84,7 +85,7 @@ func (t *txn) checkOpen(o *Open, b *CeremonyOpen) *Error {
 
 // hasOwnLimit tells whether [MaxOpenCeremonies] leaves out a kind.
 func (t *txn) hasOwnLimit(kind CeremonyKind) bool {
-	return kind == CeremonyKeyUse || kind == CeremonyGovern && t.version() >= approvalsWin
+	return kind == CeremonyKeyUse || kind == CeremonyChange || kind == CeremonyGovern && t.version() >= approvalsWin
 }
 
 // checkOpenKind checks what one kind of ceremony needs, and prepares its
@@ -101,12 +102,16 @@ func (t *txn) checkOpenKind(o *Open, row *Ceremony) *Error {
 		return t.openExport(o, row)
 	case CeremonyEscrow:
 		return t.openEscrow(o, row)
+	case CeremonyKeyImport:
+		return t.openKeyImport(o, row)
 	case CeremonyKeyExport:
 		return t.openKeyExport(o)
 	case CeremonyKeyUse:
 		return t.openKeyUse(o)
 	case CeremonyKeyRule:
 		return t.openKeyRule(o)
+	case CeremonyChange:
+		return t.openChange(o)
 	}
 	return t.openGovern(o) // the only kind left that checkForm accepts
 }
@@ -318,6 +323,9 @@ func (t *txn) openGovern(o *Open) *Error {
 		return err
 	}
 	if err := o.Proposal.Policy.validate(); err != nil {
+		return err
+	}
+	if err := t.checkDualControl(o.Proposal); err != nil {
 		return err
 	}
 	if err := t.operatorsFree(set.Operators); err != nil {

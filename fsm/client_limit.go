@@ -134,7 +134,7 @@ func (b *ClientLimit) apply(t *txn) (Value, *Error) {
 		next.Limits = slices.Insert(next.Limits, at, b.Limit)
 	}
 	t.put(&next)
-	t.audit(action, client.Name, b.Limit.summary())
+	t.audit(action, client.Name, b.Limit.summary(), next.facts())
 	return Value{}, nil
 }
 

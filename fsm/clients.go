@@ -12,6 +12,8 @@ type Role string
 const (
 	RoleUser    Role = "user"    // verbs on keys under its prefixes
 	RoleAuditor Role = "auditor" // reads everything, changes nothing
+	// RoleApprover approves and denies what the rules that name it demand approvals for. Since version 8.
+	RoleApprover Role = "approver"
 )
 
 // Client is a program or person that may use the API. Its change key is the
@@ -27,19 +29,24 @@ type Client struct {
 	Index    uint64   `cbor:"6,keyasint"`
 	// Limits are ascending by Keys. Since command version 6.
 	Limits []UseLimit `cbor:"7,keyasint,omitempty"`
+	// Acts says who added it and who last gave it rights. Since command version 8.
+	Acts ClientActs `cbor:"8,keyasint,omitzero"`
+	// Public is the key of an approver, DER SubjectPublicKeyInfo. Since command version 8.
+	Public []byte `cbor:"9,keyasint,omitempty"`
 }
 
 func (*Client) table() Table  { return TableClients }
 func (c *Client) key() string { return string(c.Fingerprint[:]) }
 
 // ClientAdd adds a client, at an operator's request. A name that is taken is refused:
-// remove that client first.
+// [ClientSet] changes that client.
 type ClientAdd struct {
 	Name        string           `cbor:"1,keyasint"`
 	Fingerprint dkek.Fingerprint `cbor:"2,keyasint"`
 	Role        Role             `cbor:"3,keyasint"`
 	Prefixes    []string         `cbor:"4,keyasint,omitempty"` // ascending
 	Verbs       Verbs            `cbor:"5,keyasint,omitempty"`
+	Public      []byte           `cbor:"6,keyasint,omitempty"` // of an approver; since version 8
 }
 
 func (*ClientAdd) Kind() Kind { return KindClientAdd }
@@ -62,8 +69,11 @@ func (b *ClientAdd) apply(t *txn) (Value, *Error) {
 	if t.count(TableClients) >= MaxClients {
 		return Value{}, refuse(TooMany, "%d clients at most", MaxClients)
 	}
-	t.put(&Client{Fingerprint: b.Fingerprint, Name: b.Name, Role: b.Role, Prefixes: b.Prefixes, Verbs: b.Verbs, Index: t.index})
-	t.audit("client add", b.Name, string(b.Role)+" "+b.Verbs.String())
+	acts := ClientActs{Added: t.act(), Granted: t.act()}
+	client := &Client{Fingerprint: b.Fingerprint, Name: b.Name, Role: b.Role, Prefixes: b.Prefixes, Verbs: b.Verbs, Index: t.index, Acts: acts}
+	client.Public = b.Public
+	t.put(client)
+	t.audit("client add", b.Name, string(b.Role)+" "+b.Verbs.String(), client.facts())
 	return Value{}, nil
 }
 
@@ -75,6 +85,8 @@ func (b *ClientAdd) validate() *Error {
 		return refuse(BadRequest, "client without a fingerprint")
 	}
 	switch {
+	case len(b.Public) > 0:
+		return b.validateApprover()
 	case b.Role == RoleAuditor && (len(b.Prefixes) > 0 || b.Verbs != 0):
 		return refuse(BadRequest, "an auditor has no prefixes and no verbs")
 	case b.Role == RoleUser && (len(b.Prefixes) == 0 || b.Verbs == 0):
@@ -112,6 +124,7 @@ func (b *ClientRemove) apply(t *txn) (Value, *Error) {
 		return Value{}, refuse(NotFound, "no such client")
 	}
 	t.remove(client)
-	t.audit("client remove", client.Name, "")
+	t.audit("client remove", client.Name, "", client.facts())
+	t.approverRemoved(client)
 	return Value{}, nil
 }

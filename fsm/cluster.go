@@ -5,6 +5,7 @@ import (
 
 	"github.com/keycustodian/keycustodian/dkek"
 	"github.com/keycustodian/keycustodian/hsm"
+	"github.com/keycustodian/keycustodian/internal/words"
 )
 
 const clusterKey = "\x01"
@@ -47,6 +48,8 @@ type Policy struct {
 	Threshold int `cbor:"4,keyasint,omitempty"`
 	// Legacy are the legacy key types that are allowed.
 	Legacy []hsm.KeyType `cbor:"5,keyasint,omitempty"`
+	// DualControl makes k operators approve what gives rights or destroys: see [Permit]. Since version 8.
+	DualControl bool `cbor:"6,keyasint,omitempty"`
 }
 
 // CopiesOrDefault returns Copies with its default.
@@ -82,9 +85,9 @@ func (p Policy) validate() *Error {
 	case p.Copies < 0 || p.Copies > MaxVoters:
 		return refuse(BadRequest, "policy: copies %d: want 1 to %d", p.Copies, MaxVoters)
 	case p.StaleFor > MaxStaleFor.Milliseconds():
-		return refuse(BadRequest, "policy: stale-for: want %v at most", MaxStaleFor)
+		return refuse(BadRequest, "policy: stale-for: want %v at most", words.Duration(MaxStaleFor))
 	case p.DeleteWait < 0 || p.DeleteWait > MaxDeleteWait.Milliseconds():
-		return refuse(BadRequest, "policy: delete wait: want 0 to %v", MaxDeleteWait)
+		return refuse(BadRequest, "policy: delete wait: want 0 to %v", words.Duration(MaxDeleteWait))
 	case p.Threshold < 0 || p.Threshold > dkek.MaxHolders:
 		return refuse(BadRequest, "policy: threshold %d: want 0 to %d", p.Threshold, dkek.MaxHolders)
 	}
@@ -137,12 +140,16 @@ func (b *Init) apply(t *txn) (Value, *Error) {
 	if _, taken := set.Find(member.Fingerprint); taken {
 		return Value{}, refuse(NotAllowed, "a node's key cannot be an operator's")
 	}
+	version := uint64(1)
+	if b.Policy.DualControl { // no older build can read this command, so none is left behind
+		version = dualControlSince
+	}
 	member.Voter = true
-	t.put(&Cluster{ID: b.Cluster, Name: b.Name, Incarnation: 1, Version: 1, Policy: b.Policy, Operators: set, Hosted: b.Hosted})
+	t.put(&Cluster{ID: b.Cluster, Name: b.Name, Incarnation: 1, Version: version, Policy: b.Policy, Operators: set, Hosted: b.Hosted})
 	t.put(&GovernRecord{Number: 1, Digest: set.Digest(), Set: set, Policy: b.Policy})
 	t.put(member)
 	t.changeMember(MemberChange{Action: ChangeAdd, Node: member.ID, Fingerprint: member.Fingerprint, Public: member.Public})
-	t.audit("cluster init", b.Name, "")
+	t.audit("cluster init", b.Name, "", t.clusterFacts())
 	return Value{}, nil
 }
 
@@ -171,7 +178,7 @@ func (b *VersionRaise) apply(t *txn) (Value, *Error) {
 		}
 	}
 	t.changeCluster(func(c *Cluster) { c.Version = b.Version })
-	t.audit("version raise", t.cluster().Name, "")
+	t.audit("version raise", t.cluster().Name, "", t.clusterFacts())
 	t.endWithoutMembers()
 	return Value{}, nil
 }

@@ -151,6 +151,6 @@ func (b *CoverReset) apply(t *txn) (Value, *Error) {
 	next := *t.self()
 	next.Emptied = t.index
 	t.put(&next)
-	t.audit("device wiped", next.Name, b.Serial)
+	t.audit("device wiped", next.Name, b.Serial, fact("serial", b.Serial))
 	return Value{}, nil
 }

@@ -31,7 +31,7 @@ func (t *txn) asker(o *Open) string {
 // domain [DomainDeny]. It ends the ceremony, with two exceptions since version 7. A change that
 // removes an operator's key stays open while k operators have not denied it. A rule that drops
 // approvers stays open after their denials, while enough others can approve it. The operator who
-// asked for such a ceremony ends it alone.
+// asked for such a ceremony ends it alone. A client that the ceremony's rule names denies as an operator does.
 type CeremonyDeny struct {
 	Ceremony CeremonyID `cbor:"1,keyasint"`
 	Denial   Approval   `cbor:"2,keyasint"`
@@ -48,9 +48,9 @@ func (b *CeremonyDeny) apply(t *txn) (Value, *Error) {
 	if err := checkText("reason", b.Reason, MaxReason); err != nil {
 		return Value{}, err
 	}
-	operator, ok := t.cluster().Operators.Find(b.Denial.Operator)
-	if !ok {
-		return Value{}, refuse(NotAllowed, "%v is no operator", b.Denial.Operator)
+	operator, err := t.signer(c, b.Denial.Operator)
+	if err != nil {
+		return Value{}, err
 	}
 	if err := verify(operator.Public, DomainDeny, c.Open, b.Denial.Signature); err != nil {
 		return Value{}, err
@@ -60,12 +60,18 @@ func (b *CeremonyDeny) apply(t *txn) (Value, *Error) {
 	}
 	next := *c
 	next.Denials = append(slices.Clone(c.Denials), b.Denial)
+	if b.Reason != "" && t.version() >= ApproversSince {
+		next.Objections = make([]string, len(next.Denials))
+		copy(next.Objections, c.Objections)
+		next.Objections[len(c.Denials)] = b.Reason
+	}
 	detail := "by " + operator.Name
 	if b.Reason != "" {
 		detail += ": " + b.Reason
 	}
+	denial := fact("denied_by", t.person(b.Denial.Operator)).and("denial_reason", b.Reason)
 	if !t.outlastsDenial(&next, operator) {
-		t.closeCeremony(&next, OutcomeDenied, detail)
+		t.closeCeremony(&next, OutcomeDenied, detail, denial)
 		return Value{}, nil
 	}
 	next.Approvals = nil
@@ -75,13 +81,11 @@ func (b *CeremonyDeny) apply(t *txn) (Value, *Error) {
 		}
 	}
 	t.put(&next)
-	t.audit("ceremony deny", c.ID.String(), detail)
+	t.auditCeremony("ceremony deny", c, detail, denial)
 	return Value{}, nil
 }
 
-func (c *Ceremony) deniedBy(operator dkek.Fingerprint) bool {
-	return slices.ContainsFunc(c.Denials, func(a Approval) bool { return a.Operator == operator })
-}
+func (c *Ceremony) deniedBy(operator dkek.Fingerprint) bool { return signedBy(c.Denials, operator) }
 
 // outlastsDenial tells whether a ceremony stays open after an operator's denial, which is in its row.
 func (t *txn) outlastsDenial(c *Ceremony, by Operator) bool {
@@ -89,18 +93,23 @@ func (t *txn) outlastsDenial(c *Ceremony, by Operator) bool {
 		return false
 	}
 	o, err := parseOpen(c.Open)
-	if err != nil || t.asker(o) == by.Name {
+	set := t.cluster().Operators
+	if err != nil || t.asker(o) == by.Name && by.in(set.Operators) {
 		return false
 	}
-	set, rule := t.cluster().Operators, t.ruleOf(o)
+	rule := t.RuleOf(o)
+	signers := set.Operators
+	if rule.Demands() {
+		signers = slices.Concat(signers, t.Approvers(rule.Rule, set))
+	}
 	switch {
 	case o.Kind == CeremonyGovern && slices.ContainsFunc(set.Operators, func(x Operator) bool { return !x.in(o.Proposal.Operators) }):
-	case o.Kind == CeremonyKeyRule && rule.Demands() && o.Change.Rule.Approvals > 0 && by.in(rule.Rule.Approvers) && !by.in(o.Change.Rule.Approvers):
+	case o.Kind == CeremonyKeyRule && rule.Demands() && o.Change.Rule.Approvals > 0 && by.in(rule.Rule.Named()) && !by.in(o.Change.Rule.Named()):
 	default:
 		return false
 	}
 	var possible []Approval
-	for _, x := range set.Operators {
+	for _, x := range signers {
 		if f := x.Fingerprint(); !c.deniedBy(f) {
 			possible = append(possible, Approval{Operator: f})
 		}
@@ -109,6 +118,4 @@ func (t *txn) outlastsDenial(c *Ceremony, by Operator) bool {
 }
 
 // in tells whether a list has the operator's key.
-func (o Operator) in(list []Operator) bool {
-	return slices.ContainsFunc(list, func(x Operator) bool { return x.Fingerprint() == o.Fingerprint() })
-}
+func (o Operator) in(list []Operator) bool { return listed(list, o.Fingerprint()) }

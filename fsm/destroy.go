@@ -5,6 +5,7 @@ import (
 	"slices"
 
 	"github.com/keycustodian/keycustodian/dkek"
+	"github.com/keycustodian/keycustodian/internal/words"
 )
 
 // Tombstone says that a version is destroyed and which devices have yet to confirm
@@ -72,17 +73,19 @@ func (b *KeyDelete) apply(t *txn) (Value, *Error) {
 		return Value{}, err
 	}
 	if b.After < 0 || b.After > MaxDeleteWait.Milliseconds() {
-		return Value{}, refuse(BadRequest, "delete after: want up to %v", MaxDeleteWait)
+		return Value{}, refuse(BadRequest, "delete after: want up to %v", words.Duration(MaxDeleteWait))
 	}
 	wait := b.After
 	if wait == 0 {
 		wait = t.cluster().Policy.DeleteTime().Milliseconds()
 	}
+	act := t.act()
 	_, err = t.changeVersions(key, b.Version, func(v *Version) bool {
 		if v.State != Enabled && v.State != Disabled {
 			return false
 		}
-		v.Before, v.State, v.DeleteAfter = v.State, Pending, t.now+wait
+		v.Before, v.State, v.DeleteAfter, v.Mark = v.State, Pending, t.now+wait, ""
+		v.Deleted = act
 		return true
 	})
 	if err != nil {
@@ -91,7 +94,8 @@ func (b *KeyDelete) apply(t *txn) (Value, *Error) {
 	if err := t.takeApproval(key, ActionDelete, b.Version, b.After); err != nil {
 		return Value{}, err
 	}
-	t.audit("key delete", versionName(b.Name, b.Version), fmt.Sprintf("after %d ms", wait))
+	t.audit("key delete", versionName(b.Name, b.Version), fmt.Sprintf("after %d ms", wait),
+		t.changedVersions(key).and("wait_ms", decimal(wait)).and("due", instant(t.now+wait)).and("reason", t.reason))
 	return Value{}, nil
 }
 
@@ -112,13 +116,13 @@ func (b *KeyUndelete) apply(t *txn) (Value, *Error) {
 		if v.State != Pending {
 			return false
 		}
-		v.State, v.Before, v.DeleteAfter = v.Before, 0, 0
+		v.State, v.Before, v.DeleteAfter, v.Deleted = v.Before, 0, 0, nil
 		return true
 	})
 	if err != nil {
 		return Value{}, err
 	}
-	t.audit("key undelete", versionName(b.Name, b.Version), "")
+	t.audit("key undelete", versionName(b.Name, b.Version), "", t.changedVersions(key))
 	return Value{}, nil
 }
 
@@ -158,7 +162,9 @@ func (b *Destroy) apply(t *txn) (Value, *Error) {
 		t.put(stone)
 		t.settle(stone)
 		t.remove(&Coverage{Key: item.Key, N: item.N})
-		t.audit("key destroy", t.nameOf(item), "")
+		t.removeCertificate(item)
+		t.endSchedule(item)
+		t.audit("key destroy", t.nameOf(item), "", v.Material.facts().and("due", instant(v.DeleteAfter)))
 	}
 	return Value{}, nil
 }
@@ -277,7 +283,8 @@ func (b *DestroyExcept) apply(t *txn) (Value, *Error) {
 		}
 		t.put(&next)
 		t.settle(&next)
-		t.audit("key destroy except", t.nameOf(item), b.Reason)
+		t.audit("key destroy except", t.nameOf(item), b.Reason,
+			fact("member", t.nodes(next.Except[len(stone.Except):]...)...).and("reason", b.Reason))
 	}
 	return Value{}, nil
 }

@@ -31,6 +31,7 @@ type DeviceStatement struct {
 // that were signed, and returns the statement. A node calls this with its own pinned set. One
 // operator is enough, however many a ceremony takes: the order moves no share, and it erases
 // only this one device's content, which can be restored, except objects that were kept aside.
+// Under dual control the node also demands a ceremony: see [DeviceStatement.Permit].
 func VerifyDevice(set OperatorSet, statement []byte, by Approval) (*DeviceStatement, error) {
 	operator, ok := set.Find(by.Operator)
 	if !ok {

@@ -18,7 +18,7 @@ const (
 	TooMany     Code = "too_many"     // a table is full
 	WrongState  Code = "wrong_state"  // not legal in the present state
 	UnknownKind Code = "unknown_kind" // this version does not know the command
-	Unapproved  Code = "unapproved"   // the key's rule demands approvals that are missing
+	Unapproved  Code = "unapproved"   // the key's rule, or dual control, demands approvals that are missing
 )
 
 // Codes returns all codes.

@@ -135,7 +135,7 @@ func (t *txn) dealtToPeople(signed Signed, s *DealingStatement) *Error {
 	next := *c
 	next.Dealings = append(slices.Clone(c.Dealings), signed)
 	t.put(&next)
-	t.audit("dealing", c.ID.String(), m.ID.String())
+	t.auditCeremony("dealing", c, m.ID.String(), fact("dealer", t.node(m.ID)))
 	return nil
 }
 

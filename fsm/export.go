@@ -97,7 +97,8 @@ func (b *FileWritten) apply(t *txn) (Value, *Error) {
 	next := *c
 	next.Files = append(slices.Clone(c.Files), b.Signed)
 	t.put(&next)
-	t.audit("file written", c.ID.String(), strings.TrimSpace(m.Name+" "+s.File.String()+" "+s.Person))
+	t.auditCeremony("file written", c, strings.TrimSpace(m.Name+" "+s.File.String()+" "+s.Person),
+		fact("member", t.node(m.ID)).and("file", s.File.String()).and("person", s.Person))
 	return Value{}, nil
 }
 

@@ -14,7 +14,7 @@ const keepsRareRows = 7
 type class int
 
 const (
-	classUse        class = iota // any client of a key with a rule
+	classUse        class = iota // any client of a key with a rule, or under dual control
 	classUnapproved              // any operator or member
 	classApproved                // k operators
 	classes
@@ -25,9 +25,9 @@ const leastOfAClass = MaxCeremonies / int(classes)
 
 func (c *Ceremony) class() class {
 	switch {
-	case c.Kind == CeremonyKeyUse:
+	case c.Kind == CeremonyKeyUse, c.Kind == CeremonyChange && c.Approved == 0:
 		return classUse
-	case c.Approved == 0:
+	case c.Approved == 0, c.Kind == CeremonyKeyImport && len(c.Approvals) == 0:
 		return classUnapproved
 	}
 	return classApproved

@@ -5,6 +5,7 @@ import (
 	"encoding/hex"
 	"os"
 	"reflect"
+	"slices"
 	"strings"
 	"testing"
 
@@ -45,6 +46,9 @@ func TestGoldenCommands(t *testing.T) {
 	}
 }
 
+// laterFields are left out by fill, as is an Open's Import. Without these, the commands are as released.
+var laterFields = []string{"DualControl", "EndsDualControl", "Permit", "RotateEvery", "Wrapped"}
+
 // fill gives every field a different value: numbers count up, texts are the field's
 // name, byte strings repeat a number, lists have one element.
 func fill(v reflect.Value, name string, n *byte) {
@@ -53,6 +57,9 @@ func fill(v reflect.Value, name string, n *byte) {
 	case reflect.Struct:
 		*n--
 		for i := range v.NumField() {
+			if name := v.Type().Field(i).Name; slices.Contains(laterFields, name) || name == "Import" && v.Type().Name() == "Open" {
+				continue
+			}
 			fill(v.Field(i), strings.ToLower(v.Type().Field(i).Name), n)
 		}
 	case reflect.Pointer:

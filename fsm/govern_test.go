@@ -2,6 +2,7 @@ package fsm_test
 
 import (
 	"slices"
+	"strings"
 	"testing"
 
 	"github.com/keycustodian/keycustodian/fsm"
@@ -87,7 +88,7 @@ func TestGovernWinsOverAClient(t *testing.T) {
 	}
 	audited := false
 	for r := range view.Audit(0) {
-		audited = audited || r.Action == "client remove" && r.Target == "block" && r.Detail == "its key is operator carol's"
+		audited = audited || r.Action == "client remove" && r.Target == "block" && strings.HasPrefix(r.Detail, "its key is operator carol's\t")
 	}
 	if !audited {
 		t.Error("the audit does not tell why the client went")

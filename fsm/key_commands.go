@@ -14,9 +14,19 @@ type KeyCreate struct {
 	Policy   KeyPolicy   `cbor:"5,keyasint"`
 	Legacy   bool        `cbor:"6,keyasint,omitempty"`
 	Material Material    `cbor:"7,keyasint"`
+	// RotateEvery gives the key a schedule, as [KeySchedule] does. Since version 9.
+	RotateEvery int64 `cbor:"8,keyasint,omitempty"`
 }
 
 func (*KeyCreate) Kind() Kind { return KindKeyCreate }
+
+// since returns the first command version that allows the fields which are set.
+func (b *KeyCreate) since() uint64 {
+	if b.RotateEvery != 0 {
+		return schedulesSince
+	}
+	return 1
+}
 
 func (b *KeyCreate) apply(t *txn) (Value, *Error) {
 	if made, ok := t.VersionByRequest(t.command.Request); ok && made.N == 1 {
@@ -45,7 +55,12 @@ func (b *KeyCreate) apply(t *txn) (Value, *Error) {
 	}
 	t.put(key)
 	t.putVersion(key, b.Material)
-	t.audit("key create", b.Name, string(b.Type))
+	t.audit("key create", b.Name, string(b.Type), b.Material.facts(), t.keyFacts(key))
+	if b.RotateEvery != 0 {
+		if _, err := (&KeySchedule{Name: b.Name, Every: b.RotateEvery}).apply(t); err != nil {
+			return Value{}, err
+		}
+	}
 	return Value{Number: 1}, nil
 }
 
@@ -96,6 +111,7 @@ func (t *txn) notAborted() *Error {
 func (t *txn) putVersion(key *Key, m Material) {
 	t.put(&Version{Key: key.ID, N: key.Newest, State: Enabled, Request: t.command.Request, Created: t.now, Material: m})
 	t.cover(VersionRef{Key: key.ID, N: key.Newest}, m.Maker)
+	t.restartSchedule(key.ID)
 }
 
 // KeyRotate commits a new version of a key.
@@ -130,7 +146,7 @@ func (b *KeyRotate) apply(t *txn) (Value, *Error) {
 	next.Newest = key.Next()
 	t.put(&next)
 	t.putVersion(&next, b.Material)
-	t.audit("key rotate", versionName(b.Name, next.Newest), "")
+	t.audit("key rotate", versionName(b.Name, next.Newest), "", b.Material.facts().and("reason", t.reason))
 	return Value{Number: next.Newest}, nil
 }
 
@@ -169,7 +185,7 @@ func (b *KeyState) apply(t *txn) (Value, *Error) {
 		if v.State != Enabled && v.State != Disabled {
 			return false
 		}
-		v.State = want
+		v.State, v.Mark = want, ""
 		return true
 	})
 	if err != nil {
@@ -181,7 +197,7 @@ func (b *KeyState) apply(t *txn) (Value, *Error) {
 		}
 	}
 	if changed > 0 {
-		t.audit(action, versionName(b.Name, b.Version), "")
+		t.audit(action, versionName(b.Name, b.Version), "", t.changedVersions(key).and("reason", t.reason))
 	}
 	return Value{}, nil
 }
@@ -205,6 +221,6 @@ func (b *KeyLabels) apply(t *txn) (Value, *Error) {
 	next := *key
 	next.Labels = b.Labels
 	t.put(&next)
-	t.audit("key labels", b.Name, "")
+	t.audit("key labels", b.Name, "", labelFacts(b.Labels), labelFacts(key.Labels).former())
 	return Value{}, nil
 }

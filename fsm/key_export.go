@@ -62,12 +62,22 @@ func (t *txn) openKeyExport(o *Open) *Error {
 // handedOut adds an audit record. It is called each time that a wrapped key is handed out.
 func (t *txn) handedOut(c *Ceremony, detail string) {
 	if o, err := parseOpen(c.Open); err == nil {
-		t.audit("key export", versionName(o.Export.Name, o.Export.N), detail)
+		t.audit("key export", versionName(o.Export.Name, o.Export.N), detail,
+			t.ceremonyFacts(c.Open).and("approved_by", t.signers(c.Approvals)...))
 	}
 }
 
 // since returns the first command version that allows what an Open holds.
 func (o *Open) since() uint64 {
+	if o.Kind == CeremonyKeyImport || o.Import != nil {
+		return PrivateImportSince
+	}
+	if o.Change != nil && o.Change.Rule.since() == ApproversSince {
+		return ApproversSince
+	}
+	if o.Kind == CeremonyChange || o.Permit != nil || o.Proposal != nil && (o.Proposal.Policy.DualControl || o.Proposal.EndsDualControl) {
+		return dualControlSince
+	}
 	if o.Kind == CeremonyKeyUse || o.Kind == CeremonyKeyRule || o.Rule != nil || o.Use != nil || o.Change != nil {
 		return rulesSince
 	}

@@ -35,17 +35,28 @@ type KeyImport struct {
 // Imported is what is known about where a version came from. It was made elsewhere,
 // so there may be backups outside, and nobody knows who used it before.
 type Imported struct {
-	// Source is SHA-256 of the blob that was handed in.
+	// Source is SHA-256 of the blob that was handed in, or [ImportedKey.Source] of a key that was not wrapped.
 	Source dkek.Hash `cbor:"1,keyasint"`
-	// Mark, for AES only, is the 16-byte CMAC of [ImportMessage]. An AES key has no
+	// Mark, for symmetric keys only, is the 16-byte MAC of [ImportMessage]. Such a key has no
 	// public half, so this shows whether the same key is imported again.
 	Mark []byte `cbor:"2,keyasint,omitempty"`
+	// Wrapped is SHA-256 of the wrapped key in a token's blob, for a short key that came in the clear. The type in such a
+	// blob is not authenticated, so this shows whether the same bytes are imported as another type. Since version 9.
+	Wrapped []byte `cbor:"3,keyasint,omitempty"`
 }
 
 // ImportMessage is the message over which an imported AES key computes its [Imported.Mark].
 func ImportMessage() []byte { return []byte("keycustodian v1 imported key\x00") }
 
 func (*KeyImport) Kind() Kind { return KindKeyImport }
+
+// since returns the first command version that allows the fields which are set.
+func (b *KeyImport) since() uint64 {
+	if len(b.Import.Wrapped) > 0 {
+		return PrivateImportSince
+	}
+	return 1
+}
 
 func (b *KeyImport) apply(t *txn) (Value, *Error) { return b.commit(t, b.target, false) }
 
@@ -85,7 +96,11 @@ func (b *KeyImport) commit(t *txn, target func(*txn) (*Key, *Error), adopted boo
 		Key: key.ID, N: b.Version, State: state, Request: t.command.Request, Created: t.now, Material: b.Material, Imported: &b.Import, Adopted: adopted,
 	})
 	t.cover(VersionRef{Key: key.ID, N: b.Version}, b.Material.Maker) // the maker's device holds it
-	t.audit("key import", versionName(b.Name, b.Version), detail)
+	if b.Version == key.Newest {
+		t.restartSchedule(key.ID)
+	}
+	t.audit("key import", versionName(b.Name, b.Version), detail,
+		b.Material.facts().and("source", b.Import.Source.String()), t.keyFacts(key))
 	return Value{Number: b.Version}, nil
 }
 
@@ -164,7 +179,9 @@ func (i *Imported) validate(keyType hsm.KeyType) *Error {
 	case i.Source == (dkek.Hash{}):
 		return refuse(BadRequest, "import without the hash of what was imported")
 	case keyType.Symmetric() != (len(i.Mark) == 16) || !keyType.Symmetric() && len(i.Mark) != 0:
-		return refuse(BadRequest, "an imported AES key has a mark of 16 bytes, and no other key has one")
+		return refuse(BadRequest, "an imported symmetric key has a mark of 16 bytes, and no other key has one")
+	case len(i.Wrapped) != 0 && len(i.Wrapped) != len(i.Source):
+		return refuse(BadRequest, "the hash of a wrapped key has %d bytes", len(i.Source))
 	}
 	return nil
 }

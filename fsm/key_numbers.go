@@ -34,7 +34,8 @@ func (b *KeyReserve) apply(t *txn) (Value, *Error) {
 	next := *key
 	next.Reserved = b.Through
 	t.put(&next)
-	t.audit("key reserve", b.Name, fmt.Sprintf("versions %d to %d", key.Next(), b.Through))
+	t.audit("key reserve", b.Name, fmt.Sprintf("versions %d to %d", key.Next(), b.Through),
+		fact("versions", decimal(key.Next())+"-"+decimal(b.Through)))
 	return Value{}, nil
 }
 
@@ -50,6 +51,8 @@ type KeyImportAt struct {
 }
 
 func (*KeyImportAt) Kind() Kind { return KindKeyImportAt }
+
+func (b *KeyImportAt) since() uint64 { return b.Import.since() }
 
 func (b *KeyImportAt) apply(t *txn) (Value, *Error) { return b.Import.commit(t, b.target, b.Adopted) }
 

@@ -18,11 +18,17 @@ var keyTypes = map[hsm.KeyType]keyTypeRow{
 	hsm.AES128:    {1, ""},
 	hsm.AES192:    {1, ""},
 	hsm.AES256:    {1, ""},
+	hsm.HMAC256:   {9, ""},
+	hsm.HMAC384:   {9, ""},
+	hsm.HMAC512:   {9, ""},
+	hsm.MLDSA44:   {9, "\x06\x09\x60\x86\x48\x01\x65\x03\x04\x03\x11"},
+	hsm.MLDSA65:   {9, "\x06\x09\x60\x86\x48\x01\x65\x03\x04\x03\x12"},
+	hsm.MLDSA87:   {9, "\x06\x09\x60\x86\x48\x01\x65\x03\x04\x03\x13"},
 }
 
 type keyTypeRow struct {
-	since    uint64 // the command version that introduced the type
-	curveOID string // of an ECDSA key, with its tag and length
+	since uint64 // the command version that introduced the type
+	oid   string // of an ECDSA key's curve or of ML-DSA's parameter set, with its tag and length
 }
 
 // HasKeyType reports whether commands may name a key type at the cluster's command version.
@@ -30,6 +36,9 @@ func HasKeyType(v *View, keyType hsm.KeyType) bool {
 	row, ok := keyTypes[keyType]
 	return ok && row.since <= v.version()
 }
+
+// KeyTypeSince returns the command version that introduced a key type, or 0 for an unknown type.
+func KeyTypeSince(keyType hsm.KeyType) uint64 { return keyTypes[keyType].since }
 
 // countKeyTypes returns how many key types there are at the cluster's command version.
 func countKeyTypes(v *View) int {

@@ -6,6 +6,7 @@ import (
 	"slices"
 
 	"github.com/keycustodian/keycustodian/dkek"
+	"github.com/keycustodian/keycustodian/internal/words"
 )
 
 // KeyAction is something that a [KeyRule] demands approvals for.
@@ -108,7 +109,7 @@ func (u *KeyUse) checkForm() *Error {
 	case verb == 0:
 		return refuse(BadRequest, "unknown action %.40q", u.Action)
 	case u.After < 0 || u.After > MaxDeleteWait.Milliseconds() || u.After != 0 && u.Action != ActionDelete:
-		return refuse(BadRequest, "a wait belongs to a deletion: up to %v", MaxDeleteWait)
+		return refuse(BadRequest, "a wait belongs to a deletion: up to %v", words.Duration(MaxDeleteWait))
 	case verb == Manage && (u.Count != 0 || u.Input != nil || u.Material != dkek.Fingerprint{}):
 		return refuse(BadRequest, "to %s takes no input and no count", u.Action)
 	case verb == Manage:
@@ -198,7 +199,8 @@ func (b *KeyUsed) apply(t *txn) (Value, *Error) {
 	next := *c
 	next.Used = append(slices.Clone(c.Used), sum)
 	t.put(&next)
-	t.audit("key "+string(asked.Action), versionName(asked.Name, asked.N), fmt.Sprintf("%x, approved in ceremony %v", b.Input.Digest, c.ID))
+	t.audit("key "+string(asked.Action), versionName(asked.Name, asked.N), fmt.Sprintf("%x, approved in ceremony %v", b.Input.Digest, c.ID),
+		t.ceremonyFacts(c.Open).and("approved_by", t.signers(c.Approvals)...).and("used_digest", fmt.Sprintf("%x", b.Input.Digest)))
 	if len(next.Used) == o.Use.Uses() {
 		t.closeCeremony(&next, OutcomeSuccess, "")
 	}

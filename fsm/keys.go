@@ -86,6 +86,10 @@ type Version struct {
 	// Adopted says that it was imported from a device that kept it from an earlier incarnation.
 	// Since version 7.
 	Adopted bool `cbor:"11,keyasint,omitempty"`
+	// Mark is that of the [KeyMarkedState] that disabled it, while nothing else has. Since version 8.
+	Mark string `cbor:"12,keyasint,omitempty"`
+	// Deleted says who asked for its deletion, unless that was taken back. Since version 8.
+	Deleted *Act `cbor:"13,keyasint,omitempty"`
 }
 
 func (*Version) table() Table     { return TableVersions }
@@ -149,12 +153,12 @@ func (m *Material) validate(t *txn, keyType hsm.KeyType) *Error {
 	}
 	if keyType.Symmetric() {
 		if len(m.Check) != 16 || len(m.Public) != 0 {
-			return refuse(BadRequest, "an AES key has a check of 16 bytes and no public half")
+			return refuse(BadRequest, "a symmetric key has a check of 16 bytes and no public half")
 		}
 		return nil
 	}
 	if len(m.Check) != 0 {
-		return refuse(BadRequest, "only an AES key has a check")
+		return refuse(BadRequest, "only a symmetric key has a check")
 	}
 	return checkPublic(m.Public, keyType)
 }
@@ -211,10 +215,12 @@ func Usable(keyType hsm.KeyType) Verbs {
 		return Sign | Verify | Encrypt | Decrypt
 	case hsm.FamilyEC:
 		return Sign | Verify | Derive
-	case hsm.FamilyEd25519:
+	case hsm.FamilyEd25519, hsm.FamilyMLDSA:
 		return Sign | Verify
 	case hsm.FamilyAES:
 		return Encrypt | Decrypt | MAC
+	case hsm.FamilyHMAC:
+		return MAC
 	}
 	return 0
 }

@@ -17,10 +17,13 @@ const (
 	KindMemberAddress   Kind = 15
 	KindMemberRotateKey Kind = 16
 	KindMemberReport    Kind = 17
+	KindDeviceRetire    Kind = 74
 
 	KindClientAdd    Kind = 20
 	KindClientRemove Kind = 21
 	KindClientLimit  Kind = 22
+	KindClientSet    Kind = 23
+	KindAccept       Kind = 24
 
 	KindCeremonyOpen    Kind = 30
 	KindCeremonyApprove Kind = 31
@@ -53,6 +56,14 @@ const (
 	KindKeyUsed      Kind = 66
 	KindKeyImportAt  Kind = 67
 	KindKeyReserve   Kind = 68
+
+	KindKeyMarkedState Kind = 69
+	KindPermitUsed     Kind = 70
+	KindKeyReasoned    Kind = 73
+
+	KindKeyCertificate Kind = 75
+	KindKeySchedule    Kind = 76
+	KindKeyRotateDue   Kind = 77
 )
 
 // kinds has a row for each kind: its body, the command version that introduced it, and whether it
@@ -70,10 +81,13 @@ var kinds = map[Kind]kindRow{
 	KindMemberAddress:   kindOf[MemberAddress](1, upkeep),
 	KindMemberRotateKey: kindOf[MemberRotateKey](1, upkeep), // the node must use its new key at once, and waits for the sinks afterwards
 	KindMemberReport:    kindOf[MemberReport](1, upkeep),
+	KindDeviceRetire:    kindOf[DeviceRetire](formerSince, audited),
 
 	KindClientAdd:    kindOf[ClientAdd](1, audited),
 	KindClientRemove: kindOf[ClientRemove](1, audited),
 	KindClientLimit:  kindOf[ClientLimit](6, audited),
+	KindClientSet:    kindOf[ClientSet](8, audited),
+	KindAccept:       kindOf[Accept](authorsSince, audited),
 
 	KindCeremonyOpen:    kindOf[CeremonyOpen](1, audited),
 	KindCeremonyApprove: kindOf[CeremonyApprove](1, audited),
@@ -106,6 +120,14 @@ var kinds = map[Kind]kindRow{
 	KindKeyUsed:      kindOf[KeyUsed](rulesSince, audited),
 	KindKeyImportAt:  kindOf[KeyImportAt](numbersSince, audited),
 	KindKeyReserve:   kindOf[KeyReserve](numbersSince, audited),
+
+	KindKeyMarkedState: kindOf[KeyMarkedState](8, audited),
+	KindPermitUsed:     kindOf[PermitUsed](dualControlSince, audited),
+	KindKeyReasoned:    kindOf[KeyReasoned](factsSince, audited),
+
+	KindKeyCertificate: kindOf[KeyCertificate](9, audited),
+	KindKeySchedule:    kindOf[KeySchedule](schedulesSince, audited),
+	KindKeyRotateDue:   kindOf[KeyRotateDue](schedulesSince, audited),
 }
 
 type kindRow struct {
@@ -145,6 +167,14 @@ func Since(kind Kind) uint64 {
 		return row.since
 	}
 	return CommandVersion + 1
+}
+
+// sinceOf returns the first command version that allows a body: that of its kind, or of a later field that it has.
+func sinceOf(body Body) uint64 {
+	if later, ok := body.(interface{ since() uint64 }); ok {
+		return max(Since(body.Kind()), later.since())
+	}
+	return Since(body.Kind())
 }
 
 // IsUpkeep reports whether a command does not depend on the audit sinks. With these a node begins a cluster,

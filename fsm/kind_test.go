@@ -4,6 +4,7 @@ import (
 	"go/ast"
 	"go/parser"
 	"go/token"
+	"os"
 	"path/filepath"
 	"reflect"
 	"slices"
@@ -79,11 +80,40 @@ func TestCommandVersionsOfKinds(t *testing.T) {
 		4: {64},
 		6: {22, 65, 66},
 		7: {67, 68},
+		8: {23, 24, 69, 70, 73, 74},
+		9: {75, 76, 77},
 	}
 	for kind, name := range kindConstants(t) {
 		if since := fsm.Since(kind); since > fsm.CommandVersion || !slices.Contains(introduced[since], kind) {
 			t.Errorf("%s has command version %d of %d, and is not listed here under it: a new kind needs a version that is not released",
 				name, since, fsm.CommandVersion)
+		}
+	}
+}
+
+// A kind that a release lacks has a later command version than all kinds of that release.
+func TestNewKindsAreLaterThanReleasedOnes(t *testing.T) {
+	lists, err := filepath.Glob("../testdata/released/*/api.txt")
+	if err != nil || len(lists) == 0 {
+		t.Fatalf("no released API: %v", err)
+	}
+	constants := kindConstants(t)
+	for _, list := range lists {
+		api, err := os.ReadFile(list)
+		if err != nil {
+			t.Fatal(err)
+		}
+		has := func(name string) bool { return strings.Contains(string(api), "const fsm."+name+" fsm.Kind") }
+		newest := uint64(0) // stays 0 for a list that has no kinds
+		for kind, name := range constants {
+			if has(name) {
+				newest = max(newest, fsm.Since(kind))
+			}
+		}
+		for kind, name := range constants {
+			if !has(name) && fsm.Since(kind) <= newest {
+				t.Errorf("%s has command version %d, which is released without it (%s)", name, fsm.Since(kind), list)
+			}
 		}
 	}
 }

@@ -100,7 +100,7 @@ func (t *txn) rotate(m *Member, fingerprint dkek.Fingerprint, public []byte, sig
 	next.Public, next.Fingerprint, next.Former = public, fingerprint, m.Fingerprint
 	t.put(&next)
 	t.changeMember(MemberChange{Action: ChangeRotate, Node: m.ID, Fingerprint: fingerprint, Public: public, Signed: &signed})
-	t.audit("member rotate-key", m.Name, fingerprint.String())
+	t.audit("member rotate-key", m.Name, fingerprint.String(), next.facts().and("former_fingerprint", m.Fingerprint.String()))
 }
 
 // followGovern puts the operators and the policy of an approved Open in force. It returns nil for
@@ -127,7 +127,8 @@ func (t *txn) followGovern(open []byte, approvals []Approval) (*OperatorSet, *Er
 		return nil, err
 	}
 	set := t.cluster().Operators
-	t.audit("ceremony follow", o.Ceremony.String(), fmt.Sprintf("operator set %d, which came after the backup", set.Number))
+	t.audit("ceremony follow", o.Ceremony.String(), fmt.Sprintf("operator set %d, which came after the backup", set.Number),
+		t.ceremonyFacts(open))
 	return &set, nil
 }
 
@@ -146,7 +147,13 @@ func (t *txn) putGovern(open []byte, approvals []Approval) *Error {
 		Number: set.Number, Previous: former.Digest(), Digest: set.Digest(), Set: set,
 		Policy: proposal.Policy, Open: open, Approvals: approvals,
 	})
+	begins := proposal.Policy.DualControl && !t.DualControl()
 	t.changeCluster(func(cluster *Cluster) { cluster.Operators, cluster.Policy = set, proposal.Policy })
+	t.auditGovern(open, approvals)
+	if begins {
+		t.beginDualControl()
+	}
 	t.operatorsNoClients(proposal.Operators)
+	t.endFormerTokens()
 	return nil
 }

@@ -30,6 +30,9 @@ const (
 	MaxOperators = 32
 	MaxBlobKinds = 8 // that one device reads
 
+	MaxFormerDevices    = 256 // that left with the DKEK and are listed; further ones are counted
+	MaxOwnFormerDevices = 16  // of those, from one member
+
 	MaxKeys       = 1_000_000
 	MaxVersions   = 1000 // of one key
 	MaxName       = 128  // bytes of a key's name
@@ -37,8 +40,13 @@ const (
 	MaxLabels     = 32   // of one key
 	MaxLabelKey   = 64   // bytes
 	MaxLabelValue = 256  // bytes
+	MaxMark       = 64   // bytes of the mark of a disabled version
 	MaxKeyClients = 32   // clients that a key's policy names
 	MaxAborts     = 10_000
+
+	MaxChain      = 10       // certificates of one key version
+	MaxChainBytes = 32 << 10 // of all of them together, in DER
+	MaxImportKeys = 100      // versions that one ceremony imports
 
 	MaxOpenCeremonies = 16   // apart from uses of keys and changes of operators
 	MaxCeremonies     = 1000 // closed ones that are remembered
@@ -58,8 +66,14 @@ const (
 	MaxOpenUses    = 128    // open ceremonies for uses of keys; MaxOpenCeremonies does not count them
 	MaxOwnOpenUses = 16     // of those, for one caller
 
+	MaxOwnOpenChanges = 16 // open ceremonies of dual control for one caller; MaxOpenCeremonies does not count them
+	MaxOpenChanges    = 64 // of those, for all callers together who are not operators
+
 	MaxRequests = 100_000 // newest requests whose result is remembered
 	MaxAudit    = 10_000  // newest audit records
+
+	MaxAuditDetail = 3 << 10 // bytes of an audit record's detail: 250 records fit into a call between nodes
+	MaxAuditJSON   = 7000    // bytes of that detail as JSON in ASCII: a record fits into 8 KiB
 )
 
 // Maximum times.
@@ -69,7 +83,11 @@ const (
 	MaxTokenTime    = 30 * 24 * time.Hour
 	MaxStaleFor     = 365 * 24 * time.Hour
 	MaxDeleteWait   = 10 * 365 * 24 * time.Hour
+	MaxRotateEvery  = 10 * 365 * 24 * time.Hour
 )
+
+// MinRotateEvery is the shortest time between two scheduled rotations of a key.
+const MinRotateEvery = time.Hour
 
 // Defaults of a [Policy].
 const (

@@ -4,6 +4,7 @@ import (
 	"slices"
 
 	"github.com/keycustodian/keycustodian/dkek"
+	"github.com/keycustodian/keycustodian/internal/words"
 )
 
 // MemberRemove removes a member, at an operator's request or at its own. In a cluster
@@ -36,7 +37,7 @@ func (b *MemberRemove) apply(t *txn) (Value, *Error) {
 		return Value{}, err
 	}
 	t.dropMember(m, b.Reason)
-	t.audit("member remove", m.Name, b.Reason)
+	t.audit("member remove", m.Name, b.Reason, m.facts().and("reason", b.Reason), m.Device.facts())
 	return Value{}, nil
 }
 
@@ -53,8 +54,8 @@ func (t *txn) enoughHoldersWithout(m *Member) *Error {
 		}
 	}
 	if remain < proven.Plan.Threshold {
-		return refuse(WrongState, "without %s only %d holders of epoch %d would remain and %d are needed: reshare to the others first",
-			m.Name, remain, proven.Plan.Epoch, proven.Plan.Threshold)
+		return refuse(WrongState, "without %s only %s of epoch %d would remain and %d are needed: reshare to the others first",
+			m.Name, words.Count(remain, "holder"), proven.Plan.Epoch, proven.Plan.Threshold)
 	}
 	return nil
 }
@@ -62,6 +63,7 @@ func (t *txn) enoughHoldersWithout(m *Member) *Error {
 // dropMember removes a member, and everything that waits for it stops waiting.
 func (t *txn) dropMember(m *Member, reason string) {
 	t.remove(m)
+	t.deviceLeft(m)
 	t.put(&Removed{ID: m.ID, Name: m.Name, Fingerprint: m.Fingerprint, Addr: m.Addr, Index: t.index, Time: t.now, Reason: reason})
 	t.trim(TableRemoved, bySecond, MaxRemoved, nil)
 	t.changeMember(MemberChange{Action: ChangeRemove, Node: m.ID, Fingerprint: m.Fingerprint})
@@ -100,7 +102,7 @@ func (b *MemberAddress) apply(t *txn) (Value, *Error) {
 	next := *t.self()
 	next.Addr = b.Addr
 	t.put(&next)
-	t.audit("member address", next.Name, b.Addr)
+	t.audit("member address", next.Name, b.Addr, next.facts())
 	return Value{}, nil
 }
 
@@ -211,10 +213,16 @@ func (b *MemberReport) apply(t *txn) (Value, *Error) {
 		next.Device = b.Device
 		if old.Device != nil && old.Device.Serial != b.Device.Serial {
 			next.Emptied = t.index
-			t.audit("device change", next.Name, old.Device.Serial+" to "+b.Device.Serial)
+			t.audit("device change", next.Name, old.Device.Serial+" to "+b.Device.Serial, b.Device.facts().and("former_serial", old.Device.Serial))
 		}
 	}
 	t.put(&next)
+	if b.Device != nil {
+		t.deviceSeen(&next)
+		if old.Device != nil && old.Device.Serial != b.Device.Serial {
+			t.deviceLeft(old)
+		}
+	}
 	return Value{}, nil
 }
 

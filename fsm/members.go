@@ -17,6 +17,8 @@ type Member struct {
 	Voter       bool             `cbor:"6,keyasint,omitempty"`
 	ReadsTo     uint64           `cbor:"7,keyasint"` // command version
 	Added       uint64           `cbor:"8,keyasint"` // log index
+	// Invited says who made the token by which it joined. Since command version 8.
+	Invited *Act `cbor:"20,keyasint,omitempty"`
 	// What the member last reported about itself.
 	Device   *Device      `cbor:"9,keyasint,omitempty"`
 	Share    *ShareHealth `cbor:"10,keyasint,omitempty"`
@@ -225,10 +227,11 @@ func (b *MemberAdd) apply(t *txn) (Value, *Error) {
 	if _, nonvoters := t.voters(); nonvoters >= MaxNonvoters {
 		return Value{}, refuse(TooMany, "%d non-voters at most", MaxNonvoters)
 	}
+	member.Invited = token.Made
 	t.put(member)
 	t.remove(token)
 	t.changeMember(MemberChange{Action: ChangeAdd, Node: member.ID, Fingerprint: member.Fingerprint, Public: member.Public, Signed: &b.Signed})
-	t.audit("member add", member.Name, member.Fingerprint.String())
+	t.audit("member add", member.Name, member.Fingerprint.String(), member.facts().and("token", token.Name+":"+token.Fingerprint.String()))
 	return Value{}, nil
 }
 
@@ -271,7 +274,7 @@ func (b *MemberPromote) apply(t *txn) (Value, *Error) {
 	next := *m
 	next.Voter = true
 	t.put(&next)
-	t.audit("member promote", m.Name, "")
+	t.audit("member promote", m.Name, "", m.facts())
 	return Value{}, nil
 }
 

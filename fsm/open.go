@@ -11,7 +11,7 @@ import (
 // OpenFormat is the first field of every [Open].
 const OpenFormat = 1
 
-// CeremonyKind says what a ceremony is for. Number 8 is kept for the import of keys.
+// CeremonyKind says what a ceremony is for.
 type CeremonyKind uint8
 
 const (
@@ -22,9 +22,11 @@ const (
 	CeremonyDrill     CeremonyKind = 5  // prove shares and blobs with a scratch device
 	CeremonyEscrow    CeremonyKind = 6  // deal shares of the DKEK to people, into files; since version 2
 	CeremonyExport    CeremonyKind = 7  // each of t holders writes its partial into a file; since version 2
+	CeremonyKeyImport CeremonyKind = 8  // import private keys that are not wrapped under the DKEK; since version 9
 	CeremonyKeyExport CeremonyKind = 9  // hand out one wrapped key; since version 2
 	CeremonyKeyUse    CeremonyKind = 10 // permit what a key's rule demands approvals for; since version 6
 	CeremonyKeyRule   CeremonyKind = 11 // change the rule of a key; since version 6
+	CeremonyChange    CeremonyKind = 12 // permit one change that dual control demands approvals for; since version 8
 )
 
 func (k CeremonyKind) String() string {
@@ -43,12 +45,16 @@ func (k CeremonyKind) String() string {
 		return "escrow"
 	case CeremonyExport:
 		return "export"
+	case CeremonyKeyImport:
+		return "key-import"
 	case CeremonyKeyExport:
 		return "key-export"
 	case CeremonyKeyUse:
 		return "key-use"
 	case CeremonyKeyRule:
 		return "key-rule"
+	case CeremonyChange:
+		return "change"
 	}
 	return "unknown"
 }
@@ -69,13 +75,14 @@ type Open struct {
 	Expires int64 `cbor:"9,keyasint"`
 	// Govern names the operator set that approves.
 	Govern GovernRef `cbor:"10,keyasint"`
-	// Source is the sharing whose shares move; zero at create, govern and key export.
+	// Source is the sharing whose shares move; zero at create, govern and key export, and at
+	// a key import whose recipient needs no shares.
 	Source SharingRef `cbor:"11,keyasint"`
 	// Plan is the new sharing of a create or reshare, else nil.
 	Plan *dkek.Plan `cbor:"12,keyasint,omitempty"`
 	// Recipients are the nodes that receive shares, ascending by node, each a
 	// [RecipientStatement] signed by that node: every new holder at create and
-	// reshare, the target at provision and drill, none at govern, export, key export and escrow.
+	// reshare, the target at provision, drill and key import, none at govern, export, key export and escrow.
 	Recipients []Signed `cbor:"13,keyasint,omitempty"`
 	// Successor, at provision only, is the one reshare that needs no approvals
 	// of its own.
@@ -104,6 +111,10 @@ type Open struct {
 	Use *KeyUse `cbor:"23,keyasint,omitempty"`
 	// Change, at key rule only, is the rule from then on. Since version 6.
 	Change *RuleChange `cbor:"24,keyasint,omitempty"`
+	// Permit, at change only, is what is permitted. Since version 8.
+	Permit *Permit `cbor:"25,keyasint,omitempty"`
+	// Import, at key import only, is what comes in. Since version 9.
+	Import *ImportTerms `cbor:"26,keyasint,omitempty"`
 }
 
 // SharingRef names a sharing.
@@ -157,6 +168,8 @@ type Proposal struct {
 	Operators []Operator `cbor:"1,keyasint"`
 	Approvals int        `cbor:"2,keyasint"`
 	Policy    Policy     `cbor:"3,keyasint"` // the whole policy from then on
+	// EndsDualControl must be set if Policy turns dual control off, and only then. Since version 8.
+	EndsDualControl bool `cbor:"4,keyasint,omitempty"`
 }
 
 // EncodeOpen returns the bytes to be signed.

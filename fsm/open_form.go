@@ -12,8 +12,8 @@ import (
 // check to the state would have to trust the leader.
 func (o *Open) checkForm() *Error {
 	shares := o.Kind == CeremonyCreate || o.Kind == CeremonyReshare
-	fills := o.Kind == CeremonyProvision || o.Kind == CeremonyDrill
-	still := o.Kind == CeremonyGovern || o.Kind == CeremonyKeyExport || o.Kind == CeremonyKeyUse || o.Kind == CeremonyKeyRule // no share moves
+	fills := o.Kind == CeremonyProvision || o.Kind == CeremonyDrill || o.Kind == CeremonyKeyImport
+	still := slices.Contains([]CeremonyKind{CeremonyGovern, CeremonyKeyExport, CeremonyKeyUse, CeremonyKeyRule, CeremonyChange}, o.Kind) // no share moves
 	switch {
 	case !shares && !fills && !still && o.Kind != CeremonyExport && o.Kind != CeremonyEscrow:
 		return refuse(BadRequest, "unknown kind of ceremony %d", o.Kind)
@@ -35,8 +35,12 @@ func (o *Open) checkForm() *Error {
 		return refuse(BadRequest, "people belong to escrow, and only there")
 	case (o.Export != nil) != (o.Kind == CeremonyKeyExport):
 		return refuse(BadRequest, "a key belongs to its export, and only there")
+	case (o.Import != nil) != (o.Kind == CeremonyKeyImport):
+		return refuse(BadRequest, "keys from outside belong to their import, and only there")
 	case (o.Use != nil) != (o.Kind == CeremonyKeyUse), (o.Change != nil) != (o.Kind == CeremonyKeyRule):
 		return refuse(BadRequest, "a use belongs to key use and a rule to key rule, and only there")
+	case (o.Permit != nil) != (o.Kind == CeremonyChange):
+		return refuse(BadRequest, "a permit belongs to change, and only there")
 	case o.Rule != nil && o.KeyName() == "", o.Use != nil && o.Rule == nil:
 		return refuse(BadRequest, "a ceremony about a key names its rule, and no other ceremony does")
 	case still && (len(o.Recipients) > 0 || o.Source != (SharingRef{})):
@@ -54,6 +58,10 @@ func (o *Open) checkForm() *Error {
 		return o.checkEscrow()
 	case o.Use != nil:
 		return o.Use.checkForm()
+	case o.Permit != nil:
+		return o.Permit.checkForm()
+	case o.Import != nil:
+		return o.checkImport()
 	}
 	return nil
 }

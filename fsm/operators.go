@@ -5,6 +5,7 @@ import (
 	"crypto/sha256"
 
 	"github.com/keycustodian/keycustodian/dkek"
+	"github.com/keycustodian/keycustodian/internal/words"
 )
 
 // Operator is a person who approves ceremonies, with the public key for it.
@@ -59,7 +60,7 @@ func (s OperatorSet) validate() *Error {
 		return refuse(BadRequest, "%d operators: want 1 to %d", len(s.Operators), MaxOperators)
 	}
 	if s.Approvals < 1 || s.Approvals > len(s.Operators) {
-		return refuse(BadRequest, "%d approvals of %d operators: want 1 to %d", s.Approvals, len(s.Operators), len(s.Operators))
+		return refuse(BadRequest, "%s of %s: want 1 to %d", words.Count(s.Approvals, "approval"), words.Count(len(s.Operators), "operator"), len(s.Operators))
 	}
 	names := make(map[string]bool)
 	var last dkek.Fingerprint
@@ -121,7 +122,7 @@ func (s OperatorSet) approved(domain Domain, message []byte, approvals []Approva
 		seen[a.Operator] = true
 	}
 	if len(seen) < s.Approvals {
-		return refuse(NotAllowed, "%d approvals, and %d are needed", len(seen), s.Approvals)
+		return refuse(NotAllowed, "%s, and %d are needed", words.Count(len(seen), "approval"), s.Approvals)
 	}
 	return nil
 }

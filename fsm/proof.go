@@ -57,7 +57,8 @@ func (b *DeviceProof) apply(t *txn) (Value, *Error) {
 		next.Reports = append(slices.Clone(sharing.Reports), b.Signed)
 		t.put(&next)
 	}
-	t.audit("device proof", c.ID.String(), s.DeviceKind+" "+s.DeviceSerial)
+	t.auditCeremony("device proof", c, s.DeviceKind+" "+s.DeviceSerial,
+		fact("member", t.node(s.Node)).and("serial", s.DeviceSerial).and("kcv", s.KCV.String()))
 	return Value{}, nil
 }
 

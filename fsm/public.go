@@ -52,7 +52,7 @@ func der(in []byte, tag byte) (content, rest []byte, ok bool) {
 // type. The maker of the key has proven that the key works.
 func checkPublic(public []byte, keyType hsm.KeyType) *Error {
 	bad := refuse(BadRequest, "public key is not the SubjectPublicKeyInfo of a key of type %s", keyType)
-	if len(public) > MaxPublic {
+	if len(public) > MaxPublic && keyType.Family() != hsm.FamilyMLDSA { // whose keys have one length
 		return refuse(BadRequest, "public key longer than %d bytes", MaxPublic)
 	}
 	if keyType.Family() == hsm.FamilyEd25519 {
@@ -66,9 +66,11 @@ func checkPublic(public []byte, keyType hsm.KeyType) *Error {
 		return bad
 	}
 	head := rsaAlgorithm
-	if keyType.Family() == hsm.FamilyEC {
-		curve := keyTypes[keyType].curveOID
-		head = append([]byte{0x30, byte(len(ecOID) + len(curve))}, append(bytes.Clone(ecOID), curve...)...)
+	switch oid := keyTypes[keyType].oid; keyType.Family() {
+	case hsm.FamilyEC:
+		head = append([]byte{0x30, byte(len(ecOID) + len(oid))}, append(bytes.Clone(ecOID), oid...)...)
+	case hsm.FamilyMLDSA:
+		head = append([]byte{0x30, byte(len(oid))}, oid...)
 	}
 	body, found := bytes.CutPrefix(whole, head)
 	bits, rest, ok := der(body, 0x03)
@@ -82,6 +84,10 @@ func checkPublic(public []byte, keyType hsm.KeyType) *Error {
 		}
 	case hsm.FamilyRSA:
 		if !rsaBits(bits, keyType.Bits()) {
+			return bad
+		}
+	case hsm.FamilyMLDSA:
+		if 8*len(bits) != keyType.Bits() {
 			return bad
 		}
 	default:

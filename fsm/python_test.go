@@ -39,8 +39,8 @@ func TestAnotherProgramReadsOurFormats(t *testing.T) {
 		Opens           []fsm.CeremonyKind
 	}
 	run("snapshot", written(t, l.machine), &got)
-	v := l.machine.State()
-	if got.Digest != v.Digest().String() || got.Cluster != "lab" || got.Index != v.Index() || !slices.Equal(got.Keys, []string{"app/one", "estate", "lost"}) {
+	v, keys := l.machine.State(), []string{"app/one", "app/two", "estate", "lost"}
+	if got.Digest != v.Digest().String() || got.Cluster != "lab" || got.Index != v.Index() || !slices.Equal(got.Keys, keys) {
 		t.Errorf("snapshot: got %+v", got)
 	}
 	if len(got.Members) != 3 || len(got.Opens) != v.Count(fsm.TableCeremonies) || got.Counts[15] != v.Count(fsm.TableAudit) {

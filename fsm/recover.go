@@ -4,6 +4,7 @@ import (
 	"slices"
 
 	"github.com/keycustodian/keycustodian/dkek"
+	"github.com/keycustodian/keycustodian/internal/words"
 )
 
 // Recover begins a new incarnation, after the cluster was restored from a backup or
@@ -131,7 +132,7 @@ func (b *Recover) apply(t *txn) (Value, *Error) {
 		return Value{}, err
 	}
 	if s.Wait < 0 || s.Wait > MaxDeleteWait.Milliseconds() {
-		return Value{}, refuse(BadRequest, "wait: want up to %v", MaxDeleteWait)
+		return Value{}, refuse(BadRequest, "wait: want up to %v", words.Duration(MaxDeleteWait))
 	}
 	t.now = t.command.Time // a leader's wrong clock may have moved it years ahead
 	t.changeCluster(func(c *Cluster) {
@@ -147,12 +148,14 @@ func (b *Recover) apply(t *txn) (Value, *Error) {
 	if s.Wait > 0 {
 		t.waitAgain(s.Wait)
 	}
+	t.clearMarks()
+	t.pauseSchedules()
 	action := ActionRecover
 	if s.Restore != nil {
 		action = ActionRestore
 		t.restore(s.Restore, sharing)
 	}
-	t.audit(action, t.cluster().Name, s.Reason)
+	t.audit(action, t.cluster().Name, s.Reason, t.recoveryFacts(s, b.Approvals))
 	return Value{Number: s.Incarnation}, nil
 }
 

@@ -61,7 +61,8 @@ func (b *Release) apply(t *txn) (Value, *Error) {
 		Holder: b.Holder, Recipient: b.Recipient, Purpose: b.Purpose, Key: b.Key, Index: t.index, Time: t.now,
 	})
 	t.put(&next)
-	t.audit("share release", c.ID.String(), string(b.Purpose)+" "+b.Holder.String()+" to "+b.Recipient.String())
+	t.auditCeremony("share release", c, string(b.Purpose)+" "+b.Holder.String()+" to "+b.Recipient.String(),
+		fact("holder", t.node(b.Holder)).and("recipient", t.node(b.Recipient)))
 	return Value{Number: t.index}, nil
 }
 

@@ -5,6 +5,7 @@ import (
 	"slices"
 
 	"github.com/keycustodian/keycustodian/dkek"
+	"github.com/keycustodian/keycustodian/internal/words"
 )
 
 // rulesSince is the command version that introduced rules of keys.
@@ -19,6 +20,11 @@ type KeyRule struct {
 	// Approvers are operators, ascending by fingerprint. An approver counts only while the same
 	// key is an operator's.
 	Approvers []Operator `cbor:"2,keyasint,omitempty"`
+	// Clients are further approvers, of [RoleApprover], ascending by fingerprint. If there are any, all
+	// but a use of the key also needs k operators. Since version 8.
+	Clients []Operator `cbor:"3,keyasint,omitempty"`
+	// ExcludesAsker says that the approval of [Open.Asker] is not one of Approvals. Since version 8.
+	ExcludesAsker bool `cbor:"4,keyasint,omitempty"`
 }
 
 // Among returns the approvers that are operators of a set.
@@ -30,18 +36,28 @@ func (r KeyRule) Among(set OperatorSet) []Operator {
 }
 
 func (r KeyRule) validate(set OperatorSet) *Error {
-	if r.Approvals == 0 && len(r.Approvers) == 0 {
+	named := r.Named()
+	if r.Approvals == 0 && len(named) == 0 && !r.ExcludesAsker {
 		return nil
 	}
-	if r.Approvals < 1 || r.Approvals > len(r.Approvers) {
-		return refuse(BadRequest, "%d approvals of %d approvers: want 1 to as many as there are approvers", r.Approvals, len(r.Approvers))
+	if r.Approvals < 1 || r.Approvals > len(named) {
+		return refuse(BadRequest, "%s of %s: want 1 to as many as there are approvers",
+			words.Count(r.Approvals, "approval"), words.Count(len(named), "approver"))
 	}
 	for _, approver := range r.Approvers {
 		if operator, ok := set.Find(approver.Fingerprint()); !ok || operator.Name != approver.Name {
 			return refuse(NotAllowed, "approver %.63q is no operator", approver.Name)
 		}
 	}
-	return OperatorSet{Approvals: r.Approvals, Operators: r.Approvers}.validate()
+	if r.Spare(named, set) < 0 {
+		return refuse(BadRequest, "no operator could get the approval of %s, not even to change the rule: name more approvers", r)
+	}
+	if len(r.Clients) > 0 {
+		if err := r.validateClients(set); err != nil || len(r.Approvers) == 0 {
+			return err
+		}
+	}
+	return OperatorSet{Approvals: 1, Operators: r.Approvers}.validate()
 }
 
 // RuleChange is what a ceremony of kind [CeremonyKeyRule] puts in force. The key need not exist
@@ -128,6 +144,8 @@ func (o *Open) KeyName() string {
 	switch {
 	case o.Export != nil:
 		return o.Export.Name
+	case o.Import != nil:
+		return o.Import.Name
 	case o.Use != nil:
 		return o.Use.Name
 	case o.Change != nil:
@@ -144,53 +162,13 @@ func (o *Open) names(rule *RuleRecord) bool {
 	return rule.Name == o.KeyName() && *o.Rule == *rule.Ref()
 }
 
-// needsOperators reports whether k operators must approve. Otherwise the key's rule alone decides.
-func (o *Open) needsOperators(rule *RuleRecord) bool {
-	return !rule.Demands() || o.Kind == CeremonyKeyExport
-}
-
-// missing returns how many more approvals an Open needs at least. It checks no signature.
-func (o *Open) missing(set OperatorSet, rule *RuleRecord, approvals []Approval) int {
-	lacks := func(needed int, of []Operator) int {
-		for _, operator := range of {
-			if slices.ContainsFunc(approvals, func(a Approval) bool { return a.Operator == operator.Fingerprint() }) {
-				needed--
-			}
-		}
-		return max(needed, 0)
-	}
-	count := 0
-	if o.needsOperators(rule) {
-		count = lacks(set.Approvals, set.Operators)
-	}
-	if rule.Demands() {
-		count = max(count, lacks(rule.Rule.Approvals, rule.Rule.Among(set)))
-	}
-	return count
-}
-
-// ruleOf returns the rule that an Open names, or nil.
-func (v *View) ruleOf(o *Open) *RuleRecord {
+// RuleOf returns the rule that an Open names, or nil.
+func (v *View) RuleOf(o *Open) *RuleRecord {
 	if o.Rule == nil {
 		return nil
 	}
 	rule, _ := get[*RuleRecord](v, TableRules, ruleKey(o.KeyName(), o.Rule.Number))
 	return rule
-}
-
-// Needed returns how many approvals a ceremony needs in all, if those that are missing come from
-// people whose approval counts. set is the operator set that the ceremony names.
-func (v *View) Needed(c *Ceremony, o *Open, set OperatorSet) int {
-	rule := v.ruleOf(o)
-	switch {
-	case c.Cited:
-		return 0
-	case !rule.Demands():
-		return set.Approvals
-	case o.needsOperators(rule):
-		return max(set.Approvals, len(c.Approvals)+o.missing(set, rule, c.Approvals))
-	}
-	return rule.Rule.Approvals
 }
 
 // VerifyUnderRule checks that an Open about a key, given in the exact bytes that were signed, is
@@ -215,13 +193,13 @@ func verifyUnderRule(set OperatorSet, rule *RuleRecord, open []byte, approvals [
 	if !o.names(rule) {
 		return nil, refuse(NotAllowed, "ceremony %v was opened under another rule of key %.128s", o.Ceremony, o.KeyName())
 	}
-	signers := set
+	signers := withClients(set, rule)
 	signers.Approvals = 0 // only their signatures are checked here
 	if err := signers.approved(DomainApproval, open, approvals); err != nil {
 		return nil, err
 	}
 	if missing := o.missing(set, rule, approvals); missing > 0 {
-		return nil, refuse(NotAllowed, "ceremony %v lacks %d approvals", o.Ceremony, missing)
+		return nil, refuse(NotAllowed, "ceremony %v lacks %s", o.Ceremony, words.Count(missing, "approval"))
 	}
 	return o, nil
 }

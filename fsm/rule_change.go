@@ -17,8 +17,17 @@ func (t *txn) underItsRule(o *Open) *Error {
 	if !o.names(rule) {
 		return refuse(Conflict, "key %.128s has another rule than the Open names", name)
 	}
-	if rule.Demands() && len(rule.Rule.Among(t.cluster().Operators)) < rule.Rule.Approvals {
-		return refuse(WrongState, "too few approvers of the key are still operators (nodectl operator add takes them back): it needs %s", rule.Rule)
+	if !rule.Demands() {
+		return nil
+	}
+	set, r := t.cluster().Operators, rule.Rule
+	switch present := t.Approvers(r, set); {
+	case len(present) < r.Approvals && len(r.Clients) > 0:
+		return refuse(WrongState, "too few approvers of the key are left (nodectl client add or operator add takes them back): it needs %s", r)
+	case len(present) < r.Approvals:
+		return refuse(WrongState, "too few approvers of the key are still operators (nodectl operator add takes them back): it needs %s", r)
+	case len(o.withoutAsker(set, r, present)) < r.Approvals:
+		return refuse(WrongState, "too few others can approve, so somebody who is no approver of the key has to ask: it needs %s", r)
 	}
 	return nil
 }
@@ -29,6 +38,11 @@ func (t *txn) openKeyRule(o *Open) *Error {
 	}
 	if err := o.Change.Rule.validate(t.cluster().Operators); err != nil {
 		return err
+	}
+	for _, approver := range o.Change.Rule.Clients {
+		if c, ok := t.Client(approver.Fingerprint()); !ok || c.Role != RoleApprover || c.Name != approver.Name {
+			return refuse(NotAllowed, "%s is no client with the role %s", approver.Name, RoleApprover)
+		}
 	}
 	if o.Change.Rule.Approvals == 0 && !t.Rule(o.Change.Name).Demands() {
 		return refuse(NotFound, "key %s has no rule", o.Change.Name)
@@ -41,11 +55,14 @@ func (t *txn) openKeyRule(o *Open) *Error {
 
 // mayApprove refuses an operator whose approval does not count for a ceremony.
 func (t *txn) mayApprove(o *Open, operator Operator) *Error {
-	rule := t.ruleOf(o)
-	if o.needsOperators(rule) || slices.ContainsFunc(rule.Rule.Approvers, func(a Operator) bool { return a.Fingerprint() == operator.Fingerprint() }) {
-		return nil
+	switch rule := t.RuleOf(o); {
+	case o.NeedsOperators(rule):
+	case !operator.in(rule.Rule.Named()):
+		return refuse(NotAllowed, "%s is no approver of key %s, which needs %s", operator.Name, rule.Name, rule.Rule)
+	case rule.Rule.ExcludesAsker && o.Asker(t.cluster().Operators) == operator.Fingerprint():
+		return refuse(NotAllowed, "%s cannot approve their own request: key %s needs %s", operator.Name, rule.Name, rule.Rule)
 	}
-	return refuse(NotAllowed, "%s is no approver of key %s, which needs %s", operator.Name, rule.Name, rule.Rule)
+	return nil
 }
 
 // String says how many must approve, and who may: "2 of alice, bob, carol".
@@ -54,11 +71,15 @@ func (r KeyRule) String() string {
 		return "no approvals"
 	}
 	var names []string
-	for _, approver := range r.Approvers {
+	for _, approver := range r.Named() {
 		names = append(names, approver.Name)
 	}
 	slices.Sort(names)
-	return fmt.Sprintf("%d of %s", r.Approvals, strings.Join(names, ", "))
+	text := fmt.Sprintf("%d of %s", r.Approvals, strings.Join(names, ", "))
+	if r.ExcludesAsker {
+		text += " (not the one who asks)"
+	}
+	return text
 }
 
 // changeRule puts an approved rule in force, and ends its ceremony.
@@ -74,7 +95,7 @@ func (t *txn) putRule(set OperatorSet, name string, open []byte, approvals []App
 		return err
 	}
 	t.put(next)
-	t.audit("key rule", name, next.Rule.String())
+	t.audit("key rule", name, next.Rule.String(), t.ceremonyFacts(open).and("approved_by", t.signers(approvals)...))
 	for _, c := range t.openCeremonies() {
 		if o, err := parseOpen(c.Open); err == nil && o.KeyName() == name {
 			t.closeCeremony(c, OutcomeVoid, "the rule of the key was changed")
@@ -110,8 +131,12 @@ func (b *RuleRestore) apply(t *txn) (Value, *Error) {
 	if !ok {
 		return Value{}, refuse(NotFound, "there is no operator set %d", o.Govern.Number)
 	}
-	if len(b.Approvals) > MaxOperators {
-		return Value{}, refuse(BadRequest, "%d approvals at most", MaxOperators)
+	most := MaxOperators
+	if before := t.Rule(o.KeyName()); before != nil {
+		most += len(before.Rule.Clients)
+	}
+	if len(b.Approvals) > most {
+		return Value{}, refuse(BadRequest, "%d approvals at most", most)
 	}
 	return Value{}, t.putRule(govern.Set, o.KeyName(), b.Open, b.Approvals)
 }

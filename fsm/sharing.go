@@ -135,7 +135,7 @@ func (b *DealingRecord) apply(t *txn) (Value, *Error) {
 		next.Hash, next.KCV = whole.Hash(), next.Plan.KCV
 	}
 	t.put(&next)
-	t.audit("dealing", c.ID.String(), s.Dealing.Dealer.String())
+	t.auditCeremony("dealing", c, s.Dealing.Dealer.String(), fact("dealer", t.node(s.Dealing.Dealer)))
 	return Value{}, nil
 }
 
@@ -202,7 +202,7 @@ func (b *ShareAck) apply(t *txn) (Value, *Error) {
 		next.Status = SharingStaged
 	}
 	t.put(&next)
-	t.audit("share acknowledge", c.ID.String(), s.Holder.String())
+	t.auditCeremony("share acknowledge", c, s.Holder.String(), fact("holder", t.node(s.Holder)))
 	return Value{}, nil
 }
 
@@ -233,7 +233,7 @@ func (b *OldShareErased) apply(t *txn) (Value, *Error) {
 	next := *s
 	next.Erased = append(slices.Clone(s.Erased), b.Node)
 	t.put(&next)
-	t.audit("share erase", b.Node.String(), "")
+	t.audit("share erase", b.Node.String(), "", fact("holder", t.node(b.Node)).and("epoch", decimal(b.Epoch)))
 	return Value{}, nil
 }
 
@@ -261,7 +261,8 @@ func (t *txn) prove(s *SharingRow) {
 	// releases of the new sharing can make a reshare due.
 	due := t.releasedForNothing(&next)
 	t.changeCluster(func(c *Cluster) { c.Proven, c.ReshareDue = next.Ref(), due })
-	t.audit("sharing proven", next.Hash.String(), next.KCV.String())
+	t.audit("sharing proven", next.Hash.String(), next.KCV.String(),
+		fact("epoch", decimal(next.Plan.Epoch)).and("threshold", decimal(next.Plan.Threshold)).and("holder", t.holders(next.Plan.Holders)...))
 }
 
 // dropSharing marks a sharing that never came into force as dropped.

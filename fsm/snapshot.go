@@ -203,7 +203,7 @@ func (s *snapshotReader) header() (SnapshotHeader, error) {
 	if h.Format != snapshotFormat || h.Version > CommandVersion {
 		return h, fmt.Errorf("%w (snapshot format %d, command version %d)", ErrUnknownKind, h.Format, h.Version)
 	}
-	if n := len(h.Counts); n != int(TableAudit) && (n != int(lastTable) || h.Counts[n-1] == 0) {
+	if n := len(h.Counts); n < int(TableAudit) || n > int(lastTable) || n > int(TableAudit) && h.Counts[n-1] == 0 {
 		return h, fmt.Errorf("%w: %d tables", ErrSnapshot, len(h.Counts))
 	}
 	return h, nil

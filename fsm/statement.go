@@ -44,19 +44,18 @@ func signed(domain Domain, message []byte) []byte {
 }
 
 // SignMessage signs a message under a domain with an Ed25519 key (64 bytes) or
-// an ECDSA P-256 key (ASN.1 DER over SHA-256).
+// an ECDSA P-256 key (ASN.1 DER over SHA-256). A crypto.MessageSigner gets the message, not its digest.
 func SignMessage(signer crypto.Signer, domain Domain, message []byte) ([]byte, error) {
 	input := signed(domain, message)
 	var options crypto.SignerOpts = crypto.Hash(0)
 	switch signer.Public().(type) {
 	case ed25519.PublicKey:
 	case *ecdsa.PublicKey:
-		digest := sha256.Sum256(input)
-		input, options = digest[:], crypto.SHA256
+		options = crypto.SHA256
 	default:
 		return nil, fmt.Errorf("fsm: sign %s: key of type %T: want Ed25519 or ECDSA P-256", domain, signer.Public())
 	}
-	signature, err := signer.Sign(rand.Reader, input, options)
+	signature, err := crypto.SignMessage(signer, rand.Reader, input, options)
 	if err != nil {
 		return nil, fmt.Errorf("fsm: sign %s: %w", domain, err)
 	}

@@ -24,10 +24,13 @@ func story(t testing.TB) *lab {
 	l.must(l.alice, a, &fsm.ClientLimit{
 		Fingerprint: user.fingerprint(), Limit: fsm.UseLimit{Keys: "app/*", Count: 5, Seconds: 60, Hours: &fsm.UseHours{Days: 1, Until: 60, Zone: "UTC"}},
 	})
+	l.must(l.alice, a, &fsm.ClientSet{Fingerprint: user.fingerprint(), AddPrefixes: []string{"db/"}, RemoveVerbs: fsm.Sign})
 	l.must(user, a, &fsm.KeyRotate{Name: "app/one", Material: l.material(a)})
 	l.must(l.alice, a, l.keyImport("estate", 1))
 	l.must(user, b, &fsm.KeyLabels{Name: "app/one", Labels: []fsm.Label{{Key: "env", Value: "test"}}})
 	l.must(user, b, &fsm.KeyState{Name: "app/one", Version: 1, Disable: true})
+	l.must(user, b, &fsm.KeyMarkedState{Change: fsm.KeyState{Name: "app/one", Version: 2, Disable: true}, Mark: "old"})
+	l.must(user, b, &fsm.KeyReasoned{Reason: "not needed", State: &fsm.KeyState{Name: "app/one", Version: 1, Disable: true}})
 	key, _ := l.machine.State().Key("app/one")
 	ref := fsm.VersionRef{Key: key.ID, N: 1}
 	l.self(b, &fsm.Cover{Node: b.id, Serial: "node-b-device", Add: []fsm.VersionRef{ref, {Key: key.ID, N: 2}}})
@@ -40,6 +43,14 @@ func story(t testing.TB) *lab {
 	l.self(b, &fsm.DestroyConfirm{Node: b.id, Serial: "node-b-device", Items: []fsm.VersionRef{ref}})
 	l.self(a, &fsm.DestroyConfirm{Node: a.id, Serial: "node-a-device", Items: []fsm.VersionRef{ref}})
 	l.must(l.bob, a, &fsm.DestroyExcept{Items: []fsm.VersionRef{ref}, Nodes: []dkek.NodeID{c.id}, Reason: "lost"})
+	l.must(user, b, l.certify("app/one", 2, "leaf", "issuer"))
+	l.must(user, b, l.certify("app/one", 2))
+	l.must(user, b, l.certify("app/one", 2, "leaf", "issuer"))
+	l.must(user, a, l.keyCreate("app/two"))
+	l.must(user, b, &fsm.KeySchedule{Name: "app/two", Every: hour})
+	l.now += hour
+	l.self(a, l.rotateDue("app/two"))
+	l.self(a, l.openCommand(l.importing("brought", true), a))
 	l.self(b, &fsm.CoverReset{Node: b.id, Serial: "node-b-device"})
 	lost := l.requestID()
 	l.self(b, &fsm.Abort{Request: lost, Incarnation: 1, Index: l.index, Node: b.id})
@@ -51,7 +62,9 @@ func story(t testing.TB) *lab {
 	l.provisionAndReshare()
 	l.exportAll()
 	l.must(l.alice, a, &fsm.ClientRemove{Fingerprint: user.fingerprint()})
+	l.acceptWhatCarolLeft()
 	l.govern(2, l.alice, l.bob)
+	l.permitWipe()
 	l.rotateKey(c, "node-c-new")
 	l.signedBy(l.ruleChange("estate", 1, l.bob), l.alice, l.bob)
 	use := l.signedBy(l.useOf("estate", fsm.ActionMAC, 2, nil), l.bob)
@@ -101,7 +114,9 @@ func (l *lab) provisionAndReshare() {
 	l.prove(reshare)
 	l.self(a, l.close(reshare, a, fsm.OutcomeSuccess))
 	l.self(b, &fsm.OldShareErased{Node: b.id, Epoch: source.Plan.Epoch, Attempt: source.Plan.Attempt})
+	l.filled(b, "node-b-device")
 	l.must(l.alice, a, &fsm.MemberRemove{Node: b.id, Reason: "replaced"})
+	l.must(l.alice, a, l.retire("node-b-device", true))
 	l.nodes = []person{a, c, d}
 }
 

@@ -28,11 +28,18 @@ const (
 	TableAudit      Table = 16
 	TableRules      Table = 17 // since version 6
 
-	lastTable = TableRules
+	TableFormerDevices Table = 18 // since version 8
+
+	TableCertificates Table = 19 // since version 9
+	TableIssuers      Table = 20 // since version 9
+	TableSchedules    Table = 21 // since version 9
+
+	lastTable = TableSchedules
 )
 
 var tableNames = [lastTable + 1]string{"root", "cluster", "members", "removed", "changes", "tokens", "clients", "governs", "sharings",
-	"ceremonies", "keys", "versions", "tombstones", "coverage", "aborts", "requests", "audit", "rules"}
+	"ceremonies", "keys", "versions", "tombstones", "coverage", "aborts", "requests", "audit", "rules", "former devices",
+	"certificates", "issuers", "schedules"}
 
 func (t Table) String() string {
 	if t > lastTable {
@@ -78,6 +85,14 @@ func newRow(table Table) row {
 		return new(AuditRecord)
 	case TableRules:
 		return new(RuleRecord)
+	case TableFormerDevices:
+		return new(FormerDevice)
+	case TableCertificates:
+		return new(Certificate)
+	case TableIssuers:
+		return new(Issuers)
+	case TableSchedules:
+		return new(Schedule)
 	}
 	return nil
 }
@@ -107,11 +122,12 @@ type root struct {
 	AuditHead dkek.Hash
 }
 
-// tables is the number of tables in snapshots and digests. The table of rules is left out while it
-// is empty, so that a state without rules is the same as in builds that do not know the table.
+// tables is the number of tables in snapshots and digests. Empty tables at the end, after that of the
+// audit records, are left out: a state without their rows is the same as in builds that do not know them.
 func (r *root) tables() int {
-	if r.Counts[TableRules] == 0 {
-		return int(TableAudit)
+	last := lastTable
+	for last > TableAudit && r.Counts[last] == 0 {
+		last--
 	}
-	return int(lastTable)
+	return int(last)
 }

@@ -1,6 +1,10 @@
 package fsm
 
-import "github.com/keycustodian/keycustodian/dkek"
+import (
+	"github.com/keycustodian/keycustodian/dkek"
+
+	"github.com/keycustodian/keycustodian/internal/words"
+)
 
 // Token lets one node join, once. Only the fingerprint of its public key is
 // kept. Its change key is that fingerprint, 32 bytes.
@@ -9,6 +13,8 @@ type Token struct {
 	Name        string           `cbor:"2,keyasint"`
 	Expires     int64            `cbor:"3,keyasint"` // the log's time, Unix milliseconds
 	Index       uint64           `cbor:"4,keyasint"`
+	// Made says who made it. It ends with that operator's removal. Since command version 8.
+	Made *Act `cbor:"5,keyasint,omitempty"`
 }
 
 func (*Token) table() Table  { return TableTokens }
@@ -37,7 +43,7 @@ func (b *TokenCreate) apply(t *txn) (Value, *Error) {
 		return Value{}, refuse(Expired, "token %s would have expired already", b.Name)
 	}
 	if b.Expires-t.now > MaxTokenTime.Milliseconds() {
-		return Value{}, refuse(BadRequest, "token %s: a token lives %v at most", b.Name, MaxTokenTime)
+		return Value{}, refuse(BadRequest, "token %s: a token lives %v at most", b.Name, words.Duration(MaxTokenTime))
 	}
 	if _, ok := t.Token(b.Fingerprint); ok {
 		return Value{}, refuse(Exists, "this token exists")
@@ -54,8 +60,9 @@ func (b *TokenCreate) apply(t *txn) (Value, *Error) {
 	for _, x := range expired {
 		t.remove(x)
 	}
-	t.put(&Token{Fingerprint: b.Fingerprint, Name: b.Name, Expires: b.Expires, Index: t.index})
-	t.audit("token create", b.Name, b.Fingerprint.String())
+	token := &Token{Fingerprint: b.Fingerprint, Name: b.Name, Expires: b.Expires, Index: t.index, Made: t.act()}
+	t.put(token)
+	t.audit("token create", b.Name, b.Fingerprint.String(), token.facts())
 	return Value{}, nil
 }
 
@@ -75,6 +82,6 @@ func (b *TokenRemove) apply(t *txn) (Value, *Error) {
 		return Value{}, refuse(NotFound, "no such token")
 	}
 	t.remove(token)
-	t.audit("token remove", token.Name, "")
+	t.audit("token remove", token.Name, "", token.facts())
 	return Value{}, nil
 }

@@ -11,26 +11,28 @@ import (
 type txn struct {
 	View                        // its head is still the one before the command
 	own     [lastTable + 1]bool // the tables that were written, and so have trees of their own
+	before  *View               // the state before the command
 	state   root
 	index   uint64
 	now     int64 // the log's time, Unix milliseconds
 	command Command
+	reason  string // the caller's, of a KeyReasoned
 	changes []Change
+	lacks   *Permit      // for want of which dual control has refused the command
 	scratch bytes.Buffer // buffer for the encoding of a row that is hashed
 }
 
 func newTxn(v *View, index uint64, c Command) *txn {
 	return &txn{
-		View: *v, state: *v.head,
+		View: *v, before: v, state: *v.head,
 		index: index, now: max(c.Time, v.head.Time), command: c,
 	}
 }
 
 // commit returns the new state. Nothing else of the command stays in memory.
 func (t *txn) commit() *View {
-	head, next := t.state, t.View
-	next.head = &head
-	return &next
+	head := t.state
+	return &View{tables: t.tables, head: &head, cluster: t.View.cluster}
 }
 
 // run applies the body after the checks that all kinds share.
@@ -46,8 +48,11 @@ func (t *txn) run() (Value, *Error) {
 			return Value{}, refuse(WrongState, "no cluster yet: init it first")
 		}
 	}
-	if needs := Since(t.command.Body.Kind()); needs > t.version() {
+	if needs := sinceOf(t.command.Body); needs > t.version() {
 		return Value{}, refuse(WrongState, "command kind %d needs command version %d, the cluster is at %d", t.command.Body.Kind(), needs, t.version())
+	}
+	if t.DualControl() {
+		return t.applyUnderDualControl()
 	}
 	return t.command.Body.apply(t)
 }
@@ -76,10 +81,7 @@ func (t *txn) insert(next *record) {
 	}
 	t.state.Sums[table].add(next.sum)
 	if cluster, ok := next.row.(*Cluster); ok {
-		t.View.cluster, t.View.operators = cluster, nil
-		for _, o := range cluster.Operators.Operators {
-			t.View.operators = append(t.View.operators, o.Fingerprint())
-		}
+		t.View.cluster = cluster
 	}
 }
 

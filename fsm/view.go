@@ -2,7 +2,6 @@ package fsm
 
 import (
 	"iter"
-	"slices"
 	"strings"
 
 	"github.com/keycustodian/keycustodian/dkek"
@@ -15,9 +14,6 @@ type View struct {
 	tables  tables
 	head    *root
 	cluster *Cluster // every use of a key needs this row; nil: there is none
-	// operators are the fingerprints of cluster's operators, in their order. Every request over
-	// the API looks for its caller there.
-	operators []dkek.Fingerprint
 }
 
 func emptyView() *View { return &View{tables: newTables(), head: new(root)} }
@@ -119,8 +115,8 @@ func (v *View) Clients() iter.Seq[*Client] { return each[*Client](v, TableClient
 
 // Operator returns an operator by its key's fingerprint.
 func (v *View) Operator(f dkek.Fingerprint) (Operator, bool) {
-	if i := slices.Index(v.operators, f); i >= 0 {
-		return v.cluster.Operators.Operators[i], true
+	if cluster, ok := v.Cluster(); ok {
+		return cluster.Operators.Find(f)
 	}
 	return Operator{}, false
 }

@@ -44,7 +44,7 @@ func (b *KeyWeak) apply(t *txn) (Value, *Error) {
 		next := *v
 		next.Weak = b.Reason
 		t.put(&next)
-		t.audit("key weak", t.nameOf(ref), b.Reason)
+		t.audit("key weak", t.nameOf(ref), b.Reason, fact("serial", b.Serial).and("reason", b.Reason))
 	}
 	return Value{}, nil
 }

@@ -93,6 +93,14 @@ func (k known) TryDKEK(ctx context.Context) error {
 	return nil
 }
 
+// ClearDKEK calls the underlying device, if it is a DKEKClearer.
+func (k known) ClearDKEK(ctx context.Context) (bool, error) {
+	if clearer, ok := k.Device.(DKEKClearer); ok {
+		return clearer.ClearDKEK(ctx)
+	}
+	return false, &Error{Op: "clear DKEK", Device: nameOf(ctx, k.Device), Err: ErrUnsupported}
+}
+
 // CheckPIN applies the rules of the underlying device, and refuses the PIN of the manuals.
 func (k known) CheckPIN(pin *Secret) error {
 	if err := CheckPIN(k.Device, pin); err != nil {

@@ -134,8 +134,9 @@ type Device interface {
 	// return at once.
 	Sync(ctx context.Context) error
 
-	// Sign signs a digest (RSA, ECDSA) or a message (Ed25519). RSA signatures
-	// have the modulus' length, ECDSA ones are ASN.1 DER, Ed25519 ones 64 bytes.
+	// Sign signs a digest (RSA, ECDSA) or a message (Ed25519, ML-DSA). RSA signatures
+	// have the modulus' length, ECDSA ones are ASN.1 DER, Ed25519 ones 64 bytes. With an HMAC key
+	// it returns the HMAC of a message of up to Capabilities().MaxCMAC bytes.
 	Sign(ctx context.Context, slot Slot, input []byte, options SignOptions) ([]byte, error)
 	// Decrypt decrypts with an RSA key. If the decryption fails, the error is [ErrDecryption]
 	// and does not say why.
@@ -284,8 +285,8 @@ type Object struct {
 	// Type is what the device calls it, such as "certificate" or "rsa-1536", or empty, and its
 	// Family is empty.
 	Type KeyType
-	// Public is *rsa.PublicKey, *ecdsa.PublicKey or ed25519.PublicKey; nil for AES, and if the
-	// device did not keep the public key.
+	// Public is *rsa.PublicKey, *ecdsa.PublicKey, ed25519.PublicKey or *mldsa.PublicKey of filippo.io/mldsa;
+	// nil for a symmetric key, and if the device did not keep the public key.
 	Public crypto.PublicKey
 	Attributes
 }
@@ -297,6 +298,8 @@ type Scheme string
 const (
 	ECDSA    Scheme = "ecdsa"
 	EdDSA    Scheme = "ed25519"
+	MLDSA    Scheme = "mldsa" // pure and hedged, with an empty context
+	HMAC     Scheme = "hmac"
 	PKCS1v15 Scheme = "pkcs1v15" // RSASSA-PKCS1-v1_5 and RSAES-PKCS1-v1_5
 	PSS      Scheme = "pss"      // salt as long as the hash, MGF1 with the same hash
 	OAEP     Scheme = "oaep"     // MGF1 with the same hash
@@ -306,7 +309,8 @@ const (
 type SignOptions struct {
 	Scheme Scheme
 	// Hash is the hash that made the digest. Its size must be that of the input. Zero for
-	// Ed25519, and for PKCS1v15 over an input without DigestInfo.
+	// Ed25519 and ML-DSA, and for PKCS1v15 over an input without DigestInfo. For HMAC it is the
+	// hash that the device applies to the message.
 	Hash crypto.Hash
 }
 

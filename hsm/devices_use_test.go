@@ -15,6 +15,8 @@ import (
 	"fmt"
 	"testing"
 
+	"filippo.io/mldsa"
+
 	"github.com/keycustodian/keycustodian/hsm"
 	"github.com/keycustodian/keycustodian/hsm/applet"
 	"github.com/keycustodian/keycustodian/hsm/smartcard"
@@ -90,8 +92,18 @@ func (m *meter) key() {
 	case ed25519.PublicKey:
 		signature, err := m.device.Sign(ctx, slot, []byte("message"), hsm.SignOptions{Scheme: hsm.EdDSA})
 		m.say("sign a message", outcome(right(err, func() bool { return ed25519.Verify(public, []byte("message"), signature) })))
+	case *mldsa.PublicKey:
+		signature, err := m.device.Sign(ctx, slot, []byte("message"), hsm.SignOptions{Scheme: hsm.MLDSA})
+		m.say("sign a message", outcome(right(err, func() bool { return mldsa.Verify(public, []byte("message"), signature, nil) == nil })))
 	default:
-		m.aes(ctx)
+		if m.keyType.Family() == hsm.FamilyAES {
+			m.aes(ctx)
+			break
+		}
+		for _, hash := range []crypto.Hash{crypto.SHA256, crypto.SHA384, crypto.SHA512} { // package hsmtest compares the values
+			mac, err := m.device.Sign(ctx, slot, []byte("message"), hsm.SignOptions{Scheme: hsm.HMAC, Hash: hash})
+			m.say("MAC, HMAC with "+hash.String(), outcome(right(err, func() bool { return len(mac) == hash.Size() })))
+		}
 	}
 	if err := m.device.Delete(ctx, slot); err != nil {
 		m.t.Fatal(err)

@@ -3,6 +3,8 @@ package hsm
 import (
 	"errors"
 	"fmt"
+
+	"github.com/keycustodian/keycustodian/internal/words"
 )
 
 // Reasons why a device operation failed, for callers to act on. Test with errors.Is; drivers
@@ -69,7 +71,7 @@ func (e *PINError) Error() string {
 	if e.Left < 0 {
 		return "wrong " + name
 	}
-	return fmt.Sprintf("wrong %s: %d tries left", name, e.Left)
+	return fmt.Sprintf("wrong %s: %s left", name, words.Count(e.Left, "try", "tries"))
 }
 
 // Is makes a rejection that used up the last try also an ErrPINBlocked and, for the SO-PIN, an

@@ -11,7 +11,8 @@ import (
 // replicated state.
 type KeyType string
 
-// The types of key. ECDSA keys can be used for ECDH too.
+// The types of key. ECDSA keys can be used for ECDH too. An HMAC key has as many bits as its name says, and
+// is used with SHA-256, SHA-384 or SHA-512.
 const (
 	RSA1024   KeyType = "rsa-1024"
 	RSA2048   KeyType = "rsa-2048"
@@ -26,6 +27,12 @@ const (
 	AES128    KeyType = "aes-128"
 	AES192    KeyType = "aes-192"
 	AES256    KeyType = "aes-256"
+	HMAC256   KeyType = "hmac-256"
+	HMAC384   KeyType = "hmac-384"
+	HMAC512   KeyType = "hmac-512"
+	MLDSA44   KeyType = "mldsa-44"
+	MLDSA65   KeyType = "mldsa-65"
+	MLDSA87   KeyType = "mldsa-87"
 )
 
 // KeyTypes returns all key types, in the order of the list above.
@@ -46,17 +53,22 @@ const (
 	FamilyEC      Family = "ecdsa"
 	FamilyEd25519 Family = "ed25519"
 	FamilyAES     Family = "aes"
+	FamilyHMAC    Family = "hmac"
+	FamilyMLDSA   Family = "mldsa"
 )
 
 // Family returns the type's family; empty for an unknown type.
 func (t KeyType) Family() Family { return Family(keytype.Named(t).Family) }
 
-// Bits returns the size in bits: modulus, curve field, or AES key; 0 for an
-// unknown type.
+// Bits returns the size in bits: modulus, curve field, symmetric key, or public key of ML-DSA;
+// 0 for an unknown type.
 func (t KeyType) Bits() int { return keytype.Named(t).Bits }
 
 // Symmetric reports whether keys of this type have no public half.
-func (t KeyType) Symmetric() bool { return t.Family() == FamilyAES }
+func (t KeyType) Symmetric() bool { return keytype.Named(t).Symmetric() }
+
+// SignsMessages reports whether keys of this type sign a message itself, and not its digest.
+func (t KeyType) SignsMessages() bool { return keytype.Named(t).SignsMessages() }
 
 // Legacy reports whether a key of this type needs the legacy permission: RSA
 // under 2048 bits and P-192.

@@ -28,7 +28,7 @@ func TestEveryKeyTypeHasItsConstant(t *testing.T) {
 		t.Errorf("the constants are\n%v, the table of internal/keytype has\n%v", constants, hsm.KeyTypes())
 	}
 	for _, keyType := range constants {
-		if !slices.Contains([]hsm.Family{hsm.FamilyRSA, hsm.FamilyEC, hsm.FamilyEd25519, hsm.FamilyAES}, keyType.Family()) {
+		if !slices.Contains([]hsm.Family{hsm.FamilyRSA, hsm.FamilyEC, hsm.FamilyEd25519, hsm.FamilyAES, hsm.FamilyHMAC, hsm.FamilyMLDSA}, keyType.Family()) {
 			t.Errorf("%s has the family %q", keyType, keyType.Family())
 		}
 	}

@@ -25,3 +25,10 @@ type Trier interface {
 	// cannot, and [ErrNotLoggedIn] if only its user can find out.
 	TryDKEK(ctx context.Context) error
 }
+
+// DKEKClearer is a device whose user may be able to clear the DKEK and keep the keys. Only a test of
+// that weakness may call it, on a device with a throw-away DKEK.
+type DKEKClearer interface {
+	// ClearDKEK reports whether the device has done it. ErrUnsupported means that it was not asked.
+	ClearDKEK(ctx context.Context) (cleared bool, err error)
+}

@@ -5,11 +5,12 @@ import (
 	"time"
 
 	"github.com/keycustodian/keycustodian/fsm"
+	"github.com/keycustodian/keycustodian/node/api"
 	"github.com/keycustodian/keycustodian/node/internal/ceremony"
 	"github.com/keycustodian/keycustodian/node/internal/keys"
 )
 
-// ApprovalOptions say how approvals are asked for, if the rule of a key demands them.
+// ApprovalOptions say how approvals are asked for, if the rule of a key or dual control demands them.
 type ApprovalOptions struct {
 	// Reason is shown to the approvers.
 	Reason string
@@ -18,6 +19,9 @@ type ApprovalOptions struct {
 	// Wait is how long a call waits for the approvals. After that its error is an *api.Error with
 	// the code api.CodeUnapproved, and the same call succeeds once they are given.
 	Wait time.Duration
+	// Attach says which messages of [Key.MessageSigner], and of Ed25519, the approvers can read. The zero
+	// value attaches certificates and the other kinds of api.AttachKnown.
+	Attach api.Attach
 }
 
 // WithApproval returns a context under which uses of keys, [Node.EnableKey] and [Node.DeleteKey]
@@ -27,11 +31,11 @@ func WithApproval(ctx context.Context, options ApprovalOptions) context.Context 
 	return keys.WithAsking(ctx, keys.Asking(options))
 }
 
-// OpenKeyRule opens the ceremony after which a key needs this many approvals of these operators, or
-// with no names of all present ones. 0 approvals remove the rule. The key need not exist yet. If it
+// OpenKeyRule opens the ceremony after which a key needs this many approvals of these operators and approvers,
+// or with no names of all present operators. 0 approvals remove the rule. The key need not exist yet. If it
 // has a rule, that says who approves the ceremony; otherwise the operators do.
 func (n *Node) OpenKeyRule(ctx context.Context, name string, approvals int, approvers []string, options CeremonyOptions) (*CeremonyInfo, error) {
-	terms, err := n.keys.RuleTerms(ctx, name, approvals, approvers)
+	terms, err := n.keys.RuleTerms(ctx, keys.RuleRequest{Key: name, Approvals: approvals, Approvers: approvers})
 	if err != nil {
 		return nil, err
 	}

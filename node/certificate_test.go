@@ -15,6 +15,7 @@ import (
 	"testing/synctest"
 	"time"
 
+	"github.com/keycustodian/keycustodian/node/client"
 	"github.com/keycustodian/keycustodian/node/internal/clustertest"
 	"github.com/keycustodian/keycustodian/node/nodetest"
 )
@@ -94,6 +95,30 @@ func TestTheCertificateOfTheAPIIsRenewed(t *testing.T) {
 		time.Sleep(10 * time.Second)
 		if got := shown(); got.Cmp(want) != 0 || !says("the former certificate stays in use") {
 			t.Errorf("after the file was emptied: shows %v, want %v", got, want)
+		}
+	})
+}
+
+// A node gets an address for its API alone. A client that asks there learns it, and goes on using keys.
+func TestAClientFollowsTheAPIToItsOwnAddress(t *testing.T) {
+	t.Parallel()
+	synctest.Test(t, func(t *testing.T) {
+		c := nodetest.Start(t, 1)
+		m := c.Leader()
+		clustertest.MakeKey(t, m, "k")
+		for _, port := range []string{":443", ":8443"} {
+			m.Config.APIListen = m.Host + port
+			m.Restart()
+			time.Sleep(time.Minute)
+			config := client.Config{Addresses: []string{m.Config.APIListen}, Members: []string{m.Fingerprint().String()}, Key: c.Operators[0].Key,
+				Dial: c.Network.Host("127.0.9.9").Dial}
+			remote, err := client.New(config)
+			clustertest.Must(t, err)
+			defer remote.Close()
+			_, err = remote.Refresh(t.Context()) // from now on it has only the addresses of the answer
+			clustertest.Must(t, err)
+			_, err = remote.Key(t.Context(), "k")
+			clustertest.Must(t, err)
 		}
 	})
 }

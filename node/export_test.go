@@ -17,6 +17,7 @@ import (
 	"github.com/keycustodian/keycustodian/node/internal/datadir"
 	"github.com/keycustodian/keycustodian/node/internal/device"
 	"github.com/keycustodian/keycustodian/node/internal/drill"
+	"github.com/keycustodian/keycustodian/node/internal/escrows"
 	"github.com/keycustodian/keycustodian/node/internal/httpapi"
 	"github.com/keycustodian/keycustodian/node/internal/keys"
 	"github.com/keycustodian/keycustodian/node/internal/limit"
@@ -62,6 +63,7 @@ func PeerMethods() map[string][]any {
 		limit.MethodCounts:      {limit.CountsRequest{Run: 1, After: 1}},
 		httpapi.MethodLoad:      {local.Empty{}},
 		drill.Method:            {local.Empty{}},
+		escrows.Method:          {local.Empty{}},
 		members.MethodMembers:   {local.Empty{}},
 		members.MethodPropose:   {members.Proposal{}, members.Proposal{Command: []byte{1, 0, 0xa0}}},
 		members.MethodReadIndex: {local.Empty{}},

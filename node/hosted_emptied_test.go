@@ -6,21 +6,25 @@ import (
 	"testing/synctest"
 	"time"
 
+	"github.com/keycustodian/keycustodian/fsm"
+	"github.com/keycustodian/keycustodian/hsm"
 	"github.com/keycustodian/keycustodian/node"
 	"github.com/keycustodian/keycustodian/node/api"
+	"github.com/keycustodian/keycustodian/node/internal/clustertest"
 	"github.com/keycustodian/keycustodian/node/nodetest"
 )
 
 // A member starts with an empty data folder, and was not removed. The refusal of a reshare names this
-// cause, and the commands.
+// cause, and the commands. The member works again with its folder, or after it was removed and has joined.
 func TestAReshareNamesAnEmptiedDataFolder(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
-		c := nodetest.StartWith(t, 3, nodetest.Options{Hosted: true})
+		c := clustertest.Start(t, 3, nodetest.Options{Hosted: true})
+		c.Create(c.Leader(), "before", hsm.Ed25519)
 		emptied := c.Follower()
 		emptied.Close()
-		emptied.Config.Memory = &node.Memory{}
-		emptied.NewDevice()
+		own := emptied.Config
+		clustertest.Empty(emptied)
 		emptied.Start()
 		time.Sleep(time.Minute)
 		_, err := c.Leader().OpenReshare(t.Context(), node.CeremonyOptions{})
@@ -31,6 +35,36 @@ func TestAReshareNamesAnEmptiedDataFolder(t *testing.T) {
 		if said.Code != api.CodeUnavailable || !strings.Contains(said.Hint, "data folder was emptied") ||
 			!strings.Contains(said.Hint, "nodectl cluster remove "+emptied.Name) {
 			t.Errorf("%#v", said)
+		}
+
+		works := func() {
+			t.Helper()
+			c.Ready(emptied)
+			c.Signs(emptied, "before")
+		}
+		reshare := func() {
+			t.Helper()
+			if row := clustertest.Reshare(t, c.Cluster, node.CeremonyOptions{}); row.Outcome != fsm.OutcomeSuccess {
+				t.Fatalf("the reshare: %s: %s", row.Outcome, row.Detail)
+			}
+		}
+		emptied.Close()
+		emptied.Config = own
+		emptied.Start()
+		time.Sleep(time.Minute)
+		works()
+		reshare()
+
+		for range 2 {
+			emptied.Close()
+			clustertest.Empty(emptied)
+			emptied.Start()
+			time.Sleep(time.Minute)
+			clustertest.Ask(c.Cluster, clustertest.Others(c.Cluster, emptied)[0], api.MemberRemove, api.MemberRemoveRequest{Node: emptied.Name}, new(api.Ack))
+			clustertest.Must(t, emptied.Join(t.Context(), c.Token()))
+			reshare()
+			c.Provision(emptied)
+			works()
 		}
 	})
 }

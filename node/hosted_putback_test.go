@@ -10,6 +10,8 @@ import (
 	"testing/synctest"
 	"time"
 
+	"github.com/hashicorp/raft"
+
 	"github.com/keycustodian/keycustodian/fsm"
 	"github.com/keycustodian/keycustodian/hsm"
 	"github.com/keycustodian/keycustodian/hsm/hsmtest"
@@ -263,18 +265,7 @@ func TestABackupFromBeforeTheClusterIsRefused(t *testing.T) {
 			t.Fatal(err)
 		}
 		f.Create(f.Leader(), "since", hsm.Ed25519)
-		early := bytes.NewBuffer(make([]byte, 8)) // the host has a section before and after that of the custodians
-		if _, err := node.NewReplica().Snapshot().WriteTo(early); err != nil {
-			t.Fatal(err)
-		}
-		early.Write(make([]byte, 8))
-		earlyMeta := *meta
-		earlyMeta.Size = int64(early.Len())
-		time.Sleep(time.Minute)
-		if err := host.Restore(&earlyMeta, early, time.Minute); err != nil {
-			t.Fatal(err)
-		}
-		time.Sleep(time.Minute)
+		restoreFromBeforeTheCluster(f, *meta)
 		running, restarted := f.Leader(), f.Follower()
 		restarted.Restart()
 		time.Sleep(time.Minute)
@@ -312,4 +303,79 @@ func TestABackupFromBeforeTheClusterIsRefused(t *testing.T) {
 			f.Signs(m, "before")
 		}
 	})
+}
+
+// restoreFromBeforeTheCluster restores the host from a backup in which the custodians have no cluster.
+func restoreFromBeforeTheCluster(f *clustertest.Fixture, meta raft.SnapshotMeta) {
+	f.T.Helper()
+	early := bytes.NewBuffer(make([]byte, 8)) // the host has a section before and after that of the custodians
+	_, err := node.NewReplica().Snapshot().WriteTo(early)
+	clustertest.Must(f.T, err)
+	early.Write(make([]byte, 8))
+	meta.Size = int64(early.Len())
+	time.Sleep(time.Minute)
+	clustertest.Must(f.T, f.Leader().Embedder.Raft.Restore(&meta, early, time.Minute))
+	time.Sleep(time.Minute)
+}
+
+// Without a later backup, nodes with empty data folders begin a new cluster on the same log. If one is found after
+// all, the folders and devices that were moved aside bring the first keys back.
+func TestANewClusterAfterABackupWithoutOne(t *testing.T) {
+	t.Parallel()
+	synctest.Test(t, func(t *testing.T) {
+		f := clustertest.Start(t, 3, nodetest.Options{Hosted: true})
+		f.Create(f.Leader(), "first", hsm.Ed25519)
+		snapshot := f.Leader().Embedder.Raft.Snapshot()
+		clustertest.Must(t, snapshot.Error())
+		meta, later, err := snapshot.Open()
+		clustertest.Must(t, err)
+		aside := map[*nodetest.Member]node.Config{}
+		for _, m := range f.Members {
+			aside[m] = m.Config
+		}
+		for range 2 {
+			restoreFromBeforeTheCluster(f, *meta)
+			f.CrashAll()
+			for _, m := range f.Members {
+				clustertest.Empty(m)
+				m.Start()
+			}
+			time.Sleep(time.Minute)
+			first := leadingHost(f)
+			_, err := first.Init(t.Context(), node.InitOptions{Operators: []fsm.Operator{f.Operators[0].Public()}})
+			clustertest.Must(t, err)
+			for _, m := range clustertest.Others(f.Cluster, first) {
+				clustertest.Must(t, m.Node.Join(t.Context(), f.Token()))
+			}
+			f.CreateDKEK()
+			f.Create(first, "new", hsm.Ed25519)
+			for _, m := range f.Members {
+				f.Signs(m, "new")
+			}
+		}
+
+		clustertest.Must(t, leadingHost(f).Embedder.Raft.Restore(meta, later, time.Minute))
+		time.Sleep(time.Minute)
+		f.CrashAll()
+		for _, m := range f.Members {
+			m.Config = aside[m]
+			m.Start()
+		}
+		time.Sleep(time.Minute)
+		f.GoOn(t)
+		f.Create(f.Leader(), "last", hsm.Ed25519)
+		for _, m := range f.Members {
+			f.Signs(m, "first")
+		}
+	})
+}
+
+// leadingHost returns the member whose host leads, also if its custodian is in no cluster.
+func leadingHost(f *clustertest.Fixture) *nodetest.Member {
+	i := -1
+	f.Eventually("a host leads", func() bool {
+		i = slices.IndexFunc(f.Members, func(m *nodetest.Member) bool { return m.Embedder.State() == raft.Leader })
+		return i >= 0
+	})
+	return f.Members[i]
 }

@@ -1,16 +1,15 @@
 package node
 
 import (
-	"bytes"
 	"context"
 	"crypto/rand"
 	"errors"
 	"fmt"
-	"slices"
 
 	"github.com/keycustodian/keycustodian/dkek"
 	"github.com/keycustodian/keycustodian/fsm"
 	"github.com/keycustodian/keycustodian/node/api"
+	"github.com/keycustodian/keycustodian/node/internal/approval"
 	"github.com/keycustodian/keycustodian/node/internal/hostlog"
 	"github.com/keycustodian/keycustodian/node/internal/local"
 	"github.com/keycustodian/keycustodian/node/internal/members"
@@ -211,7 +210,7 @@ type InitOptions struct {
 	// belong on any node.
 	Operators []Operator
 	Approvals int    // how many operators must approve a ceremony; 0 is 1
-	Policy    Policy // the zero value suits most clusters
+	Policy    Policy // the zero value suits most clusters; with [Config].Replica, DualControl is refused: turn it on later
 }
 
 // Init begins a cluster with this node as its only member, and pins its first operators.
@@ -278,8 +277,15 @@ func (n *Node) begun() bool {
 
 // initCommand checks the options with the rules of the state before anything is written.
 func (n *Node) initCommand(options InitOptions, again bool) (*fsm.Init, error) {
+	// A replica of an older build would skip that Init and go on without the cluster. At a raise of the version it stops.
+	if options.Policy.DualControl && n.config.Replica != nil {
+		return nil, fmt.Errorf("node: init: %w", &fsm.Error{
+			Code:    fsm.BadRequest,
+			Message: "a cluster on a host's log begins without dual control: turn it on afterwards, with nodectl operator policy --dual-control",
+		})
+	}
 	command := &fsm.Init{
-		Name: options.Name, Member: n.newMember(), Operators: slices.Clone(options.Operators),
+		Name: options.Name, Member: n.newMember(), Operators: approval.Standard(options.Operators),
 		Approvals: max(options.Approvals, 1), Policy: options.Policy, Hosted: n.config.Replica != nil,
 	}
 	if command.Name == "" {
@@ -289,10 +295,6 @@ func (n *Node) initCommand(options InitOptions, again bool) (*fsm.Init, error) {
 	if again {
 		command.Cluster = n.Cluster()
 	}
-	slices.SortFunc(command.Operators, func(a, b fsm.Operator) int {
-		x, y := a.Fingerprint(), b.Fingerprint()
-		return bytes.Compare(x[:], y[:])
-	})
 	trial := fsm.Command{Header: fsm.Header{Request: local.NewRequest(), Time: n.local.Now().UnixMilli(), Actor: n.local.Actor()}, Body: command}
 	if err := fsm.Validate(fsm.New().State(), trial); err != nil {
 		return nil, fmt.Errorf("node: init: %w", err)

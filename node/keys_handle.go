@@ -9,8 +9,11 @@ import (
 	"errors"
 	"io"
 
+	"filippo.io/mldsa"
+
 	"github.com/keycustodian/keycustodian/fsm"
 	"github.com/keycustodian/keycustodian/hsm"
+	"github.com/keycustodian/keycustodian/internal/tobesigned"
 	"github.com/keycustodian/keycustodian/node/internal/device"
 	"github.com/keycustodian/keycustodian/node/internal/keys"
 	"github.com/keycustodian/keycustodian/node/internal/local"
@@ -63,8 +66,8 @@ func (k *Key) Type() hsm.KeyType { return k.keyType }
 // Info returns the key's details from the state.
 func (k *Key) Info() (KeyInfo, error) { return k.node.showKey(k.caller, k.name) }
 
-// Public implements crypto.Signer. It returns *rsa.PublicKey, *ecdsa.PublicKey or
-// ed25519.PublicKey, or nil for AES.
+// Public implements crypto.Signer. It returns *rsa.PublicKey, *ecdsa.PublicKey, ed25519.PublicKey
+// or *mldsa.PublicKey of filippo.io/mldsa, or nil for a symmetric key.
 func (k *Key) Public() crypto.PublicKey { return k.public }
 
 // Use does one operation, and returns how old the state was that allowed it. It ignores use.Key.
@@ -95,7 +98,7 @@ func (k *Key) Sign(_ io.Reader, digest []byte, options crypto.SignerOpts) ([]byt
 	return k.SignContext(k.ctx, digest, options)
 }
 
-// SignContext signs a digest of options.HashFunc(). For Ed25519, with crypto.Hash(0) or
+// SignContext signs a digest of options.HashFunc(). For Ed25519 and ML-DSA, with crypto.Hash(0) or
 // nil, it signs the message itself. ECDSA signatures are ASN.1 DER. RSA signs with PKCS
 // #1 v1.5, or with PSS if options are *rsa.PSSOptions. The salt of PSS is always as long
 // as the hash, even where rsa.PSSSaltLengthAuto asks for the longest one.
@@ -104,7 +107,29 @@ func (k *Key) SignContext(ctx context.Context, digest []byte, options crypto.Sig
 	if err != nil {
 		return nil, err
 	}
+	if use.Hash == 0 {
+		ctx = tobesigned.With(ctx, digest)
+	}
 	return k.output(ctx, use)
+}
+
+// MessageSigner returns the key as a signer that hashes messages itself, and otherwise signs as Sign does. If
+// approvals are missing, the approvers get the message as [ApprovalOptions] say.
+//
+// Key has no SignMessage of its own: x509 and tls would prefer it to the Sign of a type that embeds a Key.
+func (k *Key) MessageSigner() crypto.MessageSigner { return messageSigner{k} }
+
+type messageSigner struct{ *Key }
+
+func (k messageSigner) SignMessage(_ io.Reader, message []byte, options crypto.SignerOpts) ([]byte, error) {
+	if options == nil || options.HashFunc() == 0 {
+		return k.SignContext(k.ctx, message, options)
+	}
+	digest := tobesigned.Input(options.HashFunc(), message)
+	if digest == nil {
+		return nil, local.BadRequest("no hash %v: use SHA-256, SHA-384 or SHA-512", options.HashFunc())
+	}
+	return k.SignContext(tobesigned.With(k.ctx, message), digest, options)
 }
 
 // Verify checks a signature that SignContext made with the same options. It returns nil
@@ -134,6 +159,10 @@ func (k *Key) signature(verb fsm.Verbs, digest []byte, options crypto.SignerOpts
 	case *ed25519.Options:
 		if o.Context != "" {
 			return use, local.BadRequest("Ed25519 with a context is not supported")
+		}
+	case *mldsa.Options:
+		if o.Context != "" {
+			return use, local.BadRequest("ML-DSA with a context is not supported")
 		}
 	case *rsa.PSSOptions:
 		if k.keyType.Family() != hsm.FamilyRSA {
@@ -170,7 +199,8 @@ func (k *Key) Derive(ctx context.Context, peer crypto.PublicKey) ([]byte, error)
 	return k.output(ctx, KeyUse{Verb: fsm.Derive, Input: der})
 }
 
-// MAC returns the 16-byte AES-CMAC of a message.
+// MAC returns the 16-byte AES-CMAC of a message, or with an HMAC key its HMAC with the hash that is as long
+// as the key. [Key.Use] takes another hash. Compare MACs with hmac.Equal.
 func (k *Key) MAC(ctx context.Context, message []byte) ([]byte, error) {
 	return k.output(ctx, KeyUse{Verb: fsm.MAC, Input: message})
 }

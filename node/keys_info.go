@@ -31,6 +31,8 @@ type KeySpec struct {
 	// RequestID makes a repetition harmless: give the same ID again after an
 	// [OutcomeUnknownError]. Zero draws a new one.
 	RequestID RequestID
+	// RotateEvery gives a new key a schedule, as [Node.ScheduleRotation] does. An import takes none.
+	RotateEvery time.Duration
 }
 
 // KeyInfo has the details of a key from the state.
@@ -68,6 +70,8 @@ type VersionInfo struct {
 	// Weak says why the version can be guessed, and must be replaced. It is empty if the
 	// version is not known to be weak.
 	Weak string
+	// Mark is that of [Node.DisableMarked], while [Node.EnableMarked] would enable the version.
+	Mark string
 }
 
 // KeyFilter selects a page of keys.

@@ -43,7 +43,7 @@ func TestWhatWouldStopTheKeyOfALogIsRefused(t *testing.T) {
 // A node that does not know the key of the log has accepted a rule for it, or has disabled it.
 func TestApproversLetALogStartAgain(t *testing.T) {
 	t.Parallel()
-	for _, stop := range []string{"rule", "disable"} {
+	for _, stop := range []string{"rule", "disable", "delete"} {
 		synctest.Test(t, func(t *testing.T) {
 			g, c := startSealedCluster(t)
 			g.kill(g.members...)
@@ -72,10 +72,13 @@ func TestApproversLetALogStartAgain(t *testing.T) {
 			if err != nil {
 				t.Fatal(err)
 			}
-			if stop == "rule" {
+			switch stop {
+			case "rule":
 				setRule("log", 1)
-			} else if err := n.DisableKey(t.Context(), "log"); err != nil {
-				t.Fatal(err)
+			case "disable":
+				clustertest.Must(t, n.DisableKey(t.Context(), "log"))
+			case "delete":
+				clustertest.Must(t, n.DeleteKey(t.Context(), "log", 0))
 			}
 			time.Sleep(keyAge / 4)
 			for _, p := range g.members {
@@ -109,10 +112,13 @@ func TestApproversLetALogStartAgain(t *testing.T) {
 				g.start(p, true)
 			}
 			g.write("permitted")
-			if stop == "rule" {
+			switch stop {
+			case "rule":
 				setRule("log", 0)
-			} else if err := g.leader().node.EnableKey(t.Context(), "log"); err != nil {
-				t.Fatal(err)
+			case "disable":
+				clustertest.Must(t, g.leader().node.EnableKey(t.Context(), "log"))
+			case "delete":
+				clustertest.Must(t, g.leader().node.UndeleteKey(t.Context(), "log"))
 			}
 			time.Sleep(2 * time.Minute) // until the state is kept
 			g.kill(g.members...)

@@ -45,6 +45,7 @@ import (
 	"github.com/keycustodian/keycustodian/node/internal/datadir"
 	"github.com/keycustodian/keycustodian/node/internal/device"
 	"github.com/keycustodian/keycustodian/node/internal/drill"
+	"github.com/keycustodian/keycustodian/node/internal/escrows"
 	"github.com/keycustodian/keycustodian/node/internal/httpapi"
 	"github.com/keycustodian/keycustodian/node/internal/keys"
 	"github.com/keycustodian/keycustodian/node/internal/local"
@@ -76,6 +77,7 @@ type Node struct {
 
 	members *members.Members
 	drills  *drill.Drills
+	escrows *escrows.Escrows
 	backups *backup.Backups
 	sinks   *audit.Sinks // nil: none
 	kept    keptState
@@ -110,7 +112,7 @@ func Open(ctx context.Context, config Config) (*Node, error) {
 	}
 	n.openCertificate()
 	n.api = httpapi.New(n.local, wholeNode{n}, httpapi.Settings{Dir: n.config.Dir, Socket: n.config.Socket},
-		httpapi.Parts{Members: n.members, Drills: n.drills, Backups: n.backups, Sinks: n.sinks})
+		httpapi.Parts{Members: n.members, Drills: n.drills, Escrows: n.escrows, Backups: n.backups, Sinks: n.sinks})
 	if err := n.api.StartSocket(); err != nil {
 		n.Close(ctx)
 		return nil, err
@@ -163,6 +165,7 @@ func newNode(config Config, files datadir.Files) *Node {
 	n.backups = backup.New(n.local, backup.Schedule(config.Backups))
 	n.makeSinks()
 	n.drills = drill.New(n.local, config.DrillEvery)
+	n.escrows = escrows.New(n.local)
 	return n
 }
 
@@ -193,6 +196,7 @@ func (n *Node) openParts() (err error) {
 		Device: n.device, Pins: n.pins, Rules: rules, Opener: n.openKeyUse, LogKeys: n.config.LogKeys,
 		CodeOf: func(err error) api.Code { return n.api.Explain(err).Code },
 	})
+	n.ceremonies.ImportBy(n.keys)
 	n.audit = &audit.Files{Node: n.local}
 	n.api.Open(n.pins, n.device, n.keys, n.ceremonies, n.audit)
 	return nil
@@ -210,7 +214,8 @@ func (n *Node) listen() error {
 	return nil
 }
 
-// enter starts the node's part in the cluster. It is the one place that has the order of starting.
+// enter starts the node's part in the cluster. It is the one place that has the order of starting. A restart,
+// [Node.Init] and [Node.Join] call it.
 //
 // Before it, [Open] has built the parts that need no seal secret (newNode) and opened the socket, so that a sealed
 // node can be given its secret. Then unseal has built the other parts (openParts) and opened the port (listen). So
@@ -268,6 +273,7 @@ func (n *Node) enter(ctx context.Context, id dkek.ClusterID) error {
 	n.ceremonies.Start(m)
 	n.scratch.Start()
 	n.drills.Start(m, n.ceremonies)
+	n.escrows.Start(m)
 	n.audit.Start()
 	n.backups.Start(m)
 

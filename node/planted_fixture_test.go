@@ -17,6 +17,7 @@ import (
 	"os"
 	"path/filepath"
 	"testing"
+	"time"
 
 	"github.com/keycustodian/keycustodian/dkek"
 	"github.com/keycustodian/keycustodian/fsm"
@@ -73,7 +74,7 @@ func (l *life) makesKeys() {
 			return ok
 		})
 	}
-	for i, kind := range []hsm.KeyType{hsm.RSA2048, hsm.ECDSAP256, hsm.ECDSAP521, hsm.Ed25519, hsm.AES256} {
+	for i, kind := range []hsm.KeyType{hsm.RSA2048, hsm.ECDSAP256, hsm.ECDSAP521, hsm.Ed25519, hsm.AES256, hsm.MLDSA44} {
 		key, err := l.Members[i%3].CreateKey(l.t.Context(), node.KeySpec{Name: string(kind), Type: kind, Usage: fsm.Usable(kind)})
 		if err != nil {
 			l.t.Fatal(err)
@@ -85,7 +86,11 @@ func (l *life) makesKeys() {
 		if l.said["info of "+string(kind)], err = json.Marshal(info); err != nil {
 			l.t.Fatal(err)
 		}
+		if kind == hsm.RSA2048 {
+			clustertest.Must(l.t, l.Members[0].SetCertificate(l.t.Context(), key.Name(), clustertest.ChainFor(l.t, key.Public(), time.Hour)))
+		}
 	}
+	clustertest.ImportAlone(l.Cluster, "imported", clustertest.PlainKey(l.t, hsm.HMAC256))
 }
 
 func (l *life) replacesADevice() {
@@ -101,7 +106,7 @@ func (l *life) replacesADevice() {
 	l.Done(opened.ID)
 	l.Eventually("every key is back", func() bool {
 		p := dead.RestoreProgress()
-		return p.Total == 5 && p.Done == 5
+		return p.Total == 7 && p.Done == 7
 	})
 }
 
@@ -322,6 +327,7 @@ func (l *life) isAskedEverything() {
 	query := map[string]string{
 		api.KeyShow: "?key=aes-256", api.KeyPublic: "?key=rsa-2048", api.Random: "?bytes=16", api.DeviceInfo: "?node=" + l.Leader().Name,
 		api.CeremonyShow: "?id=" + l.Leader().Ceremonies()[0].ID.String(), api.AuditList: "?limit=1000", api.CeremonyList: "?limit=100",
+		api.CeremonyAttached: "?id=" + l.Leader().Ceremonies()[0].ID.String(), api.KeyCertificateShow: "?key=rsa-2048",
 	}
 	for _, route := range api.Routes() {
 		for _, m := range l.Members {

@@ -175,6 +175,10 @@ func (l *life) plantKeys(whole []byte) {
 			l.planted[name+" seed"] = ed25519.PrivateKey(k.Key).Seed()
 		case keyblob.AES:
 			l.planted[name+" bytes"] = bytes.Clone(k.Key)
+		case keyblob.HMAC:
+			l.planted[name+" bytes"] = bytes.Clone(k.Key)
+		case keyblob.MLDSA:
+			l.planted[name+" seed"] = bytes.Clone(k.Seed)
 		default:
 			l.t.Fatalf("%T is not known", key)
 		}

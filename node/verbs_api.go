@@ -27,9 +27,9 @@ func (n *Node) Explain(err error) error {
 // wholeNode has the methods that the HTTP API needs from the node as a whole.
 type wholeNode struct{ *Node }
 
-// Begin is Init with the default policy.
-func (n wholeNode) Begin(ctx context.Context, name string, operators []fsm.Operator, approvals int) error {
-	_, err := n.Init(ctx, InitOptions{Name: name, Operators: operators, Approvals: approvals})
+// Begin is Init.
+func (n wholeNode) Begin(ctx context.Context, name string, operators []fsm.Operator, approvals int, policy fsm.Policy) error {
+	_, err := n.Init(ctx, InitOptions{Name: name, Operators: operators, Approvals: approvals, Policy: policy})
 	return err
 }
 

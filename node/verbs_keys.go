@@ -63,6 +63,13 @@ func (n *Node) RotateKey(ctx context.Context, name string, request RequestID) (*
 	return n.Key(ctx, fmt.Sprintf("%s@%d", name, version))
 }
 
+// ScheduleRotation has a key rotated whenever its newest version is this old, an hour to ten years. 0 ends
+// that. One member does it for the cluster, and only while the newest version is enabled. This takes command
+// version 9.
+func (n *Node) ScheduleRotation(ctx context.Context, name string, every time.Duration) error {
+	return n.keys.Schedule(ctx, n.local.Self(), fsm.RequestID{}, name, every)
+}
+
 // ImportKey imports a key that was made elsewhere and wrapped under the cluster's DKEK.
 // This node's device unwraps it and wraps it again. It is then proven, committed and
 // copied to other devices as in CreateKey, with the same guarantees and the same errors.
@@ -109,6 +116,18 @@ func (n *Node) EnableKey(ctx context.Context, ref string) error {
 // is enabled again.
 func (n *Node) DisableKey(ctx context.Context, ref string) error {
 	return n.keys.SetState(ctx, n.local.Self(), fsm.RequestID{}, ref, true)
+}
+
+// DisableMarked is [Node.DisableKey] with a mark of 1 to 64 bytes, which the versions get that were
+// enabled. Any other disabling clears it, as do enabling, a deletion, a restore and a recovery.
+// This takes command version 8.
+func (n *Node) DisableMarked(ctx context.Context, ref, mark string) error {
+	return n.keys.SetMarkedState(ctx, n.local.Self(), fsm.RequestID{}, ref, mark, true)
+}
+
+// EnableMarked is [Node.EnableKey] for the versions that have this mark. It is no error if none has.
+func (n *Node) EnableMarked(ctx context.Context, ref, mark string) error {
+	return n.keys.SetMarkedState(ctx, n.local.Self(), fsm.RequestID{}, ref, mark, false)
 }
 
 // DeleteKey destroys a version, or with NAME all versions, after a waiting time; 0 is

@@ -3,10 +3,12 @@ package main
 import (
 	"debug/buildinfo"
 	"debug/elf"
+	"errors"
 	"fmt"
 	"os"
 	"os/exec"
 	"path/filepath"
+	"slices"
 	"strings"
 	"time"
 
@@ -16,18 +18,60 @@ import (
 // root is the folder of the checkout, from that of this module.
 const root = ".."
 
+// releaseFile has the name of the release, which nodectl version prints.
+const releaseFile = "cmd/nodectl/release.txt"
+
+const agePlugin = "age-plugin-keycustodian"
+
+// programs are the commands in every package.
+var programs = []string{"./cmd/nodectl", "./cmd/" + agePlugin}
+
 // build is the programs of one package.
 type build struct {
-	name, arch string
-	hardware   bool
-	dir        string // has the programs
-	version    string // as deb and rpm compare it
-	time       time.Time
+	name, system, arch string
+	hardware           bool
+	uncompressed       bool   // for tests, where compression would take most of the time
+	dir                string // has the programs
+	version            string // as deb and rpm compare it
+	time               time.Time
+	parts              []*part
 }
 
 func (b *build) program(name string) string { return filepath.Join(b.dir, name) }
 
-// compile builds the programs. Without the drivers of hardware they need no C library.
+// fileName returns the name of the archive and of the SBOM, without an extension.
+func (b *build) fileName() string {
+	return fmt.Sprintf("%s-%s-%s-%s", b.name, strings.ReplaceAll(b.version, "~", "-"), b.system, b.arch)
+}
+
+// goCommand returns the go command with the settings of the build. Without the drivers of hardware it uses no C.
+func (b *build) goCommand(args ...string) *exec.Cmd {
+	c := "0"
+	if b.hardware {
+		c = "1"
+	}
+	cmd := exec.Command("go", args...)
+	cmd.Dir = root
+	cmd.Env = append(os.Environ(), "GOFLAGS=", "GOWORK=off", "GOEXPERIMENT=runtimesecret", "GOOS="+b.system, "GOARCH="+b.arch, "CGO_ENABLED="+c)
+	return cmd
+}
+
+// flags returns the flags that go build and go list share, so that the list is that of the programs.
+func (b *build) flags() []string {
+	flags := []string{"-modfile=internal/newest/newest.mod", "-trimpath"}
+	if b.hardware {
+		return append(flags, "-tags=pkcs11", "-buildmode=pie", "-ldflags=-s -extldflags=-Wl,-z,relro,-z,now")
+	}
+	return append(flags, "-ldflags=-s")
+}
+
+// findParts finds what is linked into the programs, and its licences.
+func (b *build) findParts() (err error) {
+	b.parts, err = linkedParts(b.goCommand, slices.Concat(b.flags(), []string{"-buildvcs=false"}, programs)...)
+	return err
+}
+
+// compile builds the programs.
 func (b *build) compile() error {
 	if err := os.MkdirAll(b.dir, 0o755); err != nil {
 		return err
@@ -36,41 +80,33 @@ func (b *build) compile() error {
 	if err != nil {
 		return err
 	}
-	args, c := []string{"build", "-buildvcs=true", "-modfile=internal/newest/newest.mod", "-trimpath"}, "0"
-	if b.hardware {
-		args, c = append(args, "-tags=pkcs11"), "1"
-	}
-	cmd := exec.Command("go", append(args, "-o", dir+"/", "./cmd/nodectl", "./cmd/age-plugin-keycustodian")...)
-	cmd.Dir = root
-	cmd.Env = append(os.Environ(), "GOFLAGS=", "GOWORK=off", "GOEXPERIMENT=runtimesecret", "GOOS=linux", "GOARCH="+b.arch, "CGO_ENABLED="+c)
-	cmd.Stdout, cmd.Stderr = os.Stderr, os.Stderr
-	if err := cmd.Run(); err != nil {
-		return fmt.Errorf("go build for %s: %w", b.arch, err)
+	if _, err := output(b.goCommand(slices.Concat([]string{"build", "-buildvcs=true", "-o", dir + "/"}, b.flags(), programs)...)); err != nil {
+		return err
 	}
 	info, err := buildinfo.ReadFile(b.program("nodectl"))
 	if err != nil {
 		return err
 	}
-	if !semver.IsValid(info.Main.Version) {
-		return fmt.Errorf("the build has no version (%q): build from a git checkout", info.Main.Version)
-	}
-	b.version = packageVersion(info.Main.Version)
+	vcs := map[string]string{}
 	for _, s := range info.Settings {
-		if s.Key == "vcs.time" {
-			b.time, err = time.Parse(time.RFC3339, s.Value)
-		}
+		vcs[s.Key] = s.Value
 	}
+	if b.time, err = time.Parse(time.RFC3339, vcs["vcs.time"]); err != nil {
+		return errors.New("the build has recorded no commit: build from a git checkout")
+	}
+	release, err := os.ReadFile(filepath.Join(root, releaseFile))
+	b.version = packageVersion(strings.TrimSpace(string(release)), b.time, vcs["vcs.revision"], vcs["vcs.modified"] == "true")
 	return err
 }
 
-// packageVersion writes a module's version so that dpkg and rpm sort it as Go does: a
-// prerelease is older than its release.
-func packageVersion(module string) string {
-	number, pre, _ := strings.Cut(strings.TrimPrefix(module, "v"), "-")
-	if pre == "" {
-		return number
+// packageVersion returns a version that dpkg and rpm sort by the release, and then by the time of the
+// commit. 0.3.0-dev is older than 0.3.0.
+func packageVersion(release string, committed time.Time, commit string, modified bool) string {
+	version := fmt.Sprintf("%s+%s.%.12s", strings.ReplaceAll(release, "-", "~"), committed.UTC().Format("20060102150405"), commit)
+	if modified {
+		version += "+dirty"
 	}
-	return number + "~" + strings.ReplaceAll(pre, "-", ".")
+	return version
 }
 
 // glibc returns the oldest version of the C library with which a program runs, or "".
@@ -93,10 +129,18 @@ func glibc(program string) (string, error) {
 	return newest, nil
 }
 
-// writeGenerated lets nodectl write its man pages and completion scripts.
-func writeGenerated(nodectl, folder string) error {
+// writeGenerated lets the programs write their man pages and completion scripts.
+func (b *build) writeGenerated(folder string) error {
+	nodectl := b.program("nodectl")
 	if out, err := exec.Command(nodectl, "manual", filepath.Join(folder, "man1")).CombinedOutput(); err != nil {
 		return fmt.Errorf("nodectl manual: %w\n%s", err, out)
+	}
+	help, err := exec.Command(b.program(agePlugin), "-h").CombinedOutput()
+	if err != nil {
+		return fmt.Errorf("%s -h: %w\n%s", agePlugin, err, help)
+	}
+	if err := os.WriteFile(filepath.Join(folder, "man1", agePlugin+".1"), b.pluginPage(string(help)), 0o644); err != nil {
+		return err
 	}
 	for _, shell := range []string{"bash", "zsh", "fish"} {
 		script, err := exec.Command(nodectl, "completion", shell).Output()
@@ -108,4 +152,18 @@ func writeGenerated(nodectl, folder string) error {
 		}
 	}
 	return nil
+}
+
+// pluginPage makes the man page of the age plugin from its help, whose indented lines are examples.
+func (b *build) pluginPage(help string) []byte {
+	escape := strings.NewReplacer(`\`, `\e`, "-", `\-`).Replace
+	page := fmt.Appendf(nil, ".TH %s 1 %s keycustodian\n.SH NAME\n%s \\- decrypt files of age with a key in a cluster\n.SH DESCRIPTION\n.ad l\n",
+		escape(strings.ToUpper(agePlugin)), b.time.UTC().Format(time.DateOnly), escape(agePlugin))
+	for line := range strings.Lines(escape(help)) {
+		page = append(page, `\&`+line...)
+		if line == "\n" || line[0] == ' ' {
+			page = append(page, ".br\n"...)
+		}
+	}
+	return page
 }

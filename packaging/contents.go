@@ -3,7 +3,9 @@ package main
 import (
 	"bytes"
 	"compress/gzip"
+	"errors"
 	"fmt"
+	"io/fs"
 	"os"
 	"path/filepath"
 	"slices"
@@ -17,10 +19,13 @@ type file struct {
 	mode    os.FileMode
 }
 
+// doc returns the path of a file in the package's folder of documents.
+func (b *build) doc(name string) string { return "share/doc/" + b.name + "/" + name }
+
 // contents returns the files of a package in the order of their paths. generated is the folder
-// of writeGenerated, or "".
-func (b *build) contents(generated string, archive bool) ([]file, error) {
-	var all []file
+// of writeGenerated, or "". format is deb, rpm or tar.
+func (b *build) contents(generated, format string) ([]file, error) {
+	all := []file{{b.doc(noticesFile), notices(b.parts, nil), 0o644}}
 	var failed error
 	add := func(path, source string, mode os.FileMode) {
 		content, err := os.ReadFile(source)
@@ -29,16 +34,25 @@ func (b *build) contents(generated string, archive bool) ([]file, error) {
 		}
 		all = append(all, file{path, content, mode})
 	}
-	programs, err := os.ReadDir(b.dir)
+	built, err := os.ReadDir(b.dir)
 	if err != nil {
 		return nil, err
 	}
-	for _, p := range programs {
+	for _, p := range built {
 		add("bin/"+p.Name(), b.program(p.Name()), 0o755)
 	}
-	doc := "share/doc/" + b.name + "/"
-	for _, name := range []string{"LICENSE", "NOTICE", "CHANGELOG.md"} {
-		add(doc+name, filepath.Join(root, name), 0o644)
+	for _, name := range []string{"LICENSE", "NOTICE", "README.md", "CHANGELOG.md", "SECURITY.md"} {
+		add(b.doc(name), filepath.Join(root, name), 0o644)
+	}
+	// The manual lies beside these as in the checkout, so that relative links work.
+	err = fs.WalkDir(os.DirFS(root), "docs", func(path string, entry fs.DirEntry, err error) error {
+		if err == nil && !entry.IsDir() && !strings.HasPrefix(entry.Name(), ".") {
+			add(b.doc(path), filepath.Join(root, path), 0o644)
+		}
+		return err
+	})
+	if err != nil {
+		return nil, err
 	}
 	examples, err := filepath.Glob(filepath.Join(root, "docs/examples/*"))
 	if err != nil || len(examples) == 0 {
@@ -48,43 +62,73 @@ func (b *build) contents(generated string, archive bool) ([]file, error) {
 		name := filepath.Base(example)
 		switch filepath.Ext(name) {
 		case ".service", ".socket":
+			if b.system != "linux" {
+				continue
+			}
 			unit, err := os.ReadFile(example)
 			if err != nil {
 				return nil, err
 			}
-			unit, err = installedUnit(unit, archive)
+			unit, err = installedUnit(unit, format == "tar")
 			if err != nil {
 				return nil, fmt.Errorf("%s: %w", example, err)
 			}
 			all = append(all, file{"lib/systemd/system/" + name, unit, 0o644})
 		default:
 			if !strings.HasSuffix(name, "_test.yaml") {
-				add(doc+"examples/"+name, example, 0o644)
+				add(b.doc("examples/"+name), example, 0o644)
 			}
 		}
 	}
 	if generated != "" {
-		add("share/bash-completion/completions/nodectl", filepath.Join(generated, "bash"), 0o644)
-		add("share/zsh/site-functions/_nodectl", filepath.Join(generated, "zsh"), 0o644)
-		add("share/fish/vendor_completions.d/nodectl.fish", filepath.Join(generated, "fish"), 0o644)
-		pages, err := filepath.Glob(filepath.Join(generated, "man1/*.1"))
-		if err != nil {
-			return nil, err
-		}
-		for _, page := range pages {
-			content, err := os.ReadFile(page)
-			if err != nil {
-				return nil, err
-			}
-			var packed bytes.Buffer
-			w, _ := gzip.NewWriterLevel(&packed, gzip.BestCompression)
-			w.Write(content)
-			w.Close()
-			all = append(all, file{"share/man/man1/" + filepath.Base(page) + ".gz", packed.Bytes(), 0o644})
-		}
+		more, err := generatedFiles(generated, format)
+		all, failed = append(all, more...), errors.Join(failed, err)
+	}
+	if format == "deb" {
+		more, err := b.debianFiles()
+		all, failed = append(all, more...), errors.Join(failed, err)
 	}
 	slices.SortFunc(all, func(a, b file) int { return strings.Compare(a.path, b.path) })
 	return all, failed
+}
+
+// generatedFiles returns the completion scripts and the man pages, where shells and man look for them.
+func generatedFiles(generated, format string) ([]file, error) {
+	paths := map[string]string{
+		"bash": "share/bash-completion/completions/nodectl",
+		"zsh":  "share/zsh/site-functions/_nodectl",
+		"fish": "share/fish/vendor_completions.d/nodectl.fish",
+	}
+	if format == "deb" { // Debian's zsh has site-functions only below /usr/local
+		paths["zsh"] = "share/zsh/vendor-completions/_nodectl"
+	}
+	pages, err := fs.Glob(os.DirFS(generated), "man1/*.1")
+	if err != nil {
+		return nil, err
+	}
+	for _, page := range pages {
+		paths[page] = "share/man/" + page + ".gz"
+	}
+	var all []file
+	for source, path := range paths {
+		content, err := os.ReadFile(filepath.Join(generated, source))
+		if err != nil {
+			return nil, err
+		}
+		if filepath.Ext(path) == ".gz" {
+			content = compressed(content)
+		}
+		all = append(all, file{path, content, 0o644})
+	}
+	return all, nil
+}
+
+func compressed(content []byte) []byte {
+	var packed bytes.Buffer
+	w, _ := gzip.NewWriterLevel(&packed, gzip.BestCompression)
+	w.Write(content)
+	w.Close()
+	return packed.Bytes()
 }
 
 // installedUnit makes a unit of an example in docs. The first line of an example says where to

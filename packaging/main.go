@@ -1,23 +1,25 @@
-// Command packaging builds the packages of a commit: deb, rpm and tar.gz, with their checksums and a
-// list of the modules in them. It is a module of its own, so that programs that use keycustodian
-// as a library do not depend on what it needs.
+// Command packaging builds the packages of a commit: deb, rpm and tar.gz, with their checksums, and the
+// list and the licences of the modules in them. It is a module of its own, so that programs that use
+// keycustodian as a library do not depend on what it needs.
 package main
 
 import (
 	"cmp"
 	"crypto/sha256"
+	"errors"
 	"flag"
 	"fmt"
 	"os"
 	"path/filepath"
 	"runtime"
 	"strings"
+	"time"
 )
 
 func main() {
 	out := flag.String("out", "../bin/packages", "`FOLDER` for the packages")
-	program := flag.String("program", "", "make only keycustodian's deb, with this `FILE` as nodectl")
-	version := flag.String("version", "", "`VERSION` of that package")
+	program := flag.String("program", "", "for tests: make only the debs and the archive for this machine, with this `FILE` as nodectl")
+	version := flag.String("version", "", "`VERSION` of those packages")
 	flag.Parse()
 	var err error
 	if *program != "" {
@@ -29,6 +31,22 @@ func main() {
 		fmt.Fprintln(os.Stderr, "packaging:", err)
 		os.Exit(1)
 	}
+}
+
+// builds returns all that are packed. The first one runs on this machine.
+func builds() []*build {
+	all := []*build{
+		{name: "keycustodian", system: "linux", arch: runtime.GOARCH},
+		{name: "keycustodian-hardware", system: "linux", arch: runtime.GOARCH, hardware: true}, // C is compiled for this machine
+	}
+	for _, system := range []string{"linux", "darwin"} {
+		for _, arch := range []string{"amd64", "arm64"} {
+			if system != "linux" || arch != runtime.GOARCH {
+				all = append(all, &build{name: "keycustodian", system: system, arch: arch})
+			}
+		}
+	}
+	return all
 }
 
 // packAll builds this checkout's programs and everything that is made of them.
@@ -44,39 +62,34 @@ func packAll(out string) error {
 		return err
 	}
 	defer os.RemoveAll(work)
-	builds := []build{{name: "keycustodian", arch: runtime.GOARCH}}
-	for _, arch := range []string{"amd64", "arm64"} {
-		if arch != runtime.GOARCH {
-			builds = append(builds, build{name: "keycustodian", arch: arch})
-		}
-	}
-	builds = append(builds, build{name: "keycustodian-hardware", arch: runtime.GOARCH, hardware: true}) // C is compiled for this machine
 	manual := filepath.Join(work, "manual")
-	for i := range builds {
-		b := &builds[i]
-		b.dir = filepath.Join(work, b.name+"-"+b.arch)
-		if err := b.compile(); err != nil {
-			return err
+	for i, b := range builds() {
+		b.dir = filepath.Join(work, fmt.Sprint(i))
+		err := b.findParts()
+		if err == nil {
+			err = b.compile()
 		}
-		if i == 0 { // the only one that surely runs here
-			if err := writeGenerated(b.program("nodectl"), manual); err != nil {
-				return err
-			}
+		if err == nil && i == 0 {
+			err = b.writeGenerated(manual)
 		}
-		if err := b.pack(out, manual); err != nil {
-			return fmt.Errorf("%s for %s: %w", b.name, b.arch, err)
+		if err == nil {
+			err = b.pack(out, manual)
+		}
+		if err != nil {
+			return fmt.Errorf("%s for %s/%s: %w", b.name, b.system, b.arch, err)
 		}
 	}
 	return writeSums(out)
 }
 
+// packGiven makes packages for tests of installations. They have no licences of others: the program may be of any commit.
 func packGiven(out, program, version string) error {
 	work, err := os.MkdirTemp("", "packaging")
 	if err != nil {
 		return err
 	}
 	defer os.RemoveAll(work)
-	b := build{name: "keycustodian", arch: runtime.GOARCH, dir: work, version: cmp.Or(version, "0")}
+	b := build{name: "keycustodian", system: "linux", arch: runtime.GOARCH, dir: work, version: cmp.Or(version, "0"), time: time.Now(), uncompressed: true}
 	content, err := os.ReadFile(program)
 	if err == nil {
 		err = os.WriteFile(b.program("nodectl"), content, 0o755)
@@ -87,7 +100,9 @@ func packGiven(out, program, version string) error {
 	if err != nil {
 		return err
 	}
-	return b.write(out, "deb", "")
+	hardware := b // only by its name and its relations
+	hardware.name, hardware.hardware = "keycustodian-hardware", true
+	return errors.Join(b.write(out, "deb", ""), hardware.write(out, "deb", ""), b.writeArchive(out, ""))
 }
 
 // writeSums writes the checksums of all files, as sha256sum reads them.

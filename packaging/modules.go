@@ -2,41 +2,54 @@ package main
 
 import (
 	"debug/buildinfo"
-	"fmt"
 	"io"
 	"path/filepath"
-	"runtime/debug"
+	"slices"
 	"strings"
 	"time"
 
 	cdx "github.com/CycloneDX/cyclonedx-go"
 )
 
-// writeModules writes which modules are in a build, and Go's version, as CycloneDX (an SBOM).
+// writeModules writes the parts of a build with their versions and licences as CycloneDX (an SBOM).
 func (b *build) writeModules(out string) error {
 	info, err := buildinfo.ReadFile(b.program("nodectl"))
 	if err != nil {
 		return err
 	}
 	bom := cdx.NewBOM()
-	main := component(&info.Main)
-	main.Type, main.Licenses = cdx.ComponentTypeApplication, &cdx.Licenses{{License: &cdx.License{ID: "Apache-2.0"}}}
-	bom.Metadata = &cdx.Metadata{Timestamp: b.time.UTC().Format(time.RFC3339), Component: &main}
-	parts := []cdx.Component{component(&debug.Module{Path: "std", Version: strings.TrimPrefix(info.GoVersion, "go")})}
-	for _, m := range info.Deps {
-		if m.Replace != nil {
-			m = m.Replace
+	main := component(&part{path: info.Main.Path, version: info.Main.Version, licences: []string{ownLicence}})
+	main.Type = cdx.ComponentTypeApplication
+	var components []cdx.Component
+	for _, p := range b.parts {
+		if p.own {
+			main.Licenses = licenceChoices(append([]string{ownLicence}, p.licences...))
+		} else {
+			components = append(components, component(p))
 		}
-		parts = append(parts, component(m))
 	}
-	bom.Components = &parts
-	name := fmt.Sprintf("%s-%s-linux-%s.cdx.json", b.name, strings.ReplaceAll(b.version, "~", "-"), b.arch)
-	return create(filepath.Join(out, name), func(w io.Writer) error {
+	bom.Metadata = &cdx.Metadata{Timestamp: b.time.UTC().Format(time.RFC3339), Component: &main}
+	bom.Components = &components
+	return create(filepath.Join(out, b.fileName()+".cdx.json"), func(w io.Writer) error {
 		return cdx.NewBOMEncoder(w, cdx.BOMFileFormatJSON).SetPretty(true).Encode(bom)
 	})
 }
 
-func component(m *debug.Module) cdx.Component {
-	url := "pkg:golang/" + m.Path + "@" + strings.ReplaceAll(m.Version, "+", "%2B")
-	return cdx.Component{BOMRef: url, Type: cdx.ComponentTypeLibrary, Name: m.Path, Version: m.Version, PackageURL: url}
+func component(p *part) cdx.Component {
+	url := "pkg:golang/" + p.path + "@" + strings.ReplaceAll(p.version, "+", "%2B")
+	if len(p.only) == 1 { // a package URL has room for one subpath
+		url += "#" + p.only[0]
+	}
+	return cdx.Component{
+		BOMRef: url, Type: cdx.ComponentTypeLibrary, Name: p.path, Version: p.version, PackageURL: url,
+		Description: p.extent(), Licenses: licenceChoices(p.licences),
+	}
+}
+
+func licenceChoices(ids []string) *cdx.Licenses {
+	var choices cdx.Licenses
+	for _, id := range slices.Compact(slices.Sorted(slices.Values(ids))) {
+		choices = append(choices, cdx.LicenseChoice{License: &cdx.License{ID: id}})
+	}
+	return &choices
 }

@@ -8,7 +8,7 @@ import (
 	"io"
 	"os"
 	"path/filepath"
-	"strings"
+	"slices"
 
 	"github.com/goreleaser/nfpm/v2"
 	_ "github.com/goreleaser/nfpm/v2/deb"
@@ -16,9 +16,14 @@ import (
 	_ "github.com/goreleaser/nfpm/v2/rpm"
 )
 
+const homepage = "https://github.com/keycustodian/keycustodian"
+
 // pack writes all that is made of a build.
 func (b *build) pack(out, generated string) error {
-	err := errors.Join(b.write(out, "deb", generated), b.write(out, "rpm", generated), b.writeModules(out))
+	err := b.writeModules(out)
+	if b.system == "linux" {
+		err = errors.Join(err, b.write(out, "deb", generated), b.write(out, "rpm", generated))
+	}
 	if !b.hardware {
 		err = errors.Join(err, b.writeArchive(out, generated))
 	}
@@ -28,12 +33,14 @@ func (b *build) pack(out, generated string) error {
 // write writes a package for a package manager.
 func (b *build) write(out, format, generated string) error {
 	info := nfpm.WithDefaults(&nfpm.Info{
-		Name: b.name, Arch: b.arch, Platform: "linux", Version: b.version, VersionSchema: "none", Release: "1", MTime: b.time,
-		Section: "admin", Priority: "optional", License: "Apache-2.0",
-		Maintainer: "keycustodian <https://github.com/keycustodian/keycustodian>",
-		Homepage:   "https://github.com/keycustodian/keycustodian", DisableGlobbing: true,
+		Name: b.name, Arch: b.arch, Platform: "linux", Version: b.version, VersionSchema: "none", Release: revision, MTime: b.time,
+		Section: "admin", Priority: "optional", License: licenceOf(b.parts),
+		Maintainer: maintainer, Homepage: homepage, DisableGlobbing: true,
 		Description: "replicated cluster that keeps private keys in HSMs\nnodectl runs a node, and is the tool of its operators and clients.",
 	})
+	if b.uncompressed {
+		info.Deb.Compression = "none"
+	}
 	info.RPM.BuildHost = "localhost" // else the name of this machine
 	info.RPM.Summary = "replicated cluster that keeps private keys in HSMs"
 	if err := b.relations(info, format); err != nil {
@@ -44,7 +51,7 @@ func (b *build) write(out, format, generated string) error {
 		return err
 	}
 	defer os.RemoveAll(stage)
-	all, err := b.contents(generated, false)
+	all, err := b.contents(generated, format)
 	if err != nil {
 		return err
 	}
@@ -53,12 +60,18 @@ func (b *build) write(out, format, generated string) error {
 		if err := os.WriteFile(source, f.content, 0o600); err != nil {
 			return err
 		}
-		info.Contents = append(info.Contents, &files.Content{Source: source, Destination: "/usr/" + f.path,
+		kind := files.TypeFile
+		if format == "rpm" && slices.Contains([]string{b.doc("LICENSE"), b.doc("NOTICE"), b.doc(noticesFile)}, f.path) {
+			kind = files.TypeRPMLicense
+		}
+		info.Contents = append(info.Contents, &files.Content{Source: source, Destination: "/usr/" + f.path, Type: kind,
 			FileInfo: &files.ContentFileInfo{Owner: "root", Group: "root", Mode: f.mode, MTime: b.time}})
 	}
 	info.Contents = append(info.Contents, &files.Content{Destination: "/etc/keycustodian", Type: files.TypeDir,
 		FileInfo: &files.ContentFileInfo{Owner: "root", Group: "root", Mode: 0o755, MTime: b.time}})
-	info.Scripts = nfpm.Scripts{PostInstall: "scripts/postinst.sh", PreRemove: "scripts/prerm.sh", PostRemove: "scripts/postrm.sh"}
+	if err := addScripts(info, format, stage); err != nil {
+		return err
+	}
 	if err := nfpm.PrepareForPackager(info, format); err != nil {
 		return err
 	}
@@ -106,13 +119,17 @@ func (b *build) relations(info *nfpm.Info, format string) error {
 
 // writeArchive writes an archive whose folder has the layout of /usr/local.
 func (b *build) writeArchive(out, generated string) error {
-	all, err := b.contents(generated, true)
+	all, err := b.contents(generated, "tar")
 	if err != nil {
 		return err
 	}
-	name := fmt.Sprintf("%s-%s-linux-%s", b.name, strings.ReplaceAll(b.version, "~", "-"), b.arch)
+	name := b.fileName()
 	return create(filepath.Join(out, name+".tar.gz"), func(w io.Writer) error {
-		packed := gzip.NewWriter(w)
+		level := gzip.DefaultCompression
+		if b.uncompressed {
+			level = gzip.NoCompression
+		}
+		packed, _ := gzip.NewWriterLevel(w, level) // it refuses only unknown levels
 		archive := tar.NewWriter(packed)
 		for _, f := range all {
 			header := &tar.Header{

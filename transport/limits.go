@@ -32,6 +32,9 @@ const (
 
 	// handshakeTimeout is how long a caller may take for its handshake.
 	handshakeTimeout = 2 * time.Second
+	// apiHandshakeTimeout is that time for a caller of the API that has begun: a person may have to
+	// touch its key. In a full pool it loses its place like any other.
+	apiHandshakeTimeout = 90 * time.Second
 	// dialTimeout bounds dial and handshake together where the caller's
 	// context allows more.
 	dialTimeout = 5 * time.Second

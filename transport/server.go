@@ -11,6 +11,8 @@ import (
 	"sync"
 	"sync/atomic"
 	"time"
+
+	"github.com/keycustodian/keycustodian/internal/accept"
 )
 
 // Config says who a server is and where. Identity, Listen and Directory are
@@ -225,22 +227,30 @@ func (s *Server) Close() error {
 	return errors.Join(errs...)
 }
 
+// untilClosed says net.ErrClosed once the server is closed: a program's listener may have its own error for that.
+type untilClosed struct {
+	net.Listener
+	server *Server
+}
+
+func (l untilClosed) Accept() (net.Conn, error) {
+	conn, err := l.Listener.Accept()
+	if err != nil && l.server.ctx.Err() != nil {
+		return nil, net.ErrClosed
+	}
+	return conn, err
+}
+
 // accept never waits for a caller: each handshake has its own goroutine.
 func (s *Server) accept(l net.Listener, settings *tls.Config) {
+	l = accept.Retrying(untilClosed{l, s}, s.config.Logger)
 	for {
 		raw, err := l.Accept()
 		if err != nil {
-			if s.ctx.Err() != nil || errors.Is(err, net.ErrClosed) {
-				return
+			if !errors.Is(err, net.ErrClosed) {
+				s.config.Logger.Error("no more connections are accepted", "error", err)
 			}
-			// Most likely there are no file descriptors left: wait until some are free again.
-			s.config.Logger.Warn("accept failed", "error", err)
-			select {
-			case <-time.After(50 * time.Millisecond):
-			case <-s.ctx.Done():
-				return
-			}
-			continue
+			return
 		}
 		conn, ok := s.tracker.add(raw)
 		if !ok {
@@ -260,9 +270,13 @@ func (s *Server) handshake(conn *tracked, settings *tls.Config, h *handshake) {
 	defer cancel()
 	timeout := time.AfterFunc(s.stretch(handshakeTimeout), cancel)
 	defer timeout.Stop()
-	conn.begun = func() error {
+	conn.begun = func(api bool) error {
 		timeout.Stop()
-		defer timeout.Reset(s.stretch(handshakeTimeout))
+		limit := s.stretch(handshakeTimeout)
+		if api {
+			limit = apiHandshakeTimeout
+		}
+		defer timeout.Reset(limit)
 		return h.begin(ctx)
 	}
 	secured := tls.Server(conn, settings)

@@ -40,10 +40,10 @@ func (s *Server) serverTLS(peers, api bool) *tls.Config {
 	forAPI.GetCertificate = s.apiCertificate
 
 	base.GetConfigForClient = func(hello *tls.ClientHelloInfo) (*tls.Config, error) {
-		if err := hello.Conn.(*tracked).begun(); err != nil {
+		wantsPeer := slices.ContainsFunc(hello.SupportedProtos, func(p string) bool { return strings.HasPrefix(p, "kc-") })
+		if err := hello.Conn.(*tracked).begun(!wantsPeer); err != nil {
 			return nil, err
 		}
-		wantsPeer := slices.ContainsFunc(hello.SupportedProtos, func(p string) bool { return strings.HasPrefix(p, "kc-") })
 		switch {
 		case wantsPeer && peers:
 			return forPeers, nil

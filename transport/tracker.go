@@ -41,7 +41,7 @@ type tracked struct {
 	tracker *tracker
 	owner   Fingerprint // valid where class is not unknown
 	class   class
-	begun   func() error          // called by the handshake, once the client has begun it
+	begun   func(api bool) error  // called by the handshake, once the client has begun it
 	place   atomic.Pointer[place] // in the pool that it is in, or nil
 	once    sync.Once
 	err     error

@@ -99,15 +99,9 @@ func (a *apiserver) read(stored []byte, wantStale bool) {
 // under reports whether this version of the key encrypted the seed of a stored secret.
 func under(stored []byte, keyID string) bool { return bytes.Contains(stored, []byte(keyID)) }
 
-// kube-apiserver writes and reads a secret, the key is rotated, kube-apiserver restarts, and
-// the cluster goes away.
-func TestAPIServer(t *testing.T) {
-	cluster := nodetest.Start(t, 1)
-	custodian := agent.FromClient(cluster.Client())
-	if _, err := custodian.CreateKey(t.Context(), api.KeyCreateRequest{Name: "k8s/etcd", Type: "aes-256"}); err != nil {
-		t.Fatal(err)
-	}
-	folder := t.TempDir()
+// serve starts the plugin, and writes the configuration of kube-apiserver.
+func serve(t *testing.T, custodian agent.Custodian, folder string) (stop func() error) {
+	t.Helper()
 	if err := os.WriteFile(filepath.Join(folder, "encryption.yaml"), fmt.Appendf(nil, configuration, folder), 0o600); err != nil {
 		t.Fatal(err)
 	}
@@ -121,6 +115,20 @@ func TestAPIServer(t *testing.T) {
 	}
 	go plugin.Serve(l)
 	t.Cleanup(func() { plugin.Close() })
+	return plugin.Close
+}
+
+// kube-apiserver writes and reads a secret, the key is rotated, kube-apiserver restarts, and
+// the cluster goes away.
+func TestAPIServer(t *testing.T) {
+	t.Parallel()
+	cluster := nodetest.Start(t, 1)
+	custodian := agent.FromClient(cluster.Client())
+	if _, err := custodian.CreateKey(t.Context(), api.KeyCreateRequest{Name: "k8s/etcd", Type: "aes-256"}); err != nil {
+		t.Fatal(err)
+	}
+	folder := t.TempDir()
+	serve(t, custodian, folder)
 
 	a := start(t, folder)
 	a.waitHealth("")
@@ -153,4 +161,54 @@ func TestAPIServer(t *testing.T) {
 	a.waitHealth("got unexpected healthz status: ")
 	a.read(first, true)
 	a.read(a.write(), false)
+}
+
+// With the manual's configuration, a balancer can leave the plugin's check out by this name.
+const checkName = "kms-providers"
+
+// The manual's procedures keep a secret readable: the first setup, a restore that has lost the key,
+// and a version that is disabled before the secrets were written again.
+func TestProcedures(t *testing.T) {
+	t.Parallel()
+	must := func(_ api.Key, err error) {
+		t.Helper()
+		if err != nil {
+			t.Fatal(err)
+		}
+	}
+	ctx, folder, key := t.Context(), t.TempDir(), api.KeyCreateRequest{Name: "k8s/etcd", Type: "aes-256"}
+	custodian := agent.FromClient(nodetest.Start(t, 1).Client())
+	must(custodian.CreateKey(ctx, key))
+	stop := serve(t, custodian, folder)
+	a := start(t, folder)
+	a.waitHealth("")
+	if a.health.Name() != checkName {
+		t.Errorf("the check is called %s", a.health.Name())
+	}
+	a.read([]byte("password"), true) // from before the setup
+	lost := a.write()
+
+	stop()
+	custodian = agent.FromClient(nodetest.Start(t, 1).Client()) // as after a restore from before the key was made
+	serve(t, custodian, folder)
+	a.waitHealth("do not restart kube-apiserver")
+	must(custodian.CreateKey(ctx, key))
+	must(custodian.RotateKey(ctx, key.Name))
+	a.waitHealth("")
+	a.read(lost, true)
+	saved := a.write()
+
+	must(custodian.RotateKey(ctx, key.Name))
+	must(custodian.(agent.Manager).DisableKey(ctx, "k8s/etcd@2"))
+	a.read(saved, false) // the cache hides the mistake
+	a.stop()
+	a = start(t, folder)
+	a.waitHealth("")
+	for want, stored := range map[string][]byte{"restored from an older backup": lost, "nodectl key enable": saved} {
+		if _, _, err := a.secrets.TransformFromStorage(ctx, stored, value.DefaultContext("a")); !strings.Contains(fmt.Sprint(err), want) {
+			t.Errorf("after a restart: %v, want %q", err, want)
+		}
+	}
+	must(custodian.(agent.Manager).EnableKey(ctx, "k8s/etcd@2"))
+	a.read(saved, true)
 }

@@ -48,7 +48,7 @@ func connect(ctx context.Context, ask passphrase) (*client.Client, error) {
 	}
 	key, err := readKey(ctx, setting("NODECTL_KEY", "key.pem"), ask)
 	if errors.Is(err, fs.ErrNotExist) {
-		return nil, fmt.Errorf("%w: NODECTL_KEY names the client's key, which nodectl operator new makes%s", err, wholePath)
+		return nil, fmt.Errorf("%w: NODECTL_KEY names the client's key, which nodectl client new makes%s", err, wholePath)
 	}
 	if err != nil {
 		return nil, err
@@ -60,8 +60,11 @@ func connect(ctx context.Context, ask passphrase) (*client.Client, error) {
 	return client.New(config)
 }
 
-// readKey reads the client's private key, which may be encrypted under a passphrase.
+// readKey reads the client's private key, which may be encrypted under a passphrase, or finds it in ssh-agent.
 func readKey(ctx context.Context, path string, ask passphrase) (crypto.Signer, error) {
+	if callerkey.NamesAgent(path) {
+		return keyInAgent(ctx, path, nil)
+	}
 	file, err := os.Open(path)
 	if err != nil {
 		return nil, err
@@ -70,6 +73,9 @@ func readKey(ctx context.Context, path string, ask passphrase) (crypto.Signer, e
 	content, err := io.ReadAll(io.LimitReader(file, callerkey.MaxSize))
 	if err != nil {
 		return nil, err
+	}
+	if callerkey.IsPublic(content) {
+		return keyInAgent(ctx, path, content)
 	}
 	if info, err := file.Stat(); err == nil && info.Mode().Perm()&0o007 != 0 && !callerkey.IsLocked(content) {
 		secret.Wipe(content)
@@ -85,6 +91,26 @@ func readKey(ctx context.Context, path string, ask passphrase) (crypto.Signer, e
 		return nil, fmt.Errorf("%s: %w", path, err)
 	}
 	return key, nil
+}
+
+func keyInAgent(ctx context.Context, name string, public []byte) (crypto.Signer, error) {
+	key, err := callerkey.InAgent(ctx, name, public, client.SSHAgentConfig{Socket: os.Getenv("SSH_AUTH_SOCK"), Waiting: sayTouch})
+	var failed *client.SSHAgentError
+	if errors.As(err, &failed) {
+		err = fmt.Errorf("%w: %s", err, failed.Hint)
+	}
+	if err != nil {
+		return nil, err
+	}
+	return key, nil
+}
+
+// sayTouch writes to the terminal, if there is one: age does not show the stderr of a plugin.
+func sayTouch() {
+	if terminal, err := os.OpenFile("/dev/tty", os.O_WRONLY, 0); err == nil {
+		defer terminal.Close()
+		fmt.Fprintln(terminal, "waiting for ssh-agent: touch your key, or confirm its use")
+	}
 }
 
 func passphrasesFrom(ctx context.Context, where string) ([]string, error) {

@@ -37,7 +37,11 @@ func TestMain(m *testing.M) {
 // and cluster.json. It puts the plugin into the PATH.
 func setUp(t *testing.T) (folder string) {
 	t.Helper()
-	cluster := nodetest.Start(t, 1)
+	return setUpIn(t, nodetest.Start(t, 1))
+}
+
+func setUpIn(t *testing.T, cluster *nodetest.Cluster) (folder string) {
+	t.Helper()
 	remote := cluster.Client()
 	spec := api.KeyCreateRequest{Name: "files/backup", Type: "ecdsa-p256", Usage: []api.Verb{api.VerbDerive}}
 	if _, err := remote.CreateKey(t.Context(), spec); err != nil {
@@ -159,6 +163,9 @@ func TestErrors(t *testing.T) {
 	}
 	if _, err := run(t, "", "age-plugin-keycustodian"); err == nil || !strings.Contains(err.Error(), "age-plugin-keycustodian KEY prints") {
 		t.Errorf("without a key: %v", err)
+	}
+	if out, err := run(t, "", "age-plugin-keycustodian", "files/backup@1"); out != "" || err == nil || !strings.Contains(err.Error(), "without a version") {
+		t.Errorf("a version: %q, %v", out, err)
 	}
 	t.Setenv("NODECTL_KEY", filepath.Join(folder, "none.pem"))
 	if _, err := run(t, "", "age-plugin-keycustodian", "files/backup"); err == nil || !strings.Contains(err.Error(), "NODECTL_KEY names the client's key") {

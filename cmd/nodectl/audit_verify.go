@@ -13,6 +13,7 @@ import (
 
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/cli"
 	"github.com/keycustodian/keycustodian/internal/auditlog"
+	"github.com/keycustodian/keycustodian/internal/words"
 	"github.com/keycustodian/keycustodian/node/api"
 )
 
@@ -67,10 +68,10 @@ an earlier check printed.`,
 func showVerified(a *cli.App, report auditlog.Report) error {
 	if len(report.Chains) == 0 && report.ProblemCount == 0 {
 		return cli.Hint("each record must be in one line, and not inside a JSON string: jq -c makes such lines, and so does journalctl -o cat",
-			fmt.Errorf("no audit record is in the %d lines of these files", report.OtherLines))
+			fmt.Errorf("no audit record is in the %s of these files", words.Count(report.OtherLines, "line")))
 	}
 	err := a.Show(report, func(w io.Writer) {
-		cli.Row(w, "CHAIN", "OF", "STARTED", "RECORDS", "ANCHORED", "HEAD")
+		cli.Head(w, "CHAIN", "OF", "STARTED", "RECORDS", "ANCHORED", "HEAD")
 		for _, c := range report.Chains {
 			of, started, anchored := cli.Short(c.Cluster), "", "no"
 			if c.Kind == auditlog.KindUse {
@@ -84,11 +85,15 @@ func showVerified(a *cli.App, report auditlog.Report) error {
 		for _, text := range report.Problems {
 			fmt.Fprintln(w, "problem:", api.OneLine(text))
 		}
+		if more := report.ProblemCount - len(report.Problems); more > 0 {
+			fmt.Fprintf(w, "not listed: %s; verify fewer files at a time to see them\n", words.Count(more, "more problem"))
+		}
 		for _, text := range report.Notes {
 			fmt.Fprintln(w, "note:", api.OneLine(text))
 		}
 		if report.ProblemCount == 0 {
-			fmt.Fprintf(w, "ok: no gap and no changed record (ignored: %d duplicates, %d other lines)\n", report.Duplicates, report.OtherLines)
+			fmt.Fprintf(w, "ok: no gap and no changed record (ignored: %s, %s)\n",
+				words.Count(report.Duplicates, "duplicate"), words.Count(report.OtherLines, "other line"))
 		}
 	})
 	if err != nil || report.ProblemCount == 0 {

@@ -17,6 +17,7 @@ import (
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/cli"
 	"github.com/keycustodian/keycustodian/fsm"
 	"github.com/keycustodian/keycustodian/internal/secret"
+	"github.com/keycustodian/keycustodian/internal/words"
 	"github.com/keycustodian/keycustodian/node/api"
 )
 
@@ -220,7 +221,8 @@ func showBackup(a *cli.App, b *fsm.Backup, checks ceremonycmd.BackupChecks) erro
 			}
 		}
 		if shown.Epoch > 0 {
-			cli.Row(w, "DKEK", fmt.Sprintf("epoch %d, any %d of %d holders, KCV %s", shown.Epoch, shown.Threshold, len(shown.Holders), shown.KCV))
+			cli.Row(w, "DKEK", fmt.Sprintf("epoch %d, any %d of %s, KCV %s",
+				shown.Epoch, shown.Threshold, words.Count(len(shown.Holders), "holder"), shown.KCV))
 		} else {
 			cli.Row(w, "DKEK", "none")
 		}

@@ -33,8 +33,6 @@ before they begin end on the next day. nodectl client list shows the limits.`,
   nodectl client limit ci --prefix "" --hours 08:00-18:00 --days mon-fri --zone Europe/Berlin`,
 		Args: cobra.RangeArgs(1, 2),
 		RunE: func(c *cobra.Command, args []string) error {
-			ctx, cancel := a.Context(c)
-			defer cancel()
 			var limit api.Limit
 			var err error
 			if limit.Keys, err = limitedKeys(c, args, prefix); err != nil {
@@ -49,12 +47,7 @@ before they begin end on the next day. nodectl client list shows the limits.`,
 			if limit.Hours, err = parseHours(hours, days, zone); err != nil {
 				return err
 			}
-			var client api.Client
-			if err := a.Ask(ctx, api.ClientLimit, api.ClientLimitRequest{Client: args[0], Limit: limit}, &client); err != nil {
-				return err
-			}
-			warnOfNoEffect(ctx, a, limit)
-			return a.Show(client, func(w io.Writer) { showLimits(w, client) })
+			return a.InSession(c, func(ctx context.Context, s *cli.Session) error { return setLimit(ctx, s, args[0], limit) })
 		},
 	}
 	c.Flags().StringVar(&prefix, "prefix", "", "`PREFIX` of key names, instead of KEY; \"\" is every key")
@@ -63,6 +56,50 @@ before they begin end on the next day. nodectl client list shows the limits.`,
 	c.Flags().StringVar(&days, "days", "", "`DAYS` on which the hours begin, as mon-fri or sat,sun; else every day")
 	c.Flags().StringVar(&zone, "zone", "", "time `ZONE` of the hours and days, as Europe/Berlin or UTC")
 	return c
+}
+
+func setLimit(ctx context.Context, s *cli.Session, name string, limit api.Limit) error {
+	before := limitsOf(ctx, s, name)
+	var client api.Client
+	if err := s.Call(ctx, api.ClientLimit, api.ClientLimitRequest{Client: name, Limit: limit}, &client); err != nil {
+		return err
+	}
+	for _, l := range before {
+		if l.Keys == limit.Keys {
+			s.App.Say("this replaces its limit on %s, which was: %s", l.Keys, limitText(l))
+		}
+	}
+	warnOfNoEffect(ctx, s, limit)
+	return s.App.Show(client, func(w io.Writer) { showLimits(w, client) })
+}
+
+// limitsOf returns a client's limits. It returns none if the list fails, which must not prevent a removal.
+func limitsOf(ctx context.Context, s *cli.Session, client string) []api.Limit {
+	var list api.Clients
+	if _, err := s.Do(ctx, api.ClientList, nil, &list); err != nil {
+		return nil
+	}
+	for _, c := range list.Clients {
+		if c.Name == client || c.Fingerprint == client {
+			return c.Limits
+		}
+	}
+	return nil
+}
+
+func limitText(l api.Limit) string {
+	var parts []string
+	if l.Count > 0 {
+		parts = append(parts, rateText(l))
+	}
+	if l.Hours != nil {
+		parts = append(parts, l.Hours.String())
+	}
+	return strings.Join(parts, " and ")
+}
+
+func rateText(l api.Limit) string {
+	return fmt.Sprintf("%d/%s", l.Count, api.FormatSeconds(l.PerSeconds))
 }
 
 func clientUnlimit(a *cli.App) *cobra.Command {
@@ -104,13 +141,13 @@ func limitedKeys(c *cobra.Command, args []string, prefix string) (string, error)
 }
 
 // warnOfNoEffect tells of a limit on a name that may be mistyped, and of a rate that counts nothing.
-func warnOfNoEffect(ctx context.Context, a *cli.App, limit api.Limit) {
-	keys := limit.Keys
+func warnOfNoEffect(ctx context.Context, s *cli.Session, limit api.Limit) {
+	a, keys := s.App, limit.Keys
 	if strings.HasSuffix(keys, "*") {
 		return
 	}
 	var key api.Key
-	err := a.Ask(ctx, api.KeyShow, api.KeyQuery{Key: keys}, &key)
+	err := s.Call(ctx, api.KeyShow, api.KeyQuery{Key: keys}, &key)
 	if key.Rule != nil && limit.Count > 0 {
 		a.Say("warning: key %s needs approvals, and a rate does not count approved uses", keys)
 	}
@@ -199,12 +236,12 @@ func showLimits(w io.Writer, clients ...api.Client) {
 	if !slices.ContainsFunc(clients, hasLimits) {
 		return
 	}
-	cli.Row(w, "CLIENT", "KEYS", "RATE", "USED", "HOURS")
+	cli.Head(w, "CLIENT", "KEYS", "RATE", "USED", "HOURS")
 	for _, c := range clients {
 		for _, l := range c.Limits {
 			rate, used, hours := "", "", ""
 			if l.Count > 0 {
-				rate, used = fmt.Sprintf("%d/%s", l.Count, api.FormatSeconds(l.PerSeconds)), fmt.Sprint(l.Used)
+				rate, used = rateText(l), fmt.Sprint(l.Used)
 			}
 			if l.Hours != nil {
 				hours = l.Hours.String()

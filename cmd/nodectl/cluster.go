@@ -19,6 +19,7 @@ import (
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/diagnose"
 	"github.com/keycustodian/keycustodian/dkek"
 	"github.com/keycustodian/keycustodian/fsm"
+	"github.com/keycustodian/keycustodian/internal/words"
 	"github.com/keycustodian/keycustodian/node/api"
 	"github.com/keycustodian/keycustodian/node/client"
 )
@@ -26,12 +27,14 @@ import (
 func clusterCommand(a *cli.App) *cobra.Command {
 	return cli.Noun("cluster", "the cluster and its members", clusterInit(a), clusterToken(a), clusterJoin(a),
 		clusterMembers(a), clusterRemove(a), clusterLeave(a), clusterRotateKey(a), clusterReconnect(a), clusterStatus(a),
-		diagnose.ClusterDiagnose(a), clusterRefresh(a), clusterBackup(a), clusterRestore(a), clusterRecover(a), clusterGoOn(a))
+		diagnose.ClusterDiagnose(a), clusterRefresh(a), clusterAccept(a),
+		clusterBackup(a), clusterRestore(a), clusterRecover(a), clusterGoOn(a))
 }
 
 func clusterInit(a *cli.App) *cobra.Command {
 	var operators []string
 	var approvals int
+	var dualControl bool
 	var name, out string
 	c := &cobra.Command{
 		Use: "init --operator FILE.pub", Short: "make a cluster of one node, over that node's socket",
@@ -47,7 +50,7 @@ and the operator set, but no secret. Operators and clients need a copy of it.`,
 			if len(operators) == 0 {
 				return cli.Usage("cluster init wants --operator FILE.pub: somebody must approve")
 			}
-			request := api.InitRequest{Name: name, Approvals: max(approvals, 1)}
+			request := api.InitRequest{Name: name, Approvals: max(approvals, 1), DualControl: dualControl}
 			if err := cli.CheckName(name); err != nil {
 				return err
 			}
@@ -65,11 +68,15 @@ and the operator set, but no secret. Operators and clients need a copy of it.`,
 			if _, err := os.Lstat(out); !errors.Is(err, fs.ErrNotExist) {
 				return cli.Hint("name another file with --out, or move it away", fmt.Errorf("%s is there already: it belongs to a cluster", out))
 			}
+			if dualControl {
+				ceremonycmd.WarnOfOneApproval(a, request.Approvals)
+			}
 			return beginCluster(ctx, a, request, out)
 		},
 	}
 	c.Flags().StringArrayVar(&operators, "operator", nil, "`FILE.pub` of an operator; again for more")
 	c.Flags().IntVar(&approvals, "approvals", 1, "how `MANY` operators must approve a ceremony")
+	c.Flags().BoolVar(&dualControl, "dual-control", false, "let as many operators approve what gives rights or destroys: see operator policy")
 	c.Flags().StringVar(&name, "name", "keycustodian", "`NAME` of the cluster")
 	c.Flags().StringVar(&out, "out", "", "`FILE` of the cluster file; else the one of --cluster")
 	return c
@@ -192,7 +199,8 @@ func clusterMembers(a *cli.App) *cobra.Command {
 }
 
 func showMembers(w io.Writer, members []api.Member) {
-	cli.Row(w, "NAME", "ID", "ADDRESS", "SUFFRAGE", "STATE", "REACHABLE", "FINGERPRINT")
+	cli.Head(w, "NAME", cli.Column{Name: "ID", ID: true, Optional: 1}, "ADDRESS", cli.Column{Name: "SUFFRAGE", Plain: "ROLE"}, "STATE",
+		"REACHABLE", cli.Column{Name: "FINGERPRINT", ID: true, Optional: 2})
 	for _, m := range members {
 		suffrage := m.Suffrage
 		if m.Leader {
@@ -209,6 +217,9 @@ func clusterRemove(a *cli.App) *cobra.Command {
 share is worthless after the next reshare. Refused where fewer holders than the
 threshold would remain. A member that answers is also not removed where the others
 that answer would be no majority of the voters, or too few with a readable share.
+
+Its device still has the DKEK, and no reshare changes that. The status warns of it
+until nodectl device retire says that it was wiped, or is lost.
 
 Afterwards every other operator runs nodectl cluster refresh. Until then their
 cluster files have the member, and they can approve nothing.
@@ -230,7 +241,9 @@ node-1 a second time must not remove node-10.`,
 					return err
 				}
 				dropped(ctx, s)
-				return a.Done(ack, "removed %s; if nodectl dkek status still names it as a holder, nodectl dkek reshare makes its share worthless", m.Name)
+				sayRemoved(ctx, s, m)
+				return a.Done(ack, "removed %s; if nodectl dkek status still names it as a holder, nodectl dkek reshare makes its share worthless, "+
+					"but not its device. The other operators run nodectl cluster refresh before they approve anything", m.Name)
 			})
 		},
 	}
@@ -309,6 +322,7 @@ whole name, or at least 4 characters of its ID.`,
 			if left != nil && slices.Contains(s.Members(), m) {
 				return left
 			}
+			sayRemoved(ctx, s, m)
 			return a.Done(ack, "%s has left", m.Name)
 		},
 	}
@@ -366,6 +380,7 @@ by your own cluster remove and cluster leave.`,
 			for _, text := range gone {
 				a.Say("gone from the cluster file: %s", text)
 			}
+			a.SayNew(a.NewMembers(s.File))
 			return a.Show(s.File.Cluster, func(w io.Writer) {
 				for _, m := range s.File.Cluster.Members {
 					cli.Row(w, m.Name, m.ID, m.Address, m.Fingerprint)
@@ -389,7 +404,7 @@ used. The operator set in the token is the one that you have pinned.`,
 			ctx, cancel := a.Context(c)
 			defer cancel()
 			if expires < time.Minute || expires > fsm.MaxTokenTime {
-				return cli.Usage("--expires is between 1m and %v", fsm.MaxTokenTime)
+				return cli.Usage("--expires is between 1 minute and %s", words.Duration(fsm.MaxTokenTime))
 			}
 			if name != "" {
 				if err := cli.CheckName(name); err != nil {
@@ -403,5 +418,5 @@ used. The operator set in the token is the one that you have pinned.`,
 	c.Flags().StringVar(&name, "name", "", "`NAME` for the list of tokens")
 	c.Flags().StringVar(&via, "via", "", "`NODE` that lets the new node join; else the first in the cluster file that answers")
 	c.AddCommand(tokenList(a), tokenRemove(a))
-	return c
+	return ceremonycmd.Guarded(a, c)
 }

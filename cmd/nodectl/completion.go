@@ -84,11 +84,12 @@ func flagCompleters() map[string]completer {
 	return map[string]completer{
 		"node": nodeNames, "at": nodeNames, "holder": nodeNames, "via": nodeNames, "replaces": nodeNames,
 		"type": fixed(keycmd.TypeNames()...), "hash": fixed(api.SHA256, api.SHA384, api.SHA512, api.SHA1, api.MD5),
+		"add-verbs": verbs, "remove-verbs": verbs, "deletion": keysOrVersions,
 		"client": clientFingerprints, "label": labels,
 		"role": fixed(string(api.User), string(api.Auditor)), "verbs": verbs, "usage": verbs,
 		"source": sources, "new-source": sources, "present": sources, "new": sources, "seal-source": sources,
 		"passphrase": fixed("prompt"), "operator": publicFiles, "public": publicFiles, "peer": publicFiles,
-		"output": fixed("text", "json"), "log-level": fixed("debug", "info", "warn", "error"), "log-format": fixed("text", "json"),
+		"output": fixed("text", "wide", "json"), "log-level": fixed("debug", "info", "warn", "error"), "log-format": fixed("text", "json"),
 	}
 }
 

@@ -17,13 +17,14 @@ import (
 	"github.com/keycustodian/keycustodian/fsm"
 	"github.com/keycustodian/keycustodian/hsm"
 	"github.com/keycustodian/keycustodian/internal/devicekind"
+	"github.com/keycustodian/keycustodian/internal/words"
 	"github.com/keycustodian/keycustodian/node/api"
 )
 
 func deviceCommand(a *cli.App, machine *localdevice.Surroundings) *cobra.Command {
 	here := localdevice.SurroundingsOf(a, machine)
-	return cli.Noun("device", "the nodes' HSMs", deviceList(a, here), deviceInfo(a), deviceSpeed(a), deviceReplace(a), deviceWipe(a),
-		deviceReseal(a), localdevice.DevicePIN(a), deviceEnter(a), deviceAside(a),
+	return cli.Noun("device", "the nodes' HSMs", deviceList(a, here), deviceInfo(a), deviceSpeed(a), deviceReplace(a), ceremonycmd.Guarded(a, deviceWipe(a)),
+		deviceRetire(a), deviceReseal(a), localdevice.DevicePIN(a), deviceEnter(a), deviceAside(a),
 		localdevice.DeviceInit(a), deviceMechanisms(a), deviceObjects(a), localdevice.DeviceEnroll(a),
 		localdevice.DeviceDoctor(a, here), localdevice.DeviceEmulate(a))
 }
@@ -35,12 +36,13 @@ func deviceList(a *cli.App, machine localdevice.Surroundings) *cobra.Command {
 		Use: "list", Short: "list the devices as their nodes last reported", Args: cobra.NoArgs,
 		Long: `Lists the devices by their nodes' names. KEYS is how many of all key versions a
 device holds. FAILED is how many could not be loaded or proven yet; the node tries
-them again. RATE is how many uses of keys it does a second, WAITING how many wait
-for it, UNDER-WAY how many it does now, AT-ONCE how many it does at a time, and
+them again. USES/S is how many uses of keys it does a second, WAITING how many wait
+for it, RUNNING how many it does now, PARALLEL how many it can do at a time, and
 CAPACITY how many a second it can do, of the kinds that it did lately. STATE is
 "no answer" if the node does not answer; its keys are then as it last reported.
 DKEK says who had the whole DKEK in memory: the host of a software device always
 has it, other hosts only where they put it together. docs/threats.md says when.
+In a pipe, USES/S, RUNNING and PARALLEL are headed RATE, UNDER-WAY and AT-ONCE.
 
 With --local it lists the card readers of this machine instead, and the cards in
 them. The serial of a SmartCard-HSM is the one in its smartcard-hsm: URI. A card
@@ -72,7 +74,16 @@ that cannot be a member's device; device info tests the others.`,
 }
 
 func showDevices(w io.Writer, devices []api.Device) {
-	cli.Row(w, "NODE", "KIND", "SERIAL", "STATE", "KCV", "KEYS", "FAILED", "SLOTS", "DKEK", "RATE", "WAITING", "UNDER-WAY", "AT-ONCE", "CAPACITY", "WEAKNESS")
+	failedRank := 11
+	if slices.ContainsFunc(devices, func(d api.Device) bool { return d.Restored != nil && d.Restored.Failed > 0 }) {
+		failedRank = 0 // a failure is never left out
+	}
+	cli.Head(w, "NODE", cli.Column{Name: "KIND", Optional: 1}, cli.Column{Name: "SERIAL", Optional: 2}, "STATE",
+		cli.Column{Name: "KCV", Optional: 3}, "KEYS", cli.Column{Name: "FAILED", Optional: failedRank},
+		cli.Column{Name: "SLOTS", Optional: 7}, cli.Column{Name: "DKEK", Optional: 6},
+		cli.Column{Name: "RATE", Plain: "USES/S", Optional: 4}, cli.Column{Name: "WAITING", Optional: 5},
+		cli.Column{Name: "UNDER-WAY", Plain: "RUNNING", Optional: 9}, cli.Column{Name: "AT-ONCE", Plain: "PARALLEL", Optional: 10},
+		cli.Column{Name: "CAPACITY", Optional: 8}, "WEAKNESS")
 	for _, d := range devices {
 		failed := ""
 		if d.Restored != nil {
@@ -169,13 +180,13 @@ func showDetails(w io.Writer, d api.DeviceDetails) {
 	if d.FreeSlots < 0 {
 		free = "it cannot tell how many are free"
 	}
-	cli.Row(w, "keys", fmt.Sprintf("%s, in %d slots, %s", keysOf(d.Device), d.Slots, free))
+	cli.Row(w, "keys", fmt.Sprintf("%s, in %s, %s", keysOf(d.Device), words.Count(d.Slots, "slot"), free))
 	if d.Restored != nil {
 		cli.Row(w, "restored", fmt.Sprintf("%d proven since the start, %d failed so far", d.Restored.Done, d.Restored.Failed))
 	}
 	if d.Restored != nil && d.Restored.Unable > 0 {
 		cli.Row(w, "elsewhere",
-			fmt.Sprintf("it cannot hold %d keys because of their type or the way they are wrapped: other nodes' devices are used for them", d.Restored.Unable))
+			"it cannot hold "+words.Count(d.Restored.Unable, "key")+" because of the type or the kind of wrapping: other nodes' devices are used instead")
 	}
 	if d.Restored != nil && d.Restored.Full {
 		cli.Row(w, "full", "to load another key when it is used, the node removes the one that is used least")
@@ -245,7 +256,9 @@ waits for both.`,
 					return err
 				}
 				request.Replaces, replaced = r.ID, &r
+				a.Say("the device of %s still has the DKEK, which no reshare changes: wipe or destroy it", r.Name)
 			}
+			sayFormer(ctx, s, m)
 			return ceremonycmd.RunCeremony(a, c, api.DeviceReplace, request, f, wantTarget(m, replaced))
 		},
 	}
@@ -319,10 +332,12 @@ again before device replace.`,
 				if err != nil {
 					return err
 				}
-				what := fmt.Sprintf("device %s %s of node %s is erased, with its DKEK and %d key versions: "+
-					"those that no other device holds cannot be used until device replace has filled it again", d.Kind, d.Serial, d.Name, d.Keys)
+				what := fmt.Sprintf("device %s %s of node %s is erased, with its DKEK and %s: "+
+					"those that no other device holds cannot be used until device replace has filled it again",
+					d.Kind, d.Serial, d.Name, words.Count(d.Keys, "key version"))
 				if n := len(d.Copies); n > 0 {
-					what += fmt.Sprintf("; %d objects that other programs made are erased too, and do not come back", n)
+					what += "; " + words.Count(n, "object that another program made is erased too, and does not come back",
+						"objects that other programs made are erased too, and do not come back")
 				}
 				if err := a.Confirm(ctx, what); err != nil {
 					return err

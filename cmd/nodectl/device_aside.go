@@ -10,8 +10,8 @@ import (
 
 	"github.com/spf13/cobra"
 
+	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/ceremonycmd"
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/cli"
-	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/keycmd"
 	"github.com/keycustodian/keycustodian/fsm"
 	"github.com/keycustodian/keycustodian/hsm"
 	"github.com/keycustodian/keycustodian/node/api"
@@ -52,7 +52,7 @@ func deviceAside(a *cli.App) *cobra.Command {
 		} else {
 			c.Flags().BoolVar(&a.Yes, "yes", false, "do not ask")
 		}
-		return c
+		return ceremonycmd.Guarded(a, c)
 	}
 	c := deviceAsideList(a)
 	c.AddCommand(
@@ -73,7 +73,7 @@ clients. Adopting the same version at another node deletes the copy there.`, " -
 // adopt makes an object a key, and says what became of both. name may be empty.
 func adopt(ctx context.Context, a *cli.App, node string, slot uint32, name string, deletes bool) error {
 	if name != "" {
-		if err := keycmd.CheckKey(name); err != nil {
+		if err := cli.CheckKey(name); err != nil {
 			return err
 		}
 	}
@@ -86,7 +86,7 @@ func adopt(ctx context.Context, a *cli.App, node string, slot uint32, name strin
 			return cli.Usage("slot %d of node %s holds no object whose label says which key it was: give --name", slot, node)
 		}
 		name = object.Label
-		if err := keycmd.CheckKey(name); err != nil {
+		if err := cli.CheckKey(name); err != nil {
 			return err
 		}
 	}
@@ -162,7 +162,7 @@ delete them; that works also where the device cannot be used.`,
 			}
 			aside := append([]api.AsideObject{}, d.Aside...) // in JSON an empty list, not null
 			return a.Show(aside, func(w io.Writer) {
-				cli.Row(w, "SLOT", "TYPE", "LABEL", "INCARNATION", "WHY")
+				cli.Head(w, "SLOT", "TYPE", "LABEL", "INCARNATION", "WHY")
 				for _, o := range aside {
 					cli.Row(w, o.Slot, o.Type, o.Label, o.Incarnation, o.Why)
 				}

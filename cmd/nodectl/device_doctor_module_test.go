@@ -78,7 +78,7 @@ func TestIllModules(t *testing.T) {
 		v         localdevice.Verdict
 		what, fix string
 	}{
-		"no tag":     {func(p *patient) { p.Hardware = false }, "token", localdevice.Unchecked, "cannot ask", "-tags pkcs11"},
+		"no tag":     {func(p *patient) { p.Hardware = false }, "token", localdevice.Unchecked, "cannot ask", "make build-hardware"},
 		"no module":  {func(p *patient) { p.remove(testModule) }, "module", localdevice.Broken, "does not exist", "apt-get install softhsm2"},
 		"no library": {func(p *patient) { p.write(testModule, "text") }, "module", localdevice.Broken, "no shared library", "apt-get install softhsm2"},
 		"another processor": {func(p *patient) { p.write(testModule, header(elf.EM_S390)) }, "module", localdevice.Broken,

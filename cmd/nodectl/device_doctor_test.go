@@ -138,7 +138,7 @@ func TestIllMachines(t *testing.T) {
 		v         localdevice.Verdict
 		what, fix string
 	}{
-		"no tag":   {func(p *patient) { p.Hardware = false }, "driver", localdevice.Warned, "without the tag pkcs11", "-tags pkcs11"},
+		"no tag":   {func(p *patient) { p.Hardware = false }, "driver", localdevice.Warned, "without the tag pkcs11", "make build-hardware"},
 		"no token": {func(p *patient) { p.remove("/sys") }, "USB", localdevice.Unchecked, "no Nitrokey HSM", "lsusb"},
 		"another token": {func(p *patient) { p.write("/sys/bus/usb/devices/1-2/idProduct", "0001\n") },
 			"USB", localdevice.Unchecked, "no Nitrokey HSM", "lsusb"},

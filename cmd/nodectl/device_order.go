@@ -10,6 +10,7 @@ import (
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/ceremonycmd"
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/cli"
 	"github.com/keycustodian/keycustodian/fsm"
+	"github.com/keycustodian/keycustodian/internal/secret"
 	"github.com/keycustodian/keycustodian/node/api"
 )
 
@@ -55,7 +56,7 @@ func signOrder(ctx context.Context, s *cli.Session, d api.DeviceDetails, stateme
 	rand.Read(statement.Request[:])
 	statement.Incarnation, statement.Expires = s.File.Cluster.Incarnation, ceremonycmd.OrderStart(ctx, s).Add(orderLifetime).UnixMilli()
 	statement.DeviceKind, statement.DeviceSerial = d.Kind, d.Serial
-	signed, err := fsm.SignStatement(s.Signer, fsm.DomainDevice, &statement)
+	signed, err := secret.Await(ctx, func() (fsm.Signed, error) { return fsm.SignStatement(s.Signer, fsm.DomainDevice, &statement) })
 	if err != nil {
 		return order, err
 	}

@@ -80,7 +80,7 @@ func readerAndCard(t *testing.T) (*pcsctest.Rig, *applet.Card) {
 	return rig, card
 }
 
-// The steps for a new device in docs/operations.md, before its node runs, through a real pcscd.
+// The steps for a new device in docs/smartcard-hsm.md, before its node runs, through a real pcscd.
 // Also what can go wrong there.
 func TestFromTheBox(t *testing.T) {
 	if !proctest.InOwnProcess(t) {
@@ -135,7 +135,7 @@ func TestFromTheBox(t *testing.T) {
 	}
 	d.says(d.nodectl(0, "device", "objects", "--device", enrolled), "FINGERPRINT")
 
-	// The card is pulled, and then pcscd stops.
+	// The card is pulled and put back, and then pcscd stops.
 	pull()
 	for deadline := time.Now().Add(proctest.SettleTime); strings.Contains(d.nodectl(0, "device", "list", "--local"), card.Serial()); {
 		if time.Now().After(deadline) {
@@ -143,6 +143,12 @@ func TestFromTheBox(t *testing.T) {
 		}
 	}
 	d.says(d.nodectl(1, "device", "info", "--device", uri), "device is gone", "nodectl device doctor")
+	if pull, err = rig.Plug(context.Background(), 0, card); err != nil {
+		t.Fatal(err)
+	}
+	defer pull()
+	d.nodectl(0, "device", "doctor", "--device", enrolled)
+	d.says(d.nodectl(0, "device", "objects", "--device", enrolled), "FINGERPRINT")
 	t.Setenv("PCSCLITE_CSOCK_NAME", filepath.Join(d.dir, "none"))
 	d.says(d.nodectl(1, "device", "info", "--device", uri), "pcscd is not running", "pcscd.socket")
 	d.says(d.nodectl(1, "device", "doctor"), "broken")

@@ -2,6 +2,8 @@ package main
 
 import (
 	"context"
+	"os"
+	"path/filepath"
 	"strings"
 	"testing"
 
@@ -87,3 +89,16 @@ func TestAPINWithoutAnAnswerIsSentAgain(t *testing.T) {
 type open struct{ hsm.Device }
 
 func (open) Close() error { return nil }
+
+// Release 0.1.0 set a PIN with the byte-order mark of its file. A change from that file to itself removes the mark.
+func TestAFormerReadingOfAPINIsReplaced(t *testing.T) {
+	w := newWard(t)
+	uri, _ := initialisedCard(t, "\uFEFF271828")
+	w.must(os.WriteFile(filepath.Join(w.dir, "saved"), []byte("\uFEFF271828\r\n"), 0o600))
+	for range 2 {
+		w.does("device", "pin", "change", "--device", uri, "--source", w.source("saved"), "--new-source", w.source("saved"))
+		for _, file := range []string{"pin", "saved"} {
+			w.does("device", "objects", "--device", uri, "--pin-source", w.source(file))
+		}
+	}
+}

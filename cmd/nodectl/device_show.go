@@ -48,7 +48,7 @@ type ability struct {
 	Decrypt []string `json:"decrypt"`
 	Derive  []string `json:"derive"`
 	Seal    int      `json:"seal"` // most bytes for AES-GCM; 0: cannot
-	MAC     int      `json:"mac"`  // most bytes for CMAC; 0: cannot
+	MAC     int      `json:"mac"`  // most bytes for CMAC or HMAC; 0: cannot
 }
 
 func abilities(can hsm.Capabilities) []ability {
@@ -62,6 +62,10 @@ func abilities(can hsm.Capabilities) []ability {
 			x.Sign, x.Derive = []string{string(hsm.ECDSA)}, []string{"ecdh"}
 		case hsm.FamilyEd25519:
 			x.Sign = []string{string(hsm.EdDSA)}
+		case hsm.FamilyMLDSA:
+			x.Sign = []string{string(hsm.MLDSA)}
+		case hsm.FamilyHMAC:
+			x.MAC = can.MaxCMAC
 		case hsm.FamilyAES:
 			x.Seal, x.MAC = can.MaxSeal, can.MaxCMAC
 		}
@@ -78,6 +82,8 @@ func (x ability) row(w io.Writer) {
 	symmetric := ""
 	if x.Seal > 0 {
 		symmetric = fmt.Sprintf("gcm up to %d bytes, cmac up to %d", x.Seal, x.MAC)
+	} else if x.MAC > 0 {
+		symmetric = fmt.Sprintf("hmac up to %d bytes", x.MAC)
 	}
 	cli.Row(w, name, strings.Join(x.Sign, " "), strings.Join(x.Decrypt, " "), strings.Join(x.Derive, " "), symmetric)
 }
@@ -106,7 +112,7 @@ device enroll found.`,
 				a.Say("it makes no keys before it is enrolled: nodectl device enroll")
 			}
 			return a.Show(list, func(w io.Writer) {
-				cli.Row(w, "TYPE", "SIGN", "DECRYPT", "DERIVE", "SYMMETRIC")
+				cli.Head(w, "TYPE", "SIGN", "DECRYPT", "DERIVE", "SYMMETRIC")
 				for _, x := range list {
 					x.row(w)
 				}
@@ -143,7 +149,7 @@ The keys of a member belong to its cluster: nodectl key list shows their names.`
 				return l.WithHint(err)
 			}
 			return a.Show(localdevice.SeenKeys(objects), func(w io.Writer) {
-				cli.Row(w, "SLOT", "TYPE", "LABEL", "FINGERPRINT", "TAG")
+				cli.Head(w, "SLOT", "TYPE", "LABEL", cli.Column{Name: "FINGERPRINT", ID: true}, cli.Column{Name: "TAG", Optional: 1})
 				for _, o := range localdevice.SeenKeys(objects) {
 					cli.Row(w, o.Slot, o.Type, o.Label, o.Fingerprint, o.Tag)
 				}

@@ -135,7 +135,7 @@ func (r *speedResult) show(w io.Writer) {
 	for _, d := range measured {
 		head = append(head, strings.ToUpper(d.Node))
 	}
-	cli.Row(w, head...)
+	cli.Head(w, head...)
 	// After an interruption, the last row may have only some devices.
 	rows := r.Cluster
 	for _, d := range measured {

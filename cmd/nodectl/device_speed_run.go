@@ -12,6 +12,7 @@ import (
 
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/cli"
 	"github.com/keycustodian/keycustodian/hsm"
+	"github.com/keycustodian/keycustodian/internal/words"
 	"github.com/keycustodian/keycustodian/node/api"
 	"github.com/keycustodian/keycustodian/node/client"
 )
@@ -125,7 +126,7 @@ func (m *speedRun) name(ctx context.Context, s *cli.Session) error {
 	}
 	m.key = prefix + "device-speed-" + strings.ToLower(rand.Text()[:10])
 	m.request = api.SignRequest{Key: m.key, Inputs: [][]byte{make([]byte, 32)}, Here: true}
-	if m.keyType.Family() != hsm.FamilyEd25519 {
+	if !m.keyType.SignsMessages() {
 		m.request.Hash = api.SHA256
 	}
 	return nil
@@ -252,7 +253,7 @@ func (m *speedRun) measure(ctx context.Context, key api.Key) (*speedResult, erro
 			takes += time.Duration(callers) * n.takes
 		}
 	}
-	m.app.Say("%d measurements take about %v; the key %s is deleted afterwards", count, takes.Round(time.Second), m.key)
+	m.app.Say("%d measurements take about %s; the key %s is deleted afterwards", count, words.Duration(takes.Round(time.Second)), m.key)
 	line := m.app.ProgressLine()
 	defer line.End()
 	result, done := &speedResult{Type: string(m.keyType)}, 0

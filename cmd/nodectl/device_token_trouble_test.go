@@ -5,7 +5,9 @@ package main
 import (
 	"errors"
 	"os"
+	"os/exec"
 	"path/filepath"
+	"regexp"
 	"slices"
 	"strings"
 	"testing"
@@ -61,7 +63,8 @@ func provokeTokens() map[string]func(w *ward) string {
 		"The token does not answer":       failing(pkcs11.ErrSilent),
 		"The token got no shares from the process that initialised it": func(w *ward) string {
 			s := w.box()
-			token, err := localdevice.OpenDevice(w.Context(), w.token(s), nil, false)
+			w.failed = []string{"--device", w.token(s)}
+			token, err := localdevice.OpenDevice(w.Context(), w.uri(), nil, false)
 			if err != nil {
 				w.Fatal(err)
 			}
@@ -94,6 +97,47 @@ func provokeTokens() map[string]func(w *ward) string {
 	}
 }
 
+// module returns the module of the command that failed.
+func (w *ward) module() string {
+	_, module, _ := strings.Cut(w.uri(), "module-path=")
+	return module
+}
+
+// opensListed opens the first token that device list shows with a serial.
+func (w *ward) opensListed() {
+	w.Helper()
+	listed := w.does("device", "list", "--local", "--module", w.module())
+	w.does("device", "info", "--device", regexp.MustCompile(`pkcs11:serial=\w+\?\S+`).FindString(listed))
+}
+
+// tokenRemedies is like remedies, for the rows of provokeTokens.
+func tokenRemedies() map[string]func(w *ward) {
+	doctor := func(names string) func(w *ward) {
+		return func(w *ward) {
+			w.shows(w.says("device", "doctor", "--module", w.module()), names)
+			s := w.box()
+			uri := w.token(s)
+			w.does("device", "doctor", "--module", s.Module)
+			w.does("device", "info", "--device", uri)
+		}
+	}
+	return map[string]func(w *ward){
+		"The module of a token is not there":      doctor("/none.so"),
+		"The module of a token does not begin":    doctor("SOFTHSM2_CONF"),
+		"No token of SoftHSM2 is as the URI says": func(w *ward) { w.token(w.box()); w.opensListed() },
+		"More than one token fits":                (*ward).opensListed,
+		"The token was never initialised": func(w *ward) {
+			w.must(exec.Command("softhsm2-util", "--init-token", "--free", "--label", "a", "--so-pin", "01234567", "--pin", "271828").Run())
+			w.opensListed()
+		},
+		"The token got no shares from the process that initialised it": func(w *ward) { w.enrols() },
+		"The token wraps no keys": func(w *ward) {
+			w.failed = []string{"--device", w.token(w.box())}
+			w.enrols()
+		},
+	}
+}
+
 // A token of SoftHSM2 is not found if another configuration is used than the one with its
 // folder.
 func TestTokenWithoutItsVariable(t *testing.T) {
@@ -120,6 +164,8 @@ func TestTokenWithoutItsVariable(t *testing.T) {
 	if said := d.nodectl(0, "device", "list", "--local", "--module", s.Module); !strings.Contains(said, elsewhere+", as SOFTHSM2_CONF is not set") {
 		t.Errorf("list says:\n%s", said)
 	}
+	t.Setenv("SOFTHSM2_CONF", s.Conf())
+	d.nodectl(0, "device", "info", "--device", uri)
 }
 
 // The table also has a row for everything that can be wrong with a token and its module.
@@ -130,7 +176,7 @@ func TestTokenTroubles(t *testing.T) {
 			t.Errorf("no test provokes %q", name)
 			continue
 		}
-		t.Run(name, func(t *testing.T) { rows.check(t, name, provoke[name]) })
+		t.Run(name, func(t *testing.T) { rows.check(t, name, provoke[name], tokenRemedies()[name]) })
 	}
 	for name := range provoke {
 		if !slices.Contains(tokenTroubles, name) {

@@ -25,6 +25,7 @@ type ward struct {
 	*testing.T
 	dir    string
 	opener cli.DeviceOpener
+	failed []string // the last command that had to fail
 }
 
 func newWard(t *testing.T) *ward {
@@ -47,7 +48,7 @@ func (w *ward) source(name string) string { return "file:" + filepath.Join(w.dir
 func (w *ward) says(args ...string) string {
 	w.Helper()
 	code, said := w.run(args...)
-	if code == 0 {
+	if w.failed = args; code == 0 {
 		w.Fatalf("%s did not fail", args)
 	}
 	return said
@@ -292,14 +293,14 @@ var tokenTroubles = []string{
 	"The token wraps no keys",
 }
 
-// Every row of the table has nodectl's own words, and every error has a row.
+// Every row of the table has nodectl's own words, every error has a row, and the row's advice helps.
 func TestTroubleshooting(t *testing.T) {
 	if testing.Short() {
 		t.Skip("takes long: cards that are initialised")
 	}
 	rows := troubleRows(t)
 	for name, provoke := range troubles() {
-		t.Run(name, func(t *testing.T) { rows.check(t, name, provoke) })
+		t.Run(name, func(t *testing.T) { rows.check(t, name, provoke, remedies()[name]) })
 	}
 	for name := range rows {
 		if troubles()[name] == nil && !slices.Contains(tokenTroubles, name) {
@@ -308,42 +309,55 @@ func TestTroubleshooting(t *testing.T) {
 	}
 }
 
-// adviceRows has the cells of each row: what nodectl says, and what it advises.
-type adviceRows map[string][]string
+// adviceRows has the rows of the table by their first cell.
+type adviceRows map[string]*adviceRow
+
+type adviceRow struct {
+	cells  []string // what nodectl says, and what it advises
+	marked bool     // a comment names another test of the advice, or says why there is none
+}
 
 func troubleRows(t *testing.T) adviceRows {
 	t.Helper()
-	page, err := os.ReadFile("../../docs/devices.md")
+	page, err := os.ReadFile("../../docs/repair-device-errors.md")
 	if err != nil {
 		t.Fatal(err)
 	}
-	_, section, found := strings.Cut(string(page), "\n## Troubleshooting\n")
+	_, section, found := strings.Cut(string(page), "\n## Errors\n")
 	if !found {
-		t.Fatal("docs/devices.md has no section Troubleshooting")
+		t.Fatal("docs/repair-device-errors.md has no section Errors")
 	}
 	section, _, _ = strings.Cut(section, "\n## ")
 	rows := adviceRows{}
 	for line := range strings.Lines(section) {
 		cells := strings.Split(strings.Trim(strings.TrimSpace(line), "|"), "|")
 		if len(cells) == 3 && strings.Contains(cells[1], "`") {
-			rows[strings.TrimSpace(cells[0])] = []string{inner(cells[1]), inner(cells[2])}
+			advice, _, marked := strings.Cut(cells[2], "<!--")
+			rows[strings.TrimSpace(cells[0])] = &adviceRow{[]string{inner(cells[1]), inner(advice)}, marked}
 		}
 	}
 	return rows
 }
 
-func (r adviceRows) check(t *testing.T, name string, provoke func(*ward) string) {
-	said := provoke(newWard(t))
+func (r adviceRows) check(t *testing.T, name string, provoke func(*ward) string, remedy func(*ward)) {
+	w := newWard(t)
+	said := provoke(w)
 	if r[name] == nil {
 		t.Fatalf("has no row; nodectl says:\n%s", said)
 	}
-	for _, cell := range r[name] {
+	for _, cell := range r[name].cells {
 		if !strings.Contains(said, cell) {
 			t.Errorf("the table says %q, and nodectl:\n%s", cell, said)
 		}
 	}
 	if strings.Contains(said, "see the state of the cluster: nodectl cluster status") {
 		t.Errorf("no way out of its own: %s", said)
+	}
+	switch {
+	case remedy != nil:
+		remedy(w)
+	case !r[name].marked:
+		t.Error("no remedy follows the advice of this row, and no comment in it names a test that does")
 	}
 }
 

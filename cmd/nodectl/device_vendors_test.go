@@ -123,7 +123,7 @@ func TestVendorsTokens(t *testing.T) {
 				says(d.nodectl(1, token.inits("init", "--present-pin-source", token.pin, "--yes", token.serial)...), no, "nothing on it was changed")
 				return
 			}
-			d.says(d.nodectl(0, token.inits("init", "--present-pin-source", token.pin, "--yes", token.serial)...), "is initialised for a DKEK of 1 shares")
+			d.says(d.nodectl(0, token.inits("init", "--present-pin-source", token.pin, "--yes", token.serial)...), "is initialised for a DKEK of 1 share")
 			d.says(d.nodectl(0, token.inits("enroll", enrols...)...), "1 of 1 types can be restored")
 			d.says(d.nodectl(0, "device", "info", "--device", token.uri, "--pin-source", token.pin), "ready", "KCV", "can be a member  yes")
 		})

@@ -5,6 +5,7 @@ import (
 	"fmt"
 	"io"
 	"slices"
+	"strings"
 
 	"github.com/spf13/cobra"
 
@@ -12,6 +13,7 @@ import (
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/cli"
 	"github.com/keycustodian/keycustodian/dkek"
 	"github.com/keycustodian/keycustodian/fsm"
+	"github.com/keycustodian/keycustodian/internal/words"
 	"github.com/keycustodian/keycustodian/node/api"
 )
 
@@ -67,7 +69,7 @@ func wantHolders(got []dkek.Holder, t int, want []api.Endpoint, threshold int) e
 		}
 	}
 	if len(got) != len(want) {
-		return fmt.Errorf("the node plans %d holders, not %d", len(got), len(want))
+		return fmt.Errorf("the node plans %s, not %d", words.Count(len(got), "holder"), len(want))
 	}
 	if least := max(threshold, len(got)/2+1); t < least {
 		return fmt.Errorf("the node plans the threshold %d: less than %d", t, least)
@@ -133,7 +135,8 @@ func dkekReshare(a *cli.App) *cobra.Command {
 		Use: "reshare [--at NODE=COUNT... | FILE.pbe... | --escrow FILE]", Short: "deal new shares of the same DKEK, to all members or those named",
 		Long: `Opens the ceremony that deals new shares of the same DKEK. Run it after a member
 came or went, when somebody may have read a share, and on schedule. Old shares are
-erased once the new ones are proven.
+erased once the new ones are proven. The DKEK stays the same, so a reshare does not
+help against a stolen device: see docs/stolen.md.
 
 It takes as many holders with their shares as the threshold says. Where too few
 are left for ever, the new shares can be dealt from a copy of the DKEK outside the
@@ -268,7 +271,7 @@ func showDKEK(w io.Writer, d api.DKEK) {
 	if d.Unproven != 0 {
 		cli.Row(w, "unproven", fmt.Sprintf("epoch %d: run a drill", d.Unproven))
 	}
-	cli.Row(w, "threshold", fmt.Sprintf("%d of %d holders", d.Threshold, len(d.Holders)))
+	cli.Row(w, "threshold", fmt.Sprintf("%d of %s", d.Threshold, words.Count(len(d.Holders), "holder")))
 	for _, h := range d.Holders {
 		health := "no report"
 		if h.Share != nil {
@@ -288,4 +291,9 @@ func showDKEK(w io.Writer, d api.DKEK) {
 	if d.ReshareDue != "" {
 		cli.Row(w, "reshare due", d.ReshareDue)
 	}
+	escrow := "none known"
+	if e := d.Escrow; e != nil {
+		escrow = fmt.Sprintf("any %d of %s, made %s", e.Threshold, strings.Join(e.People, ", "), cli.When(e.At))
+	}
+	cli.Row(w, "escrow", escrow)
 }

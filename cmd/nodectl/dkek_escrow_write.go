@@ -105,7 +105,7 @@ func escrowing(ctx context.Context, s *cli.Session) (*fsm.Open, []string, error)
 // lastEscrow returns an error that says what became of the last escrow, where none is open.
 func lastEscrow(ctx context.Context, s *cli.Session) error {
 	const open = "nodectl dkek escrow --person NAME=RECIPIENT..."
-	list, err := ceremonies(ctx, s, api.CeremonyListQuery{Limit: api.MaxPage})
+	list, err := ceremonies(ctx, s, api.CeremonyListQuery{})
 	if err != nil {
 		return err
 	}
@@ -171,7 +171,7 @@ func writeFor(ctx context.Context, s *cli.Session, o *fsm.Open, name, path strin
 	}
 	hash := sha256.Sum256(content)
 	if _, err := written(ctx, s, api.WrittenRequest{Ceremony: o.Ceremony.String(), Person: name, SHA256: hash[:]}); err != nil {
-		return "", cli.Hint(fmt.Sprintf("keep the file until the nodes answer: if nodectl audit then shows file.written with %x, the file counts; "+
+		return "", cli.Hint(fmt.Sprintf("keep the file until the nodes answer: if nodectl audit -o wide then shows file.written with %x, the file counts; "+
 			"if not, delete it and run this again while the escrow is open", hash),
 			fmt.Errorf("%s is written, but the cluster may not have recorded it: %v", path, err))
 	}

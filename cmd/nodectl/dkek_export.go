@@ -21,6 +21,7 @@ import (
 	"github.com/keycustodian/keycustodian/fsm"
 	"github.com/keycustodian/keycustodian/hsm/keyblob"
 	"github.com/keycustodian/keycustodian/internal/secret"
+	"github.com/keycustodian/keycustodian/internal/words"
 	"github.com/keycustodian/keycustodian/node/api"
 )
 
@@ -87,7 +88,7 @@ func wantQuorum(holders []api.Endpoint) ceremonycmd.Checker {
 			}
 		}
 		if holders != nil && len(o.Quorum) != len(holders) {
-			return fmt.Errorf("the node wants files of %d holders, not %d", len(o.Quorum), len(holders))
+			return fmt.Errorf("the node wants files of %s, not %d", words.Count(len(o.Quorum), "holder"), len(holders))
 		}
 		return nil
 	}
@@ -110,7 +111,7 @@ func writeShare(a *cli.App, c *cobra.Command, name, source string) error {
 			return a.Show(after, func(w io.Writer) { cli.Row(w, name) })
 		}
 		return cli.Hint("give another name; a file that an interrupted run left is a share too: "+
-			"destroy it, unless nodectl audit shows file.written with its SHA-256",
+			"destroy it, unless nodectl audit -o wide shows file.written with its SHA-256",
 			fmt.Errorf("%s exists: files are not overwritten", name))
 	}
 	if err := exporting(ctx, s); err != nil {
@@ -137,7 +138,7 @@ func writeShare(a *cli.App, c *cobra.Command, name, source string) error {
 	hash := sha256.Sum256(made.File)
 	after, err := written(ctx, s, api.WrittenRequest{Ceremony: made.Ceremony, SHA256: hash[:]})
 	if err != nil { // %v hides an unknown outcome, whose hint would replace this one
-		return cli.Hint(fmt.Sprintf("keep the file until the nodes answer: if nodectl audit then shows file.written with %x, the file counts; "+
+		return cli.Hint(fmt.Sprintf("keep the file until the nodes answer: if nodectl audit -o wide then shows file.written with %x, the file counts; "+
 			"if not, destroy it and run this again while the export is open", hash),
 			fmt.Errorf("%s is written, but the cluster may not have recorded it: %v", name, err))
 	}
@@ -232,6 +233,7 @@ func underWay(ctx context.Context, s *cli.Session, kind fsm.CeremonyKind) (c api
 // from no quorum since its start, as the node then knows of none.
 func ceremonies(ctx context.Context, s *cli.Session, q api.CeremonyListQuery) ([]api.Ceremony, error) {
 	var list api.Ceremonies
+	q.Limit = api.MaxPage // more can be open than a default page has
 	done := s.App.Busy(cli.Doing(api.CeremonyList))
 	answer, err := s.Do(ctx, api.CeremonyList, q, &list)
 	done()

@@ -17,6 +17,7 @@ import (
 	"github.com/keycustodian/keycustodian/dkek"
 	"github.com/keycustodian/keycustodian/fsm"
 	"github.com/keycustodian/keycustodian/internal/secret"
+	"github.com/keycustodian/keycustodian/internal/words"
 	"github.com/keycustodian/keycustodian/node/api"
 )
 
@@ -158,7 +159,7 @@ func wantFiles(plan ceremonycmd.Checker, files map[string]int) ceremonycmd.Check
 		}
 		for _, m := range s.Members() {
 			if got[m.ID] != files[m.ID] {
-				return fmt.Errorf("the node wants %d share files at %s, not %d", got[m.ID], m.Name, files[m.ID])
+				return fmt.Errorf("the node wants %s at %s, not %d", words.Count(got[m.ID], "share file"), m.Name, files[m.ID])
 			}
 		}
 		if len(got) != len(files) {
@@ -272,7 +273,7 @@ func awaited(ctx context.Context, s *cli.Session, kind fsm.CeremonyKind, count i
 			return nil, notApproved(c, "the "+what)
 		case o.Files[i] != count:
 			return nil, cli.Hint("give all share files of this node at once",
-				fmt.Errorf("got %d share files, but %d were approved for this node", count, o.Files[i]))
+				fmt.Errorf("got %s, but %s approved for this node", words.Count(count, "share file"), words.Count(o.Files[i], "was", "were")))
 		}
 		return o, nil
 	}

@@ -9,6 +9,7 @@ import (
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/cli"
 	"github.com/keycustodian/keycustodian/internal/passwordparts"
 	"github.com/keycustodian/keycustodian/internal/secret"
+	"github.com/keycustodian/keycustodian/internal/words"
 )
 
 // passwordFlags say where the passwords of share files come from.
@@ -28,7 +29,7 @@ func (f *passwordFlags) given() bool { return len(f.sources)+len(f.parts) > 0 }
 // perFile returns, for each of count files, the source of its password, or those of its parts.
 func (f *passwordFlags) perFile(count int) ([][]string, error) {
 	if len(f.parts) > 1 && len(f.parts) != count {
-		return nil, cli.Usage("%d numbers of custodians for %d files: give one, or one for each", len(f.parts), count)
+		return nil, cli.Usage("%d numbers of custodians for %s: give one, or one for each", len(f.parts), words.Count(count, "file"))
 	}
 	sources, total := make([][]string, count), 0
 	for i := range sources {

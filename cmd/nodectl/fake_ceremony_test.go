@@ -2,6 +2,7 @@ package main
 
 import (
 	"bytes"
+	"cmp"
 	"crypto/ed25519"
 	"crypto/rand"
 	"crypto/sha256"
@@ -85,10 +86,13 @@ func (f *fake) ceremonyHandlers() handlers {
 			return api.KeyFile{File: file}, err
 		},
 		api.OperatorGovern: open(fsm.CeremonyGovern, func(r any) api.CeremonyTerms { return r.(*api.GovernRequest).CeremonyTerms }),
-		api.CeremonyList: func(api.Who, any, any) (any, error) {
+		api.CeremonyList: func(_ api.Who, query, _ any) (any, error) {
 			list := api.Ceremonies{Ceremonies: []api.Ceremony{}}
 			for _, c := range slices.Backward(f.ceremonies) {
 				list.Ceremonies = append(list.Ceremonies, *c)
+			}
+			if f.lie == "long lists" { // a full page
+				list.Ceremonies = slices.Repeat([]api.Ceremony{{Reason: "one of many"}}, cmp.Or(query.(*api.CeremonyListQuery).Limit, api.DefaultPage))
 			}
 			return list, nil
 		},

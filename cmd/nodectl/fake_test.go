@@ -372,6 +372,9 @@ func (f *fake) clusterHandlers() handlers {
 					})
 				}
 			}
+			if f.lie == "long lists" {
+				return api.Audit{Records: []api.AuditRecord{{Seq: 5}, {Seq: 6}}, Head: "h", Next: 6}, nil
+			}
 			return api.Audit{Records: records, Head: "h"}, nil
 		},
 	}

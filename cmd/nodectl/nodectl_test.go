@@ -7,14 +7,11 @@ import (
 	"fmt"
 	"log/slog"
 	"net"
-	"os"
 	"path/filepath"
 	"slices"
 	"strings"
 	"syscall"
 	"testing"
-
-	"github.com/spf13/cobra"
 
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/cli"
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/daemon"
@@ -58,60 +55,6 @@ func TestNoGeneralHintBelowTheWayOut(t *testing.T) {
 	}
 	if lost := (&api.Error{Code: api.CodeTimeout, Message: "look with nodectl device info"}); new(cli.App).HintFor(lost) == "" {
 		t.Error("an unknown outcome goes without its hint")
-	}
-}
-
-// All examples in the help and the documentation are valid command lines.
-func TestExamplesAreUnderstood(t *testing.T) {
-	var lines []string
-	pages, err := filepath.Glob("../../docs/*.md")
-	if err != nil || len(pages) == 0 {
-		t.Fatal(err)
-	}
-	for _, page := range append(pages, "../../README.md", "../../docker/README.md") {
-		content, err := os.ReadFile(page)
-		if err != nil {
-			t.Fatal(err)
-		}
-		lines = append(lines, strings.Split(string(content), "\n")...)
-	}
-	var walk func(c *cobra.Command)
-	walk = func(c *cobra.Command) {
-		lines = append(lines, strings.Split(c.Example, "\n")...)
-		for _, verb := range c.Commands() {
-			walk(verb)
-		}
-	}
-	a := &cli.App{Getenv: func(string) string { return "" }, Commands: program{start: openIdle}.commands}
-	walk(a.Root())
-	shown := 0
-	for _, line := range lines {
-		line, _, _ = strings.Cut(line, "#")
-		line, _, _ = strings.Cut(line, " > ")
-		line, _, _ = strings.Cut(line, " && ")
-		words, ok := strings.CutPrefix(strings.TrimSpace(line), "nodectl ")
-		if !ok || strings.Contains(words, "NOUN VERB") {
-			continue
-		}
-		shown++
-		for i, part := range strings.Split(words, `"`) { // a quoted text is one word
-			if i%2 == 1 {
-				words = strings.Replace(words, `"`+part+`"`, "quoted", 1)
-			}
-		}
-		c, args, err := a.Root().Find(strings.Fields(words))
-		if err == nil {
-			err = c.ParseFlags(args)
-		}
-		if err == nil && !c.HasSubCommands() {
-			err = errors.Join(c.ValidateArgs(c.Flags().Args()), c.ValidateRequiredFlags())
-		}
-		if err != nil {
-			t.Errorf("%s: %v", line, err)
-		}
-	}
-	if shown < 50 {
-		t.Errorf("only %d examples were found", shown)
 	}
 }
 

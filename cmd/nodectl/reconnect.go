@@ -30,7 +30,7 @@ can be repeated, and exits 1 where no member answers at any of the addresses.`,
 				return err
 			}
 			err := a.Show(found, func(w io.Writer) {
-				cli.Row(w, "ADDRESS", "MEMBER", "ID", "ERROR")
+				cli.Head(w, "ADDRESS", "MEMBER", cli.Column{Name: "ID", ID: true}, "ERROR")
 				for _, answer := range found.Answers {
 					cli.Row(w, answer.Address, answer.Name, answer.Node, api.OneLine(answer.Error))
 				}

@@ -115,7 +115,7 @@ func TestTheMachinesTroubleCostsNoNode(t *testing.T) {
 		}
 	}
 	lost := daemon.WithStartHint(cfg, &node.DamagedLogError{Path: "/data/raft/log.db", Cause: open(syscall.ENOENT)})
-	if said := new(cli.App).HintFor(lost); !strings.Contains(said, "cluster remove late") || !strings.Contains(said, "another listen address") {
+	if said := new(cli.App).HintFor(lost); !strings.Contains(said, "cluster remove late") || !strings.Contains(said, "an empty data folder") {
 		t.Errorf("a lost log: %q", said)
 	}
 }

@@ -129,7 +129,7 @@ A node that waits for its seal secret gets it from this command.`,
 func refusedWithAnother(err error) error {
 	var said *api.Error
 	if errors.As(err, &said) && said.Code == api.CodeWrongState {
-		return cli.Hint("find the right copy, or make one now, while the node runs: docs/operations.md, \"The seal secret\"",
+		return cli.Hint("find the right copy, or make one now, while the node runs: docs/repair-seal.md",
 			errors.New("this is another seal secret than the node's"))
 	}
 	return err

@@ -3,12 +3,15 @@ package main
 import (
 	"fmt"
 	"io"
+	"math"
 	"slices"
 	"strings"
+	"time"
 
 	"github.com/spf13/cobra"
 
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/cli"
+	"github.com/keycustodian/keycustodian/internal/words"
 	"github.com/keycustodian/keycustodian/node/api"
 )
 
@@ -17,8 +20,8 @@ func clusterStatus(a *cli.App) *cobra.Command {
 		Use: "status", Short: "show the cluster's state, what can still be lost and whether a restore would work", Args: cobra.NoArgs,
 		Example: `  nodectl cluster status
   nodectl cluster status -o json`,
-		Long: `Shows what the answering node knows: members, leader, the DKEK and its shares,
-what can still be lost, whether a blank device could be filled now and who is
+		Long: `Shows what the answering node knows: members, leader, the DKEK, its shares and
+its escrow, what can still be lost, whether a blank device could be filled now and who is
 needed for it. Also answers, with exit code 0, where there is no quorum.`,
 		RunE: func(c *cobra.Command, _ []string) error {
 			ctx, cancel := a.Context(c)
@@ -39,7 +42,7 @@ func showStatus(w io.Writer, st api.Status) {
 	if !st.Quorum {
 		quorum = "NO: changes are refused"
 		if st.StateAgeSeconds >= 0 {
-			quorum += fmt.Sprintf(", last heard %.0f s ago", st.StateAgeSeconds)
+			quorum += ", last heard " + words.Duration(time.Duration(math.Round(st.StateAgeSeconds))*time.Second) + " ago"
 		}
 	}
 	cli.Row(w, "quorum", quorum)
@@ -58,11 +61,16 @@ func showStatus(w io.Writer, st api.Status) {
 	cli.Row(w, "leader", leader)
 	cli.Row(w, "command version", versionRow(st))
 	cli.Row(w, "operators", fmt.Sprintf("%d of %d must approve", st.Approvals, st.Operators))
-	cli.Row(w, "keys", fmt.Sprintf("%d, %d versions, %d pending deletion, %d on fewer devices than wanted, %d with no second home",
-		st.Keys.Keys, st.Keys.Versions, st.Keys.Pending, st.Keys.Short, st.Keys.OneHome))
+	cli.Row(w, "keys", fmt.Sprintf("%d, %s, %d pending deletion, %d on fewer devices than wanted, %d with no second home",
+		st.Keys.Keys, words.Count(st.Keys.Versions, "version"), st.Keys.Pending, st.Keys.Short, st.Keys.OneHome))
 	showDKEK(w, st.DKEK)
-	cli.Row(w, "can still be lost", fmt.Sprintf("%d nodes (%d voters, %d shares), %d operators' keys",
-		st.CanLose.Nodes, st.CanLose.Voters, st.CanLose.Shares, st.CanLose.Operators))
+	approvers := ""
+	if n := st.CanLose.Approvers; n != nil {
+		approvers = ", " + words.Count(*n, "approver's key", "approvers' keys")
+	}
+	cli.Row(w, "can still be lost", fmt.Sprintf("%s (%s, %s), %s%s",
+		words.Count(st.CanLose.Nodes, "node"), words.Count(st.CanLose.Voters, "voter"), words.Count(st.CanLose.Shares, "share"),
+		words.Count(st.CanLose.Operators, "operator's key", "operators' keys"), approvers))
 	restore := "works now"
 	if !st.Restore.Possible {
 		restore = "WOULD NOT WORK: " + st.Restore.Why
@@ -73,7 +81,7 @@ func showStatus(w io.Writer, st api.Status) {
 		if len(st.Restore.Holders) > 0 {
 			holders = strings.Join(st.Restore.Holders, ", ")
 		}
-		cli.Row(w, "  needs", fmt.Sprintf("%d of %s, and %d operators", st.Restore.Needed, holders, st.Restore.Approvals))
+		cli.Row(w, "  needs", fmt.Sprintf("%d of %s, and %s", st.Restore.Needed, holders, words.Count(st.Restore.Approvals, "operator")))
 	}
 	if st.Backup != nil {
 		row := cli.When(st.Backup.At) + " by " + st.Backup.By
@@ -86,7 +94,7 @@ func showStatus(w io.Writer, st api.Status) {
 	}
 	showDrills(w, st.Drills)
 	for _, c := range st.Ceremonies {
-		cli.Row(w, "open ceremony", fmt.Sprintf("%s %s, %d of %d approvals", c.ID, c.Kind, len(c.Approvals), c.Needed))
+		cli.Row(w, "open ceremony", fmt.Sprintf("%s %s, %d of %s", c.ID, c.Kind, len(c.Approvals), words.Count(c.Needed, "approval")))
 	}
 	for _, warning := range st.Warnings {
 		cli.Row(w, "warning", warning)
@@ -111,7 +119,7 @@ func showDrills(w io.Writer, d *api.Drills) {
 	}
 	cli.Row(w, "last good drill", last)
 	if d.EverySeconds > 0 {
-		cli.Row(w, "  scheduled", fmt.Sprintf("every %s, at %s", api.FormatSeconds(d.EverySeconds), strings.Join(d.Nodes, " or ")))
+		cli.Row(w, "  scheduled", fmt.Sprintf("every %s, at %s", words.Duration(time.Duration(d.EverySeconds)*time.Second), strings.Join(d.Nodes, " or ")))
 	}
 }
 

@@ -3,6 +3,7 @@ package main
 import (
 	"strings"
 	"testing"
+	"time"
 
 	"github.com/keycustodian/keycustodian/hsm"
 	"github.com/keycustodian/keycustodian/node/api"
@@ -19,7 +20,7 @@ func TestStatusOfANodeThatIsAlone(t *testing.T) {
 	showStatus(&text, st)
 	for _, line := range []string{
 		"answered by\tnode-1, sealed: its seal secret is missing\n", "leader\twas node-3\n",
-		"  needs\t2 of the holders, of whom none answers, and 1 operators\n",
+		"  needs\t2 of the holders, of whom none answers, and 1 operator\n",
 	} {
 		if !strings.Contains(text.String(), line) {
 			t.Errorf("lacks %q:\n%s", line, text.String())
@@ -82,6 +83,19 @@ func TestAnUnseenDKEKIsUnknown(t *testing.T) {
 		showDetails(&text, api.DeviceDetails{Device: api.Device{State: state}})
 		if !strings.Contains(text.String(), "DKEK\t"+want+"\n") {
 			t.Errorf("%s: the DKEK is not %s in\n%s", state, want, text.String())
+		}
+	}
+}
+
+func TestStatusShowsTheEscrow(t *testing.T) {
+	for want, escrow := range map[string]*api.Escrow{
+		"escrow\tnone known\n": nil,
+		"escrow\tany 2 of alice, bob, carol, made 2001-09-09T01:46:40Z\n": {Threshold: 2, People: []string{"alice", "bob", "carol"}, At: time.Unix(1e9, 0)},
+	} {
+		var out strings.Builder
+		showStatus(&out, api.Status{DKEK: api.DKEK{State: "proven", Escrow: escrow}})
+		if !strings.Contains(out.String(), want) {
+			t.Errorf("no %q in\n%s", want, out.String())
 		}
 	}
 }

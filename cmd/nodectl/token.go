@@ -121,9 +121,9 @@ func tokenList(a *cli.App) *cobra.Command {
 				return err
 			}
 			return a.Show(list, func(w io.Writer) {
-				cli.Row(w, "FINGERPRINT", "NAME", "EXPIRES", "USED")
+				cli.Head(w, cli.Column{Name: "FINGERPRINT", ID: true}, "NAME", "EXPIRES", "USED", cli.Column{Name: "MADE-BY", Plain: "MADE BY"})
 				for _, t := range list.Tokens {
-					cli.Row(w, t.Fingerprint, t.Name, cli.When(t.ExpiresAt), cli.YesNo(t.Used))
+					cli.Row(w, t.Fingerprint, t.Name, cli.When(t.ExpiresAt), cli.YesNo(t.Used), t.Made)
 				}
 			})
 		},

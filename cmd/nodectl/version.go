@@ -1,58 +1,132 @@
 package main
 
 import (
+	"cmp"
+	_ "embed"
+	"fmt"
 	"io"
 	"os"
+	"regexp"
 	"runtime/debug"
+	"strings"
 
 	"github.com/spf13/cobra"
 
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/cli"
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/help"
+	"github.com/keycustodian/keycustodian/hsm/drivers"
 	"github.com/keycustodian/keycustodian/internal/secret"
 )
 
+// releaseFile has the name of the release: 0.3.0, or 0.3.0-dev on the way to it. The packages take
+// their version from the same file.
+//
+//go:embed release.txt
+var releaseFile string
+
+// build is what a program knows about how it was built.
+type build struct {
+	Commit   string            `json:"commit"`   // 12 hexadecimal digits or more; empty if it was not recorded
+	Date     string            `json:"date"`     // of the commit; empty if it was not recorded
+	Hardware bool              `json:"hardware"` // it has the drivers of hardware
+	Modified bool              `json:"modified"` // the checkout had changes
+	Modules  map[string]string `json:"modules"`  // those in which make build and go install differ most
+	Release  string            `json:"release"`
+	Wipes    bool              `json:"runtimesecret"`
+	Version  string            `json:"version"` // of the Go module, as nodes report it
+}
+
+// pseudoVersion matches the end of a module version that Go makes from a commit's time and hash.
+var pseudoVersion = regexp.MustCompile(`(\d{4})(\d\d)(\d\d)\d{6}-([0-9a-f]{12})$`)
+
+func thisBuild() build {
+	info, ok := debug.ReadBuildInfo()
+	if !ok {
+		info = &debug.BuildInfo{}
+	}
+	return buildOf(info)
+}
+
+func buildOf(info *debug.BuildInfo) build {
+	b := build{
+		Release: strings.TrimSpace(releaseFile), Version: cmp.Or(info.Main.Version, "(devel)"),
+		Hardware: drivers.HasHardware, Wipes: secret.Erases(), Modules: map[string]string{},
+	}
+	if parts := pseudoVersion.FindStringSubmatch(b.Version); parts != nil { // go install MODULE@VERSION records nothing else
+		b.Date, b.Commit = strings.Join(parts[1:4], "-"), parts[4]
+	}
+	for _, s := range info.Settings {
+		switch s.Key {
+		case "vcs.revision":
+			b.Commit = s.Value
+		case "vcs.time":
+			b.Date, _, _ = strings.Cut(s.Value, "T")
+		case "vcs.modified":
+			b.Modified = s.Value == "true"
+		}
+	}
+	for _, m := range info.Deps {
+		if m.Path == "github.com/hashicorp/raft" || m.Path == "github.com/hashicorp/memberlist" {
+			b.Modules[m.Path] = m.Version
+		}
+	}
+	return b
+}
+
+// String returns the release and the commit: "0.3.0 (commit 0123456789ab of 2027-01-31)".
+func (b build) String() string {
+	switch {
+	case b.Commit == "":
+		return b.Release + " (commit not recorded)"
+	case b.Modified:
+		return fmt.Sprintf("%s (commit %.12s of %s, with changes)", b.Release, b.Commit, b.Date)
+	}
+	return fmt.Sprintf("%s (commit %.12s of %s)", b.Release, b.Commit, b.Date)
+}
+
+func (b build) write(w io.Writer) {
+	hardware, wipes := "yes: SmartCard-HSM and PKCS#11", "yes"
+	if !b.Hardware {
+		hardware = "no, only software devices: make build-hardware has them"
+	}
+	if !b.Wipes {
+		wipes = "no, as after go install or go build, and on systems other than Linux"
+	}
+	fmt.Fprintln(w, "nodectl", b)
+	cli.Row(w, "hardware drivers", hardware)
+	cli.Row(w, "wipes stack and heap", wipes)
+}
+
 func versionCommand(a *cli.App) *cobra.Command {
 	return &cobra.Command{
-		Use: "version", Short: "print the program's version", Args: cobra.NoArgs,
-		Long: `Prints the version. Programs of one version differ by how they were built: make build
-and the packages wipe what the Go runtime leaves of secrets in memory, and have newer
-versions of Raft and memberlist than go install takes. A note says so if this program
-does not wipe. With -o json, "runtimesecret" says whether it does, and "modules" has
-the versions of those two.`,
+		Use: "version", Short: "print the release, the commit, and how the program was built", Args: cobra.NoArgs,
+		Long: `Prints the name of the release and the commit. A name that ends in -dev is a build
+on the way to that release.
+
+Programs of one commit differ by how they were built. Only make build-hardware and
+the package keycustodian-hardware have the drivers of hardware. All builds of make
+and all packages have newer versions of Raft and memberlist, and on Linux they wipe
+what the Go runtime leaves of secrets on stack and heap. A program from go install
+or go build does neither.
+
+With -o json, "version" is the version of the Go module, which cluster status shows
+for each node. "runtimesecret" says whether the program wipes, and "modules" has the
+versions of Raft and memberlist.`,
 		Example: `  nodectl version
   nodectl version -o json`,
 		RunE: func(*cobra.Command, []string) error {
-			v := version()
-			if !secret.Erases() {
-				a.Say("built without GOEXPERIMENT=runtimesecret, so copies of secrets may stay in its memory: for a node, use make build or a package")
+			b := thisBuild()
+			err := a.Show(b, b.write)
+			if !b.Wipes {
+				a.Say("copies of secrets may stay in this program's memory: for a node, use make build, make build-hardware or a package, on Linux")
 			}
-			return a.Show(map[string]any{"version": v, "runtimesecret": secret.Erases(), "modules": clusterModules()}, func(w io.Writer) { cli.Row(w, v) })
+			return err
 		},
 	}
 }
 
-// clusterModules returns the versions of the modules in which make build and go install differ most.
-func clusterModules() map[string]string {
-	versions := map[string]string{}
-	if info, ok := debug.ReadBuildInfo(); ok {
-		for _, m := range info.Deps {
-			if m.Path == "github.com/hashicorp/raft" || m.Path == "github.com/hashicorp/memberlist" {
-				versions[m.Path] = m.Version
-			}
-		}
-	}
-	return versions
-}
-
-// version returns the module version that the build recorded.
-func version() string {
-	info, ok := debug.ReadBuildInfo()
-	if !ok || info.Main.Version == "" {
-		return "(devel)"
-	}
-	return info.Main.Version
-}
+// version returns the release and the commit of this program.
+func version() string { return thisBuild().String() }
 
 func manualCommand() *cobra.Command {
 	return &cobra.Command{
@@ -65,20 +139,8 @@ pages already.`,
 			if err := os.MkdirAll(args[0], 0o755); err != nil {
 				return err
 			}
-			return help.WriteManual(args[0], c.Root(), help.Edition{Version: version(), Date: committed()})
+			b := thisBuild()
+			return help.WriteManual(args[0], c.Root(), help.Edition{Version: b.Release, Date: b.Date})
 		},
 	}
-}
-
-// committed returns the date of the commit that was built, or "" if the build did not record it.
-func committed() string {
-	info, _ := debug.ReadBuildInfo()
-	if info != nil {
-		for _, s := range info.Settings {
-			if s.Key == "vcs.time" && len(s.Value) >= len("2006-01-02") {
-				return s.Value[:len("2006-01-02")]
-			}
-		}
-	}
-	return ""
 }

@@ -54,7 +54,8 @@ func TestARestoredDatabaseKeepsWhatIsPut(t *testing.T) {
 	c.mustNodectl(at, "cluster", "go-on", "--reason", "restored", "--plan", c.path("plan.json"))
 	c.mustNodectl(nil, "operator", "sign", c.path("plan.json"), "--out", c.path("alice.sig"), "--yes")
 	c.mustNodectl(at, "cluster", "go-on", "--plan", c.path("plan.json"), "--signature", c.path("alice.sig"), "--yes")
-	at.end(syscall.SIGKILL) // it sealed all of them
+	c.mustNodectl(nil, "key", "create", "later", "--type", "aes-256") // changes are accepted again
+	at.end(syscall.SIGKILL)                                           // it sealed all of them
 	for _, p := range c.nodes {
 		if p != at {
 			check("at another process", p)

@@ -93,7 +93,8 @@ KEYS = {
     7: lambda r: integer(r[1]), 8: lambda r: integer(r[1][2]) + integer(r[1][3]), 9: lambda r: r[1], 10: lambda r: r[2].encode(),
     11: lambda r: r[1] + integer(r[2]), 12: lambda r: r[1] + integer(r[2]), 13: lambda r: r[1] + integer(r[2]), 14: lambda r: r[1],
     15: lambda r: r[1], 16: lambda r: integer(r[1]),
-    17: lambda r: r[1].encode() + b"\0" + integer(r[2]),
+    17: lambda r: r[1].encode() + b"\0" + integer(r[2]), 18: lambda r: r.get(1, "").encode() + b"\0",
+    19: lambda r: r[1] + integer(r[2]), 20: lambda r: r[1], 21: lambda r: r[1],
 }
 
 

@@ -144,8 +144,10 @@ func freshName() string {
 func take(b []byte) *hsm.Secret { return hsm.NewSecret(append([]byte(nil), b...)) }
 
 // dkek imports a share, or returns the state of the DKEK: number of shares, missing shares, KCV.
+// With the quirk ClearsDKEK it can also clear the DKEK.
 func (c *Card) dkek(cmd command) ([]byte, error) {
-	if cmd.p1 != 0 || cmd.p2 != 0 {
+	clears := c.quirks.ClearsDKEK && cmd.p1 == 0x04 && len(cmd.data) == 0
+	if cmd.p1 != 0 && !clears || cmd.p2 != 0 {
 		return nil, statusParameters
 	}
 	l, info, err := c.life()
@@ -160,8 +162,12 @@ func (c *Card) dkek(cmd command) ([]byte, error) {
 		return nil, statusInstruction
 	case len(cmd.data) != 0 && len(cmd.data) != hsm.ShareSize:
 		return nil, statusLength
-	case len(cmd.data) != 0 && l.backup == backupRandom:
+	case (len(cmd.data) != 0 || clears) && l.backup == backupRandom:
 		return nil, statusConditions
+	case clears:
+		if err := c.firmware.ClearDKEK(); err != nil {
+			return nil, err
+		}
 	}
 	var state hsm.DKEKStatus
 	if len(cmd.data) == 0 {

@@ -46,13 +46,16 @@ type Quirks struct {
 	MaxAnswer  int `json:"max_answer,omitempty"`
 	// NoChains: a command that is a part of a chain is refused (6884).
 	NoChains bool `json:"no_chains,omitempty"`
+	// ClearsDKEK: after a login, 80 52 04 clears the DKEK and leaves the keys. The card then takes
+	// other shares, and wraps the keys under them. Without this quirk it answers 6A86.
+	ClearsDKEK bool `json:"clears_dkek,omitempty"`
 }
 
 // AllQuirks returns quirks of each kind, of which a card can have all at once.
 func AllQuirks() Quirks {
 	return Quirks{
 		Firmware: "4.0", FreesLate: true, Describes: true, WholeBytes: true, LongHolder: true, RequestFirst: true,
-		Uses: 10000, MaxCommand: 1014, MaxAnswer: 1014, NoChains: true,
+		Uses: 10000, MaxCommand: 1014, MaxAnswer: 1014, NoChains: true, ClearsDKEK: true,
 	}
 }
 

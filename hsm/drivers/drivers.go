@@ -53,7 +53,7 @@ import (
 )
 
 // ErrNoHardware means that this binary has no drivers for hardware.
-var ErrNoHardware = errors.New("this binary was built without hardware drivers: build with -tags pkcs11")
+var ErrNoHardware = errors.New("this binary was built without hardware drivers: use make build-hardware, or the package keycustodian-hardware")
 
 // Open opens the device that a URI names. The caller closes it. For a software device without a
 // seal-source, Open makes a seal secret in a file next to the device.

@@ -68,8 +68,17 @@ func openSmartcard(ctx context.Context, rest string, _ *hsm.Secret, what purpose
 			return device, nil
 		},
 	}.get(ctx, what)
-	token.Weakness, token.Pulled = smartcard.Weakness(firmware), pulled
+	token.Weakness, token.Pulled = enrolled.cardWeakness(firmware), pulled
 	return token, err
+}
+
+// cardWeakness joins what is known of a firmware and what the enrolment has found.
+func (e enrolment) cardWeakness(firmware string) string {
+	known, found := smartcard.Weakness(firmware), e.record.Weakness()
+	if known != "" && found != "" {
+		return known + "; " + found
+	}
+	return known + found
 }
 
 // cardTypes returns the key types that a card holds: those that were restored, and those that its

@@ -10,6 +10,7 @@ import (
 	"time"
 
 	"github.com/keycustodian/keycustodian/hsm/pkcs11"
+	"github.com/keycustodian/keycustodian/internal/words"
 )
 
 // ModuleOf returns the path of the PKCS#11 module in a URI, or "" if there is none or the URI
@@ -168,7 +169,7 @@ func timeoutOf(values map[string]string) (time.Duration, error) {
 	}
 	timeout, err := time.ParseDuration(text)
 	if err != nil || timeout < leastTimeout || timeout > mostTimeout {
-		return 0, fmt.Errorf("timeout wants a duration from %v to %v, as in 30s", leastTimeout, mostTimeout)
+		return 0, fmt.Errorf("timeout wants a duration from %v to %v, as in 30s", words.Duration(leastTimeout), words.Duration(mostTimeout))
 	}
 	return timeout, nil
 }

@@ -147,7 +147,7 @@ type probe struct {
 	made   bool   // the key is in the slot
 	tag    []byte // of the key
 	public crypto.PublicKey
-	before []byte // the CMAC of an AES key
+	before []byte // the MAC of a symmetric key
 	blob   []byte
 }
 

@@ -48,11 +48,16 @@ type Record struct {
 	Firmware string    `json:"firmware"`
 	Date     time.Time `json:"date"`
 	Results  []Result  `json:"results"`
+	// PINExport is what TryExport found. A file without the field has ExportNotTried.
+	PINExport Export `json:"pin_export"`
 }
 
 // NewRecord returns the record of a device that was probed at date.
 func NewRecord(info hsm.Info, date time.Time, results []Result) Record {
-	return Record{Format: format, Kind: info.Kind, Serial: info.Serial, Firmware: info.Firmware, Date: date.UTC().Truncate(time.Second), Results: results}
+	return Record{
+		Format: format, Kind: info.Kind, Serial: info.Serial, Firmware: info.Firmware, Date: date.UTC().Truncate(time.Second),
+		Results: results, PINExport: ExportNotTried,
+	}
 }
 
 // Types returns the types that came back, in the order of the probe. It is never nil.
@@ -121,6 +126,13 @@ func Parse(content []byte) (Record, error) {
 	}
 	if r.Format != format || r.Kind == "" || r.Serial == "" {
 		return Record{}, errors.New("not an enrolment of format 1")
+	}
+	switch r.PINExport {
+	case "":
+		r.PINExport = ExportNotTried
+	case ExportNotTried, ExportRefused, ExportPossible:
+	default:
+		return Record{}, fmt.Errorf("pin_export %.40q is unknown", r.PINExport)
 	}
 	seen := map[hsm.KeyType]bool{}
 	for _, result := range r.Results {

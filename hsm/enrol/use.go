@@ -12,7 +12,10 @@ import (
 	"crypto/subtle"
 	"fmt"
 
+	"filippo.io/mldsa"
+
 	"github.com/keycustodian/keycustodian/hsm"
+	"github.com/keycustodian/keycustodian/internal/keytype"
 )
 
 // use lets the key do everything that its type is for, and checks the results under the
@@ -30,8 +33,33 @@ func (p *probe) use(ctx context.Context) error {
 			err = fmt.Errorf("its signature: %w", errOtherKey)
 		}
 		return err
+	case *mldsa.PublicKey:
+		message := fresh()
+		signature, err := p.device.Sign(ctx, p.slot, message, hsm.SignOptions{Scheme: hsm.MLDSA})
+		if err == nil && mldsa.Verify(public, message, signature, nil) != nil {
+			err = fmt.Errorf("its signature: %w", errOtherKey)
+		}
+		return err
+	}
+	if hash := keytype.Named(p.keyType).Hash; hash != 0 {
+		mac, err := p.device.Sign(ctx, p.slot, []byte(Label), hsm.SignOptions{Scheme: hsm.HMAC, Hash: hash})
+		return p.sameMAC("hmac", mac, err)
 	}
 	return p.useAES(ctx)
+}
+
+// sameMAC compares a MAC with that of the key before it was wrapped.
+func (p *probe) sameMAC(name string, mac []byte, err error) error {
+	if err != nil {
+		return fmt.Errorf("%s: %w", name, err)
+	}
+	if p.before == nil {
+		p.before = mac
+	}
+	if !bytes.Equal(mac, p.before) {
+		return fmt.Errorf("its %s: %w", name, errOtherKey)
+	}
+	return nil
 }
 
 func fresh() []byte {
@@ -103,17 +131,10 @@ func (p *probe) useEC(ctx context.Context, public *ecdsa.PublicKey) error {
 	return nil
 }
 
-// useAES compares the result with that of the key before it was wrapped.
 func (p *probe) useAES(ctx context.Context) error {
 	mac, err := p.device.CMAC(ctx, p.slot, []byte(Label))
-	if err != nil {
-		return fmt.Errorf("cmac: %w", err)
-	}
-	if p.before == nil {
-		p.before = mac
-	}
-	if !bytes.Equal(mac, p.before) {
-		return fmt.Errorf("its cmac: %w", errOtherKey)
+	if err := p.sameMAC("cmac", mac, err); err != nil {
+		return err
 	}
 	text := fresh()
 	sealed, err := p.device.Seal(ctx, p.slot, text, nil)

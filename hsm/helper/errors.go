@@ -4,6 +4,8 @@ import (
 	"errors"
 	"fmt"
 	"time"
+
+	"github.com/keycustodian/keycustodian/internal/words"
 )
 
 var (
@@ -31,7 +33,7 @@ type CrashError struct {
 
 func (e *CrashError) Error() string {
 	return fmt.Sprintf("helper %s: it crashed %d times in a row and is started again in %v at the earliest: %v",
-		e.Service, e.Crashes, e.Pause.Round(time.Millisecond), e.Last)
+		e.Service, e.Crashes, words.Duration(e.Pause.Round(time.Millisecond)), e.Last)
 }
 
 func (e *CrashError) Is(target error) bool { return target == ErrNotSent }

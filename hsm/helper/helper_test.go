@@ -467,7 +467,7 @@ func TestDiesWithItsParent(t *testing.T) {
 	}
 	pid, err := strconv.Atoi(strings.TrimSpace(string(line)))
 	must(t, err)
-	for _, s := range []syscall.Signal{syscall.SIGTERM, syscall.SIGINT, syscall.SIGHUP} {
+	for _, s := range []syscall.Signal{syscall.SIGTERM, syscall.SIGINT, syscall.SIGHUP, syscall.SIGPIPE} {
 		must(t, syscall.Kill(pid, s))
 	}
 	must(t, parent.Process.Kill())

@@ -9,6 +9,8 @@ import (
 	"runtime"
 	"sync"
 	"time"
+
+	"github.com/keycustodian/keycustodian/internal/words"
 )
 
 const (
@@ -111,7 +113,7 @@ func (p *process) comeUp(ctx context.Context, closed <-chan struct{}) error {
 	case <-ctx.Done():
 		return ctx.Err()
 	case <-timer.C:
-		return fmt.Errorf("it was not up after %v", startTimeout)
+		return fmt.Errorf("it was not up after %v", words.Duration(startTimeout))
 	}
 }
 

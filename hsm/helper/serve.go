@@ -19,8 +19,8 @@ func serve(service func() Handler) int {
 		return 2
 	}
 	// A signal to all processes of a service or of a terminal is meant for the parent,
-	// which then ends this process.
-	signal.Ignore(syscall.SIGINT, syscall.SIGTERM, syscall.SIGHUP)
+	// which then ends this process. SIGPIPE comes if a library writes to a log whose reader has gone.
+	signal.Ignore(syscall.SIGINT, syscall.SIGTERM, syscall.SIGHUP, syscall.SIGPIPE)
 	handle := service()
 	control := endpoint{os.NewFile(socket, "parent")}
 	if _, err := control.Write([]byte{up}); err != nil {

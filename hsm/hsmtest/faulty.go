@@ -4,6 +4,7 @@ import (
 	"context"
 
 	"github.com/keycustodian/keycustodian/hsm"
+	"github.com/keycustodian/keycustodian/hsm/keyblob"
 )
 
 // none is the result of operations without a result.
@@ -46,6 +47,15 @@ func (f *Faulty) Delete(ctx context.Context, slot hsm.Slot) error {
 
 func (f *Faulty) Wrap(ctx context.Context, slot hsm.Slot, kind string) ([]byte, error) {
 	return run(ctx, f, OpWrap, slot, func() ([]byte, error) { return f.device.Wrap(ctx, slot, kind) }, nil)
+}
+
+// WrapPlain counts as an OpWrap. It is [hsm.ErrUnsupported] unless the device is a [keyblob.PlainWrapper].
+func (f *Faulty) WrapPlain(ctx context.Context, key keyblob.PrivateKey, kind string) ([]byte, error) {
+	device, ok := f.device.(keyblob.PlainWrapper)
+	if !ok {
+		return nil, hsm.ErrUnsupported
+	}
+	return run(ctx, f, OpWrap, 0, func() ([]byte, error) { return device.WrapPlain(ctx, key, kind) }, nil)
 }
 
 func (f *Faulty) Unwrap(ctx context.Context, slot hsm.Slot, blob []byte, attributes hsm.Attributes) (hsm.Object, error) {

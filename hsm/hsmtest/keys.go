@@ -2,12 +2,15 @@ package hsmtest
 
 import (
 	"bytes"
+	"crypto"
 	"crypto/ecdsa"
 	"crypto/ed25519"
 	"crypto/rsa"
 	"errors"
 	"slices"
 	"testing"
+
+	"filippo.io/mldsa"
 
 	"github.com/keycustodian/keycustodian/hsm"
 	"github.com/keycustodian/keycustodian/hsm/keyblob"
@@ -125,6 +128,8 @@ func (b *bench) shape(object hsm.Object) {
 		bits = public.Curve.Params().BitSize
 	case ed25519.PublicKey:
 		bits = 8 * len(public)
+	case *mldsa.PublicKey:
+		bits = 8 * len(public.Bytes())
 	case nil:
 		if object.Type.Symmetric() {
 			return
@@ -135,11 +140,14 @@ func (b *bench) shape(object hsm.Object) {
 	}
 }
 
-// fingerprint returns a value that tells AES keys apart, since they have no public key.
+// fingerprint returns a value that tells symmetric keys apart, since they have no public key.
 func (b *bench) fingerprint(object hsm.Object) []byte {
 	b.t.Helper()
 	if !object.Type.Symmetric() {
 		return nil
+	}
+	if object.Type.Family() == hsm.FamilyHMAC {
+		return b.sign(object.Slot, []byte("which key is this"), hsm.SignOptions{Scheme: hsm.HMAC, Hash: crypto.SHA256})
 	}
 	mac, err := b.CMAC(b.t.Context(), object.Slot, []byte("which key is this"))
 	b.ok(err, "CMAC")
@@ -173,6 +181,9 @@ func (b *bench) blobOf(object hsm.Object, kind string, blob []byte) {
 	b.ok(err, "opening the blob under the DKEK")
 	if !keytype.SamePublic(key.Public(), object.Public) {
 		b.t.Error("the blob holds another key")
+	}
+	if raw, ok := key.(keyblob.HMAC); ok {
+		b.hmacIs(object, raw.Key)
 	}
 }
 

@@ -8,13 +8,17 @@ import (
 	"crypto/ecdsa"
 	"crypto/ed25519"
 	"crypto/elliptic"
+	"crypto/hmac"
 	_ "crypto/md5" // the hashes to test
 	"crypto/rand"
 	"crypto/rsa"
 	_ "crypto/sha1"
 	_ "crypto/sha256"
 	_ "crypto/sha512"
+	"errors"
 	"math/big"
+
+	"filippo.io/mldsa"
 
 	"github.com/keycustodian/keycustodian/hsm"
 	"github.com/keycustodian/keycustodian/hsm/keyblob"
@@ -35,11 +39,14 @@ func (b *bench) use(object hsm.Object) {
 		b.agree(object.Slot, public)
 	case ed25519.PublicKey:
 		b.signEd25519(object.Slot, public)
-	default:
+	case *mldsa.PublicKey:
+		b.signMLDSA(object.Slot, public)
+	}
+	if object.Type.Family() == hsm.FamilyAES {
 		b.cipher(object.Slot)
 		b.mac(object.Slot)
-	}
-	if object.Public != nil {
+		b.mustNotSign(object.Slot, random(32), hsm.SignOptions{Scheme: hsm.HMAC, Hash: crypto.SHA256}, "HMAC with an AES key")
+	} else {
 		_, err := b.CMAC(b.t.Context(), object.Slot, nil)
 		b.refused(err, hsm.ErrBadInput, "CMAC with a key that is not AES")
 		_, err = b.Seal(b.t.Context(), object.Slot, nil, nil)
@@ -121,6 +128,38 @@ func (b *bench) signEd25519(slot hsm.Slot, public ed25519.PublicKey) {
 	b.mustNotSign(slot, random(32), hsm.SignOptions{Scheme: hsm.ECDSA, Hash: crypto.SHA256}, "ECDSA with an Ed25519 key")
 	_, err := b.ECDH(b.t.Context(), slot, random(32))
 	b.refused(err, hsm.ErrBadInput, "ECDH with an Ed25519 key")
+}
+
+func (b *bench) signMLDSA(slot hsm.Slot, public *mldsa.PublicKey) {
+	b.t.Helper()
+	for _, size := range []int{0, 10000} {
+		message := random(size)
+		if err := mldsa.Verify(public, message, b.sign(slot, message, hsm.SignOptions{Scheme: hsm.MLDSA}), nil); err != nil {
+			b.t.Errorf("ML-DSA of %d bytes: %v", size, err)
+		}
+	}
+	b.mustNotSign(slot, random(64), hsm.SignOptions{Scheme: hsm.MLDSA, Hash: crypto.SHA512}, "ML-DSA with a hash")
+	b.mustNotSign(slot, random(32), hsm.SignOptions{Scheme: hsm.EdDSA}, "Ed25519 with an ML-DSA key")
+}
+
+// hmacIs checks the HMACs of a key whose bytes are known. A device may refuse a hash that is longer than the key.
+func (b *bench) hmacIs(object hsm.Object, key []byte) {
+	b.t.Helper()
+	options := hsm.SignOptions{Scheme: hsm.HMAC}
+	for _, options.Hash = range []crypto.Hash{crypto.SHA512, crypto.SHA384, crypto.SHA256} {
+		for _, size := range []int{0, 1, 1000} {
+			message, want := random(size), hmac.New(options.Hash.New, key)
+			want.Write(message)
+			got, err := b.Sign(b.t.Context(), object.Slot, message, options)
+			if refused := errors.Is(err, hsm.ErrTooLarge) && want.Size() > len(key); !refused && (err != nil || !bytes.Equal(got, want.Sum(nil))) {
+				b.t.Errorf("HMAC of %d bytes with %v is %x: %v", size, options.Hash, got, err)
+			}
+		}
+	}
+	_, err := b.Sign(b.t.Context(), object.Slot, make([]byte, b.Capabilities().MaxCMAC+1), options)
+	b.refused(err, hsm.ErrTooLarge, "HMAC of too much")
+	b.mustNotSign(object.Slot, nil, hsm.SignOptions{Scheme: hsm.HMAC, Hash: crypto.SHA1}, "HMAC with SHA-1")
+	b.mustNotSign(object.Slot, random(32), hsm.SignOptions{Scheme: hsm.ECDSA, Hash: crypto.SHA256}, "ECDSA with an HMAC key")
 }
 
 func (b *bench) decryptRSA(slot hsm.Slot, public *rsa.PublicKey) {

@@ -2,6 +2,8 @@ package keyblob
 
 import (
 	"fmt"
+
+	"github.com/keycustodian/keycustodian/internal/keytype"
 )
 
 // Type is the kind of key in a blob.
@@ -13,7 +15,32 @@ const (
 	TypeEC      Type = 12 // domain parameters, d, Q
 	TypeAES     Type = 15 // the raw key
 	TypeEd25519 Type = 0xED
+	TypeHMAC    Type = 0xEE // the raw key
+	TypeMLDSA   Type = 0xEF // the seed
 )
+
+// families has the family of each type that is written, as hsm.Family names it.
+var families = map[Type]string{
+	TypeRSA: keytype.RSA, TypeEC: keytype.EC, TypeEd25519: keytype.Ed25519, TypeMLDSA: keytype.MLDSA, TypeAES: keytype.AES, TypeHMAC: keytype.HMAC,
+}
+
+// TypeOf returns the type that is written for the keys of a family, or 0.
+func TypeOf[Family ~string](family Family) Type {
+	for t, name := range families {
+		if name == string(family) {
+			return t
+		}
+	}
+	return 0
+}
+
+// Family returns the family of a type's keys, or "" for an unknown type.
+func (t Type) Family() string {
+	if t == TypeRSACRT {
+		t = TypeRSA
+	}
+	return families[t]
+}
 
 func (t Type) String() string {
 	switch t {
@@ -27,6 +54,10 @@ func (t Type) String() string {
 		return "AES"
 	case TypeEd25519:
 		return "Ed25519"
+	case TypeHMAC:
+		return "HMAC"
+	case TypeMLDSA:
+		return "ML-DSA"
 	}
 	return fmt.Sprintf("unknown type %d", byte(t))
 }
@@ -53,8 +84,10 @@ func (t Type) oid() string {
 		return ecOID
 	case TypeAES:
 		return aesOID
+	case TypeEd25519:
+		return ed25519OID
 	}
-	return ed25519OID
+	return ""
 }
 
 // Header is the unencrypted part of a blob. Nothing in it is proven until the blob is unwrapped.

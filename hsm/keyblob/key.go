@@ -12,11 +12,12 @@ import (
 	"log/slog"
 	"math/big"
 
+	"github.com/keycustodian/keycustodian/internal/keytype"
 	"github.com/keycustodian/keycustodian/internal/secret"
 )
 
-// PrivateKey is the key in a blob: exactly one of [RSA], [EC], [Ed25519] and [AES], by
-// value. None of them can be printed or encoded.
+// PrivateKey is the key in a blob: exactly one of [RSA], [EC], [Ed25519], [MLDSA], [AES] and [HMAC],
+// by value. None of them can be printed or encoded.
 //
 // Each has the key and its algorithm list, coded as a SmartCard-HSM codes it. A nil list
 // is the default list of the type, which allows every use in docs/format.md, and
@@ -24,7 +25,7 @@ import (
 type PrivateKey interface {
 	// Type is the type that Wrap writes for this key.
 	Type() Type
-	// Public returns *rsa.PublicKey, *ecdsa.PublicKey or ed25519.PublicKey; nil for AES.
+	// Public returns *rsa.PublicKey, *ecdsa.PublicKey, ed25519.PublicKey or *mldsa.PublicKey; nil for AES and HMAC.
 	Public() crypto.PublicKey
 	// Wipe overwrites the private parts in place. It cannot reach the copies that
 	// crypto/rsa keeps.
@@ -133,3 +134,23 @@ func (hidden) MarshalCBOR() ([]byte, error)                    { return nil, err
 func (hidden) MarshalYAML() (any, error)                       { return nil, errRefused }
 func (hidden) MarshalXML(*xml.Encoder, xml.StartElement) error { return errRefused }
 func (hidden) GobEncode() ([]byte, error)                      { return nil, errRefused }
+
+// TypeNameOf returns the name of a key's type as hsm.KeyType has it. For a size or curve that
+// is no type, the name is one that hsm does not know.
+func TypeNameOf(key PrivateKey) string {
+	switch k := key.(type) {
+	case RSA:
+		return fmt.Sprintf("rsa-%d", k.Key.N.BitLen())
+	case EC:
+		return keytype.OfCurve(k.Key.Curve).Name
+	case Ed25519:
+		return keytype.Ed25519
+	case MLDSA:
+		return keytype.OfParameters(k.Parameters).Name
+	case AES:
+		return fmt.Sprintf("aes-%d", 8*len(k.Key))
+	case HMAC:
+		return fmt.Sprintf("hmac-%d", 8*len(k.Key))
+	}
+	return ""
+}

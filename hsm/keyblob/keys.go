@@ -185,7 +185,7 @@ func (k *Keys) unwrap(blob, derived []byte) (PrivateKey, error) {
 
 // check refuses a blob that this package would read wrongly.
 func (h Header) check() error {
-	if !h.Type.OfVendor() && h.Type != TypeEd25519 {
+	if h.Type.Family() == "" {
 		return fmt.Errorf("%w: %s", ErrUnsupported, h.Type)
 	}
 	// Some devices encode the AES identifier wrongly.
@@ -215,6 +215,10 @@ func decode(h Header, plaintext []byte) (PrivateKey, error) {
 		return decodeEC(r, size, h.Algorithms)
 	case TypeAES:
 		return decodeAES(r, size, h.Algorithms)
+	case TypeHMAC:
+		return decodeHMAC(r, size)
+	case TypeMLDSA:
+		return decodeMLDSA(r, size)
 	}
 	return decodeEd25519(r, size, h.Algorithms)
 }

@@ -1,18 +1,27 @@
 package keyblob
 
 import (
+	"context"
 	"crypto/ecdsa"
 	"crypto/ed25519"
 	"crypto/rsa"
 	"crypto/x509"
 	"fmt"
 
+	"filippo.io/mldsa"
+	mldsax509 "filippo.io/mldsa/x509"
+
 	"github.com/keycustodian/keycustodian/internal/secret"
 )
 
-// portable returns the key in the form that a PKCS#11 token wraps: PKCS#8 in DER, or the
-// bytes of an AES key. It makes the same checks as Unwrap. The caller wipes the result.
-func portable(key PrivateKey) ([]byte, error) {
+// PlainWrapper is a device that wraps keys from outside under its DKEK, as the kind of blob that is named.
+type PlainWrapper interface {
+	WrapPlain(ctx context.Context, key PrivateKey, kind string) ([]byte, error)
+}
+
+// MarshalPlain returns the key in the form that a PKCS#11 token wraps: PKCS#8 in DER, or the
+// bytes of a symmetric key. It makes the same checks as Unwrap. The caller wipes the result.
+func MarshalPlain(key PrivateKey) ([]byte, error) {
 	if err := whole(key); err != nil {
 		return nil, err
 	}
@@ -20,6 +29,15 @@ func portable(key PrivateKey) ([]byte, error) {
 	switch k := key.(type) {
 	case AES:
 		return clone(k.Key), nil
+	case HMAC:
+		return clone(k.Key), nil
+	case MLDSA:
+		var der []byte
+		err := k.Expanded(func(key *mldsa.PrivateKey) (err error) {
+			der, err = mldsax509.MarshalPKCS8PrivateKey(key)
+			return err
+		})
+		return der, err
 	case RSA:
 		private = k.Key
 	case EC:
@@ -34,14 +52,21 @@ func portable(key PrivateKey) ([]byte, error) {
 	return der, nil
 }
 
-// fromPortable reverses portable. It hides the errors of crypto/x509, because some of
+// ParsePlain reverses MarshalPlain. It hides the errors of crypto/x509, because some of
 // them quote their input.
-func fromPortable(kind Type, plaintext []byte) (PrivateKey, error) {
+func ParsePlain(kind Type, plaintext []byte) (PrivateKey, error) {
 	var key PrivateKey
-	if kind == TypeAES {
+	switch kind {
+	case TypeAES:
 		key = AES{Key: clone(plaintext)}
-	} else {
-		private, err := x509.ParsePKCS8PrivateKey(plaintext)
+	case TypeHMAC:
+		key = HMAC{Key: clone(plaintext)}
+	default:
+		parse := x509.ParsePKCS8PrivateKey // which ignores the padding that SoftHSM appends
+		if kind == TypeMLDSA {
+			parse = mldsax509.ParsePKCS8PrivateKey
+		}
+		private, err := parse(plaintext)
 		if err != nil {
 			return nil, fmt.Errorf("%w: not PKCS#8, or a key that crypto/x509 does not read", ErrMalformed)
 		}
@@ -52,6 +77,8 @@ func fromPortable(kind Type, plaintext []byte) (PrivateKey, error) {
 			key = EC{Key: k}
 		case ed25519.PrivateKey:
 			key = Ed25519{Key: k}
+		case *mldsa.PrivateKey:
+			key, *k = MLDSAOf(k), mldsa.PrivateKey{}
 		}
 	}
 	if key == nil || key.Type() != kind {

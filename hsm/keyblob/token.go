@@ -8,9 +8,10 @@ import (
 	"crypto/ed25519"
 	"crypto/rsa"
 	"crypto/sha256"
-	"crypto/x509"
 	"errors"
 	"fmt"
+
+	"filippo.io/mldsa"
 
 	"github.com/keycustodian/keycustodian/internal/keytype"
 	"github.com/keycustodian/keycustodian/internal/secret"
@@ -24,13 +25,21 @@ const tokenBlobKind = 0x11
 // belongs to the key.
 type TokenBlob struct {
 	KCV     [KCVSize]byte    // of the DKEK that the token's wrapping key is derived from
-	Type    Type             // TypeRSA, TypeEC, TypeEd25519 or TypeAES
-	Public  crypto.PublicKey // *rsa.PublicKey, *ecdsa.PublicKey or ed25519.PublicKey; nil for AES
-	Wrapped []byte           // RFC 5649: a private key in PKCS#8, or the bytes of an AES key
+	Type    Type             // any that is written
+	Public  crypto.PublicKey // as [PrivateKey] returns it
+	Wrapped []byte           // RFC 5649: a private key in PKCS#8, or the bytes of a symmetric key
 }
 
 // IsTokenBlob reports whether a blob is a [TokenBlob].
 func IsTokenBlob(blob []byte) bool { return len(blob) > KCVSize && blob[KCVSize] == tokenBlobKind }
+
+// TypeName returns the name of the key's type as hsm.KeyType has it, or "" if there is none.
+func (b TokenBlob) TypeName() string {
+	if b.Public == nil { // symmetric keys are whole blocks of RFC 5649
+		return keytype.OfSize(b.Type.Family(), 8*(len(b.Wrapped)-halfBlock)).Name
+	}
+	return keytype.OfPublic(b.Public).Name
+}
 
 // Bytes returns the encoded blob. Errors: [ErrMalformed], [ErrUnsupported].
 func (b TokenBlob) Bytes() ([]byte, error) {
@@ -51,7 +60,7 @@ func (b TokenBlob) Bytes() ([]byte, error) {
 	return clone(w.b), nil
 }
 
-// public returns the public key as it is in the blob: DER, empty for AES.
+// public returns the public key as it is in the blob: DER, empty for a symmetric key.
 func (b TokenBlob) public() ([]byte, error) {
 	fits := false
 	switch b.Type {
@@ -61,7 +70,9 @@ func (b TokenBlob) public() ([]byte, error) {
 		_, fits = b.Public.(*ecdsa.PublicKey)
 	case TypeEd25519:
 		_, fits = b.Public.(ed25519.PublicKey)
-	case TypeAES:
+	case TypeMLDSA:
+		_, fits = b.Public.(*mldsa.PublicKey)
+	case TypeAES, TypeHMAC:
 		if b.Public == nil {
 			return nil, nil
 		}
@@ -71,7 +82,7 @@ func (b TokenBlob) public() ([]byte, error) {
 	if !fits {
 		return nil, fmt.Errorf("%w: a public key of type %T with a key of type %s", ErrMalformed, b.Public, b.Type)
 	}
-	der, err := x509.MarshalPKIXPublicKey(b.Public)
+	der, err := keytype.MarshalPublic(b.Public)
 	if err != nil {
 		return nil, fmt.Errorf("%w: public key: %w", ErrUnsupported, err)
 	}
@@ -104,7 +115,7 @@ func parseTokenBlob(blob []byte) (TokenBlob, error) {
 	}
 	if len(public) > 0 {
 		var err error
-		if b.Public, err = x509.ParsePKIXPublicKey(public); err != nil {
+		if b.Public, err = keytype.ParsePublic(public); err != nil {
 			return TokenBlob{}, fmt.Errorf("%w: public key: %w", ErrMalformed, err)
 		}
 	}
@@ -144,7 +155,7 @@ func (k *Keys) WrapForToken(key PrivateKey) ([]byte, error) {
 	}
 	var blob []byte
 	err := k.with(func(derived []byte) error {
-		plaintext, err := portable(key)
+		plaintext, err := MarshalPlain(key)
 		if err != nil {
 			return err
 		}
@@ -181,7 +192,7 @@ func unwrapFromToken(blob, derived []byte) (PrivateKey, error) {
 		return nil, err
 	}
 	defer secret.Wipe(plaintext)
-	key, err := fromPortable(b.Type, plaintext)
+	key, err := ParsePlain(b.Type, plaintext)
 	if err != nil {
 		return nil, fmt.Errorf("%s: %w", b.Type, err)
 	}

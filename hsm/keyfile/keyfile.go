@@ -17,7 +17,6 @@ package keyfile
 
 import (
 	"crypto"
-	"crypto/x509"
 	"errors"
 	"fmt"
 	"strings"
@@ -26,6 +25,7 @@ import (
 	"github.com/keycustodian/keycustodian/hsm/cvc"
 	"github.com/keycustodian/keycustodian/hsm/keyblob"
 	"github.com/keycustodian/keycustodian/internal/keytype"
+	"github.com/keycustodian/keycustodian/internal/publickey"
 )
 
 // MaxFile is the largest file that is read, in bytes.
@@ -91,19 +91,7 @@ func readToken(blob []byte) (*Key, error) {
 		return nil, fmt.Errorf("keyfile: %w", err)
 	}
 	k := &Key{Blob: append([]byte{}, blob...), Kind: hsm.BlobPKCS11, KCV: hsm.KCV(b.KCV), Public: b.Public}
-	switch b.Type {
-	case keyblob.TypeEd25519:
-		k.Type = hsm.Ed25519
-	case keyblob.TypeAES:
-		for _, t := range []hsm.KeyType{hsm.AES128, hsm.AES192, hsm.AES256} {
-			if keyblob.WrappedSize(t.Bits()/8) == len(b.Wrapped) {
-				k.Type = t
-			}
-		}
-	default:
-		k.Type = typeOf(b.Public)
-	}
-	if k.Type == "" {
+	if k.Type = hsm.KeyType(b.TypeName()); k.Type == "" {
 		return nil, fmt.Errorf("keyfile: %w: the size or curve of this %s key", ErrUnsupported, b.Type)
 	}
 	k.Family = k.Type.Family()
@@ -133,17 +121,11 @@ func (k *Key) read(file *keyblob.File) error {
 		return err
 	}
 	k.KCV = hsm.KCV(header.KCV)
-	switch header.Type {
-	case keyblob.TypeRSA, keyblob.TypeRSACRT:
-		k.Family = hsm.FamilyRSA
-	case keyblob.TypeEC:
-		k.Family = hsm.FamilyEC
-	case keyblob.TypeAES:
-		k.Family = hsm.FamilyAES
-	case keyblob.TypeEd25519:
-		k.Family, k.Type = hsm.FamilyEd25519, hsm.Ed25519
-	default:
+	switch k.Family = hsm.Family(header.Type.Family()); k.Family {
+	case "":
 		return fmt.Errorf("%w: a key of %s", ErrUnsupported, header.Type)
+	case hsm.FamilyEd25519:
+		k.Type = hsm.Ed25519
 	}
 	bits := 0
 	if len(file.Description) > 0 {
@@ -194,7 +176,7 @@ func (k *Key) certify(der []byte) error {
 // returns nil for a CV certificate that leaves out the curve of its key.
 func publicIn(der []byte) (crypto.PublicKey, error) {
 	if der[0] == keyblob.CertificateX509 {
-		certificate, err := x509.ParseCertificate(der)
+		certificate, err := publickey.ParseCertificate(der)
 		switch {
 		case err == nil:
 			return certificate.PublicKey, nil
@@ -248,7 +230,7 @@ func ciphertextOf(blob []byte) int {
 
 // typeOf returns the type of a key with this public half, or "".
 func typeOf(public crypto.PublicKey) hsm.KeyType {
-	if t := keytype.OfPublic(public); t.Family != keytype.Ed25519 { // no file has such a key
+	if t := keytype.OfPublic(public); !t.SignsMessages() { // no file has such a key
 		return hsm.KeyType(t.Name)
 	}
 	return ""

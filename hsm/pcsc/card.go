@@ -12,6 +12,7 @@ import (
 	"github.com/keycustodian/keycustodian/hsm/helper"
 	"github.com/keycustodian/keycustodian/hsm/smartcard"
 	"github.com/keycustodian/keycustodian/internal/secret"
+	"github.com/keycustodian/keycustodian/internal/words"
 )
 
 // Options says which card to open.
@@ -220,7 +221,7 @@ func (c *Card) judge(op, reader string, timeout time.Duration, answer []byte, er
 	case errors.Is(err, helper.ErrLimit):
 		c.killed = time.Now()
 		c.silent = c.silent || op == opTransmit
-		return nil, fmt.Errorf("pcsc: %s %s: no answer within %v: %w: %s", op, reader, timeout, ErrSilent, replug)
+		return nil, fmt.Errorf("pcsc: %s %s: no answer within %v: %w: %s", op, reader, words.Duration(timeout), ErrSilent, replug)
 	case err != nil:
 		c.killed = time.Now()
 		return nil, fmt.Errorf("pcsc: %s %s: %w", op, reader, err)

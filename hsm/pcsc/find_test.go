@@ -179,6 +179,7 @@ func TestSearchKeepsALoginThatBeginsMeanwhile(t *testing.T) {
 		card.faults(nil, nil)
 		pid := helpers(t)[0]
 		syscall.Kill(pid, syscall.SIGSTOP)
+		syscall.Wait4(pid, nil, syscall.WUNTRACED, nil) // until then some of its threads go on
 		stopped <- pid
 		return nil
 	}, nil)

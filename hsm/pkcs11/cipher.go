@@ -61,7 +61,7 @@ func (s *session) encrypted(h held, m []*pkcs11.Mechanism, plaintext []byte) ([]
 func (t *token) symmetric(op string, slot hsm.Slot, size, limit int, do func(*session, held) error) error {
 	return t.useKey(op, slot, func(s *session, h held) error {
 		switch {
-		case !h.key.object.Type.Symmetric():
+		case h.key.object.Type.Family() != hsm.FamilyAES:
 			return s.fail(op, hsm.ErrBadInput, "this needs an AES key")
 		case size > limit:
 			return s.fail(op, hsm.ErrTooLarge, fmt.Sprintf("at most %d bytes", limit))
@@ -157,6 +157,23 @@ func (t *token) mac(slot hsm.Slot, message []byte) (mac []byte, err error) {
 		mac, err = s.signature(h, mechanism(pkcs11.CKM_AES_CMAC, nil), message)
 		return err
 	})
+	return mac, err
+}
+
+// hmac returns the HMAC of a message.
+func (s *session) hmac(op string, h held, message []byte, o hsm.SignOptions) ([]byte, error) {
+	m, known := hmacs[o.Hash]
+	switch limit := s.capabilities().MaxCMAC; {
+	case o.Scheme != hsm.HMAC || !known:
+		return nil, s.fail(op, hsm.ErrBadInput, "an HMAC key takes scheme hmac, and SHA-256, SHA-384 or SHA-512")
+	case len(message) > limit:
+		return nil, s.fail(op, hsm.ErrTooLarge, fmt.Sprintf("at most %d bytes", limit))
+	}
+	mac, err := s.signature(h, mechanism(m, nil), message)
+	// SoftHSM wants a key that is as long as the hash. As with too long an input, another device may take it.
+	if isCode(err, pkcs11.CKR_KEY_SIZE_RANGE, pkcs11.CKR_MECHANISM_INVALID) && 8*o.Hash.Size() > h.key.object.Type.Bits() {
+		return nil, s.fail(op, hsm.ErrTooLarge, fmt.Sprintf("this token takes no hash that is longer than the key, as %v is", o.Hash))
+	}
 	return mac, err
 }
 

@@ -4,7 +4,6 @@ package pkcs11
 
 import (
 	"crypto"
-	"crypto/ecdsa"
 	"crypto/ed25519"
 	"crypto/rsa"
 	"encoding/asn1"
@@ -16,6 +15,7 @@ import (
 	"github.com/keycustodian/keycustodian/hsm"
 	"github.com/keycustodian/keycustodian/hsm/keyblob"
 	"github.com/keycustodian/keycustodian/internal/keytype"
+	"github.com/keycustodian/keycustodian/internal/publickey"
 )
 
 // publics returns the points of all public keys on curves, by CKA_ID. RSA keys have no point
@@ -55,7 +55,7 @@ func (s *session) describe(class uint, handle pkcs11.ObjectHandle, publics map[s
 	k := &key{class: class, id: values[0], name: string(values[1]), object: hsm.Object{Attributes: hsm.Attributes{Label: string(values[1])}}}
 	kind, detail := number(values[2]), ""
 	switch {
-	case class == pkcs11.CKO_SECRET_KEY && kind == pkcs11.CKK_AES:
+	case class == pkcs11.CKO_SECRET_KEY && secretFamilies[kind] != "":
 		values, err := s.get(handle, pkcs11.CKA_VALUE_LEN)
 		if err != nil {
 			return nil, err
@@ -65,7 +65,7 @@ func (s *session) describe(class uint, handle pkcs11.ObjectHandle, publics map[s
 			size = s.sizeOf(handle)
 		}
 		if size > 0 {
-			k.object.Type, detail = named(hsm.FamilyAES, 8*size), strconv.Itoa(8*size)
+			k.object.Type, detail = named(secretFamilies[kind], 8*size), strconv.Itoa(8*size)
 		}
 	case class == pkcs11.CKO_PRIVATE_KEY && kind == pkcs11.CKK_RSA:
 		values, err := s.get(handle, pkcs11.CKA_MODULUS, pkcs11.CKA_PUBLIC_EXPONENT)
@@ -88,7 +88,9 @@ func (s *session) describe(class uint, handle pkcs11.ObjectHandle, publics map[s
 	return k, nil
 }
 
-// sizeOf returns the length of an AES key, computed from its wrapped form; 0 if it cannot be
+var secretFamilies = map[uint]hsm.Family{pkcs11.CKK_AES: hsm.FamilyAES, pkcs11.CKK_GENERIC_SECRET: hsm.FamilyHMAC}
+
+// sizeOf returns the length of a symmetric key, computed from its wrapped form; 0 if it cannot be
 // wrapped.
 func (s *session) sizeOf(key pkcs11.ObjectHandle) int {
 	under, _, err := s.backup("list")
@@ -138,18 +140,18 @@ func onCurve(params []byte) hsm.KeyType {
 // pointOf reads CKA_EC_POINT: an OCTET STRING that contains the point or, in some tokens, the
 // point itself. It returns nil if there is no point on the curve.
 func pointOf(keyType hsm.KeyType, value []byte) crypto.PublicKey {
-	var point []byte
-	if rest, err := asn1.Unmarshal(value, &point); err != nil || len(rest) > 0 {
-		point = value
-	}
 	if keyType == hsm.Ed25519 {
+		point := value
+		if len(value) == 2+ed25519.PublicKeySize && value[0] == asn1.TagOctetString && value[1] == ed25519.PublicKeySize {
+			point = value[2:]
+		}
 		if len(point) == ed25519.PublicKeySize {
 			return ed25519.PublicKey(point)
 		}
 		return nil
 	}
 	if t := keytype.Named(keyType); t.HasPrivateCurve() {
-		if public, err := ecdsa.ParseUncompressedPublicKey(t.Curve, point); err == nil {
+		if public, err := publickey.ParsePKCS11Point(t.Curve, value); err == nil {
 			return public
 		}
 	}

@@ -18,6 +18,7 @@ import (
 	"github.com/keycustodian/keycustodian/hsm"
 	"github.com/keycustodian/keycustodian/hsm/helper"
 	"github.com/keycustodian/keycustodian/internal/secret"
+	"github.com/keycustodian/keycustodian/internal/words"
 )
 
 // Device is one token, in any slot of its module. It implements hsm.Device.
@@ -194,7 +195,7 @@ func (d *Device) decode(op string, limit time.Duration, answer []byte, err error
 	case errors.Is(err, helper.ErrNotSent):
 		return nil, d.fail(op, fmt.Errorf("%w: %w", hsm.ErrGone, err), "")
 	case errors.Is(err, helper.ErrLimit) || errors.Is(err, context.DeadlineExceeded) && answer == nil:
-		return nil, fmt.Errorf("hsm: %s: %s: no answer within %v: %w", op, d.name(), limit, ErrSilent)
+		return nil, fmt.Errorf("hsm: %s: %s: no answer within %v: %w", op, d.name(), words.Duration(limit), ErrSilent)
 	case err != nil:
 		return nil, fmt.Errorf("hsm: %s: %s: %w", op, d.name(), err)
 	case len(answer) == 0:

@@ -12,6 +12,7 @@ import (
 	"github.com/keycustodian/keycustodian/hsm"
 	"github.com/keycustodian/keycustodian/hsm/keyblob"
 	"github.com/keycustodian/keycustodian/internal/secret"
+	"github.com/keycustodian/keycustodian/internal/words"
 )
 
 // fill is a DKEK whose shares are being combined here, since the token cannot do so. It also
@@ -86,7 +87,7 @@ func (d *Device) reset(op string, pin *secret.Bytes, seen bool, label string, sh
 		return err
 	}
 	if tries.User == 0 || tries.User == 1 {
-		return d.fail(op, hsm.ErrNotLoggedIn, fmt.Sprintf("%d tries of the PIN are left: log in by hand", tries.User))
+		return d.fail(op, hsm.ErrNotLoggedIn, words.Count(tries.User, "try of the PIN is", "tries of the PIN are")+" left: log in by hand")
 	}
 	err = d.tellSecrets(op, askLogin, pin)
 	var wrong *hsm.PINError
@@ -132,7 +133,7 @@ func (d *Device) ImportShare(ctx context.Context, share *hsm.Secret) (status hsm
 		case d.fill == nil && d.options.Initialised: // no SO-PIN is needed, and no share is there yet
 			d.fill = newFill(nil, status.Shares)
 		case d.fill == nil:
-			return d.fail(op, hsm.ErrWrongState, "the shares were lost with the process that initialised the token: initialise it again")
+			return d.fail(op, hsm.ErrWrongState, "the shares were lost with the process that initialised the token: repeat the ceremony or the enrolment")
 		}
 		d.fill.sum.With(func(sum []byte) {
 			own[0].With(func(p []byte) { subtle.XORBytes(sum, sum, p) })

@@ -18,6 +18,7 @@ var allowed = map[hsm.Family][]uint{
 	hsm.FamilyRSA:     {pkcs11.CKA_SIGN, pkcs11.CKA_DECRYPT},
 	hsm.FamilyEC:      {pkcs11.CKA_SIGN, pkcs11.CKA_DERIVE},
 	hsm.FamilyEd25519: {pkcs11.CKA_SIGN},
+	hsm.FamilyHMAC:    {pkcs11.CKA_SIGN, pkcs11.CKA_VERIFY},
 	hsm.FamilyAES:     {pkcs11.CKA_SIGN, pkcs11.CKA_VERIFY, pkcs11.CKA_ENCRYPT, pkcs11.CKA_DECRYPT},
 }
 
@@ -177,7 +178,7 @@ func classOf(keyType hsm.KeyType) uint {
 func (standardToken) generate(s *session, slot hsm.Slot, keyType hsm.KeyType, a hsm.Attributes, r record) (_ *key, err error) {
 	k := standardKey(slot, keyType, a)
 	if keyType.Symmetric() {
-		err = s.described(k.id, func() error { return s.generateAES(keyType, k.id, a.Label, r.trusted) }, k.class)
+		err = s.described(k.id, func() error { return s.generateSecret(keyType, k.id, a.Label, r.trusted) }, k.class)
 	} else {
 		err = s.described(k.id, func() (err error) {
 			k.object.Public, err = s.generatePair(keyType, k.id, a.Label, r.trusted)
@@ -190,14 +191,14 @@ func (standardToken) generate(s *session, slot hsm.Slot, keyType hsm.KeyType, a 
 	return k, nil
 }
 
-func (s *session) generateAES(keyType hsm.KeyType, id []byte, label string, trusted bool) error {
-	template := append(s.secretTemplate(pkcs11.CKO_SECRET_KEY, hsm.FamilyAES, id, label, trusted), attribute(pkcs11.CKA_VALUE_LEN, keyType.Bits()/8))
-	_, err := s.module.GenerateKey(s.handle, mechanism(pkcs11.CKM_AES_KEY_GEN, nil), template)
+func (s *session) generateSecret(keyType hsm.KeyType, id []byte, label string, trusted bool) error {
+	template := append(s.secretTemplate(pkcs11.CKO_SECRET_KEY, keyType.Family(), id, label, trusted), attribute(pkcs11.CKA_VALUE_LEN, keyType.Bits()/8))
+	_, err := s.module.GenerateKey(s.handle, mechanism(generators[keyType.Family()], nil), template)
 	if err == nil {
 		return nil
 	}
 	return s.unkept(err, func() ([]pkcs11.ObjectHandle, error) {
-		brief, err := s.module.GenerateKey(s.handle, mechanism(pkcs11.CKM_AES_KEY_GEN, nil), passing(template))
+		brief, err := s.module.GenerateKey(s.handle, mechanism(generators[keyType.Family()], nil), passing(template))
 		return []pkcs11.ObjectHandle{brief}, err
 	})
 }

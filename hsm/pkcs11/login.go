@@ -12,6 +12,7 @@ import (
 
 	"github.com/keycustodian/keycustodian/hsm"
 	"github.com/keycustodian/keycustodian/internal/secret"
+	"github.com/keycustodian/keycustodian/internal/words"
 )
 
 // pins remembers the user PIN that logged in, so that a lost token can be logged in again, and
@@ -87,7 +88,7 @@ func (d *Device) loginAgain(op string) error {
 		return d.fail(op, hsm.ErrNotLoggedIn, "the token was lost, and does not report how many tries are left for its PIN: "+err.Error())
 	}
 	if tries.User == 0 || tries.User == 1 {
-		return d.fail(op, hsm.ErrNotLoggedIn, fmt.Sprintf("the token was lost, and %d tries are left: log in by hand", tries.User))
+		return d.fail(op, hsm.ErrNotLoggedIn, fmt.Sprintf("the token was lost, and %s left: log in by hand", words.Count(tries.User, "try is", "tries are")))
 	}
 	err = d.tellSecrets(op, askLogin, pin)
 	var wrong *hsm.PINError

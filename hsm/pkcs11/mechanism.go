@@ -3,6 +3,7 @@
 package pkcs11
 
 import (
+	"crypto"
 	"encoding/binary"
 
 	"github.com/miekg/pkcs11"
@@ -26,6 +27,12 @@ var generators = map[hsm.Family]uint{
 	hsm.FamilyEC:      pkcs11.CKM_EC_KEY_PAIR_GEN,
 	hsm.FamilyEd25519: mechanismEdwardsKeyPairGen,
 	hsm.FamilyAES:     pkcs11.CKM_AES_KEY_GEN,
+	hsm.FamilyHMAC:    pkcs11.CKM_GENERIC_SECRET_KEY_GEN,
+}
+
+// hmacs maps a hash to the mechanism of its HMAC.
+var hmacs = map[crypto.Hash]uint{
+	crypto.SHA256: pkcs11.CKM_SHA256_HMAC, crypto.SHA384: pkcs11.CKM_SHA384_HMAC, crypto.SHA512: pkcs11.CKM_SHA512_HMAC,
 }
 
 // oidEd25519 is CKA_EC_PARAMS of Ed25519 (RFC 8410).

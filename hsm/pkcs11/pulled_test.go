@@ -95,4 +95,7 @@ func TestWrappingKeyDeletedMeanwhile(t *testing.T) {
 	_, err = device.Unwrap(t.Context(), 2, blob, hsm.Attributes{})
 	wants(t, err, hsm.ErrWrongState)
 	must(t, sign(t.Context(), device))
+	prepare(t, device) // which initialises it again
+	_, err = device.Unwrap(t.Context(), 2, blob, hsm.Attributes{})
+	must(t, err)
 }

@@ -46,8 +46,11 @@ func (t *token) signWith(slot hsm.Slot, input []byte, o hsm.SignOptions) (signat
 	return signature, err
 }
 
-// sign signs a digest, or a message with Ed25519.
+// sign signs a digest, or a message with Ed25519 and HMAC.
 func (s *session) sign(op string, h held, input []byte, o hsm.SignOptions) ([]byte, error) {
+	if h.key.object.Type.Family() == hsm.FamilyHMAC {
+		return s.hmac(op, h, input, o)
+	}
 	if o.Hash != 0 && (!available(o.Hash) || o.Hash.Size() != len(input)) {
 		return nil, s.fail(op, hsm.ErrBadInput, "the input is not as long as a digest of the hash")
 	}

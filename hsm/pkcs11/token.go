@@ -3,6 +3,7 @@
 package pkcs11
 
 import (
+	"crypto"
 	"fmt"
 	"slices"
 	"sync"
@@ -117,9 +118,13 @@ func (t *token) makes(keyType hsm.KeyType) bool {
 	if keytype.Named(keyType).PublicOnly || slices.Contains(t.traits.excludedTypes, keyType) { // no blob can hold such a key
 		return false
 	}
-	info, has := t.mechanisms[generators[keyType.Family()]]
-	// The range of sizes is not checked for AES, where some modules give bytes and others bits.
-	if !has || keyType.Family() == hsm.FamilyAES || keyType == hsm.Ed25519 {
+	generator, known := generators[keyType.Family()]
+	if hash := keytype.Named(keyType).Hash; !known || hash != 0 && !(t.has(hmacs[hash]) && t.has(hmacs[crypto.SHA256])) { // SHA-256 proves each HMAC key
+		return false
+	}
+	info, has := t.mechanisms[generator]
+	// The range of sizes is not checked for symmetric keys, where some modules give bytes and others bits.
+	if !has || keyType.Symmetric() || keyType == hsm.Ed25519 {
 		return has
 	}
 	bits := uint(keyType.Bits())

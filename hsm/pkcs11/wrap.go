@@ -21,10 +21,6 @@ import (
 	"github.com/keycustodian/keycustodian/internal/keytype"
 )
 
-var blobTypes = map[hsm.Family]keyblob.Type{
-	hsm.FamilyRSA: keyblob.TypeRSA, hsm.FamilyEC: keyblob.TypeEC, hsm.FamilyEd25519: keyblob.TypeEd25519, hsm.FamilyAES: keyblob.TypeAES,
-}
-
 // wrap returns a key's blob.
 func (t *token) wrap(slot hsm.Slot) (blob []byte, err error) {
 	const op = "wrap"
@@ -48,7 +44,7 @@ func (t *token) wrap(slot hsm.Slot) (blob []byte, err error) {
 }
 
 func (standardToken) blob(s *session, op string, h held, r record, wrapped []byte) ([]byte, error) {
-	blob, err := keyblob.TokenBlob{KCV: r.kcv, Type: blobTypes[h.key.object.Type.Family()], Public: h.key.object.Public, Wrapped: wrapped}.Bytes()
+	blob, err := keyblob.TokenBlob{KCV: r.kcv, Type: keyblob.TypeOf(h.key.object.Type.Family()), Public: h.key.object.Public, Wrapped: wrapped}.Bytes()
 	if err != nil {
 		return nil, s.fail(op, hsm.ErrUnsupported, err.Error())
 	}
@@ -68,6 +64,7 @@ func (t *token) unwrap(slot hsm.Slot, blob []byte, a hsm.Attributes) (object hsm
 // keyKinds has CKA_KEY_TYPE of each family.
 var keyKinds = map[hsm.Family]uint{
 	hsm.FamilyRSA: pkcs11.CKK_RSA, hsm.FamilyEC: pkcs11.CKK_EC, hsm.FamilyEd25519: keyTypeEdwards, hsm.FamilyAES: pkcs11.CKK_AES,
+	hsm.FamilyHMAC: pkcs11.CKK_GENERIC_SECRET,
 }
 
 // unwrap must prove that the public key belongs to the key: the blob does not authenticate it.
@@ -109,7 +106,7 @@ func (standardToken) unwrap(s *session, op string, slot hsm.Slot, blob []byte, a
 		return hsm.Object{}, s.undo(op, k, under, r, err)
 	}
 	if keyType.Symmetric() {
-		err = s.proveAES(under, handle, b.Wrapped)
+		err = s.proveSecret(under, handle, b.Wrapped)
 	} else {
 		err = s.prove(held{k, handle})
 	}
@@ -132,10 +129,7 @@ func (s *session) read(op string, blob []byte, r record, want hsm.KeyType) (keyb
 	case b.KCV != r.kcv:
 		return b, "", s.fail(op, hsm.ErrWrongDKEK, "")
 	}
-	keyType := typeOf(b.Public)
-	if b.Type == keyblob.TypeAES {
-		keyType = named(hsm.FamilyAES, 8*(len(b.Wrapped)-8))
-	}
+	keyType := supported(keytype.Named(b.TypeName()))
 	if keyType == "" || want != "" && want != keyType {
 		return b, "", s.fail(op, hsm.ErrBadBlob, "it holds another type of key")
 	}
@@ -205,8 +199,8 @@ func (s *session) prove(h held) error {
 	return errOther
 }
 
-// proveAES wraps the key again, which must give the same bytes.
-func (s *session) proveAES(under wrapping, key pkcs11.ObjectHandle, wrapped []byte) error {
+// proveSecret wraps the key again, which must give the same bytes.
+func (s *session) proveSecret(under wrapping, key pkcs11.ObjectHandle, wrapped []byte) error {
 	again, err := s.module.WrapKey(s.handle, mechanism(under.mechanism, nil), under.key, key)
 	if err == nil && !bytes.Equal(again, wrapped) {
 		return errOther

@@ -28,7 +28,7 @@ func newYubiHSM() *yubiHSM { return &yubiHSM{proven: map[[sha256.Size]byte]bool{
 func (*yubiHSM) traits() traits {
 	return traits{
 		blobKind: hsm.BlobYubiHSM, wrapMechanisms: []uint{mechanismYubicoWrap}, maxSlots: yubihsmSlots,
-		excludedTypes: []hsm.KeyType{hsm.Ed25519}, privateRecord: true,
+		excludedTypes: []hsm.KeyType{hsm.Ed25519, hsm.HMAC256, hsm.HMAC384, hsm.HMAC512}, privateRecord: true,
 		exclusiveChanges: true, // restoreInPlace deletes a key for a moment
 	}
 }

@@ -157,7 +157,7 @@ func (y *yubiHSM) generate(s *session, slot hsm.Slot, keyType hsm.KeyType, a hsm
 		return nil, err
 	}
 	if keyType.Symmetric() {
-		err = s.generateAES(keyType, k.id, k.name, false)
+		err = s.generateSecret(keyType, k.id, k.name, false)
 	} else {
 		k.object.Public, err = s.generatePair(keyType, k.id, k.name, false)
 	}
@@ -199,7 +199,7 @@ func (s *session) checkValue(h held) ([keyblob.CheckSize]byte, error) {
 
 func (*yubiHSM) blob(s *session, _ string, h held, r record, wrapped []byte) ([]byte, error) {
 	b := keyblob.YubiHSMBlob{
-		KCV: r.kcv, Type: blobTypes[h.key.object.Type.Family()], Number: binary.BigEndian.Uint16(h.key.id),
+		KCV: r.kcv, Type: keyblob.TypeOf(h.key.object.Type.Family()), Number: binary.BigEndian.Uint16(h.key.id),
 		Public: h.key.object.Public, Wrapped: wrapped,
 	}
 	if h.key.object.Type.Symmetric() {

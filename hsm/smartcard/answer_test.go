@@ -80,7 +80,7 @@ func TestOtherAnswers(t *testing.T) {
 	must(t, err)
 }
 
-// A key pair is listed even if it may not sign and its public half is missing.
+// A key pair is listed even if it may not sign and its public half is missing. Its curve is unknown then.
 func TestUnknownPublicHalf(t *testing.T) {
 	card := newCard(t)
 	device := ready(t, card, smartcard.Options{})
@@ -95,7 +95,7 @@ func TestUnknownPublicHalf(t *testing.T) {
 	data = cvc.Append([]byte{0x54, 2, 0, 0}, 0x53, description)
 	card.other(t, append([]byte{0, 0xD7, 0xC4, 5, byte(len(data))}, data...))
 	objects, err := device.List(t.Context())
-	if err != nil || len(objects) != 1 || objects[0].Public != nil || objects[0].Label != "eckey" || objects[0].Type != hsm.ECDSAP256 {
+	if err != nil || len(objects) != 1 || objects[0].Public != nil || objects[0].Label != "eckey" || objects[0].Type != "" {
 		t.Errorf("%+v, %v", objects, err)
 	}
 }

@@ -47,6 +47,28 @@ func (d *Device) ImportShare(ctx context.Context, share *hsm.Secret) (hsm.DKEKSt
 	return after, nil
 }
 
+// ClearDKEK asks the card to forget its DKEK and keep its keys. See [hsm.DKEKClearer].
+func (d *Device) ClearDKEK(ctx context.Context) (bool, error) {
+	const op = "clear DKEK"
+	done, err := d.beginLoggedIn(ctx, op)
+	if err != nil {
+		return false, err
+	}
+	defer done()
+	if err := d.stillIn(ctx, op); err != nil {
+		return false, err
+	}
+	_, word, err := d.plain(ctx, op, apdu{class: 0x80, instruction: 0x52, p1: 0x04, expected: 256})
+	if err != nil {
+		return false, err
+	}
+	switch word {
+	case statusParameters, statusUnsupported, statusInstruction, statusConditions:
+		return false, nil
+	}
+	return word == statusOK, d.refusal(op, word)
+}
+
 // stillIn ensures that the card is still logged in. Without a login, one firmware accepts
 // shares and stores them in the clear until the next login.
 func (d *Device) stillIn(ctx context.Context, op string) error {

@@ -10,6 +10,7 @@ import (
 
 	"github.com/keycustodian/keycustodian/hsm"
 	"github.com/keycustodian/keycustodian/internal/secret"
+	"github.com/keycustodian/keycustodian/internal/words"
 )
 
 // References of PINs: parameter P2.
@@ -239,7 +240,7 @@ func (d *Device) loginAgain(ctx context.Context, op string) error {
 	}
 	if left >= 0 && left <= lastTry {
 		d.pins.forget()
-		return d.fail(op, hsm.ErrNotLoggedIn, fmt.Sprintf("the card has lost the login, and %d tries are left: log in by hand", left))
+		return d.fail(op, hsm.ErrNotLoggedIn, fmt.Sprintf("the card has lost the login, and %s left: log in by hand", words.Count(left, "try is", "tries are")))
 	}
 	sent := pin.Clone()
 	defer sent.Wipe()

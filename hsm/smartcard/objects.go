@@ -3,10 +3,10 @@ package smartcard
 import (
 	"context"
 	"crypto"
-	"crypto/x509"
 
 	"github.com/keycustodian/keycustodian/hsm"
 	"github.com/keycustodian/keycustodian/hsm/cvc"
+	"github.com/keycustodian/keycustodian/internal/publickey"
 )
 
 // List reads every key from the card, with three exchanges or more for each. After the keys it lists
@@ -85,12 +85,12 @@ func (d *Device) peek(ctx context.Context, op string, slot hsm.Slot, all invento
 }
 
 // typeIn returns the type of a key with these files. A description has the size of a curve and
-// not its name, so the type of a key with an unreadable certificate is unknown.
+// not its name, so the type of an EC key is unknown without its public half.
 func typeIn(described hsm.Object, certificate []byte) hsm.KeyType {
 	switch {
 	case described.Public != nil:
 		return typeOf(described.Public)
-	case isWhole(certificate) && !isCV(certificate):
+	case described.Type.Family() == hsm.FamilyEC || isWhole(certificate) && !isCV(certificate):
 		return ""
 	}
 	return described.Type
@@ -205,7 +205,7 @@ func publicIn(content []byte) crypto.PublicKey {
 	if err != nil {
 		return nil
 	}
-	certificate, err := x509.ParseCertificate(element.Whole)
+	certificate, err := publickey.ParseCertificate(element.Whole)
 	if err != nil || typeOf(certificate.PublicKey) == "" {
 		return nil
 	}

@@ -134,3 +134,12 @@ func FuzzParsers(f *testing.F) {
 		}
 	})
 }
+
+// A description of 256 bits may be that of a Brainpool key.
+func TestACurveIsNotGuessedFromItsSize(t *testing.T) {
+	for described, want := range map[hsm.KeyType]hsm.KeyType{hsm.ECDSAP256: "", hsm.RSA2048: hsm.RSA2048, hsm.AES128: hsm.AES128, "": ""} {
+		if got := typeIn(hsm.Object{Type: described}, nil); got != want {
+			t.Errorf("a key that is described as %q is listed as %q", described, got)
+		}
+	}
+}

@@ -49,6 +49,21 @@ func (f Firmware) ImportShare(ctx context.Context, share *hsm.Secret) (hsm.DKEKS
 	return f.d.importShare(ctx, share, f.d.initialised)
 }
 
+// ClearDKEK forgets the DKEK and keeps the keys, so that all shares are missing again. It needs a login.
+func (f Firmware) ClearDKEK() error {
+	const op = "clear DKEK"
+	f.d.changing.Lock()
+	defer f.d.changing.Unlock()
+	f.d.mu.RLock()
+	err, s := f.d.ready(op), f.d.state
+	f.d.mu.RUnlock()
+	if err != nil {
+		return err
+	}
+	s.dkek, s.missing = secret.New(hsm.ShareSize), s.shares
+	return f.d.persist(op, s)
+}
+
 // DKEK is Device.DKEK without login.
 func (f Firmware) DKEK() (hsm.DKEKStatus, error) {
 	f.d.mu.RLock()

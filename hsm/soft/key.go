@@ -14,8 +14,12 @@ import (
 	"math/big"
 	"sync/atomic"
 
+	"filippo.io/mldsa"
+
 	"github.com/keycustodian/keycustodian/hsm"
+	"github.com/keycustodian/keycustodian/hsm/keyblob"
 	"github.com/keycustodian/keycustodian/internal/keytype"
+	"github.com/keycustodian/keycustodian/internal/secret"
 )
 
 // entry is a key in a slot: what List shows, and where its record lies. The private key
@@ -38,8 +42,8 @@ func (e *entry) object(slot hsm.Slot) hsm.Object {
 
 // key is a private key ready for use.
 type key struct {
-	// private is *rsa.PrivateKey, *ecdsa.PrivateKey, ed25519.PrivateKey, or
-	// nil for AES.
+	// private is *rsa.PrivateKey, *ecdsa.PrivateKey, ed25519.PrivateKey, keyblob.MLDSA,
+	// keyblob.HMAC, or nil for AES.
 	private any
 	block   cipher.Block // AES
 	raw     []byte       // AES: the key itself, for Wrap
@@ -58,11 +62,20 @@ func generate(keyType hsm.KeyType) (k *key, err error) {
 		k = &key{}
 		_, k.private, err = ed25519.GenerateKey(rand.Reader)
 	default:
-		raw := make([]byte, keyType.Bits()/8)
+		raw := make([]byte, rawSize(keyType))
+		defer secret.Wipe(raw)
 		rand.Read(raw)
-		k, err = newAES(raw)
+		k, err = decodePrivate(keyType, raw)
 	}
 	return k, err
+}
+
+// rawSize returns the length of a key that is only random bytes.
+func rawSize(keyType hsm.KeyType) int {
+	if keyType.Family() == hsm.FamilyMLDSA {
+		return mldsa.PrivateKeySize
+	}
+	return keyType.Bits() / 8
 }
 
 func newAES(raw []byte) (*key, error) {
@@ -88,6 +101,10 @@ func (k *key) encode() (public, private []byte, err error) {
 		return public, private, err
 	case ed25519.PrivateKey:
 		return p.Public().(ed25519.PublicKey), append([]byte(nil), p.Seed()...), nil
+	case keyblob.MLDSA:
+		return p.Public().(*mldsa.PublicKey).Bytes(), bytes.Clone(p.Seed), nil
+	case keyblob.HMAC:
+		return nil, bytes.Clone(p.Key), nil
 	}
 	return nil, append([]byte(nil), k.raw...), nil
 }
@@ -100,7 +117,7 @@ func scalar(p *ecdsa.PrivateKey) ([]byte, error) {
 	return bytes.Clone(own), err
 }
 
-// decodePublic reverses the public half of encode; nil for AES.
+// decodePublic reverses the public half of encode; nil for a symmetric key.
 func decodePublic(keyType hsm.KeyType, b []byte) (crypto.PublicKey, error) {
 	switch keyType.Family() {
 	case hsm.FamilyRSA:
@@ -115,6 +132,8 @@ func decodePublic(keyType hsm.KeyType, b []byte) (crypto.PublicKey, error) {
 			return nil, errRecord
 		}
 		return append(ed25519.PublicKey(nil), b...), nil
+	case hsm.FamilyMLDSA:
+		return mldsa.NewPublicKey(keytype.Named(keyType).Parameters, b)
 	}
 	if len(b) != 0 {
 		return nil, errRecord
@@ -137,10 +156,20 @@ func decodePrivate(keyType hsm.KeyType, b []byte) (k *key, err error) {
 		}
 		k = &key{private: ed25519.NewKeyFromSeed(b)}
 	default:
-		if len(b)*8 != keyType.Bits() {
+		if len(b) != rawSize(keyType) {
 			return nil, errRecord
 		}
-		k, err = newAES(append([]byte(nil), b...))
+		k, err = fromRaw(keytype.Named(keyType), bytes.Clone(b))
 	}
 	return k, err
+}
+
+func fromRaw(row keytype.Type, raw []byte) (*key, error) {
+	switch row.Family {
+	case keytype.MLDSA:
+		return &key{private: keyblob.MLDSA{Parameters: row.Parameters, Seed: raw}}, nil
+	case keytype.HMAC:
+		return &key{private: keyblob.HMAC{Key: raw}}, nil
+	}
+	return newAES(raw)
 }

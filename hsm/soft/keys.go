@@ -180,6 +180,25 @@ func (d *Device) wrap(ctx context.Context, slot hsm.Slot, kind string, algorithm
 	if err != nil {
 		return nil, err
 	}
+	return d.wrapKey(op, k.portable(algorithms), kind)
+}
+
+// WrapPlain wraps a key from outside under the DKEK, as Wrap does one of the device's own, and keeps nothing of it.
+func (d *Device) WrapPlain(ctx context.Context, key keyblob.PrivateKey, kind string) ([]byte, error) {
+	const op = "wrap"
+	if err := ctx.Err(); err != nil {
+		return nil, err
+	}
+	d.mu.RLock()
+	err := d.ready(op)
+	d.mu.RUnlock()
+	if err != nil {
+		return nil, err
+	}
+	return d.wrapKey(op, key, kind)
+}
+
+func (d *Device) wrapKey(op string, private keyblob.PrivateKey, kind string) ([]byte, error) {
 	wrap := (*keyblob.Keys).Wrap
 	switch kind {
 	case "", hsm.BlobSmartCardHSM:
@@ -194,7 +213,6 @@ func (d *Device) wrap(ctx context.Context, slot hsm.Slot, kind string, algorithm
 	if keys == nil {
 		return nil, d.fail(op, hsm.ErrSharesMissing, "")
 	}
-	private := k.portable(algorithms)
 	if ec, ok := private.(keyblob.EC); ok {
 		ec.WholeBytes = d.whole
 		private = ec
@@ -248,15 +266,15 @@ func (d *Device) open(op string, keys *keyblob.Keys, blob []byte, want hsm.KeyTy
 }
 
 // PublicOf unwraps a key without keeping it, and returns the public key that belongs to its private
-// key. It is computed from the private key, so it proves what the blob holds. RSA and AES keys are
+// key. It is computed from the private key, so it proves what the blob holds. RSA and symmetric keys are
 // [hsm.ErrUnsupported]. The other errors are those of Unwrap.
 func (d *Device) PublicOf(ctx context.Context, blob []byte, keyType hsm.KeyType) (crypto.PublicKey, error) {
 	const op = "unwrap"
 	if err := ctx.Err(); err != nil {
 		return nil, err
 	}
-	if family := keyType.Family(); family != hsm.FamilyEC && family != hsm.FamilyEd25519 {
-		return nil, d.fail(op, hsm.ErrUnsupported, "only the keys of elliptic curves are compared by their public key")
+	if keyType.Family() != hsm.FamilyEC && !keyType.SignsMessages() {
+		return nil, d.fail(op, hsm.ErrUnsupported, "only the keys of elliptic curves and of ML-DSA are compared by their public key")
 	}
 	d.mu.RLock()
 	err, keys := d.ready(op), d.keys
@@ -271,8 +289,9 @@ func (d *Device) PublicOf(ctx context.Context, blob []byte, keyType hsm.KeyType)
 	if err != nil {
 		return nil, err
 	}
-	defer k.portable(nil).Wipe()
-	return k.private.(crypto.Signer).Public(), nil
+	private := k.portable(nil)
+	defer private.Wipe()
+	return private.Public(), nil
 }
 
 // blobError returns the error of package hsm for what keyblob found wrong with a blob.

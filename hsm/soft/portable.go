@@ -4,12 +4,10 @@ import (
 	"crypto/ecdsa"
 	"crypto/ed25519"
 	"crypto/rsa"
-	"errors"
 	"fmt"
 
 	"github.com/keycustodian/keycustodian/hsm"
 	"github.com/keycustodian/keycustodian/hsm/keyblob"
-	"github.com/keycustodian/keycustodian/internal/keytype"
 )
 
 // portable returns the key in the form that keyblob wraps, with this algorithm list; nil is
@@ -25,34 +23,29 @@ func (k *key) portable(algorithms []byte) keyblob.PrivateKey {
 		return keyblob.EC{Key: &own, Algorithms: algorithms}
 	case ed25519.PrivateKey:
 		return keyblob.Ed25519{Key: p, Algorithms: algorithms}
+	case keyblob.PrivateKey:
+		return p
 	}
 	return keyblob.AES{Key: k.raw, Algorithms: algorithms}
 }
 
 // fromPortable takes over an unwrapped key. It does not keep the algorithms that the old
 // device allowed: this device allows what the custodian asks for.
-func fromPortable(wrapped keyblob.PrivateKey) (hsm.KeyType, *key, error) {
+func fromPortable(wrapped keyblob.PrivateKey) (keyType hsm.KeyType, k *key, err error) {
+	if keyType = hsm.KeyType(keyblob.TypeNameOf(wrapped)); typeNumbers[keyType] == 0 {
+		return "", nil, fmt.Errorf("the software device holds no %s keys", keyType)
+	}
 	switch p := wrapped.(type) {
 	case keyblob.RSA:
-		return typed(fmt.Sprintf("rsa-%d", p.Key.N.BitLen()), &key{private: p.Key})
+		k = &key{private: p.Key}
 	case keyblob.EC:
-		return typed(keytype.OfCurve(p.Key.Curve).Name, &key{private: p.Key})
+		k = &key{private: p.Key}
 	case keyblob.Ed25519:
-		return typed(string(hsm.Ed25519), &key{private: p.Key})
+		k = &key{private: p.Key}
 	case keyblob.AES:
-		k, err := newAES(p.Key)
-		if err != nil {
-			return "", nil, err
-		}
-		return typed(fmt.Sprintf("aes-%d", 8*len(p.Key)), k)
+		k, err = newAES(p.Key)
+	default:
+		k = &key{private: wrapped}
 	}
-	return "", nil, errors.New("unknown kind of key")
-}
-
-func typed(name string, k *key) (hsm.KeyType, *key, error) {
-	keyType := hsm.KeyType(name)
-	if typeNumbers[keyType] == 0 {
-		return "", nil, fmt.Errorf("the software device holds no %s keys", name)
-	}
-	return keyType, k, nil
+	return keyType, k, err
 }

@@ -3,11 +3,13 @@ package soft
 import (
 	"context"
 	"crypto/cipher"
+	"crypto/hmac"
 	"crypto/rand"
 	"fmt"
 
 	"github.com/keycustodian/keycustodian/hsm"
 	"github.com/keycustodian/keycustodian/hsm/keyblob"
+	"github.com/keycustodian/keycustodian/internal/keytype"
 )
 
 // symmetric returns the AES key in a slot, and refuses an input that is too large.
@@ -69,6 +71,19 @@ func (d *Device) CMAC(ctx context.Context, slot hsm.Slot, message []byte) ([]byt
 	}
 	mac := keyblob.CMAC(k.block, message)
 	return mac[:], nil
+}
+
+func (d *Device) hmac(k keyblob.HMAC, message []byte, options hsm.SignOptions) ([]byte, error) {
+	const op = "sign"
+	switch {
+	case options.Scheme != hsm.HMAC || !keytype.IsHMACHash(options.Hash):
+		return nil, d.fail(op, hsm.ErrBadInput, "an HMAC key takes scheme hmac, and SHA-256, SHA-384 or SHA-512")
+	case len(message) > maxSymmetric:
+		return nil, d.fail(op, hsm.ErrTooLarge, fmt.Sprintf("at most %d bytes", maxSymmetric))
+	}
+	mac := hmac.New(options.Hash.New, k.Key)
+	mac.Write(message)
+	return mac.Sum(nil), nil
 }
 
 // Random returns n bytes from the system's generator.

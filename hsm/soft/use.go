@@ -16,14 +16,17 @@ import (
 	_ "crypto/sha512"
 	"math/big"
 
+	"filippo.io/mldsa"
+
 	"github.com/keycustodian/keycustodian/hsm"
+	"github.com/keycustodian/keycustodian/hsm/keyblob"
 	"github.com/keycustodian/keycustodian/internal/secret"
 )
 
 // known reports whether this program has the hash h.
 func known(h crypto.Hash) bool { return h > 0 && h <= crypto.BLAKE2b_512 && h.Available() }
 
-// Sign signs a digest (RSA, ECDSA) or a message (Ed25519).
+// Sign signs a digest (RSA, ECDSA) or a message (Ed25519, ML-DSA, HMAC).
 func (d *Device) Sign(ctx context.Context, slot hsm.Slot, input []byte, options hsm.SignOptions) ([]byte, error) {
 	const op = "sign"
 	if err := ctx.Err(); err != nil {
@@ -32,6 +35,9 @@ func (d *Device) Sign(ctx context.Context, slot hsm.Slot, input []byte, options 
 	k, err := d.key(op, slot)
 	if err != nil {
 		return nil, err
+	}
+	if p, ok := k.private.(keyblob.HMAC); ok {
+		return d.hmac(p, input, options)
 	}
 	if options.Hash != 0 && (!known(options.Hash) || options.Hash.Size() != len(input)) {
 		return nil, d.fail(op, hsm.ErrBadInput, "the input is not as long as a digest of the hash")
@@ -48,6 +54,14 @@ func (d *Device) Sign(ctx context.Context, slot hsm.Slot, input []byte, options 
 			return nil, d.fail(op, hsm.ErrBadInput, "an Ed25519 key signs a message with scheme ed25519 and no hash")
 		}
 		signature = ed25519.Sign(p, input)
+	case keyblob.MLDSA:
+		if options.Scheme != hsm.MLDSA || options.Hash != 0 {
+			return nil, d.fail(op, hsm.ErrBadInput, "an ML-DSA key signs a message with scheme mldsa and no hash")
+		}
+		err = p.Expanded(func(whole *mldsa.PrivateKey) (err error) {
+			signature, err = whole.Sign(nil, input, nil)
+			return err
+		})
 	case *rsa.PrivateKey:
 		switch {
 		case options.Scheme == hsm.PKCS1v15:

@@ -33,6 +33,17 @@ func Begin(ctx context.Context) (end func()) {
 	return func() {}
 }
 
+type pauseKey struct{}
+
+// Pause stops the time of each [Timeout] above ctx until resume is called, and tells no watcher. It is for a wait for a
+// person that is no wait for approvals, such as for the touch of a key.
+func Pause(ctx context.Context) (resume func()) {
+	if pause, ok := ctx.Value(pauseKey{}).(func() func()); ok {
+		return pause()
+	}
+	return func() {}
+}
+
 // Timeout is context.WithTimeout, except that the time does not run during a wait for approvals, and
 // begins again after it. So the context has no deadline of its own.
 func Timeout(parent context.Context, limit time.Duration) (context.Context, context.CancelFunc) {
@@ -43,7 +54,14 @@ func Timeout(parent context.Context, limit time.Duration) (context.Context, cont
 	if inner.Err() != nil {
 		t.end()
 	}
-	return Watch(t, t.pause), func() {
+	pausable := context.WithValue(t, pauseKey{}, func() func() {
+		outer, own := Pause(parent), t.pause()
+		return func() {
+			own()
+			outer()
+		}
+	})
+	return Watch(pausable, t.pause), func() {
 		cancel(nil)
 		t.end()
 	}

@@ -9,6 +9,7 @@ import (
 
 	"github.com/keycustodian/keycustodian/dkek"
 	"github.com/keycustodian/keycustodian/fsm"
+	"github.com/keycustodian/keycustodian/internal/words"
 )
 
 // chainName says which chain a record belongs to.
@@ -166,9 +167,9 @@ func (v *Verifier) checkEnd(c *chain, heads []dkek.Hash) Chain {
 		}
 	}
 	if len(undone) > 0 && v.report.ProblemCount == 0 {
-		v.report.note("%s: a restore or recovery undid %d records, from record %d at %s on, and their numbers were used again. "+
+		v.report.note("%s: a restore or recovery undid %s, from record %d at %s on, and their numbers were used again. "+
 			"A head from after the restore does not prove them, and one from before does not prove the restore",
-			c, len(undone), undone[0].seq, v.where(undone[0].place))
+			c, words.Count(len(undone), "record"), undone[0].seq, v.where(undone[0].place))
 	}
 	return shown
 }

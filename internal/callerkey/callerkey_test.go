@@ -4,6 +4,7 @@ import (
 	"bytes"
 	"crypto/ecdsa"
 	"crypto/x509"
+	"encoding/base64"
 	"errors"
 	"os"
 	"path/filepath"
@@ -12,6 +13,7 @@ import (
 	"testing"
 
 	"github.com/keycustodian/keycustodian/internal/callerkey"
+	"github.com/keycustodian/keycustodian/internal/publickey/publickeytest"
 	"github.com/keycustodian/keycustodian/internal/textfile"
 	"github.com/keycustodian/keycustodian/internal/textfile/textfiletest"
 )
@@ -114,8 +116,15 @@ func TestParsePublic(t *testing.T) {
 			}
 		}
 	}
-	if _, spki, err := callerkey.ParsePublic(want); err != nil || !bytes.Equal(spki, want) {
-		t.Errorf("DER: %v", err)
+	compressed, _ := publickeytest.Compressed(t, want)
+	armoured := "-----BEGIN PUBLIC KEY-----\n" + base64.StdEncoding.EncodeToString(compressed) + "\n-----END PUBLIC KEY-----\n"
+	for how, content := range map[string][]byte{"DER": want, "compressed DER": compressed, "compressed PEM": []byte(armoured)} {
+		if _, spki, err := callerkey.ParsePublic(content); err != nil || !bytes.Equal(spki, want) {
+			t.Errorf("%s: %v", how, err)
+		}
+	}
+	if _, _, err := callerkey.ParsePublic(append([]byte(pem), compressed...)); err == nil {
+		t.Error("a second, compressed key is overlooked")
 	}
 	for content, word := range map[string]string{
 		pem + "# bob\n" + pem: "PUBLIC KEY and a PUBLIC KEY", pem + line: "file of its own", line + line: "several keys", line + pem: "file of its own",

@@ -11,21 +11,29 @@ import (
 
 	"golang.org/x/crypto/ssh"
 
+	"github.com/keycustodian/keycustodian/internal/publickey"
 	"github.com/keycustodian/keycustodian/internal/secret"
 	"github.com/keycustodian/keycustodian/internal/textfile"
 )
 
 // ParsePublic reads the file of one public key: PEM or DER as openssl writes it, or the line of
 // ssh-keygen. It returns the name in a line "# name" before the key, if there is one, and the key as
-// a SubjectPublicKeyInfo. A file with something else than one key is refused.
+// a SubjectPublicKeyInfo in its standard form. A file with something else than one key is refused.
 func ParsePublic(content []byte) (name string, spki []byte, err error) {
-	if _, err := x509.ParsePKIXPublicKey(content); err == nil {
-		return "", bytes.Clone(content), nil
+	if spki, ok := readDER(content); ok {
+		return "", bytes.Clone(spki), nil
 	}
 	if name, spki, err = parseText(content); err == nil && countKeys(content) > 1 {
 		return "", nil, errors.New("holds several keys: give each key in a file of its own")
 	}
 	return name, spki, err
+}
+
+// readDER returns a SubjectPublicKeyInfo in its standard form, and whether it is one.
+func readDER(der []byte) (spki []byte, ok bool) {
+	spki = publickey.Standard(der)
+	_, err := x509.ParsePKIXPublicKey(spki)
+	return spki, err == nil
 }
 
 // keyBegins matches the beginning of a key in PEM or in the line of ssh-keygen.
@@ -48,7 +56,7 @@ func countKeys(content []byte) (count int) {
 		if _, err := asn1.Unmarshal(content[i:], &value); err != nil {
 			continue
 		}
-		if _, err := x509.ParsePKIXPublicKey(value.FullBytes); err == nil {
+		if _, ok := readDER(value.FullBytes); ok {
 			count++
 		}
 	}
@@ -66,7 +74,7 @@ func IsPublic(content []byte) bool {
 }
 
 var (
-	publicWords  = regexp.MustCompile(`(?m)PUBLIC KEY-----|^(ssh-|ecdsa-sha2-|age1)`)
+	publicWords  = regexp.MustCompile(`(?m)PUBLIC KEY-----|^(ssh-|ecdsa-sha2-|age1)|(ssh|ecdsa-sha2)-[\w@.-]+[ \t]+AAAA`)
 	privateWords = regexp.MustCompile(`(?i)PRIVATE KEY|AGE-SECRET-KEY|AGE-PLUGIN|age-encryption|AGE ENCRYPTED`)
 )
 
@@ -97,10 +105,10 @@ func parseText(content []byte) (name string, spki []byte, err error) {
 	block := file.Blocks[0]
 	switch {
 	case block.Type == "PUBLIC KEY":
-		if _, err := x509.ParsePKIXPublicKey(block.Bytes); err != nil {
-			return "", nil, errors.New("not a public key that can be read")
+		if spki, ok := readDER(block.Bytes); ok {
+			return name, spki, nil
 		}
-		return name, block.Bytes, nil
+		return "", nil, errors.New("not a public key that can be read")
 	case block.Type == "RSA PUBLIC KEY":
 		key, err := x509.ParsePKCS1PublicKey(block.Bytes)
 		if err != nil {
@@ -116,7 +124,7 @@ func parseText(content []byte) (name string, spki []byte, err error) {
 	return "", nil, fmt.Errorf("holds %s, not a PUBLIC KEY", file.Types())
 }
 
-// parseLine reads the public key of ssh-keygen, which is one line.
+// parseLine reads the public key of ssh-keygen, which is one line. The options that it has in authorized_keys are ignored.
 func parseLine(lines []string) (spki []byte, err error) {
 	for _, line := range lines {
 		if strings.HasPrefix(line, "#") {
@@ -128,6 +136,9 @@ func parseLine(lines []string) (spki []byte, err error) {
 		key, _, _, _, err := ssh.ParseAuthorizedKey([]byte(line))
 		if err != nil {
 			continue
+		}
+		if strings.HasPrefix(key.Type(), "sk-") {
+			return nil, fmt.Errorf("holds a FIDO key of type %.60s, which only ssh uses", key.Type())
 		}
 		public, ok := key.(ssh.CryptoPublicKey)
 		if !ok {

@@ -31,12 +31,14 @@ type Traits struct {
 	FixedTries bool
 	// ChecksSOPINWhenBlank means that a wrong SO-PIN may cost a try even on a blank device.
 	ChecksSOPINWhenBlank bool
+	// MayClearDKEK means that only a test can tell whether its user can exchange the DKEK: see hsm.DKEKClearer.
+	MayClearDKEK bool
 }
 
 // table has a row for each driver of hsm/drivers. The name is hsm.Info.Kind, and the scheme of the driver's URIs.
 var table = map[string]Traits{
 	"soft":          {Software: true, TellsAESSize: true},
-	"smartcard-hsm": {},
+	"smartcard-hsm": {MayClearDKEK: true},
 	"pkcs11":        {Module: true, SharedWithOthers: true, MayLackWrapping: true, HostKeepsShares: true, FixedTries: true, ChecksSOPINWhenBlank: true},
 }
 

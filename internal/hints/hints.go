@@ -26,7 +26,7 @@ var byCode = map[api.Code]string{
 	api.CodeNotFound:   "see what exists with the list command, such as nodectl key list",
 	api.CodeExists:     "choose another name, address or key: one that was used before is never used again",
 	api.CodeNotAllowed: "the caller's rights, the key's type or usage, or the cluster's policy forbid it: " +
-		"an operator sees them with nodectl client list and nodectl key show, and gives rights with nodectl client add",
+		"an operator sees them with nodectl client list and nodectl key show, and gives rights with nodectl client set",
 	api.CodeConflict:        "something changed meanwhile: look at it again, then repeat the command without --request-id",
 	api.CodeExpired:         "start again; if it should not have expired yet, look for a wrong clock with nodectl cluster status",
 	api.CodeTooMany:         "a limit is reached: remove what is not needed",

@@ -6,9 +6,12 @@
 package keytype
 
 import (
+	"crypto"
 	"crypto/elliptic"
 	"encoding/asn1"
 	"math/big"
+
+	"filippo.io/mldsa"
 )
 
 // The families, as hsm.Family names them.
@@ -17,19 +20,24 @@ const (
 	EC      = "ecdsa"
 	Ed25519 = "ed25519"
 	AES     = "aes"
+	HMAC    = "hmac"
+	MLDSA   = "mldsa"
 )
 
 // Type is a row of the table. Lookups return the zero Type if no row fits.
 type Type struct {
 	Name   string // the value of its hsm.KeyType
 	Family string
-	Bits   int  // of the modulus, of the curve's field, or of the AES key
+	Bits   int  // of the modulus, of the curve's field, of the symmetric key, or of ML-DSA's public key
 	Legacy bool // a key needs the legacy permission
 
 	Curve elliptic.Curve // nil outside the family EC
 	OID   []byte         // of the curve, also of Ed25519, in DER; callers must not change it
 	// PublicOnly means that crypto/ecdsa and crypto/x509 lack the curve. No code here handles its private keys.
 	PublicOnly bool
+
+	Hash       crypto.Hash      // of an HMAC for which the caller names none
+	Parameters mldsa.Parameters // of ML-DSA
 }
 
 // table is in the order of hsm.KeyTypes.
@@ -47,6 +55,12 @@ var table = []Type{
 	{Name: "aes-128", Family: AES, Bits: 128},
 	{Name: "aes-192", Family: AES, Bits: 192},
 	{Name: "aes-256", Family: AES, Bits: 256},
+	{Name: "hmac-256", Family: HMAC, Bits: 256, Hash: crypto.SHA256},
+	{Name: "hmac-384", Family: HMAC, Bits: 384, Hash: crypto.SHA384},
+	{Name: "hmac-512", Family: HMAC, Bits: 512, Hash: crypto.SHA512},
+	{Name: "mldsa-44", Family: MLDSA, Bits: 8 * mldsa.MLDSA44PublicKeySize, Parameters: mldsa.MLDSA44()},
+	{Name: "mldsa-65", Family: MLDSA, Bits: 8 * mldsa.MLDSA65PublicKeySize, Parameters: mldsa.MLDSA65()},
+	{Name: "mldsa-87", Family: MLDSA, Bits: 8 * mldsa.MLDSA87PublicKeySize, Parameters: mldsa.MLDSA87()},
 }
 
 // P192 is NIST P-192 (FIPS 186-4), which crypto/elliptic lacks. Its arithmetic is not

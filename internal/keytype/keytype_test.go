@@ -29,7 +29,7 @@ func TestEveryRowIsFound(t *testing.T) {
 		if row.OID != nil && keytype.OfOID(row.OID).Name != row.Name {
 			t.Errorf("%s is not found by its OID", row.Name)
 		}
-		if row.Family != keytype.AES && keytype.OfPublic(keytypetest.Public(t, row)).Name != row.Name {
+		if !row.Symmetric() && keytype.OfPublic(keytypetest.Public(t, row)).Name != row.Name {
 			t.Errorf("%s is not found by a public key", row.Name)
 		}
 	}

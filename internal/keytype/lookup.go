@@ -7,8 +7,12 @@ import (
 	"crypto/ed25519"
 	"crypto/elliptic"
 	"crypto/rsa"
+	"crypto/x509"
 	"slices"
 	"strings"
+
+	"filippo.io/mldsa"
+	mldsax509 "filippo.io/mldsa/x509"
 )
 
 // All returns every type.
@@ -52,8 +56,43 @@ func OfPublic(public crypto.PublicKey) Type {
 		return OfCurve(p.Curve)
 	case ed25519.PublicKey:
 		return OfSize(Ed25519, 8*ed25519.PublicKeySize)
+	case *mldsa.PublicKey:
+		return OfParameters(p.Parameters())
 	}
 	return Type{}
+}
+
+// OfParameters returns the type of the keys of one of ML-DSA's parameter sets.
+func OfParameters(parameters mldsa.Parameters) Type {
+	return find(func(t *Type) bool { return t.Family == MLDSA && t.Parameters == parameters })
+}
+
+// IsHMACHash reports whether HMAC keys are used with a hash. Each key takes each of these hashes.
+func IsHMACHash(hash crypto.Hash) bool {
+	return find(func(t *Type) bool { return t.Family == HMAC && t.Hash == hash }).Name != ""
+}
+
+// Symmetric reports whether keys of this type have no public key.
+func (t Type) Symmetric() bool { return t.Family == AES || t.Family == HMAC }
+
+// SignsMessages reports whether keys of this type sign a message itself, and not its digest.
+func (t Type) SignsMessages() bool { return t.Family == Ed25519 || t.Family == MLDSA }
+
+// ParsePublic reads the SubjectPublicKeyInfo of a key of any type. crypto/x509 lacks ML-DSA.
+func ParsePublic(der []byte) (crypto.PublicKey, error) {
+	if len(der) < mldsa.MLDSA44PublicKeySize { // spares other keys a second parse
+		return x509.ParsePKIXPublicKey(der)
+	}
+	public, err := mldsax509.ParsePKIXPublicKey(der)
+	if err != nil {
+		return nil, err
+	}
+	return public, nil
+}
+
+// MarshalPublic reverses ParsePublic.
+func MarshalPublic(public crypto.PublicKey) ([]byte, error) {
+	return mldsax509.MarshalPKIXPublicKey(public)
 }
 
 // SamePublic compares two public keys, either of which may be nil.

@@ -1,7 +1,6 @@
 package repotest
 
 import (
-	"flag"
 	"fmt"
 	"go/token"
 	"go/types"
@@ -11,9 +10,9 @@ import (
 	"slices"
 	"strings"
 	"testing"
-)
 
-var updateAPI = flag.Bool("update", false, "update testdata/api.txt and testdata/hosts")
+	"github.com/keycustodian/keycustodian/internal/testpage"
+)
 
 // published are the packages for programs that embed a custodian or talk to a cluster.
 // testdata/api.txt has one line for each thing that they export. Of the packages that
@@ -29,7 +28,7 @@ func TestAPIIsAsNoted(t *testing.T) {
 	t.Chdir(root)
 	const file = "testdata/api.txt"
 	now := exported(t)
-	if *updateAPI {
+	if *testpage.Update {
 		if err := os.WriteFile(file, []byte(strings.Join(now, "\n")+"\n"), 0o644); err != nil {
 			t.Fatal(err)
 		}

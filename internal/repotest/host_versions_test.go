@@ -11,6 +11,7 @@ import (
 	"strings"
 	"testing"
 
+	"github.com/keycustodian/keycustodian/internal/testpage"
 	"github.com/keycustodian/keycustodian/internal/testtier"
 )
 
@@ -53,7 +54,7 @@ func TestHosts(t *testing.T) {
 	compiler := newTypeChecker(t)
 	for _, name := range slices.Sorted(maps.Keys(hosts)) {
 		path := filepath.Join("testdata", "hosts", name+".mod")
-		if *updateAPI {
+		if *testpage.Update {
 			updateHost(t, path, hosts[name])
 		}
 		content, err := os.ReadFile(path)

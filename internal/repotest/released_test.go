@@ -59,7 +59,7 @@ func TestReleasedProgramsRun(t *testing.T) {
 }
 
 // Each format has a row in the table of docs/format.md, for its section or for a part
-// of it. The row says which commit first wrote the format, and how older ones are read.
+// of it. The row says which release first wrote the format.
 func TestEachFormatHasAVersion(t *testing.T) {
 	t.Chdir(root)
 	content, err := os.ReadFile("docs/format.md")
@@ -79,7 +79,7 @@ func TestEachFormatHasAVersion(t *testing.T) {
 			listed = listed || strings.Contains(table, "(#"+anchor(part)+")")
 		}
 		if !listed {
-			t.Errorf("%q is not in the table: add its version, the commit that first writes it, and how older ones are read", title)
+			t.Errorf("%q is not in the table: add its version, and the release that first writes it", title)
 		}
 	}
 }
@@ -90,7 +90,7 @@ func anchor(heading string) string {
 		switch {
 		case r == ' ':
 			return '-'
-		case r == '-' || unicode.IsLetter(r) || unicode.IsDigit(r):
+		case r == '-' || r == '_' || unicode.IsLetter(r) || unicode.IsDigit(r):
 			return unicode.ToLower(r)
 		}
 		return -1

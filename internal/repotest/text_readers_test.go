@@ -24,6 +24,7 @@ var (
 	readsFiles = []string{"cmd/nodectl", "cmd/age-plugin-keycustodian", "node/client", "node/agent", "internal/certfile", "internal/callerkey"}
 	ownFiles   = map[string]string{
 		"cmd/nodectl/internal/cli/infile.go":                 "the reader for all commands",
+		"cmd/nodectl/internal/cli/accepted.go":               "a file that it has written",
 		"cmd/nodectl/dkek_export.go":                         "a share file that it has written",
 		"cmd/nodectl/internal/agentcmd/sockets.go":           "its own token",
 		"cmd/nodectl/internal/agentcmd/serve.go":             "/proc",
@@ -35,6 +36,7 @@ var (
 		"cmd/nodectl/internal/localdevice/doctor_machine.go": "/sys and udev's rules",
 		"cmd/nodectl/internal/localdevice/doctor_module.go":  "SoftHSM2's configuration",
 		"cmd/nodectl/internal/localdevice/rejected.go":       "a file that it has written",
+		"cmd/nodectl/internal/relay/wire.go":                 "a message",
 		"cmd/age-plugin-keycustodian/connect.go":             "callerkey.Parse reads the text",
 		"internal/callerkey/callerkey.go":                    "a decrypted key",
 		"internal/certfile/load.go":                          "textfile.Blocks reads the text",
@@ -43,11 +45,15 @@ var (
 		"node/agent/pkcs11/certificate.go":                   "textfile.Blocks reads the text",
 		"node/agent/pkcs11/wire.go":                          "a message",
 		"node/agent/ssh/identities.go":                       "textfile.Plain reads the text",
-		"node/agent/vault/fields.go":                         "a message",
+		"node/agent/vault/request.go":                        "a message",
+		"node/agent/vault/store.go":                          "a file that it has written",
 		"node/client/call.go":                                "an answer",
 		"node/client/clusterfile.go":                         "textfile.JSON reads the text",
 	}
 )
+
+// decryptsBlocks are the files that hand a block, which textfile has read, to a library.
+var decryptsBlocks = map[string]bool{"internal/callerkey/private.go": true, "cmd/nodectl/internal/keyread/encrypted.go": true}
 
 // Text files and PEM are read in one place, so that no command is forgotten that refuses a byte-order mark.
 func TestTextIsReadInOnePlace(t *testing.T) {
@@ -69,7 +75,7 @@ func TestTextIsReadInOnePlace(t *testing.T) {
 		}
 		source, name := string(content), filepath.ToSlash(path)
 		for call, instead := range oneReader {
-			if strings.Contains(source, call) && !strings.HasPrefix(name, "internal/textfile/") && name != "internal/callerkey/private.go" {
+			if strings.Contains(source, call) && !strings.HasPrefix(name, "internal/textfile/") && !decryptsBlocks[name] {
 				t.Errorf("%s calls %s...): call %s, which reads files as people save them", name, call, instead)
 			}
 		}

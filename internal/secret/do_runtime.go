@@ -9,4 +9,7 @@ import "runtime/secret"
 func Do(f func()) { secret.Do(f) }
 
 // Erases reports whether Do wipes.
-func Erases() bool { return secret.Enabled() }
+func Erases() (wipes bool) {
+	Do(func() { wipes = secret.Enabled() }) // which is true only inside of Do, and where the runtime supports it
+	return wipes
+}

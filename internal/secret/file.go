@@ -7,6 +7,7 @@ import (
 	"io/fs"
 	"os"
 	"path/filepath"
+	"strings"
 )
 
 // WriteFile replaces path with a file of mode 0600 with this content, durably and
@@ -44,6 +45,17 @@ func writeFile(path string, content []byte, mode fs.FileMode) (err error) {
 		return err
 	}
 	return renameFile(beside, path)
+}
+
+// RemoveUnfinished removes, as far as it can, the files that WriteFile has left beside path when its
+// process was killed. Nobody may be writing path meanwhile.
+func RemoveUnfinished(path string) {
+	entries, _ := os.ReadDir(filepath.Dir(path))
+	for _, entry := range entries {
+		if name := entry.Name(); strings.HasPrefix(name, "."+filepath.Base(path)+".") && strings.HasSuffix(name, ".new") {
+			os.Remove(filepath.Join(filepath.Dir(path), name))
+		}
+	}
 }
 
 // AppendFile adds content to the end of the file at path. If there is no file, it

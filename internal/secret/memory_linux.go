@@ -54,5 +54,9 @@ func Harden() error {
 	if err := unix.Setrlimit(unix.RLIMIT_CORE, &unix.Rlimit{}); err != nil {
 		return err
 	}
-	return unix.Prctl(unix.PR_SET_DUMPABLE, 0, 0, 0, 0)
+	return HideMemory()
 }
+
+// HideMemory is the part of [Harden] that a program which this process starts does not inherit:
+// PR_SET_DUMPABLE 0.
+func HideMemory() error { return unix.Prctl(unix.PR_SET_DUMPABLE, 0, 0, 0, 0) }

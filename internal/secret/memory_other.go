@@ -15,3 +15,6 @@ func Unlocked() bool { return true }
 
 // Harden does nothing on this system.
 func Harden() error { return nil }
+
+// HideMemory does nothing on this system.
+func HideMemory() error { return nil }

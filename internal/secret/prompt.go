@@ -54,6 +54,7 @@ func promptSource(what string) Source {
 }
 
 func askLine(terminal *os.File, question string) ([]byte, error) {
+	defer withoutEcho(int(terminal.Fd()))() // before the question, since an answer may follow it at once
 	fmt.Fprintf(terminal, "%s: ", question)
 	line, err := term.ReadPassword(int(terminal.Fd()))
 	fmt.Fprintln(terminal)

@@ -16,6 +16,8 @@ import (
 	"fmt"
 	"math/big"
 
+	"filippo.io/mldsa"
+
 	"github.com/keycustodian/keycustodian/internal/textfile"
 )
 
@@ -49,6 +51,8 @@ func wanted(public crypto.PublicKey) string {
 		return fmt.Sprintf("one of this RSA key has %d", key.Size())
 	case ed25519.PublicKey:
 		return fmt.Sprintf("one of Ed25519 has %d", ed25519.SignatureSize)
+	case *mldsa.PublicKey:
+		return fmt.Sprintf("one of %v has %d", key.Parameters(), key.Parameters().SignatureSize())
 	}
 	return "this key signs nothing"
 }
@@ -80,6 +84,10 @@ func fromBytes(public crypto.PublicKey, raw []byte) []byte {
 		if len(raw) == ed25519.SignatureSize {
 			return raw
 		}
+	case *mldsa.PublicKey:
+		if len(raw) == key.Parameters().SignatureSize() {
+			return raw
+		}
 	}
 	return nil
 }
@@ -90,7 +98,7 @@ func isDigits(raw []byte) bool {
 }
 
 // Verify reports whether the signature, in any form that [Read] reads, is good. input is a digest, or for
-// Ed25519 the message. pss is for RSA: PSS with a salt of any length, else PKCS #1 v1.5.
+// Ed25519 and ML-DSA the message. pss is for RSA: PSS with a salt of any length, else PKCS #1 v1.5.
 func Verify(public crypto.PublicKey, input, signature []byte, hash crypto.Hash, pss bool) bool {
 	signature, err := Read(public, signature)
 	if err != nil {
@@ -99,6 +107,8 @@ func Verify(public crypto.PublicKey, input, signature []byte, hash crypto.Hash, 
 	switch key := public.(type) {
 	case ed25519.PublicKey:
 		return ed25519.Verify(key, input, signature)
+	case *mldsa.PublicKey:
+		return mldsa.Verify(key, input, signature, nil) == nil
 	case *ecdsa.PublicKey:
 		return ecdsa.VerifyASN1(key, input, signature)
 	case *rsa.PublicKey:

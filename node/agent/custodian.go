@@ -35,7 +35,7 @@ type Custodian interface {
 	CreateKey(ctx context.Context, spec api.KeyCreateRequest) (api.Key, error)
 	RotateKey(ctx context.Context, name string) (api.Key, error)
 
-	// Sign signs a digest, or with Ed25519 a message, as [crypto.Signer] does. The salt of
+	// Sign signs a digest, or with Ed25519 and ML-DSA a message, as [crypto.Signer] does. The salt of
 	// PSS is as long as the hash.
 	Sign(ctx context.Context, key string, digest []byte, options crypto.SignerOpts) ([]byte, error)
 	// DecryptRSA decrypts as [crypto.Decrypter] does.

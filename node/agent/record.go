@@ -33,9 +33,15 @@ type Use struct {
 }
 
 // Recorded returns a custodian that reports every call to tell when the call has ended. It is
-// a [Manager] if c is one.
+// a [Manager] or a [Marker] if c is one, and also a [Certifier], a [Scheduler] and an [HMACer] if c is all of these.
 func Recorded(c Custodian, tell func(Use)) Custodian {
 	r := &recorded{c, tell}
+	if m, ok := c.(complete); ok {
+		return &recordedComplete{&recordedMarker{&recordedManager{r, m}, m}, m}
+	}
+	if m, ok := c.(Marker); ok {
+		return &recordedMarker{&recordedManager{r, m}, m}
+	}
 	if m, ok := c.(Manager); ok {
 		return &recordedManager{r, m}
 	}
@@ -120,6 +126,19 @@ func (r *recordedManager) DeleteKey(ctx context.Context, name string) (api.Key, 
 
 func (r *recordedManager) LabelKey(ctx context.Context, name string, labels map[string]string) (api.Key, error) {
 	return record(r.recorded, ctx, "label", name, func() (api.Key, error) { return r.manager.LabelKey(ctx, name, labels) })
+}
+
+type recordedMarker struct {
+	*recordedManager
+	marker Marker
+}
+
+func (r *recordedMarker) DisableMarked(ctx context.Context, key, mark string) (api.Key, error) {
+	return record(r.recorded, ctx, "disable", key, func() (api.Key, error) { return r.marker.DisableMarked(ctx, key, mark) })
+}
+
+func (r *recordedMarker) EnableMarked(ctx context.Context, key, mark string) (api.Key, error) {
+	return record(r.recorded, ctx, "enable", key, func() (api.Key, error) { return r.marker.EnableMarked(ctx, key, mark) })
 }
 
 func record[T any](r *recorded, ctx context.Context, operation, key string, do func() (T, error)) (T, error) {

@@ -27,7 +27,8 @@ type Ceremony struct {
 	Kind string `json:"kind"`
 	// Key is the name of the key that it is about, if any.
 	Key string `json:"key,omitempty"`
-	// Action is what a key-use permits: "sign", "decrypt", "derive", "mac", "enable" or "delete".
+	// Action is what a key-use permits: "sign", "decrypt", "derive", "mac", "enable" or "delete". For a
+	// change under dual control it is a few words, such as "add client ci".
 	Action string `json:"action,omitempty"`
 	// State is "open", "approved", "done" or "failed".
 	State string `json:"state"`
@@ -38,6 +39,8 @@ type Ceremony struct {
 	Detail string `json:"detail,omitempty"`
 	// Reason that was given.
 	Reason string `json:"reason,omitempty"`
+	// AskedBy is who asked for it. It is left out if a node opened it by itself.
+	AskedBy *Asker `json:"asked_by,omitempty"`
 	// OpenedBy is the node that opened it, by name.
 	OpenedBy string `json:"opened_by"`
 	// OpenedAt and ExpiresAt by the log's time.
@@ -52,6 +55,8 @@ type Ceremony struct {
 	Needed int `json:"needed"`
 	// Approvals that it has so far.
 	Approvals []Approval `json:"approvals"`
+	// Denials that it has so far.
+	Denials []Denial `json:"denials,omitempty"`
 	// Progress of the step that runs now.
 	Progress *Progress `json:"progress,omitempty"`
 	// Waiting are the nodes that cannot do their part now, and why.
@@ -63,6 +68,26 @@ type Ceremony struct {
 	// AuditPending is set in the answer to a change that was made although a required audit sink
 	// fails. The sink gets the record when it works again.
 	AuditPending bool `json:"audit_pending,omitempty"`
+}
+
+// Asker is who asked for a ceremony.
+type Asker struct {
+	// Name is empty for a client or node that has been removed.
+	Name string `json:"name,omitempty"`
+	// Role is "operator", "client", or "node" for the program that embeds one. It is empty if Name is.
+	Role string `json:"role,omitempty"`
+	// Fingerprint of the asker's key.
+	Fingerprint string `json:"fingerprint"`
+}
+
+// Denial is the objection of an operator or approver.
+type Denial struct {
+	// Name of the one who denied.
+	Name string `json:"name"`
+	// Fingerprint of their key.
+	Fingerprint string `json:"fingerprint"`
+	// Reason that they gave. It is not signed. Before command version 8 only the ceremony's detail has it.
+	Reason string `json:"reason,omitempty"`
 }
 
 // CeremonyWait says why a node cannot do its part of a ceremony. It tries again by itself.
@@ -97,6 +122,8 @@ type Progress struct {
 // Ceremonies is a list of ceremonies, newest first, without Open bytes.
 type Ceremonies struct {
 	Ceremonies []Ceremony `json:"ceremonies"`
+	// Newest is the place in the log of the first of them. Pass it as After to wait for a newer one.
+	Newest uint64 `json:"newest,omitempty"`
 }
 
 // CeremonyListQuery asks for ceremonies.
@@ -105,6 +132,12 @@ type CeremonyListQuery struct {
 	Open bool `query:"open"`
 	// Limit is the most ceremonies of the answer, up to 1000; 0 is 100.
 	Limit int `query:"limit"`
+	// Mine leaves out all but the ceremonies that lack an approval which the caller can give.
+	Mine bool `query:"mine"`
+	// After delays the answer until its newest is greater, or WaitSeconds have passed.
+	After uint64 `query:"after"`
+	// WaitSeconds is at most 30. With it, a node that no majority answers refuses.
+	WaitSeconds int `query:"wait"`
 }
 
 // CeremonyQuery asks for one ceremony.
@@ -126,4 +159,6 @@ type CeremonySignRequest struct {
 	// Signature over the exact Open bytes, in the domain of an approval or of
 	// a denial.
 	Signature []byte `json:"signature"`
+	// Reason of a denial, up to 1024 bytes. The one who asked is told. An approval has none.
+	Reason string `json:"reason,omitempty"`
 }

@@ -47,6 +47,8 @@ type InitRequest struct {
 	// Approvals is how many operators must approve a ceremony, 1 to the
 	// number of operators; 0 is 1.
 	Approvals int `json:"approvals,omitempty"`
+	// DualControl is that of the first policy.
+	DualControl bool `json:"dual_control,omitempty"`
 }
 
 // InitResponse is a new cluster.
@@ -211,6 +213,8 @@ type Token struct {
 	ExpiresAt time.Time `json:"expires_at"`
 	// Used is set once a node has joined with it.
 	Used bool `json:"used,omitempty"`
+	// Made says who made it; null if that is not known. It ends with that operator's removal.
+	Made *Act `json:"made,omitempty"`
 }
 
 // Tokens is the list of join tokens.

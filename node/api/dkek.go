@@ -23,6 +23,23 @@ type DKEK struct {
 	Holders []ShareHolder `json:"holders"`
 	// ReshareDue says why a reshare is due; empty where none is.
 	ReshareDue string `json:"reshare_due,omitempty"`
+	// Escrow is the newest escrow of this DKEK; null where none is known, and from nodes before 0.3.0.
+	Escrow *Escrow `json:"escrow,omitempty"`
+	// FormerDevices left the cluster with the DKEK, and are not known to be wiped or destroyed.
+	FormerDevices []FormerDevice `json:"former_devices,omitempty"`
+}
+
+// Escrow is an escrow that succeeded: the files of all its people were recorded as written. It stays
+// valid after a reshare. The nodes do not know whether the files still exist.
+type Escrow struct {
+	// Ceremony is the escrow's ID.
+	Ceremony string `json:"ceremony"`
+	// At is when it ended, after its last file was written.
+	At time.Time `json:"at"`
+	// Threshold is how many of the people are needed to put the DKEK together.
+	Threshold int `json:"threshold"`
+	// People are the names of those who have a file, sorted.
+	People []string `json:"people"`
 }
 
 // ShareHolder is a holder as the answering node sees it.

@@ -25,6 +25,10 @@ type Key struct {
 	CreatedAt time.Time `json:"created_at"`
 	// Newest is the number of the version used by default.
 	Newest uint32 `json:"newest"`
+	// RotateEverySeconds is how long after each new version the key gets another one; 0 is never.
+	RotateEverySeconds int64 `json:"rotate_every_seconds,omitempty"`
+	// RotateAt is when that is next due. A key whose newest version is not enabled is not rotated.
+	RotateAt *time.Time `json:"rotate_at,omitempty"`
 	// Versions, oldest first.
 	Versions []KeyVersion `json:"versions"`
 	// AuditPending is set in the answer to a change that was made although a required audit sink
@@ -70,6 +74,8 @@ type KeyVersion struct {
 	CreatedAt time.Time `json:"created_at"`
 	// DeleteAt is when a pending deletion falls due.
 	DeleteAt *time.Time `json:"delete_at,omitempty"`
+	// Deleted says who asked for its deletion; null if nobody did, or if that is not known.
+	Deleted *Act `json:"deleted,omitempty"`
 	// HeldBy are the names of the nodes whose devices hold it now.
 	HeldBy []string `json:"held_by"`
 	// BlobKind is how it is wrapped: "smartcard-hsm", "pkcs11" or "yubihsm". It never changes.
@@ -81,12 +87,16 @@ type KeyVersion struct {
 	// KCV of the DKEK that wraps its blob.
 	KCV string `json:"kcv"`
 	// Imported is set for a version that was made outside the cluster: the SHA-256 of the
-	// blob that was handed in, in hexadecimal. The cluster does not know who used such a
-	// version before, and there may be backups of it elsewhere.
+	// blob that was handed in, or the source of a private key, in hexadecimal. The cluster does
+	// not know who used such a version before, and there may be backups of it elsewhere.
 	Imported string `json:"imported,omitempty"`
 	// Weak says why the version can be guessed: make a new version, and delete this one once
 	// nothing needs it. Empty where the version is not known to be weak.
 	Weak string `json:"weak,omitempty"`
+	// Mark is set for a version that was disabled with this mark, and not otherwise since.
+	Mark string `json:"mark,omitempty"`
+	// Certificate is set for a version that has a certificate chain.
+	Certificate *CertificateSummary `json:"certificate,omitempty"`
 }
 
 // Gone reports whether the version is lost for ever, even if some devices have yet to
@@ -209,12 +219,33 @@ type KeyCreateRequest struct {
 	Clients []string `json:"clients,omitempty"`
 	// Legacy permits weak types, SHA-1 and MD5.
 	Legacy bool `json:"legacy,omitempty"`
+	// RotateEverySeconds gives the key a schedule, as in a KeyScheduleRequest. A user needs the
+	// verb rotate for it.
+	RotateEverySeconds int64 `json:"rotate_every_seconds,omitempty"`
+}
+
+// KeyScheduleRequest has a key rotated on a schedule. This takes command version 9.
+type KeyScheduleRequest struct {
+	// Key is NAME.
+	Key string `json:"key"`
+	// RotateEverySeconds is how long after each new version the key gets another one: an hour to
+	// ten years. 0 ends the schedule.
+	RotateEverySeconds int64 `json:"rotate_every_seconds"`
 }
 
 // KeyRequest names a key for a change that needs nothing else.
 type KeyRequest struct {
 	// Key is NAME for all versions or NAME@VERSION for one.
 	Key string `json:"key"`
+}
+
+// KeyMarkRequest disables versions with a mark, or enables those that have it. This takes
+// command version 8.
+type KeyMarkRequest struct {
+	// Key is NAME for all versions or NAME@VERSION for one.
+	Key string `json:"key"`
+	// Mark is a text of 1 to 64 bytes that says what disables the versions.
+	Mark string `json:"mark"`
 }
 
 // KeyDeleteRequest starts the wait before a deletion.

@@ -3,7 +3,6 @@ package api_test
 import (
 	"bytes"
 	"encoding/json"
-	"flag"
 	"go/ast"
 	"go/parser"
 	"go/token"
@@ -14,15 +13,14 @@ import (
 	"testing"
 	"time"
 
+	"github.com/keycustodian/keycustodian/internal/testpage"
 	"github.com/keycustodian/keycustodian/node/api"
 )
-
-var update = flag.Bool("update", false, "write openapi.json again")
 
 // The document is exactly what the routes and the types make.
 func TestDocumentEqualsRoutes(t *testing.T) {
 	want := generate(t)
-	if *update {
+	if *testpage.Update {
 		if err := os.WriteFile("openapi.json", want, 0o644); err != nil {
 			t.Fatal(err)
 		}

@@ -61,14 +61,16 @@ type GovernRequest struct {
 	CeremonyTerms
 }
 
-// Client is a user or an auditor.
+// Client is a user, an auditor or an approver.
 type Client struct {
 	// Name for people, unique among clients.
 	Name string `json:"name"`
 	// Fingerprint of its key.
 	Fingerprint string `json:"fingerprint"`
-	// Role is "user" or "auditor".
+	// Role is "user", "auditor" or "approver".
 	Role Who `json:"role"`
+	// Public is the key of an approver: its DER SubjectPublicKeyInfo.
+	Public []byte `json:"public,omitempty"`
 	// Prefixes of the names of the keys that a user may use; "" is every key.
 	Prefixes []string `json:"prefixes,omitempty"`
 	// Verbs are what a user may do under its prefixes.
@@ -77,6 +79,10 @@ type Client struct {
 	Limits []Limit `json:"limits,omitempty"`
 	// AddedAt is when it was added.
 	AddedAt time.Time `json:"added_at"`
+	// Added says who added it; null if that is not known.
+	Added *Act `json:"added,omitempty"`
+	// Granted says who last gave it rights; null if that is not known.
+	Granted *Act `json:"granted,omitempty"`
 }
 
 // Clients is the list of clients.
@@ -90,7 +96,7 @@ type ClientAddRequest struct {
 	Name string `json:"name"`
 	// Public is the key's DER SubjectPublicKeyInfo.
 	Public []byte `json:"public"`
-	// Role is "user" or "auditor".
+	// Role is "user", "auditor" or "approver".
 	Role Who `json:"role"`
 	// Prefixes of the names of the keys that a user may use; "" is every key.
 	Prefixes []string `json:"prefixes,omitempty"`

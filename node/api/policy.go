@@ -14,4 +14,7 @@ type Policy struct {
 	Threshold int `json:"threshold"`
 	// Legacy are the legacy key types that may be made: rsa-1024, ecdsa-p192.
 	Legacy []string `json:"legacy"`
+	// DualControl makes as many operators as a ceremony needs approve what gives rights or destroys. An answer
+	// leaves it out if it is off. A request that leaves it out keeps it as it is.
+	DualControl *bool `json:"dual_control,omitempty"`
 }

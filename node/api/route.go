@@ -8,6 +8,7 @@ const (
 	Operator Who = "operator" // a key of the operator set; may do what a user may
 	User     Who = "user"     // a client with prefixes and verbs
 	Auditor  Who = "auditor"  // a client that reads
+	Approver Who = "approver" // a client that approves for the keys whose rules name it
 	Socket   Who = "socket"   // the node's own unix socket
 )
 
@@ -23,7 +24,7 @@ const (
 	VerbDerive  Verb = "derive"
 	VerbMAC     Verb = "mac"
 	VerbRotate  Verb = "rotate"
-	VerbManage  Verb = "manage" // enable, disable, delete, undelete, labels
+	VerbManage  Verb = "manage" // enable, disable, delete, undelete, labels, certificates
 	VerbList    Verb = "list"   // list, show, public
 	VerbRandom  Verb = "random"
 )

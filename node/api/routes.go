@@ -23,6 +23,7 @@ func known() []Who     { return []Who{Operator, User, Auditor, Socket} }
 func readers() []Who   { return []Who{Operator, Auditor, Socket} }
 func operators() []Who { return []Who{Operator} }
 func users() []Who     { return []Who{Operator, User} }
+func listers() []Who   { return []Who{Operator, User, Auditor, Approver} }
 func local() []Who     { return []Who{Socket} }
 
 // The names of the routes for health, metrics and the caller.
@@ -48,7 +49,7 @@ func healthRoutes() []Route {
 			Doc: "This document."},
 		{Name: Metrics, Method: get, Path: "/metrics", Who: readers(),
 			Doc: "Metrics in the text format of Prometheus."},
-		{Name: WhoAmI, Method: get, Path: "/v1/whoami", Who: known(), Response: Identity{},
+		{Name: WhoAmI, Method: get, Path: "/v1/whoami", Who: append(known(), Approver), Response: Identity{},
 			Doing: "asking who you are",
 			Doc:   "What the cluster knows about the caller."},
 	}
@@ -79,7 +80,7 @@ const (
 
 func clusterRoutes() []Route {
 	return []Route{
-		{Name: ClusterShow, Method: get, Path: "/v1/cluster", Who: known(), Response: Cluster{},
+		{Name: ClusterShow, Method: get, Path: "/v1/cluster", Who: append(known(), Approver), Response: Cluster{},
 			Doing: "asking for the members",
 			Doc:   "The cluster's identity and its members' addresses and fingerprints. Clients refresh their cluster file from it."},
 		{Name: ClusterSuccessions, Method: get, Path: "/v1/cluster/successions", Who: []Who{Anyone}, Response: Successions{},
@@ -146,9 +147,12 @@ const (
 	OperatorList   = "operator.list"
 	OperatorChain  = "operator.chain"
 	OperatorGovern = "operator.govern"
+	OperatorMade   = "operator.made"
+	OperatorAccept = "operator.accept"
 	PolicyShow     = "policy.show"
 	ClientList     = "client.list"
 	ClientAdd      = "client.add"
+	ClientSet      = "client.set"
 	ClientRemove   = "client.remove"
 	ClientLimit    = "client.limit"
 	ClientUnlimit  = "client.unlimit"
@@ -157,24 +161,33 @@ const (
 
 func peopleRoutes() []Route {
 	return []Route{
-		{Name: OperatorList, Method: get, Path: "/v1/operators", Who: readers(), Response: OperatorSet{},
+		{Name: OperatorList, Method: get, Path: "/v1/operators", Who: append(readers(), Approver), Response: OperatorSet{},
 			Doing: "listing operators",
 			Doc:   "The operator set that the node has pinned."},
-		{Name: OperatorChain, Method: get, Path: "/v1/operators/chain", Who: readers(), Query: ChainQuery{}, Response: GovernChain{},
+		{Name: OperatorChain, Method: get, Path: "/v1/operators/chain", Who: append(readers(), Approver), Query: ChainQuery{}, Response: GovernChain{},
 			Doing: "fetching the changes of the operators",
 			Doc:   "The signed changes of the operator set after a given number. The caller verifies them."},
 		{Name: OperatorGovern, Method: post, Path: "/v1/operators/govern", Who: operators(), Request: GovernRequest{}, Response: Ceremony{}, Changes: true,
 			Doing: "opening the ceremony",
 			Doc:   "Opens a govern ceremony: operators, approvals needed, policy."},
+		{Name: OperatorMade, Method: get, Path: "/v1/operators/made", Who: readers(), Query: MadeQuery{}, Response: Made{},
+			Doing: "asking what the operator made",
+			Doc:   "The clients, join tokens, pending deletions and members that an operator made, or all former operators."},
+		{Name: OperatorAccept, Method: post, Path: "/v1/operators/accept", Who: operators(), Request: AcceptRequest{}, Response: Ack{}, Changes: true,
+			Doing: "accepting it",
+			Doc:   "Lets a former operator's client or pending deletion stand, in the caller's name. The status no longer warns of it."},
 		{Name: PolicyShow, Method: get, Path: "/v1/policy", Who: known(), Response: Policy{},
 			Doing: "asking for the policy",
 			Doc:   "The policy for all keys and sharings."},
 		{Name: ClientList, Method: get, Path: "/v1/clients", Who: readers(), Response: Clients{},
 			Doing: "listing clients",
-			Doc:   "The users and auditors."},
+			Doc:   "The users, auditors and approvers."},
 		{Name: ClientAdd, Method: post, Path: "/v1/clients", Who: operators(), Request: ClientAddRequest{}, Response: Client{}, Changes: true,
 			Doing: "adding the client",
-			Doc:   "Adds a user or an auditor."},
+			Doc:   "Adds a user, an auditor or an approver."},
+		{Name: ClientSet, Method: post, Path: "/v1/clients/set", Who: operators(), Request: ClientSetRequest{}, Response: ClientChange{}, Changes: true,
+			Doing: "changing the client's rights",
+			Doc:   "Changes the prefixes and verbs of a user, and keeps its limits."},
 		{Name: ClientRemove, Method: post, Path: "/v1/clients/remove", Who: operators(), Request: ClientRemoveRequest{}, Response: Ack{}, Changes: true,
 			Doing: "removing the client",
 			Doc:   "Removes a client and cuts its connections."},
@@ -196,6 +209,7 @@ const (
 	DeviceInfo       = "device.info"
 	DeviceReplace    = "device.replace"
 	DeviceWipe       = "device.wipe"
+	DeviceRetire     = "device.retire"
 	DeviceAside      = "device.aside"
 	DeviceReseal     = "device.reseal"
 	DevicePINChange  = "device.pin-change"
@@ -217,6 +231,9 @@ func deviceRoutes() []Route {
 			Doing: "wiping the device",
 			Doc: "Erases a device, by an order that an operator signed. On the socket it needs no signature, and erases the node's own device only. " +
 				"Refused where the device holds a key not proven elsewhere."},
+		{Name: DeviceRetire, Method: post, Path: "/v1/device/retire", Who: operators(), Request: RetireRequest{}, Response: Ack{}, Changes: true,
+			Doing: "retiring the device",
+			Doc:   "Records that a device which left with the DKEK was wiped or destroyed, or that it is lost."},
 		{Name: DeviceAside, Method: post, Path: "/v1/device/aside", Who: operators(), Request: AsideRequest{}, Response: Ack{}, Changes: true,
 			Doing: "dealing with the object that is kept aside",
 			Doc:   "Adopts or deletes an object that was kept aside, by an order that an operator signed."},
@@ -250,6 +267,8 @@ const (
 	CeremonyShow    = "ceremony.show"
 	CeremonyApprove = "ceremony.approve"
 	CeremonyDeny    = "ceremony.deny"
+
+	CeremonyAttached = "ceremony.attached"
 )
 
 func ceremonyRoutes() []Route {
@@ -289,18 +308,22 @@ func ceremonyRoutes() []Route {
 		{Name: EscrowFetch, Method: post, Path: "/v1/dkek/escrow/file", Who: local(), Request: EscrowFileRequest{}, Response: EscrowFile{}, Changes: true,
 			Doing: "fetching what the dealers have encrypted",
 			Doc:   "Answers with a person's file of an approved escrow. The dealers' releases are recorded first."},
-		{Name: CeremonyList, Method: get, Path: "/v1/ceremonies", Who: readers(), Query: CeremonyListQuery{}, Response: Ceremonies{},
+		{Name: CeremonyList, Method: get, Path: "/v1/ceremonies", Who: append(readers(), Approver), Query: CeremonyListQuery{}, Response: Ceremonies{},
 			Doing: "listing ceremonies",
-			Doc:   "The ceremonies, newest first, without their Open bytes."},
-		{Name: CeremonyShow, Method: get, Path: "/v1/ceremony", Who: readers(), Query: CeremonyQuery{}, Response: Ceremony{},
+			Doc:   "The ceremonies, newest first, without their Open bytes; waits for a new one if asked to. An approver sees those under rules that name it."},
+		{Name: CeremonyShow, Method: get, Path: "/v1/ceremony", Who: append(readers(), Approver), Query: CeremonyQuery{}, Response: Ceremony{},
 			Doing: "asking for the ceremony",
 			Doc:   "One ceremony with the exact bytes that operators sign; waits for a change if asked to."},
-		{Name: CeremonyApprove, Method: post, Path: "/v1/ceremony/approve", Who: operators(), Request: CeremonySignRequest{},
+		{Name: CeremonyAttached, Method: get, Path: "/v1/ceremony/attached", Who: append(operators(), Approver), Query: AttachedQuery{},
+			Response: Attached{}, Doing: "asking for the bytes to be signed",
+			Doc: "The bytes that a request to sign has carried, while its ceremony is open."},
+		{Name: CeremonyApprove, Method: post, Path: "/v1/ceremony/approve", Who: append(operators(), Approver), Request: CeremonySignRequest{},
 			Response: Ceremony{}, Changes: true, Doing: "sending the approval",
-			Doc: "Hands in an operator's signature over a ceremony's Open. The signature counts, not the caller."},
-		{Name: CeremonyDeny, Method: post, Path: "/v1/ceremony/deny", Who: operators(), Request: CeremonySignRequest{}, Response: Ceremony{}, Changes: true,
+			Doc: "Hands in a signature over a ceremony's Open. An operator may hand in anybody's, an approver only its own."},
+		{Name: CeremonyDeny, Method: post, Path: "/v1/ceremony/deny", Who: append(operators(), Approver), Request: CeremonySignRequest{},
+			Response: Ceremony{}, Changes: true,
 			Doing: "denying the ceremony",
-			Doc:   "Ends an open ceremony by an operator's signature."},
+			Doc:   "Ends an open ceremony by the signature of an operator, or of an approver that the key's rule names."},
 	}
 }
 
@@ -316,21 +339,29 @@ const (
 	KeyRotate        = "key.rotate"
 	KeyEnable        = "key.enable"
 	KeyDisable       = "key.disable"
+	KeyEnableMarked  = "key.enable-marked"
+	KeyDisableMarked = "key.disable-marked"
 	KeyDelete        = "key.delete"
 	KeyUndelete      = "key.undelete"
 	KeyLabels        = "key.labels"
 	KeyDestroyExcept = "key.destroy-except"
+
+	KeySchedule        = "key.schedule"
+	KeyCertificateShow = "key.certificate"
+	KeyCertificateSet  = "key.certificate-set"
+	KeyImportOpen      = "key.import-open"
+	KeyImportSend      = "key.import-send"
 )
 
 func keyRoutes() []Route {
 	return []Route{
-		{Name: KeyList, Method: get, Path: "/v1/keys", Who: []Who{Operator, User, Auditor}, Verb: VerbList, Query: KeyListQuery{}, Response: Keys{},
+		{Name: KeyList, Method: get, Path: "/v1/keys", Who: listers(), Verb: VerbList, Query: KeyListQuery{}, Response: Keys{},
 			Doing: "listing keys",
 			Doc:   "A page of the keys that the caller may see, by name."},
-		{Name: KeyShow, Method: get, Path: "/v1/key", Who: []Who{Operator, User, Auditor}, Verb: VerbList, Query: KeyQuery{}, Response: Key{},
+		{Name: KeyShow, Method: get, Path: "/v1/key", Who: listers(), Verb: VerbList, Query: KeyQuery{}, Response: Key{},
 			Doing: "asking for the key",
 			Doc:   "One key with its versions."},
-		{Name: KeyPublic, Method: get, Path: "/v1/key/public", Who: []Who{Operator, User, Auditor}, Verb: VerbList, Query: KeyQuery{}, Response: PublicKey{},
+		{Name: KeyPublic, Method: get, Path: "/v1/key/public", Who: listers(), Verb: VerbList, Query: KeyQuery{}, Response: PublicKey{},
 			Doing: "asking for the public key",
 			Doc:   "The public half of one version. AES keys have none and are refused with not_allowed."},
 		{Name: KeyCreate, Method: post, Path: "/v1/keys", Who: users(), Verb: VerbCreate, Request: KeyCreateRequest{}, Response: Key{}, Changes: true,
@@ -339,6 +370,12 @@ func keyRoutes() []Route {
 		{Name: KeyImport, Method: post, Path: "/v1/key/import", Who: operators(), Request: KeyImportRequest{}, Response: Key{}, Changes: true,
 			Doing: "importing the key",
 			Doc:   "Takes over a key that was wrapped under the cluster's DKEK elsewhere. The answer comes when it is committed and proven."},
+		{Name: KeyImportOpen, Method: post, Path: "/v1/key/import/open", Who: operators(), Request: PrivateImportRequest{}, Response: Ceremony{},
+			Changes: true, Doing: "opening the ceremony",
+			Doc: "Opens the ceremony that imports private keys which are not wrapped. It names the one node that gets them, with a key to encrypt them to."},
+		{Name: KeyImportSend, Method: post, Path: "/v1/key/import/keys", Who: operators(), Request: PrivateKeysRequest{}, Response: Ceremony{},
+			Doing: "sending the keys",
+			Doc:   "Hands the encrypted keys to that node. It imports them when the ceremony is approved, and then ends it."},
 		{Name: KeyExport, Method: post, Path: "/v1/key/export", Who: operators(), Request: KeyExportRequest{}, Response: Ceremony{}, Changes: true,
 			Doing: "opening the ceremony",
 			Doc:   "Opens the ceremony that lets one version of a key out, wrapped under the DKEK."},
@@ -348,12 +385,28 @@ func keyRoutes() []Route {
 		{Name: KeyRotate, Method: post, Path: "/v1/key/rotate", Who: users(), Verb: VerbRotate, Request: KeyRequest{}, Response: Key{}, Changes: true,
 			Doing: "adding a version",
 			Doc:   "Adds a version and makes it the newest."},
+		{Name: KeySchedule, Method: post, Path: "/v1/key/schedule", Who: users(), Verb: VerbRotate, Request: KeyScheduleRequest{}, Response: Key{},
+			Changes: true, Doing: "setting the schedule",
+			Doc: "Sets or ends the schedule on which a key is rotated."},
+		{Name: KeyCertificateShow, Method: get, Path: "/v1/key/certificate", Who: listers(), Verb: VerbList, Query: KeyQuery{}, Response: Certificate{},
+			Doing: "asking for the certificate",
+			Doc:   "The certificate chain of one version."},
+		{Name: KeyCertificateSet, Method: post, Path: "/v1/key/certificate", Who: users(), Verb: VerbManage, Request: KeyCertificateRequest{},
+			Response: Key{}, Changes: true, Doing: "storing the certificate",
+			Doc: "Replaces or removes the certificate chain of one version. A chain that is out of order or for another key is refused."},
 		{Name: KeyEnable, Method: post, Path: "/v1/key/enable", Who: users(), Verb: VerbManage, Request: KeyRequest{}, Response: Key{}, Changes: true,
 			Doing: "enabling the key",
 			Doc:   "Lets disabled versions be used again."},
 		{Name: KeyDisable, Method: post, Path: "/v1/key/disable", Who: users(), Verb: VerbManage, Request: KeyRequest{}, Response: Key{}, Changes: true,
 			Doing: "disabling the key",
 			Doc:   "Keeps versions from being used."},
+		{Name: KeyEnableMarked, Method: post, Path: "/v1/key/enable-marked", Who: users(), Verb: VerbManage, Request: KeyMarkRequest{}, Response: Key{},
+			Changes: true, Doing: "enabling the marked versions",
+			Doc: "Enables only the versions that have this mark. It is no error if none has."},
+		{Name: KeyDisableMarked, Method: post, Path: "/v1/key/disable-marked", Who: users(), Verb: VerbManage, Request: KeyMarkRequest{}, Response: Key{},
+			Changes: true, Doing: "disabling the key with a mark",
+			Doc: "Disables versions, and marks those that were enabled. " +
+				"Any other disabling clears the mark, as do enabling, a deletion, a restore and a recovery."},
 		{Name: KeyDelete, Method: post, Path: "/v1/key/delete", Who: users(), Verb: VerbManage, Request: KeyDeleteRequest{}, Response: Key{}, Changes: true,
 			Doing: "deleting the key",
 			Doc:   "Starts the wait after which versions are destroyed everywhere."},
@@ -378,7 +431,7 @@ const (
 
 func ruleRoutes() []Route {
 	return []Route{
-		{Name: KeyRuleList, Method: get, Path: "/v1/key/rules", Who: readers(), Query: KeyRuleQuery{}, Response: KeyRules{},
+		{Name: KeyRuleList, Method: get, Path: "/v1/key/rules", Who: append(readers(), Approver), Query: KeyRuleQuery{}, Response: KeyRules{},
 			Doing: "asking for the rules",
 			Doc:   "The rules of keys that need approvals."},
 		{Name: KeyRuleSet, Method: post, Path: "/v1/key/rule", Who: operators(), Request: KeyRuleRequest{}, Response: Ceremony{}, Changes: true,
@@ -421,7 +474,7 @@ func useRoutes() []Route {
 			Doc:   "Agrees with a peer's public key by ECDH."},
 		{Name: KeyMAC, Method: post, Path: "/v1/key/mac", Who: users(), Verb: VerbMAC, Request: MACRequest{}, Response: MACResponse{},
 			Doing: "making the MAC",
-			Doc:   "Computes an AES-CMAC."},
+			Doc:   "Computes an AES-CMAC or an HMAC."},
 		{Name: Random, Method: get, Path: "/v1/random", Who: users(), Verb: VerbRandom, Query: RandomQuery{}, Response: RandomResponse{},
 			Doing: "fetching random bytes",
 			Doc:   "Random bytes from the device's own generator."},

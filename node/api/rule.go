@@ -28,6 +28,9 @@ type Pending struct {
 	Needed int `json:"needed"`
 	// SecondsLeft until it expires.
 	SecondsLeft int64 `json:"seconds_left"`
+	// WantsMessage says that the node lacks the bytes to be signed. The approvers see them if the request
+	// is sent again with "message".
+	WantsMessage bool `json:"wants_message,omitempty"`
 }
 
 // KeyRule says who must approve what is done with a key.
@@ -40,7 +43,12 @@ type KeyRule struct {
 	Approvals int `json:"approvals"`
 	// Approvers are those who may.
 	Approvers []OperatorKey `json:"approvers"`
-	// Former are the names of approvers who are no longer operators. Their approvals do not count.
+	// Clients are the names of those approvers who are clients with the role "approver". If there are any,
+	// the operators too must approve to enable, delete or export the key, and to change the rule.
+	Clients []string `json:"clients,omitempty"`
+	// ExcludesAsker is set if an approver's approval of their own request does not count.
+	ExcludesAsker bool `json:"excludes_asker,omitempty"`
+	// Former are the names of approvers who have been removed. Their approvals do not count.
 	Former []string `json:"former,omitempty"`
 	// Pinned are the members that say that they have pinned the rule, with all versions of the key.
 	// They keep to it whatever the log says. It is set only where one key was asked for.
@@ -67,8 +75,10 @@ type KeyRuleRequest struct {
 	Key string `json:"key"`
 	// Approvals is how many approvers must sign from then on; 0 removes the rule.
 	Approvals int `json:"approvals"`
-	// Approvers are names of operators; none is all present operators.
+	// Approvers are names of operators, and of clients with the role "approver"; none is all present operators.
 	Approvers []string `json:"approvers,omitempty"`
+	// ExcludesAsker keeps an approver's approval of their own request from counting.
+	ExcludesAsker bool `json:"excludes_asker,omitempty"`
 }
 
 // KeyUsesRequest opens a ceremony that permits the caller a number of uses of a key until it expires.

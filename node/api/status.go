@@ -84,37 +84,44 @@ type Topic string
 
 // Topics of warnings.
 const (
-	TopicStopped     Topic = "stopped"     // the node that answers has stopped
-	TopicRecord      Topic = "record"      // a record of its own is damaged or contradicts the log
-	TopicAudit       Topic = "audit"       // an audit sink of the node that answers fails, or lacks records
-	TopicQuorum      Topic = "quorum"      // it hears from no majority
-	TopicLeader      Topic = "leader"      // the member that leads the log of the programs around the nodes has no custodian that answers
-	TopicHost        Topic = "host"        // members of that log without a custodian in this cluster
-	TopicRestored    Topic = "restored"    // the program around the node that answers was restored from a backup
-	TopicReach       Topic = "reach"       // members that do not answer it
-	TopicAddress     Topic = "address"     // it has no quorum, and members do not answer at the addresses that it knows
-	TopicDistance    Topic = "distance"    // members whose round trip is longer than its timeouts allow
-	TopicRemoval     Topic = "removal"     // a member whose server is missing from the log of the program that embeds the nodes
-	TopicReplaced    Topic = "replaced"    // a member whose place another node has taken, and that is to be removed
-	TopicSealed      Topic = "sealed"      // a member that lacks a secret
-	TopicUnready     Topic = "unready"     // a member that uses no keys, for another reason
-	TopicDisk        Topic = "disk"        // a member whose disk lacks room for what it has to write
-	TopicDevice      Topic = "device"      // a device that does not hold the DKEK, or does not answer
-	TopicShared      Topic = "shared"      // a device that more than one member has
-	TopicLost        Topic = "lost"        // too few shares are left to put the DKEK together
-	TopicRestore     Topic = "restore"     // no blank device could be filled now
-	TopicMargin      Topic = "margin"      // no further node may be lost
-	TopicClock       Topic = "clock"       // clocks that differ
-	TopicCeremony    Topic = "ceremony"    // a ceremony in which a node cannot do its part
-	TopicDrill       Topic = "drill"       // a sharing that not all holders have proven
-	TopicDrillDue    Topic = "drill_due"   // a scheduled drill waits for approvals, or is due and not open
-	TopicReshare     Topic = "reshare"     // a reshare is due
-	TopicCopies      Topic = "copies"      // keys on too few devices
-	TopicWeakKeys    Topic = "weak_keys"   // keys that can be guessed
-	TopicBackup      Topic = "backup"      // the newest backup is outdated, or scheduled backups fail
-	TopicRule        Topic = "rule"        // a key whose approvers are no longer operators
-	TopicCertificate Topic = "certificate" // the node's ordinary certificate expires, or cannot be used
-	TopicWeakness    Topic = "weakness"    // something was set up to protect less than it could
+	TopicStopped        Topic = "stopped"         // the node that answers has stopped
+	TopicRecord         Topic = "record"          // a record of its own is damaged or contradicts the log
+	TopicAudit          Topic = "audit"           // an audit sink of the node that answers fails, or lacks records
+	TopicQuorum         Topic = "quorum"          // it hears from no majority
+	TopicLeader         Topic = "leader"          // the member that leads the log of the programs around the nodes has no custodian that answers
+	TopicHost           Topic = "host"            // members of that log without a custodian in this cluster
+	TopicRestored       Topic = "restored"        // the program around the node that answers was restored from a backup
+	TopicReach          Topic = "reach"           // members that do not answer it
+	TopicAddress        Topic = "address"         // it has no quorum, and members do not answer at the addresses that it knows
+	TopicDistance       Topic = "distance"        // members whose round trip is longer than its timeouts allow
+	TopicRemoval        Topic = "removal"         // a member whose server is missing from the log of the program that embeds the nodes
+	TopicReplaced       Topic = "replaced"        // a member whose place another node has taken, and that is to be removed
+	TopicSealed         Topic = "sealed"          // a member that lacks a secret
+	TopicUnready        Topic = "unready"         // a member that uses no keys, for another reason
+	TopicDisk           Topic = "disk"            // a member whose disk lacks room for what it has to write
+	TopicDevice         Topic = "device"          // a device that does not hold the DKEK, or does not answer
+	TopicShared         Topic = "shared"          // a device that more than one member has
+	TopicLost           Topic = "lost"            // too few shares are left to put the DKEK together
+	TopicRestore        Topic = "restore"         // no blank device could be filled now
+	TopicMargin         Topic = "margin"          // no further node may be lost
+	TopicClock          Topic = "clock"           // clocks that differ
+	TopicCeremony       Topic = "ceremony"        // a ceremony in which a node cannot do its part
+	TopicDrill          Topic = "drill"           // a sharing that not all holders have proven
+	TopicDrillDue       Topic = "drill_due"       // a scheduled drill waits for approvals, or is due and not open
+	TopicReshare        Topic = "reshare"         // a reshare is due
+	TopicCopies         Topic = "copies"          // keys on too few devices
+	TopicWeakKeys       Topic = "weak_keys"       // keys that can be guessed
+	TopicEscrow         Topic = "escrow"          // no escrow and no share files of the DKEK are known
+	TopicBackup         Topic = "backup"          // the newest backup is outdated, or scheduled backups fail
+	TopicRule           Topic = "rule"            // a key whose approvers are no longer operators
+	TopicFormerOperator Topic = "former_operator" // clients and pending deletions of former operators
+	TopicCertificate    Topic = "certificate"     // the node's ordinary certificate expires, or cannot be used
+	TopicWeakness       Topic = "weakness"        // something was set up to protect less than it could
+
+	TopicFormerDevice Topic = "former_device" // a device that left with the DKEK, and that no operator has retired
+
+	TopicKeyCertificate Topic = "key_certificate" // certificates of keys that have expired, or will soon
+	TopicRotation       Topic = "rotation"        // keys whose scheduled rotation is overdue
 )
 
 // NodeStatus is what a node says about itself.
@@ -171,6 +178,8 @@ type KeyCounts struct {
 	Versions int `json:"versions"`
 	// Pending is how many versions wait for their deletion.
 	Pending int `json:"pending"`
+	// PendingByFormer is how many of them a former operator deleted, and nobody has accepted.
+	PendingByFormer int `json:"pending_by_former,omitempty"`
 	// Short is how many versions are on fewer devices than their policy asks for.
 	Short int `json:"short"`
 	// OneHome is how many versions only one node's device, or none, can hold. Without that
@@ -178,6 +187,12 @@ type KeyCounts struct {
 	OneHome int `json:"one_home"`
 	// Weak is how many versions can be guessed, and are not deleted yet.
 	Weak int `json:"weak,omitempty"`
+	// Expiring is how many certificates of keys will soon expire, and Expired how many have. Those
+	// of versions that are not enabled, or that a later version has replaced, do not count.
+	Expiring int `json:"expiring,omitempty"`
+	Expired  int `json:"expired,omitempty"`
+	// Overdue is how many keys should have been rotated on their schedule half an hour ago.
+	Overdue int `json:"overdue,omitempty"`
 }
 
 // CanLose counts what can still be lost before some key may not come back. Each count assumes
@@ -190,6 +205,9 @@ type CanLose struct {
 	// Operators whose keys can be lost with enough left to approve a ceremony, and to meet the
 	// rule of each key.
 	Operators int `json:"operators"`
+	// Approvers is how many approvers' keys can be lost with enough left for each rule that names clients
+	// with the role "approver". It is left out if no rule does.
+	Approvers *int `json:"approvers,omitempty"`
 	// Nodes is the lower of Voters and Shares.
 	Nodes int `json:"nodes"`
 }

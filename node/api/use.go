@@ -63,6 +63,10 @@ type SignRequest struct {
 	// another node's device signs if that is expected to be done sooner, or
 	// if this one fails.
 	Here bool `json:"here,omitempty"`
+	// Message is the bytes whose digest the one input is; for Ed25519 the input once more. If approvals
+	// are missing, the approvers can read it, unless it has more than 262144 bytes. Send it only after an
+	// answer with "wants_message": nodes of earlier versions refuse the field.
+	Message []byte `json:"message,omitempty"`
 }
 
 // SignResponse has the signatures in the order of the inputs. An RSA signature is as long as
@@ -157,19 +161,21 @@ type DeriveResponse struct {
 	Shared []byte `json:"shared"`
 }
 
-// MACRequest computes an AES-CMAC.
+// MACRequest computes an AES-CMAC or an HMAC.
 type MACRequest struct {
-	// Key is NAME or NAME@VERSION of an AES key.
+	// Key is NAME or NAME@VERSION of an AES key or an HMAC key.
 	Key string `json:"key"`
 	// Message, up to 262144 bytes.
 	Message []byte `json:"message"`
+	// Hash of an HMAC: "sha256", "sha384" or "sha512". The default is the one that is as long as the key.
+	Hash string `json:"hash,omitempty"`
 }
 
-// MACResponse is the AES-CMAC.
+// MACResponse is the AES-CMAC or the HMAC.
 type MACResponse struct {
 	// Version that computed it.
 	Version uint32 `json:"version"`
-	// MAC, 16 bytes.
+	// MAC: 16 bytes of AES-CMAC, or an HMAC that is as long as its hash.
 	MAC []byte `json:"mac"`
 }
 

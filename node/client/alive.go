@@ -10,6 +10,7 @@ import (
 	"strconv"
 	"time"
 
+	"github.com/keycustodian/keycustodian/internal/words"
 	"github.com/keycustodian/keycustodian/node/api"
 )
 
@@ -30,7 +31,7 @@ type silentError struct {
 }
 
 func (e *silentError) Error() string {
-	return fmt.Sprintf("stands still: no sign of life in %v: %v", e.aliveTimeout, e.cause)
+	return fmt.Sprintf("stands still: no sign of life in %v: %v", words.Duration(e.aliveTimeout), e.cause)
 }
 func (e *silentError) Unwrap() error { return e.cause }
 

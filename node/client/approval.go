@@ -26,6 +26,9 @@ type Approval struct {
 	Wait bool
 	// Progress, if set, is called when a request begins to wait, and after each further approval.
 	Progress func(api.Pending)
+	// Attach says which messages of [Key.MessageSigner], and of Ed25519, the approvers can read. The zero
+	// value attaches certificates and the other kinds of [api.AttachKnown].
+	Attach api.Attach
 }
 
 type approvalKey struct{}
@@ -60,18 +63,24 @@ func (a *Approval) setHeaders(h http.Header) {
 const askAgainAfter = time.Second
 
 // askApproved is ask, which it repeats while the call waits for approvals.
-func (c *Client) askApproved(ctx context.Context, call *call, response any) (Answer, error) {
+func (c *Client) askApproved(ctx context.Context, call *call, request, response any) (Answer, error) {
 	var last api.Pending
 	var ends time.Time
 	resume := func() {}
 	defer func() { resume() }()
-	for {
+	for mayAttach := true; ; {
 		answer, err := c.ask(ctx, call, response)
-		if err == nil || !call.approval.Wait {
-			return answer, err
+		if err == nil {
+			return answer, nil
 		}
 		var said *api.Error
-		switch refused := errors.As(err, &said); {
+		refused := errors.As(err, &said)
+		if mayAttach && refused && said.Pending != nil && said.Pending.WantsMessage {
+			mayAttach = c.attach(ctx, call, request)
+		}
+		switch {
+		case !call.approval.Wait:
+			return answer, err
 		case refused && said.Pending != nil:
 			if last.Ceremony == "" {
 				resume = approvalwait.Begin(ctx)

@@ -108,8 +108,8 @@ func WithRequestID(ctx context.Context, id [16]byte) context.Context {
 //
 // A request that needs approvals waits for them if its [Approval] says so.
 //
-// The error is an *[api.Error], an *[UnreachableError], or that of ctx. Where a change may
-// have been made in spite of the error, an *[OutcomeUnknownError] wraps it.
+// The error is an *[api.Error], an *[UnreachableError], an *[SSHAgentError], or that of ctx. Where a
+// change may have been made in spite of the error, an *[OutcomeUnknownError] wraps it.
 func (c *Client) Do(ctx context.Context, name string, request, response any) (Answer, error) {
 	route, ok := c.routes[name]
 	if !ok || route.Secrets != nil {
@@ -120,7 +120,7 @@ func (c *Client) Do(ctx context.Context, name string, request, response any) (An
 		return Answer{}, err
 	}
 	call.approval = cmp.Or(ownApproval(ctx), &c.approval)
-	answer, err := c.askApproved(ctx, call, response)
+	answer, err := c.askApproved(ctx, call, request, response)
 	if err != nil && call.id != "" && call.doubtful.Load() {
 		err = &OutcomeUnknownError{Request: call.id, Err: err}
 	}
@@ -168,6 +168,12 @@ func (c *Client) askRound(ctx context.Context, call *call, response any, again b
 		}
 		if ctx.Err() != nil {
 			return Answer{}, fmt.Errorf("client: %s: %w", call.route.Name, ctx.Err())
+		}
+		if errors.As(err, new(*SSHAgentError)) { // the next node would ask the same person again
+			if old != nil {
+				break
+			}
+			return Answer{}, err
 		}
 		var said *api.Error
 		if !errors.As(err, &said) {

@@ -50,7 +50,7 @@ type Config struct {
 	// are. [Client.Refresh] accepts no older list. Zero accepts any.
 	Incarnation, Changes uint64
 	// Key is the caller's own: Ed25519, ECDSA or RSA. Nil on a socket, and for routes that
-	// need no client key.
+	// need no client key. It may be a crypto.MessageSigner, such as an [SSHAgentKey].
 	Key crypto.Signer
 	// Timeout of one try at one address; 0 is 150 seconds. A node answers within two minutes,
 	// even where a device takes long to make a key. A dead connection is noticed in seconds,
@@ -107,6 +107,7 @@ type Client struct {
 	aliveTimeout time.Duration      // the wait for a sign of life, and the pause between two
 	routes       map[string]api.Route
 	spread       spread
+	links        *links // of a key in ssh-agent; nil for other keys
 	approval     Approval
 
 	mu         sync.Mutex
@@ -158,30 +159,48 @@ func New(config Config) (*Client, error) {
 	to.follow = func(ctx context.Context, address string, shown Fingerprint) bool {
 		return c.follow(ctx, to, address, shown)
 	}
-	if config.Key != nil {
-		certificate, err := selfSigned(config.Key)
-		if err != nil {
-			return nil, err
-		}
-		to.own = []tls.Certificate{*certificate}
+	transport, err := c.transportFor(config.Key, to)
+	if err != nil {
+		return nil, err
 	}
-	c.http = &http.Client{Transport: to.transport(), CheckRedirect: refuseRedirect}
+	c.http = &http.Client{Transport: transport, CheckRedirect: refuseRedirect}
 	c.probe = &http.Client{Transport: to.probes(), CheckRedirect: refuseRedirect}
 	return c, nil
+}
+
+// transportFor returns the transport for the requests of a caller with this key, which may be nil.
+func (c *Client) transportFor(key crypto.Signer, to *dialer) (http.RoundTripper, error) {
+	if key == nil {
+		return to.transport(), nil
+	}
+	own, err := certificateFor(key)
+	if err != nil {
+		return nil, err
+	}
+	if inAgent, ok := key.(*SSHAgentKey); ok {
+		c.links = &inAgent.links
+		return &linked{links: c.links, dialer: *to, own: *own, alivePath: c.routes[api.HealthAlive].Path}, nil
+	}
+	to.own = []tls.Certificate{*own}
+	return to.transport(), nil
 }
 
 // refuseRedirect makes redirects an error: no route has any, and a request must go to no
 // other server.
 func refuseRedirect(*http.Request, []*http.Request) error { return http.ErrUseLastResponse }
 
-// Close closes idle connections.
+// Close closes idle connections. Those of an [SSHAgentKey] stay until that is closed.
 func (c *Client) Close() { c.http.CloseIdleConnections() }
 
 // Addresses returns the addresses in the order in which the next request tries them.
 func (c *Client) Addresses() []string {
 	c.mu.Lock()
 	defer c.mu.Unlock()
-	return append(append([]string(nil), c.addresses[c.current:]...), c.addresses[:c.current]...)
+	addresses := append(append([]string(nil), c.addresses[c.current:]...), c.addresses[:c.current]...)
+	if c.links != nil {
+		return c.links.openFirst(addresses)
+	}
+	return addresses
 }
 
 // answered records the address that answered, which is tried first from then on.

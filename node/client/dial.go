@@ -37,6 +37,7 @@ type dialer struct {
 	connect func(ctx context.Context, address string) (net.Conn, error)
 	pinned  func(Fingerprint) bool
 	own     []tls.Certificate // the caller's certificate
+	http2   bool              // HTTP/2 is offered too
 	// follow reports whether a server's key follows from a pinned one, which it then pins too.
 	follow func(ctx context.Context, address string, shown Fingerprint) bool
 }
@@ -66,9 +67,13 @@ func (d *dialer) secure(ctx context.Context, address, name string) (net.Conn, er
 		return nil, err
 	}
 	deadconn.After(raw, aliveTimeout)
+	protocols := []string{"h2", "http/1.1", protocolPinned}
+	if !d.http2 {
+		protocols = protocols[1:]
+	}
 	conn := tls.Client(raw, &tls.Config{
 		MinVersion:   tls.VersionTLS13,
-		NextProtos:   []string{"http/1.1", protocolPinned},
+		NextProtos:   protocols,
 		ServerName:   name,
 		Certificates: d.own,
 		// VerifyConnection checks the key, and the chain is not needed.

@@ -13,7 +13,7 @@ import (
 )
 
 // A program that only uses keys has a key of its own and a copy of the cluster file. nodectl
-// operator new makes that key, and nodectl client add registers it. The program gets signers
+// client new makes that key, and nodectl client add registers it. The program gets signers
 // whose private half stays with the custodians.
 func Example() {
 	ctx := context.Background()

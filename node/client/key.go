@@ -6,11 +6,13 @@ import (
 	"crypto/ecdsa"
 	"crypto/ed25519"
 	"crypto/rsa"
-	"crypto/x509"
 	"errors"
 	"fmt"
 	"io"
 
+	"filippo.io/mldsa"
+
+	"github.com/keycustodian/keycustodian/internal/keytype"
 	"github.com/keycustodian/keycustodian/node/api"
 )
 
@@ -36,7 +38,7 @@ func (c *Client) Key(ctx context.Context, name string) (*Key, error) {
 	if _, err := c.Do(ctx, api.KeyPublic, api.KeyQuery{Key: name}, &found); err != nil {
 		return nil, err
 	}
-	public, err := x509.ParsePKIXPublicKey(found.Public)
+	public, err := keytype.ParsePublic(found.Public)
 	if err != nil {
 		return nil, fmt.Errorf("client: public key of %.140s: %w", name, err)
 	}
@@ -62,10 +64,10 @@ func (k *Key) Version() uint64 { return uint64(k.found.Version) }
 // Type is the key's type, as "ecdsa-p256".
 func (k *Key) Type() string { return k.found.Type }
 
-// Public returns *rsa.PublicKey, *ecdsa.PublicKey or ed25519.PublicKey.
+// Public returns *rsa.PublicKey, *ecdsa.PublicKey, ed25519.PublicKey or *mldsa.PublicKey of filippo.io/mldsa.
 func (k *Key) Public() crypto.PublicKey { return k.public }
 
-// Sign signs a digest of opts.HashFunc(). For Ed25519, with crypto.Hash(0) or nil, it signs
+// Sign signs a digest of opts.HashFunc(). For Ed25519 and ML-DSA, with crypto.Hash(0) or nil, it signs
 // the message itself. ECDSA signatures are ASN.1 DER. RSA signs by PKCS #1 v1.5, or by PSS
 // where opts are *rsa.PSSOptions. The salt of PSS is as long as the hash, even where
 // rsa.PSSSaltLengthAuto asks for the longest. The randomness comes from the device; the
@@ -91,6 +93,10 @@ func (k *Key) Sign(_ io.Reader, digest []byte, opts crypto.SignerOpts) ([]byte, 
 		}
 		if o, ok := opts.(*ed25519.Options); ok && o.Context != "" {
 			return nil, errors.New("client: sign: Ed25519 with a context is not supported")
+		}
+	case *mldsa.PublicKey:
+		if o, ok := opts.(*mldsa.Options); opts.HashFunc() != 0 || ok && o.Context != "" {
+			return nil, errors.New("client: sign: ML-DSA signs whole messages, without a context: use crypto.Hash(0)")
 		}
 	case *rsa.PublicKey, *ecdsa.PublicKey:
 		var err error

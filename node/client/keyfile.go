@@ -16,7 +16,7 @@ import (
 	"github.com/keycustodian/keycustodian/internal/textfile"
 )
 
-// ParseKey reads the caller's own key, [Config].Key, from PEM: PKCS #8, as nodectl operator new
+// ParseKey reads the caller's own key, [Config].Key, from PEM: PKCS #8, as nodectl client new
 // writes it without a passphrase, or SEC 1. It must be Ed25519 or ECDSA P-256. Certificates, public
 // keys and text around it are ignored. Errors contain no part of the key.
 func ParseKey(content []byte) (crypto.Signer, error) {
@@ -60,7 +60,7 @@ func ParseKey(content []byte) (crypto.Signer, error) {
 	case *rsa.PrivateKey:
 		what = "RSA"
 	}
-	return nil, fmt.Errorf("client: a caller's key must be Ed25519 or ECDSA P-256, not %s: nodectl operator new makes one", what)
+	return nil, fmt.Errorf("client: a caller's key must be Ed25519 or ECDSA P-256, not %s: nodectl client new makes one", what)
 }
 
 func parsePrivate(block *pem.Block) (key any, err error) {

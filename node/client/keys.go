@@ -2,6 +2,7 @@ package client
 
 import (
 	"context"
+	"crypto"
 	"iter"
 
 	"github.com/keycustodian/keycustodian/node/api"
@@ -68,10 +69,21 @@ func (c *Client) Decrypt(ctx context.Context, name string, ciphertext, additiona
 	return response.Plaintext, err
 }
 
-// MAC computes the 16-byte AES-CMAC of a message.
+// MAC computes the 16-byte AES-CMAC of a message, or with an HMAC key its HMAC with the hash that is as long as the key.
 func (c *Client) MAC(ctx context.Context, name string, message []byte) ([]byte, error) {
 	var response api.MACResponse
 	_, err := c.Do(ctx, api.KeyMAC, api.MACRequest{Key: name, Message: message}, &response)
+	return response.MAC, err
+}
+
+// HMAC computes the HMAC of a message with SHA-256, SHA-384 or SHA-512. Compare it with hmac.Equal.
+func (c *Client) HMAC(ctx context.Context, name string, hash crypto.Hash, message []byte) (mac []byte, err error) {
+	request := api.MACRequest{Key: name, Message: message}
+	if request.Hash, err = hashName(hash); err != nil {
+		return nil, err
+	}
+	var response api.MACResponse
+	_, err = c.Do(ctx, api.KeyMAC, request, &response)
 	return response.MAC, err
 }
 

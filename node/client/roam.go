@@ -102,7 +102,7 @@ func (r *round) ask(ctx context.Context) {
 	}
 	go func() {
 		began, w := time.Now(), watcher{quiet: quiet, repeated: i > 0 || r.again, once: r.once}
-		if r.call.uses() {
+		if r.call.uses() && r.client.links == nil { // a further node would cost a key in ssh-agent a signature
 			w.notPassedOn = func() { r.client.spread.begin(r.call.work) }
 			delay := r.client.hedgeDelay(r.call)
 			late := time.AfterFunc(delay, quiet)

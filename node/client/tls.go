@@ -2,6 +2,7 @@ package client
 
 import (
 	"crypto"
+	"crypto/ed25519"
 	"crypto/rand"
 	"crypto/sha256"
 	"crypto/tls"
@@ -66,9 +67,14 @@ func (c *Client) pinned(f Fingerprint) bool {
 	return c.pins[f]
 }
 
-// selfSigned makes a certificate for a key. Only the key identifies the caller; TLS needs the
-// rest.
-func selfSigned(key crypto.Signer) (*tls.Certificate, error) {
+// certificateFor makes a certificate for a key. Only the key identifies the caller, and the handshake
+// proves it; TLS needs the rest. No node checks the certificate's signature, so a key in ssh-agent is
+// not asked for it.
+func certificateFor(key crypto.Signer) (*tls.Certificate, error) {
+	issuer := key
+	if _, inAgent := key.(*SSHAgentKey); inAgent {
+		issuer = ed25519.NewKeyFromSeed(make([]byte, ed25519.SeedSize))
+	}
 	template := &x509.Certificate{
 		SerialNumber: big.NewInt(1),
 		Subject:      pkix.Name{CommonName: "keycustodian client"},
@@ -77,7 +83,7 @@ func selfSigned(key crypto.Signer) (*tls.Certificate, error) {
 		KeyUsage:     x509.KeyUsageDigitalSignature,
 		ExtKeyUsage:  []x509.ExtKeyUsage{x509.ExtKeyUsageClientAuth},
 	}
-	der, err := x509.CreateCertificate(rand.Reader, template, template, key.Public(), key)
+	der, err := x509.CreateCertificate(rand.Reader, template, template, key.Public(), issuer)
 	if err != nil {
 		return nil, fmt.Errorf("client: certificate: %w", err)
 	}

@@ -52,6 +52,7 @@ type Options struct {
 // methods of the Node on the Log.
 type Log struct {
 	raft.Node
+	id           uint64
 	options      Options
 	timeoutTicks int // ticks after which a leader that sends nothing is lost
 
@@ -86,7 +87,7 @@ func New(n raft.Node, config *raft.Config, options Options) (*Log, error) {
 	if options.Name == nil {
 		options.Name = func(id uint64) string { return strconv.FormatUint(id, 10) }
 	}
-	return &Log{Node: n, options: options, timeoutTicks: 2 * config.ElectionTick, last: last, changed: make(chan struct{})}, nil
+	return &Log{Node: n, id: config.ID, options: options, timeoutTicks: 2 * config.ElectionTick, last: last, changed: make(chan struct{})}, nil
 }
 
 // Observe takes note of what is ready. Call it with each Ready, before you save or send anything
@@ -134,6 +135,9 @@ func (l *Log) ApplyConfChange(change raftpb.ConfChangeI) *raftpb.ConfState {
 	state := l.Node.ApplyConfChange(change)
 	l.mu.Lock()
 	defer l.mu.Unlock()
+	if l.lead != nil && state != nil {
+		l.lead.unconfirmed = len(state.Voters) == 1 && len(state.VotersOutgoing) == 0 && state.Voters[0] != l.id
+	}
 	l.fire()
 	return state
 }

@@ -1,14 +1,17 @@
 package etcdraft_test
 
 import (
+	"context"
 	"slices"
 	"testing"
 	"testing/synctest"
 	"time"
 
+	"go.etcd.io/raft/v3"
 	"go.etcd.io/raft/v3/raftpb"
 
 	"github.com/keycustodian/keycustodian/node"
+	"github.com/keycustodian/keycustodian/node/etcdraft"
 )
 
 // change makes the leader propose changes such as "l4" or "v4 r2", and waits until they are in force.
@@ -64,6 +67,45 @@ func TestAMemberTakesThePlaceOfAnother(t *testing.T) {
 		g.sign("after")
 	})
 }
+
+// Without StepDownOnRemoval a leader goes on leading when it no longer votes. If one voter is left, raft
+// confirms each read without asking that one, which may have elected itself.
+func TestALeaderThatNoLongerVotes(t *testing.T) {
+	for name, test := range map[string]struct {
+		state  *raftpb.ConfState
+		passes bool
+	}{
+		"it is the only voter":    {&raftpb.ConfState{Voters: []uint64{1}}, true},
+		"two others are asked":    {&raftpb.ConfState{Voters: []uint64{2, 3}}, true},
+		"a change is in progress": {&raftpb.ConfState{Voters: []uint64{2}, VotersOutgoing: []uint64{1, 2}}, true},
+		"removed":                 {&raftpb.ConfState{Voters: []uint64{2}}, false},
+		"made a learner":          {&raftpb.ConfState{Voters: []uint64{2}, Learners: []uint64{1}}, false},
+	} {
+		var l *etcdraft.Log
+		confirms := fakeNode{read: func(_ context.Context, id []byte) error {
+			l.Observe(raft.Ready{ReadStates: []raft.ReadState{{Index: 7, RequestCtx: id}}})
+			return nil
+		}}
+		l, err := etcdraft.New(configured{confirms, test.state}, config(), etcdraft.Options{})
+		if err != nil {
+			t.Fatal(err)
+		}
+		l.Observe(leads)
+		l.ApplyConfChange(&raftpb.ConfChangeV2{})
+		l.Applied(7, nil, nil)
+		if err := l.Barrier(t.Context()); (err == nil) != test.passes {
+			t.Errorf("%s: the barrier returns %v", name, err)
+		}
+	}
+}
+
+// configured is a raft.Node in which every change of the members has the same result.
+type configured struct {
+	raft.Node
+	state *raftpb.ConfState
+}
+
+func (c configured) ApplyConfChange(raftpb.ConfChangeI) *raftpb.ConfState { return c.state }
 
 // A learner that is cut off has no leader after some seconds, although raft does not say so.
 func TestALearnerThatIsCutOff(t *testing.T) {

@@ -20,6 +20,8 @@ type leadership struct {
 	end     context.CancelFunc
 	appends map[string][]*request // by the entry
 	reads   map[string]*request   // by the context of the ReadIndex
+	// unconfirmed says that the group's only voter is another member. Raft then confirms reads without asking it.
+	unconfirmed bool
 }
 
 // request is an entry that is to be applied, or a read that waits for an index.
@@ -121,6 +123,16 @@ func (l *Log) forget(lead *leadership, entry []byte, r *request) {
 	}
 }
 
+// checkConfirmed refuses raft's confirmation of a leader that has not stepped down at its removal.
+func (l *Log) checkConfirmed(lead *leadership) error {
+	l.mu.Lock()
+	defer l.mu.Unlock()
+	if lead.unconfirmed {
+		return errors.New("this member leads the program's log, and another one is its only voter: set raft.Config.StepDownOnRemoval")
+	}
+	return nil
+}
+
 // Barrier implements node.HostLog. It costs a heartbeat, and no entry.
 func (l *Log) Barrier(ctx context.Context) error {
 	lead, ctx, cancel := l.during(ctx)
@@ -138,7 +150,7 @@ func (l *Log) Barrier(ctx context.Context) error {
 	if err == nil {
 		select {
 		case <-r.done:
-			return nil
+			return l.checkConfirmed(lead)
 		case <-ctx.Done():
 			err = context.Cause(ctx)
 		}

@@ -5,8 +5,9 @@
 //	report, err := keybackup.Import(ctx, keybackup.Through(operator), backup, keybackup.Options{})
 //
 // Keys keep their names and the numbers of their versions, so stored ciphertexts still name the right
-// version. They also keep their type, usage, labels, clients and copies. Rules do not come along, since
-// the operators of another cluster signed them. The report names each key and version that is left out.
+// version. They also keep their type, usage, labels, clients, copies, certificates and schedule. Rules do not
+// come along, since the operators of another cluster signed them.
+// The report names each key and version that is left out.
 package keybackup
 
 import (
@@ -19,6 +20,7 @@ import (
 
 	"github.com/keycustodian/keycustodian/dkek"
 	"github.com/keycustodian/keycustodian/fsm"
+	"github.com/keycustodian/keycustodian/hsm"
 	"github.com/keycustodian/keycustodian/hsm/keyfile"
 	"github.com/keycustodian/keycustodian/node/api"
 	"github.com/keycustodian/keycustodian/node/client"
@@ -150,6 +152,7 @@ func (im *importer) key(ctx context.Context, key *fsm.Key) error {
 	if err := im.rule(ctx, key.Name, slices.ContainsFunc(versions, func(v *fsm.Version) bool { _, ok := find(here, v); return !ok })); err != nil {
 		return err
 	}
+	before := im.report.Imported
 	gaps := uint64(len(versions)) != key.Next()-1
 	for v := range im.view.Versions(key.ID) {
 		if !v.State.Live() {
@@ -157,6 +160,39 @@ func (im *importer) key(ctx context.Context, key *fsm.Key) error {
 		} else if err := im.version(ctx, key, v, gaps, &here); err != nil {
 			return fmt.Errorf("%s@%d of the backup: %w", key.Name, v.N, err)
 		}
+	}
+	return im.extras(ctx, key, versions, here, im.report.Imported > before)
+}
+
+// extras copies the certificates and the schedule of a key that has just got versions. Otherwise it only notes what the
+// cluster lacks, since somebody may have removed it. A refusal is a note too, so that the other keys are imported.
+func (im *importer) extras(ctx context.Context, key *fsm.Key, versions []*fsm.Version, here api.Key, imported bool) error {
+	set := func(n uint64, what, route string, request any) error {
+		if !imported {
+			im.note(key.Name, n, "it had a %s, and has none here", what)
+			return nil
+		}
+		err := im.call(ctx, route, request, new(api.Key))
+		var refused *api.Error
+		if errors.As(err, &refused) && slices.Contains([]api.Code{api.CodeBadRequest, api.CodeWrongState, api.CodeNotFound}, refused.Code) {
+			im.note(key.Name, n, "its %s is not imported: %s", what, refused.Message)
+		} else if err != nil {
+			return fmt.Errorf("the %s of %s: %w", what, key.Name, err)
+		}
+		return nil
+	}
+	for _, v := range versions {
+		chain := im.view.Chain(key.ID, v.N)
+		if h, _ := find(here, v); chain == nil || h.Certificate != nil || h.Gone() {
+			continue
+		}
+		q := api.KeyCertificateRequest{Key: fmt.Sprintf("%s@%d", key.Name, v.N), Chain: chain}
+		if err := set(v.N, "certificate", api.KeyCertificateSet, q); err != nil {
+			return err
+		}
+	}
+	if s, ok := im.view.Schedule(key.ID); ok && here.RotateEverySeconds == 0 {
+		return set(0, "schedule", api.KeySchedule, api.KeyScheduleRequest{Key: key.Name, RotateEverySeconds: s.Every / 1000})
 	}
 	return nil
 }
@@ -244,7 +280,7 @@ func request(key *fsm.Key, v *fsm.Version, first bool) (q api.KeyImportRequest, 
 		}
 	}
 	blob, err := keyfile.Read(q.File)
-	if err == nil && blob.Type == "" && key.Type.Symmetric() { // a card cannot see the type in the blob alone
+	if err == nil && blob.Type == "" && key.Type.Family() == hsm.FamilyAES { // a card cannot see the type in the blob alone
 		q.File, err = keyfile.Write(keyfile.Key{Blob: blob.Blob, Type: key.Type}, nil)
 	}
 	return q, err

@@ -113,7 +113,7 @@ func (m *Member) plug(device hsm.Device) {
 }
 
 // unplugged is a device that stays usable after its node has closed it.
-type unplugged struct{ hsm.Device }
+type unplugged struct{ *soft.Device }
 
 func (unplugged) Close() error { return nil }
 

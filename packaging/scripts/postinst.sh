@@ -1,25 +1,30 @@
-#!/bin/sh
-# After an installation or an upgrade. Nothing is started that did not run before.
-set -e
-new_user() {
-	id "$1" >/dev/null 2>&1 || useradd --system --home-dir "/var/lib/$1" --no-create-home --shell /usr/sbin/nologin "$1"
+# The removal of a package of 0.2.0 stops and disables the services, and notes nothing. If this run of apt did that, the
+# journal has what was stopped, and apt's log what was disabled.
+note_what_apt_stopped() {
+	apt_does 'Remove|Purge' || return 0
+	since=$(date --reference "$(apt_log_file History)" +@%s.%6N) # apt writes there when it begins, and again when it ends
+	for unit in $units; do
+		! runs "$unit" || continue
+		[ -z "$(journalctl --quiet --boot --since "$since" _PID=1 "UNIT=$unit" JOB_TYPE=stop)" ] || note ran "$unit"
+		! apt_log Terminal | grep -qE "^Removed \"?/etc/systemd/system/[^/]*/$unit" || note enabled "$unit"
+	done
+	runs $node || runs $socket || [ -e $notes ] || say "no service runs after this change: if one did, use systemctl enable --now"
 }
-new_user keycustodian
-new_user keycustodian-agent
-getent group keycustodian-users >/dev/null || groupadd --system keycustodian-users
-for own in /etc/systemd/system/keycustodian.service /usr/local/bin/nodectl; do
-	[ ! -e $own ] || echo "keycustodian: $own is used instead of the package's: remove it if you no longer need it" >&2
-done
-[ -d /run/systemd/system ] || exit 0
-systemctl daemon-reload
-systemctl try-restart keycustodian-agent.service || echo "keycustodian: the agent did not start again: systemctl status keycustodian-agent" >&2
-systemctl is-active --quiet keycustodian.service || exit 0
-# This ends when the node works in its cluster again, so that whoever upgrades one machine after the
-# other never stops two nodes at once.
-systemctl restart keycustodian.service || { echo "keycustodian: the node did not start again: systemctl status keycustodian" >&2; exit 0; }
-tries=60
-until nodectl --addr unix:/run/keycustodian/socket --timeout 5s -o json cluster status 2>/dev/null | grep -q '"quorum": *true'; do
-	tries=$((tries - 1))
-	[ $tries -gt 0 ] || { echo "keycustodian: the node runs and hears no majority: wait before you upgrade another one: nodectl cluster status" >&2; exit 0; }
-	sleep 1
-done
+
+# After an installation, an upgrade, or a step that failed. Nothing is started or enabled that was not.
+case "$1" in
+configure)
+	add_users
+	name_own_files
+	deb-systemd-helper update-state $units >/dev/null || true # for a purge
+	has_systemd || exit 0
+	systemctl daemon-reload
+	note_what_apt_stopped
+	restart_units
+	bring_back_units
+	await_majority
+	;;
+abort-remove)
+	! has_systemd || bring_back_units
+	;;
+esac

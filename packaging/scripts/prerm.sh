@@ -1,11 +1,5 @@
-#!/bin/sh
-# Before a removal: the services stop. An upgrade leaves them running until the new version is there,
-# as does a change between the packages keycustodian and keycustodian-hardware on Debian.
-set -e
-case "$1 $2" in
-"remove in-favour"*) exit 0 ;;
-"remove "* | "0 "*) ;; # of dpkg, of rpm
-*) exit 0 ;;
-esac
-[ -d /run/systemd/system ] || exit 0
-systemctl disable --now keycustodian.service keycustodian-agent.socket keycustodian-agent.service
+# Before a removal the services stop, and stay enabled. An upgrade, and a change between the packages keycustodian and
+# keycustodian-hardware, leave them running until the new program is there.
+if [ "$1" = remove ] && [ "$2" != in-favour ] && has_systemd && ! apt_does Install; then
+	stop_units
+fi

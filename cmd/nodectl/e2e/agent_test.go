@@ -21,34 +21,41 @@ import (
 // programs that Debian does not have.
 const clientsSetting = "KEYCUSTODIAN_CLIENTS"
 
-// recipe matches the commands in docs/agent.md that readers can paste, and the headings above
-// them.
-var recipe = regexp.MustCompile("(?ms)^#+ ([^\n]*)$|^(<!-- make clients -->\n)?```sh\n(.*?)^```$")
+// agentPages has the pages of docs that are about the agent, and the number of recipes in each. Later recipes use the
+// keys and files of earlier ones.
+var agentPages = []struct {
+	name    string
+	recipes int
+}{
+	{"agent.md", 3}, {"agent-pkcs11.md", 11}, {"agent-ssh.md", 2}, {"agent-vault.md", 4}, {"agent-vault-tokens.md", 0},
+	{"agent-kubernetes.md", 1}, {"agent-age.md", 1},
+}
 
-// recipes returns the recipes of docs/agent.md as one script, which prints the heading before
-// each.
+// recipes returns the recipes of agentPages as one script, which prints the heading before each.
 func recipes(t *testing.T) string {
 	t.Helper()
-	page, err := os.ReadFile("../../../docs/agent.md")
-	if err != nil {
-		t.Fatal(err)
+	if all, err := filepath.Glob(filepath.Join(docs, "agent*.md")); err != nil || len(all) != len(agentPages) {
+		t.Fatalf("agentPages does not list %v: %v", all, err)
 	}
 	var script strings.Builder
-	heading, count := "", 0
-	for _, found := range recipe.FindAllStringSubmatch(string(page), -1) {
-		switch {
-		case found[1] != "":
-			heading = found[1]
-		case found[2] == "" || os.Getenv(clientsSetting) != "":
-			fmt.Fprintf(&script, "echo %s\n%s", agentcmd.Quoted("== "+heading), found[3])
+	for _, page := range agentPages {
+		count := 0
+		for _, b := range readPage(t, page.name).blocks {
+			if !b.fenced { // an example that cannot be pasted
+				continue
+			}
 			count++
+			if b.above != "<!-- make clients -->" || os.Getenv(clientsSetting) != "" {
+				fmt.Fprintf(&script, "echo %s\n%s", agentcmd.Quoted("== "+b.heading), b.commands)
+			}
+		}
+		if count != page.recipes {
+			t.Fatalf("%s has %d recipes, and agentPages says %d", page.name, count, page.recipes)
 		}
 	}
-	if count < 12 {
-		t.Fatalf("only %d recipes were found", count)
-	}
-	// The manual uses fixed ports; the test uses free ones.
-	return regexp.MustCompile(`\b844[345]\b`).ReplaceAllStringFunc(script.String(), freePort(t))
+	// The manual uses fixed ports and a fixed folder; the test uses free ones.
+	text := strings.ReplaceAll(script.String(), "/run/www-keys", filepath.Join(publicFolder(t), "keys"))
+	return regexp.MustCompile(`\b844[3-6]\b`).ReplaceAllStringFunc(text, freePort(t))
 }
 
 // freePort returns a function that replaces each port of the manual with a free one.
@@ -75,10 +82,11 @@ func newPrograms(t testing.TB, p *proctest.Cluster) *programs {
 		t.Fatal(err)
 	}
 	t.Cleanup(func() { os.RemoveAll(home) })
-	bin := t.TempDir()
+	bin := publicFolder(t)
+	installNodectl(t, bin)
 	for name, program := range map[string]string{
-		"nodectl": proctest.Program(t, "nodectl"), "age-plugin-keycustodian": proctest.Program(t, "age-plugin-keycustodian"),
-		"python3": "/usr/bin/python3", // hvac is a package of Debian's Python
+		"age-plugin-keycustodian": proctest.Program(t, "age-plugin-keycustodian"),
+		"python3":                 "/usr/bin/python3", // hvac is a package of Debian's Python
 	} {
 		if err := os.Symlink(program, filepath.Join(bin, name)); err != nil {
 			t.Fatal(err)
@@ -120,7 +128,8 @@ func (m *programs) run(t testing.TB, script string, heard func(line string), fil
 }
 
 func TestAgent(t *testing.T) {
-	testtier.Programs(t, "bash", "curl", "git", "nginx", "openssl", "p11tool", "pkcs11-tool", "ssh-add", "sshd", "age", "unshare", "/usr/bin/python3")
+	testtier.Programs(t, "apache2", "bash", "curl", "git", "nginx", "openssl", "p11tool", "pkcs11-tool", "ssh-add", "sshd", "age", "unshare",
+		"/usr/bin/python3")
 	testtier.Files(t, "/usr/lib/*/pkcs11/p11-kit-client.so")
 	testtier.Root(t)
 	t.Parallel()
@@ -135,7 +144,7 @@ func TestAgent(t *testing.T) {
 				p.Nodes[0].Kill()
 			}
 		})
-		for _, want := range []string{"== nginx\n", "\nserved\n", `Good "git" signature`, "\nvault:v1:"} {
+		for _, want := range []string{"== nginx\n", "\nserved\n", "\nNo errors\n", `Good "git" signature`, "\nvault:v1:"} {
 			if !strings.Contains(said, want) {
 				t.Errorf("%q is missing in\n%s", want, said)
 			}
@@ -206,15 +215,17 @@ cat state/kms.json
 		}
 	})
 
-	// p11-kit starts an agent for each program that uses it.
+	// p11-kit starts an agent or a relay for each program that uses it.
 	t.Run("pipes", func(t *testing.T) {
 		said := m.run(t, `
 unshare --mount bash -eu -c '
 	mount -t tmpfs tmpfs /usr/share/p11-kit/modules
 	echo "remote: |nodectl agent --stdio" > /usr/share/p11-kit/modules/keycustodian.module
-	p11tool --list-all pkcs11:token=keycustodian'`, func(string) {})
-		if !strings.Contains(said, "object=app%2Fwww;type=private") {
-			t.Errorf("p11tool does not show the key:\n%s", said)
+	p11tool --list-all pkcs11:token=keycustodian
+	echo "remote: |nodectl agent --relay --dir $PWD/relayed" > /usr/share/p11-kit/modules/keycustodian.module
+	nodectl agent --dir relayed -- env -u NODECTL_KEY p11tool --list-all pkcs11:token=keycustodian'`, func(string) {})
+		if strings.Count(said, "object=app%2Fwww;type=private") != 2 {
+			t.Errorf("p11tool does not show the key twice:\n%s", said)
 		}
 	})
 }

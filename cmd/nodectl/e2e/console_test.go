@@ -2,10 +2,8 @@ package e2e
 
 import (
 	"context"
-	"crypto/sha256"
-	"errors"
 	"fmt"
-	"os"
+	"regexp"
 	"strings"
 	"testing"
 
@@ -23,6 +21,7 @@ func TestConsoleInABrowser(t *testing.T) {
 	t.Parallel()
 	p := proctest.StartCluster(t, 3)
 	public := p.CreateKey("db/tables")
+	p.Nodectl(nil, "cluster", "accept", "--yes")
 	c := p.StartConsole()
 	b := proctest.StartBrowser(t)
 	b.Open(c.Address)
@@ -42,19 +41,25 @@ func TestConsoleInABrowser(t *testing.T) {
 	proctest.RefillByClicks(b, n, "blank", "db/tables")
 	p.AwaitSignature(n, "db/tables", public)
 
+	usesARule(p, b)
 	decidesCeremonies(p, b)
 	changesAKey(p, b)
-	usesARule(p, b)
+	waitsForApproval(p, b)
+	hashesAsGo(b)
+	readsThePages(p, b)
 
 	b.Await("(window.old = true)")
 	b.Call("Page.reload", nil, nil) // the tab keeps its access
 	b.Await("!window.old")
-	b.Sees("#key-list", "release")
+	b.Sees("#backups", "by node")
 	for _, address := range b.Requested {
-		if !strings.HasPrefix(address, c.Origin+"/") || strings.HasSuffix(address, "/x") {
+		builtIn := strings.HasPrefix(address, "data:image/svg+xml;") // Chromium's own icon in a field for a date
+		if !builtIn && !strings.HasPrefix(address, c.Origin+"/") || strings.HasSuffix(address, "/x") {
 			t.Errorf("the page asked for %s", address)
 		}
 	}
+	auditorOnlyReads(p, b)
+	approverReadsACertificate(p, b)
 	if len(b.Complaints) > 0 {
 		t.Errorf("the browser complains:\n%s", strings.Join(b.Complaints, "\n"))
 	}
@@ -93,6 +98,7 @@ func makesAKey(b *proctest.Browser) {
 // decidesCeremonies approves one ceremony that a program has opened, and denies another one.
 func decidesCeremonies(p *proctest.Cluster, b *proctest.Browser) {
 	p.T.Helper()
+	b.Click("nav a", "Overview")
 	for _, step := range []struct{ button, state string }{{"Deny", "denied"}, {"Approve", api.CeremonyApproved}} {
 		var opened api.Ceremony
 		request := api.KeyExportRequest{Key: "db/tables", CeremonyTerms: api.CeremonyTerms{Reason: step.button + " " + markup}}
@@ -103,10 +109,17 @@ func decidesCeremonies(p *proctest.Cluster, b *proctest.Browser) {
 		b.Sees(review, "Review")
 		b.Click(review, "Review")
 		b.Sees("#review .lines", "operator alice alone")
-		b.Sees("#review .lines", request.Reason)
+		b.Sees("#review-title", request.Reason)
 		b.Await(`!document.querySelector("#review :is(.alarm, mark, img, b)")`)
 		b.Inspect("review")
 		b.Click("#review button", step.button)
+		if step.button == "Deny" {
+			b.Await(`document.activeElement.name === "reason"`)
+			b.Write("no ticket " + markup)
+			b.Inspect("deny")
+			b.Press("Enter")
+			b.Sees("#review-state", "no ticket "+markup)
+		}
 		p.Eventually("the ceremony is "+step.state, func(ctx context.Context) error {
 			var now api.Ceremony
 			if _, err := p.Client().Do(ctx, api.CeremonyShow, api.CeremonyQuery{ID: opened.ID}, &now); err != nil ||
@@ -121,6 +134,7 @@ func decidesCeremonies(p *proctest.Cluster, b *proctest.Browser) {
 	b.Await(`document.activeElement.matches("#attention button")`) // one that updates draw again
 	b.OutlastsAnUpdate("#source")
 	b.Click("nav a", "Ceremonies")
+	b.Select("#ceremony-filter select", "all")
 	b.Sees("#ceremony-list", "denied")
 	b.Inspect("ceremonies")
 }
@@ -134,12 +148,15 @@ func changesAKey(p *proctest.Cluster, b *proctest.Browser) {
 	b.Write("web/")
 	b.Await("!" + proctest.Visible("#key-list", "db/tables"))
 	b.Click("#key-list button", "web/tls")
-	b.Click("#key-buttons button", "Rotate")
-	b.Click("#change-go", "Rotate")
-	b.Click(`#key button[aria-label="Disable web/tls@1"]`, "")
-	b.Sees("#change", "Programs that use it fail")
+	b.Click("#key-buttons button", "Disable")
 	b.Click("#change-go", "Disable")
 	b.Sees("#key table", "disabled")
+	b.Click("#key-buttons button", "Rotate")
+	b.Sees("#change", "the key can be used again")
+	b.Click("#change-go", "Rotate")
+	b.Click(`#key button[aria-label="Disable web/tls@2"]`, "")
+	b.Sees("#change", "Programs that use it fail")
+	b.Click("#change button", "Cancel")
 	b.Sees("#key table", "enabled")
 	b.Inspect("key")
 	b.Click("#key-buttons button", "Delete")
@@ -158,44 +175,63 @@ func changesAKey(p *proctest.Cluster, b *proctest.Browser) {
 	b.Click("#key-buttons button", "Close")
 }
 
-// usesARule approves a signature with a key that has a rule, and begins to delete the key.
-func usesARule(p *proctest.Cluster, b *proctest.Browser) {
-	p.T.Helper()
-	p.Eventually("the cluster takes a rule", func(context.Context) error {
-		if code, _, said := p.Try(nil, "key", "rule", "set", "release", "--approvals", "1", "--approvers", "alice", "--wait"); code != 0 {
-			return errors.New(said)
-		}
-		return nil
-	})
-	p.Nodectl(nil, "key", "create", "release", "--type", "ecdsa-p256")
-	input := []byte("version 1.4")
-	if err := os.WriteFile(p.Path("release.tar"), input, 0o600); err != nil {
-		p.T.Fatal(err)
+// A change of a key with a rule is refused in the console, and done when it is repeated after the approval.
+func TestConsoleRepeatsAnApprovedChange(t *testing.T) {
+	testtier.Long(t)
+	t.Parallel()
+	p := proctest.StartCluster(t, 1)
+	p.Nodectl(nil, "key", "rule", "set", "k", "--approvals", "1", "--wait")
+	p.Nodectl(nil, "key", "create", "k", "--type", "ecdsa-p256")
+	p.Nodectl(nil, "key", "disable", "k")
+	c := p.StartConsole()
+	c.Token = c.Post("enter", nil).Token
+	refused := c.Post("key/enable", proctest.Object{"key": "k"})
+	id := regexp.MustCompile(`[0-9a-f]{8,}`).FindString(refused.Message + " " + refused.Hint)
+	if id == "" {
+		t.Fatalf("the answer names no ceremony: %+v", refused)
 	}
-	sign := []string{"key", "sign", "release", "--in", p.Path("release.tar"), "--out", p.Path("release.sig")}
-	p.MustFail(1, sign...)
-	b.Click("nav a", "Ceremonies")
-	b.Click(`#ceremony-list button[aria-label^="Review key-use"]`, "")
-	b.Sees("#review .lines", fmt.Sprintf("%x", sha256.Sum256(input)))
-	b.Sees("#review .notice", "--file FILE")
-	b.Await(`!document.querySelector("#review :is(.alarm, mark)")`)
-	b.Inspect("key-use")
-	b.Click("#review button", "Approve")
-	b.Sees("#review-state", "You have approved it")
-	b.Click("#review button", "Close")
-	p.Nodectl(nil, append(sign, "--wait")...)
+	p.Nodectl(nil, "ceremony", "approve", id, "--yes")
+	if answer := c.Post("key/enable", proctest.Object{"key": "k"}); !strings.Contains(p.Nodectl(nil, "key", "show", "k"), "enabled, on") {
+		t.Errorf("the key is not enabled: %+v", answer)
+	}
+}
 
-	b.Click("nav a", "Keys")
-	b.Click("#search [name=prefix]", "")
-	b.Await(`(document.activeElement.select(), true)`)
-	b.Write("rel")
-	b.Click("#key-list button", "release")
-	b.Sees("#key .lines", "1 of alice")
-	b.Click("#key-buttons button", "Delete")
-	b.Sees("#change", "for ever")
-	b.Click("#change [name=typed]", "")
-	b.Write("release")
-	b.Press("Enter")
-	b.Sees("#change .problem", "approval")
-	b.Inspect("delete-waits")
+// Under dual control a deletion at once leads to its ceremony, and is done when it is repeated after the approval.
+func TestConsoleUnderDualControl(t *testing.T) {
+	testtier.Long(t)
+	t.Parallel()
+	p := proctest.StartCluster(t, 1)
+	p.Nodectl(nil, "key", "create", "k", "--type", "ecdsa-p256")
+	p.Nodectl(nil, "operator", "policy", "--dual-control", "--wait")
+	c := p.StartConsole()
+	c.Token = c.Post("enter", nil).Token
+	deletion := proctest.Object{"key": "k", "after_seconds": 0, "typed": "k"}
+	id := c.Post("key/delete", deletion).Pending.Ceremony
+	review := c.Post("ceremony/review", proctest.Object{"id": id})
+	if !strings.HasPrefix(review.Sentence, "alice asks to delete key k") || len(review.Unknown) > 0 {
+		t.Fatalf("%+v", review)
+	}
+	c.Post("ceremony/approve", proctest.Object{"id": id, "digest": review.Digest})
+	if answer := c.Post("key/delete", deletion); answer.Message != "" {
+		t.Errorf("%+v", answer)
+	}
+}
+
+// The first sentence about a rule names all its approvers, also those who are no operators.
+func TestConsoleNamesAllApproversOfARule(t *testing.T) {
+	testtier.Long(t)
+	t.Parallel()
+	p := proctest.StartCluster(t, 1)
+	addClient(p, "rita", "--role", "approver")
+	var opened api.Ceremony
+	request := api.KeyRuleRequest{Key: "k", Approvals: 1, Approvers: []string{"alice", "rita"}}
+	if _, err := p.Client().Do(t.Context(), api.KeyRuleSet, request, &opened); err != nil {
+		t.Fatal(err)
+	}
+	c := p.StartConsole()
+	c.Token = c.Post("enter", nil).Token
+	review := c.Post("ceremony/review", proctest.Object{"id": opened.ID})
+	if !strings.HasSuffix(review.Sentence, "1 of alice, rita") || len(review.Unknown) > 0 {
+		t.Errorf("%+v", review)
+	}
 }

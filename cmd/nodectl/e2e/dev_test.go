@@ -42,7 +42,8 @@ func TestDev(t *testing.T) {
 	d := proctest.StartDev(t, program, filepath.Join(t.TempDir(), "d"))
 	s := proctest.NewSecretSearch(t)
 	s.Seal(d.Path("seal/1"), "")
-	t.Run("openssl verifies what nodectl signed", func(t *testing.T) { scripts(t, d) })
+	t.Run("openssl verifies what nodectl signed", func(t *testing.T) { scripts(t, d, "testdata/dev") })
+	t.Run("a node joins late", func(t *testing.T) { scripts(t, d, "testdata/dev_alone") }) // when it leaves, all others must refresh
 	t.Run("a killed node is started again by its configuration", func(t *testing.T) { killed(t, d) })
 	t.Run("a deleted device comes back with its keys", func(t *testing.T) { replaced(t, d) })
 	t.Run("a node is resealed with its device", func(t *testing.T) { resealed(t, d) })
@@ -65,9 +66,10 @@ func resealed(t *testing.T, d *proctest.Dev) {
 	}
 }
 
-func scripts(t *testing.T, d *proctest.Dev) {
+// scripts runs the scripts of a folder at the same time.
+func scripts(t *testing.T, d *proctest.Dev, dir string) {
 	testscript.Run(t, testscript.Params{
-		Dir: "testdata/dev",
+		Dir: dir,
 		Setup: func(env *testscript.Env) error {
 			env.Setenv("PATH", filepath.Dir(d.Program)+string(os.PathListSeparator)+env.Getenv("PATH"))
 			for _, v := range d.Env() {

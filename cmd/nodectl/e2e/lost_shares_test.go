@@ -8,7 +8,6 @@ import (
 	"os"
 	"path/filepath"
 	"strings"
-	"sync"
 	"testing"
 
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/proctest"
@@ -36,8 +35,7 @@ func dkekStatus(p *proctest.Cluster) (d api.DKEK) {
 }
 
 // Two of three nodes lose their share files, and another one its device. Nothing can fill that
-// device until the files of an export are typed in at two nodes. See docs/operations.md, "No
-// share is left".
+// device until the files of an export are typed in at two nodes. See docs/repair-shares.md.
 func TestNoShareIsLeft(t *testing.T) {
 	testtier.Long(t)
 	t.Parallel()
@@ -68,45 +66,6 @@ func TestNoShareIsLeft(t *testing.T) {
 	if out, want := typeIn(p, "reshare", []*proctest.Node{a, c}, files), "KCV  "+before.KCV+"\n"; out != want {
 		t.Errorf("it says %q, want %q", out, want)
 	}
-	if now := dkekStatus(p); now.Epoch != before.Epoch+1 || now.Origin != "imported" || !now.Proven {
-		t.Errorf("the DKEK is %+v", now)
-	}
-	p.Nodectl(nil, "--timeout", proctest.SettleTime.String(), "device", "replace", "--node", c.Name, "--reason", "the card broke", "--wait")
-	p.AwaitReady()
-	p.AwaitSignature(c, "k", public)
-}
-
-// If people have shares of an escrow, as many of them as its threshold can replace the files.
-func TestPeopleBringSharesBack(t *testing.T) {
-	testtier.Long(t)
-	t.Parallel()
-	p := proctest.StartCluster(t, 3)
-	public := p.CreateKey("k")
-	a, b, c := p.Nodes[0], p.Nodes[1], p.Nodes[2]
-	makeEscrow(p, []string{"alice", "bob", "carol"})
-	before := dkekStatus(p)
-	loseShares(a)
-	loseShares(b)
-	c.LoseDevice()
-	p.Nodectl(nil, "dkek", "reshare", "--at", a.Name, "--at", c.Name, "--reason", "two shares are lost")
-	gives := func(n *proctest.Node, name string, with string) (int, string, string) {
-		return p.Try(n, "dkek", "reshare", "--escrow", p.Path(name+".escrow"), "--identity", p.Path(name+".key"), "--with", with)
-	}
-	if code, _, said := gives(a, "alice", "alice,bob,carol"); code != 1 || !strings.Contains(said, "3 people are named") {
-		t.Errorf("exit %d, %q", code, said)
-	}
-	if code, _, said := gives(b, "alice", "alice,carol"); code != 1 || !strings.Contains(said, "wants no share files at this node") {
-		t.Errorf("exit %d, %q", code, said)
-	}
-	var both sync.WaitGroup
-	for n, name := range map[*proctest.Node]string{a: "carol", c: "alice"} {
-		both.Go(func() {
-			if code, out, said := gives(n, name, "carol,alice"); code != 0 || out != "KCV  "+before.KCV+"\n" {
-				t.Errorf("%s: exit %d, %q, %q", name, code, out, said)
-			}
-		})
-	}
-	both.Wait()
 	if now := dkekStatus(p); now.Epoch != before.Epoch+1 || now.Origin != "imported" || !now.Proven {
 		t.Errorf("the DKEK is %+v", now)
 	}

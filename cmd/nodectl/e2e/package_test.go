@@ -1,242 +1,219 @@
 package e2e
 
 import (
-	"bufio"
+	"context"
 	"fmt"
+	"io"
+	"math/rand/v2"
+	"net"
+	"net/http"
 	"os"
-	"os/exec"
-	"path/filepath"
-	"regexp"
 	"runtime"
+	"slices"
 	"strings"
-	"sync"
 	"testing"
+	"time"
 
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/proctest"
 	"github.com/keycustodian/keycustodian/internal/testtier"
 	"github.com/keycustodian/keycustodian/node/api"
 )
 
-// A node of a released version that runs from a Debian package is upgraded to this version while
-// clients make and use keys. When the package is removed the node stops, and its data stays.
+const (
+	nodeUnit   = "keycustodian.service"
+	socketUnit = "keycustodian-agent.socket"
+	agentUnit  = "keycustodian-agent.service"
+	allUnits   = nodeUnit + " " + socketUnit + " " + agentUnit
+)
+
+// Three Debian machines with a running systemd get their packages from apt, and follow the manual for node and agent: a and b
+// with the last release, c with this version. Then the packages are upgraded, changed and removed while clients make and use keys.
 //
-// Root, dpkg, the user and the scripts are Debian's. In place of systemd this test starts and ends
-// the process that the unit names, when the package's scripts call systemctl.
-func TestPackageIsUpgraded(t *testing.T) {
-	testtier.Programs(t, "git", "chroot", "mmdebstrap")
+// The guests have no TPM, so the seal secret is on "another disk", as docs/seal-secret.md describes. LimitMEMLOCK is lower than in
+// the unit where this process may not raise its own limit.
+func TestPackagesUnderSystemd(t *testing.T) {
+	testtier.Programs(t, "git", "mmdebstrap", "systemd-nspawn", "nsenter", "ip", "age-keygen", "openssl")
 	testtier.Root(t)
 	t.Parallel()
-	if testing.Short() {
-		t.Skip("takes long: in a short run only TestKillsUnderLoad has processes")
+	image, released, present := guestImage(t), releasedPackages(t), presentPackages(t)
+	if !inOwnNetwork(t) {
+		return
 	}
-	eachRelease(t, func(t *testing.T, r release) {
-		t.Parallel()
-		old := r.build()
-		m := newDebian(t)
-		before, now := m.pack(old, "0.0.0~1"), m.pack(proctest.Program(t, "nodectl"), "0.0.0~2")
-		p := proctest.StartCluster(t, 3, func(p *proctest.Cluster) { p.Program = old })
-		n := p.Nodes[0]
-		m.dpkg("--install", before)
-		if m.asked["start"] > 0 {
-			t.Error("the package started a node that nobody configured")
-		}
-		m.takeOver(n)
-		n.AwaitHealth(func(h api.Health) bool { return h.Ready && h.Quorum })
-		l := proctest.NewLedger(t)
-		stop := p.Load(proctest.Seed(t), l, upgradeClients, nil)
-		l.AwaitProgress(p)
-		uses := l.Uses()
-		if said := m.dpkg("--install", now); strings.Contains(said, "keycustodian: ") {
-			t.Errorf("the upgrade warns:\n%s", said)
-		}
-		if l.Uses() == uses {
-			t.Error("no key was used during the upgrade")
-		}
-		if m.asked["restart"] != 1 {
-			t.Errorf("an upgrade restarts the node %d times", m.asked["restart"])
-		}
-		n.AwaitHealth(func(h api.Health) bool { return h.Ready && h.Quorum })
-		if runs, err := os.Readlink(fmt.Sprintf("/proc/%d/exe", n.Cmd.Process.Pid)); err != nil || strings.HasSuffix(runs, " (deleted)") {
-			t.Errorf("the former program still runs: %s, %v", runs, err)
-		}
-		l.AwaitProgress(p)
-		m.dpkg("--remove", "keycustodian")
-		if proctest.IsOpen(n.Exited) {
-			t.Error("the node of a removed package runs")
-		}
-		l.AwaitProgress(p)
-		stop()
-		said := m.dpkg("--purge", "keycustodian")
-		if !strings.Contains(said, "/var/lib/keycustodian") {
-			t.Errorf("a purge does not say what stays:\n%s", said)
-		}
-		m.dpkg("--install", now)
-		m.systemctl("start")
-		p.AwaitReady()
-		l.States(p)
-		l.Revive(p)
-		l.Compare(p.AwaitAgreement())
-		l.EveryKeyAnswers(p)
-	})
+	s, install := newSite(t), readPage(t, "install.md")
+	var all []machine
+	for i, packages := range []string{released, released, present} {
+		m := machine{s.at(string(rune('a' + i))), install}
+		m.boot(image, fmt.Sprintf("10.0.0.%d", i+1))
+		m.download(packages)
+		m.apt("keycustodian_")
+		m.expect("inactive", "disabled")
+		m.withoutTPM()
+		m.download(present)
+		all = append(all, m)
+	}
+	a, b, c := all[0], all[1], all[2]
+	s.released = true
+	d := s.deploy()
+	d.addAgentClient()
+	for _, m := range []machine{a, b} {
+		m.run("mkdir /etc/keycustodian-agent") // the released unit does not start without it
+	}
+	for _, m := range all {
+		m.startAgent()
+	}
+
+	p, l := d.cluster(all), proctest.NewLedger(t)
+	pace := time.Tick(200 * time.Millisecond) // without it the load takes all CPU while apt runs
+	l.KeyType = func(*rand.Rand) string { <-pace; return "ecdsa-p256" }
+	stop := p.Load(proctest.Seed(t), l, 1, nil)
+	l.AwaitProgress(p)
+	uses := l.Uses()
+	a.isUpgradedFromRelease()
+	if l.Uses() == uses {
+		t.Error("no key was used during the upgrade")
+	}
+	b.changesFromRelease()
+	l.AwaitProgress(p)
+	stop()
+
+	c.startNginx()
+	c.servesDuring(c.keepsSockets)
+	c.survivesSignals()
+	c.outlastsWrongSetting()
+	c.opensSocketsAgain()
+	c.servesKubernetes()
+	a.startsNothingElse()
+	b.isRemoved()
+	b.runsFromArchive()
+
+	p.AwaitReady()
+	l.States(p)
+	l.Revive(p)
+	l.Compare(p.AwaitAgreement())
+	l.EveryKeyAnswers(p)
 }
 
-// debian is the root of a Debian system with one node.
-type debian struct {
-	t     *testing.T
-	root  string
-	node  *proctest.Node // after takeOver
-	asked map[string]int // how often systemctl was called with each verb
+// cluster returns the nodes as a cluster that Alice uses.
+func (d *deployment) cluster(machines []machine) *proctest.Cluster {
+	d.t.Helper()
+	alice := d.at("alice")
+	p := &proctest.Cluster{T: d.t, Dir: d.t.TempDir()}
+	alice.run("cp cluster.json " + p.Dir)
+	d.must(os.WriteFile(p.Path("alice.pem"), alice.operatorKey(), 0o600))
+	p.LoadKey()
+	for _, m := range machines {
+		p.Nodes = append(p.Nodes, m.node)
+	}
+	return p
 }
 
-// newDebian unpacks a new system.
-func newDebian(t *testing.T) *debian {
-	t.Helper()
-	m := &debian{t: t, root: t.TempDir(), asked: map[string]int{}}
-	archive := cached(t, "debian-bookworm-"+runtime.GOARCH+".tar", func(path string) { m.shell(`../../../docker/debian.sh "$1"`, path) })
-	m.shell(`
-tar -C "$1" --exclude './dev/*' -xf "$2"
-chmod 755 "$1"
-cd "$1"
-: >dev/null
-chmod 666 dev/null
-mkdir -p run/systemd/system usr/local/bin
-mkfifo run/asked run/answer
-cat >usr/bin/systemctl <<'END'
-#!/bin/sh
-echo "$*" >/run/asked
-exit "$(cat /run/answer)"
-END
-chmod 755 usr/bin/systemctl`, m.root, archive)
-	return m
+// machine is a guest that gets its packages as docs/install.md says.
+type machine struct {
+	*place
+	install *page
 }
 
-func (m *debian) shell(script string, args ...string) {
-	m.t.Helper()
-	if said, err := exec.Command("sh", append([]string{"-euc", script, "sh"}, args...)...).CombinedOutput(); err != nil {
-		m.t.Fatalf("%v\n%s", err, said)
+// command returns the block of docs/install.md with this text.
+func (m machine) command(text string) string {
+	return strings.ReplaceAll(m.install.find(text), "amd64", runtime.GOARCH)
+}
+
+// apt installs the package whose file begins with this name. The scripts must say all of said, and warn of nothing.
+func (m machine) apt(name string, said ...string) {
+	m.site.t.Helper()
+	if output := m.says(m.command("apt install ./bin/packages/"+name), said...); strings.Contains(output, "keycustodian: ") {
+		m.site.t.Errorf("the package warns at %s:\n%s", m.name, output)
 	}
 }
 
-// packing is held while the packaging tool runs. Two at once would both compile it.
-var packing sync.Mutex
-
-// pack makes a package of a program, and returns its path in the system.
-func (m *debian) pack(program, version string) string {
-	m.t.Helper()
-	packing.Lock()
-	defer packing.Unlock()
-	out := filepath.Join(m.root, "packages", version)
-	cmd := exec.Command("go", "run", proctest.Trimpath(), ".", "-out", out, "-program", program, "-version", version)
-	cmd.Dir = "../../../packaging"
-	if said, err := cmd.CombinedOutput(); err != nil {
-		m.t.Fatalf("packaging: %v\n%s", err, said)
-	}
-	files, err := filepath.Glob(filepath.Join(out, "*.deb"))
-	if err != nil || len(files) != 1 {
-		m.t.Fatalf("packages: %q, %v", files, err)
-	}
-	return strings.TrimPrefix(files[0], m.root)
-}
-
-// dpkg runs dpkg in the system, and does what its scripts want of systemctl.
-func (m *debian) dpkg(args ...string) string {
-	m.t.Helper()
-	asked, err := os.OpenFile(filepath.Join(m.root, "run/asked"), os.O_RDWR, 0) // also for writing: so it never ends
-	if err != nil {
-		m.t.Fatal(err)
-	}
-	defer asked.Close()
-	var said strings.Builder
-	cmd := exec.Command("chroot", append([]string{m.root, "dpkg"}, args...)...)
-	cmd.Env = []string{"PATH=/usr/sbin:/usr/bin:/sbin:/bin", "DEBIAN_FRONTEND=noninteractive"}
-	cmd.Stdout, cmd.Stderr = &said, &said
-	if err := cmd.Start(); err != nil {
-		m.t.Fatal(err)
-	}
-	ended, lines := make(chan error, 1), make(chan string)
-	go func() { ended <- cmd.Wait() }()
-	go func() {
-		for s := bufio.NewScanner(asked); s.Scan(); {
-			lines <- s.Text()
+// says runs commands whose output must have all these texts.
+func (m machine) says(commands string, texts ...string) string {
+	m.site.t.Helper()
+	output := m.run(commands)
+	for _, text := range texts {
+		if !strings.Contains(output, text) {
+			m.site.t.Errorf("%s at %s does not say %q:\n%s", commands, m.name, text, output)
 		}
-	}()
-	for {
-		select {
-		case line := <-lines:
-			if err := os.WriteFile(filepath.Join(m.root, "run/answer"), []byte(m.systemctl(strings.Fields(line)...)), 0); err != nil {
-				m.t.Fatal(err)
-			}
-		case err := <-ended:
-			if err != nil {
-				m.t.Fatalf("dpkg %s: %v\n%s", strings.Join(args, " "), err, said.String())
-			}
-			return said.String()
+	}
+	return output
+}
+
+// show returns a property of each unit.
+func (m machine) show(property, units string) []string {
+	m.site.t.Helper()
+	out, err := m.guest.command(append([]string{"systemctl", "show", "--value", "--property", property}, strings.Fields(units)...)...).Output()
+	m.site.must(err)
+	return strings.Fields(string(out))
+}
+
+// expect checks the state of all units.
+func (m machine) expect(active, enabled string) {
+	m.site.t.Helper()
+	for property, want := range map[string]string{"ActiveState": active, "UnitFileState": enabled} {
+		if got := m.show(property, allUnits); !slices.Equal(got, []string{want, want, want}) {
+			m.site.t.Fatalf("%s at %s are %s, want %s", allUnits, m.name, got, want)
 		}
 	}
 }
 
-// systemctl does for the node what systemd does, and returns the exit code.
-func (m *debian) systemctl(args ...string) string {
-	m.asked[args[0]]++
-	runs := m.node != nil && proctest.IsOpen(m.node.Exited)
-	switch args[0] {
-	case "is-active":
-		if !runs {
-			return "3"
-		}
-	case "restart", "disable":
-		if runs {
-			m.node.Stop()
-		}
-		if args[0] == "restart" {
-			m.node.Start()
-		}
-	case "start":
-		m.node.Start()
-	case "daemon-reload", "try-restart": // of the agent, which is not set up
-	default:
-		m.t.Errorf("systemctl %q is not known here", args)
-	}
-	return "0"
+// works checks that node and agent are enabled, run the program that is installed, and use keys.
+func (m machine) works() {
+	m.site.t.Helper()
+	m.expect("active", "enabled")
+	m.run("for pid in $(systemctl show -P MainPID " + nodeUnit + " " + agentUnit + "); do test /proc/$pid/exe -ef $(command -v nodectl); done")
+	m.node.AwaitHealth(func(h api.Health) bool { return h.Ready && h.Quorum })
+	m.agentSigns()
 }
 
-// takeOver moves a node into the system, with the paths of docs/deploy.md, and starts it there.
-func (m *debian) takeOver(n *proctest.Node) {
-	m.t.Helper()
-	unit, err := os.ReadFile(filepath.Join(m.root, "usr/lib/systemd/system/keycustodian.service"))
-	if err != nil {
-		m.t.Fatal(err)
+// agentSigns has the agent make a signature, by its socket for Vault's clients.
+func (m machine) agentSigns() {
+	m.site.t.Helper()
+	m.post("vault", nil, "/v1/app/sign/www", "application/json", `{"input": "AA=="}`)
+}
+
+// post sends a request that must succeed to a socket of the agent, and returns the answer.
+func (m machine) post(socket string, protocols *http.Protocols, path, kind, request string) string {
+	m.site.t.Helper()
+	dial := func(context.Context, string, string) (net.Conn, error) {
+		return net.Dial("unix", m.guest.path("/run/keycustodian-agent/"+socket))
 	}
-	setting := func(name string) string {
-		found := regexp.MustCompile(`(?m)^` + name + `=(.*)$`).FindSubmatch(unit)
-		if found == nil {
-			m.t.Fatalf("the unit has no %s", name)
-		}
-		return string(found[1])
+	c := http.Client{Transport: &http.Transport{DialContext: dial, Protocols: protocols}, Timeout: proctest.SettleTime}
+	defer c.CloseIdleConnections()
+	answer, err := c.Post("http://localhost"+path, kind, strings.NewReader(request))
+	m.site.must(err)
+	defer answer.Body.Close()
+	body, err := io.ReadAll(answer.Body)
+	if err != nil || answer.StatusCode != http.StatusOK {
+		m.site.t.Fatalf("the agent at %s answers %s: %s, %v", m.name, answer.Status, body, err)
 	}
-	n.Stop()
-	n.Program = filepath.Join(m.t.TempDir(), "unit")
-	// The user's ID is the system's own.
-	start := fmt.Sprintf("#!/bin/sh\nexec chroot %s setpriv --reuid %[2]s --regid %[2]s --clear-groups --pdeathsig KILL %[3]s\n",
-		m.root, setting("User"), setting("ExecStart"))
-	config := fmt.Sprintf("name: %s\ndir: /var/lib/keycustodian\nlisten: %q\nsocket: /run/keycustodian/socket\nseal-source: "+
-		"file:/var/lib/keycustodian.seal\ndevice: soft:/var/lib/keycustodian/device\n", n.Name, n.Addr)
-	if err := proctest.WriteScript(n.Program, start); err != nil {
-		m.t.Fatal(err)
-	}
-	if err := os.WriteFile(filepath.Join(m.root, "etc/keycustodian/config.yaml"), []byte(config), 0o644); err != nil {
-		m.t.Fatal(err)
-	}
-	m.shell(`
-cp -a "$2/data" "$1/var/lib/keycustodian"
-rm -f "$1/var/lib/keycustodian/socket"
-cp -a "$2/device" "$1/var/lib/keycustodian/device"
-cp "$3" "$1/var/lib/keycustodian.seal"
-mkdir "$1/run/keycustodian"
-chroot "$1" chown -R "$4:$4" /var/lib/keycustodian /var/lib/keycustodian.seal /run/keycustodian
-mv "$2" "$2.moved"
-mkdir "$2"`, m.root, n.Dir, n.Seal, setting("User"))
-	n.APIAddress = "unix:" + filepath.Join(m.root, "run/keycustodian/socket")
-	m.node = n
-	m.systemctl("start")
+	return string(body)
+}
+
+// dropIn does what systemctl edit does.
+func (m machine) dropIn(unit, settings string) {
+	m.site.t.Helper()
+	folder := "/etc/systemd/system/" + unit + ".d"
+	m.run(fmt.Sprintf("mkdir -p %s\ncat > %[1]s/override.conf <<'END'\n%sEND\nsystemctl daemon-reload", folder, settings))
+}
+
+// withoutTPM prepares for the seal secret on another disk. The substitutions of a guest put it there.
+func (m machine) withoutTPM() {
+	m.site.t.Helper()
+	m.dropIn(nodeUnit, renamed(readPage(m.site.t, "seal-secret.md").find("RequiresMountsFor"), "a", m.name))
+}
+
+// addAgentClient adds the client of docs/agent.md, with the key app/www. The name app is taken by the client of docs/deploy.md.
+func (d *deployment) addAgentClient() {
+	d.t.Helper()
+	alice := d.at("alice")
+	alice.run("rm app.pem.pub")
+	alice.run(strings.Replace(readPage(d.t, "agent.md").find("client add"), "--name app", "--name agent", 1))
+	alice.run("NODECTL_KEY=app.pem nodectl key create app/www --type ecdsa-p256")
+}
+
+func (m machine) startAgent() {
+	m.site.t.Helper()
+	m.site.at("alice").carry(m.place, "app.pem", "cluster.json")
+	m.run(readPage(m.site.t, "agent.md").find("systemctl enable"))
+	m.works()
 }

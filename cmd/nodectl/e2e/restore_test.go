@@ -13,8 +13,8 @@ import (
 	"github.com/keycustodian/keycustodian/internal/testtier"
 )
 
-// All nodes lose their logs. The test follows docs/operations.md, and fills a blank device on
-// the way.
+// All nodes lose their logs. The test restores a backup, checks what is refused on the way, and
+// fills a blank device.
 func TestRestoreByCommandLine(t *testing.T) {
 	testtier.Long(t)
 	t.Parallel()

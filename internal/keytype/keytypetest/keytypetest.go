@@ -7,11 +7,12 @@ import (
 	"crypto/ed25519"
 	"crypto/rand"
 	"crypto/rsa"
-	"crypto/x509"
 	"math/big"
 	"slices"
 	"strings"
 	"testing"
+
+	"filippo.io/mldsa"
 
 	"github.com/keycustodian/keycustodian/internal/keytype"
 )
@@ -35,7 +36,7 @@ func Each(t *testing.T, supported, refused string, supports func(keytype.Type) b
 	}
 }
 
-// Public returns a public key of a type, or nil for AES. Nobody has its private key.
+// Public returns a public key of a type, or nil for a symmetric key. Nobody has its private key.
 func Public(t *testing.T, row keytype.Type) crypto.PublicKey {
 	t.Helper()
 	switch row.Family {
@@ -51,20 +52,26 @@ func Public(t *testing.T, row keytype.Type) crypto.PublicKey {
 	case keytype.Ed25519:
 		public, _, _ := ed25519.GenerateKey(rand.Reader)
 		return public
-	case keytype.AES:
+	case keytype.MLDSA:
+		key, err := mldsa.GenerateKey(row.Parameters)
+		if err != nil {
+			t.Fatalf("%s: %v", row.Name, err)
+		}
+		return key.PublicKey()
+	case keytype.AES, keytype.HMAC:
 		return nil
 	}
 	t.Fatalf("%s: no public key of the family %q can be made here", row.Name, row.Family)
 	return nil
 }
 
-// PublicDER returns the SubjectPublicKeyInfo of such a key, or nil for AES and for a type that is PublicOnly.
+// PublicDER returns the SubjectPublicKeyInfo of such a key, or nil for a symmetric key and for a type that is PublicOnly.
 func PublicDER(t *testing.T, row keytype.Type) []byte {
 	t.Helper()
-	if row.Family == keytype.AES || row.PublicOnly {
+	if row.Symmetric() || row.PublicOnly {
 		return nil
 	}
-	der, err := x509.MarshalPKIXPublicKey(Public(t, row))
+	der, err := keytype.MarshalPublic(Public(t, row))
 	if err != nil {
 		t.Fatalf("%s: %v", row.Name, err)
 	}

@@ -7,6 +7,7 @@
 package age
 
 import (
+	"cmp"
 	"context"
 	"crypto/ecdsa"
 	"crypto/elliptic"
@@ -36,6 +37,9 @@ type Identity struct {
 }
 
 // Unwrap finds the file key. It asks the cluster only where a stanza is for a P-256 key.
+//
+// If the cluster or the key cannot be used, the error is an [UnusableError], and age goes on to its
+// next identity.
 func (i *Identity) Unwrap(stanzas []*age.Stanza) ([]byte, error) {
 	tagged, err := parseStanzas(stanzas)
 	if err != nil {
@@ -44,6 +48,23 @@ func (i *Identity) Unwrap(stanzas []*age.Stanza) ([]byte, error) {
 	if len(tagged) == 0 {
 		return nil, age.ErrIncorrectIdentity
 	}
+	fileKey, err := i.unwrap(tagged)
+	if err != nil && !errors.Is(err, age.ErrIncorrectIdentity) {
+		err = &UnusableError{Err: err}
+	}
+	return fileKey, err
+}
+
+// UnusableError says why an identity cannot open a file that may be for it. To errors.Is it is also
+// age.ErrIncorrectIdentity, because age tries no further identity after any other error.
+type UnusableError struct{ Err error }
+
+func (e *UnusableError) Error() string { return e.Err.Error() }
+
+// Unwrap returns Err and age.ErrIncorrectIdentity.
+func (e *UnusableError) Unwrap() []error { return []error{e.Err, age.ErrIncorrectIdentity} }
+
+func (i *Identity) unwrap(tagged []stanza) ([]byte, error) {
 	connecting, cancel := context.WithTimeout(context.Background(), timeout)
 	defer cancel()
 	custodian, err := i.Connect(connecting)
@@ -56,26 +77,35 @@ func (i *Identity) Unwrap(stanzas []*age.Stanza) ([]byte, error) {
 	if err != nil {
 		return nil, err
 	}
+	var refused, destroyed error
 	for _, version := range slices.Backward(key.Versions) {
+		ref := agent.Ref(key.Name, version.Number)
 		recipient, public, err := recipientOf(version)
-		if err != nil {
-			continue // a destroyed version has no public key
+		if err != nil { // a destroyed version has no public key
+			destroyed = fmt.Errorf("age: the file is for another key, or for %s, which is %s", ref, version.State)
+			continue
 		}
 		for _, s := range tagged {
 			if !s.isFor(recipient) {
 				continue
 			}
-			private := &exchanger{ctx, custodian, agent.Ref(key.Name, version.Number), public}
-			if fileKey, err := s.open(private); !errors.Is(err, age.ErrIncorrectIdentity) {
-				return fileKey, err
+			fileKey, err := s.open(&exchanger{ctx, custodian, ref, public})
+			if err == nil {
+				return fileKey, nil
+			}
+			if refused == nil && !errors.Is(err, age.ErrIncorrectIdentity) {
+				refused = err // the file may be for another version too
 			}
 		}
 	}
-	return nil, age.ErrIncorrectIdentity
+	return nil, cmp.Or(refused, destroyed, age.ErrIncorrectIdentity)
 }
 
 // Recipient returns the recipient of the key's newest version, for new files.
 func (i *Identity) Recipient(ctx context.Context) (*tag.Recipient, error) {
+	if !agent.IsKeyName(i.Key) {
+		return nil, fmt.Errorf("age: %.140q is not a key's name: give the name without a version, since an identity opens the files of all versions", i.Key)
+	}
 	custodian, err := i.Connect(ctx)
 	if err != nil {
 		return nil, err

@@ -104,6 +104,56 @@ func TestFilesOfOthers(t *testing.T) {
 	}
 }
 
+// age goes on to the next identity, whatever keeps this one from being used.
+func TestTheNextIdentityIsTried(t *testing.T) {
+	t.Parallel()
+	identity, remote := newIdentity(t)
+	spare, err := age.GenerateX25519Identity()
+	if err != nil {
+		t.Fatal(err)
+	}
+	file := encrypt(t, identity, spare.Recipient())
+	if _, err := remote.Do(t.Context(), api.KeyDelete, api.KeyDeleteRequest{Key: identity.Key}, nil); err != nil {
+		t.Fatal(err)
+	}
+	for reason, first := range map[string]*keyage.Identity{
+		"pending deletion": identity,
+		"files/none":       {Key: "files/none", Connect: identity.Connect},
+		"no cluster file":  {Key: identity.Key, Connect: func(context.Context) (agent.Custodian, error) { return nil, errors.New("no cluster file") }},
+	} {
+		var unusable *keyage.UnusableError
+		if _, err := decrypt(file, first); !errors.As(err, &unusable) || !strings.Contains(unusable.Error(), reason) {
+			t.Errorf("%s, alone: %v", reason, err)
+		}
+		if _, err := age.Decrypt(bytes.NewReader(file), notNative{first}, notNative{spare}); err != nil {
+			t.Errorf("%s, with a spare identity: %v", reason, err)
+		}
+	}
+}
+
+// notNative keeps age from trying its own kind of identity first.
+type notNative struct{ age.Identity }
+
+// A file for two versions opens while one of them is usable.
+func TestAFileForTwoVersions(t *testing.T) {
+	t.Parallel()
+	identity, remote := newIdentity(t)
+	first, err := identity.Recipient(t.Context())
+	if err != nil {
+		t.Fatal(err)
+	}
+	if _, err := remote.Do(t.Context(), api.KeyRotate, api.KeyRequest{Key: identity.Key}, nil); err != nil {
+		t.Fatal(err)
+	}
+	file := encrypt(t, identity, first)
+	if _, err := remote.Do(t.Context(), api.KeyDisable, api.KeyRequest{Key: identity.Key + "@2"}, nil); err != nil {
+		t.Fatal(err)
+	}
+	if _, err := decrypt(file, identity); err != nil {
+		t.Error(err)
+	}
+}
+
 // The error for a key that cannot agree on secrets says how to make one that can.
 func TestAKeyThatDoesNotFit(t *testing.T) {
 	t.Parallel()

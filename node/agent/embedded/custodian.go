@@ -30,12 +30,14 @@ type custodian struct{ node *node.Node }
 
 var (
 	_ agent.Custodian = custodian{}
-	_ agent.Manager   = custodian{}
+	_ agent.Marker    = custodian{}
+	_ agent.Certifier = custodian{}
+	_ agent.Scheduler = custodian{}
 )
 
 // FromNode returns a custodian with the rights of the node's program. It calls the node
-// directly, and is also an [agent.Manager]. Keys are made in the device of this node. The
-// caller must close the node itself.
+// directly, and is also an [agent.Marker], an [agent.Certifier] and an [agent.Scheduler]. Keys are
+// made in the device of this node. The caller must close the node itself.
 func FromNode(n *node.Node) agent.Custodian { return custodian{n} }
 
 // call calls the node with the time limit. If the node refuses, the error is an *api.Error.
@@ -129,6 +131,19 @@ func (c custodian) Decrypt(ctx context.Context, key string, ciphertext, addition
 func (c custodian) Derive(ctx context.Context, key string, peer []byte) ([]byte, error) {
 	return call(ctx, c.node, func(ctx context.Context) ([]byte, error) {
 		used, err := c.node.UseKey(ctx, c.node.Self(), node.KeyUse{Key: key, Verb: node.Derive, Input: peer})
+		return used.Output, err
+	})
+}
+
+func (c custodian) HMAC(ctx context.Context, key string, hash crypto.Hash, message []byte) ([]byte, error) {
+	return call(ctx, c.node, func(ctx context.Context) ([]byte, error) {
+		if err := checkSize(message, api.MaxMessage, nil); err != nil {
+			return nil, err
+		}
+		if hash == 0 { // the key's type would decide, and an AES key give its CMAC
+			return nil, &api.Error{Code: api.CodeBadRequest, Message: "name the hash, as crypto.SHA256"}
+		}
+		used, err := c.node.UseKey(ctx, c.node.Self(), node.KeyUse{Key: key, Verb: node.MAC, Input: message, Hash: hash})
 		return used.Output, err
 	})
 }

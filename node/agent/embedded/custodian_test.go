@@ -20,8 +20,11 @@ import (
 	"testing/synctest"
 	"time"
 
+	"filippo.io/mldsa"
+
 	"github.com/keycustodian/keycustodian/hsm"
 	"github.com/keycustodian/keycustodian/hsm/hsmtest"
+	"github.com/keycustodian/keycustodian/internal/keytype"
 	"github.com/keycustodian/keycustodian/node"
 	"github.com/keycustodian/keycustodian/node/agent"
 	"github.com/keycustodian/keycustodian/node/agent/embedded"
@@ -66,7 +69,7 @@ func (f *fixture) create(name string, keyType hsm.KeyType, usage ...api.Verb) ap
 func (f *fixture) public(key api.Key, number uint32) crypto.PublicKey {
 	f.Helper()
 	version, usable := agent.Version(key, number)
-	public, err := x509.ParsePKIXPublicKey(version.Public)
+	public, err := keytype.ParsePublic(version.Public)
 	if !usable || err != nil {
 		f.Fatalf("%s@%d: usable %v, %v", key.Name, number, usable, err)
 	}
@@ -79,7 +82,7 @@ var digest = sha256.Sum256([]byte("text"))
 func (f *fixture) signs(ref string, public crypto.PublicKey) bool {
 	f.Helper()
 	message, hash := digest[:], crypto.SHA256
-	if _, whole := public.(ed25519.PublicKey); whole {
+	if keytype.OfPublic(public).SignsMessages() {
 		hash = 0
 	}
 	signature, err := f.Sign(f.Context(), ref, message, hash)
@@ -89,6 +92,8 @@ func (f *fixture) signs(ref string, public crypto.PublicKey) bool {
 	switch public := public.(type) {
 	case ed25519.PublicKey:
 		return ed25519.Verify(public, message, signature)
+	case *mldsa.PublicKey:
+		return mldsa.Verify(public, message, signature, nil) == nil
 	case *ecdsa.PublicKey:
 		return ecdsa.VerifyASN1(public, message, signature)
 	case *rsa.PublicKey:
@@ -104,6 +109,11 @@ func TestKeysOfEachType(t *testing.T) {
 			switch {
 			case keyType == hsm.RSA3072 || keyType == hsm.RSA4096: // skipped: they work like shorter ones, and take long to make
 			case keyType == hsm.RSA1024 || keyType == hsm.ECDSAP192: // weak: the cluster's policy forbids them
+			case keyType.Family() == hsm.FamilyHMAC:
+				f.create(name, keyType)
+				if mac, err := f.Custodian.(agent.HMACer).HMAC(f.Context(), name, crypto.SHA384, nil); err != nil || len(mac) != 48 {
+					f.Errorf("%s: %x, %v", name, mac, err)
+				}
 			case keyType.Symmetric():
 				f.create(name, keyType)
 				sealed, err := f.Encrypt(f.Context(), name, []byte("secret"), []byte("row"))

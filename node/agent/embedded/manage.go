@@ -3,6 +3,8 @@ package embedded
 import (
 	"context"
 	"fmt"
+	"math"
+	"time"
 
 	"github.com/keycustodian/keycustodian/dkek"
 	"github.com/keycustodian/keycustodian/fsm"
@@ -37,6 +39,7 @@ func (c custodian) CreateKey(ctx context.Context, request api.KeyCreateRequest) 
 func specOf(request api.KeyCreateRequest) (node.KeySpec, error) {
 	spec := node.KeySpec{
 		Name: request.Name, Type: hsm.KeyType(request.Type), Labels: request.Labels, Copies: request.Copies, Legacy: request.Legacy,
+		RotateEvery: time.Duration(max(-1, min(request.RotateEverySeconds, math.MaxInt32))) * time.Second, // the cluster refuses less than that
 	}
 	names := make([]string, len(request.Usage))
 	for i, verb := range request.Usage {
@@ -80,10 +83,30 @@ func (c custodian) DisableKey(ctx context.Context, key string) (api.Key, error) 
 	return c.change(ctx, key, func(ctx context.Context) error { return c.node.DisableKey(ctx, key) })
 }
 
+func (c custodian) DisableMarked(ctx context.Context, key, mark string) (api.Key, error) {
+	return c.change(ctx, key, func(ctx context.Context) error { return c.node.DisableMarked(ctx, key, mark) })
+}
+
+func (c custodian) EnableMarked(ctx context.Context, key, mark string) (api.Key, error) {
+	return c.change(ctx, key, func(ctx context.Context) error { return c.node.EnableMarked(ctx, key, mark) })
+}
+
 func (c custodian) DeleteKey(ctx context.Context, name string) (api.Key, error) {
 	return c.change(ctx, name, func(ctx context.Context) error { return c.node.DeleteKey(ctx, name, 0) })
 }
 
 func (c custodian) LabelKey(ctx context.Context, name string, labels map[string]string) (api.Key, error) {
 	return c.change(ctx, name, func(ctx context.Context) error { return c.node.LabelKey(ctx, name, labels) })
+}
+
+func (c custodian) ScheduleRotation(ctx context.Context, name string, every time.Duration) (api.Key, error) {
+	return c.change(ctx, name, func(ctx context.Context) error { return c.node.ScheduleRotation(ctx, name, every) })
+}
+
+func (c custodian) SetCertificate(ctx context.Context, key string, chain [][]byte) (api.Key, error) {
+	return c.change(ctx, key, func(ctx context.Context) error { return c.node.SetCertificate(ctx, key, chain) })
+}
+
+func (c custodian) Certificate(ctx context.Context, key string) ([][]byte, error) {
+	return call(ctx, c.node, func(ctx context.Context) ([][]byte, error) { return c.node.Certificate(ctx, key) })
 }

@@ -38,6 +38,8 @@ func TestServeVault(t *testing.T) {
 		}
 		ask("keys/rows/config", `{"min_decryption_version":2}`, http.StatusOK)
 		ask("decrypt/rows", `{"ciphertext":"`+sealed+`"}`, http.StatusBadRequest)
+		ask("keys/rows/config", `{"min_decryption_version":1}`, http.StatusOK)
+		ask("decrypt/rows", `{"ciphertext":"`+sealed+`"}`, http.StatusOK)
 		ask("encrypt/none", `{"plaintext":"`+plaintext+`"}`, http.StatusBadRequest)
 	})
 }

@@ -85,7 +85,10 @@ func explain(err error) *refusal {
 }
 
 // passes reports whether the problem can end without a change of the key or of rights.
-func (r *refusal) passes() bool { return r.code == unavailable || r.code == deadlineExceeded }
+// A limit ends by itself, and so do a client's closed hours.
+func (r *refusal) passes() bool {
+	return r.code == unavailable || r.code == deadlineExceeded || r.code == resourceExhausted
+}
 
 func isGRPC(r *http.Request) bool {
 	return r.ProtoMajor == 2 && r.Method == http.MethodPost && strings.HasPrefix(r.Header.Get("Content-Type"), "application/grpc")

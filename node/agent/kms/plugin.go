@@ -3,7 +3,6 @@ package kms
 import (
 	"bytes"
 	"context"
-	"crypto/rand"
 	"sync"
 	"time"
 
@@ -17,6 +16,7 @@ const statusTimeout = 2 * time.Second
 type plugin struct {
 	custodian agent.Custodian
 	config    Config
+	proofs    proofs
 
 	mu    sync.Mutex
 	named version // that the last Status returned
@@ -25,6 +25,9 @@ type plugin struct {
 // status returns the version to encrypt with, as keyID. health is "ok" or a problem. While
 // status returns a keyID, kube-apiserver goes on with the seed that it has, whatever health
 // says. After an error it does not.
+//
+// It is called thousands of times a day, and each use of the key counts against the client's
+// limits and has an audit record. So it only looks the key up, unless a proof is due.
 func (p *plugin) status(ctx context.Context) (health, keyID string, err error) {
 	ctx, cancel := context.WithTimeout(ctx, statusTimeout)
 	defer cancel()
@@ -43,14 +46,17 @@ func (p *plugin) status(ctx context.Context) (health, keyID string, err error) {
 	return health, agent.Ref(p.config.Key, named.Number), nil
 }
 
-// check changes to the newest usable version, or checks that the present one still works.
-// trouble is the reason why it did not change to a newer version.
+// check changes to the newest usable version, or checks that the present one is still there.
+// advanceErr is the reason why it did not change to a newer version.
 func (p *plugin) check(ctx context.Context) (advanceErr, err error) {
 	key, err := p.custodian.Key(ctx, p.config.Key)
+	named := p.current()
+	if err != nil && named.Number != 0 && explain(err).code == notFound {
+		return nil, refuse(notFound, "%s; %s", explain(err).text, ifRestored("make the key again, and rotate it beyond version %d", named.Number))
+	}
 	if err != nil {
 		return nil, err
 	}
-	named := p.current()
 	if next := newestUsable(key); next.Number > named.Number {
 		advanceErr = p.advance(ctx, next)
 		if advanceErr == nil || named.Number == 0 {
@@ -60,7 +66,13 @@ func (p *plugin) check(ctx context.Context) (advanceErr, err error) {
 	if err := named.stillIn(key); err != nil {
 		return nil, err
 	}
-	return advanceErr, p.prove(ctx, named)
+	if named.Number == 0 {
+		return nil, refuse(failedPrecondition, "%s has no usable version: nodectl key enable, or nodectl key rotate", p.config.Key)
+	}
+	if advanceErr != nil || !p.proofs.doubted.Load() {
+		return advanceErr, nil
+	}
+	return nil, p.prove(ctx, named)
 }
 
 // advance changes to a version, after it has checked that the version works and stored its
@@ -96,16 +108,6 @@ func newestUsable(key api.Key) (newest version) {
 	return newest
 }
 
-func (p *plugin) prove(ctx context.Context, v version) error {
-	if v.Number == 0 {
-		return refuse(failedPrecondition, "%s has no usable version: nodectl key enable, or nodectl key rotate", p.config.Key)
-	}
-	probe := make([]byte, 32)
-	rand.Read(probe)
-	_, err := p.seal(ctx, v, probe)
-	return err
-}
-
 // seal encrypts, and checks that the result can be decrypted, because all of etcd may depend
 // on it.
 func (p *plugin) seal(ctx context.Context, v version, plaintext []byte) ([]byte, error) {
@@ -114,15 +116,22 @@ func (p *plugin) seal(ctx context.Context, v version, plaintext []byte) ([]byte,
 	if err != nil {
 		return nil, err
 	}
-	opened, err := p.custodian.Decrypt(ctx, ref, sealed.Ciphertext, nil)
-	defer clear(opened)
-	if err != nil {
+	if err := p.opensTo(ctx, ref, sealed.Ciphertext, plaintext); err != nil {
 		return nil, err
 	}
-	if !bytes.Equal(opened, plaintext) {
-		return nil, refuse(internal, "%s does not decrypt to what it encrypted", ref)
-	}
 	return sealed.Ciphertext, nil
+}
+
+func (p *plugin) opensTo(ctx context.Context, ref string, ciphertext, plaintext []byte) error {
+	opened, err := p.custodian.Decrypt(ctx, ref, ciphertext, nil)
+	defer clear(opened)
+	if err != nil {
+		return err
+	}
+	if !bytes.Equal(opened, plaintext) {
+		return refuse(internal, "%s does not decrypt to what it encrypted", ref)
+	}
+	return nil
 }
 
 // encrypt uses the version that the last Status returned, as kube-apiserver requires.
@@ -135,6 +144,7 @@ func (p *plugin) encrypt(ctx context.Context, plaintext []byte) (ciphertext []by
 	}
 	named := p.current()
 	ciphertext, err = p.seal(ctx, named, plaintext)
+	p.proofs.note(err)
 	return ciphertext, agent.Ref(p.config.Key, named.Number), err
 }
 
@@ -145,5 +155,10 @@ func (p *plugin) decrypt(ctx context.Context, ciphertext []byte, keyID string) (
 	if err != nil || number == 0 || name != p.config.Key {
 		return nil, refuse(invalidArgument, "this was encrypted with %.140q, but the plugin serves %s: configure a provider for each key", keyID, p.config.Key)
 	}
-	return p.custodian.Decrypt(ctx, keyID, ciphertext, nil)
+	plaintext, err := p.custodian.Decrypt(ctx, keyID, ciphertext, nil)
+	if err != nil {
+		p.proofs.note(err)
+		return nil, unreadable(err)
+	}
+	return plaintext, nil
 }

@@ -9,9 +9,13 @@
 // [Config.State] is set. It uses a new version only after that has encrypted and decrypted a
 // test value. It returns an encrypted seed only after it has decrypted the seed again.
 //
-// While the cluster cannot be reached or its devices fail, kube-apiserver's /healthz shows
-// the reason and writes go on. If the version is disabled, gone, or refused to the plugin's
-// client, kube-apiserver stops writes after three minutes.
+// A health check only looks the key up. It uses the key, twice, for a new version, and after a
+// request has failed in a way that may concern all others.
+//
+// While the cluster cannot be reached, or a due use fails because of a device, a limit or missing
+// approvals, kube-apiserver's /healthz and /readyz fail with the reason, but it goes on
+// writing. If the version is disabled, gone, or refused to the plugin's client, kube-apiserver
+// stops writes after three minutes.
 package kms
 
 import (

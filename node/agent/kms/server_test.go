@@ -12,6 +12,7 @@ import (
 	"testing"
 	"time"
 
+	"github.com/keycustodian/keycustodian/node"
 	"github.com/keycustodian/keycustodian/node/agent"
 	"github.com/keycustodian/keycustodian/node/api"
 	"github.com/keycustodian/keycustodian/node/client"
@@ -78,6 +79,68 @@ func TestRotation(t *testing.T) {
 	}
 	rotate(t, custodian)
 	a.names("k8s/etcd@4")
+}
+
+// A version that was given up too early works again after the commands that the errors name.
+func TestAVersionComesBack(t *testing.T) {
+	t.Parallel()
+	_, remote, custodian := withKey(t)
+	a := serve(t, custodian, "")
+	sealed := a.seal("k8s/etcd@1")
+	rotate(t, custodian)
+	a.names("k8s/etcd@2")
+	change := func(routes ...string) {
+		t.Helper()
+		for _, route := range routes {
+			var request any = api.KeyRequest{Key: "k8s/etcd@1"}
+			if route == api.KeyDelete {
+				request = api.KeyDeleteRequest{Key: "k8s/etcd@1"}
+			}
+			if _, err := remote.Do(t.Context(), route, request, nil); err != nil {
+				t.Fatal(err)
+			}
+		}
+	}
+	for away, back := range map[string][]string{api.KeyDisable: {api.KeyEnable}, api.KeyDelete: {api.KeyUndelete, api.KeyEnable}} {
+		change(away)
+		if _, err := a.call("Decrypt", sealed, "", "k8s/etcd@1"); !coded(err, "9") || !strings.Contains(err.Error(), "secrets still need this version") {
+			t.Errorf("after %s: %v", away, err)
+		}
+		a.names("k8s/etcd@2")
+		change(back...)
+		a.opens(sealed, "k8s/etcd@1")
+	}
+}
+
+// With a rule the plugin works once a number of decryptions is approved.
+func TestApprovedUsesLetKubernetesStart(t *testing.T) {
+	t.Parallel()
+	cluster, remote, custodian := withKey(t)
+	rule, err := cluster.Leader().OpenKeyRule(t.Context(), "k8s/etcd", 1, nil, node.CeremonyOptions{})
+	if err != nil {
+		t.Fatal(err)
+	}
+	cluster.Approve(rule.ID, 1)
+	cluster.Done(rule.ID)
+	a := serve(t, custodian, "")
+	cluster.Eventually("the status asks for approvals", func() bool {
+		_, err := a.call("Status")
+		return coded(err, "14") && strings.Contains(err.Error(), "nodectl key request")
+	})
+	var uses api.Ceremony
+	if _, err := remote.Do(t.Context(), api.KeyUses, api.KeyUsesRequest{Key: "k8s/etcd", Verb: api.VerbDecrypt, Count: 100}, &uses); err != nil {
+		t.Fatal(err)
+	}
+	for c := range cluster.Leader().View().Ceremonies() {
+		if c.ID.String() == uses.ID {
+			cluster.Approve(c.ID, 1)
+		}
+	}
+	cluster.Eventually("the status is good", func() bool {
+		got, err := a.call("Status")
+		return err == nil && got[1] == "ok"
+	})
+	a.opens(a.seal("k8s/etcd@1"), "k8s/etcd@1")
 }
 
 // behind is a custodian with faults that a test can switch on. lags: it knows only the key's
@@ -165,6 +228,9 @@ func TestTrouble(t *testing.T) {
 	node.broken.Store(false)
 	a.names("k8s/etcd@1")
 	node.broken.Store(true)
+	if _, err := a.call("Encrypt", seed); !coded(err, "14") {
+		t.Errorf("encrypted without a device: %v", err)
+	}
 	if reason := a.troubled("k8s/etcd@1"); reason != "node a: the device is gone" {
 		t.Error(reason)
 	}

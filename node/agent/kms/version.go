@@ -40,16 +40,43 @@ func (v version) stillIn(key api.Key) error {
 	now, usable := agent.Version(key, v.Number)
 	switch {
 	case now.Number == 0:
-		return refuse(failedPrecondition, "%s is not known to the custodian that answers: either its state is old, "+
-			"or the cluster was restored from an older backup; in that case use nodectl key rotate until there is a newer version, and write all secrets again",
-			ref)
+		return refuse(failedPrecondition, "%s is not known to the custodian that answers: its state may be old; %s",
+			ref, ifRestored(rotateBeyond, v.Number))
 	case !now.CreatedAt.Equal(v.CreatedAt):
-		return refuse(failedPrecondition, "%s is another key than before, since the cluster was restored from an older backup: "+
-			"use nodectl key rotate, and write all secrets again", ref)
+		return refuse(failedPrecondition, "%s is another key than before; %s", ref, ifRestored(rotateBeyond, v.Number))
 	case !usable:
-		return refuse(failedPrecondition, "%s is %s: use nodectl key enable, or nodectl key rotate for a new version", ref, now.State)
+		return refuse(failedPrecondition, "%s is %s: %s", ref, now.State, ifDisabled)
 	}
 	return nil
+}
+
+// These texts have Kubernetes' half of a repair. kube-apiserver keeps seeds in its memory for a day, and
+// encrypts a secret anew only when it is written.
+const (
+	rotateBeyond = "use nodectl key rotate until there is a version beyond %d"
+	ifDisabled   = "use nodectl key enable, after nodectl key undelete if it is deleted, and do not restart kube-apiserver before that; " +
+		"to give up a version, use nodectl key rotate and write all secrets again first"
+)
+
+func ifRestored(repair string, version uint32) string {
+	return "if the cluster was restored from an older backup, do not restart kube-apiserver, whose memory has the only copy of its seeds: " +
+		fmt.Sprintf(repair, version) + ", and write all secrets again at once"
+}
+
+// unreadable adds to the error of a decryption what an operator of Kubernetes can do.
+func unreadable(err error) error {
+	var said *api.Error
+	if !errors.As(err, &said) {
+		return err
+	}
+	r := explain(err)
+	switch said.Code {
+	case api.CodeWrongState:
+		r.text += "; secrets still need this version: " + ifDisabled
+	case api.CodeNotFound, api.CodeDecryption:
+		r.text += "; if the cluster was restored from an older backup, restart no kube-apiserver: one that still reads this secret must write it again at once"
+	}
+	return r
 }
 
 // restore reads the last version from the state file. It ignores a file for another key.

@@ -13,6 +13,17 @@ type call struct {
 	do              func(*application, *exchange) error // nil: not supported
 }
 
+// run turns a panic into the failure of this call. p11-kit never reconnects, so the end of the process
+// would be that of all sessions.
+func (c call) run(a *application, x *exchange) (err error) {
+	defer func() {
+		if cause := recover(); cause != nil {
+			err = refuse(ckrDeviceError, "%s has a bug: %v", c.name, cause)
+		}
+	}()
+	return c.do(a, x)
+}
+
 // exchange is one call, with its request and its answer.
 type exchange struct {
 	context.Context
@@ -52,7 +63,7 @@ func (a *application) answer(ctx context.Context, body []byte, failed error) []b
 	default:
 		x.out.uint32(number)
 		x.out.bytes([]byte(asked.answer))
-		err = asked.do(a, x)
+		err = asked.run(a, x)
 	}
 	if _, plain := err.(returnValue); x.uses || err != nil && !plain {
 		a.config.report(asked.name, x.subject, err)
@@ -101,7 +112,7 @@ func init() { // the functions refer to the table
 		22: {"C_DestroyObject", "uu", "", (*application).destroyObject},
 		23: {name: "C_GetObjectSize"},
 		24: {"C_GetAttributeValue", "uufA", "aAu", (*application).attributes},
-		25: {name: "C_SetAttributeValue"},
+		25: {"C_SetAttributeValue", "uuaA", "", (*application).setAttributes},
 		26: {"C_FindObjectsInit", "uaA", "", (*application).findInit},
 		27: {"C_FindObjects", "ufu", "au", (*application).findNext},
 		28: {"C_FindObjectsFinal", "u", "", (*application).findFinal},

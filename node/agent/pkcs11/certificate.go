@@ -4,17 +4,13 @@ import (
 	"crypto/sha256"
 	"crypto/x509"
 	"encoding/asn1"
-	"errors"
 	"fmt"
 	"os"
 	"path/filepath"
 	"slices"
 
-	"github.com/keycustodian/keycustodian/internal/textfile"
+	"github.com/keycustodian/keycustodian/internal/certs"
 )
-
-// maxCertificateFile is the longest file of certificates that is read, in bytes.
-const maxCertificateFile = 1 << 20
 
 // readCertificates reads all files of a folder. It leaves out files that cannot be read, and
 // calls unreadable for them.
@@ -47,51 +43,28 @@ func readCertificateFile(path string) ([]*x509.Certificate, error) {
 	if err != nil {
 		return nil, err
 	}
-	if !info.Mode().IsRegular() || info.Size() > maxCertificateFile {
-		return nil, fmt.Errorf("pkcs11: not a file of at most %d bytes", maxCertificateFile)
+	if !info.Mode().IsRegular() || info.Size() > certs.MaxFile {
+		return nil, fmt.Errorf("pkcs11: not a file of at most %d bytes", certs.MaxFile)
 	}
 	content, err := os.ReadFile(path)
 	if err != nil {
 		return nil, err
 	}
-	return parseCertificates(content)
-}
-
-// parseCertificates accepts DER, and PEM as people save it: with a byte-order mark, with
-// Windows line ends, with text around it, and with a key or other blocks next to the
-// certificates.
-func parseCertificates(content []byte) ([]*x509.Certificate, error) {
-	if certificate, err := x509.ParseCertificate(content); err == nil {
-		return []*x509.Certificate{certificate}, nil
-	}
-	file, err := textfile.Blocks(content)
+	found, err := certs.Read(content)
 	if err != nil {
-		return nil, fmt.Errorf("pkcs11: %w", err)
+		err = fmt.Errorf("pkcs11: %w", err)
 	}
-	var found []*x509.Certificate
-	var failed error
-	for _, block := range file.Blocks {
-		if block.Type != "CERTIFICATE" {
-			continue
-		}
-		certificate, err := x509.ParseCertificate(block.Bytes)
-		if err != nil {
-			failed = errors.Join(failed, err)
-			continue
-		}
-		found = append(found, certificate)
-	}
-	if len(found) == 0 && failed == nil {
-		failed = errors.New("pkcs11: there is no certificate in it, neither PEM nor DER")
-	}
-	return found, failed
+	return found, err
 }
 
 // certificateObjects returns the certificates, each once, with the ID and the label of its
 // key. If a key has several, the one that is valid longest comes first, because many programs
 // take the first. A certificate without a key, such as that of an authority, has its
 // subject's common name as label.
-func certificateObjects(certificates []*x509.Certificate, keys []*object) []*object {
+//
+// Java uses the label as the alias of an entry. So after a rotation the certificates of the former
+// version keep the key's label until a newer version has one, and warn is called meanwhile.
+func certificateObjects(certificates []*x509.Certificate, keys []*object, warn func(subject string, err error)) []*object {
 	slices.SortStableFunc(certificates, func(a, b *x509.Certificate) int { return b.NotAfter.Compare(a.NotAfter) })
 	byPublic := map[string]*object{}
 	for _, key := range keys {
@@ -99,6 +72,7 @@ func certificateObjects(certificates []*x509.Certificate, keys []*object) []*obj
 			byPublic[string(info)] = key
 		}
 	}
+	aliased := newestCertified(certificates, keys, warn)
 	var objects []*object
 	seen := map[[sha256.Size]byte]bool{}
 	for _, c := range certificates {
@@ -108,20 +82,54 @@ func certificateObjects(certificates []*x509.Certificate, keys []*object) []*obj
 		}
 		seen[fingerprint] = true
 		id, label := c.SubjectKeyId, []byte(c.Subject.CommonName)
+		var labels *labels
 		if key := byPublic[string(c.RawSubjectPublicKeyInfo)]; key != nil {
 			id, _ = key.value(ckaID)
-			label, _ = key.value(ckaLabel)
+			label, labels = []byte(key.labels.shown()), key.labels
+			if aliased[labels.name] == key {
+				label = []byte(labels.first())
+			}
 		}
 		serial, err := asn1.Marshal(c.SerialNumber)
 		if err != nil {
 			continue
 		}
-		objects = append(objects, &object{identity: "certificate " + string(fingerprint[:]), template: template{
+		objects = append(objects, &object{identity: "certificate " + string(fingerprint[:]), labels: labels, certificate: c, template: template{
 			{ckaClass, number(ckoCertificate)}, {ckaCertificateType, number(uint64(0))}, {ckaCertificateCategory, number(uint64(0))},
-			{ckaToken, truth(true)}, {ckaPrivate, truth(false)}, {ckaModifiable, truth(false)}, {ckaCopyable, truth(false)}, {ckaDestroyable, truth(false)},
+			{ckaToken, truth(true)}, {ckaPrivate, truth(false)}, {ckaModifiable, truth(false)}, {ckaCopyable, truth(false)}, {ckaDestroyable, truth(true)},
 			{ckaTrusted, truth(false)}, {ckaStartDate, nil}, {ckaEndDate, nil}, {ckaLabel, label}, {ckaID, id}, {ckaValue, c.Raw},
 			{ckaSubject, c.RawSubject}, {ckaIssuer, c.RawIssuer}, {ckaSerialNumber, serial}, {ckaPublicKeyInfo, c.RawSubjectPublicKeyInfo},
 		}})
 	}
 	return objects
+}
+
+// newestCertified returns, by the key's name, the private key of the newest version that has a certificate.
+// The versions of a key are in keys from the oldest to the newest.
+func newestCertified(certificates []*x509.Certificate, keys []*object, warn func(subject string, err error)) map[string]*object {
+	certified := map[string]bool{}
+	for _, c := range certificates {
+		certified[string(c.RawSubjectPublicKeyInfo)] = true
+	}
+	newest := map[string]*object{}
+	for _, key := range keys {
+		info, _ := key.value(ckaPublicKeyInfo)
+		switch former := newest[key.labels.name]; {
+		case key.class() != ckoPrivateKey:
+		case certified[string(info)]:
+			newest[key.labels.name] = key
+		case key.labels.newest && former != nil:
+			warn(key.ref, fmt.Errorf("pkcs11: the label %s alone now finds a version without a certificate: add one, or let programs use the ID %s",
+				key.labels.name, printableID(former)))
+		}
+	}
+	return newest
+}
+
+// printableID returns an object's CKA_ID, in hexadecimal if a program chose it.
+func printableID(o *object) string {
+	if id, _ := o.value(ckaID); string(id) != o.ref {
+		return fmt.Sprintf("%#x", id)
+	}
+	return o.ref
 }

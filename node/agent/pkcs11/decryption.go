@@ -6,9 +6,9 @@ import (
 	"crypto/ecdsa"
 	"crypto/rsa"
 	"crypto/x509"
-	"encoding/asn1"
 	"slices"
 
+	"github.com/keycustodian/keycustodian/internal/publickey"
 	"github.com/keycustodian/keycustodian/node/agent"
 	"github.com/keycustodian/keycustodian/node/api"
 )
@@ -67,11 +67,7 @@ func derive(ctx context.Context, custodian agent.Custodian, m mechanism, key *ob
 	if !ok {
 		return nil, ckrKeyTypeInconsistent
 	}
-	point := m.peer
-	if rest, err := asn1.Unmarshal(m.peer, &point); err != nil || len(rest) > 0 { // callers give the point as an OCTET STRING or as plain bytes
-		point = m.peer
-	}
-	public, err := ecdsa.ParseUncompressedPublicKey(own.Curve, point)
+	public, err := publickey.ParsePKCS11Point(own.Curve, m.peer)
 	if err != nil {
 		return nil, refuse(ckrMechanismParamInvalid, "the other side's public key: %w", err)
 	}

@@ -72,7 +72,11 @@ func (a *application) tokenInfo(x *exchange) error {
 	if err := x.slot(); err != nil {
 		return err
 	}
-	serial := sha256.Sum256([]byte(a.config.Cluster + "/" + a.config.Prefix)) // each prefix has a token of its own
+	config, err := a.config.identified(x)
+	if err != nil {
+		return err
+	}
+	serial := sha256.Sum256([]byte(config.Cluster + "/" + config.Prefix)) // each prefix has a token of its own
 	x.out.text("keycustodian", 32)
 	x.out.text(manufacturer, 32)
 	x.out.text("cluster", 16)

@@ -3,10 +3,13 @@ package pkcs11
 import (
 	"bytes"
 	"context"
+	"crypto/rand"
 	"crypto/sha256"
 	"encoding/hex"
 	"errors"
 	"fmt"
+	"regexp"
+	"strings"
 	"unicode"
 	"unicode/utf8"
 
@@ -124,20 +127,32 @@ func usage(private template) []api.Verb {
 	return verbs
 }
 
-// nameFor makes the key's name from the ID alone, or without an ID from the label.
-func (c *Config) nameFor(id, label []byte) (string, error) {
+// checkChosen checks an ID and a label that a program has chosen.
+func checkChosen(id, label []byte) error {
 	if name, version, err := agent.ParseRef(string(id)); err == nil && version != 0 && agent.IsKeyName(name) {
-		return "", refuse(ckrAttributeValueInvalid, "CKA_ID %q may be that of another key: choose one that is not like NAME@VERSION", id)
+		return refuse(ckrAttributeValueInvalid, "CKA_ID %q may be that of another key: choose one that is not like NAME@VERSION", id)
 	}
 	if !utf8.Valid(label) || len(label) > maxLabel || bytes.ContainsFunc(label, unicode.IsControl) {
-		return "", refuse(ckrAttributeValueInvalid, "CKA_LABEL: want at most %d bytes of UTF-8 without control characters", maxLabel)
+		return refuse(ckrAttributeValueInvalid, "CKA_LABEL: want at most %d bytes of UTF-8 without control characters", maxLabel)
+	}
+	return nil
+}
+
+// isUnnamed reports whether nameFor has drawn a name.
+var isUnnamed = regexp.MustCompile(`unnamed-[a-z2-7]{26}$`).MatchString
+
+// nameFor makes the key's name from the ID alone, or without an ID from the label. Without both it draws
+// one: Java names a key when it has made it.
+func (c *Config) nameFor(id, label []byte) (string, error) {
+	if err := checkChosen(id, label); err != nil {
+		return "", err
 	}
 	name := c.Prefix
 	switch {
 	case len(id) > 0:
 		name += "id-" + hex.EncodeToString(id)
 	case len(label) == 0:
-		return "", refuse(ckrTemplateIncomplete, "neither CKA_ID nor CKA_LABEL: the key could not be found again")
+		name += "unnamed-" + strings.ToLower(rand.Text()[:26])
 	case agent.IsKeyName(string(label)):
 		name += string(label)
 	default:

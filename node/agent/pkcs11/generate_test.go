@@ -32,7 +32,6 @@ func TestWhatIsNotMade(t *testing.T) {
 	}{
 		"a session's key":         {ecKeys, template{curve}, template{id}, ckrTemplateInconsistent},
 		"a key that can be read":  {ecKeys, template{curve}, template{kept, id, {ckaExtractable, truth(true)}}, ckrTemplateInconsistent},
-		"a key without any name":  {ecKeys, template{curve}, template{kept}, ckrTemplateIncomplete},
 		"two IDs":                 {ecKeys, template{curve, {ckaID, []byte{2}}}, template{kept, id}, ckrTemplateInconsistent},
 		"the ID of another key":   {ecKeys, template{curve}, template{kept, {ckaID, []byte("www@1")}}, ckrAttributeValueInvalid},
 		"an ID that is too long":  {ecKeys, template{curve}, template{kept, {ckaID, make([]byte, 80)}}, ckrAttributeValueInvalid},

@@ -46,7 +46,7 @@ var mechanisms = map[mechanismType]mechanismInfo{
 	ckmECDSASHA256:   {key: ckkEC, flags: ckfSign | ckfVerify | ckfCurves, hash: crypto.SHA256},
 	ckmECDSASHA384:   {key: ckkEC, flags: ckfSign | ckfVerify | ckfCurves, hash: crypto.SHA384},
 	ckmECDSASHA512:   {key: ckkEC, flags: ckfSign | ckfVerify | ckfCurves, hash: crypto.SHA512},
-	ckmECDH1Derive:   {key: ckkEC, flags: ckfDerive | ckfCurves, parameters: (*mechanism).ecdh},
+	ckmECDH1Derive:   {key: ckkEC, flags: ckfDerive | ckfCurves | ckfCompressed, parameters: (*mechanism).ecdh},
 	ckmAESGCM:        {key: ckkAES, flags: ckfDecrypt, parameters: (*mechanism).gcm},
 }
 

@@ -30,14 +30,26 @@ type object struct {
 	identity string           // the same in every list
 	ref      string           // NAME@VERSION of the key in the cluster; empty for other objects
 	public   crypto.PublicKey // of a key pair
+	labels   *labels          // of a key, and of a certificate for one
+	// certificate is set for a certificate.
+	certificate *x509.Certificate
+	// second is set for a second object of a private key, which only a list of all private keys has.
+	second bool
 }
 
 func (o *object) class() objectClass { return objectClass(o.number(ckaClass, 0)) }
 
 // matches reports whether an object has all attributes of a search.
 func (o *object) matches(wanted template) bool {
+	if o.second && (len(wanted) != 1 || wanted[0].kind != ckaClass) {
+		return false
+	}
 	for _, w := range wanted {
-		if v, ok := o.value(w.kind); !ok || !bytes.Equal(v, w.value) {
+		if w.kind == ckaLabel && o.labels != nil {
+			if !o.labels.match(string(w.value), wanted) {
+				return false
+			}
+		} else if v, ok := o.value(w.kind); !ok || !bytes.Equal(v, w.value) {
 			return false
 		}
 	}
@@ -50,22 +62,19 @@ func (o *object) secret(t attributeType) bool {
 	return t == ckaValue && o.truth(ckaSensitive, false) || private
 }
 
-// versionName returns the label of a version: NAME for the newest, NAME@VERSION for older
-// ones.
-func versionName(key api.Key, number uint32) string {
-	if number == key.Newest {
-		return key.Name
-	}
-	return agent.Ref(key.Name, number)
-}
-
 // keyObjects returns the objects of all usable versions of a key. There are none for an
 // Ed25519 key, because no released version of p11-kit transmits its signatures.
 func keyObjects(key api.Key) []*object {
 	var objects []*object
+	_, newestUsable := agent.Version(key, 0)
 	for _, v := range key.Versions {
-		if _, usable := agent.Version(key, v.Number); usable {
-			objects = append(objects, versionObjects(key, v)...)
+		if _, usable := agent.Version(key, v.Number); !usable {
+			continue
+		}
+		own := versionObjects(key, v)
+		objects = append(objects, own...)
+		if len(own) > 0 && own[0].class() == ckoPrivateKey && own[0].labels.shown() != own[0].labels.first() && newestUsable {
+			objects = append(objects, own[0].underFormerLabel())
 		}
 	}
 	return objects
@@ -73,17 +82,16 @@ func keyObjects(key api.Key) []*object {
 
 func versionObjects(key api.Key, v api.KeyVersion) []*object {
 	ref := agent.Ref(key.Name, v.Number)
-	id, label := []byte(ref), versionName(key, v.Number)
+	id, labels := []byte(ref), labelsOf(key, v.Number)
 	if chosen, err := hex.DecodeString(key.Labels[labelID]); v.Number == 1 && err == nil && len(chosen) > 0 {
 		id = chosen
 	}
-	if chosen := key.Labels[labelLabel]; v.Number == 1 && chosen != "" {
-		label = chosen
+	may := func(anyOf ...api.Verb) []byte {
+		return truth(slices.ContainsFunc(key.Usage, func(verb api.Verb) bool { return slices.Contains(anyOf, verb) }))
 	}
-	may := func(verb api.Verb) []byte { return truth(slices.Contains(key.Usage, verb)) }
 	common := template{
-		{ckaToken, truth(true)}, {ckaPrivate, truth(false)}, {ckaModifiable, truth(false)}, {ckaCopyable, truth(false)}, {ckaDestroyable, truth(false)},
-		{ckaLabel, []byte(label)}, {ckaID, id}, {ckaStartDate, nil}, {ckaEndDate, nil}, {ckaLocal, truth(v.Imported == "")},
+		{ckaToken, truth(true)}, {ckaPrivate, truth(false)}, {ckaModifiable, truth(v.Number == 1)}, {ckaCopyable, truth(false)}, {ckaDestroyable, truth(true)},
+		{ckaLabel, []byte(labels.shown())}, {ckaID, id}, {ckaStartDate, nil}, {ckaEndDate, nil}, {ckaLocal, truth(v.Imported == "")},
 	}
 	secret := append(template{
 		{ckaSensitive, truth(true)}, {ckaExtractable, truth(false)},
@@ -92,7 +100,7 @@ func versionObjects(key api.Key, v api.KeyVersion) []*object {
 	}, common...)
 	if t := keytype.Named(key.Type); t.Family == keytype.AES {
 		size := uint64(t.Bits / 8)
-		return []*object{{identity: "secret " + ref, ref: ref, template: append(template{
+		return []*object{{identity: "secret " + ref, ref: ref, labels: labels, template: append(template{
 			{ckaClass, number(ckoSecretKey)}, {ckaKeyType, number(ckkAES)}, {ckaValueLen, number(size)}, {ckaKeyGenMechanism, number(unavailable)},
 			{ckaEncrypt, truth(false)}, {ckaWrap, truth(false)}, {ckaSign, truth(false)}, {ckaVerify, truth(false)},
 			{ckaDerive, truth(false)}, {ckaTrusted, truth(false)},
@@ -109,12 +117,12 @@ func versionObjects(key api.Key, v api.KeyVersion) []*object {
 		{ckaClass, number(ckoPrivateKey)}, {ckaSign, may(api.VerbSign)}, {ckaSignRecover, truth(false)}, {ckaDerive, may(api.VerbDerive)},
 	}, secret, material)
 	half := slices.Concat(template{
-		{ckaClass, number(ckoPublicKey)}, {ckaVerify, truth(true)}, {ckaVerifyRecover, truth(false)}, {ckaEncrypt, truth(false)},
-		{ckaWrap, truth(false)}, {ckaDerive, truth(false)}, {ckaTrusted, truth(false)},
+		{ckaClass, number(ckoPublicKey)}, {ckaVerify, may(api.VerbSign, api.VerbVerify)}, {ckaVerifyRecover, truth(false)},
+		{ckaEncrypt, may(api.VerbDecrypt)}, {ckaWrap, truth(false)}, {ckaDerive, may(api.VerbDerive)}, {ckaTrusted, truth(false)},
 	}, common, material)
 	return []*object{
-		{identity: "private " + ref, ref: ref, public: public, template: private},
-		{identity: "public " + ref, ref: ref, public: public, template: half},
+		{identity: "private " + ref, ref: ref, public: public, labels: labels, template: private},
+		{identity: "public " + ref, ref: ref, public: public, labels: labels, template: half},
 	}
 }
 

@@ -96,18 +96,63 @@ func (a *application) attributes(x *exchange) error {
 }
 
 func (a *application) destroyObject(x *exchange) error {
-	if _, err := a.session(x.in.uint64()); err != nil {
+	s, err := a.session(x.in.uint64())
+	if err != nil {
 		return err
 	}
 	handle := x.in.uint64()
 	if err := x.read(); err != nil {
 		return err
 	}
-	return a.destroy(handle)
+	o, err := a.object(handle)
+	switch {
+	case err != nil:
+		return err
+	case o.identity == "":
+		a.dropSecret(handle)
+		return nil
+	case s.flags&ckfRWSession == 0:
+		return ckrSessionReadOnly
+	case o.certificate != nil:
+		return a.removeCertificate(x, o)
+	}
+	return a.deleteKey(x, o)
 }
 
-func (a *application) createObject(*exchange) error {
-	return refuse(ckrFunctionNotSupported, "programs cannot create objects: put certificates into the agent's folder, and import keys with nodectl key import")
+func (a *application) createObject(x *exchange) error {
+	s, err := a.session(x.in.uint64())
+	if err != nil {
+		return err
+	}
+	wanted := x.in.template()
+	if err := x.read(); err != nil {
+		return err
+	}
+	if s.flags&ckfRWSession == 0 && wanted.truth(ckaToken, false) {
+		return ckrSessionReadOnly
+	}
+	handle, err := a.storeCertificate(x, wanted)
+	x.out.uint64(handle)
+	return err
+}
+
+func (a *application) setAttributes(x *exchange) error {
+	s, err := a.session(x.in.uint64())
+	if err != nil {
+		return err
+	}
+	handle, wanted := x.in.uint64(), x.in.template()
+	if err := x.read(); err != nil {
+		return err
+	}
+	o, err := a.object(handle)
+	if err != nil {
+		return err
+	}
+	if s.flags&ckfRWSession == 0 {
+		return ckrSessionReadOnly
+	}
+	return a.rename(x, o, wanted)
 }
 
 func (a *application) generateKey(*exchange) error {
@@ -133,7 +178,11 @@ func (a *application) generateKeyPair(x *exchange) error {
 	if s.flags&ckfRWSession == 0 {
 		return ckrSessionReadOnly
 	}
-	request, err := a.config.request(m, public, private)
+	config, err := a.config.identified(x)
+	if err != nil {
+		return err
+	}
+	request, err := config.request(m, public, private)
 	if err != nil {
 		return err
 	}
@@ -142,10 +191,13 @@ func (a *application) generateKeyPair(x *exchange) error {
 	if err != nil {
 		return err
 	}
-	publicHandle, privateHandle, err := a.token.add(key)
+	publicHandle, privateHandle := a.token.update(key)
+	if publicHandle == 0 || privateHandle == 0 {
+		return refuse(ckrDeviceError, "the cluster has made key %s, but it cannot be used", key.Name)
+	}
 	x.out.uint64(publicHandle)
 	x.out.uint64(privateHandle)
-	return err
+	return nil
 }
 
 func (a *application) deriveKey(x *exchange) error {
@@ -220,7 +272,7 @@ func (a *application) keyFor(handle uint64, m mechanism, use attributeType) (*ob
 	if kind, ok := o.value(ckaKeyType); !ok || string(kind) != string(number(m.key)) {
 		return nil, refuse(ckrKeyTypeInconsistent, "mechanism %#x is not for the type of key %s", uint32(m.kind), o.ref)
 	}
-	if !o.truth(use, false) {
+	if !o.truth(use, false) || o.class() == ckoPublicKey && use != ckaVerify {
 		return nil, refuse(ckrKeyFunctionNotPermitted, "key %s does not allow this: its usage lacks it, or the other half of the pair is needed", o.ref)
 	}
 	return o, nil

@@ -7,9 +7,16 @@
 //
 // There is one token. It has each usable version of a key, as a private and a public key with
 // the CKA_ID NAME@VERSION. The CKA_LABEL of the newest version is NAME, that of an older one
-// NAME@VERSION. So a program that has a certificate should refer to its key by ID, which
-// never changes. A key that a program makes keeps the ID and the label that the program
-// chose.
+// NAME@VERSION. A search with NAME alone finds the newest version, and with NAME and an ID
+// the version that has this ID. So a program that has a certificate should refer to its key by
+// ID, which never changes. If a program makes a key, version 1 keeps the ID and the label
+// that the program chose.
+//
+// A search for all private keys, by their class alone, has each older version a second time
+// under its former label, for programs that compare a URI with the list themselves.
+//
+// The token also has the certificates of its keys. If the custodian is an [agent.Certifier] and an
+// [agent.Manager], programs can store and remove them, rename a key, and delete one with the usual wait.
 //
 // There is no PIN. Any program that can connect may use the keys.
 package pkcs11
@@ -39,6 +46,9 @@ type Config struct {
 	// Certificates is a folder with files of certificates, PEM or DER, which the token has in
 	// addition to their keys; empty for none. A new file is seen within seconds.
 	Certificates string
+	// Origin, if set, replaces Cluster and Prefix, and has further certificates. Custodian must then
+	// have only the keys of that prefix.
+	Origin Origin
 	// Report, if set, is called for each use of a key, and for each refusal with its reason.
 	// operation is a function of PKCS #11, such as "C_Sign", or "certificates". subject is
 	// NAME@VERSION, a file, or empty. Report is called concurrently.
@@ -55,7 +65,7 @@ func (c *Config) report(operation, subject string, err error) {
 type Server struct {
 	config    Config
 	token     *token
-	unsettled sync.Map // names of keys that a request may have made, although it failed
+	unsettled *sync.Map // names of keys that a request may have made, although it failed
 }
 
 // New returns a server. It does not call the cluster yet.
@@ -63,7 +73,15 @@ func New(config Config) (*Server, error) {
 	if config.Custodian == nil {
 		return nil, errors.New("pkcs11: a custodian is needed")
 	}
-	return &Server{config: config, token: newToken(config)}, nil
+	return &Server{config: config, token: newToken(config), unsettled: new(sync.Map)}, nil
+}
+
+// WithReport returns a server of the same token that reports the calls of its applications to report
+// instead of [Config.Report]. With one for each connection, a log can name the application.
+func (s *Server) WithReport(report func(operation, subject string, err error)) *Server {
+	other := *s
+	other.config.Report = report
+	return &other
 }
 
 // Serve answers one application until it disconnects or ctx ends, and closes the connection.

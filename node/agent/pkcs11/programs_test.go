@@ -360,9 +360,32 @@ func TestOpenSSL(t *testing.T) {
 	r.run("openssl", "req", "-in", "request", "-verify", "-noout")
 }
 
-// nginx forks its workers after it has loaded the keys.
+// The engine compares a URI with the list of private keys itself.
+func TestOpenSSLAfterARotation(t *testing.T) {
+	testtier.Programs(t, "openssl")
+	testtier.Files(t, modulePattern, enginePattern)
+	t.Parallel()
+	r := begin(t, pkcs11.Config{})
+	r.write("openssl.cnf", engine)
+	r.create(api.KeyCreateRequest{Name: "www", Type: "ecdsa-p256"})
+	key, err := r.custodian.RotateKey(t.Context(), "www")
+	if err != nil {
+		t.Fatal(err)
+	}
+	digest := sha256.Sum224([]byte("text"))
+	for uri, version := range map[string]uint32{"id=www%401;object=www": 1, "id=www%401": 1, "object=www%401": 1, "object=www": 2} {
+		r.run("openssl", "dgst", "-engine", "pkcs11", "-keyform", "engine", "-sign", "pkcs11:"+uri, "-sha224", "-out", "signature", r.write("text", "text"))
+		signature, err := os.ReadFile(filepath.Join(r.dir, "signature"))
+		if err != nil || !ecdsa.VerifyASN1(publicOf(t, key, version).(*ecdsa.PublicKey), digest[:], signature) {
+			t.Errorf("%s does not sign with version %d: %v", uri, version, err)
+		}
+	}
+}
+
+// nginx forks its workers after it has loaded the keys. Each searches for its key again at its first
+// handshake, here after a rotation.
 func TestNginx(t *testing.T) {
-	testtier.Programs(t, "nginx")
+	testtier.Programs(t, "nginx", "pkcs11-tool")
 	testtier.Files(t, modulePattern, enginePattern)
 	t.Parallel()
 	r := begin(t, pkcs11.Config{})
@@ -395,6 +418,13 @@ server { listen unix:%s ssl; ssl_protocols TLSv1.2 TLSv1.3; ssl_session_cache of
 			t.Logf("nginx said:\n%s", said.String())
 		}
 	})
+	if err := handshake(filepath.Join(r.dir, "ec"), tls.VersionTLS13, ended); err != nil {
+		t.Fatal(err)
+	}
+	if _, err := r.custodian.RotateKey(t.Context(), "rsa"); err != nil {
+		t.Fatal(err)
+	}
+	r.run("pkcs11-tool", "--module", module, "--list-objects") // a new program makes the token list the keys again
 	var handshakes sync.WaitGroup
 	for _, name := range []string{"ec", "rsa"} {
 		for _, version := range []uint16{tls.VersionTLS12, tls.VersionTLS13} {

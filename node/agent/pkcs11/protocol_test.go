@@ -314,13 +314,15 @@ func (c *caller) derives(session uint64) {
 	if err != nil {
 		c.Fatal(err)
 	}
+	peerPoint := peer.PublicKey().Bytes()
 	call := uint32(callDeriveKey)
 	if c.offered >= 2 {
 		call = callDeriveKey2
+		peerPoint = append([]byte{2 + peerPoint[64]&1}, peerPoint[1:33]...) // compressed
 	}
 	d := c.must(call, "uMuaA", func(e *encoder) {
 		e.uint64(session)
-		c.mechanismOf(e, ckmECDH1Derive, func(e *encoder) { e.uint64(ckdNull); e.uint32(nullBytes); e.bytes(peer.PublicKey().Bytes()) })
+		c.mechanismOf(e, ckmECDH1Derive, func(e *encoder) { e.uint64(ckdNull); e.uint32(nullBytes); e.bytes(peerPoint) })
 		e.uint64(private)
 		e.templateOf(attribute{ckaClass, number(ckoSecretKey)}, attribute{ckaToken, truth(false)})
 	})

@@ -24,7 +24,8 @@ type application struct {
 	loggedIn bool
 	sessions map[uint64]*session
 	secrets  map[uint64]derived
-	last     uint64 // the last handle of a session or a secret
+	foundAs  map[uint64][]byte // labels by handle
+	last     uint64            // the last handle of a session or a secret
 }
 
 // derived is a derived secret. It exists until its session ends.
@@ -133,33 +134,25 @@ func (a *application) keep(secret *object, by *session) (uint64, error) {
 func (a *application) object(handle uint64) (*object, error) {
 	a.mu.Lock()
 	secret, ok := a.secrets[handle]
+	label, byLabel := a.foundAs[handle]
 	a.mu.Unlock()
 	if ok {
 		return secret.object, nil
 	}
-	if o := a.token.object(handle); o != nil {
+	switch o := a.token.object(handle); {
+	case o == nil:
+		return nil, ckrObjectHandleInvalid
+	case byLabel:
+		return o.labelled(label), nil
+	default:
 		return o, nil
 	}
-	return nil, ckrObjectHandleInvalid
 }
 
-// destroy deletes a derived secret. Programs cannot delete a key of the cluster, which needs
-// a right and a wait.
-func (a *application) destroy(handle uint64) error {
-	o, err := a.object(handle)
-	if err != nil {
-		return err
-	}
-	switch {
-	case o.ref != "":
-		return refuse(ckrActionProhibited, "programs cannot destroy key %s: use nodectl key delete", o.ref)
-	case o.identity != "":
-		return refuse(ckrActionProhibited, "programs cannot destroy certificates: remove the file")
-	}
+func (a *application) dropSecret(handle uint64) {
 	a.mu.Lock()
 	defer a.mu.Unlock()
 	delete(a.secrets, handle)
-	return nil
 }
 
 // find searches the token, and then the secrets of the application.
@@ -168,6 +161,7 @@ func (a *application) find(ctx context.Context, wanted template) ([]uint64, erro
 	if err != nil {
 		return nil, err
 	}
+	a.keepLabel(found, wanted)
 	if found = a.withSecrets(found, wanted); len(found) == 0 {
 		return nil, a.token.confirmMissing(ctx, wanted)
 	}

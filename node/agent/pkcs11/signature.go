@@ -12,6 +12,7 @@ import (
 	"hash"
 	"math/big"
 
+	"github.com/keycustodian/keycustodian/internal/tobesigned"
 	"github.com/keycustodian/keycustodian/node/agent"
 )
 
@@ -22,8 +23,9 @@ const maxDigest = 128
 type signing struct {
 	mechanism mechanism
 	key       *object
-	hash      hash.Hash // nil: the caller gives a digest
-	data      []byte    // that digest
+	hash      hash.Hash           // nil: the caller gives a digest
+	data      []byte              // that digest
+	message   tobesigned.Recorder // what was hashed, for the key's approvers
 }
 
 func newSigning(m mechanism, key *object) *signing {
@@ -37,7 +39,11 @@ func newSigning(m mechanism, key *object) *signing {
 func (s *signing) update(data []byte) error {
 	if s.hash != nil {
 		s.hash.Write(data)
+		s.message.Write(data)
 		return nil
+	}
+	if s.mechanism.kind == ckmECDSA {
+		data = data[:min(len(data), maxDigest-len(s.data))] // ECDSA ignores the rest
 	}
 	if len(s.data)+len(data) > maxDigest {
 		return refuse(ckrDataLenRange, "%d bytes are no digest: hash them first, or use a mechanism that does", len(s.data)+len(data))
@@ -63,12 +69,25 @@ func (s *signing) digest() ([]byte, crypto.SignerOpts, error) {
 	case s.mechanism.kind == ckmRSAPKCS:
 		return fromDigestInfo(digest)
 	}
-	for _, by := range []crypto.Hash{crypto.SHA256, crypto.SHA384, crypto.SHA512, crypto.SHA1} {
-		if by.Size() == len(digest) {
+	return ecdsaDigest(digest, signatureSize(s.key.public)/2)
+}
+
+// ecdsaDigest turns data of any length into a digest of a hash that a cluster knows, with the same
+// signature. ECDSA reads as many of the first bytes as the curve has, size, as a number. So zeros can
+// be put before shorter data, and behind those bytes. Data of up to 20 bytes counts as SHA-1, which
+// only legacy keys sign.
+func ecdsaDigest(data []byte, size int) ([]byte, crypto.SignerOpts, error) {
+	if len(data) > crypto.SHA512.Size() {
+		data = data[:min(len(data), size)]
+	}
+	for _, by := range []crypto.Hash{crypto.SHA1, crypto.SHA256, crypto.SHA384, crypto.SHA512} {
+		if len(data) > 0 && len(data) <= by.Size() {
+			digest := make([]byte, by.Size())
+			copy(digest[max(0, min(size, len(digest))-len(data)):], data)
 			return digest, by, nil
 		}
 	}
-	return nil, nil, refuse(ckrDataLenRange, "%d bytes are no digest of SHA-256, SHA-384 or SHA-512", len(digest))
+	return nil, nil, refuse(ckrDataLenRange, "CKM_ECDSA signs at least one byte, and with P-521 at most 64: hash the data first")
 }
 
 // signatureSize returns the length of a key's signatures, in bytes.
@@ -89,7 +108,7 @@ func (s *signing) sign(ctx context.Context, custodian agent.Custodian) ([]byte, 
 	if err != nil {
 		return nil, err
 	}
-	signature, err := custodian.Sign(ctx, s.key.ref, digest, options)
+	signature, err := custodian.Sign(tobesigned.With(ctx, s.message.Bytes()), s.key.ref, digest, options)
 	if err != nil {
 		return nil, fromCluster(err, nil)
 	}

@@ -16,6 +16,7 @@ const (
 	ckrAttributeSensitive          returnValue = 0x11
 	ckrAttributeTypeInvalid        returnValue = 0x12
 	ckrAttributeValueInvalid       returnValue = 0x13
+	ckrAttributeReadOnly           returnValue = 0x10
 	ckrActionProhibited            returnValue = 0x1B
 	ckrDataInvalid                 returnValue = 0x20
 	ckrDataLenRange                returnValue = 0x21
@@ -168,6 +169,7 @@ const (
 	ckfGenerateKeyPair uint64        = 0x10000
 	ckfDerive          uint64        = 0x80000
 	ckfCurves          uint64        = 0x1900000 // over a prime field, by their names, points not compressed
+	ckfCompressed      uint64        = 0x2000000 // and also compressed ones
 )
 
 // CK_RSA_PKCS_MGF_TYPE, CK_EC_KDF_TYPE and CK_RSA_PKCS_OAEP_SOURCE_TYPE.

@@ -23,13 +23,22 @@ type token struct {
 	listing chan struct{} // holds one value while no caller lists the keys
 
 	mu        sync.Mutex
-	objects   []*object // of the last list
+	listed    // the last list; the caller that lists may read it without mu
 	listedAt  time.Time
-	changedAt time.Time         // when an application made a key
+	changedAt time.Time         // when an application changed something
 	handles   map[string]uint64 // by identity
 	known     map[uint64]*object
 
-	unreadable map[string]string // reasons by file of certificates; only the caller that lists uses it
+	unreadable  warnings // about files of certificates
+	uncertified warnings // about versions without one
+
+	lastRead []*x509.Certificate // from the folder; unreadable's lock guards it
+}
+
+// listed is what a token has at one time. It does not change.
+type listed struct {
+	objects []*object
+	chains  map[string]storedChain // by NAME@VERSION
 }
 
 func newToken(config Config) *token {
@@ -41,14 +50,14 @@ func newToken(config Config) *token {
 // find returns the handles of the objects that match a search. connected is when the program
 // connected.
 func (t *token) find(ctx context.Context, wanted template, connected time.Time) ([]uint64, error) {
-	objects, err := t.list(ctx, connected)
+	list, err := t.list(ctx, connected)
 	if err != nil {
 		return nil, err
 	}
 	t.mu.Lock()
 	defer t.mu.Unlock()
 	var found []uint64
-	for _, o := range objects {
+	for _, o := range list.objects {
 		if o.matches(wanted) {
 			found = append(found, t.handles[o.identity])
 		}
@@ -64,9 +73,9 @@ func (t *token) confirmMissing(ctx context.Context, wanted template) error {
 		return nil
 	}
 	t.mu.Lock()
-	listed := slices.ContainsFunc(t.objects, func(o *object) bool { return o.matches(template{{ckaLabel, label}}) })
+	there := slices.ContainsFunc(t.objects, func(o *object) bool { return o.matches(template{{ckaLabel, label}}) })
 	t.mu.Unlock()
-	if listed { // it differs in another attribute
+	if there { // it differs in another attribute
 		return nil
 	}
 	return fromCluster(unusable.Confirm(ctx, t.config.Custodian.Key, string(label)), nil)
@@ -82,37 +91,55 @@ func (t *token) object(handle uint64) *object {
 
 var whenListing = map[api.Code]returnValue{api.CodeForbidden: ckrFunctionFailed, api.CodeUnauthenticated: ckrFunctionFailed}
 
+// changed makes the next search ask the cluster. It returns the present time.
+func (t *token) changed() time.Time {
+	t.mu.Lock()
+	defer t.mu.Unlock()
+	t.changedAt = time.Now()
+	return t.changedAt
+}
+
+// listNow is list for a change, which must not rest on what was there a moment ago.
+func (t *token) listNow(ctx context.Context) (listed, error) { return t.list(ctx, time.Now()) }
+
 // list returns all objects. Only one caller at a time asks the cluster, and the others use
 // its answer.
-func (t *token) list(ctx context.Context, connected time.Time) ([]*object, error) {
+func (t *token) list(ctx context.Context, connected time.Time) (listed, error) {
 	select {
 	case <-t.listing:
 		defer func() { t.listing <- struct{}{} }()
 	case <-ctx.Done():
-		return nil, ctx.Err()
+		return listed{}, ctx.Err()
 	}
 	t.mu.Lock()
-	objects, fresh := t.objects, time.Since(t.listedAt) < freshFor && t.listedAt.After(t.changedAt) && t.listedAt.After(connected)
+	fresh := time.Since(t.listedAt) < freshFor && t.listedAt.After(t.changedAt) && t.listedAt.After(connected)
 	t.mu.Unlock()
 	if fresh {
-		return objects, nil
+		return t.listed, nil
 	}
-	asked := time.Now()
-	objects = nil
+	asked, now := time.Now(), listed{chains: map[string]storedChain{}}
 	for key, err := range t.config.Custodian.Keys(ctx, t.config.Prefix) {
-		if err != nil {
-			return nil, fromCluster(err, whenListing)
+		objects := keyObjects(key)
+		if err == nil && len(objects) > 0 {
+			err = t.fetchChains(ctx, key, now.chains)
 		}
-		objects = append(objects, keyObjects(key)...)
+		if err != nil {
+			return listed{}, fromCluster(err, whenListing)
+		}
+		now.objects = append(now.objects, objects...)
 	}
-	objects = append(objects, certificateObjects(t.certificates(), objects)...)
+	certificates, err := t.certificates(ctx, now.objects, now.chains)
+	if err != nil {
+		return listed{}, fromCluster(err, whenListing)
+	}
+	now.objects = append(now.objects, certificates...)
 	t.mu.Lock()
 	defer t.mu.Unlock()
-	for _, o := range objects {
+	for _, o := range now.objects {
 		t.remember(o)
 	}
-	t.objects, t.listedAt = objects, asked
-	return objects, nil
+	t.listed, t.listedAt = now, asked
+	return now, nil
 }
 
 // remember gives an object its handle, with t.mu held.
@@ -126,26 +153,12 @@ func (t *token) remember(o *object) uint64 {
 	return handle
 }
 
-// certificates reads the folder. It reports a file that cannot be read, and again only if the
-// reason changes.
-func (t *token) certificates() []*x509.Certificate {
-	now := map[string]string{}
-	found := readCertificates(t.config.Certificates, func(file string, err error) {
-		now[file] = err.Error()
-		if t.unreadable[file] != err.Error() {
-			t.config.report("certificates", file, err)
-		}
-	})
-	t.unreadable = now
-	return found
-}
-
-// add adds a key that has just been made, and returns the handles of its halves.
-func (t *token) add(key api.Key) (public, private uint64, err error) {
+// update gives the objects of a key that has just been made or changed their handles, and returns those of its halves.
+func (t *token) update(key api.Key) (public, private uint64) {
 	objects := keyObjects(key)
+	t.changed()
 	t.mu.Lock()
 	defer t.mu.Unlock()
-	t.changedAt = time.Now()
 	for _, o := range objects {
 		switch handle := t.remember(o); o.class() {
 		case ckoPublicKey:
@@ -154,8 +167,5 @@ func (t *token) add(key api.Key) (public, private uint64, err error) {
 			private = handle
 		}
 	}
-	if public == 0 || private == 0 {
-		return 0, 0, refuse(ckrDeviceError, "the cluster has made key %s, but it cannot be used", key.Name)
-	}
-	return public, private, nil
+	return public, private
 }

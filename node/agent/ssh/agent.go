@@ -9,6 +9,9 @@
 // version is listed only if a file in [Config.Folder] has its public key, or a certificate
 // for it.
 //
+// While the cluster is away the agent answers at once with the last list, so that logins with
+// other keys do not wait. A signature always asks the cluster.
+//
 // RSA keys sign with SHA-256 and SHA-512, never with SHA-1. Requests that would change keys
 // are refused. The protocol cannot transmit reasons, so ServeAgent writes them to the
 // standard logger of package log.
@@ -47,6 +50,9 @@ type Config struct {
 	Folder string
 	// Log gets warnings about files in Folder that cannot be read. Nil discards them.
 	Log *slog.Logger
+	// Memory is for a server that makes an agent for each connection: give them all the same.
+	// With nil the agent has its own.
+	Memory *Memory
 }
 
 // keyring is an agent. It can remember public keys, because that of a version never changes.
@@ -60,13 +66,17 @@ type keyring struct {
 }
 
 // New makes an agent with the keys that a custodian's caller may see. It is safe for
-// concurrent use. When ctx ends, all pending calls of the agent end too.
+// concurrent use. When ctx ends, all pending calls of the agent end too. Only a request for the
+// list goes on, for a minute at most, to bring the Memory up to date.
 func New(ctx context.Context, custodian agent.Custodian, config Config) sshagent.ExtendedAgent {
 	if config.Prefix == "" {
 		config.Prefix = DefaultPrefix
 	}
 	if config.Log == nil {
 		config.Log = slog.New(slog.DiscardHandler)
+	}
+	if config.Memory == nil {
+		config.Memory = &Memory{}
 	}
 	return &keyring{ctx: ctx, custodian: custodian, config: config}
 }

@@ -15,6 +15,7 @@ import (
 
 	"github.com/keycustodian/keycustodian/internal/approvalwait"
 	"github.com/keycustodian/keycustodian/internal/textfile"
+	"github.com/keycustodian/keycustodian/internal/tobesigned"
 	"github.com/keycustodian/keycustodian/node/agent"
 	"github.com/keycustodian/keycustodian/node/api"
 )
@@ -34,7 +35,7 @@ type identity struct {
 // list returns what the agent lists, by name. The certificates of a version come before the
 // version itself, because programs try them in this order.
 func (k *keyring) list() ([]identity, error) {
-	usable, err := k.load()
+	usable, err := k.config.Memory.list(k.ctx, k.load)
 	if err != nil {
 		return nil, err
 	}
@@ -62,8 +63,8 @@ func (k *keyring) list() ([]identity, error) {
 
 // load asks the custodian for all usable versions of the keys that sign, by name, the newest
 // first.
-func (k *keyring) load() ([]identity, error) {
-	ctx, cancel := context.WithTimeout(k.ctx, callTimeout)
+func (k *keyring) load(ctx context.Context) ([]identity, error) {
+	ctx, cancel := context.WithTimeout(ctx, callTimeout)
 	defer cancel()
 	var usable []identity
 	known := map[string]identity{}
@@ -110,7 +111,8 @@ func identities(key api.Key) []identity {
 	return usable
 }
 
-// find returns the version with this public key, or with the key of this certificate.
+// find returns the version with this public key, or with the key of this certificate. It asks the
+// cluster even if that was away: sshd signs without a list.
 func (k *keyring) find(key ssh.PublicKey) (identity, error) {
 	blob := plain(key).Marshal()
 	k.mu.Lock()
@@ -119,7 +121,7 @@ func (k *keyring) find(key ssh.PublicKey) (identity, error) {
 	if ok {
 		return id, nil
 	}
-	if _, err := k.load(); err != nil {
+	if _, err := k.load(k.ctx); err != nil {
 		return identity{}, err
 	}
 	k.mu.Lock()
@@ -177,8 +179,9 @@ func readPublic(path string) (ssh.PublicKey, error) {
 
 // deviceSigner is a version of a key as a crypto.Signer.
 type deviceSigner struct {
-	k  *keyring
-	id identity
+	k       *keyring
+	id      identity
+	message []byte // whose digest is signed, for the key's approvers
 }
 
 func (s deviceSigner) Public() crypto.PublicKey { return s.id.raw }
@@ -186,11 +189,11 @@ func (s deviceSigner) Public() crypto.PublicKey { return s.id.raw }
 func (s deviceSigner) Sign(_ io.Reader, digest []byte, options crypto.SignerOpts) ([]byte, error) {
 	ctx, cancel := approvalwait.Timeout(s.k.ctx, callTimeout)
 	defer cancel()
-	return s.k.custodian.Sign(ctx, s.id.ref, digest, options)
+	return s.k.custodian.Sign(tobesigned.With(ctx, s.message), s.id.ref, digest, options)
 }
 
 func (k *keyring) signer(id identity) (ssh.MultiAlgorithmSigner, error) {
-	s, err := ssh.NewSignerFromSigner(deviceSigner{k, id})
+	s, err := ssh.NewSignerFromSigner(deviceSigner{k: k, id: id})
 	if err != nil {
 		return nil, err
 	}
@@ -198,5 +201,26 @@ func (k *keyring) signer(id identity) (ssh.MultiAlgorithmSigner, error) {
 	if algorithms[0] == ssh.KeyAlgoRSA {
 		algorithms = []string{ssh.KeyAlgoRSASHA512, ssh.KeyAlgoRSASHA256}
 	}
-	return ssh.NewSignerWithAlgorithms(s.(ssh.AlgorithmSigner), algorithms)
+	return ssh.NewSignerWithAlgorithms(messageSigner{deviceSigner{k: k, id: id}, s.PublicKey()}, algorithms)
+}
+
+// messageSigner keeps the data, of which package ssh gives a crypto.Signer only the digest.
+type messageSigner struct {
+	device deviceSigner
+	public ssh.PublicKey
+}
+
+func (s messageSigner) PublicKey() ssh.PublicKey { return s.public }
+
+func (s messageSigner) Sign(random io.Reader, data []byte) (*ssh.Signature, error) {
+	return s.SignWithAlgorithm(random, data, "")
+}
+
+func (s messageSigner) SignWithAlgorithm(random io.Reader, data []byte, algorithm string) (*ssh.Signature, error) {
+	s.device.message = data
+	signer, err := ssh.NewSignerFromSigner(s.device)
+	if err != nil {
+		return nil, err
+	}
+	return signer.(ssh.AlgorithmSigner).SignWithAlgorithm(random, data, algorithm)
 }

@@ -169,6 +169,13 @@ func TestLogin(t *testing.T) {
 			t.Errorf("%s: %v\n%s", name, err, out)
 		}
 	}
+	if out, err := u.login(port, "-o", "IdentityAgent=none"); err == nil {
+		t.Errorf("logged in without an agent: %s", out)
+	}
+	if out, err := u.run("env", "SSH_AUTH_SOCK=none", "ssh", "-F", "none", "-p", port, "-o", "BatchMode=yes", "-o", "UserKnownHostsFile=known_hosts",
+		"-o", "IdentityAgent="+u.socket, "root@127.0.0.1", "echo in"); err != nil || out != "in\n" {
+		t.Errorf("by IdentityAgent: %v\n%s", err, out)
+	}
 	if out, err := u.login(port, "-o", "PubkeyAcceptedAlgorithms=ssh-rsa"); err == nil {
 		t.Errorf("logged in with a signature over SHA-1: %s", out)
 	}

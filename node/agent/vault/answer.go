@@ -5,6 +5,7 @@ import (
 	"errors"
 	"fmt"
 	"net/http"
+	"strings"
 )
 
 // answer is what a client gets.
@@ -30,7 +31,7 @@ type envelope struct {
 
 func (a *answer) write(w http.ResponseWriter) {
 	status, body := a.status, a.body
-	if status == 0 {
+	if status == 0 || status == http.StatusNoContent && len(a.warnings) > 0 {
 		status = http.StatusOK
 	}
 	if body == nil {
@@ -55,12 +56,17 @@ func (a *answer) write(w http.ResponseWriter) {
 type refusal struct {
 	status int
 	text   string
-	// ofKey is set where the error applies to every item of a batch, missing where the key
-	// does not exist.
-	ofKey, missing bool
+	// ofKey is set where the error applies to every item of a batch, missing where the key or
+	// the version does not exist, and unapproved where a rule demands approvals.
+	ofKey, missing, unapproved bool
 }
 
 func (r *refusal) Error() string { return r.text }
+
+// general reports whether the cause is the key, the client or the custodians, and not what was sent.
+func (r *refusal) general() bool {
+	return r.ofKey || r.status != http.StatusBadRequest && r.status != http.StatusRequestEntityTooLarge
+}
 
 func refuse(status int, format string, args ...any) *refusal {
 	return &refusal{status: status, text: fmt.Sprintf(format, args...)}
@@ -72,9 +78,23 @@ func invalid(format string, args ...any) error {
 
 var errNothing = &refusal{status: http.StatusNotFound}
 
-func refused(err error) *answer {
+func refusalOf(err error) *refusal {
 	r := refuse(http.StatusInternalServerError, "%v", err)
 	errors.As(err, &r)
+	return r
+}
+
+// withIgnored adds the warnings about ignored fields to an error in the request, which a misspelt field may
+// have caused. Clients show no warnings beside an error.
+func withIgnored(err error, warnings []string) error {
+	if r := refusalOf(err); len(warnings) > 0 && r.status == http.StatusBadRequest {
+		return invalid("%s (%s)", r.text, strings.Join(warnings, "; "))
+	}
+	return err
+}
+
+func refused(err error) *answer {
+	r := refusalOf(err)
 	texts := []string{}
 	if r.text != "" {
 		texts = append(texts, r.text)

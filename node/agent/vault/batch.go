@@ -1,11 +1,14 @@
 package vault
 
 import (
+	"cmp"
 	"context"
-	"encoding/json"
-	"errors"
 	"maps"
 	"net/http"
+	"reflect"
+	"slices"
+	"strconv"
+	"strings"
 	"sync"
 )
 
@@ -19,85 +22,161 @@ const (
 // one does the operation for one set of fields: those of the request, or of one item.
 type one func(ctx context.Context, item fields) (map[string]any, error)
 
-// each answers a request with or without batch_input. An item has all fields of the request,
-// unless it sets its own. An error of one item takes the place of its result, and the status
-// of the answer is then failed. Any other error ends the batch.
-func (q *request) each(ctx context.Context, failed int, do one) (*answer, error) {
+// outcome is what became of one item.
+type outcome struct {
+	result map[string]any
+	failed *refusal
+}
+
+// each answers a request with or without batch_input. The error of an item takes the place of its
+// result, beside the fields of blank. Only if nothing was done, for a reason that is not that of
+// an item, is the answer an error without results.
+func (s *server) each(ctx context.Context, q *request, blank map[string]any, do one) (*answer, error) {
 	if !q.fields.has("batch_input") {
 		data, err := do(ctx, q.fields)
 		return &answer{data: data}, err
 	}
-	items, err := q.items()
-	if err != nil {
-		return nil, err
+	items := valueOf[[]any](q.fields, "batch_input")
+	results := make([]map[string]any, len(items))
+	var failures []*refusal
+	for i, o := range q.all(ctx, items, do) {
+		if results[i] = o.result; o.failed != nil {
+			failures = append(failures, o.failed)
+			results[i] = map[string]any{"error": o.failed.text}
+			maps.Copy(results[i], blank)
+		}
+		own, _ := items[i].(map[string]any)
+		reference, _ := scalar(own["reference"])
+		results[i]["reference"] = cmp.Or(reference, q.fields.text("reference"))
 	}
-	results, good, err := all(ctx, items, do)
-	if err != nil {
-		return nil, err
-	}
-	found := &answer{data: map[string]any{"batch_results": results}}
-	if good < len(items) {
-		found.status = failed
-		if good > 0 && failed != http.StatusOK {
-			if found.status, err = q.fields.number("partial_failure_response_code", failed); err != nil || found.status < 200 || found.status > 599 {
-				return nil, invalid("partial_failure_response_code: want 200 to 599")
-			}
+	if len(failures) == len(items) {
+		if err := s.ofAll(ctx, q.key, failures); err != nil {
+			return nil, err
 		}
 	}
-	return found, nil
+	return &answer{status: q.batchStatus(failures, len(items)), data: map[string]any{"batch_results": results}}, nil
 }
 
-func (q *request) items() ([]fields, error) {
-	var own []fields
-	if json.Unmarshal(q.fields["batch_input"], &own) != nil {
-		return nil, invalid("batch_input: want a list of objects")
+// ofAll returns the error of a batch in which every item has failed, or nil if each has its own.
+func (s *server) ofAll(ctx context.Context, key string, failures []*refusal) error {
+	if i := slices.IndexFunc(failures, (*refusal).general); i >= 0 {
+		return failures[i]
 	}
-	if len(own) == 0 || len(own) > maxBatch {
-		return nil, invalid("batch_input: missing batch input to process: want 1 to %d items, not %d", maxBatch, len(own))
+	if i := slices.IndexFunc(failures, func(r *refusal) bool { return r.missing }); i >= 0 {
+		if _, err := s.key(ctx, key); err != nil { // otherwise only versions are missing
+			return failures[i]
+		}
 	}
-	common := maps.Clone(q.fields)
-	delete(common, "batch_input")
-	for i, item := range own {
-		own[i] = maps.Clone(common)
-		maps.Copy(own[i], item)
-	}
-	return own, nil
+	return nil
 }
 
-// all does the operation for all items, and counts those that succeeded.
-func all(ctx context.Context, items []fields, do one) (results []map[string]any, good int, err error) {
-	ctx, cancel := context.WithCancelCause(ctx)
-	defer cancel(nil)
-	results = make([]map[string]any, len(items))
+// batchStatus returns the status of an answer with results. As in Vault, it tells of failed items
+// only where the client can choose another.
+func (q *request) batchStatus(failures []*refusal, items int) int {
+	const name = "partial_failure_response_code"
+	if _, tells := q.fields.table[name]; !tells || len(failures) == 0 {
+		return http.StatusOK
+	}
+	if chosen := q.fields.number(name); q.fields.has(name) && len(failures) < items {
+		if chosen >= 200 && chosen <= 599 && chosen != http.StatusNoContent && chosen != http.StatusNotModified {
+			return chosen
+		}
+		q.warn("%s is not used: want 200 to 599, and a status whose answer has a body", name)
+	}
+	if slices.ContainsFunc(failures, func(r *refusal) bool { return !r.general() }) {
+		return http.StatusBadRequest
+	}
+	return failures[0].status
+}
+
+// all does the operation for all items.
+func (q *request) all(ctx context.Context, items []any, do one) []outcome {
+	outcomes := make([]outcome, len(items))
 	turn := make(chan struct{}, parallel)
 	var running sync.WaitGroup
-	for i, item := range items {
+	var tries attempts
+	unknown := map[string]bool{}
+	for i, raw := range items {
+		item, names, err := q.item(raw)
+		for _, name := range names {
+			unknown[name] = true
+		}
+		if err != nil {
+			outcomes[i].failed = refusalOf(err)
+			continue
+		}
 		turn <- struct{}{}
 		running.Go(func() {
 			defer func() { <-turn }()
-			if ctx.Err() != nil {
-				return
-			}
-			result, err := do(ctx, item)
-			var wrong *refusal
-			if errors.As(err, &wrong) && wrong.status == http.StatusBadRequest && !wrong.ofKey {
-				result = map[string]any{"error": wrong.text}
-			} else if err != nil {
-				cancel(err)
-				return
-			}
-			result["reference"], _ = item.text("reference")
-			results[i] = result
+			outcomes[i] = tries.try(ctx, item, do)
 		})
 	}
 	running.Wait()
-	if err := context.Cause(ctx); err != nil {
-		return nil, 0, err
+	if len(unknown) > 0 {
+		q.warn("%s in the items of batch_input", unrecognized(slices.Sorted(maps.Keys(unknown))))
 	}
-	for _, result := range results {
-		if result["error"] == nil {
-			good++
+	for _, name := range slices.Sorted(maps.Keys(q.fields.given)) {
+		if q.fields.table[name].place == ofItem && !isZero(q.fields.value(name)) {
+			q.warn("Endpoint ignored %s beside batch_input: each item has its own", name)
 		}
 	}
-	return results, good, nil
+	return outcomes
+}
+
+// item decodes an item, and adds the fields of the request that hold for it.
+func (q *request) item(raw any) (item fields, unknown []string, err error) {
+	own, ok := raw.(map[string]any)
+	if !ok {
+		return item, nil, invalid("batch_input: want an object as each item")
+	}
+	t := q.fields.table
+	if item, unknown, err = t.decode(own); err != nil {
+		return item, nil, err
+	}
+	for _, name := range slices.Sorted(maps.Keys(item.given)) {
+		mine, all := item.value(name), q.fields.value(name)
+		if t[name].place == ofRequest && !reflect.DeepEqual(mine, all) && !(isZero(mine) && isZero(all)) {
+			return item, unknown, invalid("%s is not supported in an item: set it beside batch_input, for all items", name)
+		}
+	}
+	for name, value := range q.fields.given {
+		if t[name].place != ofItem && !item.has(name) {
+			item.given[name] = value
+		}
+	}
+	return item, unknown, nil
+}
+
+// attempts keeps a long batch from asking for each item while the custodians are away or the
+// client is over its limit. It counts by the version of the key, because the devices of one
+// version can be away while those of another answer.
+type attempts struct {
+	mu     sync.Mutex
+	failed map[string][]*refusal // since the last success
+}
+
+func (a *attempts) try(ctx context.Context, item fields, do one) outcome {
+	prefix, _, _ := strings.Cut(strings.TrimPrefix(item.text("ciphertext"), "vault:"), ":")
+	version := prefix + " " + strconv.Itoa(item.number("key_version"))
+	a.mu.Lock()
+	before := a.failed[version]
+	a.mu.Unlock()
+	if len(before) >= parallel {
+		return outcome{failed: before[0]}
+	}
+	result, err := do(ctx, item)
+	a.mu.Lock()
+	defer a.mu.Unlock()
+	if err == nil {
+		delete(a.failed, version)
+		return outcome{result: result}
+	}
+	failed := refusalOf(err)
+	if failed.general() && !failed.unapproved { // each item has its own approvals
+		if a.failed == nil {
+			a.failed = map[string][]*refusal{}
+		}
+		a.failed[version] = append(a.failed[version], failed)
+	}
+	return outcome{failed: failed}
 }

@@ -4,45 +4,20 @@ import (
 	"context"
 	"fmt"
 	"maps"
-	"strings"
 	"time"
 
 	"github.com/keycustodian/keycustodian/node/agent"
 	"github.com/keycustodian/keycustodian/node/api"
 )
 
-// labelDeletion is the label of keys that clients may delete through this API.
-const labelDeletion = "vault-deletion-allowed"
+// The labels in which a key keeps its settings: docs/format.md, "Vault's ciphertexts and signatures".
+const (
+	labelDeletion   = "vault-deletion-allowed"
+	labelDecryption = "vault-min-decryption-version"
+	labelEncryption = "vault-min-encryption-version"
+)
 
 func deletionAllowed(key api.Key) bool { return key.Labels[labelDeletion] == "true" }
-
-// oldestAvailable returns the first version that is not destroyed, 0 where none is destroyed.
-func oldestAvailable(key api.Key) uint32 {
-	for _, v := range key.Versions {
-		if !v.Gone() {
-			if v.Number == 1 {
-				return 0
-			}
-			return v.Number
-		}
-	}
-	return 0
-}
-
-// oldestUsable returns the version before which all are disabled, 1 where none is. Deleted
-// versions do not count, because they cannot be enabled again.
-func oldestUsable(key api.Key) uint32 {
-	oldest := uint32(1)
-	for _, v := range key.Versions {
-		switch v.State {
-		case api.VersionEnabled:
-			return oldest
-		case api.VersionDisabled:
-			oldest = v.Number + 1
-		}
-	}
-	return oldest
-}
 
 func (s *server) manager() (agent.Manager, error) {
 	if m, ok := s.custodian.(agent.Manager); ok {
@@ -52,114 +27,86 @@ func (s *server) manager() (agent.Manager, error) {
 }
 
 // configureKey changes only the settings that differ from the request. Without a difference
-// it needs no right.
+// it needs no right. It checks all settings before it changes one.
 func configureKey(s *server, ctx context.Context, q *request) (*answer, error) {
-	if err := q.refuseOptions(); err != nil {
-		return nil, err
-	}
-	if err := q.fields.refuse("the newest version encrypts", "min_encryption_version"); err != nil {
-		return nil, err
-	}
 	key, err := s.key(ctx, q.key)
 	if err != nil {
 		return nil, err
 	}
-	if key, err = s.allowDeletion(ctx, key, q.fields); err != nil {
+	labels, err := wantedLabels(key, q.fields)
+	if err != nil {
 		return nil, err
 	}
-	if key, err = s.allowVersions(ctx, key, q.fields); err != nil {
+	defer s.recent.forget(q.key)
+	if key, err = s.schedule(ctx, q, key); err != nil { // first: only the cluster knows the longest period
 		return nil, err
 	}
-	return &answer{data: describe(q.mount, key)}, nil
+	if q.fields.has("min_decryption_version") {
+		if key, err = s.setMinimum(ctx, q, key, uint32(max(1, q.fields.number("min_decryption_version")))); err != nil {
+			return nil, err
+		}
+	}
+	if !maps.Equal(labels, key.Labels) {
+		manager, err := s.manager()
+		if err != nil {
+			return nil, err
+		}
+		if key, err = manager.LabelKey(ctx, q.key, labels); err != nil {
+			return nil, s.explain(ctx, err, api.VerbManage, q.key)
+		}
+	}
+	return s.describe(ctx, q, key), nil
 }
 
-func (s *server) allowDeletion(ctx context.Context, key api.Key, wanted fields) (api.Key, error) {
-	allowed, err := wanted.flag("deletion_allowed")
-	if err != nil || !wanted.has("deletion_allowed") || allowed == deletionAllowed(key) {
-		return key, err
+// schedule sets auto_rotate_period if the request has another one, and returns the key after that.
+func (s *server) schedule(ctx context.Context, q *request, key api.Key) (api.Key, error) {
+	every := q.fields.duration("auto_rotate_period")
+	if !q.fields.has("auto_rotate_period") || int64(every/time.Second) == key.RotateEverySeconds {
+		return key, nil
 	}
-	manager, err := s.manager()
+	scheduler, ok := s.custodian.(agent.Scheduler)
+	if !ok {
+		return key, invalid("auto_rotate_period: keys get no schedule here: use nodectl key schedule")
+	}
+	key, err := scheduler.ScheduleRotation(ctx, q.key, every)
 	if err != nil {
-		return key, err
-	}
-	labels := maps.Clone(key.Labels)
-	if labels == nil {
-		labels = map[string]string{}
-	}
-	delete(labels, labelDeletion)
-	if allowed {
-		labels[labelDeletion] = "true"
-	}
-	changed, err := manager.LabelKey(ctx, key.Name, labels)
-	if err != nil {
-		return key, s.explain(ctx, err, api.VerbManage, key.Name)
-	}
-	return changed, nil
-}
-
-// allowVersions disables the versions before min_decryption_version. It enables the disabled
-// versions from there up to the former minimum.
-func (s *server) allowVersions(ctx context.Context, key api.Key, wanted fields) (api.Key, error) {
-	number, err := wanted.number("min_decryption_version", 0)
-	oldest, former := uint32(max(1, number)), oldestUsable(key)
-	if err != nil || !wanted.has("min_decryption_version") || oldest == former {
-		return key, err
-	}
-	if oldest > key.Newest {
-		return key, invalid("min_decryption_version: cannot set min decryption version of %d, latest key version is %d", oldest, key.Newest)
-	}
-	manager, err := s.manager()
-	if err != nil {
-		return key, err
-	}
-	for _, v := range key.Versions {
-		change := manager.DisableKey
-		switch {
-		case v.Number < oldest && v.State == api.VersionEnabled:
-		case v.Number >= oldest && v.Number < former && v.State == api.VersionDisabled:
-			change = manager.EnableKey
-		default:
-			continue
-		}
-		if key, err = change(ctx, agent.Ref(key.Name, v.Number)); err != nil {
-			return key, s.explain(ctx, err, api.VerbManage, key.Name)
-		}
+		return key, s.explain(ctx, err, api.VerbRotate, q.key)
 	}
 	return key, nil
 }
 
-// deleteKey starts the wait after which a key is destroyed, and tells the client when the
-// wait ends. For the client the key is gone at once, because it cannot be used or read any
-// more.
-func deleteKey(s *server, ctx context.Context, q *request) (*answer, error) {
-	key, err := s.key(ctx, q.key)
-	if err != nil {
-		return nil, err
-	}
-	if !deletionAllowed(key) {
-		return nil, invalid("deletion is not allowed for this key: set deletion_allowed at keys/%s/config first", strings.TrimPrefix(q.key, q.mount+"/"))
-	}
-	manager, err := s.manager()
-	if err != nil {
-		return nil, err
-	}
-	key, err = manager.DeleteKey(ctx, q.key)
-	s.recent.forget(q.key)
-	if err != nil {
-		return nil, s.explain(ctx, err, api.VerbManage, q.key)
-	}
-	return &answer{warnings: []string{fmt.Sprintf("key %s cannot be used any more, but is not destroyed before %s: "+
-		"until then nodectl key undelete %s brings it back. Its name is not used again",
-		q.key, destroyedAt(key).Format(time.RFC3339), q.key)}}, nil
-}
-
-// destroyedAt is when the last version of a deleted key is destroyed.
-func destroyedAt(key api.Key) time.Time {
-	var last time.Time
-	for _, v := range key.Versions {
-		if v.DeleteAt != nil && v.DeleteAt.After(last) {
-			last = *v.DeleteAt
+// wantedLabels returns the labels of a key with the settings of a request. A setting with its
+// default value has no label.
+func wantedLabels(key api.Key, wanted fields) (map[string]string, error) {
+	labels := map[string]string{}
+	maps.Copy(labels, key.Labels)
+	set := func(label string, value, otherwise any) {
+		if labels[label] = fmt.Sprint(value); value == otherwise {
+			delete(labels, label)
 		}
 	}
-	return last.UTC()
+	if wanted.has("deletion_allowed") {
+		set(labelDeletion, wanted.flag("deletion_allowed"), false)
+	}
+	decryption, encryption := minDecryption(key), minEncryption(key)
+	if wanted.has("min_decryption_version") {
+		decryption = uint32(max(1, wanted.number("min_decryption_version")))
+		set(labelDecryption, decryption, uint32(1))
+	}
+	if wanted.has("min_encryption_version") {
+		encryption = uint32(wanted.number("min_encryption_version"))
+		set(labelEncryption, encryption, uint32(0))
+	}
+	switch {
+	case decryption > key.Newest:
+		return nil, invalid("min_decryption_version: cannot set min decryption version of %d, latest key version is %d", decryption, key.Newest)
+	case encryption > key.Newest:
+		return nil, invalid("min_encryption_version: cannot set min encryption version of %d, latest key version is %d", encryption, key.Newest)
+	case encryption > 0 && encryption < decryption && (wanted.has("min_encryption_version") || wanted.has("min_decryption_version")):
+		return nil, invalid("min_encryption_version: want 0, or at least min_decryption_version, which is %d", decryption)
+	case decryption < min(minDecryption(key), oldestAvailable(key)) && !kept(key.Versions[0]):
+		return nil, invalid("min_decryption_version: want at least min_available_version, which is %d: "+
+			"nodectl key undelete %s@VERSION brings a version back until it is destroyed", oldestAvailable(key), key.Name)
+	}
+	return labels, nil
 }

@@ -4,53 +4,45 @@ import (
 	"context"
 	"crypto/rand"
 	"encoding/base64"
-	"net/http"
+	"errors"
 
 	"github.com/keycustodian/keycustodian/node/agent"
 	"github.com/keycustodian/keycustodian/node/api"
 )
 
-const notDerived = "the devices derive no keys and choose the nonce themselves"
-
 func encrypt(s *server, ctx context.Context, q *request) (*answer, error) {
-	return q.each(ctx, http.StatusBadRequest, func(ctx context.Context, item fields) (map[string]any, error) {
+	seal := s.encrypter(ctx, q)
+	return s.each(ctx, q, nil, func(_ context.Context, item fields) (map[string]any, error) {
 		if !item.has("plaintext") {
 			return nil, invalid("missing plaintext to encrypt")
 		}
-		plaintext, err := item.data("plaintext")
-		if err != nil {
-			return nil, err
-		}
-		return s.encrypt(ctx, q.key, plaintext, item)
+		return seal(item.data("plaintext"), item)
 	})
 }
 
-func (s *server) encrypt(ctx context.Context, key string, plaintext []byte, item fields) (map[string]any, error) {
-	if err := item.refuse(notDerived, "context", "nonce", "convergent_encryption", "derived"); err != nil {
-		return nil, err
+// encrypter returns a function that encrypts with the key of a request, as the fields of an item say.
+func (s *server) encrypter(ctx context.Context, q *request) func(plaintext []byte, item fields) (map[string]any, error) {
+	check := s.minimumOf(ctx, q)
+	return func(plaintext []byte, item fields) (map[string]any, error) {
+		ref, version := q.key, uint32(item.number("key_version"))
+		if err := check(version); err != nil {
+			return nil, err
+		}
+		if version > 0 {
+			ref = agent.Ref(q.key, version)
+		}
+		made, err := s.custodian.Encrypt(ctx, ref, plaintext, item.data("associated_data"))
+		if err != nil {
+			return nil, s.explain(ctx, err, api.VerbEncrypt, q.key)
+		}
+		return map[string]any{"ciphertext": encode(made.Version, made.Ciphertext, base64.StdEncoding), "key_version": made.Version}, nil
 	}
-	additional, err := item.data("associated_data")
-	if err != nil {
-		return nil, err
-	}
-	version, err := item.number("key_version", 0)
-	if err != nil {
-		return nil, err
-	}
-	ref := key
-	if version > 0 {
-		ref = agent.Ref(key, uint32(version))
-	}
-	made, err := s.custodian.Encrypt(ctx, ref, plaintext, additional)
-	if err != nil {
-		return nil, s.explain(ctx, err, api.VerbEncrypt, key)
-	}
-	return map[string]any{"ciphertext": encode(made.Version, made.Ciphertext, base64.StdEncoding), "key_version": made.Version}, nil
 }
 
 func decrypt(s *server, ctx context.Context, q *request) (*answer, error) {
-	return q.each(ctx, http.StatusBadRequest, func(ctx context.Context, item fields) (map[string]any, error) {
-		plaintext, err := s.decrypt(ctx, q.key, item)
+	keyFor := s.keyFor(ctx, q.key)
+	return s.each(ctx, q, map[string]any{"plaintext": ""}, func(ctx context.Context, item fields) (map[string]any, error) {
+		plaintext, err := s.decrypt(ctx, q.key, keyFor, item)
 		if err != nil {
 			return nil, err
 		}
@@ -58,26 +50,20 @@ func decrypt(s *server, ctx context.Context, q *request) (*answer, error) {
 	})
 }
 
-func (s *server) decrypt(ctx context.Context, key string, item fields) ([]byte, error) {
-	if err := item.refuse(notDerived, "context", "nonce"); err != nil {
-		return nil, err
-	}
-	sealed, err := item.text("ciphertext")
-	if err != nil {
-		return nil, err
-	}
-	if sealed == "" {
+func (s *server) decrypt(ctx context.Context, key string, keyFor func(uint32) (api.Key, error), item fields) ([]byte, error) {
+	if item.text("ciphertext") == "" {
 		return nil, invalid("missing ciphertext to decrypt")
 	}
-	version, ciphertext, err := decode("ciphertext", sealed, base64.StdEncoding)
+	version, ciphertext, err := decode("ciphertext", item.text("ciphertext"), base64.StdEncoding)
 	if err != nil {
 		return nil, err
 	}
-	additional, err := item.data("associated_data")
-	if err != nil {
-		return nil, err
+	plaintext, err := s.custodian.Decrypt(ctx, agent.Ref(key, version), ciphertext, item.data("associated_data"))
+	if errors.Is(err, &api.Error{Code: api.CodeWrongState}) {
+		if found, unseen := keyFor(version); unseen == nil {
+			return nil, tooOld(s.explain(ctx, err, api.VerbDecrypt, key), found, version)
+		}
 	}
-	plaintext, err := s.custodian.Decrypt(ctx, agent.Ref(key, version), ciphertext, additional)
 	if err != nil {
 		return nil, s.explain(ctx, err, api.VerbDecrypt, key)
 	}
@@ -88,26 +74,24 @@ func (s *server) decrypt(ctx context.Context, key string, item fields) ([]byte, 
 // The plaintext passes through the agent, and the client needs the rights to encrypt and to
 // decrypt.
 func rewrap(s *server, ctx context.Context, q *request) (*answer, error) {
-	return q.each(ctx, http.StatusOK, func(ctx context.Context, item fields) (map[string]any, error) {
-		plaintext, err := s.decrypt(ctx, q.key, item)
+	seal, keyFor := s.encrypter(ctx, q), s.keyFor(ctx, q.key)
+	return s.each(ctx, q, nil, func(ctx context.Context, item fields) (map[string]any, error) {
+		plaintext, err := s.decrypt(ctx, q.key, keyFor, item)
 		if err != nil {
 			return nil, err
 		}
-		return s.encrypt(ctx, q.key, plaintext, item)
+		return seal(plaintext, item)
 	})
 }
 
 func dataKey(s *server, ctx context.Context, q *request) (*answer, error) {
-	bits, err := q.fields.number("bits", 256)
-	if err != nil {
-		return nil, err
-	}
+	bits := q.fields.number("bits")
 	if bits != 128 && bits != 256 && bits != 512 {
-		return nil, invalid("invalid bit length: want 128, 256 or 512")
+		return nil, invalid("bits: invalid bit length: want 128, 256 or 512")
 	}
 	made := make([]byte, bits/8)
 	rand.Read(made)
-	data, err := s.encrypt(ctx, q.key, made, q.fields)
+	data, err := s.encrypter(ctx, q)(made, q.fields)
 	if err != nil {
 		return nil, err
 	}

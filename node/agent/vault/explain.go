@@ -1,6 +1,7 @@
 package vault
 
 import (
+	"cmp"
 	"context"
 	"errors"
 	"net/http"
@@ -21,10 +22,12 @@ func (s *server) explain(ctx context.Context, err error, right api.Verb, key str
 	case api.CodeNotAllowed, api.CodeForbidden, api.CodeUnauthenticated:
 		return s.denied(ctx, said, right, key)
 	case api.CodeUnapproved:
-		return refuse(http.StatusForbidden, "permission denied: %s", text(said))
+		r := refuse(http.StatusForbidden, "permission denied: %s", text(said))
+		r.unapproved = true
+		return r
 	case api.CodeNotFound:
 		r := refuse(http.StatusBadRequest, "encryption key not found: %s", text(said))
-		r.ofKey, r.missing = true, true
+		r.missing = true
 		return r
 	case api.CodeDecryption:
 		return invalid("cipher: message authentication failed: the ciphertext was changed, or belongs to another key or associated_data")
@@ -70,11 +73,14 @@ func (s *server) denied(ctx context.Context, said *api.Error, right api.Verb, na
 			return refuse(http.StatusForbidden, "permission denied: %s", text(said))
 		}
 	}
-	prefix := name[:strings.LastIndex(name, "/")+1]
-	return refuse(http.StatusForbidden, "permission denied: %s. The agent's client needs the right %q for %s. "+
-		"An operator gives rights by nodectl client remove NAME, and then nodectl client add --name NAME --public FILE.pub --prefix %s --verbs %s,... "+
-		"with all that it needs",
-		said.Message, right, name, prefix, right)
+	prefix := cmp.Or(name[:strings.LastIndex(name, "/")+1], name)
+	also := ""
+	if right == api.VerbList {
+		also = ` To create a key it needs "create" too, to sign "sign", and to change or delete a key "manage".`
+	}
+	return refuse(http.StatusForbidden, "permission denied: %s. The agent's client needs the right %q for %s.%s "+
+		"An operator gives rights by nodectl client set NAME --add-verbs %s, or --add-prefix %s if it lacks the key",
+		said.Message, right, name, also, right, prefix)
 }
 
 // keyRights are the rights to which a key can be restricted.

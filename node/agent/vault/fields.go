@@ -1,117 +1,122 @@
 package vault
 
 import (
-	"bytes"
-	"encoding/base64"
-	"encoding/json"
-	"errors"
-	"io"
-	"net/http"
-	"strconv"
+	"fmt"
+	"maps"
+	"reflect"
+	"slices"
+	"time"
 )
 
-// fields are the fields of a request's body. Unknown fields are ignored, as Vault does.
-type fields map[string]json.RawMessage
+// table has the fields of one operation, by name. An operation gets only what its table has
+// decoded. A field that the table lacks is named in a warning.
+type table map[string]field
 
-// readFields reads a body as JSON, whatever its Content-Type. An empty body has no fields.
-func readFields(w http.ResponseWriter, r *http.Request) (fields, error) {
-	content, err := io.ReadAll(http.MaxBytesReader(w, r.Body, MaxBody))
-	var long *http.MaxBytesError
-	if errors.As(err, &long) {
-		return nil, refuse(http.StatusRequestEntityTooLarge, "the request is longer than %d bytes: make a key with datakey, and encrypt with that", MaxBody)
-	}
-	if err != nil {
-		return nil, invalid("the request's body ended early")
-	}
-	var found fields // stays empty for null, which Vault's own client sends
-	if len(bytes.TrimSpace(content)) == 0 {
-		return found, nil
-	}
-	if json.Unmarshal(content, &found) != nil { // its error may quote a secret
-		return nil, invalid("error parsing JSON: the body is no JSON object")
-	}
-	return found, nil
+// field says what becomes of a field: the operation reads it, or it is accepted only with
+// values that change nothing.
+type field struct {
+	kind      kind
+	otherwise any // the value where the field is missing; nil is the zero of its kind
+	place     place
+	// If why is set, every value but zero and those in harmless is refused for that reason.
+	why      string
+	harmless []any
 }
 
-func (f fields) has(name string) bool { return len(f[name]) > 0 && string(f[name]) != "null" }
+// place says where a field may be in a request with batch_input.
+type place int
 
-// text returns a field's text. For a number it returns the digits, because some clients send
-// numbers.
-func (f fields) text(name string) (string, error) {
-	if !f.has(name) {
-		return "", nil
-	}
-	var text string
-	if json.Unmarshal(f[name], &text) == nil {
-		return text, nil
-	}
-	var number json.Number
-	if json.Unmarshal(f[name], &number) == nil {
-		return number.String(), nil
-	}
-	return "", invalid("%s: want a string", name)
+const (
+	ofRequest place = iota // beside batch_input, for all items
+	ofItem                 // in each item
+	ofEither               // in an item, or beside batch_input for the items that lack it
+)
+
+// reading is a field that the operation reads.
+func reading(k kind) field { return field{kind: k} }
+
+// refusing is a field that is refused for this reason, unless it is empty, zero or false, or has
+// one of the harmless values.
+func refusing(k kind, why string, harmless ...any) field {
+	return field{kind: k, place: ofEither, why: why, harmless: harmless}
 }
 
-// data returns the bytes that a field has in base64.
-func (f fields) data(name string) ([]byte, error) {
-	text, err := f.text(name)
-	if err != nil {
-		return nil, err
-	}
-	content, err := base64.StdEncoding.DecodeString(text)
-	if err != nil {
-		return nil, invalid("%s: want base64: %v", name, err)
-	}
-	return content, nil
+// needless is a field of which no value changes anything here. Its row says why.
+func needless(k kind) field { return field{kind: k, place: ofEither} }
+
+func (f field) or(otherwise any) field { f.otherwise = otherwise; return f }
+func (f field) in(p place) field       { f.place = p; return f }
+
+// with returns a table with the rows of both. Those of more replace those of t.
+func (t table) with(more table) table {
+	both := maps.Clone(t)
+	maps.Copy(both, more)
+	return both
 }
 
-// number returns a field's number, which must not be negative and may be given as text.
-func (f fields) number(name string, otherwise int) (int, error) {
-	text, err := f.text(name)
-	if err != nil || text == "" {
-		return otherwise, err
-	}
-	number, err := strconv.ParseUint(text, 10, 31)
-	if err != nil {
-		return 0, invalid("%s: want a whole number", name)
-	}
-	return int(number), nil
-}
-
-// flag returns a field's true or false, which may be given as text.
-func (f fields) flag(name string) (bool, error) {
-	if !f.has(name) {
-		return false, nil
-	}
-	var flag bool
-	if json.Unmarshal(f[name], &flag) == nil {
-		return flag, nil
-	}
-	text, err := f.text(name)
-	if err == nil {
-		flag, err = strconv.ParseBool(text)
-	}
-	if err != nil {
-		return false, invalid("%s: want true or false", name)
-	}
-	return flag, nil
-}
-
-// set reports whether a field has a value other than null, "", 0 or false.
-func (f fields) set(name string) bool {
-	switch string(f[name]) {
-	case "", "null", `""`, "0", "false", `"0"`, `"false"`:
-		return false
-	}
-	return true
-}
-
-// refuse returns an error that names the first of these fields that is set.
-func (f fields) refuse(why string, names ...string) error {
-	for _, name := range names {
-		if f.set(name) {
-			return invalid("%s is not supported: %s", name, why)
+// decode decodes the fields that the table has, and returns the names of the others. A field
+// with the value null is missing.
+func (t table) decode(raw map[string]any) (found fields, unknown []string, err error) {
+	found = fields{t, map[string]any{}}
+	for _, name := range slices.Sorted(maps.Keys(raw)) {
+		row, known := t[name]
+		if raw[name] == nil {
+			continue
+		}
+		if !known {
+			unknown = append(unknown, name)
+			continue
+		}
+		value, err := row.kind(raw[name])
+		if err != nil {
+			return found, nil, invalid("%s: %v", name, err)
+		}
+		if row.why != "" && !isZero(value) && !slices.ContainsFunc(row.harmless, func(h any) bool { return reflect.DeepEqual(h, value) }) {
+			return found, nil, invalid("%s is not supported: %s", name, row.why)
+		}
+		if value != nil {
+			found.given[name] = value
 		}
 	}
-	return nil
+	return found, unknown, nil
+}
+
+func isZero(value any) bool {
+	v := reflect.ValueOf(value)
+	return value == nil || v.IsZero() || (v.Kind() == reflect.Slice || v.Kind() == reflect.Map) && v.Len() == 0
+}
+
+// unrecognized is the warning about fields that are in no table, in the words that Vault's
+// clients know.
+func unrecognized(names []string) string {
+	return fmt.Sprintf("Endpoint ignored these unrecognized parameters: %.80s", names)
+}
+
+// fields are the decoded fields of a request, or of one item of a batch.
+type fields struct {
+	table table
+	given map[string]any
+}
+
+// has reports whether the client has sent a field.
+func (f fields) has(name string) bool { return f.given[name] != nil }
+
+func (f fields) value(name string) any {
+	if f.has(name) {
+		return f.given[name]
+	}
+	return f.table[name].otherwise
+}
+
+func (f fields) text(name string) string            { return valueOf[string](f, name) }
+func (f fields) data(name string) []byte            { return valueOf[[]byte](f, name) }
+func (f fields) number(name string) int             { return valueOf[int](f, name) }
+func (f fields) flag(name string) bool              { return valueOf[bool](f, name) }
+func (f fields) duration(name string) time.Duration { return valueOf[time.Duration](f, name) }
+func (f fields) list(name string) []string          { return valueOf[[]string](f, name) }
+func (f fields) object(name string) map[string]any  { return valueOf[map[string]any](f, name) }
+
+func valueOf[T any](f fields, name string) T {
+	value, _ := f.value(name).(T)
+	return value
 }

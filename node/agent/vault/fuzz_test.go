@@ -31,6 +31,8 @@ func FuzzRequest(f *testing.F) {
 			`{"allow_plaintext_backup":false,"auto_rotate_period":0,"deletion_allowed":false,"exportable":false,"min_decryption_version":1}`}, // Terraform
 		{"POST", "db/encrypt/app", `{"batch_input":[{"plaintext":"YQ==","reference":"1"},{"plaintext":"%","associated_data":"Yg=="}]}`}, // hvac
 		{"LIST", "db/keys", ""}, // hvac
+		{"GET", "db/keys?list=1&after=a&limit=0x2", ""}, {"POST", "db/hash/sha3-256", "input=YQ%3D%3D&format=base64"},
+		{"GET", "db/export/public-key/release/v1?format=der", ""}, {"POST", "db/keys/app/config", `{"auto_rotate_period":"0d"}`},
 		{"POST", "db/datakey/plaintext/app", `{"bits":"256"}`}, {"POST", "db/rewrap/app", `{"ciphertext":"vault:v1:"}`},
 		{"POST", "db/random/platform/32", `{"format":"hex"}`}, {"DELETE", "db/keys/app", `{"batch_input":null}`},
 	} {
@@ -40,10 +42,13 @@ func FuzzRequest(f *testing.F) {
 }
 
 func (s *served) survives(t interface{ Errorf(string, ...any) }, method, path, body string) {
-	r := &http.Request{Method: method, URL: &url.URL{Path: "/v1/" + path}, Header: http.Header{}, Body: io.NopCloser(strings.NewReader(body))}
+	path, query, _ := strings.Cut(path, "?")
+	r := &http.Request{Method: method, URL: &url.URL{Path: "/v1/" + path, RawQuery: query}, Header: http.Header{}, Body: io.NopCloser(strings.NewReader(body))}
+	r.Header.Set("Content-Type", "application/x-www-form-urlencoded") // as curl sends it, also with JSON
 	w := httptest.NewRecorder()
 	s.ServeHTTP(w, r)
-	if w.Code >= 500 || w.Code != http.StatusNoContent && !json.Valid(w.Body.Bytes()) {
+	chosen := strings.Contains(w.Body.String(), "batch_results") // by partial_failure_response_code
+	if w.Code >= 500 && !chosen || w.Code != http.StatusNoContent && !json.Valid(w.Body.Bytes()) {
 		t.Errorf("%s %q %q: %d %s", method, path, body, w.Code, w.Body)
 	}
 }
@@ -56,12 +61,13 @@ func TestAnyWords(t *testing.T) {
 	s.must("PUT db/keys/release", object("type", "ecdsa-p256"))
 	s.must("PUT db/keys/rsa", object("type", "rsa-2048"))
 	words := rapid.SampledFrom(strings.Fields(`encrypt decrypt rewrap datakey plaintext wrapped sign verify keys random rotate config sha2-256 none
-		32 platform hmac
+		32 platform hmac hash export public-key latest trim cache-config
 		app app app release release rsa rsa db sys auth token login health`))
 	names := rapid.SampledFrom(strings.Fields(`plaintext ciphertext associated_data context nonce key_version bits input prehashed
 		hash_algorithm signature_algorithm
 		marshaling_algorithm salt_length signature batch_input reference partial_failure_response_code
-		type deletion_allowed min_decryption_version bytes format`))
+		type deletion_allowed min_decryption_version bytes format
+		min_encryption_version min_available_version auto_rotate_period padding_scheme algorithm size`))
 	values := rapid.SampledFrom([]any{nil, true, "true", 0, 1, "1", 2, -1, 1.5, 400, "", "YQ==", "%", "vault:v1:YQ==",
 		"vault:v1:" + b64(strings.Repeat("x", 256)), "vault:v4294967296:", "sha2-512", "pss", "pkcs1v15",
 		"jws", "hash", "hex", "ed25519", []any{}, []any{nil}, []any{

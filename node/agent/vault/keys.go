@@ -1,11 +1,8 @@
 package vault
 
 import (
+	"cmp"
 	"context"
-	"crypto/ed25519"
-	"crypto/x509"
-	"encoding/base64"
-	"encoding/pem"
 	"errors"
 	"maps"
 	"slices"
@@ -14,6 +11,7 @@ import (
 	"time"
 
 	"github.com/keycustodian/keycustodian/internal/keytype"
+	"github.com/keycustodian/keycustodian/node/agent"
 	"github.com/keycustodian/keycustodian/node/agent/internal/unusable"
 	"github.com/keycustodian/keycustodian/node/api"
 )
@@ -22,10 +20,13 @@ import (
 var keyTypes = map[string]string{"aes256-gcm96": "aes-256", "aes128-gcm96": "aes-128"}
 
 // sameTypes have the same name in both.
-var sameTypes = []string{"ecdsa-p256", "ecdsa-p384", "ecdsa-p521", "ed25519", "rsa-2048", "rsa-3072", "rsa-4096"}
+var sameTypes = []string{"ecdsa-p256", "ecdsa-p384", "ecdsa-p521", "ed25519", "mldsa-44", "mldsa-65", "mldsa-87", "rsa-2048", "rsa-3072", "rsa-4096"}
 
 // typeOf returns Vault's name of a key's type.
 func typeOf(key api.Key) string {
+	if isHMAC(key) {
+		return keytype.HMAC
+	}
 	for vaults, ours := range keyTypes {
 		if ours == key.Type {
 			return vaults
@@ -52,9 +53,12 @@ func (s *server) key(ctx context.Context, name string) (api.Key, error) {
 }
 
 func deleted(key api.Key) bool {
-	return !slices.ContainsFunc(key.Versions, func(v api.KeyVersion) bool {
-		return v.State == api.VersionEnabled || v.State == api.VersionDisabled
-	})
+	return !slices.ContainsFunc(key.Versions, kept)
+}
+
+// kept reports whether a version is not deleted.
+func kept(v api.KeyVersion) bool {
+	return v.State == api.VersionEnabled || v.State == api.VersionDisabled
 }
 
 func isMissing(err error) bool {
@@ -70,7 +74,7 @@ func readKey(s *server, ctx context.Context, q *request) (*answer, error) {
 	if err != nil {
 		return nil, err
 	}
-	return &answer{data: describe(q.mount, key)}, nil
+	return s.describe(ctx, q, key), nil
 }
 
 func listKeys(s *server, ctx context.Context, q *request) (*answer, error) {
@@ -79,8 +83,10 @@ func listKeys(s *server, ctx context.Context, q *request) (*answer, error) {
 		if err != nil {
 			return nil, s.explain(ctx, err, api.VerbList, q.mount+"/")
 		}
-		if name := strings.TrimPrefix(key.Name, q.mount+"/"); !strings.Contains(name, "/") && !deleted(key) {
-			names = append(names, name)
+		if name := strings.TrimPrefix(key.Name, q.mount+"/"); name > q.fields.text("after") && !strings.Contains(name, "/") && !deleted(key) {
+			if names = append(names, name); len(names) == q.fields.number("limit") {
+				break
+			}
 		}
 	}
 	if len(names) == 0 {
@@ -89,104 +95,121 @@ func listKeys(s *server, ctx context.Context, q *request) (*answer, error) {
 	return &answer{data: map[string]any{"keys": names}}, nil
 }
 
-func describe(mount string, key api.Key) map[string]any {
+// describe answers with a key. It may follow a change, so a chain that cannot be fetched is only a warning.
+func (s *server) describe(ctx context.Context, q *request, key api.Key) *answer {
 	versions := map[string]any{}
 	for _, v := range key.Versions {
-		if v.State == api.VersionEnabled {
-			versions[strconv.FormatUint(uint64(v.Number), 10)] = describeVersion(key, v)
+		if v.State != api.VersionEnabled {
+			continue
 		}
+		chain, err := s.chainText(ctx, key.Name, v)
+		if err != nil {
+			q.warn("certificate_chain of version %d is left out: %v", v.Number, err)
+		}
+		versions[strconv.FormatUint(uint64(v.Number), 10)] = describeVersion(key, v, chain)
 	}
 	can := func(right api.Verb) bool { return slices.Contains(key.Usage, right) }
 	imported := slices.ContainsFunc(key.Versions, func(v api.KeyVersion) bool { return v.Imported != "" })
-	return map[string]any{
-		"name": strings.TrimPrefix(key.Name, mount+"/"), "type": typeOf(key), "keys": versions,
-		"latest_version": key.Newest, "min_available_version": oldestAvailable(key), "min_decryption_version": oldestUsable(key), "min_encryption_version": 0,
+	data := map[string]any{
+		"name": strings.TrimPrefix(key.Name, q.mount+"/"), "type": typeOf(key), "keys": versions,
+		"latest_version": key.Newest, "min_available_version": oldestAvailable(key),
+		"min_decryption_version": minDecryption(key), "min_encryption_version": minEncryption(key), "soft_deleted": false,
 		"deletion_allowed": deletionAllowed(key), "derived": false, "exportable": false,
-		"allow_plaintext_backup": false, "auto_rotate_period": 0, "imported_key": imported,
+		"allow_plaintext_backup": false, "auto_rotate_period": key.RotateEverySeconds, "imported_key": imported,
 		"supports_encryption": can(api.VerbEncrypt), "supports_decryption": can(api.VerbDecrypt),
 		"supports_signing": can(api.VerbSign), "supports_derivation": false,
 	}
+	if isHMAC(key) {
+		data["key_size"] = keytype.Named(key.Type).Bits / 8
+		delete(data, "keys") // as in Vault
+	}
+	return &answer{data: data}
 }
 
 // describeVersion returns a version's time of creation, and its public key if it has one.
-func describeVersion(key api.Key, v api.KeyVersion) any {
+func describeVersion(key api.Key, v api.KeyVersion, chain string) any {
 	if len(v.Public) == 0 {
 		return v.CreatedAt.Unix()
 	}
-	name, public := key.Type, string(pem.EncodeToMemory(&pem.Block{Type: "PUBLIC KEY", Bytes: v.Public}))
+	name := key.Type
 	if curve := keytype.Named(key.Type).Curve; curve != nil {
 		name = curve.Params().Name
 	}
-	if found, err := x509.ParsePKIXPublicKey(v.Public); err == nil {
-		if raw, ok := found.(ed25519.PublicKey); ok {
-			public = base64.StdEncoding.EncodeToString(raw)
-		}
-	}
-	return map[string]any{"name": name, "public_key": public, "creation_time": v.CreatedAt.UTC().Format(time.RFC3339Nano), "certificate_chain": ""}
+	public, _ := publicText(v, "")
+	return map[string]any{"name": name, "public_key": public, "creation_time": v.CreatedAt.UTC().Format(time.RFC3339Nano), "certificate_chain": chain}
 }
 
-const stays = "no key leaves the custodians in the clear"
-
-func createKey(s *server, ctx context.Context, q *request) (*answer, error) {
-	if err := q.refuseOptions(); err != nil {
-		return nil, err
-	}
-	wanted, err := q.fields.text("type")
-	if err != nil {
-		return nil, err
-	}
-	ours, known := keyTypes[wanted]
+// typeToCreate returns the cluster's name of the type in a request.
+func typeToCreate(wanted string, size int) (string, error) {
+	ours, known := keyTypes[cmp.Or(wanted, "aes256-gcm96")]
 	switch {
-	case wanted == "":
-		ours = keyTypes["aes256-gcm96"]
+	case wanted == keytype.HMAC:
+		if ours = keytype.OfSize(keytype.HMAC, 8*min(max(size, 0), 1<<10)).Name; ours == "" {
+			return "", invalid("key_size: an HMAC key has 32, 48 or 64 bytes here, not %d", size)
+		}
+	case size != 0:
+		return "", invalid("key_size: only HMAC keys have one, and the type of any other key gives its size")
 	case slices.Contains(sameTypes, wanted):
 		ours = wanted
 	case !known:
-		return nil, invalid("unknown key type %.40q: one of %s, %s",
+		return "", invalid("unknown key type %.40q: one of %s, %s, hmac",
 			wanted, strings.Join(slices.Sorted(maps.Keys(keyTypes)), ", "), strings.Join(sameTypes, ", "))
 	}
-	key, err := s.key(ctx, q.key)
-	if err == nil {
-		if wanted != "" && key.Type != ours {
-			return nil, invalid("key %s exists already, and is of type %s", q.key, typeOf(key))
-		}
-		return &answer{data: describe(q.mount, key), warnings: []string{"key " + q.key + " already existed"}}, nil
-	}
-	if !isMissing(err) {
+	return ours, nil
+}
+
+func createKey(s *server, ctx context.Context, q *request) (*answer, error) {
+	wanted := q.fields.text("type")
+	ours, err := typeToCreate(wanted, q.fields.number("key_size"))
+	if err != nil {
 		return nil, err
 	}
-	key, err = s.custodian.CreateKey(ctx, api.KeyCreateRequest{Name: q.key, Type: ours})
-	if errors.Is(err, &api.Error{Code: api.CodeExists}) {
-		return nil, invalid("there was a key %s, which is deleted: names are not used again; choose another", q.key)
+	key, err := s.key(ctx, q.key)
+	if isMissing(err) {
+		spec := api.KeyCreateRequest{Name: q.key, Type: ours, RotateEverySeconds: int64(q.fields.duration("auto_rotate_period") / time.Second)}
+		if key, err = s.custodian.CreateKey(ctx, spec); err == nil {
+			return s.describe(ctx, q, key), nil
+		}
+		if !errors.Is(err, &api.Error{Code: api.CodeExists}) {
+			return nil, s.explain(ctx, err, api.VerbCreate, q.key)
+		}
+		if key, err = s.key(ctx, q.key); isMissing(err) { // otherwise another request was faster
+			return nil, invalid("there was a key %s, which is deleted: names are not used again; choose another", q.key)
+		}
 	}
 	if err != nil {
-		return nil, s.explain(ctx, err, api.VerbCreate, q.key)
-	}
-	return &answer{data: describe(q.mount, key)}, nil
-}
-
-// refuseOptions refuses options of a key that no device supports.
-func (q *request) refuseOptions() error {
-	if err := q.fields.refuse(notDerived, "derived", "convergent_encryption", "context"); err != nil {
-		return err
-	}
-	if err := q.fields.refuse(stays, "exportable", "allow_plaintext_backup"); err != nil {
-		return err
-	}
-	if err := q.fields.refuse("run nodectl key rotate from a timer", "auto_rotate_period"); err != nil {
-		return err
-	}
-	return q.fields.refuse("", "key_size", "parameter_set", "managed_key_name", "managed_key_id", "hybrid_key_type_ec", "hybrid_key_type_pqc")
-}
-
-func rotateKey(s *server, ctx context.Context, q *request) (*answer, error) {
-	if err := q.fields.refuse("", "managed_key_name", "managed_key_id"); err != nil {
 		return nil, err
 	}
-	key, err := s.custodian.RotateKey(ctx, q.key)
+	if wanted != "" && key.Type != ours {
+		return nil, invalid("key %s exists already, and is of type %s", q.key, typeOf(key))
+	}
+	q.warn("key %s already existed", q.key)
+	return s.describe(ctx, q, key), nil
+}
+
+// allDisabled reports whether some of the versions are disabled, and none is enabled.
+func allDisabled(versions []api.KeyVersion) bool {
+	return slices.ContainsFunc(versions, kept) && !slices.ContainsFunc(versions, func(v api.KeyVersion) bool { return v.State == api.VersionEnabled })
+}
+
+// rotateKey refuses a disabled key, which a new version would make usable. A client that may rotate need not
+// have the right to look, and an operator may disable the key after the look: then there is only a warning.
+func rotateKey(s *server, ctx context.Context, q *request) (*answer, error) {
+	key, err := s.key(ctx, q.key)
+	switch {
+	case err != nil && !isDenied(err):
+		return nil, err
+	case err == nil && allDisabled(key.Versions):
+		return nil, invalid("key %s is disabled, and a new version would make it usable again: an operator enables it with nodectl key enable %s, "+
+			"or rotates it with nodectl key rotate %[1]s", q.key, agent.Ref(q.key, key.Newest))
+	}
+	key, err = s.custodian.RotateKey(ctx, q.key)
 	s.recent.forget(q.key)
 	if err != nil {
 		return nil, s.explain(ctx, err, api.VerbRotate, q.key)
 	}
-	return &answer{data: describe(q.mount, key)}, nil
+	if allDisabled(slices.DeleteFunc(slices.Clone(key.Versions), func(v api.KeyVersion) bool { return v.Number == key.Newest })) {
+		q.warn("key %s was disabled, and its new version can be used: nodectl key disable %[1]s stops that", q.key)
+	}
+	return s.describe(ctx, q, key), nil
 }

@@ -35,17 +35,25 @@ func (r *recent) forget(name string) {
 	delete(r.keys, name)
 }
 
-// signingKey returns a key. It looks the key up unless it remembers one that has the
-// requested version.
-func (s *server) signingKey(ctx context.Context, name string, version uint32) (api.Key, error) {
+// keyFor returns a function that gives the key of a request, for the use of a version. It looks
+// the key up at most once, and not at all for the newest version of a key that it remembers. So
+// min_encryption_version holds at once for all older ones.
+func (s *server) keyFor(ctx context.Context, name string) func(version uint32) (api.Key, error) {
 	s.recent.mu.Lock()
 	known, ok := s.recent.keys[name]
 	s.recent.mu.Unlock()
-	if ok && time.Since(known.at) < recentTime {
-		if _, usable := agent.Version(known.key, version); usable {
+	ok = ok && time.Since(known.at) < recentTime
+	look := sync.OnceValues(func() (api.Key, error) { return s.remember(ctx, name) })
+	return func(version uint32) (api.Key, error) {
+		if v, usable := agent.Version(known.key, version); ok && usable && v.Number == known.key.Newest {
 			return known.key, nil
 		}
+		return look()
 	}
+}
+
+// remember looks a key up, and remembers it.
+func (s *server) remember(ctx context.Context, name string) (api.Key, error) {
 	now := time.Now()
 	key, err := s.key(ctx, name)
 	if err != nil {

@@ -1,105 +1,120 @@
 package vault
 
 import (
+	"cmp"
 	"crypto"
+	"crypto/ecdsa"
 	"crypto/rsa"
+	_ "crypto/sha3" // for crypto.Hash.New
 	"encoding/base64"
+	"errors"
+	"slices"
 	"strconv"
 	"strings"
+
+	"filippo.io/mldsa"
+
+	"github.com/keycustodian/keycustodian/internal/keytype"
 )
 
 // scheme says how inputs are signed or verified.
 type scheme struct {
-	hash      crypto.Hash
+	hashName  string
+	hash      crypto.Hash // 0 for sha1 and none
 	prehashed bool
 	padding   string // of RSA: pss, pkcs1v15, or empty where the client names none
 	salt      int    // of PSS: a length, or a constant of crypto/rsa
 	jws       bool   // ECDSA's r and s one after the other, in the base64 of URLs
 }
 
-var hashes = map[string]crypto.Hash{"sha2-256": crypto.SHA256, "sha2-384": crypto.SHA384, "sha2-512": crypto.SHA512}
+const defaultHash = "sha2-256"
 
-func (q *request) scheme() (scheme, error) {
-	s := scheme{padding: "", salt: rsa.PSSSaltLengthAuto}
-	if err := q.fields.refuse(notDerived, "context"); err != nil {
-		return s, err
-	}
-	if err := q.readHash(&s); err != nil {
-		return s, err
-	}
-	marshaling, err := q.fields.text("marshaling_algorithm")
-	if err != nil || marshaling != "" && marshaling != "asn1" && marshaling != "jws" {
-		return s, invalid("marshaling_algorithm: want asn1 or jws")
-	}
-	s.jws = marshaling == "jws"
-	s.padding, err = q.fields.text("signature_algorithm")
-	if err != nil || s.padding != "" && s.padding != "pss" && s.padding != "pkcs1v15" {
-		return s, invalid("signature_algorithm: want pss or pkcs1v15")
-	}
-	return s, q.readSalt(&s)
+var hashes = map[string]crypto.Hash{
+	"sha2-224": crypto.SHA224, "sha2-256": crypto.SHA256, "sha2-384": crypto.SHA384, "sha2-512": crypto.SHA512,
+	"sha3-224": crypto.SHA3_224, "sha3-256": crypto.SHA3_256, "sha3-384": crypto.SHA3_384, "sha3-512": crypto.SHA3_512,
 }
 
-func (q *request) readHash(s *scheme) (err error) {
-	if s.prehashed, err = q.fields.flag("prehashed"); err != nil {
-		return err
+// signedHashes are those whose digests RSA and ECDSA keys sign.
+var signedHashes = []crypto.Hash{crypto.SHA256, crypto.SHA384, crypto.SHA512}
+
+func (q *request) scheme() (scheme, error) {
+	s := scheme{
+		hashName: q.hashName("hash_algorithm", "algorithm"), prehashed: q.fields.flag("prehashed"),
+		salt: q.fields.number("salt_length"), jws: q.fields.text("marshaling_algorithm") == "jws",
 	}
-	name := q.part["{hash}"]
-	for _, field := range []string{"hash_algorithm", "algorithm"} {
-		if name == "" {
-			if name, err = q.fields.text(field); err != nil {
-				return err
+	if q.fields.has("signature_algorithm") {
+		s.padding = q.fields.text("signature_algorithm")
+	}
+	if s.hash = hashes[s.hashName]; s.hash == 0 && s.hashName != "sha1" {
+		return s, s.unknownHash()
+	}
+	return s, nil
+}
+
+func (s *scheme) unknownHash() error {
+	return ofKey("hash_algorithm: invalid hash algorithm %.40q: RSA and ECDSA keys sign with sha2-256, sha2-384 or sha2-512 here", s.hashName)
+}
+
+// hashName returns the hash that the path names, or else the first of these fields that names one.
+func (q *request) hashName(names ...string) string {
+	chosen := q.part["{hash}"]
+	for _, name := range names {
+		if text := q.fields.text(name); q.fields.has(name) && text != "" {
+			if chosen = cmp.Or(chosen, text); chosen != text {
+				q.warn("Endpoint ignored %s, because the request also names %.40s", name, chosen)
 			}
 		}
 	}
-	if name == "" {
-		name = "sha2-256"
-	}
-	known := false
-	if s.hash, known = hashes[name]; !known {
-		return invalid("invalid hash algorithm %.40q: the devices know sha2-256, sha2-384 and sha2-512", name)
-	}
-	return nil
+	return cmp.Or(chosen, defaultHash)
 }
 
-func (q *request) readSalt(s *scheme) error {
-	text, err := q.fields.text("salt_length")
+// asSalt is the length of a salt, or a constant of crypto/rsa. Vault takes those as numbers too.
+func asSalt(raw any) (any, error) {
+	text, ok := scalar(raw)
 	switch text = strings.ToLower(text); {
-	case err != nil:
-		return err
-	case text == "", text == "auto":
-		return nil
+	case ok && text == "", text == "auto":
+		return rsa.PSSSaltLengthAuto, nil
 	case text == "hash":
-		s.salt = rsa.PSSSaltLengthEqualsHash
-		return nil
+		return rsa.PSSSaltLengthEqualsHash, nil
 	}
-	if s.salt, err = strconv.Atoi(text); err != nil || s.salt < 0 {
-		return invalid("salt_length: want auto, hash or a number of bytes")
+	length, err := strconv.Atoi(text)
+	if err != nil || length < rsa.PSSSaltLengthEqualsHash {
+		return nil, errors.New("want auto, hash or a number of bytes")
 	}
-	if s.salt == s.hash.Size() {
-		s.salt = rsa.PSSSaltLengthEqualsHash
-	}
-	return nil
+	return length, nil
 }
 
-// digest returns the digest of an item's input, or the input itself where whole is set, as
-// for Ed25519.
-func (s *scheme) digest(item fields, whole bool) ([]byte, error) {
-	if err := item.refuse(notDerived, "context"); err != nil {
-		return nil, err
+// digest returns what the key signs of an item's input, and the hash that made it. For Ed25519
+// and ML-DSA that is the input itself, and no hash.
+func (s *scheme) digest(q *request, item fields, public crypto.PublicKey) ([]byte, crypto.Hash, error) {
+	if !item.has("input") {
+		return nil, 0, invalid("missing input")
 	}
-	input, err := item.data("input")
-	if err != nil || whole {
-		return input, err
+	input := item.data("input")
+	if _, ok := public.(*mldsa.PublicKey); ok && s.prehashed {
+		return nil, 0, ofKey("prehashed: an ML-DSA key signs the message itself here")
+	}
+	if keytype.OfPublic(public).SignsMessages() {
+		if s.prehashed {
+			q.warn("prehashed has no effect on an Ed25519 key: the input is the message of pure Ed25519, not the digest of Ed25519ph")
+		}
+		return input, 0, nil
+	}
+	if !slices.Contains(signedHashes, s.hash) {
+		return nil, 0, s.unknownHash()
 	}
 	if !s.prehashed {
 		h := s.hash.New()
 		h.Write(input)
-		return h.Sum(nil), nil
+		return h.Sum(nil), s.hash, nil
 	}
-	if len(input) != s.hash.Size() {
-		return nil, invalid("input: prehashed is set, and a digest of %v has %d bytes, not %d", s.hash, s.hash.Size(), len(input))
+	_, anyHash := public.(*ecdsa.PublicKey) // its signature does not depend on the name of the hash
+	for _, h := range signedHashes {
+		if len(input) == h.Size() && (anyHash || h == s.hash) {
+			return input, h, nil
+		}
 	}
-	return input, nil
+	return nil, 0, invalid("input: prehashed is set, and a digest of %v has %d bytes, not %d", s.hash, s.hash.Size(), len(input))
 }
 
 func (s *scheme) encoding() *base64.Encoding {

@@ -6,30 +6,39 @@ import (
 	"crypto/ecdsa"
 	"crypto/ed25519"
 	"crypto/rsa"
-	"crypto/x509"
 	"encoding/asn1"
 	"math/big"
-	"net/http"
 
+	"github.com/keycustodian/keycustodian/internal/keytype"
+	"github.com/keycustodian/keycustodian/internal/tobesigned"
 	"github.com/keycustodian/keycustodian/node/agent"
 	"github.com/keycustodian/keycustodian/node/agent/internal/unusable"
 	"github.com/keycustodian/keycustodian/node/api"
 )
 
+// enabledVersion returns a version of a key if it can be used. 0 is the newest.
+func (s *server) enabledVersion(ctx context.Context, key api.Key, number uint32) (api.KeyVersion, error) {
+	version, usable := agent.Version(key, number)
+	if usable {
+		return version, nil
+	}
+	if err := unusable.Confirm(ctx, s.custodian.Key, agent.Ref(key.Name, max(number, version.Number))); err != nil {
+		return version, tooOld(s.explain(ctx, err, api.VerbList, key.Name), key, number)
+	}
+	return version, tooOld(invalid("key %s: version %d does not exist or is not enabled", key.Name, max(number, version.Number)), key, number)
+}
+
 // versionOf returns the version of a key that made a signature, or is to make one. 0 is the
 // newest.
 func (s *server) versionOf(ctx context.Context, key api.Key, number uint32) (api.KeyVersion, crypto.PublicKey, error) {
-	version, usable := agent.Version(key, number)
-	if !usable {
-		if err := unusable.Confirm(ctx, s.custodian.Key, agent.Ref(key.Name, max(number, version.Number))); err != nil {
-			return version, nil, s.explain(ctx, err, api.VerbList, key.Name)
-		}
-		return version, nil, invalid("key %s: version %d does not exist or is not enabled", key.Name, max(number, version.Number))
+	version, err := s.enabledVersion(ctx, key, number)
+	if err != nil {
+		return version, nil, err
 	}
 	if len(version.Public) == 0 {
 		return version, nil, ofKey("key type %s does not support signing", typeOf(key))
 	}
-	public, err := x509.ParsePKIXPublicKey(version.Public)
+	public, err := keytype.ParsePublic(version.Public)
 	return version, public, err
 }
 
@@ -38,30 +47,35 @@ func sign(s *server, ctx context.Context, q *request) (*answer, error) {
 	if err != nil {
 		return nil, err
 	}
-	number, err := q.fields.number("key_version", 0)
-	if err != nil {
+	keyFor := s.keyFor(ctx, q.key)
+	if _, err := keyFor(uint32(q.fields.number("key_version"))); err != nil {
 		return nil, err
 	}
-	key, err := s.signingKey(ctx, q.key, uint32(number))
-	if err != nil {
-		return nil, err
-	}
-	version, public, err := s.versionOf(ctx, key, uint32(number))
-	if err != nil {
-		return nil, err
-	}
-	options, err := how.options(public)
-	if err != nil {
-		return nil, err
-	}
-	ref := agent.Ref(q.key, version.Number)
-	return q.each(ctx, http.StatusOK, func(ctx context.Context, item fields) (map[string]any, error) {
-		raw, whole := public.(ed25519.PublicKey)
-		digest, err := how.digest(item, whole)
+	return s.each(ctx, q, map[string]any{"key_version": 0}, func(ctx context.Context, item fields) (map[string]any, error) {
+		number := uint32(item.number("key_version"))
+		key, err := keyFor(number)
 		if err != nil {
 			return nil, err
 		}
-		signature, err := s.custodian.Sign(ctx, ref, digest, options)
+		if err := checkMinimum(key, number); err != nil {
+			return nil, err
+		}
+		version, public, err := s.versionOf(ctx, key, number)
+		if err != nil {
+			return nil, err
+		}
+		digest, used, err := how.digest(q, item, public)
+		if err != nil {
+			return nil, err
+		}
+		options, err := how.options(public, used)
+		if err != nil {
+			return nil, err
+		}
+		if !how.prehashed {
+			ctx = tobesigned.WithSource(ctx, func() []byte { return item.data("input") })
+		}
+		signature, err := s.custodian.Sign(ctx, agent.Ref(q.key, version.Number), digest, options)
 		if err != nil {
 			return nil, s.explain(ctx, err, api.VerbSign, q.key)
 		}
@@ -69,7 +83,7 @@ func sign(s *server, ctx context.Context, q *request) (*answer, error) {
 			return nil, err
 		}
 		data := map[string]any{"signature": encode(version.Number, signature, how.encoding()), "key_version": version.Number}
-		if whole {
+		if raw, ok := public.(ed25519.PublicKey); ok {
 			data["public_key"] = []byte(raw)
 		}
 		return data, nil
@@ -77,20 +91,14 @@ func sign(s *server, ctx context.Context, q *request) (*answer, error) {
 }
 
 // options returns the scheme as options for a crypto.Signer.
-func (s *scheme) options(public crypto.PublicKey) (crypto.SignerOpts, error) {
-	switch public.(type) {
-	case ed25519.PublicKey:
-		return crypto.Hash(0), nil
-	case *rsa.PublicKey:
-		if s.padding == "pkcs1v15" {
-			return s.hash, nil
-		}
-		if s.salt != rsa.PSSSaltLengthAuto && s.salt != rsa.PSSSaltLengthEqualsHash {
-			return nil, invalid("salt_length: the devices take a salt that is as long as the hash")
-		}
-		return &rsa.PSSOptions{SaltLength: rsa.PSSSaltLengthEqualsHash, Hash: s.hash}, nil
+func (s *scheme) options(public crypto.PublicKey, used crypto.Hash) (crypto.SignerOpts, error) {
+	if _, ok := public.(*rsa.PublicKey); !ok || s.padding == "pkcs1v15" {
+		return used, nil
 	}
-	return s.hash, nil
+	if s.salt != rsa.PSSSaltLengthAuto && s.salt != rsa.PSSSaltLengthEqualsHash && s.salt != used.Size() {
+		return nil, ofKey("salt_length: the devices take a salt that is as long as the hash")
+	}
+	return &rsa.PSSOptions{SaltLength: rsa.PSSSaltLengthEqualsHash, Hash: used}, nil
 }
 
 // marshal converts an ECDSA signature to the form of JSON Web Signatures if the client asked

@@ -2,11 +2,10 @@ package vault
 
 import (
 	"context"
-	"encoding/base64"
-	"encoding/hex"
 	"errors"
 	"net/http"
-	"strconv"
+	"slices"
+	"strings"
 	"time"
 
 	"github.com/keycustodian/keycustodian/node/api"
@@ -16,37 +15,95 @@ import (
 // what the server supports.
 const version = "1.15.0+keycustodian"
 
+// Why an operation or a field of Vault's is refused.
+const (
+	noRoles    = "the agent has no token roles; give the limits to auth/token/create"
+	noPolicies = "the agent has no policies but root and default; for fewer rights, run another agent whose client has only those"
+	noWrapping = "the agent has no response wrapping"
+	onlyLocal  = "every request comes from this machine"
+)
+
+var (
+	tokenField     = table{"token": reading(asText)}
+	accessorField  = table{"accessor": reading(asText)}
+	incrementField = table{"increment": reading(asLifetime)}
+	// ownTokenField is for paths about the caller's token. Vault documents the field as unused there.
+	ownTokenField = table{"token": needless(asText)}
+)
+
+// ofAgent has the paths below /v1/ that belong to no mount.
+var ofAgent = []endpoint{
+	{reads, "sys/health", health, healthFields},
+	{reads, "sys/seal-status", sealStatus, nil},
+	{reads, "sys/init", always(map[string]any{"initialized": true}), nil},
+	{reads, "sys/leader", always(map[string]any{"ha_enabled": false}), nil},
+	{writes, "sys/tools/random", randomBytes, randomFields},
+	{writes, "sys/tools/random/{bytes}", randomBytes, randomFields},
+	{writes, "sys/tools/random/{source}", randomBytes, randomFields},
+	{writes, "sys/tools/random/{source}/{bytes}", randomBytes, randomFields},
+	{writes, "sys/tools/hash", hash, hashFields},
+	{writes, "sys/tools/hash/{hash}", hash, hashFields},
+
+	{reads, "sys/mounts", listMounts, nil},
+	{reads, "sys/mounts/{any}", readMount, nil},
+	{writes, "sys/mounts/{any}", enableMount, mountFields},
+	{deletes, "sys/mounts/{any}", disableMount, nil},
+	{reads, "sys/mounts/{any}/tune", readTuning, nil},
+	{writes, "sys/mounts/{any}/tune", tuneMount, tuneFields},
+	{reads, "sys/internal/ui/mounts", listMountsForUI, nil},
+	{reads, "sys/internal/ui/mounts/{any}", mountOfPath, nil},
+
+	{writes, "auth/token/create", createToken, tokenFields},
+	{writes, "auth/token/create-orphan", createToken, tokenFields},
+	{writes, "auth/{any}/login", login, nil},
+	{writes, "auth/{any}/login/{any}", login, nil},
+	{reads, "auth/token/lookup-self", lookup(self), ownTokenField},
+	{writes, "auth/token/lookup-self", lookup(self), ownTokenField},
+	{reads, "auth/token/lookup", lookup(byTokenOrSelf), tokenField},
+	{writes, "auth/token/lookup", lookup(byTokenOrSelf), tokenField},
+	{writes, "auth/token/lookup-accessor", lookup(byAccessor), accessorField},
+	{writes, "auth/token/renew-self", renew(self), ownTokenField.with(incrementField)},
+	{writes, "auth/token/renew", renew(byToken), tokenField.with(incrementField)},
+	{writes, "auth/token/renew-accessor", renew(byAccessor), accessorField.with(incrementField)},
+	{writes, "auth/token/revoke-self", revoke(self), nil},
+	{writes, "auth/token/revoke", revoke(byToken), tokenField},
+	{writes, "auth/token/revoke-accessor", revoke(byAccessor), accessorField},
+	{writes, "auth/token/revoke-orphan", revokeOrphan, tokenField},
+	{lists, "auth/token/accessors", listAccessors, nil},
+	{writes, "auth/token/tidy", tidy, nil},
+	{lists, "auth/token/roles", none, nil},
+	{reads, "auth/token/roles/{any}", none, nil},
+
+	{writes, "auth/token/create/{any}", never("roles: " + noRoles), nil},
+	{writes, "auth/token/roles/{any}", never("roles: " + noRoles), nil},
+	{writes, "sys/policy/{any}", never("policies: " + noPolicies), nil},
+	{writes, "sys/policies/acl/{any}", never("policies: " + noPolicies), nil},
+	{writes, "sys/auth/{any}", never("auth methods: the agent admits by its socket and by its tokens"), nil},
+	{writes, "sys/wrapping/{any}", never("wrapping: " + noWrapping), nil},
+	{writes, "sys/remount", never("remount: the path is the beginning of the names of its keys, and a key's name never changes"), nil},
+	{writes, "sys/seal", never("seal: stop the agent, or use nodectl key disable"), nil},
+}
+
+// joinRest makes one segment of the path of a mount, which may have slashes.
+func joinRest(path []string) []string {
+	for _, start := range [][]string{{"sys", "mounts"}, {"sys", "internal", "ui", "mounts"}} {
+		n, end := len(start), len(path)
+		if end <= n || !slices.Equal(path[:n], start) {
+			continue
+		}
+		if start[1] == "mounts" && end > n+1 && path[end-1] == "tune" {
+			end--
+		}
+		return slices.Concat(start, []string{strings.Join(path[n:end], "/")}, path[end:])
+	}
+	return path
+}
+
 // never refuses an operation that Vault has and custodians do not.
 func never(why string) operation {
 	return func(*server, context.Context, *request) (*answer, error) {
 		return nil, invalid("not supported: %s", why)
 	}
-}
-
-func random(s *server, ctx context.Context, q *request) (*answer, error) {
-	n, err := q.fields.number("bytes", 32)
-	if text := q.part["{bytes}"]; text != "" {
-		n, err = strconv.Atoi(text)
-	}
-	if err != nil {
-		return nil, err
-	}
-	if n < 1 || n > api.MaxRandom {
-		return nil, invalid("bytes: want 1 to %d", api.MaxRandom)
-	}
-	format, err := q.fields.text("format")
-	if err != nil || format != "" && format != "base64" && format != "hex" {
-		return nil, invalid("format: want base64 or hex")
-	}
-	made, err := s.custodian.Random(ctx, n)
-	if err != nil {
-		return nil, s.explain(ctx, err, api.VerbRandom, "")
-	}
-	text := base64.StdEncoding.EncodeToString(made)
-	if format == "hex" {
-		text = hex.EncodeToString(made)
-	}
-	return &answer{data: map[string]any{"random_bytes": text}}, nil
 }
 
 // sealed reports whether the custodians cannot answer a question about a key. The key need
@@ -68,46 +125,39 @@ func (s *server) state(ctx context.Context) map[string]any {
 	}
 }
 
-func health(s *server, ctx context.Context, _ *request) (*answer, error) {
-	found := &answer{body: s.state(ctx)}
-	if found.body.(map[string]any)["sealed"] == true {
-		found.status = http.StatusServiceUnavailable
+var healthFields = table{
+	"activecode": reading(asStatus).or(http.StatusOK),
+	"sealedcode": reading(asStatus).or(http.StatusServiceUnavailable),
+	// The agent is always initialized, and is no standby and no replica.
+	"uninitcode": needless(asStatus), "standbycode": needless(asStatus), "standbyok": needless(asFlag),
+	"perfstandbyok": needless(asFlag), "performancestandbycode": needless(asStatus), "drsecondarycode": needless(asStatus),
+}
+
+// asStatus is an HTTP status that ends a request.
+func asStatus(raw any) (any, error) {
+	value, err := asNumber(raw)
+	if status, _ := value.(int); err != nil || status < 200 || status > 599 {
+		return nil, errors.New("want an HTTP status from 200 to 599")
 	}
-	return found, nil
+	return value, nil
+}
+
+func health(s *server, ctx context.Context, q *request) (*answer, error) {
+	state := s.state(ctx)
+	if state["sealed"] == true {
+		return &answer{status: q.fields.number("sealedcode"), body: state}, nil
+	}
+	return &answer{status: q.fields.number("activecode"), body: state}, nil
 }
 
 func sealStatus(s *server, ctx context.Context, _ *request) (*answer, error) {
 	return &answer{body: s.state(ctx)}, nil
 }
 
-// agentToken is the token that an agent without a token returns.
-const agentToken = "keycustodian-agent"
-
-func (s *server) tokenOf(q *request) string {
-	if q.token == "" {
-		return agentToken
-	}
-	return q.token
+// always answers every request with the same body.
+func always(body map[string]any) operation {
+	return func(*server, context.Context, *request) (*answer, error) { return &answer{body: body}, nil }
 }
 
-func lookupSelf(s *server, _ context.Context, q *request) (*answer, error) {
-	return &answer{data: map[string]any{
-		"id": s.tokenOf(q), "accessor": "", "creation_time": 0, "creation_ttl": 0, "ttl": 0, "explicit_max_ttl": 0, "expire_time": nil, "num_uses": 0,
-		"display_name": "keycustodian-agent", "entity_id": "", "path": "auth/token/create", "policies": []string{"default"},
-		"meta": nil, "orphan": true, "renewable": false, "type": "service",
-	}}, nil
-}
-
-// login returns the token of the request. The agent has only one identity, and every client
-// that may use it has that already.
-func login(s *server, _ context.Context, q *request) (*answer, error) {
-	return &answer{auth: map[string]any{
-		"client_token": s.tokenOf(q), "accessor": "", "policies": []string{"default"}, "token_policies": []string{"default"}, "metadata": nil,
-		"lease_duration": 0, "renewable": false, "entity_id": "", "token_type": "service", "orphan": true, "num_uses": 0,
-	}}, nil
-}
-
-// logout does nothing, because the token is that of the agent.
-func logout(*server, context.Context, *request) (*answer, error) {
-	return &answer{status: http.StatusNoContent}, nil
-}
+// none answers a request to list something of which the agent has none.
+func none(*server, context.Context, *request) (*answer, error) { return nil, errNothing }

@@ -3,18 +3,20 @@
 // Terraform.
 //
 // The mount is the beginning of a key's name: /v1/db/encrypt/tables encrypts with the key
-// db/tables. There is nothing to mount or to configure. The only policy is the rights that
-// the cluster gives to the custodian's caller.
+// db/tables. Nothing has to be mounted, and unmounting deletes no key. The only policy is the
+// rights that the cluster gives to the custodian's caller. Tokens can be limited in time and in
+// the number of their uses, and can be revoked.
 //
-// An option is refused, by its name, if no device supports it or if ignoring it would change
-// the meaning of the request. Encrypting with a key that does not exist never makes one.
+// Each operation has a table of its fields. A field is read, or accepted only with values that
+// change nothing, or refused by its name. One that is in no table is named in a warning.
+// Encrypting with a key that does not exist never makes one, and no request enables a key.
 package vault
 
 import (
 	"context"
-	"crypto/sha256"
-	"crypto/subtle"
+	"log/slog"
 	"net/http"
+	"slices"
 
 	"github.com/keycustodian/keycustodian/node/agent"
 )
@@ -26,63 +28,77 @@ const MaxBody = 4 << 20
 type Config struct {
 	// Custodian has the keys.
 	Custodian agent.Custodian
-	// Token, if not empty, must come with every request as X-Vault-Token. The request must
-	// then also have the header X-Vault-Request, which a web page cannot make a browser send.
+	// Token, if not empty, is the permanent token. It, or one that was made by auth/token/create,
+	// must come with every request as X-Vault-Token. The request must then also have the header
+	// X-Vault-Request, which a web page cannot make a browser send.
 	// Without a token, any program that can connect may use the keys, so serve only a unix
 	// socket that only its owner can open.
 	Token string
+	// State is a folder for the tokens that were made, and for the mounts. It is made when it is
+	// first needed. Several handlers and processes may share it. If it is empty, both are kept
+	// in memory.
+	State string
+	// Client names the custodian's caller. Handlers that share State accept each other's tokens
+	// only if it is the same.
+	Client string
+	// Log, if not nil, gets the causes of answers with status 500, such as a full or damaged State.
+	Log *slog.Logger
 }
 
 type server struct {
 	custodian agent.Custodian
 	token     string
+	client    string
+	tokens    *store[tokens, token]
+	mounts    *store[mounts, mount]
 	recent    recent
+	failures  failureLog
 }
 
 // New returns a handler for all paths below /v1/.
 func New(config Config) http.Handler {
-	return &server{custodian: config.Custodian, token: config.Token}
+	return &server{
+		custodian: config.Custodian, token: config.Token, client: config.Client, failures: failureLog{to: config.Log},
+		tokens: newStore[tokens](config.State, "vault-tokens.json", "delete it, which revokes all tokens but the permanent one"),
+		mounts: newStore[mounts](config.State, "vault-mounts.json", "delete it, and mount again as docs/agent-vault-tokens.md says"),
+	}
 }
 
 func (s *server) ServeHTTP(w http.ResponseWriter, r *http.Request) {
 	found, err := s.handle(w, r)
 	if err != nil {
 		found = refused(err)
+		s.failures.add(refusalOf(err))
 	}
 	found.write(w)
 }
 
 func (s *server) handle(w http.ResponseWriter, r *http.Request) (*answer, error) {
-	if err := s.admit(r); err != nil {
-		return nil, err
-	}
-	q, do, err := route(r)
+	caller, err := s.admit(r)
 	if err != nil {
 		return nil, err
 	}
-	if q.fields, err = readFields(w, r); err != nil {
+	q, e, err := route(r)
+	if err != nil {
 		return nil, err
 	}
-	return do(s, r.Context(), q)
-}
-
-// admit refuses requests without the token. It compares hashes, so that the time does not
-// reveal the length of the token.
-func (s *server) admit(r *http.Request) error {
-	if r.Header.Get("X-Vault-Wrap-TTL") != "" {
-		return invalid("response wrapping (X-Vault-Wrap-TTL) is not supported: the answer would not be wrapped")
+	q.caller = caller
+	if err := s.resolve(q); err != nil {
+		return nil, err
 	}
-	if s.token == "" {
-		return nil
+	if err := q.read(w, r, e.fields); err != nil {
+		return nil, err
 	}
-	want, got := sha256.Sum256([]byte(s.token)), sha256.Sum256([]byte(r.Header.Get("X-Vault-Token")))
-	if subtle.ConstantTimeCompare(want[:], got[:]) != 1 {
-		return refuse(http.StatusForbidden, "permission denied: X-Vault-Token is not the token of this agent")
+	var ignored []string
+	if e.fields != nil { // an operation without fields does not fail for a misspelt one
+		ignored = slices.Clone(q.warnings)
 	}
-	if r.Header.Get("X-Vault-Request") == "" {
-		return refuse(http.StatusForbidden, "permission denied: the header X-Vault-Request is missing; with curl: -H 'X-Vault-Request: true'")
+	found, err := e.do(s, r.Context(), q)
+	if err != nil {
+		return nil, withIgnored(err, ignored)
 	}
-	return nil
+	found.warnings = append(found.warnings, q.warnings...)
+	return found, nil
 }
 
 // operation answers one kind of request.

@@ -194,13 +194,10 @@ func TestConfigureAndDelete(t *testing.T) {
 	s.must("PUT db/keys/app", "")
 	old := s.must("PUT db/encrypt/app", object("plaintext", b64("secret")))
 	s.must("PUT db/keys/app/rotate", "")
-	for oldest, decrypts := range map[int]int{2: 400, 1: 200} {
-		key := s.must("PUT db/keys/app/config", object("min_decryption_version", oldest))
-		if status, _ := s.ask("PUT db/decrypt/app", object("ciphertext", old["ciphertext"])); status != decrypts ||
-			key["min_decryption_version"] != float64(oldest) {
-			t.Errorf("versions from %d on: %d, %v", oldest, status, key)
-		}
+	if key := s.must("PUT db/keys/app/config", object("min_decryption_version", 2)); key["min_decryption_version"] != 2.0 {
+		t.Errorf("key: %v", key)
 	}
+	s.refuses("PUT db/decrypt/app", object("ciphertext", old["ciphertext"]), 400, "disabled")
 	s.refuses("PUT db/keys/app/config", object("min_decryption_version", 3), 400, "latest key version is 2")
 	s.refuses("DELETE db/keys/app", "", 400, "deletion is not allowed")
 	if key := s.must("PUT db/keys/app/config", object("deletion_allowed", "true")); key["deletion_allowed"] != true {
@@ -229,7 +226,6 @@ func TestRefusals(t *testing.T) {
 	}{
 		{"PUT db/encrypt/none", object("plaintext", ""), 400, "encryption key not found"},
 		{"PUT db/encrypt/app", object("plaintext", "", "key_version", 2), 400, "2"},
-		{"POST sys/mounts/transit", object("type", "transit"), 400, "nothing is mounted"},
 		{"PUT db/encrypt/app", object("plaintext", "", "context", "YQ=="), 400, "context is not supported"},
 		{"PUT db/encrypt/app", object("plaintext", "", "nonce", "YQ=="), 400, "nonce is not supported"},
 		{"PUT db/decrypt/app", object("ciphertext", "vault:v1:AA==", "context", "YQ=="), 400, "context is not supported"},
@@ -237,15 +233,18 @@ func TestRefusals(t *testing.T) {
 		{"PUT db/keys/new", object("derived", true), 400, "derived is not supported"},
 		{"PUT db/keys/new", object("convergent_encryption", "true"), 400, "convergent_encryption is not supported"},
 		{"PUT db/keys/new", object("exportable", true), 400, "exportable is not supported"},
-		{"PUT db/keys/new", object("type", "hmac"), 400, "unknown key type"},
+		{"PUT db/keys/new", object("type", "aes"), 400, "unknown key type"},
 		{"PUT db/keys/New", "", 400, "no capital letters"},
 		{"PUT db/keys/app@1", "", 400, "key name"},
 		{"PUT db/encrypt/app@1", object("plaintext", ""), 400, "key name"},
 		{"PUT db/hmac/app", object("input", ""), 400, "HMAC"},
-		{"PUT db/verify/ec", object("input", "", "hmac", "vault:v1:AA=="), 400, "hmac is not supported"},
+		{"PUT db/verify/ec", object("input", "", "hmac", "vault:v1:AA=="), 400, "only a key of type hmac"},
 		{"GET db/export/encryption-key/app", "", 400, "export"},
 		{"GET db/backup/app", "", 400, "backup"},
 		{"PUT db/keys/app/import", "", 400, "import"},
+		{"DELETE db/keys/app/soft-delete", "", 400, "soft-delete"},
+		{"PUT db/derive-key/new", "", 400, "derive-key"},
+		{"PUT db/keys/ec/csr", `{"csr":"x"}`, 400, "no certificate request"},
 		{"GET db/encrypt/app", "", 405, "unsupported operation"},
 		{"PUT db/other/app", "", 404, "no handler"},
 		{"PUT db/encrypt/app", "", 400, "missing plaintext"},
@@ -280,7 +279,7 @@ func TestRights(t *testing.T) {
 		few := &served{t, vault.New(vault.Config{Custodian: agent.FromClient(s.limited(rights))}), s.cluster}
 		for what, right := range lacks {
 			few.refuses(what, object("plaintext", "", "input", "", "signature", "vault:v1:AA=="), 403, fmt.Sprintf("needs the right %q", right))
-			few.refuses(what, object("plaintext", "", "input", "", "signature", "vault:v1:AA=="), 403, "nodectl client add")
+			few.refuses(what, object("plaintext", "", "input", "", "signature", "vault:v1:AA=="), 403, "nodectl client set")
 		}
 		if status, _ := few.ask("GET sys/health", ""); status != 200 {
 			t.Errorf("health, to a client with the right %v: %d", rights, status)
@@ -341,6 +340,9 @@ func TestAway(t *testing.T) {
 	if status, content := s.ask("GET sys/health", ""); status != 503 || content["sealed"] != true {
 		t.Errorf("health: %d %v", status, content)
 	}
+	if status, _ := s.ask("GET sys/health?sealedcode=299&standbyok=true", ""); status != 299 {
+		t.Errorf("health, with another status for sealed: %d", status)
+	}
 	if status, content := s.ask("GET sys/seal-status", ""); status != 200 || content["sealed"] != true {
 		t.Errorf("seal status: %d %v", status, content)
 	}
@@ -378,8 +380,11 @@ func TestToken(t *testing.T) {
 func TestMounts(t *testing.T) {
 	t.Parallel()
 	s := serve(t)
-	for _, mount := range []string{"transit", "a/b/c", "keys", "a/keys", "sign/encrypt", "a/datakey/plaintext"} {
+	for _, mount := range []string{"transit", "a/b/c", "keys", "a/keys", "sign/encrypt", "a/datakey/plaintext", "a/config", "a/hash"} {
 		s.must("PUT "+mount+"/keys/app", "")
+		if got := s.must("LIST "+mount+"/keys", "")["keys"]; fmt.Sprint(got) != "[app]" {
+			t.Errorf("%s: keys %v", mount, got)
+		}
 		made := s.must("PUT "+mount+"/encrypt/app", object("plaintext", b64(mount)))
 		if got := s.must("PUT /"+strings.ReplaceAll(mount, "/", "//")+"//decrypt/app/",
 			object("ciphertext", made["ciphertext"])); got["plaintext"] != b64(mount) {

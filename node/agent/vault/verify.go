@@ -7,7 +7,8 @@ import (
 	"crypto/ed25519"
 	"crypto/rsa"
 	"math/big"
-	"net/http"
+
+	"filippo.io/mldsa"
 )
 
 // verify checks signatures in the agent itself, with the public key.
@@ -20,15 +21,14 @@ func verify(s *server, ctx context.Context, q *request) (*answer, error) {
 	if err != nil {
 		return nil, err
 	}
-	return q.each(ctx, http.StatusOK, func(ctx context.Context, item fields) (map[string]any, error) {
-		if err := item.refuse("no device computes one; use signature", "hmac", "cmac"); err != nil {
-			return nil, err
+	return s.each(ctx, q, map[string]any{"valid": false}, func(ctx context.Context, item fields) (map[string]any, error) {
+		if item.text("hmac") != "" {
+			return s.verifyHMAC(ctx, key, how.hashName, item)
 		}
-		text, err := item.text("signature")
-		if err != nil {
-			return nil, err
+		if !item.has("signature") {
+			return nil, invalid("missing signature")
 		}
-		number, signature, err := decode("signature", text, how.encoding())
+		number, signature, err := decode("signature", item.text("signature"), how.encoding())
 		if err != nil {
 			return nil, err
 		}
@@ -36,10 +36,12 @@ func verify(s *server, ctx context.Context, q *request) (*answer, error) {
 		if err != nil {
 			return nil, err
 		}
-		_, whole := public.(ed25519.PublicKey)
-		digest, err := how.digest(item, whole)
+		digest, _, err := how.digest(q, item, public)
 		if err != nil {
 			return nil, err
+		}
+		if key, ok := public.(*rsa.PublicKey); ok && how.padding != "pkcs1v15" && how.salt > key.Size()-how.hash.Size()-2 {
+			return nil, invalid("salt_length: a signature of this key has no room for %d bytes", how.salt)
 		}
 		return map[string]any{"valid": how.valid(public, digest, signature)}, nil
 	})
@@ -49,6 +51,8 @@ func (s *scheme) valid(public crypto.PublicKey, digest, signature []byte) bool {
 	switch key := public.(type) {
 	case ed25519.PublicKey:
 		return ed25519.Verify(key, digest, signature)
+	case *mldsa.PublicKey:
+		return mldsa.Verify(key, digest, signature, nil) == nil
 	case *ecdsa.PublicKey:
 		if !s.jws {
 			return ecdsa.VerifyASN1(key, digest, signature)

@@ -34,8 +34,8 @@ const usage = `notary is one process of a replicated register of texts, which si
 
 Each process has a loopback address of its own, with the ports 7300 for HTTP and
 7400 for its custodian. Set up and operate the custodians like any others, with
-nodectl and the socket DIR/custodian/socket: docs/embedding.md has the commands.
-Then:
+nodectl and the socket DIR/custodian/socket: docs/embedding-database.md has the
+commands. Then:
 
   nodectl key create notary --type ecdsa-p256
   curl --data-binary @FILE http://127.0.0.1:7300/    enter a text: its number and signature
@@ -67,6 +67,7 @@ type peer struct{ name, address string }
 func (c config) of(id uint64) peer { return c.peers[id-1] }
 
 func main() {
+	signal.Ignore(syscall.SIGHUP, syscall.SIGPIPE) // of a terminal that closes, and of a log whose reader has gone
 	ctx, stop := signal.NotifyContext(context.Background(), os.Interrupt, syscall.SIGTERM)
 	defer stop()
 	c, err := parse(os.Args[1:])

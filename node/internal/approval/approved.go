@@ -64,6 +64,9 @@ func (p *Pins) WasApproved(view *fsm.View, id fsm.CeremonyID) (*Approved, error)
 		return nil, fmt.Errorf("node: ceremony %v: this node does not believe operator set %d that it names", id, open.Govern.Number)
 	}
 	approvals := row.Approvals
+	if open.Export != nil || open.Import != nil { // the approvers of its rule need not be operators: see [Rules.Approved]
+		approvals = slices.DeleteFunc(slices.Clone(approvals), func(a fsm.Approval) bool { _, ok := set.Find(a.Operator); return !ok })
+	}
 	if len(approvals) > set.Approvals {
 		approvals = approvals[:set.Approvals] // so that a later check uses the same ones
 	}

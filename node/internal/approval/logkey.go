@@ -9,6 +9,7 @@ import (
 
 	"github.com/keycustodian/keycustodian/dkek"
 	"github.com/keycustodian/keycustodian/fsm"
+	"github.com/keycustodian/keycustodian/internal/words"
 	"github.com/keycustodian/keycustodian/node/internal/local"
 )
 
@@ -27,7 +28,7 @@ func (r *Rules) logKeyTerms(view *fsm.View, name string) (signers fsm.OperatorSe
 	signers = r.pins.Set()
 	operators, ruled := signers.Digest(), dkek.Hash{}
 	if rule.Demands() {
-		signers.Approvals, signers.Operators, ruled = rule.Rule.Approvals, rule.Rule.Among(signers), rule.Ref().Hash
+		signers.Approvals, signers.Operators, ruled = rule.Rule.Approvals, view.Approvers(rule.Rule, signers), rule.Ref().Hash
 	}
 	return signers, sha256.Sum256(slices.Concat(key.ID[:], operators[:], ruled[:])), nil
 }
@@ -56,7 +57,8 @@ func (r *Rules) Permits(view *fsm.View, statement *fsm.RecoverStatement) (fsm.Op
 		return signers, errors.New("the key, its rule or the operators are not those of the plan: make a new plan")
 	}
 	if age := r.node.Now().Sub(time.UnixMilli(statement.Time)); age.Abs() > fsm.MaxCeremonyTime {
-		return signers, fmt.Errorf("the plan counts for %v, and is %v old: make a new plan", fsm.MaxCeremonyTime, age.Round(time.Minute))
+		return signers, fmt.Errorf("the plan counts for %v, and is %v old: make a new plan",
+			words.Duration(fsm.MaxCeremonyTime), words.Duration(age.Round(time.Minute)))
 	}
 	return signers, nil
 }

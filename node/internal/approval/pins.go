@@ -26,7 +26,8 @@ const (
 // pinRecord is the chain of operator sets that this node has verified, the one
 // in force last. It grows by one link for each govern ceremony.
 type pinRecord struct {
-	Sets []fsm.OperatorSet `cbor:"1,keyasint"`
+	Sets        []fsm.OperatorSet `cbor:"1,keyasint"`
+	DualControl bool              `cbor:"2,keyasint,omitempty"` // see [Pins.DualControl]
 }
 
 // Records are the other records of a running node that the pins depend on. A node that does not run needs none.
@@ -47,9 +48,10 @@ type Pins struct {
 	records Records
 	box     *secret.Box
 
-	mu        sync.Mutex // the file and sets
-	sets      []fsm.OperatorSet
-	governErr error // why the newest govern record was not followed
+	mu          sync.Mutex // the file and sets
+	sets        []fsm.OperatorSet
+	dualControl bool
+	governErr   error // why the newest govern record was not followed
 }
 
 // Open reads the pins; there are none before init or join.
@@ -97,6 +99,8 @@ func (p *Pins) open(content []byte) ([]fsm.OperatorSet, error) {
 	if err != nil {
 		return nil, err
 	}
+	var record pinRecord
+	p.dualControl = local.WireDecoder.Unmarshal(plain, &record) == nil && record.DualControl
 	return parsePins(plain)
 }
 
@@ -122,15 +126,17 @@ func parsePins(plain []byte) ([]fsm.OperatorSet, error) {
 }
 
 // save writes sets to disk, and then makes them what this node believes.
-func (p *Pins) save(sets []fsm.OperatorSet) error {
-	plain, err := local.WireEncoder.Marshal(pinRecord{Sets: sets})
+func (p *Pins) save(sets []fsm.OperatorSet) error { return p.saveWith(sets, false) }
+
+func (p *Pins) saveWith(sets []fsm.OperatorSet, dualControl bool) error {
+	plain, err := local.WireEncoder.Marshal(pinRecord{Sets: sets, DualControl: dualControl})
 	if err != nil {
 		return err
 	}
 	if err := p.node.Files().Write(PinsFile, append([]byte(pinMagic), p.box.Seal(plain, p.context())...)); err != nil {
 		return fmt.Errorf("node: pins: %w", err)
 	}
-	p.sets = sets
+	p.sets, p.dualControl = sets, dualControl
 	return nil
 }
 
@@ -246,21 +252,26 @@ func (p *Pins) follow(view *fsm.View) (err error) {
 	if len(p.sets) == 0 {
 		return nil
 	}
-	sets := p.sets
+	sets, dualControl := p.sets, p.dualControl
 	for record := range view.Governs(sets[len(sets)-1].Number + 1) {
 		next, err := fsm.VerifyGovern(sets[len(sets)-1], record)
 		if err != nil {
 			return fmt.Errorf("node: pins: operator set %d: %w", record.Number, err)
 		}
 		sets = append(sets[:len(sets):len(sets)], next)
+		o, _ := fsm.ParseOpen(record.Open) // VerifyGovern has parsed it
+		dualControl = o.Proposal.Policy.DualControl
 	}
-	if len(sets) == len(p.sets) {
+	if cluster, ok := view.Cluster(); ok && cluster.Policy.DualControl && cluster.Operators.Number == sets[len(sets)-1].Number {
+		dualControl = true // nobody has signed the policy of the first set
+	}
+	if len(sets) == len(p.sets) && dualControl == p.dualControl {
 		return nil
 	}
-	if p.records.BeforeChange != nil {
+	if p.records.BeforeChange != nil && len(sets) > len(p.sets) {
 		p.records.BeforeChange(view)
 	}
-	return p.save(sets)
+	return p.saveWith(sets, dualControl)
 }
 
 // ResealPins seals the file of pins again, under the next secret.

@@ -106,51 +106,6 @@ func RecordOf(r *fsm.AuditRecord) api.AuditRecord {
 	}
 }
 
-// Forgotten reads records that the state has forgotten from this node's files,
-// as far as it has them: a node that was away for long may lack some.
-func (a *Files) Forgotten(view *fsm.View, after uint64, limit int) []api.AuditRecord {
-	for r := range view.Audit(0) {
-		if after+1 < r.Seq {
-			return a.Between(r.Seq, after, limit)
-		}
-		break
-	}
-	return []api.AuditRecord{}
-}
-
-// Between reads the records after the given one and before the oldest that the state has.
-func (a *Files) Between(oldest, after uint64, limit int) []api.AuditRecord {
-	n := a.Node
-	records := []api.AuditRecord{}
-	names, err := n.Files().List(auditFolder)
-	if err != nil {
-		n.Logger().Error("audit: old records cannot be listed", "reason", err)
-		return records
-	}
-	from, _ := slices.BinarySearch(names, auditFile(after/auditSegment))
-	for _, name := range names[min(from, len(names)):] {
-		content, err := n.Files().Read(name)
-		if err != nil {
-			n.Logger().Error("audit: old records cannot be read", "file", name, "reason", err)
-			continue
-		}
-		for line := range strings.Lines(string(content)) {
-			var r auditLine
-			if err := json.Unmarshal([]byte(line), &r); err != nil {
-				n.Logger().Error("audit: a file is damaged", "file", name, "reason", err)
-				break
-			}
-			if r.Seq <= after || r.Seq >= oldest {
-				continue
-			}
-			if records = append(records, r.AuditRecord); len(records) == limit {
-				return records
-			}
-		}
-	}
-	return records
-}
-
 // SetAside moves files with records that a restored state does not know to another folder: the
 // state will use their numbers again.
 func SetAside(files datadir.Files, view *fsm.View, incarnation uint64) error {

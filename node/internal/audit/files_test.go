@@ -13,6 +13,7 @@ import (
 	"github.com/keycustodian/keycustodian/fsm"
 	"github.com/keycustodian/keycustodian/node"
 	"github.com/keycustodian/keycustodian/node/api"
+	"github.com/keycustodian/keycustodian/node/internal/audit"
 	"github.com/keycustodian/keycustodian/node/internal/clustertest"
 	"github.com/keycustodian/keycustodian/node/nodetest"
 )
@@ -81,7 +82,14 @@ func fromWire(t *testing.T, records []api.AuditRecord) iter.Seq[*fsm.AuditRecord
 	}
 }
 
+// forgetful is a state that has forgotten all its records.
+type forgetful struct{ *fsm.View }
+
+func (forgetful) Audit(uint64) iter.Seq[*fsm.AuditRecord] {
+	return func(func(*fsm.AuditRecord) bool) {}
+}
+
 // writtenAudit reads audit records from the node's files.
-func writtenAudit(n *node.Node, oldest, after uint64, limit int) []api.AuditRecord {
-	return clustertest.AuditOf(n).Between(oldest, after, limit)
+func writtenAudit(n *node.Node, before, after uint64, limit int) []api.AuditRecord {
+	return clustertest.AuditOf(n).Search(forgetful{n.View()}, &api.AuditQuery{After: after, Before: before, Limit: limit}, audit.Filter{}).Records
 }

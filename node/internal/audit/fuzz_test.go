@@ -3,13 +3,15 @@ package audit
 import (
 	"testing"
 
+	"github.com/keycustodian/keycustodian/node/api"
 	"github.com/keycustodian/keycustodian/node/internal/localtest"
 )
 
 func FuzzAudit(f *testing.F) {
-	n := localtest.New(f)
+	n, state := localtest.New(f), chain{}.with(60, "key create")
+	state.forgotten = 50
 	localtest.FuzzFile(f, n, auditFile(0), []byte(`{"seq":1,"previous":"00"}`+"\n"+`{"seq":2}`+"\n{"), func(t *testing.T, _ []byte) error {
-		records := (&Files{n}).Between(50, 1, 3)
+		records := (&Files{n}).Search(state, &api.AuditQuery{After: 1, Before: 50, Limit: 3}, Filter{}).Records
 		for _, r := range records {
 			if r.Seq <= 1 || r.Seq >= 50 {
 				t.Fatalf("record %d was not asked for", r.Seq)

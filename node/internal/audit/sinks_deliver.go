@@ -9,6 +9,7 @@ import (
 
 	"github.com/keycustodian/keycustodian/internal/auditlog"
 	"github.com/keycustodian/keycustodian/internal/auditsink"
+	"github.com/keycustodian/keycustodian/internal/words"
 	"github.com/keycustodian/keycustodian/node/api"
 	"github.com/keycustodian/keycustodian/node/internal/datadir"
 	"github.com/keycustodian/keycustodian/node/internal/wait"
@@ -22,7 +23,7 @@ const (
 )
 
 // errSlow is why a batch is given up after sendTime.
-var errSlow = fmt.Errorf("it has not taken a batch within %v", sendTime)
+var errSlow = fmt.Errorf("it has not taken a batch within %v", words.Duration(sendTime))
 
 // outlet is a sink, and how far it has come.
 type outlet struct {

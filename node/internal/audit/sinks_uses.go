@@ -6,8 +6,12 @@ import (
 	"slices"
 
 	"github.com/keycustodian/keycustodian/dkek"
+	"github.com/keycustodian/keycustodian/fsm"
 	"github.com/keycustodian/keycustodian/internal/auditlog"
+	"github.com/keycustodian/keycustodian/internal/subject"
+	"github.com/keycustodian/keycustodian/node/api"
 	"github.com/keycustodian/keycustodian/node/internal/local"
+	"github.com/keycustodian/keycustodian/node/internal/text"
 )
 
 // maxBacklog is how many records of uses wait for a sink: about 25 MiB.
@@ -47,6 +51,9 @@ func (s *Sinks) RecordUse(ctx context.Context, use local.AuditedUse) error {
 	if !s.uses.ended && isRefusal(use.Outcome) && s.countRefusal(r) {
 		s.mu.Unlock()
 		return nil
+	}
+	if use.Reason != "" { // only now, or each other reason would make a refusal a new one
+		r.Detail = string(subject.Append(nil, subject.Fact{Name: "reason", Value: text.Clip(api.OneLine(use.Reason), fsm.MaxReason)}))
 	}
 	made := !s.uses.ended && s.freeSpace()
 	if made {

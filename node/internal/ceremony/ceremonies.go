@@ -34,6 +34,9 @@ type Ceremonies struct {
 	shares  *share.Shares
 	device  *device.Device
 	scratch *Scratch
+
+	importer Importer
+
 	mu      sync.Mutex
 	keys    map[fsm.CeremonyID]*recipientKey
 	dealt   map[fsm.CeremonyID]*dkek.SubShares
@@ -46,6 +49,8 @@ type recipientKey struct {
 	entry fsm.Signed
 	node  dkek.Holder // as entry names this node
 	made  time.Time
+
+	imports []byte // the keys of an import, still encrypted to this key
 }
 
 func New(n *local.Node, pins *approval.Pins, shares *share.Shares, device *device.Device, scratch *Scratch) *Ceremonies {
@@ -64,6 +69,7 @@ func (c *Ceremonies) Start(m *local.Membership) {
 	local.Handle(c.node, MethodDeal, c.answerDeal)
 	local.Handle(c.node, MethodRelease, c.AnswerRelease)
 	local.Handle(c.node, MethodEscrow, c.AnswerEscrow)
+	local.Handle(c.node, MethodImportKeys, c.answerKeys)
 	c.patch()
 	changed := m.State.Watch(fsm.TableCeremonies, fsm.TableSharings, fsm.TableGoverns, fsm.TableMembers)
 	c.node.Run(func(ctx context.Context) { c.watch(ctx, changed) })

@@ -3,6 +3,7 @@ package ceremony_test
 import (
 	"crypto/rand"
 	"math"
+	"slices"
 	"strconv"
 	"strings"
 	"sync/atomic"
@@ -13,6 +14,7 @@ import (
 	"github.com/keycustodian/keycustodian/fsm"
 	"github.com/keycustodian/keycustodian/hsm"
 	"github.com/keycustodian/keycustodian/internal/testtier"
+	"github.com/keycustodian/keycustodian/internal/words"
 	"github.com/keycustodian/keycustodian/node"
 	"github.com/keycustodian/keycustodian/node/api"
 	"github.com/keycustodian/keycustodian/node/internal/clustertest"
@@ -92,7 +94,8 @@ func TestTheLeadersClockIsWrong(t *testing.T) {
 				leader, honest := c.Members[0], c.Members[1]
 				for _, m := range c.Members {
 					said := clockWarnings(t, m)
-					if !strings.Contains(said, "node-0's clock is "+ahead.Abs().String()+map[bool]string{true: " ahead of", false: " behind"}[ahead > 0]) ||
+					direction := map[bool]string{true: " ahead of", false: " behind"}[ahead > 0]
+					if !strings.Contains(said, "node-0's clock is "+words.Duration(ahead.Abs())+direction) ||
 						strings.Contains(said, "node-1's") || strings.Contains(said, "node-2's") {
 						t.Errorf("%s says: %s", m.Name, said)
 					}
@@ -167,13 +170,13 @@ func TestAHoldersClockIsWrong(t *testing.T) {
 		c.Approve(opened.ID, 1)
 		time.Sleep(5 * time.Second)
 		_, err = askShare(t.Context(), c.Members[1].Node, c.Members[2].ID(), "share.deal", opened.ID)
-		for _, part := range []string{"expired 1h0m", "by the clock of node-2", "by the log's time it has ", "node-2's clock is 2h0m0s ahead of", "set it"} {
+		for _, part := range []string{"expired 1 hour", "by the clock of node-2", "by the log's time it has ", "node-2's clock is 2 hours ahead of", "set it"} {
 			if err == nil || !strings.Contains(err.Error(), part) {
 				t.Errorf("want %q in: %v", part, err)
 			}
 		}
 		for _, m := range c.Members {
-			if said := clockWarnings(t, m); !strings.Contains(said, "node-2's clock is 2h0m0s ahead of") || strings.Contains(said, "log's time") {
+			if said := clockWarnings(t, m); !strings.Contains(said, "node-2's clock is 2 hours ahead of") || strings.Contains(said, "log's time") {
 				t.Errorf("%s says: %s", m.Name, said)
 			}
 		}
@@ -203,7 +206,7 @@ func TestTheLogsTimeIsAhead(t *testing.T) {
 		token := makeToken(t, c, c.Members[1], 0)
 		ahead.Store(int64(3 * time.Hour))
 		time.Sleep(15 * time.Second)
-		const why = "node-0's clock is 3h0m0s ahead of"
+		const why = "node-0's clock is 3 hours ahead of"
 		if row := clustertest.Ended(c, opened.ID); row.Outcome != fsm.OutcomeExpired || !strings.Contains(row.Detail, why) {
 			t.Errorf("the ceremony that a wrong clock ended: %s: %s", row.Outcome, row.Detail)
 		}
@@ -216,7 +219,7 @@ func TestTheLogsTimeIsAhead(t *testing.T) {
 		ahead.Store(0)
 		time.Sleep(15 * time.Second)
 		said := clockWarnings(t, c.Members[1])
-		if !strings.HasPrefix(said, "the log's time is 2h59m") || strings.Contains(said, "node-0's") {
+		if !strings.HasPrefix(said, "the log's time is 2 hours 59 minutes") || strings.Contains(said, "node-0's") {
 			t.Errorf("after it was set right: %s", said)
 		}
 	})
@@ -231,8 +234,40 @@ func TestTwoClocksDiffer(t *testing.T) {
 		}})
 		time.Sleep(15 * time.Second)
 		said := clockWarnings(t, c.Members[0])
-		if !strings.Contains(said, "no majority of them agrees") || !strings.Contains(said, "node-0 0s, node-1 -1m0s") {
+		if !strings.Contains(said, "no majority of them agrees") || !strings.Contains(said, "node-0 0 seconds, node-1 -1 minute") {
 			t.Errorf("says: %s", said)
+		}
+	})
+}
+
+// The leader's clock was years ahead. Setting it ends the warning of that clock, and a restore that of the log's time.
+func TestARestoreSetsTheLogsTimeBack(t *testing.T) {
+	t.Parallel()
+	clustertest.NeedsOwnRaft(t)
+	synctest.Test(t, func(t *testing.T) {
+		var wrong atomic.Int64 // 1 + the index of the member whose clock is wrong
+		c := nodetest.StartWith(t, 3, nodetest.Options{Now: func(member int) time.Time {
+			if wrong.Load() == int64(1+member) {
+				return time.Now().AddDate(2, 0, 0)
+			}
+			return time.Now()
+		}})
+		for _, key := range []string{"first", "second"} {
+			wrong.Store(int64(1 + slices.Index(c.Members, c.Leader())))
+			clustertest.MakeKey(t, c.Leader(), key)
+			time.Sleep(15 * time.Second)
+			if said := clockWarnings(t, c.Follower()); !strings.Contains(said, c.Leader().Name+"'s clock") {
+				t.Fatalf("the warnings: %q", said)
+			}
+			file := clustertest.Backup(t, c)
+			c.CrashAll()
+			wrong.Store(0)
+			clustertest.RestoreAll(t, c, c.Members, file, node.RestoreOptions{AcceptLoss: true})
+			time.Sleep(time.Minute)
+			if said := clockWarnings(t, c.Follower()); said != "" {
+				t.Errorf("after the restore: %s", said)
+			}
+			clustertest.ReplaceDevice(t, c, c.Follower(), key)
 		}
 	})
 }

@@ -255,3 +255,26 @@ func TestDamagedProofsAreNoticed(t *testing.T) {
 		}
 	})
 }
+
+// Too few shares are left, until one comes back from an old disk. A reshare then gives every holder one.
+func TestAShareComesBack(t *testing.T) {
+	t.Parallel()
+	synctest.Test(t, func(t *testing.T) {
+		c := nodetest.Start(t, 3)
+		a, b := c.Members[0], c.Members[1]
+		for epoch := uint64(1); epoch <= 2; epoch++ {
+			name := clustertest.ShareFileName(epoch, 1)
+			saved := clustertest.ReadFile(a.Config.Memory, name)
+			loseShares(c, a, b)
+			if _, err := c.Leader().OpenReshare(t.Context(), node.CeremonyOptions{}); err == nil {
+				t.Fatal("a reshare was opened with one share")
+			}
+			a.Crash()
+			clustertest.WriteFile(a.Config.Memory, name, saved)
+			a.Start()
+			time.Sleep(time.Minute)
+			clustertest.Reshare(t, c, node.CeremonyOptions{})
+			clustertest.OnlyShares(c, clustertest.ProvenEverywhere(t, c, epoch+1))
+		}
+	})
+}

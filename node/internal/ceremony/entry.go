@@ -8,6 +8,7 @@ import (
 	"github.com/keycustodian/keycustodian/dkek"
 	"github.com/keycustodian/keycustodian/fsm"
 	"github.com/keycustodian/keycustodian/hsm"
+	"github.com/keycustodian/keycustodian/internal/words"
 	"github.com/keycustodian/keycustodian/node/api"
 	"github.com/keycustodian/keycustodian/node/internal/approval"
 	"github.com/keycustodian/keycustodian/node/internal/device"
@@ -29,6 +30,7 @@ type PrepareRequest struct {
 	Epoch       uint64         `cbor:"3,keyasint"`
 	Attempt     uint64         `cbor:"4,keyasint"`
 	Scratch     bool           `cbor:"5,keyasint,omitempty"` // a scratch device, not the node's own
+	Import      bool           `cbor:"6,keyasint,omitempty"` // the node's own device, which gets keys and no shares
 }
 
 type prepareAnswer struct {
@@ -48,7 +50,7 @@ func (c *Ceremonies) prepare(ctx context.Context, q PrepareRequest) (fsm.Signed,
 		Cluster: c.node.Cluster(), Incarnation: q.Incarnation, Ceremony: q.Ceremony, Epoch: q.Epoch, Attempt: q.Attempt,
 		Node: own.Holder(c.node.ID()), Public: own.SPKI,
 	}
-	target, err := c.target(ctx, q.Scratch)
+	target, err := c.target(ctx, q)
 	if err != nil {
 		return fsm.Signed{}, err
 	}
@@ -86,9 +88,9 @@ func (c *Ceremonies) prepare(ctx context.Context, q PrepareRequest) (fsm.Signed,
 }
 
 // target is the device that this node would fill: a scratch device, or its own if that needs
-// shares and can take them.
-func (c *Ceremonies) target(ctx context.Context, scratch bool) (hsm.Info, error) {
-	if scratch {
+// shares and can take them. For an import it is its own.
+func (c *Ceremonies) target(ctx context.Context, q PrepareRequest) (hsm.Info, error) {
+	if q.Scratch {
 		return c.scratch.named(ctx)
 	}
 	info, err := c.device.Info(ctx)
@@ -97,6 +99,9 @@ func (c *Ceremonies) target(ctx context.Context, scratch bool) (hsm.Info, error)
 		return info, &fsm.Error{Code: fsm.WrongState,
 			Message: fmt.Sprintf("the device of %s does not answer: %s: repair or replace it, and see nodectl device info --node %s",
 				name, api.Plain(err.Error()), name)}
+	}
+	if q.Import {
+		return info, nil
 	}
 	if len(c.device.Capabilities().Types) == 0 {
 		return info, c.device.MakesNothing()
@@ -247,8 +252,9 @@ func (c *Ceremonies) tooFewShares(ctx context.Context, sharing *fsm.SharingRow) 
 		return nil
 	}
 	return &fsm.Error{Code: fsm.WrongState, Message: fmt.Sprintf(
-		"%d holders were reached that can give their share, and it takes %d: "+
-			"bring more back, or if they are lost permanently, reshare from share files (nodectl dkek reshare --at NODE=COUNT)", able, t)}
+		"%s reached that can give a share, and it takes %d: "+
+			"bring more back, or if they are lost permanently, reshare from share files (nodectl dkek reshare --at NODE=COUNT)",
+		words.Count(able, "holder was", "holders were"), t)}
 }
 
 // CanRefill refuses to erase this node's device if too few holders can give their share to fill

@@ -277,7 +277,7 @@ func TestEscrowsThatAreRefused(t *testing.T) {
 func TestNothingIsEscrowedUnapproved(t *testing.T) {
 	t.Parallel()
 	if clustertest.UnderRace {
-		t.Skip("forges the state of running nodes: see underRace")
+		t.Skip("forges the state of running nodes: see clustertest.UnderRace")
 	}
 	synctest.Test(t, func(t *testing.T) {
 		c := nodetest.Start(t, 3)
@@ -337,6 +337,15 @@ func TestDealerLiesToAPerson(t *testing.T) {
 			}
 		}
 		c.Done(id)
+
+		liar.Crash()
+		time.Sleep(time.Minute)
+		id = openEscrow(t, c.Leader(), k, node.CeremonyOptions{Threshold: 2})
+		c.Approve(id, 1)
+		files := map[string][]byte{"alice": keep(c, id, "alice"), "bob": keep(c, id, "bob")}
+		if proven, _ := c.Leader().View().Proven(); k.together(t, files, "alice", "bob") != proven.KCV {
+			t.Error("the escrow without that dealer is not of the DKEK")
+		}
 	})
 }
 

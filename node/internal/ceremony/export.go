@@ -9,6 +9,7 @@ import (
 	"github.com/keycustodian/keycustodian/fsm"
 	"github.com/keycustodian/keycustodian/hsm"
 	"github.com/keycustodian/keycustodian/hsm/keyblob"
+	"github.com/keycustodian/keycustodian/internal/words"
 	"github.com/keycustodian/keycustodian/node/internal/approval"
 	"github.com/keycustodian/keycustodian/node/internal/local"
 	"github.com/keycustodian/keycustodian/node/internal/share"
@@ -37,7 +38,8 @@ func (c *Ceremonies) OpenExport(ctx context.Context, options Options) (*Info, er
 			}
 		}
 		if len(o.Quorum) != t {
-			return &fsm.Error{Code: fsm.BadRequest, Message: fmt.Sprintf("%d holders are named, and it takes %d: name just as many", len(o.Quorum), t)}
+			return &fsm.Error{Code: fsm.BadRequest, Message: fmt.Sprintf("%s named, and it takes %d: name just as many",
+				words.Count(len(o.Quorum), "holder is", "holders are"), t)}
 		}
 		return nil
 	})

@@ -163,7 +163,7 @@ func TestExportsThatAreRefused(t *testing.T) {
 func TestNothingIsExportedUnapproved(t *testing.T) {
 	t.Parallel()
 	if clustertest.UnderRace {
-		t.Skip("forges the state of running nodes: see underRace")
+		t.Skip("forges the state of running nodes: see clustertest.UnderRace")
 	}
 	for name, forge := range map[string]func(m *nodetest.Member, row *fsm.Ceremony){
 		"nobody approved": func(_ *nodetest.Member, row *fsm.Ceremony) { row.Approved = 1 },

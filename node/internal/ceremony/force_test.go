@@ -236,7 +236,7 @@ func TestNothingIsKeptAfterTheExpiry(t *testing.T) {
 func TestNoSuccessorBeforeTheEnd(t *testing.T) {
 	t.Parallel()
 	if clustertest.UnderRace {
-		t.Skip("forges the state of running nodes: see underRace")
+		t.Skip("forges the state of running nodes: see clustertest.UnderRace")
 	}
 	synctest.Test(t, func(t *testing.T) {
 		c := nodetest.Start(t, 3)

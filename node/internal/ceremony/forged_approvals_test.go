@@ -52,6 +52,7 @@ func (f *forgery) sync() {
 		at := f.thief.View().Index()
 		return !slices.ContainsFunc(f.Members, func(m *nodetest.Member) bool { return m.View().Index() < at })
 	})
+	synctest.Wait() // no node reads its state while the test changes it
 	var ok bool
 	if f.row, ok = f.holder.View().Ceremony(f.id); !ok {
 		f.t.Fatal("the holder does not know the ceremony")
@@ -100,7 +101,7 @@ func (f *forgery) forgeOpen(change func(o *fsm.Open)) {
 func TestFabricatedApprovals(t *testing.T) {
 	t.Parallel()
 	if clustertest.UnderRace {
-		t.Skip("forges the state of running nodes: see underRace")
+		t.Skip("forges the state of running nodes: see clustertest.UnderRace")
 	}
 	stranger := nodetest.NewOperator("stranger")
 	for name, forge := range map[string]func(f *forgery){
@@ -169,6 +170,11 @@ func (f *forgery) everywhere() {
 		*row = *f.row
 		cluster, _ := m.View().Cluster()
 		cluster.Operators = f.cluster.Operators
+		for _, o := range cluster.Operators.Operators {
+			if found, _ := m.View().Operator(o.Fingerprint()); found.Name != o.Name {
+				f.t.Fatalf("the forged state gives %q for the operator %s", found.Name, o.Name)
+			}
+		}
 	}
 }
 
@@ -196,7 +202,7 @@ func TestApprovedForAnother(t *testing.T) {
 	testtier.Long(t)
 	t.Parallel()
 	if clustertest.UnderRace {
-		t.Skip("forges the state of running nodes: see underRace")
+		t.Skip("forges the state of running nodes: see clustertest.UnderRace")
 	}
 	for name, forge := range map[string]func(f *forgery) *nodetest.Member{
 		"another member asks": func(f *forgery) *nodetest.Member { return f.other },

@@ -19,7 +19,7 @@ import (
 func TestHolderChecksWhatWasApproved(t *testing.T) {
 	t.Parallel()
 	if clustertest.UnderRace {
-		t.Skip("forges the state of running nodes: see underRace")
+		t.Skip("forges the state of running nodes: see clustertest.UnderRace")
 	}
 	for name, test := range map[string]struct {
 		says  string // "": the share is released
@@ -113,7 +113,7 @@ func living(c *nodetest.Cluster) (ids []dkek.NodeID) {
 func TestHolderChecksASuccessor(t *testing.T) {
 	t.Parallel()
 	if clustertest.UnderRace {
-		t.Skip("forges the state of running nodes: see underRace")
+		t.Skip("forges the state of running nodes: see clustertest.UnderRace")
 	}
 	synctest.Test(t, func(t *testing.T) {
 		c := nodetest.Start(t, 3)

@@ -9,6 +9,7 @@ import (
 
 	"github.com/keycustodian/keycustodian/dkek"
 	"github.com/keycustodian/keycustodian/fsm"
+	"github.com/keycustodian/keycustodian/internal/words"
 	"github.com/keycustodian/keycustodian/node/internal/approval"
 	"github.com/keycustodian/keycustodian/node/internal/local"
 )
@@ -119,7 +120,8 @@ func (c *Ceremonies) EnterShares(ctx context.Context, shares []*dkek.Secret) (fs
 		return row.ID, c.node.Expired(view, "ceremony "+row.ID.String(), open.Expires)
 	}
 	if want := open.Files[open.Plan.DealerIndex(c.node.ID())]; len(shares) != want {
-		return refuse(fsm.BadRequest, "%d shares for %s, and %d were approved: give all of this node's at once", len(shares), c.node.Name(), want)
+		return refuse(fsm.BadRequest, "%s for %s, and %s approved: give all of this node's at once",
+			words.Count(len(shares), "share"), c.node.Name(), words.Count(want, "was", "were"))
 	}
 	whole, err := dkek.Import(shares)
 	if errors.Is(err, dkek.Duplicate) {

@@ -95,7 +95,7 @@ func TestSharesThatAreRefused(t *testing.T) {
 			says   string
 		}{
 			"at another node":      {c.Members[0], e.Shares, fsm.NotFound, "no open import takes shares"},
-			"too few":              {m, e.Shares[:1], fsm.BadRequest, "1 shares for " + m.Name + ", and 2 were approved"},
+			"too few":              {m, e.Shares[:1], fsm.BadRequest, "1 share for " + m.Name + ", and 2 were approved"},
 			"too many":             {m, append(e.Shares[:2:2], secret.Random(dkek.Size)), fsm.BadRequest, "3 shares"},
 			"one twice":            {m, []*dkek.Secret{e.Shares[0], e.Shares[0].Clone()}, fsm.BadRequest, "twice"},
 			"short":                {m, []*dkek.Secret{e.Shares[0], secret.Random(31)}, fsm.BadRequest, "32 bytes"},
@@ -125,7 +125,7 @@ func TestSharesThatAreRefused(t *testing.T) {
 func TestSharesAreNotDealtUnapproved(t *testing.T) {
 	t.Parallel()
 	if clustertest.UnderRace {
-		t.Skip("forges the state of running nodes: see underRace")
+		t.Skip("forges the state of running nodes: see clustertest.UnderRace")
 	}
 	synctest.Test(t, func(t *testing.T) {
 		c := nodetest.StartWith(t, 3, nodetest.Options{Blank: true})
@@ -276,6 +276,10 @@ func TestSharesThatCancelEachOtherOut(t *testing.T) {
 			if _, ok := c.Leader().View().Proven(); ok {
 				t.Errorf("combines %v: a DKEK of zeros is proven", combines)
 			}
+			id = clustertest.OpenImport(t, c.Leader(), dkek.KCV{}, clustertest.ImportPart(c.Members[0], 1))
+			c.Approve(id, 1)
+			clustertest.EnterShares(c, c.Members[0], one)
+			c.Done(id)
 		})
 	}
 }

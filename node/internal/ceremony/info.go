@@ -125,6 +125,10 @@ func (c *Ceremonies) steps(view *fsm.View, row *fsm.Ceremony, open *fsm.Open) []
 			add(p.Writer, "write "+p.Name, row.FileFor(p.Name) != dkek.Hash{})
 		}
 	}
+	if open.Import != nil {
+		add(row.Recipients[0], "import", len(view.ImportsLeft(open.Import)) == 0)
+		return steps
+	}
 	if open.Plan == nil {
 		for _, id := range row.Recipients {
 			add(id, "prove", reported(row.Reports, id))
@@ -183,6 +187,6 @@ type Info struct {
 type Step struct {
 	Node dkek.NodeID
 	Name string // of the node
-	What string // "deal", "hold", "prove", "write", "write NAME" of a person
+	What string // "deal", "hold", "prove", "import", "write", "write NAME" of a person
 	Done bool
 }

@@ -277,7 +277,7 @@ func TestReshareFromFilesInADeviceThatDoesNotDoEveryKey(t *testing.T) {
 		detail  string
 	}{
 		"some": {[]hsm.KeyType{hsm.ECDSAP256}, fsm.OutcomeSuccess, ""},
-		"none": {[]hsm.KeyType{hsm.RSA2048}, fsm.OutcomeFailed, "can hold none of the keys that there are (ecdsa-p256, ed25519)"},
+		"none": {[]hsm.KeyType{hsm.AES256}, fsm.OutcomeFailed, "can hold none of the keys that there are (ecdsa-p256, ed25519)"},
 	} {
 		t.Run(name, func(t *testing.T) {
 			synctest.Test(t, func(t *testing.T) {
@@ -299,6 +299,14 @@ func TestReshareFromFilesInADeviceThatDoesNotDoEveryKey(t *testing.T) {
 				}
 				if now, _ := c.Leader().View().Proven(); (now.Ref() == before.Ref()) != (want.outcome == fsm.OutcomeFailed) {
 					t.Errorf("in force is %d.%d", now.Plan.Epoch, now.Plan.Attempt)
+				}
+				if want.outcome == fsm.OutcomeFailed { // until there is a key of a type that it holds
+					_, err := c.Leader().CreateKey(t.Context(), node.KeySpec{Name: "held", Type: want.types[0]})
+					clustertest.Must(t, err)
+					id = openReshareFrom(t, c.Leader(), clustertest.ImportPart(c.Members[0], 2))
+					c.Approve(id, 1)
+					clustertest.EnterShares(c, c.Members[0], shares...)
+					c.Done(id)
 				}
 			})
 		})

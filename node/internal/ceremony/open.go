@@ -1,7 +1,6 @@
 package ceremony
 
 import (
-	"bytes"
 	"context"
 	"crypto/rand"
 	"fmt"
@@ -11,6 +10,7 @@ import (
 
 	"github.com/keycustodian/keycustodian/dkek"
 	"github.com/keycustodian/keycustodian/fsm"
+	"github.com/keycustodian/keycustodian/node/internal/approval"
 	"github.com/keycustodian/keycustodian/node/internal/device"
 	"github.com/keycustodian/keycustodian/node/internal/local"
 	"github.com/keycustodian/keycustodian/node/internal/text"
@@ -24,7 +24,7 @@ type Options struct {
 	Expires   time.Duration  // 0 is defaultOpenFor
 	Holders   []dkek.NodeID  // of the shares that are dealt; none: all members
 	Threshold int            // 0 is the least that the policy allows
-	Node      dkek.NodeID    // whose device is provisioned or drilled; zero: this node
+	Node      dkek.NodeID    // whose device is provisioned or drilled, or gets keys; zero: this node
 	Successor bool           // at provision: the reshare to Holders follows
 	Replaces  dkek.NodeID    // at provision: the holder that the successor drops
 	Sharing   fsm.SharingRef // at drill: the staged sharing to prove; zero: the one in force
@@ -37,7 +37,7 @@ const defaultSample = 10
 func (c *Ceremonies) OpenCreate(ctx context.Context, options Options) (*Info, error) {
 	return c.Open(ctx, fsm.CeremonyCreate, options, func(ctx context.Context, view *fsm.View, o *fsm.Open) error {
 		if _, ok := view.Proven(); ok {
-			return &fsm.Error{Code: fsm.WrongState, Message: "there is a DKEK already: reshare it"}
+			return &fsm.Error{Code: fsm.WrongState, Message: "there is a DKEK already, and no reshare changes it: if it was stolen, see docs/stolen.md"}
 		}
 		plan, err := newPlan(view, options)
 		if err != nil {
@@ -136,12 +136,13 @@ func (c *Ceremonies) OpenDrill(ctx context.Context, options Options) (*Info, err
 
 // OpenGovern is Node.OpenGovern.
 func (c *Ceremonies) OpenGovern(ctx context.Context, proposal fsm.Proposal, options Options) (*Info, error) {
+	if proposal.Policy.DualControl {
+		if err := c.node.AwaitVersion(ctx, fsm.KindPermitUsed, "dual control"); err != nil {
+			return nil, err
+		}
+	}
 	return c.Open(ctx, fsm.CeremonyGovern, options, func(_ context.Context, _ *fsm.View, o *fsm.Open) error {
-		proposal.Operators = slices.Clone(proposal.Operators)
-		slices.SortFunc(proposal.Operators, func(a, b fsm.Operator) int {
-			x, y := a.Fingerprint(), b.Fingerprint()
-			return bytes.Compare(x[:], y[:])
-		})
+		proposal.Operators = approval.Standard(proposal.Operators)
 		o.Proposal = &proposal
 		return nil
 	})
@@ -208,14 +209,14 @@ func (c *Ceremonies) recipients(ctx context.Context, options Options, o *fsm.Ope
 		for _, h := range o.Plan.Holders {
 			ids = append(ids, h.Node)
 		}
-	case fsm.CeremonyProvision, fsm.CeremonyDrill:
-		q.Scratch = o.Kind == fsm.CeremonyDrill
+	case fsm.CeremonyProvision, fsm.CeremonyDrill, fsm.CeremonyKeyImport:
+		q.Scratch, q.Import = o.Kind == fsm.CeremonyDrill, o.Kind == fsm.CeremonyKeyImport
 		ids = []dkek.NodeID{options.Node}
 		if options.Node == (dkek.NodeID{}) {
 			ids[0] = c.node.ID()
 		}
 	}
-	if !q.Scratch {
+	if !q.Scratch && !q.Import {
 		if err := device.DevicesApart(c.node.View(), ids, o); err != nil {
 			return nil, err
 		}

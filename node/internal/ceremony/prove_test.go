@@ -17,7 +17,7 @@ import (
 func TestOldShareGoesForAWholeProofOnly(t *testing.T) {
 	t.Parallel()
 	if clustertest.UnderRace {
-		t.Skip("forges the state of running nodes: see underRace")
+		t.Skip("forges the state of running nodes: see clustertest.UnderRace")
 	}
 	for name, test := range map[string]struct {
 		erased bool

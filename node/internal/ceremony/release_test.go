@@ -133,7 +133,7 @@ func TestDestroyedExcept(t *testing.T) {
 func TestSecondSuccessor(t *testing.T) {
 	t.Parallel()
 	if clustertest.UnderRace {
-		t.Skip("forges the state of running nodes: see underRace")
+		t.Skip("forges the state of running nodes: see clustertest.UnderRace")
 	}
 	synctest.Test(t, func(t *testing.T) {
 		c := nodetest.Start(t, 3)
@@ -190,7 +190,7 @@ func TestSecondSuccessor(t *testing.T) {
 func TestReleaseForAClosedCeremony(t *testing.T) {
 	t.Parallel()
 	if clustertest.UnderRace {
-		t.Skip("forges the state of running nodes: see underRace")
+		t.Skip("forges the state of running nodes: see clustertest.UnderRace")
 	}
 	synctest.Test(t, func(t *testing.T) {
 		f := startForgery(t)

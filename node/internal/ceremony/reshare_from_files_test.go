@@ -8,6 +8,8 @@ import (
 	"testing/synctest"
 	"time"
 
+	"github.com/hashicorp/raft"
+
 	"github.com/keycustodian/keycustodian/dkek"
 	"github.com/keycustodian/keycustodian/fsm"
 	"github.com/keycustodian/keycustodian/internal/secret"
@@ -410,5 +412,32 @@ func TestRestoreWithoutAShareAndReshareFromFiles(t *testing.T) {
 			t.Errorf("in force: %+v, KCV %v", row.Plan, row.KCV)
 		}
 		filled(t, c, c.Members...)
+	})
+}
+
+// The host has removed the servers of so many holders that the others cannot reshare, so their custodians stay members.
+// Share files give the remaining member a share, and the others can then be removed.
+func TestReshareFromFilesWithoutTheHostsServers(t *testing.T) {
+	t.Parallel()
+	synctest.Test(t, func(t *testing.T) {
+		c := nodetest.StartWith(t, 3, nodetest.Options{Hosted: true, Configure: func(m *nodetest.Member) { m.Config.RemoveAfter = time.Minute }})
+		last := c.Leader()
+		clustertest.MakeKey(t, last, "k")
+		shares := exported(t, c)
+		for _, m := range clustertest.Others(c, last) {
+			clustertest.Must(t, last.Embedder.RemoveServer(raft.ServerID(m.Name), 0, time.Second).Error())
+		}
+		time.Sleep(2 * time.Minute)
+		remaining := node.CeremonyOptions{Holders: []dkek.NodeID{last.ID()}}
+		if _, err := last.OpenReshare(t.Context(), remaining); err == nil || last.View().Count(fsm.TableMembers) != 3 {
+			t.Fatalf("a reshare without files: %v, with %d members", err, last.View().Count(fsm.TableMembers))
+		}
+		opened, err := last.OpenReshareFrom(t.Context(), []node.ImportPart{clustertest.ImportPart(last, 2)}, remaining)
+		clustertest.Must(t, err)
+		c.Approve(opened.ID, 1)
+		clustertest.EnterShares(c, last, shares...)
+		c.Done(opened.ID)
+		c.Eventually("the others are removed", func() bool { return last.View().Count(fsm.TableMembers) == 1 })
+		clustertest.SignsAt(t, last, "k")
 	})
 }

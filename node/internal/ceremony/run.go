@@ -29,6 +29,7 @@ type runner struct {
 	liars    []string   // who sent what is not its share, and why it was refused
 	device   deviceStep // what was done with this node's device
 	drilled  *string    // what a drill found, when that is reported
+	imports  importStep
 
 	mu      sync.Mutex
 	doing   string    // for people
@@ -153,8 +154,10 @@ func (r *runner) act(ctx context.Context, view *fsm.View, row *fsm.Ceremony, ope
 		return nil // it ends when it is approved; the pins follow
 	case row.Kind == fsm.CeremonyKeyExport:
 		return nil // it ends when its file is fetched, see Export in package keys
-	case row.Kind == fsm.CeremonyKeyUse || row.Kind == fsm.CeremonyKeyRule:
+	case row.Kind == fsm.CeremonyKeyUse || row.Kind == fsm.CeremonyKeyRule || row.Kind == fsm.CeremonyChange:
 		return nil // it ends with its last use, or when it is approved
+	case row.Kind == fsm.CeremonyKeyImport:
+		return r.importKeys(ctx, view, row, open)
 	case slices.Contains(row.Recipients, r.node.ID()) && r.all.key(r.id) == nil && !r.done(row) && !r.ready(ctx, row, open):
 		return r.lost(ctx)
 	case row.Approved == 0:

@@ -19,7 +19,7 @@ import (
 func TestGovernMovesNoShares(t *testing.T) {
 	t.Parallel()
 	if clustertest.UnderRace {
-		t.Skip("forges the state of running nodes: see underRace")
+		t.Skip("forges the state of running nodes: see clustertest.UnderRace")
 	}
 	synctest.Test(t, func(t *testing.T) {
 		f := startForgery(t)
@@ -40,7 +40,7 @@ func TestGovernMovesNoShares(t *testing.T) {
 func TestSuccessorWithAnotherRecipient(t *testing.T) {
 	t.Parallel()
 	if clustertest.UnderRace {
-		t.Skip("forges the state of running nodes: see underRace")
+		t.Skip("forges the state of running nodes: see clustertest.UnderRace")
 	}
 	synctest.Test(t, func(t *testing.T) {
 		c := nodetest.StartWith(t, 3, nodetest.Options{Operators: 3, Approvals: 2})
@@ -122,7 +122,7 @@ func TestSuccessorWithAnotherRecipient(t *testing.T) {
 func TestOneReporterErasesNothing(t *testing.T) {
 	t.Parallel()
 	if clustertest.UnderRace {
-		t.Skip("forges the state of running nodes: see underRace")
+		t.Skip("forges the state of running nodes: see clustertest.UnderRace")
 	}
 	synctest.Test(t, func(t *testing.T) {
 		c := nodetest.Start(t, 3)
@@ -188,7 +188,7 @@ func TestOneReporterErasesNothing(t *testing.T) {
 func TestAReportedShareStays(t *testing.T) {
 	t.Parallel()
 	if clustertest.UnderRace {
-		t.Skip("forges the state of running nodes: see underRace")
+		t.Skip("forges the state of running nodes: see clustertest.UnderRace")
 	}
 	synctest.Test(t, func(t *testing.T) {
 		c := nodetest.Start(t, 3)

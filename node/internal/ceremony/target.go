@@ -41,6 +41,8 @@ func commandOf(open *fsm.Open, name string) string {
 		return "device replace --node " + name
 	case open.Kind == fsm.CeremonyDrill:
 		return "dkek drill --node " + name
+	case open.Kind == fsm.CeremonyKeyImport:
+		return "key import --node " + name
 	case open.Kind == fsm.CeremonyReshare:
 		return "dkek reshare"
 	case len(open.Files) > 0:

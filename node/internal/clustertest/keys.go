@@ -12,6 +12,8 @@ import (
 	"testing"
 	"time"
 
+	"filippo.io/mldsa"
+
 	"github.com/keycustodian/keycustodian/fsm"
 	"github.com/keycustodian/keycustodian/hsm"
 	"github.com/keycustodian/keycustodian/hsm/hsmtest"
@@ -142,6 +144,8 @@ func Verify(t testing.TB, public crypto.PublicKey, signature []byte) {
 		good = rsa.VerifyPKCS1v15(public, crypto.SHA256, Digest[:], signature) == nil
 	case ed25519.PublicKey:
 		good = ed25519.Verify(public, Digest[:], signature)
+	case *mldsa.PublicKey:
+		good = mldsa.Verify(public, Digest[:], signature, nil) == nil
 	}
 	if !good {
 		t.Fatalf("the signature does not verify under %T", public)
@@ -150,7 +154,7 @@ func Verify(t testing.TB, public crypto.PublicKey, signature []byte) {
 
 // SignerOpts returns the options with which a key signs [Digest].
 func SignerOpts(key *node.Key) crypto.SignerOpts {
-	if key.Type() == hsm.Ed25519 {
+	if key.Type().SignsMessages() {
 		return crypto.Hash(0)
 	}
 	return crypto.SHA256

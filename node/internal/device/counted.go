@@ -7,6 +7,7 @@ import (
 	"time"
 
 	"github.com/keycustodian/keycustodian/hsm"
+	"github.com/keycustodian/keycustodian/hsm/keyblob"
 )
 
 // counted is a device that reports every operation on keys, for the metrics.
@@ -69,6 +70,14 @@ func (c counted) publicOf(ctx context.Context, blob []byte, keyType hsm.KeyType)
 		return nil, hsm.ErrUnsupported
 	}
 	return count(ctx, c, "unwrap", func() (crypto.PublicKey, error) { return device.PublicOf(ctx, blob, keyType) })
+}
+
+func (c counted) wrapPlain(ctx context.Context, key keyblob.PrivateKey, kind string) ([]byte, error) {
+	device, ok := c.Device.(keyblob.PlainWrapper)
+	if !ok {
+		return nil, hsm.ErrUnsupported
+	}
+	return count(ctx, c, "wrap", func() ([]byte, error) { return device.WrapPlain(ctx, key, kind) })
 }
 
 func (c counted) Sync(ctx context.Context) error {

@@ -86,7 +86,7 @@ func (r *Reconciler) deleteDestroyed(ctx context.Context) (time.Duration, error)
 		if err := d.slots.Open(ctx); err != nil {
 			return time.Second, err
 		}
-		if d.slots.compareAES(ctx) {
+		if d.slots.compareSymmetric(ctx) {
 			return time.Second, nil
 		}
 	}

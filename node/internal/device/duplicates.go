@@ -97,6 +97,7 @@ func (r *Reconciler) deleteDuplicate(ctx context.Context, view *fsm.View, o orph
 			d.slots.leave(o.slot)
 			return err
 		}
+		r.node.Logger().Info("upkeep: deleting an object of a key that was destroyed", "slot", o.slot, "key", key.Name, "version", version.N)
 		d.slots.Discard(ctx, o.slot)
 		return nil
 	}

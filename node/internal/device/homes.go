@@ -53,6 +53,16 @@ func BestKind(view *fsm.View, keyType hsm.KeyType, kinds []string) (best string,
 	return best, homes
 }
 
+// KindForPlain returns the first of a device's kinds of blob that a host with the DKEK can write, or "".
+func KindForPlain(kinds []string) string {
+	for _, kind := range kinds {
+		if kind == hsm.BlobSmartCardHSM || kind == hsm.BlobPKCS11 {
+			return kind
+		}
+	}
+	return ""
+}
+
 // makersOf names the members whose devices make keys of a type.
 func makersOf(view *fsm.View, keyType hsm.KeyType) []string { return MakersFor(view, keyType, 1) }
 

@@ -124,7 +124,7 @@ func (d *Device) Operate(ctx context.Context, r *residence, use Operation) ([]by
 	case fsm.Encrypt:
 		return withLogin(ctx, d, func(device hsm.Device) ([]byte, error) { return device.Seal(ctx, r.Slot, use.Input, use.Additional) })
 	case fsm.MAC:
-		return d.CMAC(ctx, r.Slot, use.Input)
+		return d.mac(ctx, r.Slot, use.Hash, use.Input)
 	case fsm.Derive:
 		point, err := peerPoint(use.Input)
 		if err != nil {
@@ -194,7 +194,7 @@ func peerPoint(peer []byte) ([]byte, error) {
 	return nil, local.BadRequest("the peer's public key is not an elliptic curve's")
 }
 
-// PublicOf returns the version's public key, nil for AES.
+// PublicOf returns the version's public key, nil for a symmetric key.
 func PublicOf(version *fsm.Version) (crypto.PublicKey, error) {
 	return ParsePublic(version.Material.Public)
 }

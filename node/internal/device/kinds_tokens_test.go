@@ -245,7 +245,7 @@ func TestStatusCountsKeysWithoutASecondHome(t *testing.T) {
 		oneHome := func(want int) {
 			t.Helper()
 			st := clustertest.Read[api.Status](t, b.Get(f.Leader(), "/v1/status"))
-			warned := slices.ContainsFunc(st.Warnings, func(w string) bool { return strings.Contains(w, "have no second home") })
+			warned := slices.ContainsFunc(st.Warnings, func(w string) bool { return strings.Contains(w, " no second home") })
 			if st.Keys.OneHome != want || warned != (want > 0) {
 				t.Errorf("%d of %d versions have one home, want %d; warned: %v", st.Keys.OneHome, st.Keys.Versions, want, warned)
 			}

@@ -8,6 +8,7 @@ import (
 
 	"github.com/keycustodian/keycustodian/fsm"
 	"github.com/keycustodian/keycustodian/hsm"
+	"github.com/keycustodian/keycustodian/hsm/keyblob"
 	"github.com/keycustodian/keycustodian/node/internal/wait"
 )
 
@@ -50,6 +51,11 @@ func (d *Device) fill(ctx context.Context, slot hsm.Slot, op func(hsm.Device) (h
 // Wrap returns the key in a slot that the caller has taken, encrypted under the DKEK as this kind of blob.
 func (d *Device) Wrap(ctx context.Context, slot hsm.Slot, kind string) ([]byte, error) {
 	return withLogin(ctx, d, func(device hsm.Device) ([]byte, error) { return device.Wrap(ctx, slot, kind) })
+}
+
+// WrapPlain encrypts a key from outside under the DKEK, as this kind of blob. Only a software device can.
+func (d *Device) WrapPlain(ctx context.Context, key keyblob.PrivateKey, kind string) ([]byte, error) {
+	return withLogin(ctx, d, func(device hsm.Device) ([]byte, error) { return device.(counted).wrapPlain(ctx, key, kind) })
 }
 
 // SignRequest signs the digest of a key's own certificate request. Unlike Operate, it does not verify the signature.

@@ -27,7 +27,7 @@ import (
 func TestForgedOrdersAboutADevice(t *testing.T) {
 	t.Parallel()
 	if clustertest.UnderRace {
-		t.Skip("forges the state of running nodes: see underRace")
+		t.Skip("forges the state of running nodes: see clustertest.UnderRace")
 	}
 	synctest.Test(t, func(t *testing.T) {
 		c := nodetest.StartWith(t, 3, nodetest.Options{Operators: 2, Approvals: 2})
@@ -191,7 +191,7 @@ func TestADeviceIsNotWipedWhereTooFewCouldFillIt(t *testing.T) {
 		}
 		for _, of := range []*nodetest.Member{target, blank} {
 			_, err := target.OpenProvision(t.Context(), node.CeremonyOptions{Node: of.ID()})
-			if err == nil || !strings.Contains(err.Error(), "1 holders were reached that can give their share, and it takes 2") ||
+			if err == nil || !strings.Contains(err.Error(), "1 holder was reached that can give a share, and it takes 2") ||
 				strings.Contains(err.Error(), "wipe") {
 				t.Errorf("a provision of %s that cannot end: %v", of.Name, err)
 			}

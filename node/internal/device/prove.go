@@ -14,12 +14,14 @@ import (
 	"crypto/sha256"
 	_ "crypto/sha512"
 	"crypto/subtle"
-	"crypto/x509"
 	"errors"
 	"fmt"
 
+	"filippo.io/mldsa"
+
 	"github.com/keycustodian/keycustodian/fsm"
 	"github.com/keycustodian/keycustodian/hsm"
+	"github.com/keycustodian/keycustodian/internal/keytype"
 )
 
 // ErrWrongKey: an object in the device is certainly not the key that it should
@@ -35,7 +37,7 @@ func ParsePublic(der []byte) (crypto.PublicKey, error) {
 	if len(der) == 0 {
 		return nil, nil
 	}
-	public, err := x509.ParsePKIXPublicKey(der)
+	public, err := keytype.ParsePublic(der)
 	if err != nil {
 		return nil, fmt.Errorf("node: public key: %w", err)
 	}
@@ -44,12 +46,12 @@ func ParsePublic(der []byte) (crypto.PublicKey, error) {
 
 // Prove checks that a slot holds the key. An asymmetric key signs a fresh nonce, and its
 // replicated public key must verify the signature. If it is for key agreement, it also agrees
-// with a fresh ephemeral key, except on P-224. An AES key must give the CMAC that was recorded
+// with a fresh ephemeral key, except on P-224. A symmetric key must give the check value that was recorded
 // when it was made.
 func (d *Device) Prove(ctx context.Context, slot hsm.Slot, key *fsm.Key, version *fsm.Version, public crypto.PublicKey) error {
 	var err error
 	if key.Type.Symmetric() {
-		err = d.proveCMAC(ctx, slot, version.Request, version.Material.Check)
+		err = d.proveCheck(ctx, slot, key.Type, version.Request, version.Material.Check)
 	} else {
 		err = d.provePublic(ctx, slot, public, key.Usage)
 	}
@@ -62,7 +64,7 @@ func (d *Device) Prove(ctx context.Context, slot hsm.Slot, key *fsm.Key, version
 // ProveBlob proves what a wrapped key holds without loading it: the device computes the public key from
 // the private one. known is false if the device cannot do that with such a key.
 func (d *Device) ProveBlob(ctx context.Context, blob []byte, keyType hsm.KeyType, public crypto.PublicKey) (known bool, err error) {
-	if family := keyType.Family(); family != hsm.FamilyEC && family != hsm.FamilyEd25519 {
+	if keyType.Family() != hsm.FamilyEC && !keyType.SignsMessages() {
 		return false, nil
 	}
 	found, err := withLogin(ctx, d, func(device hsm.Device) (crypto.PublicKey, error) {
@@ -77,8 +79,8 @@ func (d *Device) ProveBlob(ctx context.Context, blob []byte, keyType hsm.KeyType
 	return true, err
 }
 
-func (d *Device) proveCMAC(ctx context.Context, slot hsm.Slot, request fsm.RequestID, want []byte) error {
-	mac, err := d.CMAC(ctx, slot, fsm.CheckMessage(request))
+func (d *Device) proveCheck(ctx context.Context, slot hsm.Slot, keyType hsm.KeyType, request fsm.RequestID, want []byte) error {
+	mac, err := d.CheckValue(ctx, slot, keyType, fsm.CheckMessage(request))
 	if err != nil {
 		return err
 	}
@@ -88,9 +90,25 @@ func (d *Device) proveCMAC(ctx context.Context, slot hsm.Slot, request fsm.Reque
 	return nil
 }
 
-// CMAC logs in if necessary, and returns the CMAC of a message under the AES key in a slot.
-func (d *Device) CMAC(ctx context.Context, slot hsm.Slot, message []byte) ([]byte, error) {
-	return withLogin(ctx, d, func(device hsm.Device) ([]byte, error) { return device.CMAC(ctx, slot, message) })
+// CheckValue returns the 16 bytes by which the symmetric key in a slot is recognised: the AES-CMAC of a
+// message, or the first half of its HMAC-SHA-256.
+func (d *Device) CheckValue(ctx context.Context, slot hsm.Slot, keyType hsm.KeyType, message []byte) ([]byte, error) {
+	var hash crypto.Hash
+	if keyType.Family() == hsm.FamilyHMAC {
+		hash = crypto.SHA256
+	}
+	mac, err := d.mac(ctx, slot, hash, message)
+	return mac[:min(len(mac), 16)], err
+}
+
+// mac logs in if necessary, and returns the HMAC of a message, or without a hash its AES-CMAC.
+func (d *Device) mac(ctx context.Context, slot hsm.Slot, hash crypto.Hash, message []byte) ([]byte, error) {
+	return withLogin(ctx, d, func(device hsm.Device) ([]byte, error) {
+		if hash == 0 {
+			return device.CMAC(ctx, slot, message)
+		}
+		return device.Sign(ctx, slot, message, hsm.SignOptions{Scheme: hsm.HMAC, Hash: hash})
+	})
 }
 
 func (d *Device) provePublic(ctx context.Context, slot hsm.Slot, public crypto.PublicKey, usage fsm.Verbs) error {
@@ -103,17 +121,27 @@ func (d *Device) provePublic(ctx context.Context, slot hsm.Slot, public crypto.P
 	return nil
 }
 
+// DefaultScheme returns the scheme with which keys of a type sign if the caller names none.
+func DefaultScheme(keyType hsm.KeyType) hsm.Scheme {
+	switch keyType.Family() {
+	case hsm.FamilyEC:
+		return hsm.ECDSA
+	case hsm.FamilyEd25519:
+		return hsm.EdDSA
+	case hsm.FamilyMLDSA:
+		return hsm.MLDSA
+	}
+	return hsm.PKCS1v15
+}
+
 func (d *Device) proveSignature(ctx context.Context, slot hsm.Slot, public crypto.PublicKey) error {
 	input := append([]byte(proofDomain), make([]byte, 32)...)
 	rand.Read(input[len(proofDomain):])
-	options := hsm.SignOptions{Scheme: hsm.EdDSA}
-	if _, plain := public.(ed25519.PublicKey); !plain {
+	keyType := hsm.KeyType(keytype.OfPublic(public).Name)
+	options := hsm.SignOptions{Scheme: DefaultScheme(keyType)}
+	if !keyType.SignsMessages() {
 		digest := sha256.Sum256(input)
 		input, options.Hash = digest[:], crypto.SHA256
-		options.Scheme = hsm.ECDSA
-		if _, isRSA := public.(*rsa.PublicKey); isRSA {
-			options.Scheme = hsm.PKCS1v15
-		}
 	}
 	signature, err := withLogin(ctx, d, func(device hsm.Device) ([]byte, error) { return device.Sign(ctx, slot, input, options) })
 	if err != nil {
@@ -160,6 +188,8 @@ func VerifySignature(public crypto.PublicKey, input, signature []byte, options h
 		return options.Scheme == hsm.ECDSA && ecdsa.VerifyASN1(public, input, signature)
 	case ed25519.PublicKey:
 		return options.Scheme == hsm.EdDSA && len(signature) == ed25519.SignatureSize && ed25519.Verify(public, input, signature)
+	case *mldsa.PublicKey:
+		return options.Scheme == hsm.MLDSA && mldsa.Verify(public, input, signature, nil) == nil
 	case *rsa.PublicKey:
 		if options.Scheme == hsm.PSS {
 			return rsa.VerifyPSS(public, options.Hash, input, signature, &rsa.PSSOptions{SaltLength: rsa.PSSSaltLengthEqualsHash}) == nil
@@ -174,5 +204,5 @@ func MarshalPublic(public crypto.PublicKey) ([]byte, error) {
 	if public == nil {
 		return nil, nil
 	}
-	return x509.MarshalPKIXPublicKey(public)
+	return keytype.MarshalPublic(public)
 }

@@ -37,6 +37,22 @@ func TestADeviceIsPulled(t *testing.T) {
 	})
 }
 
+// A device that is pulled before it has the DKEK is gone too, and not what it said last.
+func TestADeviceWithoutDKEKIsPulled(t *testing.T) {
+	t.Parallel()
+	synctest.Test(t, func(t *testing.T) {
+		f := clustertest.Start(t, 1, nodetest.Options{})
+		m := f.Add()
+		is := func(state string) func() bool {
+			return func() bool { status, _ := m.Node.Device(t.Context()); return status.State == state }
+		}
+		f.Eventually("it is blank", is("blank"))
+		m.Device.Plan(hsmtest.Plan{Times: -1, Err: &hsm.Error{Op: "any", Device: "test", Err: hsm.ErrGone}})
+		f.Eventually("it is gone", is("gone"))
+		m.Device.Heal()
+	})
+}
+
 // A node that is started without its device names the one that it had last, and not an earlier
 // one, which it finds in an old state.
 func TestAMissingDeviceIsNotTheFormerOne(t *testing.T) {

@@ -197,7 +197,7 @@ func (r *Reconciler) reconcile(ctx context.Context) (time.Duration, error) {
 	if err := d.slots.Open(ctx); err != nil {
 		return time.Second, err
 	}
-	later := d.slots.compareAES(ctx)
+	later := d.slots.compareSymmetric(ctx)
 	late, since := r.late.take()
 	list, progress := r.lacking(late)
 	var again []fsm.VersionRef // of late, because keys are made once more
@@ -479,6 +479,8 @@ func (r *Reconciler) dropSpare(ctx context.Context, c SlotContent) error {
 	}
 	switch {
 	case err == nil:
+		r.node.Logger().Info("upkeep: deleting a second copy of a key from one of the node's own slots",
+			"slot", c.Object.Slot, "key", key.Name, "version", version.N)
 		d.slots.Discard(ctx, c.Object.Slot)
 		return nil
 	case errors.Is(err, ErrWrongKey):

@@ -28,7 +28,7 @@ func (h *DeviceHealth) standing(view *fsm.View) string {
 			return DeviceGone
 		}
 		return DeviceLocked
-	case h.Err != nil && h.Info.State == hsm.Ready && h.DKEK.Missing == 0 && h.DKEK.KCV == (hsm.KCV{}):
+	case errors.Is(h.Err, hsm.ErrGone), h.Err != nil && h.Info.State == hsm.Ready && h.DKEK.Missing == 0 && h.DKEK.KCV == (hsm.KCV{}):
 		return DeviceGone
 	case ok && h.Info.State == hsm.Ready && dkek.KCV(h.DKEK.KCV) != proven.KCV:
 		return DeviceForeign

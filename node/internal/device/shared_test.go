@@ -167,3 +167,38 @@ func TestADeviceOfTwoMembers(t *testing.T) {
 		c.Done(opened.ID)
 	})
 }
+
+// The device of a machine that died is put into another one, which uses it at once. It can be wiped and filled again
+// when its former node is removed.
+func TestADeviceMovesToAnotherNode(t *testing.T) {
+	t.Parallel()
+	synctest.Test(t, func(t *testing.T) {
+		f := clustertest.Start(t, 4, nodetest.Options{})
+		dead, heir := f.Members[1], f.Members[2]
+		f.Create(dead, "k", hsm.Ed25519)
+		former := dead.ID()
+		dead.Crash()
+		heir.Close()
+		heir.Device, heir.Config.Device = dead.Device, dead.Config.Device
+		heir.Start()
+		f.Leader()
+		f.Ready(heir)
+		f.Create(heir, "later", hsm.Ed25519)
+		f.Signs(heir, "k")
+		if _, err := heir.OpenProvision(t.Context(), node.CeremonyOptions{Replaces: former}); !errors.Is(err, fsm.WrongState) {
+			t.Fatalf("a device that has the DKEK is filled: %v", err)
+		}
+		browser := clustertest.NewBrowser(t, f.Cluster, f.Operators[0].Key)
+		wipe := func() clustertest.Reply {
+			return browser.Post(heir, "/v1/device/wipe", clustertest.WipeRequest(t, f.Operators[0], heir))
+		}
+		if said := wipe().Failure(); !strings.Contains(said.Message, "is that of "+dead.Name) {
+			t.Fatalf("while its former node is a member: %v", said.Message)
+		}
+		clustertest.Ask(f.Cluster, heir, api.MemberRemove, api.MemberRemoveRequest{Node: dead.Name}, new(api.Ack))
+		clustertest.Read[api.Ack](t, wipe())
+		f.Provision(heir)
+		f.Ready(heir)
+		f.Signs(heir, "k")
+	})
+}

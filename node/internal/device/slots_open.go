@@ -3,13 +3,13 @@ package device
 import (
 	"bytes"
 	"context"
-	"crypto/x509"
 	"errors"
 	"fmt"
 	"slices"
 
 	"github.com/keycustodian/keycustodian/fsm"
 	"github.com/keycustodian/keycustodian/hsm"
+	"github.com/keycustodian/keycustodian/internal/keytype"
 	"github.com/keycustodian/keycustodian/node/internal/text"
 )
 
@@ -189,7 +189,7 @@ func samePublic(object hsm.Object, version *fsm.Version) bool {
 	if object.Public == nil || len(version.Material.Public) == 0 {
 		return true
 	}
-	public, err := x509.MarshalPKIXPublicKey(object.Public)
+	public, err := keytype.MarshalPublic(object.Public)
 	return err == nil && bytes.Equal(public, version.Material.Public)
 }
 

@@ -12,15 +12,15 @@ import (
 
 // A node writes a tag into every object that it makes. An object without a tag can still hold a key of the cluster:
 // some cards overwrite the description of a key, which contains the tag, and the source object of an imported or
-// adopted key stays in its device. This file matches such objects to key versions: by the public key, or for an AES
-// key by a CMAC. The version that matches is called the object's original.
+// adopted key stays in its device. This file matches such objects to key versions: by the public key, or for a symmetric
+// key by a MAC. The version that matches is called the object's original.
 
 // untagged identifies the key in an object that has no tag.
 type untagged struct {
 	slot      hsm.Slot
 	since     uint64 // SlotContent.since when the object was listed; it differs once the slot has changed
-	public    []byte // DER; nil for an AES key
-	importMAC []byte // of an AES key, as in fsm.Imported; nil: not computed yet; empty: the device failed to compute it
+	public    []byte // DER; nil for a symmetric key
+	importMAC []byte // of a symmetric key, as in fsm.Imported; nil: not computed yet; empty: the device failed to compute it
 }
 
 // untaggedIn returns the objects that have no valid tag.
@@ -148,27 +148,30 @@ func (s *Slots) reclassify(view *fsm.View, slot hsm.Slot, c SlotContent, origina
 	}
 }
 
-// compareAES finds the originals of AES objects without a tag. Each object is examined once. That costs one CMAC, and
-// in a slot that this node reserved up to one more for each AES version. An object with which the device cannot compute
-// a CMAC has no original. later is true if the call must be repeated: the node lacks the cluster's state, the device is
+// compareSymmetric finds the originals of symmetric objects without a tag. Each object is examined once. That costs one MAC, and
+// in a slot that this node reserved up to one more for each symmetric version. An object with which the device cannot compute
+// a MAC has no original. later is true if the call must be repeated: the node lacks the cluster's state, the device is
 // gone or refuses the login, or ctx has ended.
-func (s *Slots) compareAES(ctx context.Context) (later bool) {
+func (s *Slots) compareSymmetric(ctx context.Context) (later bool) {
 	for _, o := range s.untagged() {
 		if o.public != nil || o.importMAC != nil {
 			continue
 		}
 		s.mu.Lock()
 		c, own := s.content[o.slot], s.runs.holds(o.slot)
-		asks := c != nil && c.since == o.since && c.Object.Type.Symmetric()
+		var keyType hsm.KeyType
+		if c != nil && c.since == o.since {
+			keyType = c.Object.Type
+		}
 		s.mu.Unlock()
-		if !asks {
+		if !keyType.Symmetric() {
 			continue
 		}
 		if s.device.node.AwaitsState() {
 			return true
 		}
 		view := s.device.node.View()
-		importMAC, original, err := s.device.originalOf(ctx, view, o.slot, own)
+		importMAC, original, err := s.device.originalOf(ctx, view, o.slot, keyType, own)
 		if ctx.Err() != nil || errors.Is(err, hsm.ErrGone) || err != nil && IsPINError(err) {
 			return true
 		}
@@ -185,10 +188,11 @@ func (s *Slots) compareAES(ctx context.Context) (later bool) {
 	return false
 }
 
-// originalOf returns the import MAC of the AES key in a slot, and its original or nil. The import MAC identifies imported
-// versions only. With thorough, the versions that the cluster made are compared too, at the cost of one CMAC each.
-func (d *Device) originalOf(ctx context.Context, view *fsm.View, slot hsm.Slot, thorough bool) (importMAC []byte, original *fsm.Version, err error) {
-	if importMAC, err = d.CMAC(ctx, slot, fsm.ImportMessage()); err != nil {
+// originalOf returns the import MAC of the symmetric key in a slot, and its original or nil. The import MAC identifies imported
+// versions only. With thorough, the versions that the cluster made are compared too, at the cost of one MAC each.
+func (d *Device) originalOf(ctx context.Context, view *fsm.View, slot hsm.Slot, keyType hsm.KeyType,
+	thorough bool) (importMAC []byte, original *fsm.Version, err error) {
+	if importMAC, err = d.CheckValue(ctx, slot, keyType, fsm.ImportMessage()); err != nil {
 		return nil, nil, err
 	}
 	if original = originals(view, []untagged{{slot: slot, importMAC: importMAC}})[slot]; original != nil || !thorough {
@@ -198,7 +202,7 @@ func (d *Device) originalOf(ctx context.Context, view *fsm.View, slot hsm.Slot, 
 		if len(version.Material.Check) == 0 {
 			continue
 		}
-		check, err := d.CMAC(ctx, slot, fsm.CheckMessage(version.Request))
+		check, err := d.CheckValue(ctx, slot, keyType, fsm.CheckMessage(version.Request))
 		if err != nil {
 			return nil, nil, err
 		}
@@ -210,14 +214,14 @@ func (d *Device) originalOf(ctx context.Context, view *fsm.View, slot hsm.Slot, 
 }
 
 // originalsIn is originals for objects that were listed directly from the device, so it works while the table of slots
-// is closed. An AES object with which the device cannot compute a CMAC has no original.
+// is closed. A symmetric object with which the device cannot compute a MAC has no original.
 func (d *Device) originalsIn(ctx context.Context, view *fsm.View, objects []hsm.Object) map[hsm.Slot]*fsm.Version {
 	known := originals(view, untaggedIn(objects))
 	for _, o := range objects {
 		if _, ours := parseTag(o.Tag); ours || !o.Type.Symmetric() {
 			continue
 		}
-		if _, original, err := d.originalOf(ctx, view, o.Slot, true); err == nil && original != nil {
+		if _, original, err := d.originalOf(ctx, view, o.Slot, o.Type, true); err == nil && original != nil {
 			known[o.Slot] = original
 		}
 	}

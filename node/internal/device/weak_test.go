@@ -66,7 +66,7 @@ func TestWeakKeysMustBeReplaced(t *testing.T) {
 			return texts
 		}
 		f.Eventually("the status warns", func() bool { return len(warned()) == 1 })
-		if text := warned()[0]; !strings.Contains(text, "1 key versions can be guessed: weak@1. ") || !strings.Contains(text, "nodectl key rotate NAME") {
+		if text := warned()[0]; !strings.Contains(text, "1 key version can be guessed: weak@1. ") || !strings.Contains(text, "nodectl key rotate NAME") {
 			t.Errorf("%s", text)
 		}
 		for name, want := range map[string]bool{"weak": true, "pair": false, "good": false} {

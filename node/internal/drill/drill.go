@@ -181,29 +181,13 @@ func (d *Drills) started() bool {
 func (d *Drills) hear(view *fsm.View, from dkek.NodeID, said Report) {
 	clean := func(s string) string { return text.Clip(api.OneLine(s), maxText) }
 	d.setSchedule(from, schedule{time.Duration(said.Every) * time.Second, clean(said.LastError)})
-	cluster, ok := view.Cluster()
-	if !ok {
-		return
-	}
-	known := extent{cluster.Incarnation, view.Index(), view.Count(fsm.TableCeremonies) < fsm.MaxCeremonies}
+	known := exchange.ExtentOf(view)
 	for _, r := range []*Record{said.History.Succeeded, said.History.Ended} {
-		if r != nil && known.mayLack(r) && !exchange.InFuture(d.node, r.Time) {
+		if r != nil && known.MayLack(r.Incarnation, r.Index) && !exchange.InFuture(d.node, r.Time) {
 			r.Outcome, r.Detail = fsm.Outcome(clean(string(r.Outcome))), clean(r.Detail)
 			d.note(r)
 		}
 	}
-}
-
-// extent says which ceremonies a state has.
-type extent struct {
-	incarnation, index uint64
-	complete           bool // it has forgotten none
-}
-
-// mayLack reports whether a drill can have ended, although the state does not show it: the state has
-// forgotten it, or was restored from an earlier backup. Only then does a member's word count.
-func (e extent) mayLack(r *Record) bool {
-	return r.Incarnation < e.incarnation || r.Incarnation == e.incarnation && r.Index <= e.index && !e.complete
 }
 
 // setSchedule returns the former schedule.

@@ -9,25 +9,6 @@ import (
 	"github.com/keycustodian/keycustodian/node/internal/localtest"
 )
 
-func TestWhenAMembersWordCounts(t *testing.T) {
-	for _, c := range []struct {
-		name   string
-		state  extent
-		record Record
-		want   bool
-	}{
-		{"the state has all ceremonies", extent{2, 100, true}, Record{Incarnation: 2, Index: 50}, false},
-		{"the state has forgotten some", extent{2, 100, false}, Record{Incarnation: 2, Index: 50}, true},
-		{"before a restore", extent{2, 100, true}, Record{Incarnation: 1, Index: 500}, true},
-		{"after the end of the log", extent{2, 100, false}, Record{Incarnation: 2, Index: 101}, false},
-		{"in a later incarnation", extent{2, 100, false}, Record{Incarnation: 3, Index: 1}, false},
-	} {
-		if got := c.state.mayLack(&c.record); got != c.want {
-			t.Errorf("%s: %v", c.name, got)
-		}
-	}
-}
-
 func TestPauses(t *testing.T) {
 	const day = 24 * time.Hour
 	for _, c := range []struct {

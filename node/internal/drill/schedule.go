@@ -139,7 +139,7 @@ func (d *Drills) openIfDue(ctx context.Context) error {
 func (d *Drills) obstacle(ctx context.Context, view *fsm.View) error {
 	open := 0
 	for c := range view.Ceremonies() {
-		if c.Outcome != fsm.OutcomeOpen || c.Kind == fsm.CeremonyKeyUse { // those have places of their own
+		if c.Outcome != fsm.OutcomeOpen || c.Kind == fsm.CeremonyKeyUse || c.Kind == fsm.CeremonyChange { // those have places of their own
 			continue
 		}
 		switch open++; c.Kind {

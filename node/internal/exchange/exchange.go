@@ -115,3 +115,27 @@ func (r *Record[V, R]) Ask(ctx context.Context, view *fsm.View, heard func(from 
 // InFuture reports whether a time in Unix milliseconds is later than clocks that differ can explain. A
 // record with such a time would hide that a newer one is due.
 func InFuture(n *local.Node, at int64) bool { return at > n.Now().Add(clockSlack).UnixMilli() }
+
+// Extent says which ceremonies a state has.
+type Extent struct {
+	incarnation, index uint64
+	complete           bool // it has forgotten none
+}
+
+// ExtentOf returns the extent of a state. A state without a cluster lacks nothing.
+func ExtentOf(view *fsm.View) Extent {
+	e := Extent{index: view.Index(), complete: view.Count(fsm.TableCeremonies) < fsm.MaxCeremonies}
+	if cluster, ok := view.Cluster(); ok {
+		e.incarnation = cluster.Incarnation
+	}
+	return e
+}
+
+// MayLack reports whether a ceremony can have ended at this position, although the state does not show
+// it: the state has forgotten it, or was restored from an earlier backup. Only then does a member's word count.
+func (e Extent) MayLack(incarnation, index uint64) bool {
+	return incarnation > 0 && incarnation < e.incarnation || incarnation == e.incarnation && index <= e.index && !e.complete
+}
+
+// MayLackAny reports whether there is a position for which MayLack is true.
+func (e Extent) MayLackAny() bool { return e.incarnation > 1 || !e.complete }

@@ -53,3 +53,23 @@ func TestClocksMayDifferALittle(t *testing.T) {
 		}
 	}
 }
+
+func TestWhenAMembersWordCounts(t *testing.T) {
+	for _, c := range []struct {
+		name               string
+		state              Extent
+		incarnation, index uint64
+		want               bool
+	}{
+		{"the state has all ceremonies", Extent{2, 100, true}, 2, 50, false},
+		{"the state has forgotten some", Extent{2, 100, false}, 2, 50, true},
+		{"before a restore", Extent{2, 100, true}, 1, 500, true},
+		{"before the first incarnation", Extent{1, 100, true}, 0, 50, false},
+		{"after the end of the log", Extent{2, 100, false}, 2, 101, false},
+		{"in a later incarnation", Extent{2, 100, false}, 3, 1, false},
+	} {
+		if got := c.state.MayLack(c.incarnation, c.index); got != c.want || got && !c.state.MayLackAny() {
+			t.Errorf("%s: %v", c.name, got)
+		}
+	}
+}

@@ -2,6 +2,7 @@ package hostlog
 
 import (
 	"bytes"
+	"encoding/json"
 	"errors"
 	"io"
 	"strings"
@@ -114,5 +115,27 @@ func TestWhyASectionCannotBeRestored(t *testing.T) {
 		if r.state.Digest() != before || r.back.Index != 0 {
 			t.Errorf("%s: the state has changed", name)
 		}
+	}
+}
+
+// A decoder that has read ahead hides the section. It is restored from what the decoder has left.
+func TestASectionAfterADecoder(t *testing.T) {
+	t.Parallel()
+	snapshot, want := bytes.NewBufferString(`{"rows":1}`), begunReplica(t, 3)
+	if _, err := want.Snapshot().WriteTo(snapshot); err != nil {
+		t.Fatal(err)
+	}
+	decoder, r := json.NewDecoder(snapshot), NewReplica()
+	if err := decoder.Decode(new(any)); err != nil {
+		t.Fatal(err)
+	}
+	if err := r.Restore(bytes.NewReader(snapshot.Bytes())); !errors.Is(err, ErrNoSection) {
+		t.Fatalf("after the decoder: %v", err)
+	}
+	if err := r.Restore(strings.NewReader("")); err != nil {
+		t.Errorf("with an empty reader: %v", err)
+	}
+	if err := r.Restore(io.MultiReader(decoder.Buffered(), snapshot)); err != nil || r.state.Digest() != want.state.Digest() {
+		t.Errorf("with what it has buffered: %v", err)
 	}
 }

@@ -30,9 +30,9 @@ func giveBackup(ctx context.Context, w http.ResponseWriter, r *request) error {
 	}
 	r.server.heads(w, 0)
 	w.Header().Set("Content-Type", api.TypeBackup)
-	out := &patientWriter{w: w, control: http.NewResponseController(w)}
+	out := &patientWriter{w: w, control: http.NewResponseController(w), headOnly: r.http.Method == http.MethodHead}
 	switch err = r.server.parts.Backups.Send(out, view); {
-	case err == nil:
+	case err == nil || out.began && out.headOnly:
 		return nil
 	case errors.Is(err, backup.ErrRotating):
 		return &api.Error{Code: api.CodeUnavailable, Message: err.Error(), Hint: "try again in a moment, or ask another node"}
@@ -64,10 +64,14 @@ type patientWriter struct {
 	w       http.ResponseWriter
 	control *http.ResponseController
 	began   bool
+	// headOnly makes the first piece fail. Package http would discard the backup, which would then count as the newest one.
+	headOnly bool
 }
 
 func (p *patientWriter) Write(content []byte) (int, error) {
-	p.began = true
+	if p.began = true; p.headOnly {
+		return 0, http.ErrBodyNotAllowed
+	}
 	// If the connection takes no deadline, the server's own applies.
 	_ = p.control.SetWriteDeadline(time.Now().Add(backupTimeout))
 	return p.w.Write(content)

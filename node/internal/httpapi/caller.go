@@ -17,10 +17,10 @@ import (
 // Caller is who sent a request over HTTP, as the state knows it. It is looked up for every
 // request, so a removal takes effect at the next request.
 type Caller struct {
-	Role        api.Who          // Operator, User, Auditor, Socket; Anyone for all others
+	Role        api.Who          // Operator, User, Auditor, Approver, Socket; Anyone for all others
 	Fingerprint dkek.Fingerprint // zero on the socket and for callers without a key
 	Name        string
-	client      *fsm.Client // of a user or auditor
+	client      *fsm.Client // of a user, auditor or approver
 }
 
 // whoOnPort identifies the caller by the key that it proved in the TLS handshake. A member's

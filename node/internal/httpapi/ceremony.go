@@ -6,29 +6,31 @@ import (
 	"time"
 
 	"github.com/keycustodian/keycustodian/fsm"
+	"github.com/keycustodian/keycustodian/internal/subject"
 	"github.com/keycustodian/keycustodian/node/api"
 	"github.com/keycustodian/keycustodian/node/internal/local"
 )
 
 func ceremonyEndpoints() map[string]endpoint {
 	return map[string]endpoint{
-		api.DKEKStatus:      withoutBody(showDKEK),
-		api.CeremonyList:    withBody(listCeremonies),
-		api.CeremonyShow:    withBody(showCeremony),
-		api.CeremonyApprove: withBody(approveCeremony),
-		api.CeremonyDeny:    withBody(denyCeremony),
-		api.DKEKCreate:      withBody(openCreate),
-		api.DKEKImport:      withBody(openImport),
-		api.SecretShares:    withSecrets(1, enterShares),
-		api.DKEKReshare:     withBody(openReshare),
-		api.DKEKExport:      withBody(openExport),
-		api.DKEKWritten:     withBody(shareWritten),
-		api.DKEKEscrow:      withBody(openEscrow),
-		api.EscrowFetch:     withBody(escrowFile),
-		api.SecretShareKey:  withSecrets(1, exportShare),
-		api.DKEKDrill:       withBody(openDrill),
-		api.DeviceReplace:   withBody(openReplace),
-		api.OperatorGovern:  withBody(openGovern),
+		api.DKEKStatus:       withoutBody(showDKEK),
+		api.CeremonyList:     withBody(listCeremonies),
+		api.CeremonyShow:     withBody(showCeremony),
+		api.CeremonyAttached: withBody(showAttached),
+		api.CeremonyApprove:  withBody(approveCeremony),
+		api.CeremonyDeny:     withBody(denyCeremony),
+		api.DKEKCreate:       withBody(openCreate),
+		api.DKEKImport:       withBody(openImport),
+		api.SecretShares:     withSecrets(1, enterShares),
+		api.DKEKReshare:      withBody(openReshare),
+		api.DKEKExport:       withBody(openExport),
+		api.DKEKWritten:      withBody(shareWritten),
+		api.DKEKEscrow:       withBody(openEscrow),
+		api.EscrowFetch:      withBody(escrowFile),
+		api.SecretShareKey:   withSecrets(1, exportShare),
+		api.DKEKDrill:        withBody(openDrill),
+		api.DeviceReplace:    withBody(openReplace),
+		api.OperatorGovern:   withBody(openGovern),
 	}
 }
 
@@ -36,32 +38,9 @@ func showDKEK(ctx context.Context, r *request) (api.DKEK, error) {
 	if err := r.refreshView(ctx); err != nil {
 		return api.DKEK{}, err
 	}
+	r.server.parts.Escrows.Refresh(ctx, r.view)
 	r.node.RefreshReports(ctx, r.view)
 	return r.server.dkek(r.view, newTimes(r.view)), nil
-}
-
-func listCeremonies(ctx context.Context, r *request, q *api.CeremonyListQuery) (api.Ceremonies, error) {
-	limit, err := local.PageLimit(q.Limit)
-	if err != nil {
-		return api.Ceremonies{}, err
-	}
-	if err := r.refreshView(ctx); err != nil {
-		return api.Ceremonies{}, err
-	}
-	var rows []*fsm.Ceremony
-	for c := range r.view.Ceremonies() {
-		if !q.Open || c.Outcome == fsm.OutcomeOpen {
-			rows = append(rows, c)
-		}
-	}
-	list := api.Ceremonies{Ceremonies: []api.Ceremony{}}
-	at := newTimes(r.view)
-	for i := len(rows) - 1; i >= 0 && len(list.Ceremonies) < limit; i-- {
-		wire := r.server.ceremonyToWire(r.view, rows[i], at)
-		wire.Open = []byte{}
-		list.Ceremonies = append(list.Ceremonies, wire)
-	}
-	return list, r.listed(len(rows), "such ceremonies")
 }
 
 // openCeremonies are those that have not ended, for status.
@@ -79,14 +58,14 @@ func (s *Server) openCeremonies(view *fsm.View) []api.Ceremony {
 }
 
 func showCeremony(ctx context.Context, r *request, q *api.CeremonyQuery) (api.Ceremony, error) {
-	wait := time.Duration(q.WaitSeconds) * time.Second
-	if wait < 0 || wait > api.MaxWait {
-		return api.Ceremony{}, local.Malformed("wait: want 0 to %d seconds", int(api.MaxWait/time.Second))
+	wait, err := waitOf(q.WaitSeconds)
+	if err != nil {
+		return api.Ceremony{}, err
 	}
 	if err := r.refreshView(ctx); err != nil {
 		return api.Ceremony{}, err
 	}
-	row, err := ceremonyCalled(r.view, q.ID)
+	row, err := r.ceremonyCalled(q.ID)
 	if err != nil {
 		return api.Ceremony{}, err
 	}
@@ -118,11 +97,11 @@ func showCeremony(ctx context.Context, r *request, q *api.CeremonyQuery) (api.Ce
 	return r.server.ceremonyToWire(r.view, row, newTimes(r.view)), nil
 }
 
-// ceremonyCalled finds a ceremony by its ID or a unique prefix of it.
-func ceremonyCalled(view *fsm.View, text string) (*fsm.Ceremony, error) {
+// ceremonyCalled finds a ceremony that the caller may see, by its ID or a unique prefix of it.
+func (r *request) ceremonyCalled(text string) (*fsm.Ceremony, error) {
 	var found []*fsm.Ceremony
-	for c := range view.Ceremonies() {
-		if text != "" && strings.HasPrefix(c.ID.String(), text) {
+	for c := range r.view.Ceremonies() {
+		if text != "" && strings.HasPrefix(c.ID.String(), text) && r.sees(c) {
 			found = append(found, c)
 		}
 	}
@@ -152,11 +131,13 @@ func (s *Server) ceremonyToWire(view *fsm.View, c *fsm.Ceremony, at *times) api.
 	wire.Reason, wire.Key = open.Reason, open.KeyName()
 	if open.Use != nil {
 		wire.Action = string(open.Use.Action)
+	} else if open.Permit != nil {
+		wire.Action = open.Permit.String()
 	}
 	set := setNumbered(view, open.Govern.Number)
-	wire.Needed = view.Needed(c, open, set)
+	wire.Needed, wire.AskedBy, wire.Denials = view.Needed(c, open, set), askerToWire(view, open, set), denialsToWire(view, c, open, set)
 	for _, approval := range c.Approvals {
-		operator, _ := set.Find(approval.Operator)
+		operator, _ := view.Signer(open, set, approval.Operator)
 		wire.Approvals = append(wire.Approvals, api.Approval{
 			Operator: approval.Operator.String(), Name: operator.Name, Signature: approval.Signature, At: approvedAt(at, c, operator.Name),
 		})
@@ -177,6 +158,9 @@ func (s *Server) ceremonyToWire(view *fsm.View, c *fsm.Ceremony, at *times) api.
 
 // waiting names the members that cannot do their part of a ceremony, as they said last.
 func (s *Server) waiting(view *fsm.View, c *fsm.Ceremony) (list []api.CeremonyWait) {
+	if fills := c.Kind == fsm.CeremonyCreate || c.Kind == fsm.CeremonyProvision; fills && len(c.Reports) >= len(c.Recipients) {
+		return nil // every device has its DKEK, so what a member said is out of date
+	}
 	for _, m := range local.MembersByName(view) {
 		for _, w := range s.node.ReportOf(m.ID).Waits {
 			if w.Ceremony == c.ID && s.node.Reachable(m.ID) {
@@ -213,7 +197,7 @@ func setNumbered(view *fsm.View, number uint64) fsm.OperatorSet {
 // approvedAt is when an operator approved, by the audit records.
 func approvedAt(at *times, c *fsm.Ceremony, operator string) time.Time {
 	for r := range at.view.Audit(0) {
-		if r.Index > c.Opened && r.Action == "ceremony approve" && r.Target == c.ID.String() && r.Detail == operator {
+		if r.Index > c.Opened && r.Action == "ceremony approve" && r.Target == c.ID.String() && subject.Text(r.Detail) == operator {
 			return local.LogTime(r.Time)
 		}
 	}
@@ -242,6 +226,9 @@ func revision(view *fsm.View, c *fsm.Ceremony) uint64 {
 		if s := sharingDealt(view, open); s != nil {
 			n += len(s.Dealings) + len(s.Acked)
 		}
+		if open.Import != nil {
+			n += len(open.Import.Keys) - len(view.ImportsLeft(open.Import))
+		}
 	}
 	return uint64(n)
 }
@@ -267,6 +254,12 @@ func progressOf(view *fsm.View, c *fsm.Ceremony, open *fsm.Open) *api.Progress {
 	}
 	if open.Use != nil {
 		return &api.Progress{Step: "waiting to be used", Done: len(c.Used), Total: open.Use.Uses()}
+	}
+	if open.Permit != nil {
+		return &api.Progress{Step: "waiting for the request to be repeated"}
+	}
+	if i := open.Import; i != nil {
+		return &api.Progress{Step: "importing keys", Done: len(i.Keys) - len(view.ImportsLeft(i)), Total: len(i.Keys)}
 	}
 	if open.Export != nil {
 		return &api.Progress{Step: "waiting to be fetched"}

@@ -13,6 +13,7 @@ import (
 	"github.com/keycustodian/keycustodian/fsm"
 	"github.com/keycustodian/keycustodian/internal/secret"
 	"github.com/keycustodian/keycustodian/node/api"
+	"github.com/keycustodian/keycustodian/node/internal/approval"
 	"github.com/keycustodian/keycustodian/node/internal/local"
 	"github.com/keycustodian/keycustodian/node/internal/replog"
 	"github.com/keycustodian/keycustodian/transport"
@@ -70,8 +71,8 @@ func initCluster(ctx context.Context, r *request, q *api.InitRequest) (api.InitR
 	for _, o := range q.Operators {
 		operators = append(operators, fsm.Operator{Name: o.Name, Public: o.Public})
 	}
-	err := r.server.lifecycle.Begin(ctx, q.Name, operators, q.Approvals)
-	before := errors.Is(err, local.ErrHasCluster) && r.begunSo(q, operators)
+	err := r.server.lifecycle.Begin(ctx, q.Name, operators, q.Approvals, fsm.Policy{DualControl: q.DualControl})
+	before := errors.Is(err, local.ErrHasCluster) && r.begunSo(q, approval.Standard(operators))
 	if err != nil && !before {
 		return api.InitResponse{}, err
 	}
@@ -84,7 +85,7 @@ func initCluster(ctx context.Context, r *request, q *api.InitRequest) (api.InitR
 func (r *request) begunSo(q *api.InitRequest, operators []fsm.Operator) bool {
 	cluster, ok := r.node.View().Cluster()
 	if !ok || cluster.Operators.Number != 1 || cluster.Name != q.Name || cluster.Operators.Approvals != max(q.Approvals, 1) ||
-		len(cluster.Operators.Operators) != len(operators) {
+		len(cluster.Operators.Operators) != len(operators) || cluster.Policy.DualControl != q.DualControl {
 		return false
 	}
 	for _, o := range operators {
@@ -206,13 +207,13 @@ func listTokens(ctx context.Context, r *request) (api.Tokens, error) {
 	}
 	tokens := []api.Token{}
 	for t := range r.view.Tokens() {
-		tokens = append(tokens, tokenToWire(t))
+		tokens = append(tokens, tokenToWire(r.view, t))
 	}
 	return api.Tokens{Tokens: tokens}, r.listed(len(tokens), "join tokens")
 }
 
-func tokenToWire(t *fsm.Token) api.Token {
-	return api.Token{Fingerprint: t.Fingerprint.String(), Name: t.Name, ExpiresAt: local.LogTime(t.Expires)}
+func tokenToWire(view *fsm.View, t *fsm.Token) api.Token {
+	return api.Token{Fingerprint: t.Fingerprint.String(), Name: t.Name, ExpiresAt: local.LogTime(t.Expires), Made: actToWire(view, t.Made)}
 }
 
 func createToken(ctx context.Context, r *request, q *api.TokenCreateRequest) (api.Token, error) {
@@ -228,7 +229,7 @@ func createToken(ctx context.Context, r *request, q *api.TokenCreateRequest) (ap
 		return api.Token{}, local.Malformed("expires_seconds: want 60 to %d", int64(fsm.MaxTokenTime/time.Second))
 	}
 	if q.Name == "" {
-		q.Name = "token-" + q.Fingerprint[:8]
+		q.Name = fsm.TokenName(fingerprint)
 	}
 	if err := r.refreshView(ctx); err != nil {
 		return api.Token{}, err
@@ -246,7 +247,7 @@ func createToken(ctx context.Context, r *request, q *api.TokenCreateRequest) (ap
 	if !ok {
 		return api.Token{}, &fsm.Error{Code: fsm.NotFound, Message: "the token was used or removed meanwhile"}
 	}
-	return tokenToWire(token), r.node.AwaitAudit(ctx)
+	return tokenToWire(r.view, token), r.node.AwaitAudit(ctx)
 }
 
 func removeToken(ctx context.Context, r *request, q *api.TokenRemoveRequest) (api.Ack, error) {

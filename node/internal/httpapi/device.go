@@ -21,6 +21,7 @@ func deviceEndpoints() map[string]endpoint {
 		api.DeviceList:       withoutBody(listDevices),
 		api.DeviceInfo:       withBody(deviceInfo),
 		api.DeviceWipe:       withBody(wipe),
+		api.DeviceRetire:     withBody(retireDevice),
 		api.DeviceAside:      withBody(decideAside),
 		api.DeviceReseal:     withSecrets(2, resealNode),
 		api.DevicePINChange:  withSecrets(2, changePIN),

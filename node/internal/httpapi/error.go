@@ -81,7 +81,8 @@ func meanings() []meaning {
 		{hsm.ErrDecryption, api.CodeDecryption, "the ciphertext was changed, or belongs to another key, version (NAME@2) or additional data"},
 		{hsm.ErrUnsupported, api.CodeUnsupported, hints.Of(api.CodeUnsupported)},
 		{hsm.ErrBadInput, api.CodeBadRequest, ""},
-		{hsm.ErrTooLarge, api.CodeTooLarge, "sign or take the MAC of its hash; or encrypt a random data key with the custodians, and the document with that"},
+		{hsm.ErrTooLarge, api.CodeTooLarge, "sign or take the MAC of its hash; or encrypt a random data key with the custodians, and the " +
+			"document with that; for an HMAC, choose a hash that is as long as the key"},
 		{hsm.ErrBadPINFormat, api.CodeBadRequest, ""},
 		{hsm.ErrSharesMissing, api.CodeNoDKEK, hintFill},
 		{hsm.ErrNotInitialised, api.CodeNoDKEK, hintFill},

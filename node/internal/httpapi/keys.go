@@ -29,10 +29,18 @@ func keyEndpoints() map[string]endpoint {
 		api.KeyRotate:        withBody(rotateKey),
 		api.KeyEnable:        withBody(enableKey),
 		api.KeyDisable:       withBody(disableKey),
+		api.KeyEnableMarked:  withBody(enableMarked),
+		api.KeyDisableMarked: withBody(disableMarked),
 		api.KeyDelete:        withBody(deleteKey),
 		api.KeyUndelete:      withBody(undeleteKey),
 		api.KeyLabels:        withBody(labelKey),
 		api.KeyDestroyExcept: withBody(destroyExcept),
+
+		api.KeySchedule:        withBody(scheduleKey),
+		api.KeyCertificateShow: withBody(showCertificate),
+		api.KeyCertificateSet:  withBody(setCertificate),
+		api.KeyImportOpen:      withBody(openPrivateImport),
+		api.KeyImportSend:      withBody(sendPrivateKeys),
 	}
 }
 
@@ -68,11 +76,19 @@ func (r *request) keyToWire(key *fsm.Key) api.Key {
 		Legacy: info.Legacy, CreatedAt: local.LogTime(key.Created), Newest: uint32(info.Newest), Versions: []api.KeyVersion{},
 	}
 	wire.Rule = ruleToWire(r.view, r.view.Rule(key.Name))
+	if s, ok := r.view.Schedule(key.ID); ok {
+		wire.RotateEverySeconds, wire.RotateAt = s.Every/1000, new(local.LogTime(s.Due))
+	}
 	for _, client := range info.Clients {
 		wire.Clients = append(wire.Clients, client.String())
 	}
 	for _, v := range info.Versions {
-		wire.Versions = append(wire.Versions, r.versionToWire(v))
+		version := r.versionToWire(v)
+		if row, ok := r.view.Version(key.ID, v.Number); ok {
+			version.Deleted = actToWire(r.view, row.Deleted)
+		}
+		version.Certificate = certificateToWire(r.view, key, v.Number)
+		wire.Versions = append(wire.Versions, version)
 	}
 	return wire
 }
@@ -80,7 +96,7 @@ func (r *request) keyToWire(key *fsm.Key) api.Key {
 func (r *request) versionToWire(v keys.VersionDetails) api.KeyVersion {
 	wire := api.KeyVersion{
 		Number: uint32(v.Number), State: versionState(v.State), Public: v.Public, CreatedAt: v.Created.UTC(),
-		KCV: v.KCV.String(), BlobKind: v.BlobKind, Weak: v.Weak,
+		KCV: v.KCV.String(), BlobKind: v.BlobKind, Weak: v.Weak, Mark: v.Mark,
 	}
 	if v.Imported != (dkek.Hash{}) {
 		wire.Imported = v.Imported.String()
@@ -140,13 +156,14 @@ func publicKey(ctx context.Context, r *request, q *api.KeyQuery) (api.PublicKey,
 	}
 	if key.Type.Symmetric() {
 		return api.PublicKey{}, &api.Error{Code: api.CodeNotAllowed, Message: fmt.Sprintf("key %s is of type %s: it has no public half", key.Name, key.Type),
-			Hint: "only an RSA, EC or Ed25519 key has one; an AES key is used with encrypt, decrypt and mac"}
+			Hint: "only a key pair has one; an AES key is used with encrypt, decrypt and mac, an HMAC key with mac"}
 	}
 	return api.PublicKey{Key: key.Name, Version: uint32(version.N), Type: string(key.Type), Public: version.Material.Public}, nil
 }
 
 func createKey(ctx context.Context, r *request, q *api.KeyCreateRequest) (api.Key, error) {
 	spec := keys.Spec{Name: q.Name, Type: hsm.KeyType(q.Type), Labels: q.Labels, Copies: q.Copies, Legacy: q.Legacy, RequestID: r.id}
+	spec.RotateEvery = periodOf(q.RotateEverySeconds)
 	if err := restrict(&spec, q.Usage, q.Clients); err != nil {
 		return api.Key{}, err
 	}
@@ -224,6 +241,14 @@ func enableKey(ctx context.Context, r *request, q *api.KeyRequest) (api.Key, err
 
 func disableKey(ctx context.Context, r *request, q *api.KeyRequest) (api.Key, error) {
 	return r.changed(q.Key, r.server.keys.SetState(r.withLateRecord(ctx), r.asCaller(), r.id, q.Key, true))
+}
+
+func enableMarked(ctx context.Context, r *request, q *api.KeyMarkRequest) (api.Key, error) {
+	return r.changed(q.Key, r.server.keys.SetMarkedState(ctx, r.asCaller(), r.id, q.Key, q.Mark, false))
+}
+
+func disableMarked(ctx context.Context, r *request, q *api.KeyMarkRequest) (api.Key, error) {
+	return r.changed(q.Key, r.server.keys.SetMarkedState(r.withLateRecord(ctx), r.asCaller(), r.id, q.Key, q.Mark, true))
 }
 
 func undeleteKey(ctx context.Context, r *request, q *api.KeyRequest) (api.Key, error) {

@@ -179,6 +179,12 @@ func gaugeTable() []gauge {
 			func(g *gaugeInput) float64 { return float64(g.keys.OneHome) }},
 		{"keycustodian_key_versions_weak", "Key versions that can be guessed, and must be replaced.",
 			func(g *gaugeInput) float64 { return float64(g.keys.Weak) }},
+		{"keycustodian_key_certificates_expiring", "Certificates of keys in use that are in the last sixth of their lifetime, and end within 90 days.",
+			func(g *gaugeInput) float64 { return float64(g.keys.Expiring) }},
+		{"keycustodian_key_certificates_expired", "Certificates of keys in use that have expired.",
+			func(g *gaugeInput) float64 { return float64(g.keys.Expired) }},
+		{"keycustodian_keys_overdue", "Keys whose scheduled rotation is more than half an hour late.",
+			func(g *gaugeInput) float64 { return float64(g.keys.Overdue) }},
 		{"keycustodian_ceremonies_open", "Ceremonies that have not ended.", func(g *gaugeInput) float64 { return float64(g.ceremonies) }},
 		{"keycustodian_drill_age_seconds", "How long ago a drill last succeeded; -1 if none is known.", func(g *gaugeInput) float64 {
 			if g.drills.Last == nil {
@@ -276,7 +282,8 @@ var topics = []api.Topic{
 	api.TopicStopped, api.TopicRecord, api.TopicAudit, api.TopicDistance, api.TopicRestored, api.TopicLeader, api.TopicHost, api.TopicQuorum, api.TopicLost,
 	api.TopicRestore, api.TopicMargin, api.TopicShared, api.TopicReach, api.TopicAddress, api.TopicRemoval, api.TopicReplaced, api.TopicSealed,
 	api.TopicDevice, api.TopicUnready, api.TopicDisk, api.TopicClock, api.TopicCeremony, api.TopicDrill, api.TopicReshare, api.TopicDrillDue,
-	api.TopicWeakKeys, api.TopicCopies, api.TopicBackup, api.TopicRule, api.TopicWeakness, api.TopicCertificate,
+	api.TopicWeakKeys, api.TopicCopies, api.TopicEscrow, api.TopicBackup, api.TopicRule, api.TopicWeakness, api.TopicCertificate, api.TopicFormerDevice,
+	api.TopicFormerOperator, api.TopicKeyCertificate, api.TopicRotation,
 }
 
 func gossipDesc() *prometheus.Desc {
@@ -303,7 +310,7 @@ func (g *gauges) Collect(out chan<- prometheus.Metric) {
 	}
 	in.drills, _ = f.parts.Drills.Status(in.view)
 	in.now = n.Now()
-	in.keys = f.counts.count(in.view, f.refused(in.view))
+	in.keys = in.status.Keys
 	if m, err := n.Membership(); err == nil {
 		in.log = m.Log.Stats()
 		in.self, _ = in.view.Member(n.ID())

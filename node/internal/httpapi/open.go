@@ -1,6 +1,7 @@
 package httpapi
 
 import (
+	"cmp"
 	"context"
 	"slices"
 	"strings"
@@ -175,6 +176,8 @@ func openGovern(ctx context.Context, r *request, q *api.GovernRequest) (api.Cere
 		if proposal.Policy, err = policyFromWire(*q.Policy); err != nil {
 			return api.Ceremony{}, err
 		}
+		proposal.Policy.DualControl = *cmp.Or(q.Policy.DualControl, &cluster.Policy.DualControl)
+		proposal.EndsDualControl = cluster.Policy.DualControl && !proposal.Policy.DualControl
 	}
 	for _, text := range q.Remove {
 		f, err := parseFingerprint(text)
@@ -197,19 +200,22 @@ func openGovern(ctx context.Context, r *request, q *api.GovernRequest) (api.Cere
 }
 
 func approveCeremony(ctx context.Context, r *request, q *api.CeremonySignRequest) (api.Ceremony, error) {
-	return r.handIn(q, func(id fsm.CeremonyID, approval fsm.Approval) error {
+	if q.Reason != "" {
+		return api.Ceremony{}, local.Malformed("reason: only a denial has one")
+	}
+	return r.handIn(ctx, q, func(id fsm.CeremonyID, approval fsm.Approval) error {
 		return r.server.ceremonies.Approve(r.withLateRecord(ctx), r.asCaller(), r.id, id, approval)
 	})
 }
 
 func denyCeremony(ctx context.Context, r *request, q *api.CeremonySignRequest) (api.Ceremony, error) {
-	return r.handIn(q, func(id fsm.CeremonyID, denial fsm.Approval) error {
-		return r.server.ceremonies.Deny(ctx, r.asCaller(), r.id, id, denial, "")
+	return r.handIn(ctx, q, func(id fsm.CeremonyID, denial fsm.Approval) error {
+		return r.server.ceremonies.Deny(ctx, r.asCaller(), r.id, id, denial, q.Reason)
 	})
 }
 
-// handIn gives an operator's signature to a verb, and answers with the ceremony.
-func (r *request) handIn(q *api.CeremonySignRequest, verb func(fsm.CeremonyID, fsm.Approval) error) (api.Ceremony, error) {
+// handIn gives a signature to a verb, and answers with the ceremony.
+func (r *request) handIn(ctx context.Context, q *api.CeremonySignRequest, verb func(fsm.CeremonyID, fsm.Approval) error) (api.Ceremony, error) {
 	id, err := ceremonyID(q.ID)
 	if err != nil {
 		return api.Ceremony{}, err
@@ -217,6 +223,17 @@ func (r *request) handIn(q *api.CeremonySignRequest, verb func(fsm.CeremonyID, f
 	operator, err := parseFingerprint(q.Operator)
 	if err != nil {
 		return api.Ceremony{}, err
+	}
+	if r.caller.Role == api.Approver {
+		if err := r.refreshView(ctx); err != nil {
+			return api.Ceremony{}, err
+		}
+		if _, err := r.ceremonyCalled(id.String()); err != nil {
+			return api.Ceremony{}, err
+		}
+		if operator != r.caller.Fingerprint {
+			return api.Ceremony{}, &fsm.Error{Code: fsm.NotAllowed, Message: "an approver hands in only its own signature"}
+		}
 	}
 	if err := verb(id, fsm.Approval{Operator: operator, Signature: q.Signature}); err != nil {
 		return api.Ceremony{}, err

@@ -6,6 +6,7 @@ import (
 	"strings"
 
 	"github.com/keycustodian/keycustodian/fsm"
+	"github.com/keycustodian/keycustodian/internal/publickey"
 	"github.com/keycustodian/keycustodian/node/api"
 	"github.com/keycustodian/keycustodian/node/internal/audit"
 	"github.com/keycustodian/keycustodian/node/internal/local"
@@ -13,15 +14,18 @@ import (
 
 func peopleEndpoints() map[string]endpoint {
 	return map[string]endpoint{
-		api.OperatorList:  withoutBody(listOperators),
-		api.OperatorChain: withBody(governChain),
-		api.PolicyShow:    withoutBody(showPolicy),
-		api.ClientList:    withoutBody(listClients),
-		api.ClientAdd:     withBody(addClient),
-		api.ClientRemove:  withBody(removeClient),
-		api.ClientLimit:   withBody(limitClient),
-		api.ClientUnlimit: withBody(unlimitClient),
-		api.AuditList:     withBody(listAudit),
+		api.OperatorList:   withoutBody(listOperators),
+		api.OperatorChain:  withBody(governChain),
+		api.OperatorMade:   withBody(listMade),
+		api.OperatorAccept: withBody(acceptMade),
+		api.PolicyShow:     withoutBody(showPolicy),
+		api.ClientList:     withoutBody(listClients),
+		api.ClientAdd:      withBody(addClient),
+		api.ClientSet:      withBody(setClient),
+		api.ClientRemove:   withBody(removeClient),
+		api.ClientLimit:    withBody(limitClient),
+		api.ClientUnlimit:  withBody(unlimitClient),
+		api.AuditList:      withBody(listAudit),
 	}
 }
 
@@ -91,7 +95,9 @@ func listClients(ctx context.Context, r *request) (api.Clients, error) {
 func (r *request) clientToWire(c *fsm.Client, at *times) api.Client {
 	wire := api.Client{
 		Name: c.Name, Fingerprint: c.Fingerprint.String(), Role: api.Who(c.Role), Prefixes: c.Prefixes, Limits: r.limitsToWire(c), AddedAt: at.of(c.Index),
+		Added: actToWire(r.view, c.Acts.Added), Granted: actToWire(r.view, c.Acts.Granted),
 	}
+	wire.Public = c.Public
 	if c.Verbs != 0 {
 		wire.Verbs = verbsToWire(c.Verbs)
 	}
@@ -103,7 +109,7 @@ func addClient(ctx context.Context, r *request, q *api.ClientAddRequest) (api.Cl
 	if err != nil {
 		return api.Client{}, err
 	}
-	if len(q.Public) == 0 || len(q.Public) > fsm.MaxPublic {
+	if q.Public = publickey.Standard(q.Public); len(q.Public) == 0 || len(q.Public) > fsm.MaxPublic {
 		return api.Client{}, local.Malformed("public: want a DER SubjectPublicKeyInfo of up to %d bytes", fsm.MaxPublic)
 	}
 	if _, err := parseClientKey(q.Public); err != nil {
@@ -112,6 +118,12 @@ func addClient(ctx context.Context, r *request, q *api.ClientAddRequest) (api.Cl
 	body := &fsm.ClientAdd{
 		Name: q.Name, Fingerprint: fsm.FingerprintOf(q.Public), Role: fsm.Role(q.Role),
 		Prefixes: slices.Compact(slices.Sorted(slices.Values(q.Prefixes))), Verbs: verbs,
+	}
+	if q.Role == api.Approver {
+		body.Public = q.Public
+		if err := r.node.AwaitNumber(ctx, fsm.ApproversSince, "the role approver"); err != nil {
+			return api.Client{}, err
+		}
 	}
 	if err := r.change(ctx, body); err != nil {
 		return api.Client{}, err
@@ -157,24 +169,10 @@ func listAudit(ctx context.Context, r *request, q *api.AuditQuery) (api.Audit, e
 	if err := r.refreshView(ctx); err != nil {
 		return api.Audit{}, err
 	}
-	head, hash := r.view.AuditHead()
-	page := api.Audit{Records: []api.AuditRecord{}, Head: hash.String()}
-	if q.After >= head {
-		return page, nil
+	filter, err := audit.FilterOf(r.view, q)
+	if err != nil {
+		return api.Audit{}, err
 	}
-	page.Records = r.server.audit.Forgotten(r.view, q.After, limit)
-	after := q.After
-	if len(page.Records) > 0 {
-		after = page.Records[len(page.Records)-1].Seq
-	}
-	for record := range r.view.Audit(after + 1) {
-		if len(page.Records) == limit {
-			break
-		}
-		page.Records = append(page.Records, audit.RecordOf(record))
-	}
-	if n := len(page.Records); n > 0 && page.Records[n-1].Seq < head {
-		page.Next = page.Records[n-1].Seq
-	}
-	return page, nil
+	q.Limit = limit
+	return r.server.audit.Search(r.view, q, filter), nil
 }

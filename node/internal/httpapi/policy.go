@@ -21,6 +21,9 @@ func (r *request) policy() (api.Policy, error) {
 		Copies: p.CopiesOrDefault(), StaleForSeconds: int64(p.StaleTime() / time.Second),
 		DeleteAfterSeconds: int64(p.DeleteTime() / time.Second), Threshold: p.Threshold, Legacy: []string{},
 	}
+	if p.DualControl {
+		wire.DualControl = &p.DualControl
+	}
 	for _, keyType := range p.Legacy {
 		wire.Legacy = append(wire.Legacy, string(keyType))
 	}

@@ -217,7 +217,11 @@ func (r *request) withLateRecord(ctx context.Context) context.Context {
 // change proposes in the caller's name, under the caller's request ID, and
 // brings the view up to date.
 func (r *request) change(ctx context.Context, body fsm.Body) error {
-	_, err := r.server.parts.Members.Propose(r.withLateRecord(ctx), r.node.Command(r.asCaller(), r.id, body))
+	command := r.node.Command(r.asCaller(), r.id, body)
+	err := r.server.keys.Permitted(ctx, command, func() error {
+		_, err := r.server.parts.Members.Propose(r.withLateRecord(ctx), command)
+		return err
+	})
 	r.view = r.node.View()
 	if err == nil {
 		r.fresh = true // it contains the change, and everything before it

@@ -2,11 +2,9 @@ package httpapi
 
 import (
 	"context"
-	"fmt"
 	"net/url"
 	"slices"
 	"strconv"
-	"strings"
 	"time"
 	"unicode/utf8"
 
@@ -58,13 +56,19 @@ func ruleToWire(view *fsm.View, rule *fsm.RuleRecord) *api.KeyRule {
 	if !rule.Demands() {
 		return nil
 	}
-	wire := &api.KeyRule{Key: rule.Name, Number: rule.Number, Approvals: rule.Rule.Approvals}
-	for _, o := range rule.Rule.Approvers {
+	wire := &api.KeyRule{Key: rule.Name, Number: rule.Number, Approvals: rule.Rule.Approvals, ExcludesAsker: rule.Rule.ExcludesAsker}
+	cluster, _ := view.Cluster() // a state with a rule has one
+	present := fsm.OperatorSet{Operators: view.Approvers(rule.Rule, cluster.Operators)}
+	for _, o := range rule.Rule.Clients {
+		wire.Clients = append(wire.Clients, o.Name)
+	}
+	for _, o := range rule.Rule.Named() {
 		wire.Approvers = append(wire.Approvers, api.OperatorKey{Name: o.Name, Public: o.Public, Fingerprint: o.Fingerprint().String()})
-		if _, ok := view.Operator(o.Fingerprint()); !ok {
+		if _, ok := present.Find(o.Fingerprint()); !ok {
 			wire.Former = append(wire.Former, o.Name)
 		}
 	}
+	slices.Sort(wire.Clients)
 	slices.Sort(wire.Former)
 	return wire
 }
@@ -76,14 +80,14 @@ func listRules(ctx context.Context, r *request, q *api.KeyRuleQuery) (api.KeyRul
 	}
 	if q.Key == "" {
 		for rule := range r.view.NewestRules() {
-			if wire := ruleToWire(r.view, rule); wire != nil {
+			if wire := ruleToWire(r.view, rule); wire != nil && r.seesRule(rule) {
 				list.Rules = append(list.Rules, *wire)
 			}
 		}
 		return list, r.listed(len(list.Rules), "rules")
 	}
 	rule := r.view.Rule(q.Key)
-	if wire := ruleToWire(r.view, rule); wire != nil {
+	if wire := ruleToWire(r.view, rule); wire != nil && r.seesRule(rule) {
 		wire.Pinned, wire.NotPinned = r.server.keys.Rules().PinnedAt(ctx, r.view, rule)
 		list.Rules = append(list.Rules, *wire)
 	}
@@ -95,7 +99,7 @@ func openRule(ctx context.Context, r *request, q *api.KeyRuleRequest) (api.Cerem
 	if err != nil {
 		return api.Ceremony{}, err
 	}
-	terms, err := r.server.keys.RuleTerms(ctx, q.Key, q.Approvals, q.Approvers)
+	terms, err := r.server.keys.RuleTerms(ctx, keys.RuleRequest{Key: q.Key, Approvals: q.Approvals, Approvers: q.Approvers, ExcludesAsker: q.ExcludesAsker})
 	if err != nil {
 		return api.Ceremony{}, err
 	}
@@ -127,38 +131,4 @@ func openUses(ctx context.Context, r *request, q *api.KeyUsesRequest) (api.Cerem
 		return api.Ceremony{}, err
 	}
 	return r.ceremonyNow(id)
-}
-
-// tightNamed is how many keys a warning names whose rules need all their approvers.
-const tightNamed = 5
-
-// ruleWarnings warns of rules that cannot be met, of those that need all their approvers, and of those
-// that fewer operators can go around.
-func ruleWarnings(w *warnings, view *fsm.View, operators fsm.OperatorSet) {
-	var strictest *fsm.RuleRecord
-	var tight []string
-	for rule := range view.NewestRules() {
-		left := len(rule.Rule.Among(operators))
-		w.add(api.TopicRule, left < rule.Rule.Approvals,
-			"key %s cannot be used: it needs %s, and %d of them are still operators. Add the others again, with their keys: nodectl operator add",
-			rule.Name, rule.Rule, left)
-		if rule.Demands() && left == rule.Rule.Approvals {
-			tight = append(tight, rule.Name)
-		}
-		if strictest == nil || rule.Rule.Approvals > strictest.Rule.Approvals {
-			strictest = rule
-		}
-	}
-	if len(tight) > 0 {
-		names := strings.Join(tight[:min(len(tight), tightNamed)], ", ")
-		if len(tight) > tightNamed {
-			names += fmt.Sprintf(" and %d more (nodectl key rule list)", len(tight)-tightNamed)
-		}
-		w.add(api.TopicWeakness, true, "one lost approver's key locks key %s for ever: "+
-			"all approvers who are operators must sign, also to change the rule. Name more approvers: nodectl key rule set", names)
-	}
-	if strictest != nil && strictest.Rule.Approvals > operators.Approvals {
-		w.add(api.TopicWeakness, true, "key %s needs %d approvals, but %d can take the DKEK, and with it every key: nodectl operator policy --approvals %[2]d",
-			strictest.Name, strictest.Rule.Approvals, operators.Approvals)
-	}
 }

@@ -20,6 +20,7 @@ import (
 	"github.com/keycustodian/keycustodian/node/internal/ceremony"
 	"github.com/keycustodian/keycustodian/node/internal/device"
 	"github.com/keycustodian/keycustodian/node/internal/drill"
+	"github.com/keycustodian/keycustodian/node/internal/escrows"
 	"github.com/keycustodian/keycustodian/node/internal/keys"
 	"github.com/keycustodian/keycustodian/node/internal/local"
 	"github.com/keycustodian/keycustodian/node/internal/members"
@@ -68,13 +69,14 @@ type Server struct {
 type Parts struct {
 	Members *members.Members
 	Drills  *drill.Drills
+	Escrows *escrows.Escrows
 	Backups *backup.Backups
 	Sinks   *audit.Sinks // nil: none
 }
 
 // Lifecycle is what only the node as a whole can do.
 type Lifecycle interface {
-	Begin(ctx context.Context, name string, operators []fsm.Operator, approvals int) error
+	Begin(ctx context.Context, name string, operators []fsm.Operator, approvals int, policy fsm.Policy) error
 	Join(ctx context.Context, token *api.JoinToken) error
 	Unseal(ctx context.Context, seal *hsm.Secret) error
 	Reseal(ctx context.Context, present, next *hsm.Secret) error
@@ -181,8 +183,13 @@ func (s *Server) Answer(w http.ResponseWriter, req *http.Request, who func(*http
 	s.Metrics.answered(e.route.Name, code, time.Since(started))
 }
 
+// find answers HEAD with the route for GET. Package http leaves out the body.
 func (s *Server) find(r *http.Request) (endpoint, error) {
-	if e, ok := s.routes[r.Method+" "+r.URL.Path]; ok {
+	method := r.Method
+	if method == http.MethodHead {
+		method = http.MethodGet
+	}
+	if e, ok := s.routes[method+" "+r.URL.Path]; ok {
 		return e, nil
 	}
 	for _, route := range api.Routes() {

@@ -7,6 +7,7 @@ import (
 	"crypto/x509"
 	"fmt"
 	"net/http"
+	"reflect"
 	"slices"
 	"strings"
 	"testing"
@@ -130,7 +131,7 @@ func TestRequestIDsMakeRepeatingHarmless(t *testing.T) {
 		first := clustertest.Read[api.Token](t, b.PostAs(c.Members[0], "/v1/tokens", id, token))
 		time.Sleep(time.Minute)
 		again := clustertest.Read[api.Token](t, b.PostAs(c.Members[1], "/v1/tokens", id, token))
-		if first != again {
+		if !reflect.DeepEqual(first, again) {
 			t.Errorf("%+v, then %+v", first, again)
 		}
 		client := api.ClientAddRequest{Name: "x", Public: c.Operators[0].Public().Public, Role: api.Auditor}
@@ -250,13 +251,18 @@ func TestAClusterOverHTTP(t *testing.T) {
 		clustertest.WantCode(t, b.Get(m, "/v1/key/public?key="+other.Name), api.CodeNotAllowed)
 		checked(api.Random, b.Get(m, "/v1/random?bytes=32"))
 
+		signer, err := m.Key(t.Context(), "db/tables")
+		clustertest.Must(t, err)
+		chain := api.KeyCertificateRequest{Key: "db/tables", Chain: clustertest.ChainFor(t, signer.Public(), time.Hour)}
+		clustertest.Read[api.Key](t, checked(api.KeyCertificateSet, b.Post(m, "/v1/key/certificate", chain)))
+
 		// Every answer to a read matches the document.
 		for _, route := range api.Routes() {
 			if route.Method != "GET" || !route.May(api.Operator) || route.Response == nil {
 				continue
 			}
 			query := map[string]string{api.KeyShow: "?key=db/tables", api.KeyPublic: "?key=db/tables", api.CeremonyShow: "?id=" + opened.ID,
-				api.Random: "?bytes=16"}
+				api.CeremonyAttached: "?id=" + opened.ID, api.Random: "?bytes=16", api.KeyCertificateShow: "?key=db/tables"}
 			clustertest.Read[any](t, checked(route.Name, b.Get(m, route.Path+query[route.Name])))
 		}
 		status = clustertest.Read[api.Status](t, b.Get(m, "/v1/status"))

@@ -28,6 +28,9 @@ func signWith(ctx context.Context, r *request, q *api.SignRequest) (api.SignResp
 	if err != nil {
 		return api.SignResponse{}, err
 	}
+	if ctx, err = withMessage(ctx, q, hash); err != nil {
+		return api.SignResponse{}, err
+	}
 	use := keys.Use{Key: q.Key, Verb: fsm.Sign, Input: q.Inputs[0], Hash: hash, Scheme: hsm.Scheme(q.Scheme), Here: q.Here}
 	ctx = r.limited(ctx, q.Inputs)
 	began := time.Now()

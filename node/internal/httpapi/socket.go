@@ -6,6 +6,7 @@ import (
 	"net"
 	"os"
 
+	"github.com/keycustodian/keycustodian/internal/accept"
 	"github.com/keycustodian/keycustodian/internal/unixsocket"
 )
 
@@ -22,11 +23,8 @@ func (s *Server) StartSocket() error {
 		return &SocketError{path, err}
 	}
 	s.socket = s.server(whoOnSocket)
-	s.node.Run(func(context.Context) {
-		s.run(s.socket, &ownUsers{UnixListener: listener, refused: func(why error) {
-			s.node.Logger().Warn("socket: a caller was refused", "reason", why)
-		}})
-	})
+	own := &ownUsers{UnixListener: listener, refused: func(why error) { s.node.Logger().Warn("socket: a caller was refused", "reason", why) }}
+	s.node.Run(func(context.Context) { s.run(s.socket, accept.Retrying(own, s.node.Logger())) })
 	return nil
 }
 

@@ -21,6 +21,7 @@ func (s *Server) Status(ctx context.Context, view *fsm.View, fresh bool) api.Sta
 	var asking sync.WaitGroup
 	asking.Go(func() { s.parts.Backups.Refresh(ctx, view) })
 	asking.Go(func() { s.parts.Drills.Refresh(ctx, view) })
+	asking.Go(func() { s.parts.Escrows.Refresh(ctx, view) })
 	s.node.RefreshReports(ctx, view)
 	asking.Wait()
 	return s.statusAsHeard(view, fresh)
@@ -65,7 +66,7 @@ func (s *Server) statusAsHeard(view *fsm.View, fresh bool) api.Status {
 	status.Backup = s.parts.Backups.Newest(view)
 	drills, due := s.parts.Drills.Status(view)
 	status.Drills = &drills
-	w := s.warnings(view, status, due)
+	w := s.warnings(view, &status, due)
 	status.Warnings, status.Topics = w.texts, w.topics
 	return status
 }

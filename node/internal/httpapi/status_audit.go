@@ -3,6 +3,7 @@ package httpapi
 import (
 	"github.com/prometheus/client_golang/prometheus"
 
+	"github.com/keycustodian/keycustodian/internal/words"
 	"github.com/keycustodian/keycustodian/node/api"
 	"github.com/keycustodian/keycustodian/node/internal/audit"
 )
@@ -15,13 +16,14 @@ func (s *Server) sinkWarnings(w *warnings) {
 			w.add(api.TopicAudit, true, "on this node: uses of keys and changes are refused until the required audit sink %s works again: %s",
 				sink.Name, sink.LastError)
 		case sink.LastError != "":
-			w.add(api.TopicAudit, true, "on this node: the audit sink %s fails, and %d records wait for it: %s", sink.Name, sink.Behind, sink.LastError)
+			w.add(api.TopicAudit, true, "on this node: the audit sink %s fails, and %s for it: %s",
+				sink.Name, words.Count(sink.Behind, "record waits", "records wait"), sink.LastError)
 		case sink.Gap != "":
 			w.add(api.TopicAudit, true, "on this node: the audit sink %s still lacks %s", sink.Name, sink.Gap)
 		}
 		w.add(api.TopicAudit, sink.Lost > 0,
-			"on this node: %d records since the node's start will never reach the audit sink %s: nodectl audit verify on its files names them",
-			sink.Lost, sink.Name)
+			"on this node: %s since the node's start will never reach the audit sink %s: nodectl audit verify on its files names them",
+			words.Count(sink.Lost, "record"), sink.Name)
 	}
 }
 

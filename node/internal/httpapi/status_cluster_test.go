@@ -10,6 +10,7 @@ import (
 
 	"github.com/keycustodian/keycustodian/fsm"
 	"github.com/keycustodian/keycustodian/hsm"
+	"github.com/keycustodian/keycustodian/internal/words"
 	"github.com/keycustodian/keycustodian/node"
 	"github.com/keycustodian/keycustodian/node/api"
 	"github.com/keycustodian/keycustodian/node/internal/clustertest"
@@ -131,9 +132,23 @@ func TestStatusNamesMembersThatAreTooFarApart(t *testing.T) {
 					c.Network.Delay(c.Members[0].Host, m.Host, trip/2)
 				}
 				time.Sleep(time.Minute)
-				if _, warnings := clustertest.StatusOn(c, c.Members[1], api.TopicDistance); !strings.Contains(warnings, "node-0 ("+trip.String()+")") ||
+				if _, warnings := clustertest.StatusOn(c, c.Members[1], api.TopicDistance); !strings.Contains(warnings, "node-0 ("+words.Duration(trip)+")") ||
 					strings.Contains(warnings, "node-2") {
 					t.Errorf("the warning is %q", warnings)
+				}
+				if trip > time.Second || clustertest.Hosted() { // no setting helps
+					return
+				}
+				for _, m := range c.Members {
+					m.Config.Timing.RoundTrip = trip + trip/4
+					m.Restart()
+					time.Sleep(time.Minute)
+				}
+				for _, m := range c.Members {
+					clustertest.MakeKey(t, m, m.Name)
+					if _, warnings := clustertest.StatusOn(c, m, api.TopicDistance); warnings != "" {
+						t.Errorf("%s, with round-trip set: %s", m.Name, warnings)
+					}
 				}
 			})
 		})

@@ -7,6 +7,7 @@ import (
 	"time"
 
 	"github.com/keycustodian/keycustodian/fsm"
+	"github.com/keycustodian/keycustodian/internal/words"
 	"github.com/keycustodian/keycustodian/node/api"
 	"github.com/keycustodian/keycustodian/node/internal/local"
 	"github.com/keycustodian/keycustodian/transport"
@@ -31,7 +32,7 @@ func (s *Server) distanceWarning(w *warnings, view *fsm.View) {
 		if m, ok := view.Member(d.Node); ok {
 			name = m.Name
 		}
-		far = append(far, fmt.Sprintf("%s (%v)", name, d.RoundTrip))
+		far = append(far, fmt.Sprintf("%s (%v)", name, words.Duration(d.RoundTrip)))
 	}
 	slices.Sort(far)
 	setting := "round-trip"
@@ -42,9 +43,9 @@ func (s *Server) distanceWarning(w *warnings, view *fsm.View) {
 	farthest := s.farthest()
 	hint := fmt.Sprintf("Set %s to %v at every member, and restart them one by one", setting, min((farthest*5/4+step-1).Truncate(step), transport.MaxRoundTrip))
 	if farthest > transport.MaxRoundTrip {
-		hint = fmt.Sprintf("%s cannot be more than %v: move the members closer together", setting, transport.MaxRoundTrip)
+		hint = fmt.Sprintf("%s cannot be more than %v: move the members closer together", setting, words.Duration(transport.MaxRoundTrip))
 	}
 	w.add(api.TopicDistance, far != nil,
 		"on this node: the round trip to %s is longer than the %v for which its timeouts are set: leaders may not last, and changes may fail. %s",
-		strings.Join(far, ", "), s.node.RoundTrip(), hint)
+		strings.Join(far, ", "), words.Duration(s.node.RoundTrip()), hint)
 }

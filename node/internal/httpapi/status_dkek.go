@@ -7,6 +7,7 @@ import (
 	"strings"
 
 	"github.com/keycustodian/keycustodian/fsm"
+	"github.com/keycustodian/keycustodian/internal/words"
 	"github.com/keycustodian/keycustodian/node/api"
 	"github.com/keycustodian/keycustodian/node/internal/approval"
 	"github.com/keycustodian/keycustodian/node/internal/local"
@@ -15,7 +16,7 @@ import (
 
 // dkek is the public state of the DKEK and of its shares.
 func (s *Server) dkek(view *fsm.View, at *times) api.DKEK {
-	d := api.DKEK{State: "none", Holders: []api.ShareHolder{}}
+	d := api.DKEK{State: "none", Holders: []api.ShareHolder{}, FormerDevices: formerDevices(view)}
 	if cluster, ok := view.Cluster(); ok {
 		d.ReshareDue = s.reshareDue(view, cluster)
 	}
@@ -33,6 +34,7 @@ func (s *Server) dkek(view *fsm.View, at *times) api.DKEK {
 	}
 	d.State, d.Proven, d.Epoch, d.Threshold = "proven", true, proven.Plan.Epoch, proven.Plan.Threshold
 	d.KCV, d.Origin = proven.KCV.String(), string(proven.Plan.Origin)
+	d.Escrow, _ = s.parts.Escrows.Status(view)
 	if staged, ok := stagedAfter(view, proven); ok {
 		d.Proven, d.Unproven = false, staged.Plan.Epoch
 	}
@@ -160,11 +162,7 @@ func (s *Server) canLose(view *fsm.View) api.CanLose {
 	voters += s.votersWithoutCustodian(view)
 	lose.Voters = max(0, able-(voters/2+1))
 	lose.Operators = len(cluster.Operators.Operators) - cluster.Operators.Approvals
-	for rule := range view.NewestRules() {
-		if rule.Demands() {
-			lose.Operators = min(lose.Operators, max(0, len(rule.Rule.Among(cluster.Operators))-rule.Rule.Approvals))
-		}
-	}
+	ruleMargins(&lose, view, cluster.Operators)
 	if proven, ok := view.Proven(); ok {
 		lose.Shares = max(0, len(s.parts.Members.Releasing(view, proven))-proven.Plan.Threshold)
 	}
@@ -194,8 +192,9 @@ func (s *Server) restore(view *fsm.View, quorum bool) api.Restore {
 	r.Possible = len(r.Holders) >= r.Needed
 	switch {
 	case !r.Possible:
-		r.Why = fmt.Sprintf("%d holders answer with a readable share and %d are needed; missing: %s",
-			len(r.Holders), r.Needed, strings.Join(s.parts.Members.NotReleasing(view, proven), ", "))
+		r.Why = fmt.Sprintf("%s with a readable share and %s needed; missing: %s",
+			words.Count(len(r.Holders), "holder answers", "holders answer"), words.Count(r.Needed, "is", "are"),
+			strings.Join(s.parts.Members.NotReleasing(view, proven), ", "))
 	case !quorum:
 		r.Possible, r.Why = false, "there is no quorum to record a release"
 	case s.node.PutBack() != nil:

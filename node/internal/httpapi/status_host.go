@@ -7,6 +7,7 @@ import (
 	"strings"
 
 	"github.com/keycustodian/keycustodian/fsm"
+	"github.com/keycustodian/keycustodian/internal/words"
 	"github.com/keycustodian/keycustodian/node/api"
 	"github.com/keycustodian/keycustodian/node/internal/hostlog"
 	"github.com/keycustodian/keycustodian/node/internal/local"
@@ -88,7 +89,7 @@ func (s *Server) restoredWarning(w *warnings, view *fsm.View) {
 	cluster, _ := view.Cluster()
 	w.add(api.TopicRestored, true,
 		"%v. Until then, changes are refused, and clients can use keys for %v at most. To go on, at this node: nodectl cluster go-on",
-		err, cluster.Policy.StaleTime())
+		err, words.Duration(cluster.Policy.StaleTime()))
 }
 
 // leadElsewhere says what to do about a member that leads a host's log and can change nothing.

@@ -10,6 +10,7 @@ import (
 
 	"github.com/keycustodian/keycustodian/dkek"
 	"github.com/keycustodian/keycustodian/fsm"
+	"github.com/keycustodian/keycustodian/internal/words"
 	"github.com/keycustodian/keycustodian/node/api"
 	"github.com/keycustodian/keycustodian/node/internal/datadir"
 	"github.com/keycustodian/keycustodian/node/internal/device"
@@ -36,8 +37,8 @@ func (w *warnings) addAll(topic api.Topic, texts ...string) {
 	}
 }
 
-// warnings returns the warnings for a status, the most urgent first.
-func (s *Server) warnings(view *fsm.View, status api.Status, drillDue string) warnings {
+// warnings returns the warnings for a status, the most urgent first. It adds the counts of keys that depend on the time.
+func (s *Server) warnings(view *fsm.View, status *api.Status, drillDue string) warnings {
 	var w warnings
 	if err := s.node.Err(); err != nil {
 		w.add(api.TopicStopped, true, "this node has stopped: %s", api.Plain(err.Error()))
@@ -60,7 +61,7 @@ func (s *Server) warnings(view *fsm.View, status api.Status, drillDue string) wa
 	}
 	s.hostWarnings(&w, view, status.HostLog)
 	w.add(api.TopicQuorum, !status.Quorum, "no quorum: changes are refused, keys are used under the policy last seen for %v at most",
-		cluster.Policy.StaleTime())
+		words.Duration(cluster.Policy.StaleTime()))
 	proven, hasDKEK := view.Proven()
 	beyond := ""
 	if hasDKEK {
@@ -75,7 +76,7 @@ func (s *Server) warnings(view *fsm.View, status api.Status, drillDue string) wa
 	}
 	w.add(api.TopicMargin, voters >= 3 && hasDKEK && status.Restore.Possible && status.CanLose.Nodes == 0, "no further node may be lost: %s", missing)
 	w.addAll(api.TopicShared, device.SharedWarnings(view)...)
-	s.membersWarnings(&w, view, status)
+	s.membersWarnings(&w, view, *status)
 	clocks := s.node.Clocks(view)
 	w.addAll(api.TopicClock, clocks.Wrong()...)
 	for _, c := range status.Ceremonies {
@@ -89,16 +90,23 @@ func (s *Server) warnings(view *fsm.View, status api.Status, drillDue string) wa
 	}
 	w.add(api.TopicReshare, status.DKEK.ReshareDue != "" && beyond == "", "a reshare is due (nodectl dkek reshare): %s", status.DKEK.ReshareDue)
 	w.add(api.TopicDrillDue, drillDue != "", "%s", drillDue)
-	w.add(api.TopicWeakKeys, status.Keys.Weak > 0, "%d key versions can be guessed: %s. Make a new version of each key: "+
+	w.add(api.TopicWeakKeys, status.Keys.Weak > 0, "%s can be guessed: %s. Make a new version of each key: "+
 		"nodectl key rotate NAME. Encrypt again what the weak version protects, then delete it: nodectl key delete NAME@VERSION",
-		status.Keys.Weak, s.counts.weakNames())
-	w.add(api.TopicCopies, status.Keys.Short > 0, "%d key versions are on fewer devices than their policy wants", status.Keys.Short)
+		words.Count(status.Keys.Weak, "key version"), s.counts.weakNames())
+	certificateWarnings(&w, view, s.node.Now(), &status.Keys)
+	scheduleWarnings(&w, view, s.node.Now(), &status.Keys)
+	w.add(api.TopicCopies, status.Keys.Short > 0, "%s on fewer devices than the policy wants",
+		words.Count(status.Keys.Short, "key version is", "key versions are"))
 	w.add(api.TopicCopies, status.Keys.OneHome > 0 && voters > 1,
-		"%d key versions have no second home: if the one device that can hold them dies, nobody uses them until another of its kind is provisioned. "+
+		"%s no second home: if the only device that can hold a version dies, nobody uses it until another of its kind is provisioned. "+
 			"Have two of that kind, or make new versions at a node whose keys live in more devices: nodectl key list -o json has the homes of each",
-		status.Keys.OneHome)
+		words.Count(status.Keys.OneHome, "key version has", "key versions have"))
+	_, noEscrow := s.parts.Escrows.Status(view)
+	w.add(api.TopicEscrow, noEscrow != "" && beyond == "", "%s", noEscrow) // without enough shares it is too late for one
 	s.backupWarnings(&w, view, status.Backup)
+	formerWarnings(&w, status.DKEK.FormerDevices)
 	ruleWarnings(&w, view, cluster.Operators)
+	formerOperatorWarnings(&w, view, status.Keys)
 	for _, m := range local.MembersByName(view) {
 		if m.Device != nil && m.Device.Weakness != "" {
 			w.add(api.TopicWeakness, true, "%s: %s", m.Name, m.Device.Weakness)
@@ -111,6 +119,10 @@ func (s *Server) warnings(view *fsm.View, status api.Status, drillDue string) wa
 	w.add(api.TopicWeakness, hasDKEK && proven.Plan.Origin == dkek.Single, "one host has known the DKEK: only a new DKEK with new keys heals that")
 	operators, approvals := len(cluster.Operators.Operators), cluster.Operators.Approvals
 	w.add(api.TopicWeakness, approvals == 1, "one operator can take every key: one approval is enough for a ceremony")
+	w.add(api.TopicWeakness, operators > 1 && !cluster.Policy.DualControl,
+		"dual control is off: one operator can add clients and nodes, and destroy a key at once: nodectl operator policy --dual-control")
+	w.add(api.TopicWeakness, approvals == 1 && cluster.Policy.DualControl,
+		"dual control does not restrain an operator while one approval is enough: nodectl operator policy --approvals 2")
 	w.add(api.TopicWeakness, approvals == operators, "one lost operator key ends all ceremonies: all %d must approve", operators)
 	return w
 }
@@ -128,11 +140,11 @@ func beyondReach(view *fsm.View, proven *fsm.SharingRow) string {
 	if len(left) >= proven.Plan.Threshold {
 		return ""
 	}
-	return fmt.Sprintf("the DKEK cannot be put together any more: %d holders of epoch %d are left (%s), and %d are needed. "+
+	return fmt.Sprintf("the DKEK cannot be put together any more: of epoch %d, %s left (%s), and %s needed. "+
 		"The keys live as long as a device that has them does. Bring the shares of the others back, "+
 		"or deal all anew from share files, if there are any: nodectl dkek reshare --at NODE=COUNT. Where neither can be, no device can be filled again: "+
 		"make a new cluster with new keys now, and move to it what these keys protect",
-		len(left), proven.Plan.Epoch, strings.Join(left, ", "), proven.Plan.Threshold)
+		proven.Plan.Epoch, words.Count(len(left), "holder is", "holders are"), strings.Join(left, ", "), words.Count(proven.Plan.Threshold, "is", "are"))
 }
 
 // unproven says what brings a staged sharing into force. A drill of it needs all holders.
@@ -213,22 +225,37 @@ type keyCounter struct {
 	at      time.Time
 	index   uint64
 	counts  api.KeyCounts
-	weak    []string // weak versions, weakNamed at most
-	refused int      // versions that devices had refused
+	weak    examples
+	refused int // versions that devices had refused
 }
 
-// weakNamed is how many weak versions a warning names.
-const weakNamed = 5
+// examplesNamed is how many keys a warning names.
+const examplesNamed = 5
+
+// examples counts keys, and names the first few.
+type examples struct {
+	count int
+	names []string
+}
+
+func (e *examples) add(name func() string) {
+	if e.count++; len(e.names) < examplesNamed {
+		e.names = append(e.names, name())
+	}
+}
+
+func (e examples) String() string {
+	if e.count > len(e.names) {
+		return strings.Join(e.names, ", ") + " and others, see nodectl key list"
+	}
+	return strings.Join(e.names, ", ")
+}
 
 // weakNames names the weak versions of the last count.
 func (k *keyCounter) weakNames() string {
 	k.mu.Lock()
 	defer k.mu.Unlock()
-	names := strings.Join(k.weak, ", ")
-	if k.counts.Weak > len(k.weak) {
-		names += " and others, see nodectl key list"
-	}
-	return names
+	return k.weak.String()
 }
 
 func (k *keyCounter) count(view *fsm.View, refused map[fsm.VersionRef]int) api.KeyCounts {
@@ -254,11 +281,11 @@ func (s *Server) refused(view *fsm.View) map[fsm.VersionRef]int {
 	return counts
 }
 
-func countKeys(view *fsm.View, refused map[fsm.VersionRef]int) (counts api.KeyCounts, weak []string) {
+func countKeys(view *fsm.View, refused map[fsm.VersionRef]int) (counts api.KeyCounts, weak examples) {
 	counts.Keys = view.Count(fsm.TableKeys)
 	cluster, ok := view.Cluster()
 	if !ok {
-		return counts, nil
+		return counts, weak
 	}
 	homes := make(map[[2]string]int) // by type and kind of blob
 	for key := range view.Keys("", "") {
@@ -272,14 +299,16 @@ func countKeys(view *fsm.View, refused map[fsm.VersionRef]int) (counts api.KeyCo
 			}
 			if v.State == fsm.Pending {
 				counts.Pending++
+				if view.ByFormerOperator(v.Deleted) {
+					counts.PendingByFormer++
+				}
 			}
 			if !v.State.Live() {
 				continue
 			}
 			if v.Weak != "" && v.State != fsm.Pending {
-				if counts.Weak++; len(weak) < weakNamed {
-					weak = append(weak, keys.VersionRef(key.Name, uint32(v.N)))
-				}
+				counts.Weak++
+				weak.add(func() string { return keys.VersionRef(key.Name, uint32(v.N)) })
 			}
 			if len(view.Coverage(v.Key, v.N)) < want {
 				counts.Short++

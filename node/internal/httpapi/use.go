@@ -116,7 +116,11 @@ func deriveWith(ctx context.Context, r *request, q *api.DeriveRequest) (api.Deri
 }
 
 func macWith(ctx context.Context, r *request, q *api.MACRequest) (api.MACResponse, error) {
-	used, err := r.use(ctx, keys.Use{Key: q.Key, Verb: fsm.MAC, Input: q.Message})
+	hash, err := hashNamed(q.Hash)
+	if err != nil {
+		return api.MACResponse{}, err
+	}
+	used, err := r.use(ctx, keys.Use{Key: q.Key, Verb: fsm.MAC, Input: q.Message, Hash: hash})
 	return api.MACResponse{Version: uint32(used.Version), MAC: used.Output}, err
 }
 

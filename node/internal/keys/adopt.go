@@ -72,7 +72,7 @@ func (k *Keys) adopt(ctx context.Context, caller local.Caller, object hsm.Object
 			return version, err
 		}
 	}
-	m, err := k.planImport(ctx, caller, spec, file)
+	m, err := k.planImport(ctx, caller, spec, fromFile(file))
 	if err != nil {
 		return nil, err
 	}
@@ -157,7 +157,7 @@ func (k *Keys) returned(ctx context.Context, view *fsm.View, object hsm.Object, 
 	}
 	same := bytes.Equal(lost.Public, version.Material.Public)
 	if same && object.Type.Symmetric() {
-		check, err := k.device.CMAC(ctx, object.Slot, fsm.CheckMessage(version.Request))
+		check, err := k.device.CheckValue(ctx, object.Slot, object.Type, fsm.CheckMessage(version.Request))
 		if err != nil {
 			return nil, err
 		}

@@ -22,7 +22,7 @@ import (
 func TestAForgedStateGetsNoSignature(t *testing.T) {
 	t.Parallel()
 	if clustertest.UnderRace {
-		t.Skip("forges the state of running nodes: see underRace")
+		t.Skip("forges the state of running nodes: see clustertest.UnderRace")
 	}
 	synctest.Test(t, func(t *testing.T) {
 		r := startRuled(t)
@@ -45,12 +45,12 @@ func TestAForgedStateGetsNoSignature(t *testing.T) {
 		row, _ := m.View().Ceremony(id)
 		honest := *row
 		inPlace(func() { row.Approved, row.Used = 1, used })
-		refused("one approval called enough", "root", "a", "lacks 1 approvals")
+		refused("one approval called enough", "root", "a", "lacks 1 approval")
 		stranger := nodetest.NewOperator("stranger")
 		inPlace(func() { row.Approvals = append(row.Approvals[:1:1], approvalOf(t, stranger, row.Open)) })
 		refused("an invented approver", "root", "a", "no operator")
 		inPlace(func() { row.Approvals = append(row.Approvals[:1:1], approvalOf(t, r.Operators[3], row.Open)) })
-		refused("an operator who is no approver", "root", "a", "lacks 1 approvals")
+		refused("an operator who is no approver", "root", "a", "lacks 1 approval")
 		inPlace(func() { *row = honest })
 
 		rule := m.View().Rule("root")
@@ -86,7 +86,7 @@ func TestAForgedStateGetsNoSignature(t *testing.T) {
 func TestANodeCountsApprovedUsesItself(t *testing.T) {
 	t.Parallel()
 	if clustertest.UnderRace {
-		t.Skip("forges the state of running nodes: see underRace")
+		t.Skip("forges the state of running nodes: see clustertest.UnderRace")
 	}
 	synctest.Test(t, func(t *testing.T) {
 		r := startRuled(t)

@@ -19,6 +19,7 @@ type Asking struct {
 	Reason  string        // for the approvers
 	Expires time.Duration // how long the ceremony is open; 0 is an hour
 	Wait    time.Duration // how long the call waits for the approvals; 0: it does not
+	Attach  api.Attach    // which bytes to be signed the approvers get
 }
 
 type askingKey struct{}
@@ -48,7 +49,7 @@ func askingOf(ctx context.Context) Asking {
 	return a.Asking
 }
 
-// Opener opens a ceremony of kind key use, whose terms fill writes into its Open.
+// Opener opens a ceremony whose terms fill writes into its Open. It is of kind key use, unless fill sets another.
 type Opener func(ctx context.Context, asking Asking, fill func(context.Context, *fsm.View, *fsm.Open) error) error
 
 // actions are the uses that a rule demands approvals for. The others need no private key, or
@@ -157,6 +158,7 @@ func (k *Keys) awaitApproval(ctx context.Context, asked *fsm.KeyUse) (*fsm.View,
 	asking := askingOf(ctx)
 	began, opened, confirmed := time.Now(), false, false
 	incarnation := incarnationOf(k.node.View())
+	var attachedTo fsm.CeremonyID
 	m, err := k.node.Membership()
 	if err != nil {
 		return nil, nil, err
@@ -173,6 +175,10 @@ func (k *Keys) awaitApproval(ctx context.Context, asked *fsm.KeyUse) (*fsm.View,
 		}
 		now := max(view.Time(), k.node.Now().UnixMilli())
 		row, o := findCeremony(view, asked, asking.Reason, now)
+		if row != nil && row.Approved == 0 && row.ID != attachedTo {
+			k.attach(ctx, row.ID, asking.Attach)
+			attachedTo = row.ID
+		}
 		remaining := asking.Wait - time.Since(began)
 		var refusal error
 		switch {
@@ -195,7 +201,7 @@ func (k *Keys) awaitApproval(ctx context.Context, asked *fsm.KeyUse) (*fsm.View,
 		case row.Approved != 0:
 			return view, row, nil
 		case remaining <= 0:
-			refusal = unapproved(view, row, o, time.Duration(row.Expires-now)*time.Millisecond)
+			refusal = k.unapproved(view, row, o, time.Duration(row.Expires-now)*time.Millisecond)
 		}
 		if refusal != nil {
 			if confirmed {
@@ -333,13 +339,23 @@ func (k *Keys) openUse(ctx context.Context, asking Asking, asked *fsm.KeyUse) er
 }
 
 // unapproved is the answer while a ceremony waits for approvals.
-func unapproved(view *fsm.View, row *fsm.Ceremony, o *fsm.Open, left time.Duration) error {
+func (k *Keys) unapproved(view *fsm.View, row *fsm.Ceremony, o *fsm.Open, left time.Duration) error {
+	cluster, _ := view.Cluster()
+	rule := view.Rule(o.Use.Name)
+	whose := rule.Rule.String()
+	if o.NeedsOperators(rule) {
+		whose += fmt.Sprintf(", and of %d of the operators", cluster.Operators.Approvals)
+	}
+	needed := view.Needed(row, o, cluster.Operators)
 	return &api.Error{
 		Code: api.CodeUnapproved,
 		Message: fmt.Sprintf("to %s, key %s needs the approval of %s: ceremony %v has %d so far",
-			o.Use.Action, o.Use.Name, view.Rule(o.Use.Name).Rule, row.ID, len(row.Approvals)),
-		Hint:    fmt.Sprintf("approvers run nodectl ceremony approve %v; then send the same request again", row.ID),
-		Pending: &api.Pending{Ceremony: row.ID.String(), Approvals: len(row.Approvals), Needed: o.Rule.Approvals, SecondsLeft: int64(left / time.Second)},
+			o.Use.Action, o.Use.Name, whose, row.ID, len(row.Approvals)),
+		Hint: fmt.Sprintf("approvers run nodectl ceremony approve %v; then send the same request again", row.ID),
+		Pending: &api.Pending{
+			Ceremony: row.ID.String(), Approvals: len(row.Approvals), Needed: needed, SecondsLeft: int64(left / time.Second),
+			WantsMessage: k.wantsBytes(row.ID),
+		},
 	}
 }
 
@@ -347,7 +363,7 @@ func unapproved(view *fsm.View, row *fsm.Ceremony, o *fsm.Open, left time.Durati
 // asks for the approvals to enable or delete the key. The state checks and uses them up.
 func (k *Keys) approveChange(ctx context.Context, caller local.Caller, command fsm.Command) error {
 	var asked fsm.KeyUse
-	switch b := command.Body.(type) {
+	switch b := withoutMark(command.Body).(type) {
 	case *fsm.KeyState:
 		if b.Disable {
 			return nil

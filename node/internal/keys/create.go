@@ -35,9 +35,17 @@ func (k *Keys) Create(ctx context.Context, caller local.Caller, spec Spec) error
 	if err := k.Ready(); err != nil {
 		return err
 	}
+	if spec.RotateEvery != 0 {
+		if err := k.maySchedule(ctx, spec.RotateEvery); err != nil {
+			return operr.Wrap(err, "create key")
+		}
+	}
+	if err := k.awaitType(ctx, spec.Type); err != nil {
+		return operr.Wrap(err, "create key")
+	}
 	m, err := k.plan(ctx, caller, spec)
 	if err == nil {
-		err = k.notLost(ctx, k.node.View(), m, nil)
+		err = k.notLost(ctx, k.node.View(), m, dkek.Hash{})
 	}
 	if err != nil {
 		return operr.Wrap(err, "create key")
@@ -48,6 +56,16 @@ func (k *Keys) Create(ctx context.Context, caller local.Caller, spec Spec) error
 	return nil
 }
 
+// awaitType returns once all members read keys of a type. No device may get such a key earlier: an
+// older build would not open its file.
+func (k *Keys) awaitType(ctx context.Context, keyType hsm.KeyType) error {
+	since := fsm.KeyTypeSince(keyType)
+	if since <= 1 || fsm.HasKeyType(k.node.View(), keyType) {
+		return nil
+	}
+	return k.node.AwaitNumber(ctx, since, "keys of type "+string(keyType))
+}
+
 // Rotate adds a version to a key, and returns its number.
 func (k *Keys) Rotate(ctx context.Context, caller local.Caller, name string, request fsm.RequestID) (uint64, error) {
 	if err := k.Ready(); err != nil {
@@ -56,6 +74,11 @@ func (k *Keys) Rotate(ctx context.Context, caller local.Caller, name string, req
 	if request == (fsm.RequestID{}) {
 		request = local.NewRequest()
 	}
+	return k.rotate(ctx, caller, name, request, false)
+}
+
+// rotate is Rotate. With scheduled it adds a version only while one is due.
+func (k *Keys) rotate(ctx context.Context, caller local.Caller, name string, request fsm.RequestID, scheduled bool) (uint64, error) {
 	view, err := k.node.Consistent(ctx) // the key may have been made elsewhere a moment ago
 	if err != nil {
 		return 0, operr.Wrap(err, "rotate key")
@@ -71,6 +94,9 @@ func (k *Keys) Rotate(ctx context.Context, caller local.Caller, name string, req
 	if err == nil && !repeated && newest.State != fsm.Enabled && newest.State != fsm.Disabled {
 		err = &fsm.Error{Code: fsm.WrongState, Message: fmt.Sprintf("key %s is %s", name, newest.State)}
 	}
+	if err == nil && scheduled && !k.isDue(view, key) {
+		return key.Newest, nil
+	}
 	var next uint64
 	if err == nil && !repeated {
 		next, err = k.reserveLost(ctx, view, caller, key)
@@ -79,7 +105,12 @@ func (k *Keys) Rotate(ctx context.Context, caller local.Caller, name string, req
 		return 0, operr.Wrap(err, "rotate key")
 	}
 	m := &making{caller: caller, request: request, key: *key, n: next}
-	m.body = func(material fsm.Material) fsm.Body { return &fsm.KeyRotate{Name: name, Material: material} }
+	m.body = func(material fsm.Material) fsm.Body {
+		if scheduled {
+			return &fsm.KeyRotateDue{Rotate: fsm.KeyRotate{Name: name, Material: material}}
+		}
+		return &fsm.KeyRotate{Name: name, Material: material}
+	}
 	version, err := k.make(ctx, m)
 	if err != nil {
 		return 0, operr.Wrap(err, "rotate key %s", name)
@@ -114,6 +145,9 @@ func (k *Keys) plan(ctx context.Context, caller local.Caller, spec Spec) (*makin
 		if err == nil {
 			err = k.node.Authorise(view, caller, fsm.Create, spec.Name)
 		}
+		if err == nil && spec.RotateEvery != 0 {
+			err = k.node.Authorise(view, caller, fsm.Rotate, spec.Name)
+		}
 		if err == nil {
 			err = k.mayBeMade(view, m, &body)
 		}
@@ -141,7 +175,7 @@ func (s *Spec) body() fsm.KeyCreate {
 		usage = usualUsage(s.Type)
 	}
 	body := fsm.KeyCreate{
-		Name: s.Name, Type: s.Type, Usage: usage, Legacy: s.Legacy,
+		Name: s.Name, Type: s.Type, Usage: usage, Legacy: s.Legacy, RotateEvery: s.RotateEvery.Milliseconds(),
 		Policy: fsm.KeyPolicy{Copies: s.Copies, Clients: slices.Clone(s.Clients)},
 	}
 	slices.SortFunc(body.Policy.Clients, func(a, b dkek.Fingerprint) int { return slices.Compare(a[:], b[:]) })

@@ -8,6 +8,7 @@ import (
 
 	"github.com/keycustodian/keycustodian/fsm"
 	"github.com/keycustodian/keycustodian/hsm"
+	"github.com/keycustodian/keycustodian/hsm/keyblob"
 	"github.com/keycustodian/keycustodian/hsm/keyfile"
 	"github.com/keycustodian/keycustodian/node/internal/approval"
 	"github.com/keycustodian/keycustodian/node/internal/device"
@@ -37,8 +38,8 @@ func (k *Keys) ExportTerms(ctx context.Context, to local.Caller, ref string) (fu
 		switch {
 		case err != nil:
 			return err
-		case key.Type == hsm.Ed25519:
-			return local.BadRequest("key %s is of type ed25519, which no SmartCard-HSM supports, so nothing could read its file", key.Name)
+		case !keyblob.TypeOf(key.Type.Family()).OfVendor():
+			return local.BadRequest("key %s is of type %s, which no SmartCard-HSM supports, so nothing could read its file", key.Name, key.Type)
 		case version.Material.BlobKind != hsm.BlobSmartCardHSM:
 			return local.BadRequest("%s@%d is wrapped as %q, not as a SmartCard-HSM does it, so nothing could read its file",
 				key.Name, version.N, version.Material.BlobKind)
@@ -106,8 +107,6 @@ func (k *Keys) mayExport(view *fsm.View, caller local.Caller, id fsm.CeremonyID)
 		return nil, nil, &fsm.Error{Code: fsm.NotAllowed, Message: fmt.Sprintf("ceremony %v lets the key out only to %s (%s)", id, to.Name, a.Open.Export.To)}
 	case outcome != fsm.OutcomeOpen && outcome != fsm.OutcomeSuccess:
 		return nil, nil, &fsm.Error{Code: fsm.WrongState, Message: fmt.Sprintf("ceremony %v is closed: %s", id, outcome)}
-	case max(view.Time(), k.node.Now().UnixMilli()) > a.Open.Expires:
-		return nil, nil, k.node.Expired(view, "ceremony "+id.String(), a.Open.Expires)
 	}
 	version, err := view.Exported(a.Open.Export)
 	if err != nil {
@@ -116,7 +115,7 @@ func (k *Keys) mayExport(view *fsm.View, caller local.Caller, id fsm.CeremonyID)
 	key, _ := view.Key(a.Open.Export.Name) // Exported has found it
 	rule, err := k.rules.Of(view, key, version)
 	if err == nil {
-		_, err = k.rules.Approved(view, rule, a.Row)
+		_, err = k.rules.Approved(view, rule, a.Row) // which also refuses a ceremony that has expired
 	}
 	return a, version, err
 }

@@ -155,7 +155,7 @@ func TestExportRefuses(t *testing.T) {
 func TestAForgedExport(t *testing.T) {
 	t.Parallel()
 	if clustertest.UnderRace {
-		t.Skip("forges the state of running nodes: see underRace")
+		t.Skip("forges the state of running nodes: see clustertest.UnderRace")
 	}
 	synctest.Test(t, func(t *testing.T) {
 		f := clustertest.Start(t, 1, nodetest.Options{Operators: 2, Approvals: 2})

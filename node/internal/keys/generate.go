@@ -2,13 +2,13 @@ package keys
 
 import (
 	"context"
-	"crypto/x509"
 	"errors"
 	"fmt"
 
 	"github.com/keycustodian/keycustodian/dkek"
 	"github.com/keycustodian/keycustodian/fsm"
 	"github.com/keycustodian/keycustodian/hsm"
+	"github.com/keycustodian/keycustodian/internal/keytype"
 	"github.com/keycustodian/keycustodian/node/internal/device"
 )
 
@@ -174,15 +174,15 @@ func (k *Keys) describe(ctx context.Context, m *making, made *madeKey, blob []by
 		Maker: k.node.ID(), Serial: health.Info.Serial, Incarnation: made.tag.Incarnation,
 	}
 	if m.key.Type.Symmetric() {
-		made.material.Check, err = d.CMAC(ctx, made.slot, fsm.CheckMessage(m.request))
+		made.material.Check, err = d.CheckValue(ctx, made.slot, m.key.Type, fsm.CheckMessage(m.request))
 		if err == nil && m.from != nil {
-			m.from.importMAC, err = d.CMAC(ctx, made.slot, fsm.ImportMessage())
+			m.from.importMAC, err = d.CheckValue(ctx, made.slot, m.key.Type, fsm.ImportMessage())
 		}
 		return err
 	}
 	if made.object.Public == nil {
 		return errors.New("the device gave no public key")
 	}
-	made.material.Public, err = x509.MarshalPKIXPublicKey(made.object.Public)
+	made.material.Public, err = keytype.MarshalPublic(made.object.Public)
 	return err
 }

@@ -8,6 +8,7 @@ import (
 	"github.com/keycustodian/keycustodian/dkek"
 	"github.com/keycustodian/keycustodian/fsm"
 	"github.com/keycustodian/keycustodian/hsm"
+	"github.com/keycustodian/keycustodian/internal/words"
 	"github.com/keycustodian/keycustodian/node/internal/device"
 	"github.com/keycustodian/keycustodian/node/internal/local"
 )
@@ -29,8 +30,8 @@ func (k *Keys) chooseKind(view *fsm.View, m *making) error {
 		hint = "make it at " + strings.Join(makers, " or ") + ": nodectl --addr"
 	}
 	return &fsm.Error{Code: fsm.WrongState,
-		Message: fmt.Sprintf("%d copies are wanted, and a key of type %s that %s makes, wrapped as %q, can live in %d devices: %s; %s",
-			copies, m.key.Type, k.node.Name(), m.kind, len(homes), device.WhoCanHold(view, m.key.Type, m.kind), hint)}
+		Message: fmt.Sprintf("%d copies are wanted, and a key of type %s that %s makes, wrapped as %q, can live in %s: %s; %s",
+			copies, m.key.Type, k.node.Name(), m.kind, words.Count(len(homes), "device"), device.WhoCanHold(view, m.key.Type, m.kind), hint)}
 }
 
 // orElsewhere adds to an error of this node's device which members' devices could make the key.

@@ -12,6 +12,7 @@ import (
 	"github.com/keycustodian/keycustodian/dkek"
 	"github.com/keycustodian/keycustodian/fsm"
 	"github.com/keycustodian/keycustodian/hsm"
+	"github.com/keycustodian/keycustodian/hsm/keyblob"
 	"github.com/keycustodian/keycustodian/hsm/keyfile"
 	"github.com/keycustodian/keycustodian/internal/devicekind"
 	"github.com/keycustodian/keycustodian/node/internal/device"
@@ -35,8 +36,13 @@ type ImportSpec struct {
 // source is where an imported key comes from.
 type source struct {
 	file      *keyfile.Key
-	importMAC []byte // of an AES key, once it is in the device: see fsm.Imported
+	hash      dkek.Hash // see fsm.Imported.Source
+	importMAC []byte    // of a symmetric key, once it is in the device: see fsm.Imported
+	plain     bool      // it came in the clear, so an operator knows it
 }
+
+// fromFile returns the source of a key that was handed in wrapped.
+func fromFile(file *keyfile.Key) *source { return &source{file: file, hash: sha256.Sum256(file.Blob)} }
 
 // ImportKey imports a key that was made elsewhere and wrapped under the cluster's DKEK. This
 // node's device unwraps it and wraps it again. Then it is proven, committed and loaded by other
@@ -49,7 +55,7 @@ func (k *Keys) ImportKey(ctx context.Context, caller local.Caller, spec ImportSp
 	if err != nil {
 		return 0, operr.Wrap(local.BadRequest("%v", err), "import key")
 	}
-	m, err := k.planImport(ctx, caller, spec, file)
+	m, err := k.planImport(ctx, caller, spec, fromFile(file))
 	if err != nil {
 		return 0, operr.Wrap(err, "import key")
 	}
@@ -60,9 +66,12 @@ func (k *Keys) ImportKey(ctx context.Context, caller local.Caller, spec ImportSp
 	return version.N, nil
 }
 
-// planImport checks an import before the device does any work for it. file is what spec.File
-// holds.
-func (k *Keys) planImport(ctx context.Context, caller local.Caller, spec ImportSpec, file *keyfile.Key) (m *making, err error) {
+// planImport checks an import before the device does any work for it. It does not read spec.File.
+func (k *Keys) planImport(ctx context.Context, caller local.Caller, spec ImportSpec, from *source) (m *making, err error) {
+	if spec.RotateEvery != 0 {
+		return nil, local.BadRequest("an import takes no schedule: set it afterwards")
+	}
+	file := from.file
 	if spec.Type, err = typeOfImport(file, spec.Type); err != nil {
 		return nil, err
 	}
@@ -79,6 +88,9 @@ func (k *Keys) planImport(ctx context.Context, caller local.Caller, spec ImportS
 	if err := k.node.AwaitVersion(ctx, fsm.KindKeyImport, "an import of a key"); err != nil {
 		return nil, err
 	}
+	if err := k.awaitType(ctx, spec.Type); err != nil {
+		return nil, err
+	}
 	if spec.KeepNumber {
 		if err := k.node.AwaitVersion(ctx, fsm.KindKeyImportAt, "versions under their own numbers"); err != nil {
 			return nil, err
@@ -87,7 +99,7 @@ func (k *Keys) planImport(ctx context.Context, caller local.Caller, spec ImportS
 	if m, err = k.importedAs(view, caller, spec); err != nil {
 		return nil, err
 	}
-	m.from = &source{file: file}
+	m.from = from
 	if _, repeated := view.VersionByRequest(spec.RequestID); repeated {
 		return m, nil // whatever its state is
 	}
@@ -99,7 +111,7 @@ func (k *Keys) planImport(ctx context.Context, caller local.Caller, spec ImportS
 		return nil, keepsItsName(owner)
 	}
 	if !spec.adopted {
-		if err := k.notLost(ctx, view, m, public); err != nil {
+		if err := k.notLost(ctx, view, m, sha256.Sum256(public)); err != nil {
 			return nil, err
 		}
 	}
@@ -158,7 +170,7 @@ func (k *Keys) importedAs(view *fsm.View, caller local.Caller, spec ImportSpec) 
 	m.body = func(material fsm.Material) fsm.Body {
 		return &fsm.KeyImport{
 			Name: body.Name, Type: body.Type, Usage: body.Usage, Labels: body.Labels, Policy: body.Policy, Legacy: body.Legacy,
-			Material: material, Version: 1, Import: m.from.record(), Disabled: spec.Disabled,
+			Material: material, Version: 1, Import: m.from.record(material), Disabled: spec.Disabled,
 		}
 	}
 	return m, k.mayBeMade(view, m, &body)
@@ -181,7 +193,7 @@ func (k *Keys) importedAt(view *fsm.View, caller local.Caller, spec ImportSpec) 
 	}}
 	m.body = func(material fsm.Material) fsm.Body {
 		whole := at
-		whole.Import.Material, whole.Import.Import = material, m.from.record()
+		whole.Import.Material, whole.Import.Import = material, m.from.record(material)
 		return &whole
 	}
 	if _, repeated := view.VersionByRequest(spec.RequestID); repeated {
@@ -217,7 +229,9 @@ func (k *Keys) importedVersion(view *fsm.View, caller local.Caller, spec ImportS
 	}
 	m := &making{caller: caller, request: spec.RequestID, key: *key, n: spec.Version}
 	m.body = func(material fsm.Material) fsm.Body {
-		return &fsm.KeyImport{Name: key.Name, Type: key.Type, Material: material, Version: spec.Version, Import: m.from.record(), Disabled: spec.Disabled}
+		return &fsm.KeyImport{
+			Name: key.Name, Type: key.Type, Material: material, Version: spec.Version, Import: m.from.record(material), Disabled: spec.Disabled,
+		}
 	}
 	return m, nil
 }
@@ -274,8 +288,16 @@ func alreadyKnown(view *fsm.View, known *fsm.Version) error {
 }
 
 // knownFile finds the version that is the key in the file, as far as this shows before the key is
-// unwrapped: by its public half, or by an identical blob.
+// unwrapped: by its public half, or by an identical blob. It also finds the bytes of a key that came in the
+// clear, under another type: they would be a key that an operator knows, without the approvals of a private import.
 func knownFile(view *fsm.View, file *keyfile.Key) (*fsm.Version, bool) {
+	if wrapped := ambiguous(file.Blob); wrapped != nil {
+		for version := range view.AllVersions(fsm.VersionRef{}) {
+			if version.Imported != nil && bytes.Equal(version.Imported.Wrapped, wrapped) {
+				return version, true
+			}
+		}
+	}
 	if der, err := device.MarshalPublic(file.Public); err == nil && der != nil {
 		return view.KnownKey(der)
 	}
@@ -288,8 +310,22 @@ func knownFile(view *fsm.View, file *keyfile.Key) (*fsm.Version, bool) {
 }
 
 // record returns what the cluster keeps of the source.
-func (s *source) record() fsm.Imported {
-	return fsm.Imported{Source: sha256.Sum256(s.file.Blob), Mark: s.importMAC}
+func (s *source) record(material fsm.Material) fsm.Imported {
+	kept := fsm.Imported{Source: s.hash, Mark: s.importMAC}
+	if s.plain {
+		kept.Wrapped = ambiguous(material.Blob)
+	}
+	return kept
+}
+
+// ambiguous returns [fsm.Imported.Wrapped] if a blob is a token's, and so short that its key could also be an HMAC key.
+func ambiguous(blob []byte) []byte {
+	b, err := keyblob.ParseTokenBlob(blob)
+	if err != nil || len(b.Wrapped) > keyblob.WrappedSize(hsm.HMAC512.Bits()/8) {
+		return nil
+	}
+	sum := sha256.Sum256(b.Wrapped)
+	return sum[:]
 }
 
 // made reports whether a version comes from this source. For nil, it reports whether the version
@@ -298,7 +334,7 @@ func (s *source) made(version *fsm.Version) bool {
 	if s == nil || version.Imported == nil {
 		return s == nil && version.Imported == nil
 	}
-	return version.Imported.Source == s.record().Source
+	return version.Imported.Source == s.hash
 }
 
 // refused turns a device's refusal of the blob into an error for the caller of the import.
@@ -327,10 +363,10 @@ func (s *source) fits(object hsm.Object, want hsm.KeyType) error {
 	return nil
 }
 
-// unknownKey refuses an AES key that the cluster has or had, even if it is wrapped in another
-// blob. An AES key has no public half. So it is recognised by the recorded check value of its
-// version, which stays when the version is destroyed. This costs the device one CMAC for every
-// AES version that there ever was.
+// unknownKey refuses a symmetric key that the cluster has or had, even if it is wrapped in another
+// blob. Such a key has no public half. So it is recognised by the recorded check value of its
+// version, which stays when the version is destroyed. This costs the device one MAC for every
+// symmetric version that there ever was.
 func (k *Keys) unknownKey(ctx context.Context, m *making, slot hsm.Slot) error {
 	if m.from == nil || !m.key.Type.Symmetric() {
 		return nil
@@ -340,7 +376,7 @@ func (k *Keys) unknownKey(ctx context.Context, m *making, slot hsm.Slot) error {
 		if len(version.Material.Check) == 0 || version.Request == m.request {
 			continue
 		}
-		check, err := k.device.CMAC(ctx, slot, fsm.CheckMessage(version.Request))
+		check, err := k.device.CheckValue(ctx, slot, m.key.Type, fsm.CheckMessage(version.Request))
 		if err != nil {
 			return fmt.Errorf("compare with %v@%d: %w", version.Key, version.N, err)
 		}

@@ -184,6 +184,14 @@ func TestLegacyKeysAreImportedWithPermissionOnly(t *testing.T) {
 		if _, err := f.Members[0].ImportKey(t.Context(), spec); !errors.Is(err, fsm.NotAllowed) {
 			t.Errorf("without the policy's: %v", err)
 		}
+		proposal := fsm.Proposal{Operators: []fsm.Operator{f.Operators[0].Public()}, Approvals: 1, Policy: fsm.Policy{Legacy: []hsm.KeyType{hsm.RSA1024}}}
+		opened, err := f.Members[0].OpenGovern(t.Context(), proposal, node.CeremonyOptions{})
+		clustertest.Must(t, err)
+		f.Approve(opened.ID, 1)
+		f.Done(opened.ID)
+		_, err = f.Members[0].ImportKey(t.Context(), spec)
+		clustertest.Must(t, err)
+		f.Signs(f.Members[0], "weak")
 	})
 }
 

@@ -38,6 +38,7 @@ type Keys struct {
 	deviation     balance.Deviation // of uses from the time that they were expected to take
 	withoutPassOn nodesWithoutPassOn
 	lost          lostMemory
+	attached      attachments
 	pairs         wait.Lock // one creation at a time waits for its two slots
 }
 
@@ -68,9 +69,12 @@ func (k *Keys) Start(m *local.Membership) {
 	local.Handle(k.node, MethodUse, k.answerUse)
 	local.Handle(k.node, MethodPassOn, k.answerPassOn)
 	local.Handle(k.node, MethodLost, k.answerLost)
+	local.Handle(k.node, MethodAttached, k.answerAttached)
+	local.Handle(k.node, MethodOffer, k.answerOffer)
 	k.Limits.Start(m)
 	local.Handle(k.node, MethodLoad, k.answerLoad)
 	k.node.Run(k.node.KeepContact)
+	k.keepSchedules()
 	k.node.Run(func(ctx context.Context) { k.Uses.keep(ctx, k.device.Sample) })
 }
 
@@ -84,6 +88,8 @@ type Spec struct {
 	Clients   []dkek.Fingerprint // if there are any, only they may use it
 	Legacy    bool
 	RequestID fsm.RequestID // zero: a new one is drawn
+
+	RotateEvery time.Duration // 0: it has no schedule
 }
 
 // Details is a key as the state shows it.
@@ -116,6 +122,7 @@ type VersionDetails struct {
 	KCV         dkek.KCV      // of the DKEK that wraps its blob
 	Imported    dkek.Hash     // of the blob that an import was given; else zero
 	Weak        string        // why it can be guessed; empty: not known to be weak
+	Mark        string        // with which it was disabled
 }
 
 // RequestID makes a change harmless to repeat.
@@ -198,7 +205,7 @@ func DetailsOf(view *fsm.View, key *fsm.Key, refuses func(dkek.NodeID, fsm.Versi
 	for v := range view.Versions(key.ID) {
 		version := VersionDetails{
 			Number: v.N, State: v.State, Public: slices.Clone(v.Material.Public), Created: time.UnixMilli(v.Created),
-			HeldBy: slices.Clone(view.Coverage(v.Key, v.N)), KCV: v.Material.KCV, BlobKind: v.Material.BlobKind, Weak: v.Weak,
+			HeldBy: slices.Clone(view.Coverage(v.Key, v.N)), KCV: v.Material.KCV, BlobKind: v.Material.BlobKind, Weak: v.Weak, Mark: v.Mark,
 		}
 		if v.State.Live() {
 			kind := v.Material.BlobKind

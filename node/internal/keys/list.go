@@ -72,11 +72,19 @@ func (k *Keys) Visible(view *fsm.View, caller local.Caller, filter Filter) iter.
 // few keys need not go through all keys.
 func prefixesOf(view *fsm.View, caller local.Caller, prefix string) []string {
 	client, ok := view.Client(caller.Fingerprint)
-	if !ok || caller.Kind != local.CallerClient || client.Role != fsm.RoleUser {
+	if !ok || caller.Kind != local.CallerClient || client.Role == fsm.RoleAuditor {
 		return []string{prefix}
 	}
 	var all []string
-	for _, own := range client.Prefixes {
+	granted := client.Prefixes
+	if client.Role == fsm.RoleApprover {
+		for rule := range view.NewestRules() {
+			if rule.Names(client.Fingerprint) {
+				granted = append(granted, rule.Name)
+			}
+		}
+	}
+	for _, own := range granted {
 		switch {
 		case strings.HasPrefix(own, prefix):
 			all = append(all, own)

@@ -45,6 +45,7 @@ func TestProposeAsKeepsALogKey(t *testing.T) {
 			return f.follower.ProposeAs(t.Context(), f.Operators[0].Public().Fingerprint(), body)
 		}
 		f.wantCode("disable", propose(&fsm.KeyState{Name: "log", Disable: true}), api.CodeWrongState)
+		f.wantCode("disable with a mark", propose(&fsm.KeyMarkedState{Change: fsm.KeyState{Name: "log", Disable: true}, Mark: "m"}), api.CodeWrongState)
 		f.wantCode("delete", propose(&fsm.KeyDelete{Name: "log"}), api.CodeWrongState)
 		clustertest.Must(t, propose(&fsm.KeyState{Name: "other", Disable: true}))
 		clustertest.Must(t, propose(&fsm.KeyDelete{Name: "other"}))

@@ -1,8 +1,8 @@
 package keys
 
 import (
-	"bytes"
 	"context"
+	"crypto/sha256"
 	"fmt"
 	"sync"
 	"time"
@@ -137,15 +137,15 @@ func (k *Keys) lostVersions(ctx context.Context, view *fsm.View, name string) (v
 }
 
 // notLost refuses to give a lost key's name, or a lost version's number, to another key. public is
-// that of the new version, if it is known.
-func (k *Keys) notLost(ctx context.Context, view *fsm.View, m *making, public []byte) error {
+// the SHA-256 of the new version's public key, if it is known.
+func (k *Keys) notLost(ctx context.Context, view *fsm.View, m *making, public dkek.Hash) error {
 	if _, repeated := view.VersionByRequest(m.request); repeated {
 		return nil
 	}
 	_, exists := view.Key(m.key.Name)
 	var other *lostVersion
 	for _, v := range k.lostVersions(ctx, view, m.key.Name) {
-		if v.N == m.n && len(public) > 0 && bytes.Equal(v.Public, public) {
+		if v.N == m.n && len(v.Public) > 0 && sha256.Sum256(v.Public) == public {
 			return nil // it is the lost version
 		}
 		if !exists || v.N == m.n {

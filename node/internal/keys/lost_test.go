@@ -111,6 +111,7 @@ func (h history) backup() *fsm.Backup {
 // restore loses all logs, and restores a backup.
 func (h history) restore(b *fsm.Backup) {
 	h.t.Helper()
+	clustertest.NeedsOwnRaft(h.t)
 	ctx := h.t.Context()
 	time.Sleep(10 * time.Second)
 	h.CrashAll()
@@ -389,5 +390,27 @@ func TestAnImportedBackupKeepsNumbers(t *testing.T) {
 		}
 		h.rotate("k")
 		h.numbers("k", 2, 3, 5)
+	})
+}
+
+// A key that had a rule is imported without one if the operator says so, and then needs no approvals.
+func TestABackupIsImportedWithoutRules(t *testing.T) {
+	withHistory(t, func(t *testing.T, h history) {
+		empty := h.backup()
+		h.create("ruled", hsm.AES256)
+		sealed := h.seal("ruled")
+		h.setRule("ruled")
+		full := h.backup()
+		h.CrashAll()
+		for _, m := range h.Members { // a new cluster has no pins of rules
+			h.must(nil, os.RemoveAll(filepath.Join(m.Config.Dir, "rules")))
+		}
+		h.restore(empty)
+		h.deleteAside()
+		if _, err := keybackup.Import(t.Context(), keybackup.Through(h.operator()), full, keybackup.Options{}); !errors.Is(err, keybackup.ErrNeedsRule) {
+			t.Fatalf("a key with a rule: %v", err)
+		}
+		h.must(keybackup.Import(t.Context(), keybackup.Through(h.operator()), full, keybackup.Options{WithoutRules: true}))
+		h.opens("ruled", sealed)
 	})
 }

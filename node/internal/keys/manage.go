@@ -2,13 +2,16 @@ package keys
 
 import (
 	"context"
+	"fmt"
 	"maps"
 	"slices"
 	"time"
 
 	"github.com/keycustodian/keycustodian/dkek"
 	"github.com/keycustodian/keycustodian/fsm"
+	"github.com/keycustodian/keycustodian/node/api"
 	"github.com/keycustodian/keycustodian/node/internal/local"
+	"github.com/keycustodian/keycustodian/node/internal/text"
 )
 
 // SetState enables or disables the key or version that ref names.
@@ -16,6 +19,64 @@ func (k *Keys) SetState(ctx context.Context, caller local.Caller, request fsm.Re
 	return k.change(ctx, caller, request, ref, func(name string, version uint64) fsm.Body {
 		return &fsm.KeyState{Name: name, Version: version, Disable: disable}
 	})
+}
+
+// SetMarkedState is SetState with a mark: see [fsm.KeyMarkedState].
+func (k *Keys) SetMarkedState(ctx context.Context, caller local.Caller, request fsm.RequestID, ref, mark string, disable bool) error {
+	if err := k.Ready(); err != nil {
+		return err
+	}
+	if err := k.awaitMarks(ctx); err != nil {
+		return err
+	}
+	return k.change(ctx, caller, request, ref, func(name string, version uint64) fsm.Body {
+		return &fsm.KeyMarkedState{Change: fsm.KeyState{Name: name, Version: version, Disable: disable}, Mark: mark}
+	})
+}
+
+// awaitMarks waits for the command version of marks. While a member cannot read that, it refuses at
+// once, so that the caller still has the time to disable without a mark.
+func (k *Keys) awaitMarks(ctx context.Context) error {
+	view, err := k.node.Consistent(ctx)
+	if err != nil {
+		return err
+	}
+	since := fsm.Since(fsm.KindKeyMarkedState)
+	if cluster, ok := view.Cluster(); ok && cluster.Version >= since {
+		return nil
+	}
+	for m := range view.Members() {
+		if m.ReadsTo < since {
+			return &fsm.Error{Code: fsm.WrongState, Message: fmt.Sprintf("marks take command version %d: upgrade the members that status names", since)}
+		}
+	}
+	return k.node.AwaitVersion(ctx, fsm.KindKeyMarkedState, "marks")
+}
+
+// withoutMark returns the change in a KeyMarkedState or KeyReasoned, whose guards are the same, and any other body as it is.
+func withoutMark(body fsm.Body) fsm.Body {
+	switch b := body.(type) {
+	case *fsm.KeyMarkedState:
+		return &b.Change
+	case *fsm.KeyReasoned:
+		return b.Change()
+	}
+	return body
+}
+
+// withReason adds the caller's reason to a command that enables or deletes, if the cluster can record it.
+func (k *Keys) withReason(ctx context.Context, body fsm.Body) fsm.Body {
+	reason := askingOf(ctx).Reason
+	if cluster, ok := k.node.View().Cluster(); !ok || reason == "" || cluster.Version < fsm.Since(fsm.KindKeyReasoned) {
+		return body
+	}
+	reasoned := &fsm.KeyReasoned{Reason: text.Clip(api.OneLine(reason), fsm.MaxReason)}
+	if state, ok := body.(*fsm.KeyState); ok && !state.Disable { // disabling stays a revocation, which no sink holds up
+		reasoned.State = state
+	} else if reasoned.Delete, ok = body.(*fsm.KeyDelete); !ok {
+		return body
+	}
+	return reasoned
 }
 
 // Remove schedules the destruction of the key or version that ref names. If after is 0, the policy's wait applies.
@@ -63,10 +124,13 @@ func (k *Keys) change(ctx context.Context, caller local.Caller, request fsm.Requ
 	if err := k.approveChange(ctx, caller, command); err != nil {
 		return err
 	}
-	ctx, cancel := local.WithProposeTime(ctx)
-	defer cancel()
-	_, err = k.node.Propose(ctx, command)
-	return err
+	command.Body = k.withReason(ctx, command.Body)
+	return k.Permitted(ctx, command, func() error {
+		ctx, cancel := local.WithProposeTime(ctx)
+		defer cancel()
+		_, err := k.node.Propose(ctx, command)
+		return err
+	})
 }
 
 // CheckChange has the guards of a change of a key that the state cannot have: the program around this
@@ -76,7 +140,7 @@ func (k *Keys) CheckChange(ctx context.Context, body fsm.Body) error {
 	var name string
 	var version uint64
 	var stops, needsRule bool
-	switch b := body.(type) {
+	switch b := withoutMark(body).(type) {
 	case *fsm.KeyState:
 		name, version, stops, needsRule = b.Name, b.Version, b.Disable, !b.Disable
 	case *fsm.KeyDelete:

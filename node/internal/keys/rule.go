@@ -10,44 +10,67 @@ import (
 	"github.com/keycustodian/keycustodian/node/internal/local"
 )
 
-// RuleTerms returns the function that writes into an Open which rule a key is to have. approvers are
-// names of operators; none are all. With 0 approvals the rule is removed.
-func (k *Keys) RuleTerms(ctx context.Context, name string, approvals int, approvers []string) (func(context.Context, *fsm.View, *fsm.Open) error, error) {
+// RuleRequest says which rule a key is to have.
+type RuleRequest struct {
+	Key           string
+	Approvals     int      // 0 removes the rule
+	Approvers     []string // names of operators, and of clients that are approvers; none are all operators
+	ExcludesAsker bool
+}
+
+// RuleTerms returns the function that writes into an Open which rule a key is to have.
+func (k *Keys) RuleTerms(ctx context.Context, q RuleRequest) (func(context.Context, *fsm.View, *fsm.Open) error, error) {
 	if err := k.Ready(); err != nil {
 		return nil, err
 	}
-	if err := k.Log.mayGetRule(name); err != nil && approvals > 0 {
+	if err := k.Log.mayGetRule(q.Key); err != nil && q.Approvals > 0 {
 		return nil, err
 	}
 	if err := k.node.AwaitVersion(ctx, fsm.KindKeyUsed, "rules of keys"); err != nil {
 		return nil, err
 	}
-	if err := k.awaitRule(ctx, name); err != nil {
+	if q.ExcludesAsker {
+		if err := k.node.AwaitNumber(ctx, fsm.ApproversSince, "rules that exclude the one who asks"); err != nil {
+			return nil, err
+		}
+	}
+	if err := k.awaitRule(ctx, q.Key); err != nil {
 		return nil, err
 	}
-	if err := k.rules.Complete(ctx, k.node.View(), name); err != nil { // also a rule that demands nothing: the new one follows it
+	if err := k.rules.Complete(ctx, k.node.View(), q.Key); err != nil { // also a rule that demands nothing: the new one follows it
 		return nil, err
 	}
 	return func(_ context.Context, view *fsm.View, o *fsm.Open) error {
-		cluster, _ := view.Cluster()
-		rule := fsm.KeyRule{Approvals: approvals}
-		for _, approver := range approvers {
-			i := slices.IndexFunc(cluster.Operators.Operators, func(o fsm.Operator) bool { return o.Name == approver })
-			if i < 0 {
-				return local.NotFound("no operator is called %s: approvers are operators", local.Quoted(approver))
-			}
-			rule.Approvers = append(rule.Approvers, cluster.Operators.Operators[i])
+		rule, err := q.ruleIn(view)
+		o.Change, o.Rule = &fsm.RuleChange{Name: q.Key, Rule: rule}, view.Rule(q.Key).Ref()
+		return err
+	}, nil
+}
+
+// ruleIn finds the approvers' keys in a state. A name that an operator and a client share is the operator's.
+func (q RuleRequest) ruleIn(view *fsm.View) (fsm.KeyRule, error) {
+	cluster, _ := view.Cluster()
+	operators, clients := cluster.Operators.Operators, slices.Collect(view.Clients())
+	rule := fsm.KeyRule{Approvals: q.Approvals, ExcludesAsker: q.ExcludesAsker}
+	for _, name := range q.Approvers {
+		if i := slices.IndexFunc(operators, func(o fsm.Operator) bool { return o.Name == name }); i >= 0 {
+			rule.Approvers = append(rule.Approvers, operators[i])
+		} else if i := slices.IndexFunc(clients, func(c *fsm.Client) bool { return c.Name == name && c.Role == fsm.RoleApprover }); i >= 0 {
+			rule.Clients = append(rule.Clients, fsm.Operator{Name: name, Public: clients[i].Public})
+		} else {
+			return rule, local.NotFound("no operator is called %s, and no client with the role approver", local.Quoted(name))
 		}
-		if len(approvers) == 0 && approvals != 0 {
-			rule.Approvers = slices.Clone(cluster.Operators.Operators)
-		}
-		slices.SortFunc(rule.Approvers, func(a, b fsm.Operator) int {
+	}
+	if len(q.Approvers) == 0 && q.Approvals != 0 {
+		rule.Approvers = slices.Clone(operators)
+	}
+	for _, list := range [][]fsm.Operator{rule.Approvers, rule.Clients} {
+		slices.SortFunc(list, func(a, b fsm.Operator) int {
 			x, y := a.Fingerprint(), b.Fingerprint()
 			return bytes.Compare(x[:], y[:])
 		})
-		o.Change, o.Rule = &fsm.RuleChange{Name: name, Rule: rule}, view.Rule(name).Ref()
-		return nil
-	}, nil
+	}
+	return rule, nil
 }
 
 // UsesRequest asks for the approval of several uses of a key.

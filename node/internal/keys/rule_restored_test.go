@@ -190,3 +190,43 @@ func TestAProgramGoesOnWaitingAfterAPutBack(t *testing.T) {
 		}
 	})
 }
+
+// The backup is of a command version without rules. The cluster cannot go on to a later one while a member is away.
+func TestARuleReturnsWhenEveryMemberHasRunOrIsRemoved(t *testing.T) {
+	t.Parallel()
+	clustertest.NeedsOwnRaft(t)
+	for _, removed := range []bool{false, true} {
+		synctest.Test(t, func(t *testing.T) {
+			older := func(m *nodetest.Member) { m.Config.Memory.ReadUpTo(fsm.Since(fsm.KindRuleRestore) - 1) }
+			r := ruled{nodetest.StartWith(t, 3, nodetest.Options{Operators: 3, Configure: older}), t}
+			r.create("root", hsm.ECDSAP256)
+			file := clustertest.Backup(t, r.Cluster)
+			r.CrashAll()
+			for _, m := range r.Members {
+				m.Config.Memory.ReadUpTo(0)
+				m.Start()
+			}
+			r.Leader()
+			time.Sleep(30 * time.Second)
+			r.setRule("root")
+			time.Sleep(5 * time.Second)
+
+			clustertest.LoseLogs(r.Cluster)
+			clustertest.RestoreAll(t, r.Cluster, r.Members, file, node.RestoreOptions{AcceptLoss: true})
+			away := r.Members[2]
+			away.Crash()
+			time.Sleep(30 * time.Second)
+			if err := signText(t.Context(), r.Leader(), "root", "a"); !errors.Is(err, &api.Error{Code: api.CodeNoQuorum}) {
+				t.Fatalf("while a member is away: %v", err)
+			}
+			if removed {
+				clustertest.Ask(r.Cluster, r.Leader(), api.MemberRemove, api.MemberRemoveRequest{Node: away.Name}, nil)
+			} else {
+				away.Start()
+			}
+			r.Eventually("the key can be approved", func() bool {
+				return errors.Is(signText(t.Context(), r.Leader(), "root", "a"), &api.Error{Code: api.CodeUnapproved})
+			})
+		})
+	}
+}

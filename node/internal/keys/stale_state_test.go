@@ -2,7 +2,6 @@ package keys_test
 
 import (
 	"crypto"
-	"errors"
 	"fmt"
 	"testing"
 	"testing/synctest"
@@ -56,9 +55,11 @@ func TestAHalfReadLogDecidesNothing(t *testing.T) {
 			t.Fatal("the whole log has been read")
 		}
 		use := node.KeyUse{Key: "k", Verb: fsm.Sign, Input: clustertest.Digest[:], Hash: crypto.SHA256}
-		used, err := behind.UseKey(t.Context(), alice, use)
-		if errors.Is(err, fsm.NotAllowed) || err != nil || used.Version != 2 {
-			t.Errorf("version %d: %v", used.Version, err)
+		// The node's own use comes first: before it refused alice, the node would ask a majority in any case.
+		for _, caller := range []node.Caller{behind.Self(), alice} {
+			if used, err := behind.UseKey(t.Context(), caller, use); err != nil || used.Version != 2 {
+				t.Errorf("%s: version %d: %v", caller.Name, used.Version, err)
+			}
 		}
 	})
 }

@@ -19,7 +19,7 @@ func (k *Keys) Recorded(ctx context.Context, caller local.Caller, via *fsm.Membe
 	if used.Version != 0 {
 		number = used.Version
 	}
-	record := local.AuditedUse{Caller: caller, Key: key, Verb: verb}
+	record := local.AuditedUse{Caller: caller, Key: key, Verb: verb, Reason: askingOf(ctx).Reason}
 	switch {
 	case key == "":
 	case fsm.CheckKeyName(key) != nil:

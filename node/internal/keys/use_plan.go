@@ -1,6 +1,7 @@
 package keys
 
 import (
+	"cmp"
 	"crypto"
 	"crypto/rand"
 	"crypto/rsa"
@@ -8,8 +9,11 @@ import (
 
 	"github.com/keycustodian/keycustodian/fsm"
 	"github.com/keycustodian/keycustodian/hsm"
+	"github.com/keycustodian/keycustodian/internal/keytype"
+	"github.com/keycustodian/keycustodian/internal/publickey"
 	"github.com/keycustodian/keycustodian/internal/signature"
 	"github.com/keycustodian/keycustodian/node/api"
+	"github.com/keycustodian/keycustodian/node/internal/device"
 	"github.com/keycustodian/keycustodian/node/internal/local"
 )
 
@@ -55,10 +59,13 @@ func (u *Use) plan(key *fsm.Key) error {
 		err = u.planSignature(key)
 	case fsm.Encrypt, fsm.Decrypt:
 		err = u.planEncryption(key)
-	case fsm.Derive, fsm.MAC:
+	case fsm.MAC:
+		err = u.planMAC(key)
+	case fsm.Derive:
 		if u.Hash != 0 || u.Scheme != "" {
 			return local.BadRequest("%s takes no hash and no scheme", u.Verb)
 		}
+		u.planPeer(key)
 	}
 	if err != nil {
 		return err
@@ -73,27 +80,44 @@ func (u *Use) plan(key *fsm.Key) error {
 	return nil
 }
 
-func (u *Use) planSignature(key *fsm.Key) error {
-	switch key.Type.Family() {
-	case hsm.FamilyEd25519:
-		if u.Scheme == "" {
-			u.Scheme = hsm.EdDSA
+// planPeer gives the peer's key its standard form, which approvers are shown and every member reads.
+// The device refuses a key that is damaged.
+func (u *Use) planPeer(key *fsm.Key) {
+	u.Input = publickey.Standard(u.Input)
+	if peer, err := publickey.ParsePoint(keytype.Named(key.Type).Curve, u.Input); err == nil {
+		if point, err := peer.Bytes(); err == nil {
+			u.Input = point
 		}
-		if u.Scheme != hsm.EdDSA || u.Hash != 0 {
-			return local.BadRequest("an Ed25519 key signs the message itself: no hash")
+	}
+}
+
+// planMAC leaves a hash in the use if, and only if, the key is an HMAC key.
+func (u *Use) planMAC(key *fsm.Key) error {
+	own := keytype.Named(key.Type).Hash
+	u.Hash = cmp.Or(u.Hash, own)
+	switch {
+	case own == 0 && (u.Hash != 0 || u.Scheme != ""):
+		return local.BadRequest("the mac of an AES key is its CMAC, which takes no hash and no scheme")
+	case own != 0 && (!keytype.IsHMACHash(u.Hash) || u.Scheme != ""):
+		return local.BadRequest("an HMAC key takes sha256, sha384 or sha512, and no scheme")
+	}
+	return nil
+}
+
+func (u *Use) planSignature(key *fsm.Key) error {
+	standard := device.DefaultScheme(key.Type)
+	u.Scheme = cmp.Or(u.Scheme, standard)
+	switch key.Type.Family() {
+	case hsm.FamilyEd25519, hsm.FamilyMLDSA:
+		if u.Scheme != standard || u.Hash != 0 {
+			return local.BadRequest("a key of type %s signs the message itself: no hash", key.Type)
 		}
 		return nil
 	case hsm.FamilyEC:
-		if u.Scheme == "" {
-			u.Scheme = hsm.ECDSA
-		}
 		if u.Scheme != hsm.ECDSA || u.Hash == 0 {
 			return local.BadRequest("an ECDSA key signs a digest: name its hash")
 		}
 	default:
-		if u.Scheme == "" {
-			u.Scheme = hsm.PKCS1v15
-		}
 		if u.Scheme != hsm.PKCS1v15 && u.Scheme != hsm.PSS || u.Scheme == hsm.PSS && u.Hash == 0 {
 			return local.BadRequest("an RSA key signs with scheme pkcs1v15, or pss and a hash")
 		}

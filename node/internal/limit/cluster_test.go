@@ -141,7 +141,8 @@ func TestOneCountForTheCluster(t *testing.T) {
 		}
 		clustertest.Must(t, f.signAt(f.c, "other", 20))
 		clustertest.Must(t, f.sign(f.operator, "db/a", 20))
-		retry := f.wantCode(f.signAt(f.c, "db/a", 1), api.CodeLimited, "client app may use db/* 10 times in 30s, and has reached this limit: try again in 31s")
+		retry := f.wantCode(f.signAt(f.c, "db/a", 1), api.CodeLimited,
+			"client app may use db/* 10 times in 30 seconds, and has reached this limit: try again in 31 seconds")
 		time.Sleep(retry - 50*time.Millisecond) // a refusal takes a moment
 		f.wantSigned(0, 1, f.Members...)
 		time.Sleep(50 * time.Millisecond)
@@ -189,7 +190,10 @@ func TestNodesThatAreCutOff(t *testing.T) {
 		f.wantCode(f.sign(clustertest.Dial(f.Cluster, f.app, f.b, f.a), "db/a", 1), api.CodeLimited, "")
 		f.wantSigned(3, 3, f.a)
 
-		// Their counts are added up.
+		// Their counts are added up. The cut holds back the first calls to a, whose uses b has counted
+		// since. If they arrived, a could count them again, so they are dropped.
+		f.Network.Drop(f.a.Host, f.b.Host)
+		f.Network.Drop(f.a.Host, f.c.Host)
 		f.Network.HealAll()
 		time.Sleep(5 * time.Second)
 		f.wantSigned(0, 1, f.Members...)
@@ -245,7 +249,7 @@ func TestHoursAtEveryNode(t *testing.T) {
 		f.limit(api.Limit{Keys: "db/a", Hours: &api.Hours{Days: []string{"sat"}, From: "09:10", Until: "17:00", Zone: "Asia/Tokyo"}})
 		var retry time.Duration
 		for _, m := range f.Members {
-			retry = f.wantCode(f.signAt(m, "db/a", 1), api.CodeLimited, "only at these hours: sat 09:10-17:00 Asia/Tokyo: try again in 9m")
+			retry = f.wantCode(f.signAt(m, "db/a", 1), api.CodeLimited, "only at these hours: sat 09:10-17:00 Asia/Tokyo: try again in 9 minutes")
 			clustertest.Must(t, f.signAt(m, "db/b", 1))
 		}
 

@@ -2,6 +2,7 @@ package limit
 
 import (
 	"fmt"
+	"path"
 	"slices"
 	"strings"
 	"sync"
@@ -21,20 +22,37 @@ const (
 	minutesPerDay = 24 * 60
 )
 
-// zones has the *time.Location of each name that was found.
+// zoneAge is how long a zone's rules are used before they are read again: the machine's may have been updated.
+const zoneAge = time.Hour
+
+// zones has the knownZone of each name that was found.
 var zones sync.Map
+
+type knownZone struct {
+	*time.Location
+	read time.Time
+}
+
+// usualName returns a zone's name in the IANA database. Some machines have the same zone under further paths.
+func usualName(name string) string {
+	return strings.TrimPrefix(strings.TrimPrefix(path.Clean(name), "posix/"), "right/")
+}
 
 // zoneNamed returns a time zone that means the same on every machine.
 func zoneNamed(name string) (*time.Location, error) {
-	if zone, ok := zones.Load(name); ok {
-		return zone.(*time.Location), nil
+	name = usualName(name)
+	stored, _ := zones.Load(name)
+	known, _ := stored.(knownZone)
+	if time.Since(known.read).Abs() < zoneAge {
+		return known.Location, nil
 	}
-	zone, err := time.LoadLocation(name)
-	if err != nil || name == "" || name == "Local" || name == "localtime" {
+	if zone, err := time.LoadLocation(name); err == nil && name != "Local" && name != "localtime" {
+		known.Location = zone
+	} else if known.Location == nil {
 		return nil, fmt.Errorf("unknown time zone %.70q", name)
 	}
-	zones.Store(name, zone)
-	return zone, nil
+	zones.Store(name, knownZone{known.Location, time.Now()})
+	return known.Location, nil
 }
 
 // isOpen reports whether the clock on the wall shows a time within the hours.
@@ -78,10 +96,11 @@ func HoursFromWire(wire *api.Hours) (*fsm.UseHours, error) {
 	if wire == nil {
 		return nil, nil
 	}
-	if _, err := zoneNamed(wire.Zone); err != nil {
-		return nil, local.Malformed("%v: want a name of the IANA database, such as Europe/Berlin or UTC", err)
+	h := &fsm.UseHours{Zone: usualName(wire.Zone)}
+	// posixrules is a file of some machines. A limit that was stored with it still works there.
+	if _, err := zoneNamed(wire.Zone); err != nil || h.Zone == "posixrules" {
+		return nil, local.Malformed("unknown time zone %.70q: want a name of the IANA database, such as Europe/Berlin or UTC", wire.Zone)
 	}
-	h := &fsm.UseHours{Zone: wire.Zone}
 	for _, name := range wire.Days {
 		day := slices.Index(dayNames, name)
 		if day < 0 {

@@ -18,6 +18,7 @@ import (
 	"github.com/keycustodian/keycustodian/dkek"
 	"github.com/keycustodian/keycustodian/fsm"
 	"github.com/keycustodian/keycustodian/internal/hints"
+	"github.com/keycustodian/keycustodian/internal/words"
 	"github.com/keycustodian/keycustodian/node/api"
 	"github.com/keycustodian/keycustodian/node/internal/local"
 )
@@ -170,7 +171,8 @@ func (l *Limits) Used(client *fsm.Client, limit *fsm.UseLimit) uint64 {
 }
 
 func describe(client *fsm.Client, limit *fsm.UseLimit) string {
-	return fmt.Sprintf("client %s may use %s %d times in %s", client.Name, limit.Keys, limit.Count, api.FormatSeconds(int64(limit.Seconds)))
+	return fmt.Sprintf("client %s may use %s %s in %s", client.Name, limit.Keys, words.Count(limit.Count, "time"),
+		words.Duration(time.Duration(limit.Seconds)*time.Second))
 }
 
 func refusal(now time.Time, wait time.Duration, format string, args ...any) error {
@@ -179,7 +181,7 @@ func refusal(now time.Time, wait time.Duration, format string, args ...any) erro
 	at := now.Add(wait + time.Second - 1).UTC().Format(time.RFC3339)
 	return &api.Error{
 		Code: api.CodeLimited, RetryAfterSeconds: seconds,
-		Message: fmt.Sprintf(format, args...) + fmt.Sprintf(": try again in %v, at %s", rounded, at),
+		Message: fmt.Sprintf(format, args...) + fmt.Sprintf(": try again in %v, at %s", words.Duration(rounded), at),
 		Hint:    hints.Of(api.CodeLimited),
 	}
 }

@@ -32,6 +32,7 @@ type AuditedUse struct {
 	Device  string // the member to which it was forwarded
 	Key     string // NAME or NAME@VERSION; empty for random bytes
 	Verb    fsm.Verbs
+	Reason  string   // as the caller gave it
 	Outcome api.Code // empty: done
 }
 

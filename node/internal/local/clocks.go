@@ -9,6 +9,7 @@ import (
 	"time"
 
 	"github.com/keycustodian/keycustodian/fsm"
+	"github.com/keycustodian/keycustodian/internal/words"
 )
 
 const (
@@ -147,22 +148,22 @@ func (c *Clocks) Wrong() []string {
 	if c.Log-leads > clocksApart {
 		until := c.now.Add(c.Median + c.Log).UTC().Format(time.RFC3339)
 		said = append(said, fmt.Sprintf("the log's time is %s most members' clocks, and never goes back: "+
-			"until these reach it, at %s, what is opened now lasts that much longer (docs/operations.md, Clocks)", apart(c.Log), until))
+			"until these reach it, at %s, what is opened now lasts that much longer (docs/clocks.md)", apart(c.Log), until))
 	}
 	return said
 }
 
-// apart is a difference in words: "1h0m0s ahead of", "20s behind".
+// apart is a difference in words: "1 hour ahead of", "20 seconds behind".
 func apart(d time.Duration) string {
 	if d < 0 {
-		return (-d).Round(time.Second).String() + " behind"
+		return words.Duration((-d).Round(time.Second)) + " behind"
 	}
-	return d.Round(time.Second).String() + " ahead of"
+	return words.Duration(d.Round(time.Second)) + " ahead of"
 }
 
 func signed(d time.Duration) string {
 	if d = d.Round(time.Second); d > 0 {
-		return "+" + d.String()
+		return "+" + words.Duration(d)
 	}
-	return d.String()
+	return words.Duration(d)
 }

@@ -9,6 +9,7 @@ import (
 
 	"github.com/keycustodian/keycustodian/dkek"
 	"github.com/keycustodian/keycustodian/fsm"
+	"github.com/keycustodian/keycustodian/internal/words"
 	"github.com/keycustodian/keycustodian/node/internal/hostlog"
 	"github.com/keycustodian/keycustodian/node/internal/replog"
 	"github.com/keycustodian/keycustodian/node/internal/wait"
@@ -124,7 +125,7 @@ func (n *Node) Overdue(view *fsm.View) error {
 }
 
 func tooOld(age, limit time.Duration, why error) error {
-	return fmt.Errorf("%w: the last was %v ago, the policy allows %v: %w", ErrStale, age.Round(time.Second), limit, why)
+	return fmt.Errorf("%w: the last was %v ago, the policy allows %v: %w", ErrStale, words.Duration(age.Round(time.Second)), words.Duration(limit), why)
 }
 
 // Fresh returns a state that may be acted on, and how old it may be, or

@@ -4,6 +4,7 @@ import (
 	"errors"
 	"fmt"
 
+	"github.com/keycustodian/keycustodian/internal/words"
 	"github.com/keycustodian/keycustodian/node/internal/datadir"
 	"github.com/keycustodian/keycustodian/node/internal/replog"
 )
@@ -50,5 +51,5 @@ var ErrTooFew = errors.New("bring more back, or if their shares are lost permane
 
 // TooFew returns the error, matching [ErrTooFew], for fewer reachable holders than the threshold.
 func TooFew(able, threshold int) error {
-	return fmt.Errorf("node: %d holders were reached that can give their share, and it takes %d: %w", able, threshold, ErrTooFew)
+	return fmt.Errorf("node: %s reached that can give a share, and it takes %d: %w", words.Count(able, "holder was", "holders were"), threshold, ErrTooFew)
 }

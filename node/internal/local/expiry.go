@@ -7,6 +7,7 @@ import (
 	"time"
 
 	"github.com/keycustodian/keycustodian/fsm"
+	"github.com/keycustodian/keycustodian/internal/words"
 )
 
 // leaderMargin is how far this node's estimate of the leader's clock may be wrong.
@@ -72,12 +73,14 @@ func (n *Node) Expired(view *fsm.View, what string, expires int64) error {
 		return (time.Duration(now-expires) * time.Millisecond).Round(time.Second)
 	}
 	own, log := late(n.Now().UnixMilli()), late(view.Time())
-	said := fmt.Sprintf("%s expired %v ago by the clock of %s, and %v ago by the log's time", what, own, n.config.Name, log)
+	said := fmt.Sprintf("%s expired %v ago by the clock of %s, and %v ago by the log's time", what, words.Duration(own), n.config.Name, words.Duration(log))
 	switch {
 	case log <= 0:
-		said = fmt.Sprintf("%s expired %v ago by the clock of %s; by the log's time it has %v left", what, own, n.config.Name, -log)
+		said = fmt.Sprintf("%s expired %v ago by the clock of %s; by the log's time it has %v left",
+			what, words.Duration(own), n.config.Name, words.Duration(-log))
 	case own <= 0:
-		said = fmt.Sprintf("%s expired %v ago by the log's time; by the clock of %s it has %v left", what, log, n.config.Name, -own)
+		said = fmt.Sprintf("%s expired %v ago by the log's time; by the clock of %s it has %v left",
+			what, words.Duration(log), n.config.Name, words.Duration(-own))
 	}
 	return n.withClocks(&fsm.Error{Code: fsm.Expired, Message: said})
 }

@@ -25,8 +25,12 @@ func isRevocation(view *fsm.View, command fsm.Command) bool {
 	switch b := command.Body.(type) {
 	case *fsm.ClientRemove, *fsm.TokenRemove:
 		return true
+	case *fsm.ClientSet:
+		return !b.Gives(view)
 	case *fsm.KeyState:
 		return b.Disable
+	case *fsm.KeyMarkedState:
+		return b.Change.Disable
 	case *fsm.CeremonyOpen:
 		return onlyRemovesOperators(view, b.Open)
 	case *fsm.CeremonyApprove:

@@ -80,10 +80,15 @@ const versionTimeout = raiseEvery + 5*time.Second
 // AwaitVersion waits for the command version that introduced a kind. It refuses if the version
 // does not come because some member does not read it.
 func (n *Node) AwaitVersion(ctx context.Context, kind fsm.Kind, what string) error {
+	return n.AwaitNumber(ctx, fsm.Since(kind), what)
+}
+
+// AwaitNumber is AwaitVersion for a field that a later version added to a kind.
+func (n *Node) AwaitNumber(ctx context.Context, version uint64, what string) error {
 	if _, err := n.Consistent(ctx); err != nil {
 		return err
 	}
-	return n.awaitVersion(ctx, fsm.Since(kind), what)
+	return n.awaitVersion(ctx, version, what)
 }
 
 // AwaitOwnVersion waits until a new cluster has the newest command version of its first node.

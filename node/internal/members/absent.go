@@ -9,6 +9,7 @@ import (
 
 	"github.com/keycustodian/keycustodian/dkek"
 	"github.com/keycustodian/keycustodian/fsm"
+	"github.com/keycustodian/keycustodian/internal/words"
 	"github.com/keycustodian/keycustodian/node/api"
 	"github.com/keycustodian/keycustodian/node/internal/local"
 )
@@ -117,7 +118,8 @@ func (ms *Members) Keeps(view *fsm.View, m *fsm.Member) string {
 		return ""
 	}
 	if able := len(ms.Releasing(view, proven)); able < proven.Plan.Threshold {
-		return fmt.Sprintf("its share may be needed: %d holders answer with a readable share, and %d are needed", able, proven.Plan.Threshold)
+		return fmt.Sprintf("its share may be needed: %s with a readable share, and %s needed",
+			words.Count(able, "holder answers", "holders answer"), words.Count(proven.Plan.Threshold, "is", "are"))
 	}
 	return ""
 }

@@ -7,6 +7,7 @@ import (
 
 	"github.com/keycustodian/keycustodian/dkek"
 	"github.com/keycustodian/keycustodian/fsm"
+	"github.com/keycustodian/keycustodian/internal/words"
 	"github.com/keycustodian/keycustodian/node/internal/local"
 )
 
@@ -87,6 +88,7 @@ func (ms *Members) canSpareShare(view *fsm.View, id dkek.NodeID) error {
 		return nil
 	}
 	return &fsm.Error{Code: fsm.WrongState, Message: fmt.Sprintf("without %s no device could be filled: "+
-		"%d holders answer with a readable share and %d are needed (not %.100s); bring those back, or nodectl dkek reshare among others first",
-		local.MemberName(view, id), left, proven.Plan.Threshold, strings.Join(ms.NotReleasing(view, proven), ", "))}
+		"%s with a readable share and %d are needed (not %.100s); bring those back, or nodectl dkek reshare among others first",
+		local.MemberName(view, id), words.Count(left, "holder answers", "holders answer"), proven.Plan.Threshold,
+		strings.Join(ms.NotReleasing(view, proven), ", "))}
 }

@@ -16,6 +16,7 @@ import (
 	"github.com/keycustodian/keycustodian/hsm"
 	"github.com/keycustodian/keycustodian/internal/testtier"
 	"github.com/keycustodian/keycustodian/node"
+	"github.com/keycustodian/keycustodian/node/api"
 	"github.com/keycustodian/keycustodian/node/internal/clustertest"
 	"github.com/keycustodian/keycustodian/node/nodetest"
 )
@@ -60,6 +61,13 @@ func TestARolledBackFolderIsRefused(t *testing.T) {
 				if last := clustertest.LastLogIndex(c.Leader().Node); refused.Known <= refused.Last || refused.Known > last {
 					t.Errorf("%+v, and the log is at %d", refused, last)
 				}
+				if role != "follower" {
+					return
+				}
+				clustertest.Ask(c, c.Leader(), api.MemberRemove, api.MemberRemoveRequest{Node: m.Name}, new(api.Ack))
+				clustertest.Empty(m)
+				clustertest.JoinAgain(t, c, m)
+				clustertest.ReplaceDevice(t, c, m, "k-4")
 			})
 		})
 	}

@@ -13,6 +13,7 @@ import (
 	"github.com/keycustodian/keycustodian/dkek"
 	"github.com/keycustodian/keycustodian/fsm"
 	"github.com/keycustodian/keycustodian/hsm"
+	"github.com/keycustodian/keycustodian/internal/words"
 	"github.com/keycustodian/keycustodian/node/api"
 	"github.com/keycustodian/keycustodian/node/internal/approval"
 	"github.com/keycustodian/keycustodian/node/internal/ceremony"
@@ -78,6 +79,9 @@ func (o *Orders) Do(ctx context.Context, q Request) (api.Ack, error) {
 	if err := o.use(s); err != nil {
 		return api.Ack{}, err
 	}
+	if err := o.takePermit(ctx, view, s.Permit(q.By.Operator)); err != nil {
+		return api.Ack{}, err
+	}
 	operator, _ := o.Pins.Set().Find(q.By.Operator)
 	log := n.Logger().With("act", s.Act, "serial", s.DeviceSerial, "slot", s.Slot, "name", s.Name, "operator", operator.Name)
 	log.Warn("device: an operator's order is received") // the node may end before the result is logged
@@ -129,23 +133,28 @@ func (o *Orders) meansThis(ctx context.Context, s *fsm.DeviceStatement) error {
 // use records on disk that an order is used, and refuses an order that was used before or has
 // expired. The log's time counts too: an expired order stays expired if the clock is set back.
 func (o *Orders) use(s *fsm.DeviceStatement) error {
-	o.mu.Lock()
-	defer o.mu.Unlock()
-	now := max(o.Node.View().Time(), o.Node.Now().UnixMilli())
-	switch {
+	switch now := o.now(); {
 	case now >= s.Expires:
 		return o.Node.Expired(o.Node.View(), "the operator's order, which can be signed again,", s.Expires)
 	case s.Expires-now > fsm.MaxDeviceWord.Milliseconds():
 		return &fsm.Error{
 			Code:    fsm.BadRequest,
-			Message: fmt.Sprintf("the operator's order lasts longer than %v from now: see whether the clocks are right", fsm.MaxDeviceWord),
+			Message: fmt.Sprintf("the operator's order lasts longer than %v from now: see whether the clocks are right", words.Duration(fsm.MaxDeviceWord)),
 		}
 	}
+	return o.record(usedOrder{s.Request, s.Expires})
+}
+
+// record writes to disk that an order, or the ceremony that permits one, is used. It refuses the second use.
+func (o *Orders) record(order usedOrder) error {
+	o.mu.Lock()
+	defer o.mu.Unlock()
+	now := o.now()
 	used, err := o.load()
 	if err != nil {
 		return err
 	}
-	if slices.ContainsFunc(used, func(u usedOrder) bool { return u.Request == s.Request }) {
+	if slices.ContainsFunc(used, func(u usedOrder) bool { return u.Request == order.Request }) {
 		return &fsm.Error{
 			Code:    fsm.Exists,
 			Message: "the operator's order was used before, and counts once: look with nodectl device info, and sign another one if it had no effect",
@@ -155,7 +164,7 @@ func (o *Orders) use(s *fsm.DeviceStatement) error {
 	if len(used) >= maxDeviceActs {
 		return &fsm.Error{Code: fsm.TooMany, Message: "this node has carried out too many operators' orders in the last hour: try again later"}
 	}
-	content, err := local.WireEncoder.Marshal(actRecord{append(used, usedOrder{s.Request, s.Expires})})
+	content, err := local.WireEncoder.Marshal(actRecord{append(used, order)})
 	if err == nil {
 		err = o.Node.Files().Write(deviceActFile, content)
 	}

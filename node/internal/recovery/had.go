@@ -7,6 +7,7 @@ import (
 	"io/fs"
 
 	"github.com/keycustodian/keycustodian/fsm"
+	"github.com/keycustodian/keycustodian/internal/words"
 	"github.com/keycustodian/keycustodian/node/internal/replog"
 )
 
@@ -76,8 +77,8 @@ func (h hadLog) words() string {
 func (h hadLog) allow(s *fsm.RecoverStatement, b *fsm.Backup) error {
 	switch beyond := h.beyond(b); {
 	case beyond > s.Restore.Loses:
-		return fmt.Errorf("%s entry %d, so %d entries would be lost here, and operators signed for %d: make a new plan with --known %d",
-			h.by, h.Index, beyond, s.Restore.Loses, h.Index)
+		return fmt.Errorf("%s entry %d, so %s would be lost here, and operators signed for %d: make a new plan with --known %d",
+			h.by, h.Index, words.Count(beyond, "entry", "entries"), s.Restore.Loses, h.Index)
 	case h.Index >= s.Index || h.term >= s.Term || h.incarnation >= s.Incarnation:
 		return fmt.Errorf("this node has been at entry %d, term %d, incarnation %d, and the plan begins at entry %d, term %d, incarnation %d: "+
 			"make the plan at this node",

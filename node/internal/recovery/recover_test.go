@@ -101,7 +101,7 @@ func TestRecoverAtTheLastNode(t *testing.T) {
 		}
 		status := clustertest.Read[api.Status](t, clustertest.NewBrowser(t, c, c.Operators[0].Key).Get(last, "/v1/status"))
 		if warnings := strings.Join(status.Warnings, "\n"); !strings.Contains(warnings,
-			"the DKEK cannot be put together any more: 1 holders of epoch 1 are left (node-2), and 2 are needed") ||
+			"the DKEK cannot be put together any more: of epoch 1, 1 holder is left (node-2), and 2 are needed") ||
 			strings.Contains(warnings, "reshare is due") || status.Restore.Possible {
 			t.Errorf("status warns\n%s", warnings)
 		}

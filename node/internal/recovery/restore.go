@@ -11,6 +11,7 @@ import (
 
 	"github.com/keycustodian/keycustodian/dkek"
 	"github.com/keycustodian/keycustodian/fsm"
+	"github.com/keycustodian/keycustodian/internal/words"
 	"github.com/keycustodian/keycustodian/node/internal/audit"
 	"github.com/keycustodian/keycustodian/node/internal/local"
 	"github.com/keycustodian/keycustodian/node/internal/members"
@@ -101,8 +102,9 @@ func (s *Stopped) restorePlan(ctx context.Context, b *fsm.Backup, options Restor
 	}
 	notes := []string{fmt.Sprintf("the backup was made %s in incarnation %d and ends at entry %d; %s", utc(b.Time), b.Incarnation, b.Index, had.words())}
 	if loses > 0 {
-		notes = append(notes, fmt.Sprintf("%d entries of the log are given up, "+
-			"and with them every key and every change that was acknowledged after the backup; what devices have of it is kept aside", loses))
+		notes = append(notes, fmt.Sprintf("%s given up, "+
+			"and with them every key and every change that was acknowledged after the backup; what devices have of it is kept aside",
+			words.Count(loses, "entry of the log is", "entries of the log are")))
 	}
 	if loses > 0 && had.incarnation > b.Incarnation {
 		notes = append(notes, fmt.Sprintf("the cluster was recovered or restored since (it is in incarnation %d): "+
@@ -385,7 +387,7 @@ func changesNotes(b *fsm.Backup, changes *fsm.Later) []string {
 			"the present ones stay in force (set %d: %s; %d must approve)", set.Number, strings.Join(names, ", "), set.Approvals))
 	}
 	if n := len(changes.Rotations); n > 0 {
-		notes = append(notes, fmt.Sprintf("members' keys were rotated %d times after the backup was made: the present keys stay in force", n))
+		notes = append(notes, fmt.Sprintf("members' keys were rotated %s after the backup was made: the present keys stay in force", words.Count(n, "time")))
 	}
 	return notes
 }

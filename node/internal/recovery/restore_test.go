@@ -169,3 +169,19 @@ func TestRestorePlannedAgainAfterARefusal(t *testing.T) {
 		runs(t, c.Members...)
 	})
 }
+
+// A member that joined after the backup is none after the restore. It joins again with an empty data folder.
+func TestAMemberThatJoinedAfterTheBackupJoinsAgain(t *testing.T) {
+	t.Parallel()
+	clustertest.NeedsOwnRaft(t)
+	synctest.Test(t, func(t *testing.T) {
+		c, file := clustertest.StartBackedUp(t)
+		late := c.Add()
+		clustertest.LoseLogs(c)
+		clustertest.RestoreAll(t, c, c.Members[:3], file, node.RestoreOptions{AcceptLoss: true})
+		clustertest.SignsAt(t, c.Leader(), "k-0")
+		clustertest.Empty(late)
+		clustertest.JoinAgain(t, c, late)
+		clustertest.ReplaceDevice(t, c, late, "k-0")
+	})
+}

@@ -1,6 +1,7 @@
 package replog
 
 import (
+	"sync/atomic"
 	"testing"
 
 	"github.com/hashicorp/raft"
@@ -39,4 +40,54 @@ func TestGuard11AVoteBelongsToAMember(t *testing.T) {
 			t.Error("a member without an entry got the vote of the member that had its address before: the term can have two leaders")
 		}
 	})
+}
+
+// A heartbeat that takes long, as on a slow disk, can name its leader to a member that has become a
+// candidate meanwhile. If that leader is gone, the other two members must still elect one.
+func TestACandidateForgetsALeaderThatIsGone(t *testing.T) {
+	t.Parallel()
+	onVirtualTime(t, func(t *testing.T) {
+		slow := &slowHeartbeat{}
+		cluster, a, b, c := threeNodes(t, func(config *RaftConfig) {
+			if config.ID == "c" {
+				slow.raftTransport, config.Transport = config.Transport, slow
+			}
+		})
+		cluster.isolate(c)
+		_, err := a.propose("c lacks this, and so cannot be elected")
+		cluster.must(err)
+		cluster.isolate(a)
+		slow.deliver(a, c)
+		if leader, known := c.Leader(); !known || c.raft.State() != raft.Candidate {
+			t.Fatalf("c is %v with the leader %q: the test needs a candidate with a leader", c.raft.State(), leader.ID)
+		}
+		cluster.heal()
+		cluster.isolate(a)
+		cluster.leader(b)
+	})
+}
+
+// slowHeartbeat passes one heartbeat to Raft beside Raft's loop, as the transport of the network does.
+type slowHeartbeat struct {
+	raftTransport
+	handle func(raft.RPC)
+	delay  atomic.Pointer[func()]
+}
+
+func (s *slowHeartbeat) SetHeartbeatHandler(handle func(raft.RPC)) { s.handle = handle }
+
+// DecodePeer is Raft's last call before it takes the sender of a heartbeat for its leader.
+func (s *slowHeartbeat) DecodePeer(peer []byte) raft.ServerAddress {
+	if delay := s.delay.Swap(nil); delay != nil {
+		(*delay)()
+	}
+	return s.raftTransport.DecodePeer(peer)
+}
+
+// deliver returns when the heartbeat has ended, which is after its receiver became a candidate.
+func (s *slowHeartbeat) deliver(from, to *testNode) {
+	delay := func() { to.cluster.until(func() bool { return to.raft.State() == raft.Candidate }) }
+	s.delay.Store(&delay)
+	header := raft.RPCHeader{ProtocolVersion: raft.ProtocolVersionMax, ID: []byte(from.id), Addr: []byte(from.peer().Addr)}
+	s.handle(raft.RPC{Command: &raft.AppendEntriesRequest{RPCHeader: header, Term: to.raft.CurrentTerm()}, RespChan: make(chan raft.RPCResponse, 1)})
 }

@@ -106,13 +106,17 @@ func (r *Router) bounded(ctx context.Context) (context.Context, context.CancelFu
 func (r *Router) Propose(ctx context.Context, command []byte) (Applied, error) {
 	ctx, cancel := r.bounded(ctx)
 	defer cancel()
+	var refusal error
 	for start := time.Now(); ; {
 		applied, err := r.proposeOnce(ctx, command)
 		if err == nil || !errors.Is(err, ErrNotAppended) || errors.Is(err, ErrDisk) || r.log.Err() != nil {
 			return applied, err
 		}
+		if refusal == nil || ctx.Err() == nil { // an attempt during which the time ended says less
+			refusal = err
+		}
 		if !r.waitForLeader(ctx, start) {
-			return applied, err
+			return applied, refusal
 		}
 	}
 }
@@ -233,8 +237,9 @@ func (r *Router) ReadIndex(ctx context.Context) (uint64, error) {
 func (r *Router) waitForLeader(ctx context.Context, start time.Time) bool {
 	changed := r.leaderChanged.Next()
 	since := start
+	_, led := r.log.Leader() // SeesLeader learns of an election a moment later
 	r.leaderMu.Lock()
-	if !r.leaderless.IsZero() && r.leaderless.Before(since) {
+	if !led && !r.leaderless.IsZero() && r.leaderless.Before(since) {
 		since = r.leaderless
 	}
 	r.leaderMu.Unlock()

@@ -190,6 +190,7 @@ func OpenRaft(config RaftConfig) (_ *Raft, err error) {
 	l.loops.Go(func() {
 		l.acks.forward(l.stop, l.mayEnter(), func(rpc raft.RPC) raft.RPC {
 			stores.snapshots.expect(rpc)
+			l.forgetLeader(rpc)
 			return seam.corrected(rpc)
 		})
 	})

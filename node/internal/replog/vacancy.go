@@ -71,11 +71,22 @@ func (l *Raft) standIfVacant(ctx context.Context, term uint64, ended transport.F
 		return false
 	}
 	l.config.Logger.Info("the leader has ended: standing for election", "leader", leader.ID)
-	// Raft obeys this request in any state that it may have by then, so the request must not wait.
-	asking, cancel := context.WithTimeout(ctx, l.config.Heartbeat/4)
-	defer cancel()
-	l.acks.stand(asking, raft.ServerID(l.config.ID))
+	l.stand(ctx)
 	return true
+}
+
+// forgetLeader runs before Raft gets a request. Raft handles heartbeats beside its loop, so a
+// heartbeat can name its leader to a member that has just become a candidate. A candidate never
+// forgets that leader, and refuses every pre-vote because of it. If that leader is gone and the
+// candidate's log is too short to win, no member is ever elected. A new candidacy clears the leader.
+func (l *Raft) forgetLeader(rpc raft.RPC) {
+	if _, asks := rpc.Command.(*raft.RequestPreVoteRequest); !asks {
+		return
+	}
+	if _, leader := l.raft.LeaderWithID(); leader != "" && l.raft.State() == raft.Candidate {
+		l.config.Logger.Info("a candidate still knows a leader: standing for election again", "leader", string(leader))
+		l.stand(context.Background())
+	}
 }
 
 func (l *Raft) refused(ctx context.Context, leader raft.ServerAddress) bool {
@@ -112,15 +123,19 @@ func (l *Raft) turn(leader string) int {
 }
 
 // stand makes this node's Raft a candidate, by the request that a leader sends when it hands over.
-func (t *ackedTransport) stand(ctx context.Context, self raft.ServerID) {
+func (l *Raft) stand(ctx context.Context) {
+	// Raft obeys this request in any state that it may have by then, so the request must not wait.
+	ctx, cancel := context.WithTimeout(ctx, l.config.Heartbeat/4)
+	defer cancel()
+	self := raft.ServerID(l.config.ID)
 	request := raft.RPC{
 		Command: &raft.TimeoutNowRequest{RPCHeader: raft.RPCHeader{
-			ProtocolVersion: raft.ProtocolVersionMax, ID: []byte(self), Addr: t.EncodePeer(self, t.LocalAddr()),
+			ProtocolVersion: raft.ProtocolVersionMax, ID: []byte(self), Addr: l.acks.EncodePeer(self, l.acks.LocalAddr()),
 		}},
 		RespChan: make(chan raft.RPCResponse, 1),
 	}
 	select {
-	case t.requests <- request:
+	case l.acks.requests <- request:
 	case <-ctx.Done():
 	}
 }

@@ -15,6 +15,7 @@ func clusterActions() []action {
 	return []action{
 		{"reshare", 2, func(w *world) { w.begin("reshare", api.DKEKReshare, api.ReshareRequest{}) }},
 		{"drill", 1, func(w *world) { w.begin("drill", api.DKEKDrill, api.DrillRequest{Sample: 2}) }},
+		{"escrow", 1, (*world).makeEscrow},
 		{"join", 1, func(w *world) {
 			need(len(w.members) < 5 && !w.recovered)
 			w.settle()
@@ -25,6 +26,7 @@ func clusterActions() []action {
 			w.settle()
 		}},
 		{"remove a member", 1, (*world).removeMember},
+		{"retire a device", 1, (*world).retireDevice},
 		{"try what status promises", 2, (*world).tryStatus},
 	}
 }

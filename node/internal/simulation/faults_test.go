@@ -176,6 +176,8 @@ func (w *world) settle() {
 				return fmt.Sprintf("the command version is %d", status.CommandVersion)
 			case !status.Restore.Possible && !w.recovered:
 				return fmt.Sprintf("%v says that no device can be filled: %s", m, status.Restore.Why)
+			case !w.showsEscrow(status):
+				return fmt.Sprintf("%v shows the escrow %+v, and the last one was %q: %q", m, status.DKEK.Escrow, w.escrow, status.Topics)
 			}
 		}
 		for _, name := range those(keyNames, func(name string) bool { return w.rules[name] != nil }) {
@@ -208,7 +210,7 @@ func (w *world) revokeWithoutSinks() {
 	delete(w.clients, "app")
 	var list api.Clients
 	w.ask(c, api.ClientList, nil, &list)
-	operatorsDo.require(len(list.Clients) == len(w.clients), "app is not removed")
+	operatorsDo.require(len(those(list.Clients, func(c api.Client) bool { return c.Role != api.Approver })) == len(w.clients), "app is not removed")
 	_, shown := w.show(c, v)
 	operatorsDo.require(shown.State == v.state, "%v is %s", v, shown.State)
 }

@@ -3,8 +3,11 @@ package simulation_test
 import (
 	"context"
 	"crypto/sha256"
+	"encoding/hex"
 	"errors"
 	"slices"
+
+	"filippo.io/age"
 
 	"github.com/keycustodian/keycustodian/dkek"
 	"github.com/keycustodian/keycustodian/fsm"
@@ -84,6 +87,47 @@ func (w *world) exportDKEK() (shares []*dkek.Secret) {
 		return ""
 	})
 	return shares
+}
+
+// makeEscrow deals shares to two people, whose files are then written.
+func (w *world) makeEscrow() {
+	need(!w.recovered)
+	w.settle()
+	w.say("an escrow is made")
+	request, opened := api.EscrowRequest{Threshold: 2}, api.Ceremony{}
+	for _, name := range []string{"alice", "bob"} {
+		identity, err := age.GenerateX25519Identity()
+		must(err)
+		request.People = append(request.People, api.EscrowPerson{Name: name, Recipient: identity.Recipient().String()})
+	}
+	need(w.ask(w.operator(), api.DKEKEscrow, request, &opened, api.CodeWrongState, api.CodeConflict, api.CodeTooMany) == nil)
+	w.approve(opened.ID, w.enoughOperators())
+	var id fsm.CeremonyID
+	_, err := hex.Decode(id[:], []byte(opened.ID))
+	must(err)
+	allEnds.eventually(func() string {
+		for _, m := range w.members {
+			for _, p := range request.People {
+				if file, err := m.EscrowFile(w.ctx(), id, p.Name); err == nil {
+					m.EscrowWritten(w.ctx(), id, p.Name, sha256.Sum256(file)) // if it fails, the next round writes the file again
+				}
+			}
+		}
+		if c := w.ceremony(opened.ID); c.State != api.CeremonyDone {
+			need(c.Outcome != "void") // a reshare has ended meanwhile
+			return "the escrow is " + c.State
+		}
+		return ""
+	})
+	w.escrow = opened.ID
+}
+
+// showsEscrow reports whether a status has the last escrow, whatever has happened since, and then no warning about it.
+func (w *world) showsEscrow(status api.Status) bool {
+	if status.DKEK.Escrow == nil {
+		return w.escrow == ""
+	}
+	return status.DKEK.Escrow.Ceremony == w.escrow && !slices.Contains(status.Topics, api.TopicEscrow)
 }
 
 func (w *world) importDKEK(shares []*dkek.Secret) {

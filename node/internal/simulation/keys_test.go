@@ -61,17 +61,21 @@ func keyActions() []action {
 			w.labels[v.name] = label
 		}},
 		{"disable", 2, func(w *world) {
-			c, v := w.user(), pick(w, w.inState(api.VersionEnabled))
+			c, v := w.user(), pick(w, those(w.inState(api.VersionEnabled, api.VersionDisabled), func(v *version) bool {
+				return v.state == api.VersionEnabled || v.mark != ""
+			}))
 			w.say("%v disables %v", c, v)
 			w.ask(c, api.KeyDisable, api.KeyRequest{Key: v.String()}, nil)
-			v.state = api.VersionDisabled
+			v.state, v.mark = api.VersionDisabled, ""
 		}},
 		{"enable", 4, func(w *world) {
 			c, v := w.user(), pick(w, w.inState(api.VersionDisabled))
 			w.say("%v enables %v", c, v)
 			w.askApproved(c, v, api.KeyEnable, api.KeyRequest{Key: v.String()}, nil)
-			v.state = api.VersionEnabled
+			v.state, v.mark = api.VersionEnabled, ""
 		}},
+		{"disable with a mark", 2, (*world).disableMarked},
+		{"enable with a mark", 3, (*world).enableMarked},
 		{"delete", 3, func(w *world) {
 			c, v := w.user(), pick(w, w.inState(api.VersionEnabled, api.VersionDisabled))
 			wait := pick(w, []time.Duration{time.Second, time.Hour, 90 * time.Minute, 7 * day})
@@ -87,6 +91,9 @@ func keyActions() []action {
 			keysStay.require(refusal == nil, "%v is not due before %v: %v", v, v.due, refusal)
 			v.state = v.before
 		}},
+		{"import a private key", 2, (*world).importPrivate},
+		{"store or remove a certificate", 2, (*world).certify},
+		{"rotate on a schedule", 1, (*world).rotateOnSchedule},
 		{"export, and import under another name", 1, (*world).exportAndImport},
 	}
 }
@@ -98,18 +105,18 @@ func deletion(v *version, wait time.Duration) api.KeyDeleteRequest {
 }
 
 func (v *version) deleted(at time.Time, wait time.Duration) {
-	v.before, v.state, v.wait, v.due = v.state, api.VersionPending, wait, at.Add(wait)
+	v.before, v.state, v.mark, v.wait, v.due = v.state, api.VersionPending, "", wait, at.Add(wait)
 }
 
 func (w *world) create(c caller, name string) {
-	request, key := api.KeyCreateRequest{Name: name, Type: "ecdsa-p256", Usage: []api.Verb{api.VerbSign, api.VerbVerify, api.VerbDerive}}, api.Key{}
-	if isAES(name) {
-		request.Type, request.Usage = "aes-256", nil
-	}
+	request, key := api.KeyCreateRequest{Name: name, Type: string(typeOf(name)), Usage: usageOf(name)}, api.Key{}
 	w.say("%v creates %s", c, name)
 	var expected []api.Code
+	if since := fsm.KeyTypeSince(typeOf(name)); since > 1 {
+		expected = w.unlessAt(since)
+	}
 	if w.restored {
-		expected = []api.Code{api.CodeWrongState} // a device may keep a key of this name aside
+		expected = append(expected, api.CodeWrongState) // a device may keep a key of this name aside
 	}
 	need(w.ask(c, api.KeyCreate, request, &key, expected...) == nil)
 	w.made(c, key)
@@ -163,6 +170,8 @@ func (w *world) compareKeys(members []*member) {
 			c := caller{w.cluster.Operators[0], m}
 			key, shown := w.show(c, v)
 			keysStay.require(shown.State == v.state || shown.Gone() && v.mayBeGone(w.now()), "%v is %s at %v, and should be %s", v, shown.State, m, v.state)
+			keysStop.require(shown.Mark == v.mark, "%v has the mark %q at %v, and should have %q", v, shown.Mark, m, v.mark)
+			w.compareChain(c, v, shown)
 			keysStay.require(key.Labels["label"] == w.labels[v.name], "%s has the labels %v", v.name, key.Labels)
 			switch u := useOf(v); {
 			case v.state == api.VersionEnabled:
@@ -177,7 +186,7 @@ func (w *world) compareKeys(members []*member) {
 
 // exportAndImport checks that an export needs its approvals, and that its file gives no second key.
 func (w *world) exportAndImport() {
-	c, v := w.operator(), pick(w, w.inState(api.VersionEnabled))
+	c, v := w.operator(), pick(w, those(w.inState(api.VersionEnabled), func(v *version) bool { return isAES(v.name) || isEC(v.name) }))
 	w.settle()
 	w.say("%v exports %v, and imports it under another name", c, v)
 	var opened api.Ceremony
@@ -185,16 +194,21 @@ func (w *world) exportAndImport() {
 	need(w.ask(c, api.KeyExport, api.KeyExportRequest{Key: v.String()}, &opened, api.CodeTooMany) == nil)
 	fetch := api.KeyFileRequest{Ceremony: opened.ID}
 	approvals.require(w.once(c, [16]byte{}, api.KeyFetch, fetch, &file) != nil, "%v is exported without approvals", v)
-	by := w.enoughOperators()
-	if r := w.rules[v.name]; r != nil {
-		by = append(w.approvers(r), w.cluster.Operators...)
-	}
-	for _, p := range by {
-		if w.ceremony(opened.ID).State == api.CeremonyOpen {
-			w.approve(opened.ID, []*person{p})
-		}
-	}
+	w.approveByBoth(opened.ID, v.name)
 	w.ask(c, api.KeyFetch, fetch, &file)
 	refusal := w.ask(c, api.KeyImport, api.KeyImportRequest{Name: "copy", File: file.File}, nil, api.CodeExists, api.CodeNotAllowed)
 	keysStay.require(refusal != nil, "%v has a second name", v)
+}
+
+// approveByBoth lets the operators approve a ceremony about a key, and the approvers of its rule.
+func (w *world) approveByBoth(id, name string) {
+	by := w.enoughOperators()
+	if r := w.rules[name]; r != nil {
+		by = append(w.approvers(r), w.cluster.Operators...)
+	}
+	for _, p := range by {
+		if w.ceremony(id).State == api.CeremonyOpen {
+			w.approve(id, []*person{p})
+		}
+	}
 }

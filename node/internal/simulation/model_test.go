@@ -7,6 +7,8 @@ import (
 	"strings"
 	"time"
 
+	"github.com/keycustodian/keycustodian/fsm"
+	"github.com/keycustodian/keycustodian/hsm"
 	"github.com/keycustodian/keycustodian/node/api"
 )
 
@@ -30,9 +32,25 @@ func cloneValues[K comparable, V any](from map[K]*V) map[K]*V {
 }
 
 // keyNames are the names that keys get. The beginning of a name says the type of its key.
-var keyNames = []string{"aes-a", "aes-b", "ec-a", "ec-b", "ec-c"}
+var keyNames = []string{"aes-a", "aes-b", "ec-a", "ec-b", "ec-c", "hmac-a", "mldsa-a"}
 
-func isAES(name string) bool { return strings.HasPrefix(name, "aes") }
+var keyTypes = map[string]hsm.KeyType{"aes": hsm.AES256, "ec": hsm.ECDSAP256, "hmac": hsm.HMAC384, "mldsa": hsm.MLDSA44}
+
+func typeOf(name string) hsm.KeyType {
+	family, _, _ := strings.Cut(name, "-")
+	return keyTypes[family]
+}
+
+func isAES(name string) bool { return typeOf(name) == hsm.AES256 }
+func isEC(name string) bool  { return typeOf(name) == hsm.ECDSAP256 }
+
+// usageOf returns all that a key's type can do.
+func usageOf(name string) (usage []api.Verb) {
+	for _, verb := range fsm.Usable(typeOf(name)).Names() {
+		usage = append(usage, api.Verb(verb))
+	}
+	return usage
+}
 
 // A ref names a version of a key.
 type ref struct {
@@ -44,8 +62,10 @@ func (r ref) String() string { return fmt.Sprintf("%s@%d", r.name, r.number) }
 
 type version struct {
 	ref
-	state  string // enabled, disabled, or pending deletion, which includes what follows it
-	before string // the state before the deletion
+	state  string   // enabled, disabled, or pending deletion, which includes what follows it
+	before string   // the state before the deletion
+	mark   string   // with which it was disabled, while that can enable it
+	chain  [][]byte // its certificates
 	// wait is how long the deletion waits. The version must not be destroyed before due.
 	wait time.Duration
 	due  time.Time

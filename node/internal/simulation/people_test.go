@@ -53,6 +53,7 @@ func peopleActions() []action {
 			}
 		}},
 		{"replace an operator", 2, (*world).replaceOperator},
+		{"make a token under dual control", 1, (*world).tokenUnderDualControl},
 		{"change the policy", 1, func(w *world) {
 			c, policy := w.operator(), api.Policy{}
 			w.ask(c, api.PolicyShow, nil, &policy)

@@ -11,6 +11,7 @@ const (
 	approvals   property = "nothing that needs approvals happens without them"
 	limitsHold  property = "a client stays within its limits"
 	recorded    property = "every result has its record in the required sink"
+	explained   property = "an audit record says who acted, and what about"
 	rights      property = "a caller with rights gets a result or is told to try again"
 	operatorsDo property = "operators can always remove an operator or a client, and disable a key"
 	statusHolds property = "what status and a plan promise comes true"

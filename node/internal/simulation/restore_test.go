@@ -104,7 +104,7 @@ func (w *world) stopped(m *member, do func(*node.Stopped) error) error {
 }
 
 func (w *world) restore() {
-	// A host cannot be put back to other members or operators: docs/embedding.md.
+	// A host cannot be put back to other members or operators: cluster go-on refuses a former set of operators.
 	b := pick(w, those(w.backups, func(b *backup) bool { return !w.hosted || len(b.members) == len(w.members) && b.governs == w.governs }))
 	w.settle()
 	need(!w.hosted || parseBackup(b.file).Machine.Digest() != w.members[0].View().Digest()) // no custodian would notice it
@@ -121,6 +121,7 @@ func (w *world) restore() {
 		plan = w.restoreOwnLog(b)
 	}
 	w.restored, w.model = true, b.model.clone()
+	w.clearMarks()
 	for _, l := range w.clients {
 		l.known, l.used = false, 0
 	}
@@ -246,7 +247,7 @@ func (w *world) restoreHost(b *backup) (plan *node.RecoveryPlan) {
 func (w *world) adopt() {
 	v := pick(w, sorted(w.aside, everyVersion))
 	w.settle()
-	need(w.reached(fsm.CommandVersion))
+	need(w.reached(fsm.Since(fsm.KindKeyImportAt)))
 	w.say("%v, which a device keeps aside, is adopted", v)
 	keysStay.eventually(func() string {
 		missing := fmt.Sprintf("no device keeps %v aside", v)
@@ -300,5 +301,6 @@ func (w *world) recoverCluster() {
 	allEnds.require(err == nil, "%v", err)
 	w.forget(lost...)
 	w.recovered = true
+	w.clearMarks()
 	survivor.Start()
 }

@@ -36,9 +36,9 @@ func ruleActions() []action {
 	}
 }
 
-// ruledPair returns an enabled version of a key pair, and gives that key a rule if it has none.
+// ruledPair returns an enabled version of an ECDSA key, and gives that key a rule if it has none.
 func (w *world) ruledPair() *version {
-	v := pick(w, those(w.inState(api.VersionEnabled), func(v *version) bool { return !isAES(v.name) }))
+	v := pick(w, those(w.inState(api.VersionEnabled), func(v *version) bool { return isEC(v.name) }))
 	if w.rules[v.name] == nil {
 		w.setRule(v.name)
 	}
@@ -119,6 +119,9 @@ func (w *world) spend(p permit) bool {
 // node asks for them. After an expected refusal the step ends.
 func (w *world) askApproved(c caller, v *version, route string, request, answer any, expected ...api.Code) {
 	r, p := w.rules[v.name], permit{c.person, route, v.ref}
+	if route == api.KeyEnableMarked { // the same approval serves both
+		p.route = api.KeyEnable
+	}
 	if r == nil {
 		need(w.ask(c, route, request, answer, expected...) == nil)
 		return

@@ -37,7 +37,8 @@ type action struct {
 }
 
 func actions() []action {
-	return slices.Concat(keyActions(), ruleActions(), peopleActions(), clusterActions(), restoreActions(), faultActions())
+	return slices.Concat(keyActions(), ruleActions(), attachedActions(), approverActions(),
+		peopleActions(), madeActions(), clusterActions(), restoreActions(), faultActions())
 }
 
 // A step is an action, and the seed of its choices. So steps can be left out without changing the
@@ -102,6 +103,7 @@ func (s script) run(t *testing.T) (o outcome) {
 			}
 		}
 		w.take(step{action: action{do: (*world).finish}})
+		w.checkSubjects()
 	})
 	return o
 }

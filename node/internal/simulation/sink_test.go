@@ -17,7 +17,7 @@ var recordOf = map[string]string{
 	api.KeyDelete: "key.delete", api.KeyUndelete: "key.undelete", api.KeyLabels: "key.labels", api.KeyFetch: "key.export",
 	api.KeySign: "key.sign", api.KeyEncrypt: "key.encrypt", api.KeyDecrypt: "key.decrypt",
 	api.KeyVerify: "key.verify", api.KeyDerive: "key.derive", api.KeyMAC: "key.mac",
-	api.ClientAdd: "client.add", api.CeremonyApprove: "ceremony.approve",
+	api.KeyDisableMarked: "key.disable", api.ClientAdd: "client.add", api.CeremonyApprove: "ceremony.approve",
 }
 
 // A sink is the required audit sink of a node, a file. The zero value is none.
@@ -57,7 +57,7 @@ func (s *sink) requireRecord(c caller, route string, since time.Time) {
 	if s.folder == "" || action == "" {
 		return
 	}
-	if route == api.KeyDisable && s.broken { // it is done all the same, and the record follows
+	if action == "key.disable" && s.broken { // it is done all the same, and the record follows
 		return
 	}
 	if content, err := os.ReadFile(s.path()); err == nil {

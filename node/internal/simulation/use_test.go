@@ -8,6 +8,9 @@ import (
 	"crypto/x509"
 	"time"
 
+	"github.com/keycustodian/keycustodian/hsm"
+	"github.com/keycustodian/keycustodian/internal/keytype"
+	"github.com/keycustodian/keycustodian/internal/signature"
 	"github.com/keycustodian/keycustodian/node/api"
 )
 
@@ -18,9 +21,12 @@ type use struct {
 	right           func() bool
 }
 
-// useOf returns a signature of a new digest, or the decryption of the version's ciphertext.
+// useOf returns a signature of a new digest, the decryption of the version's ciphertext, or an HMAC.
 func useOf(v *version) use {
-	if isAES(v.name) {
+	switch typeOf(v.name).Family() {
+	case hsm.FamilyHMAC:
+		return otherUseOf(v)
+	case hsm.FamilyAES:
 		answer := new(api.DecryptResponse)
 		return use{api.KeyDecrypt, api.DecryptRequest{Key: v.String(), Ciphertext: v.ciphertext}, answer, func() bool {
 			return string(answer.Plaintext) == v.String()
@@ -28,15 +34,23 @@ func useOf(v *version) use {
 	}
 	digest, answer := make([]byte, 32), new(api.SignResponse)
 	rand.Read(digest)
-	return use{api.KeySign, api.SignRequest{Key: v.String(), Hash: api.SHA256, Inputs: [][]byte{digest}}, answer, func() bool {
-		v.signed = &api.VerifyRequest{Key: v.String(), Hash: api.SHA256, Input: digest, Signature: answer.Signatures[0]}
-		return ecdsa.VerifyASN1(v.publicKey(), digest, answer.Signatures[0])
+	request := api.SignRequest{Key: v.String(), Inputs: [][]byte{digest}}
+	if isEC(v.name) {
+		request.Hash = api.SHA256
+	}
+	return use{api.KeySign, request, answer, func() bool {
+		v.signed = &api.VerifyRequest{Key: v.String(), Hash: request.Hash, Input: digest, Signature: answer.Signatures[0]}
+		public, err := keytype.ParsePublic(v.public)
+		return err == nil && signature.Verify(public, digest, answer.Signatures[0], 0, false)
 	}}
 }
 
-// otherUseOf returns the agreement with a new peer, or the MAC of the version's name.
+// otherUseOf returns the agreement with a new peer, or the MAC of the version's name. ML-DSA only signs.
 func otherUseOf(v *version) use {
-	if isAES(v.name) {
+	if typeOf(v.name).SignsMessages() {
+		return useOf(v)
+	}
+	if typeOf(v.name).Symmetric() {
 		answer := new(api.MACResponse)
 		return use{api.KeyMAC, api.MACRequest{Key: v.String(), Message: []byte(v.String())}, answer, func() bool {
 			if v.mac == nil {

@@ -34,7 +34,7 @@ func drawSetup(r *rand.Rand) setup {
 	s := setup{hosted: r.IntN(3) == 0, sinks: r.IntN(2) == 0, scheduled: r.IntN(3) == 0, version: fsm.CommandVersion}
 	switch r.IntN(4) {
 	case 0:
-		s.version = []uint64{2, fsm.CommandVersion - 1}[r.IntN(2)]
+		s.version = []uint64{2, 6, fsm.CommandVersion - 1}[r.IntN(3)]
 	case 1:
 		s.onDisk = true
 	}
@@ -81,6 +81,7 @@ type world struct {
 	approved map[permit]int
 	waiting  *waiting
 	backups  []*backup
+	escrow   string // the ID of the last escrow that succeeded
 	// aside are versions that a restore took out, and that a device of a member still has.
 	aside map[ref]*version
 
@@ -104,9 +105,11 @@ func (r reporter) Fatal(args ...any)               { r.Fatalf("%s", fmt.Sprint(a
 func newWorld(t *testing.T, s setup) *world {
 	return &world{
 		t: t, setup: s, connections: map[caller]*client.Client{}, rand: rand.New(rand.NewPCG(0, 0)),
-		people: map[string]*person{"app": nodetest.NewOperator("app"), "batch": nodetest.NewOperator("batch")},
-		model:  model{versions: map[ref]*version{}, labels: map[string]string{}, clients: map[string]*limits{}},
-		rules:  map[string]*rule{}, approved: map[permit]int{}, aside: map[ref]*version{},
+		people: map[string]*person{
+			"app": nodetest.NewOperator("app"), "batch": nodetest.NewOperator("batch"), approverName: nodetest.NewOperator(approverName),
+		},
+		model: model{versions: map[ref]*version{}, labels: map[string]string{}, clients: map[string]*limits{}},
+		rules: map[string]*rule{}, approved: map[permit]int{}, aside: map[ref]*version{},
 	}
 }
 

@@ -4,10 +4,15 @@ package faults
 
 import (
 	"context"
+	"crypto/rand"
+	"crypto/tls"
+	"crypto/x509"
 	"errors"
 	"fmt"
+	"net/http"
 	"os"
 	"slices"
+	"strings"
 	"syscall"
 	"testing"
 
@@ -79,9 +84,18 @@ func crashAfterPrepare(t *testing.T, c *crashes) {
 	victim := c.others(opener)[0]
 	opener.Order(1, syscall.SIGSTOP, "prepared")
 	asked := make(chan error, 1)
-	from := c.Client(opener)
+	request, err := http.NewRequest(http.MethodPost, "https://"+opener.Addr+"/v1/dkek/create", strings.NewReader("{}"))
+	if err != nil {
+		t.Fatal(err)
+	}
+	request.Header.Set("Content-Type", api.TypeJSON)
+	request.Header.Set(api.HeaderRequest, strings.Repeat("1", 32))
+	patient := c.patientClient()
 	go func() {
-		_, err := from.Do(context.WithoutCancel(t.Context()), api.DKEKCreate, api.CreateDKEKRequest{}, nil)
+		answer, err := patient.Do(request)
+		if err == nil {
+			err = errors.Join(errors.New(answer.Status), answer.Body.Close())
+		}
 		asked <- err
 	}()
 	c.Eventually("the opener has all entries", func(context.Context) error {
@@ -103,6 +117,19 @@ func crashAfterPrepare(t *testing.T, c *crashes) {
 		}
 		return nil
 	})
+}
+
+// patientClient returns a client with alice's key that waits for a stopped node. Package client gives up
+// after some seconds, and the node then drops the request.
+func (c *crashes) patientClient() *http.Client {
+	c.T.Helper()
+	template := &x509.Certificate{}
+	own, err := x509.CreateCertificate(rand.Reader, template, template, c.Key.Public(), c.Key)
+	if err != nil {
+		c.T.Fatal(err)
+	}
+	config := &tls.Config{InsecureSkipVerify: true, Certificates: []tls.Certificate{{Certificate: [][]byte{own}, PrivateKey: c.Key}}}
+	return &http.Client{Transport: &http.Transport{TLSClientConfig: config, DisableKeepAlives: true}, Timeout: proctest.SettleTime}
 }
 
 // The share that was typed in is only in the memory of the process that dies.

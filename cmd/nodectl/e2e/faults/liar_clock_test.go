@@ -10,6 +10,7 @@ import (
 	"testing"
 
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/proctest"
+	"github.com/keycustodian/keycustodian/internal/words"
 )
 
 // The leader's clock is set ahead while everything runs. With one hour, everything works with
@@ -37,7 +38,7 @@ func TestLiarByItsClock(t *testing.T) {
 		if err := os.WriteFile(leader.ClockFile(), fmt.Append(nil, hours*3600), 0o600); err != nil {
 			t.Fatal(err)
 		}
-		want := fmt.Sprintf("%s's clock is %dh0m0s ahead of", leader.Name, hours)
+		want := fmt.Sprintf("%s's clock is %s ahead of", leader.Name, words.Count(hours, "hour"))
 		p.Eventually("status names the clock", func(ctx context.Context) error {
 			status, _, err := p.Client(honest).Status(ctx)
 			if !strings.Contains(strings.Join(status.Warnings, "\n"), want) {
@@ -55,7 +56,7 @@ func TestLiarByItsClock(t *testing.T) {
 	setClock(2)
 	p.Nodectl(nil, at("cluster", "token")...)
 	code, _, said := p.Try(nil, at("dkek", "drill")...)
-	for _, part := range []string{"the node made it expire", leader.Name, "Nothing was signed but a denial", "--clocks-apart 2h1m0s"} {
+	for _, part := range []string{"the node made it expire", leader.Name, "Nothing was signed but a denial", "--clocks-apart 121m"} {
 		if code != 1 || !strings.Contains(said, part) {
 			t.Errorf("exit %d, want %q in\n%s", code, part, said)
 		}

@@ -67,7 +67,8 @@ func (u *lyingLeader) header() raft.RPCHeader {
 	return raft.RPCHeader{ProtocolVersion: raft.ProtocolVersionMax, ID: []byte(u.ID.String()), Addr: []byte(u.addr)}
 }
 
-// newTerm returns a term that no honest node has seen.
+// newTerm returns a term that no honest node has seen or is about to be elected in. With two leaders in one
+// term, a node would take an entry of the one for the entry of the other that it has at that index.
 func (u *lyingLeader) newTerm(ctx context.Context) (term uint64, err error) {
 	for _, n := range u.honest {
 		metrics, err := n.Metrics(ctx)
@@ -82,7 +83,7 @@ func (u *lyingLeader) newTerm(ctx context.Context) (term uint64, err error) {
 		if err != nil {
 			return 0, err
 		}
-		term = max(term, uint64(seen)+1)
+		term = max(term, uint64(seen)+10)
 	}
 	return term, nil
 }

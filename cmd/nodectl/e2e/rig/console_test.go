@@ -14,6 +14,7 @@ func (r *rig) cardBurntInConsole(n *proctest.Node) func() {
 	key := "rig/-console" + strings.TrimPrefix(r.l.Folder, "rig") // first in the list of keys
 	public := r.Cluster.CreateKey(key)
 	b := proctest.StartBrowser(r.T)
+	r.Nodectl(nil, "cluster", "accept", "--yes")
 	b.Open(r.StartConsole().Address)
 	b.Sees(proctest.CardOf(n), "ready")
 	r.machines.at(n, "card.sh", "burn")
@@ -21,6 +22,7 @@ func (r *rig) cardBurntInConsole(n *proctest.Node) func() {
 		r.machines.stop(n)
 		r.machines.start(n)
 		r.awaitDevice(n, "the blank card is there", func(d api.DeviceDetails) bool { return d.State != "gone" })
+		r.awaitMembers(n)
 		proctest.RefillByClicks(b, n, "foreign DKEK", key)
 		r.Cluster.AwaitSignature(n, key, public)
 		b.Inspect("rig")

@@ -64,7 +64,7 @@ func (r *rig) moved(n *proctest.Node) func() {
 }
 
 // burntDown destroys a machine with its disk and its card. Another one replaces it, as
-// docs/operations.md describes.
+// docs/repair-node.md describes.
 func (r *rig) burntDown(n *proctest.Node) func() {
 	r.machines.kill(n)
 	r.machines.sh(n, "find /data -mindepth 1 -delete && cd /beside && find . -mindepth 1 -maxdepth 1 ! -name bin -exec rm -r {} +", nil)
@@ -103,6 +103,19 @@ func (r *rig) awaitSocket(n *proctest.Node) {
 	r.machines.at(n, "sh", "-c", "until nodectl --addr unix:/beside/socket cluster status >/dev/null 2>&1; do sleep 0.2; done")
 }
 
+// awaitMembers waits until a restarted node knows the members again. It tells of its device before that, and
+// refuses a ceremony.
+func (r *rig) awaitMembers(n *proctest.Node) {
+	r.T.Helper()
+	r.Eventually(n.Name+" knows the members", func(ctx context.Context) error {
+		status, _, err := r.Client(n).Status(ctx)
+		if err == nil && (!status.Quorum || len(status.Members) != len(r.Nodes)) {
+			err = fmt.Errorf("quorum %v, %d members", status.Quorum, len(status.Members))
+		}
+		return err
+	})
+}
+
 func (r *rig) awaitDevice(n *proctest.Node, what string, is func(api.DeviceDetails) bool) {
 	r.T.Helper()
 	r.Eventually(what, func(ctx context.Context) error {
@@ -122,6 +135,7 @@ func (r *rig) cardBurnt(n *proctest.Node) func() {
 		r.machines.stop(n)
 		r.machines.start(n)
 		r.awaitDevice(n, "the blank card is there", func(d api.DeviceDetails) bool { return d.State != "gone" })
+		r.awaitMembers(n)
 		began := time.Now()
 		r.Nodectl(nil, "device", "replace", "--node", n.Name, "--reason", "burnt", "--wait")
 		r.awaitDevice(n, "the card has every key", func(d api.DeviceDetails) bool {

@@ -3,16 +3,21 @@ package agentcmd
 
 import (
 	"context"
+	"errors"
 	"fmt"
 	"log/slog"
 	"net"
 	"net/http"
+	"sync"
+	"syscall"
 	"time"
 
 	"github.com/spf13/cobra"
 
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/cli"
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/daemon"
+	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/relay"
+	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/service"
 	"github.com/keycustodian/keycustodian/node/agent"
 	"github.com/keycustodian/keycustodian/node/agent/ssh"
 	"github.com/keycustodian/keycustodian/node/api"
@@ -25,7 +30,9 @@ type agentOptions struct {
 	prefix, sshPrefix string
 	kmsKey            string
 	listen, metrics   string
-	env, stdio        bool
+	protocols         []string // nil without --protocols
+	env, stdio, relay bool
+	patience          time.Duration
 }
 
 func AgentCommand(a *cli.App) *cobra.Command {
@@ -44,18 +51,31 @@ with the rights of the client whose key this command has:
 It prints the variables that tell these programs where the sockets are, and runs
 until it is stopped. With --env it only prints the variables of a running agent.
 With a COMMAND it runs that command with these variables, and ends when the
-command ends.
+command ends. Variables that name another ssh-agent or another Vault stay as they
+are, unless --protocols names that protocol.
+
+A program that uses PKCS#11 loses its keys when the agent restarts. Give servers
+the address of --env --relay instead: with it they keep working.
 
 The sockets need no password: only this user can open them, and with --group its members.
-docs/agent.md has a recipe for each program.`,
+docs/agent.md leads to a recipe for each program.`,
 		Example: `  nodectl agent --dir /run/app &
   eval "$(nodectl agent --dir /run/app --env)"
-  nodectl agent -- sops decrypt secrets.yaml`,
+  eval "$(nodectl agent --dir /run/app --env --relay)"
+  nodectl agent --protocols vault -- sops decrypt secrets.yaml`,
 		Args: cobra.ArbitraryArgs,
 		RunE: func(c *cobra.Command, command []string) error {
+			if err := o.checkProtocols(); err != nil {
+				return err
+			}
+			if err := o.checkRelay(c, command); err != nil {
+				return err
+			}
 			switch {
 			case o.env:
 				return showVariables(c.Context(), a, o)
+			case o.relay:
+				return runRelay(c.Context(), a, o)
 			case o.stdio:
 				return agentOnPipes(c.Context(), a, o)
 			}
@@ -66,7 +86,9 @@ docs/agent.md has a recipe for each program.`,
 	flags.SetInterspersed(false) // flags after COMMAND are its own
 	flags.StringVar(&o.dir, "dir", "", "`FOLDER` for the sockets; default: keycustodian in $XDG_RUNTIME_DIR, or $RUNTIME_DIRECTORY of a service")
 	flags.StringVar(&o.state, "state", "",
-		"`FOLDER` for the files vault-token and kms.json; default: keycustodian in $XDG_STATE_HOME, or $STATE_DIRECTORY of a service")
+		"`FOLDER` for Vault's tokens and mounts, and kms.json; default: keycustodian in $XDG_STATE_HOME, or $STATE_DIRECTORY of a service")
+	flags.StringSliceVar(&o.protocols, "protocols", nil,
+		"`NAMES` of the protocols to serve, or with --env to print, as pkcs11,ssh; their variables are set even if in use; default: all")
 	flags.StringVar(&o.group, "group", "", "`GROUP` whose members may use the sockets too")
 	flags.StringVar(&o.prefix, "prefix", "", "`PREFIX` of the keys that PKCS#11 shows, and of those that programs make through it")
 	flags.StringVar(&o.sshPrefix, "ssh-prefix", ssh.DefaultPrefix, "`PREFIX` of the keys that ssh is offered")
@@ -77,9 +99,13 @@ docs/agent.md has a recipe for each program.`,
 	flags.StringVar(&o.metrics, "metrics", "", "`HOST:PORT` for Prometheus")
 	flags.BoolVar(&a.Approval.Wait, "wait", false, "let programs wait for the approvals that a key needs; else their calls fail until those are given")
 	flags.StringVar(&a.Approval.Reason, "reason", "", "`TEXT` for the approvers of such calls")
+	a.Attaches(c)
 	flags.BoolVar(&o.env, "env", false, "print the variables of the agent that runs in --dir")
 	flags.BoolVar(&o.stdio, "stdio", false,
 		"speak p11-kit's protocol on standard input and output, for \"remote: |nodectl agent --stdio\" in a module file of p11-kit")
+	flags.BoolVar(&o.relay, "relay", false,
+		"with --env: print the address of PKCS#11 that outlasts restarts of the agent; alone: be the relay that this address starts")
+	cli.DurationVar(flags, &o.patience, "patience", relay.DefaultPatience, "`DURATION` for which a relay waits for an agent that is away")
 	return c
 }
 
@@ -88,6 +114,8 @@ func runAgent(ctx context.Context, a *cli.App, o agentOptions, command []string)
 	level := slog.LevelInfo
 	if len(command) > 0 {
 		level = slog.LevelWarn // the command writes to stderr too
+	} else {
+		service.Survive() // with a command, only once there is one to pass SIGHUP on to
 	}
 	uses := newUseLog(a.Err, level)
 	defer uses.flush()
@@ -110,8 +138,9 @@ func runAgent(ctx context.Context, a *cli.App, o agentOptions, command []string)
 	ctx, cancel := context.WithCancel(ctx)
 	defer cancel()
 	failed := make(chan error, len(sockets.list)+1)
+	var serving sync.WaitGroup
 	for _, socket := range sockets.list {
-		go func() { failed <- served.serve(ctx, socket) }()
+		serving.Go(func() { failed <- served.serve(ctx, socket) })
 	}
 	if o.metrics != "" {
 		listener, err := net.Listen("tcp", o.metrics)
@@ -125,32 +154,36 @@ func runAgent(ctx context.Context, a *cli.App, o agentOptions, command []string)
 	}
 	go uses.run(ctx)
 	go refreshOften(ctx, s, uses.logger)
+	variables := variablesOf(a, o, sockets.list)
 	if len(command) > 0 {
-		return runWith(a, append(sockets.variables(), sockets.variablesOfTCP()...), command)
+		return runWith(a, append(variables, withBao(a.Getenv, sockets.variablesOfTCP())...), command)
 	}
-	variables := sockets.variables()
 	if sockets.tcp != "" {
 		a.Say("for Vault's clients that cannot use a socket: VAULT_ADDR=http://%s, with the token in %s", sockets.tcp, sockets.tokenFile)
 	}
-	if err := a.Show(variables, exports(variables)); err != nil {
+	if err := a.Show(variables, exports(variables)); err != nil && !errors.Is(err, syscall.EPIPE) {
 		return err
 	}
-	if err := daemon.Notify(a.Getenv, "READY=1"); err != nil {
-		uses.logger.Warn("systemd was not told that the agent is ready", "error", err)
-	}
+	daemon.Tell(a.Getenv, uses.logger, "READY=1")
 	select {
 	case <-ctx.Done():
-		return nil
-	case err := <-failed:
-		return err
+	case err = <-failed:
 	}
+	daemon.Tell(a.Getenv, uses.logger, "STOPPING=1")
+	cancel()
+	serving.Wait()
+	return err
 }
 
 // agentClient connects as the client whose rights the programs get.
 func agentClient(ctx context.Context, a *cli.App, o agentOptions, uses *useLog) (*cli.Session, *served, error) {
+	if err := service.HideMemory(); err != nil {
+		return nil, nil, err
+	}
 	a.Approval.Progress = func(p api.Pending) {
 		uses.logger.Warn("a call waits for approvals: nodectl ceremony approve "+p.Ceremony, "approvals", p.Approvals, "needed", p.Needed)
 	}
+	a.NoSSHAgent = checkNotItself(a, o)
 	s, err := a.Connect(ctx)
 	if err != nil {
 		return nil, nil, err
@@ -170,6 +203,11 @@ func agentClient(ctx context.Context, a *cli.App, o agentOptions, uses *useLog) 
 	slog.SetDefault(uses.logger) // golang.org/x/crypto/ssh/agent logs there
 	custodian := agent.Recorded(agent.FromClient(s.Client), uses.add)
 	all := &served{custodian: custodian, options: o, state: state, uses: uses}
+	if all.vault, err = vaultConfig(a, o, custodian, s.Signer.Public()); err != nil {
+		s.Close()
+		return nil, nil, err
+	}
+	all.vault.Log = uses.logger
 	if s.File != nil {
 		all.cluster = s.File.Cluster.ID
 	}

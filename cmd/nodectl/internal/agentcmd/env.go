@@ -4,7 +4,6 @@ import (
 	"context"
 	"errors"
 	"fmt"
-	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/cli"
 	"io"
 	"io/fs"
 	"net"
@@ -12,41 +11,13 @@ import (
 	"os/exec"
 	"os/signal"
 	"path/filepath"
-	"slices"
 	"strings"
 	"syscall"
 	"time"
+
+	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/cli"
+	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/service"
 )
-
-// protocol is a protocol of the agent. Its socket has the same name.
-type protocol struct {
-	name string
-	// variables tell programs where the socket is.
-	variables func(path string) []variable
-}
-
-var protocols = []protocol{
-	{"pkcs11", func(path string) []variable {
-		return []variable{{"P11_KIT_SERVER_ADDRESS", "unix:path=" + path}}
-	}},
-	{"vault", func(path string) []variable {
-		address := "unix://" + path
-		// SOPS prefers the address of an agent to the one in a file. Some clients want a token
-		// that is not empty, although the socket needs none.
-		return []variable{{"VAULT_ADDR", address}, {"VAULT_AGENT_ADDR", address}, {"BAO_ADDR", address}, {"VAULT_TOKEN", "none"}}
-	}},
-	{"ssh", func(path string) []variable { return []variable{{"SSH_AUTH_SOCK", path}} }},
-	{"kms", func(string) []variable { return nil }}, // kube-apiserver has the socket in its configuration
-}
-
-// protocolCalled finds a protocol by its name.
-func protocolCalled(name string) (protocol, bool) {
-	at := slices.IndexFunc(protocols, func(p protocol) bool { return p.name == name })
-	if at < 0 {
-		return protocol{}, false
-	}
-	return protocols[at], true
-}
 
 // variable is an environment variable.
 type variable struct {
@@ -76,39 +47,68 @@ func showVariables(ctx context.Context, a *cli.App, o agentOptions) error {
 	if err != nil {
 		return err
 	}
+	if o.relay {
+		o.protocols = []string{"pkcs11"}
+	}
 	ctx, cancel := context.WithTimeout(ctx, agentStartTime)
 	defer cancel()
 	for {
-		all, err := variablesIn(folder)
+		open, err := allSocketsIn(ctx, folder, o)
 		if err != nil {
 			return cli.Hint("ask its user to start it with a --group that you are in", err)
 		}
-		if all != nil {
+		missing := o.missingIn(open)
+		if open != nil && missing == "" {
+			if o.relay {
+				return showRelayAddress(a, folder, o.patience)
+			}
+			all := variablesOf(a, o, open)
 			return a.Show(all, exports(all))
 		}
 		select {
 		case <-ctx.Done():
+			if missing != "" {
+				return cli.Hint("start one: nodectl agent --dir "+Quoted(folder)+" --protocols "+strings.Join(o.protocols, ","),
+					fmt.Errorf("no agent answers for %s in %s", missing, folder))
+			}
 			return cli.Hint("start one: nodectl agent --dir "+Quoted(folder), fmt.Errorf("no agent answers in %s", folder))
 		case <-time.After(agentStartTime / 50):
 		}
 	}
 }
 
-// variablesIn returns the variables for the sockets in a folder at which an agent answers. It
-// fails if this user may not open them.
-func variablesIn(folder string) (all []variable, err error) {
-	for _, p := range protocols {
-		path := filepath.Join(folder, p.name)
-		conn, err := net.Dial("unix", path)
-		if errors.Is(err, fs.ErrPermission) {
-			return nil, fmt.Errorf("the sockets in %s are for others: %w", folder, fs.ErrPermission)
-		}
-		if err == nil {
-			conn.Close()
-			all = append(all, p.variables(path)...)
+// allSocketsIn is socketsIn for an agent that may still be opening its sockets. It has opened all when it
+// accepts a connection, which shows in that it closes one that has no request.
+func allSocketsIn(ctx context.Context, folder string, o agentOptions) ([]agentSocket, error) {
+	some, err := socketsIn(folder, o)
+	if some == nil {
+		return nil, err
+	}
+	if conn, err := net.DialUnix("unix", nil, &net.UnixAddr{Name: some[0].path}); err == nil {
+		defer conn.Close()
+		defer context.AfterFunc(ctx, func() { conn.Close() })()
+		if conn.CloseWrite() == nil {
+			_, _ = conn.Read(make([]byte, 1))
 		}
 	}
-	return all, nil
+	return socketsIn(folder, o)
+}
+
+// socketsIn returns the wanted sockets in a folder at which an agent answers, without listeners. It
+// fails if this user may not open them.
+func socketsIn(folder string, o agentOptions) (open []agentSocket, err error) {
+	for _, p := range protocols {
+		if !o.allows(p.name) {
+			continue
+		}
+		path := filepath.Join(folder, p.name)
+		if err := listens(path); errors.Is(err, fs.ErrPermission) {
+			return nil, fmt.Errorf("the sockets in %s are for others: %w", folder, fs.ErrPermission)
+		} else if err == nil {
+			open = append(open, agentSocket{protocol: p, path: path})
+		}
+	}
+	return open, nil
 }
 
 // runWith runs a command with additional variables and waits until it ends. Signals do not end
@@ -120,6 +120,7 @@ func runWith(a *cli.App, variables []variable, command []string) error {
 	for _, v := range variables {
 		c.Env = append(c.Env, v.Name+"="+v.Value)
 	}
+	service.Survive()
 	signals := make(chan os.Signal, 10)
 	signal.Notify(signals, syscall.SIGINT, syscall.SIGQUIT, syscall.SIGTERM, syscall.SIGHUP, syscall.SIGUSR1, syscall.SIGUSR2)
 	defer signal.Stop(signals)

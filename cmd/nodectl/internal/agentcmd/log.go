@@ -1,6 +1,7 @@
 package agentcmd
 
 import (
+	"cmp"
 	"context"
 	"errors"
 	"io"
@@ -13,6 +14,7 @@ import (
 	"github.com/prometheus/client_golang/prometheus/collectors"
 	"github.com/prometheus/client_golang/prometheus/promhttp"
 
+	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/service"
 	"github.com/keycustodian/keycustodian/node/agent"
 	"github.com/keycustodian/keycustodian/node/api"
 )
@@ -52,7 +54,7 @@ type useCount struct {
 func newUseLog(w io.Writer, level slog.Level) *useLog {
 	labels := []string{"protocol", "operation", "outcome"}
 	return &useLog{
-		logger: slog.New(slog.NewTextHandler(w, &slog.HandlerOptions{Level: level})),
+		logger: slog.New(slog.NewTextHandler(service.NewLog(w), &slog.HandlerOptions{Level: level})),
 		counts: map[useKind]useCount{},
 		total: prometheus.NewCounterVec(prometheus.CounterOpts{
 			Name: "keycustodian_agent_uses_total", Help: "What programs asked the agent for, by protocol, operation and outcome.",
@@ -120,7 +122,20 @@ func (l *useLog) flush() {
 		if kind.outcome != "done" && kind.outcome != notThere {
 			level = slog.LevelWarn
 		}
-		l.logger.Log(context.Background(), level, "requests", "program", kind.Name, "pid", kind.PID, "uid", kind.UID, "protocol", kind.Protocol,
+		l.logger.With(described(kind.Program)...).Log(context.Background(), level, "requests", "protocol", kind.Protocol,
 			"operation", kind.operation, "key", kind.key, "outcome", kind.outcome, "times", count.times, "slowest", count.slowest.Round(time.Microsecond))
 	}
+}
+
+// described returns the attributes of a program. The kernel tells nothing about one that came by TCP,
+// and only the user of one in another PID namespace.
+func described(p agent.Program) []any {
+	const unknown = "unknown"
+	var pid, uid any = p.PID, p.UID
+	if p.PID == 0 {
+		if pid = unknown; p.UID == 0 {
+			uid = unknown
+		}
+	}
+	return []any{"program", cmp.Or(p.Name, unknown), "pid", pid, "uid", uid}
 }

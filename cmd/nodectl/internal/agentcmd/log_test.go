@@ -31,10 +31,25 @@ func TestAFailureOfPKCS11IsLoggedOnce(t *testing.T) {
 				t.Fatal("no error")
 			}
 		}
-		s.reportPKCS11("C_Sign", "www", test.err)
+		s.reportPKCS11(agent.Program{})("C_Sign", "www", test.err)
 		s.uses.flush()
 		if lines := strings.Count(log.String(), "\n"); lines != 1 {
 			t.Errorf("%v: %d lines:\n%s", test.err, lines, log.String())
+		}
+	}
+}
+
+func TestTheLogDoesNotTakeUnknownForRoot(t *testing.T) {
+	for want, program := range map[string]agent.Program{
+		"program=nginx pid=7 uid=0 ":               {Name: "nginx", PID: 7},
+		"program=unknown pid=unknown uid=33 ":      {UID: 33},
+		"program=unknown pid=unknown uid=unknown ": {},
+	} {
+		var log strings.Builder
+		s := &served{uses: newUseLog(&log, slog.LevelInfo)}
+		s.reportPKCS11(program)("C_SignInit", "www", errors.New("the mechanism is not known"))
+		if s.uses.flush(); !strings.Contains(log.String(), want) {
+			t.Errorf("%q is missing in %s", want, &log)
 		}
 	}
 }

@@ -10,13 +10,18 @@ import (
 	"net/http"
 	"os"
 	"path/filepath"
+	"runtime/debug"
 	"strconv"
 	"strings"
+	"sync"
 	"time"
 
 	sshagent "golang.org/x/crypto/ssh/agent"
 
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/cli"
+	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/relay"
+	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/service"
+	"github.com/keycustodian/keycustodian/internal/accept"
 	"github.com/keycustodian/keycustodian/internal/approvalwait"
 	"github.com/keycustodian/keycustodian/internal/unixsocket"
 	"github.com/keycustodian/keycustodian/node/agent"
@@ -34,6 +39,7 @@ type served struct {
 	options   agentOptions
 	cluster   string // its ID
 	state     string // a folder; empty without --kms-key
+	vault     vault.Config
 	uses      *useLog
 }
 
@@ -68,20 +74,19 @@ func (s *served) check(ctx context.Context) error {
 
 // serve answers on one socket until ctx ends.
 func (s *served) serve(ctx context.Context, socket agentSocket) error {
+	if !s.options.allows(socket.name) {
+		// systemd keeps its socket open, so a program would wait for ever if nobody accepted.
+		return s.each(ctx, socket, func(context.Context, net.Conn) error { return nil })
+	}
 	switch socket.name {
 	case "pkcs11":
 		token, err := s.pkcs11()
 		if err != nil {
 			return err
 		}
-		return s.each(ctx, socket, func(ctx context.Context, conn net.Conn) error { return token.Serve(ctx, conn) })
+		return s.each(ctx, socket, s.programOrRelay(token))
 	case "ssh":
-		config := ssh.Config{Prefix: s.options.sshPrefix, Folder: s.options.certificates, Log: s.uses.logger}
-		return s.each(ctx, socket, func(ctx context.Context, conn net.Conn) error {
-			ctx, watched, stop := untilGone(ctx, conn)
-			defer stop()
-			return sshagent.ServeAgent(ssh.New(ctx, s.custodian, config), watched)
-		})
+		return s.ssh(ctx, socket)
 	case "kms":
 		server, err := kms.New(s.custodian, kms.Config{Key: s.options.kmsKey, State: filepath.Join(s.state, "kms.json")})
 		if err != nil {
@@ -89,7 +94,25 @@ func (s *served) serve(ctx context.Context, socket agentSocket) error {
 		}
 		return s.http(ctx, socket, server)
 	}
-	return s.http(ctx, socket, &http.Server{Handler: vault.New(vault.Config{Custodian: s.custodian, Token: socket.token})})
+	config := s.vault
+	config.Token = socket.token
+	return s.http(ctx, socket, &http.Server{Handler: vault.New(config)})
+}
+
+// ssh serves until ctx ends, and then answers the requests that it has.
+func (s *served) ssh(ctx context.Context, socket agentSocket) error {
+	config := ssh.Config{Prefix: s.options.sshPrefix, Folder: s.options.certificates, Log: s.uses.logger, Memory: &ssh.Memory{}}
+	requests, cancel := service.Grace(ctx)
+	defer cancel()
+	defer context.AfterFunc(ctx, func() { socket.Close() })()
+	return unlessEnded(ctx, s.each(requests, socket, func(request context.Context, conn net.Conn) error {
+		if local, ok := conn.(*net.UnixConn); ok {
+			defer context.AfterFunc(ctx, func() { local.CloseRead() })()
+		}
+		request, watched, stop := untilGone(request, conn)
+		defer stop()
+		return sshagent.ServeAgent(ssh.New(request, s.custodian, config), watched)
+	}))
 }
 
 // untilGone returns a context that ends if a call waits for approvals and the program has closed its
@@ -121,21 +144,44 @@ func untilGone(ctx context.Context, conn net.Conn) (_ context.Context, watched i
 func (s *served) pkcs11() (*pkcs11.Server, error) {
 	return pkcs11.New(pkcs11.Config{
 		Custodian: s.custodian, Cluster: s.cluster, Prefix: s.options.prefix, Certificates: s.options.certificates,
-		Report: s.reportPKCS11,
+		Report: s.reportPKCS11(agent.Program{Protocol: "pkcs11"}),
 	})
 }
 
-// reportPKCS11 counts calls that failed before a node was asked. All others are counted as uses
-// of the custodian.
-func (s *served) reportPKCS11(function, subject string, err error) {
-	if err == nil || errors.As(err, new(*api.Error)) || errors.As(err, new(*client.UnreachableError)) {
-		return
+// programOrRelay returns what answers a connection to the socket pkcs11.
+func (s *served) programOrRelay(token *pkcs11.Server) func(context.Context, net.Conn) error {
+	relays := &relay.Server{
+		Custodian: s.custodian, Cluster: s.cluster, Prefix: s.options.prefix, Certificates: token.Certificates,
+		Report: func(p agent.Program, key, text string) {
+			s.uses.add(agent.Use{Program: p, Operation: "relay", Key: key, Err: errors.New(text)})
+		},
 	}
-	s.uses.add(agent.Use{Program: agent.Program{Protocol: "pkcs11"}, Operation: function, Key: subject, Err: err})
+	return func(ctx context.Context, conn net.Conn) error {
+		peer := programAt(conn, "pkcs11")
+		conn, isRelay, err := relay.Detect(conn)
+		switch {
+		case err != nil:
+			return err
+		case isRelay:
+			return relays.Serve(ctx, conn, peer)
+		}
+		return token.WithReport(s.reportPKCS11(peer)).Serve(ctx, conn)
+	}
+}
+
+// reportPKCS11 returns a function that counts a program's calls that failed before a node was asked.
+// All others are counted as uses of the custodian.
+func (s *served) reportPKCS11(program agent.Program) func(function, subject string, err error) {
+	return func(function, subject string, err error) {
+		if err != nil && !errors.As(err, new(*api.Error)) && !errors.As(err, new(*client.UnreachableError)) {
+			s.uses.add(agent.Use{Program: program, Operation: function, Key: subject, Err: err})
+		}
+	}
 }
 
 // agentOnPipes serves the program that started this process, over stdin and stdout.
 func agentOnPipes(ctx context.Context, a *cli.App, o agentOptions) error {
+	service.Survive()
 	uses := newUseLog(a.Err, slog.LevelWarn)
 	defer uses.flush()
 	s, served, err := agentClient(ctx, a, o, uses)
@@ -147,7 +193,21 @@ func agentOnPipes(ctx context.Context, a *cli.App, o agentOptions) error {
 	if err != nil {
 		return err
 	}
-	return token.Serve(agent.WithProgram(ctx, programOf("pkcs11", os.Getppid(), os.Getuid())), pipes{os.Stdin, os.Stdout})
+	parent := programOf("pkcs11", os.Getppid(), os.Getuid())
+	return serveStdio(agent.WithProgram(ctx, parent), token.WithReport(served.reportPKCS11(parent)))
+}
+
+// serveStdio serves until the input or ctx ends. It does not wait for Serve then, because closing
+// stdin does not interrupt a read.
+func serveStdio(ctx context.Context, token *pkcs11.Server) error {
+	ended := make(chan error, 1)
+	go func() { ended <- token.Serve(ctx, pipes{os.Stdin, os.Stdout}) }()
+	select {
+	case err := <-ended:
+		return err
+	case <-ctx.Done():
+		return nil
+	}
 }
 
 // pipes combines two files into one connection.
@@ -157,22 +217,35 @@ func (p pipes) Read(b []byte) (int, error)  { return p.in.Read(b) }
 func (p pipes) Write(b []byte) (int, error) { return p.out.Write(b) }
 func (p pipes) Close() error                { return errors.Join(p.in.Close(), p.out.Close()) }
 
-// each answers every connection in a goroutine of its own.
+// each answers every connection in a goroutine of its own. Once the socket is closed, it returns when these have ended.
 func (s *served) each(ctx context.Context, socket agentSocket, answer func(context.Context, net.Conn) error) error {
 	defer context.AfterFunc(ctx, func() { socket.Close() })()
+	listener := accept.Retrying(socket, s.uses.logger)
+	var open sync.WaitGroup
 	for {
-		conn, err := socket.Accept()
+		conn, err := listener.Accept()
+		if errors.Is(err, net.ErrClosed) {
+			open.Wait()
+		}
 		if err != nil {
 			return unlessEnded(ctx, err)
 		}
-		go func() {
+		open.Go(func() {
 			defer conn.Close()
+			defer s.outlivePanic(socket.name)
 			defer context.AfterFunc(ctx, func() { conn.Close() })()
 			err := answer(agent.WithProgram(ctx, programAt(conn, socket.name)), conn)
 			if err != nil && !errors.Is(err, io.EOF) && ctx.Err() == nil {
 				s.uses.logger.Warn("a program's connection failed", "protocol", socket.name, "error", err)
 			}
-		}()
+		})
+	}
+}
+
+// outlivePanic lets a panic end only its connection, as net/http does. It must be deferred.
+func (s *served) outlivePanic(protocol string) {
+	if cause := recover(); cause != nil {
+		s.uses.logger.Error("a panic ended a program's connection", "protocol", protocol, "panic", cause, "stack", string(debug.Stack()))
 	}
 }
 
@@ -183,18 +256,11 @@ func unlessEnded(ctx context.Context, err error) error {
 	return err
 }
 
-// headerTime is how long a program may take to send the header of a request.
-const headerTime = 10 * time.Second
-
 func (s *served) http(ctx context.Context, socket agentSocket, server *http.Server) error {
-	server.ReadHeaderTimeout = headerTime
-	server.ErrorLog = slog.NewLogLogger(s.uses.logger.Handler(), slog.LevelWarn)
-	server.BaseContext = func(net.Listener) context.Context { return ctx }
 	server.ConnContext = func(ctx context.Context, conn net.Conn) context.Context {
 		return agent.WithProgram(ctx, programAt(conn, socket.name))
 	}
-	defer context.AfterFunc(ctx, func() { server.Close() })()
-	return unlessEnded(ctx, server.Serve(socket))
+	return service.ServeHTTP(ctx, server, socket, s.uses.logger)
 }
 
 // programAt returns the program at the other end of a connection, as far as the kernel tells.

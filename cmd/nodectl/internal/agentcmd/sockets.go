@@ -43,22 +43,12 @@ func (s *agentSockets) close() {
 	}
 }
 
-func (s *agentSockets) variables() (all []variable) {
-	for _, socket := range s.list {
-		if socket.path != "" {
-			all = append(all, socket.variables(socket.path)...)
-		}
-	}
-	return all
-}
-
 // variablesOfTCP returns variables for a command whose Vault client may not support sockets.
 // They contain the token, and are never shown.
 func (s *agentSockets) variablesOfTCP() []variable {
 	for _, socket := range s.list {
 		if socket.path == "" {
-			address := "http://" + s.tcp
-			return []variable{{"VAULT_ADDR", address}, {"VAULT_AGENT_ADDR", address}, {"BAO_ADDR", address}, {"VAULT_TOKEN", socket.token}}
+			return vaultVariables("http://"+s.tcp, socket.token)
 		}
 	}
 	return nil
@@ -76,7 +66,7 @@ func openSockets(a *cli.App, o agentOptions, forCommand bool) (s *agentSockets, 
 	if s.list, err = givenSockets(a); err != nil {
 		return s, err
 	}
-	if o.kmsKey == "" && slices.ContainsFunc(s.list, func(socket agentSocket) bool { return socket.name == "kms" }) {
+	if o.kmsKey == "" && o.allows("kms") && slices.ContainsFunc(s.list, func(socket agentSocket) bool { return socket.name == "kms" }) {
 		return s, cli.Usage("systemd gave the socket kms: name the key for it with --kms-key")
 	}
 	if o.listen != "" {
@@ -85,6 +75,9 @@ func openSockets(a *cli.App, o agentOptions, forCommand bool) (s *agentSockets, 
 		}
 	}
 	if len(s.list) > 0 && s.list[0].path != "" { // given by systemd
+		if name := o.missingIn(s.list); name != "" {
+			return s, cli.Hint("add a line ListenStream= for it to the socket unit", cli.Usage("--protocols names %s, but systemd gave no such socket", name))
+		}
 		return s, nil
 	}
 	folder := o.dir
@@ -97,10 +90,10 @@ func openSockets(a *cli.App, o agentOptions, forCommand bool) (s *agentSockets, 
 	if err != nil {
 		return s, err
 	}
-	return s, s.open(folder, o)
+	return s, s.open(a, folder, o)
 }
 
-func (s *agentSockets) open(folder string, o agentOptions) error {
+func (s *agentSockets) open(a *cli.App, folder string, o agentOptions) error {
 	group, err := groupID(o.group)
 	if err != nil {
 		return err
@@ -113,14 +106,18 @@ func (s *agentSockets) open(folder string, o agentOptions) error {
 	if err != nil {
 		return err
 	}
+	if closed := closedAt(folder, group); group != nobodyElse && closed != "" {
+		a.Say("warning: by its mode the group %s cannot enter %s, and so cannot reach the sockets: name another folder with --dir", o.group, closed)
+	}
 	for _, p := range protocols {
-		if p.name == "kms" && o.kmsKey == "" {
+		if !o.allows(p.name) || p.name == "kms" && o.kmsKey == "" {
 			continue
 		}
 		path := filepath.Join(folder, p.name)
 		listener, err := listenFor(path, group)
 		if err != nil {
-			return cli.Hint("use the agent that runs there: nodectl agent --env; or name another folder with --dir", fmt.Errorf("socket %s: %w", path, err))
+			return cli.Hint("use the agent that runs there: nodectl agent --env --dir "+Quoted(folder)+"; or name another folder with --dir",
+				fmt.Errorf("socket %s: %w", path, err))
 		}
 		s.list = append(s.list, agentSocket{protocol: p, Listener: listener, path: path})
 	}
@@ -164,11 +161,15 @@ func agentFolder(a *cli.App, dir string) (string, error) {
 
 // agentState returns the folder for files that outlive the agent, and makes it if necessary.
 func agentState(a *cli.App, dir string) (string, error) {
-	folder, err := folderOf(a, dir, "STATE_DIRECTORY", "XDG_STATE_HOME", ".local/state", "--state")
+	folder, err := stateFolder(a, dir)
 	if err != nil {
 		return "", err
 	}
 	return folder, os.MkdirAll(folder, 0o700)
+}
+
+func stateFolder(a *cli.App, dir string) (string, error) {
+	return folderOf(a, dir, "STATE_DIRECTORY", "XDG_STATE_HOME", ".local/state", "--state")
 }
 
 // folderOf returns the folder that a flag names, else the one that systemd gives to a service,

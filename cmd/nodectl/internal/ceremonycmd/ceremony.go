@@ -4,24 +4,26 @@ package ceremonycmd
 
 import (
 	"bytes"
+	"cmp"
 	"context"
 	"crypto/rand"
 	"errors"
 	"fmt"
 	"io"
-	"strings"
 	"time"
+	"unicode/utf8"
 
 	"github.com/spf13/cobra"
 
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/cli"
 	"github.com/keycustodian/keycustodian/fsm"
+	"github.com/keycustodian/keycustodian/internal/words"
 	"github.com/keycustodian/keycustodian/node/api"
 	"github.com/keycustodian/keycustodian/node/client"
 )
 
 func CeremonyCommand(a *cli.App) *cobra.Command {
-	return cli.Noun("ceremony", "acts that operators approve", ceremonyList(a), ceremonyShow(a), ceremonyApprove(a), ceremonyDeny(a))
+	return cli.Noun("ceremony", "acts that need approvals", ceremonyList(a), ceremonyWatch(a), ceremonyShow(a), ceremonyApprove(a), ceremonyDeny(a))
 }
 
 // CeremonyFlags are the flags of all commands that open a ceremony.
@@ -57,10 +59,10 @@ func (f *CeremonyFlags) Waits() bool { return f.wait || f.WaitsByDefault && !f.N
 // Validate returns a usage error if a duration is out of its range.
 func (f *CeremonyFlags) Validate() error {
 	if f.expires < time.Minute || f.expires > fsm.MaxCeremonyTime {
-		return cli.Usage("--expires is between 1m and %v", fsm.MaxCeremonyTime)
+		return cli.Usage("--expires is between 1 minute and %s", words.Duration(fsm.MaxCeremonyTime))
 	}
 	if f.apart < 0 || f.apart > fsm.MaxCeremonyTime {
-		return cli.Usage("--clocks-apart is between 0 and %v", fsm.MaxCeremonyTime)
+		return cli.Usage("--clocks-apart is between 0 and %s", words.Duration(fsm.MaxCeremonyTime))
 	}
 	return nil
 }
@@ -89,6 +91,7 @@ func RunCeremony(a *cli.App, c *cobra.Command, route string, request any, f Cere
 			}
 			settle(ctx, s, approved)
 		}
+		sayLeftAfter(ctx, s, request, approved)
 		return a.Show(approved, func(w io.Writer) { cli.Row(w, approved.ID) })
 	})
 }
@@ -110,11 +113,14 @@ func OpenCeremony(ctx context.Context, s *cli.Session, route string, request any
 			"nothing was opened: do what the error says; nodectl device list and nodectl dkek status show more", err)
 	}
 	s.App.Say("opened ceremony %s (%s), until %s", opened.ID, opened.Kind, cli.When(opened.ExpiresAt))
-	if opened.Needed == 0 {
+	if opened.Needed == 0 && route != api.KeyImportOpen { // keys are sent to its recipient, with or without approvals
 		return opened, nil
 	}
 	if err := examine(ctx, s, set, opened, f, check); err != nil {
 		return opened, takeBack(ctx, s, id, opened, err)
+	}
+	if opened.Needed == 0 {
+		return opened, nil
 	}
 	approved, err := approveOwn(ctx, s, opened)
 	if err != nil {
@@ -135,6 +141,7 @@ func examine(ctx context.Context, s *cli.Session, set fsm.OperatorSet, opened ap
 	if err := check(s, o); err != nil {
 		return err
 	}
+	s.App.SayNew(newMembersIn(s, o))
 	return f.checkExpiry(o) // last: everything else is as asked for
 }
 
@@ -186,13 +193,22 @@ func approveOwn(ctx context.Context, s *cli.Session, opened api.Ceremony) (api.C
 	}
 	s.App.Say("signed your own approval: %d of %d", len(approved.Approvals), approved.Needed)
 	if left := approved.Needed - len(approved.Approvals); left > 0 {
-		s.App.Say("%d more needed: other operators run nodectl ceremony approve %s", left, approved.ID)
+		who := "other operators"
+		if o, err := fsm.ParseOpen(opened.Open); err == nil && o.Rule != nil && o.Rule.Approvals > 0 {
+			who = "other operators or the key's approvers"
+		}
+		s.App.Say("%d more needed: %s run nodectl ceremony approve %s", left, who, approved.ID)
 	}
 	return approved, nil
 }
 
 // sign sends the caller's signature over the exact bytes of an Open.
 func sign(ctx context.Context, s *cli.Session, route string, domain fsm.Domain, c api.Ceremony) (api.Ceremony, error) {
+	return signWithReason(ctx, s, route, domain, c, "")
+}
+
+// signWithReason is sign for a denial that has a reason.
+func signWithReason(ctx context.Context, s *cli.Session, route string, domain fsm.Domain, c api.Ceremony, reason string) (api.Ceremony, error) {
 	var after api.Ceremony
 	signer, err := s.OperatorKey(ctx)
 	if err != nil {
@@ -202,11 +218,11 @@ func sign(ctx context.Context, s *cli.Session, route string, domain fsm.Domain, 
 	if err != nil {
 		return after, err
 	}
-	signature, err := fsm.SignMessage(signer, domain, c.Open)
+	signature, err := cli.Sign(ctx, signer, domain, c.Open)
 	if err != nil {
 		return after, err
 	}
-	request := api.CeremonySignRequest{ID: c.ID, Operator: fingerprint, Signature: signature}
+	request := api.CeremonySignRequest{ID: c.ID, Operator: fingerprint, Signature: signature, Reason: reason}
 	if err := s.Call(ctx, route, request, &after); err != nil {
 		return after, err
 	}
@@ -216,50 +232,32 @@ func sign(ctx context.Context, s *cli.Session, route string, domain fsm.Domain, 
 	return after, nil
 }
 
-func ceremonyList(a *cli.App) *cobra.Command {
-	var all bool
-	c := &cobra.Command{
-		Use: "list", Short: "list open ceremonies, or all, newest first", Args: cobra.NoArgs,
-		Example: `  nodectl ceremony list --all`,
-		RunE: func(c *cobra.Command, _ []string) error {
-			ctx, cancel := a.Context(c)
-			defer cancel()
-			var list api.Ceremonies
-			if err := a.Ask(ctx, api.CeremonyList, api.CeremonyListQuery{Open: !all}, &list); err != nil {
-				return err
-			}
-			return a.Show(list, func(w io.Writer) {
-				cli.Row(w, "ID", "KIND", "STATE", "APPROVALS", "EXPIRES", "REASON")
-				for _, l := range list.Ceremonies {
-					if l.Kind == fsm.CeremonyKeyUse.String() || l.Kind == fsm.CeremonyKeyRule.String() {
-						l.Reason = strings.TrimSpace(l.Action+" "+l.Key) + ": " + l.Reason
-					}
-					cli.Row(w, l.ID, l.Kind, cli.StateOf(l), fmt.Sprintf("%d/%d", len(l.Approvals), l.Needed), cli.When(l.ExpiresAt), l.Reason)
-				}
-			})
-		},
-	}
-	c.Flags().BoolVar(&all, "all", false, "also those that have ended")
-	return c
-}
-
 func ceremonyShow(a *cli.App) *cobra.Command {
-	return &cobra.Command{
+	var save string
+	c := &cobra.Command{
 		Use: "show ID", Short: "show what a ceremony is about, and what it would change", Args: cobra.ExactArgs(1),
-		Example: "  nodectl ceremony show 74415eeb",
+		Example: "  nodectl ceremony show 74415eeb\n  nodectl ceremony show 74415eeb --save request.bin",
 		RunE: func(c *cobra.Command, args []string) error {
 			return a.InSession(c, func(ctx context.Context, s *cli.Session) error {
 				found, err := FindCeremony(ctx, s, args[0])
 				if err != nil {
 					return err
 				}
+				if save != "" {
+					if err := saveInput(ctx, s, found, save); err != nil {
+						return err
+					}
+				}
 				if a.Output == "json" {
 					return a.Show(found, nil)
 				}
-				return explain(ctx, s, a.Out, found)
+				_, misfit, err := showReview(ctx, s, a.Out, found, "")
+				return cmp.Or(err, misfit)
 			})
 		},
 	}
+	c.Flags().StringVar(&save, "save", "", "write the bytes that a key is asked to sign into `FILE`, once their digest is checked")
+	return c
 }
 
 // FindCeremony asks a node for a ceremony. It does not verify the answer.
@@ -278,10 +276,14 @@ are signed, and then signs them with your key. Shares move only when enough
 operators have signed.
 
 For the use of a key, give your own copy of the input with --file: the file that is
-signed, the ciphertext, or the peer's public key. If it differs, nothing is signed.`,
+signed, the ciphertext, or the peer's public key. If it differs, nothing is signed.
+A certificate, CRL or request in PEM or DER fits if its signed part does.
+
+If a request to sign carries its bytes, their digest is checked here, and they are
+shown in words. A line with ! gives unusual power, or is not understood.`,
 		Example: "  nodectl ceremony list\n  nodectl ceremony approve 74415eeb\n  nodectl ceremony approve 74415eeb --file release.tar",
 		Args:    cobra.ExactArgs(1),
-		RunE:    func(c *cobra.Command, args []string) error { return decide(a, c, args[0], true, file) },
+		RunE:    func(c *cobra.Command, args []string) error { return decide(a, c, args[0], true, file, "") },
 	}
 	c.Flags().StringVar(&file, "file", "", "approve only if this `FILE` is the input that the key is used for")
 	c.Flags().BoolVar(&a.Yes, "yes", false, "do not ask")
@@ -289,6 +291,7 @@ signed, the ciphertext, or the peer's public key. If it differs, nothing is sign
 }
 
 func ceremonyDeny(a *cli.App) *cobra.Command {
+	var reason string
 	c := &cobra.Command{
 		Use: "deny ID", Short: "show a ceremony, and sign against it", Args: cobra.ExactArgs(1),
 		Long: `Shows a ceremony, and signs against it. That ends it, with two exceptions.
@@ -297,43 +300,56 @@ A change that removes an operator's key stays open while enough operators to
 approve it have not denied it. A rule that drops an approver stays open after
 that approver's denial, while enough others can approve it. The operator who
 asked for such a ceremony ends it alone.`,
-		Example: "  nodectl ceremony deny 74415eeb",
-		RunE:    func(c *cobra.Command, args []string) error { return decide(a, c, args[0], false, "") },
+		Example: `  nodectl ceremony deny 74415eeb --reason "not the file of the release"`,
+		RunE: func(c *cobra.Command, args []string) error {
+			if len(reason) > fsm.MaxReason || !utf8.ValidString(reason) {
+				return cli.Usage("--reason is UTF-8 of up to %d bytes", fsm.MaxReason)
+			}
+			return decide(a, c, args[0], false, "", reason)
+		},
 	}
+	c.Flags().StringVar(&reason, "reason", "", "`TEXT` for the one who asked, and for the record")
 	c.Flags().BoolVar(&a.Yes, "yes", false, "do not ask")
 	return c
 }
 
-// decide shows a ceremony, and signs for or against it. file, if not empty, must be its input.
-func decide(a *cli.App, c *cobra.Command, id string, approve bool, file string) error {
+// decide shows a ceremony, and signs for or against it. file, if not empty, must be its input. reason is that of a denial.
+func decide(a *cli.App, c *cobra.Command, id string, approve bool, file, reason string) error {
 	return a.InSession(c, func(ctx context.Context, s *cli.Session) error {
 		found, err := FindCeremony(ctx, s, id)
 		if err != nil {
 			return err
 		}
-		if err := explain(ctx, s, a.Err, found); err != nil {
-			return err
-		}
-		o, err := checkDecision(ctx, s, found, approve)
+		input, misfit, err := showReview(ctx, s, a.Err, found, file)
 		if err != nil {
 			return err
 		}
+		checked, err := checkDecision(ctx, s, found, approve)
+		if err != nil {
+			return err
+		}
+		switch {
+		case !approve:
+		case misfit != nil:
+			return misfit
+		case file != "":
+			a.Say("%s is what was asked for", file)
+		case input != nil && input.Message == nil:
+			a.Say("note: the input was not compared with a copy of your own: --file FILE does that")
+		}
 		if approve {
-			if file != "" {
-				if err := compareFile(ctx, a, o, file); err != nil {
-					return err
-				}
-			} else if o.Use != nil && o.Use.Input != nil {
-				a.Say("note: the input was not compared with a copy of your own: --file FILE does that")
-			}
+			sayOwnRequest(ctx, s, found)
 		}
 		route, domain, verb := decision(approve)
-		if approve || a.Asked() { // a script may deny without --yes: that gives nothing away
-			if err := a.Confirm(ctx, verb+" ceremony "+found.ID); err != nil {
-				return err
-			}
+		if approve {
+			err = confirmApproval(ctx, s, checked)
+		} else if a.Asked() { // a script may deny without --yes: that gives nothing away
+			err = a.Confirm(ctx, verb+" ceremony "+found.ID)
 		}
-		after, err := sign(ctx, s, route, domain, found)
+		if err != nil {
+			return err
+		}
+		after, err := signWithReason(ctx, s, route, domain, found, reason)
 		if err != nil && found.Key != "" {
 			return cli.RefusedWith(api.CodeNotAllowed, "nodectl key rule show "+found.Key+" names those who may approve", err)
 		}

@@ -9,6 +9,7 @@ import (
 
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/cli"
 	"github.com/keycustodian/keycustodian/fsm"
+	"github.com/keycustodian/keycustodian/internal/words"
 	"github.com/keycustodian/keycustodian/node/api"
 )
 
@@ -32,7 +33,8 @@ func (e *expiryError) Error() string { return e.text }
 // checkExpired returns an error if the ceremony has expired by this machine's clock.
 func checkExpired(o *fsm.Open, slack time.Duration) error {
 	if late := time.Since(time.UnixMilli(o.Expires)); late > slack {
-		return &expiryError{text: fmt.Sprintf("it expired at %s, %v ago by this machine's clock", cli.When(time.UnixMilli(o.Expires)), late.Round(time.Second))}
+		return &expiryError{text: fmt.Sprintf("it expired at %s, %s ago by this machine's clock",
+			cli.When(time.UnixMilli(o.Expires)), words.Duration(late.Round(time.Second)))}
 	}
 	return nil
 }
@@ -42,8 +44,8 @@ func checkExpired(o *fsm.Open, slack time.Duration) error {
 func (f *CeremonyFlags) checkExpiry(o *fsm.Open) error {
 	left := time.Until(time.UnixMilli(o.Expires))
 	if left > f.expires+f.apart {
-		return &expiryError{over: left - f.expires, text: fmt.Sprintf("the node made it expire at %s, in %v by this machine's clock, and %v was asked for",
-			cli.When(time.UnixMilli(o.Expires)), left.Round(time.Second), f.expires)}
+		return &expiryError{over: left - f.expires, text: fmt.Sprintf("the node made it expire at %s, in %s by this machine's clock, and %s was asked for",
+			cli.When(time.UnixMilli(o.Expires)), words.Duration(left.Round(time.Second)), words.Duration(f.expires))}
 	}
 	return checkExpired(o, f.apart)
 }
@@ -54,7 +56,8 @@ func (e *expiryError) hint() string {
 	if e.over > 0 && e.over < fsm.MaxCeremonyTime {
 		accept := (e.over + time.Minute).Truncate(time.Minute) + time.Minute
 		hint += fmt.Sprintf("; the log's time never goes back: "+
-			"until the clocks have reached it, --clocks-apart %v accepts that a ceremony is open for that much longer", accept)
+			"until the clocks have reached it, --clocks-apart %s accepts that a ceremony is open for that much longer",
+			api.FormatSeconds(int64(accept/time.Second)))
 	}
 	return hint
 }
@@ -92,9 +95,9 @@ func againstHere(t, here time.Time) string {
 
 func ahead(d time.Duration) string {
 	if d < 0 {
-		return (-d).Round(time.Second).String() + " behind"
+		return words.Duration(-d.Round(time.Second)) + " behind"
 	}
-	return d.Round(time.Second).String() + " ahead of"
+	return words.Duration(d.Round(time.Second)) + " ahead of"
 }
 
 // OrderStart returns the time from which the validity of an operator's order about a device is

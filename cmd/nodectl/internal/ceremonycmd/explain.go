@@ -7,13 +7,13 @@ import (
 	"io"
 	"slices"
 	"strings"
-	"text/tabwriter"
 	"time"
 
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/cli"
 	"github.com/keycustodian/keycustodian/dkek"
 	"github.com/keycustodian/keycustodian/dkek/escrow"
 	"github.com/keycustodian/keycustodian/fsm"
+	"github.com/keycustodian/keycustodian/internal/words"
 	"github.com/keycustodian/keycustodian/node/api"
 )
 
@@ -114,13 +114,30 @@ func RecipientsOf(o *fsm.Open) ([]*fsm.RecipientStatement, error) {
 }
 
 // explain describes what would be signed, as read from the Open itself. Everything else is
-// marked as the node's word.
+// marked as unverified: only the node says so.
 func explain(ctx context.Context, s *cli.Session, out io.Writer, c api.Ceremony) error {
 	o, err := fsm.ParseOpen(c.Open)
 	if err != nil {
 		return err
 	}
-	w := tabwriter.NewWriter(out, 0, 8, 2, ' ', 0)
+	recipients, err := RecipientsOf(o)
+	if err != nil {
+		return err
+	}
+	learnMembers(ctx, s, o, recipients)
+	var set fsm.OperatorSet
+	if o.Proposal != nil || o.Change != nil {
+		if set, err = PinnedOperators(ctx, s); err != nil {
+			return err
+		}
+	}
+	return s.App.Print(out, func(w io.Writer) { explainRows(ctx, s, w, c, o, recipients, set) })
+}
+
+func explainRows(ctx context.Context, s *cli.Session, w io.Writer, c api.Ceremony, o *fsm.Open, recipients []*fsm.RecipientStatement, set fsm.OperatorSet) {
+	if o.Use != nil {
+		cli.Row(w, "request", summaryOf(o, CallerOf(ctx, s, o.Use.By.String())))
+	}
 	cli.Row(w, "ceremony", o.Ceremony)
 	switch {
 	case len(o.Files) > 0 && o.Kind == fsm.CeremonyReshare:
@@ -148,26 +165,28 @@ func explain(ctx context.Context, s *cli.Session, out io.Writer, c api.Ceremony)
 		}
 		cli.Row(w, what, fmt.Sprintf("%d (KCV %s)", o.Source.Epoch, o.Source.KCV))
 	}
-	recipients, err := RecipientsOf(o)
-	if err != nil {
-		return err
-	}
 	for _, r := range recipients {
 		device := "device " + r.DeviceKind + " " + r.DeviceSerial
 		if r.DeviceKind == fsm.NoDevice {
 			device = "no device: proves nothing"
 		}
-		cli.Row(w, "shares go to", fmt.Sprintf("%s, %s, key %s", nodeName(s, r.Node.Node), device, cli.Short(r.Node.Fingerprint.String())))
+		what := "shares go to"
+		if o.Import != nil && o.Source.Epoch == 0 {
+			what = "keys go to"
+		}
+		cli.Row(w, what, fmt.Sprintf("%s, %s, key %s", nodeName(s, r.Node.Node), device, cli.Short(r.Node.Fingerprint.String())))
 	}
 	explainHolders(s, w, o)
+	for _, m := range newMembersIn(s, o) {
+		cli.Row(w, "new member", cli.MemberText(m)+", not accepted yet")
+	}
 	if o.Proposal != nil {
-		set, err := PinnedOperators(ctx, s)
-		if err != nil {
-			return err
-		}
 		explainProposal(w, set, o.Proposal)
 		for _, warning := range stranded(ctx, s, o.Proposal.Operators) {
 			cli.Row(w, "WARNING", warning)
+		}
+		for _, row := range leftBy(ctx, s, removedBy(set, o)) {
+			cli.Row(w, row[0], row[1]+" (the node's word)")
 		}
 	}
 	explainEscrow(s, w, o.Escrow)
@@ -177,33 +196,37 @@ func explain(ctx context.Context, s *cli.Session, out io.Writer, c api.Ceremony)
 	if o.Export != nil {
 		explainExport(ctx, s, w, o.Export)
 	}
+	if o.Import != nil {
+		explainImport(ctx, s, w, o, recipients[0])
+	}
 	if o.Use != nil {
 		explainUse(ctx, s, w, o.Use)
 	}
+	if o.Permit != nil {
+		explainPermit(ctx, s, w, o.Permit)
+	}
 	if o.Change != nil {
-		set, err := PinnedOperators(ctx, s)
-		if err != nil {
-			return err
-		}
 		explainRule(w, set, o)
 	}
 	if o.Kind == fsm.CeremonyDrill {
 		cli.Row(w, "blobs to prove", o.Sample)
 	}
-	cli.Row(w, "state (the node's word)", cli.StateOf(c)+" "+c.Detail)
+	cli.Row(w, "state (unverified)", cli.StateOf(c)+" "+c.Detail)
 	if c.EndedAt != nil {
-		cli.Row(w, "ended (the node's word)", cli.When(*c.EndedAt))
+		cli.Row(w, "ended (unverified)", cli.When(*c.EndedAt))
 	}
-	cli.Row(w, "approvals (the node's word)", fmt.Sprintf("%d of %d", len(c.Approvals), c.Needed))
+	cli.Row(w, "approvals (unverified)", fmt.Sprintf("%d of %d", len(c.Approvals), c.Needed))
 	for _, a := range c.Approvals {
 		cli.Row(w, "", a.Name+" "+cli.Short(a.Operator)+" "+cli.When(a.At))
 	}
-	return w.Flush()
+	for _, d := range c.Denials {
+		cli.Row(w, "denied by (unverified)", strings.TrimSuffix(d.Name+": "+d.Reason, ": "))
+	}
 }
 
 func explainHolders(s *cli.Session, w io.Writer, o *fsm.Open) {
 	if o.Plan != nil {
-		cli.Row(w, "new epoch", fmt.Sprintf("%d, any %d of %d holders", o.Plan.Epoch, o.Plan.Threshold, len(o.Plan.Holders)))
+		cli.Row(w, "new epoch", fmt.Sprintf("%d, any %d of %s", o.Plan.Epoch, o.Plan.Threshold, words.Count(len(o.Plan.Holders), "holder")))
 	}
 	for i, count := range o.Files {
 		cli.Row(w, "share files at", fmt.Sprintf("%s: %d", nodeName(s, o.Plan.Dealers[i].Node), count))
@@ -217,7 +240,8 @@ func explainHolders(s *cli.Session, w io.Writer, o *fsm.Open) {
 		cli.Row(w, "origin from then on", fmt.Sprintf("%s: nobody can say who has seen the DKEK", o.Plan.Origin))
 	}
 	if o.Successor != nil {
-		cli.Row(w, "then a reshare", fmt.Sprintf("any %d of %d holders, no further approval", o.Successor.Threshold, len(o.Successor.Holders)))
+		cli.Row(w, "then a reshare",
+			fmt.Sprintf("any %d of %s, no further approval", o.Successor.Threshold, words.Count(len(o.Successor.Holders), "holder")))
 		if o.Successor.Replaced != (dkek.NodeID{}) {
 			cli.Row(w, "  without", nodeName(s, o.Successor.Replaced))
 		}
@@ -234,7 +258,7 @@ func explainHolders(s *cli.Session, w io.Writer, o *fsm.Open) {
 // explainExport shows which key leaves the cluster, and who gets it.
 func explainExport(ctx context.Context, s *cli.Session, w io.Writer, e *fsm.KeyExport) {
 	cli.Row(w, "key", fmt.Sprintf("%s@%d, %s", e.Name, e.N, e.Type))
-	cli.Row(w, "its state (the node's word)", stateOfVersion(ctx, s, e))
+	cli.Row(w, "its state (unverified)", stateOfVersion(ctx, s, e))
 	if !e.Type.Symmetric() {
 		cli.Row(w, "what it signs", "a request for itself in the file, even if it is disabled, to be deleted or not for signing")
 	}
@@ -291,6 +315,9 @@ func explainProposal(w io.Writer, set fsm.OperatorSet, p *fsm.Proposal) {
 		}
 	}
 	cli.Row(w, "policy from then on", policyText(PolicyOf(p.Policy)))
+	if p.EndsDualControl {
+		cli.Row(w, "WARNING", "it turns dual control off: one operator can then add clients and nodes, and destroy a key at once")
+	}
 }
 
 func purposeOf(k fsm.CeremonyKind) string {
@@ -309,12 +336,16 @@ func purposeOf(k fsm.CeremonyKind) string {
 		return "escrow: deal shares of the DKEK to people"
 	case fsm.CeremonyExport:
 		return "export: write the DKEK into share files, all of which are needed"
+	case fsm.CeremonyKeyImport:
+		return "key-import: import private keys from outside"
 	case fsm.CeremonyKeyExport:
 		return "key-export: hand out one wrapped key"
 	case fsm.CeremonyKeyUse:
 		return "key-use: let one caller do something with a key that needs approvals"
 	case fsm.CeremonyKeyRule:
 		return "key-rule: change who must approve what is done with a key"
+	case fsm.CeremonyChange:
+		return "change: let one caller make one change that dual control guards"
 	}
 	return k.String()
 }
@@ -377,8 +408,16 @@ func whatChanged(before, after fsm.OperatorSet) string {
 // VersionText describes a version's state, and the nodes that it is about.
 func VersionText(v api.KeyVersion) string {
 	text := v.State
+	if v.Mark != "" {
+		text += " with the mark " + v.Mark
+	}
 	if v.DeleteAt != nil {
 		text += " at " + cli.When(*v.DeleteAt)
+	}
+	if v.Deleted != nil {
+		text += fmt.Sprintf(", deleted by %v", v.Deleted)
+	} else if v.DeleteAt != nil {
+		text += ", not known by whom"
 	}
 	if len(v.Awaiting) > 0 {
 		text += ", not confirmed by " + strings.Join(v.Awaiting, ", ")
@@ -397,6 +436,9 @@ func VersionText(v api.KeyVersion) string {
 	}
 	if v.Imported != "" {
 		text += ", imported: made elsewhere, where backups of it may be"
+	}
+	if v.Certificate != nil {
+		text += ", certificate until " + cli.When(v.Certificate.ExpiresAt)
 	}
 	if v.Weak != "" && !v.Gone() {
 		text += ", weak: " + v.Weak

@@ -12,6 +12,8 @@ import (
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/cli"
 	"github.com/keycustodian/keycustodian/fsm"
 	"github.com/keycustodian/keycustodian/internal/textfile"
+	"github.com/keycustodian/keycustodian/internal/tobesigned"
+	"github.com/keycustodian/keycustodian/internal/words"
 	"github.com/keycustodian/keycustodian/node/api"
 )
 
@@ -25,14 +27,14 @@ func explainUse(ctx context.Context, s *cli.Session, w io.Writer, u *fsm.KeyUse)
 	if u.Action.Verb() != fsm.Manage {
 		cli.Row(w, "its fingerprint", u.Material)
 	}
-	cli.Row(w, "asked for by", callerCalled(ctx, s, u.By.String()))
+	cli.Row(w, "asked for by", CallerOf(ctx, s, u.By.String()).String())
 	switch {
 	case u.Action == fsm.ActionEnable:
 		cli.Row(w, "permits", "to enable it")
 	case u.Action == fsm.ActionDelete:
 		cli.Row(w, "permits", "to destroy it for ever, "+afterWait(u.After))
 	case u.Input == nil:
-		cli.Row(w, "permits", fmt.Sprintf("to %s %d inputs THAT THE CALLER CHOOSES, until it expires", u.Action, u.Count))
+		cli.Row(w, "permits", fmt.Sprintf("to %s %s THAT THE CALLER CHOOSES, until it expires", u.Action, words.Count(u.Count, "input")))
 	default:
 		cli.Row(w, "permits", fmt.Sprintf("to %s this input, until it expires", u.Action))
 		what, _ := inputOf(u)
@@ -54,7 +56,7 @@ func afterWait(milliseconds int64) string {
 	case wait < time.Minute:
 		return "AT ONCE"
 	}
-	return "after " + wait.String()
+	return "after " + words.Duration(wait)
 }
 
 // inputOf says what the digest of a use is, and by which hash it is made of a file.
@@ -68,31 +70,6 @@ func inputOf(u *fsm.KeyUse) (what, hash string) {
 		return "sha256 of the peer's key", api.SHA256
 	}
 	return "sha256 of the message", api.SHA256
-}
-
-// callerCalled names a key: an operator's or a node's by the cluster file, a client's by the node's word.
-func callerCalled(ctx context.Context, s *cli.Session, fingerprint string) string {
-	if set, err := PinnedOperators(ctx, s); err == nil {
-		for _, o := range set.Operators {
-			if o.Fingerprint().String() == fingerprint {
-				return "operator " + o.Name + ", " + fingerprint
-			}
-		}
-	}
-	for _, m := range s.Members() {
-		if m.Fingerprint == fingerprint {
-			return "the program of node " + m.Name + ", " + fingerprint
-		}
-	}
-	var list api.Clients
-	if s.Call(ctx, api.ClientList, nil, &list) == nil {
-		for _, c := range list.Clients {
-			if c.Fingerprint == fingerprint {
-				return "client " + c.Name + " (the node's word), " + fingerprint
-			}
-		}
-	}
-	return "NOBODY IN YOUR CLUSTER FILE, " + fingerprint
 }
 
 // explainRule shows how the rule of a key would change.
@@ -114,61 +91,65 @@ func explainRule(w io.Writer, set fsm.OperatorSet, o *fsm.Open) {
 		}
 		cli.Row(w, "  approver", approver.Name+" "+approver.Fingerprint().String()+note)
 	}
+	explainRuleOptions(w, o.Change.Rule)
 }
 
-// stranded says which keys would have too few approvers among these operators, by the node's word.
-// A node of an earlier version has no rules.
-func stranded(ctx context.Context, s *cli.Session, operators []fsm.Operator) []string {
-	var list api.KeyRules
-	if s.Call(ctx, api.KeyRuleList, api.KeyRuleQuery{}, &list) != nil {
-		return nil
-	}
-	return strandedRules(list.Rules, operators)
-}
-
-func strandedRules(rules []api.KeyRule, operators []fsm.Operator) (warnings []string) {
-	for _, wire := range rules {
-		rule := fsm.KeyRule{Approvals: wire.Approvals}
-		for _, o := range wire.Approvers {
-			rule.Approvers = append(rule.Approvers, fsm.Operator{Name: o.Name, Public: o.Public})
-		}
-		switch left := len(rule.Among(fsm.OperatorSet{Operators: operators})); {
-		case left < rule.Approvals:
-			warnings = append(warnings,
-				fmt.Sprintf("key %s needs %s, and cannot be used afterwards: change its rule first (nodectl key rule set)", wire.Key, rule))
-		case left == rule.Approvals && left < len(wire.Approvers)-len(wire.Former):
-			warnings = append(warnings, fmt.Sprintf("key %s needs %s, and afterwards all who are left: "+
-				"if one of them loses their key, nobody can use it or change its rule. Name more approvers (nodectl key rule set)", wire.Key, rule))
-		}
-	}
-	return warnings
-}
-
-// compareFile returns an error unless a file is the one input that a ceremony permits.
-func compareFile(ctx context.Context, a *cli.App, o *fsm.Open, path string) error {
-	if o.Use == nil || o.Use.Input == nil {
+// compareFile returns an error unless a file is the one input that a ceremony permits. If the file has the
+// bytes to be signed, in describes them afterwards.
+func compareFile(ctx context.Context, a *cli.App, c api.Ceremony, in *Input, path string) error {
+	if in == nil {
 		return cli.Hint("nothing was signed; leave out --file only if you approve what is shown above",
 			errors.New("this ceremony names no input that a file could be compared with"))
 	}
-	what, name := inputOf(o.Use)
-	hash, err := api.HashNamed(name)
+	o, err := fsm.ParseOpen(c.Open)
 	if err != nil {
 		return err
 	}
-	digest, err := digestOf(ctx, a, path, o.Use.Action, hash)
+	hash, err := api.HashNamed(in.Hash)
 	if err != nil {
 		return err
+	}
+	var content tobesigned.Recorder
+	digest, err := digestOf(ctx, a, path, o.Use.Action, hash, &content)
+	if err != nil {
+		return err
+	}
+	if o.Use.Action == fsm.ActionSign {
+		for _, message := range signedIn(content.Bytes()) {
+			if tobesigned.HasDigest(message, hash, o.Use.Input.Digest) {
+				in.describe(message, hash)
+				return nil
+			}
+		}
 	}
 	if !bytes.Equal(digest, o.Use.Input.Digest) {
 		return cli.Hint("nothing was signed: do not approve it, and ask the caller; to end it: nodectl ceremony deny "+o.Ceremony.String(),
-			fmt.Errorf("%s is not what was asked for: its %s would be %x", path, what, digest))
+			fmt.Errorf("%s is not what was asked for: its %s would be %x", path, in.What, digest))
 	}
-	a.Say("%s is what was asked for", path)
+	if in.Missing != "" {
+		in.Missing = fmt.Sprintf("your file has this digest, and more than %d KiB or nothing in it", api.MaxAttached>>10)
+	}
 	return nil
 }
 
-// digestOf hashes a file as the command for an action reads it.
-func digestOf(ctx context.Context, a *cli.App, path string, action fsm.KeyAction, hash crypto.Hash) ([]byte, error) {
+// signedIn returns what may be signed of a file: all of it, and the signed part of its one certificate, CRL or
+// request. Of several in one file, a person might read another than the one that fits.
+func signedIn(content []byte) (messages [][]byte) {
+	if len(content) == 0 {
+		return nil
+	}
+	whole := content
+	if file, err := textfile.Blocks(bytes.Clone(content)); err == nil && len(file.Blocks) == 1 {
+		whole = file.Blocks[0].Bytes
+	}
+	if part, ok := tobesigned.SignedPart(whole); ok {
+		return [][]byte{content, part}
+	}
+	return [][]byte{content}
+}
+
+// digestOf hashes a file as the command for an action reads it. A message is also written to kept.
+func digestOf(ctx context.Context, a *cli.App, path string, action fsm.KeyAction, hash crypto.Hash, kept io.Writer) ([]byte, error) {
 	var content []byte
 	var err error
 	digest := hash.New()
@@ -182,7 +163,7 @@ func digestOf(ctx context.Context, a *cli.App, path string, action fsm.KeyAction
 		}
 	default:
 		return cli.FromInput(ctx, a, path, func(r io.Reader) ([]byte, error) {
-			_, err := io.Copy(digest, r)
+			_, err := io.Copy(io.MultiWriter(digest, kept), r)
 			return digest.Sum(nil), err
 		})
 	}

@@ -8,70 +8,21 @@ import (
 	"github.com/spf13/cobra"
 
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/cli"
-	"github.com/keycustodian/keycustodian/internal/secret"
 	"github.com/keycustodian/keycustodian/node/api"
 	"github.com/keycustodian/keycustodian/node/client"
 )
 
 func OperatorCommand(a *cli.App) *cobra.Command {
 	return cli.Noun("operator", "who approves ceremonies",
-		operatorNew(a), operatorAdd(a), operatorRemove(a), operatorList(a), operatorPolicy(a), operatorPin(a), operatorSign(a))
+		operatorNew(a), operatorAdd(a), operatorRemove(a), operatorList(a), operatorPolicy(a), operatorPin(a), operatorSign(a),
+		operatorMade(a), a.Repeats(operatorAccept(a)))
 }
 
 func operatorNew(a *cli.App) *cobra.Command {
-	var out, name, prompt string
-	c := &cobra.Command{
-		Use:   "new --out FILE",
-		Short: "make a key for an operator or a client",
-		Long: `Makes an Ed25519 key in two files: FILE has the private key (PKCS#8 PEM, mode
-0600, never overwritten), and FILE.pub the public key for operators and clusters.
-With a passphrase FILE is encrypted in age's armoured scrypt form.
-
-The key never leaves this machine: nodes see signatures only.`,
-		Example: `  nodectl operator new --out alice.pem
+	return a.NewKeyCommand("operator", "make a key for an operator", "nodectl cluster init or nodectl operator add",
+		`  nodectl operator new --out alice.pem
   nodectl operator new --out bob.pem --name bob --passphrase prompt
-  nodectl operator new --out carol.pem --passphrase-file /run/secrets/carol`,
-		Args: cobra.NoArgs,
-		RunE: func(c *cobra.Command, _ []string) error {
-			if out == "" {
-				return cli.Usage("operator new wants --out FILE")
-			}
-			if name == "" {
-				name = cli.NameOf(out)
-			}
-			if err := cli.CheckName(name); err != nil {
-				return err
-			}
-			if prompt != "" && prompt != "prompt" {
-				return cli.Hint("--passphrase prompt asks; --passphrase-file FILE reads", cli.Usage("a passphrase is never given as a flag"))
-			}
-			var source secret.Source
-			if prompt != "" || a.First(a.Passphrase, "NODECTL_PASSPHRASE_FILE", "") != "" {
-				var err error
-				if source, err = a.PassphraseSource(true); err != nil {
-					return err
-				}
-			}
-			private, public, fingerprint, err := cli.MakeKey(c.Context(), name, source)
-			if err != nil {
-				return err
-			}
-			defer secret.Wipe(private)
-			if err := cli.WritePrivate(out, private); err != nil {
-				return err
-			}
-			if err := cli.WriteNew(out+".pub", public, 0o644); err != nil {
-				return err
-			}
-			a.Say("wrote %s (keep it) and %s.pub (give it to the cluster)", out, out)
-			return a.Show(map[string]string{"name": name, "fingerprint": fingerprint.String(), "key": out, "public": out + ".pub"},
-				func(w io.Writer) { cli.Row(w, fingerprint) })
-		},
-	}
-	c.Flags().StringVar(&out, "out", "", "`FILE` of the private key; the public one is FILE.pub")
-	c.Flags().StringVar(&name, "name", "", "`NAME` of its owner; else from the file's name")
-	c.Flags().StringVar(&prompt, "passphrase", "", "`prompt` asks for a passphrase to encrypt it with")
-	return c
+  nodectl operator new --out carol.pem --passphrase-file /run/secrets/carol`)
 }
 
 // readOperator reads an operator's .pub file.
@@ -157,7 +108,10 @@ other operators can still approve it, so nobody can block their own removal alon
 unless all must approve.
 
 A removed operator no longer counts as an approver of a key. So first change the
-rules that name this operator (nodectl key rule list).`,
+rules that name this operator (nodectl key rule list).
+
+The operator's join tokens end with the removal. Clients, pending deletions and
+members stay: this command lists them, and so does nodectl operator made.`,
 		Example: `  nodectl operator remove bob --reason "left the company"`,
 		Args:    cobra.MinimumNArgs(1),
 		RunE: func(c *cobra.Command, args []string) error {
@@ -181,7 +135,7 @@ func operatorList(a *cli.App) *cobra.Command {
 				return err
 			}
 			return a.Show(set, func(w io.Writer) {
-				cli.Row(w, "NAME", "FINGERPRINT")
+				cli.Head(w, "NAME", "FINGERPRINT")
 				for _, o := range set.Operators {
 					cli.Row(w, o.Name, o.Fingerprint)
 				}

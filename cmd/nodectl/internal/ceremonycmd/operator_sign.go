@@ -62,7 +62,7 @@ nodectl cluster backup inspect shows.`,
 				return id
 			}
 			for _, note := range plan.Notes {
-				a.Say("the node's word: %s", note)
+				a.Say("reported by the node, unverified: %s", note)
 			}
 			a.Say("reason: %s", statement.Reason)
 			what := describePlan(statement, nameOf)
@@ -80,7 +80,7 @@ nodectl cluster backup inspect shows.`,
 			if signed.Operator, err = SignerFingerprint(key); err != nil {
 				return err
 			}
-			if signed.Signature, err = fsm.SignMessage(key, fsm.DomainRecover, plan.Statement); err != nil {
+			if signed.Signature, err = cli.Sign(ctx, key, fsm.DomainRecover, plan.Statement); err != nil {
 				return err
 			}
 			content, err := json.MarshalIndent(signed, "", "  ")

@@ -132,9 +132,13 @@ func govern(a *cli.App, c *cobra.Command, request api.GovernRequest, f CeremonyF
 		for _, warning := range stranded(ctx, s, next.Operators) {
 			a.Say("warning: %s", warning)
 		}
+		sayLeft(ctx, s, request.Remove)
 	}
 	if next.Approvals > 1 && next.Approvals == len(next.Operators) {
 		a.Say("warning: all operators must approve from then on: if one of them loses their key, no ceremony and no restore can ever be approved again")
+	}
+	if isDual(policy) {
+		WarnOfOneApproval(a, next.Approvals)
 	}
 	a.Say("policy from then on: %s", policyText(policy))
 	return RunCeremony(a, c, api.OperatorGovern, request, f, func(_ *cli.Session, o *fsm.Open) error {

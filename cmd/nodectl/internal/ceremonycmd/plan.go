@@ -9,6 +9,7 @@ import (
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/cli"
 	"github.com/keycustodian/keycustodian/dkek"
 	"github.com/keycustodian/keycustodian/fsm"
+	"github.com/keycustodian/keycustodian/internal/words"
 	"github.com/keycustodian/keycustodian/node"
 )
 
@@ -58,8 +59,8 @@ func describeRestore(statement *fsm.RecoverStatement, nameOf func(id string) str
 	if terms.Backup == (dkek.Hash{}) { // node.PlanNewIncarnation
 		from = "the restored log of the program that it is in, with the state " + statement.State.String()
 	}
-	text := fmt.Sprintf("cluster %s begins incarnation %d from %s, and gives up %d entries of its log",
-		statement.Cluster, statement.Incarnation, from, terms.Loses)
+	text := fmt.Sprintf("cluster %s begins incarnation %d from %s, and gives up %s of its log",
+		statement.Cluster, statement.Incarnation, from, words.Count(terms.Loses, "entry", "entries"))
 	var back []string
 	for _, id := range terms.Back {
 		back = append(back, nameOf(id.String()))

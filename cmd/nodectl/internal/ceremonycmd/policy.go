@@ -1,6 +1,7 @@
 package ceremonycmd
 
 import (
+	"cmp"
 	"fmt"
 	"io"
 	"reflect"
@@ -12,11 +13,13 @@ import (
 
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/cli"
 	"github.com/keycustodian/keycustodian/fsm"
+	"github.com/keycustodian/keycustodian/internal/words"
 	"github.com/keycustodian/keycustodian/node/api"
 )
 
 func operatorPolicy(a *cli.App) *cobra.Command {
 	var approvals int
+	var dualControl bool
 	var to api.Policy
 	var stale, wait time.Duration
 	var f CeremonyFlags
@@ -25,11 +28,17 @@ func operatorPolicy(a *cli.App) *cobra.Command {
 		Short: "show the policy, or open a govern ceremony that changes it",
 		Long: `Without a change it shows the policy, which applies to keys and sharings that have
 no settings of their own. With a change it opens a govern ceremony; settings that
-are not named stay.`,
+are not named stay.
+
+With --dual-control, as many operators as a ceremony needs must approve a new client
+or more rights for one, a join token, a deletion sooner than the policy's wait, a
+looser limit, a wipe, and the deletion of an object that is kept aside. Turning it on
+ends all join tokens, and gives pending deletions the policy's whole wait.`,
 		Example: `  nodectl operator policy
   nodectl operator policy --copies 2 --reason "two devices before a key counts"
   nodectl operator policy --legacy rsa-1024 --delete-after 30d
-  nodectl operator policy --approvals 2`,
+  nodectl operator policy --approvals 2
+  nodectl operator policy --dual-control`,
 		Args: cobra.NoArgs,
 	}
 	flags := c.Flags()
@@ -39,6 +48,7 @@ are not named stay.`,
 	cli.SecondsVar(flags, &wait, "delete-after", 0, "`DURATION` after which a deleted key is destroyed, unless key delete names another; 7d at first")
 	flags.IntVar(&to.Threshold, "threshold", 0, "at least how `MANY` holders it takes to put the DKEK together, in later sharings; 0 is the majority")
 	flags.StringSliceVar(&to.Legacy, "legacy", nil, "legacy `TYPES` that may be made: rsa-1024, ecdsa-p192; \"\" is none")
+	flags.BoolVar(&dualControl, "dual-control", false, "let operators approve what gives rights or destroys; --dual-control=false turns it off")
 	f.Add(c)
 	c.RunE = func(c *cobra.Command, _ []string) error {
 		changes := map[string]func(*api.Policy){
@@ -46,6 +56,11 @@ are not named stay.`,
 			"stale-for":    func(p *api.Policy) { p.StaleForSeconds = int64(stale / time.Second) },
 			"delete-after": func(p *api.Policy) { p.DeleteAfterSeconds = int64(wait / time.Second) },
 			"threshold":    func(p *api.Policy) { p.Threshold = to.Threshold },
+			"dual-control": func(p *api.Policy) {
+				if dualControl || isDual(*p) { // a node of an earlier version refuses the field
+					p.DualControl = &dualControl
+				}
+			},
 			"legacy": func(p *api.Policy) {
 				p.Legacy = append([]string{}, to.Legacy...)
 				slices.Sort(p.Legacy)
@@ -78,27 +93,51 @@ func showPolicy(a *cli.App, c *cobra.Command) error {
 	}
 	return a.Show(p, func(w io.Writer) {
 		cli.Row(w, "copies", p.Copies)
-		cli.Row(w, "stale for", time.Duration(p.StaleForSeconds)*time.Second)
-		cli.Row(w, "deletion after", time.Duration(p.DeleteAfterSeconds)*time.Second)
-		threshold := fmt.Sprint(p.Threshold)
-		if p.Threshold == 0 {
-			threshold = "majority"
-		}
-		cli.Row(w, "threshold", threshold)
-		cli.Row(w, "legacy types", strings.Join(p.Legacy, ", "))
+		cli.Row(w, "stale for", seconds(p.StaleForSeconds))
+		cli.Row(w, "deletion after", seconds(p.DeleteAfterSeconds))
+		cli.Row(w, "threshold", thresholdOf(p))
+		cli.Row(w, "legacy types", legacyOf(p))
+		cli.Row(w, "dual control", cli.YesNo(isDual(p)))
 	})
 }
 
 // policyText is a policy in one line.
 func policyText(p api.Policy) string {
-	return fmt.Sprintf("copies %d, stale for %v, deletion after %v, threshold %d (0: majority), legacy %v", p.Copies,
-		time.Duration(p.StaleForSeconds)*time.Second, time.Duration(p.DeleteAfterSeconds)*time.Second, p.Threshold, p.Legacy)
+	text := fmt.Sprintf("copies %d, stale for %s, deletion after %s, threshold %s, legacy types %s",
+		p.Copies, seconds(p.StaleForSeconds), seconds(p.DeleteAfterSeconds), thresholdOf(p), legacyOf(p))
+	if isDual(p) {
+		text += ", dual control"
+	}
+	return text
 }
+
+func isDual(p api.Policy) bool { return p.DualControl != nil && *p.DualControl }
+
+// WarnOfOneApproval is called for a cluster that will have dual control.
+func WarnOfOneApproval(a *cli.App, approvals int) {
+	if approvals == 1 {
+		a.Say("warning: dual control does not restrain an operator while one approval is enough: nodectl operator policy --approvals 2")
+	}
+}
+
+func seconds(count int64) string { return words.Duration(time.Duration(count) * time.Second) }
+
+func thresholdOf(p api.Policy) string {
+	if p.Threshold == 0 {
+		return "majority"
+	}
+	return fmt.Sprint(p.Threshold)
+}
+
+func legacyOf(p api.Policy) string { return cmp.Or(strings.Join(p.Legacy, ", "), "none") }
 
 // PolicyOf is the policy that a proposal puts in force, with its defaults in place.
 func PolicyOf(p fsm.Policy) api.Policy {
 	wire := api.Policy{Copies: p.CopiesOrDefault(), StaleForSeconds: int64(p.StaleTime() / time.Second),
 		DeleteAfterSeconds: int64(p.DeleteTime() / time.Second), Threshold: p.Threshold, Legacy: []string{}}
+	if p.DualControl {
+		wire.DualControl = &p.DualControl
+	}
 	for _, keyType := range p.Legacy {
 		wire.Legacy = append(wire.Legacy, string(keyType))
 	}
@@ -107,6 +146,9 @@ func PolicyOf(p fsm.Policy) api.Policy {
 
 // wantPolicy checks that a proposal has the policy that was shown.
 func wantPolicy(want api.Policy, proposal *fsm.Proposal) error {
+	if !isDual(want) {
+		want.DualControl = nil
+	}
 	if got := PolicyOf(proposal.Policy); !reflect.DeepEqual(got, want) {
 		return fmt.Errorf("the node proposes another policy than you asked for: %s", policyText(got))
 	}

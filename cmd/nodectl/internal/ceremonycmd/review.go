@@ -1,6 +1,7 @@
 package ceremonycmd
 
 import (
+	"cmp"
 	"context"
 	"crypto/sha256"
 	"encoding/hex"
@@ -57,10 +58,13 @@ func decision(approve bool) (route string, domain fsm.Domain, verb string) {
 type Review struct {
 	Ceremony api.Ceremony // the node's word
 	Digest   string       // SHA-256 of the bytes that would be signed, in hexadecimal
+	Summary  string       // one sentence: "ci asks to sign with release@2: version 2.0"
+	Input    *Input       // if it permits a use of a key for one input; else nil
 	Lines    []Line
-	Keys     []string // the fingerprints of all nodes, operators and clients in those bytes
-	HasInput bool     // it permits a use of a key for one input, of which an approver may have a copy
-	Refusal  error    // why it cannot be approved; nil if it can
+	Keys     []string       // the fingerprints in those bytes that the cluster file should have: all but a registered client's
+	New      []api.Endpoint // the members in those bytes that the operator has not accepted, without the opener
+	Caller   Caller         // who asks for the use of a key; zero for other kinds
+	Refusal  error          // why it cannot be approved; nil if it can
 }
 
 // Line is one line of the explanation of a ceremony.
@@ -87,21 +91,44 @@ func ReviewCeremony(ctx context.Context, s *cli.Session, id string) (Review, err
 	if err := explain(ctx, s, &table, found); err != nil {
 		return Review{}, err
 	}
+	input, misfit := inputFor(ctx, s, found)
+	var caller Caller
+	asked := *o // with its Permit and all approvers of its rule, which are taken out of o below
 	if o.Use != nil {
 		o.Use.Material = dkek.Fingerprint{} // it names the key that is used, not a person or a node
+		if caller = CallerOf(ctx, s, o.Use.By.String()); caller.Source != "" {
+			o.Use.By = dkek.Fingerprint{} // no cluster file has clients
+		}
+	}
+	if o.Change != nil {
+		change := *o.Change
+		change.Rule.Clients = nil // no cluster file has them: their lines say so
+		o.Change = &change
+	}
+	if o.Import != nil {
+		terms := *o.Import
+		terms.Policy.Clients = nil // no cluster file has them
+		o.Import = &terms
+	}
+	if p := o.Permit; p != nil {
+		caller = CallerOf(ctx, s, p.By.String())
+		o.Permit = &fsm.Permit{} // no cluster file has the client that it is about
+		if caller.Source == "" {
+			o.Permit.By = p.By
+		}
 	}
 	keys := fingerprintsIn(reflect.ValueOf([]any{o, recipients}))
 	slices.Sort(keys)
 	_, refusal := checkDecision(ctx, s, found, true)
 	return Review{
 		Ceremony: found, Digest: digestOfOpen(found), Lines: linesOf(table.String()), Keys: slices.Compact(keys),
-		HasInput: o.Use != nil && o.Use.Input != nil, Refusal: refusal,
+		Refusal: cmp.Or(refusal, misfit), Summary: summaryOf(&asked, caller), Input: input, Caller: caller, New: newMembersIn(s, o),
 	}, nil
 }
 
 // DecideReviewed approves or denies a ceremony, with the checks of nodectl ceremony approve and
-// deny. It signs only the bytes that have the digest of a [Review].
-func DecideReviewed(ctx context.Context, s *cli.Session, id, digest string, approve bool) (api.Ceremony, error) {
+// deny. It signs only the bytes that have the digest of a [Review]. reason is that of a denial.
+func DecideReviewed(ctx context.Context, s *cli.Session, id, digest string, approve bool, reason string) (api.Ceremony, error) {
 	found, err := FindCeremony(ctx, s, id)
 	if err != nil {
 		return api.Ceremony{}, err
@@ -113,8 +140,13 @@ func DecideReviewed(ctx context.Context, s *cli.Session, id, digest string, appr
 	if _, err := checkDecision(ctx, s, found, approve); err != nil {
 		return api.Ceremony{}, err
 	}
+	if approve {
+		if _, err := inputFor(ctx, s, found); err != nil {
+			return api.Ceremony{}, err
+		}
+	}
 	route, domain, _ := decision(approve)
-	return sign(ctx, s, route, domain, found)
+	return signWithReason(ctx, s, route, domain, found, reason)
 }
 
 func digestOfOpen(c api.Ceremony) string {

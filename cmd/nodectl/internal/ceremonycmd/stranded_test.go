@@ -22,3 +22,24 @@ func TestARemovalWarnsOfTheLastSpareApprover(t *testing.T) {
 		}
 	}
 }
+
+func TestARemovalCountsApproversWhoAreNoOperators(t *testing.T) {
+	alice, bob := fsm.Operator{Name: "alice", Public: []byte("a")}, fsm.Operator{Name: "bob", Public: []byte("b")}
+	approvers := []api.OperatorKey{{Name: "alice", Public: alice.Public}, {Name: "dana", Public: []byte("d")}}
+	for _, row := range []struct {
+		rule api.KeyRule
+		left fsm.Operator
+		want string
+	}{
+		{api.KeyRule{Approvals: 1}, alice, ""},
+		{api.KeyRule{Approvals: 1}, bob, "all who are left"},
+		{api.KeyRule{Approvals: 1, Former: []string{"dana"}}, bob, "cannot be used"},
+		{api.KeyRule{Approvals: 2, ExcludesAsker: true}, alice, "no operator can use it"},
+	} {
+		row.rule.Approvers, row.rule.Clients = approvers, []string{"dana"}
+		got := strings.Join(strandedRules([]api.KeyRule{row.rule}, []fsm.Operator{row.left}), "")
+		if !strings.Contains(got, row.want) || (got == "") != (row.want == "") {
+			t.Errorf("%+v with %s: %q", row.rule, row.left.Name, got)
+		}
+	}
+}

@@ -4,6 +4,7 @@ package cli
 
 import (
 	"context"
+	"crypto"
 	"encoding/hex"
 	"errors"
 	"io"
@@ -37,7 +38,7 @@ type App struct {
 	Commands func(a *App, root *cobra.Command)
 
 	Addr, cluster, Key, Passphrase string // --addr and so on
-	Output                         string // "text" or "json"
+	Output                         string // "text", "wide" or "json"
 	timeout                        time.Duration
 	Yes                            bool
 	Unasked                        bool            // nothing may be asked on a terminal
@@ -46,14 +47,26 @@ type App struct {
 	repeatable                     bool            // the command has that flag
 	Approval                       client.Approval // how approvals are asked for
 	Slow                           time.Duration   // an operation that takes longer prints what it does; 0 is a second
+	NoSSHAgent                     error           // why the caller's key cannot be one in ssh-agent; nil if it can
+	keys                           *ownKeys
+	// ApproveOwn, if set, may sign the caller's approval of the ceremony that a request waits for, and says whether it has.
+	ApproveOwn func(ctx context.Context, s *Session, request any, ceremony string) (bool, error)
 }
 
 // Run runs one command line and returns the exit code.
 func (a *App) Run(ctx context.Context, args []string) int {
+	a.keys = &ownKeys{loaded: map[string]crypto.Signer{}}
+	defer a.keys.close()
 	root := a.Root()
 	root.SetArgs(args)
 	root.SetIn(a.In)
 	root.SetErr(a.Err)
+	root.SetFlagErrorFunc(func(c *cobra.Command, err error) error {
+		if asksForJSON(args) {
+			a.Output = "json"
+		}
+		return wrongFlag(c, err)
+	})
 	c, err := root.ExecuteContextC(ctx)
 	if err == nil {
 		a.Report(mistypedInHelp(c))
@@ -80,11 +93,21 @@ The cluster file says which cluster to use, and the key file who the caller is:
   NODECTL_KEY       the caller's key file                        (or --key)
 
 Without them ~/.config/keycustodian/cluster.json and key.pem are used.
+For a key in ssh-agent, give the file of its public key, or ssh-agent:NAME with
+its comment or fingerprint.
 
 NODE is the name of a node or its ID. The beginning of either is enough if it fits
 one node only; of an ID at least 4 characters, since fewer could be the beginning
 of a name. Commands that cannot be undone (cluster remove, cluster leave, key
 destroy-except) need the whole name, or at least 4 characters of the ID.
+
+On a terminal, tables are fitted to its width; -o wide shows everything. In a pipe
+they always have all columns.
+
+With -o json, an error is one line of JSON, the last on stderr. It has "code",
+"message" and "hint". The code is that of the node's refusal, or usage, unreachable,
+outcome_unknown (with "request_id") or failed. With the code unapproved, "pending"
+has the ceremony that waits for approvals. Stdout only ever has the result.
 
 Exit codes: 0 done, 1 failed, 2 usage, 3 sealed or no quorum (try again), 4 nodectl
 run only: the node permanently refuses its data folder.`,
@@ -98,8 +121,8 @@ run only: the node permanently refuses its data folder.`,
 			if err := c.ValidateRequiredFlags(); err != nil { // here, since cobra's own check comes too late to be a usage error
 				return &UsageError{Cause: err}
 			}
-			if a.Output != "text" && a.Output != "json" {
-				return Usage("output %q is not text or json", a.Output)
+			if a.Output != "text" && a.Output != "wide" && a.Output != "json" {
+				return Usage("output %q is not text, wide or json", a.Output)
 			}
 			a.repeatable = c.Flags().Lookup("request-id") != nil
 			if _, err := ParseRequestID(a.Request); a.Request != "" && err != nil {
@@ -111,12 +134,11 @@ run only: the node permanently refuses its data folder.`,
 	flags := root.PersistentFlags()
 	flags.StringVar(&a.Addr, "addr", "", "addresses `HOST:PORT,...` or unix:/path (env NODECTL_ADDR)")
 	flags.StringVar(&a.cluster, "cluster", "", "cluster `FILE` (env NODECTL_CLUSTER)")
-	flags.StringVar(&a.Key, "key", "", "key `FILE` of an operator or client (env NODECTL_KEY)")
+	flags.StringVar(&a.Key, "key", "", "key `FILE` of an operator or client; for ssh-agent its public key, or ssh-agent:NAME (env NODECTL_KEY)")
 	flags.StringVar(&a.Passphrase, "passphrase-file", "",
 		"`FILE` with the passphrase of an encrypted key file (env NODECTL_PASSPHRASE_FILE); else it is asked for")
-	flags.StringVarP(&a.Output, "output", "o", "text", "`FORMAT` of data: text or json")
+	flags.StringVarP(&a.Output, "output", "o", "text", "`FORMAT` of data: text, wide (tables are not fitted to the terminal) or json")
 	DurationVar(flags, &a.timeout, "timeout", 0, "give up after `DURATION`; 0 is never")
-	root.SetFlagErrorFunc(wrongFlag)
 	root.SetHelpFunc(func(c *cobra.Command, _ []string) { help.Print(c.OutOrStdout(), c) })
 	root.SetUsageFunc(func(c *cobra.Command) error { help.Usage(c.OutOrStderr(), c); return nil })
 	root.SetOut(a.Out) // before the commands for completion, which keep it

@@ -1,6 +1,7 @@
 package cli
 
 import (
+	"context"
 	"errors"
 	"time"
 	"unicode/utf8"
@@ -8,25 +9,37 @@ import (
 	"github.com/spf13/cobra"
 
 	"github.com/keycustodian/keycustodian/fsm"
+	"github.com/keycustodian/keycustodian/internal/words"
 	"github.com/keycustodian/keycustodian/node/api"
 )
 
-// Asks adds the flags of a verb that the rule of its key may demand approvals for.
+// Asks adds the flags of a verb that the rule of its key, or dual control, may demand approvals for.
 func (a *App) Asks(c *cobra.Command) *cobra.Command {
 	f := c.Flags()
-	f.StringVar(&a.Approval.Reason, "reason", "", "`TEXT` for the approvers, if the key needs approvals")
-	f.BoolVar(&a.Approval.Wait, "wait", false, "wait for the approvals that the key needs, with progress")
-	SecondsVar(f, &a.Approval.Expires, "expires", 0, "the approvals can be given and used for `DURATION`, 24h at most; else 1h")
+	f.StringVar(&a.Approval.Reason, "reason", "", "`TEXT` for the record, and for the approvers if any are needed")
+	f.BoolVar(&a.Approval.Wait, "wait", false, "wait for the approvals that are needed, with progress")
+	if f.Lookup("expires") == nil { // a join token has its own
+		SecondsVar(f, &a.Approval.Expires, "expires", 0, "the approvals can be given and used for `DURATION`, 24h at most; else 1h")
+	}
 	run := c.RunE
 	c.RunE = func(c *cobra.Command, args []string) error {
 		if d := a.Approval.Expires; d != 0 && (d < time.Minute || d > fsm.MaxCeremonyTime) {
-			return Usage("--expires is between 1m and %v", fsm.MaxCeremonyTime)
+			return Usage("--expires is between 1 minute and %s", words.Duration(fsm.MaxCeremonyTime))
 		}
 		if len(a.Approval.Reason) > fsm.MaxReason || !utf8.ValidString(a.Approval.Reason) {
 			return Usage("--reason is UTF-8 of up to %d bytes", fsm.MaxReason)
 		}
-		a.Approval.Progress = a.SayPending
+		var last api.Pending
+		var seen time.Time
+		a.Approval.Progress = func(p api.Pending) {
+			last, seen = p, time.Now()
+			a.SayPending(p)
+		}
 		err := run(c, args)
+		if last.Ceremony != "" && (errors.Is(err, context.DeadlineExceeded) || errors.Is(err, context.Canceled)) {
+			last.SecondsLeft = max(0, last.SecondsLeft-int64(time.Since(seen)/time.Second))
+			return &stillPending{err, last}
+		}
 		if said := (*api.Error)(nil); errors.As(err, &said) && said.Pending != nil {
 			return Hint("approvers run nodectl ceremony approve "+said.Pending.Ceremony+"; then repeat this command, or add --wait to it", err)
 		}
@@ -35,8 +48,16 @@ func (a *App) Asks(c *cobra.Command) *cobra.Command {
 	return c
 }
 
+// stillPending is the error of a command that was ended while it waited for approvals.
+type stillPending struct {
+	error
+	pending api.Pending
+}
+
+func (e *stillPending) Unwrap() error { return e.error }
+
 // SayPending says what a command waits for.
 func (a *App) SayPending(p api.Pending) {
-	a.Say("waiting for approvals, %d of %d, for %v at most: nodectl ceremony approve %s",
-		p.Approvals, p.Needed, time.Duration(p.SecondsLeft)*time.Second, p.Ceremony)
+	a.Say("waiting for approvals, %d of %d, for %s at most: nodectl ceremony approve %s",
+		p.Approvals, p.Needed, words.Duration(time.Duration(p.SecondsLeft)*time.Second), p.Ceremony)
 }

@@ -9,12 +9,12 @@ import (
 	"os"
 	"path/filepath"
 	"reflect"
-	"slices"
 	"strings"
 	"time"
 
 	"github.com/spf13/cobra"
 
+	"github.com/keycustodian/keycustodian/internal/words"
 	"github.com/keycustodian/keycustodian/node/api"
 	"github.com/keycustodian/keycustodian/node/client"
 )
@@ -128,7 +128,7 @@ func (s *Session) Call(ctx context.Context, name string, request, response any) 
 		return s.Wait(ctx, name, request, response)
 	}
 	done := s.App.Busy(Doing(name))
-	answer, err := s.Do(ctx, name, request, response)
+	answer, err := s.ask(ctx, name, request, response)
 	done()
 	s.SayAge(answer, err)
 	s.sayAuditPending(response)
@@ -138,7 +138,7 @@ func (s *Session) Call(ctx context.Context, name string, request, response any) 
 // Wait is Call without the message that it takes its time, for callers that show progress
 // themselves.
 func (s *Session) Wait(ctx context.Context, name string, request, response any) error {
-	answer, err := s.Do(ctx, name, request, response)
+	answer, err := s.ask(ctx, name, request, response)
 	s.SayAge(answer, err)
 	s.sayAuditPending(response)
 	return err
@@ -149,6 +149,8 @@ func (s *Session) sayAuditPending(response any) {
 	pending, what := false, "this is done"
 	switch r := response.(type) {
 	case *api.Ack:
+		pending = r != nil && r.AuditPending
+	case *api.ClientChange:
 		pending = r != nil && r.AuditPending
 	case *api.Key:
 		pending = r != nil && r.AuditPending
@@ -168,7 +170,7 @@ func (s *Session) SayAge(answer client.Answer, err error) {
 	switch {
 	case err != nil:
 	case answer.StateAge > freshEnough:
-		s.App.Say("note: node %.32s has heard from no quorum for %s: this may be old", answer.Node, answer.StateAge.Round(time.Second))
+		s.App.Say("note: node %.32s has heard from no quorum for %s: this may be old", answer.Node, words.Duration(answer.StateAge.Round(time.Second)))
 	case answer.StateAge < 0 && s.File != nil && answer.Node != "": // a node that is sealed or in no cluster has no state
 		s.App.Say("note: node %.32s has heard from no quorum since its start: this may be old", answer.Node)
 	}
@@ -222,7 +224,8 @@ func (s *Session) Freshen(ctx context.Context) error {
 var ErrMemberGone = errors.New("is no longer a member, or has another key")
 
 // Keep writes the cluster file if the members have changed, and updates its modification time
-// if they have not. The list is only one node's word. Keep names new members. An operator's
+// if they have not. The list is only one node's word. Keep names new members, and they stay
+// among [App.NewMembers] until they are accepted. An operator's
 // file drops a member, or takes another key for it, only in commands that have to do so
 // (Trusting): a node that could hide members could have all shares dealt to itself. A key that the
 // member's former key has signed is taken in any command.
@@ -240,6 +243,11 @@ func (s *Session) Keep(ctx context.Context, cluster api.Cluster) error {
 				fmt.Errorf("the node says that %s %w", strings.Join(gone, ", "), ErrMemberGone))
 		}
 	}
+	if len(came) > 0 {
+		if err := s.keepAccepted(ctx, cluster.Members); err != nil {
+			return err
+		}
+	}
 	for _, text := range came {
 		s.App.Say("note: new in the cluster file: %s", text)
 	}
@@ -250,17 +258,14 @@ func (s *Session) Keep(ctx context.Context, cluster api.Cluster) error {
 // MemberChanges names the members that came and went. A member whose key changed is in both
 // lists.
 func MemberChanges(before, after []api.Endpoint) (came, gone []string) {
-	has := func(list []api.Endpoint, m api.Endpoint) bool {
-		return slices.ContainsFunc(list, func(o api.Endpoint) bool { return o.ID == m.ID && o.Fingerprint == m.Fingerprint })
-	}
 	for _, m := range after {
-		if !has(before, m) {
-			came = append(came, fmt.Sprintf("%s, key %.64s", m.Name, m.Fingerprint))
+		if !hasMember(before, m) {
+			came = append(came, MemberText(m))
 		}
 	}
 	for _, m := range before {
-		if !has(after, m) {
-			gone = append(gone, fmt.Sprintf("%s, key %.64s", m.Name, m.Fingerprint))
+		if !hasMember(after, m) {
+			gone = append(gone, MemberText(m))
 		}
 	}
 	return came, gone

@@ -60,15 +60,24 @@ func (a *App) Report(err error) int {
 	var ended *CommandEnded
 	if errors.As(err, &ended) {
 		if ended.Cause != nil {
-			fmt.Fprintf(a.Err, "nodectl: %s\n", Lower(api.OneLine(ended.Cause.Error())))
+			a.report(err, ended.Cause.Error(), "")
 		}
 		return ended.Code
 	}
-	fmt.Fprintf(a.Err, "nodectl: %s\n", Lower(api.OneLine(api.Plain(err.Error()))))
-	if hint := a.HintFor(err); hint != "" {
-		fmt.Fprintf(a.Err, "hint: %s\n", api.OneLine(hint))
-	}
+	a.report(err, api.Plain(err.Error()), a.HintFor(err))
 	return ExitCode(err)
+}
+
+func (a *App) report(err error, message, hint string) {
+	message, hint = Lower(api.OneLine(message)), api.OneLine(hint)
+	if a.Output == "json" {
+		a.reportJSON(err, message, hint)
+		return
+	}
+	fmt.Fprintf(a.Err, "nodectl: %s\n", message)
+	if hint != "" {
+		fmt.Fprintf(a.Err, "hint: %s\n", hint)
+	}
 }
 
 // ExitCode returns the code with which nodectl exits after this error.
@@ -103,6 +112,7 @@ func (a *App) HintFor(err error) string {
 	var silent *client.UnreachableError
 	var pin *client.PinError
 	var doubtful *client.OutcomeUnknownError
+	var unsigned *client.SSHAgentError
 	switch {
 	case errors.As(err, &doubtful) && a.repeatable:
 		return "repeat the command with --request-id " + doubtful.Request + ": the change is made once, even if this try has succeeded"
@@ -110,6 +120,8 @@ func (a *App) HintFor(err error) string {
 		return "look at what became of it before repeating it"
 	case errors.As(err, &known):
 		return known.Hint
+	case errors.As(err, &unsigned):
+		return unsigned.Hint
 	case errors.As(err, &wrong):
 		command := wrong.command
 		if command == "" {
@@ -122,7 +134,7 @@ func (a *App) HintFor(err error) string {
 		}
 		return said.Hint
 	case errors.As(err, &pin):
-		return "the cluster file may be old, or this is another host: compare fingerprints with nodectl cluster members on a node you trust"
+		return "the cluster file may be old, or this is another host: compare fingerprints with nodectl cluster members -o wide on a node you trust"
 	case errors.As(err, &silent) && slices.ContainsFunc(silent.Tries, IsPortForNodes):
 		return PortForNodes
 	case errors.As(err, &silent) && slices.ContainsFunc(silent.Tries, isHungUp):

@@ -18,6 +18,7 @@ import (
 	"filippo.io/age/armor"
 
 	"github.com/keycustodian/keycustodian/internal/callerkey"
+	"github.com/keycustodian/keycustodian/internal/keytype"
 	"github.com/keycustodian/keycustodian/internal/secret"
 	"github.com/keycustodian/keycustodian/node/client"
 )
@@ -25,32 +26,23 @@ import (
 // MaxKeyFile is the longest key file, in bytes.
 const MaxKeyFile = callerkey.MaxSize
 
-// LoadKey reads the caller's key file, which may be encrypted under a passphrase.
-func (a *App) LoadKey(ctx context.Context) (crypto.Signer, error) {
-	path := a.keyPath()
-	content, err := readPrivate(ctx, path)
-	if errors.Is(err, fs.ErrNotExist) {
-		return nil, Hint("give your key file with NODECTL_KEY or --key; nodectl operator new makes one", err)
+// readPrivate is readKeyFile for a file that must have a private key.
+func readPrivate(ctx context.Context, path string) ([]byte, error) {
+	content, err := readKeyFile(ctx, path)
+	if err == nil && callerkey.IsPublic(content) {
+		return nil, Hint("name the file with the private half: mostly it has the same name, without .pub",
+			fmt.Errorf("%s: not a private key, but a PUBLIC KEY", path))
 	}
-	if err != nil {
-		return nil, err
-	}
-	return withBusy(a, ctx, path, "nodectl operator new makes a key file", func(ask func() ([]string, error)) (crypto.Signer, error) {
-		return callerkey.Parse(content, ask)
-	})
+	return content, err
 }
 
-// readPrivate reads a file with a private key. It refuses one that all users can access, unless it is
+// readKeyFile reads a file with a key. It refuses a private one that all users can access, unless it is
 // encrypted under a passphrase.
-func readPrivate(ctx context.Context, path string) ([]byte, error) {
+func readKeyFile(ctx context.Context, path string) ([]byte, error) {
 	return FromFile(ctx, path, func(file *os.File) ([]byte, error) {
 		content, err := upTo(file, path, MaxKeyFile, "that is no key file: name another one")
-		if err != nil {
-			return nil, err
-		}
-		if callerkey.IsPublic(content) {
-			return nil, Hint("name the file with the private half: mostly it has the same name, without .pub",
-				fmt.Errorf("%s: not a private key, but a PUBLIC KEY", path))
+		if err != nil || callerkey.IsPublic(content) {
+			return content, err
 		}
 		if info, err := file.Stat(); err == nil && info.Mode().Perm()&0o007 != 0 && !callerkey.IsLocked(content) {
 			secret.Wipe(content)
@@ -218,7 +210,7 @@ func (a *App) ReadPublic(ctx context.Context, path, hint string) (name string, s
 }
 
 // PublicKeyHint is the hint for a file that is not the public key of an operator or client.
-const PublicKeyHint = "give the .pub file that nodectl operator new wrote next to the key"
+const PublicKeyHint = "give the .pub file that nodectl client new or operator new wrote next to the key"
 
 // ParsePublic is callerkey.ParsePublic.
 func ParsePublic(content []byte) (name string, spki []byte, err error) {
@@ -264,7 +256,7 @@ func WriteNew(path string, content []byte, mode os.FileMode) error {
 
 // ParseSPKI reads a public key from its SubjectPublicKeyInfo in DER.
 func ParseSPKI(spki []byte) (crypto.PublicKey, error) {
-	public, err := x509.ParsePKIXPublicKey(spki)
+	public, err := keytype.ParsePublic(spki)
 	if err != nil {
 		return nil, fmt.Errorf("public key: %w", err)
 	}

@@ -11,7 +11,6 @@ import (
 	"os"
 	"strconv"
 	"strings"
-	"text/tabwriter"
 	"time"
 	"unicode"
 	"unicode/utf16"
@@ -20,25 +19,38 @@ import (
 	"golang.org/x/term"
 
 	"github.com/keycustodian/keycustodian/internal/secret"
+	"github.com/keycustodian/keycustodian/internal/words"
 	"github.com/keycustodian/keycustodian/node/api"
 )
 
 // Show prints data as JSON with --output json, else as text prints it.
 func (a *App) Show(data any, text func(w io.Writer)) error {
 	if a.Output == "json" {
-		var content bytes.Buffer
-		encoder := json.NewEncoder(&content)
-		encoder.SetIndent("", "  ")
-		encoder.SetEscapeHTML(false)
-		if err := encoder.Encode(data); err != nil {
-			return err
-		}
-		_, err := a.Out.Write(undrawn(content.Bytes()))
+		return writeJSON(a.Out, data, "  ")
+	}
+	return a.Print(a.Out, text)
+}
+
+// ShowLine is Show for one of many results that come over time: it is one line, also in JSON.
+func (a *App) ShowLine(data any, text string) error {
+	if a.Output == "json" {
+		return writeJSON(a.Out, data, "")
+	}
+	_, err := fmt.Fprintln(a.Out, api.OneLine(text))
+	return err
+}
+
+// writeJSON writes one document. Without an indent it is one line.
+func writeJSON(w io.Writer, data any, indent string) error {
+	var content bytes.Buffer
+	encoder := json.NewEncoder(&content)
+	encoder.SetIndent("", indent)
+	encoder.SetEscapeHTML(false)
+	if err := encoder.Encode(data); err != nil {
 		return err
 	}
-	w := tabwriter.NewWriter(a.Out, 0, 8, 2, ' ', 0)
-	text(w)
-	return w.Flush()
+	_, err := w.Write(undrawn(content.Bytes()))
+	return err
 }
 
 // undrawn escapes characters that JSON allows in strings and a terminal obeys.
@@ -54,18 +66,6 @@ func undrawn(content []byte) []byte {
 		}
 	}
 	return plain
-}
-
-// Row prints one line of a table. Control characters in the cells do not reach the terminal.
-func Row(w io.Writer, cells ...any) {
-	texts := make([]string, len(cells))
-	for i, cell := range cells {
-		texts[i] = api.OneLine(fmt.Sprint(cell))
-		if texts[i] == "" {
-			texts[i] = "-"
-		}
-	}
-	fmt.Fprintln(w, strings.Join(texts, "\t"))
 }
 
 // Figure is a measured number with about three digits.
@@ -150,7 +150,8 @@ func Standing(state, missing string) string {
 
 // UnknownObjects tells of objects in a device whose node has yet to get the cluster's state.
 func UnknownObjects(count int) string {
-	return fmt.Sprintf("it is not known yet whether %d objects in it belong to keys: the cluster's state has yet to reach its node", count)
+	return "it is not known yet whether " + words.Count(count, "object in it belongs to a key", "objects in it belong to keys") +
+		": the cluster's state has yet to reach its node"
 }
 
 // JoinVerbs returns the verbs with commas between them.

@@ -13,6 +13,7 @@ import (
 
 	"github.com/keycustodian/keycustodian/fsm"
 	"github.com/keycustodian/keycustodian/hsm/keyblob"
+	"github.com/keycustodian/keycustodian/internal/words"
 	"github.com/keycustodian/keycustodian/node/api"
 	"github.com/keycustodian/keycustodian/node/client"
 )
@@ -187,7 +188,7 @@ func (a *App) Busy(what string) (done func()) {
 			}
 			text := what
 			if line.Terminal {
-				text += fmt.Sprintf(", %v", time.Since(began).Round(time.Second))
+				text += ", " + words.Duration(time.Since(began).Round(time.Second))
 			}
 			line.Show(text)
 		}

@@ -19,6 +19,7 @@ type Result struct {
 	Field   string // the name of the bytes in JSON
 	Bytes   []byte
 	Secret  bool   // others must not read them: the file gets mode 0600
+	Text    bool   // they are ASCII: a terminal may show them, and JSON has them as a string
 	Done    string // message after they are written; may be empty
 }
 
@@ -37,10 +38,12 @@ func (a *App) Give(out string, r Result) error {
 			return err
 		}
 		shown["out"] = out
+	case a.Output == "json" && r.Text:
+		shown[r.Field] = string(r.Bytes)
 	case a.Output == "json":
 		shown[r.Field] = r.Bytes
 	default:
-		if file, ok := a.Out.(*os.File); ok && term.IsTerminal(int(file.Fd())) {
+		if file, ok := a.Out.(*os.File); ok && !r.Text && term.IsTerminal(int(file.Fd())) {
 			return Usage("the result is binary: give --out FILE or -o json, or send stdout elsewhere")
 		}
 		if _, err := a.Out.Write(r.Bytes); err != nil {

@@ -1,13 +1,14 @@
 package console
 
 import (
-	"cmp"
 	"fmt"
 	"html"
 	"os"
 	"os/exec"
 	"path/filepath"
 	"runtime"
+	"slices"
+	"strings"
 	"syscall"
 
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/cli"
@@ -28,19 +29,88 @@ func openBrowser(a *cli.App, address string) (remove func(), err error) {
 	if err := cli.WritePrivate(path, []byte(page)); err != nil {
 		return remove, err
 	}
-	desktop := "xdg-open"
-	if runtime.GOOS == "darwin" {
-		desktop = "open"
-	}
-	browser := exec.Command(cmp.Or(a.Getenv("BROWSER"), desktop), path)
-	browser.SysProcAttr = &syscall.SysProcAttr{Setsid: true} // ctrl-C ends the console, not the browser
-	if err := browser.Start(); err != nil {
-		return remove, err
-	}
-	go func() {
-		if err := browser.Wait(); err != nil {
-			a.Say("note: %s: %v; paste the address into a browser", browser.Args[0], err)
+	return remove, start(a, browsers(a.Getenv("BROWSER"), path))
+}
+
+// start starts the first of the commands that can be started. If that fails later, the next ones follow.
+func start(a *cli.App, commands [][]string) (err error) {
+	for i, command := range commands {
+		browser := exec.Command(command[0], command[1:]...)
+		browser.SysProcAttr = &syscall.SysProcAttr{Setsid: true} // ctrl-C ends the console, not the browser
+		if err = browser.Start(); err != nil {
+			continue
 		}
-	}()
-	return remove, nil
+		go func() {
+			if err := browser.Wait(); err != nil && (i == len(commands)-1 || start(a, commands[i+1:]) != nil) {
+				a.Say("note: %s: %v; paste the address into a browser", command[0], err)
+			}
+		}()
+		break
+	}
+	return err
+}
+
+// browsers returns the commands that open a file, by the value of $BROWSER: a list with colons, in which
+// a command may have arguments. The file takes the place of %s, or else comes last.
+func browsers(list, file string) (commands [][]string) {
+	if isProgram(list) { // its name may have colons
+		return [][]string{{list, file}}
+	}
+	for _, words := range splitCommands(list) {
+		if whole := strings.Join(words, " "); isProgram(whole) { // a name with blanks, as on macOS
+			words = []string{whole}
+		}
+		if !slices.ContainsFunc(words, func(word string) bool { return strings.Contains(word, "%s") }) {
+			words = append(words, "%s")
+		}
+		for i := range words {
+			words[i] = strings.ReplaceAll(words[i], "%s", file)
+		}
+		commands = append(commands, words)
+	}
+	switch {
+	case commands != nil:
+		return commands
+	case runtime.GOOS == "darwin":
+		return [][]string{{"open", file}}
+	}
+	return [][]string{{"xdg-open", file}}
+}
+
+func isProgram(name string) bool {
+	_, err := exec.LookPath(name)
+	return err == nil
+}
+
+// splitCommands splits a list at colons, and each command at blanks. Quotes and a backslash keep these
+// in a word. Nothing is expanded.
+func splitCommands(list string) (commands [][]string) {
+	var words []string
+	var word []byte // nil between words
+	var quote byte
+	end := func(command bool) {
+		if word != nil {
+			words, word = append(words, string(word)), nil
+		}
+		if command && words != nil {
+			commands, words = append(commands, words), nil
+		}
+	}
+	for i := 0; i < len(list); i++ {
+		switch c := list[i]; {
+		case c == '\\' && quote != '\'' && i+1 < len(list):
+			i++
+			word = append(word, list[i])
+		case quote != 0 && c == quote:
+			quote = 0
+		case quote == 0 && (c == '"' || c == '\''):
+			quote, word = c, append([]byte{}, word...)
+		case quote == 0 && (c == ':' || c == ' ' || c == '\t'):
+			end(c == ':')
+		default:
+			word = append(word, c)
+		}
+	}
+	end(true)
+	return commands
 }

@@ -12,77 +12,75 @@ import (
 	"github.com/keycustodian/keycustodian/node/client"
 )
 
-func (c *cluster) ceremonies(ctx context.Context, _ nothing) (any, error) {
+type ceremoniesRequest struct {
+	Open bool `json:"open"` // leaves out those that have ended
+}
+
+// listed is a ceremony in a list, as a node reports it.
+type listed struct {
+	api.Ceremony
+	Who  string `json:"who"`
+	What string `json:"what"`
+	Mine bool   `json:"mine"` // it lacks an approval that the caller can give
+}
+
+func (c *cluster) ceremonies(ctx context.Context, q ceremoniesRequest) (any, error) {
+	ctx, cancel := context.WithTimeout(ctx, lookTime)
+	defer cancel()
+	query := api.CeremonyListQuery{Open: q.Open}
+	if q.Open {
+		query.Limit = api.MaxPage
+	}
 	var list api.Ceremonies
-	err := c.ask(ctx, api.CeremonyList, api.CeremonyListQuery{}, &list)
-	return list, err
+	if err := c.ask(ctx, api.CeremonyList, query, &list); err != nil {
+		return nil, err
+	}
+	shown := []listed{}
+	mine := c.waitingForCaller(ctx, list.Ceremonies)
+	for _, one := range list.Ceremonies {
+		shown = append(shown, listed{one, ceremonycmd.AskerOf(one), ceremonycmd.RequestOf(one), mine[one.ID]})
+	}
+	return map[string]any{"ceremonies": shown}, nil
 }
 
-type reviewRequest struct {
-	ID string `json:"id"`
+// waitingForCaller returns the IDs of the ceremonies that lack an approval which the caller can give. If the
+// node does not tell, as one of an earlier version, those are all that lack an approval.
+func (c *cluster) waitingForCaller(ctx context.Context, all []api.Ceremony) map[string]bool {
+	var mine api.Ceremonies
+	if c.ask(ctx, api.CeremonyList, api.CeremonyListQuery{Mine: true, Limit: api.MaxPage}, &mine) != nil {
+		mine.Ceremonies = all
+	}
+	ids := map[string]bool{}
+	for _, one := range mine.Ceremonies {
+		ids[one.ID] = one.State == api.CeremonyOpen
+	}
+	return ids
 }
 
-// review is what an approver must check.
-type review struct {
-	Ceremony api.Ceremony `json:"ceremony"` // the node's word
-	Digest   string       `json:"digest"`
-	Lines    []line       `json:"lines"`
-	Unknown  []string     `json:"unknown"` // fingerprints
-	Refusal  *problem     `json:"refusal"` // why it cannot be approved
-	HasInput bool         `json:"has_input"`
-	Notes    []string     `json:"notes"`
-}
-
-type line struct {
-	Label  string `json:"label"`
-	Text   string `json:"text"`
-	Detail bool   `json:"detail"`
-	Alarm  bool   `json:"alarm"`
-}
-
-func (c *cluster) review(ctx context.Context, q reviewRequest) (any, error) {
-	var shown review
-	notes, err := c.inSession(ctx, func(s *cli.Session) error {
-		r, err := ceremonycmd.ReviewCeremony(ctx, s, q.ID)
-		if err != nil {
-			return err
-		}
-		shown = review{Ceremony: r.Ceremony, Digest: r.Digest, HasInput: r.HasInput, Refusal: problemOf(r.Refusal, c.app.HintFor)}
-		shown.Unknown = unknownOf(r.Keys, c.first, s.File)
-		for _, l := range r.Lines {
-			alarm := strings.Contains(l.Text, "YOUR CLUSTER FILE") ||
-				slices.ContainsFunc(shown.Unknown, func(key string) bool { return strings.Contains(l.Text, cli.Short(key)) })
-			shown.Lines = append(shown.Lines, line{l.Label, l.Text, l.Detail, alarm})
-		}
-		return nil
-	})
-	shown.Notes = notes
-	return shown, err
-}
-
-// unknownOf returns the fingerprints that are neither a pinned operator's nor a known member's. A
-// cluster file takes new members by a node's word, and the first review would make them known to
-// the second. So a member counts only if the file had it when the console started, too.
-func unknownOf(keys []string, first, now *client.ClusterFile) []string {
+// unknownOf returns the fingerprints that are neither a pinned operator's nor an accepted member's. A
+// cluster file takes new members by a node's word, so it is not enough that the file has one.
+func unknownOf(keys []string, file *client.ClusterFile, unaccepted []api.Endpoint) []string {
 	return slices.DeleteFunc(slices.Clone(keys), func(key string) bool {
-		if now.Operators != nil &&
-			slices.ContainsFunc(now.Operators.Operators, func(o api.OperatorKey) bool { return fsm.FingerprintOf(o.Public).String() == key }) {
+		if file.Operators != nil &&
+			slices.ContainsFunc(file.Operators.Operators, func(o api.OperatorKey) bool { return fsm.FingerprintOf(o.Public).String() == key }) {
 			return true
 		}
-		return slices.Contains(first.Fingerprints(), key) && slices.Contains(now.Fingerprints(), key)
+		isNew := slices.ContainsFunc(unaccepted, func(m api.Endpoint) bool { return m.Fingerprint == key })
+		return slices.Contains(file.Fingerprints(), key) && !isNew
 	})
 }
 
 type decideRequest struct {
 	ID     string `json:"id"`
 	Digest string `json:"digest"` // of the review that the page has shown
+	Reason string `json:"reason"` // of a denial
 }
 
 func (c *cluster) decide(approve bool) func(context.Context, decideRequest) (any, error) {
 	return func(ctx context.Context, q decideRequest) (any, error) {
 		var after api.Ceremony
 		_, err := c.inSession(ctx, func(s *cli.Session) (err error) {
-			if after, err = ceremonycmd.DecideReviewed(ctx, s, q.ID, q.Digest, approve); err != nil {
+			if after, err = ceremonycmd.DecideReviewed(ctx, s, q.ID, q.Digest, approve, q.Reason); err != nil {
 				return err
 			}
 			if approve {
@@ -124,9 +122,9 @@ func (c *cluster) replace(ctx context.Context, q replaceRequest) (any, error) {
 			}
 			request.Replaces, replaced = gone.ID, &gone
 		}
-		if len(unknownOf([]string{target.Fingerprint}, c.first, s.File)) > 0 {
-			return cli.Hint("compare that key with the one that nodectl cluster status shows on the node itself, and start the console again",
-				cli.Usage("node %s with the key %s was not in your cluster file when the console started", target.Name, target.Fingerprint))
+		if len(unknownOf([]string{target.Fingerprint}, s.File, s.App.NewMembers(s.File))) > 0 {
+			return cli.Hint("compare that key with the one that nodectl cluster status shows on the node itself, and run nodectl cluster accept",
+				cli.Usage("you have not accepted node %s with the key %s as a member", target.Name, target.Fingerprint))
 		}
 		opened, err = ceremonycmd.OpenCeremony(ctx, s, api.DeviceReplace, request, flags, c.target(target, replaced))
 		return err

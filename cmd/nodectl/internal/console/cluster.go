@@ -8,6 +8,7 @@ import (
 	"io"
 	"os"
 	"reflect"
+	"slices"
 	"strings"
 	"sync"
 	"time"
@@ -36,9 +37,13 @@ type cluster struct {
 // endpoints is all that the page can ask for.
 func (c *cluster) endpoints() map[string]endpoint {
 	return map[string]endpoint{
+		"cluster":   takes(c.name),
 		"whoami":    takes(c.whoami),
 		"state":     takes(c.state),
 		"diagnosis": takes(c.diagnosis),
+		"clients":   takes(c.clients),
+		"operators": takes(c.operators),
+		"audit":     takes(c.audit),
 
 		"ceremonies":       takes(c.ceremonies),
 		"ceremony/review":  takes(c.review),
@@ -160,12 +165,6 @@ func (c *cluster) inSession(ctx context.Context, work func(s *cli.Session) error
 // nothing is the request of an endpoint that takes no arguments.
 type nothing struct{}
 
-func (c *cluster) whoami(ctx context.Context, _ nothing) (any, error) {
-	var me api.Identity
-	err := c.ask(ctx, api.WhoAmI, nil, &me)
-	return me, err
-}
-
 // state is the status, with the load of the devices if a node tells it.
 func (c *cluster) state(ctx context.Context, _ nothing) (any, error) {
 	ctx, cancel := context.WithTimeout(ctx, lookTime)
@@ -181,6 +180,8 @@ func (c *cluster) state(ctx context.Context, _ nothing) (any, error) {
 	return status, nil
 }
 
+// diagnosis leaves out the ceremonies that wait for approvals: the overview shows them with their buttons.
 func (c *cluster) diagnosis(ctx context.Context, _ nothing) (any, error) {
-	return diagnose.Causes(ctx, c.app, c.key)
+	causes, err := diagnose.Causes(ctx, c.app, c.key)
+	return slices.DeleteFunc(append([]diagnose.Cause{}, causes...), diagnose.Cause.AwaitsApprovals), err
 }

@@ -5,20 +5,18 @@ package console
 
 import (
 	"context"
-	"errors"
 	"fmt"
 	"io"
-	"log"
+	"log/slog"
 	"net"
 	"net/http"
 	"net/netip"
-	"sync"
-	"time"
 
 	"github.com/spf13/cobra"
 
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/ceremonycmd"
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/cli"
+	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/service"
 	"github.com/keycustodian/keycustodian/node/api"
 )
 
@@ -33,14 +31,15 @@ func Command(a *cli.App, check TargetCheck) *cobra.Command {
 		Use: "console", Short: "watch the cluster, approve ceremonies and manage keys in a browser", Args: cobra.NoArgs,
 		Long: `Serves a web page on this machine until it is interrupted, and prints its address.
 The page shows nodes, devices and shares, what can still be lost, and the findings
-of cluster diagnose. In it you approve and deny ceremonies, fill blank devices,
-and make, rotate, disable and delete keys. It acts with your key and your cluster
-file, as the other commands do. The key never reaches the browser.
+of cluster diagnose, and also clients, operators, audit records and backups. In it
+you approve and deny ceremonies, fill blank devices, and make, rotate, disable and
+delete keys. It acts with your key and your cluster file, as the other commands do,
+and offers what your role allows. The key never reaches the browser.
 
 The address contains a secret: whoever opens it acts as you until the console
 ends. Each address works once, for one tab; then the next one is printed. Paste it
 into the browser, or give --open. Do not pass it to a browser on a command line,
-which other users can read.`,
+which other users can read. The console outlives its terminal: --timeout ends it.`,
 		Example: `  nodectl console --open
   nodectl console --listen 127.0.0.1:7480 --timeout 1h`,
 		RunE: func(c *cobra.Command, _ []string) error {
@@ -50,7 +49,12 @@ which other users can read.`,
 			}
 			ctx, cancel := a.Context(c)
 			defer cancel()
-			a.Err = &lockedWriter{to: a.Err} // requests are answered side by side
+			service.Survive()
+			if err := service.HideMemory(); err != nil {
+				return err
+			}
+			log := service.NewLog(a.Err)
+			a.Err = log // requests are answered side by side
 			cluster, err := connect(ctx, a, check)
 			if err != nil {
 				return err
@@ -60,7 +64,7 @@ which other users can read.`,
 			if err != nil {
 				return cli.Hint("give another port with --listen; port 0 is any free one", err)
 			}
-			return serve(ctx, a, listener, cluster, open)
+			return serve(ctx, a, log.Logger, listener, cluster, open)
 		},
 	}
 	c.Flags().StringVar(&listen, "listen", "127.0.0.1:0", "loopback `IP:PORT` of the page; port 0 is any free one")
@@ -79,7 +83,7 @@ func loopback(text string) (netip.AddrPort, error) {
 }
 
 // serve answers the page until ctx ends.
-func serve(ctx context.Context, a *cli.App, listener net.Listener, cluster *cluster, open bool) error {
+func serve(ctx context.Context, a *cli.App, log *slog.Logger, listener net.Listener, cluster *cluster, open bool) error {
 	show := func(address string) error {
 		return a.Show(map[string]string{"address": address}, func(w io.Writer) { cli.Row(w, address) })
 	}
@@ -89,12 +93,6 @@ func serve(ctx context.Context, a *cli.App, listener net.Listener, cluster *clus
 			a.Say("note: the next address was not printed: %v", err)
 		}
 	})
-	server := &http.Server{
-		Handler:           g.handler(cluster.endpoints(), a.HintFor),
-		BaseContext:       func(net.Listener) context.Context { return ctx },
-		ReadHeaderTimeout: 10 * time.Second, ReadTimeout: 30 * time.Second, IdleTimeout: time.Minute, MaxHeaderBytes: 64 << 10,
-		ErrorLog: log.New(a.Err, "note: ", 0),
-	}
 	defer listener.Close()
 	a.Say("whoever opens this address acts with your key until you end the console; it works once:")
 	first := g.address()
@@ -108,20 +106,8 @@ func serve(ctx context.Context, a *cli.App, listener net.Listener, cluster *clus
 		}
 		defer remove()
 	}
-	defer context.AfterFunc(ctx, func() { server.Close() })()
-	if err := server.Serve(listener); !errors.Is(err, http.ErrServerClosed) {
+	if err := service.ServeHTTP(ctx, &http.Server{Handler: g.handler(cluster.endpoints(), a.HintFor)}, listener, log); err != nil {
 		return fmt.Errorf("the console stopped: %w", err)
 	}
 	return nil
-}
-
-type lockedWriter struct {
-	mu sync.Mutex
-	to io.Writer
-}
-
-func (w *lockedWriter) Write(p []byte) (int, error) {
-	w.mu.Lock()
-	defer w.mu.Unlock()
-	return w.to.Write(p)
 }

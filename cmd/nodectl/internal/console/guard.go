@@ -123,6 +123,20 @@ type problem struct {
 	Hint    string `json:"hint,omitempty"`
 }
 
+// refusal is the error of an endpoint.
+type refusal struct {
+	*problem
+	Pending *api.Pending `json:"pending,omitempty"` // the ceremony that the request waits for
+}
+
+func refusalOf(err error, hint func(error) string) refusal {
+	r := refusal{problem: problemOf(err, hint)}
+	if said := new(api.Error); errors.As(err, &said) {
+		r.Pending = said.Pending
+	}
+	return r
+}
+
 func problemOf(err error, hint func(error) string) *problem {
 	if err == nil {
 		return nil
@@ -170,7 +184,7 @@ func (g *guard) handler(endpoints map[string]endpoint, hint func(error) string) 
 			defer cancel()
 			answer, err := endpoints[name](ctx, http.MaxBytesReader(w, r.Body, maxRequest))
 			if err != nil { // never with the node's status: 401 would mean that the tab has no access
-				reply(w, http.StatusUnprocessableEntity, problemOf(err, hint))
+				reply(w, http.StatusUnprocessableEntity, refusalOf(err, hint))
 				return
 			}
 			reply(w, http.StatusOK, answer)

@@ -174,18 +174,16 @@ func TestFilesOfThePage(t *testing.T) {
 	}
 }
 
-// A member that a node has named since the start stays unknown, though the cluster file has it by now.
+// A member that the operator has not accepted stays unknown, though the cluster file has it.
 func TestNewMembersStayUnknown(t *testing.T) {
-	file := func(keys ...string) *client.ClusterFile {
-		f := &client.ClusterFile{}
-		for _, key := range keys {
-			f.Cluster.Members = append(f.Cluster.Members, api.Endpoint{Fingerprint: key})
-		}
-		return f
-	}
-	got := unknownOf([]string{"stays", "came", "went", "stranger"}, file("stays", "went"), file("stays", "came"))
-	if !slices.Equal(got, []string{"came", "went", "stranger"}) {
+	file := &client.ClusterFile{}
+	file.Cluster.Members = []api.Endpoint{{Fingerprint: "accepted"}, {Fingerprint: "new"}}
+	keys := []string{"accepted", "new", "stranger"}
+	if got := unknownOf(keys, file, file.Cluster.Members[1:]); !slices.Equal(got, keys[1:]) {
 		t.Error(got)
+	}
+	if got := unknownOf(keys, file, nil); !slices.Equal(got, keys[2:]) {
+		t.Errorf("when all members are accepted, %q are unknown", got)
 	}
 }
 

@@ -2,6 +2,7 @@ package console
 
 import (
 	"context"
+	"encoding/pem"
 	"errors"
 	"strings"
 	"time"
@@ -11,6 +12,7 @@ import (
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/keycmd"
 	"github.com/keycustodian/keycustodian/fsm"
 	"github.com/keycustodian/keycustodian/hsm"
+	"github.com/keycustodian/keycustodian/internal/words"
 	"github.com/keycustodian/keycustodian/node/api"
 	"github.com/keycustodian/keycustodian/node/client"
 )
@@ -24,6 +26,8 @@ type key struct {
 	States       string   `json:"states"`
 	VersionTexts []string `json:"version_texts"`
 	RuleText     string   `json:"rule_text,omitempty"`
+	PublicPEM    string   `json:"public_pem,omitempty"` // of the newest version that is not destroyed
+	PublicOf     uint32   `json:"public_of,omitempty"`  // its number
 }
 
 func keyOf(k api.Key) key {
@@ -33,6 +37,9 @@ func keyOf(k api.Key) key {
 	}
 	for _, v := range k.Versions {
 		shown.VersionTexts = append(shown.VersionTexts, ceremonycmd.VersionText(v))
+		if len(v.Public) > 0 && !v.Gone() {
+			shown.PublicPEM, shown.PublicOf = string(pem.EncodeToMemory(&pem.Block{Type: "PUBLIC KEY", Bytes: v.Public})), v.Number
+		}
 	}
 	return shown
 }
@@ -66,7 +73,7 @@ func (c *cluster) keyTypes(context.Context, nothing) (any, error) {
 
 // askKey sends a request about NAME or NAME@VERSION, to which the answer is the key.
 func (c *cluster) askKey(ctx context.Context, route, name string, request any) (any, error) {
-	if err := keycmd.CheckKey(name); err != nil {
+	if err := cli.CheckKey(name); err != nil {
 		return nil, err
 	}
 	var k api.Key
@@ -132,7 +139,7 @@ func (c *cluster) deleteKey(ctx context.Context, q deleteRequest) (any, error) {
 		return nil, cli.Usage("nothing was deleted: type %.140s to confirm", q.Key)
 	}
 	if q.AfterSeconds == nil || *q.AfterSeconds < 0 || *q.AfterSeconds > int64(fsm.MaxDeleteWait/time.Second) {
-		return nil, cli.Usage("the wait is between 0 and %v", fsm.MaxDeleteWait)
+		return nil, cli.Usage("the wait is between 0 and %s", words.Duration(fsm.MaxDeleteWait))
 	}
 	return c.askKey(ctx, api.KeyDelete, q.Key, api.KeyDeleteRequest{Key: q.Key, AfterSeconds: q.AfterSeconds})
 }

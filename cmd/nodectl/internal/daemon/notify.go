@@ -2,9 +2,17 @@ package daemon
 
 import (
 	"fmt"
+	"log/slog"
 	"net"
 	"strings"
 )
+
+// Tell is Notify for a service, which goes on after an error.
+func Tell(getenv func(string) string, log *slog.Logger, state string) {
+	if err := Notify(getenv, state); err != nil {
+		log.Warn("systemd was not told", "error", err)
+	}
+}
 
 // Notify tells systemd about the daemon's state (sd_notify(3)): "READY=1",
 // "STOPPING=1", "STATUS=...". Without NOTIFY_SOCKET it does nothing.

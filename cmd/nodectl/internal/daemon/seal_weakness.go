@@ -101,7 +101,7 @@ func (k sealKeeping) credentialWeakness(dir, name, path, what string) string {
 	case k.hasTPM():
 		return "one disk is " + what + ": " + fix
 	}
-	return "one disk is " + what + `: docs/operations.md, "Without a TPM"`
+	return "one disk is " + what + `: docs/seal-secret.md, "Without a TPM"`
 }
 
 func (k sealKeeping) hasTPM() bool {

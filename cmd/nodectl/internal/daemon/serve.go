@@ -6,13 +6,12 @@ import (
 	"fmt"
 	"log/slog"
 	"os"
-	"os/signal"
 	"strconv"
-	"syscall"
 	"time"
 
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/cli"
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/localdevice"
+	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/service"
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/settings"
 	"github.com/keycustodian/keycustodian/node"
 	"github.com/keycustodian/keycustodian/node/api"
@@ -38,15 +37,13 @@ type Opener func(ctx context.Context, cfg *settings.Config, logger *slog.Logger)
 // Serve runs a node until ctx ends, which is an orderly end, or until it stops
 // by itself, which is a failure.
 func Serve(ctx context.Context, a *cli.App, cfg *settings.Config, start Opener) error {
-	// Programs that renew certificates send SIGHUP, which would end the process if it were not
-	// handled. There is nothing to do: the node notices changed files by itself.
-	hangup := make(chan os.Signal, 1)
-	signal.Notify(hangup, syscall.SIGHUP)
-	defer signal.Stop(hangup)
-	logger, err := cfg.Logger(a.Err)
+	service.Survive() // SIGHUP needs no action: the node notices changed files by itself
+	log := service.NewLog(a.Err)
+	logger, err := cfg.Logger(log)
 	if err != nil {
 		return err
 	}
+	a.Err, log.Logger = log, logger // the last error must not block either
 	n, err := start(ctx, cfg, logger)
 	if err != nil {
 		if node.Final(err) {
@@ -69,11 +66,7 @@ func Serve(ctx context.Context, a *cli.App, cfg *settings.Config, start Opener) 
 		defer stop()
 		go tuneCollector(tuned)
 	}
-	tell := func(state string) {
-		if err := Notify(a.Getenv, state); err != nil {
-			logger.Warn("systemd was not told", "error", err)
-		}
-	}
+	tell := func(state string) { Tell(a.Getenv, logger, state) }
 	if sealed := n.Sealed(); sealed != nil {
 		tell("READY=1\nSTATUS=sealed: " + api.OneLine(sealed.Error()))
 		awaitUnsealed(ctx, n)

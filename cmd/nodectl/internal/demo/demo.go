@@ -28,7 +28,7 @@ behind.
 
 With --device smartcard-hsm the nodes have emulated SmartCard-HSMs, in virtual
 readers of a PC/SC service that the demo starts in namespaces of its own. That
-needs root, a build with -tags pkcs11, and Debian's pcscd and vsmartcard-vpcd.
+needs root, the build of make build-hardware, and Debian's pcscd and vsmartcard-vpcd.
 With --device pkcs11 they have SoftHSM2 tokens in the temporary folder. That needs
 the same build and Debian's softhsm2.`,
 		Example: "  nodectl demo\n  nodectl demo --device smartcard-hsm\n  nodectl demo --device pkcs11",

@@ -1,6 +1,7 @@
 package demo
 
 import (
+	"cmp"
 	"context"
 	"errors"
 	"fmt"
@@ -15,7 +16,9 @@ import (
 	"golang.org/x/sys/unix"
 
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/cli"
+	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/service"
 	"github.com/keycustodian/keycustodian/hsm/pkcs11"
+	"github.com/keycustodian/keycustodian/internal/words"
 )
 
 const (
@@ -56,7 +59,7 @@ broken device, delete a device file: the node then starts with a blank one, whic
 waits for nodectl device replace.
 
 With --device pkcs11 the nodes have SoftHSM2 tokens in D/softhsm, each with a
-second one in which it proves shares. That needs a build with -tags pkcs11 and
+second one in which it proves shares. That needs make build-hardware, and
 Debian's softhsm2. With --device soft,pkcs11 every second node has tokens.
 
 The folder can be moved or copied while no node runs. Start it there with this
@@ -95,6 +98,7 @@ func runDev(ctx context.Context, a *cli.App, dir string, count int, asked bool, 
 	// The kernel ends a child when the thread that started it ends, see devNode.start.
 	runtime.LockOSThread()
 	defer runtime.UnlockOSThread()
+	service.Survive()
 	unix.Umask(0o077)
 	d, release, err := prepareDev(ctx, a, dir, count, asked, kinds)
 	if err != nil {
@@ -119,7 +123,7 @@ func runDev(ctx context.Context, a *cli.App, dir string, count int, asked bool, 
 		return err
 	}
 	fmt.Fprintf(a.Out, "ready\n. %s\n", shellQuote(filepath.Join(d.dir, "env")))
-	a.Say("%d nodes run until this is interrupted", len(d.nodes))
+	a.Say("%s until this is interrupted", words.Count(len(d.nodes), "node runs", "nodes run"))
 	d.watch(ctx)
 	return nil
 }
@@ -159,7 +163,8 @@ func (d *dev) prepare(ctx context.Context, count int, asked bool) (err error) {
 		return err
 	}
 	if len(there) > 0 && asked && len(there) != count {
-		return cli.Hint("leave out --nodes to resume it, or take another folder", cli.Usage("%s holds a cluster of %d nodes, not %d", d.dir, len(there), count))
+		return cli.Hint("leave out --nodes to resume it, or take another folder",
+			cli.Usage("%s holds a cluster of %s, not %d", d.dir, words.Count(len(there), "node"), count))
 	}
 	if len(there) > 0 {
 		count = len(there)
@@ -249,7 +254,7 @@ func (d *dev) watch(ctx context.Context) {
 		case <-ctx.Done():
 			return
 		case n := <-ended:
-			d.app.Say("%s has ended (%v): nodectl run --config %s starts it again", n.name, n.err, n.config)
+			d.app.Say("%s has ended (%v): nodectl run --config %s starts it again", n.name, cmp.Or[any](n.err, "exit status 0"), n.config)
 		}
 	}
 }

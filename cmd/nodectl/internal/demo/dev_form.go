@@ -11,6 +11,7 @@ import (
 	"time"
 
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/cli"
+	"github.com/keycustodian/keycustodian/internal/words"
 	"github.com/keycustodian/keycustodian/node/api"
 )
 
@@ -28,6 +29,9 @@ func (d *dev) callAt(addr, in string, args ...string) (string, error) {
 		func(name string) string { return env[name] })
 	if code != api.ExitDone {
 		lines := strings.Split(strings.TrimSpace(prose.String()), "\n")
+		if said := (api.Error{}); json.Unmarshal([]byte(lines[len(lines)-1]), &said) == nil { // after -o json
+			lines = []string{said.Message, said.Hint}
+		}
 		for i, line := range lines {
 			lines[i] = strings.TrimPrefix(strings.TrimPrefix(line, "nodectl: "), "hint: ")
 		}
@@ -48,7 +52,9 @@ func (e *exitError) Error() string { return e.text }
 // that an interrupted run can be resumed.
 func (d *dev) form(ctx context.Context) error {
 	first := d.nodes[0]
-	if _, err := os.Stat(d.cluster); errors.Is(err, os.ErrNotExist) {
+	_, err := os.Stat(d.cluster)
+	made := errors.Is(err, os.ErrNotExist)
+	if made {
 		if _, err := d.callAt("unix:"+first.socket, "", "cluster", "init", "--operator", d.operator+".pub", "--name", "dev"); err != nil {
 			return err
 		}
@@ -60,6 +66,10 @@ func (d *dev) form(ctx context.Context) error {
 	}
 	for try := 1; ; try++ {
 		err := d.deal(ctx)
+		if err == nil && made { // all members are processes of this run
+			_, err = d.call("", "cluster", "accept", "--yes")
+			return err
+		}
 		if err == nil || try == dealTries || ctx.Err() != nil {
 			return err
 		}
@@ -155,6 +165,6 @@ func (d *dev) deal(ctx context.Context) error {
 	if _, err := d.call("", "dkek", "create", "--reason", "first deal of a development cluster"); err != nil {
 		return err
 	}
-	d.app.Say("the DKEK is dealt and proven, in %v", time.Since(began).Round(10*time.Millisecond))
+	d.app.Say("the DKEK is dealt and proven, in %s", words.Duration(time.Since(began).Round(10*time.Millisecond)))
 	return nil
 }

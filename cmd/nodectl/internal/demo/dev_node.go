@@ -22,6 +22,7 @@ import (
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/cli"
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/settings"
 	"github.com/keycustodian/keycustodian/internal/secret"
+	"github.com/keycustodian/keycustodian/internal/words"
 	"github.com/keycustodian/keycustodian/node/api"
 	"github.com/keycustodian/keycustodian/node/client"
 )
@@ -253,7 +254,7 @@ func (n *devNode) until(ctx context.Context, what string, is func() (bool, error
 		case <-time.After(PollEvery):
 		}
 		if time.Now().After(limit) {
-			return cli.Hint("see its log: "+filepath.Join(n.dir, "log"), fmt.Errorf("not within %v: %s %s", startTime, n.name, what))
+			return cli.Hint("see its log: "+filepath.Join(n.dir, "log"), fmt.Errorf("not within %s: %s %s", words.Duration(startTime), n.name, what))
 		}
 	}
 }

@@ -13,6 +13,7 @@ import (
 
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/cli"
 	"github.com/keycustodian/keycustodian/fsm"
+	"github.com/keycustodian/keycustodian/internal/approvalwait"
 	"github.com/keycustodian/keycustodian/node/api"
 	"github.com/keycustodian/keycustodian/node/client"
 )
@@ -156,7 +157,7 @@ func (r *askRound) unheard() []api.Endpoint {
 
 // ask asks one node for its status and its device, or else for its health.
 func (r *askRound) ask(all context.Context, w *Witness) {
-	ctx, cancel := context.WithTimeout(all, answerFor)
+	ctx, cancel := approvalwait.Timeout(all, answerFor) // not while a key in ssh-agent waits for a touch
 	defer cancel()
 	socket := strings.HasPrefix(w.Address, "unix:")
 	c, err := client.New(client.Config{Addresses: []string{w.Address}, Members: r.pins, Key: r.signer})
@@ -274,4 +275,14 @@ func (r *askRound) stillBehind(ctx context.Context, w *Witness, goal uint64) uin
 			return goal - last
 		}
 	}
+}
+
+// unsigned returns the error of ssh-agent, if that is why a node was not asked: the node is not at fault.
+func (r *askRound) unsigned() error {
+	for _, w := range r.heard {
+		if errors.As(w.Err, new(*client.SSHAgentError)) {
+			return w.Err
+		}
+	}
+	return nil
 }

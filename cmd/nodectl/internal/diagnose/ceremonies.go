@@ -2,10 +2,12 @@ package diagnose
 
 import (
 	"fmt"
+	"strings"
 
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/cli"
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/localdevice"
 	"github.com/keycustodian/keycustodian/fsm"
+	"github.com/keycustodian/keycustodian/internal/words"
 	"github.com/keycustodian/keycustodian/node/api"
 )
 
@@ -18,10 +20,18 @@ func (e *examination) findCeremonies() {
 			continue // the nodes warn of it
 		}
 		if c.State == api.CeremonyOpen && len(c.Approvals) < c.Needed {
-			e.found(localdevice.Warned, "", "ceremony", fmt.Sprintf("%s %s has %d of %d approvals, and ends at %s",
-				c.Kind, c.ID, len(c.Approvals), c.Needed, cli.When(c.ExpiresAt)), "nodectl ceremony approve "+c.ID+", or nodectl ceremony deny "+c.ID)
+			e.found(localdevice.Warned, "", "ceremony", fmt.Sprintf("%s %s has %d of %s, and ends at %s",
+				c.Kind, c.ID, len(c.Approvals),
+				words.Count(c.Needed, "approval"), cli.When(c.ExpiresAt)), approveCommand+c.ID+", or nodectl ceremony deny "+c.ID)
 		}
 	}
+}
+
+const approveCommand = "nodectl ceremony approve "
+
+// AwaitsApprovals reports whether the cause is only that a ceremony lacks approvals.
+func (c Cause) AwaitsApprovals() bool {
+	return c.Check == "ceremony" && strings.HasPrefix(c.Fix, approveCommand)
 }
 
 // unlessFilled adds to an advice that a ceremony may be filling the device already: another one

@@ -53,6 +53,9 @@ sealed.`,
 			if err := ctx.Err(); err != nil && !errors.Is(err, context.DeadlineExceeded) { // after --timeout the answers that came in time count
 				return err
 			}
+			if err := r.unsigned(); err != nil {
+				return err
+			}
 			return showCauses(a, diagnose(r.cluster, r.heard))
 		},
 	}
@@ -68,12 +71,15 @@ func Causes(ctx context.Context, a *cli.App, key crypto.Signer) ([]Cause, error)
 	if err := ctx.Err(); err != nil {
 		return nil, err
 	}
+	if err := r.unsigned(); err != nil {
+		return nil, err
+	}
 	return diagnose(r.cluster, r.heard), nil
 }
 
 func showCauses(a *cli.App, causes []Cause) error {
 	err := a.Show(causes, func(w io.Writer) {
-		cli.Row(w, "VERDICT", "NODE", "CHECK", "FOUND")
+		cli.Head(w, "VERDICT", "NODE", "CHECK", "FOUND")
 		for _, c := range causes {
 			cli.Row(w, c.Verdict, c.Node, c.Check, c.What)
 			if c.Fix != "" {

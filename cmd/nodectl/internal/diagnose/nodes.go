@@ -9,11 +9,12 @@ import (
 
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/cli"
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/localdevice"
+	"github.com/keycustodian/keycustodian/internal/words"
 	"github.com/keycustodian/keycustodian/node/api"
 )
 
 const (
-	lastResort = `docs/operations.md, "Too few nodes are left"`
+	lastResort = "docs/repair-quorum.md"
 	// atSocket begins commands that are typed on a node's own machine.
 	atSocket = "nodectl --addr unix:/run/keycustodian/socket "
 )
@@ -98,7 +99,7 @@ func since(seconds float64) string {
 	if seconds < 1 || seconds > 1e9 {
 		return ""
 	}
-	return " for " + time.Duration(seconds*float64(time.Second)).Round(time.Second).String()
+	return " for " + words.Duration(time.Duration(seconds*float64(time.Second)).Round(time.Second))
 }
 
 // cut is a missing connection: the member from does not reach the member to.
@@ -233,7 +234,8 @@ func (e *examination) findLate() {
 	}
 	for i := range e.members {
 		if p := &e.members[i]; p.speaks() && p.self.behind > 0 && p.self.status.Node.State == api.StateOpen {
-			e.found(localdevice.Warned, p.Name, "log", fmt.Sprintf("it lags by %d entries, and did not catch up in %v", p.self.behind, catchUpFor),
+			e.found(localdevice.Warned, p.Name, "log",
+				fmt.Sprintf("it lags by %s, and did not catch up in %s", words.Count(p.self.behind, "entry", "entries"), words.Duration(catchUpFor)),
 				"see what slows it: its disk, its processor, the network")
 		}
 	}

@@ -9,6 +9,7 @@ import (
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/cli"
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/localdevice"
 	"github.com/keycustodian/keycustodian/hsm"
+	"github.com/keycustodian/keycustodian/internal/words"
 	"github.com/keycustodian/keycustodian/node/api"
 )
 
@@ -61,11 +62,12 @@ func (e *examination) findDevices() {
 			e.found(localdevice.Broken, p.Name, "device", what, fix)
 		}
 		if r := d.Restored; r != nil && r.Failed > 0 {
-			e.found(localdevice.Warned, p.Name, "device", fmt.Sprintf("%d key versions could not be loaded or proven, of %d", r.Failed, r.Total),
+			e.found(localdevice.Warned, p.Name, "device", fmt.Sprintf("%s could not be loaded or proven, of %d", words.Count(r.Failed, "key version"), r.Total),
 				"the node tries again by itself, and its log says why: journalctl -u keycustodian")
 		}
 		if len(d.Aside) > 0 {
-			e.found(localdevice.Warned, p.Name, "device", fmt.Sprintf("%d objects in it belong to no key", len(d.Aside)), "nodectl device aside --node "+p.Name)
+			e.found(localdevice.Warned, p.Name, "device", words.Count(len(d.Aside), "object in it belongs", "objects in it belong")+" to no key",
+				"nodectl device aside --node "+p.Name)
 		}
 		if d.UnknownObjects > 0 {
 			e.found(localdevice.Unchecked, p.Name, "device", cli.UnknownObjects(d.UnknownObjects), "")
@@ -151,7 +153,7 @@ func (e *examination) findRestore() {
 	case e.best.Quorum && lose.Nodes == 0 && len(e.members) >= 3:
 		why := "with one voter less there is no quorum"
 		if lose.Shares == 0 {
-			why = fmt.Sprintf("%d holders of shares are there, and %d are needed", len(r.Holders), r.Needed)
+			why = fmt.Sprintf("%s there, and %d are needed", words.Count(len(r.Holders), "holder of a share is", "holders of shares are"), r.Needed)
 		}
 		fix := "bring back or replace those that are missing"
 		if replaced := e.names(func(p *subject) bool { return p.ReplacedBy != "" }); len(replaced) > 0 {
@@ -187,7 +189,11 @@ func (e *examination) findSaid() {
 		api.TopicShared: localdevice.Broken, api.TopicClock: localdevice.Broken, api.TopicWeakKeys: localdevice.Broken,
 		api.TopicDisk: localdevice.Warned, api.TopicCeremony: localdevice.Broken, api.TopicReshare: localdevice.Warned,
 		api.TopicDrill: localdevice.Warned, api.TopicDrillDue: localdevice.Warned, api.TopicCopies: localdevice.Warned,
-		api.TopicBackup: localdevice.Warned, api.TopicRule: localdevice.Broken, api.TopicWeakness: localdevice.Warned,
+		api.TopicBackup: localdevice.Warned, api.TopicRule: localdevice.Broken, api.TopicWeakness: localdevice.Warned, api.TopicEscrow: localdevice.Warned,
+		api.TopicFormerOperator: localdevice.Warned,
+		api.TopicFormerDevice:   localdevice.Warned,
+		api.TopicKeyCertificate: localdevice.Warned,
+		api.TopicRotation:       localdevice.Warned,
 	})
 	for i := range e.members {
 		if p := &e.members[i]; p.speaks() {

@@ -87,7 +87,7 @@ func TestDiagnoseConcludes(t *testing.T) {
 			b.misses(2)
 			c.misses(0, 1)
 			c.status.Quorum, c.status.StateAgeSeconds = false, 90
-		}, []string{"broken/c/quorum/it hears from no majority for 1m30s", "broken/c/network/it and a, b do not reach each other"}},
+		}, []string{"broken/c/quorum/it hears from no majority for 1 minute 30 seconds", "broken/c/network/it and a, b do not reach each other"}},
 		"nobody reaches anybody": {func(a, b, c *Witness) {
 			a.misses(1, 2)
 			b.misses(0, 2)
@@ -106,7 +106,7 @@ func TestDiagnoseConcludes(t *testing.T) {
 			[]string{"warning/c/node/it runs and answers a, b, but not here: nothing listens at unix:/none", "ok//cluster/2 of 3 members answer here"}},
 		"c is down": {func(a, b, c *Witness) { c.silent(); a.misses(2); b.misses(2) },
 			[]string{"broken/c/node/it is down: nothing listens at unix:/none: " +
-				"it does not run, or waits for its seal secret; nor does it answer a, b for 1m30s"}},
+				"it does not run, or waits for its seal secret; nor does it answer a, b for 1 minute 30 seconds"}},
 		"nobody answers": {func(a, b, c *Witness) { a.silent(); b.silent(); c.silent() },
 			[]string{
 				"broken//quorum/no node tells its status, of 3 that were asked", "broken/a/node/it is down",

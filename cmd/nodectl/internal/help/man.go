@@ -93,8 +93,8 @@ func manFlags(line func(string, ...any), title string, set *pflag.FlagSet) {
 		if f.Shorthand != "" {
 			name = "-" + f.Shorthand + ", " + name
 		}
-		if f.DefValue != "" && f.DefValue != "false" && f.DefValue != "0" && f.DefValue != "0s" && f.DefValue != "[]" {
-			usage += " (default " + f.DefValue + ")"
+		if otherwise := Default(f); otherwise != "" {
+			usage += " (default " + otherwise + ")"
 		}
 		line(".TP\n\\fB%s\\fR %s\n%s", roff(name), roff(value), roff(usage))
 	})

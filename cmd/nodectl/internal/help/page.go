@@ -2,8 +2,10 @@
 package help
 
 import (
+	"cmp"
 	"fmt"
 	"io"
+	"slices"
 	"strings"
 
 	"github.com/spf13/cobra"
@@ -48,12 +50,23 @@ func Usage(w io.Writer, c *cobra.Command) {
 func flags(w io.Writer, title string, set *pflag.FlagSet) {
 	if set.HasAvailableFlags() {
 		set.VisitAll(func(f *pflag.Flag) {
-			if f.DefValue == "0s" {
-				f.DefValue = "0" // for which pflag shows no default
+			if f.Value.Type() == "duration" {
+				f.DefValue = cmp.Or(Default(f), "0") // pflag shows no default for 0
 			}
 		})
 		fmt.Fprintf(w, "\n%s:\n%s", title, set.FlagUsagesWrapped(Width))
 	}
+}
+
+// Default returns the default of a flag as people type it, or "" if it is not worth showing.
+func Default(f *pflag.Flag) string {
+	if slices.Contains([]string{"false", "0", "0s", "[]"}, f.DefValue) {
+		return ""
+	}
+	if f.Value.Type() == "duration" {
+		return strings.NewReplacer("h0m0s", "h", "m0s", "m").Replace(f.DefValue)
+	}
+	return f.DefValue
 }
 
 // about returns the description of a command.

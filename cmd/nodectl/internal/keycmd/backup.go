@@ -10,6 +10,7 @@ import (
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/ceremonycmd"
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/cli"
 	"github.com/keycustodian/keycustodian/fsm"
+	"github.com/keycustodian/keycustodian/internal/words"
 	"github.com/keycustodian/keycustodian/node/api"
 	"github.com/keycustodian/keycustodian/node/keybackup"
 )
@@ -70,7 +71,7 @@ func importBackup(ctx context.Context, s *cli.Session, b *fsm.Backup, options ke
 	for _, item := range report.LeftOut {
 		s.App.Say("left out: %s", item)
 	}
-	s.App.Say("imported %d versions; %d were here already", report.Imported, report.Here)
+	s.App.Say("imported %s; %s here already", words.Count(report.Imported, "version"), words.Count(report.Here, "was", "were"))
 	switch {
 	case errors.Is(err, keybackup.ErrNeedsRule):
 		return cli.Hint("give each a rule with nodectl key rule set, and run the same command again; --without-rules imports them with none", err)

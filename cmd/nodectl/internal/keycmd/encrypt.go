@@ -57,7 +57,7 @@ with NAME@2.`,
 		RunE: func(c *cobra.Command, args []string) error {
 			ctx, cancel := a.Context(c)
 			defer cancel()
-			if err := checkKey(args[0]); err != nil {
+			if err := cli.CheckKey(args[0]); err != nil {
 				return err
 			}
 			plaintext, err := a.ReadIn(ctx, f.in, api.MaxMessage, cli.DataKey)
@@ -66,7 +66,7 @@ with NAME@2.`,
 			}
 			defer secret.Wipe(plaintext)
 			return a.InSession(c, func(ctx context.Context, s *cli.Session) error {
-				key, version, err := versionOfKey(ctx, s, args[0])
+				key, version, err := s.KeyVersion(ctx, args[0])
 				if err != nil && !errors.Is(err, &api.Error{Code: api.CodeForbidden}) {
 					return err
 				}
@@ -124,7 +124,7 @@ rule. --scheme or --hash names the one to use.`,
 		RunE: func(c *cobra.Command, args []string) error {
 			ctx, cancel := a.Context(c)
 			defer cancel()
-			if err := checkKey(args[0]); err != nil {
+			if err := cli.CheckKey(args[0]); err != nil {
 				return err
 			}
 			ciphertext, err := a.ReadIn(ctx, f.in, api.MaxCiphertext, "that is longer than anything that key encrypt writes: give a file that it wrote")
@@ -200,7 +200,7 @@ Pass it through a KDF before using it as a key. FILE gets mode 0600.`,
 		RunE: func(c *cobra.Command, args []string) error {
 			ctx, cancel := a.Context(c)
 			defer cancel()
-			if err := checkKey(args[0]); err != nil {
+			if err := cli.CheckKey(args[0]); err != nil {
 				return err
 			}
 			if peer == "" {
@@ -220,36 +220,6 @@ Pass it through a KDF before using it as a key. FILE gets mode 0600.`,
 	}
 	c.Flags().StringVar(&peer, "peer", "", "`FILE` with the peer's public key, PEM")
 	c.Flags().StringVar(&out, "out", "-", "`FILE` to write; - is stdout")
-	return c
-}
-
-func keyMAC(a *cli.App) *cobra.Command {
-	var f files
-	c := &cobra.Command{
-		Use: "mac NAME --in FILE", Short: "print the AES-CMAC of a file, in hex (base64 with -o json)", Args: cobra.ExactArgs(1),
-		Example: `  nodectl key mac tags --in message`,
-		RunE: func(c *cobra.Command, args []string) error {
-			ctx, cancel := a.Context(c)
-			defer cancel()
-			if err := checkKey(args[0]); err != nil {
-				return err
-			}
-			message, err := a.ReadIn(ctx, f.in, api.MaxMessage, "hash it first, and take the MAC of the hash: openssl dgst -sha256 -binary")
-			if err != nil {
-				return err
-			}
-			var response api.MACResponse
-			if err := a.Ask(ctx, api.KeyMAC, api.MACRequest{Key: args[0], Message: message}, &response); err != nil {
-				return err
-			}
-			if f.out == "-" && a.Output == "text" {
-				cli.Row(a.Out, hex.EncodeToString(response.MAC))
-				return nil
-			}
-			return a.Give(f.out, cli.Result{Key: nameIn(args[0]), Version: response.Version, Field: "mac", Bytes: response.MAC})
-		},
-	}
-	f.add(c, false)
 	return c
 }
 

@@ -61,7 +61,7 @@ nobody else can: the approvals name your key. The audit records show each time.`
 					})
 				})
 			}
-			if err := checkKey(args[0]); err != nil {
+			if err := cli.CheckKey(args[0]); err != nil {
 				return err
 			}
 			if err := f.Validate(); err != nil {

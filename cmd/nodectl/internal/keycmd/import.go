@@ -9,65 +9,70 @@ import (
 
 	"github.com/spf13/cobra"
 
+	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/ceremonycmd"
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/cli"
+	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/keyread"
 	"github.com/keycustodian/keycustodian/hsm"
+	"github.com/keycustodian/keycustodian/hsm/keyblob"
 	"github.com/keycustodian/keycustodian/hsm/keyfile"
+	"github.com/keycustodian/keycustodian/internal/secret"
 	"github.com/keycustodian/keycustodian/node/api"
 )
 
 func keyImport(a *cli.App) *cobra.Command {
 	request := api.KeyImportRequest{}
+	private := privateImport{ceremony: ceremonycmd.CeremonyFlags{WaitsByDefault: true}}
 	var terms keyTerms
 	var trust bool
 	c := &cobra.Command{
-		Use: "import NAME FILE...", Short: "import a key that was wrapped elsewhere under the cluster's DKEK",
-		Long: `Imports a key from a file of sc-hsm-tool --wrap-key, or from a bare key blob,
-which a device with the cluster's DKEK has wrapped. The node's device unwraps and
-proves the key, and the command ends when the key is committed like a new one.
-Several files are the versions of one key, the oldest first. If NAME has versions
-already, --version is the number for the first file. The newest version must then
+		Use: "import NAME FILE...", Short: "import a key that was made elsewhere",
+		Long: `Imports a key, and ends when it is proven and committed like a new one. It needs
+an operator's key. Several files are the versions of one key, the oldest first. If
+NAME has versions already, --version is the number for the first file. They must
 have been imported too: no import replaces a key that was made here.
 
-A bare blob needs --type, and a device that finds another type in it refuses it.
-No card can tell aes-192 from aes-256, but a software device can. If another node
-has one, a node with a card refuses such a blob, and names that node. If there are
-only cards, --type is believed; with --trust-type it is always believed, for when
-that other node is gone. A key with the wrong type cannot be restored into a
-software device.
+FILE is a private key: PEM or DER (PKCS #8, PKCS #1, SEC 1, encrypted or not),
+PKCS #12, a key of OpenSSH, or with --type the bytes of an AES or HMAC key, also in
+hexadecimal or base64. It can be the JSON of Vault's transit/export, whose versions
+keep their numbers. For export/hmac-key give --type: the file does not show what it
+is. - is stdin. Certificates in the file are stored with the key.
+
+The key is encrypted here to one node, which wraps it under the DKEK. That is a
+ceremony. It needs approvals under dual control, if NAME has a rule, or if that
+node has no software device: its host must then put the DKEK together. Name that
+host with --node, or confirm the one that the cluster proposes.
+
+FILE can also be wrapped under the cluster's DKEK, by sc-hsm-tool --wrap-key or as
+a bare blob. That needs no ceremony. A bare blob needs --type, and a device that
+finds another type in it refuses it. No card can tell aes-192 from aes-256, but a
+software device can. If another node has one, a node with a card refuses such a
+blob, and names that node. If there are only cards, --type is believed; with
+--trust-type it is always believed, for when that other node is gone. A key with
+the wrong type cannot be restored into a software device.
 
 A key can be imported only once, and not after the cluster has destroyed it. key
 show says "imported", since others may have backups of the key and use it
-elsewhere. After the import delete the file, and the key in the device from which
-it came. The command needs an operator's key.`,
-		Example: `  nodectl key import signing/2019 wrapped.key --usage sign,verify
-  nodectl key import tokens old.key new.key --copies 2
+elsewhere. After the import delete the file, and the key where it came from.`,
+		Example: `  nodectl key import ca/root root.key
+  nodectl key import android/release release.p12 --usage sign,verify
+  nodectl key import db/2019 old.bin new.bin --type aes-256 --copies 2
   nodectl key import tokens newest.key --version 3`,
 		Args: cobra.MinimumNArgs(2),
-		RunE: func(c *cobra.Command, args []string) error {
+		RunE: func(c *cobra.Command, args []string) (err error) {
 			ctx, cancel := a.Context(c)
 			defer cancel()
-			request.Name = args[0]
-			if err := CheckKeyName(request.Name); err != nil {
+			defer private.wipe()
+			request.Name, request.Copies, request.Legacy = args[0], terms.copies, terms.legacy
+			if err := checkImport(a, request, len(args)-1, terms, trust); err != nil {
 				return err
 			}
-			if request.Version == 0 || int(request.Version)+len(args) > math.MaxInt32 {
-				return cli.Usage("--version is a number from 1")
-			}
-			if request.Version > 1 && terms.given() {
-				return cli.Usage("a further version has the usage, labels and policy of its key: leave them out")
-			}
-			if a.Request != "" && len(args) > 2 {
-				return cli.Usage("--request-id is for one file: give only the file whose outcome was unknown")
-			}
-			if trust && request.Type == "" {
-				return cli.Usage("--trust-type needs --type")
-			}
-			var err error
 			if request.Labels, request.Usage, err = terms.parse(); err != nil {
 				return err
 			}
-			request.Copies, request.Legacy = terms.copies, terms.legacy
-			files, err := readKeys(ctx, a, args[1:], request.Type, trust)
+			if err := private.ceremony.Validate(); err != nil {
+				return err
+			}
+			wrapped, err := readKeys(ctx, a, args[1:], request, trust, &private)
 			if err != nil {
 				return err
 			}
@@ -75,66 +80,122 @@ it came. The command needs an operator's key.`,
 				if request.Clients, err = findClients(ctx, s, terms.clients); err != nil {
 					return err
 				}
-				return importKeys(ctx, s, request, args[1:], files)
+				if wrapped == nil {
+					return private.run(ctx, s, request)
+				}
+				return importKeys(ctx, s, request, args[1:], wrapped)
 			})
 		},
 	}
 	c.Flags().StringVar(&request.Type, "type", "", "`TYPE` of the key, where the file does not tell")
 	c.Flags().BoolVar(&trust, "trust-type", false, "believe --type, even if another node's device could check it")
 	c.Flags().Uint32Var(&request.Version, "version", 1, "the `NUMBER` of the first file's version")
+	c.Flags().BoolVar(&a.Yes, "yes", false, "do not ask before a host that --node does not name gets the DKEK")
+	c.Flags().StringVar(&private.passphrase, "import-passphrase", "prompt", "the passphrase of an encrypted file, "+cli.SourceHelp)
+	c.Flags().StringVar(&private.node, "node", "", "`NODE` that gets a private key; else one with a software device, or the one that answers")
+	private.ceremony.Add(c)
 	terms.add(c)
 	return c
 }
 
+func checkImport(a *cli.App, request api.KeyImportRequest, files int, terms keyTerms, trust bool) error {
+	if err := CheckKeyName(request.Name); err != nil {
+		return err
+	}
+	switch {
+	case request.Version == 0 || int(request.Version)+files >= math.MaxInt32:
+		return cli.Usage("--version is a number from 1")
+	case request.Version > 1 && terms.given():
+		return cli.Usage("a further version has the usage, labels and policy of its key: leave them out")
+	case a.Request != "" && files > 1:
+		return cli.Usage("--request-id is for one file: give only the file whose outcome was unknown")
+	case trust && request.Type == "":
+		return cli.Usage("--trust-type needs --type")
+	case request.Type == "":
+		return nil
+	}
+	if _, err := hsm.ParseKeyType(request.Type); err != nil {
+		return &cli.UsageError{Cause: err}
+	}
+	return nil
+}
+
+const existsHint = "see it with nodectl key show; a further version of a key takes --version"
+
 // unsupportedHint is the hint for a key whose type, size or curve is not supported.
 const unsupportedHint = "use this key where it is, or make one of a type that nodectl key create --help lists"
 
-// readKeys reads all files before the first is sent, and says what is in each. With trust it
-// adds the given type to files that do not say theirs.
-func readKeys(ctx context.Context, a *cli.App, paths []string, given string, trust bool) ([][]byte, error) {
-	const hint = "give what sc-hsm-tool --wrap-key has written"
-	if given != "" {
-		if _, err := hsm.ParseKeyType(given); err != nil {
-			return nil, &cli.UsageError{Cause: err}
-		}
-	}
-	var files [][]byte
-	for _, path := range paths {
-		if path == "-" {
-			return nil, cli.Usage("a wrapped key is read from a file, not from stdin")
-		}
-		content, err := cli.ReadFile(ctx, path, keyfile.MaxFile, hint)
+// readKeys reads all files before the first is sent, and says what is in each. It returns them if
+// they are wrapped, and otherwise adds their keys to private.
+func readKeys(ctx context.Context, a *cli.App, paths []string, request api.KeyImportRequest, trust bool, private *privateImport) (wrapped [][]byte, err error) {
+	for i, path := range paths {
+		content, err := a.ReadIn(ctx, path, keyread.MaxFile, "that is no key: nodectl key import --help lists the formats")
 		if err != nil {
 			return nil, err
 		}
-		key, err := keyfile.Read(content)
+		if _, err := keyfile.Read(content); err == nil {
+			if content, err = readWrapped(a, path, content, request.Type, trust); err != nil {
+				return nil, err
+			}
+			wrapped = append(wrapped, content)
+			continue
+		}
+		numbered, err := private.add(ctx, a, path, content, request.Type, request.Version+uint32(i))
+		if err != nil && looksWrapped(content) {
+			_, err = readWrapped(a, path, content, request.Type, trust)
+		}
+		if ctx.Err() == nil { // otherwise it may still be read
+			secret.Wipe(content)
+		}
 		if err != nil {
-			if errors.Is(err, keyfile.ErrUnsupported) {
-				return nil, cli.Hint(unsupportedHint, fmt.Errorf("%s: %w", path, err))
-			}
-			return nil, cli.Hint(hint, fmt.Errorf("%s: %w", path, err))
+			return nil, err
 		}
-		what := string(key.Type)
-		switch {
-		case what == "" && given == "":
-			return nil, cli.Hint("give it with --type", cli.Usage("%s does not say which type of key of %s it holds", path, key.Family))
-		case what == "":
-			what = given
-		case given != "" && given != what:
-			return nil, cli.Usage("%s holds a key of type %s, not %s", path, what, given)
+		if numbered && (len(paths) > 1 || request.Version != 1) {
+			return nil, cli.Usage("the versions in %s have their numbers: give that file alone, and no --version", path)
 		}
-		if key.Label != "" {
-			what += fmt.Sprintf(", label %q", key.Label)
-		}
-		a.Say("%s: a key of type %s, wrapped under a DKEK with check value %X", path, what, key.KCV[:])
-		if trust {
-			if content, err = sayType(content, hsm.KeyType(given)); err != nil {
-				return nil, fmt.Errorf("%s: %w", path, err)
-			}
-		}
-		files = append(files, content)
 	}
-	return files, nil
+	switch {
+	case wrapped != nil && private.versions != nil:
+		return nil, cli.Usage("some files are wrapped and some are not: import them one after the other, with --version")
+	case wrapped != nil && (private.node != "" || private.ceremony.NoWait):
+		return nil, cli.Usage("a wrapped key needs no ceremony: leave out --node and --no-wait; --addr names the node that unwraps it")
+	case wrapped == nil && a.Request != "":
+		return nil, cli.Usage("--request-id is for wrapped keys: repeat the command without it, and it imports what is left")
+	}
+	return wrapped, nil
+}
+
+// readWrapped says what is in a wrapped file, and returns it. With trust it adds the given type if the file does not say its own.
+func readWrapped(a *cli.App, path string, content []byte, given string, trust bool) ([]byte, error) {
+	if path == "-" {
+		return nil, cli.Usage("a wrapped key is read from a file, not from stdin")
+	}
+	key, err := keyfile.Read(content)
+	if errors.Is(err, keyfile.ErrUnsupported) {
+		return nil, cli.Hint(unsupportedHint, fmt.Errorf("%s: %w", path, err))
+	}
+	if err != nil {
+		return nil, cli.Hint("give what sc-hsm-tool --wrap-key has written", fmt.Errorf("%s: %w", path, err))
+	}
+	what := string(key.Type)
+	switch {
+	case what == "" && given == "":
+		return nil, cli.Hint("give it with --type", cli.Usage("%s does not say which type of key of %s it holds", path, key.Family))
+	case what == "":
+		what = given
+	case given != "" && given != what:
+		return nil, cli.Usage("%s holds a key of type %s, not %s", path, what, given)
+	}
+	if key.Label != "" {
+		what += fmt.Sprintf(", label %q", key.Label)
+	}
+	a.Say("%s: a key of type %s, wrapped under a DKEK with check value %X", path, what, key.KCV[:])
+	if trust {
+		if content, err = sayType(content, hsm.KeyType(given)); err != nil {
+			return nil, fmt.Errorf("%s: %w", path, err)
+		}
+	}
+	return content, nil
 }
 
 // importKeys imports one file after the other, the first as the version that the
@@ -159,7 +220,7 @@ func importKeys(ctx context.Context, s *cli.Session, request api.KeyImportReques
 // that.
 func sayType(file []byte, given hsm.KeyType) ([]byte, error) {
 	key, err := keyfile.Read(file)
-	if err != nil || key.Type != "" || !given.Symmetric() {
+	if err != nil || key.Type != "" || given.Family() != hsm.FamilyAES {
 		return file, err
 	}
 	return keyfile.Write(keyfile.Key{Blob: key.Blob, Type: given}, nil)
@@ -181,5 +242,12 @@ func withImportHint(request api.KeyImportRequest, err error) error {
 	}
 	err = cli.RefusedWith(api.CodeNotAllowed, "use an operator's key: --key FILE", err)
 	err = cli.RefusedWith(api.CodeConflict, "wrap the key in a device that has the cluster's DKEK: nodectl dkek status has its check value", err)
-	return cli.RefusedWith(api.CodeExists, "see it with nodectl key show; a further version of a key takes --version", err)
+	return cli.RefusedWith(api.CodeExists, existsHint, err)
+}
+
+// looksWrapped reports whether a file that cannot be read is meant to be a wrapped key.
+func looksWrapped(content []byte) bool {
+	_, notFile := keyblob.ParseFile(content)
+	_, noBlob := keyblob.ParseHeader(content)
+	return notFile == nil || noBlob == nil || len(content) > 32 && (keyblob.IsTokenBlob(content) || keyblob.IsYubiHSMBlob(content))
 }

@@ -5,7 +5,6 @@ import (
 	"context"
 	"fmt"
 	"slices"
-	"strconv"
 	"strings"
 	"time"
 	"unicode"
@@ -13,9 +12,12 @@ import (
 
 	"github.com/spf13/cobra"
 
+	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/ceremonycmd"
+	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/certcmd"
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/cli"
 	"github.com/keycustodian/keycustodian/fsm"
 	"github.com/keycustodian/keycustodian/hsm"
+	"github.com/keycustodian/keycustodian/internal/words"
 	"github.com/keycustodian/keycustodian/node/api"
 )
 
@@ -23,38 +25,28 @@ func KeyCommand(a *cli.App) *cobra.Command {
 	return cli.Noun("key", "keys: make, use, rotate, destroy",
 		a.Repeats(keyCreate(a)), a.Repeats(keyImport(a)), keyImportBackup(a), keyExport(a), keyList(a), keyShow(a), keyPublic(a),
 		a.Asks(keySign(a)), keyVerify(a), keyEncrypt(a), a.Asks(keyDecrypt(a)), a.Asks(keyDerive(a)), a.Asks(keyMAC(a)),
-		keyRule(a), a.Asks(keyRequest(a)),
+		certcmd.RequestCommand(a), certcmd.Command(a), keyRule(a), a.Asks(keyRequest(a)), a.Repeats(keySchedule(a)),
 		a.Repeats(keyChange(a, "rotate", "add a version and make it the newest", api.KeyRotate)),
 		a.Repeats(keyChange(a, "disable", "keep a key, or one version, from being used", api.KeyDisable)),
 		a.Asks(a.Repeats(keyChange(a, "enable", "let it be used again", api.KeyEnable))),
-		a.Asks(a.Repeats(keyDelete(a))), a.Repeats(keyChange(a, "undelete", "call off a deletion that waits", api.KeyUndelete)),
+		ceremonycmd.Guarded(a, a.Repeats(keyDelete(a))), a.Repeats(keyChange(a, "undelete", "call off a deletion that waits", api.KeyUndelete)),
 		a.Repeats(keyLabels(a)), a.Repeats(keyDestroyExcept(a)))
 }
 
 // CheckKeyName is fsm.CheckKeyName with a usage error.
 func CheckKeyName(name string) error {
+	if whole, _, versioned := strings.Cut(name, "@"); versioned && cli.CheckKey(name) == nil {
+		return cli.Usage("this is for a whole key: give its name without a version, %s", whole)
+	}
 	if err := fsm.CheckKeyName(name); err != nil {
 		return &cli.UsageError{Cause: err}
 	}
 	return nil
 }
 
-// checkKey checks NAME or NAME@VERSION.
-func checkKey(key string) error {
-	name, version, versioned := strings.Cut(key, "@")
-	if err := CheckKeyName(name); err != nil {
-		return err
-	}
-	if versioned {
-		if n, err := strconv.ParseUint(version, 10, 32); err != nil || n == 0 || strconv.FormatUint(n, 10) != version {
-			return cli.Usage("version %.40q of %s is not a number from 1", version, name)
-		}
-	}
-	return nil
-}
-
 func keyCreate(a *cli.App) *cobra.Command {
 	request := api.KeyCreateRequest{}
+	var every time.Duration
 	var terms keyTerms
 	c := &cobra.Command{
 		Use: "create NAME --type TYPE", Short: "make a key",
@@ -85,6 +77,9 @@ Names are [a-z0-9][a-z0-9._/-]{0,127} and never used again.`,
 			if request.Labels, request.Usage, err = terms.parse(); err != nil {
 				return err
 			}
+			if request.RotateEverySeconds, err = rotationSeconds(every); err != nil {
+				return err
+			}
 			request.Copies, request.Legacy = terms.copies, terms.legacy
 			return a.InSession(c, func(ctx context.Context, s *cli.Session) (err error) {
 				if request.Clients, err = findClients(ctx, s, terms.clients); err != nil {
@@ -103,6 +98,7 @@ Names are [a-z0-9][a-z0-9._/-]{0,127} and never used again.`,
 	}
 	c.Flags().StringVar(&request.Type, "type", "", "`TYPE` of the key")
 	terms.add(c)
+	addRotateEvery(c, &every)
 	c.MarkFlagRequired("type")
 	return c
 }
@@ -190,8 +186,13 @@ func labelFault(name, value string) string {
 // keyChange makes a verb whose only argument is a key.
 func keyChange(a *cli.App, verb, short, route string) *cobra.Command {
 	which := "NAME is all versions, NAME@2 is one."
-	if verb == "rotate" {
-		which = "The versions before it stay as they are: NAME@1 goes on working."
+	switch verb {
+	case "rotate":
+		which = "The versions before it stay as they are: NAME@1 goes on working.\nThe new version is enabled, even if all others are disabled."
+	case "disable":
+		which += "\nA later key rotate makes a version that can be used: stop timers that rotate the key.\nIts own schedule leaves it alone."
+	case "enable":
+		which += "\nNAME also enables the versions below min_decryption_version of Vault's Transit API."
 	}
 	return &cobra.Command{
 		Use: verb + " NAME", Short: short, Args: cobra.ExactArgs(1),
@@ -200,7 +201,7 @@ func keyChange(a *cli.App, verb, short, route string) *cobra.Command {
 		RunE: func(c *cobra.Command, args []string) error {
 			ctx, cancel := a.Context(c)
 			defer cancel()
-			if err := checkKey(args[0]); err != nil {
+			if err := cli.CheckKey(args[0]); err != nil {
 				return err
 			}
 			if verb == "rotate" && strings.Contains(args[0], "@") {
@@ -209,6 +210,12 @@ func keyChange(a *cli.App, verb, short, route string) *cobra.Command {
 			var key api.Key
 			if err := a.Ask(ctx, route, api.KeyRequest{Key: args[0]}, &key); err != nil {
 				return err
+			}
+			switch verb {
+			case "rotate":
+				noteRotated(a, key)
+			case "enable":
+				noteEnabled(a, key)
 			}
 			return showKey(a, key)
 		},
@@ -226,11 +233,11 @@ policy: then the command asks you, or needs --yes. Old disks and backups are not
 erased.`,
 		Example: "  nodectl key delete old --after 24h\n  nodectl key delete old@1 --after 0s --yes",
 		RunE: func(c *cobra.Command, args []string) error {
-			if err := checkKey(args[0]); err != nil {
+			if err := cli.CheckKey(args[0]); err != nil {
 				return err
 			}
 			if after < 0 || after > fsm.MaxDeleteWait {
-				return cli.Usage("--after is between 0 and %v", fsm.MaxDeleteWait)
+				return cli.Usage("--after is between 0 and %s", words.Duration(fsm.MaxDeleteWait))
 			}
 			seconds := int64(after / time.Second)
 			return a.InSession(c, func(ctx context.Context, s *cli.Session) error {
@@ -320,7 +327,7 @@ that were removed from the cluster do not have to confirm. NODE is a node's whol
 name, or at least 4 characters of its ID.`,
 		Example: "  nodectl key destroy-except old@1 --node node-2",
 		RunE: func(c *cobra.Command, args []string) error {
-			if err := checkKey(args[0]); err != nil {
+			if err := cli.CheckKey(args[0]); err != nil {
 				return err
 			}
 			return a.InSession(c, func(ctx context.Context, s *cli.Session) error {

@@ -5,6 +5,7 @@ import (
 	"encoding/pem"
 	"fmt"
 	"io"
+	"slices"
 	"strings"
 
 	"github.com/spf13/cobra"
@@ -29,6 +30,9 @@ func showKey(a *cli.App, key api.Key) error {
 			cli.Row(w, "approvals", ruleText(key.Rule))
 		}
 		cli.Row(w, "copies", key.Copies)
+		if text := scheduleText(key); text != "" {
+			cli.Row(w, "rotated", text)
+		}
 		cli.Row(w, "created", cli.When(key.CreatedAt))
 		for _, v := range key.Versions {
 			cli.Row(w, fmt.Sprintf("version %d", v.Number), ceremonycmd.VersionText(v))
@@ -86,15 +90,10 @@ previous list.`,
 				if err != nil {
 					return err
 				}
-				return a.Show(list, func(w io.Writer) {
-					cli.Row(w, "NAME", "TYPE", "VERSIONS", "STATES", "LABELS")
-					for _, k := range list.Keys {
-						cli.Row(w, k.Name, k.Type, len(k.Versions), statesOf(k), labelText(k.Labels))
-					}
-					if list.Next != "" {
-						a.Say("there may be more: --after %s", list.Next)
-					}
-				})
+				if list.Next != "" {
+					defer a.Say("there may be more: --after %s", list.Next)
+				}
+				return a.Show(list, func(w io.Writer) { showKeys(w, list.Keys) })
 			})
 		},
 	}
@@ -103,6 +102,22 @@ previous list.`,
 	c.Flags().StringVar(&query.Label, "label", "", "`NAME` or NAME=VALUE")
 	c.Flags().IntVar(&limit, "limit", 0, "how `MANY` keys at most; 0 is all")
 	return c
+}
+
+// showKeys prints a table of keys. It has a last column for rules if one of the keys has a rule.
+func showKeys(w io.Writer, keys []api.Key) {
+	headings := []any{"NAME", "TYPE", "VERSIONS", "STATES", "LABELS"}
+	if slices.ContainsFunc(keys, func(k api.Key) bool { return k.Rule != nil }) {
+		headings = append(headings, "APPROVALS")
+	}
+	cli.Head(w, headings...)
+	for _, k := range keys {
+		rule := ""
+		if k.Rule != nil {
+			rule = ruleText(k.Rule)
+		}
+		cli.Row(w, []any{k.Name, k.Type, len(k.Versions), statesOf(k) + deletersOf(k), labelText(k.Labels), rule}[:len(headings)]...)
+	}
 }
 
 // Keys reads pages until there are no more keys, or it has limit keys. A limit of 0 is none.
@@ -153,6 +168,20 @@ func statesOf(k api.Key) string {
 	return countStates(k)
 }
 
+// deletersOf names who asked for the pending deletions of a key, as an addition to its states.
+func deletersOf(k api.Key) string {
+	var names []string
+	for _, v := range k.Versions {
+		if name := v.Deleted.String(); v.DeleteAt != nil && !slices.Contains(names, name) {
+			names = append(names, name)
+		}
+	}
+	if len(names) == 0 {
+		return ""
+	}
+	return " (deleted by: " + strings.Join(names, "; ") + ")"
+}
+
 func countStates(k api.Key) string {
 	var parts []string
 	for _, state := range api.VersionStates() {
@@ -179,7 +208,7 @@ func keyShow(a *cli.App) *cobra.Command {
 		RunE: func(c *cobra.Command, args []string) error {
 			ctx, cancel := a.Context(c)
 			defer cancel()
-			if err := checkKey(args[0]); err != nil {
+			if err := cli.CheckKey(args[0]); err != nil {
 				return err
 			}
 			var key api.Key
@@ -198,7 +227,7 @@ func keyPublic(a *cli.App) *cobra.Command {
 		RunE: func(c *cobra.Command, args []string) error {
 			ctx, cancel := a.Context(c)
 			defer cancel()
-			if err := checkKey(args[0]); err != nil {
+			if err := cli.CheckKey(args[0]); err != nil {
 				return err
 			}
 			var found api.PublicKey

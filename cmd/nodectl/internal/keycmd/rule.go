@@ -31,12 +31,20 @@ func ruleSet(a *cli.App) *cobra.Command {
 key agreement and MAC needs the approvals, and so do its export, its deletion,
 enabling it, and a change of the rule. The operators approve the first rule.
 
+Approvers are operators, or clients with the role approver. If a rule names such a
+client, all but a use of the key also needs the operators. NAME=FINGERPRINT checks
+an approver's key.
+
+An approver may approve their own request, unless --exclude-asker is given. That
+goes by the key which asks: the same person with a second key is not recognised.
+
 Set the rule before the key is created: it then never exists without one.
 
 If fewer approvers than NUMBER still have their keys, nobody can use the key or
 change its rule any more. So name more approvers than must approve.`,
 		Example: `  nodectl key rule set root-ca --approvals 2
-  nodectl key rule set root-ca --approvals 2 --approvers alice,bob,carol`,
+  nodectl key rule set root-ca --approvals 2 --approvers alice,bob,carol
+  nodectl key rule set release --approvals 1 --approvers bob,dana --exclude-asker`,
 		RunE: func(c *cobra.Command, args []string) error {
 			if request.Approvals < 1 {
 				return cli.Hint("nodectl key rule remove takes a rule away", cli.Usage("--approvals is 1 or more"))
@@ -46,7 +54,8 @@ change its rule any more. So name more approvers than must approve.`,
 		},
 	}
 	c.Flags().IntVar(&request.Approvals, "approvals", 0, "`NUMBER` of approvers who must sign")
-	c.Flags().StringSliceVar(&request.Approvers, "approvers", nil, "`NAMES` of the operators who may; else all present operators")
+	c.Flags().StringSliceVar(&request.Approvers, "approvers", nil, "`NAMES` of the operators and approvers who may; else all present operators")
+	c.Flags().BoolVar(&request.ExcludesAsker, "exclude-asker", false, "do not count an approver's approval of their own request")
 	c.MarkFlagRequired("approvals")
 	f.Add(c)
 	return c
@@ -66,8 +75,7 @@ func ruleRemove(a *cli.App) *cobra.Command {
 	return c
 }
 
-// changeRule opens the ceremony, and signs it if it has the approvers that the cluster file has
-// under these names.
+// changeRule opens the ceremony, and signs it if it has the rule that was asked for.
 func changeRule(a *cli.App, c *cobra.Command, request api.KeyRuleRequest, f ceremonycmd.CeremonyFlags) error {
 	if err := CheckKeyName(request.Key); err != nil {
 		return err
@@ -76,8 +84,8 @@ func changeRule(a *cli.App, c *cobra.Command, request api.KeyRuleRequest, f cere
 	var want fsm.KeyRule
 	err := a.InSession(c, func(ctx context.Context, s *cli.Session) error {
 		set, err := ceremonycmd.PinnedOperators(ctx, s)
-		if err == nil {
-			want, err = wantedRule(a, set, request)
+		if err == nil && request.Approvals > 0 {
+			want, err = wantedRule(ctx, s, set, request)
 		}
 		if err == nil && want.Approvals > 0 && errors.Is(s.Call(ctx, api.KeyShow, api.KeyQuery{Key: request.Key}, nil), &api.Error{Code: api.CodeNotFound}) {
 			a.Say("note: there is no key %s yet: the rule holds for the key that gets this name", request.Key)
@@ -87,62 +95,37 @@ func changeRule(a *cli.App, c *cobra.Command, request api.KeyRuleRequest, f cere
 	if err != nil {
 		return err
 	}
+	for i, text := range request.Approvers {
+		request.Approvers[i], _, _ = strings.Cut(text, "=")
+	}
 	return ceremonycmd.RunCeremony(a, c, api.KeyRuleSet, request, f, func(_ *cli.Session, o *fsm.Open) error {
 		if err := ceremonycmd.WantKind(o, fsm.CeremonyKeyRule); err != nil {
 			return err
 		}
-		same := func(x, y fsm.Operator) bool { return x.Name == y.Name && x.Fingerprint() == y.Fingerprint() }
-		if got := o.Change.Rule; o.Change.Name != request.Key || got.Approvals != want.Approvals || !slices.EqualFunc(got.Approvers, want.Approvers, same) {
+		if got := o.Change.Rule; o.Change.Name != request.Key || !sameRule(got, want) {
 			return fmt.Errorf("the node proposes another rule than you asked for: %.200s for key %.128s", got, o.Change.Name)
 		}
 		return nil
 	})
 }
 
-// wantedRule returns the rule that a request leads to, and warns of its risks.
-func wantedRule(a *cli.App, set fsm.OperatorSet, request api.KeyRuleRequest) (fsm.KeyRule, error) {
-	rule := fsm.KeyRule{Approvals: request.Approvals}
-	if rule.Approvals == 0 {
-		return rule, nil
-	}
-	for i, name := range request.Approvers {
-		if !slices.ContainsFunc(set.Operators, func(o fsm.Operator) bool { return o.Name == name }) {
-			return rule, cli.Hint("approvers are operators: see nodectl operator list", fmt.Errorf("%.80q is no operator", name))
-		}
-		if slices.Contains(request.Approvers[:i], name) {
-			return rule, cli.Usage("approver %s is named twice", name)
-		}
-	}
-	for _, o := range set.Operators {
-		if len(request.Approvers) == 0 || slices.Contains(request.Approvers, o.Name) {
-			rule.Approvers = append(rule.Approvers, o)
-		}
-	}
-	if rule.Approvals > len(rule.Approvers) {
-		return rule, cli.Hint("name more approvers; nodectl operator add adds operators",
-			fmt.Errorf("%d approvals cannot come from %d approvers", rule.Approvals, len(rule.Approvers)))
-	}
-	a.Say("key %s needs from then on: %s", request.Key, rule)
-	if rule.Approvals == len(rule.Approvers) {
-		a.Say("warning: all approvers must sign: if one of them loses their key, nobody can use %s or change its rule", request.Key)
-	}
-	if rule.Approvals > set.Approvals {
-		a.Say("warning: %d of the operators can take the DKEK, and with it this key: nodectl operator policy --approvals %d", set.Approvals, rule.Approvals)
-	}
-	return rule, nil
-}
-
 // ruleText is "2 of alice, bob, carol".
 func ruleText(rule *api.KeyRule) string {
 	var names []string
 	for _, o := range rule.Approvers {
-		if slices.Contains(rule.Former, o.Name) {
+		if former := slices.Contains(rule.Former, o.Name); former && slices.Contains(rule.Clients, o.Name) {
+			o.Name += " (removed)"
+		} else if former {
 			o.Name += " (no longer an operator)"
 		}
 		names = append(names, o.Name)
 	}
 	slices.Sort(names)
-	return fmt.Sprintf("%d of %s", rule.Approvals, strings.Join(names, ", "))
+	text := fmt.Sprintf("%d of %s", rule.Approvals, strings.Join(names, ", "))
+	if rule.ExcludesAsker {
+		text += " (not the one who asks)"
+	}
+	return text
 }
 
 func ruleList(a *cli.App) *cobra.Command {
@@ -157,7 +140,7 @@ func ruleList(a *cli.App) *cobra.Command {
 				return err
 			}
 			return a.Show(list, func(w io.Writer) {
-				cli.Row(w, "KEY", "APPROVALS")
+				cli.Head(w, "KEY", "APPROVALS")
 				for _, rule := range list.Rules {
 					cli.Row(w, rule.Key, ruleText(&rule))
 				}
@@ -193,6 +176,10 @@ log. Look at this after a rule was set, a key was created or rotated, or a node 
 				for _, o := range rule.Approvers {
 					cli.Row(w, "  approver", o.Name+" "+o.Fingerprint)
 				}
+				cli.Row(w, "own requests", ceremonycmd.OwnRequestText(rule.ExcludesAsker))
+				if len(rule.Clients) > 0 {
+					cli.Row(w, "operators", "must approve too: to enable, delete or export the key, and to change the rule")
+				}
 				cli.Row(w, "pinned at", strings.Join(rule.Pinned, ", "))
 				if len(rule.NotPinned) > 0 {
 					cli.Row(w, "NOT CONFIRMED BY", strings.Join(rule.NotPinned, ", "))
@@ -214,7 +201,7 @@ While a request for the same NUMBER is open, the same command finds it again. It
 refused if that request has been used, or has another reason or less time.`,
 		Example: `  nodectl key request release --count 20 --expires 2h --reason "1.4" --wait`,
 		RunE: func(c *cobra.Command, args []string) error {
-			if err := checkKey(args[0]); err != nil {
+			if err := cli.CheckKey(args[0]); err != nil {
 				return err
 			}
 			request.Key, request.Reason, request.ExpiresSeconds = args[0], a.Approval.Reason, int64(a.Approval.Expires/time.Second)

@@ -4,9 +4,6 @@ import "github.com/keycustodian/keycustodian/node/api"
 
 // The console checks and words these things as the commands do.
 
-// CheckKey checks NAME or NAME@VERSION.
-func CheckKey(key string) error { return checkKey(key) }
-
 // ParseLabels reads labels that are written as NAME=VALUE.
 func ParseLabels(texts []string) (map[string]string, error) { return parseLabels(texts) }
 

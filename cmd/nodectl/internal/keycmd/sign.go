@@ -4,21 +4,21 @@ import (
 	"cmp"
 	"context"
 	"crypto"
-	"crypto/ed25519"
 	"crypto/rsa"
 	"encoding/hex"
 	"errors"
 	"fmt"
 	"io"
 	"os"
-	"strconv"
 	"strings"
 
 	"github.com/spf13/cobra"
 
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/cli"
 	"github.com/keycustodian/keycustodian/hsm"
+	"github.com/keycustodian/keycustodian/internal/keytype"
 	"github.com/keycustodian/keycustodian/internal/signature"
+	"github.com/keycustodian/keycustodian/internal/tobesigned"
 	"github.com/keycustodian/keycustodian/node/api"
 )
 
@@ -26,6 +26,7 @@ import (
 type input struct {
 	in, digest, hash string
 	pss              bool
+	content          tobesigned.Recorder // of the file, once it is hashed
 }
 
 func (i *input) add(c *cobra.Command) {
@@ -63,16 +64,16 @@ func (i *input) scheme() string {
 }
 
 // readInput returns what is sent to the device: a digest and the name of its hash, or for
-// Ed25519 the whole file.
-func readInput(ctx context.Context, a *cli.App, i input, family hsm.Family) (data []byte, hash string, err error) {
-	switch {
-	case family == hsm.FamilyAES:
-		return nil, "", cli.Hint("use key mac", cli.Usage("an AES key does not sign"))
-	case family == hsm.FamilyEd25519 && (i.hash != "" || i.digest != "" || i.pss):
-		return nil, "", cli.Usage("Ed25519 signs the file itself: give --in, and no --hash, --digest or --pss")
-	case family == hsm.FamilyEd25519:
+// Ed25519 and ML-DSA the whole file.
+func readInput(ctx context.Context, a *cli.App, i *input, keyType hsm.KeyType) (data []byte, hash string, err error) {
+	switch family := keyType.Family(); {
+	case keyType.Symmetric():
+		return nil, "", cli.Hint("use key mac", cli.Usage("an %s key does not sign", strings.ToUpper(string(family))))
+	case keyType.SignsMessages() && (i.hash != "" || i.digest != "" || i.pss):
+		return nil, "", cli.Usage("a key of type %s signs the file itself: give --in, and no --hash, --digest or --pss", keyType)
+	case keyType.SignsMessages():
 		data, err = a.ReadIn(ctx, i.in, api.MaxMessage,
-			"hash it first, and sign the hash: openssl dgst -sha256 -binary; keys of other types sign files of any length")
+			"hash it first, and sign the hash: openssl dgst -sha256 -binary; RSA and ECDSA keys sign files of any length")
 		return data, "", err
 	case i.pss && family == hsm.FamilyEC:
 		return nil, "", cli.Usage("--pss is for RSA keys")
@@ -88,7 +89,7 @@ func readInput(ctx context.Context, a *cli.App, i input, family hsm.Family) (dat
 	}
 	data, err = cli.FromInput(ctx, a, i.in, func(r io.Reader) ([]byte, error) {
 		digest := h.New()
-		_, err := io.Copy(digest, r)
+		_, err := io.Copy(io.MultiWriter(digest, &i.content), r)
 		return digest.Sum(nil), err
 	})
 	return data, hash, err
@@ -118,64 +119,45 @@ func parseDigest(text, hash string) ([]byte, string, error) {
 	return digest, hash, nil
 }
 
-// versionOfKey looks up NAME or NAME@VERSION.
-func versionOfKey(ctx context.Context, s *cli.Session, name string) (api.Key, api.KeyVersion, error) {
-	var key api.Key
-	if err := s.Call(ctx, api.KeyShow, api.KeyQuery{Key: name}, &key); err != nil {
-		return key, api.KeyVersion{}, err
-	}
-	want := key.Newest
-	if _, text, ok := strings.Cut(name, "@"); ok {
-		n, _ := strconv.ParseUint(text, 10, 32) // checkKey has checked it
-		want = uint32(n)
-	}
-	for _, v := range key.Versions {
-		if v.Number == want {
-			return key, v, nil
-		}
-	}
-	return key, api.KeyVersion{}, &api.Error{
-		Code: api.CodeNotFound, Message: fmt.Sprintf("key %s has no version %d", key.Name, want), Hint: "see nodectl key show " + key.Name,
-	}
-}
-
 func keySign(a *cli.App) *cobra.Command {
 	var i input
 	var out string
 	c := &cobra.Command{
 		Use: "sign NAME (--in FILE | --digest HEX) --out SIG", Short: "sign a file or a digest",
 		Long: `Signs with the newest version, or with NAME@2. ECDSA signatures are ASN.1 DER, RSA
-ones PKCS#1 v1.5 or, with --pss, PSS with a salt as long as the hash. Ed25519
-signs the file itself, up to 256 KiB, and refuses --hash.
+ones PKCS#1 v1.5 or, with --pss, PSS with a salt as long as the hash. Ed25519 and
+ML-DSA sign the file itself, up to 256 KiB, and refuse --hash. ML-DSA is the pure,
+hedged variant with an empty context.
 
 If the key needs approvals (key rule), this opens a ceremony with the digest, the
-reason and who asked. The same command succeeds once it is approved.`,
+reason and who asked. The same command succeeds once it is approved. Approvers also
+see the file, up to 256 KiB, if --attach allows that.`,
 		Example: `  nodectl key sign tables-2026 --in release.tar --out release.sig
   nodectl key public tables-2026 > tables.pub
   openssl dgst -sha256 -verify tables.pub -signature release.sig release.tar`,
 		Args: cobra.ExactArgs(1),
 		RunE: func(c *cobra.Command, args []string) error {
-			if err := errors.Join(checkKey(args[0]), i.validate()); err != nil {
+			if err := errors.Join(cli.CheckKey(args[0]), i.validate()); err != nil {
 				return err
 			}
 			return a.InSession(c, func(ctx context.Context, s *cli.Session) error {
-				var family hsm.Family
-				key, version, err := versionOfKey(ctx, s, args[0])
+				var keyType hsm.KeyType
+				key, version, err := s.KeyVersion(ctx, args[0])
 				switch {
 				case err == nil:
-					family = hsm.KeyType(key.Type).Family()
+					keyType = hsm.KeyType(key.Type)
 				case !errors.Is(err, &api.Error{Code: api.CodeForbidden}): // the caller may sign but not look up keys: the node knows the type
 					return err
 				}
 				request := api.SignRequest{Key: args[0], Scheme: i.scheme(), Inputs: make([][]byte, 1)}
-				if request.Inputs[0], request.Hash, err = readInput(ctx, a, i, family); err != nil {
+				if request.Inputs[0], request.Hash, err = readInput(ctx, a, &i, keyType); err != nil {
 					return err
 				}
 				if err == nil && version.Number != 0 {
 					request.Key = fmt.Sprintf("%s@%d", key.Name, version.Number)
 				}
 				var response api.SignResponse
-				if err := s.Call(ctx, api.KeySign, request, &response); err != nil {
+				if err := s.Call(tobesigned.With(ctx, i.content.Bytes()), api.KeySign, request, &response); err != nil {
 					return err
 				}
 				if len(response.Signatures) != 1 {
@@ -187,6 +169,7 @@ reason and who asked. The same command succeeds once it is approved.`,
 		},
 	}
 	i.add(c)
+	a.Attaches(c)
 	c.Flags().StringVar(&out, "out", "-", "`FILE` for the signature; - is stdout")
 	return c
 }
@@ -204,7 +187,7 @@ Exits 0 for a good signature, 1 for any other; -o json says "valid" true or fals
 		RunE: func(c *cobra.Command, args []string) error {
 			ctx, cancel := a.Context(c)
 			defer cancel()
-			if err := errors.Join(checkKey(args[0]), i.validate()); err != nil {
+			if err := errors.Join(cli.CheckKey(args[0]), i.validate()); err != nil {
 				return err
 			}
 			if sig == "" {
@@ -218,7 +201,7 @@ Exits 0 for a good signature, 1 for any other; -o json says "valid" true or fals
 			if err := a.Ask(ctx, api.KeyPublic, api.KeyQuery{Key: args[0]}, &found); err != nil {
 				return err
 			}
-			data, hash, err := readInput(ctx, a, i, hsm.KeyType(found.Type).Family())
+			data, hash, err := readInput(ctx, a, &i, hsm.KeyType(found.Type))
 			if err != nil {
 				return err
 			}
@@ -226,7 +209,7 @@ Exits 0 for a good signature, 1 for any other; -o json says "valid" true or fals
 			if err != nil {
 				return err
 			}
-			h, err := HashNamed(cmp.Or(hash, api.SHA256)) // Ed25519 needs none
+			h, err := HashNamed(cmp.Or(hash, api.SHA256)) // a key that signs messages needs none
 			if err != nil {
 				return err
 			}
@@ -242,6 +225,9 @@ Exits 0 for a good signature, 1 for any other; -o json says "valid" true or fals
 					return cli.Hint("give the file that key sign wrote", fmt.Errorf("%s: %w", sig, err))
 				}
 				hint := "it may be by another version (NAME@1), hash or file"
+				if hash == "" {
+					hint = "it may be by another version (NAME@1), or of another file"
+				}
 				if found := flagsThatVerify(ctx, i, public, written); found != "" {
 					hint = "it is good with " + found
 				}
@@ -256,20 +242,19 @@ Exits 0 for a good signature, 1 for any other; -o json says "valid" true or fals
 	return c
 }
 
-// maxSignature is the longest file with a signature, in bytes: one of RSA-4096 in UTF-16 digits fits.
-const maxSignature = 8 << 10
+// maxSignature is the longest file with a signature, in bytes: one of ML-DSA-87 in UTF-16 digits fits.
+const maxSignature = 32 << 10
 
 // flagsThatVerify returns the flags with which a signature would be good, if only the hash or the scheme was
 // another one. It reads the file again, so it returns "" if that was a pipe.
 func flagsThatVerify(ctx context.Context, i input, public crypto.PublicKey, written []byte) string {
 	info, err := os.Stat(i.in)
-	_, edwards := public.(ed25519.PublicKey)
-	if i.digest == "" && (err != nil || !info.Mode().IsRegular()) || edwards {
+	if i.digest == "" && (err != nil || !info.Mode().IsRegular()) || keytype.OfPublic(public).SignsMessages() {
 		return ""
 	}
 	for _, hash := range []string{api.SHA256, api.SHA384, api.SHA512, api.SHA1, api.MD5} {
 		other := input{in: i.in, digest: i.digest, hash: hash}
-		data, _, err := readInput(ctx, nil, other, hsm.FamilyRSA)
+		data, _, err := readInput(ctx, nil, &other, hsm.RSA2048)
 		if err != nil {
 			continue
 		}

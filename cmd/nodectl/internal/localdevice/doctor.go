@@ -13,6 +13,7 @@ import (
 	"github.com/keycustodian/keycustodian/hsm/drivers"
 	"github.com/keycustodian/keycustodian/hsm/pkcs11"
 	"github.com/keycustodian/keycustodian/internal/devicekind"
+	"github.com/keycustodian/keycustodian/internal/words"
 	"github.com/keycustodian/keycustodian/node/api"
 )
 
@@ -81,7 +82,7 @@ costs a try for the life of the device.`,
 // diagnosis shows the findings. It returns an error if something is broken.
 func diagnosis(a *cli.App, findings []Finding) error {
 	err := a.Show(findings, func(w io.Writer) {
-		cli.Row(w, "VERDICT", "CHECK", "FOUND")
+		cli.Head(w, "VERDICT", "CHECK", "FOUND")
 		for _, f := range findings {
 			cli.Row(w, f.Verdict, f.Check, f.What)
 			if f.Fix != "" {
@@ -251,7 +252,7 @@ func (s DeviceSummary) findMemory() Finding {
 
 func findEnrolment(token hsm.Token) Finding {
 	if n := len(token.Capabilities().Types); n > 0 {
-		return Finding{"enrolment", Fine, fmt.Sprintf("keys of %d types can be restored from their backup", n), ""}
+		return Finding{"enrolment", Fine, fmt.Sprintf("keys of %s can be restored from their backup", words.Count(n, "type")), ""}
 	}
 	return Finding{"enrolment", Warned, "the device's URI names no enrolment, so no key is made there",
 		"nodectl device enroll --device URI --out FILE, then enrolment=FILE in the URI"}

@@ -51,7 +51,7 @@ func (s Surroundings) findDriver() Finding {
 	if s.Hardware {
 		return Finding{"driver", Fine, "built with the hardware drivers (tag pkcs11): smartcard-hsm:, pkcs11: and soft:", ""}
 	}
-	return Finding{"driver", Warned, "built without the tag pkcs11: soft: devices only", "go build -tags pkcs11 ./cmd/nodectl"}
+	return Finding{"driver", Warned, "built without the tag pkcs11: soft: devices only", hardwareBuild}
 }
 
 // tokens are the USB devices with a SmartCard-HSM and its reader in one, by vendor and product.
@@ -155,7 +155,7 @@ func (s Surroundings) exists(paths ...string) bool {
 func (s Surroundings) findReaders(ctx context.Context) []Finding {
 	const check = "reader"
 	if !s.Hardware {
-		return []Finding{{check, Unchecked, "this build cannot ask pcscd", "go build -tags pkcs11 ./cmd/nodectl"}}
+		return []Finding{{check, Unchecked, "this build cannot ask pcscd", hardwareBuild}}
 	}
 	readers, err := s.Readers(ctx)
 	if err != nil {

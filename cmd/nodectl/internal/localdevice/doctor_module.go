@@ -139,7 +139,7 @@ func (s Surroundings) barred(path string, bits fs.FileMode) (hint string, err er
 func (s Surroundings) findTokens(ctx context.Context, module string) []Finding {
 	const check = "token"
 	if !s.Hardware {
-		return []Finding{{check, Unchecked, "this build cannot ask a module", "go build -tags pkcs11 ./cmd/nodectl"}}
+		return []Finding{{check, Unchecked, "this build cannot ask a module", hardwareBuild}}
 	}
 	tokens, err := s.Tokens(ctx, module)
 	if err != nil {

@@ -14,6 +14,7 @@ import (
 	"github.com/spf13/cobra"
 
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/cli"
+	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/service"
 	"github.com/keycustodian/keycustodian/hsm"
 	"github.com/keycustodian/keycustodian/hsm/applet"
 )
@@ -42,6 +43,7 @@ namespace, or behind a firewall.`,
 		RunE: func(c *cobra.Command, _ []string) error {
 			ctx, cancel := a.Context(c)
 			defer cancel()
+			service.Survive()
 			card, err := emulated(dir, takes)
 			if err != nil {
 				return err
@@ -75,7 +77,7 @@ func emulated(dir string, takes time.Duration) (*applet.Card, error) {
 	var file *os.PathError
 	switch {
 	case errors.Is(err, hsm.ErrStorage) && errors.As(err, &file) && filepath.Base(file.Path) == "quirks.json":
-		return nil, cli.Hint("correct that file, or delete it; docs/devices.md shows its fields", file)
+		return nil, cli.Hint("correct that file, or delete it; docs/emulated-card.md shows its fields", file)
 	case errors.Is(err, hsm.ErrInUse):
 		return nil, cli.Hint("a card is in one reader at a time: end the other nodectl device emulate, or name another folder", fmt.Errorf("%s: %w", dir, err))
 	case errors.Is(err, hsm.ErrStorage):

@@ -27,6 +27,7 @@ type enrolling struct {
 	out          string
 	types        []string
 	scratch      bool
+	filled       bool // this run gave the device its throw-away DKEK
 }
 
 func DeviceEnroll(a *cli.App) *cobra.Command {
@@ -47,7 +48,10 @@ nothing behind: if it is killed, the next run removes what it made.
 The device must have a DKEK. The device of a member has one: stop its node first.
 With --scratch, a device that is blank or fresh from device init gets a DKEK that
 nobody keeps. That DKEK stays until nodectl dkek create or device replace
-initialises the device again. Make no keys under it, as none can be restored.`,
+initialises the device again. Make no keys under it, as none can be restored.
+On an empty card that it gave such a DKEK, the command also tries whether the PIN
+alone takes keys out: it clears the DKEK, imports another, and wraps a key. If that
+works, the status of the card's cluster shows it as a weakness.`,
 		Example: `  nodectl device enroll --device smartcard-hsm:serial=DENK0100000 --out /etc/keycustodian/enrolment.json --scratch
   nodectl device enroll --config /etc/keycustodian/config.yaml --out enrolment.json --types rsa-2048,ecdsa-p256,aes-256`,
 		RunE: func(c *cobra.Command, _ []string) error {
@@ -97,6 +101,9 @@ func (e *enrolling) run(ctx context.Context) error {
 		}
 		return cli.Hint(hint, e.failed(record))
 	}
+	if err := e.tryExport(ctx, token, &record); err != nil {
+		return err
+	}
 	if err := record.Write(e.out); err != nil {
 		return err
 	}
@@ -106,7 +113,7 @@ func (e *enrolling) run(ctx context.Context) error {
 	}
 	e.App.Say("%d of %d types can be restored: name the file in the device's URI, enrolment=%s", len(record.Types()), len(record.Results), path)
 	return e.App.Show(record, func(w io.Writer) {
-		cli.Row(w, "TYPE", "COMES BACK", "FAILED AT", "WHY")
+		cli.Head(w, "TYPE", cli.Column{Name: "COMES BACK", Plain: "RESTORABLE"}, "FAILED AT", "WHY")
 		for _, r := range record.Results {
 			cli.Row(w, r.Type, cli.YesNo(r.Back), r.Step, r.Why)
 		}
@@ -256,6 +263,7 @@ func (e *enrolling) fill(ctx context.Context, token hsm.Token) error {
 			return e.WithHint(err)
 		}
 	}
+	e.filled = true
 	e.App.Say("the device has a throw-away DKEK now: make no keys under it; nodectl dkek create or device replace initialises it again")
 	return nil
 }
@@ -286,4 +294,35 @@ func (e *enrolling) probe(ctx context.Context, token hsm.Token, types []hsm.KeyT
 	}
 	info, err := token.Info(ctx)
 	return enrol.NewRecord(info, time.Now(), results), err
+}
+
+// tryExport finds out whether the PIN alone takes keys out of a card. That destroys the DKEK, so it is
+// tried only on one that this run has made. Otherwise the result of an earlier enrolment stays.
+func (e *enrolling) tryExport(ctx context.Context, token hsm.Token, record *enrol.Record) error {
+	if !devicekind.Named(record.Kind).MayClearDKEK {
+		return nil
+	}
+	why := "that needs --scratch and an empty card without a DKEK"
+	if e.filled {
+		var err error
+		types := record.Types()
+		if record.PINExport, err = enrol.TryExport(ctx, token.Device, types[len(types)-1]); ctx.Err() != nil {
+			return ctx.Err()
+		} else if err != nil {
+			why = err.Error()
+		}
+	}
+	same := hsm.Info{Kind: record.Kind, Serial: record.Serial, Firmware: record.Firmware}
+	if earlier, err := enrol.Load(e.out); record.PINExport == enrol.ExportNotTried && err == nil && earlier.Check(same) == nil {
+		record.PINExport = earlier.PINExport
+	}
+	switch record.PINExport {
+	case enrol.ExportPossible:
+		e.App.Say("weakness: %s: it clears its DKEK, takes another, and wraps its keys under that", record.Weakness())
+	case enrol.ExportRefused:
+		e.App.Say("the card refuses to clear its DKEK, so the PIN alone takes no key out in that way")
+	default:
+		e.App.Say("not tried whether the PIN alone takes keys out of the card: %s", why)
+	}
+	return nil
 }

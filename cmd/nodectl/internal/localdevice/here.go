@@ -22,7 +22,7 @@ func ReadersList(ctx context.Context, a *cli.App, here Surroundings) error {
 	}
 	list := append([]Reader{}, readers...) // in JSON an empty list, not null
 	return a.Show(list, func(w io.Writer) {
-		cli.Row(w, "READER", "CARD", "SERIAL", "WHY NOT")
+		cli.Head(w, "READER", "CARD", "SERIAL", "WHY NOT")
 		for _, r := range list {
 			cli.Row(w, r.Name, r.Card, r.Serial, r.Why)
 		}
@@ -58,7 +58,7 @@ func TokensList(ctx context.Context, a *cli.App, here Surroundings, module strin
 		}
 	}
 	return a.Show(list, func(w io.Writer) {
-		cli.Row(w, "TOKEN", "MODEL", "PIN", "SO-PIN", "MEMBER", "URI")
+		cli.Head(w, "TOKEN", "MODEL", "PIN", "SO-PIN", "MEMBER", "URI")
 		for _, t := range list {
 			uri := t.URI
 			if uri == "" {

@@ -9,13 +9,16 @@ import (
 	"github.com/keycustodian/keycustodian/hsm/pkcs11"
 )
 
+// hardwareBuild says how to get the drivers. A bare go build would give a program that does not wipe secrets.
+const hardwareBuild = "install the package keycustodian-hardware, or make build-hardware"
+
 // deviceHints are the hints for errors of a device that a command opens itself. The first match
-// counts. docs/devices.md has the same list in its section Troubleshooting.
+// counts. docs/repair-device-errors.md has the same list.
 var deviceHints = []struct {
 	is   error
 	hint string
 }{
-	{drivers.ErrNoHardware, "use the build with the hardware drivers: go build -tags pkcs11 ./cmd/nodectl"},
+	{drivers.ErrNoHardware, "use the build with the hardware drivers: " + hardwareBuild},
 	{pcsc.ErrNoService, "start it: systemctl enable --now pcscd.socket; where it is not installed: apt-get install pcscd libccid"},
 	{pcsc.ErrRefused, "let this user use it: install -m 644 docs/examples/keycustodian-pcsc.rules /etc/polkit-1/rules.d/60-keycustodian.rules"},
 	{pcsc.ErrNoReader, noReaderHint},

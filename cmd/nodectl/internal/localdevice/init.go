@@ -12,6 +12,7 @@ import (
 	"github.com/keycustodian/keycustodian/hsm"
 	"github.com/keycustodian/keycustodian/internal/devicekind"
 	"github.com/keycustodian/keycustodian/internal/secret"
+	"github.com/keycustodian/keycustodian/internal/words"
 )
 
 // initialising holds the flags of device init.
@@ -103,7 +104,7 @@ func (i *initialising) run(ctx context.Context, token hsm.Token) error {
 	if err != nil {
 		return err
 	}
-	seen.show(i.App.Err)
+	i.App.Print(i.App.Err, seen.Rows)
 	if seen.Objects == nil {
 		i.App.Say("give --present-pin-source to see what is on it")
 	}
@@ -184,7 +185,7 @@ func (i *initialising) done(ctx context.Context, token hsm.Token) error {
 	if err != nil {
 		return i.WithHint(err)
 	}
-	i.App.Say("%s %s is initialised for a DKEK of %d shares", seen.Kind, seen.Serial, i.options.Shares)
+	i.App.Say("%s %s is initialised for a DKEK of %s", seen.Kind, seen.Serial, words.Count(i.options.Shares, "share"))
 	return i.App.Show(seen, func(w io.Writer) { seen.Rows(w) })
 }
 

@@ -28,7 +28,7 @@ func (i *initialising) runKept(ctx context.Context, token hsm.Token) error {
 	if err != nil {
 		return i.WithHint(err)
 	}
-	seen.show(i.App.Err)
+	i.App.Print(i.App.Err, seen.Rows)
 	if seen.State != string(hsm.Blank) {
 		if err := i.confirm(ctx, seen, "loses what keycustodian has put there"); err != nil {
 			return err

@@ -7,6 +7,7 @@ import (
 
 	"github.com/keycustodian/keycustodian/hsm"
 	"github.com/keycustodian/keycustodian/internal/devicekind"
+	"github.com/keycustodian/keycustodian/internal/words"
 )
 
 // Whether a PKCS#11 token can be a member's device, in DeviceSummary.Member.
@@ -60,7 +61,7 @@ func (s DeviceSummary) asMember() string {
 
 // findMember is asMember for the doctor. types is how many types of key the token makes and wraps.
 func (s DeviceSummary) findMember(types int) Finding {
-	f := Finding{Check: "member", Verdict: Fine, What: fmt.Sprintf("it can be a member's device, and makes and wraps keys of %d types", types)}
+	f := Finding{Check: "member", Verdict: Fine, What: fmt.Sprintf("it can be a member's device, and makes and wraps keys of %s", words.Count(types, "type"))}
 	switch {
 	case s.Member == cannotBeMember:
 		f.Verdict, f.What, f.Fix = Broken, "it cannot be a member's device: "+s.MemberWhy, DeviceHint(hsm.ErrWrapsNothing)

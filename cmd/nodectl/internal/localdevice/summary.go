@@ -4,17 +4,17 @@ import (
 	"context"
 	"crypto"
 	"crypto/sha256"
-	"crypto/x509"
 	"encoding/hex"
 	"errors"
 	"fmt"
 	"io"
 	"strings"
-	"text/tabwriter"
 
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/cli"
 	"github.com/keycustodian/keycustodian/hsm"
 	"github.com/keycustodian/keycustodian/internal/devicekind"
+	"github.com/keycustodian/keycustodian/internal/keytype"
+	"github.com/keycustodian/keycustodian/internal/words"
 )
 
 // DeviceSummary is what a command can see of a device that it opened itself.
@@ -111,19 +111,12 @@ func publicFingerprint(public crypto.PublicKey) string {
 	if public == nil {
 		return ""
 	}
-	der, err := x509.MarshalPKIXPublicKey(public)
+	der, err := keytype.MarshalPublic(public)
 	if err != nil {
 		return ""
 	}
 	sum := sha256.Sum256(der)
 	return hex.EncodeToString(sum[:])
-}
-
-// show prints the device before something is done to it.
-func (s DeviceSummary) show(w io.Writer) {
-	t := tabwriter.NewWriter(w, 0, 8, 2, ' ', 0)
-	s.Rows(t)
-	t.Flush()
 }
 
 // Rows writes the description of the device as rows of a table.
@@ -159,7 +152,7 @@ func (s DeviceSummary) loss() string {
 	if s.Objects == nil {
 		return "all keys on it that are not proven in another device are lost"
 	}
-	return fmt.Sprintf("%d keys on it are lost unless they are proven in another device", len(s.Objects))
+	return words.Count(len(s.Objects), "key on it is lost unless it is", "keys on it are lost unless they are") + " proven in another device"
 }
 
 // dkek says whether the device has a complete DKEK.

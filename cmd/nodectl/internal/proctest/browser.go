@@ -258,8 +258,8 @@ func (b *Browser) screen(width, height int, scheme string) {
 	b.Call("Emulation.setEmulatedMedia", Object{"features": []Object{{"name": "prefers-color-scheme", "value": scheme}}}, nil)
 }
 
-// Inspect checks what is on the screen: a screen reader has a name for each control, and on a
-// narrow screen nothing has to be scrolled sideways. It takes pictures if they are wanted.
+// Inspect checks what is on the screen: a screen reader has a name for each control, nothing has
+// to be scrolled sideways, and the buttons of a dialog are in sight. It takes pictures if they are wanted.
 func (b *Browser) Inspect(name string) {
 	b.T.Helper()
 	var tree struct {
@@ -277,23 +277,30 @@ func (b *Browser) Inspect(name string) {
 			}
 		}
 	}
-	b.screenshot(name)
-	b.screen(360, 800, "dark")
-	b.Await(`innerWidth === 360 && [document.documentElement, ...document.querySelectorAll("dialog[open]")].every((e) => e.scrollWidth <= e.clientWidth)`)
-	b.screenshot(name + "-narrow")
-	b.screen(1280, 800, "light")
-	b.Await("innerWidth === 1280")
+	for _, width := range []int{360, 1280} {
+		b.screen(width, 800, "light")
+		b.Await(fmt.Sprintf("innerWidth === %d && %s", width, fitsTheScreen))
+	}
+	if folder := os.Getenv(screenshotSetting); folder != "" {
+		b.screenshots(filepath.Join(folder, name))
+	}
 }
 
-func (b *Browser) screenshot(name string) {
+const fitsTheScreen = `[document.documentElement, ...document.querySelectorAll("dialog[open]")].every((e) => e.scrollWidth <= e.clientWidth) &&
+	[...document.querySelectorAll("dialog[open] [data-do=close]")].every((e) =>
+		e.getBoundingClientRect().bottom <= Math.min(innerHeight, e.closest("dialog").getBoundingClientRect().bottom))`
+
+// screenshots takes a picture at each width and in each theme.
+func (b *Browser) screenshots(path string) {
 	b.T.Helper()
-	folder := os.Getenv(screenshotSetting)
-	if folder == "" {
-		return
-	}
-	var picture struct{ Data []byte }
-	b.Call("Page.captureScreenshot", nil, &picture)
-	if err := os.WriteFile(filepath.Join(folder, name+".png"), picture.Data, 0o644); err != nil {
-		b.T.Fatal(err)
+	for _, width := range []int{390, 1280} {
+		for _, scheme := range []string{"dark", "light"} {
+			b.screen(width, 800, scheme)
+			var picture struct{ Data []byte }
+			b.Call("Page.captureScreenshot", nil, &picture)
+			if err := os.WriteFile(fmt.Sprintf("%s-%d-%s.png", path, width, scheme), picture.Data, 0o644); err != nil {
+				b.T.Fatal(err)
+			}
+		}
 	}
 }

@@ -71,7 +71,13 @@ func (c *Console) Write(p []byte) (int, error) {
 // StartConsole runs the console as alice until the test ends. With a browser it gives --open.
 func (p *Cluster) StartConsole(browser ...string) *Console {
 	p.T.Helper()
-	env := map[string]string{"NODECTL_CLUSTER": p.Path("cluster.json"), "NODECTL_KEY": p.Path("alice.pem"), "NODECTL_ADDR": p.Addresses}
+	return p.StartConsoleAs("alice", browser...)
+}
+
+// StartConsoleAs is StartConsole with the key in NAME.pem.
+func (p *Cluster) StartConsoleAs(name string, browser ...string) *Console {
+	p.T.Helper()
+	env := map[string]string{"NODECTL_CLUSTER": p.Path("cluster.json"), "NODECTL_KEY": p.Path(name + ".pem"), "NODECTL_ADDR": p.Addresses}
 	args := []string{"console"}
 	for _, program := range browser {
 		env["BROWSER"], args = program, append(args, "--open")
@@ -107,10 +113,12 @@ func (p *Cluster) StartConsole(browser ...string) *Console {
 type consoleAnswer struct {
 	Message, Hint, Token, Digest string
 	Refusal                      *struct{ Message, Hint string }
+	Sentence                     string
+	Pending                      struct{ Ceremony string }
 	Unknown                      []string
 	Lines                        []struct {
-		Label, Text string
-		Alarm       bool
+		Label, Text   string
+		Alarm, Folded bool
 	}
 }
 

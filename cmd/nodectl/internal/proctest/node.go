@@ -86,7 +86,7 @@ func (n *Node) start(program string, args ...string) {
 		Path: program, Args: append([]string{NodeCommand}, args...), Env: append(os.Environ(), n.Env...),
 		Stdout: log, Stderr: log, SysProcAttr: demo.ChildAttributes(),
 	}
-	if err := startChild(cmd); err != nil {
+	if err := StartChild(cmd); err != nil {
 		n.T.Fatal(err)
 	}
 	exited := make(chan struct{})

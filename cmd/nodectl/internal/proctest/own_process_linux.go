@@ -68,7 +68,7 @@ func runAgain(t *testing.T, attributes *syscall.SysProcAttr) error {
 	attributes.Pdeathsig = syscall.SIGKILL
 	cmd.Env, cmd.SysProcAttr = append(os.Environ(), OwnProcessVariable+"=1"), attributes
 	cmd.Stdout, cmd.Stderr = lineLog{t}, lineLog{t}
-	if err := startChild(cmd); err != nil {
+	if err := StartChild(cmd); err != nil {
 		return err
 	}
 	return cmd.Wait()

@@ -157,7 +157,7 @@ func runNodectl(t testing.TB, args []string, out, said io.Writer, env map[string
 	for name, value := range env {
 		cmd.Env = append(cmd.Env, name+"="+value)
 	}
-	err := startChild(cmd)
+	err := StartChild(cmd)
 	if err == nil {
 		err = cmd.Wait()
 	}
@@ -179,9 +179,9 @@ var starts = sync.OnceValue(func() chan<- func() {
 	return functions
 })
 
-// startChild starts a process that asks for a signal when its parent ends. Linux sends that signal
+// StartChild starts a process that asks for a signal when its parent ends. Linux sends that signal
 // when the thread ends that has started the process, so all are started on one that does not end.
-func startChild(cmd *exec.Cmd) error {
+func StartChild(cmd *exec.Cmd) error {
 	result := make(chan error)
 	starts() <- func() { result <- cmd.Start() }
 	return <-result

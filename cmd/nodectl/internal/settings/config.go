@@ -72,7 +72,7 @@ func (c *Config) Settings() []Setting {
 		{"api-listen", "", "`ADDRESS` of a separate listener for the API; else the API is at listen", &c.APIListen},
 		{"device", "", "device `URI`; else soft: in the data folder, under the seal secret of the node", &c.Device},
 		{"scratch", "",
-			"device `URI` of a token that is erased for every proof of shares; needed where device is hardware, see docs/operations.md", &c.Scratch},
+			"device `URI` of a token that is erased for every proof of shares; needed where device is hardware, see docs/drills.md", &c.Scratch},
 		{"drill-every", "",
 			"`DURATION` after the last successful drill at which this node opens the next one, for operators to approve; else it opens none", &c.DrillEvery},
 		{"seal-source", "prompt",

@@ -22,7 +22,7 @@ export async function ask(name, request = {}, secret = sessionStorage.getItem(st
     });
   }
   if (response.ok) return answer;
-  const error = Object.assign(new Error(answer.message), { hint: answer.hint });
+  const error = Object.assign(new Error(answer.message), { hint: answer.hint, pending: answer.pending });
   if (response.status === 401) events.dispatchEvent(new CustomEvent("locked", { detail: error }));
   throw error;
 }

@@ -77,8 +77,15 @@ export const badge = (tone, text) => h("span", { class: `badge ${tone}` }, text)
 
 export const notice = (tone, ...children) => h("div", { class: `notice ${tone}` }, children);
 
-export const problem = (error) =>
-  notice("bad", h("p", {}, error.message), error.hint && h("p", { class: "hint" }, "Hint: ", error.hint));
+// problem shows an error. If a change only waits for approvals, it leads to the ceremony.
+export const problem = ({ message, hint, pending }) =>
+  pending
+    ? notice("warn", h("p", {}, `This change has ${pending.approvals} of ${count(pending.needed, "approval")}. Repeat it when it has all.`),
+      h("p", {}, button("Review the request", "review", pending.ceremony, { class: "link" })))
+    : notice("bad", h("p", {}, message), hint && h("p", { class: "hint" }, "Hint: ", hint));
+
+// fact is a row of a list with the class "lines".
+export const fact = (name, ...value) => h("div", {}, h("dt", {}, name), h("dd", {}, value));
 
 // table makes a table. On a narrow screen each cell is shown with its heading.
 export const table = (name, headings, rows) =>
@@ -87,11 +94,39 @@ export const table = (name, headings, rows) =>
     h("tbody", {}, rows.map(([key, ...cells]) =>
       h("tr", { "data-key": key }, cells.map((cell, i) => h("td", { "data-heading": headings[i] }, h("div", {}, cell)))))));
 
+// Pages remembers where the pages of a list of keys begin.
+export class Pages {
+  #starts = [];
+
+  constructor(name, look) {
+    this.name = name;
+    actions[`${name} next`] = (after) => (after !== this.after && this.#starts.push(after), look());
+    actions[`${name} previous`] = () => (this.#starts.pop(), look());
+  }
+
+  get after() { return this.#starts.at(-1) ?? ""; }
+
+  reset() { this.#starts = []; }
+
+  buttons(next) {
+    return Boolean(next || this.after) && h("div", { class: "buttons", "data-key": "pages" },
+      button("Previous", `${this.name} previous`, "", { disabled: !this.after }),
+      button("Next", `${this.name} next`, next, { disabled: !next, "data-key": "next" }));
+  }
+}
+
 export const count = (n, one, many = `${one}s`) => `${n.toLocaleString("en")} ${n === 1 ? one : many}`;
 
 export const when = (time) => `${new Date(time).toISOString().slice(0, 19).replace("T", " ")} UTC`;
 
 export const clock = (time) => when(time).slice(11);
+
+// until says how far away a time is, by this machine's clock.
+export function until(time) {
+  const minutes = Math.floor((new Date(time) - Date.now()) / 60000);
+  const left = minutes < 1 ? "now" : minutes < 120 ? `in ${count(minutes, "minute")}` : `in ${count(Math.floor(minutes / 60), "hour")}`;
+  return h("time", { datetime: time, title: when(time) }, left);
+}
 
 export function duration(seconds) {
   const [size, unit] = [[86400, "day"], [3600, "hour"], [60, "minute"]].find(([s]) => seconds > 0 && seconds % s === 0) ?? [1, "second"];
@@ -127,6 +162,11 @@ export async function attempt(dialog, work) {
   } finally {
     dialog.classList.remove("busy");
   }
+}
+
+export function onFilter(form, look) {
+  form.addEventListener("submit", (event) => event.preventDefault());
+  form.addEventListener("input", () => look());
 }
 
 export function onSubmit(dialog, work) {

@@ -1,30 +1,11 @@
 // Finding, making and changing keys.
 
 import { ask, watch } from "./api.js";
-import { $, actions, badge, button, count, duration, h, notice, onSubmit, openDialog, problem, show, table, tell, when } from "./dom.js";
+import {
+  $, actions, badge, button, count, duration, fact, h, notice, onFilter, onSubmit, openDialog, Pages, problem, show, table, tell, when,
+} from "./dom.js";
 
 export const gone = (version) => version.state.startsWith("destroy");
-
-// Pages remembers where the pages of a list of keys begin.
-export class Pages {
-  #starts = [];
-
-  constructor(name, look) {
-    this.name = name;
-    actions[`${name} next`] = (after) => (after !== this.after && this.#starts.push(after), look());
-    actions[`${name} previous`] = () => (this.#starts.pop(), look());
-  }
-
-  get after() { return this.#starts.at(-1) ?? ""; }
-
-  reset() { this.#starts = []; }
-
-  buttons(next) {
-    return Boolean(next || this.after) && h("div", { class: "buttons", "data-key": "pages" },
-      button("Previous", `${this.name} previous`, "", { disabled: !this.after }),
-      button("Next", `${this.name} next`, next, { disabled: !next, "data-key": "next" }));
-  }
-}
 
 const labelsOf = (key) => Object.entries(key.labels ?? {}).map(([name, value]) => [h("bdi", { class: "label" }, `${name}=${value}`), " "]);
 
@@ -35,7 +16,8 @@ function toneOf(versions) {
 }
 
 const row = (k) => [
-  k.name, button(k.name, "key", k.name, { class: "link name" }), k.type, k.versions.length, badge(toneOf(k.versions), k.states), labelsOf(k),
+  k.name, button(k.name, "key", k.name, { class: "link name" }), k.type, k.versions.length, badge(toneOf(k.versions), k.states),
+  h("bdi", {}, k.rule_text), labelsOf(k),
 ];
 
 const search = $("#search");
@@ -47,7 +29,7 @@ export const lookAtKeys = watch({
   draw({ keys, next }) {
     show($("#found"), count(keys.length, "key"), Boolean(next || pages.after) && " on this page");
     show($("#key-list"),
-      keys.length ? table("Keys", ["Name", "Type", "Versions", "State", "Labels"], keys.map(row)) : h("p", { class: "empty" }, "No key was found."),
+      keys.length ? table("Keys", ["Name", "Type", "Versions", "State", "Approvals", "Labels"], keys.map(row)) : h("p", { class: "empty" }, "No key was found."),
       pages.buttons(next));
   },
   fail(error) {
@@ -58,8 +40,7 @@ export const lookAtKeys = watch({
 
 const pages = new Pages("keys", lookAtKeys);
 
-search.addEventListener("submit", (event) => event.preventDefault());
-search.addEventListener("input", () => {
+onFilter(search, () => {
   pages.reset();
   lookAtKeys();
 });
@@ -86,7 +67,7 @@ onSubmit(create, async ({ name, type, labels, copies }) => {
 
 // changes are what can be done to a key or a version: from which states, and what follows.
 const changes = {
-  rotate: { title: "Rotate", from: [], what: (ref) => `${ref} gets a new version, which is used from then on. The versions before it go on working. Whoever has its public key needs the new one.` },
+  rotate: { title: "Rotate", from: [], what: (ref) => `${ref} gets a new version, which is used from then on. The versions before it stay as they are. Whoever has its public key needs the new one.` },
   disable: { title: "Disable", from: ["enabled"], danger: true, what: (ref) => `Nobody can sign, decrypt or do anything else with ${ref} until it is enabled again. Programs that use it fail. The key itself is kept.` },
   enable: { title: "Enable", from: ["disabled"], what: (ref) => `Clients can use ${ref} again.` },
   undelete: { title: "Undelete", from: ["pending deletion"], what: (ref) => `The deletion of ${ref} is called off.` },
@@ -94,7 +75,7 @@ const changes = {
 };
 
 const changeButton = (verb, ref, style) =>
-  button(changes[verb].title, verb, ref, { class: [style, changes[verb].danger && "danger"].filter(Boolean).join(" "), "aria-label": `${changes[verb].title} ${ref}` });
+  button(changes[verb].title, verb, ref, { class: ["manages", style, changes[verb].danger && "danger"].filter(Boolean).join(" "), "aria-label": `${changes[verb].title} ${ref}` });
 
 const changeButtons = (ref, versions, style) =>
   Object.keys(changes).filter((verb) => versions.some((v) => changes[verb].from.includes(v.state))).map((verb) => changeButton(verb, ref, style));
@@ -102,23 +83,35 @@ const changeButtons = (ref, versions, style) =>
 const details = $("#key");
 let opened; // the name of the key in the dialog
 
-const fact = (name, ...value) => h("div", {}, h("dt", {}, name), h("dd", {}, value));
+let last; // that key as it was last shown
+
+const publicKey = (k) =>
+  k.public_pem && h("div", { class: "public", "data-key": "public" },
+    h("p", { class: "pair" }, h("span", { class: "quiet" }, `Public key of version ${k.public_of}`), button("Copy", "copyPublic", "", { class: "link", "aria-label": "Copy the public key" })),
+    h("pre", {}, k.public_pem.trim().split("\n").map((line) => h("span", {}, line))));
+
+actions.copyPublic = () => navigator.clipboard.writeText(last.public_pem).then(
+  () => show($("#key-news"), notice("good", "The public key was copied.")),
+  (error) => show($("#key-news"), problem(error)));
 
 const lookAtKey = watch({
   every: 3000,
   wanted: () => details.open,
   look: () => ask("key/show", { key: opened }),
   draw(k) {
+    last = k;
     const newest = k.versions.at(-1);
     show($("#key-body"),
       h("dl", { class: "lines" },
-        fact("type", k.type), fact("usage", k.usage?.join(", ")), fact("labels", labelsOf(k)),
-        k.rule_text && fact("approvals", k.rule_text),
+        fact("type", k.type), fact("usage", k.usage?.join(", ")), k.labels && fact("labels", labelsOf(k)),
+        fact("approvals", k.rule_text ?? "none are needed"),
+        k.rotate_at && fact("next rotation", when(k.rotate_at)),
         k.clients?.length > 0 && fact("clients", `only ${k.clients.join(", ")}`), fact("copies", k.copies), fact("created", when(k.created_at))),
       newest?.homes?.length === 1 && !newest.delete_at &&
         notice("warn", `Only the device of ${newest.homes[0]} can hold the newest version. If it dies, the key comes back only into one of its kind.`),
+      publicKey(k),
       table("Versions", ["Version", "State", "Actions"], k.versions.map((v, i) =>
-        [v.number, v.number, k.version_texts[i], h("div", { class: "links" }, changeButtons(`${k.name}@${v.number}`, [v], "link"))]).reverse()));
+        [v.number, v.number, h("bdi", {}, k.version_texts[i]), h("div", { class: "links" }, changeButtons(`${k.name}@${v.number}`, [v], "link"))]).reverse()));
     show($("#key-buttons"), button("Close", "close", "", { class: "first" }),
       !k.versions.every(gone) && changeButton("rotate", k.name), changeButtons(k.name, k.versions));
   },
@@ -150,7 +143,9 @@ async function confirmChange(verb, ref) {
   const { title, what, danger } = changes[verb];
   const mine = (asked = { verb, ref });
   show($("#change-title"), `${title} ${ref}?`);
-  show($("#change-what"), what?.(ref.includes("@") || verb === "rotate" ? ref : `${ref} (all versions)`));
+  show($("#change-what"), what?.(ref.includes("@") || verb === "rotate" ? ref : `${ref} (all versions)`),
+    verb === "rotate" && !last.versions.some((v) => v.state === "enabled") &&
+      h("strong", {}, ` No version of ${ref} is enabled now. The new one is, so the key can be used again.`));
   show($("#change-type"), `Type ${ref} to confirm`);
   show($("#change-go"), title);
   show(wait);

@@ -1,36 +1,55 @@
-// Starts the page, changes between its three parts, and keeps the status up to date.
+// Starts the console, changes between its pages, and keeps the status up to date.
 
 import { ask, enter, events, updates, watch } from "./api.js";
-import { lookAtCeremonies } from "./ceremonies.js";
+import { lookAtAudit } from "./audit.js";
+import { drawBackups } from "./backups.js";
+import { drawOpen, lookAtCeremonies } from "./ceremonies.js";
 import { $, actions, clock, h, notice, plain, problem, show } from "./dom.js";
 import { lookAtKeys } from "./keys.js";
 import { drawOverview, lookAtFindings } from "./overview.js";
+import { lookAtClients, lookAtOperators } from "./people.js";
 import { known } from "./picture.js";
 import "./restore.js";
+import "./review.js";
 
-const pages = { overview: lookAtFindings, ceremonies: lookAtCeremonies, keys: lookAtKeys };
+const pages = {
+  overview: lookAtFindings, ceremonies: lookAtCeremonies, keys: lookAtKeys, clients: lookAtClients, operators: lookAtOperators,
+  audit: lookAtAudit, backups: () => {}, // it is drawn from the status
+};
 
-let inside = false;
+let cluster; // its name and ID; undefined while this tab has no access
 let heardAt;
+
+// The pages depend on the caller's role. While no node tells it, as when all are sealed, there is only the overview.
+const offered = () => (cluster ? known.me?.pages ?? ["overview"] : []);
+
+async function learnRole() {
+  known.me = await ask("whoami").catch(() => undefined);
+  if (!known.me) return;
+  show($("#me"), [known.me.name, known.me.role].filter(Boolean).join(", "));
+  document.body.classList.toggle("reads", !known.me.manages);
+  turnPage(false);
+}
 
 const lookAtState = watch({
   every: 2000,
-  wanted: () => inside,
-  look: async () => {
-    known.me ??= await ask("whoami").catch(() => undefined); // a sealed node has only its status
-    return ask("state");
+  wanted: () => Boolean(cluster),
+  async look() {
+    if (!known.me) await learnRole();
+    return Promise.all([
+      offered().includes("overview") && ask("state"),
+      offered().includes("ceremonies") && ask("ceremonies", { open: true }).catch(() => undefined), // a sealed node has only its status
+    ]);
   },
-  draw(status) {
+  draw([status, open]) {
     heardAt = Date.now();
     show($("#trouble"));
     document.body.classList.remove("stale");
-    const waiting = (status.ceremonies ?? []).filter((c) => c.state === "open").length;
-    document.title = plain(`${waiting ? `(${waiting}) ` : ""}${status.cluster.name} – keycustodian`);
-    show($("#cluster"), status.cluster.name !== "keycustodian" && status.cluster.name);
-    show($("#me"), [known.me?.name, known.me?.role].filter(Boolean).join(", "));
-    show($("#waiting"), waiting, h("span", { class: "unseen" }, " waiting for approval"));
-    $("#waiting").hidden = waiting === 0;
+    const waiting = drawOpen(open?.ceremonies ?? []);
+    document.title = plain(`${waiting ? `(${waiting}) ` : ""}${cluster.name} – console`);
+    if (!status) return;
     drawOverview(status);
+    drawBackups(status);
   },
   fail(error) {
     document.body.classList.add("stale");
@@ -39,19 +58,21 @@ const lookAtState = watch({
 });
 
 function turnPage(focus) {
-  const wanted = location.hash.slice(1);
-  const name = Object.hasOwn(pages, wanted) ? wanted : "overview";
+  const name = offered().find((page) => page === location.hash.slice(1)) ?? offered()[0];
   for (const page of Object.keys(pages)) {
-    $(`#${page}-page`).hidden = !inside || page !== name;
-    $(`nav a[href="#${page}"]`).setAttribute("aria-current", page === name ? "page" : "false");
+    const link = $(`nav a[href="#${page}"]`);
+    $(`#${page}-page`).hidden = page !== name;
+    link.hidden = !offered().includes(page);
+    link.setAttribute("aria-current", page === name ? "page" : "false");
   }
-  $("nav").hidden = $("#pause").hidden = !inside;
+  $("nav").hidden = $("#pause").hidden = !name;
+  if (!name) return;
   if (focus) $(`#${name}-page h1`).focus();
   pages[name]();
 }
 
 function lock(error) {
-  inside = false;
+  cluster = undefined;
   document.querySelectorAll("dialog").forEach((dialog) => dialog.close());
   turnPage(false);
   show($("#trouble"), problem(error));
@@ -60,14 +81,14 @@ function lock(error) {
 async function start() {
   try {
     await enter();
-    await ask("key/types"); // needs the token, and no node
+    cluster = await ask("cluster"); // needs the token, and no node
   } catch (error) {
     lock(error);
     return;
   }
-  inside = true;
-  turnPage(false);
-  lookAtState();
+  show($("#cluster"), h("bdi", {}, cluster.name), " ", h("code", { class: "quiet", title: "The beginning of the cluster's ID" }, cluster.id.slice(0, 8)));
+  await lookAtState();
+  if (!known.me) turnPage(false);
 }
 
 actions.pause = (_, pressed) => {

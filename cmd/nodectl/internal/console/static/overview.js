@@ -1,8 +1,7 @@
-// The overview: the main figures, open ceremonies, and the findings of the diagnosis.
+// The overview: the main figures, and the findings of the diagnosis.
 
 import { ask, watch } from "./api.js";
-import { kindOf, stepOf } from "./ceremonies.js";
-import { $, badge, button, clock, count, h, problem, show } from "./dom.js";
+import { $, badge, clock, count, h, problem, show } from "./dom.js";
 import { drawPicture } from "./picture.js";
 
 const figure = (name, tone, value, more) =>
@@ -14,7 +13,7 @@ function quorum(status) {
   const leader = members.find((m) => m.id === status.leader)?.name ?? status.host_log?.leader;
   const nodes = `${answer} of ${count(members.length, "node")}`;
   if (!status.quorum) return figure("Quorum", "bad", "None", `Changes are refused. ${nodes} in reach.`);
-  return figure("Quorum", answer < members.length ? "warn" : "good", nodes, leader ? `${leader} leads` : "no leader is known");
+  return figure("Quorum", answer < members.length ? "warn" : "good", nodes, leader ? `the leader is ${leader}` : "no leader is known");
 }
 
 const margin = ({ can_lose: can }) =>
@@ -29,15 +28,12 @@ const restore = ({ restore: r }) =>
 function keys({ keys: k }) {
   const troubles = [
     k.short && `${k.short} on too few devices`, k.one_home && `${k.one_home} with no second home`, k.weak && `${k.weak} weak`,
+    k.expired && `${count(k.expired, "certificate")} expired`, k.expiring && `${count(k.expiring, "certificate")} about to expire`,
+    k.overdue && `${k.overdue} overdue for rotation`,
   ].filter(Boolean);
   const more = [count(k.versions, "version"), k.pending && `${k.pending} pending deletion`, ...troubles].filter(Boolean);
   return figure("Keys", troubles.length ? "warn" : "good", k.keys.toLocaleString("en"), more.join(", "));
 }
-
-const openCeremony = (c) =>
-  h("div", { class: "notice attention", "data-key": c.id },
-    h("p", {}, h("strong", {}, kindOf(c)), " ", stepOf(c), c.reason && h("span", { class: "quiet" }, " · ", h("bdi", {}, c.reason))),
-    button("Review", "review", c.id, { "aria-label": `Review ${c.kind} ${c.id.slice(0, 8)}` }));
 
 let diagnosedFor; // what the last status said of things that the findings depend on
 let changed = false; // since the last diagnosis began
@@ -45,8 +41,7 @@ let asking = 0; // diagnoses under way
 
 export function drawOverview(status) {
   show($("#figures"), quorum(status), margin(status), restore(status), keys(status));
-  show($("#attention"), (status.ceremonies ?? []).map(openCeremony));
-  show($("#source"), `as ${status.node.name} sees them, ${clock(Date.now())}`);
+  show($("#source"), `reported by ${status.node.name} at ${clock(Date.now())}`);
   drawPicture(status);
   // The diagnosis connects to every node, so it is repeated seldom, and when something has changed.
   const now = JSON.stringify([
@@ -63,7 +58,7 @@ const tones = { ok: "good", warning: "warn", broken: "bad" };
 const finding = (f) =>
   h("li", { "data-key": `${f.node} ${f.check}` },
     h("div", {}, badge(tones[f.verdict] ?? "idle", f.verdict)),
-    h("div", { class: "about" }, h("strong", {}, f.check), f.node && h("span", { class: "quiet" }, " ", f.node)),
+    h("div", { class: "about" }, h("strong", {}, f.check.replaceAll("_", " ")), f.node && h("span", { class: "quiet" }, " ", f.node)),
     h("div", { class: "what" }, h("p", {}, f.what), f.mend && h("p", { class: "mend" }, h("span", { class: "quiet" }, "Fix: "), f.mend)));
 
 export const lookAtFindings = watch({
@@ -75,7 +70,7 @@ export const lookAtFindings = watch({
     return ask("diagnosis").finally(() => asking--);
   },
   draw(findings) {
-    show($("#findings"), findings.map(finding));
+    show($("#findings"), findings.length ? findings.map(finding) : h("li", { class: "whole quiet" }, "Nothing is wrong."));
     show($("#diagnosed"), `every node was asked at ${clock(Date.now())}`);
   },
   fail(error) {

@@ -14,7 +14,7 @@ function shareOf(holder, dkek) {
   if (!holder.reachable) return ["bad", "out of reach"];
   if (!holder.share) return ["warn", "not reported"];
   if (!holder.share.ok) return ["bad", "unreadable"];
-  return [holder.share.epoch === dkek.epoch ? "good" : "warn", `epoch ${holder.share.epoch}`];
+  return holder.share.epoch === dkek.epoch ? ["good", "current"] : ["warn", holder.share.epoch < dkek.epoch ? "outdated" : "not yet in use"];
 }
 
 function ring(dkek) {
@@ -37,8 +37,9 @@ const drawDKEK = (dkek) => [
   ring(dkek),
   h("div", {},
     h("h3", {}, "DKEK ", badge(dkek.state === "proven" ? "good" : "warn", dkek.state)),
+    h("p", { class: "quiet" }, "encrypts all keys"),
     dkek.threshold > 0 && h("p", {}, `${count(dkek.threshold, "share restores", "shares restore")} it`),
-    dkek.kcv && h("p", { class: "quiet" }, "KCV ", h("code", {}, dkek.kcv)),
+    dkek.kcv && h("p", { class: "quiet" }, "check value ", h("code", {}, dkek.kcv)),
     dkek.reshare_due && h("p", {}, badge("warn", "reshare due"))),
 ];
 
@@ -52,7 +53,7 @@ const icon = (name) => svg("svg", { class: "icon", viewBox: "0 0 16 16", "aria-h
 
 function stateOfNode(m) {
   if (!m.reachable) return ["bad", "no answer"];
-  return [m.state === "open" ? "good" : "warn", m.state || "unknown"];
+  return m.state === "open" ? ["good", "running"] : ["warn", m.state || "unknown"];
 }
 
 function stateOfDevice(d, dkek) {
@@ -92,7 +93,7 @@ function drawDevice(m, d, status, top) {
     pair("Uses a second", d.load ? figure(d.load.rate) : "–"),
     chart(rates.get(m.id), top),
     pair("Queue", d.load ? `${d.load.waiting} waiting` : "–"),
-    fillable && button("Fill device", "fill", m.name, { class: "primary", "aria-label": `Fill device of ${m.name}` }));
+    fillable && button("Fill device", "fill", m.name, { class: "primary manages", "aria-label": `Fill device of ${m.name}` }));
 }
 
 function drawNode(m, status, top) {

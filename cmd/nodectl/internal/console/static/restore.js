@@ -2,8 +2,8 @@
 
 import { ask, watch } from "./api.js";
 import { ended, stepOf } from "./ceremonies.js";
-import { $, actions, badge, count, h, notice, onSubmit, openDialog, problem, show, table } from "./dom.js";
-import { gone, Pages } from "./keys.js";
+import { $, actions, badge, count, h, notice, onSubmit, openDialog, Pages, problem, show, table } from "./dom.js";
+import { gone } from "./keys.js";
 import { known, wantedIn } from "./picture.js";
 
 const fill = $("#fill");

@@ -1,0 +1,292 @@
+package e2e
+
+import (
+	"context"
+	"encoding/json"
+	"fmt"
+	"maps"
+	"os"
+	"path/filepath"
+	"regexp"
+	"slices"
+	"strings"
+	"testing"
+
+	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/proctest"
+	"github.com/keycustodian/keycustodian/node"
+	"github.com/keycustodian/keycustodian/node/api"
+)
+
+// The cluster of docs/deploy.md has one disaster after the other. Alice and Bob, each with their own key and
+// cluster file, paste the commands of the repair pages. Afterwards the application signs under its first public key.
+func TestRepairPages(t *testing.T) {
+	t.Parallel()
+	r := &repair{deployment: deploy(t)}
+	for _, procedure := range []struct {
+		page   string
+		follow func()
+	}{
+		{"repair-device.md", r.device},
+		{"repair-logs.md", r.logs},
+		{"repair-quorum.md", r.quorum},
+		{"repair-shares.md", r.shares},
+		{"repair-node.md", r.machine},
+		{"repair-everything.md", r.everything},
+	} {
+		r.page = readPage(t, procedure.page)
+		procedure.follow()
+		r.page.end()
+		r.allRetired()
+		r.at("app").run(`nodectl key sign db/tables --in tables.txt --out again.sig
+openssl dgst -sha256 -verify tables.pub -signature again.sig tables.txt`)
+		r.at("alice").run("rm -f ../*/*.token ../*/*.sig ../*/plan*.json")
+	}
+	r.stolen()
+}
+
+// repair is a deployment whose operators follow a page.
+type repair struct {
+	*deployment
+	page *page
+}
+
+// replaceDevice gives b a blank device, and waits until the cluster knows it.
+func (r *repair) replaceDevice() {
+	r.at("b").run("systemctl stop keycustodian; rm /var/lib/keycustodian/device; systemctl start keycustodian")
+	r.at("alice").repeat("nodectl cluster diagnose", `device\s+retire`)
+}
+
+func (r *repair) device() {
+	r.replaceDevice()
+	r.diagnose()
+	r.follow("device replace")
+	r.follow("device list")
+	r.follow("device retire")
+}
+
+func (r *repair) logs() {
+	alice, a := r.at("alice"), r.at("a")
+	alice.run("nodectl cluster backup --out custodians.backup; nodectl key create db/later --type ecdsa-p256")
+	r.follow("systemctl stop")
+	r.each("rm -r /var/lib/keycustodian/raft", "a", "b", "c")
+	a.node.Start()
+	r.must(r.leadsHere(a.node.Ends(r.t, api.ExitFinal)))
+	r.follow("backup inspect")
+	r.follow("--accept-loss")
+	var chosen []byte
+	var most uint64
+	for _, name := range []string{"a", "b", "c"} {
+		plan, err := os.ReadFile(r.at(name).path("plan-" + name + ".json"))
+		r.must(err)
+		_, statement, err := node.ParseRecoveryPlan(plan)
+		if r.must(err); statement.Restore.Loses >= most {
+			chosen, most = plan, statement.Restore.Loses
+		}
+	}
+	r.must(os.WriteFile(alice.path("plan.json"), chosen, 0o600))
+	r.follow("operator sign")
+	r.follow("--signature")
+	r.follow("systemctl start")
+}
+
+func (r *repair) quorum() {
+	r.at("b").destroy()
+	r.at("c").destroy()
+	r.at("a").node.AwaitHealth(func(h api.Health) bool { return !h.Quorum })
+	r.diagnose()
+	r.follow("--lost")
+	r.follow("operator sign")
+	r.follow("--signature")
+	r.follow("cluster refresh")
+	r.at("a").node.AwaitHealth(func(h api.Health) bool { return h.Ready })
+	r.follow("device retire")
+}
+
+// shares goes on where quorum has left one node with one share.
+func (r *repair) shares() {
+	r.diagnose()
+	before := r.dkek()
+	r.prepare("b", "c")
+	joining := readPage(r.t, "repair-node.md")
+	r.paste(renamed(joining.find("cluster join"), "d", "b"))
+	r.paste(renamed(joining.find("cluster join"), "d", "c"))
+	r.paste(joining.find("cluster refresh"))
+	r.follow("--at a")
+
+	const enter = "nodectl --addr unix:/run/keycustodian/socket dkek reshare --escrow alice.escrow --identity alice.key --with "
+	r.refused("a", enter+"alice,bob,carol", "3 people are named")
+	r.refused("c", enter+"alice,bob", "wants no share files at this node")
+	if said := r.follow("--escrow"); strings.Count(said, "KCV  "+before.KCV+"\n") != 2 {
+		r.t.Errorf("not both people see the KCV %s:\n%s", before.KCV, said)
+	}
+	if now := r.dkek(); now.Epoch <= before.Epoch || now.Origin != "imported" || !now.Proven {
+		r.t.Errorf("the DKEK is %+v", now)
+	}
+	filling := readPage(r.t, "repair-device.md").find("device replace")
+	r.paste(filling)
+	r.paste(renamed(filling, "b", "c"))
+	r.follow("dkek drill")
+}
+
+func (r *repair) machine() {
+	r.at("b").destroy()
+	r.diagnose()
+	r.prepare("d")
+	r.follow("cluster join")
+	r.follow("cluster refresh")
+	r.follow("--replaces")
+	r.follow("cluster remove")
+	r.follow("cluster refresh")
+	r.follow("device retire")
+	// Bob can approve again. The rule is for the next disaster.
+	r.paste(readPage(r.t, "repair-everything.md").find("key rule set"))
+}
+
+func (r *repair) everything() {
+	alice := r.at("alice")
+	r.each("rm custodians.backup", "alice", "bob")
+	alice.run("nodectl key create root-ca --type ecdsa-p256; nodectl cluster backup --out custodians.backup")
+	for _, name := range []string{"a", "c", "d"} {
+		r.at(name).destroy()
+	}
+	if said := r.follow("backup inspect"); !strings.Contains(said, r.kcv) {
+		r.t.Errorf("the operators do not see the KCV %s:\n%s", r.kcv, said)
+	}
+	r.prepare("a", "b", "c")
+	r.follow("cluster init")
+	for _, name := range []string{"alice", "bob", "app"} {
+		r.at("a").carry(r.at(name), "cluster.json")
+	}
+	r.follow("cluster join")
+	r.paste(strings.ReplaceAll(r.page.next("--kcv"), "1AA7FB4A1C9B1F44", r.kcv))
+	r.follow("--escrow")
+	r.follow("key rule set")
+	r.follow("key import-backup")
+	alice.run("nodectl key public root-ca\n" + r.guide.find("client add"))
+}
+
+var (
+	// addressed matches a command, with its continuation lines, and the comment that says who runs it.
+	addressed = regexp.MustCompile(`((?:.*\\\n)*.*?) +# (?:on )?(.+)\n`)
+	// carried matches the files that the pages tell people to take from one machine to another.
+	carried = regexp.MustCompile(`\bplan\.json\b|\b\w+\.(?:token|sig|backup|escrow|key|pem\.pub)\b`)
+)
+
+// follow pastes the next block of the page, which must contain the text.
+func (r *repair) follow(text string) string {
+	r.t.Helper()
+	return r.paste(r.page.next(text))
+}
+
+// paste runs each command of a block where its comment says, and returns all output. The next command
+// begins when this one has ended, or waits for another person.
+func (r *repair) paste(block string) (output string) {
+	r.t.Helper()
+	if rest := addressed.ReplaceAllString(block, ""); rest != "" {
+		r.t.Fatalf("%s does not say who runs\n%s", r.page.name, rest)
+	}
+	var jobs []*job
+	for _, found := range addressed.FindAllStringSubmatch(block, -1) {
+		commands := map[string]string{strings.ToLower(found[2]): found[1]}
+		if found[2] == "each node" {
+			commands = map[string]string{"a": found[1], "b": renamed(found[1], "a", "b"), "c": renamed(found[1], "a", "c")}
+		}
+		for _, name := range slices.Sorted(maps.Keys(commands)) {
+			j := r.begin(name, commands[name])
+			j.until(func() bool { return approval.MatchString(j.output) || strings.Contains(j.commands, "--with") })
+			if j.ended {
+				j.wait()
+			}
+			shown := strings.ReplaceAll(j.output, "note: new in the cluster file", "") // of a node that has just joined
+			if strings.Contains(j.commands, "ceremony approve") && strings.Contains(strings.ToLower(shown), "cluster file") {
+				r.t.Errorf("the second operator is warned although nothing is wrong: %v", j)
+			}
+			jobs = append(jobs, j)
+			if strings.Contains(j.commands, "ceremony approve") && strings.Contains(jobs[0].commands, "cluster token") {
+				jobs[0].wait() // the next command needs the token
+			}
+		}
+		if strings.HasPrefix(found[1], "systemctl start") || strings.Contains(found[1], "cluster join") {
+			for name := range commands {
+				r.awaitMember(name)
+			}
+		}
+	}
+	for _, j := range jobs {
+		if !j.ended {
+			j.wait()
+		}
+		output += j.output
+	}
+	return output
+}
+
+// awaitMember waits for what takes less time than a person needs to type the next command: a node that
+// has started or joined has a quorum and a vote, and its device is known.
+func (r *repair) awaitMember(name string) {
+	r.t.Helper()
+	socket := r.at(name).node.OnSocket()
+	defer socket.Close()
+	proctest.Eventually(r.t, name+" takes part", func(ctx context.Context) error {
+		status, _, err := socket.Status(ctx)
+		votes := slices.ContainsFunc(status.Members, func(m api.Member) bool { return m.Name == name && m.Suffrage == "voter" })
+		known := slices.ContainsFunc(status.Devices, func(d api.Device) bool { return d.Name == name && d.Serial != "" })
+		if err == nil && !(status.Quorum && votes && known) {
+			err = fmt.Errorf("%+v", status)
+		}
+		return err
+	})
+}
+
+// begin brings the files that a command names to its place, and starts it.
+func (r *repair) begin(name, command string) *job {
+	r.t.Helper()
+	for _, file := range carried.FindAllString(command, -1) {
+		found, err := filepath.Glob(filepath.Join(r.dir, "*", file))
+		if r.must(err); len(found) > 0 && !slices.Contains(found, r.at(name).path(file)) {
+			r.must(os.Link(found[0], r.at(name).path(file)))
+		}
+	}
+	return r.at(name).start(command)
+}
+
+// refused runs a command that must fail for this reason.
+func (r *repair) refused(name, command, why string) {
+	r.t.Helper()
+	if said, err := r.begin(name, command).result(); fmt.Sprint(err) != "exit status 1" || !strings.Contains(said, why) {
+		r.t.Errorf("%s: %v, want %q:\n%s", command, err, why, said)
+	}
+}
+
+func (r *repair) dkek() (d api.DKEK) {
+	r.t.Helper()
+	r.at("bob").run("nodectl dkek status -o json > dkek.json")
+	content, err := os.ReadFile(r.at("bob").path("dkek.json"))
+	r.must(err)
+	r.must(json.Unmarshal(content, &d))
+	return d
+}
+
+// diagnose runs the first command of docs/repair.md until its output leads to the present page.
+func (r *repair) diagnose() {
+	r.t.Helper()
+	commands := readPage(r.t, "repair.md").next("cluster diagnose")
+	proctest.Eventually(r.t, "the diagnosis leads to "+r.page.name, func(context.Context) error {
+		said, _ := r.at("alice").start(commands).result()
+		return r.leadsHere(said)
+	})
+}
+
+// leadsHere checks that the output has a message that docs/repair.md lists in the row of the present page.
+func (r *repair) leadsHere(output string) error {
+	r.t.Helper()
+	start, err := os.ReadFile("../../../docs/repair.md")
+	r.must(err)
+	row := regexp.MustCompile(`(?m)^\|.*\(` + regexp.QuoteMeta(r.page.name) + `\) \|$`).Find(start)
+	for _, message := range regexp.MustCompile("`(.*?)`").FindAllSubmatch(row, -1) {
+		if strings.Contains(strings.Join(strings.Fields(output), " "), string(message[1])) {
+			return nil
+		}
+	}
+	return fmt.Errorf("no message of %q in\n%s", row, output)
+}

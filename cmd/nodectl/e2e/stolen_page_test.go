@@ -1,0 +1,73 @@
+package e2e
+
+import "strings"
+
+// stolen follows docs/stolen.md. It comes last, since the cluster is left without its client and its third node.
+func (r *repair) stolen() {
+	r.page = readPage(r.t, "stolen.md")
+	alice := r.at("alice")
+	for name, command := range map[string]string{"carol": "operator", "dave": "client"} {
+		r.at(name).run("nodectl " + command + " new --out " + name + ".pem")
+		r.at(name).carry(alice, name+".pem.pub")
+	}
+	r.approved("nodectl operator add carol.pem.pub --reason joined --wait")
+	r.approved("nodectl client add --name dave --public dave.pem.pub --role approver")
+	r.approved("nodectl key rule set root-ca --approvals 2 --approvers alice,bob,dave --wait")
+
+	alice.carry(r.at("carol"), "cluster.json")
+	r.at("carol").run("nodectl --cluster cluster.json --key carol.pem key create planted --type ecdsa-p256")
+	r.shutOut("carol", "operator remove")
+	r.says(r.follow("operator made"), "key.create planted")
+	r.shutOut("dave", "client remove dave")
+	r.shutOut("app", "client remove app")
+
+	r.replaceDevice()
+	r.says(r.follow("device replace"), "which b had, still has the DKEK")
+	r.at("c").destroy()
+	r.says(r.follow("cluster remove"), "which c had, still has the DKEK")
+	r.says(r.follow("cluster status"), "which b had, is lost with the DKEK", "which c had, is lost with the DKEK")
+	r.allRetired()
+	r.refused("alice", "nodectl dkek create --reason stolen", "stolen.md")
+	r.page.end()
+}
+
+// approved runs a command of Alice, which Bob approves if it asks for that.
+func (r *repair) approved(command string) {
+	r.t.Helper()
+	j := r.at("alice").start(command)
+	if j.until(func() bool { return approval.MatchString(j.output) }); approval.MatchString(j.output) {
+		r.at("bob").run("nodectl ceremony approve ID")
+	}
+	if _, err := j.result(); err != nil { // it does not wait for the approval
+		r.at("alice").run(command)
+	}
+}
+
+// shutOut checks that the key at a place works before the next block of the page, and not after it.
+func (r *repair) shutOut(name, block string) {
+	r.t.Helper()
+	r.at("alice").carry(r.at(name), "cluster.json")
+	ask := "nodectl --cluster cluster.json --key " + name + ".pem cluster refresh"
+	r.at(name).run(ask)
+	r.follow(block)
+	r.at(name).repeat(ask+" || echo shut out", "shut out")
+}
+
+func (r *repair) says(output string, texts ...string) {
+	r.t.Helper()
+	for _, text := range texts {
+		if !strings.Contains(strings.Join(strings.Fields(output), " "), text) {
+			r.t.Errorf("no %q in\n%s", text, output)
+		}
+	}
+}
+
+// allRetired checks that the page has left no warning about a former device.
+func (r *repair) allRetired() {
+	r.t.Helper()
+	for _, d := range r.dkek().FormerDevices {
+		if d.Open > 0 {
+			r.t.Errorf("%s does not retire %+v", r.page.name, d)
+		}
+	}
+}

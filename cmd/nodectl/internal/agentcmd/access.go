@@ -1,0 +1,39 @@
+package agentcmd
+
+import (
+	"os"
+	"path/filepath"
+	"syscall"
+)
+
+// closedAt returns the file at path, or a folder above it, that other users may not run or enter, even if
+// they are in the group; or "". It reads only modes, so an ACL or a further group may still let them in.
+func closedAt(path string, group int) string {
+	resolved, _ := filepath.EvalSymlinks(path)
+	for _, at := range []string{path, resolved} {
+		for ; at != filepath.Dir(at); at = filepath.Dir(at) {
+			info, err := os.Stat(at)
+			if err != nil {
+				continue
+			}
+			needed := os.FileMode(0o001)
+			if groupOf(info) == group {
+				needed = 0o010
+			}
+			if info.Mode()&needed == 0 {
+				return at
+			}
+		}
+	}
+	return ""
+}
+
+func groupOf(info os.FileInfo) int { return int(info.Sys().(*syscall.Stat_t).Gid) }
+
+// socketGroup returns the group that may open a socket, or nobodyElse.
+func socketGroup(path string) int {
+	if info, err := os.Stat(path); err == nil && info.Mode()&0o020 != 0 {
+		return groupOf(info)
+	}
+	return nobodyElse
+}

@@ -1,0 +1,80 @@
+package agentcmd
+
+import (
+	"net"
+	"os"
+	"slices"
+	"strings"
+	"testing"
+
+	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/cli"
+)
+
+func TestVariablesInUseStay(t *testing.T) {
+	t.Chdir(t.TempDir())
+	for _, name := range []string{"ssh", "vault", "live", "stale"} {
+		l, err := net.ListenUnix("unix", &net.UnixAddr{Name: name})
+		if err != nil {
+			t.Fatal(err)
+		}
+		defer l.Close()
+		if l.SetUnlinkOnClose(false); name == "stale" {
+			l.Close()
+		}
+	}
+	if err := os.Symlink("ssh", "link"); err != nil {
+		t.Fatal(err)
+	}
+	type env = map[string]string
+	both := env{"SSH_AUTH_SOCK": "live", "VAULT_ADDR": "https://vault.invalid"}
+	for _, test := range []struct {
+		env     env
+		options agentOptions
+		set     string // the protocols whose variables are set
+		said    bool
+	}{
+		{env: nil, set: "vault ssh"},
+		{env: both, said: true},
+		{env: both, options: agentOptions{protocols: []string{"ssh"}}, set: "ssh"},
+		{env: both, options: agentOptions{listen: "127.0.0.1:0"}, set: "vault", said: true},
+		{env: env{"SSH_AUTH_SOCK": "stale", "VAULT_ADDR": "unix://gone", "VAULT_TOKEN": "old"}, set: "vault ssh"},
+		{env: env{"SSH_AUTH_SOCK": "link", "VAULT_ADDR": "unix://vault"}, set: "vault ssh"},
+		{env: env{"SSH_AUTH_SOCK": "live", ownSSH: "live", "VAULT_ADDR": "http://127.0.0.1:1", ownVault: "http://127.0.0.1:1"}, set: "vault ssh"},
+		{env: env{"SSH_AUTH_SOCK": "live", ownSSH: "stale"}, set: "vault", said: true},
+		{env: env{"VAULT_ADDR": "unix://vault", "BAO_ADDR": "unix://live"}, set: "ssh", said: true},
+		{env: env{"VAULT_AGENT_ADDR": "http://127.0.0.1:1"}, set: "ssh", said: true},
+		{env: env{"VAULT_TOKEN": "theirs"}, set: "ssh", said: true},
+		{env: env{"VAULT_TOKEN": noToken}, set: "vault ssh"},
+	} {
+		var said strings.Builder
+		a := &cli.App{Streams: cli.Streams{Err: &said}, Getenv: func(name string) string { return test.env[name] }}
+		sockets, err := socketsIn(".", test.options)
+		if err != nil {
+			t.Fatal(err)
+		}
+		var set []string
+		for _, v := range variablesOf(a, test.options, sockets) {
+			if name, found := (env{"VAULT_TOKEN": "vault", "SSH_AUTH_SOCK": "ssh"})[v.Name]; found {
+				set = append(set, name)
+			}
+		}
+		if got := strings.Join(set, " "); got != test.set || (strings.Count(said.String(), "\n") == 1) != test.said {
+			t.Errorf("%v, %+v: sets %q and says %q, want %q", test.env, test.options, got, &said, test.set)
+		}
+	}
+}
+
+// OpenBao's programs prefer their own variables to Vault's.
+func TestVariablesOfOpenBaoAreReplaced(t *testing.T) {
+	t.Parallel()
+	env := map[string]string{"BAO_TOKEN": "theirs", "BAO_AGENT_ADDR": "http://127.0.0.1:1"}
+	getenv := func(name string) string { return env[name] }
+	if got := otherVault(getenv, "vault"); got != "BAO_AGENT_ADDR" {
+		t.Errorf("in use: %q", got)
+	}
+	vault, _ := protocolCalled("vault")
+	all := variablesOf(&cli.App{Getenv: getenv}, agentOptions{protocols: []string{"vault"}}, []agentSocket{{protocol: vault, path: "/v"}})
+	if !slices.Contains(all, variable{"BAO_TOKEN", noToken}) || !slices.Contains(all, variable{"BAO_AGENT_ADDR", "unix:///v"}) {
+		t.Errorf("sets %v", all)
+	}
+}

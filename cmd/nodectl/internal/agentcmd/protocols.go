@@ -1,0 +1,84 @@
+package agentcmd
+
+import (
+	"slices"
+	"strings"
+
+	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/cli"
+)
+
+// protocol is a protocol of the agent. Its socket has the same name.
+type protocol struct {
+	name string
+	// variables tell programs where the socket is.
+	variables func(path string) []variable
+	// inUse returns a variable that names a server other than the socket at path, and other than
+	// an agent of nodectl; or "". If inUse is nil, the variables are always set.
+	inUse func(getenv func(string) string, path string) string
+}
+
+var protocols = []protocol{
+	{name: "pkcs11", variables: func(path string) []variable { return []variable{{p11KitAddress, "unix:path=" + path}} }},
+	// Some clients want a token that is not empty, although the socket needs none.
+	{name: "vault", variables: func(path string) []variable { return vaultVariables("unix://"+path, noToken) }, inUse: otherVault},
+	{name: "ssh", variables: func(path string) []variable { return []variable{{"SSH_AUTH_SOCK", path}, {ownSSH, path}} }, inUse: otherSSHAgent},
+	{name: "kms", variables: func(string) []variable { return nil }}, // kube-apiserver has the socket in its configuration
+}
+
+const (
+	p11KitAddress = "P11_KIT_SERVER_ADDRESS"
+	noToken       = "none"
+)
+
+func vaultVariables(address, token string) []variable {
+	// SOPS prefers the address of an agent to the one in a file.
+	return []variable{{"VAULT_ADDR", address}, {"VAULT_AGENT_ADDR", address}, {"BAO_ADDR", address}, {"VAULT_TOKEN", token}, {ownVault, address}}
+}
+
+// protocolCalled finds a protocol by its name.
+func protocolCalled(name string) (protocol, bool) {
+	at := slices.IndexFunc(protocols, func(p protocol) bool { return p.name == name })
+	if at < 0 {
+		return protocol{}, false
+	}
+	return protocols[at], true
+}
+
+// named reports whether the user has asked for a protocol. --listen asks for vault.
+func (o agentOptions) named(protocol string) bool {
+	return slices.Contains(o.protocols, protocol) || protocol == "vault" && o.listen != ""
+}
+
+// allows reports whether --protocols is missing, or names a protocol.
+func (o agentOptions) allows(protocol string) bool {
+	return o.protocols == nil || slices.Contains(o.protocols, protocol)
+}
+
+// missingIn returns a protocol of --protocols that has none of these sockets, or "".
+func (o agentOptions) missingIn(sockets []agentSocket) string {
+	for _, name := range o.protocols {
+		if !slices.ContainsFunc(sockets, func(s agentSocket) bool { return s.name == name }) {
+			return name
+		}
+	}
+	return ""
+}
+
+// checkProtocols refuses a --protocols that is wrong, or that contradicts another flag.
+func (o agentOptions) checkProtocols() error {
+	unknown := func(name string) bool { _, known := protocolCalled(name); return !known }
+	switch {
+	case o.protocols == nil:
+	case len(o.protocols) == 0 || slices.ContainsFunc(o.protocols, unknown):
+		return cli.Usage("--protocols %.200q: want some of pkcs11, vault, ssh and kms, with commas between them", strings.Join(o.protocols, ","))
+	case o.listen != "" && !o.allows("vault"):
+		return cli.Usage("--listen is for the protocol vault: add it to --protocols")
+	case o.kmsKey != "" && !o.allows("kms"):
+		return cli.Usage("--kms-key is for the protocol kms: add it to --protocols")
+	case o.stdio && slices.ContainsFunc(o.protocols, func(name string) bool { return name != "pkcs11" }):
+		return cli.Usage("--stdio speaks only pkcs11: leave out --protocols")
+	case o.kmsKey == "" && o.named("kms") && !o.env:
+		return cli.Usage("the protocol kms needs a key: name it with --kms-key")
+	}
+	return nil
+}

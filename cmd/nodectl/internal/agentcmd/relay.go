@@ -1,0 +1,172 @@
+package agentcmd
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"io/fs"
+	"log/slog"
+	"net"
+	"os"
+	"os/exec"
+	"path/filepath"
+	"slices"
+	"strconv"
+	"strings"
+	"syscall"
+	"time"
+
+	"github.com/spf13/cobra"
+	"github.com/spf13/pflag"
+	"golang.org/x/sys/unix"
+
+	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/cli"
+	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/relay"
+	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/service"
+	"github.com/keycustodian/keycustodian/node/agent/pkcs11"
+	"github.com/keycustodian/keycustodian/node/api"
+)
+
+const (
+	// relayName is the name of a relay's process. Nothing replaces a relay, so it must not end with
+	// the processes called nodectl.
+	relayName = "pkcs11-relay"
+	// relayProgram is the variable by which a detached relay learns whom it serves: PID:NAME. Its
+	// parent may be of another release.
+	relayProgram = "NODECTL_RELAY_PROGRAM"
+)
+
+// checkRelay refuses what a relay would ignore: its agent has all other settings.
+func (o agentOptions) checkRelay(c *cobra.Command, command []string) (err error) {
+	switch {
+	case !o.relay && c.Flags().Changed("patience"):
+		return cli.Usage("--patience is for --relay")
+	case !o.relay:
+		return nil
+	case o.patience <= 0 || o.patience > time.Hour:
+		return cli.Usage("--patience %v: want more than 0, and at most an hour", o.patience)
+	case len(command) > 0:
+		return cli.Usage("--relay runs no command: set the variable that --env --relay prints")
+	case slices.ContainsFunc(o.protocols, func(name string) bool { return name != "pkcs11" }):
+		return cli.Usage("--relay speaks only pkcs11: leave out --protocols")
+	}
+	c.LocalFlags().VisitAll(func(f *pflag.Flag) {
+		if f.Changed && !slices.Contains([]string{"relay", "patience", "dir", "env", "protocols"}, f.Name) {
+			err = cli.Usage("--%s is not for --relay: a relay has the settings of the agent in --dir", f.Name)
+		}
+	})
+	return err
+}
+
+func relayArguments(folder string, patience time.Duration) []string {
+	arguments := []string{"agent", "--relay", "--dir", folder}
+	if patience != relay.DefaultPatience {
+		arguments = append(arguments, "--patience", patience.String())
+	}
+	return arguments
+}
+
+// showRelayAddress shows the variable with which p11-kit starts a relay. p11-kit splits the command into words
+// itself, and has no way to write every backslash.
+func showRelayAddress(a *cli.App, folder string, patience time.Duration) error {
+	if closed := closedAt(ownPath(), socketGroup(filepath.Join(folder, "pkcs11"))); closed != "" {
+		a.Say("warning: by the mode of %s other users, such as a server's workers, cannot run the nodectl in this address: "+
+			"for them, install it in /usr/local/bin and print the address with that one", closed)
+	}
+	words := append([]string{ownPath()}, relayArguments(folder, patience)...)
+	for i, word := range words {
+		if strings.Contains(word, `\`) {
+			return cli.Usage("%s: the address of a relay cannot have a backslash", word)
+		}
+		if strings.ContainsAny(word, " \t\n\v\f\r'\"") {
+			words[i] = `"` + strings.ReplaceAll(word, `"`, `\"`) + `"`
+		}
+	}
+	all := []variable{{p11KitAddress, "|" + strings.Join(words, " ")}}
+	return a.Show(all, exports(all))
+}
+
+// ownPath returns the path by which nodectl was started. A link is not resolved, because an upgrade may
+// remove its present target.
+func ownPath() string {
+	resolved, _ := os.Executable()
+	started, _ := exec.LookPath(os.Args[0])
+	started, _ = filepath.Abs(started)
+	a, _ := os.Stat(resolved)
+	if b, _ := os.Stat(started); os.SameFile(a, b) {
+		return started
+	}
+	return resolved
+}
+
+// runRelay serves the program that started this process with the keys of an agent, until its input ends.
+func runRelay(ctx context.Context, a *cli.App, o agentOptions) error {
+	folder, err := agentFolder(a, o.dir)
+	if err != nil {
+		return err
+	}
+	number, name, detached := strings.Cut(a.Getenv(relayProgram), ":")
+	if !detached {
+		return detach(a, relayArguments(folder, o.patience))
+	}
+	pid, _ := strconv.Atoi(number)
+	service.Survive()
+	_ = os.WriteFile("/proc/self/comm", []byte(relayName), 0) // only Linux has it
+	go releaseStderr(ctx, pid)
+	socket := filepath.Join(folder, "pkcs11")
+	log := slog.New(slog.NewTextHandler(a.Err, nil)).With("process", relayName, "socket", socket)
+	client := relay.New(relay.Config{
+		Dial:     func(ctx context.Context) (net.Conn, error) { return new(net.Dialer).DialContext(ctx, "unix", socket) },
+		Patience: o.patience, Program: name, PID: pid, Log: log,
+	})
+	token, err := pkcs11.New(pkcs11.Config{Custodian: client, Origin: client, Report: func(function, subject string, err error) {
+		if err == nil || errors.As(err, new(*api.Error)) || errors.Is(err, context.Canceled) { // the agent has logged it, or is away
+			return
+		}
+		if text := function + ": " + api.Plain(err.Error()); client.Report(ctx, subject, text) != nil {
+			log.Warn(text, "key", subject)
+		}
+	}})
+	if err != nil {
+		return err
+	}
+	return serveStdio(ctx, token)
+}
+
+// detach starts the relay as a process that is no child of the program. At its exit a program waits for
+// the child that p11-kit has started. The relay would not end then, if a daemon has inherited the connection.
+func detach(a *cli.App, arguments []string) error {
+	in, _ := a.In.(*os.File)
+	if info, err := in.Stat(); err != nil || info.Mode()&(fs.ModeSocket|fs.ModeNamedPipe) == 0 {
+		return cli.Usage("p11-kit starts a relay: add --env to print the address for that")
+	}
+	parent := programOf("pkcs11", os.Getppid(), os.Getuid())
+	c := &exec.Cmd{
+		Path: ownPath(), Args: append([]string{relayName}, arguments...), Dir: "/",
+		Env:   []string{fmt.Sprintf("%s=%d:%s", relayProgram, parent.PID, parent.Name), "GOMAXPROCS=1"}, // a server has many relays
+		Stdin: in, Stdout: os.Stdout, Stderr: os.Stderr, SysProcAttr: &syscall.SysProcAttr{Setsid: true},
+	}
+	return c.Start()
+}
+
+// releaseStderr closes the program's stderr when the program has ended, unless that is a file. The relay then
+// serves a daemon that the program has left behind, and whoever reads the program's output waits for its end.
+func releaseStderr(ctx context.Context, pid int) {
+	if info, err := os.Stderr.Stat(); err != nil || info.Mode().IsRegular() {
+		return
+	}
+	for pause := 50 * time.Millisecond; ; pause = min(pause*5/4, 5*time.Second) {
+		select {
+		case <-ctx.Done():
+			return
+		case <-time.After(pause):
+		}
+		if _, err := os.Readlink(fmt.Sprintf("/proc/%d/exe", pid)); errors.Is(err, fs.ErrNotExist) { // also for a zombie
+			break
+		}
+	}
+	if null, err := os.OpenFile(os.DevNull, os.O_WRONLY, 0); err == nil {
+		_ = unix.Dup2(int(null.Fd()), syscall.Stderr)
+		null.Close()
+	}
+}

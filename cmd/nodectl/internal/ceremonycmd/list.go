@@ -1,0 +1,146 @@
+package ceremonycmd
+
+import (
+	"cmp"
+	"context"
+	"errors"
+	"fmt"
+	"io"
+	"maps"
+	"slices"
+	"strings"
+	"time"
+
+	"github.com/spf13/cobra"
+
+	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/cli"
+	"github.com/keycustodian/keycustodian/fsm"
+	"github.com/keycustodian/keycustodian/node/api"
+)
+
+const (
+	// watchSeconds is how long a node holds back a list in which nothing is new.
+	watchSeconds = 20
+	// watchPause is the least time between two requests of a watch.
+	watchPause = time.Second
+)
+
+func ceremonyList(a *cli.App) *cobra.Command {
+	var all, mine bool
+	c := &cobra.Command{
+		Use: "list", Short: "list open ceremonies, or all, newest first", Args: cobra.NoArgs,
+		Example: "  nodectl ceremony list --mine\n  nodectl ceremony list --all",
+		RunE: func(c *cobra.Command, _ []string) error {
+			if all && mine {
+				return cli.Usage("--mine lists only open ceremonies: leave out --all")
+			}
+			ctx, cancel := a.Context(c)
+			defer cancel()
+			var list api.Ceremonies
+			if err := a.Ask(ctx, api.CeremonyList, api.CeremonyListQuery{Open: !all, Mine: mine, Limit: api.MaxPage}, &list); err != nil {
+				return err
+			}
+			if len(list.Ceremonies) >= api.MaxPage {
+				defer a.Say("these are the newest %d: without --all every open one is listed, and nodectl audit has the older ones", api.MaxPage)
+			}
+			return a.Show(list, func(w io.Writer) {
+				cli.Head(w, cli.Column{Name: "ID", ID: true}, "KIND", "STATE", "APPROVALS", cli.Column{Name: "EXPIRES", Optional: 1}, "ASKED BY", "REASON")
+				for _, l := range list.Ceremonies {
+					cli.Row(w, l.ID, l.Kind, cli.StateOf(l), fmt.Sprintf("%d/%d", len(l.Approvals), l.Needed), cli.When(l.ExpiresAt), askedBy(l), askedFor(l))
+				}
+			})
+		},
+	}
+	c.Flags().BoolVar(&all, "all", false, "also those that have ended")
+	c.Flags().BoolVar(&mine, "mine", false, "only those that lack an approval which you can give")
+	return c
+}
+
+// askedBy names who asked for a ceremony, or else the node that opened it.
+func askedBy(c api.Ceremony) string {
+	if c.AskedBy == nil {
+		return c.OpenedBy
+	}
+	return cmp.Or(c.AskedBy.Name, cli.Short(c.AskedBy.Fingerprint))
+}
+
+// askedFor is the reason of a ceremony, after its action and key if it has them.
+func askedFor(c api.Ceremony) string {
+	if c.Key+c.Action == "" {
+		return c.Reason
+	}
+	if c.Kind == fsm.CeremonyKeyExport.String() {
+		c.Action = "export"
+	} else if c.Kind == fsm.CeremonyKeyImport.String() {
+		c.Action = "import"
+	}
+	return strings.TrimSpace(c.Action+" "+c.Key) + ": " + c.Reason
+}
+
+func ceremonyWatch(a *cli.App) *cobra.Command {
+	return &cobra.Command{
+		Use: "watch", Short: "print each ceremony that waits for your approval, as it comes", Args: cobra.NoArgs,
+		Long: `Prints the ceremonies that lack an approval which you can give, and then each new
+one, once. With --output json each is one line of JSON.
+
+It runs until it is interrupted, or your key is removed. While no node with a
+majority answers, it says so once and keeps trying.`,
+		Example: "  nodectl ceremony watch\n  nodectl ceremony watch --output json",
+		RunE: func(c *cobra.Command, _ []string) error {
+			return a.InSession(c, func(ctx context.Context, s *cli.Session) error {
+				return watch(ctx, a, func(q api.CeremonyListQuery) (list api.Ceremonies, err error) {
+					_, err = s.Do(ctx, api.CeremonyList, q, &list)
+					return list, err
+				})
+			})
+		},
+	}
+}
+
+// watch prints each ceremony of the answers once. An interrupt is its normal end.
+func watch(ctx context.Context, a *cli.App, ask func(api.CeremonyListQuery) (api.Ceremonies, error)) error {
+	query := api.CeremonyListQuery{Mine: true, Limit: api.MaxPage, WaitSeconds: watchSeconds}
+	printed, failing := map[string]time.Time{}, false
+	for {
+		list, err := ask(query)
+		switch {
+		case ctx.Err() != nil:
+		case err != nil && !cli.Passing(err):
+			return err
+		case err != nil:
+			if !failing {
+				a.Say("warning: new ceremonies are not seen until a node answers again: %v", err)
+			}
+			failing, query.After = true, 0 // a restore may give new ones a lower place in the log
+		default:
+			if failing {
+				a.Say("a node answers again")
+			}
+			if err := printNew(a, list, printed); err != nil {
+				return err
+			}
+			failing, query.After = false, list.Newest
+		}
+		if err := cli.Pause(ctx, watchPause); errors.Is(err, context.Canceled) {
+			return nil
+		} else if err != nil {
+			return err
+		}
+	}
+}
+
+// printNew prints the ceremonies of a list that are not in printed, oldest first. printed has when each was last listed.
+func printNew(a *cli.App, list api.Ceremonies, printed map[string]time.Time) error {
+	maps.DeleteFunc(printed, func(_ string, listed time.Time) bool { return time.Since(listed) > fsm.MaxCeremonyTime })
+	for _, c := range slices.Backward(list.Ceremonies) {
+		_, known := printed[c.ID]
+		if printed[c.ID] = time.Now(); known {
+			continue
+		}
+		err := a.ShowLine(c, fmt.Sprintf("%s  %s  until %s  asked by %s  %s", c.ID, c.Kind, cli.When(c.ExpiresAt), askedBy(c), askedFor(c)))
+		if err != nil {
+			return err
+		}
+	}
+	return nil
+}

@@ -1,0 +1,45 @@
+package ceremonycmd
+
+import (
+	"testing"
+
+	"github.com/keycustodian/keycustodian/fsm"
+	"github.com/keycustodian/keycustodian/node/api"
+)
+
+// An operator's own approval is signed unread, so a node must not get it for another change.
+func TestOwnApprovalIsOnlyForTheRequest(t *testing.T) {
+	app := func(verbs fsm.Verbs, limits ...fsm.UseLimit) *fsm.ClientRights {
+		return &fsm.ClientRights{
+			Name: "app", Fingerprint: fsm.FingerprintOf([]byte("key")), Role: fsm.RoleUser, Prefixes: []string{"a"}, Verbs: verbs, Limits: limits,
+		}
+	}
+	a, b := fsm.UseLimit{Keys: "a", Count: 1, Seconds: 1}, fsm.UseLimit{Keys: "b", Count: 1, Seconds: 1}
+	add := api.ClientAddRequest{Name: "app", Public: []byte("key"), Role: api.User, Prefixes: []string{"a"}, Verbs: []api.Verb{api.VerbSign}}
+	other, lift := add, api.ClientUnlimitRequest{Client: "app", Keys: "a"}
+	other.Public = []byte("another key")
+	set := api.ClientSetRequest{Client: "app", AddVerbs: []api.Verb{api.VerbList}}
+	deletion := api.KeyDeleteRequest{Key: "k@1", AfterSeconds: new(int64)}
+	for name, c := range map[string]struct {
+		permit  fsm.Permit
+		request any
+		want    bool
+	}{
+		"the client":         {fsm.Permit{Client: app(fsm.Sign)}, add, true},
+		"more verbs":         {fsm.Permit{Client: app(fsm.AllVerbs)}, add, false},
+		"another key":        {fsm.Permit{Client: app(fsm.Sign)}, other, false},
+		"a token":            {fsm.Permit{Token: &fsm.TokenTerms{}}, add, false},
+		"the verb":           {fsm.Permit{Client: app(fsm.Sign | fsm.List), Before: app(fsm.Sign)}, set, true},
+		"all verbs":          {fsm.Permit{Client: app(fsm.AllVerbs), Before: app(fsm.Sign)}, set, false},
+		"the limit":          {fsm.Permit{Client: app(fsm.Sign, b), Before: app(fsm.Sign, a, b)}, lift, true},
+		"both limits":        {fsm.Permit{Client: app(fsm.Sign), Before: app(fsm.Sign, a, b)}, lift, false},
+		"the limit and more": {fsm.Permit{Client: app(fsm.AllVerbs), Before: app(fsm.Sign, a)}, lift, false},
+		"the version":        {fsm.Permit{Delete: &fsm.KeyUse{Name: "k", N: 1, After: 1}}, deletion, true},
+		"all versions":       {fsm.Permit{Delete: &fsm.KeyUse{Name: "k", After: 1}}, deletion, false},
+		"a longer token":     {fsm.Permit{Token: &fsm.TokenTerms{Seconds: 7200}}, api.TokenCreateRequest{ExpiresSeconds: 3600}, false},
+	} {
+		if got := permitsOnly(&c.permit, c.request); got != c.want {
+			t.Errorf("%s: %v", name, got)
+		}
+	}
+}

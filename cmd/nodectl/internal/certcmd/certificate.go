@@ -1,0 +1,191 @@
+// Package certcmd is nodectl key certificate and nodectl key csr.
+package certcmd
+
+import (
+	"context"
+	"crypto/x509"
+	"errors"
+	"fmt"
+	"io"
+	"slices"
+	"strings"
+	"time"
+
+	"github.com/spf13/cobra"
+
+	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/cli"
+	"github.com/keycustodian/keycustodian/internal/certs"
+	"github.com/keycustodian/keycustodian/internal/tobesigned"
+	"github.com/keycustodian/keycustodian/internal/words"
+	"github.com/keycustodian/keycustodian/node/api"
+)
+
+// Command returns nodectl key certificate.
+func Command(a *cli.App) *cobra.Command {
+	return cli.Noun("certificate", "a key's certificates: store, show, sign", a.Repeats(set(a)), show(a), a.Asks(sign(a)), a.Repeats(remove(a)))
+}
+
+func set(a *cli.App) *cobra.Command {
+	return &cobra.Command{
+		Use: "set NAME FILE...", Short: "store the certificate chain of a key", Args: cobra.MinimumNArgs(2),
+		Long: `Stores a certificate and its issuers with the version of the key that it is for,
+or with NAME@2. It replaces the chain that the version has. The files are PEM or
+DER, and the certificates may be in any order. One that is not in the chain is
+named and left out. A chain has up to 10 certificates, of 32 KiB in all.`,
+		Example: "  nodectl key certificate set web/www fullchain.pem\n  nodectl key certificate set web/www www.crt issuing-ca.crt",
+		RunE: func(c *cobra.Command, args []string) error {
+			if err := cli.CheckKey(args[0]); err != nil {
+				return err
+			}
+			return a.InSession(c, func(ctx context.Context, s *cli.Session) error {
+				all, err := readCertificates(ctx, a, args[1:]...)
+				if err != nil {
+					return err
+				}
+				ref, chain, err := chainFor(ctx, s, args[0], all)
+				if err != nil {
+					return err
+				}
+				var key api.Key
+				if err := s.Call(ctx, api.KeyCertificateSet, api.KeyCertificateRequest{Key: ref, Chain: chain.DER()}, &key); err != nil {
+					return err
+				}
+				expires, _ := chain.Expiry()
+				if expires.Before(time.Now()) {
+					a.Say("warning: a certificate of the chain has expired")
+				}
+				return a.Done(key, "%s has the certificate of %s and %s, until %s",
+					ref, certs.Name(chain[0]), words.Count(len(chain)-1, "issuer"), cli.When(expires))
+			})
+		},
+	}
+}
+
+func readCertificates(ctx context.Context, a *cli.App, paths ...string) (all []*x509.Certificate, err error) {
+	for _, path := range paths {
+		found, err := readFile(ctx, a, path, "give a file with certificates in PEM or DER", certs.Read)
+		if err != nil {
+			return nil, err
+		}
+		all = append(all, found...)
+	}
+	return all, nil
+}
+
+// readFile reads a file, or stdin for -, and names it in an error.
+func readFile[T any](ctx context.Context, a *cli.App, path, hint string, parse func([]byte) (T, error)) (found T, err error) {
+	content, err := a.ReadIn(ctx, path, certs.MaxFile, hint)
+	if err != nil {
+		return found, err
+	}
+	if found, err = parse(content); err != nil {
+		err = cli.Hint(hint, fmt.Errorf("%s: %w", path, err))
+	}
+	return found, err
+}
+
+// chainFor finds the newest version that some certificates are for, unless ref names a version, and orders them.
+func chainFor(ctx context.Context, s *cli.Session, ref string, all []*x509.Certificate) (string, certs.Chain, error) {
+	key, named, err := s.KeyVersion(ctx, ref)
+	if err != nil {
+		return "", nil, err
+	}
+	if named.Public == nil {
+		return "", nil, errNoPair(key)
+	}
+	if strings.Contains(ref, "@") {
+		key.Versions = []api.KeyVersion{named}
+	}
+	for _, v := range slices.Backward(key.Versions) {
+		var chain certs.Chain
+		var others []*x509.Certificate
+		if chain, others, err = certs.Order(v.Public, all); err == nil {
+			for _, c := range others {
+				s.App.Say("note: the certificate of %s is not in the chain, and is left out", certs.Name(c))
+			}
+			return fmt.Sprintf("%s@%d", key.Name, v.Number), chain, nil
+		}
+	}
+	return "", nil, cli.Hint("compare nodectl key public "+ref+" with openssl x509 -pubkey -noout", fmt.Errorf("%s: %w", ref, err))
+}
+
+func errNoPair(key api.Key) error {
+	return cli.Hint("name an RSA, ECDSA or Ed25519 key", fmt.Errorf("key %s is of type %s: only a key pair has a certificate", key.Name, key.Type))
+}
+
+func show(a *cli.App) *cobra.Command {
+	var inWords bool
+	c := &cobra.Command{
+		Use: "show NAME", Short: "print the certificate chain of a key as PEM", Args: cobra.ExactArgs(1),
+		Example: "  nodectl key certificate show web/www > fullchain.pem\n  nodectl key certificate show ca/root@1 --text",
+		RunE: func(c *cobra.Command, args []string) error {
+			if err := cli.CheckKey(args[0]); err != nil {
+				return err
+			}
+			return a.InSession(c, func(ctx context.Context, s *cli.Session) error {
+				found, chain, err := storedChain(ctx, s, args[0])
+				if err != nil {
+					return err
+				}
+				if !inWords && a.Output != "json" {
+					_, err := a.Out.Write(certs.PEM(found.Chain))
+					return err
+				}
+				return a.Show(found, func(w io.Writer) {
+					for i, c := range chain {
+						describe(w, fmt.Sprintf("certificate %d", i+1), c.RawTBSCertificate)
+					}
+				})
+			})
+		},
+	}
+	c.Flags().BoolVar(&inWords, "text", false, "say in words what each certificate has")
+	return c
+}
+
+// storedChain fetches the chain of a version, and checks that it is for that version's public key.
+func storedChain(ctx context.Context, s *cli.Session, ref string) (found api.Certificate, _ certs.Chain, err error) {
+	if err := s.Call(ctx, api.KeyCertificateShow, api.KeyQuery{Key: ref}, &found); err != nil {
+		return found, nil, err
+	}
+	var public api.PublicKey
+	if err := s.Call(ctx, api.KeyPublic, api.KeyQuery{Key: fmt.Sprintf("%s@%d", found.Key, found.Version)}, &public); err != nil {
+		return found, nil, err
+	}
+	chain, err := certs.Parse(public.Public, found.Chain)
+	if err == nil && len(chain) == 0 {
+		err = errors.New("it is empty")
+	}
+	if err != nil {
+		return found, nil, cli.Hint("store the right one with nodectl key certificate set", fmt.Errorf("the chain of %s: %w", ref, err))
+	}
+	return found, chain, nil
+}
+
+// describe shows signed bytes as approvers see them.
+func describe(w io.Writer, label string, signed []byte) {
+	d := tobesigned.Describe(signed)
+	cli.Row(w, label, d.Title)
+	for _, line := range d.Lines {
+		cli.Row(w, "  "+line.Label, line.Text)
+	}
+}
+
+func remove(a *cli.App) *cobra.Command {
+	return &cobra.Command{
+		Use: "remove NAME", Short: "remove the certificate chain of a key's newest version, or of NAME@2", Args: cobra.ExactArgs(1),
+		Example: "  nodectl key certificate remove web/www@1",
+		RunE: func(c *cobra.Command, args []string) error {
+			ctx, cancel := a.Context(c)
+			defer cancel()
+			if err := cli.CheckKey(args[0]); err != nil {
+				return err
+			}
+			var key api.Key
+			if err := a.Ask(ctx, api.KeyCertificateSet, api.KeyCertificateRequest{Key: args[0], Chain: [][]byte{}}, &key); err != nil {
+				return err
+			}
+			return a.Done(key, "%s has no certificate; that revokes nothing", args[0])
+		},
+	}
+}

@@ -1,0 +1,52 @@
+package certcmd
+
+import (
+	"context"
+	"crypto/rand"
+	"crypto/x509"
+
+	"github.com/spf13/cobra"
+
+	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/cli"
+)
+
+// RequestCommand returns nodectl key csr.
+func RequestCommand(a *cli.App) *cobra.Command {
+	var n names
+	var out string
+	c := &cobra.Command{
+		Use: "csr NAME --subject SUBJECT", Short: "write a request for a key's certificate", Args: cobra.ExactArgs(1),
+		Long: `Writes a certificate request (PKCS #10) in PEM, signed by the newest version, or by
+NAME@2. Store the certificate that you get for it with key certificate set.
+
+If the key needs approvals, the approvers see the request in words. The same
+command succeeds once it is approved.`,
+		Example: `  nodectl key csr web/www --subject "CN=www.example.org" --dns www.example.org --out www.csr`,
+		RunE: func(c *cobra.Command, args []string) error {
+			if err := cli.CheckKey(args[0]); err != nil {
+				return err
+			}
+			if n.subject == "" && !n.hasAlternatives() {
+				return cli.Usage("want --subject, or a name such as --dns")
+			}
+			request, err := n.parse()
+			if err != nil {
+				return err
+			}
+			return a.InSession(c, func(ctx context.Context, s *cli.Session) error {
+				key, err := findSigner(ctx, s, args[0])
+				if err != nil {
+					return err
+				}
+				der, err := x509.CreateCertificateRequest(rand.Reader, request, key)
+				if err != nil {
+					return err
+				}
+				return key.give(a, out, "csr", "CERTIFICATE REQUEST", der)
+			})
+		},
+	}
+	n.add(c)
+	c.Flags().StringVar(&out, "out", "-", "`FILE` for the request; - is stdout")
+	return a.Asks(c)
+}

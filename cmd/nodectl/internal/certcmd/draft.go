@@ -1,0 +1,91 @@
+package certcmd
+
+import (
+	"bytes"
+	"context"
+	"crypto"
+	"crypto/rand"
+	"crypto/sha256"
+	"encoding/json"
+	"errors"
+	"fmt"
+	"io/fs"
+	"math/big"
+	"os"
+	"time"
+
+	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/cli"
+	"github.com/keycustodian/keycustodian/fsm"
+	"github.com/keycustodian/keycustodian/internal/secret"
+)
+
+// draft has all that makes the bytes of a certificate or CRL differ between two runs of one command. An
+// approval is for exact bytes. So while one is missing, the draft is kept beside the output file.
+type draft struct {
+	Format int       `json:"format"` // 1
+	Time   time.Time `json:"time"`
+	Serial []byte    `json:"serial"`
+	Digest []byte    `json:"sha256"` // of the bytes to be signed
+}
+
+// maker makes a certificate or a CRL.
+type maker func(d draft, key crypto.Signer) ([]byte, error)
+
+func (d draft) serial() *big.Int { return new(big.Int).SetBytes(d.Serial) }
+
+func draftPath(out string) string { return out + ".pending" }
+
+// takesDraft reports whether the output is a file, beside which a draft can be kept.
+func takesDraft(out string) bool {
+	info, err := os.Stat(out)
+	return out != "-" && (err != nil || info.Mode().IsRegular())
+}
+
+// draftFor returns the draft that an earlier run has kept, if it gives the same bytes now, and without one a new
+// one. So a serial number is never in two certificates. It also returns the bytes to be signed.
+func draftFor(ctx context.Context, out string, key *signer, build maker) (draft, []byte, error) {
+	var kept draft
+	if content, err := cli.ReadFile(ctx, draftPath(out), 1<<10, ""); takesDraft(out) && err == nil && json.Unmarshal(content, &kept) == nil &&
+		time.Since(kept.Time).Abs() < fsm.MaxCeremonyTime {
+		signed, err := unsigned(kept, key, build)
+		if sum := sha256.Sum256(signed); err == nil && !bytes.Equal(sum[:], kept.Digest) {
+			err = cli.Hint("repeat the earlier command exactly, or delete that file to ask for new approvals",
+				fmt.Errorf("%s is from a command with other flags or files", draftPath(out)))
+		}
+		return kept, signed, err
+	}
+	var serial [16]byte
+	rand.Read(serial[:])
+	serial[0] = serial[0]&0x7f | 0x40 // positive, and always of this length
+	d := draft{Format: 1, Time: time.Now().UTC().Truncate(time.Second), Serial: serial[:]}
+	signed, err := unsigned(d, key, build)
+	sum := sha256.Sum256(signed)
+	d.Digest = sum[:]
+	return d, signed, err
+}
+
+// unsigned returns the bytes that build would have signed.
+func unsigned(d draft, key *signer, build maker) (signed []byte, err error) {
+	trial := *key
+	trial.sign = func(message []byte, _ crypto.Hash) ([]byte, error) {
+		signed = message
+		return nil, errors.ErrUnsupported
+	}
+	if _, err = build(d, &trial); signed != nil {
+		return signed, nil
+	}
+	return nil, err
+}
+
+func (d draft) keep(out string) error {
+	content, err := json.Marshal(d)
+	if err == nil {
+		err = secret.WriteFileMode(draftPath(out), content, 0o644)
+	}
+	if at := (*fs.PathError)(nil); errors.As(err, &at) {
+		return cli.Hint("the folder of --out must be there, and be yours to write to", err)
+	}
+	return err
+}
+
+func removeDraft(out string) { _ = os.Remove(draftPath(out)) } // one that stays gives the same certificate again

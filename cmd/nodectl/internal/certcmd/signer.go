@@ -1,0 +1,70 @@
+package certcmd
+
+import (
+	"context"
+	"crypto"
+	"encoding/pem"
+	"errors"
+	"fmt"
+	"io"
+
+	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/cli"
+	"github.com/keycustodian/keycustodian/hsm"
+	"github.com/keycustodian/keycustodian/internal/certs"
+	"github.com/keycustodian/keycustodian/internal/tobesigned"
+	"github.com/keycustodian/keycustodian/node/api"
+)
+
+// signer is one version of a key for package x509, which also verifies each signature.
+type signer struct {
+	key     api.Key
+	version api.KeyVersion
+	public  crypto.PublicKey
+	sign    func(message []byte, hash crypto.Hash) ([]byte, error)
+}
+
+// findSigner looks a version up. Approvers get the messages that it signs.
+func findSigner(ctx context.Context, s *cli.Session, ref string) (*signer, error) {
+	key, version, err := s.KeyVersion(ctx, ref)
+	if err != nil {
+		return nil, err
+	}
+	if version.Public == nil {
+		return nil, errNoPair(key)
+	}
+	if hsm.KeyType(key.Type).Family() == hsm.FamilyMLDSA {
+		return nil, cli.Hint("use a key of RSA, ECDSA or Ed25519; key certificate set stores a certificate that another CA has issued for this one",
+			fmt.Errorf("key %s is of type %s: %w", key.Name, key.Type, certs.ErrMLDSA))
+	}
+	k := &signer{key: key, version: version}
+	k.sign = func(message []byte, hash crypto.Hash) ([]byte, error) {
+		request := api.SignRequest{Key: k.ref(), Hash: api.HashName(hash), Inputs: [][]byte{tobesigned.Input(hash, message)}}
+		var response api.SignResponse
+		if err := s.Call(tobesigned.With(ctx, message), api.KeySign, request, &response); err != nil {
+			return nil, err
+		}
+		if len(response.Signatures) != 1 {
+			return nil, fmt.Errorf("the node answered with %d signatures", len(response.Signatures))
+		}
+		return response.Signatures[0], nil
+	}
+	k.public, err = cli.ParseSPKI(version.Public)
+	return k, err
+}
+
+func (k *signer) ref() string              { return fmt.Sprintf("%s@%d", k.key.Name, k.version.Number) }
+func (k *signer) Public() crypto.PublicKey { return k.public }
+
+func (k *signer) SignMessage(_ io.Reader, message []byte, options crypto.SignerOpts) ([]byte, error) {
+	return k.sign(message, options.HashFunc())
+}
+
+func (k *signer) Sign(io.Reader, []byte, crypto.SignerOpts) ([]byte, error) {
+	return nil, errors.New("only whole messages are signed here")
+}
+
+// give writes what was signed as PEM, to a file or to stdout.
+func (k *signer) give(a *cli.App, out, field, kind string, der []byte) error {
+	text := pem.EncodeToMemory(&pem.Block{Type: kind, Bytes: der})
+	return a.Give(out, cli.Result{Key: k.key.Name, Version: k.version.Number, Field: field, Bytes: text, Text: true, Done: "signed by " + k.ref()})
+}

@@ -1,0 +1,29 @@
+package cli
+
+import (
+	"errors"
+
+	"github.com/spf13/cobra"
+
+	"github.com/keycustodian/keycustodian/node/api"
+)
+
+// Attaches adds the flag that says which bytes to be signed the approvers of a key can read.
+func (a *App) Attaches(c *cobra.Command) {
+	a.Approval.Attach = api.AttachKnown
+	c.Flags().Var((*attachFlag)(&a.Approval.Attach), "attach",
+		"`WHICH` bytes approvers see, if the key needs approvals: known (certificates, CRLs, requests, and what SSH signs), all or none")
+}
+
+type attachFlag api.Attach
+
+func (f *attachFlag) String() string { return string(*f) }
+func (f *attachFlag) Type() string   { return "string" }
+
+func (f *attachFlag) Set(text string) error {
+	if which := api.Attach(text); which != api.AttachKnown && which != api.AttachAll && which != api.AttachNone {
+		return errors.New("want known, all or none")
+	}
+	*f = attachFlag(text)
+	return nil
+}

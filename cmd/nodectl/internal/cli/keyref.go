@@ -1,0 +1,46 @@
+package cli
+
+import (
+	"context"
+	"fmt"
+	"strconv"
+	"strings"
+
+	"github.com/keycustodian/keycustodian/fsm"
+	"github.com/keycustodian/keycustodian/node/api"
+)
+
+// CheckKey checks NAME or NAME@VERSION.
+func CheckKey(key string) error {
+	name, version, versioned := strings.Cut(key, "@")
+	if err := fsm.CheckKeyName(name); err != nil {
+		return &UsageError{Cause: err}
+	}
+	if versioned {
+		if n, err := strconv.ParseUint(version, 10, 32); err != nil || n == 0 || strconv.FormatUint(n, 10) != version {
+			return Usage("version %.40q of %s is not a number from 1", version, name)
+		}
+	}
+	return nil
+}
+
+// KeyVersion looks up NAME or NAME@VERSION.
+func (s *Session) KeyVersion(ctx context.Context, name string) (api.Key, api.KeyVersion, error) {
+	var key api.Key
+	if err := s.Call(ctx, api.KeyShow, api.KeyQuery{Key: name}, &key); err != nil {
+		return key, api.KeyVersion{}, err
+	}
+	want := key.Newest
+	if _, text, ok := strings.Cut(name, "@"); ok {
+		n, _ := strconv.ParseUint(text, 10, 32) // CheckKey has checked it
+		want = uint32(n)
+	}
+	for _, v := range key.Versions {
+		if v.Number == want {
+			return key, v, nil
+		}
+	}
+	return key, api.KeyVersion{}, &api.Error{
+		Code: api.CodeNotFound, Message: fmt.Sprintf("key %s has no version %d", key.Name, want), Hint: "see nodectl key show " + key.Name,
+	}
+}

@@ -1,0 +1,65 @@
+package cli
+
+import (
+	"io"
+
+	"github.com/spf13/cobra"
+
+	"github.com/keycustodian/keycustodian/internal/secret"
+)
+
+// NewKeyCommand returns the verb new of the noun operator or client. takenBy names the commands that
+// take the public key.
+func (a *App) NewKeyCommand(noun, short, takenBy, example string) *cobra.Command {
+	var out, name, prompt string
+	c := &cobra.Command{
+		Use:   "new --out FILE",
+		Short: short,
+		Long: `Makes an Ed25519 key in two files: FILE has the private key (PKCS#8 PEM, mode
+0600, never overwritten), and FILE.pub the public key for ` + takenBy + `.
+With a passphrase FILE is encrypted in age's armoured scrypt form.
+
+The key never leaves this machine: nodes see signatures only.`,
+		Example: example,
+		Args:    cobra.NoArgs,
+		RunE: func(c *cobra.Command, _ []string) error {
+			if out == "" {
+				return Usage("%s new wants --out FILE", noun)
+			}
+			if name == "" {
+				name = NameOf(out)
+			}
+			if err := CheckName(name); err != nil {
+				return err
+			}
+			if prompt != "" && prompt != "prompt" {
+				return Hint("--passphrase prompt asks; --passphrase-file FILE reads", Usage("a passphrase is never given as a flag"))
+			}
+			var source secret.Source
+			if prompt != "" || a.First(a.Passphrase, "NODECTL_PASSPHRASE_FILE", "") != "" {
+				var err error
+				if source, err = a.PassphraseSource(true); err != nil {
+					return err
+				}
+			}
+			private, public, fingerprint, err := MakeKey(c.Context(), name, source)
+			if err != nil {
+				return err
+			}
+			defer secret.Wipe(private)
+			if err := WritePrivate(out, private); err != nil {
+				return err
+			}
+			if err := WriteNew(out+".pub", public, 0o644); err != nil {
+				return err
+			}
+			a.Say("wrote %s (keep it) and %s.pub (give it to the cluster)", out, out)
+			return a.Show(map[string]string{"name": name, "fingerprint": fingerprint.String(), "key": out, "public": out + ".pub"},
+				func(w io.Writer) { Row(w, fingerprint) })
+		},
+	}
+	c.Flags().StringVar(&out, "out", "", "`FILE` of the private key; the public one is FILE.pub")
+	c.Flags().StringVar(&name, "name", "", "`NAME` of its owner; else from the file's name")
+	c.Flags().StringVar(&prompt, "passphrase", "", "`prompt` asks for a passphrase to encrypt it with")
+	return c
+}

@@ -1,0 +1,89 @@
+package cli
+
+import (
+	"context"
+	"crypto"
+	"errors"
+	"io/fs"
+	"sync"
+
+	"github.com/keycustodian/keycustodian/fsm"
+	"github.com/keycustodian/keycustodian/internal/callerkey"
+	"github.com/keycustodian/keycustodian/internal/secret"
+	"github.com/keycustodian/keycustodian/node/client"
+)
+
+// ownKeys are the caller's keys that a run has loaded, by name. Copies of an App share them, so that
+// a command asks for a passphrase once, and a key in ssh-agent keeps its connections.
+type ownKeys struct {
+	mu     sync.Mutex
+	loaded map[string]crypto.Signer
+}
+
+func (o *ownKeys) close() {
+	o.mu.Lock()
+	defer o.mu.Unlock()
+	for _, key := range o.loaded {
+		if inAgent, ok := key.(*client.SSHAgentKey); ok {
+			inAgent.Close()
+		}
+	}
+}
+
+// LoadKey returns the caller's key: from its file, which may be encrypted under a passphrase, or in ssh-agent.
+func (a *App) LoadKey(ctx context.Context) (crypto.Signer, error) {
+	name := a.keyPath()
+	if a.keys == nil { // outside Run
+		return a.readKey(ctx, name)
+	}
+	a.keys.mu.Lock()
+	defer a.keys.mu.Unlock()
+	if a.keys.loaded[name] == nil {
+		key, err := a.readKey(ctx, name)
+		if err != nil {
+			return nil, err
+		}
+		a.keys.loaded[name] = key
+	}
+	return a.keys.loaded[name], nil
+}
+
+func (a *App) readKey(ctx context.Context, name string) (crypto.Signer, error) {
+	if callerkey.NamesAgent(name) {
+		return a.keyInAgent(ctx, name, nil)
+	}
+	content, err := readKeyFile(ctx, name)
+	switch {
+	case errors.Is(err, fs.ErrNotExist):
+		return nil, Hint("give your key file with NODECTL_KEY or --key; nodectl client new or operator new makes one", err)
+	case err != nil:
+		return nil, err
+	case callerkey.IsPublic(content):
+		return a.keyInAgent(ctx, name, content)
+	}
+	return withBusy(a, ctx, name, "nodectl client new or operator new makes a key file", func(ask func() ([]string, error)) (crypto.Signer, error) {
+		return callerkey.Parse(content, ask)
+	})
+}
+
+func (a *App) keyInAgent(ctx context.Context, name string, public []byte) (crypto.Signer, error) {
+	if a.Unasked {
+		return nil, errors.New("a key in ssh-agent may have to be touched")
+	}
+	if a.NoSSHAgent != nil {
+		return nil, a.NoSSHAgent
+	}
+	key, err := callerkey.InAgent(ctx, name, public, client.SSHAgentConfig{
+		Socket:  a.Getenv("SSH_AUTH_SOCK"),
+		Waiting: func() { a.Say("waiting for ssh-agent: touch your key, or confirm its use") },
+	})
+	if err != nil {
+		return nil, err
+	}
+	return key, nil
+}
+
+// Sign is fsm.SignMessage that ends with ctx, since a key in ssh-agent may wait for a touch.
+func Sign(ctx context.Context, key crypto.Signer, domain fsm.Domain, message []byte) ([]byte, error) {
+	return secret.Await(ctx, func() ([]byte, error) { return fsm.SignMessage(key, domain, message) })
+}

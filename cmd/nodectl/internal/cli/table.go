@@ -1,0 +1,289 @@
+package cli
+
+import (
+	"cmp"
+	"fmt"
+	"io"
+	"os"
+	"regexp"
+	"slices"
+	"strings"
+	"text/tabwriter"
+
+	"golang.org/x/term"
+
+	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/help"
+	"github.com/keycustodian/keycustodian/node/api"
+)
+
+// Column is a column of a table. Only its Name matters in a pipe, where scripts read it.
+type Column struct {
+	Name  string // the heading
+	Plain string // the heading on a terminal, if it is another
+	// ID allows hexadecimal IDs to be cut to their [Short] form. It must not be set if a command
+	// takes them only whole.
+	ID bool
+	// Optional, above 0, allows the column to be left out. Those with low numbers get room first.
+	Optional int
+}
+
+// Cell is a value that scripts read in one form, and people in another.
+type Cell struct{ Pipe, Terminal string }
+
+func (c Cell) String() string { return c.Pipe }
+
+// Head begins a table, which ends at an empty line. A heading is a [Column], or only its name.
+func Head(w io.Writer, headings ...any) {
+	columns, names := make([]Column, len(headings)), make([]any, len(headings))
+	for i, heading := range headings {
+		column, ok := heading.(Column)
+		if !ok {
+			column.Name = fmt.Sprint(heading)
+		}
+		names[i] = column.Name
+		column.Name = api.OneLine(cmp.Or(column.Plain, column.Name))
+		columns[i] = column
+	}
+	if s, ok := w.(*screen); ok {
+		s.tables = append(s.tables, &table{columns: columns, headed: true})
+		return
+	}
+	Row(w, names...)
+}
+
+// Row prints one line of a table, or a label and its value. Control characters in the cells do not
+// reach the terminal.
+func Row(w io.Writer, cells ...any) {
+	s, onScreen := w.(*screen)
+	texts := make([]string, len(cells))
+	for i, cell := range cells {
+		if both, ok := cell.(Cell); ok && onScreen {
+			cell = both.Terminal
+		}
+		texts[i] = api.OneLine(fmt.Sprint(cell))
+	}
+	if onScreen {
+		s.last().add(texts)
+		return
+	}
+	for i := range texts {
+		texts[i] = cmp.Or(texts[i], "-")
+	}
+	fmt.Fprintln(w, strings.Join(texts, "\t"))
+}
+
+// Print aligns the rows that text writes. If out is a terminal, they are fitted to its width.
+func (a *App) Print(out io.Writer, text func(w io.Writer)) error {
+	if width, ok := terminalWidth(out); ok {
+		return a.printFitted(out, width, text)
+	}
+	w := tabwriter.NewWriter(out, 0, 8, gap, ' ', 0)
+	text(w)
+	return w.Flush()
+}
+
+func (a *App) printFitted(out io.Writer, width int, text func(w io.Writer)) error {
+	var s screen
+	text(&s)
+	var page strings.Builder
+	cut := false
+	for _, t := range s.tables {
+		if a.Output == "wide" {
+			t.write(&page, t.all(), unlimited)
+		} else {
+			cut = t.fit(&page, width) || cut
+		}
+	}
+	_, err := io.WriteString(out, page.String())
+	if cut {
+		a.Say("shortened to fit the terminal: -o wide shows everything")
+	}
+	return err
+}
+
+// terminalWidth returns the number of columns of out, and false if it is no terminal.
+func terminalWidth(out io.Writer) (int, bool) {
+	file, ok := out.(*os.File)
+	if !ok {
+		return 0, false
+	}
+	width, _, err := term.GetSize(int(file.Fd()))
+	return cmp.Or(width, help.Width), err == nil // a serial line reports 0
+}
+
+// screen collects the output for a terminal.
+type screen struct{ tables []*table }
+
+func (s *screen) last() *table {
+	if len(s.tables) == 0 {
+		s.tables = append(s.tables, &table{})
+	}
+	return s.tables[len(s.tables)-1]
+}
+
+// Write takes text that is no row. Its lines are not broken, so that a command in them can be copied.
+func (s *screen) Write(text []byte) (int, error) {
+	line := string(text)
+	if rest := strings.TrimLeft(line, "\t"); rest != line {
+		line = strings.Repeat(" ", gap) + rest
+	}
+	t := s.last()
+	t.rows = append(t.rows, row{text: line})
+	if line == "\n" {
+		s.tables = append(s.tables, &table{})
+	}
+	return len(text), nil
+}
+
+// table is a table with headings, or a list of labels and values.
+type table struct {
+	columns []Column
+	headed  bool
+	rows    []row
+}
+
+// row has cells, or else a text that is printed as it is.
+type row struct {
+	cells []string
+	text  string
+}
+
+func (t *table) add(cells []string) {
+	for len(t.columns) < len(cells) {
+		t.columns = append(t.columns, Column{})
+	}
+	t.rows = append(t.rows, row{cells: cells})
+}
+
+func (r row) cell(column int) string {
+	if column < len(r.cells) {
+		return r.cells[column]
+	}
+	return ""
+}
+
+// all returns the numbers of all columns.
+func (t *table) all() []int {
+	numbers := make([]int, len(t.columns))
+	for i := range numbers {
+		numbers[i] = i
+	}
+	return numbers
+}
+
+// fit writes the table within a width, and reports whether something was cut or left out. Empty
+// columns are never shown. Then, as far as needed: IDs are cut, optional columns are left out, and
+// the last column is broken into lines. If the others are still too wide, each row becomes a list.
+func (t *table) fit(page *strings.Builder, width int) (cut bool) {
+	filled := t.all()
+	if t.headed && len(t.rows) > 0 {
+		filled = slices.DeleteFunc(filled, func(c int) bool { return !slices.ContainsFunc(t.rows, func(r row) bool { return r.cell(c) != "" }) })
+	}
+	if !t.headed || span(t.widths(), filled) <= width {
+		t.write(page, filled, width)
+		return false
+	}
+	short, cut := t.withShortIDs()
+	widths := short.widths()
+	shown := slices.DeleteFunc(slices.Clone(filled), func(c int) bool { return t.columns[c].Optional > 0 })
+	if len(shown) == 0 || span(widths, shown[:len(shown)-1]) > width {
+		t.writeLists(page, filled, width)
+		return false
+	}
+	optional := slices.DeleteFunc(slices.Clone(filled), func(c int) bool { return t.columns[c].Optional == 0 })
+	slices.SortStableFunc(optional, func(a, b int) int { return t.columns[a].Optional - t.columns[b].Optional })
+	for _, c := range optional {
+		more := append(slices.Clone(shown), c)
+		slices.Sort(more)
+		needed := span(widths, more)
+		if last := more[len(more)-1]; t.columns[last].Optional == 0 {
+			needed -= max(0, widths[last]-narrowest)
+		}
+		if needed <= width {
+			shown = more
+		}
+	}
+	short.write(page, shown, width)
+	return cut || len(shown) < len(filled) && len(t.rows) > 0
+}
+
+// wholeID matches the ID of a node or a ceremony, a fingerprint or a hash.
+var wholeID = regexp.MustCompile(`\b[0-9a-f]{32,}\b`)
+
+// withShortIDs returns a copy in which IDs are cut, and whether there were any.
+func (t *table) withShortIDs() (short *table, cut bool) {
+	short = &table{columns: t.columns, headed: t.headed}
+	for _, r := range t.rows {
+		r.cells = slices.Clone(r.cells)
+		for c, cell := range r.cells {
+			if t.columns[c].ID && wholeID.MatchString(cell) {
+				r.cells[c], cut = wholeID.ReplaceAllStringFunc(cell, Short), true
+			}
+		}
+		short.rows = append(short.rows, r)
+	}
+	return short, cut
+}
+
+// widths returns the width of each column.
+func (t *table) widths() []int {
+	widths := make([]int, len(t.columns))
+	for c, column := range t.columns {
+		widths[c] = max(1, widthOf(column.Name))
+		for _, r := range t.rows {
+			widths[c] = max(widths[c], widthOf(r.cell(c)))
+		}
+	}
+	return widths
+}
+
+// span returns the width of these columns side by side.
+func span(widths, columns []int) int {
+	sum := -gap
+	for _, c := range columns {
+		sum += gap + widths[c]
+	}
+	return sum
+}
+
+// write writes these columns, with the last one broken into lines.
+func (t *table) write(page *strings.Builder, columns []int, width int) {
+	widths, rows := t.widths(), t.rows
+	if t.headed {
+		var head row
+		for _, column := range t.columns {
+			head.cells = append(head.cells, column.Name)
+		}
+		rows = append([]row{head}, rows...)
+	}
+	for _, r := range rows {
+		if r.cells == nil || len(columns) == 0 {
+			page.WriteString(r.text)
+			continue
+		}
+		lead := ""
+		for _, c := range columns[:len(columns)-1] {
+			cell := cmp.Or(r.cell(c), "-")
+			lead += cell + strings.Repeat(" ", widths[c]+gap-widthOf(cell))
+		}
+		page.WriteString(wrap(lead, cmp.Or(r.cell(columns[len(columns)-1]), "-"), width))
+	}
+}
+
+// writeLists writes each row as a list of headings and values.
+func (t *table) writeLists(page *strings.Builder, columns []int, width int) {
+	for i, r := range t.rows {
+		if r.cells == nil {
+			page.WriteString(r.text)
+			continue
+		}
+		if i > 0 {
+			page.WriteString("\n")
+		}
+		var list table
+		for _, c := range columns {
+			list.add([]string{t.columns[c].Name, r.cell(c)})
+		}
+		list.write(page, list.all(), width)
+	}
+}

@@ -1,0 +1,149 @@
+package console
+
+import (
+	"cmp"
+	"context"
+	"slices"
+
+	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/ceremonycmd"
+	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/cli"
+	"github.com/keycustodian/keycustodian/node/api"
+)
+
+// pages has each page with the routes that it cannot do without, in the order of the header.
+var pages = []struct {
+	name   string
+	routes []string
+}{
+	{"overview", []string{api.ClusterStatus}},
+	{"ceremonies", []string{api.CeremonyList}},
+	{"keys", []string{api.KeyList}},
+	{"clients", []string{api.ClientList, api.ClusterStatus}},
+	{"operators", []string{api.OperatorList, api.PolicyShow, api.KeyRuleList, api.ClusterStatus}},
+	{"audit", []string{api.AuditList}},
+	{"backups", []string{api.ClusterStatus}},
+}
+
+// may reports whether a role may use all these routes. It only decides what is offered: the nodes check each request.
+func may(role api.Who, routes ...string) bool {
+	return !slices.ContainsFunc(api.Routes(), func(r api.Route) bool { return slices.Contains(routes, r.Name) && !r.May(role) })
+}
+
+// caller is who uses the console, and what it offers them.
+type caller struct {
+	api.Identity
+	Pages   []string `json:"pages"`
+	Manages bool     `json:"manages"` // keys
+	Decides bool     `json:"decides"` // ceremonies
+}
+
+func callerOf(me api.Identity) caller {
+	c := caller{Identity: me, Manages: may(me.Role, api.KeyCreate), Decides: may(me.Role, api.CeremonyApprove)}
+	for _, page := range pages {
+		if may(me.Role, page.routes...) {
+			c.Pages = append(c.Pages, page.name)
+		}
+	}
+	return c
+}
+
+func (c *cluster) whoami(ctx context.Context, _ nothing) (any, error) {
+	ctx, cancel := context.WithTimeout(ctx, lookTime)
+	defer cancel()
+	var me api.Identity
+	err := c.ask(ctx, api.WhoAmI, nil, &me)
+	return callerOf(me), err
+}
+
+// name names the cluster as the cluster file does. It asks no node.
+func (c *cluster) name(context.Context, nothing) (any, error) {
+	return map[string]string{"name": c.first.Cluster.Name, "id": c.first.Cluster.ID}, nil
+}
+
+// listedClient is a client, with the words that nodectl has for who made it.
+type listedClient struct {
+	api.Client
+	AddedBy   string `json:"added_by,omitempty"`
+	GrantedBy string `json:"granted_by,omitempty"` // if that was somebody else
+}
+
+func (c *cluster) clients(ctx context.Context, _ nothing) (any, error) {
+	var list api.Clients
+	err := c.ask(ctx, api.ClientList, nil, &list)
+	clients := []listedClient{}
+	for _, one := range list.Clients {
+		shown := listedClient{Client: one}
+		if one.Added != nil {
+			shown.AddedBy = one.Added.String()
+		}
+		if one.Granted != nil && one.Granted.String() != shown.AddedBy {
+			shown.GrantedBy = one.Granted.String()
+		}
+		clients = append(clients, shown)
+	}
+	return clients, err
+}
+
+func (c *cluster) operators(ctx context.Context, _ nothing) (any, error) {
+	var set api.OperatorSet
+	if err := c.ask(ctx, api.OperatorList, nil, &set); err != nil {
+		return nil, err
+	}
+	var policy api.Policy
+	if err := c.ask(ctx, api.PolicyShow, nil, &policy); err != nil {
+		return nil, err
+	}
+	var rules api.KeyRules
+	err := c.ask(ctx, api.KeyRuleList, api.KeyRuleQuery{}, &rules)
+	keys := map[string][]string{} // by the approver's fingerprint
+	for _, rule := range rules.Rules {
+		for _, approver := range rule.Approvers {
+			keys[approver.Fingerprint] = append(keys[approver.Fingerprint], rule.Key)
+		}
+	}
+	return map[string]any{"set": set, "policy": ceremonycmd.PolicyText(policy), "keys": keys}, err
+}
+
+// recordsOnPage is how many audit records the page gets at a time.
+const recordsOnPage = 50
+
+type auditRequest struct {
+	Actor  string `json:"actor"`
+	Key    string `json:"key"`
+	Kind   string `json:"kind"`
+	Since  string `json:"since"`
+	Until  string `json:"until"`
+	Before uint64 `json:"before"`
+}
+
+// record is an audit record with its detail split up.
+type record struct {
+	api.AuditRecord
+	Who   string          `json:"who"`
+	Text  string          `json:"text"`
+	Facts []api.AuditFact `json:"facts"`
+}
+
+func (c *cluster) audit(ctx context.Context, q auditRequest) (any, error) {
+	query := api.AuditQuery{Newest: true, Limit: recordsOnPage, Before: q.Before, Actor: q.Actor, Key: q.Key, Kind: q.Kind, Since: q.Since, Until: q.Until}
+	var page api.Audit
+	err := c.ask(ctx, api.AuditList, query, &page)
+	records := []record{}
+	for _, r := range page.Records {
+		text, facts := r.Subject()
+		records = append(records, record{r, cmp.Or(r.ActorName, cli.Short(r.Actor), "node "+c.memberName(r.Node)), text, facts})
+	}
+	return map[string]any{"records": records, "next": page.Next, "missing": page.Missing}, err
+}
+
+// memberName returns the name that a node has in the cluster file, else the beginning of its ID.
+func (c *cluster) memberName(id string) string {
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	for _, m := range c.of.Members {
+		if m.ID == id {
+			return m.Name
+		}
+	}
+	return cli.Short(id)
+}

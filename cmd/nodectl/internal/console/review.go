@@ -1,0 +1,111 @@
+package console
+
+import (
+	"context"
+	"slices"
+	"strings"
+
+	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/ceremonycmd"
+	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/cli"
+	"github.com/keycustodian/keycustodian/fsm"
+	"github.com/keycustodian/keycustodian/node/api"
+)
+
+type reviewRequest struct {
+	ID string `json:"id"`
+}
+
+// review is what an approver must check.
+type review struct {
+	Ceremony api.Ceremony `json:"ceremony"` // as the node reports it
+	Sentence string       `json:"sentence"`
+	Digest   string       `json:"digest"`
+	Lines    []line       `json:"lines"`
+	Unknown  []string     `json:"unknown"` // fingerprints
+	Refusal  *problem     `json:"refusal"` // why it cannot be approved
+	Input    *input       `json:"input"`
+	Notes    []string     `json:"notes"`
+}
+
+type line struct {
+	Label   string `json:"label"`
+	Text    string `json:"text"`
+	Detail  bool   `json:"detail"`
+	Alarm   bool   `json:"alarm"`   // it names a key that is not known
+	Warning bool   `json:"warning"` // it gives unusual power
+	Folded  bool   `json:"folded"`
+}
+
+// input is the one input for which a ceremony permits the use of a key.
+type input struct {
+	What    string `json:"what"`
+	Hash    string `json:"hash"`
+	Digest  string `json:"digest"`
+	Signed  bool   `json:"signed"`  // else it is decrypted, is a peer's key, or gets a MAC
+	Encoded bool   `json:"encoded"` // it is a ciphertext or a public key, which a file may have as text
+	Title   string `json:"title"`   // what the attached bytes are
+	Lines   []line `json:"lines"`
+	Missing string `json:"missing"` // why there is no title
+}
+
+func (c *cluster) review(ctx context.Context, q reviewRequest) (any, error) {
+	var shown review
+	notes, err := c.inSession(ctx, func(s *cli.Session) error {
+		r, err := ceremonycmd.ReviewCeremony(ctx, s, q.ID)
+		if err != nil {
+			return err
+		}
+		o, err := fsm.ParseOpen(r.Ceremony.Open)
+		if err != nil {
+			return err
+		}
+		shown = review{Ceremony: r.Ceremony, Sentence: r.Summary, Digest: r.Digest, Refusal: problemOf(r.Refusal, c.app.HintFor)}
+		shown.Unknown = unknownOf(r.Keys, s.File, r.New)
+		shown.Lines = linesOf(r.Lines, foldedLabels(o, r.Input), shown.Unknown)
+		if r.Input != nil {
+			shown.Input = inputOf(r.Input, o.Use.Action)
+		}
+		return nil
+	})
+	shown.Notes = notes
+	return shown, err
+}
+
+// foldedLabels names the lines that other parts of the review repeat, or that nobody can compare with
+// anything. Every other line is in sight, so a new one is not hidden by mistake.
+func foldedLabels(o *fsm.Open, in *ceremonycmd.Input) []string {
+	labels := []string{"request", "ceremony", "kind", "reason", "opened by", "expires", "state (unverified)", "approvals (unverified)",
+		"denied by (unverified)"}
+	if o.Use != nil {
+		labels = append(labels, "key", "its fingerprint", "asked for by", "scheme")
+	}
+	if in != nil {
+		labels = append(labels, "permits", in.What)
+	}
+	if len(o.Files) > 0 { // only this line says that the shares come from outside
+		labels = slices.DeleteFunc(labels, func(label string) bool { return label == "kind" })
+	}
+	return labels
+}
+
+// linesOf marks the lines that need a second look. Those are never folded away.
+func linesOf(all []ceremonycmd.Line, foldedLabels, unknown []string) (lines []line) {
+	folded := false
+	for _, l := range all {
+		alarm := strings.Contains(l.Text, "YOUR CLUSTER FILE") ||
+			slices.ContainsFunc(unknown, func(key string) bool { return strings.Contains(l.Text, cli.Short(key)) })
+		alarm = alarm && l.Label != "request" && l.Label != "reason" // these have the caller's own text
+		folded = slices.Contains(foldedLabels, l.Label) || folded && l.Detail
+		lines = append(lines, line{Label: l.Label, Text: l.Text, Detail: l.Detail, Alarm: alarm, Warning: l.Label == "WARNING", Folded: folded && !alarm})
+	}
+	return lines
+}
+
+func inputOf(in *ceremonycmd.Input, action fsm.KeyAction) *input {
+	shown := &input{What: in.What, Hash: in.Hash, Digest: in.Digest, Title: in.Title, Missing: in.Missing,
+		Signed: action == fsm.ActionSign, Encoded: action == fsm.ActionDecrypt || action == fsm.ActionDerive}
+	for _, l := range in.Lines {
+		shown.Lines = append(shown.Lines, line{Label: l.Label, Text: l.Text, Warning: l.Warning})
+	}
+	return shown
+}

@@ -1,0 +1,134 @@
+// The hashes that a use of a key can have (FIPS 180-4, RFC 1321). A browser's own crypto.subtle
+// takes only whole files, which may not fit its memory, and lacks MD5.
+
+const primes = [];
+for (let n = 2; primes.length < 80; n++) if (primes.every((p) => n % p)) primes.push(n);
+
+// fraction returns the first 64 bits after the point of a root of a prime, as two words.
+function fraction(prime, degree) {
+  const scaled = BigInt(prime) << (64n * degree);
+  let root = 0n;
+  for (let bit = 1n << 68n; bit; bit >>= 1n) if ((root | bit) ** degree <= scaled) root |= bit;
+  return [root >> 32n, root].map((word) => Number(BigInt.asIntN(32, word)));
+}
+
+const squareRoots = primes.slice(0, 16).flatMap((p) => fraction(p, 2n));
+const cubeRoots = Int32Array.from(primes.flatMap((p) => fraction(p, 3n)));
+const sines = Int32Array.from({ length: 64 }, (_, i) => Math.abs(Math.sin(i + 1)) * 2 ** 32);
+const md5Shifts = [7, 12, 17, 22, 5, 9, 14, 20, 4, 11, 16, 23, 6, 10, 15, 21];
+const counting = [0x67452301, 0xefcdab89, 0x98badcfe, 0x10325476, 0xc3d2e1f0];
+
+const left = (x, n) => (x << n) | (x >>> (32 - n));
+
+// right returns one half of a 64-bit word that is rotated to the right by 1 to 31 bits.
+const right = (half, other, n) => (half >>> n) | (other << (32 - n));
+
+// Each of the next four functions mixes one block, which is in the first words of w, into the state s.
+
+function md5(s, w) {
+  let a = s[0], b = s[1], c = s[2], d = s[3];
+  for (let i = 0; i < 64; i++) {
+    const mixed = i < 16 ? (b & c) | (~b & d) : i < 32 ? (d & b) | (~d & c) : i < 48 ? b ^ c ^ d : c ^ (b | ~d);
+    const word = w[(i < 16 ? i : i < 32 ? 5 * i + 1 : i < 48 ? 3 * i + 5 : 7 * i) & 15];
+    const next = (b + left((a + mixed + sines[i] + word) | 0, md5Shifts[(i >> 4) * 4 + (i & 3)])) | 0;
+    a = d; d = c; c = b; b = next;
+  }
+  s[0] += a; s[1] += b; s[2] += c; s[3] += d;
+}
+
+function sha1(s, w) {
+  let a = s[0], b = s[1], c = s[2], d = s[3], e = s[4];
+  for (let i = 0; i < 80; i++) {
+    if (i >= 16) w[i] = left(w[i - 3] ^ w[i - 8] ^ w[i - 14] ^ w[i - 16], 1);
+    const mixed = i < 20 ? ((b & c) | (~b & d)) + 0x5a827999 : i < 40 ? (b ^ c ^ d) + 0x6ed9eba1
+      : i < 60 ? ((b & c) | (b & d) | (c & d)) + (0x8f1bbcdc | 0) : (b ^ c ^ d) + (0xca62c1d6 | 0);
+    const next = (left(a, 5) + mixed + e + w[i]) | 0;
+    e = d; d = c; c = left(b, 30); b = a; a = next;
+  }
+  s[0] += a; s[1] += b; s[2] += c; s[3] += d; s[4] += e;
+}
+
+function sha256(s, w) {
+  let a = s[0], b = s[1], c = s[2], d = s[3], e = s[4], f = s[5], g = s[6], h = s[7];
+  for (let i = 0; i < 64; i++) {
+    if (i >= 16) {
+      const x = w[i - 15], y = w[i - 2];
+      w[i] = w[i - 16] + (left(x, 25) ^ left(x, 14) ^ (x >>> 3)) + w[i - 7] + (left(y, 15) ^ left(y, 13) ^ (y >>> 10));
+    }
+    const t1 = (h + (left(e, 26) ^ left(e, 21) ^ left(e, 7)) + ((e & f) ^ (~e & g)) + cubeRoots[2 * i] + w[i]) | 0;
+    const t2 = ((left(a, 30) ^ left(a, 19) ^ left(a, 10)) + ((a & b) ^ (a & c) ^ (b & c))) | 0;
+    h = g; g = f; f = e; e = (d + t1) | 0; d = c; c = b; b = a; a = (t1 + t2) | 0;
+  }
+  s[0] += a; s[1] += b; s[2] += c; s[3] += d; s[4] += e; s[5] += f; s[6] += g; s[7] += h;
+}
+
+// put stores a 64-bit sum, of which the low half may have grown beyond 32 bits.
+function put(words, at, high, low) {
+  words[at] = high + Math.floor(low / 2 ** 32);
+  words[at + 1] = low;
+}
+
+// The eight working variables of SHA-512 are a window of v, which moves down by one in each round.
+const v = new Int32Array(176);
+
+// A 64-bit word is two words, the high half first.
+function sha512(s, w) {
+  for (let i = 32; i < 160; i += 2) {
+    const xh = w[i - 30], xl = w[i - 29], yh = w[i - 4], yl = w[i - 3];
+    put(w, i,
+      w[i - 32] + w[i - 14] + (right(xh, xl, 1) ^ right(xh, xl, 8) ^ (xh >>> 7)) + (right(yh, yl, 19) ^ right(yl, yh, 29) ^ (yh >>> 6)),
+      (w[i - 31] >>> 0) + (w[i - 13] >>> 0) + ((right(xl, xh, 1) ^ right(xl, xh, 8) ^ right(xl, xh, 7)) >>> 0) +
+        ((right(yl, yh, 19) ^ right(yh, yl, 29) ^ right(yl, yh, 6)) >>> 0));
+  }
+  v.set(s, 160);
+  for (let i = 0, a = 160; i < 160; i += 2, a -= 2) {
+    const ah = v[a], al = v[a + 1], eh = v[a + 8], el = v[a + 9];
+    const high = v[a + 14] + (right(eh, el, 14) ^ right(eh, el, 18) ^ right(el, eh, 9)) + ((eh & v[a + 10]) ^ (~eh & v[a + 12])) + cubeRoots[i] + w[i];
+    const low = (v[a + 15] >>> 0) + ((right(el, eh, 14) ^ right(el, eh, 18) ^ right(eh, el, 9)) >>> 0) +
+      (((el & v[a + 11]) ^ (~el & v[a + 13])) >>> 0) + (cubeRoots[i + 1] >>> 0) + (w[i + 1] >>> 0);
+    put(v, a + 6, v[a + 6] + high, (v[a + 7] >>> 0) + low);
+    put(v, a - 2,
+      high + (right(ah, al, 28) ^ right(al, ah, 2) ^ right(al, ah, 7)) + ((ah & v[a + 2]) ^ (ah & v[a + 4]) ^ (v[a + 2] & v[a + 4])),
+      low + ((right(al, ah, 28) ^ right(ah, al, 2) ^ right(ah, al, 7)) >>> 0) + (((al & v[a + 3]) ^ (al & v[a + 5]) ^ (v[a + 3] & v[a + 5])) >>> 0));
+  }
+  for (let i = 0; i < 16; i += 2) put(s, i, s[i] + v[i], (s[i + 1] >>> 0) + (v[i + 1] >>> 0));
+}
+
+// hashes are named as in requests. Sizes are in bytes.
+export const hashes = {
+  md5: { mix: md5, start: counting.slice(0, 4), block: 64, size: 16, littleEndian: true },
+  sha1: { mix: sha1, start: counting, block: 64, size: 20 },
+  sha256: { mix: sha256, start: squareRoots.slice(0, 16).filter((_, i) => i % 2 === 0), block: 64, size: 32 },
+  sha384: { mix: sha512, start: squareRoots.slice(16), block: 128, size: 48 },
+  sha512: { mix: sha512, start: squareRoots.slice(0, 16), block: 128, size: 64 },
+};
+
+// piece is how many bytes are read at a time. The page takes input and is drawn between two pieces.
+const piece = 1 << 20;
+
+// digestOf hashes a file or a blob, and returns hexadecimal digits. Before each piece it calls
+// goOn with the bytes done so far, and gives up if that returns false.
+export async function digestOf(file, name, goOn = () => true) {
+  const { mix, start, block, size, littleEndian } = hashes[name];
+  const state = Int32Array.from(start);
+  const words = new Int32Array(160);
+  function take(bytes) {
+    for (let at = 0; at < bytes.byteLength; at += block) {
+      for (let i = 0; i < block / 4; i++) words[i] = bytes.getInt32(at + 4 * i, littleEndian);
+      mix(state, words);
+    }
+  }
+  const whole = file.size - (file.size % block);
+  for (let at = 0; at < whole; at += piece) {
+    if (!goOn(at)) return undefined;
+    take(new DataView(await file.slice(at, Math.min(at + piece, whole)).arrayBuffer()));
+  }
+  const rest = new Uint8Array(await file.slice(whole).arrayBuffer());
+  const padded = new Uint8Array(rest.length + 1 + block / 8 > block ? 2 * block : block);
+  padded.set([...rest, 0x80]);
+  const last = new DataView(padded.buffer);
+  last.setBigUint64(padded.length - 8, BigInt(file.size) * 8n, littleEndian);
+  take(last);
+  state.forEach((word, i) => last.setInt32(4 * i, word, littleEndian));
+  return Array.from(padded.subarray(0, size), (byte) => byte.toString(16).padStart(2, "0")).join("");
+}

@@ -1,0 +1,58 @@
+// The pages of clients and of operators.
+
+import { ask, watch } from "./api.js";
+import { $, badge, count, duration, h, onFilter, problem, show, table, when } from "./dom.js";
+import { known } from "./picture.js";
+
+const nameOf = (one) => [h("strong", {}, h("bdi", {}, one.name)), one.fingerprint === known.me?.fingerprint && [" ", badge("idle", "you")]];
+
+const fingerprintOf = (one) => h("code", { class: "quiet fingerprint" }, one.fingerprint);
+
+const keysOf = (client) => (client.prefixes ?? []).map((prefix) => h("p", {}, prefix ? h("code", {}, `${prefix}*`) : h("strong", {}, "all keys")));
+
+const limitOf = (l) =>
+  h("p", {}, h("code", {}, l.keys), ": ", [
+    l.count && `${(l.used ?? 0).toLocaleString("en")} of ${count(l.count, "use")} in ${duration(l.per_seconds)}`,
+    l.hours && `${(l.hours.days ?? []).join(",")} ${l.hours.from}-${l.hours.until} ${l.hours.zone}`.trim(),
+  ].filter(Boolean).join(", "));
+
+const by = (words, who) => who && h("p", { class: "quiet" }, words, h("bdi", {}, who));
+
+const clientRow = (c) => [
+  c.fingerprint, [h("p", {}, nameOf(c)), fingerprintOf(c)], c.role, [keysOf(c), h("p", { class: "quiet" }, c.verbs?.join(", "))],
+  (c.limits ?? []).map(limitOf), [h("p", {}, when(c.added_at)), by("by ", c.added_by), by("rights from ", c.granted_by)],
+];
+
+// clientsShown is the most rows of the table.
+const clientsShown = 200;
+
+export const lookAtClients = watch({
+  every: 5000,
+  wanted: () => !$("#clients-page").hidden,
+  look: () => ask("clients"),
+  draw(clients) {
+    const text = $("#client-filter").elements.text.value.trim().toLowerCase();
+    const found = clients.filter((c) => [c.name, c.fingerprint, c.role, c.added_by, c.granted_by, c.prefixes].flat().join(" ").includes(text));
+    show($("#clients-found"), found.length > clientsShown && `the first ${clientsShown} of `, count(found.length, "client"));
+    show($("#client-list"), found.length
+      ? table("Clients", ["Name", "Role", "May use", "Limits", "Added"], found.slice(0, clientsShown).map(clientRow))
+      : h("p", { class: "empty" }, "No client was found."));
+  },
+  fail: (error) => show($("#client-list"), problem(error)),
+});
+
+onFilter($("#client-filter"), lookAtClients);
+
+export const lookAtOperators = watch({
+  every: 5000,
+  wanted: () => !$("#operators-page").hidden,
+  look: () => ask("operators"),
+  draw({ set, policy, keys: named }) {
+    const some = (keys = []) => [keys.slice(0, 10).map((key) => [h("bdi", { class: "label" }, key), " "]), keys.length > 10 && `and ${keys.length - 10} more`];
+    show($("#operator-list"),
+      h("p", { class: "lead" }, h("strong", {}, `${set.approvals} of ${count(set.operators.length, "operator")}`), " must approve a ceremony."),
+      table("Operators", ["Name", "Fingerprint", "Approves uses of"], set.operators.map((o) => [o.fingerprint, nameOf(o), fingerprintOf(o), some(named[o.fingerprint])])));
+    show($("#policy"), h("p", { class: "lead" }, policy));
+  },
+  fail: (error) => show($("#operator-list"), problem(error)),
+});

@@ -1,0 +1,80 @@
+package keycmd
+
+import (
+	"crypto/hmac"
+	"encoding/hex"
+	"errors"
+	"fmt"
+	"io"
+
+	"github.com/spf13/cobra"
+
+	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/cli"
+	"github.com/keycustodian/keycustodian/node/api"
+)
+
+func keyMAC(a *cli.App) *cobra.Command {
+	var f files
+	var request api.MACRequest
+	var given string
+	c := &cobra.Command{
+		Use: "mac NAME --in FILE", Short: "print or verify the HMAC or AES-CMAC of a file", Args: cobra.ExactArgs(1),
+		Long: `Prints the MAC in hex, or in base64 with -o json. An AES key gives its CMAC. An HMAC key
+uses the hash that is as long as the key, or --hash. The file has 256 KiB at most.
+
+With --verify it prints no MAC, and exits 0 if the given one is right, else 1. That
+takes the same right as making one.`,
+		Example: `  nodectl key mac tags --in message
+  nodectl key mac hooks@2 --in body.json --verify "$signature"`,
+		RunE: func(c *cobra.Command, args []string) (err error) {
+			ctx, cancel := a.Context(c)
+			defer cancel()
+			_, unknown := HashNamed(request.Hash)
+			if err := errors.Join(cli.CheckKey(args[0]), unknown); err != nil {
+				return err
+			}
+			verifies := c.Flags().Changed("verify")
+			expected, err := hex.DecodeString(given)
+			if verifies && (err != nil || len(expected) == 0) {
+				return cli.Usage("--verify takes a MAC in hexadecimal digits")
+			}
+			request.Key = args[0]
+			request.Message, err = a.ReadIn(ctx, f.in, api.MaxMessage, "hash it first, and take the MAC of the hash: openssl dgst -sha256 -binary")
+			if err != nil {
+				return err
+			}
+			var response api.MACResponse
+			switch err := a.Ask(ctx, api.KeyMAC, request, &response); {
+			case err != nil:
+				return err
+			case verifies:
+				return compareMAC(a, nameIn(args[0]), response, expected)
+			case f.out == "-" && a.Output != "json":
+				cli.Row(a.Out, hex.EncodeToString(response.MAC))
+				return nil
+			}
+			return a.Give(f.out, cli.Result{Key: nameIn(args[0]), Version: response.Version, Field: "mac", Bytes: response.MAC})
+		},
+	}
+	f.add(c, false)
+	c.Flags().StringVar(&request.Hash, "hash", "", "`HASH` of an HMAC: sha256, sha384 or sha512")
+	c.Flags().StringVar(&given, "verify", "", "`HEX` MAC to compare with")
+	c.MarkFlagsMutuallyExclusive("verify", "out")
+	return c
+}
+
+// compareMAC answers as key verify does.
+func compareMAC(a *cli.App, name string, made api.MACResponse, expected []byte) error {
+	valid := hmac.Equal(made.MAC, expected)
+	if valid || a.Output == "json" {
+		shown := map[string]any{"valid": valid, "key": name, "version": made.Version}
+		if err := a.Show(shown, func(w io.Writer) { cli.Row(w, "valid") }); err != nil || valid {
+			return err
+		}
+	}
+	hint := "it may be by another version (NAME@1), or of another file"
+	if len(expected) != len(made.MAC) {
+		hint = fmt.Sprintf("it has %d bytes and not %d: it is cut off, or was made with another --hash", len(expected), len(made.MAC))
+	}
+	return cli.Hint(hint, fmt.Errorf("the MAC does not verify under %s@%d", name, made.Version))
+}

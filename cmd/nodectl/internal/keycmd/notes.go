@@ -1,0 +1,40 @@
+package keycmd
+
+import (
+	"strconv"
+
+	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/cli"
+	"github.com/keycustodian/keycustodian/node/api"
+)
+
+// labelMinimum has Transit's min_decryption_version: docs/format.md, "Vault's ciphertexts and signatures".
+const labelMinimum = "vault-min-decryption-version"
+
+// noteRotated says if a rotation has made a disabled key usable.
+func noteRotated(a *cli.App, key api.Key) {
+	older := map[string]bool{}
+	for _, v := range key.Versions {
+		older[v.State] = older[v.State] || v.Number < key.Newest
+	}
+	if older[api.VersionDisabled] && !older[api.VersionEnabled] {
+		a.Say("note: %s had no enabled version, and can now be used with version %d; to stop that: nodectl key disable %[1]s", key.Name, key.Newest)
+	}
+}
+
+// noteEnabled names the enabled versions that a client of Transit has ruled out.
+func noteEnabled(a *cli.App, key api.Key) {
+	minimum, err := strconv.ParseUint(key.Labels[labelMinimum], 10, 32)
+	if err != nil {
+		return
+	}
+	var below []uint32
+	for _, v := range key.Versions {
+		if v.State == api.VersionEnabled && v.Number < min(uint32(minimum), key.Newest) {
+			below = append(below, v.Number)
+		}
+	}
+	if below != nil {
+		a.Say("note: the versions %v are enabled, although min_decryption_version was set to %d through Vault's Transit API; "+
+			"to disable them, set it again, or run nodectl key disable %s@VERSION for each", below, minimum, key.Name)
+	}
+}

@@ -1,0 +1,67 @@
+package keycmd
+
+import (
+	"fmt"
+	"slices"
+	"time"
+
+	"github.com/spf13/cobra"
+
+	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/cli"
+	"github.com/keycustodian/keycustodian/fsm"
+	"github.com/keycustodian/keycustodian/internal/words"
+	"github.com/keycustodian/keycustodian/node/api"
+)
+
+func keySchedule(a *cli.App) *cobra.Command {
+	var every time.Duration
+	c := &cobra.Command{
+		Use: "schedule NAME --rotate-every DURATION", Short: "rotate a key on a schedule", Args: cobra.ExactArgs(1),
+		Long: `Gives a key a new version whenever its newest one is this old: an hour or more. A
+key that is older already gets one at once. One node does it for the cluster. A
+key whose newest version is disabled or deleted is not rotated. 0 ends the
+schedule.`,
+		Example: "  nodectl key schedule db/backup --rotate-every 90d\n  nodectl key schedule db/backup --rotate-every 0",
+		RunE: func(c *cobra.Command, args []string) error {
+			ctx, cancel := a.Context(c)
+			defer cancel()
+			if err := CheckKeyName(args[0]); err != nil {
+				return err
+			}
+			seconds, err := rotationSeconds(every)
+			if err != nil {
+				return err
+			}
+			var key api.Key
+			if err := a.Ask(ctx, api.KeySchedule, api.KeyScheduleRequest{Key: args[0], RotateEverySeconds: seconds}, &key); err != nil {
+				return err
+			}
+			if seconds != 0 && slices.ContainsFunc(key.Versions, func(v api.KeyVersion) bool { return v.Certificate != nil }) {
+				a.Say("note: %s has a certificate, and its new versions will have none", key.Name)
+			}
+			return showKey(a, key)
+		},
+	}
+	addRotateEvery(c, &every)
+	c.MarkFlagRequired("rotate-every")
+	return c
+}
+
+func addRotateEvery(c *cobra.Command, every *time.Duration) {
+	cli.SecondsVar(c.Flags(), every, "rotate-every", 0, "add a version whenever the newest is `DURATION` old, such as 90d")
+}
+
+func rotationSeconds(every time.Duration) (int64, error) {
+	if err := fsm.CheckRotateEvery(every.Milliseconds()); err != nil {
+		return 0, cli.Usage("--rotate-every: %s", err.Message)
+	}
+	return int64(every / time.Second), nil
+}
+
+// scheduleText says when a key is rotated, or returns "".
+func scheduleText(key api.Key) string {
+	if key.RotateAt == nil {
+		return ""
+	}
+	return fmt.Sprintf("every %s, next at %s", words.Duration(time.Duration(key.RotateEverySeconds)*time.Second), cli.When(*key.RotateAt))
+}

@@ -1,0 +1,51 @@
+package keyread
+
+import (
+	"bytes"
+	"crypto/x509/pkix"
+	"encoding/asn1"
+	"errors"
+	"fmt"
+
+	"filippo.io/mldsa"
+
+	"github.com/keycustodian/keycustodian/hsm/keyblob"
+	"github.com/keycustodian/keycustodian/internal/plainkey"
+)
+
+// parameterSets are ML-DSA's, by their identifiers (RFC 9881).
+var parameterSets = map[string]mldsa.Parameters{
+	"2.16.840.1.101.3.4.3.17": mldsa.MLDSA44(), "2.16.840.1.101.3.4.3.18": mldsa.MLDSA65(), "2.16.840.1.101.3.4.3.19": mldsa.MLDSA87(),
+}
+
+// fromMLDSA reads PKCS #8 with the seed of an ML-DSA key: alone, or beside the expanded key as OpenSSL writes it.
+func fromMLDSA(der []byte) (*File, error) {
+	var info struct {
+		Version   int
+		Algorithm pkix.AlgorithmIdentifier
+		Key       asn1.RawValue // points into der, which the caller wipes
+	}
+	if _, err := asn1.Unmarshal(der, &info); err != nil {
+		return nil, ErrUnknown
+	}
+	parameters, known := parameterSets[info.Algorithm.Algorithm.String()]
+	if !known {
+		return nil, ErrUnknown
+	}
+	var both struct{ Seed, Expanded asn1.RawValue }
+	if _, err := asn1.Unmarshal(info.Key.Bytes, &both); err != nil {
+		if _, err := asn1.Unmarshal(info.Key.Bytes, &both.Seed); err != nil {
+			return nil, errors.New("its ML-DSA key is damaged")
+		}
+	}
+	if len(both.Seed.Bytes) != mldsa.PrivateKeySize {
+		return nil, fmt.Errorf("%w: its ML-DSA key lacks the seed, which cannot be computed from an expanded key", plainkey.ErrUnsupported)
+	}
+	key := keyblob.MLDSA{Parameters: parameters, Seed: bytes.Clone(both.Seed.Bytes)}
+	// An expanded key and its public key both begin with ρ (FIPS 204, algorithms 22 and 24).
+	if expanded := both.Expanded.Bytes; expanded != nil && !bytes.HasPrefix(expanded, key.Public().(*mldsa.PublicKey).Bytes()[:32]) {
+		key.Wipe()
+		return nil, errors.New("its ML-DSA key is damaged: the seed is not that of the expanded key")
+	}
+	return one("PKCS #8", key)
+}

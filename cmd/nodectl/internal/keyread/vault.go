@@ -1,0 +1,94 @@
+package keyread
+
+import (
+	"crypto/ed25519"
+	"encoding/base64"
+	"encoding/json"
+	"errors"
+	"fmt"
+	"maps"
+	"slices"
+
+	"filippo.io/mldsa"
+
+	"github.com/keycustodian/keycustodian/hsm"
+	"github.com/keycustodian/keycustodian/hsm/keyblob"
+	"github.com/keycustodian/keycustodian/internal/keytype"
+	"github.com/keycustodian/keycustodian/internal/plainkey"
+	"github.com/keycustodian/keycustodian/internal/secret"
+)
+
+// export is the answer of Transit's export/encryption-key, export/signing-key and export/hmac-key.
+type export struct {
+	Type string            `json:"type"`
+	Keys map[uint32]string `json:"keys"`
+	Data *export           `json:"data"` // in the whole answer
+}
+
+// fromVault reads the versions of a key that Vault or OpenBao has exported. Each of its keys has an HMAC key
+// too, whose export names the type of the other. So the user says that it is one.
+func fromVault(text []byte, given hsm.KeyType) (*File, error) {
+	var e export
+	if err := json.Unmarshal(text, &e); errors.As(err, new(*json.SyntaxError)) {
+		return nil, ErrUnknown
+	} else if e.Data != nil {
+		e = *e.Data
+	}
+	if e.Type == "" {
+		return nil, ErrUnknown
+	}
+	if given.Family() == hsm.FamilyHMAC {
+		e.Type = "hmac"
+	}
+	f := &File{Format: "an export of Vault", Versions: slices.Sorted(maps.Keys(e.Keys))}
+	for _, n := range f.Versions {
+		key, err := vaultKey(e.Type, e.Keys[n])
+		if err == nil {
+			if f.Keys = append(f.Keys, key); n == 0 || key.Type != f.Keys[0].Type {
+				err = errors.New("its number is 0, or its type differs from that of the others")
+			}
+		}
+		if err != nil {
+			plainkey.Wipe(f.Keys...)
+			return nil, fmt.Errorf("version %d of Vault's key: %w", n, err)
+		}
+	}
+	if len(f.Keys) == 0 {
+		return nil, errors.New("it describes a key of Vault, and has none: read export/encryption-key/NAME or export/signing-key/NAME")
+	}
+	return f, nil
+}
+
+func vaultKey(kind, text string) (plainkey.Key, error) {
+	raw, err := base64.StdEncoding.DecodeString(text)
+	switch row := keytype.Named(kind); {
+	case text == "":
+		return plainkey.Key{}, errors.New("it has no private key: read export/encryption-key/NAME or export/signing-key/NAME")
+	case err == nil && (kind == "aes128-gcm96" && len(raw) == 16 || kind == "aes256-gcm96" && len(raw) == 32):
+		return plainkey.New(raw)
+	case err == nil && kind == "ed25519" && len(raw) == ed25519.PrivateKeySize:
+		return plainkey.New(ed25519.PrivateKey(raw))
+	case err == nil && kind == "hmac":
+		return plainkey.New(keyblob.HMAC{Key: raw})
+	case err == nil && row.Family == keytype.MLDSA && len(raw) == mldsa.PrivateKeySize:
+		return plainkey.New(keyblob.MLDSA{Parameters: row.Parameters, Seed: raw})
+	case row.Name == "" || row.Symmetric():
+		secret.Wipe(raw)
+		return plainkey.Key{}, fmt.Errorf("%w: a key of type %.40q and this size", plainkey.ErrUnsupported, kind)
+	}
+	secret.Wipe(raw)
+	copied := []byte(text)
+	defer secret.Wipe(copied)
+	never := Options{Passphrases: func() ([]string, error) { return nil, errors.New("an export of Vault never is") }}
+	f, err := fromPEM(copied, never)
+	if errors.Is(err, ErrUnknown) {
+		f, err = fromBytes(copied, never)
+	}
+	if errors.Is(err, ErrUnknown) || err != nil && kind == "ed25519" {
+		err = errors.New("it is no private key")
+	}
+	if err != nil {
+		return plainkey.Key{}, err
+	}
+	return f.Keys[0], nil
+}

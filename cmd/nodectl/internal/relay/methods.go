@@ -1,0 +1,160 @@
+package relay
+
+import (
+	"context"
+	"fmt"
+	"strings"
+
+	"github.com/keycustodian/keycustodian/internal/keytype"
+	"github.com/keycustodian/keycustodian/node/agent"
+	"github.com/keycustodian/keycustodian/node/api"
+)
+
+// call is a request that the agent is working on.
+type call struct {
+	request
+	program agent.Program
+	send    func(answer) error
+}
+
+func (c *call) sendData(data []byte, err error) error {
+	if err != nil {
+		return err
+	}
+	return c.send(answer{Data: data})
+}
+
+func (c *call) sendKey(key api.Key, err error) error {
+	if err != nil {
+		return err
+	}
+	return c.send(answer{Key: &key})
+}
+
+// method is what both sides know of a method.
+type method struct {
+	do func(*Server, context.Context, *call) error
+	// anyKey: the field "key" of the request names no key to be used. Otherwise it must have the prefix.
+	anyKey bool
+	// repeatable: a relay may send it again if it got no answer.
+	repeatable bool
+}
+
+// methods has only what PKCS #11 needs, so that the socket gives a relay no further verbs.
+var methods = map[string]method{
+	methodKeys:         {do: (*Server).keys, anyKey: true, repeatable: true},
+	methodCertificates: {do: (*Server).certificates, anyKey: true, repeatable: true},
+	methodRandom:       {do: (*Server).random, anyKey: true, repeatable: true},
+	methodKey:          {do: (*Server).key, repeatable: true},
+	methodSign:         {do: (*Server).sign, repeatable: true},
+	methodDecryptRSA:   {do: (*Server).decryptRSA, repeatable: true},
+	methodDecrypt:      {do: (*Server).decrypt, repeatable: true},
+	methodDerive:       {do: (*Server).derive, repeatable: true},
+	methodCreate:       {do: (*Server).create, anyKey: true},
+	methodChain:        {do: (*Server).chain, repeatable: true},
+	methodSetChain:     {do: (*Server).setChain, repeatable: true},
+	methodLabel:        {do: (*Server).label, repeatable: true},
+	methodDelete:       {do: (*Server).delete},
+	methodReport:       {do: (*Server).report, anyKey: true},
+}
+
+func (s *Server) do(ctx context.Context, c *call) error {
+	m, known := methods[c.Method]
+	if !known {
+		return unsupported("the method %.40q", c.Method)
+	}
+	if !m.anyKey && !strings.HasPrefix(c.Key, s.Prefix) {
+		return s.outside(api.CodeNotFound, c.Key)
+	}
+	return m.do(s, ctx, c)
+}
+
+func (s *Server) outside(code api.Code, key string) error {
+	return &api.Error{Code: code, Message: fmt.Sprintf("key %.140q is not under the agent's prefix %q", key, s.Prefix),
+		Hint: "start the agent with another --prefix"}
+}
+
+// keys sends the keys that have both the prefix of the request and that of the agent.
+func (s *Server) keys(ctx context.Context, c *call) error {
+	prefix := c.Key
+	if strings.HasPrefix(s.Prefix, prefix) {
+		prefix = s.Prefix
+	} else if !strings.HasPrefix(prefix, s.Prefix) {
+		return nil
+	}
+	for key, err := range s.Custodian.Keys(ctx, prefix) {
+		if err := c.sendKey(key, err); err != nil {
+			return err
+		}
+	}
+	return nil
+}
+
+func (s *Server) certificates(_ context.Context, c *call) error {
+	for _, der := range s.Certificates() {
+		if err := c.send(answer{Data: der}); err != nil {
+			return err
+		}
+	}
+	return nil
+}
+
+func (s *Server) random(ctx context.Context, c *call) error {
+	if c.Count < 1 || c.Count > api.MaxRandom {
+		return &api.Error{Code: api.CodeBadRequest, Message: fmt.Sprintf("%d random bytes: want 1 to %d", c.Count, api.MaxRandom)}
+	}
+	return c.sendData(s.Custodian.Random(ctx, c.Count))
+}
+
+func (s *Server) key(ctx context.Context, c *call) error {
+	return c.sendKey(s.Custodian.Key(ctx, c.Key))
+}
+
+func (s *Server) sign(ctx context.Context, c *call) error {
+	options, err := c.Scheme.forSigning()
+	if err != nil {
+		return err
+	}
+	return c.sendData(s.Custodian.Sign(ctx, c.Key, c.Data, options))
+}
+
+func (s *Server) decryptRSA(ctx context.Context, c *call) error {
+	options, err := c.Scheme.forDecrypting()
+	if err != nil {
+		return err
+	}
+	return c.sendData(s.Custodian.DecryptRSA(ctx, c.Key, c.Data, options))
+}
+
+func (s *Server) decrypt(ctx context.Context, c *call) error {
+	return c.sendData(s.Custodian.Decrypt(ctx, c.Key, c.Data, c.Additional))
+}
+
+func (s *Server) derive(ctx context.Context, c *call) error {
+	return c.sendData(s.Custodian.Derive(ctx, c.Key, c.Data))
+}
+
+func (s *Server) create(ctx context.Context, c *call) error {
+	if c.Create == nil {
+		return &api.Error{Code: api.CodeBadRequest, Message: "the relay's request does not say which key to make"}
+	}
+	if !strings.HasPrefix(c.Create.Name, s.Prefix) {
+		return s.outside(api.CodeForbidden, c.Create.Name)
+	}
+	if !ofToken(c.Create) {
+		return &api.Error{Code: api.CodeUnsupported, Message: "a relay makes only the keys that PKCS #11 makes", Hint: "use nodectl key create"}
+	}
+	return c.sendKey(s.Custodian.CreateKey(ctx, *c.Create))
+}
+
+// ofToken reports whether a request is for a pair of the token's families, and leaves the rest to the cluster's policy.
+func ofToken(spec *api.KeyCreateRequest) bool {
+	family := keytype.Named(spec.Type).Family
+	pair := family == keytype.RSA || family == keytype.EC || family == "" // the cluster says what is wrong with an unknown type
+	return pair && !spec.Legacy && spec.Copies == 0 && len(spec.Clients) == 0 && spec.RotateEverySeconds == 0
+}
+
+func (s *Server) report(_ context.Context, c *call) error {
+	s.Report(c.program, fmt.Sprintf("%.140s", api.OneLine(c.Key)), api.OneLine(c.Text))
+	return nil
+}

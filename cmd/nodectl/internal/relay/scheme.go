@@ -1,0 +1,86 @@
+package relay
+
+import (
+	"crypto"
+	"crypto/rsa"
+	"fmt"
+
+	"github.com/keycustodian/keycustodian/node/api"
+)
+
+// Paddings of a scheme.
+const (
+	paddingPSS   = "pss"
+	paddingOAEP  = "oaep"
+	paddingPKCS1 = "pkcs1"
+)
+
+// scheme has the options of a signature or of a decryption with RSA.
+type scheme struct {
+	Padding    string `json:"padding,omitempty"`
+	Hash       string `json:"hash,omitempty"`
+	SaltLength int    `json:"salt_length,omitempty"`
+	Label      []byte `json:"label,omitempty"`
+}
+
+// schemeOf refuses options that a scheme cannot hold, so that none is dropped.
+func schemeOf(options any) (*scheme, error) {
+	switch o := options.(type) {
+	case crypto.Hash:
+		return &scheme{Hash: hashName(o)}, nil
+	case *rsa.PSSOptions:
+		return &scheme{Padding: paddingPSS, Hash: hashName(o.Hash), SaltLength: o.SaltLength}, nil
+	case *rsa.OAEPOptions:
+		if o.MGFHash == 0 || o.MGFHash == o.Hash {
+			return &scheme{Padding: paddingOAEP, Hash: hashName(o.Hash), Label: o.Label}, nil
+		}
+	//lint:ignore SA1019 some programs have such ciphertexts
+	case *rsa.PKCS1v15DecryptOptions:
+		if o.SessionKeyLen == 0 {
+			return &scheme{Padding: paddingPKCS1}, nil
+		}
+	}
+	return nil, &api.Error{Code: api.CodeUnsupported, Message: fmt.Sprintf("a relay cannot pass on these options of type %T", options)}
+}
+
+func hashName(h crypto.Hash) string {
+	if h == 0 {
+		return ""
+	}
+	return h.String()
+}
+
+func (s *scheme) hash() (crypto.Hash, bool) {
+	for h := range crypto.BLAKE2b_512 + 1 {
+		if hashName(h) == s.Hash {
+			return h, true
+		}
+	}
+	return 0, false
+}
+
+// forSigning wants a hash. Without one a relay could sign with Ed25519 keys, which the token does not have.
+func (s *scheme) forSigning() (crypto.SignerOpts, error) {
+	if s != nil && s.Hash != "" && len(s.Label) == 0 {
+		switch h, known := s.hash(); {
+		case known && s.Padding == "" && s.SaltLength == 0:
+			return h, nil
+		case known && s.Padding == paddingPSS:
+			return &rsa.PSSOptions{Hash: h, SaltLength: s.SaltLength}, nil
+		}
+	}
+	return nil, unsupported("this scheme of a signature")
+}
+
+func (s *scheme) forDecrypting() (crypto.DecrypterOpts, error) {
+	if s != nil && s.SaltLength == 0 {
+		switch h, known := s.hash(); {
+		case known && s.Padding == paddingOAEP:
+			return &rsa.OAEPOptions{Hash: h, Label: s.Label}, nil
+		case s.Padding == paddingPKCS1 && s.Hash == "" && len(s.Label) == 0:
+			//lint:ignore SA1019 some programs have such ciphertexts
+			return &rsa.PKCS1v15DecryptOptions{}, nil
+		}
+	}
+	return nil, unsupported("this scheme of a decryption")
+}

@@ -1,0 +1,156 @@
+package relay
+
+import (
+	"bufio"
+	"context"
+	"encoding/json"
+	"errors"
+	"io"
+	"net"
+	"sync"
+	"time"
+
+	"github.com/keycustodian/keycustodian/internal/tobesigned"
+	"github.com/keycustodian/keycustodian/node/agent"
+	"github.com/keycustodian/keycustodian/node/api"
+)
+
+// relayTime is how long a relay may take to send its request, or to take a message.
+const relayTime = 30 * time.Second
+
+// Server is the agent's side.
+type Server struct {
+	Custodian agent.Custodian
+	Cluster   string // its ID
+	Prefix    string // relays see, use and make only keys whose names begin with it
+	// Certificates returns those that the token has, as DER.
+	Certificates func() [][]byte
+	// Report is told of a call of a program that its relay has refused.
+	Report func(p agent.Program, key, text string)
+}
+
+// Detect waits for the first byte of a connection, and reports whether a relay has sent it. The
+// returned connection has that byte still to be read.
+func Detect(conn net.Conn) (_ net.Conn, isRelay bool, err error) {
+	buffered := bufio.NewReader(conn)
+	first, err := buffered.Peek(1)
+	if err != nil {
+		return nil, false, err
+	}
+	return bufferedConn{conn, buffered}, first[0] == marker, nil
+}
+
+type bufferedConn struct {
+	net.Conn
+	buffered *bufio.Reader
+}
+
+func (c bufferedConn) Read(b []byte) (int, error) { return c.buffered.Read(b) }
+
+// Serve answers the one request of a relay's connection, which the caller closes. peer is the relay,
+// as the kernel knows it. If ctx ends first there is no answer, so that the relay asks the next agent.
+func (s *Server) Serve(ctx context.Context, conn net.Conn, peer agent.Program) error {
+	body, err := s.greet(conn)
+	if err != nil {
+		return err
+	}
+	ctx, cancel := context.WithCancel(ctx)
+	var beating sync.WaitGroup
+	defer beating.Wait()
+	defer cancel()
+	out := &sender{conn: conn}
+	beating.Go(func() {
+		defer cancel() // a relay that has gone ends its call, which may be waiting for approvals
+		out.beat(ctx)
+	})
+	r, err := parseRequest(body)
+	if err == nil {
+		if r.PID != 0 {
+			peer.Name, peer.PID = api.OneLine(r.Program), r.PID
+		}
+		ctx := tobesigned.WithSource(ctx, sync.OnceValue(out.askForMessage))
+		err = s.do(agent.WithProgram(ctx, peer), &call{request: r, program: peer, send: out.send})
+	}
+	if err != nil && (ctx.Err() != nil || errors.Is(err, context.Canceled)) {
+		return nil
+	}
+	return out.send(answer{Done: true, Error: withCode(err)})
+}
+
+// greet exchanges the first bytes, and returns the request.
+func (s *Server) greet(conn net.Conn) ([]byte, error) {
+	hello, err := encode(greeting{Version: version, Cluster: s.Cluster, Prefix: s.Prefix}, maxAnswer)
+	if err != nil {
+		return nil, err
+	}
+	if err := conn.SetDeadline(time.Now().Add(relayTime)); err != nil {
+		return nil, err
+	}
+	if _, err := io.ReadFull(conn, make([]byte, 1)); err != nil {
+		return nil, err
+	}
+	if _, err := conn.Write(append([]byte{marker}, hello...)); err != nil {
+		return nil, io.EOF // the relay gave up while its connection waited for this agent to start
+	}
+	return readMessage(conn, maxRequest)
+}
+
+// withCode returns the cluster's own error. Any other one, such as that no node answers, gets the code
+// "unavailable".
+func withCode(err error) *api.Error {
+	var said *api.Error
+	if err == nil || errors.As(err, &said) {
+		return said
+	}
+	return &api.Error{Code: api.CodeUnavailable, Message: api.Plain(err.Error())}
+}
+
+// sender writes the messages of a call, and heartbeats between them.
+type sender struct {
+	mu   sync.Mutex
+	conn net.Conn
+}
+
+func (s *sender) send(a answer) error { return s.write(a) }
+
+// askForMessage gets the bytes to be signed from the relay. That happens only when approvals are missing.
+func (s *sender) askForMessage() []byte {
+	var a attachment
+	if s.send(answer{WantsMessage: true}) != nil || s.conn.SetReadDeadline(time.Now().Add(attachTime)) != nil {
+		return nil
+	}
+	if body, err := readMessage(s.conn, maxRequest); err != nil || json.Unmarshal(body, &a) != nil {
+		return nil
+	}
+	return a.Message
+}
+
+func (s *sender) write(a any) error {
+	message, err := encode(a, maxAnswer)
+	if err != nil {
+		return err
+	}
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	if err := s.conn.SetWriteDeadline(time.Now().Add(relayTime)); err != nil {
+		return err
+	}
+	_, err = s.conn.Write(message)
+	return err
+}
+
+// beat sends heartbeats until ctx ends or the relay has gone.
+func (s *sender) beat(ctx context.Context) {
+	ticker := time.NewTicker(heartbeat)
+	defer ticker.Stop()
+	for {
+		select {
+		case <-ctx.Done():
+			return
+		case <-ticker.C:
+			if s.send(answer{}) != nil {
+				return
+			}
+		}
+	}
+}

@@ -1,0 +1,15 @@
+package settings
+
+import (
+	"testing"
+
+	"github.com/keycustodian/keycustodian/internal/testpage"
+)
+
+func TestReferenceOfSettings(t *testing.T) {
+	rows := [][]string{{"setting", "environment variable", "default", "meaning"}}
+	for _, s := range new(Config).Settings() {
+		rows = append(rows, []string{testpage.Code(s.Name), testpage.Code(s.Variable()), testpage.Code(s.Otherwise), testpage.Text(s.help)})
+	}
+	testpage.Check(t, "settings.md", "settings", testpage.Table(rows))
+}

@@ -1,0 +1,95 @@
+package fsm
+
+import (
+	"slices"
+
+	"github.com/keycustodian/keycustodian/dkek"
+)
+
+// ClientRights are those fields of a [Client] that say who it is and what it may do.
+type ClientRights struct {
+	Fingerprint dkek.Fingerprint `cbor:"1,keyasint"`
+	Name        string           `cbor:"2,keyasint"`
+	Role        Role             `cbor:"3,keyasint"`
+	Prefixes    []string         `cbor:"4,keyasint,omitempty"`
+	Verbs       Verbs            `cbor:"5,keyasint,omitempty"`
+	Limits      []UseLimit       `cbor:"6,keyasint,omitempty"`
+}
+
+// rightsOf returns nil if there is no such client.
+func (v *View) rightsOf(f dkek.Fingerprint) *ClientRights {
+	c, ok := v.Client(f)
+	if !ok {
+		return nil
+	}
+	return &ClientRights{Fingerprint: f, Name: c.Name, Role: c.Role, Prefixes: c.Prefixes, Verbs: c.Verbs, Limits: c.Limits}
+}
+
+func (r *ClientRights) checkForm() *Error {
+	if r == nil {
+		return nil
+	}
+	if len(r.Prefixes) > MaxPrefixes || len(r.Limits) > MaxUseLimits || !r.Verbs.valid(AllVerbs) {
+		return refuse(BadRequest, "a client has known verbs, and up to %d prefixes and %d limits", MaxPrefixes, MaxUseLimits)
+	}
+	for _, l := range r.Limits {
+		if err := l.validate(); err != nil {
+			return err
+		}
+	}
+	for _, text := range append([]string{string(r.Role)}, r.Prefixes...) {
+		if err := checkText("role or prefix", text, MaxName); err != nil {
+			return err
+		}
+	}
+	return CheckName(r.Name)
+}
+
+// within tells whether a client may do nothing that it could not do before. before is nil for a new one.
+func (r *ClientRights) within(before *ClientRights) bool {
+	if before == nil || r.Name != before.Name || r.Role != before.Role {
+		return false
+	}
+	if (&Client{Prefixes: r.Prefixes, Verbs: r.Verbs}).exceeds(&Client{Prefixes: before.Prefixes, Verbs: before.Verbs}) {
+		return false
+	}
+	for _, had := range before.Limits {
+		if !slices.ContainsFunc(r.Limits, func(l UseLimit) bool { return l.within(had) }) {
+			return false
+		}
+	}
+	return true
+}
+
+// within tells whether a limit is on the same keys as another, and allows no use that the other refuses.
+// The period must stay, since nodes begin to count anew for another one.
+func (l UseLimit) within(other UseLimit) bool {
+	counts := other.Count == 0 || l.Count != 0 && l.Count <= other.Count && l.Seconds == other.Seconds
+	return l.Keys == other.Keys && counts && l.Hours.within(other.Hours)
+}
+
+// within compares hours of one zone only, since the state does not know the zones. nil is always.
+func (h *UseHours) within(other *UseHours) bool {
+	if other == nil {
+		return true
+	}
+	if h == nil || h.Zone != other.Zone {
+		return false
+	}
+	for day := range 7 {
+		for minute := range uint16(minutesPerDay) {
+			if h.includes(day, minute) && !other.includes(day, minute) {
+				return false
+			}
+		}
+	}
+	return true
+}
+
+func (h *UseHours) includes(day int, minute uint16) bool {
+	today, yesterday := h.Days&(1<<day) != 0, h.Days&(1<<((day+6)%7)) != 0
+	if h.From < h.Until {
+		return today && h.From <= minute && minute < h.Until
+	}
+	return today && h.From <= minute || yesterday && minute < h.Until
+}

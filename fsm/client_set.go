@@ -1,0 +1,86 @@
+package fsm
+
+import (
+	"slices"
+	"strings"
+
+	"github.com/keycustodian/keycustodian/dkek"
+)
+
+// ClientSet changes the rights of a user, at an operator's request, and keeps its limits. It first
+// replaces, then removes, then adds. So it does not undo another change that came in between, unless it
+// replaces. Since version 8.
+type ClientSet struct {
+	Fingerprint dkek.Fingerprint `cbor:"1,keyasint"`
+	// Prefixes and Verbs replace the client's, unless they are empty.
+	Prefixes       []string `cbor:"2,keyasint,omitempty"`
+	Verbs          Verbs    `cbor:"3,keyasint,omitempty"`
+	AddPrefixes    []string `cbor:"4,keyasint,omitempty"`
+	AddVerbs       Verbs    `cbor:"5,keyasint,omitempty"`
+	RemovePrefixes []string `cbor:"6,keyasint,omitempty"`
+	RemoveVerbs    Verbs    `cbor:"7,keyasint,omitempty"`
+}
+
+func (*ClientSet) Kind() Kind { return KindClientSet }
+
+// Gives tells whether the client could do anything after the command that it cannot do in this state.
+// A command that would be refused gives nothing.
+func (b *ClientSet) Gives(v *View) bool {
+	client, next, err := b.change(v)
+	return err == nil && next.exceeds(client)
+}
+
+func (b *ClientSet) apply(t *txn) (Value, *Error) {
+	if err := t.byOperator(); err != nil {
+		return Value{}, err
+	}
+	client, next, err := b.change(&t.View)
+	if err != nil {
+		return Value{}, err
+	}
+	if next.exceeds(client) {
+		next.Acts.Granted = t.act()
+	}
+	t.put(next)
+	t.audit("client set", client.Name, string(next.Role)+" "+next.Verbs.String(), next.facts(), client.rights().former())
+	return Value{}, nil
+}
+
+// change returns the client as it is, and as the command leaves it.
+func (b *ClientSet) change(v *View) (client, next *Client, err *Error) {
+	client, ok := v.Client(b.Fingerprint)
+	switch {
+	case !ok:
+		return nil, nil, refuse(NotFound, "no such client")
+	case client.Role != RoleUser:
+		return nil, nil, refuse(BadRequest, "client %s is an %s: only a user has prefixes and verbs", client.Name, client.Role)
+	case max(len(b.Prefixes), len(b.AddPrefixes), len(b.RemovePrefixes)) > MaxPrefixes:
+		return nil, nil, refuse(TooMany, "%d prefixes at most", MaxPrefixes)
+	case !b.RemoveVerbs.valid(AllVerbs):
+		return nil, nil, refuse(BadRequest, "unknown verb")
+	}
+	changed := *client
+	if len(b.Prefixes) > 0 {
+		changed.Prefixes = b.Prefixes
+	}
+	if b.Verbs != 0 {
+		changed.Verbs = b.Verbs
+	}
+	for _, prefix := range b.RemovePrefixes {
+		if !slices.Contains(changed.Prefixes, prefix) {
+			return nil, nil, refuse(NotFound, "client %s has no prefix %.128q", client.Name, prefix)
+		}
+	}
+	kept := slices.DeleteFunc(slices.Clone(changed.Prefixes), func(prefix string) bool { return slices.Contains(b.RemovePrefixes, prefix) })
+	changed.Prefixes = slices.Compact(slices.Sorted(slices.Values(append(kept, b.AddPrefixes...))))
+	changed.Verbs = changed.Verbs&^b.RemoveVerbs | b.AddVerbs
+	as := ClientAdd{Name: client.Name, Fingerprint: client.Fingerprint, Role: client.Role, Prefixes: changed.Prefixes, Verbs: changed.Verbs}
+	return client, &changed, as.validate()
+}
+
+// exceeds tells whether c has a verb or a key that former lacks.
+func (c *Client) exceeds(former *Client) bool {
+	return c.Verbs&^former.Verbs != 0 || slices.ContainsFunc(c.Prefixes, func(prefix string) bool {
+		return !slices.ContainsFunc(former.Prefixes, func(had string) bool { return strings.HasPrefix(prefix, had) })
+	})
+}

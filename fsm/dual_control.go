@@ -1,0 +1,200 @@
+package fsm
+
+import (
+	"fmt"
+	"time"
+
+	"github.com/keycustodian/keycustodian/dkek"
+	"github.com/keycustodian/keycustodian/internal/words"
+)
+
+// dualControlSince is the first command version that has [Policy.DualControl].
+const dualControlSince = 8
+
+// DualControl tells whether the policy in force has that setting.
+func (v *View) DualControl() bool {
+	cluster, ok := v.Cluster()
+	return ok && cluster.Policy.DualControl
+}
+
+// applyUnderDualControl applies the body, and refuses it if it has done what k operators must approve,
+// unless a ceremony permits the caller just that. It ends that ceremony.
+func (t *txn) applyUnderDualControl() (Value, *Error) {
+	value, err := t.command.Body.apply(t)
+	if err != nil {
+		return Value{}, err
+	}
+	for _, asked := range t.permitsNeeded() {
+		c := t.Permitting(asked, t.now)
+		if c == nil {
+			t.lacks = asked
+			return Value{}, refuse(Unapproved, "dual control: to %s needs the approval of %s", asked, words.Count(t.cluster().Operators.Approvals, "operator"))
+		}
+		t.closeCeremony(c, OutcomeSuccess, "")
+	}
+	return value, nil
+}
+
+// permitsNeeded returns what the command has done that needs approvals. It looks at the rows of
+// clients and tokens, and not at the kind, so that no command that writes them is overlooked.
+func (t *txn) permitsNeeded() (needed []*Permit) {
+	by := t.who()
+	for _, change := range t.changes {
+		switch {
+		case change.Removed:
+		case change.Table == TableClients:
+			f := dkek.Fingerprint(change.Key)
+			if had, has := t.before.rightsOf(f), t.rightsOf(f); has != nil && !has.within(had) {
+				needed = append(needed, &Permit{By: by, Client: has, Before: had})
+			}
+		case change.Table == TableTokens:
+			if token, ok := t.Token(dkek.Fingerprint(change.Key)); ok {
+				terms := &TokenTerms{Seconds: (token.Expires - t.now + 500) / 1000}
+				if token.Name != TokenName(token.Fingerprint) {
+					terms.Name = token.Name
+				}
+				needed = append(needed, &Permit{By: by, Token: terms})
+			}
+		}
+	}
+	body := t.command.Body
+	if reasoned, ok := body.(*KeyReasoned); ok {
+		body = reasoned.Change()
+	}
+	if b, ok := body.(*KeyDelete); ok && b.After != 0 && b.After < t.cluster().Policy.DeleteTime().Milliseconds() {
+		key, _ := t.Key(b.Name)
+		needed = append(needed, &Permit{By: by, Delete: key.Change(ActionDelete, b.Version, b.After, by)})
+	}
+	return needed
+}
+
+// Permitting returns the approved ceremony that permits a change at this log time, or nil.
+func (v *View) Permitting(asked *Permit, now int64) *Ceremony {
+	for c := range v.Ceremonies() {
+		if c.Kind != CeremonyChange || !c.Live(now) {
+			continue
+		}
+		if o, err := parseOpen(c.Open); err == nil && o.Permit.Covers(asked) {
+			return c
+		}
+	}
+	return nil
+}
+
+// Lacks returns the permit without which dual control refuses a stamped command in this state. It returns
+// nil if the command is accepted, was answered before, or is refused for another reason.
+func Lacks(v *View, c Command) *Permit {
+	if c.Body == nil || !v.DualControl() {
+		return nil
+	}
+	t := newTxn(v, v.Index()+1, c)
+	if _, repeated := t.repeated(); !repeated {
+		t.run()
+	}
+	return t.lacks
+}
+
+// openChange checks that the caller may make the change but for the approvals. Each operator has room
+// that nobody else can take, and none of these ceremonies takes the room of another kind.
+func (t *txn) openChange(o *Open) *Error {
+	p := o.Permit
+	_, operator := t.Operator(p.By)
+	switch {
+	case p.Delete != nil:
+		if err := t.may(p.By, Manage, p.Delete.Name); err != nil {
+			return err
+		}
+	case !operator:
+		return refuse(NotAllowed, "only an operator may %s", p)
+	}
+	own, others := 0, 0
+	for _, c := range t.openCeremonies() {
+		if c.Kind != CeremonyChange || t.now > c.Expires {
+			continue
+		}
+		other, err := parseOpen(c.Open)
+		if err != nil {
+			continue
+		}
+		if other.Permit.Covers(p) {
+			return refuse(Exists, "ceremony %v asks for the same", c.ID)
+		}
+		if other.Permit.By == p.By {
+			own++
+		}
+		if _, ok := t.Operator(other.Permit.By); !ok {
+			others++
+		}
+	}
+	if own >= MaxOwnOpenChanges || !operator && others >= MaxOpenChanges {
+		return refuse(TooMany, "%d changes can wait for approval for one caller, and %d for all who are not operators: make or deny some",
+			MaxOwnOpenChanges, MaxOpenChanges)
+	}
+	return nil
+}
+
+// checkDualControl refuses a proposal that turns dual control off without saying so. Its author and its
+// approvers may have programs that do not know the setting.
+func (t *txn) checkDualControl(p *Proposal) *Error {
+	if ends := t.DualControl() && !p.Policy.DualControl; ends != p.EndsDualControl {
+		return refuse(BadRequest, "a proposal sets EndsDualControl if it turns dual control off, and only then")
+	}
+	return nil
+}
+
+// beginDualControl takes back what one operator may have prepared: join tokens end, and pending deletions
+// get the policy's wait from now on.
+func (t *txn) beginDualControl() {
+	t.trim(TableTokens, byKey, 0, func(r row) bool {
+		t.audit("token remove", r.(*Token).Name, "dual control was turned on", r.(*Token).facts())
+		return true
+	})
+	wait := t.cluster().Policy.DeleteTime()
+	var sooner []Version
+	for v := range each[*Version](&t.View, TableVersions, byKey, "") {
+		if v.State == Pending && v.DeleteAfter < t.now+wait.Milliseconds() {
+			sooner = append(sooner, *v)
+		}
+	}
+	for _, v := range sooner {
+		v.DeleteAfter = t.now + wait.Milliseconds()
+		t.put(&v)
+	}
+	t.audit("dual control on", t.cluster().Name, fmt.Sprintf("%s postponed to %d s from now", words.Count(len(sooner), "deletion"), wait/time.Second),
+		fact("postponed", decimal(len(sooner))).and("due", instant(t.now+wait.Milliseconds())))
+}
+
+// PermitUsed records that a node is about to carry out an approved order about its own device, and ends
+// the ceremony. Since version 8.
+type PermitUsed struct {
+	Ceremony CeremonyID `cbor:"1,keyasint"`
+}
+
+func (*PermitUsed) Kind() Kind { return KindPermitUsed }
+
+func (b *PermitUsed) apply(t *txn) (Value, *Error) {
+	c, err := t.liveCeremony(b.Ceremony)
+	if err != nil {
+		return Value{}, err
+	}
+	o, err := parseOpen(c.Open)
+	if err != nil {
+		return Value{}, err
+	}
+	if o.Permit == nil || o.Permit.Device == nil {
+		return Value{}, refuse(BadRequest, "ceremony %v permits no order about a device", c.ID)
+	}
+	if err := t.bySelf(o.Permit.Device.Node); err != nil {
+		return Value{}, err
+	}
+	t.closeCeremony(c, OutcomeSuccess, t.self().Name+" is about to "+o.Permit.String())
+	return Value{}, nil
+}
+
+// tooNewInit tells whether a command is an Init with dual control in a cluster below its version. Older
+// builds cannot decode it, so all builds skip it.
+func (t *txn) tooNewInit() bool {
+	b, ok := t.command.Body.(*Init)
+	_, exists := t.Cluster()
+	return ok && b.Policy.DualControl && exists && t.version() < dualControlSince
+}

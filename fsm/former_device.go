@@ -1,0 +1,149 @@
+package fsm
+
+import (
+	"iter"
+
+	"github.com/keycustodian/keycustodian/dkek"
+	"github.com/keycustodian/keycustodian/hsm"
+)
+
+// formerSince is the first command version in which devices that leave are remembered.
+const formerSince = 8
+
+// FormerDevice is a device that left the cluster with the DKEK in it. No row is dropped to make room:
+// devices beyond the limits are counted in the one row without a serial. Its change key is Serial, 00.
+type FormerDevice struct {
+	Serial string      `cbor:"1,keyasint,omitempty"`
+	Kind   string      `cbor:"2,keyasint,omitempty"`
+	Node   dkek.NodeID `cbor:"3,keyasint,omitzero"` // that had it
+	Name   string      `cbor:"4,keyasint,omitempty"`
+	KCV    dkek.KCV    `cbor:"5,keyasint"` // of the DKEK that it has
+	Index  uint64      `cbor:"6,keyasint"` // in the log, when it left
+	Time   int64       `cbor:"7,keyasint"`
+	// Open is how many devices of this row wait for a [DeviceRetire]: 0 or 1 in a row with a serial.
+	Open uint64 `cbor:"8,keyasint,omitempty"`
+	// Lost is the reason with which an operator recorded it as lost. Such a row stays.
+	Lost string `cbor:"9,keyasint,omitempty"`
+}
+
+func (*FormerDevice) table() Table  { return TableFormerDevices }
+func (d *FormerDevice) key() string { return d.Serial + "\x00" }
+
+// FormerDevices yields the devices that left with the DKEK, by serial.
+func (v *View) FormerDevices() iter.Seq[*FormerDevice] {
+	return each[*FormerDevice](v, TableFormerDevices, byKey, "")
+}
+
+func (v *View) formerDevice(serial string) (*FormerDevice, bool) {
+	return get[*FormerDevice](v, TableFormerDevices, serial+"\x00")
+}
+
+// deviceLeft remembers the device that a member had, if it has the DKEK. The member's row must
+// already be removed or changed.
+func (t *txn) deviceLeft(m *Member) {
+	d := m.Device
+	if t.version() < formerSince || d == nil || !t.isDKEK(d.KCV) {
+		return
+	}
+	for other := range t.Members() {
+		if other.Device != nil && other.Device.Serial == d.Serial && other.Device.KCV == d.KCV {
+			return // it was moved to that member
+		}
+	}
+	next := FormerDevice{Serial: d.Serial, Kind: d.Kind, Node: m.ID, Name: m.Name, Open: 1}
+	if known, ok := t.formerDevice(d.Serial); ok {
+		next.Lost = known.Lost
+	} else if !t.roomForFormer(m.ID) {
+		next = FormerDevice{}
+		if unlisted, ok := t.formerDevice(""); ok {
+			next = *unlisted
+		}
+		next.Open++
+		t.audit("device unlisted", m.Name, d.Serial, d.facts())
+	}
+	next.KCV, next.Index, next.Time = d.KCV, t.index, t.now
+	t.put(&next)
+}
+
+// isDKEK tells whether a check value is that of the cluster's DKEK, or of one that is being made.
+func (t *txn) isDKEK(kcv dkek.KCV) bool {
+	for s := range t.Sharings() {
+		if s.KCV == kcv && s.Status != SharingDropped {
+			return kcv != dkek.KCV{}
+		}
+	}
+	return false
+}
+
+// roomForFormer keeps one member from filling the table with serials that it makes up.
+func (t *txn) roomForFormer(node dkek.NodeID) bool {
+	own := 0
+	for d := range t.FormerDevices() {
+		if d.Node == node {
+			own++
+		}
+	}
+	return own < MaxOwnFormerDevices && t.count(TableFormerDevices) < MaxFormerDevices
+}
+
+// deviceSeen closes the row of a device that a member has again, with the DKEK or without. A device
+// that is locked or does not answer shows neither, and could leave again unnoticed.
+func (t *txn) deviceSeen(m *Member) {
+	d := m.Device
+	known, ok := t.formerDevice(d.Serial)
+	empty := d.State == string(hsm.Blank) || d.State == string(hsm.SharesMissing)
+	if ok && known.Open > 0 && (empty || d.KCV != dkek.KCV{}) {
+		t.closeFormer(*known)
+		t.audit("device back", m.Name, d.Serial, d.facts())
+	}
+}
+
+func (t *txn) closeFormer(d FormerDevice) {
+	if d.Open = 0; d.Lost == "" {
+		t.remove(&d)
+	} else {
+		t.put(&d)
+	}
+}
+
+// DeviceRetire is an operator's word about a [FormerDevice]: it was wiped or destroyed, or it is lost.
+type DeviceRetire struct {
+	Serial string `cbor:"1,keyasint,omitempty"` // empty: the devices that are only counted
+	Index  uint64 `cbor:"2,keyasint"`           // of the row, so that the word covers no device that left later
+	Lost   bool   `cbor:"3,keyasint,omitempty"`
+	Reason string `cbor:"4,keyasint"`
+}
+
+func (*DeviceRetire) Kind() Kind { return KindDeviceRetire }
+
+func (b *DeviceRetire) apply(t *txn) (Value, *Error) {
+	if err := t.byOperator(); err != nil {
+		return Value{}, err
+	}
+	if b.Reason == "" {
+		return Value{}, refuse(BadRequest, "a reason is needed: say what happened to the device")
+	}
+	if err := checkText("reason", b.Reason, MaxText); err != nil {
+		return Value{}, err
+	}
+	known, ok := t.formerDevice(b.Serial)
+	switch {
+	case !ok:
+		return Value{}, refuse(NotFound, "no device %.64q has left with the DKEK", b.Serial)
+	case known.Open == 0:
+		return Value{}, refuse(WrongState, "the device is recorded as lost, and that stays: its DKEK may have been copied")
+	case known.Index != b.Index:
+		return Value{}, refuse(Conflict, "a device has left since the list was read: read it again")
+	}
+	next, action := *known, "device erased"
+	if b.Lost {
+		next.Lost, action = b.Reason, "device lost"
+	}
+	t.closeFormer(next)
+	target := "unlisted devices"
+	if b.Serial != "" {
+		target = known.Serial + " of " + known.Name
+	}
+	t.audit(action, target, b.Reason, fact("serial", b.Serial).and("device_kind", known.Kind).and("reason", b.Reason))
+	return Value{}, nil
+}

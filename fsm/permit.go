@@ -1,0 +1,121 @@
+package fsm
+
+import (
+	"bytes"
+	"fmt"
+	"time"
+
+	"github.com/keycustodian/keycustodian/dkek"
+	"github.com/keycustodian/keycustodian/internal/words"
+)
+
+// Permit is the one change that a ceremony of kind [CeremonyChange] permits, once, until the
+// ceremony expires. Exactly one of Client, Token, Delete and Device is set.
+type Permit struct {
+	// By is the fingerprint of the only caller who may make the change: the one who asked.
+	By dkek.Fingerprint `cbor:"1,keyasint"`
+	// Client is a client as it is after the change. Before is what it has now, and nil if it is new.
+	Client *ClientRights `cbor:"2,keyasint,omitempty"`
+	Before *ClientRights `cbor:"3,keyasint,omitempty"`
+	Token  *TokenTerms   `cbor:"4,keyasint,omitempty"`
+	// Delete is a deletion sooner than the policy's wait, as [Key.Change] returns it.
+	Delete *KeyUse      `cbor:"5,keyasint,omitempty"`
+	Device *DeviceTerms `cbor:"6,keyasint,omitempty"`
+}
+
+// TokenTerms describe a join token. They leave out its fingerprint, so that the caller need not keep a
+// secret while the operators decide.
+type TokenTerms struct {
+	Name    string `cbor:"1,keyasint,omitempty"` // empty: [TokenName] of its fingerprint
+	Seconds int64  `cbor:"2,keyasint"`           // for which it works, give or take tokenSlack
+}
+
+// tokenSlack allows for the time between a request and its stamp.
+const tokenSlack = time.Minute
+
+// TokenName is the name of a token that was given none.
+func TokenName(f dkek.Fingerprint) string { return "token-" + f.String()[:8] }
+
+// DeviceTerms are those fields of a [DeviceStatement] that say what is destroyed.
+type DeviceTerms struct {
+	Node   dkek.NodeID `cbor:"1,keyasint"`
+	Kind   string      `cbor:"2,keyasint"`
+	Serial string      `cbor:"3,keyasint"`
+	Act    DeviceAct   `cbor:"4,keyasint"` // ActWipe or ActDelete
+	Slot   uint32      `cbor:"5,keyasint,omitempty"`
+}
+
+// Permit returns what an operator's order needs under dual control, or nil if it destroys nothing.
+func (s *DeviceStatement) Permit(by dkek.Fingerprint) *Permit {
+	if s.Act == ActAdopt {
+		return nil
+	}
+	return &Permit{By: by, Device: &DeviceTerms{Node: s.Node, Kind: s.DeviceKind, Serial: s.DeviceSerial, Act: s.Act, Slot: s.Slot}}
+}
+
+// Covers reports whether an approval of p permits what is asked for. A nil p permits nothing.
+func (p *Permit) Covers(asked *Permit) bool {
+	if p == nil {
+		return false
+	}
+	same := *asked
+	if p.Token != nil && asked.Token != nil && (time.Duration(p.Token.Seconds-asked.Token.Seconds)*time.Second).Abs() <= tokenSlack {
+		same.Token = &TokenTerms{Name: asked.Token.Name, Seconds: p.Token.Seconds}
+	}
+	x, _ := marshal(p) // none of its fields can fail to encode
+	y, _ := marshal(&same)
+	return bytes.Equal(x, y)
+}
+
+// String names the change in a few words, such as "add client ci".
+func (p *Permit) String() string {
+	switch {
+	case p.Client != nil && p.Before == nil:
+		return "add client " + p.Client.Name
+	case p.Client != nil:
+		return "give client " + p.Client.Name + " more rights"
+	case p.Token != nil:
+		return "make a join token"
+	case p.Delete != nil:
+		return "delete key " + versionName(p.Delete.Name, p.Delete.N) + " sooner than the policy's wait"
+	case p.Device == nil:
+		return "change nothing"
+	case p.Device.Act == ActWipe:
+		return "wipe device " + p.Device.Serial
+	}
+	return fmt.Sprintf("delete the object in slot %d of device %s", p.Device.Slot, p.Device.Serial)
+}
+
+func (p *Permit) checkForm() *Error {
+	changes := 0
+	for _, set := range []bool{p.Client != nil, p.Token != nil, p.Delete != nil, p.Device != nil} {
+		if set {
+			changes++
+		}
+	}
+	switch {
+	case changes != 1 || p.Before != nil && p.Client == nil:
+		return refuse(BadRequest, "a ceremony permits one change")
+	case p.Client != nil:
+		if err := p.Before.checkForm(); err != nil {
+			return err
+		}
+		return p.Client.checkForm()
+	case p.Token != nil:
+		if p.Token.Seconds < 0 || p.Token.Seconds > int64(MaxTokenTime/time.Second) {
+			return refuse(BadRequest, "a token lives %v at most", words.Duration(MaxTokenTime))
+		}
+		return checkText("token", p.Token.Name, MaxMemberName)
+	case p.Delete != nil:
+		if p.Delete.Action != ActionDelete || p.Delete.By != p.By {
+			return refuse(BadRequest, "want a deletion by the caller who asks")
+		}
+		if err := CheckKeyName(p.Delete.Name); err != nil {
+			return err
+		}
+		return p.Delete.checkForm()
+	case p.Device.Act != ActWipe && p.Device.Act != ActDelete:
+		return refuse(BadRequest, "device: want %s or %s", ActWipe, ActDelete)
+	}
+	return checkText("device", p.Device.Kind+p.Device.Serial, 2*MaxText)
+}

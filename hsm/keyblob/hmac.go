@@ -1,0 +1,46 @@
+package keyblob
+
+import (
+	"crypto"
+	"fmt"
+
+	"github.com/keycustodian/keycustodian/internal/keytype"
+	"github.com/keycustodian/keycustodian/internal/secret"
+)
+
+// HMAC is an HMAC key of 32, 48 or 64 bytes. Its blob is an extension of this project, without an algorithm list.
+type HMAC struct {
+	hidden
+	Key []byte
+}
+
+func (HMAC) Type() Type               { return TypeHMAC }
+func (HMAC) Public() crypto.PublicKey { return nil }
+func (HMAC) algorithms() []byte       { return nil }
+func (k HMAC) Wipe()                  { secret.Wipe(k.Key) }
+
+func (k HMAC) encode(w *writer) error {
+	if err := checkHMAC(len(k.Key)); err != nil {
+		return err
+	}
+	w.lv(k.Key)
+	return nil
+}
+
+func decodeHMAC(r *reader, size int) (PrivateKey, error) {
+	if err := checkHMAC(size); err != nil {
+		return nil, err
+	}
+	key := r.raw(size, "key")
+	if err := r.end(); err != nil {
+		return nil, err
+	}
+	return HMAC{Key: clone(key)}, nil
+}
+
+func checkHMAC(size int) error {
+	if keytype.OfSize(keytype.HMAC, 8*size).Name == "" {
+		return fmt.Errorf("%w: a key of %d bytes: 32, 48 or 64", ErrUnsupported, size)
+	}
+	return nil
+}

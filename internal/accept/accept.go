@@ -1,0 +1,46 @@
+// Package accept keeps a listener working through errors that pass, such as a lack of file descriptors.
+package accept
+
+import (
+	"errors"
+	"log/slog"
+	"net"
+	"syscall"
+	"time"
+)
+
+const (
+	// pause is the time between two attempts. A listener that is closed meanwhile says so after it.
+	pause = 50 * time.Millisecond
+	// warnEvery is the least time between two warnings about one listener.
+	warnEvery = 10 * time.Second
+)
+
+// Retrying returns a listener whose Accept fails only if l can never accept again. After any other
+// error it warns, waits and tries again. Only one goroutine may call Accept.
+func Retrying(l net.Listener, log *slog.Logger) net.Listener { return &retrying{Listener: l, log: log} }
+
+type retrying struct {
+	net.Listener
+	log    *slog.Logger
+	warned time.Time
+}
+
+func (l *retrying) Accept() (net.Conn, error) {
+	for {
+		conn, err := l.Listener.Accept()
+		if err == nil || final(err) {
+			return conn, err
+		}
+		if time.Since(l.warned) >= warnEvery {
+			l.warned = time.Now()
+			l.log.Warn("accept failed: new connections wait", "error", err)
+		}
+		time.Sleep(pause)
+	}
+}
+
+// final reports whether the listener is closed, or is no listening socket.
+func final(err error) bool {
+	return errors.Is(err, net.ErrClosed) || errors.Is(err, syscall.EINVAL) || errors.Is(err, syscall.EBADF) || errors.Is(err, syscall.ENOTSOCK)
+}

@@ -1,0 +1,42 @@
+package callerkey
+
+import (
+	"context"
+	"crypto/x509"
+	"errors"
+	"fmt"
+	"strings"
+
+	"github.com/keycustodian/keycustodian/node/client"
+)
+
+// agentPrefix begins the name of a key in ssh-agent, in the place of a file's path.
+const agentPrefix = "ssh-agent:"
+
+// NamesAgent reports whether the name of a key is ssh-agent:NAME, and so no path.
+func NamesAgent(name string) bool { return strings.HasPrefix(name, agentPrefix) }
+
+// InAgent opens a key in ssh-agent. name is ssh-agent:NAME, or else the path of a public key's file
+// with this content. config has the socket.
+func InAgent(ctx context.Context, name string, content []byte, config client.SSHAgentConfig) (*client.SSHAgentKey, error) {
+	if NamesAgent(name) {
+		config.Name = strings.TrimSpace(strings.TrimPrefix(name, agentPrefix))
+		return client.OpenSSHAgentKey(ctx, config)
+	}
+	const private = "name the file with the private half: mostly it has the same name, without .pub"
+	_, spki, err := ParsePublic(content)
+	if err == nil {
+		config.Public, err = x509.ParsePKIXPublicKey(spki)
+	}
+	if err != nil {
+		return nil, fmt.Errorf("%s: not a private key, but a PUBLIC KEY: %w", name,
+			&client.SSHAgentError{Err: fmt.Errorf("the file names none of its keys: %w", err), Hint: private + ". Or name one Ed25519 or P-256 key"})
+	}
+	key, err := client.OpenSSHAgentKey(ctx, config)
+	var failed *client.SSHAgentError
+	if errors.As(err, &failed) {
+		failed.Hint = private + ". For a key in ssh-agent: " + failed.Hint
+		return nil, fmt.Errorf("%s: not a private key, but a PUBLIC KEY: %w", name, err)
+	}
+	return key, err
+}

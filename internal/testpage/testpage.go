@@ -1,0 +1,110 @@
+// Package testpage keeps the generated parts of the manual equal to the code. Only tests import it.
+//
+// A page has its prose, and each generated part between two comments:
+//
+//	<!-- settings: begin -->
+//	<!-- settings: end -->
+//
+// A test beside the code makes the part and calls [Check].
+package testpage
+
+import (
+	"flag"
+	"fmt"
+	"os"
+	"path/filepath"
+	"regexp"
+	"strings"
+	"testing"
+)
+
+// Update is the flag -update of the tests that import this package.
+var Update = flag.Bool("update", false, "write the generated files again")
+
+// Check compares a part of a page in docs/ with want, or writes it with -update. The first lines of the
+// page must name the command that does that.
+func Check(t *testing.T, page, part, want string) {
+	t.Helper()
+	root, pkg := place(t)
+	path := filepath.Join(root, "docs", page)
+	content, err := os.ReadFile(path)
+	if err != nil {
+		t.Fatal(err)
+	}
+	command := fmt.Sprintf("go test ./%s -run %s -update", pkg, t.Name())
+	if head, _, _ := strings.Cut(string(content), "\n# "); !strings.Contains(head, command) {
+		t.Errorf("docs/%s needs a comment above its title with: %s", page, command)
+	}
+	begin, end := "<!-- "+part+": begin -->\n", "<!-- "+part+": end -->\n"
+	before, rest, begins := strings.Cut(string(content), begin)
+	have, after, ends := strings.Cut(rest, end)
+	want = "\n" + strings.TrimSpace(want) + "\n\n"
+	switch {
+	case !begins || !ends:
+		t.Errorf("docs/%s lacks the lines %q and %q", page, begin, end)
+	case have == want:
+	case *Update:
+		if err := os.WriteFile(path, []byte(before+begin+want+end+after), 0o644); err != nil {
+			t.Fatal(err)
+		}
+	default:
+		t.Errorf("the part %q of docs/%s is out of date: run %s", part, page, command)
+	}
+}
+
+// place returns the root of the module, and the path from there to the package under test.
+func place(t *testing.T) (root, pkg string) {
+	t.Helper()
+	root, err := os.Getwd()
+	if err != nil {
+		t.Fatal(err)
+	}
+	for root != filepath.Dir(root) {
+		if _, err := os.Stat(filepath.Join(root, "go.mod")); err == nil {
+			return root, filepath.ToSlash(pkg)
+		}
+		root, pkg = filepath.Dir(root), filepath.Join(filepath.Base(root), pkg)
+	}
+	t.Fatal("the working directory is in no module")
+	return "", ""
+}
+
+// Table returns a Markdown table. The first row has the titles.
+func Table(rows [][]string) string {
+	var out strings.Builder
+	for i, row := range rows {
+		out.WriteString("|")
+		for _, cell := range row {
+			out.WriteString(" " + strings.ReplaceAll(cell, "|", `\|`) + " |")
+		}
+		out.WriteString("\n")
+		if i == 0 {
+			out.WriteString(strings.Repeat("|---", len(row)) + "|\n")
+		}
+	}
+	return out.String()
+}
+
+var (
+	markup   = strings.NewReplacer(`\`, `\\`, "*", `\*`, "<", `\<`, "[", `\[`, "~", `\~`, "$", `\$`, "\n", " ")
+	pageName = regexp.MustCompile(`\bdocs/([a-z0-9-]+\.md)`)
+	// verbatim matches flags and URLs. GitHub would break lines in the former, and make links of the latter.
+	verbatim = regexp.MustCompile(`\B--[a-z][a-z0-9-]*|\b[a-z+]+://[\w/:]*\w`)
+)
+
+// Text returns a text of the program as one line of Markdown. Pages that it names become links.
+func Text(text string) string {
+	parts := strings.Split(text, "`")
+	for i := 0; i < len(parts); i += 2 { // the others are between backquotes already
+		parts[i] = pageName.ReplaceAllString(verbatim.ReplaceAllString(markup.Replace(parts[i]), "`$0`"), "[$1]($1)")
+	}
+	return strings.Join(parts, "`")
+}
+
+// Code returns a text between backquotes, and an empty text as it is.
+func Code(text string) string {
+	if text == "" {
+		return ""
+	}
+	return "`" + text + "`"
+}

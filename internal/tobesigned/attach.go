@@ -1,0 +1,76 @@
+package tobesigned
+
+import (
+	"bytes"
+	"context"
+	"crypto"
+	"crypto/sha256"
+)
+
+// MaxSize is the most bytes that a request can carry for its approvers.
+const MaxSize = 256 << 10
+
+type sourceKey struct{}
+
+// With returns a context under which a request to sign the digest of message can attach message.
+func With(ctx context.Context, message []byte) context.Context {
+	return WithSource(ctx, func() []byte { return message })
+}
+
+// WithSource is With for bytes that cost something to get. source is called only when approvals are missing.
+func WithSource(ctx context.Context, source func() []byte) context.Context {
+	return context.WithValue(ctx, sourceKey{}, source)
+}
+
+// From returns the bytes of a context, or nil if there are none or more than [MaxSize].
+func From(ctx context.Context) []byte {
+	if source, ok := ctx.Value(sourceKey{}).(func() []byte); ok {
+		if message := source(); len(message) > 0 && len(message) <= MaxSize {
+			return message
+		}
+	}
+	return nil
+}
+
+// Input returns what a signer gets for a message: its digest, or with the hash 0 of Ed25519 the message.
+// It returns nil for a hash that the program lacks.
+func Input(hash crypto.Hash, message []byte) []byte {
+	if hash == 0 {
+		return message
+	}
+	if !hash.Available() {
+		return nil
+	}
+	h := hash.New()
+	h.Write(message)
+	return h.Sum(nil)
+}
+
+// HasDigest reports whether message has the digest by which a ceremony names an input. With the hash 0
+// of Ed25519 that is its SHA-256.
+func HasDigest(message []byte, hash crypto.Hash, digest []byte) bool {
+	if hash == 0 {
+		sum := sha256.Sum256(message)
+		return bytes.Equal(sum[:], digest)
+	}
+	return len(digest) > 0 && bytes.Equal(Input(hash, message), digest)
+}
+
+// Recorder keeps what is written to it, unless that is more than [MaxSize].
+type Recorder struct {
+	kept     []byte
+	tooLarge bool
+}
+
+// Write implements io.Writer. It never fails.
+func (r *Recorder) Write(p []byte) (int, error) {
+	if r.tooLarge = r.tooLarge || len(r.kept)+len(p) > MaxSize; r.tooLarge {
+		r.kept = nil
+	} else {
+		r.kept = append(r.kept, p...)
+	}
+	return len(p), nil
+}
+
+// Bytes returns all that was written, or nil.
+func (r *Recorder) Bytes() []byte { return r.kept }

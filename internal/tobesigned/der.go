@@ -1,0 +1,195 @@
+package tobesigned
+
+import (
+	"crypto/ecdsa"
+	"crypto/ed25519"
+	"crypto/rsa"
+	"crypto/sha256"
+	"crypto/x509"
+	"fmt"
+	"math/big"
+	"net"
+	"net/netip"
+	"strings"
+	"time"
+
+	"golang.org/x/crypto/cryptobyte"
+	"golang.org/x/crypto/cryptobyte/asn1"
+)
+
+// der is DER that is still to be read.
+type der = cryptobyte.String
+
+// tagged is the tag [n] of a constructed value.
+func tagged(n uint8) asn1.Tag { return asn1.Tag(n).ContextSpecific().Constructed() }
+
+// only returns the content of the one value that s consists of.
+func only(s der, tag asn1.Tag) (content der, ok bool) {
+	ok = s.ReadASN1(&content, tag) && s.Empty()
+	return content, ok
+}
+
+// each calls read until a list, which must not be empty, is used up.
+func each(list der, read func(*der) bool) bool {
+	for read(&list) {
+		if list.Empty() {
+			return true
+		}
+	}
+	return false
+}
+
+// maxNumber is the most bytes of an object identifier or an integer. Longer ones take long to print.
+const maxNumber = 128
+
+func readOID(s *der, dotted *string) bool {
+	var content der
+	var oid x509.OID
+	if !s.ReadASN1(&content, asn1.OBJECT_IDENTIFIER) || len(content) > maxNumber || oid.UnmarshalBinary(content) != nil {
+		return false
+	}
+	*dotted = oid.String()
+	return true
+}
+
+func readNumber(s *der, n *big.Int) bool { return s.ReadASN1Integer(n) && n.BitLen() <= 8*maxNumber }
+
+// readTime takes only the two forms of RFC 5280, which all programs read alike.
+func readTime(s *der, t *time.Time) bool {
+	var content der
+	var tag asn1.Tag
+	if !s.ReadAnyASN1(&content, &tag) || tag != asn1.UTCTime && tag != asn1.GeneralizedTime {
+		return false
+	}
+	text := string(content)
+	if tag == asn1.UTCTime && text < "50" {
+		text = "20" + text
+	} else if tag == asn1.UTCTime {
+		text = "19" + text
+	}
+	const layout = "20060102150405Z"
+	var err error
+	*t, err = time.Parse(layout, text)
+	return err == nil && t.Format(layout) == text
+}
+
+func when(t time.Time) string { return t.UTC().Format("2006-01-02 15:04:05 UTC") }
+
+// readAlgorithm reads the AlgorithmIdentifier of a signature.
+func (r *report) readAlgorithm(s *der) bool {
+	var content der
+	var oid string
+	if !s.ReadASN1(&content, asn1.SEQUENCE) || !readOID(&content, &oid) {
+		return false
+	}
+	text := named(algorithms, oid)
+	if !content.Empty() && string(content) != "\x05\x00" {
+		text += fmt.Sprintf(", parameters %x", []byte(content))
+	}
+	r.add("algorithm", text)
+	return true
+}
+
+// readKey reads a SubjectPublicKeyInfo.
+func (r *report) readKey(s *der) bool {
+	var info der
+	if !s.ReadASN1Element(&info, asn1.SEQUENCE) {
+		return false
+	}
+	key, _ := x509.ParsePKIXPublicKey(info)
+	if again, err := x509.MarshalPKIXPublicKey(key); err != nil || string(again) != string(info) {
+		key = nil // the parser skips what follows a key
+	}
+	fingerprint := fmt.Sprintf(", sha256 %x", sha256.Sum256(info))
+	switch key := key.(type) {
+	case *rsa.PublicKey:
+		r.add("subject's key", fmt.Sprintf("RSA of %d bits%s", key.N.BitLen(), fingerprint))
+	case *ecdsa.PublicKey:
+		r.add("subject's key", "ECDSA "+key.Params().Name+fingerprint)
+	case ed25519.PublicKey:
+		r.add("subject's key", "Ed25519"+fingerprint)
+	default:
+		r.warn("subject's key", "of a type that is NOT UNDERSTOOD"+fingerprint)
+	}
+	return true
+}
+
+// readName reads a distinguished name, in the order of its bytes.
+func readName(s *der, name *string) bool {
+	var list der
+	if !s.ReadASN1(&list, asn1.SEQUENCE) {
+		return false
+	}
+	var parts []string
+	ok := list.Empty() || each(list, func(list *der) bool {
+		var set der
+		var attributes []string
+		ok := list.ReadASN1(&set, asn1.SET) && each(set, func(set *der) bool {
+			var pair der
+			var oid, value string
+			ok := set.ReadASN1(&pair, asn1.SEQUENCE) && readOID(&pair, &oid) && readValue(&pair, &value) && pair.Empty()
+			attributes = append(attributes, named(attributeNames, oid)+"="+value)
+			return ok
+		})
+		parts = append(parts, strings.Join(attributes, " + "))
+		return ok
+	})
+	if *name = strings.Join(parts, ", "); *name == "" {
+		*name = "an empty name"
+	}
+	return ok
+}
+
+// readValue reads any value: a string as text in quotes, others as # and their DER in hexadecimal.
+func readValue(s *der, text *string) bool {
+	var element der
+	var tag asn1.Tag
+	if !s.ReadAnyASN1Element(&element, &tag) {
+		return false
+	}
+	*text = fmt.Sprintf("#%x", []byte(element))
+	if tag == asn1.UTF8String || tag == asn1.PrintableString || tag == asn1.IA5String || tag == asn1.T61String {
+		content, _ := only(element, tag)
+		*text = quote(content)
+	}
+	return true
+}
+
+// textNames are the forms of a GeneralName that are text, by their tags.
+var textNames = map[asn1.Tag]string{0x81: "email", 0x82: "DNS", 0x86: "URI"}
+
+// readGeneralName adds a line for one GeneralName. In a name constraint, an address has a mask.
+func (r *report) readGeneralName(s *der, label string, masked bool) bool {
+	var content der
+	var tag asn1.Tag
+	if !s.ReadAnyASN1(&content, &tag) {
+		return false
+	}
+	const address = 0x87
+	var name, value string
+	switch rest, n := content, len(content); {
+	case textNames[tag] != "":
+		r.add(label, textNames[tag]+" "+quote(content))
+	case tag == address && !masked && (n == net.IPv4len || n == net.IPv6len):
+		r.add(label, "IP "+addressOf(content))
+	case tag == address && masked && (n == 2*net.IPv4len || n == 2*net.IPv6len):
+		r.add(label, "IP "+addressOf(content[:n/2])+"/"+addressOf(content[n/2:]))
+	case tag == tagged(4) && readName(&rest, &name) && rest.Empty():
+		r.add(label, "directory name "+name)
+	case tag == tagged(0) && readOID(&rest, &name) && readOtherName(rest, &value):
+		r.warn(label, "other name "+named(otherNames, name)+" "+value)
+	default:
+		r.warn(label, fmt.Sprintf("NOT UNDERSTOOD: tag %#x, content #%x", uint8(tag), []byte(content)))
+	}
+	return true
+}
+
+func addressOf(raw []byte) string {
+	address, _ := netip.AddrFromSlice(raw)
+	return address.String()
+}
+
+func readOtherName(s der, value *string) bool {
+	content, ok := only(s, tagged(0))
+	return ok && readValue(&content, value) && content.Empty()
+}

@@ -1,0 +1,224 @@
+package tobesigned
+
+import (
+	"cmp"
+	stdasn1 "encoding/asn1"
+	"fmt"
+	"math/big"
+	"strings"
+
+	"golang.org/x/crypto/cryptobyte/asn1"
+)
+
+// Labels of the lines that say whether a certificate is a CA's.
+const (
+	labelCA    = "CA"
+	labelUsage = "key usage"
+)
+
+const (
+	oidBasicConstraints = "2.5.29.19"
+	oidKeyUsage         = "2.5.29.15"
+)
+
+// extensions has a reader for each value that is understood, by its object identifier. A reader returns
+// false unless it has described all of the value.
+type extensions map[string]func(*report, der) bool
+
+var (
+	certificateExtensions = extensions{
+		oidBasicConstraints: basicConstraints, oidKeyUsage: keyUsage, "2.5.29.37": extendedUsage, "2.5.29.17": names("name"),
+		"2.5.29.18": names("issuer's name"), "2.5.29.30": nameConstraints, "2.5.29.14": subjectKeyID, "2.5.29.35": authorityKeyID,
+		"2.5.29.31": distributionPoints, "1.3.6.1.5.5.7.1.1": authorityAccess, "2.5.29.32": policies,
+	}
+	crlExtensions   = extensions{"2.5.29.35": authorityKeyID, "2.5.29.18": names("issuer's name"), "2.5.29.20": crlNumber}
+	entryExtensions = extensions{"2.5.29.21": revocationReason}
+)
+
+// readExtensions reads a SEQUENCE of extensions. It refuses one that comes twice, since programs differ
+// in which they take, and those that decide about a CA if they are not understood.
+func (r *report) readExtensions(s der, known extensions) bool {
+	list, ok := only(s, asn1.SEQUENCE)
+	seen := map[string]bool{}
+	return ok && (list.Empty() || each(list, func(list *der) bool {
+		var extension, value der
+		var oid string
+		var critical bool
+		if !list.ReadASN1(&extension, asn1.SEQUENCE) || !readOID(&extension, &oid) || seen[oid] ||
+			extension.PeekASN1Tag(asn1.BOOLEAN) && !extension.ReadASN1Boolean(&critical) ||
+			!extension.ReadASN1(&value, asn1.OCTET_STRING) || !extension.Empty() {
+			return false
+		}
+		seen[oid] = true
+		var own report
+		if read := known[oid]; read == nil || !read(&own, value) {
+			if oid == oidBasicConstraints || oid == oidKeyUsage {
+				return false
+			}
+			own.lines = nil
+			own.warn("extension", fmt.Sprintf("%s NOT UNDERSTOOD: #%x", oid, []byte(value)))
+		}
+		for _, line := range own.lines {
+			if critical {
+				line.Text += " (critical)"
+			}
+			r.lines = append(r.lines, line)
+		}
+		return true
+	}))
+}
+
+// eachOf reads a value that is a SEQUENCE of at least one element.
+func eachOf(value der, read func(*der) bool) bool {
+	list, ok := only(value, asn1.SEQUENCE)
+	return ok && each(list, read)
+}
+
+func basicConstraints(r *report, value der) bool {
+	s, ok := only(value, asn1.SEQUENCE)
+	var isCA bool
+	if !ok || s.PeekASN1Tag(asn1.BOOLEAN) && !s.ReadASN1Boolean(&isCA) {
+		return false
+	}
+	length := "any path length"
+	if !s.Empty() {
+		var n uint32
+		if !s.ReadASN1Integer(&n) || !s.Empty() {
+			return false
+		}
+		length = fmt.Sprintf("path length %d", n)
+	} else if !isCA {
+		r.add(labelCA, "no")
+		return true
+	}
+	if isCA {
+		r.warn(labelCA, "YES, it can issue certificates; "+length)
+	} else {
+		r.add(labelCA, "no; "+length)
+	}
+	return true
+}
+
+func keyUsage(r *report, value der) bool {
+	var bits stdasn1.BitString
+	if !value.ReadASN1BitString(&bits) || !value.Empty() || bits.BitLength > 16 {
+		return false
+	}
+	var set []string
+	for i := range bits.BitLength {
+		if bits.At(i) == 1 && i < len(usages) {
+			set = append(set, usages[i])
+		} else if bits.At(i) == 1 {
+			set = append(set, fmt.Sprintf("bit %d", i))
+		}
+	}
+	const signsCertificates = 5
+	r.lines = append(r.lines, Line{Label: labelUsage, Text: cmp.Or(strings.Join(set, ", "), "none"), Warning: bits.At(signsCertificates) == 1})
+	return true
+}
+
+func extendedUsage(r *report, value der) bool {
+	return eachOf(value, func(list *der) bool {
+		var oid string
+		ok := readOID(list, &oid)
+		r.add("purpose of the key", named(purposes, oid))
+		return ok
+	})
+}
+
+func names(label string) func(*report, der) bool {
+	return func(r *report, value der) bool {
+		return eachOf(value, func(list *der) bool { return r.readGeneralName(list, label, false) })
+	}
+}
+
+func nameConstraints(r *report, value der) bool {
+	s, ok := only(value, asn1.SEQUENCE)
+	for i, label := range []string{"permitted names", "excluded names"} {
+		var subtrees der
+		if tag := tagged(uint8(i)); ok && s.PeekASN1Tag(tag) {
+			ok = s.ReadASN1(&subtrees, tag) && each(subtrees, func(subtrees *der) bool {
+				var subtree der
+				return subtrees.ReadASN1(&subtree, asn1.SEQUENCE) && r.readGeneralName(&subtree, label, true) && subtree.Empty()
+			})
+		}
+	}
+	return ok && s.Empty() && len(r.lines) > 0
+}
+
+func subjectKeyID(r *report, value der) bool {
+	id, ok := only(value, asn1.OCTET_STRING)
+	r.add("subject's key ID", fmt.Sprintf("%x", []byte(id)))
+	return ok
+}
+
+func authorityKeyID(r *report, value der) bool {
+	return eachOf(value, func(s *der) bool {
+		var content der
+		var tag asn1.Tag
+		if !s.ReadAnyASN1(&content, &tag) {
+			return false
+		}
+		switch tag {
+		case asn1.Tag(0).ContextSpecific():
+			r.add("issuer's key ID", fmt.Sprintf("%x", []byte(content)))
+		case tagged(1):
+			return each(content, func(list *der) bool { return r.readGeneralName(list, "issuer's issuer", false) })
+		case asn1.Tag(2).ContextSpecific():
+			r.add("issuer's serial number", fmt.Sprintf("%#x", []byte(content)))
+		default:
+			return false
+		}
+		return true
+	})
+}
+
+// distributionPoints understands points that have only a full name.
+func distributionPoints(r *report, value der) bool {
+	return eachOf(value, func(list *der) bool {
+		var point der
+		ok := list.ReadASN1(&point, asn1.SEQUENCE)
+		name, isName := only(point, tagged(0))
+		full, isFull := only(name, tagged(0))
+		return ok && isName && isFull && each(full, func(full *der) bool { return r.readGeneralName(full, "CRL at", false) })
+	})
+}
+
+func authorityAccess(r *report, value der) bool {
+	return eachOf(value, func(list *der) bool {
+		var access der
+		var oid string
+		return list.ReadASN1(&access, asn1.SEQUENCE) && readOID(&access, &oid) && accessMethods[oid] != "" &&
+			r.readGeneralName(&access, accessMethods[oid], false) && access.Empty()
+	})
+}
+
+func policies(r *report, value der) bool {
+	return eachOf(value, func(list *der) bool {
+		var policy der
+		var oid string
+		ok := list.ReadASN1(&policy, asn1.SEQUENCE) && readOID(&policy, &oid)
+		if policy.Empty() {
+			r.add("policy", oid)
+		} else {
+			r.warn("policy", fmt.Sprintf("%s, with qualifiers that are NOT UNDERSTOOD: #%x", oid, []byte(policy)))
+		}
+		return ok
+	})
+}
+
+func crlNumber(r *report, value der) bool {
+	var n big.Int
+	if !readNumber(&value, &n) || !value.Empty() {
+		return false
+	}
+	r.add("CRL number", n.String())
+	return true
+}
+
+func revocationReason(r *report, value der) bool {
+	var reason int
+	ok := value.ReadASN1Enum(&reason) && value.Empty() && revocationReasons[reason] != ""
+	r.add("reason", revocationReasons[reason])
+	return ok
+}

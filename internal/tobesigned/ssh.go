@@ -1,0 +1,190 @@
+package tobesigned
+
+import (
+	"bytes"
+	"crypto/sha256"
+	"encoding/base64"
+	"encoding/binary"
+	"fmt"
+	"math"
+	"slices"
+	"strings"
+	"time"
+
+	"golang.org/x/crypto/cryptobyte"
+)
+
+// wire is data in the encoding of RFC 4251 that is still to be read.
+type wire = cryptobyte.String
+
+// readStrings reads a string into each of its arguments.
+func readStrings(s *wire, into ...*wire) bool {
+	for _, field := range into {
+		var length uint32
+		if !s.ReadUint32(&length) || uint64(length) > uint64(len(*s)) || !s.ReadBytes((*[]byte)(field), int(length)) {
+			return false
+		}
+	}
+	return true
+}
+
+// keyFields is how many strings a public key has after its type.
+var keyFields = map[string]int{
+	"ssh-rsa": 2, "ssh-dss": 4, "ssh-ed25519": 1, "ecdsa-sha2-nistp256": 2, "ecdsa-sha2-nistp384": 2, "ecdsa-sha2-nistp521": 2,
+	"sk-ssh-ed25519@openssh.com": 2, "sk-ecdsa-sha2-nistp256@openssh.com": 3,
+}
+
+// sshKey names a public key by its type and its fingerprint, as ssh-keygen -l writes it.
+func sshKey(blob wire) string {
+	sum := sha256.Sum256(blob)
+	var keyType wire
+	readStrings(&blob, &keyType)
+	return quote(keyType) + " SHA256:" + base64.RawStdEncoding.EncodeToString(sum[:])
+}
+
+// readCertifiedKey reads a certificate up to the end of its key, and returns that key as it is written alone.
+func readCertifiedKey(s *wire) (blob []byte, ok bool) {
+	var certificateType, nonce, field wire
+	if !readStrings(s, &certificateType, &nonce) {
+		return nil, false
+	}
+	keyType, ok := strings.CutSuffix(string(certificateType), "-cert-v01@openssh.com")
+	if strings.HasPrefix(keyType, "sk-") {
+		keyType += "@openssh.com"
+	}
+	fields := *s
+	for range keyFields[keyType] {
+		ok = ok && readStrings(s, &field)
+	}
+	blob = append(binary.BigEndian.AppendUint32(nil, uint32(len(keyType))), keyType...)
+	return append(blob, fields[:len(fields)-len(*s)]...), ok && keyFields[keyType] > 0
+}
+
+// readSSHCertificate reads a certificate of OpenSSH without its signature.
+func readSSHCertificate(r *report, message []byte) bool {
+	s := wire(message)
+	var serial, from, until uint64
+	var role uint32
+	var id, principals, options, extensions, reserved, authority wire
+	key, ok := readCertifiedKey(&s)
+	if !ok || !s.ReadUint64(&serial) || !s.ReadUint32(&role) || !readStrings(&s, &id, &principals) || !s.ReadUint64(&from) || !s.ReadUint64(&until) ||
+		!readStrings(&s, &options, &extensions, &reserved, &authority) || !s.Empty() || role != 1 && role != 2 {
+		return false
+	}
+	whom := map[uint32]string{1: "user", 2: "host"}[role]
+	r.add("type", whom+" certificate")
+	var all []string
+	for !principals.Empty() {
+		var name wire
+		if !readStrings(&principals, &name) {
+			return false
+		}
+		all = append(all, quote(name))
+		r.add("principal", quote(name))
+	}
+	if len(all) == 0 {
+		all = []string{"EVERY " + strings.ToUpper(whom)}
+		r.warn("principal", "none, which means "+all[0])
+	}
+	r.title = "an SSH " + whom + " certificate for " + strings.Join(all, ", ")
+	r.addSSHPeriod(from, until)
+	r.add("certified key", sshKey(key))
+	r.add("key ID", quote(id))
+	r.add("serial number", fmt.Sprint(serial))
+	r.add("CA's key", sshKey(authority))
+	r.addReserved(reserved)
+	if options.Empty() {
+		r.add("critical option", "none")
+	}
+	return r.readSSHOptions(options, "critical option") && r.readSSHOptions(extensions, "extension")
+}
+
+func (r *report) addSSHPeriod(from, until uint64) {
+	const year10000 = 253402300800
+	at := func(seconds uint64) time.Time { return time.Unix(int64(min(seconds, year10000-1)), 0) }
+	switch {
+	case from >= year10000:
+		r.warn("valid", fmt.Sprintf("from second %d until second %d after 1970, which programs read differently", from, until))
+	case until == math.MaxUint64:
+		r.warn("valid", "from "+when(at(from))+" FOR EVER")
+	case until >= year10000:
+		r.warn("valid", fmt.Sprintf("from %s FOR EVER (until second %d after 1970)", when(at(from)), until))
+	default:
+		r.add("valid", period(at(from), at(until)))
+	}
+}
+
+func (r *report) addReserved(reserved wire) {
+	if !reserved.Empty() {
+		r.warn("reserved field", fmt.Sprintf("NOT UNDERSTOOD: #%x", []byte(reserved)))
+	}
+}
+
+// sshOptions are those that OpenSSH defines, by the label of their lines.
+var sshOptions = map[string][]string{
+	"critical option": {"force-command", "source-address", "verify-required"},
+	"extension":       {"no-touch-required", "permit-X11-forwarding", "permit-agent-forwarding", "permit-port-forwarding", "permit-pty", "permit-user-rc"},
+}
+
+func (r *report) readSSHOptions(list wire, label string) bool {
+	for !list.Empty() {
+		var name, data, value wire
+		if !readStrings(&list, &name, &data) {
+			return false
+		}
+		text, known := quote(name), slices.Contains(sshOptions[label], string(name))
+		if rest := data; readStrings(&rest, &value) && rest.Empty() {
+			text += " " + quote(value)
+		} else if !data.Empty() {
+			text, known = fmt.Sprintf("%s #%x", text, []byte(data)), false
+		}
+		if known {
+			r.add(label, text)
+		} else {
+			r.warn(label, "NOT UNDERSTOOD: "+text)
+		}
+	}
+	return true
+}
+
+// readSSHSignature reads what ssh-keygen -Y sign signs.
+func readSSHSignature(r *report, message []byte) bool {
+	rest, ok := bytes.CutPrefix(message, []byte("SSHSIG"))
+	s := wire(rest)
+	var namespace, reserved, hash, digest wire
+	if !ok || !readStrings(&s, &namespace, &reserved, &hash, &digest) || !s.Empty() {
+		return false
+	}
+	r.title = "an SSH signature of a file, in the namespace " + quote(namespace)
+	r.add("namespace", quote(namespace))
+	r.add("digest of the file", fmt.Sprintf("%s %x", quote(hash), []byte(digest)))
+	r.addReserved(reserved)
+	return true
+}
+
+// readSSHLogin reads what a client signs to log in: RFC 4252, section 7, or OpenSSH's form with the host's key.
+func readSSHLogin(r *report, message []byte) bool {
+	const userAuthRequest = 50
+	s := wire(message)
+	var session, user, service, method, algorithm, key, host wire
+	var number, signed uint8
+	if !readStrings(&s, &session) || !s.ReadUint8(&number) || number != userAuthRequest || !readStrings(&s, &user, &service, &method) ||
+		!s.ReadUint8(&signed) || signed != 1 || !readStrings(&s, &algorithm, &key) {
+		return false
+	}
+	r.title = "an SSH login as " + quote(user)
+	r.add("user", quote(user))
+	switch {
+	case string(method) == "publickey":
+		r.warn("host's key", "not named: the login may be at ANY HOST")
+	case string(method) == "publickey-hostbound-v00@openssh.com" && readStrings(&s, &host):
+		r.add("host's key", sshKey(host))
+	default:
+		return false
+	}
+	r.add("user's key", sshKey(key))
+	r.add("algorithm", quote(algorithm))
+	r.add("service", quote(service))
+	r.add("session", fmt.Sprintf("%x", []byte(session)))
+	return s.Empty()
+}

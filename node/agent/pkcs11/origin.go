@@ -1,0 +1,97 @@
+package pkcs11
+
+import (
+	"context"
+	"crypto/x509"
+	"errors"
+	"maps"
+	"slices"
+	"sync"
+	"syscall"
+
+	"github.com/keycustodian/keycustodian/internal/publickey"
+)
+
+// Origin has the settings and the certificates of a token that another process defines. It is asked
+// whenever they are needed, so a server can start while that process is away.
+type Origin interface {
+	// Identity returns what [Config.Cluster] and [Config.Prefix] say otherwise.
+	Identity(ctx context.Context) (cluster, prefix string, err error)
+	// Certificates returns the result of [Server.Certificates] in that process.
+	Certificates(ctx context.Context) ([][]byte, error)
+}
+
+// identified returns the configuration with the cluster and the prefix of its origin, if it has one.
+func (c Config) identified(ctx context.Context) (_ *Config, err error) {
+	if c.Origin != nil {
+		c.Cluster, c.Prefix, err = c.Origin.Identity(ctx)
+	}
+	return &c, err
+}
+
+// Certificates returns the certificates in the folder [Config.Certificates], as DER, for an [Origin].
+func (s *Server) Certificates() [][]byte {
+	var all [][]byte
+	for _, c := range s.token.inFolder() {
+		all = append(all, c.Raw)
+	}
+	return all
+}
+
+// inFolder reads the folder. During a lack of file descriptors it returns what it has last read, because
+// programs keep the objects that they find.
+func (t *token) inFolder() (found []*x509.Certificate) {
+	t.unreadable.during(&t.config, func(warn func(string, error)) {
+		lacking := false
+		found = readCertificates(t.config.Certificates, func(file string, err error) {
+			lacking = lacking || errors.Is(err, syscall.EMFILE) || errors.Is(err, syscall.ENFILE)
+			warn(file, err)
+		})
+		if !lacking {
+			t.lastRead = found
+		}
+		found = slices.Clone(t.lastRead)
+	})
+	return found
+}
+
+// certificates returns the certificates of the folder, of the cluster and of the origin as objects.
+func (t *token) certificates(ctx context.Context, keys []*object, chains map[string]storedChain) (objects []*object, err error) {
+	found := t.inFolder()
+	for _, ref := range slices.Sorted(maps.Keys(chains)) {
+		found = append(found, chains[ref].chain...)
+	}
+	if t.config.Origin != nil {
+		all, err := t.config.Origin.Certificates(ctx)
+		if err != nil {
+			return nil, err
+		}
+		for _, der := range all {
+			if c, err := publickey.ParseCertificate(der); err == nil { // a newer origin may read more
+				found = append(found, c)
+			}
+		}
+	}
+	t.uncertified.during(&t.config, func(warn func(string, error)) { objects = certificateObjects(found, keys, warn) })
+	return objects, nil
+}
+
+// warnings reports a problem with certificates once, and again only if the reason changes.
+type warnings struct {
+	mu      sync.Mutex
+	reasons map[string]string // by subject
+}
+
+// during calls look, which must name all problems that there are now.
+func (w *warnings) during(c *Config, look func(warn func(subject string, err error))) {
+	w.mu.Lock()
+	defer w.mu.Unlock()
+	now := map[string]string{}
+	look(func(subject string, err error) {
+		now[subject] = err.Error()
+		if w.reasons[subject] != err.Error() {
+			c.report("certificates", subject, err)
+		}
+	})
+	w.reasons = now
+}

@@ -1,0 +1,156 @@
+package pkcs11
+
+// This file has the certificates that are stored in the cluster, and how programs change them.
+
+import (
+	"bytes"
+	"context"
+	"crypto/x509"
+	"errors"
+	"slices"
+
+	"github.com/keycustodian/keycustodian/internal/certs"
+	"github.com/keycustodian/keycustodian/internal/publickey"
+	"github.com/keycustodian/keycustodian/node/agent"
+	"github.com/keycustodian/keycustodian/node/api"
+)
+
+// storedChain is the chain of one version. It is asked for again only when its digest has changed.
+type storedChain struct {
+	digest string
+	chain  certs.Chain
+}
+
+// fetchChains adds the chains of a key's usable versions to now. Only the caller that lists may call it.
+func (t *token) fetchChains(ctx context.Context, key api.Key, now map[string]storedChain) error {
+	certifier, ok := t.config.Custodian.(agent.Certifier)
+	for _, v := range key.Versions {
+		if !ok || v.Certificate == nil || v.State != api.VersionEnabled {
+			continue
+		}
+		ref := agent.Ref(key.Name, v.Number)
+		if known := t.chains[ref]; known.digest == v.Certificate.Digest {
+			now[ref] = known
+			continue
+		}
+		der, err := certifier.Certificate(ctx, ref)
+		if errors.Is(err, &api.Error{Code: api.CodeNotFound}) { // it was removed since the list was made
+			continue
+		}
+		if err != nil {
+			return err
+		}
+		chain, err := certs.Parse(v.Public, der)
+		if err != nil {
+			t.config.report("certificates", ref, err)
+		}
+		now[ref] = storedChain{v.Certificate.Digest, chain}
+	}
+	return nil
+}
+
+var whenChanging = map[api.Code]returnValue{
+	api.CodeForbidden:       ckrActionProhibited,
+	api.CodeUnauthenticated: ckrActionProhibited,
+	api.CodeNotAllowed:      ckrActionProhibited,
+	api.CodeUnapproved:      ckrActionProhibited,
+	api.CodeWrongState:      ckrActionProhibited,
+	api.CodeBadRequest:      ckrAttributeValueInvalid,
+	api.CodeTooLarge:        ckrAttributeValueInvalid,
+	api.CodeNotFound:        ckrObjectHandleInvalid,
+}
+
+func (a *application) setChain(ctx context.Context, ref string, chain certs.Chain) error {
+	certifier, ok := a.config.Custodian.(agent.Certifier)
+	if !ok {
+		return refuse(ckrActionProhibited, "this token stores no certificates: put them into the agent's folder")
+	}
+	defer a.token.changed()
+	_, err := certifier.SetCertificate(ctx, ref, chain.DER())
+	return fromCluster(err, whenChanging)
+}
+
+// storeCertificate makes a certificate that of its key, and the next one of each chain whose last certificate it has
+// issued. So programs can write a chain one by one, from the key's own on. It returns the certificate's handle.
+func (a *application) storeCertificate(x *exchange, wanted template) (uint64, error) {
+	der, _ := wanted.value(ckaValue)
+	added, err := publickey.ParseCertificate(bytes.Clone(der))
+	switch {
+	case objectClass(wanted.number(ckaClass, 0)) != ckoCertificate:
+		return 0, refuse(ckrFunctionNotSupported, "programs can create only certificates: import keys with nodectl key import")
+	case !wanted.truth(ckaToken, false) || wanted.truth(ckaTrusted, false):
+		return 0, refuse(ckrTemplateInconsistent, "a certificate for one session, or a trusted one: the token keeps only the chains of its keys")
+	case err != nil:
+		return 0, refuse(ckrAttributeValueInvalid, "CKA_VALUE: %v", err)
+	}
+	list, err := a.token.listNow(x)
+	if err != nil {
+		return 0, err
+	}
+	known := []*x509.Certificate{added} // programs do not write the issuers that the token has
+	for _, o := range list.objects {
+		if o.certificate != nil {
+			known = append(known, o.certificate)
+		}
+	}
+	used := false
+	for _, key := range list.objects {
+		if key.class() != ckoPrivateKey || key.second {
+			continue
+		}
+		public, _ := key.value(ckaPublicKeyInfo)
+		has, own := list.chains[key.ref].chain, bytes.Equal(public, added.RawSubjectPublicKeyInfo)
+		from := slices.Concat(has, known)
+		if own {
+			from = known
+		} else if len(has) == 0 || !certs.Continues(has, added) {
+			used = used || slices.ContainsFunc(has, added.Equal)
+			continue
+		}
+		x.ask(key.ref)
+		chain, _, _ := certs.Order(public, from)
+		if err := a.setChain(x, key.ref, chain); err != nil {
+			return 0, err
+		}
+		if used = true; own {
+			if err := a.nameAfter(x, key, wanted); err != nil {
+				return 0, err
+			}
+		}
+	}
+	if !used {
+		return 0, refuse(ckrAttributeValueInvalid, "the certificate of %s is for no key of the token, and continues no chain: write the key's own first",
+			certs.Name(added))
+	}
+	return a.token.handleOf(x, added)
+}
+
+// handleOf returns the handle of a certificate that has just been stored.
+func (t *token) handleOf(ctx context.Context, c *x509.Certificate) (uint64, error) {
+	found, err := t.find(ctx, template{{ckaValue, c.Raw}}, t.changed())
+	if err == nil && len(found) == 0 {
+		err = refuse(ckrDeviceError, "the certificate of %s was stored, and is not there now", certs.Name(c))
+	}
+	if err != nil {
+		return 0, err
+	}
+	return found[0], nil
+}
+
+// removeCertificate removes the chain that a certificate begins. An issuer goes with the last chain that has it.
+func (a *application) removeCertificate(x *exchange, o *object) error {
+	list, err := a.token.listNow(x)
+	if err != nil {
+		return err
+	}
+	for ref, stored := range list.chains {
+		if len(stored.chain) > 0 && stored.chain[0].Equal(o.certificate) {
+			x.ask(ref)
+			return a.setChain(x, ref, nil)
+		}
+	}
+	if slices.ContainsFunc(list.objects, func(now *object) bool { return now.identity == o.identity }) {
+		return refuse(ckrActionProhibited, "programs cannot destroy a certificate that is in the agent's folder, or an issuer in a key's chain")
+	}
+	return nil
+}

@@ -1,0 +1,100 @@
+package pkcs11
+
+import (
+	"bytes"
+	"crypto/ed25519"
+	"crypto/rand"
+	"crypto/x509"
+	"crypto/x509/pkix"
+	"testing"
+	"testing/synctest"
+
+	"github.com/keycustodian/keycustodian/node/agent"
+	"github.com/keycustodian/keycustodian/node/api"
+	"github.com/keycustodian/keycustodian/node/nodetest"
+)
+
+// certificatesFor returns a certificate for a key, and that of its issuer.
+func certificatesFor(t *testing.T, spki []byte) (own, issuer []byte) {
+	public, _ := x509.ParsePKIXPublicKey(spki)
+	rootPublic, rootKey, _ := ed25519.GenerateKey(nil)
+	root := &x509.Certificate{Subject: pkix.Name{CommonName: "root"}}
+	own, err := x509.CreateCertificate(rand.Reader, &x509.Certificate{Subject: pkix.Name{CommonName: "own"}}, root, public, rootKey)
+	if err == nil {
+		issuer, err = x509.CreateCertificate(rand.Reader, root, root, rootPublic, rootKey)
+	}
+	if err != nil {
+		t.Fatal(err)
+	}
+	return own, issuer
+}
+
+func (c *caller) write(session uint64, der []byte, more ...attribute) returnValue {
+	_, value := c.try(20, "uaA", func(e *encoder) {
+		e.uint64(session)
+		e.templateOf(append(more, attribute{ckaClass, number(ckoCertificate)}, attribute{ckaToken, truth(true)}, attribute{ckaValue, der})...)
+	})
+	return value
+}
+
+func (c *caller) destroy(session, object uint64) returnValue {
+	_, value := c.try(22, "uu", func(e *encoder) { e.uint64(session); e.uint64(object) })
+	return value
+}
+
+// These are the calls of keytool: -genkeypair, -importcert and -delete.
+func TestAProgramKeepsAnEntry(t *testing.T) {
+	t.Parallel()
+	synctest.Test(t, func(t *testing.T) {
+		custodian := agent.FromClient(nodetest.Start(t, 1).Client())
+		c, session := connect(t, serverOf(t, Config{Custodian: custodian}), 2)
+		made := c.must(59, "uMaAaA", func(e *encoder) {
+			e.uint64(session)
+			c.mechanismOf(e, ckmECKeyPairGen, nil)
+			e.templateOf(p256(t))
+			e.templateOf(attribute{ckaToken, truth(true)})
+		})
+		public, private := made.uint64(), made.uint64()
+		name, _ := c.attribute(session, private, ckaLabel)
+		spki, _ := c.attribute(session, private, ckaPublicKeyInfo)
+		id, alias, isCertificate := attribute{ckaID, []byte("mine")}, attribute{ckaLabel, []byte("mine")}, attribute{ckaClass, number(ckoCertificate)}
+		chainIs := func(want ...[]byte) {
+			t.Helper()
+			chain, _ := custodian.(agent.Certifier).Certificate(t.Context(), string(name))
+			if !bytes.Equal(bytes.Join(chain, nil), bytes.Join(want, nil)) || len(c.find(session, isCertificate)) != len(want) {
+				t.Fatalf("%d certificates, want %d, or they are others", len(chain), len(want))
+			}
+		}
+		c.must(25, "uuaA", func(e *encoder) { e.uint64(session); e.uint64(private); e.templateOf(id) })
+		own, issuer := certificatesFor(t, spki)
+		if value := c.write(session, issuer); value != ckrAttributeValueInvalid {
+			t.Errorf("an issuer of nothing: %v", value)
+		}
+		if first, second := c.write(session, own, id, alias), c.write(session, issuer); first != ckrOK || second != ckrOK {
+			t.Fatal(first, second)
+		}
+		chainIs(own, issuer)
+		if value := c.destroy(session, c.one(session, attribute{ckaValue, issuer})); value != ckrActionProhibited {
+			t.Errorf("to destroy an issuer: %v", value)
+		}
+		other := attribute{ckaID, []byte("other")} // keytool -changealias, which would go on to delete the key
+		if _, value := c.try(25, "uuaA", func(e *encoder) { e.uint64(session); e.uint64(private); e.templateOf(other) }); value != ckrAttributeReadOnly {
+			t.Errorf("another ID for a key with a certificate: %v", value)
+		}
+		c.destroy(session, c.one(session, isCertificate, id, alias))
+		chainIs()
+
+		for _, step := range []struct {
+			object uint64
+			state  string
+		}{{public, api.VersionEnabled}, {private, api.VersionPending}} {
+			value := c.destroy(session, step.object)
+			if key, err := custodian.Key(t.Context(), string(name)); value != ckrOK || err != nil || key.Versions[0].State != step.state {
+				t.Errorf("%v, %+v, %v", value, key, err)
+			}
+		}
+		if found := c.find(session, id); len(found) > 0 {
+			t.Errorf("%d objects of a deleted key", len(found))
+		}
+	})
+}

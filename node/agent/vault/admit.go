@@ -1,0 +1,144 @@
+package vault
+
+import (
+	"crypto/subtle"
+	"net/http"
+	"slices"
+	"strings"
+	"time"
+)
+
+// caller is who makes a request: a token that the agent made, or the agent's owner. The owner
+// has the permanent token, or uses the socket.
+type caller struct {
+	presented string // the token of the request, whatever it is
+	hash      string // empty for the owner
+	token            // as it was after this use; Uses is lastUse if that was the last
+	namespace string // of the request, with its last slash
+}
+
+// lastUse is what Vault shows as num_uses during the last use, because 0 means no limit.
+const lastUse = -1
+
+func (c caller) isOwner() bool { return c.hash == "" }
+
+var (
+	// uncounted are the paths for which Vault needs no token. They do not use one up.
+	uncounted = []string{"sys/health", "sys/seal-status", "sys/leader", "sys/init"}
+	// ofDefaultPolicy are the further paths that a token with only the policy default may use.
+	ofDefaultPolicy = []string{"auth/token/lookup-self", "auth/token/renew-self", "auth/token/revoke-self"}
+
+	errEnded = refuse(http.StatusForbidden, "permission denied: invalid token: it has expired, is used up or revoked, or is for another agent: get a new one")
+)
+
+// admit finds out who asks, and counts one use of the token. It compares hashes, so that the
+// time does not reveal the length of the permanent token.
+func (s *server) admit(r *http.Request) (caller, error) {
+	c := caller{presented: presentedToken(r)}
+	if namespace := split(r.Header.Get("X-Vault-Namespace")); len(namespace) > 0 {
+		c.namespace = strings.Join(namespace, "/") + "/"
+	}
+	permanent := s.token != "" && subtle.ConstantTimeCompare([]byte(hashOf(s.token)), []byte(hashOf(c.presented))) == 1
+	made := !permanent && strings.HasPrefix(c.presented, tokenPrefix)
+	if s.token != "" && !permanent && !made {
+		return c, refuse(http.StatusForbidden, "permission denied: X-Vault-Token is not the token of this agent")
+	}
+	if s.token != "" && r.Header.Get("X-Vault-Request") == "" {
+		return c, refuse(http.StatusForbidden, "permission denied: the header X-Vault-Request is missing; with curl: -H 'X-Vault-Request: true'")
+	}
+	if !made {
+		return c, nil
+	}
+	path := pathOf(r)
+	err := s.identify(r, &c, path)
+	if err == errEnded && s.token == "" && isLogin(path) { // clients log in again with their old token still set
+		return caller{namespace: c.namespace}, nil
+	}
+	return c, err
+}
+
+func presentedToken(r *http.Request) string {
+	if token := r.Header.Get("X-Vault-Token"); token != "" {
+		return token
+	}
+	if token, ok := strings.CutPrefix(r.Header.Get("Authorization"), "Bearer "); ok {
+		return strings.TrimSpace(token)
+	}
+	return ""
+}
+
+// identify looks the caller's token up, and counts the use.
+func (s *server) identify(r *http.Request, c *caller, path string) error {
+	all, err := s.tokens.read()
+	if err != nil {
+		return err
+	}
+	if c.hash = hashOf(c.presented); !s.accepts(all, c.hash) {
+		return errEnded
+	}
+	c.token = all[c.hash]
+	if slices.Contains(uncounted, path) {
+		return nil
+	}
+	if c.Uses > 0 {
+		if err := s.tokens.change(r.Context(), func(all tokens) error { return s.use(all, c) }); err != nil {
+			return err
+		}
+	}
+	if c.NoKeys && !slices.Contains(ofDefaultPolicy, path) {
+		return refuse(http.StatusForbidden, "permission denied: a token with only the policy default may only look up, renew and revoke itself: "+
+			"make one without policies")
+	}
+	return nil
+}
+
+// use takes one use from a token. Another request may have taken the last one meanwhile.
+func (s *server) use(all tokens, c *caller) error {
+	if !s.accepts(all, c.hash) {
+		return errEnded
+	}
+	c.token = all[c.hash]
+	c.Uses--
+	all[c.hash] = c.token
+	if c.Uses == 0 {
+		c.Uses = lastUse
+		c.EndsAt, _ = all.end(c.hash, time.Now())
+		delete(all, c.hash)
+	}
+	return nil
+}
+
+// accepts reports whether a token is valid, and is for this agent. Others that share the state
+// folder may have another client's rights.
+func (s *server) accepts(all tokens, hash string) bool {
+	_, valid := all.end(hash, time.Now())
+	t := all[hash]
+	return valid && t.Client == s.client && (s.token == "" || t.Issuer == "" || t.Issuer == s.issuer())
+}
+
+// issuer ties a token to the permanent one, so that it ends when that is replaced.
+func (s *server) issuer() string {
+	if s.token == "" {
+		return ""
+	}
+	return hashOf(s.token)
+}
+
+// mayUse refuses a mount outside the namespace in which the caller's token was made.
+func (c caller) mayUse(mount string) error {
+	if !strings.HasPrefix(mount+"/", c.Within) {
+		return refuse(http.StatusForbidden, "permission denied: the token is only for the namespace %s", c.Within)
+	}
+	return nil
+}
+
+// pathOf returns the path below /v1/, without needless slashes.
+func pathOf(r *http.Request) string {
+	return strings.Join(split(strings.TrimPrefix(r.URL.Path, "/v1/")), "/")
+}
+
+// isLogin reports whether a path is auth/METHOD/login, with or without a user's name.
+func isLogin(path string) bool {
+	segments := split(path)
+	return len(segments) >= 3 && segments[0] == "auth" && segments[2] == "login"
+}

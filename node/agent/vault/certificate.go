@@ -1,0 +1,130 @@
+package vault
+
+import (
+	"context"
+	"crypto"
+	"crypto/rand"
+	"crypto/x509"
+	"encoding/pem"
+	"errors"
+	"io"
+	"strings"
+
+	"github.com/keycustodian/keycustodian/internal/certs"
+	"github.com/keycustodian/keycustodian/internal/keytype"
+	"github.com/keycustodian/keycustodian/internal/tobesigned"
+	"github.com/keycustodian/keycustodian/node/agent"
+	"github.com/keycustodian/keycustodian/node/api"
+)
+
+// pairOf returns the key of a request, and its version in the field "version".
+func (s *server) pairOf(ctx context.Context, q *request) (api.Key, api.KeyVersion, crypto.PublicKey, error) {
+	key, err := s.key(ctx, q.key)
+	if err != nil {
+		return key, api.KeyVersion{}, nil, err
+	}
+	version, public, err := s.versionOf(ctx, key, uint32(q.fields.number("version")))
+	return key, version, public, err
+}
+
+// signRequest signs a certificate request. It takes the subject and the extensions of the one in the field "csr".
+func signRequest(s *server, ctx context.Context, q *request) (*answer, error) {
+	key, version, public, err := s.pairOf(ctx, q)
+	if err != nil {
+		return nil, err
+	}
+	if keytype.Named(key.Type).Family == keytype.MLDSA {
+		return nil, invalid("csr: %v", certs.ErrMLDSA)
+	}
+	template := new(x509.CertificateRequest)
+	if text := q.fields.text("csr"); text != "" {
+		given, err := certs.ReadRequest([]byte(text))
+		if err != nil {
+			return nil, invalid("csr: %v", err)
+		}
+		template.RawSubject, template.ExtraExtensions = given.RawSubject, given.Extensions
+	}
+	signer := &messageSigner{public: public, sign: func(message []byte, hash crypto.Hash) ([]byte, error) {
+		signature, err := s.custodian.Sign(tobesigned.With(ctx, message), agent.Ref(q.key, version.Number), tobesigned.Input(hash, message), hash)
+		if err != nil {
+			return nil, s.explain(ctx, err, api.VerbSign, q.key)
+		}
+		return signature, nil
+	}}
+	der, err := x509.CreateCertificateRequest(rand.Reader, template, signer)
+	if err != nil {
+		return nil, err
+	}
+	return about(q, key, "csr", string(pem.EncodeToMemory(&pem.Block{Type: "CERTIFICATE REQUEST", Bytes: der}))), nil
+}
+
+// about returns an answer with one field beside the name and the type of a key.
+func about(q *request, key api.Key, field string, value any) *answer {
+	return &answer{data: map[string]any{"name": strings.TrimPrefix(key.Name, q.mount+"/"), "type": typeOf(key), field: value}}
+}
+
+// messageSigner gets whole messages from package x509, so that approvers can read them.
+type messageSigner struct {
+	public crypto.PublicKey
+	sign   func(message []byte, hash crypto.Hash) ([]byte, error)
+}
+
+func (m *messageSigner) Public() crypto.PublicKey { return m.public }
+
+func (m *messageSigner) SignMessage(_ io.Reader, message []byte, options crypto.SignerOpts) ([]byte, error) {
+	return m.sign(message, options.HashFunc())
+}
+
+func (m *messageSigner) Sign(io.Reader, []byte, crypto.SignerOpts) ([]byte, error) {
+	return nil, errors.ErrUnsupported
+}
+
+func (s *server) certifier() (agent.Certifier, error) {
+	if c, ok := s.custodian.(agent.Certifier); ok {
+		return c, nil
+	}
+	return nil, invalid("keys have no certificates here: use nodectl key certificate")
+}
+
+func setCertificate(s *server, ctx context.Context, q *request) (*answer, error) {
+	key, version, _, err := s.pairOf(ctx, q)
+	if err != nil {
+		return nil, err
+	}
+	text := q.fields.text("certificate_chain")
+	all, err := certs.Read([]byte(text))
+	if err != nil {
+		return nil, invalid("certificate_chain: %v", err)
+	}
+	chain, others, err := certs.Order(version.Public, all)
+	if err != nil {
+		return nil, invalid("certificate_chain: %v", err)
+	}
+	if len(others) > 0 {
+		return nil, invalid("certificate_chain: the certificate of %s has not issued another one in it", certs.Name(others[0]))
+	}
+	certifier, err := s.certifier()
+	if err != nil {
+		return nil, err
+	}
+	if _, err := certifier.SetCertificate(ctx, agent.Ref(q.key, version.Number), chain.DER()); err != nil {
+		return nil, s.explain(ctx, err, api.VerbManage, q.key)
+	}
+	return about(q, key, "certificate_chain", text), nil
+}
+
+// chainText returns the chain of a version as Vault writes it, or "" if it has none.
+func (s *server) chainText(ctx context.Context, name string, v api.KeyVersion) (string, error) {
+	if v.Certificate == nil {
+		return "", nil
+	}
+	certifier, err := s.certifier()
+	if err != nil {
+		return "", err
+	}
+	chain, err := certifier.Certificate(ctx, agent.Ref(name, v.Number))
+	if err != nil {
+		return "", s.explain(ctx, err, api.VerbList, name)
+	}
+	return strings.TrimSpace(string(certs.PEM(chain))), nil
+}

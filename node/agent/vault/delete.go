@@ -1,0 +1,83 @@
+package vault
+
+import (
+	"context"
+	"fmt"
+	"strings"
+	"time"
+
+	"github.com/keycustodian/keycustodian/node/agent"
+	"github.com/keycustodian/keycustodian/node/api"
+)
+
+// deleteKey starts the wait after which a key is destroyed, and tells the client when the
+// wait ends. For the client the key is gone at once, because it cannot be used or read any
+// more.
+func deleteKey(s *server, ctx context.Context, q *request) (*answer, error) {
+	key, err := s.key(ctx, q.key)
+	if err != nil {
+		return nil, err
+	}
+	if !deletionAllowed(key) {
+		return nil, invalid("deletion is not allowed for this key: set deletion_allowed at keys/%s/config first", strings.TrimPrefix(q.key, q.mount+"/"))
+	}
+	manager, err := s.manager()
+	if err != nil {
+		return nil, err
+	}
+	key, err = manager.DeleteKey(ctx, q.key)
+	s.recent.forget(q.key)
+	if err != nil {
+		return nil, s.explain(ctx, err, api.VerbManage, q.key)
+	}
+	return &answer{warnings: []string{fmt.Sprintf("key %s cannot be used any more, but is not destroyed before %s: "+
+		"until then nodectl key undelete %s brings it back. Its name is not used again",
+		q.key, destroyedAt(key).Format(time.RFC3339), q.key)}}, nil
+}
+
+// destroyedAt is when the last version of a deleted key is destroyed.
+func destroyedAt(key api.Key) time.Time {
+	var last time.Time
+	for _, v := range key.Versions {
+		if v.DeleteAt != nil && v.DeleteAt.After(last) {
+			last = *v.DeleteAt
+		}
+	}
+	return last.UTC()
+}
+
+// trimKey deletes the versions before min_available_version, with the same wait as deleteKey.
+// None of them is enabled, because they are before min_decryption_version.
+func trimKey(s *server, ctx context.Context, q *request) (*answer, error) {
+	key, err := s.key(ctx, q.key)
+	if err != nil {
+		return nil, err
+	}
+	oldest := uint32(q.fields.number("min_available_version"))
+	switch most := min(minDecryption(key), minEncryption(key)); {
+	case oldest == 0:
+		return nil, invalid("missing min_available_version: want the oldest version to keep")
+	case oldest < oldestAvailable(key):
+		return nil, invalid("min_available_version cannot be lowered: nodectl key undelete %s@VERSION brings a version back until it is destroyed", q.key)
+	case oldest > most:
+		return nil, invalid("min_available_version: raise min_decryption_version and min_encryption_version to %d first", oldest)
+	}
+	manager, err := s.manager()
+	if err != nil {
+		return nil, err
+	}
+	trimmed := false
+	for _, v := range key.Versions {
+		if v.Number < oldest && kept(v) {
+			if key, err = manager.DeleteKey(ctx, agent.Ref(q.key, v.Number)); err != nil {
+				return nil, s.explain(ctx, err, api.VerbManage, q.key)
+			}
+			trimmed = true
+		}
+	}
+	if trimmed {
+		q.warn("the versions before %d are destroyed after the cluster's wait, the last at %s: until then nodectl key undelete %s@VERSION brings one back",
+			oldest, destroyedAt(key).Format(time.RFC3339), q.key)
+	}
+	return s.describe(ctx, q, key), nil
+}

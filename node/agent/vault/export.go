@@ -1,0 +1,92 @@
+package vault
+
+import (
+	"context"
+	"crypto/ed25519"
+	"encoding/base64"
+	"encoding/pem"
+	"strconv"
+	"strings"
+
+	"filippo.io/mldsa"
+
+	"github.com/keycustodian/keycustodian/internal/keytype"
+	"github.com/keycustodian/keycustodian/node/api"
+)
+
+// export returns the public keys or the chains of all enabled versions, or of the one in the path.
+func export(s *server, ctx context.Context, q *request) (*answer, error) {
+	what := q.part["{export}"]
+	if what != "public-key" && what != "certificate-chain" {
+		return nil, invalid("not supported: export of %.40s: %s; public-key and certificate-chain can be exported", what, stays)
+	}
+	key, err := s.key(ctx, q.key)
+	if isMissing(err) {
+		return nil, errNothing
+	}
+	if err != nil {
+		return nil, err
+	}
+	versions := key.Versions
+	if text := q.part["{version}"]; text != "" {
+		number, _ := strconv.Atoi(strings.TrimPrefix(text, "v"))
+		if number == 0 && text != "latest" {
+			return nil, invalid("invalid version in the path: the first is 1")
+		}
+		version, _, err := s.versionOf(ctx, key, uint32(number))
+		if err != nil {
+			return nil, err
+		}
+		versions = []api.KeyVersion{version}
+	}
+	texts := map[string]string{}
+	for _, v := range versions {
+		if v.State != api.VersionEnabled {
+			continue
+		}
+		text, err := publicText(v, q.fields.text("format"))
+		if what == "certificate-chain" {
+			if text, err = s.chainText(ctx, key.Name, v); err == nil && text == "" {
+				err = invalid("version %d of key %s has no certificate-chain", v.Number, q.key)
+			}
+		}
+		if err != nil {
+			return nil, err
+		}
+		if keytype.Named(key.Type).Curve != nil {
+			text = strings.TrimSpace(text) // as Vault does, and only for these keys
+		}
+		texts[strconv.FormatUint(uint64(v.Number), 10)] = text
+	}
+	return about(q, key, "keys", texts), nil
+}
+
+// publicText returns the public key of a version as pem, der or raw. Without a format it is raw
+// for Ed25519 and ML-DSA, and pem for the others.
+func publicText(v api.KeyVersion, format string) (string, error) {
+	if len(v.Public) == 0 {
+		return "", invalid("a symmetric key has no public key")
+	}
+	public, _ := keytype.ParsePublic(v.Public)
+	var raw []byte
+	switch public := public.(type) {
+	case ed25519.PublicKey:
+		raw = public
+	case *mldsa.PublicKey:
+		raw = public.Bytes()
+	}
+	isRaw := raw != nil
+	switch {
+	case format == "der":
+		return base64.StdEncoding.EncodeToString(v.Public), nil
+	case isRaw && format != "pem":
+		return base64.StdEncoding.EncodeToString(raw), nil
+	case format == "raw":
+		return "", invalid("format: only Ed25519 and ML-DSA keys have the format raw; want pem or der")
+	}
+	text := string(pem.EncodeToMemory(&pem.Block{Type: "PUBLIC KEY", Bytes: v.Public}))
+	if isRaw {
+		text = strings.TrimSpace(text)
+	}
+	return text, nil
+}

@@ -1,0 +1,212 @@
+package vault
+
+import (
+	"cmp"
+	"context"
+	"crypto/rand"
+	"fmt"
+	"net/http"
+	"regexp"
+	"strings"
+
+	"github.com/keycustodian/keycustodian/node/agent"
+	"github.com/keycustodian/keycustodian/node/api"
+)
+
+// maxMounts is how many paths an agent remembers.
+const maxMounts = 1000
+
+// mount is what the agent keeps of a path that was mounted, tuned or unmounted. Any other path
+// serves the keys whose names begin with it. docs/format.md describes the fields.
+type mount struct {
+	Prefix    string `json:"prefix"` // of the names of its keys, without the last slash
+	Unmounted bool   `json:"unmounted,omitempty"`
+	mountSettings
+}
+
+// mounts has mounts by their paths, without the last slash.
+type mounts map[string]mount
+
+// resolve replaces the path of a request's mount by the prefix of its keys.
+func (s *server) resolve(q *request) error {
+	if q.mount == "" {
+		return nil
+	}
+	if err := q.caller.mayUse(q.mount); err != nil {
+		return err
+	}
+	all, err := s.mounts.read()
+	m, known := all[q.mount]
+	switch {
+	case err != nil || !known:
+		return err
+	case m.Unmounted:
+		return refuse(http.StatusNotFound, "no handler for this path: %s/ was unmounted at this agent. %s", q.mount, m.kept(q.mount))
+	case q.key != "":
+		q.key = m.Prefix + strings.TrimPrefix(q.key, q.mount)
+		if !agent.IsKeyName(q.key) {
+			return invalid("key name %.160q: the cluster's names have 128 characters at most", q.key)
+		}
+	}
+	q.mount = m.Prefix
+	return nil
+}
+
+// kept says where the keys of an unmounted path are.
+func (m mount) kept(path string) string {
+	return fmt.Sprintf("No key was deleted: nodectl key list --prefix %[1]s/ shows them, and vault secrets enable -path=%[2]s -options=prefix=%[1]s transit "+
+		"serves them here again", m.Prefix, path)
+}
+
+// mountPath returns the path that a request below sys/mounts is about.
+func (q *request) mountPath() (string, error) {
+	path := q.caller.namespace + q.part["{any}"]
+	if first, _, _ := strings.Cut(path, "/"); first == "sys" || first == "auth" {
+		return "", invalid("path %s/ is reserved: choose another", first)
+	}
+	return path, q.caller.mayUse(path)
+}
+
+// hasKeys reports whether the cluster has, or had, a key below a prefix.
+func (s *server) hasKeys(ctx context.Context, prefix string) (bool, error) {
+	if !agent.IsKeyName(prefix + "/k") {
+		return false, nil
+	}
+	for _, err := range s.custodian.Keys(ctx, prefix+"/") {
+		if err != nil {
+			return false, s.explain(ctx, err, api.VerbList, prefix+"/")
+		}
+		return true, nil
+	}
+	return false, nil
+}
+
+func isDenied(err error) bool { return err != nil && refusalOf(err).status == http.StatusForbidden }
+
+// laterPrefix matches what follows a path in the prefix that it gets if it is mounted again.
+var laterPrefix = regexp.MustCompile(`^(/mount-[a-z2-7]{8})?$`)
+
+// enableMount records a Transit engine. After an unmount the engine is empty, as in Vault. The
+// former keys keep their names, so the new ones need another prefix.
+func enableMount(s *server, ctx context.Context, q *request) (*answer, error) {
+	path, err := q.mountPath()
+	if err != nil {
+		return nil, err
+	}
+	if !agent.IsKeyName(path + "/k") {
+		return nil, invalid("path %.140q: the cluster's names have 128 characters at most of a-z 0-9 . _ - and no capital letters", path)
+	}
+	settings, err := q.newMountSettings()
+	if err != nil {
+		return nil, err
+	}
+	chosen := strings.TrimSuffix(settings.Options["prefix"], "/")
+	if rest, below := strings.CutPrefix(chosen, path); chosen != "" && !(below && laterPrefix.MatchString(rest)) {
+		return nil, invalid("options.prefix: want %[1]s, or a prefix %[1]s/mount-... that the path has had", path)
+	}
+	m := mount{Prefix: cmp.Or(chosen, path), mountSettings: settings}
+	var warnings []string
+	err = s.mounts.change(ctx, func(all mounts) error {
+		former, known := all[path]
+		if known && !former.Unmounted {
+			return invalid("path is already in use at %s/", path)
+		}
+		if known && chosen == "" {
+			m.Prefix = path + "/mount-" + strings.ToLower(rand.Text()[:8])
+			warnings = []string{fmt.Sprintf("%s/ was unmounted before, and begins empty: its keys are now %s/NAME in the cluster, "+
+				"and other agents serve them at that path. The former keys are still below %s/", path, m.Prefix, former.Prefix)}
+		}
+		return all.put(path, m)
+	})
+	if err != nil {
+		return nil, err
+	}
+	if warnings == nil && chosen == "" {
+		if found, _ := s.hasKeys(ctx, path); found { // the mount is made, whether or not the cluster answers
+			warnings = []string{"the cluster has keys below " + path + "/ already, and this mount serves them"}
+		}
+	}
+	return &answer{status: http.StatusNoContent, warnings: warnings}, nil
+}
+
+func (all mounts) put(path string, m mount) error {
+	if _, known := all[path]; !known && len(all) >= maxMounts {
+		return invalid("the agent remembers %d paths already: use this one without mounting it", maxMounts)
+	}
+	all[path] = m
+	return nil
+}
+
+// disableMount stops serving a path at this agent. It changes nothing in the cluster. A path
+// that never had a key is forgotten.
+func disableMount(s *server, ctx context.Context, q *request) (*answer, error) {
+	path, err := q.mountPath()
+	if err != nil {
+		return nil, err
+	}
+	used, err := s.hasKeys(ctx, path)
+	if err != nil && !isDenied(err) {
+		return nil, err
+	}
+	unseen := err != nil // a client may use keys that it cannot list
+	var warnings []string
+	err = s.mounts.change(ctx, func(all mounts) error {
+		m := mount{Prefix: cmp.Or(all[path].Prefix, path), Unmounted: true}
+		if !used && !unseen {
+			delete(all, path)
+			return nil
+		}
+		warnings = []string{"this agent no longer serves " + path + "/, but other agents do. " + m.kept(path)}
+		return all.put(path, m)
+	})
+	return &answer{status: http.StatusNoContent, warnings: warnings}, err
+}
+
+// findMount returns the mount at a path. A path that has keys is one even if nobody mounted it.
+func (s *server) findMount(ctx context.Context, path string) (m mount, found bool, err error) {
+	all, err := s.mounts.read()
+	if m, known := all[path]; known || err != nil {
+		return m, known && !m.Unmounted, err
+	}
+	if found, err = s.hasKeys(ctx, path); isDenied(err) {
+		err = nil
+	}
+	return mount{Prefix: path}, found, err
+}
+
+// requestedMount returns the mount that a request below sys/mounts is about.
+func (s *server) requestedMount(ctx context.Context, q *request) (path string, m mount, err error) {
+	if path, err = q.mountPath(); err != nil {
+		return path, m, err
+	}
+	m, found, err := s.findMount(ctx, path)
+	if err == nil && !found {
+		err = noMount(path)
+	}
+	return path, m, err
+}
+
+// noMount has the words by which Terraform's provider knows that a mount is gone.
+func noMount(path string) error { return invalid("No secret engine mount at %.140s/", path) }
+
+func tuneMount(s *server, ctx context.Context, q *request) (*answer, error) {
+	path, m, err := s.requestedMount(ctx, q)
+	if err != nil {
+		return nil, err
+	}
+	return &answer{status: http.StatusNoContent}, s.mounts.change(ctx, func(all mounts) error {
+		if now, known := all[path]; known {
+			m = now
+		}
+		if m.Unmounted {
+			return noMount(path)
+		}
+		if err := m.tune(q, q.fields); err != nil {
+			return err
+		}
+		if chosen := m.Options["prefix"]; chosen != "" && strings.TrimSuffix(chosen, "/") != m.Prefix {
+			return invalid("options.prefix cannot be changed: unmount %s/, and mount it with that option", path)
+		}
+		return all.put(path, m)
+	})
+}

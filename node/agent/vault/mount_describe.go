@@ -1,0 +1,133 @@
+package vault
+
+import (
+	"cmp"
+	"context"
+	"maps"
+	"net/http"
+	"path"
+	"strings"
+
+	"github.com/keycustodian/keycustodian/node/api"
+)
+
+// maxScanned is how many keys are looked at to find the paths that nobody mounted.
+const maxScanned = 5000
+
+func (m mount) describe() map[string]any {
+	id := hashOf(m.Prefix) // the same at every agent
+	config := map[string]any{"default_lease_ttl": m.DefaultTTL, "max_lease_ttl": m.MaxTTL, "force_no_cache": m.NoCache}
+	if m.Visibility != "" {
+		config["listing_visibility"] = m.Visibility
+	}
+	options := map[string]string{}
+	maps.Copy(options, m.Options)
+	return map[string]any{
+		"type": "transit", "description": m.Description, "config": config, "options": options, "key_prefix": m.Prefix + "/",
+		"accessor": "transit_" + id[:8], "uuid": id[:8] + "-" + id[8:12] + "-" + id[12:16] + "-" + id[16:20] + "-" + id[20:32],
+		"local": m.Local, "seal_wrap": m.SealWrap, "external_entropy_access": m.Entropy,
+		"plugin_version": "", "running_plugin_version": "v" + version, "running_sha256": "", "deprecation_status": "supported",
+	}
+}
+
+// twice returns data both below data and at the top, where older clients read it.
+func twice(data map[string]any, warnings []string) *answer {
+	body := map[string]any{
+		"request_id": "", "lease_id": "", "renewable": false, "lease_duration": 0, "data": data, "wrap_info": nil, "warnings": warnings, "auth": nil,
+	}
+	maps.Copy(body, data)
+	return &answer{body: body}
+}
+
+func readMount(s *server, ctx context.Context, q *request) (*answer, error) {
+	_, m, err := s.requestedMount(ctx, q)
+	if err != nil {
+		return nil, err
+	}
+	return twice(m.describe(), q.warnings), nil
+}
+
+func readTuning(s *server, ctx context.Context, q *request) (*answer, error) {
+	_, m, err := s.requestedMount(ctx, q)
+	if err != nil {
+		return nil, err
+	}
+	data := m.describe()["config"].(map[string]any)
+	data["description"] = m.Description
+	data["default_lease_ttl"], data["max_lease_ttl"] = cmp.Or(m.DefaultTTL, wholeSeconds(longestTTL)), cmp.Or(m.MaxTTL, wholeSeconds(longestTTL))
+	if len(m.Options) > 0 {
+		data["options"] = m.Options
+	}
+	return twice(data, q.warnings), nil
+}
+
+// visibleMounts describes the mounts in the request's namespace: those that the agent
+// remembers, and the other paths that have keys.
+func (s *server) visibleMounts(ctx context.Context, q *request) (map[string]any, error) {
+	known, err := s.mounts.read()
+	if err != nil {
+		return nil, err
+	}
+	all, served, scanned := mounts{}, map[string]bool{}, 0
+	for _, m := range known {
+		served[m.Prefix] = !m.Unmounted || served[m.Prefix]
+	}
+	for key, err := range s.custodian.Keys(ctx, q.caller.namespace) {
+		if err != nil {
+			if err = s.explain(ctx, err, api.VerbList, q.caller.namespace); !isDenied(err) {
+				return nil, err
+			}
+			break
+		}
+		if scanned++; scanned > maxScanned {
+			q.warn("paths that nobody mounted are listed only for the first %d keys", maxScanned)
+			break
+		}
+		if prefix := path.Dir(key.Name); prefix != "." && !served[prefix] && !deleted(key) {
+			all[prefix] = mount{Prefix: prefix}
+		}
+	}
+	maps.Copy(all, known)
+	described := map[string]any{}
+	for at, m := range all {
+		if rest, within := strings.CutPrefix(at, q.caller.namespace); within && !m.Unmounted && q.caller.mayUse(at) == nil {
+			described[rest+"/"] = m.describe()
+		}
+	}
+	return described, nil
+}
+
+func listMounts(s *server, ctx context.Context, q *request) (*answer, error) {
+	described, err := s.visibleMounts(ctx, q)
+	return twice(described, q.warnings), err
+}
+
+func listMountsForUI(s *server, ctx context.Context, q *request) (*answer, error) {
+	described, err := s.visibleMounts(ctx, q)
+	return &answer{data: map[string]any{"secret": described, "auth": map[string]any{}}}, err
+}
+
+// maxDepth is how many segments a mount of a path that mountOfPath is asked about may have.
+// Each costs a call of the cluster.
+const maxDepth = 8
+
+// mountOfPath finds the longest mount with which a path begins.
+func mountOfPath(s *server, ctx context.Context, q *request) (*answer, error) {
+	segments := split(q.part["{any}"])
+	for n := min(len(segments), maxDepth); n > 0; n-- {
+		at := strings.Join(segments[:n], "/")
+		if q.caller.mayUse(q.caller.namespace+at) != nil {
+			break
+		}
+		m, found, err := s.findMount(ctx, q.caller.namespace+at)
+		if err != nil {
+			return nil, err
+		}
+		if found {
+			data := m.describe()
+			data["path"] = at + "/"
+			return &answer{data: data}, nil
+		}
+	}
+	return nil, refuse(http.StatusForbidden, "preflight capability check returned 403: no mount has the path %.140q", q.part["{any}"])
+}

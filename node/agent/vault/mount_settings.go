@@ -1,0 +1,133 @@
+package vault
+
+import (
+	"cmp"
+	"maps"
+	"slices"
+	"time"
+)
+
+// mountSettings are kept and shown, so that Terraform finds what it has set. None of them changes
+// what Transit does, in Vault either: it has no leases, and here every key is in a device.
+type mountSettings struct {
+	Description string            `json:"description,omitempty"`
+	DefaultTTL  int64             `json:"default_ttl,omitempty"` // in seconds
+	MaxTTL      int64             `json:"max_ttl,omitempty"`
+	NoCache     bool              `json:"no_cache,omitempty"`
+	Visibility  string            `json:"visibility,omitempty"`
+	Local       bool              `json:"local,omitempty"`
+	SealWrap    bool              `json:"seal_wrap,omitempty"`
+	Entropy     bool              `json:"entropy,omitempty"`
+	Options     map[string]string `json:"options,omitempty"`
+}
+
+const (
+	noPlugins  = "the agent has no plugins"
+	noAuditLog = "the audit log never has the content of a request"
+	noHeaders  = "Transit reads and writes no headers of its own"
+	onlyOfAuth = "it is a setting of auth methods"
+)
+
+// tuneFields are the fields of tune, and of config in a request to mount.
+var tuneFields = table{
+	"description":        reading(asNote),
+	"default_lease_ttl":  reading(asLeaseTTL),
+	"max_lease_ttl":      reading(asLeaseTTL),
+	"force_no_cache":     reading(asFlag),
+	"listing_visibility": reading(asOneOf("hidden", "unauth")),
+	"options":            reading(asNotes),
+
+	"plugin_name":                  refusing(asText, noPlugins, "transit"),
+	"plugin_version":               refusing(asText, noPlugins, "v"+version),
+	"audit_non_hmac_request_keys":  refusing(asList, noAuditLog),
+	"audit_non_hmac_response_keys": refusing(asList, noAuditLog),
+	"passthrough_request_headers":  refusing(asList, noHeaders),
+	"allowed_response_headers":     refusing(asList, noHeaders),
+	"allowed_managed_keys":         refusing(asList, onlyDevices),
+	"token_type":                   refusing(asText, onlyOfAuth),
+	"user_lockout_config":          refusing(asObject, onlyOfAuth),
+	"delegated_auth_accessors":     refusing(asList, "the agent has no auth methods"),
+	"identity_token_key":           refusing(asText, "the agent has no identity tokens"),
+}
+
+var mountFields = table{
+	"type":                    reading(asText),
+	"plugin_name":             reading(asText),
+	"config":                  reading(asObject),
+	"local":                   reading(asFlag),
+	"seal_wrap":               reading(asFlag),
+	"external_entropy_access": reading(asFlag),
+	"description":             tuneFields["description"],
+	"options":                 tuneFields["options"],
+	"plugin_version":          tuneFields["plugin_version"],
+}
+
+// asLeaseTTL is asDuration, or the word for the default.
+func asLeaseTTL(raw any) (any, error) {
+	if raw == "system" {
+		return time.Duration(0), nil
+	}
+	return asDuration(raw)
+}
+
+// newMountSettings returns the settings in a request to mount.
+func (q *request) newMountSettings() (mountSettings, error) {
+	f := q.fields
+	m := mountSettings{Local: f.flag("local"), SealWrap: f.flag("seal_wrap"), Entropy: f.flag("external_entropy_access")}
+	config, unknown, err := tuneFields.decode(f.object("config"))
+	if err != nil {
+		return m, err
+	}
+	if len(unknown) > 0 {
+		q.warn("%s", unrecognized(unknown))
+	}
+	engine := f.text("type")
+	if engine == "plugin" {
+		engine = cmp.Or(f.text("plugin_name"), config.text("plugin_name"))
+	}
+	if engine != "transit" {
+		return m, invalid("type %.40q is not supported: the agent has only the secrets engine transit", engine)
+	}
+	if name := f.text("plugin_name"); name != "" && name != engine {
+		return m, invalid("plugin_name is not supported: %s", noPlugins)
+	}
+	if err := m.tune(q, config); err != nil {
+		return m, err
+	}
+	return m, m.tune(q, f)
+}
+
+// tune changes the settings that a request has. An option with an empty value is removed.
+func (m *mountSettings) tune(q *request, f fields) error {
+	for name, setting := range map[string]*string{"description": &m.Description, "listing_visibility": &m.Visibility} {
+		if f.has(name) {
+			*setting = f.text(name)
+		}
+	}
+	for name, setting := range map[string]*int64{"default_lease_ttl": &m.DefaultTTL, "max_lease_ttl": &m.MaxTTL} {
+		if f.has(name) {
+			*setting = wholeSeconds(f.duration(name))
+		}
+	}
+	if m.MaxTTL > 0 && m.DefaultTTL > m.MaxTTL {
+		return invalid("default_lease_ttl is greater than max_lease_ttl")
+	}
+	if f.has("force_no_cache") {
+		m.NoCache = f.flag("force_no_cache")
+	}
+	options := map[string]string{} // others may be reading the former map
+	maps.Copy(options, m.Options)
+	maps.Copy(options, valueOf[map[string]string](f, "options"))
+	maps.DeleteFunc(options, func(_, value string) bool { return value == "" })
+	if err := checkNotes(options); err != nil {
+		return invalid("options: %v", err)
+	}
+	m.Options = options
+	given := valueOf[map[string]string](f, "options")
+	for _, name := range slices.Sorted(maps.Keys(given)) {
+		if name != "prefix" && given[name] != "" && given[name] != "false" { // false asks for nothing
+			q.warn("options: %.80q is kept, but has no effect: the only option is prefix", name)
+		}
+	}
+	return nil
+}

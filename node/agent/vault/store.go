@@ -1,0 +1,186 @@
+package vault
+
+import (
+	"bytes"
+	"context"
+	"crypto/sha256"
+	"encoding/hex"
+	"encoding/json"
+	"errors"
+	"fmt"
+	"io/fs"
+	"maps"
+	"net/http"
+	"os"
+	"path/filepath"
+	"sync"
+	"time"
+
+	"github.com/keycustodian/keycustodian/internal/secret"
+)
+
+const (
+	// storeFormat is the number of the format of a store's file.
+	storeFormat = 1
+	// lockTime is how long a change waits for other changes, and lockPause how long it waits
+	// between two attempts.
+	lockTime, lockPause = 10 * time.Second, 5 * time.Millisecond
+)
+
+// store keeps a table in a file that several agents may share, or in memory. Every call reads
+// the file, so it sees all changes that have been answered.
+type store[M ~map[string]T, T any] struct {
+	path   string        // empty for memory
+	repair string        // what to do about a damaged file
+	turn   chan struct{} // holds a value during a change
+
+	mu      sync.Mutex
+	content []byte // the file as it was last read, nil if there is none
+	entries M
+}
+
+// storeFile is the content of a store's file. A missing limit means no limit, so the checksum
+// keeps a damaged entry from being taken for a valid one.
+type storeFile struct {
+	Format  int             `json:"format"`
+	SHA256  string          `json:"sha256"`
+	Entries json.RawMessage `json:"entries"`
+}
+
+func newStore[M ~map[string]T, T any](folder, name, repair string) *store[M, T] {
+	s := &store[M, T]{repair: repair, turn: make(chan struct{}, 1)}
+	if folder != "" {
+		s.path = filepath.Join(folder, name)
+	}
+	return s
+}
+
+// read returns the entries. The caller must not change them.
+func (s *store[M, T]) read() (M, error) {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	if s.path == "" {
+		return s.entries, nil
+	}
+	content, err := os.ReadFile(s.path)
+	switch {
+	case errors.Is(err, fs.ErrNotExist):
+		return nil, nil
+	case err != nil:
+		return nil, refuse(http.StatusInternalServerError, "the agent cannot read its state: %v", err)
+	case s.content != nil && bytes.Equal(content, s.content):
+		return s.entries, nil
+	}
+	entries, err := decodeEntries[M](content)
+	if err != nil {
+		return nil, refuse(http.StatusInternalServerError, "the agent cannot use %s: %v: %s", s.path, err, s.repair)
+	}
+	s.content, s.entries = content, entries
+	return entries, nil
+}
+
+// change lets edit add, replace and delete entries in a copy of the table. Unless edit fails,
+// the copy is durable when change returns.
+func (s *store[M, T]) change(ctx context.Context, edit func(entries M) error) error {
+	unlock, err := s.lock(ctx)
+	if err != nil {
+		return err
+	}
+	defer unlock()
+	former, err := s.read()
+	if err != nil {
+		return err
+	}
+	entries := make(M, len(former)+1)
+	maps.Copy(entries, former)
+	if err := edit(entries); err != nil {
+		return err
+	}
+	var content []byte
+	if s.path != "" {
+		secret.RemoveUnfinished(s.path) // with the lock, nobody else is writing
+		if content, err = encodeEntries(entries); err == nil {
+			err = secret.WriteFile(s.path, content)
+		}
+		if err != nil {
+			return notStored(err)
+		}
+	}
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	s.content, s.entries = content, entries
+	return nil
+}
+
+func notStored(err error) error {
+	return refuse(http.StatusInternalServerError,
+		"the request was not carried out, because the agent cannot write its state: %v: give it room and the right to write there, and try again", err)
+}
+
+var errBusy = refuse(http.StatusServiceUnavailable, "the request was not carried out, because another one still changes the agent's state: try again")
+
+// lock waits until no other call or process changes the table.
+func (s *store[M, T]) lock(ctx context.Context) (unlock func(), err error) {
+	ctx, cancel := context.WithTimeout(ctx, lockTime)
+	defer cancel()
+	select {
+	case s.turn <- struct{}{}:
+	case <-ctx.Done():
+		return nil, errBusy
+	}
+	if s.path == "" {
+		return func() { <-s.turn }, nil
+	}
+	file, err := awaitLock(ctx, s.path+".lock") // the file itself is replaced by renaming
+	if err != nil {
+		<-s.turn
+		return nil, err
+	}
+	return func() { file.Close(); <-s.turn }, nil
+}
+
+func awaitLock(ctx context.Context, path string) (*os.File, error) {
+	if err := os.MkdirAll(filepath.Dir(path), 0o700); err != nil {
+		return nil, notStored(err)
+	}
+	for {
+		if file, err := tryLock(path); err != nil {
+			return nil, notStored(err)
+		} else if file != nil {
+			return file, nil
+		}
+		select {
+		case <-time.After(lockPause):
+		case <-ctx.Done():
+			return nil, errBusy
+		}
+	}
+}
+
+func encodeEntries(entries any) ([]byte, error) {
+	table, err := json.Marshal(entries)
+	if err != nil {
+		return nil, err
+	}
+	content, err := json.Marshal(storeFile{storeFormat, hashOf(string(table)), table})
+	return append(content, '\n'), err
+}
+
+func decodeEntries[M any](content []byte) (entries M, err error) {
+	var file storeFile
+	if json.Unmarshal(content, &file) == nil && file.Format > storeFormat {
+		return entries, fmt.Errorf("it has format %d, and this program reads %d", file.Format, storeFormat)
+	}
+	table := json.NewDecoder(bytes.NewReader(file.Entries))
+	table.DisallowUnknownFields()
+	if file.Format != storeFormat || file.SHA256 != hashOf(string(file.Entries)) || table.Decode(&entries) != nil {
+		return entries, errors.New("it is damaged")
+	}
+	return entries, nil
+}
+
+// hashOf returns SHA-256 in hexadecimal.
+func hashOf(text string) string {
+	sum := sha256.Sum256([]byte(text))
+	return hex.EncodeToString(sum[:])
+}

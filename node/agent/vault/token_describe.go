@@ -1,0 +1,61 @@
+package vault
+
+import "time"
+
+// effective returns a valid token with the time at which it really ends, which may be that of
+// an ancestor.
+func (all tokens) effective(hash string) token {
+	t := all[hash]
+	t.EndsAt, _ = all.end(hash, time.Now())
+	return t
+}
+
+// policies returns Vault's names for the token's rights. root is all that the agent may.
+func (t token) policies() []string {
+	if t.NoKeys {
+		return []string{"default"}
+	}
+	return []string{"root"}
+}
+
+// secondsLeft is 0 only for a token that never ends.
+func (t token) secondsLeft() int64 {
+	if t.EndsAt.IsZero() {
+		return 0
+	}
+	return max(1, int64(time.Until(t.EndsAt).Round(time.Second)/time.Second))
+}
+
+// auth is the answer to a creation, a login or a renewal.
+func (t token) auth(id string) map[string]any {
+	return map[string]any{
+		"client_token": id, "accessor": t.Accessor, "policies": t.policies(), "token_policies": t.policies(), "metadata": t.Meta,
+		"lease_duration": t.secondsLeft(), "renewable": t.CanRenew, "entity_id": "", "token_type": "service", "orphan": t.Orphan,
+		"mfa_requirement": nil, "num_uses": t.Uses,
+	}
+}
+
+// describe is the answer to a lookup.
+func (t token) describe(id string) map[string]any {
+	data := map[string]any{
+		"id": id, "accessor": t.Accessor, "creation_time": 0, "creation_ttl": t.TTL, "ttl": t.secondsLeft(), "explicit_max_ttl": t.MaxTTL,
+		"expire_time": nil, "num_uses": t.Uses, "display_name": t.Name, "entity_id": "", "path": t.Path, "policies": t.policies(),
+		"meta": t.Meta, "orphan": t.Orphan, "renewable": t.CanRenew, "type": "service",
+	}
+	if !t.CreatedAt.IsZero() {
+		data["creation_time"], data["issue_time"] = t.CreatedAt.Unix(), t.CreatedAt
+	}
+	if !t.EndsAt.IsZero() {
+		data["expire_time"] = t.EndsAt
+	}
+	if !t.RenewedAt.IsZero() {
+		data["last_renewal_time"], data["last_renewal"] = t.RenewedAt.Unix(), t.RenewedAt
+	}
+	if t.Period > 0 {
+		data["period"] = t.Period
+	}
+	if t.Within != "" {
+		data["namespace_path"] = t.Within
+	}
+	return data
+}

@@ -1,0 +1,37 @@
+package api
+
+import "time"
+
+// FormerDevice is a device that left the cluster with the DKEK in it.
+type FormerDevice struct {
+	// Serial of the device; empty in the one entry that counts the devices for which the list had no room.
+	Serial string `json:"serial,omitempty"`
+	// Kind of the device.
+	Kind string `json:"kind,omitempty"`
+	// Node is the ID of the member that had it.
+	Node string `json:"node,omitempty"`
+	// Name of that member.
+	Name string `json:"name,omitempty"`
+	// KCV is the check value of the DKEK that it has.
+	KCV string `json:"kcv"`
+	// Left is when it left.
+	Left time.Time `json:"left"`
+	// Index is the log entry with which it left.
+	Index uint64 `json:"index"`
+	// Open is how many devices of this entry wait for an operator to retire them: 0 or 1 where there is a serial.
+	Open uint64 `json:"open"`
+	// Lost is the reason with which an operator recorded it as lost; empty where none did.
+	Lost string `json:"lost,omitempty"`
+}
+
+// RetireRequest says what has become of a device that left with the DKEK.
+type RetireRequest struct {
+	// Serial is that of its entry among the former devices.
+	Serial string `json:"serial,omitempty"`
+	// Index is that of its entry.
+	Index uint64 `json:"index"`
+	// Lost is true if somebody else may have the device, and false if it was wiped or destroyed.
+	Lost bool `json:"lost,omitempty"`
+	// Reason goes into the audit record.
+	Reason string `json:"reason"`
+}

@@ -1,0 +1,61 @@
+package api_test
+
+import (
+	"os"
+	"path/filepath"
+	"regexp"
+	"strings"
+	"testing"
+
+	"github.com/keycustodian/keycustodian/internal/testpage"
+	"github.com/keycustodian/keycustodian/node/api"
+)
+
+func TestReferenceOfRoutes(t *testing.T) {
+	rows := [][]string{{"route", "who", "change", "what it does"}}
+	for _, r := range api.Routes() {
+		var callers []string
+		for _, who := range r.Who {
+			name := string(who)
+			if who == api.User && r.Verb != "" {
+				name += " (" + string(r.Verb) + ")"
+			}
+			callers = append(callers, name)
+		}
+		change := ""
+		if r.Changes {
+			change = "yes"
+		}
+		if r.Name == api.OpenAPI {
+			r.Doc = "The OpenAPI document." // its own text is written for that document
+		}
+		rows = append(rows, []string{testpage.Code(r.Pattern()), strings.Join(callers, ", "), change, testpage.Text(r.Doc)})
+	}
+	testpage.Check(t, "http-api.md", "routes", testpage.Table(rows))
+}
+
+func TestEveryHeaderIsDocumented(t *testing.T) {
+	read := func(name string) string {
+		content, err := os.ReadFile(name)
+		if err != nil {
+			t.Fatal(err)
+		}
+		return string(content)
+	}
+	files, err := filepath.Glob("*.go")
+	if err != nil {
+		t.Fatal(err)
+	}
+	page, constant, found := read("../../docs/http-api.md"), regexp.MustCompile(`\bHeader\w+ += "(.+?)"`), 0
+	for _, file := range files {
+		for _, header := range constant.FindAllStringSubmatch(read(file), -1) {
+			found++
+			if !strings.Contains(page, "\n| `"+header[1]+"` |") {
+				t.Errorf("docs/http-api.md has no row for the header %s", header[1])
+			}
+		}
+	}
+	if found == 0 {
+		t.Error("no header was found")
+	}
+}

@@ -1,0 +1,38 @@
+package client
+
+import (
+	"context"
+	"crypto/tls"
+	"fmt"
+
+	"github.com/keycustodian/keycustodian/internal/certs"
+	"github.com/keycustodian/keycustodian/node/api"
+)
+
+// SetCertificate replaces the certificate chain of NAME@VERSION, or of the newest version of NAME. chain is
+// in DER: the key's own certificate, and then the issuer of each. An empty one removes the chain.
+func (c *Client) SetCertificate(ctx context.Context, name string, chain [][]byte) (api.Key, error) {
+	var key api.Key
+	_, err := c.Do(ctx, api.KeyCertificateSet, api.KeyCertificateRequest{Key: name, Chain: append([][]byte{}, chain...)}, &key)
+	return key, err
+}
+
+// Certificate returns the chain that SetCertificate has stored. If there is none, the error has the code [api.CodeNotFound].
+func (c *Client) Certificate(ctx context.Context, name string) ([][]byte, error) {
+	var found api.Certificate
+	_, err := c.Do(ctx, api.KeyCertificateShow, api.KeyQuery{Key: name}, &found)
+	return found.Chain, err
+}
+
+// TLSCertificate returns this version with its stored chain, for a [tls.Config]. ctx limits the look-up only.
+func (k *Key) TLSCertificate(ctx context.Context) (tls.Certificate, error) {
+	chain, err := k.client.Certificate(ctx, k.ref)
+	if err != nil {
+		return tls.Certificate{}, err
+	}
+	certificate, err := certs.TLS(k, chain)
+	if err != nil {
+		return certificate, fmt.Errorf("client: certificate of %s: %w", k.ref, err)
+	}
+	return certificate, nil
+}

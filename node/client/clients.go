@@ -1,0 +1,14 @@
+package client
+
+import (
+	"context"
+
+	"github.com/keycustodian/keycustodian/node/api"
+)
+
+// SetClient changes the prefixes and verbs of a user, and keeps its limits. It needs an operator's key.
+func (c *Client) SetClient(ctx context.Context, request api.ClientSetRequest) (api.ClientChange, error) {
+	var change api.ClientChange
+	_, err := c.Do(ctx, api.ClientSet, request, &change)
+	return change, err
+}

@@ -1,0 +1,30 @@
+package approval
+
+import (
+	"fmt"
+
+	"github.com/keycustodian/keycustodian/fsm"
+)
+
+// DualControl reports whether this node has pinned that setting. It is pinned when a state has it, and stays
+// until the pinned operators have signed a policy without it.
+func (p *Pins) DualControl() bool {
+	p.mu.Lock()
+	defer p.mu.Unlock()
+	return p.dualControl
+}
+
+// Permits checks that the pinned operators have approved a ceremony of this incarnation, and returns its Open.
+func (p *Pins) Permits(view *fsm.View, row *fsm.Ceremony) (*fsm.Open, error) {
+	if err := fsm.VerifyApprovals(p.Set(), row.Open, row.Approvals); err != nil {
+		return nil, err
+	}
+	o, err := fsm.ParseOpen(row.Open)
+	if err != nil {
+		return nil, err
+	}
+	if cluster, ok := view.Cluster(); !ok || o.Incarnation != cluster.Incarnation {
+		return nil, &fsm.Error{Code: fsm.NotAllowed, Message: fmt.Sprintf("ceremony %v is from before a recovery", o.Ceremony)}
+	}
+	return o, nil
+}

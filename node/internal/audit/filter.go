@@ -1,0 +1,121 @@
+package audit
+
+import (
+	"bytes"
+	"slices"
+	"strings"
+	"time"
+
+	"github.com/keycustodian/keycustodian/fsm"
+	"github.com/keycustodian/keycustodian/internal/subject"
+	"github.com/keycustodian/keycustodian/node/api"
+	"github.com/keycustodian/keycustodian/node/internal/local"
+)
+
+// shortestFingerprint is how many digits of a fingerprint a search needs.
+const shortestFingerprint = 8
+
+// Filter says which records a search wants. The zero value wants all.
+type Filter struct {
+	since, until time.Time
+	actor, key   string
+	digits       bool     // actor may be the beginning of a fingerprint
+	bearers      []string // the fingerprints that have the actor's name, for records without names
+	kinds        []string
+}
+
+// FilterOf checks the filters of a query.
+func FilterOf(view *fsm.View, q *api.AuditQuery) (f Filter, err error) {
+	if f.since, err = parseTime("since", q.Since); err != nil {
+		return f, err
+	}
+	if f.until, err = parseTime("until", q.Until); err != nil {
+		return f, err
+	}
+	if f.actor = strings.ToLower(q.Actor); f.actor != "" {
+		f.digits = len(f.actor) >= shortestFingerprint && len(f.actor) <= 64 && strings.Trim(f.actor, "0123456789abcdef") == ""
+		if !f.digits && fsm.CheckName(f.actor) != nil {
+			return f, local.Malformed("actor %.80q: want a name, or %d to 64 digits of a fingerprint", q.Actor, shortestFingerprint)
+		}
+		f.bearers = bearersOf(view, f.actor)
+	}
+	if f.key = q.Key; f.key != "" && fsm.CheckKeyName(f.key) != nil {
+		return f, local.Malformed("key %.80q: want the name of a key, without a version", q.Key)
+	}
+	if q.Kind != "" {
+		f.kinds = strings.Split(q.Kind, ",")
+	}
+	malformed := func(kind string) bool { return kind == "" || strings.Trim(kind, "abcdefghijklmnopqrstuvwxyz.-") != "" }
+	if len(q.Kind) > fsm.MaxText || slices.ContainsFunc(f.kinds, malformed) {
+		return f, local.Malformed("kind %.80q: want actions such as key.create or their first words, with commas between them", q.Kind)
+	}
+	return f, nil
+}
+
+func parseTime(name, text string) (time.Time, error) {
+	at, err := time.Parse(time.RFC3339, text)
+	if err != nil && text != "" {
+		return at, local.Malformed("%s %.80q: want a time such as 2026-01-05T10:00:00Z", name, text)
+	}
+	return at, nil
+}
+
+// bearersOf returns the fingerprints of the clients and members that have a name, and of all operators who ever had it.
+func bearersOf(view *fsm.View, name string) (found []string) {
+	for set := range view.Governs(0) {
+		for _, o := range set.Set.Operators {
+			if o.Name == name {
+				found = append(found, o.Fingerprint().String())
+			}
+		}
+	}
+	for c := range view.Clients() {
+		if c.Name == name {
+			found = append(found, c.Fingerprint.String())
+		}
+	}
+	for m := range view.Members() {
+		if m.Name == name {
+			found = append(found, m.Fingerprint.String())
+		}
+	}
+	slices.Sort(found)
+	return slices.Compact(found)
+}
+
+func (f *Filter) wants(r *api.AuditRecord) bool {
+	action := r.Action
+	if action == subject.More {
+		action = subject.Value(r.Detail, subject.Action)
+	}
+	target, _, _ := strings.Cut(r.Target, "@")
+	ofKind := func(kind string) bool { return r.Action == kind || strings.HasPrefix(action+".", kind+".") }
+	return f.within(r.At) &&
+		(f.actor == "" || f.byActor(r, action)) &&
+		(f.key == "" || target == f.key && strings.HasPrefix(action, "key.") || subject.Value(r.Detail, subject.Key) == f.key) &&
+		(f.kinds == nil || slices.ContainsFunc(f.kinds, ofKind))
+}
+
+func (f *Filter) within(at time.Time) bool {
+	return !at.Before(f.since) && (f.until.IsZero() || at.Before(f.until))
+}
+
+func (f *Filter) byActor(r *api.AuditRecord, action string) bool {
+	is := func(name, fingerprint string) bool {
+		return name == f.actor || f.digits && strings.HasPrefix(fingerprint, f.actor) || name == "" && slices.Contains(f.bearers, fingerprint)
+	}
+	name, fingerprint, _ := strings.Cut(subject.Value(r.Detail, subject.Asker), ":")
+	return is(r.ActorName, r.Actor) || action == "ceremony.open" && is(name, fingerprint)
+}
+
+// mayWant is false for most lines of a file that wants would refuse. It takes far less time than to decode them.
+func (f *Filter) mayWant(line []byte) bool {
+	has := func(text string) bool { return bytes.Contains(line, []byte(text)) }
+	if !has(f.key) || !has(f.actor) && !slices.ContainsFunc(f.bearers, has) || f.kinds != nil && !slices.ContainsFunc(f.kinds, has) {
+		return false
+	}
+	_, rest, _ := bytes.Cut(line, []byte(`"at":"`))
+	text, _, _ := bytes.Cut(rest, []byte(`"`))
+	var at time.Time
+	return at.UnmarshalText(text) != nil || f.within(at)
+}

@@ -1,0 +1,270 @@
+package ceremony
+
+import (
+	"context"
+	"crypto"
+	"errors"
+	"fmt"
+	"slices"
+
+	"github.com/keycustodian/keycustodian/dkek"
+	"github.com/keycustodian/keycustodian/fsm"
+	"github.com/keycustodian/keycustodian/hsm"
+	"github.com/keycustodian/keycustodian/hsm/keyblob"
+	"github.com/keycustodian/keycustodian/internal/devicekind"
+	"github.com/keycustodian/keycustodian/internal/plainkey"
+	"github.com/keycustodian/keycustodian/node/api"
+	"github.com/keycustodian/keycustodian/node/internal/approval"
+	"github.com/keycustodian/keycustodian/node/internal/device"
+	"github.com/keycustodian/keycustodian/node/internal/local"
+	"github.com/keycustodian/keycustodian/node/internal/replog"
+)
+
+// MethodImportKeys hands the encrypted keys of an import to its recipient.
+const MethodImportKeys = "ceremony.keys"
+
+type importKeysRequest struct {
+	Ceremony fsm.CeremonyID `cbor:"1,keyasint"`
+	Index    uint64         `cbor:"2,keyasint"` // applied at the caller: the recipient may lag
+	Sealed   []byte         `cbor:"3,keyasint"`
+}
+
+// Importer is what an import needs of package keys.
+type Importer interface {
+	CheckImport(view *fsm.View, row *fsm.Ceremony, terms *fsm.ImportTerms) error
+	ImportWrapped(ctx context.Context, terms *fsm.ImportTerms, key fsm.ImportedKey, blob []byte, public crypto.PublicKey) error
+}
+
+// ImportBy sets the Importer. Call it before Start.
+func (c *Ceremonies) ImportBy(importer Importer) { c.importer = importer }
+
+// importStep is what the recipient has done of an import.
+type importStep struct {
+	wrapped []wrappedKey // all keys, once they are wrapped
+	done    int          // keys that are committed, and in enough devices
+}
+
+type wrappedKey struct {
+	blob   []byte
+	public crypto.PublicKey
+}
+
+// OpenKeyImport opens the import of private keys by a member. It takes shares unless that member's device can wrap them.
+func (c *Ceremonies) OpenKeyImport(ctx context.Context, to *fsm.Member, terms *fsm.ImportTerms, options Options) (*Info, error) {
+	options.Node = to.ID
+	return c.Open(ctx, fsm.CeremonyKeyImport, options, func(ctx context.Context, view *fsm.View, o *fsm.Open) error {
+		o.Import, o.Rule = terms, view.Rule(terms.Name).Ref()
+		if devicekind.Named(to.Device.Kind).Software {
+			terms.Alone = view.ImportsAlone(terms.Name)
+			return nil
+		}
+		source, ok := view.Proven()
+		if !ok {
+			return local.ErrNoDKEK
+		}
+		if refused := c.tooFewShares(ctx, source); refused != nil {
+			return refused
+		}
+		o.Source = source.Ref()
+		return nil
+	})
+}
+
+// SendKeys hands the encrypted keys of an import to its recipient, which keeps them in memory until the ceremony
+// is approved. It does not matter who sends them: the Open says which keys they are.
+func (c *Ceremonies) SendKeys(ctx context.Context, id fsm.CeremonyID, sealed []byte) error {
+	view, err := c.node.Consistent(ctx)
+	if err != nil {
+		return err
+	}
+	row, _, err := keyImportOf(view, id)
+	if err != nil {
+		return err
+	}
+	q, to := importKeysRequest{Ceremony: id, Index: view.Index(), Sealed: sealed}, row.Recipients[0]
+	if to == c.node.ID() {
+		_, err = c.answerKeys(ctx, nil, q)
+	} else if err = c.ask(ctx, to, MethodImportKeys, q, new(local.Empty)); err != nil && ctx.Err() == nil && !local.IsAnswer(err) {
+		err = local.Unanswered(view, to, false, err)
+	}
+	return err
+}
+
+func keyImportOf(view *fsm.View, id fsm.CeremonyID) (*fsm.Ceremony, *fsm.Open, error) {
+	row, ok := view.Ceremony(id)
+	if !ok {
+		return nil, nil, local.NoCeremony(id)
+	}
+	if row.Kind != fsm.CeremonyKeyImport {
+		return nil, nil, local.BadRequest("ceremony %v is a %s and imports no key", id, row.Kind)
+	}
+	open, err := fsm.ParseOpen(row.Open)
+	return row, open, err
+}
+
+func (c *Ceremonies) answerKeys(ctx context.Context, _ *fsm.Member, q importKeysRequest) (local.Empty, error) {
+	c.catchUp(ctx, q.Index)
+	row, open, err := keyImportOf(c.node.View(), q.Ceremony)
+	switch {
+	case err != nil || row.Outcome == fsm.OutcomeSuccess: // the request was repeated
+		return local.Empty{}, err
+	case row.Outcome != fsm.OutcomeOpen:
+		return local.Empty{}, &fsm.Error{Code: fsm.WrongState, Message: fmt.Sprintf("ceremony %v is closed: %s", row.ID, row.Outcome)}
+	}
+	keys, err := c.openKeys(row, open, q.Sealed)
+	if errors.Is(err, ErrLost) {
+		err = &fsm.Error{Code: fsm.WrongState, Message: api.Plain(err.Error())}
+	}
+	if err != nil {
+		return local.Empty{}, err
+	}
+	plainkey.Wipe(keys...)
+	c.mu.Lock()
+	if k := c.keys[row.ID]; k != nil {
+		k.imports = q.Sealed
+	}
+	c.mu.Unlock()
+	c.runner(row.ID).wake()
+	return local.Empty{}, nil
+}
+
+// openKeys decrypts the keys of an import, and checks that they are those of its Open. The caller wipes them.
+func (c *Ceremonies) openKeys(row *fsm.Ceremony, open *fsm.Open, sealed []byte) ([]plainkey.Key, error) {
+	with := c.key(row.ID)
+	if with == nil {
+		return nil, ErrLost
+	}
+	keys, err := plainkey.Open(with, fsm.OpenHash(row.Open), sealed, open.Import.Type)
+	if err != nil {
+		return nil, local.BadRequest("%v", err)
+	}
+	if !slices.EqualFunc(keys, open.Import.Keys, func(k plainkey.Key, named fsm.ImportedKey) bool { return k.Source == named.Source }) {
+		plainkey.Wipe(keys...)
+		return nil, local.BadRequest("these are other keys than ceremony %v names", row.ID)
+	}
+	return keys, nil
+}
+
+// sealedKeys returns what SendKeys has left here, or nil.
+func (c *Ceremonies) sealedKeys(id fsm.CeremonyID) []byte {
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	if k := c.keys[id]; k != nil {
+		return k.imports
+	}
+	return nil
+}
+
+// importKeys does the recipient's part of a key import: it wraps all keys, commits one after the other, and closes.
+func (r *runner) importKeys(ctx context.Context, view *fsm.View, row *fsm.Ceremony, open *fsm.Open) (err error) {
+	terms, step := open.Import, &r.imports
+	if !slices.Contains(row.Recipients, r.node.ID()) {
+		return nil
+	}
+	if step.wrapped == nil && r.all.key(r.id) == nil { // after a start
+		if view, err = r.node.Consistent(ctx); err != nil {
+			return err
+		}
+		if len(view.ImportsLeft(terms)) > 0 {
+			return r.lost(ctx)
+		}
+		step.wrapped = make([]wrappedKey, len(terms.Keys))
+	}
+	if step.wrapped == nil {
+		if step.wrapped, err = r.wrapKeys(ctx, view, row, open); step.wrapped == nil {
+			return err
+		}
+	}
+	for ; step.done < len(terms.Keys); step.done++ {
+		view = r.node.View()
+		if now, ok := view.Ceremony(r.id); !ok || !now.Live(max(view.Time(), r.node.Now().UnixMilli())) {
+			return nil
+		}
+		key := terms.Keys[step.done]
+		r.say(fmt.Sprintf("importing %s@%d", terms.Name, key.Version))
+		wrapped := step.wrapped[step.done]
+		if err := r.all.importer.ImportWrapped(ctx, terms, key, wrapped.blob, wrapped.public); err != nil {
+			return finalIfRefused(fmt.Errorf("%s@%d: %w", terms.Name, key.Version, err))
+		}
+	}
+	return r.close(ctx, fsm.OutcomeSuccess, "")
+}
+
+// finalIfRefused makes an error end the ceremony if another try would get the same answer.
+func finalIfRefused(err error) error {
+	if errors.As(err, new(*fsm.Error)) && !errors.Is(err, replog.ErrOutcomeUnknown) || errors.Is(err, hsm.ErrUnsupported) {
+		return &approval.Failure{Detail: api.Plain(err.Error())}
+	}
+	return err
+}
+
+// wrapKeys returns the keys of an import wrapped under the DKEK, or nil while they or the approvals are missing.
+// From then on this node has no key and no share in the clear.
+func (r *runner) wrapKeys(ctx context.Context, view *fsm.View, row *fsm.Ceremony, open *fsm.Open) (wrapped []wrappedKey, err error) {
+	sealed := r.all.sealedKeys(r.id)
+	if row.Approved == 0 || sealed == nil {
+		r.say("waiting for approvals, and for the keys")
+		return nil, nil
+	}
+	if err := r.all.importer.CheckImport(view, row, open.Import); err != nil {
+		return nil, finalIfRefused(err)
+	}
+	var a *approval.Approved
+	if !open.Import.Alone {
+		if a, err = r.all.pins.Approved(view, r.id); err != nil {
+			return nil, err
+		}
+	}
+	kind := device.KindForPlain(r.all.device.Capabilities().BlobKinds)
+	wrapAll := func(wrap func(keyblob.PrivateKey) ([]byte, error)) error {
+		keys, err := r.all.openKeys(row, open, sealed)
+		defer plainkey.Wipe(keys...)
+		wrapped = make([]wrappedKey, len(keys))
+		for i := 0; i < len(keys) && err == nil; i++ {
+			if wrapped[i].public, err = device.ParsePublic(keys[i].Public); err == nil {
+				wrapped[i].blob, err = wrap(keys[i].Private)
+			}
+		}
+		return finalIfRefused(err)
+	}
+	if open.Source == (fsm.SharingRef{}) {
+		err = wrapAll(func(key keyblob.PrivateKey) ([]byte, error) { return r.all.device.WrapPlain(ctx, key, kind) })
+	} else if err = r.isTarget(ctx, open); err == nil {
+		err = r.withDKEK(ctx, view, a, func(under *keyblob.Keys) error {
+			return wrapAll(func(key keyblob.PrivateKey) ([]byte, error) {
+				if kind == hsm.BlobPKCS11 {
+					return under.WrapForToken(key)
+				}
+				return under.Wrap(key)
+			})
+		})
+	}
+	if err != nil {
+		return nil, err
+	}
+	r.forget()
+	return wrapped, r.node.Reach(ctx, "keys wrapped")
+}
+
+// withDKEK gathers a quorum of the sharing that an approved ceremony names, and puts the DKEK together in this
+// host's locked memory. It is there only while use runs.
+func (r *runner) withDKEK(ctx context.Context, view *fsm.View, a *approval.Approved, use func(*keyblob.Keys) error) error {
+	source := a.Open.Source
+	state, ok := view.Sharing(source.Epoch, source.Attempt)
+	if !ok || state.Hash != source.Hash {
+		return &approval.Failure{Detail: "the sharing that it names is gone"}
+	}
+	sharing := state.Sharing()
+	quorum, err := r.gather(ctx, view, a, &sharing, nil)
+	if err != nil {
+		return err
+	}
+	return importQuorum(r.gathered, quorum, true, source.KCV, func(whole *dkek.Secret) error {
+		keys, err := keyblob.NewKeys(whole)
+		if err != nil {
+			return err
+		}
+		defer keys.Wipe()
+		return use(keys)
+	})
+}

@@ -1,0 +1,38 @@
+package httpapi
+
+import (
+	"bytes"
+	"context"
+	"crypto"
+
+	"github.com/keycustodian/keycustodian/internal/tobesigned"
+	"github.com/keycustodian/keycustodian/node/api"
+	"github.com/keycustodian/keycustodian/node/internal/keys"
+	"github.com/keycustodian/keycustodian/node/internal/local"
+)
+
+// withMessage returns the context of a request to sign, with the bytes that it carries for approvers.
+func withMessage(ctx context.Context, q *api.SignRequest, hash crypto.Hash) (context.Context, error) {
+	switch {
+	case len(q.Message) == 0:
+		return ctx, nil
+	case len(q.Message) > api.MaxAttached:
+		return ctx, nil // it is signed by its digest, and the approvers are told that they have no more
+	case len(q.Inputs) != 1:
+		return nil, local.Malformed("a message belongs to one input, and there are %d", len(q.Inputs))
+	case !bytes.Equal(tobesigned.Input(hash, q.Message), q.Inputs[0]):
+		return nil, local.Malformed("the input is not the digest of the message by this hash, or for Ed25519 the message itself")
+	}
+	return keys.WithAttached(ctx, q.Message), nil
+}
+
+func showAttached(ctx context.Context, r *request, q *api.AttachedQuery) (api.Attached, error) {
+	if err := r.refreshView(ctx); err != nil {
+		return api.Attached{}, err
+	}
+	row, err := r.ceremonyCalled(q.ID)
+	if err != nil {
+		return api.Attached{}, err
+	}
+	return api.Attached{Message: r.server.keys.Attached(ctx, row.ID)}, nil
+}

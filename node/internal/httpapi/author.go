@@ -1,0 +1,172 @@
+package httpapi
+
+import (
+	"context"
+	"fmt"
+	"iter"
+	"slices"
+	"strings"
+
+	"github.com/keycustodian/keycustodian/fsm"
+	"github.com/keycustodian/keycustodian/internal/words"
+	"github.com/keycustodian/keycustodian/node/api"
+	"github.com/keycustodian/keycustodian/node/internal/keys"
+	"github.com/keycustodian/keycustodian/node/internal/local"
+)
+
+// formerNamed is how many clients, and how many deletions, a warning names.
+const formerNamed = 5
+
+func actToWire(view *fsm.View, act *fsm.Act) *api.Act {
+	if act == nil {
+		return nil
+	}
+	author := func(a fsm.Author) api.Author {
+		return api.Author{Name: a.Name, Fingerprint: a.Fingerprint.String(), Role: a.Role, Former: view.ByFormerOperator(&fsm.Act{By: a})}
+	}
+	wire := &api.Act{By: author(act.By)}
+	if act.AcceptedBy != nil {
+		accepted := author(*act.AcceptedBy)
+		wire.AcceptedBy = &accepted
+	}
+	return wire
+}
+
+// pendingDeletions yields the versions that wait for their deletion.
+func pendingDeletions(view *fsm.View) iter.Seq[*fsm.Version] {
+	return func(yield func(*fsm.Version) bool) {
+		for v := range view.AllVersions(fsm.VersionRef{}) {
+			if v.State == fsm.Pending && !yield(v) {
+				return
+			}
+		}
+	}
+}
+
+func nameOfVersion(view *fsm.View, v *fsm.Version) string {
+	key, _ := view.KeyByID(v.Key)
+	return keys.VersionRef(key.Name, uint32(v.N))
+}
+
+// actsOf returns the test for the acts of an operator, by name or fingerprint. The empty text is every former operator.
+func actsOf(view *fsm.View, operator string) (func(*fsm.Act) bool, error) {
+	if operator == "" {
+		return view.ByFormerOperator, nil
+	}
+	for record := range view.Governs(1) {
+		if slices.ContainsFunc(record.Set.Operators, func(o fsm.Operator) bool { return o.Name == operator || o.Fingerprint().String() == operator }) {
+			return func(act *fsm.Act) bool {
+				author, ok := act.Operator()
+				return ok && (author.Name == operator || author.Fingerprint.String() == operator)
+			}, nil
+		}
+	}
+	return nil, &api.Error{Code: api.CodeNotFound, Message: "no operator is or was called " + local.Quoted(operator), Hint: "see nodectl operator list"}
+}
+
+func listMade(ctx context.Context, r *request, q *api.MadeQuery) (api.Made, error) {
+	if err := r.refreshView(ctx); err != nil {
+		return api.Made{}, err
+	}
+	theirs, err := actsOf(r.view, q.Operator)
+	if err != nil {
+		return api.Made{}, err
+	}
+	made := api.Made{Clients: []api.Client{}, Tokens: []api.Token{}, Deletions: []api.Deletion{}, Members: []api.Invited{}}
+	counted := func(act *fsm.Act) bool {
+		if act == nil {
+			made.NotKnown++
+		}
+		return theirs(act)
+	}
+	at := newTimes(r.view)
+	for c := range r.view.Clients() {
+		if counted(c.Acts.Added) || theirs(c.Acts.Granted) {
+			made.Clients = append(made.Clients, r.clientToWire(c, at))
+		}
+	}
+	for t := range r.view.Tokens() {
+		if t.Expires >= r.view.Time() && counted(t.Made) {
+			made.Tokens = append(made.Tokens, tokenToWire(r.view, t))
+		}
+	}
+	for v := range pendingDeletions(r.view) {
+		switch {
+		case !counted(v.Deleted):
+		case len(made.Deletions) == api.MaxPage:
+			made.MoreDeletions++
+		default:
+			deletion := api.Deletion{Key: nameOfVersion(r.view, v), DeleteAt: local.LogTime(v.DeleteAfter), Deleted: actToWire(r.view, v.Deleted)}
+			made.Deletions = append(made.Deletions, deletion)
+		}
+	}
+	for _, m := range local.MembersByName(r.view) {
+		if theirs(m.Invited) {
+			made.Members = append(made.Members, api.Invited{Name: m.Name, Token: actToWire(r.view, m.Invited)})
+		}
+	}
+	slices.SortFunc(made.Clients, func(x, y api.Client) int { return strings.Compare(x.Name, y.Name) })
+	slices.SortFunc(made.Deletions, func(x, y api.Deletion) int { return strings.Compare(x.Key, y.Key) })
+	return made, nil
+}
+
+func acceptMade(ctx context.Context, r *request, q *api.AcceptRequest) (ack api.Ack, err error) {
+	body := &fsm.Accept{}
+	switch {
+	case (q.Client == "") == (q.Deletion == ""):
+		return ack, local.Malformed("want either client or deletion")
+	case q.Client != "":
+		client, err := r.clientCalled(ctx, q.Client)
+		if err != nil {
+			return ack, err
+		}
+		body.Client = client.Fingerprint
+	default:
+		if body.Key, body.Version, err = keys.SplitVersion(q.Deletion); err != nil {
+			return ack, err
+		}
+	}
+	if err := r.node.AwaitVersion(ctx, fsm.KindAccept, "the authors of clients and deletions"); err != nil {
+		return ack, err
+	}
+	if err := r.change(ctx, body); err != nil {
+		return ack, err
+	}
+	return api.Ack{Index: r.view.Index()}, nil
+}
+
+// formerOperatorWarnings names the clients and pending deletions of former operators, until somebody removes or accepts them.
+func formerOperatorWarnings(w *warnings, view *fsm.View, counts api.KeyCounts) {
+	var clients, deletions []string
+	for c := range view.Clients() {
+		if view.ByFormerOperator(c.Acts.Added) || view.ByFormerOperator(c.Acts.Granted) {
+			clients = append(clients, c.Name)
+		}
+	}
+	w.add(api.TopicFormerOperator, len(clients) > 0, "%s rights from a former operator: %s. See nodectl operator made, "+
+		"and then nodectl client remove NAME or nodectl operator accept --client NAME",
+		words.Count(len(clients), "client has", "clients have"), firstOf(clients, len(clients)))
+	if counts.PendingByFormer == 0 { // there may be a million versions
+		return
+	}
+	for v := range pendingDeletions(view) {
+		if view.ByFormerOperator(v.Deleted) {
+			if deletions = append(deletions, nameOfVersion(view, v)); len(deletions) == min(formerNamed, counts.PendingByFormer) {
+				break
+			}
+		}
+	}
+	w.add(api.TopicFormerOperator, len(deletions) > 0, "%s will be destroyed at a former operator's request: %s. See nodectl operator made, "+
+		"and then nodectl key undelete KEY or nodectl operator accept --deletion KEY",
+		words.Count(counts.PendingByFormer, "key version"), firstOf(deletions, counts.PendingByFormer))
+}
+
+// firstOf joins the first few names, and counts the rest of all.
+func firstOf(names []string, all int) string {
+	slices.Sort(names)
+	names = names[:min(len(names), formerNamed)]
+	if all > len(names) {
+		return fmt.Sprintf("%s and %d more", strings.Join(names, ", "), all-len(names))
+	}
+	return strings.Join(names, ", ")
+}

@@ -1,0 +1,121 @@
+package httpapi
+
+import (
+	"context"
+	"slices"
+	"time"
+
+	"github.com/keycustodian/keycustodian/dkek"
+	"github.com/keycustodian/keycustodian/fsm"
+	"github.com/keycustodian/keycustodian/node/api"
+	"github.com/keycustodian/keycustodian/node/internal/local"
+)
+
+// lookEvery is how often a request that waits for a new ceremony looks at this node's state. To look
+// after each entry would cost a busy node more.
+const lookEvery = 500 * time.Millisecond
+
+func listCeremonies(ctx context.Context, r *request, q *api.CeremonyListQuery) (api.Ceremonies, error) {
+	limit, err := local.PageLimit(q.Limit)
+	if err != nil {
+		return api.Ceremonies{}, err
+	}
+	wait, err := waitOf(q.WaitSeconds)
+	if err != nil {
+		return api.Ceremonies{}, err
+	}
+	r.awaitCeremony(ctx, q, wait)
+	if err := r.refreshView(ctx); err != nil {
+		return api.Ceremonies{}, err
+	}
+	if wait > 0 && !r.fresh { // another node may know of new ones
+		return api.Ceremonies{}, local.Unconfirmed(local.NotFound("there is no newer ceremony"), r.unconfirmed)
+	}
+	rows := r.selected(q, 0)
+	list, at := api.Ceremonies{Ceremonies: []api.Ceremony{}}, newTimes(r.view)
+	for _, row := range rows[:min(limit, len(rows))] {
+		wire := r.server.ceremonyToWire(r.view, row, at)
+		wire.Open = []byte{}
+		list.Ceremonies, list.Newest = append(list.Ceremonies, wire), max(list.Newest, row.Opened)
+	}
+	return list, r.listed(len(rows), "such ceremonies")
+}
+
+func waitOf(seconds int) (time.Duration, error) {
+	if most := int(api.MaxWait / time.Second); seconds < 0 || seconds > most {
+		return 0, local.Malformed("wait: want 0 to %d seconds", most)
+	}
+	return time.Duration(seconds) * time.Second, nil
+}
+
+// awaitCeremony returns when this node has a newer ceremony than a query knows, has no majority, or has waited.
+func (r *request) awaitCeremony(ctx context.Context, q *api.CeremonyListQuery, wait time.Duration) {
+	for end := time.Now().Add(wait); time.Now().Before(end) && r.node.HasQuorum(); {
+		if r.view = r.node.View(); len(r.selected(q, q.After)) > 0 {
+			return
+		}
+		select {
+		case <-time.After(lookEvery):
+		case <-ctx.Done():
+			return
+		case <-r.server.closing:
+			return
+		}
+	}
+}
+
+// selected returns the ceremonies of a query that were opened after a log index, newest first.
+func (r *request) selected(q *api.CeremonyListQuery, after uint64) (rows []*fsm.Ceremony) {
+	now := max(r.view.Time(), r.node.Now().UnixMilli())
+	for c := range r.view.Ceremonies() {
+		switch {
+		case c.Opened <= after, q.Open && c.Outcome != fsm.OutcomeOpen:
+		case q.Mine && (now > c.Expires || !r.view.Awaits(c, r.caller.Fingerprint)):
+		case r.sees(c):
+			rows = append(rows, c)
+		}
+	}
+	slices.Reverse(rows)
+	return rows
+}
+
+// sees reports whether the caller may know of a ceremony. An approver sees those under a rule that names it.
+func (r *request) sees(c *fsm.Ceremony) bool {
+	if r.caller.Role != api.Approver {
+		return true
+	}
+	o, err := fsm.ParseOpen(c.Open)
+	return err == nil && r.seesRule(r.view.RuleOf(o))
+}
+
+func (r *request) seesRule(rule *fsm.RuleRecord) bool {
+	return r.caller.Role != api.Approver || rule.Names(r.caller.Fingerprint)
+}
+
+// askerToWire names the one who asked for a ceremony. set is the operator set that it names.
+func askerToWire(view *fsm.View, o *fsm.Open, set fsm.OperatorSet) *api.Asker {
+	f := o.Asker(set)
+	if f == (dkek.Fingerprint{}) {
+		return nil
+	}
+	asker := &api.Asker{Fingerprint: f.String()}
+	if operator, ok := set.Find(f); ok {
+		asker.Name, asker.Role = operator.Name, "operator"
+	} else if client, ok := view.Client(f); ok {
+		asker.Name, asker.Role = client.Name, "client"
+	} else if member, ok := view.MemberByFingerprint(f); ok {
+		asker.Name, asker.Role = member.Name, "node"
+	}
+	return asker
+}
+
+func denialsToWire(view *fsm.View, c *fsm.Ceremony, o *fsm.Open, set fsm.OperatorSet) (denials []api.Denial) {
+	for i, denial := range c.Denials {
+		by, _ := view.Signer(o, set, denial.Operator)
+		denials = append(denials, api.Denial{Name: by.Name, Fingerprint: denial.Operator.String()})
+		if i < len(c.Objections) {
+			denials[i].Reason = c.Objections[i]
+		}
+	}
+	return denials
+}

@@ -1,0 +1,61 @@
+package httpapi
+
+import (
+	"context"
+	"time"
+
+	"github.com/keycustodian/keycustodian/fsm"
+	"github.com/keycustodian/keycustodian/internal/words"
+	"github.com/keycustodian/keycustodian/node/api"
+	"github.com/keycustodian/keycustodian/node/internal/keys"
+	"github.com/keycustodian/keycustodian/node/internal/local"
+)
+
+func showCertificate(ctx context.Context, r *request, q *api.KeyQuery) (api.Certificate, error) {
+	key, version, err := r.key(ctx, q.Key)
+	if err != nil {
+		return api.Certificate{}, err
+	}
+	chain, err := keys.ChainOf(r.view, key, version.N)
+	if err != nil {
+		return api.Certificate{}, &api.Error{Code: api.CodeNotFound, Message: api.Plain(err.Error()),
+			Hint: "store one with nodectl key certificate set; nodectl key show says which versions have one"}
+	}
+	return api.Certificate{Key: key.Name, Version: uint32(version.N), Chain: chain}, nil
+}
+
+func setCertificate(ctx context.Context, r *request, q *api.KeyCertificateRequest) (api.Key, error) {
+	if q.Chain == nil {
+		return api.Key{}, local.Malformed("chain: want the certificates, or an empty list to remove them")
+	}
+	return r.changed(q.Key, r.server.keys.SetCertificate(ctx, r.asCaller(), r.id, q.Key, q.Chain))
+}
+
+func certificateToWire(view *fsm.View, key *fsm.Key, number uint64) *api.CertificateSummary {
+	c, ok := view.Certificate(key.ID, number)
+	if !ok {
+		return nil
+	}
+	return &api.CertificateSummary{Digest: c.Digest().String(), ExpiresAt: local.LogTime(c.Expires)}
+}
+
+// certificateWarnings counts and names the certificates of keys that have expired, or will soon.
+func certificateWarnings(w *warnings, view *fsm.View, now time.Time, counts *api.KeyCounts) {
+	var expired, expiring examples
+	for c := range view.Expiring(now.UnixMilli()) {
+		which := &expiring
+		if c.Expires < now.UnixMilli() {
+			which = &expired
+		}
+		which.add(func() string {
+			key, _ := view.KeyByID(c.Key)
+			return keys.VersionRef(key.Name, uint32(c.N)) + " (" + local.LogTime(c.Expires).Format(time.RFC3339) + ")"
+		})
+	}
+	counts.Expired, counts.Expiring = expired.count, expiring.count
+	const remedy = "Renew with nodectl key csr and nodectl key certificate set, or remove what is not needed: nodectl key certificate remove"
+	w.add(api.TopicKeyCertificate, expired.count > 0, "%s expired: %s. %s",
+		words.Count(expired.count, "certificate has", "certificates have"), expired, remedy)
+	w.add(api.TopicKeyCertificate, expiring.count > 0, "%s soon: %s. %s",
+		words.Count(expiring.count, "certificate expires", "certificates expire"), expiring, remedy)
+}

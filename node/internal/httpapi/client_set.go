@@ -1,0 +1,50 @@
+package httpapi
+
+import (
+	"context"
+	"slices"
+
+	"github.com/keycustodian/keycustodian/fsm"
+	"github.com/keycustodian/keycustodian/node/api"
+	"github.com/keycustodian/keycustodian/node/internal/local"
+)
+
+func setClient(ctx context.Context, r *request, q *api.ClientSetRequest) (api.ClientChange, error) {
+	body, err := clientSetFromWire(q)
+	if err != nil {
+		return api.ClientChange{}, err
+	}
+	before, err := r.clientCalled(ctx, q.Client)
+	if err != nil {
+		return api.ClientChange{}, err
+	}
+	if err := r.node.AwaitVersion(ctx, fsm.KindClientSet, "changes of a client's rights"); err != nil {
+		return api.ClientChange{}, err
+	}
+	body.Fingerprint = before.Fingerprint
+	if err := r.change(ctx, body); err != nil {
+		return api.ClientChange{}, err
+	}
+	after, ok := r.view.Client(before.Fingerprint)
+	if !ok {
+		return api.ClientChange{}, &fsm.Error{Code: fsm.NotFound, Message: "the client was removed meanwhile"}
+	}
+	at := newTimes(r.view)
+	return api.ClientChange{Before: r.clientToWire(before, at), After: r.clientToWire(after, at), AuditPending: r.auditPending}, nil
+}
+
+func clientSetFromWire(q *api.ClientSetRequest) (body *fsm.ClientSet, err error) {
+	if len(slices.Concat(q.Prefixes, q.AddPrefixes, q.RemovePrefixes))+len(slices.Concat(q.Verbs, q.AddVerbs, q.RemoveVerbs)) == 0 {
+		return nil, local.Malformed("want prefixes or verbs to replace, to add or to remove")
+	}
+	ordered := func(prefixes []string) []string { return slices.Compact(slices.Sorted(slices.Values(prefixes))) }
+	body = &fsm.ClientSet{Prefixes: ordered(q.Prefixes), AddPrefixes: ordered(q.AddPrefixes), RemovePrefixes: ordered(q.RemovePrefixes)}
+	if body.Verbs, err = verbsFromWire(q.Verbs); err != nil {
+		return nil, err
+	}
+	if body.AddVerbs, err = verbsFromWire(q.AddVerbs); err != nil {
+		return nil, err
+	}
+	body.RemoveVerbs, err = verbsFromWire(q.RemoveVerbs)
+	return body, err
+}

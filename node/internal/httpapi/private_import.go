@@ -1,0 +1,59 @@
+package httpapi
+
+import (
+	"context"
+
+	"github.com/keycustodian/keycustodian/fsm"
+	"github.com/keycustodian/keycustodian/hsm"
+	"github.com/keycustodian/keycustodian/node/api"
+	"github.com/keycustodian/keycustodian/node/internal/keys"
+	"github.com/keycustodian/keycustodian/node/internal/local"
+)
+
+func openPrivateImport(ctx context.Context, r *request, q *api.PrivateImportRequest) (api.Ceremony, error) {
+	options, err := r.terms(q.CeremonyTerms)
+	if err != nil {
+		return api.Ceremony{}, err
+	}
+	wanted := keys.PrivateImport{}
+	wanted.Spec = keys.Spec{Name: q.Name, Type: hsm.KeyType(q.Type), Labels: q.Labels, Copies: q.Copies, Legacy: q.Legacy, RequestID: r.id}
+	if err := restrict(&wanted.Spec, q.Usage, q.Clients); err != nil {
+		return api.Ceremony{}, err
+	}
+	for _, k := range q.Keys {
+		key := fsm.ImportedKey{Version: uint64(k.Version)}
+		if !local.DecodeID(key.Source[:], k.Source) {
+			return api.Ceremony{}, local.Malformed("source: want 64 hexadecimal digits")
+		}
+		wanted.Keys = append(wanted.Keys, key)
+	}
+	if q.Node != "" {
+		if err := r.refreshView(ctx); err != nil {
+			return api.Ceremony{}, err
+		}
+		m, err := memberCalled(r.view, q.Node)
+		if err != nil {
+			return api.Ceremony{}, err
+		}
+		wanted.Node = m.ID
+	}
+	to, terms, err := r.server.keys.PlanPrivateImport(ctx, r.asCaller(), wanted)
+	if err != nil {
+		return api.Ceremony{}, err
+	}
+	return r.opened(r.server.ceremonies.OpenKeyImport(ctx, to, terms, options))
+}
+
+func sendPrivateKeys(ctx context.Context, r *request, q *api.PrivateKeysRequest) (api.Ceremony, error) {
+	id, err := ceremonyID(q.Ceremony)
+	if err != nil {
+		return api.Ceremony{}, err
+	}
+	if _, err := r.node.Membership(); err != nil {
+		return api.Ceremony{}, err
+	}
+	if err := r.server.ceremonies.SendKeys(ctx, id, q.Sealed); err != nil {
+		return api.Ceremony{}, err
+	}
+	return r.ceremonyNow(id)
+}

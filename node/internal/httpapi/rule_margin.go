@@ -1,0 +1,68 @@
+package httpapi
+
+import (
+	"fmt"
+	"strings"
+
+	"github.com/keycustodian/keycustodian/fsm"
+	"github.com/keycustodian/keycustodian/node/api"
+)
+
+// ruleMargins lowers the keys of operators and approvers that can be lost to what each rule can spare.
+func ruleMargins(lose *api.CanLose, view *fsm.View, set fsm.OperatorSet) {
+	for rule := range view.NewestRules() {
+		if !rule.Demands() {
+			continue
+		}
+		present := view.Approvers(rule.Rule, set)
+		spare := max(0, rule.Rule.Spare(present, set))
+		if operators := (fsm.KeyRule{Approvers: present}).Among(set); spare < len(operators) { // else the clients are enough
+			lose.Operators = min(lose.Operators, spare)
+		}
+		if len(rule.Rule.Clients) > 0 && (lose.Approvers == nil || spare < *lose.Approvers) {
+			lose.Approvers = &spare
+		}
+	}
+}
+
+// tightNamed is how many keys a warning names whose rules need all their approvers.
+const tightNamed = 5
+
+// ruleWarnings warns of rules that cannot be met, of those that need all their approvers, and of those
+// that fewer operators can go around.
+func ruleWarnings(w *warnings, view *fsm.View, operators fsm.OperatorSet) {
+	var strictest *fsm.RuleRecord
+	var tight []string
+	for rule := range view.NewestRules() {
+		present := view.Approvers(rule.Rule, operators)
+		switch left := len(present); {
+		case left < rule.Rule.Approvals && len(rule.Rule.Clients) > 0:
+			w.add(api.TopicRule, true, "key %s cannot be used: it needs %s, and %d of them are left. "+
+				"Add the others again, with their keys: nodectl client add --role approver, or nodectl operator add", rule.Name, rule.Rule, left)
+		case left < rule.Rule.Approvals:
+			w.add(api.TopicRule, true,
+				"key %s cannot be used: it needs %s, and %d of them are still operators. Add the others again, with their keys: nodectl operator add",
+				rule.Name, rule.Rule, left)
+		case rule.Rule.Spare(present, operators) < 0:
+			w.add(api.TopicRule, true, "no operator can use key %s or change its rule: it needs %s, and each operator is one of the %d who are left. "+
+				"Add an operator who then asks: nodectl operator add", rule.Name, rule.Rule, left)
+		case rule.Demands() && left == rule.Rule.Approvals:
+			tight = append(tight, rule.Name)
+		}
+		if strictest == nil || rule.Rule.Approvals > strictest.Rule.Approvals {
+			strictest = rule
+		}
+	}
+	if len(tight) > 0 {
+		names := strings.Join(tight[:min(len(tight), tightNamed)], ", ")
+		if len(tight) > tightNamed {
+			names += fmt.Sprintf(" and %d more (nodectl key rule list)", len(tight)-tightNamed)
+		}
+		w.add(api.TopicWeakness, true, "one lost approver's key locks key %s for ever: "+
+			"all approvers who are left must sign, also to change the rule. Name more approvers: nodectl key rule set", names)
+	}
+	if strictest != nil && strictest.Rule.Approvals > operators.Approvals {
+		w.add(api.TopicWeakness, true, "key %s needs %d approvals, but %d can take the DKEK, and with it every key: nodectl operator policy --approvals %[2]d",
+			strictest.Name, strictest.Rule.Approvals, operators.Approvals)
+	}
+}

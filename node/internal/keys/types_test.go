@@ -1,0 +1,114 @@
+package keys_test
+
+import (
+	"bytes"
+	"crypto"
+	"crypto/hmac"
+	"errors"
+	"strings"
+	"testing"
+	"testing/synctest"
+	"time"
+
+	"filippo.io/mldsa"
+	circlsign "github.com/cloudflare/circl/sign"
+	"github.com/cloudflare/circl/sign/mldsa/mldsa44"
+	"github.com/cloudflare/circl/sign/mldsa/mldsa65"
+	"github.com/cloudflare/circl/sign/mldsa/mldsa87"
+
+	"github.com/keycustodian/keycustodian/fsm"
+	"github.com/keycustodian/keycustodian/hsm"
+	"github.com/keycustodian/keycustodian/hsm/keyblob"
+	"github.com/keycustodian/keycustodian/node"
+	"github.com/keycustodian/keycustodian/node/internal/clustertest"
+	"github.com/keycustodian/keycustodian/node/nodetest"
+	"github.com/keycustodian/keycustodian/transport"
+)
+
+// Cloudflare's circl is an independent implementation. Each side verifies what the other signs, under the same seed.
+func TestMLDSAAgreesWithCircl(t *testing.T) {
+	t.Parallel()
+	synctest.Test(t, func(t *testing.T) {
+		c, message := nodetest.Start(t, 2), []byte("a message, not its digest")
+		schemes := map[hsm.KeyType]circlsign.Scheme{hsm.MLDSA44: mldsa44.Scheme(), hsm.MLDSA65: mldsa65.Scheme(), hsm.MLDSA87: mldsa87.Scheme()}
+		for keyType, circl := range schemes {
+			plain := clustertest.PlainKey(t, keyType)
+			public, private := circl.DeriveKey(plain.Private.(keyblob.MLDSA).Seed)
+			clustertest.ImportAlone(c, string(keyType), plain)
+			key, err := c.Members[1].Key(t.Context(), string(keyType))
+			clustertest.Must(t, err)
+			first, err := key.Use(t.Context(), node.KeyUse{Verb: node.Sign, Input: message, Here: true})
+			clustertest.Must(t, err)
+			second, err := key.Sign(nil, message, nil)
+			if err != nil || !circl.Verify(public, message, first.Output, nil) || bytes.Equal(first.Output, second) {
+				t.Errorf("%s: circl refuses the signature, or it is not hedged: %v", keyType, err)
+			}
+			for input, valid := range map[string]bool{string(message): true, "another": false} {
+				used, err := key.Use(t.Context(), node.KeyUse{Verb: node.Verify, Input: []byte(input), Signature: circl.Sign(private, message, nil)})
+				if err != nil || used.Valid != valid {
+					t.Errorf("%s: circl's signature is valid for %q: %v, %v", keyType, input, used.Valid, err)
+				}
+			}
+			for _, options := range []crypto.SignerOpts{crypto.SHA256, &mldsa.Options{Context: "x"}} {
+				if _, err := key.Sign(nil, make([]byte, 32), options); !errors.Is(err, fsm.BadRequest) {
+					t.Errorf("%s with %v: %v", keyType, options, err)
+				}
+			}
+		}
+	})
+}
+
+func TestHMACKeys(t *testing.T) {
+	t.Parallel()
+	synctest.Test(t, func(t *testing.T) {
+		c, message := nodetest.Start(t, 2), []byte("message")
+		for keyType, own := range map[hsm.KeyType]crypto.Hash{hsm.HMAC256: crypto.SHA256, hsm.HMAC384: crypto.SHA384, hsm.HMAC512: crypto.SHA512} {
+			plain := clustertest.PlainKey(t, keyType)
+			clustertest.ImportAlone(c, string(keyType), plain)
+			use := node.KeyUse{Key: string(keyType), Verb: node.MAC, Input: message, Here: true}
+			for asked, hash := range map[crypto.Hash]crypto.Hash{0: own, crypto.SHA256: crypto.SHA256, crypto.SHA512: crypto.SHA512} {
+				want := hmac.New(hash.New, plain.Private.(keyblob.HMAC).Key)
+				want.Write(message)
+				use.Hash = asked
+				if used, err := c.Members[1].UseKey(t.Context(), c.Members[1].Self(), use); err != nil || !bytes.Equal(used.Output, want.Sum(nil)) {
+					t.Errorf("%s with %v: %x, %v", keyType, asked, used.Output, err)
+				}
+			}
+		}
+		m := c.Members[0]
+		_, err := m.CreateKey(t.Context(), node.KeySpec{Name: "aes", Type: hsm.AES256})
+		clustertest.Must(t, err)
+		for _, refused := range []node.KeyUse{
+			{Key: "hmac-256", Verb: node.MAC, Hash: crypto.SHA1},
+			{Key: "hmac-256", Verb: node.Sign, Hash: crypto.SHA256, Scheme: hsm.HMAC},
+			{Key: "hmac-256", Verb: node.Encrypt},
+			{Key: "aes", Verb: node.MAC, Hash: crypto.SHA256},
+		} {
+			if used, err := m.UseKey(t.Context(), m.Self(), refused); !errors.As(err, new(*fsm.Error)) {
+				t.Errorf("%+v: %x, %v", refused, used.Output, err)
+			}
+		}
+	})
+}
+
+// An older build would not open the file of a device that ever had such a key.
+func TestAnOlderClusterMakesNoKeyOfANewType(t *testing.T) {
+	t.Parallel()
+	synctest.Test(t, func(t *testing.T) {
+		m := (&nodetest.Cluster{T: t, Network: transport.NewMemory()}).NewMember()
+		m.Config.Memory.ReadUpTo(fsm.KeyTypeSince(hsm.HMAC256) - 1)
+		m.Start()
+		t.Cleanup(func() {
+			m.Close()
+			time.Sleep(time.Minute) // see nodetest: some goroutines end by their own timeouts
+		})
+		_, err := m.Init(t.Context(), node.InitOptions{Name: "old", Operators: []fsm.Operator{nodetest.NewOperator("alice").Public()}})
+		clustertest.Must(t, err)
+		for _, keyType := range []hsm.KeyType{hsm.HMAC256, hsm.MLDSA65} {
+			_, err := m.CreateKey(t.Context(), node.KeySpec{Name: "k", Type: keyType})
+			if !errors.Is(err, fsm.WrongState) || !strings.Contains(err.Error(), "does not have keys of type "+string(keyType)+" yet: upgrade") {
+				t.Error(err)
+			}
+		}
+	})
+}

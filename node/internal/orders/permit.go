@@ -1,0 +1,54 @@
+package orders
+
+import (
+	"context"
+	"fmt"
+
+	"github.com/keycustodian/keycustodian/fsm"
+	"github.com/keycustodian/keycustodian/node/internal/local"
+)
+
+// Ask asks for the approvals that dual control demands for an order, at the member that the operator has
+// called. Whether the order is carried out is decided by [Orders.Do] alone.
+func (o *Orders) Ask(ctx context.Context, q Request) error {
+	view := o.Node.View()
+	o.Pins.CatchUp(view)
+	s, err := fsm.VerifyDevice(o.Pins.Set(), q.Statement, q.By)
+	if err != nil || !view.DualControl() || s.Permit(q.By.Operator) == nil {
+		return nil
+	}
+	asked := s.Permit(q.By.Operator)
+	return o.Keys.AwaitPermit(ctx, func(view *fsm.View) *fsm.Permit {
+		if !view.DualControl() || view.Permitting(asked, o.now()) != nil {
+			return nil
+		}
+		return asked
+	})
+}
+
+func (o *Orders) now() int64 { return max(o.Node.View().Time(), o.Node.Now().UnixMilli()) }
+
+// takePermit returns nil if dual control does not stand against an order. This node has then checked the
+// approvals against its own pins, and has recorded their use in the log and on its disk.
+func (o *Orders) takePermit(ctx context.Context, view *fsm.View, asked *fsm.Permit) error {
+	if asked == nil || !o.Pins.DualControl() && !view.DualControl() {
+		return nil
+	}
+	row := view.Permitting(asked, o.now())
+	if row == nil {
+		return &fsm.Error{Code: fsm.Unapproved, Message: fmt.Sprintf("dual control: no approved ceremony permits this operator to %s: ask again", asked)}
+	}
+	open, err := o.Pins.Permits(view, row)
+	if err != nil {
+		return err
+	}
+	if o.now() > open.Expires {
+		return o.Node.Expired(view, "ceremony "+open.Ceremony.String(), open.Expires)
+	}
+	proposing, cancel := local.WithProposeTime(ctx)
+	defer cancel()
+	if _, err := o.Node.Do(proposing, &fsm.PermitUsed{Ceremony: row.ID}); err != nil {
+		return err
+	}
+	return o.record(usedOrder{fsm.RequestID(open.Ceremony), open.Expires + 1})
+}

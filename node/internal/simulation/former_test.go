@@ -1,0 +1,39 @@
+package simulation_test
+
+import (
+	"fmt"
+	"slices"
+
+	"github.com/keycustodian/keycustodian/fsm"
+	"github.com/keycustodian/keycustodian/node/api"
+)
+
+// retireDevice lets a device die, finds it in the status, and says what became of it.
+func (w *world) retireDevice() {
+	w.settle()
+	c, m, lost := w.operator(), pick(w, w.members), w.oneIn(2)
+	before := w.status(c)
+	at := slices.IndexFunc(before.Devices, func(d api.Device) bool { return d.Name == m.Name && d.KCV != "" })
+	need(at >= 0 && before.CanLose.Nodes > 0 && before.CommandVersion >= fsm.Since(fsm.KindDeviceRetire))
+	serial := before.Devices[at].Serial
+	w.fault("the device of %v is replaced, and the former one is retired (lost: %v)", m, lost)
+	w.loseDevice(m)
+	w.insisting = true
+	var entry api.FormerDevice
+	listed := func(want func(warned bool) bool) {
+		statusHolds.eventually(func() string {
+			status := w.status(c)
+			entry = api.FormerDevice{}
+			if i := slices.IndexFunc(status.DKEK.FormerDevices, func(d api.FormerDevice) bool { return d.Serial == serial }); i >= 0 {
+				entry = status.DKEK.FormerDevices[i]
+			}
+			if !want(slices.Contains(status.Topics, api.TopicFormerDevice)) {
+				return fmt.Sprintf("of device %s, status has %+v and warns of %v", serial, entry, status.Topics)
+			}
+			return ""
+		})
+	}
+	listed(func(warned bool) bool { return warned && entry.Open == 1 && entry.KCV == before.DKEK.KCV })
+	w.ask(c, api.DeviceRetire, api.RetireRequest{Serial: serial, Index: entry.Index, Lost: lost, Reason: "simulated"}, nil)
+	listed(func(bool) bool { return entry.Open == 0 && (entry.Lost != "") == lost })
+}

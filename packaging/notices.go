@@ -1,0 +1,79 @@
+package main
+
+import (
+	"fmt"
+	"slices"
+	"strings"
+
+	"golang.org/x/mod/module"
+)
+
+// noticesFile is the name of the file with the licences of others. NOTICE points to it.
+const noticesFile = "THIRD-PARTY-NOTICES"
+
+// notices returns the licences and notices of all parts. A text that was given before is referred to.
+// If shorten is set, it may return something to stand for a text.
+func notices(parts []*part, shorten func(content string) string) []byte {
+	out := []byte("The programs of this package contain code of others. This file is generated from the\n" +
+		"modules that are linked in. It lists them, and then gives their licences and notices.\n\n")
+	for _, p := range parts {
+		out = fmt.Appendf(out, "  %s: %s\n", p.title(), strings.Join(p.licences, ", "))
+	}
+	given := map[string]string{}
+	for _, p := range parts {
+		out = fmt.Appendf(out, "\n%s\n%s\n", strings.Repeat("=", 78), p.title())
+		for _, remark := range []string{p.extent(), p.source()} {
+			if remark != "" {
+				out = fmt.Appendf(out, "\n%s\n", remark)
+			}
+		}
+		for _, t := range p.texts {
+			content := strings.Trim(strings.ReplaceAll(t.content, "\r\n", "\n"), "\n")
+			if shorten != nil {
+				content = shorten(content)
+			}
+			if first := given[content]; first != "" {
+				content = "The same text as " + first + ", above."
+			} else {
+				given[content] = t.file + " of " + p.title()
+			}
+			out = fmt.Appendf(out, "\n---- %s\n\n%s\n", t.file, content)
+		}
+	}
+	return out
+}
+
+func (p *part) title() string {
+	if p.path == standardLibrary {
+		return "Go " + p.version + " (runtime and standard library)"
+	}
+	return strings.TrimSpace(p.path + " " + p.version)
+}
+
+// extent says what is used of a module, if the licence at its root applies to none of that.
+func (p *part) extent() string {
+	if len(p.only) == 0 {
+		return ""
+	}
+	return fmt.Sprintf("Of this module only %s (%s) is used, which has a licence of its own.", strings.Join(p.only, ", "), strings.Join(p.licences, ", "))
+}
+
+// source says where the source of a part is, if its licence asks for that (MPL-2.0, section 3.2).
+func (p *part) source() string {
+	if !slices.Contains(p.licences, mozilla) || p.own {
+		return ""
+	}
+	repository, _, _ := module.SplitPathVersion(p.path)
+	return fmt.Sprintf("It is used without changes. Its source code is available under the MPL-2.0\nat https://%s, and by\n\n    go mod download %s@%s",
+		repository, p.path, p.version)
+}
+
+// licenceOf returns the SPDX expression for programs with these parts.
+func licenceOf(parts []*part) string {
+	all := []string{ownLicence}
+	for _, p := range parts {
+		all = append(all, p.licences...)
+	}
+	slices.Sort(all)
+	return strings.Join(slices.Compact(all), " AND ")
+}

@@ -1,0 +1,34 @@
+package main
+
+import (
+	"os"
+	"path/filepath"
+
+	"github.com/goreleaser/nfpm/v2"
+)
+
+// addScripts gives a package the scripts of its format, and writes them into a folder. Each begins with the functions of all
+// packages and those of its format: a script may run while no file of its package is there.
+func addScripts(info *nfpm.Info, format, folder string) error {
+	scripts := map[string]*string{"postinst": &info.Scripts.PostInstall, "prerm": &info.Scripts.PreRemove, "postrm": &info.Scripts.PostRemove}
+	if format == "rpm" {
+		scripts = map[string]*string{
+			"post": &info.Scripts.PostInstall, "preun": &info.Scripts.PreRemove, "postun": &info.Scripts.PostRemove, "posttrans": &info.RPM.Scripts.PostTrans,
+		}
+	}
+	for name, path := range scripts {
+		var script []byte
+		for _, part := range []string{"functions", format, name} {
+			content, err := os.ReadFile(filepath.Join("scripts", part+".sh"))
+			if err != nil {
+				return err
+			}
+			script = append(append(script, content...), '\n')
+		}
+		*path = filepath.Join(folder, name)
+		if err := os.WriteFile(*path, script, 0o600); err != nil {
+			return err
+		}
+	}
+	return nil
+}
