@@ -15,6 +15,7 @@ import (
 	"testing/synctest"
 	"time"
 
+	"github.com/keycustodian/keycustodian/internal/virtualtime"
 	"github.com/keycustodian/keycustodian/node/client"
 	"github.com/keycustodian/keycustodian/node/internal/clustertest"
 	"github.com/keycustodian/keycustodian/node/nodetest"
@@ -76,7 +77,7 @@ func TestTheCertificateOfTheAPIIsRenewed(t *testing.T) {
 		c.Eventually("the node runs without, and says so", func() bool { return says(cert) && says("cannot be used") && counted("1") })
 		for range 2 {
 			want := ordinary(t, cert, key, 90*24*time.Hour)
-			time.Sleep(3 * time.Second)
+			virtualtime.Sleep(3 * time.Second)
 			if got := shown(); got.Cmp(want) != 0 {
 				t.Errorf("shows %v, want %v", got, want)
 			}
@@ -85,14 +86,14 @@ func TestTheCertificateOfTheAPIIsRenewed(t *testing.T) {
 			}
 		}
 		want := ordinary(t, cert, key, time.Minute)
-		time.Sleep(55 * time.Second)
+		virtualtime.Sleep(55 * time.Second)
 		if !says("expires at") || !counted("1") {
 			t.Error("does not warn of one that expires")
 		}
 		if err := os.WriteFile(cert, nil, 0o600); err != nil {
 			t.Fatal(err)
 		}
-		time.Sleep(10 * time.Second)
+		virtualtime.Sleep(10 * time.Second)
 		if got := shown(); got.Cmp(want) != 0 || !says("the former certificate stays in use") {
 			t.Errorf("after the file was emptied: shows %v, want %v", got, want)
 		}
@@ -109,7 +110,7 @@ func TestAClientFollowsTheAPIToItsOwnAddress(t *testing.T) {
 		for _, port := range []string{":443", ":8443"} {
 			m.Config.APIListen = m.Host + port
 			m.Restart()
-			time.Sleep(time.Minute)
+			virtualtime.Sleep(time.Minute)
 			config := client.Config{Addresses: []string{m.Config.APIListen}, Members: []string{m.Fingerprint().String()}, Key: c.Operators[0].Key,
 				Dial: c.Network.Host("127.0.9.9").Dial}
 			remote, err := client.New(config)

@@ -6,6 +6,7 @@ import (
 	"testing/synctest"
 	"time"
 
+	"github.com/keycustodian/keycustodian/internal/virtualtime"
 	"github.com/keycustodian/keycustodian/node/internal/clustertest"
 	"github.com/keycustodian/keycustodian/node/nodetest"
 )
@@ -22,7 +23,7 @@ func TestCloseBesideAMemberThatStandsStill(t *testing.T) {
 				c := nodetest.StartWith(t, 3, nodetest.Options{Dir: t.TempDir()})
 				leader, still := c.Leader(), c.Follower()
 				c.Network.Hang(still.Host)
-				time.Sleep(3 * time.Second)
+				virtualtime.Sleep(3 * time.Second)
 				ctx, cancel := context.WithTimeout(t.Context(), patience)
 				defer cancel()
 				began := time.Now()

@@ -8,6 +8,7 @@ import (
 
 	"github.com/keycustodian/keycustodian/dkek"
 	"github.com/keycustodian/keycustodian/fsm"
+	"github.com/keycustodian/keycustodian/internal/virtualtime"
 	"github.com/keycustodian/keycustodian/node/nodetest"
 )
 
@@ -26,7 +27,7 @@ func TestCloseAwaitsTheHostsRaft(t *testing.T) {
 		for i := range byte(8) {
 			token := &fsm.TokenCreate{Fingerprint: dkek.Fingerprint{i}, Name: fmt.Sprint(i), Expires: leader.Now().Add(time.Hour).UnixMilli()}
 			go leader.ProposeAs(t.Context(), operator, token)
-			time.Sleep(10 * time.Millisecond)
+			virtualtime.Sleep(10 * time.Millisecond)
 		}
 	})
 }

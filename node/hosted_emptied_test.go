@@ -8,6 +8,7 @@ import (
 
 	"github.com/keycustodian/keycustodian/fsm"
 	"github.com/keycustodian/keycustodian/hsm"
+	"github.com/keycustodian/keycustodian/internal/virtualtime"
 	"github.com/keycustodian/keycustodian/node"
 	"github.com/keycustodian/keycustodian/node/api"
 	"github.com/keycustodian/keycustodian/node/internal/clustertest"
@@ -26,7 +27,7 @@ func TestAReshareNamesAnEmptiedDataFolder(t *testing.T) {
 		own := emptied.Config
 		clustertest.Empty(emptied)
 		emptied.Start()
-		time.Sleep(time.Minute)
+		virtualtime.Sleep(time.Minute)
 		_, err := c.Leader().OpenReshare(t.Context(), node.CeremonyOptions{})
 		if err == nil {
 			t.Fatal("a reshare was opened")
@@ -51,7 +52,7 @@ func TestAReshareNamesAnEmptiedDataFolder(t *testing.T) {
 		emptied.Close()
 		emptied.Config = own
 		emptied.Start()
-		time.Sleep(time.Minute)
+		virtualtime.Sleep(time.Minute)
 		works()
 		reshare()
 
@@ -59,7 +60,7 @@ func TestAReshareNamesAnEmptiedDataFolder(t *testing.T) {
 			emptied.Close()
 			clustertest.Empty(emptied)
 			emptied.Start()
-			time.Sleep(time.Minute)
+			virtualtime.Sleep(time.Minute)
 			clustertest.Ask(c.Cluster, clustertest.Others(c.Cluster, emptied)[0], api.MemberRemove, api.MemberRemoveRequest{Node: emptied.Name}, new(api.Ack))
 			clustertest.Must(t, emptied.Join(t.Context(), c.Token()))
 			reshare()

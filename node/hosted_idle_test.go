@@ -7,6 +7,7 @@ import (
 
 	"github.com/keycustodian/keycustodian/hsm"
 	"github.com/keycustodian/keycustodian/internal/testtier"
+	"github.com/keycustodian/keycustodian/internal/virtualtime"
 	"github.com/keycustodian/keycustodian/node"
 	"github.com/keycustodian/keycustodian/node/internal/clustertest"
 	"github.com/keycustodian/keycustodian/node/nodetest"
@@ -37,9 +38,9 @@ func TestIdleCustodiansAndTheHostsLog(t *testing.T) {
 					f.Ready(m)
 				}
 				f.Create(f.Leader(), "k", hsm.Ed25519)
-				time.Sleep(time.Minute)
+				virtualtime.Sleep(time.Minute)
 				before := f.Leader().Embedder.LastIndex()
-				time.Sleep(time.Hour)
+				virtualtime.Sleep(time.Hour)
 				if added := f.Leader().Embedder.LastIndex() - before; added > test.most {
 					t.Errorf("%d entries in an hour, want %d at most", added, test.most)
 				}
@@ -67,9 +68,9 @@ func TestACustodianThatIsLeftAloneOnTheHostsLog(t *testing.T) {
 				m.Node.Close(t.Context()) // its host goes on
 			}
 		}
-		time.Sleep(time.Minute)
+		virtualtime.Sleep(time.Minute)
 		before := leader.Embedder.LastIndex()
-		time.Sleep(time.Hour)
+		virtualtime.Sleep(time.Hour)
 		if added := leader.Embedder.LastIndex() - before; added > 60 {
 			t.Errorf("%d entries in an hour, want 60 at most", added)
 		}

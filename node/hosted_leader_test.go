@@ -15,6 +15,7 @@ import (
 
 	"github.com/keycustodian/keycustodian/fsm"
 	"github.com/keycustodian/keycustodian/hsm"
+	"github.com/keycustodian/keycustodian/internal/virtualtime"
 	"github.com/keycustodian/keycustodian/node"
 	"github.com/keycustodian/keycustodian/node/api"
 	"github.com/keycustodian/keycustodian/node/internal/clustertest"
@@ -102,7 +103,7 @@ func TestWhatIsSaidOfTheHostsLeader(t *testing.T) {
 					t.Errorf("at first: %+v", status)
 				}
 				m := test.leads(f)
-				time.Sleep(30 * time.Second)
+				virtualtime.Sleep(30 * time.Second)
 				status = clustertest.Read[api.Status](t, b.Get(asked, "/v1/status"))
 				at := slices.Index(status.Topics, api.TopicLeader)
 				if status.Quorum || status.HostLog.Leader != m.Name || at < 0 || !strings.Contains(status.Warnings[at], m.Name) ||
@@ -155,7 +156,7 @@ func TestAProgramHandsOnTheLead(t *testing.T) {
 				hostLeader(f, m)
 				term := m.Embedder.CurrentTerm()
 				go m.HandOnLead(t.Context())
-				time.Sleep(time.Minute)
+				virtualtime.Sleep(time.Minute)
 				if stays := m.Embedder.State() == raft.Leader; stays != test.stays {
 					t.Errorf("it leads: %v", stays)
 				}
@@ -202,7 +203,7 @@ func TestTheLeadIsHandedOnOnceInATerm(t *testing.T) {
 		for range 2 { // Join can try at the same time
 			go m.HandOnLead(t.Context())
 		}
-		time.Sleep(time.Minute)
+		virtualtime.Sleep(time.Minute)
 		if n := failed.count.Load(); n != 1 {
 			t.Errorf("%d transfers failed, want 1", n)
 		}
@@ -241,9 +242,9 @@ func TestTheLeadStaysUntilThereIsACluster(t *testing.T) {
 				t.Fatal(err)
 			}
 		}
-		time.Sleep(10 * time.Second)
+		virtualtime.Sleep(10 * time.Second)
 		term := programs[0].Embedder.CurrentTerm()
-		time.Sleep(time.Minute)
+		virtualtime.Sleep(time.Minute)
 		if _, leader := programs[0].Embedder.LeaderWithID(); leader == "" || programs[0].Embedder.CurrentTerm() != term {
 			t.Errorf("%q leads after %d elections", leader, programs[0].Embedder.CurrentTerm()-term)
 		}
@@ -259,14 +260,14 @@ func TestTheCustodianOfTheHostsLeaderStaysDown(t *testing.T) {
 		f := clustertest.Start(t, 3, nodetest.Options{Hosted: true, Now: func(int) time.Time { return time.Now().Add(time.Duration(ahead.Load())) }})
 		alice := clustertest.AddUser(f, "alice", []string{""}, fsm.Sign)
 		f.Create(f.Leader(), "k", hsm.Ed25519)
-		time.Sleep(time.Minute)
+		virtualtime.Sleep(time.Minute)
 		down := f.Leader()
 		down.Node.Close(t.Context()) // its host goes on
 		for _, old := range []bool{false, true} {
 			if old {
 				ahead.Store(int64(2 * time.Hour))
 			}
-			time.Sleep(time.Minute)
+			virtualtime.Sleep(time.Minute)
 			for _, m := range clustertest.Others(f.Cluster, down) {
 				_, used := m.UseKey(t.Context(), alice, node.KeyUse{Key: "k", Verb: fsm.Sign, Input: []byte("text")})
 				for what, err := range map[string]error{"a use": used, "Ready": m.Ready()} {

@@ -15,6 +15,7 @@ import (
 	"github.com/keycustodian/keycustodian/fsm"
 	"github.com/keycustodian/keycustodian/hsm"
 	"github.com/keycustodian/keycustodian/hsm/hsmtest"
+	"github.com/keycustodian/keycustodian/internal/virtualtime"
 	"github.com/keycustodian/keycustodian/node"
 	"github.com/keycustodian/keycustodian/node/api"
 	"github.com/keycustodian/keycustodian/node/internal/clustertest"
@@ -93,7 +94,7 @@ func TestAfterAPutBackAnEncryptionWithoutAFutureIsRefused(t *testing.T) {
 		})
 		f.Members[2].Restart() // it is told that the host was restored by its own file
 		f.Ready(f.Members[2])
-		time.Sleep(time.Minute)
+		virtualtime.Sleep(time.Minute)
 		for _, m := range f.Members {
 			for _, ref := range []string{"disabled", "disabled@2", "twice@3", "new", "new@1", "pair"} {
 				_, err := m.Encrypt(t.Context(), ref, []byte("text"), nil)
@@ -167,7 +168,7 @@ func TestKeysAreUsedAfterAPutBack(t *testing.T) {
 		restarted, broken := f.Members[0], f.Members[1]
 		restarted.Restart()
 		f.Ready(restarted)
-		time.Sleep(time.Minute) // so that it knows the leader
+		virtualtime.Sleep(time.Minute) // so that it knows the leader
 		use := func(m *nodetest.Member, key string) error {
 			_, err := m.UseKey(t.Context(), alice, node.KeyUse{Key: key, Verb: fsm.Sign, Input: []byte("text")})
 			return err
@@ -197,7 +198,7 @@ func TestKeysAreUsedAfterAPutBack(t *testing.T) {
 			go m.HandOnLead(t.Context())
 		}
 		term := f.Leader().Embedder.CurrentTerm()
-		time.Sleep(time.Minute)
+		virtualtime.Sleep(time.Minute)
 		if now := f.Leader().Embedder.CurrentTerm(); now > term+1 { // once, if the member that has restarted led
 			t.Errorf("the lead was handed on %d times between nodes that can do the same", now-term)
 		}
@@ -238,7 +239,7 @@ func TestStatusWarnsOfAPutBack(t *testing.T) {
 			f.Signs(m, "before")
 		}
 		f.GoOn(t)
-		time.Sleep(time.Minute)
+		virtualtime.Sleep(time.Minute)
 		for _, m := range f.Members {
 			if warns(m) {
 				t.Errorf("%s still warns after the cluster has gone on", m.Name)
@@ -268,7 +269,7 @@ func TestABackupFromBeforeTheClusterIsRefused(t *testing.T) {
 		restoreFromBeforeTheCluster(f, *meta)
 		running, restarted := f.Leader(), f.Follower()
 		restarted.Restart()
-		time.Sleep(time.Minute)
+		virtualtime.Sleep(time.Minute)
 		for _, m := range []*nodetest.Member{running, restarted} {
 			_, planned := m.PlanNewIncarnation(t.Context(), "restored")
 			_, created := m.CreateKey(t.Context(), node.KeySpec{Name: "new", Type: hsm.Ed25519})
@@ -293,12 +294,12 @@ func TestABackupFromBeforeTheClusterIsRefused(t *testing.T) {
 		if err := host.Restore(meta, later, time.Minute); err != nil {
 			t.Fatal(err)
 		}
-		time.Sleep(time.Minute)
+		virtualtime.Sleep(time.Minute)
 		if clustertest.Read[api.Status](t, b.Get(running, "/v1/status")).Node.BackupTooOld {
 			t.Error("the later backup is called too old")
 		}
 		f.GoOn(t)
-		time.Sleep(time.Minute)
+		virtualtime.Sleep(time.Minute)
 		for _, m := range f.Members {
 			f.Signs(m, "before")
 		}
@@ -340,7 +341,7 @@ func TestANewClusterAfterABackupWithoutOne(t *testing.T) {
 				clustertest.Empty(m)
 				m.Start()
 			}
-			time.Sleep(time.Minute)
+			virtualtime.Sleep(time.Minute)
 			first := leadingHost(f)
 			_, err := first.Init(t.Context(), node.InitOptions{Operators: []fsm.Operator{f.Operators[0].Public()}})
 			clustertest.Must(t, err)
@@ -355,13 +356,13 @@ func TestANewClusterAfterABackupWithoutOne(t *testing.T) {
 		}
 
 		clustertest.Must(t, leadingHost(f).Embedder.Raft.Restore(meta, later, time.Minute))
-		time.Sleep(time.Minute)
+		virtualtime.Sleep(time.Minute)
 		f.CrashAll()
 		for _, m := range f.Members {
 			m.Config = aside[m]
 			m.Start()
 		}
-		time.Sleep(time.Minute)
+		virtualtime.Sleep(time.Minute)
 		f.GoOn(t)
 		f.Create(f.Leader(), "last", hsm.Ed25519)
 		for _, m := range f.Members {

@@ -16,6 +16,7 @@ import (
 	"github.com/keycustodian/keycustodian/fsm"
 	"github.com/keycustodian/keycustodian/hsm"
 	"github.com/keycustodian/keycustodian/internal/testtier"
+	"github.com/keycustodian/keycustodian/internal/virtualtime"
 	"github.com/keycustodian/keycustodian/node"
 	"github.com/keycustodian/keycustodian/node/api"
 	"github.com/keycustodian/keycustodian/node/internal/clustertest"
@@ -115,10 +116,10 @@ func TestACustodianComesBackWithItsServer(t *testing.T) {
 		id := away.ID()
 		away.Crash()
 		hostRemoves(f, away)
-		time.Sleep(50 * time.Second)
+		virtualtime.Sleep(50 * time.Second)
 		f.Create(f.Leader(), "meanwhile", hsm.Ed25519)
 		hostTakesBack(f, away)
-		time.Sleep(time.Minute)
+		virtualtime.Sleep(time.Minute)
 		if away.ID() != id || !isMember(f, id) {
 			t.Fatal("the custodian is no member any more")
 		}
@@ -153,11 +154,11 @@ func TestACustodianIsRemovedAfterItsServer(t *testing.T) {
 		id := away.ID()
 		away.Crash()
 		hostRemoves(f, away)
-		time.Sleep(50 * time.Second)
+		virtualtime.Sleep(50 * time.Second)
 		if !isMember(f, id) {
 			t.Fatal("the custodian was removed too early")
 		}
-		time.Sleep(20 * time.Second)
+		virtualtime.Sleep(20 * time.Second)
 		if isMember(f, id) {
 			t.Fatal("the custodian is still a member")
 		}
@@ -166,9 +167,9 @@ func TestACustodianIsRemovedAfterItsServer(t *testing.T) {
 		away.Config.Logger = slog.New(slog.NewTextHandler(&logged, nil))
 		hostTakesBack(f, away)
 		<-away.Done()
-		time.Sleep(5 * time.Second)
+		virtualtime.Sleep(5 * time.Second)
 		before := logged.Load()
-		time.Sleep(time.Minute)
+		virtualtime.Sleep(time.Minute)
 		if lines := logged.Load() - before; lines > 0 {
 			t.Errorf("it logs %d lines in a minute after it has stopped", lines)
 		}
@@ -207,18 +208,18 @@ func TestEachLeaderCountsTheAbsenceAgain(t *testing.T) {
 		second := f.Members[slices.IndexFunc(f.Members, func(m *nodetest.Member) bool { return m != away && m != first })]
 		away.Crash()
 		hostRemoves(f, away)
-		time.Sleep(50 * time.Second)
+		virtualtime.Sleep(50 * time.Second)
 		for _, next := range []*nodetest.Member{second, first} {
 			f.Eventually(next.Name+" leads", func() bool {
 				f.Leader().Embedder.LeadershipTransferToServer(raft.ServerID(next.Name), raft.ServerAddress(next.Host+":7300")).Error()
 				return f.Leader() == next
 			})
-			time.Sleep(50 * time.Second)
+			virtualtime.Sleep(50 * time.Second)
 			if !isMember(f, id) {
 				t.Fatal("the custodian was removed too early")
 			}
 		}
-		time.Sleep(20 * time.Second)
+		virtualtime.Sleep(20 * time.Second)
 		if isMember(f, id) {
 			t.Error("the custodian is still a member")
 		}
@@ -243,7 +244,7 @@ func TestAHostThatRemovesSeveralServers(t *testing.T) {
 		for m := range f.Leader().View().Members() {
 			ids[m.ID] = true
 		}
-		time.Sleep(6 * time.Minute)
+		virtualtime.Sleep(6 * time.Minute)
 		for id := range ids {
 			if !isMember(f, id) {
 				t.Fatal("a custodian was removed whose share is needed")
@@ -273,7 +274,7 @@ func TestStatusNamesAnAbsentMember(t *testing.T) {
 		away.Crash()
 		hostRemoves(f, away)
 		gone := time.Now()
-		time.Sleep(10 * time.Second)
+		virtualtime.Sleep(10 * time.Second)
 		for _, m := range f.Members {
 			if m == away {
 				continue
@@ -309,7 +310,7 @@ func TestAnAbsentMemberThatAnswers(t *testing.T) {
 		away := f.Follower()
 		id := away.ID()
 		hostRemoves(f, away)
-		time.Sleep(10 * time.Second)
+		virtualtime.Sleep(10 * time.Second)
 		leader := f.Leader()
 		status := clustertest.StatusOnSocket(t.Context(), leader.Node)
 		for _, m := range status.Members {

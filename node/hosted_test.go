@@ -20,6 +20,7 @@ import (
 	"github.com/keycustodian/keycustodian/fsm"
 	"github.com/keycustodian/keycustodian/hsm"
 	"github.com/keycustodian/keycustodian/hsm/hsmtest"
+	"github.com/keycustodian/keycustodian/internal/virtualtime"
 	"github.com/keycustodian/keycustodian/node"
 	"github.com/keycustodian/keycustodian/node/api"
 	"github.com/keycustodian/keycustodian/node/internal/clustertest"
@@ -99,7 +100,7 @@ func TestAKeyBeforeTheHostsLog(t *testing.T) {
 			}
 		}
 		cluster.CrashAll()
-		time.Sleep(3 * 365 * 24 * time.Hour)
+		virtualtime.Sleep(3 * 365 * 24 * time.Hour)
 		for _, m := range cluster.Members {
 			called := false
 			m.BeforeLog = func(n *node.Node) {
@@ -287,7 +288,7 @@ func TestASlowDeviceAndTheHost(t *testing.T) {
 				t.Fatal(err)
 			}
 			longest = max(longest, time.Since(start))
-			time.Sleep(20 * time.Millisecond)
+			virtualtime.Sleep(20 * time.Millisecond)
 		}
 		if now := f.Leader().Embedder.CurrentTerm(); longest > 100*time.Millisecond || now != term {
 			t.Errorf("an entry of the host's took %v, and term %d became %d", longest, term, now)
@@ -306,9 +307,9 @@ func TestIdleCustodiansLeaveTheHostsLogAlone(t *testing.T) {
 	clustertest.SkipUnderRace(t)
 	synctest.Test(t, func(t *testing.T) {
 		f := clustertest.Start(t, 3, nodetest.Options{Hosted: true})
-		time.Sleep(time.Minute)
+		virtualtime.Sleep(time.Minute)
 		before := f.Leader().Embedder.LastIndex()
-		time.Sleep(10 * time.Minute)
+		virtualtime.Sleep(10 * time.Minute)
 		if entries := f.Leader().Embedder.LastIndex() - before; entries > 200 { // a barrier every ten seconds from each member
 			t.Errorf("%d entries in ten minutes", entries)
 		}
@@ -380,7 +381,7 @@ func TestAHostThatIsPutBack(t *testing.T) {
 		for i := range 3 {
 			f.Create(f.Members[i], fmt.Sprintf("since-%d", i), hsm.Ed25519)
 		}
-		time.Sleep(time.Minute)
+		virtualtime.Sleep(time.Minute)
 		meta, backup, err := snapshot.Open()
 		if err != nil {
 			t.Fatal(err)
@@ -407,7 +408,7 @@ func TestAHostThatIsPutBack(t *testing.T) {
 		// If a host ends before its leader has learned that the host has entries after
 		// the restored snapshot, the leader sends that snapshot forever: hashicorp/raft
 		// up to 1.8.0 does, see seamLog.
-		time.Sleep(time.Second)
+		virtualtime.Sleep(time.Second)
 		f.Members[1].Restart() // a restart does not help either
 		if _, err := f.Members[1].CreateKey(t.Context(), node.KeySpec{Name: "new", Type: hsm.Ed25519}); err == nil {
 			t.Error("a key is made after a restart in a state that was put back")

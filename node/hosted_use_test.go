@@ -12,6 +12,7 @@ import (
 
 	"github.com/keycustodian/keycustodian/fsm"
 	"github.com/keycustodian/keycustodian/hsm"
+	"github.com/keycustodian/keycustodian/internal/virtualtime"
 	"github.com/keycustodian/keycustodian/node"
 	"github.com/keycustodian/keycustodian/node/internal/clustertest"
 	"github.com/keycustodian/keycustodian/node/nodetest"
@@ -60,7 +61,7 @@ func TestOnlyTheProgramUsesKeysByAnOldState(t *testing.T) {
 			_, err := m.UseKey(t.Context(), caller, node.KeyUse{Key: "k", Verb: fsm.Sign, Input: clustertest.Digest[:], Hash: crypto.SHA256})
 			return err
 		}
-		time.Sleep(time.Minute) // a quorum confirms its state
+		virtualtime.Sleep(time.Minute) // a quorum confirms its state
 		held.Store(true)
 		ahead.Store(int64(48 * time.Hour))
 		if err := use(m.Self()); err != nil {

@@ -7,6 +7,7 @@ import (
 	"time"
 
 	"github.com/keycustodian/keycustodian/fsm"
+	"github.com/keycustodian/keycustodian/internal/virtualtime"
 	"github.com/keycustodian/keycustodian/node"
 	"github.com/keycustodian/keycustodian/node/internal/clustertest"
 	"github.com/keycustodian/keycustodian/node/nodetest"
@@ -31,7 +32,7 @@ func TestCrashInInit(t *testing.T) {
 		}
 		begun := m.Cluster()
 		m.Restart()
-		time.Sleep(time.Minute) // longer than a request waits for a leader
+		virtualtime.Sleep(time.Minute) // longer than a request waits for a leader
 		if _, err := m.Init(t.Context(), node.InitOptions{Operators: []fsm.Operator{mallory.Public()}}); err == nil {
 			t.Error("an init with another operator finishes it")
 		}

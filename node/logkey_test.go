@@ -9,6 +9,7 @@ import (
 
 	"github.com/keycustodian/keycustodian/fsm"
 	"github.com/keycustodian/keycustodian/hsm"
+	"github.com/keycustodian/keycustodian/internal/virtualtime"
 	"github.com/keycustodian/keycustodian/node"
 	"github.com/keycustodian/keycustodian/node/internal/clustertest"
 )
@@ -80,7 +81,7 @@ func TestApproversLetALogStartAgain(t *testing.T) {
 			case "delete":
 				clustertest.Must(t, n.DeleteKey(t.Context(), "log", 0))
 			}
-			time.Sleep(keyAge / 4)
+			virtualtime.Sleep(keyAge / 4)
 			for _, p := range g.members {
 				if err := p.node.KeepState(t.Context()); err != nil {
 					t.Fatal(err)
@@ -120,7 +121,7 @@ func TestApproversLetALogStartAgain(t *testing.T) {
 			case "delete":
 				clustertest.Must(t, g.leader().node.UndeleteKey(t.Context(), "log"))
 			}
-			time.Sleep(2 * time.Minute) // until the state is kept
+			virtualtime.Sleep(2 * time.Minute) // until the state is kept
 			g.kill(g.members...)
 			g.opened = nil
 			for _, p := range g.members {
@@ -145,7 +146,7 @@ func TestALogThatNeedsAKeyStartsWithoutStaleFor(t *testing.T) {
 		if err != nil {
 			t.Fatal(err)
 		}
-		time.Sleep(2 * time.Minute) // until the state is kept
+		virtualtime.Sleep(2 * time.Minute) // until the state is kept
 		g.write("under the policy")
 		g.kill(g.members...)
 		for _, p := range g.members {

@@ -14,6 +14,7 @@ import (
 
 	"github.com/keycustodian/keycustodian/fsm"
 	"github.com/keycustodian/keycustodian/hsm"
+	"github.com/keycustodian/keycustodian/internal/virtualtime"
 	"github.com/keycustodian/keycustodian/node"
 	"github.com/keycustodian/keycustodian/node/envelope"
 	"github.com/keycustodian/keycustodian/node/nodetest"
@@ -162,7 +163,7 @@ func TestALogThatNeedsAKeyOutlivesALongPartition(t *testing.T) {
 		for _, p := range g.members {
 			g.network.Isolate(p.host)
 		}
-		time.Sleep(time.Minute)
+		virtualtime.Sleep(time.Minute)
 		g.pass(48 * time.Hour)
 		g.network.HealAll()
 		g.write("together again")
@@ -177,7 +178,7 @@ func TestAMemberWhoseLogNeedsAKeyComesBack(t *testing.T) {
 		for _, p := range g.members {
 			g.kill(p)
 			g.write("without " + p.name)
-			time.Sleep(2 * keyAge)
+			virtualtime.Sleep(2 * keyAge)
 			g.pass(48 * time.Hour)
 			g.start(p, true)
 			g.write("with " + p.name)
@@ -194,7 +195,7 @@ func TestALogUnderANewVersionStartsAgain(t *testing.T) {
 		if _, err := g.leader().node.RotateKey(t.Context(), "log", fsm.RequestID{}); err != nil {
 			t.Fatal(err)
 		}
-		time.Sleep(2 * keyAge)
+		virtualtime.Sleep(2 * keyAge)
 		g.write("under version 2")
 		g.kill(g.members...)
 		for _, p := range g.members {

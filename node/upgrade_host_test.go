@@ -16,6 +16,7 @@ import (
 
 	"github.com/keycustodian/keycustodian/fsm"
 	"github.com/keycustodian/keycustodian/hsm"
+	"github.com/keycustodian/keycustodian/internal/virtualtime"
 	"github.com/keycustodian/keycustodian/node"
 	"github.com/keycustodian/keycustodian/node/nodetest"
 )
@@ -50,11 +51,11 @@ func TestADatabaseThatExistsGetsCustodians(t *testing.T) {
 		for i, p := range g.members {
 			g.kill(p)
 			old := g.leader()
-			time.Sleep(time.Second)
+			virtualtime.Sleep(time.Second)
 			if err := old.raft.Snapshot().Error(); err != nil {
 				t.Fatal(err)
 			}
-			time.Sleep(time.Second)
+			virtualtime.Sleep(time.Second)
 			g.start(p, true)
 			g.eventually(p.name+" has what was written meanwhile", func() bool { return slices.Contains(p.table(), fmt.Sprintf("row %d", written.Load()-1)) })
 			if i == 0 && (old.replica != nil || p.received.Load() == 0) {
@@ -66,7 +67,7 @@ func TestADatabaseThatExistsGetsCustodians(t *testing.T) {
 		g.write("upgraded")
 
 		before := g.leader().raft.LastIndex()
-		time.Sleep(10 * time.Minute)
+		virtualtime.Sleep(10 * time.Minute)
 		if now := g.leader().raft.LastIndex(); now != before {
 			t.Errorf("custodians without a cluster wrote %d entries into the log", now-before)
 		}
@@ -146,7 +147,7 @@ func restoredByAnOldBuild(t *testing.T, known bool) {
 			t.Fatal(err)
 		}
 	}
-	time.Sleep(time.Second)
+	virtualtime.Sleep(time.Second)
 	if known {
 		if err := late.node.Join(t.Context(), token); !errors.Is(err, fsm.WrongState) || !strings.Contains(err.Error(), why) {
 			t.Errorf("it joins: %v", err)

@@ -14,6 +14,7 @@ import (
 	"time"
 
 	"github.com/keycustodian/keycustodian/internal/testtier"
+	"github.com/keycustodian/keycustodian/internal/virtualtime"
 	"github.com/keycustodian/keycustodian/transport"
 )
 
@@ -68,7 +69,7 @@ func TestManyHonestConnectionsAtOnce(t *testing.T) {
 			if failed, err := atOnce(100, func() error { return r.asksOnce("10.9.9.9", nil) }); failed > 0 && at.took == 0 {
 				t.Errorf("way %v: %d of 100 without a key failed: %v", at.way, failed, err)
 			}
-			time.Sleep(time.Minute)
+			virtualtime.Sleep(time.Minute)
 		})
 	}
 }
@@ -118,7 +119,7 @@ func TestHandshakesThatStop(t *testing.T) {
 			}
 		})
 		for range 3 {
-			time.Sleep(2 * time.Second)
+			virtualtime.Sleep(2 * time.Second)
 			for host, most := range map[string]time.Duration{"10.66.0.1": 5 * time.Second, "10.9.9.9": 100 * time.Millisecond} {
 				start := time.Now()
 				if err := r.asksOnce(host, nil); err != nil || time.Since(start) > most {
@@ -187,7 +188,7 @@ func TestAPeerIsDialledAgainAndAgain(t *testing.T) {
 		} {
 			for range 10 {
 				end()
-				time.Sleep(time.Second)
+				virtualtime.Sleep(time.Second)
 				if failed, err := atOnce(10, call); failed > 0 {
 					t.Fatalf("after end %d: %v", i, err)
 				}

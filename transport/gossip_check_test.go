@@ -12,6 +12,7 @@ import (
 
 	"github.com/hashicorp/go-msgpack/v2/codec"
 
+	"github.com/keycustodian/keycustodian/internal/virtualtime"
 	"github.com/keycustodian/keycustodian/transport"
 )
 
@@ -84,12 +85,12 @@ func TestGossipSurvivesAnyMember(t *testing.T) {
 				r := newRig(t, "10.0.0.1", "10.0.0.2")
 				g := newGossips(r)
 				defer g.close()
-				time.Sleep(10 * time.Second)
+				virtualtime.Sleep(10 * time.Second)
 				conn, began := g.speak('S', sent), time.Now()
 				if answer, _ := io.ReadAll(conn); len(answer) > 0 || time.Since(began) > time.Second {
 					t.Errorf("it was not refused at once, but after %v: %q", time.Since(began), answer)
 				}
-				time.Sleep(10 * time.Second)
+				virtualtime.Sleep(10 * time.Second)
 				if g.believes(1, 0) != transport.PeerAlive {
 					t.Error("the node is dead")
 				}
@@ -118,9 +119,9 @@ func TestGossipUnpacksNothing(t *testing.T) {
 			synctest.Test(t, func(t *testing.T) {
 				g := newGossips(newRig(t, "10.0.0.1", "10.0.0.2"))
 				defer g.close()
-				time.Sleep(10 * time.Second)
+				virtualtime.Sleep(10 * time.Second)
 				g.speak('P', append([]byte{0, byte(len(sent.packet))}, sent.packet...))
-				time.Sleep(time.Second)
+				virtualtime.Sleep(time.Second)
 				if believed := slices.Contains(g.seen(), "node-0: dead node-1"); believed != sent.believed {
 					t.Errorf("believed: %v", believed)
 				}

@@ -9,6 +9,7 @@ import (
 	"testing/synctest"
 	"time"
 
+	"github.com/keycustodian/keycustodian/internal/virtualtime"
 	"github.com/keycustodian/keycustodian/transport"
 )
 
@@ -123,7 +124,7 @@ func TestGossipFindsEverybody(t *testing.T) {
 		r := newRig(t, "10.0.0.1", "10.0.0.2", "10.0.0.3")
 		g := newGossips(r)
 		defer g.close()
-		time.Sleep(10 * time.Second)
+		virtualtime.Sleep(10 * time.Second)
 		for i := range r.nodes {
 			for j := range r.nodes {
 				if i != j && (g.believes(i, j) != transport.PeerAlive || g.meta(i, j) != r.addrs[j]) {
@@ -134,11 +135,11 @@ func TestGossipFindsEverybody(t *testing.T) {
 		if err := g.nodes[2].UpdateMeta([]byte("10.9.9.9:7400")); err != nil {
 			t.Fatal(err)
 		}
-		time.Sleep(5 * time.Second)
+		virtualtime.Sleep(5 * time.Second)
 		if g.meta(0, 2) != "10.9.9.9:7400" || g.meta(1, 2) != "10.9.9.9:7400" {
 			t.Errorf("the new address did not arrive: %q, %q", g.meta(0, 2), g.meta(1, 2))
 		}
-		time.Sleep(2 * time.Hour)
+		virtualtime.Sleep(2 * time.Hour)
 		for _, event := range g.seen() {
 			if strings.Contains(event, "dead") {
 				t.Errorf("reported without a fault: %s", event)
@@ -152,16 +153,16 @@ func TestGossipNoticesSilenceAndReturn(t *testing.T) {
 		r := newRig(t, "10.0.0.1", "10.0.0.2", "10.0.0.3")
 		g := newGossips(r)
 		defer g.close()
-		time.Sleep(10 * time.Second)
+		virtualtime.Sleep(10 * time.Second)
 		r.network.Hang("10.0.0.3")
-		time.Sleep(30 * time.Second)
+		virtualtime.Sleep(30 * time.Second)
 		for i := range 2 {
 			if g.believes(i, 2) != transport.PeerDead {
 				t.Errorf("node %d believes of a silent node: %v", i, g.believes(i, 2))
 			}
 		}
 		r.network.Resume("10.0.0.3")
-		time.Sleep(time.Minute)
+		virtualtime.Sleep(time.Minute)
 		for i := range 2 {
 			if g.believes(i, 2) != transport.PeerAlive {
 				t.Errorf("node %d believes of the node that is back: %v", i, g.believes(i, 2))
@@ -175,13 +176,13 @@ func TestGossipForgetsTheRemoved(t *testing.T) {
 		r := newRig(t, "10.0.0.1", "10.0.0.2", "10.0.0.3")
 		g := newGossips(r)
 		defer g.close()
-		time.Sleep(10 * time.Second)
+		virtualtime.Sleep(10 * time.Second)
 		out := r.nodes[2].Fingerprint()
 		r.members.remove(out)
 		for _, node := range r.nodes[:2] {
 			node.Cut(out)
 		}
-		time.Sleep(30 * time.Second)
+		virtualtime.Sleep(30 * time.Second)
 		synctest.Wait() // the removed node tries to connect every 5 s and is refused
 		for i := range 2 {
 			if g.believes(i, 2) != transport.PeerDead {
@@ -201,7 +202,7 @@ func TestGossipRefusesInventedNames(t *testing.T) {
 		g := &gossips{rig: r, metas: map[string]string{}, kinds: map[string]transport.GossipKind{}}
 		g.nodes = append(g.nodes, g.start(0), g.start(1), g.startAs(2, "ghost"))
 		defer g.close()
-		time.Sleep(time.Minute)
+		virtualtime.Sleep(time.Minute)
 		if g.believes(0, 1) != transport.PeerAlive || g.believes(1, 0) != transport.PeerAlive {
 			t.Error("the other two nodes do not find each other")
 		}
@@ -220,15 +221,15 @@ func TestGossipDoesNotWaitForItsCaller(t *testing.T) {
 		g := newGossips(r)
 		defer g.close()
 		resume := g.hang()
-		time.Sleep(10 * time.Second)
+		virtualtime.Sleep(10 * time.Second)
 		for i := range 400 {
 			if err := g.nodes[1].UpdateMeta(fmt.Append(nil, i)); err != nil {
 				t.Error(err)
 			}
-			time.Sleep(500 * time.Millisecond)
+			virtualtime.Sleep(500 * time.Millisecond)
 		}
 		resume()
-		time.Sleep(10 * time.Second)
+		virtualtime.Sleep(10 * time.Second)
 		if got := g.meta(0, 1); got != "399" {
 			t.Errorf("the last event is %q", got)
 		}
@@ -262,6 +263,6 @@ func TestGossipConfigIsChecked(t *testing.T) {
 			t.Error("big new meta: accepted")
 		}
 		gossip.Close()
-		time.Sleep(time.Minute)
+		virtualtime.Sleep(time.Minute)
 	})
 }

@@ -14,6 +14,7 @@ import (
 
 	"golang.org/x/net/nettest"
 
+	"github.com/keycustodian/keycustodian/internal/virtualtime"
 	"github.com/keycustodian/keycustodian/transport"
 )
 
@@ -120,7 +121,7 @@ func TestMemoryDialWaitsForTheNetwork(t *testing.T) {
 			if err := dial(10 * time.Minute); err != nil {
 				t.Errorf("%s, healed: %v", name, err)
 			}
-			time.Sleep(time.Minute)
+			virtualtime.Sleep(time.Minute)
 		}
 		if _, err := network.Host("a").Dial(t.Context(), "b:2"); !errors.Is(err, syscall.ECONNREFUSED) {
 			t.Errorf("nobody listens: %v", err)

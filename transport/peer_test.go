@@ -10,6 +10,7 @@ import (
 	"testing/synctest"
 	"time"
 
+	"github.com/keycustodian/keycustodian/internal/virtualtime"
 	"github.com/keycustodian/keycustodian/transport"
 )
 
@@ -168,7 +169,7 @@ func TestSilentPeerIsNoticed(t *testing.T) {
 		if took := time.Since(start); took > 6*time.Second {
 			t.Errorf("noticed after %v", took)
 		}
-		time.Sleep(10 * time.Second)
+		virtualtime.Sleep(10 * time.Second)
 		if n := r.network.Connections("10.0.0.1", "10.0.0.2"); n != 0 {
 			t.Errorf("%d dead connections kept", n)
 		}

@@ -10,6 +10,7 @@ import (
 	"github.com/hashicorp/go-hclog"
 	"github.com/hashicorp/raft"
 
+	"github.com/keycustodian/keycustodian/internal/virtualtime"
 	"github.com/keycustodian/keycustodian/transport"
 )
 
@@ -107,9 +108,9 @@ func TestRaftSurvivesPartition(t *testing.T) {
 		c.apply(second, 20)
 
 		r.network.HealAll()
-		time.Sleep(10 * time.Second)
+		virtualtime.Sleep(10 * time.Second)
 		c.apply(c.leader(-1), 1)
-		time.Sleep(5 * time.Second)
+		virtualtime.Sleep(5 * time.Second)
 		c.expect(41)
 
 		// With delays, and with connections that are reset from time to time.
@@ -121,7 +122,7 @@ func TestRaftSurvivesPartition(t *testing.T) {
 			c.apply(third, 4)
 			r.network.Drop(r.hosts[third], r.hosts[(third+1)%3])
 		}
-		time.Sleep(5 * time.Second)
+		virtualtime.Sleep(5 * time.Second)
 		c.expect(61)
 	})
 }

@@ -19,6 +19,7 @@ import (
 	"time"
 
 	"github.com/keycustodian/keycustodian/internal/testtier"
+	"github.com/keycustodian/keycustodian/internal/virtualtime"
 	"github.com/keycustodian/keycustodian/transport"
 )
 
@@ -248,7 +249,7 @@ func TestSlowHandshakesDoNotStarveMembers(t *testing.T) {
 			}
 			time.Sleep(5 * time.Second)
 		}()
-		time.Sleep(500 * time.Millisecond)
+		virtualtime.Sleep(500 * time.Millisecond)
 		for i := range 3 {
 			start := time.Now()
 			if _, err := r.nodes[i+1].Peers().Call(t.Context(), r.peer(0), "echo", nil); err != nil {
@@ -258,7 +259,7 @@ func TestSlowHandshakesDoNotStarveMembers(t *testing.T) {
 				t.Errorf("%s waited %v", r.hosts[i+1], took)
 			}
 		}
-		time.Sleep(10 * time.Second)
+		virtualtime.Sleep(10 * time.Second)
 	})
 }
 
@@ -291,7 +292,7 @@ func TestStrangersCannotUseUpTheAPI(t *testing.T) {
 				t.Fatal(err)
 			}
 			opened = append(opened, conn)
-			time.Sleep(time.Millisecond)
+			virtualtime.Sleep(time.Millisecond)
 		}
 		if _, _, err := get(r, "http/1.1", client); err != nil {
 			t.Errorf("a registered client was kept out: %v", err)

@@ -5,6 +5,8 @@ import (
 	"testing"
 	"testing/synctest"
 	"time"
+
+	"github.com/keycustodian/keycustodian/internal/virtualtime"
 )
 
 func TestTimeoutsDoNotRunDuringAWait(t *testing.T) {
@@ -17,7 +19,7 @@ func TestTimeoutsDoNotRunDuringAWait(t *testing.T) {
 		defer cancel()
 		first, second := Begin(below), Begin(below)
 		first()
-		time.Sleep(time.Hour)
+		virtualtime.Sleep(time.Hour)
 		second()
 		ended := time.Now()
 		if <-below.Done(); time.Since(ended) != time.Minute || below.Err() != context.DeadlineExceeded {

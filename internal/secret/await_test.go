@@ -12,6 +12,7 @@ import (
 	"time"
 
 	"github.com/keycustodian/keycustodian/internal/secret"
+	"github.com/keycustodian/keycustodian/internal/virtualtime"
 )
 
 // If nobody writes to a source, or the data does not end, the source waits as long as
@@ -52,7 +53,7 @@ func TestWhatComesTooLateIsWiped(t *testing.T) {
 		if b, err := secret.Await(ctx, func() ([]byte, error) { return raw, nil }); b != nil || !errors.Is(err, context.DeadlineExceeded) {
 			t.Errorf("after the end: %v, %v", b, err)
 		}
-		time.Sleep(time.Hour)
+		virtualtime.Sleep(time.Hour)
 		if late.Len() != 0 {
 			t.Error("a secret that came too late is still there")
 		}

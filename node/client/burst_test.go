@@ -19,6 +19,7 @@ import (
 	"time"
 
 	"github.com/keycustodian/keycustodian/internal/testtier"
+	"github.com/keycustodian/keycustodian/internal/virtualtime"
 	"github.com/keycustodian/keycustodian/node/api"
 	"github.com/keycustodian/keycustodian/node/client"
 	"github.com/keycustodian/keycustodian/transport"
@@ -141,7 +142,7 @@ func TestManyUsesAtOnce(t *testing.T) {
 				}, network.Host("10.9.9.9").Dial)
 				manyAtOnce(t, c)
 				end()
-				time.Sleep(time.Minute)
+				virtualtime.Sleep(time.Minute)
 			})
 		})
 	}

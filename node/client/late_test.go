@@ -16,6 +16,7 @@ import (
 
 	"github.com/keycustodian/keycustodian/hsm"
 	"github.com/keycustodian/keycustodian/hsm/hsmtest"
+	"github.com/keycustodian/keycustodian/internal/virtualtime"
 	"github.com/keycustodian/keycustodian/node"
 	"github.com/keycustodian/keycustodian/node/api"
 	"github.com/keycustodian/keycustodian/node/client"
@@ -67,14 +68,14 @@ func TestNobodyWaitsForANodeInTrouble(t *testing.T) {
 				} else if took >= client.Soon {
 					waited++
 				}
-				time.Sleep(20 * time.Millisecond)
+				virtualtime.Sleep(20 * time.Millisecond)
 			}
 			if waited > 1 {
 				t.Errorf("%s: %d signatures waited for the node", trouble.name, waited)
 			}
 			c.Network.HealAll()
 			asked.Device.Heal()
-			time.Sleep(time.Minute)
+			virtualtime.Sleep(time.Minute)
 		}
 	})
 }
@@ -91,7 +92,7 @@ func TestASlowKeyIsAskedForOnce(t *testing.T) {
 			if _, err := key.Sign(nil, digest("0"), crypto.SHA256); err != nil {
 				t.Error(err)
 			}
-			time.Sleep(time.Second)
+			virtualtime.Sleep(time.Second)
 		}
 		if asked := len(s.lengths()); asked > 11 {
 			t.Errorf("%d requests for 10 signatures", asked)
@@ -116,7 +117,7 @@ func TestAUseGoesOnFromABlankDevice(t *testing.T) {
 		c.Members[0].Crash()
 		c.Members[0].NewDevice()
 		c.Members[0].Start()
-		time.Sleep(time.Minute)
+		virtualtime.Sleep(time.Minute)
 		key, err := remote.Key(t.Context(), "k")
 		if err != nil {
 			t.Fatal(err)

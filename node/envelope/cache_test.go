@@ -11,6 +11,7 @@ import (
 	"testing/synctest"
 	"time"
 
+	"github.com/keycustodian/keycustodian/internal/virtualtime"
 	"github.com/keycustodian/keycustodian/node/envelope"
 )
 
@@ -33,7 +34,7 @@ func TestADataKeyHasLimits(t *testing.T) {
 			s := sealer(t, c, newTable(), test.config)
 			for range 6 {
 				seal(t, s, strings.Repeat("a", 100), "")
-				time.Sleep(test.pause)
+				virtualtime.Sleep(test.pause)
 			}
 			if wrapped, _ := c.calls(); wrapped != test.keys {
 				t.Errorf("%s: %d data keys, not %d", what, wrapped, test.keys)
@@ -84,8 +85,7 @@ func TestTheCacheHasLimits(t *testing.T) {
 		if n := asks(s, 0, 0); n != 1 {
 			t.Errorf("one key twice: unwrapped %d", n)
 		}
-		time.Sleep(time.Minute)
-		synctest.Wait()
+		virtualtime.Sleep(time.Minute)
 		if n := asks(s, 0, 0); n != 1 {
 			t.Errorf("after its time: unwrapped %d", n)
 		}

@@ -10,6 +10,7 @@ import (
 	"testing/synctest"
 	"time"
 
+	"github.com/keycustodian/keycustodian/internal/virtualtime"
 	"github.com/keycustodian/keycustodian/node/envelope"
 )
 
@@ -37,19 +38,19 @@ func TestTheStoreIsRestored(t *testing.T) {
 					restore()
 				}
 				sealed = append(sealed, seal(t, s, "a value", ""))
-				time.Sleep(100 * time.Millisecond)
+				virtualtime.Sleep(100 * time.Millisecond)
 			}
-			time.Sleep(time.Second)
+			virtualtime.Sleep(time.Second)
 			return sealed[10:]
 		},
 		"idle since": func(t *testing.T, s *envelope.Sealer, restore func()) [][]byte {
 			restore()
 			last := seal(t, s, "a value", "")
-			time.Sleep(time.Second)
+			virtualtime.Sleep(time.Second)
 			return [][]byte{last}
 		},
 		"idle before": func(t *testing.T, s *envelope.Sealer, restore func()) [][]byte {
-			time.Sleep(10 * time.Second)
+			virtualtime.Sleep(10 * time.Second)
 			restore()
 			return [][]byte{seal(t, s, "a value", "")} // at once
 		},
@@ -61,9 +62,9 @@ func TestTheStoreIsRestored(t *testing.T) {
 		},
 		"its time is over": func(t *testing.T, s *envelope.Sealer, restore func()) [][]byte {
 			elsewhere := seal(t, s, "a value", "") // is not in the store, and so not put back
-			time.Sleep(10 * time.Second)
+			virtualtime.Sleep(10 * time.Second)
 			restore()
-			time.Sleep(time.Hour)
+			virtualtime.Sleep(time.Hour)
 			return [][]byte{elsewhere}
 		},
 	} {
@@ -95,7 +96,7 @@ func TestTheStoreIsRestoredUnderAStream(t *testing.T) {
 			if err != nil {
 				t.Fatal(err)
 			}
-			time.Sleep(long)
+			virtualtime.Sleep(long)
 			keys.restore(backup)
 			if _, err := io.WriteString(w, "a value"); err != nil {
 				t.Fatal(err)
@@ -104,7 +105,7 @@ func TestTheStoreIsRestoredUnderAStream(t *testing.T) {
 				t.Fatal(err)
 			}
 			if long == 0 {
-				time.Sleep(time.Second)
+				virtualtime.Sleep(time.Second)
 			}
 			if got, err := readAll(t, sealer(t, c, keys, envelope.Config{}), out.Bytes()); err != nil || got != "a value" {
 				t.Errorf("after %v: %q, %v", long, got, err)
@@ -155,11 +156,11 @@ func TestARowFromBeforeARotationIsReplaced(t *testing.T) {
 			}
 			keys.restore(map[[16]byte][]byte{id: again})
 		}
-		time.Sleep(time.Minute)
+		virtualtime.Sleep(time.Minute)
 		seal(t, s, "a value", "")
 		c.versions[0] = nil
 		keys.restore(backup)
-		time.Sleep(time.Second)
+		virtualtime.Sleep(time.Second)
 		opens(t, sealer(t, c, keys, envelope.Config{}), sealed, "", "a value")
 	})
 }
@@ -211,7 +212,7 @@ func TestWhatARestoreCanCost(t *testing.T) {
 					v := &value{at: time.Now(), restored: restored, told: told, sealed: seal(t, s, "a value", "")}
 					all, own = append(all, v), append(own, v)
 				}
-				time.Sleep(time.Duration(random.IntN(200)) * time.Millisecond)
+				virtualtime.Sleep(time.Duration(random.IntN(200)) * time.Millisecond)
 			}
 			s.Close()
 			s = sealer(t, c, rows, envelope.Config{})

@@ -11,6 +11,7 @@ import (
 	"testing/synctest"
 	"time"
 
+	"github.com/keycustodian/keycustodian/internal/virtualtime"
 	"github.com/keycustodian/keycustodian/node/envelope"
 )
 
@@ -82,7 +83,7 @@ func TestLooksAreFew(t *testing.T) {
 		}); n < 15 || n > 25 {
 			t.Errorf("%d in ten seconds", n)
 		}
-		time.Sleep(time.Second)
+		virtualtime.Sleep(time.Second)
 		if n := looks(func() { time.Sleep(30 * time.Minute) }); n != 0 {
 			t.Errorf("%d without a value", n)
 		}
@@ -100,7 +101,7 @@ func TestAStoreThatCannotBeRead(t *testing.T) {
 		s := sealer(t, c, keys, envelope.Config{})
 		for range 30 {
 			seal(t, s, "a value", "")
-			time.Sleep(time.Second)
+			virtualtime.Sleep(time.Second)
 		}
 		wrapped, _ := c.calls()
 		if _, stored := keys.calls(); wrapped != 1 || stored != 1 {
@@ -125,7 +126,7 @@ func TestAStoreSaysThatARowIsMissing(t *testing.T) {
 		sealed := seal(t, s, "a value", "")
 		keys.restore(nil)
 		keys.fail(fmt.Errorf("table keys: %w", envelope.ErrNoDataKey), nil)
-		time.Sleep(time.Second)
+		virtualtime.Sleep(time.Second)
 		keys.fail(nil, nil)
 		opens(t, sealer(t, c, keys, envelope.Config{}), sealed, "", "a value")
 	})
@@ -163,14 +164,14 @@ func TestTheStoreFailsWhileValuesAreSealed(t *testing.T) {
 					} else if test.put == nil || !errors.Is(err, errNoConnection) {
 						t.Error(err)
 					}
-					time.Sleep(100 * time.Millisecond)
+					virtualtime.Sleep(100 * time.Millisecond)
 				}
 				if most := 12; test.put != nil && len(all) > most {
 					t.Errorf("%d values in five seconds without a store, not up to %d", len(all), most)
 				}
 				keys.fail(nil, nil)
 				all = append(all, seal(t, s, "a value", ""))
-				time.Sleep(time.Minute)
+				virtualtime.Sleep(time.Minute)
 				made := map[string]bool{}
 				elsewhere := sealer(t, c, keys, envelope.Config{})
 				for _, sealed := range all {
@@ -197,11 +198,11 @@ func TestAClosedSealerLeavesTheStoreAlone(t *testing.T) {
 		seal(t, s, "a value", "")
 		s.Close()
 		before, _ := keys.calls()
-		time.Sleep(time.Hour)
+		virtualtime.Sleep(time.Hour)
 		if err := w.Close(); err != nil {
 			t.Error(err)
 		}
-		time.Sleep(time.Hour)
+		virtualtime.Sleep(time.Hour)
 		if after, _ := keys.calls(); after != before {
 			t.Errorf("it was asked %d times", after-before)
 		}
@@ -221,7 +222,7 @@ func TestAStreamEndsWhenTheStoreIsBack(t *testing.T) {
 		if _, err := io.WriteString(w, "a value"); err != nil {
 			t.Fatal(err)
 		}
-		time.Sleep(time.Minute)
+		virtualtime.Sleep(time.Minute)
 		keys.fail(errNoConnection, errNoConnection)
 		if err := w.Close(); !errors.Is(err, errNoConnection) {
 			t.Error(err)

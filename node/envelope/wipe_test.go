@@ -13,6 +13,7 @@ import (
 	"testing/synctest"
 	"time"
 
+	"github.com/keycustodian/keycustodian/internal/virtualtime"
 	"github.com/keycustodian/keycustodian/node/api"
 )
 
@@ -65,7 +66,7 @@ func TestADataKeyIsWipedOnItsWayOut(t *testing.T) {
 		}
 		s.cache.release(sealing)
 		s.cache.forget(sealing)
-		time.Sleep(time.Nanosecond) // for the last look at the store
+		virtualtime.Sleep(time.Nanosecond) // for the last look at the store
 		if synctest.Wait(); sealing.key.Len() != 0 || sealing.values != nil {
 			t.Error("a data key left the cache and was not wiped")
 		}
@@ -102,7 +103,7 @@ func TestCloseWipesWhatTheStoreRefuses(t *testing.T) {
 			if i == 0 {
 				p.fail(errors.New("no connection"))
 				s.cache.forget(all[0])
-				time.Sleep(10 * time.Minute)
+				virtualtime.Sleep(10 * time.Minute)
 				if synctest.Wait(); all[0].key.Len() != keySize {
 					t.Error("a data key that the store may lack was wiped")
 				}
@@ -162,7 +163,7 @@ func TestTimeAsleepCountsForADataKey(t *testing.T) {
 			t.Fatal(err)
 		}
 		s.cache.release(first)
-		time.Sleep(10 * time.Minute)
+		virtualtime.Sleep(10 * time.Minute)
 		if first.key.Len() == 0 {
 			t.Error("a data key is gone after ten minutes of an hour")
 		}
@@ -176,8 +177,7 @@ func TestTimeAsleepCountsForADataKey(t *testing.T) {
 		}
 		s.cache.release(second)
 		slept.Store(int64(4 * time.Hour))
-		time.Sleep(ageCheckInterval)
-		synctest.Wait()
+		virtualtime.Sleep(ageCheckInterval)
 		if second.key.Len() != 0 {
 			t.Error("a data key is still there a minute after two hours asleep")
 		}

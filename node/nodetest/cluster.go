@@ -30,6 +30,7 @@ import (
 
 	"github.com/keycustodian/keycustodian/dkek"
 	"github.com/keycustodian/keycustodian/fsm"
+	"github.com/keycustodian/keycustodian/internal/virtualtime"
 	"github.com/keycustodian/keycustodian/node"
 	"github.com/keycustodian/keycustodian/node/api"
 	"github.com/keycustodian/keycustodian/transport"
@@ -134,16 +135,12 @@ func (c *Cluster) stop() {
 			m.Close()
 		}
 	}
-	if inBubble() {
+	if virtualtime.InUse() {
 		// memberlist's probes end only by their own timeouts, and the clock of a bubble
 		// stops with the test.
 		time.Sleep(time.Minute)
 	}
 }
-
-// inBubble reports whether this runs in a testing/synctest bubble, whose clock starts at
-// the beginning of the year 2000.
-func inBubble() bool { return time.Now().Year() < 2020 }
 
 // Add starts a new member, lets it join with a token, and waits until it votes.
 func (c *Cluster) Add() *Member {
@@ -218,7 +215,7 @@ func (c *Cluster) Follower() *Member {
 func (c *Cluster) Eventually(what string, condition func() bool) {
 	c.T.Helper()
 	limit := time.Minute
-	if !inBubble() {
+	if !virtualtime.InUse() {
 		limit *= 5
 	}
 	deadline := time.Now().Add(limit)
@@ -226,7 +223,7 @@ func (c *Cluster) Eventually(what string, condition func() bool) {
 		if time.Now().After(deadline) {
 			c.T.Fatalf("not within %v: %s", limit, what)
 		}
-		time.Sleep(20 * time.Millisecond)
+		virtualtime.Sleep(20 * time.Millisecond)
 	}
 }
 

@@ -11,6 +11,7 @@ import (
 	"time"
 
 	"github.com/keycustodian/keycustodian/internal/approvalwait"
+	"github.com/keycustodian/keycustodian/internal/virtualtime"
 	"github.com/keycustodian/keycustodian/node/agent"
 	"github.com/keycustodian/keycustodian/node/api"
 )
@@ -78,7 +79,7 @@ func wantStatus(t *testing.T, p *plugin, health, keyID string) {
 // probe asks as kube-apiserver does for a time.
 func probe(t *testing.T, p *plugin, lasting time.Duration, health, keyID string) {
 	t.Helper()
-	for end := time.Now().Add(lasting); time.Now().Before(end); time.Sleep(10 * time.Second) {
+	for end := time.Now().Add(lasting); time.Now().Before(end); virtualtime.Sleep(10 * time.Second) {
 		wantStatus(t, p, health, keyID)
 	}
 }
@@ -138,7 +139,7 @@ func TestFailedProofsBecomeRare(t *testing.T) {
 			t.Errorf("%d uses in an hour", m.used-before)
 		}
 		m.fails = nil
-		time.Sleep(longestPause)
+		virtualtime.Sleep(longestPause)
 		wantStatus(t, p, "ok", "etcd@1")
 	})
 }
@@ -172,7 +173,7 @@ func TestAfterARestore(t *testing.T) {
 	onMeter(t, func(t *testing.T, m *metered, p *plugin) {
 		m.rotate()
 		wantStatus(t, p, "ok", "etcd@2")
-		time.Sleep(time.Hour)
+		virtualtime.Sleep(time.Hour)
 		for m.versions = nil; len(m.versions) <= 2; m.rotate() {
 			_, _, err := p.status(t.Context())
 			for _, want := range []string{"do not restart kube-apiserver", "beyond", " 2, and write all secrets again at once"} {

@@ -14,6 +14,7 @@ import (
 
 	"golang.org/x/crypto/ssh"
 
+	"github.com/keycustodian/keycustodian/internal/virtualtime"
 	"github.com/keycustodian/keycustodian/node/agent"
 	keyssh "github.com/keycustodian/keycustodian/node/agent/ssh"
 	"github.com/keycustodian/keycustodian/node/api"
@@ -66,7 +67,7 @@ func TestAListDoesNotWaitForAClusterThatIsAway(t *testing.T) {
 		login("away from the start", 0, 8*time.Second)
 		login("known to be away, without a list", 0, atOnce)
 		cluster.away.Store(false)
-		time.Sleep(time.Minute)
+		virtualtime.Sleep(time.Minute)
 		login("back", 1, 0)
 
 		cluster.away.Store(true)
@@ -84,7 +85,7 @@ func TestAListDoesNotWaitForAClusterThatIsAway(t *testing.T) {
 			t.Errorf("sshd, which asks for no list, does not recover: %v", err)
 		}
 
-		time.Sleep(time.Minute)
+		virtualtime.Sleep(time.Minute)
 		cluster.refuses.Store(true)
 		login("refused", 0, 0)
 		cluster.away.Store(true)

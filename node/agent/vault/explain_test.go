@@ -11,6 +11,7 @@ import (
 	"time"
 
 	"github.com/keycustodian/keycustodian/fsm"
+	"github.com/keycustodian/keycustodian/internal/virtualtime"
 	"github.com/keycustodian/keycustodian/node/agent"
 )
 
@@ -74,7 +75,7 @@ func TestFailureOfTheStateIsLogged(t *testing.T) {
 		put(t, file, "{")
 		for range 3 {
 			owner.refuses("PUT auth/token/create", "", 500, "damaged")
-			time.Sleep(6 * time.Second)
+			virtualtime.Sleep(6 * time.Second)
 		}
 		if text := log.String(); strings.Count(text, "\n") != 2 || strings.Count(text, "vault-tokens.json: it is damaged") != 2 {
 			t.Errorf("the log is %q", text)

@@ -17,6 +17,7 @@ import (
 
 	"pgregory.net/rapid"
 
+	"github.com/keycustodian/keycustodian/internal/virtualtime"
 	"github.com/keycustodian/keycustodian/node/agent"
 	"github.com/keycustodian/keycustodian/node/agent/vault"
 )
@@ -214,7 +215,7 @@ func TestKeysAreRememberedForAMoment(t *testing.T) {
 		if _, err := custodian.RotateKey(t.Context(), "db/ec"); err != nil {
 			t.Fatal(err)
 		}
-		time.Sleep(time.Second)
+		virtualtime.Sleep(time.Second)
 		if got := sign("0"); got != "vault:v4" {
 			t.Errorf("a second after a rotation by others: %s", got)
 		}

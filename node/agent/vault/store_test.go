@@ -14,6 +14,7 @@ import (
 
 	"pgregory.net/rapid"
 
+	"github.com/keycustodian/keycustodian/internal/virtualtime"
 	"github.com/keycustodian/keycustodian/node/agent/vault"
 )
 
@@ -149,7 +150,7 @@ func TestFormatOfState(t *testing.T) {
 			`{"ttl":30,"period":60,"explicit_max_ttl":7200,"renewable":true,"orphan":true,"meta":{"k":"v"},"last_renewal":"1999-12-31T23:59:30Z"}`)
 		child := holding(t, owner.handler, "kcv1.B")
 		includes(t, child.must("GET auth/token/lookup-self", ""), `{"ttl":30,"num_uses":4,"policies":["default"],"namespace_path":"team/"}`)
-		time.Sleep(30 * time.Second)
+		virtualtime.Sleep(30 * time.Second)
 		child.hasEnded()
 		includes(t, owner.must("GET sys/mounts/db", ""), `{"key_prefix":"db/mount-aaaaaaaa/","description":"d","local":true,"options":{"k":"v"}}`)
 		owner.refuses("PUT old/random", "", 404, "unmounted")

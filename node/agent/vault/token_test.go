@@ -11,6 +11,7 @@ import (
 	"testing/synctest"
 	"time"
 
+	"github.com/keycustodian/keycustodian/internal/virtualtime"
 	"github.com/keycustodian/keycustodian/node/agent"
 	"github.com/keycustodian/keycustodian/node/agent/vault"
 )
@@ -124,15 +125,15 @@ func TestTokenLifetime(t *testing.T) {
 			auth := owner.auth("PUT auth/token/create", body)
 			includes(t, auth, object("lease_duration", lifetime.Seconds()))
 			job := holding(t, owner.handler, auth["client_token"].(string))
-			time.Sleep(lifetime - time.Second)
+			virtualtime.Sleep(lifetime - time.Second)
 			job.works()
 			includes(t, job.must("GET auth/token/lookup-self", ""), `{"ttl":1}`)
-			time.Sleep(time.Second)
+			virtualtime.Sleep(time.Second)
 			job.hasEnded()
 			owner.refuses("PUT auth/token/renew", object("token", job.token), 400, "token not found")
 		}
 		short, lasting := owner.create("ttl", "1ms"), owner.create()
-		time.Sleep(10000 * time.Hour)
+		virtualtime.Sleep(10000 * time.Hour)
 		short.hasEnded()
 		includes(t, lasting.must("GET auth/token/lookup-self", ""), `{"ttl":0,"expire_time":null,"renewable":false}`)
 	})
@@ -141,24 +142,24 @@ func TestTokenLifetime(t *testing.T) {
 func TestTokenRenewal(t *testing.T) {
 	withOwner(t, func(t *testing.T, owner *holder) {
 		job := owner.create("ttl", "1h", "explicit_max_ttl", "3h")
-		time.Sleep(50 * time.Minute)
+		virtualtime.Sleep(50 * time.Minute)
 		includes(t, job.auth("PUT auth/token/renew-self", `{"increment":0}`), object("lease_duration", 3600, "client_token", job.token))
 		includes(t, owner.auth("PUT auth/token/renew", object("token", job.token, "increment", "70m")), `{"lease_duration":4200}`)
-		time.Sleep(time.Hour)
+		virtualtime.Sleep(time.Hour)
 		status, content := owner.ask("PUT auth/token/renew-accessor", object("accessor", job.accessor, "increment", "9h"))
 		if status != 200 || !strings.Contains(fmt.Sprint(content["warnings"]), "max_ttl") {
 			t.Fatalf("beyond its maximum: %d %v", status, content)
 		}
 		includes(t, content["auth"].(map[string]any), `{"lease_duration":4200,"client_token":""}`)
-		time.Sleep(70 * time.Minute)
+		virtualtime.Sleep(70 * time.Minute)
 		job.hasEnded()
 
 		periodic, plain := owner.create("period", "500h"), owner.create("ttl", "500h")
-		time.Sleep(400 * time.Hour)
+		virtualtime.Sleep(400 * time.Hour)
 		includes(t, plain.auth("PUT auth/token/renew-self", ""), object("lease_duration", 368*3600))
 		for range 3 {
 			includes(t, periodic.auth("PUT auth/token/renew-self", `{"increment":1}`), object("lease_duration", 500*3600))
-			time.Sleep(400 * time.Hour)
+			virtualtime.Sleep(400 * time.Hour)
 		}
 		plain.hasEnded()
 		owner.create("ttl", "1h", "renewable", false).refuses("PUT auth/token/renew-self", "", 400, "not renewable")
@@ -182,7 +183,7 @@ func TestTokenUses(t *testing.T) {
 func TestTokenLookup(t *testing.T) {
 	withOwner(t, func(t *testing.T, owner *holder) {
 		job := owner.create("period", "1h", "explicit_max_ttl", "2h", "display_name", "night job", "meta", map[string]string{"team": "db"})
-		time.Sleep(time.Minute)
+		virtualtime.Sleep(time.Minute)
 		want := `{"ttl":3540,"creation_ttl":3600,"period":3600,"explicit_max_ttl":7200,"creation_time":946684800,"expire_time":"2000-01-01T01:00:00Z",
 			"display_name":"token-night-job","meta":{"team":"db"},"policies":["root"],"orphan":false,"renewable":true,"path":"auth/token/create",`
 		includes(t, job.must("GET auth/token/lookup-self", ""), want+`"id":"`+job.token+`"}`)
@@ -311,7 +312,7 @@ func TestNumberOfTokens(t *testing.T) {
 	withOwner(t, func(t *testing.T, owner *holder) {
 		job := owner.create()
 		first := job.obtain("PUT auth/approle/login", "")
-		time.Sleep(time.Second)
+		virtualtime.Sleep(time.Second)
 		second := job.obtain("PUT auth/approle/login", "")
 		for range 999 {
 			job.create("ttl", "1h")
@@ -321,7 +322,7 @@ func TestNumberOfTokens(t *testing.T) {
 		job.create("ttl", "1h")
 		job.refuses("PUT auth/token/create", "", 400, "1000 tokens")
 		owner.create()
-		time.Sleep(time.Hour)
+		virtualtime.Sleep(time.Hour)
 		job.create()
 	})
 }

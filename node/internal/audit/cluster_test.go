@@ -11,6 +11,7 @@ import (
 
 	"github.com/keycustodian/keycustodian/fsm"
 	"github.com/keycustodian/keycustodian/hsm"
+	"github.com/keycustodian/keycustodian/internal/virtualtime"
 	"github.com/keycustodian/keycustodian/node"
 	"github.com/keycustodian/keycustodian/node/api"
 	"github.com/keycustodian/keycustodian/node/internal/clustertest"
@@ -75,7 +76,7 @@ func TestOperatorsRevokeWhileARequiredSinkFails(t *testing.T) {
 		}
 
 		clustertest.Must(t, os.Rename(filepath.Dir(path)+".away", filepath.Dir(path)))
-		time.Sleep(5 * time.Second)
+		virtualtime.Sleep(5 * time.Second)
 		records, err := os.ReadFile(path)
 		clustertest.Must(t, err)
 		if !strings.Contains(string(records), "client.remove") || !strings.Contains(string(records), "key.disable") {

@@ -18,6 +18,7 @@ import (
 	"github.com/keycustodian/keycustodian/hsm"
 	"github.com/keycustodian/keycustodian/hsm/hsmtest"
 	"github.com/keycustodian/keycustodian/internal/auditlog"
+	"github.com/keycustodian/keycustodian/internal/virtualtime"
 	"github.com/keycustodian/keycustodian/node"
 	"github.com/keycustodian/keycustodian/node/api"
 	"github.com/keycustodian/keycustodian/node/internal/clustertest"
@@ -171,7 +172,7 @@ func TestAForwardedUseNeedsBothRecords(t *testing.T) {
 		front, back := withSink(f, asked), withSink(f, worker)
 		f.Create(asked, "k", hsm.AES256)
 		bob := clustertest.AddUser(f, "bob", []string{"k"}, fsm.MAC)
-		time.Sleep(time.Second)
+		virtualtime.Sleep(time.Second)
 		asked.Device.Plan(hsmtest.Plan{Times: -1, Err: &hsm.Error{Op: "any", Device: "test", Err: hsm.ErrGone}})
 		use := func() error {
 			_, err := asked.UseKey(t.Context(), bob, node.KeyUse{Key: "k", Verb: fsm.MAC, Input: clustertest.Digest[:]})
@@ -202,17 +203,17 @@ func TestASinkIsFilledFromAnotherMember(t *testing.T) {
 				t.Fatal(err)
 			}
 			if i == 1000 {
-				time.Sleep(time.Second) // it writes its first audit file
+				virtualtime.Sleep(time.Second) // it writes its first audit file
 			}
 		}
 		later := f.Add()
-		time.Sleep(5 * time.Second)
+		virtualtime.Sleep(5 * time.Second)
 		// as if it had begun with a snapshot
 		if err := errors.Join(clustertest.TakeSnapshot(later.Node), removeFile(later.Node, "audit/000000000000")); err != nil {
 			t.Fatal(err)
 		}
 		sink := withSink(f, later)
-		time.Sleep(11 * time.Second)
+		virtualtime.Sleep(11 * time.Second)
 		verifySinks(t, sink)
 	})
 }

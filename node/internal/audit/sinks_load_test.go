@@ -8,6 +8,7 @@ import (
 	"time"
 
 	"github.com/keycustodian/keycustodian/fsm"
+	"github.com/keycustodian/keycustodian/internal/virtualtime"
 	"github.com/keycustodian/keycustodian/node/api"
 	"github.com/keycustodian/keycustodian/node/internal/local"
 )
@@ -19,7 +20,7 @@ func TestASlowSinkGetsSmallerBatches(t *testing.T) {
 		f.store.perLine = 20 * time.Millisecond
 		f.store.mu.Unlock()
 		f.apply(f.state.with(1000, "key create"))
-		time.Sleep(time.Minute)
+		virtualtime.Sleep(time.Minute)
 		if err := f.use(); err != nil {
 			t.Fatal(err)
 		}
@@ -52,12 +53,11 @@ func TestRepeatedRefusalsAreCounted(t *testing.T) {
 		want(`"limited"`, 1)
 		want(`"decryption_failed"`, 100)
 		want(`"not_found"`, maxRefusals)
-		time.Sleep(countFor)
+		virtualtime.Sleep(countFor)
 		want(`"99 more since `, 1)
 		want(fmt.Sprintf(`"%d more since `, 100-maxRefusals), 1)
 
-		time.Sleep(countFor)
-		synctest.Wait()
+		virtualtime.Sleep(countFor)
 		for range 3 {
 			fail("k@1", api.CodeLimited)
 		}

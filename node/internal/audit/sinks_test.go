@@ -18,6 +18,7 @@ import (
 	"github.com/keycustodian/keycustodian/fsm"
 	"github.com/keycustodian/keycustodian/internal/auditlog"
 	"github.com/keycustodian/keycustodian/internal/auditsink"
+	"github.com/keycustodian/keycustodian/internal/virtualtime"
 	"github.com/keycustodian/keycustodian/node/api"
 	"github.com/keycustodian/keycustodian/node/internal/datadir"
 	"github.com/keycustodian/keycustodian/node/internal/local"
@@ -207,7 +208,7 @@ func TestARequiredSinkThatFails(t *testing.T) {
 				t.Errorf("%s: a use, after %v: %v", name, time.Since(began), err)
 			}
 			f.store.set(false, 0)
-			time.Sleep(takes + lastRetry + time.Second)
+			virtualtime.Sleep(takes + lastRetry + time.Second)
 			if err := errors.Join(f.Err(), f.use(), f.AwaitChanges(t.Context())); err != nil {
 				t.Errorf("%s: afterwards: %v", name, err)
 			}
@@ -232,7 +233,7 @@ func TestABestEffortSinkCatchesUp(t *testing.T) {
 			f.open()
 		}
 		f.store.set(false, 0)
-		time.Sleep(lastRetry)
+		virtualtime.Sleep(lastRetry)
 		f.complete(0)
 		if lines, _ := f.store.count(); lines != 1203+3+3+1 {
 			t.Errorf("%d lines", lines)

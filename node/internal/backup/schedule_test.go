@@ -12,6 +12,7 @@ import (
 	"time"
 
 	"github.com/keycustodian/keycustodian/fsm"
+	"github.com/keycustodian/keycustodian/internal/virtualtime"
 	"github.com/keycustodian/keycustodian/node"
 	"github.com/keycustodian/keycustodian/node/api"
 	"github.com/keycustodian/keycustodian/node/internal/clustertest"
@@ -85,7 +86,7 @@ func TestBackupsFollowTheirSchedule(t *testing.T) {
 		c.Eventually("a first backup", func() bool { return len(backupsIn(t, m)) == 1 })
 		first := backupsIn(t, m)[0]
 		clustertest.MakeKeys(t, m, "k", 2)
-		time.Sleep(35 * time.Second)
+		virtualtime.Sleep(35 * time.Second)
 		kept := backupsIn(t, m)
 		if len(kept) != 2 || slices.Contains(kept, first) {
 			t.Fatalf("kept: %v; the first was %s", kept, first)
@@ -96,7 +97,7 @@ func TestBackupsFollowTheirSchedule(t *testing.T) {
 		}
 
 		behind.Store(int64(24 * time.Hour))
-		time.Sleep(25 * time.Second)
+		virtualtime.Sleep(25 * time.Second)
 		if now := backupsIn(t, m); len(now) != 2 || now[1] >= kept[0] {
 			t.Errorf("after the clock was put back: %v, and before: %v", now, kept)
 		}
@@ -122,9 +123,9 @@ func TestStatusWarnsOfBackups(t *testing.T) {
 			}
 		}
 		age(asked, "-1")
-		time.Sleep(time.Until(time.Now().Truncate(time.Second).Add(time.Second)))
+		virtualtime.Sleep(time.Until(time.Now().Truncate(time.Second).Add(time.Second)))
 		b.Get(maker, "/v1/cluster/backup")
-		time.Sleep(61 * time.Second)
+		virtualtime.Sleep(61 * time.Second)
 		age(asked, "61")
 		maker.Crash()
 		applied := asked.View().Index()
@@ -151,12 +152,12 @@ func TestStatusWarnsOfBackups(t *testing.T) {
 		if err := os.Remove(inTheWay); err != nil {
 			t.Fatal(err)
 		}
-		time.Sleep(61 * time.Second)
+		virtualtime.Sleep(61 * time.Second)
 		if _, warning := aboutBackups(t, b, asked); warning != "" || len(backupsIn(t, maker)) != 1 {
 			t.Fatalf("%q; backups: %v", warning, backupsIn(t, maker))
 		}
 
-		time.Sleep(time.Second)
+		virtualtime.Sleep(time.Second)
 		c.Add()
 		c.Eventually("a join is followed by a backup", func() bool { return len(backupsIn(t, maker)) == 2 })
 		if members := readBackupFile(t, backupsIn(t, maker)[1]).Machine.State().Count(fsm.TableMembers); members != 5 {

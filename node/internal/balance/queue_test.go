@@ -8,6 +8,7 @@ import (
 	"time"
 
 	"github.com/keycustodian/keycustodian/fsm"
+	"github.com/keycustodian/keycustodian/internal/virtualtime"
 )
 
 var work = Work{Verb: fsm.Sign}
@@ -76,7 +77,7 @@ func TestALoadIsNoWidth(t *testing.T) {
 			if l := q.Load(work); l.Width != 1 {
 				t.Fatalf("the queue lets %d in", l.Width)
 			}
-			time.Sleep(time.Hour)
+			virtualtime.Sleep(time.Hour)
 		}
 	})
 }

@@ -13,6 +13,7 @@ import (
 	"github.com/keycustodian/keycustodian/dkek"
 	"github.com/keycustodian/keycustodian/fsm"
 	"github.com/keycustodian/keycustodian/internal/testtier"
+	"github.com/keycustodian/keycustodian/internal/virtualtime"
 	"github.com/keycustodian/keycustodian/node"
 	"github.com/keycustodian/keycustodian/node/api"
 	"github.com/keycustodian/keycustodian/node/internal/ceremony"
@@ -331,7 +332,7 @@ func TestDrillProvesAStagedSharing(t *testing.T) {
 			if i == len(c.Members)-1 {
 				break
 			}
-			time.Sleep(time.Second)
+			virtualtime.Sleep(time.Second)
 			for _, m := range c.Members {
 				if files := clustertest.FileNames(m.Config.Memory, "shares/"); len(files) != 2 {
 					t.Errorf("%s has %v, and not every holder has reported", m.Name, files)

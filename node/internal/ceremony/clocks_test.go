@@ -14,6 +14,7 @@ import (
 	"github.com/keycustodian/keycustodian/fsm"
 	"github.com/keycustodian/keycustodian/hsm"
 	"github.com/keycustodian/keycustodian/internal/testtier"
+	"github.com/keycustodian/keycustodian/internal/virtualtime"
 	"github.com/keycustodian/keycustodian/internal/words"
 	"github.com/keycustodian/keycustodian/node"
 	"github.com/keycustodian/keycustodian/node/api"
@@ -34,7 +35,7 @@ func withClock(t *testing.T, wrong int, ahead time.Duration) *nodetest.Cluster {
 	if !c.Members[0].Leads() {
 		t.Fatal("the first member does not lead, so the log's time is not what this test wants")
 	}
-	time.Sleep(15 * time.Second)
+	virtualtime.Sleep(15 * time.Second)
 	return c
 }
 
@@ -132,11 +133,11 @@ func TestTheLeadersClockIsWrong(t *testing.T) {
 					t.Fatal(err)
 				}
 				key, _ := honest.View().Key("k")
-				time.Sleep(50 * time.Second)
+				virtualtime.Sleep(50 * time.Second)
 				if v, _ := honest.View().Version(key.ID, 1); v.State != fsm.Pending {
 					t.Errorf("before its time the version is %s", v.State)
 				}
-				time.Sleep(20 * time.Second)
+				virtualtime.Sleep(20 * time.Second)
 				if v, _ := honest.View().Version(key.ID, 1); v.State != fsm.Destroyed {
 					t.Errorf("after its time the version is %s", v.State)
 				}
@@ -152,7 +153,7 @@ func TestTokenAfterASilence(t *testing.T) {
 	clustertest.SkipUnderRace(t)
 	synctest.Test(t, func(t *testing.T) {
 		c := withClock(t, 0, 2*time.Hour)
-		time.Sleep(5 * time.Minute)
+		virtualtime.Sleep(5 * time.Minute)
 		join(t, c, c.Members[1], 60)
 	})
 }
@@ -168,7 +169,7 @@ func TestAHoldersClockIsWrong(t *testing.T) {
 			t.Fatal(err)
 		}
 		c.Approve(opened.ID, 1)
-		time.Sleep(5 * time.Second)
+		virtualtime.Sleep(5 * time.Second)
 		_, err = askShare(t.Context(), c.Members[1].Node, c.Members[2].ID(), "share.deal", opened.ID)
 		for _, part := range []string{"expired 1 hour", "by the clock of node-2", "by the log's time it has ", "node-2's clock is 2 hours ahead of", "set it"} {
 			if err == nil || !strings.Contains(err.Error(), part) {
@@ -195,7 +196,7 @@ func TestTheLogsTimeIsAhead(t *testing.T) {
 			}
 			return time.Now()
 		}})
-		time.Sleep(15 * time.Second)
+		virtualtime.Sleep(15 * time.Second)
 		if said := clockWarnings(t, c.Members[1]); said != "" {
 			t.Errorf("with all clocks right: %s", said)
 		}
@@ -205,7 +206,7 @@ func TestTheLogsTimeIsAhead(t *testing.T) {
 		}
 		token := makeToken(t, c, c.Members[1], 0)
 		ahead.Store(int64(3 * time.Hour))
-		time.Sleep(15 * time.Second)
+		virtualtime.Sleep(15 * time.Second)
 		const why = "node-0's clock is 3 hours ahead of"
 		if row := clustertest.Ended(c, opened.ID); row.Outcome != fsm.OutcomeExpired || !strings.Contains(row.Detail, why) {
 			t.Errorf("the ceremony that a wrong clock ended: %s: %s", row.Outcome, row.Detail)
@@ -217,7 +218,7 @@ func TestTheLogsTimeIsAhead(t *testing.T) {
 		}
 		join(t, c, c.Members[1], 60)
 		ahead.Store(0)
-		time.Sleep(15 * time.Second)
+		virtualtime.Sleep(15 * time.Second)
 		said := clockWarnings(t, c.Members[1])
 		if !strings.HasPrefix(said, "the log's time is 2 hours 59 minutes") || strings.Contains(said, "node-0's") {
 			t.Errorf("after it was set right: %s", said)
@@ -232,7 +233,7 @@ func TestTwoClocksDiffer(t *testing.T) {
 		c := nodetest.StartWith(t, 2, nodetest.Options{Blank: true, Now: func(member int) time.Time {
 			return time.Now().Add(time.Duration(member) * -time.Minute)
 		}})
-		time.Sleep(15 * time.Second)
+		virtualtime.Sleep(15 * time.Second)
 		said := clockWarnings(t, c.Members[0])
 		if !strings.Contains(said, "no majority of them agrees") || !strings.Contains(said, "node-0 0 seconds, node-1 -1 minute") {
 			t.Errorf("says: %s", said)
@@ -255,7 +256,7 @@ func TestARestoreSetsTheLogsTimeBack(t *testing.T) {
 		for _, key := range []string{"first", "second"} {
 			wrong.Store(int64(1 + slices.Index(c.Members, c.Leader())))
 			clustertest.MakeKey(t, c.Leader(), key)
-			time.Sleep(15 * time.Second)
+			virtualtime.Sleep(15 * time.Second)
 			if said := clockWarnings(t, c.Follower()); !strings.Contains(said, c.Leader().Name+"'s clock") {
 				t.Fatalf("the warnings: %q", said)
 			}
@@ -263,7 +264,7 @@ func TestARestoreSetsTheLogsTimeBack(t *testing.T) {
 			c.CrashAll()
 			wrong.Store(0)
 			clustertest.RestoreAll(t, c, c.Members, file, node.RestoreOptions{AcceptLoss: true})
-			time.Sleep(time.Minute)
+			virtualtime.Sleep(time.Minute)
 			if said := clockWarnings(t, c.Follower()); said != "" {
 				t.Errorf("after the restore: %s", said)
 			}

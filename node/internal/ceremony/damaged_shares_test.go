@@ -10,6 +10,7 @@ import (
 	"github.com/keycustodian/keycustodian/fsm"
 	"github.com/keycustodian/keycustodian/hsm"
 	"github.com/keycustodian/keycustodian/internal/secret"
+	"github.com/keycustodian/keycustodian/internal/virtualtime"
 	"github.com/keycustodian/keycustodian/node"
 	"github.com/keycustodian/keycustodian/node/api"
 	"github.com/keycustodian/keycustodian/node/internal/clustertest"
@@ -206,7 +207,7 @@ func TestMissingReleasesAreNoticed(t *testing.T) {
 		clustertest.RemoveFile(m.Config.Memory, "releases-damaged")
 		m.Start()
 		c.Leader()
-		time.Sleep(time.Second)
+		virtualtime.Sleep(time.Second)
 		if why := m.Distrust(); len(why) > 0 {
 			t.Errorf("nothing is missing any more: %v", why)
 		}
@@ -235,7 +236,7 @@ func TestDamagedProofsAreNoticed(t *testing.T) {
 		old := damage("proofs/1-1")
 		now := damage("proofs/2-1")
 		lookAtShares(m.Node) // as every day
-		time.Sleep(time.Second)
+		virtualtime.Sleep(time.Second)
 		if !clustertest.Warned(t, c, m, "on this node", "proofs/1-1", "damaged") {
 			t.Errorf("after a look: %v", m.Distrust())
 		}
@@ -272,7 +273,7 @@ func TestAShareComesBack(t *testing.T) {
 			a.Crash()
 			clustertest.WriteFile(a.Config.Memory, name, saved)
 			a.Start()
-			time.Sleep(time.Minute)
+			virtualtime.Sleep(time.Minute)
 			clustertest.Reshare(t, c, node.CeremonyOptions{})
 			clustertest.OnlyShares(c, clustertest.ProvenEverywhere(t, c, epoch+1))
 		}

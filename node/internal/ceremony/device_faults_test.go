@@ -11,6 +11,7 @@ import (
 	"github.com/keycustodian/keycustodian/hsm"
 	"github.com/keycustodian/keycustodian/hsm/hsmtest"
 	"github.com/keycustodian/keycustodian/internal/testtier"
+	"github.com/keycustodian/keycustodian/internal/virtualtime"
 	"github.com/keycustodian/keycustodian/node"
 	"github.com/keycustodian/keycustodian/node/internal/clustertest"
 	"github.com/keycustodian/keycustodian/node/nodetest"
@@ -188,7 +189,7 @@ func TestDeviceThatNeverTakesTheDKEK(t *testing.T) {
 					info, err := target.Ceremony(t.Context(), id)
 					return err == nil && strings.Contains(info.Trouble, hsmtest.ErrInjected.Error())
 				})
-				time.Sleep(2 * time.Minute)
+				virtualtime.Sleep(2 * time.Minute)
 				if row := clustertest.Ended(c, id); row.Outcome != fsm.OutcomeExpired {
 					t.Errorf("it ended as %s: %s", row.Outcome, row.Detail)
 				}

@@ -17,6 +17,7 @@ import (
 	"github.com/keycustodian/keycustodian/dkek"
 	"github.com/keycustodian/keycustodian/dkek/escrow"
 	"github.com/keycustodian/keycustodian/fsm"
+	"github.com/keycustodian/keycustodian/internal/virtualtime"
 	"github.com/keycustodian/keycustodian/node"
 	"github.com/keycustodian/keycustodian/node/internal/ceremony"
 	"github.com/keycustodian/keycustodian/node/internal/clustertest"
@@ -288,7 +289,7 @@ func TestNothingIsEscrowedUnapproved(t *testing.T) {
 			row.Approved = 1
 			row.Approvals = []fsm.Approval{{Operator: nodetest.NewOperator("mallory").Public().Fingerprint(), Signature: make([]byte, 64)}}
 		}
-		time.Sleep(time.Minute)
+		virtualtime.Sleep(time.Minute)
 		for _, m := range c.Members {
 			if row, _ := m.View().Ceremony(id); len(row.Dealings) > 0 || len(row.Releases) > 0 {
 				t.Errorf("%s: %d dealings, %d releases", m.Name, len(row.Dealings), len(row.Releases))
@@ -339,7 +340,7 @@ func TestDealerLiesToAPerson(t *testing.T) {
 		c.Done(id)
 
 		liar.Crash()
-		time.Sleep(time.Minute)
+		virtualtime.Sleep(time.Minute)
 		id = openEscrow(t, c.Leader(), k, node.CeremonyOptions{Threshold: 2})
 		c.Approve(id, 1)
 		files := map[string][]byte{"alice": keep(c, id, "alice"), "bob": keep(c, id, "bob")}
@@ -456,7 +457,7 @@ func TestEscrowThatExpires(t *testing.T) {
 		id := openEscrow(t, c.Leader(), k, node.CeremonyOptions{Expires: time.Minute, Threshold: 2})
 		c.Approve(id, 1)
 		half := keep(c, id, "alice")
-		time.Sleep(2 * time.Minute)
+		virtualtime.Sleep(2 * time.Minute)
 		if row := clustertest.Ended(c, id); row.Outcome != fsm.OutcomeExpired {
 			t.Fatalf("it ended as %s", row.Outcome)
 		}

@@ -16,6 +16,7 @@ import (
 	"github.com/keycustodian/keycustodian/hsm/keyblob"
 	"github.com/keycustodian/keycustodian/hsm/soft"
 	"github.com/keycustodian/keycustodian/internal/secret"
+	"github.com/keycustodian/keycustodian/internal/virtualtime"
 	"github.com/keycustodian/keycustodian/node"
 	"github.com/keycustodian/keycustodian/node/internal/clustertest"
 	"github.com/keycustodian/keycustodian/node/nodetest"
@@ -261,7 +262,7 @@ func TestExportThatExpires(t *testing.T) {
 		c.Approve(id, 1)
 		m := exporters(c, id)[0]
 		clustertest.ExportShare(c, m)
-		time.Sleep(2 * time.Minute)
+		virtualtime.Sleep(2 * time.Minute)
 		if row := clustertest.Ended(c, id); row.Outcome != fsm.OutcomeExpired {
 			t.Fatalf("it ended as %s", row.Outcome)
 		}

@@ -13,6 +13,7 @@ import (
 	"github.com/keycustodian/keycustodian/dkek"
 	"github.com/keycustodian/keycustodian/fsm"
 	"github.com/keycustodian/keycustodian/internal/testtier"
+	"github.com/keycustodian/keycustodian/internal/virtualtime"
 	"github.com/keycustodian/keycustodian/node"
 	"github.com/keycustodian/keycustodian/node/api"
 	"github.com/keycustodian/keycustodian/node/internal/ceremony"
@@ -200,7 +201,7 @@ func TestNothingIsKeptAfterTheProof(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		s := startSlowProof(t, 4)
 		defer s.follow()
-		time.Sleep(time.Minute)
+		virtualtime.Sleep(time.Minute)
 		for _, m := range []*nodetest.Member{s.Members[0], s.Members[3]} {
 			if kcv, err := fromMemory(m.Node, s.id); !errors.Is(err, node.ErrLost) {
 				t.Errorf("%s has the DKEK in its memory: %v, %v", m.Name, kcv, err)
@@ -222,7 +223,7 @@ func TestNothingIsKeptAfterTheExpiry(t *testing.T) {
 			t.Fatalf("before: %v, %v", kcv, err)
 		}
 		s.Network.Unplug(s.slow.Host)
-		time.Sleep(8 * time.Minute)
+		virtualtime.Sleep(8 * time.Minute)
 		if kcv, err := fromMemory(s.slow.Node, s.id); !errors.Is(err, node.ErrLost) {
 			t.Errorf("it has the DKEK in its memory: %v, %v", kcv, err)
 		}
@@ -252,12 +253,12 @@ func TestNoSuccessorBeforeTheEnd(t *testing.T) {
 		})
 		id := clustertest.OpenProvision(t, c.Leader(), node.CeremonyOptions{Node: target.ID(), Successor: true})
 		c.Approve(id, 1)
-		time.Sleep(5 * time.Second)
+		virtualtime.Sleep(5 * time.Second)
 		if opened, err := openCited(t.Context(), target.Node, id); !errors.Is(err, fsm.WrongState) {
 			t.Fatalf("its successor is opened before its end: %+v, %v", opened, err)
 		}
 		early := clustertest.OpenReshare(t, target, node.CeremonyOptions{})
-		time.Sleep(time.Second)
+		virtualtime.Sleep(time.Second)
 		for _, m := range c.Members {
 			provision, _ := m.View().Ceremony(id)
 			row, _ := m.View().Ceremony(early)

@@ -10,6 +10,7 @@ import (
 	"github.com/keycustodian/keycustodian/dkek"
 	"github.com/keycustodian/keycustodian/fsm"
 	"github.com/keycustodian/keycustodian/internal/testtier"
+	"github.com/keycustodian/keycustodian/internal/virtualtime"
 	"github.com/keycustodian/keycustodian/node"
 	"github.com/keycustodian/keycustodian/node/internal/clustertest"
 	"github.com/keycustodian/keycustodian/node/nodetest"
@@ -310,7 +311,7 @@ func TestClocksAnHourApart(t *testing.T) {
 			t.Fatal(err)
 		}
 		c.Approve(opened.ID, 1)
-		time.Sleep(70 * time.Second)
+		virtualtime.Sleep(70 * time.Second)
 		if row := clustertest.Ended(c, opened.ID); row.Outcome != fsm.OutcomeExpired {
 			t.Errorf("it ended as %s", row.Outcome)
 		}

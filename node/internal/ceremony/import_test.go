@@ -12,6 +12,7 @@ import (
 	"github.com/keycustodian/keycustodian/fsm"
 	"github.com/keycustodian/keycustodian/hsm"
 	"github.com/keycustodian/keycustodian/internal/secret"
+	"github.com/keycustodian/keycustodian/internal/virtualtime"
 	"github.com/keycustodian/keycustodian/node"
 	"github.com/keycustodian/keycustodian/node/internal/clustertest"
 	"github.com/keycustodian/keycustodian/node/nodetest"
@@ -60,7 +61,7 @@ func TestImportIntoOneNode(t *testing.T) {
 		e := clustertest.NewExistingCards(t, 2)
 		id := clustertest.OpenImport(t, c.Leader(), dkek.KCV{}, clustertest.ImportPart(c.Members[0], 2))
 		c.Approve(id, 1)
-		time.Sleep(time.Minute)
+		virtualtime.Sleep(time.Minute)
 		if row, _ := c.Leader().View().Sharing(1, 1); len(row.Dealings) != 0 {
 			t.Fatal("the node dealt its own secret")
 		}

@@ -14,6 +14,7 @@ import (
 	"github.com/keycustodian/keycustodian/fsm"
 	"github.com/keycustodian/keycustodian/internal/secret"
 	"github.com/keycustodian/keycustodian/internal/testtier"
+	"github.com/keycustodian/keycustodian/internal/virtualtime"
 	"github.com/keycustodian/keycustodian/node"
 	"github.com/keycustodian/keycustodian/node/internal/clustertest"
 	"github.com/keycustodian/keycustodian/node/nodetest"
@@ -427,7 +428,7 @@ func TestReshareFromFilesWithoutTheHostsServers(t *testing.T) {
 		for _, m := range clustertest.Others(c, last) {
 			clustertest.Must(t, last.Embedder.RemoveServer(raft.ServerID(m.Name), 0, time.Second).Error())
 		}
-		time.Sleep(2 * time.Minute)
+		virtualtime.Sleep(2 * time.Minute)
 		remaining := node.CeremonyOptions{Holders: []dkek.NodeID{last.ID()}}
 		if _, err := last.OpenReshare(t.Context(), remaining); err == nil || last.View().Count(fsm.TableMembers) != 3 {
 			t.Fatalf("a reshare without files: %v, with %d members", err, last.View().Count(fsm.TableMembers))

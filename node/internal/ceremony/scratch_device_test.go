@@ -12,6 +12,7 @@ import (
 	"github.com/keycustodian/keycustodian/fsm"
 	"github.com/keycustodian/keycustodian/hsm"
 	"github.com/keycustodian/keycustodian/hsm/soft"
+	"github.com/keycustodian/keycustodian/internal/virtualtime"
 	"github.com/keycustodian/keycustodian/node"
 	"github.com/keycustodian/keycustodian/node/internal/clustertest"
 	"github.com/keycustodian/keycustodian/node/nodetest"
@@ -248,7 +249,7 @@ func TestScratchDeviceWithAWrongSOPIN(t *testing.T) {
 		if err != nil {
 			t.Fatal(err)
 		}
-		time.Sleep(5 * time.Minute)
+		virtualtime.Sleep(5 * time.Minute)
 		info, err := m.Ceremony(t.Context(), id)
 		if err != nil || !strings.Contains(info.Trouble, "rejected this SO-PIN before") {
 			t.Errorf("it says %q, %v", info.Trouble, err)
@@ -316,7 +317,7 @@ func TestScratchDeviceIsErasedLater(t *testing.T) {
 				if restart {
 					m.Start()
 				}
-				time.Sleep(2 * time.Minute)
+				virtualtime.Sleep(2 * time.Minute)
 				if info, err := card.Info(t.Context()); err != nil || info.State != hsm.SharesMissing || info.FreeSlots != info.Slots {
 					t.Errorf("afterwards the token is %+v, %v", info, err)
 				}
@@ -350,7 +351,7 @@ func TestScratchDeviceOfANodeThatCannotAsk(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
 		c, m := clustertest.StartScratch(t, 3, newScratchCard().open)
-		time.Sleep(time.Minute)
+		virtualtime.Sleep(time.Minute)
 		for c.Leader() == m { // the others elect one of them
 			m.Restart()
 		}
@@ -359,7 +360,7 @@ func TestScratchDeviceOfANodeThatCannotAsk(t *testing.T) {
 			opener = c.Members[2]
 		}
 		c.Network.Partition(m.Host, leader.Host)
-		time.Sleep(100 * time.Millisecond)
+		virtualtime.Sleep(100 * time.Millisecond)
 		_, err := opener.OpenDrill(t.Context(), node.CeremonyOptions{Node: m.ID()})
 		if err == nil || strings.Contains(err.Error(), "has no scratch device") {
 			t.Errorf("cut off from the leader: %v", err)
@@ -385,14 +386,14 @@ func TestTheScratchDeviceThatKeptTheDKEKIsErased(t *testing.T) {
 		}
 		c.Done(id)
 		now.Store(other)
-		time.Sleep(2 * time.Minute)
+		virtualtime.Sleep(2 * time.Minute)
 		if id, err = clustertest.OpenDrillAt(c, m); err != nil {
 			t.Fatal(err)
 		}
 		c.Done(id)
 		kept.keeps.Store(false)
 		now.Store(kept)
-		time.Sleep(2 * time.Minute)
+		virtualtime.Sleep(2 * time.Minute)
 		if info, err := kept.Info(t.Context()); err != nil || info.State != hsm.SharesMissing {
 			t.Errorf("it is %s, %v", info.State, err)
 		}
@@ -445,7 +446,7 @@ func TestAScratchTokenThatOnlyItsUserCanTryIsErased(t *testing.T) {
 		m.Crash()
 		token.keeps.Store(false)
 		m.Start()
-		time.Sleep(2 * time.Minute)
+		virtualtime.Sleep(2 * time.Minute)
 		if info, err := token.Info(t.Context()); err != nil || info.State != hsm.SharesMissing {
 			t.Errorf("afterwards the token is %+v, %v", info, err)
 		}

@@ -12,6 +12,7 @@ import (
 
 	"github.com/keycustodian/keycustodian/dkek"
 	"github.com/keycustodian/keycustodian/fsm"
+	"github.com/keycustodian/keycustodian/internal/virtualtime"
 	"github.com/keycustodian/keycustodian/node"
 	"github.com/keycustodian/keycustodian/node/internal/clustertest"
 	"github.com/keycustodian/keycustodian/node/nodetest"
@@ -112,7 +113,7 @@ func TestANumberThatIsGivenAgainAfterARestore(t *testing.T) {
 				t.Fatalf("%s is gone, though it was reported", share)
 			}
 		}
-		time.Sleep(5 * time.Second)
+		virtualtime.Sleep(5 * time.Second)
 		c.CrashAll()
 		for _, m := range rest {
 			clustertest.LoseLog(m.Config.Memory)

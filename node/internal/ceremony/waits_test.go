@@ -9,6 +9,7 @@ import (
 	"time"
 
 	"github.com/keycustodian/keycustodian/hsm/hsmtest"
+	"github.com/keycustodian/keycustodian/internal/virtualtime"
 	"github.com/keycustodian/keycustodian/node"
 	"github.com/keycustodian/keycustodian/node/api"
 	"github.com/keycustodian/keycustodian/node/internal/clustertest"
@@ -45,7 +46,7 @@ func TestACeremonySaysWhatItWaitsFor(t *testing.T) {
 			return clustertest.Read[api.Ceremony](t, b.Get(other, "/v1/ceremony?id="+opened.ID.String()))
 		}
 		c.Eventually("the ceremony says what it waits for", func() bool { return len(show().Waiting) > 0 })
-		time.Sleep(time.Minute)
+		virtualtime.Sleep(time.Minute)
 		waiting := show().Waiting
 		if len(waiting) != 1 || waiting[0].Node != stuck.Name || !strings.Contains(waiting[0].Why, "the SO-PIN is needed") ||
 			!strings.Contains(waiting[0].Why, "nodectl device enter so-pin") {
@@ -102,7 +103,7 @@ func TestARejectedSOPINStaysVisible(t *testing.T) {
 			return ""
 		}
 		c.Eventually("the rejection is shown", func() bool { return strings.Contains(says(), "SO-PIN") })
-		time.Sleep(2 * time.Minute)
+		virtualtime.Sleep(2 * time.Minute)
 		if why := says(); !strings.Contains(why, fmt.Sprintf("wrong SO-PIN: %d tries left", tries-1)) || !strings.Contains(why, "nodectl device enter so-pin") {
 			t.Errorf("after two minutes it says %q", why)
 		}

@@ -12,6 +12,7 @@ import (
 	"github.com/keycustodian/keycustodian/hsm"
 	"github.com/keycustodian/keycustodian/hsm/hsmtest"
 	"github.com/keycustodian/keycustodian/hsm/soft"
+	"github.com/keycustodian/keycustodian/internal/virtualtime"
 	"github.com/keycustodian/keycustodian/node"
 	"github.com/keycustodian/keycustodian/node/internal/clustertest"
 	"github.com/keycustodian/keycustodian/node/internal/device"
@@ -116,7 +117,7 @@ func TestForeignObjectsAreLeftAlone(t *testing.T) {
 		for i := range 5 {
 			f.Signs(m, fmt.Sprintf("key-%d", i))
 		}
-		time.Sleep(2 * time.Minute)
+		virtualtime.Sleep(2 * time.Minute)
 		aside := clustertest.CountedObjects(m.Node).Aside
 		if len(aside) != 4 {
 			t.Fatalf("kept aside: %+v", aside)
@@ -124,7 +125,7 @@ func TestForeignObjectsAreLeftAlone(t *testing.T) {
 		if err := m.DeleteKey(ctx, "key-0", time.Millisecond); err != nil { // nor are they deleted together with a key
 			t.Fatal(err)
 		}
-		time.Sleep(2 * time.Minute)
+		virtualtime.Sleep(2 * time.Minute)
 		if n := len(clustertest.CountedObjects(m.Node).Aside); n != 4 {
 			t.Fatalf("%d are aside, want 4", n)
 		}

@@ -14,6 +14,7 @@ import (
 	"github.com/keycustodian/keycustodian/hsm/applet"
 	"github.com/keycustodian/keycustodian/hsm/hsmtest"
 	"github.com/keycustodian/keycustodian/hsm/smartcard"
+	"github.com/keycustodian/keycustodian/internal/virtualtime"
 	"github.com/keycustodian/keycustodian/node"
 	"github.com/keycustodian/keycustodian/node/internal/clustertest"
 	"github.com/keycustodian/keycustodian/node/internal/keys"
@@ -63,7 +64,7 @@ func TestACardsPINIsChangedElsewhere(t *testing.T) {
 				if by, err := f.signedBy(m, "k"); err != nil || by == m {
 					t.Errorf("signed by %v, %v", by, err)
 				}
-				time.Sleep(time.Minute) // time for another check by upkeep
+				virtualtime.Sleep(time.Minute) // time for another check by upkeep
 			}
 			if status, err := m.Node.Device(t.Context()); err != nil || status.State != "locked" || status.Err == nil {
 				t.Errorf("the device is said to be %q, %v, %v", status.State, status.Err, err)
@@ -97,7 +98,7 @@ func TestACardWithOneTryLeft(t *testing.T) {
 		if by, err := f.signedBy(m, "k"); err != nil || by == m {
 			t.Errorf("signed by %v, %v", by, err)
 		}
-		time.Sleep(5 * time.Minute)
+		virtualtime.Sleep(5 * time.Minute)
 		if err := logIn(t.Context(), m.Node); !errors.Is(err, node.ErrLastTry) || sent.Load() != 0 {
 			t.Errorf("log in on the last try: %v, sent %d times", err, sent.Load())
 		}
@@ -305,7 +306,7 @@ func TestAUseBesideAKeyThatIsMade(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		f := startMixed(t, 3, nodetest.Options{}, 1)
 		f.Create(f.Leader(), "k", hsm.ECDSAP256)
-		time.Sleep(time.Minute)
+		virtualtime.Sleep(time.Minute)
 		m := f.Members[1]
 		m.Device.Plan(hsmtest.Plan{Op: hsmtest.OpGenerate, Flavour: hsmtest.Slow, Delay: time.Minute})
 		made := make(chan error)

@@ -11,6 +11,7 @@ import (
 	"github.com/keycustodian/keycustodian/fsm"
 	"github.com/keycustodian/keycustodian/hsm"
 	"github.com/keycustodian/keycustodian/hsm/hsmtest"
+	"github.com/keycustodian/keycustodian/internal/virtualtime"
 	"github.com/keycustodian/keycustodian/node"
 	"github.com/keycustodian/keycustodian/node/internal/clustertest"
 	"github.com/keycustodian/keycustodian/node/nodetest"
@@ -53,7 +54,7 @@ func staysDestroyed(t *testing.T, keyType hsm.KeyType, begin func(*testing.T, *n
 	blob, tag := clustertest.CommittedBlob(t, m, "gone"), tagOf(f, m, "gone")
 	f.Destroy(m, "gone")
 	file := clustertest.Backup(t, f.Cluster)
-	time.Sleep(5 * time.Second) // the members store what the others have
+	virtualtime.Sleep(5 * time.Second) // the members store what the others have
 	f.CrashAll()
 
 	device, far := f.SpareSlot()

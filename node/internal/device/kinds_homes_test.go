@@ -18,6 +18,7 @@ import (
 	"github.com/keycustodian/keycustodian/hsm"
 	"github.com/keycustodian/keycustodian/hsm/hsmtest"
 	"github.com/keycustodian/keycustodian/internal/testtier"
+	"github.com/keycustodian/keycustodian/internal/virtualtime"
 	"github.com/keycustodian/keycustodian/node"
 	"github.com/keycustodian/keycustodian/node/api"
 	"github.com/keycustodian/keycustodian/node/internal/clustertest"
@@ -58,7 +59,7 @@ func TestATypeThatNoCardHas(t *testing.T) {
 			}
 		}
 		for range 12 { // the time for which a node need not ask a majority
-			time.Sleep(time.Second)
+			virtualtime.Sleep(time.Second)
 			if used, err := sign(card); err != nil || used.Age > time.Second {
 				t.Errorf("another node's answer is said to be %v old (%v)", used.Age, err)
 			}
@@ -154,7 +155,7 @@ func TestAFullCard(t *testing.T) {
 		}
 		f.Eventually("the card is full", func() bool { _, ok := full(); return ok })
 		unwraps := f.cards[card].counts(insUnwrap)
-		time.Sleep(20 * time.Minute)
+		virtualtime.Sleep(20 * time.Minute)
 		if p, ok := full(); !ok || p.Failed != 0 || unwraps.Load() > 1 {
 			t.Errorf("later: %+v, and %d tries to bring in one more", p, unwraps.Load())
 		}
@@ -199,7 +200,7 @@ func TestSmallerKeysFit(t *testing.T) {
 		}
 		f.Eventually("the small ones are there", func() bool { p := card.RestoreProgress(); return p.Total == 4 && p.Done == 3 && !p.Room })
 		tried := refused.Load()
-		time.Sleep(20 * time.Minute)
+		virtualtime.Sleep(20 * time.Minute)
 		if n := refused.Load() - tried; n > 1 {
 			t.Errorf("the large one was tried again %d times", n)
 		}

@@ -6,6 +6,7 @@ import (
 	"time"
 
 	"github.com/keycustodian/keycustodian/fsm"
+	"github.com/keycustodian/keycustodian/internal/virtualtime"
 )
 
 func TestKeysWaitWhileOthersAreMade(t *testing.T) {
@@ -30,13 +31,13 @@ func TestKeysWaitWhileOthersAreMade(t *testing.T) {
 		if p := l.count(Progress{Total: 5, Done: 5}); p.Total != 7 || p.Done != 5 {
 			t.Errorf("progress: %+v", p)
 		}
-		time.Sleep(createsPause)
+		virtualtime.Sleep(createsPause)
 		loads("a pause", 2)
 
 		made()
 		loads("a single key again", 1)
 		before := n
-		for began := time.Now(); time.Since(began) < maxLate; time.Sleep(createsPause / 2) {
+		for began := time.Now(); time.Since(began) < maxLate; virtualtime.Sleep(createsPause / 2) {
 			made()
 			loads("keys are being made", 0)
 		}

@@ -10,6 +10,7 @@ import (
 
 	"github.com/keycustodian/keycustodian/hsm"
 	"github.com/keycustodian/keycustodian/hsm/hsmtest"
+	"github.com/keycustodian/keycustodian/internal/virtualtime"
 	"github.com/keycustodian/keycustodian/node"
 	"github.com/keycustodian/keycustodian/node/internal/clustertest"
 	"github.com/keycustodian/keycustodian/node/internal/device"
@@ -26,7 +27,7 @@ func TestOtherDevicesLoadKeysWhenNoMoreAreMade(t *testing.T) {
 		maker, other := f.Leader(), f.Follower()
 		count, copied := 0, 0
 		unwrapped := other.Device.Calls(hsmtest.OpUnwrap)
-		for began := time.Now(); time.Since(began) < 10*time.Second; time.Sleep(50 * time.Millisecond) {
+		for began := time.Now(); time.Since(began) < 10*time.Second; virtualtime.Sleep(50 * time.Millisecond) {
 			count++
 			spec := node.KeySpec{Name: fmt.Sprintf("key-%d", count), Type: hsm.Ed25519}
 			if count%50 == 0 {
@@ -48,7 +49,7 @@ func TestOtherDevicesLoadKeysWhenNoMoreAreMade(t *testing.T) {
 		if p := other.RestoreProgress(); p.Total < count-1 || p.Done > copied+early {
 			t.Errorf("progress while keys are made: %+v", p)
 		}
-		time.Sleep(5 * time.Second)
+		virtualtime.Sleep(5 * time.Second)
 		if p, covered := other.RestoreProgress(), maker.View().Covered()[other.ID()]; p.Total != count || p.Done != count || covered != count {
 			t.Errorf("after a pause: %+v, %d covered, want %d", p, covered, count)
 		}
@@ -89,7 +90,7 @@ func TestEveryDeviceFaultInALoad(t *testing.T) {
 						}
 					}
 					m.Device.Heal()
-					time.Sleep(2 * time.Minute)
+					virtualtime.Sleep(2 * time.Minute)
 					for i := range 6 {
 						f.Signs(m, fmt.Sprintf("key-%d", i))
 					}
@@ -182,7 +183,7 @@ func TestAKeyThatIsHereIsNotUnwrappedAgain(t *testing.T) {
 		m.Config.Timing.SnapshotAfter = 1
 		m.Restart()
 		f.Ready(m)
-		time.Sleep(2 * time.Minute) // a snapshot is taken
+		virtualtime.Sleep(2 * time.Minute) // a snapshot is taken
 		m.Close()
 		m.Config.Timing.SnapshotAfter = 0
 		m.Start()

@@ -19,6 +19,7 @@ import (
 	"github.com/keycustodian/keycustodian/hsm"
 	"github.com/keycustodian/keycustodian/hsm/hsmtest"
 	"github.com/keycustodian/keycustodian/internal/testtier"
+	"github.com/keycustodian/keycustodian/internal/virtualtime"
 	"github.com/keycustodian/keycustodian/node"
 	"github.com/keycustodian/keycustodian/node/api"
 	"github.com/keycustodian/keycustodian/node/internal/clustertest"
@@ -557,10 +558,10 @@ func TestADeviceThatIsAwayAtTheStart(t *testing.T) {
 		if _, err := m.UseKey(t.Context(), m.Self(), node.KeyUse{Key: "k", Verb: fsm.Sign, Input: clustertest.Digest[:], Hash: crypto.SHA256}); err != nil {
 			t.Errorf("by another's device: %v", err)
 		}
-		time.Sleep(10 * time.Minute)
+		virtualtime.Sleep(10 * time.Minute)
 		m.Device.Heal()
 		began := time.Now()
-		time.Sleep(5 * time.Second) // the node checks the device once a minute, and does not wait longer than that for anything
+		virtualtime.Sleep(5 * time.Second) // the node checks the device once a minute, and does not wait longer than that for anything
 		f.Ready(m)
 		if took := time.Since(began); took > time.Minute+5*time.Second {
 			t.Errorf("it was back after %v", took)
@@ -588,7 +589,7 @@ func TestADeviceThatFailsVaguely(t *testing.T) {
 		// A device that cannot even be opened does not return an error of package hsm.
 		for _, why := range []error{fmt.Errorf("open: no card in the reader: %w", hsm.ErrGone), errors.New("open: pcscd is not running")} {
 			m.Device.Plan(hsmtest.Plan{Times: -1, Err: why})
-			time.Sleep(2 * time.Minute) // the node has seen that
+			virtualtime.Sleep(2 * time.Minute) // the node has seen that
 			clustertest.WantCode(t, clustertest.NewBrowser(t, f.Cluster, f.Operators[0].Key).Post(m, "/v1/keys",
 				api.KeyCreateRequest{Name: "k", Type: "ecdsa-p256"}), api.CodeDevice)
 			m.Device.Heal()

@@ -14,6 +14,7 @@ import (
 	"github.com/keycustodian/keycustodian/hsm"
 	"github.com/keycustodian/keycustodian/hsm/hsmtest"
 	"github.com/keycustodian/keycustodian/internal/testtier"
+	"github.com/keycustodian/keycustodian/internal/virtualtime"
 	"github.com/keycustodian/keycustodian/node"
 	"github.com/keycustodian/keycustodian/node/api"
 	"github.com/keycustodian/keycustodian/node/internal/clustertest"
@@ -103,7 +104,7 @@ func TestOrderAboutADeviceCountsOnce(t *testing.T) {
 		victim.Restart()
 		c.Eventually("it is back", func() bool { return b.Get(front, "/v1/device?node="+victim.Name).Status == 200 })
 		clustertest.WantCode(t, b.Post(front, "/v1/device/wipe", request), api.CodeExists)
-		time.Sleep(20 * time.Minute)
+		virtualtime.Sleep(20 * time.Minute)
 		clustertest.WantCode(t, b.Post(front, "/v1/device/wipe", request), api.CodeExpired)
 		if info, err := victim.Device.Info(t.Context()); err != nil || info.State != hsm.Ready {
 			t.Errorf("the device is %s %v", info.State, err)

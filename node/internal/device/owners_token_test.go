@@ -12,6 +12,7 @@ import (
 	"github.com/keycustodian/keycustodian/fsm"
 	"github.com/keycustodian/keycustodian/hsm"
 	"github.com/keycustodian/keycustodian/hsm/soft"
+	"github.com/keycustodian/keycustodian/internal/virtualtime"
 	"github.com/keycustodian/keycustodian/node"
 	"github.com/keycustodian/keycustodian/node/internal/clustertest"
 	"github.com/keycustodian/keycustodian/node/nodetest"
@@ -151,7 +152,7 @@ func TestAnOwnersTokenWithAWrongPIN(t *testing.T) {
 			t.Fatal(err)
 		}
 		c.Approve(opened.ID, 1)
-		time.Sleep(5 * time.Minute) // it tries again and again
+		virtualtime.Sleep(5 * time.Minute) // it tries again and again
 		if info, err := m.Ceremony(t.Context(), opened.ID); err != nil || !strings.Contains(info.Trouble, "rejected this PIN before") {
 			t.Errorf("it says %q, %v", info.Trouble, err)
 		}

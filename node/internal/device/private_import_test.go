@@ -7,6 +7,7 @@ import (
 
 	"github.com/keycustodian/keycustodian/fsm"
 	"github.com/keycustodian/keycustodian/hsm"
+	"github.com/keycustodian/keycustodian/internal/virtualtime"
 	"github.com/keycustodian/keycustodian/node"
 	"github.com/keycustodian/keycustodian/node/api"
 	"github.com/keycustodian/keycustodian/node/internal/clustertest"
@@ -19,7 +20,7 @@ func TestPrivateKeysAreImportedIntoCards(t *testing.T) {
 	clustertest.SkipUnderRace(t)
 	synctest.Test(t, func(t *testing.T) {
 		f := startMixed(t, 3, nodetest.Options{}, 0, 1, 2)
-		time.Sleep(10 * time.Second) // every card is reported
+		virtualtime.Sleep(10 * time.Second) // every card is reported
 		for _, keyType := range []hsm.KeyType{hsm.RSA2048, hsm.ECDSAP256, hsm.ECDSAP521, hsm.AES192} {
 			var opened api.Ceremony
 			var id fsm.CeremonyID

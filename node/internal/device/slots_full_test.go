@@ -11,6 +11,7 @@ import (
 
 	"github.com/keycustodian/keycustodian/hsm"
 	"github.com/keycustodian/keycustodian/hsm/soft"
+	"github.com/keycustodian/keycustodian/internal/virtualtime"
 	"github.com/keycustodian/keycustodian/node"
 	"github.com/keycustodian/keycustodian/node/internal/clustertest"
 	"github.com/keycustodian/keycustodian/node/nodetest"
@@ -96,7 +97,7 @@ func TestADeviceThatFreesNothingKeepsItsKeys(t *testing.T) {
 						!errors.Is(err, hsm.ErrFull) {
 						t.Fatalf("created: %v", err)
 					}
-					time.Sleep(time.Minute)
+					virtualtime.Sleep(time.Minute)
 				}
 				if n := len(f.Objects(m)); n < keys/2 {
 					t.Errorf("%d keys are left in the device of %d", n, keys)

@@ -8,6 +8,7 @@ import (
 
 	"github.com/keycustodian/keycustodian/hsm"
 	"github.com/keycustodian/keycustodian/hsm/hsmtest"
+	"github.com/keycustodian/keycustodian/internal/virtualtime"
 	"github.com/keycustodian/keycustodian/node/api"
 	"github.com/keycustodian/keycustodian/node/internal/clustertest"
 	"github.com/keycustodian/keycustodian/node/nodetest"
@@ -35,7 +36,7 @@ func TestARefusedKeyHasOneHomeLess(t *testing.T) {
 			f.Eventually("the status counts it", func() bool { return clustertest.Read[api.Status](t, b.Get(at, "/v1/status")).Keys.OneHome == 1 })
 		}
 		other.Device.Heal()
-		time.Sleep(time.Minute) // a key that could not be loaded is left alone for this long
+		virtualtime.Sleep(time.Minute) // a key that could not be loaded is left alone for this long
 		f.Eventually("it is loaded after all", func() bool { return len(homes(m, "refused")) == 2 })
 	})
 }

@@ -10,6 +10,7 @@ import (
 	"github.com/keycustodian/keycustodian/hsm"
 	"github.com/keycustodian/keycustodian/hsm/hsmtest"
 	"github.com/keycustodian/keycustodian/hsm/soft"
+	"github.com/keycustodian/keycustodian/internal/virtualtime"
 	"github.com/keycustodian/keycustodian/node/api"
 	"github.com/keycustodian/keycustodian/node/internal/clustertest"
 	"github.com/keycustodian/keycustodian/node/nodetest"
@@ -53,7 +54,7 @@ func TestKeysAreRecognisedWithoutTheirTags(t *testing.T) {
 				o := clustertest.CountedObjects(m.Node)
 				return o.Resident == len(names) && o.Found+o.Orphans+len(o.Aside) == 0 && len(f.Objects(m)) == len(names)
 			})
-			time.Sleep(2 * time.Minute)
+			virtualtime.Sleep(2 * time.Minute)
 			if n := len(f.Objects(m)); n != len(names) {
 				t.Fatalf("%d objects of %d keys", n, len(names))
 			}
@@ -122,7 +123,7 @@ func adoptedObjectStays(t *testing.T, keyType hsm.KeyType, reserved bool) {
 	}
 	for range 2 {
 		f.Eventually("nothing is aside", func() bool { return len(clustertest.CountedObjects(m.Node).Aside) == 0 })
-		time.Sleep(2 * time.Minute)
+		virtualtime.Sleep(2 * time.Minute)
 		if o := clustertest.CountedObjects(m.Node); !stays() || len(o.Aside) != 0 || len(o.Copies) != 1 || o.Copies[0].Slot != slot {
 			t.Fatalf("it stays: %v; %+v", stays(), o)
 		}

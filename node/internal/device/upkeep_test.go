@@ -9,6 +9,7 @@ import (
 
 	"github.com/keycustodian/keycustodian/hsm"
 	"github.com/keycustodian/keycustodian/hsm/hsmtest"
+	"github.com/keycustodian/keycustodian/internal/virtualtime"
 	"github.com/keycustodian/keycustodian/node"
 	"github.com/keycustodian/keycustodian/node/internal/clustertest"
 	"github.com/keycustodian/keycustodian/node/internal/device"
@@ -90,7 +91,7 @@ func TestADeviceThatCannotWriteIsTriedAgain(t *testing.T) {
 			f.Create(f.Members[1], fmt.Sprintf("k%d", i), hsm.ECDSAP256)
 		}
 		before := m.Device.Calls(hsmtest.OpUnwrap)
-		time.Sleep(full)
+		virtualtime.Sleep(full)
 		if tries := m.Device.Calls(hsmtest.OpUnwrap) - before; tries < 10 || tries > int(full/time.Second) {
 			t.Errorf("it was tried %d times in %v", tries, full)
 		}
@@ -98,7 +99,7 @@ func TestADeviceThatCannotWriteIsTriedAgain(t *testing.T) {
 			t.Errorf("the progress is %+v: each key was tried", p)
 		}
 		m.Device.Heal()
-		time.Sleep(5 * time.Second)
+		virtualtime.Sleep(5 * time.Second)
 		if p := m.RestoreProgress(); p.Done != count || p.Failed != 0 {
 			t.Errorf("5 s after it can write again: %+v", p)
 		}

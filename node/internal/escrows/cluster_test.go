@@ -15,6 +15,7 @@ import (
 	"github.com/keycustodian/keycustodian/dkek"
 	"github.com/keycustodian/keycustodian/fsm"
 	"github.com/keycustodian/keycustodian/internal/testtier"
+	"github.com/keycustodian/keycustodian/internal/virtualtime"
 	"github.com/keycustodian/keycustodian/node"
 	"github.com/keycustodian/keycustodian/node/api"
 	"github.com/keycustodian/keycustodian/node/internal/clustertest"
@@ -85,7 +86,7 @@ func TestOnlyAWrittenEscrowCounts(t *testing.T) {
 		showsNone(c, c.Follower(), "after the loss of 2 shares of 3, no device can be filled again")
 		open(c, "alice", "bob")
 		showsNone(c, c.Follower(), "nodectl dkek escrow (docs/escrow.md)")
-		time.Sleep(2 * time.Minute) // it expires
+		virtualtime.Sleep(2 * time.Minute) // it expires
 		showsNone(c, c.Follower(), "no escrow")
 
 		first := escrow(c)

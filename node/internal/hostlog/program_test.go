@@ -9,6 +9,7 @@ import (
 	"time"
 
 	"github.com/keycustodian/keycustodian/fsm"
+	"github.com/keycustodian/keycustodian/internal/virtualtime"
 	"github.com/keycustodian/keycustodian/node/internal/datadir"
 	"github.com/keycustodian/keycustodian/node/internal/replog"
 )
@@ -53,7 +54,7 @@ func TestANodeWithoutALogSaysSo(t *testing.T) {
 		if err != nil {
 			t.Fatal(err)
 		}
-		time.Sleep(AttachTime + time.Second)
+		virtualtime.Sleep(AttachTime + time.Second)
 		if err := l.Close(t.Context()); err != nil {
 			t.Error(err)
 		}

@@ -10,6 +10,7 @@ import (
 
 	"github.com/keycustodian/keycustodian/fsm"
 	"github.com/keycustodian/keycustodian/hsm"
+	"github.com/keycustodian/keycustodian/internal/virtualtime"
 	"github.com/keycustodian/keycustodian/node"
 	"github.com/keycustodian/keycustodian/node/api"
 	"github.com/keycustodian/keycustodian/node/internal/clustertest"
@@ -140,7 +141,7 @@ func TestAListWaitsForWhatTheCallerCanApprove(t *testing.T) {
 		go func() { ended <- c.ask(c.dana, api.CeremonyList, query, &list) }()
 		began := time.Now()
 		c.request("theirs", 1)
-		time.Sleep(5 * time.Second)
+		virtualtime.Sleep(5 * time.Second)
 		ours := c.request("ours", 1)
 		clustertest.Must(t, <-ended)
 		if len(list.Ceremonies) != 1 || list.Ceremonies[0].ID != ours.ID || list.Ceremonies[0].AskedBy.Name != c.alice.Name ||

@@ -13,6 +13,7 @@ import (
 
 	"github.com/keycustodian/keycustodian/fsm"
 	"github.com/keycustodian/keycustodian/hsm"
+	"github.com/keycustodian/keycustodian/internal/virtualtime"
 	"github.com/keycustodian/keycustodian/node"
 	"github.com/keycustodian/keycustodian/node/api"
 	"github.com/keycustodian/keycustodian/node/internal/clustertest"
@@ -43,7 +44,7 @@ func TestAsideIsDecidedByAnOperator(t *testing.T) {
 			return clustertest.Read[api.DeviceDetails](t, r).Aside
 		}
 		c.Eventually("both are kept aside", func() bool { return b.Get(c.Leader(), "/v1/device?node="+m.Name).Status == 200 && len(aside()) == 2 })
-		time.Sleep(5 * time.Minute)
+		virtualtime.Sleep(5 * time.Minute)
 		if len(aside()) != 2 {
 			t.Fatalf("aside: %+v", aside())
 		}

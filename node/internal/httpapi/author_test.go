@@ -7,6 +7,7 @@ import (
 	"time"
 
 	"github.com/keycustodian/keycustodian/hsm"
+	"github.com/keycustodian/keycustodian/internal/virtualtime"
 	"github.com/keycustodian/keycustodian/node/api"
 	"github.com/keycustodian/keycustodian/node/internal/clustertest"
 	"github.com/keycustodian/keycustodian/node/nodetest"
@@ -20,7 +21,7 @@ func TestWhatARemovedOperatorLeft(t *testing.T) {
 		stays := &loner{Fixture: f, t: t, at: m, b: clustertest.NewBrowser(t, c, f.Operators[0].Key)}
 		goes := &loner{Fixture: f, t: t, at: m, b: clustertest.NewBrowser(t, c, carol.Key)}
 		f.Create(m, "k", hsm.ECDSAP256)
-		time.Sleep(time.Minute)
+		virtualtime.Sleep(time.Minute)
 		stays.together(api.ClientAdd, newUser("app"))
 		stays.together(api.ClientAdd, newUser("other"))
 		goes.together(api.ClientSet, api.ClientSetRequest{Client: "app", AddPrefixes: []string{""}})

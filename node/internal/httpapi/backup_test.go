@@ -7,6 +7,7 @@ import (
 	"time"
 
 	"github.com/keycustodian/keycustodian/fsm"
+	"github.com/keycustodian/keycustodian/internal/virtualtime"
 	"github.com/keycustodian/keycustodian/node/api"
 	"github.com/keycustodian/keycustodian/node/internal/clustertest"
 	"github.com/keycustodian/keycustodian/node/nodetest"
@@ -44,7 +45,7 @@ func TestABackupIsOfTheNewestState(t *testing.T) {
 				o.Crash()
 			}
 		}
-		time.Sleep(10 * time.Second)
+		virtualtime.Sleep(10 * time.Second)
 		clustertest.WantCode(t, operator.Get(m, "/v1/cluster/backup"), api.CodeNoQuorum)
 	})
 }

@@ -7,6 +7,7 @@ import (
 	"testing/synctest"
 	"time"
 
+	"github.com/keycustodian/keycustodian/internal/virtualtime"
 	"github.com/keycustodian/keycustodian/node"
 	"github.com/keycustodian/keycustodian/node/api"
 	"github.com/keycustodian/keycustodian/node/internal/clustertest"
@@ -32,7 +33,7 @@ func TestANodeThatStartsDoesNotContradictItself(t *testing.T) {
 			if _, ok := m.View().Cluster(); ok && seen {
 				break
 			}
-			time.Sleep(time.Millisecond)
+			virtualtime.Sleep(time.Millisecond)
 		}
 		if !seen {
 			t.Error("it never had a quorum")
@@ -72,7 +73,7 @@ func TestReadyMeansCaughtUp(t *testing.T) {
 		}
 		back.Start()
 		for !healthOf(back.Node).Ready {
-			time.Sleep(time.Millisecond)
+			virtualtime.Sleep(time.Millisecond)
 		}
 		if _, known := back.View().Key("k-4"); !known {
 			t.Error("it is ready although it lacks a key")

@@ -9,6 +9,7 @@ import (
 
 	"github.com/keycustodian/keycustodian/hsm"
 	"github.com/keycustodian/keycustodian/internal/testtier"
+	"github.com/keycustodian/keycustodian/internal/virtualtime"
 	"github.com/keycustodian/keycustodian/node/internal/clustertest"
 	"github.com/keycustodian/keycustodian/node/nodetest"
 )
@@ -20,10 +21,10 @@ func TestTheLoadOfASoftwareDeviceIsShown(t *testing.T) {
 		f := clustertest.Start(t, 3, nodetest.Options{})
 		m := f.Members[0]
 		f.Create(m, "k", hsm.ECDSAP256)
-		time.Sleep(time.Minute)
+		virtualtime.Sleep(time.Minute)
 		for range 100 {
 			f.Signs(m, "k")
-			time.Sleep(250 * time.Millisecond)
+			virtualtime.Sleep(250 * time.Millisecond)
 		}
 		f.Members[2].Close()
 		shown := clustertest.DeviceLoads(t, f)
@@ -45,7 +46,7 @@ func TestTheListOfDevicesTellsWhoIsSilent(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
 		f := clustertest.Start(t, 3, nodetest.Options{})
-		time.Sleep(time.Minute)
+		virtualtime.Sleep(time.Minute)
 		for i, d := range clustertest.ListedDevices(t, f) {
 			if age := time.Since(d.ReportedAt); d.Silent || age < 0 || age > time.Minute {
 				t.Errorf("device %d: silent %v, reported %v ago", i, d.Silent, age)
@@ -53,7 +54,7 @@ func TestTheListOfDevicesTellsWhoIsSilent(t *testing.T) {
 		}
 		f.Members[2].Close()
 		closed := time.Now()
-		time.Sleep(time.Hour)
+		virtualtime.Sleep(time.Hour)
 		for i, d := range clustertest.ListedDevices(t, f) {
 			if d.State != "ready" || d.Silent != (i == 2) || d.ReportedAt.IsZero() || d.ReportedAt.After(closed) != (i != 2) {
 				t.Errorf("device %d after node 2 was closed: %s, silent %v, reported at %v", i, d.State, d.Silent, d.ReportedAt)

@@ -15,6 +15,7 @@ import (
 	"time"
 
 	"github.com/keycustodian/keycustodian/fsm"
+	"github.com/keycustodian/keycustodian/internal/virtualtime"
 	"github.com/keycustodian/keycustodian/node/api"
 	"github.com/keycustodian/keycustodian/node/internal/clustertest"
 	"github.com/keycustodian/keycustodian/node/nodetest"
@@ -129,7 +130,7 @@ func TestRequestIDsMakeRepeatingHarmless(t *testing.T) {
 		b, id := clustertest.NewBrowser(t, c, c.Operators[0].Key), clustertest.NewRequestID()
 		token := api.TokenCreateRequest{Fingerprint: strings.Repeat("ab", 32), Name: "first"}
 		first := clustertest.Read[api.Token](t, b.PostAs(c.Members[0], "/v1/tokens", id, token))
-		time.Sleep(time.Minute)
+		virtualtime.Sleep(time.Minute)
 		again := clustertest.Read[api.Token](t, b.PostAs(c.Members[1], "/v1/tokens", id, token))
 		if !reflect.DeepEqual(first, again) {
 			t.Errorf("%+v, then %+v", first, again)
@@ -160,7 +161,7 @@ func TestMinorityAnswersWithItsAge(t *testing.T) {
 			t.Error("an answer without a read barrier has the age of a linearizable one")
 		}
 		c.CrashAll(slices.DeleteFunc(slices.Clone(c.Members), func(m *nodetest.Member) bool { return m == alone })...)
-		time.Sleep(10 * time.Second)
+		virtualtime.Sleep(10 * time.Second)
 		r := b.Get(alone, "/v1/members")
 		var seconds float64
 		fmt.Sscan(r.Header.Get(api.HeaderStateAge), &seconds)

@@ -10,6 +10,7 @@ import (
 
 	"github.com/keycustodian/keycustodian/fsm"
 	"github.com/keycustodian/keycustodian/hsm"
+	"github.com/keycustodian/keycustodian/internal/virtualtime"
 	"github.com/keycustodian/keycustodian/internal/words"
 	"github.com/keycustodian/keycustodian/node"
 	"github.com/keycustodian/keycustodian/node/api"
@@ -47,12 +48,12 @@ func TestNoRestoreWhileAllRequiredSinksFail(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		dir := t.TempDir()
 		c := nodetest.Start(t, 2)
-		time.Sleep(time.Minute) // for the command version
+		virtualtime.Sleep(time.Minute) // for the command version
 		for i, m := range c.Members {
 			m.Close()
 			m.Config.AuditSinks = []node.AuditSink{{URL: "file:" + filepath.Join(dir, m.Name, "audit"), Required: true}}
 			m.Start()
-			time.Sleep(10 * time.Second)
+			virtualtime.Sleep(10 * time.Second)
 			if s, _ := clustertest.StatusOn(c, c.Members[0], api.TopicRestore); s.Restore.Possible != (i == 0) {
 				t.Errorf("with %d of 2 sinks failing: %+v", i+1, s.Restore)
 			}
@@ -92,7 +93,7 @@ func TestMembersWorkAtTheGreatestRoundTrip(t *testing.T) {
 				}
 				setDistance(c, trip.actual, trip.greatest)
 				for _, round := range []string{"first", "second"} {
-					time.Sleep(time.Minute)
+					virtualtime.Sleep(time.Minute)
 					leader := c.Leader()
 					for _, m := range c.Members {
 						if _, err := m.CreateKey(t.Context(), node.KeySpec{Name: round + m.Name, Type: hsm.ECDSAP256}); err != nil {
@@ -116,7 +117,7 @@ func TestMembersWorkAtTheGreatestRoundTrip(t *testing.T) {
 					}
 					leader.Restart()
 				}
-				time.Sleep(time.Minute)
+				virtualtime.Sleep(time.Minute)
 			})
 		})
 	}
@@ -131,7 +132,7 @@ func TestStatusNamesMembersThatAreTooFarApart(t *testing.T) {
 				for _, m := range c.Members[1:] {
 					c.Network.Delay(c.Members[0].Host, m.Host, trip/2)
 				}
-				time.Sleep(time.Minute)
+				virtualtime.Sleep(time.Minute)
 				if _, warnings := clustertest.StatusOn(c, c.Members[1], api.TopicDistance); !strings.Contains(warnings, "node-0 ("+words.Duration(trip)+")") ||
 					strings.Contains(warnings, "node-2") {
 					t.Errorf("the warning is %q", warnings)
@@ -142,7 +143,7 @@ func TestStatusNamesMembersThatAreTooFarApart(t *testing.T) {
 				for _, m := range c.Members {
 					m.Config.Timing.RoundTrip = trip + trip/4
 					m.Restart()
-					time.Sleep(time.Minute)
+					virtualtime.Sleep(time.Minute)
 				}
 				for _, m := range c.Members {
 					clustertest.MakeKey(t, m, m.Name)
@@ -163,7 +164,7 @@ func TestAVoterWithoutCustodianCountsAsLost(t *testing.T) {
 		if err := c.Leader().Embedder.AddVoter("down", "127.0.3.1:7000", 0, time.Second).Error(); err != nil {
 			t.Fatal(err)
 		}
-		time.Sleep(5 * time.Second)
+		virtualtime.Sleep(5 * time.Second)
 		if s, _ := clustertest.StatusOn(c, c.Leader(), api.TopicMargin); s.CanLose.Voters != 0 {
 			t.Errorf("with 3 of 4 voters: %+v", s.CanLose)
 		}

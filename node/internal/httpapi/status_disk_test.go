@@ -8,6 +8,7 @@ import (
 	"time"
 
 	"github.com/keycustodian/keycustodian/hsm"
+	"github.com/keycustodian/keycustodian/internal/virtualtime"
 	"github.com/keycustodian/keycustodian/node"
 	"github.com/keycustodian/keycustodian/node/api"
 	"github.com/keycustodian/keycustodian/node/internal/clustertest"
@@ -85,6 +86,6 @@ func TestStatusCountsFullDisks(t *testing.T) {
 			s := status(c.Leader())
 			return s.Quorum && s.Restore.Possible && s.CanLose.Nodes == 1
 		})
-		time.Sleep(time.Second)
+		virtualtime.Sleep(time.Second)
 	})
 }

@@ -12,6 +12,7 @@ import (
 	"github.com/keycustodian/keycustodian/dkek"
 	"github.com/keycustodian/keycustodian/fsm"
 	"github.com/keycustodian/keycustodian/hsm"
+	"github.com/keycustodian/keycustodian/internal/virtualtime"
 	"github.com/keycustodian/keycustodian/node"
 	"github.com/keycustodian/keycustodian/node/internal/clustertest"
 	"github.com/keycustodian/keycustodian/node/nodetest"
@@ -31,7 +32,7 @@ func TestAForgedStateGetsNoSignature(t *testing.T) {
 		m := r.Follower()
 		id := r.pending(signText(t.Context(), m, "root", "a"))
 		r.approve(id, 0)
-		time.Sleep(5 * time.Second) // for the rule to be pinned
+		virtualtime.Sleep(5 * time.Second) // for the rule to be pinned
 		refused := func(what, key, text, why string) {
 			t.Helper()
 			if err := signText(t.Context(), m, key, text); err == nil || !strings.Contains(err.Error(), why) {

@@ -16,6 +16,7 @@ import (
 
 	"github.com/keycustodian/keycustodian/fsm"
 	"github.com/keycustodian/keycustodian/hsm"
+	"github.com/keycustodian/keycustodian/internal/virtualtime"
 	"github.com/keycustodian/keycustodian/node"
 	"github.com/keycustodian/keycustodian/node/api"
 	remote "github.com/keycustodian/keycustodian/node/client"
@@ -137,7 +138,7 @@ func TestASignerWaitsForApprovals(t *testing.T) {
 			t.Fatalf("%+v", p)
 		}
 		r.Leader().Crash()
-		time.Sleep(10 * time.Second)
+		virtualtime.Sleep(10 * time.Second)
 		r.approve(id, 2)
 		if !ecdsa.VerifyASN1(key.Public().(*ecdsa.PublicKey), digest[:], <-signed) {
 			t.Error("the signature does not verify")
@@ -207,7 +208,7 @@ func TestAKeyDisabledDuringTheWaitIsNotUsed(t *testing.T) {
 		go func() {
 			ended <- signText(node.WithApproval(t.Context(), node.ApprovalOptions{Wait: time.Hour}), m, "root", "a")
 		}()
-		time.Sleep(time.Second)
+		virtualtime.Sleep(time.Second)
 		if err := m.DisableKey(t.Context(), "root"); err != nil {
 			t.Fatal(err)
 		}
@@ -254,7 +255,7 @@ func TestAnApprovalOfSeveralUses(t *testing.T) {
 			[]byte(`{"key":"root","verb":"sign","count":5}`)); !strings.Contains(string(again.Body), fsm.CeremonyID{2}.String()) {
 			t.Errorf("the same request under another ID: %s", again.Body)
 		}
-		time.Sleep(61 * time.Second)
+		virtualtime.Sleep(61 * time.Second)
 		clustertest.WantCode(t, sign(4), api.CodeUnapproved)
 	})
 }

@@ -13,6 +13,7 @@ import (
 
 	"github.com/keycustodian/keycustodian/fsm"
 	"github.com/keycustodian/keycustodian/hsm"
+	"github.com/keycustodian/keycustodian/internal/virtualtime"
 	"github.com/keycustodian/keycustodian/node"
 	"github.com/keycustodian/keycustodian/node/api"
 	"github.com/keycustodian/keycustodian/node/internal/clustertest"
@@ -96,11 +97,11 @@ func TestAnExpiringCertificateIsAWarning(t *testing.T) {
 			}
 		}
 		clustertest.Must(t, m.SetCertificate(t.Context(), "k", clustertest.ChainFor(t, key.Public(), time.Minute)))
-		time.Sleep(45 * time.Second)
+		virtualtime.Sleep(45 * time.Second)
 		want(0, 0, "")
-		time.Sleep(10 * time.Second)
+		virtualtime.Sleep(10 * time.Second)
 		want(1, 0, "1 certificate expires soon: k@1")
-		time.Sleep(10 * time.Second)
+		virtualtime.Sleep(10 * time.Second)
 		want(0, 1, "1 certificate has expired: k@1")
 		clustertest.Must(t, m.SetCertificate(t.Context(), "k", clustertest.ChainFor(t, key.Public(), time.Hour)))
 		want(0, 0, "")

@@ -12,6 +12,7 @@ import (
 
 	"github.com/keycustodian/keycustodian/fsm"
 	"github.com/keycustodian/keycustodian/hsm"
+	"github.com/keycustodian/keycustodian/internal/virtualtime"
 	"github.com/keycustodian/keycustodian/node"
 	"github.com/keycustodian/keycustodian/node/api"
 	"github.com/keycustodian/keycustodian/node/internal/clustertest"
@@ -92,7 +93,7 @@ func TestTimeAsleepCountsForTheAgeOfTheState(t *testing.T) {
 		}
 		f.Eventually("it uses the key", func() bool { return use() == nil })
 		f.Network.Isolate(sleeper.Host)
-		time.Sleep(time.Minute)
+		virtualtime.Sleep(time.Minute)
 		if err := use(); err != nil {
 			t.Errorf("cut off for a minute: %v", err)
 		}

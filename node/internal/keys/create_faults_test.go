@@ -11,6 +11,7 @@ import (
 	"github.com/keycustodian/keycustodian/fsm"
 	"github.com/keycustodian/keycustodian/hsm"
 	"github.com/keycustodian/keycustodian/hsm/hsmtest"
+	"github.com/keycustodian/keycustodian/internal/virtualtime"
 	"github.com/keycustodian/keycustodian/node"
 	"github.com/keycustodian/keycustodian/node/internal/clustertest"
 	"github.com/keycustodian/keycustodian/node/nodetest"
@@ -194,11 +195,11 @@ func TestCrashBetweenDestroyAndDeletion(t *testing.T) { // 21
 			version, _ := f.Leader().View().Version(key.ID, 1)
 			return version.State
 		}
-		time.Sleep(4 * time.Minute)
+		virtualtime.Sleep(4 * time.Minute)
 		if state() != fsm.Pending {
 			t.Fatalf("before its time the version is %s", state())
 		}
-		time.Sleep(2 * time.Minute)
+		virtualtime.Sleep(2 * time.Minute)
 		f.Eventually("destroyed by the others", func() bool {
 			stone, ok := f.Leader().View().Tombstone(key.ID, 1)
 			return ok && len(stone.Awaiting) == 1 && stone.Awaiting[0] == m.ID()

@@ -12,6 +12,7 @@ import (
 	"github.com/keycustodian/keycustodian/fsm"
 	"github.com/keycustodian/keycustodian/hsm"
 	"github.com/keycustodian/keycustodian/hsm/hsmtest"
+	"github.com/keycustodian/keycustodian/internal/virtualtime"
 	"github.com/keycustodian/keycustodian/node"
 	"github.com/keycustodian/keycustodian/node/api"
 	"github.com/keycustodian/keycustodian/node/internal/clustertest"
@@ -103,7 +104,7 @@ func TestExportRefuses(t *testing.T) {
 				t.Errorf("%s: %v", caller.Kind, err)
 			}
 		}
-		time.Sleep(11 * time.Minute)
+		virtualtime.Sleep(11 * time.Minute)
 		if _, err := m.ExportKey(t.Context(), id); err == nil || exports(m, "k@1") > 0 {
 			t.Errorf("after it expired: %v", err)
 		}
@@ -112,7 +113,7 @@ func TestExportRefuses(t *testing.T) {
 		if _, err := m.ExportKey(t.Context(), id); err != nil {
 			t.Fatal(err)
 		}
-		time.Sleep(11 * time.Minute)
+		virtualtime.Sleep(11 * time.Minute)
 		m.Device.Plan(hsmtest.Plan{Op: hsmtest.OpSign, Times: -1, Err: errors.New("the device was asked")})
 		if _, err := m.ExportKey(t.Context(), id); !errors.Is(err, fsm.Expired) {
 			t.Errorf("again, after it expired: %v", err)

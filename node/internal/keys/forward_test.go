@@ -13,6 +13,7 @@ import (
 	"github.com/keycustodian/keycustodian/hsm"
 	"github.com/keycustodian/keycustodian/hsm/hsmtest"
 	"github.com/keycustodian/keycustodian/internal/testtier"
+	"github.com/keycustodian/keycustodian/internal/virtualtime"
 	"github.com/keycustodian/keycustodian/node"
 	"github.com/keycustodian/keycustodian/node/internal/clustertest"
 	"github.com/keycustodian/keycustodian/node/internal/keys"
@@ -27,7 +28,7 @@ func TestAForwardedUseLeavesALateNode(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		f := clustertest.Start(t, 5, nodetest.Options{})
 		f.Create(f.Leader(), "k", hsm.ECDSAP256)
-		time.Sleep(time.Minute)
+		virtualtime.Sleep(time.Minute)
 		m := f.Members[0]
 		m.Device.Plan(hsmtest.Plan{Times: -1, Err: hsm.ErrGone})
 		for what, strike := range map[string]func(){
@@ -43,7 +44,7 @@ func TestAForwardedUseLeavesALateNode(t *testing.T) {
 			}
 			f.Network.HealAll()
 			f.Members[1].Device.Heal()
-			time.Sleep(time.Minute)
+			virtualtime.Sleep(time.Minute)
 		}
 		m.Device.Heal()
 	})
@@ -55,7 +56,7 @@ func TestASlowUseIsForwardedOnce(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		f := clustertest.Start(t, 4, nodetest.Options{})
 		f.Create(f.Leader(), "k", hsm.ECDSAP256)
-		time.Sleep(time.Minute)
+		virtualtime.Sleep(time.Minute)
 		f.Members[0].Device.Plan(hsmtest.Plan{Times: -1, Err: hsm.ErrGone})
 		before := 0
 		for _, m := range f.Members[1:] {
@@ -81,7 +82,7 @@ func TestASlowUseAmongFastOnesIsForwardedOnce(t *testing.T) {
 		f := clustertest.Start(t, 4, nodetest.Options{})
 		f.Create(f.Leader(), "k", hsm.ECDSAP256)
 		f.Create(f.Leader(), "slow", hsm.AES128)
-		time.Sleep(time.Minute)
+		virtualtime.Sleep(time.Minute)
 		f.Members[0].Device.Plan(hsmtest.Plan{Times: -1, Err: hsm.ErrGone})
 		asked := func() (calls int) {
 			for _, m := range f.Members[1:] {
@@ -113,7 +114,7 @@ func TestALateNodeIsLeftAfterASlowUse(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		f := clustertest.Start(t, 4, nodetest.Options{})
 		f.Create(f.Leader(), "k", hsm.ECDSAP256)
-		time.Sleep(time.Minute)
+		virtualtime.Sleep(time.Minute)
 		m := f.Members[0]
 		m.Device.Plan(hsmtest.Plan{Times: -1, Err: hsm.ErrGone})
 		for _, other := range f.Members[1:] {
@@ -154,7 +155,7 @@ func TestALateDeviceReadsNothingOfItsCallers(t *testing.T) {
 		m.Close()
 		m.Config.Device.Device = lingering{clustertest.AsHardware{Device: m.Device}, read}
 		m.Start()
-		time.Sleep(time.Minute)
+		virtualtime.Sleep(time.Minute)
 		for len(read) > 0 { // digests that upkeep has sent for signing
 			<-read
 		}
@@ -192,7 +193,7 @@ func TestARemovedClientIsRefusedForGood(t *testing.T) {
 		f := clustertest.Start(t, 4, nodetest.Options{})
 		f.Create(f.Leader(), "k", hsm.ECDSAP256)
 		f.Client()
-		time.Sleep(time.Minute)
+		virtualtime.Sleep(time.Minute)
 		m, leader := f.Follower(), f.Leader()
 		var client node.Caller
 		for row := range m.View().Clients() {
@@ -203,7 +204,7 @@ func TestARemovedClientIsRefusedForGood(t *testing.T) {
 		if err := leader.ProposeAs(t.Context(), f.Operators[0].Public().Fingerprint(), &fsm.ClientRemove{Fingerprint: client.Fingerprint}); err != nil {
 			t.Fatal(err)
 		}
-		time.Sleep(100 * time.Millisecond)
+		virtualtime.Sleep(100 * time.Millisecond)
 		_, err := m.UseKey(t.Context(), client, node.KeyUse{Key: "k", Verb: fsm.Sign, Input: clustertest.Digest[:], Hash: crypto.SHA256})
 		if !errors.Is(err, node.ErrForbidden) || errors.Is(err, node.ErrNotHere) {
 			t.Error(err)
@@ -221,7 +222,7 @@ func TestASlowUseLeavesNoNodeOut(t *testing.T) {
 		f := clustertest.Start(t, 4, nodetest.Options{})
 		f.Create(f.Leader(), "k", hsm.ECDSAP256)
 		f.Create(f.Leader(), "slow", hsm.AES128)
-		time.Sleep(time.Minute)
+		virtualtime.Sleep(time.Minute)
 		m, others := f.Members[0], f.Members[1:]
 		m.Device.Plan(hsmtest.Plan{Times: -1, Err: hsm.ErrGone})
 		before := make([]int, len(others))

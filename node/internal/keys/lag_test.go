@@ -12,6 +12,7 @@ import (
 
 	"github.com/keycustodian/keycustodian/fsm"
 	"github.com/keycustodian/keycustodian/hsm"
+	"github.com/keycustodian/keycustodian/internal/virtualtime"
 	"github.com/keycustodian/keycustodian/node"
 	"github.com/keycustodian/keycustodian/node/api"
 	"github.com/keycustodian/keycustodian/node/internal/clustertest"
@@ -181,7 +182,7 @@ func TestANodeWithoutAStateSaysToTryAgain(t *testing.T) {
 		f, ctx := start(t, nodetest.Options{}), t.Context()
 		f.CrashAll(f.Members...)
 		f.follower.Start()
-		time.Sleep(30 * time.Second)
+		virtualtime.Sleep(30 * time.Second)
 		if _, known := f.follower.View().Cluster(); known {
 			t.Fatal("the node has a state")
 		}

@@ -16,6 +16,7 @@ import (
 
 	"github.com/keycustodian/keycustodian/fsm"
 	"github.com/keycustodian/keycustodian/hsm"
+	"github.com/keycustodian/keycustodian/internal/virtualtime"
 	"github.com/keycustodian/keycustodian/node"
 	"github.com/keycustodian/keycustodian/node/api"
 	"github.com/keycustodian/keycustodian/node/client"
@@ -226,7 +227,7 @@ func TestAnAdoptedVersionKeepsItsRule(t *testing.T) {
 			t.Errorf("the rule is not pinned with all versions: %+v", rules)
 		}
 		h.Add()
-		time.Sleep(5 * time.Second)
+		virtualtime.Sleep(5 * time.Second)
 		for _, m := range h.Members {
 			if _, err := m.Decrypt(t.Context(), "vault@2", sealed, nil); !errors.Is(err, &api.Error{Code: api.CodeUnapproved}) {
 				t.Errorf("%s does not ask for approvals: %v", m.Name, err)
@@ -362,7 +363,7 @@ func TestAnImportedBackupKeepsNumbers(t *testing.T) {
 		for ref, after := range map[string]time.Duration{"gone": time.Millisecond, "k@1": time.Millisecond, "k@3": time.Hour, "k@4": time.Millisecond} {
 			h.must(nil, h.Leader().DeleteKey(ctx, ref, after))
 		}
-		time.Sleep(2 * time.Minute)
+		virtualtime.Sleep(2 * time.Minute)
 		full := h.backup()
 		h.restore(empty) // a cluster with the same DKEK, and without the keys
 		h.deleteAside()

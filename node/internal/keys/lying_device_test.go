@@ -16,6 +16,7 @@ import (
 	"github.com/keycustodian/keycustodian/fsm"
 	"github.com/keycustodian/keycustodian/hsm"
 	"github.com/keycustodian/keycustodian/hsm/hsmtest"
+	"github.com/keycustodian/keycustodian/internal/virtualtime"
 	"github.com/keycustodian/keycustodian/node"
 	"github.com/keycustodian/keycustodian/node/internal/clustertest"
 	"github.com/keycustodian/keycustodian/node/nodetest"
@@ -179,7 +180,7 @@ func TestALoadedKeyIsProven(t *testing.T) {
 					t.Errorf("it answered %x, %v, want %q", used.Output, err, test.says)
 				}
 				device.tell(lies{})
-				time.Sleep(2 * time.Minute)
+				virtualtime.Sleep(2 * time.Minute)
 				if _, err := m.UseKey(t.Context(), m.Self(), test.use); err != nil {
 					t.Errorf("by an honest device: %v", err)
 				}
@@ -238,7 +239,7 @@ func TestDestroyWaitsForAUse(t *testing.T) {
 		if err := m.DeleteKey(t.Context(), "k", time.Millisecond); err != nil {
 			t.Fatal(err)
 		}
-		time.Sleep(time.Minute)
+		virtualtime.Sleep(time.Minute)
 		if n := len(f.Objects(m)); n != 1 {
 			t.Errorf("%d objects: it was deleted in the middle of a signature", n)
 		}

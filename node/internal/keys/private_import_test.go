@@ -10,6 +10,7 @@ import (
 	"github.com/keycustodian/keycustodian/fsm"
 	"github.com/keycustodian/keycustodian/hsm"
 	"github.com/keycustodian/keycustodian/hsm/keyblob"
+	"github.com/keycustodian/keycustodian/internal/virtualtime"
 	"github.com/keycustodian/keycustodian/node"
 	"github.com/keycustodian/keycustodian/node/api"
 	"github.com/keycustodian/keycustodian/node/internal/clustertest"
@@ -35,14 +36,14 @@ func TestAKnownKeyDoesNotComeBackAsAnotherType(t *testing.T) {
 		token.Close()
 		token.Config.Device.Device = onlyTokenBlobs{token.Device}
 		token.Start()
-		time.Sleep(30 * time.Second) // it is reported
+		virtualtime.Sleep(30 * time.Second) // it is reported
 		for keyType, other := range map[hsm.KeyType]keyblob.Type{hsm.HMAC256: keyblob.TypeAES, hsm.AES256: keyblob.TypeHMAC, hsm.Ed25519: keyblob.TypeHMAC} {
 			name := string(keyType)
 			clustertest.ImportAlone(c, name, clustertest.PlainKey(t, keyType))
 			b, err := keyblob.ParseTokenBlob(bytes.Clone(clustertest.CommittedBlob(t, at, name)))
 			clustertest.Must(t, err)
 			clustertest.Must(t, at.DeleteKey(t.Context(), name, time.Millisecond))
-			time.Sleep(2 * time.Minute)
+			virtualtime.Sleep(2 * time.Minute)
 			b.Type, b.Public = other, nil
 			blob, err := b.Bytes()
 			clustertest.Must(t, err)
@@ -63,7 +64,7 @@ func TestTheRecipientOfAnImportGoesByItsPins(t *testing.T) {
 		opened, err := m.OpenKeyRule(t.Context(), "ruled", 2, nil, node.CeremonyOptions{})
 		clustertest.Must(t, err)
 		c.Approve(opened.ID, 2)
-		time.Sleep(5 * time.Second)
+		virtualtime.Sleep(5 * time.Second)
 		for name, allowed := range map[string]bool{"ruled": false, "free": true} {
 			if err := clustertest.KeysOf(m.Node).CheckImport(before, nil, &fsm.ImportTerms{Name: name, Alone: true}); (err == nil) != allowed {
 				t.Errorf("%s: %v", name, err)
@@ -77,7 +78,7 @@ func TestAPrivateKeyIsImportedAgainAfterARestore(t *testing.T) {
 		earlier, key := h.backup(), clustertest.PlainKey(t, hsm.ECDSAP256)
 		clustertest.ImportAlone(h.Cluster, "ca", key)
 		h.restore(earlier)
-		time.Sleep(20 * time.Second) // its device keeps it aside
+		virtualtime.Sleep(20 * time.Second) // its device keeps it aside
 		clustertest.ImportAlone(h.Cluster, "ca", key)
 	})
 }
@@ -95,7 +96,7 @@ func TestASecondImportOfABackupKeepsWhatWasEnded(t *testing.T) {
 		h.must(keybackup.Import(ctx, operator, full, keybackup.Options{Names: []string{"deleted", "ended"}}))
 		h.must(nil, h.Leader().ScheduleRotation(ctx, "ended", 0))
 		h.must(nil, h.Leader().DeleteKey(ctx, "deleted", time.Millisecond))
-		time.Sleep(2 * time.Minute)
+		virtualtime.Sleep(2 * time.Minute)
 		h.must(keybackup.Import(ctx, operator, full, keybackup.Options{}))
 		for name, every := range map[string]int64{"ended": 0, "later": 3600} {
 			if key, err := h.Leader().ShowKey(ctx, name); err != nil || key.RotateEverySeconds != every {

@@ -10,6 +10,7 @@ import (
 
 	"github.com/keycustodian/keycustodian/fsm"
 	"github.com/keycustodian/keycustodian/hsm"
+	"github.com/keycustodian/keycustodian/internal/virtualtime"
 	"github.com/keycustodian/keycustodian/node"
 	"github.com/keycustodian/keycustodian/node/api"
 	remote "github.com/keycustodian/keycustodian/node/client"
@@ -54,13 +55,13 @@ func TestWaitsBeginAgainAtARestore(t *testing.T) {
 		if err != nil {
 			t.Fatal(err)
 		}
-		time.Sleep(fsm.DefaultDeleteWait)
+		virtualtime.Sleep(fsm.DefaultDeleteWait)
 		if err := clustertest.Restore(t, c, c.Members[0], file, old, clustertest.SignedBy(t, old, c.Operators...)); err == nil ||
 			!strings.Contains(err.Error(), "make a new plan") {
 			t.Fatalf("a plan whose waits are over: %v", err)
 		}
 		plan := clustertest.RestoreAll(t, c, c.Members[:2], file, node.RestoreOptions{AcceptLoss: true})
-		time.Sleep(45 * time.Second)
+		virtualtime.Sleep(45 * time.Second)
 		wantNewWait(t, c.Leader(), plan, "k-0")
 		clustertest.SignsAt(t, c.Leader(), "k-0")
 	})
@@ -87,7 +88,7 @@ func TestWaitsBeginAgainAfterAPutBack(t *testing.T) {
 		if err != nil {
 			t.Fatal(err)
 		}
-		time.Sleep(45 * time.Second)
+		virtualtime.Sleep(45 * time.Second)
 		wantNewWait(t, f.Leader(), plan, "tables")
 	})
 }
@@ -110,7 +111,7 @@ func TestAPinnedRuleHoldsForDeletionsAfterARestore(t *testing.T) {
 		}
 		r.setRule("root")
 		r.setRule("kept")
-		time.Sleep(5 * time.Second)
+		virtualtime.Sleep(5 * time.Second)
 		ctx, cancel := context.WithCancel(remote.WithApproval(t.Context(), remote.Approval{Wait: true}))
 		defer cancel()
 		ended, now := make(chan error, 1), int64(0)
@@ -118,11 +119,11 @@ func TestAPinnedRuleHoldsForDeletionsAfterARestore(t *testing.T) {
 			_, err := client.Do(ctx, api.KeyDelete, api.KeyDeleteRequest{Key: "root", AfterSeconds: &now}, nil)
 			ended <- err
 		}()
-		time.Sleep(5 * time.Second)
+		virtualtime.Sleep(5 * time.Second)
 		clustertest.LoseLogs(r.Cluster)
 		clustertest.RestoreAll(t, r.Cluster, r.Members, file, node.RestoreOptions{AcceptLoss: true})
 		r.pending(r.Leader().DeleteKey(t.Context(), "root", time.Millisecond))
-		time.Sleep(30 * time.Second)
+		virtualtime.Sleep(30 * time.Second)
 		for _, name := range []string{"root", "kept"} {
 			if state := firstVersionOf(r.Leader(), name).State; state != fsm.Enabled {
 				t.Errorf("%s is %s without approvals", name, state)
@@ -146,7 +147,7 @@ func TestAMemberWithoutThePinAsksTheOthers(t *testing.T) {
 		away := r.Follower()
 		away.Crash()
 		r.setRule("root")
-		time.Sleep(5 * time.Second)
+		virtualtime.Sleep(5 * time.Second)
 		clustertest.LoseLog(away.Config.Memory)
 		for _, m := range r.Members {
 			if m != away {
@@ -180,7 +181,7 @@ func TestAProgramGoesOnWaitingAfterAPutBack(t *testing.T) {
 			}()
 		})
 		f.GoOn(t)
-		time.Sleep(10 * time.Second)
+		virtualtime.Sleep(10 * time.Second)
 		if len(ended) > 0 {
 			t.Fatalf("the caller did not go on waiting: %v", <-ended)
 		}
@@ -207,15 +208,15 @@ func TestARuleReturnsWhenEveryMemberHasRunOrIsRemoved(t *testing.T) {
 				m.Start()
 			}
 			r.Leader()
-			time.Sleep(30 * time.Second)
+			virtualtime.Sleep(30 * time.Second)
 			r.setRule("root")
-			time.Sleep(5 * time.Second)
+			virtualtime.Sleep(5 * time.Second)
 
 			clustertest.LoseLogs(r.Cluster)
 			clustertest.RestoreAll(t, r.Cluster, r.Members, file, node.RestoreOptions{AcceptLoss: true})
 			away := r.Members[2]
 			away.Crash()
-			time.Sleep(30 * time.Second)
+			virtualtime.Sleep(30 * time.Second)
 			if err := signText(t.Context(), r.Leader(), "root", "a"); !errors.Is(err, &api.Error{Code: api.CodeNoQuorum}) {
 				t.Fatalf("while a member is away: %v", err)
 			}

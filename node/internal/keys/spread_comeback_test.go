@@ -13,6 +13,7 @@ import (
 	"github.com/keycustodian/keycustodian/fsm"
 	"github.com/keycustodian/keycustodian/hsm"
 	"github.com/keycustodian/keycustodian/internal/testtier"
+	"github.com/keycustodian/keycustodian/internal/virtualtime"
 	"github.com/keycustodian/keycustodian/node"
 	"github.com/keycustodian/keycustodian/node/internal/clustertest"
 	"github.com/keycustodian/keycustodian/node/nodetest"
@@ -130,11 +131,11 @@ func TestADeviceThatComesBackGetsWork(t *testing.T) {
 						t.Errorf("%s: too few signatures", when)
 					}
 				}
-				time.Sleep(3 * time.Second) // until the nodes know how fast the devices are
+				virtualtime.Sleep(3 * time.Second) // until the nodes know how fast the devices are
 				twice, signed := f.uses()-done.Load(), done.Load()
 				reaches("while it is away", 3, func() { c.away(f.Fixture, m, device) })
 				before := device.uses.Load()
-				time.Sleep(1200 * time.Millisecond)
+				virtualtime.Sleep(1200 * time.Millisecond)
 				if uses := device.uses.Load() - before; uses < 5 {
 					t.Errorf("the device is back, and got %d uses", uses)
 				}
@@ -145,7 +146,7 @@ func TestADeviceThatComesBackGetsWork(t *testing.T) {
 				}
 				cancel()
 				callers.Wait()
-				time.Sleep(time.Second) // until every device is idle
+				virtualtime.Sleep(time.Second) // until every device is idle
 				if failed := metricsOf(t, f.Fixture, m)[failedSignatures]; (failed > 0) != c.fails {
 					t.Errorf("%v signatures count as failed", failed)
 				}

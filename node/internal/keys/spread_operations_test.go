@@ -20,6 +20,7 @@ import (
 	"github.com/keycustodian/keycustodian/hsm"
 	"github.com/keycustodian/keycustodian/hsm/hsmtest"
 	"github.com/keycustodian/keycustodian/internal/testtier"
+	"github.com/keycustodian/keycustodian/internal/virtualtime"
 	"github.com/keycustodian/keycustodian/node"
 	"github.com/keycustodian/keycustodian/node/api"
 	"github.com/keycustodian/keycustodian/node/internal/clustertest"
@@ -162,7 +163,7 @@ func TestDevicesShareABatch(t *testing.T) {
 			sum := sha256.Sum256(binary.BigEndian.AppendUint64(nil, uint64(i)))
 			request.Inputs = append(request.Inputs, sum[:])
 		}
-		time.Sleep(time.Minute) // until the nodes have reported their devices
+		virtualtime.Sleep(time.Minute) // until the nodes have reported their devices
 		index := f.Leader().View().Index()
 		before, began := f.uses(), time.Now()
 		var response api.SignResponse
@@ -180,7 +181,7 @@ func TestDevicesShareABatch(t *testing.T) {
 		if more := f.uses() - before - api.MaxInputs; more > 10 {
 			t.Errorf("%d signatures were made twice", more)
 		}
-		time.Sleep(time.Minute) // a report would have come by then
+		virtualtime.Sleep(time.Minute) // a report would have come by then
 		if now := f.Leader().View().Index(); now != index {
 			t.Errorf("the log has grown from %d to %d entries", index, now)
 		}
@@ -295,7 +296,7 @@ func TestTheLoadOfTokensIsShown(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		const fast, slow = 20 * time.Millisecond, 100 * time.Millisecond
 		f := startSlow(t, newSlowDevice(fast, 1), newSlowDevice(slow, 1), newSlowDevice(slow, 4))
-		time.Sleep(time.Minute) // the keys of the beginning were proven before
+		virtualtime.Sleep(time.Minute) // the keys of the beginning were proven before
 		for i, load := range clustertest.DeviceLoads(t, f.Fixture) {
 			if load == nil || *load != (api.DeviceLoad{AtOnce: 1}) {
 				t.Errorf("device %d has nothing to do: %+v", i, load)
@@ -316,7 +317,7 @@ func TestTheLoadOfTokensIsShown(t *testing.T) {
 				})
 			}
 		}
-		time.Sleep(time.Minute)
+		virtualtime.Sleep(time.Minute)
 		for i, load := range clustertest.DeviceLoads(t, f.Fixture) {
 			can, atOnce := []float64{50, 10, 40}[i], []int{1, 1, 4}[i]
 			if load == nil || math.Abs(load.Rate/can-1) > 0.05 || math.Abs(load.Capacity/can-1) > 0.05 ||

@@ -15,6 +15,7 @@ import (
 	"github.com/keycustodian/keycustodian/fsm"
 	"github.com/keycustodian/keycustodian/hsm"
 	"github.com/keycustodian/keycustodian/hsm/hsmtest"
+	"github.com/keycustodian/keycustodian/internal/virtualtime"
 	"github.com/keycustodian/keycustodian/node"
 	"github.com/keycustodian/keycustodian/node/api"
 	"github.com/keycustodian/keycustodian/node/internal/clustertest"
@@ -40,7 +41,7 @@ func TestUsesAreLogged(t *testing.T) {
 			if _, err := key.Sign(nil, clustertest.Digest[:], crypto.SHA256); err != nil {
 				t.Fatal(err)
 			}
-			time.Sleep(time.Millisecond)
+			virtualtime.Sleep(time.Millisecond)
 		}
 		use(bob, "app/k", fsm.Sign)
 		use(bob, "app/k@1", fsm.Sign)
@@ -53,7 +54,7 @@ func TestUsesAreLogged(t *testing.T) {
 			t.Fatal(err)
 		}
 		log.Want()
-		time.Sleep(11 * time.Second)
+		virtualtime.Sleep(11 * time.Second)
 		lines := log.All("key uses")
 		if len(lines) == 0 || lines[0].First.Before(started) || lines[0].Last.Sub(lines[0].First) != 2*time.Millisecond ||
 			lines[0].Last.After(started.Add(time.Second)) {
@@ -71,7 +72,7 @@ func TestUsesAreLogged(t *testing.T) {
 			"this program node-0 never-made sign not_found x1", "local administrator app/k sign forbidden x1",
 			"this program node-0 random ok x1")
 
-		time.Sleep(time.Minute)
+		virtualtime.Sleep(time.Minute)
 		log.Want()
 		use(bob, "app/k", fsm.Sign)
 		m.Close()
@@ -96,14 +97,14 @@ func TestAForwardedUseIsLoggedWhereItIsDone(t *testing.T) {
 		if used, err := m.UseKey(ctx, bob, node.KeyUse{Key: "app/k", Verb: fsm.MAC, Input: clustertest.Digest[:]}); err != nil || used.Node == m.ID() {
 			t.Fatalf("%+v, %v", used, err)
 		}
-		time.Sleep(time.Millisecond)
+		virtualtime.Sleep(time.Millisecond)
 		if _, err := m.UseKey(ctx, bob, node.KeyUse{Key: "app/k", Verb: fsm.Decrypt, Input: make([]byte, 40)}); err == nil {
 			t.Fatal("it decrypts zeros")
 		}
 		if _, err := m.Random(ctx, 8); err != nil {
 			t.Fatal(err)
 		}
-		time.Sleep(11 * time.Second)
+		virtualtime.Sleep(11 * time.Second)
 		lines := log.All("key uses")
 		counts := map[string]int{}
 		for _, u := range lines {
@@ -128,7 +129,7 @@ func TestAForwardedUseIsLoggedWhereItIsDone(t *testing.T) {
 		if _, err := m.UseKey(ctx, bob, node.KeyUse{Key: "app/k", Verb: fsm.MAC, Input: clustertest.Digest[:]}); err == nil {
 			t.Fatal("the use succeeded without a device")
 		}
-		time.Sleep(11 * time.Second)
+		virtualtime.Sleep(11 * time.Second)
 		if lines := log.All("key uses"); len(lines) != 1 || lines[0].Member != m.Name {
 			t.Errorf("no device was reached: %v", lines)
 		}
@@ -153,7 +154,7 @@ func TestTheUseLogIsBounded(t *testing.T) {
 		if _, err := key.Sign(nil, []byte("text"), crypto.Hash(0)); err != nil {
 			t.Fatal(err)
 		}
-		time.Sleep(11 * time.Second)
+		virtualtime.Sleep(11 * time.Second)
 		lines := log.All("key uses")
 		others, total, done := 0, 0, 0
 		for _, u := range lines {
@@ -218,11 +219,11 @@ func TestCallersWithoutTheRightAreLogged(t *testing.T) {
 			if r := clustertest.NewBrowser(t, c, private).Post(m, "/v1/key/sign", api.SignRequest{Key: "k"}); r.Failure().Code != api.CodeForbidden {
 				t.Errorf("%s", r.Body)
 			}
-			time.Sleep(time.Millisecond)
+			virtualtime.Sleep(time.Millisecond)
 		}
 		clustertest.NewBrowser(t, c, nil).Get(m, "/v1/random?bytes=8")
 		clustertest.NewBrowser(t, c, keys[0]).Get(m, "/v1/keys")
-		time.Sleep(11 * time.Second)
+		virtualtime.Sleep(11 * time.Second)
 		log.Want("client auditor sign forbidden x1", "nobody sign forbidden x1", "nobody random unauthenticated x1")
 	})
 }

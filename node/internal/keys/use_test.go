@@ -22,6 +22,7 @@ import (
 	"github.com/keycustodian/keycustodian/fsm"
 	"github.com/keycustodian/keycustodian/hsm"
 	"github.com/keycustodian/keycustodian/hsm/hsmtest"
+	"github.com/keycustodian/keycustodian/internal/virtualtime"
 	"github.com/keycustodian/keycustodian/node"
 	"github.com/keycustodian/keycustodian/node/internal/clustertest"
 	"github.com/keycustodian/keycustodian/node/nodetest"
@@ -69,7 +70,7 @@ func TestAnAcknowledgedKeyIsKnownEverywhere(t *testing.T) {
 				m.Crash()
 			}
 		}
-		time.Sleep(5 * time.Second)
+		virtualtime.Sleep(5 * time.Second)
 		for _, name := range []string{"never-made", "key-0@9"} {
 			_, err := behind.UseKey(t.Context(), behind.Self(), node.KeyUse{Key: name, Verb: fsm.Sign, Input: []byte("text")})
 			if !errors.Is(err, node.ErrNoLeader) || errors.Is(err, fsm.NotFound) {
@@ -200,7 +201,7 @@ func TestAMinorityWorksForAWhile(t *testing.T) {
 		f.Create(f.Leader(), "k", hsm.ECDSAP256)
 		m := f.Members[0]
 		f.Network.Isolate(m.Host)
-		time.Sleep(3 * time.Minute)
+		virtualtime.Sleep(3 * time.Minute)
 		key, err := m.Key(t.Context(), "k")
 		if err != nil {
 			t.Fatal(err)
@@ -219,7 +220,7 @@ func TestAMinorityWorksForAWhile(t *testing.T) {
 			t.Fatalf("%d objects: the object of a proposal that was certainly not appended must be deleted", n)
 		}
 
-		time.Sleep(3 * time.Minute)
+		virtualtime.Sleep(3 * time.Minute)
 		if _, err := sign(); !errors.Is(err, node.ErrStale) {
 			t.Fatalf("after more than the policy allows: %v", err)
 		}
@@ -239,7 +240,7 @@ func TestAMinorityThatStartsKnowsItsSnapshot(t *testing.T) {
 		alone := f.Members[0]
 		clustertest.RemoveKeptState(alone)
 		alone.Start()
-		time.Sleep(10 * time.Second)
+		virtualtime.Sleep(10 * time.Second)
 		sign := func() error {
 			_, err := alone.UseKey(t.Context(), alone.Self(), node.KeyUse{Key: "k", Verb: fsm.Sign, Input: clustertest.Digest[:], Hash: crypto.SHA256})
 			return err

@@ -14,6 +14,7 @@ import (
 
 	"github.com/keycustodian/keycustodian/hsm"
 	"github.com/keycustodian/keycustodian/hsm/hsmtest"
+	"github.com/keycustodian/keycustodian/internal/virtualtime"
 	"github.com/keycustodian/keycustodian/node"
 	"github.com/keycustodian/keycustodian/node/api"
 	"github.com/keycustodian/keycustodian/node/client"
@@ -133,7 +134,7 @@ func TestOneCountForTheCluster(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		f := start(t, nodetest.Options{})
 		f.limit(api.Limit{Keys: "db/*", Count: 10, PerSeconds: 30})
-		time.Sleep(time.Minute) // all devices load the keys, and record that in the log
+		virtualtime.Sleep(time.Minute) // all devices load the keys, and record that in the log
 		index := f.Leader().View().Index()
 		f.wantSigned(10, 10, f.Members...)
 		if now := f.Leader().View().Index(); now != index {
@@ -143,9 +144,9 @@ func TestOneCountForTheCluster(t *testing.T) {
 		clustertest.Must(t, f.sign(f.operator, "db/a", 20))
 		retry := f.wantCode(f.signAt(f.c, "db/a", 1), api.CodeLimited,
 			"client app may use db/* 10 times in 30 seconds, and has reached this limit: try again in 31 seconds")
-		time.Sleep(retry - 50*time.Millisecond) // a refusal takes a moment
+		virtualtime.Sleep(retry - 50*time.Millisecond) // a refusal takes a moment
 		f.wantSigned(0, 1, f.Members...)
-		time.Sleep(50 * time.Millisecond)
+		virtualtime.Sleep(50 * time.Millisecond)
 
 		f.wantCode(f.signAt(f.b, "db/a", 11), api.CodeTooLarge, "11 inputs")
 		clustertest.Must(t, f.signAt(f.b, "db/a", 4))
@@ -170,7 +171,7 @@ func TestOneCountForTheCluster(t *testing.T) {
 		f.limit(api.Limit{Keys: "db/*", Count: 8, PerSeconds: 30})
 		f.wantSigned(1, 2, f.Members...)
 		f.must(api.ClientUnlimit, api.ClientUnlimitRequest{Client: "app", Keys: "db/*"}, nil)
-		time.Sleep(time.Second)
+		virtualtime.Sleep(time.Second)
 		f.wantSigned(6, 2, f.Members...)
 	})
 }
@@ -181,7 +182,7 @@ func TestNodesThatAreCutOff(t *testing.T) {
 		f := start(t, nodetest.Options{})
 		f.limit(api.Limit{Keys: "db/*", Count: 10, PerSeconds: 3600})
 		f.wantSigned(4, 2, f.b, f.c)
-		time.Sleep(time.Second)
+		virtualtime.Sleep(time.Second)
 
 		// Each group allows what is left.
 		f.Network.Partition(f.a.Host, f.b.Host)
@@ -195,16 +196,16 @@ func TestNodesThatAreCutOff(t *testing.T) {
 		f.Network.Drop(f.a.Host, f.b.Host)
 		f.Network.Drop(f.a.Host, f.c.Host)
 		f.Network.HealAll()
-		time.Sleep(5 * time.Second)
+		virtualtime.Sleep(5 * time.Second)
 		f.wantSigned(0, 1, f.Members...)
 		f.wantUsed(13)
 
 		// Two nodes that do not reach each other hear of each other's counts through the third.
 		f.limit(api.Limit{Keys: "db/*", Count: 20, PerSeconds: 3600})
 		f.Network.Partition(f.a.Host, f.b.Host)
-		time.Sleep(3 * time.Second)
+		virtualtime.Sleep(3 * time.Second)
 		f.wantSigned(5, 5, f.a)
-		time.Sleep(2 * time.Second)
+		virtualtime.Sleep(2 * time.Second)
 		f.wantSigned(2, 5, f.b)
 	})
 }
@@ -215,7 +216,7 @@ func TestCountsOutlastRestarts(t *testing.T) {
 		f := start(t, nodetest.Options{Dir: t.TempDir()})
 		f.limit(api.Limit{Keys: "db/*", Count: 10, PerSeconds: 3600})
 		f.wantSigned(3, 1, f.Members...)
-		time.Sleep(time.Second)
+		virtualtime.Sleep(time.Second)
 
 		// The next member takes over, and the first comes back without its file.
 		f.a.Crash()
@@ -228,12 +229,12 @@ func TestCountsOutlastRestarts(t *testing.T) {
 		clustertest.Must(t, f.signAt(f.a, "db/a", 1))
 
 		f.CrashAll()
-		time.Sleep(30 * time.Minute)
+		virtualtime.Sleep(30 * time.Minute)
 		for _, m := range f.Members {
 			m.Start()
 		}
 		f.Eventually("the nodes have their state", func() bool { return errors.Join(f.a.Ready(), f.b.Ready(), f.c.Ready()) == nil })
-		time.Sleep(2 * time.Second)
+		virtualtime.Sleep(2 * time.Second)
 		f.wantSigned(2, 3, f.Members...)
 		if retry := f.wantCode(f.signAt(f.c, "db/a", 1), api.CodeLimited, ""); retry < 29*time.Minute || retry > 31*time.Minute {
 			t.Errorf("half an hour after the first uses, they count for another %v", retry)

@@ -5,6 +5,7 @@ import (
 	"testing/synctest"
 	"time"
 
+	"github.com/keycustodian/keycustodian/internal/virtualtime"
 	"github.com/keycustodian/keycustodian/node/api"
 )
 
@@ -33,7 +34,7 @@ func TestAZoneIsReadAgain(t *testing.T) {
 		if again, _ := zoneNamed(name); err != nil || again != first {
 			t.Fatalf("it is read for each use: %v", err)
 		}
-		time.Sleep(time.Hour)
+		virtualtime.Sleep(time.Hour)
 		if later, err := zoneNamed(name); err != nil || later == first {
 			t.Errorf("it is not read again after an hour: %v", err)
 		}

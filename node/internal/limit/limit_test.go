@@ -10,6 +10,7 @@ import (
 
 	"github.com/keycustodian/keycustodian/dkek"
 	"github.com/keycustodian/keycustodian/fsm"
+	"github.com/keycustodian/keycustodian/internal/virtualtime"
 	"github.com/keycustodian/keycustodian/node/api"
 	"github.com/keycustodian/keycustodian/node/internal/local"
 	"github.com/keycustodian/keycustodian/node/internal/localtest"
@@ -152,7 +153,7 @@ func TestTimeBetweenStopAndStartCounts(t *testing.T) {
 		l := Open(n)
 		l.ledger.take(one(1, 3600), n.ID(), time.Now())
 		l.save(&saving{})
-		time.Sleep(time.Hour)
+		virtualtime.Sleep(time.Hour)
 		if taken := Open(n).ledger.take(one(1, 3600), n.ID(), time.Now()); taken.Wait != 60_000 {
 			t.Errorf("an hour later: %+v", taken)
 		}

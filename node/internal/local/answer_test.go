@@ -4,6 +4,8 @@ import (
 	"testing"
 	"testing/synctest"
 	"time"
+
+	"github.com/keycustodian/keycustodian/internal/virtualtime"
 )
 
 // A machine may sleep between its question to a majority and the answer. The answer confirms
@@ -15,7 +17,7 @@ func TestTimeAsleepCountsBeforeAnAnswer(t *testing.T) {
 		var c contact
 		c.begin(func() time.Time { return time.Now().Add(slept) })
 		asked := c.ask()
-		time.Sleep(time.Second)
+		virtualtime.Sleep(time.Second)
 		slept = 48 * time.Hour
 		c.confirm(asked)
 		if age := c.last.Load().age(c.now); age != slept+time.Second {

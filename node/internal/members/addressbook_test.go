@@ -8,6 +8,7 @@ import (
 	"time"
 
 	"github.com/keycustodian/keycustodian/dkek"
+	"github.com/keycustodian/keycustodian/internal/virtualtime"
 	"github.com/keycustodian/keycustodian/node/internal/datadir"
 	"github.com/keycustodian/keycustodian/node/internal/local"
 )
@@ -28,7 +29,7 @@ func TestAMemberNamesFewAddressesAMinute(t *testing.T) {
 			for _, addr := range book.Where(id, "127.0.0.1:7400") {
 				dialled[addr] = true
 			}
-			time.Sleep(time.Second)
+			virtualtime.Sleep(time.Second)
 		}
 		if most := 10*addressesKept + addressesKept; len(dialled) > most || len(dialled) < 10 {
 			t.Errorf("%d addresses in ten minutes, %d at most", len(dialled), most)

@@ -8,6 +8,7 @@ import (
 	"time"
 
 	"github.com/keycustodian/keycustodian/internal/testtier"
+	"github.com/keycustodian/keycustodian/internal/virtualtime"
 	"github.com/keycustodian/keycustodian/node/internal/clustertest"
 	"github.com/keycustodian/keycustodian/node/nodetest"
 )
@@ -39,7 +40,7 @@ func TestAddressesThatLeadNowhereAreLoggedOnce(t *testing.T) {
 			}
 			return count
 		}
-		time.Sleep(10 * time.Minute)
+		virtualtime.Sleep(10 * time.Minute)
 		for _, address := range []string{"127.0.0.9:7400", "nowhere.example:7400"} {
 			if got := lines("peers: no member of this cluster answers", "address="+address+" "); got != 1 {
 				t.Errorf("%d warnings of %s", got, address)
@@ -51,7 +52,7 @@ func TestAddressesThatLeadNowhereAreLoggedOnce(t *testing.T) {
 		if got := lines("not announced yet"); got < 1 || got > 3 {
 			t.Errorf("%d warnings in ten minutes that the new address is not announced", got)
 		}
-		time.Sleep(3 * time.Hour)
+		virtualtime.Sleep(3 * time.Hour)
 		if got := lines("not announced yet"); got < 3 || got > 12 {
 			t.Errorf("%d such warnings in three hours", got)
 		}

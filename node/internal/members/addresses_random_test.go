@@ -10,6 +10,7 @@ import (
 	"time"
 
 	"github.com/keycustodian/keycustodian/internal/testtier"
+	"github.com/keycustodian/keycustodian/internal/virtualtime"
 	"github.com/keycustodian/keycustodian/node/internal/clustertest"
 	"github.com/keycustodian/keycustodian/node/nodetest"
 )
@@ -43,7 +44,7 @@ func TestMembersThatMoveAtRandomFindEachOther(t *testing.T) {
 						member.Start()
 					}
 				}
-				time.Sleep(30 * time.Second)
+				virtualtime.Sleep(30 * time.Second)
 				w.join()
 				w.serves("after")
 			})

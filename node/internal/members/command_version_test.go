@@ -9,6 +9,7 @@ import (
 
 	"github.com/keycustodian/keycustodian/dkek"
 	"github.com/keycustodian/keycustodian/fsm"
+	"github.com/keycustodian/keycustodian/internal/virtualtime"
 	"github.com/keycustodian/keycustodian/node"
 	"github.com/keycustodian/keycustodian/node/api"
 	"github.com/keycustodian/keycustodian/node/internal/clustertest"
@@ -19,7 +20,7 @@ import (
 // stays checks that the command version does not change for some time.
 func stays(t *testing.T, c *nodetest.Cluster, when string) {
 	t.Helper()
-	time.Sleep(time.Minute)
+	virtualtime.Sleep(time.Minute)
 	if cluster, _ := c.Leader().View().Cluster(); cluster.Version != fsm.CommandVersion {
 		t.Fatalf("%s the command version is %d", when, cluster.Version)
 	}
@@ -141,14 +142,14 @@ func TestAnUpgradedClusterHasTheNewestVersionAtOnce(t *testing.T) {
 		if err := clustertest.ReadUpTo(t.Context(), first.Node, fsm.CommandVersion); err != nil {
 			t.Fatal(err)
 		}
-		time.Sleep(time.Minute)
+		virtualtime.Sleep(time.Minute)
 		if clustertest.StatusOnSocket(t.Context(), first.Node).CommandVersion != 2 {
 			t.Fatal("the version is raised before the last upgrade")
 		}
 		if err := clustertest.ReadUpTo(t.Context(), last.Node, fsm.CommandVersion); err != nil {
 			t.Fatal(err)
 		}
-		time.Sleep(time.Second)
+		virtualtime.Sleep(time.Second)
 		if version := commandVersion(first); version != fsm.CommandVersion {
 			t.Errorf("after a second the command version is %d", version)
 		}
@@ -220,7 +221,7 @@ func TestAnImportWaitsForItsVersion(t *testing.T) {
 			_, err := m.OpenImport(t.Context(), []node.ImportPart{clustertest.ImportPart(m, 1)}, dkek.KCV{}, node.CeremonyOptions{})
 			opened <- err
 		}()
-		time.Sleep(time.Second)
+		virtualtime.Sleep(time.Second)
 		if err := clustertest.ReadUpTo(t.Context(), m.Node, 2); err != nil {
 			t.Fatal(err)
 		}

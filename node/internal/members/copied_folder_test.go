@@ -8,6 +8,7 @@ import (
 	"testing/synctest"
 	"time"
 
+	"github.com/keycustodian/keycustodian/internal/virtualtime"
 	"github.com/keycustodian/keycustodian/node"
 	"github.com/keycustodian/keycustodian/node/internal/clustertest"
 	"github.com/keycustodian/keycustodian/node/nodetest"
@@ -58,7 +59,7 @@ func TestACopyBesideTheRunningNodeIsRefused(t *testing.T) {
 						t.Errorf("%s looks for the node where the copy was", o.Name)
 					}
 				}
-				time.Sleep(10 * time.Second)
+				virtualtime.Sleep(10 * time.Second)
 				clustertest.MakeKeys(t, m, "k", 1)
 				running(t, cluster)
 			})
@@ -85,7 +86,7 @@ func TestAKilledNodeStartsAgain(t *testing.T) {
 			row, _ := cluster.Leader().View().Member(m.ID())
 			return row.Addr == m.Addr()
 		})
-		time.Sleep(10 * time.Second)
+		virtualtime.Sleep(10 * time.Second)
 		running(t, cluster)
 	})
 }

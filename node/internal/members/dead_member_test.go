@@ -7,6 +7,7 @@ import (
 	"testing/synctest"
 	"time"
 
+	"github.com/keycustodian/keycustodian/internal/virtualtime"
 	"github.com/keycustodian/keycustodian/node/internal/clustertest"
 	"github.com/keycustodian/keycustodian/node/nodetest"
 )
@@ -20,7 +21,7 @@ func TestADeadMemberFillsNoLog(t *testing.T) {
 		c := nodetest.StartWith(t, 3, nodetest.Options{Blank: true, Logger: slog.New(slog.NewTextHandler(log, nil))})
 		c.Follower().Crash()
 		before := strings.Count(string(log.Bytes()), "\n")
-		time.Sleep(10 * time.Minute)
+		virtualtime.Sleep(10 * time.Minute)
 		text := string(log.Bytes())
 		if lines := strings.Count(text, "\n") - before; lines > 100 {
 			t.Errorf("%d lines in ten minutes", lines)

@@ -11,6 +11,7 @@ import (
 	"github.com/hashicorp/raft"
 
 	"github.com/keycustodian/keycustodian/hsm"
+	"github.com/keycustodian/keycustodian/internal/virtualtime"
 	"github.com/keycustodian/keycustodian/node"
 	"github.com/keycustodian/keycustodian/node/internal/clustertest"
 	"github.com/keycustodian/keycustodian/node/internal/replog"
@@ -32,7 +33,7 @@ func TestANodeThatDiffersStops(t *testing.T) {
 		m.Crash()
 		alterLog(t, m.Config.Memory, "green", "brown")
 		m.Start()
-		time.Sleep(2 * time.Minute)
+		virtualtime.Sleep(2 * time.Minute)
 		if err := m.Err(); err == nil || !strings.Contains(err.Error(), "differs") {
 			t.Errorf("it goes on: %v", err)
 		}

@@ -9,6 +9,7 @@ import (
 	"time"
 
 	"github.com/keycustodian/keycustodian/hsm"
+	"github.com/keycustodian/keycustodian/internal/virtualtime"
 	"github.com/keycustodian/keycustodian/node"
 	"github.com/keycustodian/keycustodian/node/internal/clustertest"
 	"github.com/keycustodian/keycustodian/node/nodetest"
@@ -34,7 +35,7 @@ func TestADeadLeaderIsFollowedAtOnce(t *testing.T) {
 			if withTheNext {
 				dead, alive = []*nodetest.Member{alive[0], leader}, alive[1:]
 			}
-			time.Sleep(10 * time.Second)
+			virtualtime.Sleep(10 * time.Second)
 			start := time.Now()
 			for _, m := range dead {
 				m.Crash()
@@ -64,7 +65,7 @@ func TestDeadLeadersAreFollowedAtOnce(t *testing.T) {
 		late := 0
 		for i := range 8 {
 			leader, follower := c.Leader(), c.Follower()
-			time.Sleep(10 * time.Second)
+			virtualtime.Sleep(10 * time.Second)
 			start := time.Now()
 			leader.Crash()
 			if _, err := follower.CreateKey(t.Context(), node.KeySpec{Name: fmt.Sprintf("key-%d", i), Type: hsm.ECDSAP256}); err != nil {
@@ -94,7 +95,7 @@ func TestALeaderThatLivesStaysIt(t *testing.T) {
 					c.Network.Drop(leader.Host, m.Host)
 				}
 			}
-			time.Sleep(50 * time.Millisecond)
+			virtualtime.Sleep(50 * time.Millisecond)
 			if c.Leader() != leader {
 				t.Fatal("another member leads")
 			}

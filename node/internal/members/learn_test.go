@@ -8,6 +8,7 @@ import (
 
 	"github.com/keycustodian/keycustodian/dkek"
 	"github.com/keycustodian/keycustodian/fsm"
+	"github.com/keycustodian/keycustodian/internal/virtualtime"
 	"github.com/keycustodian/keycustodian/node"
 	"github.com/keycustodian/keycustodian/node/internal/clustertest"
 	"github.com/keycustodian/keycustodian/node/internal/local"
@@ -25,14 +26,14 @@ func TestSybilOfARemovedMemberIsOut(t *testing.T) {
 		sybil := dkek.Fingerprint{1, 2, 3}
 		lieAboutMembers(liar.Node, sybil)
 		meetStranger(leader.Node)
-		time.Sleep(10 * time.Second)
+		virtualtime.Sleep(10 * time.Second)
 		if letsIn(leader.Node, sybil) {
 			t.Error("a stranger was admitted because one member named it")
 		}
 		if err := leader.ProposeAs(t.Context(), c.Operators[0].Public().Fingerprint(), &fsm.MemberRemove{Node: liar.ID()}); err != nil {
 			t.Fatal(err)
 		}
-		time.Sleep(3 * time.Minute)
+		virtualtime.Sleep(3 * time.Minute)
 		if letsIn(leader.Node, sybil) {
 			t.Error("a key that no committed change ever named can still speak Raft")
 		}
@@ -51,11 +52,11 @@ func TestMembersAreHeardOf(t *testing.T) {
 			}
 		}
 		meetStranger(leader.Node)
-		time.Sleep(10 * time.Second)
+		virtualtime.Sleep(10 * time.Second)
 		if !letsIn(leader.Node, newcomer) {
 			t.Error("two of two others name a member, but it is not admitted")
 		}
-		time.Sleep(2 * time.Minute)
+		virtualtime.Sleep(2 * time.Minute)
 		if letsIn(leader.Node, newcomer) {
 			t.Error("a member that was only named by others is admitted forever")
 		}
@@ -70,7 +71,7 @@ func TestMemberIsCountedOnce(t *testing.T) {
 		leader, sybil := c.Leader(), dkek.Fingerprint{1, 2, 3}
 		lieAboutMembersOften(c.Follower().Node, sybil)
 		meetStranger(leader.Node)
-		time.Sleep(10 * time.Second)
+		virtualtime.Sleep(10 * time.Second)
 		if letsIn(leader.Node, sybil) {
 			t.Error("a stranger was admitted because one member named it several times")
 		}

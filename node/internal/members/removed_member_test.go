@@ -9,6 +9,7 @@ import (
 	"time"
 
 	"github.com/keycustodian/keycustodian/fsm"
+	"github.com/keycustodian/keycustodian/internal/virtualtime"
 	"github.com/keycustodian/keycustodian/node"
 	"github.com/keycustodian/keycustodian/node/internal/clustertest"
 	"github.com/keycustodian/keycustodian/node/nodetest"
@@ -38,7 +39,7 @@ func TestFormerMembersConnectionIsCut(t *testing.T) {
 			_, removed := away.View().Removed(id)
 			return removed
 		})
-		time.Sleep(5 * time.Second)
+		virtualtime.Sleep(5 * time.Second)
 		if isOpen(conn) {
 			t.Error("a removed member can still speak Raft")
 		}
@@ -58,7 +59,7 @@ func TestFormerSponsorIsOut(t *testing.T) {
 			_, still := joined.View().MemberByFingerprint(fingerprint)
 			return !still
 		})
-		time.Sleep(5 * time.Second)
+		virtualtime.Sleep(5 * time.Second)
 		for range 2 {
 			joined.Crash()
 			for _, m := range c.Members {

@@ -15,6 +15,7 @@ import (
 	"github.com/keycustodian/keycustodian/fsm"
 	"github.com/keycustodian/keycustodian/hsm"
 	"github.com/keycustodian/keycustodian/internal/testtier"
+	"github.com/keycustodian/keycustodian/internal/virtualtime"
 	"github.com/keycustodian/keycustodian/node"
 	"github.com/keycustodian/keycustodian/node/api"
 	"github.com/keycustodian/keycustodian/node/internal/clustertest"
@@ -37,7 +38,7 @@ func TestARolledBackFolderIsRefused(t *testing.T) {
 				}
 				image := copyMemory(t, m.Config.Memory)
 				clustertest.MakeKeys(t, c.Leader(), "k", 5)
-				time.Sleep(time.Second)
+				virtualtime.Sleep(time.Second)
 				m.Crash()
 				others := slices.DeleteFunc(slices.Clone(c.Members), func(o *nodetest.Member) bool { return o == m })
 				if strings.Contains(role, "restarted") {
@@ -83,7 +84,7 @@ func TestARollbackIsNoticedAfterALonelyStart(t *testing.T) {
 		m := c.Follower()
 		image := copyMemory(t, m.Config.Memory)
 		clustertest.MakeKeys(t, c.Leader(), "k", 5)
-		time.Sleep(time.Second)
+		virtualtime.Sleep(time.Second)
 		m.Crash()
 		m.Config.Memory = image
 		c.Network.Isolate(m.Host)
@@ -114,7 +115,7 @@ func TestOneMemberThatRemembersIsEnough(t *testing.T) {
 		m, leader := c.Follower(), c.Leader()
 		image := copyMemory(t, m.Config.Memory)
 		clustertest.MakeKeys(t, leader, "k", 2)
-		time.Sleep(time.Second)
+		virtualtime.Sleep(time.Second)
 		m.Crash()
 		m.Config.Memory = image
 		c.Network.Resume(m.Host)
@@ -160,7 +161,7 @@ func TestAStartDoesNotWaitForWhoIsDown(t *testing.T) {
 			t.Errorf("it started after %v", took)
 		}
 		down.Start()
-		time.Sleep(5 * time.Second)
+		virtualtime.Sleep(5 * time.Second)
 		running(t, c)
 	})
 }
@@ -191,14 +192,14 @@ func TestNoFalseAlarmOfARollback(t *testing.T) {
 				load.Wait()
 				m.Start()
 			}
-			time.Sleep(10 * time.Second)
+			virtualtime.Sleep(10 * time.Second)
 			running(t, c)
 		})
 	})
 	t.Run("an uncommitted tail is cut", func(t *testing.T) {
 		synctest.Test(t, func(t *testing.T) {
 			c := nodetest.Start(t, 5)
-			time.Sleep(5 * time.Second)
+			virtualtime.Sleep(5 * time.Second)
 			leader, follower := c.Leader(), c.Follower()
 			before := clustertest.LastLogIndex(leader.Node)
 			rest := slices.DeleteFunc(slices.Clone(c.Members), func(o *nodetest.Member) bool { return o == leader || o == follower })
@@ -223,10 +224,10 @@ func TestNoFalseAlarmOfARollback(t *testing.T) {
 			c.Eventually("the tail is cut", func() bool { return clustertest.LastLogIndex(leader.Node) < tail })
 			follower.Start()
 			t.Logf("committed up to about %d, tail up to %d, now at %d", before, tail, clustertest.LastLogIndex(leader.Node))
-			time.Sleep(10 * time.Second)
+			virtualtime.Sleep(10 * time.Second)
 			leader.Restart()
 			follower.Restart()
-			time.Sleep(10 * time.Second)
+			virtualtime.Sleep(10 * time.Second)
 			running(t, c)
 		})
 	})
@@ -234,7 +235,7 @@ func TestNoFalseAlarmOfARollback(t *testing.T) {
 		synctest.Test(t, func(t *testing.T) {
 			c := nodetest.Start(t, 3)
 			clustertest.MakeKeys(t, c.Leader(), "k", 3)
-			time.Sleep(2 * time.Second)
+			virtualtime.Sleep(2 * time.Second)
 			c.CrashAll()
 			began := time.Now()
 			var starts sync.WaitGroup
@@ -246,7 +247,7 @@ func TestNoFalseAlarmOfARollback(t *testing.T) {
 				t.Errorf("they waited for each other: %v", took)
 			}
 			c.Leader()
-			time.Sleep(10 * time.Second)
+			virtualtime.Sleep(10 * time.Second)
 			running(t, c)
 		})
 	})
@@ -263,7 +264,7 @@ func TestNoFalseAlarmOfARollback(t *testing.T) {
 			c.Members[2].Start()
 			clustertest.MakeKeys(t, c.Leader(), "after", 1)
 			c.Members[0].Start()
-			time.Sleep(10 * time.Second)
+			virtualtime.Sleep(10 * time.Second)
 			running(t, c)
 		})
 	})

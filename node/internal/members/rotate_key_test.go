@@ -18,6 +18,7 @@ import (
 	"github.com/keycustodian/keycustodian/fsm"
 	"github.com/keycustodian/keycustodian/hsm"
 	"github.com/keycustodian/keycustodian/internal/secret"
+	"github.com/keycustodian/keycustodian/internal/virtualtime"
 	"github.com/keycustodian/keycustodian/node"
 	"github.com/keycustodian/keycustodian/node/internal/clustertest"
 	"github.com/keycustodian/keycustodian/node/nodetest"
@@ -157,7 +158,7 @@ func TestRotateWhileAMemberIsAway(t *testing.T) {
 				t.Fatal(err)
 			}
 		}
-		time.Sleep(10 * time.Second)
+		virtualtime.Sleep(10 * time.Second)
 		for _, m := range others {
 			if clustertest.NodeKeys(m.Node) != 2 {
 				t.Errorf("%s has %d keys while %s does not know the new one", m.Name, clustertest.NodeKeys(m.Node), away.Name)

@@ -11,6 +11,7 @@ import (
 
 	"github.com/keycustodian/keycustodian/fsm"
 	"github.com/keycustodian/keycustodian/hsm"
+	"github.com/keycustodian/keycustodian/internal/virtualtime"
 	"github.com/keycustodian/keycustodian/node"
 	"github.com/keycustodian/keycustodian/node/api"
 	"github.com/keycustodian/keycustodian/node/internal/clustertest"
@@ -71,7 +72,7 @@ func TestABackupFitsRightAfterTheOperatorsChanged(t *testing.T) {
 		_, err = remote.Do(t.Context(), api.OperatorGovern, api.GovernRequest{Number: 1, Policy: &api.Policy{Copies: 2, DeleteAfterSeconds: 60}}, &opened)
 		clustertest.Must(t, err)
 		c.Approve(m.Ceremonies()[0].ID, 1)
-		time.Sleep(10 * time.Millisecond)
+		virtualtime.Sleep(10 * time.Millisecond)
 		c.CrashAll()
 		for _, m := range c.Members {
 			clustertest.Must(t, os.RemoveAll(filepath.Join(m.Config.Dir, "raft")))

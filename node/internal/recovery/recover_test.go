@@ -13,6 +13,7 @@ import (
 
 	"github.com/keycustodian/keycustodian/fsm"
 	"github.com/keycustodian/keycustodian/hsm"
+	"github.com/keycustodian/keycustodian/internal/virtualtime"
 	"github.com/keycustodian/keycustodian/node"
 	"github.com/keycustodian/keycustodian/node/api"
 	"github.com/keycustodian/keycustodian/node/internal/clustertest"
@@ -168,7 +169,7 @@ func TestRecoverAtTheFurthestSurvivor(t *testing.T) {
 		}
 		clustertest.MakeKeys(t, c.Leader(), "after", 2)
 		clustertest.HeldBy(t, c, furthest, 2, "after-0", "after-1")
-		time.Sleep(time.Minute)
+		virtualtime.Sleep(time.Minute)
 		runs(t, both...)
 		for _, m := range both {
 			m.Restart()
@@ -265,7 +266,7 @@ func TestRecoverWithEnoughHolders(t *testing.T) {
 		c.Add()
 		clustertest.MakeKeys(t, c.Leader(), "k", 2)
 		clustertest.HeldBy(t, c, c.Leader(), 3, "k-0", "k-1")
-		time.Sleep(5 * time.Second)
+		virtualtime.Sleep(5 * time.Second)
 		c.CrashAll()
 		c.Members[1].Start()
 		plan := clustertest.RecoverAt(t, c, c.Members[0], "node-2", "node-3", "node-4")

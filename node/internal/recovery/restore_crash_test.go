@@ -11,6 +11,7 @@ import (
 	"time"
 
 	"github.com/keycustodian/keycustodian/fsm"
+	"github.com/keycustodian/keycustodian/internal/virtualtime"
 	"github.com/keycustodian/keycustodian/node"
 	"github.com/keycustodian/keycustodian/node/internal/clustertest"
 	"github.com/keycustodian/keycustodian/node/nodetest"
@@ -67,7 +68,7 @@ func TestRestoreIsFinishedAfterACrash(t *testing.T) {
 			t.Errorf("by the mark alone: %v", err)
 		}
 		plan, approvals := d.plan(t)
-		time.Sleep(time.Second)
+		virtualtime.Sleep(time.Second)
 		other, otherApprovals := d.plan(t)
 		if _, err := os.Stat(d.path("raft")); err == nil {
 			t.Error("planning made a log")

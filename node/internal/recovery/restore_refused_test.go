@@ -19,6 +19,7 @@ import (
 	raftboltdb "github.com/hashicorp/raft-boltdb/v2"
 
 	"github.com/keycustodian/keycustodian/fsm"
+	"github.com/keycustodian/keycustodian/internal/virtualtime"
 	"github.com/keycustodian/keycustodian/node"
 	"github.com/keycustodian/keycustodian/node/internal/clustertest"
 	"github.com/keycustodian/keycustodian/node/internal/datadir"
@@ -383,11 +384,11 @@ func TestRestoreWinsOverALogThatIsLeft(t *testing.T) {
 			others := slices.DeleteFunc(slices.Clone(c.Members), func(m *nodetest.Member) bool { return m == left })
 			file := clustertest.Backup(t, c)
 			if further { // with entries that the others do not know
-				time.Sleep(5 * time.Second)
+				virtualtime.Sleep(5 * time.Second)
 				others[0].Crash()
 			}
 			clustertest.MakeKeys(t, c.Leader(), "after", 5)
-			time.Sleep(5 * time.Second)
+			virtualtime.Sleep(5 * time.Second)
 			left.Crash()
 			for _, m := range others {
 				if m.Node != nil {
@@ -414,7 +415,7 @@ func TestRestoreWinsOverALogThatIsLeft(t *testing.T) {
 				}
 			}
 			left.Start()
-			time.Sleep(5 * time.Second)
+			virtualtime.Sleep(5 * time.Second)
 			for _, m := range others {
 				m.Start()
 			}
@@ -426,7 +427,7 @@ func TestRestoreWinsOverALogThatIsLeft(t *testing.T) {
 					t.Errorf("the former state is back: %v", err)
 				}
 			}
-			time.Sleep(time.Minute)
+			virtualtime.Sleep(time.Minute)
 			runs(t, c.Members...)
 			clustertest.SignsAt(t, left, "again-0")
 		})

@@ -9,6 +9,7 @@ import (
 	"time"
 
 	"github.com/keycustodian/keycustodian/fsm"
+	"github.com/keycustodian/keycustodian/internal/virtualtime"
 	"github.com/keycustodian/keycustodian/node"
 	"github.com/keycustodian/keycustodian/node/internal/clustertest"
 	"github.com/keycustodian/keycustodian/node/nodetest"
@@ -109,7 +110,7 @@ func TestARestoreKnowsWhichSharesNeverCameIntoForce(t *testing.T) {
 			row, _ := c.Leader().View().Ceremony(id)
 			return len(row.Reports) == 2
 		})
-		time.Sleep(time.Second)
+		virtualtime.Sleep(time.Second)
 		settled(c)
 		for _, m := range c.Members {
 			plan, err := clustertest.PlanRestore(t, c, m, file, node.RestoreOptions{AcceptLoss: true})

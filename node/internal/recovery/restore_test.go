@@ -11,6 +11,7 @@ import (
 	"time"
 
 	"github.com/keycustodian/keycustodian/fsm"
+	"github.com/keycustodian/keycustodian/internal/virtualtime"
 	"github.com/keycustodian/keycustodian/node"
 	"github.com/keycustodian/keycustodian/node/api"
 	"github.com/keycustodian/keycustodian/node/internal/clustertest"
@@ -31,7 +32,7 @@ func TestRestoreIntoAnEmptyCluster(t *testing.T) {
 		file := clustertest.Backup(t, c)
 		clustertest.MakeKeys(t, c.Leader(), "after", 2)
 		clustertest.HeldBy(t, c, c.Leader(), 3, "after-0", "after-1")
-		time.Sleep(5 * time.Second) // the members store what the others have
+		virtualtime.Sleep(5 * time.Second) // the members store what the others have
 		all := c.Members
 		all[0].Crash()
 		if _, err := clustertest.PlanRestore(t, c, all[0], file, node.RestoreOptions{AcceptLoss: true}); err == nil ||
@@ -147,7 +148,7 @@ func TestRestorePlannedAgainAfterARefusal(t *testing.T) {
 		lags := c.Follower()
 		lags.Crash()
 		clustertest.MakeKeys(t, c.Leader(), "after", 2)
-		time.Sleep(5 * time.Second)
+		virtualtime.Sleep(5 * time.Second)
 		clustertest.LoseLogs(c)
 		plan, err := clustertest.PlanRestore(t, c, lags, file, node.RestoreOptions{AcceptLoss: true})
 		if err != nil {

@@ -5,7 +5,8 @@ import (
 	"sync"
 	"testing"
 	"testing/synctest"
-	"time"
+
+	"github.com/keycustodian/keycustodian/internal/virtualtime"
 )
 
 // slowFuture is answered when its channel is closed.
@@ -58,7 +59,7 @@ func TestCommandsShareABatch(t *testing.T) {
 		propose("d")
 		answer("b")
 		want("c is under way", "a", "b", "c")
-		time.Sleep(maxGather)
+		virtualtime.Sleep(maxGather)
 		want("d has waited", "a", "b", "c", "d")
 		answer("c")
 		answer("d")

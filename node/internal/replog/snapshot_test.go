@@ -8,6 +8,8 @@ import (
 	"time"
 
 	"github.com/hashicorp/raft"
+
+	"github.com/keycustodian/keycustodian/internal/virtualtime"
 )
 
 // A snapshot may end with an entry of Raft's own, which no follower's state counts: the barrier of
@@ -69,7 +71,7 @@ func TestAMemberThatWasSentASnapshotDoesNotRepeatIt(t *testing.T) {
 		cluster.must(a.stores.log.DeleteRange(1, applied.Index)) // as if these had been compacted away
 		cluster.heal()
 		cluster.until(func() bool { return c.Stats().Restores == 1 })
-		time.Sleep(10 * time.Minute)
+		virtualtime.Sleep(10 * time.Minute)
 		if last := c.raft.LastIndex(); last != applied.Index {
 			t.Fatalf("its log ends at %d, and the snapshot at %d", last, applied.Index)
 		}
@@ -106,7 +108,7 @@ func TestASnapshotIsThereAfterTheClockWasSetBack(t *testing.T) {
 	}
 	for _, years := range []time.Duration{20, 10, 10} { // after 2000, when the time in a synctest bubble begins
 		synctest.Test(t, func(t *testing.T) {
-			time.Sleep(years * 365 * 24 * time.Hour)
+			virtualtime.Sleep(years * 365 * 24 * time.Hour)
 			write(t)
 		})
 	}

@@ -5,6 +5,8 @@ import (
 	"testing"
 	"testing/synctest"
 	"time"
+
+	"github.com/keycustodian/keycustodian/internal/virtualtime"
 )
 
 // The same error on another connection is the same message. Another reason makes another message.
@@ -24,7 +26,7 @@ func TestAComplaintIsWrittenOnceInAWhile(t *testing.T) {
 			{"a:1", "read tcp 127.0.0.1:41002->127.0.0.2:7400: i/o timeout", time.Second, false},
 			{"a:1", "read tcp 127.0.0.1:41003->127.0.0.2:7400: i/o timeout", time.Hour, true},
 		} {
-			time.Sleep(step.after)
+			virtualtime.Sleep(step.after)
 			if due := c.DueError(step.about, errors.New(step.reason)); due != step.due {
 				t.Errorf("%s, %s: due %v", step.about, step.reason, due)
 			}

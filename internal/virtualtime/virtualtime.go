@@ -1,0 +1,20 @@
+// Package virtualtime lets tests wait in a testing/synctest bubble without racing the product's timers.
+package virtualtime
+
+import (
+	"testing/synctest"
+	"time"
+)
+
+// InUse reports whether the caller runs in a bubble, whose clock starts at the beginning of the year 2000.
+func InUse() bool { return time.Now().Year() < 2020 }
+
+// Sleep is time.Sleep. In a bubble it then waits until all other goroutines are blocked. Timers that
+// end at the same instant run side by side, so the caller could otherwise see their work half done.
+func Sleep(d time.Duration) {
+	time.Sleep(d)
+	if InUse() {
+		defer func() { _ = recover() }() // Wait panics while another goroutine waits
+		synctest.Wait()
+	}
+}
