@@ -83,12 +83,43 @@ type Backup struct {
 // attacker who forges a whole file can also forge its member and its first operators: compare
 // the set with a pinned one ([Backup.HasSet]). Errors wrap [ErrBackup] or [ErrUnknownKind].
 func ReadBackup(r io.Reader) (*Backup, error) {
-	b, err := readBackup(bufio.NewReaderSize(r, 64<<10))
+	b, err := readBackup(r, nil)
 	if err != nil {
 		return nil, fmt.Errorf("fsm: read backup: %w", err)
 	}
 	return b, nil
 }
+
+// BackupSummary is a backup file that was verified, without its keys. It cannot be restored.
+type BackupSummary struct {
+	BackupStatement
+	Sets []OperatorSet // as in [Backup]
+	// State has the backup's digest and counts of rows. It lacks the rows about keys, requests and audit records.
+	State    *View
+	Versions map[VersionState]int
+}
+
+// VerifyBackup is [ReadBackup] for callers that do not restore. Its memory does not grow with the number of keys.
+func VerifyBackup(r io.Reader) (*BackupSummary, error) {
+	versions := map[VersionState]int{}
+	b, err := readBackup(r, func(r row) bool {
+		switch r := r.(type) {
+		case *Version:
+			versions[r.State]++
+		case *Key, *Coverage, *Tombstone, *Certificate, *Issuers, *Schedule, *request, *AuditRecord:
+		default:
+			return false
+		}
+		return true
+	})
+	if err != nil {
+		return nil, fmt.Errorf("fsm: read backup: %w", err)
+	}
+	return &BackupSummary{b.BackupStatement, b.Sets, b.Machine.State(), versions}, nil
+}
+
+// HasSet is [Backup.HasSet].
+func (s *BackupSummary) HasSet(known OperatorSet) bool { return (&Backup{Sets: s.Sets}).HasSet(known) }
 
 // PeekBackup reads the statement at the beginning of a backup file, and verifies nothing. Errors wrap
 // [ErrBackup].
@@ -103,7 +134,9 @@ func PeekBackup(r io.Reader) (s BackupStatement, err error) {
 	return s, nil
 }
 
-func readBackup(r *bufio.Reader) (*Backup, error) {
+// readBackup leaves out rows as readSnapshot does.
+func readBackup(file io.Reader, skips func(row) bool) (*Backup, error) {
+	r := bufio.NewReaderSize(file, 64<<10)
 	signed, err := readBackupHead(r)
 	if err != nil {
 		return nil, err
@@ -116,7 +149,7 @@ func readBackup(r *bufio.Reader) (*Backup, error) {
 		return nil, fmt.Errorf("%w (backup format %d)", ErrUnknownKind, b.Format)
 	}
 	hash, body := sha256.New(), &io.LimitedReader{R: r, N: int64(min(b.Size, 1<<62))}
-	err = b.Machine.Restore(io.TeeReader(body, hash))
+	view, err := readSnapshot(io.TeeReader(body, hash), skips)
 	switch {
 	case errors.Is(err, ErrUnknownKind):
 		return nil, err
@@ -128,6 +161,7 @@ func readBackup(r *bufio.Reader) (*Backup, error) {
 	if _, err := r.ReadByte(); err != io.EOF {
 		return nil, fmt.Errorf("%w: it goes on after its end", ErrBackup)
 	}
+	b.Machine.view.Store(view)
 	return b, b.verify(signed)
 }
 

@@ -3,6 +3,7 @@ package fsm_test
 import (
 	"bytes"
 	"errors"
+	"maps"
 	"slices"
 	"testing"
 	"testing/iotest"
@@ -32,6 +33,28 @@ func TestABackupIsTheState(t *testing.T) {
 	if b.Machine.Digest() != view.Digest() || b.Index != view.Index() || b.Cluster != row.ID ||
 		b.Incarnation != row.Incarnation || b.Time != l.now || b.Node != l.nodes[0].id {
 		t.Errorf("got %+v", b.BackupStatement)
+	}
+	summary, err := fsm.VerifyBackup(bytes.NewReader(file))
+	if err != nil {
+		t.Fatal(err)
+	}
+	versions := map[fsm.VersionState]int{}
+	for v := range view.AllVersions(fsm.VersionRef{}) {
+		versions[v.State]++
+	}
+	if s := summary.State; s.Digest() != view.Digest() || s.Count(fsm.TableKeys) != view.Count(fsm.TableKeys) || !maps.Equal(summary.Versions, versions) ||
+		summary.BackupStatement != b.BackupStatement || !summary.HasSet(row.Operators) {
+		t.Errorf("the summary is %+v", summary)
+	}
+	for key := range summary.State.Keys("", "") {
+		t.Errorf("the summary keeps key %s", key.Name)
+	}
+	for at := 0; at < len(file); at += 997 {
+		changed := bytes.Clone(file)
+		changed[at] ^= 1
+		if _, err := fsm.VerifyBackup(bytes.NewReader(changed)); err == nil {
+			t.Fatalf("it verifies with byte %d changed", at)
+		}
 	}
 	if !b.HasSet(row.Operators) {
 		t.Error("the operators in force are not in its chain")

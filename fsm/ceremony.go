@@ -81,15 +81,7 @@ func (c *Ceremony) forgettable(now int64) bool {
 	return c.Outcome != OutcomeOpen && (!signed || c.Expires < now)
 }
 
-func (t *txn) openCeremonies() []*Ceremony {
-	var open []*Ceremony
-	for c := range t.Ceremonies() {
-		if c.Outcome == OutcomeOpen {
-			open = append(open, c)
-		}
-	}
-	return open
-}
+func (t *txn) openCeremonies() []*Ceremony { return slices.Collect(t.OpenCeremonies()) }
 
 // CeremonyOpen opens a ceremony: the exact bytes of an [Open] and the opener's
 // signature, domain [DomainOpen].

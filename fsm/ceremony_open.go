@@ -76,16 +76,15 @@ func (t *txn) checkOpen(o *Open, b *CeremonyOpen) *Error {
 	if _, ok := t.Ceremony(o.Ceremony); ok {
 		return refuse(Exists, "there is a ceremony %v", o.Ceremony)
 	}
-	counted := slices.DeleteFunc(t.openCeremonies(), func(c *Ceremony) bool { return t.hasOwnLimit(c.Kind) })
-	if len(counted) >= MaxOpenCeremonies && !t.hasOwnLimit(o.Kind) {
-		return refuse(TooMany, "%d open ceremonies at most: close or deny one", MaxOpenCeremonies)
+	if err := t.ceremonyQuota().check(); err != nil && !t.hasOwnLimit(o.Kind) {
+		return err
 	}
 	return t.underItsRule(o)
 }
 
 // hasOwnLimit tells whether [MaxOpenCeremonies] leaves out a kind.
-func (t *txn) hasOwnLimit(kind CeremonyKind) bool {
-	return kind == CeremonyKeyUse || kind == CeremonyChange || kind == CeremonyGovern && t.version() >= approvalsWin
+func (v *View) hasOwnLimit(kind CeremonyKind) bool {
+	return kind == CeremonyKeyUse || kind == CeremonyChange || kind == CeremonyGovern && v.version() >= approvalsWin
 }
 
 // checkOpenKind checks what one kind of ceremony needs, and prepares its
@@ -197,16 +196,19 @@ func (t *txn) checkCite(o *Open) *Error {
 }
 
 // hadSuccessor tells whether a reshare has already used a provision's approvals.
-func (t *txn) hadSuccessor(provision CeremonyID) bool {
-	for other := range t.Ceremonies() {
+func (t *txn) hadSuccessor(provision CeremonyID) bool { return t.Successor(provision) != nil }
+
+// Successor returns the reshare that has used a provision's approvals, or nil.
+func (v *View) Successor(provision CeremonyID) *Ceremony {
+	for other := range v.CeremoniesButUses() {
 		if !other.Cited {
 			continue
 		}
 		if cited, err := parseOpen(other.Open); err == nil && cited.Cites != nil && cited.Cites.Ceremony == provision {
-			return true
+			return other
 		}
 	}
-	return false
+	return nil
 }
 
 // successorNames tells whether a provision still waits for its successor, and that
@@ -331,8 +333,8 @@ func (t *txn) openGovern(o *Open) *Error {
 	if err := t.operatorsFree(set.Operators); err != nil {
 		return err
 	}
-	if t.count(TableGoverns) >= MaxGoverns {
-		return refuse(TooMany, "%d changes of operators at most", MaxGoverns)
+	if err := t.governQuota().check(); err != nil {
+		return err
 	}
 	for _, c := range t.openCeremonies() {
 		if c.Kind != CeremonyGovern {

@@ -66,8 +66,8 @@ func (b *ClientAdd) apply(t *txn) (Value, *Error) {
 			return Value{}, refuse(Exists, "there is a client %s: remove it first", b.Name)
 		}
 	}
-	if t.count(TableClients) >= MaxClients {
-		return Value{}, refuse(TooMany, "%d clients at most", MaxClients)
+	if err := t.clientQuota().check(); err != nil {
+		return Value{}, err
 	}
 	acts := ClientActs{Added: t.act(), Granted: t.act()}
 	client := &Client{Fingerprint: b.Fingerprint, Name: b.Name, Role: b.Role, Prefixes: b.Prefixes, Verbs: b.Verbs, Index: t.index, Acts: acts}

@@ -81,16 +81,10 @@ func (v *View) Coverage(id KeyID, n uint64) []dkek.NodeID {
 
 // Covered counts the versions that each node's device holds.
 func (v *View) Covered() map[dkek.NodeID]int {
-	since := make(map[dkek.NodeID]uint64)
-	for m := range v.Members() {
-		since[m.ID] = m.holdsSince()
-	}
 	counts := make(map[dkek.NodeID]int)
-	for c := range each[*Coverage](v, TableCoverage, byKey, "") {
-		for _, h := range c.Holds {
-			if from, ok := since[h.Node]; ok && h.Index > from {
-				counts[h.Node]++
-			}
+	for class, count := range v.Census() {
+		for id := range class.Holders() {
+			counts[id] += count
 		}
 	}
 	return counts

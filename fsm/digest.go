@@ -32,7 +32,7 @@ const rowDomain = "keycustodian v1 row\x00"
 
 // hashRow is SHA-256(rowDomain, table, CBOR of the row). A request is hashed without
 // its Message, so that builds that word a refusal differently have the same state.
-// Scratch is overwritten.
+// Afterwards scratch has what was hashed.
 func hashRow(r row, scratch *bytes.Buffer) dkek.Hash {
 	if q, ok := r.(*request); ok && q.Message != "" {
 		wordless := *q
@@ -51,6 +51,16 @@ func hashRow(r row, scratch *bytes.Buffer) dkek.Hash {
 func hashEncoded(table Table, encoded []byte, scratch *bytes.Buffer) dkek.Hash {
 	beginRow(table, scratch)
 	scratch.Write(encoded)
+	return sha256.Sum256(scratch.Bytes())
+}
+
+// hash is hashRow for a record.
+func (x *record) hash(table Table, scratch *bytes.Buffer) dkek.Hash {
+	if x.row != nil {
+		return hashRow(x.row, scratch)
+	}
+	beginRow(table, scratch)
+	scratch.WriteString(x.packed)
 	return sha256.Sum256(scratch.Bytes())
 }
 

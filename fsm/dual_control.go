@@ -70,7 +70,7 @@ func (t *txn) permitsNeeded() (needed []*Permit) {
 
 // Permitting returns the approved ceremony that permits a change at this log time, or nil.
 func (v *View) Permitting(asked *Permit, now int64) *Ceremony {
-	for c := range v.Ceremonies() {
+	for c := range v.OpenCeremonies() {
 		if c.Kind != CeremonyChange || !c.Live(now) {
 			continue
 		}
@@ -151,8 +151,8 @@ func (t *txn) beginDualControl() {
 	})
 	wait := t.cluster().Policy.DeleteTime()
 	var sooner []Version
-	for v := range each[*Version](&t.View, TableVersions, byKey, "") {
-		if v.State == Pending && v.DeleteAfter < t.now+wait.Milliseconds() {
+	for v := range t.PendingVersions() {
+		if v.DeleteAfter < t.now+wait.Milliseconds() {
 			sooner = append(sooner, *v)
 		}
 	}

@@ -2,6 +2,9 @@ package fsm
 
 import (
 	"bytes"
+	"fmt"
+	"maps"
+	"slices"
 	"testing"
 
 	"github.com/keycustodian/keycustodian/dkek"
@@ -34,3 +37,31 @@ func PostponeKeyType(t *testing.T, keyType hsm.KeyType, since uint64) {
 
 // PolicyFacts is how many facts an audit record has about a policy.
 func PolicyFacts() int { return len(Policy{}.facts()) }
+
+// CheckDerived compares the lists and the census of a state with those that its rows give when they are read anew.
+func CheckDerived(v *View) error {
+	t := newTxn(emptyView(), 0, Command{})
+	for table := Table(1); table <= lastTable; table++ {
+		if table != TableRequests && table != TableAudit {
+			for x := range v.tables.from(table, byKey, "") {
+				t.insert(x, x.of(table), dkek.Hash{})
+			}
+		}
+	}
+	entries := func(v *View) (all []record) {
+		for x := range v.tables.from(tableLists, byKey, "") {
+			all = append(all, *x)
+		}
+		return all
+	}
+	if got, want := entries(v), entries(&t.View); !slices.Equal(got, want) {
+		return fmt.Errorf("the lists have %q, want %q", got, want)
+	}
+	if got, want := v.census, censusOf(v); got.keys != want.keys || !maps.Equal(got.classes, want.classes) || !maps.Equal(got.many, want.many) {
+		return fmt.Errorf("the census is %+v, want %+v", got, want)
+	}
+	return nil
+}
+
+// AddLiveKeys lets a state believe that it has more keys.
+func AddLiveKeys(v *View, more int) { v.census.keys += more }

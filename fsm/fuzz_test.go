@@ -48,6 +48,9 @@ func FuzzReadBackup(f *testing.F) {
 	f.Add([]byte("KCBACKUP\x00\x01\x00\x00"))
 	f.Fuzz(func(t *testing.T, file []byte) {
 		b, err := fsm.ReadBackup(bytes.NewReader(file))
+		if _, other := fsm.VerifyBackup(bytes.NewReader(file)); (err == nil) != (other == nil) {
+			t.Fatalf("%x: ReadBackup says %v, and VerifyBackup %v", file, err, other)
+		}
 		if err != nil {
 			if !errors.Is(err, fsm.ErrBackup) && !errors.Is(err, fsm.ErrUnknownKind) {
 				t.Fatalf("%x: %v", file, err)

@@ -43,8 +43,8 @@ func (b *KeyCreate) apply(t *txn) (Value, *Error) {
 	if old, ok := t.Key(b.Name); ok {
 		return Value{}, refuse(Exists, "there is a key %s since request %v: names are not used again", b.Name, old.ID)
 	}
-	if t.count(TableKeys) >= MaxKeys {
-		return Value{}, refuse(TooMany, "%d keys at most", MaxKeys)
+	if err := t.keyQuota().check(); err != nil {
+		return Value{}, err
 	}
 	if err := t.notAborted(); err != nil {
 		return Value{}, err
@@ -133,8 +133,8 @@ func (b *KeyRotate) apply(t *txn) (Value, *Error) {
 	if newest, ok := t.Version(key.ID, key.Newest); !ok || newest.State != Enabled && newest.State != Disabled {
 		return Value{}, refuse(WrongState, "key %s is deleted", b.Name)
 	}
-	if key.Next() > MaxVersions {
-		return Value{}, refuse(TooMany, "%d versions of a key at most", MaxVersions)
+	if err := t.roomForVersion(key, key.Next()); err != nil {
+		return Value{}, err
 	}
 	if err := b.Material.validate(t, key.Type); err != nil {
 		return Value{}, err

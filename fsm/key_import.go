@@ -116,11 +116,11 @@ func (b *KeyImport) target(t *txn) (*Key, *Error) {
 	if err := b.fits(key); err != nil {
 		return nil, err
 	}
-	switch {
-	case b.Version != key.Next():
+	if b.Version != key.Next() {
 		return nil, refuse(WrongState, "the next version of key %s is %d", b.Name, key.Next())
-	case b.Version > MaxVersions:
-		return nil, refuse(TooMany, "%d versions of a key at most", MaxVersions)
+	}
+	if err := t.roomForVersion(key, b.Version); err != nil {
+		return nil, err
 	}
 	if err := t.mayFollow(key); err != nil {
 		return nil, err
@@ -165,8 +165,8 @@ func (b *KeyImport) newKey(t *txn) (*Key, *Error) {
 	if old, ok := t.Key(b.Name); ok {
 		return nil, refuse(Exists, "there is a key %s since request %v: names are not used again", b.Name, old.ID)
 	}
-	if t.count(TableKeys) >= MaxKeys {
-		return nil, refuse(TooMany, "%d keys at most", MaxKeys)
+	if err := t.keyQuota().check(); err != nil {
+		return nil, err
 	}
 	return &Key{
 		ID: KeyID(t.command.Request), Name: b.Name, Type: b.Type, Usage: b.Usage, Labels: b.Labels,
@@ -189,7 +189,7 @@ func (i *Imported) validate(keyType hsm.KeyType) *Error {
 // knownKey finds the version that is the same key, even if it is destroyed. It goes
 // through all versions: imports are rare.
 func (v *View) knownKey(m *Material, i *Imported) (*Version, string) {
-	for known := range v.AllVersions(VersionRef{}) {
+	for known := range v.VersionsWith(m.Public, i.Source[:], i.Mark) {
 		same := len(m.Public) > 0 && bytes.Equal(known.Material.Public, m.Public)
 		if known.Imported != nil {
 			same = same || known.Imported.Source == i.Source || len(i.Mark) > 0 && bytes.Equal(known.Imported.Mark, i.Mark)

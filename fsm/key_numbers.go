@@ -25,8 +25,8 @@ func (b *KeyReserve) apply(t *txn) (Value, *Error) {
 	if err != nil {
 		return Value{}, err
 	}
-	if b.Through > MaxVersions {
-		return Value{}, refuse(TooMany, "%d versions of a key at most", MaxVersions)
+	if err := t.roomForNumber(b.Through); err != nil {
+		return Value{}, err
 	}
 	if b.Through < key.Next() {
 		return Value{}, nil
@@ -91,8 +91,8 @@ func (v *View) FreeNumber(b *KeyImportAt) error {
 
 func (v *View) freeNumber(b *KeyImportAt) *Error {
 	i := &b.Import
-	if i.Version == 0 || max(i.Version, b.Reserved) > MaxVersions {
-		return refuse(BadRequest, "the number of a version is 1 to %d", MaxVersions)
+	if i.Version == 0 || max(i.Version, b.Reserved) > v.MaxNumber() {
+		return refuse(BadRequest, "the number of a version is 1 to %d", v.MaxNumber())
 	}
 	key, ok := v.Key(i.Name)
 	if !ok {
@@ -104,8 +104,8 @@ func (v *View) freeNumber(b *KeyImportAt) *Error {
 	if taken, ok := v.Version(key.ID, i.Version); ok {
 		return refuse(Exists, "there is a version %s, which is %s: numbers are not used again", versionName(i.Name, i.Version), taken.State)
 	}
-	if b.Adopted {
-		return nil
+	if err := v.roomForVersion(key, i.Version); err != nil || b.Adopted {
+		return err
 	}
 	for oldest := range v.Versions(key.ID) {
 		if !oldest.Foreign() {

@@ -65,12 +65,13 @@ func operators(people ...person) []fsm.Operator {
 
 // lab drives one machine through its exported functions and keeps the log.
 type lab struct {
-	t       testing.TB
-	machine *fsm.Machine
-	log     [][]byte
-	index   uint64
-	now     int64
-	serial  uint64 // of request and ceremony IDs
+	unchecked bool // its census is forged
+	t         testing.TB
+	machine   *fsm.Machine
+	log       [][]byte
+	index     uint64
+	now       int64
+	serial    uint64 // of request and ceremony IDs
 
 	nodes []person // members, in the order of joining
 	alice person   // operators
@@ -118,6 +119,11 @@ func (l *lab) apply(c fsm.Command) fsm.Result {
 	}
 	if result.Err != nil && len(result.Changes) > 0 {
 		l.t.Fatalf("apply %T: refused, and changed %v", c.Body, result.Changes)
+	}
+	if after := l.machine.State(); !l.unchecked && len(l.log) < 300 { // beyond that it would take long
+		if err := fsm.CheckDerived(after); err != nil {
+			l.t.Fatalf("apply %T: %v", c.Body, err)
+		}
 	}
 	return result
 }

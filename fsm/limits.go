@@ -33,15 +33,16 @@ const (
 	MaxFormerDevices    = 256 // that left with the DKEK and are listed; further ones are counted
 	MaxOwnFormerDevices = 16  // of those, from one member
 
-	MaxKeys       = 1_000_000
-	MaxVersions   = 1000 // of one key
-	MaxName       = 128  // bytes of a key's name
-	MaxMemberName = 63   // bytes of a member's, client's, operator's or token's name
-	MaxLabels     = 32   // of one key
-	MaxLabelKey   = 64   // bytes
-	MaxLabelValue = 256  // bytes
-	MaxMark       = 64   // bytes of the mark of a disabled version
-	MaxKeyClients = 32   // clients that a key's policy names
+	MaxKeys       = 1_000_000   // not destroyed ones, since version 9
+	MaxVersions   = 1000        // of one key; not destroyed ones, since version 9
+	MaxNumber     = 999_999_999 // of a version, since version 9
+	MaxName       = 128         // bytes of a key's name
+	MaxMemberName = 63          // bytes of a member's, client's, operator's or token's name
+	MaxLabels     = 32          // of one key
+	MaxLabelKey   = 64          // bytes
+	MaxLabelValue = 256         // bytes
+	MaxMark       = 64          // bytes of the mark of a disabled version
+	MaxKeyClients = 32          // clients that a key's policy names
 	MaxAborts     = 10_000
 
 	MaxChain      = 10       // certificates of one key version

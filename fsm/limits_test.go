@@ -2,6 +2,7 @@ package fsm_test
 
 import (
 	"fmt"
+	"maps"
 	"strings"
 	"testing"
 	"time"
@@ -252,12 +253,71 @@ func TestCeremoniesThatNobodyApprovedAreForgotten(t *testing.T) {
 	l.refused(fsm.Exists, a, a, l.openCommand(denied, a))
 }
 
-func TestVersionsHaveAMaximum(t *testing.T) {
-	l := ready(t, 1)
+// destroy deletes a version of a key, or with 0 all, and lets the wait pass.
+func (l *lab) destroy(key *fsm.Key, n uint64) {
+	l.t.Helper()
 	a := l.nodes[0]
-	l.createKey("k")
-	for range fsm.MaxVersions - 1 {
-		l.self(a, &fsm.KeyRotate{Name: "k", Material: l.material(a)})
+	l.self(a, &fsm.KeyDelete{Name: key.Name, Version: n, After: 1})
+	l.now += 2
+	var refs []fsm.VersionRef
+	for v := range l.machine.State().PendingVersions() {
+		refs = append(refs, v.Ref())
 	}
-	l.refused(fsm.TooMany, a, a, &fsm.KeyRotate{Name: "k", Material: l.material(a)})
+	l.self(a, &fsm.Destroy{Items: refs})
+}
+
+// From command version 9 on, only versions that are not destroyed count.
+func TestVersionsHaveAMaximum(t *testing.T) {
+	l := newLab(t)
+	a := l.initFirst(fsm.Policy{})
+	for version := uint64(2); version < 9; version++ {
+		l.self(a, &fsm.VersionRaise{Version: version})
+	}
+	l.createDKEK(1)
+	key, rotation := l.createKey("k"), func() fsm.Body { return &fsm.KeyRotate{Name: "k", Material: l.material(a)} }
+	for n := 2; n <= fsm.MaxVersions; n++ {
+		l.self(a, rotation())
+		if many := maps.Collect(l.machine.State().ManyVersions())[key.ID]; many != n && n >= 800 || many != 0 && n < 800 {
+			t.Fatalf("with %d versions it counts as having %d", n, many)
+		}
+	}
+	l.destroy(key, 1)
+	l.refused(fsm.TooMany, a, a, rotation())
+	l.refused(fsm.TooMany, a, a, &fsm.KeyReserve{Name: "k", Through: fsm.MaxVersions + 1})
+
+	l.self(a, &fsm.VersionRaise{Version: 9})
+	if made := l.self(a, rotation()); made.Value.Number != fsm.MaxVersions+1 {
+		t.Errorf("the next version is %d", made.Value.Number)
+	}
+	l.refused(fsm.TooMany, a, a, rotation())
+	l.self(a, &fsm.KeyDelete{Name: "k", Version: 2})
+	l.refused(fsm.TooMany, a, a, rotation()) // the deletion can be taken back
+	l.self(a, &fsm.KeyUndelete{Name: "k", Version: 2})
+	l.destroy(key, 2)
+	l.self(a, &fsm.KeyReserve{Name: "k", Through: fsm.MaxNumber - 1})
+	l.self(a, rotation())
+	l.destroy(key, 3)
+	l.refused(fsm.TooMany, a, a, rotation())
+	if err := fsm.CheckDerived(l.machine.State()); err != nil {
+		t.Error(err)
+	}
+}
+
+func TestDestroyedKeysDoNotCount(t *testing.T) {
+	l := ready(t, 1)
+	a, key := l.nodes[0], l.createKey("k")
+	l.must(l.alice, a, l.importAt("imported", 5, true))
+	imported, _ := l.machine.State().Key("imported")
+	l.destroy(imported, 0)
+	l.unchecked = true
+	fsm.AddLiveKeys(l.machine.State(), fsm.MaxKeys-1)
+	l.refused(fsm.TooMany, a, a, l.keyCreate("next"))
+	l.refused(fsm.TooMany, l.alice, a, l.keyImport("next", 1))
+	l.refused(fsm.TooMany, l.alice, a, l.importAt("imported", 4, false)) // it would be there again
+	l.self(a, &fsm.KeyRotate{Name: "k", Material: l.material(a)})
+	l.destroy(key, 1)
+	l.refused(fsm.TooMany, a, a, l.keyCreate("next"))
+	l.destroy(key, 2)
+	l.createKey("next")
+	l.refused(fsm.TooMany, a, a, l.keyCreate("more"))
 }

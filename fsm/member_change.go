@@ -67,10 +67,8 @@ func (t *txn) dropMember(m *Member, reason string) {
 	t.put(&Removed{ID: m.ID, Name: m.Name, Fingerprint: m.Fingerprint, Addr: m.Addr, Index: t.index, Time: t.now, Reason: reason})
 	t.trim(TableRemoved, bySecond, MaxRemoved, nil)
 	t.changeMember(MemberChange{Action: ChangeRemove, Node: m.ID, Fingerprint: m.Fingerprint})
-	for _, stone := range slices.Collect(t.Tombstones()) {
-		if slices.Contains(stone.Awaiting, m.ID) {
-			t.confirm(stone, m.ID)
-		}
+	for _, stone := range slices.Collect(t.TombstonesAwaiting(m.ID)) {
+		t.confirm(stone, m.ID)
 	}
 	for _, a := range slices.Collect(t.Aborts()) {
 		if a.Node == m.ID {

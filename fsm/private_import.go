@@ -65,8 +65,8 @@ func (o *Open) checkImport() *Error {
 	}
 	var last uint64
 	for at, k := range i.Keys {
-		if k.Version <= last || k.Version > MaxVersions {
-			return refuse(BadRequest, "versions: want them ascending, from 1 to %d", MaxVersions)
+		if k.Version <= last || k.Version > MaxNumber {
+			return refuse(BadRequest, "versions: want them ascending, from 1 to %d", MaxNumber)
 		}
 		if k.Source == (dkek.Hash{}) || slices.ContainsFunc(i.Keys[:at], func(x ImportedKey) bool { return x.Source == k.Source }) {
 			return refuse(BadRequest, "version %d is no key, or the same key as an earlier one", k.Version)

@@ -92,7 +92,7 @@ func TestImportsThatAreMalformed(t *testing.T) {
 		{},
 		{{Version: 0, Source: dkek.Hash{1}}},
 		{{Version: 1}},
-		{{Version: fsm.MaxVersions + 1, Source: dkek.Hash{1}}},
+		{{Version: fsm.MaxNumber + 1, Source: dkek.Hash{1}}},
 		{{Version: 2, Source: dkek.Hash{1}}, {Version: 1, Source: dkek.Hash{2}}},
 		{{Version: 1, Source: dkek.Hash{1}}, {Version: 2, Source: dkek.Hash{1}}},
 	} {

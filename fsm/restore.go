@@ -75,10 +75,8 @@ func (t *txn) restore(r *RestoreTerms, sharing *dkek.Sharing) {
 // is longer. An aborted request may have made a key later, so its object is kept aside.
 func (t *txn) waitAgain(wait int64) {
 	var pending []Version
-	for v := range t.AllVersions(VersionRef{}) {
-		if v.State == Pending {
-			pending = append(pending, *v)
-		}
+	for v := range t.PendingVersions() {
+		pending = append(pending, *v)
 	}
 	for _, v := range pending {
 		v.DeleteAfter = t.now + max(wait, v.DeleteAfter-t.state.Time)

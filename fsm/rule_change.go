@@ -47,8 +47,8 @@ func (t *txn) openKeyRule(o *Open) *Error {
 	if o.Change.Rule.Approvals == 0 && !t.Rule(o.Change.Name).Demands() {
 		return refuse(NotFound, "key %s has no rule", o.Change.Name)
 	}
-	if t.count(TableRules) >= MaxRules {
-		return refuse(TooMany, "%d changes of rules at most", MaxRules)
+	if err := t.ruleQuota().check(); err != nil {
+		return err
 	}
 	return nil
 }
@@ -124,8 +124,8 @@ func (b *RuleRestore) apply(t *txn) (Value, *Error) {
 	if o.Incarnation == 0 || o.Incarnation >= t.cluster().Incarnation {
 		return Value{}, refuse(NotAllowed, "only a rule of an earlier incarnation is put back: others come into force by their ceremony")
 	}
-	if t.count(TableRules) >= MaxRules {
-		return Value{}, refuse(TooMany, "%d changes of rules at most", MaxRules)
+	if err := t.ruleQuota().check(); err != nil {
+		return Value{}, err
 	}
 	govern, ok := get[*GovernRecord](&t.View, TableGoverns, number(o.Govern.Number))
 	if !ok {

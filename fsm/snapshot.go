@@ -98,13 +98,24 @@ func (s *Snapshot) write(w *bufio.Writer) error {
 		return err
 	}
 	for table := Table(1); table <= lastTable; table++ {
-		for r := range s.view.tables.from(table, byKey, "") {
-			if err := writeChunk(w, &buffer, r); err != nil {
+		for x := range s.view.tables.from(table, byKey, "") {
+			if err := writeRecord(w, &buffer, x); err != nil {
 				return err
 			}
 		}
 	}
 	return nil
+}
+
+func writeRecord(w *bufio.Writer, buffer *bytes.Buffer, x *record) error {
+	if x.row != nil {
+		return writeChunk(w, buffer, x.row)
+	}
+	if _, err := w.Write(binary.BigEndian.AppendUint32(w.AvailableBuffer(), uint32(len(x.packed)))); err != nil {
+		return err
+	}
+	_, err := w.WriteString(x.packed)
+	return err
 }
 
 // writeChunk writes the length, 4 bytes big endian, and the CBOR of v.
@@ -132,7 +143,7 @@ var ErrSnapshot = errors.New("snapshot is damaged")
 func (m *Machine) Restore(r io.Reader) error {
 	m.mu.Lock()
 	defer m.mu.Unlock()
-	v, err := readSnapshot(r)
+	v, err := readSnapshot(r, nil)
 	if err != nil {
 		return fmt.Errorf("fsm: restore: %w", err)
 	}
@@ -209,7 +220,9 @@ func (s *snapshotReader) header() (SnapshotHeader, error) {
 	return h, nil
 }
 
-func readSnapshot(r io.Reader) (*View, error) {
+// readSnapshot reads and verifies a snapshot. If skips is not nil, it is called with each row, and those
+// for which it returns true are only counted.
+func readSnapshot(r io.Reader, skips func(row) bool) (*View, error) {
 	s := &snapshotReader{r: bufio.NewReaderSize(r, 64<<10), hash: sha256.New()}
 	h, err := s.header()
 	if err != nil {
@@ -217,7 +230,7 @@ func readSnapshot(r io.Reader) (*View, error) {
 	}
 	t := newTxn(emptyView(), h.Index, Command{})
 	for i, count := range h.Counts {
-		if err := s.rows(t, Table(i+1), count); err != nil {
+		if err := s.rows(t, Table(i+1), count, skips); err != nil {
 			return nil, err
 		}
 	}
@@ -239,35 +252,45 @@ func readSnapshot(r io.Reader) (*View, error) {
 	if cluster, ok := t.Cluster(); ok && (cluster.ID != h.Cluster || cluster.Incarnation != h.Incarnation || cluster.Version != h.Version) {
 		return nil, fmt.Errorf("%w: header and state differ", ErrSnapshot)
 	}
-	return t.commit(), nil
+	v := t.commit()
+	v.census = censusOf(v)
+	return v, nil
 }
 
 // rows reads one table, whose rows must be in strict order of their keys.
-func (s *snapshotReader) rows(t *txn, table Table, count uint64) error {
+func (s *snapshotReader) rows(t *txn, table Table, count uint64, skips func(row) bool) error {
 	var last string
 	for i := range count {
 		encoded, err := s.chunk(MaxSnapshot)
 		if err != nil {
 			return err
 		}
-		r := newRow(table)
-		if err := unmarshal(encoded, r); err != nil {
-			return fmt.Errorf("%w: table %s row %d: %v", ErrSnapshot, table, i, err)
+		x, r := pack(table, encoded)
+		if x == nil {
+			r = newRow(table)
+			if err := unmarshal(encoded, r); err != nil {
+				return fmt.Errorf("%w: table %s row %d: %v", ErrSnapshot, table, i, err)
+			}
+			x = newRecord(r, "")
 		}
-		key := r.key()
-		if i > 0 && last >= key {
+		if i > 0 && last >= x.key {
 			return fmt.Errorf("%w: table %s row %d is out of order", ErrSnapshot, table, i)
 		}
-		last = key
-		if x, ok := r.(indexed); ok && t.tables.find(table, bySecond, x.second()) != nil {
-			return fmt.Errorf("%w: table %s row %d: second key is there twice", ErrSnapshot, table, i)
-		}
-		// unmarshal has shown that these are the bytes that the row encodes to.
+		last = x.key
+		// Both decoders have shown that these are the bytes that the row encodes to.
 		sum := hashEncoded(table, encoded, &t.scratch)
 		if table == TableRequests { // the hash leaves the refusal's text out
 			sum = hashRow(r, &t.scratch)
 		}
-		t.insert(newRecord(r, sum))
+		if skips != nil && skips(r) {
+			t.state.Counts[table]++
+			t.state.Sums[table].add(sum)
+			continue
+		}
+		t.insert(x, r, sum)
+		if second := t.tables[table][bySecond]; second != nil && second.Len() != t.tables[table][byKey].Len() {
+			return fmt.Errorf("%w: table %s row %d: second key is there twice", ErrSnapshot, table, i)
+		}
 	}
 	return nil
 }

@@ -2,28 +2,59 @@ package fsm
 
 import (
 	"iter"
+	"strings"
 	"sync"
 
 	"github.com/google/btree"
-
-	"github.com/keycustodian/keycustodian/dkek"
 )
 
-// record is a row as it is kept: with its keys, and with the hash of its encoding. That
-// hash is subtracted from the table's sum when the row is removed. A record is immutable.
+// record is a row as it is kept, with its keys. A record is immutable.
 type record struct {
-	row    row
+	row    row    // nil if it is packed
+	packed string // the encoding of a row that unpack reads
 	key    string
 	second string // of an indexed row
-	sum    dkek.Hash
 }
 
-func newRecord(r row, sum dkek.Hash) *record {
-	x := &record{row: r, key: r.key(), sum: sum}
+// newRecord returns the record of a row. packed is empty, or what unpack has made the row of.
+func newRecord(r row, packed string) *record {
+	x := &record{packed: packed, key: within(packed, r.key())}
+	if packed == "" {
+		x.row = r
+	}
 	if r, ok := r.(indexed); ok {
-		x.second = r.second()
+		x.second = within(packed, r.second())
 	}
 	return x
+}
+
+// within returns s, if possible as a part of whole, which takes no further memory.
+func within(whole, s string) string {
+	if i := strings.Index(whole, s); i >= 0 {
+		return whole[i : i+len(s)]
+	}
+	return s
+}
+
+// pack returns the record of an encoded row if unpack reads it, and the row. Otherwise it returns nil.
+func pack(table Table, encoded []byte) (*record, row) {
+	if !isPacked(table) {
+		return nil, nil
+	}
+	packed := string(encoded)
+	r := unpack(table, packed)
+	if r == nil {
+		return nil, nil
+	}
+	return newRecord(r, packed), r
+}
+
+// of returns the row of a record of this table.
+func (x *record) of(table Table) row {
+	if x.row != nil {
+		return x.row
+	}
+	return unpack(table, x.packed)
 }
 
 // order says which of its keys a table's rows are sorted by.
@@ -48,7 +79,7 @@ type tables [lastTable + 1][orders]*tree
 
 func newTables() tables {
 	var all tables
-	for table := Table(1); table <= lastTable; table++ {
+	for table := range lastTable + 1 {
 		all[table][byKey] = btree.NewG(degree, func(a, b *record) bool { return a.key < b.key })
 		if _, ok := newRow(table).(indexed); ok {
 			all[table][bySecond] = btree.NewG(degree, func(a, b *record) bool { return a.second < b.second })
@@ -87,11 +118,11 @@ func (s *tables) find(table Table, by order, key string) *record {
 	return found
 }
 
-// from yields a table's rows in an order, from a key on. The table must not be
+// from yields a table's records in an order, from a key on. The table must not be
 // changed meanwhile.
-func (s *tables) from(table Table, by order, key string) iter.Seq[row] {
-	return func(yield func(row) bool) {
-		s[table][by].AscendGreaterOrEqual(&record{key: key, second: key}, func(r *record) bool { return yield(r.row) })
+func (s *tables) from(table Table, by order, key string) iter.Seq[*record] {
+	return func(yield func(*record) bool) {
+		s[table][by].AscendGreaterOrEqual(&record{key: key, second: key}, yield)
 	}
 }
 

@@ -6,8 +6,6 @@ import (
 	"slices"
 	"strings"
 	"testing"
-
-	"github.com/keycustodian/keycustodian/dkek"
 )
 
 // Tables contain what was put and not removed, in both orders. A copy keeps showing
@@ -36,7 +34,7 @@ func TestTablesKeepWhatACopyShows(t *testing.T) {
 				}
 				continue
 			}
-			replaced := next.shown.put(TableRequests, newRecord(r, dkek.Hash{}))
+			replaced := next.shown.put(TableRequests, newRecord(r, ""))
 			if (replaced != nil) != there || there && replaced.row != row(old) {
 				t.Fatalf("step %d: put in place of another row than the one with its key", step)
 			}
@@ -54,7 +52,7 @@ func TestTablesKeepWhatACopyShows(t *testing.T) {
 			want := slices.SortedFunc(maps.Values(k.want), func(a, b *request) int { return strings.Compare(key(a), key(b)) })
 			var got []*request
 			for r := range k.shown.from(TableRequests, order(by), "") {
-				got = append(got, r.(*request))
+				got = append(got, r.row.(*request))
 			}
 			if !slices.Equal(got, want) {
 				t.Fatalf("copy %d of %d, order %d: it shows %d rows that are not the %d that it had", i, len(all), by, len(got), len(want))

@@ -54,8 +54,8 @@ func (b *TokenCreate) apply(t *txn) (Value, *Error) {
 			expired = append(expired, x)
 		}
 	}
-	if t.count(TableTokens)-len(expired) >= MaxTokens {
-		return Value{}, refuse(TooMany, "%d tokens at most: remove one", MaxTokens)
+	if err := t.tokenQuota(t.now).check(); err != nil {
+		return Value{}, err
 	}
 	for _, x := range expired {
 		t.remove(x)

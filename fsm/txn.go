@@ -32,7 +32,9 @@ func newTxn(v *View, index uint64, c Command) *txn {
 // commit returns the new state. Nothing else of the command stays in memory.
 func (t *txn) commit() *View {
 	head := t.state
-	return &View{tables: t.tables, head: &head, cluster: t.View.cluster}
+	next := &View{tables: t.tables, head: &head, cluster: t.View.cluster}
+	next.census = t.before.census.after(t.changes, t.before, next)
+	return next
 }
 
 // run applies the body after the checks that all kinds share.
@@ -67,20 +69,28 @@ func (v *View) version() uint64 {
 
 // put writes a row. It replaces the row with the same key.
 func (t *txn) put(r row) {
-	next := newRecord(r, hashRow(r, &t.scratch))
-	t.insert(next)
-	t.note(next, false)
+	table, sum := r.table(), hashRow(r, &t.scratch)
+	next, _ := pack(table, t.scratch.Bytes()[len(rowDomain)+1:])
+	if next == nil {
+		next = newRecord(r, "")
+	}
+	t.insert(next, r, sum)
+	t.note(table, next.key, false)
 }
 
-func (t *txn) insert(next *record) {
-	table := next.row.table()
+// insert writes the record of a row that has this hash.
+func (t *txn) insert(next *record, r row, sum dkek.Hash) {
+	table := r.table()
+	var former row
 	if old := t.writable(table).put(table, next); old != nil {
-		t.state.Sums[table].sub(old.sum)
+		t.state.Sums[table].sub(old.hash(table, &t.scratch))
+		former = old.of(table)
 	} else {
 		t.state.Counts[table]++
 	}
-	t.state.Sums[table].add(next.sum)
-	if cluster, ok := next.row.(*Cluster); ok {
+	t.state.Sums[table].add(sum)
+	t.relist(next.key, former, r)
+	if cluster, ok := r.(*Cluster); ok {
 		t.View.cluster = cluster
 	}
 }
@@ -92,10 +102,11 @@ func (t *txn) remove(r row) {
 	if old == nil {
 		return
 	}
-	t.state.Sums[table].sub(old.sum)
+	t.state.Sums[table].sub(old.hash(table, &t.scratch))
 	t.state.Counts[table]--
 	t.writable(table).remove(table, old)
-	t.note(old, true)
+	t.relist(old.key, old.of(table), nil)
+	t.note(table, old.key, true)
 }
 
 // writable returns the tables, after cloning this one if the command has not written to it yet.
@@ -107,9 +118,9 @@ func (t *txn) writable(table Table) *tables {
 	return &t.tables
 }
 
-func (t *txn) note(r *record, removed bool) {
-	if table := r.row.table(); table != TableRequests && table != TableAudit {
-		t.changes = append(t.changes, Change{Table: table, Key: []byte(r.key), Removed: removed})
+func (t *txn) note(table Table, key string, removed bool) {
+	if table != TableRequests && table != TableAudit {
+		t.changes = append(t.changes, Change{Table: table, Key: []byte(key), Removed: removed})
 	}
 }
 
@@ -121,7 +132,7 @@ func (t *txn) count(table Table) int { return int(t.state.Counts[table]) }
 func (t *txn) trim(table Table, by order, keep int, may func(row) bool) {
 	var drop []row
 	excess := t.count(table) - keep
-	for r := range t.tables.from(table, by, "") {
+	for r := range each[row](&t.View, table, by, "") {
 		if len(drop) >= excess {
 			break
 		}

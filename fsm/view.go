@@ -2,6 +2,7 @@ package fsm
 
 import (
 	"iter"
+	"slices"
 	"strings"
 
 	"github.com/keycustodian/keycustodian/dkek"
@@ -9,11 +10,12 @@ import (
 
 // View is the state at one applied index. It never changes, costs little to take and
 // holds memory only while it is referenced. Rows that it returns are shared: do not
-// change them. Safe for concurrent use.
+// change them. Two calls need not return the same pointer for a row. Safe for concurrent use.
 type View struct {
 	tables  tables
 	head    *root
 	cluster *Cluster // every use of a key needs this row; nil: there is none
+	census  census   // in a command: of the state before it
 }
 
 func emptyView() *View { return &View{tables: newTables(), head: new(root)} }
@@ -22,7 +24,7 @@ func get[T row](v *View, table Table, key string) (T, bool) { return getBy[T](v,
 
 func getBy[T row](v *View, table Table, by order, key string) (T, bool) {
 	if found := v.tables.find(table, by, key); found != nil {
-		r, ok := found.row.(T)
+		r, ok := found.of(table).(T)
 		return r, ok
 	}
 	var none T
@@ -33,7 +35,7 @@ func getBy[T row](v *View, table Table, by order, key string) (T, bool) {
 func each[T row](v *View, table Table, by order, from string) iter.Seq[T] {
 	return func(yield func(T) bool) {
 		for r := range v.tables.from(table, by, from) {
-			if !yield(r.(T)) {
+			if !yield(r.of(table).(T)) {
 				return
 			}
 		}
@@ -166,17 +168,21 @@ func (v *View) KeyByID(id KeyID) (*Key, bool) {
 // Keys yields the keys whose names begin with prefix and come after the name after, in
 // the order of names. For the next page, after is the name of this page's last key.
 func (v *View) Keys(prefix, after string) iter.Seq[*Key] {
-	from := prefix
-	if after != "" && after >= prefix {
-		from = after + "\x00"
-	}
 	return func(yield func(*Key) bool) {
-		for k := range each[*Key](v, TableKeys, byKey, from) {
+		for k := range each[*Key](v, TableKeys, byKey, firstName(prefix, after)) {
 			if !strings.HasPrefix(k.Name, prefix) || !yield(k) {
 				return
 			}
 		}
 	}
+}
+
+// firstName returns the lowest name that has a prefix and comes after a name.
+func firstName(prefix, after string) string {
+	if after != "" && after >= prefix {
+		return after + "\x00"
+	}
+	return prefix
 }
 
 // Version returns one version of a key.
@@ -201,7 +207,26 @@ func (v *View) AllVersions(after VersionRef) iter.Seq[*Version] {
 	from := versionKey(after.Key, after.N)
 	return func(yield func(*Version) bool) {
 		for r := range each[*Version](v, TableVersions, byKey, from) {
-			if r.key() != from && !yield(r) {
+			if r.Ref() != after && !yield(r) {
+				return
+			}
+		}
+	}
+}
+
+// VersionsWith yields the versions in which one of these values may be a field: all in which one is, and
+// some others. That is far quicker than [View.AllVersions], but still goes through all versions.
+func (v *View) VersionsWith(values ...[]byte) iter.Seq[*Version] {
+	var wanted []string
+	for _, value := range values {
+		if len(value) > 0 {
+			wanted = append(wanted, string(value))
+		}
+	}
+	return func(yield func(*Version) bool) {
+		for x := range v.tables.from(TableVersions, byKey, "") {
+			may := x.row != nil || slices.ContainsFunc(wanted, func(value string) bool { return strings.Contains(x.packed, value) })
+			if may && !yield(x.of(TableVersions).(*Version)) {
 				return
 			}
 		}

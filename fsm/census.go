@@ -1,0 +1,210 @@
+package fsm
+
+import (
+	"encoding/binary"
+	"iter"
+	"maps"
+	"slices"
+
+	"github.com/keycustodian/keycustodian/dkek"
+	"github.com/keycustodian/keycustodian/hsm"
+)
+
+// VersionClass is what key versions have in common that are counted together.
+type VersionClass struct {
+	State    VersionState
+	Type     hsm.KeyType
+	BlobKind string
+	Copies   int // of the key's own policy
+	// Deleter is the operator who is responsible for a pending deletion, or zero.
+	Deleter dkek.Fingerprint
+	holders string // the IDs of [View.Coverage], one after the other
+}
+
+// Holders yields the nodes whose devices hold the versions.
+func (c VersionClass) Holders() iter.Seq[dkek.NodeID] {
+	return func(yield func(dkek.NodeID) bool) {
+		for id := range slices.Chunk([]byte(c.holders), len(dkek.NodeID{})) {
+			if !yield(dkek.NodeID(id)) {
+				return
+			}
+		}
+	}
+}
+
+// Census yields how many versions there are of each class, in no order. That does not go through the versions.
+func (v *View) Census() iter.Seq2[VersionClass, int] { return maps.All(v.census.classes) }
+
+// LiveKeys counts the keys that have a version which is not destroyed.
+func (v *View) LiveKeys() int { return v.census.keys }
+
+// ManyVersions yields the keys whose versions are near [MaxVersions], in no order, with the number of
+// those that are not destroyed.
+func (v *View) ManyVersions() iter.Seq2[KeyID, int] { return maps.All(v.census.many) }
+
+// NearLimit reports whether a count has reached 80 % of its limit.
+func NearLimit(count, limit int) bool { return 5*count >= 4*limit }
+
+// LiveVersions counts the versions of a key that are not destroyed.
+func (v *View) LiveVersions(id KeyID) (count int) {
+	for version := range v.Versions(id) {
+		if version.State.Live() {
+			count++
+		}
+	}
+	return count
+}
+
+// census counts keys and versions. It follows from the rows, and is in no snapshot or digest. Its maps are
+// shared between views: a change writes to a copy.
+type census struct {
+	classes map[VersionClass]int
+	keys    int
+	many    map[KeyID]int
+}
+
+// censusOf goes through all versions.
+func censusOf(v *View) census {
+	c, since := census{classes: map[VersionClass]int{}}, v.holdingsSince()
+	var key *Key
+	live := 0
+	for version := range v.AllVersions(VersionRef{}) {
+		if key == nil || key.ID != version.Key {
+			if key != nil {
+				c.recount(key.ID, 0, live)
+			}
+			key, live = v.keyOf(version), 0
+		}
+		if version.State.Live() {
+			live++
+		}
+		c.classes[v.classOf(key, version, since)]++
+	}
+	if key != nil {
+		c.recount(key.ID, 0, live)
+	}
+	return c
+}
+
+// after returns the census of the state that these changes have made. c is that of the state before.
+func (c census) after(changes []Change, before, after *View) census {
+	refs, members := map[VersionRef]bool{}, false
+	for _, change := range changes {
+		if ref, ok := change.Version(); ok {
+			refs[ref] = true
+		}
+		members = members || change.Table == TableMembers
+	}
+	if len(refs) == 0 && !members {
+		return c
+	}
+	classes := make(map[VersionClass]int, len(c.classes)+1)
+	maps.Copy(classes, c.classes)
+	c.classes = classes
+	sinceBefore, sinceAfter := before.holdingsSince(), after.holdingsSince()
+	gained := map[KeyID]int{} // live versions
+	for ref := range refs {
+		gained[ref.Key] += c.add(before, ref, sinceBefore, -1)
+	}
+	if !maps.Equal(sinceBefore, sinceAfter) {
+		c.keepHolders(func(id dkek.NodeID) bool { since, ok := sinceAfter[id]; return ok && since == sinceBefore[id] })
+	}
+	for ref := range refs {
+		gained[ref.Key] += c.add(after, ref, sinceAfter, 1)
+	}
+	for id, more := range gained {
+		if more != 0 {
+			live := after.LiveVersions(id)
+			c.recount(id, live-more, live)
+		}
+	}
+	return c
+}
+
+// add adds n to the class that a version has in a state, if it is there. It returns n if the version is live, else 0.
+func (c *census) add(v *View, ref VersionRef, since map[dkek.NodeID]uint64, n int) int {
+	version, ok := v.Version(ref.Key, ref.N)
+	if !ok {
+		return 0
+	}
+	class := v.classOf(v.keyOf(version), version, since)
+	if c.classes[class] += n; c.classes[class] == 0 {
+		delete(c.classes, class)
+	}
+	if !version.State.Live() {
+		return 0
+	}
+	return n
+}
+
+// keepHolders takes the other nodes out of all classes.
+func (c *census) keepHolders(keep func(dkek.NodeID) bool) {
+	classes := make(map[VersionClass]int, len(c.classes))
+	for class, count := range c.classes {
+		var kept []byte
+		for id := range class.Holders() {
+			if keep(id) {
+				kept = append(kept, id[:]...)
+			}
+		}
+		class.holders = string(kept)
+		classes[class] += count
+	}
+	c.classes = classes
+}
+
+// recount follows a change of the number of a key's live versions.
+func (c *census) recount(id KeyID, before, after int) {
+	c.keys += min(after, 1) - min(before, 1)
+	if !NearLimit(max(before, after), MaxVersions) {
+		return
+	}
+	many := make(map[KeyID]int, len(c.many)+1)
+	maps.Copy(many, c.many)
+	if many[id] = after; !NearLimit(after, MaxVersions) {
+		delete(many, id)
+	}
+	c.many = many
+}
+
+// keyOf returns the key of a version. Only in a forged snapshot is there none: it then has only an ID.
+func (v *View) keyOf(version *Version) *Key {
+	if key, ok := v.KeyByID(version.Key); ok {
+		return key
+	}
+	return &Key{ID: version.Key}
+}
+
+// holdingsSince returns [Member.holdsSince] of each member.
+func (v *View) holdingsSince() map[dkek.NodeID]uint64 {
+	since := make(map[dkek.NodeID]uint64)
+	for m := range v.Members() {
+		since[m.ID] = m.holdsSince()
+	}
+	return since
+}
+
+func (v *View) classOf(key *Key, version *Version, since map[dkek.NodeID]uint64) VersionClass {
+	class := VersionClass{State: version.State, Type: key.Type, BlobKind: version.Material.BlobKind, Copies: key.Policy.Copies}
+	if deleter, ok := version.Deleted.Operator(); ok && version.State == Pending {
+		class.Deleter = deleter.Fingerprint
+	}
+	if c, ok := get[*Coverage](v, TableCoverage, version.key()); ok {
+		holders := make([]byte, 0, 3*len(dkek.NodeID{}))
+		for _, h := range c.Holds {
+			if from, ok := since[h.Node]; ok && h.Index > from {
+				holders = append(holders, h.Node[:]...)
+			}
+		}
+		class.holders = string(holders)
+	}
+	return class
+}
+
+// Version returns the version whose own row, or whose coverage, has changed. It returns false for other tables.
+func (c Change) Version() (VersionRef, bool) {
+	if c.Table != TableVersions && c.Table != TableCoverage {
+		return VersionRef{}, false
+	}
+	return VersionRef{Key: KeyID(c.Key), N: binary.BigEndian.Uint64(c.Key[len(KeyID{}):])}, true
+}
