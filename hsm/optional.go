@@ -32,3 +32,26 @@ type DKEKClearer interface {
 	// ClearDKEK reports whether the device has done it. ErrUnsupported means that it was not asked.
 	ClearDKEK(ctx context.Context) (cleared bool, err error)
 }
+
+// TagKeySize is by how many bytes at the beginning of their tags a [Searcher] finds objects.
+const TagKeySize = 16
+
+// Searcher is a Device that can hold so many objects that List takes long. One that wraps another device
+// returns [ErrUnsupported] if that is none.
+type Searcher interface {
+	// Find returns those objects of List whose tags begin with these bytes. It does not go through the others.
+	Find(ctx context.Context, tag [TagKeySize]byte) ([]Object, error)
+	// Select returns those objects of List for whose summaries wants returns true. It calls wants once for
+	// each object, in no order. The others cost less than in List.
+	Select(ctx context.Context, wants func(Summary) bool) ([]Object, error)
+}
+
+// Summary is the part of an [Object] that a [Searcher] has at hand. Its slices are valid only during the call.
+type Summary struct {
+	Slot Slot
+	Type KeyType
+	Tag  []byte
+	// Public is the end of the key's SubjectPublicKeyInfo that tells it from all other keys of its type.
+	// It is empty for a symmetric key and for RSA.
+	Public []byte
+}

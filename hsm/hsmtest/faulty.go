@@ -40,6 +40,24 @@ func (f *Faulty) List(ctx context.Context) ([]hsm.Object, error) {
 	return run(ctx, f, OpList, 0, func() ([]hsm.Object, error) { return f.device.List(ctx) }, nil)
 }
 
+// Find and Select count as an OpList. They are [hsm.ErrUnsupported] unless the device is an [hsm.Searcher].
+func (f *Faulty) Find(ctx context.Context, tag [hsm.TagKeySize]byte) ([]hsm.Object, error) {
+	return f.search(ctx, func(device hsm.Searcher) ([]hsm.Object, error) { return device.Find(ctx, tag) })
+}
+
+// Select is described at Find.
+func (f *Faulty) Select(ctx context.Context, wants func(hsm.Summary) bool) ([]hsm.Object, error) {
+	return f.search(ctx, func(device hsm.Searcher) ([]hsm.Object, error) { return device.Select(ctx, wants) })
+}
+
+func (f *Faulty) search(ctx context.Context, do func(hsm.Searcher) ([]hsm.Object, error)) ([]hsm.Object, error) {
+	device, ok := f.device.(hsm.Searcher)
+	if !ok {
+		return nil, hsm.ErrUnsupported
+	}
+	return run(ctx, f, OpList, 0, func() ([]hsm.Object, error) { return do(device) }, nil)
+}
+
 func (f *Faulty) Delete(ctx context.Context, slot hsm.Slot) error {
 	_, err := run(ctx, f, OpDelete, slot, func() (none, error) { return bare(f.device.Delete(ctx, slot)) }, nil)
 	return err

@@ -25,6 +25,14 @@ type domain struct {
 	a, b, p, order, basePoint []byte
 }
 
+// domains are those of the curves of private keys. They are made once, since each allocation in [secret.Do] is slow.
+var domains = func() (all []domain) {
+	for _, curve := range keytype.PrivateCurves() {
+		all = append(all, domainOf(curve))
+	}
+	return all
+}()
+
 func domainOf(curve elliptic.Curve) domain {
 	c := curve.Params()
 	size := (c.BitSize + 7) / 8
@@ -76,8 +84,8 @@ func scalarOf(key *ecdsa.PrivateKey) ([]byte, error) {
 
 // check finds the key's curve, and checks that the public key belongs to the private key.
 func (k EC) check() (domain, error) {
-	for _, curve := range keytype.PrivateCurves() {
-		if k.Key.Curve != curve {
+	for _, d := range domains {
+		if k.Key.Curve != d.curve {
 			continue
 		}
 		scalar, err := scalarOf(k.Key)
@@ -85,7 +93,7 @@ func (k EC) check() (domain, error) {
 			return domain{}, err
 		}
 		defer secret.Wipe(scalar)
-		made, err := ecdsa.ParseRawPrivateKey(curve, scalar)
+		made, err := ecdsa.ParseRawPrivateKey(d.curve, scalar)
 		if err != nil {
 			return domain{}, fmt.Errorf("%w: private key out of range", ErrMalformed)
 		}
@@ -94,7 +102,7 @@ func (k EC) check() (domain, error) {
 		if !made.PublicKey.Equal(&k.Key.PublicKey) {
 			return domain{}, fmt.Errorf("%w: public key does not belong to the private key", ErrMalformed)
 		}
-		return domainOf(curve), nil
+		return d, nil
 	}
 	return domain{}, unsupportedCurve("curve " + k.Key.Curve.Params().Name)
 }
@@ -135,15 +143,14 @@ func decodeEC(r *reader, size int, algorithms []byte) (PrivateKey, error) {
 // findDomain returns the curve with exactly these parameters: a blob does not name its curve. Some
 // devices leave out A on curves where it is -3.
 func findDomain(bits int, a, b, p, order, basePoint []byte) (domain, error) {
-	for _, curve := range keytype.PrivateCurves() {
-		d := domainOf(curve)
+	for _, d := range domains {
 		if !sameNumber(p, d.p) {
 			continue
 		}
 		// Some devices and tools name the size in whole bytes: 528 bits for P-521.
-		if bits != curve.Params().BitSize && bits != 8*d.size || len(a) > 0 && !sameNumber(a, d.a) ||
+		if bits != d.curve.Params().BitSize && bits != 8*d.size || len(a) > 0 && !sameNumber(a, d.a) ||
 			!sameNumber(b, d.b) || !sameNumber(order, d.order) || !equal(basePoint, d.basePoint) {
-			return domain{}, fmt.Errorf("%w: the field is that of %s, but other parameters are not", ErrMalformed, curve.Params().Name)
+			return domain{}, fmt.Errorf("%w: the field is that of %s, but other parameters are not", ErrMalformed, d.curve.Params().Name)
 		}
 		return d, nil
 	}

@@ -75,6 +75,7 @@ type Device struct {
 	closed   bool
 	life     uint64 // counts initialisations
 	entries  map[hsm.Slot]*entry
+	tags     tagIndex
 	reserved map[hsm.Slot]struct{} // slots of keys being made
 	used     int64                 // bytes of sealed keys
 	retry    int64                 // after a failed compaction: the file size from which to try again
@@ -135,10 +136,9 @@ func open(options Options, box *secret.Box, media media, exists bool) (*Device, 
 	d := &Device{
 		slots: options.Slots, bytes: options.Bytes, maxPIN: options.MaxPIN, whole: options.WholeBytes,
 		log:      &log{box: box, media: media},
-		entries:  map[hsm.Slot]*entry{},
 		reserved: map[hsm.Slot]struct{}{},
-		cache:    &cache{},
 	}
+	d.forgetAll()
 	if d.slots == 0 {
 		d.slots = DefaultSlots
 	}
@@ -248,7 +248,7 @@ func (d *Device) Close() error {
 	d.closed, d.loggedIn = true, false
 	err := d.log.close()
 	d.state.dkek.Wipe()
-	d.entries, d.cache = map[hsm.Slot]*entry{}, &cache{}
+	d.forgetAll()
 	if d.keys != nil {
 		d.keys.Wipe()
 	}

@@ -53,8 +53,8 @@ func (d *Device) begin(op string, fresh state) error {
 	}
 	if err == nil {
 		d.life++
-		d.loggedIn, d.used = false, 0
-		d.entries, d.cache = map[hsm.Slot]*entry{}, &cache{}
+		d.loggedIn = false
+		d.forgetAll()
 	}
 	d.mu.Unlock()
 	if err != nil {

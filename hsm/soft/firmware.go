@@ -34,14 +34,16 @@ func (f Firmware) Object(slot hsm.Slot) (hsm.Object, bool) {
 	if e == nil {
 		return hsm.Object{}, false
 	}
-	return e.object(slot), true
+	object, err := e.object(slot)
+	return object, err == nil
 }
 
 // Objects returns every key in slot order, without login.
 func (f Firmware) Objects() []hsm.Object {
 	f.d.mu.RLock()
 	defer f.d.mu.RUnlock()
-	return f.d.objects()
+	objects, _ := f.d.objects(f.d.entries) // only a record that this package has not written fails
+	return objects
 }
 
 // ImportShare is Device.ImportShare without login: cards ask for none.

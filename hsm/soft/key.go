@@ -12,7 +12,6 @@ import (
 	"crypto/x509"
 	"encoding/binary"
 	"math/big"
-	"sync/atomic"
 
 	"filippo.io/mldsa"
 
@@ -21,24 +20,6 @@ import (
 	"github.com/keycustodian/keycustodian/internal/keytype"
 	"github.com/keycustodian/keycustodian/internal/secret"
 )
-
-// entry is a key in a slot: what List shows, and where its record lies. The private key
-// is read from the record and parsed at its first use.
-type entry struct {
-	keyType hsm.KeyType
-	label   string
-	tag     []byte
-	public  crypto.PublicKey
-	at      place // guarded by Device.mu
-
-	key  atomic.Pointer[key] // in the cache, or nil
-	seen atomic.Bool         // used since the cache's hand last passed
-}
-
-func (e *entry) object(slot hsm.Slot) hsm.Object {
-	return hsm.Object{Slot: slot, Type: e.keyType, Public: e.public,
-		Attributes: hsm.Attributes{Label: e.label, Tag: append([]byte(nil), e.tag...)}}
-}
 
 // key is a private key ready for use.
 type key struct {

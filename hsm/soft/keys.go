@@ -5,8 +5,6 @@ import (
 	"crypto"
 	"errors"
 	"fmt"
-	"maps"
-	"slices"
 
 	"github.com/keycustodian/keycustodian/hsm"
 	"github.com/keycustodian/keycustodian/hsm/keyblob"
@@ -82,8 +80,9 @@ func (d *Device) store(op string, life uint64, slot hsm.Slot, keyType hsm.KeyTyp
 	record := r.encode()
 	defer secret.Wipe(record)
 	secret.Wipe(private)
-	e := &entry{keyType: keyType, label: attributes.Label, tag: append([]byte(nil), attributes.Tag...)}
-	if e.public, err = decodePublic(keyType, public); err != nil {
+	e := newEntry(r)
+	object, err := e.object(slot)
+	if err != nil {
 		return hsm.Object{}, d.fail(op, hsm.ErrUnsupported, err.Error())
 	}
 	d.mu.Lock()
@@ -100,10 +99,9 @@ func (d *Device) store(op string, life uint64, slot hsm.Slot, keyType hsm.KeyTyp
 	if e.at, err = d.log.append(record); err != nil {
 		return hsm.Object{}, d.fail(op, hsm.ErrStorage, err.Error())
 	}
-	d.used += int64(e.at.length)
-	d.entries[slot] = e
+	d.keep(slot, e)
 	d.cache.add(e, k)
-	return e.object(slot), nil
+	return object, nil
 }
 
 // Generate makes a key in an empty slot.
@@ -119,28 +117,6 @@ func (d *Device) Generate(ctx context.Context, slot hsm.Slot, keyType hsm.KeyTyp
 		return hsm.Object{}, d.fail(op, hsm.ErrUnsupported, err.Error())
 	}
 	return d.store(op, life, slot, keyType, k, attributes)
-}
-
-// List returns every key, in slot order.
-func (d *Device) List(ctx context.Context) ([]hsm.Object, error) {
-	if err := ctx.Err(); err != nil {
-		return nil, err
-	}
-	d.mu.RLock()
-	defer d.mu.RUnlock()
-	if err := d.ready("list"); err != nil {
-		return nil, err
-	}
-	return d.objects(), nil
-}
-
-// objects returns all keys in slot order. Callers hold mu.
-func (d *Device) objects() []hsm.Object {
-	objects := make([]hsm.Object, 0, len(d.entries))
-	for _, slot := range slices.Sorted(maps.Keys(d.entries)) {
-		objects = append(objects, d.entries[slot].object(slot))
-	}
-	return objects
 }
 
 // Delete empties a slot. The deleted key leaves the file at the next rewrite.

@@ -3,7 +3,7 @@ package soft
 // The limits of the software device.
 const (
 	// DefaultSlots is the number of slots where Options.Slots is 0.
-	DefaultSlots = 1 << 17
+	DefaultSlots = MaxSlots
 	// MaxSlots is the largest Options.Slots.
 	MaxSlots = 1 << 20
 

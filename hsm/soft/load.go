@@ -74,20 +74,8 @@ func (d *Device) loadKey(at place, record []byte) error {
 	if d.entries[k.slot] != nil {
 		return errRecord
 	}
-	e := &entry{keyType: k.keyType, label: string(k.label), at: at}
-	e.tag = append(e.tag, k.tag...)
-	if e.public, err = decodePublic(k.keyType, k.public); err != nil {
-		return err
-	}
-	d.entries[k.slot] = e
-	d.used += int64(at.length)
+	e := newEntry(k)
+	e.at = at
+	d.keep(k.slot, e)
 	return nil
-}
-
-// forget removes a slot's key from memory.
-func (d *Device) forget(slot hsm.Slot) {
-	e := d.entries[slot]
-	d.used -= int64(e.at.length)
-	e.key.Store(nil)
-	delete(d.entries, slot)
 }

@@ -4,6 +4,7 @@ import (
 	"encoding/binary"
 	"errors"
 	"fmt"
+	"sync"
 
 	"github.com/keycustodian/keycustodian/hsm"
 )
@@ -23,6 +24,15 @@ var typeNumbers = map[hsm.KeyType]byte{
 	hsm.Ed25519: 10, hsm.AES128: 11, hsm.AES192: 12, hsm.AES256: 13,
 	hsm.HMAC256: 14, hsm.HMAC384: 15, hsm.HMAC512: 16, hsm.MLDSA44: 17, hsm.MLDSA65: 18, hsm.MLDSA87: 19,
 }
+
+// numberedTypes reverses typeNumbers.
+var numberedTypes = sync.OnceValue(func() *[256]hsm.KeyType {
+	var types [256]hsm.KeyType
+	for t, n := range typeNumbers {
+		types[n] = t
+	}
+	return &types
+})
 
 var errRecord = errors.New("record is malformed")
 
@@ -95,11 +105,7 @@ func decodeKey(b []byte) (keyRecord, error) {
 	r := &reader{b: b}
 	k := keyRecord{slot: hsm.Slot(r.uint32())}
 	number := r.byte()
-	for t, n := range typeNumbers {
-		if n == number {
-			k.keyType = t
-		}
-	}
+	k.keyType = numberedTypes()[number]
 	k.label = r.take(int(r.byte()))
 	k.tag = r.take(int(r.byte()))
 	k.public = r.take(r.uint16())
