@@ -106,6 +106,9 @@ type Config struct {
 	Backups BackupSchedule
 	// AuditSinks get the records of changes, and of the uses of keys at this node, as they occur.
 	AuditSinks []AuditSink
+	// AuditKeep is how long the node keeps records of changes on its disk, a day at least. It keeps those that
+	// the state has, or that one of its sinks lacks, longer. 0 is for ever.
+	AuditKeep time.Duration
 	// Network carries the connections; nil is TCP. A host that has its own port can share
 	// it with the custodian: [transport.Shared]. Set APIListen too then:
 	// nodectl cannot connect to a shared port unless the host hands over plain TLS connections.
@@ -175,6 +178,9 @@ func (c *Config) validate() error {
 			return fmt.Errorf("node: config: LogKeys %.80q: want names of keys without a version, and only with Replica", name)
 		}
 	}
+	if c.AuditKeep != 0 && c.AuditKeep < MinAuditKeep {
+		return fmt.Errorf("node: config: AuditKeep %v: want a day at least, or 0 for ever", c.AuditKeep)
+	}
 	if c.Seal == nil {
 		return errors.New("node: config: Seal is missing: a share and the node key are sealed under it")
 	}
@@ -222,3 +228,6 @@ func (c *Config) validate() error {
 	}
 	return nil
 }
+
+// MinAuditKeep is the shortest [Config.AuditKeep].
+const MinAuditKeep = 24 * time.Hour

@@ -48,6 +48,7 @@ type KeyInfo struct {
 	Created  time.Time // in log time
 	Newest   uint64
 	Versions []VersionInfo // the oldest first
+	Omitted  int           // how many of the oldest destroyed versions are left out, of a key with more than 1,000
 }
 
 // VersionInfo is one version of a key.
@@ -91,9 +92,9 @@ type KeyPage struct {
 
 // keyInfo returns the details of a key from a state.
 func (n *Node) keyInfo(view *fsm.View, key *fsm.Key) KeyInfo {
-	d := keys.DetailsOf(view, key, n.local.Refuses)
+	d := keys.DetailsOf(view, key, 0, n.local.Refuses)
 	info := KeyInfo{ID: d.ID, Name: d.Name, Type: d.Type, Usage: d.Usage, Labels: d.Labels, Copies: d.Copies, Clients: d.Clients,
-		Legacy: d.Legacy, Created: d.Created, Newest: d.Newest}
+		Legacy: d.Legacy, Created: d.Created, Newest: d.Newest, Omitted: d.Omitted}
 	for _, version := range d.Versions {
 		info.Versions = append(info.Versions, VersionInfo(version))
 	}

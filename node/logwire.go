@@ -28,7 +28,8 @@ type Timing struct {
 	// need. The default is two and a half times RoundTrip, and 500 ms at least: a leader that
 	// stops answering costs about twice that.
 	Heartbeat time.Duration
-	// SnapshotAfter is the number of entries after which a snapshot is made. The default is 8192.
+	// SnapshotAfter is the number of entries after which a snapshot is made. By default it is 8192,
+	// or more while the commands since the last snapshot have less than a 32nd of its size.
 	SnapshotAfter uint64
 	// TrailingLogs is the number of entries that the log keeps although a snapshot has
 	// them. The default, 10240, is also the minimum.

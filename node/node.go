@@ -197,7 +197,7 @@ func (n *Node) openParts() (err error) {
 		CodeOf: func(err error) api.Code { return n.api.Explain(err).Code },
 	})
 	n.ceremonies.ImportBy(n.keys)
-	n.audit = &audit.Files{Node: n.local}
+	n.audit = &audit.Files{Node: n.local, Keep: n.config.AuditKeep, Sinks: n.sinks}
 	n.api.Open(n.pins, n.device, n.keys, n.ceremonies, n.audit)
 	return nil
 }

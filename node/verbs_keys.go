@@ -244,8 +244,13 @@ func (n *Node) ShowKey(ctx context.Context, ref string) (api.Key, error) {
 // same moment. They are as current as those of [Node.ShowKey]. If there are none and no majority
 // confirms that, the error is an [ErrNoLeader].
 func (n *Node) ShowKeys(ctx context.Context, prefix string) (iter.Seq[api.Key], error) {
+	return n.SelectKeys(ctx, api.KeyListQuery{Prefix: prefix})
+}
+
+// SelectKeys is [Node.ShowKeys] for all keys that a query selects. It ignores the query's limit.
+func (n *Node) SelectKeys(ctx context.Context, query api.KeyListQuery) (iter.Seq[api.Key], error) {
 	if err := n.keys.Ready(); err != nil {
 		return nil, err
 	}
-	return n.api.ShowKeys(ctx, prefix)
+	return n.api.ShowKeys(ctx, query)
 }

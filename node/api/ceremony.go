@@ -124,6 +124,8 @@ type Ceremonies struct {
 	Ceremonies []Ceremony `json:"ceremonies"`
 	// Newest is the place in the log of the first of them. Pass it as After to wait for a newer one.
 	Newest uint64 `json:"newest,omitempty"`
+	// More is set if older ones are left out, because of the limit or the size of the answer.
+	More bool `json:"more,omitempty"`
 }
 
 // CeremonyListQuery asks for ceremonies.

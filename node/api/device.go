@@ -106,6 +106,8 @@ type DeviceDetails struct {
 	SOTries   int `json:"so_tries"`
 	// Aside are objects that belong to no key that the cluster knows.
 	Aside []AsideObject `json:"aside,omitempty"`
+	// MoreAside is how many further ones, in higher slots, do not fit into the answer.
+	MoreAside int `json:"more_aside,omitempty"`
 	// Copies are objects of other programs whose keys are keys of the cluster too, as after an
 	// adoption. They stay for these programs.
 	Copies []AsideObject `json:"copies,omitempty"`

@@ -29,8 +29,10 @@ type Key struct {
 	RotateEverySeconds int64 `json:"rotate_every_seconds,omitempty"`
 	// RotateAt is when that is next due. A key whose newest version is not enabled is not rotated.
 	RotateAt *time.Time `json:"rotate_at,omitempty"`
-	// Versions, oldest first.
+	// Versions, oldest first. Beyond 1,000 the oldest destroyed ones are left out, unless the request names one.
 	Versions []KeyVersion `json:"versions"`
+	// Omitted is how many versions are left out.
+	Omitted int `json:"omitted,omitempty"`
 	// AuditPending is set in the answer to a change that was made although a required audit sink
 	// fails. The sink gets the record when it works again.
 	AuditPending bool `json:"audit_pending,omitempty"`
@@ -105,7 +107,10 @@ func (v KeyVersion) Gone() bool {
 	return v.State == VersionDestroying || v.State == VersionDestroyed || v.State == VersionDestroyedExcept
 }
 
-// Keys is a page of keys, by name.
+// MaxPageBytes is the size of its entries, as JSON, at which a page of keys ends. It has one entry at least.
+const MaxPageBytes = 4 << 20
+
+// Keys is a page of keys, by name. It may have fewer than were asked for, and still a Next.
 type Keys struct {
 	Keys []Key `json:"keys"`
 	// Next is the After of the next page; empty at the end.

@@ -60,12 +60,16 @@ type KeyRule struct {
 // KeyRules are rules, by the names of their keys.
 type KeyRules struct {
 	Rules []KeyRule `json:"rules"`
+	// Next is the After of the next page; empty at the end. Only thousands of rules need several pages.
+	Next string `json:"next,omitempty"`
 }
 
 // KeyRuleQuery asks for rules.
 type KeyRuleQuery struct {
 	// Key is the name of one key; empty is all that have a rule.
 	Key string `query:"key"`
+	// After is the Next of the previous page.
+	After string `query:"after"`
 }
 
 // KeyRuleRequest opens the ceremony that changes the rule of a key.

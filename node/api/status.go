@@ -122,6 +122,7 @@ const (
 
 	TopicKeyCertificate Topic = "key_certificate" // certificates of keys that have expired, or will soon
 	TopicRotation       Topic = "rotation"        // keys whose scheduled rotation is overdue
+	TopicLimit          Topic = "limit"           // a limit of the cluster is at 80 % or more
 )
 
 // NodeStatus is what a node says about itself.
@@ -180,8 +181,10 @@ type KeyCounts struct {
 	Pending int `json:"pending"`
 	// PendingByFormer is how many of them a former operator deleted, and nobody has accepted.
 	PendingByFormer int `json:"pending_by_former,omitempty"`
-	// Short is how many versions are on fewer devices than their policy asks for.
+	// Short is how many versions are on fewer devices than their policy asks for, apart from those of OnDemand.
 	Short int `json:"short"`
+	// OnDemand is how many versions are on fewer devices only because devices are full. These load them when they are used.
+	OnDemand int `json:"on_demand,omitempty"`
 	// OneHome is how many versions only one node's device, or none, can hold. Without that
 	// device nobody can use them.
 	OneHome int `json:"one_home"`

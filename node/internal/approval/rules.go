@@ -7,10 +7,13 @@ import (
 	"errors"
 	"fmt"
 	"maps"
+	"math"
 	"slices"
 	"sync"
 	"sync/atomic"
 	"time"
+
+	"github.com/fxamacker/cbor/v2"
 
 	"github.com/keycustodian/keycustodian/dkek"
 	"github.com/keycustodian/keycustodian/fsm"
@@ -29,7 +32,28 @@ type pinnedRule struct {
 	Chain []fsm.RuleRecord `cbor:"1,keyasint"`
 	// Hashes identify the key's versions, whatever name the log gives them: see versionHashes.
 	Hashes []dkek.Hash `cbor:"2,keyasint,omitempty"`
+
+	known map[dkek.Hash]bool // the same
 }
+
+// add notes hashes, each once. It is for a pinnedRule that nobody else has yet.
+func (p *pinnedRule) add(hashes []dkek.Hash) {
+	if p.known == nil {
+		p.known = make(map[dkek.Hash]bool, len(hashes))
+	}
+	for _, hash := range hashes {
+		if !p.known[hash] {
+			p.Hashes, p.known[hash] = append(p.Hashes, hash), true
+		}
+	}
+}
+
+// ruleDecoder reads the file of a rule, whose list of hashes grows with each rotation.
+var ruleDecoder = sync.OnceValues(func() (cbor.DecMode, error) {
+	options := local.WireDecoder.DecOptions()
+	options.MaxArrayElements = math.MaxInt32
+	return options.DecMode()
+})
 
 func (p *pinnedRule) newest() *fsm.RuleRecord {
 	if p == nil || len(p.Chain) == 0 {
@@ -88,10 +112,16 @@ func parsePinnedRule(content []byte) (*pinnedRule, error) {
 	if end < 0 || sha256.Sum256(content[:end]) != [sha256.Size]byte(content[end:]) {
 		return nil, errors.New("its checksum differs")
 	}
-	var pinned pinnedRule
-	if err := local.WireDecoder.Unmarshal(content[:end], &pinned); err != nil {
+	var read pinnedRule
+	decoder, err := ruleDecoder()
+	if err == nil {
+		err = decoder.Unmarshal(content[:end], &read)
+	}
+	if err != nil {
 		return nil, err
 	}
+	pinned := pinnedRule{Chain: read.Chain}
+	pinned.add(read.Hashes)
 	if pinned.newest() == nil {
 		return nil, errors.New("it has no rule")
 	}
@@ -212,7 +242,7 @@ func behind(pinned *pinnedRule, view *fsm.View, name string) bool {
 	}
 	if key.Reserved > 0 { // a version may have filled a gap
 		for v := range view.Versions(key.ID) {
-			if v.Imported != nil && !slices.Contains(pinned.Hashes, sha256.Sum256(v.Request[:])) {
+			if v.Imported != nil && !pinned.known[sha256.Sum256(v.Request[:])] {
 				return true
 			}
 		}
@@ -222,14 +252,15 @@ func behind(pinned *pinnedRule, view *fsm.View, name string) bool {
 }
 
 func (p *pinnedRule) has(hashes []dkek.Hash) bool {
-	return !slices.ContainsFunc(hashes, func(hash dkek.Hash) bool { return !slices.Contains(p.Hashes, hash) })
+	return !slices.ContainsFunc(hashes, func(hash dkek.Hash) bool { return !p.known[hash] })
 }
 
 // advance returns pinned with the later rules of a state, each verified, and with its versions.
 func (r *Rules) advance(pinned *pinnedRule, view *fsm.View, name string) (*pinnedRule, error) {
 	next := &pinnedRule{}
 	if pinned != nil {
-		next.Chain, next.Hashes = slices.Clone(pinned.Chain), slices.Clone(pinned.Hashes)
+		next.Chain = slices.Clone(pinned.Chain)
+		next.add(pinned.Hashes)
 	}
 	for record := range view.Rules(name, uint64(len(next.Chain))+1) {
 		set, err := r.setOf(view, record.Open)
@@ -248,14 +279,13 @@ func (r *Rules) advance(pinned *pinnedRule, view *fsm.View, name string) (*pinne
 	if next.newest() == nil {
 		return nil, errors.New("its first rule is missing")
 	}
-	for _, hash := range keyHashes(view, name) {
+	hashes := keyHashes(view, name)
+	for _, hash := range hashes {
 		if owner, taken := r.byHash[hash]; taken && owner != name {
 			return nil, fmt.Errorf("it has a version of key %s", owner)
 		}
-		if !slices.Contains(next.Hashes, hash) {
-			next.Hashes = append(next.Hashes, hash)
-		}
 	}
+	next.add(hashes)
 	return next, nil
 }
 

@@ -31,7 +31,11 @@ const auditEvery = 500 * time.Millisecond
 func auditFile(segment uint64) string { return fmt.Sprintf("%s/%012d", auditFolder, segment) }
 
 // Files are the records that the state may have forgotten, on this node's disk.
-type Files struct{ Node *local.Node }
+type Files struct {
+	Node  *local.Node
+	Keep  time.Duration // how long after its last record a file is kept; 0: for ever
+	Sinks *Sinks        // a file stays until they have its records; nil: there are none
+}
 
 // Start writes audit records out before the state forgets them. A file is
 // written whole, once all its records are there.
@@ -47,6 +51,7 @@ func (a *Files) Start() {
 		}
 		ticker := time.NewTicker(auditEvery) // a watch would wake for every command
 		defer ticker.Stop()
+		var expired time.Time
 		for {
 			select {
 			case <-ctx.Done():
@@ -55,6 +60,12 @@ func (a *Files) Start() {
 			}
 			if err := a.write(n.View(), written); err != nil {
 				n.Logger().Error("audit: records are not written out yet", "reason", err)
+			}
+			if a.Keep > 0 && n.Confirmed() && time.Since(expired) >= expireEvery {
+				expired = time.Now()
+				if err := a.expire(n.View(), n.Now()); err != nil {
+					n.Logger().Warn("audit: old records are not deleted yet", "reason", err)
+				}
 			}
 		}
 	})

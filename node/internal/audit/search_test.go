@@ -15,7 +15,7 @@ import (
 
 // filed writes the records that a state has forgotten, but for some segments.
 func filed(t testing.TB, state chain, without ...uint64) *Files {
-	files := &Files{localtest.New(t)}
+	files := &Files{Node: localtest.New(t)}
 	for segment := uint64(0); segment*auditSegment < state.forgotten; segment++ {
 		var content []byte
 		for _, r := range state.records[segment*auditSegment:][:auditSegment] {

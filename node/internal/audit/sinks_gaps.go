@@ -178,7 +178,7 @@ func (s *Sinks) fillEnd(ctx context.Context, o *outlet, g gap) error {
 // hash only this node's own files count.
 func (s *Sinks) fetch(ctx context.Context, q Range, hash dkek.Hash) ([]*fsm.AuditRecord, error) {
 	state := s.source.state()
-	own := (&Files{s.node}).inRange(state, q)
+	own := (&Files{Node: s.node}).inRange(state, q)
 	unproven := hash == dkek.Hash{}
 	if unproven && len(own) > 0 {
 		hash = own[len(own)-1].Hash

@@ -289,7 +289,7 @@ func TestAFileLeavesAReserve(t *testing.T) {
 // holder is a member that has these records.
 func holder(name string, c chain, answers *bool) member {
 	c.forgotten = 0
-	files := &Files{local.New(local.Config{Files: &datadir.Memory{}})}
+	files := &Files{Node: local.New(local.Config{Files: &datadir.Memory{}})}
 	return member{name, func(_ context.Context, q Range) (Records, error) {
 		if answers != nil && !*answers {
 			return Records{}, errors.New("no answer")

@@ -92,12 +92,12 @@ func (b *Backups) recordIn(name string) *Record {
 		return nil
 	}
 	defer in.Close()
-	read, err := fsm.ReadBackup(in)
+	read, err := fsm.VerifyBackup(in)
 	if err != nil {
 		b.node.Logger().Warn("backup: the last scheduled backup cannot be restored", "file", in.Name(), "reason", err)
 		return nil
 	}
-	b.last = lastFile{name, recordOf(read.Machine.State(), read.Node, read.Time)}
+	b.last = lastFile{name, recordOf(read.State, read.Node, read.Time)}
 	if b.possible(b.last.record) {
 		b.note(b.last.record)
 	}
@@ -135,7 +135,7 @@ func (b *Backups) writeFile(ctx context.Context, member string, now time.Time) e
 	if _, err := unfinished.Seek(0, io.SeekStart); err != nil {
 		return err
 	}
-	if _, err := fsm.ReadBackup(unfinished); err != nil {
+	if _, err := fsm.VerifyBackup(unfinished); err != nil {
 		return err
 	}
 	if err := os.Rename(unfinished.Name(), path); err != nil {

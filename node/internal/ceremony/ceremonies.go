@@ -85,8 +85,11 @@ func (c *Ceremonies) watch(ctx context.Context, changed <-chan struct{}) {
 		case <-changed:
 		}
 		view := c.node.View()
-		for row := range view.Ceremonies() {
-			if row.Outcome == fsm.OutcomeOpen || c.successorDue(view, row) {
+		for row := range view.OpenCeremonies() {
+			c.runner(row.ID).wake()
+		}
+		for row := range view.CeremoniesButUses() {
+			if c.successorDue(view, row) {
 				c.runner(row.ID).wake()
 			}
 		}

@@ -32,8 +32,8 @@ func (c *Ceremonies) GiveUp(ctx context.Context, id fsm.CeremonyID, detail strin
 // on. The state would refuse it too, but only advises to wait. at is zero for this node.
 func (c *Ceremonies) noWaitingDrill(view *fsm.View, at dkek.NodeID) error {
 	at = cmp.Or(at, c.node.ID())
-	for row := range view.Ceremonies() {
-		if row.Kind == fsm.CeremonyDrill && row.Outcome == fsm.OutcomeOpen && row.Approved == 0 && slices.Contains(row.Recipients, at) {
+	for row := range view.OpenCeremonies() {
+		if row.Kind == fsm.CeremonyDrill && row.Approved == 0 && slices.Contains(row.Recipients, at) {
 			return &fsm.Error{Code: fsm.WrongState, Message: fmt.Sprintf(
 				"a drill at %s waits for approvals already: approve that one (nodectl ceremony approve %v), "+
 					"end it (nodectl ceremony deny %[2]v), or drill at another node (--node)", c.nameOf(view, at), row.ID)}

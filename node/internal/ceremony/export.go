@@ -87,8 +87,8 @@ func (c *Ceremonies) ExportShare(ctx context.Context, key *hsm.Secret) (fsm.Cere
 // pins and clock, and on the exact bytes that operators signed.
 func (c *Ceremonies) mayExport(view *fsm.View) (*approval.Approved, error) {
 	n := c.node
-	for row := range view.Ceremonies() {
-		if row.Kind != fsm.CeremonyExport || row.Outcome != fsm.OutcomeOpen || !slices.Contains(row.Holders, n.ID()) {
+	for row := range view.OpenCeremonies() {
+		if row.Kind != fsm.CeremonyExport || !slices.Contains(row.Holders, n.ID()) {
 			continue
 		}
 		if row.Approved == 0 {

@@ -147,10 +147,7 @@ func (c *Ceremonies) EnterShares(ctx context.Context, shares []*dkek.Secret) (fs
 // awaitingShares finds the open import, or reshare from share files, that takes shares at this
 // node.
 func (c *Ceremonies) awaitingShares(view *fsm.View) (*fsm.Ceremony, *fsm.Open, error) {
-	for row := range view.Ceremonies() {
-		if row.Outcome != fsm.OutcomeOpen {
-			continue
-		}
+	for row := range view.OpenCeremonies() {
 		open, err := fsm.ParseOpen(row.Open)
 		if err == nil && len(open.Files) > 0 && open.Plan.DealerIndex(c.node.ID()) >= 0 {
 			return row, open, nil

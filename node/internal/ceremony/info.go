@@ -64,12 +64,8 @@ func (c *Ceremonies) info(view *fsm.View, row *fsm.Ceremony) (*Info, error) {
 		}
 	}
 	info.Steps = c.steps(view, row, open)
-	for other := range view.Ceremonies() {
-		if other.Cited {
-			if o, err := fsm.ParseOpen(other.Open); err == nil && o.Cites != nil && o.Cites.Ceremony == row.ID {
-				info.Successor = other.ID
-			}
-		}
+	if successor := view.Successor(row.ID); successor != nil {
+		info.Successor = successor.ID
 	}
 	if r := c.running(row.ID); r != nil {
 		r.mu.Lock()

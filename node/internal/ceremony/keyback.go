@@ -4,7 +4,6 @@ import (
 	"cmp"
 	"context"
 	"fmt"
-	"slices"
 	"strings"
 
 	"github.com/keycustodian/keycustodian/fsm"
@@ -27,7 +26,7 @@ func isDKEK(ctx context.Context, s *scratchDevice, view *fsm.View) (string, erro
 		return "", err
 	}
 	versions, known := s.scratch.device.KnownHere(ctx, view, s.kcv, versions)
-	for _, version := range versions {
+	for version := range device.Versions(view, versions) {
 		if known {
 			if err = s.scratch.device.ComesBackHere(ctx, view, version); device.RefusesKey(err) {
 				continue
@@ -66,7 +65,7 @@ func sampled(count int, all bool) keyTrial {
 		versions = versions[:min(count, len(versions))]
 		var missing []string
 		var first error
-		for _, version := range versions {
+		for version := range device.Versions(view, versions) {
 			err := s.restore(ctx, view, version)
 			if err != nil && !device.RefusesKey(err) {
 				return "", s.brokeDown(err)
@@ -78,8 +77,8 @@ func sampled(count int, all bool) keyTrial {
 			}
 		}
 		text := fmt.Sprintf("%d of %d sampled keys proven", len(versions)-len(missing), len(versions))
-		if _, unable := device.Live(view, s.Capabilities()); len(unable) > 0 {
-			text += fmt.Sprintf(", %d versions are of types, or wrapped in ways, that this device does not do", len(unable))
+		if _, unable := device.CountLive(view, s.Capabilities()); unable > 0 {
+			text += fmt.Sprintf(", %d versions are of types, or wrapped in ways, that this device does not do", unable)
 		}
 		if len(missing) > 0 {
 			text += fmt.Sprintf("; what does not come back: %s: %v", strings.Join(missing, ", "), first)
@@ -94,19 +93,14 @@ func sampled(count int, all bool) keyTrial {
 	}
 }
 
-func sortedOnce(texts []string) string {
-	slices.Sort(texts)
-	return strings.Join(slices.Compact(texts), ", ")
-}
-
 // able returns the versions that this device can hold. It fails if there are versions and the
 // device can hold none of them: nothing would then show whether it has the DKEK.
-func (s *scratchDevice) able(view *fsm.View) ([]*fsm.Version, error) {
-	versions, unable := device.Live(view, s.Capabilities())
+func (s *scratchDevice) able(view *fsm.View) ([]fsm.VersionRef, error) {
+	versions, unable := device.Live(view, s.Capabilities()), device.Unable(view, s.Capabilities())
 	if len(versions) == 0 && len(unable) > 0 {
 		return nil, &approval.Failure{Detail: fmt.Sprintf("the scratch device of %s, %s, "+
 			"can hold none of the keys that there are (%s), so nothing shows that these shares are the DKEK: "+
-			"configure one there that can hold one of these (scratch), and open this again", s.scratch.node.Name(), s.name(), sortedOnce(unable))}
+			"configure one there that can hold one of these (scratch), and open this again", s.scratch.node.Name(), s.name(), strings.Join(unable, ", "))}
 	}
 	return versions, nil
 }

@@ -225,9 +225,9 @@ func (c *Ceremonies) otherPart(from *fsm.Member, q EscrowRequest) (answer ShareA
 // deals calls do for each open ceremony of a kind in which this node deals.
 func (c *Ceremonies) deals(kind fsm.CeremonyKind, do func(row *fsm.Ceremony, open *fsm.Open) error) error {
 	var errs []error
-	for row := range c.node.View().Ceremonies() {
+	for row := range c.node.View().OpenCeremonies() {
 		open, err := fsm.ParseOpen(row.Open)
-		if err == nil && row.Outcome == fsm.OutcomeOpen && row.Kind == kind && open.Plan.DealerIndex(c.node.ID()) >= 0 {
+		if err == nil && row.Kind == kind && open.Plan.DealerIndex(c.node.ID()) >= 0 {
 			errs = append(errs, do(row, open))
 		}
 	}

@@ -335,7 +335,7 @@ func dealers(view *fsm.View, o *fsm.Open, source *fsm.SharingRow, holders []dkek
 // shares had moved. Reshares that nobody approved do not count: any member can claim a wrong
 // value in them.
 func wrongDealers(view *fsm.View, source *fsm.SharingRow) (wrong [][]dkek.Holder) {
-	for c := range view.Ceremonies() {
+	for c := range view.CeremoniesButUses() {
 		if c.Kind != fsm.CeremonyReshare || c.Outcome != fsm.OutcomeFailed || !strings.HasPrefix(c.Detail, wrongKCV) {
 			continue
 		}

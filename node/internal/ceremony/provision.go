@@ -199,12 +199,5 @@ func (c *Ceremonies) successorDue(view *fsm.View, row *fsm.Ceremony) bool {
 	if proven, ok := view.Proven(); !ok || proven.Ref() != open.Source {
 		return false
 	}
-	for other := range view.Ceremonies() {
-		if other.Cited {
-			if o, err := fsm.ParseOpen(other.Open); err == nil && o.Cites != nil && o.Cites.Ceremony == row.ID {
-				return false
-			}
-		}
-	}
-	return true
+	return view.Successor(row.ID) == nil
 }

@@ -48,6 +48,18 @@ func (c counted) List(ctx context.Context) ([]hsm.Object, error) {
 	return count(ctx, c, "list", func() ([]hsm.Object, error) { return c.Device.List(ctx) })
 }
 
+// search lists a part of the device if that is an [hsm.Searcher], and otherwise all of it.
+func (c counted) search(ctx context.Context, do func(hsm.Searcher) ([]hsm.Object, error)) ([]hsm.Object, error) {
+	return count(ctx, c, "list", func() ([]hsm.Object, error) {
+		if device, ok := c.Device.(hsm.Searcher); ok {
+			if objects, err := do(device); !errors.Is(err, hsm.ErrUnsupported) {
+				return objects, err
+			}
+		}
+		return c.Device.List(ctx)
+	})
+}
+
 func (c counted) Delete(ctx context.Context, slot hsm.Slot) error {
 	return counting(ctx, c, "delete", func() error { return c.Device.Delete(ctx, slot) })
 }

@@ -115,11 +115,13 @@ func (r *Reconciler) sayCover(ctx context.Context, add, drop []fsm.VersionRef) e
 	return err
 }
 
-// retry notes versions again that could not be reported, as the device holds them by then.
+// retry notes versions again that could not be reported, as the device holds them by then. The others
+// are noted after their proof.
 func (r *Reconciler) retry(refs ...[]fsm.VersionRef) {
 	for _, ref := range slices.Concat(refs...) {
-		held, _ := r.device.slots.holds(ref)
-		r.holding.note(ref, held)
+		if is := r.device.slots.presenceOf(ref); is == proven || is == absent {
+			r.holding.note(ref, is == proven)
+		}
 	}
 }
 

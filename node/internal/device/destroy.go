@@ -21,18 +21,15 @@ func (r *Reconciler) destroyDue(ctx context.Context) (time.Duration, error) {
 	var due []fsm.VersionRef
 	next := time.Duration(0)
 	view := r.node.View()
-	for v := range view.AllVersions(fsm.VersionRef{}) {
-		if v.State != fsm.Pending {
-			continue
-		}
+	for v := range view.PendingVersions() {
 		if key, ok := view.KeyByID(v.Key); ok && r.rules.Guards(view, key.Name) {
 			continue // the log did not know the rule when it accepted this deletion
 		}
-		if v.DeleteAfter <= now {
-			due = append(due, v.Ref())
-		} else if wait := time.Duration(v.DeleteAfter-now) * time.Millisecond; next == 0 || wait < next {
-			next = wait
+		if v.DeleteAfter > now {
+			next = time.Duration(v.DeleteAfter-now) * time.Millisecond
+			break
 		}
+		due = append(due, v.Ref())
 	}
 	for batch := range slices.Chunk(due, fsm.MaxItems/2) {
 		proposing, cancel := context.WithTimeout(ctx, local.ProposeTime)
@@ -57,10 +54,7 @@ func (r *Reconciler) deleteDestroyed(ctx context.Context) (time.Duration, error)
 	named := make(map[fsm.RequestID]bool)
 	refs := make(map[fsm.RequestID]fsm.VersionRef)
 	index := uint64(0)
-	for stone := range view.Tombstones() {
-		if !slices.Contains(stone.Awaiting, r.node.ID()) {
-			continue
-		}
+	for stone := range view.TombstonesAwaiting(r.node.ID()) {
 		if version, ok := view.Version(stone.Key, stone.N); ok {
 			named[version.Request], refs[version.Request] = true, version.Ref()
 			index = max(index, stone.Index)
@@ -107,16 +101,32 @@ func (r *Reconciler) deleteDestroyed(ctx context.Context) (time.Duration, error)
 	return 0, errors.Join(errs...)
 }
 
-// dead returns the destroyed versions of which the device holds an object.
+// doom notes that the device holds a version that is destroyed.
+func (s *Slots) doom(ref fsm.VersionRef) {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	s.doomed[ref] = true
+}
+
+// dead returns the destroyed versions of which the device holds an object: those that were given to doom, and spares.
 func (s *Slots) dead(view *fsm.View) (versions []*fsm.Version) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	for _, c := range s.content {
-		if c.use != slotResident && c.use != slotFound && c.use != slotSpare {
-			continue
-		}
-		if version, ok := view.Version(c.ref.Key, c.ref.N); ok && !version.State.Live() {
+	add := func(ref fsm.VersionRef) {
+		if version, ok := view.Version(ref.Key, ref.N); ok && !version.State.Live() {
 			versions = append(versions, version)
+		}
+	}
+	for ref := range s.doomed {
+		if _, found := s.found[ref]; found || s.held[ref] != nil {
+			add(ref)
+		} else {
+			delete(s.doomed, ref)
+		}
+	}
+	for _, c := range s.content {
+		if c.use == slotSpare {
+			add(c.ref)
 		}
 	}
 	return versions

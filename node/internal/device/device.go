@@ -320,9 +320,7 @@ func (d *Device) HasBegun() bool {
 	if d.health.Load() == nil {
 		return false
 	}
-	d.slots.mu.Lock()
-	defer d.slots.mu.Unlock()
-	return d.slots.isOpen || d.Usable() != nil
+	return d.slots.isListed() || d.Usable() != nil
 }
 
 // Serial returns the serial number of the device, as last seen.

@@ -20,22 +20,15 @@ func LoadAgainForTest(ctx context.Context, d *Device, key *fsm.Key, version *fsm
 	if err != nil {
 		return err
 	}
-	public, err := PublicOf(version)
-	if err != nil {
-		return err
-	}
-	residence, err := slots.Settle(slot, version, tag, public)
+	residence, err := slots.Settle(slot, version, tag)
 	if err == nil {
 		slots.Release(residence)
 	}
 	return err
 }
 
-// WakesUnderLocksForTest reports whether the reconciler can be woken while its lock and that of the slots
-// are held.
+// WakesUnderLocksForTest reports whether the reconciler can be woken while the lock of the slots is held.
 func WakesUnderLocksForTest(d *Device) bool {
-	d.reconciler.mu.Lock()
-	defer d.reconciler.mu.Unlock()
 	d.slots.mu.Lock()
 	defer d.slots.mu.Unlock()
 	woken := make(chan struct{})
@@ -83,3 +76,6 @@ func ListAnewForTest(ctx context.Context, d *Device) error {
 func TagForTest(request fsm.RequestID, incarnation, index uint64) []byte {
 	return ObjectTag{request, incarnation, index}.Bytes()
 }
+
+// ComparedAllForTest returns when the reconciler last compared all versions. Call it while the node's goroutines are blocked.
+func ComparedAllForTest(d *Device) time.Time { return d.reconciler.loader.comparedAll }

@@ -4,7 +4,9 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"iter"
 	mathrand "math/rand/v2"
+	"slices"
 
 	"github.com/keycustodian/keycustodian/dkek"
 	"github.com/keycustodian/keycustodian/fsm"
@@ -68,9 +70,8 @@ func (d *Device) Canary(ctx context.Context) error {
 		return err
 	}
 	view, capabilities := d.node.View(), d.token.Capabilities()
-	versions, _ := Live(view, capabilities)
 	var err error
-	for _, version := range versions {
+	for version := range Versions(view, Live(view, capabilities)) {
 		if err = d.ComesBackHere(ctx, view, version); !RefusesKey(err) {
 			return err
 		}
@@ -92,24 +93,42 @@ func (d *Device) ComesBackHere(ctx context.Context, view *fsm.View, version *fsm
 	return err
 }
 
-// Live returns the live versions that a device can hold, and the types and wrappings of the
-// others. The order is random: a member that proposes a key chooses its ID, and so its place in
-// the order of the state.
-func Live(view *fsm.View, c hsm.Capabilities) (versions []*fsm.Version, unable []string) {
+// Live returns the live versions that a device can hold. The order is random: a member that proposes a
+// key chooses its ID, and so its place in the order of the state.
+func Live(view *fsm.View, c hsm.Capabilities) (refs []fsm.VersionRef) {
+	_, unable := CountLive(view, c)
 	for version := range view.AllVersions(fsm.VersionRef{}) {
-		key, ok := view.KeyByID(version.Key)
-		switch {
-		case !ok || !version.State.Live():
-		case c.CanHold(key.Type, version.Material.BlobKind):
-			versions = append(versions, version)
-		case c.Supports(key.Type):
-			unable = append(unable, string(key.Type)+" wrapped as "+version.Material.BlobKind)
-		default:
-			unable = append(unable, string(key.Type))
+		if version.State.Live() && (unable == 0 || canHold(view, c, version)) {
+			refs = append(refs, version.Ref())
 		}
 	}
-	mathrand.Shuffle(len(versions), func(i, j int) { versions[i], versions[j] = versions[j], versions[i] })
-	return versions, unable
+	mathrand.Shuffle(len(refs), func(i, j int) { refs[i], refs[j] = refs[j], refs[i] })
+	return refs
+}
+
+func canHold(view *fsm.View, c hsm.Capabilities, version *fsm.Version) bool {
+	key, ok := view.KeyByID(version.Key)
+	return ok && c.CanHold(key.Type, version.Material.BlobKind)
+}
+
+// Unable names the types and wrappings of the live versions that a device cannot hold.
+func Unable(view *fsm.View, c hsm.Capabilities) (names []string) {
+	for class := range view.Census() {
+		switch {
+		case !class.State.Live() || c.CanHold(class.Type, class.BlobKind):
+		case c.Supports(class.Type):
+			names = append(names, string(class.Type)+" wrapped as "+class.BlobKind)
+		default:
+			names = append(names, string(class.Type))
+		}
+	}
+	slices.Sort(names)
+	return slices.Compact(names)
+}
+
+// Versions yields those of these versions that a state has.
+func Versions(view *fsm.View, refs []fsm.VersionRef) iter.Seq[*fsm.Version] {
+	return versionsIn(view, slices.Values(refs))
 }
 
 // RefusesKey reports whether an error is about the key, and not a failure of the device: the blob
@@ -121,20 +140,20 @@ func RefusesKey(err error) bool {
 // KnownHere narrows versions down to those that this node's own device can hold, with those that
 // it has proven first. It does this only if the device has the DKEK, and so can tell which keys
 // are good. Otherwise, or if none is left, it returns versions and false.
-func (d *Device) KnownHere(ctx context.Context, view *fsm.View, kcv dkek.KCV, versions []*fsm.Version) ([]*fsm.Version, bool) {
+func (d *Device) KnownHere(ctx context.Context, view *fsm.View, kcv dkek.KCV, versions []fsm.VersionRef) ([]fsm.VersionRef, bool) {
 	if !d.HasDKEK(ctx, kcv) {
 		return versions, false
 	}
-	var proven, others []*fsm.Version
+	var good, others []fsm.VersionRef
 	capabilities := d.token.Capabilities()
-	for _, version := range versions {
-		if _, resident := d.slots.residents.Load(version.Ref()); resident {
-			proven = append(proven, version)
-		} else if key, ok := view.KeyByID(version.Key); ok && capabilities.CanHold(key.Type, version.Material.BlobKind) {
-			others = append(others, version)
+	for _, ref := range versions {
+		if _, resident := d.slots.residents.Load(ref); resident {
+			good = append(good, ref)
+		} else if version, ok := view.Version(ref.Key, ref.N); ok && canHold(view, capabilities, version) {
+			others = append(others, ref)
 		}
 	}
-	if known := append(proven, others...); len(known) > 0 {
+	if known := append(good, others...); len(known) > 0 {
 		return known, true
 	}
 	return versions, false

@@ -100,6 +100,7 @@ func (s *Slots) ClaimOrphan(request fsm.RequestID) (hsm.Slot, *SlotContent) {
 // Operation is one use of a key in a device, with everything that its verb needs.
 type Operation struct {
 	Verb              fsm.Verbs
+	Version           *fsm.Version // for which the key was acquired
 	Input, Additional []byte
 	Hash              crypto.Hash
 	Scheme            hsm.Scheme
@@ -111,12 +112,15 @@ func (d *Device) Operate(ctx context.Context, r *residence, use Operation) ([]by
 	case fsm.Sign:
 		options := hsm.SignOptions{Scheme: use.Scheme, Hash: use.Hash}
 		signature, err := withLogin(ctx, d, func(device hsm.Device) ([]byte, error) { return device.Sign(ctx, r.Slot, use.Input, options) })
-		if err == nil && d.hardware.Load() && !VerifySignature(r.public, use.Input, signature, options) {
+		if err != nil || !d.hardware.Load() {
+			return signature, err
+		}
+		if public, err := PublicOf(use.Version); err != nil || !VerifySignature(public, use.Input, signature, options) {
 			return nil, fmt.Errorf("node: device %s gave a signature that does not verify: %w", d.Serial(), ErrWrongKey)
 		}
-		return signature, err
+		return signature, nil
 	case fsm.Decrypt:
-		if r.public == nil {
+		if len(use.Version.Material.Public) == 0 {
 			return withLogin(ctx, d, func(device hsm.Device) ([]byte, error) { return device.Open(ctx, r.Slot, use.Input, use.Additional) })
 		}
 		options := hsm.DecryptOptions{Scheme: use.Scheme, Hash: use.Hash, Label: use.Additional}

@@ -5,44 +5,36 @@ import (
 	"testing/synctest"
 	"time"
 
-	"github.com/keycustodian/keycustodian/fsm"
 	"github.com/keycustodian/keycustodian/internal/virtualtime"
 )
 
 func TestKeysWaitWhileOthersAreMade(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		var l newVersions
-		n := uint64(0)
-		made := func() {
-			n++
-			l.add([]fsm.VersionRef{{N: n}}, 0)
-		}
-		loads := func(when string, want int) {
+		var keys newKeys
+		waiting := false
+		made := func() { keys.note(1, waiting); waiting = true }
+		loads := func(when string, want bool) {
 			t.Helper()
-			if refs, _ := l.take(); len(refs) != want {
-				t.Errorf("%s: %d versions may be loaded, want %d", when, len(refs), want)
+			if waiting = keys.left() > 0; waiting == want {
+				t.Errorf("%s: the versions wait for %v", when, keys.left())
 			}
 		}
 		made()
-		loads("a single key", 1)
+		loads("a single key", true)
 		made()
 		made()
-		loads("more keys", 0)
-		if p := l.count(Progress{Total: 5, Done: 5}); p.Total != 7 || p.Done != 5 {
-			t.Errorf("progress: %+v", p)
-		}
+		loads("more keys", false)
 		virtualtime.Sleep(createsPause)
-		loads("a pause", 2)
+		loads("a pause", true)
 
 		made()
-		loads("a single key again", 1)
-		before := n
+		loads("a single key again", true)
 		for began := time.Now(); time.Since(began) < maxLate; virtualtime.Sleep(createsPause / 2) {
 			made()
-			loads("keys are being made", 0)
+			loads("keys are being made", false)
 		}
-		loads("the first of them is late", int(n-before))
+		loads("the first of them is late", true)
 		made()
-		loads("the next one", 0)
+		loads("the next one", false)
 	})
 }

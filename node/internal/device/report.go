@@ -143,10 +143,8 @@ func (d *Device) Status(ctx context.Context) (Status, error) {
 	return s, nil
 }
 
-// RestoreProgress returns the figures of the last look, and counts the versions that were made since.
-func (d *Device) RestoreProgress() Progress {
-	return d.reconciler.late.count(*d.reconciler.progress.Load())
-}
+// RestoreProgress returns the reconciler's last figures.
+func (d *Device) RestoreProgress() Progress { return *d.reconciler.progress.Load() }
 
 // Status is what a node says about its own device.
 type Status struct {

@@ -1,9 +1,9 @@
 package device
 
 import (
-	"bytes"
 	"context"
-	"crypto"
+	"crypto/sha256"
+	"encoding/binary"
 	"errors"
 	"fmt"
 	"maps"
@@ -55,11 +55,14 @@ type Slots struct {
 
 	mu        sync.Mutex
 	isOpen    bool
-	life      uint64 // changes at the last closing
-	count     int    // slots of the device
-	changes   uint64 // counts changes of content, and closings
-	content   map[hsm.Slot]*SlotContent
-	emptied   map[hsm.Slot]uint64           // changes when an operation last left it empty
+	life      uint64                    // changes at the last closing
+	count     int                       // slots of the device
+	changes   uint64                    // counts changes of content, and closings
+	keys      map[hsm.Slot]*keySlot     // the slots that are resident or found, which are nearly all
+	content   map[hsm.Slot]*SlotContent // the other slots that are not empty
+	emptied   map[hsm.Slot]uint64       // changes when an operation left it empty; nil: no enumeration is under way
+	doomed    map[fsm.VersionRef]bool   // held or found, and seen to be destroyed
+	touched   touched
 	unclaimed map[fsm.RequestID]int         // orphans of each request
 	doubts    int                           // slots whose content is in doubt
 	held      map[fsm.VersionRef]*residence // the same as residents
@@ -74,22 +77,21 @@ type Slots struct {
 
 // residence is a proven key in a slot.
 type residence struct {
-	ref  fsm.VersionRef
-	Slot hsm.Slot
-	tag  ObjectTag
-	identity
-	pins atomic.Int32 // uses under way; below 0: it is gone
-	used atomic.Int64 // clock of the last use
+	ref      fsm.VersionRef
+	Slot     hsm.Slot
+	tag      ObjectTag
+	identity identity
+	pins     atomic.Int32 // uses under way; below 0: it is gone
+	used     atomic.Int64 // clock of the last use
 }
 
-// identity is what a key was proven to be.
-type identity struct {
-	public      crypto.PublicKey // nil for AES
-	spki, check []byte           // as in fsm.Material
-}
+// identity is what a key was proven to be: a hash of its public key and its check.
+type identity [sha256.Size]byte
 
-func (i identity) is(version *fsm.Version) bool {
-	return bytes.Equal(i.spki, version.Material.Public) && bytes.Equal(i.check, version.Material.Check)
+func identityOf(version *fsm.Version) identity {
+	m := &version.Material
+	both := binary.BigEndian.AppendUint32(make([]byte, 0, 192), uint32(len(m.Check)))
+	return sha256.Sum256(append(append(both, m.Check...), m.Public...))
 }
 
 // slotUse says what a slot holds.
@@ -119,10 +121,18 @@ type SlotContent struct {
 	importMAC []byte // of an AES key without a tag: see untagged
 }
 
+// keySlot is the part of a SlotContent that counts for a key which is resident or found.
+type keySlot struct {
+	use   slotUse
+	since uint64
+	tag   ObjectTag
+	ref   fsm.VersionRef
+}
+
 func newSlotTable(d *Device) *Slots {
 	t := &Slots{
 		device: d, opening: wait.NewLock(), reserving: wait.NewLock(), freed: make(chan struct{}),
-		content: make(map[hsm.Slot]*SlotContent), emptied: make(map[hsm.Slot]uint64),
+		content: make(map[hsm.Slot]*SlotContent),
 	}
 	t.reset()
 	return t
@@ -130,6 +140,7 @@ func newSlotTable(d *Device) *Slots {
 
 func (s *Slots) reset() {
 	s.unclaimed, s.doubts = make(map[fsm.RequestID]int), 0
+	s.keys, s.doomed, s.touched = make(map[hsm.Slot]*keySlot), make(map[fsm.VersionRef]bool), touched{all: true}
 	s.held = make(map[fsm.VersionRef]*residence)
 	s.found = make(map[fsm.VersionRef]hsm.Slot)
 	s.loads = make(map[fsm.VersionRef]*keyLoad)
@@ -202,12 +213,29 @@ func (s *Slots) Release(r *residence) {
 	}
 }
 
+// at returns what a slot holds, or nil if it is empty. With mu held.
+func (s *Slots) at(slot hsm.Slot) *SlotContent {
+	if k := s.keys[slot]; k != nil {
+		return &SlotContent{use: k.use, since: k.since, Tag: k.tag, ref: k.ref, Object: hsm.Object{Slot: slot}}
+	}
+	return s.content[slot]
+}
+
+// isEmpty reports whether the table has nothing in a slot. With mu held.
+func (s *Slots) isEmpty(slot hsm.Slot) bool { return s.keys[slot] == nil && s.content[slot] == nil }
+
 // set says what a slot holds. With mu held.
-func (s *Slots) set(slot hsm.Slot, c SlotContent) {
+func (s *Slots) set(slot hsm.Slot, content SlotContent) {
 	s.unset(slot)
 	s.changes++
+	if content.use == slotResident || content.use == slotFound {
+		s.keys[slot] = &keySlot{content.use, s.changes, content.Tag, content.ref}
+		s.touch(content.ref)
+		return
+	}
+	c := new(content)
 	c.since = s.changes
-	s.content[slot] = &c
+	s.content[slot] = c
 	switch c.use {
 	case slotDoubtful:
 		s.doubts++
@@ -218,6 +246,11 @@ func (s *Slots) set(slot hsm.Slot, c SlotContent) {
 
 // unset forgets a slot: it is empty. With mu held.
 func (s *Slots) unset(slot hsm.Slot) {
+	if k := s.keys[slot]; k != nil {
+		delete(s.keys, slot)
+		s.touch(k.ref)
+		return
+	}
 	c := s.content[slot]
 	if c == nil {
 		return
@@ -316,7 +349,7 @@ func (s *Slots) notOpen() error {
 // table was closed after the operation took the slot. The slot is then in doubt until the next
 // enumeration. With mu held.
 func (s *Slots) knows(slot hsm.Slot) bool {
-	if c := s.content[slot]; c != nil && c.since > s.life {
+	if c := s.at(slot); c != nil && c.since > s.life {
 		return true
 	}
 	s.set(slot, SlotContent{use: slotDoubtful})
@@ -333,7 +366,9 @@ func (s *Slots) PutBack(slot hsm.Slot) {
 	}
 	s.changes++
 	s.unset(slot)
-	s.emptied[slot] = s.changes
+	if s.emptied != nil {
+		s.emptied[slot] = s.changes
+	}
 	if s.runs.holds(slot) {
 		s.free = append(s.free, slot)
 	}
@@ -363,7 +398,7 @@ func (s *Slots) noticed(objects []AsideObject) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	for _, o := range objects {
-		if s.isOpen && s.content[o.Slot] == nil {
+		if s.isOpen && s.isEmpty(o.Slot) {
 			s.doubt(o.Slot)
 		}
 	}
@@ -380,8 +415,8 @@ func (s *Slots) doubt(slot hsm.Slot) {
 // Settle makes the object that an operation left in its slot a residence, pinned once. If the key
 // has a residence already, because its creation and a load met, Settle pins that one, and this
 // object becomes a spare.
-func (s *Slots) Settle(slot hsm.Slot, version *fsm.Version, tag ObjectTag, public crypto.PublicKey) (*residence, error) {
-	return s.settle(slot, version.Ref(), tag, identity{public, version.Material.Public, version.Material.Check})
+func (s *Slots) Settle(slot hsm.Slot, version *fsm.Version, tag ObjectTag) (*residence, error) {
+	return s.settle(slot, version.Ref(), tag, identityOf(version))
 }
 
 func (s *Slots) settle(slot hsm.Slot, ref fsm.VersionRef, tag ObjectTag, proven identity) (*residence, error) {
@@ -402,9 +437,9 @@ func (s *Slots) settle(slot hsm.Slot, ref fsm.VersionRef, tag ObjectTag, proven 
 	r.used.Store(s.clock.Add(1))
 	s.set(slot, SlotContent{use: slotResident, Tag: tag, ref: ref})
 	if other, ok := s.found[ref]; ok { // another object of the key was listed meanwhile
-		spare := *s.content[other]
+		spare := *s.at(other)
 		spare.use = slotSpare
-		delete(s.found, ref)
+		s.unfind(ref)
 		s.set(other, spare)
 		s.device.reconciler.WakeUp()
 	}

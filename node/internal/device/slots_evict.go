@@ -61,7 +61,7 @@ func (s *Slots) evictConflicting(ctx context.Context, refusal error) bool {
 	for range fullRetries {
 		s.mu.Lock()
 		var victim *residence
-		c := s.content[clash.Slot]
+		c := s.keys[clash.Slot]
 		if c != nil && c.use == slotResident {
 			victim = s.held[c.ref]
 		}

@@ -134,13 +134,13 @@ func (s *Slots) reserve(ctx context.Context) error {
 	// Occupied slots are skipped. The run ends when it has enough others.
 	fresh, run := 0, max(slotRun, s.count/slotShare)
 	for slot := from; slot <= to; slot++ {
-		if s.content[slot] == nil {
+		if s.isEmpty(slot) {
 			if fresh++; fresh == run {
 				to = slot
 			}
 		}
 	}
-	occupied := func(slot hsm.Slot) bool { return s.content[slot] != nil }
+	occupied := func(slot hsm.Slot) bool { return !s.isEmpty(slot) }
 	if fresh == 0 {
 		s.count = int(s.runs.last()) // all the rest is occupied
 		s.mu.Unlock()
@@ -162,7 +162,7 @@ func (s *Slots) reserve(ctx context.Context) error {
 	}
 	s.runs = next
 	for slot := to; slot >= from; slot-- {
-		if s.content[slot] == nil && next.holds(slot) {
+		if s.isEmpty(slot) && next.holds(slot) {
 			s.free = append(s.free, slot)
 		}
 	}

@@ -24,7 +24,7 @@ type keyLoad struct {
 // hold it. evict allows it to evict other keys for that. The caller must call Release.
 func (s *Slots) Acquire(ctx context.Context, key *fsm.Key, version *fsm.Version, evict bool) (*residence, error) {
 	r, err := s.acquire(ctx, key, version, evict)
-	if err == nil && !r.is(version) { // a lying leader has changed the version's row since the proof
+	if err == nil && r.identity != identityOf(version) { // a lying leader has changed the version's row since the proof
 		s.Release(r)
 		return nil, fmt.Errorf("%w: the device holds another key as %s@%d than the log now names", ErrWrongKey, key.Name, version.N)
 	}
@@ -62,6 +62,7 @@ func (s *Slots) acquire(ctx context.Context, key *fsm.Key, version *fsm.Version,
 			if s.loads[ref] == running {
 				delete(s.loads, ref)
 			}
+			s.touched.add(ref) // without waking the reconciler, which would then repeat a load of its own that failed
 			s.mu.Unlock()
 			running.err = err
 			close(running.done)
@@ -116,12 +117,9 @@ func (s *Slots) load(ctx context.Context, key *fsm.Key, version *fsm.Version, ev
 		}
 		return nil, err
 	}
-	r, err := s.Settle(slot, version, tag, public)
+	r, err := s.Settle(slot, version, tag)
 	if err == nil {
 		d.reconciler.Holds(ref)
-		if now, ok := d.node.View().Version(ref.Key, ref.N); ok && !now.State.Live() {
-			d.reconciler.WakeUp() // destroyed since check: the reconciler has not seen the object yet
-		}
 	}
 	return r, err
 }
@@ -150,8 +148,8 @@ func (s *Slots) claimFound(ref fsm.VersionRef) (hsm.Slot, ObjectTag, bool) {
 	if !ok {
 		return 0, ObjectTag{}, false
 	}
-	tag := s.content[slot].Tag
-	delete(s.found, ref)
+	tag := s.keys[slot].tag
+	s.unfind(ref)
 	s.set(slot, SlotContent{use: slotTaken, Tag: tag})
 	return slot, tag, true
 }

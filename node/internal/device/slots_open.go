@@ -29,12 +29,18 @@ func (s *Slots) Open(ctx context.Context) error {
 	health := s.device.health.Load()
 	s.mu.Lock()
 	began, life := s.changes, s.life
+	s.emptied = make(map[hsm.Slot]uint64)
 	s.mu.Unlock()
+	defer func() {
+		s.mu.Lock()
+		defer s.mu.Unlock()
+		s.emptied = nil
+	}()
 	runs, damage, err := readRuns(s.device.node.Files(), health.Info.Serial)
 	if err != nil {
 		return err
 	}
-	listed, err := s.device.list(ctx)
+	listed, keys, err := s.device.survey(ctx)
 	if err != nil {
 		return fmt.Errorf("node: list the device's keys: %w", err)
 	}
@@ -49,10 +55,16 @@ func (s *Slots) Open(ctx context.Context) error {
 	if !s.isOpen {
 		s.isOpen, s.runs, s.count = true, runs, health.Info.Slots
 	}
-	s.enter(view, listed, known, began)
+	s.enter(view, listed, keys, known, began)
 	s.wake()
 	s.device.reconciler.WakeUp()
 	return nil
+}
+
+func (s *Slots) isListed() bool {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	return s.isOpen
 }
 
 // areClean tells whether the table is open and knows what every slot holds.
@@ -62,34 +74,96 @@ func (s *Slots) areClean() bool {
 	return s.isOpen && s.doubts == 0
 }
 
+// listedKey is an object that is the key of a version, as far as is known without a proof.
+type listedKey struct {
+	slot hsm.Slot
+	tag  ObjectTag
+	ref  fsm.VersionRef
+}
+
+// survey lists the device. Objects of a [hsm.Searcher] whose summaries show whose keys they are come
+// as keys, and not as objects.
+func (d *Device) survey(ctx context.Context) (objects []hsm.Object, keys []listedKey, err error) {
+	view := d.node.View()
+	wants := func(o hsm.Summary) bool {
+		tag, ours := parseTag(o.Tag)
+		version, ok := view.VersionByRequest(tag.request)
+		if !ours || !ok || !isKeyOf(view, o, version) {
+			return true
+		}
+		keys = append(keys, listedKey{o.Slot, tag, version.Ref()})
+		return false
+	}
+	objects, err = d.search(ctx, func(device hsm.Searcher) ([]hsm.Object, error) {
+		keys = nil
+		return device.Select(ctx, wants)
+	})
+	return objects, keys, err
+}
+
+// search is counted.search, with a login if that is needed.
+func (d *Device) search(ctx context.Context, do func(hsm.Searcher) ([]hsm.Object, error)) ([]hsm.Object, error) {
+	return withLogin(ctx, d, func(device hsm.Device) ([]hsm.Object, error) { return device.(counted).search(ctx, do) })
+}
+
+// isKeyOf reports whether a summary shows all that classify asks of a version's object.
+func isKeyOf(view *fsm.View, o hsm.Summary, version *fsm.Version) bool {
+	if len(o.Public) > 0 {
+		return bytes.HasSuffix(version.Material.Public, o.Public)
+	}
+	key, ok := view.KeyByID(version.Key)
+	return ok && key.Type == o.Type && o.Type.Symmetric()
+}
+
 // enter updates the table from an enumeration that began when changes had the value began. known
 // has the versions of listed objects without a tag. With mu held.
-func (s *Slots) enter(view *fsm.View, listed []hsm.Object, known map[hsm.Slot]*fsm.Version, began uint64) {
-	present := make(map[hsm.Slot]bool, len(listed))
+func (s *Slots) enter(view *fsm.View, listed []hsm.Object, keys []listedKey, known map[hsm.Slot]*fsm.Version, began uint64) {
+	unlisted := make(map[hsm.Slot]bool, len(s.keys)+len(s.content))
+	for slot := range s.keys {
+		unlisted[slot] = true
+	}
+	for slot := range s.content {
+		unlisted[slot] = true
+	}
+	if len(s.keys) == 0 {
+		s.keys, s.found = make(map[hsm.Slot]*keySlot, len(keys)), make(map[fsm.VersionRef]hsm.Slot, len(keys))
+	}
+	// isNews notes that a slot was listed, and reports whether the table knows no more about it.
+	isNews := func(slot hsm.Slot) bool {
+		delete(unlisted, slot)
+		if c := s.at(slot); c != nil && (c.since > began || c.use == slotTaken || c.use == slotResident) {
+			return false
+		}
+		if s.emptied[slot] > began {
+			return false // it was deleted after it was listed
+		}
+		s.forgetFound(slot)
+		return true
+	}
+	for _, k := range keys {
+		if isNews(k.slot) {
+			s.set(k.slot, s.classifyOwn(SlotContent{Tag: k.tag, ref: k.ref, Object: hsm.Object{Slot: k.slot}}))
+		}
+	}
 	for _, object := range listed {
-		present[object.Slot] = true
-		if c := s.content[object.Slot]; c != nil && (c.since > began || c.use == slotTaken || c.use == slotResident) {
+		if !isNews(object.Slot) {
 			continue
 		}
-		if s.emptied[object.Slot] > began {
-			continue // it was deleted after it was listed
-		}
-		s.forgetFound(object.Slot)
 		if c := s.classify(view, object); c.isUntagged() {
 			s.set(object.Slot, s.classifyUntagged(view, c, known[object.Slot]))
 		} else {
 			s.set(object.Slot, c)
 		}
 	}
-	for slot, c := range s.content {
-		if !present[slot] && c.since <= began && c.use != slotTaken {
+	for slot := range unlisted {
+		if c := s.at(slot); c.since <= began && c.use != slotTaken {
 			s.vanished(slot, c)
 		}
 	}
 	s.free = s.free[:0]
 	for _, run := range slices.Backward(s.runs.Runs) {
 		for slot := min(run[1], hsm.Slot(s.count)); slot >= run[0]; slot-- {
-			if s.content[slot] == nil {
+			if s.isEmpty(slot) {
 				s.free = append(s.free, slot)
 			}
 		}
@@ -110,8 +184,15 @@ func (s *Slots) vanished(slot hsm.Slot, c *SlotContent) {
 }
 
 func (s *Slots) forgetFound(slot hsm.Slot) {
-	if c := s.content[slot]; c != nil && c.use == slotFound && s.found[c.ref] == slot {
-		delete(s.found, c.ref)
+	if k := s.keys[slot]; k != nil && k.use == slotFound && s.found[k.ref] == slot {
+		s.unfind(k.ref)
+	}
+}
+
+// unfind takes a version out of found. With mu held.
+func (s *Slots) unfind(ref fsm.VersionRef) {
+	if delete(s.found, ref); len(s.found) == 0 {
+		s.found = make(map[fsm.VersionRef]hsm.Slot) // a map keeps the memory of its largest size
 	}
 }
 
@@ -154,6 +235,10 @@ func (s *Slots) classifyOwn(c SlotContent) SlotContent {
 // start the device is listed while the log is still being replayed.
 func (s *Slots) recognise(view *fsm.View) {
 	s.recogniseUntagged(view)
+	s.recogniseTagged(view)
+}
+
+func (s *Slots) recogniseTagged(view *fsm.View) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	for slot, c := range s.content {
@@ -198,15 +283,13 @@ func (s *Slots) Objects() Objects {
 	awaits := s.device.node.AwaitsState()
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	o := Objects{Slots: s.count}
+	o := Objects{Slots: s.count, Resident: len(s.held), Found: len(s.keys) - len(s.held)}
 	if !s.isOpen {
 		return Objects{}
 	}
 	for slot, c := range s.content {
 		switch c.use {
-		case slotResident:
-			o.Resident++
-		case slotFound, slotSpare:
+		case slotSpare:
 			o.Found++
 		case slotOrphan, slotDuplicate:
 			o.Orphans++

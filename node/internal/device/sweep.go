@@ -147,12 +147,14 @@ func (r *Reconciler) deleteAborted(ctx context.Context) error {
 // without a tag.
 func (d *Device) deleteNamed(ctx context.Context, named map[fsm.RequestID]bool) (left map[fsm.RequestID]bool, err error) {
 	began := d.slots.changed()
-	listed, err := d.enumerate(ctx)
+	view := d.node.View()
+	_, all := d.slots.named(view, named)
+	listed, blank, err := d.enumerate(ctx, named, all)
 	if err != nil {
 		return nil, err
 	}
-	view := d.node.View()
-	untagged := d.slots.named(view, named)
+	view = d.node.View()
+	untagged, _ := d.slots.named(view, named)
 	var errs []error
 	for _, object := range listed {
 		if _, is := isNamed(view, object, named, untagged); !is || !d.slots.seize(object.Slot, began) {
@@ -165,10 +167,10 @@ func (d *Device) deleteNamed(ctx context.Context, named map[fsm.RequestID]bool) 
 		}
 		d.slots.PutBack(object.Slot)
 	}
-	if err := d.Sync(ctx); err != nil && len(listed) > 0 {
+	if err := d.Sync(ctx); err != nil && !blank {
 		return nil, errors.Join(append(errs, err)...)
 	}
-	if listed, err = d.enumerate(ctx); err != nil {
+	if listed, _, err = d.enumerate(ctx, named, all); err != nil {
 		return nil, errors.Join(append(errs, err)...)
 	}
 	left = make(map[fsm.RequestID]bool)
@@ -195,16 +197,28 @@ func isNamed(view *fsm.View, object hsm.Object, named map[fsm.RequestID]bool, un
 	return request, !ok || samePublic(object, version)
 }
 
-// enumerate lists the objects in the device. A blank device has none.
-func (d *Device) enumerate(ctx context.Context) ([]hsm.Object, error) {
+// enumerate lists the objects in the device: with all every one, otherwise at least those whose tags name one of
+// these requests. A blank device has none.
+func (d *Device) enumerate(ctx context.Context, requests map[fsm.RequestID]bool, all bool) (objects []hsm.Object, blank bool, err error) {
 	info, err := d.token.Info(ctx)
-	if err != nil {
-		return nil, err
+	if err != nil || info.State == hsm.Blank {
+		return nil, err == nil, err
 	}
-	if info.State == hsm.Blank {
-		return nil, nil
+	if all {
+		objects, err = d.list(ctx)
+		return objects, false, err
 	}
-	return d.list(ctx)
+	objects, err = d.search(ctx, func(device hsm.Searcher) (objects []hsm.Object, err error) {
+		for request := range requests {
+			found, err := device.Find(ctx, request)
+			if err != nil {
+				return nil, err
+			}
+			objects = append(objects, found...)
+		}
+		return objects, nil
+	})
+	return objects, false, err
 }
 
 // leftOf returns the objects with this use: slotOrphan or slotDuplicate.
@@ -242,7 +256,7 @@ func (s *Slots) changed() uint64 {
 func (s *Slots) seize(slot hsm.Slot, began uint64) bool {
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	c := s.content[slot]
+	c := s.at(slot)
 	switch {
 	case !s.isOpen:
 		return false

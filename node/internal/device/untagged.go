@@ -5,6 +5,7 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"iter"
 
 	"github.com/keycustodian/keycustodian/fsm"
 	"github.com/keycustodian/keycustodian/hsm"
@@ -45,6 +46,11 @@ func publicOf(o hsm.Object) []byte {
 // originals returns the original of each object that has one, by slot. If several versions have the same key, a live
 // one is chosen.
 func originals(view *fsm.View, objects []untagged) map[hsm.Slot]*fsm.Version {
+	return originalsAmong(view.AllVersions(fsm.VersionRef{}), objects)
+}
+
+// originalsAmong is originals for some versions.
+func originalsAmong(versions iter.Seq[*fsm.Version], objects []untagged) map[hsm.Slot]*fsm.Version {
 	slots := make(map[string][]hsm.Slot)
 	for _, o := range objects {
 		if id := string(o.public) + string(o.importMAC); id != "" {
@@ -55,7 +61,7 @@ func originals(view *fsm.View, objects []untagged) map[hsm.Slot]*fsm.Version {
 	if len(slots) == 0 {
 		return found
 	}
-	for version := range view.AllVersions(fsm.VersionRef{}) {
+	for version := range versions {
 		id := string(version.Material.Public)
 		if version.Imported != nil {
 			id += string(version.Imported.Mark)
@@ -229,20 +235,32 @@ func (d *Device) originalsIn(ctx context.Context, view *fsm.View, objects []hsm.
 }
 
 // named returns the slots whose keys were made by one of these requests, with the request of each. It reads the table of
-// slots and not the tags, so it also finds objects whose tags were overwritten.
-func (s *Slots) named(view *fsm.View, named map[fsm.RequestID]bool) map[hsm.Slot]fsm.RequestID {
+// slots and not the tags, so it also finds objects whose tags were overwritten. untagged says that one had none when it was listed.
+func (s *Slots) named(view *fsm.View, named map[fsm.RequestID]bool) (slots map[hsm.Slot]fsm.RequestID, untagged bool) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	slots := make(map[hsm.Slot]fsm.RequestID)
-	for slot, c := range s.content {
-		if c.use != slotResident && c.use != slotFound && c.use != slotSpare {
+	slots = make(map[hsm.Slot]fsm.RequestID)
+	for request := range named {
+		version, ok := view.VersionByRequest(request)
+		if !ok {
 			continue
 		}
-		if version, ok := view.Version(c.ref.Key, c.ref.N); ok && named[version.Request] {
+		if r := s.held[version.Ref()]; r != nil {
+			slots[r.Slot] = request
+		}
+		if slot, ok := s.found[version.Ref()]; ok {
+			slots[slot] = request
+		}
+	}
+	for slot, c := range s.content {
+		if version, ok := view.Version(c.ref.Key, c.ref.N); c.use == slotSpare && ok && named[version.Request] {
 			slots[slot] = version.Request
 		}
 	}
-	return slots
+	for slot := range slots {
+		untagged = untagged || s.at(slot).Tag == ObjectTag{}
+	}
+	return slots, untagged
 }
 
 // Adopted is called when the key of an object that was kept aside has become a key of the cluster. Another program's

@@ -10,6 +10,12 @@ import (
 	"github.com/keycustodian/keycustodian/node/internal/local"
 )
 
+// weakSearch is what a search for weak keys was about.
+type weakSearch struct {
+	incarnation      uint64
+	serial, firmware string
+}
+
 // markWeak marks the keys that were made in this node's device, of types that it must not make: an
 // older build had it make them. The marks stay in the state when the device is replaced.
 func (r *Reconciler) markWeak(ctx context.Context) (time.Duration, error) {
@@ -19,9 +25,12 @@ func (r *Reconciler) markWeak(ctx context.Context) (time.Duration, error) {
 		return 0, nil
 	}
 	capabilities, info := d.token.Capabilities(), d.health.Load().Info
-	if len(capabilities.HeldOnly) == 0 {
+	search := weakSearch{cluster.Incarnation, info.Serial, info.Firmware}
+	if len(capabilities.HeldOnly) == 0 || search == r.noWeak {
 		return 0, nil
 	}
+	complete := !r.node.AwaitsState()
+	view = r.node.View()
 	var weak []fsm.VersionRef
 	for version := range view.AllVersions(fsm.VersionRef{}) {
 		if version.Weak != "" || version.Imported != nil || !version.State.Live() || version.Material.Serial != info.Serial {
@@ -30,6 +39,9 @@ func (r *Reconciler) markWeak(ctx context.Context) (time.Duration, error) {
 		if key, ok := view.KeyByID(version.Key); ok && slices.Contains(capabilities.HeldOnly, key.Type) {
 			weak = append(weak, version.Ref())
 		}
+	}
+	if complete && len(weak) == 0 {
+		r.noWeak = search // this build makes none
 	}
 	reason := fmt.Sprintf("it was made in %s %.64s with firmware %.32s, whose keys of this type can be guessed", info.Kind, info.Serial, info.Firmware)
 	for batch := range slices.Chunk(weak, fsm.MaxItems) {

@@ -116,7 +116,7 @@ func (d *Drills) Start(m *local.Membership, ceremonies *ceremony.Ceremonies) {
 // read records the last drills of a state.
 func (d *Drills) read(view *fsm.View) {
 	var succeeded, ended *fsm.Ceremony
-	for c := range view.Ceremonies() {
+	for c := range view.CeremoniesButUses() {
 		if c.Kind != fsm.CeremonyDrill || c.Outcome == fsm.OutcomeOpen {
 			continue
 		}

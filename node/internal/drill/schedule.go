@@ -66,8 +66,8 @@ func hasKeys(view *fsm.View) bool { return view.Count(fsm.TableKeys) > 0 }
 
 // openDrill returns a drill that is open, a scheduled one if there is one.
 func openDrill(view *fsm.View) (row *fsm.Ceremony, scheduled bool) {
-	for c := range view.Ceremonies() {
-		if c.Kind != fsm.CeremonyDrill || c.Outcome != fsm.OutcomeOpen {
+	for c := range view.OpenCeremonies() {
+		if c.Kind != fsm.CeremonyDrill {
 			continue
 		}
 		if open, err := fsm.ParseOpen(c.Open); err == nil && open.Purpose == purpose {
@@ -138,8 +138,8 @@ func (d *Drills) openIfDue(ctx context.Context) error {
 // obstacle says why a drill could not succeed now, or would be in the way.
 func (d *Drills) obstacle(ctx context.Context, view *fsm.View) error {
 	open := 0
-	for c := range view.Ceremonies() {
-		if c.Outcome != fsm.OutcomeOpen || c.Kind == fsm.CeremonyKeyUse || c.Kind == fsm.CeremonyChange { // those have places of their own
+	for c := range view.OpenCeremonies() {
+		if c.Kind == fsm.CeremonyKeyUse || c.Kind == fsm.CeremonyChange { // those have places of their own
 			continue
 		}
 		switch open++; c.Kind {

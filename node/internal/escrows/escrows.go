@@ -115,7 +115,7 @@ func (e *Escrows) note(news History) {
 // read returns the newest escrow and export that a state has.
 func (e *Escrows) read(view *fsm.View) History {
 	newest := map[fsm.CeremonyKind]*fsm.Ceremony{}
-	for c := range view.Ceremonies() {
+	for c := range view.CeremoniesButUses() {
 		if c.Outcome == fsm.OutcomeSuccess && (newest[c.Kind] == nil || c.Closed > newest[c.Kind].Closed) {
 			newest[c.Kind] = c
 		}

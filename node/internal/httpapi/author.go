@@ -3,7 +3,6 @@ package httpapi
 import (
 	"context"
 	"fmt"
-	"iter"
 	"slices"
 	"strings"
 
@@ -30,17 +29,6 @@ func actToWire(view *fsm.View, act *fsm.Act) *api.Act {
 		wire.AcceptedBy = &accepted
 	}
 	return wire
-}
-
-// pendingDeletions yields the versions that wait for their deletion.
-func pendingDeletions(view *fsm.View) iter.Seq[*fsm.Version] {
-	return func(yield func(*fsm.Version) bool) {
-		for v := range view.AllVersions(fsm.VersionRef{}) {
-			if v.State == fsm.Pending && !yield(v) {
-				return
-			}
-		}
-	}
 }
 
 func nameOfVersion(view *fsm.View, v *fsm.Version) string {
@@ -90,7 +78,7 @@ func listMade(ctx context.Context, r *request, q *api.MadeQuery) (api.Made, erro
 			made.Tokens = append(made.Tokens, tokenToWire(r.view, t))
 		}
 	}
-	for v := range pendingDeletions(r.view) {
+	for v := range r.view.PendingVersions() {
 		switch {
 		case !counted(v.Deleted):
 		case len(made.Deletions) == api.MaxPage:
@@ -146,10 +134,10 @@ func formerOperatorWarnings(w *warnings, view *fsm.View, counts api.KeyCounts) {
 	w.add(api.TopicFormerOperator, len(clients) > 0, "%s rights from a former operator: %s. See nodectl operator made, "+
 		"and then nodectl client remove NAME or nodectl operator accept --client NAME",
 		words.Count(len(clients), "client has", "clients have"), firstOf(clients, len(clients)))
-	if counts.PendingByFormer == 0 { // there may be a million versions
+	if counts.PendingByFormer == 0 {
 		return
 	}
-	for v := range pendingDeletions(view) {
+	for v := range view.PendingVersions() {
 		if view.ByFormerOperator(v.Deleted) {
 			if deletions = append(deletions, nameOfVersion(view, v)); len(deletions) == min(formerNamed, counts.PendingByFormer) {
 				break

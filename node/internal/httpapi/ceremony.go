@@ -47,12 +47,10 @@ func showDKEK(ctx context.Context, r *request) (api.DKEK, error) {
 func (s *Server) openCeremonies(view *fsm.View) []api.Ceremony {
 	var open []api.Ceremony
 	at := newTimes(view)
-	for c := range view.Ceremonies() {
-		if c.Outcome == fsm.OutcomeOpen {
-			wire := s.ceremonyToWire(view, c, at)
-			wire.Open = []byte{}
-			open = append(open, wire)
-		}
+	for c := range view.OpenCeremonies() {
+		wire := s.ceremonyToWire(view, c, at)
+		wire.Open = []byte{}
+		open = append(open, wire)
 	}
 	return open
 }
@@ -99,6 +97,12 @@ func showCeremony(ctx context.Context, r *request, q *api.CeremonyQuery) (api.Ce
 
 // ceremonyCalled finds a ceremony that the caller may see, by its ID or a unique prefix of it.
 func (r *request) ceremonyCalled(text string) (*fsm.Ceremony, error) {
+	var id fsm.CeremonyID
+	if local.DecodeID(id[:], text) {
+		if c, ok := r.view.Ceremony(id); ok && c.ID.String() == text && r.sees(c) {
+			return c, nil
+		}
+	}
 	var found []*fsm.Ceremony
 	for c := range r.view.Ceremonies() {
 		if text != "" && strings.HasPrefix(c.ID.String(), text) && r.sees(c) {
@@ -145,12 +149,9 @@ func (s *Server) ceremonyToWire(view *fsm.View, c *fsm.Ceremony, at *times) api.
 	if c.Outcome == fsm.OutcomeOpen && c.Approved != 0 {
 		wire.Progress, wire.Waiting = progressOf(view, c, open), s.waiting(view, c)
 	}
-	for other := range view.Ceremonies() {
-		if !other.Cited {
-			continue
-		}
-		if o, err := fsm.ParseOpen(other.Open); err == nil && o.Cites != nil && o.Cites.Ceremony == c.ID {
-			wire.Successor = other.ID.String()
+	if c.Kind == fsm.CeremonyProvision {
+		if successor := view.Successor(c.ID); successor != nil {
+			wire.Successor = successor.ID.String()
 		}
 	}
 	return wire
@@ -196,8 +197,9 @@ func setNumbered(view *fsm.View, number uint64) fsm.OperatorSet {
 
 // approvedAt is when an operator approved, by the audit records.
 func approvedAt(at *times, c *fsm.Ceremony, operator string) time.Time {
-	for r := range at.view.Audit(0) {
-		if r.Index > c.Opened && r.Action == "ceremony approve" && r.Target == c.ID.String() && subject.Text(r.Detail) == operator {
+	id := c.ID.String()
+	for r := range at.view.Audit(at.after(c.Opened)) {
+		if r.Action == "ceremony approve" && r.Target == id && subject.Text(r.Detail) == operator {
 			return local.LogTime(r.Time)
 		}
 	}

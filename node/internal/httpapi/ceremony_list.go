@@ -33,11 +33,15 @@ func listCeremonies(ctx context.Context, r *request, q *api.CeremonyListQuery) (
 	}
 	rows := r.selected(q, 0)
 	list, at := api.Ceremonies{Ceremonies: []api.Ceremony{}}, newTimes(r.view)
+	var size pageSize
 	for _, row := range rows[:min(limit, len(rows))] {
 		wire := r.server.ceremonyToWire(r.view, row, at)
-		wire.Open = []byte{}
+		if wire.Open = []byte{}; !size.takes(wire, largePage) {
+			break
+		}
 		list.Ceremonies, list.Newest = append(list.Ceremonies, wire), max(list.Newest, row.Opened)
 	}
+	list.More = len(list.Ceremonies) < len(rows)
 	return list, r.listed(len(rows), "such ceremonies")
 }
 
@@ -67,9 +71,13 @@ func (r *request) awaitCeremony(ctx context.Context, q *api.CeremonyListQuery, w
 // selected returns the ceremonies of a query that were opened after a log index, newest first.
 func (r *request) selected(q *api.CeremonyListQuery, after uint64) (rows []*fsm.Ceremony) {
 	now := max(r.view.Time(), r.node.Now().UnixMilli())
-	for c := range r.view.Ceremonies() {
+	all := r.view.Ceremonies()
+	if q.Open || q.Mine {
+		all = r.view.OpenCeremonies()
+	}
+	for c := range all {
 		switch {
-		case c.Opened <= after, q.Open && c.Outcome != fsm.OutcomeOpen:
+		case c.Opened <= after:
 		case q.Mine && (now > c.Expires || !r.view.Awaits(c, r.caller.Fingerprint)):
 		case r.sees(c):
 			rows = append(rows, c)

@@ -12,6 +12,7 @@ import (
 	"github.com/keycustodian/keycustodian/node/internal/local"
 	"github.com/keycustodian/keycustodian/node/internal/orders"
 	"github.com/keycustodian/keycustodian/node/internal/text"
+	"github.com/keycustodian/keycustodian/transport"
 )
 
 func deviceEndpoints() map[string]endpoint {
@@ -165,10 +166,29 @@ func (s *Server) deviceDetails(ctx context.Context, _ struct{}) (api.DeviceDetai
 	d.Restored = (*api.Restored)(s.report().Restored)
 	d.UnknownObjects = status.Objects.Unknown
 	d.Aside = asideToWire(status.Objects.Aside)
+	cutAside(&d, maxAside)
 	if local.TellsMore(view) {
 		d.Copies = asideToWire(status.Objects.Copies)
 	}
 	return d, nil
+}
+
+// The numbers of objects that are kept aside which fit into the answer to a client, and to a member.
+const maxAside, maxAsideToMember = 50_000, 3000
+
+// detailsForMember is deviceDetails within the limit of an answer between nodes.
+func (s *Server) detailsForMember(ctx context.Context, q struct{}) (api.DeviceDetails, error) {
+	d, err := s.deviceDetails(ctx, q)
+	if encoded, _ := local.WireEncoder.Marshal(d); len(encoded) > transport.MaxBody-1024 {
+		cutAside(&d, maxAsideToMember)
+	}
+	return d, err
+}
+
+func cutAside(d *api.DeviceDetails, most int) {
+	if more := len(d.Aside) - most; more > 0 {
+		d.Aside, d.MoreAside = d.Aside[:most], d.MoreAside+more
+	}
 }
 
 func asideToWire(objects []device.AsideObject) (list []api.AsideObject) {

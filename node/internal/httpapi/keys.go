@@ -5,7 +5,6 @@ import (
 	"fmt"
 	"math"
 	"slices"
-	"strings"
 	"time"
 
 	"github.com/keycustodian/keycustodian/dkek"
@@ -63,17 +62,25 @@ func listKeys(ctx context.Context, r *request, q *api.KeyListQuery) (api.Keys, e
 	filter := keys.Filter{Prefix: q.Prefix, After: q.After, Limit: q.Limit, Label: q.Label}
 	found, next, err := r.server.keys.List(r.view, r.unconfirmed, r.asCaller(), filter)
 	page := api.Keys{Keys: []api.Key{}, Next: next}
-	for _, key := range found {
-		page.Keys = append(page.Keys, r.keyToWire(key))
+	var size pageSize
+	for i, key := range found {
+		wire := r.keyToWire(key, 0)
+		if !size.takes(wire, api.MaxPageBytes) {
+			page.Next = found[i-1].Name
+			break
+		}
+		page.Keys = append(page.Keys, wire)
 	}
 	return page, err
 }
 
-func (r *request) keyToWire(key *fsm.Key) api.Key {
-	info := keys.DetailsOf(r.view, key, r.node.Refuses)
+// keyToWire describes a key, with version asked among its versions.
+func (r *request) keyToWire(key *fsm.Key, asked uint64) api.Key {
+	info := keys.DetailsOf(r.view, key, asked, r.node.Refuses)
 	wire := api.Key{
 		Name: info.Name, Type: string(info.Type), Usage: verbsToWire(info.Usage), Labels: info.Labels, Copies: info.Copies,
 		Legacy: info.Legacy, CreatedAt: local.LogTime(key.Created), Newest: uint32(info.Newest), Versions: []api.KeyVersion{},
+		Omitted: info.Omitted,
 	}
 	wire.Rule = ruleToWire(r.view, r.view.Rule(key.Name))
 	if s, ok := r.view.Schedule(key.ID); ok {
@@ -141,12 +148,12 @@ func (r *request) key(ctx context.Context, ref string) (*fsm.Key, *fsm.Version, 
 }
 
 func showKey(ctx context.Context, r *request, q *api.KeyQuery) (api.Key, error) {
-	key, _, err := r.key(ctx, q.Key)
+	key, version, err := r.key(ctx, q.Key)
 	if err != nil {
 		return api.Key{}, err
 	}
 	r.node.RefreshReports(ctx, r.view) // which devices refuse the key
-	return r.keyToWire(key), nil
+	return r.keyToWire(key, version.N), nil
 }
 
 func publicKey(ctx context.Context, r *request, q *api.KeyQuery) (api.PublicKey, error) {
@@ -227,12 +234,12 @@ func (r *request) changed(ref string, err error) (api.Key, error) {
 		return api.Key{}, err
 	}
 	r.view, r.fresh = r.node.View(), true
-	name, _, _ := strings.Cut(ref, "@")
+	name, number, _ := keys.SplitVersion(ref) // the change has read it
 	key, ok := r.view.Key(name)
 	if !ok {
 		return api.Key{}, local.NotFound("there is no key %.128s", name)
 	}
-	return r.keyToWire(key), nil
+	return r.keyToWire(key, number), nil
 }
 
 func enableKey(ctx context.Context, r *request, q *api.KeyRequest) (api.Key, error) {

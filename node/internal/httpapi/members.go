@@ -20,7 +20,7 @@ func (s *Server) listenToMembers() {
 	// This also answers members that this node's state does not have yet: a node that cannot
 	// catch up must be able to say why.
 	local.HandleEarly(s.node, "node.word", func(context.Context, dkek.Fingerprint, struct{}) (local.Report, error) { return s.report(), nil })
-	answerMembers(s, MethodDevice, s.deviceDetails)
+	answerMembers(s, MethodDevice, s.detailsForMember)
 	answerMembers(s, orders.Method, s.acts.Do)
 	local.Handle(s.node, MethodLoad, s.answerLoad)
 }

@@ -175,6 +175,8 @@ func gaugeTable() []gauge {
 		{"keycustodian_key_versions", "Key versions that are not destroyed.", func(g *gaugeInput) float64 { return float64(g.keys.Versions) }},
 		{"keycustodian_key_versions_short", "Key versions on fewer devices than their policy wants.",
 			func(g *gaugeInput) float64 { return float64(g.keys.Short) }},
+		{"keycustodian_key_versions_on_demand", "Key versions that full devices load when they are used, and that would otherwise count as short.",
+			func(g *gaugeInput) float64 { return float64(g.keys.OnDemand) }},
 		{"keycustodian_key_versions_one_home", "Key versions that one device at most can hold.",
 			func(g *gaugeInput) float64 { return float64(g.keys.OneHome) }},
 		{"keycustodian_key_versions_weak", "Key versions that can be guessed, and must be replaced.",
@@ -283,7 +285,7 @@ var topics = []api.Topic{
 	api.TopicRestore, api.TopicMargin, api.TopicShared, api.TopicReach, api.TopicAddress, api.TopicRemoval, api.TopicReplaced, api.TopicSealed,
 	api.TopicDevice, api.TopicUnready, api.TopicDisk, api.TopicClock, api.TopicCeremony, api.TopicDrill, api.TopicReshare, api.TopicDrillDue,
 	api.TopicWeakKeys, api.TopicCopies, api.TopicEscrow, api.TopicBackup, api.TopicRule, api.TopicWeakness, api.TopicCertificate, api.TopicFormerDevice,
-	api.TopicFormerOperator, api.TopicKeyCertificate, api.TopicRotation,
+	api.TopicFormerOperator, api.TopicKeyCertificate, api.TopicRotation, api.TopicLimit,
 }
 
 func gossipDesc() *prometheus.Desc {
@@ -303,11 +305,7 @@ func (g *gauges) Collect(out chan<- prometheus.Metric) {
 	if newest := in.status.Backup; newest != nil && !slices.Contains(newest.Before, backup.BeforeDKEK) {
 		in.backupAge = max(0, n.Now().Sub(newest.At).Seconds())
 	}
-	for c := range in.view.Ceremonies() {
-		if c.Outcome == fsm.OutcomeOpen {
-			in.ceremonies++
-		}
-	}
+	in.ceremonies = len(in.status.Ceremonies)
 	in.drills, _ = f.parts.Drills.Status(in.view)
 	in.now = n.Now()
 	in.keys = in.status.Keys

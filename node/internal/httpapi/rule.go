@@ -79,8 +79,13 @@ func listRules(ctx context.Context, r *request, q *api.KeyRuleQuery) (api.KeyRul
 		return list, err
 	}
 	if q.Key == "" {
+		var size pageSize
 		for rule := range r.view.NewestRules() {
-			if wire := ruleToWire(r.view, rule); wire != nil && r.seesRule(rule) {
+			if wire := ruleToWire(r.view, rule); wire != nil && rule.Name > q.After && r.seesRule(rule) {
+				if !size.takes(wire, largePage) {
+					list.Next = list.Rules[len(list.Rules)-1].Key
+					break
+				}
 				list.Rules = append(list.Rules, *wire)
 			}
 		}

@@ -59,7 +59,6 @@ type Server struct {
 
 	routes  map[string]endpoint
 	Metrics *metrics
-	counts  keyCounter
 	closing chan struct{} // closed when the node stops, so that no request waits any longer
 	socket  *http.Server  // nil: none
 	port    *http.Server  // nil: sealed

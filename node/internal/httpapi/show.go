@@ -15,27 +15,26 @@ func (s *Server) ShowKey(ctx context.Context, ref string) (api.Key, error) {
 	if err := r.refreshView(ctx); err != nil {
 		return api.Key{}, err
 	}
-	key, _, err := s.keys.Show(r.view, s.node.Self(), ref)
+	key, version, err := s.keys.Show(r.view, s.node.Self(), ref)
 	if err != nil {
 		return api.Key{}, operr.Wrap(r.confirmed(err), "show key")
 	}
-	return r.keyToWire(key), nil
+	return r.keyToWire(key, version.N), nil
 }
 
-// ShowKeys yields the keys whose names begin with prefix, from the newest state that is
-// available.
-func (s *Server) ShowKeys(ctx context.Context, prefix string) (iter.Seq[api.Key], error) {
+// ShowKeys yields the keys of a query, whatever its limit, from the newest state that is available.
+func (s *Server) ShowKeys(ctx context.Context, q api.KeyListQuery) (iter.Seq[api.Key], error) {
 	r := &request{server: s, node: s.node}
 	if err := r.refreshView(ctx); err != nil {
 		return nil, err
 	}
-	caller, filter := s.node.Self(), keys.Filter{Prefix: prefix, Limit: 1}
+	caller, filter := s.node.Self(), keys.Filter{Prefix: q.Prefix, After: q.After, Label: q.Label, Limit: 1}
 	if _, _, err := s.keys.List(r.view, r.unconfirmed, caller, filter); err != nil {
 		return nil, err
 	}
 	return func(yield func(api.Key) bool) {
 		for key := range s.keys.Visible(r.view, caller, filter) {
-			if !yield(r.keyToWire(key)) {
+			if !yield(r.keyToWire(key, 0)) {
 				return
 			}
 		}

@@ -55,7 +55,7 @@ func (s *Server) statusAsHeard(view *fsm.View, fresh bool) api.Status {
 	status.Members = s.memberRows(view, at)
 	status.DKEK = s.dkek(view, at)
 	status.Devices = s.devices(view, at)
-	status.Keys = s.counts.count(view, s.refused(view))
+	status.Keys = s.countKeys(view)
 	status.Ceremonies = s.openCeremonies(view)
 	if cluster, ok := view.Cluster(); ok {
 		status.CommandVersion = cluster.Version
@@ -177,28 +177,33 @@ func deviceToWire(m *fsm.Member, keys int) api.Device {
 }
 
 // times finds when a log index was, by the audit records, which carry both.
-type times struct {
-	view    *fsm.View
-	records []instant // ascending
+type times struct{ view *fsm.View }
+
+func newTimes(view *fsm.View) *times { return &times{view} }
+
+// record returns the audit record with this number, or the next one.
+func (t *times) record(seq uint64) *fsm.AuditRecord {
+	for r := range t.view.Audit(seq) {
+		return r
+	}
+	return nil
 }
 
-type instant struct {
-	index uint64
-	at    int64
+// after returns the number of the first audit record after a log index. There may be none with it yet.
+func (t *times) after(index uint64) uint64 {
+	head, _ := t.view.AuditHead()
+	count := t.view.Count(fsm.TableAudit)
+	first := head + 1 - uint64(count)
+	return first + uint64(sort.Search(count, func(i int) bool {
+		r := t.record(first + uint64(i))
+		return r == nil || r.Index > index
+	}))
 }
-
-func newTimes(view *fsm.View) *times { return &times{view: view} }
 
 // of is the log's time at an index; zero if the audit records do not go back that far.
 func (t *times) of(index uint64) time.Time {
-	if t.records == nil {
-		for r := range t.view.Audit(0) {
-			t.records = append(t.records, instant{r.Index, r.Time})
-		}
+	if r := t.record(t.after(index) - 1); r != nil && r.Index <= index {
+		return local.LogTime(r.Time)
 	}
-	after := sort.Search(len(t.records), func(i int) bool { return t.records[i].index > index })
-	if after == 0 {
-		return time.Time{}
-	}
-	return local.LogTime(t.records[after-1].at)
+	return time.Time{}
 }

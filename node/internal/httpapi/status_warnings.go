@@ -5,8 +5,6 @@ import (
 	"fmt"
 	"slices"
 	"strings"
-	"sync"
-	"time"
 
 	"github.com/keycustodian/keycustodian/dkek"
 	"github.com/keycustodian/keycustodian/fsm"
@@ -14,7 +12,6 @@ import (
 	"github.com/keycustodian/keycustodian/node/api"
 	"github.com/keycustodian/keycustodian/node/internal/datadir"
 	"github.com/keycustodian/keycustodian/node/internal/device"
-	"github.com/keycustodian/keycustodian/node/internal/keys"
 	"github.com/keycustodian/keycustodian/node/internal/local"
 	"github.com/keycustodian/keycustodian/node/internal/members"
 )
@@ -92,9 +89,10 @@ func (s *Server) warnings(view *fsm.View, status *api.Status, drillDue string) w
 	w.add(api.TopicDrillDue, drillDue != "", "%s", drillDue)
 	w.add(api.TopicWeakKeys, status.Keys.Weak > 0, "%s can be guessed: %s. Make a new version of each key: "+
 		"nodectl key rotate NAME. Encrypt again what the weak version protects, then delete it: nodectl key delete NAME@VERSION",
-		words.Count(status.Keys.Weak, "key version"), s.counts.weakNames())
+		words.Count(status.Keys.Weak, "key version"), weakNames(view, status.Keys.Weak))
 	certificateWarnings(&w, view, s.node.Now(), &status.Keys)
 	scheduleWarnings(&w, view, s.node.Now(), &status.Keys)
+	limitWarnings(&w, view)
 	w.add(api.TopicCopies, status.Keys.Short > 0, "%s on fewer devices than the policy wants",
 		words.Count(status.Keys.Short, "key version is", "key versions are"))
 	w.add(api.TopicCopies, status.Keys.OneHome > 0 && voters > 1,
@@ -214,113 +212,4 @@ func deviceWarning(name string, reported *fsm.Device) string {
 		return fmt.Sprintf("%s: its device does not answer: see nodectl device info --node %s", name, name)
 	}
 	return fmt.Sprintf("%s: its device (%s) does not hold the DKEK: nodectl device replace --node %s", name, reported.State, name)
-}
-
-// countFor is how long a count of keys may be reused.
-const countFor = 5 * time.Second
-
-// keyCounter counts keys, but not at every request: there may be a million.
-type keyCounter struct {
-	mu      sync.Mutex
-	at      time.Time
-	index   uint64
-	counts  api.KeyCounts
-	weak    examples
-	refused int // versions that devices had refused
-}
-
-// examplesNamed is how many keys a warning names.
-const examplesNamed = 5
-
-// examples counts keys, and names the first few.
-type examples struct {
-	count int
-	names []string
-}
-
-func (e *examples) add(name func() string) {
-	if e.count++; len(e.names) < examplesNamed {
-		e.names = append(e.names, name())
-	}
-}
-
-func (e examples) String() string {
-	if e.count > len(e.names) {
-		return strings.Join(e.names, ", ") + " and others, see nodectl key list"
-	}
-	return strings.Join(e.names, ", ")
-}
-
-// weakNames names the weak versions of the last count.
-func (k *keyCounter) weakNames() string {
-	k.mu.Lock()
-	defer k.mu.Unlock()
-	return k.weak.String()
-}
-
-func (k *keyCounter) count(view *fsm.View, refused map[fsm.VersionRef]int) api.KeyCounts {
-	k.mu.Lock()
-	defer k.mu.Unlock()
-	few := view.Count(fsm.TableVersions) < 10_000
-	if k.index == view.Index() && k.refused == len(refused) || !few && time.Since(k.at) < countFor {
-		return k.counts
-	}
-	k.at, k.index, k.refused = time.Now(), view.Index(), len(refused)
-	k.counts, k.weak = countKeys(view, refused)
-	return k.counts
-}
-
-// refused counts the devices that have refused each version.
-func (s *Server) refused(view *fsm.View) map[fsm.VersionRef]int {
-	counts := make(map[fsm.VersionRef]int)
-	for m := range view.Members() {
-		for _, ref := range s.node.ReportOf(m.ID).Refused {
-			counts[ref]++
-		}
-	}
-	return counts
-}
-
-func countKeys(view *fsm.View, refused map[fsm.VersionRef]int) (counts api.KeyCounts, weak examples) {
-	counts.Keys = view.Count(fsm.TableKeys)
-	cluster, ok := view.Cluster()
-	if !ok {
-		return counts, weak
-	}
-	homes := make(map[[2]string]int) // by type and kind of blob
-	for key := range view.Keys("", "") {
-		want := key.Policy.Copies
-		if want == 0 {
-			want = cluster.Policy.CopiesOrDefault()
-		}
-		for v := range view.Versions(key.ID) {
-			if v.State < fsm.Destroyed {
-				counts.Versions++
-			}
-			if v.State == fsm.Pending {
-				counts.Pending++
-				if view.ByFormerOperator(v.Deleted) {
-					counts.PendingByFormer++
-				}
-			}
-			if !v.State.Live() {
-				continue
-			}
-			if v.Weak != "" && v.State != fsm.Pending {
-				counts.Weak++
-				weak.add(func() string { return keys.VersionRef(key.Name, uint32(v.N)) })
-			}
-			if len(view.Coverage(v.Key, v.N)) < want {
-				counts.Short++
-			}
-			wrapped := [2]string{string(key.Type), v.Material.BlobKind}
-			if _, known := homes[wrapped]; !known {
-				homes[wrapped] = device.CountHomes(view, key.Type, v.Material.BlobKind)
-			}
-			if homes[wrapped]-refused[v.Ref()] <= 1 {
-				counts.OneHome++
-			}
-		}
-	}
-	return counts, weak
 }

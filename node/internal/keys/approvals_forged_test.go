@@ -65,7 +65,8 @@ func TestAForgedStateGetsNoSignature(t *testing.T) {
 		root, _ := m.View().Key("root")
 		free, _ := m.View().Key("free")
 		of, _ := m.View().Version(root.ID, 1)
-		to, _ := m.View().Version(free.ID, 1)
+		synctest.Wait()
+		to := clustertest.VersionToForge(m.View(), free.ID, 1)
 		material := to.Material
 		inPlace(func() { to.Material = of.Material })
 		refused("the key under another name", "free", "a", "is a version of key root")
@@ -94,24 +95,24 @@ func TestANodeCountsApprovedUsesItself(t *testing.T) {
 		m, id := r.Follower(), fsm.CeremonyID{1}
 		caller := node.Caller{Kind: node.CallerOperator, Fingerprint: r.Operators[3].Public().Fingerprint()}
 		clustertest.NewBrowser(t, r.Cluster, r.Operators[3].Key).Send(m, "POST", "/v1/key/request", id.String(),
-			[]byte(`{"key":"root","verb":"sign","count":1}`))
+			[]byte(`{"key":"root","verb":"sign","count":2}`))
 		r.approve(id, 0, 1)
 		sign := func(text string) error {
 			digest := sha256.Sum256([]byte(text))
 			row, _ := m.View().Ceremony(id)
-			if row.Outcome != fsm.OutcomeOpen {
+			if len(row.Used) > 0 {
 				synctest.Wait()
 				row.Used = []dkek.Hash{(&fsm.UseInput{Digest: digest[:], Hash: "sha256", Scheme: "ecdsa"}).Sum()}
 			}
 			_, err := m.UseKey(t.Context(), caller, node.KeyUse{Key: "root", Verb: node.Sign, Input: digest[:], Hash: crypto.SHA256})
 			return err
 		}
-		if err := sign("a"); err != nil {
+		if err := errors.Join(sign("a"), sign("b")); err != nil {
 			t.Fatal(err)
 		}
 		m.Restart()
 		r.caughtUp()
-		if err := sign("b"); err == nil || !strings.Contains(err.Error(), "has done all 1 uses") {
+		if err := sign("c"); err == nil || !strings.Contains(err.Error(), "has done all 2 uses") {
 			t.Error(err)
 		}
 	})

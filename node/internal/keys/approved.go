@@ -1,6 +1,7 @@
 package keys
 
 import (
+	"cmp"
 	"context"
 	"crypto/sha256"
 	"errors"
@@ -256,7 +257,12 @@ func (k *Keys) isRemoved(view *fsm.View, name string) bool {
 func findCeremony(view *fsm.View, asked *fsm.KeyUse, reason string, now int64) (found *fsm.Ceremony, terms *fsm.Open) {
 	cluster, _ := view.Cluster()
 	rule, best := view.Rule(asked.Name).Ref(), 0
-	for c := range view.Ceremonies() {
+	rows := slices.AppendSeq(slices.Collect(view.OpenCeremonies()), view.DeniedUses())
+	if asked.Input != nil {
+		rows = slices.AppendSeq(rows, view.UsesOf(asked.Input.Sum()))
+	}
+	slices.SortFunc(rows, func(a, b *fsm.Ceremony) int { return cmp.Compare(a.Opened, b.Opened) })
+	for _, c := range rows {
 		if c.Kind != fsm.CeremonyKeyUse || now > c.Expires {
 			continue
 		}
@@ -290,8 +296,8 @@ func findCeremony(view *fsm.View, asked *fsm.KeyUse, reason string, now int64) (
 // reason or a shorter time, or has been used: the caller would not get what it asks for.
 func (k *Keys) openFor(view *fsm.View, asked *fsm.KeyUse, asking Asking) (id fsm.CeremonyID, found bool, err error) {
 	now := max(view.Time(), k.node.Now().UnixMilli())
-	for c := range view.Ceremonies() {
-		if c.Kind != fsm.CeremonyKeyUse || c.Outcome != fsm.OutcomeOpen || now > c.Expires {
+	for c := range view.OpenCeremonies() {
+		if c.Kind != fsm.CeremonyKeyUse || now > c.Expires {
 			continue
 		}
 		o, err := fsm.ParseOpen(c.Open)

@@ -329,8 +329,7 @@ func (k *Keys) commit(ctx context.Context, m *making, made *madeKey) (*fsm.Versi
 func (k *Keys) keep(ctx context.Context, m *making, made *madeKey, version *fsm.Version) {
 	slots := k.device.Slots()
 	same := slices.Equal(made.material.Public, version.Material.Public) && slices.Equal(made.material.Check, version.Material.Check)
-	public, err := device.PublicOf(version)
-	if !same || err != nil {
+	if !same {
 		slots.Discard(ctx, made.slot)
 		return
 	}
@@ -343,7 +342,7 @@ func (k *Keys) keep(ctx context.Context, m *making, made *madeKey, version *fsm.
 		k.device.Reconciler().WakeUp()
 		return
 	}
-	residence, err := slots.Settle(made.slot, version, made.tag, public)
+	residence, err := slots.Settle(made.slot, version, made.tag)
 	if err == nil {
 		slots.Release(residence)
 		k.device.Reconciler().Holds(version.Ref())

@@ -292,7 +292,7 @@ func alreadyKnown(view *fsm.View, known *fsm.Version) error {
 // clear, under another type: they would be a key that an operator knows, without the approvals of a private import.
 func knownFile(view *fsm.View, file *keyfile.Key) (*fsm.Version, bool) {
 	if wrapped := ambiguous(file.Blob); wrapped != nil {
-		for version := range view.AllVersions(fsm.VersionRef{}) {
+		for version := range view.VersionsWith(wrapped) {
 			if version.Imported != nil && bytes.Equal(version.Imported.Wrapped, wrapped) {
 				return version, true
 			}
@@ -301,7 +301,7 @@ func knownFile(view *fsm.View, file *keyfile.Key) (*fsm.Version, bool) {
 	if der, err := device.MarshalPublic(file.Public); err == nil && der != nil {
 		return view.KnownKey(der)
 	}
-	for version := range view.AllVersions(fsm.VersionRef{}) {
+	for version := range view.VersionsWith(file.Blob) {
 		if bytes.Equal(version.Material.Blob, file.Blob) {
 			return version, true
 		}

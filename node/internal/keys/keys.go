@@ -105,6 +105,7 @@ type Details struct {
 	Created  time.Time // by the log's time
 	Newest   uint64
 	Versions []VersionDetails // the oldest first
+	Omitted  int              // old destroyed versions that Versions lacks
 }
 
 // VersionDetails is one version of a key.
@@ -150,7 +151,7 @@ func SplitVersion(ref string) (name string, version uint64, err error) {
 		return name, 0, nil
 	}
 	for _, c := range []byte(number) {
-		if c < '0' || c > '9' || len(number) > 6 {
+		if c < '0' || c > '9' || len(number) > 9 {
 			number = ""
 		}
 	}
@@ -190,9 +191,24 @@ func versionOf(view *fsm.View, key *fsm.Key, number uint64) (*fsm.Version, error
 	return nil, local.NotFound("key %s has no version %d: the newest is %d", key.Name, number, key.Newest)
 }
 
-// DetailsOf reads a key and its versions from a state. refuses says which devices have refused a
-// version.
-func DetailsOf(view *fsm.View, key *fsm.Key, refuses func(dkek.NodeID, fsm.VersionRef) bool) Details {
+// shownVersions returns the versions of a key, the oldest first, and how many it leaves out: of a key with more than
+// [fsm.MaxVersions] the oldest destroyed ones, but never the newest version or the one that was asked for.
+func shownVersions(view *fsm.View, key *fsm.Key, asked uint64) (shown []*fsm.Version, omitted int) {
+	shown = slices.Collect(view.Versions(key.ID))
+	excess := len(shown) - fsm.MaxVersions
+	shown = slices.DeleteFunc(shown, func(v *fsm.Version) bool {
+		if omitted >= excess || v.State.Live() || v.N == asked || v.N == key.Newest {
+			return false
+		}
+		omitted++
+		return true
+	})
+	return shown, omitted
+}
+
+// DetailsOf reads a key and its versions from a state, with version asked among them if it exists. refuses says which
+// devices have refused a version.
+func DetailsOf(view *fsm.View, key *fsm.Key, asked uint64, refuses func(dkek.NodeID, fsm.VersionRef) bool) Details {
 	info := Details{
 		ID: key.ID, Name: key.Name, Type: key.Type, Usage: key.Usage, Labels: make(map[string]string, len(key.Labels)),
 		Copies: device.CopiesOf(view, key), Clients: slices.Clone(key.Policy.Clients), Legacy: key.Legacy,
@@ -202,7 +218,9 @@ func DetailsOf(view *fsm.View, key *fsm.Key, refuses func(dkek.NodeID, fsm.Versi
 		info.Labels[l.Key] = l.Value
 	}
 	homes := make(map[string][]dkek.NodeID) // by kind of blob, mostly one
-	for v := range view.Versions(key.ID) {
+	var versions []*fsm.Version
+	versions, info.Omitted = shownVersions(view, key, asked)
+	for _, v := range versions {
 		version := VersionDetails{
 			Number: v.N, State: v.State, Public: slices.Clone(v.Material.Public), Created: time.UnixMilli(v.Created),
 			HeldBy: slices.Clone(view.Coverage(v.Key, v.N)), KCV: v.Material.KCV, BlobKind: v.Material.BlobKind, Weak: v.Weak, Mark: v.Mark,

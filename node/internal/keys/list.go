@@ -58,7 +58,11 @@ func (k *Keys) List(view *fsm.View, unconfirmed error, caller local.Caller, filt
 func (k *Keys) Visible(view *fsm.View, caller local.Caller, filter Filter) iter.Seq[*fsm.Key] {
 	return func(yield func(*fsm.Key) bool) {
 		for _, prefix := range prefixesOf(view, caller, filter.Prefix) {
-			for key := range view.Keys(prefix, filter.After) {
+			keys := view.Keys(prefix, filter.After)
+			if name, value, exact := strings.Cut(filter.Label, "="); exact {
+				keys = view.KeysWith(fsm.Label{Key: name, Value: value}, prefix, filter.After)
+			}
+			for key := range keys {
 				if k.node.Authorise(view, caller, fsm.List, key.Name) == nil && labelled(key, filter.Label) && !yield(key) {
 					return
 				}

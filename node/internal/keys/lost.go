@@ -128,7 +128,7 @@ func (k *Keys) lostVersions(ctx context.Context, view *fsm.View, name string) (v
 	})
 	for _, a := range answers {
 		for _, v := range a.Answer.Versions {
-			if v.node = a.Member.Name; v.N <= fsm.MaxVersions {
+			if v.node = a.Member.Name; v.N <= fsm.MaxNumber {
 				versions = append(versions, v)
 			}
 		}

@@ -79,7 +79,7 @@ func (k *Keys) AwaitPermit(ctx context.Context, lacks func(*fsm.View) *fsm.Permi
 // findChange returns the open ceremony for what is asked for, else one that denied it for the same reason.
 func findChange(view *fsm.View, asked *fsm.Permit, reason string, now int64) (denied *fsm.Ceremony) {
 	cluster, _ := view.Cluster()
-	for c := range view.Ceremonies() {
+	for c := range view.CeremoniesButUses() {
 		if c.Kind != fsm.CeremonyChange || now > c.Expires {
 			continue
 		}

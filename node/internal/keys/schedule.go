@@ -54,7 +54,7 @@ func (k *Keys) keepSchedules() {
 			if ctx.Err() != nil || !k.node.HasQuorum() {
 				return
 			}
-			if _, failed := tried[key.ID]; failed || key.Next() > fsm.MaxVersions || !k.hasTurn(view, key, s) {
+			if _, failed := tried[key.ID]; failed || !k.hasTurn(view, key, s) || !view.MayRotate(key) {
 				continue
 			}
 			if _, err := k.rotate(ctx, k.node.Self(), key.Name, local.NewRequest(), true); err != nil && ctx.Err() == nil && k.isDue(k.node.View(), key) {

@@ -293,7 +293,7 @@ func (k *Keys) operate(ctx context.Context, a *allowed, use *Use, used *Used) (e
 			return err
 		}
 		used.Output, err = d.Operate(ctx, residence,
-			device.Operation{Verb: use.Verb, Input: use.Input, Additional: use.Additional, Hash: use.Hash, Scheme: use.Scheme})
+			device.Operation{Verb: use.Verb, Version: a.version, Input: use.Input, Additional: use.Additional, Hash: use.Hash, Scheme: use.Scheme})
 		d.Slots().Release(residence)
 		if err == nil {
 			return nil

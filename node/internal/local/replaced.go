@@ -13,7 +13,7 @@ func ReplacedBy(view *fsm.View, id dkek.NodeID) (by string) {
 	if _, member := view.Member(id); !ok || !member || proven.Plan.HolderIndex(id) >= 0 {
 		return ""
 	}
-	for c := range view.Ceremonies() {
+	for c := range view.CeremoniesButUses() {
 		if c.Kind != fsm.CeremonyProvision || c.Outcome != fsm.OutcomeSuccess || len(c.Recipients) != 1 {
 			continue
 		}

@@ -56,8 +56,8 @@ func (n *Node) NoDKEK() error {
 	case n.membership.Load() == nil:
 		return n.NotJoinedError()
 	case n.Confirmed():
-		for c := range n.View().Ceremonies() {
-			if c.Kind == fsm.CeremonyCreate && c.Outcome == fsm.OutcomeOpen {
+		for c := range n.View().OpenCeremonies() {
+			if c.Kind == fsm.CeremonyCreate {
 				return beingCreated{c.ID}
 			}
 		}

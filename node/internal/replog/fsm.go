@@ -22,6 +22,7 @@ type appliedMachine struct {
 
 	applied  atomic.Uint64 // last command or configuration that the state contains
 	config   atomic.Uint64 // index of the last committed configuration
+	bytes    atomic.Int64  // of the commands that were applied so far
 	restores atomic.Uint64 // snapshots restored so far
 	member   atomic.Bool   // a committed configuration has named this node
 	changed  wait.Signal   // applied grew
@@ -58,6 +59,7 @@ func (m *appliedMachine) apply(entry *raft.Log) any {
 	var result any
 	switch entry.Type {
 	case raft.LogCommand:
+		m.bytes.Add(int64(len(entry.Data)))
 		var fatal error
 		if result, fatal = m.machine.Apply(entry.Index, entry.Data); fatal != nil {
 			m.stop(fmt.Errorf("node: apply entry %d: %w", entry.Index, fatal))

@@ -5,6 +5,7 @@ import (
 	"errors"
 	"fmt"
 	"log/slog"
+	"math"
 	"net"
 	"path/filepath"
 	"sync"
@@ -78,7 +79,8 @@ type RaftConfig struct {
 	LeaderTimeout time.Duration
 	// Deadline bounds a request whose context has none. Default: see DeadlineFor.
 	Deadline time.Duration
-	// SnapshotAfter is the number of new entries after which a snapshot is due. Default 8192.
+	// SnapshotAfter is the number of new entries after which a snapshot is due. With 0 that also
+	// depends on the size of the state: see snapshotDue.
 	SnapshotAfter uint64
 	// SnapshotInterval is how often the log checks whether a snapshot is due. Default 30 s.
 	SnapshotInterval time.Duration
@@ -204,6 +206,7 @@ func OpenRaft(config RaftConfig) (_ *Raft, err error) {
 	}))
 	l.loops.Go(func() { l.leadLoop(notify) })
 	l.loops.Go(func() { l.watch(events) })
+	l.loops.Go(l.keepCompact)
 	if config.Departures != nil {
 		l.loops.Go(l.watchDepartures)
 	}
@@ -216,7 +219,6 @@ func (c *RaftConfig) complete() error {
 	setDefault(&c.Lease, c.Heartbeat*4/5)
 	setDefault(&c.LeaderTimeout, 4*c.Heartbeat)
 	setDefault(&c.Deadline, DeadlineFor(c.Heartbeat))
-	setDefault(&c.SnapshotAfter, 8192)
 	setDefault(&c.SnapshotInterval, 30*time.Second)
 	setDefault(&c.TrailingLogs, minTrailingLogs)
 	if c.Logger == nil {
@@ -271,9 +273,8 @@ func (c *RaftConfig) raft(logger hclog.Logger, notify chan<- bool) *raft.Config 
 	r.ElectionTimeout = c.Heartbeat
 	r.LeaderLeaseTimeout = c.Lease
 	r.MaxAppendEntries = 64
-	r.BatchApplyCh = true // see batches
-	r.SnapshotThreshold = c.SnapshotAfter
-	r.SnapshotInterval = c.SnapshotInterval
+	r.BatchApplyCh = true                // see batches
+	r.SnapshotThreshold = math.MaxUint64 // see keepCompact
 	r.TrailingLogs = c.TrailingLogs
 	r.ShutdownOnRemove = false // Close shuts Raft down, and only the first Shutdown can be waited for
 	r.PreVoteDisabled = false  // a node that was cut off must not depose a leader

@@ -8,6 +8,7 @@ import (
 	"os"
 	"path/filepath"
 	"strings"
+	"sync/atomic"
 
 	"github.com/hashicorp/go-hclog"
 	"github.com/hashicorp/raft"
@@ -22,6 +23,22 @@ import (
 type snapshotStore struct {
 	raft.SnapshotStore
 	snapshotSpace
+	newest atomic.Pointer[snapshotExtent]
+}
+
+// snapshotExtent is the last entry of a snapshot, and its bytes.
+type snapshotExtent struct {
+	index uint64
+	size  int64
+}
+
+// last describes the snapshot that was last written, or else found at the start; zero if there is none. Unlike List it does not read
+// the folder, where Raft would warn of the snapshot that is being written.
+func (s *snapshotStore) last() snapshotExtent {
+	if newest := s.newest.Load(); newest != nil {
+		return *newest
+	}
+	return snapshotExtent{}
 }
 
 func (s *snapshotStore) List() ([]*raft.SnapshotMeta, error) {
@@ -37,6 +54,7 @@ func (s *snapshotStore) Open(id string) (*raft.SnapshotMeta, io.ReadCloser, erro
 	if err != nil {
 		return nil, nil, err
 	}
+	s.newest.CompareAndSwap(nil, &snapshotExtent{meta.Index, meta.Size})
 	return meta, &openSnapshot{content, *meta}, nil
 }
 

@@ -64,7 +64,7 @@ func (r *snapshotSpace) free() *api.Disk {
 // sends it; fits checks the others.
 func (s *snapshotStore) Create(version raft.SnapshotVersion, index, term uint64, members raft.Configuration,
 	membersIndex uint64, transport raft.Transport) (raft.SnapshotSink, error) {
-	sink := &spaceCheckedSink{store: s, what: "a snapshot of the state"}
+	sink := &spaceCheckedSink{store: s, index: index, what: "a snapshot of the state"}
 	var err error
 	if coming := s.coming.Load(); coming != nil && coming.LastLogIndex == index && coming.LastLogTerm == term {
 		sink.what, sink.sent, sink.size = "the snapshot that the leader sends", index, coming.Size
@@ -81,8 +81,8 @@ func (s *snapshotStore) Create(version raft.SnapshotVersion, index, term uint64,
 
 // plenty reports whether there is space for a snapshot twice as large as the last one.
 func (s *snapshotStore) plenty(disk *api.Disk) bool {
-	list, err := s.List()
-	return disk == nil || err == nil && len(list) > 0 && disk.Free >= 2*list[0].Size+datadir.MaxReserve
+	size := s.last().size
+	return disk == nil || size > 0 && disk.Free >= 2*size+datadir.MaxReserve
 }
 
 // checkEveryBytes is the number of bytes of a snapshot that are written between two checks of the disk.
@@ -92,6 +92,7 @@ const checkEveryBytes = 1 << 20
 type spaceCheckedSink struct {
 	raft.SnapshotSink
 	store   *snapshotStore
+	index   uint64
 	what    string
 	sent    uint64
 	size    int64 // of the whole snapshot; 0: not known
@@ -156,6 +157,7 @@ func (s *spaceCheckedSink) Close() error {
 	if err := s.SnapshotSink.Close(); err != nil {
 		return s.failed(err)
 	}
+	s.store.newest.Store(&snapshotExtent{s.index, s.written})
 	return s.store.note(nil, s.sent)
 }
 

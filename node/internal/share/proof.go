@@ -235,7 +235,7 @@ func everyReport(view *fsm.View, row *fsm.SharingRow) []fsm.Signed {
 			by[report.Node] = true
 		}
 	}
-	for c := range view.Ceremonies() {
+	for c := range view.CeremoniesButUses() {
 		for _, signed := range c.Reports {
 			var report fsm.ReportStatement
 			if signed.Peek(&report) == nil && report.Sharing == row.Hash && report.KCV == row.KCV &&
@@ -253,7 +253,7 @@ func everyReport(view *fsm.View, row *fsm.SharingRow) []fsm.Signed {
 func (s *Shares) sawItself(view *fsm.View, row *fsm.SharingRow) bool {
 	who := s.Node.IdentityNow()
 	mine := append([][]byte{who.Key.SPKI}, who.Past...)
-	for c := range view.Ceremonies() {
+	for c := range view.CeremoniesButUses() {
 		for _, signed := range c.Reports {
 			var report fsm.ReportStatement
 			if signed.Peek(&report) == nil && report.Node == s.Node.ID() && report.Sharing == row.Hash && report.KCV == row.KCV &&

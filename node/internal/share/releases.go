@@ -202,7 +202,7 @@ func (r *Releases) Unrecorded(view *fsm.View, upTo uint64) []error {
 		recorded[note.Index] = true
 	}
 	var missing []error
-	for c := range view.Ceremonies() {
+	for c := range view.CeremoniesButUses() {
 		for _, release := range c.Releases {
 			if release.Holder == r.node.ID() && release.Index <= upTo && !recorded[release.Index] {
 				missing = append(missing,

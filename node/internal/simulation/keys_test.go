@@ -182,6 +182,9 @@ func (w *world) compareKeys(members []*member) {
 		}
 	}
 	w.story = w.story[:said]
+	for _, m := range members {
+		statusHolds.eventually(func() string { return w.compareCounts(m) })
+	}
 }
 
 // exportAndImport checks that an export needs its approvals, and that its file gives no second key.

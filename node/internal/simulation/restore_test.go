@@ -274,7 +274,7 @@ func (w *world) adopt() {
 
 // recoverCluster goes on after a majority of the machines is lost for good.
 func (w *world) recoverCluster() {
-	need(!w.hosted && len(w.members) > 1 && w.oneIn(2))
+	need(!w.hosted && w.slots == 0 && len(w.members) > 1 && w.oneIn(2))
 	w.settle()
 	order := shuffled(w, w.members)
 	survivor, lost := order[0], order[1:]

@@ -27,6 +27,7 @@ type setup struct {
 	sinks     bool   // each node has a required audit sink
 	scheduled bool   // each node writes backups
 	onDisk    bool   // the data folders are on a disk, where they can lose their logs
+	slots     int    // of each device; 0: enough for all keys
 	version   uint64 // the command version of the first build
 }
 
@@ -37,6 +38,8 @@ func drawSetup(r *rand.Rand) setup {
 		s.version = []uint64{2, 6, fsm.CommandVersion - 1}[r.IntN(3)]
 	case 1:
 		s.onDisk = true
+	case 2:
+		s.slots = 4
 	}
 	return s
 }
@@ -125,7 +128,7 @@ func (w *world) start() {
 
 func (w *world) startBlank() {
 	options := nodetest.Options{
-		Operators: firstOperators, Approvals: neededOperators, Hosted: w.hosted, Blank: true, Configure: w.configure,
+		Operators: firstOperators, Approvals: neededOperators, Hosted: w.hosted, Blank: true, Configure: w.configure, Slots: w.slots,
 		Now: func(int) time.Time { return w.now() },
 	}
 	if w.onDisk {

@@ -5,7 +5,6 @@ package state
 import (
 	"bufio"
 	"bytes"
-	"encoding/binary"
 	"fmt"
 	"io"
 	"sync"
@@ -25,12 +24,12 @@ type State struct {
 	shown    atomic.Bool              // Show was called
 	mu       sync.Mutex
 	watchers []watcher
-	made     []fsm.VersionRef // see Made
-	missed   bool             // some are not in made
+	changed  map[fsm.VersionRef]bool // see ChangedVersions
+	missed   bool                    // some are not in changed
 }
 
-// maxMade bounds the list of new versions that nobody has asked for.
-const maxMade = 4096
+// maxChanged bounds the changed versions that nobody has asked for.
+const maxChanged = 1 << 16
 
 // New returns the state of a cluster before its first command. With a zero ID, the state belongs
 // to the cluster that the first command names.
@@ -40,6 +39,7 @@ func New(cluster dkek.ClusterID) *State { return &State{Machine: fsm.New(), Clus
 func (s *State) Show(view *fsm.View) {
 	s.kept.Store(view)
 	s.shown.Store(true)
+	s.changeAll()
 }
 
 // HasShown reports whether Show was called. If not, State may return the state after only the first
@@ -83,28 +83,40 @@ func (s *State) wake(tables uint64) {
 	}
 }
 
-// Made returns the versions that were made since the last call. all is false if there were more.
-func (s *State) Made() (refs []fsm.VersionRef, all bool) {
+// ChangedVersions returns the versions whose rows or coverage have changed since the last call, and for
+// each whether it is new. all is false if any version may have changed. Read the state afterwards.
+func (s *State) ChangedVersions() (refs map[fsm.VersionRef]bool, all bool) {
+	s.State() // which notices that a view from Show is past
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	refs, all = s.made, !s.missed
-	s.made, s.missed = nil, false
+	refs, all = s.changed, !s.missed
+	s.changed, s.missed = nil, false
 	return refs, all
 }
 
-// noteMade adds the new version that is among the changes to the list.
-func (s *State) noteMade(changes []fsm.Change) {
+// noteVersions adds the versions that a command has changed, or made.
+func (s *State) noteVersions(changes []fsm.Change, made bool) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	for _, change := range changes {
-		switch {
-		case change.Table != fsm.TableVersions:
-		case len(s.made) < maxMade:
-			s.made = append(s.made, fsm.VersionRef{Key: fsm.KeyID(change.Key[:16]), N: binary.BigEndian.Uint64(change.Key[16:])})
+		switch ref, ok := change.Version(); {
+		case !ok || s.missed:
+		case len(s.changed) >= maxChanged:
+			s.changed, s.missed = nil, true
+		case s.changed == nil:
+			s.changed = map[fsm.VersionRef]bool{ref: made}
 		default:
-			s.missed = true
+			s.changed[ref] = made || s.changed[ref]
 		}
 	}
+}
+
+// changeAll tells everybody that the whole state is another one.
+func (s *State) changeAll() {
+	s.mu.Lock()
+	s.changed, s.missed = nil, true
+	s.mu.Unlock()
+	s.wake(^uint64(0))
 }
 
 // Apply implements replog.Machine.
@@ -118,8 +130,8 @@ func (s *State) Apply(index uint64, command []byte) (any, error) {
 	for _, change := range result.Changes {
 		tables |= 1 << change.Table
 	}
-	if s.Machine.State().Count(fsm.TableVersions) > versions {
-		s.noteMade(result.Changes)
+	made := s.Machine.State().Count(fsm.TableVersions) > versions
+	if s.noteVersions(result.Changes, made); made {
 		tables &^= 1<<fsm.TableVersions | 1<<fsm.TableCoverage
 	}
 	if tables != 0 {
@@ -155,10 +167,7 @@ func (s *State) Restore(content io.Reader) error {
 	if err := s.Machine.Restore(r); err != nil {
 		return fmt.Errorf("node: snapshot: %w", err)
 	}
-	s.mu.Lock()
-	s.missed = true
-	s.mu.Unlock()
-	s.wake(^uint64(0))
+	s.changeAll()
 	return nil
 }
 
@@ -179,7 +188,7 @@ func (s *State) State() *fsm.View {
 		return kept
 	}
 	if s.kept.CompareAndSwap(kept, nil) {
-		s.wake(^uint64(0))
+		s.changeAll()
 	}
 	return now
 }

@@ -1,0 +1,30 @@
+package httpapi
+
+import (
+	"cmp"
+	"fmt"
+	"maps"
+	"slices"
+
+	"github.com/keycustodian/keycustodian/fsm"
+	"github.com/keycustodian/keycustodian/internal/words"
+	"github.com/keycustodian/keycustodian/node/api"
+)
+
+// limitWarnings warns of each limit of the state that is nearly reached.
+func limitWarnings(w *warnings, view *fsm.View) {
+	for _, q := range view.Quotas() {
+		w.add(api.TopicLimit, fsm.NearLimit(q.Count, q.Limit), "%d of at most %d %s: %s", q.Count, q.Limit, q.What, q.Remedy)
+	}
+	versions := maps.Collect(view.ManyVersions())
+	var keys examples
+	for _, id := range slices.SortedFunc(maps.Keys(versions), func(a, b fsm.KeyID) int {
+		return cmp.Or(versions[b]-versions[a], slices.Compare(a[:], b[:]))
+	}) {
+		if key, ok := view.KeyByID(id); ok {
+			keys.add(func() string { return fmt.Sprintf("%s (%d)", key.Name, versions[id]) })
+		}
+	}
+	w.add(api.TopicLimit, keys.count > 0, "%s near the limit of %d versions: %s. Delete versions that nothing needs: nodectl key delete NAME@VERSION",
+		words.Count(keys.count, "key is", "keys are"), fsm.MaxVersions, keys)
+}
