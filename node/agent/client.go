@@ -30,7 +30,12 @@ func FromClient(c *client.Client) Custodian {
 }
 
 func (r *remote) Keys(ctx context.Context, prefix string) iter.Seq2[api.Key, error] {
-	return r.Client.Keys(ctx, api.KeyListQuery{Prefix: prefix, Limit: 1000})
+	n := NarrowingOf(ctx)
+	query := api.KeyListQuery{Prefix: prefix, Label: n.Label, After: n.After, Limit: api.MaxPage}
+	if n.Limit > 0 {
+		query.Limit = min(n.Limit, api.MaxPage) // the next page is asked for only if the caller goes on
+	}
+	return r.Client.Keys(ctx, query)
 }
 
 func (r *remote) Key(ctx context.Context, name string) (api.Key, error) {

@@ -26,7 +26,7 @@ import (
 // newest version of a key, NAME@VERSION for one version. If the cluster refuses a call, the
 // error is an *[api.Error]. The methods are called concurrently.
 type Custodian interface {
-	// Keys yields the keys whose names begin with a prefix, in the order of their names.
+	// Keys yields the keys whose names begin with a prefix, in the order of their names. See [Narrowing].
 	Keys(ctx context.Context, prefix string) iter.Seq2[api.Key, error]
 	// Key returns the key called NAME. With NAME@VERSION that version must exist. If it is not
 	// enabled and no majority confirms that, the error has the code api.CodeNoQuorum.

@@ -58,7 +58,10 @@ func call[T any](ctx context.Context, n *node.Node, do func(context.Context) (T,
 
 func (c custodian) Keys(ctx context.Context, prefix string) iter.Seq2[api.Key, error] {
 	return func(yield func(api.Key, error) bool) {
-		keys, err := call(ctx, c.node, func(ctx context.Context) (iter.Seq[api.Key], error) { return c.node.ShowKeys(ctx, prefix) })
+		n := agent.NarrowingOf(ctx)
+		keys, err := call(ctx, c.node, func(ctx context.Context) (iter.Seq[api.Key], error) {
+			return c.node.SelectKeys(ctx, api.KeyListQuery{Prefix: prefix, Label: n.Label, After: n.After})
+		})
 		if err != nil {
 			yield(api.Key{}, err)
 			return

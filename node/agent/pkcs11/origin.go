@@ -55,22 +55,27 @@ func (t *token) inFolder() (found []*x509.Certificate) {
 	return found
 }
 
-// certificates returns the certificates of the folder, of the cluster and of the origin as objects.
-func (t *token) certificates(ctx context.Context, keys []*object, chains map[string]storedChain) (objects []*object, err error) {
+// certificates returns the certificates of the folder, of the cluster and of the origin as objects. Unless keys
+// are all that the token has, it returns only the certificates of those.
+func (t *token) certificates(ctx context.Context, keys []*object, chains map[string]storedChain, all bool) (objects []*object, err error) {
 	found := t.inFolder()
 	for _, ref := range slices.Sorted(maps.Keys(chains)) {
 		found = append(found, chains[ref].chain...)
 	}
 	if t.config.Origin != nil {
-		all, err := t.config.Origin.Certificates(ctx)
+		others, err := t.config.Origin.Certificates(ctx)
 		if err != nil {
 			return nil, err
 		}
-		for _, der := range all {
+		for _, der := range others {
 			if c, err := publickey.ParseCertificate(der); err == nil { // a newer origin may read more
 				found = append(found, c)
 			}
 		}
+	}
+	if !all {
+		objects = certificateObjects(found, keys, func(subject string, err error) { t.uncertified.once(&t.config, subject, err) })
+		return slices.DeleteFunc(objects, func(o *object) bool { return o.labels == nil }), nil
 	}
 	t.uncertified.during(&t.config, func(warn func(string, error)) { objects = certificateObjects(found, keys, warn) })
 	return objects, nil
@@ -94,4 +99,18 @@ func (w *warnings) during(c *Config, look func(warn func(subject string, err err
 		}
 	})
 	w.reasons = now
+}
+
+// once reports one problem, unless it is known.
+func (w *warnings) once(c *Config, subject string, err error) {
+	w.mu.Lock()
+	defer w.mu.Unlock()
+	if w.reasons[subject] == err.Error() {
+		return
+	}
+	if w.reasons == nil {
+		w.reasons = map[string]string{}
+	}
+	w.reasons[subject] = err.Error()
+	c.report("certificates", subject, err)
 }

@@ -147,7 +147,7 @@ func (c *caller) must(call uint32, signature string, values func(*encoder)) *dec
 func (c *caller) find(session uint64, wanted ...attribute) []uint64 {
 	c.Helper()
 	c.must(26, "uaA", func(e *encoder) { e.uint64(session); e.templateOf(wanted...) })
-	d := c.must(27, "ufu", func(e *encoder) { e.uint64(session); e.uint32(100) })
+	d := c.must(27, "ufu", func(e *encoder) { e.uint64(session); e.uint32(1000) })
 	c.must(28, "u", func(e *encoder) { e.uint64(session) })
 	d.byte()
 	found := make([]uint64, d.uint32())

@@ -21,7 +21,7 @@ type storedChain struct {
 	chain  certs.Chain
 }
 
-// fetchChains adds the chains of a key's usable versions to now. Only the caller that lists may call it.
+// fetchChains adds the chains of a key's usable versions to now.
 func (t *token) fetchChains(ctx context.Context, key api.Key, now map[string]storedChain) error {
 	certifier, ok := t.config.Custodian.(agent.Certifier)
 	for _, v := range key.Versions {
@@ -29,7 +29,10 @@ func (t *token) fetchChains(ctx context.Context, key api.Key, now map[string]sto
 			continue
 		}
 		ref := agent.Ref(key.Name, v.Number)
-		if known := t.chains[ref]; known.digest == v.Certificate.Digest {
+		t.mu.Lock()
+		known := t.chains[ref]
+		t.mu.Unlock()
+		if known.digest == v.Certificate.Digest {
 			now[ref] = known
 			continue
 		}

@@ -3,6 +3,8 @@ package pkcs11
 import (
 	"context"
 	"crypto/x509"
+	"errors"
+	"maps"
 	"slices"
 	"strings"
 	"sync"
@@ -16,17 +18,19 @@ import (
 // times in a row. A program always sees the keys that existed when it connected.
 const freshFor = time.Second
 
+// maxLists is how many lists a token keeps. When it is reached, all are forgotten.
+const maxLists = 1000
+
 // token has the keys and certificates that all applications see. Their handles never change.
 type token struct {
 	config Config
 
-	listing chan struct{} // holds one value while no caller lists the keys
-
 	mu        sync.Mutex
-	listed    // the last list; the caller that lists may read it without mu
-	listedAt  time.Time
-	changedAt time.Time         // when an application changed something
-	handles   map[string]uint64 // by identity
+	lists     map[selection]*keptList
+	chains    map[string]storedChain // by NAME@VERSION: of the last whole list, and of the lists since
+	large     bool                   // it had more than fewKeys when it was last listed
+	changedAt time.Time              // when an application changed something
+	handles   map[string]uint64      // by identity
 	known     map[uint64]*object
 
 	unreadable  warnings // about files of certificates
@@ -41,16 +45,23 @@ type listed struct {
 	chains  map[string]storedChain // by NAME@VERSION
 }
 
+// keptList is the last list of a selection.
+type keptList struct {
+	turn chan struct{} // holds one value while no caller lists; who has taken it may use the rest
+	listed
+	asked, answered time.Time
+}
+
 func newToken(config Config) *token {
-	t := &token{config: config, listing: make(chan struct{}, 1), handles: map[string]uint64{}, known: map[uint64]*object{}}
-	t.listing <- struct{}{}
-	return t
+	return &token{
+		config: config, lists: map[selection]*keptList{}, chains: map[string]storedChain{}, handles: map[string]uint64{}, known: map[uint64]*object{},
+	}
 }
 
 // find returns the handles of the objects that match a search. connected is when the program
 // connected.
 func (t *token) find(ctx context.Context, wanted template, connected time.Time) ([]uint64, error) {
-	list, err := t.list(ctx, connected)
+	list, err := t.listFor(ctx, wanted, connected)
 	if err != nil {
 		return nil, err
 	}
@@ -72,11 +83,12 @@ func (t *token) confirmMissing(ctx context.Context, wanted template) error {
 	if !ok || !strings.HasPrefix(string(label), t.config.Prefix) || objectClass(wanted.number(ckaClass, 0)) == ckoCertificate {
 		return nil
 	}
-	t.mu.Lock()
-	there := slices.ContainsFunc(t.objects, func(o *object) bool { return o.matches(template{{ckaLabel, label}}) })
-	t.mu.Unlock()
-	if there { // it differs in another attribute
-		return nil
+	list, err := t.listFor(ctx, wanted, time.Time{}) // which the search has just used
+	if err != nil {
+		return err
+	}
+	if slices.ContainsFunc(list.objects, func(o *object) bool { return o.matches(template{{ckaLabel, label}}) }) {
+		return nil // it differs in another attribute
 	}
 	return fromCluster(unusable.Confirm(ctx, t.config.Custodian.Key, string(label)), nil)
 }
@@ -99,46 +111,100 @@ func (t *token) changed() time.Time {
 	return t.changedAt
 }
 
-// listNow is list for a change, which must not rest on what was there a moment ago.
-func (t *token) listNow(ctx context.Context) (listed, error) { return t.list(ctx, time.Now()) }
+// listNow returns all objects for a change, which must not rest on what was there a moment ago.
+func (t *token) listNow(ctx context.Context) (listed, error) { return t.listFor(ctx, nil, time.Now()) }
 
-// list returns all objects. Only one caller at a time asks the cluster, and the others use
+// listFor returns the objects that may match a search. Those of a large token are listed whole only if the search
+// names no key by its label or ID.
+func (t *token) listFor(ctx context.Context, wanted template, connected time.Time) (listed, error) {
+	narrow, names := selectionOf(wanted)
+	t.mu.Lock()
+	large := t.large
+	t.mu.Unlock()
+	if !large {
+		if list, err := t.list(ctx, selection{few: true}, connected); !errors.Is(err, errLarge) {
+			return list, err
+		}
+	}
+	if names {
+		list, err := t.list(ctx, narrow, connected)
+		if class := objectClass(wanted.number(ckaClass, uint64(ckoCertificate))); err != nil || len(list.objects) > 0 || class != ckoCertificate {
+			return list, err
+		} // an authority's certificate may have that label or ID
+	}
+	return t.list(ctx, selection{}, connected)
+}
+
+// list returns the objects of a selection. Only one caller at a time asks the cluster for them, and the others use
 // its answer.
-func (t *token) list(ctx context.Context, connected time.Time) (listed, error) {
+func (t *token) list(ctx context.Context, of selection, connected time.Time) (listed, error) {
+	kept := t.kept(of)
 	select {
-	case <-t.listing:
-		defer func() { t.listing <- struct{}{} }()
+	case <-kept.turn:
+		defer func() { kept.turn <- struct{}{} }()
 	case <-ctx.Done():
 		return listed{}, ctx.Err()
 	}
 	t.mu.Lock()
-	fresh := time.Since(t.listedAt) < freshFor && t.listedAt.After(t.changedAt) && t.listedAt.After(connected)
+	fresh := time.Since(kept.answered) < freshFor && kept.asked.After(t.changedAt) && kept.asked.After(connected)
 	t.mu.Unlock()
 	if fresh {
-		return t.listed, nil
+		return kept.listed, nil
 	}
-	asked, now := time.Now(), listed{chains: map[string]storedChain{}}
-	for key, err := range t.config.Custodian.Keys(ctx, t.config.Prefix) {
-		objects := keyObjects(key)
-		if err == nil && len(objects) > 0 {
-			err = t.fetchChains(ctx, key, now.chains)
-		}
-		if err != nil {
-			return listed{}, fromCluster(err, whenListing)
-		}
-		now.objects = append(now.objects, objects...)
-	}
-	certificates, err := t.certificates(ctx, now.objects, now.chains)
+	asked := time.Now()
+	now, err := t.fetch(ctx, of)
 	if err != nil {
-		return listed{}, fromCluster(err, whenListing)
+		return listed{}, err
 	}
-	now.objects = append(now.objects, certificates...)
 	t.mu.Lock()
 	defer t.mu.Unlock()
 	for _, o := range now.objects {
 		t.remember(o)
 	}
-	t.listed, t.listedAt = now, asked
+	if of.kind == 0 {
+		clear(t.chains)
+	}
+	maps.Copy(t.chains, now.chains)
+	kept.listed, kept.asked, kept.answered = now, asked, time.Now()
+	return now, nil
+}
+
+// kept returns the place of a selection's list.
+func (t *token) kept(of selection) *keptList {
+	t.mu.Lock()
+	defer t.mu.Unlock()
+	kept := t.lists[of]
+	if kept == nil {
+		if len(t.lists) >= maxLists {
+			clear(t.lists)
+		}
+		kept = &keptList{turn: make(chan struct{}, 1)}
+		kept.turn <- struct{}{}
+		t.lists[of] = kept
+	}
+	return kept
+}
+
+// fetch asks the cluster for the objects of a selection.
+func (t *token) fetch(ctx context.Context, of selection) (listed, error) {
+	now := listed{chains: map[string]storedChain{}}
+	keys, err := t.keysOf(ctx, of)
+	if errors.Is(err, errLarge) {
+		return listed{}, err
+	}
+	for i := 0; err == nil && i < len(keys); i++ {
+		if objects := keyObjects(keys[i]); len(objects) > 0 {
+			now.objects, err = append(now.objects, objects...), t.fetchChains(ctx, keys[i], now.chains)
+		}
+	}
+	var certificates []*object
+	if err == nil {
+		certificates, err = t.certificates(ctx, now.objects, now.chains, of.kind == 0)
+	}
+	if err != nil {
+		return listed{}, fromCluster(err, whenListing)
+	}
+	now.objects = append(now.objects, certificates...)
 	return now, nil
 }
 

@@ -79,7 +79,11 @@ func readKey(s *server, ctx context.Context, q *request) (*answer, error) {
 
 func listKeys(s *server, ctx context.Context, q *request) (*answer, error) {
 	names := []string{}
-	for key, err := range s.custodian.Keys(ctx, q.mount+"/") {
+	var narrowing agent.Narrowing
+	if after := q.mount + "/" + q.fields.text("after"); agent.IsKeyName(after) {
+		narrowing.After = after
+	}
+	for key, err := range s.custodian.Keys(agent.WithNarrowing(ctx, narrowing), q.mount+"/") {
 		if err != nil {
 			return nil, s.explain(ctx, err, api.VerbList, q.mount+"/")
 		}

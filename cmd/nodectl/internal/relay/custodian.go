@@ -5,6 +5,7 @@ import (
 	"crypto"
 	"errors"
 	"iter"
+	"maps"
 	"strings"
 
 	"github.com/keycustodian/keycustodian/node/agent"
@@ -33,7 +34,13 @@ func (c *Client) lastGreeting() *greeting {
 }
 
 // listID names the request for a list.
-type listID struct{ method, prefix string }
+type listID struct {
+	method, prefix, label string
+	count                 int
+}
+
+// maxKept is how many lists a relay keeps. At that number it forgets those for one key or label.
+const maxKept = 10_000
 
 // list asks for a list. While the agent or the cluster is away it returns the last one, because Apache ends if
 // it does not find its key at a reload. A list is public, and each use of a key is still up to the cluster.
@@ -45,10 +52,13 @@ func (c *Client) list(ctx context.Context, id listID) ([]answer, error) {
 	if !known {
 		patience *= startPatience
 	}
-	answers, err := c.ask(ctx, request{Method: id.method, Key: id.prefix}, patience)
+	answers, err := c.ask(ctx, request{Method: id.method, Key: id.prefix, Label: id.label, Count: id.count}, patience)
 	if err == nil {
 		c.mu.Lock()
 		defer c.mu.Unlock()
+		if len(c.kept) >= maxKept {
+			maps.DeleteFunc(c.kept, func(id listID, _ []answer) bool { return id.label != "" || id.count == 1 })
+		}
 		c.kept[id] = answers
 	} else if known && isOutage(err) {
 		return kept, nil
@@ -64,7 +74,11 @@ func isOutage(err error) bool {
 // Keys implements agent.Custodian.
 func (c *Client) Keys(ctx context.Context, prefix string) iter.Seq2[api.Key, error] {
 	return func(yield func(api.Key, error) bool) {
-		answers, err := c.list(ctx, listID{methodKeys, prefix})
+		n := agent.NarrowingOf(ctx)
+		if n.After != "" {
+			n.Limit = 0 // it counts from there
+		}
+		answers, err := c.list(ctx, listID{methodKeys, prefix, n.Label, n.Limit})
 		if err != nil {
 			yield(api.Key{}, err)
 		}

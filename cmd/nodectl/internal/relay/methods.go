@@ -82,9 +82,13 @@ func (s *Server) keys(ctx context.Context, c *call) error {
 	} else if !strings.HasPrefix(prefix, s.Prefix) {
 		return nil
 	}
-	for key, err := range s.Custodian.Keys(ctx, prefix) {
+	left := c.Count
+	for key, err := range s.Custodian.Keys(agent.WithNarrowing(ctx, agent.Narrowing{Label: c.Label, Limit: c.Count}), prefix) {
 		if err := c.sendKey(key, err); err != nil {
 			return err
+		}
+		if left--; left == 0 && c.Label == "" { // with a label, the custodian may have sent others
+			break
 		}
 	}
 	return nil

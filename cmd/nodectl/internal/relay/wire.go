@@ -80,6 +80,7 @@ type request struct {
 	Create     *api.KeyCreateRequest `json:"create,omitempty"`
 	Chain      [][]byte              `json:"chain,omitempty"`
 	Labels     map[string]string     `json:"labels,omitempty"`
+	Label      string                `json:"label,omitempty"` // of the keys of a list: NAME=VALUE
 	Text       string                `json:"text,omitempty"`
 }
 
