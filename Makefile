@@ -25,7 +25,7 @@ ALL     := KEYCUSTODIAN_TESTS=all
 SIDE_BY_SIDE := $(MAKE) --no-print-directory --output-sync=target
 
 .PHONY: help build build-hardware packages packages-check deps test test-all test-rest plain plain-rest hardware faults modules etcdraft slowest
-.PHONY: check race race-all hosted hosted-all fuzz release-check clients mutants model simulate chaos fire bench released
+.PHONY: check race race-all hosted hosted-all fuzz release-check clients mutants model simulate chaos fire bench bench-size bench-peer released
 .PHONY: rig rig-up rig-down rig-test rig-soak rig-speed
 
 help: ## lists what make can do here
@@ -171,10 +171,18 @@ fuzz: ## every fuzz target for FUZZTIME; one program for each package, which go 
 BENCH := go test -vet=off -run '^$$' -timeout 60m
 bench: deps ## the figures of docs/performance.md, on a machine that does nothing else: ten minutes
 	$(BENCH) -benchtime 1x -bench '^Benchmark(SignP256|CreateP256|Restore)$$' ./node
-	$(BENCH) -benchtime 1x -bench '^Benchmark(APISign|Agent|Keys)$$' -skip '/keys=100000' -tags pkcs11 ./cmd/nodectl/e2e
+	$(BENCH) -benchtime 1x -bench '^Benchmark(APISign|Agent)$$' -tags pkcs11 ./cmd/nodectl/e2e
 	$(BENCH) -benchtime 1s -bench '^Benchmark(Value|DataKey)$$' ./node/envelope
 	$(BENCH) -benchtime 15x -bench '^BenchmarkSealed$$' ./cmd/sealedkv
 	$(BENCH) -benchtime 1x -bench '^BenchmarkFailover$$/idle' -tags pkcs11 ./cmd/nodectl/e2e
+
+bench-size: KEYS ?= 100000
+bench-size: deps ## a cluster with KEYS (100000) keys against one with 1,000: 15 minutes; with 1000000 an hour and 12 GiB
+	KEYCUSTODIAN_KEYS=$(KEYS) $(BENCH) -timeout 4h -benchtime 1x -bench '^Benchmark(Size|ApprovedUses)$$' -v ./cmd/nodectl/e2e
+
+bench-peer: ## this build against the OpenBao whose program KEYCUSTODIAN_OPENBAO names: five minutes
+	@[ -x "$$KEYCUSTODIAN_OPENBAO" ] || { echo "set KEYCUSTODIAN_OPENBAO to the path of bao" >&2; exit 1; }
+	$(BENCH) -benchtime 1x -bench '^BenchmarkPeer$$' -v ./cmd/nodectl/e2e
 
 chaos: deps ## five nodes under load, with every known fault: minutes; as root, for disks of its own
 	$(ALL) KEYCUSTODIAN_CHAOS=full go test -timeout 60m -tags faults -run '^TestChaos$$' -v ./cmd/nodectl/e2e/faults

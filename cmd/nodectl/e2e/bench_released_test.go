@@ -40,16 +40,10 @@ type cost struct {
 
 // measureCost measures do, which makes this many operations.
 func measureCost(p *proctest.Cluster, b *testing.B, operations int, do func()) cost {
-	used := func() (sum time.Duration) {
-		for _, n := range p.Nodes {
-			sum += processorTime(b, n.Cmd.Process.Pid)
-		}
-		return sum
-	}
-	before, began := used(), time.Now()
+	before, began := clusterTime(b, p), time.Now()
 	do()
 	took := time.Since(began)
-	return cost{float64(operations) / took.Seconds(), float64((used() - before).Nanoseconds()) / 1000 / float64(operations)}
+	return cost{float64(operations) / took.Seconds(), float64((clusterTime(b, p) - before).Nanoseconds()) / 1000 / float64(operations)}
 }
 
 // compare measures both clusters alternately. It reports the medians of this build's figures,

@@ -1,6 +1,8 @@
 package e2e
 
 import (
+	"context"
+	"errors"
 	"fmt"
 	"os"
 	"os/exec"
@@ -8,12 +10,15 @@ import (
 	"slices"
 	"strconv"
 	"strings"
+	"sync/atomic"
 	"testing"
 	"time"
 
+	"golang.org/x/sync/errgroup"
 	"golang.org/x/sys/unix"
 
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/proctest"
+	"github.com/keycustodian/keycustodian/node/client"
 )
 
 // The benchmarks measure nodes as users run them: separate processes, built as `make build`
@@ -58,22 +63,97 @@ func processorTime(b *testing.B, pid int) time.Duration {
 type memory struct{ anonymous, file, peak float64 }
 
 // settledMemory returns a node's memory after a pause in which it could release what its work needed.
-// See proc_pid_status(5).
-func settledMemory(n *proctest.Node, b *testing.B) (m memory) {
+func settledMemory(n *proctest.Node, b *testing.B) memory {
 	time.Sleep(10 * time.Second)
-	content, err := os.ReadFile(fmt.Sprintf("/proc/%d/status", n.Cmd.Process.Pid))
+	return memoryOf(b, n.Cmd.Process.Pid)
+}
+
+func memoryOf(b *testing.B, pid int) memory {
+	m, err := readMemory(pid)
 	if err != nil {
 		b.Skipf("this system does not say what a process uses: %v", err)
+	}
+	return m
+}
+
+// readMemory returns the memory of a process. See proc_pid_status(5).
+func readMemory(pid int) (m memory, err error) {
+	content, err := os.ReadFile(fmt.Sprintf("/proc/%d/status", pid))
+	if err != nil {
+		return m, err
 	}
 	for line := range strings.Lines(string(content)) {
 		fields := strings.Fields(line)
 		for name, value := range map[string]*float64{"RssAnon:": &m.anonymous, "RssFile:": &m.file, "VmHWM:": &m.peak} {
 			if fields[0] == name {
 				if *value, err = strconv.ParseFloat(fields[1], 64); err != nil {
-					b.Fatal(err)
+					return m, err
 				}
 			}
 		}
 	}
-	return m
+	return m, nil
+}
+
+// clusterTime returns the processor time that all nodes have used so far.
+func clusterTime(b *testing.B, p *proctest.Cluster) (sum time.Duration) {
+	for _, n := range p.Nodes {
+		sum += processorTime(b, n.Cmd.Process.Pid)
+	}
+	return sum
+}
+
+// must ends a benchmark after an error. Call it on the benchmark's own goroutine.
+func must(b *testing.B, err error) {
+	b.Helper()
+	if err != nil {
+		b.Fatal(err)
+	}
+}
+
+// spread makes count calls with these callers, each of which has one call under way at a time.
+func spread[C any](b *testing.B, callers []C, count int, call func(caller C, i int) error) {
+	var next atomic.Int64
+	var working errgroup.Group
+	for _, c := range callers {
+		working.Go(func() error {
+			for i := int(next.Add(1)) - 1; i < count; i = int(next.Add(1)) - 1 {
+				if err := call(c, i); err != nil {
+					return err
+				}
+			}
+			return nil
+		})
+	}
+	must(b, working.Wait())
+}
+
+// clientsOf returns clients of one node, each with its own connection.
+func clientsOf(p *proctest.Cluster, n *proctest.Node, count int) (clients []*client.Client) {
+	for range count {
+		clients = append(clients, p.NewClient(n))
+	}
+	return clients
+}
+
+// nodectlCommand returns a command of the program that asBuilt has built, as alice. It ends with the benchmark at the latest.
+func nodectlCommand(b *testing.B, p *proctest.Cluster, args ...string) *exec.Cmd {
+	c := exec.CommandContext(b.Context(), p.Program, args...)
+	c.Env = append(os.Environ(), "NODECTL_CLUSTER="+p.Path("cluster.json"), "NODECTL_KEY="+p.Path("alice.pem"))
+	return c
+}
+
+// startAgent runs nodectl agent until the benchmark ends, and returns its folder and process ID. It asks this node first.
+func startAgent(b *testing.B, p *proctest.Cluster, n *proctest.Node) (dir string, pid int) {
+	dir, err := os.MkdirTemp("", "a") // the path of a socket must be short
+	must(b, err)
+	c := nodectlCommand(b, p, "--addr", n.Addr, "agent", "--dir", dir)
+	must(b, c.Start())
+	b.Cleanup(func() { c.Wait(); os.RemoveAll(dir) })
+	p.Eventually("the agent listens", func(context.Context) error {
+		_, pkcs11 := os.Stat(filepath.Join(dir, "pkcs11"))
+		_, vault := os.Stat(filepath.Join(dir, "vault"))
+		return errors.Join(pkcs11, vault)
+	})
+	return dir, c.Process.Pid
 }
