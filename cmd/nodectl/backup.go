@@ -65,7 +65,7 @@ node writes backups by itself if it has the setting backup-dir (nodectl run).`,
 
 // backup fetches a backup into a temporary file in the same folder. It verifies what is on
 // disk, and then gives the file its final name.
-func backup(ctx context.Context, s *cli.Session, out string) (b *fsm.Backup, checks ceremonycmd.BackupChecks, err error) {
+func backup(ctx context.Context, s *cli.Session, out string) (b *fsm.BackupSummary, checks ceremonycmd.BackupChecks, err error) {
 	folder := filepath.Dir(out)
 	beside, err := os.OpenFile(filepath.Join(folder, "."+filepath.Base(out)+".new"), os.O_RDWR|os.O_CREATE|os.O_TRUNC, 0o600)
 	if errors.Is(err, fs.ErrNotExist) {
@@ -96,7 +96,7 @@ func backup(ctx context.Context, s *cli.Session, out string) (b *fsm.Backup, che
 	if err != nil {
 		return nil, checks, err
 	}
-	if b, err = ceremonycmd.ReadBackupAs(ctx, s.App, out, beside.Name()); err != nil {
+	if b, err = ceremonycmd.VerifyBackup(ctx, s.App, out, beside.Name()); err != nil {
 		return nil, checks, err
 	}
 	if checks, err = ceremonycmd.CompareBackup(b, s.File); err != nil {
@@ -138,7 +138,7 @@ Operators who sign a plan to restore the backup compare its hash with the plan's
 			if err != nil && !errors.Is(err, fs.ErrNotExist) {
 				return err
 			}
-			b, err := ceremonycmd.ReadBackup(ctx, a, args[0])
+			b, err := ceremonycmd.VerifyBackup(ctx, a, args[0], args[0])
 			if err != nil {
 				return err
 			}
@@ -193,7 +193,7 @@ type memberShown struct {
 	Fingerprint string `json:"fingerprint"`
 }
 
-func showBackup(a *cli.App, b *fsm.Backup, checks ceremonycmd.BackupChecks) error {
+func showBackup(a *cli.App, b *fsm.BackupSummary, checks ceremonycmd.BackupChecks) error {
 	shown := describeBackup(b)
 	shown.Verified, shown.Checked, shown.Unchecked = !checks.Older && !checks.UnknownSigner, checks.Checked, checks.Unchecked
 	verified := "yes"
@@ -239,9 +239,9 @@ func showBackup(a *cli.App, b *fsm.Backup, checks ceremonycmd.BackupChecks) erro
 	})
 }
 
-func describeBackup(b *fsm.Backup) backupShown {
-	view := b.Machine.State()
-	cluster, _ := view.Cluster() // ReadBackup accepts no backup without a cluster
+func describeBackup(b *fsm.BackupSummary) backupShown {
+	view := b.State
+	cluster, _ := view.Cluster() // VerifyBackup accepts no backup without a cluster
 	shown := backupShown{Cluster: b.Cluster.String(), Name: cluster.Name, Incarnation: b.Incarnation, Index: b.Index, Time: time.UnixMilli(b.Time).UTC(),
 		Members: []memberShown{}, GovernSet: cluster.Operators.Number, Approvals: cluster.Operators.Approvals, Operators: []string{},
 		Keys: view.Count(fsm.TableKeys), Versions: map[string]int{}, Holders: []string{}, Digest: view.Digest().String(), Hash: b.Hash.String()}
@@ -254,8 +254,8 @@ func describeBackup(b *fsm.Backup) backupShown {
 	for _, o := range cluster.Operators.Operators {
 		shown.Operators = append(shown.Operators, o.Name+" "+o.Fingerprint().String())
 	}
-	for v := range view.AllVersions(fsm.VersionRef{}) {
-		shown.Versions[v.State.String()]++
+	for state, count := range b.Versions {
+		shown.Versions[state.String()] += count
 	}
 	approve := fmt.Sprintf("%d of %d operators' signatures", cluster.Operators.Approvals, len(cluster.Operators.Operators))
 	proven, ok := view.Proven()

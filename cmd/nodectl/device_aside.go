@@ -14,6 +14,7 @@ import (
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/cli"
 	"github.com/keycustodian/keycustodian/fsm"
 	"github.com/keycustodian/keycustodian/hsm"
+	"github.com/keycustodian/keycustodian/internal/words"
 	"github.com/keycustodian/keycustodian/node/api"
 )
 
@@ -156,6 +157,9 @@ delete them; that works also where the device cannot be used.`,
 			}
 			if d.UnknownObjects > 0 {
 				a.Say("%s", cli.UnknownObjects(d.UnknownObjects))
+			}
+			if d.MoreAside > 0 {
+				defer a.Say("%s in higher slots: they are listed when these are gone", words.Count(d.MoreAside, "more object is", "more objects are"))
 			}
 			for _, o := range d.Copies {
 				a.Say("not listed: slot %d, %q: %s, and stays for the program that made it", o.Slot, o.Label, o.Why)

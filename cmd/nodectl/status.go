@@ -61,8 +61,12 @@ func showStatus(w io.Writer, st api.Status) {
 	cli.Row(w, "leader", leader)
 	cli.Row(w, "command version", versionRow(st))
 	cli.Row(w, "operators", fmt.Sprintf("%d of %d must approve", st.Approvals, st.Operators))
-	cli.Row(w, "keys", fmt.Sprintf("%d, %s, %d pending deletion, %d on fewer devices than wanted, %d with no second home",
-		st.Keys.Keys, words.Count(st.Keys.Versions, "version"), st.Keys.Pending, st.Keys.Short, st.Keys.OneHome))
+	keys := fmt.Sprintf("%d, %s, %d pending deletion, %d on fewer devices than wanted, %d with no second home",
+		st.Keys.Keys, words.Count(st.Keys.Versions, "version"), st.Keys.Pending, st.Keys.Short, st.Keys.OneHome)
+	if st.Keys.OnDemand > 0 {
+		keys += fmt.Sprintf(", %d loaded on demand", st.Keys.OnDemand)
+	}
+	cli.Row(w, "keys", keys)
 	showDKEK(w, st.DKEK)
 	approvers := ""
 	if n := st.CanLose.Approvers; n != nil {

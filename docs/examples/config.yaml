@@ -21,6 +21,8 @@ device: soft:/var/lib/keycustodian/device
 # A record of each change and each use of a key: docs/audit.md. Nothing succeeds without its record in a required sink.
 # audit-required: file:/var/log/keycustodian/audit.jsonl
 # audit-best-effort: syslog+tls://logs.example
+# How long old records of changes stay in the data folder; else for ever.
+# audit-keep: 400d
 # An ordinary certificate for browsers and monitoring; it may be renewed in place: docs/api-certificate.md.
 # api-cert: /etc/keycustodian/fullchain.pem
 # api-cert-key: /etc/keycustodian/privkey.pem

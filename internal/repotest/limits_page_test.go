@@ -34,8 +34,9 @@ const (
 
 var limits = []limit{
 	{what: "Keys"},
-	{"fsm.MaxKeys", count, "keys of a cluster, also destroyed ones", tooMany},
-	{"fsm.MaxVersions", count, "versions of a key, also destroyed ones", tooMany + "; make a new key"},
+	{"fsm.MaxKeys", count, "keys of a cluster that are not destroyed", tooMany + "; delete some"},
+	{"fsm.MaxVersions", count, "versions of a key that are not destroyed", tooMany + "; delete old ones"},
+	{"fsm.MaxNumber", count, "number of a version", tooMany + "; make a key with another name"},
 	{"fsm.MaxName", size, "name of a key, or a prefix", badRequest},
 	{"fsm.MaxLabels", count, "labels of a key", tooMany},
 	{"fsm.MaxLabelKey", size, "name of a label", badRequest},
@@ -60,6 +61,7 @@ var limits = []limit{
 	{"node/api.MaxInputs", count, "inputs of one request to sign", badRequest},
 	{"node/api.MaxRandom", size, "random bytes of one request", badRequest},
 	{"node/api.MaxPage", count, "entries of one page of a list", badRequest + "; ask for the next page"},
+	{"node/api.MaxPageBytes", size, "keys of one page, as JSON", "the page ends, and says where to go on"},
 	{"node/api.MaxSecret", size, "secret that is entered at a node", "it is refused"},
 	{"node/api.MaxWait", duration, "one request's wait for a change of a ceremony", badRequest + "; ask again instead"},
 	{"node/api.MaxApprovalWait", duration, "one request's wait for approvals", badRequest + "; ask again instead"},
@@ -113,12 +115,12 @@ var limits = []limit{
 	{"fsm.MaxSharings", count, "sharings that are remembered", "old ones that are not in force are forgotten"},
 
 	{what: "Devices"},
-	{"hsm/soft.DefaultSlots", count, "key versions in a software device, by default", deviceFull},
-	{"hsm/soft.MaxSlots", count, "`slots` of a software device", "the URI is refused"},
+	{"hsm/soft.MaxSlots", count, "key versions in a software device, unless its `slots` are fewer", deviceFull},
 	{"hsm/smartcard.slots", count, "key versions in a SmartCard-HSM, if its memory suffices", deviceFull},
 	{"hsm/pkcs11.MaxSlots", count, "key versions in a PKCS#11 token, if its memory suffices", deviceFull},
 	{"hsm/smartcard.maxSeal", size, "input of AES-GCM in a SmartCard-HSM", tooLarge + ", unless another device takes it"},
 	{"hsm/smartcard.maxCMAC", size, "input of a MAC in a SmartCard-HSM", tooLarge + ", unless another device takes it"},
+	{"node/internal/httpapi.maxAside", count, "listed objects that are kept aside", "the others are counted; fewer are listed through another node"},
 	{"hsm.MaxPIN", size, "user [PIN](pins.md), unless the device has its own rules", "it is refused"},
 	{"hsm.MaxLabel", size, "label of a key in a device", "a longer name is shortened there"},
 

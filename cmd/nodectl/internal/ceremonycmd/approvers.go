@@ -62,7 +62,7 @@ func sayOwnRequest(ctx context.Context, s *cli.Session, c api.Ceremony) {
 // A node of an earlier version has no rules.
 func stranded(ctx context.Context, s *cli.Session, operators []fsm.Operator) []string {
 	var list api.KeyRules
-	if s.Call(ctx, api.KeyRuleList, api.KeyRuleQuery{}, &list) != nil {
+	if cli.AllRules(ctx, s.Call, &list) != nil {
 		return nil
 	}
 	return strandedRules(list.Rules, operators)
@@ -72,7 +72,7 @@ func stranded(ctx context.Context, s *cli.Session, operators []fsm.Operator) []s
 // name or fingerprint.
 func StrandedWithout(ctx context.Context, s *cli.Session, client string) (warnings []string) {
 	var list api.KeyRules
-	if s.Call(ctx, api.KeyRuleList, api.KeyRuleQuery{}, &list) != nil {
+	if cli.AllRules(ctx, s.Call, &list) != nil {
 		return nil
 	}
 	for _, wire := range list.Rules {

@@ -14,32 +14,32 @@ import (
 	"github.com/keycustodian/keycustodian/node/client"
 )
 
-// ReadBackup reads a backup file and verifies it by itself. See [CompareBackup] for whose it is.
+// ReadBackup reads a backup file into memory, and verifies it by itself.
 func ReadBackup(ctx context.Context, a *cli.App, path string) (*fsm.Backup, error) {
-	return ReadBackupAs(ctx, a, path, path)
+	return readBackup(ctx, a, path, path, fsm.ReadBackup)
 }
 
-// ReadBackupAs is ReadBackup, but errors call the file name.
-func ReadBackupAs(ctx context.Context, a *cli.App, name, path string) (*fsm.Backup, error) {
+// VerifyBackup is ReadBackup without memory for the keys. Errors call the file name. See [CompareBackup] for whose it is.
+func VerifyBackup(ctx context.Context, a *cli.App, name, path string) (*fsm.BackupSummary, error) {
+	return readBackup(ctx, a, name, path, fsm.VerifyBackup)
+}
+
+func readBackup[T any](ctx context.Context, a *cli.App, name, path string, read func(io.Reader) (*T, error)) (*T, error) {
 	defer a.Busy("reading and verifying the backup")()
-	return cli.FromFile(ctx, path, func(file *os.File) (*fsm.Backup, error) {
-		b, err := verifyBackup(file)
+	return cli.FromFile(ctx, path, func(file *os.File) (*T, error) {
+		b, err := read(file)
 		if err != nil {
-			return nil, fmt.Errorf("%s: %w", name, err)
+			return nil, fmt.Errorf("%s: %w", name, withBackupHint(err))
 		}
 		return b, nil
 	})
 }
 
-func verifyBackup(file io.Reader) (*fsm.Backup, error) {
-	b, err := fsm.ReadBackup(file)
+func withBackupHint(err error) error {
 	if errors.Is(err, fsm.ErrUnknownKind) {
-		return nil, cli.Hint("read it with the version of nodectl that wrote it, or a later one", err)
+		return cli.Hint("read it with the version of nodectl that wrote it, or a later one", err)
 	}
-	if err != nil {
-		return nil, cli.Hint("this file restores nothing: take another backup", err)
-	}
-	return b, nil
+	return cli.Hint("this file restores nothing: take another backup", err)
 }
 
 // BackupChecks say what is known of a backup's origin, and what is not.
@@ -51,7 +51,7 @@ type BackupChecks struct {
 
 // CompareBackup compares a backup with a cluster file, which may be nil. It returns an error if they
 // contradict each other.
-func CompareBackup(b *fsm.Backup, known *client.ClusterFile) (BackupChecks, error) {
+func CompareBackup(b *fsm.BackupSummary, known *client.ClusterFile) (BackupChecks, error) {
 	c := BackupChecks{Checked: []string{"it is complete, a member that it names signed it, and each of its operator sets signed the next"}}
 	if known == nil {
 		c.Unchecked = []string{"whether its cluster, members and operators are yours: there is no cluster file"}
@@ -61,7 +61,7 @@ func CompareBackup(b *fsm.Backup, known *client.ClusterFile) (BackupChecks, erro
 		return c, cli.Hint("name the cluster file of that cluster, or the right backup",
 			fmt.Errorf("it is a backup of cluster %s, and the cluster file is of %s", b.Cluster, known.Cluster.ID))
 	}
-	signer, _ := b.Machine.State().Member(b.Node) // fsm.ReadBackup verified the signature with this member's key
+	signer, _ := b.State.Member(b.Node) // fsm.VerifyBackup verified the signature with this member's key
 	c.UnknownSigner = !slices.ContainsFunc(known.Cluster.Members, func(m api.Endpoint) bool {
 		return m.ID == b.Node.String() && m.Fingerprint == fsm.FingerprintOf(signer.Public).String()
 	})

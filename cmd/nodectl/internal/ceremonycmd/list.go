@@ -40,8 +40,8 @@ func ceremonyList(a *cli.App) *cobra.Command {
 			if err := a.Ask(ctx, api.CeremonyList, api.CeremonyListQuery{Open: !all, Mine: mine, Limit: api.MaxPage}, &list); err != nil {
 				return err
 			}
-			if len(list.Ceremonies) >= api.MaxPage {
-				defer a.Say("these are the newest %d: without --all every open one is listed, and nodectl audit has the older ones", api.MaxPage)
+			if list.More || len(list.Ceremonies) >= api.MaxPage {
+				defer a.Say("these are the newest %d: without --all every open one is listed, and nodectl audit has the older ones", len(list.Ceremonies))
 			}
 			return a.Show(list, func(w io.Writer) {
 				cli.Head(w, cli.Column{Name: "ID", ID: true}, "KIND", "STATE", "APPROVALS", cli.Column{Name: "EXPIRES", Optional: 1}, "ASKED BY", "REASON")

@@ -94,7 +94,7 @@ func (c *cluster) operators(ctx context.Context, _ nothing) (any, error) {
 		return nil, err
 	}
 	var rules api.KeyRules
-	err := c.ask(ctx, api.KeyRuleList, api.KeyRuleQuery{}, &rules)
+	err := cli.AllRules(ctx, c.ask, &rules)
 	keys := map[string][]string{} // by the approver's fingerprint
 	for _, rule := range rules.Rules {
 		for _, approver := range rule.Approvers {

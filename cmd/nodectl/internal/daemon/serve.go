@@ -13,6 +13,7 @@ import (
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/localdevice"
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/service"
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/settings"
+	"github.com/keycustodian/keycustodian/fsm"
 	"github.com/keycustodian/keycustodian/node"
 	"github.com/keycustodian/keycustodian/node/api"
 )
@@ -61,11 +62,6 @@ func Serve(ctx context.Context, a *cli.App, cfg *settings.Config, start Opener) 
 	}
 	defer release()
 	logger.Info("running", "name", cfg.Name, "listen", cfg.Listen, "socket", cfg.Socket)
-	if a.Getenv("GOGC") == "" {
-		tuned, stop := context.WithCancel(ctx)
-		defer stop()
-		go tuneCollector(tuned)
-	}
 	tell := func(state string) { Tell(a.Getenv, logger, state) }
 	if sealed := n.Sealed(); sealed != nil {
 		tell("READY=1\nSTATUS=sealed: " + api.OneLine(sealed.Error()))
@@ -89,6 +85,10 @@ func Serve(ctx context.Context, a *cli.App, cfg *settings.Config, start Opener) 
 			return cli.Hint(hint, err)
 		}
 		return err
+	}
+	if errors.Is(stopped, fsm.ErrUnknownKind) {
+		return cli.Hint("start the build that the other members run, or a later one: docs/upgrade.md",
+			&cli.RefusedForGood{Cause: fmt.Errorf("the node stopped by itself: %w", stopped)})
 	}
 	if stopped != nil {
 		return cli.Hint("see the log above; nodectl cluster status on another node shows the state of the cluster",

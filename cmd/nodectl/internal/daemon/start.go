@@ -61,6 +61,14 @@ func NodeConfig(cfg *settings.Config, logger *slog.Logger) (node.Config, error) 
 	if c.Backups.Every, c.Backups.Keep, err = cfg.Backups.Parse(); err != nil {
 		return c, err
 	}
+	if cfg.AuditKeep != "" {
+		if c.AuditKeep, err = cli.ParseDuration(cfg.AuditKeep); err != nil {
+			return c, cli.Usage("audit-keep %.40q: %v", cfg.AuditKeep, err)
+		}
+		if c.AuditKeep < node.MinAuditKeep {
+			return c, cli.Usage("audit-keep %.40q is less than a day: without the setting, records stay for ever", cfg.AuditKeep)
+		}
+	}
 	for _, required := range []bool{true, false} {
 		for _, url := range cfg.SinkURLs(required) {
 			c.AuditSinks = append(c.AuditSinks, node.AuditSink{URL: url, Required: required})

@@ -66,7 +66,7 @@ func (e *examination) findDevices() {
 				"the node tries again by itself, and its log says why: journalctl -u keycustodian")
 		}
 		if len(d.Aside) > 0 {
-			e.found(localdevice.Warned, p.Name, "device", words.Count(len(d.Aside), "object in it belongs", "objects in it belong")+" to no key",
+			e.found(localdevice.Warned, p.Name, "device", words.Count(len(d.Aside)+d.MoreAside, "object in it belongs", "objects in it belong")+" to no key",
 				"nodectl device aside --node "+p.Name)
 		}
 		if d.UnknownObjects > 0 {
@@ -194,6 +194,7 @@ func (e *examination) findSaid() {
 		api.TopicFormerDevice:   localdevice.Warned,
 		api.TopicKeyCertificate: localdevice.Warned,
 		api.TopicRotation:       localdevice.Warned,
+		api.TopicLimit:          localdevice.Warned,
 	})
 	for i := range e.members {
 		if p := &e.members[i]; p.speaks() {

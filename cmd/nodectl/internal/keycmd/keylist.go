@@ -12,8 +12,8 @@ import (
 
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/ceremonycmd"
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/cli"
+	"github.com/keycustodian/keycustodian/internal/words"
 	"github.com/keycustodian/keycustodian/node/api"
-	"github.com/keycustodian/keycustodian/node/client"
 )
 
 func showKey(a *cli.App, key api.Key) error {
@@ -34,6 +34,10 @@ func showKey(a *cli.App, key api.Key) error {
 			cli.Row(w, "rotated", text)
 		}
 		cli.Row(w, "created", cli.When(key.CreatedAt))
+		if key.Omitted > 0 {
+			cli.Row(w, "not shown", fmt.Sprintf("%s; nodectl key show %s@VERSION shows one",
+				words.Count(key.Omitted, "old destroyed version"), key.Name))
+		}
 		for _, v := range key.Versions {
 			cli.Row(w, fmt.Sprintf("version %d", v.Number), ceremonycmd.VersionText(v))
 		}
@@ -86,14 +90,7 @@ previous list.`,
 				if limit > 0 && limit < query.Limit {
 					query.Limit = limit
 				}
-				list, err := Keys(ctx, s, query, limit)
-				if err != nil {
-					return err
-				}
-				if list.Next != "" {
-					defer a.Say("there may be more: --after %s", list.Next)
-				}
-				return a.Show(list, func(w io.Writer) { showKeys(w, list.Keys) })
+				return printKeys(ctx, s, query, limit)
 			})
 		},
 	}
@@ -102,55 +99,6 @@ previous list.`,
 	c.Flags().StringVar(&query.Label, "label", "", "`NAME` or NAME=VALUE")
 	c.Flags().IntVar(&limit, "limit", 0, "how `MANY` keys at most; 0 is all")
 	return c
-}
-
-// showKeys prints a table of keys. It has a last column for rules if one of the keys has a rule.
-func showKeys(w io.Writer, keys []api.Key) {
-	headings := []any{"NAME", "TYPE", "VERSIONS", "STATES", "LABELS"}
-	if slices.ContainsFunc(keys, func(k api.Key) bool { return k.Rule != nil }) {
-		headings = append(headings, "APPROVALS")
-	}
-	cli.Head(w, headings...)
-	for _, k := range keys {
-		rule := ""
-		if k.Rule != nil {
-			rule = ruleText(k.Rule)
-		}
-		cli.Row(w, []any{k.Name, k.Type, len(k.Versions), statesOf(k) + deletersOf(k), labelText(k.Labels), rule}[:len(headings)]...)
-	}
-}
-
-// Keys reads pages until there are no more keys, or it has limit keys. A limit of 0 is none.
-func Keys(ctx context.Context, s *cli.Session, query api.KeyListQuery, limit int) (api.Keys, error) {
-	done := s.App.Busy(cli.Doing(api.KeyList))
-	list, oldest, err := keyPages(ctx, s, query, limit)
-	done()
-	s.SayAge(oldest, err)
-	return list, err
-}
-
-// keyPages also returns the answer with the oldest state.
-func keyPages(ctx context.Context, s *cli.Session, query api.KeyListQuery, limit int) (list api.Keys, oldest client.Answer, err error) {
-	list.Keys = []api.Key{}
-	for {
-		var page api.Keys
-		answer, err := s.Do(ctx, api.KeyList, query, &page)
-		if err != nil {
-			return list, oldest, err
-		}
-		if oldest.Node == "" || answer.StateAge < 0 || oldest.StateAge >= 0 && answer.StateAge > oldest.StateAge {
-			oldest = answer
-		}
-		list.Keys = append(list.Keys, page.Keys...)
-		if limit > 0 && len(list.Keys) > limit {
-			list.Keys, list.Next = list.Keys[:limit], list.Keys[limit-1].Name
-			return list, oldest, nil
-		}
-		if page.Next == "" || page.Next <= query.After { // no page twice, whatever a server says
-			return list, oldest, nil
-		}
-		query.After = page.Next
-	}
 }
 
 // statesOf counts a key's versions by their states: "enabled", or "2 enabled, 1
@@ -186,13 +134,16 @@ func countStates(k api.Key) string {
 	var parts []string
 	for _, state := range api.VersionStates() {
 		n := 0
+		if state == api.VersionDestroyed {
+			n = k.Omitted
+		}
 		for _, v := range k.Versions {
 			if v.State == state {
 				n++
 			}
 		}
 		switch {
-		case n > 0 && n == len(k.Versions):
+		case n > 0 && n == len(k.Versions)+k.Omitted:
 			return state
 		case n > 0:
 			parts = append(parts, fmt.Sprintf("%d %s", n, state))

@@ -136,7 +136,7 @@ func ruleList(a *cli.App) *cobra.Command {
 			ctx, cancel := a.Context(c)
 			defer cancel()
 			var list api.KeyRules
-			if err := a.Ask(ctx, api.KeyRuleList, api.KeyRuleQuery{}, &list); err != nil {
+			if err := cli.AllRules(ctx, a.Ask, &list); err != nil {
 				return err
 			}
 			return a.Show(list, func(w io.Writer) {

@@ -50,6 +50,7 @@ type Config struct {
 	LogFormat  string
 
 	AuditRequired, AuditBestEffort string // see SinkURLs
+	AuditKeep                      string
 }
 
 // Setting is one line of the table from which flags, variables, fields and help are made.
@@ -86,6 +87,7 @@ func (c *Config) Settings() []Setting {
 		{auditRequired, "", "`URLS` of audit sinks, with commas between them, without whose record no use of a key and no change succeeds: " +
 			"file:/PATH, syslog:, syslog+tls://HOST, https://HOST/PATH and others, see docs/audit.md", &c.AuditRequired},
 		{auditBestEffort, "", "`URLS` of audit sinks for which nothing waits", &c.AuditBestEffort},
+		{"audit-keep", "", "`DURATION` for which records of changes stay in the data folder, 1d at least; else for ever", &c.AuditKeep},
 		{"pid-file", "", "`FILE` that holds the process ID while the node runs", &c.PIDFile},
 		{"log-level", "info", "`LEVEL`: debug, info, warn or error", &c.LogLevel},
 		{"log-format", "text", "`FORMAT`: text or json", &c.LogFormat},

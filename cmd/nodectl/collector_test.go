@@ -1,8 +1,8 @@
-package daemon
+package main
 
 import "testing"
 
-func TestOnlyBusyNodesKeepGarbage(t *testing.T) {
+func TestOnlyBusyProcessesKeepGarbage(t *testing.T) {
 	const mib = 1 << 20
 	for _, c := range []struct {
 		percent      int
@@ -16,7 +16,9 @@ func TestOnlyBusyNodesKeepGarbage(t *testing.T) {
 		{400, 1, 12 * mib, 200},
 		{400, 0, 8 * mib, 100},
 		{100, 50, 0, 3200},
-		{100, busyCycles, 500 * mib, 100}, // many keys: garbage is at most what it was
+		{100, busyCycles, 100 * mib, 100},
+		{100, busyCycles, 500 * mib, largePercent},
+		{largePercent, 1, 8 * mib, 100},
 	} {
 		if got := collectorPercent(c.percent, c.cycles, c.live); got != c.want {
 			t.Errorf("%+v: %d", c, got)

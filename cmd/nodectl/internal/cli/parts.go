@@ -1,0 +1,74 @@
+package cli
+
+import (
+	"bytes"
+	"fmt"
+	"io"
+)
+
+// List prints a result that has a list part by part, so that the list need not fit into memory. In JSON
+// the output is that of [App.Show] for an object with the list and a field "next".
+type List struct {
+	app     *App
+	field   string
+	parts   int
+	entries int
+}
+
+// List begins a result whose list has this name in JSON. It prints nothing yet.
+func (a *App) List(field string) *List { return &List{app: a, field: field} }
+
+// AddPart prints further entries. Each part of a table is aligned by itself. In a pipe only the first has the headings.
+func AddPart[T any](l *List, entries []T, headings []any, row func(io.Writer, T)) error {
+	a := l.app
+	if l.parts++; a.Output != "json" {
+		_, terminal := terminalWidth(a.Out)
+		return a.Print(a.Out, func(w io.Writer) {
+			if l.parts == 1 || terminal {
+				Head(w, headings...)
+			}
+			for _, entry := range entries {
+				row(w, entry)
+			}
+		})
+	}
+	var out, one bytes.Buffer
+	if l.parts == 1 {
+		fmt.Fprintf(&out, "{\n  %q: [", l.field)
+	}
+	for _, entry := range entries {
+		if l.entries++; l.entries > 1 {
+			out.WriteByte(',')
+		}
+		one.Reset()
+		one.WriteByte('\n')
+		if err := writeJSON(&one, entry, "  "); err != nil {
+			return err
+		}
+		out.Write(bytes.ReplaceAll(bytes.TrimRight(one.Bytes(), "\n"), []byte("\n"), []byte("\n    ")))
+	}
+	_, err := out.WriteTo(a.Out)
+	return err
+}
+
+// End ends the result, after one part at least. next is where a further list would begin, or empty.
+func (l *List) End(next string) error {
+	if l.app.Output != "json" {
+		return nil
+	}
+	var out bytes.Buffer
+	if l.entries > 0 {
+		out.WriteString("\n  ")
+	}
+	if next == "" {
+		out.WriteString("]\n")
+	} else {
+		out.WriteString("],\n  \"next\": ")
+		if err := writeJSON(&out, next, ""); err != nil {
+			return err
+		}
+	}
+	out.WriteString("}\n")
+	_, err := out.WriteTo(l.app.Out)
+	return err
+}
