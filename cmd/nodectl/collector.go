@@ -15,36 +15,48 @@ const (
 	busyGarbage = 32 << 20
 	// busyCycles is after how many collections in a second a process counts as busy.
 	busyCycles = 4
-	// largePercent is for a process whose live objects take largeHeap bytes or more. Most of these are keys, which
-	// have few pointers, so a collection costs little.
-	largePercent, largeHeap = 25, 128 << 20
+	// calmPercent is for a process whose live objects take largeHeap bytes or more, and which has allocated less than
+	// calmBytes in each of calmSeconds. Under load it would take half of the processor time.
+	calmPercent, largeHeap = 20, 128 << 20
+	calmBytes, calmSeconds = 8 << 20, 30
 )
 
-// collectorPercent returns the setting for GOGC after a second in which there were so many
-// collections. It keeps a raised setting as long as there is at least one. A raised setting is a
-// multiple of usualPercent, so that it seldom changes: each change stops the program for a moment.
-func collectorPercent(percent int, cycles, live uint64) int {
-	if live >= largeHeap {
-		return largePercent
-	}
-	if cycles < busyCycles && (percent <= usualPercent || cycles == 0) {
-		return usualPercent
-	}
-	return usualPercent * max(1, int(busyGarbage/max(live, 1<<20)))
+// collector chooses the setting for GOGC.
+type collector struct {
+	percent int
+	calm    int // seconds
 }
 
-// tuneCollector saves a busy process processor time, and one with many keys memory. It never returns.
+// after is told how many collections there were in the last second, and how many bytes were allocated. It keeps a
+// raised setting as long as there is at least one collection. A raised setting is a multiple of usualPercent, so that
+// it seldom changes: each change stops the program for a moment.
+func (c *collector) after(cycles, allocated, live uint64) {
+	if c.calm++; allocated >= calmBytes {
+		c.calm = 0
+	}
+	switch {
+	case live >= largeHeap && c.calm >= calmSeconds:
+		c.percent = calmPercent
+	case cycles < busyCycles && (c.percent <= usualPercent || cycles == 0):
+		c.percent = usualPercent
+	default:
+		c.percent = usualPercent * max(1, int(busyGarbage/max(live, 1<<20)))
+	}
+}
+
+// tuneCollector saves a busy process processor time, and a calm one with many keys memory. It never returns.
 func tuneCollector() {
-	figures := []metrics.Sample{{Name: "/gc/cycles/automatic:gc-cycles"}, {Name: "/gc/heap/live:bytes"}}
+	figures := []metrics.Sample{{Name: "/gc/cycles/automatic:gc-cycles"}, {Name: "/gc/heap/allocs:bytes"}, {Name: "/gc/heap/live:bytes"}}
 	metrics.Read(figures)
-	percent := usualPercent
+	c := collector{percent: usualPercent}
 	for range time.Tick(time.Second) {
-		before := figures[0].Value
+		percent, cycles, allocated := c.percent, figures[0].Value.Uint64(), figures[1].Value.Uint64()
 		metrics.Read(figures)
-		next := collectorPercent(percent, figures[0].Value.Uint64()-before.Uint64(), figures[1].Value.Uint64())
-		if next != percent {
-			debug.SetGCPercent(next)
-			percent = next
+		if c.after(figures[0].Value.Uint64()-cycles, figures[1].Value.Uint64()-allocated, figures[2].Value.Uint64()); c.percent == percent {
+			continue
+		}
+		if debug.SetGCPercent(c.percent); c.percent == calmPercent {
+			debug.FreeOSMemory()
 		}
 	}
 }

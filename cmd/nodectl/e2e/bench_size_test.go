@@ -39,7 +39,7 @@ func BenchmarkSize(b *testing.B) {
 		b.Fatalf("%s: want a number, %d or more", keysVariable, few)
 	}
 	small, large := startSized(b), startSized(b)
-	empty := settledMemory(large.Nodes[0], b)
+	empty := memoryOf(b, large.Nodes[0].Cmd.Process.Pid)
 	small.fill(few)
 	began := time.Now()
 	large.fill(count - singles)

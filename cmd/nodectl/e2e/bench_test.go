@@ -64,7 +64,7 @@ type memory struct{ anonymous, file, peak float64 }
 
 // settledMemory returns a node's memory after a pause in which it could release what its work needed.
 func settledMemory(n *proctest.Node, b *testing.B) memory {
-	time.Sleep(10 * time.Second)
+	time.Sleep(45 * time.Second)
 	return memoryOf(b, n.Cmd.Process.Pid)
 }
 
