@@ -116,3 +116,12 @@ func TestALargeTokenWithoutAMajority(t *testing.T) {
 		}
 	}
 }
+
+func TestALargeTokenLooksForAnAuthorityWithoutAMajority(t *testing.T) {
+	t.Parallel()
+	custodian := newCrowded(t)
+	custodian.noQuorum = true
+	if _, err := serverOf(t, Config{Custodian: custodian}).token.find(t.Context(), template{{ckaLabel, []byte("An authority")}}, time.Now()); err != nil {
+		t.Error(err)
+	}
+}

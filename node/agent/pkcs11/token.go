@@ -128,7 +128,8 @@ func (t *token) listFor(ctx context.Context, wanted template, connected time.Tim
 	}
 	if names {
 		list, err := t.list(ctx, narrow, connected)
-		if class := objectClass(wanted.number(ckaClass, uint64(ckoCertificate))); err != nil || len(list.objects) > 0 || class != ckoCertificate {
+		noKey := len(list.objects) == 0 && (err == nil || errors.Is(err, &api.Error{Code: api.CodeNoQuorum}))
+		if !noKey || objectClass(wanted.number(ckaClass, uint64(ckoCertificate))) != ckoCertificate {
 			return list, err
 		} // an authority's certificate may have that label or ID
 	}
