@@ -63,7 +63,8 @@ func (a *Files) Start() {
 			}
 			if a.Keep > 0 && n.Confirmed() && time.Since(expired) >= expireEvery {
 				expired = time.Now()
-				if err := a.expire(n.View(), n.Now()); err != nil {
+				now := min(n.Now().UnixMilli(), n.View().Time()) // a jump of this node's clock alone deletes nothing
+				if err := a.expire(n.View(), time.UnixMilli(now)); err != nil {
 					n.Logger().Warn("audit: old records are not deleted yet", "reason", err)
 				}
 			}
