@@ -20,7 +20,7 @@ func (v *View) roomForVersion(key *Key, n uint64) *Error {
 	case live == 0: // an import gives a destroyed key a version again
 		return v.keyQuota().check()
 	case live >= MaxVersions:
-		return refuse(TooMany, "%d versions of a key at most: delete an old one; it counts until it is destroyed", MaxVersions)
+		return refuse(TooMany, "%d versions of a key at most: delete an old one; it counts until the wait of its deletion is over (--after)", MaxVersions)
 	}
 	return nil
 }

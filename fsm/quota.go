@@ -24,7 +24,7 @@ func (v *View) keyQuota() Quota {
 	if v.version() < liveLimitsSince {
 		return Quota{"keys", v.Count(TableKeys), MaxKeys, "destroyed ones count too, until all members are upgraded"}
 	}
-	return Quota{"keys", v.LiveKeys(), MaxKeys, "delete some (nodectl key delete); a key counts until it is destroyed"}
+	return Quota{"keys", v.LiveKeys(), MaxKeys, "delete some (nodectl key delete); a key counts until the wait of its deletion is over (--after)"}
 }
 
 func (v *View) clientQuota() Quota {

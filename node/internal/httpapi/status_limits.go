@@ -25,6 +25,7 @@ func limitWarnings(w *warnings, view *fsm.View) {
 			keys.add(func() string { return fmt.Sprintf("%s (%d)", key.Name, versions[id]) })
 		}
 	}
-	w.add(api.TopicLimit, keys.count > 0, "%s near the limit of %d versions: %s. Delete versions that nothing needs: nodectl key delete NAME@VERSION",
+	w.add(api.TopicLimit, keys.count > 0, "%s near the limit of %d versions: %s. "+
+		"Delete versions that nothing needs (nodectl key delete NAME@VERSION): each counts until its wait is over",
 		words.Count(keys.count, "key is", "keys are"), fsm.MaxVersions, keys)
 }

@@ -428,8 +428,10 @@ func VersionText(v api.KeyVersion) string {
 	case len(v.Except) > 0:
 		text += ", waived for " + strings.Join(v.Except, ", ")
 	}
-	if len(v.HeldBy) > 0 || !v.Gone() {
+	if len(v.HeldBy) > 0 {
 		text += ", on " + strings.Join(v.HeldBy, ", ")
+	} else if !v.Gone() {
+		text += ", in no device until it is loaded from its wrapped copy"
 	}
 	if len(v.Homes) > 0 {
 		text += ", can live on " + strings.Join(v.Homes, ", ")
