@@ -4,7 +4,9 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"strings"
 	"sync"
+	"sync/atomic"
 	"testing"
 	"testing/synctest"
 	"time"
@@ -112,4 +114,39 @@ func TestADeviceThatFreesNothingKeepsItsKeys(t *testing.T) {
 			})
 		})
 	}
+}
+
+// gated is a device that names each key that it is to load, and then waits, once it has a gate.
+type gated struct {
+	*small
+	gate atomic.Pointer[chan string]
+}
+
+func (d *gated) Unwrap(ctx context.Context, slot hsm.Slot, blob []byte, attributes hsm.Attributes) (hsm.Object, error) {
+	if gate := d.gate.Swap(nil); gate != nil {
+		*gate <- attributes.Label
+		<-*gate
+	}
+	return d.small.Unwrap(ctx, slot, blob, attributes)
+}
+
+// The reconciler evicts nothing, so its failure says nothing about a use that has waited for the same key.
+func TestAUseMakesRoomWhereTheReconcilerFoundNone(t *testing.T) {
+	t.Parallel()
+	synctest.Test(t, func(t *testing.T) {
+		d := &gated{small: &small{Device: soft.NewMemory(soft.Options{}), free: 3, frees: true}}
+		f := clustertest.Start(t, 1, nodetest.Options{Plug: func(int) nodetest.Opener {
+			return func(context.Context) (hsm.Device, error) { return d, nil }
+		}})
+		m := f.Members[0]
+		for i := range 6 {
+			f.Create(m, fmt.Sprintf("key-%d", i), hsm.Ed25519)
+		}
+		virtualtime.Sleep(time.Minute)
+		gate := make(chan string)
+		d.gate.Store(&gate)
+		name, _, _ := strings.Cut(<-gate, "@")
+		time.AfterFunc(time.Millisecond, func() { close(gate) })
+		f.Signs(m, name)
+	})
 }

@@ -73,7 +73,9 @@ func (s *Slots) acquire(ctx context.Context, key *fsm.Key, version *fsm.Version,
 		case <-running.done:
 			// If the other load failed because its context ended, or because it was not allowed
 			// to evict, this call tries again itself.
-			if err := running.err; err != nil && ctx.Err() == nil && !isContextError(err) && !errors.Is(err, errDeviceFull) && !(evict && isClash(err)) {
+			err := running.err
+			noRoom := errors.Is(err, errDeviceFull) || evict && (errors.Is(err, hsm.ErrFull) || isClash(err))
+			if err != nil && ctx.Err() == nil && !isContextError(err) && !noRoom {
 				return nil, err
 			}
 		case <-ctx.Done():
