@@ -104,6 +104,7 @@ func (w *world) stopped(m *member, do func(*node.Stopped) error) error {
 }
 
 func (w *world) restore() {
+	need(w.slots == 0) // what is kept aside could fill such a device, which then refuses new keys and adoptions
 	// A host cannot be put back to other members or operators: cluster go-on refuses a former set of operators.
 	b := pick(w, those(w.backups, func(b *backup) bool { return !w.hosted || len(b.members) == len(w.members) && b.governs == w.governs }))
 	w.settle()
