@@ -51,7 +51,7 @@ func TestWhatIsNotMade(t *testing.T) {
 }
 
 // For any ID and label that a program chooses, the cluster accepts the name. Different IDs
-// give different names, and the same ID gives the same name.
+// give different names, and the same ID gives the same name. Without an ID and a label, a name is drawn.
 func TestNamesFollowFromIDs(t *testing.T) {
 	valid := regexp.MustCompile(`^[a-z0-9][a-z0-9._/-]{0,127}$`)
 	curve := p256(t)
@@ -73,7 +73,7 @@ func TestNamesFollowFromIDs(t *testing.T) {
 			}
 			names = append(names, request.Name)
 		}
-		same := string(ids[0]) == string(ids[1]) && (len(ids[0]) > 0 || labels[0] == labels[1])
+		same := string(ids[0]) == string(ids[1]) && (len(ids[0]) > 0 || labels[0] == labels[1] && labels[0] != "")
 		if (names[0] == names[1]) != same {
 			t.Fatalf("IDs %x with labels %q have the names %q", ids, labels, names)
 		}
