@@ -3,6 +3,7 @@ package e2e
 import (
 	"cmp"
 	"context"
+	crand "crypto/rand"
 	"crypto/sha256"
 	"crypto/x509"
 	"errors"
@@ -82,9 +83,16 @@ func startSized(b *testing.B) *sized {
 	return &sized{Cluster: proctest.StartCluster(b, 3, asBuilt), b: b, snapshots: map[string]int64{}}
 }
 
-func (s *sized) create(c *client.Client, i int) error {
-	_, err := c.CreateKey(s.b.Context(), api.KeyCreateRequest{Name: keyName(i), Type: "ecdsa-p256"})
-	return err
+func (s *sized) create(c *client.Client, i int) (err error) {
+	var id [16]byte
+	crand.Read(id[:])
+	for try := 1; ; try++ { // as a program would, so that one pause of the machine does not end a run of an hour
+		_, err = c.CreateKey(client.WithRequestID(s.b.Context(), id), api.KeyCreateRequest{Name: keyName(i), Type: "ecdsa-p256"})
+		if err == nil || try == 5 {
+			return err
+		}
+		figure("a create is repeated", "%v", err)
+	}
 }
 
 var benchDigest = sha256.Sum256([]byte("bench"))
