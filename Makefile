@@ -177,7 +177,7 @@ bench: deps ## the figures of docs/performance.md, on a machine that does nothin
 	$(BENCH) -benchtime 1x -bench '^BenchmarkFailover$$/idle' -tags pkcs11 ./cmd/nodectl/e2e
 
 bench-size: KEYS ?= 100000
-bench-size: deps ## a cluster with KEYS (100000) keys against one with 1,000: 15 minutes; with 1000000 an hour and 12 GiB
+bench-size: deps ## a cluster with KEYS (100000) keys against one with 1,000: 15 minutes; with 1000000 more than an hour and 18 GiB
 	KEYCUSTODIAN_KEYS=$(KEYS) $(BENCH) -timeout 4h -benchtime 1x -bench '^Benchmark(Size|ApprovedUses)$$' -v ./cmd/nodectl/e2e
 
 bench-peer: ## this build against the OpenBao whose program KEYCUSTODIAN_OPENBAO names: five minutes
