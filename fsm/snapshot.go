@@ -97,11 +97,21 @@ func (s *Snapshot) write(w *bufio.Writer) error {
 	if err := writeChunk(w, &buffer, &h); err != nil {
 		return err
 	}
+	if s.view.rest != nil {
+		return s.view.rest.writeRows(w, &buffer, s.view)
+	}
 	for table := Table(1); table <= lastTable; table++ {
-		for x := range s.view.tables.from(table, byKey, "") {
-			if err := writeRecord(w, &buffer, x); err != nil {
-				return err
-			}
+		if err := writeTable(w, &buffer, s.view, table); err != nil {
+			return err
+		}
+	}
+	return nil
+}
+
+func writeTable(w *bufio.Writer, buffer *bytes.Buffer, v *View, table Table) error {
+	for x := range v.tables.from(table, byKey, "") {
+		if err := writeRecord(w, buffer, x); err != nil {
+			return err
 		}
 	}
 	return nil
@@ -265,13 +275,9 @@ func (s *snapshotReader) rows(t *txn, table Table, count uint64, skips func(row)
 		if err != nil {
 			return err
 		}
-		x, r := pack(table, encoded)
-		if x == nil {
-			r = newRow(table)
-			if err := unmarshal(encoded, r); err != nil {
-				return fmt.Errorf("%w: table %s row %d: %v", ErrSnapshot, table, i, err)
-			}
-			x = newRecord(r, "")
+		x, r, err := decodeRow(table, encoded)
+		if err != nil {
+			return fmt.Errorf("%w: table %s row %d: %v", ErrSnapshot, table, i, err)
 		}
 		if i > 0 && last >= x.key {
 			return fmt.Errorf("%w: table %s row %d is out of order", ErrSnapshot, table, i)
@@ -293,4 +299,16 @@ func (s *snapshotReader) rows(t *txn, table Table, count uint64, skips func(row)
 		}
 	}
 	return nil
+}
+
+// decodeRow returns a row of a snapshot, and its record.
+func decodeRow(table Table, encoded []byte) (*record, row, error) {
+	if x, r := pack(table, encoded); x != nil {
+		return x, r, nil
+	}
+	r := newRow(table)
+	if err := unmarshal(encoded, r); err != nil {
+		return nil, nil, err
+	}
+	return newRecord(r, ""), r, nil
 }

@@ -32,7 +32,7 @@ func newTxn(v *View, index uint64, c Command) *txn {
 // commit returns the new state. Nothing else of the command stays in memory.
 func (t *txn) commit() *View {
 	head := t.state
-	next := &View{tables: t.tables, head: &head, cluster: t.View.cluster}
+	next := &View{tables: t.tables, head: &head, cluster: t.View.cluster, rest: t.rest}
 	next.census = t.before.census.after(t.changes, t.before, next)
 	return next
 }

@@ -14,8 +14,9 @@ import (
 type View struct {
 	tables  tables
 	head    *root
-	cluster *Cluster // every use of a key needs this row; nil: there is none
-	census  census   // in a command: of the state before it
+	cluster *Cluster    // every use of a key needs this row; nil: there is none
+	census  census      // in a command: of the state before it
+	rest    *backupFile // see OpenBackup; nil: the tables have all rows
 }
 
 func emptyView() *View { return &View{tables: newTables(), head: new(root)} }

@@ -51,10 +51,11 @@ the data folder.`,
 		RunE: func(c *cobra.Command, args []string) error {
 			ctx, cancel := a.Context(c)
 			defer cancel()
-			b, err := ceremonycmd.ReadBackup(ctx, a, args[0])
+			b, closeFile, err := ceremonycmd.OpenBackup(ctx, a, args[0])
 			if err != nil {
 				return err
 			}
+			defer closeFile()
 			if len(o.signatures) == 0 {
 				options := node.RestoreOptions{Lost: o.lost, Back: back, Reason: o.reason, AcceptLoss: o.acceptLoss, Known: known}
 				return plan(ctx, a, c, &o, func(s *node.Stopped) (*node.RecoveryPlan, error) { return s.PlanRestore(ctx, b, options) })

@@ -157,14 +157,14 @@ func PlanRestore(t *testing.T, c *nodetest.Cluster, at *nodetest.Member, file []
 	t.Helper()
 	s := OpenStopped(t, c, at)
 	defer s.Close()
-	return s.PlanRestore(t.Context(), ReadBackup(t, file), options)
+	return s.PlanRestore(t.Context(), openBackup(t, file), options)
 }
 
 // Restore carries out a plan at a member that does not run.
 func Restore(t *testing.T, c *nodetest.Cluster, at *nodetest.Member, file []byte, plan *node.RecoveryPlan, approvals []fsm.Approval) error {
 	t.Helper()
 	s := OpenStopped(t, c, at)
-	return errors.Join(s.Restore(t.Context(), plan, approvals, ReadBackup(t, file)), s.Close())
+	return errors.Join(s.Restore(t.Context(), plan, approvals, openBackup(t, file)), s.Close())
 }
 
 // KnownTo returns the highest log entry that any of the members knows.
@@ -234,4 +234,14 @@ func RestoredEverywhere(t *testing.T, c *nodetest.Cluster, incarnation uint64, m
 		}
 		return true
 	})
+}
+
+// openBackup reads a backup as nodectl does for a restore.
+func openBackup(t *testing.T, file []byte) *fsm.Backup {
+	t.Helper()
+	b, err := fsm.OpenBackup(bytes.NewReader(file))
+	if err != nil {
+		t.Fatal(err)
+	}
+	return b
 }

@@ -50,6 +50,19 @@ func (s *Stopped) replay() (*replayed, error) {
 	return r, nil
 }
 
+// replayFrom is replay for a log that is in this incarnation or a later one. It returns nil for any other log, and
+// for one that cannot be read. An incarnation begins with a snapshot, so an earlier log is not read into memory.
+func (s *Stopped) replayFrom(incarnation uint64) *replayed {
+	if end, err := s.logEnd(); err == nil && end.incarnation < incarnation {
+		return nil
+	}
+	r, err := s.replay()
+	if err != nil || r.state.Incarnation() < incarnation {
+		return nil
+	}
+	return r
+}
+
 func (r *replayed) configure(configuration raft.Configuration) {
 	clear(r.voters)
 	for _, server := range configuration.Servers {

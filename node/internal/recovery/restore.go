@@ -320,8 +320,7 @@ func (s *Stopped) hasBegun(statement *fsm.RecoverStatement) (bool, error) {
 	if err != nil {
 		return false, err
 	}
-	r, replayErr := s.replay()
-	if replayErr == nil && r.state.Incarnation() >= statement.Incarnation {
+	if r := s.replayFrom(statement.Incarnation); r != nil {
 		for record := range r.state.State().Audit(0) {
 			if record.Action == fsm.ActionRestore && record.Index == statement.Index && record.Time == statement.Time {
 				return true, s.finish(r.state.State(), statement)

@@ -19,6 +19,23 @@ func ReadBackup(ctx context.Context, a *cli.App, path string) (*fsm.Backup, erro
 	return readBackup(ctx, a, path, path, fsm.ReadBackup)
 }
 
+// OpenBackup is ReadBackup for a restore: the keys stay in the file, unless that can be read only once, as a pipe.
+func OpenBackup(ctx context.Context, a *cli.App, path string) (b *fsm.Backup, closeFile func(), err error) {
+	if info, err := os.Stat(path); err != nil || !info.Mode().IsRegular() {
+		b, err = ReadBackup(ctx, a, path)
+		return b, func() {}, err
+	}
+	file, err := os.Open(path)
+	if err != nil {
+		return nil, nil, err
+	}
+	if b, err = readBackup(ctx, a, path, path, func(io.Reader) (*fsm.Backup, error) { return fsm.OpenBackup(file) }); err != nil {
+		file.Close()
+		return nil, nil, err
+	}
+	return b, func() { file.Close() }, nil
+}
+
 // VerifyBackup is ReadBackup without memory for the keys. Errors call the file name. See [CompareBackup] for whose it is.
 func VerifyBackup(ctx context.Context, a *cli.App, name, path string) (*fsm.BackupSummary, error) {
 	return readBackup(ctx, a, name, path, fsm.VerifyBackup)
