@@ -13,6 +13,7 @@ import (
 	"github.com/keycustodian/keycustodian/hsm"
 	"github.com/keycustodian/keycustodian/hsm/hsmtest"
 	"github.com/keycustodian/keycustodian/internal/virtualtime"
+	"github.com/keycustodian/keycustodian/node"
 	"github.com/keycustodian/keycustodian/node/api"
 	"github.com/keycustodian/keycustodian/node/internal/clustertest"
 	"github.com/keycustodian/keycustodian/node/internal/device"
@@ -122,6 +123,30 @@ func TestKeysBeyondTheSlotsAreLoadedOnDemand(t *testing.T) {
 		virtualtime.Sleep(time.Minute)
 		if status, said := clustertest.StatusOn(f.Cluster, f.Leader(), api.TopicCopies); status.Keys.Short != 1 || !strings.Contains(said, "1 key version is") {
 			t.Errorf("without %s: %+v: %s", gone.Name, status.Keys, said)
+		}
+	})
+}
+
+// A full device that has refused a key will not load it for a use.
+func TestARefusedKeyIsNotLoadedOnDemand(t *testing.T) {
+	t.Parallel()
+	synctest.Test(t, func(t *testing.T) {
+		const slots = 4
+		f := clustertest.Start(t, 3, nodetest.Options{Slots: slots})
+		for i := range slots {
+			f.Create(f.Leader(), fmt.Sprint("k", i), hsm.ECDSAP256)
+		}
+		refusing := f.Follower()
+		virtualtime.Sleep(5 * time.Second)
+		refusing.Device.Plan(hsmtest.Plan{Op: hsmtest.OpUnwrap, Flavour: hsmtest.NotDone, Err: hsm.ErrBadBlob})
+		if _, err := f.Leader().CreateKey(t.Context(), node.KeySpec{Name: "everywhere", Type: hsm.ECDSAP256, Copies: 3}); err == nil {
+			t.Fatal("all devices have it")
+		}
+		f.Create(f.Leader(), "more", hsm.ECDSAP256)
+		f.Create(f.Leader(), "most", hsm.ECDSAP256)
+		virtualtime.Sleep(15 * time.Second)
+		if status, _ := clustertest.StatusOn(f.Cluster, f.Leader(), api.TopicCopies); status.Keys.Short != 1 {
+			t.Errorf("%+v", status.Keys)
 		}
 	})
 }

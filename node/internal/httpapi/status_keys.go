@@ -7,6 +7,7 @@ import (
 
 	"github.com/keycustodian/keycustodian/dkek"
 	"github.com/keycustodian/keycustodian/fsm"
+	"github.com/keycustodian/keycustodian/hsm"
 	"github.com/keycustodian/keycustodian/node/api"
 	"github.com/keycustodian/keycustodian/node/internal/device"
 )
@@ -66,9 +67,10 @@ func (s *Server) countKeys(view *fsm.View) api.KeyCounts {
 		if !class.State.Live() {
 			continue
 		}
-		switch held, loadable := copiesOf(class, full); {
-		case held >= cmp.Or(class.Copies, cluster.Policy.CopiesOrDefault()):
-		case held+loadable >= cmp.Or(class.Copies, cluster.Policy.CopiesOrDefault()):
+		held, loadable := copiesOf(slices.Collect(class.Holders()), class.Type, class.BlobKind, full)
+		switch wanted := cmp.Or(class.Copies, cluster.Policy.CopiesOrDefault()); {
+		case held >= wanted:
+		case held+loadable >= wanted:
 			counts.OnDemand += count
 		default:
 			counts.Short += count
@@ -77,12 +79,18 @@ func (s *Server) countKeys(view *fsm.View) api.KeyCounts {
 			counts.OneHome += count
 		}
 	}
-	for ref, refusals := range refused {
+	for ref, by := range refused {
 		version, ok := view.Version(ref.Key, ref.N)
-		if key, hasKey := view.KeyByID(ref.Key); ok && hasKey && version.State.Live() {
-			if homes := device.CountHomes(view, key.Type, version.Material.BlobKind); homes > 1 && homes-refusals <= 1 {
-				counts.OneHome++
-			}
+		key, hasKey := view.KeyByID(ref.Key)
+		if !ok || !hasKey || !version.State.Live() {
+			continue
+		}
+		if homes := device.CountHomes(view, key.Type, version.Material.BlobKind); homes > 1 && homes-len(by) <= 1 {
+			counts.OneHome++
+		}
+		if isShortByRefusals(view, key, version, full, by) {
+			counts.OnDemand--
+			counts.Short++
 		}
 	}
 	for range view.WeakVersions() {
@@ -91,13 +99,15 @@ func (s *Server) countKeys(view *fsm.View) api.KeyCounts {
 	return counts
 }
 
-// devicesSay returns the members whose devices are full and work, and counts the devices that have refused each version.
-func (s *Server) devicesSay(view *fsm.View) (full []*fsm.Member, refused map[fsm.VersionRef]int) {
-	refused = make(map[fsm.VersionRef]int)
+// devicesSay returns the members whose devices are full and work, and those whose devices have refused each version.
+func (s *Server) devicesSay(view *fsm.View) (full []*fsm.Member, refused map[fsm.VersionRef][]dkek.NodeID) {
+	refused = make(map[fsm.VersionRef][]dkek.NodeID)
 	for m := range view.Members() {
 		said := s.node.ReportOf(m.ID)
 		for _, ref := range said.Refused {
-			refused[ref]++
+			if !slices.Contains(refused[ref], m.ID) {
+				refused[ref] = append(refused[ref], m.ID)
+			}
 		}
 		if said.Restored != nil && said.Restored.Full && said.State == api.StateOpen && s.node.Reachable(m.ID) {
 			full = append(full, m)
@@ -106,11 +116,19 @@ func (s *Server) devicesSay(view *fsm.View) (full []*fsm.Member, refused map[fsm
 	return full, refused
 }
 
-// copiesOf counts the devices that hold the versions of a class, and those of the full ones that would load them for a use.
-func copiesOf(class fsm.VersionClass, full []*fsm.Member) (held, loadable int) {
-	holders := slices.Collect(class.Holders())
+// isShortByRefusals reports whether a version would be loaded on demand by enough devices, if none had refused it.
+func isShortByRefusals(view *fsm.View, key *fsm.Key, version *fsm.Version, full []*fsm.Member, refusing []dkek.NodeID) bool {
+	holders, wanted := view.Coverage(version.Key, version.N), device.CopiesOf(view, key)
+	held, all := copiesOf(holders, key.Type, version.Material.BlobKind, full)
+	willing := slices.DeleteFunc(slices.Clone(full), func(m *fsm.Member) bool { return slices.Contains(refusing, m.ID) })
+	_, loadable := copiesOf(holders, key.Type, version.Material.BlobKind, willing)
+	return held+all >= wanted && held+loadable < wanted
+}
+
+// copiesOf counts the devices that hold a version, and those of the full ones that would load it for a use.
+func copiesOf(holders []dkek.NodeID, keyType hsm.KeyType, blobKind string, full []*fsm.Member) (held, loadable int) {
 	for _, m := range full {
-		if m.Device.CanHold(class.Type, class.BlobKind) && !slices.Contains(holders, m.ID) {
+		if m.Device.CanHold(keyType, blobKind) && !slices.Contains(holders, m.ID) {
 			loadable++
 		}
 	}
