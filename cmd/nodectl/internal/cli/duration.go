@@ -93,6 +93,9 @@ func ParseDuration(text string) (time.Duration, error) {
 		if !known {
 			unit, known = units[strings.TrimSuffix(rest[:end], "s")]
 		}
+		if end == 0 {
+			return 0, errors.New("the unit is missing: " + usage)
+		}
 		if !known {
 			return 0, fmt.Errorf("unknown unit %.20q: %s", rest[:end], usage)
 		}
