@@ -1,49 +1,43 @@
 package replog
 
 import (
-	"strings"
+	"errors"
+	"sync"
 	"testing"
 	"time"
 
-	"github.com/keycustodian/keycustodian/internal/virtualtime"
+	"github.com/hashicorp/raft"
 )
 
-func TestSnapshotsAreDueByTheSizeOfTheState(t *testing.T) {
-	for _, c := range []struct {
-		after, entries uint64
-		bytes, size    int64
-		due            bool
-	}{
-		{0, usualEntries - 1, 1 << 20, 0, false},
-		{0, usualEntries, 1 << 20, 32 << 20, true},
-		{0, usualEntries, 1 << 20, 33 << 20, false},
-		{0, 1000, usualBytes, 256 << 20, true}, // large commands
-		{0, 1000, usualBytes, 257 << 20, false},
-		{5, 5, 1, 1 << 30, true},
-		{5, 4, 1 << 30, 0, false},
-	} {
-		if config := (RaftConfig{SnapshotAfter: c.after}); config.snapshotDue(c.entries, c.bytes, c.size) != c.due {
-			t.Errorf("%+v", c)
-		}
-	}
+// watchedDeletes calls a function before each deletion.
+type watchedDeletes struct {
+	raft.LogStore
+	before func()
 }
 
-func TestLargeCommandsAreCompactedOnce(t *testing.T) {
-	t.Parallel()
-	onVirtualTime(t, func(t *testing.T) {
-		cluster, a, _, _ := threeNodes(t)
-		value := strings.Repeat("-", 60_000)
-		for range usualBytes/len(value) + 1 {
-			_, err := a.propose(value)
-			cluster.must(err)
+func (w watchedDeletes) DeleteRange(first, last uint64) error {
+	w.before()
+	return w.LogStore.DeleteRange(first, last)
+}
+
+func TestEntriesAreStoredDuringACompaction(t *testing.T) {
+	const entries = 40 * compactStep
+	store := raft.NewInmemStore()
+	for index := uint64(1); index <= entries; index++ {
+		store.StoreLog(&raft.Log{Index: index})
+	}
+	log, stored, between := &tailLog{end: entries}, make(chan error, 1), false
+	var begin sync.Once
+	log.LogStore = watchedDeletes{store, func() {
+		begin.Do(func() { go func() { stored <- log.StoreLog(&raft.Log{Index: entries + 1}) }() })
+		if between = between || log.end > entries; !between {
+			time.Sleep(10 * time.Millisecond) // as a disk takes
 		}
-		virtualtime.Sleep(time.Minute)
-		first := a.Stats().SnapshotIndex
-		_, err := a.propose(value)
-		cluster.must(err)
-		virtualtime.Sleep(2 * time.Minute)
-		if last := a.stores.snapshots.last(); first == 0 || a.Stats().SnapshotIndex != first || last.index != first || last.size == 0 {
-			t.Errorf("the first snapshot ends at %d, and the last at %d: %+v", first, a.Stats().SnapshotIndex, last)
-		}
-	})
+	}}
+	if err := errors.Join(log.DeleteRange(1, entries-7), <-stored); err != nil {
+		t.Fatal(err)
+	}
+	if first, _ := store.FirstIndex(); !between || first != entries-6 {
+		t.Errorf("stored before the end: %v; the log begins at %d", between, first)
+	}
 }

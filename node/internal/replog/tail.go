@@ -2,6 +2,7 @@ package replog
 
 import (
 	"fmt"
+	"runtime"
 	"sync"
 	"sync/atomic"
 
@@ -114,7 +115,7 @@ func (t *tailLog) DeleteRange(first, last uint64) error {
 	t.mu.Lock()
 	defer t.mu.Unlock()
 	if last < t.end {
-		return t.LogStore.DeleteRange(first, last)
+		return t.compact(first, last)
 	}
 	var deleted []*raft.Log
 	for index := first; index <= last; index++ {
@@ -131,6 +132,23 @@ func (t *tailLog) DeleteRange(first, last uint64) error {
 	}
 	t.lack(deleted)
 	return err
+}
+
+// compactStep is how many entries one transaction of a compaction deletes. A large state leaves tens of
+// thousands, and no entry is stored during a transaction.
+const compactStep = 512
+
+// compact deletes the first entries of the log. The caller holds mu, which is released between the steps.
+func (t *tailLog) compact(first, last uint64) error {
+	for ; first+compactStep <= last; first += compactStep {
+		if err := t.LogStore.DeleteRange(first, first+compactStep-1); err != nil {
+			return err
+		}
+		t.mu.Unlock()
+		runtime.Gosched() // a writer that waits takes its turn
+		t.mu.Lock()
+	}
+	return t.LogStore.DeleteRange(first, last)
 }
 
 // replace deletes all entries up to the one that a snapshot ends with. Nothing reads them any
