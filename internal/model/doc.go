@@ -5,7 +5,8 @@
 // [Ceremonies] has a log that tells the truth, and creates, reshares, drills,
 // provisions, removals, losses, restarts, recoveries and restores. [LyingLeader] has
 // a leader that shows each node a different state. [Authority] is about what a holder
-// checks before its share leaves it. Each model names its properties. [Search]
+// checks before its share leaves it. [Rekey] and [LyingRekey] are about a replacement
+// of the DKEK. Each model names its properties. [Search]
 // returns a shortest path to a state where one does not hold:
 //
 //	found := model.Search(&model.Ceremonies{Nodes: 4, Holders: 3, Sharings: 1, Losses: 1}, 1_000_000)
