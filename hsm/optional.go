@@ -55,3 +55,16 @@ type Summary struct {
 	// It is empty for a symmetric key and for RSA.
 	Public []byte
 }
+
+// DKEKChanger is a Device that takes another DKEK and keeps its keys. One that wraps another device returns
+// [ErrUnsupported] if that is none.
+type DKEKChanger interface {
+	// ChangeDKEK replaces the DKEK of a device that is ready, in one step that is durable when it returns. It needs a login.
+	ChangeDKEK(ctx context.Context, dkek *Secret) error
+}
+
+// Attester is a Device that signs a statement when it makes a key pair, and never again.
+type Attester interface {
+	// Attestations returns the files with these statements and with the device's certificates, by their names in the device.
+	Attestations(ctx context.Context) (map[string][]byte, error)
+}

@@ -305,3 +305,25 @@ func FuzzParse(f *testing.F) {
 		}
 	})
 }
+
+func TestProbeRewrap(t *testing.T) {
+	for name, device := range map[string]hsm.Device{"soft": software(t), "card": card(t, small())} {
+		for _, obeys := range []bool{true, false} {
+			filled := false
+			err := enrol.ProbeRewrap(t.Context(), device, small(), func(dkek *hsm.Secret) error {
+				if filled && !obeys {
+					return nil // it keeps the first DKEK
+				}
+				filled = true
+				pin := hsm.NewSecret([]byte("271828"))
+				must(t, device.Initialise(t.Context(), hsm.InitOptions{PIN: pin, SOPIN: hsm.NewSecret([]byte("0123456789abcdef")), Shares: 1}))
+				must(t, device.Login(t.Context(), pin))
+				_, err := device.ImportShare(t.Context(), dkek)
+				return err
+			})
+			if (err == nil) != obeys {
+				t.Errorf("%s, takes the second DKEK: %v: %v", name, obeys, err)
+			}
+		}
+	}
+}

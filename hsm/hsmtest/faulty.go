@@ -76,6 +76,16 @@ func (f *Faulty) WrapPlain(ctx context.Context, key keyblob.PrivateKey, kind str
 	return run(ctx, f, OpWrap, 0, func() ([]byte, error) { return device.WrapPlain(ctx, key, kind) }, nil)
 }
 
+// ChangeDKEK counts as an OpImportShare. It is [hsm.ErrUnsupported] unless the device is an [hsm.DKEKChanger].
+func (f *Faulty) ChangeDKEK(ctx context.Context, dkek *hsm.Secret) error {
+	device, ok := f.device.(hsm.DKEKChanger)
+	if !ok {
+		return hsm.ErrUnsupported
+	}
+	_, err := run(ctx, f, OpImportShare, 0, func() (struct{}, error) { return struct{}{}, device.ChangeDKEK(ctx, dkek) }, nil)
+	return err
+}
+
 func (f *Faulty) Unwrap(ctx context.Context, slot hsm.Slot, blob []byte, attributes hsm.Attributes) (hsm.Object, error) {
 	return run(ctx, f, OpUnwrap, slot, func() (hsm.Object, error) { return f.device.Unwrap(ctx, slot, blob, attributes) }, nil)
 }

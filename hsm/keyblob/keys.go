@@ -145,42 +145,58 @@ func (k *Keys) Unwrap(blob []byte) (PrivateKey, error) {
 }
 
 func (k *Keys) unwrap(blob, derived []byte) (PrivateKey, error) {
-	if len(blob) < KCVSize+macSize || len(blob) > MaxBlob {
-		return nil, fmt.Errorf("%w: %d bytes", ErrMalformed, len(blob))
+	if err := k.wraps(blob); err != nil {
+		return nil, err
 	}
-	if !equal(blob[:KCVSize], k.kcv[:]) {
-		return nil, fmt.Errorf("%w: its check value is %s, this DKEK's is %s", ErrWrongDKEK,
-			hex.EncodeToString(blob[:KCVSize]), hex.EncodeToString(k.kcv[:]))
-	}
-	switch {
-	case IsTokenBlob(blob):
+	if IsTokenBlob(blob) {
 		return unwrapFromToken(blob, derived)
-	case IsYubiHSMBlob(blob):
-		return nil, fmt.Errorf("%w: a YubiHSM wrapped it, and only a YubiHSM reads it", ErrUnsupported)
 	}
-	enc, mac, err := ciphers(derived)
+	header, plaintext, err := decrypt(blob, derived)
 	if err != nil {
 		return nil, err
 	}
-	tag := CMAC(mac, blob[:len(blob)-macSize])
-	if !equal(tag[:], blob[len(blob)-macSize:]) {
-		return nil, ErrDamaged
-	}
-	header, ciphertext, err := split(blob)
-	if err != nil {
-		return nil, err
-	}
+	defer secret.Wipe(plaintext)
 	if err := header.check(); err != nil {
 		return nil, err
 	}
-	plaintext := make([]byte, len(ciphertext))
-	defer secret.Wipe(plaintext)
-	cipher.NewCBCDecrypter(enc, make([]byte, aes.BlockSize)).CryptBlocks(plaintext, ciphertext)
 	key, err := decode(header, plaintext)
 	if err != nil {
 		return nil, fmt.Errorf("%s: %w", header.Type, err)
 	}
 	return key, nil
+}
+
+// wraps returns an error unless a blob says that it is under this DKEK, and is of a kind that a host can decrypt.
+func (k *Keys) wraps(blob []byte) error {
+	switch {
+	case len(blob) < KCVSize+macSize || len(blob) > MaxBlob:
+		return fmt.Errorf("%w: %d bytes", ErrMalformed, len(blob))
+	case !equal(blob[:KCVSize], k.kcv[:]):
+		return fmt.Errorf("%w: its check value is %s, this DKEK's is %s", ErrWrongDKEK,
+			hex.EncodeToString(blob[:KCVSize]), hex.EncodeToString(k.kcv[:]))
+	case IsYubiHSMBlob(blob):
+		return fmt.Errorf("%w: a YubiHSM wrapped it, and only a YubiHSM reads it", ErrUnsupported)
+	}
+	return nil
+}
+
+// decrypt checks the MAC of a SmartCard-HSM's blob, and returns its parts. The caller wipes the plaintext.
+func decrypt(blob, derived []byte) (Header, []byte, error) {
+	enc, mac, err := ciphers(derived)
+	if err != nil {
+		return Header{}, nil, err
+	}
+	tag := CMAC(mac, blob[:len(blob)-macSize])
+	if !equal(tag[:], blob[len(blob)-macSize:]) {
+		return Header{}, nil, ErrDamaged
+	}
+	header, ciphertext, err := split(blob)
+	if err != nil {
+		return Header{}, nil, err
+	}
+	plaintext := make([]byte, len(ciphertext))
+	cipher.NewCBCDecrypter(enc, make([]byte, aes.BlockSize)).CryptBlocks(plaintext, ciphertext)
+	return header, plaintext, nil
 }
 
 // check refuses a blob that this package would read wrongly.

@@ -177,17 +177,23 @@ func (k *Keys) WrapForToken(key PrivateKey) ([]byte, error) {
 	return blob, nil
 }
 
-// unwrapFromToken is Unwrap for a TokenBlob whose check value is right.
-func unwrapFromToken(blob, derived []byte) (PrivateKey, error) {
+// decryptFromToken returns the parts of a TokenBlob whose check value is right. The caller wipes the plaintext.
+func decryptFromToken(blob, derived []byte) (TokenBlob, []byte, error) {
 	b, err := parseTokenBlob(blob)
 	if err != nil {
-		return nil, err
+		return b, nil, err
 	}
 	block, err := aes.NewCipher(derived[tokenKeyAt:yubihsmKeyAt])
 	if err != nil {
-		return nil, err
+		return b, nil, err
 	}
 	plaintext, err := UnwrapKey(block, b.Wrapped)
+	return b, plaintext, err
+}
+
+// unwrapFromToken is Unwrap for a TokenBlob whose check value is right.
+func unwrapFromToken(blob, derived []byte) (PrivateKey, error) {
+	b, plaintext, err := decryptFromToken(blob, derived)
 	if err != nil {
 		return nil, err
 	}
@@ -201,4 +207,16 @@ func unwrapFromToken(blob, derived []byte) (PrivateKey, error) {
 		return nil, fmt.Errorf("%s: %w: public key does not belong to the private key", b.Type, ErrMalformed)
 	}
 	return key, nil
+}
+
+// ShortKeyHash returns SHA-256 of the wrapped key in a token's blob, if that is so short that it could also be an HMAC key.
+// It returns nil for every other blob. The type in such a blob is not authenticated, and the hash does not depend on it.
+func ShortKeyHash(blob []byte) []byte {
+	const longestHMACKey = 64
+	b, err := parseTokenBlob(blob)
+	if err != nil || len(b.Wrapped) > WrappedSize(longestHMACKey) {
+		return nil
+	}
+	sum := sha256.Sum256(b.Wrapped)
+	return sum[:]
 }

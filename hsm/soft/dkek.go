@@ -113,6 +113,42 @@ func (d *Device) importShare(ctx context.Context, share *hsm.Secret, ready func(
 	return s.dkekStatus(), nil
 }
 
+// ChangeDKEK replaces the DKEK and keeps the keys. A new file replaces the old one in one step, so the
+// old DKEK is in no record any more.
+func (d *Device) ChangeDKEK(ctx context.Context, dkek *hsm.Secret) error {
+	const op = "change DKEK"
+	if err := ctx.Err(); err != nil {
+		return err
+	}
+	if dkek.Len() != hsm.ShareSize {
+		return d.fail(op, hsm.ErrBadInput, "a DKEK has 32 bytes")
+	}
+	d.changing.Lock()
+	defer d.changing.Unlock()
+	if err := d.rewriteWith(op, dkek); err != nil {
+		return err
+	}
+	return d.sync(context.Background(), op)
+}
+
+func (d *Device) rewriteWith(op string, dkek *hsm.Secret) error {
+	d.mu.Lock()
+	defer d.mu.Unlock()
+	if err := d.ready(op); err != nil {
+		return err
+	}
+	s := d.state
+	if s.missing > 0 {
+		return d.fail(op, hsm.ErrSharesMissing, "")
+	}
+	s.dkek = dkek.Clone()
+	if err := d.rewrite(s, d.entries); err != nil {
+		s.dkek.Wipe()
+		return d.fail(op, hsm.ErrStorage, err.Error())
+	}
+	return d.takeState(s)
+}
+
 // DKEK returns how many shares were imported, and the KCV once the DKEK is complete.
 func (d *Device) DKEK(ctx context.Context) (hsm.DKEKStatus, error) {
 	if err := ctx.Err(); err != nil {

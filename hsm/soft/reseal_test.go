@@ -6,6 +6,7 @@ import (
 	"testing"
 
 	"github.com/keycustodian/keycustodian/hsm"
+	"github.com/keycustodian/keycustodian/hsm/keyblob"
 	"github.com/keycustodian/keycustodian/internal/secret"
 )
 
@@ -112,5 +113,30 @@ func TestResealRefuses(t *testing.T) {
 	}
 	if _, err := d.SealedUnder(otherSeal()); !errors.Is(err, hsm.ErrGone) {
 		t.Errorf("a closed device: %v", err)
+	}
+}
+
+func TestChangeDKEK(t *testing.T) {
+	disk := &testDisk{}
+	d := onDisk(t, disk)
+	generate256(t, d, 1, 2)
+	before, err := d.Wrap(t.Context(), 1, "")
+	ok(t, err)
+	next := secret.Random(hsm.ShareSize)
+	ok(t, d.ChangeDKEK(t.Context(), next))
+	back, err := load(disk.lastSync())
+	ok(t, err)
+	ok(t, back.Login(t.Context(), pin()))
+	keys, err := keyblob.NewKeys(next)
+	ok(t, err)
+	for _, d := range []*Device{d, back} {
+		blob, err := d.Wrap(t.Context(), 1, "")
+		ok(t, err)
+		if _, err := keys.Unwrap(blob); err != nil || len(slotsOf(t, d)) != 2 {
+			t.Errorf("under the new DKEK: %v", err)
+		}
+		if _, err := d.Unwrap(t.Context(), 3, before, hsm.Attributes{}); !errors.Is(err, hsm.ErrWrongDKEK) {
+			t.Errorf("a blob of the former DKEK: %v", err)
+		}
 	}
 }
