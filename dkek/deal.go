@@ -121,6 +121,9 @@ func (p *Plan) clone() Plan {
 	c := *p
 	c.Holders = append([]Holder(nil), p.Holders...)
 	c.Dealers = append([]Holder(nil), p.Dealers...)
+	if p.Former != nil {
+		c.Former = new(*p.Former)
+	}
 	return c
 }
 

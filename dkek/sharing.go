@@ -113,11 +113,23 @@ type Plan struct {
 	// Dealers are all holders at create, and t holders of the previous sharing at a reshare. If
 	// shares are typed in, they are the nodes at which that is done. Ascending by node.
 	Dealers []Holder `cbor:"7,keyasint"`
-	// Previous is the hash of the sharing whose partials are dealt; zero at
-	// create.
+	// Previous is the hash of the sharing whose partials are dealt; zero where a
+	// DKEK is dealt for the first time.
 	Previous Hash `cbor:"8,keyasint"`
 	// KCV is the check value that the result must have; zero at create, where it is not known yet.
 	KCV KCV `cbor:"9,keyasint"`
+	// Former names the DKEK that this one has replaced; nil for a cluster's first DKEK. Every reshare copies it.
+	Former *Former `cbor:"10,keyasint,omitempty"`
+}
+
+// Former names the last sharing of a DKEK that was replaced.
+type Former struct {
+	Epoch   uint64 `cbor:"1,keyasint"`
+	Attempt uint64 `cbor:"2,keyasint"`
+	Hash    Hash   `cbor:"3,keyasint"`
+	KCV     KCV    `cbor:"4,keyasint"`
+	// Retired says that its shares are not kept any more.
+	Retired bool `cbor:"5,keyasint,omitempty"`
 }
 
 // Dealing is the public half of what one dealer dealt. X and Commitments have

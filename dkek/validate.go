@@ -48,6 +48,9 @@ func (p *Plan) Validate() error {
 	case first && p.Origin == Dealt && p.KCV != KCV{}:
 		return fail("it has a key check value, but its DKEK is not dealt yet")
 	}
+	if err := p.validateFormer(); err != nil {
+		return fail("%v", err)
+	}
 	if err := validateNodes(p.Holders); err != nil {
 		return fail("holders: %v", err)
 	}
@@ -86,12 +89,16 @@ func validateNodes(list []Holder) error {
 
 // Follows refuses, with [ErrPlan], a plan that is not a reshare of previous, whose check value is
 // kcv. Reasons are another DKEK, an epoch that is not later, dealers that are not t of the
-// previous holders' nodes, or an origin that claims more.
+// previous holders' nodes, an origin that claims more, or another former DKEK.
 func (p *Plan) Follows(previous *Sharing, kcv KCV) error {
+	return p.follows(previous, kcv, previous.Plan.Former)
+}
+
+func (p *Plan) follows(previous *Sharing, kcv KCV, former *Former) error {
 	if err := p.continues("reshare", previous, kcv, previous.Plan.Origin); err != nil {
 		return err
 	}
-	if err := p.after(previous); err != nil {
+	if err := p.after(previous, former); err != nil {
 		return err
 	}
 	return p.dealtByHolders("reshare", previous)
@@ -123,7 +130,7 @@ func (p *Plan) FollowsTyped(previous *Sharing, kcv KCV) error {
 	if err := p.continues("reshare", previous, kcv, previous.Plan.Origin.Typed()); err != nil {
 		return err
 	}
-	return p.after(previous)
+	return p.after(previous, previous.Plan.Former)
 }
 
 // Typed returns what this origin becomes once shares of the DKEK were typed in.
@@ -157,8 +164,11 @@ func (p *Plan) continues(what string, previous *Sharing, kcv KCV, origin Origin)
 	return nil
 }
 
-// after refuses an epoch that is not later than that of previous.
-func (p *Plan) after(previous *Sharing) error {
+// after refuses an epoch that is not later than that of previous, and any other former DKEK than this one.
+func (p *Plan) after(previous *Sharing, former *Former) error {
+	if !p.Former.Equal(former) {
+		return notFollowing("reshare", "it names another former DKEK, or keeps its shares differently")
+	}
 	if p.Epoch <= previous.Plan.Epoch {
 		return notFollowing("reshare", "epoch %d is not after %d", p.Epoch, previous.Plan.Epoch)
 	}

@@ -5,6 +5,7 @@ import (
 	"slices"
 	"strings"
 
+	"github.com/keycustodian/keycustodian/dkek"
 	"github.com/keycustodian/keycustodian/internal/subject"
 )
 
@@ -30,6 +31,12 @@ func (t *txn) ceremonyFacts(open []byte) facts {
 		f = f.and("version", decimal(o.Export.N)).and("to", t.person(o.Export.To))
 	case o.Import != nil:
 		f = append(f, o.importFacts()...)
+	case o.Rewrap != nil:
+		f = f.and("writer", t.node(o.Rewrap.Writer)).and("former_kcv", o.Rewrap.Former.KCV.String()).and("host_has_dkek", "true")
+	case o.Plan != nil && o.Plan.Fresh():
+		f = f.and("new_dkek", "true").and("former_kcv", o.Source.KCV.String())
+	case o.Retire != dkek.KCV{}:
+		f = f.and("retires", "true").and("former_kcv", o.Retire.String())
 	case o.Change != nil:
 		f = append(f, o.Change.Rule.facts()...)
 	case o.Permit != nil:

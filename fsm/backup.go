@@ -95,18 +95,28 @@ type BackupSummary struct {
 	BackupStatement
 	Sets []OperatorSet // as in [Backup]
 	// State has the backup's digest and counts of rows. It lacks the rows about keys, requests and audit records.
+	// Its census knows only the states and the DKEKs of the versions.
 	State    *View
 	Versions map[VersionState]int
 }
 
 // VerifyBackup is [ReadBackup] for callers that do not restore. Its memory does not grow with the number of keys.
 func VerifyBackup(r io.Reader) (*BackupSummary, error) {
-	versions := map[VersionState]int{}
+	return ScanBackup(r, func(*Key) {}, func(*Version) {})
+}
+
+// ScanBackup is [VerifyBackup] that shows each key and each version to the caller. They are verified only if it returns no error.
+func ScanBackup(r io.Reader, key func(*Key), version func(*Version)) (*BackupSummary, error) {
+	versions, classes := map[VersionState]int{}, map[VersionClass]int{}
 	b, err := readBackup(r, func(r row) bool {
 		switch r := r.(type) {
 		case *Version:
 			versions[r.State]++
-		case *Key, *Coverage, *Tombstone, *Certificate, *Issuers, *Schedule, *request, *AuditRecord:
+			classes[ownClassOf(r)]++
+			version(r)
+		case *Key:
+			key(r)
+		case *Coverage, *Tombstone, *Certificate, *Issuers, *Schedule, *request, *AuditRecord:
 		default:
 			return false
 		}
@@ -115,6 +125,7 @@ func VerifyBackup(r io.Reader) (*BackupSummary, error) {
 	if err != nil {
 		return nil, fmt.Errorf("fsm: read backup: %w", err)
 	}
+	b.Machine.State().census.classes = classes
 	return &BackupSummary{b.BackupStatement, b.Sets, b.Machine.State(), versions}, nil
 }
 

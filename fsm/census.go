@@ -18,7 +18,10 @@ type VersionClass struct {
 	Copies   int // of the key's own policy
 	// Deleter is the operator who is responsible for a pending deletion, or zero.
 	Deleter dkek.Fingerprint
-	holders string // the IDs of [View.Coverage], one after the other
+	// KCV and FormerKCV are those of their blobs; the second is zero if they have only one.
+	KCV, FormerKCV dkek.KCV
+	Rewrapped      bool   // they have [Version.Born]
+	holders        string // the IDs of [View.Coverage], one after the other
 }
 
 // Holders yields the nodes whose devices hold the versions.
@@ -184,8 +187,18 @@ func (v *View) holdingsSince() map[dkek.NodeID]uint64 {
 	return since
 }
 
+// ownClassOf returns the part of a class that follows from the version's own row.
+func ownClassOf(v *Version) VersionClass {
+	class := VersionClass{State: v.State, BlobKind: v.Material.BlobKind, KCV: v.Material.KCV, Rewrapped: v.Born != dkek.KCV{}}
+	if v.Former != nil {
+		class.FormerKCV = v.Former.KCV
+	}
+	return class
+}
+
 func (v *View) classOf(key *Key, version *Version, since map[dkek.NodeID]uint64) VersionClass {
-	class := VersionClass{State: version.State, Type: key.Type, BlobKind: version.Material.BlobKind, Copies: key.Policy.Copies}
+	class := ownClassOf(version)
+	class.Type, class.Copies = key.Type, key.Policy.Copies
 	if deleter, ok := version.Deleted.Operator(); ok && version.State == Pending {
 		class.Deleter = deleter.Fingerprint
 	}

@@ -84,11 +84,8 @@ func (t *txn) closable(s *CloseStatement) (*Ceremony, *Error) {
 // spoiledBy says who gave up a failed create and who reported its check value first.
 // One of the two may have lied: the first report fixed the check value.
 func (t *txn) spoiledBy(c *Ceremony, by *Member) string {
-	if c.Kind != CeremonyCreate || len(c.Reports) == 0 {
-		return ""
-	}
 	sharing, err := t.sharingOf(c)
-	if err != nil {
+	if err != nil || c.Kind != CeremonyCreate && !sharing.Plan.Fresh() || len(c.Reports) == 0 {
 		return ""
 	}
 	return fmt.Sprintf(" (given up by %s; check value %v %s)", by.Name, sharing.KCV, t.knownBy(sharing))
@@ -183,6 +180,9 @@ func (t *txn) succeeded(c *Ceremony) *Error {
 				return refuse(WrongState, "node %v has not reported", id)
 			}
 		}
+		return t.mayComeIntoForce(sharing)
+	case CeremonyRewrap:
+		return t.allRewrapped(c)
 	case CeremonyProvision, CeremonyDrill:
 		if !reporters[c.Recipients[0]] {
 			return refuse(WrongState, "the device has not reported the check value")
@@ -225,6 +225,9 @@ func (t *txn) closeCeremony(c *Ceremony, outcome Outcome, detail string, more ..
 	if c.Kind == CeremonyKeyExport && outcome == OutcomeSuccess {
 		t.handedOut(c, detail)
 	}
+	if c.Kind == CeremonyRewrap && outcome == OutcomeSuccess {
+		t.endRewrap()
+	}
 	sharing, err := t.reportedOn(&next)
 	if err != nil {
 		return
@@ -233,14 +236,15 @@ func (t *txn) closeCeremony(c *Ceremony, outcome Outcome, detail string, more ..
 	switch {
 	case deals && sharing.Status == SharingProven:
 		// A drill has brought it into force.
-	case outcome == OutcomeSuccess && (deals || sharing.Status == SharingStaged && sharing.proven() && sharing.seenByAll()):
+	case outcome == OutcomeSuccess && (deals || sharing.Status == SharingStaged && sharing.proven() && sharing.seenByAll() &&
+		t.mayComeIntoForce(sharing) == nil):
 		t.prove(sharing)
 	case deals && outcome == OutcomeUnproven, deals && outcome == OutcomeExpired && c.Kind == CeremonyReshare && sharing.Status == SharingStaged:
 		// It stays staged: a drill may prove it.
 	case deals:
 		t.dropSharing(sharing)
 	}
-	if next.cameToNothing() && len(c.Releases) > 0 && c.Kind != CeremonyCreate {
+	if next.cameToNothing() && len(c.Releases) > 0 && c.Kind != CeremonyCreate && !(deals && sharing.Plan.Fresh()) && sharing.Status != SharingFormer {
 		t.changeCluster(func(cluster *Cluster) { cluster.ReshareDue = next.releasedInVain() })
 	}
 }
@@ -290,7 +294,7 @@ func (t *txn) endOvertaken(s *SharingRow) {
 			continue
 		}
 		source, ok := t.Sharing(o.Source.Epoch, o.Source.Attempt)
-		if ok && source.Status == SharingSuperseded && t.succeeded(c) == nil {
+		if ok && (source.Status == SharingSuperseded || source.Status == SharingFormer) && t.succeeded(c) == nil {
 			continue
 		}
 		t.closeCeremony(c, OutcomeVoid,

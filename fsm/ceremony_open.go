@@ -111,6 +111,8 @@ func (t *txn) checkOpenKind(o *Open, row *Ceremony) *Error {
 		return t.openKeyRule(o)
 	case CeremonyChange:
 		return t.openChange(o)
+	case CeremonyRewrap:
+		return t.openRewrap(o, row)
 	}
 	return t.openGovern(o) // the only kind left that checkForm accepts
 }
@@ -143,12 +145,18 @@ func (t *txn) openReshare(o *Open, row *Ceremony) *Error {
 		return refuse(Conflict, "Open names sharing %d.%d, %d.%d is in force", o.Source.Epoch, o.Source.Attempt, proven.Plan.Epoch, proven.Plan.Attempt)
 	}
 	previous := proven.Sharing()
-	follows := o.Plan.Follows
-	if len(o.Files) > 0 {
-		follows = o.Plan.FollowsTyped
+	if o.Plan.Fresh() {
+		if obstacles := t.RekeyObstacles(); obstacles != nil {
+			return obstacles[0]
+		}
 	}
-	if err := follows(&previous, proven.KCV); err != nil {
+	if err := o.Follows(&previous); err != nil {
 		return refuse(BadRequest, "%v", err)
+	}
+	if o.Retire != (dkek.KCV{}) {
+		if err := t.mayRetire(o.Plan); err != nil {
+			return err
+		}
 	}
 	if o.Cites != nil {
 		if err := t.checkCite(o); err != nil {
@@ -271,13 +279,15 @@ func (t *txn) openSharing(o *Open, row *Ceremony) *Error {
 }
 
 // openProvision checks a provision or a drill. It has one target, and takes shares of
-// the sharing in force. A drill may also take shares of a staged sharing, to prove it.
+// the sharing in force. A drill may also take shares of a staged sharing, to prove it. While a
+// rewrap is due, a provision may take those of the former DKEK.
 func (t *txn) openProvision(o *Open, row *Ceremony) *Error {
 	source, ok := t.Sharing(o.Source.Epoch, o.Source.Attempt)
 	if !ok || source.Ref() != o.Source && (source.Status != SharingStaged || source.Hash != o.Source.Hash) {
 		return refuse(Conflict, "the Open's source is not a sharing of this cluster")
 	}
-	if source.Status != SharingProven && (source.Status != SharingStaged || o.Kind != CeremonyDrill) {
+	ofFormer := source.Status == SharingFormer && t.RewrapDue() && o.Kind == CeremonyProvision && o.Successor == nil
+	if source.Status != SharingProven && (source.Status != SharingStaged || o.Kind != CeremonyDrill) && !ofFormer {
 		return refuse(Conflict, "sharing %d.%d is %s", o.Source.Epoch, o.Source.Attempt, source.Status)
 	}
 	for _, c := range t.openCeremonies() {

@@ -29,6 +29,11 @@ type Cluster struct {
 	Changes uint64 `cbor:"11,keyasint"`
 	// Hosted says that a program's own log carries the commands and decides who is a member.
 	Hosted bool `cbor:"12,keyasint,omitempty"`
+	// RewrapDue is set when the DKEK is replaced, and by an adoption under the former one. Only the success of a
+	// [CeremonyRewrap] clears it. Since version 10.
+	RewrapDue bool `cbor:"13,keyasint,omitempty"`
+	// Replaced is when the DKEK was last replaced, in the log's time; 0: never. Since version 10.
+	Replaced int64 `cbor:"14,keyasint,omitempty"`
 }
 
 func (*Cluster) table() Table { return TableCluster }

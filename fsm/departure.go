@@ -47,7 +47,7 @@ func (t *txn) neededIn(c *Ceremony) []dkek.NodeID {
 	switch c.Kind {
 	case CeremonyGovern: // its approval is its end
 		return nil
-	case CeremonyProvision, CeremonyDrill, CeremonyKeyImport:
+	case CeremonyProvision, CeremonyDrill, CeremonyKeyImport, CeremonyRewrap:
 		return needed
 	case CeremonyCreate, CeremonyReshare:
 		if s, err := t.sharingOf(c); err == nil && s.Status != SharingDealing {

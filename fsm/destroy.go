@@ -156,7 +156,7 @@ func (b *Destroy) apply(t *txn) (Value, *Error) {
 			return Value{}, refuse(WrongState, "version %d of key %v is %s and not due", item.N, item.Key, v.State)
 		}
 		next := *v
-		next.State, next.Material.Blob = Destroying, nil
+		next.State, next.Material.Blob, next.Former = Destroying, nil, nil
 		t.put(&next)
 		stone := &Tombstone{Key: item.Key, N: item.N, Index: t.index, Time: t.now, Awaiting: awaiting}
 		t.put(stone)

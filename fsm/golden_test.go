@@ -46,8 +46,10 @@ func TestGoldenCommands(t *testing.T) {
 	}
 }
 
-// laterFields are left out by fill, as is an Open's Import. Without these, the commands are as released.
-var laterFields = []string{"DualControl", "EndsDualControl", "Permit", "RotateEvery", "Wrapped"}
+// laterFields are left out by fill. Without these, the commands are as released.
+var laterFields = []string{
+	"DualControl", "EndsDualControl", "Permit", "RotateEvery", "Wrapped", "Former", "Retire", "Rewrap", "Open.Import", "RestoreTerms.KCV",
+}
 
 // fill gives every field a different value: numbers count up, texts are the field's
 // name, byte strings repeat a number, lists have one element.
@@ -57,7 +59,7 @@ func fill(v reflect.Value, name string, n *byte) {
 	case reflect.Struct:
 		*n--
 		for i := range v.NumField() {
-			if name := v.Type().Field(i).Name; slices.Contains(laterFields, name) || name == "Import" && v.Type().Name() == "Open" {
+			if name := v.Type().Field(i).Name; slices.Contains(laterFields, name) || slices.Contains(laterFields, v.Type().Name()+"."+name) {
 				continue
 			}
 			fill(v.Field(i), strings.ToLower(v.Type().Field(i).Name), n)

@@ -43,6 +43,8 @@ func (v *View) exported(e *KeyExport) (*Version, *Error) {
 		return nil, refuse(NotFound, "key %s has no version %d: the newest is %d", e.Name, e.N, key.Newest)
 	case !version.State.Live():
 		return nil, refuse(WrongState, "%s is %s", versionName(e.Name, e.N), version.State)
+	case v.RewrapDue() && (version.Former != nil || v.IsFormer(version.Material.KCV)):
+		return nil, refuse(WrongState, "the DKEK is being replaced, and %s is not rewrapped yet: nodectl dkek rekey", versionName(e.Name, e.N))
 	case sha256.Sum256(version.Material.Blob) != e.Blob:
 		return nil, refuse(Conflict, "%s has another blob than the export names", versionName(e.Name, e.N))
 	}
@@ -69,6 +71,10 @@ func (t *txn) handedOut(c *Ceremony, detail string) {
 
 // since returns the first command version that allows what an Open holds.
 func (o *Open) since() uint64 {
+	former := o.Plan != nil && o.Plan.Former != nil || o.Escrow != nil && o.Escrow.Plan.Former != nil
+	if former || o.Kind == CeremonyRewrap || o.Rewrap != nil || o.Retire != (dkek.KCV{}) {
+		return RekeySince
+	}
 	if o.Kind == CeremonyKeyImport || o.Import != nil {
 		return PrivateImportSince
 	}

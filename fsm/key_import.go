@@ -30,6 +30,9 @@ type KeyImport struct {
 	Import  Imported `cbor:"9,keyasint"`
 	// Disabled says that the version cannot be used until it is enabled here.
 	Disabled bool `cbor:"10,keyasint,omitempty"`
+	// Former says that a device with the former DKEK kept the key aside, and has wrapped it under that one. A
+	// rewrap is then due. Since version 10.
+	Former bool `cbor:"11,keyasint,omitempty"`
 }
 
 // Imported is what is known about where a version came from. It was made elsewhere,
@@ -52,6 +55,9 @@ func (*KeyImport) Kind() Kind { return KindKeyImport }
 
 // since returns the first command version that allows the fields which are set.
 func (b *KeyImport) since() uint64 {
+	if b.Former {
+		return RekeySince
+	}
 	if len(b.Import.Wrapped) > 0 {
 		return PrivateImportSince
 	}
@@ -70,6 +76,7 @@ func (b *KeyImport) commit(t *txn, target func(*txn) (*Key, *Error), adopted boo
 	if err := t.byMemberOrOperator(); err != nil {
 		return Value{}, err
 	}
+	t.adoptsFormer = b.Former
 	key, err := target(t)
 	if err != nil {
 		return Value{}, err
@@ -92,9 +99,15 @@ func (b *KeyImport) commit(t *txn, target func(*txn) (*Key, *Error), adopted boo
 	if adopted {
 		detail += ", adopted"
 	}
-	t.put(&Version{
+	version := &Version{
 		Key: key.ID, N: b.Version, State: state, Request: t.command.Request, Created: t.now, Material: b.Material, Imported: &b.Import, Adopted: adopted,
-	})
+	}
+	if proven, _ := t.Proven(); b.Former {
+		t.changeCluster(func(c *Cluster) { c.RewrapDue = true })
+	} else if adopted && proven.Plan.Former != nil {
+		version.Born = proven.Plan.Former.KCV // it may have been made before the DKEK
+	}
+	t.put(version)
 	t.cover(VersionRef{Key: key.ID, N: b.Version}, b.Material.Maker) // the maker's device holds it
 	if b.Version == key.Newest {
 		t.restartSchedule(key.ID)

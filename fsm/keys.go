@@ -90,6 +90,10 @@ type Version struct {
 	Mark string `cbor:"12,keyasint,omitempty"`
 	// Deleted says who asked for its deletion, unless that was taken back. Since version 8.
 	Deleted *Act `cbor:"13,keyasint,omitempty"`
+	// Former is the blob from before a rewrap, until it is dropped. Since version 10.
+	Former *FormerBlob `cbor:"14,keyasint,omitempty"`
+	// Born is the check value of the first DKEK that wrapped it, if that is not the one of Material. Since version 10.
+	Born dkek.KCV `cbor:"15,keyasint,omitzero"`
 }
 
 func (*Version) table() Table     { return TableVersions }
@@ -133,8 +137,14 @@ func (m *Material) validate(t *txn, keyType hsm.KeyType) *Error {
 	if !ok {
 		return refuse(WrongState, "there is no proven DKEK yet: create it first")
 	}
+	if t.adoptsFormer {
+		if err := t.mayAdoptFormer(m); err != nil {
+			return err
+		}
+	}
 	switch {
-	case m.KCV != proven.KCV:
+	case m.KCV != proven.KCV && !t.adoptsFormer:
+		t.keepsNoAnswer = t.IsFormer(m.KCV)
 		return refuse(Conflict, "key is wrapped under a DKEK with check value %v, the cluster's is %v", m.KCV, proven.KCV)
 	case len(m.Blob) == 0 || len(m.Blob) > MaxBlob:
 		return refuse(BadRequest, "blob of %d bytes: want 1 to %d", len(m.Blob), MaxBlob)

@@ -64,6 +64,9 @@ const (
 	KindKeyCertificate Kind = 75
 	KindKeySchedule    Kind = 76
 	KindKeyRotateDue   Kind = 77
+
+	KindRewrapped  Kind = 78
+	KindDropFormer Kind = 79
 )
 
 // kinds has a row for each kind: its body, the command version that introduced it, and whether it
@@ -128,6 +131,9 @@ var kinds = map[Kind]kindRow{
 	KindKeyCertificate: kindOf[KeyCertificate](9, audited),
 	KindKeySchedule:    kindOf[KeySchedule](schedulesSince, audited),
 	KindKeyRotateDue:   kindOf[KeyRotateDue](schedulesSince, audited),
+
+	KindRewrapped:  kindOf[Rewrapped](RekeySince, audited),
+	KindDropFormer: kindOf[DropFormer](RekeySince, upkeep),
 }
 
 type kindRow struct {

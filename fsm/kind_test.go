@@ -75,13 +75,14 @@ func TestEveryKindHasItsRow(t *testing.T) {
 // build reads, and the version of a kind never changes.
 func TestCommandVersionsOfKinds(t *testing.T) {
 	introduced := map[uint64][]fsm.Kind{
-		1: {1, 2, 3, 10, 11, 12, 13, 14, 15, 16, 17, 20, 21, 30, 31, 32, 33, 34, 35, 36, 37, 38, 50, 51, 52, 53, 54, 55, 56, 57, 58, 60, 61, 62, 63},
-		2: {39, 59},
-		4: {64},
-		6: {22, 65, 66},
-		7: {67, 68},
-		8: {23, 24, 69, 70, 73, 74},
-		9: {75, 76, 77},
+		1:  {1, 2, 3, 10, 11, 12, 13, 14, 15, 16, 17, 20, 21, 30, 31, 32, 33, 34, 35, 36, 37, 38, 50, 51, 52, 53, 54, 55, 56, 57, 58, 60, 61, 62, 63},
+		2:  {39, 59},
+		4:  {64},
+		6:  {22, 65, 66},
+		7:  {67, 68},
+		8:  {23, 24, 69, 70, 73, 74},
+		9:  {75, 76, 77},
+		10: {78, 79},
 	}
 	for kind, name := range kindConstants(t) {
 		if since := fsm.Since(kind); since > fsm.CommandVersion || !slices.Contains(introduced[since], kind) {
@@ -123,6 +124,7 @@ func TestKindsOfUpkeep(t *testing.T) {
 	want := []fsm.Kind{
 		fsm.KindInit, fsm.KindVersionRaise, fsm.KindRecover, fsm.KindMemberPromote, fsm.KindMemberAddress, fsm.KindMemberRotateKey, fsm.KindMemberReport,
 		fsm.KindOldShareErased, fsm.KindDestroyConfirm, fsm.KindCover, fsm.KindCoverReset, fsm.KindAbort, fsm.KindAbortConfirm, fsm.KindKeyWeak,
+		fsm.KindDropFormer,
 	}
 	for kind, name := range kindConstants(t) {
 		if got := fsm.IsUpkeep(fsm.NewBody(kind)); got != slices.Contains(want, kind) {

@@ -2,6 +2,7 @@ package fsm_test
 
 import (
 	"bytes"
+	"cmp"
 	"crypto/ed25519"
 	"crypto/sha256"
 	"crypto/x509"
@@ -311,6 +312,7 @@ func (l *lab) plan(source *fsm.SharingRow, t int, holders ...person) *dkek.Plan 
 	if source != nil {
 		old := source.Sharing()
 		plan.Previous, plan.KCV, plan.Dealers = old.Hash(), source.KCV, source.Plan.Holders[:source.Plan.Threshold]
+		plan.Former = source.Plan.Former
 		if source.Plan.Origin == dkek.Single {
 			plan.Origin = dkek.Single
 		}
@@ -372,11 +374,15 @@ func (l *lab) proof(o *fsm.Open, s *fsm.SharingRow, p person, quorum []dkek.Node
 // prove makes every recipient report a quorum. Together, the quorums contain every holder.
 func (l *lab) prove(o *fsm.Open) {
 	l.t.Helper()
+	kcv := cmp.Or(o.Plan.KCV, labKCV)
+	if o.Plan.Fresh() {
+		kcv = newKCV
+	}
 	s, _ := l.machine.State().Sharing(o.Plan.Epoch, o.Plan.Attempt)
 	quorums := dkek.ProofQuorums(o.Plan)
 	for i, h := range o.Plan.Holders {
 		p := l.person(h.Node)
-		l.self(p, l.proof(o, s, p, quorums[i%len(quorums)], labKCV))
+		l.self(p, l.proof(o, s, p, quorums[i%len(quorums)], kcv))
 	}
 }
 
@@ -409,7 +415,7 @@ func (l *lab) material(maker person) fsm.Material {
 	key := newPerson("key " + maker.name)
 	row, _ := l.machine.State().Cluster()
 	return fsm.Material{
-		Public: key.public, Blob: []byte("wrapped"), BlobKind: hsm.BlobSmartCardHSM, KCV: labKCV,
+		Public: key.public, Blob: []byte("wrapped key"), BlobKind: hsm.BlobSmartCardHSM, KCV: cmp.Or(row.Proven.KCV, labKCV),
 		Maker: maker.id, Serial: maker.name + "-device", Incarnation: row.Incarnation,
 	}
 }

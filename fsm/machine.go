@@ -92,11 +92,14 @@ func (m *Machine) apply(index uint64, command []byte) (Result, error) {
 		result.Err, result.Value, result.Repeated = first.refusal(), first.Value, true
 	} else {
 		result.Value, result.Err = t.run()
+		remembers := !t.keepsNoAnswer
 		if result.Err != nil { // drop all that was written before the refusal
 			t = newTxn(before, index, c)
 		}
 		t.state.Time = t.now
-		t.remember(content(c, body), result.Value, result.Err)
+		if remembers {
+			t.remember(content(c, body), result.Value, result.Err)
+		}
 	}
 	result.Changes = t.changes
 	m.commit(t)

@@ -41,19 +41,16 @@ func (b *MemberRemove) apply(t *txn) (Value, *Error) {
 	return Value{}, nil
 }
 
-// enoughHoldersWithout refuses to remove a holder that the proven epoch needs.
+// enoughHoldersWithout refuses to remove a holder that the proven epoch needs, or a rewrap that is due.
 func (t *txn) enoughHoldersWithout(m *Member) *Error {
+	if former, ok := t.Former(); ok && t.RewrapDue() && former.holds(m.ID) && t.holdersLeft(former, m.ID) < former.Plan.Threshold {
+		return refuse(WrongState, "without %s too few shares of the former DKEK would remain: rewrap the keys first (nodectl dkek rekey)", m.Name)
+	}
 	proven, ok := t.Proven()
 	if !ok || !proven.holds(m.ID) {
 		return nil
 	}
-	remain := 0
-	for _, h := range proven.Plan.Holders {
-		if _, is := t.Member(h.Node); is && h.Node != m.ID {
-			remain++
-		}
-	}
-	if remain < proven.Plan.Threshold {
+	if remain := t.holdersLeft(proven, m.ID); remain < proven.Plan.Threshold {
 		return refuse(WrongState, "without %s only %s of epoch %d would remain and %d are needed: reshare to the others first",
 			m.Name, words.Count(remain, "holder"), proven.Plan.Epoch, proven.Plan.Threshold)
 	}

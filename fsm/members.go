@@ -57,6 +57,11 @@ func (d *Device) CanHold(keyType hsm.KeyType, kind string) bool {
 	return d != nil && slices.Contains(d.Types, keyType) && slices.Contains(d.BlobKinds, kind)
 }
 
+// CanLoad tells whether the device can hold a version, and has a DKEK under which that is wrapped.
+func (d *Device) CanLoad(keyType hsm.KeyType, v *Version) bool {
+	return d.CanHold(keyType, v.Material.BlobKind) && v.BlobUnder(d.KCV) != nil
+}
+
 // ShareHealth is what a member found when it last unsealed its share.
 type ShareHealth struct {
 	Epoch   uint64 `cbor:"1,keyasint"`

@@ -27,6 +27,7 @@ const (
 	CeremonyKeyUse    CeremonyKind = 10 // permit what a key's rule demands approvals for; since version 6
 	CeremonyKeyRule   CeremonyKind = 11 // change the rule of a key; since version 6
 	CeremonyChange    CeremonyKind = 12 // permit one change that dual control demands approvals for; since version 8
+	CeremonyRewrap    CeremonyKind = 13 // wrap every key under the DKEK that has replaced the former one; since version 10
 )
 
 func (k CeremonyKind) String() string {
@@ -55,6 +56,8 @@ func (k CeremonyKind) String() string {
 		return "key-rule"
 	case CeremonyChange:
 		return "change"
+	case CeremonyRewrap:
+		return "rewrap"
 	}
 	return "unknown"
 }
@@ -82,7 +85,8 @@ type Open struct {
 	Plan *dkek.Plan `cbor:"12,keyasint,omitempty"`
 	// Recipients are the nodes that receive shares, ascending by node, each a
 	// [RecipientStatement] signed by that node: every new holder at create and
-	// reshare, the target at provision, drill and key import, none at govern, export, key export and escrow.
+	// reshare, the target at provision, drill and key import, writer and checker at rewrap,
+	// none at govern, export, key export and escrow.
 	Recipients []Signed `cbor:"13,keyasint,omitempty"`
 	// Successor, at provision only, is the one reshare that needs no approvals
 	// of its own.
@@ -115,6 +119,10 @@ type Open struct {
 	Permit *Permit `cbor:"25,keyasint,omitempty"`
 	// Import, at key import only, is what comes in. Since version 9.
 	Import *ImportTerms `cbor:"26,keyasint,omitempty"`
+	// Retire, at reshare only, is the check value of the former DKEK, whose shares are then erased. Since version 10.
+	Retire dkek.KCV `cbor:"27,keyasint,omitzero"`
+	// Rewrap, at rewrap only, names the former sharing and the writer. Since version 10.
+	Rewrap *RewrapTerms `cbor:"28,keyasint,omitempty"`
 }
 
 // SharingRef names a sharing.

@@ -14,8 +14,11 @@ func (o *Open) checkForm() *Error {
 	shares := o.Kind == CeremonyCreate || o.Kind == CeremonyReshare
 	fills := o.Kind == CeremonyProvision || o.Kind == CeremonyDrill || o.Kind == CeremonyKeyImport
 	still := slices.Contains([]CeremonyKind{CeremonyGovern, CeremonyKeyExport, CeremonyKeyUse, CeremonyKeyRule, CeremonyChange}, o.Kind) // no share moves
+	if err := o.checkRekeyForm(); err != nil {
+		return err
+	}
 	switch {
-	case !shares && !fills && !still && o.Kind != CeremonyExport && o.Kind != CeremonyEscrow:
+	case !shares && !fills && !still && o.Kind != CeremonyExport && o.Kind != CeremonyEscrow && o.Kind != CeremonyRewrap:
 		return refuse(BadRequest, "unknown kind of ceremony %d", o.Kind)
 	case shares != (o.Plan != nil):
 		return refuse(BadRequest, "a plan belongs to create and reshare, and only there")
@@ -39,6 +42,8 @@ func (o *Open) checkForm() *Error {
 		return refuse(BadRequest, "keys from outside belong to their import, and only there")
 	case (o.Use != nil) != (o.Kind == CeremonyKeyUse), (o.Change != nil) != (o.Kind == CeremonyKeyRule):
 		return refuse(BadRequest, "a use belongs to key use and a rule to key rule, and only there")
+	case (o.Rewrap != nil) != (o.Kind == CeremonyRewrap), o.Rewrap != nil && len(o.Recipients) > 2:
+		return refuse(BadRequest, "a writer and a checker belong to rewrap, and only there")
 	case (o.Permit != nil) != (o.Kind == CeremonyChange):
 		return refuse(BadRequest, "a permit belongs to change, and only there")
 	case o.Rule != nil && o.KeyName() == "", o.Use != nil && o.Rule == nil:

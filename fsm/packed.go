@@ -83,6 +83,18 @@ func (u *unpacker) version() *Version {
 		v.Imported.Mark, v.Imported.Wrapped = u.optionalBytes(&imported, 2), u.optionalBytes(&imported, 3)
 		u.end(imported)
 	}
+	if u.has(&f, 14) {
+		v.Former = new(FormerBlob)
+		former := u.fields()
+		u.need(&former, 1).array(v.Former.KCV[:])
+		v.Former.Blob = u.optionalBytes(&former, 2)
+		u.want(v.Former.Blob != nil)
+		u.end(former)
+	}
+	if u.has(&f, 15) {
+		u.array(v.Born[:])
+		u.want(v.Born != dkek.KCV{})
+	}
 	u.end(f)
 	return v
 }

@@ -103,7 +103,7 @@ func (t *txn) checkReport(signed Signed, s *ReportStatement, c *Ceremony) (*Shar
 		return nil, err
 	}
 	switch {
-	case sharing.Status != SharingStaged && sharing.Status != SharingProven:
+	case !t.gives(sharing):
 		return nil, refuse(WrongState, "sharing %d.%d is %s", sharing.Plan.Epoch, sharing.Plan.Attempt, sharing.Status)
 	case s.Sharing != sharing.Hash:
 		return nil, refuse(Conflict, "report about another sharing")
@@ -112,6 +112,14 @@ func (t *txn) checkReport(signed Signed, s *ReportStatement, c *Ceremony) (*Shar
 	case sharing.KCV != dkek.KCV{} && s.KCV != sharing.KCV:
 		return nil, refuse(Conflict, "check value %v of %s's device, and %v %s: a share, a dealing or a report is wrong",
 			s.KCV, m.Name, sharing.KCV, t.knownBy(sharing))
+	}
+	if sharing.Plan.Former != nil && s.KCV == sharing.Plan.Former.KCV {
+		return nil, refuse(Conflict, "%s's device has the former DKEK, not a new one", m.Name)
+	}
+	if c.Kind == CeremonyRewrap {
+		if err := checkRewrapReport(c, s.Node); err != nil {
+			return nil, err
+		}
 	}
 	if s.KCV.OfZeros() { // of shares that cancel each other out
 		return nil, refuse(Conflict, "%s's device has a DKEK of zeros: the shares cancel each other out", m.Name)

@@ -25,7 +25,7 @@ type Recover struct {
 	Statement []byte     `cbor:"1,keyasint"`
 	Approvals []Approval `cbor:"2,keyasint"`
 	// Sharing is the sharing that the statement's Restore names, as encoded by
-	// [dkek.Sharing.Encode].
+	// [EncodeSharings].
 	Sharing []byte `cbor:"3,keyasint,omitempty"`
 }
 
@@ -114,7 +114,7 @@ func (b *Recover) apply(t *txn) (Value, *Error) {
 	if s.Node != t.command.Actor.Node {
 		return Value{}, refuse(NotAllowed, "operators approved that node %v recovers", s.Node)
 	}
-	sharing, err := b.adopted(t, s)
+	sharings, err := b.adopted(t, s)
 	if err != nil {
 		return Value{}, err
 	}
@@ -153,7 +153,7 @@ func (b *Recover) apply(t *txn) (Value, *Error) {
 	action := ActionRecover
 	if s.Restore != nil {
 		action = ActionRestore
-		t.restore(s.Restore, sharing)
+		t.restore(s.Restore, sharings)
 	}
 	t.audit(action, t.cluster().Name, s.Reason, t.recoveryFacts(s, b.Approvals))
 	return Value{Number: s.Incarnation}, nil

@@ -12,6 +12,7 @@ type ReleasePurpose string
 const (
 	ReleaseDeal   ReleasePurpose = "deal"   // a dealer's sub-share for a new holder
 	ReleaseGather ReleasePurpose = "gather" // a holder's share for a device
+	ReleaseFormer ReleasePurpose = "former" // a holder's share of the former DKEK, for a rewrap
 	ReleaseExport ReleasePurpose = "export" // a holder's partial, into a file under a password
 	ReleaseEscrow ReleasePurpose = "escrow" // a dealer's sub-shares for people, to the node that writes their files
 )
@@ -105,10 +106,13 @@ func (t *txn) checkRelease(b *Release, c *Ceremony) *Error {
 		if !sharing.holds(b.Holder) {
 			return refuse(NotAllowed, "node %v is no holder of sharing %d.%d", b.Holder, sharing.Plan.Epoch, sharing.Plan.Attempt)
 		}
-		if sharing.Status != SharingStaged && sharing.Status != SharingProven {
+		if !t.gives(sharing) {
 			return refuse(WrongState, "sharing %d.%d is %s", sharing.Plan.Epoch, sharing.Plan.Attempt, sharing.Status)
 		}
 	default:
+		if b.Purpose == ReleaseFormer && t.version() >= RekeySince {
+			return t.checkFormerRelease(b, c)
+		}
 		return refuse(BadRequest, "unknown purpose %.40q", b.Purpose)
 	}
 	return nil

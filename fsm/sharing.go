@@ -15,6 +15,7 @@ const (
 	SharingStaged     SharingStatus = "staged"     // all holders have it, not all have proven it
 	SharingProven     SharingStatus = "proven"     // in force
 	SharingSuperseded SharingStatus = "superseded" // by a later proven one
+	SharingFormer     SharingStatus = "former"     // the last one of a DKEK that was replaced, and is not retired yet
 	SharingDropped    SharingStatus = "dropped"    // never came into force
 )
 
@@ -239,12 +240,15 @@ func (b *OldShareErased) apply(t *txn) (Value, *Error) {
 
 // prove puts a sharing in force.
 func (t *txn) prove(s *SharingRow) {
+	before, _ := t.Proven()
 	for _, other := range slices.Collect(t.Sharings()) {
 		changed := *other
 		switch {
 		case other.Plan.Epoch == s.Plan.Epoch && other.Plan.Attempt == s.Plan.Attempt:
 			continue
-		case other.Status == SharingProven:
+		case s.Plan.Former.Kept() && other.Ref() == refOf(s.Plan.Former):
+			changed.Status = SharingFormer
+		case other.Status == SharingProven, other.Status == SharingFormer:
 			changed.Status = SharingSuperseded
 		case other.Status == SharingStaged:
 			changed.Status = SharingDropped
@@ -263,6 +267,7 @@ func (t *txn) prove(s *SharingRow) {
 	t.changeCluster(func(c *Cluster) { c.Proven, c.ReshareDue = next.Ref(), due })
 	t.audit("sharing proven", next.Hash.String(), next.KCV.String(),
 		fact("epoch", decimal(next.Plan.Epoch)).and("threshold", decimal(next.Plan.Threshold)).and("holder", t.holders(next.Plan.Holders)...))
+	t.replaceDKEK(before, &next)
 }
 
 // dropSharing marks a sharing that never came into force as dropped.

@@ -80,6 +80,7 @@ func story(t testing.TB) *lab {
 	l.addRecipients(denied, a)
 	l.self(a, l.openCommand(denied, a))
 	l.must(l.bob, a, &fsm.CeremonyDeny{Ceremony: denied.Ceremony, Denial: l.approval(denied, l.bob, fsm.DomainDeny)})
+	l.rekeyToDrop()
 	return l
 }
 

@@ -20,6 +20,11 @@ type txn struct {
 	changes []Change
 	lacks   *Permit      // for want of which dual control has refused the command
 	scratch bytes.Buffer // buffer for the encoding of a row that is hashed
+
+	adoptsFormer bool // see [KeyImport.Former]
+	// keepsNoAnswer says that the command's refusal is not remembered, so that its request ID can be used with another
+	// body. This body would be refused at any later time too.
+	keepsNoAnswer bool
 }
 
 func newTxn(v *View, index uint64, c Command) *txn {

@@ -38,6 +38,9 @@ var (
 var (
 	// ErrForeignDKEK: the device holds the DKEK of another cluster.
 	ErrForeignDKEK = device.ErrForeignDKEK
+	// ErrRekey: the DKEK is being replaced, and this node's device cannot make or load the key now. Try again,
+	// or at another node.
+	ErrRekey = device.ErrRekey
 	// ErrDeviceBlank: the device holds no DKEK yet.
 	ErrDeviceBlank = device.ErrDeviceBlank
 	// ErrPINRejected: the device rejected this same PIN before. It was not sent again.

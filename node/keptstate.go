@@ -11,6 +11,8 @@ import (
 	"sync/atomic"
 	"time"
 
+	"github.com/hashicorp/raft"
+
 	"github.com/keycustodian/keycustodian/fsm"
 	"github.com/keycustodian/keycustodian/node/internal/datadir"
 	"github.com/keycustodian/keycustodian/node/internal/hostlog"
@@ -174,4 +176,35 @@ func (n *Node) keepStates(ctx context.Context) {
 			n.local.Logger().Error("the copy of the state could not be written", "reason", err)
 		}
 	}
+}
+
+// startWithPresentState makes the present state the one that this node has at its next start, before it reaches a
+// majority or its host's log.
+func (n *Node) startWithPresentState() error {
+	m, err := n.local.Membership()
+	if err != nil {
+		return err
+	}
+	if own, ok := m.Log.(*replog.Raft); ok {
+		if err := own.TakeSnapshot(); !errors.Is(err, raft.ErrNothingNewToSnapshot) {
+			return err
+		}
+	}
+	return n.keepState()
+}
+
+// forgetFormerBlobs replaces the snapshot or the copy of the state when the last blob under a former DKEK is dropped.
+func (n *Node) forgetFormerBlobs(m *local.Membership) {
+	had := false
+	n.local.RunOnChange(m.State.Watch(fsm.TableVersions), keepEvery, func(context.Context) {
+		counts := m.State.State().RekeyCounts()
+		if counts.NotRewrapped+counts.FormerBlobs > 0 {
+			had = true
+		} else if had {
+			err := n.startWithPresentState()
+			if had = err != nil; had {
+				n.local.Logger().Warn("no snapshot without the keys under the former DKEK was written yet", "reason", err)
+			}
+		}
+	})
 }

@@ -73,6 +73,8 @@ type VersionInfo struct {
 	Weak string
 	// Mark is that of [Node.DisableMarked], while [Node.EnableMarked] would enable the version.
 	Mark string
+	// Older says that the version is older than the DKEK. A former DKEK and a backup of its time give this key.
+	Older bool
 }
 
 // KeyFilter selects a page of keys.
@@ -81,6 +83,7 @@ type KeyFilter struct {
 	After  string // the last name of the previous page
 	Limit  int    // up to 1000; 0 is 100
 	Label  string // NAME or NAME=VALUE
+	Older  bool   // only keys with a version that is older than the DKEK
 }
 
 // KeyPage is a page of keys, sorted by name.

@@ -197,6 +197,7 @@ func (n *Node) openParts() (err error) {
 		CodeOf: func(err error) api.Code { return n.api.Explain(err).Code },
 	})
 	n.ceremonies.ImportBy(n.keys)
+	n.ceremonies.KeepStateBy(n.startWithPresentState)
 	n.audit = &audit.Files{Node: n.local, Keep: n.config.AuditKeep, Sinks: n.sinks}
 	n.api.Open(n.pins, n.device, n.keys, n.ceremonies, n.audit)
 	return nil
@@ -276,6 +277,7 @@ func (n *Node) enter(ctx context.Context, id dkek.ClusterID) error {
 	n.escrows.Start(m)
 	n.audit.Start()
 	n.backups.Start(m)
+	n.forgetFormerBlobs(m)
 
 	// 7. Gossip is last, because members take it as the sign that this node answers.
 	return n.local.StartGossip(m)

@@ -16,7 +16,9 @@ import (
 	"github.com/keycustodian/keycustodian/hsm"
 	"github.com/keycustodian/keycustodian/internal/virtualtime"
 	"github.com/keycustodian/keycustodian/node"
+	"github.com/keycustodian/keycustodian/node/api"
 	"github.com/keycustodian/keycustodian/node/envelope"
+	"github.com/keycustodian/keycustodian/node/internal/clustertest"
 	"github.com/keycustodian/keycustodian/node/nodetest"
 )
 
@@ -202,5 +204,22 @@ func TestALogUnderANewVersionStartsAgain(t *testing.T) {
 			g.start(p, true)
 		}
 		g.write("again")
+	})
+}
+
+// All processes stop after each step of a rekey, and the log still opens.
+func TestALogThatNeedsAKeyOutlivesARekey(t *testing.T) {
+	t.Parallel()
+	synctest.Test(t, func(t *testing.T) {
+		g, c := startSealedCluster(t)
+		for step := ""; step != api.RekeyDone; step = clustertest.RekeyOf(c).Step {
+			clustertest.RekeyStep(c)
+			g.kill(g.members...)
+			for i, p := range g.members {
+				g.start(p, true)
+				c.Members[i].Node = p.node
+			}
+			g.write("after " + step)
+		}
 	})
 }

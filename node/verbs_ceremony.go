@@ -38,6 +38,9 @@ type CeremonyOptions struct {
 	Sharing fsm.SharingRef
 	// Sample, at drill, is the number of keys that are restored and proven; 0 is 10.
 	Sample int
+	// NewDKEK, at provision, gives the device the DKEK in force while keys are wrapped only under the former
+	// one. It then makes keys, and loads those only after their rewrap.
+	NewDKEK bool
 }
 
 // CeremonyInfo is a ceremony from the point of view of this node. Open, in the embedded
@@ -59,7 +62,7 @@ type CeremonyInfo struct {
 type CeremonyStep struct {
 	Node dkek.NodeID
 	Name string // of the node
-	What string // "deal", "hold", "prove", "write", or for a person "write NAME"
+	What string // "deal", "hold", "prove", "import", "rewrap", "check", "write", or for a person "write NAME"
 	Done bool
 }
 

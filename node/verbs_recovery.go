@@ -104,7 +104,7 @@ type RecoveryPlan struct {
 	Statement []byte   `json:"statement"` // an fsm.RecoverStatement in the bytes that are signed
 	Notes     []string `json:"notes"`     // what was found
 	// Sharing, in a plan to restore, is the sharing that stays in force, if it is not
-	// that of the backup, as encoded by dkek.Sharing.Encode. The statement has its hash.
+	// that of the backup, as encoded by fsm.EncodeSharings. The statement has its hash.
 	Sharing []byte `json:"sharing,omitempty"`
 	// Later, in a plan to restore, has the signed changes of operators, policy and members' keys
 	// that were made after the backup, as encoded by fsm.Later.Encode. They stay in force. The

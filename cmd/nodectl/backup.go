@@ -178,12 +178,15 @@ type backupShown struct {
 	Threshold   int            `json:"threshold"`
 	Holders     []string       `json:"holders"`
 	KCV         string         `json:"kcv,omitempty"`
-	Digest      string         `json:"digest"`   // of the state
-	Hash        string         `json:"hash"`     // of the snapshot in the file; a plan to restore it has the same
-	Verified    bool           `json:"verified"` // false if the cluster file has members or operators that do not confirm it
-	Checked     []string       `json:"checked"`
-	Unchecked   []string       `json:"unchecked,omitempty"`
-	Restore     string         `json:"restore"`
+	// FormerKCV is that of a former DKEK under which it has keys. NeedsFormer says that its restore needs that DKEK.
+	FormerKCV   string   `json:"former_kcv,omitempty"`
+	NeedsFormer bool     `json:"needs_former,omitempty"`
+	Digest      string   `json:"digest"`   // of the state
+	Hash        string   `json:"hash"`     // of the snapshot in the file; a plan to restore it has the same
+	Verified    bool     `json:"verified"` // false if the cluster file has members or operators that do not confirm it
+	Checked     []string `json:"checked"`
+	Unchecked   []string `json:"unchecked,omitempty"`
+	Restore     string   `json:"restore"`
 }
 
 type memberShown struct {
@@ -225,6 +228,9 @@ func showBackup(a *cli.App, b *fsm.BackupSummary, checks ceremonycmd.BackupCheck
 				shown.Epoch, shown.Threshold, words.Count(len(shown.Holders), "holder"), shown.KCV))
 		} else {
 			cli.Row(w, "DKEK", "none")
+		}
+		if shown.FormerKCV != "" {
+			cli.Row(w, "former DKEK", "KCV "+shown.FormerKCV+": it opens keys in this backup")
 		}
 		cli.Row(w, "digest", shown.Digest)
 		cli.Row(w, "hash", shown.Hash)
@@ -273,5 +279,11 @@ func describeBackup(b *fsm.BackupSummary) backupShown {
 	}
 	shown.Restore = fmt.Sprintf("%d of these holders with their data folders, shares of epoch %d and seal secrets: %s; and %s",
 		shown.Threshold, shown.Epoch, strings.Join(shown.Holders, ", "), approve)
+	if counts := view.RekeyCounts(); counts.NotRewrapped+counts.FormerBlobs > 0 && proven.Plan.Former != nil {
+		shown.FormerKCV, shown.NeedsFormer = proven.Plan.Former.KCV.String(), view.RewrapDue()
+	}
+	if shown.NeedsFormer {
+		shown.Restore += "; and the former DKEK must not be retired"
+	}
 	return shown
 }

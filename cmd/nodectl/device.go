@@ -211,6 +211,7 @@ func showDetails(w io.Writer, d api.DeviceDetails) {
 
 func deviceReplace(a *cli.App) *cobra.Command {
 	var node, replaces string
+	var newDKEK bool
 	var f ceremonycmd.CeremonyFlags
 	c := &cobra.Command{
 		Use: "replace --node NODE --reason TEXT", Short: "fill a blank device, in place of a broken one",
@@ -248,7 +249,7 @@ waits for both.`,
 			if err != nil {
 				return err
 			}
-			request := api.ReplaceRequest{Node: m.ID, CeremonyTerms: f.Terms()}
+			request := api.ReplaceRequest{Node: m.ID, NewDKEK: newDKEK, CeremonyTerms: f.Terms()}
 			var replaced *api.Endpoint
 			if replaces != "" {
 				r, err := s.Member(ctx, replaces)
@@ -264,6 +265,7 @@ waits for both.`,
 	}
 	c.Flags().StringVar(&node, "node", "", "`NODE` with the blank device")
 	c.Flags().StringVar(&replaces, "replaces", "", "`NODE` that is gone, and whose share is dropped")
+	c.Flags().BoolVar(&newDKEK, "new-dkek", false, "in a rekey before the rewrap: give it the new DKEK, so that it makes keys, and not the former one")
 	f.Add(c)
 	c.MarkFlagRequired("node")
 	return c
@@ -289,8 +291,8 @@ func wantTarget(target api.Endpoint, replaced *api.Endpoint) ceremonycmd.Checker
 	}
 }
 
-// wantRecipient checks the kind of a ceremony, and that only the target is sent shares.
-func wantRecipient(kind fsm.CeremonyKind, target api.Endpoint) ceremonycmd.Checker {
+// wantRecipient checks the kind of a ceremony, and that only the targets are sent shares.
+func wantRecipient(kind fsm.CeremonyKind, targets ...api.Endpoint) ceremonycmd.Checker {
 	return func(_ *cli.Session, o *fsm.Open) error {
 		if err := ceremonycmd.WantKind(o, kind); err != nil {
 			return err
@@ -299,8 +301,16 @@ func wantRecipient(kind fsm.CeremonyKind, target api.Endpoint) ceremonycmd.Check
 		if err != nil {
 			return err
 		}
-		if len(recipients) != 1 || recipients[0].Node.Node.String() != target.ID || recipients[0].Node.Fingerprint.String() != target.Fingerprint {
-			return fmt.Errorf("the node would send the shares to others than %s", target.Name)
+		var names []string
+		same := len(recipients) == len(targets)
+		for _, target := range targets {
+			names = append(names, target.Name)
+			same = same && slices.ContainsFunc(recipients, func(r *fsm.RecipientStatement) bool {
+				return r.Node.Node.String() == target.ID && r.Node.Fingerprint.String() == target.Fingerprint
+			})
+		}
+		if !same {
+			return fmt.Errorf("the node would send the shares to others than %s", strings.Join(names, " and "))
 		}
 		return nil
 	}

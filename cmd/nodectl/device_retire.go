@@ -24,8 +24,8 @@ nothing to the device. DEVICE is its serial, or the name of the node that had it
 
 --wiped says that it was wiped or destroyed, with all copies of a software device's
 file, and ends the warning. --lost says that somebody else may have it. That cannot
-be taken back, and the status shows it as a weakness from then on: see
-docs/stolen.md. Both are audited with the reason.`,
+be taken back, and the status shows it as a weakness until the DKEK and the keys are
+replaced: see docs/stolen.md. Both are audited with the reason.`,
 		Example: `  nodectl device retire node-2 --wiped --reason "shredded, ticket 4711"
   nodectl device retire DENK0100000 --lost --reason "stolen from the rack"`,
 		RunE: func(c *cobra.Command, args []string) error {

@@ -19,19 +19,37 @@ import (
 
 func dkekCommand(a *cli.App) *cobra.Command {
 	return cli.Noun("dkek", "the DKEK (device key encryption key), which wraps every backup, and its shares",
-		dkekCreate(a), dkekImport(a), dkekStatus(a), dkekReshare(a), dkekDrill(a), dkekExport(a), dkekEscrow(a), dkekCheck(a))
+		dkekCreate(a), dkekImport(a), dkekStatus(a), dkekReshare(a), dkekRekey(a), dkekDrill(a), dkekExport(a), dkekEscrow(a), dkekCheck(a))
 }
 
 // wantPlan returns a check of a new sharing. The holders must be exactly these, or all members
 // if holders is nil. The threshold must be at least this one, and at least a majority. Without
 // the check a node could have all shares dealt to itself.
 func wantPlan(kind fsm.CeremonyKind, holders []api.Endpoint, threshold int) ceremonycmd.Checker {
+	return wantSharing(kind, holders, threshold, dkekChange{})
+}
+
+// dkekChange is what a reshare does to the DKEK itself. Zero is nothing.
+type dkekChange struct {
+	replaces bool
+	retires  string // the check value of the former DKEK
+}
+
+// wantSharing is wantPlan for a reshare that may replace or retire a DKEK.
+func wantSharing(kind fsm.CeremonyKind, holders []api.Endpoint, threshold int, want dkekChange) ceremonycmd.Checker {
 	return func(s *cli.Session, o *fsm.Open) error {
 		if err := ceremonycmd.WantKind(o, kind); err != nil {
 			return err
 		}
 		if o.Plan == nil {
 			return errors.New("the node plans no sharing")
+		}
+		planned := dkekChange{replaces: o.Plan.Fresh()}
+		if o.Retire != (dkek.KCV{}) {
+			planned.retires = o.Retire.String()
+		}
+		if planned != want {
+			return errors.New("the node would replace or retire the DKEK otherwise than was asked for")
 		}
 		if holders == nil {
 			holders = s.Members()
@@ -130,13 +148,19 @@ func dkekReshare(a *cli.App) *cobra.Command {
 	var names, where []string
 	var passwords passwordFlags
 	var people keeperFlags
+	var retire retireFlags
 	f := ceremonycmd.CeremonyFlags{WaitsByDefault: true}
 	c := &cobra.Command{
 		Use: "reshare [--at NODE=COUNT... | FILE.pbe... | --escrow FILE]", Short: "deal new shares of the same DKEK, to all members or those named",
 		Long: `Opens the ceremony that deals new shares of the same DKEK. Run it after a member
 came or went, when somebody may have read a share, and on schedule. Old shares are
 erased once the new ones are proven. The DKEK stays the same, so a reshare does not
-help against a stolen device: see docs/stolen.md.
+help against a stolen device: nodectl dkek rekey does.
+
+With --retire it is the last step of a rekey, and also erases the shares of the former
+DKEK. After that, no backup from before the rewrap can be restored, nor such a backup
+of a program that embeds the nodes. First it compares the backup from before the rekey
+with a new one, and refuses if a key is missing. See docs/rekey.md.
 
 It takes as many holders with their shares as the threshold says. Where too few
 are left for ever, the new shares can be dealt from a copy of the DKEK outside the
@@ -165,10 +189,14 @@ must bring back a key. Otherwise the ceremony fails and nothing has changed.
 Afterwards the DKEK counts as imported.`,
 		Example: `  nodectl dkek reshare --reason "node-4 joined"
   nodectl dkek reshare --holder node-1 --holder node-2 --holder node-4
+  nodectl dkek reshare --retire --before before.backup --backup after.backup
   nodectl dkek reshare --at node-1 --at node-2 --reason "the shares of b and c are lost"
   nodectl --addr unix:/run/keycustodian/socket dkek reshare share-a.pbe
   nodectl --addr unix:/run/keycustodian/socket dkek reshare --escrow alice.escrow --identity alice.key --with alice,bob`,
 		RunE: func(c *cobra.Command, files []string) error {
+			if err := retire.validate(len(where)+len(files)+len(people.files) > 0); err != nil {
+				return err
+			}
 			switch {
 			case len(people.files) > 0 && (len(where)+len(files)+len(names)+request.Threshold > 0 || passwords.given()):
 				return cli.Usage("give --escrow alone: open the reshare with --at first, and type in .pbe files in another run")
@@ -191,7 +219,10 @@ Afterwards the DKEK counts as imported.`,
 			for _, m := range holders {
 				request.Holders = append(request.Holders, m.ID)
 			}
-			plan := wantPlan(fsm.CeremonyReshare, holders, request.Threshold)
+			if request.Retire, err = retire.confirm(a, c); err != nil {
+				return err
+			}
+			plan := wantSharing(fsm.CeremonyReshare, holders, request.Threshold, dkekChange{retires: request.Retire})
 			if len(where) == 0 {
 				return ceremonycmd.RunCeremony(a, c, api.DKEKReshare, request, f, wantDealt(plan))
 			}
@@ -209,6 +240,7 @@ Afterwards the DKEK counts as imported.`,
 	passwords.add(c)
 	c.Flags().IntVar(&request.Threshold, "threshold", 0, "how `MANY` holders it takes; 0 is the majority")
 	people.add(c)
+	retire.add(a, c)
 	f.Add(c)
 	return c
 }
@@ -296,4 +328,5 @@ func showDKEK(w io.Writer, d api.DKEK) {
 		escrow = fmt.Sprintf("any %d of %s, made %s", e.Threshold, strings.Join(e.People, ", "), cli.When(e.At))
 	}
 	cli.Row(w, "escrow", escrow)
+	showRekey(w, d.Rekey)
 }

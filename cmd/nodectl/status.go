@@ -66,6 +66,9 @@ func showStatus(w io.Writer, st api.Status) {
 	if st.Keys.OnDemand > 0 {
 		keys += fmt.Sprintf(", %d loaded on demand", st.Keys.OnDemand)
 	}
+	if st.Keys.Older > 0 {
+		keys += fmt.Sprintf(", %d older than the DKEK", st.Keys.Older)
+	}
 	cli.Row(w, "keys", keys)
 	showDKEK(w, st.DKEK)
 	approvers := ""

@@ -2,6 +2,9 @@ package api
 
 import "time"
 
+// DeviceFormer is the state of a device that has the DKEK which is being replaced. It uses keys, and makes none.
+const DeviceFormer = "former DKEK"
+
 // Device is a node's device as the cluster knows it.
 type Device struct {
 	// Node is the ID of its node.
@@ -12,7 +15,7 @@ type Device struct {
 	Kind string `json:"kind"`
 	// Serial of the device.
 	Serial string `json:"serial"`
-	// State is "blank", "shares missing", "ready", "no backup" or "gone".
+	// State is "blank", "shares missing", "ready", "no backup", "gone", "locked", "foreign DKEK" or "former DKEK".
 	State string `json:"state"`
 	// KCV of its DKEK; empty where it has none.
 	KCV string `json:"kcv,omitempty"`
@@ -138,6 +141,9 @@ type ReplaceRequest struct {
 	// Replaces is a member that is gone: name, ID or unique prefix. The reshare that follows
 	// drops its share. Empty where the node itself survived.
 	Replaces string `json:"replaces,omitempty"`
+	// NewDKEK matters only while the DKEK is being replaced and keys are not rewrapped yet. The device then gets the
+	// new DKEK, and makes keys. Otherwise it gets the former one, and loads the keys that there are.
+	NewDKEK bool `json:"new_dkek,omitempty"`
 	CeremonyTerms
 }
 

@@ -27,6 +27,8 @@ type DKEK struct {
 	Escrow *Escrow `json:"escrow,omitempty"`
 	// FormerDevices left the cluster with the DKEK, and are not known to be wiped or destroyed.
 	FormerDevices []FormerDevice `json:"former_devices,omitempty"`
+	// Rekey is the newest replacement of the DKEK; null if none has begun.
+	Rekey *Rekey `json:"rekey,omitempty"`
 }
 
 // Escrow is an escrow that succeeded: the files of all its people were recorded as written. It stays
@@ -161,6 +163,8 @@ type ReshareRequest struct {
 	// At says at which nodes share files of the DKEK are typed in, and how many at each. They
 	// replace the shares where too few of those are left. Empty is an ordinary reshare.
 	At []ImportPart `json:"at,omitempty"`
+	// Retire is the check value of the former DKEK. With it, the reshare erases the shares of that DKEK.
+	Retire string `json:"retire,omitempty"`
 	// Holders are names, IDs or unique prefixes; empty is all members.
 	Holders []string `json:"holders,omitempty"`
 	// Threshold is how many holders are needed to put the DKEK together; 0 is the majority.

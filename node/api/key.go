@@ -95,6 +95,8 @@ type KeyVersion struct {
 	// Weak says why the version can be guessed: make a new version, and delete this one once
 	// nothing needs it. Empty where the version is not known to be weak.
 	Weak string `json:"weak,omitempty"`
+	// Older is true for a version that is older than the DKEK. A former DKEK and a backup of its time give this key.
+	Older bool `json:"older,omitempty"`
 	// Mark is set for a version that was disabled with this mark, and not otherwise since.
 	Mark string `json:"mark,omitempty"`
 	// Certificate is set for a version that has a certificate chain.
@@ -127,6 +129,8 @@ type KeyListQuery struct {
 	Limit int `query:"limit"`
 	// Label filters: NAME or NAME=VALUE.
 	Label string `query:"label"`
+	// Older selects the keys with a version that is older than the DKEK.
+	Older bool `query:"older"`
 }
 
 // KeyQuery names a key, or a version of it as in NAME@2.

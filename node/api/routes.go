@@ -257,6 +257,8 @@ const (
 	DKEKImport      = "dkek.import"
 	SecretShares    = "secret.shares"
 	DKEKReshare     = "dkek.reshare"
+	DKEKRekey       = "dkek.rekey"
+	DKEKRekeyCheck  = "dkek.rekey-check"
 	DKEKDrill       = "dkek.drill"
 	DKEKExport      = "dkek.export"
 	SecretShareKey  = "secret.share-key"
@@ -289,6 +291,12 @@ func ceremonyRoutes() []Route {
 		{Name: DKEKReshare, Method: post, Path: "/v1/dkek/reshare", Who: operators(), Request: ReshareRequest{}, Response: Ceremony{}, Changes: true,
 			Doing: "opening the ceremony",
 			Doc:   "Opens a ceremony that deals new shares of the same DKEK."},
+		{Name: DKEKRekey, Method: post, Path: "/v1/dkek/rekey", Who: operators(), Request: RekeyRequest{}, Response: Ceremony{}, Changes: true,
+			Doing: "opening the ceremony",
+			Doc:   "Opens the ceremony that deals a new DKEK, which cannot be taken back, or the one that then wraps every key under it."},
+		{Name: DKEKRekeyCheck, Method: post, Path: "/v1/dkek/rekey-check", Who: operators(), Request: RekeyHosts{}, Response: RekeyCheck{},
+			Doing: "checking the members and their devices",
+			Doc:   "Says what would block a rekey. It changes nothing but scratch devices, in which it tries a rewrap."},
 		{Name: DKEKDrill, Method: post, Path: "/v1/dkek/drill", Who: operators(), Request: DrillRequest{}, Response: Ceremony{}, Changes: true,
 			Doing: "opening the ceremony",
 			Doc:   "Opens a drill, which proves the shares and a sample of the blobs on a scratch device."},

@@ -123,6 +123,7 @@ const (
 	TopicKeyCertificate Topic = "key_certificate" // certificates of keys that have expired, or will soon
 	TopicRotation       Topic = "rotation"        // keys whose scheduled rotation is overdue
 	TopicLimit          Topic = "limit"           // a limit of the cluster is at 80 % or more
+	TopicRekey          Topic = "rekey"           // a step of the replacement of the DKEK is due
 )
 
 // NodeStatus is what a node says about itself.
@@ -190,6 +191,8 @@ type KeyCounts struct {
 	OneHome int `json:"one_home"`
 	// Weak is how many versions can be guessed, and are not deleted yet.
 	Weak int `json:"weak,omitempty"`
+	// Older is how many versions are older than the DKEK. A former DKEK and a backup of its time give these keys.
+	Older int `json:"older,omitempty"`
 	// Expiring is how many certificates of keys will soon expire, and Expired how many have. Those
 	// of versions that are not enabled, or that a later version has replaced, do not count.
 	Expiring int `json:"expiring,omitempty"`

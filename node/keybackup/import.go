@@ -12,6 +12,7 @@ package keybackup
 
 import (
 	"bytes"
+	"cmp"
 	"context"
 	"crypto/sha256"
 	"errors"
@@ -85,6 +86,9 @@ func Import(ctx context.Context, call Call, b *fsm.Backup, options Options) (Rep
 	if err := Check(b, options); err != nil {
 		return im.report, err
 	}
+	if err := im.chooseDKEK(ctx); err != nil {
+		return im.report, err
+	}
 	var refused error
 	for key := range im.view.Keys("", "") {
 		if len(options.Names) > 0 && !slices.Contains(options.Names, key.Name) {
@@ -123,9 +127,34 @@ func live(view *fsm.View, key *fsm.Key) []*fsm.Version {
 type importer struct {
 	call         Call
 	view         *fsm.View // of the backup
+	kcv          dkek.KCV  // of the blobs that are imported; zero if each version has only one to choose from
 	withoutRules bool
 	report       Report
 }
+
+// chooseDKEK finds out which blobs the cluster reads, if the backup was made while the DKEK was being replaced.
+func (im *importer) chooseDKEK(ctx context.Context) error {
+	former, replaced := im.view.Former()
+	if !replaced {
+		return nil
+	}
+	var here api.DKEK
+	if err := im.call(ctx, api.DKEKStatus, nil, &here); err != nil {
+		return err
+	}
+	proven, _ := im.view.Proven()
+	for _, kcv := range []dkek.KCV{former.KCV, proven.KCV} {
+		for class := range im.view.Census() {
+			if here.KCV == kcv.String() && class.Under(kcv) {
+				im.kcv = kcv
+			}
+		}
+	}
+	return nil
+}
+
+// blobOf returns the blob of a live version that is imported; nil if it has none under the cluster's DKEK.
+func (im *importer) blobOf(v *fsm.Version) []byte { return v.BlobUnder(cmp.Or(im.kcv, v.Material.KCV)) }
 
 func (im *importer) note(name string, n uint64, format string, args ...any) {
 	im.report.Notes = append(im.report.Notes, Item{name, n, fmt.Sprintf(format, args...)})
@@ -153,10 +182,12 @@ func (im *importer) key(ctx context.Context, key *fsm.Key) error {
 		return err
 	}
 	before := im.report.Imported
-	gaps := uint64(len(versions)) != key.Next()-1
+	gaps := uint64(len(versions)) != key.Next()-1 || slices.ContainsFunc(versions, func(v *fsm.Version) bool { return im.blobOf(v) == nil })
 	for v := range im.view.Versions(key.ID) {
 		if !v.State.Live() {
 			im.leaveOut(key.Name, v.N, "it was destroyed")
+		} else if im.blobOf(v) == nil {
+			im.leaveOut(key.Name, v.N, "the backup was made during a rekey, and has it only under the other DKEK")
 		} else if err := im.version(ctx, key, v, gaps, &here); err != nil {
 			return fmt.Errorf("%s@%d of the backup: %w", key.Name, v.N, err)
 		}
@@ -222,9 +253,12 @@ func (im *importer) rule(ctx context.Context, name string, lacking bool) error {
 
 // find returns the version of a key in the cluster that is a version of the backup.
 func find(here api.Key, v *fsm.Version) (api.KeyVersion, bool) {
-	source := dkek.Hash(sha256.Sum256(v.Material.Blob)).String()
+	sources := []string{dkek.Hash(sha256.Sum256(v.Material.Blob)).String()}
+	if v.Former != nil {
+		sources = append(sources, dkek.Hash(sha256.Sum256(v.Former.Blob)).String())
+	}
 	for _, h := range here.Versions {
-		if h.Imported == source || len(h.Public) > 0 && bytes.Equal(h.Public, v.Material.Public) {
+		if slices.Contains(sources, h.Imported) || len(h.Public) > 0 && bytes.Equal(h.Public, v.Material.Public) {
 			return h, true
 		}
 	}
@@ -238,7 +272,7 @@ func (im *importer) version(ctx context.Context, key *fsm.Key, v *fsm.Version, g
 		im.report.Here++
 		return asInBackup(v, h)
 	}
-	q, err := request(key, v, len(here.Versions) == 0)
+	q, err := request(key, v, im.blobOf(v), len(here.Versions) == 0)
 	if err != nil {
 		return err
 	}
@@ -265,8 +299,8 @@ func (im *importer) version(ctx context.Context, key *fsm.Key, v *fsm.Version, g
 }
 
 // request returns the import of a version. first says that it makes the key.
-func request(key *fsm.Key, v *fsm.Version, first bool) (q api.KeyImportRequest, err error) {
-	q = api.KeyImportRequest{Name: key.Name, File: v.Material.Blob, Version: uint32(v.N), Type: string(key.Type), Disabled: v.State != fsm.Enabled}
+func request(key *fsm.Key, v *fsm.Version, wrapped []byte, first bool) (q api.KeyImportRequest, err error) {
+	q = api.KeyImportRequest{Name: key.Name, File: wrapped, Version: uint32(v.N), Type: string(key.Type), Disabled: v.State != fsm.Enabled}
 	if first {
 		q.Copies, q.Legacy, q.Labels = key.Policy.Copies, key.Legacy, map[string]string{}
 		for _, l := range key.Labels {

@@ -29,7 +29,7 @@ func TestABackupThatSwapsKeys(t *testing.T) {
 func TestABackupSaysWhichAESKeyItHas(t *testing.T) {
 	long, _ := hex.DecodeString("01020304050607080F00086086480165030401" + "000000000000" + strings.Repeat("11", 64)) // the size for 192 and for 256 bits
 	for _, keyType := range []hsm.KeyType{hsm.AES192, hsm.AES256} {
-		q, err := request(&fsm.Key{Name: "k", Type: keyType}, &fsm.Version{N: 1, Material: fsm.Material{Blob: long}}, true)
+		q, err := request(&fsm.Key{Name: "k", Type: keyType}, &fsm.Version{N: 1}, long, true)
 		if err != nil {
 			t.Fatal(err)
 		}

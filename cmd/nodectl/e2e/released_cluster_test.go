@@ -47,6 +47,12 @@ func TestReleasedClusterGoesOn(t *testing.T) {
 		})
 		t.Run("people's shares bring the DKEK in", func(t *testing.T) { e.fromEscrow(t, p) })
 		t.Run("the backup is restored where no log is left", func(t *testing.T) { e.restored(t, p) })
+		t.Run("the DKEK is replaced", func(t *testing.T) {
+			rekeyAndRetire(p)
+			p.ReplaceDevice(p.Nodes[2])
+			e.worksIn(t, p)
+			r.valuesOpen(t, p)
+		})
 		for _, n := range p.Nodes {
 			n.Stop()
 		}

@@ -7,6 +7,7 @@ import (
 	"os/exec"
 	"path/filepath"
 	"runtime"
+	"strings"
 	"testing"
 
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/proctest"
@@ -41,6 +42,9 @@ func TestReleasedClusterIsUpgraded(t *testing.T) {
 			l.AwaitProgress(p)
 			if i == 0 {
 				p.Nodectl(nil, "--timeout", proctest.SettleTime.String(), "dkek", "reshare", "--reason", "half way")
+				if said := p.MustFail(1, "dkek", "rekey", "--before", p.Path("backup"), "--yes"); !strings.Contains(said, "upgrade every member") {
+					t.Errorf("a rekey among two versions: %s", said)
+				}
 				l.AwaitProgress(p)
 			}
 		}

@@ -27,7 +27,7 @@ func (r *repair) stolen() {
 	r.says(r.follow("cluster remove"), "which c had, still has the DKEK")
 	r.says(r.follow("cluster status"), "which b had, is lost with the DKEK", "which c had, is lost with the DKEK")
 	r.allRetired()
-	r.refused("alice", "nodectl dkek create --reason stolen", "stolen.md")
+	r.refused("alice", "nodectl dkek create --reason stolen", "nodectl dkek rekey")
 	r.page.end()
 }
 

@@ -157,10 +157,14 @@ func (r *Rules) put(pinned *pinnedRule) {
 }
 
 // versionHashes returns hashes of everything by which a device could come to use a version: the IDs by
-// which it is found in a slot, its wrapped form, and its public key or check.
+// which it is found in a slot, its wrapped forms, and its public key or check.
 func versionHashes(v *fsm.Version) []dkek.Hash {
 	hashes := make([]dkek.Hash, 0, 4)
-	for _, part := range [][]byte{v.Key[:], v.Request[:], canonical(v.Material.Public), v.Material.Check, v.Material.Blob} {
+	var former []byte
+	if v.Former != nil {
+		former = v.Former.Blob
+	}
+	for _, part := range [][]byte{v.Key[:], v.Request[:], canonical(v.Material.Public), v.Material.Check, v.Material.Blob, former} {
 		if len(part) > 0 {
 			hashes = append(hashes, sha256.Sum256(part))
 		}
@@ -240,10 +244,18 @@ func behind(pinned *pinnedRule, view *fsm.View, name string) bool {
 	if !ok {
 		return false
 	}
-	if key.Reserved > 0 { // a version may have filled a gap
+	proven, _ := view.Proven()
+	if rekeyed := proven != nil && proven.Plan.Former != nil; key.Reserved > 0 || rekeyed {
+		rewraps := rekeyed && (view.RewrapDue() || view.RekeyCounts().FormerBlobs > 0)
 		for v := range view.Versions(key.ID) {
-			if v.Imported != nil && !pinned.known[sha256.Sum256(v.Request[:])] {
+			if v.Imported != nil && !pinned.known[sha256.Sum256(v.Request[:])] { // it has filled a gap
 				return true
+			}
+			if v.Born != (dkek.KCV{}) && v.State.Live() && !pinned.known[sha256.Sum256(v.Material.Blob)] { // it was rewrapped
+				return true
+			}
+			if key.Reserved == 0 && !rewraps && v.State.Live() {
+				break // a node that has missed the whole rewrap lacks the first one too
 			}
 		}
 	}

@@ -30,6 +30,8 @@ type Contents struct {
 	Version uint64 `cbor:"1,keyasint"` // of commands
 	DKEK    bool   `cbor:"2,keyasint"` // a sharing is proven
 	Rules   int    `cbor:"3,keyasint"` // how many changes of rules there were
+	// Rekeyed is the last epoch of the former DKEK, once that opens nothing in the state; else 0.
+	Rekeyed uint64 `cbor:"4,keyasint,omitempty"`
 }
 
 func contentsOf(view *fsm.View) Contents {
@@ -37,7 +39,11 @@ func contentsOf(view *fsm.View) Contents {
 	if cluster, ok := view.Cluster(); ok {
 		c.Version = cluster.Version
 	}
-	_, c.DKEK = view.Proven()
+	proven, ok := view.Proven()
+	if counts := view.RekeyCounts(); ok && proven.Plan.Former != nil && counts.NotRewrapped+counts.FormerBlobs == 0 {
+		c.Rekeyed = proven.Plan.Former.Epoch
+	}
+	c.DKEK = ok
 	return c
 }
 
@@ -91,6 +97,7 @@ func (r *Record) before(view *fsm.View) (changes []string) {
 	}{
 		{now.DKEK && !then.DKEK, BeforeDKEK},
 		{cluster.Incarnation > r.Incarnation, "the cluster was recovered or restored"},
+		{now.Rekeyed > then.Rekeyed, "the DKEK was replaced"},
 		{now.Rules > then.Rules, "a rule was changed"},
 		{now.Version > then.Version, "the command version was raised"},
 	} {

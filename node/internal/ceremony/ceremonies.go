@@ -35,7 +35,8 @@ type Ceremonies struct {
 	device  *device.Device
 	scratch *Scratch
 
-	importer Importer
+	importer  Importer
+	keepState func() error // see KeepStateBy
 
 	mu      sync.Mutex
 	keys    map[fsm.CeremonyID]*recipientKey
@@ -70,6 +71,8 @@ func (c *Ceremonies) Start(m *local.Membership) {
 	local.Handle(c.node, MethodRelease, c.AnswerRelease)
 	local.Handle(c.node, MethodEscrow, c.AnswerEscrow)
 	local.Handle(c.node, MethodImportKeys, c.answerKeys)
+	local.Handle(c.node, MethodReleaseFormer, c.answerReleaseFormer)
+	local.Handle(c.node, MethodRekeyCheck, c.answerRekeyCheck)
 	c.patch()
 	changed := m.State.Watch(fsm.TableCeremonies, fsm.TableSharings, fsm.TableGoverns, fsm.TableMembers)
 	c.node.Run(func(ctx context.Context) { c.watch(ctx, changed) })

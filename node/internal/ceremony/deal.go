@@ -64,14 +64,18 @@ func sameDealing(a, b dkek.Dealing) bool {
 	return a.Dealer == b.Dealer && slices.Equal(a.X, b.X) && slices.Equal(a.Commitments, b.Commitments)
 }
 
-// draw deals a fresh secret in a create. In a reshare or an escrow it deals this node's partial
-// of the sharing in force.
+// draw deals a fresh secret in a create, and for a new DKEK. In another reshare or an escrow it deals
+// this node's partial of the sharing in force.
 func (r *runner) draw(a *approval.Approved) (*dkek.SubShares, error) {
 	var secret *dkek.Secret
 	if len(a.Open.Files) > 0 {
 		return nil, ErrLost // the shares were typed in, and were in memory only
 	}
-	if a.Open.Source != (fsm.SharingRef{}) {
+	if a.Plan().Fresh() {
+		if err := r.all.shares.MayReplace(a.Open); err != nil {
+			return nil, err
+		}
+	} else if a.Open.Source != (fsm.SharingRef{}) {
 		var err error
 		if secret, err = r.all.dealerPartial(a); err != nil {
 			return nil, err
@@ -115,11 +119,12 @@ func (c *Ceremonies) dealerPartial(a *approval.Approved) (*dkek.Secret, error) {
 		return nil, err
 	}
 	defer bundle.Wipe()
-	follows := plan.Follows
 	if a.Open.Escrow != nil {
-		follows = plan.EscrowOf
+		err = plan.EscrowOf(sharing, source.KCV)
+	} else {
+		err = a.Open.Follows(sharing)
 	}
-	if err := follows(sharing, source.KCV); err != nil {
+	if err != nil {
 		return nil, err
 	}
 	quorum := make([]dkek.NodeID, 0, len(plan.Dealers))

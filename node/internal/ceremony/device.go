@@ -8,6 +8,7 @@ import (
 	"github.com/keycustodian/keycustodian/dkek"
 	"github.com/keycustodian/keycustodian/fsm"
 	"github.com/keycustodian/keycustodian/hsm"
+	"github.com/keycustodian/keycustodian/node/internal/approval"
 	"github.com/keycustodian/keycustodian/node/internal/text"
 )
 
@@ -18,8 +19,20 @@ func (r *runner) fill(ctx context.Context, open *fsm.Open, quorum []dkek.NodeID)
 	if err := r.isTarget(ctx, open); err != nil {
 		return dkek.KCV{}, err
 	}
+	// A node that started with a state from before the new DKEK would take its device for another cluster's.
+	if r.gathered.sharing.Plan.Former != nil {
+		if err := r.all.keepState(); err != nil {
+			return dkek.KCV{}, fmt.Errorf("node: the device is not changed before the state is on the disk: %w", err)
+		}
+	}
+	if r.all.device.KeepsKeys(ctx) {
+		return open.Source.KCV, r.changeDKEK(ctx, open, quorum)
+	}
 	if err := r.all.device.MayInitialise(ctx); err != nil {
 		return dkek.KCV{}, err
+	}
+	if err := r.all.device.SaveAttestations(ctx); err != nil {
+		return dkek.KCV{}, fmt.Errorf("node: the device is not erased before its attestations are saved: %w", err)
 	}
 	shares := len(quorum)
 	if !r.all.device.Capabilities().Combines {
@@ -56,6 +69,33 @@ func (r *runner) fill(ctx context.Context, open *fsm.Open, quorum []dkek.NodeID)
 			status.Missing, status.Shares)
 	}
 	return dkek.KCV(status.KCV), nil
+}
+
+// changeDKEK is fill for a device that keeps its keys.
+func (r *runner) changeDKEK(ctx context.Context, open *fsm.Open, quorum []dkek.NodeID) error {
+	d := r.all.device
+	if err := d.MayLoseDKEK(ctx, hsm.Info{State: hsm.Ready, Serial: d.Serial()}); err != nil {
+		return err
+	}
+	if err := r.noteFilling(quorum); err != nil {
+		return err
+	}
+	return withWhole(r.gathered, quorum, open.Source.KCV, func(whole *dkek.Secret) error {
+		if err := r.all.scratch.trySample(ctx, whole); err != nil { // the device itself will load none of the keys that it holds
+			return err
+		}
+		return d.ChangeDKEK(ctx, whole)
+	})
+}
+
+// withWhole puts a DKEK together in this host's locked memory, and checks its check value. It is there only while use runs.
+func withWhole(g *gathering, quorum []dkek.NodeID, want dkek.KCV, use func(*dkek.Secret) error) error {
+	return importQuorum(g, quorum, true, want, func(whole *dkek.Secret) error {
+		if kcv := dkek.KCVOf(whole); kcv != want { // importQuorum does not compare the share of a single holder
+			return &approval.Failure{Detail: fmt.Sprintf("%s%v instead of %v", wrongKCV, kcv, want)}
+		}
+		return use(whole)
+	})
 }
 
 // importQuorum gives each partial to put and wipes it. A device that cannot combine partials

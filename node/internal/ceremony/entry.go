@@ -31,6 +31,7 @@ type PrepareRequest struct {
 	Attempt     uint64         `cbor:"4,keyasint"`
 	Scratch     bool           `cbor:"5,keyasint,omitempty"` // a scratch device, not the node's own
 	Import      bool           `cbor:"6,keyasint,omitempty"` // the node's own device, which gets keys and no shares
+	InHost      bool           `cbor:"7,keyasint,omitempty"` // no device: the host puts the DKEK together
 }
 
 type prepareAnswer struct {
@@ -90,6 +91,9 @@ func (c *Ceremonies) prepare(ctx context.Context, q PrepareRequest) (fsm.Signed,
 // target is the device that this node would fill: a scratch device, or its own if that needs
 // shares and can take them. For an import it is its own.
 func (c *Ceremonies) target(ctx context.Context, q PrepareRequest) (hsm.Info, error) {
+	if q.InHost {
+		return inHost, nil
+	}
 	if q.Scratch {
 		return c.scratch.named(ctx)
 	}
@@ -109,16 +113,18 @@ func (c *Ceremonies) target(ctx context.Context, q PrepareRequest) (hsm.Info, er
 	if err := c.wantsDKEK(ctx); err != nil {
 		return info, err
 	}
+	if c.device.KeepsKeys(ctx) {
+		return info, refusalOf(ctx, c.device.MayLoseDKEK(ctx, info))
+	}
 	if err := c.canFill(ctx); err != nil {
 		return info, err
 	}
-	return info, c.mayEmpty(ctx)
+	return info, refusalOf(ctx, c.device.MayInitialise(ctx))
 }
 
-// mayEmpty refuses a device that holds something that would be lost, so that nobody approves a ceremony
+// refusalOf refuses a device if err says that something in it would be lost, so that nobody approves a ceremony
 // which must fail. If the device does not answer now, its runner checks it later.
-func (c *Ceremonies) mayEmpty(ctx context.Context) error {
-	err := c.device.MayInitialise(ctx)
+func refusalOf(ctx context.Context, err error) error {
 	var holds *approval.Failure
 	switch {
 	case errors.As(err, &holds):

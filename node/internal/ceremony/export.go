@@ -59,7 +59,7 @@ func (c *Ceremonies) ExportShare(ctx context.Context, key *hsm.Secret) (fsm.Cere
 		return fsm.CeremonyID{}, nil, err
 	}
 	id := a.Open.Ceremony
-	bundle, sharing, err := c.sourceShare(view, a)
+	bundle, sharing, err := c.sourceShare(view, a, fsm.ReleaseExport)
 	if err != nil {
 		return id, nil, err
 	}

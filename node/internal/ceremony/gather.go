@@ -9,6 +9,7 @@ import (
 
 	"github.com/keycustodian/keycustodian/dkek"
 	"github.com/keycustodian/keycustodian/fsm"
+	"github.com/keycustodian/keycustodian/hsm/keyblob"
 	"github.com/keycustodian/keycustodian/node/internal/approval"
 	"github.com/keycustodian/keycustodian/node/internal/share"
 )
@@ -18,11 +19,12 @@ import (
 type gathering struct {
 	*dkek.Gather
 	sharing *dkek.Sharing
+	purpose fsm.ReleasePurpose
 	own     *dkek.Bundle // wiped with the gathering
 }
 
 func (g *gathering) wipe() {
-	if g.own != nil {
+	if g != nil && g.own != nil {
 		g.own.Wipe()
 	}
 }
@@ -30,24 +32,41 @@ func (g *gathering) wipe() {
 // gather fetches the releases of the wanted holders, or of any t if wanted is nil. It returns
 // the quorum when all its releases are good.
 func (r *runner) gather(ctx context.Context, view *fsm.View, a *approval.Approved, sharing *dkek.Sharing, wanted []dkek.NodeID) ([]dkek.NodeID, error) {
-	key := r.all.key(r.id)
+	g, err := r.gatheringOf(sharing, fsm.ReleaseGather)
+	if err != nil {
+		return nil, err
+	}
+	return r.gatherInto(ctx, view, a, g, wanted)
+}
+
+// gatheringOf returns what was gathered for a purpose so far.
+func (r *runner) gatheringOf(sharing *dkek.Sharing, purpose fsm.ReleasePurpose) (*gathering, error) {
+	key, kept := r.all.key(r.id), &r.gathered
 	if key == nil {
 		return nil, ErrLost
 	}
-	if r.gathered == nil {
+	if purpose == fsm.ReleaseFormer {
+		kept = &r.former
+	}
+	if *kept == nil {
 		g, err := dkek.NewGather(sharing, key)
 		if err != nil {
 			return nil, err
 		}
-		r.gathered = &gathering{Gather: g, sharing: sharing}
+		*kept = &gathering{Gather: g, sharing: sharing, purpose: purpose}
 	}
+	return *kept, nil
+}
+
+func (r *runner) gatherInto(ctx context.Context, view *fsm.View, a *approval.Approved, g *gathering, wanted []dkek.NodeID) ([]dkek.NodeID, error) {
+	sharing := g.sharing
 	free := wanted == nil
 	if free {
 		wanted = r.candidates(&sharing.Plan)
 	}
 	var errs []error
 	for i, holder := range wanted {
-		good := r.gathered.Good()
+		good := g.Good()
 		if free && len(good) >= sharing.Plan.Threshold {
 			break
 		}
@@ -55,7 +74,7 @@ func (r *runner) gather(ctx context.Context, view *fsm.View, a *approval.Approve
 			continue
 		}
 		r.say(fmt.Sprintf("gathering shares: %d of %d", min(i, sharing.Plan.Threshold), sharing.Plan.Threshold))
-		if err := r.gatherOne(ctx, view, a, sharing, holder); err != nil {
+		if err := r.gatherOne(ctx, view, a, g, holder); err != nil {
 			errs = append(errs, fmt.Errorf("share of %s: %w", r.all.nameOf(view, holder), err))
 			if ctx.Err() != nil {
 				return nil, ctx.Err()
@@ -63,7 +82,7 @@ func (r *runner) gather(ctx context.Context, view *fsm.View, a *approval.Approve
 		}
 	}
 	if free {
-		quorum, err := r.gathered.Quorum()
+		quorum, err := g.Quorum()
 		if err != nil {
 			return nil, errors.Join(append(errs, err)...)
 		}
@@ -99,28 +118,32 @@ func (r *runner) candidates(plan *dkek.Plan) []dkek.NodeID {
 	return ids
 }
 
-func (r *runner) gatherOne(ctx context.Context, view *fsm.View, a *approval.Approved, sharing *dkek.Sharing, holder dkek.NodeID) error {
+func (r *runner) gatherOne(ctx context.Context, view *fsm.View, a *approval.Approved, g *gathering, holder dkek.NodeID) error {
+	sharing, method := g.sharing, MethodRelease
+	if g.purpose == fsm.ReleaseFormer {
+		method = MethodReleaseFormer
+	}
 	if holder == r.node.ID() {
 		bundle, _, err := r.all.shares.Bundle(share.NameOf(&sharing.Plan), sharing.Hash())
 		if err != nil {
 			return err
 		}
-		if err := r.gathered.AddOwn(bundle); err != nil {
+		if err := g.AddOwn(bundle); err != nil {
 			bundle.Wipe()
 			return err
 		}
-		r.gathered.own = bundle
+		g.own = bundle
 		return nil
 	}
-	info, err := a.Transcript(fsm.ReleaseGather, holder, r.node.ID(), sharing.Hash())
+	info, err := a.Transcript(g.purpose, holder, r.node.ID(), sharing.Hash())
 	if err != nil {
 		return err
 	}
-	sealed, err := r.all.askForShare(ctx, view, MethodRelease, a, sharing.Plan.Holders[sharing.Plan.HolderIndex(holder)], info)
+	sealed, err := r.all.askForShare(ctx, view, method, a, sharing.Plan.Holders[sharing.Plan.HolderIndex(holder)], info)
 	if err != nil {
 		return err
 	}
-	if err := r.gathered.Add(holder, *sealed, info); err != nil {
+	if err := g.Add(holder, *sealed, info); err != nil {
 		if liar := fmt.Sprintf("%s: %v", r.all.nameOf(view, holder), err); !slices.Contains(r.liars, liar) {
 			r.liars = append(r.liars, liar)
 		}
@@ -133,4 +156,31 @@ func sorted(ids []dkek.NodeID) []dkek.NodeID {
 	out := slices.Clone(ids)
 	slices.SortFunc(out, func(a, b dkek.NodeID) int { return bytes.Compare(a[:], b[:]) })
 	return out
+}
+
+// withDKEK gathers a quorum of the sharing that an approved ceremony names for a purpose, and puts its DKEK together in this
+// host's locked memory. It is there only while use runs.
+func (r *runner) withDKEK(ctx context.Context, view *fsm.View, a *approval.Approved, purpose fsm.ReleasePurpose,
+	use func(keys *keyblob.Keys, quorum []dkek.NodeID) error) error {
+	source := sourceFor(a.Open, purpose)
+	state, ok := view.Sharing(source.Epoch, source.Attempt)
+	if !ok || state.Hash != source.Hash {
+		return &approval.Failure{Detail: "the sharing that it names is gone"}
+	}
+	g, err := r.gatheringOf(new(state.Sharing()), purpose)
+	if err != nil {
+		return err
+	}
+	quorum, err := r.gatherInto(ctx, view, a, g, nil)
+	if err != nil {
+		return err
+	}
+	return withWhole(g, quorum, source.KCV, func(whole *dkek.Secret) error {
+		keys, err := keyblob.NewKeys(whole)
+		if err != nil {
+			return err
+		}
+		defer keys.Wipe()
+		return use(keys, quorum)
+	})
 }

@@ -125,6 +125,15 @@ func (c *Ceremonies) steps(view *fsm.View, row *fsm.Ceremony, open *fsm.Open) []
 		add(row.Recipients[0], "import", len(view.ImportsLeft(open.Import)) == 0)
 		return steps
 	}
+	if open.Rewrap != nil {
+		add(open.Rewrap.Writer, "rewrap", reported(row.Reports, open.Rewrap.Writer))
+		for _, id := range row.Recipients {
+			if id != open.Rewrap.Writer {
+				add(id, "check", reported(row.Reports, id))
+			}
+		}
+		return steps
+	}
 	if open.Plan == nil {
 		for _, id := range row.Recipients {
 			add(id, "prove", reported(row.Reports, id))
@@ -183,6 +192,6 @@ type Info struct {
 type Step struct {
 	Node dkek.NodeID
 	Name string // of the node
-	What string // "deal", "hold", "prove", "import", "write", "write NAME" of a person
+	What string // "deal", "hold", "prove", "import", "rewrap", "check", "write", "write NAME" of a person
 	Done bool
 }

@@ -230,7 +230,7 @@ func (r *runner) wrapKeys(ctx context.Context, view *fsm.View, row *fsm.Ceremony
 	if open.Source == (fsm.SharingRef{}) {
 		err = wrapAll(func(key keyblob.PrivateKey) ([]byte, error) { return r.all.device.WrapPlain(ctx, key, kind) })
 	} else if err = r.isTarget(ctx, open); err == nil {
-		err = r.withDKEK(ctx, view, a, func(under *keyblob.Keys) error {
+		err = r.withDKEK(ctx, view, a, fsm.ReleaseGather, func(under *keyblob.Keys, _ []dkek.NodeID) error {
 			return wrapAll(func(key keyblob.PrivateKey) ([]byte, error) {
 				if kind == hsm.BlobPKCS11 {
 					return under.WrapForToken(key)
@@ -244,27 +244,4 @@ func (r *runner) wrapKeys(ctx context.Context, view *fsm.View, row *fsm.Ceremony
 	}
 	r.forget()
 	return wrapped, r.node.Reach(ctx, "keys wrapped")
-}
-
-// withDKEK gathers a quorum of the sharing that an approved ceremony names, and puts the DKEK together in this
-// host's locked memory. It is there only while use runs.
-func (r *runner) withDKEK(ctx context.Context, view *fsm.View, a *approval.Approved, use func(*keyblob.Keys) error) error {
-	source := a.Open.Source
-	state, ok := view.Sharing(source.Epoch, source.Attempt)
-	if !ok || state.Hash != source.Hash {
-		return &approval.Failure{Detail: "the sharing that it names is gone"}
-	}
-	sharing := state.Sharing()
-	quorum, err := r.gather(ctx, view, a, &sharing, nil)
-	if err != nil {
-		return err
-	}
-	return importQuorum(r.gathered, quorum, true, source.KCV, func(whole *dkek.Secret) error {
-		keys, err := keyblob.NewKeys(whole)
-		if err != nil {
-			return err
-		}
-		defer keys.Wipe()
-		return use(keys)
-	})
 }

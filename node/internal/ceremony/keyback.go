@@ -6,6 +6,7 @@ import (
 	"fmt"
 	"strings"
 
+	"github.com/keycustodian/keycustodian/dkek"
 	"github.com/keycustodian/keycustodian/fsm"
 	"github.com/keycustodian/keycustodian/node/internal/approval"
 	"github.com/keycustodian/keycustodian/node/internal/device"
@@ -77,7 +78,12 @@ func sampled(count int, all bool) keyTrial {
 			}
 		}
 		text := fmt.Sprintf("%d of %d sampled keys proven", len(versions)-len(missing), len(versions))
-		if _, unable := device.CountLive(view, s.Capabilities()); unable > 0 {
+		_, unable := device.CountLive(view, s.Capabilities(), s.kcv)
+		if elsewhere := notUnder(view, s.kcv); elsewhere > 0 {
+			unable -= elsewhere
+			text += fmt.Sprintf(", %d versions are not wrapped under this DKEK yet", elsewhere)
+		}
+		if unable > 0 {
 			text += fmt.Sprintf(", %d versions are of types, or wrapped in ways, that this device does not do", unable)
 		}
 		if len(missing) > 0 {
@@ -96,7 +102,7 @@ func sampled(count int, all bool) keyTrial {
 // able returns the versions that this device can hold. It fails if there are versions and the
 // device can hold none of them: nothing would then show whether it has the DKEK.
 func (s *scratchDevice) able(view *fsm.View) ([]fsm.VersionRef, error) {
-	versions, unable := device.Live(view, s.Capabilities()), device.Unable(view, s.Capabilities())
+	versions, unable := device.Live(view, s.Capabilities(), s.kcv), device.Unable(view, s.Capabilities(), s.kcv)
 	if len(versions) == 0 && len(unable) > 0 {
 		return nil, &approval.Failure{Detail: fmt.Sprintf("the scratch device of %s, %s, "+
 			"can hold none of the keys that there are (%s), so nothing shows that these shares are the DKEK: "+
@@ -114,5 +120,15 @@ func (s *scratchDevice) restore(ctx context.Context, view *fsm.View, version *fs
 	if err != nil {
 		return err
 	}
-	return s.scratch.device.ProveInScratch(ctx, s.Token, key, version, public)
+	return s.scratch.device.ProveInScratch(ctx, s.Token, s.kcv, key, version, public)
+}
+
+// notUnder counts the live versions that have no blob under a DKEK.
+func notUnder(view *fsm.View, kcv dkek.KCV) (count int) {
+	for class, n := range view.Census() {
+		if class.State.Live() && !class.Under(kcv) {
+			count += n
+		}
+	}
+	return count
 }

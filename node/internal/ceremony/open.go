@@ -29,6 +29,7 @@ type Options struct {
 	Replaces  dkek.NodeID    // at provision: the holder that the successor drops
 	Sharing   fsm.SharingRef // at drill: the staged sharing to prove; zero: the one in force
 	Sample    int            // at drill: how many keys are restored and proven; 0 is 10
+	NewDKEK   bool           // at provision: the DKEK in force, also while keys are wrapped only under the former one
 }
 
 const defaultSample = 10
@@ -37,19 +38,25 @@ const defaultSample = 10
 func (c *Ceremonies) OpenCreate(ctx context.Context, options Options) (*Info, error) {
 	return c.Open(ctx, fsm.CeremonyCreate, options, func(ctx context.Context, view *fsm.View, o *fsm.Open) error {
 		if _, ok := view.Proven(); ok {
-			return &fsm.Error{Code: fsm.WrongState, Message: "there is a DKEK already, and no reshare changes it: if it was stolen, see docs/stolen.md"}
+			return &fsm.Error{Code: fsm.WrongState, Message: "there is a DKEK already, and no reshare changes it: to replace it, nodectl dkek rekey"}
 		}
-		plan, err := newPlan(view, options)
-		if err != nil {
-			return err
-		}
-		plan.Origin, plan.Dealers = dkek.Dealt, plan.Holders
-		if plan.Threshold == 1 {
-			plan.Origin = dkek.Single
-		}
-		o.Plan = plan
-		return nil
+		var err error
+		o.Plan, err = drawnPlan(view, options)
+		return err
 	})
+}
+
+// drawnPlan is the plan of a DKEK that all holders draw.
+func drawnPlan(view *fsm.View, options Options) (*dkek.Plan, error) {
+	plan, err := newPlan(view, options)
+	if err != nil {
+		return nil, err
+	}
+	plan.Origin, plan.Dealers = dkek.Dealt, plan.Holders
+	if plan.Threshold == 1 {
+		plan.Origin = dkek.Single
+	}
+	return plan, nil
 }
 
 // OpenReshare is Node.OpenReshare.
@@ -61,18 +68,10 @@ func (c *Ceremonies) OpenReshare(ctx context.Context, options Options) (*Info, e
 // that provision, and expires with it.
 func (c *Ceremonies) OpenSuccessor(ctx context.Context, options Options, cites *fsm.Cite) (*Info, error) {
 	return c.Open(ctx, fsm.CeremonyReshare, options, func(ctx context.Context, view *fsm.View, o *fsm.Open) error {
-		source, ok := view.Proven()
-		if !ok {
-			return local.ErrNoDKEK
-		}
-		plan, err := followingPlan(view, source, source.Plan.Origin, options)
-		if err != nil {
+		if err := c.planReshare(ctx, view, o, options); err != nil {
 			return err
 		}
-		if plan.Dealers, err = dealers(view, o, source, c.healthy(ctx, source)); err != nil {
-			return err
-		}
-		o.Plan, o.Source, o.Cites = plan, source.Ref(), cites
+		o.Cites = cites
 		if cites != nil {
 			if cited, ok := view.Ceremony(cites.Ceremony); ok {
 				o.Expires = cited.Expires
@@ -82,6 +81,20 @@ func (c *Ceremonies) OpenSuccessor(ctx context.Context, options Options, cites *
 	})
 }
 
+// planReshare gives an Open the plan and the source of a reshare by the holders.
+func (c *Ceremonies) planReshare(ctx context.Context, view *fsm.View, o *fsm.Open, options Options) (err error) {
+	source, ok := view.Proven()
+	if !ok {
+		return local.ErrNoDKEK
+	}
+	if o.Plan, err = followingPlan(view, source, source.Plan.Origin, options); err != nil {
+		return err
+	}
+	o.Source = source.Ref()
+	o.Plan.Dealers, err = dealers(view, o, source, c.healthy(ctx, source))
+	return err
+}
+
 // OpenProvision is Node.OpenProvision.
 func (c *Ceremonies) OpenProvision(ctx context.Context, options Options) (*Info, error) {
 	return c.Open(ctx, fsm.CeremonyProvision, options, func(ctx context.Context, view *fsm.View, o *fsm.Open) error {
@@ -89,11 +102,19 @@ func (c *Ceremonies) OpenProvision(ctx context.Context, options Options) (*Info,
 		if !ok {
 			return local.ErrNoDKEK
 		}
+		alone := !options.Successor && options.Replaces == dkek.NodeID{}
+		if former, ok := view.Former(); ok && alone && !options.NewDKEK && view.RekeyCounts().NotRewrapped > 0 {
+			if source = former; c.tooFewShares(ctx, former) != nil { // the keys come back only under that one
+				return &fsm.Error{Code: fsm.WrongState, Message: "the keys are not rewrapped yet, and too few holders of the former DKEK answer: " +
+					"bring them back; or give the device the new DKEK, with which it loads those keys only after their rewrap: " +
+					"nodectl device replace --new-dkek"}
+			}
+		}
 		if refused := c.tooFewShares(ctx, source); refused != nil {
 			return refused
 		}
 		o.Source = source.Ref()
-		if !options.Successor && options.Replaces == (dkek.NodeID{}) {
+		if alone {
 			return nil
 		}
 		holders, threshold, err := newHolders(view, options)
@@ -151,6 +172,14 @@ func (c *Ceremonies) OpenGovern(ctx context.Context, proposal fsm.Proposal, opti
 // Open builds an Open from the newest state, collects the recipients'
 // entries, signs and commits it.
 func (c *Ceremonies) Open(ctx context.Context, kind fsm.CeremonyKind, options Options, fill func(context.Context, *fsm.View, *fsm.Open) error) (*Info, error) {
+	return c.open(ctx, kind, options, func(ctx context.Context, view *fsm.View, o *fsm.Open) ([]dkek.NodeID, error) {
+		return nil, fill(ctx, view, o)
+	})
+}
+
+// open is Open with a fill that may return the recipients, if they do not follow from the Open and the options.
+func (c *Ceremonies) open(ctx context.Context, kind fsm.CeremonyKind, options Options,
+	fill func(context.Context, *fsm.View, *fsm.Open) ([]dkek.NodeID, error)) (*Info, error) {
 	view, err := c.node.Consistent(ctx)
 	if err != nil {
 		return nil, err
@@ -177,10 +206,11 @@ func (c *Ceremonies) Open(ctx context.Context, kind fsm.CeremonyKind, options Op
 	if o.Ceremony = options.ID; o.Ceremony == (fsm.CeremonyID{}) {
 		rand.Read(o.Ceremony[:])
 	}
-	if err := fill(ctx, view, o); err != nil {
+	ids, err := fill(ctx, view, o)
+	if err != nil {
 		return nil, err
 	}
-	if o.Recipients, err = c.recipients(ctx, options, o); err != nil {
+	if o.Recipients, err = c.recipients(ctx, options, o, ids); err != nil {
 		return nil, err
 	}
 	body, err := fsm.SignOpen(own.Signer, o)
@@ -200,10 +230,11 @@ func (c *Ceremonies) Open(ctx context.Context, kind fsm.CeremonyKind, options Op
 }
 
 // recipients returns the entries of the nodes that will receive shares.
-func (c *Ceremonies) recipients(ctx context.Context, options Options, o *fsm.Open) ([]fsm.Signed, error) {
+func (c *Ceremonies) recipients(ctx context.Context, options Options, o *fsm.Open, ids []dkek.NodeID) ([]fsm.Signed, error) {
 	q := PrepareRequest{Ceremony: o.Ceremony, Incarnation: o.Incarnation, Epoch: o.Source.Epoch, Attempt: o.Source.Attempt}
-	var ids []dkek.NodeID
 	switch o.Kind {
+	case fsm.CeremonyRewrap:
+		q.InHost = true
 	case fsm.CeremonyCreate, fsm.CeremonyReshare:
 		q.Epoch, q.Attempt, q.Scratch = o.Plan.Epoch, o.Plan.Attempt, o.Kind == fsm.CeremonyReshare
 		for _, h := range o.Plan.Holders {
@@ -216,7 +247,7 @@ func (c *Ceremonies) recipients(ctx context.Context, options Options, o *fsm.Ope
 			ids[0] = c.node.ID()
 		}
 	}
-	if !q.Scratch && !q.Import {
+	if !q.Scratch && !q.Import && !q.InHost {
 		if err := device.DevicesApart(c.node.View(), ids, o); err != nil {
 			return nil, err
 		}
@@ -286,7 +317,7 @@ func followingPlan(view *fsm.View, source *fsm.SharingRow, origin dkek.Origin, o
 	if err != nil {
 		return nil, err
 	}
-	plan.Origin, plan.Previous, plan.KCV = origin, source.Hash, source.KCV
+	plan.Origin, plan.Previous, plan.KCV, plan.Former = origin, source.Hash, source.KCV, source.Plan.Former
 	if plan.Threshold == 1 {
 		plan.Origin = dkek.Single
 	}
@@ -342,7 +373,7 @@ func wrongDealers(view *fsm.View, source *fsm.SharingRow) (wrong [][]dkek.Holder
 		if c.Approved == 0 || len(c.Releases) == 0 {
 			continue
 		}
-		if o, err := fsm.ParseOpen(c.Open); err == nil && o.Plan != nil && len(o.Files) == 0 && o.Source == source.Ref() {
+		if o, err := fsm.ParseOpen(c.Open); err == nil && o.Plan != nil && len(o.Files) == 0 && !o.Plan.Fresh() && o.Source == source.Ref() {
 			wrong = append(wrong, o.Plan.Dealers)
 		}
 	}

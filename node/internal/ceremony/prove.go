@@ -47,11 +47,14 @@ func (r *runner) prove(ctx context.Context, view *fsm.View, row *fsm.Ceremony, o
 		return err
 	}
 	if !own {
-		var trials []keyTrial
+		trials, err := r.retireTrials(view, state)
+		if err != nil {
+			return err
+		}
 		if len(a.Open.Files) > 0 { // dealers of an ordinary reshare know only their own share
 			trials = append(trials, isDKEK)
 		}
-		_, err := r.proveInScratch(ctx, a.Open, state, quorum, trials...)
+		_, err = r.proveInScratch(ctx, a.Open, state, quorum, trials...)
 		return err
 	}
 	if r.device.kcv == (dkek.KCV{}) {

@@ -86,8 +86,8 @@ type filling struct {
 	Quorum   []dkek.NodeID  `cbor:"2,keyasint"` // ascending
 }
 
-// noteFilling records whose shares will fill the device. The device is blank at this time, so a
-// DKEK from elsewhere is not taken for theirs.
+// noteFilling records whose shares will fill the device. The device is blank or has the former DKEK
+// at this time, so a DKEK from elsewhere is not taken for theirs.
 func (r *runner) noteFilling(quorum []dkek.NodeID) error {
 	content, err := local.WireEncoder.Marshal(filling{Ceremony: r.id, Quorum: quorum})
 	if err == nil {
@@ -149,6 +149,13 @@ func (r *runner) drill(ctx context.Context, view *fsm.View, a *approval.Approved
 		var trials []keyTrial
 		if staged {
 			trials = append(trials, isDKEK)
+		}
+		if i == 0 { // the first report may already complete the proof
+			retire, err := r.retireTrials(view, state)
+			if err != nil {
+				return err
+			}
+			trials = append(trials, retire...)
 		}
 		if i == len(quorums)-1 {
 			trials = append(trials, sampled(max(1, a.Open.Sample), !staged))

@@ -17,6 +17,8 @@ const (
 	MethodDeal = "share.deal"
 	// MethodRelease asks a holder for its share, sealed to the recipient that puts it into a device.
 	MethodRelease = "share.release"
+	// MethodReleaseFormer is MethodRelease for the share of the former DKEK, in a rewrap.
+	MethodReleaseFormer = "share.former"
 )
 
 // ShareRequest is what a recipient asks a dealer or a holder.
@@ -51,14 +53,34 @@ func (c *Ceremonies) answerDeal(ctx context.Context, from *fsm.Member, request S
 
 // AnswerRelease hands this node's share to the recipient that puts it into a device.
 func (c *Ceremonies) AnswerRelease(ctx context.Context, from *fsm.Member, request ShareRequest) (ShareAnswer, error) {
-	return c.release(ctx, from, request, fsm.ReleaseGather, func(a *approval.Approved, key dkek.PublicKey, info []byte) (dkek.Sealed, error) {
-		bundle, sharing, err := c.sourceShare(c.node.View(), a)
+	return c.releaseShare(ctx, from, request, fsm.ReleaseGather)
+}
+
+// answerReleaseFormer hands this node's share of the former DKEK to a recipient of a rewrap.
+func (c *Ceremonies) answerReleaseFormer(ctx context.Context, from *fsm.Member, request ShareRequest) (ShareAnswer, error) {
+	return c.releaseShare(ctx, from, request, fsm.ReleaseFormer)
+}
+
+func (c *Ceremonies) releaseShare(ctx context.Context, from *fsm.Member, request ShareRequest, purpose fsm.ReleasePurpose) (ShareAnswer, error) {
+	return c.release(ctx, from, request, purpose, func(a *approval.Approved, key dkek.PublicKey, info []byte) (dkek.Sealed, error) {
+		bundle, sharing, err := c.sourceShare(c.node.View(), a, purpose)
 		if err != nil {
 			return dkek.Sealed{}, err
 		}
 		defer bundle.Wipe()
 		return bundle.SealRelease(sharing, key, info)
 	})
+}
+
+// sourceFor returns the sharing that an Open names for a purpose; zero if it names none.
+func sourceFor(open *fsm.Open, purpose fsm.ReleasePurpose) fsm.SharingRef {
+	switch {
+	case purpose != fsm.ReleaseFormer:
+		return open.Source
+	case open.Rewrap != nil:
+		return open.Rewrap.Former
+	}
+	return fsm.SharingRef{}
 }
 
 // release is the only way in which a share leaves this node for another node; AnswerEscrow
@@ -76,9 +98,10 @@ func (c *Ceremonies) release(ctx context.Context, from *fsm.Member, request Shar
 	if err != nil {
 		return ShareAnswer{}, c.refused(from, id, err)
 	}
+	source := sourceFor(a.Open, purpose)
 	note := share.Release{
 		Ceremony: id, Open: a.Hash, Recipient: to.Node, Purpose: purpose, Key: to.KeyHash(),
-		Epoch: a.Open.Source.Epoch, Attempt: a.Open.Source.Attempt, Time: c.node.Now().UnixMilli(),
+		Epoch: source.Epoch, Attempt: source.Attempt, Time: c.node.Now().UnixMilli(),
 	}
 	if a.Open.Plan != nil {
 		note.Epoch, note.Attempt = a.Open.Plan.Epoch, a.Open.Plan.Attempt
@@ -189,6 +212,9 @@ func (c *Ceremonies) mayRelease(view *fsm.View, from *fsm.Member, id fsm.Ceremon
 	if purpose == fsm.ReleaseDeal && (a.Open.Plan == nil || a.Open.Plan.DealerIndex(c.node.ID()) < 0 || a.Open.Plan.HolderIndex(from.ID) < 0) {
 		return nil, nil, &fsm.Error{Code: fsm.NotAllowed, Message: "this node deals nothing to the caller in this ceremony"}
 	}
+	if purpose == fsm.ReleaseFormer && a.Open.Rewrap == nil {
+		return nil, nil, &fsm.Error{Code: fsm.NotAllowed, Message: "only a rewrap takes shares of the former DKEK"}
+	}
 	if purpose == fsm.ReleaseDeal {
 		if _, err := c.hasDealt(view, a); err != nil {
 			return nil, nil, err
@@ -203,7 +229,7 @@ func (c *Ceremonies) About(view *fsm.View, a *approval.Approved, purpose fsm.Rel
 	if purpose == fsm.ReleaseDeal {
 		return a.Open.Plan.Hash(), nil
 	}
-	bundle, sharing, err := c.sourceShare(view, a)
+	bundle, sharing, err := c.sourceShare(view, a, purpose)
 	if err != nil {
 		return dkek.Hash{}, err
 	}
@@ -214,9 +240,9 @@ func (c *Ceremonies) About(view *fsm.View, a *approval.Approved, purpose fsm.Rel
 // sourceShare returns this node's share of the sharing that an approved ceremony moves. That is
 // the source that the Open names, or in a create or reshare the new sharing; then the plan in
 // the share file must be the one that was approved. The caller wipes the bundle.
-func (c *Ceremonies) sourceShare(view *fsm.View, a *approval.Approved) (*dkek.Bundle, *dkek.Sharing, error) {
-	if a.Open.Plan == nil {
-		return c.shares.Bundle(share.Name{Epoch: a.Open.Source.Epoch, Attempt: a.Open.Source.Attempt}, a.Open.Source.Hash)
+func (c *Ceremonies) sourceShare(view *fsm.View, a *approval.Approved, purpose fsm.ReleasePurpose) (*dkek.Bundle, *dkek.Sharing, error) {
+	if source := sourceFor(a.Open, purpose); a.Open.Plan == nil {
+		return c.shares.Bundle(share.Name{Epoch: source.Epoch, Attempt: source.Attempt}, source.Hash)
 	}
 	name := share.NameOf(a.Open.Plan)
 	row, ok := view.Sharing(name.Epoch, name.Attempt)

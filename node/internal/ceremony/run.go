@@ -26,6 +26,7 @@ type runner struct {
 	woken chan struct{} // buffered 1
 
 	gathered *gathering // the releases received so far, still sealed
+	former   *gathering // the same for the former DKEK, in a rewrap
 	liars    []string   // who sent what is not its share, and why it was refused
 	device   deviceStep // what was done with this node's device
 	drilled  *string    // what a drill found, when that is reported
@@ -75,10 +76,9 @@ func (r *runner) run(ctx context.Context) {
 
 // forget wipes what the ceremony left in memory.
 func (r *runner) forget() {
-	if r.gathered != nil {
-		r.gathered.wipe()
-		r.gathered = nil
-	}
+	r.gathered.wipe()
+	r.former.wipe()
+	r.gathered, r.former = nil, nil
 	r.all.mu.Lock()
 	defer r.all.mu.Unlock()
 	r.all.forget(r.id)
@@ -167,6 +167,8 @@ func (r *runner) act(ctx context.Context, view *fsm.View, row *fsm.Ceremony, ope
 		return r.export(ctx, row, open)
 	case row.Kind == fsm.CeremonyEscrow:
 		return r.escrow(ctx, view, row, open)
+	case row.Kind == fsm.CeremonyRewrap:
+		return r.rewrap(ctx, view, row, open)
 	case open.Plan != nil:
 		return r.deal(ctx, view, row, open)
 	}

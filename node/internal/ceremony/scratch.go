@@ -70,18 +70,7 @@ func (s *scratchDevice) fill(ctx context.Context, g *gathering, quorum []dkek.No
 	if combine {
 		shares = 1
 	}
-	if err := s.initialise(ctx, shares); err != nil {
-		return err
-	}
-	pin, err := s.PIN(ctx)
-	if err != nil {
-		return err
-	}
-	defer pin.Wipe()
-	if err := s.login(ctx, pin); err != nil {
-		return err
-	}
-	if err := s.note(); err != nil {
+	if err := s.prepare(ctx, shares); err != nil {
 		return err
 	}
 	put := func(partial *dkek.Secret) error {
@@ -101,6 +90,22 @@ func (s *scratchDevice) fill(ctx context.Context, g *gathering, quorum []dkek.No
 	s.kcv = dkek.KCV(status.KCV)
 	s.info, err = s.Info(ctx)
 	return err
+}
+
+// prepare erases the device and logs in, so that it takes this number of shares.
+func (s *scratchDevice) prepare(ctx context.Context, shares int) error {
+	if err := s.initialise(ctx, shares); err != nil {
+		return err
+	}
+	pin, err := s.PIN(ctx)
+	if err != nil {
+		return err
+	}
+	defer pin.Wipe()
+	if err := s.login(ctx, pin); err != nil {
+		return err
+	}
+	return s.note()
 }
 
 // guard sends a PIN under the rules for the node's own device: never one that was rejected, and

@@ -57,6 +57,7 @@ type Scratch struct {
 	configured func(context.Context) (hsm.Token, error)
 	turn       wait.Lock         // held while the token is open
 	Make       func() hsm.Device // a blank device in memory
+	tried      lastTrial
 }
 
 func NewScratch(n *local.Node, device *device.Device, configured func(context.Context) (hsm.Token, error)) *Scratch {

@@ -43,6 +43,8 @@ func commandOf(open *fsm.Open, name string) string {
 		return "dkek drill --node " + name
 	case open.Kind == fsm.CeremonyKeyImport:
 		return "key import --node " + name
+	case open.Kind == fsm.CeremonyRewrap, open.Plan != nil && open.Plan.Fresh():
+		return "dkek rekey"
 	case open.Kind == fsm.CeremonyReshare:
 		return "dkek reshare"
 	case len(open.Files) > 0:
@@ -76,6 +78,9 @@ func (r *runner) isTarget(ctx context.Context, open *fsm.Open) error {
 func (r *runner) mayFill(ctx context.Context, open *fsm.Open) error {
 	if err := r.isTarget(ctx, open); err != nil || r.gathered != nil {
 		return err
+	}
+	if r.all.device.KeepsKeys(ctx) {
+		return r.all.device.MayLoseDKEK(ctx, hsm.Info{State: hsm.Ready, Serial: r.all.device.Serial()})
 	}
 	err := r.all.canFill(ctx)
 	var refused *fsm.Error

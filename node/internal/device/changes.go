@@ -7,6 +7,7 @@ import (
 	"slices"
 	"time"
 
+	"github.com/keycustodian/keycustodian/dkek"
 	"github.com/keycustodian/keycustodian/fsm"
 	"github.com/keycustodian/keycustodian/hsm"
 )
@@ -89,9 +90,11 @@ func (s *Slots) countProven() int {
 type basis struct {
 	incarnation, added, emptied uint64
 	copies                      int
+	kcv                         dkek.KCV // of the device
 }
 
 func (l *loader) basisOf(view *fsm.View) (b basis) {
+	b.kcv = l.device.kcv()
 	if cluster, ok := view.Cluster(); ok {
 		b.incarnation, b.copies = cluster.Incarnation, cluster.Policy.CopiesOrDefault()
 	}
@@ -206,7 +209,7 @@ func (l *loader) compare(view *fsm.View, v *fsm.Version, late bool) {
 		return
 	}
 	key, ok := view.KeyByID(v.Key)
-	if !ok || !l.capabilities.CanHold(key.Type, v.Material.BlobKind) {
+	if !ok || !l.capabilities.CanHold(key.Type, v.Material.BlobKind) || is != unproven && v.BlobUnder(l.basis.kcv) == nil {
 		l.backlog.remove(ref)
 		return
 	}
@@ -239,11 +242,11 @@ func (l *loader) isShort(view *fsm.View, key *fsm.Key, v *fsm.Version) bool {
 	return !l.served[v.Ref()]
 }
 
-// CountLive counts the live versions, and those of them that a device cannot hold.
-func CountLive(view *fsm.View, c hsm.Capabilities) (all, unable int) {
+// CountLive counts the live versions, and those of them that a device with this DKEK cannot load.
+func CountLive(view *fsm.View, c hsm.Capabilities, kcv dkek.KCV) (all, unable int) {
 	for class, count := range view.Census() {
 		if class.State.Live() {
-			if all += count; !c.CanHold(class.Type, class.BlobKind) {
+			if all += count; !c.CanHold(class.Type, class.BlobKind) || !class.Under(kcv) {
 				unable += count
 			}
 		}

@@ -47,7 +47,7 @@ func (d *Device) contents(ctx context.Context, info hsm.Info) ([]hsm.Object, err
 
 // MayInitialise returns an error if something would be lost with the content of the device: the only
 // copy of a key, or an object of another program. Every object in the device must be a key whose blob
-// is committed, so that it comes back, or one that was destroyed or aborted.
+// is committed, so that it comes back, or one that was destroyed or aborted. See also [Device.MayLoseDKEK].
 func (d *Device) MayInitialise(ctx context.Context) error {
 	info, err := d.token.Info(ctx)
 	if err != nil {
@@ -62,8 +62,8 @@ func (d *Device) MayInitialise(ctx context.Context) error {
 		return fmt.Errorf("node: the keys in device %s cannot be listed, so it is not initialised: "+
 			"repair it, or if nothing on it is needed, use another one (for a software device, stop the node and delete the file): %w", info.Serial, err)
 	}
-	if len(objects) == 0 {
-		return nil
+	if err := d.MayLoseDKEK(ctx, info); err != nil || len(objects) == 0 {
+		return err
 	}
 	view, err := d.node.Consistent(ctx)
 	if err != nil {

@@ -7,6 +7,7 @@ package device
 import (
 	"context"
 	"errors"
+	"sync"
 	"sync/atomic"
 	"time"
 
@@ -49,6 +50,7 @@ type Device struct {
 	soRejected atomic.Pointer[hsm.PINError]
 	health     atomic.Pointer[DeviceHealth]
 	probing    wait.Lock     // one call of Look at a time
+	changing   sync.RWMutex  // held for writing by ChangeDKEK, and for reading by a load
 	probeNow   chan struct{} // asks for a call of Look; buffered 1
 	sealKept   func() string
 	reports    wait.Lock // one report at a time
@@ -295,8 +297,8 @@ func (h *DeviceHealth) isNews(last *DeviceHealth) bool {
 // there and logged in, and has the proven DKEK.
 func (d *Device) Usable() error { return d.UsableIn(d.node.View()) }
 
-// UsableIn returns nil if the device was working at its last probe and has the DKEK that is in force in view.
-// Otherwise it returns the reason.
+// UsableIn returns nil if the device was working at its last probe and has the DKEK that is in force in view,
+// or the former one. Otherwise it returns the reason.
 func (d *Device) UsableIn(view *fsm.View) error {
 	proven, ok := view.Proven()
 	if !ok {
@@ -308,7 +310,7 @@ func (d *Device) UsableIn(view *fsm.View) error {
 		return hsm.ErrGone // not looked at yet
 	case h.Err != nil:
 		return h.Err
-	case dkek.KCV(h.DKEK.KCV) != proven.KCV:
+	case dkek.KCV(h.DKEK.KCV) != proven.KCV && !view.IsFormer(dkek.KCV(h.DKEK.KCV)):
 		return ErrForeignDKEK
 	}
 	return nil

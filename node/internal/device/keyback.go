@@ -35,7 +35,7 @@ func comesBack(view *fsm.View, object hsm.Object, original *fsm.Version) bool {
 // hasBackup reports whether a version can be loaded from the log.
 func hasBackup(view *fsm.View, version *fsm.Version) bool {
 	proven, ok := view.Proven()
-	return ok && len(version.Material.Blob) > 0 && version.Material.KCV == proven.KCV
+	return ok && len(version.Material.Blob) > 0 && (version.Material.KCV == proven.KCV || view.IsFormer(version.Material.KCV))
 }
 
 // HasDKEK reports whether this node's device has the whole DKEK with this check value. It is
@@ -71,7 +71,7 @@ func (d *Device) Canary(ctx context.Context) error {
 	}
 	view, capabilities := d.node.View(), d.token.Capabilities()
 	var err error
-	for version := range Versions(view, Live(view, capabilities)) {
+	for version := range Versions(view, Live(view, capabilities, d.kcv())) {
 		if err = d.ComesBackHere(ctx, view, version); !RefusesKey(err) {
 			return err
 		}
@@ -93,12 +93,12 @@ func (d *Device) ComesBackHere(ctx context.Context, view *fsm.View, version *fsm
 	return err
 }
 
-// Live returns the live versions that a device can hold. The order is random: a member that proposes a
+// Live returns the live versions that a device with this DKEK can load. The order is random: a member that proposes a
 // key chooses its ID, and so its place in the order of the state.
-func Live(view *fsm.View, c hsm.Capabilities) (refs []fsm.VersionRef) {
-	_, unable := CountLive(view, c)
+func Live(view *fsm.View, c hsm.Capabilities, kcv dkek.KCV) (refs []fsm.VersionRef) {
+	_, unable := CountLive(view, c, kcv)
 	for version := range view.AllVersions(fsm.VersionRef{}) {
-		if version.State.Live() && (unable == 0 || canHold(view, c, version)) {
+		if version.State.Live() && (unable == 0 || canHold(view, c, version) && version.BlobUnder(kcv) != nil) {
 			refs = append(refs, version.Ref())
 		}
 	}
@@ -111,11 +111,11 @@ func canHold(view *fsm.View, c hsm.Capabilities, version *fsm.Version) bool {
 	return ok && c.CanHold(key.Type, version.Material.BlobKind)
 }
 
-// Unable names the types and wrappings of the live versions that a device cannot hold.
-func Unable(view *fsm.View, c hsm.Capabilities) (names []string) {
+// Unable names the types and wrappings of the live versions under a DKEK that a device cannot hold.
+func Unable(view *fsm.View, c hsm.Capabilities, kcv dkek.KCV) (names []string) {
 	for class := range view.Census() {
 		switch {
-		case !class.State.Live() || c.CanHold(class.Type, class.BlobKind):
+		case !class.Under(kcv) || c.CanHold(class.Type, class.BlobKind):
 		case c.Supports(class.Type):
 			names = append(names, string(class.Type)+" wrapped as "+class.BlobKind)
 		default:

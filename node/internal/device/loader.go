@@ -82,7 +82,7 @@ type Progress struct {
 	Total  int // live versions in the cluster
 	Done   int // in the device, proven since the start
 	Failed int // that could not be loaded or proven; each is tried again
-	Unable int // of a type or wrapping that the device does not support: others are used for these
+	Unable int // of a type or wrapping that the device does not support, or under another DKEK: others are used for these
 	Room   bool
 	At     time.Time
 }
@@ -253,7 +253,7 @@ func (l *loader) loadedInto(before, now uint64) {
 func (l *loader) report(view *fsm.View) {
 	counts := &l.backlog.counts
 	p := Progress{Failed: counts[rankFailed], Room: len(l.full) == 0 && !l.wasFull && counts[rankClash] == 0, At: l.node.Now()}
-	p.Total, p.Unable = CountLive(view, l.capabilities)
+	p.Total, p.Unable = CountLive(view, l.capabilities, l.basis.kcv)
 	p.Done = max(0, min(l.device.slots.countProven(), p.Total-p.Unable-len(l.backlog.places)))
 	p.Total -= counts[rankArriving]
 	l.progress.Store(&p)

@@ -6,6 +6,7 @@ import (
 	"errors"
 	"fmt"
 
+	"github.com/keycustodian/keycustodian/dkek"
 	"github.com/keycustodian/keycustodian/fsm"
 	"github.com/keycustodian/keycustodian/hsm"
 	"github.com/keycustodian/keycustodian/hsm/keyblob"
@@ -68,13 +69,13 @@ func (d *Device) Random(ctx context.Context, count int) ([]byte, error) {
 	return withLogin(ctx, d, func(device hsm.Device) ([]byte, error) { return device.Random(ctx, count) })
 }
 
-// ProveInScratch loads a version into the first slot of a scratch device, proves it, and deletes it. A card that was
+// ProveInScratch loads a version into the first slot of a scratch device with this DKEK, proves it, and deletes it. A card that was
 // reset needs a new login, and gets it as the node's own device does, under the same record of rejected PINs.
-func (d *Device) ProveInScratch(ctx context.Context, token hsm.Token, key *fsm.Key, version *fsm.Version, public crypto.PublicKey) error {
+func (d *Device) ProveInScratch(ctx context.Context, token hsm.Token, kcv dkek.KCV, key *fsm.Key, version *fsm.Version, public crypto.PublicKey) error {
 	const slot = 1
 	scratch := &Device{token: token, logins: wait.NewLock(), rejected: d.rejected}
 	if _, err := withLogin(ctx, scratch, func(device hsm.Device) (hsm.Object, error) {
-		return device.Unwrap(ctx, slot, version.Material.Blob, hsm.Attributes{Type: key.Type})
+		return device.Unwrap(ctx, slot, version.BlobUnder(kcv), hsm.Attributes{Type: key.Type})
 	}); err != nil {
 		return fmt.Errorf("node: %s@%d does not come back: %w", key.Name, version.N, err)
 	}

@@ -64,6 +64,7 @@ func (r *Reconciler) Start(m *local.Membership, rules *approval.Rules) {
 	r.part("destroy", r.destroyDue, make(chan struct{}, 1), fsm.TableVersions)
 	r.part("tombstones", r.deleteDestroyed, r.deletions, fsm.TableTombstones)
 	r.part("weak keys", r.markWeak, make(chan struct{}, 1), fsm.TableKeys, fsm.TableVersions, fsm.TableMembers, fsm.TableCluster)
+	r.part("former blobs", r.dropFormer, make(chan struct{}, 1), fsm.TableMembers, fsm.TableCluster, fsm.TableCeremonies)
 	r.node.Run(r.cover)
 }
 

@@ -6,6 +6,8 @@ import (
 	"slices"
 	"time"
 
+	"github.com/keycustodian/keycustodian/node/api"
+
 	"github.com/keycustodian/keycustodian/dkek"
 	"github.com/keycustodian/keycustodian/fsm"
 	"github.com/keycustodian/keycustodian/hsm"
@@ -17,6 +19,7 @@ const (
 	DeviceGone    = "gone"
 	DeviceLocked  = "locked"       // its DKEK is complete, but nobody could log in
 	DeviceForeign = "foreign DKEK" // complete, and another cluster's
+	DeviceFormer  = api.DeviceFormer
 )
 
 // standing returns the state of the device as status shows it.
@@ -30,6 +33,8 @@ func (h *DeviceHealth) standing(view *fsm.View) string {
 		return DeviceLocked
 	case errors.Is(h.Err, hsm.ErrGone), h.Err != nil && h.Info.State == hsm.Ready && h.DKEK.Missing == 0 && h.DKEK.KCV == (hsm.KCV{}):
 		return DeviceGone
+	case h.Info.State == hsm.Ready && view.IsFormer(dkek.KCV(h.DKEK.KCV)):
+		return DeviceFormer
 	case ok && h.Info.State == hsm.Ready && dkek.KCV(h.DKEK.KCV) != proven.KCV:
 		return DeviceForeign
 	}
@@ -149,7 +154,7 @@ func (d *Device) RestoreProgress() Progress { return *d.reconciler.progress.Load
 // Status is what a node says about its own device.
 type Status struct {
 	Info     hsm.Info
-	State    string // of hsm.State, or "gone", "locked", "foreign DKEK"
+	State    string // of hsm.State, or "gone", "locked", "foreign DKEK", "former DKEK"
 	KCV      dkek.KCV
 	Tries    hsm.PINTries // -1 where the device cannot tell
 	Combines bool

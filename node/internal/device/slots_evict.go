@@ -15,13 +15,17 @@ import (
 func (s *Slots) evict(ctx context.Context) (hsm.Slot, error) {
 	s.mu.Lock()
 	var victim *residence
-	for sampled := 0; ; sampled++ {
-		victim = s.oldest()
+	var kept bool
+	for {
+		victim, kept = s.oldest()
 		if victim == nil || s.withdrawLocked(victim) {
 			break
 		}
 	}
 	s.mu.Unlock()
+	if victim == nil && kept {
+		return 0, fmt.Errorf("%w, and device %s is full of keys that it could not load again before their rewrap", ErrRekey, s.device.Serial())
+	}
 	if victim == nil {
 		return 0, nil
 	}
@@ -62,7 +66,7 @@ func (s *Slots) evictConflicting(ctx context.Context, refusal error) bool {
 		s.mu.Lock()
 		var victim *residence
 		c := s.keys[clash.Slot]
-		if c != nil && c.use == slotResident {
+		if c != nil && c.use == slotResident && s.device.loadsAgain(c.ref) {
 			victim = s.held[c.ref]
 		}
 		withdrawn := victim != nil && s.withdrawLocked(victim)
@@ -82,12 +86,15 @@ func (s *Slots) evictConflicting(ctx context.Context, refusal error) bool {
 }
 
 // oldest returns the least recently used key of a sample of those that are not in use, or nil.
-// With mu held.
-func (s *Slots) oldest() *residence {
-	var oldest *residence
+// kept says that it has passed over a key that would not come back. With mu held.
+func (s *Slots) oldest() (oldest *residence, kept bool) {
 	sampled := 0
 	for _, r := range s.held {
 		if r.pins.Load() != 0 {
+			continue
+		}
+		if !s.device.loadsAgain(r.ref) {
+			kept = true
 			continue
 		}
 		if oldest == nil || r.used.Load() < oldest.used.Load() {
@@ -97,7 +104,7 @@ func (s *Slots) oldest() *residence {
 			break
 		}
 	}
-	return oldest
+	return oldest, kept
 }
 
 // fitted records that the device had room for a key.

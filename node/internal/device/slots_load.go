@@ -171,15 +171,16 @@ func (s *Slots) unwrap(ctx context.Context, key *fsm.Key, version *fsm.Version, 
 	if c := d.token.Capabilities(); !c.CanHold(key.Type, version.Material.BlobKind) {
 		return 0, d.cannotHold(c, key, version)
 	}
+	if _, err := d.blobFor(key, version); err != nil { // before another key is evicted for it
+		return 0, err
+	}
 	slot, err := s.Take(ctx, evict, 0)
 	if err != nil {
 		return 0, err
 	}
 	attributes := hsm.Attributes{Label: Label(key.Name, version.N), Tag: tag.Bytes(), Type: key.Type}
 	for {
-		object, err := withLogin(ctx, d, func(device hsm.Device) (hsm.Object, error) {
-			return device.Unwrap(ctx, slot, version.Material.Blob, attributes)
-		})
+		object, err := d.load(ctx, slot, key, version, attributes)
 		if err == nil {
 			s.fitted()
 		}

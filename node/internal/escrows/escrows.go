@@ -163,3 +163,17 @@ func (e *Escrows) Status(view *fsm.View) (newest *api.Escrow, warning string) {
 		"not even from a backup. Give shares to people: nodectl dkek escrow (docs/escrow.md)",
 		words.Count(holders-proven.Plan.Threshold+1, "share"), holders)
 }
+
+// OnlyOfFormer reports whether people have files of the former DKEK, and none of the one in force are known.
+func (e *Escrows) OnlyOfFormer(view *fsm.View) bool {
+	former, ok := view.Former()
+	if !ok {
+		return false
+	}
+	if _, none := e.Status(view); none == "" {
+		return false
+	}
+	h := e.history.Value()
+	h.add(e.read(view))
+	return h.Escrow != nil && h.Escrow.KCV == former.KCV || h.Export != nil && h.Export.KCV == former.KCV || former.Plan.Origin == dkek.Imported
+}

@@ -23,6 +23,8 @@ func ceremonyEndpoints() map[string]endpoint {
 		api.DKEKImport:       withBody(openImport),
 		api.SecretShares:     withSecrets(1, enterShares),
 		api.DKEKReshare:      withBody(openReshare),
+		api.DKEKRekey:        withBody(openRekey),
+		api.DKEKRekeyCheck:   withBody(checkRekey),
 		api.DKEKExport:       withBody(openExport),
 		api.DKEKWritten:      withBody(shareWritten),
 		api.DKEKEscrow:       withBody(openEscrow),
@@ -224,6 +226,13 @@ func revision(view *fsm.View, c *fsm.Ceremony) uint64 {
 	if c.Outcome != fsm.OutcomeOpen {
 		n++
 	}
+	if c.Kind == fsm.CeremonyRewrap { // its progress counts in percent, and never outweighs another event
+		progress := view.RekeyCounts().FormerBlobs * 100 / max(1, view.Count(fsm.TableVersions))
+		if c.Outcome != fsm.OutcomeOpen {
+			progress = 100
+		}
+		return uint64(n*101 + progress)
+	}
 	if open, err := fsm.ParseOpen(c.Open); err == nil {
 		if s := sharingDealt(view, open); s != nil {
 			n += len(s.Dealings) + len(s.Acked)
@@ -245,6 +254,9 @@ func progressOf(view *fsm.View, c *fsm.Ceremony, open *fsm.Open) *api.Progress {
 			return &api.Progress{Step: "storing shares", Done: len(s.Acked), Total: len(s.Plan.Holders)}
 		}
 		return &api.Progress{Step: "proving in devices", Done: len(c.Reports), Total: len(open.Recipients)}
+	}
+	if c.Kind == fsm.CeremonyRewrap {
+		return rewrapProgress(view, c)
 	}
 	if c.Kind == fsm.CeremonyExport {
 		return &api.Progress{Step: "writing share files", Done: len(c.Files), Total: len(open.Quorum)}

@@ -34,18 +34,22 @@ func formerDevices(view *fsm.View) (all []api.FormerDevice) {
 	return all
 }
 
-// formerWarnings warns of devices that left with the DKEK. A lost one is a weakness: nothing can be done about it in this cluster.
-func formerWarnings(w *warnings, devices []api.FormerDevice) {
-	for _, d := range devices {
+// formerWarnings warns of devices that left with the DKEK, or with a former one. A lost one is a weakness while it opens a live key.
+func formerWarnings(w *warnings, status *api.Status) {
+	for _, d := range status.DKEK.FormerDevices {
+		which, heals := "the DKEK", "replace the DKEK and rotate the keys, see docs/stolen.md"
+		replaced := status.DKEK.Rekey != nil && d.KCV != status.DKEK.KCV
+		if replaced {
+			which, heals = "a former DKEK", "with an old backup it gives the keys of nodectl key list --older: rotate them, and delete their old versions"
+		}
 		what := fmt.Sprintf("device %s %s, which %s had,", d.Kind, d.Serial, d.Name)
 		if d.Serial == "" {
 			what = "a device that the list had no room for"
 			w.add(api.TopicFormerDevice, d.Open > 0, "%s left with the DKEK, and the list had no room: see \"device unlisted\" in nodectl audit. For each, %s",
 				words.Count(int(d.Open), "more device"), hints.Retire(hints.Unlisted))
 		} else {
-			w.add(api.TopicFormerDevice, d.Open > 0, "%s still has the DKEK: %s", what, hints.Retire(d.Serial))
+			w.add(api.TopicFormerDevice, d.Open > 0, "%s still has %s: %s", what, which, hints.Retire(d.Serial))
 		}
-		w.add(api.TopicWeakness, d.Lost != "", "%s is lost with the DKEK %s (%s): only a new cluster with new keys ends that, see docs/stolen.md",
-			what, d.KCV, d.Lost)
+		w.add(api.TopicWeakness, d.Lost != "" && (!replaced || status.Keys.Older > 0), "%s is lost with %s %s (%s): %s", what, which, d.KCV, d.Lost, heals)
 	}
 }

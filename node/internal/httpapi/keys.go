@@ -59,7 +59,7 @@ func listKeys(ctx context.Context, r *request, q *api.KeyListQuery) (api.Keys, e
 	if err := r.refreshView(ctx); err != nil {
 		return api.Keys{}, err
 	}
-	filter := keys.Filter{Prefix: q.Prefix, After: q.After, Limit: q.Limit, Label: q.Label}
+	filter := keys.Filter{Prefix: q.Prefix, After: q.After, Limit: q.Limit, Label: q.Label, Older: q.Older}
 	found, next, err := r.server.keys.List(r.view, r.unconfirmed, r.asCaller(), filter)
 	page := api.Keys{Keys: []api.Key{}, Next: next}
 	var size pageSize
@@ -103,7 +103,7 @@ func (r *request) keyToWire(key *fsm.Key, asked uint64) api.Key {
 func (r *request) versionToWire(v keys.VersionDetails) api.KeyVersion {
 	wire := api.KeyVersion{
 		Number: uint32(v.Number), State: versionState(v.State), Public: v.Public, CreatedAt: v.Created.UTC(),
-		KCV: v.KCV.String(), BlobKind: v.BlobKind, Weak: v.Weak, Mark: v.Mark,
+		KCV: v.KCV.String(), BlobKind: v.BlobKind, Weak: v.Weak, Mark: v.Mark, Older: v.Older,
 	}
 	if v.Imported != (dkek.Hash{}) {
 		wire.Imported = v.Imported.String()

@@ -1,6 +1,7 @@
 package httpapi
 
 import (
+	"cmp"
 	"net/http"
 	"slices"
 	"strconv"
@@ -112,6 +113,7 @@ type gaugeInput struct {
 	farthest   time.Duration
 	health     api.Health
 	keys       api.KeyCounts
+	rekey      api.Rekey
 	self       *fsm.Member
 	back       device.Progress
 	aside      int
@@ -181,6 +183,13 @@ func gaugeTable() []gauge {
 			func(g *gaugeInput) float64 { return float64(g.keys.OneHome) }},
 		{"keycustodian_key_versions_weak", "Key versions that can be guessed, and must be replaced.",
 			func(g *gaugeInput) float64 { return float64(g.keys.Weak) }},
+		{"keycustodian_key_versions_older", "Key versions that are older than the DKEK.", func(g *gaugeInput) float64 { return float64(g.keys.Older) }},
+		{"keycustodian_key_versions_not_rewrapped", "Key versions that are wrapped only under the former DKEK.",
+			func(g *gaugeInput) float64 { return float64(g.rekey.NotRewrapped) }},
+		{"keycustodian_rekey_step", "The step of a rekey that is due: 1 deal, 2 rewrap, 3 refill, 4 drop, 5 retire; 0 if none is.",
+			func(g *gaugeInput) float64 { return float64(g.rekey.Number) }},
+		{"keycustodian_rekey_devices", "Devices of members that have the former DKEK.",
+			func(g *gaugeInput) float64 { return float64(len(g.rekey.NotRefilled)) }},
 		{"keycustodian_key_certificates_expiring", "Certificates of keys in use that are in the last sixth of their lifetime, and end within 90 days.",
 			func(g *gaugeInput) float64 { return float64(g.keys.Expiring) }},
 		{"keycustodian_key_certificates_expired", "Certificates of keys in use that have expired.",
@@ -285,7 +294,7 @@ var topics = []api.Topic{
 	api.TopicRestore, api.TopicMargin, api.TopicShared, api.TopicReach, api.TopicAddress, api.TopicRemoval, api.TopicReplaced, api.TopicSealed,
 	api.TopicDevice, api.TopicUnready, api.TopicDisk, api.TopicClock, api.TopicCeremony, api.TopicDrill, api.TopicReshare, api.TopicDrillDue,
 	api.TopicWeakKeys, api.TopicCopies, api.TopicEscrow, api.TopicBackup, api.TopicRule, api.TopicWeakness, api.TopicCertificate, api.TopicFormerDevice,
-	api.TopicFormerOperator, api.TopicKeyCertificate, api.TopicRotation, api.TopicLimit,
+	api.TopicFormerOperator, api.TopicKeyCertificate, api.TopicRotation, api.TopicLimit, api.TopicRekey,
 }
 
 func gossipDesc() *prometheus.Desc {
@@ -308,7 +317,7 @@ func (g *gauges) Collect(out chan<- prometheus.Metric) {
 	in.ceremonies = len(in.status.Ceremonies)
 	in.drills, _ = f.parts.Drills.Status(in.view)
 	in.now = n.Now()
-	in.keys = in.status.Keys
+	in.keys, in.rekey = in.status.Keys, *cmp.Or(in.status.DKEK.Rekey, &api.Rekey{})
 	if m, err := n.Membership(); err == nil {
 		in.log = m.Log.Stats()
 		in.self, _ = in.view.Member(n.ID())

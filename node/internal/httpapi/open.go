@@ -71,6 +71,13 @@ func openReshare(ctx context.Context, r *request, q *api.ReshareRequest) (api.Ce
 		}
 		options.Holders = append(options.Holders, m.ID)
 	}
+	if q.Retire != "" {
+		var former dkek.KCV
+		if !local.DecodeID(former[:], q.Retire) || len(q.At) > 0 {
+			return api.Ceremony{}, local.Malformed("retire: want the 16 hexadecimal digits of the former DKEK's check value, and no share files")
+		}
+		return r.opened(r.server.ceremonies.OpenRetire(ctx, former, options))
+	}
 	if len(q.At) == 0 {
 		return r.opened(r.server.ceremonies.OpenReshare(ctx, options))
 	}
@@ -119,7 +126,7 @@ func openReplace(ctx context.Context, r *request, q *api.ReplaceRequest) (api.Ce
 	if err != nil {
 		return api.Ceremony{}, err
 	}
-	options.Node = m.ID
+	options.Node, options.NewDKEK = m.ID, q.NewDKEK
 	if q.Replaces != "" {
 		if options.Replaces, err = r.holderCalled(q.Replaces); err != nil {
 			return api.Ceremony{}, err

@@ -28,7 +28,7 @@ func (s *Server) ShowKeys(ctx context.Context, q api.KeyListQuery) (iter.Seq[api
 	if err := r.refreshView(ctx); err != nil {
 		return nil, err
 	}
-	caller, filter := s.node.Self(), keys.Filter{Prefix: q.Prefix, After: q.After, Label: q.Label, Limit: 1}
+	caller, filter := s.node.Self(), keys.Filter{Prefix: q.Prefix, After: q.After, Label: q.Label, Older: q.Older, Limit: 1}
 	if _, _, err := s.keys.List(r.view, r.unconfirmed, caller, filter); err != nil {
 		return nil, err
 	}

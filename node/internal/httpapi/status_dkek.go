@@ -35,6 +35,7 @@ func (s *Server) dkek(view *fsm.View, at *times) api.DKEK {
 	d.State, d.Proven, d.Epoch, d.Threshold = "proven", true, proven.Plan.Epoch, proven.Plan.Threshold
 	d.KCV, d.Origin = proven.KCV.String(), string(proven.Plan.Origin)
 	d.Escrow, _ = s.parts.Escrows.Status(view)
+	d.Rekey = s.rekey(view, proven)
 	if staged, ok := stagedAfter(view, proven); ok {
 		d.Proven, d.Unproven = false, staged.Plan.Epoch
 	}
@@ -165,6 +166,10 @@ func (s *Server) canLose(view *fsm.View) api.CanLose {
 	ruleMargins(&lose, view, cluster.Operators)
 	if proven, ok := view.Proven(); ok {
 		lose.Shares = max(0, len(s.parts.Members.Releasing(view, proven))-proven.Plan.Threshold)
+	}
+	if former, ok := view.Former(); ok && view.RewrapDue() {
+		_, answering := s.node.FormerHolders(view)
+		lose.Shares = min(lose.Shares, max(0, len(answering)-former.Plan.Threshold))
 	}
 	lose.Nodes = min(lose.Voters, lose.Shares)
 	return lose

@@ -7,7 +7,6 @@ import (
 
 	"github.com/keycustodian/keycustodian/dkek"
 	"github.com/keycustodian/keycustodian/fsm"
-	"github.com/keycustodian/keycustodian/hsm"
 	"github.com/keycustodian/keycustodian/node/api"
 	"github.com/keycustodian/keycustodian/node/internal/device"
 )
@@ -48,7 +47,7 @@ func weakNames(view *fsm.View, count int) examples {
 
 // countKeys does not go through the keys: there may be a million.
 func (s *Server) countKeys(view *fsm.View) api.KeyCounts {
-	counts := api.KeyCounts{Keys: view.Count(fsm.TableKeys)}
+	counts := api.KeyCounts{Keys: view.Count(fsm.TableKeys), Older: view.RekeyCounts().Older}
 	cluster, ok := view.Cluster()
 	if !ok {
 		return counts
@@ -67,7 +66,9 @@ func (s *Server) countKeys(view *fsm.View) api.KeyCounts {
 		if !class.State.Live() {
 			continue
 		}
-		held, loadable := copiesOf(slices.Collect(class.Holders()), class.Type, class.BlobKind, full)
+		held, loadable := copiesOf(slices.Collect(class.Holders()), full, func(d *fsm.Device) bool {
+			return d.CanHold(class.Type, class.BlobKind) && class.Under(d.KCV)
+		})
 		switch wanted := cmp.Or(class.Copies, cluster.Policy.CopiesOrDefault()); {
 		case held >= wanted:
 		case held+loadable >= wanted:
@@ -119,16 +120,17 @@ func (s *Server) devicesSay(view *fsm.View) (full []*fsm.Member, refused map[fsm
 // isShortByRefusals reports whether a version would be loaded on demand by enough devices, if none had refused it.
 func isShortByRefusals(view *fsm.View, key *fsm.Key, version *fsm.Version, full []*fsm.Member, refusing []dkek.NodeID) bool {
 	holders, wanted := view.Coverage(version.Key, version.N), device.CopiesOf(view, key)
-	held, all := copiesOf(holders, key.Type, version.Material.BlobKind, full)
+	loads := func(d *fsm.Device) bool { return d.CanLoad(key.Type, version) }
+	held, all := copiesOf(holders, full, loads)
 	willing := slices.DeleteFunc(slices.Clone(full), func(m *fsm.Member) bool { return slices.Contains(refusing, m.ID) })
-	_, loadable := copiesOf(holders, key.Type, version.Material.BlobKind, willing)
+	_, loadable := copiesOf(holders, willing, loads)
 	return held+all >= wanted && held+loadable < wanted
 }
 
 // copiesOf counts the devices that hold a version, and those of the full ones that would load it for a use.
-func copiesOf(holders []dkek.NodeID, keyType hsm.KeyType, blobKind string, full []*fsm.Member) (held, loadable int) {
+func copiesOf(holders []dkek.NodeID, full []*fsm.Member, loads func(*fsm.Device) bool) (held, loadable int) {
 	for _, m := range full {
-		if m.Device.CanHold(keyType, blobKind) && !slices.Contains(holders, m.ID) {
+		if loads(m.Device) && !slices.Contains(holders, m.ID) {
 			loadable++
 		}
 	}

@@ -85,6 +85,7 @@ func (s *Server) warnings(view *fsm.View, status *api.Status, drillDue string) w
 		staged, _ := stagedAfter(view, proven)
 		w.addAll(api.TopicDrill, s.unproven(view, staged))
 	}
+	rekeyWarning(&w, status.DKEK.Rekey)
 	w.add(api.TopicReshare, status.DKEK.ReshareDue != "" && beyond == "", "a reshare is due (nodectl dkek reshare): %s", status.DKEK.ReshareDue)
 	w.add(api.TopicDrillDue, drillDue != "", "%s", drillDue)
 	w.add(api.TopicWeakKeys, status.Keys.Weak > 0, "%s can be guessed: %s. Make a new version of each key: "+
@@ -102,7 +103,7 @@ func (s *Server) warnings(view *fsm.View, status *api.Status, drillDue string) w
 	_, noEscrow := s.parts.Escrows.Status(view)
 	w.add(api.TopicEscrow, noEscrow != "" && beyond == "", "%s", noEscrow) // without enough shares it is too late for one
 	s.backupWarnings(&w, view, status.Backup)
-	formerWarnings(&w, status.DKEK.FormerDevices)
+	formerWarnings(&w, status)
 	ruleWarnings(&w, view, cluster.Operators)
 	formerOperatorWarnings(&w, view, status.Keys)
 	for _, m := range local.MembersByName(view) {
@@ -114,7 +115,8 @@ func (s *Server) warnings(view *fsm.View, status *api.Status, drillDue string) w
 		}
 	}
 	w.add(api.TopicWeakness, voters < 3, "%d of at least 3 nodes: fewer are for development, since one loss ends them", voters)
-	w.add(api.TopicWeakness, hasDKEK && proven.Plan.Origin == dkek.Single, "one host has known the DKEK: only a new DKEK with new keys heals that")
+	w.add(api.TopicWeakness, hasDKEK && proven.Plan.Origin == dkek.Single,
+		"one host has known the DKEK: with more holders, a new DKEK and new keys heal that (docs/rekey.md)")
 	operators, approvals := len(cluster.Operators.Operators), cluster.Operators.Approvals
 	w.add(api.TopicWeakness, approvals == 1, "one operator can take every key: one approval is enough for a ceremony")
 	w.add(api.TopicWeakness, operators > 1 && !cluster.Policy.DualControl,
@@ -183,7 +185,8 @@ func (s *Server) membersWarnings(w *warnings, view *fsm.View, status api.Status)
 			"%s is %.300s: on that node, nodectl device enter seal (or pin)", m.Name, said.Missing)
 		unwritten := strings.HasPrefix(said.Missing, datadir.NoSpace) || strings.HasPrefix(said.Missing, datadir.NoWriting)
 		w.add(api.TopicDisk, said.State == api.StateOpen && s.node.Reachable(m.ID) && unwritten, "%s has %.300s", m.Name, said.Missing)
-		if m.Device != nil && (len(m.Device.BlobKinds) == 0 || ok && m.Device.KCV != proven.KCV) { // without a DKEK, dkek create fills the others
+		serves := m.Device != nil && view.IsFormer(m.Device.KCV)
+		if m.Device != nil && (len(m.Device.BlobKinds) == 0 || ok && m.Device.KCV != proven.KCV && !serves) { // without a DKEK, dkek create fills the others
 			w.addAll(api.TopicDevice, deviceWarning(m.Name, m.Device))
 		} else if ok && s.node.Reachable(m.ID) {
 			w.add(api.TopicUnready, said.State == api.StateUnready, "%s is unready: %.300s", m.Name, said.Missing)

@@ -9,6 +9,7 @@ import (
 	"slices"
 	"strings"
 
+	"github.com/keycustodian/keycustodian/dkek"
 	"github.com/keycustodian/keycustodian/fsm"
 	"github.com/keycustodian/keycustodian/hsm"
 	"github.com/keycustodian/keycustodian/hsm/keyfile"
@@ -72,7 +73,15 @@ func (k *Keys) adopt(ctx context.Context, caller local.Caller, object hsm.Object
 			return version, err
 		}
 	}
-	m, err := k.planImport(ctx, caller, spec, fromFile(file))
+	from := fromFile(file)
+	if from.former = view.IsFormer(dkek.KCV(file.KCV)); from.former { // it makes a rewrap due, for which all else then waits
+		k.node.RefreshReports(ctx, view)
+		former, _ := view.Former()
+		if _, answering := k.node.FormerHolders(view); len(answering) < former.Plan.Threshold {
+			return nil, &fsm.Error{Code: fsm.WrongState, Message: "the device has the former DKEK, and too few holders of that one answer to rewrap this key"}
+		}
+	}
+	m, err := k.planImport(ctx, caller, spec, from)
 	if err != nil {
 		return nil, err
 	}

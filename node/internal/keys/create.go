@@ -319,6 +319,8 @@ func (k *Keys) commit(ctx context.Context, m *making, made *madeKey) (*fsm.Versi
 		k.device.Creations().Arrives(m.request, false)
 		k.device.Reconciler().WakeUp()
 		return nil, &OutcomeUnknownError{m.request, err}
+	case refused != nil && view.IsFormer(made.material.KCV) && !m.from.isFormer():
+		err = fmt.Errorf("%w, and the key was made under the former one", device.ErrRekey)
 	}
 	slots.Discard(ctx, made.slot)
 	return nil, err

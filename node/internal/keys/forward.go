@@ -11,6 +11,7 @@ import (
 	"github.com/keycustodian/keycustodian/fsm"
 	"github.com/keycustodian/keycustodian/hsm"
 	"github.com/keycustodian/keycustodian/node/internal/balance"
+	"github.com/keycustodian/keycustodian/node/internal/device"
 	"github.com/keycustodian/keycustodian/node/internal/local"
 )
 
@@ -63,7 +64,7 @@ func isLimit(err error) bool {
 	if errors.Is(err, hsm.ErrWrongState) {
 		return false
 	}
-	return errors.Is(err, hsm.ErrTooLarge) || errors.Is(err, hsm.ErrUnsupported)
+	return errors.Is(err, hsm.ErrTooLarge) || errors.Is(err, hsm.ErrUnsupported) || errors.Is(err, device.ErrRekey)
 }
 
 // askOther asks another node to do a use. busy means that it would take longer than within.

@@ -5,9 +5,9 @@ import (
 	"errors"
 	"fmt"
 
-	"github.com/keycustodian/keycustodian/dkek"
 	"github.com/keycustodian/keycustodian/fsm"
 	"github.com/keycustodian/keycustodian/hsm"
+	"github.com/keycustodian/keycustodian/hsm/keyblob"
 	"github.com/keycustodian/keycustodian/internal/keytype"
 	"github.com/keycustodian/keycustodian/node/internal/device"
 )
@@ -78,6 +78,9 @@ func (k *Keys) deviceFor(ctx context.Context, m *making) error {
 		if _, lookErr := d.Look(ctx); lookErr != nil || d.Usable() != nil {
 			return err
 		}
+	}
+	if d.IsFormerIn(view) && !m.from.isFormer() {
+		return fmt.Errorf("%w, and device %s makes no keys until it has the new one", device.ErrRekey, d.Serial())
 	}
 	if err := d.Capable(m.key.Type, m.from != nil); err != nil {
 		return err
@@ -170,7 +173,7 @@ func (k *Keys) describe(ctx context.Context, m *making, made *madeKey, blob []by
 	d := k.device
 	health := d.Health()
 	made.material = fsm.Material{
-		Blob: blob, BlobKind: m.kind, KCV: dkek.KCV(health.DKEK.KCV),
+		Blob: blob, BlobKind: m.kind, KCV: keyblob.KCVOf(blob),
 		Maker: k.node.ID(), Serial: health.Info.Serial, Incarnation: made.tag.Incarnation,
 	}
 	if m.key.Type.Symmetric() {

@@ -23,7 +23,7 @@ func (k *Keys) chooseKind(view *fsm.View, m *making) error {
 	m.kind, homes = device.BestKind(view, m.key.Type, k.device.Capabilities().BlobKinds)
 	copies := device.CopiesOf(view, &m.key)
 	if copies <= 1 || len(homes) >= copies {
-		return nil
+		return enoughRefilled(view, m, homes, copies)
 	}
 	hint := "ask for fewer copies: nodectl key create --copies"
 	if makers := device.MakersFor(view, m.key.Type, copies); len(makers) > 0 {
@@ -36,7 +36,7 @@ func (k *Keys) chooseKind(view *fsm.View, m *making) error {
 
 // orElsewhere adds to an error of this node's device which members' devices could make the key.
 func (k *Keys) orElsewhere(m *making, err error) error {
-	if m.from != nil || k.device.Usable() == nil && !device.IsOfDevice(err) {
+	if m.from != nil || k.device.Usable() == nil && !device.IsOfDevice(err) && !k.device.IsFormerIn(k.node.View()) {
 		return err
 	}
 	view := k.node.View()
@@ -52,4 +52,34 @@ func (k *Keys) orElsewhere(m *making, err error) error {
 		return err
 	}
 	return fmt.Errorf("the devices of %s can make it, so make it there; that of %s cannot: %w", strings.Join(able, ", "), k.node.Name(), err)
+}
+
+// enoughRefilled refuses a key for now if too many of its homes have the former DKEK. One is too many if the key names its
+// clients or has a rule: that node could neither use the key nor pass a use on.
+func enoughRefilled(view *fsm.View, m *making, homes []dkek.NodeID, copies int) error {
+	if _, replaced := view.Former(); !replaced || m.from.isFormer() {
+		return nil
+	}
+	able := len(homes)
+	for _, member := range view.NotRefilled() {
+		if !slices.Contains(homes, member.ID) {
+			continue
+		}
+		if able--; m.from == nil && (namesClients(&m.key) || view.Rule(m.key.Name).Demands()) {
+			return fmt.Errorf("%w, and this key is used only at the node that is asked: %s needs the new one first", device.ErrRekey, member.Name)
+		}
+	}
+	if copies > 1 && able < copies {
+		return fmt.Errorf("%w: %d copies are wanted, and %s the new one", device.ErrRekey, copies, words.Count(able, "device has", "devices have"))
+	}
+	return nil
+}
+
+// lacksBlob reports whether a member's device has the former DKEK, under which a version is not wrapped.
+func lacksBlob(view *fsm.View, id dkek.NodeID, v *fsm.Version) bool {
+	if _, replaced := view.Former(); !replaced {
+		return false
+	}
+	m, ok := view.Member(id)
+	return ok && m.Device != nil && view.IsFormer(m.Device.KCV) && v.BlobUnder(m.Device.KCV) == nil
 }

@@ -39,7 +39,11 @@ type source struct {
 	hash      dkek.Hash // see fsm.Imported.Source
 	importMAC []byte    // of a symmetric key, once it is in the device: see fsm.Imported
 	plain     bool      // it came in the clear, so an operator knows it
+	former    bool      // it is adopted in a device that has the former DKEK
 }
+
+// isFormer is false for nil, which is a new key.
+func (s *source) isFormer() bool { return s != nil && s.former }
 
 // fromFile returns the source of a key that was handed in wrapped.
 func fromFile(file *keyfile.Key) *source { return &source{file: file, hash: sha256.Sum256(file.Blob)} }
@@ -103,7 +107,7 @@ func (k *Keys) planImport(ctx context.Context, caller local.Caller, spec ImportS
 	if _, repeated := view.VersionByRequest(spec.RequestID); repeated {
 		return m, nil // whatever its state is
 	}
-	if err := importable(view, file); err != nil {
+	if err := importable(view, from); err != nil {
 		return nil, err
 	}
 	public, _ := device.MarshalPublic(file.Public) // nil if the file does not say it
@@ -170,7 +174,7 @@ func (k *Keys) importedAs(view *fsm.View, caller local.Caller, spec ImportSpec) 
 	m.body = func(material fsm.Material) fsm.Body {
 		return &fsm.KeyImport{
 			Name: body.Name, Type: body.Type, Usage: body.Usage, Labels: body.Labels, Policy: body.Policy, Legacy: body.Legacy,
-			Material: material, Version: 1, Import: m.from.record(material), Disabled: spec.Disabled,
+			Material: material, Version: 1, Import: m.from.record(material), Disabled: spec.Disabled, Former: m.from.former,
 		}
 	}
 	return m, k.mayBeMade(view, m, &body)
@@ -193,7 +197,7 @@ func (k *Keys) importedAt(view *fsm.View, caller local.Caller, spec ImportSpec) 
 	}}
 	m.body = func(material fsm.Material) fsm.Body {
 		whole := at
-		whole.Import.Material, whole.Import.Import = material, m.from.record(material)
+		whole.Import.Material, whole.Import.Import, whole.Import.Former = material, m.from.record(material), m.from.former
 		return &whole
 	}
 	if _, repeated := view.VersionByRequest(spec.RequestID); repeated {
@@ -231,18 +235,23 @@ func (k *Keys) importedVersion(view *fsm.View, caller local.Caller, spec ImportS
 	m.body = func(material fsm.Material) fsm.Body {
 		return &fsm.KeyImport{
 			Name: key.Name, Type: key.Type, Material: material, Version: spec.Version, Import: m.from.record(material), Disabled: spec.Disabled,
+			Former: m.from.former,
 		}
 	}
 	return m, nil
 }
 
 // importable refuses an import that the state would refuse after the device's work.
-func importable(view *fsm.View, file *keyfile.Key) error {
+func importable(view *fsm.View, from *source) error {
+	file := from.file
 	proven, ok := view.Proven()
 	if !ok {
 		return local.ErrNoDKEK
 	}
-	if kcv := dkek.KCV(file.KCV); kcv != proven.KCV {
+	if from.plain && view.IsFormer(dkek.KCV(file.KCV)) {
+		return &fsm.Error{Code: fsm.Conflict, Message: "the DKEK was replaced meanwhile: import the key again, at a node that has the new one"}
+	}
+	if kcv := dkek.KCV(file.KCV); kcv != proven.KCV && !from.former {
 		return &fsm.Error{Code: fsm.Conflict, Message: fmt.Sprintf("the key is wrapped under a DKEK with check value %v, the cluster's is %v: "+
 			"only a device that has the other DKEK unwraps it", kcv, proven.KCV)}
 	}
@@ -291,7 +300,7 @@ func alreadyKnown(view *fsm.View, known *fsm.Version) error {
 // unwrapped: by its public half, or by an identical blob. It also finds the bytes of a key that came in the
 // clear, under another type: they would be a key that an operator knows, without the approvals of a private import.
 func knownFile(view *fsm.View, file *keyfile.Key) (*fsm.Version, bool) {
-	if wrapped := ambiguous(file.Blob); wrapped != nil {
+	if wrapped := keyblob.ShortKeyHash(file.Blob); wrapped != nil {
 		for version := range view.VersionsWith(wrapped) {
 			if version.Imported != nil && bytes.Equal(version.Imported.Wrapped, wrapped) {
 				return version, true
@@ -302,7 +311,7 @@ func knownFile(view *fsm.View, file *keyfile.Key) (*fsm.Version, bool) {
 		return view.KnownKey(der)
 	}
 	for version := range view.VersionsWith(file.Blob) {
-		if bytes.Equal(version.Material.Blob, file.Blob) {
+		if bytes.Equal(version.BlobUnder(dkek.KCV(file.KCV)), file.Blob) {
 			return version, true
 		}
 	}
@@ -313,19 +322,9 @@ func knownFile(view *fsm.View, file *keyfile.Key) (*fsm.Version, bool) {
 func (s *source) record(material fsm.Material) fsm.Imported {
 	kept := fsm.Imported{Source: s.hash, Mark: s.importMAC}
 	if s.plain {
-		kept.Wrapped = ambiguous(material.Blob)
+		kept.Wrapped = keyblob.ShortKeyHash(material.Blob)
 	}
 	return kept
-}
-
-// ambiguous returns [fsm.Imported.Wrapped] if a blob is a token's, and so short that its key could also be an HMAC key.
-func ambiguous(blob []byte) []byte {
-	b, err := keyblob.ParseTokenBlob(blob)
-	if err != nil || len(b.Wrapped) > keyblob.WrappedSize(hsm.HMAC512.Bits()/8) {
-		return nil
-	}
-	sum := sha256.Sum256(b.Wrapped)
-	return sum[:]
 }
 
 // made reports whether a version comes from this source. For nil, it reports whether the version

@@ -124,6 +124,7 @@ type VersionDetails struct {
 	Imported    dkek.Hash     // of the blob that an import was given; else zero
 	Weak        string        // why it can be guessed; empty: not known to be weak
 	Mark        string        // with which it was disabled
+	Older       bool          // than the DKEK: see [fsm.View.IsOlder]
 }
 
 // RequestID makes a change harmless to repeat.
@@ -224,13 +225,14 @@ func DetailsOf(view *fsm.View, key *fsm.Key, asked uint64, refuses func(dkek.Nod
 		version := VersionDetails{
 			Number: v.N, State: v.State, Public: slices.Clone(v.Material.Public), Created: time.UnixMilli(v.Created),
 			HeldBy: slices.Clone(view.Coverage(v.Key, v.N)), KCV: v.Material.KCV, BlobKind: v.Material.BlobKind, Weak: v.Weak, Mark: v.Mark,
+			Older: view.IsOlder(v),
 		}
 		if v.State.Live() {
 			kind := v.Material.BlobKind
 			if _, known := homes[kind]; !known {
 				homes[kind] = device.HomesOf(view, key.Type, kind)
 			}
-			version.Homes = slices.DeleteFunc(slices.Clone(homes[kind]), func(id dkek.NodeID) bool { return refuses(id, v.Ref()) })
+			version.Homes = slices.DeleteFunc(slices.Clone(homes[kind]), func(id dkek.NodeID) bool { return refuses(id, v.Ref()) || lacksBlob(view, id, v) })
 		}
 		if v.Imported != nil {
 			version.Imported = v.Imported.Source

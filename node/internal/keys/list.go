@@ -15,6 +15,7 @@ type Filter struct {
 	After  string // the last name of the previous page
 	Limit  int    // of a page: see local.PageLimit
 	Label  string // NAME or NAME=VALUE
+	Older  bool   // only keys with a version that is older than the DKEK
 }
 
 // Show returns the key and the version that NAME or NAME@VERSION means in a state. It checks rights
@@ -63,7 +64,7 @@ func (k *Keys) Visible(view *fsm.View, caller local.Caller, filter Filter) iter.
 				keys = view.KeysWith(fsm.Label{Key: name, Value: value}, prefix, filter.After)
 			}
 			for key := range keys {
-				if k.node.Authorise(view, caller, fsm.List, key.Name) == nil && labelled(key, filter.Label) && !yield(key) {
+				if k.node.Authorise(view, caller, fsm.List, key.Name) == nil && filter.selects(view, key) && !yield(key) {
 					return
 				}
 			}
@@ -98,6 +99,18 @@ func prefixesOf(view *fsm.View, caller local.Caller, prefix string) []string {
 	}
 	slices.Sort(all)
 	return slices.CompactFunc(all, func(outer, inner string) bool { return strings.HasPrefix(inner, outer) })
+}
+
+func (f Filter) selects(view *fsm.View, key *fsm.Key) bool {
+	if has := labelled(key, f.Label); !has || !f.Older {
+		return has
+	}
+	for v := range view.Versions(key.ID) {
+		if view.IsOlder(v) {
+			return true
+		}
+	}
+	return false
 }
 
 // labelled reports whether a key has a label NAME, or NAME=VALUE. Every key has the empty one.

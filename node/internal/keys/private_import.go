@@ -107,6 +107,9 @@ func (k *Keys) importer(view *fsm.View, q PrivateImport) (*fsm.Member, error) {
 	if !slices.ContainsFunc(local.MembersByName(view), func(m *fsm.Member) bool { return m.Device == nil || slices.Contains(m.Device.Types, q.Type) }) {
 		return nil, &fsm.Error{Code: fsm.WrongState, Message: fmt.Sprintf("no device of this cluster reports that it holds keys of type %.40s", q.Type)}
 	}
+	if len(able) == 0 && len(view.NotRefilled()) > 0 {
+		return nil, fmt.Errorf("%w, and no device that could import this key has the new one yet", device.ErrRekey)
+	}
 	if len(able) == 0 {
 		who := "no node can"
 		if q.Node != (dkek.NodeID{}) {

@@ -286,8 +286,8 @@ func (k *Keys) candidates(a *allowed) []*fsm.Member {
 	for m := range a.view.Members() {
 		switch {
 		case m.ID == k.node.ID():
-		case a.holds(m.ID),
-			m.Device != nil && m.Device.KCV == proven.KCV && (a.key == nil || m.Device.CanHold(a.key.Type, a.version.Material.BlobKind)):
+		case a.holds(m.ID), a.key != nil && m.Device.CanLoad(a.key.Type, a.version),
+			a.key == nil && m.Device != nil && (m.Device.KCV == proven.KCV || a.view.IsFormer(m.Device.KCV)):
 			able = append(able, m)
 		}
 	}

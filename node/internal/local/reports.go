@@ -42,6 +42,21 @@ type Report struct {
 	Removals []Removal `cbor:"12,keyasint,omitempty"`
 	// SinkFails: a required audit sink of the member takes no records. See TellsOfSinks.
 	SinkFails bool `cbor:"13,keyasint,omitempty"`
+	// LacksFormerShare: the member cannot read its share of the former DKEK. There is none before command version 10.
+	LacksFormerShare bool `cbor:"14,keyasint,omitempty"`
+}
+
+// FormerHolders returns the members that have a readable share of the former DKEK, as they said last, and those of them that take part.
+func (n *Node) FormerHolders(view *fsm.View) (all, answering []*fsm.Member) {
+	former, ok := view.Former()
+	for _, m := range MembersByName(view) {
+		if ok && former.Plan.HolderIndex(m.ID) >= 0 && !n.ReportOf(m.ID).LacksFormerShare {
+			if all = append(all, m); n.TakesPart(m.ID) {
+				answering = append(answering, m)
+			}
+		}
+	}
+	return all, answering
 }
 
 // sinksSince is the command version with which Report.SinkFails came.

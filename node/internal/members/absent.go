@@ -113,6 +113,9 @@ func (ms *Members) Keeps(view *fsm.View, m *fsm.Member) string {
 	if err := fsm.Validate(view, command); err != nil {
 		return api.Plain(err.Error())
 	}
+	if err := ms.canSpareFormerShare(view, m.ID); err != nil {
+		return api.Plain(err.Error())
+	}
 	proven, ok := view.Proven()
 	if !ok || proven.Plan.HolderIndex(m.ID) < 0 {
 		return ""

@@ -3,6 +3,7 @@ package members
 import (
 	"context"
 	"fmt"
+	"slices"
 	"strings"
 
 	"github.com/keycustodian/keycustodian/dkek"
@@ -46,7 +47,25 @@ func (ms *Members) canSpare(ctx context.Context, view *fsm.View, id dkek.NodeID)
 			return err
 		}
 	}
+	if err := ms.canSpareFormerShare(view, id); err != nil && ms.node.TakesPart(id) {
+		return err
+	}
 	return ms.canSpareShare(view, id)
+}
+
+// canSpareFormerShare returns an error if a rewrap is due, and too few holders of the former DKEK answer without this one.
+func (ms *Members) canSpareFormerShare(view *fsm.View, id dkek.NodeID) error {
+	former, ok := view.Former()
+	if !ok || !view.RewrapDue() || former.Plan.HolderIndex(id) < 0 {
+		return nil
+	}
+	_, answering := ms.node.FormerHolders(view)
+	left := len(slices.DeleteFunc(answering, func(m *fsm.Member) bool { return m.ID == id }))
+	if left >= former.Plan.Threshold {
+		return nil
+	}
+	return &fsm.Error{Code: fsm.WrongState, Message: fmt.Sprintf("without %s, %s with a share of the former DKEK, and the rewrap takes %d: "+
+		"rewrap the keys first (nodectl dkek rekey)", local.MemberName(view, id), words.Count(left, "holder answers", "holders answer"), former.Plan.Threshold)}
 }
 
 func (ms *Members) canSpareVoter(view *fsm.View, gone *fsm.Member) error {

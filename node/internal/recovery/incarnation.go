@@ -41,15 +41,11 @@ func PlanIncarnation(ctx context.Context, n *local.Node, pins *approval.Pins, re
 	notes = append(notes, waitAgainOnHost(n, view, statement)...)
 	before, _ := n.View().Cluster()
 	notes = append(notes, destroyedNotes(view, before.Incarnation > cluster.Incarnation)...)
-	var sharing []byte
-	if shares.newer != nil {
-		hash := shares.newer.Hash()
-		statement.Restore.Sharing = &hash
-		if sharing, err = shares.newer.Encode(); err != nil {
-			return nil, operr.Wrap(err, what)
-		}
-		notes = append(notes, fmt.Sprintf("shares were dealt anew since: epoch %d, which this node has seen proven, is in force", shares.newer.Plan.Epoch))
+	sharing, about, err := shares.addTo(statement.Restore, view, nil, "since")
+	if err != nil {
+		return nil, operr.Wrap(err, what)
 	}
+	notes = append(notes, about...)
 	plan, err := newPlan(statement, append(notes, shares.unsettled(view, n.ID())...))
 	if err == nil {
 		plan.Sharing = sharing

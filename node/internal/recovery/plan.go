@@ -1,9 +1,12 @@
 package recovery
 
 import (
+	"cmp"
 	"encoding/json"
 	"errors"
 	"fmt"
+
+	"github.com/keycustodian/keycustodian/node/internal/share"
 
 	"github.com/keycustodian/keycustodian/dkek"
 	"github.com/keycustodian/keycustodian/fsm"
@@ -17,7 +20,7 @@ type Plan struct {
 	Statement []byte   `json:"statement"` // an fsm.RecoverStatement in the bytes that are signed
 	Notes     []string `json:"notes"`     // what was found
 	// Sharing is set in a plan to restore if another sharing than the backup's goes on:
-	// dkek.Sharing.Encode. The statement has its hash.
+	// fsm.EncodeSharings. The statement has its hash.
 	Sharing []byte `json:"sharing,omitempty"`
 	// Later is set in a plan to restore if changes were signed after the backup was made:
 	// fsm.Later.Encode. The statement has the digest of the state with these changes.
@@ -76,20 +79,26 @@ func newPlan(statement *fsm.RecoverStatement, notes []string) (*Plan, error) {
 	return &Plan{Format: planFormat, Kind: kindOf(statement), Statement: encoded, Notes: notes}, nil
 }
 
+// plannedSharing is the sharing that goes on by a plan.
+type plannedSharing struct {
+	share.SeenProven
+	former *dkek.Sharing // see fsm.EncodeSharings
+}
+
 // sharing returns the sharing that goes on if it is not the backup's, else nil. It must have
 // the hash that operators signed.
-func (p *Plan) sharing(terms *fsm.RestoreTerms) (*dkek.Sharing, error) {
+func (p *Plan) sharing(terms *fsm.RestoreTerms) (*plannedSharing, error) {
 	if terms.Sharing == nil {
 		return nil, nil
 	}
-	sharing, err := dkek.ParseSharing(p.Sharing)
+	sharing, former, err := fsm.ParseSharings(p.Sharing)
 	if err != nil {
 		return nil, err
 	}
 	if sharing.Hash() != *terms.Sharing {
 		return nil, errors.New("the plan has another sharing than the one that operators signed for")
 	}
-	return sharing, nil
+	return &plannedSharing{share.SeenProven{Sharing: sharing, KCV: cmp.Or(sharing.Plan.KCV, terms.KCV)}, former}, nil
 }
 
 // setChanges puts the changes into the plan that were signed after the backup was made.

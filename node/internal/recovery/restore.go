@@ -114,16 +114,11 @@ func (s *Stopped) restorePlan(ctx context.Context, b *fsm.Backup, options Restor
 	notes = append(notes, destroyedNotes(view, had.incarnation > b.Incarnation)...)
 	notes = append(notes, s.memberNotes(b, lost, back)...)
 	notes = append(notes, changesNotes(b, changes)...)
-	var sharing []byte
-	if shares.newer != nil {
-		hash := shares.newer.Hash()
-		statement.Restore.Sharing = &hash
-		if sharing, err = shares.newer.Encode(); err != nil {
-			return nil, err
-		}
-		notes = append(notes,
-			fmt.Sprintf("shares were dealt anew after the backup: epoch %d, which this node has seen proven, is in force", shares.newer.Plan.Epoch))
+	sharing, about, err := shares.addTo(statement.Restore, view, lost, "after the backup")
+	if err != nil {
+		return nil, err
 	}
+	notes = append(notes, about...)
 	notes = append(notes, holdersNote(view, shares.inForce, lost))
 	notes = append(notes, shares.unsettled(view, s.Node.ID())...)
 	if shares.missing != nil {

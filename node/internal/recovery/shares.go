@@ -7,6 +7,8 @@ import (
 	"slices"
 	"strings"
 
+	"github.com/keycustodian/keycustodian/internal/words"
+
 	"github.com/keycustodian/keycustodian/dkek"
 	"github.com/keycustodian/keycustodian/fsm"
 	"github.com/keycustodian/keycustodian/node/internal/local"
@@ -18,6 +20,8 @@ type restoredShares struct {
 	epoch   uint64        // the highest of which there is a share, a report or a proof here
 	inForce *dkek.Plan    // of the sharing that goes on; nil without a DKEK
 	newer   *dkek.Sharing // the same sharing, if it is later than the backup's
+	kcv     dkek.KCV      // of newer
+	former  *dkek.Sharing // the one that newer names as former, if that is later than the backup's too
 	missing error         // why this node's share of it is missing or cannot be read, or nil
 
 	held     map[share.Name]share.HeldShare
@@ -27,7 +31,7 @@ type restoredShares struct {
 // sharesFor finds the sharing with which a backup can go on: the backup's own, or a later one
 // that this node has seen proven. The proof has the public half of it. planned is the sharing
 // that operators have signed for, or nil. It counts if this node has seen no newer one.
-func sharesFor(n *local.Node, view *fsm.View, planned *dkek.Sharing) (*restoredShares, error) {
+func sharesFor(n *local.Node, view *fsm.View, planned *plannedSharing) (*restoredShares, error) {
 	store, r, err := lookAtShares(n)
 	if err != nil {
 		return nil, err
@@ -36,8 +40,8 @@ func sharesFor(n *local.Node, view *fsm.View, planned *dkek.Sharing) (*restoredS
 	if err != nil {
 		return nil, err
 	}
-	if planned != nil && (newest == nil || newest.Sharing.Plan.Epoch < planned.Plan.Epoch) {
-		newest = &share.SeenProven{Sharing: planned, KCV: planned.Plan.KCV}
+	if planned != nil && (newest == nil || newest.Sharing.Plan.Epoch < planned.Sharing.Plan.Epoch) {
+		newest = &planned.SeenProven
 	}
 	proven, ok := view.Proven()
 	switch {
@@ -45,10 +49,16 @@ func sharesFor(n *local.Node, view *fsm.View, planned *dkek.Sharing) (*restoredS
 		return r, nil
 	case !ok:
 		return nil, errors.New("the backup is from before the DKEK was made, and brings no key back: take one that was made after it")
-	case newest != nil && newest.KCV != proven.KCV:
+	case newest != nil && newest.KCV != proven.KCV && !replaces(&newest.Sharing.Plan, &proven.Plan) && !replaces(&proven.Plan, &newest.Sharing.Plan):
 		return nil, fmt.Errorf("the backup is of a DKEK with check value %v, and shares here are of one with %v", proven.KCV, newest.KCV)
 	case newest != nil && newest.Sharing.Plan.Epoch > proven.Plan.Epoch:
-		r.newer, r.inForce = newest.Sharing, &newest.Sharing.Plan
+		if err := view.GoesOnWith(&newest.Sharing.Plan, newest.KCV); err != nil {
+			return nil, err
+		}
+		r.newer, r.kcv, r.inForce = newest.Sharing, newest.KCV, &newest.Sharing.Plan
+		if err := r.findFormer(store, proven, planned); err != nil {
+			return nil, err
+		}
 	case newest != nil && newest.Sharing.Plan.Epoch == proven.Plan.Epoch && newest.Sharing.Hash() != proven.Hash:
 		return nil, fmt.Errorf("the backup has another sharing of epoch %d than the one that this node has seen proven", proven.Plan.Epoch)
 	default:
@@ -59,6 +69,71 @@ func sharesFor(n *local.Node, view *fsm.View, planned *dkek.Sharing) (*restoredS
 		hash = r.newer.Hash()
 	}
 	return r, r.look(n.ID(), hash)
+}
+
+// replaces reports whether a plan is later than another one, and of a DKEK that has replaced one.
+func replaces(later, earlier *dkek.Plan) bool {
+	return later.Former != nil && later.Epoch > earlier.Epoch
+}
+
+// findFormer finds the last sharing of the backup's DKEK, if that DKEK was replaced after a reshare that the backup lacks.
+func (r *restoredShares) findFormer(store *share.Shares, backups *fsm.SharingRow, planned *plannedSharing) error {
+	f := r.newer.Plan.Former
+	if r.kcv == backups.KCV || f.Hash == backups.Hash {
+		return nil
+	}
+	if r.former = store.Public(share.Name{Epoch: f.Epoch, Attempt: f.Attempt}, f.Hash); r.former == nil && planned != nil {
+		r.former = planned.former
+	}
+	if r.former == nil {
+		return fmt.Errorf("the DKEK was replaced after the backup was made, and this node does not know its last sharing, of epoch %d: "+
+			"make the plan at a holder of that one", f.Epoch)
+	}
+	return nil
+}
+
+// addTo makes the later sharing part of a restore, if there is one. It returns Plan.Sharing, and the notes about it.
+// lost are the members that do not go on.
+func (r *restoredShares) addTo(terms *fsm.RestoreTerms, view *fsm.View, lost []dkek.NodeID, since string) (
+	sharing []byte, notes []string, err error) {
+	if former, ok := view.Former(); ok && view.RewrapDue() {
+		notes = append([]string{"the backup is from before the end of a rewrap, which is due again (nodectl dkek rekey). " +
+			"Until then, devices that have the new DKEK serve only the keys that they hold"}, formerNote(view, &former.Plan, lost)...)
+	}
+	if r.newer == nil {
+		return nil, notes, nil
+	}
+	terms.Sharing = new(r.newer.Hash())
+	if r.newer.Plan.Fresh() {
+		terms.KCV = r.kcv
+	}
+	notes = append(notes, fmt.Sprintf("shares were dealt anew %s: epoch %d, which this node has seen proven, is in force", since, r.newer.Plan.Epoch))
+	if backups, _ := view.Proven(); backups.KCV != r.kcv {
+		notes = append(notes, fmt.Sprintf("the DKEK was replaced %s, and that stays: %v is in force, and the keys must be rewrapped again (nodectl dkek rekey). "+
+			"Until then, devices that have the new DKEK serve only the keys that they hold", since, r.kcv))
+		former := &backups.Plan
+		if r.former != nil {
+			former = &r.former.Plan
+		}
+		notes = append(notes, formerNote(view, former, lost)...)
+	}
+	sharing, err = fsm.EncodeSharings(r.newer, r.former)
+	return sharing, notes, err
+}
+
+// formerNote warns if too few holders of the former DKEK go on for a rewrap.
+func formerNote(view *fsm.View, former *dkek.Plan, lost []dkek.NodeID) []string {
+	left := 0
+	for _, h := range former.Holders {
+		if _, member := view.Member(h.Node); member && !slices.Contains(lost, h.Node) {
+			left++
+		}
+	}
+	if left >= former.Threshold {
+		return nil
+	}
+	return []string{fmt.Sprintf("WARNING: %s on with a share of the former DKEK, and a rewrap takes %d: the keys of this backup would live only in "+
+		"the devices that hold them. Take a backup from after the rewrap", words.Count(left, "holder goes", "holders go"), former.Threshold)}
 }
 
 // lookAtShares unseals every share that is here.

@@ -265,15 +265,16 @@ func (s *Shares) sawItself(view *fsm.View, row *fsm.SharingRow) bool {
 	return false
 }
 
-// continues refuses a sharing that is of another DKEK than the shares that are here, or that
-// contradicts this node's own share of it.
+// continues refuses a sharing that is of another DKEK than the shares that are here, unless it has
+// replaced theirs. It also refuses one that contradicts this node's own share of it.
 func (s *Shares) continues(sharing *dkek.Sharing, kcv dkek.KCV) error {
 	name := NameOf(&sharing.Plan)
 	for other, held := range s.Shares() {
 		if other == name && held.Err == nil && held.Sharing.Hash() != sharing.Hash() {
 			return errors.New("node: proof: the share here is of another sharing with this number")
 		}
-		if proof, err := s.proofFile(other); err == nil && proof.KCV != kcv {
+		former := sharing.Plan.Former
+		if proof, err := s.proofFile(other); err == nil && proof.KCV != kcv && (former == nil || proof.KCV != former.KCV) {
 			return fmt.Errorf("node: proof: check value %v, and share %s here is of a DKEK with %v", kcv, other, proof.KCV)
 		}
 	}

@@ -73,13 +73,15 @@ func (s *Shares) Clear(ctx context.Context, view *fsm.View) error {
 		switch {
 		case known && row.Status == fsm.SharingDropped && wasInForce != nil && (held.Err != nil || row.Hash == held.Sharing.Hash()) && !s.hasReported(name):
 			errs = append(errs, s.drop(name)) // it never came into force
-		case proof.err == nil && name.Epoch < proof.name.Epoch && s.safe(proof):
+		case proof.err == nil && name.Epoch < proof.name.Epoch && s.replaces(proof, name, held) && s.safe(proof):
 			if err := s.Node.Reach(ctx, "proof written"); err != nil {
 				return err
 			}
 			errs = append(errs, s.erase(name))
 		case proof.err != nil && known && row.Status == fsm.SharingSuperseded:
 			errs = append(errs, fmt.Errorf("node: share %s stays: the sharing that followed is not proven to this node: %w", name, proof.err))
+		case proof.err == nil && known && row.Status == fsm.SharingSuperseded && s.missedRetire(proof, row):
+			errs = append(errs, fmt.Errorf("node: share %s stays: this node has not checked the retire of its DKEK: nodectl dkek reshare --retire", name))
 		}
 	}
 	return errors.Join(append(errs, s.tellErased(ctx, view))...)

@@ -82,6 +82,12 @@ func (w *world) ask(c caller, route string, request, answer any, expected ...api
 			return refusal
 		}
 		mayBeDone = mayBeDone || unknown
+		if !w.insisting && w.waitsForRekey(route, err) {
+			w.say("  try again after the rekey")
+			need(mayBeDone || w.oneIn(3) || route != api.KeyCreate && route != api.KeyRotate)
+			w.refillAll()
+			w.settled = w.settled && !changes(route)
+		}
 		if w.faulty && !w.insisting {
 			if !mayBeDone {
 				w.say("  try again: %.100v", err)

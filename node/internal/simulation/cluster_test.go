@@ -55,25 +55,30 @@ func (w *world) fill(m *member) {
 		if device, _ := m.Node.Device(w.ctx()); device.KCV != (dkek.KCV{}) {
 			return "" // the ceremony became void when it had done its work
 		}
-		for _, other := range w.status(w.operator()).Ceremonies {
-			if other.State == api.CeremonyOpen && other.Kind != "key-use" { // a step that ended early has left it
-				c := w.operator()
-				w.ask(c, api.CeremonyDeny, sign(c.person, fsm.DomainDeny, w.ceremony(other.ID)), nil, api.CodeWrongState, api.CodeExpired, api.CodeNotAllowed)
-			}
-		}
-		var opened api.Ceremony
-		if refusal := w.ask(w.operator(), api.DeviceReplace, api.ReplaceRequest{Node: m.Name}, &opened, api.CodeWrongState, api.CodeConflict); refusal != nil {
-			return refusal.Error()
-		}
-		for _, p := range w.enoughOperators() {
-			w.ask(w.somewhere(p), api.CeremonyApprove, sign(p, fsm.DomainApproval, opened), nil, api.CodeWrongState)
-		}
-		if c := w.ended(opened.ID); c.State != api.CeremonyDone {
-			return fmt.Sprintf("the device of %v is not filled: %s: %s", m, c.Outcome, c.Detail)
-		}
-		return ""
+		return w.carryOut(api.DeviceReplace, api.ReplaceRequest{Node: m.Name})
 	})
 	m.blank = false
+}
+
+// carryOut opens and approves a ceremony, and waits for its end. It returns why it did not succeed.
+func (w *world) carryOut(route string, request any) string {
+	for _, other := range w.status(w.operator()).Ceremonies {
+		if other.State == api.CeremonyOpen && other.Kind != "key-use" { // a step that ended early has left it
+			c := w.operator()
+			w.ask(c, api.CeremonyDeny, sign(c.person, fsm.DomainDeny, w.ceremony(other.ID)), nil, api.CodeWrongState, api.CodeExpired, api.CodeNotAllowed)
+		}
+	}
+	var opened api.Ceremony
+	if refusal := w.ask(w.operator(), route, request, &opened, api.CodeWrongState, api.CodeConflict); refusal != nil {
+		return refusal.Error()
+	}
+	for _, p := range w.enoughOperators() {
+		w.ask(w.somewhere(p), api.CeremonyApprove, sign(p, fsm.DomainApproval, opened), nil, api.CodeWrongState)
+	}
+	if c := w.ended(opened.ID); c.State != api.CeremonyDone {
+		return fmt.Sprintf("%+v: %s: %s", request, c.Outcome, c.Detail)
+	}
+	return ""
 }
 
 func (w *world) removeMember() {

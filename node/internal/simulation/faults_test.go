@@ -176,6 +176,8 @@ func (w *world) settle() {
 				return fmt.Sprintf("the command version is %d", status.CommandVersion)
 			case !status.Restore.Possible && !w.recovered:
 				return fmt.Sprintf("%v says that no device can be filled: %s", m, status.Restore.Why)
+			case rekeyRuns(status):
+				return fmt.Sprintf("%v shows a rekey that goes on: %+v, %+v", m, status.DKEK.Rekey, status.Ceremonies)
 			case !w.showsEscrow(status):
 				return fmt.Sprintf("%v shows the escrow %+v, and the last one was %q: %q", m, status.DKEK.Escrow, w.escrow, status.Topics)
 			}
@@ -246,4 +248,10 @@ func (w *world) finish() {
 	w.settle()
 	w.compareKeys(w.members)
 	w.compareClients()
+	if _, r := w.rekey(); makesNoKeys(r) {
+		w.refillAll()
+		w.compareKeys(w.members)
+	}
+	w.settle()
+	w.checkNothingFormer()
 }

@@ -33,7 +33,7 @@ func (w *world) retireDevice() {
 			return ""
 		})
 	}
-	listed(func(warned bool) bool { return warned && entry.Open == 1 && entry.KCV == before.DKEK.KCV })
+	listed(func(warned bool) bool { return warned && entry.Open == 1 && entry.KCV == before.Devices[at].KCV })
 	w.ask(c, api.DeviceRetire, api.RetireRequest{Serial: serial, Index: entry.Index, Lost: lost, Reason: "simulated"}, nil)
 	listed(func(bool) bool { return entry.Open == 0 && (entry.Lost != "") == lost })
 }

@@ -21,9 +21,14 @@ import (
 // importBackup tries the way back after all machines are lost: a new cluster gets the DKEK from share
 // files, and the keys from a backup. The old cluster goes on meanwhile.
 func (w *world) importBackup() {
-	b := pick(w, those(w.backups, func(b *backup) bool { return len(b.versions) > 0 }))
-	need(!w.recovered)
+	need(!w.recovered && len(w.backups) > 0)
 	w.settle()
+	d, _ := w.rekey()
+	b := pick(w, those(w.backups, func(b *backup) bool {
+		view := parseBackup(b.file).Machine.State()
+		proven, _ := view.Proven()
+		return len(b.versions) > 0 && proven.KCV.String() == d.KCV && !view.RewrapDue()
+	}))
 	w.say("the DKEK is exported, and %v is imported into a new cluster", b)
 	shares := w.exportDKEK()
 
@@ -33,6 +38,7 @@ func (w *world) importBackup() {
 	next.importDKEK(shares)
 	next.model = b.model.clone()
 	clear(next.clients)
+	next.clearMarks()
 	for r, v := range next.versions {
 		if v.mayBeGone(b.at) {
 			delete(next.versions, r)
@@ -119,13 +125,14 @@ func (w *world) makeEscrow() {
 		}
 		return ""
 	})
-	w.escrow = opened.ID
+	d, _ := w.rekey()
+	w.escrow, w.escrowOf = opened.ID, d.KCV
 }
 
 // showsEscrow reports whether a status has the last escrow, whatever has happened since, and then no warning about it.
 func (w *world) showsEscrow(status api.Status) bool {
 	if status.DKEK.Escrow == nil {
-		return w.escrow == ""
+		return w.escrowOf != status.DKEK.KCV
 	}
 	return status.DKEK.Escrow.Ceremony == w.escrow && !slices.Contains(status.Topics, api.TopicEscrow)
 }

@@ -190,7 +190,7 @@ func (w *world) compareKeys(members []*member) {
 // exportAndImport checks that an export needs its approvals, and that its file gives no second key.
 func (w *world) exportAndImport() {
 	c, v := w.operator(), pick(w, those(w.inState(api.VersionEnabled), func(v *version) bool { return isAES(v.name) || isEC(v.name) }))
-	w.settle()
+	w.refillAll()
 	w.say("%v exports %v, and imports it under another name", c, v)
 	var opened api.Ceremony
 	var file api.KeyFile

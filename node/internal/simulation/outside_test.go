@@ -13,7 +13,7 @@ import (
 // importPrivate brings a key in under a name that is free.
 func (w *world) importPrivate() {
 	c, name := w.operator(), pick(w, those(keyNames, func(name string) bool { return w.newest(name) == nil }))
-	w.settle()
+	w.refillAll()
 	key := clustertest.PlainKey(w.t, typeOf(name))
 	request := clustertest.PrivateImport(name, key)
 	request.Usage = usageOf(name)
@@ -67,7 +67,7 @@ func (w *world) compareChain(c caller, v *version, shown api.KeyVersion) {
 // the key gets a schedule that is never due in a run, so that the model knows every version.
 func (w *world) rotateOnSchedule() {
 	c, v := w.user(), pick(w, those(w.inState(api.VersionEnabled), func(v *version) bool { return v == w.newest(v.name) }))
-	w.settle()
+	w.refillAll()
 	key, shown := w.show(c, v)
 	schedule := func(every time.Duration) bool {
 		request := api.KeyScheduleRequest{Key: v.name, RotateEverySeconds: int64(every.Seconds())}

@@ -15,6 +15,7 @@ const (
 	rights      property = "a caller with rights gets a result or is told to try again"
 	operatorsDo property = "operators can always remove an operator or a client, and disable a key"
 	statusHolds property = "what status and a plan promise comes true"
+	formerEnds  property = "after the drop, the former DKEK opens nothing in a new backup"
 	allEnds     property = "when the faults end, everything that was begun ends"
 )
 

@@ -106,8 +106,10 @@ func (w *world) stopped(m *member, do func(*node.Stopped) error) error {
 func (w *world) restore() {
 	need(w.slots == 0) // what is kept aside could fill such a device, which then refuses new keys and adoptions
 	// A host cannot be put back to other members or operators: cluster go-on refuses a former set of operators.
-	b := pick(w, those(w.backups, func(b *backup) bool { return !w.hosted || len(b.members) == len(w.members) && b.governs == w.governs }))
+	fit := those(w.backups, func(b *backup) bool { return !w.hosted || len(b.members) == len(w.members) && b.governs == w.governs })
+	need(len(fit) > 0)
 	w.settle()
+	b := pick(w, those(fit, w.restorable()))
 	need(!w.hosted || parseBackup(b.file).Machine.Digest() != w.members[0].View().Digest()) // no custodian would notice it
 	aside := map[ref]*version{}
 	for _, v := range w.inState(api.VersionEnabled, api.VersionDisabled) {
@@ -276,7 +278,7 @@ func (w *world) adopt() {
 // recoverCluster goes on after a majority of the machines is lost for good.
 func (w *world) recoverCluster() {
 	need(!w.hosted && w.slots == 0 && len(w.members) > 1 && w.oneIn(2))
-	w.settle()
+	w.refillAll() // one share rewraps nothing
 	order := shuffled(w, w.members)
 	survivor, lost := order[0], order[1:]
 	allEnds.eventually(func() string { // without enough shares, its device is the only one that will ever have the keys

@@ -85,6 +85,7 @@ type world struct {
 	waiting  *waiting
 	backups  []*backup
 	escrow   string // the ID of the last escrow that succeeded
+	escrowOf string // the check value of its DKEK
 	// aside are versions that a restore took out, and that a device of a member still has.
 	aside map[ref]*version
 

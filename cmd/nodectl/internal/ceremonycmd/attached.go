@@ -132,7 +132,7 @@ func saveInput(ctx context.Context, s *cli.Session, c api.Ceremony, path string)
 
 // summaryOf says in one sentence what an Open asks for. The reason comes last, since it is anybody's text.
 func summaryOf(o *fsm.Open, caller Caller) string {
-	_, purpose, _ := strings.Cut(purposeOf(o.Kind), ": ")
+	_, purpose, _ := strings.Cut(purposeOfOpen(o), ": ")
 	sentence := "Operators are asked to " + purpose
 	switch {
 	case o.Use != nil:

@@ -41,6 +41,11 @@ func VerifyBackup(ctx context.Context, a *cli.App, name, path string) (*fsm.Back
 	return readBackup(ctx, a, name, path, fsm.VerifyBackup)
 }
 
+// ScanBackup is VerifyBackup that shows each key and version: see [fsm.ScanBackup].
+func ScanBackup(ctx context.Context, a *cli.App, path string, key func(*fsm.Key), version func(*fsm.Version)) (*fsm.BackupSummary, error) {
+	return readBackup(ctx, a, path, path, func(r io.Reader) (*fsm.BackupSummary, error) { return fsm.ScanBackup(r, key, version) })
+}
+
 func readBackup[T any](ctx context.Context, a *cli.App, name, path string, read func(io.Reader) (*T, error)) (*T, error) {
 	defer a.Busy("reading and verifying the backup")()
 	return cli.FromFile(ctx, path, func(file *os.File) (*T, error) {

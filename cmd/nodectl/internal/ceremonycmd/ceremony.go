@@ -83,17 +83,26 @@ func RunCeremony(a *cli.App, c *cobra.Command, route string, request any, f Cere
 		}
 		sayWriters(s, approved)
 		if f.Waits() {
-			if approved, err = s.Follow(ctx, approved); err != nil {
+			if approved, err = Await(ctx, s, approved); err != nil {
 				return err
 			}
-			if err := s.FollowOn(ctx, approved); err != nil {
-				return err
-			}
-			settle(ctx, s, approved)
 		}
 		sayLeftAfter(ctx, s, request, approved)
 		return a.Show(approved, func(w io.Writer) { cli.Row(w, approved.ID) })
 	})
+}
+
+// Await follows a ceremony and its successor to their end, and waits until the nodes have reported the result.
+func Await(ctx context.Context, s *cli.Session, c api.Ceremony) (api.Ceremony, error) {
+	c, err := s.Follow(ctx, c)
+	if err != nil {
+		return c, err
+	}
+	if err := s.FollowOn(ctx, c); err != nil {
+		return c, err
+	}
+	settle(ctx, s, c)
+	return c, nil
 }
 
 // OpenCeremony opens a ceremony, checks it, and signs the caller's own approval.

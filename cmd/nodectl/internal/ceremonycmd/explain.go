@@ -147,8 +147,9 @@ func explainRows(ctx context.Context, s *cli.Session, w io.Writer, c api.Ceremon
 	case len(o.Files) > 0:
 		cli.Row(w, "kind", "create: import an existing DKEK, and put it into every device")
 	default:
-		cli.Row(w, "kind", purposeOf(o.Kind))
+		cli.Row(w, "kind", purposeOfOpen(o))
 	}
+	explainRekey(s, w, o)
 	if o.Purpose != "" {
 		cli.Row(w, "purpose", o.Purpose)
 	}
@@ -171,6 +172,9 @@ func explainRows(ctx context.Context, s *cli.Session, w io.Writer, c api.Ceremon
 			device = "no device: proves nothing"
 		}
 		what := "shares go to"
+		if o.Rewrap != nil {
+			device = "in the memory of its host"
+		}
 		if o.Import != nil && o.Source.Epoch == 0 {
 			what = "keys go to"
 		}
@@ -344,6 +348,8 @@ func purposeOf(k fsm.CeremonyKind) string {
 		return "key-use: let one caller do something with a key that needs approvals"
 	case fsm.CeremonyKeyRule:
 		return "key-rule: change who must approve what is done with a key"
+	case fsm.CeremonyRewrap:
+		return "rewrap: let hosts see the former DKEK and the new one, and wrap every key under the new one"
 	case fsm.CeremonyChange:
 		return "change: let one caller make one change that dual control guards"
 	}
@@ -441,6 +447,9 @@ func VersionText(v api.KeyVersion) string {
 	}
 	if v.Certificate != nil {
 		text += ", certificate until " + cli.When(v.Certificate.ExpiresAt)
+	}
+	if v.Older {
+		text += ", older than the DKEK"
 	}
 	if v.Weak != "" && !v.Gone() {
 		text += ", weak: " + v.Weak

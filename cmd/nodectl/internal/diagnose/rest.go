@@ -98,6 +98,8 @@ func (e *examination) deviceProblem(name string, d api.DeviceDetails) (what, fix
 		return "", ""
 	case d.State == "blank":
 		return which + " (blank) does not hold the DKEK", e.unlessFilled(replace)
+	case d.State == api.DeviceFormer && d.Why == "": // findSaid reports the rekey
+		return "", ""
 	case d.State != "ready" || d.KCV != "" && d.KCV != e.best.DKEK.KCV:
 		what = fmt.Sprintf("%s (%s) does not hold the DKEK", which, d.State)
 		if d.KCV != "" && d.KCV != e.best.DKEK.KCV {
@@ -194,6 +196,7 @@ func (e *examination) findSaid() {
 		api.TopicFormerDevice:   localdevice.Warned,
 		api.TopicKeyCertificate: localdevice.Warned,
 		api.TopicRotation:       localdevice.Warned,
+		api.TopicRekey:          localdevice.Warned,
 		api.TopicLimit:          localdevice.Warned,
 	})
 	for i := range e.members {

@@ -97,6 +97,7 @@ previous list.`,
 	c.Flags().StringVar(&query.Prefix, "prefix", "", "`PREFIX` of the names")
 	c.Flags().StringVar(&query.After, "after", "", "begin after this `NAME`")
 	c.Flags().StringVar(&query.Label, "label", "", "`NAME` or NAME=VALUE")
+	c.Flags().BoolVar(&query.Older, "older", false, "only keys with a version that is older than the DKEK, which a former DKEK and an old backup give")
 	c.Flags().IntVar(&limit, "limit", 0, "how `MANY` keys at most; 0 is all")
 	return c
 }
@@ -104,16 +105,23 @@ previous list.`,
 // statesOf counts a key's versions by their states: "enabled", or "2 enabled, 1
 // destroyed, 1 weak".
 func statesOf(k api.Key) string {
-	weak := 0
+	weak, older := 0, 0
 	for _, v := range k.Versions {
 		if v.Weak != "" && !v.Gone() {
 			weak++
 		}
+		if v.Older {
+			older++
+		}
 	}
+	text := countStates(k)
 	if weak > 0 {
-		return fmt.Sprintf("%s, %d weak", countStates(k), weak)
+		text += fmt.Sprintf(", %d weak", weak)
 	}
-	return countStates(k)
+	if older > 0 {
+		text += fmt.Sprintf(", %d older than the DKEK", older)
+	}
+	return text
 }
 
 // deletersOf names who asked for the pending deletions of a key, as an addition to its states.

@@ -40,6 +40,7 @@ const drawDKEK = (dkek) => [
     h("p", { class: "quiet" }, "encrypts all keys"),
     dkek.threshold > 0 && h("p", {}, `${count(dkek.threshold, "share restores", "shares restore")} it`),
     dkek.kcv && h("p", { class: "quiet" }, "check value ", h("code", {}, dkek.kcv)),
+    dkek.rekey?.number > 0 && h("p", { title: dkek.rekey.todo }, badge("warn", `rekey: ${dkek.rekey.step}, step ${dkek.rekey.number} of 5`)),
     dkek.reshare_due && h("p", {}, badge("warn", "reshare due"))),
 ];
 

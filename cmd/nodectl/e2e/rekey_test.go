@@ -1,0 +1,150 @@
+package e2e
+
+import (
+	"cmp"
+	"context"
+	"errors"
+	"os"
+	"strings"
+	"testing"
+
+	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/proctest"
+	"github.com/keycustodian/keycustodian/dkek"
+	"github.com/keycustodian/keycustodian/fsm"
+	"github.com/keycustodian/keycustodian/hsm/keyblob"
+	"github.com/keycustodian/keycustodian/internal/testtier"
+)
+
+// The DKEK is replaced under load, and a node is killed halfway. Afterwards the share files from before open no key of a new backup.
+func TestRekey(t *testing.T) {
+	testtier.Long(t)
+	t.Parallel()
+	p := proctest.StartCluster(t, 3)
+	public := p.CreateKey("old")
+	p.CreateKey("gone")
+	former := keysOfFiles(p, exportDKEK(p, p.Nodes[0], p.Nodes[1]))
+	l := proctest.NewLedger(t)
+	stop := p.Load(proctest.Seed(t), l, upgradeClients, nil)
+	l.AwaitProgress(p)
+	before, after := p.Path("before.backup"), p.Path("after.backup")
+	says := func(said string, want ...string) {
+		t.Helper()
+		for _, text := range want {
+			if !strings.Contains(said, text) {
+				t.Errorf("it does not say %q:\n%s", text, said)
+			}
+		}
+	}
+	says(p.Nodectl(nil, "dkek", "rekey"), "none")
+	says(p.Nodectl(nil, "dkek", "rekey", "--check"), "node-1 and node-2", "by nothing")
+	says(p.MustFail(2, "dkek", "rekey", "--before", before), "cannot be taken back", "--yes")
+	says(p.MustFail(1, "dkek", "rekey", "--before", before, "--yes"), "step 2 of 5", "--without-escrow")
+	says(p.Nodectl(nil, "cluster", "status"), "step 3 of 5 is due: refill", "former DKEK")
+	says(p.MustFail(1, "dkek", "reshare", "--retire", "--before", before, "--backup", after, "--yes"), "still needed")
+	p.Nodes[2].Kill()
+	p.Eventually("the others are refilled", func(context.Context) error {
+		if _, _, said := p.Try(nil, "dkek", "rekey", "--without-escrow"); !strings.Contains(said, "devices do not answer: node-3") {
+			return errors.New(said)
+		}
+		return nil
+	})
+	p.Nodes[2].Start()
+	p.AwaitReady()
+	p.Eventually("the rekey goes on", func(context.Context) error {
+		if _, out, said := p.Try(nil, "dkek", "rekey", "--before", before, "--without-escrow"); !strings.Contains(out, "step 5 of 5 is due") {
+			return errors.New(said)
+		}
+		return nil
+	})
+	l.AwaitProgress(p)
+	stop()
+	p.CreateKey("young")
+	if older := p.Nodectl(nil, "key", "list", "--older"); !strings.Contains(older, "old ") || strings.Contains(older, "young") {
+		t.Errorf("older than the DKEK:\n%s", older)
+	}
+	p.Nodectl(nil, "key", "delete", "gone", "--after", "0s", "--yes")
+	p.Eventually("it is destroyed", func(context.Context) error {
+		if shown := p.Nodectl(nil, "key", "show", "gone"); !strings.Contains(shown, "destroyed") {
+			return errors.New(shown)
+		}
+		return nil
+	})
+	says(p.MustFail(1, "dkek", "reshare", "--retire", "--before", before, "--backup", before, "--yes"), "from before the former blobs were dropped")
+	code, _, said := p.Try(nil, "dkek", "reshare", "--retire", "--before", before, "--backup", after, "--yes")
+	if says(said, "lost for good", "gone@1"); code != 0 {
+		t.Fatalf("exit %d: %s", code, said)
+	}
+	says(p.Nodectl(nil, "dkek", "status"), "done", "copies of data folders")
+	says(p.MustFail(1, "dkek", "rekey", "--before", before, "--yes"), "is there already")
+
+	if opened(t, former, before) == 0 || opened(t, former, after) != 0 {
+		t.Errorf("the former DKEK opens %d keys from before, and %d from after", opened(t, former, before), opened(t, former, after))
+	}
+	p.ReplaceDevice(p.Nodes[0])
+	p.AwaitSignature(p.Nodes[0], "old", public)
+	l.States(p)
+	l.Revive(p)
+	l.Compare(p.AwaitAgreement())
+	l.EveryKeyAnswers(p)
+	for _, n := range p.Nodes {
+		n.Stop()
+	}
+	p.CheckSecrets()
+}
+
+// keysOfFiles puts a DKEK together from its share files. It must not be found anywhere at the end.
+func keysOfFiles(p *proctest.Cluster, files []typedFile) *keyblob.Keys {
+	t := p.T.(*testing.T)
+	var shares []*dkek.Secret
+	for _, f := range files {
+		content, err := os.ReadFile(f.name)
+		if err != nil {
+			t.Fatal(err)
+		}
+		share, err := keyblob.OpenShare(t.Context(), fileContent(t, f.password), content, nil)
+		if err != nil {
+			t.Fatal(err)
+		}
+		shares = append(shares, share)
+	}
+	whole, err := dkek.Import(shares)
+	if err != nil {
+		t.Fatal(err)
+	}
+	addSecret(p, "DKEK", whole)
+	keys, err := keyblob.NewKeys(whole)
+	if err != nil {
+		t.Fatal(err)
+	}
+	return keys
+}
+
+// opened counts the blobs in a backup that a DKEK unwraps, whatever check value they have.
+func opened(t *testing.T, keys *keyblob.Keys, backup string) (count int) {
+	file, err := os.Open(backup)
+	if err != nil {
+		t.Fatal(err)
+	}
+	defer file.Close()
+	kcv := keys.KCV()
+	_, err = fsm.ScanBackup(file, func(*fsm.Key) {}, func(v *fsm.Version) {
+		for _, blob := range [][]byte{v.Material.Blob, cmp.Or(v.Former, &fsm.FormerBlob{}).Blob} {
+			copy(blob, kcv[:])
+			if _, err := keys.Unwrap(blob); err == nil {
+				count++
+			}
+		}
+	})
+	if err != nil {
+		t.Fatal(err)
+	}
+	return count
+}
+
+// rekeyAndRetire takes a cluster through all steps.
+func rekeyAndRetire(p *proctest.Cluster) {
+	p.T.Helper()
+	before := p.Path("before-rekey.backup")
+	p.Nodectl(nil, "dkek", "rekey", "--before", before, "--without-escrow", "--yes")
+	p.Nodectl(nil, "dkek", "reshare", "--retire", "--before", before, "--backup", p.Path("after-rekey.backup"), "--yes")
+}

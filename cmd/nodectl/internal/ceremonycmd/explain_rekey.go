@@ -1,0 +1,36 @@
+package ceremonycmd
+
+import (
+	"fmt"
+	"io"
+
+	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/cli"
+	"github.com/keycustodian/keycustodian/dkek"
+	"github.com/keycustodian/keycustodian/fsm"
+)
+
+// purposeOfOpen is purposeOf, and tells the reshares apart that replace or retire a DKEK.
+func purposeOfOpen(o *fsm.Open) string {
+	switch {
+	case o.Plan != nil && o.Plan.Fresh():
+		return "reshare: replace the DKEK by a new one, which cannot be taken back"
+	case o.Retire != dkek.KCV{}:
+		return "reshare: erase the shares of the former DKEK for good, and deal new shares of the present one"
+	}
+	return purposeOf(o.Kind)
+}
+
+// explainRekey shows what follows from a step of a rekey.
+func explainRekey(s *cli.Session, w io.Writer, o *fsm.Open) {
+	switch {
+	case o.Plan != nil && o.Plan.Fresh():
+		cli.Row(w, "what follows", "no key can be made until the keys are rewrapped and devices have the new DKEK; uses go on")
+	case o.Retire != dkek.KCV{}:
+		cli.Row(w, "erases the DKEK", o.Retire)
+		cli.Row(w, "WARNING", "no backup from before the rewrap can then be restored, nor such a backup of a program that embeds the nodes")
+	case o.Rewrap != nil:
+		cli.Row(w, "WARNING", "the hosts that get shares see both DKEKs and every key, also keys with a rule")
+		cli.Row(w, "writer", nodeName(s, o.Rewrap.Writer))
+		cli.Row(w, "former DKEK", fmt.Sprintf("epoch %d (KCV %s)", o.Rewrap.Former.Epoch, o.Rewrap.Former.KCV))
+	}
+}

@@ -1,0 +1,102 @@
+//go:build pkcs11 && linux
+
+package main
+
+import (
+	"context"
+	"encoding/json"
+	"errors"
+	"fmt"
+	"os"
+	"os/exec"
+	"path/filepath"
+	"regexp"
+	"slices"
+	"strings"
+	"syscall"
+	"testing"
+
+	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/proctest"
+	"github.com/keycustodian/keycustodian/hsm/applet"
+	"github.com/keycustodian/keycustodian/hsm/pcsc/pcsctest"
+	"github.com/keycustodian/keycustodian/node/api"
+)
+
+// The DKEK is replaced in a cluster with a software device, a SoftHSM2 token and an emulated card.
+func TestRekeyOfMixedDevices(t *testing.T) {
+	if !proctest.InOwnProcess(t) {
+		return
+	}
+	program, err := exec.LookPath(realCommand)
+	if err != nil {
+		t.Fatal(err)
+	}
+	rig, err := pcsctest.Start(2)
+	if err != nil {
+		t.Fatal(err)
+	}
+	t.Cleanup(func() { rig.Close() })
+	t.Setenv("PCSCLITE_CSOCK_NAME", rig.Socket())
+	d := proctest.StartDev(t, program, filepath.Join(t.TempDir(), "d"), "--device", "soft,pkcs11")
+	files := &desk{t, t.TempDir()}
+	pin, soPIN, message := files.file("pin", "271828314159"), files.file("so", "0123456789abcdef"), d.Path("env")
+	var cards [2]string
+	for reader := range cards {
+		card, err := applet.New(applet.Options{})
+		if err != nil {
+			t.Fatal(err)
+		}
+		pull, err := rig.Plug(context.Background(), reader, card)
+		if err != nil {
+			t.Fatal(err)
+		}
+		t.Cleanup(pull)
+		cards[reader] = fmt.Sprintf("smartcard-hsm:serial=%s?pin-source=%s&so-pin-source=%s", card.Serial(), pin, soPIN)
+		d.Eventually("the card is there", func() bool { return strings.Contains(d.Must("device", "list", "--local"), card.Serial()) })
+	}
+	d.Must("device", "enroll", "--device", cards[0], "--scratch", "--types", "ecdsa-p256,aes-256", "--out", d.Path("enrolment"))
+	config := d.Path("node-3/config.yaml")
+	settings, err := os.ReadFile(config)
+	if err != nil {
+		t.Fatal(err)
+	}
+	settings = regexp.MustCompile(`(?m)^device: .*$`).ReplaceAllLiteral(settings,
+		fmt.Appendf(nil, "device: %q\nscratch: %q", cards[0]+"&enrolment="+d.Path("enrolment"), cards[1]))
+	if err := errors.Join(os.WriteFile(config, settings, 0o600), syscall.Kill(d.Pid("node-3"), syscall.SIGKILL)); err != nil {
+		t.Fatal(err)
+	}
+	d.Eventually("the node has ended", func() bool { return syscall.Kill(d.Pid("node-3"), 0) != nil })
+	d.Restart("node-3")
+	d.Eventually("the card is filled", func() bool {
+		_, code := d.Nodectl("device", "replace", "--node", "node-3", "--reason", "a card", "--wait")
+		return code == 0
+	})
+	d.Must("key", "create", "ec", "--type", "ecdsa-p256")
+	d.Must("key", "create", "aes", "--type", "aes-256")
+	d.Must("key", "encrypt", "aes", "--in", message, "--out", d.Path("ciphertext"))
+	public := d.Must("key", "public", "ec")
+
+	if out, code := d.Nodectl("dkek", "rekey", "--check"); code != 1 || !strings.Contains(out, "--writer NODE --checker NODE") {
+		t.Errorf("with one software device: exit %d: %s", code, out)
+	}
+	d.Must("dkek", "rekey", "--before", d.Path("before"), "--writer", "node-1", "--checker", "node-2", "--yes")
+	d.Must("dkek", "reshare", "--retire", "--before", d.Path("before"), "--backup", d.Path("after"), "--yes")
+	d.Must("key", "create", "new", "--type", "ecdsa-p256")
+	var list api.Devices
+	d.Eventually("every device has proven all keys that it can hold", func() bool {
+		if err := json.Unmarshal([]byte(d.Must("device", "list", "-o", "json")), &list); err != nil {
+			t.Fatal(err)
+		}
+		return !slices.ContainsFunc(list.Devices, func(device api.Device) bool {
+			return device.Restored == nil || device.Restored.Done == 0 || device.Restored.Done+device.Restored.Unable != 3 || device.KCV != list.Devices[0].KCV
+		})
+	})
+	saved, _ := filepath.Glob(d.Path("node-3/*/attestations/*"))
+	if content, err := os.ReadFile(strings.Join(saved, "")); err != nil || !regexp.MustCompile(`"2F02":".+"CE..":".`).Match(content) {
+		t.Errorf("the card's attestations, %q: %v", saved, err)
+	}
+	d.Must("key", "decrypt", "aes", "--in", d.Path("ciphertext"))
+	if now := d.Must("key", "public", "ec"); now != public {
+		t.Errorf("the public key is %s", now)
+	}
+}

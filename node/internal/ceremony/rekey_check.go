@@ -1,0 +1,225 @@
+package ceremony
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"maps"
+	"slices"
+	"sync"
+	"time"
+
+	"github.com/keycustodian/keycustodian/dkek"
+	"github.com/keycustodian/keycustodian/fsm"
+	"github.com/keycustodian/keycustodian/hsm"
+	"github.com/keycustodian/keycustodian/hsm/enrol"
+	"github.com/keycustodian/keycustodian/internal/devicekind"
+	"github.com/keycustodian/keycustodian/node/api"
+	"github.com/keycustodian/keycustodian/node/internal/approval"
+	"github.com/keycustodian/keycustodian/node/internal/device"
+	"github.com/keycustodian/keycustodian/node/internal/local"
+	"github.com/keycustodian/keycustodian/node/internal/text"
+)
+
+const (
+	// MethodRekeyCheck asks a member what would keep its device from getting a new DKEK.
+	MethodRekeyCheck = "rekey.check"
+
+	// trialTime is the limit of a trial in a scratch token, and trialCounts how long a good result is not tried again.
+	trialTime   = 100 * time.Second
+	trialCounts = time.Hour
+)
+
+type rekeyQuestion struct {
+	// Trial asks for the test of a rewrap in the scratch token, instead of the check of the node's own device.
+	Trial bool `cbor:"1,keyasint,omitempty"`
+}
+
+type rekeyAnswer struct {
+	Obstacle string `cbor:"1,keyasint,omitempty"`
+	Scratch  string `cbor:"2,keyasint,omitempty"` // the kind of its scratch device
+}
+
+// lastTrial is the last trial that succeeded in this node's scratch token.
+type lastTrial struct {
+	mu   sync.Mutex
+	of   string // the token and the types
+	time time.Time
+}
+
+// RekeyCheck is node.RekeyCheck.
+type RekeyCheck struct {
+	Obstacles       []string
+	Writer, Checker dkek.NodeID
+}
+
+// CheckRekey is Node.CheckRekey.
+func (c *Ceremonies) CheckRekey(ctx context.Context, writer, checker dkek.NodeID) (check RekeyCheck, err error) {
+	view, err := c.node.Consistent(ctx)
+	if err != nil {
+		return check, err
+	}
+	c.node.RefreshReports(ctx, view)
+	_, begun := view.Former()
+	switch cluster, ok := view.Cluster(); {
+	case ok && cluster.Version < fsm.RekeySince:
+		check.Obstacles = []string{fmt.Sprintf("the cluster is at command version %d, and a rekey takes %d: upgrade every member; "+
+			"nodectl cluster status says which read more", cluster.Version, fsm.RekeySince)}
+		return check, nil
+	case !begun:
+		check.Obstacles = c.rekeyObstacles(ctx, view)
+	case !view.RewrapDue():
+		check.Obstacles = c.refillObstacles(ctx, view)
+		return check, ctx.Err()
+	default:
+		if refused := c.tooFewForRewrap(ctx, view); refused != nil {
+			check.Obstacles = []string{refused.Message}
+		}
+	}
+	hosts, refused := c.rewrapHosts(view, writer, checker)
+	if refused != nil {
+		check.Obstacles = append(check.Obstacles, refused.Message)
+	}
+	hosts = append(hosts, dkek.NodeID{}, dkek.NodeID{})
+	check.Writer, check.Checker = hosts[0], hosts[1]
+	return check, ctx.Err()
+}
+
+// refillObstacles returns what keeps the devices with the former DKEK from getting the new one.
+func (c *Ceremonies) refillObstacles(ctx context.Context, view *fsm.View) (obstacles []string) {
+	for _, m := range view.NotRefilled() {
+		if !c.node.TakesPart(m.ID) {
+			obstacles = append(obstacles, m.Name+" does not answer, and its device has the former DKEK: bring it back, or remove it")
+			continue
+		}
+		asking, cancel := context.WithTimeout(ctx, StepTimeout)
+		if found := c.askAboutRekey(asking, m, rekeyQuestion{}).Obstacle; found != "" {
+			obstacles = append(obstacles, m.Name+": "+found)
+		}
+		cancel()
+	}
+	return obstacles
+}
+
+// rekeyObstacles returns all that would keep a rekey from reaching its end, since its first step cannot be taken back.
+func (c *Ceremonies) rekeyObstacles(ctx context.Context, view *fsm.View) (obstacles []string) {
+	for _, refused := range view.RekeyObstacles() {
+		obstacles = append(obstacles, refused.Message)
+	}
+	proven, ok := view.Proven()
+	if !ok || proven.Plan.Former.Kept() {
+		return obstacles
+	}
+	for _, name := range c.without(view, proven, c.healthy(ctx, proven)) {
+		obstacles = append(obstacles, fmt.Sprintf("holder %s does not answer with a readable share: bring it back, or reshare without it", name))
+	}
+	scratch, hardware := map[string][]*fsm.Member{}, map[string]bool{}
+	for _, a := range local.AskMembers(ctx, c.node, view, StepTimeout, func(ctx context.Context, m *fsm.Member) rekeyAnswer {
+		return c.askAboutRekey(ctx, m, rekeyQuestion{})
+	}) {
+		if a.Answer.Obstacle != "" {
+			obstacles = append(obstacles, a.Member.Name+": "+a.Answer.Obstacle)
+		}
+		scratch[a.Answer.Scratch] = append(scratch[a.Answer.Scratch], a.Member)
+		if d := a.Member.Device; d != nil && !devicekind.Named(d.Kind).Software {
+			hardware[d.Kind] = true
+		}
+	}
+	for _, kind := range slices.Sorted(maps.Keys(hardware)) {
+		if len(scratch[kind]) == 0 {
+			obstacles = append(obstacles,
+				fmt.Sprintf("no member has a scratch device of the kind %s, in which a rewrap could be tried: configure one (scratch)", kind))
+		} else if at := scratch[kind][0]; obstacles == nil { // it takes long, and wears the token
+			trying, cancel := context.WithTimeout(ctx, trialTime)
+			if failed := c.askAboutRekey(trying, at, rekeyQuestion{Trial: true}).Obstacle; failed != "" {
+				obstacles = append(obstacles, fmt.Sprintf("the trial of a rewrap in the scratch device of %s failed: %s", at.Name, failed))
+			}
+			cancel()
+		}
+	}
+	return obstacles
+}
+
+// askAboutRekey makes an obstacle of a missing answer, unless the member's device is software.
+func (c *Ceremonies) askAboutRekey(ctx context.Context, m *fsm.Member, q rekeyQuestion) (answer rekeyAnswer) {
+	var err error
+	if m.ID == c.node.ID() {
+		answer, err = c.answerRekeyCheck(ctx, m, q)
+	} else {
+		err = c.node.Call(ctx, m.ID, MethodRekeyCheck, q, &answer)
+	}
+	if err != nil && (q.Trial || m.Device != nil && !devicekind.Named(m.Device.Kind).Software) {
+		answer.Obstacle = "it does not answer about its device: " + api.Plain(err.Error())
+	}
+	answer.Obstacle = api.OneLine(text.Clip(answer.Obstacle, fsm.MaxReason))
+	return answer
+}
+
+func (c *Ceremonies) answerRekeyCheck(ctx context.Context, _ *fsm.Member, q rekeyQuestion) (answer rekeyAnswer, err error) {
+	if q.Trial {
+		err = c.scratch.tryRewrap(ctx, c.node.View())
+	} else if err = c.device.MayRefill(ctx, c.node.View()); c.scratch.configured != nil {
+		info, _ := c.scratch.named(ctx) // without a kind, the caller says that none can be used
+		answer.Scratch = info.Kind
+	}
+	var failed *approval.Failure
+	var unfit *device.UnfitPIN
+	switch {
+	case errors.As(err, &failed):
+		answer.Obstacle = failed.Detail
+	case errors.As(err, &unfit):
+		answer.Obstacle = fmt.Sprintf("its device could not be initialised: %v: %s", unfit, unfit.Hint())
+	case err != nil:
+		answer.Obstacle = api.Plain(device.WithoutPath(err).Error())
+	}
+	return answer, ctx.Err()
+}
+
+// tryRewrap tests in the scratch token that keys of the families in use work after a rewrap. No share is needed for that.
+func (s *Scratch) tryRewrap(ctx context.Context, view *fsm.View) (err error) {
+	d, err := s.open(ctx)
+	if err != nil {
+		return err
+	}
+	defer func() { err = errors.Join(err, d.close(ctx)) }()
+	types := typesToTry(view, d.Capabilities())
+	of := fmt.Sprint(d.name(), types)
+	s.tried.mu.Lock()
+	defer s.tried.mu.Unlock()
+	if s.tried.of == of && time.Since(s.tried.time) < trialCounts {
+		return nil
+	}
+	err = enrol.ProbeRewrap(ctx, d.Device, types, func(dkek *hsm.Secret) error {
+		if err := d.prepare(ctx, 1); err != nil {
+			return err
+		}
+		_, err := d.ImportShare(ctx, dkek)
+		return err
+	})
+	if err == nil {
+		s.tried.of, s.tried.time = of, time.Now()
+	}
+	return err
+}
+
+// typesToTry returns a type that a device makes for each family in use, or else for one family. It is the smallest of its
+// family that is not weak, since a card takes minutes for a long RSA key.
+func typesToTry(view *fsm.View, c hsm.Capabilities) []hsm.KeyType {
+	smallest := map[hsm.Family]hsm.KeyType{}
+	for _, t := range c.Types {
+		if other, ok := smallest[t.Family()]; c.Makes(t) && !t.Legacy() && (!ok || t.Bits() < other.Bits()) {
+			smallest[t.Family()] = t
+		}
+	}
+	var types []hsm.KeyType
+	for class := range view.Census() {
+		if t, ok := smallest[class.Type.Family()]; ok && class.State.Live() && !slices.Contains(types, t) {
+			types = append(types, t)
+		}
+	}
+	if all := slices.Sorted(maps.Values(smallest)); types == nil {
+		return all[:min(1, len(all))]
+	}
+	slices.Sort(types)
+	return types
+}

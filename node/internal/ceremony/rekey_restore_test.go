@@ -1,0 +1,181 @@
+package ceremony_test
+
+import (
+	"fmt"
+	"strings"
+	"testing"
+	"testing/synctest"
+	"time"
+
+	"github.com/keycustodian/keycustodian/hsm"
+	"github.com/keycustodian/keycustodian/internal/testtier"
+	"github.com/keycustodian/keycustodian/internal/virtualtime"
+	"github.com/keycustodian/keycustodian/node"
+	"github.com/keycustodian/keycustodian/node/api"
+	"github.com/keycustodian/keycustodian/node/internal/clustertest"
+	"github.com/keycustodian/keycustodian/node/nodetest"
+)
+
+// A backup of each step is restored at each later step. The rekey is never undone, and goes on from there.
+func TestRestoreDuringARekey(t *testing.T) {
+	clustertest.NeedsOwnRaft(t)
+	t.Parallel()
+	// The stages are: before, dealt, rewrapped, one and two devices refilled, dropped, retired.
+	const rewrapped, retired = 2, 6
+	var pairs [][2]int
+	for restored := 1; restored <= retired; restored++ {
+		for made := range restored + 1 {
+			pairs = append(pairs, [2]int{made, restored})
+		}
+	}
+	for _, pair := range clustertest.AnyOf(t, pairs) {
+		made, restored := pair[0], pair[1]
+		t.Run(fmt.Sprintf("%d at %d", made, restored), func(t *testing.T) {
+			if made > 0 || restored%2 == 1 {
+				testtier.Long(t)
+			}
+			synctest.Test(t, func(t *testing.T) {
+				r := startRekeying(t, 3, nodetest.Options{})
+				r.makeHardware(r.Members[0])
+				file := clustertest.Backup(t, r.Cluster)
+				clustertest.Reshare(t, r.Cluster, node.CeremonyOptions{}) // the first backup lacks the former sharing
+				for stage := 1; stage <= restored; stage++ {
+					if clustertest.RekeyStep(r.Cluster); stage == retired-1 {
+						clustertest.RekeyUpTo(r.Cluster, api.RekeyRetire)
+					}
+					if stage == made {
+						file = clustertest.Backup(t, r.Cluster)
+					}
+				}
+				virtualtime.Sleep(5 * time.Second)
+				second, _ := r.Leader().View().Proven()
+				clustertest.LoseLogs(r.Cluster)
+				options := node.RestoreOptions{AcceptLoss: true}
+				if restored == retired && made < rewrapped {
+					if _, err := clustertest.PlanRestore(t, r.Cluster, r.Members[0], file, options); err == nil || !strings.Contains(err.Error(), "retired") {
+						t.Errorf("a backup of the retired DKEK: %v", err)
+					}
+					return
+				}
+				clustertest.RestoreAll(t, r.Cluster, r.Members, file, options)
+				clustertest.RestoredEverywhere(t, r.Cluster, 2, 3)
+				r.keysWork()
+				virtualtime.Sleep(5 * time.Second)
+				if now, _ := r.Leader().View().Proven(); now.KCV != second.KCV || r.Leader().View().RewrapDue() != (made < rewrapped) {
+					t.Errorf("the DKEK is %v, and was %v: %+v", now.KCV, second.KCV, clustertest.RekeyOf(r.Cluster))
+				}
+				r.finish()
+			})
+		})
+	}
+}
+
+// A restore leaves keys of both DKEKs in the devices. Each can be adopted, and none gets a blob under the former DKEK that had none.
+func TestAdoptionDuringARekey(t *testing.T) {
+	clustertest.NeedsOwnRaft(t)
+	t.Parallel()
+	synctest.Test(t, func(t *testing.T) {
+		r := startRekeying(t, 3, nodetest.Options{})
+		file := clustertest.Backup(t, r.Cluster)
+		r.Create(r.Leader(), "earlier", hsm.ECDSAP256)
+		clustertest.HeldBy(t, r.Cluster, r.Leader(), 3, "earlier")
+		clustertest.RekeyUpTo(r.Cluster, api.RekeyRefill)
+		clustertest.RekeyStep(r.Cluster)
+		clustertest.RekeyStep(r.Cluster)
+		r.Create(r.Members[0], "later", hsm.ECDSAP256)
+		clustertest.LoseLogs(r.Cluster)
+		clustertest.RestoreAll(t, r.Cluster, r.Members, file, node.RestoreOptions{AcceptLoss: true})
+		r.keysWork()
+		clustertest.RekeyUpTo(r.Cluster, api.RekeyRefill)
+		for name, m := range map[string]*nodetest.Member{"later": r.Members[0], "earlier": r.Members[2]} {
+			operator, err := m.CallerOf(r.Operators[0].Public().Fingerprint())
+			clustertest.Must(t, err)
+			aside := clustertest.CountedObjects(m.Node).Aside
+			for _, object := range aside {
+				if object.Label == name+"@1" {
+					_, err = m.AdoptAside(t.Context(), operator, object.Slot, name)
+					clustertest.Must(t, err)
+				}
+			}
+		}
+		virtualtime.Sleep(time.Second)
+		if now := clustertest.RekeyOf(r.Cluster); now.Step != api.RekeyRewrap || now.NotRewrapped != 1 {
+			t.Errorf("after an adoption under the former DKEK: %+v", now)
+		}
+		r.finish()
+		clustertest.SignsAt(t, r.Members[0], "earlier")
+		clustertest.SignsAt(t, r.Members[2], "later")
+	})
+}
+
+// A recovery keeps both shares and every key. If too few former shares are left for the rewrap, status says so.
+func TestRecoveryDuringARekey(t *testing.T) {
+	clustertest.NeedsOwnRaft(t)
+	t.Parallel()
+	synctest.Test(t, func(t *testing.T) {
+		r := startRekeying(t, 3, nodetest.Options{})
+		clustertest.RekeyUpTo(r.Cluster, api.RekeyRewrap)
+		virtualtime.Sleep(time.Minute)
+		r.CrashAll()
+		m := r.Members[0]
+		clustertest.RecoverAt(t, r.Cluster, m, "node-1", "node-2")
+		r.Members = r.Members[:1]
+		r.keysWork()
+		if _, said := clustertest.StatusOn(r.Cluster, m, api.TopicLost); !strings.Contains(said, "the keys cannot be rewrapped") {
+			t.Errorf("status warns: %s", said)
+		}
+		if shares := clustertest.FileNames(m.Config.Memory, "shares/"); len(shares) != 2 {
+			t.Errorf("its shares: %v", shares)
+		}
+	})
+}
+
+// After such a restore, a refilled device may have the last usable copy of a key. It does not evict that for a new one.
+func TestNoKeyIsEvictedThatWouldNotComeBack(t *testing.T) {
+	clustertest.NeedsOwnRaft(t)
+	t.Parallel()
+	synctest.Test(t, func(t *testing.T) {
+		r := startRekeying(t, 1, nodetest.Options{Slots: 4})
+		file, m := clustertest.Backup(t, r.Cluster), r.Members[0]
+		clustertest.RekeyUpTo(r.Cluster, api.RekeyRetire)
+		clustertest.LoseLogs(r.Cluster)
+		clustertest.RestoreAll(t, r.Cluster, r.Members, file, node.RestoreOptions{AcceptLoss: true})
+		r.keysWork()
+		for i := range 6 {
+			virtualtime.Sleep(time.Second)
+			r.Create(m, fmt.Sprint("new-", i), hsm.ECDSAP256)
+		}
+		clustertest.Must(t, r.use(m.Node))
+	})
+}
+
+// A former share that cannot be read does not count: not in the status, not for a removal, and not for a new device.
+func TestAFormerShareIsLost(t *testing.T) {
+	clustertest.NeedsOwnRaft(t)
+	t.Parallel()
+	synctest.Test(t, func(t *testing.T) {
+		r := startRekeying(t, 3, nodetest.Options{})
+		clustertest.RekeyUpTo(r.Cluster, api.RekeyRewrap)
+		file, m := clustertest.Backup(t, r.Cluster), r.Members[0]
+		clustertest.WriteFile(r.Members[2].Config.Memory, clustertest.ShareFileName(1, 1), []byte("damaged"))
+		r.Members[2].Restart()
+		virtualtime.Sleep(time.Minute)
+		if status, _ := clustertest.StatusOn(r.Cluster, m, api.TopicRekey); status.CanLose.Shares != 0 || len(status.DKEK.Rekey.FormerHolders) != 2 {
+			t.Errorf("%+v, %+v", status.CanLose, status.DKEK.Rekey)
+		}
+		if err := m.Leave(t.Context(), "not needed"); err == nil || !strings.Contains(err.Error(), "rewrap the keys first") {
+			t.Errorf("a holder that is needed leaves: %v", err)
+		}
+		clustertest.BlankDevice(r.Cluster, m)
+		r.Members[1].Crash()
+		virtualtime.Sleep(time.Minute)
+		if _, err := m.OpenProvision(t.Context(), node.CeremonyOptions{}); err == nil || !strings.Contains(err.Error(), "--new-dkek") {
+			t.Errorf("a blank device: %v", err)
+		}
+		r.CrashAll()
+		plan, err := clustertest.PlanRestore(t, r.Cluster, m, file, node.RestoreOptions{AcceptLoss: true, Lost: []string{"node-1", "node-2"}})
+		if err != nil || !strings.Contains(strings.Join(plan.Notes, "\n"), "WARNING: 1 holder goes on with a share of the former DKEK") {
+			t.Errorf("%v, %v", plan, err)
+		}
+	})
+}

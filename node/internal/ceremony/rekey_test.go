@@ -1,0 +1,426 @@
+package ceremony_test
+
+import (
+	"context"
+	"crypto"
+	"crypto/ecdsa"
+	"errors"
+	"fmt"
+	"slices"
+	"strings"
+	"sync"
+	"sync/atomic"
+	"testing"
+	"testing/synctest"
+	"time"
+
+	"github.com/keycustodian/keycustodian/dkek"
+	"github.com/keycustodian/keycustodian/fsm"
+	"github.com/keycustodian/keycustodian/hsm"
+	"github.com/keycustodian/keycustodian/hsm/hsmtest"
+	"github.com/keycustodian/keycustodian/hsm/keyblob"
+	"github.com/keycustodian/keycustodian/hsm/soft"
+	"github.com/keycustodian/keycustodian/internal/testtier"
+	"github.com/keycustodian/keycustodian/internal/virtualtime"
+	"github.com/keycustodian/keycustodian/node"
+	"github.com/keycustodian/keycustodian/node/api"
+	"github.com/keycustodian/keycustodian/node/internal/clustertest"
+	"github.com/keycustodian/keycustodian/node/nodetest"
+)
+
+// rekeying is a cluster with a key pair and an AES key.
+type rekeying struct {
+	*clustertest.Fixture
+	t          *testing.T
+	public     crypto.PublicKey
+	ciphertext []byte
+	first      dkek.KCV
+}
+
+func startRekeying(t *testing.T, n int, options nodetest.Options) *rekeying {
+	r := &rekeying{Fixture: clustertest.Start(t, n, options), t: t}
+	r.public, r.first = r.Create(r.Leader(), "ec", hsm.ECDSAP256).Public(), clustertest.DeviceKCV(t, r.Leader())
+	var err error
+	r.ciphertext, err = r.Create(r.Leader(), "aes", hsm.AES256).Encrypt(t.Context(), []byte("from before"), nil)
+	clustertest.Must(t, err)
+	clustertest.HeldBy(t, r.Cluster, r.Leader(), n, "ec", "aes")
+	return r
+}
+
+// makeHardware lets members' devices be erased for a new DKEK, as cards are. Each gets a scratch device.
+func (r *rekeying) makeHardware(members ...*nodetest.Member) {
+	for _, m := range members {
+		giveScratch(m, soft.NewMemory(soft.Options{}))
+		clustertest.MakeHardware(m)
+		r.Eventually(m.Name+" reports hardware", func() bool {
+			row, _ := r.Leader().View().Member(m.ID())
+			return row.Device.Kind != "soft" && m.Ready() == nil
+		})
+	}
+}
+
+// staysIn is a device that keeps its content when it is closed.
+type staysIn struct{ hsm.Device }
+
+func (staysIn) Close() error { return nil }
+
+// giveScratch gives a member a scratch device, from its next start on.
+func giveScratch(m *nodetest.Member, device hsm.Device) {
+	scratch := m.Config.Device
+	scratch.Device = clustertest.AsHardware{Device: staysIn{device}}
+	m.Config.OpenScratch = func(context.Context) (hsm.Token, error) { return scratch, nil }
+}
+
+func refusesKeys() hsm.Device {
+	return hsmtest.Fault(soft.NewMemory(soft.Options{}), hsmtest.Plan{Op: hsmtest.OpUnwrap, Times: -1, Err: hsm.ErrBadBlob})
+}
+
+// use signs and decrypts at a member.
+func (r *rekeying) use(m *node.Node) error {
+	ctx := r.t.Context()
+	ec, err := m.Key(ctx, "ec")
+	if err != nil {
+		return err
+	}
+	signature, err := ec.SignContext(ctx, clustertest.Digest[:], crypto.SHA256)
+	if err != nil {
+		return err
+	}
+	aes, err := m.Key(ctx, "aes")
+	if err != nil {
+		return err
+	}
+	plain, err := aes.DecryptContext(ctx, r.ciphertext, nil)
+	if err == nil && (string(plain) != "from before" || !ecdsa.VerifyASN1(r.public.(*ecdsa.PublicKey), clustertest.Digest[:], signature)) {
+		return errors.New("the keys are other ones")
+	}
+	return err
+}
+
+// keysWork waits until every member uses the keys.
+func (r *rekeying) keysWork() {
+	r.t.Helper()
+	for _, m := range r.Members {
+		r.Eventually(m.Name+" uses the keys", func() bool { return r.use(m.Node) == nil })
+	}
+}
+
+// finish takes the rekey to its end. Then the former DKEK is in no share file and opens no backup, and a blank device gets the keys.
+func (r *rekeying) finish() {
+	r.t.Helper()
+	clustertest.RekeyUpTo(r.Cluster, api.RekeyDone)
+	proven, _ := r.Leader().View().Proven()
+	clustertest.OnlyShares(r.Cluster, proven)
+	for v := range clustertest.ReadBackup(r.t, clustertest.Backup(r.t, r.Cluster)).Machine.State().AllVersions(fsm.VersionRef{}) {
+		if v.BlobUnder(r.first) != nil || v.State.Live() && keyblob.KCVOf(v.Material.Blob) != proven.KCV {
+			r.t.Errorf("%+v is under the former DKEK", v.Ref())
+		}
+	}
+	clustertest.ReplaceDevice(r.t, r.Cluster, r.Members[0])
+	clustertest.HeldBy(r.t, r.Cluster, r.Members[0], len(r.Members), "ec", "aes")
+	r.keysWork()
+}
+
+func TestRekeyUnderLoad(t *testing.T) {
+	t.Parallel()
+	for name, c := range clustertest.AnyCase(t, map[string]struct {
+		members, hardware int
+		options           nodetest.Options
+	}{
+		"software":             {members: 3},
+		"one node":             {members: 1},
+		"mixed":                {members: 3, hardware: 1},
+		"hardware":             {members: 3, hardware: 3},
+		"more keys than slots": {3, 2, nodetest.Options{Slots: 4}},
+		"on a host's log":      {3, 2, nodetest.Options{Hosted: true}},
+	}) {
+		t.Run(name, func(t *testing.T) {
+			synctest.Test(t, func(t *testing.T) {
+				r := startRekeying(t, c.members, c.options)
+				clustertest.MakeKeys(t, r.Leader(), "more", 5)
+				r.makeHardware(r.Members[:c.hardware]...)
+				r.keysWork()
+				stop := r.load()
+				clustertest.RekeyUpTo(r.Cluster, api.RekeyDone)
+				stop()
+				for _, m := range r.Members {
+					for key := range m.View().Keys("", "") {
+						if key.Type == hsm.ECDSAP256 {
+							clustertest.SignsAt(t, m, key.Name)
+						}
+					}
+				}
+				r.Create(r.Leader(), "after", hsm.ECDSAP256)
+				older, err := r.Leader().ListKeys(t.Context(), node.KeyFilter{Older: true})
+				if err != nil || len(older.Keys) < 7 || older.Keys[0].Name != "aes" || !older.Keys[0].Versions[0].Older {
+					t.Errorf("older than the DKEK: %+v, %v", older.Keys, err)
+				}
+				if proven, _ := r.Leader().View().Proven(); c.options.Slots == 0 {
+					r.first = proven.KCV
+					r.finish() // a second rekey
+				}
+			})
+		})
+	}
+}
+
+// load uses and makes keys at every member. Only a new key may be refused.
+func (r *rekeying) load() (stop func()) {
+	var ended atomic.Bool
+	var all sync.WaitGroup
+	for _, m := range r.Members {
+		all.Go(func() {
+			for i := 0; !ended.Load(); i++ {
+				if err := r.use(m.Node); err != nil {
+					r.t.Errorf("%s: %v", m.Name, err)
+					return
+				}
+				if i%5 == 0 {
+					_, err := m.CreateKey(r.t.Context(), node.KeySpec{Name: fmt.Sprintf("load/%s-%d", m.Name, i), Type: hsm.ECDSAP256})
+					if err != nil && clustertest.APIOf(m.Node).Explain(err).Code != api.CodeUnavailable {
+						r.t.Errorf("%s: %v", m.Name, err)
+					}
+				}
+				time.Sleep(7 * time.Millisecond)
+			}
+		})
+	}
+	stop = func() { ended.Store(true); all.Wait() }
+	r.t.Cleanup(stop)
+	return stop
+}
+
+// A node dies at each point of each step. The step is opened again, and nothing is lost.
+func TestCrashInRekey(t *testing.T) {
+	t.Parallel()
+	type row struct {
+		step, point string
+		victim      int // 0 is the writer and the first to be refilled, 1 the checker
+		hardware    bool
+	}
+	rows := []row{
+		{api.RekeyRewrap, "gathered", 0, false}, {api.RekeyRewrap, "some blobs", 0, false}, {api.RekeyRewrap, "proof committed", 0, false},
+		{api.RekeyRewrap, "gathered", 1, false}, {api.RekeyRewrap, "proof committed", 1, false},
+		{api.RekeyRefill, "gathered", 0, false}, {api.RekeyRefill, "device ready", 0, false}, {api.RekeyRefill, "proof committed", 0, false},
+		{api.RekeyRefill, "device initialised", 0, true}, {api.RekeyRefill, "device ready", 0, true},
+		{api.RekeyRetire, "proof written", 0, false}, {api.RekeyRetire, "share erased", 0, false},
+	}
+	for _, point := range []string{"dealt", "some sub-shares", "bundle written", "acknowledged", "gathered", "proof committed"} {
+		rows = append(rows, row{api.RekeyDeal, point, 0, false})
+		if point != "dealt" { // only t holders deal
+			rows = append(rows, row{api.RekeyRetire, point, 0, false})
+		}
+	}
+	for _, c := range clustertest.AnyOf(t, rows) {
+		t.Run(fmt.Sprint(c), func(t *testing.T) {
+			if c.point != "some blobs" && c.point != "device ready" {
+				testtier.Long(t)
+			}
+			synctest.Test(t, func(t *testing.T) {
+				r := startRekeying(t, 3, nodetest.Options{})
+				victim := r.Members[c.victim]
+				if c.hardware {
+					r.makeHardware(victim)
+				}
+				if c.step != api.RekeyDeal {
+					clustertest.RekeyUpTo(r.Cluster, c.step)
+				}
+				virtualtime.Sleep(5 * time.Second) // what follows the step before has ended
+				hold := clustertest.HoldAt(victim, c.point)
+				id := clustertest.OpenRekeyStep(r.Cluster)
+				hold.Kill(r.Cluster, victim)
+				clustertest.Ended(r.Cluster, id)
+				virtualtime.Sleep(5 * time.Second)
+				if c.point == "device initialised" {
+					r.Provision(victim)
+				}
+				r.keysWork()
+				r.finish()
+			})
+		})
+	}
+}
+
+func TestPowerCutAfterEachStepOfARekey(t *testing.T) {
+	t.Parallel()
+	synctest.Test(t, func(t *testing.T) {
+		r := startRekeying(t, 3, nodetest.Options{})
+		for step := ""; step != api.RekeyDone; step = clustertest.RekeyOf(r.Cluster).Step {
+			clustertest.RekeyStep(r.Cluster)
+			r.CrashAll()
+			for _, m := range r.Members {
+				m.Start()
+			}
+			r.keysWork()
+		}
+		proven, _ := r.Leader().View().Proven()
+		clustertest.OnlyShares(r.Cluster, proven)
+	})
+}
+
+// While a rewrap is due, nothing that the keys depend on is given up.
+func TestWhatWaitsForTheRewrap(t *testing.T) {
+	t.Parallel()
+	synctest.Test(t, func(t *testing.T) {
+		r := startRekeying(t, 3, nodetest.Options{})
+		r.makeHardware(r.Members[2])
+		clustertest.RekeyUpTo(r.Cluster, api.RekeyRewrap)
+		virtualtime.Sleep(time.Minute)
+		ctx, m := t.Context(), r.Members[0]
+		refused := func(want string, _ any, err error) {
+			t.Helper()
+			if err == nil || !strings.Contains(err.Error(), want) {
+				t.Errorf("%v, want %q", err, want)
+			}
+		}
+		for _, target := range r.Members[1:] {
+			_, err := m.OpenProvision(ctx, node.CeremonyOptions{Node: target.ID(), NewDKEK: true})
+			refused("keeps its DKEK until the keys are rewrapped", nil, err)
+		}
+		_, err := clustertest.Dial(r.Cluster, r.Operators[0], m).Do(ctx, api.DeviceWipe, clustertest.WipeRequest(t, r.Operators[0], m), &api.Ack{})
+		refused("keeps its DKEK until the keys are rewrapped", nil, err)
+		_, err = m.OpenRetire(ctx, r.first, node.CeremonyOptions{})
+		refused("not rewrapped yet", nil, err)
+		_, err = m.OpenRekey(ctx, node.CeremonyOptions{})
+		refused("not retired yet", nil, err)
+		if _, err = m.CreateKey(ctx, node.KeySpec{Name: "new", Type: hsm.ECDSAP256}); !errors.Is(err, node.ErrRekey) {
+			t.Errorf("a new key: %v", err)
+		}
+		if _, said := clustertest.StatusOn(r.Cluster, m, api.TopicRekey); !strings.Contains(said, "step 2 of 5") {
+			t.Errorf("status warns: %s", said)
+		}
+		if _, said := clustertest.StatusOn(r.Cluster, m, api.TopicDevice); said != "" {
+			t.Errorf("status warns: %s", said)
+		}
+
+		// A reshare keeps the former shares, and a dead device is filled from them.
+		clustertest.Reshare(t, r.Cluster, node.CeremonyOptions{})
+		virtualtime.Sleep(time.Minute)
+		clustertest.ReplaceDevice(t, r.Cluster, m, "ec")
+		if kcv := clustertest.DeviceKCV(t, m); kcv != r.first {
+			t.Errorf("the new device has the DKEK %v", kcv)
+		}
+		r.finish()
+	})
+}
+
+// A writer that commits wrong blobs is found out, and another one repairs them.
+func TestTheCheckerFindsWrongBlobs(t *testing.T) {
+	t.Parallel()
+	synctest.Test(t, func(t *testing.T) {
+		r := startRekeying(t, 3, nodetest.Options{})
+		clustertest.RekeyUpTo(r.Cluster, api.RekeyRewrap)
+		writer := r.Members[0]
+		pause := clustertest.PauseAt(writer, "some blobs")
+		id := clustertest.OpenRekeyStep(r.Cluster)
+		pause.Pass(r.Cluster, func() {
+			key, _ := writer.View().Key("ec")
+			v, _ := writer.View().Version(key.ID, 1)
+			wrong := slices.Clone(v.Material.Blob)
+			wrong[len(wrong)-1]++
+			_, err := clustertest.LocalOf(writer.Node).Do(t.Context(), &fsm.Rewrapped{Ceremony: id, Items: []fsm.NewBlob{{Version: v.Ref(), Blob: wrong}}})
+			clustertest.Must(t, err)
+		})
+		if row := clustertest.Ended(r.Cluster, id); row.Outcome != fsm.OutcomeFailed || !strings.Contains(row.Detail, "ec@1") {
+			t.Fatalf("%s: %s", row.Outcome, row.Detail)
+		}
+		r.keysWork()
+		r.finish()
+	})
+}
+
+// If the new blobs do not work, no software device is refilled and no former share erased. The backup from before brings the keys back.
+func TestARekeyTriesTheNewBlobs(t *testing.T) {
+	clustertest.NeedsOwnRaft(t)
+	t.Parallel()
+	synctest.Test(t, func(t *testing.T) {
+		r := startRekeying(t, 1, nodetest.Options{})
+		before, m := clustertest.Backup(t, r.Cluster), r.Members[0]
+		scratch := clustertest.ScratchOf(m.Node)
+		works := scratch.Make
+		for _, step := range []string{api.RekeyRefill, api.RekeyRetire} {
+			clustertest.RekeyUpTo(r.Cluster, step)
+			scratch.Make = refusesKeys
+			if row := clustertest.Ended(r.Cluster, clustertest.OpenRekeyStep(r.Cluster)); row.Outcome == fsm.OutcomeSuccess {
+				t.Fatalf("the %s succeeds, and no key comes back", step)
+			}
+			scratch.Make = works
+		}
+		clustertest.LoseLogs(r.Cluster)
+		clustertest.RestoreAll(t, r.Cluster, r.Members, before, node.RestoreOptions{AcceptLoss: true})
+		r.keysWork()
+		r.finish()
+	})
+}
+
+func TestWhatBlocksARekey(t *testing.T) {
+	t.Parallel()
+	for want, c := range clustertest.AnyCase(t, map[string]struct {
+		options nodetest.Options
+		cause   func(*rekeying)
+	}{
+		"upgrade every member": {nodetest.Options{Configure: func(m *nodetest.Member) {
+			if m.Name == "node-2" || m.Name == "node-0" {
+				m.Config.Memory.ReadUpTo(fsm.RekeySince - 1)
+			}
+		}}, func(*rekeying) {}},
+		"holder node-2 does not answer":  {cause: func(r *rekeying) { r.Members[2].Crash() }},
+		"no member has a scratch device": {cause: func(r *rekeying) { clustertest.MakeHardware(r.Members[2]) }},
+		"node-2 has a YubiHSM": {cause: func(r *rekeying) {
+			m := r.Members[2]
+			m.Close()
+			m.Config.Device.Device = asYubiHSM{m.Device}
+			m.Start()
+		}},
+		"the trial of a rewrap in the scratch device of node-2 failed": {cause: func(r *rekeying) {
+			m := r.Members[2]
+			r.makeHardware(m)
+			giveScratch(m, refusesKeys())
+			m.Restart()
+		}},
+	}) {
+		t.Run(want, func(t *testing.T) {
+			synctest.Test(t, func(t *testing.T) {
+				r := startRekeying(t, 3, c.options)
+				c.cause(r)
+				virtualtime.Sleep(time.Minute)
+				check, err := r.Members[0].CheckRekey(t.Context(), dkek.NodeID{}, dkek.NodeID{})
+				if err != nil || !strings.Contains(strings.Join(check.Obstacles, "\n"), want) {
+					t.Errorf("%q, %v", check.Obstacles, err)
+				}
+				if _, err := r.Members[0].OpenRekey(t.Context(), node.CeremonyOptions{}); err == nil {
+					t.Error("it is opened")
+				}
+			})
+		})
+	}
+}
+
+type asYubiHSM struct{ hsm.Device }
+
+func (d asYubiHSM) Capabilities() hsm.Capabilities {
+	c := d.Device.Capabilities()
+	c.BlobKinds = []string{hsm.BlobYubiHSM}
+	return c
+}
+
+// Between two refills, a new key is used through other nodes. A key whose uses are not passed on is not made yet.
+func TestNewKeysDuringTheRefill(t *testing.T) {
+	t.Parallel()
+	synctest.Test(t, func(t *testing.T) {
+		r := startRekeying(t, 3, nodetest.Options{})
+		clustertest.RekeyUpTo(r.Cluster, api.RekeyRefill)
+		clustertest.RekeyStep(r.Cluster)
+		m, user := r.Members[0], clustertest.AddUser(r.Fixture, "user", []string{"n"}, fsm.Sign)
+		r.Ready(m)
+		for _, spec := range []node.KeySpec{{Copies: 2}, {Copies: 1, Clients: []dkek.Fingerprint{user.Fingerprint}}} {
+			spec.Name, spec.Type = "new", hsm.ECDSAP256
+			if _, err := m.CreateKey(t.Context(), spec); !errors.Is(err, node.ErrRekey) {
+				t.Errorf("%+v: %v", spec, err)
+			}
+		}
+		_, err := m.CreateKey(t.Context(), node.KeySpec{Name: "new", Type: hsm.ECDSAP256, Copies: 1})
+		clustertest.Must(t, err)
+		clustertest.SignsAt(t, r.Members[2], "new")
+	})
+}

@@ -1,0 +1,83 @@
+package clustertest
+
+import (
+	"cmp"
+	"slices"
+
+	"github.com/keycustodian/keycustodian/fsm"
+	"github.com/keycustodian/keycustodian/node"
+	"github.com/keycustodian/keycustodian/node/api"
+	"github.com/keycustodian/keycustodian/node/nodetest"
+)
+
+// RekeyOf returns how far the rekey is, as the leader says.
+func RekeyOf(c *nodetest.Cluster) api.Rekey {
+	leader := c.Leader()
+	return *cmp.Or(APIOf(leader.Node).Status(c.T.Context(), leader.View(), false).DKEK.Rekey, &api.Rekey{Step: api.RekeyDone})
+}
+
+// OpenRekeyStep opens the ceremony of the step that is due, and approves it. For a refill it is that of the first device.
+// It returns zero for the drop, which has none.
+func OpenRekeyStep(c *nodetest.Cluster) (id fsm.CeremonyID) {
+	c.T.Helper()
+	var refused error
+	defer func() {
+		if refused != nil {
+			c.T.Logf("refused: %v", refused)
+		}
+	}()
+	c.Eventually("the step is opened", func() bool { // a node that has just started does not answer yet
+		var opened *node.CeremonyInfo
+		ctx, leader, options := c.T.Context(), c.Leader(), node.CeremonyOptions{}
+		switch view := leader.View(); RekeyOf(c).Step {
+		case api.RekeyDone, api.RekeyDeal:
+			opened, refused = leader.OpenRekey(ctx, options)
+		case api.RekeyRewrap:
+			opened, refused = leader.OpenRewrap(ctx, c.Members[0].ID(), c.Members[min(1, len(c.Members)-1)].ID(), options)
+		case api.RekeyRefill:
+			options.Node = slices.MinFunc(view.NotRefilled(), func(a, b *fsm.Member) int { return cmp.Compare(a.Name, b.Name) }).ID
+			opened, refused = leader.OpenProvision(ctx, options)
+		case api.RekeyRetire:
+			former, _ := view.Former()
+			opened, refused = leader.OpenRetire(ctx, former.KCV, options)
+		default:
+			refused = nil
+			return true
+		}
+		if refused == nil {
+			id = opened.ID
+		}
+		return refused == nil
+	})
+	if id != (fsm.CeremonyID{}) {
+		c.Approve(id, len(c.Operators))
+	}
+	return id
+}
+
+// RekeyStep does the step that is due; of the refill, one device.
+func RekeyStep(c *nodetest.Cluster) {
+	c.T.Helper()
+	before := RekeyOf(c)
+	if id := OpenRekeyStep(c); id != (fsm.CeremonyID{}) {
+		c.Done(id)
+	}
+	c.Eventually("the rekey is past "+before.Step, func() bool {
+		now := RekeyOf(c)
+		return now.Step != before.Step || len(now.NotRefilled) < len(before.NotRefilled)
+	})
+}
+
+// RekeyUpTo does steps until this one is due. It begins a rekey if none is under way.
+func RekeyUpTo(c *nodetest.Cluster, step string) {
+	c.T.Helper()
+	if RekeyOf(c).Step == api.RekeyDone {
+		RekeyStep(c)
+	}
+	for now := RekeyOf(c).Step; now != step; now = RekeyOf(c).Step {
+		if now == api.RekeyDone {
+			c.T.Fatalf("the rekey has ended without the step %s", step)
+		}
+		RekeyStep(c)
+	}
+}

@@ -1,0 +1,214 @@
+package device
+
+import (
+	"context"
+	"encoding/json"
+	"errors"
+	"fmt"
+	"net/url"
+	"slices"
+	"time"
+
+	"github.com/keycustodian/keycustodian/dkek"
+	"github.com/keycustodian/keycustodian/fsm"
+	"github.com/keycustodian/keycustodian/hsm"
+	"github.com/keycustodian/keycustodian/internal/devicekind"
+	"github.com/keycustodian/keycustodian/node/internal/approval"
+	"github.com/keycustodian/keycustodian/node/internal/local"
+)
+
+// While the DKEK is being replaced, a device has the one in force or the former one. Both serve. Each loads the
+// versions that have a blob under its own DKEK, and only the first makes keys.
+
+// ErrRekey: this device cannot make or load a key now, because the DKEK is being replaced.
+var ErrRekey = errors.New("node: the DKEK is being replaced")
+
+// kcv returns the check value of the device's DKEK, as last seen.
+func (d *Device) kcv() dkek.KCV {
+	if h := d.health.Load(); h != nil {
+		return dkek.KCV(h.DKEK.KCV)
+	}
+	return dkek.KCV{}
+}
+
+// IsFormerIn reports whether the device has the former DKEK of a state, as last seen.
+func (d *Device) IsFormerIn(view *fsm.View) bool { return view.IsFormer(d.kcv()) }
+
+// blobFor returns a version as it is wrapped under the device's DKEK.
+func (d *Device) blobFor(key *fsm.Key, version *fsm.Version) ([]byte, error) {
+	if blob := version.BlobUnder(d.kcv()); blob != nil {
+		return blob, nil
+	}
+	if now, ok := d.node.View().Version(version.Key, version.N); ok && now.BlobUnder(d.kcv()) != nil { // it was rewrapped meanwhile
+		return now.BlobUnder(d.kcv()), nil
+	}
+	if err := d.Usable(); err != nil {
+		return nil, err
+	}
+	return nil, fmt.Errorf("%w, and %s@%d is not wrapped under the one in device %s", ErrRekey, key.Name, version.N, d.Serial())
+}
+
+// loadsAgain reports whether a version may be evicted. After the restore of a backup from before the rewrap, a device with the new
+// DKEK holds keys that have no blob under it. It may have their last usable copy.
+func (d *Device) loadsAgain(ref fsm.VersionRef) bool {
+	view := d.node.View()
+	if !view.RewrapDue() {
+		return true
+	}
+	v, ok := view.Version(ref.Key, ref.N)
+	return !ok || !v.State.Live() || v.BlobUnder(d.kcv()) != nil && (d.IsFormerIn(view) || v.Former == nil) // a new blob is not checked yet
+}
+
+// KeepsKeys reports whether the device has the former DKEK, and takes the new one without being erased.
+func (d *Device) KeepsKeys(ctx context.Context) bool {
+	_, changes := d.bare.(hsm.DKEKChanger)
+	former, ok := d.node.View().Former()
+	return ok && changes && d.InSoftware(ctx) && d.HasDKEK(ctx, former.KCV)
+}
+
+// ChangeDKEK gives a device another DKEK if [Device.KeepsKeys]. Its keys stay in use.
+func (d *Device) ChangeDKEK(ctx context.Context, next *hsm.Secret) error {
+	if err := d.probing.Take(ctx); err != nil { // Look would take it for another device, and close the slots
+		return err
+	}
+	defer d.probing.Give()
+	defer d.reconciler.WakeUp()
+	defer d.Suspect()
+	// A load that meets the change waits for it, and then takes the other blob.
+	d.changing.Lock()
+	defer d.changing.Unlock()
+	_, err := withLogin(ctx, d, func(hsm.Device) (struct{}, error) { return struct{}{}, d.bare.(hsm.DKEKChanger).ChangeDKEK(ctx, next) })
+	if last := d.health.Load(); err == nil && last != nil {
+		h := *last
+		h.DKEK.KCV = hsm.KCV(dkek.KCVOf(next))
+		d.health.Store(&h)
+	}
+	return err
+}
+
+// load unwraps a version into a slot.
+func (d *Device) load(ctx context.Context, slot hsm.Slot, key *fsm.Key, version *fsm.Version, attributes hsm.Attributes) (hsm.Object, error) {
+	d.changing.RLock()
+	defer d.changing.RUnlock()
+	blob, err := d.blobFor(key, version)
+	if err != nil {
+		return hsm.Object{}, &hsm.Error{Op: "unwrap", Device: d.Serial(), Err: err} // nothing was changed
+	}
+	return withLogin(ctx, d, func(device hsm.Device) (hsm.Object, error) { return device.Unwrap(ctx, slot, blob, attributes) })
+}
+
+// MayLoseDKEK returns an error if the device must keep the DKEK that it has. While a rewrap is due, what it holds may
+// have no good blob under the DKEK that it would get.
+func (d *Device) MayLoseDKEK(ctx context.Context, info hsm.Info) error {
+	if info.State != hsm.Ready {
+		return nil
+	}
+	view, err := d.node.Consistent(ctx)
+	if err != nil {
+		return err
+	}
+	former, replaced := view.Former()
+	if !replaced {
+		return nil
+	}
+	status, err := d.DKEK(ctx)
+	if err != nil {
+		return err
+	}
+	proven, _ := view.Proven()
+	switch kcv := dkek.KCV(status.KCV); {
+	case view.RewrapDue() && (kcv == former.KCV || kcv == proven.KCV):
+		return &approval.Failure{Detail: fmt.Sprintf("device %s keeps its DKEK until the keys are rewrapped: nodectl dkek rekey", info.Serial)}
+	case kcv == former.KCV && !d.KeepsKeys(ctx):
+		return d.othersServe(view, func(m *fsm.Member) bool { return d.node.TakesPart(m.ID) })
+	}
+	return nil
+}
+
+// SaveAttestations copies the attestations of a card with the former DKEK into the data folder. Its refill erases them.
+func (d *Device) SaveAttestations(ctx context.Context) error {
+	card, attests := d.bare.(hsm.Attester)
+	if !attests || !d.IsFormerIn(d.node.View()) {
+		return nil
+	}
+	files, err := card.Attestations(ctx)
+	if err != nil || len(files) < 2 { // an earlier try may have erased it
+		return err
+	}
+	content, err := json.Marshal(files)
+	if err != nil {
+		return err
+	}
+	return d.node.Files().Write(fmt.Sprintf("attestations/%v-%s", d.kcv(), url.QueryEscape(d.Serial())), content)
+}
+
+// MayRefill returns what would keep the device from getting a new DKEK. It changes nothing.
+func (d *Device) MayRefill(ctx context.Context, view *fsm.View) error {
+	info, err := d.token.Info(ctx)
+	if _, changes := d.bare.(hsm.DKEKChanger); err != nil || info.State != hsm.Ready || changes && devicekind.Named(info.Kind).Software {
+		return nil // a device that is gone or blank is replaced as at any other time
+	}
+	if err := d.CanInitialise(ctx); err != nil {
+		return err
+	}
+	if err := d.othersServe(view, func(*fsm.Member) bool { return true }); err != nil {
+		return err
+	}
+	return d.MayInitialise(ctx)
+}
+
+// othersServe returns an error if the cluster is on a host's log, and has keys that only this device could serve. A
+// provision needs that log, and the log may need a key.
+func (d *Device) othersServe(view *fsm.View, runs func(*fsm.Member) bool) error {
+	if cluster, ok := view.Cluster(); !ok || !cluster.Hosted {
+		return nil
+	}
+	own := d.token.Capabilities()
+	for class := range view.Census() {
+		serves := func(m *fsm.Member) bool {
+			works := m.Device != nil && (m.Device.State == string(hsm.Ready) || m.Device.State == DeviceFormer)
+			return m.ID != d.node.ID() && works && runs(m) && m.Device.CanHold(class.Type, class.BlobKind) && class.Under(m.Device.KCV)
+		}
+		if class.Under(d.kcv()) && own.CanHold(class.Type, class.BlobKind) && !slices.ContainsFunc(local.MembersByName(view), serves) {
+			return &approval.Failure{Detail: fmt.Sprintf("device %s must be erased for a new DKEK, and no other member's device could serve its %s keys "+
+				"meanwhile, which the host's log may need: add or bring back a member with such a device", d.Serial(), class.Type)}
+		}
+	}
+	return nil
+}
+
+// dropFormer commits the removal of the former blobs when no device needs them. Only the leader does this. It waits for
+// provisions: the last device must show that a new blob comes back.
+func (r *Reconciler) dropFormer(ctx context.Context) (time.Duration, error) {
+	for after := (fsm.VersionRef{}); ; {
+		view := r.node.View()
+		if !view.MayDropFormer() || view.RekeyCounts().FormerBlobs == 0 {
+			return 0, nil
+		}
+		if !r.membership.Log.IsLeader() {
+			return reconcileRetry, nil
+		}
+		for c := range view.OpenCeremonies() {
+			if c.Kind == fsm.CeremonyProvision && c.Approved != 0 {
+				return 0, nil
+			}
+		}
+		var batch []fsm.VersionRef
+		for v := range view.AllVersions(after) {
+			if after = v.Ref(); v.Former != nil {
+				if batch = append(batch, after); len(batch) == fsm.MaxItems {
+					break
+				}
+			}
+		}
+		if len(batch) == 0 {
+			return reconcileRetry, nil
+		}
+		proposing, cancel := context.WithTimeout(ctx, local.ProposeTime)
+		_, err := r.node.Do(proposing, &fsm.DropFormer{Items: batch})
+		cancel()
+		if err != nil {
+			return time.Second, err
+		}
+	}
+}

@@ -1,0 +1,171 @@
+package httpapi
+
+import (
+	"context"
+	"fmt"
+	"slices"
+	"strings"
+	"time"
+
+	"github.com/keycustodian/keycustodian/dkek"
+	"github.com/keycustodian/keycustodian/fsm"
+	"github.com/keycustodian/keycustodian/internal/words"
+	"github.com/keycustodian/keycustodian/node/api"
+	"github.com/keycustodian/keycustodian/node/internal/local"
+)
+
+func openRekey(ctx context.Context, r *request, q *api.RekeyRequest) (api.Ceremony, error) {
+	options, err := r.terms(q.CeremonyTerms)
+	if err != nil {
+		return api.Ceremony{}, err
+	}
+	if q.Step == api.RekeyDeal && q.RekeyHosts == (api.RekeyHosts{}) {
+		return r.opened(r.server.ceremonies.OpenRekey(ctx, options))
+	}
+	if q.Step != api.RekeyRewrap {
+		return api.Ceremony{}, local.Malformed(`step: want "rewrap", or "deal" without a writer and a checker`)
+	}
+	hosts, err := r.rekeyHosts(ctx, q.RekeyHosts)
+	if err != nil {
+		return api.Ceremony{}, err
+	}
+	return r.opened(r.server.ceremonies.OpenRewrap(ctx, hosts[0], hosts[1], options))
+}
+
+func checkRekey(ctx context.Context, r *request, q *api.RekeyHosts) (api.RekeyCheck, error) {
+	hosts, err := r.rekeyHosts(ctx, *q)
+	if err != nil {
+		return api.RekeyCheck{}, err
+	}
+	check, err := r.server.ceremonies.CheckRekey(ctx, hosts[0], hosts[1])
+	wire := api.RekeyCheck{Obstacles: append([]string{}, check.Obstacles...)}
+	if m, ok := r.view.Member(check.Writer); ok {
+		wire.Writer = m.Name
+	}
+	if m, ok := r.view.Member(check.Checker); ok {
+		wire.Checker = m.Name
+	}
+	return wire, err
+}
+
+// rekeyHosts returns the writer and the checker; zero for one that is not named.
+func (r *request) rekeyHosts(ctx context.Context, q api.RekeyHosts) (hosts [2]dkek.NodeID, err error) {
+	if _, err := r.node.Membership(); err != nil {
+		return hosts, err
+	}
+	if err := r.refreshView(ctx); err != nil {
+		return hosts, err
+	}
+	for i, name := range []string{q.Writer, q.Checker} {
+		if name == "" {
+			continue
+		}
+		m, err := memberCalled(r.view, name)
+		if err != nil {
+			return hosts, err
+		}
+		hosts[i] = m.ID
+	}
+	return hosts, nil
+}
+
+// rekeySteps are the steps by their numbers.
+var rekeySteps = []string{api.RekeyDone, api.RekeyDeal, api.RekeyRewrap, api.RekeyRefill, api.RekeyDrop, api.RekeyRetire}
+
+// rekey says how far the newest replacement of the DKEK is; nil if none has begun.
+func (s *Server) rekey(view *fsm.View, proven *fsm.SharingRow) *api.Rekey {
+	r := &api.Rekey{Step: api.RekeyDeal, FormerKCV: proven.KCV.String(), Todo: "the holders deal a new DKEK; nothing has changed yet"}
+	staged, unproven := stagedAfter(view, proven)
+	switch dealing := openOfStep(view, api.RekeyDeal); {
+	case dealing != nil:
+	case unproven && staged.Plan.Fresh():
+		r.Todo = "a new DKEK is dealt, and comes into force when each holder has proven it: nodectl dkek drill --node NODE"
+	case proven.Plan.Former == nil:
+		return nil
+	default:
+		r = s.replaced(view, proven.Plan.Former)
+	}
+	r.Number, r.Ceremonies = slices.Index(rekeySteps, r.Step), openOfStep(view, r.Step)
+	return r
+}
+
+// replaced is rekey for a state in which the new DKEK is in force.
+func (s *Server) replaced(view *fsm.View, former *dkek.Former) *api.Rekey {
+	cluster, _ := view.Cluster()
+	counts := view.RekeyCounts()
+	r := &api.Rekey{
+		FormerKCV: former.KCV.String(), ReplacedAt: new(local.LogTime(cluster.Replaced)), NotRewrapped: counts.NotRewrapped, FormerBlobs: counts.FormerBlobs,
+		EscrowDue: s.parts.Escrows.OnlyOfFormer(view),
+	}
+	for _, m := range view.NotRefilled() {
+		r.NotRefilled = append(r.NotRefilled, m.Name)
+	}
+	slices.Sort(r.NotRefilled)
+	holders, _ := s.node.FormerHolders(view)
+	for _, m := range holders {
+		r.FormerHolders = append(r.FormerHolders, m.Name)
+	}
+	sharing, kept := view.Former()
+	if kept {
+		r.FormerThreshold = sharing.Plan.Threshold
+	}
+	switch {
+	case !kept:
+		r.Step, r.Todo = api.RekeyDone, "the former DKEK may still be in devices that left, in share and escrow files, and in copies of data folders"
+	case view.RewrapDue() && len(r.FormerHolders) < sharing.Plan.Threshold:
+		r.Step, r.Todo = api.RekeyRewrap, fmt.Sprintf("the keys cannot be rewrapped: %s a share of the former DKEK, and it takes %d. "+
+			"They live only in the devices that have that DKEK: keep those, and see docs/rekey.md",
+			words.Count(len(r.FormerHolders), "member has", "members have"), sharing.Plan.Threshold)
+	case view.RewrapDue():
+		r.Step, r.Todo = api.RekeyRewrap, "the keys still depend on the former DKEK, and devices that have it make no keys: nodectl dkek rekey"
+	case r.NotRefilled != nil:
+		r.Step, r.Todo = api.RekeyRefill, fmt.Sprintf("the former DKEK opens new backups until the devices of %s have the new one: nodectl dkek rekey",
+			strings.Join(r.NotRefilled, ", "))
+	case counts.FormerBlobs > 0:
+		r.Step, r.Todo = api.RekeyDrop, fmt.Sprintf("the former DKEK opens %s in new backups, until the leader has dropped those blobs; "+
+			"it does so by itself when no device is being filled", words.Count(counts.FormerBlobs, "key version"))
+	default:
+		r.Step, r.Todo = api.RekeyRetire, fmt.Sprintf("the shares of the former DKEK are kept since %s, and no reshare renews them. "+
+			"When no backup from before the rewrap is needed any more: nodectl dkek reshare --retire", r.ReplacedAt.UTC().Format(time.DateOnly))
+	}
+	return r
+}
+
+// openOfStep returns the IDs of the open ceremonies that belong to a step of a rekey.
+func openOfStep(view *fsm.View, step string) (ids []string) {
+	for c := range view.OpenCeremonies() {
+		belongs := step == api.RekeyRewrap && c.Kind == fsm.CeremonyRewrap || step == api.RekeyRefill && c.Kind == fsm.CeremonyProvision
+		if c.Kind == fsm.CeremonyReshare {
+			o, err := fsm.ParseOpen(c.Open)
+			belongs = err == nil && (step == api.RekeyDeal && o.Plan.Fresh() || step == api.RekeyRetire && o.Retire != dkek.KCV{})
+		}
+		if belongs {
+			ids = append(ids, c.ID.String())
+		}
+	}
+	return ids
+}
+
+// rekeyWarning says which step of a rekey is due. r may be nil.
+func rekeyWarning(w *warnings, r *api.Rekey) {
+	if r == nil || r.Step == api.RekeyDone {
+		return
+	}
+	topic := api.TopicRekey
+	if r.Step == api.RekeyRewrap && len(r.FormerHolders) < r.FormerThreshold {
+		topic = api.TopicLost
+	}
+	w.add(topic, true, "the DKEK is being replaced, step %d of 5 (%s): %s", r.Number, r.Step, r.Todo)
+}
+
+// rewrapProgress is progressOf for a rewrap.
+func rewrapProgress(view *fsm.View, c *fsm.Ceremony) *api.Progress {
+	counts := view.RekeyCounts()
+	switch {
+	case len(c.Reports) > 0:
+		return &api.Progress{Step: "checking the keys"}
+	case counts.FormerBlobs == 0:
+		return &api.Progress{Step: "gathering shares"}
+	}
+	return &api.Progress{Step: "rewrapping keys", Done: counts.FormerBlobs, Total: counts.FormerBlobs + counts.NotRewrapped}
+}

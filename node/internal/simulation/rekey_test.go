@@ -1,0 +1,117 @@
+package simulation_test
+
+import (
+	"bytes"
+	"cmp"
+	"slices"
+	"strings"
+
+	"github.com/keycustodian/keycustodian/fsm"
+	"github.com/keycustodian/keycustodian/node/api"
+)
+
+func rekeyActions() []action {
+	return []action{
+		{"take steps of a rekey", 3, func(w *world) {
+			for range w.rand.IntN(6) {
+				w.rekeyStep()
+				w.settle()
+			}
+			w.rekeyStep() // this one meets the next steps of the run
+		}},
+		{"take one step of a rekey", 3, (*world).rekeyStep},
+	}
+}
+
+// rekey returns the state of the rekey, as a user sees it.
+func (w *world) rekey() (api.DKEK, api.Rekey) {
+	var d api.DKEK
+	w.ask(w.operator(), api.DKEKStatus, nil, &d)
+	return d, *cmp.Or(d.Rekey, &api.Rekey{Step: api.RekeyDone})
+}
+
+// rekeyStep begins the step that is due.
+func (w *world) rekeyStep() {
+	need(!w.recovered)
+	switch _, r := w.rekey(); r.Step {
+	case api.RekeyDone, api.RekeyDeal:
+		w.begin("rekey", api.DKEKRekey, api.RekeyRequest{Step: api.RekeyDeal})
+	case api.RekeyRewrap:
+		w.begin("rewrap", api.DKEKRekey, api.RekeyRequest{Step: api.RekeyRewrap})
+	case api.RekeyRefill:
+		name := pick(w, r.NotRefilled)
+		w.begin("refill of "+name, api.DeviceReplace, api.ReplaceRequest{Node: name})
+	case api.RekeyRetire:
+		w.checkNothingFormer()
+		w.begin("retire", api.DKEKReshare, api.ReshareRequest{Retire: r.FormerKCV})
+	}
+}
+
+// checkNothingFormer checks that a new backup has no key under another DKEK than the one in force.
+func (w *world) checkNothingFormer() {
+	var file []byte
+	w.ask(w.operator(), api.ClusterBackup, nil, &file)
+	view := parseBackup(file).Machine.State()
+	proven, _ := view.Proven()
+	for v := range view.AllVersions(fsm.VersionRef{}) {
+		formerEnds.require(!w.settled || v.Former == nil && (!v.State.Live() || bytes.HasPrefix(v.Material.Blob, proven.KCV[:])),
+			"%+v is in a new backup", v.Ref())
+	}
+}
+
+// makesNoKeys reports whether a rekey is at a step in which keys may not be made.
+func makesNoKeys(r api.Rekey) bool { return r.Step == api.RekeyRewrap || r.Step == api.RekeyRefill }
+
+// refillAll settles the cluster, and goes on with a rekey until every device has the DKEK in force.
+func (w *world) refillAll() {
+	for round := 0; ; round++ {
+		w.settle()
+		_, r := w.rekey()
+		if !makesNoKeys(r) {
+			return
+		}
+		allEnds.require(round < 20, "the rekey stays at %+v", r)
+		w.say("  the rekey goes on: %s", r.Step)
+		allEnds.eventually(func() string {
+			switch _, now := w.rekey(); {
+			case now.Step != r.Step:
+				return ""
+			case now.Step == api.RekeyRewrap:
+				return w.carryOut(api.DKEKRekey, api.RekeyRequest{Step: api.RekeyRewrap})
+			default:
+				return w.carryOut(api.DeviceReplace, api.ReplaceRequest{Node: now.NotRefilled[0]})
+			}
+		})
+	}
+}
+
+// rekeyRuns reports whether an approved ceremony may be about to change the DKEK, or the step of its rekey.
+func rekeyRuns(status api.Status) bool {
+	r := status.DKEK.Rekey
+	return r != nil && (r.Step == api.RekeyDrop || slices.ContainsFunc(status.Ceremonies, func(c api.Ceremony) bool {
+		return c.State == api.CeremonyApproved && (slices.Contains(r.Ceremonies, c.ID) || c.Kind == "drill")
+	}))
+}
+
+// waitsForRekey reports whether a request was refused until a rekey has gone on. That may happen only to one that makes a key, or
+// if a device lacks a key which it would otherwise load: after a restore, while others are away, or for a new key that has since got a rule.
+func (w *world) waitsForRekey(route string, err error) bool {
+	if !strings.Contains(err.Error(), "the DKEK is being replaced") {
+		return false
+	}
+	rights.require(route == api.KeyCreate || route == api.KeyRotate || w.restored || w.faulty || len(w.rules) > 0, "%s: %v", route, err)
+	return true
+}
+
+// restorable returns a test for the backups whose DKEK can still be put together. Call it in a settled cluster.
+func (w *world) restorable() func(*backup) bool {
+	d, r := w.rekey()
+	return func(b *backup) bool {
+		view := parseBackup(b.file).Machine.State()
+		needs, _ := view.Proven()
+		if view.RewrapDue() {
+			needs, _ = view.Former()
+		}
+		return needs.KCV.String() == d.KCV || needs.KCV.String() == r.FormerKCV && r.FormerThreshold > 0 && len(r.FormerHolders) >= r.FormerThreshold
+	}
+}
