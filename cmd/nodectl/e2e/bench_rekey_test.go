@@ -20,11 +20,10 @@ func BenchmarkRekey(b *testing.B) {
 	for _, keys := range []int{count / 4, count} {
 		s.fill(keys)
 		before, began := s.Path(fmt.Sprint(keys, ".before")), time.Now()
-		cost := s.costOf(1, 0, func() error {
-			s.Nodectl(nil, "dkek", "rekey", "--before", before, "--yes")
-			return nil
-		})
-		figure(fmt.Sprintf("rekey of %d keys, up to the drop: s, and s of processor time", keys), "%.1f  %.1f", time.Since(began).Seconds(), cost/1000)
+		used := clusterTime(b, s.Cluster)
+		s.Nodectl(nil, "dkek", "rekey", "--before", before, "--yes")
+		figure(fmt.Sprintf("rekey of %d keys, up to the drop: s, s of processor time", keys), "%.1f  %.1f",
+			time.Since(began).Seconds(), (clusterTime(b, s.Cluster) - used).Seconds())
 		began = time.Now()
 		s.Nodectl(nil, "dkek", "reshare", "--retire", "--before", before, "--backup", s.Path(fmt.Sprint(keys, ".after")), "--yes")
 		figure("  the retire: s", "%.1f", time.Since(began).Seconds())

@@ -152,6 +152,8 @@ func (o *loner) tryCeremonies() {
 		o.found[api.KeyFetch] = "no"
 	}
 	o.try(api.CeremonyDeny, o.signed(o.Operators[0], fsm.DomainDeny, id))
+	o.try(api.DKEKRekeyCheck, api.RekeyHosts{})
+	o.try(api.DKEKRekey, api.RekeyRequest{Step: api.RekeyDeal})
 }
 
 func (o *loner) tryDevicesAndMembers() {

@@ -109,8 +109,8 @@ func (r *restoredShares) addTo(terms *fsm.RestoreTerms, view *fsm.View, lost []d
 	}
 	notes = append(notes, fmt.Sprintf("shares were dealt anew %s: epoch %d, which this node has seen proven, is in force", since, r.newer.Plan.Epoch))
 	if backups, _ := view.Proven(); backups.KCV != r.kcv {
-		notes = append(notes, fmt.Sprintf("the DKEK was replaced %s, and that stays: %v is in force, and the keys must be rewrapped again (nodectl dkek rekey). "+
-			"Until then, devices that have the new DKEK serve only the keys that they hold", since, r.kcv))
+		notes = append(notes, fmt.Sprintf("the DKEK was replaced %s, and that stays: %v is in force, and the keys must be rewrapped again "+
+			"(nodectl dkek rekey). Until then, devices that have the new DKEK serve only the keys that they hold", since, r.kcv))
 		former := &backups.Plan
 		if r.former != nil {
 			former = &r.former.Plan
