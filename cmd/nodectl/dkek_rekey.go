@@ -283,7 +283,7 @@ func (r *rekeyer) rewrap(ctx context.Context, _ api.Status) error {
 
 // awaitDrop shows the progress of the leader until it has dropped the former blobs.
 func (r *rekeyer) awaitDrop(ctx context.Context, _ api.Status) error {
-	return r.poll(ctx, "the leader drops no blobs while a device is being filled, or if a required audit sink fails", func(st api.Status) (string, error) {
+	return r.poll(ctx, "the leader drops no blobs while a device is being filled, or too few holders answer", func(st api.Status) (string, error) {
 		if now := st.DKEK.Rekey; now.Step == api.RekeyDrop {
 			return fmt.Sprintf("dropping the former blobs: %d left", now.FormerBlobs), nil
 		}

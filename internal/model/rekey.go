@@ -237,7 +237,7 @@ func (m *Rekey) rewrap(s *RekeyState, add rekeyStep) {
 		})
 	}
 	add(true, RewrapFails, 0, func(s *RekeyState) { s.Writer = 0 }) // by a restart, the checker or the expiry
-	refilled := s.Stage != OldInForce && !s.Due
+	refilled := s.Stage != OldInForce && !s.Due && s.enough(newDKEK, s.live())
 	for n := range s.Members.All() {
 		refilled = refilled && s.Devices[n] != oldDKEK
 	}

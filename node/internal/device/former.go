@@ -185,7 +185,7 @@ func (r *Reconciler) dropFormer(ctx context.Context) (time.Duration, error) {
 		if !view.MayDropFormer() || view.RekeyCounts().FormerBlobs == 0 {
 			return 0, nil
 		}
-		if !r.membership.Log.IsLeader() {
+		if !r.membership.Log.IsLeader() || !r.sharesAnswer(view) {
 			return reconcileRetry, nil
 		}
 		for c := range view.OpenCeremonies() {
@@ -211,4 +211,17 @@ func (r *Reconciler) dropFormer(ctx context.Context) (time.Duration, error) {
 			return time.Second, err
 		}
 	}
+}
+
+// sharesAnswer reports whether t holders answer with a readable share of the DKEK in force. If not, the former blobs may be
+// the only ones that can still be opened.
+func (r *Reconciler) sharesAnswer(view *fsm.View) bool {
+	proven, _ := view.Proven()
+	able := 0
+	for _, h := range proven.Plan.Holders {
+		if m, ok := view.Member(h.Node); ok && m.Share != nil && m.Share.OK && m.Share.Epoch == proven.Plan.Epoch && r.node.TakesPart(m.ID) {
+			able++
+		}
+	}
+	return able >= proven.Plan.Threshold
 }

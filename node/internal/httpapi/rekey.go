@@ -123,7 +123,8 @@ func (s *Server) replaced(view *fsm.View, former *dkek.Former) *api.Rekey {
 			strings.Join(r.NotRefilled, ", "))
 	case counts.FormerBlobs > 0:
 		r.Step, r.Todo = api.RekeyDrop, fmt.Sprintf("the former DKEK opens %s in new backups, until the leader has dropped those blobs; "+
-			"it does so by itself when no device is being filled", words.Count(counts.FormerBlobs, "key version"))
+			"it does so by itself when enough holders answer and no device is being filled",
+			words.Count(counts.FormerBlobs, "key version"))
 	default:
 		r.Step, r.Todo = api.RekeyRetire, fmt.Sprintf("the shares of the former DKEK are kept since %s, and no reshare renews them. "+
 			"When no backup from before the rewrap is needed any more: nodectl dkek reshare --retire", r.ReplacedAt.UTC().Format(time.DateOnly))

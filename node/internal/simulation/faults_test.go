@@ -176,7 +176,7 @@ func (w *world) settle() {
 				return fmt.Sprintf("the command version is %d", status.CommandVersion)
 			case !status.Restore.Possible && !w.recovered:
 				return fmt.Sprintf("%v says that no device can be filled: %s", m, status.Restore.Why)
-			case rekeyRuns(status):
+			case rekeyRuns(status) && !w.recovered:
 				return fmt.Sprintf("%v shows a rekey that goes on: %+v, %+v", m, status.DKEK.Rekey, status.Ceremonies)
 			case !w.showsEscrow(status):
 				return fmt.Sprintf("%v shows the escrow %+v, and the last one was %q: %q", m, status.DKEK.Escrow, w.escrow, status.Topics)

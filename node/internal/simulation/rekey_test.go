@@ -54,7 +54,7 @@ func (w *world) checkNothingFormer() {
 	view := parseBackup(file).Machine.State()
 	proven, _ := view.Proven()
 	for v := range view.AllVersions(fsm.VersionRef{}) {
-		formerEnds.require(!w.settled || v.Former == nil && (!v.State.Live() || bytes.HasPrefix(v.Material.Blob, proven.KCV[:])),
+		formerEnds.require(!w.settled || w.recovered || v.Former == nil && (!v.State.Live() || bytes.HasPrefix(v.Material.Blob, proven.KCV[:])),
 			"%+v is in a new backup", v.Ref())
 	}
 }
