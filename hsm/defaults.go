@@ -85,6 +85,14 @@ func (k known) Peek(ctx context.Context) ([]Object, error) {
 	return nil, &Error{Op: "peek", Device: nameOf(ctx, k.Device), Err: ErrUnsupported}
 }
 
+// Attestations calls the underlying device, if it is an Attester. Any other has none.
+func (k known) Attestations(ctx context.Context) (map[string][]byte, error) {
+	if attester, ok := k.Device.(Attester); ok {
+		return attester.Attestations(ctx)
+	}
+	return nil, nil
+}
+
 // TryDKEK calls the underlying device, if it is a Trier.
 func (k known) TryDKEK(ctx context.Context) error {
 	if trier, ok := k.Device.(Trier); ok {

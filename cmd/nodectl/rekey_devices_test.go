@@ -71,8 +71,16 @@ func TestRekeyOfMixedDevices(t *testing.T) {
 		_, code := d.Nodectl("device", "replace", "--node", "node-3", "--reason", "a card", "--wait")
 		return code == 0
 	})
-	d.Must("key", "create", "ec", "--type", "ecdsa-p256")
-	d.Must("key", "create", "aes", "--type", "aes-256")
+	d.Eventually("the card is reported", func() bool {
+		return regexp.MustCompile(`smartcard-hsm +\S+ +ready`).MatchString(d.Must("device", "list"))
+	})
+	var status api.Status
+	if err := json.Unmarshal([]byte(d.Must("cluster", "status", "-o", "json")), &status); err != nil {
+		t.Fatal(err)
+	}
+	d.Must("--addr", status.Members[1].APIAddress, "key", "create", "ec", "--type", "ecdsa-p256") // in the token
+	d.Must("--addr", status.Members[2].APIAddress, "key", "create", "card", "--type", "ecdsa-p256")
+	d.Must("--addr", status.Members[0].APIAddress, "key", "create", "aes", "--type", "aes-256")
 	d.Must("key", "encrypt", "aes", "--in", message, "--out", d.Path("ciphertext"))
 	public := d.Must("key", "public", "ec")
 
@@ -81,14 +89,19 @@ func TestRekeyOfMixedDevices(t *testing.T) {
 	}
 	d.Must("dkek", "rekey", "--before", d.Path("before"), "--writer", "node-1", "--checker", "node-2", "--yes")
 	d.Must("dkek", "reshare", "--retire", "--before", d.Path("before"), "--backup", d.Path("after"), "--yes")
-	d.Must("key", "create", "new", "--type", "ecdsa-p256")
+	d.Must("--addr", status.Members[0].APIAddress, "key", "create", "new", "--type", "ecdsa-p256")
 	var list api.Devices
+	defer func() {
+		if t.Failed() {
+			t.Log(d.Must("device", "list"))
+		}
+	}()
 	d.Eventually("every device has proven all keys that it can hold", func() bool {
 		if err := json.Unmarshal([]byte(d.Must("device", "list", "-o", "json")), &list); err != nil {
 			t.Fatal(err)
 		}
 		return !slices.ContainsFunc(list.Devices, func(device api.Device) bool {
-			return device.Restored == nil || device.Restored.Done == 0 || device.Restored.Done+device.Restored.Unable != 3 || device.KCV != list.Devices[0].KCV
+			return device.Restored == nil || device.Restored.Done == 0 || device.Restored.Done+device.Restored.Unable != 4 || device.KCV != list.Devices[0].KCV
 		})
 	})
 	saved, _ := filepath.Glob(d.Path("node-3/*/attestations/*"))

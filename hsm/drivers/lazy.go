@@ -226,6 +226,16 @@ func (l *lazyDevice) Peek(ctx context.Context) ([]hsm.Object, error) {
 	})
 }
 
+// Attestations calls the device, if it is an Attester. Any other has none.
+func (l *lazyDevice) Attestations(ctx context.Context) (map[string][]byte, error) {
+	return with(ctx, l, "read attestations", func(d hsm.Device) (map[string][]byte, error) {
+		if attester, ok := d.(hsm.Attester); ok {
+			return attester.Attestations(ctx)
+		}
+		return nil, nil
+	})
+}
+
 // TryDKEK calls the device, if it is a Trier.
 func (l *lazyDevice) TryDKEK(ctx context.Context) error {
 	return l.done(ctx, "try", func(d hsm.Device) error {
