@@ -448,7 +448,7 @@ func BenchmarkApprovedUses(b *testing.B) {
 	fresh, used := startSized(b), startSized(b)
 	for _, s := range []*sized{fresh, used} {
 		s.CreateKey("ruled")
-		s.Nodectl(nil, "key", "rule", "set", "ruled", "--approvals", "1", "--reason", "benchmark", "--yes")
+		s.Nodectl(nil, "key", "rule", "set", "ruled", "--approvals", "1", "--reason", "benchmark")
 	}
 	for range uses - compared {
 		must(b, used.approvedUse())
