@@ -132,7 +132,7 @@ func (d *Device) SaveAttestations(ctx context.Context) error {
 		return nil
 	}
 	files, err := card.Attestations(ctx)
-	if err != nil || len(files) < 2 { // an earlier try may have erased it
+	if err != nil || len(files) < 2 { // only its own certificate: no key has an attestation
 		return err
 	}
 	content, err := json.Marshal(files)
