@@ -288,11 +288,14 @@ func noHandshakeFails(h *webHost) {
 	t.Logf("%d handshakes in %d kills, %d relays", load.goesOn("a reload with the new versions"), kills, len(h.relays()))
 	load.stop()
 
-	for _, relay := range h.relays() {
-		if relay.name != "pkcs11-relay" {
-			t.Errorf("a relay is called %s", relay.name)
+	proctest.Eventually(t, "every relay has its own name", func(context.Context) error { // a new one is nodectl until it has started
+		for _, relay := range h.relays() {
+			if relay.name != "pkcs11-relay" {
+				return fmt.Errorf("a relay is called %s", relay.name)
+			}
 		}
-	}
+		return nil
+	})
 	worker := exec.Command("cat", h.cluster.Path("alice.pem"))
 	worker.SysProcAttr = &syscall.SysProcAttr{Credential: &syscall.Credential{Uid: workerID, Gid: workerID}}
 	if err := worker.Run(); !errors.As(err, new(*exec.ExitError)) {

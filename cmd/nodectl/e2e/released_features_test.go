@@ -164,10 +164,9 @@ func (f *oldFeatures) counted(t *testing.T) {
 	if said := f.sign(t, "released/ecdsa-p384", "third"); age < 365*24*time.Hour && !strings.Contains(said, "limit") {
 		t.Errorf("a third use at a rate of two: %q", said)
 	}
-	if age < 23*time.Hour {
-		if said := f.sign(t, "released/ruled", "second"); said != "" {
-			t.Errorf("the second of two approved uses: %s", said)
-		}
+	// It is tried at any age, so that no approved use is left for the next part.
+	if said := f.sign(t, "released/ruled", "second"); age < 23*time.Hour && said != "" {
+		t.Errorf("the second of two approved uses: %s", said)
 	}
 }
 
