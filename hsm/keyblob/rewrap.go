@@ -89,20 +89,38 @@ var errOtherKey = errors.New("the new blob does not give the same key: this is a
 
 // sameKey unwraps two blobs and compares the results.
 func sameKey(from *Keys, blob, old []byte, to *Keys, next, fresh []byte) error {
-	plain := func(k *Keys, blob, derived []byte) ([]byte, error) {
-		key, err := k.unwrap(blob, derived)
-		if err != nil {
-			return nil, err
-		}
-		defer key.Wipe()
-		return MarshalPlain(key)
+	before, refused := from.unwrap(blob, old)
+	if refused == nil {
+		defer before.Wipe()
 	}
-	before, refused := plain(from, blob, old)
-	defer secret.Wipe(before)
-	after, err := plain(to, next, fresh)
-	defer secret.Wipe(after)
-	if !equal(before, after) || fmt.Sprint(refused) != fmt.Sprint(err) {
+	after, err := to.unwrap(next, fresh)
+	if err == nil {
+		defer after.Wipe()
+	}
+	if fmt.Sprint(refused) != fmt.Sprint(err) || err == nil && !equalKeys(before, after) {
 		return errOtherKey
 	}
 	return nil
+}
+
+// equalKeys compares two keys and their algorithm lists. It does not encode them, which would double the time of a rewrap.
+func equalKeys(first, second PrivateKey) bool {
+	if first.Type() != second.Type() || !equal(first.algorithms(), second.algorithms()) {
+		return false
+	}
+	switch k := first.(type) {
+	case RSA:
+		return k.Key.Equal(second.(RSA).Key)
+	case EC:
+		return k.Key.Equal(second.(EC).Key)
+	case Ed25519:
+		return equal(k.Key, second.(Ed25519).Key)
+	case MLDSA:
+		return k.Parameters == second.(MLDSA).Parameters && equal(k.Seed, second.(MLDSA).Seed)
+	case AES:
+		return equal(k.Key, second.(AES).Key)
+	case HMAC:
+		return equal(k.Key, second.(HMAC).Key)
+	}
+	return false
 }
