@@ -31,6 +31,8 @@ const (
 	// maxEvicted is how many keys are evicted for their memory before another key has to fit: the
 	// largest key takes about as much as so many small ones. In some cards a deletion frees nothing.
 	maxEvicted = 16
+	// maxProofs is how many keys proveFound tries.
+	maxProofs = 4
 	// cleanupTime bounds a deletion that must be tried even if its caller has gone.
 	cleanupTime = 30 * time.Second
 	// retired is subtracted from the pins of a residence that is gone.
@@ -292,7 +294,7 @@ func (s *Slots) Take(ctx context.Context, evict bool, own int) (hsm.Slot, error)
 			}
 			continue
 		}
-		if !evict || hopeless {
+		if !evict || hopeless && !s.proveFound(ctx) {
 			return 0, errDeviceFull
 		}
 		slot, err := s.evict(ctx)

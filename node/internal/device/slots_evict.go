@@ -6,6 +6,7 @@ import (
 	"fmt"
 	"time"
 
+	"github.com/keycustodian/keycustodian/fsm"
 	"github.com/keycustodian/keycustodian/hsm"
 	"github.com/keycustodian/keycustodian/node/internal/wait"
 )
@@ -107,6 +108,31 @@ func (s *Slots) oldest() (oldest *residence, kept bool) {
 	return oldest, kept
 }
 
+// proveFound proves one of the keys that were in the device at the start, so that it can be evicted. It reports whether one is proven.
+func (s *Slots) proveFound(ctx context.Context) bool {
+	var refs []fsm.VersionRef
+	s.mu.Lock()
+	for ref := range s.found {
+		if s.loads[ref] == nil { // that load may be the caller's own
+			if refs = append(refs, ref); len(refs) == maxProofs {
+				break
+			}
+		}
+	}
+	s.mu.Unlock()
+	view := s.device.node.View()
+	for _, ref := range refs {
+		key, hasKey := view.KeyByID(ref.Key)
+		if version, ok := view.Version(ref.Key, ref.N); ok && hasKey {
+			if r, err := s.Acquire(ctx, key, version, false); err == nil {
+				s.Release(r)
+				break
+			}
+		}
+	}
+	return s.countProven() > 0
+}
+
 // fitted records that the device had room for a key.
 func (s *Slots) fitted() {
 	s.mu.Lock()
@@ -126,11 +152,11 @@ func (s *Slots) freeSlot(ctx context.Context) error {
 			s.mu.Unlock()
 			return errDeviceFull
 		}
-		freed := s.freed
-		if len(s.held) == 0 {
+		freed, none := s.freed, len(s.held) == 0
+		s.mu.Unlock()
+		if none && (idle > 0 || !s.proveFound(ctx)) {
 			idle++ // a key that is being loaded may soon be there to be evicted
 		}
-		s.mu.Unlock()
 		slot, err := s.evict(ctx)
 		if err != nil {
 			return err

@@ -12,6 +12,7 @@ import (
 	"time"
 
 	"github.com/keycustodian/keycustodian/hsm"
+	"github.com/keycustodian/keycustodian/hsm/hsmtest"
 	"github.com/keycustodian/keycustodian/hsm/soft"
 	"github.com/keycustodian/keycustodian/internal/virtualtime"
 	"github.com/keycustodian/keycustodian/node"
@@ -148,5 +149,27 @@ func TestAUseMakesRoomWhereTheReconcilerFoundNone(t *testing.T) {
 		name, _, _ := strings.Cut(<-gate, "@")
 		time.AfterFunc(time.Millisecond, func() { close(gate) })
 		f.Signs(m, name)
+	})
+}
+
+// After a start no key is proven yet, and only proven keys are evicted. The device is not full for that reason.
+func TestANewKeyBeforeAnyKeyIsProven(t *testing.T) {
+	t.Parallel()
+	synctest.Test(t, func(t *testing.T) {
+		f := clustertest.Start(t, 1, nodetest.Options{Slots: 4})
+		m := f.Members[0]
+		clustertest.MakeKeys(t, m, "old", 5)
+		virtualtime.Sleep(time.Minute)
+		m.Close()
+		faulty := hsmtest.Fault(m.Device, hsmtest.Plan{Op: hsmtest.OpSign, Times: -1, Err: hsm.ErrUnsupported})
+		m.Config.Device.Device = faulty
+		m.Start()
+		virtualtime.Sleep(3 * time.Second)
+		if o := clustertest.CountedObjects(m.Node); o.Resident != 0 || o.Found != 4 {
+			t.Fatalf("%+v", o)
+		}
+		faulty.Heal()
+		_, err := m.CreateKey(t.Context(), node.KeySpec{Name: "new", Type: hsm.ECDSAP256})
+		clustertest.Must(t, err)
 	})
 }
