@@ -7,7 +7,6 @@ import (
 	"fmt"
 	"net/url"
 	"slices"
-	"time"
 
 	"github.com/keycustodian/keycustodian/dkek"
 	"github.com/keycustodian/keycustodian/fsm"
@@ -175,53 +174,4 @@ func (d *Device) othersServe(view *fsm.View, runs func(*fsm.Member) bool) error 
 		}
 	}
 	return nil
-}
-
-// dropFormer commits the removal of the former blobs when no device needs them. Only the leader does this. It waits for
-// provisions: the last device must show that a new blob comes back.
-func (r *Reconciler) dropFormer(ctx context.Context) (time.Duration, error) {
-	for after := (fsm.VersionRef{}); ; {
-		view := r.node.View()
-		if !view.MayDropFormer() || view.RekeyCounts().FormerBlobs == 0 {
-			return 0, nil
-		}
-		if !r.membership.Log.IsLeader() || !r.sharesAnswer(view) {
-			return reconcileRetry, nil
-		}
-		for c := range view.OpenCeremonies() {
-			if c.Kind == fsm.CeremonyProvision && c.Approved != 0 {
-				return 0, nil
-			}
-		}
-		var batch []fsm.VersionRef
-		for v := range view.AllVersions(after) {
-			if after = v.Ref(); v.Former != nil {
-				if batch = append(batch, after); len(batch) == fsm.MaxItems {
-					break
-				}
-			}
-		}
-		if len(batch) == 0 {
-			return reconcileRetry, nil
-		}
-		proposing, cancel := context.WithTimeout(ctx, local.ProposeTime)
-		_, err := r.node.Do(proposing, &fsm.DropFormer{Items: batch})
-		cancel()
-		if err != nil {
-			return time.Second, err
-		}
-	}
-}
-
-// sharesAnswer reports whether t holders answer with a readable share of the DKEK in force. If not, the former blobs may be
-// the only ones that can still be opened.
-func (r *Reconciler) sharesAnswer(view *fsm.View) bool {
-	proven, _ := view.Proven()
-	able := 0
-	for _, h := range proven.Plan.Holders {
-		if m, ok := view.Member(h.Node); ok && m.Share != nil && m.Share.OK && m.Share.Epoch == proven.Plan.Epoch && r.node.TakesPart(m.ID) {
-			able++
-		}
-	}
-	return able >= proven.Plan.Threshold
 }

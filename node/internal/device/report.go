@@ -6,11 +6,10 @@ import (
 	"slices"
 	"time"
 
-	"github.com/keycustodian/keycustodian/node/api"
-
 	"github.com/keycustodian/keycustodian/dkek"
 	"github.com/keycustodian/keycustodian/fsm"
 	"github.com/keycustodian/keycustodian/hsm"
+	"github.com/keycustodian/keycustodian/node/api"
 	"github.com/keycustodian/keycustodian/node/internal/text"
 )
 

@@ -19,7 +19,6 @@ import (
 	"github.com/keycustodian/keycustodian/node/internal/datadir"
 	"github.com/keycustodian/keycustodian/node/internal/device"
 	"github.com/keycustodian/keycustodian/node/internal/local"
-	"github.com/keycustodian/keycustodian/node/internal/members"
 	"github.com/keycustodian/keycustodian/node/internal/replog"
 )
 
@@ -267,7 +266,7 @@ func gaugeTable() []gauge {
 				if ok && g.self != nil && !slices.ContainsFunc(proven.Plan.Holders, func(h dkek.Holder) bool { return h.Node == g.self.ID }) {
 					return -1
 				}
-				return one(ok && g.self != nil && g.self.Share != nil && members.OfSharing(g.self.Share, proven) && g.self.Share.OK)
+				return one(ok && g.self != nil && g.self.Share != nil && local.OfSharing(g.self.Share, proven) && g.self.Share.OK)
 			}},
 	}
 }

@@ -11,7 +11,6 @@ import (
 	"github.com/keycustodian/keycustodian/node/api"
 	"github.com/keycustodian/keycustodian/node/internal/approval"
 	"github.com/keycustodian/keycustodian/node/internal/local"
-	"github.com/keycustodian/keycustodian/node/internal/members"
 )
 
 // dkek is the public state of the DKEK and of its shares.
@@ -90,7 +89,7 @@ func (s *Server) reshareDue(view *fsm.View, cluster *fsm.Cluster) string {
 			gone = append(gone, local.MemberName(view, h.Node))
 		case !approval.Rotated(view, h.Node, h.Fingerprint, m.Fingerprint): // no node accepts a share from it: see askSigned in package ceremony
 			lost = append(lost, m.Name)
-		case m.Share != nil && members.OfSharing(m.Share, proven) && !m.Share.OK:
+		case m.Share != nil && local.OfSharing(m.Share, proven) && !m.Share.OK:
 			broken = append(broken, m.Name)
 		}
 	}
@@ -165,7 +164,7 @@ func (s *Server) canLose(view *fsm.View) api.CanLose {
 	lose.Operators = len(cluster.Operators.Operators) - cluster.Operators.Approvals
 	ruleMargins(&lose, view, cluster.Operators)
 	if proven, ok := view.Proven(); ok {
-		lose.Shares = max(0, len(s.parts.Members.Releasing(view, proven))-proven.Plan.Threshold)
+		lose.Shares = max(0, len(s.node.Releasing(view, proven))-proven.Plan.Threshold)
 	}
 	if former, ok := view.Former(); ok && view.RewrapDue() {
 		_, answering := s.node.FormerHolders(view)
@@ -190,7 +189,7 @@ func (s *Server) restore(view *fsm.View, quorum bool) api.Restore {
 		return r
 	}
 	r.Needed = proven.Plan.Threshold
-	for _, m := range s.parts.Members.Releasing(view, proven) {
+	for _, m := range s.node.Releasing(view, proven) {
 		r.Holders = append(r.Holders, m.Name)
 	}
 	slices.Sort(r.Holders)
@@ -199,7 +198,7 @@ func (s *Server) restore(view *fsm.View, quorum bool) api.Restore {
 	case !r.Possible:
 		r.Why = fmt.Sprintf("%s with a readable share and %s needed; missing: %s",
 			words.Count(len(r.Holders), "holder answers", "holders answer"), words.Count(r.Needed, "is", "are"),
-			strings.Join(s.parts.Members.NotReleasing(view, proven), ", "))
+			strings.Join(s.node.NotReleasing(view, proven), ", "))
 	case !quorum:
 		r.Possible, r.Why = false, "there is no quorum to record a release"
 	case s.node.PutBack() != nil:

@@ -13,7 +13,6 @@ import (
 	"github.com/keycustodian/keycustodian/node/internal/datadir"
 	"github.com/keycustodian/keycustodian/node/internal/device"
 	"github.com/keycustodian/keycustodian/node/internal/local"
-	"github.com/keycustodian/keycustodian/node/internal/members"
 )
 
 // warnings are what an operator should know.
@@ -133,7 +132,7 @@ func (s *Server) warnings(view *fsm.View, status *api.Status, drillDue string) w
 func beyondReach(view *fsm.View, proven *fsm.SharingRow) string {
 	var left []string
 	for _, h := range proven.Plan.Holders {
-		if m, ok := view.Member(h.Node); ok && (m.Share == nil || !members.OfSharing(m.Share, proven) || m.Share.OK) {
+		if m, ok := view.Member(h.Node); ok && (m.Share == nil || !local.OfSharing(m.Share, proven) || m.Share.OK) {
 			left = append(left, m.Name)
 		}
 	}

@@ -1,4 +1,4 @@
-package members
+package local
 
 import (
 	"slices"
@@ -6,30 +6,29 @@ import (
 	"github.com/keycustodian/keycustodian/dkek"
 	"github.com/keycustodian/keycustodian/fsm"
 	"github.com/keycustodian/keycustodian/node/api"
-	"github.com/keycustodian/keycustodian/node/internal/local"
 )
 
 // Releasing returns the holders with a healthy share that answer, are not sealed and can record
 // a release.
-func (ms *Members) Releasing(view *fsm.View, proven *fsm.SharingRow) []*fsm.Member {
+func (n *Node) Releasing(view *fsm.View, proven *fsm.SharingRow) []*fsm.Member {
 	var able []*fsm.Member
 	for _, m := range healthyHolders(view, proven) {
-		sealed := ms.node.LastReport(m.ID).Report.State == api.StateSealed
-		if m.ID == ms.node.ID() {
-			sealed = ms.node.Sealed() != nil
+		sealed := n.LastReport(m.ID).Report.State == api.StateSealed
+		if m.ID == n.ID() {
+			sealed = n.Sealed() != nil
 		}
-		if ms.node.TakesPart(m.ID) && !sealed {
+		if n.TakesPart(m.ID) && !sealed {
 			able = append(able, m)
 		}
 	}
 	return able
 }
 
-// NotReleasing names the holders that [Members.Releasing] leaves out, and says why each does not count.
-func (ms *Members) NotReleasing(view *fsm.View, proven *fsm.SharingRow) []string {
+// NotReleasing names the holders that [Node.Releasing] leaves out, and says why each does not count.
+func (n *Node) NotReleasing(view *fsm.View, proven *fsm.SharingRow) []string {
 	var missing []string
 	for _, h := range proven.Plan.Holders {
-		name, why := local.MemberName(view, h.Node), ms.whyNot(view, proven, h.Node)
+		name, why := MemberName(view, h.Node), n.whyNot(view, proven, h.Node)
 		if why != "" {
 			missing = append(missing, name+" ("+why+")")
 		}
@@ -38,22 +37,22 @@ func (ms *Members) NotReleasing(view *fsm.View, proven *fsm.SharingRow) []string
 	return missing
 }
 
-func (ms *Members) whyNot(view *fsm.View, proven *fsm.SharingRow, id dkek.NodeID) string {
+func (n *Node) whyNot(view *fsm.View, proven *fsm.SharingRow, id dkek.NodeID) string {
 	m, ok := view.Member(id)
 	switch {
 	case !ok:
 		return "no member"
-	case ms.node.Absent(m):
+	case n.Absent(m):
 		return "its server is not in the host's log"
-	case !ms.node.Reachable(id):
+	case !n.Reachable(id):
 		return "does not answer"
-	case !ms.node.TakesPart(id):
+	case !n.TakesPart(id):
 		return "cannot write on its disk"
 	case m.Share == nil || !OfSharing(m.Share, proven):
 		return "has not reported its share"
 	case !m.Share.OK:
 		return m.Share.Text
-	case ms.node.LastReport(id).Report.State == api.StateSealed:
+	case n.LastReport(id).Report.State == api.StateSealed:
 		return "sealed"
 	}
 	return ""

@@ -120,7 +120,7 @@ func (ms *Members) Keeps(view *fsm.View, m *fsm.Member) string {
 	if !ok || proven.Plan.HolderIndex(m.ID) < 0 {
 		return ""
 	}
-	if able := len(ms.Releasing(view, proven)); able < proven.Plan.Threshold {
+	if able := len(ms.node.Releasing(view, proven)); able < proven.Plan.Threshold {
 		return fmt.Sprintf("its share may be needed: %s with a readable share, and %s needed",
 			words.Count(able, "holder answers", "holders answer"), words.Count(proven.Plan.Threshold, "is", "are"))
 	}

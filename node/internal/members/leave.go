@@ -96,7 +96,7 @@ func (ms *Members) canSpareShare(view *fsm.View, id dkek.NodeID) error {
 		return nil
 	}
 	left, gives := 0, false
-	for _, m := range ms.Releasing(view, proven) {
+	for _, m := range ms.node.Releasing(view, proven) {
 		if m.ID == id {
 			gives = true
 			continue
@@ -109,5 +109,5 @@ func (ms *Members) canSpareShare(view *fsm.View, id dkek.NodeID) error {
 	return &fsm.Error{Code: fsm.WrongState, Message: fmt.Sprintf("without %s no device could be filled: "+
 		"%s with a readable share and %d are needed (not %.100s); bring those back, or nodectl dkek reshare among others first",
 		local.MemberName(view, id), words.Count(left, "holder answers", "holders answer"), proven.Plan.Threshold,
-		strings.Join(ms.NotReleasing(view, proven), ", "))}
+		strings.Join(ms.node.NotReleasing(view, proven), ", "))}
 }

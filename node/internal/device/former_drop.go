@@ -1,0 +1,46 @@
+package device
+
+import (
+	"context"
+	"time"
+
+	"github.com/keycustodian/keycustodian/fsm"
+	"github.com/keycustodian/keycustodian/node/internal/local"
+)
+
+// dropFormer commits the removal of the former blobs when no device needs them. Only the leader does this. It waits for
+// provisions: the last device must show that a new blob comes back.
+func (r *Reconciler) dropFormer(ctx context.Context) (time.Duration, error) {
+	for after := (fsm.VersionRef{}); ; {
+		view := r.node.View()
+		if !view.MayDropFormer() || view.RekeyCounts().FormerBlobs == 0 {
+			return 0, nil
+		}
+		// Without enough shares of the DKEK in force, the former blobs may be the only ones that can still be opened.
+		if proven, _ := view.Proven(); !r.membership.Log.IsLeader() || len(r.node.Releasing(view, proven)) < proven.Plan.Threshold {
+			return reconcileRetry, nil
+		}
+		for c := range view.OpenCeremonies() {
+			if c.Kind == fsm.CeremonyProvision && c.Approved != 0 {
+				return 0, nil
+			}
+		}
+		var batch []fsm.VersionRef
+		for v := range view.AllVersions(after) {
+			if after = v.Ref(); v.Former != nil {
+				if batch = append(batch, after); len(batch) == fsm.MaxItems {
+					break
+				}
+			}
+		}
+		if len(batch) == 0 {
+			return reconcileRetry, nil
+		}
+		proposing, cancel := context.WithTimeout(ctx, local.ProposeTime)
+		_, err := r.node.Do(proposing, &fsm.DropFormer{Items: batch})
+		cancel()
+		if err != nil {
+			return time.Second, err
+		}
+	}
+}
