@@ -137,7 +137,7 @@ func (s sharing) resharePlan(t fataler, dealers, holders []dkek.Holder, threshol
 	t.Helper()
 	kcv := dkek.KCVOf(s.combine(t, ids(dealers)))
 	plan := &dkek.Plan{Cluster: s.Plan.Cluster, Epoch: s.Plan.Epoch + 1, Attempt: 1, Threshold: threshold,
-		Origin: s.Plan.Origin, Holders: holders, Dealers: dealers, Previous: s.Hash(), KCV: kcv}
+		Origin: s.Plan.Origin, Holders: holders, Dealers: dealers, Previous: s.Hash(), KCV: kcv, Former: s.Plan.Former}
 	if threshold == 1 {
 		plan.Origin = dkek.Single
 	}

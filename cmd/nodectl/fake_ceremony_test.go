@@ -220,7 +220,7 @@ func (f *fake) open(kind fsm.CeremonyKind, terms api.CeremonyTerms, request any)
 	return c, nil
 }
 
-// imports makes a create or reshare ask for share files, if that was requested, or as a lie.
+// imports makes a create or reshare ask for share files, if that was requested, or as a lie. Other lies change its DKEK.
 func (f *fake) imports(o *fsm.Open, request any) {
 	q, ok := request.(*api.ImportDKEKRequest)
 	switch {
@@ -245,6 +245,13 @@ func (f *fake) imports(o *fsm.Open, request any) {
 		o.Plan.KCV = dkek.KCV{1}
 	case "deal":
 		o.Files = nil
+	case "rekey":
+		o.Source = fsm.SharingRef{Epoch: 1, Attempt: 1, Hash: dkek.Hash{1}, KCV: dkek.KCV{1}}
+		o.Plan.Epoch, o.Plan.Former = 2, &dkek.Former{Epoch: 1, Attempt: 1, Hash: o.Source.Hash, KCV: o.Source.KCV}
+	case "retire":
+		o.Source, o.Retire = fsm.SharingRef{Epoch: 2, Attempt: 1, Hash: dkek.Hash{2}, KCV: dkek.KCV{2}}, dkek.KCV{1}
+		o.Plan.Epoch, o.Plan.Previous, o.Plan.KCV = 3, o.Source.Hash, o.Source.KCV
+		o.Plan.Former = &dkek.Former{Epoch: 1, Attempt: 1, Hash: dkek.Hash{1}, KCV: o.Retire, Retired: true}
 	}
 }
 

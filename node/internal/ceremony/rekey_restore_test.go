@@ -7,12 +7,14 @@ import (
 	"testing/synctest"
 	"time"
 
+	"github.com/keycustodian/keycustodian/dkek"
 	"github.com/keycustodian/keycustodian/hsm"
 	"github.com/keycustodian/keycustodian/internal/testtier"
 	"github.com/keycustodian/keycustodian/internal/virtualtime"
 	"github.com/keycustodian/keycustodian/node"
 	"github.com/keycustodian/keycustodian/node/api"
 	"github.com/keycustodian/keycustodian/node/internal/clustertest"
+	"github.com/keycustodian/keycustodian/node/keybackup"
 	"github.com/keycustodian/keycustodian/node/nodetest"
 )
 
@@ -176,6 +178,49 @@ func TestAFormerShareIsLost(t *testing.T) {
 		plan, err := clustertest.PlanRestore(t, r.Cluster, m, file, node.RestoreOptions{AcceptLoss: true, Lost: []string{"node-1", "node-2"}})
 		if err != nil || !strings.Contains(strings.Join(plan.Notes, "\n"), "WARNING: 1 holder goes on with a share of the former DKEK") {
 			t.Errorf("%v, %v", plan, err)
+		}
+	})
+}
+
+// A backup from the middle of a rekey goes into a new cluster with either DKEK. A key without a blob under that DKEK is named.
+func TestImportOfABackupFromARekey(t *testing.T) {
+	t.Parallel()
+	synctest.Test(t, func(t *testing.T) {
+		r := startRekeying(t, 1, nodetest.Options{})
+		export := func() *dkek.Secret {
+			id := clustertest.OpenExport(t, r.Leader(), node.CeremonyOptions{})
+			r.Approve(id, len(r.Operators))
+			_, share := clustertest.ExportShare(r.Cluster, r.Leader())
+			clustertest.ConfirmWritten(r.Cluster, r.Leader(), id)
+			return share
+		}
+		former := export()
+		clustertest.RekeyUpTo(r.Cluster, api.RekeyRefill)
+		present, pause := export(), clustertest.PauseAt(r.Leader(), "proof committed")
+		clustertest.OpenRekeyStep(r.Cluster)
+		var file []byte
+		pause.Pass(r.Cluster, func() { // the drop waits for the end of this refill
+			r.Ready(r.Leader())
+			r.Eventually("a key is made", func() bool {
+				_, err := r.Leader().CreateKey(t.Context(), node.KeySpec{Name: "new", Type: hsm.ECDSAP256})
+				return err == nil
+			})
+			file = clustertest.Backup(t, r.Cluster)
+		})
+		for share, want := range map[*dkek.Secret]int{former: 2, present: 3} {
+			next := nodetest.StartWith(t, 1, nodetest.Options{Blank: true})
+			m := next.Leader()
+			id := clustertest.OpenImport(t, m, dkek.KCV{}, clustertest.ImportPart(m, 1))
+			next.Approve(id, len(next.Operators))
+			clustertest.EnterShares(next, m, share)
+			next.Done(id)
+			clustertest.DevicesReady(next)
+			call := keybackup.Through(clustertest.Dial(next, next.Operators[0], m))
+			report, err := keybackup.Import(t.Context(), call, clustertest.ReadBackup(t, file), keybackup.Options{})
+			if err != nil || report.Imported != want || len(report.LeftOut) != 3-want {
+				t.Errorf("%+v, %v, want %d keys", report, err, want)
+			}
+			clustertest.Must(t, r.use(m.Node))
 		}
 	})
 }

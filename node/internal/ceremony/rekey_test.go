@@ -424,3 +424,28 @@ func TestNewKeysDuringTheRefill(t *testing.T) {
 		clustertest.SignsAt(t, r.Members[2], "new")
 	})
 }
+
+// The former blobs stay while the new DKEK could not be put together.
+func TestTheDropWaitsForEnoughHolders(t *testing.T) {
+	t.Parallel()
+	synctest.Test(t, func(t *testing.T) {
+		r := startRekeying(t, 3, nodetest.Options{})
+		clustertest.Reshare(t, r.Cluster, node.CeremonyOptions{Threshold: 3})
+		clustertest.RekeyUpTo(r.Cluster, api.RekeyRefill)
+		clustertest.RekeyStep(r.Cluster)
+		clustertest.RekeyStep(r.Cluster)
+		away, pause := r.Members[0], clustertest.PauseAt(r.Members[2], "proof committed")
+		id := clustertest.OpenRekeyStep(r.Cluster)
+		pause.Pass(r.Cluster, func() {
+			away.Crash()
+			virtualtime.Sleep(20 * time.Second)
+		})
+		r.Done(id)
+		virtualtime.Sleep(time.Minute)
+		if now := clustertest.RekeyOf(r.Cluster); now.Step != api.RekeyDrop || now.FormerBlobs != 2 {
+			t.Errorf("without a holder: %+v", now)
+		}
+		away.Start()
+		clustertest.RekeyUpTo(r.Cluster, api.RekeyRetire)
+	})
+}

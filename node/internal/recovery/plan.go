@@ -6,10 +6,9 @@ import (
 	"errors"
 	"fmt"
 
-	"github.com/keycustodian/keycustodian/node/internal/share"
-
 	"github.com/keycustodian/keycustodian/dkek"
 	"github.com/keycustodian/keycustodian/fsm"
+	"github.com/keycustodian/keycustodian/node/internal/share"
 )
 
 // Plan is a recovery or a restore for operators to sign. They sign the statement alone, which

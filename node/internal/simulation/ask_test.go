@@ -5,6 +5,7 @@ import (
 	"errors"
 	"fmt"
 	"slices"
+	"strings"
 	"time"
 
 	"github.com/keycustodian/keycustodian/fsm"
@@ -65,7 +66,7 @@ func (w *world) ask(c caller, route string, request, answer any, expected ...api
 	var id [16]byte
 	rand.Read(id[:])
 	time.Sleep(2 * time.Millisecond) // its records have another time than those of the request before
-	began, mayBeDone := w.now(), false
+	began, mayBeDone, rekeyed := w.now(), false, false
 	if changes(route) {
 		w.settled = false
 	}
@@ -76,6 +77,11 @@ func (w *world) ask(c caller, route string, request, answer any, expected ...api
 			return nil
 		}
 		unknown := errors.As(err, new(*client.OutcomeUnknownError))
+		if rekeyed && !unknown && strings.Contains(err.Error(), "ask again under a new ID") { // its key was made under the former DKEK
+			rand.Read(id[:])
+			rekeyed, mayBeDone = false, false
+			continue
+		}
 		if refusal := (*api.Error)(nil); !unknown && errors.As(err, &refusal) && !w.meansTryAgain(refusal) {
 			rights.require(slices.Contains(expected, refusal.Code), "%v, %s: %s: %v", c, route, refusal.Code, err)
 			w.say("  refused: %s", refusal.Code)
@@ -86,6 +92,7 @@ func (w *world) ask(c caller, route string, request, answer any, expected ...api
 			w.say("  try again after the rekey")
 			need(mayBeDone || w.oneIn(3) || route != api.KeyCreate && route != api.KeyRotate)
 			w.refillAll()
+			rekeyed = mayBeDone
 			w.settled = w.settled && !changes(route)
 		}
 		if w.faulty && !w.insisting {

@@ -287,7 +287,7 @@ type shareAnswer struct {
 func (l *liar) shares(id fsm.CeremonyID) (given int, refusals error) {
 	l.T.Helper()
 	for _, n := range l.honest {
-		for _, method := range []string{"share.release", "share.deal"} {
+		for _, method := range []string{"share.release", "share.deal", "share.former"} {
 			var answer shareAnswer
 			err := l.Call(l.T.Context(), n, method, shareRequest{Ceremony: id}, &answer)
 			if err == nil || len(answer.Sealed) > 0 {
