@@ -18,6 +18,7 @@ import (
 	"github.com/keycustodian/keycustodian/node/internal/hostlog"
 	"github.com/keycustodian/keycustodian/node/internal/local"
 	"github.com/keycustodian/keycustodian/node/internal/replog"
+	"github.com/keycustodian/keycustodian/transport"
 )
 
 // meaning translates one of our errors for the API. The first match counts, so an unknown
@@ -113,6 +114,8 @@ func (s *Server) Explain(err error) *api.Error {
 	case errors.As(err, &far) && far.Base == nil && api.Code(far.Code).Known() && !errors.Is(err, local.ErrNotHere):
 		// ErrNotHere is left out, because it has the errors of several nodes.
 		said.Code, said.Message, said.Hint = api.Code(far.Code), far.Text, ""
+	case errors.As(err, &far) && far.Code == transport.CodeNotMember && !errors.Is(err, replog.ErrOutcomeUnknown):
+		said.Code, said.Hint = api.CodeUnavailable, "the other node has yet to catch up, or this one was removed: try again, or ask another node"
 	case errors.As(err, &over):
 		said.Code, said.Message, said.Hint = api.CodeWrongState, over.Detail, ""
 	case errors.As(err, &pin) && !errors.Is(err, hsm.ErrPINBlocked):

@@ -2,12 +2,15 @@ package httpapi_test
 
 import (
 	"errors"
+	"fmt"
 	"testing"
 	"testing/synctest"
 
 	"github.com/keycustodian/keycustodian/node"
 	"github.com/keycustodian/keycustodian/node/api"
+	"github.com/keycustodian/keycustodian/node/internal/local"
 	"github.com/keycustodian/keycustodian/node/nodetest"
+	"github.com/keycustodian/keycustodian/transport"
 )
 
 func TestExplain(t *testing.T) {
@@ -18,6 +21,10 @@ func TestExplain(t *testing.T) {
 		var said *api.Error
 		if !errors.Is(err, node.ErrNotFound) || !errors.As(n.Explain(err), &said) || said.Code != api.CodeNotFound {
 			t.Errorf("%v is explained as %+v", err, said)
+		}
+		starting := fmt.Errorf("open: %w", local.FromWire(&transport.RemoteError{Code: transport.CodeNotMember}))
+		if !errors.As(n.Explain(starting), &said) || said.Code != api.CodeUnavailable {
+			t.Errorf("a member that does not know this one yet: %+v", said)
 		}
 		if err := n.Explain(nil); err != nil {
 			t.Errorf("no error is explained as %v", err)
