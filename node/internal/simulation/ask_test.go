@@ -152,7 +152,9 @@ func (w *world) approve(id string, by []*person) {
 	c := w.ceremony(id)
 	for _, p := range by {
 		if !slices.ContainsFunc(c.Approvals, func(a api.Approval) bool { return a.Name == p.Name }) {
-			w.ask(w.somewhere(p), api.CeremonyApprove, sign(p, fsm.DomainApproval, c), nil)
+			refusal := w.ask(w.somewhere(p), api.CeremonyApprove, sign(p, fsm.DomainApproval, c), nil, api.CodeWrongState)
+			rights.require(refusal == nil || slices.Contains(w.denied, id), "%s cannot approve: %v", p.Name, refusal)
+			need(refusal == nil)
 		}
 	}
 }

@@ -65,6 +65,7 @@ func (w *world) carryOut(route string, request any) string {
 	for _, other := range w.status(w.operator()).Ceremonies {
 		if other.State == api.CeremonyOpen && other.Kind != "key-use" { // a step that ended early has left it
 			c := w.operator()
+			w.denied = append(w.denied, other.ID)
 			w.ask(c, api.CeremonyDeny, sign(c.person, fsm.DomainDeny, w.ceremony(other.ID)), nil, api.CodeWrongState, api.CodeExpired, api.CodeNotAllowed)
 		}
 	}

@@ -93,6 +93,7 @@ type world struct {
 	repaired  time.Time // when the last fault ended
 	settled   bool      // nothing was changed since settle
 	recovered bool      // members were lost for good, perhaps with too many shares
+	denied    []string  // ceremonies that a repair has ended
 	insisting bool      // requests must succeed in spite of faults, as status has promised
 	restored  bool      // a backup was restored
 
