@@ -1,10 +1,13 @@
 package httpapi_test
 
 import (
+	"context"
 	"fmt"
 	"testing"
 	"testing/synctest"
+	"time"
 
+	"github.com/keycustodian/keycustodian/internal/virtualtime"
 	"github.com/keycustodian/keycustodian/node/api"
 	"github.com/keycustodian/keycustodian/node/internal/clustertest"
 	"github.com/keycustodian/keycustodian/node/nodetest"
@@ -25,6 +28,23 @@ func TestStatusIsFresh(t *testing.T) {
 				if st := clustertest.Read[api.Status](t, reply); st.Keys.Keys != i+1 || st.StateAgeSeconds != 0 || reply.Header.Get(api.HeaderStateAge) != "0" {
 					t.Errorf("%s counts %d keys of %d, %v s old", m.Name, st.Keys.Keys, i+1, st.StateAgeSeconds)
 				}
+			}
+		}
+	})
+}
+
+// A caller who gives up while the others are asked does not make them unreachable.
+func TestAnInterruptedQuestionMarksNobody(t *testing.T) {
+	t.Parallel()
+	synctest.Test(t, func(t *testing.T) {
+		c := nodetest.Start(t, 3)
+		n := clustertest.LocalOf(c.Members[0].Node)
+		gone, cancel := context.WithCancel(t.Context())
+		cancel()
+		for range 100 { // the last answers must be old enough
+			virtualtime.Sleep(100 * time.Millisecond)
+			if n.RefreshReports(gone, n.View()); !n.Reachable(c.Members[1].ID()) {
+				t.Fatal("a member that runs is unreachable")
 			}
 		}
 	})

@@ -114,6 +114,9 @@ func (n *Node) RefreshReports(ctx context.Context, view *fsm.View) {
 		var w Report
 		asked, began := n.Now(), time.Now()
 		err := n.Call(ctx, id, "node.word", struct{}{}, &w)
+		if err != nil && errors.Is(ctx.Err(), context.Canceled) {
+			return // the caller has gone, which says nothing about the member
+		}
 		n.reports.note(id, w, clockAhead(w.Clock, asked, time.Since(began)), err == nil || answered(err))
 	})
 }
