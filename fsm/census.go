@@ -20,8 +20,8 @@ type VersionClass struct {
 	Deleter dkek.Fingerprint
 	// KCV and FormerKCV are those of their blobs; the second is zero if they have only one.
 	KCV, FormerKCV dkek.KCV
-	Rewrapped      bool   // they have [Version.Born]
-	holders        string // the IDs of [View.Coverage], one after the other
+	Born           dkek.KCV // [Version.Born]
+	holders        string   // the IDs of [View.Coverage], one after the other
 }
 
 // Holders yields the nodes whose devices hold the versions.
@@ -189,7 +189,7 @@ func (v *View) holdingsSince() map[dkek.NodeID]uint64 {
 
 // ownClassOf returns the part of a class that follows from the version's own row.
 func ownClassOf(v *Version) VersionClass {
-	class := VersionClass{State: v.State, BlobKind: v.Material.BlobKind, KCV: v.Material.KCV, Rewrapped: v.Born != dkek.KCV{}}
+	class := VersionClass{State: v.State, BlobKind: v.Material.BlobKind, KCV: v.Material.KCV, Born: v.Born}
 	if v.Former != nil {
 		class.FormerKCV = v.Former.KCV
 	}

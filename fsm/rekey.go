@@ -27,6 +27,15 @@ func (v *View) IsFormer(kcv dkek.KCV) bool {
 // RewrapDue reports whether some versions may have no checked blob under the DKEK in force.
 func (v *View) RewrapDue() bool { return v.cluster != nil && v.cluster.RewrapDue }
 
+// NeedsFormer reports whether a rewrap is due, and live versions have a blob under the former DKEK: their new ones are not checked yet.
+func (v *View) NeedsFormer() bool {
+	if _, kept := v.Former(); !kept || !v.RewrapDue() {
+		return false
+	}
+	counts := v.RekeyCounts()
+	return counts.NotRewrapped+counts.FormerBlobs > 0
+}
+
 // NotRefilled returns the members whose devices have the former DKEK.
 func (v *View) NotRefilled() (members []*Member) {
 	for m := range v.Members() {
@@ -56,7 +65,7 @@ func (v *View) RekeyCounts() (c RekeyCounts) {
 		} else if class.FormerKCV != (dkek.KCV{}) {
 			c.FormerBlobs += count
 		}
-		if behind || class.Rewrapped {
+		if behind || class.Born != (dkek.KCV{}) {
 			c.Older += count
 		}
 	}
@@ -111,7 +120,7 @@ func (v *View) RekeyObstacles() (obstacles []*Error) {
 		return []*Error{refuse(WrongState, "there is no DKEK yet")}
 	}
 	if proven.Plan.Former.Kept() {
-		add("the DKEK %v, which was replaced before, is not retired yet", proven.Plan.Former.KCV)
+		add("the DKEK %v, which was replaced before, is not retired yet: nodectl dkek reshare --retire", proven.Plan.Former.KCV)
 	}
 	for m := range v.Members() {
 		if !proven.Plan.Former.Kept() && v.keepsShare(m, proven.Plan.Former) { // the next plan would not name that DKEK

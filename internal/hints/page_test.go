@@ -43,7 +43,7 @@ var meanings = map[api.Code]string{
 	api.CodeTooMany:         "a [limit](all-limits.md) is reached",
 	api.CodeUnapproved:      "[approvals](approvals.md) that the key's rule demands are missing",
 	api.CodeUnauthenticated: "the caller presented no key",
-	api.CodeUnavailable:     "the node is stopping or overloaded, a required audit sink fails, or no node with the key answers",
+	api.CodeUnavailable:     "the node is stopping or overloaded, a required audit sink fails, no node with the key answers, or a rekey is under way",
 	api.CodeUnknownKind:     "a node's version does not know the command",
 	api.CodeUnsupported:     "the device cannot do this",
 	api.CodeWrongPIN:        "the device refused the PIN",

@@ -28,7 +28,7 @@ type Ceremony struct {
 	// Key is the name of the key that it is about, if any.
 	Key string `json:"key,omitempty"`
 	// Action is what a key-use permits: "sign", "decrypt", "derive", "mac", "enable" or "delete". For a
-	// change under dual control it is a few words, such as "add client ci".
+	// change under dual control, and a reshare that replaces or retires a DKEK, it is a few words, such as "add client ci".
 	Action string `json:"action,omitempty"`
 	// State is "open", "approved", "done" or "failed".
 	State string `json:"state"`

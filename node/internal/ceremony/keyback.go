@@ -57,7 +57,10 @@ func (s *scratchDevice) brokeDown(err error) error {
 
 // sampled returns a trial of count keys, drawn at random. It names the keys that are not
 // restored. If all must be, such a key ends the ceremony as failed.
-func sampled(count int, all bool) keyTrial {
+func sampled(count int, all bool) keyTrial { return sampledBut(count, all, nil) }
+
+// sampledBut is sampled with a function, or nil, that says which refusals of a key are no failure.
+func sampledBut(count int, all bool, excused func(*scratchDevice, *fsm.View, *fsm.Version, error) bool) keyTrial {
 	return func(ctx context.Context, s *scratchDevice, view *fsm.View) (string, error) {
 		versions, err := s.able(view)
 		if err != nil {
@@ -66,8 +69,13 @@ func sampled(count int, all bool) keyTrial {
 		versions = versions[:min(count, len(versions))]
 		var missing []string
 		var first error
+		tried := len(versions)
 		for version := range device.Versions(view, versions) {
 			err := s.restore(ctx, view, version)
+			if err != nil && excused != nil && excused(s, view, version, err) {
+				tried--
+				continue
+			}
 			if err != nil && !device.RefusesKey(err) {
 				return "", s.brokeDown(err)
 			}
@@ -77,7 +85,7 @@ func sampled(count int, all bool) keyTrial {
 				first = cmp.Or(first, err)
 			}
 		}
-		text := fmt.Sprintf("%d of %d sampled keys proven", len(versions)-len(missing), len(versions))
+		text := fmt.Sprintf("%d of %d sampled keys proven", tried-len(missing), tried)
 		_, unable := device.CountLive(view, s.Capabilities(), s.kcv)
 		if elsewhere := notUnder(view, s.kcv); elsewhere > 0 {
 			unable -= elsewhere
@@ -90,7 +98,7 @@ func sampled(count int, all bool) keyTrial {
 			text += fmt.Sprintf("; what does not come back: %s: %v", strings.Join(missing, ", "), first)
 		}
 		switch {
-		case all && len(missing) > 0 && len(missing) == len(versions):
+		case all && len(missing) > 0 && len(missing) == tried:
 			return "", noneBack(first)
 		case all && len(missing) > 0:
 			return "", &approval.Failure{Detail: text}

@@ -103,7 +103,7 @@ func (c *Ceremonies) OpenProvision(ctx context.Context, options Options) (*Info,
 			return local.ErrNoDKEK
 		}
 		alone := !options.Successor && options.Replaces == dkek.NodeID{}
-		if former, ok := view.Former(); ok && alone && !options.NewDKEK && view.RekeyCounts().NotRewrapped > 0 {
+		if former, ok := view.Former(); ok && alone && !options.NewDKEK && view.NeedsFormer() {
 			if source = former; c.tooFewShares(ctx, former) != nil { // the keys come back only under that one
 				return &fsm.Error{Code: fsm.WrongState, Message: "the keys are not rewrapped yet, and too few holders of the former DKEK answer: " +
 					"bring them back; or give the device the new DKEK, with which it loads those keys only after their rewrap: " +
@@ -147,6 +147,8 @@ func (c *Ceremonies) OpenDrill(ctx context.Context, options Options) (*Info, err
 			if err := c.allHoldersOf(ctx, view, s); err != nil {
 				return err
 			}
+		} else if view.NeedsFormer() {
+			return &fsm.Error{Code: fsm.WrongState, Message: "the keys are not rewrapped yet, so a drill cannot show that they come back: nodectl dkek rekey"}
 		}
 		if o.Sample = options.Sample; o.Sample == 0 {
 			o.Sample = defaultSample

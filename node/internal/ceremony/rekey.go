@@ -2,11 +2,14 @@ package ceremony
 
 import (
 	"context"
+	"errors"
 	"fmt"
+	"slices"
 	"strings"
 
 	"github.com/keycustodian/keycustodian/dkek"
 	"github.com/keycustodian/keycustodian/fsm"
+	"github.com/keycustodian/keycustodian/hsm"
 	"github.com/keycustodian/keycustodian/internal/devicekind"
 	"github.com/keycustodian/keycustodian/node/internal/approval"
 	"github.com/keycustodian/keycustodian/node/internal/device"
@@ -87,12 +90,22 @@ func (r *runner) retireTrials(view *fsm.View, state *fsm.SharingRow) ([]keyTrial
 		if all, unable := device.CountLive(view, s.Capabilities(), s.kcv); all == unable { // holders with other devices try them
 			return "", r.all.shares.NoteRetire(a.Open.Retire)
 		}
-		text, err := sampled(count, true)(ctx, s, view)
+		text, err := sampledBut(count, true, ofOtherDevices)(ctx, s, view)
 		if err != nil {
 			return "", err
 		}
 		return text, r.all.shares.NoteRetire(a.Open.Retire)
 	}}, nil
+}
+
+// ofOtherDevices reports whether a scratch device does not support a key that devices of other kinds hold, and none of its own kind.
+// A card may have such a key of a type that software has too. The refill of that card proves it.
+func ofOtherDevices(s *scratchDevice, view *fsm.View, v *fsm.Version, refusal error) bool {
+	holders := view.Coverage(v.Key, v.N)
+	return errors.Is(refusal, hsm.ErrUnsupported) && len(holders) > 0 && !slices.ContainsFunc(holders, func(id dkek.NodeID) bool {
+		m, ok := view.Member(id)
+		return !ok || m.Device == nil || m.Device.Kind == s.info.Kind
+	})
 }
 
 // trySample proves a sample of the keys under a DKEK, in a device in memory.
@@ -102,13 +115,17 @@ func (s *Scratch) trySample(ctx context.Context, whole *dkek.Secret) error {
 	if all, unable := device.CountLive(view, d.Capabilities(), d.kcv); all == unable {
 		return nil
 	}
+	var err error
+	if d.info, err = d.Info(ctx); err != nil {
+		return err
+	}
 	if err := d.prepare(ctx, 1); err != nil {
 		return err
 	}
 	if _, err := d.ImportShare(ctx, whole); err != nil {
 		return err
 	}
-	_, err := sampled(rekeySample, true)(ctx, d, view)
+	_, err = sampledBut(rekeySample, true, ofOtherDevices)(ctx, d, view)
 	return err
 }
 

@@ -66,8 +66,10 @@ func (c *Ceremonies) CheckRekey(ctx context.Context, writer, checker dkek.NodeID
 		check.Obstacles = []string{fmt.Sprintf("the cluster is at command version %d, and a rekey takes %d: upgrade every member; "+
 			"nodectl cluster status says which read more", cluster.Version, fsm.RekeySince)}
 		return check, nil
-	case !begun:
-		check.Obstacles = c.rekeyObstacles(ctx, view)
+	case !begun, view.MayDropFormer() && view.RekeyCounts().FormerBlobs == 0: // only the retire is left of that one
+		if check.Obstacles = c.rekeyObstacles(ctx, view); begun {
+			return check, ctx.Err()
+		}
 	case !view.RewrapDue():
 		check.Obstacles = c.refillObstacles(ctx, view)
 		return check, ctx.Err()

@@ -38,10 +38,10 @@ func TestWhoGetsAFormerShare(t *testing.T) {
 		asks(writer, rewrap.ID, "")
 		asks(other, rewrap.ID, "recipient")
 
-		clustertest.PauseAt(other, "gathered")
-		drill, err := clustertest.OpenDrillAt(r.Cluster, other)
-		clustertest.Must(t, err)
-		asks(other, drill, "only a rewrap")
+		clustertest.PauseAt(clustertest.BlankDevice(r.Cluster, other), "gathered")
+		provision := clustertest.OpenProvision(t, other, node.CeremonyOptions{NewDKEK: true})
+		r.Approve(provision, len(r.Operators))
+		asks(other, provision, "only a rewrap")
 	})
 }
 

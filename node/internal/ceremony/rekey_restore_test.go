@@ -120,7 +120,10 @@ func TestRecoveryDuringARekey(t *testing.T) {
 		virtualtime.Sleep(time.Minute)
 		r.CrashAll()
 		m := r.Members[0]
-		clustertest.RecoverAt(t, r.Cluster, m, "node-1", "node-2")
+		plan := clustertest.RecoverAt(t, r.Cluster, m, "node-1", "node-2")
+		if notes := strings.Join(plan.Notes, "\n"); !strings.Contains(notes, "WARNING: 1 holder goes on with a share of the former DKEK") {
+			t.Errorf("the plan says: %s", notes)
+		}
 		r.Members = r.Members[:1]
 		r.keysWork()
 		if _, said := clustertest.StatusOn(r.Cluster, m, api.TopicLost); !strings.Contains(said, "the keys cannot be rewrapped") {
@@ -171,6 +174,9 @@ func TestAFormerShareIsLost(t *testing.T) {
 		clustertest.BlankDevice(r.Cluster, m)
 		r.Members[1].Crash()
 		virtualtime.Sleep(time.Minute)
+		if status, _ := clustertest.StatusOn(r.Cluster, m, api.TopicRekey); status.Restore.Possible {
+			t.Errorf("%+v", status.Restore)
+		}
 		if _, err := m.OpenProvision(t.Context(), node.CeremonyOptions{}); err == nil || !strings.Contains(err.Error(), "--new-dkek") {
 			t.Errorf("a blank device: %v", err)
 		}

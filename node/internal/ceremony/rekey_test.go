@@ -2,8 +2,6 @@ package ceremony_test
 
 import (
 	"context"
-	"crypto"
-	"crypto/ecdsa"
 	"errors"
 	"fmt"
 	"slices"
@@ -17,8 +15,6 @@ import (
 	"github.com/keycustodian/keycustodian/dkek"
 	"github.com/keycustodian/keycustodian/fsm"
 	"github.com/keycustodian/keycustodian/hsm"
-	"github.com/keycustodian/keycustodian/hsm/hsmtest"
-	"github.com/keycustodian/keycustodian/hsm/keyblob"
 	"github.com/keycustodian/keycustodian/hsm/soft"
 	"github.com/keycustodian/keycustodian/internal/testtier"
 	"github.com/keycustodian/keycustodian/internal/virtualtime"
@@ -27,99 +23,6 @@ import (
 	"github.com/keycustodian/keycustodian/node/internal/clustertest"
 	"github.com/keycustodian/keycustodian/node/nodetest"
 )
-
-// rekeying is a cluster with a key pair and an AES key.
-type rekeying struct {
-	*clustertest.Fixture
-	t          *testing.T
-	public     crypto.PublicKey
-	ciphertext []byte
-	first      dkek.KCV
-}
-
-func startRekeying(t *testing.T, n int, options nodetest.Options) *rekeying {
-	r := &rekeying{Fixture: clustertest.Start(t, n, options), t: t}
-	r.public, r.first = r.Create(r.Leader(), "ec", hsm.ECDSAP256).Public(), clustertest.DeviceKCV(t, r.Leader())
-	var err error
-	r.ciphertext, err = r.Create(r.Leader(), "aes", hsm.AES256).Encrypt(t.Context(), []byte("from before"), nil)
-	clustertest.Must(t, err)
-	clustertest.HeldBy(t, r.Cluster, r.Leader(), n, "ec", "aes")
-	return r
-}
-
-// makeHardware lets members' devices be erased for a new DKEK, as cards are. Each gets a scratch device.
-func (r *rekeying) makeHardware(members ...*nodetest.Member) {
-	for _, m := range members {
-		giveScratch(m, soft.NewMemory(soft.Options{}))
-		clustertest.MakeHardware(m)
-		r.Eventually(m.Name+" reports hardware", func() bool {
-			row, _ := r.Leader().View().Member(m.ID())
-			return row.Device.Kind != "soft" && m.Ready() == nil
-		})
-	}
-}
-
-// staysIn is a device that keeps its content when it is closed.
-type staysIn struct{ hsm.Device }
-
-func (staysIn) Close() error { return nil }
-
-// giveScratch gives a member a scratch device, from its next start on.
-func giveScratch(m *nodetest.Member, device hsm.Device) {
-	scratch := m.Config.Device
-	scratch.Device = clustertest.AsHardware{Device: staysIn{device}}
-	m.Config.OpenScratch = func(context.Context) (hsm.Token, error) { return scratch, nil }
-}
-
-func refusesKeys() hsm.Device {
-	return hsmtest.Fault(soft.NewMemory(soft.Options{}), hsmtest.Plan{Op: hsmtest.OpUnwrap, Times: -1, Err: hsm.ErrBadBlob})
-}
-
-// use signs and decrypts at a member.
-func (r *rekeying) use(m *node.Node) error {
-	ctx := r.t.Context()
-	ec, err := m.Key(ctx, "ec")
-	if err != nil {
-		return err
-	}
-	signature, err := ec.SignContext(ctx, clustertest.Digest[:], crypto.SHA256)
-	if err != nil {
-		return err
-	}
-	aes, err := m.Key(ctx, "aes")
-	if err != nil {
-		return err
-	}
-	plain, err := aes.DecryptContext(ctx, r.ciphertext, nil)
-	if err == nil && (string(plain) != "from before" || !ecdsa.VerifyASN1(r.public.(*ecdsa.PublicKey), clustertest.Digest[:], signature)) {
-		return errors.New("the keys are other ones")
-	}
-	return err
-}
-
-// keysWork waits until every member uses the keys.
-func (r *rekeying) keysWork() {
-	r.t.Helper()
-	for _, m := range r.Members {
-		r.Eventually(m.Name+" uses the keys", func() bool { return r.use(m.Node) == nil })
-	}
-}
-
-// finish takes the rekey to its end. Then the former DKEK is in no share file and opens no backup, and a blank device gets the keys.
-func (r *rekeying) finish() {
-	r.t.Helper()
-	clustertest.RekeyUpTo(r.Cluster, api.RekeyDone)
-	proven, _ := r.Leader().View().Proven()
-	clustertest.OnlyShares(r.Cluster, proven)
-	for v := range clustertest.ReadBackup(r.t, clustertest.Backup(r.t, r.Cluster)).Machine.State().AllVersions(fsm.VersionRef{}) {
-		if v.BlobUnder(r.first) != nil || v.State.Live() && keyblob.KCVOf(v.Material.Blob) != proven.KCV {
-			r.t.Errorf("%+v is under the former DKEK", v.Ref())
-		}
-	}
-	clustertest.ReplaceDevice(r.t, r.Cluster, r.Members[0])
-	clustertest.HeldBy(r.t, r.Cluster, r.Members[0], len(r.Members), "ec", "aes")
-	r.keysWork()
-}
 
 func TestRekeyUnderLoad(t *testing.T) {
 	t.Parallel()
@@ -283,6 +186,8 @@ func TestWhatWaitsForTheRewrap(t *testing.T) {
 		refused("not rewrapped yet", nil, err)
 		_, err = m.OpenRekey(ctx, node.CeremonyOptions{})
 		refused("not retired yet", nil, err)
+		_, err = m.OpenDrill(ctx, node.CeremonyOptions{})
+		refused("a drill cannot show", nil, err)
 		if _, err = m.CreateKey(ctx, node.KeySpec{Name: "new", Type: hsm.ECDSAP256}); !errors.Is(err, node.ErrRekey) {
 			t.Errorf("a new key: %v", err)
 		}
@@ -324,6 +229,10 @@ func TestTheCheckerFindsWrongBlobs(t *testing.T) {
 		if row := clustertest.Ended(r.Cluster, id); row.Outcome != fsm.OutcomeFailed || !strings.Contains(row.Detail, "ec@1") {
 			t.Fatalf("%s: %s", row.Outcome, row.Detail)
 		}
+		clustertest.ReplaceDevice(t, r.Cluster, r.Members[2], "ec")
+		if kcv := clustertest.DeviceKCV(t, r.Members[2]); kcv != r.first {
+			t.Errorf("a blank device gets the DKEK %v, whose blobs are not checked", kcv)
+		}
 		r.keysWork()
 		r.finish()
 	})
@@ -353,6 +262,47 @@ func TestARekeyTriesTheNewBlobs(t *testing.T) {
 	})
 }
 
+// withoutP521 stands for a device that does not support some keys of a type that it has.
+type withoutP521 struct{ hsm.Device }
+
+func (d withoutP521) Unwrap(ctx context.Context, slot hsm.Slot, blob []byte, a hsm.Attributes) (hsm.Object, error) {
+	if a.Type == hsm.ECDSAP521 {
+		return hsm.Object{}, &hsm.Error{Op: "unwrap", Err: hsm.ErrUnsupported}
+	}
+	return d.Device.Unwrap(ctx, slot, blob, a)
+}
+
+// A key that only a card supports does not stop a rekey. One that software held before does.
+func TestAKeyThatSoftwareDoesNotSupport(t *testing.T) {
+	t.Parallel()
+	for _, before := range []bool{true, false} {
+		synctest.Test(t, func(t *testing.T) {
+			r := startRekeying(t, 2, nodetest.Options{})
+			m, card := r.Members[0], r.Members[1]
+			r.makeHardware(card)
+			if before {
+				m.Close()
+				m.Config.Device.Device = struct {
+					withoutP521
+					hsm.DKEKChanger
+				}{withoutP521{m.Device}, m.Device}
+				m.Start()
+				r.Ready(m)
+			}
+			_, err := card.CreateKey(t.Context(), node.KeySpec{Name: "odd", Type: hsm.ECDSAP521, Copies: 1})
+			clustertest.Must(t, err)
+			virtualtime.Sleep(time.Minute)
+			clustertest.ScratchOf(m.Node).Make = func() hsm.Device { return withoutP521{soft.NewMemory(soft.Options{})} }
+			clustertest.RekeyUpTo(r.Cluster, api.RekeyRefill)
+			if before {
+				clustertest.RekeyUpTo(r.Cluster, api.RekeyDone)
+			} else if row := clustertest.Ended(r.Cluster, clustertest.OpenRekeyStep(r.Cluster)); !strings.Contains(row.Detail, "odd@1") {
+				t.Errorf("%s: %s", row.Outcome, row.Detail)
+			}
+		})
+	}
+}
+
 func TestWhatBlocksARekey(t *testing.T) {
 	t.Parallel()
 	for want, c := range clustertest.AnyCase(t, map[string]struct {
@@ -364,6 +314,7 @@ func TestWhatBlocksARekey(t *testing.T) {
 				m.Config.Memory.ReadUpTo(fsm.RekeySince - 1)
 			}
 		}}, func(*rekeying) {}},
+		"is not retired yet":             {cause: func(r *rekeying) { clustertest.RekeyUpTo(r.Cluster, api.RekeyRetire) }},
 		"holder node-2 does not answer":  {cause: func(r *rekeying) { r.Members[2].Crash() }},
 		"no member has a scratch device": {cause: func(r *rekeying) { clustertest.MakeHardware(r.Members[2]) }},
 		"node-2 has a YubiHSM": {cause: func(r *rekeying) {
@@ -409,9 +360,19 @@ func TestNewKeysDuringTheRefill(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
 		r := startRekeying(t, 3, nodetest.Options{})
-		clustertest.RekeyUpTo(r.Cluster, api.RekeyRefill)
-		clustertest.RekeyStep(r.Cluster)
 		m, user := r.Members[0], clustertest.AddUser(r.Fixture, "user", []string{"n"}, fsm.Sign)
+		r.makeHardware(m)
+		clustertest.RekeyUpTo(r.Cluster, api.RekeyRefill)
+		pause := clustertest.PauseAt(m, "device initialised")
+		id := clustertest.OpenRekeyStep(r.Cluster)
+		pause.Pass(r.Cluster, func() {
+			virtualtime.Sleep(10 * time.Second)
+			if _, err := m.CreateKey(t.Context(), node.KeySpec{Name: "new", Type: hsm.ECDSAP256}); !errors.Is(err, node.ErrRekey) {
+				t.Errorf("at an erased device: %v", err)
+			}
+		})
+		r.Done(id)
+		virtualtime.Sleep(10 * time.Second)
 		r.Ready(m)
 		for _, spec := range []node.KeySpec{{Copies: 2}, {Copies: 1, Clients: []dkek.Fingerprint{user.Fingerprint}}} {
 			spec.Name, spec.Type = "new", hsm.ECDSAP256
@@ -447,5 +408,34 @@ func TestTheDropWaitsForEnoughHolders(t *testing.T) {
 		}
 		away.Start()
 		clustertest.RekeyUpTo(r.Cluster, api.RekeyRetire)
+	})
+}
+
+// A lost device is a weakness while a live key was ever under its DKEK.
+func TestTheWarningOfALostDeviceEnds(t *testing.T) {
+	t.Parallel()
+	synctest.Test(t, func(t *testing.T) {
+		r := startRekeying(t, 3, nodetest.Options{})
+		m := r.Members[0]
+		clustertest.ReplaceDevice(t, r.Cluster, r.Members[2])
+		status, _ := clustertest.StatusOn(r.Cluster, m, api.TopicWeakness)
+		lost := status.DKEK.FormerDevices[0]
+		request := api.RetireRequest{Serial: lost.Serial, Index: lost.Index, Lost: true, Reason: "stolen"}
+		_, err := clustertest.Dial(r.Cluster, r.Operators[0], m).Do(t.Context(), api.DeviceRetire, request, nil)
+		clustertest.Must(t, err)
+		warns := func(want bool) {
+			t.Helper()
+			if _, said := clustertest.StatusOn(r.Cluster, m, api.TopicWeakness); strings.Contains(said, "is lost with") != want {
+				t.Errorf("want a warning: %t, and got: %s", want, said)
+			}
+		}
+		for _, name := range []string{"second", "third"} {
+			clustertest.RekeyUpTo(r.Cluster, api.RekeyDone)
+			r.Create(m, name, hsm.ECDSAP256)
+			warns(true)
+		}
+		r.Destroy(m, "ec")
+		r.Destroy(m, "aes")
+		warns(false)
 	})
 }

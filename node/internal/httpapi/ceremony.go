@@ -2,9 +2,11 @@ package httpapi
 
 import (
 	"context"
+	"slices"
 	"strings"
 	"time"
 
+	"github.com/keycustodian/keycustodian/dkek"
 	"github.com/keycustodian/keycustodian/fsm"
 	"github.com/keycustodian/keycustodian/internal/subject"
 	"github.com/keycustodian/keycustodian/node/api"
@@ -135,10 +137,15 @@ func (s *Server) ceremonyToWire(view *fsm.View, c *fsm.Ceremony, at *times) api.
 		return wire // the state took it, so it parses
 	}
 	wire.Reason, wire.Key = open.Reason, open.KeyName()
-	if open.Use != nil {
+	switch {
+	case open.Use != nil:
 		wire.Action = string(open.Use.Action)
-	} else if open.Permit != nil {
+	case open.Permit != nil:
 		wire.Action = open.Permit.String()
+	case open.Plan != nil && open.Plan.Fresh():
+		wire.Action = "replace the DKEK"
+	case open.Retire != dkek.KCV{}:
+		wire.Action = "erase the shares of the former DKEK"
 	}
 	set := setNumbered(view, open.Govern.Number)
 	wire.Needed, wire.AskedBy, wire.Denials = view.Needed(c, open, set), askerToWire(view, open, set), denialsToWire(view, c, open, set)
@@ -165,6 +172,9 @@ func (s *Server) waiting(view *fsm.View, c *fsm.Ceremony) (list []api.CeremonyWa
 		return nil // every device has its DKEK, so what a member said is out of date
 	}
 	for _, m := range local.MembersByName(view) {
+		if c.Kind == fsm.CeremonyRewrap && slices.Contains(c.Recipients, m.ID) && !s.node.Reachable(m.ID) {
+			list = append(list, api.CeremonyWait{Node: m.Name, Why: "it does not answer: bring it back, or deny this ceremony and name another host"})
+		}
 		for _, w := range s.node.ReportOf(m.ID).Waits {
 			if w.Ceremony == c.ID && s.node.Reachable(m.ID) {
 				list = append(list, api.CeremonyWait{Node: m.Name, Why: w.Why})

@@ -1,6 +1,7 @@
 package httpapi
 
 import (
+	"cmp"
 	"context"
 	"fmt"
 
@@ -35,12 +36,12 @@ func formerDevices(view *fsm.View) (all []api.FormerDevice) {
 }
 
 // formerWarnings warns of devices that left with the DKEK, or with a former one. A lost one is a weakness while it opens a live key.
-func formerWarnings(w *warnings, status *api.Status) {
+func formerWarnings(w *warnings, view *fsm.View, status *api.Status) {
 	for _, d := range status.DKEK.FormerDevices {
 		which, heals := "the DKEK", "replace the DKEK and rotate the keys, see docs/stolen.md"
 		replaced := status.DKEK.Rekey != nil && d.KCV != status.DKEK.KCV
 		if replaced {
-			which, heals = "a former DKEK", "with an old backup it gives the keys of nodectl key list --older: rotate them, and delete their old versions"
+			which, heals = "a former DKEK", "with an old backup it gives keys of nodectl key list --older: rotate them, and delete their old versions"
 		}
 		what := fmt.Sprintf("device %s %s, which %s had,", d.Kind, d.Serial, d.Name)
 		if d.Serial == "" {
@@ -50,6 +51,19 @@ func formerWarnings(w *warnings, status *api.Status) {
 		} else {
 			w.add(api.TopicFormerDevice, d.Open > 0, "%s still has %s: %s", what, which, hints.Retire(d.Serial))
 		}
-		w.add(api.TopicWeakness, d.Lost != "" && (!replaced || status.Keys.Older > 0), "%s is lost with %s %s (%s): %s", what, which, d.KCV, d.Lost, heals)
+		w.add(api.TopicWeakness, d.Lost != "" && (!replaced || opensLiveKeys(view, d.KCV, status.DKEK)),
+			"%s is lost with %s %s (%s): %s", what, which, d.KCV, d.Lost, heals)
 	}
+}
+
+// opensLiveKeys reports whether a DKEK that was replaced may have wrapped a live version. One from before the former DKEK has
+// wrapped none that was made under the former one.
+func opensLiveKeys(view *fsm.View, kcv string, now api.DKEK) bool {
+	for class := range view.Census() {
+		born := cmp.Or(class.Born, class.KCV).String()
+		if class.State.Live() && born != now.KCV && (born != now.Rekey.FormerKCV || born == kcv) {
+			return true
+		}
+	}
+	return false
 }

@@ -122,12 +122,13 @@ func (s *Server) replaced(view *fsm.View, former *dkek.Former) *api.Rekey {
 		r.Step, r.Todo = api.RekeyRefill, fmt.Sprintf("the former DKEK opens new backups until the devices of %s have the new one: nodectl dkek rekey",
 			strings.Join(r.NotRefilled, ", "))
 	case counts.FormerBlobs > 0:
-		r.Step, r.Todo = api.RekeyDrop, fmt.Sprintf("the former DKEK opens %s in new backups, until the leader has dropped those blobs; "+
+		r.Step, r.Todo = api.RekeyDrop, fmt.Sprintf("the former DKEK opens %s in new backups, until the leader has dropped the former wrapped keys; "+
 			"it does so by itself when enough holders answer and no device is being filled",
 			words.Count(counts.FormerBlobs, "key version"))
 	default:
 		r.Step, r.Todo = api.RekeyRetire, fmt.Sprintf("the shares of the former DKEK are kept since %s, and no reshare renews them. "+
-			"When no backup from before the rewrap is needed any more: nodectl dkek reshare --retire", r.ReplacedAt.UTC().Format(time.DateOnly))
+			"When no backup from before the rewrap is needed any more: nodectl dkek reshare --retire --before FILE --backup FILE",
+			r.ReplacedAt.UTC().Format(time.DateOnly))
 	}
 	return r
 }

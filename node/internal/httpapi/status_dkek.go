@@ -199,6 +199,8 @@ func (s *Server) restore(view *fsm.View, quorum bool) api.Restore {
 		r.Why = fmt.Sprintf("%s with a readable share and %s needed; missing: %s",
 			words.Count(len(r.Holders), "holder answers", "holders answer"), words.Count(r.Needed, "is", "are"),
 			strings.Join(s.node.NotReleasing(view, proven), ", "))
+	case s.node.LacksFormerHolders(view):
+		r.Possible, r.Why = false, "the keys are not rewrapped yet, and too few holders answer with a share of the former DKEK"
 	case !quorum:
 		r.Possible, r.Why = false, "there is no quorum to record a release"
 	case s.node.PutBack() != nil:

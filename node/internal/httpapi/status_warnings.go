@@ -102,7 +102,7 @@ func (s *Server) warnings(view *fsm.View, status *api.Status, drillDue string) w
 	_, noEscrow := s.parts.Escrows.Status(view)
 	w.add(api.TopicEscrow, noEscrow != "" && beyond == "", "%s", noEscrow) // without enough shares it is too late for one
 	s.backupWarnings(&w, view, status.Backup)
-	formerWarnings(&w, status)
+	formerWarnings(&w, view, status)
 	ruleWarnings(&w, view, cluster.Operators)
 	formerOperatorWarnings(&w, view, status.Keys)
 	for _, m := range local.MembersByName(view) {

@@ -76,6 +76,9 @@ func (k *Keys) deviceFor(ctx context.Context, m *making) error {
 	d, view := k.device, k.node.View()
 	if err := d.UsableIn(view); err != nil {
 		if _, lookErr := d.Look(ctx); lookErr != nil || d.Usable() != nil {
+			if k.inRefill(view) {
+				return fmt.Errorf("%w, and device %s is being filled", device.ErrRekey, d.Serial())
+			}
 			return err
 		}
 	}

@@ -59,6 +59,13 @@ func (n *Node) FormerHolders(view *fsm.View) (all, answering []*fsm.Member) {
 	return all, answering
 }
 
+// LacksFormerHolders reports whether keys depend on the former DKEK, and too few of its holders answer to put it together.
+func (n *Node) LacksFormerHolders(view *fsm.View) bool {
+	former, _ := view.Former()
+	_, answering := n.FormerHolders(view)
+	return view.NeedsFormer() && len(answering) < former.Plan.Threshold
+}
+
 // sinksSince is the command version with which Report.SinkFails came.
 const sinksSince = 7
 

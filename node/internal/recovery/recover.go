@@ -63,7 +63,11 @@ func (s *Stopped) PlanRecovery(ctx context.Context, options RecoverOptions) (*Pl
 	statement.Index, statement.Term = found.highest.Index+1, max(r.term, found.highest.Term)+1
 	found.notes = append(found.notes, waitAgain(view, statement)...)
 	found.notes = append(found.notes, destroyedNotes(view, false)...)
-	return newPlan(statement, append(found.notes, append(ahead, provenNote(view, statement.Lost))...))
+	notes := append(ahead, provenNote(view, statement.Lost))
+	if former, _ := view.Former(); view.NeedsFormer() {
+		notes = append(notes, formerNote(view, &former.Plan, statement.Lost, "Bring back a holder of it first, if you can")...)
+	}
+	return newPlan(statement, append(found.notes, notes...))
 }
 
 // Recover carries out a plan that enough operators have signed, by this node's own pins. The

@@ -97,7 +97,7 @@ func (r *restoredShares) addTo(terms *fsm.RestoreTerms, view *fsm.View, lost []d
 	sharing []byte, notes []string, err error) {
 	if former, ok := view.Former(); ok && view.RewrapDue() {
 		notes = append([]string{"the backup is from before the end of a rewrap, which is due again (nodectl dkek rekey). " +
-			"Until then, devices that have the new DKEK serve only the keys that they hold"}, formerNote(view, &former.Plan, lost)...)
+			"Until then, devices that have the new DKEK serve only the keys that they hold"}, formerNote(view, &former.Plan, lost, laterBackup)...)
 	}
 	if r.newer == nil {
 		return nil, notes, nil
@@ -114,14 +114,16 @@ func (r *restoredShares) addTo(terms *fsm.RestoreTerms, view *fsm.View, lost []d
 		if r.former != nil {
 			former = &r.former.Plan
 		}
-		notes = append(notes, formerNote(view, former, lost)...)
+		notes = append(notes, formerNote(view, former, lost, laterBackup)...)
 	}
 	sharing, err = fsm.EncodeSharings(r.newer, r.former)
 	return sharing, notes, err
 }
 
+const laterBackup = "Take a backup from after the rewrap"
+
 // formerNote warns if too few holders of the former DKEK go on for a rewrap.
-func formerNote(view *fsm.View, former *dkek.Plan, lost []dkek.NodeID) []string {
+func formerNote(view *fsm.View, former *dkek.Plan, lost []dkek.NodeID, advice string) []string {
 	left := 0
 	for _, h := range former.Holders {
 		if _, member := view.Member(h.Node); member && !slices.Contains(lost, h.Node) {
@@ -131,8 +133,8 @@ func formerNote(view *fsm.View, former *dkek.Plan, lost []dkek.NodeID) []string 
 	if left >= former.Threshold {
 		return nil
 	}
-	return []string{fmt.Sprintf("WARNING: %s on with a share of the former DKEK, and a rewrap takes %d: the keys of this backup would live only in "+
-		"the devices that hold them. Take a backup from after the rewrap", words.Count(left, "holder goes", "holders go"), former.Threshold)}
+	return []string{fmt.Sprintf("WARNING: %s on with a share of the former DKEK, and a rewrap takes %d: the keys would live only in "+
+		"the devices that hold them. %s", words.Count(left, "holder goes", "holders go"), former.Threshold, advice)}
 }
 
 // lookAtShares unseals every share that is here.
