@@ -69,7 +69,7 @@ func backup(ctx context.Context, s *cli.Session, out string) (b *fsm.BackupSumma
 	folder := filepath.Dir(out)
 	beside, err := os.OpenFile(filepath.Join(folder, "."+filepath.Base(out)+".new"), os.O_RDWR|os.O_CREATE|os.O_TRUNC, 0o600)
 	if errors.Is(err, fs.ErrNotExist) {
-		return nil, checks, cli.Hint("make the folder "+folder+", or name another with --out", fmt.Errorf("%s: its folder is not there", out))
+		return nil, checks, cli.Hint("make the folder "+folder+", or name a file in another one", fmt.Errorf("%s: its folder is not there", out))
 	}
 	if err != nil {
 		return nil, checks, err

@@ -6,8 +6,6 @@ import (
 	"errors"
 	"fmt"
 	"io"
-	"io/fs"
-	"os"
 	"strings"
 	"time"
 
@@ -113,10 +111,10 @@ func (r *rekeyer) showCheck(ctx context.Context) error {
 			cli.Row(w, "keys are rewrapped by", hostsText(found.RekeyHosts))
 		}
 		for _, obstacle := range found.Obstacles {
-			cli.Row(w, "blocked", obstacle)
+			cli.Row(w, "obstacle", obstacle)
 		}
 		if blocked == nil {
-			cli.Row(w, "blocked", "by nothing")
+			cli.Row(w, "obstacles", "none")
 		}
 	})
 	if blocked != nil {
@@ -128,6 +126,9 @@ func (r *rekeyer) showCheck(ctx context.Context) error {
 func hostsText(h api.RekeyHosts) string {
 	return strings.TrimSuffix(h.Writer+" and "+h.Checker, " and ")
 }
+
+// exposure says what the hosts of a rewrap see.
+func exposure(h api.RekeyHosts) string { return hostsText(h) + " will see both DKEKs and every key" }
 
 // run does the steps that are due, up to the drop.
 func (r *rekeyer) run(ctx context.Context) error {
@@ -143,6 +144,9 @@ func (r *rekeyer) run(ctx context.Context) error {
 			return err
 		}
 		now := st.DKEK.Rekey
+		if err := r.checkBefore(now); err != nil {
+			return err
+		}
 		step := steps[now.Step]
 		if delete(steps, api.RekeyDone); step == nil || acted && !r.flags.Waits() {
 			if now.Step == api.RekeyDone && !acted {
@@ -169,6 +173,9 @@ func (r *rekeyer) followOpen(ctx context.Context, st api.Status) error {
 		if err != nil {
 			return err
 		}
+		if err := r.checkHosts(ctx, c); err != nil {
+			return err
+		}
 		if c.State == api.CeremonyOpen {
 			r.session.App.Say("ceremony %s has %d of %s: operators run nodectl ceremony approve %[1]s", id, len(c.Approvals), words.Count(c.Needed, "approval"))
 		}
@@ -179,11 +186,44 @@ func (r *rekeyer) followOpen(ctx context.Context, st api.Status) error {
 	return nil
 }
 
+// checkHosts refuses to follow a rewrap at other hosts than the caller has named.
+func (r *rekeyer) checkHosts(ctx context.Context, c api.Ceremony) error {
+	o, err := fsm.ParseOpen(c.Open)
+	if err != nil || o.Rewrap == nil {
+		return err
+	}
+	recipients, err := ceremonycmd.RecipientsOf(o)
+	if err != nil {
+		return err
+	}
+	for _, host := range recipients {
+		role, named := "checker", r.hosts.Checker
+		if host.Node.Node == o.Rewrap.Writer {
+			role, named = "writer", r.hosts.Writer
+		}
+		if named == "" {
+			continue
+		}
+		if m, err := r.session.Member(ctx, named); err != nil {
+			return err
+		} else if m.ID != host.Node.Node.String() {
+			return cli.Hint("end it first: nodectl ceremony deny "+c.ID, fmt.Errorf("a rewrap is open, and its %s is not %s", role, m.Name))
+		}
+	}
+	return nil
+}
+
 func (r *rekeyer) follow(ctx context.Context, c api.Ceremony) error {
 	if !r.flags.Waits() {
 		return nil
 	}
-	_, err := ceremonycmd.Await(ctx, r.session, c)
+	c, err := ceremonycmd.Await(ctx, r.session, c)
+	switch {
+	case err != nil && ctx.Err() != nil:
+		return cli.Hint("the ceremony goes on without you: run nodectl dkek rekey again", ctx.Err())
+	case err != nil && c.State == api.CeremonyFailed:
+		return cli.Hint("see nodectl ceremony show "+c.ID+"; nodectl dkek rekey opens the step again", err)
+	}
 	return err
 }
 
@@ -200,8 +240,8 @@ func (r *rekeyer) deal(ctx context.Context, st api.Status) error {
 	if err != nil {
 		return err
 	}
-	what := fmt.Sprintf("the DKEK %s is replaced, which cannot be taken back; no key can be made until devices have the new one; "+
-		"the host of %s will see both DKEKs and every key", st.DKEK.KCV, hostsText(found.RekeyHosts))
+	what := fmt.Sprintf("the DKEK %s is replaced, which cannot be taken back; no key can be made until devices have the new one; %s",
+		st.DKEK.KCV, exposure(found.RekeyHosts))
 	if err := r.session.App.Confirm(ctx, what); err != nil {
 		return err
 	}
@@ -218,41 +258,18 @@ func (r *rekeyer) deal(ctx context.Context, st api.Status) error {
 		wantSharing(fsm.CeremonyReshare, holders, st.DKEK.Threshold, dkekChange{replaces: true}))
 }
 
-// writeBefore writes the backup from before the rekey. It keeps that of an earlier run if no key was made since.
-func (r *rekeyer) writeBefore(ctx context.Context, st api.Status) error {
-	if _, err := os.Lstat(r.before); errors.Is(err, fs.ErrNotExist) {
-		if _, _, err = backup(ctx, r.session, r.before); err == nil {
-			r.session.App.Say("wrote the backup %s: keep it until the former DKEK is retired", r.before)
-		}
-		return err
-	}
-	if b, err := ceremonycmd.VerifyBackup(ctx, r.session.App, r.before, r.before); err == nil {
-		had := describeBackup(b)
-		for state := fsm.Destroyed; state <= fsm.DestroyedExcept; state++ {
-			delete(had.Versions, state.String())
-		}
-		versions := 0
-		for _, count := range had.Versions {
-			versions += count
-		}
-		if had.Cluster == st.Cluster.ID && had.KCV == st.DKEK.KCV && had.Keys == st.Keys.Keys && versions == st.Keys.Versions {
-			r.session.App.Say("%s is a backup of %s with as many keys as there are now, and stays", r.before, cli.When(had.Time))
-			return nil
-		}
-	}
-	return cli.Hint("to begin a rekey, name another file with --before",
-		fmt.Errorf("%s is there already, and is no backup of the present keys and DKEK", r.before))
-}
-
 // awaitDrills is the step of a new DKEK that not all holders could prove.
 func (r *rekeyer) awaitDrills(_ context.Context, st api.Status) error {
 	return cli.Hint("run nodectl dkek drill --node NODE for each holder with a scratch device, then this again",
 		fmt.Errorf("the new DKEK of epoch %d waits for its proof", st.DKEK.Unproven))
 }
 
-func (r *rekeyer) rewrap(ctx context.Context, _ api.Status) error {
+func (r *rekeyer) rewrap(ctx context.Context, st api.Status) error {
 	found, err := r.check(ctx)
 	if err != nil {
+		return err
+	}
+	if err := r.completeBefore(ctx, st); err != nil {
 		return err
 	}
 	var hosts []api.Endpoint
@@ -271,7 +288,7 @@ func (r *rekeyer) rewrap(ctx context.Context, _ api.Status) error {
 		return nil // another run has done it
 	}
 	if !named && found.RekeyHosts != r.confirmed {
-		if err := r.session.App.Confirm(ctx, "the host of "+hostsText(found.RekeyHosts)+" will see both DKEKs and every key"); err != nil {
+		if err := r.session.App.Confirm(ctx, exposure(found.RekeyHosts)); err != nil {
 			return err
 		}
 	}
@@ -284,9 +301,9 @@ func (r *rekeyer) rewrap(ctx context.Context, _ api.Status) error {
 
 // awaitDrop shows the progress of the leader until it has dropped the former blobs.
 func (r *rekeyer) awaitDrop(ctx context.Context, _ api.Status) error {
-	return r.poll(ctx, "the leader drops no blobs while a device is being filled, or too few holders answer", func(st api.Status) (string, error) {
+	return r.poll(ctx, "the leader drops nothing while a device is being filled, or too few holders answer", func(st api.Status) (string, error) {
 		if now := st.DKEK.Rekey; now.Step == api.RekeyDrop {
-			return fmt.Sprintf("dropping the former blobs: %d left", now.FormerBlobs), nil
+			return fmt.Sprintf("dropping the former wrapped keys: %d left", now.FormerBlobs), nil
 		}
 		return "", nil
 	})

@@ -7,7 +7,6 @@ import (
 	"errors"
 	"fmt"
 	"io/fs"
-	"os"
 	"slices"
 	"strings"
 
@@ -79,19 +78,24 @@ func (f *retireFlags) compare(ctx context.Context, s *cli.Session, d api.DKEK) e
 	var had backupVersions
 	if !f.noCompare {
 		before, err := had.read(ctx, s, f.before)
+		if errors.Is(err, fs.ErrNotExist) {
+			return cli.Hint("name a backup from before the rekey, or give --no-compare if none is left", err)
+		}
 		if err != nil {
 			return err
 		}
-		if kcv := describeBackup(before).KCV; kcv != d.Rekey.FormerKCV {
+		if kcv := keysUnder(before); kcv != d.Rekey.FormerKCV {
 			return cli.Hint("give --before the file that nodectl dkek rekey --before wrote, or another backup from before the rekey",
 				fmt.Errorf("%s is a backup under the DKEK %s, and the former one is %s", f.before, cmp.Or(kcv, "none"), d.Rekey.FormerKCV))
 		}
 	}
-	if _, err := os.Lstat(f.after); errors.Is(err, fs.ErrNotExist) {
+	if isAbsent(f.after) {
 		if _, _, err := backup(ctx, s, f.after); err != nil {
 			return err
 		}
 		s.App.Say("wrote the backup %s", f.after)
+	} else {
+		s.App.Say("%s is there already, and stays: it lacks keys that were made after it", f.after)
 	}
 	var has backupVersions
 	after, err := has.read(ctx, s, f.after)
@@ -99,7 +103,7 @@ func (f *retireFlags) compare(ctx context.Context, s *cli.Session, d api.DKEK) e
 		return err
 	}
 	if counts := after.State.RekeyCounts(); describeBackup(after).KCV != d.KCV || after.State.RewrapDue() || counts.NotRewrapped+counts.FormerBlobs > 0 {
-		return cli.Hint("give --backup the name of a new file", fmt.Errorf("%s is from before the former blobs were dropped", f.after))
+		return cli.Hint("give --backup the name of a new file", fmt.Errorf("%s is from before the former wrapped keys were dropped", f.after))
 	}
 	missing, destroyed := had.lackingIn(has)
 	if missing != nil {
@@ -113,9 +117,17 @@ func (f *retireFlags) compare(ctx context.Context, s *cli.Session, d api.DKEK) e
 			someOf(destroyed))
 	}
 	if !f.noCompare {
-		s.App.Say("%s has every other key version of %s, under the new DKEK only", f.after, f.before)
+		s.App.Say("%s has every key version of %s that was not destroyed, under the new DKEK only", f.after, f.before)
 	}
 	return nil
+}
+
+// keysUnder returns the check value of the DKEK on which the keys of a backup depend.
+func keysUnder(b *fsm.BackupSummary) string {
+	if former, ok := b.State.Former(); ok && b.State.RewrapDue() {
+		return former.KCV.String()
+	}
+	return describeBackup(b).KCV
 }
 
 // someOf lists up to 50 names.

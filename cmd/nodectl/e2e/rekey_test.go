@@ -3,6 +3,7 @@ package e2e
 import (
 	"cmp"
 	"context"
+	"encoding/json"
 	"errors"
 	"os"
 	"strings"
@@ -13,6 +14,7 @@ import (
 	"github.com/keycustodian/keycustodian/fsm"
 	"github.com/keycustodian/keycustodian/hsm/keyblob"
 	"github.com/keycustodian/keycustodian/internal/testtier"
+	"github.com/keycustodian/keycustodian/node/api"
 )
 
 // The DKEK is replaced under load, and a node is killed halfway. Afterwards the share files from before open no key of a new backup.
@@ -36,7 +38,7 @@ func TestRekey(t *testing.T) {
 		}
 	}
 	says(p.Nodectl(nil, "dkek", "rekey"), "none")
-	says(p.Nodectl(nil, "dkek", "rekey", "--check"), "node-1 and node-2", "by nothing")
+	says(p.Nodectl(nil, "dkek", "rekey", "--check"), "node-1 and node-2", "none")
 	says(p.MustFail(2, "dkek", "rekey", "--before", before), "cannot be taken back", "--yes")
 	says(p.MustFail(1, "dkek", "rekey", "--before", before, "--yes"), "step 2 of 5", "--without-escrow")
 	says(p.Nodectl(nil, "cluster", "status"), "step 3 of 5 is due: refill", "former DKEK")
@@ -56,6 +58,7 @@ func TestRekey(t *testing.T) {
 		}
 		return nil
 	})
+	says(p.MustFail(1, "dkek", "rekey", "--before", p.Path("again"), "--yes"), "no rekey was begun")
 	l.AwaitProgress(p)
 	stop()
 	p.CreateKey("young")
@@ -69,7 +72,7 @@ func TestRekey(t *testing.T) {
 		}
 		return nil
 	})
-	says(p.MustFail(1, "dkek", "reshare", "--retire", "--before", before, "--backup", before, "--yes"), "from before the former blobs were dropped")
+	says(p.MustFail(1, "dkek", "reshare", "--retire", "--before", before, "--backup", before, "--yes"), "from before the former wrapped keys were dropped")
 	code, _, said := p.Try(nil, "dkek", "reshare", "--retire", "--before", before, "--backup", after, "--yes")
 	if says(said, "lost for good", "gone@1"); code != 0 {
 		t.Fatalf("exit %d: %s", code, said)
@@ -90,6 +93,56 @@ func TestRekey(t *testing.T) {
 		n.Stop()
 	}
 	p.CheckSecrets()
+}
+
+// Each step waits for a second operator. Lists say what is asked for, and a key that is made meanwhile gets into a backup.
+func TestRekeyWithTwoOperators(t *testing.T) {
+	testtier.Long(t)
+	t.Parallel()
+	p := proctest.StartCluster(t, 3)
+	p.CreateKey("early")
+	bob, before := p.Path("bob.pem"), p.Path("before")
+	p.Nodectl(nil, "operator", "new", "--out", bob)
+	p.Nodectl(nil, "operator", "add", bob+".pub", "--approvals", "2")
+	p.Nodectl(nil, "cluster", "refresh")
+	rekey := func(args ...string) (now api.Rekey) {
+		t.Helper()
+		out := p.Nodectl(nil, append([]string{"dkek", "rekey", "--before", before, "--yes", "--no-wait", "-o", "json"}, args...)...)
+		if err := json.Unmarshal([]byte(out), &now); err != nil || len(now.Ceremonies) != 1 {
+			t.Fatalf("%v: %s", err, out)
+		}
+		return now
+	}
+	deal := rekey().Ceremonies[0]
+	if list := p.Nodectl(nil, "ceremony", "list"); !strings.Contains(list, "replace the DKEK") {
+		t.Errorf("the list:\n%s", list)
+	}
+	p.CreateKey("late")
+	p.Nodectl(nil, "--key", bob, "ceremony", "approve", deal, "--yes")
+	p.Eventually("the rewrap is due", func(context.Context) error {
+		if shown := p.Nodectl(nil, "dkek", "status"); !strings.Contains(shown, "step 2 of 5") {
+			return errors.New(shown)
+		}
+		return nil
+	})
+	rewrap := rekey("--writer", "node-3", "--checker", "node-2").Ceremonies[0]
+	if said := p.MustFail(1, "dkek", "rekey", "--writer", "node-1", "--no-wait"); !strings.Contains(said, "its writer is not node-1") {
+		t.Errorf("another writer: %s", said)
+	}
+	for path, keys := range map[string]int{before: 1, before + ".2": 2} {
+		var backup struct{ Keys int }
+		if err := json.Unmarshal([]byte(p.Nodectl(nil, "cluster", "backup", "inspect", path, "-o", "json")), &backup); err != nil || backup.Keys != keys {
+			t.Errorf("%s has %d keys: %v", path, backup.Keys, err)
+		}
+	}
+	p.Nodes[2].Kill()
+	p.Eventually("the ceremony names the writer", func(context.Context) error {
+		p.Try(nil, "--key", bob, "ceremony", "approve", rewrap, "--yes")
+		if _, shown, _ := p.Try(nil, "ceremony", "show", rewrap); !strings.Contains(shown, "node-3: it does not answer") {
+			return errors.New(shown)
+		}
+		return nil
+	})
 }
 
 // keysOfFiles puts a DKEK together from its share files. It must not be found anywhere at the end.

@@ -21,16 +21,21 @@ func purposeOfOpen(o *fsm.Open) string {
 }
 
 // explainRekey shows what follows from a step of a rekey.
-func explainRekey(s *cli.Session, w io.Writer, o *fsm.Open) {
+func explainRekey(s *cli.Session, w io.Writer, o *fsm.Open, recipients []*fsm.RecipientStatement) {
 	switch {
 	case o.Plan != nil && o.Plan.Fresh():
 		cli.Row(w, "what follows", "no key can be made until the keys are rewrapped and devices have the new DKEK; uses go on")
 	case o.Retire != dkek.KCV{}:
-		cli.Row(w, "erases the DKEK", o.Retire)
+		cli.Row(w, "erases the former DKEK", o.Retire)
 		cli.Row(w, "WARNING", "no backup from before the rewrap can then be restored, nor such a backup of a program that embeds the nodes")
 	case o.Rewrap != nil:
 		cli.Row(w, "WARNING", "the hosts that get shares see both DKEKs and every key, also keys with a rule")
 		cli.Row(w, "writer", nodeName(s, o.Rewrap.Writer))
+		for _, r := range recipients {
+			if r.Node.Node != o.Rewrap.Writer {
+				cli.Row(w, "checker", nodeName(s, r.Node.Node))
+			}
+		}
 		cli.Row(w, "former DKEK", fmt.Sprintf("epoch %d (KCV %s)", o.Rewrap.Former.Epoch, o.Rewrap.Former.KCV))
 	}
 }

@@ -37,7 +37,7 @@ const drawDKEK = (dkek) => [
   ring(dkek),
   h("div", {},
     h("h3", {}, "DKEK ", badge(dkek.state === "proven" ? "good" : "warn", dkek.state)),
-    h("p", { class: "quiet" }, "encrypts all keys"),
+    h("p", { class: "quiet" }, dkek.rekey?.not_rewrapped > 0 ? "keys are still under the former one" : "encrypts all keys"),
     dkek.threshold > 0 && h("p", {}, `${count(dkek.threshold, "share restores", "shares restore")} it`),
     dkek.kcv && h("p", { class: "quiet" }, "check value ", h("code", {}, dkek.kcv)),
     dkek.rekey?.number > 0 && h("p", { title: dkek.rekey.todo }, badge("warn", `rekey: ${dkek.rekey.step}, step ${dkek.rekey.number} of 5`)),

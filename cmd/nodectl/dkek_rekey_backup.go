@@ -1,0 +1,78 @@
+package main
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"io/fs"
+	"os"
+
+	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/ceremonycmd"
+	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/cli"
+	"github.com/keycustodian/keycustodian/fsm"
+	"github.com/keycustodian/keycustodian/node/api"
+)
+
+func isAbsent(path string) bool {
+	_, err := os.Lstat(path)
+	return errors.Is(err, fs.ErrNotExist)
+}
+
+// checkBefore refuses a command that asks for a new rekey while an earlier one is past its rewrap.
+func (r *rekeyer) checkBefore(now *api.Rekey) error {
+	if r.before == "" || now.Step == api.RekeyDone || now.Step == api.RekeyDeal || now.Step == api.RekeyRewrap || !isAbsent(r.before) {
+		return nil
+	}
+	return cli.Hint("run nodectl dkek rekey without --before: it says what is left of that one",
+		fmt.Errorf("no rekey was begun: the one before is at step %d of 5, %s", now.Number, now.Step))
+}
+
+// writeBefore writes the backup from before the rekey. It keeps that of an earlier run if no key was made since.
+func (r *rekeyer) writeBefore(ctx context.Context, st api.Status) error {
+	if isAbsent(r.before) {
+		return r.writeBackup(ctx, r.before)
+	}
+	if r.hasAllKeys(ctx, r.before, st, st.DKEK.KCV) {
+		r.session.App.Say("%s is a backup with as many keys as there are now, and stays", r.before)
+		return nil
+	}
+	return cli.Hint("to begin a rekey, name another file with --before",
+		fmt.Errorf("%s is there already, and is no backup of the present keys and DKEK", r.before))
+}
+
+// completeBefore writes a second backup before the rewrap, if keys were made while step 1 waited. No file is overwritten.
+func (r *rekeyer) completeBefore(ctx context.Context, st api.Status) error {
+	if r.before == "" {
+		r.session.App.Say("if keys were made since the backup from before the rekey, make another one before step 3: nodectl cluster backup")
+		return nil
+	}
+	for n, path := 2, r.before; !r.hasAllKeys(ctx, path, st, st.DKEK.Rekey.FormerKCV); n, path = n+1, fmt.Sprintf("%s.%d", r.before, n) {
+		if isAbsent(path) {
+			return r.writeBackup(ctx, path)
+		}
+	}
+	return nil
+}
+
+func (r *rekeyer) writeBackup(ctx context.Context, path string) error {
+	_, _, err := backup(ctx, r.session, path)
+	if err == nil {
+		r.session.App.Say("wrote the backup %s: keep it until the former DKEK is retired", path)
+	}
+	return err
+}
+
+// hasAllKeys reports whether a file is a backup with as many keys and versions as the cluster has, under a DKEK.
+func (r *rekeyer) hasAllKeys(ctx context.Context, path string, st api.Status, kcv string) bool {
+	b, err := ceremonycmd.VerifyBackup(ctx, r.session.App, path, path)
+	if err != nil {
+		return false
+	}
+	had, versions := describeBackup(b), 0
+	for state, count := range b.Versions {
+		if state < fsm.Destroyed {
+			versions += count
+		}
+	}
+	return had.Cluster == st.Cluster.ID && keysUnder(b) == kcv && had.Keys == st.Keys.Keys && versions == st.Keys.Versions
+}
