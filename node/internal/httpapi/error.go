@@ -53,7 +53,7 @@ func meanings() []meaning {
 		{local.ErrCatchingUp, api.CodeNoQuorum, "try again in a moment"},
 		{local.ErrNoDKEK, api.CodeNoDKEK, hints.Of(api.CodeNoDKEK)},
 		{local.ErrTooFew, api.CodeWrongState, "nodectl dkek status names the holders without a readable share, and says why"},
-		{device.ErrRekey, api.CodeUnavailable, "nothing was changed: try again when the rekey has refilled the devices; nodectl dkek status says how far it is"},
+		{device.ErrRekey, api.CodeUnavailable, "nothing was changed: try again when devices are refilled; nodectl dkek status says how far the rekey is"},
 		{device.ErrDeviceBlank, api.CodeNoDKEK, hintFill},
 		{device.ErrForeignDKEK, api.CodeNoDKEK,
 			"use the device that belongs to this node; or, where nothing in this one is needed: nodectl device replace, which initialises it"},
