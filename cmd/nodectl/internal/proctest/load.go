@@ -1,14 +1,7 @@
 package proctest
 
 import (
-	"bytes"
 	"context"
-	"crypto"
-	"crypto/ecdsa"
-	"crypto/ed25519"
-	"crypto/rsa"
-	"crypto/sha256"
-	"crypto/x509"
 	"errors"
 	"fmt"
 	"maps"
@@ -409,105 +402,6 @@ func (l *Ledger) acknowledge(typ, ref string, key api.Key) *ackedKey {
 	defer l.mu.Unlock()
 	delete(l.unknown, ref)
 	return k
-}
-
-// use uses a key, and compares the answer with the first one.
-func (l *Ledger) use(ctx context.Context, c *client.Client, k *ackedKey) error {
-	l.asks()
-	began := time.Now()
-	err := l.answer(ctx, c, k)
-	if err == nil {
-		l.mu.Lock()
-		l.Signed++
-		l.slowest = max(l.slowest, time.Since(began))
-		l.mu.Unlock()
-		return nil
-	}
-	if k.key != nil && k.key.touched.Load() && errors.Is(err, &api.Error{Code: api.CodeWrongState}) {
-		return err // its client has disabled or deleted it
-	}
-	l.excused(ctx, "use "+k.ref, err)
-	return err
-}
-
-func (l *Ledger) answer(ctx context.Context, c *client.Client, k *ackedKey) error {
-	if k.public == nil {
-		mac, err := c.MAC(ctx, k.ref, MACMessage)
-		if err != nil {
-			return err
-		}
-		l.mu.Lock()
-		defer l.mu.Unlock()
-		if k.mac == nil {
-			k.mac = mac
-		}
-		if !bytes.Equal(mac, k.mac) {
-			return ErrWrongAnswer
-		}
-		return nil
-	}
-	public, err := x509.ParsePKIXPublicKey(k.public)
-	if err != nil {
-		return err
-	}
-	digest := sha256.Sum256([]byte(k.ref))
-	request := api.SignRequest{Key: k.ref, Inputs: [][]byte{digest[:]}, Hash: api.SHA256}
-	if k.typ == "ed25519" {
-		request.Hash = ""
-	}
-	var response api.SignResponse
-	if _, err := c.Do(ctx, api.KeySign, request, &response); err != nil {
-		return err
-	}
-	if len(response.Signatures) != 1 || !Verifies(public, digest[:], response.Signatures[0]) {
-		return ErrWrongAnswer
-	}
-	return nil
-}
-
-// errWrongAnswer: another key has answered.
-var ErrWrongAnswer = errors.New("the answer is not that of the key that was acknowledged")
-
-// Verifies reports whether a signature is good under a public key.
-func Verifies(public crypto.PublicKey, digest, signature []byte) bool {
-	switch public := public.(type) {
-	case *ecdsa.PublicKey:
-		return ecdsa.VerifyASN1(public, digest, signature)
-	case ed25519.PublicKey:
-		return ed25519.Verify(public, digest, signature)
-	case *rsa.PublicKey:
-		return rsa.VerifyPKCS1v15(public, crypto.SHA256, digest, signature) == nil
-	}
-	return false
-}
-
-// excused reports whether a cluster with one node down may return this error. Other errors fail
-// the test.
-func (l *Ledger) excused(ctx context.Context, what string, err error) bool {
-	if ctx.Err() != nil {
-		return false
-	}
-	var said *api.Error
-	var silent *client.UnreachableError
-	code := ""
-	switch {
-	case errors.As(err, &said):
-		code = string(said.Code)
-	case errors.As(err, &silent):
-		code = "no answer"
-	}
-	l.mu.Lock()
-	l.Refused[code]++
-	l.mu.Unlock()
-	switch code {
-	case "no answer", string(api.CodeTimeout), string(api.CodeNoQuorum), string(api.CodeUnavailable), string(api.CodeStale):
-		return true
-	}
-	if slices.Contains(l.Excuses, api.Code(code)) {
-		return true
-	}
-	l.t.Errorf("%s: %s: %v", what, code, err)
-	return false
 }
 
 // Allow lets the load make this many more versions.
