@@ -2,9 +2,7 @@ package main
 
 import (
 	"context"
-	"errors"
 	"fmt"
-	"io/fs"
 	"os"
 
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/ceremonycmd"
@@ -13,9 +11,10 @@ import (
 	"github.com/keycustodian/keycustodian/node/api"
 )
 
+// isAbsent is also true for a path that cannot be looked at. The attempt to write it then says why.
 func isAbsent(path string) bool {
 	_, err := os.Lstat(path)
-	return errors.Is(err, fs.ErrNotExist)
+	return err != nil
 }
 
 // checkBefore refuses a command that asks for a new rekey while an earlier one is past its rewrap.

@@ -38,7 +38,7 @@ func TestRekey(t *testing.T) {
 		}
 	}
 	says(p.Nodectl(nil, "dkek", "rekey"), "none")
-	says(p.Nodectl(nil, "dkek", "rekey", "--check"), "node-1 and node-2", "none")
+	says(p.Nodectl(nil, "dkek", "rekey", "--check"), "node-1 and node-2", "obstacles", "none")
 	says(p.MustFail(2, "dkek", "rekey", "--before", before), "cannot be taken back", "--yes")
 	says(p.MustFail(1, "dkek", "rekey", "--before", before, "--yes"), "step 2 of 5", "--without-escrow")
 	says(p.Nodectl(nil, "cluster", "status"), "step 3 of 5 is due: refill", "former DKEK")
@@ -125,6 +125,9 @@ func TestRekeyWithTwoOperators(t *testing.T) {
 		}
 		return nil
 	})
+	if said := p.MustFail(1, "dkek", "rekey", "--before", before+"/below", "--yes", "--no-wait"); !strings.Contains(said, "not a directory") {
+		t.Errorf("a backup below a file: %s", said)
+	}
 	rewrap := rekey("--writer", "node-3", "--checker", "node-2").Ceremonies[0]
 	if said := p.MustFail(1, "dkek", "rekey", "--writer", "node-1", "--no-wait"); !strings.Contains(said, "its writer is not node-1") {
 		t.Errorf("another writer: %s", said)

@@ -71,7 +71,7 @@ func (l *Ledger) answer(ctx context.Context, c *client.Client, k *ackedKey) erro
 	return nil
 }
 
-// errWrongAnswer: another key has answered.
+// ErrWrongAnswer: another key has answered.
 var ErrWrongAnswer = errors.New("the answer is not that of the key that was acknowledged")
 
 // Verifies reports whether a signature is good under a public key.
