@@ -164,7 +164,7 @@ func (l *liar) future() {
 	l.append(l.encodeAt(later, l.alice, honest, &token))
 	l.p.Eventually("what both operators approved has expired", func(context.Context) error {
 		given, refusals := l.shares(l.approved)
-		if given > 0 || strings.Count(fmt.Sprint(refusals), "(expired)") != 2*len(l.honest) {
+		if given > 0 || strings.Count(fmt.Sprint(refusals), "(expired)") != len(shareMethods)*len(l.honest) {
 			return fmt.Errorf("%d shares left: %w", given, refusals)
 		}
 		return nil

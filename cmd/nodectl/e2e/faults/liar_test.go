@@ -270,8 +270,10 @@ func spki(t testing.TB, key ed25519.PrivateKey) []byte {
 	return der
 }
 
-// shareRequest and shareAnswer are the calls share.deal and share.release of
-// docs/format.md.
+// shareMethods are the calls that make a holder send a share.
+var shareMethods = []string{"share.release", "share.deal", "share.former"}
+
+// shareRequest and shareAnswer belong to shareMethods; see docs/format.md.
 type shareRequest struct {
 	Ceremony fsm.CeremonyID `cbor:"1,keyasint"`
 	Index    uint64         `cbor:"2,keyasint"`
@@ -287,7 +289,7 @@ type shareAnswer struct {
 func (l *liar) shares(id fsm.CeremonyID) (given int, refusals error) {
 	l.T.Helper()
 	for _, n := range l.honest {
-		for _, method := range []string{"share.release", "share.deal", "share.former"} {
+		for _, method := range shareMethods {
 			var answer shareAnswer
 			err := l.Call(l.T.Context(), n, method, shareRequest{Ceremony: id}, &answer)
 			if err == nil || len(answer.Sealed) > 0 {
