@@ -21,6 +21,7 @@ type VersionClass struct {
 	// KCV and FormerKCV are those of their blobs; the second is zero if they have only one.
 	KCV, FormerKCV dkek.KCV
 	Born           dkek.KCV // [Version.Born]
+	Adopted        bool     // [Version.Adopted]
 	holders        string   // the IDs of [View.Coverage], one after the other
 }
 
@@ -189,7 +190,7 @@ func (v *View) holdingsSince() map[dkek.NodeID]uint64 {
 
 // ownClassOf returns the part of a class that follows from the version's own row.
 func ownClassOf(v *Version) VersionClass {
-	class := VersionClass{State: v.State, BlobKind: v.Material.BlobKind, KCV: v.Material.KCV, Born: v.Born}
+	class := VersionClass{State: v.State, BlobKind: v.Material.BlobKind, KCV: v.Material.KCV, Born: v.Born, Adopted: v.Adopted}
 	if v.Former != nil {
 		class.FormerKCV = v.Former.KCV
 	}

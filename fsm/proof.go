@@ -305,6 +305,9 @@ func (s *SharingRow) seenByAll() bool {
 	return !slices.ContainsFunc(s.Plan.Holders, func(h dkek.Holder) bool { return !reported(h) })
 }
 
+// HasReported tells whether a node has reported in a ceremony.
+func (c *Ceremony) HasReported(id dkek.NodeID) bool { return c.reporters()[id] }
+
 // reporters are the nodes whose devices reported in a ceremony.
 func (c *Ceremony) reporters() map[dkek.NodeID]bool {
 	nodes := make(map[dkek.NodeID]bool)

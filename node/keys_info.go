@@ -61,6 +61,7 @@ type VersionInfo struct {
 	HeldBy      []dkek.NodeID // nodes whose devices hold it
 	BlobKind    string        // how it is wrapped; this never changes
 	Homes       []dkek.NodeID // nodes whose devices could hold it, and have not refused it; none after it is destroyed
+	LaterHomes  []dkek.NodeID // nodes that become homes when a rekey has given their devices the new DKEK
 	Awaiting    []dkek.NodeID // nodes whose devices have not confirmed its destruction yet
 	Except      []dkek.NodeID // nodes that will not confirm it, as an operator decided
 	KCV         dkek.KCV      // of the DKEK that wraps its blob

@@ -86,6 +86,8 @@ type KeyVersion struct {
 	// the way it is wrapped, and have not refused it. It can be loaded into no other device.
 	// Empty for a destroyed version.
 	Homes []string `json:"homes"`
+	// LaterHomes are the nodes that become homes when a rekey has given their devices the new DKEK.
+	LaterHomes []string `json:"later_homes,omitempty"`
 	// KCV of the DKEK that wraps its blob.
 	KCV string `json:"kcv"`
 	// Imported is set for a version that was made outside the cluster: the SHA-256 of the

@@ -382,6 +382,11 @@ func TestNewKeysDuringTheRefill(t *testing.T) {
 		}
 		_, err := m.CreateKey(t.Context(), node.KeySpec{Name: "new", Type: hsm.ECDSAP256, Copies: 1})
 		clustertest.Must(t, err)
+		var shown api.Key
+		clustertest.Ask(r.Cluster, m, api.KeyShow, api.KeyQuery{Key: "new"}, &shown)
+		if v := shown.Versions[0]; len(v.Homes) != 1 || len(v.LaterHomes) != 2 {
+			t.Errorf("its homes are %q, and later %q", v.Homes, v.LaterHomes)
+		}
 		clustertest.SignsAt(t, r.Members[2], "new")
 	})
 }
@@ -408,34 +413,5 @@ func TestTheDropWaitsForEnoughHolders(t *testing.T) {
 		}
 		away.Start()
 		clustertest.RekeyUpTo(r.Cluster, api.RekeyRetire)
-	})
-}
-
-// A lost device is a weakness while a live key was ever under its DKEK.
-func TestTheWarningOfALostDeviceEnds(t *testing.T) {
-	t.Parallel()
-	synctest.Test(t, func(t *testing.T) {
-		r := startRekeying(t, 3, nodetest.Options{})
-		m := r.Members[0]
-		clustertest.ReplaceDevice(t, r.Cluster, r.Members[2])
-		status, _ := clustertest.StatusOn(r.Cluster, m, api.TopicWeakness)
-		lost := status.DKEK.FormerDevices[0]
-		request := api.RetireRequest{Serial: lost.Serial, Index: lost.Index, Lost: true, Reason: "stolen"}
-		_, err := clustertest.Dial(r.Cluster, r.Operators[0], m).Do(t.Context(), api.DeviceRetire, request, nil)
-		clustertest.Must(t, err)
-		warns := func(want bool) {
-			t.Helper()
-			if _, said := clustertest.StatusOn(r.Cluster, m, api.TopicWeakness); strings.Contains(said, "is lost with") != want {
-				t.Errorf("want a warning: %t, and got: %s", want, said)
-			}
-		}
-		for _, name := range []string{"second", "third"} {
-			clustertest.RekeyUpTo(r.Cluster, api.RekeyDone)
-			r.Create(m, name, hsm.ECDSAP256)
-			warns(true)
-		}
-		r.Destroy(m, "ec")
-		r.Destroy(m, "aes")
-		warns(false)
 	})
 }

@@ -123,3 +123,22 @@ func TestARejectedSOPINStaysVisible(t *testing.T) {
 		c.Done(id)
 	})
 }
+
+// A ceremony names a recipient that does not answer.
+func TestACeremonyNamesASilentRecipient(t *testing.T) {
+	t.Parallel()
+	synctest.Test(t, func(t *testing.T) {
+		c := nodetest.Start(t, 3)
+		asked, away := c.Members[0], c.Members[2]
+		opened, err := asked.OpenReshare(t.Context(), node.CeremonyOptions{})
+		clustertest.Must(t, err)
+		away.Crash()
+		c.Approve(opened.ID, 1)
+		virtualtime.Sleep(time.Minute)
+		var shown api.Ceremony
+		clustertest.Ask(c, asked, api.CeremonyShow, api.CeremonyQuery{ID: opened.ID.String()}, &shown)
+		if w := shown.Waiting; len(w) != 1 || w[0].Node != away.Name || !strings.Contains(w[0].Why, "does not answer") {
+			t.Errorf("it waits for %+v", w)
+		}
+	})
+}

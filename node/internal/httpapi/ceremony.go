@@ -172,8 +172,8 @@ func (s *Server) waiting(view *fsm.View, c *fsm.Ceremony) (list []api.CeremonyWa
 		return nil // every device has its DKEK, so what a member said is out of date
 	}
 	for _, m := range local.MembersByName(view) {
-		if c.Kind == fsm.CeremonyRewrap && slices.Contains(c.Recipients, m.ID) && !s.node.Reachable(m.ID) {
-			list = append(list, api.CeremonyWait{Node: m.Name, Why: "it does not answer: bring it back, or deny this ceremony and name another host"})
+		if slices.Contains(c.Recipients, m.ID) && !s.node.Reachable(m.ID) && !c.HasReported(m.ID) {
+			list = append(list, api.CeremonyWait{Node: m.Name, Why: "it does not answer: bring it back, or deny this ceremony and open one without it"})
 		}
 		for _, w := range s.node.ReportOf(m.ID).Waits {
 			if w.Ceremony == c.ID && s.node.Reachable(m.ID) {

@@ -57,11 +57,11 @@ func formerWarnings(w *warnings, view *fsm.View, status *api.Status) {
 }
 
 // opensLiveKeys reports whether a DKEK that was replaced may have wrapped a live version. One from before the former DKEK has
-// wrapped none that was made under the former one.
+// wrapped none that was made under the former one. An adopted version may be older than the state says.
 func opensLiveKeys(view *fsm.View, kcv string, now api.DKEK) bool {
 	for class := range view.Census() {
 		born := cmp.Or(class.Born, class.KCV).String()
-		if class.State.Live() && born != now.KCV && (born != now.Rekey.FormerKCV || born == kcv) {
+		if class.State.Live() && born != now.KCV && (born != now.Rekey.FormerKCV || born == kcv || class.Adopted) {
 			return true
 		}
 	}

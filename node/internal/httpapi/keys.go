@@ -113,6 +113,9 @@ func (r *request) versionToWire(v keys.VersionDetails) api.KeyVersion {
 		wire.DeleteAt = &due
 	}
 	wire.HeldBy, wire.Homes = device.NamesOf(r.view, v.HeldBy), device.NamesOf(r.view, v.Homes)
+	if v.LaterHomes != nil {
+		wire.LaterHomes = device.NamesOf(r.view, v.LaterHomes)
+	}
 	for _, id := range v.Awaiting {
 		wire.Awaiting = append(wire.Awaiting, local.MemberName(r.view, id))
 	}

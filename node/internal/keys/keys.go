@@ -118,6 +118,7 @@ type VersionDetails struct {
 	HeldBy      []dkek.NodeID // nodes whose devices hold it
 	BlobKind    string        // how it is wrapped, which never changes
 	Homes       []dkek.NodeID // nodes whose devices could hold it; none once it is destroyed
+	LaterHomes  []dkek.NodeID // nodes that are homes once their devices have the new DKEK
 	Awaiting    []dkek.NodeID // nodes whose devices have yet to confirm its destruction
 	Except      []dkek.NodeID // nodes that never will, by an operator's decision
 	KCV         dkek.KCV      // of the DKEK that wraps its blob
@@ -232,7 +233,13 @@ func DetailsOf(view *fsm.View, key *fsm.Key, asked uint64, refuses func(dkek.Nod
 			if _, known := homes[kind]; !known {
 				homes[kind] = device.HomesOf(view, key.Type, kind)
 			}
-			version.Homes = slices.DeleteFunc(slices.Clone(homes[kind]), func(id dkek.NodeID) bool { return refuses(id, v.Ref()) || lacksBlob(view, id, v) })
+			for _, id := range homes[kind] {
+				if lacksBlob(view, id, v) {
+					version.LaterHomes = append(version.LaterHomes, id)
+				} else if !refuses(id, v.Ref()) {
+					version.Homes = append(version.Homes, id)
+				}
+			}
 		}
 		if v.Imported != nil {
 			version.Imported = v.Imported.Source
