@@ -4,9 +4,11 @@ import (
 	"context"
 	"fmt"
 	"os"
+	"slices"
 
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/ceremonycmd"
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/cli"
+	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/keycmd"
 	"github.com/keycustodian/keycustodian/fsm"
 	"github.com/keycustodian/keycustodian/node/api"
 )
@@ -31,12 +33,16 @@ func (r *rekeyer) writeBefore(ctx context.Context, st api.Status) error {
 	if isAbsent(r.before) {
 		return r.writeBackup(ctx, r.before)
 	}
-	if r.hasAllKeys(ctx, r.before, st, st.DKEK.KCV) {
-		r.session.App.Say("%s is a backup with as many keys as there are now, and stays", r.before)
-		return nil
+	complete, err := r.hasAllKeys(ctx, r.before, st, st.DKEK.KCV)
+	if err != nil {
+		return err
 	}
-	return cli.Hint("to begin a rekey, name another file with --before",
-		fmt.Errorf("%s is there already, and is no backup of the present keys and DKEK", r.before))
+	if !complete {
+		return cli.Hint("to begin a rekey, name another file with --before",
+			fmt.Errorf("%s is there already, and is no backup of the present keys and DKEK", r.before))
+	}
+	r.session.App.Say("%s is a backup with all present keys, and stays", r.before)
+	return nil
 }
 
 // completeBefore writes a second backup before the rewrap, if keys were made while step 1 waited. No file is overwritten.
@@ -45,12 +51,14 @@ func (r *rekeyer) completeBefore(ctx context.Context, st api.Status) error {
 		r.session.App.Say("if keys were made since the backup from before the rekey, make another one before step 3: nodectl cluster backup")
 		return nil
 	}
-	for n, path := 2, r.before; !r.hasAllKeys(ctx, path, st, st.DKEK.Rekey.FormerKCV); n, path = n+1, fmt.Sprintf("%s.%d", r.before, n) {
+	for n, path := 2, r.before; ; n, path = n+1, fmt.Sprintf("%s.%d", r.before, n) {
 		if isAbsent(path) {
 			return r.writeBackup(ctx, path)
 		}
+		if complete, err := r.hasAllKeys(ctx, path, st, st.DKEK.Rekey.FormerKCV); complete || err != nil {
+			return err
+		}
 	}
-	return nil
 }
 
 func (r *rekeyer) writeBackup(ctx context.Context, path string) error {
@@ -61,17 +69,17 @@ func (r *rekeyer) writeBackup(ctx context.Context, path string) error {
 	return err
 }
 
-// hasAllKeys reports whether a file is a backup with as many keys and versions as the cluster has, under a DKEK.
-func (r *rekeyer) hasAllKeys(ctx context.Context, path string, st api.Status, kcv string) bool {
-	b, err := ceremonycmd.VerifyBackup(ctx, r.session.App, path, path)
-	if err != nil {
-		return false
+// hasAllKeys reports whether a file is a backup under a DKEK, with every live key version of the cluster.
+func (r *rekeyer) hasAllKeys(ctx context.Context, path string, st api.Status, kcv string) (bool, error) {
+	ids, created := map[string]fsm.KeyID{}, map[fsm.VersionRef]int64{}
+	b, err := ceremonycmd.ScanBackup(ctx, r.session.App, path,
+		func(k *fsm.Key) { ids[k.Name] = k.ID }, func(v *fsm.Version) { created[v.Ref()] = v.Created })
+	if err != nil || describeBackup(b).Cluster != st.Cluster.ID || keysUnder(b) != kcv {
+		return false, ctx.Err()
 	}
-	had, versions := describeBackup(b), 0
-	for state, count := range b.Versions {
-		if state < fsm.Destroyed {
-			versions += count
-		}
-	}
-	return had.Cluster == st.Cluster.ID && keysUnder(b) == kcv && had.Keys == st.Keys.Keys && versions == st.Keys.Versions
+	return keycmd.AllKeys(ctx, r.session, func(k api.Key) bool {
+		return !slices.ContainsFunc(k.Versions, func(v api.KeyVersion) bool {
+			return !v.Gone() && created[fsm.VersionRef{Key: ids[k.Name], N: uint64(v.Number)}] != v.CreatedAt.UnixMilli()
+		})
+	})
 }

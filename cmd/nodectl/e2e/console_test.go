@@ -60,6 +60,7 @@ func TestConsoleInABrowser(t *testing.T) {
 	}
 	auditorOnlyReads(p, b)
 	approverReadsACertificate(p, b)
+	showsARekey(p, b)
 	if len(b.Complaints) > 0 {
 		t.Errorf("the browser complains:\n%s", strings.Join(b.Complaints, "\n"))
 	}
@@ -67,6 +68,16 @@ func TestConsoleInABrowser(t *testing.T) {
 	b.Open("about:blank")
 	b.Open(c.Address) // as from the browser's history
 	b.Sees("#trouble", "this address was used already")
+}
+
+// showsARekey stops after the first step, and finds that in the overview.
+func showsARekey(p *proctest.Cluster, b *proctest.Browser) {
+	p.T.Helper()
+	p.Nodectl(nil, "dkek", "rekey", "--before", p.Path("before"), "--yes", "--no-wait")
+	opensAs(p, b, "audrey", "auditor")
+	b.Sees("main", "rekey: rewrap, step 2 of 5")
+	b.Sees("main", "keys are still under the former one")
+	b.Inspect("rekey")
 }
 
 // makesAKey makes the key web/tls with the keyboard. Its label has markup.

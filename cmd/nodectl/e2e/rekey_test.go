@@ -43,6 +43,15 @@ func TestRekey(t *testing.T) {
 	says(p.MustFail(1, "dkek", "rekey", "--before", before, "--yes"), "step 2 of 5", "--without-escrow")
 	says(p.Nodectl(nil, "cluster", "status"), "step 3 of 5 is due: refill", "former DKEK")
 	says(p.MustFail(1, "dkek", "reshare", "--retire", "--before", before, "--backup", after, "--yes"), "still needed")
+	p.Nodectl(nil, "device", "replace", "--node", "node-1", "--reason", "by hand", "--wait")
+	p.Eventually("the refilled node makes a key", func(context.Context) error {
+		code, _, said := p.Try(nil, "key", "create", "alone", "--type", "ecdsa-p256", "--copies", "1")
+		if code != 0 {
+			return errors.New(said)
+		}
+		says(said, "only the device of node-1 can hold alone@1 until the rekey has refilled node-2, node-3")
+		return nil
+	})
 	p.Nodes[2].Kill()
 	p.Eventually("the others are refilled", func(context.Context) error {
 		if _, _, said := p.Try(nil, "dkek", "rekey", "--without-escrow"); !strings.Contains(said, "devices do not answer: node-3") {
@@ -66,12 +75,7 @@ func TestRekey(t *testing.T) {
 		t.Errorf("older than the DKEK:\n%s", older)
 	}
 	p.Nodectl(nil, "key", "delete", "gone", "--after", "0s", "--yes")
-	p.Eventually("it is destroyed", func(context.Context) error {
-		if shown := p.Nodectl(nil, "key", "show", "gone"); !strings.Contains(shown, "destroyed") {
-			return errors.New(shown)
-		}
-		return nil
-	})
+	awaitShown(p, "destroyed", "key", "show", "gone")
 	says(p.MustFail(1, "dkek", "reshare", "--retire", "--before", before, "--backup", before, "--yes"), "from before the former wrapped keys were dropped")
 	code, _, said := p.Try(nil, "dkek", "reshare", "--retire", "--before", before, "--backup", after, "--yes")
 	if says(said, "lost for good", "gone@1"); code != 0 {
@@ -101,47 +105,54 @@ func TestRekeyWithTwoOperators(t *testing.T) {
 	t.Parallel()
 	p := proctest.StartCluster(t, 3)
 	p.CreateKey("early")
+	p.Nodectl(nil, "key", "rotate", "early")
 	bob, before := p.Path("bob.pem"), p.Path("before")
 	p.Nodectl(nil, "operator", "new", "--out", bob)
 	p.Nodectl(nil, "operator", "add", bob+".pub", "--approvals", "2")
 	p.Nodectl(nil, "cluster", "refresh")
-	rekey := func(args ...string) (now api.Rekey) {
+	rekey := func(ceremonies int, args ...string) (now api.Rekey) {
 		t.Helper()
 		out := p.Nodectl(nil, append([]string{"dkek", "rekey", "--before", before, "--yes", "--no-wait", "-o", "json"}, args...)...)
-		if err := json.Unmarshal([]byte(out), &now); err != nil || len(now.Ceremonies) != 1 {
+		if err := json.Unmarshal([]byte(out), &now); err != nil || len(now.Ceremonies) != ceremonies {
 			t.Fatalf("%v: %s", err, out)
 		}
 		return now
 	}
-	deal := rekey().Ceremonies[0]
+	deal := rekey(1).Ceremonies[0]
 	if list := p.Nodectl(nil, "ceremony", "list"); !strings.Contains(list, "replace the DKEK") {
 		t.Errorf("the list:\n%s", list)
 	}
-	p.CreateKey("late")
+	p.Nodectl(nil, "key", "rotate", "early") // the numbers of keys and of live versions stay the same
+	p.Nodectl(nil, "key", "delete", "early@1", "--after", "0s", "--yes")
+	awaitShown(p, "destroyed", "key", "show", "early")
 	p.Nodectl(nil, "--key", bob, "ceremony", "approve", deal, "--yes")
-	p.Eventually("the rewrap is due", func(context.Context) error {
-		if shown := p.Nodectl(nil, "dkek", "status"); !strings.Contains(shown, "step 2 of 5") {
-			return errors.New(shown)
-		}
-		return nil
-	})
+	awaitShown(p, "step 2 of 5", "dkek", "status")
 	if said := p.MustFail(1, "dkek", "rekey", "--before", before+"/below", "--yes", "--no-wait"); !strings.Contains(said, "not a directory") {
 		t.Errorf("a backup below a file: %s", said)
 	}
-	rewrap := rekey("--writer", "node-3", "--checker", "node-2").Ceremonies[0]
+	rewrap := rekey(1, "--writer", "node-3", "--checker", "node-2").Ceremonies[0]
 	if said := p.MustFail(1, "dkek", "rekey", "--writer", "node-1", "--no-wait"); !strings.Contains(said, "its writer is not node-1") {
 		t.Errorf("another writer: %s", said)
 	}
-	for path, keys := range map[string]int{before: 1, before + ".2": 2} {
-		var backup struct{ Keys int }
-		if err := json.Unmarshal([]byte(p.Nodectl(nil, "cluster", "backup", "inspect", path, "-o", "json")), &backup); err != nil || backup.Keys != keys {
-			t.Errorf("%s has %d keys: %v", path, backup.Keys, err)
+	for path, want := range map[string]uint64{before: 2, before + ".2": 3} {
+		var newest uint64
+		scanBackup(t, path, func(v *fsm.Version) { newest = max(newest, v.N) })
+		if newest != want {
+			t.Errorf("%s has versions up to %d", path, newest)
 		}
 	}
-	p.Nodes[2].Kill()
-	p.Eventually("the ceremony names the writer", func(context.Context) error {
-		p.Try(nil, "--key", bob, "ceremony", "approve", rewrap, "--yes")
-		if _, shown, _ := p.Try(nil, "ceremony", "show", rewrap); !strings.Contains(shown, "node-3: it does not answer") {
+	p.Nodectl(nil, "--key", bob, "ceremony", "approve", rewrap, "--yes")
+	awaitShown(p, "step 3 of 5", "dkek", "status")
+	if review := p.Nodectl(nil, "ceremony", "show", rekey(3).Ceremonies[0]); !strings.Contains(review, "step 3 of a rekey") {
+		t.Errorf("the review of a refill:\n%s", review)
+	}
+}
+
+// awaitShown waits until a command prints a text.
+func awaitShown(p *proctest.Cluster, text string, args ...string) {
+	p.T.Helper()
+	p.Eventually("it shows "+text, func(context.Context) error {
+		if shown := p.Nodectl(nil, args...); !strings.Contains(shown, text) {
 			return errors.New(shown)
 		}
 		return nil
@@ -177,13 +188,8 @@ func keysOfFiles(p *proctest.Cluster, files []typedFile) *keyblob.Keys {
 
 // opened counts the blobs in a backup that a DKEK unwraps, whatever check value they have.
 func opened(t *testing.T, keys *keyblob.Keys, backup string) (count int) {
-	file, err := os.Open(backup)
-	if err != nil {
-		t.Fatal(err)
-	}
-	defer file.Close()
 	kcv := keys.KCV()
-	_, err = fsm.ScanBackup(file, func(*fsm.Key) {}, func(v *fsm.Version) {
+	scanBackup(t, backup, func(v *fsm.Version) {
 		for _, blob := range [][]byte{v.Material.Blob, cmp.Or(v.Former, &fsm.FormerBlob{}).Blob} {
 			copy(blob, kcv[:])
 			if _, err := keys.Unwrap(blob); err == nil {
@@ -191,10 +197,18 @@ func opened(t *testing.T, keys *keyblob.Keys, backup string) (count int) {
 			}
 		}
 	})
+	return count
+}
+
+func scanBackup(t *testing.T, path string, each func(*fsm.Version)) {
+	file, err := os.Open(path)
 	if err != nil {
 		t.Fatal(err)
 	}
-	return count
+	defer file.Close()
+	if _, err := fsm.ScanBackup(file, func(*fsm.Key) {}, each); err != nil {
+		t.Fatal(err)
+	}
 }
 
 // rekeyAndRetire takes a cluster through all steps.

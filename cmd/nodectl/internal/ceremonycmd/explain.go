@@ -149,7 +149,7 @@ func explainRows(ctx context.Context, s *cli.Session, w io.Writer, c api.Ceremon
 	default:
 		cli.Row(w, "kind", purposeOfOpen(o))
 	}
-	explainRekey(s, w, o, recipients)
+	explainRekey(ctx, s, w, o, recipients)
 	if o.Purpose != "" {
 		cli.Row(w, "purpose", o.Purpose)
 	}

@@ -51,7 +51,12 @@ func warnOfOneHome(a *cli.App, key api.Key) {
 		return
 	}
 	v := key.Versions[len(key.Versions)-1]
-	if len(v.Homes) == 1 && v.DeleteAt == nil {
+	switch {
+	case len(v.Homes) != 1 || v.DeleteAt != nil:
+	case len(v.LaterHomes) > 0:
+		a.Say("warning: only the device of %s can hold %s@%d until the rekey has refilled %s: nodectl dkek rekey",
+			v.Homes[0], key.Name, v.Number, strings.Join(v.LaterHomes, ", "))
+	default:
 		a.Say("warning: no second home: only the device of %s can hold %s@%d. "+
 			"If it dies, the key comes back only into one that does %s and reads keys wrapped as %s",
 			v.Homes[0], key.Name, v.Number, key.Type, v.BlobKind)
