@@ -143,7 +143,7 @@ func (p *program) begin(logs raft.LogStore) error {
 	config.LocalID, config.Logger, config.NoLegacyTelemetry = raft.ServerID(p.name), hclog.NewNullLogger(), true
 	config.TrailingLogs = 1 // so that who was away for some entries gets a snapshot
 	carrier := raft.NewNetworkTransportWithConfig(&raft.NetworkTransportConfig{Stream: p.streams, MaxPool: 3, Timeout: 2 * time.Second,
-		Logger: hclog.NewNullLogger()})
+		MaxRPCsInFlight: 1, Logger: hclog.NewNullLogger()})
 	group, err := raft.NewRaft(config, p, logs, p.log, p.snapshots, carrier)
 	p.setRaft(group)
 	return err

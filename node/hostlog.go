@@ -41,4 +41,7 @@ type (
 // OnRaft makes a [HostLog] from a host's Raft group. For an entry of the custodians, the
 // host's state machine must return the result of [Replica.Apply]. Idle custodians add no
 // entries. After an election and during changes, reads can cost entries without data.
+//
+// Give the host's network transport a MaxRPCsInFlight of 1. With more, hashicorp/raft can deadlock
+// after a follower has refused an entry: it sends that follower no more entries, and never shuts down.
 func OnRaft(r *raft.Raft, options RaftOptions) HostLog { return hostlog.OnRaft(r, options) }

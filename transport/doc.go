@@ -11,7 +11,9 @@
 //	server, err := transport.Listen(transport.Config{
 //		Identity: identity, Listen: "10.0.0.1:7400", Directory: members,
 //	})
-//	layer := raft.NewNetworkTransport(server.Raft(), 3, 10*time.Second, nil)
+//	layer := raft.NewNetworkTransportWithConfig(&raft.NetworkTransportConfig{
+//		Stream: server.Raft(), MaxPool: 3, MaxRPCsInFlight: 1, Timeout: 10 * time.Second,
+//	})
 //	go http.Serve(server.API(), handler)
 //
 // Guaranteed:

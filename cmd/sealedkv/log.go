@@ -27,6 +27,11 @@ type replicatedLog struct {
 	settled   atomic.Uint64 // the newest term in which a barrier has passed here
 }
 
+// listen returns a transport that sends one request at a time: see [node.OnRaft].
+func listen(address string) (*raft.NetworkTransport, error) {
+	return raft.NewTCPTransportWithConfig(address, nil, &raft.NetworkTransportConfig{MaxPool: 3, MaxRPCsInFlight: 1, Timeout: raftTimeout})
+}
+
 func openLog(c config, machine raft.FSM) (_ *replicatedLog, err error) {
 	dir := filepath.Join(c.dir, "raft")
 	if err := os.MkdirAll(dir, 0o700); err != nil {
@@ -51,7 +56,7 @@ func openLog(c config, machine raft.FSM) (_ *replicatedLog, err error) {
 	if err != nil {
 		return nil, err
 	}
-	if l.transport, err = raft.NewTCPTransport(net.JoinHostPort(c.peers[c.name], raftPort), nil, 3, raftTimeout, os.Stderr); err != nil {
+	if l.transport, err = listen(net.JoinHostPort(c.peers[c.name], raftPort)); err != nil {
 		return nil, err
 	}
 	settings := raft.DefaultConfig()

@@ -55,6 +55,7 @@ func (h *Host) start() error {
 	}
 	h.carrier = raft.NewNetworkTransportWithConfig(&raft.NetworkTransportConfig{
 		Stream: &hostStream{Listener: listener, network: h.network, addr: h.addr}, MaxPool: 3, Timeout: 2 * time.Second, Logger: hclog.NewNullLogger(),
+		MaxRPCsInFlight: 1, // see node.OnRaft
 	})
 	config := raft.DefaultConfig()
 	config.LocalID = raft.ServerID(h.name)
