@@ -5,6 +5,7 @@ import (
 	"fmt"
 	"iter"
 	"math/rand/v2"
+	"runtime/debug"
 	"slices"
 	"strings"
 	"testing"
@@ -81,7 +82,14 @@ type outcome struct {
 	story   []string // what they did, in words
 }
 
+// longestRun is real time. A run that waits for ever while timers fire is no deadlock to synctest.
+const longestRun = 10 * time.Minute
+
 func (s script) run(t *testing.T) (o outcome) {
+	defer time.AfterFunc(longestRun, func() {
+		debug.SetTraceback("all")
+		panic("the run of the last seed does not end")
+	}).Stop()
 	synctest.Test(t, func(t *testing.T) {
 		w := newWorld(t, s.setup)
 		defer func() {
