@@ -469,6 +469,7 @@ func TestALeaderThatKnowsNothingOfWhatIsGone(t *testing.T) {
 		if err := f.Leader().Embedder.Raft.Restore(meta, backup, time.Minute); err != nil {
 			t.Fatal(err)
 		}
+		virtualtime.Sleep(10 * time.Second) // a request with the lost entries may still wait for its connection
 		unaware.Start()
 		f.Eventually("it leads", func() bool {
 			f.Leader().Embedder.LeadershipTransferToServer(raft.ServerID(unaware.Name), raft.ServerAddress(unaware.Host+":7300")).Error()
