@@ -41,7 +41,7 @@ func TestACustodianIsANodeOrAClient(t *testing.T) {
 		opens(t, byNode, ofClient, "users/42", "a value")
 		opens(t, byClient, ofNode, "users/42", "a value")
 
-		for id, wrapped := range keys.rows {
+		for id, wrapped := range keys.backup() {
 			damaged := append([]byte{}, wrapped...)
 			damaged[len(damaged)-1] ^= 1
 			for _, c := range []envelope.Custodian{member.Node, remote} {
@@ -49,10 +49,12 @@ func TestACustodianIsANodeOrAClient(t *testing.T) {
 					t.Errorf("%s: a damaged data key: %v", name, err)
 				}
 			}
-			if keys.rows[id], err = byClient.Rewrap(t.Context(), wrapped); err != nil {
+			again, err := byClient.Rewrap(t.Context(), wrapped)
+			if err != nil {
 				t.Fatal(err)
 			}
-			if version, err := envelope.KeyVersion(keys.rows[id]); version != 2 || err != nil {
+			keys.replace(id, again)
+			if version, err := envelope.KeyVersion(again); version != 2 || err != nil {
 				t.Errorf("%s: rewrapped under version %d, %v", name, version, err)
 			}
 		}

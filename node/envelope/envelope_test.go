@@ -171,7 +171,7 @@ func TestRewrap(t *testing.T) {
 	c.versions = append(c.versions, bytes.Repeat([]byte("2"), 32)) // a rotation
 	s := sealer(t, c, keys, envelope.Config{})
 	opens(t, s, sealed, "", "a value")
-	for id, wrapped := range keys.rows {
+	for id, wrapped := range keys.backup() {
 		again, err := s.Rewrap(t.Context(), wrapped)
 		if err != nil {
 			t.Fatal(err)
@@ -181,7 +181,7 @@ func TestRewrap(t *testing.T) {
 		if before != 1 || after != 2 || err != nil {
 			t.Errorf("from version %d to %d, %v", before, after, err)
 		}
-		keys.rows[id] = again
+		keys.replace(id, again)
 	}
 	c.versions[0] = nil // destroyed
 	opens(t, sealer(t, c, keys, envelope.Config{}), sealed, "", "a value")
@@ -191,7 +191,7 @@ func TestRewrap(t *testing.T) {
 
 	// Rewrap refuses the result where a faulty device encrypts other bytes.
 	c.wrong = true
-	for _, wrapped := range keys.rows {
+	for _, wrapped := range keys.backup() {
 		if again, err := s.Rewrap(t.Context(), wrapped); err == nil || again != nil {
 			t.Errorf("rewrapped to another data key: %x", again)
 		}

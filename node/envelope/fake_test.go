@@ -145,6 +145,13 @@ func (t *table) Get(_ context.Context, id [16]byte) ([]byte, error) {
 	return t.rows[id], nil
 }
 
+// replace changes a row. A sealer may be reading it in the background.
+func (t *table) replace(id [16]byte, wrapped []byte) {
+	t.mu.Lock()
+	defer t.mu.Unlock()
+	t.rows[id] = wrapped
+}
+
 var errNoRow = errors.New("no such row")
 
 // sealer returns a sealer with a custodian and a store, and the limits of config.
