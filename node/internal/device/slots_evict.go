@@ -110,6 +110,8 @@ func (s *Slots) oldest() (oldest *residence, kept bool) {
 
 // proveFound proves one of the keys that were in the device at the start, so that it can be evicted. It reports whether one is proven.
 func (s *Slots) proveFound(ctx context.Context) bool {
+	view := s.device.node.View()
+	s.recognise(view) // the reconciler may not have seen this state yet
 	var refs []fsm.VersionRef
 	s.mu.Lock()
 	for ref := range s.found {
@@ -120,7 +122,6 @@ func (s *Slots) proveFound(ctx context.Context) bool {
 		}
 	}
 	s.mu.Unlock()
-	view := s.device.node.View()
 	for _, ref := range refs {
 		key, hasKey := view.KeyByID(ref.Key)
 		if version, ok := view.Version(ref.Key, ref.N); ok && hasKey {

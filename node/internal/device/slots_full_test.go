@@ -173,3 +173,31 @@ func TestANewKeyBeforeAnyKeyIsProven(t *testing.T) {
 		clustertest.Must(t, err)
 	})
 }
+
+// A node that starts without a majority has the state of its snapshot, and cannot evict later keys. Its device is not full for that reason.
+func TestANewKeyBeforeTheLogIsReplayed(t *testing.T) {
+	clustertest.NeedsOwnRaft(t)
+	t.Parallel()
+	synctest.Test(t, func(t *testing.T) {
+		f := clustertest.Start(t, 3, nodetest.Options{Slots: 4})
+		m := f.Members[0]
+		f.Create(m, "known", hsm.ECDSAP256)
+		clustertest.Must(t, clustertest.TakeSnapshot(m.Node))
+		clustertest.MakeKeys(t, m, "unknown", 8)
+		virtualtime.Sleep(time.Minute)
+		f.CrashAll()
+		m.Start()
+		virtualtime.Sleep(10 * time.Second)
+		if o := clustertest.CountedObjects(m.Node); o.Orphans != 4 {
+			t.Fatalf("%+v", o)
+		}
+		spec := node.KeySpec{Name: "new", Type: hsm.ECDSAP256, Copies: 1}
+		if _, err := m.CreateKey(t.Context(), spec); !errors.Is(err, node.ErrNoLeader) {
+			t.Errorf("without a majority: %v", err)
+		}
+		f.Members[1].Start()
+		f.Leader()
+		_, err := m.CreateKey(t.Context(), spec)
+		clustertest.Must(t, err)
+	})
+}
