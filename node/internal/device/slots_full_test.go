@@ -188,7 +188,7 @@ func TestANewKeyBeforeTheLogIsReplayed(t *testing.T) {
 		f.CrashAll()
 		m.Start()
 		virtualtime.Sleep(10 * time.Second)
-		if o := clustertest.CountedObjects(m.Node); o.Orphans != 4 {
+		if o := clustertest.CountedObjects(m.Node); o.Orphans < 3 { // a new key needs two slots
 			t.Fatalf("%+v", o)
 		}
 		spec := node.KeySpec{Name: "new", Type: hsm.ECDSAP256, Copies: 1}
