@@ -153,7 +153,10 @@ func (w *world) approve(id string, by []*person) {
 	for _, p := range by {
 		if !slices.ContainsFunc(c.Approvals, func(a api.Approval) bool { return a.Name == p.Name }) {
 			refusal := w.ask(w.somewhere(p), api.CeremonyApprove, sign(p, fsm.DomainApproval, c), nil, api.CodeWrongState)
-			rights.require(refusal == nil || slices.Contains(w.denied, id), "%s cannot approve: %v", p.Name, refusal)
+			if refusal != nil && !slices.Contains(w.denied, id) {
+				why := w.ceremony(id).Detail // a reshare may have ended meanwhile
+				rights.require(strings.HasSuffix(why, "came into force: open it again"), "%s cannot approve: %v: %s", p.Name, refusal, why)
+			}
 			need(refusal == nil)
 		}
 	}

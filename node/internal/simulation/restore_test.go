@@ -128,11 +128,14 @@ func (w *world) restore() {
 	for _, l := range w.clients {
 		l.known, l.used = false, 0
 	}
+	notes := strings.Join(plan.Notes, "\n")
+	keepsDates := w.hosted && slices.ContainsFunc(w.members, func(m *member) bool { return m.old }) && strings.Contains(notes, "waits cannot begin again")
 	for _, v := range w.inState(api.VersionPending) {
 		if v.due.After(b.at) { // otherwise the backup may have it as destroyed
-			v.due = w.now().Add(min(v.wait, time.Hour) - patience)
-			statusHolds.require(strings.Contains(strings.Join(plan.Notes, "\n"), v.name),
-				"the plan does not name %v, which waits for its deletion: %q", v, plan.Notes)
+			if !keepsDates {
+				v.due = w.now().Add(min(v.wait, time.Hour) - patience)
+			}
+			statusHolds.require(strings.Contains(notes, v.name), "the plan does not name %v, which waits for its deletion: %q", v, plan.Notes)
 		}
 	}
 	for r, v := range aside {
