@@ -173,7 +173,7 @@ func (s *Server) waiting(view *fsm.View, c *fsm.Ceremony) (list []api.CeremonyWa
 	}
 	for _, m := range local.MembersByName(view) {
 		if slices.Contains(c.Recipients, m.ID) && !s.node.Reachable(m.ID) && !c.HasReported(m.ID) {
-			list = append(list, api.CeremonyWait{Node: m.Name, Why: "it does not answer: bring it back, or deny this ceremony and open one without it"})
+			list = append(list, api.CeremonyWait{Node: m.Name, Why: "it does not answer: bring it back, or deny this ceremony"})
 		}
 		for _, w := range s.node.ReportOf(m.ID).Waits {
 			if w.Ceremony == c.ID && s.node.Reachable(m.ID) {
