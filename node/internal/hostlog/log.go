@@ -176,8 +176,9 @@ func (l *Log) Propose(ctx context.Context, command []byte) (replog.Applied, erro
 	if !fsm.IsRecover(command) {
 		has, back := l.config.Replica.progress()
 		if err := l.back.check(has, replog.Position{}, back); err != nil { // has may lag behind the host's log, so it is not compared with the mark
-			if _, still := l.ReadBarrier(ctx); still != nil { // a new incarnation may have begun that this node has yet to apply
-				return replog.Applied{}, notWhole(err)
+			// A new incarnation may have begun that this node has yet to apply.
+			if _, still := l.ReadBarrier(ctx); still != nil {
+				return replog.Applied{}, notWhole(cmp.Or(l.PutBack(), still))
 			}
 		}
 	}
@@ -301,8 +302,8 @@ func (l *Log) PutBack() error {
 	return l.back.since(has, back)
 }
 
-// notWhole returns the error for a command when whole has failed. Repeating the command helps only
-// if the reason was a disk that did not write.
+// notWhole returns the error for a command when the state is not known to be whole. The command can be
+// repeated unless the host was put back.
 func notWhole(err error) error {
 	if errors.Is(err, replog.ErrPutBack) {
 		return &replog.RefusedError{Cause: err}
@@ -315,7 +316,7 @@ func (l *Log) StateErr() error {
 	if l.host() == nil {
 		return ErrDetached
 	}
-	if err := l.back.err(); err != nil {
+	if err := l.PutBack(); err != nil {
 		return err
 	}
 	return BeginningOf(l.config.Replica)

@@ -151,13 +151,3 @@ func (p *putBack) since(has, back replog.Position) error {
 	}
 	return nil
 }
-
-// err returns what check returned last.
-func (p *putBack) err() error {
-	p.mu.Lock()
-	defer p.mu.Unlock()
-	if p.had == (replog.Position{}) {
-		return nil
-	}
-	return restoredFrom(p.had)
-}

@@ -61,3 +61,36 @@ func TestAMemberThatLagsBehindARestore(t *testing.T) {
 		}
 	})
 }
+
+// The node starts with the file, and without a majority. The log that it cannot read yet may have a new incarnation.
+func TestOnlyTheNewestStateShowsThatTheHostIsStillPutBack(t *testing.T) {
+	t.Parallel()
+	synctest.Test(t, func(t *testing.T) {
+		r, host, files := begunReplica(t, 5), &scriptedLog{last: func() uint64 { return 0 }}, &datadir.Memory{}
+		if err := files.Write(putBackFile, replog.EncodePosition(replog.Position{Incarnation: 1, Index: 9})); err != nil {
+			t.Fatal(err)
+		}
+		r.Attach(host)
+		l, err := Open(Config{
+			ID: "a", Name: "a", Replica: r, AppliedFile: &replog.AppliedIndex{}, Files: files, Logger: slog.New(slog.DiscardHandler),
+			Peers:  &leaderAt{index: 5},
+			Member: func(name string) (replog.Peer, bool) { return replog.Peer{ID: name}, true }, Fatal: func(error) {},
+			Known: func() string { return "a" },
+		})
+		if err != nil {
+			t.Fatal(err)
+		}
+		defer l.Close(t.Context())
+		_, err = l.Propose(t.Context(), initEntry(t))
+		if errors.Is(err, replog.ErrPutBack) || !errors.Is(err, replog.ErrNotAppended) || !errors.Is(err, replog.ErrNoLeader) {
+			t.Errorf("without a leader: %v", err)
+		}
+		if err := l.StateErr(); errors.Is(err, replog.ErrPutBack) {
+			t.Errorf("the state without a leader: %v", err)
+		}
+		host.leads("b")
+		if _, err := l.Propose(t.Context(), initEntry(t)); !errors.Is(err, replog.ErrPutBack) || !errors.Is(l.StateErr(), replog.ErrPutBack) {
+			t.Errorf("with the newest state: %v", err)
+		}
+	})
+}
