@@ -34,6 +34,9 @@ type pinnedRule struct {
 	Hashes []dkek.Hash `cbor:"2,keyasint,omitempty"`
 
 	known map[dkek.Hash]bool // the same
+	// compared is the incarnation whose versions were all added, or 0 after a start. A restore can bring back
+	// any version that was destroyed before the rule was pinned.
+	compared uint64
 }
 
 // add notes hashes, each once. It is for a pinnedRule that nobody else has yet.
@@ -134,11 +137,7 @@ func (r *Rules) save(pinned *pinnedRule) error {
 		return err
 	}
 	sum := sha256.Sum256(content)
-	if err := r.node.Files().Write(ruleFile(pinned.newest().Name), append(content, sum[:]...)); err != nil {
-		return err
-	}
-	r.put(pinned)
-	return nil
+	return r.node.Files().Write(ruleFile(pinned.newest().Name), append(content, sum[:]...))
 }
 
 func (r *Rules) put(pinned *pinnedRule) {
@@ -222,16 +221,17 @@ func (r *Rules) follow(view *fsm.View, name string) (*pinnedRule, error) {
 		return pinned, nil
 	}
 	next, err := r.advance(pinned, view, name)
-	if err == nil {
+	if err == nil && next.exceeds(pinned) {
 		err = r.save(next)
 	}
 	if err != nil {
 		return nil, fmt.Errorf("the rule of key %s cannot be pinned, so this node does not use the key: %w", name, err)
 	}
+	r.put(next)
 	return next, nil
 }
 
-// behind reports whether a state has rules or versions of a key that are not pinned.
+// behind reports whether a state may have rules or versions of a key that are not pinned.
 func behind(pinned *pinnedRule, view *fsm.View, name string) bool {
 	rule := view.Rule(name)
 	if pinned == nil {
@@ -243,6 +243,9 @@ func behind(pinned *pinnedRule, view *fsm.View, name string) bool {
 	key, ok := view.Key(name)
 	if !ok {
 		return false
+	}
+	if pinned.compared != incarnationOf(view) {
+		return true
 	}
 	proven, _ := view.Proven()
 	if rekeyed := proven != nil && proven.Plan.Former != nil; key.Reserved > 0 || rekeyed {
@@ -263,13 +266,25 @@ func behind(pinned *pinnedRule, view *fsm.View, name string) bool {
 	return ok && !pinned.has(versionHashes(newest))
 }
 
+func incarnationOf(view *fsm.View) uint64 {
+	if cluster, ok := view.Cluster(); ok {
+		return cluster.Incarnation
+	}
+	return 0
+}
+
+// exceeds reports whether p has more rules or versions than before, from which it was advanced.
+func (p *pinnedRule) exceeds(before *pinnedRule) bool {
+	return before == nil || len(p.Chain) > len(before.Chain) || len(p.Hashes) > len(before.Hashes)
+}
+
 func (p *pinnedRule) has(hashes []dkek.Hash) bool {
 	return !slices.ContainsFunc(hashes, func(hash dkek.Hash) bool { return !p.known[hash] })
 }
 
 // advance returns pinned with the later rules of a state, each verified, and with its versions.
 func (r *Rules) advance(pinned *pinnedRule, view *fsm.View, name string) (*pinnedRule, error) {
-	next := &pinnedRule{}
+	next := &pinnedRule{compared: incarnationOf(view)}
 	if pinned != nil {
 		next.Chain = slices.Clone(pinned.Chain)
 		next.add(pinned.Hashes)
@@ -292,12 +307,12 @@ func (r *Rules) advance(pinned *pinnedRule, view *fsm.View, name string) (*pinne
 		return nil, errors.New("its first rule is missing")
 	}
 	hashes := keyHashes(view, name)
+	next.add(hashes)
 	for _, hash := range hashes {
-		if owner, taken := r.byHash[hash]; taken && owner != name {
+		if owner, taken := r.byHash[hash]; taken && owner != name && next.exceeds(pinned) {
 			return nil, fmt.Errorf("it has a version of key %s", owner)
 		}
 	}
-	next.add(hashes)
 	return next, nil
 }
 

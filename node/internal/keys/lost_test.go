@@ -236,6 +236,25 @@ func TestAnAdoptedVersionKeepsItsRule(t *testing.T) {
 	})
 }
 
+// The rule is set when the first version has no wrapped key any more. The restore brings that back.
+func TestARuleCoversWhatARestoreBringsBack(t *testing.T) {
+	withHistory(t, func(t *testing.T, h history) {
+		h.create("vault", hsm.AES256)
+		h.rotate("vault")
+		b := h.backup()
+		h.must(nil, h.Leader().DeleteKey(t.Context(), "vault@1", time.Second))
+		h.Eventually("it is destroyed", func() bool { return !firstVersionOf(h.Leader(), "vault").State.Live() })
+		h.setRule("vault")
+		h.restore(b)
+		virtualtime.Sleep(5 * time.Second)
+		var rules api.KeyRules
+		h.must(h.operator().Do(t.Context(), api.KeyRuleList, api.KeyRuleQuery{Key: "vault"}, &rules))
+		if !firstVersionOf(h.Leader(), "vault").State.Live() || len(rules.Rules) != 1 || len(rules.Rules[0].Pinned) != 3 {
+			t.Errorf("the rule is not pinned with the restored version: %+v", rules)
+		}
+	})
+}
+
 // The member was away when the rule was set, and the others have yet to put it back.
 func TestAnAdoptionAsksTheOthersForARule(t *testing.T) {
 	t.Parallel()
