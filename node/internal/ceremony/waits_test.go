@@ -65,6 +65,12 @@ func TestACeremonySaysWhatItWaitsFor(t *testing.T) {
 			!strings.Contains(missing, "nodectl ceremony show "+opened.ID.String()) {
 			t.Errorf("a node says that it lacks %q", missing)
 		}
+		c.Members[1].Crash() // it has done its part
+		virtualtime.Sleep(time.Minute)
+		if waiting := show().Waiting; len(waiting) != 1 {
+			t.Errorf("it waits for %+v", waiting)
+		}
+		c.Members[1].Start()
 
 		if err := stuck.EnterSOPIN(clustertest.SecretOf(nodetest.SOPIN)); err != nil {
 			t.Fatal(err)
