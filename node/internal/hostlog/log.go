@@ -178,7 +178,7 @@ func (l *Log) Propose(ctx context.Context, command []byte) (replog.Applied, erro
 		if err := l.back.check(has, replog.Position{}, back); err != nil { // has may lag behind the host's log, so it is not compared with the mark
 			// A new incarnation may have begun that this node has yet to apply.
 			if _, still := l.ReadBarrier(ctx); still != nil {
-				return replog.Applied{}, notWhole(cmp.Or(l.PutBack(), still))
+				return replog.Applied{}, notWhole(still)
 			}
 		}
 	}

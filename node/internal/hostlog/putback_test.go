@@ -62,7 +62,7 @@ func TestAMemberThatLagsBehindARestore(t *testing.T) {
 	})
 }
 
-// The node starts with the file, and without a majority. The log that it cannot read yet may have a new incarnation.
+// The node starts with the file, and without a majority. The log that it cannot read may have a new incarnation.
 func TestOnlyTheNewestStateShowsThatTheHostIsStillPutBack(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
@@ -91,6 +91,10 @@ func TestOnlyTheNewestStateShowsThatTheHostIsStillPutBack(t *testing.T) {
 		host.leads("b")
 		if _, err := l.Propose(t.Context(), initEntry(t)); !errors.Is(err, replog.ErrPutBack) || !errors.Is(l.StateErr(), replog.ErrPutBack) {
 			t.Errorf("with the newest state: %v", err)
+		}
+		host.leads("")
+		if _, err := l.Propose(t.Context(), initEntry(t)); errors.Is(err, replog.ErrPutBack) || !errors.Is(err, replog.ErrNoLeader) {
+			t.Errorf("cut off from the others, which may have gone on: %v", err)
 		}
 	})
 }
