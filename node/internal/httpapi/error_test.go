@@ -8,6 +8,7 @@ import (
 
 	"github.com/keycustodian/keycustodian/node"
 	"github.com/keycustodian/keycustodian/node/api"
+	"github.com/keycustodian/keycustodian/node/internal/device"
 	"github.com/keycustodian/keycustodian/node/internal/local"
 	"github.com/keycustodian/keycustodian/node/nodetest"
 	"github.com/keycustodian/keycustodian/transport"
@@ -25,6 +26,9 @@ func TestExplain(t *testing.T) {
 		starting := fmt.Errorf("open: %w", local.FromWire(&transport.RemoteError{Code: transport.CodeNotMember}))
 		if !errors.As(n.Explain(starting), &said) || said.Code != api.CodeUnavailable {
 			t.Errorf("a member that does not know this one yet: %+v", said)
+		}
+		if !errors.As(n.Explain(device.ErrNotReported), &said) || said.Code != api.CodeNoQuorum {
+			t.Errorf("a state that lacks the device: %+v", said)
 		}
 		if err := n.Explain(nil); err != nil {
 			t.Errorf("no error is explained as %v", err)
