@@ -71,15 +71,33 @@ func (r *rekeyer) writeBackup(ctx context.Context, path string) error {
 
 // hasAllKeys reports whether a file is a backup under a DKEK, with every live key version of the cluster.
 func (r *rekeyer) hasAllKeys(ctx context.Context, path string, st api.Status, kcv string) (bool, error) {
-	ids, created := map[string]fsm.KeyID{}, map[fsm.VersionRef]int64{}
-	b, err := ceremonycmd.ScanBackup(ctx, r.session.App, path,
-		func(k *fsm.Key) { ids[k.Name] = k.ID }, func(v *fsm.Version) { created[v.Ref()] = v.Created })
+	held := newBackedUp()
+	b, err := ceremonycmd.ScanBackup(ctx, r.session.App, path, held.addKey, held.addVersion)
 	if err != nil || describeBackup(b).Cluster != st.Cluster.ID || keysUnder(b) != kcv {
 		return false, ctx.Err()
 	}
-	return keycmd.AllKeys(ctx, r.session, func(k api.Key) bool {
-		return !slices.ContainsFunc(k.Versions, func(v api.KeyVersion) bool {
-			return !v.Gone() && created[fsm.VersionRef{Key: ids[k.Name], N: uint64(v.Number)}] != v.CreatedAt.UnixMilli()
-		})
+	return keycmd.AllKeys(ctx, r.session, held.has)
+}
+
+// backedUp lists the versions whose wrapped keys a backup has.
+type backedUp struct {
+	ids     map[string]fsm.KeyID
+	created map[fsm.VersionRef]int64 // after a restore, a number may be that of another version
+}
+
+func newBackedUp() backedUp { return backedUp{map[string]fsm.KeyID{}, map[fsm.VersionRef]int64{}} }
+
+func (b backedUp) addKey(k *fsm.Key) { b.ids[k.Name] = k.ID }
+
+func (b backedUp) addVersion(v *fsm.Version) {
+	if v.State.Live() {
+		b.created[v.Ref()] = v.Created
+	}
+}
+
+// has reports whether the backup has every live version of a key.
+func (b backedUp) has(k api.Key) bool {
+	return !slices.ContainsFunc(k.Versions, func(v api.KeyVersion) bool {
+		return !v.Gone() && b.created[fsm.VersionRef{Key: b.ids[k.Name], N: uint64(v.Number)}] != v.CreatedAt.UnixMilli()
 	})
 }
