@@ -171,6 +171,19 @@ func versionHashes(v *fsm.Version) []dkek.Hash {
 	return hashes
 }
 
+// isUnchecked reports whether only the writer of a rewrap vouches for a version's blob.
+func isUnchecked(view *fsm.View, v *fsm.Version) bool { return v.Former != nil && view.RewrapDue() }
+
+// hashesToPin leaves out an unchecked blob. It may be that of another key, which its hash would lock for ever.
+func hashesToPin(view *fsm.View, v *fsm.Version) []dkek.Hash {
+	if isUnchecked(view, v) {
+		without := *v
+		without.Material.Blob = nil
+		return versionHashes(&without)
+	}
+	return versionHashes(v)
+}
+
 // canonical returns the one encoding of a public key: a forged state may have another that parses.
 func canonical(spki []byte) []byte {
 	if public, err := x509.ParsePKIXPublicKey(spki); err == nil {
@@ -254,7 +267,7 @@ func behind(pinned *pinnedRule, view *fsm.View, name string) bool {
 			if v.Imported != nil && !pinned.known[sha256.Sum256(v.Request[:])] { // it has filled a gap
 				return true
 			}
-			if v.Born != (dkek.KCV{}) && v.State.Live() && !pinned.known[sha256.Sum256(v.Material.Blob)] { // it was rewrapped
+			if v.Born != (dkek.KCV{}) && v.State.Live() && !isUnchecked(view, v) && !pinned.known[sha256.Sum256(v.Material.Blob)] { // it was rewrapped
 				return true
 			}
 			if key.Reserved == 0 && !rewraps && v.State.Live() {
@@ -263,7 +276,7 @@ func behind(pinned *pinnedRule, view *fsm.View, name string) bool {
 		}
 	}
 	newest, ok := view.Version(key.ID, key.Newest) // after a restore, its number may be that of another one
-	return ok && !pinned.has(versionHashes(newest))
+	return ok && !pinned.has(hashesToPin(view, newest))
 }
 
 func incarnationOf(view *fsm.View) uint64 {
@@ -316,11 +329,11 @@ func (r *Rules) advance(pinned *pinnedRule, view *fsm.View, name string) (*pinne
 	return next, nil
 }
 
-// keyHashes returns the hashes of all versions of a key.
+// keyHashes returns the hashes to pin of all versions of a key.
 func keyHashes(view *fsm.View, name string) (hashes []dkek.Hash) {
 	if key, ok := view.Key(name); ok {
 		for v := range view.Versions(key.ID) {
-			hashes = append(hashes, versionHashes(v)...)
+			hashes = append(hashes, hashesToPin(view, v)...)
 		}
 	}
 	return hashes

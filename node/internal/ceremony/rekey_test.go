@@ -1,7 +1,9 @@
 package ceremony_test
 
 import (
+	"bytes"
 	"context"
+	"crypto/sha256"
 	"errors"
 	"fmt"
 	"slices"
@@ -219,8 +221,7 @@ func TestTheCheckerFindsWrongBlobs(t *testing.T) {
 		pause := clustertest.PauseAt(writer, "some blobs")
 		id := clustertest.OpenRekeyStep(r.Cluster)
 		pause.Pass(r.Cluster, func() {
-			key, _ := writer.View().Key("ec")
-			v, _ := writer.View().Version(key.ID, 1)
+			v := firstVersion(writer, "ec")
 			wrong := slices.Clone(v.Material.Blob)
 			wrong[len(wrong)-1]++
 			_, err := clustertest.LocalOf(writer.Node).Do(t.Context(), &fsm.Rewrapped{Ceremony: id, Items: []fsm.NewBlob{{Version: v.Ref(), Blob: wrong}}})
@@ -236,6 +237,45 @@ func TestTheCheckerFindsWrongBlobs(t *testing.T) {
 		r.keysWork()
 		r.finish()
 	})
+}
+
+// No node takes the blob of another key for one of the key with the rule.
+func TestSwappedBlobsAreNotPinned(t *testing.T) {
+	t.Parallel()
+	synctest.Test(t, func(t *testing.T) {
+		r := startRekeying(t, 3, nodetest.Options{})
+		writer := r.Members[0]
+		r.Create(writer, "ruled", hsm.ECDSAP256)
+		opened, err := writer.OpenKeyRule(t.Context(), "ruled", 1, nil, node.CeremonyOptions{})
+		clustertest.Must(t, err)
+		r.Approve(opened.ID, 1)
+		clustertest.RekeyUpTo(r.Cluster, api.RekeyRewrap)
+		pause := clustertest.PauseAt(writer, "some blobs")
+		id := clustertest.OpenRekeyStep(r.Cluster)
+		pause.Pass(r.Cluster, func() {
+			a, b := firstVersion(writer, "ruled"), firstVersion(writer, "ec")
+			swapped := []fsm.NewBlob{{Version: a.Ref(), Blob: b.Material.Blob}, {Version: b.Ref(), Blob: a.Material.Blob}}
+			_, err := clustertest.LocalOf(writer.Node).Do(t.Context(), &fsm.Rewrapped{Ceremony: id, Items: swapped})
+			clustertest.Must(t, err)
+		})
+		if row := clustertest.Ended(r.Cluster, id); row.Outcome != fsm.OutcomeFailed {
+			t.Fatalf("%s: %s", row.Outcome, row.Detail)
+		}
+		virtualtime.Sleep(5 * time.Second)
+		r.keysWork()
+		r.finish()
+		virtualtime.Sleep(5 * time.Second)
+		pinned, err := clustertest.LocalOf(writer.Node).Files().Read(fmt.Sprintf("rules/%x", sha256.Sum256([]byte("ruled"))))
+		if sum := sha256.Sum256(firstVersion(writer, "ruled").Material.Blob); !bytes.Contains(pinned, sum[:]) {
+			t.Errorf("the checked blob is not pinned: %v", err)
+		}
+	})
+}
+
+func firstVersion(m *nodetest.Member, name string) *fsm.Version {
+	key, _ := m.View().Key(name)
+	v, _ := m.View().Version(key.ID, 1)
+	return v
 }
 
 // If the new blobs do not work, no software device is refilled and no former share erased. The backup from before brings the keys back.
