@@ -155,10 +155,11 @@ func (k *Keys) plan(ctx context.Context, caller local.Caller, spec Spec) (*makin
 	}
 	// Only the newest state shows what became of an earlier try. To read it takes a round trip to
 	// other members. So it is read only if this node knows of an earlier try, or would refuse the
-	// key, or its host was put back: a key is made for one incarnation, and the next may have begun.
+	// key, or has just started, or its host was put back. A key is made for one incarnation, and the
+	// next may have begun; and keys that an old state does not know cannot be evicted.
 	// If another node had an earlier try, the log answers that the key exists.
 	var err error
-	unsure := given && k.device.Creations().Tried(m.request) || k.node.PutBack() != nil
+	unsure := given && k.device.Creations().Tried(m.request) || !k.node.Confirmed() || k.node.PutBack() != nil
 	if !unsure {
 		err = check(k.node.Known(ctx))
 	}
@@ -321,9 +322,17 @@ func (k *Keys) commit(ctx context.Context, m *making, made *madeKey) (*fsm.Versi
 		return nil, &OutcomeUnknownError{m.request, err}
 	case refused != nil && view.IsFormer(made.material.KCV) && !m.from.isFormer():
 		err = fmt.Errorf("%w, and the key was made under the former one", device.ErrRekey)
+	case refused != nil && madeBefore(view, &made.material):
+		err = replog.NotAppended(fmt.Errorf("a new incarnation has begun: %s", refused.Message))
 	}
 	slots.Discard(ctx, made.slot)
 	return nil, err
+}
+
+// madeBefore reports whether a key was made for an incarnation before that of a state.
+func madeBefore(view *fsm.View, material *fsm.Material) bool {
+	cluster, ok := view.Cluster()
+	return ok && material.Incarnation < cluster.Incarnation
 }
 
 // keep makes the new object the key's residence, if it is the key that was

@@ -29,11 +29,6 @@ func (k *Keys) generate(ctx context.Context, m *making) (*madeKey, error) {
 		return nil, err
 	}
 	slot, spare, resumed, err := k.twoSlots(ctx, m)
-	if errors.Is(err, hsm.ErrFull) { // keys that an old state does not know cannot be evicted
-		if _, err = k.node.Consistent(ctx); err == nil {
-			slot, spare, resumed, err = k.twoSlots(ctx, m)
-		}
-	}
 	if err != nil {
 		return nil, err
 	}

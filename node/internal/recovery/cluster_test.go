@@ -2,15 +2,18 @@ package recovery_test
 
 import (
 	"bytes"
+	"errors"
 	"io"
 	"os"
 	"path/filepath"
+	"sync"
 	"testing"
 	"testing/synctest"
 	"time"
 
 	"github.com/keycustodian/keycustodian/fsm"
 	"github.com/keycustodian/keycustodian/hsm"
+	"github.com/keycustodian/keycustodian/hsm/hsmtest"
 	"github.com/keycustodian/keycustodian/internal/virtualtime"
 	"github.com/keycustodian/keycustodian/node"
 	"github.com/keycustodian/keycustodian/node/api"
@@ -99,5 +102,34 @@ func TestAFollowerAcceptsChangesAsSoonAsAHostHasGoneOn(t *testing.T) {
 		goOn()
 		_, err := far.CreateKey(t.Context(), node.KeySpec{Name: "new", Type: hsm.AES256})
 		clustertest.Must(t, err)
+	})
+}
+
+// The member has the state of the incarnation before when it begins to make the key.
+func TestANewKeyAtAMemberThatMissedTheNewIncarnation(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		c, goOn := startHosts(t)
+		createKey(t, c, "lost")
+		away := c.Follower()
+		create := func(name string) error {
+			_, err := away.CreateKey(t.Context(), node.KeySpec{Name: name, Type: hsm.AES256, RequestID: fsm.RequestID{name[0]}})
+			return err
+		}
+		clustertest.Must(t, away.Embedder.Raft.Snapshot().Error())
+		away.Crash()
+		goOn()
+		away.Start()
+		clustertest.Must(t, create("after-a-start"))
+
+		var once sync.Once
+		away.Device.Hook(func(call hsmtest.Call) {
+			if call.Op == hsmtest.OpGenerate {
+				once.Do(goOn)
+			}
+		}, nil)
+		if err := create("meanwhile"); !errors.Is(away.Explain(err), &api.Error{Code: api.CodeNoQuorum}) {
+			t.Fatalf("a key for the incarnation before: %v", err)
+		}
+		clustertest.Must(t, create("meanwhile"))
 	})
 }
