@@ -40,6 +40,8 @@ func (w *world) rekeyStep() {
 		w.begin("rewrap", api.DKEKRekey, api.RekeyRequest{Step: api.RekeyRewrap})
 	case api.RekeyRefill:
 		name := pick(w, r.NotRefilled)
+		// A node that has just started may answer from an old state, with a member that was removed since.
+		need(!w.faulty || slices.ContainsFunc(w.members, func(m *member) bool { return m.Name == name }))
 		w.begin("refill of "+name, api.DeviceReplace, api.ReplaceRequest{Node: name})
 	case api.RekeyRetire:
 		w.checkNothingFormer()
