@@ -21,7 +21,7 @@ func (w *world) attachBytes() {
 	request := api.SignRequest{Key: v.String(), Hash: api.SHA256, Inputs: [][]byte{digest[:]}, Message: message}
 	refusal := w.ask(c, api.KeySign, request, new(api.SignResponse), api.CodeUnapproved, api.CodeTooMany)
 	if refusal == nil { // an approval of several uses had one left
-		w.spend(permit{c.person, api.KeySign, v.ref})
+		w.spend(c.at, permit{c.person, api.KeySign, v.ref})
 	}
 	need(refusal != nil && refusal.Pending != nil)
 	query, reader := api.AttachedQuery{ID: refusal.Pending.Ceremony}, w.operator()

@@ -107,7 +107,11 @@ type permit struct {
 
 // spend reports whether a caller has an approval left for a request, and uses it up. The simulation
 // has only one input for decryptions and MACs with a version, and an input may be repeated.
-func (w *world) spend(p permit) bool {
+// A member that has not pinned the rule may need no approval, and then leaves it for later.
+func (w *world) spend(at *member, p permit) bool {
+	if !w.rules[p.ref.name].pinned[at.Name] {
+		return true
+	}
 	left := w.approved[p]
 	if left > 0 && p.route != api.KeyDecrypt && p.route != api.KeyMAC {
 		w.approved[p]--
@@ -133,7 +137,7 @@ func (w *world) askApproved(c caller, v *version, route string, request, answer 
 		}
 		refusal := w.ask(c, route, request, answer, append(expected, api.CodeUnapproved)...)
 		if refusal == nil {
-			approvals.require(w.spend(p) || !r.pinned[c.at.Name], "%v: %s with %v", c, route, v)
+			approvals.require(w.spend(c.at, p), "%v: %s with %v", c, route, v)
 			return
 		}
 		need(refusal.Code == api.CodeUnapproved)
@@ -147,7 +151,7 @@ func (w *world) askApproved(c caller, v *version, route string, request, answer 
 	c = w.somewhere(c.person)
 	w.say("  %v asks again", c)
 	need(w.ask(c, route, request, answer, expected...) == nil)
-	w.spend(p)
+	w.spend(c.at, p)
 }
 
 // requestUses gets approvals for several signatures, and makes some or all of them.
@@ -164,7 +168,7 @@ func (w *world) requestUses() {
 		c, u := w.somewhere(c.person), useOf(v)
 		w.say("  %v signs", c)
 		w.ask(c, u.route, u.request, u.answer)
-		w.spend(p)
+		w.spend(c.at, p)
 		w.used(c.person, v, u)
 	}
 }
