@@ -66,7 +66,7 @@ func (w *world) ask(c caller, route string, request, answer any, expected ...api
 	var id [16]byte
 	rand.Read(id[:])
 	time.Sleep(2 * time.Millisecond) // its records have another time than those of the request before
-	began, mayBeDone, rekeyed := w.now(), false, false
+	began, mayBeDone := w.now(), false
 	if changes(route) {
 		w.settled = false
 	}
@@ -77,9 +77,9 @@ func (w *world) ask(c caller, route string, request, answer any, expected ...api
 			return nil
 		}
 		unknown := errors.As(err, new(*client.OutcomeUnknownError))
-		if rekeyed && !unknown && strings.Contains(err.Error(), "ask again under a new ID") { // its key was made under the former DKEK
+		if mayBeDone && !unknown && strings.Contains(err.Error(), "ask again under a new ID") { // the node gave its key up meanwhile
 			rand.Read(id[:])
-			rekeyed, mayBeDone = false, false
+			mayBeDone = false
 			continue
 		}
 		if refusal := (*api.Error)(nil); !unknown && errors.As(err, &refusal) && !w.meansTryAgain(refusal) {
@@ -92,7 +92,6 @@ func (w *world) ask(c caller, route string, request, answer any, expected ...api
 			w.say("  try again after the rekey")
 			need(mayBeDone || w.oneIn(3) || route != api.KeyCreate && route != api.KeyRotate)
 			w.refillAll()
-			rekeyed = mayBeDone
 			w.settled = w.settled && !changes(route)
 		}
 		if w.faulty && !w.insisting {
