@@ -140,5 +140,6 @@ func (w *world) tryStatus() {
 	w.loseDevice(blank)
 	w.insisting = true
 	w.fill(blank)
+	w.refillAfterRestore(blank)
 	w.use(caller{c.person, blank}, pick(w, w.inState(api.VersionEnabled)))
 }

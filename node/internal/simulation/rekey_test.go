@@ -73,17 +73,32 @@ func (w *world) refillAll() {
 			return
 		}
 		allEnds.require(round < 20, "the rekey stays at %+v", r)
-		w.say("  the rekey goes on: %s", r.Step)
-		allEnds.eventually(func() string {
-			switch _, now := w.rekey(); {
-			case now.Step != r.Step:
-				return ""
-			case now.Step == api.RekeyRewrap:
-				return w.carryOut(api.DKEKRekey, api.RekeyRequest{Step: api.RekeyRewrap})
-			default:
-				return w.carryOut(api.DeviceReplace, api.ReplaceRequest{Node: now.NotRefilled[0]})
-			}
-		})
+		w.goOnWithRekey(r, "")
+	}
+}
+
+// goOnWithRekey carries out the rewrap, or a refill: that of a member, or without a name the first one that is due.
+func (w *world) goOnWithRekey(r api.Rekey, member string) {
+	w.say("  the rekey goes on: %s", r.Step)
+	allEnds.eventually(func() string {
+		switch _, now := w.rekey(); {
+		case now.Step != r.Step:
+			return ""
+		case now.Step == api.RekeyRewrap:
+			return w.carryOut(api.DKEKRekey, api.RekeyRequest{Step: api.RekeyRewrap})
+		default:
+			return w.carryOut(api.DeviceReplace, api.ReplaceRequest{Node: cmp.Or(member, now.NotRefilled[0])})
+		}
+	})
+}
+
+// refillAfterRestore gives the new DKEK to a device that was filled while a restore had made the rewrap due again. It got the
+// former DKEK, and keys that were made since the restore are under the new one.
+func (w *world) refillAfterRestore(m *member) {
+	if _, r := w.rekey(); w.restored && r.Step == api.RekeyRewrap {
+		w.goOnWithRekey(r, m.Name)
+		r.Step = api.RekeyRefill
+		w.goOnWithRekey(r, m.Name)
 	}
 }
 
