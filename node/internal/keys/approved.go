@@ -191,10 +191,14 @@ func (k *Keys) awaitApproval(ctx context.Context, asked *fsm.KeyUse) (*fsm.View,
 				Message: fmt.Sprintf("the request to %s with key %s has ended without its approvals", asked.Action, asked.Name),
 			}
 		case row == nil:
-			if err := k.openUse(ctx, asking, asked); err != nil {
+			err := k.openUse(ctx, asking, asked)
+			if opened = !errors.Is(err, errRuleLacks); !opened {
+				err = k.awaitRule(WithAsking(ctx, Asking{Wait: remaining}), asked.Name)
+			}
+			if err != nil {
 				return nil, nil, err
 			}
-			opened, confirmed = true, true
+			confirmed = true
 			continue
 		case row.Outcome == fsm.OutcomeDenied:
 			refusal = &api.Error{Code: api.CodeNotAllowed, Message: fmt.Sprintf("ceremony %v was denied %s", row.ID, row.Detail),
@@ -319,11 +323,17 @@ func (k *Keys) openFor(view *fsm.View, asked *fsm.KeyUse, asking Asking) (id fsm
 // errDecided ends the opening of a ceremony, because the newest state has one for the same, or needs none.
 var errDecided = errors.New("there is a ceremony already")
 
+// errRuleLacks ends the opening of a ceremony, because the newest state lacks the pinned rule, as after a restore.
+var errRuleLacks = errors.New("the log lacks the rule")
+
 // openUse opens the ceremony for what is asked for, unless another node has just done so.
 func (k *Keys) openUse(ctx context.Context, asking Asking, asked *fsm.KeyUse) error {
 	ctx, cancel := local.WithProposeTime(ctx)
 	defer cancel()
 	err := k.opener(ctx, asking, func(_ context.Context, view *fsm.View, o *fsm.Open) error {
+		if k.rules.Guards(view, asked.Name) {
+			return errRuleLacks
+		}
 		if row, _ := findCeremony(view, asked, asking.Reason, max(view.Time(), k.node.Now().UnixMilli())); row != nil || k.isRemoved(view, asked.Name) {
 			return errDecided
 		}

@@ -192,6 +192,26 @@ func TestAProgramGoesOnWaitingAfterAPutBack(t *testing.T) {
 	})
 }
 
+// The member allows the use by the state from before, and learns of the new incarnation when it asks for approvals.
+func TestAUseAsksForApprovalsRightAfterAPutBack(t *testing.T) {
+	t.Parallel()
+	synctest.Test(t, func(t *testing.T) {
+		f := clustertest.Start(t, 3, nodetest.Options{Hosted: true, Operators: 3})
+		f.Create(f.Leader(), "root", hsm.ECDSAP256)
+		r, far := ruled{f.Cluster, t}, f.Follower()
+		f.RestoreHost(func() {
+			for _, name := range []string{"a", "b", "c", "root"} { // they are put back in this order
+				r.setRule(name)
+			}
+		})
+		for _, m := range f.Members {
+			f.Network.Delay(f.Leader().Host, m.Host, 40*time.Millisecond)
+		}
+		f.GoOn(t)
+		r.pending(signText(t.Context(), far, "root", "text"))
+	})
+}
+
 // The backup is of a command version without rules. The cluster cannot go on to a later one while a member is away.
 func TestARuleReturnsWhenEveryMemberHasRunOrIsRemoved(t *testing.T) {
 	t.Parallel()
