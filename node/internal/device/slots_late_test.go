@@ -5,9 +5,11 @@ import (
 	"sync/atomic"
 	"testing"
 	"testing/synctest"
+	"time"
 
 	"github.com/keycustodian/keycustodian/hsm"
 	"github.com/keycustodian/keycustodian/hsm/hsmtest"
+	"github.com/keycustodian/keycustodian/internal/virtualtime"
 	"github.com/keycustodian/keycustodian/node"
 	"github.com/keycustodian/keycustodian/node/internal/clustertest"
 	"github.com/keycustodian/keycustodian/node/internal/device"
@@ -232,6 +234,24 @@ func TestAnObjectThatWasListedEarlyIsUsed(t *testing.T) {
 		if after := f.Objects(m); unwraps > 0 || len(after) != 1 || after[0].Slot != before[0].Slot {
 			t.Errorf("unwrapped %d times: %v became %v", unwraps, before, after)
 		}
+	})
+}
+
+// The state knows the keys by now, and the reconciler has not looked yet.
+func TestKeysThatWereListedEarlyMakeRoom(t *testing.T) {
+	t.Parallel()
+	synctest.Test(t, func(t *testing.T) {
+		m := clustertest.Start(t, 1, nodetest.Options{Slots: 4}).Members[0]
+		clustertest.MakeKeys(t, m, "old", 5)
+		virtualtime.Sleep(time.Minute)
+		for key := range m.View().Keys("", "") {
+			_ = listedEarly(m.Node, key.Name) // one is not in the device
+		}
+		if o := clustertest.CountedObjects(m.Node); o.Orphans != 4 {
+			t.Fatalf("%+v", o)
+		}
+		_, err := m.CreateKey(t.Context(), node.KeySpec{Name: "new", Type: hsm.ECDSAP256})
+		clustertest.Must(t, err)
 	})
 }
 
