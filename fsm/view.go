@@ -67,6 +67,14 @@ func (v *View) Cluster() (*Cluster, bool) {
 	return v.cluster, v.cluster != nil
 }
 
+// Incarnation returns that of the cluster, or 0 if the state has none yet.
+func (v *View) Incarnation() uint64 {
+	if cluster, ok := v.Cluster(); ok {
+		return cluster.Incarnation
+	}
+	return 0
+}
+
 // Member returns a member by ID. Removed ones are not members.
 func (v *View) Member(id dkek.NodeID) (*Member, bool) {
 	return get[*Member](v, TableMembers, string(id[:]))

@@ -257,7 +257,7 @@ func behind(pinned *pinnedRule, view *fsm.View, name string) bool {
 	if !ok {
 		return false
 	}
-	if pinned.compared != incarnationOf(view) {
+	if pinned.compared != view.Incarnation() {
 		return true
 	}
 	proven, _ := view.Proven()
@@ -279,13 +279,6 @@ func behind(pinned *pinnedRule, view *fsm.View, name string) bool {
 	return ok && !pinned.has(hashesToPin(view, newest))
 }
 
-func incarnationOf(view *fsm.View) uint64 {
-	if cluster, ok := view.Cluster(); ok {
-		return cluster.Incarnation
-	}
-	return 0
-}
-
 // exceeds reports whether p has more rules or versions than before, from which it was advanced.
 func (p *pinnedRule) exceeds(before *pinnedRule) bool {
 	return before == nil || len(p.Chain) > len(before.Chain) || len(p.Hashes) > len(before.Hashes)
@@ -297,7 +290,7 @@ func (p *pinnedRule) has(hashes []dkek.Hash) bool {
 
 // advance returns pinned with the later rules of a state, each verified, and with its versions.
 func (r *Rules) advance(pinned *pinnedRule, view *fsm.View, name string) (*pinnedRule, error) {
-	next := &pinnedRule{compared: incarnationOf(view)}
+	next := &pinnedRule{compared: view.Incarnation()}
 	if pinned != nil {
 		next.Chain = slices.Clone(pinned.Chain)
 		next.add(pinned.Hashes)

@@ -158,7 +158,7 @@ func (k *Keys) recordUse(ctx context.Context, caller local.Caller, id fsm.Ceremo
 func (k *Keys) awaitApproval(ctx context.Context, asked *fsm.KeyUse) (*fsm.View, *fsm.Ceremony, error) {
 	asking := askingOf(ctx)
 	began, opened, confirmed := time.Now(), false, false
-	incarnation := incarnationOf(k.node.View())
+	incarnation := k.node.View().Incarnation()
 	var attachedTo fsm.CeremonyID
 	m, err := k.node.Membership()
 	if err != nil {
@@ -167,11 +167,11 @@ func (k *Keys) awaitApproval(ctx context.Context, asked *fsm.KeyUse) (*fsm.View,
 	for {
 		changed := m.State.Changed()
 		view := k.node.View()
-		if incarnationOf(view) != incarnation { // the ceremony is void, and the log may lack the rule
+		if view.Incarnation() != incarnation { // the ceremony is void, and the log may lack the rule
 			if err := k.awaitRule(WithAsking(ctx, Asking{Wait: asking.Wait - time.Since(began)}), asked.Name); err != nil {
 				return nil, nil, err
 			}
-			incarnation, opened, confirmed = incarnationOf(view), false, false
+			incarnation, opened, confirmed = view.Incarnation(), false, false
 			continue
 		}
 		now := max(view.Time(), k.node.Now().UnixMilli())

@@ -322,17 +322,11 @@ func (k *Keys) commit(ctx context.Context, m *making, made *madeKey) (*fsm.Versi
 		return nil, &OutcomeUnknownError{m.request, err}
 	case refused != nil && view.IsFormer(made.material.KCV) && !m.from.isFormer():
 		err = fmt.Errorf("%w, and the key was made under the former one", device.ErrRekey)
-	case refused != nil && madeBefore(view, &made.material):
+	case refused != nil && made.material.Incarnation < view.Incarnation():
 		err = replog.NotAppended(fmt.Errorf("a new incarnation has begun: %s", refused.Message))
 	}
 	slots.Discard(ctx, made.slot)
 	return nil, err
-}
-
-// madeBefore reports whether a key was made for an incarnation before that of a state.
-func madeBefore(view *fsm.View, material *fsm.Material) bool {
-	cluster, ok := view.Cluster()
-	return ok && material.Incarnation < cluster.Incarnation
 }
 
 // keep makes the new object the key's residence, if it is the key that was

@@ -54,10 +54,3 @@ func (k *Keys) viewForChange(ctx context.Context) (*fsm.View, error) {
 	}
 	return view, err
 }
-
-func incarnationOf(view *fsm.View) uint64 {
-	if cluster, ok := view.Cluster(); ok {
-		return cluster.Incarnation
-	}
-	return 0
-}
