@@ -148,7 +148,9 @@ func (w *world) askApproved(c caller, v *version, route string, request, answer 
 		w.say("  %v approve", names(next))
 		w.approve(refusal.Pending.Ceremony, next)
 	}
-	c = w.somewhere(c.person)
+	if !w.insisting { // another node may lack the key until a rekey has refilled its device
+		c = w.somewhere(c.person)
+	}
 	w.say("  %v asks again", c)
 	need(w.ask(c, route, request, answer, expected...) == nil)
 	w.spend(c.at, p)
