@@ -221,7 +221,7 @@ func TestTheCheckerFindsWrongBlobs(t *testing.T) {
 		pause := clustertest.PauseAt(writer, "some blobs")
 		id := clustertest.OpenRekeyStep(r.Cluster)
 		pause.Pass(r.Cluster, func() {
-			v := firstVersion(writer, "ec")
+			v := clustertest.FirstVersion(writer, "ec")
 			wrong := slices.Clone(v.Material.Blob)
 			wrong[len(wrong)-1]++
 			_, err := clustertest.LocalOf(writer.Node).Do(t.Context(), &fsm.Rewrapped{Ceremony: id, Items: []fsm.NewBlob{{Version: v.Ref(), Blob: wrong}}})
@@ -253,7 +253,7 @@ func TestSwappedBlobsAreNotPinned(t *testing.T) {
 		pause := clustertest.PauseAt(writer, "some blobs")
 		id := clustertest.OpenRekeyStep(r.Cluster)
 		pause.Pass(r.Cluster, func() {
-			a, b := firstVersion(writer, "ruled"), firstVersion(writer, "ec")
+			a, b := clustertest.FirstVersion(writer, "ruled"), clustertest.FirstVersion(writer, "ec")
 			swapped := []fsm.NewBlob{{Version: a.Ref(), Blob: b.Material.Blob}, {Version: b.Ref(), Blob: a.Material.Blob}}
 			_, err := clustertest.LocalOf(writer.Node).Do(t.Context(), &fsm.Rewrapped{Ceremony: id, Items: swapped})
 			clustertest.Must(t, err)
@@ -261,21 +261,15 @@ func TestSwappedBlobsAreNotPinned(t *testing.T) {
 		if row := clustertest.Ended(r.Cluster, id); row.Outcome != fsm.OutcomeFailed {
 			t.Fatalf("%s: %s", row.Outcome, row.Detail)
 		}
-		virtualtime.Sleep(5 * time.Second)
+		virtualtime.Sleep(5 * time.Second) // every node could pin the swapped blob meanwhile
 		r.keysWork()
 		r.finish()
-		virtualtime.Sleep(5 * time.Second)
-		pinned, err := clustertest.LocalOf(writer.Node).Files().Read(fmt.Sprintf("rules/%x", sha256.Sum256([]byte("ruled"))))
-		if sum := sha256.Sum256(firstVersion(writer, "ruled").Material.Blob); !bytes.Contains(pinned, sum[:]) {
-			t.Errorf("the checked blob is not pinned: %v", err)
-		}
+		sum := sha256.Sum256(clustertest.FirstVersion(writer, "ruled").Material.Blob)
+		r.Eventually("the checked blob is pinned", func() bool {
+			pinned, _ := clustertest.LocalOf(writer.Node).Files().Read(fmt.Sprintf("rules/%x", sha256.Sum256([]byte("ruled"))))
+			return bytes.Contains(pinned, sum[:])
+		})
 	})
-}
-
-func firstVersion(m *nodetest.Member, name string) *fsm.Version {
-	key, _ := m.View().Key(name)
-	v, _ := m.View().Version(key.ID, 1)
-	return v
 }
 
 // If the new blobs do not work, no software device is refilled and no former share erased. The backup from before brings the keys back.

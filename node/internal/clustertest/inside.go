@@ -14,6 +14,7 @@ import (
 	"github.com/keycustodian/keycustodian/node/internal/device"
 	"github.com/keycustodian/keycustodian/node/internal/keys"
 	"github.com/keycustodian/keycustodian/node/internal/local"
+	"github.com/keycustodian/keycustodian/node/nodetest"
 )
 
 // Pinned returns the operator set that the node trusts.
@@ -72,4 +73,11 @@ func NodeKeys(n *node.Node) int {
 		return 0
 	}
 	return len(slices.DeleteFunc([]*local.Key{who.Key, who.Next, who.Former}, func(k *local.Key) bool { return k == nil }))
+}
+
+// FirstVersion returns version 1 of a key, as a member's state has it.
+func FirstVersion(m *nodetest.Member, name string) *fsm.Version {
+	key, _ := m.View().Key(name)
+	version, _ := m.View().Version(key.ID, 1)
+	return version
 }

@@ -21,6 +21,19 @@ type leaderAt struct {
 
 func (l *leaderAt) ReadIndex(context.Context, replog.Peer) (uint64, error) { return l.index, nil }
 
+func openFollower(t *testing.T, r *Replica, leader *leaderAt, files datadir.Files) *Log {
+	t.Helper()
+	l, err := Open(Config{
+		ID: "a", Name: "a", Replica: r, AppliedFile: &replog.AppliedIndex{}, Files: files, Logger: slog.New(slog.DiscardHandler), Peers: leader,
+		Member: func(name string) (replog.Peer, bool) { return replog.Peer{ID: name}, true }, Fatal: func(error) {},
+		Known: func() string { return "a" },
+	})
+	if err != nil {
+		t.Fatal(err)
+	}
+	return l
+}
+
 // The leader's host was restored from a backup, and this member does not have the restored state yet.
 // It has applied more than the leader, and must not take its state for the newest one.
 func TestAMemberThatLagsBehindARestore(t *testing.T) {
@@ -28,14 +41,7 @@ func TestAMemberThatLagsBehindARestore(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		r, leader := begunReplica(t, 9), &leaderAt{index: 9}
 		r.Attach(&scriptedLog{leader: "b", last: func() uint64 { return 0 }})
-		l, err := Open(Config{
-			ID: "a", Name: "a", Replica: r, AppliedFile: &replog.AppliedIndex{}, Files: &datadir.Memory{}, Logger: slog.New(slog.DiscardHandler), Peers: leader,
-			Member: func(name string) (replog.Peer, bool) { return replog.Peer{ID: name}, true }, Fatal: func(error) {},
-			Known: func() string { return "a" },
-		})
-		if err != nil {
-			t.Fatal(err)
-		}
+		l := openFollower(t, r, leader, &datadir.Memory{})
 		defer l.Close(t.Context())
 		if _, err := l.ReadBarrier(t.Context()); err != nil {
 			t.Fatalf("before: %v", err)
@@ -71,17 +77,9 @@ func TestOnlyTheNewestStateShowsThatTheHostIsStillPutBack(t *testing.T) {
 			t.Fatal(err)
 		}
 		r.Attach(host)
-		l, err := Open(Config{
-			ID: "a", Name: "a", Replica: r, AppliedFile: &replog.AppliedIndex{}, Files: files, Logger: slog.New(slog.DiscardHandler),
-			Peers:  &leaderAt{index: 5},
-			Member: func(name string) (replog.Peer, bool) { return replog.Peer{ID: name}, true }, Fatal: func(error) {},
-			Known: func() string { return "a" },
-		})
-		if err != nil {
-			t.Fatal(err)
-		}
+		l := openFollower(t, r, &leaderAt{index: 5}, files)
 		defer l.Close(t.Context())
-		_, err = l.Propose(t.Context(), initEntry(t))
+		_, err := l.Propose(t.Context(), initEntry(t))
 		if errors.Is(err, replog.ErrPutBack) || !errors.Is(err, replog.ErrNotAppended) || !errors.Is(err, replog.ErrNoLeader) {
 			t.Errorf("without a leader: %v", err)
 		}

@@ -243,13 +243,13 @@ func TestARuleCoversWhatARestoreBringsBack(t *testing.T) {
 		h.rotate("vault")
 		b := h.backup()
 		h.must(nil, h.Leader().DeleteKey(t.Context(), "vault@1", time.Second))
-		h.Eventually("it is destroyed", func() bool { return !firstVersionOf(h.Leader(), "vault").State.Live() })
+		h.Eventually("it is destroyed", func() bool { return !clustertest.FirstVersion(h.Leader(), "vault").State.Live() })
 		h.setRule("vault")
 		h.restore(b)
 		virtualtime.Sleep(5 * time.Second)
 		var rules api.KeyRules
 		h.must(h.operator().Do(t.Context(), api.KeyRuleList, api.KeyRuleQuery{Key: "vault"}, &rules))
-		if !firstVersionOf(h.Leader(), "vault").State.Live() || len(rules.Rules) != 1 || len(rules.Rules[0].Pinned) != 3 {
+		if !clustertest.FirstVersion(h.Leader(), "vault").State.Live() || len(rules.Rules) != 1 || len(rules.Rules[0].Pinned) != 3 {
 			t.Errorf("the rule is not pinned with the restored version: %+v", rules)
 		}
 	})

@@ -18,19 +18,13 @@ import (
 	"github.com/keycustodian/keycustodian/node/nodetest"
 )
 
-func firstVersionOf(m *nodetest.Member, name string) *fsm.Version {
-	key, _ := m.View().Key(name)
-	version, _ := m.View().Version(key.ID, 1)
-	return version
-}
-
 // wantNewWait checks that the plan names a key, and that its deletion can still be taken back.
 func wantNewWait(t *testing.T, m *nodetest.Member, plan *node.RecoveryPlan, name string) {
 	t.Helper()
 	if !strings.Contains(strings.Join(plan.Notes, "\n"), name+"@1") {
 		t.Errorf("the plan does not name %s: %q", name, plan.Notes)
 	}
-	if v := firstVersionOf(m, name); v.State != fsm.Pending || time.Until(time.UnixMilli(v.DeleteAfter)) < fsm.DefaultDeleteWait-time.Hour {
+	if v := clustertest.FirstVersion(m, name); v.State != fsm.Pending || time.Until(time.UnixMilli(v.DeleteAfter)) < fsm.DefaultDeleteWait-time.Hour {
 		t.Fatalf("%s is %s, until %v", name, v.State, time.UnixMilli(v.DeleteAfter))
 	}
 	if err := m.UndeleteKey(t.Context(), name); err != nil {
@@ -125,7 +119,7 @@ func TestAPinnedRuleHoldsForDeletionsAfterARestore(t *testing.T) {
 		r.pending(r.Leader().DeleteKey(t.Context(), "root", time.Millisecond))
 		virtualtime.Sleep(30 * time.Second)
 		for _, name := range []string{"root", "kept"} {
-			if state := firstVersionOf(r.Leader(), name).State; state != fsm.Enabled {
+			if state := clustertest.FirstVersion(r.Leader(), name).State; state != fsm.Enabled {
 				t.Errorf("%s is %s without approvals", name, state)
 			}
 		}
