@@ -55,7 +55,11 @@ func (c *devCluster) at(name string) string { return filepath.Join(c.dir, name) 
 
 // nodectl runs a command line as the operator.
 func (c *devCluster) nodectl(args ...string) []byte {
-	return c.run(c.program, append([]string{"--cluster", c.at("D/cluster.json"), "--key", c.at("D/operator.pem")}, args...)...)
+	return c.run(c.program, c.asOperator(args)...)
+}
+
+func (c *devCluster) asOperator(args []string) []string {
+	return append([]string{"--cluster", c.at("D/cluster.json"), "--key", c.at("D/operator.pem")}, args...)
 }
 
 // answer returns what a command line prints as JSON.
@@ -85,10 +89,9 @@ func (m *maker) cluster() {
 		if strings.HasPrefix(kind, "aes-") {
 			continue
 		}
-		check(os.WriteFile(c.at("public."+kind+".pem"), c.nodectl("key", "public", key), 0o644))
-		c.nodectl("key", "sign", key, "--in", c.at("message"), "--out", c.at("sig."+kind))
+		c.sign(kind)
 	}
-	c.nodectl("key", "mac", "released/aes-128", "--in", c.at("message"), "--out", c.at("mac.aes-128"))
+	c.mac("aes-128")
 	c.nodectl("key", "create", "released/both", "--type", "ecdsa-p256", "--usage", "sign,verify,derive")
 	for _, rotated := range []string{"aes-256", "ecdsa-p256"} {
 		c.nodectl("key", "rotate", "released/"+rotated)
@@ -110,6 +113,11 @@ func (m *maker) cluster() {
 	c.nodectl("cluster", "backup", "--out", c.at("custodians.backup"))
 	c.escrow("alice", "bob", "carol")
 	c.shareFiles()
+	c.packAll("cluster.tar.gz")
+}
+
+// packAll stops the cluster, and writes an archive of it and of all files next to it.
+func (c *devCluster) packAll(archive string) {
 	c.stop()
 	c.movable()
 	entries, err := filepath.Glob(c.at("*"))
@@ -120,7 +128,7 @@ func (m *maker) cluster() {
 			names = append(names, name)
 		}
 	}
-	m.pack("cluster.tar.gz", dir, names...)
+	c.pack(archive, c.dir, names...)
 }
 
 // escrow writes a file for each person, any two of which are enough, and each person's age key.

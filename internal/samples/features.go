@@ -46,7 +46,7 @@ func (m *maker) features() {
 	hook := new(webhook)
 	server := httptest.NewServer(hook)
 	defer server.Close()
-	c := m.unpack("features")
+	c := m.unpack("cluster.tar.gz", "features")
 	check(os.Mkdir(c.at("D/backups"), 0o700))
 	c.configure(1, "audit-required: file:"+c.at("D/audit.jsonl"), "audit-best-effort: "+server.URL+"/in",
 		"backup-dir: "+c.at("D/backups"), "drill-every: 30d")
@@ -59,10 +59,7 @@ func (m *maker) features() {
 	c.rules()
 	c.limits()
 	c.nodectl("cluster", "backup", "--out", c.at("features.backup"))
-	answers := map[string]json.RawMessage{}
-	for _, line := range []string{"key rule list", "key rule show released/ruled", "client list"} {
-		answers[line] = c.answer(line)
-	}
+	c.keepAnswers("key rule list", "key rule show released/ruled", "client list")
 	c.sent(hook)
 	c.stop()
 	for _, name := range []string{"uses", "drills", "backup", "seal-copy", "audit-sinks", "audit-unsent", "rules", "approved"} {
@@ -70,10 +67,18 @@ func (m *maker) features() {
 		check(err)
 	}
 	c.movable()
+	m.pack("features.tar.gz", c.dir, "D", "agent", "answers.json", "app.pem", "bob.pem", "features.backup", "message", "node-1.seal", "plain", "webhook.jsonl")
+}
+
+// keepAnswers writes what command lines print to answers.json, next to D.
+func (c *devCluster) keepAnswers(lines ...string) {
+	answers := map[string]json.RawMessage{}
+	for _, line := range lines {
+		answers[line] = c.answer(line)
+	}
 	content, err := json.MarshalIndent(answers, "", " ")
 	check(err)
 	check(os.WriteFile(c.at("answers.json"), content, 0o644))
-	m.pack("features.tar.gz", c.dir, "D", "agent", "answers.json", "app.pem", "bob.pem", "features.backup", "message", "node-1.seal", "plain", "webhook.jsonl")
 }
 
 // counts copies the files with counted uses out of that archive, and the message that was signed

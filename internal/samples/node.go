@@ -66,13 +66,15 @@ func (m *maker) node() {
 }
 
 // startAgain starts a copy of the cluster that is in the archive.
-func (m *maker) startAgain(name string) *devCluster { return m.start(m.unpack(name).dir) }
+func (m *maker) startAgain(name string) *devCluster {
+	return m.start(m.unpack("cluster.tar.gz", name).dir)
+}
 
-// unpack makes a copy of the cluster that is in the archive.
-func (m *maker) unpack(name string) *devCluster {
+// unpack makes a copy of the cluster that is in an archive.
+func (m *maker) unpack(archive, name string) *devCluster {
 	c := &devCluster{maker: m, dir: filepath.Join(m.work, name)}
 	check(os.Mkdir(c.dir, 0o700))
-	m.run("tar", "-xzf", m.path("cluster.tar.gz"), "-C", c.dir)
+	m.run("tar", "-xzf", m.path(archive), "-C", c.dir)
 	c.replace("@DIR@", c.at("D"))
 	return c
 }
