@@ -14,6 +14,7 @@ import (
 	"testing"
 
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/proctest"
+	"github.com/keycustodian/keycustodian/internal/testcache"
 )
 
 // guestPackages is what a guest has besides the least of Debian.
@@ -22,7 +23,7 @@ var guestPackages = []string{"systemd", "libpcsclite1", "nginx", "openssl", "p11
 // guestImage returns a folder with a Debian system. It needs the network the first time.
 func guestImage(t *testing.T) string {
 	t.Helper()
-	return cached(t, "debian-bookworm-"+runtime.GOARCH+"-"+strings.Join(guestPackages, "+"), func(folder string) {
+	return testcache.Path(t, "debian-bookworm-"+runtime.GOARCH+"-"+strings.Join(guestPackages, "+"), func(folder string) {
 		mustRun(t, `../../../docker/debian.sh "$1" "$2"
 mkdir -m 755 "$3"
 tar -C "$3" --exclude './dev/*' -xf "$1"`, filepath.Join(t.TempDir(), "debian.tar"), strings.Join(guestPackages, ","), folder)

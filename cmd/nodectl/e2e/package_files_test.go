@@ -8,6 +8,8 @@ import (
 	"testing"
 
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/proctest"
+	"github.com/keycustodian/keycustodian/internal/releasetest"
+	"github.com/keycustodian/keycustodian/internal/testcache"
 )
 
 // lastRelease returns the name and the commit of the newest release in the changelog.
@@ -25,8 +27,8 @@ func lastRelease(t *testing.T) (name, commit string) {
 func releasedPackages(t *testing.T) string {
 	t.Helper()
 	name, commit := lastRelease(t)
-	program := release{t, commit}.build()
-	return cached(t, "packages-"+commit+"-"+runtime.GOARCH, func(folder string) {
+	program := releasetest.Release{Commit: commit}.Nodectl(t)
+	return testcache.Path(t, "packages-"+commit+"-"+runtime.GOARCH, func(folder string) {
 		mustRun(t, `git -C ../../.. archive "$1" | tar -C "$2" -x
 cd "$2/packaging"
 go run "$3" . -out "$4" -program "$5" -version "$6"`, commit, t.TempDir(), proctest.Trimpath(), folder, program, name)

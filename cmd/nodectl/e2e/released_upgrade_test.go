@@ -1,17 +1,15 @@
 package e2e
 
 import (
-	"bytes"
 	"context"
 	"fmt"
-	"os/exec"
 	"path/filepath"
-	"runtime"
 	"strings"
 	"testing"
 
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/proctest"
 	"github.com/keycustodian/keycustodian/fsm"
+	"github.com/keycustodian/keycustodian/internal/releasetest"
 	"github.com/keycustodian/keycustodian/internal/testtier"
 	"github.com/keycustodian/keycustodian/node/api"
 )
@@ -29,7 +27,7 @@ func TestReleasedClusterIsUpgraded(t *testing.T) {
 			t.Skip("takes long: in a short run only TestKillsUnderLoad has processes")
 		}
 		t.Parallel()
-		old := r.build()
+		old := releasetest.Release{Commit: filepath.Base(r.folder)}.Nodectl(t)
 		p := proctest.StartCluster(t, 3, func(p *proctest.Cluster) { p.Program = old })
 		l := proctest.NewLedger(t)
 		stop := p.Load(proctest.Seed(t), l, upgradeClients, nil)
@@ -68,30 +66,5 @@ func awaitNewestVersion(p *proctest.Cluster) {
 			err = fmt.Errorf("command version %d", status.CommandVersion)
 		}
 		return err
-	})
-}
-
-// build returns nodectl of the released version, built from the history of this checkout.
-func (r release) build() string {
-	r.t.Helper()
-	commit := filepath.Base(r.folder)
-	return cached(r.t, "nodectl-"+commit+"-"+runtime.GOARCH, func(program string) {
-		var said bytes.Buffer
-		archive := exec.Command("git", "-C", "../../..", "archive", "--format=tar", commit)
-		archive.Stderr = &said
-		content, err := archive.Output()
-		if err != nil {
-			r.t.Fatalf("the test runs a build of %s, which is not in the history of this checkout: "+
-				"fetch all of it (git fetch --unshallow): %v\n%s", commit, err, said.Bytes())
-		}
-		source := r.t.TempDir()
-		if err := untar(bytes.NewReader(content), source); err != nil {
-			r.t.Fatal(err)
-		}
-		build := exec.Command("go", "build", proctest.Trimpath(), "-ldflags=-s -w", "-o", program, "./cmd/nodectl")
-		build.Dir = source
-		if out, err := build.CombinedOutput(); err != nil {
-			r.t.Fatalf("go build of %s: %v\n%s", commit, err, out)
-		}
 	})
 }

@@ -1,4 +1,5 @@
-package e2e
+// Package testcache keeps files that take long to make between runs of the tests. Only tests import it.
+package testcache
 
 import (
 	"fmt"
@@ -11,9 +12,9 @@ import (
 // cacheLock is held while a file of the cache is made.
 var cacheLock sync.Mutex
 
-// cached returns the path of a file in the user's cache, where later runs and other checkouts find it.
+// Path returns the path of a file in the user's cache, where later runs and other checkouts find it.
 // If it is missing, create writes it.
-func cached(t testing.TB, name string, create func(path string)) string {
+func Path(t testing.TB, name string, create func(path string)) string {
 	t.Helper()
 	folder, err := os.UserCacheDir()
 	if err == nil {
@@ -30,9 +31,9 @@ func cached(t testing.TB, name string, create func(path string)) string {
 		return path
 	}
 	unfinished := fmt.Sprintf("%s.%d", path, os.Getpid())
-	defer os.Remove(unfinished)
+	defer os.RemoveAll(unfinished)
 	create(unfinished)
-	if err := os.Rename(unfinished, path); err != nil {
+	if err := os.Rename(unfinished, path); err != nil && !os.IsExist(err) { // the tests of another package may have made the same folder
 		t.Fatal(err)
 	}
 	return path
