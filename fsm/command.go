@@ -5,7 +5,7 @@ import "github.com/keycustodian/keycustodian/dkek"
 // CommandVersion is the newest command version that this build reads. Commands of a
 // later version may be written only after a [VersionRaise], for which every member
 // must be able to read it.
-const CommandVersion = 10
+const CommandVersion = 11
 
 // Header is in every command.
 type Header struct {
