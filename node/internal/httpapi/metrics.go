@@ -193,7 +193,7 @@ func gaugeTable() []gauge {
 			func(g *gaugeInput) float64 { return float64(g.keys.Expiring) }},
 		{"keycustodian_key_certificates_expired", "Certificates of keys in use that have expired.",
 			func(g *gaugeInput) float64 { return float64(g.keys.Expired) }},
-		{"keycustodian_keys_overdue", "Keys whose scheduled rotation is more than half an hour late.",
+		{"keycustodian_keys_overdue", "Keys whose scheduled rotation is more than half an hour late, or has stopped because a clock was ahead.",
 			func(g *gaugeInput) float64 { return float64(g.keys.Overdue) }},
 		{"keycustodian_ceremonies_open", "Ceremonies that have not ended.", func(g *gaugeInput) float64 { return float64(g.ceremonies) }},
 		{"keycustodian_drill_age_seconds", "How long ago a drill last succeeded; -1 if none is known.", func(g *gaugeInput) float64 {

@@ -9,6 +9,7 @@ import (
 	"github.com/keycustodian/keycustodian/internal/words"
 	"github.com/keycustodian/keycustodian/node/api"
 	"github.com/keycustodian/keycustodian/node/internal/keys"
+	"github.com/keycustodian/keycustodian/node/internal/local"
 )
 
 func scheduleKey(ctx context.Context, r *request, q *api.KeyScheduleRequest) (api.Key, error) {
@@ -20,13 +21,31 @@ func periodOf(seconds int64) time.Duration {
 	return time.Duration(max(-1, min(seconds, math.MaxInt64/int64(time.Second)))) * time.Second
 }
 
+// lateByLogTime returns the keys whose next rotation is more than their period away, because the log's time is ahead.
+func lateByLogTime(view *fsm.View, now time.Time) (late examples) {
+	tolerated := now.Add(keys.OverdueAfter).UnixMilli()
+	if view.Time() <= tolerated {
+		return late
+	}
+	for key, s := range view.Due(math.MaxInt64) {
+		if s.Due-s.Every > tolerated {
+			late.add(func() string { return key.Name })
+		}
+	}
+	return late
+}
+
 // scheduleWarnings counts and names the keys that should have been rotated.
 func scheduleWarnings(w *warnings, view *fsm.View, now time.Time, counts *api.KeyCounts) {
 	var overdue examples
 	for key := range view.Due(now.Add(-keys.OverdueAfter).UnixMilli()) {
 		overdue.add(func() string { return key.Name })
 	}
-	counts.Overdue = overdue.count
+	late := lateByLogTime(view, now)
+	counts.Overdue = overdue.count + late.count
+	w.add(api.TopicRotation, late.count > 0, "the scheduled rotation of %s has stopped until %s, because a clock was ahead: %s. "+
+		"Rotate by hand (nodectl key rotate NAME), or set the log's time back: see docs/clocks.md",
+		words.Count(late.count, "key"), local.LogTime(view.Time()).Format(time.RFC3339), late)
 	w.add(api.TopicRotation, overdue.count > 0, "the scheduled rotation of %s is overdue: %s. nodectl key rotate NAME says what stands in its way",
 		words.Count(overdue.count, "key"), overdue)
 }
