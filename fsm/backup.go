@@ -42,6 +42,7 @@ func (v *View) WriteBackup(w io.Writer, node dkek.NodeID, signer crypto.Signer, 
 	if !ok {
 		return errors.New("fsm: backup: there is no cluster yet")
 	}
+	v = v.forBackup()
 	hash := sha256.New()
 	size, err := v.Snapshot().WriteTo(hash)
 	if err != nil {
@@ -172,7 +173,7 @@ func readBackup(file io.Reader, skips func(row) bool) (*Backup, error) {
 	if _, err := r.ReadByte(); err != io.EOF {
 		return nil, fmt.Errorf("%w: it goes on after its end", ErrBackup)
 	}
-	b.Machine.view.Store(view)
+	b.Machine.view.Store(view.fromBackup())
 	return b, b.verify(signed)
 }
 

@@ -119,7 +119,7 @@ func (b *CeremonyApprove) apply(t *txn) (Value, *Error) {
 	if c.deniedBy(b.Approval.Operator) {
 		return Value{}, refuse(WrongState, "%s has denied ceremony %v: to approve the same, open it again", operator.Name, c.ID)
 	}
-	if err := verify(operator.Public, DomainApproval, c.Open, b.Approval.Signature); err != nil {
+	if err := verify(operator.Public, DomainApproval, c.Open, t.signatureOf(b.Approval)); err != nil {
 		return Value{}, err
 	}
 	o, err := parseOpen(c.Open)

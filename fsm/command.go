@@ -7,6 +7,28 @@ import "github.com/keycustodian/keycustodian/dkek"
 // must be able to read it.
 const CommandVersion = 11
 
+// AutomaticVersion is the last command version to which a leader raises an upgraded cluster by itself. Operators
+// enable later ones, since programs of older releases cannot read the cluster's backups afterwards.
+const AutomaticVersion = 10
+
+// CommandVersion returns the command version in force, or 0 if there is no cluster.
+func (v *View) CommandVersion() uint64 {
+	if cluster, ok := v.Cluster(); ok {
+		return cluster.Version
+	}
+	return 0
+}
+
+// CommonVersion returns the newest command version that every member has reported to read, or 0 if there is no cluster.
+func (v *View) CommonVersion() (version uint64) {
+	for m := range v.Members() {
+		if version == 0 || m.ReadsTo < version {
+			version = m.ReadsTo
+		}
+	}
+	return version
+}
+
 // Header is in every command.
 type Header struct {
 	Request RequestID

@@ -52,7 +52,7 @@ func (b *CeremonyDeny) apply(t *txn) (Value, *Error) {
 	if err != nil {
 		return Value{}, err
 	}
-	if err := verify(operator.Public, DomainDeny, c.Open, b.Denial.Signature); err != nil {
+	if err := verify(operator.Public, DomainDeny, c.Open, t.signatureOf(b.Denial)); err != nil {
 		return Value{}, err
 	}
 	if c.deniedBy(b.Denial.Operator) {

@@ -27,6 +27,9 @@ type DeviceStatement struct {
 	Name         string         `cbor:"10,keyasint,omitempty"` // that it is adopted as: NAME or NAME@VERSION
 }
 
+// Encode returns the bytes that the operator signs.
+func (s *DeviceStatement) Encode() ([]byte, error) { return marshal(s) }
+
 // VerifyDevice checks that an operator of a set signed a statement, given in the exact bytes
 // that were signed, and returns the statement. A node calls this with its own pinned set. One
 // operator is enough, however many a ceremony takes: the order moves no share, and it erases

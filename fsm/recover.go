@@ -105,6 +105,9 @@ func (b *Recover) apply(t *txn) (Value, *Error) {
 		return Value{}, err
 	}
 	s, err := verifyRecover(t.cluster().Operators, b.Statement, b.Approvals)
+	if err == nil && s.Index == 0 { // an entry of a host's log, which older builds may apply too
+		_, err = verifyRecover(t.cluster().Operators, b.Statement, t.signaturesOf(b.Approvals))
+	}
 	if err != nil {
 		return Value{}, err
 	}

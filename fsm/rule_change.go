@@ -138,5 +138,5 @@ func (b *RuleRestore) apply(t *txn) (Value, *Error) {
 	if len(b.Approvals) > most {
 		return Value{}, refuse(BadRequest, "%d approvals at most", most)
 	}
-	return Value{}, t.putRule(govern.Set, o.KeyName(), b.Open, b.Approvals)
+	return Value{}, t.putRule(govern.Set, o.KeyName(), b.Open, t.signaturesOf(b.Approvals))
 }

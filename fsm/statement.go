@@ -82,6 +82,9 @@ func verify(public []byte, domain Domain, message, signature []byte) *Error {
 	input, good := signed(domain, message), false
 	switch key := key.(type) {
 	case ed25519.PublicKey:
+		if domain.isForPeople() && isPrehashed(signature) {
+			input, signature = prehashed(domain, message), signature[1:]
+		}
 		good = ed25519.Verify(key, input, signature)
 	case *ecdsa.PublicKey:
 		digest := sha256.Sum256(input)

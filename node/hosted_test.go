@@ -325,6 +325,10 @@ func TestAnUnknownCommandSealsCustodyAlone(t *testing.T) {
 		for _, m := range f.Members {
 			clustertest.Upgrade(t, m)
 		}
+		f.Eventually("the next version is enabled", func() bool {
+			_, err := f.Leader().Upgrade(t.Context())
+			return err == nil
+		})
 		for _, m := range f.Members {
 			f.Eventually("the next version is in force", func() bool {
 				cluster, _ := m.View().Cluster()

@@ -258,8 +258,8 @@ func (n *Node) Init(ctx context.Context, options InitOptions) (dkek.ClusterID, e
 	if _, err := n.local.Do(ctx, command); err != nil && !errors.Is(err, fsm.Exists) {
 		return dkek.ClusterID{}, fmt.Errorf("node: init: %w", err)
 	}
-	// The cluster exists, so Init does not fail any more: the leader goes on raising the version.
-	if err := n.local.AwaitOwnVersion(ctx); err != nil {
+	// The cluster exists, so Init does not fail any more: the status says if an upgrade is left to do.
+	if err := n.local.EnableOwnVersion(ctx); err != nil {
 		n.local.Logger().Info("the new cluster does not have the newest command version yet", "reason", err)
 	}
 	return command.Cluster, nil

@@ -26,6 +26,16 @@ func (n *Node) RotateNodeKey(ctx context.Context) (dkek.Fingerprint, error) {
 	return n.members.RotateNodeKey(ctx)
 }
 
+// Upgrade enables the features of this build in a cluster that an older build made, and returns the command version
+// in force. It is refused until every member runs such a build, and can be repeated. It cannot be undone: older
+// builds can then neither be members nor read new backups.
+func (n *Node) Upgrade(ctx context.Context) (uint64, error) {
+	if _, err := n.local.Membership(); err != nil {
+		return 0, err
+	}
+	return n.local.Upgrade(ctx, n.local.Self())
+}
+
 // Leave removes this node permanently from its cluster. The node stops soon after: see
 // [Node.Done]. It is refused if too few of the members that answer would remain.
 func (n *Node) Leave(ctx context.Context, reason string) error { return n.members.Leave(ctx, reason) }

@@ -28,7 +28,7 @@ func clusterCommand(a *cli.App) *cobra.Command {
 	return cli.Noun("cluster", "the cluster and its members", clusterInit(a), clusterToken(a), clusterJoin(a),
 		clusterMembers(a), clusterRemove(a), clusterLeave(a), clusterRotateKey(a), clusterReconnect(a), clusterStatus(a),
 		diagnose.ClusterDiagnose(a), clusterRefresh(a), clusterAccept(a),
-		clusterBackup(a), clusterRestore(a), clusterRecover(a), clusterGoOn(a))
+		clusterBackup(a), clusterRestore(a), clusterRecover(a), clusterGoOn(a), clusterUpgrade(a))
 }
 
 func clusterInit(a *cli.App) *cobra.Command {

@@ -10,7 +10,6 @@ import (
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/ceremonycmd"
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/cli"
 	"github.com/keycustodian/keycustodian/fsm"
-	"github.com/keycustodian/keycustodian/internal/secret"
 	"github.com/keycustodian/keycustodian/node/api"
 )
 
@@ -56,11 +55,12 @@ func signOrder(ctx context.Context, s *cli.Session, d api.DeviceDetails, stateme
 	rand.Read(statement.Request[:])
 	statement.Incarnation, statement.Expires = s.File.Cluster.Incarnation, ceremonycmd.OrderStart(ctx, s).Add(orderLifetime).UnixMilli()
 	statement.DeviceKind, statement.DeviceSerial = d.Kind, d.Serial
-	signed, err := secret.Await(ctx, func() (fsm.Signed, error) { return fsm.SignStatement(s.Signer, fsm.DomainDevice, &statement) })
-	if err != nil {
+	if order.Statement, err = statement.Encode(); err != nil {
 		return order, err
 	}
-	order.Statement, order.Signature = signed.Statement, signed.Signature
+	if order.Signature, err = s.App.SignStatement(ctx, s.Signer, fsm.DomainDevice, order.Statement); err != nil {
+		return order, err
+	}
 	order.Operator, err = ceremonycmd.SignerFingerprint(s.Signer)
 	return order, err
 }

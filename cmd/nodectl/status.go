@@ -11,6 +11,7 @@ import (
 	"github.com/spf13/cobra"
 
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/cli"
+	"github.com/keycustodian/keycustodian/fsm"
 	"github.com/keycustodian/keycustodian/internal/words"
 	"github.com/keycustodian/keycustodian/node/api"
 )
@@ -60,6 +61,9 @@ func showStatus(w io.Writer, st api.Status) {
 	}
 	cli.Row(w, "leader", leader)
 	cli.Row(w, "command version", versionRow(st))
+	if st.UpgradeTo > 0 {
+		cli.Row(w, "  not enabled", fmt.Sprintf("version %d, which all members read: nodectl cluster upgrade enables its features", st.UpgradeTo))
+	}
 	cli.Row(w, "operators", fmt.Sprintf("%d of %d must approve", st.Approvals, st.Operators))
 	keys := fmt.Sprintf("%d, %s, %d pending deletion, %d on fewer devices than wanted, %d with no second home",
 		st.Keys.Keys, words.Count(st.Keys.Versions, "version"), st.Keys.Pending, st.Keys.Short, st.Keys.OneHome)
@@ -139,8 +143,11 @@ func versionRow(st api.Status) string {
 			later = append(later, fmt.Sprintf("%s to %d", m.Name, m.ReadsTo))
 		}
 	}
-	if len(later) > 0 {
-		row += fmt.Sprintf(", raised when all read more: %s", strings.Join(later, ", "))
+	switch {
+	case len(later) == 0 || st.UpgradeTo > 0:
+		return row
+	case st.CommandVersion >= fsm.AutomaticVersion:
+		return row + ", can be raised when all read more: " + strings.Join(later, ", ")
 	}
-	return row
+	return row + ", raised when all read more: " + strings.Join(later, ", ")
 }

@@ -51,6 +51,8 @@ type Ceremony struct {
 	// Open is the exact bytes that operators sign. Read what you sign from these bytes, never
 	// from the other fields.
 	Open []byte `json:"open"`
+	// TakesPrehashed says that an Ed25519 key may sign a hash of Open: see "Signed statements" in docs/format.md.
+	TakesPrehashed bool `json:"takes_prehashed,omitempty"`
 	// Needed is how many approvals the ceremony needs; 0 for a successor reshare.
 	Needed int `json:"needed"`
 	// Approvals that it has so far.

@@ -67,6 +67,7 @@ const (
 	ClusterBackup      = "cluster.backup"
 	ClusterPlan        = "cluster.plan"
 	ClusterGoOn        = "cluster.go-on"
+	ClusterUpgrade     = "cluster.upgrade"
 	MemberList         = "member.list"
 	MemberRemove       = "member.remove"
 	MemberLeave        = "member.leave"
@@ -111,6 +112,9 @@ func clusterRoutes() []Route {
 		{Name: ClusterGoOn, Method: post, Path: "/v1/cluster/go-on", Who: []Who{Operator, Socket}, Request: IncarnationRequest{},
 			Response: Ack{}, Changes: true, Doing: "beginning the new incarnation",
 			Doc: "Begins the new incarnation of a plan that enough operators have signed."},
+		{Name: ClusterUpgrade, Method: post, Path: "/v1/cluster/upgrade", Who: operators(), Request: UpgradeRequest{}, Response: Upgrade{},
+			Changes: true, Doing: "raising the command version",
+			Doc: "Enables the newest command version of this node's build, which every member must read. It cannot be undone."},
 		{Name: MemberList, Method: get, Path: "/v1/members", Who: readers(), Response: Members{},
 			Doing: "listing members",
 			Doc:   "The members."},

@@ -22,8 +22,10 @@ type Status struct {
 	// LogTime is the time of the newest command, by the clock of the node that led then. It
 	// never goes back, and everything that expires does so by it.
 	LogTime time.Time `json:"log_time"`
-	// CommandVersion is the newest version of commands that may be written. It rises when
-	// every member can read the next one.
+	// UpgradeTo is a later command version that every member reads, and that operators have not enabled yet.
+	UpgradeTo uint64 `json:"upgrade_to,omitempty"`
+	// CommandVersion is the newest version of commands that may be written. Up to 10, it rises when
+	// every member can read the next one. Operators enable later ones.
 	CommandVersion uint64   `json:"command_version"`
 	Members        []Member `json:"members"`
 	DKEK           DKEK     `json:"dkek"`
@@ -197,7 +199,8 @@ type KeyCounts struct {
 	// of versions that are not enabled, or that a later version has replaced, do not count.
 	Expiring int `json:"expiring,omitempty"`
 	Expired  int `json:"expired,omitempty"`
-	// Overdue is how many keys should have been rotated on their schedule half an hour ago.
+	// Overdue is how many keys should have been rotated on their schedule half an hour ago, or will be
+	// that late because a clock was ahead.
 	Overdue int `json:"overdue,omitempty"`
 }
 

@@ -45,6 +45,9 @@ type SSHAgentConfig struct {
 	Dial func(ctx context.Context) (net.Conn, error)
 }
 
+// ErrSSHAgentRefused is in an [SSHAgentError] if the agent ended a request without a result. Its protocol gives no reason.
+var ErrSSHAgentRefused = errors.New("the request was refused or failed")
+
 // SSHAgentError means that ssh-agent gave no signature, or none in time. No further node is tried after it.
 type SSHAgentError struct {
 	Err error
@@ -112,7 +115,7 @@ func (k *SSHAgentKey) ask(ctx context.Context, limit time.Duration, hint string,
 	case limited.Err() != nil:
 		return &SSHAgentError{fmt.Errorf("no answer in %s", words.Duration(limit)), hint}
 	default:
-		return &SSHAgentError{fmt.Errorf("the request was refused or failed (%.200v)", err), hint}
+		return &SSHAgentError{fmt.Errorf("%w (%.200v)", ErrSSHAgentRefused, err), hint}
 	}
 }
 

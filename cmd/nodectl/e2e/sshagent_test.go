@@ -1,6 +1,7 @@
 package e2e
 
 import (
+	"errors"
 	"io"
 	"net"
 	"os"
@@ -22,13 +23,17 @@ import (
 
 const softHSMModule = "/usr/lib/softhsm/libsofthsm2.so"
 
-// countedAgent passes requests on to OpenSSH's agent, and counts the signatures.
+// countedAgent passes requests on to OpenSSH's agent, and counts the signatures. Like some OpenPGP cards, it signs
+// no more than 255 bytes with Ed25519.
 type countedAgent struct {
 	agent.Agent
 	signed *atomic.Int32
 }
 
 func (c countedAgent) Sign(key ssh.PublicKey, data []byte) (*ssh.Signature, error) {
+	if key.Type() == ssh.KeyAlgoED25519 && len(data) > 255 {
+		return nil, errors.New("too long")
+	}
 	c.signed.Add(1)
 	return c.Agent.Sign(key, data)
 }
@@ -120,6 +125,7 @@ func TestKeysInSSHAgent(t *testing.T) {
 	u.run(1, "touch -d yesterday cluster.json; nodectl --key ssh-agent:bob@laptop key create k --type ecdsa-p256")
 	u.run(1, "nodectl --key ssh-agent:card key sign k --in pin --out sig")
 	u.run(2, "nodectl key rule set k --approvals 1 --wait")
+	u.run(2, "nodectl dkek drill")
 	u.run(2, "nodectl operator policy --stale-for 2h --wait")
 	u.run(1, "! nodectl --key ci.pub key sign k --in ci.pub --out sig2 2>refused")
 	u.run(2, "nodectl ceremony approve --yes "+waiting, "client ci (according to node node-", "!CLUSTER FILE", "!new member")

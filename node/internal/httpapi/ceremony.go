@@ -126,7 +126,7 @@ func (s *Server) ceremonyToWire(view *fsm.View, c *fsm.Ceremony, at *times) api.
 	wire := api.Ceremony{
 		ID: c.ID.String(), Kind: c.Kind.String(), State: ceremonyState(c), Outcome: string(c.Outcome), Detail: c.Detail,
 		OpenedBy: local.MemberName(view, c.Opener), OpenedAt: local.LogTime(c.Time), ExpiresAt: local.LogTime(c.Expires), Open: c.Open,
-		Approvals: []api.Approval{}, Revision: revision(view, c),
+		Approvals: []api.Approval{}, Revision: revision(view, c), TakesPrehashed: view.CommandVersion() >= fsm.PrehashedSince,
 	}
 	if c.Outcome != fsm.OutcomeOpen {
 		ended := local.LogTime(c.ClosedAt)

@@ -38,6 +38,7 @@ func clusterEndpoints() map[string]endpoint {
 		api.ClusterBackup:      content(giveBackup),
 		api.ClusterPlan:        withBody(planIncarnation),
 		api.ClusterGoOn:        withBody(beginIncarnation),
+		api.ClusterUpgrade:     withBody(upgradeCluster),
 		api.MemberList:         withoutBody(showMembers),
 		api.MemberRemove:       withBody(removeMember),
 		api.MemberLeave:        withBody(leaveCluster),

@@ -62,6 +62,7 @@ func (o *loner) tryClients() {
 	o.try(api.ClientLimit+" looser", api.ClientLimitRequest{Client: "app", Limit: api.Limit{Keys: "*", Count: 2, PerSeconds: 60}})
 	o.try(api.ClientUnlimit, api.ClientUnlimitRequest{Client: "app", Keys: "*"})
 	o.try(api.ClientRemove, api.ClientRemoveRequest{Client: "app"})
+	o.try(api.ClusterUpgrade, api.UpgradeRequest{})
 	o.try(api.OperatorAccept, api.AcceptRequest{Client: "left"})
 
 	token := nodetest.NewOperator("token").Public().Fingerprint().String()

@@ -58,7 +58,7 @@ func (s *Server) statusAsHeard(view *fsm.View, fresh bool) api.Status {
 	status.Keys = s.countKeys(view)
 	status.Ceremonies = s.openCeremonies(view)
 	if cluster, ok := view.Cluster(); ok {
-		status.CommandVersion = cluster.Version
+		status.CommandVersion, status.UpgradeTo = cluster.Version, s.node.UpgradeTo(view)
 		status.Operators, status.Approvals = len(cluster.Operators.Operators), cluster.Operators.Approvals
 	}
 	status.CanLose = s.canLose(view)

@@ -61,6 +61,7 @@ type Node struct {
 	identity   Identity
 	own        atomic.Pointer[Key] // identity.Key
 	readsTo    atomic.Uint64
+	enabled    atomic.Uint64 // see enabledFile
 
 	clusterOnDisk atomic.Pointer[dkek.ClusterID] // nil: the node was in none when it started
 	membership    atomic.Pointer[Membership]

@@ -23,14 +23,16 @@ const (
 var errUnconfirmed = errors.New("a member has not confirmed that it reads the next command version")
 
 // RaiseVersions raises the command version while this node leads, as soon as every member reads
-// the next one. A build that does not read the new version cannot come back.
+// the next one, up to the version that is enabled. A build that does not read the new version cannot come back.
 func (n *Node) RaiseVersions(m *Membership) {
-	members, log := m.State.Watch(fsm.TableMembers), m.Log
+	members, log := m.State.Watch(fsm.TableMembers, fsm.TableCluster), m.Log
+	n.loadEnabledVersion(m)
 	n.Run(func(ctx context.Context) {
 		pause := confirmAfter
 		for {
 			leader := log.LeaderChanged()
 			next := raiseEvery
+			n.keepEnabledVersion(m)
 			if err := n.raiseVersion(ctx); errors.Is(err, errUnconfirmed) {
 				next, pause = pause, min(2*pause, raiseEvery)
 			} else if err != nil && ctx.Err() == nil {
@@ -56,7 +58,7 @@ func (n *Node) raiseVersion(ctx context.Context) error {
 	for {
 		view := n.View()
 		cluster, ok := view.Cluster()
-		if !ok || !n.Leads() || !allRead(view, cluster.Version+1) {
+		if !ok || !n.Leads() || cluster.Version >= min(view.CommonVersion(), n.enabledVersion()) {
 			return nil
 		}
 		n.RefreshReports(ctx, view)
@@ -65,12 +67,18 @@ func (n *Node) raiseVersion(ctx context.Context) error {
 				return errUnconfirmed
 			}
 		}
-		raise := &fsm.VersionRaise{Version: cluster.Version + 1}
-		if _, err := n.Do(ctx, raise); err != nil {
+		if err := n.raiseTo(ctx, n.Self(), cluster.Version+1); err != nil {
 			return err
 		}
-		n.config.Logger.Info("the command version is raised: builds that do not read it cannot come back", "from", cluster.Version, "to", raise.Version)
 	}
+}
+
+func (n *Node) raiseTo(ctx context.Context, caller Caller, version uint64) error {
+	if _, err := n.Propose(ctx, n.Command(caller, NewRequest(), &fsm.VersionRaise{Version: version})); err != nil {
+		return err
+	}
+	n.config.Logger.Info("the command version is raised: builds that do not read it cannot come back", "from", version-1, "to", version)
+	return nil
 }
 
 // versionTimeout is how long a request waits for the next command version. A leader of a released
@@ -78,7 +86,7 @@ func (n *Node) raiseVersion(ctx context.Context) error {
 const versionTimeout = raiseEvery + 5*time.Second
 
 // AwaitVersion waits for the command version that introduced a kind. It refuses if the version
-// does not come because some member does not read it.
+// does not come because some member does not read it, or operators have not enabled it.
 func (n *Node) AwaitVersion(ctx context.Context, kind fsm.Kind, what string) error {
 	return n.AwaitNumber(ctx, fsm.Since(kind), what)
 }
@@ -91,9 +99,13 @@ func (n *Node) AwaitNumber(ctx context.Context, version uint64, what string) err
 	return n.awaitVersion(ctx, version, what)
 }
 
-// AwaitOwnVersion waits until a new cluster has the newest command version of its first node.
-func (n *Node) AwaitOwnVersion(ctx context.Context) error {
-	return n.awaitVersion(ctx, n.readsTo.Load(), "all commands of this build")
+// EnableOwnVersion gives a new cluster the newest command version of its first node.
+func (n *Node) EnableOwnVersion(ctx context.Context) error {
+	if err := n.awaitVersion(ctx, min(n.ReadsTo(), fsm.AutomaticVersion), "all commands of this build"); err != nil {
+		return err
+	}
+	_, err := n.Upgrade(ctx, n.Self())
+	return err
 }
 
 func (n *Node) awaitVersion(ctx context.Context, version uint64, what string) error {
@@ -112,6 +124,12 @@ func (n *Node) awaitVersion(ctx context.Context, version uint64, what string) er
 			return ErrNoCluster
 		case cluster.Version >= version:
 			return nil
+		case version > n.enabledVersion():
+			return &fsm.Error{
+				Code: fsm.WrongState,
+				Message: fmt.Sprintf("the cluster is at command version %d, which does not have %s yet: "+
+					"once all members run this build, enable it with nodectl cluster upgrade", cluster.Version, what),
+			}
 		case cluster.Version > reached:
 			reached = cluster.Version
 			timeout.Reset(versionTimeout)
@@ -128,16 +146,6 @@ func (n *Node) awaitVersion(ctx context.Context, version uint64, what string) er
 			return ctx.Err()
 		}
 	}
-}
-
-// allRead reports whether the state says that every member reads a version.
-func allRead(view *fsm.View, version uint64) bool {
-	for m := range view.Members() {
-		if m.ReadsTo < version {
-			return false
-		}
-	}
-	return true
 }
 
 // canRead is the newest command version that a member says it reads now; zero if it does not

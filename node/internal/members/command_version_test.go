@@ -17,11 +17,19 @@ import (
 	"github.com/keycustodian/keycustodian/transport"
 )
 
+// beforeAutomatic is a command version that the leader raises by itself.
+const beforeAutomatic = fsm.AutomaticVersion - 1
+
+func readAutomatic(t *testing.T, m *nodetest.Member) {
+	t.Helper()
+	clustertest.Must(t, clustertest.ReadUpTo(t.Context(), m.Node, fsm.AutomaticVersion))
+}
+
 // stays checks that the command version does not change for some time.
 func stays(t *testing.T, c *nodetest.Cluster, when string) {
 	t.Helper()
 	virtualtime.Sleep(time.Minute)
-	if cluster, _ := c.Leader().View().Cluster(); cluster.Version != fsm.CommandVersion {
+	if cluster, _ := c.Leader().View().Cluster(); cluster.Version != beforeAutomatic {
 		t.Fatalf("%s the command version is %d", when, cluster.Version)
 	}
 }
@@ -32,16 +40,16 @@ func TestTheVersionIsRaisedAfterTheLast(t *testing.T) {
 	t.Parallel()
 	clustertest.SkipUnderRace(t)
 	synctest.Test(t, func(t *testing.T) {
-		c := nodetest.StartWith(t, 3, nodetest.Options{Blank: true})
-		clustertest.Upgrade(t, c.Members[0])
-		clustertest.Upgrade(t, c.Members[2])
+		c := startAt(t, beforeAutomatic)
+		readAutomatic(t, c.Members[0])
+		readAutomatic(t, c.Members[2])
 		stays(t, c, "with one member that does not read it")
 		status := clustertest.StatusOnSocket(t.Context(), c.Members[1].Node)
-		if status.CommandVersion != fsm.CommandVersion {
+		if status.CommandVersion != beforeAutomatic {
 			t.Errorf("status says command version %d", status.CommandVersion)
 		}
 		for _, m := range status.Members {
-			if want := map[bool]uint64{true: fsm.CommandVersion, false: clustertest.NextVersion}[m.Name == "node-1"]; m.ReadsTo != want {
+			if want := map[bool]uint64{true: beforeAutomatic, false: fsm.AutomaticVersion}[m.Name == "node-1"]; m.ReadsTo != want {
 				t.Errorf("status says that %s reads to %d", m.Name, m.ReadsTo)
 			}
 		}
@@ -49,23 +57,23 @@ func TestTheVersionIsRaisedAfterTheLast(t *testing.T) {
 		// A member that was started with the new build goes away and comes back
 		// with the old build.
 		c.Members[2].Crash()
-		clustertest.Upgrade(t, c.Members[1])
-		if s := clustertest.StatusOnSocket(t.Context(), c.Leader().Node); !reads(s, "node-1", clustertest.NextVersion) ||
-			!reads(s, "node-2", clustertest.NextVersion) {
+		readAutomatic(t, c.Members[1])
+		if s := clustertest.StatusOnSocket(t.Context(), c.Leader().Node); !reads(s, "node-1", fsm.AutomaticVersion) ||
+			!reads(s, "node-2", fsm.AutomaticVersion) {
 			t.Fatal("not all members have reported")
 		}
 		stays(t, c, "with a member that is away")
 		c.Members[2].Start()
 		c.Eventually("it says what it reads now", func() bool {
-			return reads(clustertest.StatusOnSocket(t.Context(), c.Leader().Node), "node-2", fsm.CommandVersion)
+			return reads(clustertest.StatusOnSocket(t.Context(), c.Leader().Node), "node-2", beforeAutomatic)
 		})
 		stays(t, c, "with a member that was put back")
 
-		clustertest.Upgrade(t, c.Members[2])
+		readAutomatic(t, c.Members[2])
 		raised := 0
 		c.Eventually("the version is raised", func() bool {
 			for _, m := range c.Members {
-				if cluster, _ := m.View().Cluster(); cluster.Version == clustertest.NextVersion {
+				if cluster, _ := m.View().Cluster(); cluster.Version == fsm.AutomaticVersion {
 					for r := range m.View().Audit(0) {
 						if r.Action == "version raise" {
 							raised++
@@ -76,15 +84,14 @@ func TestTheVersionIsRaisedAfterTheLast(t *testing.T) {
 			}
 			return false
 		})
-		if raised != clustertest.NextVersion-1 { // a cluster begins with version 1
+		if raised != fsm.AutomaticVersion-1 { // a cluster begins with version 1
 			t.Errorf("%d audit records of it", raised)
 		}
 	})
 }
 
 func commandVersion(m *nodetest.Member) uint64 {
-	cluster, _ := m.View().Cluster()
-	return cluster.Version
+	return m.View().CommandVersion()
 }
 
 // beginAt makes a cluster of one node whose build reads commands up to this version.
@@ -150,7 +157,7 @@ func TestAnUpgradedClusterHasTheNewestVersionAtOnce(t *testing.T) {
 			t.Fatal(err)
 		}
 		virtualtime.Sleep(time.Second)
-		if version := commandVersion(first); version != fsm.CommandVersion {
+		if version := commandVersion(first); version != fsm.AutomaticVersion {
 			t.Errorf("after a second the command version is %d", version)
 		}
 	})
@@ -171,10 +178,10 @@ func TestTheVersionWaitsForNonvoters(t *testing.T) {
 	clustertest.SkipUnderRace(t)
 	clustertest.NeedsOwnRaft(t)
 	synctest.Test(t, func(t *testing.T) {
-		c := nodetest.StartWith(t, 3, nodetest.Options{Blank: true})
-		c.Eventually("the cluster is at the command version of this build", func() bool {
+		c := startAt(t, beforeAutomatic)
+		c.Eventually("the cluster is at the command version of its build", func() bool {
 			cluster, _ := c.Leader().View().Cluster()
-			return cluster.Version == fsm.CommandVersion
+			return cluster.Version == beforeAutomatic
 		})
 		m := c.NewMember()
 		m.Start()
@@ -184,7 +191,7 @@ func TestTheVersionWaitsForNonvoters(t *testing.T) {
 		id := m.ID()
 		m.Crash()
 		for _, m := range c.Members[:3] {
-			clustertest.Upgrade(t, m)
+			readAutomatic(t, m)
 		}
 		stays(t, c, "with a non-voter that does not read it")
 		if row, ok := c.Leader().View().Member(id); !ok || row.Voter {
@@ -196,7 +203,7 @@ func TestTheVersionWaitsForNonvoters(t *testing.T) {
 		}
 		c.Eventually("without it the version is raised", func() bool {
 			for _, m := range c.Members {
-				if cluster, _ := m.View().Cluster(); cluster.Version == clustertest.NextVersion {
+				if cluster, _ := m.View().Cluster(); cluster.Version == fsm.AutomaticVersion {
 					return true
 				}
 			}

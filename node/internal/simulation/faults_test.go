@@ -32,6 +32,18 @@ func faultActions() []action {
 			w.fault("%v is upgraded", m)
 			w.upgrade(m)
 		}},
+		{"enable the newest command version", 3, func(w *world) {
+			need(w.enabledVersion() < fsm.CommandVersion)
+			w.settle()
+			c := w.operator()
+			w.say("%v enables the newest command version", c)
+			if slices.ContainsFunc(w.members, func(m *member) bool { return m.old }) {
+				w.ask(c, api.ClusterUpgrade, api.UpgradeRequest{}, nil, api.CodeWrongState) // settle checks that it had no effect
+			} else {
+				w.enabled = w.ask(c, api.ClusterUpgrade, api.UpgradeRequest{}, nil) == nil
+			}
+			w.settle()
+		}},
 		{"cut a node off", 2, func(w *world) {
 			m := pick(w, w.members)
 			w.fault("%v is cut off from the other nodes", m)
@@ -172,7 +184,7 @@ func (w *world) settle() {
 				return fmt.Sprintf("%v has no quorum", m)
 			case m.View().Digest() != w.members[0].View().Digest():
 				return fmt.Sprintf("%v has another state than %v", m, w.members[0])
-			case upgraded && status.CommandVersion != fsm.CommandVersion:
+			case status.CommandVersion > w.enabledVersion(), upgraded && status.CommandVersion != w.enabledVersion():
 				return fmt.Sprintf("the command version is %d", status.CommandVersion)
 			case !status.Restore.Possible && !w.recovered:
 				return fmt.Sprintf("%v says that no device can be filled: %s", m, status.Restore.Why)

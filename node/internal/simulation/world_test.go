@@ -67,6 +67,8 @@ func (m *member) runs() bool { return m.Node != nil }
 
 // world is the cluster of a run, its users, and what they know.
 type world struct {
+	enabled bool // an operator has enabled the newest command version
+
 	t *testing.T
 	setup
 	cluster     *nodetest.Cluster
@@ -242,13 +244,21 @@ func (w *world) reached(version uint64) bool {
 	})
 }
 
+// enabledVersion is the command version of the cluster once all members are upgraded.
+func (w *world) enabledVersion() uint64 {
+	if w.enabled {
+		return fsm.CommandVersion
+	}
+	return max(w.version, fsm.AutomaticVersion)
+}
+
 // unlessAt returns the refusal of a feature that came with a command version, if the cluster may be
 // held below that.
 func (w *world) unlessAt(version uint64) []api.Code {
 	if w.version >= version || w.settled && w.reached(version) {
 		return nil
 	}
-	if w.faulty || slices.ContainsFunc(w.members, func(m *member) bool { return m.old }) {
+	if w.faulty || version > w.enabledVersion() || slices.ContainsFunc(w.members, func(m *member) bool { return m.old }) {
 		return []api.Code{api.CodeWrongState}
 	}
 	return nil

@@ -12,6 +12,7 @@ import (
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/proctest"
 	"github.com/keycustodian/keycustodian/fsm"
 	"github.com/keycustodian/keycustodian/internal/mutant"
+	"github.com/keycustodian/keycustodian/node/api"
 )
 
 // upgraded installs a program on every node that reads one more version of commands. The
@@ -19,7 +20,10 @@ import (
 func (r *rig) upgraded(*proctest.Node) func() {
 	r.T.Helper()
 	r.rolling(func(n *proctest.Node) { r.install(n, r.next) })
-	r.Eventually("the command version is raised", func(context.Context) error {
+	r.Eventually("the command version is raised", func(ctx context.Context) error {
+		if _, err := r.Client().Do(ctx, api.ClusterUpgrade, api.UpgradeRequest{}, nil); err != nil {
+			return err
+		}
 		if now := r.version(); now != r.reads {
 			return fmt.Errorf("it is %d", now)
 		}

@@ -227,7 +227,7 @@ func signWithReason(ctx context.Context, s *cli.Session, route string, domain fs
 	if err != nil {
 		return after, err
 	}
-	signature, err := cli.Sign(ctx, signer, domain, c.Open)
+	signature, err := cli.SignCeremony(ctx, signer, domain, c)
 	if err != nil {
 		return after, err
 	}

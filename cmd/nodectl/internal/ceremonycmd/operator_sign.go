@@ -80,7 +80,7 @@ nodectl cluster backup inspect shows.`,
 			if signed.Operator, err = SignerFingerprint(key); err != nil {
 				return err
 			}
-			if signed.Signature, err = cli.Sign(ctx, key, fsm.DomainRecover, plan.Statement); err != nil {
+			if signed.Signature, err = a.SignStatement(ctx, key, fsm.DomainRecover, plan.Statement); err != nil {
 				return err
 			}
 			content, err := json.MarshalIndent(signed, "", "  ")

@@ -7,9 +7,7 @@ import (
 	"io/fs"
 	"sync"
 
-	"github.com/keycustodian/keycustodian/fsm"
 	"github.com/keycustodian/keycustodian/internal/callerkey"
-	"github.com/keycustodian/keycustodian/internal/secret"
 	"github.com/keycustodian/keycustodian/node/client"
 )
 
@@ -81,9 +79,4 @@ func (a *App) keyInAgent(ctx context.Context, name string, public []byte) (crypt
 		return nil, err
 	}
 	return key, nil
-}
-
-// Sign is fsm.SignMessage that ends with ctx, since a key in ssh-agent may wait for a touch.
-func Sign(ctx context.Context, key crypto.Signer, domain fsm.Domain, message []byte) ([]byte, error) {
-	return secret.Await(ctx, func() ([]byte, error) { return fsm.SignMessage(key, domain, message) })
 }

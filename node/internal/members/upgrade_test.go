@@ -1,0 +1,83 @@
+package members_test
+
+import (
+	"errors"
+	"strings"
+	"testing"
+	"testing/synctest"
+	"time"
+
+	"github.com/keycustodian/keycustodian/fsm"
+	"github.com/keycustodian/keycustodian/internal/virtualtime"
+	"github.com/keycustodian/keycustodian/node"
+	"github.com/keycustodian/keycustodian/node/api"
+	"github.com/keycustodian/keycustodian/node/internal/clustertest"
+	"github.com/keycustodian/keycustodian/node/nodetest"
+)
+
+// startAt starts three nodes of a build that reads commands up to this version.
+func startAt(t *testing.T, version uint64) *nodetest.Cluster {
+	return nodetest.StartWith(t, 3, nodetest.Options{Blank: true, Configure: func(m *nodetest.Member) { m.Config.Memory.ReadUpTo(version) }})
+}
+
+// installThisBuild restarts members as this build, and gives the leader time to raise the version.
+func installThisBuild(members ...*nodetest.Member) {
+	for _, m := range members {
+		m.Config.Memory.ReadUpTo(0)
+		m.Restart()
+	}
+	virtualtime.Sleep(30 * time.Second)
+}
+
+func TestOperatorsEnableANewCommandVersion(t *testing.T) {
+	t.Parallel()
+	synctest.Test(t, func(t *testing.T) {
+		c := startAt(t, fsm.AutomaticVersion)
+		wantStatus := func(version, upgradeTo uint64) {
+			t.Helper()
+			if s := clustertest.StatusOnSocket(t.Context(), c.Leader().Node); s.CommandVersion != version || s.UpgradeTo != upgradeTo {
+				t.Fatalf("the status has version %d, and offers %d", s.CommandVersion, s.UpgradeTo)
+			}
+		}
+		installThisBuild(c.Members[:2]...)
+		if _, err := c.Members[0].Upgrade(t.Context()); !errors.Is(err, fsm.WrongState) || !strings.Contains(err.Error(), c.Members[2].Name) {
+			t.Fatalf("with an older member: %v", err)
+		}
+		wantStatus(fsm.AutomaticVersion, 0)
+
+		installThisBuild(c.Members[2])
+		wantStatus(fsm.AutomaticVersion, fsm.CommandVersion)
+		err := clustertest.LocalOf(c.Leader().Node).AwaitNumber(t.Context(), fsm.CommandVersion, "a feature")
+		if !errors.Is(err, fsm.WrongState) || !strings.Contains(err.Error(), "nodectl cluster upgrade") {
+			t.Errorf("a feature that is not enabled: %v", err)
+		}
+
+		c.Members[2].Crash() // its repair may need the new version
+		for range 2 {
+			clustertest.Ask(c, c.Leader(), api.ClusterUpgrade, api.UpgradeRequest{}, nil)
+			wantStatus(fsm.CommandVersion, 0)
+		}
+	})
+}
+
+func TestARestoreReturnsToTheEnabledVersion(t *testing.T) {
+	t.Parallel()
+	clustertest.NeedsOwnRaft(t)
+	for _, want := range []uint64{fsm.AutomaticVersion, fsm.CommandVersion} {
+		synctest.Test(t, func(t *testing.T) {
+			c := startAt(t, 6)
+			installThisBuild(c.Members...)
+			file := clustertest.Backup(t, c)
+			if want > fsm.AutomaticVersion {
+				clustertest.Ask(c, c.Leader(), api.ClusterUpgrade, api.UpgradeRequest{}, nil)
+			}
+			virtualtime.Sleep(time.Second)
+			clustertest.LoseLogs(c)
+			clustertest.RestoreAll(t, c, c.Members, file, node.RestoreOptions{AcceptLoss: true})
+			virtualtime.Sleep(30 * time.Second)
+			if got := commandVersion(c.Leader()); got != want {
+				t.Errorf("after the restore the version is %d, want %d", got, want)
+			}
+		})
+	}
+}
