@@ -117,7 +117,7 @@ func (q *request) all(ctx context.Context, items []any, do one) []outcome {
 	}
 	for _, name := range slices.Sorted(maps.Keys(q.fields.given)) {
 		if q.fields.table[name].place == ofItem && !isZero(q.fields.value(name)) {
-			q.warn("Endpoint ignored %s beside batch_input: each item has its own", name)
+			q.warn("Endpoint ignored %s beside batch_input for the items that have their own", name)
 		}
 	}
 	return outcomes
@@ -126,25 +126,41 @@ func (q *request) all(ctx context.Context, items []any, do one) []outcome {
 // item decodes an item, and adds the fields of the request that hold for it.
 func (q *request) item(raw any) (item fields, unknown []string, err error) {
 	own, ok := raw.(map[string]any)
-	if !ok {
+	if !ok && raw != nil {
 		return item, nil, invalid("batch_input: want an object as each item")
 	}
 	t := q.fields.table
-	if item, unknown, err = t.decode(own); err != nil {
+	if item, unknown, err = q.decode(t, own, true); err != nil {
 		return item, nil, err
 	}
 	for _, name := range slices.Sorted(maps.Keys(item.given)) {
 		mine, all := item.value(name), q.fields.value(name)
 		if t[name].place == ofRequest && !reflect.DeepEqual(mine, all) && !(isZero(mine) && isZero(all)) {
-			return item, unknown, invalid("%s is not supported in an item: set it beside batch_input, for all items", name)
+			err := invalid("%s is not supported in an item: set it beside batch_input, for all items", name)
+			if !t[name].excuses(occurrence{q, name, own, true}, err) {
+				return item, unknown, err
+			}
+			delete(item.given, name)
 		}
 	}
 	for name, value := range q.fields.given {
-		if t[name].place != ofItem && !item.has(name) {
+		if q.inherits(item, name) {
 			item.given[name] = value
 		}
 	}
+	item.incomplete = item.incomplete || q.fields.incomplete
 	return item, unknown, nil
+}
+
+// inherits reports whether an item gets the value that a field has beside batch_input. It gets a payload only if it has
+// nothing in its place, and if that payload is not empty: some clients send an empty one with every batch.
+func (q *request) inherits(item fields, name string) bool {
+	if item.table[name].place != ofItem {
+		return !item.has(name)
+	}
+	_, named := item.raw[name]
+	replaced := name == "signature" && !isZero(item.raw["hmac"]) || name == "hmac" && !isZero(item.raw["signature"])
+	return !named && !replaced && !item.incomplete && !isZero(q.fields.value(name))
 }
 
 // attempts keeps a long batch from asking for each item while the custodians are away or the

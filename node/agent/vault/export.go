@@ -16,10 +16,7 @@ import (
 
 // export returns the public keys or the chains of all enabled versions, or of the one in the path.
 func export(s *server, ctx context.Context, q *request) (*answer, error) {
-	what := q.part["{export}"]
-	if what != "public-key" && what != "certificate-chain" {
-		return nil, invalid("not supported: export of %.40s: %s; public-key and certificate-chain can be exported", what, stays)
-	}
+	what := q.part["{type}"]
 	key, err := s.key(ctx, q.key)
 	if isMissing(err) {
 		return nil, errNothing
@@ -59,6 +56,10 @@ func export(s *server, ctx context.Context, q *request) (*answer, error) {
 		texts[strconv.FormatUint(uint64(v.Number), 10)] = text
 	}
 	return about(q, key, "keys", texts), nil
+}
+
+func refuseExport(_ *server, _ context.Context, q *request) (*answer, error) {
+	return nil, invalid("not supported: export of %.40s: %s; public-key and certificate-chain can be exported", q.part["{export}"], stays)
 }
 
 // publicText returns the public key of a version as pem, der or raw. Without a format it is raw

@@ -21,6 +21,8 @@ type field struct {
 	// If why is set, every value but zero and those in harmless is refused for that reason.
 	why      string
 	harmless []any
+	// Where irrelevant holds, a value that would be refused is ignored with a warning. It may be nil.
+	irrelevant condition
 }
 
 // place says where a field may be in a request with batch_input.
@@ -28,7 +30,7 @@ type place int
 
 const (
 	ofRequest place = iota // beside batch_input, for all items
-	ofItem                 // in each item
+	ofItem                 // in each item; see [request.inherits] for a value beside batch_input
 	ofEither               // in an item, or beside batch_input for the items that lack it
 )
 
@@ -38,14 +40,18 @@ func reading(k kind) field { return field{kind: k} }
 // refusing is a field that is refused for this reason, unless it is empty, zero or false, or has
 // one of the harmless values.
 func refusing(k kind, why string, harmless ...any) field {
-	return field{kind: k, place: ofEither, why: why, harmless: harmless}
+	return field{kind: orOff(k), place: ofEither, why: why, harmless: harmless}
 }
 
 // needless is a field of which no value changes anything here. Its row says why.
-func needless(k kind) field { return field{kind: k, place: ofEither} }
+func needless(k kind) field { return field{kind: k, place: ofEither, irrelevant: anywhere} }
 
-func (f field) or(otherwise any) field { f.otherwise = otherwise; return f }
-func (f field) in(p place) field       { f.place = p; return f }
+// payload is a field with the data of one operation, of which a batch has one in each item.
+func payload(k kind) field { return field{kind: k, place: ofItem, irrelevant: besideBatch} }
+
+func (f field) or(otherwise any) field        { f.otherwise = otherwise; return f }
+func (f field) in(p place) field              { f.place = p; return f }
+func (f field) lenient(where condition) field { f.irrelevant = where; return f }
 
 // with returns a table with the rows of both. Those of more replace those of t.
 func (t table) with(more table) table {
@@ -57,14 +63,14 @@ func (t table) with(more table) table {
 // decode decodes the fields that the table has, and returns the names of the others. A field
 // with the value null is missing.
 func (t table) decode(raw map[string]any) (found fields, unknown []string, err error) {
-	found = fields{t, map[string]any{}}
+	found = fields{table: t, raw: raw, given: map[string]any{}}
 	for _, name := range slices.Sorted(maps.Keys(raw)) {
 		row, known := t[name]
 		if raw[name] == nil {
 			continue
 		}
 		if !known {
-			unknown = append(unknown, name)
+			unknown, found.incomplete = append(unknown, name), true
 			continue
 		}
 		value, err := row.kind(raw[name])
@@ -95,7 +101,16 @@ func unrecognized(names []string) string {
 // fields are the decoded fields of a request, or of one item of a batch.
 type fields struct {
 	table table
+	raw   map[string]any
 	given map[string]any
+	// incomplete is set if the client has sent something that was ignored.
+	incomplete bool
+}
+
+// mayBeMisplaced reports whether a field is absent, and something that was ignored may have been meant as that field.
+func (f fields) mayBeMisplaced(name string) bool {
+	_, named := f.raw[name]
+	return f.incomplete && !named && !f.has(name)
 }
 
 // has reports whether the client has sent a field.

@@ -54,6 +54,17 @@ func asOneOf(texts ...string) kind {
 	}
 }
 
+// orOff also takes false and 0, with which clients turn off an option of any kind. They stand for its zero, or for none.
+func orOff(k kind) kind {
+	return func(raw any) (any, error) {
+		value, err := k(raw)
+		if text, _ := scalar(raw); (text == "0" || text == "false") && (err != nil || !isZero(value)) {
+			return nil, nil
+		}
+		return value, err
+	}
+}
+
 // asData is bytes in base64.
 func asData(raw any) (any, error) {
 	text, ok := scalar(raw)
@@ -74,6 +85,9 @@ func asNumber(raw any) (any, error) {
 	}
 	text, _ := scalar(raw)
 	number, err := strconv.ParseInt(text, 0, 0)
+	if err != nil {
+		number, err = strconv.ParseInt(text, 10, 0) // such as 08, which is not octal
+	}
 	if err != nil {
 		return nil, errors.New("want a whole number")
 	}

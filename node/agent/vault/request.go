@@ -13,6 +13,8 @@ import (
 	"slices"
 	"strings"
 	"sync"
+
+	"github.com/keycustodian/keycustodian/node/api"
 )
 
 // request is a request with its path split into parts, and its fields decoded.
@@ -23,6 +25,7 @@ type request struct {
 	fields fields
 	path   string // below /v1/
 	caller caller
+	lookUp func() (api.Key, error) // returns the key, and asks the custodian at most once
 
 	mu       sync.Mutex // the items of a batch warn at the same time
 	warnings []string
@@ -55,8 +58,8 @@ var headers = table{
 }
 
 // read decodes the headers and the fields of a request. As in Vault, the fields of a write are in
-// its body, and those of the other methods in the query. Those in the other place are refused
-// like any, or named in a warning.
+// its body, and those of the other methods in the query. Those in the other place are named in a
+// warning, or refused if they ask for something that is not supported.
 func (q *request) read(w http.ResponseWriter, r *http.Request, t table) error {
 	if err := q.readHeaders(r.Header); err != nil {
 		return err
@@ -65,11 +68,8 @@ func (q *request) read(w http.ResponseWriter, r *http.Request, t table) error {
 	if err != nil {
 		return err
 	}
-	query, err := readForm(r.URL.RawQuery)
-	if err != nil {
-		return err
-	}
-	if _, _, err := ofQuery.decode(query); err != nil {
+	query, _ := readForm(r.URL.RawQuery) // a malformed parameter is refused by its name, if it is needed
+	if _, _, err := q.decode(ofQuery, query, false); err != nil {
 		return err
 	}
 	maps.DeleteFunc(query, func(name string, _ any) bool { return ofQuery[name].kind != nil })
@@ -77,22 +77,25 @@ func (q *request) read(w http.ResponseWriter, r *http.Request, t table) error {
 	if methodOf(r) == writes {
 		own, stray, where = body, query, "body"
 	}
-	if _, _, err := t.decode(stray); err != nil {
+	options := maps.Clone(stray)
+	maps.DeleteFunc(options, func(name string, _ any) bool { return t[name].why == "" })
+	if _, _, err := q.decode(t, options, false); err != nil {
 		return err
 	}
 	if len(stray) > 0 {
 		q.warn("Endpoint ignored these parameters, because it reads only those in the %s: %.80s", where, slices.Sorted(maps.Keys(stray)))
 	}
 	var unknown []string
-	if q.fields, unknown, err = t.decode(own); len(unknown) > 0 {
+	if q.fields, unknown, err = q.decode(t, own, false); len(unknown) > 0 {
 		q.warn("%s", unrecognized(unknown))
 	}
+	q.fields.incomplete = q.fields.incomplete || len(stray) > 0
 	return err
 }
 
 // ofQuery has the parameters of a query that choose the kind of operation.
 var ofQuery = table{
-	"list": reading(asFlag),
+	"list": reading(asFlag).lenient(anywhere),
 	"scan": refusing(asFlag, "the keys of a mount are not nested; use list"),
 	"help": refusing(asText, "the agent has no help for paths; see docs/agent-vault.md"),
 }
@@ -142,12 +145,13 @@ func readBody(w http.ResponseWriter, r *http.Request) (map[string]any, error) {
 	return found, nil
 }
 
-// readForm reads a query or a form. A name that is repeated has a list as its value.
+// malformed is the value of a parameter that is not correctly escaped. No kind takes it.
+type malformed struct{}
+
+// readForm reads a query or a form. A name that is repeated has a list as its value. If a parameter is malformed,
+// readForm returns an error, and all parameters too.
 func readForm(text string) (map[string]any, error) {
 	values, err := url.ParseQuery(text)
-	if err != nil {
-		return nil, invalid("error parsing the query or form: want NAME=VALUE&..., with %% only before two hexadecimal digits")
-	}
 	found := map[string]any{}
 	for name, texts := range values {
 		list := make([]any, len(texts))
@@ -158,5 +162,13 @@ func readForm(text string) (map[string]any, error) {
 			found[name] = list[0]
 		}
 	}
-	return found, nil
+	if err == nil {
+		return found, nil
+	}
+	for pair := range strings.FieldsFuncSeq(text, func(r rune) bool { return r == '&' || r == ';' }) {
+		if name, _, _ := strings.Cut(pair, "="); !values.Has(name) {
+			found[name] = malformed{}
+		}
+	}
+	return found, invalid("error parsing the query or form: want NAME=VALUE&..., with %% only before two hexadecimal digits")
 }

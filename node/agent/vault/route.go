@@ -47,6 +47,7 @@ var variables = map[string]*regexp.Regexp{
 	"{hash}":    regexp.MustCompile(`^(none|sha1|sha[23]-\d{3})$`),
 	"{bytes}":   regexp.MustCompile(`^\d{1,9}$`),
 	"{export}":  regexp.MustCompile(`^[a-z]+-(key|chain)$`),
+	"{type}":    regexp.MustCompile(`^(public-key|certificate-chain)$`),
 	"{version}": regexp.MustCompile(`^(latest|v?\d{1,9})$`),
 	"{source}":  regexp.MustCompile(`^(platform|seal|all)$`),
 }
@@ -68,14 +69,16 @@ func route(r *http.Request) (*request, *endpoint, error) {
 	}
 	path = append(split(r.Header.Get("X-Vault-Namespace")), path...) // to Vault, a namespace means the same in the header and in the path
 	var nearest error = errNoPath
-	for i := 1; i < len(path); i++ {
-		q.mount = strings.Join(path[:i], "/")
-		e, err := q.find(ofMount, methodOf(r), path[i:])
-		if e != nil {
-			return q, e, err
-		}
-		if nearest == errNoPath {
-			nearest = err
+	for _, endpoints := range [][]endpoint{ofMount, unsupported} {
+		for i := 1; i < len(path); i++ {
+			q.mount = strings.Join(path[:i], "/")
+			e, err := q.find(endpoints, methodOf(r), path[i:])
+			if e != nil {
+				return q, e, err
+			}
+			if nearest == errNoPath {
+				nearest = err
+			}
 		}
 	}
 	return nil, nil, nearest

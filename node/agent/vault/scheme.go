@@ -85,9 +85,9 @@ func asSalt(raw any) (any, error) {
 }
 
 // digest returns what the key signs of an item's input, and the hash that made it. For Ed25519
-// and ML-DSA that is the input itself, and no hash.
+// and ML-DSA that is the input itself, and no hash. A missing input is the empty message.
 func (s *scheme) digest(q *request, item fields, public crypto.PublicKey) ([]byte, crypto.Hash, error) {
-	if !item.has("input") {
+	if item.mayBeMisplaced("input") {
 		return nil, 0, invalid("missing input")
 	}
 	input := item.data("input")

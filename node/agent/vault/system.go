@@ -62,10 +62,10 @@ var ofAgent = []endpoint{
 	{reads, "auth/token/lookup", lookup(byTokenOrSelf), tokenField},
 	{writes, "auth/token/lookup", lookup(byTokenOrSelf), tokenField},
 	{writes, "auth/token/lookup-accessor", lookup(byAccessor), accessorField},
-	{writes, "auth/token/renew-self", renew(self), ownTokenField.with(incrementField)},
+	{writes, "auth/token/renew-self", renew(self), ownTokenField.with(table{"increment": incrementField["increment"].lenient(forOwner)})},
 	{writes, "auth/token/renew", renew(byToken), tokenField.with(incrementField)},
 	{writes, "auth/token/renew-accessor", renew(byAccessor), accessorField.with(incrementField)},
-	{writes, "auth/token/revoke-self", revoke(self), nil},
+	{writes, "auth/token/revoke-self", logOut, nil},
 	{writes, "auth/token/revoke", revoke(byToken), tokenField},
 	{writes, "auth/token/revoke-accessor", revoke(byAccessor), accessorField},
 	{writes, "auth/token/revoke-orphan", revokeOrphan, tokenField},
@@ -126,8 +126,8 @@ func (s *server) state(ctx context.Context) map[string]any {
 }
 
 var healthFields = table{
-	"activecode": reading(asStatus).or(http.StatusOK),
-	"sealedcode": reading(asStatus).or(http.StatusServiceUnavailable),
+	"activecode": reading(asStatus).or(http.StatusOK).lenient(anywhere),
+	"sealedcode": reading(asStatus).or(http.StatusServiceUnavailable).lenient(anywhere),
 	// The agent is always initialized, and is no standby and no replica.
 	"uninitcode": needless(asStatus), "standbycode": needless(asStatus), "standbyok": needless(asFlag),
 	"perfstandbyok": needless(asFlag), "performancestandbycode": needless(asStatus), "drsecondarycode": needless(asStatus),
@@ -144,6 +144,9 @@ func asStatus(raw any) (any, error) {
 
 func health(s *server, ctx context.Context, q *request) (*answer, error) {
 	state := s.state(ctx)
+	if len(q.warnings) > 0 { // this answer has no envelope
+		state["warnings"] = q.warnings
+	}
 	if state["sealed"] == true {
 		return &answer{status: q.fields.number("sealedcode"), body: state}, nil
 	}

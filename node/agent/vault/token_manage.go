@@ -142,6 +142,14 @@ func revoke(find selector) operation {
 	}
 }
 
+// logOut revokes the caller's token. The socket admits without one, so there may be nothing to revoke.
+func logOut(s *server, ctx context.Context, q *request) (*answer, error) {
+	if s.token == "" && q.caller.isOwner() {
+		return &answer{status: http.StatusNoContent}, nil
+	}
+	return revoke(self)(s, ctx, q)
+}
+
 // revokeOrphan ends a token, and lets its children live on without a parent.
 func revokeOrphan(s *server, ctx context.Context, q *request) (*answer, error) {
 	if !q.caller.isOwner() {

@@ -303,7 +303,7 @@ func TestTokensOnSocket(t *testing.T) {
 	job.obtain("PUT auth/approle/login", `{"role_id":"app","secret_id":"any"}`).works()
 	foreign := holding(t, socket.handler, "hvs.of-a-vault")
 	foreign.works()
-	foreign.refuses("PUT auth/token/revoke-self", "", 400, "The socket needs no token")
+	foreign.does("PUT auth/token/revoke-self", "")
 	socket.refuses("PUT auth/token/revoke", object("token", permanent), 400, "vault-token")
 	socket.refuses("PUT auth/token/lookup", object("token", "anything"), 403, "bad token")
 }

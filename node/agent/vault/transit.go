@@ -1,5 +1,7 @@
 package vault
 
+import "github.com/keycustodian/keycustodian/internal/keytype"
+
 // Why an operation or a field of Vault's is refused.
 const (
 	notDerived  = "the devices derive no keys and choose the nonce themselves"
@@ -33,8 +35,8 @@ var ofMount = []endpoint{
 	{writes, "keys/{key}/trim", trimKey, table{"min_available_version": reading(asCount)}},
 	{writes, "keys/{key}/csr", signRequest, table{"version": reading(asCount), "csr": reading(asText)}},
 	{writes, "keys/{key}/set-certificate", setCertificate, table{"version": reading(asCount), "certificate_chain": reading(asText)}},
-	{reads, "export/{export}/{key}", export, exportFields},
-	{reads, "export/{export}/{key}/{version}", export, exportFields},
+	{reads, "export/{type}/{key}", export, exportFields},
+	{reads, "export/{type}/{key}/{version}", export, exportFields},
 	{writes, "random", randomBytes, randomFields},
 	{writes, "random/{bytes}", randomBytes, randomFields},
 	{writes, "random/{source}", randomBytes, randomFields},
@@ -46,15 +48,22 @@ var ofMount = []endpoint{
 	{reads, "cache-config", configureCache, nil},
 	{writes, "cache-config", configureCache, table{"size": reading(asCount)}},
 
+	// These come before the paths of longer mounts: a success would make the client believe that its key is stored.
+	{writes, "restore", never("restore: the custodians bring their keys back by themselves"), nil},
+	{writes, "restore/{key}", never("restore: the custodians bring their keys back by themselves"), nil},
+	{writes, "keys/{key}/import", never("import: " + noImport), nil},
+	{writes, "keys/{key}/import_version", never("import_version: " + noImport), nil},
+}
+
+// unsupported has the paths below a mount that only refuse. They are tried last, so that they hide no mount of their name.
+var unsupported = []endpoint{
+	{reads, "export/{export}/{key}", refuseExport, nil},
+	{reads, "export/{export}/{key}/{version}", refuseExport, nil},
 	{writes, "cmac/{key}", never("cmac: " + noCMAC), nil},
 	{writes, "cmac/{key}/{bytes}", never("cmac: " + noCMAC), nil},
 	{reads, "backup/{key}", never("backup: " + stays + "; every key has an encrypted backup already"), nil},
-	{writes, "restore", never("restore: the custodians bring their keys back by themselves"), nil},
-	{writes, "restore/{key}", never("restore: the custodians bring their keys back by themselves"), nil},
 	{reads, "byok-export/{any}/{key}", never("byok-export: a key leaves the custodians only wrapped under their DKEK, with nodectl key export"), nil},
 	{reads, "byok-export/{any}/{key}/{version}", never("byok-export: a key leaves the custodians only wrapped under their DKEK, with nodectl key export"), nil},
-	{writes, "keys/{key}/import", never("import: " + noImport), nil},
-	{writes, "keys/{key}/import_version", never("import_version: " + noImport), nil},
 	{reads, "wrapping_key", never("wrapping_key: " + noImport), nil},
 	{writes, "derive-key/{key}", never("derive-key: the devices do not keep an agreed secret as a key; nodectl key derive returns it"), nil},
 	{deletes, "keys/{key}/soft-delete", never("soft-delete: " + noSoft), nil},
@@ -68,37 +77,37 @@ var (
 		"managed_key_id":   refusing(asText, onlyDevices),
 		"external_key_ref": refusing(asText, onlyDevices),
 	}
-	derivedFields = managedFields.with(table{
-		"context":               refusing(asText, notDerived),
-		"nonce":                 refusing(asText, notDerived),
-		"iv":                    refusing(asText, notDerived),
+	contextField  = table{"context": refusing(asText, notDerived)}
+	derivedFields = contextField.with(table{
 		"derived":               refusing(asFlag, notDerived),
 		"convergent_encryption": refusing(asFlag, notDerived),
 	})
-	cipherFields = derivedFields.with(table{
+	cipherFields = contextField.with(table{
+		"nonce":                  refusing(asText, notDerived),
 		"associated_data":        reading(asData).in(ofEither),
-		"padding_scheme":         refusing(asText, onlyOAEP, "oaep"),
-		"encrypt_padding_scheme": refusing(asText, onlyOAEP, "oaep"),
-		"decrypt_padding_scheme": refusing(asText, onlyOAEP, "oaep"),
+		"padding_scheme":         refusing(asText, onlyOAEP, "oaep").lenient(forKeys(keytype.AES)),
+		"encrypt_padding_scheme": refusing(asText, onlyOAEP, "oaep").lenient(forKeys(keytype.AES)),
+		"decrypt_padding_scheme": refusing(asText, onlyOAEP, "oaep").lenient(forKeys(keytype.AES)),
 	})
-	batchFields = table{
+	encryptingFields = cipherFields.with(derivedFields).with(table{"iv": refusing(asText, notDerived)})
+	batchFields      = table{
 		"batch_input": reading(asItems),
-		"reference":   reading(asText).in(ofEither),
+		"reference":   reading(asText).in(ofEither).lenient(anywhere),
 	}
-	schemeFields = derivedFields.with(batchFields).with(table{
-		"input":                reading(asData).in(ofItem),
-		"hash_algorithm":       reading(asText).or(defaultHash),
-		"algorithm":            reading(asText).or(defaultHash),
-		"prehashed":            reading(asFlag),
-		"signature_algorithm":  reading(asOneOf("pss", "pkcs1v15")).or("pss"),
+	schemeFields = contextField.with(batchFields).with(table{
+		"input":                payload(asData),
+		"hash_algorithm":       reading(asText).or(defaultHash).lenient(hashIsSettled),
+		"algorithm":            reading(asText).or(defaultHash).lenient(hashIsSettled),
+		"prehashed":            reading(asFlag).lenient(inItems(forKeys(keytype.Ed25519))),
+		"signature_algorithm":  reading(asOneOf("pss", "pkcs1v15")).or("pss").lenient(inItems(forKeys(keytype.EC, keytype.Ed25519, keytype.MLDSA))),
 		"marshaling_algorithm": reading(asOneOf("asn1", "jws")).or("asn1"),
-		"salt_length":          reading(asSalt),
-		"signature_context":    refusing(asText, "the devices sign with pure Ed25519 and ML-DSA, without a context"),
+		"salt_length":          reading(asSalt).lenient(inItems(forKeys(keytype.EC, keytype.Ed25519, keytype.MLDSA))),
+		"signature_context":    refusing(asText, "the devices sign with pure Ed25519 and ML-DSA, without a context").lenient(forKeys(keytype.EC, keytype.RSA)),
 	})
-	settingFields = derivedFields.with(table{
+	settingFields = derivedFields.with(managedFields).with(table{
 		"exportable":             refusing(asFlag, stays),
 		"allow_plaintext_backup": refusing(asFlag, stays),
-		"auto_rotate_period":     reading(asPeriod),
+		"auto_rotate_period":     reading(orOff(asPeriod)),
 		"parameter_set":          refusing(asText, noPQC),
 		"hybrid_key_type_ec":     refusing(asText, noPQC),
 		"hybrid_key_type_pqc":    refusing(asText, noPQC),
@@ -107,46 +116,46 @@ var (
 
 // The fields of each operation.
 var (
-	encryptFields = cipherFields.with(batchFields).with(table{
-		"plaintext":                     reading(asData).in(ofItem),
+	encryptFields = encryptingFields.with(batchFields).with(table{
+		"plaintext":                     payload(asData),
 		"key_version":                   reading(asCount).in(ofEither),
-		"partial_failure_response_code": reading(asNumber),
+		"partial_failure_response_code": reading(asNumber).lenient(anywhere),
 		"type":                          needless(asText), // of the key to make if there is none, and none is made
 	})
 	decryptFields = cipherFields.with(batchFields).with(table{
-		"ciphertext":                    reading(asText).in(ofItem),
-		"partial_failure_response_code": reading(asNumber),
+		"ciphertext":                    payload(asText),
+		"partial_failure_response_code": reading(asNumber).lenient(anywhere),
 	})
-	rewrapFields = cipherFields.with(batchFields).with(table{
-		"ciphertext":  reading(asText).in(ofItem),
+	rewrapFields = encryptingFields.with(batchFields).with(table{
+		"ciphertext":  payload(asText),
 		"key_version": reading(asCount).in(ofEither),
 	})
-	dataKeyFields = cipherFields.with(table{
+	dataKeyFields = encryptingFields.with(table{
 		"bits":        reading(asNumber).or(256),
 		"key_version": reading(asCount),
 	})
 	signFields   = schemeFields.with(table{"key_version": reading(asCount).in(ofEither)})
 	verifyFields = schemeFields.with(table{
-		"signature":  reading(asText).in(ofItem),
-		"hmac":       reading(asText).in(ofItem),
+		"signature":  payload(asText),
+		"hmac":       payload(orOff(asText)),
 		"cmac":       refusing(asText, noCMAC),
-		"mac_length": refusing(asNumber, noCMAC),
+		"mac_length": refusing(asNumber, noCMAC).lenient(forKeys(keytype.EC, keytype.Ed25519, keytype.MLDSA, keytype.RSA)),
 	})
 	hmacFields = batchFields.with(table{
-		"input":       reading(asData).in(ofItem),
+		"input":       payload(asData),
 		"algorithm":   reading(asText).or(defaultHash),
 		"key_version": reading(asCount).in(ofEither),
 	})
-	createFields = settingFields.with(table{"type": reading(asText), "key_size": reading(asNumber)})
+	createFields = settingFields.with(table{"type": reading(asText), "key_size": reading(orOff(asNumber))})
 	configFields = settingFields.with(table{
 		"key_size":               refusing(asNumber, "the size of a key does not change"),
 		"deletion_allowed":       reading(asFlag),
 		"min_decryption_version": reading(asCount),
-		"min_encryption_version": reading(asCount),
+		"min_encryption_version": reading(orOff(asCount)),
 	})
 	exportFields = table{"format": reading(asOneOf("pem", "der", "raw"))}
 	randomFields = table{
-		"bytes":  reading(asNumber).or(32),
+		"bytes":  reading(asNumber).or(32).lenient(bytesInPath),
 		"format": reading(asOneOf("base64", "hex")).or("base64"),
 		"source": needless(asOneOf("platform", "seal", "all")), // the bytes always come from a device
 	}

@@ -8,7 +8,8 @@
 // the number of their uses, and can be revoked.
 //
 // Each operation has a table of its fields. A field is read, or accepted only with values that
-// change nothing, or refused by its name. One that is in no table is named in a warning.
+// change nothing, or refused by its name. One that is in no table is named in a warning, and so
+// is a wrong value that the request does not need.
 // Encrypting with a key that does not exist never makes one, and no request enables a key.
 package vault
 
@@ -17,8 +18,10 @@ import (
 	"log/slog"
 	"net/http"
 	"slices"
+	"sync"
 
 	"github.com/keycustodian/keycustodian/node/agent"
+	"github.com/keycustodian/keycustodian/node/api"
 )
 
 // MaxBody is the most bytes that the body of a request may have.
@@ -86,6 +89,7 @@ func (s *server) handle(w http.ResponseWriter, r *http.Request) (*answer, error)
 	if err := s.resolve(q); err != nil {
 		return nil, err
 	}
+	q.lookUp = sync.OnceValues(func() (api.Key, error) { return s.keyFor(r.Context(), q.key)(0) })
 	if err := q.read(w, r, e.fields); err != nil {
 		return nil, err
 	}

@@ -41,7 +41,7 @@ func verify(s *server, ctx context.Context, q *request) (*answer, error) {
 			return nil, err
 		}
 		if key, ok := public.(*rsa.PublicKey); ok && how.padding != "pkcs1v15" && how.salt > key.Size()-how.hash.Size()-2 {
-			return nil, invalid("salt_length: a signature of this key has no room for %d bytes", how.salt)
+			q.warn("salt_length: a PSS signature of this key has no room for %d bytes", how.salt)
 		}
 		return map[string]any{"valid": how.valid(public, digest, signature)}, nil
 	})
@@ -62,7 +62,8 @@ func (s *scheme) valid(public crypto.PublicKey, digest, signature []byte) bool {
 	case *rsa.PublicKey:
 		// Without a named padding, both are accepted: cosign signs with pkcs1v15 and names no
 		// padding when it verifies.
-		pss := s.padding != "pkcs1v15" && rsa.VerifyPSS(key, s.hash, digest, signature, &rsa.PSSOptions{SaltLength: s.salt, Hash: s.hash}) == nil
+		options := &rsa.PSSOptions{SaltLength: min(s.salt, key.Size()), Hash: s.hash}
+		pss := s.padding != "pkcs1v15" && rsa.VerifyPSS(key, s.hash, digest, signature, options) == nil
 		return pss || s.padding != "pss" && rsa.VerifyPKCS1v15(key, s.hash, digest, signature) == nil
 	}
 	return false

@@ -1,0 +1,104 @@
+package vault_test
+
+import (
+	"fmt"
+	"net/http"
+	"strings"
+	"testing"
+)
+
+func serveWithKeys(t *testing.T) *served {
+	s := serve(t)
+	for name, kind := range map[string]string{"aes": "aes256-gcm96", "ec": "ecdsa-p256", "ed": "ed25519", "rsa": "rsa-2048"} {
+		s.must("PUT t/keys/"+name, object("type", kind))
+	}
+	return s
+}
+
+func TestIrrelevantValuesGetAWarning(t *testing.T) {
+	t.Parallel()
+	s := serveWithKeys(t)
+	sealed := s.must("PUT t/encrypt/aes", `{"plaintext":"YQ=="}`)["ciphertext"]
+	signature := s.must("PUT t/sign/rsa", `{"input":"YQ=="}`)["signature"]
+	for _, c := range []struct{ what, body, warning string }{
+		{"GET sys/health?standbyok=yes", "", "standbyok"},
+		{"GET sys/health?sealedcode=none", "", "sealedcode"},
+		{"PUT auth/token/renew-self", `{"increment":"1w"}`, "increment"},
+		{"PUT t/random", `{"source":"hsm"}`, "source"},
+		{"PUT t/random/8", `{"bytes":"many"}`, "bytes"},
+		{"PUT t/random?bytes=many", "", "bytes"},
+		{"PUT t/random?trace=100%", "", "trace"},
+		{"GET t/keys/aes?context=-", "", "context"},
+		{"GET t/keys/aes?list=no", "", "list"},
+		{"PUT t/keys/new", `{"nonce":"YQ=="}`, "nonce"},
+		{"PUT t/encrypt/aes", `{"plaintext":"","padding_scheme":"pkcs1v15"}`, "padding_scheme"},
+		{"PUT t/encrypt/aes", `{"plaintext":"","managed_key_id":"m"}`, "managed_key_id"},
+		{"PUT t/encrypt/aes", `{"plaintext":"-","batch_input":[{"plaintext":""}]}`, "plaintext"},
+		{"PUT t/encrypt/aes", `{"batch_input":[{"plaintext":"","reference":[1]}]}`, "reference"},
+		{"PUT t/encrypt/aes", `{"plaintext":"","partial_failure_response_code":"ok"}`, "partial_failure_response_code"},
+		{"PUT t/decrypt/aes", object("ciphertext", sealed, "iv", "YQ=="), "iv"},
+		{"PUT t/sign/ec", `{"input":"","signature_context":"YQ=="}`, "signature_context"},
+		{"PUT t/sign/ec", `{"batch_input":[{"input":"","signature_algorithm":"pkcs1v15"}]}`, "signature_algorithm"},
+		{"PUT t/sign/ec/sha2-512", `{"batch_input":[{"input":"","hash_algorithm":"sha2-512"}]}`, "hash_algorithm"},
+		{"PUT t/sign/ed", `{"batch_input":[{"input":"","hash_algorithm":"sha2-512"}]}`, "hash_algorithm"},
+		{"PUT t/verify/rsa", object("input", "YQ==", "signature", signature, "salt_length", "2147483647"), "salt_length"},
+		{"PUT t/encrypt/aes", `{"plaintext":"","context":false,"nonce":0}`, ""},
+		{"PUT t/keys/aes/config", `{"auto_rotate_period":false,"key_size":"false"}`, ""},
+		{"PUT t/random", `{"bytes":"08"}`, ""},
+	} {
+		status, got := s.ask(c.what, c.body)
+		if status != http.StatusOK || strings.Contains(fmt.Sprint(got["data"]), "error:") || !strings.Contains(fmt.Sprint(got["warnings"]), c.warning) {
+			t.Errorf("%s %s: %d %v", c.what, c.body, status, got)
+		}
+	}
+	// The same fields, where they would change the result.
+	s.refuses("PUT t/encrypt/rsa", `{"plaintext":"","padding_scheme":"pkcs1v15"}`, 400, "padding_scheme")
+	s.refuses("PUT t/sign/ed", `{"input":"","signature_context":"YQ=="}`, 400, "signature_context")
+	s.refuses("PUT t/random", `{"bytes":"many"}`, 400, "bytes")
+	s.refuses("PUT t/encrypt/aes?context=100%", `{"plaintext":""}`, 400, "context")
+	s.refuses("LIST t/keys?after=100%", "", 400, "after")
+}
+
+func TestInputThatIsLeftOut(t *testing.T) {
+	t.Parallel()
+	s := serveWithKeys(t)
+	for body, signed := range map[string]string{
+		``: "", `{"input":null}`: "", `{"input":null,"name":"ed"}`: "", `{"batch_input":[{}]}`: "", `{"batch_input":[null]}`: "",
+		`{"input":"YQ==","batch_input":[{}]}`: "YQ==", `{"input":"YQ==","batch_input":[{"input":null}]}`: "",
+	} {
+		want := s.must("PUT t/sign/ed", object("input", signed))["signature"].(string)
+		if _, got := s.ask("PUT t/sign/ed", body); !strings.Contains(fmt.Sprint(got), want) {
+			t.Errorf("%s: %v, want the signature of %q", body, got, signed)
+		}
+	}
+	// The caller has sent a message, so it does not mean the empty one.
+	s.refuses("PUT t/sign/ed?input=YQ==", "", 400, "missing input")
+	for _, body := range []string{`{"inptu":"YQ=="}`, `{"input":"Yg==","batch_input":[{"inptu":"YQ=="}]}`, `{"input":"-","batch_input":[{}]}`} {
+		if _, got := s.ask("PUT t/sign/ed", body); !strings.Contains(fmt.Sprint(got), "missing input") {
+			t.Errorf("%s: %v", body, got)
+		}
+	}
+}
+
+func TestLogoutOnTheSocket(t *testing.T) {
+	t.Parallel()
+	s := serve(t)
+	if status, got := s.ask("PUT auth/token/revoke-self", ""); status != http.StatusNoContent {
+		t.Errorf("%d %v", status, got)
+	}
+	s.must("PUT t/random", "")
+}
+
+func TestUnsupportedPathsHideNoMount(t *testing.T) {
+	t.Parallel()
+	s := serve(t)
+	for _, key := range []string{"byok-export/keys/k", "cmac/keys/1", "keys/keys/soft-delete-restore", "export/hmac-key/keys/latest"} {
+		s.must("PUT t/"+key, "")
+		s.must("GET t/"+key, "")
+	}
+	s.must("PUT t/cmac/random", "")
+	s.must("PUT t/derive-key/random", "")
+	for _, path := range []string{"cmac/k", "keys/keys/import", "restore/random"} {
+		s.refuses("PUT t/"+path, "", 400, "not supported")
+	}
+}
