@@ -38,6 +38,9 @@ func (a *application) deleteKey(x *exchange, o *object) error {
 	if o.class() == ckoPublicKey {
 		return nil
 	}
+	if a.config.KeepKeys {
+		return refuse(ckrActionProhibited, "this token is set to keep keys: delete %s with nodectl key delete", o.ref)
+	}
 	return a.change(x, o, func(m manager) (api.Key, error) { return m.DeleteKey(x, o.ref) })
 }
 

@@ -53,6 +53,8 @@ type Config struct {
 	// operation is a function of PKCS #11, such as "C_Sign", or "certificates". subject is
 	// NAME@VERSION, a file, or empty. Report is called concurrently.
 	Report func(operation, subject string, err error)
+	// KeepKeys makes C_DestroyObject refuse the cluster's private and secret keys, even if the custodian may delete them.
+	KeepKeys bool
 }
 
 func (c *Config) report(operation, subject string, err error) {

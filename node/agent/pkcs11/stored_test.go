@@ -98,3 +98,22 @@ func TestAProgramKeepsAnEntry(t *testing.T) {
 		}
 	})
 }
+
+func TestTokenThatKeepsKeys(t *testing.T) {
+	t.Parallel()
+	synctest.Test(t, func(t *testing.T) {
+		custodian := agent.FromClient(nodetest.Start(t, 1).Client())
+		for _, keyType := range []string{"ecdsa-p256", "aes-256"} {
+			if _, err := custodian.CreateKey(t.Context(), api.KeyCreateRequest{Name: keyType, Type: keyType}); err != nil {
+				t.Fatal(err)
+			}
+		}
+		c, session := connect(t, serverOf(t, Config{Custodian: custodian, KeepKeys: true}), 2)
+		for name, class := range map[string][]byte{"ecdsa-p256": number(ckoPrivateKey), "aes-256": number(ckoSecretKey)} {
+			value := c.destroy(session, c.one(session, attribute{ckaClass, class}))
+			if key, err := custodian.Key(t.Context(), name); value != ckrActionProhibited || err != nil || key.Versions[0].State != api.VersionEnabled {
+				t.Errorf("%s: %v, %+v, %v", name, value, key, err)
+			}
+		}
+	})
+}

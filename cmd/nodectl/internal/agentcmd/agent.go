@@ -32,6 +32,7 @@ type agentOptions struct {
 	listen, metrics   string
 	protocols         []string // nil without --protocols
 	env, stdio, relay bool
+	keepKeys          bool
 	patience          time.Duration
 }
 
@@ -91,6 +92,7 @@ docs/agent.md leads to a recipe for each program.`,
 		"`NAMES` of the protocols to serve, or with --env to print, as pkcs11,ssh; their variables are set even if in use; default: all")
 	flags.StringVar(&o.group, "group", "", "`GROUP` whose members may use the sockets too")
 	flags.StringVar(&o.prefix, "prefix", "", "`PREFIX` of the keys that PKCS#11 shows, and of those that programs make through it")
+	flags.BoolVar(&o.keepKeys, "pkcs11-keep-keys", false, "refuse C_DestroyObject for keys, even if the client has the right to delete them")
 	flags.StringVar(&o.sshPrefix, "ssh-prefix", ssh.DefaultPrefix, "`PREFIX` of the keys that ssh is offered")
 	flags.StringVar(&o.certificates, "certificates", "", "`FOLDER` with certificates for the keys: X.509 for PKCS#11, *.pub for ssh")
 	flags.StringVar(&o.kmsKey, "kms-key", "", "AES `KEY` with which Kubernetes encrypts; opens the socket kms")

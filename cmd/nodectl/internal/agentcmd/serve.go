@@ -144,14 +144,14 @@ func untilGone(ctx context.Context, conn net.Conn) (_ context.Context, watched i
 func (s *served) pkcs11() (*pkcs11.Server, error) {
 	return pkcs11.New(pkcs11.Config{
 		Custodian: s.custodian, Cluster: s.cluster, Prefix: s.options.prefix, Certificates: s.options.certificates,
-		Report: s.reportPKCS11(agent.Program{Protocol: "pkcs11"}),
+		Report: s.reportPKCS11(agent.Program{Protocol: "pkcs11"}), KeepKeys: s.options.keepKeys,
 	})
 }
 
 // programOrRelay returns what answers a connection to the socket pkcs11.
 func (s *served) programOrRelay(token *pkcs11.Server) func(context.Context, net.Conn) error {
 	relays := &relay.Server{
-		Custodian: s.custodian, Cluster: s.cluster, Prefix: s.options.prefix, Certificates: token.Certificates,
+		Custodian: s.custodian, Cluster: s.cluster, Prefix: s.options.prefix, Certificates: token.Certificates, KeepKeys: s.options.keepKeys,
 		Report: func(p agent.Program, key, text string) {
 			s.uses.add(agent.Use{Program: p, Operation: "relay", Key: key, Err: errors.New(text)})
 		},

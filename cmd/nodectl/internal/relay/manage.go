@@ -77,6 +77,9 @@ func (s *Server) setChain(ctx context.Context, c *call) error {
 }
 
 func (s *Server) delete(ctx context.Context, c *call) error {
+	if s.KeepKeys {
+		return &api.Error{Code: api.CodeNotAllowed, Message: "the agent runs with --pkcs11-keep-keys", Hint: "use nodectl key delete"}
+	}
 	m, _, err := s.managed(ctx, c)
 	if err != nil {
 		return err

@@ -23,6 +23,7 @@ type Server struct {
 	Custodian agent.Custodian
 	Cluster   string // its ID
 	Prefix    string // relays see, use and make only keys whose names begin with it
+	KeepKeys  bool   // relays delete no key
 	// Certificates returns those that the token has, as DER.
 	Certificates func() [][]byte
 	// Report is told of a call of a program that its relay has refused.
