@@ -65,3 +65,8 @@ func CheckDerived(v *View) error {
 
 // AddLiveKeys lets a state believe that it has more keys.
 func AddLiveKeys(v *View, more int) { v.census.keys += more }
+
+// HasEffect reports whether the row of a kind has an effect with this audit action.
+func HasEffect(kind Kind, action string) bool {
+	return slices.ContainsFunc(kinds[kind].effects, func(e *effect) bool { return slices.Contains(e.actions, action) })
+}

@@ -69,77 +69,78 @@ const (
 	KindDropFormer Kind = 79
 )
 
-// kinds has a row for each kind: its body, the command version that introduced it, and whether it
-// depends on the audit sinks.
+// kinds has a row for each kind: its body, the command version that introduced it, whether it
+// depends on the audit sinks, and what it leaves behind when the operator who asked for it is removed.
 var kinds = map[Kind]kindRow{
-	KindInit:         kindOf[Init](1, upkeep),
-	KindVersionRaise: kindOf[VersionRaise](1, upkeep),
-	KindRecover:      kindOf[Recover](1, upkeep),
+	KindInit:         kindOf[Init](1, upkeep, nothingLasts),
+	KindVersionRaise: kindOf[VersionRaise](1, upkeep, nothingLasts),
+	KindRecover:      kindOf[Recover](1, upkeep, nothingLasts),
 
-	KindTokenCreate:     kindOf[TokenCreate](1, audited),
-	KindTokenRemove:     kindOf[TokenRemove](1, audited),
-	KindMemberAdd:       kindOf[MemberAdd](1, audited),
-	KindMemberPromote:   kindOf[MemberPromote](1, upkeep),
-	KindMemberRemove:    kindOf[MemberRemove](1, audited),
-	KindMemberAddress:   kindOf[MemberAddress](1, upkeep),
-	KindMemberRotateKey: kindOf[MemberRotateKey](1, upkeep), // the node must use its new key at once, and waits for the sinks afterwards
-	KindMemberReport:    kindOf[MemberReport](1, upkeep),
-	KindDeviceRetire:    kindOf[DeviceRetire](formerSince, audited),
+	KindTokenCreate:     kindOf[TokenCreate](1, audited, rowHasAuthor),
+	KindTokenRemove:     kindOf[TokenRemove](1, audited, nothingLasts),
+	KindMemberAdd:       kindOf[MemberAdd](1, audited, rowHasAuthor),
+	KindMemberPromote:   kindOf[MemberPromote](1, upkeep, nothingLasts),
+	KindMemberRemove:    kindOf[MemberRemove](1, audited, removedMember),
+	KindMemberAddress:   kindOf[MemberAddress](1, upkeep, nothingLasts),
+	KindMemberRotateKey: kindOf[MemberRotateKey](1, upkeep, nothingLasts), // the node must use its new key at once, and waits for the sinks afterwards
+	KindMemberReport:    kindOf[MemberReport](1, upkeep, nothingLasts),
+	KindDeviceRetire:    kindOf[DeviceRetire](formerSince, audited, retiredDevice),
 
-	KindClientAdd:    kindOf[ClientAdd](1, audited),
-	KindClientRemove: kindOf[ClientRemove](1, audited),
-	KindClientLimit:  kindOf[ClientLimit](6, audited),
-	KindClientSet:    kindOf[ClientSet](8, audited),
-	KindAccept:       kindOf[Accept](authorsSince, audited),
+	KindClientAdd:    kindOf[ClientAdd](1, audited, rowHasAuthor),
+	KindClientRemove: kindOf[ClientRemove](1, audited, removedClient),
+	KindClientLimit:  kindOf[ClientLimit](6, audited, clientLimit),
+	KindClientSet:    kindOf[ClientSet](8, audited, rowHasAuthor, clientRights),
+	KindAccept:       kindOf[Accept](authorsSince, audited, rowHasAuthor),
 
-	KindCeremonyOpen:    kindOf[CeremonyOpen](1, audited),
-	KindCeremonyApprove: kindOf[CeremonyApprove](1, audited),
-	KindCeremonyDeny:    kindOf[CeremonyDeny](1, audited),
-	KindRelease:         kindOf[Release](1, audited),
-	KindDealingRecord:   kindOf[DealingRecord](1, audited),
-	KindShareAck:        kindOf[ShareAck](1, audited),
-	KindDeviceProof:     kindOf[DeviceProof](1, audited),
-	KindCeremonyClose:   kindOf[CeremonyClose](1, audited),
-	KindOldShareErased:  kindOf[OldShareErased](1, upkeep),
-	KindFileWritten:     kindOf[FileWritten](2, audited),
+	KindCeremonyOpen:    kindOf[CeremonyOpen](1, audited, nothingLasts),
+	KindCeremonyApprove: kindOf[CeremonyApprove](1, audited, approvedChange),
+	KindCeremonyDeny:    kindOf[CeremonyDeny](1, audited, nothingLasts),
+	KindRelease:         kindOf[Release](1, audited, nothingLasts),
+	KindDealingRecord:   kindOf[DealingRecord](1, audited, nothingLasts),
+	KindShareAck:        kindOf[ShareAck](1, audited, nothingLasts),
+	KindDeviceProof:     kindOf[DeviceProof](1, audited, nothingLasts),
+	KindCeremonyClose:   kindOf[CeremonyClose](1, audited, exportedVersion),
+	KindOldShareErased:  kindOf[OldShareErased](1, upkeep, nothingLasts),
+	KindFileWritten:     kindOf[FileWritten](2, audited, nothingLasts),
 
-	KindKeyCreate:      kindOf[KeyCreate](1, audited),
-	KindKeyRotate:      kindOf[KeyRotate](1, audited),
-	KindKeyState:       kindOf[KeyState](1, audited),
-	KindKeyDelete:      kindOf[KeyDelete](1, audited),
-	KindKeyUndelete:    kindOf[KeyUndelete](1, audited),
-	KindKeyLabels:      kindOf[KeyLabels](1, audited),
-	KindDestroy:        kindOf[Destroy](1, audited),
-	KindDestroyConfirm: kindOf[DestroyConfirm](1, upkeep),
-	KindDestroyExcept:  kindOf[DestroyExcept](1, audited),
-	KindKeyImport:      kindOf[KeyImport](2, audited),
+	KindKeyCreate:      kindOf[KeyCreate](1, audited, newVersion, keySchedule),
+	KindKeyRotate:      kindOf[KeyRotate](1, audited, newVersion),
+	KindKeyState:       kindOf[KeyState](1, audited, disabledVersion, enabledVersion),
+	KindKeyDelete:      kindOf[KeyDelete](1, audited, rowHasAuthor, clientsDeletion),
+	KindKeyUndelete:    kindOf[KeyUndelete](1, audited, undeletedVersion),
+	KindKeyLabels:      kindOf[KeyLabels](1, audited, keyLabels),
+	KindDestroy:        kindOf[Destroy](1, audited, nothingLasts),
+	KindDestroyConfirm: kindOf[DestroyConfirm](1, upkeep, nothingLasts),
+	KindDestroyExcept:  kindOf[DestroyExcept](1, audited, waivedDevice),
+	KindKeyImport:      kindOf[KeyImport](2, audited, importedVersion),
 
-	KindCover:        kindOf[Cover](1, upkeep),
-	KindCoverReset:   kindOf[CoverReset](1, upkeep),
-	KindAbort:        kindOf[Abort](1, upkeep),
-	KindAbortConfirm: kindOf[AbortConfirm](1, upkeep),
-	KindKeyWeak:      kindOf[KeyWeak](4, upkeep),
-	KindRuleRestore:  kindOf[RuleRestore](rulesSince, audited),
-	KindKeyUsed:      kindOf[KeyUsed](rulesSince, audited),
-	KindKeyImportAt:  kindOf[KeyImportAt](numbersSince, audited),
-	KindKeyReserve:   kindOf[KeyReserve](numbersSince, audited),
+	KindCover:        kindOf[Cover](1, upkeep, nothingLasts),
+	KindCoverReset:   kindOf[CoverReset](1, upkeep, nothingLasts),
+	KindAbort:        kindOf[Abort](1, upkeep, nothingLasts),
+	KindAbortConfirm: kindOf[AbortConfirm](1, upkeep, nothingLasts),
+	KindKeyWeak:      kindOf[KeyWeak](4, upkeep, nothingLasts),
+	KindRuleRestore:  kindOf[RuleRestore](rulesSince, audited, approvedChange),
+	KindKeyUsed:      kindOf[KeyUsed](rulesSince, audited, nothingLasts),
+	KindKeyImportAt:  kindOf[KeyImportAt](numbersSince, audited, importedVersion),
+	KindKeyReserve:   kindOf[KeyReserve](numbersSince, audited, nothingLasts),
 
-	KindKeyMarkedState: kindOf[KeyMarkedState](8, audited),
-	KindPermitUsed:     kindOf[PermitUsed](dualControlSince, audited),
-	KindKeyReasoned:    kindOf[KeyReasoned](factsSince, audited),
+	KindKeyMarkedState: kindOf[KeyMarkedState](8, audited, disabledVersion, enabledVersion),
+	KindPermitUsed:     kindOf[PermitUsed](dualControlSince, audited, nothingLasts),
+	KindKeyReasoned:    kindOf[KeyReasoned](factsSince, audited, disabledVersion, enabledVersion, rowHasAuthor, clientsDeletion),
 
-	KindKeyCertificate: kindOf[KeyCertificate](9, audited),
-	KindKeySchedule:    kindOf[KeySchedule](schedulesSince, audited),
-	KindKeyRotateDue:   kindOf[KeyRotateDue](schedulesSince, audited),
+	KindKeyCertificate: kindOf[KeyCertificate](9, audited, keyCertificate),
+	KindKeySchedule:    kindOf[KeySchedule](schedulesSince, audited, keySchedule),
+	KindKeyRotateDue:   kindOf[KeyRotateDue](schedulesSince, audited, nothingLasts),
 
-	KindRewrapped:  kindOf[Rewrapped](RekeySince, audited),
-	KindDropFormer: kindOf[DropFormer](RekeySince, upkeep),
+	KindRewrapped:  kindOf[Rewrapped](RekeySince, audited, nothingLasts),
+	KindDropFormer: kindOf[DropFormer](RekeySince, upkeep, nothingLasts),
 }
 
 type kindRow struct {
 	newBody func() Body
 	since   uint64
 	class   kindClass
+	effects []*effect
 }
 
 // kindClass says whether a node proposes a command while a required audit sink fails.
@@ -150,12 +151,12 @@ const (
 	upkeep                   // yes: see IsUpkeep
 )
 
-// kindOf returns the row of a kind whose body is a *B.
+// kindOf returns the row of a kind whose body is a *B. A row must name an effect, or nothingLasts.
 func kindOf[B any, P interface {
 	*B
 	Body
-}](since uint64, class kindClass) kindRow {
-	return kindRow{newBody: func() Body { return P(new(B)) }, since: since, class: class}
+}](since uint64, class kindClass, leaves *effect, more ...*effect) kindRow {
+	return kindRow{newBody: func() Body { return P(new(B)) }, since: since, class: class, effects: append(more, leaves)}
 }
 
 // newBody returns an empty body of a kind, and nil for an unknown one.

@@ -63,6 +63,28 @@ type Made struct {
 	Members []Invited `json:"members"`
 	// NotKnown is how many clients, tokens and pending deletions do not say who made them.
 	NotKnown int `json:"not_known,omitempty"`
+	// Changes are the other lasting changes that they or their clients made, the newest first, and 1000 of each kind at most.
+	Changes []LastingChange `json:"changes,omitempty"`
+	// MoreChanges is how many changes of each kind are left out.
+	MoreChanges map[string]int `json:"more_changes,omitempty"`
+	// ChangesSince is set if Changes lacks what was done before this time, because the state no longer has those audit records.
+	ChangesSince *time.Time `json:"changes_since,omitempty"`
+}
+
+// LastingChange is a change that outlasts the removal of the operator who is responsible for it.
+type LastingChange struct {
+	// Kind of the change, such as "schedule", "certificate", "import" or "limit". Kinds may be added.
+	Kind string `json:"kind"`
+	// Target is the key, version, client, member or device that was changed.
+	Target string `json:"target"`
+	// Made says who made it; null for a schedule that is older than the audit records of the state.
+	Made *Act `json:"made,omitempty"`
+	// Action is that of its audit record, such as "key.schedule"; empty if Made is null.
+	Action string `json:"action,omitempty"`
+	// At is when it was made; null if Made is.
+	At *time.Time `json:"at,omitempty"`
+	// Advice says what to do if the change is not wanted.
+	Advice string `json:"advice"`
 }
 
 // Deletion is a pending deletion.

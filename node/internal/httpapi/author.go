@@ -9,6 +9,7 @@ import (
 	"github.com/keycustodian/keycustodian/fsm"
 	"github.com/keycustodian/keycustodian/internal/words"
 	"github.com/keycustodian/keycustodian/node/api"
+	"github.com/keycustodian/keycustodian/node/internal/audit"
 	"github.com/keycustodian/keycustodian/node/internal/keys"
 	"github.com/keycustodian/keycustodian/node/internal/local"
 )
@@ -95,7 +96,32 @@ func listMade(ctx context.Context, r *request, q *api.MadeQuery) (api.Made, erro
 	}
 	slices.SortFunc(made.Clients, func(x, y api.Client) int { return strings.Compare(x.Name, y.Name) })
 	slices.SortFunc(made.Deletions, func(x, y api.Deletion) int { return strings.Compare(x.Key, y.Key) })
+	addChanges(&made, r.view, theirs)
 	return made, nil
+}
+
+// addChanges adds what only the audit records attribute to an operator.
+func addChanges(made *api.Made, view *fsm.View, theirs func(*fsm.Act) bool) {
+	listed := map[string]int{}
+	made.MoreChanges = map[string]int{}
+	for left := range fsm.LeftBy(view, theirs) {
+		if listed[left.Effect]++; listed[left.Effect] > api.MaxPage {
+			made.MoreChanges[left.Effect]++
+			continue
+		}
+		change := api.LastingChange{Kind: left.Effect, Target: left.Target, Advice: left.Advice}
+		if left.Record != nil {
+			record := audit.RecordOf(left.Record)
+			change.Made, change.Action, change.At = actToWire(view, &fsm.Act{By: left.By}), record.Action, &record.At
+		}
+		made.Changes = append(made.Changes, change)
+	}
+	for oldest := range view.Audit(0) {
+		if oldest.Seq > 1 {
+			made.ChangesSince = new(local.LogTime(oldest.Time))
+		}
+		break
+	}
 }
 
 func acceptMade(ctx context.Context, r *request, q *api.AcceptRequest) (ack api.Ack, err error) {

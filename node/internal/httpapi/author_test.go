@@ -27,6 +27,7 @@ func TestWhatARemovedOperatorLeft(t *testing.T) {
 		goes.together(api.ClientSet, api.ClientSetRequest{Client: "app", AddPrefixes: []string{""}})
 		goes.together(api.ClientAdd, newUser("job"))
 		goes.together(api.TokenCreate, api.TokenCreateRequest{Fingerprint: nodetest.NewOperator("token").Public().Fingerprint().String()})
+		goes.together(api.KeySchedule, api.KeyScheduleRequest{Key: "k", RotateEverySeconds: 86400})
 		goes.together(api.KeyDelete, api.KeyDeleteRequest{Key: "k"})
 		check := func(operator, want string, warned ...string) {
 			t.Helper()
@@ -55,6 +56,10 @@ func TestWhatARemovedOperatorLeft(t *testing.T) {
 		check("", "")
 		stays.together(api.OperatorGovern, api.GovernRequest{Number: 1, Remove: []string{carol.Public().Fingerprint().String()}})
 		check(carol.Name, "app job k@1", "app, job", "k@1")
+		changes := clustertest.Read[api.Made](t, stays.send(api.OperatorMade, api.MadeQuery{})).Changes
+		if len(changes) != 2 || changes[0].Action != "key.schedule" || !changes[0].Made.By.Former || changes[1].Target != "app" {
+			t.Errorf("other changes: %+v", changes)
+		}
 		stays.together(api.OperatorAccept, api.AcceptRequest{Client: "app"})
 		check("", "job k@1", "job", "k@1")
 		stays.together(api.ClientRemove, api.ClientRemoveRequest{Client: "job"})

@@ -4,6 +4,8 @@ import (
 	"context"
 	"fmt"
 	"io"
+	"maps"
+	"slices"
 
 	"github.com/spf13/cobra"
 
@@ -13,16 +15,18 @@ import (
 	"github.com/keycustodian/keycustodian/node/api"
 )
 
-// madeNamed is how many deletions of one operator a removal names.
+// madeNamed is how many deletions of one operator, and how many changes of each other kind, a removal names.
 const madeNamed = 20
 
 func operatorMade(a *cli.App) *cobra.Command {
 	return &cobra.Command{
 		Use:   "made [NAME|FINGERPRINT]",
-		Short: "list the clients, tokens, deletions and members that an operator made",
+		Short: "list what an operator made or changed, and is still in effect",
 		Long: `Lists what an operator has made or accepted, and is still there: clients, join
 tokens, pending deletions, and members that joined by that operator's tokens.
-Without a name it lists those of all former operators.`,
+It also lists the other lasting changes by the operator and by those clients, such
+as schedules, imports, certificates, limits and disabled keys, from the newest
+10,000 audit records. Without a name it lists those of all former operators.`,
 		Example: `  nodectl operator made carol
   nodectl operator made`,
 		Args: cobra.MaximumNArgs(1),
@@ -36,8 +40,8 @@ Without a name it lists those of all former operators.`,
 				if err := s.Call(ctx, api.OperatorMade, query, &made); err != nil {
 					return err
 				}
-				if made.NotKnown > 0 {
-					defer a.Say("note: %s", notKnown(made))
+				for _, note := range notKnown(made) {
+					defer a.Say("note: %s", note)
 				}
 				return a.Show(made, func(w io.Writer) {
 					cli.Head(w, "KIND", "NAME", "DETAILS")
@@ -87,7 +91,7 @@ Accept a client only if the former operator cannot have its private key.`,
 
 type madeItem struct{ kind, name, details string }
 
-func itemsOf(made api.Made, mostDeletions int) (items []madeItem) {
+func itemsOf(made api.Made, most int) (items []madeItem) {
 	for _, t := range made.Tokens {
 		items = append(items, madeItem{"join token", t.Name, fmt.Sprintf("made by %v, until %s", t.Made, cli.When(t.ExpiresAt))})
 	}
@@ -98,7 +102,7 @@ func itemsOf(made api.Made, mostDeletions int) (items []madeItem) {
 		}
 		items = append(items, madeItem{"client", c.Name, fmt.Sprintf("%s; added by %v; rights from %v", rights, c.Added, c.Granted)})
 	}
-	named := made.Deletions[:min(len(made.Deletions), mostDeletions)]
+	named := made.Deletions[:min(len(made.Deletions), most)]
 	for _, d := range named {
 		items = append(items, madeItem{"deletion", d.Key, fmt.Sprintf("due at %s; asked for by %v", cli.When(d.DeleteAt), d.Deleted)})
 	}
@@ -108,12 +112,41 @@ func itemsOf(made api.Made, mostDeletions int) (items []madeItem) {
 	for _, m := range made.Members {
 		items = append(items, madeItem{"member", m.Name, fmt.Sprintf("joined by a token of %v", m.Token)})
 	}
+	return append(items, changeItems(made, most)...)
+}
+
+// changeItems names the first changes of each kind, and counts the others.
+func changeItems(made api.Made, most int) (items []madeItem) {
+	counts := map[string]int{}
+	for _, c := range made.Changes {
+		if counts[c.Kind]++; counts[c.Kind] > most {
+			continue
+		}
+		origin := "its author is not known"
+		if c.At != nil {
+			origin = fmt.Sprintf("%s by %v at %s", c.Action, c.Made, cli.When(*c.At))
+		}
+		items = append(items, madeItem{c.Kind, c.Target, origin + "; if it is not wanted: " + c.Advice})
+	}
+	for _, kind := range slices.Sorted(maps.Keys(counts)) {
+		if more := max(counts[kind]-most, 0) + made.MoreChanges[kind]; more > 0 {
+			items = append(items, madeItem{kind, fmt.Sprintf("and %d more", more), "see nodectl audit"})
+		}
+	}
 	return items
 }
 
-func notKnown(made api.Made) string {
-	return words.Count(made.NotKnown, "older client, join token or deletion does", "older clients, join tokens or deletions do") +
-		" not say who made it: check nodectl client list, nodectl cluster token list and nodectl key list"
+// notKnown says what the list may lack.
+func notKnown(made api.Made) (notes []string) {
+	if made.NotKnown > 0 {
+		notes = append(notes, words.Count(made.NotKnown, "older client, join token or deletion does", "older clients, join tokens or deletions do")+
+			" not say who made it: check nodectl client list, nodectl cluster token list and nodectl key list")
+	}
+	if made.ChangesSince != nil {
+		notes = append(notes, "of the time before "+cli.When(*made.ChangesSince)+", only clients, join tokens, deletions, members and schedules are listed: "+
+			"look for other changes with nodectl audit --actor NAME")
+	}
+	return notes
 }
 
 // removedBy returns the fingerprints of the operators whom a govern ceremony removes from set. It returns
@@ -147,8 +180,8 @@ func leftBy(ctx context.Context, s *cli.Session, removed []string) (rows [][2]st
 			rows = append(rows, [2]string{label, fmt.Sprintf("%s %s: %s", item.kind, item.name, item.details)})
 		}
 	}
-	if made.NotKnown > 0 {
-		rows = append(rows, [2]string{"note", notKnown(made)})
+	for _, note := range notKnown(made) {
+		rows = append(rows, [2]string{"note", note})
 	}
 	return rows
 }

@@ -25,12 +25,15 @@ func TestWhatAnOperatorMadeIsCountedWhereItIsNotNamed(t *testing.T) {
 	made := api.Made{
 		Tokens: []api.Token{{Name: "t"}}, Clients: []api.Client{{Name: "c"}}, Members: []api.Invited{{Name: "m"}},
 		Deletions: []api.Deletion{{Key: "a@1"}, {Key: "b@1"}}, MoreDeletions: 2,
+		Changes:     []api.LastingChange{{Kind: "key", Target: "x"}, {Kind: "key", Target: "y"}, {Kind: "schedule", Target: "z"}},
+		MoreChanges: map[string]int{"key": 4},
 	}
 	var got []string
 	for _, item := range itemsOf(made, 1) {
 		got = append(got, fmt.Sprint(item.kind, " ", item.name))
 	}
-	if want := []string{"join token t", "client c", "deletion a@1", "deletion of 3 more", "member m"}; !slices.Equal(got, want) {
+	want := []string{"join token t", "client c", "deletion a@1", "deletion of 3 more", "member m", "key x", "schedule z", "key and 5 more"}
+	if !slices.Equal(got, want) {
 		t.Errorf("%q, want %q", got, want)
 	}
 }
