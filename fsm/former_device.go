@@ -62,12 +62,15 @@ func (t *txn) deviceLeft(m *Member) {
 		t.audit("device unlisted", m.Name, d.Serial, d.facts())
 	}
 	next.KCV, next.Index, next.Time = d.KCV, t.index, t.now
+	if known, ok := t.formerDevice(next.Serial); ok && t.version() >= ExposureSince && known.KCV == t.cluster().Proven.KCV && !t.isStaged(d.KCV) {
+		next.KCV = known.KCV // a member's report of an earlier DKEK does not take back that it had this one
+	}
 	t.put(&next)
 }
 
 // isDKEK tells whether a check value is that of the cluster's DKEK, or of one that is being made.
-func (t *txn) isDKEK(kcv dkek.KCV) bool {
-	for s := range t.Sharings() {
+func (v *View) isDKEK(kcv dkek.KCV) bool {
+	for s := range v.Sharings() {
 		if s.KCV == kcv && s.Status != SharingDropped {
 			return kcv != dkek.KCV{}
 		}

@@ -33,6 +33,10 @@ type KeyImport struct {
 	// Former says that a device with the former DKEK kept the key aside, and has wrapped it under that one. A
 	// rewrap is then due. Since version 10.
 	Former bool `cbor:"11,keyasint,omitempty"`
+	// Older says that another DKEK has wrapped the key where it comes from: see [View.IsOlder]. Since version 11.
+	Older bool `cbor:"12,keyasint,omitempty"`
+	// Weak is the [Version.Weak] that it had there. Since version 11.
+	Weak string `cbor:"13,keyasint,omitempty"`
 }
 
 // Imported is what is known about where a version came from. It was made elsewhere,
@@ -55,6 +59,9 @@ func (*KeyImport) Kind() Kind { return KindKeyImport }
 
 // since returns the first command version that allows the fields which are set.
 func (b *KeyImport) since() uint64 {
+	if b.Older || b.Weak != "" {
+		return ExposureSince
+	}
 	if b.Former {
 		return RekeySince
 	}
@@ -84,6 +91,9 @@ func (b *KeyImport) commit(t *txn, target func(*txn) (*Key, *Error), adopted boo
 	if err := b.Import.validate(b.Type); err != nil {
 		return Value{}, err
 	}
+	if err := checkText("weakness", b.Weak, MaxText); err != nil {
+		return Value{}, err
+	}
 	if known, name := t.knownKey(&b.Material, &b.Import); known != nil {
 		return Value{}, refuse(Exists, "this key is %s, which is %s: a key is imported once, and one that was destroyed stays destroyed",
 			versionName(name, known.N), known.State)
@@ -101,11 +111,15 @@ func (b *KeyImport) commit(t *txn, target func(*txn) (*Key, *Error), adopted boo
 	}
 	version := &Version{
 		Key: key.ID, N: b.Version, State: state, Request: t.command.Request, Created: t.now, Material: b.Material, Imported: &b.Import, Adopted: adopted,
+		Weak: b.Weak,
 	}
 	if proven, _ := t.Proven(); b.Former {
 		t.changeCluster(func(c *Cluster) { c.RewrapDue = true })
 	} else if adopted && proven.Plan.Former != nil {
 		version.Born = proven.Plan.Former.KCV // it may have been made before the DKEK
+	}
+	if b.Older {
+		version.Born = unknownDKEK
 	}
 	t.put(version)
 	t.cover(VersionRef{Key: key.ID, N: b.Version}, b.Material.Maker) // the maker's device holds it
@@ -113,7 +127,7 @@ func (b *KeyImport) commit(t *txn, target func(*txn) (*Key, *Error), adopted boo
 		t.restartSchedule(key.ID)
 	}
 	t.audit("key import", versionName(b.Name, b.Version), detail,
-		b.Material.facts().and("source", b.Import.Source.String()), t.keyFacts(key))
+		b.Material.facts().and("source", b.Import.Source.String()).and("older", when(b.Older, "true")).and("weak", b.Weak), t.keyFacts(key))
 	return Value{Number: b.Version}, nil
 }
 

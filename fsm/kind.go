@@ -18,6 +18,7 @@ const (
 	KindMemberRotateKey Kind = 16
 	KindMemberReport    Kind = 17
 	KindDeviceRetire    Kind = 74
+	KindDeviceLost      Kind = 84
 
 	KindClientAdd    Kind = 20
 	KindClientRemove Kind = 21
@@ -85,6 +86,7 @@ var kinds = map[Kind]kindRow{
 	KindMemberRotateKey: kindOf[MemberRotateKey](1, upkeep, nothingLasts), // the node must use its new key at once, and waits for the sinks afterwards
 	KindMemberReport:    kindOf[MemberReport](1, upkeep, nothingLasts),
 	KindDeviceRetire:    kindOf[DeviceRetire](formerSince, audited, retiredDevice),
+	KindDeviceLost:      kindOf[DeviceLost](ExposureSince, audited, retiredDevice),
 
 	KindClientAdd:    kindOf[ClientAdd](1, audited, rowHasAuthor),
 	KindClientRemove: kindOf[ClientRemove](1, audited, removedClient),

@@ -118,6 +118,7 @@ func (l *lab) provisionAndReshare() {
 	l.filled(b, "node-b-device")
 	l.must(l.alice, a, &fsm.MemberRemove{Node: b.id, Reason: "replaced"})
 	l.must(l.alice, a, l.retire("node-b-device", true))
+	l.must(l.alice, a, &fsm.DeviceLost{Serial: "elsewhere", KCV: labKCV, Reason: "stolen"})
 	l.nodes = []person{a, c, d}
 }
 

@@ -110,6 +110,9 @@ type RecoveryPlan struct {
 	// that were made after the backup, as encoded by fsm.Later.Encode. They stay in force. The
 	// statement has the digest of the state with these changes.
 	Later []byte `json:"later,omitempty"`
+	// Devices, in a plan to restore, has the devices that got the DKEK or were lost after the backup, as encoded by
+	// fsm.KnownDevices.Encode. The statement has the digest of the state with these devices.
+	Devices []byte `json:"devices,omitempty"`
 }
 
 // Kinds of plans.

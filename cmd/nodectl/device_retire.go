@@ -9,6 +9,7 @@ import (
 	"github.com/spf13/cobra"
 
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/cli"
+	"github.com/keycustodian/keycustodian/dkek"
 	"github.com/keycustodian/keycustodian/internal/hints"
 	"github.com/keycustodian/keycustodian/node/api"
 )
@@ -25,15 +26,22 @@ nothing to the device. DEVICE is its serial, or the name of the node that had it
 --wiped says that it was wiped or destroyed, with all copies of a software device's
 file, and ends the warning. --lost says that somebody else may have it. That cannot
 be taken back, and the status shows it as a weakness until the DKEK and the keys are
-replaced: see docs/stolen.md. Both are audited with the reason.`,
+replaced: see docs/stolen.md. Both are audited with the reason.
+
+With --kcv, --lost also records a device that the cluster does not list: one of a
+former cluster with the same DKEK, or one that was wrongly retired as wiped. DEVICE
+is then its serial.`,
 		Example: `  nodectl device retire node-2 --wiped --reason "shredded, ticket 4711"
   nodectl device retire DENK0100000 --lost --reason "stolen from the rack"`,
 		RunE: func(c *cobra.Command, args []string) error {
 			if wiped == request.Lost || request.Reason == "" {
 				return cli.Usage("device retire wants either --wiped or --lost, and --reason TEXT")
 			}
+			if _, err := dkek.ParseKCV(request.KCV); request.KCV != "" && (err != nil || wiped) {
+				return cli.Usage("--kcv goes with --lost, and wants 16 hexadecimal digits, as nodectl dkek status shows them")
+			}
 			return a.InSession(c, func(ctx context.Context, s *cli.Session) error {
-				d, err := formerDevice(ctx, s, args[0])
+				d, err := deviceToRetire(ctx, s, args[0], request.KCV)
 				if err != nil {
 					return err
 				}
@@ -56,6 +64,7 @@ replaced: see docs/stolen.md. Both are audited with the reason.`,
 	c.Flags().BoolVar(&wiped, "wiped", false, "it was wiped or destroyed")
 	c.Flags().BoolVar(&request.Lost, "lost", false, "it was stolen, or nobody knows where it is")
 	c.Flags().StringVar(&request.Reason, "reason", "", "`TEXT` for the audit record")
+	c.Flags().StringVar(&request.KCV, "kcv", "", "for a lost device that is not listed, the check `VALUE` of the newest DKEK that it may have")
 	c.Flags().BoolVar(&a.Yes, "yes", false, "do not ask")
 	return c
 }
@@ -74,6 +83,17 @@ func unretired(ctx context.Context, s *cli.Session) ([]api.FormerDevice, error) 
 	return slices.DeleteFunc(status.FormerDevices, func(d api.FormerDevice) bool { return d.Open == 0 }), err
 }
 
+// deviceToRetire returns the entry of a device. With a check value the device needs none.
+func deviceToRetire(ctx context.Context, s *cli.Session, name, kcv string) (api.FormerDevice, error) {
+	switch {
+	case kcv == "":
+		return formerDevice(ctx, s, name)
+	case name == hints.Unlisted:
+		return api.FormerDevice{}, nil
+	}
+	return api.FormerDevice{Serial: name}, nil
+}
+
 // formerDevice finds a device by its serial or its node's name. A member chooses the serials that it
 // reports, so a name that fits two entries selects neither.
 func formerDevice(ctx context.Context, s *cli.Session, name string) (api.FormerDevice, error) {
@@ -90,7 +110,7 @@ func formerDevice(ctx context.Context, s *cli.Session, name string) (api.FormerD
 	}
 	switch len(names) {
 	case 0:
-		return found, cli.Hint("nodectl cluster status names those that do; remove the node or take its device out first",
+		return found, cli.Hint("nodectl cluster status names those that do; remove the node or take its device out first; for another lost device, add --kcv",
 			fmt.Errorf("no device %q waits to be retired", name))
 	case 1:
 		return found, nil

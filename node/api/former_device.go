@@ -12,8 +12,10 @@ type FormerDevice struct {
 	Node string `json:"node,omitempty"`
 	// Name of that member.
 	Name string `json:"name,omitempty"`
-	// KCV is the check value of the DKEK that it has.
+	// KCV is the check value of the DKEK that it has, or of the DKEK in force if it may have that one.
 	KCV string `json:"kcv"`
+	// ReportedKCV is set in the second case: the check value that the state last saw in it.
+	ReportedKCV string `json:"reported_kcv,omitempty"`
 	// Left is when it left.
 	Left time.Time `json:"left"`
 	// Index is the log entry with which it left.
@@ -34,4 +36,7 @@ type RetireRequest struct {
 	Lost bool `json:"lost,omitempty"`
 	// Reason goes into the audit record.
 	Reason string `json:"reason"`
+	// KCV, with Lost, records a device that need not have an entry: the check value of the newest DKEK that it may have.
+	// Index does not count then. This takes command version 11.
+	KCV string `json:"kcv,omitempty"`
 }

@@ -174,6 +174,10 @@ type KeyImportRequest struct {
 	Reserved uint32 `json:"reserved,omitempty"`
 	// Disabled imports the version as disabled: nobody can use it before it is enabled.
 	Disabled bool `json:"disabled,omitempty"`
+	// Older says that the version was older than the DKEK where it comes from, and stays so here. This takes command version 11.
+	Older bool `json:"older,omitempty"`
+	// Weak says why the version can be guessed, if that is known. This takes command version 11.
+	Weak string `json:"weak,omitempty"`
 	// Type may be left out where the file contains it.
 	Type string `json:"type,omitempty"`
 	// Usage restricts the key; empty is the default for a new key of its type.

@@ -7,7 +7,8 @@
 // Keys keep their names and the numbers of their versions, so stored ciphertexts still name the right
 // version. They also keep their type, usage, labels, clients, copies, certificates and schedule. Rules do not
 // come along, since the operators of another cluster signed them.
-// The report names each key and version that is left out.
+// Versions that were weak or older than the DKEK stay so, and lost devices stay on record. All versions count as
+// imported at the time of the import. The report names every other difference, and each key and version that is left out.
 package keybackup
 
 import (
@@ -62,6 +63,8 @@ type Report struct {
 	Here     int    `json:"here"`               // versions that the cluster had already
 	Notes    []Item `json:"notes,omitempty"`    // what is imported, but differs from the backup
 	LeftOut  []Item `json:"left_out,omitempty"` // what is not imported
+	// Warnings say who else may have the keys: they name lost devices, and a DKEK that was being replaced.
+	Warnings []string `json:"warnings,omitempty"`
 }
 
 // Item says something about a key, or about one of its versions.
@@ -71,23 +74,31 @@ type Item struct {
 	Why     string `json:"why"`
 }
 
-func (i Item) String() string {
+func (i Item) String() string { return i.name() + ": " + i.Why }
+
+func (i Item) name() string {
 	if i.Version == 0 {
-		return i.Key + ": " + i.Why
+		return i.Key
 	}
-	return fmt.Sprintf("%s@%d: %s", i.Key, i.Version, i.Why)
+	return fmt.Sprintf("%s@%d", i.Key, i.Version)
 }
 
 // Import imports the keys of a backup one after the other. A version that waited for its deletion is
-// imported as disabled. After an error, the report says what was done until then, and the same call
-// imports the rest.
+// imported as disabled. A key or version that is refused does not stop the others: the report names each, and
+// the error is that of one of them. A failure that is not about one key, such as a lost connection, ends the
+// import. After any error, the report says what was done, and the same call imports the rest.
 func Import(ctx context.Context, call Call, b *fsm.Backup, options Options) (Report, error) {
-	im := importer{call: call, view: b.Machine.State(), withoutRules: options.WithoutRules}
+	im := importer{cluster: call, view: b.Machine.State(), withoutRules: options.WithoutRules}
 	if err := Check(b, options); err != nil {
 		return im.report, err
 	}
 	if err := im.chooseDKEK(ctx); err != nil {
 		return im.report, err
+	}
+	if im.kcv != (dkek.KCV{}) {
+		if err := im.devices(ctx); err != nil {
+			return im.report, err
+		}
 	}
 	var refused error
 	for key := range im.view.Keys("", "") {
@@ -97,7 +108,10 @@ func Import(ctx context.Context, call Call, b *fsm.Backup, options Options) (Rep
 		if err := im.key(ctx, key); errors.Is(err, ErrNeedsRule) {
 			refused = err
 		} else if err != nil {
-			return im.report, err
+			im.fail(key.Name, 0, err)
+		}
+		if im.ended {
+			return im.report, im.failure
 		}
 	}
 	for rule := range im.view.NewestRules() {
@@ -105,7 +119,7 @@ func Import(ctx context.Context, call Call, b *fsm.Backup, options Options) (Rep
 			im.leaveOut(rule.Name, 0, "the backup has its rule (%s), but no such key", rule.Rule)
 		}
 	}
-	return im.report, refused
+	return im.report, cmp.Or(im.failure, refused)
 }
 
 // Check returns the error of an [Import] that needs no cluster to be seen: an [ErrNoKey].
@@ -125,32 +139,31 @@ func live(view *fsm.View, key *fsm.Key) []*fsm.Version {
 }
 
 type importer struct {
-	call         Call
-	view         *fsm.View // of the backup
-	kcv          dkek.KCV  // of the blobs that are imported; zero if each version has only one to choose from
+	cluster      Call
+	status       api.Status      // of the cluster, before the import
+	callers      map[string]bool // the fingerprints that the cluster knows; nil until they are needed
+	view         *fsm.View       // of the backup
+	kcv          dkek.KCV        // of the cluster's DKEK; zero if the backup has no blob under it
 	withoutRules bool
 	report       Report
+	failure      error // see fail
+	ended        bool  // by a failure that every further key would meet
 }
 
-// chooseDKEK finds out which blobs the cluster reads, if the backup was made while the DKEK was being replaced.
+// chooseDKEK finds out which blobs the cluster reads. A backup that was made during a rekey has those of two DKEKs.
 func (im *importer) chooseDKEK(ctx context.Context) error {
-	former, replaced := im.view.Former()
-	if !replaced {
-		return nil
-	}
-	var here api.DKEK
+	var here api.DKEK // the status alone may be from before the DKEK was imported
 	if err := im.call(ctx, api.DKEKStatus, nil, &here); err != nil {
 		return err
 	}
-	proven, _ := im.view.Proven()
-	for _, kcv := range []dkek.KCV{former.KCV, proven.KCV} {
+	if kcv, err := dkek.ParseKCV(here.KCV); err == nil { // without a DKEK, the first import is refused with advice
 		for class := range im.view.Census() {
-			if here.KCV == kcv.String() && class.Under(kcv) {
+			if class.Under(kcv) {
 				im.kcv = kcv
 			}
 		}
 	}
-	return nil
+	return im.call(ctx, api.ClusterStatus, nil, &im.status)
 }
 
 // blobOf returns the blob of a live version that is imported; nil if it has none under the cluster's DKEK.
@@ -173,15 +186,15 @@ func (im *importer) key(ctx context.Context, key *fsm.Key) error {
 	}
 	var here api.Key
 	if err := im.call(ctx, api.KeyShow, api.KeyQuery{Key: key.Name}, &here); err != nil && !errors.Is(err, &api.Error{Code: api.CodeNotFound}) {
-		return fmt.Errorf("%s of the backup: %w", key.Name, err)
+		return err
 	}
 	if len(here.Versions) > 0 && !slices.ContainsFunc(versions, func(v *fsm.Version) bool { _, ok := find(here, v); return ok }) {
-		return fmt.Errorf("%s of the backup: %w", key.Name, &api.Error{Code: api.CodeExists, Message: "the cluster has another key of this name"})
+		return &api.Error{Code: api.CodeExists, Message: "the cluster has another key of this name"}
 	}
 	if err := im.rule(ctx, key.Name, slices.ContainsFunc(versions, func(v *fsm.Version) bool { _, ok := find(here, v); return !ok })); err != nil {
 		return err
 	}
-	before := im.report.Imported
+	before, whole := im.report.Imported, true
 	gaps := uint64(len(versions)) != key.Next()-1 || slices.ContainsFunc(versions, func(v *fsm.Version) bool { return im.blobOf(v) == nil })
 	for v := range im.view.Versions(key.ID) {
 		if !v.State.Live() {
@@ -189,14 +202,24 @@ func (im *importer) key(ctx context.Context, key *fsm.Key) error {
 		} else if im.blobOf(v) == nil {
 			im.leaveOut(key.Name, v.N, "the backup was made during a rekey, and has it only under the other DKEK")
 		} else if err := im.version(ctx, key, v, gaps, &here); err != nil {
-			return fmt.Errorf("%s@%d of the backup: %w", key.Name, v.N, err)
+			if im.fail(key.Name, v.N, err); im.ended {
+				return nil
+			}
+			whole = false
 		}
 	}
-	return im.extras(ctx, key, versions, here, im.report.Imported > before)
+	if len(here.Versions) == 0 {
+		return nil
+	}
+	if err := im.policy(ctx, key, here); err != nil {
+		return err
+	}
+	// A schedule must not give the number of a version that is still to be imported.
+	return im.extras(ctx, key, versions, here, whole && im.report.Imported > before)
 }
 
-// extras copies the certificates and the schedule of a key that has just got versions. Otherwise it only notes what the
-// cluster lacks, since somebody may have removed it. A refusal is a note too, so that the other keys are imported.
+// extras copies the certificates and the schedule of a key that has just got its last versions. Otherwise it only notes
+// what the cluster lacks, since somebody may have removed it. A refusal is a note too, so that the other keys are imported.
 func (im *importer) extras(ctx context.Context, key *fsm.Key, versions []*fsm.Version, here api.Key, imported bool) error {
 	set := func(n uint64, what, route string, request any) error {
 		if !imported {
@@ -270,6 +293,7 @@ func find(here api.Key, v *fsm.Version) (api.KeyVersion, bool) {
 func (im *importer) version(ctx context.Context, key *fsm.Key, v *fsm.Version, gaps bool, here *api.Key) error {
 	if h, ok := find(*here, v); ok {
 		im.report.Here++
+		im.noteExposure(key.Name, v, h)
 		return asInBackup(v, h)
 	}
 	q, err := request(key, v, im.blobOf(v), len(here.Versions) == 0)
@@ -279,8 +303,11 @@ func (im *importer) version(ctx context.Context, key *fsm.Key, v *fsm.Version, g
 	if gaps || uint64(here.Newest)+1 != v.N {
 		q.KeepNumber, q.Reserved = true, uint32(key.Next()-1)
 	}
-	var now api.Key
-	if err := im.call(ctx, api.KeyImport, q, &now); err != nil {
+	if im.keepsExposure() {
+		q.Older, q.Weak = im.view.IsOlder(v), v.Weak
+	}
+	now, err := im.send(ctx, q, v.Material.BlobKind)
+	if err != nil {
 		return err
 	}
 	*here = now
@@ -288,13 +315,17 @@ func (im *importer) version(ctx context.Context, key *fsm.Key, v *fsm.Version, g
 	if v.State == fsm.Pending {
 		im.note(key.Name, v.N, "it waited for its deletion, and is disabled here: enable it, or delete it again")
 	}
-	if v.Weak != "" {
-		im.note(key.Name, v.N, "it was known to be weak: replace it")
+	if v.Mark != "" {
+		im.note(key.Name, v.N, "it was disabled with the mark %q, and has none here: the program that set it will not enable it", v.Mark)
+	}
+	if len(v.WrappedHash()) > 0 {
+		im.note(key.Name, v.N, "it was first imported in the clear, so an operator may know it, and this cluster does not record that")
 	}
 	h, ok := find(now, v)
 	if !ok {
 		return errors.New("the node does not show what it has imported")
 	}
+	im.noteExposure(key.Name, v, h)
 	return asInBackup(v, h)
 }
 

@@ -8,6 +8,7 @@ import (
 	"time"
 
 	"github.com/keycustodian/keycustodian/dkek"
+	"github.com/keycustodian/keycustodian/fsm"
 	"github.com/keycustodian/keycustodian/hsm"
 	"github.com/keycustodian/keycustodian/internal/testtier"
 	"github.com/keycustodian/keycustodian/internal/virtualtime"
@@ -193,16 +194,9 @@ func TestImportOfABackupFromARekey(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
 		r := startRekeying(t, 1, nodetest.Options{})
-		export := func() *dkek.Secret {
-			id := clustertest.OpenExport(t, r.Leader(), node.CeremonyOptions{})
-			r.Approve(id, len(r.Operators))
-			_, share := clustertest.ExportShare(r.Cluster, r.Leader())
-			clustertest.ConfirmWritten(r.Cluster, r.Leader(), id)
-			return share
-		}
-		former := export()
+		former := r.exportDKEK()[0]
 		clustertest.RekeyUpTo(r.Cluster, api.RekeyRefill)
-		present, pause := export(), clustertest.PauseAt(r.Leader(), "proof committed")
+		present, pause := r.exportDKEK()[0], clustertest.PauseAt(r.Leader(), "proof committed")
 		clustertest.OpenRekeyStep(r.Cluster)
 		var file []byte
 		pause.Pass(r.Cluster, func() { // the drop waits for the end of this refill
@@ -214,19 +208,12 @@ func TestImportOfABackupFromARekey(t *testing.T) {
 			file = clustertest.Backup(t, r.Cluster)
 		})
 		for share, want := range map[*dkek.Secret]int{former: 2, present: 3} {
-			next := nodetest.StartWith(t, 1, nodetest.Options{Blank: true})
-			m := next.Leader()
-			id := clustertest.OpenImport(t, m, dkek.KCV{}, clustertest.ImportPart(m, 1))
-			next.Approve(id, len(next.Operators))
-			clustertest.EnterShares(next, m, share)
-			next.Done(id)
-			clustertest.DevicesReady(next)
-			call := keybackup.Through(clustertest.Dial(next, next.Operators[0], m))
+			next, call := rebuild(t, []*dkek.Secret{share}, fsm.CommandVersion)
 			report, err := keybackup.Import(t.Context(), call, clustertest.ReadBackup(t, file), keybackup.Options{})
 			if err != nil || report.Imported != want || len(report.LeftOut) != 3-want {
 				t.Errorf("%+v, %v, want %d keys", report, err, want)
 			}
-			clustertest.Must(t, r.use(m.Node))
+			clustertest.Must(t, r.use(next.Leader().Node))
 		}
 	})
 }

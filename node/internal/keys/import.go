@@ -30,6 +30,8 @@ type ImportSpec struct {
 	// above Reserved.
 	KeepNumber bool
 	Reserved   uint64
+	Older      bool // see fsm.KeyImport
+	Weak       string
 	adopted    bool // it is a lost version of this key
 }
 
@@ -97,6 +99,11 @@ func (k *Keys) planImport(ctx context.Context, caller local.Caller, spec ImportS
 	}
 	if spec.KeepNumber {
 		if err := k.node.AwaitVersion(ctx, fsm.KindKeyImportAt, "versions under their own numbers"); err != nil {
+			return nil, err
+		}
+	}
+	if spec.Older || spec.Weak != "" {
+		if err := k.node.AwaitNumber(ctx, fsm.ExposureSince, "an import of a version as older or weak"); err != nil {
 			return nil, err
 		}
 	}
@@ -175,6 +182,7 @@ func (k *Keys) importedAs(view *fsm.View, caller local.Caller, spec ImportSpec) 
 		return &fsm.KeyImport{
 			Name: body.Name, Type: body.Type, Usage: body.Usage, Labels: body.Labels, Policy: body.Policy, Legacy: body.Legacy,
 			Material: material, Version: 1, Import: m.from.record(material), Disabled: spec.Disabled, Former: m.from.former,
+			Older: spec.Older, Weak: spec.Weak,
 		}
 	}
 	return m, k.mayBeMade(view, m, &body)
@@ -194,6 +202,7 @@ func (k *Keys) importedAt(view *fsm.View, caller local.Caller, spec ImportSpec) 
 	at := fsm.KeyImportAt{Reserved: spec.Reserved, Adopted: spec.adopted, Import: fsm.KeyImport{
 		Name: body.Name, Type: body.Type, Usage: body.Usage, Labels: body.Labels, Policy: body.Policy, Legacy: body.Legacy,
 		Version: spec.Version, Disabled: spec.Disabled,
+		Older: spec.Older, Weak: spec.Weak,
 	}}
 	m.body = func(material fsm.Material) fsm.Body {
 		whole := at
@@ -235,7 +244,7 @@ func (k *Keys) importedVersion(view *fsm.View, caller local.Caller, spec ImportS
 	m.body = func(material fsm.Material) fsm.Body {
 		return &fsm.KeyImport{
 			Name: key.Name, Type: key.Type, Material: material, Version: spec.Version, Import: m.from.record(material), Disabled: spec.Disabled,
-			Former: m.from.former,
+			Former: m.from.former, Older: spec.Older, Weak: spec.Weak,
 		}
 	}
 	return m, nil

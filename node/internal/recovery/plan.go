@@ -24,6 +24,9 @@ type Plan struct {
 	// Later is set in a plan to restore if changes were signed after the backup was made:
 	// fsm.Later.Encode. The statement has the digest of the state with these changes.
 	Later []byte `json:"later,omitempty"`
+	// Devices, in a plan to restore, has the devices that got the DKEK or were lost after the backup, as encoded by
+	// fsm.KnownDevices.Encode. The statement has the digest of the state with these devices.
+	Devices []byte `json:"devices,omitempty"`
 }
 
 // Kinds of plans.

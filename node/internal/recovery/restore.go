@@ -104,7 +104,7 @@ func (s *Stopped) restorePlan(ctx context.Context, b *fsm.Backup, options Restor
 	if loses > 0 {
 		notes = append(notes, fmt.Sprintf("%s given up, "+
 			"and with them every key and every change that was acknowledged after the backup; what devices have of it is kept aside",
-			words.Count(loses, "entry of the log is", "entries of the log are")))
+			words.Count(loses, "entry of the log is", "entries of the log are")), revocationsNote)
 	}
 	if loses > 0 && had.incarnation > b.Incarnation {
 		notes = append(notes, fmt.Sprintf("the cluster was recovered or restored since (it is in incarnation %d): "+
@@ -124,17 +124,21 @@ func (s *Stopped) restorePlan(ctx context.Context, b *fsm.Backup, options Restor
 	if shares.missing != nil {
 		notes = append(notes, fmt.Sprintf("this node holds a share that cannot be had, and does not count among those: %v", shares.missing))
 	}
-	plan, err := newPlan(statement, notes)
+	devices, about, err := carryDevices(s.Node, b, statement)
 	if err != nil {
 		return nil, err
 	}
-	plan.Sharing = sharing
+	plan, err := newPlan(statement, append(notes, about...))
+	if err != nil {
+		return nil, err
+	}
+	plan.Sharing, plan.Devices = sharing, devices
 	return plan, plan.setChanges(changes)
 }
 
 // NotesOn returns what this node adds to the notes of a plan to restore, before it carries the
-// plan out: the later sharings of which it cannot know whether they came into force. It adds
-// nothing to a plan that does not fit: Restore says why.
+// plan out: the later sharings of which it cannot know whether they came into force, and the devices
+// that the plan lacks. It adds nothing to a plan that does not fit: Restore says why.
 func (s *Stopped) NotesOn(plan *Plan, b *fsm.Backup) []string {
 	var statement fsm.RecoverStatement
 	if err := (fsm.Signed{Statement: plan.Statement}).Peek(&statement); err != nil || statement.Restore == nil {
@@ -151,12 +155,16 @@ func (s *Stopped) NotesOn(plan *Plan, b *fsm.Backup) []string {
 	if b, _, err = s.follow(b, changes, &statement); err != nil {
 		return nil
 	}
+	if b, err = plan.withDevices(b, &statement); err != nil {
+		return nil
+	}
 	view := b.Machine.State()
 	shares, err := sharesFor(s.Node, view, planned)
 	if err != nil {
 		return nil
 	}
-	return slices.DeleteFunc(shares.unsettled(view, s.Node.ID()), func(note string) bool { return slices.Contains(plan.Notes, note) })
+	notes := append(shares.unsettled(view, s.Node.ID()), forgottenDevices(s.Node, view, &statement)...)
+	return slices.DeleteFunc(notes, func(note string) bool { return slices.Contains(plan.Notes, note) })
 }
 
 // Restore carries out a plan that enough operators have signed: the backup becomes the
@@ -229,6 +237,9 @@ func (s *Stopped) beginAnew(ctx context.Context, plan *Plan, approvals []fsm.App
 		return err
 	}
 	if err := wantTimeLeft(s.Node, statement); err != nil && s.wantSilence(ctx, view, 0) == nil { // a member may follow those that run
+		return err
+	}
+	if b, err = plan.withDevices(b, statement); err != nil {
 		return err
 	}
 	if err := s.apply(b.Machine, statement, &fsm.Recover{Statement: plan.Statement, Approvals: approvals, Sharing: plan.Sharing}); err != nil {

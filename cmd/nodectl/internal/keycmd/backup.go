@@ -26,7 +26,12 @@ unwraps and proves each key, and commits it like a new one. Keys keep their name
 type, usage, labels, clients and copies, and the numbers of their versions.
 Disabled versions stay disabled, and those that waited for their deletion become
 so. It names all that it leaves out, such as destroyed versions. After an
-interruption, run it again: it imports the rest.
+interruption, run it again: it imports the rest. A key that is refused does not
+stop the others, and the command fails at the end. A key that wants more copies
+than there are devices gets fewer.
+
+Versions that were weak or older than the DKEK stay so, and devices that were lost
+stay in cluster status.
 
 A key that had a rule is refused until it has one here: nodectl key rule set works
 before the key exists.
@@ -71,6 +76,12 @@ func importBackup(ctx context.Context, s *cli.Session, b *fsm.Backup, options ke
 	for _, item := range report.LeftOut {
 		s.App.Say("left out: %s", item)
 	}
+	if report.Imported > 0 {
+		s.App.Say("note: the versions count as imported now: only the backup says when and where they were made")
+	}
+	for _, warning := range report.Warnings {
+		s.App.Say("warning: %s", warning)
+	}
 	s.App.Say("imported %s; %s here already", words.Count(report.Imported, "version"), words.Count(report.Here, "was", "were"))
 	switch {
 	case errors.Is(err, keybackup.ErrNeedsRule):
@@ -80,7 +91,7 @@ func importBackup(ctx context.Context, s *cli.Session, b *fsm.Backup, options ke
 	case errors.Is(err, &api.Error{Code: api.CodeNoDKEK}): // it has its hint
 		return err
 	case err != nil:
-		return cli.Hint("what was imported stays: fix this and run the same command again, or name the other keys", err)
+		return cli.Hint("what was imported stays: fix this and run the same command again", err)
 	}
 	return s.App.Show(report, func(w io.Writer) { cli.Row(w, "imported", report.Imported) })
 }

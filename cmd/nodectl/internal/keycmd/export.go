@@ -160,7 +160,24 @@ func fetchKey(ctx context.Context, s *cli.Session, c api.Ceremony, out string, c
 	}
 	s.App.Say("wrote %s: %s@%d, wrapped under the DKEK with check value %X: keep it like a backup, and delete it once it is imported",
 		out, o.Export.Name, o.Export.N, key.KCV[:])
+	warnOfExposure(ctx, s, o.Export.Name, o.Export.N)
 	return s.App.Show(c, func(w io.Writer) { cli.Row(w, c.ID) })
+}
+
+// warnOfExposure says what the cluster knows against an exported version, since the file has no place for that.
+func warnOfExposure(ctx context.Context, s *cli.Session, name string, n uint64) {
+	var key api.Key
+	if _, err := s.Do(ctx, api.KeyShow, api.KeyQuery{Key: name}, &key); err != nil {
+		s.App.Say("warning: the node does not say whether the key is weak or older than the DKEK: see nodectl key show %s", name)
+	}
+	for _, v := range key.Versions {
+		if uint64(v.Number) == n && v.Older {
+			s.App.Say("warning: a former DKEK and an old backup give %s@%d, and the file does not say so: import it with nodectl key import --older", name, n)
+		}
+		if uint64(v.Number) == n && v.Weak != "" {
+			s.App.Say("warning: %s@%d is weak, and the file does not say so: %s", name, n, v.Weak)
+		}
+	}
 }
 
 func lookAtState(c api.Ceremony) string {

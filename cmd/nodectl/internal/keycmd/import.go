@@ -76,6 +76,9 @@ elsewhere. After the import delete the file, and the key where it came from.`,
 			if err != nil {
 				return err
 			}
+			if request.Older && wrapped == nil {
+				return cli.Usage("--older is only for a key that is wrapped under the DKEK")
+			}
 			return a.InSession(c, func(ctx context.Context, s *cli.Session) (err error) {
 				if request.Clients, err = findClients(ctx, s, terms.clients); err != nil {
 					return err
@@ -89,6 +92,7 @@ elsewhere. After the import delete the file, and the key where it came from.`,
 	}
 	c.Flags().StringVar(&request.Type, "type", "", "`TYPE` of the key, where the file does not tell")
 	c.Flags().BoolVar(&trust, "trust-type", false, "believe --type, even if another node's device could check it")
+	c.Flags().BoolVar(&request.Older, "older", false, "the wrapped key was older than the DKEK where it comes from: key list --older shows it here too")
 	c.Flags().Uint32Var(&request.Version, "version", 1, "the `NUMBER` of the first file's version")
 	c.Flags().BoolVar(&a.Yes, "yes", false, "do not ask before a host that --node does not name gets the DKEK")
 	c.Flags().StringVar(&private.passphrase, "import-passphrase", "prompt", "the passphrase of an encrypted file, "+cli.SourceHelp)
@@ -211,7 +215,7 @@ func importKeys(ctx context.Context, s *cli.Session, request api.KeyImportReques
 			}
 			return withImportHint(request, fmt.Errorf("%s: %w", path, err))
 		}
-		request = api.KeyImportRequest{Name: request.Name, Version: request.Version + 1, Type: request.Type}
+		request = api.KeyImportRequest{Name: request.Name, Version: request.Version + 1, Type: request.Type, Older: request.Older}
 	}
 	return showKey(s.App, key)
 }

@@ -1,0 +1,68 @@
+package fsm_test
+
+import (
+	"slices"
+	"testing"
+
+	"github.com/keycustodian/keycustodian/dkek"
+	"github.com/keycustodian/keycustodian/fsm"
+)
+
+func (l *lab) wantExposed(kcv dkek.KCV) {
+	l.t.Helper()
+	view := l.machine.State()
+	if got := slices.Collect(view.FormerDevices())[0].Exposure(view); got != (fsm.Exposure{KCV: kcv, OpensKeys: true}) {
+		l.t.Errorf("%+v, want the DKEK in force", got)
+	}
+}
+
+func TestADeviceThatWasCalledWipedIsRecordedAsLost(t *testing.T) {
+	l := ready(t, 1)
+	a := l.nodes[0]
+	l.filled(a, "card")
+	l.filled(a, "next")
+	l.must(l.bob, a, l.retire("card", false))
+	lost := &fsm.DeviceLost{Serial: "card", KCV: labKCV, Reason: "stolen"}
+	l.refused(fsm.NotAllowed, a, a, lost)
+	l.refused(fsm.BadRequest, l.alice, a, &fsm.DeviceLost{Serial: "card", KCV: labKCV})
+	l.refused(fsm.BadRequest, l.alice, a, &fsm.DeviceLost{Serial: "card", Reason: "stolen"})
+	l.must(l.alice, a, lost)
+	l.must(l.bob, a, &fsm.DeviceLost{Serial: "card", KCV: dkek.KCV{9}, Reason: "harmless"})
+	l.refused(fsm.WrongState, l.bob, a, l.retire("card", false))
+	l.wantFormer("card 0 stolen")
+	l.wantExposed(labKCV)
+}
+
+func TestAReportTakesNoDKEKFromALostDevice(t *testing.T) {
+	l := ready(t, 3)
+	l.createKey("k")
+	l.rekeyToDrop()
+	proven, _ := l.machine.State().Proven()
+	l.must(l.alice, l.nodes[0], &fsm.DeviceLost{Serial: "card", KCV: proven.KCV, Reason: "stolen"})
+	l.filled(l.nodes[1], "card") // with the former DKEK
+	l.filled(l.nodes[1], "next")
+	l.wantExposed(proven.KCV)
+}
+
+func TestAnImportKeepsThatAVersionIsExposed(t *testing.T) {
+	l := ready(t, 1)
+	b := l.keyImport("k", 1)
+	b.Older, b.Weak = true, "it can be guessed"
+	l.must(l.alice, l.nodes[0], b)
+	view := l.machine.State()
+	key, _ := view.Key("k")
+	if v, _ := view.Version(key.ID, 1); !view.IsOlder(v) || v.Weak != b.Weak {
+		t.Errorf("older: %t, weak: %q", view.IsOlder(v), v.Weak)
+	}
+}
+
+// A node applies its log again at each start, and so sees earlier states.
+func TestKnownDevicesOutlastAnEarlierState(t *testing.T) {
+	l := ready(t, 1)
+	earlier := l.machine.State()
+	l.filled(l.join("later"), "card")
+	known := new(fsm.KnownDevices).After(l.machine.State()).After(earlier)
+	if missing := known.MissingIn(earlier, nil); len(missing) != 1 || missing[0].Serial != "card" {
+		t.Errorf("missing: %+v", missing)
+	}
+}

@@ -1,0 +1,68 @@
+package fsm
+
+import (
+	"cmp"
+
+	"github.com/keycustodian/keycustodian/dkek"
+)
+
+// ExposureSince is the first command version in which a cluster can be told what was exposed elsewhere:
+// [DeviceLost], and Older and Weak in a [KeyImport].
+const ExposureSince = 11
+
+// unknownDKEK is the [Version.Born] of a version that was imported as older than the DKEK.
+var unknownDKEK = dkek.KCV{0xff, 0xff, 0xff, 0xff, 0xff, 0xff, 0xff, 0xff}
+
+// Exposure is what a device that left the cluster gives to whoever has it. Where the state cannot tell, it is the worse case.
+type Exposure struct {
+	// KCV is that of the DKEK in force if the device may have that one, and otherwise the one that it last reported.
+	KCV dkek.KCV
+	// Replaced says that its DKEK wraps no new key.
+	Replaced bool
+	// OpensKeys says that its DKEK wraps new keys, or may have wrapped a version that is still live.
+	OpensKeys bool
+}
+
+// Exposure judges a former device of this state.
+func (d *FormerDevice) Exposure(v *View) Exposure {
+	proven, ok := v.Proven()
+	if !ok || d.KCV == proven.KCV || v.isStaged(d.KCV) {
+		return Exposure{KCV: d.KCV, OpensKeys: true}
+	}
+	// The log entries that a restore or recovery gave up may have refilled a member's device. The row that
+	// counts devices has only the check value of the last one.
+	uncertain := d.Serial == "" || v.Incarnation() > 1 && !zero(d.Node)
+	if uncertain && !v.leftBeforeRekey(d) {
+		return Exposure{KCV: proven.KCV, OpensKeys: true}
+	}
+	e := Exposure{KCV: d.KCV, Replaced: true}
+	for class := range v.Census() {
+		born := cmp.Or(class.Born, class.KCV)
+		// A DKEK from before the former one has wrapped nothing that was made under the former one.
+		// An adopted version may be older than the state says.
+		madeLater := proven.Plan.Former != nil && born == proven.Plan.Former.KCV && born != d.KCV && !uncertain && !class.Adopted
+		e.OpensKeys = e.OpensKeys || class.State.Live() && born != proven.KCV && !madeLater
+	}
+	return e
+}
+
+// isStaged reports whether a check value is that of a DKEK which may still come into force.
+func (v *View) isStaged(kcv dkek.KCV) bool {
+	for s := range v.Sharings() {
+		if s.KCV == kcv && s.Status == SharingStaged {
+			return true
+		}
+	}
+	return false
+}
+
+// leftBeforeRekey reports whether a device left before the DKEK in force replaced another one.
+func (v *View) leftBeforeRekey(d *FormerDevice) bool {
+	for s := range v.Sharings() {
+		if s.KCV == v.cluster.Proven.KCV && s.Proven != 0 {
+			// If the first sharing of this DKEK is forgotten, a later one proves too little, and the times must agree.
+			return d.Index < s.Proven && (s.Plan.Fresh() || d.Time < v.cluster.Replaced && v.cluster.Replaced <= v.Time())
+		}
+	}
+	return false
+}

@@ -1,0 +1,225 @@
+package ceremony_test
+
+import (
+	"errors"
+	"fmt"
+	"strings"
+	"testing"
+	"testing/synctest"
+	"time"
+
+	"github.com/keycustodian/keycustodian/dkek"
+	"github.com/keycustodian/keycustodian/fsm"
+	"github.com/keycustodian/keycustodian/hsm"
+	"github.com/keycustodian/keycustodian/internal/virtualtime"
+	"github.com/keycustodian/keycustodian/node"
+	"github.com/keycustodian/keycustodian/node/api"
+	"github.com/keycustodian/keycustodian/node/internal/clustertest"
+	"github.com/keycustodian/keycustodian/node/keybackup"
+	"github.com/keycustodian/keycustodian/node/nodetest"
+)
+
+// retireAll records what became of all former devices that wait for that.
+func (r *rekeying) retireAll(lost bool) {
+	r.t.Helper()
+	virtualtime.Sleep(time.Minute)
+	for d := range r.Leader().View().FormerDevices() {
+		request := api.RetireRequest{Serial: d.Serial, Index: d.Index, Lost: lost, Reason: "gone"}
+		_, err := clustertest.Dial(r.Cluster, r.Operators[0], r.Members[0]).Do(r.t.Context(), api.DeviceRetire, request, nil)
+		clustertest.Must(r.t, err)
+	}
+	virtualtime.Sleep(time.Second)
+}
+
+func wantWeakness(t *testing.T, c *nodetest.Cluster, want string) {
+	t.Helper()
+	if _, said := clustertest.StatusOn(c, c.Members[0], api.TopicWeakness); !strings.Contains(said, want) {
+		t.Errorf("the status does not say %q: %s", want, said)
+	}
+}
+
+// The backup has the stolen device with the former DKEK, and it was refilled afterwards.
+func TestARestoreCallsNoStolenDKEKFormer(t *testing.T) {
+	clustertest.NeedsOwnRaft(t)
+	t.Parallel()
+	for _, during := range []bool{false, true} {
+		synctest.Test(t, func(t *testing.T) {
+			r := startRekeying(t, 3, nodetest.Options{})
+			if during {
+				clustertest.RekeyUpTo(r.Cluster, api.RekeyRefill)
+			}
+			m, file := r.Members[0], clustertest.Backup(t, r.Cluster)
+			clustertest.RekeyUpTo(r.Cluster, api.RekeyRetire)
+			stolen := clustertest.DeviceKCV(t, r.Members[2])
+			clustertest.LoseLogs(r.Cluster)
+			r.Members = r.Members[:2]
+			clustertest.RestoreAll(t, r.Cluster, r.Members, file, node.RestoreOptions{AcceptLoss: true, Lost: []string{"node-2"}})
+			r.retireAll(true)
+			clustertest.Reshare(t, r.Cluster, node.CeremonyOptions{})
+			clustertest.RekeyUpTo(r.Cluster, api.RekeyDone)
+			r.Destroy(m, "ec")
+			r.Destroy(m, "aes")
+			wantWeakness(t, r.Cluster, fmt.Sprint("is lost with the DKEK ", stolen))
+
+			r.Create(m, "under-stolen", hsm.ECDSAP256)
+			clustertest.RekeyUpTo(r.Cluster, api.RekeyDone)
+			wantWeakness(t, r.Cluster, "is lost with a former DKEK")
+			r.Destroy(m, "under-stolen")
+			r.warnsOfLostDevice(false)
+		})
+	}
+}
+
+// The backup knows neither the device nor its loss.
+func TestARestoreForgetsNoLostDevice(t *testing.T) {
+	clustertest.NeedsOwnRaft(t)
+	t.Parallel()
+	synctest.Test(t, func(t *testing.T) {
+		r := startRekeying(t, 3, nodetest.Options{})
+		file := clustertest.Backup(t, r.Cluster)
+		for _, lost := range []bool{false, true} {
+			clustertest.ReplaceDevice(t, r.Cluster, r.Members[2])
+			r.retireAll(lost)
+		}
+		clustertest.LoseLogs(r.Cluster)
+		options := node.RestoreOptions{AcceptLoss: true}
+
+		clustertest.WriteFile(r.Members[1].Config.Memory, "known-devices", []byte("damaged"))
+		ignorant, err := clustertest.PlanRestore(t, r.Cluster, r.Members[1], file, options)
+		clustertest.Must(t, err)
+		informed, err := clustertest.PlanRestore(t, r.Cluster, r.Members[0], file, options)
+		clustertest.Must(t, err)
+		stopped := clustertest.OpenStopped(t, r.Cluster, r.Members[2])
+		if notes := fmt.Sprint(ignorant.Notes, stopped.NotesOn(ignorant, clustertest.ReadBackup(t, file))); !strings.Contains(notes, "cannot tell which devices") ||
+			!strings.Contains(notes, "was recorded as lost") {
+			t.Errorf("a plan that lacks the device: %s", notes)
+		}
+		if notes := stopped.NotesOn(informed, clustertest.ReadBackup(t, file)); len(notes) > 0 {
+			t.Errorf("a plan that has the device: %s", notes)
+		}
+		clustertest.Must(t, stopped.Close())
+
+		for range 2 {
+			clustertest.RestoreAll(t, r.Cluster, r.Members, file, options)
+			virtualtime.Sleep(time.Minute)
+			wantWeakness(t, r.Cluster, "is lost with the DKEK")
+			if count := r.Leader().View().Count(fsm.TableFormerDevices); count != 2 {
+				t.Errorf("%d former devices, want the lost one and that of the backup", count)
+			}
+			clustertest.LoseLogs(r.Cluster)
+		}
+	})
+}
+
+func TestARestoredHostNamesALostDevice(t *testing.T) {
+	t.Parallel()
+	synctest.Test(t, func(t *testing.T) {
+		r := startRekeying(t, 3, nodetest.Options{Hosted: true})
+		r.RestoreHost(func() { r.reportStolen() })
+		plan, err := r.Leader().PlanNewIncarnation(t.Context(), "the host was restored")
+		if err != nil || !strings.Contains(fmt.Sprint(plan.Notes), "nodectl device retire card --lost --kcv "+r.first.String()) {
+			t.Fatalf("%+v, %v", plan, err)
+		}
+		r.GoOn(t)
+		r.reportStolen()
+		r.warnsOfLostDevice(true)
+	})
+}
+
+// reportStolen records that a card with the first DKEK is lost.
+func (r *rekeying) reportStolen() {
+	request := api.RetireRequest{Serial: "card", KCV: r.first.String(), Lost: true, Reason: "stolen"}
+	_, err := clustertest.Dial(r.Cluster, r.Operators[0], r.Members[0]).Do(r.t.Context(), api.DeviceRetire, request, nil)
+	clustertest.Must(r.t, err)
+}
+
+// exportDKEK returns the shares of a cluster that needs all its members for the DKEK.
+func (r *rekeying) exportDKEK() (shares []*dkek.Secret) {
+	id := clustertest.OpenExport(r.t, r.Leader(), node.CeremonyOptions{})
+	r.Approve(id, len(r.Operators))
+	for _, m := range r.Members {
+		_, share := clustertest.ExportShare(r.Cluster, m)
+		clustertest.ConfirmWritten(r.Cluster, m, id)
+		shares = append(shares, share)
+	}
+	return shares
+}
+
+// rebuild starts a cluster of one node with the DKEK of these shares.
+func rebuild(t *testing.T, shares []*dkek.Secret, version uint64) (*nodetest.Cluster, keybackup.Call) {
+	next := nodetest.StartWith(t, 1, nodetest.Options{Blank: true, Configure: func(m *nodetest.Member) { m.Config.Memory.ReadUpTo(version) }})
+	m := next.Leader()
+	id := clustertest.OpenImport(t, m, dkek.KCV{}, clustertest.ImportPart(m, len(shares)))
+	next.Approve(id, len(next.Operators))
+	clustertest.EnterShares(next, m, shares...)
+	next.Done(id)
+	clustertest.DevicesReady(next)
+	return next, keybackup.Through(clustertest.Dial(next, next.Operators[0], m))
+}
+
+func TestARebuildKeepsWhatIsExposed(t *testing.T) {
+	t.Parallel()
+	synctest.Test(t, func(t *testing.T) {
+		r := startRekeying(t, 1, nodetest.Options{})
+		stolen := r.exportDKEK()
+		r.reportStolen()
+		before := clustertest.Backup(t, r.Cluster)
+		clustertest.RekeyUpTo(r.Cluster, api.RekeyRefill)
+		during := clustertest.Backup(t, r.Cluster)
+		clustertest.RekeyUpTo(r.Cluster, api.RekeyDone)
+		r.Create(r.Leader(), "new", hsm.ECDSAP256)
+		fresh, after := r.exportDKEK(), clustertest.Backup(t, r.Cluster)
+		for _, test := range []struct {
+			shares         []*dkek.Secret
+			file           []byte
+			version        uint64
+			older          int
+			report, status string
+		}{
+			{stolen, before, fsm.ExposureSince, 0, "lost with the DKEK of this cluster", "card is lost with the DKEK"},
+			{stolen, during, fsm.ExposureSince, 2, "was replacing", "card is lost with the DKEK"},
+			{fresh, after, fsm.ExposureSince, 2, "ec@1: it is older", "card is lost with a former DKEK"},
+			{fresh, after, fsm.ExposureSince - 1, 0, "ec@1: a former DKEK", ""},
+		} {
+			next, call := rebuild(t, test.shares, test.version)
+			for range 2 {
+				report, err := keybackup.Import(t.Context(), call, clustertest.ReadBackup(t, test.file), keybackup.Options{})
+				if older := next.Leader().View().RekeyCounts().Older; err != nil || older != test.older || !strings.Contains(fmt.Sprint(report), test.report) {
+					t.Errorf("%d older versions, %v, %v; want %d and %q", older, report, err, test.older, test.report)
+				}
+				wantWeakness(t, next, test.status)
+			}
+			if test.status != "" { // a rekey alone replaces no key
+				clustertest.RekeyUpTo(next, api.RekeyDone)
+				wantWeakness(t, next, "card is lost with a former DKEK")
+			}
+		}
+	})
+}
+
+func TestOneKeyDoesNotStopARebuild(t *testing.T) {
+	t.Parallel()
+	synctest.Test(t, func(t *testing.T) {
+		r := startRekeying(t, 2, nodetest.Options{})
+		for _, spec := range []node.KeySpec{{Name: "bound", Clients: []dkek.Fingerprint{{7}}}, {Name: "copied", Copies: 2}} {
+			spec.Type = hsm.ECDSAP256
+			_, err := r.Leader().CreateKey(t.Context(), spec)
+			clustertest.Must(t, err)
+		}
+		next, call := rebuild(t, r.exportDKEK(), fsm.CommandVersion)
+		_, err := next.Leader().CreateKey(t.Context(), node.KeySpec{Name: "aes", Type: hsm.AES256})
+		clustertest.Must(t, err)
+		report, err := keybackup.Import(t.Context(), call, clustertest.ReadBackup(t, clustertest.Backup(t, r.Cluster)), keybackup.Options{})
+		if !errors.Is(err, &api.Error{Code: api.CodeExists}) || report.Imported != 3 {
+			t.Fatalf("%+v, %v", report, err)
+		}
+		for _, want := range []string{"another key of this name", "bound: only the clients that it names", "copied: it had 2 copies, and has 1 here"} {
+			if !strings.Contains(fmt.Sprint(report), want) {
+				t.Errorf("the report does not say %q: %v", want, report)
+			}
+		}
+		if key, _ := next.Leader().View().Key("bound"); len(key.Policy.Clients) != 1 {
+			t.Errorf("its clients: %v", key.Policy.Clients)
+		}
+	})
+}
