@@ -1,6 +1,7 @@
 package simulation_test
 
 import (
+	"cmp"
 	"fmt"
 	"slices"
 
@@ -33,7 +34,13 @@ func (w *world) retireDevice() {
 			return ""
 		})
 	}
-	listed(func(warned bool) bool { return warned && entry.Open == 1 && entry.KCV == before.Devices[at].KCV })
+	listed(func(warned bool) bool {
+		return warned && entry.Open == 1 && cmp.Or(entry.ReportedKCV, entry.KCV) == before.Devices[at].KCV
+	})
 	w.ask(c, api.DeviceRetire, api.RetireRequest{Serial: serial, Index: entry.Index, Lost: lost, Reason: "simulated"}, nil)
 	listed(func(bool) bool { return entry.Open == 0 && (entry.Lost != "") == lost })
+	w.say("%v records that device as lost, whatever was said before", c)
+	again := api.RetireRequest{Serial: serial, KCV: before.Devices[at].KCV, Lost: true, Reason: "simulated"}
+	need(w.ask(c, api.DeviceRetire, again, nil, w.unlessAt(fsm.Since(fsm.KindDeviceLost))...) == nil)
+	listed(func(bool) bool { return entry.Open == 0 && entry.Lost != "" })
 }

@@ -69,6 +69,8 @@ func (w *world) importBackup() {
 	}
 	next.settle()
 	next.compareKeys(next.members[:1])
+	had, has := parseBackup(b.file).Machine.State().RekeyCounts().Older, next.status(operator).Keys.Older
+	statusHolds.require(has == had, "%d versions are older than the DKEK, and %d were in the backup", has, had)
 }
 
 // exportDKEK returns what is in the share files of an export.
