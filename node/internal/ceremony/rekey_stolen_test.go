@@ -90,8 +90,8 @@ func TestARestoreForgetsNoLostDevice(t *testing.T) {
 		informed, err := clustertest.PlanRestore(t, r.Cluster, r.Members[0], file, options)
 		clustertest.Must(t, err)
 		stopped := clustertest.OpenStopped(t, r.Cluster, r.Members[2])
-		if notes := fmt.Sprint(ignorant.Notes, stopped.NotesOn(ignorant, clustertest.ReadBackup(t, file))); !strings.Contains(notes, "cannot tell which devices") ||
-			!strings.Contains(notes, "was recorded as lost") {
+		notes := fmt.Sprint(ignorant.Notes, stopped.NotesOn(ignorant, clustertest.ReadBackup(t, file)))
+		if !strings.Contains(notes, "cannot tell which devices") || !strings.Contains(notes, "was recorded as lost") {
 			t.Errorf("a plan that lacks the device: %s", notes)
 		}
 		if notes := stopped.NotesOn(informed, clustertest.ReadBackup(t, file)); len(notes) > 0 {

@@ -53,7 +53,7 @@ func formerWarnings(w *warnings, view *fsm.View, status *api.Status) {
 		which, heals := "the DKEK", "replace the DKEK and rotate the keys, see docs/stolen.md"
 		e := d.Exposure(view)
 		if e.KCV != d.KCV {
-			heals = fmt.Sprintf("it last reported %v, but may have been refilled since, so replace the DKEK again and rotate the keys, see docs/stolen.md", d.KCV)
+			heals = fmt.Sprintf("it last reported %v, but may have been refilled since: replace the DKEK again and rotate the keys, see docs/stolen.md", d.KCV)
 		} else if e.Replaced {
 			which, heals = "a former DKEK", "with an old backup it gives keys of nodectl key list --older: rotate them, and delete their old versions"
 		}
