@@ -127,7 +127,11 @@ func TestRunWaitsForItsSeal(t *testing.T) {
 		t.Helper()
 		buffer := make([]byte, 1024)
 		systemd.SetReadDeadline(time.Now().Add(proctest.SettleTime))
-		if n, err := systemd.Read(buffer); err != nil || !strings.HasPrefix(string(buffer[:n]), want) {
+		n, err := systemd.Read(buffer)
+		for err == nil && bytes.HasPrefix(buffer[:n], []byte("STATUS=starting")) { // on a busy machine
+			n, err = systemd.Read(buffer)
+		}
+		if err != nil || !strings.HasPrefix(string(buffer[:n]), want) {
 			t.Errorf("systemd is told %q, %v: want %q", buffer[:n], err, want)
 		}
 	}

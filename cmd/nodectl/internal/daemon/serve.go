@@ -45,7 +45,10 @@ func Serve(ctx context.Context, a *cli.App, cfg *settings.Config, start Opener) 
 		return err
 	}
 	a.Err, log.Logger = log, logger // the last error must not block either
-	n, err := start(ctx, cfg, logger)
+	tell := func(state string) { Tell(a.Getenv, logger, state) }
+	starting, endReports := reportStart(ctx, logger, tell)
+	n, err := start(starting, cfg, logger)
+	endReports()
 	if err != nil {
 		if node.Final(err) {
 			err = &cli.RefusedForGood{Cause: err}
@@ -62,13 +65,12 @@ func Serve(ctx context.Context, a *cli.App, cfg *settings.Config, start Opener) 
 	}
 	defer release()
 	logger.Info("running", "name", cfg.Name, "listen", cfg.Listen, "socket", cfg.Socket)
-	tell := func(state string) { Tell(a.Getenv, logger, state) }
 	if sealed := n.Sealed(); sealed != nil {
 		tell("READY=1\nSTATUS=sealed: " + api.OneLine(sealed.Error()))
 		awaitUnsealed(ctx, n)
 		tell("STATUS=")
 	} else {
-		tell("READY=1")
+		tell("READY=1\nSTATUS=")
 	}
 	select {
 	case <-ctx.Done():

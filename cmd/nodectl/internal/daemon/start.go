@@ -35,6 +35,7 @@ func StartTimed(ctx context.Context, cfg *settings.Config, logger *slog.Logger, 
 	}
 	timing.RoundTrip = c.Timing.RoundTrip
 	c.Timing = timing
+	noteSteps(&c)
 	n, err := node.Open(ctx, c)
 	if err != nil {
 		return nil, WithStartHint(cfg, err)
