@@ -7,8 +7,6 @@ import (
 	"fmt"
 	"time"
 
-	"github.com/hashicorp/raft"
-
 	"github.com/keycustodian/keycustodian/fsm"
 	"github.com/keycustodian/keycustodian/node/internal/local"
 	"github.com/keycustodian/keycustodian/node/internal/members"
@@ -49,10 +47,7 @@ func (n *Node) openLog(ctx context.Context, m *local.Membership) (replog.Log, er
 		return nil, fmt.Errorf("node: open log: %w", err)
 	}
 	streams := members.MemberStreams{RaftLayer: n.local.Server().Raft(), Directory: n.members.Directory}
-	carrier := raft.NewNetworkTransportWithConfig(&raft.NetworkTransportConfig{
-		Stream: streams, ServerAddressProvider: streams, MaxPool: replog.MaxPool,
-		Timeout: n.local.Stretch(10 * time.Second), Logger: replog.RaftLogger(n.local.Logger()),
-	})
+	carrier := replog.NewTransport(streams, n.local.Stretch(10*time.Second), n.local.Logger())
 	config := replog.RaftConfig{
 		ID: n.local.ID().String(), Cluster: m.ID.String(), Dir: n.logFolder(), Machine: m.State,
 		Peers: members.PeerLog{Node: n.local, Directory: n.members.Directory}, Logger: n.local.Logger(),

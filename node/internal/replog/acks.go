@@ -18,6 +18,7 @@ type ackedTransport struct {
 	raftTransport
 	peerHas  func(id raft.ServerID, index uint64)
 	requests chan raft.RPC
+	backlogs backlogs
 
 	mu    sync.Mutex
 	round uint64
@@ -35,7 +36,8 @@ func newAckedTransport(t raftTransport, peerHas func(raft.ServerID, uint64)) *ac
 	if peerHas == nil {
 		peerHas = func(raft.ServerID, uint64) {}
 	}
-	return &ackedTransport{raftTransport: t, peerHas: peerHas, requests: make(chan raft.RPC), acks: map[raft.ServerID]ack{}}
+	return &ackedTransport{raftTransport: t, peerHas: peerHas, requests: make(chan raft.RPC), acks: map[raft.ServerID]ack{},
+		backlogs: backlogs{of: map[raft.ServerID]*backlog{}}}
 }
 
 // AppendEntries records the answers that count for rounds. Heartbeats come this way; answers in a

@@ -15,8 +15,8 @@ type ending struct {
 }
 
 // Close implements Log. Later calls wait for the same shutdown. ctx bounds the hand-over of
-// leadership. An error that wraps the cause of ctx says that Raft has not ended yet; the stores
-// are closed as soon as it has.
+// leadership, and the work on a snapshot. An error that wraps the cause of ctx says that Raft has not
+// ended yet; the stores are closed as soon as it has.
 func (l *Raft) Close(ctx context.Context) error {
 	ctx, cancel := l.bounded(ctx)
 	defer cancel()
@@ -66,6 +66,7 @@ func (l *Raft) finish(ctx context.Context, e *ending) {
 	if closer, ok := l.config.Transport.(raft.WithClose); ok {
 		failures = append(failures, closer.Close())
 	}
+	context.AfterFunc(ctx, func() { l.machine.aborted.Store(true) })
 	<-ended // Raft needs the stores until it has ended
 	close(l.stop)
 	l.loops.Wait()

@@ -384,5 +384,3 @@ func onVirtualTime(t *testing.T, script func(*testing.T)) {
 }
 
 func discard() *slog.Logger { return slog.New(slog.DiscardHandler) }
-
-func jsonReader(text string) io.Reader { return bytes.NewReader([]byte(text)) }

@@ -231,6 +231,18 @@ func (r *Router) ReadIndex(ctx context.Context) (uint64, error) {
 	return index, nil
 }
 
+// AwaitLeader implements Log.
+func (r *Router) AwaitLeader(ctx context.Context) bool {
+	for start := time.Now(); ; {
+		if _, led := r.log.Leader(); led {
+			return true
+		}
+		if !r.waitForLeader(ctx, start) {
+			return false
+		}
+	}
+}
+
 // waitForLeader waits a little for a change of leadership. It reports whether a request that began
 // at start should be tried again. It does not wait if there has been no leader for longer than
 // leaderTimeout.

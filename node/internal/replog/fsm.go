@@ -26,10 +26,11 @@ type appliedMachine struct {
 	restores atomic.Uint64 // snapshots restored so far
 	member   atomic.Bool   // a committed configuration has named this node
 	changed  wait.Signal   // applied grew
+	// aborted ends the writing or restoring of a snapshot, which can take longer than Close may.
+	aborted atomic.Bool
 
 	// Used only by Raft's state goroutine, and before it starts.
 	stopped  error // why nothing more is applied
-	inARow   int   // restores since the last applied entry
 	lastFail error // of the last Restore, which Raft only logs
 }
 
@@ -43,9 +44,6 @@ func (m *appliedMachine) ApplyBatch(entries []*raft.Log) []any {
 			continue
 		}
 		results[i] = m.apply(entry)
-	}
-	if m.stopped == nil {
-		m.inARow = 0
 	}
 	m.changed.Fire()
 	return results
@@ -111,7 +109,7 @@ func (m *appliedMachine) Snapshot() (raft.FSMSnapshot, error) {
 	if snapshot == nil {
 		return nil, errors.New("node: snapshot: none given") // Raft would panic
 	}
-	return persistedSnapshot{snapshot}, nil
+	return persistedSnapshot{abortableSnapshot{snapshot, &m.aborted}}, nil
 }
 
 // Restore implements raft.FSM.
@@ -121,7 +119,12 @@ func (m *appliedMachine) Restore(content io.ReadCloser) error {
 		err = m.stopped
 	}
 	if err == nil {
-		err = m.machine.Restore(content)
+		err = m.machine.Restore(readerFunc(func(into []byte) (int, error) {
+			if m.aborted.Load() {
+				return 0, ErrClosed
+			}
+			return content.Read(into)
+		}))
 	}
 	if err == nil { // last: a snapshot that does not verify must not cost the log
 		err = m.joins(meta.Index, meta.Term)
@@ -138,10 +141,6 @@ func (m *appliedMachine) Restore(content io.ReadCloser) error {
 	m.applied.Store(max(m.machine.AppliedIndex(), meta.ConfigurationIndex))
 	m.look(meta.Configuration)
 	m.changed.Fire()
-	if m.inARow++; m.inARow >= maxRestores {
-		m.fail(fmt.Errorf("node: restored %d snapshots in a row (the last at entry %d) and could apply nothing after any: "+
-			"this node's log differs from the cluster's; start it again, which drops that log", m.inARow, meta.Index))
-	}
 	return nil
 }
 
@@ -160,3 +159,23 @@ func (p persistedSnapshot) Persist(sink raft.SnapshotSink) error {
 }
 
 func (persistedSnapshot) Release() {}
+
+// abortableSnapshot is a snapshot whose writing fails once aborted is set.
+type abortableSnapshot struct {
+	content io.WriterTo
+	aborted *atomic.Bool
+}
+
+func (s abortableSnapshot) WriteTo(w io.Writer) (int64, error) {
+	return s.content.WriteTo(writerFunc(func(piece []byte) (int, error) {
+		if s.aborted.Load() {
+			return 0, ErrClosed
+		}
+		return w.Write(piece)
+	}))
+}
+
+// writerFunc is a function as an io.Writer.
+type writerFunc func([]byte) (int, error)
+
+func (f writerFunc) Write(piece []byte) (int, error) { return f(piece) }

@@ -3,7 +3,6 @@ package replog
 import (
 	"context"
 	"errors"
-	"io"
 	"reflect"
 	"slices"
 	"sync/atomic"
@@ -259,38 +258,6 @@ func TestGuard08ALogThatDiffersFromItsSnapshotIsDropped(t *testing.T) {
 				t.Errorf("kept %v, last %d; want %v, last %d", got, last, test.want, test.last)
 			}
 		})
-	}
-}
-
-func TestGuard08RepeatedRestoresStopTheNode(t *testing.T) {
-	t.Parallel()
-	var failed error
-	m := &appliedMachine{
-		id: "a", machine: &register{}, appliedFile: &AppliedIndex{}, joins: (&seamLog{tailLog: &tailLog{LogStore: raft.NewInmemStore()}}).join,
-		inARow: -1, fail: func(err error) { failed = err },
-	}
-	restore := func() {
-		t.Helper()
-		content := &openSnapshot{io.NopCloser(jsonReader(`{"Index":9}`)), raft.SnapshotMeta{Index: 9}}
-		if err := m.Restore(content); err != nil {
-			t.Fatal(err)
-		}
-		if m.applied.Load() != 9 {
-			t.Fatalf("a state restored at entry 9 says %d", m.applied.Load())
-		}
-	}
-	for range maxRestores {
-		restore()
-	}
-	m.ApplyBatch([]*raft.Log{{Index: 10, Data: []byte("x")}})
-	restore()
-	restore()
-	if failed != nil {
-		t.Errorf("stopped though entries were applied in between: %v", failed)
-	}
-	restore()
-	if failed == nil {
-		t.Error("restores for ever")
 	}
 }
 

@@ -12,10 +12,6 @@ const (
 	// differs around the snapshot restores it for ever.
 	minTrailingLogs = 10240
 
-	// maxRestores is the number of snapshots in a row, with no entry applied in between, after
-	// which a running node stops.
-	maxRestores = 3
-
 	// storeLockTimeout bounds the wait for another process to close the store.
 	storeLockTimeout = time.Second
 

@@ -38,6 +38,9 @@ type Log interface {
 
 	// Leader returns the leader, as far as this member knows.
 	Leader() (Peer, bool)
+	// AwaitLeader reports whether a leader is known. It waits for one as Propose does: not at all if there
+	// has been none for longer than an election takes.
+	AwaitLeader(ctx context.Context) bool
 	// IsLeader reports whether this member leads and has finished taking over.
 	IsLeader() bool
 	// LeaderChanged returns a channel that is closed when the result of Leader or IsLeader may

@@ -20,6 +20,7 @@ func sharedEnd(request *raft.AppendEntriesRequest) uint64 {
 func (t *ackedTransport) noteAnswer(id raft.ServerID, request *raft.AppendEntriesRequest, response *raft.AppendEntriesResponse) {
 	if end := sharedEnd(request); end > 0 && response.Success && response.Term == request.Term {
 		t.peerHas(id, end)
+		t.backlogs.accepted(id, request)
 	}
 }
 

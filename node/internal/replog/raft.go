@@ -96,6 +96,7 @@ type Raft struct {
 	raft        *raft.Raft
 	stores      *raftStores
 	acks        *ackedTransport
+	receiver    *snapshotReceiver
 	machine     *appliedMachine
 	appliedFile *AppliedIndex
 	openedAt    uint64 // the last index of log and snapshot at the start
@@ -168,8 +169,9 @@ func OpenRaft(config RaftConfig) (_ *Raft, err error) {
 	l.batches.apply = l.apply
 	l.Router = NewRouter(l, config.ID, config.Peers, config.Heartbeat, config.LeaderTimeout, config.Deadline)
 	seam := &seamLog{tailLog: tail}
-	// inARow begins at -1, because the restore at the start does not count.
-	l.machine = &appliedMachine{id: raft.ServerID(config.ID), machine: config.Machine, appliedFile: appliedFile, joins: seam.join, fail: l.fail, inARow: -1}
+	l.machine = &appliedMachine{id: raft.ServerID(config.ID), machine: config.Machine, appliedFile: appliedFile, joins: seam.join, fail: l.fail}
+	l.receiver = &snapshotReceiver{stop: l.stop, disk: stores.disk, fail: l.fail}
+	l.acks.backlogs.appliedBytes, tail.firstNeeded = l.machine.bytes.Load, l.firstNeeded
 	stores.stable.fail, stores.disk.fail, stores.summed.fail = l.fail, l.fail, l.fail
 	// Raft's loop waits until leadLoop reads from this channel, which may take a moment.
 	notify := make(chan bool, 64)
@@ -193,7 +195,7 @@ func OpenRaft(config RaftConfig) (_ *Raft, err error) {
 		l.acks.forward(l.stop, l.mayEnter(), func(rpc raft.RPC) raft.RPC {
 			stores.snapshots.expect(rpc)
 			l.forgetLeader(rpc)
-			return seam.corrected(rpc)
+			return seam.corrected(l.receiver.watch(rpc))
 		})
 	})
 	events := make(chan raft.Observation, 64)

@@ -101,7 +101,7 @@ func TestASnapshotThatDoesNotVerifyCostsNoLog(t *testing.T) {
 		log.StoreLog(&raft.Log{Index: i, Term: 1, Type: raft.LogCommand})
 	}
 	seam := &seamLog{tailLog: &tailLog{LogStore: log}}
-	m := &appliedMachine{id: "a", machine: badMachine{}, appliedFile: &AppliedIndex{}, joins: seam.join, inARow: -1, fail: func(error) {}}
+	m := &appliedMachine{id: "a", machine: badMachine{}, appliedFile: &AppliedIndex{}, joins: seam.join, fail: func(error) {}}
 	store := &snapshotStore{SnapshotStore: raft.NewInmemSnapshotStore()}
 	_, addresses := raft.NewInmemTransport("")
 	sink, err := store.Create(1, 100, 3, raft.Configuration{}, 1, addresses)

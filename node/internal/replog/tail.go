@@ -19,6 +19,8 @@ import (
 type tailLog struct {
 	raft.LogStore
 	disk *watchedLog
+	// firstNeeded, if set, returns the first entry that a compaction must leave.
+	firstNeeded func() uint64
 
 	mu       sync.Mutex    // held while writing
 	end      uint64        // the log's last entry, as Raft believes
@@ -140,6 +142,11 @@ const compactStep = 512
 
 // compact deletes the first entries of the log. The caller holds mu, which is released between the steps.
 func (t *tailLog) compact(first, last uint64) error {
+	if t.firstNeeded != nil {
+		if last = min(last, t.firstNeeded()-1); last < first {
+			return nil
+		}
+	}
 	for ; first+compactStep <= last; first += compactStep {
 		if err := t.LogStore.DeleteRange(first, first+compactStep-1); err != nil {
 			return err
