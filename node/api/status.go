@@ -96,6 +96,7 @@ const (
 	TopicReach          Topic = "reach"           // members that do not answer it
 	TopicAddress        Topic = "address"         // it has no quorum, and members do not answer at the addresses that it knows
 	TopicDistance       Topic = "distance"        // members whose round trip is longer than its timeouts allow
+	TopicSnapshot       Topic = "snapshot"        // a member that is receiving a snapshot from the leader
 	TopicRemoval        Topic = "removal"         // a member whose server is missing from the log of the program that embeds the nodes
 	TopicReplaced       Topic = "replaced"        // a member whose place another node has taken, and that is to be removed
 	TopicSealed         Topic = "sealed"          // a member that lacks a secret

@@ -66,9 +66,10 @@ func (r *request) admit(ctx context.Context) error {
 		return r.node.NotJoinedError()
 	case r.readsAsPinned():
 		return nil
-	case !r.node.HasQuorum() && r.caller.Role == api.Anyone:
-		return fmt.Errorf("%w: this node has yet to catch up, and does not know the key %s", replog.ErrNoLeader, r.caller.Fingerprint)
-	case !r.node.HasQuorum():
+	case !r.node.AwaitQuorum(ctx):
+		if r.caller.Role == api.Anyone {
+			return fmt.Errorf("%w: this node has yet to catch up, and does not know the caller's key %s", replog.ErrNoLeader, r.caller.Fingerprint)
+		}
 		return local.Unconfirmed(refusal, replog.ErrNoLeader)
 	}
 	return r.node.Decide(ctx, r.view, func(view *fsm.View) error {

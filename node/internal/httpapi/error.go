@@ -163,6 +163,8 @@ func (s *Server) translate(said *api.Error, err error) {
 		said.Hint = "the backup is from before the custodians had a cluster: " + hints.LaterBackup
 	case old && errors.Is(err, replog.ErrPutBack):
 		said.Hint = "to go on, at this node: nodectl cluster go-on"
+	case said.Hint == hints.Of(api.CodeNoQuorum) && s.node.IsCatchingUp():
+		said.Hint = "this node is starting or catching up: try again, or ask another node; nodectl cluster status --wait waits for it"
 	}
 	var elsewhere *replog.NotLeaderError
 	if errors.As(err, &elsewhere) {

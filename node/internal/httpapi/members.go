@@ -49,6 +49,9 @@ func (s *Server) report() local.Report {
 	if err := s.lifecycle.SpaceErr(); err != nil && w.State == api.StateOpen && w.Missing == "" {
 		w.Missing = api.Plain(err.Error())
 	}
+	if progress := s.snapshotProgress(n.ID()); progress != "" && w.State != api.StateSealed && !w.Stuck {
+		w.Missing = progress
+	}
 	if m, err := n.Membership(); err == nil {
 		w.Applied = m.Log.AppliedIndex()
 	}

@@ -167,7 +167,7 @@ func (r *request) requestID() error {
 // refreshView brings the view up to date if a majority answers soon. Otherwise the answer comes from
 // what this node has, and says how old that is. A node that has no state yet refuses.
 func (r *request) refreshView(ctx context.Context) error {
-	if err := r.refreshAnyView(ctx); err != nil {
+	if err := r.refreshBy(ctx, r.node.Look); err != nil {
 		return err
 	}
 	if _, known := r.view.Cluster(); !known {
@@ -177,11 +177,13 @@ func (r *request) refreshView(ctx context.Context) error {
 }
 
 // refreshAnyView is refreshView for the answers that a node can give without a state.
-func (r *request) refreshAnyView(ctx context.Context) error {
+func (r *request) refreshAnyView(ctx context.Context) error { return r.refreshBy(ctx, r.node.LookNow) }
+
+func (r *request) refreshBy(ctx context.Context, look func(context.Context) (*fsm.View, error)) error {
 	if _, err := r.node.Membership(); err != nil {
 		return err
 	}
-	r.view, r.unconfirmed = r.node.Look(ctx)
+	r.view, r.unconfirmed = look(ctx)
 	r.fresh = r.unconfirmed == nil
 	if r.caller.client != nil {
 		if now := r.who(r.http, r.view); now.Role == r.caller.Role { // it may have been added again, with other prefixes

@@ -1,6 +1,7 @@
 package local
 
 import (
+	"context"
 	"time"
 
 	"github.com/keycustodian/keycustodian/node/internal/replog"
@@ -33,6 +34,15 @@ func (n *Node) since(when func(replog.Log) time.Time) (time.Duration, bool) {
 func (n *Node) HasQuorum() bool {
 	age, ok := n.since(replog.Log.LastContact)
 	return ok && age < n.Stretch(QuorumSilence)
+}
+
+// AwaitQuorum is HasQuorum for a request that would fail without one. A node that has just started waits
+// for the first election, as long as the log's requests wait for a leader.
+func (n *Node) AwaitQuorum(ctx context.Context) bool {
+	if m := n.membership.Load(); m != nil && m.Log.LastContact().IsZero() {
+		return m.Log.AwaitLeader(ctx)
+	}
+	return n.HasQuorum()
 }
 
 // DiskErr says why this node cannot take part in changes now, or nil.

@@ -141,6 +141,7 @@ func (n *Node) Fresh(ctx context.Context) (*fsm.View, time.Duration, error) {
 	if age <= limit {
 		return view, age, nil
 	}
+	n.AwaitQuorum(ctx)
 	if err := n.touch(ctx, contactRetry); err != nil {
 		return nil, age, tooOld(age, limit, err)
 	}
@@ -158,6 +159,7 @@ func (n *Node) Known(ctx context.Context) (*fsm.View, error) {
 	if some && (n.Confirmed() || !n.isLed()) {
 		return view, nil
 	}
+	n.AwaitQuorum(ctx) // an election can take longer than touch waits
 	if err := n.touch(ctx, contactRetry); err != nil {
 		if putBack := (*hostlog.HostRestoredError)(nil); errors.As(err, &putBack) {
 			view = n.View()

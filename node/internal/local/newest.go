@@ -34,6 +34,7 @@ type refusalReads struct {
 // Newest is Consistent for a request that the local state refuses. It waits about a second, and
 // shares its read barrier with other such requests.
 func (n *Node) Newest(ctx context.Context) (*fsm.View, error) {
+	n.AwaitQuorum(ctx) // the first election can take longer than that
 	r := &n.refusalReads
 	before := r.begun.Load()
 	waiting, cancel := context.WithTimeout(ctx, 2*n.Stretch(readTimeout+refusalPause))
@@ -69,7 +70,16 @@ func (n *Node) consistentSoon(ctx context.Context) (*fsm.View, error) {
 // Look returns the state for a request that reads: the newest one if a majority answers soon.
 // Otherwise it returns the local state, which may be empty, and why that is not confirmed.
 func (n *Node) Look(ctx context.Context) (view *fsm.View, unconfirmed error) {
-	if !n.HasQuorum() {
+	return n.look(ctx, n.AwaitQuorum(ctx))
+}
+
+// LookNow is Look for a diagnosis: it does not wait for the first election after a start.
+func (n *Node) LookNow(ctx context.Context) (view *fsm.View, unconfirmed error) {
+	return n.look(ctx, n.HasQuorum())
+}
+
+func (n *Node) look(ctx context.Context, hasQuorum bool) (view *fsm.View, unconfirmed error) {
+	if !hasQuorum {
 		return n.View(), replog.ErrNoLeader
 	}
 	view, err := n.consistentSoon(ctx)

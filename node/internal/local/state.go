@@ -49,6 +49,13 @@ func (n *Node) AwaitsState() bool {
 	return (n.membership.Load() != nil || n.clusterOnDisk.Load() != nil) && !n.Confirmed()
 }
 
+// IsCatchingUp reports whether this node lacks the newest state for another reason than missing members: it
+// is opening its log, or has a leader whose entries or snapshot it has yet to read.
+func (n *Node) IsCatchingUp() bool {
+	_, receiving := n.SnapshotTo(n.ID())
+	return receiving || n.AwaitsState() && (!n.IsMember() || n.isLed())
+}
+
 // NoDKEK says why there is no proven DKEK in this node's state: the cluster has none, this node
 // has not caught up since its start, or it is in no cluster.
 func (n *Node) NoDKEK() error {

@@ -53,17 +53,24 @@ func (ms *Members) learnMembers() {
 			}
 			if heard := ms.askMembers(ctx); len(heard.Members) > 0 {
 				ms.Directory.reported.Store(&heard)
-				ms.node.Run(func(ctx context.Context) {
-					if wait.Sleep(ctx, hearsayTime) {
-						ms.Directory.reported.CompareAndSwap(&heard, nil)
-					}
-				})
+				ms.node.Run(func(ctx context.Context) { ms.expireHearsay(ctx, &heard) })
 			}
 			if !wait.Sleep(ctx, learnEvery) {
 				return
 			}
 		}
 	})
+}
+
+// expireHearsay ends the belief in a list after hearsayTime. That cuts the connections of its members, and
+// one of them may be sending a snapshot that takes longer. So during a snapshot the others are asked again in time.
+func (ms *Members) expireHearsay(ctx context.Context, heard *MemberList) {
+	defer ms.Directory.reported.CompareAndSwap(heard, nil)
+	for began := time.Now(); time.Since(began) < hearsayTime && wait.Sleep(ctx, learnEvery) && ms.Directory.reported.Load() == heard; {
+		if _, receiving := ms.node.SnapshotTo(ms.node.ID()); receiving && time.Since(began) >= hearsayTime/2 {
+			ms.Directory.NoteUnknown()
+		}
+	}
 }
 
 func MemberListOf(view *fsm.View) MemberList {
