@@ -163,6 +163,9 @@ func (s *Server) Answer(w http.ResponseWriter, req *http.Request, who func(*http
 	}
 	r := &request{server: s, node: s.node, route: e.route, http: req, writer: w, who: who, view: s.node.View()}
 	r.caller = who(req, r.view)
+	if row, ok := r.view.Cluster(); ok && r.caller.Role != api.Anyone {
+		w.Header().Set(api.HeaderMembers, api.Cluster{Incarnation: row.Incarnation, Changes: row.Changes}.Version())
+	}
 	var reply any
 	if err = r.admit(ctx); err != nil {
 		r.noteRefusal(ctx, err)
