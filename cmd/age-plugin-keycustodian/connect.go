@@ -42,7 +42,8 @@ func connect(ctx context.Context, ask passphrase) (*client.Client, error) {
 	if strings.HasPrefix(address, "unix:") {
 		return client.New(client.Config{Addresses: []string{address}})
 	}
-	file, err := client.ReadClusterFile(setting("NODECTL_CLUSTER", "cluster.json"))
+	path := setting("NODECTL_CLUSTER", "cluster.json")
+	file, err := client.ReadClusterFile(path)
 	if err != nil {
 		return nil, fmt.Errorf("%w: NODECTL_CLUSTER names the cluster file%s", err, wholePath)
 	}
@@ -54,6 +55,7 @@ func connect(ctx context.Context, ask passphrase) (*client.Client, error) {
 		return nil, err
 	}
 	config := file.Config(key)
+	config.File = path
 	if address != "" {
 		config.Addresses = strings.Split(address, ",")
 	}

@@ -43,6 +43,8 @@ type watcher struct {
 	expects func(time.Duration)
 	// notPassedOn, if set, is called if the answer has api.HeaderNotPassedOn.
 	notPassedOn func()
+	// shown, if set, gets the fingerprint of the server that answers.
+	shown *Fingerprint
 	// repeated says that the request was sent before.
 	repeated bool
 	// once says that it is not sent to this address again.

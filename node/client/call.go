@@ -5,6 +5,7 @@ import (
 	"cmp"
 	"context"
 	"crypto/rand"
+	"crypto/sha256"
 	"encoding/hex"
 	"encoding/json"
 	"errors"
@@ -127,9 +128,6 @@ func (c *Client) Do(ctx context.Context, name string, request, response any) (An
 	return answer, err
 }
 
-// errNotEnough means that another node may have a newer state.
-var errNotEnough = errors.New("its state is old")
-
 // ask sends a call to one address after the other, until an answer counts.
 func (c *Client) ask(ctx context.Context, call *call, response any) (Answer, error) {
 	return c.askRound(ctx, call, response, false)
@@ -142,7 +140,7 @@ func (c *Client) askRound(ctx context.Context, call *call, response any, again b
 	var refused error
 	var old *outcome        // the first answer to a look-up that no majority has confirmed
 	var nodeFailure outcome // the first answer that reports trouble of one node
-	r := c.newRound(call, response, again)
+	r := c.newRound(call, c.Addresses(), response, again)
 	tries := make([]error, len(r.addresses))
 	for o, ok := r.next(asking); ok; o, ok = r.next(asking) {
 		address, err := r.addresses[o.of], o.err
@@ -155,9 +153,6 @@ func (c *Client) askRound(ctx context.Context, call *call, response any, again b
 		}
 		if err == nil && r.read == nil {
 			err = call.parse(o.body, response)
-		}
-		if err == nil && call.enough != nil && !call.enough(o.answer) {
-			err = errNotEnough
 		}
 		if err == nil {
 			if !r.spread {
@@ -177,11 +172,7 @@ func (c *Client) askRound(ctx context.Context, call *call, response any, again b
 		}
 		var said *api.Error
 		if !errors.As(err, &said) {
-			var stranger *PinError // its text has the address
-			if !errors.As(err, &stranger) {
-				err = fmt.Errorf("%s: %w", address, err)
-			}
-			tries[o.of] = err
+			tries[o.of] = withAddress(address, err)
 			continue
 		}
 		switch {
@@ -219,6 +210,14 @@ func (c *Client) askRound(ctx context.Context, call *call, response any, again b
 	return Answer{}, &UnreachableError{Tries: tries}
 }
 
+// withAddress returns the error of one try, with the address in its text.
+func withAddress(address string, err error) error {
+	if errors.As(err, new(*PinError)) { // its text has the address
+		return err
+	}
+	return fmt.Errorf("%s: %w", address, err)
+}
+
 // another reports whether another node may succeed after this code.
 func another(code api.Code) bool {
 	return code.Exit() == api.ExitRetry || code == api.CodeUnavailable
@@ -254,9 +253,6 @@ type call struct {
 	work  string // the route and the key; such calls take about the same time each
 	// approval says how approvals are asked for; nil for calls that need none.
 	approval *Approval
-	// enough looks at each answer that was read. Where it returns false, the next address is
-	// asked too. Nil accepts the first answer.
-	enough func(Answer) bool
 	// doubtful is set where a try may have reached a node, and no answer said what became of
 	// it.
 	doubtful atomic.Bool
@@ -437,6 +433,10 @@ func (c *Client) exchange(req *http.Request, call *call, read func(io.Reader) er
 	defer done()
 	defer answer.Body.Close()
 	a := Answer{Node: answer.Header.Get(api.HeaderNode), StateAge: -1}
+	c.refreshIfDue(call, answer)
+	if w.shown != nil && answer.TLS != nil {
+		*w.shown = sha256.Sum256(answer.TLS.PeerCertificates[0].RawSubjectPublicKeyInfo)
+	}
 	if answer.Header.Get(api.HeaderNotPassedOn) != "" && w.notPassedOn != nil {
 		w.notPassedOn()
 	}

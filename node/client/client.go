@@ -7,9 +7,10 @@
 //
 // Guaranteed: the client trusts a server only by a pinned fingerprint, over TLS 1.3. A change
 // carries a request ID, so that trying it again at the next address does not make it twice. A
-// request with a PIN or a seal secret is sent once. Not guaranteed: that the list of members
-// is up to date. The client still trusts a removed member while its fingerprint is pinned, so
-// refresh the list ([Client.Refresh]) and keep the cluster file.
+// request with a PIN or a seal secret is sent once. A client that was made from a cluster file
+// follows the cluster's members while it is used, and one node cannot make it drop the others
+// ([Client.Refresh]). It writes no file unless [Config].File is set. Not guaranteed: that the list
+// of members is up to date. The client trusts a removed member until others confirm the removal.
 //
 //	file, err := client.ReadClusterFile("cluster.json")
 //	c, err := client.New(file.Config(own))
@@ -48,6 +49,10 @@ type Config struct {
 	Cluster string
 	// Incarnation and Changes are those of the cluster file from which Addresses and Members
 	// are. [Client.Refresh] accepts no older list. Zero accepts any.
+	//
+	// With an Incarnation and a Key, the client refreshes its members in the background: when an
+	// answer announces a change, and at the first answer after ten minutes. With an [SSHAgentKey]
+	// it does so only if it writes File.
 	Incarnation, Changes uint64
 	// Key is the caller's own: Ed25519, ECDSA or RSA. Nil on a socket, and for routes that
 	// need no client key. It may be a crypto.MessageSigner, such as an [SSHAgentKey].
@@ -61,6 +66,11 @@ type Config struct {
 	// Dial makes the connection to one of Addresses, for a tunnel or a network in memory. The
 	// client speaks TLS on it. Nil is TCP; not used on a socket.
 	Dial func(ctx context.Context, address string) (net.Conn, error)
+	// File is the path of the cluster file from which this Config was made, if the client is to keep
+	// it up to date for the program's next start. The file's members then count in place of Members.
+	// The client also writes files beside it, so it needs to write to the folder. It writes nothing
+	// if Key is that of one of the file's operators, who refresh their files with nodectl.
+	File string
 }
 
 func (c *Config) validate() error {
@@ -109,15 +119,19 @@ type Client struct {
 	spread       spread
 	links        *links // of a key in ssh-agent; nil for other keys
 	approval     Approval
+	file         string // path of the cluster file, or empty
+	writesFile   bool
+	refresher    refresher
 
-	mu         sync.Mutex
-	known      api.Cluster // without members; says how old the pins are
-	addresses  []string
-	pins       map[Fingerprint]bool
-	noMajority time.Time                // when a look-up last found no node with a majority
-	current    int                      // the address that answered last
-	usual      map[string]time.Duration // time that recent answers took on average, by route
-	slowest    map[string]time.Duration // longest time that recent answers took, by call.work; only slow ones
+	mu           sync.Mutex
+	members      Pins
+	ownAddresses bool // the user chose the addresses, so they do not follow the members
+	addresses    []string
+	pins         map[Fingerprint]bool     // the keys of members, and those that follow from them
+	noMajority   time.Time                // when a look-up last found no node with a majority
+	current      int                      // the address that answered last
+	usual        map[string]time.Duration // time that recent answers took on average, by route
+	slowest      map[string]time.Duration // longest time that recent answers took, by call.work; only slow ones
 }
 
 // New makes a client. It connects at the first request.
@@ -128,7 +142,7 @@ func New(config Config) (*Client, error) {
 	}
 	c := &Client{
 		cluster: config.Cluster, timeout: config.Timeout, approval: config.Approval,
-		known:     api.Cluster{Incarnation: config.Incarnation, Changes: config.Changes},
+		members:   Pins{Cluster: api.Cluster{ID: config.Cluster, Incarnation: config.Incarnation, Changes: config.Changes}},
 		addresses: append([]string(nil), config.Addresses...),
 		routes:    map[string]api.Route{}, usual: map[string]time.Duration{}, slowest: map[string]time.Duration{},
 		silence: silence, aliveTimeout: aliveTimeout,
@@ -145,11 +159,9 @@ func New(config Config) (*Client, error) {
 		c.probe = &http.Client{Transport: socketTransport(path), CheckRedirect: refuseRedirect}
 		return c, nil
 	}
-	pins, err := parsePins(config.Members)
-	if err != nil {
+	if err := c.startMembers(config); err != nil {
 		return nil, err
 	}
-	c.pins = pins
 	to := &dialer{connect: config.Dial, pinned: c.pinned}
 	if to.connect == nil {
 		to.connect = func(ctx context.Context, address string) (net.Conn, error) {
@@ -189,8 +201,12 @@ func (c *Client) transportFor(key crypto.Signer, to *dialer) (http.RoundTripper,
 // other server.
 func refuseRedirect(*http.Request, []*http.Request) error { return http.ErrUseLastResponse }
 
-// Close closes idle connections. Those of an [SSHAgentKey] stay until that is closed.
-func (c *Client) Close() { c.http.CloseIdleConnections() }
+// Close closes idle connections. Those of an [SSHAgentKey] stay until that is closed. If the client
+// is refreshing [Config].File, Close first waits for that, which gives up after five seconds.
+func (c *Client) Close() {
+	c.refresher.wait(c.writesFile)
+	c.http.CloseIdleConnections()
+}
 
 // Addresses returns the addresses in the order in which the next request tries them.
 func (c *Client) Addresses() []string {

@@ -1,16 +1,15 @@
 package client
 
 import (
-	"context"
 	"crypto"
-	"encoding/json"
+	"crypto/sha256"
 	"errors"
 	"fmt"
 	"io"
 	"os"
-	"path/filepath"
-	"time"
+	"slices"
 
+	"github.com/keycustodian/keycustodian/internal/clusterfile"
 	"github.com/keycustodian/keycustodian/internal/textfile"
 	"github.com/keycustodian/keycustodian/node/api"
 )
@@ -29,8 +28,8 @@ type ClusterFile struct {
 	// Cluster and the addresses of its members, as of the last refresh.
 	Cluster api.Cluster `json:"cluster"`
 	// Operators is the set that the owner has pinned. It is written at cluster init and
-	// changed only by verified govern records, never taken from an answer. Null for clients
-	// that are no operators.
+	// changed only by verified govern records, never taken from an answer. Clients that are
+	// no operators do not need it.
 	Operators *api.OperatorSet `json:"operators,omitempty"`
 }
 
@@ -75,24 +74,7 @@ func ReadClusterFile(path string) (*ClusterFile, error) {
 // Write replaces the file at path atomically. A new file has mode 0600, and one that exists keeps
 // its mode, so that those who could read it still can.
 func (f *ClusterFile) Write(path string) error {
-	content, err := json.MarshalIndent(f, "", "  ")
-	if err != nil {
-		return fmt.Errorf("client: cluster file: %w", err)
-	}
-	beside, err := os.CreateTemp(filepath.Dir(path), "."+filepath.Base(path)+".*.new")
-	if err != nil {
-		return fmt.Errorf("client: cluster file: %w", err)
-	}
-	defer os.Remove(beside.Name())
-	if former, err := os.Stat(path); err == nil {
-		beside.Chmod(former.Mode().Perm()) // fails only on disks without modes
-	}
-	_, err = beside.Write(append(content, '\n'))
-	err = errors.Join(err, beside.Sync(), beside.Close())
-	if err == nil {
-		err = os.Rename(beside.Name(), path)
-	}
-	if err != nil {
+	if err := clusterfile.Write(path, "", f); err != nil {
 		return fmt.Errorf("client: cluster file: %w", err)
 	}
 	return nil
@@ -125,76 +107,11 @@ func (f *ClusterFile) Fingerprints() []string {
 	return fingerprints
 }
 
-// ErrOlder means that all nodes that answered know only a list of members that was replaced
-// since.
-var ErrOlder = errors.New("client: the nodes that answer know an older list of members than this client does")
-
-// settledAge is the greatest age of a state with which the search for a newer one ends. A
-// node that hears from a majority answers a read request with age 0.
-const settledAge = time.Second
-
-// Refresh asks the cluster for its members. From then on the client uses and trusts those. A
-// node that hears from no majority may have an old list, so the other nodes are asked too and
-// the newest list is taken. Where all lists are older than the client's own, nothing changes
-// and the error is [ErrOlder]. On a socket nothing is pinned and nothing changes.
-func (c *Client) Refresh(ctx context.Context) (api.Cluster, error) {
-	c.mu.Lock()
-	known := c.known
-	c.mu.Unlock()
-	cluster, err := c.newest(ctx, known)
-	if err != nil {
-		return cluster, err
+// HasOperator reports whether a key, which may be nil, is that of an operator whom the file pins.
+func (f *ClusterFile) HasOperator(key crypto.Signer) bool {
+	if f.Operators == nil || key == nil {
+		return false
 	}
-	if c.cluster != "" && cluster.ID != c.cluster {
-		return cluster, fmt.Errorf("client: the answer is from cluster %.40s, not %s", cluster.ID, c.cluster)
-	}
-	if c.socket != "" {
-		return cluster, nil
-	}
-	fresh := &ClusterFile{Cluster: cluster}
-	pins, err := parsePins(fresh.Fingerprints())
-	if err != nil {
-		return cluster, err
-	}
-	if len(pins) == 0 {
-		return cluster, errors.New("client: the cluster named no members")
-	}
-	c.mu.Lock()
-	defer c.mu.Unlock()
-	if cluster.OlderThan(c.known) { // another call was faster and got a newer list
-		return cluster, ErrOlder
-	}
-	c.pins, c.addresses, c.current = pins, fresh.Addresses(), 0
-	c.known = api.Cluster{Incarnation: cluster.Incarnation, Changes: cluster.Changes}
-	return cluster, nil
-}
-
-// newest asks for the list of members until a node that hears from a majority gives one that
-// is not older than the known one.
-func (c *Client) newest(ctx context.Context, known api.Cluster) (api.Cluster, error) {
-	call, err := newCall(ctx, c.routes[api.ClusterShow], nil)
-	if err != nil {
-		return api.Cluster{}, err
-	}
-	var said, best api.Cluster
-	found := false
-	call.enough = func(a Answer) bool {
-		if !found || best.OlderThan(said) {
-			best, found = said, true
-		}
-		foreign := c.cluster != "" && said.ID != c.cluster // an error: its numbers cannot be compared
-		if foreign {
-			best = said
-		}
-		said = api.Cluster{}
-		return foreign || !best.OlderThan(known) && 0 <= a.StateAge && a.StateAge <= settledAge
-	}
-	_, err = c.ask(ctx, call, &said)
-	switch {
-	case !found || ctx.Err() != nil:
-		return api.Cluster{}, err
-	case best.OlderThan(known):
-		return api.Cluster{}, ErrOlder
-	}
-	return best, nil
+	own, err := KeyFingerprint(key.Public())
+	return err == nil && slices.ContainsFunc(f.Operators.Operators, func(o api.OperatorKey) bool { return sha256.Sum256(o.Public) == own })
 }

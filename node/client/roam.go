@@ -37,6 +37,10 @@ type round struct {
 	// against a limit at the same node, but not at the next one. again marks the round that follows
 	// if no other node does the use.
 	once, again bool
+	// atOnce says that no address waits for another one.
+	atOnce bool
+	// identify, if set, says which member has answered with a key.
+	identify func(ctx context.Context, address string, shown Fingerprint) string
 }
 
 // outcome is the result of one address.
@@ -46,10 +50,12 @@ type outcome struct {
 	body   []byte
 	err    error
 	took   time.Duration
+	server Fingerprint // only with round.identify
+	voter  string      // the result of round.identify
 }
 
-func (c *Client) newRound(call *call, response any, again bool) *round {
-	r := &round{client: c, call: call, again: again, addresses: c.Addresses(), waiting: map[int]bool{}}
+func (c *Client) newRound(call *call, addresses []string, response any, again bool) *round {
+	r := &round{client: c, call: call, again: again, addresses: addresses, waiting: map[int]bool{}}
 	if call.uses() {
 		r.addresses, r.spread = c.spread.order(call.work, r.addresses)
 		r.once = !again && len(r.addresses) > 1
@@ -63,6 +69,9 @@ func (c *Client) newRound(call *call, response any, again bool) *round {
 func (r *round) next(ctx context.Context) (outcome, bool) {
 	for {
 		r.ask(ctx)
+		for r.atOnce && r.asked < len(r.addresses) {
+			r.ask(ctx)
+		}
 		if len(r.waiting) == 0 {
 			return outcome{}, false
 		}
@@ -94,7 +103,7 @@ func (r *round) ask(ctx context.Context) {
 	}
 	i := r.asked
 	r.asked++
-	r.waiting[i] = false
+	r.waiting[i] = r.atOnce
 	quiet := sync.OnceFunc(func() { r.quiet <- i })
 	answered := func(time.Duration, error) {}
 	if r.spread {
@@ -109,9 +118,16 @@ func (r *round) ask(ctx context.Context) {
 			defer late.Stop()
 			w.expects = func(takes time.Duration) { late.Reset(max(delay, soon+2*takes)) }
 		}
+		if r.identify != nil {
+			w.shown = new(Fingerprint)
+		}
 		answer, body, err := r.client.try(ctx, r.addresses[i], r.call, r.read, w)
-		answered(time.Since(began), err)
-		r.ended <- outcome{i, answer, body, err, time.Since(began)}
+		o := outcome{of: i, answer: answer, body: body, err: err, took: time.Since(began)}
+		answered(o.took, err)
+		if r.identify != nil && err == nil {
+			o.server, o.voter = *w.shown, r.identify(ctx, r.addresses[i], *w.shown)
+		}
+		r.ended <- o
 	}()
 }
 

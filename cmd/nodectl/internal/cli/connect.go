@@ -8,7 +8,6 @@ import (
 	"io/fs"
 	"os"
 	"path/filepath"
-	"reflect"
 	"strings"
 	"time"
 
@@ -19,16 +18,10 @@ import (
 	"github.com/keycustodian/keycustodian/node/client"
 )
 
-const (
-	// RefreshAfter is how old a cluster file may get before the next command
-	// that reaches the cluster refreshes it.
-	RefreshAfter   = 10 * time.Minute
-	refreshTimeout = 5 * time.Second
-	// freshEnough is how old a node's state may be before nodectl says so. A node hears from
-	// its leader several times in a heartbeat's timeout (500 ms). So a node without a leader
-	// exceeds this before it refuses its first change.
-	freshEnough = time.Second
-)
+// freshEnough is how old a node's state may be before nodectl says so. A node hears from
+// its leader several times in a heartbeat's timeout (500 ms). So a node without a leader
+// exceeds this before it refuses its first change.
+const freshEnough = time.Second
 
 // First returns the flag, else the variable, else the default.
 func (a *App) First(flag, variable, otherwise string) string {
@@ -63,6 +56,8 @@ type Session struct {
 	App    *App
 	File   *client.ClusterFile // nil where there is none, as on a socket
 	Signer crypto.Signer       // the caller's key; nil on a socket until asked for
+
+	follows bool // the caller is no operator, so the client keeps the cluster file up to date
 }
 
 // Connect opens a session as the flags and the environment say.
@@ -94,6 +89,9 @@ func (a *App) Connect(ctx context.Context) (*Session, error) {
 			return nil, err
 		}
 		config.Key = s.Signer
+		if info, err := os.Stat(a.ClusterPath()); err == nil && info.Mode().IsRegular() && !a.Unasked { // a completion must not wait
+			config.File, s.follows = a.ClusterPath(), !file.HasOperator(s.Signer)
+		}
 	}
 	if s.Client, err = client.New(config); err != nil {
 		return nil, Hint("addresses are host:port,host:port or unix:/path", &UsageError{Cause: err})
@@ -176,108 +174,13 @@ func (s *Session) SayAge(answer client.Answer, err error) {
 	}
 }
 
-// End refreshes the cluster file if it is old, and closes the session. A failure here does not
-// fail the command, which is done.
-func (s *Session) End(ctx context.Context) {
-	defer s.Close()
-	path := s.App.ClusterPath()
-	info, err := os.Stat(path)
-	if s.File == nil || err != nil || time.Since(info.ModTime()) < RefreshAfter {
-		return
-	}
-	ctx, cancel := context.WithTimeout(ctx, refreshTimeout)
-	defer cancel()
-	if cluster, err := s.Refresh(ctx); err == nil {
-		if err := s.Keep(ctx, cluster); err != nil {
-			hint := ""
-			if errors.Is(err, ErrMemberGone) {
-				hint = "; if that is right: nodectl cluster refresh"
-			}
-			s.App.Say("note: the cluster file was not refreshed: %s%s", api.Plain(err.Error()), hint)
-		}
-	}
-}
-
-// Freshen refreshes the cluster file now, before its members are compared with something that
-// is signed. If the answering node knows an older list than the file, the file stays. Only
-// commands that have to update the file (Trusting) return that as an error.
-func (s *Session) Freshen(ctx context.Context) error {
-	if s.File == nil {
-		return nil
-	}
-	done := s.App.Busy(Doing(api.ClusterShow))
-	cluster, err := s.Refresh(ctx)
-	done()
-	switch {
-	case errors.Is(err, client.ErrOlder) && s.App.Trusting:
-		return Hint("try again when a majority is in reach; if that does not help, get another copy of the cluster file from an operator whom you trust", err)
-	case errors.Is(err, client.ErrOlder):
-		s.App.Say("note: the nodes that answer know an older list of members than the cluster file: it stays as it is")
-		return nil
-	case err != nil:
-		return err
-	}
-	return s.Keep(ctx, cluster)
-}
-
-// ErrMemberGone means that a member of an operator's cluster file is missing from a node's list.
-var ErrMemberGone = errors.New("is no longer a member, or has another key")
-
-// Keep writes the cluster file if the members have changed, and updates its modification time
-// if they have not. The list is only one node's word. Keep names new members, and they stay
-// among [App.NewMembers] until they are accepted. An operator's
-// file drops a member, or takes another key for it, only in commands that have to do so
-// (Trusting): a node that could hide members could have all shares dealt to itself. A key that the
-// member's former key has signed is taken in any command.
-func (s *Session) Keep(ctx context.Context, cluster api.Cluster) error {
-	path := s.App.ClusterPath()
-	if reflect.DeepEqual(cluster, s.File.Cluster) {
-		now := time.Now()
-		os.Chtimes(path, now, now)
-		return nil
-	}
-	came, gone := MemberChanges(s.File.Cluster.Members, cluster.Members)
-	if len(gone) > 0 && s.File.Operators != nil && !s.App.Trusting {
-		if _, gone = MemberChanges(s.FollowKeys(ctx, s.File.Cluster.Members, cluster.Members), cluster.Members); len(gone) > 0 {
-			return Hint("if that is right: nodectl cluster refresh, and repeat",
-				fmt.Errorf("the node says that %s %w", strings.Join(gone, ", "), ErrMemberGone))
-		}
-	}
-	if len(came) > 0 {
-		if err := s.keepAccepted(ctx, cluster.Members); err != nil {
-			return err
-		}
-	}
-	for _, text := range came {
-		s.App.Say("note: new in the cluster file: %s", text)
-	}
-	s.File.Cluster = cluster
-	return s.File.Write(path)
-}
-
-// MemberChanges names the members that came and went. A member whose key changed is in both
-// lists.
-func MemberChanges(before, after []api.Endpoint) (came, gone []string) {
-	for _, m := range after {
-		if !hasMember(before, m) {
-			came = append(came, MemberText(m))
-		}
-	}
-	for _, m := range before {
-		if !hasMember(after, m) {
-			gone = append(gone, MemberText(m))
-		}
-	}
-	return came, gone
-}
-
 // Member finds a node by its name, its ID or a unique prefix of either. A prefix of an ID needs
 // at least api.ShortestID characters.
 func (s *Session) Member(ctx context.Context, text string) (api.Endpoint, error) {
-	if err := s.Freshen(ctx); err != nil {
+	members, err := s.refreshFile(ctx)
+	if err != nil {
 		return api.Endpoint{}, err
 	}
-	members := s.Members()
 	if s.File == nil {
 		var cluster api.Cluster
 		if err := s.Call(ctx, api.ClusterShow, nil, &cluster); err != nil {

@@ -1,0 +1,115 @@
+package cli
+
+import (
+	"crypto"
+	"errors"
+	"io"
+	"os"
+	"path/filepath"
+	"testing"
+	"time"
+
+	"github.com/keycustodian/keycustodian/internal/clusterfile/memberstest"
+	"github.com/keycustodian/keycustodian/node/api"
+	"github.com/keycustodian/keycustodian/node/client"
+)
+
+// sharedFile is a cluster file with a, b and c, which "operator" and "client" both use.
+type sharedFile struct {
+	t             *testing.T
+	path          string
+	keys          *ownKeys
+	a, b, c, x, y *memberstest.Node
+}
+
+func newSharedFile(t *testing.T) *sharedFile {
+	t.Parallel()
+	operator, public := memberstest.NewKey(t)
+	other, _ := memberstest.NewKey(t)
+	keys := &ownKeys{loaded: map[string]crypto.Signer{"operator": operator, "client": other}}
+	node := func(name string) *memberstest.Node { return memberstest.Start(t, name) }
+	f := &sharedFile{t, filepath.Join(t.TempDir(), "cluster.json"), keys, node("a"), node("b"), node("c"), node("x"), node("y")}
+	file := client.ClusterFile{
+		Format: client.ClusterFormat, Cluster: memberstest.Agree(3, f.a, f.b, f.c), Operators: &api.OperatorSet{Operators: []api.OperatorKey{{Public: public}}},
+	}
+	f.must(file.Write(f.path))
+	return f
+}
+
+func (f *sharedFile) must(err error) {
+	f.t.Helper()
+	if err != nil {
+		f.t.Fatal(err)
+	}
+}
+
+func (f *sharedFile) session(who string) *Session {
+	a := &App{Streams: Streams{Err: io.Discard}, Getenv: func(string) string { return "" }, cluster: f.path, Key: who, keys: f.keys}
+	s, err := a.Connect(f.t.Context())
+	f.must(err)
+	f.t.Cleanup(s.Close)
+	return s
+}
+
+// command runs a command when the file is old, and checks the members that it has afterwards.
+func (f *sharedFile) command(who, want string) {
+	f.t.Helper()
+	f.must(os.Chtimes(f.path, time.Time{}, time.Now().Add(-time.Hour)))
+	s := f.session(who)
+	f.must(s.Call(f.t.Context(), api.WhoAmI, nil, nil))
+	s.End(f.t.Context())
+	if got := memberstest.Names(f.session(who).Members()); got != want {
+		f.t.Fatalf("after a command of the %s the file has %q, want %q", who, got, want)
+	}
+}
+
+func TestAClientFollowsAndTheOperatorKeepsTheGuard(t *testing.T) {
+	f := newSharedFile(t)
+	memberstest.Agree(5, f.b, f.c, f.x)
+	f.command("operator", "a b c")
+	f.command("client", "b c x")
+
+	memberstest.Agree(7, f.c, f.x, f.y)
+	agent := f.session("client")
+	list, err := agent.Refresh(t.Context())
+	f.must(errors.Join(err, agent.Keep(t.Context(), list)))
+	f.command("operator", "c x y")
+
+	for _, who := range []string{"operator", "client"} { // the client may have become an operator
+		if err := f.session(who).Freshen(t.Context()); !errors.Is(err, ErrMemberGone) {
+			t.Errorf("the %s could sign: %v", who, err)
+		}
+	}
+	f.must(os.WriteFile(f.path+".pending", []byte("{"), 0o600))
+	if err := f.session("operator").Freshen(t.Context()); err == nil {
+		t.Error("a damaged file ends the guard")
+	}
+	s := f.session("operator")
+	s.App.Trusting = true
+	f.must(s.Freshen(t.Context()))
+	f.must(f.session("operator").Freshen(t.Context()))
+	if got := memberstest.Names(s.App.NewMembers(s.File)); got != "x y" {
+		t.Errorf("the members that are not accepted are %q", got)
+	}
+}
+
+func TestMembersThatOneNodeNamedToAnOperatorConfirmNothing(t *testing.T) {
+	f := newSharedFile(t)
+	memberstest.Agree(5, f.a, f.b, f.c, f.x, f.y)
+	memberstest.Stop(f.b, f.c)
+	f.command("operator", "a b c x y")
+	memberstest.Agree(7, f.a, f.x, f.y)
+	f.command("client", "a b c x y")
+}
+
+func TestALongSessionKeepsOperatorsThatWerePinnedMeanwhile(t *testing.T) {
+	f := newSharedFile(t)
+	long, later := f.session("operator"), f.session("operator")
+	later.File.Operators.Number = 2
+	f.must(later.File.Write(f.path))
+	memberstest.Agree(4, f.a, f.b, f.c, f.x)
+	f.must(long.Freshen(t.Context()))
+	if file := f.session("operator").File; file.Operators.Number != 2 || len(file.Cluster.Members) != 4 {
+		t.Errorf("the file has set %d and %d members", file.Operators.Number, len(file.Cluster.Members))
+	}
+}

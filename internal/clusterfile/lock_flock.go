@@ -1,0 +1,29 @@
+//go:build linux || darwin || freebsd || netbsd || openbsd
+
+package clusterfile
+
+import (
+	"os"
+	"path/filepath"
+	"syscall"
+	"time"
+)
+
+// lockWait is much longer than a program needs to write the files.
+const lockWait = 2 * time.Second
+
+// Lock makes programs that change the cluster file at path take turns. It locks the folder, since the
+// files are replaced. It returns without the lock if the disk has none, or after lockWait: a program
+// that was stopped must not block all others.
+func Lock(path string) (unlock func()) {
+	folder, err := os.Open(filepath.Dir(path))
+	if err != nil {
+		return func() {}
+	}
+	for began := time.Now(); time.Since(began) < lockWait; time.Sleep(10 * time.Millisecond) {
+		if syscall.Flock(int(folder.Fd()), syscall.LOCK_EX|syscall.LOCK_NB) != syscall.EWOULDBLOCK {
+			break
+		}
+	}
+	return func() { folder.Close() }
+}

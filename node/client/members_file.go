@@ -1,0 +1,121 @@
+package client
+
+import (
+	"cmp"
+	"fmt"
+	"os"
+	"reflect"
+	"slices"
+	"time"
+
+	"github.com/keycustodian/keycustodian/internal/clusterfile"
+	"github.com/keycustodian/keycustodian/node/api"
+)
+
+// startMembers sets the members that a new client knows, and when it first refreshes them.
+func (c *Client) startMembers(config Config) error {
+	if _, err := parsePins(config.Members); err != nil {
+		return err
+	}
+	known, pending, refreshed := c.members, clusterfile.Pending{}, time.Now()
+	c.ownAddresses = len(config.Addresses) != len(config.Members)
+	for i, fingerprint := range config.Members {
+		m := api.Endpoint{Fingerprint: fingerprint}
+		if !c.ownAddresses {
+			m.Address = config.Addresses[i]
+		}
+		known.Cluster.Members = append(known.Cluster.Members, m)
+	}
+	info, err := os.Stat(config.File)
+	if config.File != "" && err != nil {
+		return fmt.Errorf("client: cluster file: %w", err)
+	}
+	if err == nil && info.Mode().IsRegular() { // a pipe cannot be read again, nor replaced
+		c.file = config.File
+		file, err := c.readFile()
+		if err != nil {
+			return err
+		}
+		if file.Cluster.Version() == known.Cluster.Version() { // otherwise another program has just refreshed it
+			c.ownAddresses = !slices.Equal(config.Addresses, file.Addresses())
+		}
+		pending, _ = clusterfile.ReadPending(c.file, file.Cluster) // saveFile reports a failure
+		known = Pins{Cluster: file.Cluster, Unconfirmed: pending.Unconfirmed}
+		if c.writesFile = !file.HasOperator(config.Key); c.writesFile {
+			refreshed = info.ModTime()
+		}
+	}
+	c.setMembers(known)
+	_, inAgent := config.Key.(*SSHAgentKey) // a refresh that is not stored is not worth a touch
+	c.refresher.enabled = config.Key != nil && known.Cluster.Incarnation != 0 && (c.writesFile || !inAgent)
+	c.refresher.due, c.refresher.announced = refreshed.Add(refreshEvery), cmp.Or(pending.Announced, known.Cluster.Version())
+	return nil
+}
+
+func (c *Client) readFile() (*ClusterFile, error) {
+	file, err := ReadClusterFile(c.file)
+	if err == nil && file.Cluster.ID != c.cluster {
+		return nil, fmt.Errorf("client: cluster file: %s is of another cluster than the client", c.file)
+	}
+	return file, err
+}
+
+// loadNewerFile takes the members of the cluster file if a person or another program has refreshed it.
+func (c *Client) loadNewerFile() {
+	if c.file == "" {
+		return
+	}
+	file, err := c.readFile()
+	if err != nil {
+		return
+	}
+	pending, err := clusterfile.ReadPending(c.file, file.Cluster)
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	if err == nil && c.members.Cluster.OlderThan(file.Cluster) {
+		c.setMembers(Pins{Cluster: file.Cluster, Unconfirmed: pending.Unconfirmed})
+		c.http.CloseIdleConnections()
+	}
+}
+
+// saveFile stores the client's members after a refresh, in which they were confirmed or not. An operator
+// may use the same file, so it first records what that operator still has to check.
+func (c *Client) saveFile(confirmed bool) error {
+	if !c.writesFile {
+		return nil
+	}
+	defer clusterfile.Lock(c.file)()
+	own := c.Pins()
+	file, err := c.readFile()
+	if err != nil || own.Cluster.OlderThan(file.Cluster) {
+		return err
+	}
+	pending, err := clusterfile.ReadPending(c.file, file.Cluster)
+	if err != nil {
+		return err
+	}
+	if !confirmed && !file.Cluster.OlderThan(own.Cluster) { // keep what other programs have stored
+		own = Pins{Cluster: file.Cluster, Unconfirmed: pending.Unconfirmed}.add(own.Unconfirmed)
+	}
+	pending.Unconfirmed, pending.Announced = own.Unconfirmed, ""
+	if announced := c.refresher.lastAnnounced(); !confirmed && announced != own.Cluster.Version() {
+		pending.Announced = announced
+	}
+	changed := !reflect.DeepEqual(file.Cluster, own.Cluster)
+	if changed && file.Operators != nil {
+		pending.Dropped = clusterfile.Without(slices.Concat(pending.Dropped, file.Cluster.Members), own.Cluster.Members)
+		if err := clusterfile.WriteAccepted(c.file, c.cluster, clusterfile.Accepted(c.file, file.Cluster)); err != nil {
+			return err
+		}
+	}
+	if err := pending.Write(c.file, own.Cluster); err != nil {
+		return err
+	}
+	if !changed {
+		now := time.Now()
+		os.Chtimes(c.file, now, now) // if this fails, the next program refreshes again
+		return nil
+	}
+	file.Cluster = own.Cluster
+	return file.Write(c.file)
+}

@@ -1,0 +1,248 @@
+package client
+
+import (
+	"cmp"
+	"context"
+	"encoding/hex"
+	"errors"
+	"fmt"
+	"slices"
+	"time"
+
+	"github.com/keycustodian/keycustodian/node/api"
+)
+
+// settledAge is the greatest age of a state with which the search for a newer one ends. A
+// node that hears from a majority answers a read request with age 0.
+const settledAge = time.Second
+
+var errDisputed = errors.New("client: the nodes that answer deny that the others are members: ask only an address that you trust")
+
+// poll has the lists of members that nodes have given, and decides which one counts.
+type poll struct {
+	known   Pins
+	replies []reply // none is older than the known list
+}
+
+// reply is the list of one node.
+type reply struct {
+	list    api.Cluster
+	address string
+	server  string // the fingerprint of the key that the node has shown
+	voter   string // the fingerprint under which the node is a confirmed member; empty if it is none
+	age     time.Duration
+}
+
+func (r reply) settled() bool { return 0 <= r.age && r.age <= settledAge }
+
+// poll asks addresses for the members, until further answers can change nothing. After the first
+// answer of a node with a majority, the others have two seconds. With a key in ssh-agent each further
+// node may cost a touch, so they are asked in turn, and only if the members have changed.
+func (c *Client) poll(ctx context.Context, known Pins, addresses []string) (*poll, error) {
+	call, err := newCall(ctx, c.routes[api.ClusterShow], nil)
+	if err != nil {
+		return nil, err
+	}
+	asking, cancel := context.WithCancel(ctx)
+	defer cancel()
+	p, r := &poll{known: known}, c.newRound(call, addresses, nil, false)
+	r.atOnce = c.links == nil
+	r.identify = func(ctx context.Context, address string, shown Fingerprint) string {
+		return c.voterOf(ctx, known.Confirmed(), address, shown)
+	}
+	var unusable, refused error
+	tries := make([]error, len(addresses))
+	for o, ok := r.next(asking); ok; o, ok = r.next(asking) {
+		said := reply{address: addresses[o.of], server: o.server.String(), voter: o.voter, age: o.answer.StateAge}
+		if o.err == nil {
+			o.err = call.parse(o.body, &said.list)
+		}
+		if errors.As(o.err, new(*SSHAgentError)) { // the next node would ask the same person again
+			refused = o.err
+			break
+		}
+		if o.err != nil {
+			tries[o.of] = withAddress(said.address, o.err)
+			if refusal := (*api.Error)(nil); errors.As(o.err, &refusal) && (refused == nil || !another(refusal.Code)) {
+				refused = refusal
+			}
+			continue
+		}
+		if err := c.checkList(said.list, known.Cluster); err != nil {
+			unusable = err
+			continue
+		}
+		p.replies = append(p.replies, said)
+		if p.decided() || !r.atOnce && p.unchanged() {
+			break
+		}
+		if r.atOnce && said.settled() {
+			defer time.AfterFunc(2*c.silence, cancel).Stop()
+		}
+	}
+	switch {
+	case ctx.Err() != nil:
+		return nil, fmt.Errorf("client: %s: %w", call.route.Name, ctx.Err())
+	case len(p.replies) == 0:
+		return nil, cmp.Or(unusable, refused, error(&UnreachableError{Tries: tries}))
+	}
+	return p, nil
+}
+
+// checkList returns why a list cannot follow the known one.
+func (c *Client) checkList(list, known api.Cluster) error {
+	switch {
+	case c.cluster != "" && list.ID != c.cluster:
+		return fmt.Errorf("client: the answer is from cluster %.40s, not %s", list.ID, c.cluster)
+	case list.OlderThan(known):
+		return ErrOlder
+	case len(list.Members) == 0 && c.socket == "":
+		return errors.New("client: the cluster named no members")
+	}
+	_, err := parsePins((&ClusterFile{Cluster: list}).Fingerprints())
+	return err
+}
+
+// voterOf returns the fingerprint of the member that has a key, or whose key has signed it. So a node
+// has one vote, however many addresses and keys it has.
+func (c *Client) voterOf(ctx context.Context, voters []api.Endpoint, address string, shown Fingerprint) string {
+	if m, ok := withKey(voters, shown.String()); ok || len(voters) == 0 {
+		return m.Fingerprint
+	}
+	var said api.Successions
+	cluster, _ := hex.DecodeString(c.cluster) // without the ID, no signature is valid
+	_, body, err := c.try(ctx, address, &call{route: c.routes[api.ClusterSuccessions]}, nil, watcher{quiet: func() {}})
+	if err != nil || parseAnswer(body, &said) != nil {
+		return ""
+	}
+	for _, m := range voters {
+		if from, err := ParseFingerprint(m.Fingerprint); err == nil && leads(map[Fingerprint]bool{from: true}, cluster, said.Steps, shown) {
+			return m.Fingerprint
+		}
+	}
+	return ""
+}
+
+// votes returns the replies that fit, one of each confirmed member.
+func (p *poll) votes(fits func(reply) bool) []reply {
+	var votes []reply
+	for _, r := range p.replies {
+		if r.voter != "" && fits(r) && !slices.ContainsFunc(votes, func(o reply) bool { return o.voter == r.voter }) {
+			votes = append(votes, r)
+		}
+	}
+	return votes
+}
+
+// sameMembers compares two lists without their addresses: a node may not know that of a member which is down.
+func sameMembers(a, b api.Cluster) bool {
+	return a.ID == b.ID && a.Name == b.Name && a.Version() == b.Version() && slices.EqualFunc(a.Members, b.Members, func(m, o api.Endpoint) bool {
+		m.Address = o.Address
+		return m == o
+	})
+}
+
+// decided reports whether most of the confirmed members give the same list, from a current state.
+func (p *poll) decided() bool {
+	return slices.ContainsFunc(p.replies, func(r reply) bool {
+		same := p.votes(func(o reply) bool {
+			return o.settled() && sameMembers(o.list, r.list) && slices.Equal(o.list.Members, r.list.Members)
+		})
+		return 2*len(same) > len(p.known.Confirmed())
+	})
+}
+
+// unchanged reports whether there is nothing to confirm.
+func (p *poll) unchanged() bool {
+	return !slices.ContainsFunc(p.replies, func(r reply) bool {
+		return !r.settled() || p.known.Cluster.Incarnation != 0 && r.list.Version() != p.known.Cluster.Version() ||
+			!slices.EqualFunc(r.list.Members, p.known.all(), func(m, o api.Endpoint) bool {
+				return m.Fingerprint == o.Fingerprint && (m.Address == o.Address || o.Address == "")
+			})
+	})
+}
+
+// confirmed returns the list that enough confirmed members give. Members that hear from no majority
+// confirm nothing against a newer list: the cluster may have gone on without them.
+func (p *poll) confirmed() (api.Cluster, bool) {
+	current := func(r reply) bool {
+		return r.settled() || !slices.ContainsFunc(p.replies, func(o reply) bool { return r.list.OlderThan(o.list) })
+	}
+	needed := max(min(2, len(p.known.Confirmed())), len(p.votes(current))/2+1)
+	for _, r := range p.replies {
+		votes := p.votes(func(o reply) bool { return current(o) && sameMembers(o.list, r.list) })
+		if len(votes) < needed {
+			continue
+		}
+		list := r.list
+		list.Members = slices.Clone(list.Members)
+		for i := range list.Members {
+			list.Members[i].Address = p.addressOf(votes, i)
+		}
+		return list, true
+	}
+	return api.Cluster{}, false
+}
+
+// addressOf returns the address of member i in lists that have the same members. The member's own word
+// counts most, then the number of nodes that name an address, then the address that the client knows.
+func (p *poll) addressOf(votes []reply, i int) string {
+	known, _ := withKey(p.known.Cluster.Members, votes[0].list.Members[i].Fingerprint)
+	best, weights := votes[0].list.Members[i].Address, map[string]int{known.Address: 1}
+	for _, r := range votes {
+		m := r.list.Members[i]
+		if !isUsable(m) {
+			continue
+		}
+		if weights[m.Address] += 2; r.server == m.Fingerprint {
+			return m.Address
+		}
+		if weights[m.Address] > weights[best] {
+			best = m.Address
+		}
+	}
+	return best
+}
+
+// newest returns the newest list that leaves out no confirmed member which says, with a majority, that
+// it is one.
+func (p *poll) newest() (api.Cluster, error) {
+	undisputed := slices.DeleteFunc(slices.Clone(p.replies), func(r reply) bool {
+		return slices.ContainsFunc(p.replies, func(o reply) bool {
+			_, claims := withKey(o.list.Members, o.server)
+			_, listed := withKey(r.list.Members, o.server)
+			return o.voter != "" && o.age == 0 && claims && !listed
+		})
+	})
+	if len(undisputed) == 0 {
+		return api.Cluster{}, errDisputed
+	}
+	best := undisputed[0].list
+	for _, r := range undisputed {
+		if best.OlderThan(r.list) {
+			best = r.list
+		}
+	}
+	return best, nil
+}
+
+// keepingTunnels returns a list with the addresses that the client knows, if a member has answered at
+// one of these that the cluster does not name. Then the cluster's addresses may be out of reach.
+func (p *poll) keepingTunnels(list api.Cluster) api.Cluster {
+	known, named := withAddresses(nil, p.known.Cluster.Members), withAddresses(nil, list.Members)
+	if !slices.ContainsFunc(p.replies, func(r reply) bool {
+		_, member := withKey(list.Members, r.server)
+		return member && slices.Contains(known, r.address) && !slices.Contains(named, r.address)
+	}) {
+		return list
+	}
+	for i, m := range list.Members {
+		for _, o := range p.known.Cluster.Members {
+			rotated := slices.ContainsFunc(p.replies, func(r reply) bool { return r.voter == o.Fingerprint && r.server == m.Fingerprint })
+			if o.Fingerprint == m.Fingerprint || o.ID != "" && o.ID == m.ID || rotated {
+				list.Members[i].Address = o.Address
+			}
+		}
+	}
+	return list
+}

@@ -1,0 +1,92 @@
+package client
+
+import (
+	"context"
+	"net/http"
+	"sync"
+	"time"
+
+	"github.com/keycustodian/keycustodian/internal/approvalwait"
+	"github.com/keycustodian/keycustodian/node/api"
+)
+
+const (
+	// refreshEvery is the time after which a request causes a refresh even if no change is announced. A new
+	// address is not announced, and nodes up to 0.3.0 announce nothing.
+	refreshEvery = 10 * time.Minute
+	// refreshPause follows a refresh that brought nothing new, so that false announcements cost little.
+	refreshPause = time.Second
+	// refreshTimeout bounds an automatic refresh.
+	refreshTimeout = 5 * time.Second
+)
+
+// refresher says when a client refreshes its members by itself. Only an answer starts a refresh, so an
+// idle client does nothing.
+type refresher struct {
+	enabled bool
+
+	mu        sync.Mutex
+	due       time.Time
+	notBefore time.Time
+	announced string             // the api.HeaderMembers at the last refresh
+	done      chan struct{}      // of the refresh that runs, or nil
+	cancel    context.CancelFunc // of that refresh
+}
+
+// refreshIfDue starts a refresh in the background if an answer announces other members, or the last
+// refresh was long ago.
+func (c *Client) refreshIfDue(call *call, answer *http.Response) {
+	r := &c.refresher
+	if !r.enabled || call.route.Name == api.ClusterShow || call.route.Name == api.ClusterSuccessions ||
+		answer.StatusCode == http.StatusUnauthorized || answer.StatusCode == http.StatusForbidden {
+		return
+	}
+	announced, now := answer.Header.Get(api.HeaderMembers), time.Now()
+	if len(announced) > len("18446744073709551615.18446744073709551615") {
+		announced = ""
+	}
+	r.mu.Lock()
+	defer r.mu.Unlock()
+	if r.done != nil || now.Before(r.notBefore) || now.Before(r.due) && (announced == "" || announced == r.announced) {
+		return
+	}
+	ctx, cancel := approvalwait.Timeout(context.Background(), refreshTimeout)
+	former := r.announced
+	r.due, r.announced, r.done, r.cancel = now.Add(refreshEvery), announced, make(chan struct{}), cancel
+	go func() {
+		defer cancel()
+		before := c.Pins()
+		_, err := c.refresh(ctx, true)
+		after := c.Pins()
+		r.mu.Lock()
+		defer r.mu.Unlock()
+		if err != nil {
+			r.announced = former // the next announcement tries again
+		}
+		if !before.Cluster.OlderThan(after.Cluster) && len(before.Unconfirmed) == len(after.Unconfirmed) {
+			r.notBefore = time.Now().Add(refreshPause)
+		}
+		close(r.done)
+		r.done = nil
+	}()
+}
+
+// wait returns when the refresh that runs has ended. Without finish, it ends it.
+func (r *refresher) wait(finish bool) {
+	r.mu.Lock()
+	done, cancel := r.done, r.cancel
+	r.mu.Unlock()
+	if done == nil {
+		return
+	}
+	if !finish {
+		cancel()
+	}
+	<-done
+}
+
+func (r *refresher) lastAnnounced() string {
+	r.mu.Lock()
+	defer r.mu.Unlock()
+	return r.announced
+}
