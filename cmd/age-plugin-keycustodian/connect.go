@@ -11,6 +11,7 @@ import (
 	"os"
 	"path/filepath"
 	"strings"
+	"syscall"
 
 	"github.com/keycustodian/keycustodian/internal/callerkey"
 	"github.com/keycustodian/keycustodian/internal/secret"
@@ -48,7 +49,7 @@ func connect(ctx context.Context, ask passphrase) (*client.Client, error) {
 		return nil, fmt.Errorf("%w: NODECTL_CLUSTER names the cluster file%s", err, wholePath)
 	}
 	key, err := readKey(ctx, setting("NODECTL_KEY", "key.pem"), ask)
-	if errors.Is(err, fs.ErrNotExist) {
+	if errors.Is(err, fs.ErrNotExist) || errors.Is(err, syscall.ENAMETOOLONG) {
 		return nil, fmt.Errorf("%w: NODECTL_KEY names the client's key, which nodectl client new makes%s", err, wholePath)
 	}
 	if err != nil {
@@ -69,7 +70,7 @@ func readKey(ctx context.Context, path string, ask passphrase) (crypto.Signer, e
 	}
 	file, err := os.Open(path)
 	if err != nil {
-		return nil, err
+		return nil, secret.WithShownPath(err, secret.ShownKeyPath)
 	}
 	defer file.Close()
 	content, err := io.ReadAll(io.LimitReader(file, callerkey.MaxSize))
@@ -85,7 +86,11 @@ func readKey(ctx context.Context, path string, ask passphrase) (crypto.Signer, e
 	}
 	key, err := callerkey.Parse(content, func() ([]string, error) {
 		if path := os.Getenv("NODECTL_PASSPHRASE_FILE"); path != "" {
-			return passphrasesFrom(ctx, "file:"+path)
+			all, err := passphrasesFrom(ctx, "file:"+path)
+			if err != nil {
+				return nil, fmt.Errorf("NODECTL_PASSPHRASE_FILE: %v%s", err, wholePath) // not wrapped: the key's file is there
+			}
+			return all, nil
 		}
 		return ask(ctx)
 	})

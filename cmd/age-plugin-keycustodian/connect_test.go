@@ -6,7 +6,10 @@ import (
 	"errors"
 	"os"
 	"path/filepath"
+	"strings"
 	"testing"
+
+	"filippo.io/age/armor"
 
 	"github.com/keycustodian/keycustodian/internal/clusterfile/memberstest"
 	"github.com/keycustodian/keycustodian/node/api"
@@ -37,5 +40,23 @@ func TestThePluginRefreshesTheClusterFile(t *testing.T) {
 	show("files/backup") // these nodes have no keys, but they answer
 	if file, err := client.ReadClusterFile(path); err != nil || memberstest.Names(file.Cluster.Members) != "b c d" {
 		t.Errorf("%+v, %v", file, err)
+	}
+}
+
+func TestThePluginRepeatsNoSecret(t *testing.T) {
+	path := useCluster(t, memberstest.Agree(1, memberstest.Start(t, "a")))
+	const planted = "plum-Ladder-83-quartz"
+	key := "-----BEGIN PRIVATE KEY-----\n" + planted + "\n-----END PRIVATE KEY-----"
+	if err := os.WriteFile(path+".pem", []byte(armor.Header+"\nAAAA\n"+armor.Footer+"\n"), 0o600); err != nil {
+		t.Fatal(err)
+	}
+	for _, given := range [][2]string{ // the plugin reads the last one first
+		{"NODECTL_PASSPHRASE_FILE", planted}, {"NODECTL_KEY", planted}, {"NODECTL_KEY", strings.Repeat(planted, 20)}, {"NODECTL_KEY", key},
+		{"NODECTL_CLUSTER", key},
+	} {
+		t.Setenv(given[0], given[1])
+		if said := plain(show("files/backup")).Error(); strings.Contains(said, planted) || !strings.Contains(said, given[0]) {
+			t.Errorf("%s: %s", given[0], said)
+		}
 	}
 }

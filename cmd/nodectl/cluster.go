@@ -19,6 +19,7 @@ import (
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/diagnose"
 	"github.com/keycustodian/keycustodian/dkek"
 	"github.com/keycustodian/keycustodian/fsm"
+	"github.com/keycustodian/keycustodian/internal/secret"
 	"github.com/keycustodian/keycustodian/internal/words"
 	"github.com/keycustodian/keycustodian/node/api"
 	"github.com/keycustodian/keycustodian/node/client"
@@ -135,7 +136,10 @@ func clusterJoin(a *cli.App) *cobra.Command {
 		Use: "join --token-file FILE", Short: "make a node join a cluster, over that node's socket",
 		Long: `Makes the node whose socket --addr names join a cluster with a token. A token is a
 secret until it is used, and other users of the machine can see arguments: prefer
---token-file (- is stdin).`,
+--token-file (- is stdin).
+
+It prints the fingerprint of the node's key. Give that to the operators, who compare
+it before they run nodectl cluster accept.`,
 		Example: `  nodectl cluster token > token
   nodectl --addr unix:/run/keycustodian/socket cluster join --token-file token`,
 		Args: cobra.MaximumNArgs(1),
@@ -149,7 +153,7 @@ secret until it is used, and other users of the machine can see arguments: prefe
 			if file != "" {
 				content, err := a.ReadText(ctx, file, 4096, "that is no join token: give the file with what nodectl cluster token printed")
 				if err != nil {
-					return err
+					return cli.SecretFileError("--token-file", err, secret.ShownKeyPath)
 				}
 				text = string(content)
 			} else {
@@ -168,6 +172,7 @@ secret until it is used, and other users of the machine can see arguments: prefe
 				}
 				return err
 			}
+			sayOwnKey(ctx, a)
 			if joined.Before {
 				a.Say("node %s was a member of cluster %s already, and used no token", joined.Node, joined.Cluster.ID)
 				return a.Show(joined, func(w io.Writer) { cli.Row(w, joined.Node) })
@@ -359,7 +364,10 @@ func clusterRefresh(a *cli.App) *cobra.Command {
 		Long: `Updates the members' addresses and keys in the cluster file from the cluster. It
 names the members that came and went: compare them with what you know. Other
 commands refresh the file too, but an operator's file loses a member only here, or
-by your own cluster remove and cluster leave.`,
+by your own cluster remove and cluster leave.
+
+If only one node answers, this command takes its word. With --addr it asks only
+those addresses.`,
 		RunE: func(c *cobra.Command, _ []string) error {
 			ctx, cancel := a.Context(c)
 			defer cancel()

@@ -1,6 +1,7 @@
 package main
 
 import (
+	"context"
 	"slices"
 
 	"github.com/spf13/cobra"
@@ -14,7 +15,9 @@ func clusterAccept(a *cli.App) *cobra.Command {
 		Use: "accept [NODE...]", Short: "accept new members of your cluster file, after you have checked them",
 		Long: `A cluster file takes new members as a node lists them. Ceremonies that name such a
 member show it as new until you accept it. First compare its key with the one that
-nodectl cluster status shows on that machine: a member can get a share of the DKEK.
+nodectl cluster join printed on that machine: a member can get a share of the DKEK,
+and a node that lies can list the right name and ID with another key. Over a node's
+socket, nodectl cluster status -o wide shows the key again, as "own key".
 
 Without NODE it accepts all that are new. It asks no node, and writes a file beside
 the cluster file.`,
@@ -57,4 +60,16 @@ the cluster file.`,
 	}
 	c.Flags().BoolVar(&a.Yes, "yes", false, "do not ask")
 	return c
+}
+
+// sayOwnKey names the key of the node behind the socket, for operators to compare. It does not use the
+// node's list of members, which another node has sent.
+func sayOwnKey(ctx context.Context, a *cli.App) {
+	var status api.Status
+	if err := askSocket(ctx, a, api.ClusterStatus, nil, &status); err != nil {
+		a.Say("note: the node did not tell its key: %s; nodectl cluster status -o wide shows it", api.Plain(err.Error()))
+		return
+	}
+	a.Say("this is %s: each operator compares that key before nodectl cluster accept",
+		cli.MemberText(api.Endpoint{Name: status.Node.Name, Fingerprint: status.Node.Fingerprint}))
 }

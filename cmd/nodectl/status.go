@@ -31,7 +31,12 @@ needed for it. Also answers, with exit code 0, where there is no quorum.`,
 			if err := a.Ask(ctx, api.ClusterStatus, nil, &st); err != nil {
 				return err
 			}
-			return a.Show(st, func(w io.Writer) { showStatus(w, st) })
+			return a.Show(st, func(w io.Writer) {
+				if a.Output == "wide" && st.Node.Fingerprint != "" { // the table of members has the keys that the leader sent
+					cli.Row(w, "own key", st.Node.Fingerprint+" of "+st.Node.Name)
+				}
+				showStatus(w, st)
+			})
 		},
 	}
 }

@@ -50,6 +50,7 @@ import (
 	"strings"
 
 	"github.com/keycustodian/keycustodian/hsm"
+	"github.com/keycustodian/keycustodian/internal/secret"
 )
 
 // ErrNoHardware means that this binary has no drivers for hardware.
@@ -107,6 +108,9 @@ func openURI(ctx context.Context, uri string, seal *hsm.Secret, what purpose) (h
 
 // parse splits the part after the scheme, and refuses parameters that are not among known.
 func parse(rest string, known ...string) (path string, values map[string]string, err error) {
+	if err := checkNoPIN(rest); err != nil {
+		return "", nil, err
+	}
 	rawPath, rawQuery, _ := strings.Cut(rest, "?")
 	if path, err = url.PathUnescape(rawPath); err != nil {
 		return "", nil, errors.New("the path has a broken % escape")
@@ -121,10 +125,10 @@ func parse(rest string, known ...string) (path string, values map[string]string,
 	values = map[string]string{}
 	for _, name := range slices.Sorted(maps.Keys(query)) {
 		switch {
-		case name == "pin-value" || name == "so-pin-value":
-			return "", nil, refusedPIN(name)
+		case !slices.Contains(known, name) && query.Get(name) == "": // it may be a PIN, or the part of one after an &
+			return "", nil, fmt.Errorf("unknown parameter without a value: one of %s", strings.Join(known, ", "))
 		case !slices.Contains(known, name):
-			return "", nil, fmt.Errorf("unknown parameter %.40q: one of %s", name, strings.Join(known, ", "))
+			return "", nil, fmt.Errorf("unknown parameter %.40q: one of %s", secret.ShownName(name), strings.Join(known, ", "))
 		case len(query[name]) > 1:
 			return "", nil, fmt.Errorf("parameter %s is given twice", name)
 		}
@@ -133,7 +137,13 @@ func parse(rest string, known ...string) (path string, values map[string]string,
 	return path, values, nil
 }
 
-// refusedPIN returns the error for a URI that contains a PIN.
-func refusedPIN(name string) error {
-	return fmt.Errorf("%s is refused, a URI ends up in process lists and logs: use %s=file:PATH", name, strings.TrimSuffix(name, "value")+"source")
+// checkNoPIN refuses a URI that contains a PIN. It looks everywhere: after a wrong separator, the PIN
+// would be part of a path or a token's name, which errors repeat.
+func checkNoPIN(uri string) error {
+	for _, pin := range []string{"so-pin", "pin"} {
+		if strings.Contains(uri, pin+"-value=") {
+			return fmt.Errorf("%s-value is refused, a URI ends up in process lists and logs: use %s-source=file:PATH", pin, pin)
+		}
+	}
+	return nil
 }

@@ -1,11 +1,13 @@
 package drivers
 
 import (
+	"net/url"
 	"slices"
 	"strings"
 	"time"
 
 	"github.com/keycustodian/keycustodian/internal/devicekind"
+	"github.com/keycustodian/keycustodian/internal/secret"
 )
 
 // shown lists the parameters whose value is the name or place of something, never a secret.
@@ -20,7 +22,8 @@ var numbers = []string{"slots", "max-command", "max-answer"}
 var sources = []string{"seal-source", "pin-source", "so-pin-source"}
 
 // Redact returns a URI for printing. It replaces every value that could be a secret, even one
-// that was typed in the wrong place.
+// that was typed in the wrong place. That includes the text after file: if neither such a file nor
+// its first folder exists.
 func Redact(uri string) string {
 	var out strings.Builder
 	for i := 0; i < len(uri); {
@@ -48,6 +51,9 @@ func Redact(uri string) string {
 }
 
 func redactPart(part string, isPath bool) string {
+	if before, _, found := strings.Cut(part, "pin-value="); found {
+		return before + "pin-value=" + secret.Redacted
+	}
 	name, value, found := strings.Cut(part, "=")
 	switch {
 	case !found && (isPath || slices.Contains(shown, name)), part == "":
@@ -56,8 +62,8 @@ func redactPart(part string, isPath bool) string {
 		return part
 	case found && slices.Contains(shown, name):
 		return part
-	case found && slices.Contains(sources, name) && isSource(value):
-		return part
+	case found && slices.Contains(sources, name):
+		return name + "=" + redactSource(value)
 	case found && slices.Contains(numbers, name) && strings.Trim(value, "0123456789") == "":
 		return part
 	case found && name == "chains" && value == "yes":
@@ -65,18 +71,20 @@ func redactPart(part string, isPath bool) string {
 	case found && name == "timeout" && isDuration(value):
 		return part
 	case found:
-		return name + "=[redacted]"
+		return secret.ShownName(name) + "=" + secret.Redacted
 	}
-	return "[redacted]"
+	return secret.Redacted
 }
 
-func isSource(value string) bool {
-	for _, kind := range []string{"file:", "credential:", "fd:", "file%3A", "credential%3A", "fd%3A"} {
-		if strings.HasPrefix(value, kind) {
-			return true
-		}
+func redactSource(escaped string) string {
+	source, err := url.PathUnescape(escaped)
+	if err != nil {
+		return secret.Redacted
 	}
-	return value == "prompt"
+	if shown := secret.ShownSource(source); shown != source {
+		return shown
+	}
+	return escaped
 }
 
 func isDuration(value string) bool {

@@ -10,6 +10,7 @@ import (
 	"time"
 
 	"github.com/keycustodian/keycustodian/hsm/pkcs11"
+	"github.com/keycustodian/keycustodian/internal/secret"
 	"github.com/keycustodian/keycustodian/internal/words"
 )
 
@@ -56,6 +57,9 @@ func escape(value string) string {
 // parseToken parses a URI of RFC 7512, without its scheme. It accepts only the attributes that
 // identify a token, and the parameters of this package.
 func parseToken(rest string) (o pkcs11.Options, values map[string]string, err error) {
+	if err := checkNoPIN(rest); err != nil {
+		return o, nil, err
+	}
 	path, query, _ := strings.Cut(rest, "?")
 	names, err := attributes(withoutZeros(path), ";", "serial", "token", "manufacturer", "model", "slot-id")
 	if err != nil {
@@ -132,12 +136,10 @@ func attributes(text, separator string, known ...string) (map[string]string, err
 	for part := range strings.SplitSeq(text, separator) {
 		name, raw, found := strings.Cut(part, "=")
 		switch {
-		case name == "pin-value" || name == "so-pin-value":
-			return nil, refusedPIN(name)
 		case !found:
 			return nil, fmt.Errorf("a part is no name=value: one of %s, joined by %s", strings.Join(known, ", "), separator)
 		case !slices.Contains(known, name):
-			return nil, fmt.Errorf("unknown attribute %.40q: use one of %s", name, strings.Join(known, ", "))
+			return nil, fmt.Errorf("unknown attribute %.40q: use one of %s", secret.ShownName(name), strings.Join(known, ", "))
 		}
 		if _, twice := values[name]; twice {
 			return nil, fmt.Errorf("%s is given twice", name)

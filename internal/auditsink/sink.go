@@ -17,6 +17,7 @@ import (
 	"strconv"
 	"strings"
 
+	"github.com/keycustodian/keycustodian/internal/secret"
 	"github.com/keycustodian/keycustodian/internal/textfile"
 )
 
@@ -163,7 +164,7 @@ func (t trust) config() (*tls.Config, error) {
 	if t.cert != "" {
 		cert, errCert := os.ReadFile(t.cert)
 		key, errKey := os.ReadFile(t.key)
-		if err := errors.Join(errCert, errKey); err != nil {
+		if err := errors.Join(secret.WithShownPath(errCert, secret.ShownKeyPath), secret.WithShownPath(errKey, secret.ShownKeyPath)); err != nil {
 			return nil, fmt.Errorf("cert and key: %w", err)
 		}
 		pair, err := tls.X509KeyPair(textfile.Plain(cert), textfile.Plain(key))

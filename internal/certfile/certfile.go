@@ -8,6 +8,8 @@ import (
 	"os"
 	"sync"
 	"time"
+
+	"github.com/keycustodian/keycustodian/internal/secret"
 )
 
 // Pair is a certificate and its key, in two PEM files. The owner may overwrite the files
@@ -62,7 +64,7 @@ func (p *Pair) Look() bool {
 func (p *Pair) stat() (infos [2]os.FileInfo, err error) {
 	for i, path := range []string{p.cert, p.key} {
 		if infos[i], err = os.Stat(path); err != nil {
-			return infos, err
+			return infos, secret.WithShownPath(err, secret.ShownKeyPath)
 		}
 		if !infos[i].Mode().IsRegular() { // a pipe, for example, may never end
 			return infos, fmt.Errorf("%s is not a regular file", path)
@@ -90,8 +92,8 @@ func notice(c *tls.Certificate) time.Duration {
 func (p *Pair) Warning(now time.Time) string {
 	p.mu.Lock()
 	defer p.mu.Unlock()
-	if p.current == nil {
-		return fmt.Sprintf("%s and its key %s cannot be used: %v", p.cert, p.key, p.err)
+	if p.current == nil { // the certificate's file may have the key too
+		return fmt.Sprintf("%s and its key %s cannot be used: %v", secret.ShownKeyPath(p.cert), secret.ShownKeyPath(p.key), p.err)
 	}
 	end := p.current.Leaf.NotAfter
 	until := end.UTC().Format(time.RFC3339)

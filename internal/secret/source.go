@@ -31,19 +31,19 @@ const maxSourceSize = 4096
 //
 // A secret that is text is the same however it was saved: a byte-order mark, UTF-16, and blanks and
 // line ends around it are no part of it. [Others] has what earlier builds read. An empty secret is
-// refused. what names the secret in prompts and errors.
+// refused. what names the secret in prompts and errors, which show the source as [ShownSource] does.
 func ParseSource(source, what string) (Source, error) {
 	kind, rest, _ := strings.Cut(source, ":")
 	switch {
 	case kind == "file" && rest != "":
-		return fileSource(rest, what), nil
+		return fileSource(rest, what, ShownPath), nil
 	case kind == "credential" && isFileName(rest):
 		return func(ctx context.Context) (*Bytes, error) {
 			folder := os.Getenv("CREDENTIALS_DIRECTORY")
 			if folder == "" {
-				return nil, fmt.Errorf("%s: systemd credential %s: %w", what, rest, ErrNoCredentials)
+				return nil, fmt.Errorf("%s: systemd credential %s: %w", what, ShownName(rest), ErrNoCredentials)
 			}
-			return fileSource(filepath.Join(folder, rest), what)(ctx)
+			return fileSource(filepath.Join(folder, rest), what, func(string) string { return filepath.Join(folder, ShownName(rest)) })(ctx)
 		}, nil
 	case kind == "fd":
 		number, err := strconv.ParseUint(rest, 10, 16)
@@ -62,9 +62,9 @@ func isFileName(name string) bool {
 	return name != "" && name != "." && name != ".." && filepath.Base(name) == name
 }
 
-func fileSource(path, what string) Source {
+func fileSource(path, what string, show func(path string) string) Source {
 	return func(ctx context.Context) (*Bytes, error) {
-		content, err := Await(ctx, func() (*Bytes, error) { return readFile(path) })
+		content, err := Await(ctx, func() (*Bytes, error) { return readFile(path, show) })
 		if err != nil {
 			return nil, fmt.Errorf("%s: %w", what, err)
 		}
@@ -72,10 +72,10 @@ func fileSource(path, what string) Source {
 	}
 }
 
-func readFile(path string) (*Bytes, error) {
+func readFile(path string, show func(path string) string) (*Bytes, error) {
 	file, err := os.Open(path)
 	if err != nil {
-		return nil, err
+		return nil, WithShownPath(err, show)
 	}
 	defer file.Close()
 	info, err := file.Stat()

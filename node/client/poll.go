@@ -154,11 +154,14 @@ func (p *poll) decided() bool {
 
 // unchanged reports whether there is nothing to confirm.
 func (p *poll) unchanged() bool {
+	known := p.known.all()
+	isNew := func(m api.Endpoint) bool {
+		o, found := withKey(known, m.Fingerprint)
+		return !found || o.Address != "" && o.Address != m.Address
+	}
 	return !slices.ContainsFunc(p.replies, func(r reply) bool {
-		return !r.settled() || p.known.Cluster.Incarnation != 0 && r.list.Version() != p.known.Cluster.Version() ||
-			!slices.EqualFunc(r.list.Members, p.known.all(), func(m, o api.Endpoint) bool {
-				return m.Fingerprint == o.Fingerprint && (m.Address == o.Address || o.Address == "")
-			})
+		newer := p.known.Cluster.Incarnation != 0 && p.known.Cluster.OlderThan(r.list)
+		return !r.settled() || newer || len(r.list.Members) != len(known) || slices.ContainsFunc(r.list.Members, isNew)
 	})
 }
 

@@ -43,7 +43,7 @@ func confirmApproval(ctx context.Context, s *cli.Session, o *fsm.Open) error {
 		s.App.SayNew(members)
 		return s.App.Confirm(ctx, question)
 	}
-	s.App.Say("compare the keys of new members with nodectl cluster status on those machines")
+	s.App.Say("compare the keys of new members with what cluster join printed on those machines")
 	if err := s.App.Confirm(ctx, "accept "+cli.NamesOf(members)+" as members, and "+question); err != nil {
 		return err
 	}

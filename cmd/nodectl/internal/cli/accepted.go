@@ -39,7 +39,7 @@ func (s *Session) keepAccepted(ctx context.Context, file client.ClusterFile, nex
 // SayNew says how new members are accepted, if there are any.
 func (a *App) SayNew(members []api.Endpoint) {
 	if len(members) > 0 {
-		a.Say("note: you have not accepted %s yet: compare the keys with nodectl cluster status on those machines, then run nodectl cluster accept",
+		a.Say("note: you have not accepted %s yet: compare the keys with what cluster join printed on those machines, then run nodectl cluster accept",
 			NamesOf(members))
 	}
 }

@@ -13,6 +13,7 @@ import (
 	"syscall"
 
 	"github.com/keycustodian/keycustodian/internal/hints"
+	"github.com/keycustodian/keycustodian/internal/secret"
 	"github.com/keycustodian/keycustodian/node/api"
 	"github.com/keycustodian/keycustodian/node/client"
 )
@@ -69,7 +70,7 @@ func (a *App) Report(err error) int {
 }
 
 func (a *App) report(err error, message, hint string) {
-	message, hint = Lower(api.OneLine(message)), api.OneLine(hint)
+	message, hint = Lower(api.OneLine(secret.Scrub(message))), api.OneLine(secret.Scrub(hint))
 	if a.Output == "json" {
 		a.reportJSON(err, message, hint)
 		return
@@ -148,6 +149,8 @@ func (a *App) HintFor(err error) string {
 		return "give it a longer --timeout"
 	case errors.Is(err, fs.ErrNotExist):
 		return "name another file, or make this one first"
+	case errors.Is(err, syscall.ENAMETOOLONG):
+		return "give the path of a file, not its content"
 	case errors.Is(err, syscall.EISDIR):
 		return "that is a folder: name a file"
 	case errors.Is(err, syscall.ENOTDIR):

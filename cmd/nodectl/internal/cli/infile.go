@@ -21,6 +21,9 @@ import (
 func FromFile[T any](ctx context.Context, path string, read func(*os.File) (T, error)) (T, error) {
 	return await(ctx, path, func() (none T, err error) {
 		file, err := os.Open(path)
+		if err != nil && strings.Contains(path, "\n") { // the content of a file, in place of its name
+			return none, secret.WithShownPath(err, secret.ShownPath)
+		}
 		if err != nil {
 			return none, err
 		}
@@ -30,6 +33,19 @@ func FromFile[T any](ctx context.Context, path string, read func(*os.File) (T, e
 		}
 		return read(file)
 	})
+}
+
+// SecretFileError is for the error of reading a file with a secret. If the file was not found, the user
+// may have given the secret itself. So the error then has the path as show returns it, and names the
+// input, which is a flag, variable or argument.
+func SecretFileError(input string, err error, show func(path string) string) error {
+	if _, ofFile := err.(*fs.PathError); !ofFile {
+		return err
+	}
+	if err = secret.WithShownPath(err, show); strings.Contains(err.Error(), secret.Redacted) {
+		return fmt.Errorf("%s takes the path of a file: %w", input, err)
+	}
+	return err
 }
 
 // FromInput is FromFile, but - is stdin.

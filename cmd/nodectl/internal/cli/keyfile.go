@@ -53,7 +53,7 @@ func readKeyFile(ctx context.Context, path string) ([]byte, error) {
 	})
 }
 
-// ReadSecretKey reads a file with a private key as text; - is stdin. If the file is encrypted under a
+// ReadSecretKey reads the file of --identity as text; - is stdin. If the file is encrypted under a
 // passphrase (age), it asks for the passphrase. The caller wipes the text.
 func (a *App) ReadSecretKey(ctx context.Context, path string) (content []byte, err error) {
 	if path == "-" {
@@ -61,6 +61,7 @@ func (a *App) ReadSecretKey(ctx context.Context, path string) (content []byte, e
 		content, err = a.ReadIn(ctx, "-", MaxKeyFile, "that is no key")
 	} else {
 		content, err = readPrivate(ctx, path)
+		err = SecretFileError("--identity", err, secret.ShownKeyPath)
 	}
 	if err != nil {
 		return nil, err
@@ -103,6 +104,9 @@ func withBusy[T any](a *App, ctx context.Context, path, hint string, read func(a
 // prompt. With confirm, the prompt asks twice.
 func (a *App) PassphraseSource(confirm bool) (secret.Source, error) {
 	if path := a.First(a.Passphrase, "NODECTL_PASSPHRASE_FILE", ""); path != "" {
+		if secret.ShownPath(path) != path { // the error cannot name the file
+			return secret.ParseSource("file:"+path, "--passphrase-file or NODECTL_PASSPHRASE_FILE takes the path of a file")
+		}
 		return secret.ParseSource("file:"+path, "passphrase")
 	}
 	if a.Unasked {

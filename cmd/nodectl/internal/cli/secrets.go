@@ -70,7 +70,7 @@ func WithSourceHint(source string, err error) error {
 	if errors.Is(err, context.Canceled) {
 		return err
 	}
-	again := "correct " + source
+	again := "correct " + secret.ShownSource(source)
 	if source == "prompt" {
 		again = "type it again"
 	}

@@ -7,6 +7,8 @@ import (
 
 	"github.com/spf13/cobra"
 	"github.com/spf13/pflag"
+
+	"github.com/keycustodian/keycustodian/internal/secret"
 )
 
 // mistyped is how many letters a word may differ from the one that is suggested for it.
@@ -53,7 +55,7 @@ func unknownVerb(noun *cobra.Command, word string) error {
 	if len(like) == 0 {
 		like = elsewhere(noun.Root(), func(name string) bool { return len(near(word, []string{name})) > 0 })
 	}
-	err := Usage("unknown command %.40q: one of %s", word, strings.Join(names, ", "))
+	err := Usage("unknown command %.40q: one of %s", secret.ShownName(word), strings.Join(names, ", "))
 	if len(like) == 0 {
 		return err
 	}
@@ -88,7 +90,7 @@ func wrongFlag(c *cobra.Command, err error) error {
 	if words := c.Flags().Args(); c.HasSubCommands() && len(words) > 0 {
 		return unknownVerb(c, words[0])
 	}
-	wrong := &UsageError{Cause: err, command: c.CommandPath()}
+	wrong := &UsageError{Cause: withoutSecret(err), command: c.CommandPath()}
 	var unknown *pflag.NotExistError
 	if !errors.As(err, &unknown) {
 		return wrong
@@ -113,6 +115,22 @@ func wrongFlag(c *cobra.Command, err error) error {
 		return wrong
 	}
 	return Hint("did you mean --"+strings.Join(like, " or --")+"? See "+c.CommandPath()+" --help", wrong)
+}
+
+// withoutSecret returns an error of the flag parser without an argument that may be a secret: PEM begins
+// with dashes, and a passphrase may.
+func withoutSecret(err error) error {
+	var unknown *pflag.NotExistError
+	switch {
+	case errors.As(err, new(*pflag.InvalidSyntaxError)):
+		return errors.New("bad flag syntax: " + secret.Redacted + ": give the path of a file, not its content")
+	case !errors.As(err, &unknown):
+	case len(unknown.GetSpecifiedShortnames()) > 1:
+		return errors.New("unknown shorthand flag in -" + secret.Redacted + ": the name of a flag has two dashes before it")
+	case secret.ShownName(unknown.GetSpecifiedName()) == secret.Redacted:
+		return errors.New("unknown flag: --" + secret.Redacted)
+	}
+	return err
 }
 
 // near returns the names that somebody may have meant who typed word, as cobra finds commands.

@@ -190,7 +190,7 @@ func (c *Config) Parse(content []byte) (map[string]string, error) {
 	}
 	for name, field := range fields {
 		if !known[name] {
-			return nil, fmt.Errorf("unknown field %.40q in line %d", name, field.Line)
+			return nil, fmt.Errorf("unknown field %.40q in line %d", secret.ShownName(name), field.Line)
 		}
 	}
 	values := map[string]string{}
@@ -339,7 +339,7 @@ func (c *Config) PeerList() []string {
 	return addresses
 }
 
-// Shown returns the settings for display, without secrets in the device URIs.
+// Shown returns the settings for display, without what may be a secret.
 func (c *Config) Shown() map[string]string {
 	values := map[string]string{}
 	for _, s := range c.Settings() {
@@ -350,6 +350,7 @@ func (c *Config) Shown() map[string]string {
 			values[name] = drivers.Redact(values[name])
 		}
 	}
+	values["seal-source"] = secret.ShownSource(c.SealSource)
 	c.showSinks(values)
 	return values
 }

@@ -2,11 +2,14 @@ package settings
 
 import (
 	"bytes"
+	"errors"
 	"fmt"
+	"regexp"
 	"strings"
 	"unicode/utf8"
 
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/cli"
+	"github.com/keycustodian/keycustodian/internal/secret"
 	"github.com/keycustodian/keycustodian/internal/textfile"
 )
 
@@ -28,9 +31,17 @@ func explainYAML(content []byte, err error) error {
 		switch {
 		case !found || value == "" || strings.HasPrefix(strings.TrimSpace(name), "#"):
 		case strings.ContainsAny(value[:1], "%@`&*!|>"), value[0] == '[' && !strings.HasSuffix(value, "]"):
-			return cli.Hint(fmt.Sprintf("put it in quotes: %s: \"%s\"", strings.TrimSpace(name), value),
+			return cli.Hint(fmt.Sprintf("put it in quotes: %s: \"VALUE\"", secret.ShownName(strings.TrimSpace(name))),
 				fmt.Errorf("line %d: the value begins with %q, which means something else in YAML", number, value[:1]))
 		}
 	}
-	return err
+	return errors.New(quotedInput.ReplaceAllStringFunc(err.Error(), func(quoted string) string {
+		if name := strings.Trim(quoted, `"`); secret.ShownName(name) == name { // a field, or a single character
+			return quoted
+		}
+		return secret.Redacted
+	}))
 }
+
+// quotedInput matches what the parser's errors repeat of the file, which may be a secret's file.
+var quotedInput = regexp.MustCompile("(?s)`.*`|\".*\"|'[^']*'")

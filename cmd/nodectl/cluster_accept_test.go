@@ -1,0 +1,44 @@
+package main
+
+import (
+	"encoding/json"
+	"net"
+	"net/http"
+	"path/filepath"
+	"strings"
+	"testing"
+
+	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/cli"
+	"github.com/keycustodian/keycustodian/node/api"
+)
+
+// The member that lets a node join may list it with another key.
+func TestANodeShowsItsOwnKeyForComparison(t *testing.T) {
+	t.Parallel()
+	own, socket := strings.Repeat("ab", 32), filepath.Join(t.TempDir(), "s")
+	listed := api.Cluster{Members: []api.Endpoint{{ID: "id", Name: "b", Fingerprint: strings.Repeat("cd", 32)}}}
+	listener, err := net.Listen("unix", socket)
+	if err != nil {
+		t.Fatal(err)
+	}
+	defer listener.Close()
+	go http.Serve(listener, http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
+		if r.Method == http.MethodPost {
+			json.NewEncoder(w).Encode(api.JoinResponse{Cluster: listed, Node: "id"})
+			return
+		}
+		json.NewEncoder(w).Encode(api.Status{Cluster: listed, Node: api.NodeStatus{ID: "id", Name: "b", Fingerprint: own}})
+	}))
+	token, err := (&api.JoinToken{Address: "127.0.0.1:1"}).Text()
+	if err != nil {
+		t.Fatal(err)
+	}
+	env := map[string]string{"NODECTL_ADDR": "unix:" + socket, "HOME": t.TempDir()}
+	for _, args := range [][]string{{"cluster", "join", token}, {"cluster", "status", "-o", "wide"}} {
+		var out, said strings.Builder
+		code := run(t.Context(), args, cli.Streams{Out: &out, Err: &said}, func(name string) string { return env[name] }, openIdle)
+		if code != 0 || !strings.Contains(out.String()+said.String(), own) {
+			t.Errorf("cluster %s: exit code %d: %s%s", args[1], code, &out, &said)
+		}
+	}
+}
