@@ -13,24 +13,35 @@ type List struct {
 	field   string
 	parts   int
 	entries int
+	piped   *longTable // nil for JSON, and on a terminal
 }
 
 // List begins a result whose list has this name in JSON. It prints nothing yet.
-func (a *App) List(field string) *List { return &List{app: a, field: field} }
+func (a *App) List(field string) *List {
+	l := &List{app: a, field: field}
+	if _, terminal := terminalWidth(a.Out); !terminal && a.Output != "json" {
+		l.piped = newLongTable()
+	}
+	return l
+}
 
-// AddPart prints further entries. Each part of a table is aligned by itself. In a pipe only the first has the headings.
+// AddPart adds further entries. JSON is printed at once, and so is a table on a terminal, where each part has its own
+// headings. In a pipe all parts are one table, which [List.End] prints.
 func AddPart[T any](l *List, entries []T, headings []any, row func(io.Writer, T)) error {
 	a := l.app
 	if l.parts++; a.Output != "json" {
-		_, terminal := terminalWidth(a.Out)
-		return a.Print(a.Out, func(w io.Writer) {
-			if l.parts == 1 || terminal {
+		text := func(w io.Writer) {
+			if l.parts == 1 || l.piped == nil {
 				Head(w, headings...)
 			}
 			for _, entry := range entries {
 				row(w, entry)
 			}
-		})
+		}
+		if l.piped != nil {
+			return l.piped.add(text)
+		}
+		return a.Print(a.Out, text)
 	}
 	var out, one bytes.Buffer
 	if l.parts == 1 {
@@ -53,6 +64,9 @@ func AddPart[T any](l *List, entries []T, headings []any, row func(io.Writer, T)
 
 // End ends the result, after one part at least. next is where a further list would begin, or empty.
 func (l *List) End(next string) error {
+	if l.piped != nil {
+		return l.piped.print(l.app.Out)
+	}
 	if l.app.Output != "json" {
 		return nil
 	}

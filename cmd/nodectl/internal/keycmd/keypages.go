@@ -11,7 +11,7 @@ import (
 	"github.com/keycustodian/keycustodian/node/client"
 )
 
-// partVersions is of how many versions a long list has the keys in memory. Up to that it is printed as one table.
+// partVersions is of how many versions a long list has the keys in memory.
 const partVersions = 10_000
 
 // Keys reads pages until there are no more keys, or it has limit keys. A limit of 0 is none.
@@ -72,7 +72,7 @@ func (p *keyPages) read(ctx context.Context, versions int) (part api.Keys, err e
 	return part, nil
 }
 
-// printKeys prints a list of keys. It prints a long one in parts, as they come.
+// printKeys prints a list of keys. It reads a long one in parts.
 func printKeys(ctx context.Context, s *cli.Session, query api.KeyListQuery, limit int) error {
 	a, pages := s.App, keyPages{session: s, query: query, left: limit}
 	out := a.List("keys")

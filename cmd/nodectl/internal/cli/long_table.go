@@ -1,0 +1,69 @@
+package cli
+
+import (
+	"bufio"
+	"bytes"
+	"compress/gzip"
+	"errors"
+	"fmt"
+	"io"
+	"strings"
+	"unicode/utf8"
+)
+
+// longTable aligns a table as [App.Print] does in a pipe, with much less memory: it keeps the rows compressed
+// until the widths are known. It uses no temporary file, so it also works where nothing can be written.
+type longTable struct {
+	widths     []int
+	compressed bytes.Buffer
+	rows       *gzip.Writer
+}
+
+func newLongTable() *longTable {
+	t := new(longTable)
+	t.rows = gzip.NewWriter(&t.compressed)
+	return t
+}
+
+// add takes the rows that text writes with [Head] and [Row].
+func (t *longTable) add(text func(io.Writer)) error {
+	var part strings.Builder
+	text(&part)
+	for line := range strings.Lines(part.String()) {
+		for column, cell := range strings.Split(line, "\t") {
+			if column == len(t.widths) {
+				t.widths = append(t.widths, 0)
+			}
+			t.widths[column] = max(t.widths[column], utf8.RuneCountInString(cell))
+		}
+	}
+	_, err := io.WriteString(t.rows, part.String())
+	return err
+}
+
+func (t *longTable) print(out io.Writer) error {
+	if err := t.rows.Close(); err != nil {
+		return err
+	}
+	rows, err := gzip.NewReader(&t.compressed)
+	if err != nil {
+		return err
+	}
+	lines, w := bufio.NewReader(rows), bufio.NewWriter(out)
+	for {
+		line, err := lines.ReadString('\n')
+		if errors.Is(err, io.EOF) {
+			return w.Flush()
+		} else if err != nil {
+			return err
+		}
+		cells := strings.Split(line, "\t")
+		last := len(cells) - 1
+		for column, cell := range cells[:last] {
+			fmt.Fprintf(w, "%-*s", t.widths[column]+gap, cell)
+		}
+		if _, err := w.WriteString(cells[last]); err != nil {
+			return err
+		}
+	}
+}
