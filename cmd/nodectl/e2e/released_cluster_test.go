@@ -17,6 +17,7 @@ import (
 	"testing"
 
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/proctest"
+	"github.com/keycustodian/keycustodian/fsm"
 	"github.com/keycustodian/keycustodian/internal/testtier"
 	"github.com/keycustodian/keycustodian/node/api"
 	"github.com/keycustodian/keycustodian/node/envelope"
@@ -63,6 +64,9 @@ func TestReleasedClusterGoesOn(t *testing.T) {
 // answers runs the commands of the release again. All fields that scripts may read must still
 // be there, with the same types.
 func (r release) answers(t *testing.T, p *proctest.Cluster) {
+	// The release's pending deletion has ended after a week. This one has the same fields.
+	p.CreateKey("pending-today")
+	p.Nodectl(nil, "key", "delete", "pending-today", "--yes")
 	var old map[string]json.RawMessage
 	r.json("answers.json", &old)
 	for line, before := range old {
@@ -187,7 +191,7 @@ func (e *existingKeys) worksIn(t *testing.T, p *proctest.Cluster) {
 			continue
 		}
 		if now.Type != key.Type || fmt.Sprint(now.Usage, now.Labels, now.Copies) != fmt.Sprint(key.Usage, key.Labels, key.Copies) ||
-			len(now.Versions) != len(key.Versions) {
+			len(now.Versions) < len(key.Versions) || len(now.Versions) > len(key.Versions) && key.RotateEverySeconds == 0 {
 			t.Errorf("%s is %+v, and was %+v", key.Name, now, key)
 			continue
 		}
@@ -195,6 +199,9 @@ func (e *existingKeys) worksIn(t *testing.T, p *proctest.Cluster) {
 			ref := fmt.Sprintf("%s@%d", key.Name, v.Number)
 			if !bytes.Equal(now.Versions[i].Public, v.Public) {
 				t.Errorf("%s has another public key", ref)
+			}
+			if key.Rule != nil || key.Clients != nil {
+				continue // an operator alone cannot use it
 			}
 			err := e.use(t.Context(), p, key.Type, ref, v.Public)
 			if works := err == nil; works != (v.State == api.VersionEnabled) {
@@ -219,6 +226,12 @@ func (e *existingKeys) use(ctx context.Context, p *proctest.Cluster, kind, ref s
 		e.macs[ref] = mac
 		return err
 	}
+	if strings.HasPrefix(kind, "mldsa-") { // crypto/x509 does not read its public key
+		signature := filepath.Join(p.T.TempDir(), "signature")
+		p.Nodectl(nil, "key", "sign", ref, "--in", e.path("message"), "--out", signature)
+		p.Nodectl(nil, "key", "verify", ref, "--in", e.path("message"), "--sig", signature)
+		return nil
+	}
 	digest := sha256.Sum256([]byte(ref))
 	request := api.SignRequest{Key: ref, Inputs: [][]byte{digest[:]}, Hash: api.SHA256}
 	if kind == "ed25519" {
@@ -236,7 +249,7 @@ func (e *existingKeys) use(ctx context.Context, p *proctest.Cluster, kind, ref s
 }
 
 // oldFiles verifies the old signatures, decrypts the old ciphertexts, and computes the old MACs
-// again. A file's name ends with the type of its key. The key's first version made the file,
+// again. A file's name ends with the name of its key. The key's first version made the file,
 // except that ciphertexts are of the newest version.
 func (e *existingKeys) oldFiles(t *testing.T, p *proctest.Cluster) {
 	t.Helper()
@@ -258,6 +271,10 @@ func (e *existingKeys) oldFiles(t *testing.T, p *proctest.Cluster) {
 		case "public":
 			if now := p.Nodectl(nil, "key", "public", key); now != string(content) {
 				t.Errorf("the public key of %s is another one:\n%s", key, now)
+			}
+		case "chain":
+			if now := p.Nodectl(nil, "key", "certificate", "show", key); now != string(content) {
+				t.Errorf("%s has other certificates:\n%s", key, now)
 			}
 		case "sig":
 			p.Nodectl(nil, "key", "verify", key, "--in", e.path("message"), "--sig", file)
@@ -390,7 +407,7 @@ func restoreAll(p *proctest.Cluster, backup string) {
 	}
 	p.AwaitReady()
 	p.Nodectl(nil, "cluster", "refresh")
-	awaitNewestVersion(p)
+	awaitVersion(p, fsm.AutomaticVersion)
 }
 
 // moved makes a new cluster with the old DKEK from its share files, and imports the keys of the

@@ -2,6 +2,7 @@ package e2e
 
 import (
 	"context"
+	"errors"
 	"fmt"
 	"path/filepath"
 	"strings"
@@ -18,16 +19,14 @@ import (
 const upgradeClients = 2
 
 // The nodes of a cluster of a released version are upgraded to this one, one after the other,
-// while clients make and use keys. Nodes of both versions deal new shares. No key is lost.
+// while clients make and use keys. Nodes of both versions deal new shares and replace the DKEK. A backup by
+// the release's nodectl is restored, and then the new features are enabled. No key is lost.
 func TestReleasedClusterIsUpgraded(t *testing.T) {
 	testtier.Programs(t, "git")
 	t.Parallel()
-	eachRelease(t, func(t *testing.T, r release) {
-		if testing.Short() {
-			t.Skip("takes long: in a short run only TestKillsUnderLoad has processes")
-		}
+	releasetest.Each(t, func(t *testing.T, r releasetest.Release) {
 		t.Parallel()
-		old := releasetest.Release{Commit: filepath.Base(r.folder)}.Nodectl(t)
+		old, rekeys := r.Nodectl(t), r.Has(t, "node/api/rekey.go")
 		p := proctest.StartCluster(t, 3, func(p *proctest.Cluster) { p.Program = old })
 		l := proctest.NewLedger(t)
 		stop := p.Load(proctest.Seed(t), l, upgradeClients, nil)
@@ -40,7 +39,10 @@ func TestReleasedClusterIsUpgraded(t *testing.T) {
 			l.AwaitProgress(p)
 			if i == 0 {
 				p.Nodectl(nil, "--timeout", proctest.SettleTime.String(), "dkek", "reshare", "--reason", "half way")
-				if said := p.MustFail(1, "dkek", "rekey", "--before", p.Path("backup"), "--yes"); !strings.Contains(said, "upgrade every member") {
+				p.MustFail(1, "cluster", "upgrade", "--yes")
+				if rekeys {
+					p.Nodectl(nil, "dkek", "rekey", "--before", p.Path("backup"), "--yes")
+				} else if said := p.MustFail(1, "dkek", "rekey", "--before", p.Path("backup"), "--yes"); !strings.Contains(said, "upgrade every member") {
 					t.Errorf("a rekey among two versions: %s", said)
 				}
 				l.AwaitProgress(p)
@@ -48,7 +50,18 @@ func TestReleasedClusterIsUpgraded(t *testing.T) {
 		}
 		stop()
 		t.Log(l)
-		awaitNewestVersion(p)
+		awaitVersion(p, fsm.AutomaticVersion)
+		if rekeys { // earlier releases cannot read who has deleted a key
+			restoreAll(p, backupBy(t, old, p))
+		}
+		p.Eventually("the status says that features are not enabled", func(context.Context) error {
+			if status := p.Nodectl(nil, "cluster", "status"); !strings.Contains(status, "not enabled") {
+				return errors.New(status)
+			}
+			return nil
+		})
+		p.Nodectl(nil, "cluster", "upgrade", "--yes")
+		awaitVersion(p, fsm.CommandVersion)
 		l.States(p)
 		l.Revive(p)
 		keys := p.AwaitAgreement()
@@ -58,11 +71,19 @@ func TestReleasedClusterIsUpgraded(t *testing.T) {
 	})
 }
 
-func awaitNewestVersion(p *proctest.Cluster) {
+// backupBy makes a backup with another nodectl, and returns its file.
+func backupBy(t *testing.T, nodectl string, p *proctest.Cluster) string {
+	t.Helper()
+	file := filepath.Join(t.TempDir(), "backup")
+	mustRun(t, `"$@"`, nodectl, "--cluster", p.Path("cluster.json"), "--key", p.Path("alice.pem"), "cluster", "backup", "--out", file)
+	return file
+}
+
+func awaitVersion(p *proctest.Cluster, version int) {
 	p.T.Helper()
-	p.Eventually("the cluster uses all that this version knows", func(ctx context.Context) error {
+	p.Eventually(fmt.Sprint("the cluster has command version ", version), func(ctx context.Context) error {
 		status, _, err := p.Client().Status(ctx)
-		if err == nil && status.CommandVersion != fsm.CommandVersion {
+		if err == nil && int(status.CommandVersion) != version {
 			err = fmt.Errorf("command version %d", status.CommandVersion)
 		}
 		return err
