@@ -25,7 +25,7 @@ ALL     := KEYCUSTODIAN_TESTS=all
 SIDE_BY_SIDE := $(MAKE) --no-print-directory --output-sync=target
 
 .PHONY: help build build-hardware packages packages-check deps test test-all test-rest plain plain-rest hardware faults modules etcdraft slowest
-.PHONY: check race race-all hosted hosted-all fuzz release-check clients mutants model simulate chaos fire bench bench-size bench-peer released
+.PHONY: check race race-all hosted hosted-all fuzz compatibility release-check clients mutants model simulate chaos fire bench bench-size bench-peer released
 .PHONY: rig rig-up rig-down rig-test rig-soak rig-speed
 
 help: ## lists what make can do here
@@ -89,8 +89,12 @@ hosted: deps ## the tests of internal/testrun/hosted.txt on the logs of programs
 hosted-all: deps ## the same for all tests with a cluster
 	$(ALL) KEYCUSTODIAN_TEST_HOSTED=1 $(TESTRUN) -mode hosted -- $(GOTEST) $$(go list ./node ./node/internal/... | grep -v '/simulation$$')
 
+compatibility: deps ## the scripts and programs of every release against this build, where `make test-all` has only the newest: minutes
+	KEYCUSTODIAN_TESTS=release go test $(GOTEST) -run '^TestReleased' ./...
+	KEYCUSTODIAN_TESTS=release go test $(GOTEST) -tags=pkcs11 -run '^TestReleased(PKCS11|PCSC)Scripts$$' ./cmd/nodectl
+
 release-check: ## everything in every mode, with mutants, model and clients: hours
-	for target in test-all check hosted-all race-all fuzz rig chaos simulate model mutants clients packages-check; do $(MAKE) $$target || exit 1; done
+	for target in test-all check compatibility hosted-all race-all fuzz rig chaos simulate model mutants clients packages-check; do $(MAKE) $$target || exit 1; done
 
 # Programs of others that use a cluster by nodectl agent, and are in no package of Debian's.
 # OpenDNSSEC's is taken out of its package, which would set up a user for the services.

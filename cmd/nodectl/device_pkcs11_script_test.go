@@ -13,12 +13,22 @@ import (
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/demo"
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/localdevice"
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/proctest"
+	"github.com/keycustodian/keycustodian/internal/releasetest"
 )
 
-// Each script has SoftHSM2's module in $MODULE, and a folder of tokens.
 func TestPKCS11Scripts(t *testing.T) {
 	t.Parallel()
-	testscript.Run(t, testscript.Params{
+	testscript.Run(t, withSoftHSM())
+}
+
+func TestReleasedPKCS11Scripts(t *testing.T) {
+	t.Parallel()
+	releasetest.Each(t, func(t *testing.T, r releasetest.Release) { r.RunScripts(t, releasetest.SoftHSM, withSoftHSM()) })
+}
+
+// withSoftHSM gives each script SoftHSM2's module in $MODULE, and a folder of tokens.
+func withSoftHSM() testscript.Params {
+	return testscript.Params{
 		Dir: "testdata/pkcs11",
 		Setup: func(env *testscript.Env) error {
 			s, err := demo.OpenSoftHSM(filepath.Join(env.WorkDir, "softhsm"))
@@ -54,5 +64,5 @@ func TestPKCS11Scripts(t *testing.T) {
 			},
 		},
 		RequireExplicitExec: true,
-	})
+	}
 }

@@ -16,6 +16,7 @@ import (
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/daemon"
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/proctest"
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/settings"
+	"github.com/keycustodian/keycustodian/internal/releasetest"
 	"github.com/keycustodian/keycustodian/internal/testtier"
 )
 
@@ -52,14 +53,23 @@ func TestScriptsWithShareFiles(t *testing.T) {
 	runScripts(t, "testdata/share_files")
 }
 
-// runScripts runs the scripts in a folder. Every script has its own member, which answers like a
-// real one on $ADDR and on the socket $SOCKET.
+func TestReleasedScripts(t *testing.T) {
+	testtier.Programs(t, "curl", "openssl", "ssh-keygen")
+	t.Parallel()
+	releasetest.Each(t, func(t *testing.T, r releasetest.Release) { r.RunScripts(t, releasetest.FakeNode, withFakeNode("")) })
+}
+
 func runScripts(t *testing.T, folder string) {
 	t.Parallel()
 	if testing.Short() {
 		t.Skip("takes long: a process for each line")
 	}
-	testscript.Run(t, testscript.Params{
+	testscript.Run(t, withFakeNode(folder))
+}
+
+// withFakeNode gives every script its own member, which answers like a real one on $ADDR and on the socket $SOCKET.
+func withFakeNode(folder string) testscript.Params {
+	return testscript.Params{
 		Dir: folder,
 		Setup: func(env *testscript.Env) error {
 			f, err := newFake(filepath.Join(env.WorkDir, "s"))
@@ -93,7 +103,7 @@ func runScripts(t *testing.T, folder string) {
 			"oldcard":  oldCard,
 		},
 		RequireExplicitExec: true,
-	})
+	}
 }
 
 func fakeOf(ts *testscript.TestScript) *fake { return ts.Value("fake").(*fake) }

@@ -17,6 +17,7 @@ var list string
 const (
 	Transit = "transit"
 	PKCS11  = "pkcs11"
+	Backup  = "backup"
 )
 
 // reasons are the words with which a group of the list may begin. Its header explains them.
@@ -67,7 +68,7 @@ func (e entry) flaw(reason string, earlier []entry) string {
 		return "names no release"
 	case reason == "break" && !slices.Contains(beforeBreaks, e.release):
 		return "cannot be a break of 0.3.0"
-	case e.subject != Transit && e.subject != PKCS11 && !strings.HasSuffix(e.subject, ".txtar"):
+	case !slices.Contains([]string{Transit, PKCS11, Backup}, e.subject) && !strings.HasSuffix(e.subject, ".txtar"):
 		return "names no subject"
 	case e.expectation == "":
 		return "names no expectation"

@@ -50,8 +50,7 @@ func (r Release) Source(t testing.TB) string {
 	t.Helper()
 	return testcache.Path(t, "source-"+r.Commit, func(folder string) {
 		archive := filepath.Join(t.TempDir(), "source.tar")
-		top := strings.TrimSpace(run(t, ".", "git", "rev-parse", "--show-toplevel"))
-		if out, err := exec.Command("git", "-C", top, "archive", "--output", archive, r.Commit).CombinedOutput(); err != nil {
+		if out, err := exec.Command("git", "-C", checkout(t), "archive", "--output", archive, r.Commit).CombinedOutput(); err != nil {
 			t.Fatalf("the test needs commit %s in the history of this checkout: fetch all of it (git fetch --unshallow): %v\n%s", r.Commit, err, out)
 		}
 		if err := os.Mkdir(folder, 0o755); err != nil {
@@ -59,6 +58,12 @@ func (r Release) Source(t testing.TB) string {
 		}
 		run(t, folder, "tar", "-xf", archive)
 	})
+}
+
+// checkout returns the top folder of this checkout.
+func checkout(t testing.TB) string {
+	t.Helper()
+	return strings.TrimSpace(run(t, ".", "git", "rev-parse", "--show-toplevel"))
 }
 
 // Has reports whether the source of the release has a file or folder, such as node/agent.

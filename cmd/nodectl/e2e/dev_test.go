@@ -68,10 +68,20 @@ func resealed(t *testing.T, d *proctest.Dev) {
 
 // scripts runs the scripts of a folder at the same time.
 func scripts(t *testing.T, d *proctest.Dev, dir string) {
-	testscript.Run(t, testscript.Params{
-		Dir: dir,
+	params := withCluster(t, d, d.Program)
+	params.Dir = dir
+	testscript.Run(t, params)
+}
+
+// withCluster gives scripts a development cluster, and a program as their nodectl.
+func withCluster(t *testing.T, d *proctest.Dev, program string) testscript.Params {
+	folder := t.TempDir()
+	if err := os.Symlink(program, filepath.Join(folder, "nodectl")); err != nil {
+		t.Fatal(err)
+	}
+	return testscript.Params{
 		Setup: func(env *testscript.Env) error {
-			env.Setenv("PATH", filepath.Dir(d.Program)+string(os.PathListSeparator)+env.Getenv("PATH"))
+			env.Setenv("PATH", folder+string(os.PathListSeparator)+env.Getenv("PATH"))
 			for _, v := range d.Env() {
 				name, value, _ := strings.Cut(v, "=")
 				env.Setenv(name, value)
@@ -85,7 +95,7 @@ func scripts(t *testing.T, d *proctest.Dev, dir string) {
 		},
 		Cmds:                map[string]func(*testscript.TestScript, bool, []string){"exit": proctest.ExitCommand},
 		RequireExplicitExec: true,
-	})
+	}
 }
 
 func killed(t *testing.T, d *proctest.Dev) {
