@@ -45,8 +45,8 @@ func (v *View) mayWith(who dkek.Fingerprint, verb Verbs, key *Key) *Error {
 	if use := verb & KeyVerbs; use&^key.Usage != 0 {
 		return refuse(NotAllowed, "key %s is for %s, not for %s", key.Name, key.Usage, use)
 	}
-	if verb&KeyVerbs != 0 && len(key.Policy.Clients) > 0 && !v.named(key.Policy.Clients, who) {
-		return refuse(NotAllowed, "key %s is only for the clients that its policy names, and this client is not one of them", key.Name)
+	if verb&KeyVerbs != 0 && !v.Admits(key.Policy, who) {
+		return refuse(NotAllowed, "key %s"+notNamed, key.Name)
 	}
 	return nil
 }

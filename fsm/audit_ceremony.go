@@ -39,6 +39,8 @@ func (t *txn) ceremonyFacts(open []byte) facts {
 		f = f.and("retires", "true").and("former_kcv", o.Retire.String())
 	case o.Change != nil:
 		f = append(f, o.Change.Rule.facts()...)
+	case o.KeyPolicy != nil:
+		f = slices.Concat(f, t.keyPolicyFacts(o.KeyPolicy.After), t.keyPolicyFacts(o.KeyPolicy.Before).former())
 	case o.Permit != nil:
 		f = append(f, t.permitFacts(o.Permit)...)
 	case o.Proposal != nil:

@@ -97,6 +97,11 @@ func (c census) after(changes []Change, before, after *View) census {
 		if ref, ok := change.Version(); ok {
 			refs[ref] = true
 		}
+		if id, ok := copiesChanged(change, before, after); ok {
+			for version := range after.Versions(id) {
+				refs[version.Ref()] = true
+			}
+		}
 		members = members || change.Table == TableMembers
 	}
 	if len(refs) == 0 && !members {
@@ -123,6 +128,19 @@ func (c census) after(changes []Change, before, after *View) census {
 		}
 	}
 	return c
+}
+
+// copiesChanged returns the key to which a change has given another number of copies.
+func copiesChanged(change Change, before, after *View) (KeyID, bool) {
+	if change.Table != TableKeys {
+		return KeyID{}, false
+	}
+	former, existed := before.Key(string(change.Key))
+	if !existed {
+		return KeyID{}, false
+	}
+	key, exists := after.Key(former.Name)
+	return former.ID, exists && key.Policy.Copies != former.Policy.Copies
 }
 
 // add adds n to the class that a version has in a state, if it is there. It returns n if the version is live, else 0.

@@ -65,7 +65,7 @@ func (c *Ceremony) involves(id dkek.NodeID) bool {
 
 // needsOpener is false where only the approvers' signatures count, and any node goes on from there.
 func (c *Ceremony) needsOpener() bool {
-	return c.Kind != CeremonyKeyUse && c.Kind != CeremonyKeyRule && c.Kind != CeremonyChange
+	return c.Kind != CeremonyKeyUse && c.Kind != CeremonyKeyRule && c.Kind != CeremonyChange && c.Kind != CeremonyKeyPolicy
 }
 
 // Live tells whether releases are legal at this log time.
@@ -142,6 +142,9 @@ func (b *CeremonyApprove) apply(t *txn) (Value, *Error) {
 	}
 	if next.Approved != 0 && next.Kind == CeremonyKeyRule {
 		return Value{}, t.changeRule(&next, o.Change.Name)
+	}
+	if next.Approved != 0 && next.Kind == CeremonyKeyPolicy {
+		return Value{}, t.changeKeyPolicy(&next, o.KeyPolicy)
 	}
 	return Value{}, nil
 }

@@ -109,6 +109,9 @@ func (t *txn) checkOpenKind(o *Open, row *Ceremony) *Error {
 		return t.openKeyUse(o)
 	case CeremonyKeyRule:
 		return t.openKeyRule(o)
+	case CeremonyKeyPolicy:
+		_, err := t.keyToChange(o.KeyPolicy)
+		return err
 	case CeremonyChange:
 		return t.openChange(o)
 	case CeremonyRewrap:

@@ -28,7 +28,7 @@ var (
 
 	// approvedChange is listed for the operator who asked for the ceremony.
 	approvedChange = &effect{
-		name: "approved change", actions: []string{"operator add", "operator remove", "policy change", "key rule"},
+		name: "approved change", actions: []string{"operator add", "operator remove", "policy change", "key rule", "key set"},
 		advice: "ask those who approved it, and change it back",
 	}
 	removedMember = &effect{name: "removed member", actions: []string{"member remove"}, advice: "add a node, see docs/add-node.md"}

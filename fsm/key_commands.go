@@ -130,7 +130,7 @@ func (b *KeyRotate) apply(t *txn) (Value, *Error) {
 	if made, ok := t.VersionByRequest(t.command.Request); ok && made.Key == key.ID && made.N > 1 {
 		return Value{Number: made.N}, nil // a retry, long after its answer was forgotten
 	}
-	if newest, ok := t.Version(key.ID, key.Newest); !ok || newest.State != Enabled && newest.State != Disabled {
+	if !t.TakesVersions(key) {
 		return Value{}, refuse(WrongState, "key %s is deleted", b.Name)
 	}
 	if err := t.roomForVersion(key, key.Next()); err != nil {

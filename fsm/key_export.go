@@ -71,6 +71,9 @@ func (t *txn) handedOut(c *Ceremony, detail string) {
 
 // since returns the first command version that allows what an Open holds.
 func (o *Open) since() uint64 {
+	if o.Kind == CeremonyKeyPolicy || o.KeyPolicy != nil {
+		return KeyPolicySince
+	}
 	former := o.Plan != nil && o.Plan.Former != nil || o.Escrow != nil && o.Escrow.Plan.Former != nil
 	if former || o.Kind == CeremonyRewrap || o.Rewrap != nil || o.Retire != (dkek.KCV{}) {
 		return RekeySince

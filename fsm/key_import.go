@@ -175,7 +175,7 @@ func (b *KeyImport) fits(key *Key) *Error {
 func (v *View) mayFollow(key *Key) *Error {
 	newest, ok := v.Version(key.ID, key.Newest)
 	switch {
-	case !ok || newest.State != Enabled && newest.State != Disabled:
+	case !ok || !v.TakesVersions(key):
 		return refuse(WrongState, "key %s is deleted", key.Name)
 	case !newest.Foreign():
 		return refuse(WrongState, "%s was made in this cluster, and an import cannot replace it: import the key under a name of its own",

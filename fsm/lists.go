@@ -25,6 +25,7 @@ const (
 	listWeak     = "w" // weak versions that are enabled or disabled
 	listAwaiting = "a" // and a node's ID: tombstones
 	listLabelled = "l" // and a label's hash: keys
+	listNamed    = "c" // and a client's fingerprint: keys whose policy names it
 )
 
 // entriesOf returns the keys of a row's entries in the lists.
@@ -55,6 +56,9 @@ func entriesOf(r row) (keys []string) {
 	case *Key:
 		for _, label := range r.Labels {
 			add(true, labelList(label))
+		}
+		for _, client := range r.Policy.Clients {
+			add(true, namedList(client))
 		}
 	}
 	return keys

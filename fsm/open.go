@@ -28,6 +28,7 @@ const (
 	CeremonyKeyRule   CeremonyKind = 11 // change the rule of a key; since version 6
 	CeremonyChange    CeremonyKind = 12 // permit one change that dual control demands approvals for; since version 8
 	CeremonyRewrap    CeremonyKind = 13 // wrap every key under the DKEK that has replaced the former one; since version 10
+	CeremonyKeyPolicy CeremonyKind = 14 // change the clients or the copies of a key; since version 11
 )
 
 func (k CeremonyKind) String() string {
@@ -58,6 +59,8 @@ func (k CeremonyKind) String() string {
 		return "change"
 	case CeremonyRewrap:
 		return "rewrap"
+	case CeremonyKeyPolicy:
+		return "key-policy"
 	}
 	return "unknown"
 }
@@ -123,6 +126,8 @@ type Open struct {
 	Retire dkek.KCV `cbor:"27,keyasint,omitzero"`
 	// Rewrap, at rewrap only, names the former sharing and the writer. Since version 10.
 	Rewrap *RewrapTerms `cbor:"28,keyasint,omitempty"`
+	// KeyPolicy, at key policy only, is the key's policy until then and from then on. Since version 11.
+	KeyPolicy *KeyPolicyChange `cbor:"29,keyasint,omitempty"`
 }
 
 // SharingRef names a sharing.

@@ -13,7 +13,8 @@ import (
 func (o *Open) checkForm() *Error {
 	shares := o.Kind == CeremonyCreate || o.Kind == CeremonyReshare
 	fills := o.Kind == CeremonyProvision || o.Kind == CeremonyDrill || o.Kind == CeremonyKeyImport
-	still := slices.Contains([]CeremonyKind{CeremonyGovern, CeremonyKeyExport, CeremonyKeyUse, CeremonyKeyRule, CeremonyChange}, o.Kind) // no share moves
+	// In these kinds no share moves.
+	still := slices.Contains([]CeremonyKind{CeremonyGovern, CeremonyKeyExport, CeremonyKeyUse, CeremonyKeyRule, CeremonyChange, CeremonyKeyPolicy}, o.Kind)
 	if err := o.checkRekeyForm(); err != nil {
 		return err
 	}
@@ -46,6 +47,8 @@ func (o *Open) checkForm() *Error {
 		return refuse(BadRequest, "a writer and a checker belong to rewrap, and only there")
 	case (o.Permit != nil) != (o.Kind == CeremonyChange):
 		return refuse(BadRequest, "a permit belongs to change, and only there")
+	case (o.KeyPolicy != nil) != (o.Kind == CeremonyKeyPolicy):
+		return refuse(BadRequest, "a key's clients and copies belong to key policy, and only there")
 	case o.Rule != nil && o.KeyName() == "", o.Use != nil && o.Rule == nil:
 		return refuse(BadRequest, "a ceremony about a key names its rule, and no other ceremony does")
 	case still && (len(o.Recipients) > 0 || o.Source != (SharingRef{})):
@@ -65,6 +68,8 @@ func (o *Open) checkForm() *Error {
 		return o.Use.checkForm()
 	case o.Permit != nil:
 		return o.Permit.checkForm()
+	case o.KeyPolicy != nil:
+		return o.KeyPolicy.checkForm()
 	case o.Import != nil:
 		return o.checkImport()
 	}

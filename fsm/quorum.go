@@ -34,7 +34,7 @@ func (o *Open) Asker(set OperatorSet) dkek.Fingerprint {
 // NeedsOperators reports whether k operators must approve. Otherwise the key's rule alone decides. A
 // rule that names clients decides alone only about uses of the key.
 func (o *Open) NeedsOperators(rule *RuleRecord) bool {
-	if !rule.Demands() || o.Kind == CeremonyKeyExport || o.Kind == CeremonyKeyImport {
+	if !rule.Demands() || o.Kind == CeremonyKeyExport || o.Kind == CeremonyKeyImport || o.Kind == CeremonyKeyPolicy {
 		return true
 	}
 	return len(rule.Rule.Clients) > 0 && (o.Use == nil || o.Use.Action.Verb() == Manage)

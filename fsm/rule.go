@@ -12,7 +12,7 @@ import (
 const rulesSince = 6
 
 // KeyRule says who must approve what is done with a key: each use of its private half except
-// encryption, its export, its deletion, that it is enabled, and a change of this rule. The zero
+// encryption, its export, its deletion, that it is enabled, and a change of its policy or of this rule. The zero
 // value demands nothing.
 type KeyRule struct {
 	// Approvals is how many distinct approvers must sign.
@@ -150,6 +150,8 @@ func (o *Open) KeyName() string {
 		return o.Use.Name
 	case o.Change != nil:
 		return o.Change.Name
+	case o.KeyPolicy != nil:
+		return o.KeyPolicy.Name
 	}
 	return ""
 }

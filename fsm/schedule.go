@@ -79,7 +79,7 @@ func (b *KeySchedule) apply(t *txn) (Value, *Error) {
 		return Value{}, nil
 	case b.Every == 0:
 		t.remove(&Schedule{Key: key.ID})
-	case !ok || !newest.State.Live():
+	case !ok || !t.mayHaveSchedule(key):
 		return Value{}, refuse(WrongState, "key %s is deleted", b.Name)
 	default:
 		t.put(&Schedule{Key: key.ID, Every: b.Every, Due: min(newest.Created, t.now) + b.Every}) // a recovery may have set the time back
@@ -126,9 +126,12 @@ func (t *txn) restartSchedule(id KeyID) {
 	}
 }
 
-// endSchedule follows the destruction of a version. Without its newest version a key cannot be rotated.
+// endSchedule follows the destruction of a version. It ends the schedule of a key that cannot be rotated any more.
 func (t *txn) endSchedule(destroyed VersionRef) {
-	if key, ok := t.KeyByID(destroyed.Key); ok && key.Newest == destroyed.N {
+	if _, ok := t.Schedule(destroyed.Key); !ok {
+		return
+	}
+	if key, ok := t.KeyByID(destroyed.Key); ok && !t.mayHaveSchedule(key) {
 		t.remove(&Schedule{Key: key.ID})
 	}
 }

@@ -67,6 +67,7 @@ func story(t testing.TB) *lab {
 	l.permitWipe()
 	l.rotateKey(c, "node-c-new")
 	l.signedBy(l.ruleChange("estate", 1, l.bob), l.alice, l.bob)
+	l.signedBy(l.keyPolicyChange("estate", onlyFor(l.alice)), l.alice, l.bob)
 	use := l.signedBy(l.useOf("estate", fsm.ActionMAC, 2, nil), l.bob)
 	l.must(l.alice, a, &fsm.KeyUsed{Ceremony: use.Ceremony, Input: *digestOf(1)})
 	forgotten := l.ruleChange("estate", 2, l.alice, l.bob)

@@ -42,6 +42,19 @@ func (n *Node) OpenKeyRule(ctx context.Context, name string, approvals int, appr
 	return publicInfo(n.ceremonies.Open(ctx, fsm.CeremonyKeyRule, ceremony.Options(options), terms))
 }
 
+// KeyPolicyEdit says how the named clients or the copies of a key are to change.
+type KeyPolicyEdit = fsm.KeyPolicyEdit
+
+// OpenKeyPolicy opens the ceremony that changes the named clients or the copies of a key. The operators approve
+// it, and also the approvers of the key's rule. The last approval makes the change. This takes command version 11.
+func (n *Node) OpenKeyPolicy(ctx context.Context, name string, edit KeyPolicyEdit, options CeremonyOptions) (*CeremonyInfo, error) {
+	terms, err := n.keys.PolicyTerms(ctx, name, edit)
+	if err != nil {
+		return nil, err
+	}
+	return publicInfo(n.ceremonies.Open(ctx, fsm.CeremonyKeyPolicy, ceremony.Options(options), terms))
+}
+
 // openKeyUse is the keys.Opener of the node.
 func (n *Node) openKeyUse(ctx context.Context, asking keys.Asking, fill func(context.Context, *fsm.View, *fsm.Open) error) error {
 	_, err := n.ceremonies.Open(ctx, fsm.CeremonyKeyUse, ceremony.Options{Reason: asking.Reason, Expires: asking.Expires}, fill)

@@ -85,6 +85,8 @@ type KeyFilter struct {
 	Limit  int    // up to 1000; 0 is 100
 	Label  string // NAME or NAME=VALUE
 	Older  bool   // only keys with a version that is older than the DKEK
+	// Client, unless it is zero, selects the keys whose policy names this fingerprint.
+	Client dkek.Fingerprint
 }
 
 // KeyPage is a page of keys, sorted by name.

@@ -136,18 +136,19 @@ func clientRemove(a *cli.App) *cobra.Command {
 		Example: "  nodectl client remove app",
 		RunE: func(c *cobra.Command, args []string) error {
 			return a.InSession(c, func(ctx context.Context, s *cli.Session) error {
-				dropped := limitsOf(ctx, s, args[0])
+				removed := clientCalled(ctx, s, args[0])
 				var ack api.Ack
 				if err := s.Call(ctx, api.ClientRemove, api.ClientRemoveRequest{Client: args[0]}, &ack); err != nil {
 					return err
 				}
-				for _, l := range dropped {
+				for _, l := range removed.Limits {
 					a.Say("dropped its limit on %s: %s", l.Keys, limitText(l))
 				}
-				if len(dropped) > 0 {
+				if len(removed.Limits) > 0 {
 					a.Say("a client that is added again has no limits; nodectl client set changes rights and keeps them")
 				}
-				for _, warning := range ceremonycmd.StrandedWithout(ctx, s, args[0]) {
+				named := ceremonycmd.KeysNaming(ctx, s, removed.Name, removed.Fingerprint)
+				for _, warning := range append(ceremonycmd.StrandedWithout(ctx, s, args[0]), named...) {
 					a.Say("warning: %s", warning)
 				}
 				return a.Done(ack, "removed %s", args[0])

@@ -59,7 +59,7 @@ before they begin end on the next day. nodectl client list shows the limits.`,
 }
 
 func setLimit(ctx context.Context, s *cli.Session, name string, limit api.Limit) error {
-	before := limitsOf(ctx, s, name)
+	before := clientCalled(ctx, s, name).Limits
 	var client api.Client
 	if err := s.Call(ctx, api.ClientLimit, api.ClientLimitRequest{Client: name, Limit: limit}, &client); err != nil {
 		return err
@@ -73,18 +73,18 @@ func setLimit(ctx context.Context, s *cli.Session, name string, limit api.Limit)
 	return s.App.Show(client, func(w io.Writer) { showLimits(w, client) })
 }
 
-// limitsOf returns a client's limits. It returns none if the list fails, which must not prevent a removal.
-func limitsOf(ctx context.Context, s *cli.Session, client string) []api.Limit {
+// clientCalled finds a client by its name or fingerprint. It returns an empty one if the list fails, which must not prevent a removal.
+func clientCalled(ctx context.Context, s *cli.Session, client string) api.Client {
 	var list api.Clients
 	if _, err := s.Do(ctx, api.ClientList, nil, &list); err != nil {
-		return nil
+		return api.Client{}
 	}
 	for _, c := range list.Clients {
 		if c.Name == client || c.Fingerprint == client {
-			return c.Limits
+			return c
 		}
 	}
-	return nil
+	return api.Client{}
 }
 
 func limitText(l api.Limit) string {

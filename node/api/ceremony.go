@@ -23,7 +23,7 @@ type Ceremony struct {
 	// ID of the ceremony.
 	ID string `json:"id"`
 	// Kind is "create", "provision", "reshare", "govern", "drill", "escrow", "export",
-	// "key-export", "key-import", "key-use", "key-rule", "change" or "rewrap".
+	// "key-export", "key-import", "key-use", "key-rule", "key-policy", "change" or "rewrap".
 	Kind string `json:"kind"`
 	// Key is the name of the key that it is about, if any.
 	Key string `json:"key,omitempty"`

@@ -17,6 +17,8 @@ type Key struct {
 	// Clients are the fingerprints that alone may use it; empty is every client whose role
 	// allows it.
 	Clients []string `json:"clients,omitempty"`
+	// AbsentClients are those of Clients that belong to no user, operator or member.
+	AbsentClients []string `json:"absent_clients,omitempty"`
 	// Rule says who must approve what is done with the key; null if nobody must.
 	Rule *KeyRule `json:"rule,omitempty"`
 	// Legacy is set where weak types, SHA-1 or MD5 are permitted.
@@ -133,6 +135,8 @@ type KeyListQuery struct {
 	Label string `query:"label"`
 	// Older selects the keys with a version that is older than the DKEK.
 	Older bool `query:"older"`
+	// Client selects the keys that name this fingerprint among their clients.
+	Client string `query:"client"`
 }
 
 // KeyQuery names a key, or a version of it as in NAME@2.

@@ -359,6 +359,7 @@ const (
 	KeyDestroyExcept = "key.destroy-except"
 
 	KeySchedule        = "key.schedule"
+	KeySet             = "key.set"
 	KeyCertificateShow = "key.certificate"
 	KeyCertificateSet  = "key.certificate-set"
 	KeyImportOpen      = "key.import-open"
@@ -400,6 +401,9 @@ func keyRoutes() []Route {
 		{Name: KeySchedule, Method: post, Path: "/v1/key/schedule", Who: users(), Verb: VerbRotate, Request: KeyScheduleRequest{}, Response: Key{},
 			Changes: true, Doing: "setting the schedule",
 			Doc: "Sets or ends the schedule on which a key is rotated."},
+		{Name: KeySet, Method: post, Path: "/v1/key/set", Who: operators(), Request: KeySetRequest{}, Response: Ceremony{}, Changes: true,
+			Doing: "opening the ceremony",
+			Doc:   "Opens the ceremony that changes the named clients or the copies of a key. The operators approve it, and the approvers of its rule."},
 		{Name: KeyCertificateShow, Method: get, Path: "/v1/key/certificate", Who: listers(), Verb: VerbList, Query: KeyQuery{}, Response: Certificate{},
 			Doing: "asking for the certificate",
 			Doc:   "The certificate chain of one version."},

@@ -117,6 +117,7 @@ const (
 	TopicEscrow         Topic = "escrow"          // no escrow and no share files of the DKEK are known
 	TopicBackup         Topic = "backup"          // the newest backup is outdated, or scheduled backups fail
 	TopicRule           Topic = "rule"            // a key whose approvers are no longer operators
+	TopicKeyClients     Topic = "key_clients"     // keys whose named clients are gone
 	TopicFormerOperator Topic = "former_operator" // clients and pending deletions of former operators
 	TopicCertificate    Topic = "certificate"     // the node's ordinary certificate expires, or cannot be used
 	TopicWeakness       Topic = "weakness"        // something was set up to protect less than it could

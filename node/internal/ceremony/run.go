@@ -154,7 +154,7 @@ func (r *runner) act(ctx context.Context, view *fsm.View, row *fsm.Ceremony, ope
 		return nil // it ends when it is approved; the pins follow
 	case row.Kind == fsm.CeremonyKeyExport:
 		return nil // it ends when its file is fetched, see Export in package keys
-	case row.Kind == fsm.CeremonyKeyUse || row.Kind == fsm.CeremonyKeyRule || row.Kind == fsm.CeremonyChange:
+	case row.Kind == fsm.CeremonyKeyUse || row.Kind == fsm.CeremonyKeyRule || row.Kind == fsm.CeremonyChange || row.Kind == fsm.CeremonyKeyPolicy:
 		return nil // it ends with its last use, or when it is approved
 	case row.Kind == fsm.CeremonyKeyImport:
 		return r.importKeys(ctx, view, row, open)

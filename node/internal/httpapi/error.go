@@ -112,6 +112,9 @@ func (s *Server) Explain(err error) *api.Error {
 		if refused.Message == hostlog.ErrNoCommand.Message { // also from another node
 			said.Hint = hintProgram
 		}
+		if fsm.IsNotNamed(refused) {
+			said.Hint = hintNotNamed
+		}
 	case errors.As(err, &far) && far.Base == nil && api.Code(far.Code).Known() && !errors.Is(err, local.ErrNotHere):
 		// ErrNotHere is left out, because it has the errors of several nodes.
 		said.Code, said.Message, said.Hint = api.Code(far.Code), far.Text, ""

@@ -36,6 +36,7 @@ func keyEndpoints() map[string]endpoint {
 		api.KeyDestroyExcept: withBody(destroyExcept),
 
 		api.KeySchedule:        withBody(scheduleKey),
+		api.KeySet:             withBody(openKeyPolicy),
 		api.KeyCertificateShow: withBody(showCertificate),
 		api.KeyCertificateSet:  withBody(setCertificate),
 		api.KeyImportOpen:      withBody(openPrivateImport),
@@ -59,7 +60,10 @@ func listKeys(ctx context.Context, r *request, q *api.KeyListQuery) (api.Keys, e
 	if err := r.refreshView(ctx); err != nil {
 		return api.Keys{}, err
 	}
-	filter := keys.Filter{Prefix: q.Prefix, After: q.After, Limit: q.Limit, Label: q.Label, Older: q.Older}
+	filter, err := keyFilterOf(*q)
+	if err != nil {
+		return api.Keys{}, err
+	}
 	found, next, err := r.server.keys.List(r.view, r.unconfirmed, r.asCaller(), filter)
 	page := api.Keys{Keys: []api.Key{}, Next: next}
 	var size pageSize
@@ -72,6 +76,14 @@ func listKeys(ctx context.Context, r *request, q *api.KeyListQuery) (api.Keys, e
 		page.Keys = append(page.Keys, wire)
 	}
 	return page, err
+}
+
+func keyFilterOf(q api.KeyListQuery) (filter keys.Filter, err error) {
+	filter = keys.Filter{Prefix: q.Prefix, After: q.After, Limit: q.Limit, Label: q.Label, Older: q.Older}
+	if q.Client != "" {
+		filter.Client, err = parseFingerprint(q.Client)
+	}
+	return filter, err
 }
 
 // keyToWire describes a key, with version asked among its versions.
@@ -88,6 +100,9 @@ func (r *request) keyToWire(key *fsm.Key, asked uint64) api.Key {
 	}
 	for _, client := range info.Clients {
 		wire.Clients = append(wire.Clients, client.String())
+	}
+	for _, client := range r.view.AbsentClients(info.Clients) {
+		wire.AbsentClients = append(wire.AbsentClients, client.String())
 	}
 	for _, v := range info.Versions {
 		version := r.versionToWire(v)
@@ -185,14 +200,8 @@ func restrict(s *keys.Spec, usage []api.Verb, clients []string) (err error) {
 	if s.Usage, err = verbsFromWire(usage); err != nil {
 		return err
 	}
-	for _, text := range clients {
-		f, err := parseFingerprint(text)
-		if err != nil {
-			return err
-		}
-		s.Clients = append(s.Clients, f)
-	}
-	return nil
+	s.Clients, err = parseFingerprints(clients)
+	return err
 }
 
 func importKey(ctx context.Context, r *request, q *api.KeyImportRequest) (api.Key, error) {

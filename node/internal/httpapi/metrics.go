@@ -293,7 +293,7 @@ var topics = []api.Topic{
 	api.TopicRestore, api.TopicMargin, api.TopicShared, api.TopicReach, api.TopicAddress, api.TopicRemoval, api.TopicReplaced, api.TopicSealed,
 	api.TopicDevice, api.TopicUnready, api.TopicDisk, api.TopicClock, api.TopicCeremony, api.TopicDrill, api.TopicReshare, api.TopicDrillDue,
 	api.TopicWeakKeys, api.TopicCopies, api.TopicEscrow, api.TopicBackup, api.TopicRule, api.TopicWeakness, api.TopicCertificate, api.TopicFormerDevice,
-	api.TopicFormerOperator, api.TopicKeyCertificate, api.TopicRotation, api.TopicLimit, api.TopicRekey, api.TopicSnapshot,
+	api.TopicFormerOperator, api.TopicKeyCertificate, api.TopicRotation, api.TopicLimit, api.TopicRekey, api.TopicKeyClients, api.TopicSnapshot,
 }
 
 func gossipDesc() *prometheus.Desc {

@@ -123,6 +123,7 @@ func (o *loner) tryUses() {
 	for _, operator := range o.Operators {
 		rule.Approvers = append(rule.Approvers, operator.Name)
 	}
+	o.try(api.KeySet, api.KeySetRequest{Key: "ec", Copies: new(1)})
 	o.try(api.KeyRuleSet, rule)
 	o.together(api.KeyRuleSet, rule)
 	time.Sleep(time.Second)

@@ -5,7 +5,6 @@ import (
 	"iter"
 
 	"github.com/keycustodian/keycustodian/node/api"
-	"github.com/keycustodian/keycustodian/node/internal/keys"
 	"github.com/keycustodian/keycustodian/node/internal/operr"
 )
 
@@ -28,7 +27,12 @@ func (s *Server) ShowKeys(ctx context.Context, q api.KeyListQuery) (iter.Seq[api
 	if err := r.refreshView(ctx); err != nil {
 		return nil, err
 	}
-	caller, filter := s.node.Self(), keys.Filter{Prefix: q.Prefix, After: q.After, Label: q.Label, Older: q.Older, Limit: 1}
+	q.Limit = 1
+	filter, err := keyFilterOf(q)
+	if err != nil {
+		return nil, err
+	}
+	caller := s.node.Self()
 	if _, _, err := s.keys.List(r.view, r.unconfirmed, caller, filter); err != nil {
 		return nil, err
 	}

@@ -93,7 +93,8 @@ func (s *Server) warnings(view *fsm.View, status *api.Status, drillDue string) w
 	certificateWarnings(&w, view, s.node.Now(), &status.Keys)
 	scheduleWarnings(&w, view, s.node.Now(), &status.Keys)
 	limitWarnings(&w, view)
-	w.add(api.TopicCopies, status.Keys.Short > 0, "%s on fewer devices than the policy wants",
+	w.add(api.TopicCopies, status.Keys.Short > 0, "%s on fewer devices than the policy wants. If too few devices are left, such keys cannot be rotated: "+
+		"add a node, or ask for fewer copies with nodectl key set NAME --copies or nodectl operator policy --copies",
 		words.Count(status.Keys.Short, "key version is", "key versions are"))
 	w.add(api.TopicCopies, status.Keys.OneHome > 0 && voters > 1,
 		"%s no second home: if the only device that can hold a version dies, nobody uses it until another of its kind is provisioned. "+
@@ -104,6 +105,7 @@ func (s *Server) warnings(view *fsm.View, status *api.Status, drillDue string) w
 	s.backupWarnings(&w, view, status.Backup)
 	formerWarnings(&w, view, status)
 	ruleWarnings(&w, view, cluster.Operators)
+	absentClientWarnings(&w, view)
 	formerOperatorWarnings(&w, view, status.Keys)
 	for _, m := range local.MembersByName(view) {
 		if m.Device != nil && m.Device.Weakness != "" {

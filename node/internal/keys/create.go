@@ -91,8 +91,8 @@ func (k *Keys) rotate(ctx context.Context, caller local.Caller, name string, req
 		err = k.node.Authorise(view, caller, fsm.Rotate, name)
 	}
 	_, repeated := view.VersionByRequest(request) // whatever its state is
-	if err == nil && !repeated && newest.State != fsm.Enabled && newest.State != fsm.Disabled {
-		err = &fsm.Error{Code: fsm.WrongState, Message: fmt.Sprintf("key %s is %s", name, newest.State)}
+	if err == nil && !repeated && !view.TakesVersions(key) {
+		err = takesNoVersion(view, key, newest)
 	}
 	if err == nil && scheduled && !k.isDue(view, key) {
 		return key.Newest, nil
@@ -116,6 +116,19 @@ func (k *Keys) rotate(ctx context.Context, caller local.Caller, name string, req
 		return 0, operr.Wrap(err, "rotate key %s", name)
 	}
 	return version.N, nil
+}
+
+// takesNoVersion is the refusal of a new version of a key whose newest one is deleted.
+func takesNoVersion(view *fsm.View, key *fsm.Key, newest *fsm.Version) error {
+	if view.KeyDeleted(key) {
+		return &fsm.Error{Code: fsm.WrongState, Message: fmt.Sprintf("key %s is %s", key.Name, newest.State)}
+	}
+	message := fmt.Sprintf("the newest version of key %s is %s, and to add one after it takes command version %d: nodectl cluster upgrade",
+		key.Name, newest.State, fsm.OutlivesNewestSince)
+	if newest.State == fsm.Pending {
+		message += fmt.Sprintf("; or call the deletion off first: nodectl key undelete %s@%d", key.Name, newest.N)
+	}
+	return &fsm.Error{Code: fsm.WrongState, Message: message}
 }
 
 // usualUsage returns what a key is for if the caller does not say it: all that its type can do,

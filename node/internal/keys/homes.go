@@ -25,13 +25,28 @@ func (k *Keys) chooseKind(view *fsm.View, m *making) error {
 	if copies <= 1 || len(homes) >= copies {
 		return enoughRefilled(view, m, homes, copies)
 	}
-	hint := "ask for fewer copies: nodectl key create --copies"
+	hint := "add a node, or ask for fewer copies: " + fewerCopies(view, m, max(1, len(homes)))
 	if makers := device.MakersFor(view, m.key.Type, copies); len(makers) > 0 {
 		hint = "make it at " + strings.Join(makers, " or ") + ": nodectl --addr"
 	}
 	return &fsm.Error{Code: fsm.WrongState,
 		Message: fmt.Sprintf("%d copies are wanted, and a key of type %s that %s makes, wrapped as %q, can live in %s: %s; %s",
 			copies, m.key.Type, k.node.Name(), m.kind, words.Count(len(homes), "device"), device.WhoCanHold(view, m.key.Type, m.kind), hint)}
+}
+
+// fewerCopies returns the command that lowers the copies of a key to this number.
+func fewerCopies(view *fsm.View, m *making, copies int) string {
+	switch _, exists := view.Key(m.key.Name); {
+	case exists && m.key.Policy.Copies == 0:
+		return fmt.Sprintf("nodectl operator policy --copies %d", copies)
+	case exists:
+		return fmt.Sprintf("nodectl key set %s --copies %d", m.key.Name, copies)
+	case m.from == nil:
+		return fmt.Sprintf("nodectl key create --copies %d", copies)
+	case m.key.Policy.Copies == 0: // an adoption and the import of a backup have no such flag
+		return fmt.Sprintf("nodectl operator policy --copies %d", copies)
+	}
+	return fmt.Sprintf("nodectl key import --copies %d", copies)
 }
 
 // orElsewhere adds to an error of this node's device which members' devices could make the key.

@@ -231,8 +231,8 @@ func (k *Keys) importedVersion(view *fsm.View, caller local.Caller, spec ImportS
 		return nil, local.BadRequest("key %s is of type %s, the file's of type %s", key.Name, key.Type, spec.Type)
 	case !repeated && spec.Version != key.Next():
 		return nil, &fsm.Error{Code: fsm.WrongState, Message: fmt.Sprintf("the next version of key %s is %d, not %d", key.Name, key.Next(), spec.Version)}
-	case !repeated && newest.State != fsm.Enabled && newest.State != fsm.Disabled:
-		return nil, &fsm.Error{Code: fsm.WrongState, Message: fmt.Sprintf("key %s is %s", key.Name, newest.State)}
+	case !repeated && !view.TakesVersions(key):
+		return nil, takesNoVersion(view, key, newest)
 	case !repeated && !newest.Foreign():
 		return nil, &fsm.Error{
 			Code: fsm.WrongState,

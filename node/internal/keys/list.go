@@ -5,6 +5,7 @@ import (
 	"slices"
 	"strings"
 
+	"github.com/keycustodian/keycustodian/dkek"
 	"github.com/keycustodian/keycustodian/fsm"
 	"github.com/keycustodian/keycustodian/node/internal/local"
 )
@@ -16,6 +17,8 @@ type Filter struct {
 	Limit  int    // of a page: see local.PageLimit
 	Label  string // NAME or NAME=VALUE
 	Older  bool   // only keys with a version that is older than the DKEK
+	// Client, unless it is zero, selects the keys whose policy names this fingerprint.
+	Client dkek.Fingerprint
 }
 
 // Show returns the key and the version that NAME or NAME@VERSION means in a state. It checks rights
@@ -62,6 +65,9 @@ func (k *Keys) Visible(view *fsm.View, caller local.Caller, filter Filter) iter.
 			keys := view.Keys(prefix, filter.After)
 			if name, value, exact := strings.Cut(filter.Label, "="); exact {
 				keys = view.KeysWith(fsm.Label{Key: name, Value: value}, prefix, filter.After)
+			}
+			if filter.Client != (dkek.Fingerprint{}) {
+				keys = view.KeysNaming(filter.Client, prefix, filter.After)
 			}
 			for key := range keys {
 				if k.node.Authorise(view, caller, fsm.List, key.Name) == nil && filter.selects(view, key) && !yield(key) {

@@ -36,7 +36,11 @@ func (k *Keys) noteLogUse(caller local.Caller, use *Use) {
 
 // mayGetRule refuses a rule for a key that the log needs.
 func (l *LogKeys) mayGetRule(name string) error {
-	const why = "approvals need that log, so with a rule the program could not start again"
+	return l.refuseIfNeeded(name, "approvals need that log, so with a rule the program could not start again")
+}
+
+// refuseIfNeeded refuses a change of a key that the log needs. why says what the change would do.
+func (l *LogKeys) refuseIfNeeded(name, why string) error {
 	if slices.Contains(l.named, name) {
 		return &fsm.Error{Code: fsm.WrongState, Message: fmt.Sprintf("the program around this node needs key %s for its log: %s", name, why)}
 	}

@@ -17,12 +17,15 @@ func keyActions() []action {
 			w.create(w.user(), pick(w, those(keyNames, func(name string) bool { return w.newest(name) == nil })))
 		}},
 		{"rotate", 4, func(w *world) {
-			v := pick(w, those(w.inState(api.VersionEnabled, api.VersionDisabled), func(v *version) bool { return v == w.newest(v.name) }))
+			v := pick(w, w.inState(api.VersionEnabled, api.VersionDisabled)) // the newest one may be deleted
 			c, key := w.user(), api.Key{}
 			w.say("%v rotates %s", c, v.name)
 			var expected []api.Code
 			if w.restored { // it may have to skip the numbers of versions that are kept aside
 				expected = w.unlessAt(fsm.Since(fsm.KindKeyReserve))
+			}
+			if w.newest(v.name).state == api.VersionPending {
+				expected = w.unlessAt(fsm.OutlivesNewestSince)
 			}
 			need(w.ask(c, api.KeyRotate, api.KeyRequest{Key: v.name}, &key, expected...) == nil)
 			w.made(c, key)
@@ -91,6 +94,7 @@ func keyActions() []action {
 			keysStay.require(refusal == nil, "%v is not due before %v: %v", v, v.due, refusal)
 			v.state = v.before
 		}},
+		{"lock a key by its clients, and free it", 2, (*world).lockAndFree},
 		{"import a private key", 2, (*world).importPrivate},
 		{"store or remove a certificate", 2, (*world).certify},
 		{"rotate on a schedule", 1, (*world).rotateOnSchedule},

@@ -62,6 +62,7 @@ var memberLies = []lie{
 var leaderLies = []lie{
 	{"the log has entries that are no commands", (*liar).junk},
 	{"the log has commands that nobody signed", (*liar).unsignedCommands},
+	{"a key's named clients are changed in operators' names", (*liar).ownKey},
 	{"a release is said to be committed", (*liar).uncommitted},
 	{"the state is another one", (*liar).forgedCeremonies},
 	{"a device is to be wiped by whom only the state calls an operator", (*liar).strangersOrder},

@@ -58,14 +58,14 @@ func sayOwnRequest(ctx context.Context, s *cli.Session, c api.Ceremony) {
 	}
 }
 
-// stranded says which keys would have too few approvers with these operators, by the node's word.
+// stranded says which keys would have too few approvers, or lose a named client, with these operators, by the node's word.
 // A node of an earlier version has no rules.
 func stranded(ctx context.Context, s *cli.Session, operators []fsm.Operator) []string {
 	var list api.KeyRules
 	if cli.AllRules(ctx, s.Call, &list) != nil {
 		return nil
 	}
-	return strandedRules(list.Rules, operators)
+	return append(strandedRules(list.Rules, operators), keysOfLeaving(ctx, s, operators)...)
 }
 
 // StrandedWithout says which keys have too few approvers since a client was removed, which is given by its

@@ -147,6 +147,8 @@ func summaryOf(o *fsm.Open, caller Caller) string {
 		sentence = "An operator asks to remove the rule of " + o.Change.Name
 	case o.Change != nil:
 		sentence = fmt.Sprintf("An operator asks that %s needs the approval of %s", o.Change.Name, o.Change.Rule)
+	case o.KeyPolicy != nil:
+		sentence = "An operator asks to change the clients or copies of " + o.KeyPolicy.Name
 	case purpose == "":
 		sentence = "Operators are asked to approve a ceremony of the kind " + o.Kind.String()
 	}

@@ -212,6 +212,9 @@ func explainRows(ctx context.Context, s *cli.Session, w io.Writer, c api.Ceremon
 	if o.Change != nil {
 		explainRule(w, set, o)
 	}
+	if o.KeyPolicy != nil {
+		explainKeyPolicy(ctx, s, w, o.KeyPolicy)
+	}
 	if o.Kind == fsm.CeremonyDrill {
 		cli.Row(w, "blobs to prove", o.Sample)
 	}
@@ -348,6 +351,8 @@ func purposeOf(k fsm.CeremonyKind) string {
 		return "key-use: let one caller do something with a key that needs approvals"
 	case fsm.CeremonyKeyRule:
 		return "key-rule: change who must approve what is done with a key"
+	case fsm.CeremonyKeyPolicy:
+		return "key-policy: change who may use a key, or its copies"
 	case fsm.CeremonyRewrap:
 		return "rewrap: let hosts see the former DKEK and the new one, and wrap every key under the new one"
 	case fsm.CeremonyChange:

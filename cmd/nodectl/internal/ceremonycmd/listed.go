@@ -20,6 +20,8 @@ func RequestOf(c api.Ceremony) string {
 		return "to " + verbOf(action) + " with " + c.Key
 	case c.Kind == fsm.CeremonyKeyRule.String():
 		return "to change the rule of " + c.Key
+	case c.Kind == fsm.CeremonyKeyPolicy.String():
+		return "to change the clients or copies of " + c.Key
 	case c.Kind == fsm.CeremonyKeyExport.String():
 		return "to export " + c.Key
 	case c.Kind == fsm.CeremonyKeyImport.String():

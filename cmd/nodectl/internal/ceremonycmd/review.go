@@ -110,6 +110,7 @@ func ReviewCeremony(ctx context.Context, s *cli.Session, id string) (Review, err
 		terms.Policy.Clients = nil // no cluster file has them
 		o.Import = &terms
 	}
+	o.KeyPolicy = nil // no cluster file has its clients: their lines say who they are
 	if p := o.Permit; p != nil {
 		caller = CallerOf(ctx, s, p.By.String())
 		o.Permit = &fsm.Permit{} // no cluster file has the client that it is about

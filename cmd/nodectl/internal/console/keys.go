@@ -121,10 +121,14 @@ func (c *cluster) createKey(ctx context.Context, q createRequest) (any, error) {
 func (c *cluster) deletion(ctx context.Context, q api.KeyRequest) (any, error) {
 	var policy api.Policy
 	err := c.ask(ctx, api.PolicyShow, nil, &policy)
+	effect := keycmd.EffectOnKey(ctx, c.ask, q.Key)
+	if effect != "" {
+		effect = ". " + effect
+	}
 	return map[string]any{
 		"after_seconds": policy.DeleteAfterSeconds,
-		"loss":          keycmd.DeletionOf(q.Key, policy.DeleteAfterSeconds),
-		"loss_at_once":  keycmd.DeletionOf(q.Key, 0),
+		"loss":          keycmd.DeletionOf(q.Key, policy.DeleteAfterSeconds) + effect,
+		"loss_at_once":  keycmd.DeletionOf(q.Key, 0) + effect,
 	}, err
 }
 

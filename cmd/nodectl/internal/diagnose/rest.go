@@ -196,6 +196,7 @@ func (e *examination) findSaid() {
 		api.TopicFormerDevice:   localdevice.Warned,
 		api.TopicKeyCertificate: localdevice.Warned,
 		api.TopicRotation:       localdevice.Warned,
+		api.TopicKeyClients:     localdevice.Warned,
 		api.TopicRekey:          localdevice.Warned,
 		api.TopicLimit:          localdevice.Warned,
 	})

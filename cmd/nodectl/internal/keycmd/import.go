@@ -83,6 +83,7 @@ elsewhere. After the import delete the file, and the key where it came from.`,
 				if request.Clients, err = findClients(ctx, s, terms.clients); err != nil {
 					return err
 				}
+				warnOfOneClient(a, request.Name, request.Clients)
 				if wrapped == nil {
 					return private.run(ctx, s, request)
 				}

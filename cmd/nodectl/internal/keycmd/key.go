@@ -25,7 +25,7 @@ func KeyCommand(a *cli.App) *cobra.Command {
 	return cli.Noun("key", "keys: make, use, rotate, destroy",
 		a.Repeats(keyCreate(a)), a.Repeats(keyImport(a)), keyImportBackup(a), keyExport(a), keyList(a), keyShow(a), keyPublic(a),
 		a.Asks(keySign(a)), keyVerify(a), keyEncrypt(a), a.Asks(keyDecrypt(a)), a.Asks(keyDerive(a)), a.Asks(keyMAC(a)),
-		certcmd.RequestCommand(a), certcmd.Command(a), keyRule(a), a.Asks(keyRequest(a)), a.Repeats(keySchedule(a)),
+		certcmd.RequestCommand(a), certcmd.Command(a), keyRule(a), keySet(a), a.Asks(keyRequest(a)), a.Repeats(keySchedule(a)),
 		a.Repeats(keyChange(a, "rotate", "add a version and make it the newest", api.KeyRotate)),
 		a.Repeats(keyChange(a, "disable", "keep a key, or one version, from being used", api.KeyDisable)),
 		a.Asks(a.Repeats(keyChange(a, "enable", "let it be used again", api.KeyEnable))),
@@ -59,6 +59,7 @@ device of that kind can restore the key.
 
 With --client only the named clients may use the key. No node passes their uses on
 to another node's device then: one device does all that a request asks for.
+nodectl key set changes the clients and the copies later, with approvals.
 
 Types: ` + typeList() + `.
 Names are [a-z0-9][a-z0-9._/-]{0,127} and never used again.`,
@@ -92,6 +93,7 @@ Names are [a-z0-9][a-z0-9._/-]{0,127} and never used again.`,
 					}
 					return err
 				}
+				warnOfOneClient(a, key.Name, key.Clients)
 				return showKey(a, key)
 			})
 		},
@@ -230,7 +232,7 @@ func keyDelete(a *cli.App) *cobra.Command {
 the cluster's policy or --after says otherwise. Until then key undelete calls it
 off. A wait of less than a minute counts as none, also if it comes from the
 policy: then the command asks you, or needs --yes. Old disks and backups are not
-erased.`,
+erased. The name of a destroyed key cannot be used again.`,
 		Example: "  nodectl key delete old --after 24h\n  nodectl key delete old@1 --after 0s --yes",
 		RunE: func(c *cobra.Command, args []string) error {
 			if err := cli.CheckKey(args[0]); err != nil {
@@ -247,6 +249,9 @@ erased.`,
 						return err
 					}
 					seconds = policy.DeleteAfterSeconds
+				}
+				if effect := EffectOnKey(ctx, s.Call, args[0]); effect != "" {
+					a.Say("warning: %s", effect)
 				}
 				// A script need not confirm what can be called off. The request names the wait,
 				// so that it stays the same if the policy changes meanwhile.

@@ -18,6 +18,7 @@ import (
 
 func showKey(a *cli.App, key api.Key) error {
 	warnOfOneHome(a, key)
+	warnIfLocked(a, key)
 	return a.Show(key, func(w io.Writer) {
 		cli.Row(w, "name", key.Name)
 		cli.Row(w, "type", key.Type)
@@ -90,7 +91,12 @@ previous list.`,
 			if limit < 0 {
 				return cli.Usage("--limit is 0 or more")
 			}
-			return a.InSession(c, func(ctx context.Context, s *cli.Session) error {
+			return a.InSession(c, func(ctx context.Context, s *cli.Session) (err error) {
+				if query.Client != "" {
+					if query.Client, err = findNamedClient(ctx, s, query.Client); err != nil {
+						return err
+					}
+				}
 				query.Limit = api.MaxPage
 				if limit > 0 && limit < query.Limit {
 					query.Limit = limit
@@ -102,6 +108,7 @@ previous list.`,
 	c.Flags().StringVar(&query.Prefix, "prefix", "", "`PREFIX` of the names")
 	c.Flags().StringVar(&query.After, "after", "", "begin after this `NAME`")
 	c.Flags().StringVar(&query.Label, "label", "", "`NAME` or NAME=VALUE")
+	c.Flags().StringVar(&query.Client, "client", "", "only keys that name this `CLIENT`, a name or a fingerprint")
 	c.Flags().BoolVar(&query.Older, "older", false, "only keys with a version that is older than the DKEK, which a former DKEK and an old backup give")
 	c.Flags().IntVar(&limit, "limit", 0, "how `MANY` keys at most; 0 is all")
 	return c

@@ -106,7 +106,8 @@ const lookAtKey = watch({
         fact("type", k.type), fact("usage", k.usage?.join(", ")), k.labels && fact("labels", labelsOf(k)),
         fact("approvals", k.rule_text ?? "none are needed"),
         k.rotate_at && fact("next rotation", when(k.rotate_at)),
-        k.clients?.length > 0 && fact("clients", `only ${k.clients.join(", ")}`), fact("copies", k.copies), fact("created", when(k.created_at))),
+        k.clients?.length > 0 && fact("clients", `only ${k.clients.map((c) => (k.absent_clients?.includes(c) ? `${c} (gone)` : c)).join(", ")}`),
+        fact("copies", k.copies), fact("created", when(k.created_at))),
       newest?.homes?.length === 1 && !newest.delete_at &&
         notice("warn", `Only the device of ${newest.homes[0]} can hold the newest version. If it dies, the key comes back only into one of its kind.`),
       publicKey(k),

@@ -1,0 +1,60 @@
+package keycmd
+
+import (
+	"context"
+	"fmt"
+	"slices"
+	"strconv"
+	"strings"
+
+	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/ceremonycmd"
+	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/cli"
+	"github.com/keycustodian/keycustodian/fsm"
+	"github.com/keycustodian/keycustodian/node/api"
+)
+
+// warnOfOneClient warns that a new key depends on one client's key.
+func warnOfOneClient(a *cli.App, name string, clients []string) {
+	if len(clients) == 1 {
+		a.Say("warning: only one client can use %s. If that client's key is lost or replaced, %[1]s is locked "+
+			"until operators approve another one: nodectl key set %[1]s --client CLIENT", name)
+	}
+}
+
+// warnIfLocked warns of a key that is not deleted, but that nobody can use, or not by its name.
+func warnIfLocked(a *cli.App, key api.Key) {
+	if !slices.ContainsFunc(key.Versions, ceremonycmd.IsKept) {
+		return
+	}
+	if len(key.Clients) > 0 && len(key.AbsentClients) == len(key.Clients) {
+		a.Say("warning: nobody can use %s: its named clients are gone, or were never added. Name another one: nodectl key set %[1]s --client CLIENT", key.Name)
+	}
+	if !ceremonycmd.IsKept(key.Versions[len(key.Versions)-1]) {
+		a.Say("warning: the newest version of %s is deleted, so a use must name an older one until the key is rotated: nodectl key rotate %[1]s", key.Name)
+	}
+}
+
+// EffectOnKey says what the deletion of NAME@VERSION does to the rest of its key. It returns "" if nothing,
+// or if the caller may not see the key.
+func EffectOnKey(ctx context.Context, ask func(ctx context.Context, route string, request, answer any) error, ref string) string {
+	_, text, _ := strings.Cut(ref, "@")
+	number, err := strconv.ParseUint(text, 10, 32)
+	var key api.Key
+	if err != nil || ask(ctx, api.KeyShow, api.KeyQuery{Key: ref}, &key) != nil {
+		return ""
+	}
+	if !slices.ContainsFunc(key.Versions, func(v api.KeyVersion) bool { return v.Number != uint32(number) && ceremonycmd.IsKept(v) }) {
+		return fmt.Sprintf("%s is the last version: without it %s cannot be rotated, and its name cannot be used for another key", ref, key.Name)
+	}
+	if uint32(number) != key.Newest {
+		return ""
+	}
+	effect := fmt.Sprintf("%s is the newest version: uses of %s that name no version will fail, and no schedule will rotate it. "+
+		"To avoid that, rotate first: nodectl key rotate %[2]s", ref, key.Name)
+	var status api.Status
+	if ask(ctx, api.ClusterStatus, nil, &status) != nil || status.CommandVersion < fsm.OutlivesNewestSince {
+		effect += fmt.Sprintf(". Below command version %d (nodectl cluster upgrade) it cannot be rotated afterwards, and loses its schedule",
+			fsm.OutlivesNewestSince)
+	}
+	return effect
+}

@@ -1,0 +1,128 @@
+package keycmd
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"slices"
+
+	"github.com/spf13/cobra"
+
+	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/ceremonycmd"
+	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/cli"
+	"github.com/keycustodian/keycustodian/dkek"
+	"github.com/keycustodian/keycustodian/fsm"
+	"github.com/keycustodian/keycustodian/node/api"
+	"github.com/keycustodian/keycustodian/node/client"
+)
+
+func keySet(a *cli.App) *cobra.Command {
+	var request api.KeySetRequest
+	var copies int
+	var f ceremonycmd.CeremonyFlags
+	c := &cobra.Command{
+		Use: "set NAME", Short: "change a key's named clients or its copies", Args: cobra.ExactArgs(1),
+		Long: `Opens the ceremony that changes who may use a key, or how many devices must hold
+a new version. The operators approve it, also without dual control. If the key has
+a rule, its approvers must approve too. The last approval makes the change, for all
+versions of the key.
+
+A client is given by its fingerprint or its name. A node that lies could give a
+wrong fingerprint for a name. So if a client that gets the key is given by name,
+the command asks you to confirm its fingerprint, or needs --yes.`,
+		Example: `  nodectl key set payroll --client app --reason "app has a new key"
+  nodectl key set payroll --add-client reports --remove-client app
+  nodectl key set db/backup --copies 2`,
+		RunE: func(c *cobra.Command, args []string) error {
+			if err := CheckKeyName(args[0]); err != nil {
+				return err
+			}
+			replaces, amends := len(request.Clients) > 0, len(request.AddClients)+len(request.RemoveClients) > 0
+			if replaces && amends || request.AnyClient && (replaces || amends) {
+				return cli.Usage("--client and --any-client replace the whole list, and go with no other flag about clients")
+			}
+			if c.Flags().Changed("copies") {
+				request.Copies = &copies
+			} else if !request.AnyClient && !replaces && !amends {
+				return cli.Usage("key set wants --client, --add-client, --remove-client, --any-client or --copies")
+			}
+			request.Key, request.CeremonyTerms = args[0], f.Terms()
+			if err := a.InSession(c, func(ctx context.Context, s *cli.Session) error { return resolveClients(ctx, s, &request) }); err != nil {
+				return err
+			}
+			return ceremonycmd.RunCeremony(a, c, api.KeySet, request, f, func(_ *cli.Session, o *fsm.Open) error { return checkPolicyChange(o, request) })
+		},
+	}
+	flags := c.Flags()
+	flags.StringArrayVar(&request.Clients, "client", nil, "`CLIENT` that may use it, in place of all who may now; again for more")
+	flags.StringArrayVar(&request.AddClients, "add-client", nil, "`CLIENT` to add to its named clients; again for more")
+	flags.StringArrayVar(&request.RemoveClients, "remove-client", nil, "`CLIENT` to take out of its named clients; again for more")
+	flags.BoolVar(&request.AnyClient, "any-client", false, "name no clients: everybody with the right may use it")
+	flags.IntVar(&copies, "copies", 0, "how `MANY` devices must hold a new version; 0 is the cluster's policy")
+	flags.BoolVar(&a.Yes, "yes", false, "do not ask")
+	f.Add(c)
+	return c
+}
+
+// resolveClients replaces the names of clients in a request by their fingerprints.
+func resolveClients(ctx context.Context, s *cli.Session, request *api.KeySetRequest) (err error) {
+	for _, gaining := range []*[]string{&request.Clients, &request.AddClients} {
+		given := *gaining
+		if *gaining, err = findClients(ctx, s, given); err != nil {
+			return err
+		}
+		for _, found := range *gaining {
+			if slices.Contains(given, found) {
+				continue
+			}
+			if err := s.App.Confirm(ctx, fmt.Sprintf("key %s can then be used by %s", request.Key, ceremonycmd.CallerOf(ctx, s, found))); err != nil {
+				return err
+			}
+		}
+	}
+	for i, text := range request.RemoveClients {
+		if request.RemoveClients[i], err = findNamedClient(ctx, s, text); err != nil {
+			return err
+		}
+	}
+	return nil
+}
+
+// findNamedClient returns the fingerprint of a client that keys name. Unlike findClients, it does not warn of
+// a fingerprint that nobody has.
+func findNamedClient(ctx context.Context, s *cli.Session, text string) (string, error) {
+	if _, err := client.ParseFingerprint(text); err == nil {
+		return text, nil
+	}
+	found, err := findClients(ctx, s, []string{text})
+	if errors.As(err, new(*cli.UsageError)) {
+		return "", cli.Hint("give its fingerprint: nodectl key show lists those that a key names, also of removed clients", err)
+	}
+	if err != nil {
+		return "", err
+	}
+	return found[0], nil
+}
+
+// checkPolicyChange returns an error unless an Open makes just the change of a request. The former policy in it
+// is the node's word, but the state refuses the change if that is wrong.
+func checkPolicyChange(o *fsm.Open, request api.KeySetRequest) error {
+	if err := ceremonycmd.WantKind(o, fsm.CeremonyKeyPolicy); err != nil {
+		return err
+	}
+	var malformed error
+	parse := func(texts []string) (all []dkek.Fingerprint) {
+		for _, text := range texts {
+			f, err := client.ParseFingerprint(text) // it may come from a node
+			all, malformed = append(all, dkek.Fingerprint(f)), errors.Join(malformed, err)
+		}
+		return all
+	}
+	edit := fsm.KeyPolicyEdit{Copies: request.Copies, AnyClient: request.AnyClient,
+		Clients: parse(request.Clients), AddClients: parse(request.AddClients), RemoveClients: parse(request.RemoveClients)}
+	want, err := edit.Apply(o.KeyPolicy.Before)
+	if malformed != nil || err != nil || o.KeyPolicy.Name != request.Key || !want.Equal(o.KeyPolicy.After) {
+		return fmt.Errorf("the node proposes another change than you asked for, of key %s", o.KeyPolicy.Name)
+	}
+	return nil
+}

@@ -1,0 +1,67 @@
+package fsm
+
+import (
+	"iter"
+	"slices"
+	"strings"
+
+	"github.com/keycustodian/keycustodian/dkek"
+)
+
+// notNamed ends the refusal of a caller whom a key does not name.
+const notNamed = " is only for the clients that its policy names, and this client is not one of them"
+
+// IsNotNamed reports whether a caller was refused because the key names other clients.
+func IsNotNamed(err *Error) bool {
+	return err.Code == NotAllowed && strings.HasSuffix(err.Message, notNamed)
+}
+
+// Admits reports whether a key's policy lets a caller use the key. The caller also needs the right to do so.
+func (v *View) Admits(p KeyPolicy, who dkek.Fingerprint) bool {
+	return len(p.Clients) == 0 || v.named(p.Clients, who)
+}
+
+// AbsentClients returns those of these fingerprints that belong to no user, operator or member.
+func (v *View) AbsentClients(named []dkek.Fingerprint) []dkek.Fingerprint {
+	return slices.DeleteFunc(slices.Clone(named), func(f dkek.Fingerprint) bool {
+		if client, ok := v.Client(f); ok && client.Role == RoleUser {
+			return true
+		}
+		for m := range v.Members() {
+			if v.named([]dkek.Fingerprint{f}, m.Fingerprint) {
+				return true
+			}
+		}
+		_, ok := v.Operator(f)
+		return ok
+	})
+}
+
+// NamedClients returns each fingerprint that some key names, ascending. It does not go through the keys.
+func (v *View) NamedClients() (named []dkek.Fingerprint) {
+	for from, more := listNamed, true; more; {
+		more = false
+		for entry := range v.tables.from(tableLists, byKey, from) {
+			if rest, ok := strings.CutPrefix(entry.key, listNamed); ok {
+				client := dkek.Fingerprint([]byte(rest))
+				named = append(named, client)
+				from, more = namedList(client)+"\xff", true // after every name
+			}
+			break
+		}
+	}
+	return named
+}
+
+// KeysNaming is [View.Keys] for the keys whose policy names a client.
+func (v *View) KeysNaming(client dkek.Fingerprint, prefix, after string) iter.Seq[*Key] {
+	return func(yield func(*Key) bool) {
+		for k := range inList[*Key](v, TableKeys, namedList(client), firstName(prefix, after)) {
+			if !strings.HasPrefix(k.Name, prefix) || !yield(k) {
+				return
+			}
+		}
+	}
+}
+
+func namedList(client dkek.Fingerprint) string { return listNamed + string(client[:]) }

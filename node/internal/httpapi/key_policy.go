@@ -1,0 +1,74 @@
+package httpapi
+
+import (
+	"cmp"
+	"context"
+
+	"github.com/keycustodian/keycustodian/dkek"
+	"github.com/keycustodian/keycustodian/fsm"
+	"github.com/keycustodian/keycustodian/node/api"
+)
+
+const hintNotNamed = "nodectl key show lists the key's clients; operators add one with nodectl key set NAME --add-client FINGERPRINT"
+
+func openKeyPolicy(ctx context.Context, r *request, q *api.KeySetRequest) (api.Ceremony, error) {
+	options, err := r.terms(q.CeremonyTerms)
+	clients, clientsErr := parseFingerprints(q.Clients)
+	add, addErr := parseFingerprints(q.AddClients)
+	remove, removeErr := parseFingerprints(q.RemoveClients)
+	if err := cmp.Or(err, clientsErr, addErr, removeErr); err != nil {
+		return api.Ceremony{}, err
+	}
+	edit := fsm.KeyPolicyEdit{Copies: q.Copies, Clients: clients, AddClients: add, RemoveClients: remove, AnyClient: q.AnyClient}
+	terms, err := r.server.keys.PolicyTerms(ctx, q.Key, edit)
+	if err != nil {
+		return api.Ceremony{}, err
+	}
+	return r.opened(r.server.ceremonies.Open(ctx, fsm.CeremonyKeyPolicy, options, terms))
+}
+
+func parseFingerprints(texts []string) (all []dkek.Fingerprint, err error) {
+	for _, text := range texts {
+		f, err := parseFingerprint(text)
+		if err != nil {
+			return nil, err
+		}
+		all = append(all, f)
+	}
+	return all, nil
+}
+
+// keysPerAbsentClient is how many keys of one absent client the status looks at. It may have had a million.
+const keysPerAbsentClient = 1000
+
+// absentClientWarnings warns of the first few fingerprints that keys name and that nobody has.
+func absentClientWarnings(w *warnings, view *fsm.View) {
+	warned := 0
+	for _, client := range view.AbsentClients(view.NamedClients()) {
+		locked, shared := keysOfAbsent(view, client)
+		w.add(api.TopicKeyClients, locked.count > 0, "nobody can use key %s: all named clients are gone, or were never added. "+
+			"Name another one: nodectl key set NAME --client CLIENT. To find the keys: nodectl key list --client %v", locked, client)
+		w.add(api.TopicKeyClients, shared.count > 0, "a named client of key %s is gone, or was never added. "+
+			"Take it out: nodectl key set NAME --remove-client %v", shared, client)
+		if warned += min(1, locked.count+shared.count); warned == examplesNamed {
+			return
+		}
+	}
+}
+
+// keysOfAbsent returns the keys that name an absent client: those without any other client, and the rest.
+func keysOfAbsent(view *fsm.View, client dkek.Fingerprint) (locked, shared examples) {
+	for key := range view.KeysNaming(client, "", "") {
+		name := func() string { return key.Name }
+		switch {
+		case locked.count+shared.count == keysPerAbsentClient:
+			return locked, shared
+		case view.KeyDeleted(key):
+		case len(view.AbsentClients(key.Policy.Clients)) == len(key.Policy.Clients):
+			locked.add(name)
+		default:
+			shared.add(name)
+		}
+	}
+	return locked, shared
+}

@@ -1,0 +1,54 @@
+package keys
+
+import (
+	"context"
+	"fmt"
+
+	"github.com/keycustodian/keycustodian/fsm"
+	"github.com/keycustodian/keycustodian/node/internal/device"
+	"github.com/keycustodian/keycustodian/node/internal/local"
+)
+
+// PolicyTerms returns the function that writes into an Open which clients and copies a key is to have.
+func (k *Keys) PolicyTerms(ctx context.Context, name string, edit fsm.KeyPolicyEdit) (func(context.Context, *fsm.View, *fsm.Open) error, error) {
+	if err := k.Ready(); err != nil {
+		return nil, err
+	}
+	if err := fsm.CheckKeyName(name); err != nil {
+		return nil, err
+	}
+	if err := k.node.AwaitNumber(ctx, fsm.KeyPolicySince, "changes of a key's clients and copies"); err != nil {
+		return nil, err
+	}
+	if err := k.awaitRule(ctx, name); err != nil {
+		return nil, err
+	}
+	return func(_ context.Context, view *fsm.View, o *fsm.Open) error {
+		key, _, err := FindVersion(view, name)
+		if err != nil {
+			return err
+		}
+		after, err := edit.Apply(key.Policy)
+		if err != nil {
+			return err
+		}
+		o.KeyPolicy, o.Rule = &fsm.KeyPolicyChange{Key: key.ID, Name: name, Before: key.Policy, After: after}, view.Rule(name).Ref()
+		return k.mayGetPolicy(view, key, after)
+	}, nil
+}
+
+// mayGetPolicy refuses a policy with which the key could not be rotated, or a host could not read its log.
+func (k *Keys) mayGetPolicy(view *fsm.View, key *fsm.Key, after fsm.KeyPolicy) error {
+	next := *key
+	next.Policy = after
+	if copies := device.CopiesOf(view, &next); copies > device.CopiesOf(view, key) && len(device.MakersFor(view, key.Type, copies)) == 0 {
+		return local.BadRequest("fewer than %d devices can hold a key of type %s, so key %s could not be rotated: add a node first",
+			copies, key.Type, key.Name)
+	}
+	for _, m := range local.MembersByName(view) {
+		if view.Admits(key.Policy, m.Fingerprint) && !view.Admits(after, m.Fingerprint) {
+			return k.Log.refuseIfNeeded(key.Name, fmt.Sprintf("the program of %s could not start again, unless the key names %v", m.Name, m.Fingerprint))
+		}
+	}
+	return nil
+}
