@@ -17,18 +17,30 @@ import (
 )
 
 func clusterStatus(a *cli.App) *cobra.Command {
-	return &cobra.Command{
+	var wait bool
+	c := &cobra.Command{
 		Use: "status", Short: "show the cluster's state, what can still be lost and whether a restore would work", Args: cobra.NoArgs,
 		Example: `  nodectl cluster status
-  nodectl cluster status -o json`,
+  nodectl cluster status -o json
+  nodectl cluster status --wait --timeout 2m`,
 		Long: `Shows what the answering node knows: members, leader, the DKEK, its shares and
 its escrow, what can still be lost, whether a blank device could be filled now and who is
-needed for it. Also answers, with exit code 0, where there is no quorum.`,
+needed for it. Also answers, with exit code 0, where there is no quorum.
+
+With --wait it asks again until a node answers that has a quorum and the newest
+state, as a script needs after a start. It exits 3 if --timeout passes first.
+It does not wait for devices.`,
 		RunE: func(c *cobra.Command, _ []string) error {
 			ctx, cancel := a.Context(c)
 			defer cancel()
 			var st api.Status
-			if err := a.Ask(ctx, api.ClusterStatus, nil, &st); err != nil {
+			var err error
+			if wait {
+				st, err = awaitStatus(ctx, a)
+			} else {
+				err = a.Ask(ctx, api.ClusterStatus, nil, &st)
+			}
+			if err != nil {
 				return err
 			}
 			return a.Show(st, func(w io.Writer) {
@@ -39,6 +51,8 @@ needed for it. Also answers, with exit code 0, where there is no quorum.`,
 			})
 		},
 	}
+	c.Flags().BoolVar(&wait, "wait", false, "wait until the node has a quorum and has caught up")
+	return c
 }
 
 func showStatus(w io.Writer, st api.Status) {
@@ -65,11 +79,17 @@ func showStatus(w io.Writer, st api.Status) {
 		leader = "was " + leader
 	}
 	cli.Row(w, "leader", leader)
-	cli.Row(w, "command version", versionRow(st))
+	rowOfState := func(name, value string) {
+		if len(st.Members) == 0 && st.DKEK.State == "unknown" { // the node has not read the state yet
+			value = "not known"
+		}
+		cli.Row(w, name, value)
+	}
+	rowOfState("command version", versionRow(st))
 	if st.UpgradeTo > 0 {
 		cli.Row(w, "  not enabled", fmt.Sprintf("version %d, which all members read: nodectl cluster upgrade enables its features", st.UpgradeTo))
 	}
-	cli.Row(w, "operators", fmt.Sprintf("%d of %d must approve", st.Approvals, st.Operators))
+	rowOfState("operators", fmt.Sprintf("%d of %d must approve", st.Approvals, st.Operators))
 	keys := fmt.Sprintf("%d, %s, %d pending deletion, %d on fewer devices than wanted, %d with no second home",
 		st.Keys.Keys, words.Count(st.Keys.Versions, "version"), st.Keys.Pending, st.Keys.Short, st.Keys.OneHome)
 	if st.Keys.OnDemand > 0 {
@@ -78,13 +98,13 @@ func showStatus(w io.Writer, st api.Status) {
 	if st.Keys.Older > 0 {
 		keys += fmt.Sprintf(", %d older than the DKEK", st.Keys.Older)
 	}
-	cli.Row(w, "keys", keys)
+	rowOfState("keys", keys)
 	showDKEK(w, st.DKEK)
 	approvers := ""
 	if n := st.CanLose.Approvers; n != nil {
 		approvers = ", " + words.Count(*n, "approver's key", "approvers' keys")
 	}
-	cli.Row(w, "can still be lost", fmt.Sprintf("%s (%s, %s), %s%s",
+	rowOfState("can still be lost", fmt.Sprintf("%s (%s, %s), %s%s",
 		words.Count(st.CanLose.Nodes, "node"), words.Count(st.CanLose.Voters, "voter"), words.Count(st.CanLose.Shares, "share"),
 		words.Count(st.CanLose.Operators, "operator's key", "operators' keys"), approvers))
 	restore := "works now"

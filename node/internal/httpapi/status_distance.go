@@ -23,7 +23,6 @@ func (s *Server) farthest() (trip time.Duration) {
 
 // distanceWarning warns of members that are farther away than this node's timeouts allow.
 func (s *Server) distanceWarning(w *warnings, view *fsm.View) {
-	s.snapshotWarnings(w, view)
 	var far []string
 	for _, d := range s.parts.Members.Distances() {
 		if d.RoundTrip <= s.node.RoundTrip() {

@@ -44,6 +44,7 @@ func (s *Server) warnings(view *fsm.View, status *api.Status, drillDue string) w
 	}
 	s.sinkWarnings(&w)
 	s.distanceWarning(&w, view)
+	s.snapshotWarnings(&w, view)
 	_, silent := s.parts.Members.LookedFor()
 	w.add(api.TopicAddress, len(silent) > 0, "no quorum, and no member answers at %s: start those that are down. "+
 		"Where they have moved, give this node one present address: nodectl --addr unix:%s cluster reconnect HOST:PORT",

@@ -198,6 +198,7 @@ func (e *examination) findSaid() {
 		api.TopicRotation:       localdevice.Warned,
 		api.TopicKeyClients:     localdevice.Warned,
 		api.TopicRekey:          localdevice.Warned,
+		api.TopicSnapshot:       localdevice.Warned,
 		api.TopicLimit:          localdevice.Warned,
 	})
 	for i := range e.members {
