@@ -110,6 +110,8 @@ func (t *txn) permitFacts(p *Permit) facts {
 		return f.and("token", p.Token.Name).and("lifetime_s", decimal(p.Token.Seconds))
 	case p.Delete != nil:
 		return append(f.and(subject.Key, p.Delete.Name), p.Delete.facts()...)
+	case p.Remove != nil:
+		return f.and("member", t.node(p.Remove.Node))
 	}
 	d := p.Device
 	return f.and("member", t.node(d.Node)).and("device_kind", d.Kind).and("serial", d.Serial).and("slot", when(d.Act == ActDelete, decimal(int64(d.Slot))))

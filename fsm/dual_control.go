@@ -65,6 +65,10 @@ func (t *txn) permitsNeeded() (needed []*Permit) {
 		key, _ := t.Key(b.Name)
 		needed = append(needed, &Permit{By: by, Delete: key.Change(ActionDelete, b.Version, b.After, by)})
 	}
+	if b, ok := body.(*MemberRemove); ok && b.AcceptLoss {
+		m, _ := t.before.Member(b.Node)
+		needed = append(needed, &Permit{By: by, Remove: &RemoveTerms{Node: m.ID, Name: m.Name}})
+	}
 	return needed
 }
 

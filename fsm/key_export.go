@@ -74,6 +74,9 @@ func (o *Open) since() uint64 {
 	if o.Kind == CeremonyKeyPolicy || o.KeyPolicy != nil {
 		return KeyPolicySince
 	}
+	if o.Permit != nil && o.Permit.Remove != nil {
+		return AcceptLossSince
+	}
 	former := o.Plan != nil && o.Plan.Former != nil || o.Escrow != nil && o.Escrow.Plan.Former != nil
 	if former || o.Kind == CeremonyRewrap || o.Rewrap != nil || o.Retire != (dkek.KCV{}) {
 		return RekeySince

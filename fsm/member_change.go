@@ -10,15 +10,29 @@ import (
 // MemberRemove removes a member, at an operator's request or at its own. In a cluster
 // on a host's log, any member may report that the host removed a member. It is refused
 // for the last voter, and where fewer than t holders of the proven epoch would remain.
+// Since version 11, holders that have reported their share as lost count only with AcceptLoss.
 type MemberRemove struct {
 	Node   dkek.NodeID `cbor:"1,keyasint"`
 	Reason string      `cbor:"2,keyasint,omitempty"`
+	// AcceptLoss removes the member even if too few good shares remain. Only an operator may set it, and
+	// under dual control it needs a [Permit]. Since version 11.
+	AcceptLoss bool `cbor:"3,keyasint,omitempty"`
 }
+
+// AcceptLossSince is the first command version that has [MemberRemove.AcceptLoss] and [Permit.Remove].
+const AcceptLossSince = 11
 
 func (*MemberRemove) Kind() Kind { return KindMemberRemove }
 
+func (b *MemberRemove) since() uint64 {
+	if b.AcceptLoss {
+		return AcceptLossSince
+	}
+	return 1
+}
+
 func (b *MemberRemove) apply(t *txn) (Value, *Error) {
-	if allowed := t.bySelf(b.Node) == nil || t.cluster().Hosted && t.byMember() == nil; !allowed {
+	if allowed := t.bySelf(b.Node) == nil || t.cluster().Hosted && t.byMember() == nil; !allowed || b.AcceptLoss {
 		if err := t.byOperator(); err != nil {
 			return Value{}, err
 		}
@@ -34,6 +48,9 @@ func (b *MemberRemove) apply(t *txn) (Value, *Error) {
 		return Value{}, refuse(WrongState, "member %s is the last voter", m.Name)
 	}
 	if err := t.enoughHoldersWithout(m); err != nil {
+		return Value{}, err
+	}
+	if err := t.enoughSharesWithout(m); err != nil && !b.AcceptLoss {
 		return Value{}, err
 	}
 	t.dropMember(m, b.Reason)
@@ -55,6 +72,31 @@ func (t *txn) enoughHoldersWithout(m *Member) *Error {
 			m.Name, words.Count(remain, "holder"), proven.Plan.Epoch, proven.Plan.Threshold)
 	}
 	return nil
+}
+
+// enoughSharesWithout does not count the holders that have reported their share as lost. The node that got the request
+// has checked more than that, but it cannot see a removal that another node proposes at the same time.
+func (t *txn) enoughSharesWithout(m *Member) *Error {
+	proven, ok := t.Proven()
+	if !ok || !proven.holds(m.ID) || t.version() < AcceptLossSince {
+		return nil
+	}
+	remain := 0
+	for other := range t.Members() {
+		if other.ID != m.ID && proven.holds(other.ID) && !other.LostShareOf(&proven.Plan) {
+			remain++
+		}
+	}
+	if remain < proven.Plan.Threshold {
+		return refuse(WrongState, "without %s only %s would remain and %d are needed: reshare first",
+			m.Name, words.Count(remain, "readable share"), proven.Plan.Threshold)
+	}
+	return nil
+}
+
+// LostShareOf reports whether the member has reported that it cannot read its share of a plan.
+func (m *Member) LostShareOf(plan *dkek.Plan) bool {
+	return m.Share != nil && m.Share.Epoch == plan.Epoch && m.Share.Attempt == plan.Attempt && !m.Share.OK
 }
 
 // dropMember removes a member, and everything that waits for it stops waiting.

@@ -10,7 +10,7 @@ import (
 )
 
 // Permit is the one change that a ceremony of kind [CeremonyChange] permits, once, until the
-// ceremony expires. Exactly one of Client, Token, Delete and Device is set.
+// ceremony expires. Exactly one of Client, Token, Delete, Device and Remove is set.
 type Permit struct {
 	// By is the fingerprint of the only caller who may make the change: the one who asked.
 	By dkek.Fingerprint `cbor:"1,keyasint"`
@@ -21,6 +21,13 @@ type Permit struct {
 	// Delete is a deletion sooner than the policy's wait, as [Key.Change] returns it.
 	Delete *KeyUse      `cbor:"5,keyasint,omitempty"`
 	Device *DeviceTerms `cbor:"6,keyasint,omitempty"`
+	Remove *RemoveTerms `cbor:"7,keyasint,omitempty"` // since version 11
+}
+
+// RemoveTerms name the member of a [MemberRemove] that accepts the loss of a needed share.
+type RemoveTerms struct {
+	Node dkek.NodeID `cbor:"1,keyasint"`
+	Name string      `cbor:"2,keyasint"`
 }
 
 // TokenTerms describe a join token. They leave out its fingerprint, so that the caller need not keep a
@@ -78,6 +85,8 @@ func (p *Permit) String() string {
 		return "make a join token"
 	case p.Delete != nil:
 		return "delete key " + versionName(p.Delete.Name, p.Delete.N) + " sooner than the policy's wait"
+	case p.Remove != nil:
+		return "remove member " + p.Remove.Name + " even if too few good shares remain"
 	case p.Device == nil:
 		return "change nothing"
 	case p.Device.Act == ActWipe:
@@ -88,7 +97,7 @@ func (p *Permit) String() string {
 
 func (p *Permit) checkForm() *Error {
 	changes := 0
-	for _, set := range []bool{p.Client != nil, p.Token != nil, p.Delete != nil, p.Device != nil} {
+	for _, set := range []bool{p.Client != nil, p.Token != nil, p.Delete != nil, p.Device != nil, p.Remove != nil} {
 		if set {
 			changes++
 		}
@@ -114,6 +123,8 @@ func (p *Permit) checkForm() *Error {
 			return err
 		}
 		return p.Delete.checkForm()
+	case p.Remove != nil:
+		return checkText("member", p.Remove.Name, MaxMemberName)
 	case p.Device.Act != ActWipe && p.Device.Act != ActDelete:
 		return refuse(BadRequest, "device: want %s or %s", ActWipe, ActDelete)
 	}

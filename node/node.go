@@ -52,6 +52,7 @@ import (
 	"github.com/keycustodian/keycustodian/node/internal/members"
 	"github.com/keycustodian/keycustodian/node/internal/recovery"
 	"github.com/keycustodian/keycustodian/node/internal/share"
+	"github.com/keycustodian/keycustodian/node/internal/survey"
 	"github.com/keycustodian/keycustodian/node/internal/wait"
 	"github.com/keycustodian/keycustodian/transport"
 )
@@ -78,6 +79,7 @@ type Node struct {
 	members *members.Members
 	drills  *drill.Drills
 	escrows *escrows.Escrows
+	survey  *survey.Survey
 	backups *backup.Backups
 	sinks   *audit.Sinks // nil: none
 	kept    keptState
@@ -112,7 +114,7 @@ func Open(ctx context.Context, config Config) (*Node, error) {
 	}
 	n.openCertificate()
 	n.api = httpapi.New(n.local, wholeNode{n}, httpapi.Settings{Dir: n.config.Dir, Socket: n.config.Socket},
-		httpapi.Parts{Members: n.members, Drills: n.drills, Escrows: n.escrows, Backups: n.backups, Sinks: n.sinks})
+		httpapi.Parts{Members: n.members, Drills: n.drills, Escrows: n.escrows, Backups: n.backups, Survey: n.survey, Sinks: n.sinks})
 	if err := n.api.StartSocket(); err != nil {
 		n.Close(ctx)
 		return nil, err
@@ -161,11 +163,12 @@ func newNode(config Config, files datadir.Files) *Node {
 	if config.Memory != nil && config.Memory.readsTo != 0 {
 		n.local.ActAsVersion(config.Memory.readsTo)
 	}
-	n.members = members.New(n.local, config.Peers, cmp.Or(config.RemoveAfter, members.DefaultRemoveAfter))
 	n.backups = backup.New(n.local, backup.Schedule(config.Backups))
 	n.makeSinks()
 	n.drills = drill.New(n.local, config.DrillEvery)
 	n.escrows = escrows.New(n.local)
+	n.survey = &survey.Survey{Node: n.local, Escrows: n.escrows, Backups: n.backups}
+	n.members = members.New(n.local, n.survey, config.Peers, cmp.Or(config.RemoveAfter, members.DefaultRemoveAfter))
 	return n
 }
 
@@ -191,7 +194,8 @@ func (n *Node) openParts() (err error) {
 		return err
 	}
 	n.scratch = ceremony.NewScratch(n.local, n.device, n.config.OpenScratch)
-	n.ceremonies = ceremony.New(n.local, n.pins, n.shares, n.device, n.scratch)
+	n.ceremonies = ceremony.New(n.local, n.pins, n.shares, n.device, n.scratch, n.survey)
+	n.survey.Readable = n.ceremonies.Readable
 	n.keys = keys.New(n.local, keys.Config{
 		Device: n.device, Pins: n.pins, Rules: rules, Opener: n.openKeyUse, LogKeys: n.config.LogKeys,
 		CodeOf: func(err error) api.Code { return n.api.Explain(err).Code },

@@ -56,6 +56,8 @@ type CeremonyInfo struct {
 	// Successor is the reshare that followed a provision; zero if there is none yet.
 	Successor fsm.CeremonyID
 	Index     uint64 // the applied index at which this was read
+	// Warnings say what is unwise about it, while it waits for approvals. Show them to each approver.
+	Warnings []string
 }
 
 // CeremonyStep is one task of one node in a ceremony.
@@ -78,7 +80,7 @@ func publicInfo(inside *ceremony.Info, err error) (*CeremonyInfo, error) {
 		return nil, err
 	}
 	info := &CeremonyInfo{Ceremony: inside.Ceremony, Terms: inside.Terms, Needed: inside.Needed, Doing: inside.Doing, Trouble: inside.Trouble,
-		Successor: inside.Successor, Index: inside.Index}
+		Successor: inside.Successor, Index: inside.Index, Warnings: inside.Warnings}
 	for _, step := range inside.Steps {
 		info.Steps = append(info.Steps, CeremonyStep(step))
 	}

@@ -12,6 +12,10 @@ type RekeyCheck struct {
 	Obstacles []string // what would keep a rekey from reaching its end, and what to do
 	// Writer and Checker would rewrap the keys. They are zero if no rewrap is to come, or if no member could.
 	Writer, Checker dkek.NodeID
+	// Outages are those of the obstacles that a reason which begins with api.OutageAccepted overcomes.
+	Outages []string
+	// Warnings say what does not block the next step, but will stop a later one or is unwise.
+	Warnings []string
 }
 
 // CheckRekey says what would block the replacement of the DKEK, or its next step if it has begun. It changes nothing

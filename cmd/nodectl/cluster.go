@@ -216,12 +216,17 @@ func showMembers(w io.Writer, members []api.Member) {
 }
 
 func clusterRemove(a *cli.App) *cobra.Command {
+	var acceptLoss bool
 	c := &cobra.Command{
 		Use: "remove NODE", Short: "remove a member for ever", Args: cobra.ExactArgs(1),
 		Long: `Removes a member. Its connections are cut, its ID is never used again, and its
 share is worthless after the next reshare. Refused where fewer holders than the
 threshold would remain. A member that answers is also not removed where the others
-that answer would be no majority of the voters, or too few with a readable share.
+that answer would be no majority of the voters.
+
+No holder is removed, whether it runs or not, unless enough others answer with a
+readable share. --accept-loss overrides that, and then it may be impossible to fill
+any device again. Under dual control, other operators must approve it.
 
 Its device still has the DKEK, and no reshare changes that. The status warns of it
 until nodectl device retire says that it was wiped, or is lost.
@@ -238,11 +243,15 @@ node-1 a second time must not remove node-10.`,
 				if err != nil {
 					return err
 				}
-				if err := a.Confirm(ctx, fmt.Sprintf("member %s (%s) is removed for ever, with its share", m.Name, m.ID)); err != nil {
+				what := fmt.Sprintf("member %s (%s) is removed for ever, with its share", m.Name, m.ID)
+				if acceptLoss {
+					what += ", even if the DKEK cannot be put together without it"
+				}
+				if err := a.Confirm(ctx, what); err != nil {
 					return err
 				}
 				var ack api.Ack
-				if err := s.Call(ctx, api.MemberRemove, api.MemberRemoveRequest{Node: m.ID}, &ack); err != nil {
+				if err := s.Call(ctx, api.MemberRemove, api.MemberRemoveRequest{Node: m.ID, AcceptLoss: acceptLoss}, &ack); err != nil {
 					return err
 				}
 				dropped(ctx, s)
@@ -253,7 +262,8 @@ node-1 a second time must not remove node-10.`,
 		},
 	}
 	c.Flags().BoolVar(&a.Yes, "yes", false, "do not ask")
-	return c
+	c.Flags().BoolVar(&acceptLoss, "accept-loss", false, "remove it even if too few good shares remain")
+	return ceremonycmd.Guarded(a, c)
 }
 
 func clusterRotateKey(a *cli.App) *cobra.Command {

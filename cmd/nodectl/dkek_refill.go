@@ -3,44 +3,38 @@ package main
 import (
 	"cmp"
 	"context"
+	"encoding/hex"
 	"errors"
-	"fmt"
 	"slices"
 	"strings"
 
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/ceremonycmd"
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/cli"
-	"github.com/keycustodian/keycustodian/hsm"
-	"github.com/keycustodian/keycustodian/internal/devicekind"
-	"github.com/keycustodian/keycustodian/internal/words"
+	"github.com/keycustodian/keycustodian/dkek"
+	"github.com/keycustodian/keycustodian/fsm"
+	"github.com/keycustodian/keycustodian/internal/safety"
 	"github.com/keycustodian/keycustodian/node/api"
 )
 
-// refill gives the new DKEK to all software devices that answer, or else to the next card or token.
+// stopsForEscrow reports whether the rekey stands before a refill, and waits for files of the new DKEK.
+func (r *rekeyer) stopsForEscrow(now *api.Rekey) bool {
+	return now.Step == api.RekeyRefill && now.EscrowDue && !r.withoutEscrow
+}
+
+// refill gives the new DKEK to all software devices that work, or else to the next card or token.
 func (r *rekeyer) refill(ctx context.Context, st api.Status) error {
-	if st.DKEK.Rekey.EscrowDue && !r.withoutEscrow {
-		return cli.Hint("run nodectl dkek escrow or nodectl dkek export, then nodectl dkek rekey again; --without-escrow goes on without",
-			errors.New("people have files of the former DKEK only, and those bring back no key of a new backup"))
+	if r.stopsForEscrow(st.DKEK.Rekey) {
+		return cli.Hint("run nodectl dkek escrow or nodectl dkek export, then nodectl cluster backup, and keep the former files until then. "+
+			"Then run nodectl dkek rekey again; --without-escrow goes on without",
+			errors.New("people have files of the former DKEK only, and those open no backup that is made after the last refill. "+
+				"No key can be made or rotated until the rekey goes on"))
 	}
-	var software, hardware []api.Device
-	var away []string
-	for _, d := range st.Devices {
-		switch {
-		case !slices.Contains(st.DKEK.Rekey.NotRefilled, d.Name):
-		case d.Silent:
-			away = append(away, d.Name)
-		case devicekind.Named(d.Kind).Software:
-			software = append(software, d)
-		default:
-			hardware = append(hardware, d)
-		}
-	}
+	refills := refillsOf(st)
 	switch {
-	case software != nil:
-		return r.fill(ctx, software)
-	case hardware == nil:
-		return cli.Hint("bring each back, or remove it: nodectl cluster remove NODE; then run this again",
-			fmt.Errorf("members that have the former DKEK in their devices do not answer: %s", strings.Join(away, ", ")))
+	case refills.Software != nil:
+		return r.fill(ctx, refills.Software)
+	case refills.Hardware == nil:
+		return cli.Hint("do what that says, and run this again", errors.New(strings.Join(refills.Unavailable, "; ")))
 	}
 	if err := r.poll(ctx, "no further device is erased until then", refilledWork); err != nil {
 		return err
@@ -50,37 +44,45 @@ func (r *rekeyer) refill(ctx context.Context, st api.Status) error {
 			return cmp.Or(err, cli.Hint("run this again later", errors.New(waits)))
 		}
 	}
-	return r.fill(ctx, hardware[:1])
+	return r.fill(ctx, refills.Hardware[:1])
+}
+
+// refillsOf orders the refills by what a status says about the devices. The nodes check for outages themselves.
+func refillsOf(st api.Status) safety.Refills {
+	kcv := func(text string) (parsed dkek.KCV) {
+		decoded, _ := hex.DecodeString(text) // a device without a DKEK has none
+		copy(parsed[:], decoded)
+		return parsed
+	}
+	facts := safety.Facts{
+		Present: safety.DKEK{KCV: kcv(st.DKEK.KCV)},
+		Former:  safety.DKEK{KCV: kcv(st.DKEK.Rekey.FormerKCV), Threshold: st.DKEK.Rekey.FormerThreshold},
+	}
+	for _, d := range st.Devices {
+		facts.Devices = append(facts.Devices, safety.Device{
+			Device: fsm.Device{Kind: d.Kind, Serial: d.Serial, State: d.State, KCV: kcv(d.KCV)},
+			Name:   d.Name, Answers: !d.Silent, Loaded: *cmp.Or(d.Restored, &api.Restored{}),
+		})
+	}
+	return facts.Refills()
 }
 
 // refilledWork says which card or token is still loading its keys. It returns an error if one is empty or has refused keys, so that
 // no further one is erased.
 func refilledWork(st api.Status) (waits string, err error) {
-	for _, d := range st.Devices {
-		loaded := cmp.Or(d.Restored, &api.Restored{})
-		switch {
-		case d.Silent || devicekind.Named(d.Kind).Software:
-		case d.State == string(hsm.Blank) || d.State == string(hsm.SharesMissing):
-			return "", cli.Hint("fill it first: nodectl device replace --node "+d.Name+` --reason "rekey" --wait; then run this again`,
-				fmt.Errorf("the device of %s has no DKEK, so no further one is erased", d.Name))
-		case d.KCV != st.DKEK.KCV:
-		case loaded.Failed > 0:
-			return "", cli.Hint("see nodectl device info --node "+d.Name+" and that node's log; "+
-				"nodectl device replace --node NODE refills another one all the same",
-				fmt.Errorf("the device of %s has the new DKEK and could not load %s, so no further one is erased",
-					d.Name, words.Count(loaded.Failed, "key version")))
-		case !loaded.Full && loaded.Done+loaded.Unable < loaded.Total:
-			waits = fmt.Sprintf("%s loads its keys: %d of %d", d.Name, loaded.Done, loaded.Total-loaded.Unable)
-		}
+	refills := refillsOf(st)
+	if refills.Failures != nil {
+		return "", cli.Hint("do what that says, and run this again; nodectl device replace --node NODE refills another one all the same",
+			errors.New("no further device is erased: "+strings.Join(refills.Failures, "; ")))
 	}
-	return waits, nil
+	return strings.Join(refills.Loading, "; "), nil
 }
 
 // fill opens a provision for each device, and waits until their nodes have reported the new DKEK.
-func (r *rekeyer) fill(ctx context.Context, devices []api.Device) error {
+func (r *rekeyer) fill(ctx context.Context, devices []safety.Device) error {
 	var opened []api.Ceremony
 	for _, d := range devices {
-		m, err := r.session.Member(ctx, d.Node)
+		m, err := r.session.Member(ctx, d.Name)
 		if err != nil {
 			return err
 		}

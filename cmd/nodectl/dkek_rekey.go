@@ -6,6 +6,7 @@ import (
 	"errors"
 	"fmt"
 	"io"
+	"slices"
 	"strings"
 	"time"
 
@@ -14,6 +15,7 @@ import (
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/ceremonycmd"
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/cli"
 	"github.com/keycustodian/keycustodian/fsm"
+	"github.com/keycustodian/keycustodian/internal/safety"
 	"github.com/keycustodian/keycustodian/internal/words"
 	"github.com/keycustodian/keycustodian/node/api"
 )
@@ -23,9 +25,9 @@ func dkekRekey(a *cli.App) *cobra.Command {
 	var check bool
 	c := &cobra.Command{
 		Use: "rekey [--check | --before FILE]", Short: "replace the DKEK, or go on with that", Args: cobra.NoArgs,
-		Long: `Replaces the DKEK, after a theft or on schedule. Every key stays as it is, and can be
-used all the time. The command does the step that is due, then the next one. It can be
-stopped and run again at any time. Each ceremony needs its approvals.
+		Long: `Replaces the DKEK, after a theft or on schedule. Every key stays as it is. The command
+does the step that is due, then the next one. It can be stopped and run again at any
+time. Each ceremony needs its approvals.
 
   1. deal    the holders deal a new DKEK. This cannot be taken back
   2. rewrap  two hosts wrap every key under it. They see both DKEKs and every key
@@ -36,6 +38,7 @@ stopped and run again at any time. Each ceremony needs its approvals.
 No key can be made from the end of step 1 until enough devices are refilled. To begin,
 give --before FILE: the command writes a backup there, which step 5 needs. A card or
 token is erased in step 3, and needs its SO-PIN (so-pin-source, or device enter so-pin).
+Other devices serve its keys meanwhile. If none can, the nodes demand --accept-outage.
 
 Whoever has the former DKEK and an old backup or disk keeps the keys of that time: after
 a theft, rotate the keys of nodectl key list --older. See docs/rekey.md.`,
@@ -45,6 +48,9 @@ a theft, rotate the keys of nodectl key list --older. See docs/rekey.md.`,
 		RunE: func(c *cobra.Command, _ []string) error {
 			if err := r.flags.Validate(); err != nil {
 				return err
+			}
+			if r.acceptOutage {
+				r.flags.Reason = strings.TrimSpace(api.OutageAccepted + " " + r.flags.Reason)
 			}
 			return a.InSession(c, func(ctx context.Context, s *cli.Session) error {
 				if r.session = s; check {
@@ -59,6 +65,7 @@ a theft, rotate the keys of nodectl key list --older. See docs/rekey.md.`,
 	c.Flags().StringVar(&r.hosts.Writer, "writer", "", "`NODE` whose host rewraps the keys; else one with a software device")
 	c.Flags().StringVar(&r.hosts.Checker, "checker", "", "`NODE` whose host checks that; else one with a software device")
 	c.Flags().BoolVar(&r.withoutEscrow, "without-escrow", false, "refill the devices although only the former DKEK has an escrow or share files")
+	c.Flags().BoolVar(&r.acceptOutage, "accept-outage", false, "erase a card or token even if no other device serves its keys meanwhile")
 	c.Flags().BoolVar(&a.Yes, "yes", false, "do not ask")
 	r.flags.Add(c)
 	return c
@@ -71,6 +78,7 @@ type rekeyer struct {
 	before        string
 	hosts         api.RekeyHosts
 	withoutEscrow bool
+	acceptOutage  bool
 	confirmed     api.RekeyHosts // the hosts that the caller has agreed to
 }
 
@@ -81,12 +89,21 @@ func (r *rekeyer) status(ctx context.Context) (st api.Status, err error) {
 	return st, err
 }
 
-// check asks what would block the rekey.
-func (r *rekeyer) check(ctx context.Context) (found api.RekeyCheck, err error) {
+// check asks what would block the rekey, with the flags that were given.
+func (r *rekeyer) check(ctx context.Context, now *api.Rekey) (found api.RekeyCheck, err error) {
 	err = r.session.Call(ctx, api.DKEKRekeyCheck, r.hosts, &found)
 	var said *api.Error
 	if errors.As(err, &said) && said.Code == api.CodeNotFound && strings.Contains(said.Message, "no such route") {
 		return found, cli.Hint("upgrade every member first: docs/upgrade.md", errors.New("the node that answers is too old to replace the DKEK"))
+	}
+	if r.acceptOutage {
+		found.Obstacles = slices.DeleteFunc(found.Obstacles, func(text string) bool { return slices.Contains(found.Outages, text) })
+		found.Warnings, found.Outages = append(found.Warnings, found.Outages...), nil
+	}
+	if at := slices.Index(found.Warnings, safety.EscrowStop); at >= 0 && (r.withoutEscrow || r.stopsForEscrow(now)) {
+		if found.Warnings = slices.Delete(found.Warnings, at, at+1); !r.withoutEscrow {
+			found.Obstacles = append(found.Obstacles, safety.EscrowStop)
+		}
 	}
 	if err == nil && len(found.Obstacles) > 0 {
 		err = cli.Hint("nothing was changed: do what that says, and run this again", errors.New("the rekey is blocked: "+strings.Join(found.Obstacles, "; ")))
@@ -94,15 +111,22 @@ func (r *rekeyer) check(ctx context.Context) (found api.RekeyCheck, err error) {
 	return found, err
 }
 
-func (r *rekeyer) showCheck(ctx context.Context) error {
-	found, blocked := r.check(ctx)
-	if blocked != nil && len(found.Obstacles) == 0 {
-		return blocked
+func (r *rekeyer) sayWarnings(found api.RekeyCheck) {
+	for _, warning := range found.Warnings {
+		r.session.App.Say("warning: %s", warning)
 	}
+}
+
+func (r *rekeyer) showCheck(ctx context.Context) error {
 	st, err := r.status(ctx)
 	if err != nil {
 		return err
 	}
+	found, blocked := r.check(ctx, st.DKEK.Rekey)
+	if blocked != nil && len(found.Obstacles) == 0 {
+		return blocked
+	}
+	r.sayWarnings(found)
 	err = r.session.App.Show(found, func(w io.Writer) {
 		if st.DKEK.Rekey.Step != api.RekeyDone {
 			showRekey(w, st.DKEK.Rekey)
@@ -144,8 +168,10 @@ func (r *rekeyer) run(ctx context.Context) error {
 			return err
 		}
 		now := st.DKEK.Rekey
-		if err := r.checkBefore(now); err != nil {
-			return err
+		if !acted {
+			if err := r.checkBefore(now); err != nil {
+				return err
+			}
 		}
 		step := steps[now.Step]
 		if delete(steps, api.RekeyDone); step == nil || acted && !r.flags.Waits() {
@@ -153,6 +179,9 @@ func (r *rekeyer) run(ctx context.Context) error {
 				r.session.App.Say("no rekey is under way; to begin one: nodectl dkek rekey --before FILE")
 			}
 			return r.session.App.Show(now, func(w io.Writer) { showRekey(w, now) })
+		}
+		if at := slices.Index(st.Topics, api.TopicLost); at >= 0 && at < len(st.Warnings) {
+			return cli.Hint("do what that says", errors.New("the rekey is blocked: "+st.Warnings[at]))
 		}
 		if now.Step != api.RekeyDone {
 			r.session.App.Say("step %d of 5: %s", now.Number, now.Step)
@@ -236,10 +265,11 @@ func (r *rekeyer) open(ctx context.Context, route string, request any, check cer
 }
 
 func (r *rekeyer) deal(ctx context.Context, st api.Status) error {
-	found, err := r.check(ctx)
+	found, err := r.check(ctx, st.DKEK.Rekey)
 	if err != nil {
 		return err
 	}
+	r.sayWarnings(found)
 	what := fmt.Sprintf("the DKEK %s is replaced, which cannot be taken back; no key can be made until devices have the new one; %s",
 		st.DKEK.KCV, exposure(found.RekeyHosts))
 	if err := r.session.App.Confirm(ctx, what); err != nil {
@@ -265,7 +295,7 @@ func (r *rekeyer) awaitDrills(_ context.Context, st api.Status) error {
 }
 
 func (r *rekeyer) rewrap(ctx context.Context, st api.Status) error {
-	found, err := r.check(ctx)
+	found, err := r.check(ctx, st.DKEK.Rekey)
 	if err != nil {
 		return err
 	}

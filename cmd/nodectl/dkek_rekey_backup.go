@@ -19,13 +19,24 @@ func isAbsent(path string) bool {
 	return err != nil
 }
 
-// checkBefore refuses a command that asks for a new rekey while an earlier one is past its rewrap.
+// checkBefore keeps a command that finds an earlier rekey from being taken for a new one. With --before it returns an error,
+// unless the command can go on with that rekey.
 func (r *rekeyer) checkBefore(now *api.Rekey) error {
-	if r.before == "" || now.Step == api.RekeyDone || now.Step == api.RekeyDeal || now.Step == api.RekeyRewrap || !isAbsent(r.before) {
-		return nil
+	notBegun := fmt.Errorf("no rekey was begun: the one before is at step %d of 5, %s", now.Number, now.Step)
+	const retire = "to replace the DKEK again, first retire the former one (nodectl dkek reshare --retire), then give --before a new file"
+	switch {
+	case now.Step == api.RekeyDone, now.Step == api.RekeyDeal:
+	case now.Step == api.RekeyRetire && r.before != "":
+		return cli.Hint(retire, notBegun)
+	case now.Step == api.RekeyRetire:
+		r.session.App.Say("warning: %v; %s", notBegun, retire)
+	case r.before == "":
+	case now.Step != api.RekeyRewrap && isAbsent(r.before):
+		return cli.Hint("run nodectl dkek rekey without --before: it says what is left of that one", notBegun)
+	default:
+		r.session.App.Say("warning: %v, and this command goes on with it. If its new DKEK may have been stolen, another rekey must follow", notBegun)
 	}
-	return cli.Hint("run nodectl dkek rekey without --before: it says what is left of that one",
-		fmt.Errorf("no rekey was begun: the one before is at step %d of 5, %s", now.Number, now.Step))
+	return nil
 }
 
 // writeBefore writes the backup from before the rekey. It keeps that of an earlier run if no key was made since.

@@ -63,6 +63,9 @@ type Ceremony struct {
 	Progress *Progress `json:"progress,omitempty"`
 	// Waiting are the nodes that cannot do their part now, and why.
 	Waiting []CeremonyWait `json:"waiting,omitempty"`
+	// Warnings say what is unwise about it, and what would be lost, while it waits for approvals. Show them to each
+	// approver. They are not signed.
+	Warnings []string `json:"warnings,omitempty"`
 	// Successor is the ID of the reshare that followed a provision.
 	Successor string `json:"successor,omitempty"`
 	// Revision grows with every change. Pass it as After to wait for the next change.

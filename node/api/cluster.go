@@ -158,6 +158,8 @@ type IncarnationRequest struct {
 type MemberRemoveRequest struct {
 	// Node is a whole name or ID.
 	Node string `json:"node"`
+	// AcceptLoss removes it even if too few other holders answer with a readable share. Under dual control that needs approvals.
+	AcceptLoss bool `json:"accept_loss,omitempty"`
 }
 
 // RotateNodeKeyRequest gives the node that is asked a new key.

@@ -29,6 +29,8 @@ type DKEK struct {
 	FormerDevices []FormerDevice `json:"former_devices,omitempty"`
 	// Rekey is the newest replacement of the DKEK; null if none has begun.
 	Rekey *Rekey `json:"rekey,omitempty"`
+	// Recovery says what would bring the keys back now; left out without a DKEK, and by nodes of older versions.
+	Recovery *KeyRecovery `json:"recovery,omitempty"`
 }
 
 // Escrow is an escrow that succeeded: the files of all its people were recorded as written. It stays

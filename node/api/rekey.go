@@ -12,6 +12,10 @@ const (
 	RekeyDone   = "done"
 )
 
+// OutageAccepted at the start of a ceremony's reason accepts that some keys cannot be used while a device is refilled. Without
+// it, nodes refuse the refill of the last device that serves a key, and a rekey that would need one. Approvers sign the reason.
+const OutageAccepted = "[outage accepted]"
+
 // Rekey says how far the replacement of the DKEK is.
 type Rekey struct {
 	// Step that is due: "deal", "rewrap", "refill", "drop", "retire", or "done".
@@ -62,6 +66,10 @@ type RekeyRequest struct {
 type RekeyCheck struct {
 	// Obstacles say what would keep it from reaching its end, and what to do.
 	Obstacles []string `json:"obstacles"`
+	// Outages are those of the obstacles that operators can accept, with a reason that begins with "[outage accepted]".
+	Outages []string `json:"outages,omitempty"`
+	// Warnings say what does not block the next step, but will stop a later one or is unwise.
+	Warnings []string `json:"warnings,omitempty"`
 	// RekeyHosts are the names of the members that would rewrap; empty if no rewrap is to come, or if none could.
 	RekeyHosts
 }

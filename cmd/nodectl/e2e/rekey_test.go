@@ -39,9 +39,11 @@ func TestRekey(t *testing.T) {
 	}
 	says(p.Nodectl(nil, "dkek", "rekey"), "none")
 	says(p.Nodectl(nil, "dkek", "rekey", "--check"), "node-1 and node-2", "obstacles", "none")
-	says(p.MustFail(2, "dkek", "rekey", "--before", before), "cannot be taken back", "--yes")
+	says(p.MustFail(2, "dkek", "rekey", "--before", before), "stops before step 3", "cannot be taken back", "--yes")
 	says(p.MustFail(1, "dkek", "rekey", "--before", before, "--yes"), "step 2 of 5", "--without-escrow")
 	says(p.Nodectl(nil, "cluster", "status"), "step 3 of 5 is due: refill", "former DKEK")
+	p.MustFail(1, "dkek", "rekey", "--check")
+	says(p.Nodectl(nil, "dkek", "rekey", "--check", "--without-escrow"), "none")
 	says(p.MustFail(1, "dkek", "reshare", "--retire", "--before", before, "--backup", after, "--yes"), "still needed")
 	p.Nodectl(nil, "device", "replace", "--node", "node-1", "--reason", "by hand", "--wait")
 	p.Eventually("the refilled node makes a key", func(context.Context) error {
@@ -68,6 +70,7 @@ func TestRekey(t *testing.T) {
 		return nil
 	})
 	says(p.MustFail(1, "dkek", "rekey", "--before", p.Path("again"), "--yes"), "no rekey was begun")
+	says(p.MustFail(1, "dkek", "rekey", "--before", before, "--yes"), "no rekey was begun", "first retire")
 	l.AwaitProgress(p)
 	stop()
 	p.CreateKey("young")

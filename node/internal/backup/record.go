@@ -1,10 +1,12 @@
 package backup
 
 import (
+	"cmp"
 	"slices"
 
 	"github.com/keycustodian/keycustodian/dkek"
 	"github.com/keycustodian/keycustodian/fsm"
+	"github.com/keycustodian/keycustodian/internal/safety"
 	"github.com/keycustodian/keycustodian/node/internal/local"
 )
 
@@ -98,6 +100,7 @@ func (r *Record) before(view *fsm.View) (changes []string) {
 		{now.DKEK && !then.DKEK, BeforeDKEK},
 		{cluster.Incarnation > r.Incarnation, "the cluster was recovered or restored"},
 		{now.Rekeyed > then.Rekeyed, "the DKEK was replaced"},
+		{now.Rekeyed == 0 && then.DKEK && now.DKEK && !view.RewrapDue() && !r.facts(view).UnderPresent, "the keys were wrapped under the new DKEK"},
 		{now.Rules > then.Rules, "a rule was changed"},
 		{now.Version > then.Version, "the command version was raised"},
 	} {
@@ -107,3 +110,43 @@ func (r *Record) before(view *fsm.View) (changes []string) {
 	}
 	return changes
 }
+
+// facts says which DKEKs of a state open the backup. r may be nil.
+func (r *Record) facts(view *fsm.View) safety.Backup {
+	proven, ok := view.Proven()
+	if r == nil || !ok || r.Contents != nil && !r.Contents.DKEK {
+		return safety.Backup{}
+	}
+	rekeyed := cmp.Or(r.Contents, &Contents{}).Rekeyed
+	if proven.Plan.Former == nil || rekeyed == proven.Plan.Former.Epoch {
+		return safety.Backup{Known: true, UnderPresent: true}
+	}
+	b := safety.Backup{Known: true, UnderPresent: !view.RewrapDue() && slices.Compare(r.order(), rewrapEnd(view, proven.KCV)) >= 0}
+	if former, ok := view.Former(); ok { // an older backup may be under the DKEK before that one
+		cluster, _ := view.Cluster()
+		b.UnderFormer = former.Plan.Former == nil || rekeyed == former.Plan.Former.Epoch || r.Time >= cluster.Replaced
+	}
+	return b
+}
+
+// rewrapEnd returns the incarnation and the index at which the last rewrap under a DKEK ended. If the state has forgotten
+// that ceremony, it returns a later position.
+func rewrapEnd(view *fsm.View, kcv dkek.KCV) []uint64 {
+	var end []uint64
+	var last uint64
+	for c := range view.CeremoniesButUses() {
+		if last = max(last, c.Closed); c.Kind != fsm.CeremonyRewrap || c.Outcome != fsm.OutcomeSuccess {
+			continue
+		}
+		if o, err := fsm.ParseOpen(c.Open); err == nil && o.Source.KCV == kcv && (end == nil || c.Closed > end[1]) {
+			end = []uint64{o.Incarnation, c.Closed}
+		}
+	}
+	if cluster, _ := view.Cluster(); end == nil {
+		return []uint64{cluster.Incarnation, min(last, view.Index())}
+	}
+	return end
+}
+
+// Facts says which DKEKs of a state open the newest backup.
+func (b *Backups) Facts(view *fsm.View) safety.Backup { return b.newest.Value().facts(view) }

@@ -14,6 +14,7 @@ import (
 	"github.com/keycustodian/keycustodian/node/internal/device"
 	"github.com/keycustodian/keycustodian/node/internal/local"
 	"github.com/keycustodian/keycustodian/node/internal/share"
+	"github.com/keycustodian/keycustodian/node/internal/survey"
 )
 
 const (
@@ -34,6 +35,7 @@ type Ceremonies struct {
 	shares  *share.Shares
 	device  *device.Device
 	scratch *Scratch
+	survey  *survey.Survey
 
 	importer  Importer
 	keepState func() error // see KeepStateBy
@@ -54,9 +56,9 @@ type recipientKey struct {
 	imports []byte // the keys of an import, still encrypted to this key
 }
 
-func New(n *local.Node, pins *approval.Pins, shares *share.Shares, device *device.Device, scratch *Scratch) *Ceremonies {
+func New(n *local.Node, pins *approval.Pins, shares *share.Shares, device *device.Device, scratch *Scratch, survey *survey.Survey) *Ceremonies {
 	return &Ceremonies{
-		node: n, pins: pins, shares: shares, device: device, scratch: scratch,
+		node: n, pins: pins, shares: shares, device: device, scratch: scratch, survey: survey,
 		keys:    make(map[fsm.CeremonyID]*recipientKey),
 		dealt:   make(map[fsm.CeremonyID]*dkek.SubShares),
 		runners: make(map[fsm.CeremonyID]*runner),

@@ -34,6 +34,9 @@ func (r *runner) fill(ctx context.Context, open *fsm.Open, quorum []dkek.NodeID)
 	if err := r.all.device.SaveAttestations(ctx); err != nil {
 		return dkek.KCV{}, fmt.Errorf("node: the device is not erased before its attestations are saved: %w", err)
 	}
+	if err := r.awaitOtherDevices(ctx, open); err != nil { // one may have failed while the shares were gathered
+		return dkek.KCV{}, err
+	}
 	shares := len(quorum)
 	if !r.all.device.Capabilities().Combines {
 		shares = 1

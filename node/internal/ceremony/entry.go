@@ -222,20 +222,26 @@ func (c *Ceremonies) shareState(q shareStateRequest) bool {
 	return true
 }
 
+// Readable asks a holder whether it can read its share of a sharing now.
+func (c *Ceremonies) Readable(ctx context.Context, sharing *fsm.SharingRow, holder dkek.NodeID) (bool, error) {
+	q := shareStateRequest{sharing.Plan.Epoch, sharing.Plan.Attempt, sharing.Hash}
+	if holder == c.node.ID() {
+		return c.shareState(q), nil
+	}
+	var answer shareStateAnswer
+	err := c.ask(ctx, holder, MethodShareState, q, &answer)
+	return answer.OK, err
+}
+
 // healthy returns the holders of a sharing that can give their share now.
 func (c *Ceremonies) healthy(ctx context.Context, sharing *fsm.SharingRow) []dkek.Holder {
-	q := shareStateRequest{sharing.Plan.Epoch, sharing.Plan.Attempt, sharing.Hash}
 	good := make([]bool, len(sharing.Plan.Holders))
 	done := make(chan struct{})
 	for i, h := range sharing.Plan.Holders {
 		go func() {
 			defer func() { done <- struct{}{} }()
-			if h.Node == c.node.ID() {
-				good[i] = c.shareState(q)
-				return
-			}
-			var answer shareStateAnswer
-			good[i] = c.ask(ctx, h.Node, MethodShareState, q, &answer) == nil && answer.OK
+			readable, err := c.Readable(ctx, sharing, h.Node)
+			good[i] = err == nil && readable
 		}()
 	}
 	for range sharing.Plan.Holders {
@@ -257,10 +263,16 @@ func (c *Ceremonies) tooFewShares(ctx context.Context, sharing *fsm.SharingRow) 
 	if able >= t {
 		return nil
 	}
-	return &fsm.Error{Code: fsm.WrongState, Message: fmt.Sprintf(
-		"%s reached that can give a share, and it takes %d: "+
-			"bring more back, or if they are lost permanently, reshare from share files (nodectl dkek reshare --at NODE=COUNT)",
-		words.Count(able, "holder was", "holders were"), t)}
+	return &fsm.Error{Code: fsm.WrongState, Message: fmt.Sprintf("%s reached that can give a share, and it takes %d: %s",
+		words.Count(able, "holder was", "holders were"), t, c.advice(ctx))}
+}
+
+// advice says what to do after too few holders could give their share.
+func (c *Ceremonies) advice(ctx context.Context) string {
+	if facts := c.survey.Verified(ctx, c.node.View()); facts.Shortage() != "" {
+		return facts.Advice()
+	}
+	return "try again when more holders answer"
 }
 
 // CanRefill refuses to erase this node's device if too few holders can give their share to fill

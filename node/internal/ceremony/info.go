@@ -63,7 +63,7 @@ func (c *Ceremonies) info(view *fsm.View, row *fsm.Ceremony) (*Info, error) {
 			info.Needed = view.Needed(row, open, set)
 		}
 	}
-	info.Steps = c.steps(view, row, open)
+	info.Steps, info.Warnings = c.steps(view, row, open), c.survey.Warnings(view, row, open)
 	if successor := view.Successor(row.ID); successor != nil {
 		info.Successor = successor.ID
 	}
@@ -186,6 +186,7 @@ type Info struct {
 	Trouble   string         // why its last attempt failed
 	Successor fsm.CeremonyID // the reshare that followed a provision; zero: none yet
 	Index     uint64         // applied index of this answer
+	Warnings  []string       // for its approvers
 }
 
 // Step is one thing that one node does in a ceremony.

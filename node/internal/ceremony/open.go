@@ -1,8 +1,10 @@
 package ceremony
 
 import (
+	"cmp"
 	"context"
 	"crypto/rand"
+	"errors"
 	"fmt"
 	"slices"
 	"strings"
@@ -13,6 +15,7 @@ import (
 	"github.com/keycustodian/keycustodian/node/internal/approval"
 	"github.com/keycustodian/keycustodian/node/internal/device"
 	"github.com/keycustodian/keycustodian/node/internal/local"
+	"github.com/keycustodian/keycustodian/node/internal/survey"
 	"github.com/keycustodian/keycustodian/node/internal/text"
 )
 
@@ -113,6 +116,9 @@ func (c *Ceremonies) OpenProvision(ctx context.Context, options Options) (*Info,
 		if refused := c.tooFewShares(ctx, source); refused != nil {
 			return refused
 		}
+		if err := c.refuseOutage(ctx, view, cmp.Or(options.Node, c.node.ID()), options.Reason); err != nil {
+			return err
+		}
 		o.Source = source.Ref()
 		if alone {
 			return nil
@@ -209,6 +215,9 @@ func (c *Ceremonies) open(ctx context.Context, kind fsm.CeremonyKind, options Op
 		rand.Read(o.Ceremony[:])
 	}
 	ids, err := fill(ctx, view, o)
+	if errors.Is(err, local.ErrTooFew) {
+		return nil, fmt.Errorf("%w: %s", err, c.advice(ctx))
+	}
 	if err != nil {
 		return nil, err
 	}
@@ -227,6 +236,9 @@ func (c *Ceremonies) open(ctx context.Context, kind fsm.CeremonyKind, options Op
 	}
 	if err := c.node.Reach(ctx, "opened"); err != nil {
 		return nil, err
+	}
+	if survey.Concerns(view, o) {
+		c.survey.Refresh(ctx, view)
 	}
 	return c.Get(ctx, o.Ceremony)
 }

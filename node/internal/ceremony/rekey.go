@@ -34,7 +34,8 @@ func (c *Ceremonies) OpenRekey(ctx context.Context, options Options) (*Info, err
 		if !ok {
 			return local.ErrNoDKEK
 		}
-		if obstacles := c.rekeyObstacles(ctx, view); obstacles != nil {
+		c.node.RefreshReports(ctx, view)
+		if obstacles := c.checkDeal(ctx, view, options.Reason).Obstacles; obstacles != nil {
 			return &fsm.Error{Code: fsm.WrongState, Message: "the DKEK cannot be replaced now: " + strings.Join(obstacles, "; ")}
 		}
 		options.Holders, options.Threshold = nil, source.Plan.Threshold

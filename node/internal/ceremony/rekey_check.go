@@ -14,6 +14,7 @@ import (
 	"github.com/keycustodian/keycustodian/hsm"
 	"github.com/keycustodian/keycustodian/hsm/enrol"
 	"github.com/keycustodian/keycustodian/internal/devicekind"
+	"github.com/keycustodian/keycustodian/internal/safety"
 	"github.com/keycustodian/keycustodian/node/api"
 	"github.com/keycustodian/keycustodian/node/internal/approval"
 	"github.com/keycustodian/keycustodian/node/internal/device"
@@ -51,6 +52,19 @@ type lastTrial struct {
 type RekeyCheck struct {
 	Obstacles       []string
 	Writer, Checker dkek.NodeID
+	Outages         []string
+	Warnings        []string
+}
+
+// addOutages makes obstacles of the outages that the refills would cause, unless a ceremony with this reason accepts them.
+func (check *RekeyCheck) addOutages(facts safety.Facts, reason string) {
+	if facts.Accepts(reason) {
+		return
+	}
+	outages := facts.Refills().Outages
+	if check.Obstacles = append(check.Obstacles, outages...); facts.Accepts(api.OutageAccepted) {
+		check.Outages = outages
+	}
 }
 
 // CheckRekey is Node.CheckRekey.
@@ -59,7 +73,7 @@ func (c *Ceremonies) CheckRekey(ctx context.Context, writer, checker dkek.NodeID
 	if err != nil {
 		return check, err
 	}
-	c.node.RefreshReports(ctx, view)
+	c.survey.Refresh(ctx, view)
 	_, begun := view.Former()
 	switch cluster, ok := view.Cluster(); {
 	case ok && cluster.Version < fsm.RekeySince:
@@ -67,13 +81,14 @@ func (c *Ceremonies) CheckRekey(ctx context.Context, writer, checker dkek.NodeID
 			"nodectl cluster status says which read more", cluster.Version, fsm.RekeySince)}
 		return check, nil
 	case !begun, view.MayDropFormer() && view.RekeyCounts().FormerBlobs == 0: // only the retire is left of that one
-		if check.Obstacles = c.rekeyObstacles(ctx, view); begun {
+		if check = c.checkDeal(ctx, view, ""); begun {
 			return check, ctx.Err()
 		}
 	case !view.RewrapDue():
-		check.Obstacles = c.refillObstacles(ctx, view)
-		return check, ctx.Err()
-	default:
+		return c.checkRefills(ctx, view), ctx.Err()
+	default: // what is wrong with step 3 must not delay the rewrap
+		facts := c.survey.Facts(view)
+		check.Warnings = append(facts.Stops(), facts.Refills().Outages...)
 		if refused := c.tooFewForRewrap(ctx, view); refused != nil {
 			check.Obstacles = []string{refused.Message}
 		}
@@ -87,20 +102,41 @@ func (c *Ceremonies) CheckRekey(ctx context.Context, writer, checker dkek.NodeID
 	return check, ctx.Err()
 }
 
-// refillObstacles returns what keeps the devices with the former DKEK from getting the new one.
-func (c *Ceremonies) refillObstacles(ctx context.Context, view *fsm.View) (obstacles []string) {
-	for _, m := range view.NotRefilled() {
-		if !c.node.TakesPart(m.ID) {
-			obstacles = append(obstacles, m.Name+" does not answer, and its device has the former DKEK: bring it back, or remove it")
-			continue
-		}
+// checkRefills returns what keeps the devices with the former DKEK from getting the new one, and the leader from dropping the former blobs.
+func (c *Ceremonies) checkRefills(ctx context.Context, view *fsm.View) (check RekeyCheck) {
+	proven, _ := view.Proven()
+	if refused := c.tooFewShares(ctx, proven); refused != nil {
+		return RekeyCheck{Obstacles: []string{refused.Message}}
+	}
+	facts := c.survey.Facts(view)
+	refills := facts.Refills()
+	check.Obstacles = slices.Concat(refills.Unavailable, refills.Failures)
+	check.addOutages(facts, "")
+	if facts.EscrowDue() && !view.MayDropFormer() {
+		check.Warnings = []string{safety.EscrowStop}
+	}
+	for _, d := range slices.Concat(refills.Software, refills.Hardware) {
+		m, _ := view.Member(d.Node)
 		asking, cancel := context.WithTimeout(ctx, StepTimeout)
-		if found := c.askAboutRekey(asking, m, rekeyQuestion{}).Obstacle; found != "" {
-			obstacles = append(obstacles, m.Name+": "+found)
+		if found := c.askAboutRekey(asking, m, rekeyQuestion{}).Obstacle; found != "" && !slices.Contains(check.Obstacles, found) {
+			check.Obstacles = append(check.Obstacles, m.Name+": "+found)
 		}
 		cancel()
 	}
-	return obstacles
+	return check
+}
+
+// checkDeal is the check of a rekey that would begin with this reason.
+func (c *Ceremonies) checkDeal(ctx context.Context, view *fsm.View, reason string) RekeyCheck {
+	check := RekeyCheck{Obstacles: c.rekeyObstacles(ctx, view)}
+	if _, begun := view.Former(); !begun {
+		facts := c.survey.Facts(view).Dealt()
+		check.addOutages(facts, reason)
+		check.Warnings = facts.Stops()
+	} else if facts := c.survey.Facts(view); facts.Lost() != "" { // the retire that is due would fail
+		check.Obstacles = []string{facts.Lost() + ": " + facts.Advice()}
+	}
+	return check
 }
 
 // rekeyObstacles returns all that would keep a rekey from reaching its end, since its first step cannot be taken back.
@@ -112,8 +148,12 @@ func (c *Ceremonies) rekeyObstacles(ctx context.Context, view *fsm.View) (obstac
 	if !ok || proven.Plan.Former.Kept() {
 		return obstacles
 	}
-	for _, name := range c.without(view, proven, c.healthy(ctx, proven)) {
-		obstacles = append(obstacles, fmt.Sprintf("holder %s does not answer with a readable share: bring it back, or reshare without it", name))
+	able, remedy := c.healthy(ctx, proven), "bring it back, or reshare without it"
+	if len(able) < proven.Plan.Threshold {
+		remedy = c.advice(ctx)
+	}
+	for _, name := range c.without(view, proven, able) {
+		obstacles = append(obstacles, fmt.Sprintf("holder %s does not answer with a readable share: %s", name, remedy))
 	}
 	scratch, hardware := map[string][]*fsm.Member{}, map[string]bool{}
 	for _, a := range local.AskMembers(ctx, c.node, view, StepTimeout, func(ctx context.Context, m *fsm.Member) rekeyAnswer {
@@ -160,7 +200,7 @@ func (c *Ceremonies) askAboutRekey(ctx context.Context, m *fsm.Member, q rekeyQu
 func (c *Ceremonies) answerRekeyCheck(ctx context.Context, _ *fsm.Member, q rekeyQuestion) (answer rekeyAnswer, err error) {
 	if q.Trial {
 		err = c.scratch.tryRewrap(ctx, c.node.View())
-	} else if err = c.device.MayRefill(ctx, c.node.View()); c.scratch.configured != nil {
+	} else if err = c.device.MayRefill(ctx); c.scratch.configured != nil {
 		info, _ := c.scratch.named(ctx) // without a kind, the caller says that none can be used
 		answer.Scratch = info.Kind
 	}

@@ -327,8 +327,14 @@ func TestAKeyThatSoftwareDoesNotSupport(t *testing.T) {
 			clustertest.Must(t, err)
 			virtualtime.Sleep(time.Minute)
 			clustertest.ScratchOf(m.Node).Make = func() hsm.Device { return withoutP521{soft.NewMemory(soft.Options{})} }
+			if before && clustertest.Hosted() {
+				return // there, the only device for a key is never erased
+			}
+			clustertest.RekeyStepFor(r.Cluster, api.OutageAccepted)
 			clustertest.RekeyUpTo(r.Cluster, api.RekeyRefill)
 			if before {
+				clustertest.RekeyStep(r.Cluster)
+				clustertest.RekeyStepFor(r.Cluster, api.OutageAccepted)
 				clustertest.RekeyUpTo(r.Cluster, api.RekeyDone)
 			} else if row := clustertest.Ended(r.Cluster, clustertest.OpenRekeyStep(r.Cluster)); !strings.Contains(row.Detail, "odd@1") {
 				t.Errorf("%s: %s", row.Outcome, row.Detail)

@@ -54,8 +54,8 @@ func (c *Ceremonies) tooFewForRewrap(ctx context.Context, view *fsm.View) *fsm.E
 	proven, _ := view.Proven()
 	former, _ := view.Former()
 	if able := len(c.healthy(ctx, former)); able < former.Plan.Threshold {
-		return &fsm.Error{Code: fsm.WrongState, Message: fmt.Sprintf("%s reached that can give a share of the former DKEK, and it takes %d: bring more back",
-			words.Count(able, "holder was", "holders were"), former.Plan.Threshold)}
+		return &fsm.Error{Code: fsm.WrongState, Message: fmt.Sprintf("%s reached that can give a share of the former DKEK, and it takes %d: %s",
+			words.Count(able, "holder was", "holders were"), former.Plan.Threshold, c.advice(ctx))}
 	}
 	return c.tooFewShares(ctx, proven)
 }

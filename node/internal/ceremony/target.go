@@ -90,7 +90,10 @@ func (r *runner) mayFill(ctx context.Context, open *fsm.Open) error {
 	if err != nil {
 		return err
 	}
-	return r.all.device.MayInitialise(ctx)
+	if err := r.all.device.MayInitialise(ctx); err != nil {
+		return err
+	}
+	return r.awaitOtherDevices(ctx, open)
 }
 
 // canFill refuses, with an *fsm.Error, a device that could not be initialised because a PIN is

@@ -18,7 +18,12 @@ func RekeyOf(c *nodetest.Cluster) api.Rekey {
 
 // OpenRekeyStep opens the ceremony of the step that is due, and approves it. For a refill it is that of the first device.
 // It returns zero for the drop, which has none.
-func OpenRekeyStep(c *nodetest.Cluster) (id fsm.CeremonyID) {
+func OpenRekeyStep(c *nodetest.Cluster) fsm.CeremonyID {
+	c.T.Helper()
+	return openRekeyStep(c, "")
+}
+
+func openRekeyStep(c *nodetest.Cluster, reason string) (id fsm.CeremonyID) {
 	c.T.Helper()
 	var refused error
 	defer func() {
@@ -28,7 +33,7 @@ func OpenRekeyStep(c *nodetest.Cluster) (id fsm.CeremonyID) {
 	}()
 	c.Eventually("the step is opened", func() bool { // a node that has just started does not answer yet
 		var opened *node.CeremonyInfo
-		ctx, leader, options := c.T.Context(), c.Leader(), node.CeremonyOptions{}
+		ctx, leader, options := c.T.Context(), c.Leader(), node.CeremonyOptions{Reason: reason}
 		switch view := leader.View(); RekeyOf(c).Step {
 		case api.RekeyDone, api.RekeyDeal:
 			opened, refused = leader.OpenRekey(ctx, options)
@@ -58,8 +63,14 @@ func OpenRekeyStep(c *nodetest.Cluster) (id fsm.CeremonyID) {
 // RekeyStep does the step that is due; of the refill, one device.
 func RekeyStep(c *nodetest.Cluster) {
 	c.T.Helper()
+	RekeyStepFor(c, "")
+}
+
+// RekeyStepFor is RekeyStep with a reason.
+func RekeyStepFor(c *nodetest.Cluster, reason string) {
+	c.T.Helper()
 	before := RekeyOf(c)
-	if id := OpenRekeyStep(c); id != (fsm.CeremonyID{}) {
+	if id := openRekeyStep(c, reason); id != (fsm.CeremonyID{}) {
 		c.Done(id)
 	}
 	c.Eventually("the rekey is past "+before.Step, func() bool {

@@ -6,14 +6,13 @@ import (
 	"errors"
 	"fmt"
 	"net/url"
-	"slices"
 
 	"github.com/keycustodian/keycustodian/dkek"
 	"github.com/keycustodian/keycustodian/fsm"
 	"github.com/keycustodian/keycustodian/hsm"
 	"github.com/keycustodian/keycustodian/internal/devicekind"
 	"github.com/keycustodian/keycustodian/node/internal/approval"
-	"github.com/keycustodian/keycustodian/node/internal/local"
+	"github.com/keycustodian/keycustodian/node/internal/survey"
 )
 
 // While the DKEK is being replaced, a device has the one in force or the former one. Both serve. Each loads the
@@ -119,7 +118,11 @@ func (d *Device) MayLoseDKEK(ctx context.Context, info hsm.Info) error {
 	case view.RewrapDue() && (kcv == former.KCV || kcv == proven.KCV):
 		return &approval.Failure{Detail: fmt.Sprintf("device %s keeps its DKEK until the keys are rewrapped: nodectl dkek rekey", info.Serial)}
 	case kcv == former.KCV && !d.KeepsKeys(ctx):
-		return d.othersServe(view, func(m *fsm.Member) bool { return d.node.TakesPart(m.ID) })
+		// A provision needs the host's log, and that may need a key. So this holds for a wipe too.
+		facts := survey.Reported(d.node, view)
+		if outage := facts.Outage(d.node.ID()); facts.Hosted && outage != "" {
+			return &approval.Failure{Detail: outage + ": " + facts.OutageRemedy()}
+		}
 	}
 	return nil
 }
@@ -142,7 +145,7 @@ func (d *Device) SaveAttestations(ctx context.Context) error {
 }
 
 // MayRefill returns what would keep the device from getting a new DKEK. It changes nothing.
-func (d *Device) MayRefill(ctx context.Context, view *fsm.View) error {
+func (d *Device) MayRefill(ctx context.Context) error {
 	info, err := d.token.Info(ctx)
 	if _, changes := d.bare.(hsm.DKEKChanger); err != nil || info.State != hsm.Ready || changes && devicekind.Named(info.Kind).Software {
 		return nil // a device that is gone or blank is replaced as at any other time
@@ -150,28 +153,5 @@ func (d *Device) MayRefill(ctx context.Context, view *fsm.View) error {
 	if err := d.CanInitialise(ctx); err != nil {
 		return err
 	}
-	if err := d.othersServe(view, func(*fsm.Member) bool { return true }); err != nil {
-		return err
-	}
 	return d.MayInitialise(ctx)
-}
-
-// othersServe returns an error if the cluster is on a host's log, and has keys that only this device could serve. A
-// provision needs that log, and the log may need a key.
-func (d *Device) othersServe(view *fsm.View, runs func(*fsm.Member) bool) error {
-	if cluster, ok := view.Cluster(); !ok || !cluster.Hosted {
-		return nil
-	}
-	own := d.token.Capabilities()
-	for class := range view.Census() {
-		serves := func(m *fsm.Member) bool {
-			works := m.Device != nil && (m.Device.State == string(hsm.Ready) || m.Device.State == DeviceFormer)
-			return m.ID != d.node.ID() && works && runs(m) && m.Device.CanHold(class.Type, class.BlobKind) && class.Under(m.Device.KCV)
-		}
-		if class.Under(d.kcv()) && own.CanHold(class.Type, class.BlobKind) && !slices.ContainsFunc(local.MembersByName(view), serves) {
-			return &approval.Failure{Detail: fmt.Sprintf("device %s must be erased for a new DKEK, and no other member's device could serve its %s keys "+
-				"meanwhile, which the host's log may need: add or bring back a member with such a device", d.Serial(), class.Type)}
-		}
-	}
-	return nil
 }

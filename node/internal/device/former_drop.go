@@ -6,6 +6,7 @@ import (
 
 	"github.com/keycustodian/keycustodian/fsm"
 	"github.com/keycustodian/keycustodian/node/internal/local"
+	"github.com/keycustodian/keycustodian/node/internal/survey"
 )
 
 // dropFormer commits the removal of the former blobs when no device needs them. Only the leader does this. It waits for
@@ -17,7 +18,7 @@ func (r *Reconciler) dropFormer(ctx context.Context) (time.Duration, error) {
 			return 0, nil
 		}
 		// Without enough shares of the DKEK in force, the former blobs may be the only ones that can still be opened.
-		if proven, _ := view.Proven(); !r.membership.Log.IsLeader() || len(r.node.Releasing(view, proven)) < proven.Plan.Threshold {
+		if !r.membership.Log.IsLeader() || !survey.Reported(r.node, view).Present.Usable() {
 			return reconcileRetry, nil
 		}
 		for c := range view.OpenCeremonies() {

@@ -5,13 +5,11 @@ package escrows
 
 import (
 	"context"
-	"fmt"
 	"slices"
 	"sync/atomic"
 
 	"github.com/keycustodian/keycustodian/dkek"
 	"github.com/keycustodian/keycustodian/fsm"
-	"github.com/keycustodian/keycustodian/internal/words"
 	"github.com/keycustodian/keycustodian/node/api"
 	"github.com/keycustodian/keycustodian/node/internal/exchange"
 	"github.com/keycustodian/keycustodian/node/internal/local"
@@ -41,10 +39,13 @@ func (r *Record) after(other *Record) bool {
 	return r != nil && (other == nil || slices.Compare([]uint64{r.Incarnation, r.Index}, []uint64{other.Incarnation, other.Index}) > 0)
 }
 
-// of reports whether r, which may be nil, is about the DKEK of a state. A reshare does not change that.
+// has reports whether r, which may be nil, is about the DKEK with this check value. A reshare does not change that.
+func (r *Record) has(kcv dkek.KCV) bool { return r != nil && r.KCV == kcv }
+
+// of reports whether r, which may be nil, is about the DKEK of a state, or the one that it has replaced.
 func (r *Record) of(view *fsm.View) bool {
 	proven, ok := view.Proven()
-	return r != nil && ok && r.KCV == proven.KCV
+	return ok && (r.has(proven.KCV) || proven.Plan.Former != nil && r.has(proven.Plan.Former.KCV))
 }
 
 // History has the newest record of each kind.
@@ -146,34 +147,34 @@ func (e *Escrows) recordOf(c *fsm.Ceremony) *Record {
 	return r
 }
 
-// Status returns the newest escrow of a state's DKEK, or nil. warning is set if nothing is known to
-// bring the DKEK back once its shares are lost: no escrow, no export, and no files from which it was imported.
-func (e *Escrows) Status(view *fsm.View) (newest *api.Escrow, warning string) {
+// Newest returns the newest escrow of a state's DKEK, or nil.
+func (e *Escrows) Newest(view *fsm.View) *api.Escrow {
 	h := e.history.Value()
 	h.add(e.read(view))
-	if r := h.Escrow; r.of(view) {
-		return &api.Escrow{Ceremony: r.Ceremony.String(), At: local.LogTime(r.Time), Threshold: r.Threshold, People: slices.Clone(r.People)}, ""
+	r := h.Escrow
+	if proven, ok := view.Proven(); !ok || !r.has(proven.KCV) {
+		return nil
 	}
-	proven, ok := view.Proven()
-	if !ok || h.Export.of(view) || proven.Plan.Origin == dkek.Imported {
-		return nil, ""
-	}
-	holders := len(proven.Plan.Holders)
-	return nil, fmt.Sprintf("no escrow or export of the DKEK is known: after the loss of %s of %d, no device can be filled again, "+
-		"not even from a backup. Give shares to people: nodectl dkek escrow (docs/escrow.md)",
-		words.Count(holders-proven.Plan.Threshold+1, "share"), holders)
+	return &api.Escrow{Ceremony: r.Ceremony.String(), At: local.LogTime(r.Time), Threshold: r.Threshold, People: slices.Clone(r.People)}
 }
 
-// OnlyOfFormer reports whether people have files of the former DKEK, and none of the one in force are known.
-func (e *Escrows) OnlyOfFormer(view *fsm.View) bool {
-	former, ok := view.Former()
-	if !ok {
+// HasFiles reports whether people are known to have files of a DKEK: of an escrow, of an export, or those from which it was imported.
+func (e *Escrows) HasFiles(view *fsm.View, kcv dkek.KCV) bool {
+	if kcv == (dkek.KCV{}) {
 		return false
 	}
-	if _, none := e.Status(view); none == "" {
-		return false
+	if h := e.history.Value(); h.Escrow.has(kcv) || h.Export.has(kcv) {
+		return true
 	}
-	h := e.history.Value()
-	h.add(e.read(view))
-	return h.Escrow != nil && h.Escrow.KCV == former.KCV || h.Export != nil && h.Export.KCV == former.KCV || former.Plan.Origin == dkek.Imported
+	for c := range view.CeremoniesButUses() {
+		if (c.Kind == fsm.CeremonyEscrow || c.Kind == fsm.CeremonyExport) && c.Outcome == fsm.OutcomeSuccess && e.recordOf(c).has(kcv) {
+			return true
+		}
+	}
+	for s := range view.Sharings() {
+		if (s.Status == fsm.SharingProven || s.Status == fsm.SharingFormer) && s.KCV == kcv && s.Plan.Origin == dkek.Imported {
+			return true
+		}
+	}
+	return false
 }

@@ -11,6 +11,7 @@ import (
 	"github.com/keycustodian/keycustodian/internal/subject"
 	"github.com/keycustodian/keycustodian/node/api"
 	"github.com/keycustodian/keycustodian/node/internal/local"
+	"github.com/keycustodian/keycustodian/node/internal/survey"
 )
 
 func ceremonyEndpoints() map[string]endpoint {
@@ -42,8 +43,7 @@ func showDKEK(ctx context.Context, r *request) (api.DKEK, error) {
 	if err := r.refreshView(ctx); err != nil {
 		return api.DKEK{}, err
 	}
-	r.server.parts.Escrows.Refresh(ctx, r.view)
-	r.node.RefreshReports(ctx, r.view)
+	r.server.parts.Survey.Refresh(ctx, r.view)
 	return r.server.dkek(r.view, newTimes(r.view)), nil
 }
 
@@ -71,7 +71,11 @@ func showCeremony(ctx context.Context, r *request, q *api.CeremonyQuery) (api.Ce
 	if err != nil {
 		return api.Ceremony{}, err
 	}
-	r.node.RefreshReports(ctx, r.view)
+	if open, err := fsm.ParseOpen(row.Open); err == nil && row.Approved == 0 && survey.Concerns(r.view, open) {
+		r.server.parts.Survey.Refresh(ctx, r.view)
+	} else {
+		r.node.RefreshReports(ctx, r.view)
+	}
 	waiting, cancel := context.WithTimeout(ctx, wait)
 	defer cancel()
 	m, err := r.node.Membership()
@@ -136,7 +140,7 @@ func (s *Server) ceremonyToWire(view *fsm.View, c *fsm.Ceremony, at *times) api.
 	if err != nil {
 		return wire // the state took it, so it parses
 	}
-	wire.Reason, wire.Key = open.Reason, open.KeyName()
+	wire.Reason, wire.Key, wire.Warnings = open.Reason, open.KeyName(), s.parts.Survey.Warnings(view, c, open)
 	switch {
 	case open.Use != nil:
 		wire.Action = string(open.Use.Action)

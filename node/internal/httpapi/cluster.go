@@ -172,7 +172,11 @@ func removeMember(ctx context.Context, r *request, q *api.MemberRemoveRequest) (
 	if err != nil {
 		return api.Ack{}, err
 	}
-	if err := r.change(ctx, &fsm.MemberRemove{Node: m.ID, Reason: "removed by " + r.caller.Name}); err != nil {
+	removal := &fsm.MemberRemove{Node: m.ID, Reason: "removed by " + r.caller.Name, AcceptLoss: q.AcceptLoss}
+	if q.AcceptLoss {
+		removal.Reason += ", who accepted that too few good shares may remain"
+	}
+	if err := r.change(ctx, removal); err != nil {
 		return api.Ack{}, err
 	}
 	return api.Ack{Index: r.view.Index()}, nil

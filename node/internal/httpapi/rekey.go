@@ -9,6 +9,7 @@ import (
 
 	"github.com/keycustodian/keycustodian/dkek"
 	"github.com/keycustodian/keycustodian/fsm"
+	"github.com/keycustodian/keycustodian/internal/safety"
 	"github.com/keycustodian/keycustodian/internal/words"
 	"github.com/keycustodian/keycustodian/node/api"
 	"github.com/keycustodian/keycustodian/node/internal/local"
@@ -38,7 +39,7 @@ func checkRekey(ctx context.Context, r *request, q *api.RekeyHosts) (api.RekeyCh
 		return api.RekeyCheck{}, err
 	}
 	check, err := r.server.ceremonies.CheckRekey(ctx, hosts[0], hosts[1])
-	wire := api.RekeyCheck{Obstacles: append([]string{}, check.Obstacles...)}
+	wire := api.RekeyCheck{Obstacles: append([]string{}, check.Obstacles...), Outages: check.Outages, Warnings: check.Warnings}
 	if m, ok := r.view.Member(check.Writer); ok {
 		wire.Writer = m.Name
 	}
@@ -72,8 +73,8 @@ func (r *request) rekeyHosts(ctx context.Context, q api.RekeyHosts) (hosts [2]dk
 // rekeySteps are the steps by their numbers.
 var rekeySteps = []string{api.RekeyDone, api.RekeyDeal, api.RekeyRewrap, api.RekeyRefill, api.RekeyDrop, api.RekeyRetire}
 
-// rekey says how far the newest replacement of the DKEK is; nil if none has begun.
-func (s *Server) rekey(view *fsm.View, proven *fsm.SharingRow) *api.Rekey {
+// rekeyOf says how far the newest replacement of the DKEK is; nil if none has begun.
+func rekeyOf(view *fsm.View, facts safety.Facts, proven *fsm.SharingRow) *api.Rekey {
 	r := &api.Rekey{Step: api.RekeyDeal, FormerKCV: proven.KCV.String(), Todo: "the holders deal a new DKEK; nothing has changed yet"}
 	staged, unproven := stagedAfter(view, proven)
 	switch dealing := openOfStep(view, api.RekeyDeal); {
@@ -83,44 +84,31 @@ func (s *Server) rekey(view *fsm.View, proven *fsm.SharingRow) *api.Rekey {
 	case proven.Plan.Former == nil:
 		return nil
 	default:
-		r = s.replaced(view, proven.Plan.Former)
+		r = replaced(view, facts, proven.Plan.Former)
 	}
 	r.Number, r.Ceremonies = slices.Index(rekeySteps, r.Step), openOfStep(view, r.Step)
 	return r
 }
 
-// replaced is rekey for a state in which the new DKEK is in force.
-func (s *Server) replaced(view *fsm.View, former *dkek.Former) *api.Rekey {
+// replaced is rekeyOf for a state in which the new DKEK is in force.
+func replaced(view *fsm.View, facts safety.Facts, former *dkek.Former) *api.Rekey {
 	cluster, _ := view.Cluster()
 	counts := view.RekeyCounts()
 	r := &api.Rekey{
 		FormerKCV: former.KCV.String(), ReplacedAt: new(local.LogTime(cluster.Replaced)), NotRewrapped: counts.NotRewrapped, FormerBlobs: counts.FormerBlobs,
-		EscrowDue: s.parts.Escrows.OnlyOfFormer(view),
+		EscrowDue: facts.EscrowDue(), FormerHolders: facts.Former.Holders(safety.Away), FormerThreshold: facts.Former.Threshold,
 	}
 	for _, m := range view.NotRefilled() {
 		r.NotRefilled = append(r.NotRefilled, m.Name)
 	}
 	slices.Sort(r.NotRefilled)
-	holders, _ := s.node.FormerHolders(view)
-	for _, m := range holders {
-		r.FormerHolders = append(r.FormerHolders, m.Name)
-	}
-	sharing, kept := view.Former()
-	if kept {
-		r.FormerThreshold = sharing.Plan.Threshold
-	}
 	switch {
-	case !kept:
+	case !former.Kept():
 		r.Step, r.Todo = api.RekeyDone, "the former DKEK may still be in devices that left, in share and escrow files, and in copies of data folders"
-	case view.RewrapDue() && len(r.FormerHolders) < sharing.Plan.Threshold:
-		r.Step, r.Todo = api.RekeyRewrap, fmt.Sprintf("the keys cannot be rewrapped: %s a share of the former DKEK, and it takes %d. "+
-			"They live only in the devices that have that DKEK: keep those, and see docs/rekey.md",
-			words.Count(len(r.FormerHolders), "member has", "members have"), sharing.Plan.Threshold)
 	case view.RewrapDue():
 		r.Step, r.Todo = api.RekeyRewrap, "the keys still depend on the former DKEK, and devices that have it make no keys: nodectl dkek rekey"
 	case r.NotRefilled != nil:
-		r.Step, r.Todo = api.RekeyRefill, fmt.Sprintf("the former DKEK opens new backups until the devices of %s have the new one: nodectl dkek rekey",
-			strings.Join(r.NotRefilled, ", "))
+		r.Step, r.Todo = api.RekeyRefill, refillTodo(facts, r.NotRefilled)
 	case counts.FormerBlobs > 0:
 		r.Step, r.Todo = api.RekeyDrop, fmt.Sprintf("the former DKEK opens %s in new backups, until the leader has dropped the former wrapped keys; "+
 			"it does so by itself when enough holders answer and no device is being filled",
@@ -130,7 +118,28 @@ func (s *Server) replaced(view *fsm.View, former *dkek.Former) *api.Rekey {
 			"When no backup from before the rewrap is needed any more: nodectl dkek reshare --retire --before FILE --backup FILE",
 			r.ReplacedAt.UTC().Format(time.DateOnly))
 	}
+	if lost := facts.Lost(); lost != "" && former.Kept() {
+		r.Todo = lost + ": " + facts.Advice()
+	}
 	return r
+}
+
+// refillTodo says what is refused in step 3, and what that step waits for.
+func refillTodo(facts safety.Facts, notRefilled []string) string {
+	text := fmt.Sprintf("the former DKEK opens new backups until the devices of %s have the new one, "+
+		"and no key can be made or rotated until enough devices have it", strings.Join(notRefilled, ", "))
+	refills := facts.Refills()
+	waits := slices.Concat(refills.Unavailable, refills.Failures, refills.Outages)
+	if facts.EscrowDue() {
+		waits = append(waits, "the rekey waits for an escrow or export of the new DKEK: nodectl dkek escrow, or go on with --without-escrow")
+	}
+	if shortage := facts.Shortage(); shortage != "" {
+		waits = []string{shortage + ": " + facts.Advice()}
+	}
+	if len(waits) > 0 {
+		text += ". First, " + strings.Join(waits, "; ") + ". Then"
+	}
+	return text + ": nodectl dkek rekey"
 }
 
 // openOfStep returns the IDs of the open ceremonies that belong to a step of a rekey.
@@ -153,11 +162,7 @@ func rekeyWarning(w *warnings, r *api.Rekey) {
 	if r == nil || r.Step == api.RekeyDone {
 		return
 	}
-	topic := api.TopicRekey
-	if r.Step == api.RekeyRewrap && len(r.FormerHolders) < r.FormerThreshold {
-		topic = api.TopicLost
-	}
-	w.add(topic, true, "the DKEK is being replaced, step %d of 5 (%s): %s", r.Number, r.Step, r.Todo)
+	w.add(api.TopicRekey, true, "the DKEK is being replaced, step %d of 5 (%s): %s", r.Number, r.Step, r.Todo)
 }
 
 // rewrapProgress is progressOf for a rewrap.

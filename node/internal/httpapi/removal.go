@@ -13,7 +13,7 @@ func (s *Server) removal(view *fsm.View, m *fsm.Member) *api.Removal {
 	if !s.node.Absent(m) {
 		return nil
 	}
-	r := &api.Removal{Prevented: s.parts.Members.Keeps(view, m)}
+	r := &api.Removal{Prevented: s.parts.Members.Keeps(view, s.parts.Survey.Facts(view), m)}
 	if at := s.parts.Members.RemovalTime(view, m.ID); !at.IsZero() {
 		r.At = &at
 	}

@@ -25,6 +25,7 @@ import (
 	"github.com/keycustodian/keycustodian/node/internal/local"
 	"github.com/keycustodian/keycustodian/node/internal/members"
 	"github.com/keycustodian/keycustodian/node/internal/orders"
+	"github.com/keycustodian/keycustodian/node/internal/survey"
 )
 
 // Maximums of the API server.
@@ -70,6 +71,7 @@ type Parts struct {
 	Drills  *drill.Drills
 	Escrows *escrows.Escrows
 	Backups *backup.Backups
+	Survey  *survey.Survey
 	Sinks   *audit.Sinks // nil: none
 }
 

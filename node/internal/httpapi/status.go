@@ -19,10 +19,8 @@ import (
 // or without a quorum.
 func (s *Server) Status(ctx context.Context, view *fsm.View, fresh bool) api.Status {
 	var asking sync.WaitGroup
-	asking.Go(func() { s.parts.Backups.Refresh(ctx, view) })
 	asking.Go(func() { s.parts.Drills.Refresh(ctx, view) })
-	asking.Go(func() { s.parts.Escrows.Refresh(ctx, view) })
-	s.node.RefreshReports(ctx, view)
+	s.parts.Survey.Refresh(ctx, view)
 	asking.Wait()
 	return s.statusAsHeard(view, fresh)
 }

@@ -2,22 +2,23 @@ package httpapi
 
 import (
 	"cmp"
-	"fmt"
 	"slices"
 	"strings"
 
 	"github.com/keycustodian/keycustodian/fsm"
-	"github.com/keycustodian/keycustodian/internal/words"
+	"github.com/keycustodian/keycustodian/internal/safety"
 	"github.com/keycustodian/keycustodian/node/api"
 	"github.com/keycustodian/keycustodian/node/internal/approval"
 	"github.com/keycustodian/keycustodian/node/internal/local"
+	"github.com/keycustodian/keycustodian/node/internal/survey"
 )
 
 // dkek is the public state of the DKEK and of its shares.
 func (s *Server) dkek(view *fsm.View, at *times) api.DKEK {
 	d := api.DKEK{State: "none", Holders: []api.ShareHolder{}, FormerDevices: formerDevices(view)}
+	facts := s.parts.Survey.Facts(view)
 	if cluster, ok := view.Cluster(); ok {
-		d.ReshareDue = s.reshareDue(view, cluster)
+		d.ReshareDue = reshareDue(view, facts, cluster)
 	}
 	proven, ok := view.Proven()
 	if !ok {
@@ -33,8 +34,11 @@ func (s *Server) dkek(view *fsm.View, at *times) api.DKEK {
 	}
 	d.State, d.Proven, d.Epoch, d.Threshold = "proven", true, proven.Plan.Epoch, proven.Plan.Threshold
 	d.KCV, d.Origin = proven.KCV.String(), string(proven.Plan.Origin)
-	d.Escrow, _ = s.parts.Escrows.Status(view)
-	d.Rekey = s.rekey(view, proven)
+	d.Escrow, d.Rekey = s.parts.Escrows.Newest(view), rekeyOf(view, facts, proven)
+	d.Recovery = &api.KeyRecovery{Way: facts.Way(), Advice: facts.Advice()}
+	if kcv, ok := facts.OpensBackup(); ok {
+		d.Recovery.RebuildKCV = kcv.String()
+	}
 	if staged, ok := stagedAfter(view, proven); ok {
 		d.Proven, d.Unproven = false, staged.Plan.Epoch
 	}
@@ -67,7 +71,7 @@ func stagedAfter(view *fsm.View, proven *fsm.SharingRow) (*fsm.SharingRow, bool)
 // reshareDue says why a reshare is due: what the state recorded, members without a share,
 // holders that are gone, holders whose present key can no longer be traced to the one in the
 // sharing, and shares that cannot be read.
-func (s *Server) reshareDue(view *fsm.View, cluster *fsm.Cluster) string {
+func reshareDue(view *fsm.View, facts safety.Facts, cluster *fsm.Cluster) string {
 	proven, ok := view.Proven()
 	if !ok {
 		return ""
@@ -89,7 +93,7 @@ func (s *Server) reshareDue(view *fsm.View, cluster *fsm.Cluster) string {
 			gone = append(gone, local.MemberName(view, h.Node))
 		case !approval.Rotated(view, h.Node, h.Fingerprint, m.Fingerprint): // no node accepts a share from it: see askSigned in package ceremony
 			lost = append(lost, m.Name)
-		case m.Share != nil && local.OfSharing(m.Share, proven) && !m.Share.OK:
+		case m.LostShareOf(&proven.Plan):
 			broken = append(broken, m.Name)
 		}
 	}
@@ -105,8 +109,8 @@ func (s *Server) reshareDue(view *fsm.View, cluster *fsm.Cluster) string {
 			why = append(why, part.text+strings.Join(part.names, ", "))
 		}
 	}
-	if why != nil && beyondReach(view, proven) != "" {
-		why = append(why, "fewer holders than it takes have their share: only share files help, nodectl dkek reshare --at NODE=COUNT")
+	if why != nil && facts.Lost() != "" {
+		why = append(why, "fewer holders than it takes have their share: "+facts.Advice())
 	}
 	return strings.Join(why, "; ")
 }
@@ -163,13 +167,7 @@ func (s *Server) canLose(view *fsm.View) api.CanLose {
 	lose.Voters = max(0, able-(voters/2+1))
 	lose.Operators = len(cluster.Operators.Operators) - cluster.Operators.Approvals
 	ruleMargins(&lose, view, cluster.Operators)
-	if proven, ok := view.Proven(); ok {
-		lose.Shares = max(0, len(s.node.Releasing(view, proven))-proven.Plan.Threshold)
-	}
-	if former, ok := view.Former(); ok && view.RewrapDue() {
-		_, answering := s.node.FormerHolders(view)
-		lose.Shares = min(lose.Shares, max(0, len(answering)-former.Plan.Threshold))
-	}
+	lose.Shares = survey.Reported(s.node, view).SpareShares()
 	lose.Nodes = min(lose.Voters, lose.Shares)
 	return lose
 }
@@ -188,19 +186,10 @@ func (s *Server) restore(view *fsm.View, quorum bool) api.Restore {
 		r.Why = cmp.Or(s.blind(), "the cluster has no DKEK yet")
 		return r
 	}
-	r.Needed = proven.Plan.Threshold
-	for _, m := range s.node.Releasing(view, proven) {
-		r.Holders = append(r.Holders, m.Name)
-	}
-	slices.Sort(r.Holders)
-	r.Possible = len(r.Holders) >= r.Needed
-	switch {
+	facts := survey.Reported(s.node, view)
+	r.Needed, r.Holders, r.Why = proven.Plan.Threshold, append(r.Holders, facts.Present.Holders(safety.Good)...), facts.Shortage()
+	switch r.Possible = r.Why == ""; {
 	case !r.Possible:
-		r.Why = fmt.Sprintf("%s with a readable share and %s needed; missing: %s",
-			words.Count(len(r.Holders), "holder answers", "holders answer"), words.Count(r.Needed, "is", "are"),
-			strings.Join(s.node.NotReleasing(view, proven), ", "))
-	case s.node.LacksFormerHolders(view):
-		r.Possible, r.Why = false, "the keys are not rewrapped yet, and too few holders answer with a share of the former DKEK"
 	case !quorum:
 		r.Possible, r.Why = false, "there is no quorum to record a release"
 	case s.node.PutBack() != nil:

@@ -60,12 +60,10 @@ func (s *Server) warnings(view *fsm.View, status *api.Status, drillDue string) w
 	w.add(api.TopicQuorum, !status.Quorum, "no quorum: changes are refused, keys are used under the policy last seen for %v at most",
 		words.Duration(cluster.Policy.StaleTime()))
 	proven, hasDKEK := view.Proven()
-	beyond := ""
-	if hasDKEK {
-		beyond = beyondReach(view, proven)
-	}
-	w.add(api.TopicLost, beyond != "", "%s", beyond)
-	w.add(api.TopicRestore, hasDKEK && beyond == "" && !status.Restore.Possible, "a lost device could not be replaced now: %s", status.Restore.Why)
+	facts := s.parts.Survey.Facts(view)
+	lost := facts.Lost()
+	w.add(api.TopicLost, lost != "", "%s: %s", lost, facts.Advice())
+	w.add(api.TopicRestore, hasDKEK && lost == "" && !status.Restore.Possible, "a lost device could not be replaced now: %s", status.Restore.Why)
 	voters := view.Count(fsm.TableMembers)
 	missing := "bring back or replace those that are missing"
 	if slices.ContainsFunc(status.Members, func(m api.Member) bool { return m.ReplacedBy != "" }) {
@@ -85,8 +83,10 @@ func (s *Server) warnings(view *fsm.View, status *api.Status, drillDue string) w
 		staged, _ := stagedAfter(view, proven)
 		w.addAll(api.TopicDrill, s.unproven(view, staged))
 	}
-	rekeyWarning(&w, status.DKEK.Rekey)
-	w.add(api.TopicReshare, status.DKEK.ReshareDue != "" && beyond == "", "a reshare is due (nodectl dkek reshare): %s", status.DKEK.ReshareDue)
+	if lost == "" { // otherwise it would repeat that warning
+		rekeyWarning(&w, status.DKEK.Rekey)
+	}
+	w.add(api.TopicReshare, status.DKEK.ReshareDue != "" && lost == "", "a reshare is due (nodectl dkek reshare): %s", status.DKEK.ReshareDue)
 	w.add(api.TopicDrillDue, drillDue != "", "%s", drillDue)
 	w.add(api.TopicWeakKeys, status.Keys.Weak > 0, "%s can be guessed: %s. Make a new version of each key: "+
 		"nodectl key rotate NAME. Encrypt again what the weak version protects, then delete it: nodectl key delete NAME@VERSION",
@@ -101,8 +101,8 @@ func (s *Server) warnings(view *fsm.View, status *api.Status, drillDue string) w
 		"%s no second home: if the only device that can hold a version dies, nobody uses it until another of its kind is provisioned. "+
 			"Have two of that kind, or make new versions at a node whose keys live in more devices: nodectl key list -o json has the homes of each",
 		words.Count(status.Keys.OneHome, "key version has", "key versions have"))
-	_, noEscrow := s.parts.Escrows.Status(view)
-	w.add(api.TopicEscrow, noEscrow != "" && beyond == "", "%s", noEscrow) // without enough shares it is too late for one
+	files := facts.FilesWarning()
+	w.add(api.TopicEscrow, files != "", "%s", files)
 	s.backupWarnings(&w, view, status.Backup)
 	formerWarnings(&w, view, status)
 	ruleWarnings(&w, view, cluster.Operators)
@@ -127,26 +127,6 @@ func (s *Server) warnings(view *fsm.View, status *api.Status, drillDue string) w
 		"dual control does not restrain an operator while one approval is enough: nodectl operator policy --approvals 2")
 	w.add(api.TopicWeakness, approvals == operators, "one lost operator key ends all ceremonies: all %d must approve", operators)
 	return w
-}
-
-// beyondReach warns that too few holders are left to put the DKEK together, as after a
-// recovery. A holder is left if it is a member and has not reported its share as lost. Only
-// shares from outside can help then.
-func beyondReach(view *fsm.View, proven *fsm.SharingRow) string {
-	var left []string
-	for _, h := range proven.Plan.Holders {
-		if m, ok := view.Member(h.Node); ok && (m.Share == nil || !local.OfSharing(m.Share, proven) || m.Share.OK) {
-			left = append(left, m.Name)
-		}
-	}
-	if len(left) >= proven.Plan.Threshold {
-		return ""
-	}
-	return fmt.Sprintf("the DKEK cannot be put together any more: of epoch %d, %s left (%s), and %s needed. "+
-		"The keys live as long as a device that has them does. Bring the shares of the others back, "+
-		"or deal all anew from share files, if there are any: nodectl dkek reshare --at NODE=COUNT. Where neither can be, no device can be filled again: "+
-		"make a new cluster with new keys now, and move to it what these keys protect",
-		proven.Plan.Epoch, words.Count(len(left), "holder is", "holders are"), strings.Join(left, ", "), words.Count(proven.Plan.Threshold, "is", "are"))
 }
 
 // unproven says what brings a staged sharing into force. A drill of it needs all holders.

@@ -18,6 +18,7 @@ import (
 	"github.com/keycustodian/keycustodian/node/internal/device"
 	"github.com/keycustodian/keycustodian/node/internal/local"
 	"github.com/keycustodian/keycustodian/node/internal/operr"
+	"github.com/keycustodian/keycustodian/node/internal/survey"
 )
 
 // DeleteAside deletes an object that was kept aside.
@@ -76,8 +77,7 @@ func (k *Keys) adopt(ctx context.Context, caller local.Caller, object hsm.Object
 	from := fromFile(file)
 	if from.former = view.IsFormer(dkek.KCV(file.KCV)); from.former { // it makes a rewrap due, for which all else then waits
 		k.node.RefreshReports(ctx, view)
-		former, _ := view.Former()
-		if _, answering := k.node.FormerHolders(view); len(answering) < former.Plan.Threshold {
+		if !survey.Reported(k.node, view).Former.Usable() {
 			return nil, &fsm.Error{Code: fsm.WrongState, Message: "the device has the former DKEK, and too few holders of that one answer to rewrap this key"}
 		}
 	}

@@ -47,7 +47,7 @@ var ErrBackupTooOld = errors.New("the host was restored from a backup from befor
 var ErrStarting = fmt.Errorf("%w: it is starting", ErrSealed)
 
 // ErrTooFew: the holders that can be reached are too few to put the DKEK together.
-var ErrTooFew = errors.New("bring more back, or if their shares are lost permanently, deal new shares from share files (nodectl dkek reshare --at NODE=COUNT)")
+var ErrTooFew = errors.New("too few shares")
 
 // TooFew returns the error, matching [ErrTooFew], for fewer reachable holders than the threshold.
 func TooFew(able, threshold int) error {

@@ -46,24 +46,9 @@ type Report struct {
 	LacksFormerShare bool `cbor:"14,keyasint,omitempty"`
 }
 
-// FormerHolders returns the members that have a readable share of the former DKEK, as they said last, and those of them that take part.
-func (n *Node) FormerHolders(view *fsm.View) (all, answering []*fsm.Member) {
-	former, ok := view.Former()
-	for _, m := range MembersByName(view) {
-		if ok && former.Plan.HolderIndex(m.ID) >= 0 && !n.ReportOf(m.ID).LacksFormerShare {
-			if all = append(all, m); n.TakesPart(m.ID) {
-				answering = append(answering, m)
-			}
-		}
-	}
-	return all, answering
-}
-
-// LacksFormerHolders reports whether keys depend on the former DKEK, and too few of its holders answer to put it together.
-func (n *Node) LacksFormerHolders(view *fsm.View) bool {
-	former, _ := view.Former()
-	_, answering := n.FormerHolders(view)
-	return view.NeedsFormer() && len(answering) < former.Plan.Threshold
+// OfSharing reports whether a reported share belongs to this sharing.
+func OfSharing(share *fsm.ShareHealth, s *fsm.SharingRow) bool {
+	return share.Epoch == s.Plan.Epoch && share.Attempt == s.Plan.Attempt
 }
 
 // sinksSince is the command version with which Report.SinkFails came.

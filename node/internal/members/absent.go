@@ -2,14 +2,13 @@ package members
 
 import (
 	"cmp"
-	"fmt"
 	"slices"
 	"sync"
 	"time"
 
 	"github.com/keycustodian/keycustodian/dkek"
 	"github.com/keycustodian/keycustodian/fsm"
-	"github.com/keycustodian/keycustodian/internal/words"
+	"github.com/keycustodian/keycustodian/internal/safety"
 	"github.com/keycustodian/keycustodian/node/api"
 	"github.com/keycustodian/keycustodian/node/internal/local"
 )
@@ -107,22 +106,14 @@ func (ms *Members) RemovalTime(view *fsm.View, id dkek.NodeID) time.Time {
 // Keeps returns why an absent member is not removed, however long it is absent; empty: it can be.
 // Its share may be needed, which a removal would end for ever. An operator may still decide that
 // it is not.
-func (ms *Members) Keeps(view *fsm.View, m *fsm.Member) string {
+func (ms *Members) Keeps(view *fsm.View, facts safety.Facts, m *fsm.Member) string {
 	command := ms.node.Command(ms.node.Self(), fsm.RequestID{}, &fsm.MemberRemove{Node: m.ID})
 	command.Time = max(view.Time(), 1)
 	if err := fsm.Validate(view, command); err != nil {
 		return api.Plain(err.Error())
 	}
-	if err := ms.canSpareFormerShare(view, m.ID); err != nil {
-		return api.Plain(err.Error())
-	}
-	proven, ok := view.Proven()
-	if !ok || proven.Plan.HolderIndex(m.ID) < 0 {
-		return ""
-	}
-	if able := len(ms.node.Releasing(view, proven)); able < proven.Plan.Threshold {
-		return fmt.Sprintf("its share may be needed: %s with a readable share, and %s needed",
-			words.Count(able, "holder answers", "holders answer"), words.Count(proven.Plan.Threshold, "is", "are"))
+	if loss := facts.Removal(m.ID); loss != nil {
+		return "it may be needed: without it " + loss.What
 	}
 	return ""
 }

@@ -9,6 +9,7 @@ import (
 
 	"github.com/keycustodian/keycustodian/dkek"
 	"github.com/keycustodian/keycustodian/fsm"
+	"github.com/keycustodian/keycustodian/internal/safety"
 	"github.com/keycustodian/keycustodian/node/internal/hostlog"
 	"github.com/keycustodian/keycustodian/node/internal/local"
 	"github.com/keycustodian/keycustodian/node/internal/wait"
@@ -59,11 +60,16 @@ func (ms *Members) hostChanges(ctx context.Context, log *hostlog.Log) map[hostCh
 			over = append(over, m)
 		}
 	}
-	if len(over) > 0 {
+	var facts safety.Facts
+	if len(over) > 0 { // this runs every second, so shares are read only for a removal that the reports allow
 		ms.node.RefreshReports(ctx, view)
+		facts = ms.survey.Facts(view)
+	}
+	if slices.ContainsFunc(over, func(m *fsm.Member) bool { return ms.Keeps(view, facts, m) == "" }) {
+		facts = ms.survey.Verified(ctx, view)
 	}
 	for _, m := range over {
-		if ms.Keeps(view, m) == "" {
+		if ms.Keeps(view, facts, m) == "" {
 			changes[hostChange{m.ID, true}] = true
 		}
 	}

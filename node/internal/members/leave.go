@@ -3,12 +3,9 @@ package members
 import (
 	"context"
 	"fmt"
-	"slices"
 	"strings"
 
-	"github.com/keycustodian/keycustodian/dkek"
 	"github.com/keycustodian/keycustodian/fsm"
-	"github.com/keycustodian/keycustodian/internal/words"
 	"github.com/keycustodian/keycustodian/node/internal/local"
 )
 
@@ -29,43 +26,47 @@ func (ms *Members) Propose(ctx context.Context, command fsm.Command) (fsm.Result
 		if err != nil {
 			view = ms.node.View() // with this view, canSpare says why nothing can be removed
 		}
-		if err := ms.canSpare(ctx, view, remove.Node); err != nil {
+		if _, operator := view.Operator(command.Actor.Who); remove.AcceptLoss && !operator {
+			return fsm.Result{}, &fsm.Error{Code: fsm.NotAllowed, Message: "only an operator may accept the loss of a share"}
+		}
+		if err := ms.canSpare(ctx, view, remove); err != nil {
 			return fsm.Result{}, err
+		}
+		if remove.AcceptLoss && view.CommandVersion() < fsm.AcceptLossSince {
+			command.Body = &fsm.MemberRemove{Node: remove.Node, Reason: remove.Reason}
 		}
 	}
 	return ms.node.Propose(ctx, command)
 }
 
-// canSpare refuses the removal of a member that the members which answer now need for a
-// majority, or to put the DKEK together. The state counts rows, not running members, so the
-// node that gets the request checks before it proposes. A member that does not answer is not
-// needed.
-func (ms *Members) canSpare(ctx context.Context, view *fsm.View, id dkek.NodeID) error {
-	ms.node.RefreshReports(ctx, view)
-	if gone, ok := view.Member(id); ok && ms.node.Votes(gone) {
+// canSpare refuses a removal unless the other members that answer now are a majority, and can bring the keys back. The
+// state counts rows, not running members, so the node that gets the request checks before it proposes.
+func (ms *Members) canSpare(ctx context.Context, view *fsm.View, remove *fsm.MemberRemove) error {
+	gone, ok := view.Member(remove.Node)
+	if !ok {
+		return nil // the state refuses it, or repeats its answer
+	}
+	loss := ms.survey.Verified(ctx, view).Removal(gone.ID)
+	if ms.node.Votes(gone) {
 		if err := ms.canSpareVoter(view, gone); err != nil {
 			return err
 		}
 	}
-	if err := ms.canSpareFormerShare(view, id); err != nil && ms.node.TakesPart(id) {
-		return err
-	}
-	return ms.canSpareShare(view, id)
-}
-
-// canSpareFormerShare returns an error if a rewrap is due, and too few holders of the former DKEK answer without this one.
-func (ms *Members) canSpareFormerShare(view *fsm.View, id dkek.NodeID) error {
-	former, ok := view.Former()
-	if !ok || !view.RewrapDue() || former.Plan.HolderIndex(id) < 0 {
+	if loss == nil {
 		return nil
 	}
-	_, answering := ms.node.FormerHolders(view)
-	left := len(slices.DeleteFunc(answering, func(m *fsm.Member) bool { return m.ID == id }))
-	if left >= former.Plan.Threshold {
-		return nil
+	refusal := fmt.Sprintf("without %s %s; %s", gone.Name, loss.What, loss.Remedy)
+	switch {
+	case !loss.Acceptable:
+	case view.DualControl() && view.CommandVersion() < fsm.AcceptLossSince:
+		refusal += fmt.Sprintf(". Under dual control, operators can approve --accept-loss only from command version %d on: "+
+			"run nodectl cluster upgrade, or turn dual control off for this removal", fsm.AcceptLossSince)
+	case remove.AcceptLoss:
+		return nil // under dual control, the state demands the approvals
+	default:
+		refusal += fmt.Sprintf(". To remove it all the same: nodectl cluster remove %s --accept-loss", gone.Name)
 	}
-	return &fsm.Error{Code: fsm.WrongState, Message: fmt.Sprintf("without %s, %s with a share of the former DKEK, and the rewrap takes %d: "+
-		"rewrap the keys first (nodectl dkek rekey)", local.MemberName(view, id), words.Count(left, "holder answers", "holders answer"), former.Plan.Threshold)}
+	return &fsm.Error{Code: fsm.WrongState, Message: refusal}
 }
 
 func (ms *Members) canSpareVoter(view *fsm.View, gone *fsm.Member) error {
@@ -88,26 +89,4 @@ func (ms *Members) canSpareVoter(view *fsm.View, gone *fsm.Member) error {
 	return &fsm.Error{Code: fsm.WrongState, Message: fmt.Sprintf("without %s there is no quorum: "+
 		"of %d voters only %d take part (not %.80s); bring those back, or remove them first: nodectl cluster remove",
 		gone.Name, voters, able, strings.Join(silent, ", "))}
-}
-
-func (ms *Members) canSpareShare(view *fsm.View, id dkek.NodeID) error {
-	proven, ok := view.Proven()
-	if !ok {
-		return nil
-	}
-	left, gives := 0, false
-	for _, m := range ms.node.Releasing(view, proven) {
-		if m.ID == id {
-			gives = true
-			continue
-		}
-		left++
-	}
-	if !gives || left >= proven.Plan.Threshold {
-		return nil
-	}
-	return &fsm.Error{Code: fsm.WrongState, Message: fmt.Sprintf("without %s no device could be filled: "+
-		"%s with a readable share and %d are needed (not %.100s); bring those back, or nodectl dkek reshare among others first",
-		local.MemberName(view, id), words.Count(left, "holder answers", "holders answer"), proven.Plan.Threshold,
-		strings.Join(ms.node.NotReleasing(view, proven), ", "))}
 }

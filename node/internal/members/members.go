@@ -17,6 +17,7 @@ import (
 	"github.com/keycustodian/keycustodian/node/internal/hostlog"
 	"github.com/keycustodian/keycustodian/node/internal/local"
 	"github.com/keycustodian/keycustodian/node/internal/replog"
+	"github.com/keycustodian/keycustodian/node/internal/survey"
 	"github.com/keycustodian/keycustodian/transport"
 )
 
@@ -39,9 +40,10 @@ var _ OwnGroup = (*replog.Raft)(nil)
 // Members knows who is in the cluster and where, and keeps the log's members in step with the
 // table of members. It also finds out whether this node is a copy, or was rolled back.
 type Members struct {
-	trips roundTrips
-	node  *local.Node
-	peers []string // addresses from the configuration at which members may be
+	trips  roundTrips
+	node   *local.Node
+	survey *survey.Survey
+	peers  []string // addresses from the configuration at which members may be
 
 	boot             bootID
 	Directory        *directory
@@ -55,12 +57,12 @@ type Members struct {
 }
 
 // New reads what the node has noted of the members' addresses and logs. A damaged file is no error.
-func New(n *local.Node, peers []string, removeAfter time.Duration) *Members {
+func New(n *local.Node, survey *survey.Survey, peers []string, removeAfter time.Duration) *Members {
 	indexes, err := OpenPeerIndexes(n.Files())
 	if err != nil {
 		n.Logger().Warn("the record of what the other members have cannot be read, and starts again", "reason", err)
 	}
-	ms := &Members{node: n, peers: peers, removeAfter: removeAfter, Directory: NewDirectory(n), PeerIndexes: indexes}
+	ms := &Members{node: n, survey: survey, peers: peers, removeAfter: removeAfter, Directory: NewDirectory(n), PeerIndexes: indexes}
 	rand.Read(ms.boot[:])
 	return ms
 }

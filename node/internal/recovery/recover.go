@@ -10,9 +10,11 @@ import (
 
 	"github.com/keycustodian/keycustodian/dkek"
 	"github.com/keycustodian/keycustodian/fsm"
+	"github.com/keycustodian/keycustodian/internal/safety"
 	"github.com/keycustodian/keycustodian/node/internal/local"
 	"github.com/keycustodian/keycustodian/node/internal/members"
 	"github.com/keycustodian/keycustodian/node/internal/replog"
+	"github.com/keycustodian/keycustodian/node/internal/survey"
 	"github.com/keycustodian/keycustodian/transport"
 )
 
@@ -198,21 +200,20 @@ func provenNote(view *fsm.View, lost []dkek.NodeID) string {
 	return holdersNote(view, nil, lost)
 }
 
-// holdersNote says which holders of a sharing are left.
+// holdersNote says which holders of a sharing are left. One that has reported its share as lost does not count.
 func holdersNote(view *fsm.View, plan *dkek.Plan, lost []dkek.NodeID) string {
 	if plan == nil {
 		return "there is no DKEK yet"
 	}
-	var left []string
-	for _, h := range plan.Holders {
-		if _, member := view.Member(h.Node); member && !slices.Contains(lost, h.Node) {
-			left = append(left, local.MemberName(view, h.Node))
-		}
+	facts := survey.Stored(view)
+	if facts.Present = survey.Shares(view, plan); plan.Former != nil { // the plan of a restore may be later than its state
+		facts.Former.KCV = plan.Former.KCV
 	}
-	if t := plan.Threshold; len(left) < t {
-		return fmt.Sprintf("%d of the holders of epoch %d are left (%s) and %d are needed: no device can be filled any more, "+
-			"unless the shares are dealt anew from share files (nodectl dkek reshare --at); keys live as long as a device that has them",
-			len(left), plan.Epoch, strings.Join(left, ", "), t)
+	facts = facts.Without(lost...)
+	left := facts.Present.Holders(safety.Good)
+	if !facts.Present.Usable() {
+		return fmt.Sprintf("%d of the holders of epoch %d are left (%s) and %d are needed: no device can be filled any more; %s",
+			len(left), plan.Epoch, strings.Join(left, ", "), plan.Threshold, facts.Advice())
 	}
 	return fmt.Sprintf("%d holders of epoch %d are left (%s), %d are needed: devices can be filled; reshare soon",
 		len(left), plan.Epoch, strings.Join(left, ", "), plan.Threshold)

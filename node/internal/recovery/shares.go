@@ -9,9 +9,11 @@ import (
 
 	"github.com/keycustodian/keycustodian/dkek"
 	"github.com/keycustodian/keycustodian/fsm"
+	"github.com/keycustodian/keycustodian/internal/safety"
 	"github.com/keycustodian/keycustodian/internal/words"
 	"github.com/keycustodian/keycustodian/node/internal/local"
 	"github.com/keycustodian/keycustodian/node/internal/share"
+	"github.com/keycustodian/keycustodian/node/internal/survey"
 )
 
 // restoredShares says how this node's shares fit a backup.
@@ -124,12 +126,7 @@ const laterBackup = "Take a backup from after the rewrap"
 
 // formerNote warns if too few holders of the former DKEK go on for a rewrap.
 func formerNote(view *fsm.View, former *dkek.Plan, lost []dkek.NodeID, advice string) []string {
-	left := 0
-	for _, h := range former.Holders {
-		if _, member := view.Member(h.Node); member && !slices.Contains(lost, h.Node) {
-			left++
-		}
-	}
+	left := len(survey.Shares(view, former).Without(lost...).Holders(safety.Good))
 	if left >= former.Threshold {
 		return nil
 	}

@@ -9,6 +9,7 @@ import (
 	"github.com/keycustodian/keycustodian/dkek"
 	"github.com/keycustodian/keycustodian/fsm"
 	"github.com/keycustodian/keycustodian/node/api"
+	"github.com/keycustodian/keycustodian/node/internal/clustertest"
 )
 
 func clusterActions() []action {
@@ -26,6 +27,7 @@ func clusterActions() []action {
 			w.settle()
 		}},
 		{"remove a member", 1, (*world).removeMember},
+		{"try to remove a holder that is needed", 1, (*world).removeNeededHolder},
 		{"retire a device", 1, (*world).retireDevice},
 		{"try what status promises", 2, (*world).tryStatus},
 	}
@@ -110,6 +112,28 @@ func (w *world) removeMember() {
 		}
 		return fmt.Sprint(w.ask(c, api.MemberRemove, api.MemberRemoveRequest{Node: m.Name}, nil, api.CodeWrongState, api.CodeNotFound))
 	})
+}
+
+// removeNeededHolder takes away as many shares as can be lost, unnoticed. The removal of a further holder must then be refused.
+func (w *world) removeNeededHolder() {
+	need(!w.recovered)
+	w.settle()
+	need(len(w.status(w.operator()).Ceremonies) == 0) // a reshare would replace the shares
+	proven, _ := w.members[0].View().Proven()
+	holders := those(w.members, func(m *member) bool { return proven.Plan.HolderIndex(m.ID()) >= 0 })
+	name := clustertest.ShareFileName(proven.Plan.Epoch, proven.Plan.Attempt)
+	w.fault("%v lose their shares for a while, and an operator tries to remove %v", holders[proven.Plan.Threshold:], holders[0])
+	for _, m := range holders[proven.Plan.Threshold:] {
+		files := clustertest.LocalOf(m.Node).Files()
+		share, err := files.Read(name)
+		need(err == nil && files.Remove(name) == nil)
+		defer func() {
+			allEnds.require(files.Write(name, share) == nil, "the share of %v cannot be put back", m)
+			clustertest.SharesOf(m.Node).Look()
+		}()
+	}
+	refusal := w.ask(w.operator(), api.MemberRemove, api.MemberRemoveRequest{Node: holders[0].Name}, nil, api.CodeWrongState)
+	statusHolds.require(refusal != nil, "%v was removed, and too few good shares are left", holders[0])
 }
 
 // forget takes members out that never come back.

@@ -192,6 +192,9 @@ func lookAt(c api.Ceremony) string {
 
 // approveOwn signs the caller's approval.
 func approveOwn(ctx context.Context, s *cli.Session, opened api.Ceremony) (api.Ceremony, error) {
+	for _, warning := range opened.Warnings {
+		s.App.Say("warning: %s", warning)
+	}
 	approved, err := sign(ctx, s, api.CeremonyApprove, fsm.DomainApproval, opened)
 	if opened.Kind == fsm.CeremonyKeyRule.String() && errors.Is(err, &api.Error{Code: api.CodeNotAllowed}) {
 		s.App.Say("%v: its approvers run nodectl ceremony approve %s", err, opened.ID)

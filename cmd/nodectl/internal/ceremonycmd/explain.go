@@ -150,6 +150,9 @@ func explainRows(ctx context.Context, s *cli.Session, w io.Writer, c api.Ceremon
 		cli.Row(w, "kind", purposeOfOpen(o))
 	}
 	explainRekey(ctx, s, w, o, recipients)
+	for _, warning := range c.Warnings {
+		cli.Row(w, "WARNING", warning+" (the node's word)")
+	}
 	if o.Purpose != "" {
 		cli.Row(w, "purpose", o.Purpose)
 	}

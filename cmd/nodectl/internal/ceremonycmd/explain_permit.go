@@ -29,6 +29,9 @@ func explainPermit(ctx context.Context, s *cli.Session, w io.Writer, p *fsm.Perm
 		lifetime := (time.Duration(p.Token.Seconds) * time.Second).Round(time.Minute)
 		cli.Row(w, "token", cmp.Or(p.Token.Name, "without a name")+", works for "+words.Duration(lifetime))
 		cli.Row(w, "what it allows", "whoever has it adds one node, which has a vote and can use every key without a rule")
+	case p.Remove != nil:
+		cli.Row(w, "member", nodeName(s, p.Remove.Node))
+		cli.Row(w, "what is lost", "its share: it may then be impossible to put the DKEK together, and to fill any device again")
 	case p.Device != nil:
 		cli.Row(w, "device", fmt.Sprintf("%s %s of node %s", p.Device.Kind, p.Device.Serial, nodeName(s, p.Device.Node)))
 		if p.Device.Act == fsm.ActDelete {

@@ -5,6 +5,7 @@ import (
 	"fmt"
 	"io"
 	"slices"
+	"strings"
 
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/cli"
 	"github.com/keycustodian/keycustodian/dkek"
@@ -25,6 +26,9 @@ func purposeOfOpen(o *fsm.Open) string {
 
 // explainRekey shows what follows from a step of a rekey.
 func explainRekey(ctx context.Context, s *cli.Session, w io.Writer, o *fsm.Open, recipients []*fsm.RecipientStatement) {
+	if strings.HasPrefix(o.Reason, api.OutageAccepted) {
+		cli.Row(w, "WARNING", "this accepts an outage: a device may be erased although no other one serves its keys meanwhile")
+	}
 	switch {
 	case o.Plan != nil && o.Plan.Fresh():
 		cli.Row(w, "what follows", "no key can be made until the keys are rewrapped and devices have the new DKEK; uses go on")

@@ -87,6 +87,8 @@ func permitsOnly(p *fsm.Permit, request any) bool {
 		d := p.Delete
 		return d != nil && q.AfterSeconds != nil && d.After == max(*q.AfterSeconds*1000, 1) &&
 			(d.N == 0 && q.Key == d.Name || q.Key == fmt.Sprintf("%s@%d", d.Name, d.N))
+	case api.MemberRemoveRequest:
+		return q.AcceptLoss && p.Remove != nil && p.Remove.Node.String() == q.Node
 	case api.WipeRequest:
 		return permitsOrder(p, q.Statement)
 	case api.AsideRequest:

@@ -147,9 +147,14 @@ func (e *examination) findRestore() {
 		if !e.best.Quorum { // others may know more holders
 			by = ", as far as " + e.best.Node.Name + " can tell"
 		}
-		e.found(localdevice.Broken, "", "shares", fmt.Sprintf("no blank device could be filled now%s: %s. %d more must come back", by, r.Why, missing),
-			"bring back the nodes that are missing, and lose no device until then; "+
-				"for shares that cannot be read nodectl dkek reshare, once enough others are there")
+		fix := "bring back the nodes that are missing, and lose no device until then; " +
+			"for shares that cannot be read nodectl dkek reshare, once enough others are there"
+		if way := e.best.DKEK.Recovery; way != nil && e.best.Quorum { // its other steps need a quorum
+			fix = way.Advice
+		}
+		e.found(localdevice.Broken, "", "shares", fmt.Sprintf("no blank device could be filled now%s: %s. %d more must come back", by, r.Why, missing), fix)
+	case e.best.Quorum && e.best.DKEK.Recovery != nil && e.best.DKEK.Recovery.Way != api.ByShares:
+		e.found(localdevice.Broken, "", "shares", "no blank device could be filled now: "+r.Why, e.best.DKEK.Recovery.Advice)
 	case e.best.Quorum && !r.Possible:
 		e.found(localdevice.Broken, "", "shares", "no blank device could be filled now: "+r.Why, "mend what is above")
 	case e.best.Quorum && lose.Nodes == 0 && len(e.members) >= 3:

@@ -1,0 +1,177 @@
+package ceremony_test
+
+import (
+	"errors"
+	"fmt"
+	"slices"
+	"strings"
+	"testing"
+	"testing/synctest"
+	"time"
+
+	"github.com/keycustodian/keycustodian/dkek"
+	"github.com/keycustodian/keycustodian/fsm"
+	"github.com/keycustodian/keycustodian/internal/virtualtime"
+	"github.com/keycustodian/keycustodian/node"
+	"github.com/keycustodian/keycustodian/node/api"
+	"github.com/keycustodian/keycustodian/node/internal/clustertest"
+	"github.com/keycustodian/keycustodian/node/keybackup"
+	"github.com/keycustodian/keycustodian/node/nodetest"
+)
+
+func wantText(t *testing.T, text string, parts ...string) {
+	t.Helper()
+	for _, part := range parts {
+		if !strings.Contains(text, part) {
+			t.Errorf("it does not say %q: %s", part, text)
+		}
+	}
+}
+
+// keptFiles are the share files that people have, by the check value of their DKEK.
+type keptFiles map[string][]*dkek.Secret
+
+// export gives people files of the DKEK in force.
+func (r *rekeying) export(kept keptFiles) {
+	opened, err := r.Leader().OpenExport(r.t.Context(), node.CeremonyOptions{})
+	clustertest.Must(r.t, err)
+	r.Approve(opened.ID, 1)
+	kcv := opened.Terms.Source.KCV.String()
+	for _, m := range r.Members {
+		if slices.Contains(opened.Terms.Quorum, m.ID()) {
+			_, share := clustertest.ExportShare(r.Cluster, m)
+			clustertest.ConfirmWritten(r.Cluster, m, opened.ID)
+			kept[kcv] = append(kept[kcv], share)
+		}
+	}
+	r.Done(opened.ID)
+}
+
+// rebuild imports share files and a backup into a new cluster, and uses the keys there.
+func (r *rekeying) rebuild(files []*dkek.Secret, backup []byte) {
+	next := nodetest.StartWith(r.t, 1, nodetest.Options{Blank: true})
+	m := next.Leader()
+	id := clustertest.OpenImport(r.t, m, dkek.KCV{}, clustertest.ImportPart(m, len(files)))
+	next.Approve(id, 1)
+	clustertest.EnterShares(next, m, files...)
+	next.Done(id)
+	clustertest.DevicesReady(next)
+	call := keybackup.Through(clustertest.Dial(next, next.Operators[0], m))
+	_, err := keybackup.Import(r.t.Context(), call, clustertest.ReadBackup(r.t, backup), keybackup.Options{})
+	clustertest.Must(r.t, errors.Join(err, r.use(m.Node)))
+}
+
+// Two of three nodes are lost at a step of a rekey. Everything gives the same advice, and following it brings the keys back.
+func TestTheAdviceBringsTheKeysBack(t *testing.T) {
+	clustertest.NeedsOwnRaft(t)
+	t.Parallel()
+	for _, row := range clustertest.AnyOf(t, []struct {
+		step     string
+		newFiles bool
+		way      api.RecoveryWay
+	}{
+		{api.RekeyRewrap, true, api.ByRebuild},
+		{api.RekeyRefill, false, api.ByRebuild},
+		{api.RekeyRefill, true, api.ByReshare},
+		{api.RekeyRetire, false, api.ByRebuild},
+	}) {
+		t.Run(fmt.Sprint(row), func(t *testing.T) {
+			synctest.Test(t, func(t *testing.T) {
+				r, kept := startRekeying(t, 3, nodetest.Options{}), keptFiles{}
+				r.export(kept)
+				backup, m := clustertest.Backup(t, r.Cluster), r.Members[0]
+				if clustertest.RekeyUpTo(r.Cluster, row.step); row.newFiles {
+					r.export(kept)
+				}
+				virtualtime.Sleep(5 * time.Second)
+				r.CrashAll()
+				plan := clustertest.RecoverAt(t, r.Cluster, m, "node-1", "node-2")
+				wantText(t, fmt.Sprint(plan.Notes), "import-backup")
+				r.Members = r.Members[:1]
+				r.keysWork()
+
+				status, warning := clustertest.StatusOn(r.Cluster, r.Leader(), api.TopicLost)
+				advice := status.DKEK.Recovery.Advice
+				if status.DKEK.Recovery.Way != row.way {
+					t.Fatalf("%+v", status.DKEK.Recovery)
+				}
+				_, refusal := m.OpenReshare(t.Context(), node.CeremonyOptions{})
+				for _, text := range []string{warning, status.DKEK.Rekey.Todo, fmt.Sprint(refusal), fmt.Sprint(r.check().Obstacles)} {
+					wantText(t, text, advice)
+				}
+
+				if row.way == api.ByRebuild {
+					if wantText(t, advice, r.first.String()); strings.Contains(advice, "make a backup now") {
+						backup = clustertest.Backup(t, r.Cluster)
+					}
+					r.rebuild(kept[r.first.String()], backup)
+					return
+				}
+				opened, err := m.OpenReshareFrom(t.Context(), []node.ImportPart{clustertest.ImportPart(m, 2)}, node.CeremonyOptions{})
+				clustertest.Must(t, err)
+				r.Approve(opened.ID, 1)
+				clustertest.EnterShares(r.Cluster, m, kept[status.DKEK.KCV]...)
+				r.Done(opened.ID)
+				clustertest.ReplaceDevice(t, r.Cluster, m)
+				r.keysWork()
+			})
+		})
+	}
+}
+
+func TestTheStatusNamesTheFilesThatOpenTheNewestBackup(t *testing.T) {
+	t.Parallel()
+	synctest.Test(t, func(t *testing.T) {
+		r, kept := startRekeying(t, 1, nodetest.Options{}), keptFiles{}
+		r.export(kept)
+		backup := clustertest.Backup(t, r.Cluster)
+		clustertest.RekeyUpTo(r.Cluster, api.RekeyRefill)
+		r.export(kept)
+		status, warning := clustertest.StatusOn(r.Cluster, r.Leader(), api.TopicEscrow)
+		wantText(t, warning, "open no known backup", "keep any files of the former DKEK")
+		wantText(t, fmt.Sprint(status.Backup.Before), "the keys were wrapped under the new DKEK")
+		r.rebuild(kept[status.DKEK.Recovery.RebuildKCV], backup)
+
+		backup = clustertest.Backup(t, r.Cluster)
+		status, warning = clustertest.StatusOn(r.Cluster, r.Leader(), api.TopicEscrow)
+		if warning != "" || status.Backup.Before != nil || status.DKEK.Recovery.RebuildKCV != status.DKEK.KCV {
+			t.Fatalf("after a new backup: %q, %+v, %+v", warning, status.Backup, status.DKEK.Recovery)
+		}
+		r.rebuild(kept[status.DKEK.KCV], backup)
+	})
+}
+
+// A rekey without a backup and a new escrow is possible through the routes, and each step says what is missing.
+func TestApproversAreToldWhatIsUnwise(t *testing.T) {
+	t.Parallel()
+	synctest.Test(t, func(t *testing.T) {
+		r := startRekeying(t, 1, nodetest.Options{})
+		m := r.Leader()
+		r.export(keptFiles{})
+		wantText(t, fmt.Sprint(r.check().Warnings), "stops before step 3")
+		var opened api.Ceremony
+		approve := func(warnings ...string) {
+			t.Helper()
+			var shown api.Ceremony
+			clustertest.Ask(r.Cluster, m, api.CeremonyShow, api.CeremonyQuery{ID: opened.ID}, &shown)
+			wantText(t, fmt.Sprint(opened.Warnings), warnings...)
+			wantText(t, fmt.Sprint(shown.Warnings), warnings...)
+			o, err := fsm.ParseOpen(opened.Open)
+			clustertest.Must(t, err)
+			r.Approve(o.Ceremony, 1)
+			r.Done(o.Ceremony)
+			virtualtime.Sleep(5 * time.Second)
+			opened = api.Ceremony{}
+		}
+		clustertest.Ask(r.Cluster, m, api.DKEKRekey, api.RekeyRequest{Step: api.RekeyDeal}, &opened)
+		approve("no backup from before the rekey", "stops before step 3")
+		clustertest.Ask(r.Cluster, m, api.DKEKRekey, api.RekeyRequest{Step: api.RekeyRewrap}, &opened)
+		approve("no backup from before the rekey")
+		wantText(t, clustertest.RekeyOf(r.Cluster).Todo, "no key can be made", "waits for an escrow")
+		clustertest.Ask(r.Cluster, m, api.DeviceReplace, api.ReplaceRequest{Node: m.Name}, &opened)
+		approve("files of the former DKEK only")
+		clustertest.RekeyUpTo(r.Cluster, api.RekeyRetire)
+		clustertest.Ask(r.Cluster, m, api.DKEKReshare, api.ReshareRequest{Retire: r.first.String()}, &opened)
+		approve("files of the former DKEK only", "open no known backup")
+	})
+}

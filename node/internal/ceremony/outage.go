@@ -1,0 +1,43 @@
+package ceremony
+
+import (
+	"context"
+
+	"github.com/keycustodian/keycustodian/dkek"
+	"github.com/keycustodian/keycustodian/fsm"
+	"github.com/keycustodian/keycustodian/internal/safety"
+)
+
+// refuseOutage refuses to open the refill of the last device that serves a key, unless the reason accepts that.
+func (c *Ceremonies) refuseOutage(ctx context.Context, view *fsm.View, target dkek.NodeID, reason string) error {
+	if _, replacing := view.Former(); !replacing || view.RewrapDue() { // no device is erased before the rewrap
+		return nil
+	}
+	c.node.RefreshReports(ctx, view)
+	facts := c.survey.Facts(view)
+	return unlessAccepted(facts, facts.RefillOutage(target), reason)
+}
+
+// awaitOtherDevices returns an error while this node's device has the former DKEK and is the last one that serves a key,
+// unless the operators have signed that outage. The ceremony stays open, and goes on when another device serves.
+func (r *runner) awaitOtherDevices(ctx context.Context, open *fsm.Open) error {
+	former, replacing := r.node.View().Former()
+	seen := r.all.device.IsFormerIn(r.node.View()) && !r.device.begun // a device that fails to answer once must not pass
+	if !replacing || !seen && !r.all.device.HasDKEK(ctx, former.KCV) {
+		return nil
+	}
+	view, err := r.node.Consistent(ctx)
+	if err != nil {
+		return err
+	}
+	r.node.RefreshReports(ctx, view)
+	facts := r.all.survey.Facts(view)
+	return unlessAccepted(facts, facts.OutageNow(r.node.ID()), open.Reason)
+}
+
+func unlessAccepted(facts safety.Facts, outage, reason string) error {
+	if outage == "" || facts.Accepts(reason) {
+		return nil
+	}
+	return &fsm.Error{Code: fsm.WrongState, Message: outage + ": " + facts.OutageRemedy()}
+}

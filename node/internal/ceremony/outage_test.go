@@ -1,0 +1,138 @@
+package ceremony_test
+
+import (
+	"context"
+	"fmt"
+	"slices"
+	"testing"
+	"testing/synctest"
+	"time"
+
+	"github.com/keycustodian/keycustodian/fsm"
+	"github.com/keycustodian/keycustodian/hsm"
+	"github.com/keycustodian/keycustodian/hsm/hsmtest"
+	"github.com/keycustodian/keycustodian/internal/virtualtime"
+	"github.com/keycustodian/keycustodian/node"
+	"github.com/keycustodian/keycustodian/node/api"
+	"github.com/keycustodian/keycustodian/node/internal/clustertest"
+	"github.com/keycustodian/keycustodian/node/nodetest"
+)
+
+// startWithCards starts a cluster whose devices are all erased by a refill.
+func startWithCards(t *testing.T, n int) *rekeying {
+	r := startRekeying(t, n, nodetest.Options{})
+	r.makeHardware(r.Members...)
+	r.keysWork()
+	return r
+}
+
+// pull makes the devices of members fail, and waits until the cluster knows.
+func (r *rekeying) pull(members ...*nodetest.Member) {
+	for _, m := range members {
+		m.Device.Plan(hsmtest.Plan{Times: -1, Err: &hsm.Error{Op: "any", Err: hsm.ErrGone}})
+		r.Eventually("the device of "+m.Name+" is gone", func() bool {
+			clustertest.DeviceOf(m.Node).Suspect()
+			row, _ := r.Leader().View().Member(m.ID())
+			return row.Device.State == "gone"
+		})
+	}
+}
+
+func (r *rekeying) check() node.RekeyCheck {
+	check, err := r.Members[0].CheckRekey(r.t.Context(), r.Members[0].ID(), r.Members[len(r.Members)-1].ID())
+	clustertest.Must(r.t, err)
+	return check
+}
+
+func TestTheLastWorkingCardIsRefilledOnlyIfThatIsAccepted(t *testing.T) {
+	clustertest.NeedsOwnRaft(t)
+	t.Parallel()
+	synctest.Test(t, func(t *testing.T) {
+		r := startWithCards(t, 3)
+		m, accepted := r.Members[0], node.CeremonyOptions{Reason: api.OutageAccepted + " at night"}
+		r.pull(r.Members[1:]...)
+		needsAcceptance := func(open func(context.Context, node.CeremonyOptions) (*node.CeremonyInfo, error)) {
+			t.Helper()
+			check := r.check()
+			if len(check.Outages) != 1 || !slices.Contains(check.Obstacles, check.Outages[0]) {
+				t.Fatalf("the check finds %+v", check)
+			}
+			_, err := open(t.Context(), node.CeremonyOptions{})
+			wantText(t, fmt.Sprint(err), check.Outages[0], "node-2 is gone")
+			opened, err := open(t.Context(), accepted)
+			clustertest.Must(t, err)
+			wantText(t, fmt.Sprint(opened.Warnings), "no other device could serve 2 key versions")
+			r.Approve(opened.ID, 1)
+			r.Done(opened.ID)
+		}
+		needsAcceptance(m.OpenRekey)
+		if check := r.check(); check.Obstacles != nil {
+			t.Errorf("the rewrap is delayed: %q", check.Obstacles)
+		}
+		clustertest.RekeyStep(r.Cluster)
+		needsAcceptance(m.OpenProvision)
+		r.Eventually("the keys are back", func() bool { return r.use(m.Node) == nil })
+	})
+}
+
+// The other card fails after the refill was opened. The refill waits, and goes on when that card is back.
+func TestARefillChecksAgainBeforeItErases(t *testing.T) {
+	clustertest.NeedsOwnRaft(t)
+	t.Parallel()
+	synctest.Test(t, func(t *testing.T) {
+		r := startWithCards(t, 2)
+		m, other := r.Members[0], r.Members[1]
+		clustertest.RekeyUpTo(r.Cluster, api.RekeyRefill)
+		pause := clustertest.PauseAt(m, "gathered")
+		id := clustertest.OpenRekeyStep(r.Cluster)
+		pause.Pass(r.Cluster, func() { r.pull(other) })
+		virtualtime.Sleep(5 * time.Second)
+		if clustertest.DeviceKCV(t, m) != r.first {
+			t.Fatal("the last working card was erased")
+		}
+		other.Device.Heal()
+		r.Done(id)
+	})
+}
+
+func TestTwoCardsAreNotErasedAtOnce(t *testing.T) {
+	clustertest.NeedsOwnRaft(t)
+	t.Parallel()
+	synctest.Test(t, func(t *testing.T) {
+		r := startWithCards(t, 2)
+		clustertest.RekeyUpTo(r.Cluster, api.RekeyRefill)
+		second := clustertest.OpenProvision(t, r.Members[1], node.CeremonyOptions{})
+		pause := clustertest.PauseAt(r.Members[0], "gathered")
+		first := clustertest.OpenRekeyStep(r.Cluster)
+		pause.Pass(r.Cluster, func() {
+			r.Approve(second, 1)
+			if virtualtime.Sleep(5 * time.Second); clustertest.DeviceKCV(t, r.Members[1]) != r.first {
+				t.Error("a card was erased while the refill of the other one ran")
+			}
+		})
+		r.Done(first)
+		r.Done(second)
+		r.keysWork()
+	})
+}
+
+func TestTheLastCardCanBeWipedInARekey(t *testing.T) {
+	clustertest.NeedsOwnRaft(t)
+	t.Parallel()
+	synctest.Test(t, func(t *testing.T) {
+		r := startWithCards(t, 2)
+		m := r.Members[0]
+		clustertest.RekeyUpTo(r.Cluster, api.RekeyRefill)
+		r.pull(r.Members[1])
+		order := clustertest.OrderAbout(t, m, fsm.ActWipe)
+		order.DeviceKind = "smartcard-hsm"
+		wipe := clustertest.WipeRequest(t, r.Operators[0], m)
+		wipe.OperatorWord = clustertest.SignOrder(t, r.Operators[0], order)
+		clustertest.Ask(r.Cluster, m, api.DeviceWipe, wipe, nil)
+		virtualtime.Sleep(5 * time.Second)
+		id := clustertest.OpenProvision(t, m, node.CeremonyOptions{})
+		r.Approve(id, 1)
+		r.Done(id)
+		r.Eventually("the keys are back", func() bool { return r.use(m.Node) == nil })
+	})
+}

@@ -1,0 +1,207 @@
+// Package survey collects the facts from which package safety computes what would bring the keys back. They come from
+// the state, the members' reports, and the records of escrows and backups.
+package survey
+
+import (
+	"context"
+	"slices"
+	"strings"
+	"sync"
+
+	"github.com/keycustodian/keycustodian/dkek"
+	"github.com/keycustodian/keycustodian/fsm"
+	"github.com/keycustodian/keycustodian/internal/safety"
+	"github.com/keycustodian/keycustodian/node/api"
+	"github.com/keycustodian/keycustodian/node/internal/backup"
+	"github.com/keycustodian/keycustodian/node/internal/escrows"
+	"github.com/keycustodian/keycustodian/node/internal/local"
+)
+
+const (
+	silent     = "does not answer"
+	unreadable = "cannot read its share"
+)
+
+// Survey collects the facts for one node.
+type Survey struct {
+	Node    *local.Node
+	Escrows *escrows.Escrows
+	Backups *backup.Backups
+	// Readable asks a holder to read its share. It is called only while this node is a member.
+	Readable func(ctx context.Context, sharing *fsm.SharingRow, holder dkek.NodeID) (bool, error)
+}
+
+// Refresh asks the members for their reports and records.
+func (s *Survey) Refresh(ctx context.Context, view *fsm.View) {
+	var asking sync.WaitGroup
+	asking.Go(func() { s.Backups.Refresh(ctx, view) })
+	asking.Go(func() { s.Escrows.Refresh(ctx, view) })
+	s.Node.RefreshReports(ctx, view)
+	asking.Wait()
+}
+
+// Facts returns the facts as the members last reported them. It asks nobody.
+func (s *Survey) Facts(view *fsm.View) safety.Facts {
+	f := Reported(s.Node, view)
+	f.Present.Files, f.Former.Files = s.Escrows.HasFiles(view, f.Present.KCV), s.Escrows.HasFiles(view, f.Former.KCV)
+	f.Backup = s.Backups.Facts(view)
+	return f
+}
+
+// Verified returns the facts after each holder that answers has read its shares again. A holder does that only once a day
+// by itself, which is not enough for a step that cannot be undone.
+func (s *Survey) Verified(ctx context.Context, view *fsm.View) safety.Facts {
+	s.Refresh(ctx, view)
+	f := s.Facts(view)
+	if _, err := s.Node.Membership(); err != nil {
+		return f
+	}
+	if proven, ok := view.Proven(); ok {
+		s.verify(ctx, proven, f.Present.Shares)
+	}
+	if former, ok := view.Former(); ok {
+		s.verify(ctx, former, f.Former.Shares)
+	}
+	return f
+}
+
+func (s *Survey) verify(ctx context.Context, sharing *fsm.SharingRow, shares []safety.Share) {
+	var asking sync.WaitGroup
+	for i := range shares {
+		share := &shares[i]
+		if share.State == safety.Removed || !s.Node.TakesPart(share.Node) {
+			continue
+		}
+		asking.Go(func() {
+			switch readable, err := s.Readable(ctx, sharing, share.Node); {
+			case err == nil && readable:
+				share.State, share.Why = safety.Good, ""
+			case err == nil && share.State > safety.Damaged:
+				share.State, share.Why = safety.Damaged, unreadable
+			case share.State == safety.Good:
+				share.State, share.Why = safety.Away, silent
+			}
+		})
+	}
+	asking.Wait()
+}
+
+// Reported returns the facts about shares, devices and keys, without escrows and backups.
+func Reported(n *local.Node, view *fsm.View) safety.Facts {
+	f := Stored(view)
+	proven, _ := view.Proven()
+	for _, m := range local.MembersByName(view) {
+		said := n.ReportOf(m.ID)
+		if why := whyAway(n, m, said); why != "" {
+			lower(f.Present, m.ID, safety.Away, why)
+			lower(f.Former, m.ID, safety.Away, why)
+		} else if proven != nil && (m.Share == nil || !local.OfSharing(m.Share, proven)) {
+			lower(f.Present, m.ID, safety.Away, "has not reported its share")
+		}
+		if said.LacksFormerShare {
+			lower(f.Former, m.ID, safety.Damaged, unreadable)
+		}
+		if m.Device == nil {
+			continue
+		}
+		d := safety.Device{Device: *m.Device, Node: m.ID, Name: m.Name, Answers: n.TakesPart(m.ID), Refill: refillOf(view, m.ID)}
+		if said.State == api.StateSealed { // it could not report that its device is out of use
+			d.State = "locked"
+		}
+		if said.Restored != nil {
+			d.Loaded = api.Restored(*said.Restored)
+		}
+		f.Devices = append(f.Devices, d)
+	}
+	return f
+}
+
+// whyAway says why a member could release no share now. It is empty if it could.
+func whyAway(n *local.Node, m *fsm.Member, said local.Report) string {
+	switch {
+	case n.Absent(m):
+		return "its server is not in the host's log"
+	case !n.Reachable(m.ID):
+		return silent
+	case said.Stuck:
+		return "cannot write on its disk"
+	case m.ID == n.ID() && n.Sealed() != nil, m.ID != n.ID() && said.State == api.StateSealed:
+		return "sealed"
+	}
+	return ""
+}
+
+// lower gives a holder's share a state, unless it has a worse one.
+func lower(d safety.DKEK, id dkek.NodeID, state safety.ShareState, why string) {
+	for i, share := range d.Shares {
+		if share.Node == id && share.State > state {
+			d.Shares[i].State, d.Shares[i].Why = state, why
+		}
+	}
+}
+
+// refillOf returns [safety.Device.Refill].
+func refillOf(view *fsm.View, id dkek.NodeID) uint64 {
+	for c := range view.OpenCeremonies() {
+		if c.Kind == fsm.CeremonyProvision && c.Approved != 0 && slices.Contains(c.Recipients, id) {
+			return c.Approved
+		}
+	}
+	return 0
+}
+
+// Stored returns the facts about shares and keys that a state has, as if every member answered.
+func Stored(view *fsm.View) (f safety.Facts) {
+	proven, ok := view.Proven()
+	if !ok {
+		return f
+	}
+	cluster, _ := view.Cluster()
+	f.Present, f.Hosted = Shares(view, &proven.Plan), cluster.Hosted
+	f.Present.KCV = proven.KCV
+	if former, ok := view.Former(); ok {
+		f.Former, f.RewrapDue = Shares(view, &former.Plan), view.RewrapDue()
+	}
+	if proven.Plan.Former != nil {
+		f.Former.KCV = proven.Plan.Former.KCV
+	}
+	for class, count := range view.Census() {
+		if class.State.Live() {
+			f.Keys = append(f.Keys, safety.Keys{VersionClass: class, Count: count, HeldBy: slices.Collect(class.Holders())})
+		}
+	}
+	return f
+}
+
+// Shares returns what a state knows about the shares of a plan.
+func Shares(view *fsm.View, plan *dkek.Plan) safety.DKEK {
+	d := safety.DKEK{Epoch: plan.Epoch, Threshold: plan.Threshold}
+	for _, h := range plan.Holders {
+		share := safety.Share{Node: h.Node, Name: local.MemberName(view, h.Node), State: safety.Good}
+		if m, ok := view.Member(h.Node); !ok {
+			share.State, share.Why = safety.Removed, "no member"
+		} else if m.LostShareOf(plan) {
+			share.State, share.Why = safety.Damaged, m.Share.Text
+		}
+		d.Shares = append(d.Shares, share)
+	}
+	slices.SortFunc(d.Shares, func(x, y safety.Share) int { return strings.Compare(x.Name, y.Name) })
+	return d
+}
+
+// Concerns reports whether a ceremony can have warnings: it begins a rekey, follows one, or permits a loss.
+func Concerns(view *fsm.View, o *fsm.Open) bool {
+	if o.Permit != nil {
+		return o.Permit.Remove != nil || o.Permit.Device != nil
+	}
+	proven, ok := view.Proven()
+	return ok && o.Source != fsm.SharingRef{} && (proven.Plan.Former != nil || o.Plan != nil && o.Plan.Fresh())
+}
+
+// Warnings returns what the approvers of a ceremony should know. It asks nobody.
+func (s *Survey) Warnings(view *fsm.View, c *fsm.Ceremony, open *fsm.Open) []string {
+	if c.Outcome != fsm.OutcomeOpen || c.Approved != 0 || !Concerns(view, open) {
+		return nil
+	}
+	return s.Facts(view).Warnings(open, c.Recipients)
+}
