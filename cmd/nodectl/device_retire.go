@@ -86,10 +86,19 @@ func unretired(ctx context.Context, s *cli.Session) ([]api.FormerDevice, error) 
 
 // deviceToRetire returns the entry of a device. With a check value the device needs none.
 func deviceToRetire(ctx context.Context, s *cli.Session, name, kcv string) (api.FormerDevice, error) {
-	switch {
-	case kcv == "":
+	if kcv == "" {
 		return formerDevice(ctx, s, name)
-	case name == hints.Unlisted:
+	}
+	var status api.DKEK
+	if err := s.Call(ctx, api.DKEKStatus, nil, &status); err != nil {
+		return api.FormerDevice{}, err
+	}
+	// The cluster would take a mistyped value for a DKEK that was replaced long ago, and not warn of the device.
+	if !strings.EqualFold(kcv, status.KCV) && (status.Rekey == nil || !strings.EqualFold(kcv, status.Rekey.FormerKCV)) {
+		return api.FormerDevice{}, cli.Hint("nodectl dkek status shows both; for a still older DKEK give the former one, and if in doubt the one in force",
+			fmt.Errorf("%s is the check value of neither the DKEK in force nor the former one", kcv))
+	}
+	if name == hints.Unlisted {
 		return api.FormerDevice{}, nil
 	}
 	return api.FormerDevice{Serial: name}, nil
