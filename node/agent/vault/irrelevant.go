@@ -4,6 +4,7 @@ package vault
 // Such a value is ignored with a warning.
 
 import (
+	"crypto/rsa"
 	"maps"
 	"slices"
 
@@ -43,13 +44,23 @@ func inItems(c condition) condition {
 }
 
 // hashIsSettled holds for the name of a hash if the path or another field takes precedence. In an item, it holds if
-// the item names the hash of the whole batch, or if the key signs without a hash.
+// the item names none or that of the whole batch, or if the key signs without a hash.
 func hashIsSettled(o occurrence) bool {
 	if o.inItem {
-		return o.raw[o.name] == o.request.hashName("hash_algorithm", "algorithm") || forKeys(keytype.Ed25519, keytype.MLDSA)(o)
+		return o.raw[o.name] == "" || o.raw[o.name] == o.request.hashName("hash_algorithm", "algorithm") || forKeys(keytype.Ed25519, keytype.MLDSA)(o)
 	}
 	preferred, _ := scalar(o.raw["hash_algorithm"])
 	return o.request.part["{hash}"] != "" || preferred != ""
+}
+
+// withoutPadding holds for keys whose signatures have no padding and no salt.
+var withoutPadding = forKeys(keytype.EC, keytype.Ed25519, keytype.MLDSA)
+
+// saltIsUsual holds if a request to sign names the length of salt that every signature gets.
+func saltIsUsual(o occurrence) bool {
+	salt, _ := asSalt(o.raw[o.name])
+	how, _ := o.request.scheme() // sign has checked it
+	return salt == rsa.PSSSaltLengthAuto || salt == rsa.PSSSaltLengthEqualsHash || how.hash != 0 && salt == how.hash.Size() || withoutPadding(o)
 }
 
 // excuses reports whether a field that would be refused for this reason is irrelevant. If so, it warns.

@@ -82,14 +82,13 @@ var (
 		"derived":               refusing(asFlag, notDerived),
 		"convergent_encryption": refusing(asFlag, notDerived),
 	})
+	paddingField = refusing(asText, onlyOAEP, "oaep").lenient(forKeys(keytype.AES))
 	cipherFields = contextField.with(table{
-		"nonce":                  refusing(asText, notDerived),
-		"associated_data":        reading(asData).in(ofEither),
-		"padding_scheme":         refusing(asText, onlyOAEP, "oaep").lenient(forKeys(keytype.AES)),
-		"encrypt_padding_scheme": refusing(asText, onlyOAEP, "oaep").lenient(forKeys(keytype.AES)),
-		"decrypt_padding_scheme": refusing(asText, onlyOAEP, "oaep").lenient(forKeys(keytype.AES)),
+		"nonce":           refusing(asText, notDerived),
+		"associated_data": reading(asData).in(ofEither),
+		"padding_scheme":  paddingField,
 	})
-	encryptingFields = cipherFields.with(derivedFields).with(table{"iv": refusing(asText, notDerived)})
+	encryptingFields = cipherFields.with(derivedFields).with(table{"iv": refusing(asText, notDerived), "encrypt_padding_scheme": paddingField})
 	batchFields      = table{
 		"batch_input": reading(asItems),
 		"reference":   reading(asText).in(ofEither).lenient(anywhere),
@@ -99,12 +98,12 @@ var (
 		"hash_algorithm":       reading(asText).or(defaultHash).lenient(hashIsSettled),
 		"algorithm":            reading(asText).or(defaultHash).lenient(hashIsSettled),
 		"prehashed":            reading(asFlag).lenient(inItems(forKeys(keytype.Ed25519))),
-		"signature_algorithm":  reading(asOneOf("pss", "pkcs1v15")).or("pss").lenient(inItems(forKeys(keytype.EC, keytype.Ed25519, keytype.MLDSA))),
+		"signature_algorithm":  reading(asOneOf("pss", "pkcs1v15")).or("pss").lenient(inItems(withoutPadding)),
 		"marshaling_algorithm": reading(asOneOf("asn1", "jws")).or("asn1"),
-		"salt_length":          reading(asSalt).lenient(inItems(forKeys(keytype.EC, keytype.Ed25519, keytype.MLDSA))),
+		"salt_length":          reading(asSalt).lenient(inItems(withoutPadding)),
 		"signature_context":    refusing(asText, "the devices sign with pure Ed25519 and ML-DSA, without a context").lenient(forKeys(keytype.EC, keytype.RSA)),
 	})
-	settingFields = derivedFields.with(managedFields).with(table{
+	settingFields = derivedFields.with(table{
 		"exportable":             refusing(asFlag, stays),
 		"allow_plaintext_backup": refusing(asFlag, stays),
 		"auto_rotate_period":     reading(orOff(asPeriod)),
@@ -123,18 +122,23 @@ var (
 		"type":                          needless(asText), // of the key to make if there is none, and none is made
 	})
 	decryptFields = cipherFields.with(batchFields).with(table{
+		"decrypt_padding_scheme":        paddingField,
 		"ciphertext":                    payload(asText),
 		"partial_failure_response_code": reading(asNumber).lenient(anywhere),
 	})
 	rewrapFields = encryptingFields.with(batchFields).with(table{
-		"ciphertext":  payload(asText),
-		"key_version": reading(asCount).in(ofEither),
+		"decrypt_padding_scheme": paddingField,
+		"ciphertext":             payload(asText),
+		"key_version":            reading(asCount).in(ofEither),
 	})
 	dataKeyFields = encryptingFields.with(table{
 		"bits":        reading(asNumber).or(256),
 		"key_version": reading(asCount),
 	})
-	signFields   = schemeFields.with(table{"key_version": reading(asCount).in(ofEither)})
+	signFields = schemeFields.with(table{
+		"key_version": reading(asCount).in(ofEither),
+		"salt_length": reading(asSalt).lenient(inItems(saltIsUsual)),
+	})
 	verifyFields = schemeFields.with(table{
 		"signature":  payload(asText),
 		"hmac":       payload(orOff(asText)),
@@ -146,7 +150,7 @@ var (
 		"algorithm":   reading(asText).or(defaultHash),
 		"key_version": reading(asCount).in(ofEither),
 	})
-	createFields = settingFields.with(table{"type": reading(asText), "key_size": reading(orOff(asNumber))})
+	createFields = settingFields.with(managedFields).with(table{"type": reading(asText), "key_size": reading(orOff(asNumber))})
 	configFields = settingFields.with(table{
 		"key_size":               refusing(asNumber, "the size of a key does not change"),
 		"deletion_allowed":       reading(asFlag),
