@@ -47,6 +47,12 @@ func connect(t *testing.T, server *Server, offered byte) (*caller, uint64) {
 		}
 	})
 	t.Cleanup(func() { own.Close(); ended.Wait() })
+	return openOn(t, own, offered)
+}
+
+// openOn opens a session on a new connection.
+func openOn(t *testing.T, own net.Conn, offered byte) (*caller, uint64) {
+	t.Helper()
 	c := &caller{T: t, conn: own, offered: offered}
 	if _, err := own.Write([]byte{offered}); err != nil {
 		t.Fatal(err)

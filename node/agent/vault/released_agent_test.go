@@ -1,0 +1,204 @@
+package vault
+
+import (
+	"context"
+	"fmt"
+	"maps"
+	"net"
+	"net/http"
+	"net/http/httptest"
+	"path/filepath"
+	"slices"
+	"strings"
+	"testing"
+
+	"github.com/keycustodian/keycustodian/internal/keytype"
+	"github.com/keycustodian/keycustodian/internal/releasetest"
+	"github.com/keycustodian/keycustodian/node/agent/internal/agenttest"
+)
+
+// The agent of each release and this one get the same requests: every path with every key type and every field.
+// Both use one cluster, so most results can be compared by their values.
+func TestReleasedAgentAnswersAlike(t *testing.T) {
+	t.Parallel()
+	agenttest.Each(t, releasetest.Transit, func(t *testing.T, released *agenttest.Released, tally agenttest.Tally) {
+		ours := httptest.NewServer(New(Config{Custodian: released.Custodian}))
+		defer ours.Close()
+		socket := &http.Transport{DialContext: func(ctx context.Context, _, _ string) (net.Conn, error) {
+			return new(net.Dialer).DialContext(ctx, "unix", filepath.Join(released.Sockets, "vault"))
+		}}
+		defer socket.CloseIdleConnections()
+		c := &comparison{
+			Released: released, tally: tally,
+			old: comparedAgent{t, "old", &http.Client{Transport: socket}, "http://localhost"}, new: comparedAgent{t, "new", ours.Client(), ours.URL},
+		}
+		for _, keyType := range agenttest.KeyTypes() {
+			c.pathsOfKey(keyType)
+		}
+		c.pathsWithoutKey()
+		c.mountsNamedLikeOperations()
+		c.headersAndQueries()
+		t.Logf("compared %d calls", c.calls)
+	})
+}
+
+type comparison struct {
+	*agenttest.Released
+	old, new comparedAgent
+	tally    agenttest.Tally
+	calls    int
+}
+
+// thoroughTypes has one key type of each family. These also get odd values, and the fields of other operations.
+var thoroughTypes = []string{"aes-256", "ecdsa-p256", "ed25519", "hmac-256", "mldsa-44", "rsa-2048"}
+
+func (c *comparison) pathsOfKey(t keytype.Type) {
+	c.Create("shared/"+t.Name, t)
+	made := jsonObject{}
+	for _, operation := range []string{"encrypt", "sign", "hmac"} {
+		body := jsonObject{"plaintext": message, "input": message}
+		maps.Copy(made, c.old.send(call{method: writes, path: "shared/" + operation + "/" + t.Name, body: body}).result())
+	}
+	delete(made, "key_version")
+	for _, e := range slices.Concat(ofMount, unsupported) {
+		usual := usualCall(e, t.Name, made)
+		switch changesKey := strings.HasPrefix(e.path, "keys/") && e.method != reads && e.path != "keys/{key}/csr"; {
+		case !strings.Contains(e.path, "{key}"):
+		case !changesKey:
+			usual.path = "shared/" + strings.Replace(usual.path, "{key}", t.Name, 1)
+			c.withFields(e, usual, slices.Contains(thoroughTypes, t.Name))
+		case t.Name == "aes-256":
+			c.withFields(e, usual, true)
+		case t.Family != keytype.RSA || creates(usual): // each of these calls needs a new key, which takes long for RSA
+			c.compare(topicOf(e), usual, "")
+		}
+	}
+}
+
+func creates(c call) bool {
+	path, _, _ := strings.Cut(c.path, "?")
+	return c.method == writes && path == "keys/{key}"
+}
+
+func (c *comparison) pathsWithoutKey() {
+	for _, e := range slices.Concat(ofMount, unsupported) {
+		if usual := usualCall(e, "", nil); !strings.Contains(e.path, "{key}") {
+			usual.path = "shared/" + usual.path
+			c.withFields(e, usual, true)
+		}
+	}
+	// Lists come first, while both agents have the same tokens and mounts.
+	for _, first := range []bool{true, false} {
+		for _, e := range ofAgent {
+			if first != (e.method == lists || strings.HasSuffix(e.path, "/mounts")) {
+				continue
+			}
+			usual := usualCall(e, "", nil)
+			if c.withFields(e, usual, true); strings.HasSuffix(e.path, "-self") {
+				usual.header = map[string]string{"X-Vault-Token": "{token}"}
+				c.withFields(e, usual, true)
+			}
+		}
+	}
+}
+
+func (c *comparison) mountsNamedLikeOperations() {
+	words := map[string]bool{}
+	for _, e := range slices.Concat(ofMount, unsupported) {
+		words[split(e.path)[0]] = true
+	}
+	delete(words, "keys") // keys/random would make a key
+	for _, word := range slices.Sorted(maps.Keys(words)) {
+		c.Create("named/"+word+"/k", keytype.Named("aes-256"))
+		for _, request := range []call{{method: reads, path: "keys/k"}, {method: lists, path: "keys"}, {method: writes, path: "random"}} {
+			request.path = "named/" + word + "/" + request.path
+			c.compare("a mount that is named like an operation", request, "")
+		}
+	}
+}
+
+func (c *comparison) headersAndQueries() {
+	usual := call{method: reads, path: "shared/keys/aes-256"}
+	for _, value := range []string{"", "0", "true", "1h"} {
+		for name := range headers {
+			request := usual
+			request.header = map[string]string{name: value}
+			c.compare("header "+name, request, "")
+		}
+		for name := range ofQuery {
+			c.compare("field "+name, usual.withQuery(name, value), "")
+		}
+	}
+	usual.path += "?trace=100%"
+	c.compare("a malformed query", usual, "")
+}
+
+// topicOf names an endpoint by its first two fixed segments, so that the forms of one operation are one topic.
+func topicOf(e endpoint) string {
+	fixed := slices.DeleteFunc(split(e.path), func(segment string) bool { return variables[segment] != nil })
+	return "path " + strings.Join(fixed[:min(len(fixed), 2)], "/")
+}
+
+// withFields compares the usual call of an endpoint. If the release answers that, it also tries each field.
+func (c *comparison) withFields(e endpoint, usual call, thorough bool) {
+	before, known := c.compare(topicOf(e), usual, "")
+	if before.refused() {
+		return
+	}
+	all := table{}
+	if thorough && usual.keyType != "" {
+		for _, other := range ofMount {
+			maps.Copy(all, other.fields)
+		}
+	}
+	all = all.with(e.fields)
+	for _, name := range slices.Sorted(maps.Keys(all)) {
+		from, own := all, e.fields[name].kind != nil
+		if own {
+			from = e.fields
+		}
+		for _, variant := range usual.variantsOf(name, from, thorough && own) {
+			c.compare("field "+name, variant, known)
+		}
+	}
+}
+
+// compare sends a call to both agents. It notes how the answers differ, unless that is the known change of the usual call.
+func (c *comparison) compare(topic string, request call, known string) (before reply, change string) {
+	c.calls++
+	before, after := c.ask(c.old, request), c.ask(c.new, request)
+	if change = before.changeTo(after); change != "" && change != known {
+		c.tally.Add(topic, change, fmt.Sprintf("%v\n\tbefore: %.400s\n\tnow:    %.400s", request, fmt.Sprint(before), fmt.Sprint(after)))
+	}
+	return before, change
+}
+
+// ask makes the key, token or mount that a call changes, and sends the call.
+func (c *comparison) ask(a comparedAgent, request call) reply {
+	own := fmt.Sprint("n", c.calls)
+	replacements := []string{"{own}", own, "{key}", own}
+	ownKey := strings.Contains(request.path, "{key}")
+	switch text := request.String(); {
+	case ownKey:
+		if !creates(request) {
+			c.Create(a.name+"/"+own, keytype.Named(request.keyType))
+			a.send(call{method: writes, path: a.name + "/keys/" + own + "/config", body: jsonObject{"deletion_allowed": true}})
+		}
+		request.path = a.name + "/" + request.path
+	case strings.Contains(text, "{token}") || strings.Contains(text, "{accessor}"):
+		auth := a.send(call{method: writes, path: "auth/token/create", body: jsonObject{"ttl": "2h"}}).body["auth"].(jsonObject)
+		replacements = append(replacements, "{token}", auth["client_token"].(string), "{accessor}", auth["accessor"].(string))
+	case strings.Contains(text, "mounts/{own}") && (request.method != writes || strings.Contains(text, "/tune")):
+		a.send(call{method: writes, path: "sys/mounts/" + own, body: jsonObject{"type": "transit"}})
+	}
+	r := a.send(request, replacements...)
+	c.old.open(request, r)
+	if versions, _ := r.result()["keys"].(jsonObject); ownKey {
+		for _, version := range versions {
+			if v, ok := version.(jsonObject); ok {
+				v["public_key"] = len(v["public_key"].(string))
+			}
+		}
+	}
+	return r
+}
