@@ -48,6 +48,9 @@ func (a *Act) Operator() (Author, bool) {
 	return a.By, a.By.Role == AuthorOperator
 }
 
+// ByClient tells whether a client did the act. It returns false for a nil act.
+func (a *Act) ByClient() bool { return a != nil && a.By.Role == AuthorClient }
+
 // ByFormerOperator tells whether the operator who is responsible for an act has been removed.
 func (v *View) ByFormerOperator(a *Act) bool {
 	author, ok := a.Operator()

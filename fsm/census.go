@@ -18,6 +18,8 @@ type VersionClass struct {
 	Copies   int // of the key's own policy
 	// Deleter is the operator who is responsible for a pending deletion, or zero.
 	Deleter dkek.Fingerprint
+	// DeletedByClient is set if a client has asked for their pending deletion.
+	DeletedByClient bool
 	// KCV and FormerKCV are those of their blobs; the second is zero if they have only one.
 	KCV, FormerKCV dkek.KCV
 	Born           dkek.KCV // [Version.Born]
@@ -218,6 +220,7 @@ func ownClassOf(v *Version) VersionClass {
 func (v *View) classOf(key *Key, version *Version, since map[dkek.NodeID]uint64) VersionClass {
 	class := ownClassOf(version)
 	class.Type, class.Copies = key.Type, key.Policy.Copies
+	class.DeletedByClient = version.State == Pending && version.Deleted.ByClient()
 	if deleter, ok := version.Deleted.Operator(); ok && version.State == Pending {
 		class.Deleter = deleter.Fingerprint
 	}

@@ -15,7 +15,7 @@ import (
 )
 
 func clientCommand(a *cli.App) *cobra.Command {
-	guarded := func(c *cobra.Command) *cobra.Command { return ceremonycmd.Guarded(a, a.Repeats(c)) }
+	guarded := func(c *cobra.Command) *cobra.Command { return a.Lasting(ceremonycmd.Guarded(a, a.Repeats(c))) }
 	return cli.Noun("client", "programs and auditors that use the cluster",
 		clientNew(a), guarded(clientAdd(a)), clientList(a),
 		guarded(clientSet(a)), guarded(clientLimit(a)), guarded(clientUnlimit(a)), clientRemove(a))

@@ -163,6 +163,9 @@ func (f *fake) keyHandlers() handlers {
 			}
 			return k.Key, nil
 		},
+		api.KeyLastUses: func(_ api.Who, query, _ any) (any, error) {
+			return api.LastUses{Key: query.(*api.KeyQuery).Key, Used: []api.LastUse{}, Refused: []api.LastUse{}}, nil
+		},
 		api.KeyLabels: func(_ api.Who, _, request any) (any, error) {
 			q := request.(*api.KeyLabelsRequest)
 			k, _, err := f.named(q.Key)

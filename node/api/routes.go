@@ -343,6 +343,7 @@ func ceremonyRoutes() []Route {
 const (
 	KeyList          = "key.list"
 	KeyShow          = "key.show"
+	KeyLastUses      = "key.last-uses"
 	KeyPublic        = "key.public"
 	KeyCreate        = "key.create"
 	KeyImport        = "key.import"
@@ -374,6 +375,10 @@ func keyRoutes() []Route {
 		{Name: KeyShow, Method: get, Path: "/v1/key", Who: listers(), Verb: VerbList, Query: KeyQuery{}, Response: Key{},
 			Doing: "asking for the key",
 			Doc:   "One key with its versions."},
+		{Name: KeyLastUses, Method: get, Path: "/v1/key/last-uses", Who: []Who{Operator, User, Auditor}, Verb: VerbManage,
+			Query: KeyQuery{}, Response: LastUses{},
+			Doing: "asking who used the key",
+			Doc:   "Who last used each version of a key, or one version. The node asks all members."},
 		{Name: KeyPublic, Method: get, Path: "/v1/key/public", Who: listers(), Verb: VerbList, Query: KeyQuery{}, Response: PublicKey{},
 			Doing: "asking for the public key",
 			Doc:   "The public half of one version. AES keys have none and are refused with not_allowed."},

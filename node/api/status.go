@@ -124,6 +124,9 @@ const (
 
 	TopicFormerDevice Topic = "former_device" // a device that left with the DKEK, and that no operator has retired
 
+	TopicDeletedInUse    Topic = "deleted_in_use"    // keys that were asked for while their deletion is pending
+	TopicDeletedByClient Topic = "deleted_by_client" // pending deletions that clients have asked for
+
 	TopicKeyCertificate Topic = "key_certificate" // certificates of keys that have expired, or will soon
 	TopicRotation       Topic = "rotation"        // keys whose scheduled rotation is overdue
 	TopicLimit          Topic = "limit"           // a limit of the cluster is at 80 % or more

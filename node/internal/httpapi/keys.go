@@ -20,6 +20,7 @@ func keyEndpoints() map[string]endpoint {
 	return map[string]endpoint{
 		api.KeyList:          withBody(listKeys),
 		api.KeyShow:          withBody(showKey),
+		api.KeyLastUses:      withBody(showLastUses),
 		api.KeyPublic:        withBody(publicKey),
 		api.KeyCreate:        withBody(createKey),
 		api.KeyImport:        withBody(importKey),

@@ -76,6 +76,7 @@ func (o *loner) tryKeys() {
 	file, _ := o.KeyOfExistingCard(hsm.ECDSAP256)
 	o.try(api.KeyImport, api.KeyImportRequest{Name: "old", File: file})
 	o.try(api.KeyShow, api.KeyQuery{Key: "old"})
+	o.try(api.KeyLastUses, api.KeyQuery{Key: "old"})
 	o.try(api.KeyPublic, api.KeyQuery{Key: "old"})
 	o.try(api.KeySchedule, api.KeyScheduleRequest{Key: "old", RotateEverySeconds: 86400})
 	key, err := o.Leader().Key(o.t.Context(), "ec")

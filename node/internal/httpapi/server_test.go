@@ -263,7 +263,8 @@ func TestAClusterOverHTTP(t *testing.T) {
 				continue
 			}
 			query := map[string]string{api.KeyShow: "?key=db/tables", api.KeyPublic: "?key=db/tables", api.CeremonyShow: "?id=" + opened.ID,
-				api.CeremonyAttached: "?id=" + opened.ID, api.Random: "?bytes=16", api.KeyCertificateShow: "?key=db/tables"}
+				api.CeremonyAttached: "?id=" + opened.ID, api.Random: "?bytes=16", api.KeyCertificateShow: "?key=db/tables",
+				api.KeyLastUses: "?key=db/tables"}
 			clustertest.Read[any](t, checked(route.Name, b.Get(m, route.Path+query[route.Name])))
 		}
 		status = clustertest.Read[api.Status](t, b.Get(m, "/v1/status"))

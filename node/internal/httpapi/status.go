@@ -20,6 +20,7 @@ import (
 func (s *Server) Status(ctx context.Context, view *fsm.View, fresh bool) api.Status {
 	var asking sync.WaitGroup
 	asking.Go(func() { s.parts.Drills.Refresh(ctx, view) })
+	asking.Go(func() { s.refreshWanted(ctx, view) })
 	s.parts.Survey.Refresh(ctx, view)
 	asking.Wait()
 	return s.statusAsHeard(view, fresh)

@@ -17,6 +17,7 @@ import (
 	"github.com/keycustodian/keycustodian/node/internal/approval"
 	"github.com/keycustodian/keycustodian/node/internal/balance"
 	"github.com/keycustodian/keycustodian/node/internal/device"
+	"github.com/keycustodian/keycustodian/node/internal/lastuse"
 	"github.com/keycustodian/keycustodian/node/internal/limit"
 	"github.com/keycustodian/keycustodian/node/internal/local"
 	"github.com/keycustodian/keycustodian/node/internal/operr"
@@ -32,6 +33,7 @@ type Keys struct {
 	rules         *approval.Rules
 	opener        Opener
 	Uses          useLog
+	LastUses      *lastuse.Tracker
 	Log           LogKeys
 	Limits        *limit.Limits
 	others        *balance.Others
@@ -57,6 +59,7 @@ func New(n *local.Node, config Config) *Keys {
 	return &Keys{
 		node: n, device: config.Device, pins: config.Pins, rules: config.Rules, opener: config.Opener, Log: LogKeys{named: config.LogKeys},
 		others: balance.NewOthers(), Uses: useLog{node: n, codeOf: config.CodeOf}, Limits: limit.Open(n), pairs: wait.NewLock(),
+		LastUses: lastuse.Open(n),
 	}
 }
 
@@ -72,6 +75,7 @@ func (k *Keys) Start(m *local.Membership) {
 	local.Handle(k.node, MethodAttached, k.answerAttached)
 	local.Handle(k.node, MethodOffer, k.answerOffer)
 	k.Limits.Start(m)
+	k.LastUses.Start()
 	local.Handle(k.node, MethodLoad, k.answerLoad)
 	k.node.Run(k.node.KeepContact)
 	k.keepSchedules()

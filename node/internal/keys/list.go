@@ -31,7 +31,11 @@ func (k *Keys) Show(view *fsm.View, caller local.Caller, ref string) (*fsm.Key, 
 	if err := k.node.Authorise(view, caller, fsm.List, name); err != nil {
 		return nil, nil, err
 	}
-	return FindVersion(view, ref)
+	key, version, err := FindVersion(view, ref)
+	if client, ok := view.Client(caller.Fingerprint); err == nil && ok && client.Role == fsm.RoleUser {
+		k.LastUses.LookedUp(caller, key.Name, version)
+	}
+	return key, version, err
 }
 
 // List returns a page of [Keys.Visible], and the After of the next page, which is empty at the end.

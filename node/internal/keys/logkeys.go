@@ -93,7 +93,7 @@ func (k *Keys) isPermitted(view *fsm.View, caller local.Caller, key *fsm.Key, ve
 }
 
 // explainEarly adds the way out to the refusal of a use that the program needs before it has its log.
-func (k *Keys) explainEarly(caller local.Caller, refusal string) error {
+func (k *Keys) explainEarly(caller local.Caller, refusal string) *fsm.Error {
 	if k.isEarly(caller) {
 		refusal += ", and that cannot be dealt with before the program's log is attached: if the log needs this key, see Node.PlanLogKey"
 	}

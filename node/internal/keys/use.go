@@ -83,6 +83,7 @@ func (k *Keys) use(ctx context.Context, caller local.Caller, use Use, number uin
 	if number == 0 && (errors.Is(err, hsm.ErrDecryption) || err == nil && use.Verb == fsm.Verify && !used.Valid) && k.wasRotated(ctx, use.Key, used.Version) {
 		used, err = k.useSomewhere(ctx, caller, use, number, route)
 	}
+	k.noteLastUse(caller, &use, used.Version, err)
 	if k.endedHere(used) {
 		if used.Version != 0 {
 			number = used.Version
@@ -181,7 +182,7 @@ func (k *Keys) allowBy(view *fsm.View, age time.Duration, caller local.Caller, u
 	number, used.Version = version.N, version.N
 	permitted := k.isPermitted(view, caller, key, version, use.Verb)
 	if version.State != fsm.Enabled && !permitted {
-		return nil, used, k.explainEarly(caller, fmt.Sprintf("%s@%d is %s", key.Name, number, version.State))
+		return nil, used, &notEnabledError{k.explainEarly(caller, fmt.Sprintf("%s@%d is %s", key.Name, number, version.State)), key.Name, version}
 	}
 	k.noteLogUse(caller, use)
 	if err := use.plan(key); err != nil {

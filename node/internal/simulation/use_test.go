@@ -87,6 +87,11 @@ func (w *world) use(c caller, v *version) {
 	u := useOf(v)
 	w.askApproved(c, v, u.route, u.request, u.answer, w.limited(c)...)
 	w.used(c.person, v, u)
+	if !w.faulty { // a crash may lose the last uses
+		var uses api.LastUses
+		w.ask(c, api.KeyLastUses, api.KeyQuery{Key: v.String()}, &uses)
+		keysStay.require(len(uses.Used) == 1, "whoever deletes %v would not learn of its use: %+v", v, uses)
+	}
 }
 
 // used checks the result of a use.

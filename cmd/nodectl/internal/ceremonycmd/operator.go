@@ -94,7 +94,7 @@ func operatorAdd(a *cli.App) *cobra.Command {
 	c.Flags().StringVar(&name, "name", "", "`NAME` of the operator; else the one in the file, or the file's")
 	c.Flags().IntVar(&approvals, "approvals", 0, "new `NUMBER` of approvals that a ceremony needs; 0 keeps it")
 	f.Add(c)
-	return c
+	return a.Lasting(c)
 }
 
 func operatorRemove(a *cli.App) *cobra.Command {
@@ -120,7 +120,7 @@ members stay: this command lists them, and so does nodectl operator made.`,
 	}
 	c.Flags().IntVar(&approvals, "approvals", 0, "new `NUMBER` of approvals that a ceremony needs; 0 keeps it")
 	f.Add(c)
-	return c
+	return a.Lasting(c)
 }
 
 func operatorList(a *cli.App) *cobra.Command {

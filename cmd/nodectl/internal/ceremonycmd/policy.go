@@ -81,7 +81,7 @@ ends all join tokens, and gives pending deletions the policy's whole wait.`,
 			}
 		})
 	}
-	return c
+	return a.Lasting(c)
 }
 
 func showPolicy(a *cli.App, c *cobra.Command) error {

@@ -19,7 +19,8 @@ func (a *App) Asks(c *cobra.Command) *cobra.Command {
 	f.StringVar(&a.Approval.Reason, "reason", "", "`TEXT` for the record, and for the approvers if any are needed")
 	f.BoolVar(&a.Approval.Wait, "wait", false, "wait for the approvals that are needed, with progress")
 	if f.Lookup("expires") == nil { // a join token has its own
-		SecondsVar(f, &a.Approval.Expires, "expires", 0, "the approvals can be given and used for `DURATION`, 24h at most; else 1h")
+		SecondsVar(f, &a.Approval.Expires, "expires", 0,
+			"the approvals can be given and used for `DURATION`, 24h at most; else 1h. It does not limit the result")
 	}
 	run := c.RunE
 	c.RunE = func(c *cobra.Command, args []string) error {
@@ -44,6 +45,16 @@ func (a *App) Asks(c *cobra.Command) *cobra.Command {
 			return Hint("approvers run nodectl ceremony approve "+said.Pending.Ceremony+"; then repeat this command, or add --wait to it", err)
 		}
 		return err
+	}
+	return c
+}
+
+// Lasting marks a command, with those below it, as one whose result could be taken to end with --expires. It warns that it does not.
+func (a *App) Lasting(c *cobra.Command) *cobra.Command {
+	c.PersistentPostRun = func(ran *cobra.Command, _ []string) {
+		if ran.Flags().Changed("expires") {
+			a.Say("warning: --expires limits only the time for approvals: the right or change itself does not expire, and stays until somebody undoes it")
+		}
 	}
 	return c
 }

@@ -54,6 +54,7 @@ func (c *cluster) endpoints() map[string]endpoint {
 		"keys":         takes(c.keys),
 		"key/types":    takes(c.keyTypes),
 		"key/show":     takes(c.showKey),
+		"key/uses":     takes(c.lastUses),
 		"key/create":   takes(c.createKey),
 		"key/rotate":   takes(c.changeKey(api.KeyRotate)),
 		"key/disable":  takes(c.changeKey(api.KeyDisable)),

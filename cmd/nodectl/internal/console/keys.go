@@ -95,6 +95,12 @@ func (c *cluster) showKey(ctx context.Context, q api.KeyRequest) (any, error) {
 	return c.askKey(ctx, api.KeyShow, q.Key, api.KeyQuery(q))
 }
 
+func (c *cluster) lastUses(ctx context.Context, q api.KeyRequest) (any, error) {
+	var uses api.LastUses
+	err := c.ask(ctx, api.KeyLastUses, api.KeyQuery(q), &uses)
+	return keycmd.ReportUses(q.Key, uses, err), nil
+}
+
 func (c *cluster) changeKey(route string) func(context.Context, api.KeyRequest) (any, error) {
 	return func(ctx context.Context, q api.KeyRequest) (any, error) { return c.askKey(ctx, route, q.Key, q) }
 }

@@ -197,6 +197,7 @@ func (e *examination) findSaid() {
 		api.TopicDisk: localdevice.Warned, api.TopicCeremony: localdevice.Broken, api.TopicReshare: localdevice.Warned,
 		api.TopicDrill: localdevice.Warned, api.TopicDrillDue: localdevice.Warned, api.TopicCopies: localdevice.Warned,
 		api.TopicBackup: localdevice.Warned, api.TopicRule: localdevice.Broken, api.TopicWeakness: localdevice.Warned, api.TopicEscrow: localdevice.Warned,
+		api.TopicDeletedInUse: localdevice.Warned, api.TopicDeletedByClient: localdevice.Warned,
 		api.TopicFormerOperator: localdevice.Warned,
 		api.TopicFormerDevice:   localdevice.Warned,
 		api.TopicKeyCertificate: localdevice.Warned,

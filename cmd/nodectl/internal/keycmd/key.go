@@ -3,6 +3,7 @@ package keycmd
 
 import (
 	"context"
+	"errors"
 	"fmt"
 	"slices"
 	"strings"
@@ -23,13 +24,13 @@ import (
 
 func KeyCommand(a *cli.App) *cobra.Command {
 	return cli.Noun("key", "keys: make, use, rotate, destroy",
-		a.Repeats(keyCreate(a)), a.Repeats(keyImport(a)), keyImportBackup(a), keyExport(a), keyList(a), keyShow(a), keyPublic(a),
+		a.Repeats(keyCreate(a)), a.Lasting(a.Repeats(keyImport(a))), keyImportBackup(a), keyExport(a), keyList(a), keyShow(a), keyPublic(a),
 		a.Asks(keySign(a)), keyVerify(a), keyEncrypt(a), a.Asks(keyDecrypt(a)), a.Asks(keyDerive(a)), a.Asks(keyMAC(a)),
-		certcmd.RequestCommand(a), certcmd.Command(a), keyRule(a), keySet(a), a.Asks(keyRequest(a)), a.Repeats(keySchedule(a)),
+		certcmd.RequestCommand(a), certcmd.Command(a), a.Lasting(keyRule(a)), a.Lasting(keySet(a)), a.Asks(keyRequest(a)), a.Repeats(keySchedule(a)),
 		a.Repeats(keyChange(a, "rotate", "add a version and make it the newest", api.KeyRotate)),
 		a.Repeats(keyChange(a, "disable", "keep a key, or one version, from being used", api.KeyDisable)),
-		a.Asks(a.Repeats(keyChange(a, "enable", "let it be used again", api.KeyEnable))),
-		ceremonycmd.Guarded(a, a.Repeats(keyDelete(a))), a.Repeats(keyChange(a, "undelete", "call off a deletion that waits", api.KeyUndelete)),
+		a.Lasting(a.Asks(a.Repeats(keyChange(a, "enable", "let it be used again", api.KeyEnable)))),
+		a.Lasting(ceremonycmd.Guarded(a, a.Repeats(keyDelete(a)))), a.Repeats(keyChange(a, "undelete", "call off a deletion that waits", api.KeyUndelete)),
 		a.Repeats(keyLabels(a)), a.Repeats(keyDestroyExcept(a)))
 }
 
@@ -192,6 +193,7 @@ func keyChange(a *cli.App, verb, short, route string) *cobra.Command {
 	case "rotate":
 		which = "The versions before it stay as they are: NAME@1 goes on working.\nThe new version is enabled, even if all others are disabled."
 	case "disable":
+		which += "\nPrograms that use it fail at once. A warning says who used it last."
 		which += "\nA later key rotate makes a version that can be used: stop timers that rotate the key.\nIts own schedule leaves it alone."
 	case "enable":
 		which += "\nNAME also enables the versions below min_decryption_version of Vault's Transit API."
@@ -201,25 +203,28 @@ func keyChange(a *cli.App, verb, short, route string) *cobra.Command {
 		Long:    cli.Lower(short) + ".\n\n" + which,
 		Example: "  nodectl key " + verb + " tables-2026",
 		RunE: func(c *cobra.Command, args []string) error {
-			ctx, cancel := a.Context(c)
-			defer cancel()
 			if err := cli.CheckKey(args[0]); err != nil {
 				return err
 			}
 			if verb == "rotate" && strings.Contains(args[0], "@") {
 				return cli.Usage("a key is rotated, not a version of it")
 			}
-			var key api.Key
-			if err := a.Ask(ctx, route, api.KeyRequest{Key: args[0]}, &key); err != nil {
-				return err
-			}
-			switch verb {
-			case "rotate":
-				noteRotated(a, key)
-			case "enable":
-				noteEnabled(a, key)
-			}
-			return showKey(a, key)
+			return a.InSession(c, func(ctx context.Context, s *cli.Session) error {
+				var key api.Key
+				if err := s.Call(ctx, route, api.KeyRequest{Key: args[0]}, &key); err != nil {
+					return err
+				}
+				var uses *api.LastUses
+				switch verb {
+				case "rotate":
+					noteRotated(a, key)
+				case "enable":
+					noteEnabled(a, key)
+				case "disable": // afterwards, so that a slow member does not delay it
+					uses = warnOfUses(ctx, s, args[0])
+				}
+				return showUsedKey(a, key, uses)
+			})
 		},
 	}
 }
@@ -232,7 +237,12 @@ func keyDelete(a *cli.App) *cobra.Command {
 the cluster's policy or --after says otherwise. Until then key undelete calls it
 off. A wait of less than a minute counts as none, also if it comes from the
 policy: then the command asks you, or needs --yes. Old disks and backups are not
-erased. The name of a destroyed key cannot be used again.`,
+erased. The name of a destroyed key cannot be used again.
+
+The key stops working at once, not when the wait ends. A warning says who used it
+last, and key show says so beforehand. During the wait, cluster status warns if the
+key is still asked for. A program that needs it less often, as at its start, may
+not ask in that time: disable such a key first, or choose a longer wait.`,
 		Example: "  nodectl key delete old --after 24h\n  nodectl key delete old@1 --after 0s --yes",
 		RunE: func(c *cobra.Command, args []string) error {
 			if err := cli.CheckKey(args[0]); err != nil {
@@ -256,19 +266,29 @@ erased. The name of a destroyed key cannot be used again.`,
 				// A script need not confirm what can be called off. The request names the wait,
 				// so that it stays the same if the policy changes meanwhile.
 				atOnce := seconds < 60
+				var uses *api.LastUses
+				warnsFirst := a.Asked() && !a.Yes || a.Approval.Wait // otherwise a slow member must not use up the command's time
+				if warnsFirst {
+					uses = warnOfUses(ctx, s, args[0])
+				}
 				if a.Asked() || atOnce {
 					if err := a.Confirm(ctx, deletionOf(args[0], atOnce)); err != nil {
 						return err
 					}
 				}
 				var key api.Key
-				if err := s.Call(ctx, api.KeyDelete, api.KeyDeleteRequest{Key: args[0], AfterSeconds: &seconds}, &key); err != nil {
+				err := s.Call(ctx, api.KeyDelete, api.KeyDeleteRequest{Key: args[0], AfterSeconds: &seconds}, &key)
+				awaitsApprovals := errors.Is(err, &api.Error{Code: api.CodeUnapproved}) && a.Output != "json" // there stderr has only the error
+				if !warnsFirst && (err == nil || awaitsApprovals) {
+					uses = warnOfUses(ctx, s, args[0])
+				}
+				if err != nil {
 					return err
 				}
 				if !atOnce {
 					a.Say("nodectl key undelete %s calls it off", args[0])
 				}
-				return showKey(a, key)
+				return showUsedKey(a, key, uses)
 			})
 		},
 	}

@@ -16,10 +16,19 @@ import (
 	"github.com/keycustodian/keycustodian/node/api"
 )
 
-func showKey(a *cli.App, key api.Key) error {
+// shownKey is a key in JSON.
+type shownKey struct {
+	api.Key
+	LastUses *api.LastUses `json:"last_uses,omitempty"`
+}
+
+func showKey(a *cli.App, key api.Key) error { return showUsedKey(a, key, nil) }
+
+// showUsedKey shows a key. Only JSON has its uses: in text they go to stderr, which the caller does.
+func showUsedKey(a *cli.App, key api.Key, uses *api.LastUses) error {
 	warnOfOneHome(a, key)
 	warnIfLocked(a, key)
-	return a.Show(key, func(w io.Writer) {
+	return a.Show(shownKey{key, uses}, func(w io.Writer) {
 		cli.Row(w, "name", key.Name)
 		cli.Row(w, "type", key.Type)
 		cli.Row(w, "usage", cli.JoinVerbs(key.Usage))
@@ -175,18 +184,26 @@ func countStates(k api.Key) string {
 func keyShow(a *cli.App) *cobra.Command {
 	return &cobra.Command{
 		Use: "show NAME", Short: "show a key and its versions", Args: cobra.ExactArgs(1),
+		Long: `Shows a key and its versions. Operators, auditors and clients with the right manage
+also see who last used it, and which nodes' uses are not known. That goes to
+stderr, or with -o json into the field last_uses.`,
 		Example: "  nodectl key show tables-2026",
 		RunE: func(c *cobra.Command, args []string) error {
-			ctx, cancel := a.Context(c)
-			defer cancel()
 			if err := cli.CheckKey(args[0]); err != nil {
 				return err
 			}
-			var key api.Key
-			if err := a.Ask(ctx, api.KeyShow, api.KeyQuery{Key: args[0]}, &key); err != nil {
+			return a.InSession(c, func(ctx context.Context, s *cli.Session) error {
+				var key api.Key
+				if err := s.Call(ctx, api.KeyShow, api.KeyQuery{Key: args[0]}, &key); err != nil {
+					return err
+				}
+				report := askUses(ctx, s, args[0])
+				err := showUsedKey(a, key, report.Uses)
+				if a.Output != "json" {
+					report.say(a, "note")
+				}
 				return err
-			}
-			return showKey(a, key)
+			})
 		},
 	}
 }

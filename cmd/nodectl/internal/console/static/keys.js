@@ -94,11 +94,13 @@ actions.copyPublic = () => navigator.clipboard.writeText(last.public_pem).then(
   () => show($("#key-news"), notice("good", "The public key was copied.")),
   (error) => show($("#key-news"), problem(error)));
 
+const useLines = ({ lines }) => lines?.map((line) => h("div", {}, h("bdi", {}, line)));
+
 const lookAtKey = watch({
   every: 3000,
   wanted: () => details.open,
-  look: () => ask("key/show", { key: opened }),
-  draw(k) {
+  look: () => Promise.all([ask("key/show", { key: opened }), ask("key/uses", { key: opened })]),
+  draw([k, uses]) {
     last = k;
     const newest = k.versions.at(-1);
     show($("#key-body"),
@@ -107,7 +109,7 @@ const lookAtKey = watch({
         fact("approvals", k.rule_text ?? "none are needed"),
         k.rotate_at && fact("next rotation", when(k.rotate_at)),
         k.clients?.length > 0 && fact("clients", `only ${k.clients.map((c) => (k.absent_clients?.includes(c) ? `${c} (gone)` : c)).join(", ")}`),
-        fact("copies", k.copies), fact("created", when(k.created_at))),
+        fact("copies", k.copies), fact("created", when(k.created_at)), uses.lines && fact("last use", useLines(uses))),
       newest?.homes?.length === 1 && !newest.delete_at &&
         notice("warn", `Only the device of ${newest.homes[0]} can hold the newest version. If it dies, the key comes back only into one of its kind.`),
       publicKey(k),
@@ -140,6 +142,13 @@ function sayLoss() {
 
 wait.addEventListener("change", sayLoss);
 
+// sayUses says who last used the key of a change. The change need not wait for that.
+async function sayUses(mine) {
+  show($("#change-uses"), h("p", { class: "quiet" }, "Asking the nodes who used it…"));
+  const said = await ask("key/uses", { key: mine.ref }).then((uses) => (uses.warns ? notice("warn", useLines(uses)) : useLines(uses)), problem);
+  if (mine === asked) show($("#change-uses"), said);
+}
+
 async function confirmChange(verb, ref) {
   const { title, what, danger } = changes[verb];
   const mine = (asked = { verb, ref });
@@ -152,7 +161,9 @@ async function confirmChange(verb, ref) {
   show(wait);
   $("#change-go").className = danger ? "primary danger" : "primary";
   $("#deleting").hidden = $("#deleting").disabled = verb !== "delete";
+  show($("#change-uses"));
   openDialog(change);
+  if (danger) sayUses(mine);
   if (verb !== "delete") return;
   try {
     mine.terms = await ask("key/deletion", { key: ref });

@@ -1,0 +1,60 @@
+package httpapi
+
+import (
+	"context"
+	"fmt"
+	"time"
+
+	"github.com/keycustodian/keycustodian/fsm"
+	"github.com/keycustodian/keycustodian/internal/words"
+	"github.com/keycustodian/keycustodian/node/api"
+	"github.com/keycustodian/keycustodian/node/internal/local"
+)
+
+func showLastUses(ctx context.Context, r *request, q *api.KeyQuery) (api.LastUses, error) {
+	if err := r.refreshView(ctx); err != nil {
+		return api.LastUses{}, err
+	}
+	return r.server.keys.LastUsesOf(ctx, r.view, r.asCaller(), r.caller.Role, q.Key)
+}
+
+// refreshWanted asks the members which deleted keys are still asked for.
+func (s *Server) refreshWanted(ctx context.Context, view *fsm.View) {
+	if s.keys.Ready() == nil {
+		s.keys.LastUses.Refresh(ctx, view)
+	}
+}
+
+// wantedWarning names the versions that were asked for while their deletion is pending.
+func (s *Server) wantedWarning(w *warnings, view *fsm.View) {
+	if s.keys.Ready() != nil {
+		return
+	}
+	var wanted examples
+	for _, e := range s.keys.LastUses.Wanted(view) {
+		wanted.add(func() string {
+			return fmt.Sprintf("%s@%d (by %s %.64s at %s)", e.Key, e.Version, e.Kind, api.OneLine(e.Caller), local.LogTime(e.At).Format(time.RFC3339))
+		})
+	}
+	w.add(api.TopicDeletedInUse, wanted.count > 0, "deleted, but still asked for: %s. To keep a key, run nodectl key undelete KEY before its wait ends", wanted)
+}
+
+// clientDeletionWarning names the pending deletions that clients have asked for. A program may delete a key by accident.
+func clientDeletionWarning(w *warnings, view *fsm.View) {
+	var deleted examples
+	for class, count := range view.Census() {
+		if class.DeletedByClient {
+			deleted.count += count
+		}
+	}
+	for v := range view.PendingVersions() {
+		if len(deleted.names) == min(deleted.count, examplesNamed) {
+			break
+		}
+		if v.Deleted.ByClient() {
+			deleted.names = append(deleted.names, fmt.Sprintf("%s (deleted by %s)", nameOfVersion(view, v), v.Deleted.By.Name))
+		}
+	}
+	w.add(api.TopicDeletedByClient, deleted.count > 0, "%s will be destroyed at a client's request: %s. If that is a mistake, run nodectl key undelete KEY",
+		words.Count(deleted.count, "key version"), deleted)
+}
