@@ -268,7 +268,7 @@ func TestVersionsAndStates(t *testing.T) {
 		if err != nil || second.Version() != 2 {
 			t.Fatalf("rotate: %v", err)
 		}
-		if err := m.DeleteKey(ctx, "k@2", time.Hour); err != nil {
+		if err := m.DeleteKey(ctx, "k", time.Hour); err != nil {
 			t.Fatal(err)
 		}
 		// Later changes of the version do not change the answer to the rotation.
@@ -278,7 +278,7 @@ func TestVersionsAndStates(t *testing.T) {
 		if _, err := m.RotateKey(ctx, "k", clustertest.RequestID(10)); !errors.Is(err, fsm.WrongState) {
 			t.Fatalf("another rotation then: %v", err)
 		}
-		if err := m.UndeleteKey(ctx, "k@2"); err != nil {
+		if err := m.UndeleteKey(ctx, "k"); err != nil {
 			t.Fatal(err)
 		}
 		if again, err := m.RotateKey(ctx, "k", clustertest.RequestID(9)); err != nil || again.Version() != 2 {
