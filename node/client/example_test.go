@@ -52,3 +52,32 @@ func ExampleWithApproval() {
 	signature, err := signer.Sign(rand.Reader, digest[:], crypto.SHA256)
 	fmt.Printf("%x %v", signature, err)
 }
+
+// With Config.File, the program's next start knows the nodes that have joined meanwhile.
+func ExampleConfig_file() {
+	content, err := os.ReadFile("app.pem")
+	if err != nil {
+		log.Fatal(err)
+	}
+	own, err := client.ParseKey(content)
+	if err != nil {
+		log.Fatal(err)
+	}
+	file, err := client.ReadClusterFile("cluster.json")
+	if err != nil {
+		log.Fatal(err)
+	}
+	config := file.Config(own)
+	config.File = "cluster.json"
+	c, err := client.New(config)
+	if err != nil {
+		log.Fatal(err)
+	}
+	if _, err := c.Key(context.Background(), "db/tables-2026"); err != nil {
+		log.Print(err)
+	}
+	c.Close()
+	if warning := c.Pins().Warning; warning != nil {
+		log.Print(warning)
+	}
+}

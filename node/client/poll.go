@@ -50,6 +50,7 @@ func (c *Client) poll(ctx context.Context, known Pins, addresses []string) (*pol
 	r.identify = func(ctx context.Context, address string, shown Fingerprint) string {
 		return c.voterOf(ctx, known.Confirmed(), address, shown)
 	}
+	byOperator := c.file != "" && !c.writesFile // who compares the keys of new members, so that only a removal is worth a touch
 	var unusable, refused error
 	tries := make([]error, len(addresses))
 	for o, ok := r.next(asking); ok; o, ok = r.next(asking) {
@@ -73,7 +74,7 @@ func (c *Client) poll(ctx context.Context, known Pins, addresses []string) (*pol
 			continue
 		}
 		p.replies = append(p.replies, said)
-		if p.decided() || !r.atOnce && p.unchanged() {
+		if p.decided() || !r.atOnce && (p.unchanged() || byOperator && said.settled() && stillPinned(known, said.list) == nil) {
 			break
 		}
 		if r.atOnce && said.settled() {
