@@ -3,7 +3,6 @@ package e2e
 import (
 	"os"
 	"path/filepath"
-	"regexp"
 	"runtime"
 	"testing"
 
@@ -12,21 +11,11 @@ import (
 	"github.com/keycustodian/keycustodian/internal/testcache"
 )
 
-// lastRelease returns the name and the commit of the newest release in the changelog.
-func lastRelease(t *testing.T) (name, commit string) {
-	t.Helper()
-	changes, err := os.ReadFile("../../../CHANGELOG.md")
-	found := regexp.MustCompile(`(?m)^## (\S+) \(commit (\w+)\)`).FindSubmatch(changes)
-	if found == nil {
-		t.Fatalf("the changelog names no release: %v", err)
-	}
-	return string(found[1]), string(found[2])
-}
-
-// releasedPackages returns a folder with the deb of the last release, made by that release's own tool, with its scripts and units.
+// releasedPackages returns a folder with the deb of 0.2.0, made by that release's own tool. It is the newest release
+// whose scripts and units differ from those of this build.
 func releasedPackages(t *testing.T) string {
 	t.Helper()
-	name, commit := lastRelease(t)
+	const name, commit = "0.2.0", "62f5b3d"
 	program := releasetest.Release{Commit: commit}.Nodectl(t)
 	return testcache.Path(t, "packages-"+commit+"-"+runtime.GOARCH, func(folder string) {
 		mustRun(t, `git -C ../../.. archive "$1" | tar -C "$2" -x

@@ -27,7 +27,7 @@ const (
 )
 
 // Three Debian machines with a running systemd get their packages from apt, and follow the manual for node and agent: a and b
-// with the last release, c with this version. Then the packages are upgraded, changed and removed while clients make and use keys.
+// with 0.2.0, c with this version. Then the packages are upgraded, changed and removed while clients make and use keys.
 //
 // The guests have no TPM, so the seal secret is on "another disk", as docs/seal-secret.md describes. LimitMEMLOCK is lower than in
 // the unit where this process may not raise its own limit.
