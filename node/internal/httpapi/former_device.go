@@ -48,7 +48,7 @@ func formerDevices(view *fsm.View) (all []api.FormerDevice) {
 }
 
 // formerWarnings warns of devices that left with the DKEK, or with a former one. A lost one is a weakness while it opens a live key.
-func formerWarnings(w *warnings, view *fsm.View, status *api.Status) {
+func formerWarnings(w *warnings, view *fsm.View) {
 	for d := range view.FormerDevices() {
 		which, heals := "the DKEK", "replace the DKEK and rotate the keys, see docs/stolen.md"
 		e := d.Exposure(view)

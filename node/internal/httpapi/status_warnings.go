@@ -106,7 +106,7 @@ func (s *Server) warnings(view *fsm.View, status *api.Status, drillDue string) w
 	files := facts.FilesWarning()
 	w.add(api.TopicEscrow, files != "", "%s", files)
 	s.backupWarnings(&w, view, status.Backup)
-	formerWarnings(&w, view, status)
+	formerWarnings(&w, view)
 	ruleWarnings(&w, view, cluster.Operators)
 	absentClientWarnings(&w, view)
 	formerOperatorWarnings(&w, view, status.Keys)
