@@ -433,7 +433,6 @@ func (c *Client) exchange(req *http.Request, call *call, read func(io.Reader) er
 	defer done()
 	defer answer.Body.Close()
 	a := Answer{Node: answer.Header.Get(api.HeaderNode), StateAge: -1}
-	c.refreshIfDue(call, answer)
 	if w.shown != nil && answer.TLS != nil {
 		*w.shown = sha256.Sum256(answer.TLS.PeerCertificates[0].RawSubjectPublicKeyInfo)
 	}
@@ -443,6 +442,7 @@ func (c *Client) exchange(req *http.Request, call *call, read func(io.Reader) er
 	if seconds, err := strconv.ParseFloat(answer.Header.Get(api.HeaderStateAge), 64); err == nil && seconds >= 0 && seconds < 1e9 {
 		a.StateAge = time.Duration(seconds * float64(time.Second))
 	}
+	c.refreshIfDue(call, answer, a.StateAge)
 	if read != nil && answer.StatusCode/100 == 2 {
 		return a, nil, read(answer.Body)
 	}

@@ -16,3 +16,6 @@ func (c *Client) SetTransport(transport http.RoundTripper) { c.http.Transport = 
 
 // Soon is how long a use of a key waits before the next node is asked too.
 const Soon = soon
+
+// AwaitRefresh returns when the refresh in the background has ended.
+func (c *Client) AwaitRefresh() { c.refresher.wait(true) }

@@ -171,7 +171,12 @@ func (c *Client) take(p *poll, list api.Cluster, confirmed, automatic bool) erro
 		defer c.http.CloseIdleConnections() // a pin is checked only when a connection is made
 	}
 	c.ownAddresses = c.ownAddresses && automatic
+	former := slices.Concat(c.addresses[c.current:], c.addresses[:c.current])
 	c.setMembers(next)
+	if automatic && !c.ownAddresses { // the program may have put its nearest node first
+		kept := slices.DeleteFunc(former, func(address string) bool { return !slices.Contains(c.addresses, address) })
+		c.addresses, c.current = withAddresses(kept, next.all()), 0
+	}
 	return nil
 }
 

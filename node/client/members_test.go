@@ -3,6 +3,7 @@ package client_test
 import (
 	"errors"
 	"net"
+	"net/http"
 	"os"
 	"path/filepath"
 	"slices"
@@ -165,6 +166,45 @@ func TestAddressesThatTheUserChoseStay(t *testing.T) {
 	memberstest.Agree(7, p.b, p.c, p.y)
 	if got := p.run("b c y", "").Addresses(); !slices.Equal(got, []string{byName(p.b), byName(p.c), p.y.Address}) {
 		t.Errorf("written into the file: the addresses are %v", got)
+	}
+}
+
+func TestAProgramKeepsAskingItsNearestNodeFirst(t *testing.T) {
+	p := newApplication(t)
+	config := (&client.ClusterFile{Cluster: memberstest.Agree(3, p.a, p.b, p.c)}).Config(newKey(t))
+	slices.Reverse(config.Addresses)
+	c := dial(t, config)
+	memberstest.Agree(5, p.x, p.b, p.c)
+	if _, err := c.Do(t.Context(), api.WhoAmI, nil, nil); err != nil {
+		t.Fatal(err)
+	}
+	c.AwaitRefresh()
+	if got, want := c.Addresses(), []string{p.c.Address, p.b.Address, p.x.Address}; !slices.Equal(got, want) {
+		t.Errorf("the addresses are %v, want %v", got, want)
+	}
+}
+
+// One node answers without a majority, and the others hang.
+func TestAnOutageHardlyDelaysTheEndOfAProgram(t *testing.T) {
+	p := newApplication(t)
+	for announced, limit := range map[string]time.Duration{"1.2": 0, "1.4": time.Second} { // the file has 1.3
+		synctest.Test(t, func(t *testing.T) {
+			c := p.start()
+			c.SetAliveTimeout(time.Minute, time.Minute)
+			c.SetTransport(elsewhere(func(r *http.Request) (*http.Response, error) {
+				if !strings.HasSuffix(r.URL.Path, "/sign") {
+					return after(time.Hour, r)
+				}
+				header := http.Header{api.HeaderMembers: {announced}, api.HeaderStateAge: {"60"}}
+				return &http.Response{StatusCode: http.StatusOK, Header: header, Body: http.NoBody}, nil
+			}))
+			began := time.Now()
+			_, err := c.Do(t.Context(), api.KeySign, api.SignRequest{Key: "k"}, nil)
+			c.Close()
+			if took := time.Since(began); err != nil || took > limit {
+				t.Errorf("with list %s it took %v: %v", announced, took, err)
+			}
+		})
 	}
 }
 

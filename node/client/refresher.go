@@ -2,6 +2,7 @@ package client
 
 import (
 	"context"
+	"fmt"
 	"net/http"
 	"sync"
 	"time"
@@ -18,6 +19,8 @@ const (
 	refreshPause = time.Second
 	// refreshTimeout bounds an automatic refresh.
 	refreshTimeout = 5 * time.Second
+	// outageWait is how long the end of a program waits for a refresh that began at a node without a majority.
+	outageWait = time.Second
 )
 
 // refresher says when a client refreshes its members by itself. Only an answer starts a refresh, so an
@@ -31,11 +34,12 @@ type refresher struct {
 	announced string             // the api.HeaderMembers at the last refresh
 	done      chan struct{}      // of the refresh that runs, or nil
 	cancel    context.CancelFunc // of that refresh
+	inOutage  bool               // that refresh began at a node without a majority
 }
 
 // refreshIfDue starts a refresh in the background if an answer announces other members, or the last
 // refresh was long ago.
-func (c *Client) refreshIfDue(call *call, answer *http.Response) {
+func (c *Client) refreshIfDue(call *call, answer *http.Response, stateAge time.Duration) {
 	r := &c.refresher
 	if !r.enabled || call.route.Name == api.ClusterShow || call.route.Name == api.ClusterSuccessions ||
 		answer.StatusCode == http.StatusUnauthorized || answer.StatusCode == http.StatusForbidden {
@@ -47,12 +51,13 @@ func (c *Client) refreshIfDue(call *call, answer *http.Response) {
 	}
 	r.mu.Lock()
 	defer r.mu.Unlock()
-	if r.done != nil || now.Before(r.notBefore) || now.Before(r.due) && (announced == "" || announced == r.announced) {
+	if r.done != nil || now.Before(r.notBefore) || now.Before(r.due) && (announced == "" || announced == r.announced || c.knowsNewerThan(announced)) {
 		return
 	}
 	ctx, cancel := approvalwait.Timeout(context.Background(), refreshTimeout)
 	former := r.announced
 	r.due, r.announced, r.done, r.cancel = now.Add(refreshEvery), announced, make(chan struct{}), cancel
+	r.inOutage = !reply{age: stateAge}.settled()
 	go func() {
 		defer cancel()
 		before := c.Pins()
@@ -71,16 +76,26 @@ func (c *Client) refreshIfDue(call *call, answer *http.Response) {
 	}()
 }
 
+// knowsNewerThan reports whether the client's list is newer than an announced one. A node that was restarted
+// without a majority announces the list of its last snapshot.
+func (c *Client) knowsNewerThan(announced string) bool {
+	var list api.Cluster
+	_, err := fmt.Sscanf(announced, "%d.%d", &list.Incarnation, &list.Changes)
+	return err == nil && list.OlderThan(c.Pins().Cluster)
+}
+
 // wait returns when the refresh that runs has ended. Without finish, it ends it.
 func (r *refresher) wait(finish bool) {
 	r.mu.Lock()
-	done, cancel := r.done, r.cancel
+	done, cancel, inOutage := r.done, r.cancel, r.inOutage
 	r.mu.Unlock()
 	if done == nil {
 		return
 	}
 	if !finish {
 		cancel()
+	} else if inOutage {
+		defer time.AfterFunc(outageWait, cancel).Stop()
 	}
 	<-done
 }

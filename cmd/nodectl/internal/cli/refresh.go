@@ -29,7 +29,16 @@ var ErrMemberGone = errors.New("is no longer a member, or has another key")
 // fail the command, which is done.
 func (s *Session) End(ctx context.Context) {
 	if s.follows {
-		s.Close() // waits for the client's own refresh
+		closed := make(chan struct{})
+		go func() {
+			defer close(closed)
+			s.Close() // waits for the client's own refresh
+		}()
+		select {
+		case <-closed:
+		case <-ctx.Done(): // a signal, or --timeout
+			return
+		}
 		pins := s.Pins()
 		s.sayCame(pins.Cluster)
 		if pins.Warning != nil {

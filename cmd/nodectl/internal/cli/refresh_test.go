@@ -1,6 +1,7 @@
 package cli
 
 import (
+	"context"
 	"crypto"
 	"errors"
 	"io"
@@ -9,6 +10,7 @@ import (
 	"testing"
 	"time"
 
+	"github.com/keycustodian/keycustodian/internal/clusterfile"
 	"github.com/keycustodian/keycustodian/internal/clusterfile/memberstest"
 	"github.com/keycustodian/keycustodian/node/api"
 	"github.com/keycustodian/keycustodian/node/client"
@@ -111,5 +113,19 @@ func TestALongSessionKeepsOperatorsThatWerePinnedMeanwhile(t *testing.T) {
 	f.must(long.Freshen(t.Context()))
 	if file := f.session("operator").File; file.Operators.Number != 2 || len(file.Cluster.Members) != 4 {
 		t.Errorf("the file has set %d and %d members", file.Operators.Number, len(file.Cluster.Members))
+	}
+}
+
+func TestAnInterruptedCommandDoesNotWaitForTheRefresh(t *testing.T) {
+	f := newSharedFile(t)
+	defer clusterfile.Lock(f.path)() // holds the refresh up
+	memberstest.Agree(5, f.a, f.b, f.x)
+	s := f.session("client")
+	ctx, interrupt := context.WithCancel(t.Context())
+	f.must(s.Call(ctx, api.WhoAmI, nil, nil))
+	interrupt()
+	s.End(ctx)
+	if got := memberstest.Names(s.storedFile().Cluster.Members); got != "a b c" {
+		t.Errorf("it waited until the file had %q", got)
 	}
 }
