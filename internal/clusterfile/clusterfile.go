@@ -16,7 +16,7 @@ import (
 const format = 1
 
 // Write atomically replaces the file at clusterPath+suffix with a value in JSON. The file gets the mode
-// of the cluster file, or 0600 if there is none yet.
+// and, if possible, the owner of the cluster file, or 0600 if there is none yet.
 func Write[T any](clusterPath, suffix string, value T) error {
 	content, err := json.MarshalIndent(value, "", "  ")
 	if err != nil {
@@ -29,6 +29,7 @@ func Write[T any](clusterPath, suffix string, value T) error {
 	}
 	defer os.Remove(beside.Name())
 	if cluster, err := os.Stat(clusterPath); err == nil {
+		copyOwner(beside, cluster)
 		beside.Chmod(cluster.Mode().Perm()) // fails only on disks without modes
 	}
 	_, err = beside.Write(append(content, '\n'))
