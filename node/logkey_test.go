@@ -41,6 +41,23 @@ func TestWhatWouldStopTheKeyOfALogIsRefused(t *testing.T) {
 	})
 }
 
+func TestAProgramWaitsForNoElectionBeforeItHasItsLog(t *testing.T) {
+	t.Parallel()
+	synctest.Test(t, func(t *testing.T) {
+		g := startSealed(t)
+		g.kill(g.members...)
+		g.opened = func(n *node.Node) {
+			began := time.Now()
+			if _, err := n.ListKeys(t.Context(), node.KeyFilter{}); err != nil || time.Since(began) > 0 {
+				t.Errorf("the list of keys took %v: %v", time.Since(began), err)
+			}
+		}
+		for _, p := range g.members {
+			g.start(p, true)
+		}
+	})
+}
+
 // A node that does not know the key of the log has accepted a rule for it, or has disabled it.
 func TestApproversLetALogStartAgain(t *testing.T) {
 	t.Parallel()

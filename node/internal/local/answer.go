@@ -40,7 +40,11 @@ func (n *Node) HasQuorum() bool {
 // for the first election, as long as the log's requests wait for a leader.
 func (n *Node) AwaitQuorum(ctx context.Context) bool {
 	if m := n.membership.Load(); m != nil && m.Log.LastContact().IsZero() {
-		return m.Log.AwaitLeader(ctx)
+		select {
+		case <-m.Log.Begun():
+			return m.Log.AwaitLeader(ctx)
+		default: // a host holds no election before it has attached its log, and may need this answer for that
+		}
 	}
 	return n.HasQuorum()
 }
