@@ -2,6 +2,7 @@ package httpapi
 
 import (
 	"context"
+	"errors"
 	"fmt"
 	"time"
 
@@ -15,7 +16,13 @@ func showLastUses(ctx context.Context, r *request, q *api.KeyQuery) (api.LastUse
 	if err := r.refreshView(ctx); err != nil {
 		return api.LastUses{}, err
 	}
-	return r.server.keys.LastUsesOf(ctx, r.view, r.asCaller(), r.caller.Role, q.Key)
+	uses, err := r.server.keys.LastUsesOf(ctx, r.view, r.asCaller(), r.caller.Role, q.Key)
+	if errors.Is(err, fsm.NotAllowed) {
+		// This refusal is final even without a majority. Each key show of a client that may only list gets it,
+		// and would otherwise wait for the nodes that are down.
+		r.unconfirmed = nil
+	}
+	return uses, err
 }
 
 // refreshWanted asks the members which deleted keys are still asked for.

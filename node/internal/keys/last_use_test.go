@@ -73,6 +73,19 @@ func TestLastUseAtAnotherNode(t *testing.T) {
 	})
 }
 
+func TestAMemberThatIsKnownToBeDownHardlyDelaysLastUses(t *testing.T) {
+	t.Parallel()
+	synctest.Test(t, func(t *testing.T) {
+		f := start(t, nodetest.Options{})
+		f.Network.Isolate(f.follower.Host)
+		virtualtime.Sleep(2 * time.Minute)
+		began := time.Now()
+		if got := f.lastUses("k"); len(got.Silent) != 1 || time.Since(began) > 200*time.Millisecond {
+			t.Errorf("after %v: %+v", time.Since(began), got)
+		}
+	})
+}
+
 func TestWhoSeesLastUses(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
@@ -94,6 +107,14 @@ func TestWhoSeesLastUses(t *testing.T) {
 		if got := f.lastUses("k"); len(got.Used)+len(got.Refused) > 0 {
 			t.Errorf("nobody has used the key: %+v", got)
 		}
+
+		for _, m := range f.Members {
+			if m != f.leader {
+				m.Crash()
+			}
+		}
+		virtualtime.Sleep(time.Minute)
+		f.wantCode("without a majority", ask(lister), api.CodeNotAllowed)
 	})
 }
 

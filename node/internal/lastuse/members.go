@@ -19,6 +19,8 @@ const (
 	methodWanted = "key.wanted"
 
 	askTimeout = time.Second
+	// downTimeout replaces it for a member that did not answer when it was last asked for its report.
+	downTimeout = 200 * time.Millisecond
 	// maxWanted is the most events in an answer to methodWanted.
 	maxWanted = 100
 	// maxAsked is the most versions in a question. A key may be shown with a few more than fsm.MaxVersions.
@@ -60,6 +62,11 @@ func (t *Tracker) OfKey(ctx context.Context, view *fsm.View, key string, version
 	}
 	q := question{key, versions}
 	results := local.AskMembers(ctx, t.node, view, askTimeout, func(ctx context.Context, m *fsm.Member) (r result) {
+		if !t.node.Reachable(m.ID) {
+			var cancel context.CancelFunc
+			ctx, cancel = context.WithTimeout(ctx, t.node.Stretch(downTimeout))
+			defer cancel()
+		}
 		if m.ID == t.node.ID() {
 			r.answer, r.err = t.answerOfKey(ctx, m, q)
 		} else {
