@@ -60,7 +60,7 @@ func openEscrow(ctx context.Context, a *cli.App, name, identity string) (*escrow
 	hint := "nodectl dkek escrow writes such files, NAME.escrow"
 	content, err := cli.ReadFile(ctx, name, escrow.MaxFile, hint)
 	if err != nil {
-		return nil, nil, err
+		return nil, nil, cli.SecretFileError("FILE", err, secret.ShownKeyPath)
 	}
 	f, err := escrow.Parse(content)
 	if err != nil {

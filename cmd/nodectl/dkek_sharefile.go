@@ -20,7 +20,7 @@ func readShareFiles(ctx context.Context, files []string) ([][]byte, error) {
 	for _, name := range files {
 		content, err := cli.ReadFile(ctx, name, keyblob.ShareFile, hint)
 		if err != nil {
-			return nil, err
+			return nil, cli.SecretFileError("FILE", err, secret.ShownKeyPath) // it may be the password, or the share itself
 		}
 		if len(content) != keyblob.ShareFile || !bytes.HasPrefix(content, []byte("Salted__")) {
 			return nil, cli.Hint(hint, fmt.Errorf("%s is no share file: such a file has %d bytes and begins with Salted__", name, keyblob.ShareFile))

@@ -23,7 +23,7 @@ const shortestSecret = 4
 var usualNames = []string{"seal", "pin", "so-pin", "token", "passphrase", "password"}
 
 // keyExtensions end the names of files, but no encoding of a key or a join token.
-var keyExtensions = []string{".pem", ".key", ".pub", ".crt", ".der", ".p12", ".pfx", ".json", ".txt", ".age", ".token"}
+var keyExtensions = []string{".pem", ".key", ".pub", ".crt", ".der", ".p12", ".pfx", ".json", ".txt", ".age", ".token", ".pbe", ".escrow"}
 
 // ShownPath returns the path of a secret's file for a message, or Redacted if nothing shows that it is a
 // path: neither the file nor its first folder exists, and the file has no usual name.
