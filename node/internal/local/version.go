@@ -99,12 +99,20 @@ func (n *Node) AwaitNumber(ctx context.Context, version uint64, what string) err
 	return n.awaitVersion(ctx, version, what)
 }
 
-// EnableOwnVersion gives a new cluster the newest command version of its first node.
+// EnableOwnVersion gives a new cluster the newest command version of its first node. It leaves a cluster with a DKEK as it
+// is: a node that has not read its log yet takes a repeated Init for an interrupted one.
 func (n *Node) EnableOwnVersion(ctx context.Context) error {
 	if err := n.awaitVersion(ctx, min(n.ReadsTo(), fsm.AutomaticVersion), "all commands of this build"); err != nil {
 		return err
 	}
-	_, err := n.Upgrade(ctx, n.Self())
+	view, err := n.Consistent(ctx)
+	if err != nil {
+		return err
+	}
+	if _, inUse := view.Proven(); inUse {
+		return nil
+	}
+	_, err = n.Upgrade(ctx, n.Self())
 	return err
 }
 

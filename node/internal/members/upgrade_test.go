@@ -81,3 +81,23 @@ func TestARestoreReturnsToTheEnabledVersion(t *testing.T) {
 		})
 	}
 }
+
+// A program calls Init at each start. The node has not read its log by then, so it takes that for an interrupted Init.
+func TestARepeatedInitEnablesNothing(t *testing.T) {
+	t.Parallel()
+	clustertest.NeedsOwnRaft(t)
+	synctest.Test(t, func(t *testing.T) {
+		c := nodetest.StartWith(t, 3, nodetest.Options{Configure: func(m *nodetest.Member) { m.Config.Memory.ReadUpTo(fsm.AutomaticVersion) }})
+		installThisBuild(c.Members...)
+		first := c.Members[0]
+		first.Crash()
+		first.Start()
+		_, err := first.Node.Init(t.Context(), node.InitOptions{Operators: []node.Operator{c.Operators[0].Public()}})
+		if !errors.Is(err, node.ErrHasCluster) {
+			clustertest.Must(t, err)
+		}
+		if got := commandVersion(c.Leader()); got != fsm.AutomaticVersion {
+			t.Errorf("the version is %d", got)
+		}
+	})
+}
