@@ -2,6 +2,7 @@ package ceremony
 
 import (
 	"context"
+	"fmt"
 
 	"github.com/keycustodian/keycustodian/dkek"
 	"github.com/keycustodian/keycustodian/fsm"
@@ -32,7 +33,11 @@ func (r *runner) awaitOtherDevices(ctx context.Context, open *fsm.Open) error {
 	}
 	r.node.RefreshReports(ctx, view)
 	facts := r.all.survey.Facts(view)
-	return unlessAccepted(facts, facts.OutageNow(r.node.ID()), open.Reason)
+	err = unlessAccepted(facts, facts.OutageNow(r.node.ID()), open.Reason)
+	if err != nil && !facts.Hosted { // nodectl dkek rekey would only wait for this ceremony, whose reason is signed
+		return fmt.Errorf("%w, after nodectl ceremony deny %v", err, r.id)
+	}
+	return err
 }
 
 func unlessAccepted(facts safety.Facts, outage, reason string) error {

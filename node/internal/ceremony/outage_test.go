@@ -95,6 +95,28 @@ func TestARefillChecksAgainBeforeItErases(t *testing.T) {
 	})
 }
 
+// The reason of a refill is signed, so one that waits cannot accept the outage afterwards.
+func TestAWaitingRefillSaysHowToAcceptTheOutage(t *testing.T) {
+	clustertest.NeedsOwnRaft(t)
+	t.Parallel()
+	synctest.Test(t, func(t *testing.T) {
+		r := startWithCards(t, 2)
+		m := r.Members[0]
+		clustertest.RekeyUpTo(r.Cluster, api.RekeyRefill)
+		id := clustertest.OpenProvision(t, m, node.CeremonyOptions{})
+		r.pull(r.Members[1])
+		r.Approve(id, 1)
+		virtualtime.Sleep(15 * time.Second)
+		waiting, err := m.Ceremony(t.Context(), id)
+		clustertest.Must(t, err)
+		wantText(t, waiting.Trouble, "--accept-outage", "nodectl ceremony deny "+id.String())
+		clustertest.Deny(t, r.Cluster, id)
+		id = clustertest.OpenProvision(t, m, node.CeremonyOptions{Reason: api.OutageAccepted})
+		r.Approve(id, 1)
+		r.Done(id)
+	})
+}
+
 func TestTwoCardsAreNotErasedAtOnce(t *testing.T) {
 	clustertest.NeedsOwnRaft(t)
 	t.Parallel()
