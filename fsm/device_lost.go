@@ -48,7 +48,7 @@ func (t *txn) addFormer(d FormerDevice) *Error {
 	if known, ok := t.formerDevice(d.Serial); ok {
 		next = *known
 		next.Lost, next.Index, next.Time = cmp.Or(known.Lost, d.Lost), max(known.Index, d.Index), max(known.Time, d.Time)
-		if d.KCV == t.cluster().Proven.KCV {
+		if t.recency(d.KCV) > t.recency(known.KCV) {
 			next.KCV = d.KCV
 		}
 	}

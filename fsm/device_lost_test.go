@@ -66,3 +66,18 @@ func TestKnownDevicesOutlastAnEarlierState(t *testing.T) {
 		t.Errorf("missing: %+v", missing)
 	}
 }
+
+// The device is listed with a DKEK from before the former one, which has wrapped no live key.
+func TestALossRaisesTheDKEKOfAListedDevice(t *testing.T) {
+	l := ready(t, 3)
+	l.createKey("k")
+	l.rekeyToDrop()
+	for _, step := range []struct{ said, want dkek.KCV }{
+		{dkek.KCV{0xee}, dkek.KCV{0xee}}, {labKCV, labKCV}, {dkek.KCV{0xee}, labKCV}, {newKCV, newKCV}, {labKCV, newKCV},
+	} {
+		l.must(l.alice, l.nodes[0], &fsm.DeviceLost{Serial: "card", KCV: step.said, Reason: "stolen"})
+		if got := slices.Collect(l.machine.State().FormerDevices())[0].KCV; got != step.want {
+			t.Errorf("after a loss with %v it is listed with %v, want %v", step.said, got, step.want)
+		}
+	}
+}

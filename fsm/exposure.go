@@ -2,6 +2,7 @@ package fsm
 
 import (
 	"cmp"
+	"slices"
 
 	"github.com/keycustodian/keycustodian/dkek"
 )
@@ -31,7 +32,7 @@ func (d *FormerDevice) Exposure(v *View) Exposure {
 	}
 	// The log entries that a restore or recovery gave up may have refilled a member's device. The row that
 	// counts devices has only the check value of the last one.
-	uncertain := d.Serial == "" || v.Incarnation() > 1 && !zero(d.Node)
+	uncertain := d.Serial == "" || v.Incarnation() > 1 && !zero(d.Node) || v.newestSentTo(d.Node, d.Serial, d.KCV) != d.KCV
 	if uncertain && !v.leftBeforeRekey(d) {
 		return Exposure{KCV: proven.KCV, OpensKeys: true}
 	}
@@ -44,6 +45,37 @@ func (d *FormerDevice) Exposure(v *View) Exposure {
 		e.OpensKeys = e.OpensKeys || class.State.Live() && born != proven.KCV && !madeLater
 	}
 	return e
+}
+
+// newestSentTo returns the check value that a member reported for its device, or that of a newer DKEK whose shares
+// were released for that device. The member may have refilled it, and not have reported that any more.
+func (v *View) newestSentTo(node dkek.NodeID, serial string, kcv dkek.KCV) dkek.KCV {
+	for c := range v.CeremoniesButUses() {
+		if c.Kind != CeremonyProvision || len(c.Releases) == 0 || !slices.Contains(c.Recipients, node) {
+			continue
+		}
+		o, err := parseOpen(c.Open)
+		if err != nil || v.recency(o.Source.KCV) <= v.recency(kcv) {
+			continue
+		}
+		if target, err := o.Recipient(node); err == nil && target.DeviceSerial == serial {
+			kcv = o.Source.KCV
+		}
+	}
+	return kcv
+}
+
+// recency orders DKEKs by their check values: a newer one has a higher number. All before the former one have 0.
+func (v *View) recency(kcv dkek.KCV) int {
+	switch proven, ok := v.Proven(); {
+	case ok && kcv == proven.KCV:
+		return 2
+	case v.isStaged(kcv):
+		return 3
+	case ok && proven.Plan.Former != nil && kcv == proven.Plan.Former.KCV:
+		return 1
+	}
+	return 0
 }
 
 // isStaged reports whether a check value is that of a DKEK which may still come into force.

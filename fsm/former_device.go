@@ -62,6 +62,9 @@ func (t *txn) deviceLeft(m *Member) {
 		t.audit("device unlisted", m.Name, d.Serial, d.facts())
 	}
 	next.KCV, next.Index, next.Time = d.KCV, t.index, t.now
+	if t.version() >= ExposureSince { // the row outlasts the ceremony
+		next.KCV = t.newestSentTo(m.ID, d.Serial, d.KCV)
+	}
 	if known, ok := t.formerDevice(next.Serial); ok && t.version() >= ExposureSince && known.KCV == t.cluster().Proven.KCV && !t.isStaged(d.KCV) {
 		next.KCV = known.KCV // a member's report of an earlier DKEK does not take back that it had this one
 	}

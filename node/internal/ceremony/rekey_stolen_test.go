@@ -70,6 +70,31 @@ func TestARestoreCallsNoStolenDKEKFormer(t *testing.T) {
 	}
 }
 
+// The node got the shares of the new DKEK, and was stolen before it could report its refilled device.
+func TestADeviceThatIsLostInItsRefillHasTheNewDKEK(t *testing.T) {
+	clustertest.NeedsOwnRaft(t)
+	t.Parallel()
+	for _, version := range []uint64{fsm.ExposureSince - 1, fsm.ExposureSince} {
+		synctest.Test(t, func(t *testing.T) {
+			r := startRekeying(t, 3, nodetest.Options{Configure: func(m *nodetest.Member) { m.Config.Memory.ReadUpTo(version) }})
+			clustertest.RekeyUpTo(r.Cluster, api.RekeyRefill)
+			stolen := r.Members[2]
+			removal, pause := &fsm.MemberRemove{Node: stolen.ID()}, clustertest.PauseAt(stolen, "gathered")
+			r.Approve(clustertest.OpenProvision(t, stolen, node.CeremonyOptions{}), 1)
+			pause.Pass(r.Cluster, stolen.Crash)
+			clustertest.Must(t, r.Leader().ProposeAs(t.Context(), r.Operators[0].Public().Fingerprint(), removal))
+			r.retireAll(true)
+			proven, _ := r.Leader().View().Proven()
+			wantWeakness(t, r.Cluster, fmt.Sprint("is lost with the DKEK ", proven.KCV))
+			for d := range r.Leader().View().FormerDevices() {
+				if stored := d.KCV == proven.KCV; stored != (version >= fsm.ExposureSince) {
+					t.Errorf("at version %d its row has %v", version, d.KCV)
+				}
+			}
+		})
+	}
+}
+
 // The backup knows neither the device nor its loss.
 func TestARestoreForgetsNoLostDevice(t *testing.T) {
 	clustertest.NeedsOwnRaft(t)
