@@ -71,7 +71,10 @@ func (r Release) RunScriptsWithOldNodectl(t *testing.T, setting Setting, params 
 
 func (r Release) runScript(t *testing.T, subject string, s script, params testscript.Params) {
 	t.Run(strings.TrimSuffix(path.Base(subject), ".txtar"), func(t *testing.T) {
-		t.Parallel()
+		// This one ends before the others begin: it sets a limit, and limits.txtar of 0.3.0 expects that nobody else has one.
+		if path.Base(subject) != "client_set.txtar" {
+			t.Parallel()
+		}
 		s.run(t, params, r.Differences(t, subject).Found)
 	})
 }
