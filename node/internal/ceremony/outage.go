@@ -2,7 +2,7 @@ package ceremony
 
 import (
 	"context"
-	"fmt"
+	"errors"
 
 	"github.com/keycustodian/keycustodian/dkek"
 	"github.com/keycustodian/keycustodian/fsm"
@@ -34,8 +34,8 @@ func (r *runner) awaitOtherDevices(ctx context.Context, open *fsm.Open) error {
 	r.node.RefreshReports(ctx, view)
 	facts := r.all.survey.Facts(view)
 	err = unlessAccepted(facts, facts.OutageNow(r.node.ID()), open.Reason)
-	if err != nil && !facts.Hosted { // nodectl dkek rekey would only wait for this ceremony, whose reason is signed
-		return fmt.Errorf("%w, after nodectl ceremony deny %v", err, r.id)
+	if refused, ok := errors.AsType[*fsm.Error](err); ok && !facts.Hosted {
+		refused.Message += ", after nodectl ceremony deny " + r.id.String() // otherwise that command only waits for this ceremony
 	}
 	return err
 }
