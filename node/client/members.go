@@ -8,6 +8,7 @@ import (
 	"slices"
 	"strings"
 
+	"github.com/keycustodian/keycustodian/internal/clusterfile"
 	"github.com/keycustodian/keycustodian/node/api"
 )
 
@@ -146,7 +147,8 @@ func (c *Client) refresh(ctx context.Context, automatic bool) (api.Cluster, erro
 	if err := c.saveFile(confirmed); err != nil {
 		c.mu.Lock()
 		defer c.mu.Unlock()
-		c.members.Warning = fmt.Errorf("the cluster file was not refreshed: %s", api.Plain(err.Error()))
+		c.members.Warning = fmt.Errorf("%w: %s; once the members in it are replaced, a program that starts with it finds no node: "+
+			"make its folder writable, with free space, or put a current cluster file there", clusterfile.ErrNotSaved, api.Plain(err.Error()))
 	}
 	return list, nil
 }

@@ -155,7 +155,7 @@ func runAgent(ctx context.Context, a *cli.App, o agentOptions, command []string)
 		}()
 	}
 	go uses.run(ctx)
-	go refreshOften(ctx, s, uses.logger)
+	go s.KeepFresh(ctx, time.Tick(fileCheckEvery), uses.logger)
 	variables := variablesOf(a, o, sockets.list)
 	if len(command) > 0 {
 		return runWith(a, append(variables, withBao(a.Getenv, sockets.variablesOfTCP())...), command)
@@ -216,25 +216,5 @@ func agentClient(ctx context.Context, a *cli.App, o agentOptions, uses *useLog) 
 	return s, all, nil
 }
 
-// refreshOften updates the list of members that the agent asks, and its cluster file.
-func refreshOften(ctx context.Context, s *cli.Session, log *slog.Logger) {
-	ticker := time.NewTicker(cli.RefreshAfter)
-	defer ticker.Stop()
-	for {
-		cluster, err := s.Refresh(ctx)
-		if err == nil && s.File != nil {
-			err = s.Keep(ctx, cluster)
-		}
-		if ctx.Err() != nil {
-			return
-		}
-		if err != nil {
-			log.Warn("the list of the cluster's nodes was not refreshed", "error", api.Plain(err.Error()))
-		}
-		select {
-		case <-ctx.Done():
-			return
-		case <-ticker.C:
-		}
-	}
-}
+// fileCheckEvery is how soon the agent notices that its cluster file was not written, and tries again.
+const fileCheckEvery = 5 * time.Second

@@ -4,6 +4,8 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"io/fs"
+	"log/slog"
 	"os"
 	"reflect"
 	"slices"
@@ -40,7 +42,7 @@ func (s *Session) End(ctx context.Context) {
 			return
 		}
 		pins := s.Pins()
-		s.sayCame(pins.Cluster)
+		s.saySaved()
 		if pins.Warning != nil {
 			s.App.Say("note: %v", pins.Warning)
 		}
@@ -96,7 +98,7 @@ func (s *Session) refreshFile(ctx context.Context) ([]api.Endpoint, error) {
 		return nil, err
 	}
 	if s.follows {
-		s.sayCame(s.Pins().Cluster)
+		s.saySaved()
 		s.File.Cluster = s.Pins().Cluster
 		return cluster.Members, nil
 	}
@@ -140,6 +142,15 @@ func (s *Session) Keep(ctx context.Context, cluster api.Cluster) error {
 	if err := (clusterfile.Pending{Unconfirmed: s.unconfirmed(ctx, cluster)}).Write(path, cluster); err != nil {
 		return err
 	}
+	if reflect.DeepEqual(cluster, stored.Cluster) {
+		now := time.Now()
+		os.Chtimes(path, now, now)
+	} else {
+		stored.Cluster = cluster
+		if err := stored.Write(path); err != nil {
+			return err
+		}
+	}
 	s.sayCame(cluster)
 	if _, gone := MemberChanges(clusterfile.Without(pending.Dropped, s.File.Cluster.Members), cluster.Members); s.App.Trusting {
 		for _, text := range gone {
@@ -147,13 +158,46 @@ func (s *Session) Keep(ctx context.Context, cluster api.Cluster) error {
 		}
 	}
 	s.File.Cluster = cluster
-	if reflect.DeepEqual(cluster, stored.Cluster) {
-		now := time.Now()
-		os.Chtimes(path, now, now)
-		return nil
+	return nil
+}
+
+// KeepFresh refreshes the members and the cluster file until ctx ends: at once, and every [RefreshAfter]. It also does
+// so at a tick if the client has followed a change, or the file could not be written. Those tries log only the first failure.
+func (s *Session) KeepFresh(ctx context.Context, ticks <-chan time.Time, log *slog.Logger) {
+	var last time.Time
+	var version string
+	var unsaved bool
+	for {
+		pins, due := s.Pins(), time.Since(last) >= RefreshAfter
+		if due || unsaved || isUnsaved(pins.Warning) || pins.Cluster.Version() != version {
+			cluster, err := s.Refresh(ctx)
+			if err == nil && s.File != nil {
+				err = s.Keep(ctx, cluster)
+			}
+			switch {
+			case ctx.Err() != nil:
+				return
+			case err != nil && (due || !unsaved):
+				log.Warn("the list of the cluster's nodes was not refreshed", "error", api.Plain(err.Error()))
+			case err == nil && unsaved:
+				log.Info("the cluster file is up to date again")
+			}
+			version, unsaved = s.Pins().Cluster.Version(), isUnsaved(err) || isUnsaved(s.Pins().Warning)
+		}
+		if due {
+			last = time.Now()
+		}
+		select {
+		case <-ctx.Done():
+			return
+		case <-ticks:
+		}
 	}
-	stored.Cluster = cluster
-	return stored.Write(path)
+}
+
+// isUnsaved reports whether a refresh failed at the cluster file, and not at the nodes.
+func isUnsaved(err error) bool {
+	return errors.Is(err, clusterfile.ErrNotSaved) || errors.As(err, new(*fs.PathError))
 }
 
 // storedFile returns the cluster file as it is now: another program may have changed it during the session.
@@ -175,6 +219,13 @@ func (s *Session) unconfirmed(ctx context.Context, cluster api.Cluster) []api.En
 		return nil
 	}
 	return clusterfile.Without(cluster.Members, s.FollowKeys(ctx, confirmed, cluster.Members))
+}
+
+// saySaved names the members that the client has added to the cluster file.
+func (s *Session) saySaved() {
+	if pins := s.Pins(); !errors.Is(pins.Warning, clusterfile.ErrNotSaved) {
+		s.sayCame(pins.Cluster)
+	}
 }
 
 // sayCame names the members that the session's cluster file lacked.

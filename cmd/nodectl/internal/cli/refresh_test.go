@@ -5,8 +5,11 @@ import (
 	"crypto"
 	"errors"
 	"io"
+	"log/slog"
 	"os"
 	"path/filepath"
+	"strings"
+	"sync"
 	"testing"
 	"time"
 
@@ -127,5 +130,53 @@ func TestAnInterruptedCommandDoesNotWaitForTheRefresh(t *testing.T) {
 	s.End(ctx)
 	if got := memberstest.Names(s.storedFile().Cluster.Members); got != "a b c" {
 		t.Errorf("it waited until the file had %q", got)
+	}
+}
+
+// blockSaving makes every refresh of the file fail, also for root, until the result is called.
+func (f *sharedFile) blockSaving() func() {
+	f.must(os.Mkdir(f.path+".pending", 0o700))
+	return func() { f.must(os.Remove(f.path + ".pending")) }
+}
+
+func TestMembersThatWereNotSavedAreNotCalledNew(t *testing.T) {
+	f := newSharedFile(t)
+	var said strings.Builder
+	s := f.session("client")
+	s.App.Err = &said
+	f.blockSaving()
+	memberstest.Agree(5, f.a, f.b, f.x)
+	f.must(s.Call(t.Context(), api.WhoAmI, nil, nil))
+	s.End(t.Context())
+	if got := said.String(); strings.Contains(got, "new in") || !strings.Contains(got, "make its folder writable") {
+		t.Error(got)
+	}
+}
+
+func TestALongSessionWarnsOnceAndSavesLater(t *testing.T) {
+	f := newSharedFile(t)
+	var logged strings.Builder
+	var running sync.WaitGroup
+	s, ticks := f.session("client"), make(chan time.Time)
+	tick := func() {
+		for range 3 { // a tick is taken when the work of the one before is done
+			ticks <- time.Time{}
+		}
+	}
+	ctx, stop := context.WithCancel(t.Context())
+	defer stop()
+	running.Go(func() { s.KeepFresh(ctx, ticks, slog.New(slog.NewTextHandler(&logged, nil))) })
+	tick()
+	unblock := f.blockSaving()
+	memberstest.Agree(5, f.a, f.b, f.x)
+	_, err := s.Refresh(ctx)
+	f.must(err)
+	tick()
+	unblock()
+	tick()
+	stop()
+	running.Wait()
+	if got := memberstest.Names(s.storedFile().Cluster.Members); got != "a b x" || strings.Count(logged.String(), "level=WARN") != 1 {
+		t.Errorf("the file has %q, and the log:\n%s", got, &logged)
 	}
 }
