@@ -129,6 +129,8 @@ func (a *App) HintFor(err error) string {
 			command = "nodectl"
 		}
 		return "see " + command + " --help"
+	case IsUnknownRoute(err):
+		return "the node that answers is too old for this command: upgrade it (docs/upgrade.md), or name a newer one with --addr"
 	case errors.As(err, &said):
 		if said.Hint == "" && !saysHow(said) {
 			return hints.Of(said.Code)
@@ -144,7 +146,8 @@ func (a *App) HintFor(err error) string {
 	case errors.As(err, &silent) && errors.Is(err, fs.ErrPermission):
 		return SocketHint
 	case errors.As(err, &silent):
-		return "check NODECTL_ADDR and that the nodes run: if nodectl run is their program, systemctl status keycustodian"
+		return "check NODECTL_ADDR and that the nodes run: if nodectl run is their program, systemctl status keycustodian; " +
+			"if members were replaced, get a current cluster file from an operator"
 	case errors.Is(err, context.DeadlineExceeded):
 		return "give it a longer --timeout"
 	case errors.Is(err, fs.ErrNotExist):
@@ -163,6 +166,12 @@ func (a *App) HintFor(err error) string {
 		return "run it again when you like"
 	}
 	return "run it again, or see the state of the cluster: nodectl cluster status"
+}
+
+// IsUnknownRoute reports whether a node lacks the route of a request, as one of an older release may.
+func IsUnknownRoute(err error) bool {
+	said, ok := errors.AsType[*api.Error](err)
+	return ok && said.Code == api.CodeNotFound && strings.Contains(said.Message, "no such route")
 }
 
 // SocketHint is the hint for a user who may not open a node's socket.

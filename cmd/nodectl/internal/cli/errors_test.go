@@ -9,6 +9,7 @@ import (
 	"syscall"
 	"testing"
 
+	"github.com/keycustodian/keycustodian/node/api"
 	"github.com/keycustodian/keycustodian/node/client"
 )
 
@@ -19,6 +20,7 @@ func TestHintAboutAnotherProgramsPort(t *testing.T) {
 		hint string
 	}{
 		{syscall.ECONNREFUSED, "check NODECTL_ADDR"},
+		{syscall.ECONNREFUSED, "current cluster file"},
 		{&net.OpError{Op: "dial", Err: os.NewSyscallError("connect", syscall.EACCES)}, "sudo"},
 		{syscall.ECONNRESET, "APIListen"},
 		{io.EOF, "APIListen"},
@@ -26,6 +28,15 @@ func TestHintAboutAnotherProgramsPort(t *testing.T) {
 	} {
 		if hint := new(App).HintFor(&client.UnreachableError{Tries: []error{test.why}}); !strings.Contains(hint, test.hint) {
 			t.Errorf("%v: %s", test.why, hint)
+		}
+	}
+}
+
+func TestHintAboutAnOlderNode(t *testing.T) {
+	for message, want := range map[string]bool{"there is no such route": true, "there is no such key": false} {
+		hint := new(App).HintFor(&api.Error{Code: api.CodeNotFound, Message: message, Hint: "the node's hint"})
+		if strings.Contains(hint, "upgrade it") != want {
+			t.Errorf("%s: %s", message, hint)
 		}
 	}
 }

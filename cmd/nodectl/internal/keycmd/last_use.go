@@ -41,7 +41,7 @@ func ReportUses(ref string, uses api.LastUses, err error) UseReport {
 	switch {
 	case errors.Is(err, &api.Error{Code: api.CodeForbidden}), errors.Is(err, &api.Error{Code: api.CodeNotAllowed}):
 		return UseReport{}
-	case errors.Is(err, &api.Error{Code: api.CodeNotFound}) && strings.Contains(err.Error(), "no such route"):
+	case cli.IsUnknownRoute(err):
 		return UseReport{Warns: true, Lines: []string{"the uses of " + ref + " are not known: this node's release does not record them"}}
 	case err != nil:
 		return UseReport{Warns: true, Lines: []string{fmt.Sprintf("the uses of %s are not known: %s", ref, api.Plain(err.Error()))}}
