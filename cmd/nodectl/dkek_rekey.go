@@ -92,8 +92,7 @@ func (r *rekeyer) status(ctx context.Context) (st api.Status, err error) {
 // check asks what would block the rekey, with the flags that were given.
 func (r *rekeyer) check(ctx context.Context, now *api.Rekey) (found api.RekeyCheck, err error) {
 	err = r.session.Call(ctx, api.DKEKRekeyCheck, r.hosts, &found)
-	var said *api.Error
-	if errors.As(err, &said) && said.Code == api.CodeNotFound && strings.Contains(said.Message, "no such route") {
+	if cli.IsUnknownRoute(err) {
 		return found, cli.Hint("upgrade every member first: docs/upgrade.md", errors.New("the node that answers is too old to replace the DKEK"))
 	}
 	if r.acceptOutage {
@@ -177,6 +176,7 @@ func (r *rekeyer) run(ctx context.Context) error {
 		if delete(steps, api.RekeyDone); step == nil || acted && !r.flags.Waits() {
 			if now.Step == api.RekeyDone && !acted {
 				r.session.App.Say("no rekey is under way; to begin one: nodectl dkek rekey --before FILE")
+				r.warnOfFailedDeal(ctx)
 			}
 			return r.session.App.Show(now, func(w io.Writer) { showRekey(w, now) })
 		}
@@ -251,7 +251,7 @@ func (r *rekeyer) follow(ctx context.Context, c api.Ceremony) error {
 	case err != nil && ctx.Err() != nil:
 		return cli.Hint("the ceremony goes on without you: run nodectl dkek rekey again", ctx.Err())
 	case err != nil && c.State == api.CeremonyFailed:
-		return cli.Hint("see nodectl ceremony show "+c.ID+"; nodectl dkek rekey opens the step again", err)
+		return cli.Hint(afterFailure(c), err)
 	}
 	return err
 }
