@@ -49,7 +49,7 @@ var secretForms = map[string][]string{
 	"device": {
 		"soft:?memory&pin-source=ESCAPED", "soft:?memory&pin-source=file:ESCAPED", "soft:?memory&so-pin-source=file:ESCAPED",
 		"soft:WORK/absent?seal-source=file:ESCAPED", "soft:?memory&ESCAPED", "soft:?memory&pin-value=ESCAPED", "soft:WORK/none/d,pin-value=ESCAPED",
-		"pkcs11:token=a&pin-value=ESCAPED?module-path=WORK/none.so",
+		"pkcs11:token=a&pin-value=ESCAPED?module-path=WORK/none.so", "soft:WORK/none/d,pin-source=ESCAPED",
 	},
 	"sink": {
 		"SECRET", "https://127.0.0.1:1/ESCAPED", "https://u:ESCAPED@127.0.0.1:1", "https://127.0.0.1:1#ESCAPED", "https://127.0.0.1:1#token-source=ESCAPED",

@@ -145,5 +145,8 @@ func checkNoPIN(uri string) error {
 			return fmt.Errorf("%s-value is refused, a URI ends up in process lists and logs: use %s-source=file:PATH", pin, pin)
 		}
 	}
+	if misplacedSecret(uri) >= 0 {
+		return errors.New("parameters follow a ? and are joined by &, and a source is not the secret itself: write ?pin-source=file:PATH")
+	}
 	return nil
 }

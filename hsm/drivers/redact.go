@@ -2,6 +2,7 @@ package drivers
 
 import (
 	"net/url"
+	"regexp"
 	"slices"
 	"strings"
 	"time"
@@ -21,10 +22,28 @@ var numbers = []string{"slots", "max-command", "max-answer"}
 // sources lists the parameters whose value is a secret's source.
 var sources = []string{"seal-source", "pin-source", "so-pin-source"}
 
+// sourceParameter matches one of sources anywhere in a URI, with the start of its value if that is a source.
+var sourceParameter = regexp.MustCompile(`(?:so-pin|pin|seal)-source=(file:|credential:|fd:|prompt)?`)
+
+// misplacedSecret returns where a value begins that is no source, and whose parameter follows a wrong separator; or -1.
+func misplacedSecret(uri string) int {
+	for _, at := range sourceParameter.FindAllStringSubmatchIndex(uri, -1) {
+		_, query, inQuery := strings.Cut(uri[:at[0]], "?")
+		separated, isSource := inQuery && (query == "" || strings.HasSuffix(query, "&")), at[2] >= 0
+		if !separated && !isSource {
+			return at[1]
+		}
+	}
+	return -1
+}
+
 // Redact returns a URI for printing. It replaces every value that could be a secret, even one
 // that was typed in the wrong place. That includes the text after file: if neither such a file nor
 // its first folder exists.
 func Redact(uri string) string {
+	if at := misplacedSecret(uri); at >= 0 {
+		uri = uri[:at] + secret.Redacted
+	}
 	var out strings.Builder
 	for i := 0; i < len(uri); {
 		end := strings.IndexAny(uri[i:], "?&;")

@@ -10,6 +10,7 @@ import (
 	"github.com/spf13/cobra"
 
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/cli"
+	"github.com/keycustodian/keycustodian/internal/secret"
 	"github.com/keycustodian/keycustodian/node/api"
 )
 
@@ -41,7 +42,7 @@ takes the same right as making one.`,
 			request.Key = args[0]
 			request.Message, err = a.ReadIn(ctx, f.in, api.MaxMessage, "hash it first, and take the MAC of the hash: openssl dgst -sha256 -binary")
 			if err != nil {
-				return err
+				return cli.SecretFileError("--in", err, secret.ShownPath)
 			}
 			var response api.MACResponse
 			switch err := a.Ask(ctx, api.KeyMAC, request, &response); {
