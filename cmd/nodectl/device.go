@@ -360,7 +360,7 @@ again before device replace.`,
 				if err := s.Call(ctx, api.DeviceWipe, api.WipeRequest{Node: d.Node, Serial: d.Serial, OperatorWord: order}, &ack); err != nil {
 					return err
 				}
-				return a.Done(ack, "erased; nodectl device replace --node %s fills it again", d.Name)
+				return a.Done(ack, "erased; nodectl device replace --node %s fills it again, with --reason TEXT", d.Name)
 			})
 		},
 	}

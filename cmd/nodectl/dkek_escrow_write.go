@@ -163,7 +163,7 @@ func writeFor(ctx context.Context, s *cli.Session, o *fsm.Open, name, path strin
 	err = keepFile(path, content, good)
 	if errors.Is(err, fs.ErrExist) {
 		return "", cli.Hint("name another folder: as long as the escrow is open, the same share is written again; "+
-			"a file that an interrupted run left is a harmless copy",
+			"keep the file that is there: it may belong to the only escrow of this DKEK or a former one",
 			fmt.Errorf("%s is there already, and is not overwritten", path))
 	}
 	if err != nil {

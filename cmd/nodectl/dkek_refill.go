@@ -72,7 +72,7 @@ func refillsOf(st api.Status) safety.Refills {
 func refilledWork(st api.Status) (waits string, err error) {
 	refills := refillsOf(st)
 	if refills.Failures != nil {
-		return "", cli.Hint("do what that says, and run this again; nodectl device replace --node NODE refills another one all the same",
+		return "", cli.Hint("do what that says, and run this again; nodectl device replace --node NODE --reason TEXT refills another one all the same",
 			errors.New("no further device is erased: "+strings.Join(refills.Failures, "; ")))
 	}
 	return strings.Join(refills.Loading, "; "), nil

@@ -18,7 +18,7 @@ const LaterBackup = "restore the program from a backup that was made after clust
 func Emptied(name, nodectl string) string {
 	return "if its data folder was emptied and cannot be put back: nodectl cluster remove " + name +
 		"; then nodectl cluster token, and with that token, on its node: " +
-		nodectl + "cluster join; then nodectl dkek reshare, and nodectl device replace --node " + name
+		nodectl + "cluster join; then nodectl dkek reshare, and nodectl device replace --node " + name + " --reason TEXT"
 }
 
 var byCode = map[api.Code]string{

@@ -64,7 +64,7 @@ func (f Facts) Lost() string {
 func (f Facts) Advice() string {
 	switch f.Way() {
 	case api.ByShares:
-		return "the holders' shares fill a blank device: nodectl device replace"
+		return "the holders' shares fill a blank device: nodectl device replace --node NODE --reason TEXT"
 	case api.ByAbsentHolders:
 		return "bring more holders back. If their shares are lost for good: " + f.filesAdvice(!f.Former.Usable())
 	}

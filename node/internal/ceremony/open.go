@@ -110,7 +110,7 @@ func (c *Ceremonies) OpenProvision(ctx context.Context, options Options) (*Info,
 			if source = former; c.tooFewShares(ctx, former) != nil { // the keys come back only under that one
 				return &fsm.Error{Code: fsm.WrongState, Message: "the keys are not rewrapped yet, and too few holders of the former DKEK answer: " +
 					"bring them back; or give the device the new DKEK, with which it loads those keys only after their rewrap: " +
-					"nodectl device replace --new-dkek"}
+					"nodectl device replace --new-dkek --node NODE --reason TEXT"}
 			}
 		}
 		if refused := c.tooFewShares(ctx, source); refused != nil {

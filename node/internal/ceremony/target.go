@@ -38,7 +38,7 @@ func isApproved(n *local.Node, open *fsm.Open, what string, info hsm.Info) error
 func commandOf(open *fsm.Open, name string) string {
 	switch {
 	case open.Kind == fsm.CeremonyProvision:
-		return "device replace --node " + name
+		return "device replace --node " + name + " --reason TEXT"
 	case open.Kind == fsm.CeremonyDrill:
 		return "dkek drill --node " + name
 	case open.Kind == fsm.CeremonyKeyImport:

@@ -36,7 +36,7 @@ func OnlyOf(view *fsm.View, id, replaced dkek.NodeID, kind, serial string) *fsm.
 		}
 		name, hint := local.MemberName(view, id), "nodectl cluster remove "+m.Name
 		if _, ok := view.Proven(); ok {
-			hint = fmt.Sprintf("nodectl device replace --node %s --replaces %s, or %s", name, m.Name, hint)
+			hint = fmt.Sprintf("nodectl device replace --node %s --replaces %s --reason TEXT, or %s", name, m.Name, hint)
 		}
 		return &fsm.Error{Code: fsm.WrongState, Message: fmt.Sprintf(
 			"the device %s %s of %s is that of %s too, which would lose what is in it: "+

@@ -64,7 +64,8 @@ func unblockPIN(ctx context.Context, r *request, secrets []*secret.Bytes) (api.A
 		said.Hint = "nodectl device pin unblock, without a source: the node knows its device's SO-PIN"
 		if secrets[0].Len() == 0 {
 			said.Hint = "the device has other PINs than those of its seal secret: " +
-				"stop the node, delete the device's file, start it, then nodectl device replace: the keys come back from the cluster"
+				"stop the node, delete the device's file, start it, then " +
+				"nodectl device replace --node NODE --reason TEXT: the keys come back from the cluster"
 		}
 		return api.Ack{}, said
 	}

@@ -30,7 +30,7 @@ type meaning struct {
 }
 
 const (
-	hintFill        = "the device waits for the DKEK: nodectl device replace"
+	hintFill        = "the device waits for the DKEK: nodectl device replace --node NODE --reason TEXT"
 	hintDisk        = "make room on that node's disk, or ask another node: it goes on by itself, and nothing was changed"
 	hintPIN         = "on that node: nodectl device enter pin, then try again"
 	hintProgram     = "correct the program that embeds this node, and start it again: see Replica in package node"
@@ -57,7 +57,8 @@ func meanings() []meaning {
 		{device.ErrRekey, api.CodeUnavailable, "nothing was changed: try again when devices are refilled; nodectl dkek status says how far the rekey is"},
 		{device.ErrDeviceBlank, api.CodeNoDKEK, hintFill},
 		{device.ErrForeignDKEK, api.CodeNoDKEK,
-			"use the device that belongs to this node; or, where nothing in this one is needed: nodectl device replace, which initialises it"},
+			"use the device that belongs to this node; or, where nothing in this one is needed: " +
+				"nodectl device replace --node NODE --reason TEXT, which initialises it"},
 		{local.ErrNotHere, api.CodeUnavailable, "see nodectl cluster status: the nodes whose devices hold the key do not answer"},
 		{local.ErrForbidden, api.CodeForbidden, hints.Of(api.CodeForbidden)},
 		{replog.ErrRemoved, api.CodeUnavailable, "ask another node"},
@@ -71,7 +72,7 @@ func meanings() []meaning {
 		{replog.ErrNotAppended, api.CodeNoQuorum, "nothing was changed: try again"},
 		{replog.ErrTooLarge, api.CodeTooLarge, hints.Of(api.CodeTooLarge)},
 		{device.ErrSOPINRejected, api.CodeWrongPIN, "on that node: nodectl device enter so-pin"},
-		{device.ErrSOPINLastTry, api.CodePINBlocked, "put in another device, then nodectl device replace"},
+		{device.ErrSOPINLastTry, api.CodePINBlocked, "put in another device, then nodectl device replace --node NODE --reason TEXT"},
 		{device.ErrPINRejected, api.CodeWrongPIN, "enter another PIN, or set a new one by the SO-PIN, on that node: nodectl device pin unblock"},
 		{device.ErrLastTry, api.CodePINBlocked, hints.Of(api.CodePINBlocked)},
 		{device.ErrPINDerived, api.CodeNotAllowed, "put the PIN into a file, name that in the device's URI (pin-source=file:PATH), " +

@@ -198,5 +198,5 @@ func deviceWarning(name string, reported *fsm.Device) string {
 	case state == device.DeviceGone:
 		return fmt.Sprintf("%s: its device does not answer: see nodectl device info --node %s", name, name)
 	}
-	return fmt.Sprintf("%s: its device (%s) does not hold the DKEK: nodectl device replace --node %s", name, reported.State, name)
+	return fmt.Sprintf("%s: its device (%s) does not hold the DKEK: nodectl device replace --node %s --reason TEXT", name, reported.State, name)
 }

@@ -17,6 +17,7 @@ type notEnabledError struct {
 	refusal *fsm.Error
 	key     string
 	version *fsm.Version
+	unnamed bool // the caller named no version, and so got the newest
 }
 
 func (e *notEnabledError) Error() string { return e.refusal.Error() }
@@ -28,6 +29,9 @@ func (e *notEnabledError) Unwrap() []error {
 	}
 	hint := fmt.Sprintf("if the key is still needed, an operator runs nodectl key undelete %s@%d before %s",
 		e.key, e.version.N, local.LogTime(e.version.DeleteAfter).Format(time.RFC3339))
+	if e.unnamed && e.version.N > 1 {
+		hint += fmt.Sprintf("; or, if an older version is enabled, name it, as in %s@%d, or make a new one: nodectl key rotate %[1]s", e.key, e.version.N-1)
+	}
 	return []error{e.refusal, &api.Error{Code: api.CodeWrongState, Message: e.refusal.Message, Hint: hint}}
 }
 

@@ -157,3 +157,20 @@ func TestDeletedKeyIsStillAskedFor(t *testing.T) {
 		warns(api.TopicDeletedByClient, "")
 	})
 }
+
+func TestADeletedNewestVersionPointsToTheOthers(t *testing.T) {
+	t.Parallel()
+	synctest.Test(t, func(t *testing.T) {
+		f := start(t, nodetest.Options{})
+		_, err := f.leader.RotateKey(t.Context(), "k", [16]byte{})
+		clustertest.Must(t, err)
+		f.must(api.KeyDelete, api.KeyDeleteRequest{Key: "k@2"})
+		f.settle()
+		for ref, want := range map[string]bool{"k": true, "k@2": false} {
+			said, _ := errors.AsType[*api.Error](sign(t.Context(), f.operator, ref, "x"))
+			if said == nil || strings.Contains(said.Hint, "k@1, or make a new one: nodectl key rotate k") != want {
+				t.Errorf("%s: %#v", ref, said)
+			}
+		}
+	})
+}

@@ -179,10 +179,11 @@ func (k *Keys) allowBy(view *fsm.View, age time.Duration, caller local.Caller, u
 	if err != nil {
 		return nil, used, err
 	}
+	unnamed := number == 0
 	number, used.Version = version.N, version.N
 	permitted := k.isPermitted(view, caller, key, version, use.Verb)
 	if version.State != fsm.Enabled && !permitted {
-		return nil, used, &notEnabledError{k.explainEarly(caller, fmt.Sprintf("%s@%d is %s", key.Name, number, version.State)), key.Name, version}
+		return nil, used, &notEnabledError{k.explainEarly(caller, fmt.Sprintf("%s@%d is %s", key.Name, number, version.State)), key.Name, version, unnamed}
 	}
 	k.noteLogUse(caller, use)
 	if err := use.plan(key); err != nil {

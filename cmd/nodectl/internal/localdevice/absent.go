@@ -27,7 +27,7 @@ func (l *Local) checkExists() error {
 	hint := "correct the URI, or make the device: nodectl device init --device URI"
 	switch {
 	case l.path != "" && l.hasRun():
-		hint = "put its file back; if that is lost, start the node, which makes a blank device, then nodectl device replace"
+		hint = "put its file back; if that is lost, start the node, which makes a blank device, then nodectl device replace --node NODE --reason TEXT"
 	case !exists(filepath.Dir(path)) && !l.makesFolder(path):
 		hint = noFolderHint
 	case l.path != "":

@@ -159,7 +159,7 @@ func (s DeviceSummary) findDKEK() Finding {
 	case hsm.Blank:
 		f.Verdict, f.What, f.Fix = Warned, "the device is blank", "nodectl device init --device URI, then nodectl dkek create or device replace"
 	case hsm.SharesMissing:
-		f.Verdict, f.Fix = Warned, "nodectl dkek create, or nodectl device replace --node NODE"
+		f.Verdict, f.Fix = Warned, "nodectl dkek create, or nodectl device replace --node NODE --reason TEXT"
 	case hsm.NoBackup:
 		f.Verdict, f.Fix = Broken, "nodectl device init --device URI, which deletes its keys"
 		if devicekind.Named(s.Kind).SharedWithOthers { // another program has initialised it
@@ -188,7 +188,7 @@ func (s DeviceSummary) FindSOTries() Finding {
 	f := Finding{Check: "SO-PIN tries", Verdict: Fine, What: Count(s.SOTries) + " left for the life of the device"}
 	switch {
 	case s.SOTries == 0:
-		f.Verdict, f.What, f.Fix = Broken, "the SO-PIN is blocked for good", "put in a blank device, then nodectl device replace --node NODE"
+		f.Verdict, f.What, f.Fix = Broken, "the SO-PIN is blocked for good", "put in a blank device, then nodectl device replace --node NODE --reason TEXT"
 	case s.SOTries > 0 && s.SOTries <= 5:
 		f.Verdict, f.Fix = Warned, "find the right SO-PIN before it is sent again, or plan for another device"
 	}

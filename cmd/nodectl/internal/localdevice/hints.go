@@ -32,7 +32,7 @@ var deviceHints = []struct {
 	{hsm.ErrWrapsNothing, "name it by smartcard-hsm:serial=SERIAL, as nodectl device list --local shows it; if it is no SmartCard-HSM, take another token"},
 	{hsm.ErrInUse, "a node or another program has it: ask the node over its socket (nodectl device info), or stop it first (systemctl stop keycustodian)"},
 	{hsm.ErrDefaultPIN, "set one of your own first: nodectl device pin change --device URI (with --so for the SO-PIN)"},
-	{hsm.ErrSOPINBlocked, "replace the device: put in a blank one, then nodectl device replace"},
+	{hsm.ErrSOPINBlocked, "replace the device: put in a blank one, then nodectl device replace --node NODE --reason TEXT"},
 	{hsm.ErrPINBlocked, "set a new PIN with the SO-PIN: nodectl device pin unblock --device URI"},
 	{hsm.ErrBadPINFormat, "give one of the form that the device takes: nothing was sent"},
 	{hsm.ErrFewTries, "log in with the right PIN first, which restores the tries"},

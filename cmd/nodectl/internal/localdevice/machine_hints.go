@@ -60,7 +60,8 @@ func WithDeviceHint(cfg *settings.Config, err error) error {
 		return cli.Hint(noFolderHint, err)
 	case errors.Is(err, hsm.ErrStorage):
 		return cli.Hint("the device's file is damaged or was sealed under another secret: "+
-			"put the right one back, or delete the file and run nodectl device replace, which restores its keys from the cluster", err)
+			"put the right one back, or delete the file and run "+
+			"nodectl device replace --node NODE --reason TEXT, which restores its keys from the cluster", err)
 	}
 	return cli.Hint("correct the device's URI, or plug it in", err)
 }
