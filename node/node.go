@@ -274,7 +274,7 @@ func (n *Node) enter(ctx context.Context, id dkek.ClusterID) error {
 	n.pins.Start(m)
 	n.shares.Start(m)
 	n.keys.Start(m)
-	n.device.Reconciler().Start(m, n.keys.Rules())
+	n.device.Reconciler().Start(m, n.keys.Rules(), n.survey)
 	n.ceremonies.Start(m)
 	n.scratch.Start()
 	n.drills.Start(m, n.ceremonies)

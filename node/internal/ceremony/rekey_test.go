@@ -455,3 +455,27 @@ func TestTheDropWaitsForEnoughHolders(t *testing.T) {
 		clustertest.RekeyUpTo(r.Cluster, api.RekeyRetire)
 	})
 }
+
+// A share may have been damaged since its holder last reported it.
+func TestTheDropHasTheSharesRead(t *testing.T) {
+	t.Parallel()
+	synctest.Test(t, func(t *testing.T) {
+		r := startRekeying(t, 3, nodetest.Options{})
+		clustertest.RekeyUpTo(r.Cluster, api.RekeyRefill)
+		clustertest.RekeyStep(r.Cluster)
+		clustertest.RekeyStep(r.Cluster)
+		pause := clustertest.PauseAt(r.Members[2], "proof committed")
+		id := clustertest.OpenRekeyStep(r.Cluster)
+		pause.Pass(r.Cluster, func() {
+			virtualtime.Sleep(5 * time.Second)
+			for _, m := range r.Members[:2] {
+				clustertest.WriteFile(m.Config.Memory, "shares/2-1", []byte("damaged"))
+			}
+		})
+		r.Done(id)
+		virtualtime.Sleep(time.Minute)
+		if left := r.Leader().View().RekeyCounts().FormerBlobs; left != 2 {
+			t.Errorf("%d former blobs are left", left)
+		}
+	})
+}

@@ -12,6 +12,7 @@ import (
 // dropFormer commits the removal of the former blobs when no device needs them. Only the leader does this. It waits for
 // provisions: the last device must show that a new blob comes back.
 func (r *Reconciler) dropFormer(ctx context.Context) (time.Duration, error) {
+	verified := false
 	for after := (fsm.VersionRef{}); ; {
 		view := r.node.View()
 		if !view.MayDropFormer() || view.RekeyCounts().FormerBlobs == 0 {
@@ -25,6 +26,12 @@ func (r *Reconciler) dropFormer(ctx context.Context) (time.Duration, error) {
 			if c.Kind == fsm.CeremonyProvision && c.Approved != 0 {
 				return 0, nil
 			}
+		}
+		if !verified { // the reports may be a day old, and the drop cannot be undone
+			if verified = r.survey.Verified(ctx, view).Present.Usable(); !verified {
+				return reconcileRetry, nil
+			}
+			continue // the state may have changed meanwhile
 		}
 		var batch []fsm.VersionRef
 		for v := range view.AllVersions(after) {

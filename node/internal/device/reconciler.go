@@ -9,6 +9,7 @@ import (
 	"github.com/keycustodian/keycustodian/fsm"
 	"github.com/keycustodian/keycustodian/node/internal/approval"
 	"github.com/keycustodian/keycustodian/node/internal/local"
+	"github.com/keycustodian/keycustodian/node/internal/survey"
 	"github.com/keycustodian/keycustodian/node/internal/wait"
 )
 
@@ -35,6 +36,7 @@ type Reconciler struct {
 	device     *Device
 	membership *local.Membership // from Start on
 	rules      *approval.Rules   // from Start on
+	survey     *survey.Survey    // from Start on
 	waking     sync.Mutex        // nothing else is locked under it
 	wakes      []chan struct{}   // of the parts
 	holding    *holdings
@@ -57,8 +59,8 @@ func newReconciler(d *Device) *Reconciler {
 }
 
 // Start begins the work. rules say which keys must not be destroyed without approvals.
-func (r *Reconciler) Start(m *local.Membership, rules *approval.Rules) {
-	r.membership, r.rules = m, rules
+func (r *Reconciler) Start(m *local.Membership, rules *approval.Rules, s *survey.Survey) {
+	r.membership, r.rules, r.survey = m, rules, s
 	r.part("reconcile", r.loader.reconcile, r.loads, fsm.TableKeys, fsm.TableVersions, fsm.TableSharings, fsm.TableCoverage, fsm.TableMembers)
 	r.part("sweep", r.sweep, make(chan struct{}, 1), fsm.TableAborts)
 	r.part("destroy", r.destroyDue, make(chan struct{}, 1), fsm.TableVersions)
