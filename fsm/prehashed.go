@@ -10,6 +10,7 @@ import (
 )
 
 // PrehashedSince is the first command version whose log can have the signatures of [SignPrehashed].
+// Only a [Recover] can have them earlier.
 const PrehashedSince = 11
 
 // prehashedTag begins such a signature. Other Ed25519 signatures are one byte shorter, and those of ECDSA begin with 0x30.
@@ -37,6 +38,9 @@ func prehashed(domain Domain, message []byte) []byte {
 	digest := sha256.Sum256(message)
 	return append([]byte("keycustodian v2 "+domain+"\x00"), digest[:]...)
 }
+
+// IsPrehashed reports whether the signature has the form that [SignPrehashed] makes.
+func (a Approval) IsPrehashed() bool { return isPrehashed(a.Signature) }
 
 func isPrehashed(signature []byte) bool {
 	return len(signature) == 1+ed25519.SignatureSize && signature[0] == prehashedTag

@@ -21,6 +21,8 @@ import (
 // The command is not written to a log but applied directly to a state: every node
 // that restarts from the same state applies the same command to it. In a cluster on a
 // host's log, which restarts by itself, the command is an entry of that log.
+//
+// Prehashed approvals count at every command version, but builds from before [PrehashedSince] refuse them.
 type Recover struct {
 	Statement []byte     `cbor:"1,keyasint"`
 	Approvals []Approval `cbor:"2,keyasint"`
@@ -105,9 +107,6 @@ func (b *Recover) apply(t *txn) (Value, *Error) {
 		return Value{}, err
 	}
 	s, err := verifyRecover(t.cluster().Operators, b.Statement, b.Approvals)
-	if err == nil && s.Index == 0 { // an entry of a host's log, which older builds may apply too
-		_, err = verifyRecover(t.cluster().Operators, b.Statement, t.signaturesOf(b.Approvals))
-	}
 	if err != nil {
 		return Value{}, err
 	}

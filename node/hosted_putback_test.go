@@ -380,3 +380,31 @@ func leadingHost(f *clustertest.Fixture) *nodetest.Member {
 	})
 	return f.Members[i]
 }
+
+// An Ed25519 card signs only the hash of a plan, and the command version cannot be raised before the cluster goes on.
+func TestAPrehashedPlanNeedsNewBuildsButNoNewVersion(t *testing.T) {
+	t.Parallel()
+	for _, upgraded := range []int{2, 3} {
+		synctest.Test(t, func(t *testing.T) {
+			f := clustertest.Start(t, 3, nodetest.Options{Hosted: true,
+				Configure: func(m *nodetest.Member) { m.Config.Memory.ReadUpTo(fsm.PrehashedSince - 1) }})
+			f.RestoreHost(func() { f.Create(f.Leader(), "lost", hsm.AES256) })
+			for _, m := range f.Members[:upgraded] {
+				clustertest.LocalOf(m.Node).ActAsVersion(fsm.PrehashedSince)
+			}
+			virtualtime.Sleep(time.Minute)
+			m := f.Members[0]
+			plan, err := m.PlanNewIncarnation(t.Context(), "the host was restored")
+			clustertest.Must(t, err)
+			approvals := clustertest.SignedBy(t, plan, f.Operators...)
+			approvals[0].Signature, err = fsm.SignPrehashed(f.Operators[0].Key, fsm.DomainRecover, plan.Statement)
+			clustertest.Must(t, err)
+			err = m.BeginIncarnation(t.Context(), plan, approvals)
+			if upgraded == len(f.Members) {
+				clustertest.Must(t, err)
+			} else if !errors.Is(err, fsm.WrongState) || !strings.Contains(err.Error(), "may run at "+f.Members[2].Name) {
+				t.Errorf("with an older member: %v", err)
+			}
+		})
+	}
+}

@@ -1,10 +1,13 @@
 package recovery
 
 import (
+	"cmp"
 	"context"
 	"crypto/sha256"
 	"errors"
 	"fmt"
+	"slices"
+	"strings"
 
 	"github.com/keycustodian/keycustodian/fsm"
 	"github.com/keycustodian/keycustodian/node/internal/approval"
@@ -67,6 +70,9 @@ func BeginIncarnation(ctx context.Context, n *local.Node, pins *approval.Pins, p
 	if err := wantTimeLeft(n, statement); err != nil {
 		return operr.Wrap(err, what)
 	}
+	if err := wantReadableApprovals(ctx, n, approvals); err != nil {
+		return operr.Wrap(err, what)
+	}
 	hash := sha256.Sum256(plan.Statement)
 	_, err = n.Propose(ctx, fsm.Command{
 		Header: fsm.Header{Request: fsm.RequestID(hash[:16]), Time: statement.Time, Actor: n.Actor()},
@@ -76,6 +82,28 @@ func BeginIncarnation(ctx context.Context, n *local.Node, pins *approval.Pins, p
 		return operr.Wrap(err, what)
 	}
 	return nil
+}
+
+// wantReadableApprovals refuses prehashed signatures while a member may run an older build. That would refuse the
+// command, and its state would differ from then on.
+func wantReadableApprovals(ctx context.Context, n *local.Node, approvals []fsm.Approval) error {
+	if !slices.ContainsFunc(approvals, fsm.Approval.IsPrehashed) {
+		return nil
+	}
+	before := n.View() // the state from before the host was put back
+	n.RefreshReports(ctx, before)
+	var older []string
+	for _, m := range local.MembersByName(before) {
+		// The report comes first: the member's build may have been put back too.
+		if m.ID != n.ID() && cmp.Or(n.ReportOf(m.ID).ReadsTo, m.ReadsTo) < fsm.PrehashedSince {
+			older = append(older, m.Name)
+		}
+	}
+	if len(older) == 0 {
+		return nil
+	}
+	return &fsm.Error{Code: fsm.WrongState, Message: fmt.Sprintf("an operator signed the hash of the plan, "+
+		"and a build that refuses such a signature may run at %s: upgrade and start these members, and try again", strings.Join(older, ", "))}
 }
 
 // wasPutBack returns the state that the host's log was put back to. It fails if that state has no cluster.
