@@ -19,6 +19,7 @@ import (
 	"github.com/keycustodian/keycustodian/internal/secret"
 	"github.com/keycustodian/keycustodian/internal/words"
 	"github.com/keycustodian/keycustodian/node/api"
+	"github.com/keycustodian/keycustodian/node/client"
 )
 
 func clusterBackup(a *cli.App) *cobra.Command {
@@ -64,7 +65,7 @@ node writes backups by itself if it has the setting backup-dir (nodectl run).`,
 }
 
 // backup fetches a backup into a temporary file in the same folder. It verifies what is on
-// disk, and then gives the file its final name.
+// disk, and then gives the file its final name. Only then does the cluster count the backup.
 func backup(ctx context.Context, s *cli.Session, out string) (b *fsm.BackupSummary, checks ceremonycmd.BackupChecks, err error) {
 	folder := filepath.Dir(out)
 	beside, err := os.OpenFile(filepath.Join(folder, "."+filepath.Base(out)+".new"), os.O_RDWR|os.O_CREATE|os.O_TRUNC, 0o600)
@@ -88,7 +89,7 @@ func backup(ctx context.Context, s *cli.Session, out string) (b *fsm.BackupSumma
 		_, err := io.Copy(beside, r)
 		return err
 	}
-	err = errors.Join(s.Call(ctx, api.ClusterBackup, nil, receive), beside.Sync())
+	err = errors.Join(s.Call(client.WithBackupConfirmation(ctx), api.ClusterBackup, nil, receive), beside.Sync())
 	var here *fs.PathError
 	if errors.As(err, &here) && here.Path == beside.Name() { // this machine's disk failed, not a node
 		return nil, checks, fmt.Errorf("%s cannot be written: %w", out, here.Err)
@@ -109,7 +110,22 @@ func backup(ctx context.Context, s *cli.Session, out string) (b *fsm.BackupSumma
 	if err := os.Rename(beside.Name(), out); err != nil {
 		return nil, checks, err
 	}
-	return b, checks, secret.SyncFolder(filepath.Dir(out))
+	if err := secret.SyncFolder(folder); err != nil {
+		return nil, checks, err
+	}
+	if err := confirmBackup(ctx, s, b); err != nil {
+		s.App.Say("warning: %s is stored and verified, but the status may not show it: the confirmation failed: %v", out, err)
+	}
+	return b, checks, nil
+}
+
+// confirmBackup tells the node that sent a backup that it is stored. A session first asks the node that answered last.
+func confirmBackup(ctx context.Context, s *cli.Session, b *fsm.BackupSummary) error {
+	_, err := s.Do(ctx, api.ClusterBackupConfirm, api.BackupConfirmRequest{Index: b.Index, At: time.UnixMilli(b.Time).UTC()}, nil)
+	if errors.Is(err, &api.Error{Code: api.CodeNotFound}) && strings.Contains(err.Error(), "no such route") {
+		return nil // a node up to 0.3.0 counts a backup when it has sent it
+	}
+	return err
 }
 
 func backupInspect(a *cli.App) *cobra.Command {

@@ -124,6 +124,9 @@ func showStatus(w io.Writer, st api.Status) {
 		if len(st.Backup.Lacks)+len(st.Backup.Before) > 0 {
 			row += ", OUTDATED"
 		}
+		if st.Backup.Unconfirmed {
+			row += ", sent but not confirmed"
+		}
 		cli.Row(w, "newest backup", row)
 	} else {
 		cli.Row(w, "newest backup", "none known")

@@ -42,6 +42,9 @@ const (
 	// HeaderNotPassedOn is in the answer to a use of a key that had to wait for the node's device and
 	// could not be passed on to another node. The client may choose the node for each further use.
 	HeaderNotPassedOn = "X-Custodian-Not-Passed-On"
+	// HeaderWillConfirm, with any value in a request for a backup, keeps the node from counting the
+	// backup until the caller confirms it by [ClusterBackupConfirm].
+	HeaderWillConfirm = "X-Custodian-Will-Confirm"
 )
 
 // Types of bodies.

@@ -57,26 +57,27 @@ func healthRoutes() []Route {
 
 // The names of the routes for the cluster, its members and a node's secrets.
 const (
-	ClusterShow        = "cluster.show"
-	ClusterSuccessions = "cluster.successions"
-	ClusterStatus      = "cluster.status"
-	ClusterInit        = "cluster.init"
-	ClusterJoin        = "cluster.join"
-	ClusterRotate      = "cluster.rotate-key"
-	ClusterReconnect   = "cluster.reconnect"
-	ClusterBackup      = "cluster.backup"
-	ClusterPlan        = "cluster.plan"
-	ClusterGoOn        = "cluster.go-on"
-	ClusterUpgrade     = "cluster.upgrade"
-	MemberList         = "member.list"
-	MemberRemove       = "member.remove"
-	MemberLeave        = "member.leave"
-	TokenList          = "token.list"
-	TokenCreate        = "token.create"
-	TokenRemove        = "token.remove"
-	SecretSeal         = "secret.seal"
-	SecretPIN          = "secret.pin"
-	SecretSOPIN        = "secret.so-pin"
+	ClusterShow          = "cluster.show"
+	ClusterSuccessions   = "cluster.successions"
+	ClusterStatus        = "cluster.status"
+	ClusterInit          = "cluster.init"
+	ClusterJoin          = "cluster.join"
+	ClusterRotate        = "cluster.rotate-key"
+	ClusterReconnect     = "cluster.reconnect"
+	ClusterBackup        = "cluster.backup"
+	ClusterBackupConfirm = "cluster.backup-confirm"
+	ClusterPlan          = "cluster.plan"
+	ClusterGoOn          = "cluster.go-on"
+	ClusterUpgrade       = "cluster.upgrade"
+	MemberList           = "member.list"
+	MemberRemove         = "member.remove"
+	MemberLeave          = "member.leave"
+	TokenList            = "token.list"
+	TokenCreate          = "token.create"
+	TokenRemove          = "token.remove"
+	SecretSeal           = "secret.seal"
+	SecretPIN            = "secret.pin"
+	SecretSOPIN          = "secret.so-pin"
 )
 
 func clusterRoutes() []Route {
@@ -106,6 +107,10 @@ func clusterRoutes() []Route {
 		{Name: ClusterBackup, Method: get, Path: "/v1/cluster/backup", Who: []Who{Operator, Socket},
 			Doing: "fetching the backup",
 			Doc:   "A backup file of the newest state, signed by the node: docs/format.md says what is in it. Refused without a quorum."},
+		{Name: ClusterBackupConfirm, Method: post, Path: "/v1/cluster/backup/confirm", Who: []Who{Operator, Socket}, Request: BackupConfirmRequest{},
+			Response: Ack{}, Doing: "confirming the backup",
+			Doc: "Tells the node that sent a backup that the file is stored and verified. A backup that was fetched with the header " +
+				HeaderWillConfirm + " counts only from then on."},
 		{Name: ClusterPlan, Method: post, Path: "/v1/cluster/plan", Who: []Who{Operator, Socket}, Request: IncarnationPlanRequest{},
 			Response: IncarnationPlan{}, Doing: "asking for a plan",
 			Doc: "Makes the plan for going on after a program that embeds the node has put its log back to an earlier state. Changes nothing."},

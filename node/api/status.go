@@ -69,6 +69,17 @@ type Backup struct {
 	// Before are the changes since then that call for a new backup, in words: "the DKEK was made",
 	// "a rule was changed".
 	Before []string `json:"before,omitempty"`
+	// Unconfirmed says that it was sent to a caller that does not confirm backups, so it may never
+	// have been stored. It is set from command version 11 on.
+	Unconfirmed bool `json:"unconfirmed,omitempty"`
+}
+
+// BackupConfirmRequest names a backup that the caller has stored and verified.
+type BackupConfirmRequest struct {
+	// Index is the last log entry in it.
+	Index uint64 `json:"index"`
+	// At is when it was made, to the millisecond, as the file says.
+	At time.Time `json:"at"`
 }
 
 // HostLog is the log of the programs that embed the nodes. These programs decide who leads it.

@@ -411,6 +411,9 @@ func (c *Client) send(req *http.Request, call *call, read func(io.Reader) error,
 	if call.uses() && w.repeated {
 		req.Header.Set(api.HeaderRepeated, "1")
 	}
+	if call.route.Name == api.ClusterBackup && req.Context().Value(willConfirmKey{}) != nil {
+		req.Header.Set(api.HeaderWillConfirm, "1")
+	}
 	connected := false
 	w.connected = func() { connected = true }
 	answer, body, err := c.exchange(req, call, read, w)

@@ -11,6 +11,7 @@ import (
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/proctest"
 	"github.com/keycustodian/keycustodian/fsm"
 	"github.com/keycustodian/keycustodian/internal/testtier"
+	"github.com/keycustodian/keycustodian/node/api"
 	"github.com/keycustodian/keycustodian/node/client"
 )
 
@@ -52,12 +53,23 @@ func TestBackupIsWrittenAndVerified(t *testing.T) {
 	if said := p.MustFail(1, "cluster", "backup", "--out", file); !strings.Contains(said, "there already") {
 		t.Errorf("over another backup: %s", said)
 	}
+	newest := func() api.Backup {
+		var st api.Status
+		if err := json.Unmarshal([]byte(p.Nodectl(nil, "cluster", "status", "-o", "json")), &st); err != nil || st.Backup == nil {
+			t.Fatalf("the status has no backup: %v", err)
+		}
+		return *st.Backup
+	}
+	stored := newest()
 	if err := os.Symlink("/dev/full", p.Path(".full.new")); err != nil { // the backup is first written to this file
 		t.Fatal(err)
 	}
 	if said := p.MustFail(1, "cluster", "backup", "--out", p.Path("full")); !strings.Contains(said, "full cannot be written: no space left") ||
 		!strings.Contains(said, "make room on this machine") {
 		t.Errorf("on a full disk: %s", said)
+	}
+	if now := newest(); !now.At.Equal(stored.At) || now.Unconfirmed {
+		t.Errorf("after a failed backup the newest one is %+v, and was %+v", now, stored)
 	}
 	damagedCopy(p, file, "bad")
 	if said := p.MustFail(1, "cluster", "backup", "inspect", p.Path("bad")); !strings.Contains(said, "not a backup file, or a damaged one") ||

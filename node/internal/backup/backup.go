@@ -23,6 +23,8 @@ const (
 	recordFile = "backup"
 	// Method asks a member for its Report.
 	Method = "backup.newest"
+	// maxAwaited is how many sent backups can wait for their confirmation.
+	maxAwaited = 64
 )
 
 // Report is what a member tells another one about backups.
@@ -44,6 +46,7 @@ type Backups struct {
 
 	mu        sync.Mutex
 	lastError map[dkek.NodeID]string
+	awaited   []*Record // sent to callers that will confirm them, oldest first
 }
 
 // New returns the backups of a node. It reads no file and starts nothing.
@@ -65,13 +68,36 @@ func (b *Backups) Start(m *local.Membership) {
 // ErrRotating means that a backup would not verify, because the state has another key for this node.
 var ErrRotating = errors.New("this node's key is being rotated: what it signs now would not verify")
 
-// Send writes a backup of a state for a caller. If all of it was written, it is the newest backup.
-func (b *Backups) Send(w io.Writer, view *fsm.View) error {
+// Send writes a backup of a state for a caller. If all of it was written, it is the newest backup: at once, or
+// after [Backups.Confirm] if the caller will confirm it.
+func (b *Backups) Send(w io.Writer, view *fsm.View, willConfirm bool) error {
 	made, err := b.write(w, view)
-	if err == nil {
-		b.note(made)
+	if err != nil {
+		return err
 	}
-	return err
+	if !willConfirm {
+		made.Unconfirmed = made.Contents.Version >= unconfirmedSince
+		b.note(made)
+		return nil
+	}
+	b.mu.Lock()
+	defer b.mu.Unlock()
+	if b.awaited = append(b.awaited, made); len(b.awaited) > maxAwaited {
+		b.awaited = b.awaited[1:]
+	}
+	return nil
+}
+
+// Confirm counts a backup that its caller has stored. It reports whether this node remembers that it sent it.
+func (b *Backups) Confirm(index uint64, at time.Time) bool {
+	b.mu.Lock()
+	awaited := slices.Clone(b.awaited)
+	b.mu.Unlock()
+	i := slices.IndexFunc(awaited, func(r *Record) bool { return r.Index == index && r.Time == at.UnixMilli() })
+	if i >= 0 {
+		b.note(awaited[i])
+	}
+	return i >= 0
 }
 
 func (b *Backups) write(w io.Writer, view *fsm.View) (*Record, error) {
@@ -136,5 +162,6 @@ func (b *Backups) Newest(view *fsm.View) *api.Backup {
 	if r == nil {
 		return nil
 	}
-	return &api.Backup{At: time.UnixMilli(r.Time).UTC(), By: local.MemberName(view, r.By), Index: r.Index, Lacks: r.lacks(view), Before: r.before(view)}
+	return &api.Backup{At: time.UnixMilli(r.Time).UTC(), By: local.MemberName(view, r.By), Index: r.Index,
+		Lacks: r.lacks(view), Before: r.before(view), Unconfirmed: r.Unconfirmed}
 }

@@ -13,6 +13,9 @@ import (
 // contentsSince is the command version from which members read Record.Contents.
 const contentsSince = 7
 
+// unconfirmedSince is the command version from which members read Record.Unconfirmed.
+const unconfirmedSince = 11
+
 // BeforeDKEK is in api.Backup.Before if the backup cannot be restored at all.
 const BeforeDKEK = "the DKEK was made"
 
@@ -25,6 +28,8 @@ type Record struct {
 	Members     []dkek.NodeID `cbor:"5,keyasint"`
 	// Contents is nil only if the backup is from before contentsSince.
 	Contents *Contents `cbor:"6,keyasint,omitempty"`
+	// Unconfirmed says that the backup was sent to a caller that does not confirm backups.
+	Unconfirmed bool `cbor:"7,keyasint,omitempty"`
 }
 
 // Contents are the facts of a backup's state that a restore must not fall behind.
@@ -62,11 +67,15 @@ func recordOf(view *fsm.View, by dkek.NodeID, at int64) *Record {
 
 // forMembers returns a record, which may be nil, as all members can read it.
 func (r *Record) forMembers(view *fsm.View) *Record {
-	if r == nil || contentsOf(view).Version >= contentsSince {
+	version := contentsOf(view).Version
+	if r == nil || version >= unconfirmedSince {
 		return r
 	}
 	plain := *r
-	plain.Contents = nil
+	plain.Unconfirmed = false
+	if version < contentsSince {
+		plain.Contents = nil
+	}
 	return &plain
 }
 

@@ -31,7 +31,7 @@ func giveBackup(ctx context.Context, w http.ResponseWriter, r *request) error {
 	r.server.heads(w, 0)
 	w.Header().Set("Content-Type", api.TypeBackup)
 	out := &patientWriter{w: w, control: http.NewResponseController(w), headOnly: r.http.Method == http.MethodHead}
-	switch err = r.server.parts.Backups.Send(out, view); {
+	switch err = r.server.parts.Backups.Send(out, view, r.http.Header.Get(api.HeaderWillConfirm) != ""); {
 	case err == nil || out.began && out.headOnly:
 		return nil
 	case errors.Is(err, backup.ErrRotating):
@@ -41,6 +41,14 @@ func giveBackup(ctx context.Context, w http.ResponseWriter, r *request) error {
 	}
 	r.node.Logger().Warn("a backup was cut off", "to", r.caller.Name, "reason", err)
 	panic(http.ErrAbortHandler) // so that the caller sees that it is not whole
+}
+
+func confirmBackup(_ context.Context, r *request, q *api.BackupConfirmRequest) (api.Ack, error) {
+	if !r.server.parts.Backups.Confirm(q.Index, q.At) {
+		return api.Ack{}, &api.Error{Code: api.CodeNotFound, Message: "this node awaits no confirmation of that backup",
+			Hint: "ask the node that sent it; if that has restarted since, make another backup"}
+	}
+	return api.Ack{}, nil
 }
 
 // backupWarnings warns if the newest backup is outdated, and of scheduled backups that fail.

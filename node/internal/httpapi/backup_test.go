@@ -2,6 +2,7 @@ package httpapi_test
 
 import (
 	"bytes"
+	"errors"
 	"testing"
 	"testing/synctest"
 	"time"
@@ -9,6 +10,7 @@ import (
 	"github.com/keycustodian/keycustodian/fsm"
 	"github.com/keycustodian/keycustodian/internal/virtualtime"
 	"github.com/keycustodian/keycustodian/node/api"
+	"github.com/keycustodian/keycustodian/node/client"
 	"github.com/keycustodian/keycustodian/node/internal/clustertest"
 	"github.com/keycustodian/keycustodian/node/nodetest"
 )
@@ -48,4 +50,38 @@ func TestABackupIsOfTheNewestState(t *testing.T) {
 		virtualtime.Sleep(10 * time.Second)
 		clustertest.WantCode(t, operator.Get(m, "/v1/cluster/backup"), api.CodeNoQuorum)
 	})
+}
+
+func TestABackupCountsWhenItIsConfirmed(t *testing.T) {
+	t.Parallel()
+	for _, version := range []uint64{fsm.AutomaticVersion, fsm.CommandVersion} {
+		synctest.Test(t, func(t *testing.T) {
+			c := nodetest.StartWith(t, 2, nodetest.Options{Blank: true, Configure: func(m *nodetest.Member) { m.Config.Memory.ReadUpTo(version) }})
+			remote := clustertest.Dial(c, c.Operators[0], c.Members[0])
+			defer remote.Close()
+			newest := func() *api.Backup {
+				virtualtime.Sleep(time.Minute)
+				s, _ := clustertest.StatusOn(c, c.Members[1], api.TopicBackup)
+				return s.Backup
+			}
+			var file []byte
+			_, err := remote.Do(client.WithBackupConfirmation(t.Context()), api.ClusterBackup, nil, &file)
+			clustertest.Must(t, err)
+			b, err := fsm.ReadBackup(bytes.NewReader(file))
+			clustertest.Must(t, err)
+			at := time.UnixMilli(b.Time)
+			_, err = remote.Do(t.Context(), api.ClusterBackupConfirm, api.BackupConfirmRequest{Index: b.Index, At: at.Add(time.Second)}, nil)
+			if got := newest(); got != nil || !errors.Is(err, &api.Error{Code: api.CodeNotFound}) {
+				t.Fatalf("version %d, after the confirmation of another backup: %+v, %v", version, got, err)
+			}
+			clustertest.Ask(c, c.Members[0], api.ClusterBackupConfirm, api.BackupConfirmRequest{Index: b.Index, At: at}, nil)
+			if got := newest(); got == nil || !got.At.Equal(at) || got.Unconfirmed {
+				t.Fatalf("version %d, after its confirmation: %+v", version, got)
+			}
+			clustertest.Ask(c, c.Members[0], api.ClusterBackup, nil, &file)
+			if got := newest(); !got.At.After(at) || got.Unconfirmed != (version > fsm.AutomaticVersion) {
+				t.Errorf("version %d, for a caller that does not confirm: %+v", version, got)
+			}
+		})
+	}
 }

@@ -1,6 +1,7 @@
 package httpapi_test
 
 import (
+	"bytes"
 	"crypto/ecdh"
 	"crypto/rand"
 	"crypto/x509"
@@ -12,6 +13,7 @@ import (
 	"github.com/keycustodian/keycustodian/fsm"
 	"github.com/keycustodian/keycustodian/hsm"
 	"github.com/keycustodian/keycustodian/node/api"
+	"github.com/keycustodian/keycustodian/node/client"
 	"github.com/keycustodian/keycustodian/node/internal/clustertest"
 	"github.com/keycustodian/keycustodian/node/internal/recovery"
 	"github.com/keycustodian/keycustodian/node/nodetest"
@@ -22,6 +24,7 @@ var scenes = []func(*loner){
 	func(o *loner) {
 		o.start(nodetest.Options{}, func() { o.Add() })
 		o.tryPlainRoutes()
+		o.tryBackupConfirmation()
 		o.tryClients()
 		o.tryKeys()
 		o.tryUses()
@@ -51,6 +54,17 @@ func (o *loner) tryPlainRoutes() {
 			o.try(route.Name, nil)
 		}
 	}
+}
+
+func (o *loner) tryBackupConfirmation() {
+	remote := clustertest.Dial(o.Cluster, o.Operators[0], o.at)
+	defer remote.Close()
+	var file []byte
+	_, err := remote.Do(client.WithBackupConfirmation(o.t.Context()), api.ClusterBackup, nil, &file)
+	clustertest.Must(o.t, err)
+	b, err := fsm.ReadBackup(bytes.NewReader(file))
+	clustertest.Must(o.t, err)
+	o.try(api.ClusterBackupConfirm, api.BackupConfirmRequest{Index: b.Index, At: time.UnixMilli(b.Time)})
 }
 
 func (o *loner) tryClients() {
