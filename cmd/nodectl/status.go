@@ -165,17 +165,23 @@ func showDrills(w io.Writer, d *api.Drills) {
 // versionRow shows the version of commands that may be written, and the version that each
 // member can read where that is higher.
 func versionRow(st api.Status) string {
-	row, later := fmt.Sprint(st.CommandVersion), []string{}
+	row, later, behind := fmt.Sprint(st.CommandVersion), []string{}, []string{}
 	for _, m := range st.Members {
 		if m.ReadsTo > st.CommandVersion {
 			later = append(later, fmt.Sprintf("%s to %d", m.Name, m.ReadsTo))
+		} else {
+			behind = append(behind, m.Name)
 		}
+	}
+	members := strings.Join(later, ", ")
+	if len(behind) > 0 {
+		members += "; still to upgrade: " + strings.Join(behind, ", ")
 	}
 	switch {
 	case len(later) == 0 || st.UpgradeTo > 0:
 		return row
 	case st.CommandVersion >= fsm.AutomaticVersion:
-		return row + ", can be raised when all read more: " + strings.Join(later, ", ")
+		return row + ", can be raised when all read more: " + members
 	}
-	return row + ", raised when all read more: " + strings.Join(later, ", ")
+	return row + ", raised when all read more: " + members
 }
