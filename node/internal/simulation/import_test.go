@@ -132,11 +132,13 @@ func (w *world) makeEscrow() {
 }
 
 // showsEscrow reports whether a status has the last escrow, whatever has happened since, and then no warning about it.
+// After a rekey, the warning stays until the new escrow opens a known backup.
 func (w *world) showsEscrow(status api.Status) bool {
 	if status.DKEK.Escrow == nil {
 		return w.escrowOf != status.DKEK.KCV
 	}
-	return status.DKEK.Escrow.Ceremony == w.escrow && !slices.Contains(status.Topics, api.TopicEscrow)
+	lacksBackup := status.DKEK.Rekey != nil && status.DKEK.Recovery.RebuildKCV != status.DKEK.KCV
+	return status.DKEK.Escrow.Ceremony == w.escrow && (lacksBackup || !slices.Contains(status.Topics, api.TopicEscrow))
 }
 
 func (w *world) importDKEK(shares []*dkek.Secret) {
