@@ -222,7 +222,7 @@ func TestSmartcardRefused(t *testing.T) {
 		"smartcard-hsm:serial=":                           "by its serial alone",
 		"smartcard-hsm:serial=A;serial=B":                 "by its serial alone",
 		"smartcard-hsm:label=" + planted:                  "by its serial alone",
-		"smartcard-hsm:serial=A;pin-value=" + planted:     "by its serial alone",
+		"smartcard-hsm:serial=A;pin-value=" + planted:     "pin-source=file:",
 		"smartcard-hsm:serial=A?pin-value=" + planted:     "pin-source=file:",
 		"smartcard-hsm:serial=A?pin-source=" + planted:    "unknown source",
 		"smartcard-hsm:serial=A?so-pin-source=" + planted: "unknown source",
