@@ -122,7 +122,7 @@ func backup(ctx context.Context, s *cli.Session, out string) (b *fsm.BackupSumma
 // confirmBackup tells the node that sent a backup that it is stored. A session first asks the node that answered last.
 func confirmBackup(ctx context.Context, s *cli.Session, b *fsm.BackupSummary) error {
 	_, err := s.Do(ctx, api.ClusterBackupConfirm, api.BackupConfirmRequest{Index: b.Index, At: time.UnixMilli(b.Time).UTC()}, nil)
-	if errors.Is(err, &api.Error{Code: api.CodeNotFound}) && strings.Contains(err.Error(), "no such route") {
+	if cli.IsUnknownRoute(err) {
 		return nil // a node up to 0.3.0 counts a backup when it has sent it
 	}
 	return err
