@@ -27,14 +27,14 @@ func showLastUses(ctx context.Context, r *request, q *api.KeyQuery) (api.LastUse
 
 // refreshWanted asks the members which deleted keys are still asked for.
 func (s *Server) refreshWanted(ctx context.Context, view *fsm.View) {
-	if s.keys.Ready() == nil {
+	if s.node.Sealed() == nil && s.keys.Ready() == nil {
 		s.keys.LastUses.Refresh(ctx, view)
 	}
 }
 
 // wantedWarning names the versions that were asked for while their deletion is pending.
 func (s *Server) wantedWarning(w *warnings, view *fsm.View) {
-	if s.keys.Ready() != nil {
+	if s.node.Sealed() != nil || s.keys.Ready() != nil {
 		return
 	}
 	var wanted examples

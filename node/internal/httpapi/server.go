@@ -50,7 +50,8 @@ type Server struct {
 	settings  Settings
 	parts     Parts
 
-	// Set by Open, before the node is unsealed. The API answers before these parts can be built.
+	// Set by Open, before the node is unsealed. The API answers before these parts can be built, so code that
+	// runs for a sealed node must ask Sealed before it reads one of these fields.
 	pins       *approval.Pins
 	device     *device.Device
 	keys       *keys.Keys

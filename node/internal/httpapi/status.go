@@ -151,7 +151,7 @@ func (s *Server) deviceReported(id dkek.NodeID) time.Time {
 	if id != s.node.ID() {
 		return s.node.LastReport(id).Spoke().UTC()
 	}
-	if s.device != nil {
+	if s.node.Sealed() == nil {
 		if h := s.device.Health(); h != nil {
 			return h.Looked.UTC()
 		}
