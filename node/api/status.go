@@ -126,7 +126,7 @@ const (
 	TopicCopies         Topic = "copies"          // keys on too few devices
 	TopicWeakKeys       Topic = "weak_keys"       // keys that can be guessed
 	TopicEscrow         Topic = "escrow"          // no escrow and no share files of the DKEK are known
-	TopicBackup         Topic = "backup"          // the newest backup is outdated, or scheduled backups fail
+	TopicBackup         Topic = "backup"          // the newest backup is outdated or unconfirmed, or scheduled backups fail
 	TopicRule           Topic = "rule"            // a key whose approvers are no longer operators
 	TopicKeyClients     Topic = "key_clients"     // keys whose named clients are gone
 	TopicFormerOperator Topic = "former_operator" // clients and pending deletions of former operators

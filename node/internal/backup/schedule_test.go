@@ -131,7 +131,8 @@ func TestStatusWarnsOfBackups(t *testing.T) {
 		applied := asked.View().Index()
 		asked.Restart()
 		c.Eventually("it has replayed its log", func() bool { return asked.View().Index() >= applied })
-		if newest, warning := aboutBackups(t, b, asked); newest == nil || newest.By != maker.Name || warning != "" {
+		newest, warning := aboutBackups(t, b, asked)
+		if newest == nil || newest.By != maker.Name || !strings.HasPrefix(warning, "the newest backup may not exist") {
 			t.Fatalf("%+v: %s", newest, warning)
 		}
 		maker.Start()

@@ -53,6 +53,8 @@ func confirmBackup(_ context.Context, r *request, q *api.BackupConfirmRequest) (
 
 // backupWarnings warns if the newest backup is outdated, and of scheduled backups that fail.
 func (s *Server) backupWarnings(w *warnings, view *fsm.View, newest *api.Backup) {
+	w.add(api.TopicBackup, newest != nil && newest.Unconfirmed, "the newest backup may not exist: its caller has not confirmed that it stored the file, "+
+		"and nodectl up to 0.3.0 stores none at this command version. Make one with this release: nodectl cluster backup")
 	if newest != nil && len(newest.Lacks) > 0 {
 		w.add(api.TopicBackup, true, "make a backup now (nodectl cluster backup): the newest one, of %s, cannot be restored at members that joined later: %s",
 			newest.At.Format(time.RFC3339), strings.Join(newest.Lacks, ", "))

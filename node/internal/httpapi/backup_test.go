@@ -82,6 +82,9 @@ func TestABackupCountsWhenItIsConfirmed(t *testing.T) {
 			if got := newest(); !got.At.After(at) || got.Unconfirmed != (version > fsm.AutomaticVersion) {
 				t.Errorf("version %d, for a caller that does not confirm: %+v", version, got)
 			}
+			if s, warning := clustertest.StatusOn(c, c.Members[1], api.TopicBackup); (warning != "") != s.Backup.Unconfirmed {
+				t.Errorf("version %d, for a caller that does not confirm, the warning is %q", version, warning)
+			}
 		})
 	}
 }
