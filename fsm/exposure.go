@@ -32,7 +32,7 @@ func (d *FormerDevice) Exposure(v *View) Exposure {
 	}
 	// The log entries that a restore or recovery gave up may have refilled a member's device. The row that
 	// counts devices has only the check value of the last one.
-	uncertain := d.Serial == "" || v.Incarnation() > 1 && !zero(d.Node) || v.newestSentTo(d.Node, d.Serial, d.KCV) != d.KCV
+	uncertain := d.Serial == "" || v.Incarnation() > 1 && !zero(d.Node) || v.newestSentTo(d.Node, d.Serial, d.KCV, 0) != d.KCV
 	if uncertain && !v.leftBeforeRekey(d) {
 		return Exposure{KCV: proven.KCV, OpensKeys: true}
 	}
@@ -49,9 +49,10 @@ func (d *FormerDevice) Exposure(v *View) Exposure {
 
 // newestSentTo returns the check value that a member reported for its device, or that of a newer DKEK whose shares
 // were released for that device. The member may have refilled it, and not have reported that any more.
-func (v *View) newestSentTo(node dkek.NodeID, serial string, kcv dkek.KCV) dkek.KCV {
+// Ceremonies that ended before the log index since do not count.
+func (v *View) newestSentTo(node dkek.NodeID, serial string, kcv dkek.KCV, since uint64) dkek.KCV {
 	for c := range v.CeremoniesButUses() {
-		if c.Kind != CeremonyProvision || len(c.Releases) == 0 || !slices.Contains(c.Recipients, node) {
+		if c.Kind != CeremonyProvision || len(c.Releases) == 0 || !slices.Contains(c.Recipients, node) || c.Closed != 0 && c.Closed < since {
 			continue
 		}
 		o, err := parseOpen(c.Open)

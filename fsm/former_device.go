@@ -42,7 +42,14 @@ func (v *View) formerDevice(serial string) (*FormerDevice, bool) {
 // already be removed or changed.
 func (t *txn) deviceLeft(m *Member) {
 	d := m.Device
-	if t.version() < formerSince || d == nil || !t.isDKEK(d.KCV) {
+	if t.version() < formerSince || d == nil {
+		return
+	}
+	if t.version() >= ExposureSince && !t.isDKEK(d.KCV) { // it may have been filled since its last report
+		filled := *d
+		filled.KCV, d = t.newestSentTo(m.ID, d.Serial, d.KCV, m.Emptied), &filled
+	}
+	if !t.isDKEK(d.KCV) {
 		return
 	}
 	for other := range t.Members() {
@@ -63,7 +70,7 @@ func (t *txn) deviceLeft(m *Member) {
 	}
 	next.KCV, next.Index, next.Time = d.KCV, t.index, t.now
 	if t.version() >= ExposureSince { // the row outlasts the ceremony
-		next.KCV = t.newestSentTo(m.ID, d.Serial, d.KCV)
+		next.KCV = t.newestSentTo(m.ID, d.Serial, d.KCV, 0)
 	}
 	if known, ok := t.formerDevice(next.Serial); ok && t.version() >= ExposureSince && known.KCV == t.cluster().Proven.KCV && !t.isStaged(d.KCV) {
 		next.KCV = known.KCV // a member's report of an earlier DKEK does not take back that it had this one

@@ -95,6 +95,38 @@ func TestADeviceThatIsLostInItsRefillHasTheNewDKEK(t *testing.T) {
 	}
 }
 
+// The last report of the device says that it is blank. That counts only if it was wiped after it got the shares.
+func TestABlankDeviceThatGotSharesIsListed(t *testing.T) {
+	clustertest.NeedsOwnRaft(t)
+	t.Parallel()
+	for _, wiped := range []bool{false, true} {
+		synctest.Test(t, func(t *testing.T) {
+			r := startRekeying(t, 3, nodetest.Options{})
+			m := r.Members[2]
+			wipe := func() {
+				clustertest.Ask(r.Cluster, m, api.DeviceWipe, clustertest.WipeRequest(t, r.Operators[0], m), nil)
+				virtualtime.Sleep(5 * time.Second)
+			}
+			wipe()
+			removal, pause := &fsm.MemberRemove{Node: m.ID()}, clustertest.PauseAt(m, "gathered")
+			id := clustertest.OpenProvision(t, m, node.CeremonyOptions{})
+			if r.Approve(id, 1); wiped {
+				pause.Pass(r.Cluster, func() {})
+				r.Done(id)
+				virtualtime.Sleep(5 * time.Second)
+				wipe()
+				m.Crash()
+			} else {
+				pause.Pass(r.Cluster, m.Crash)
+			}
+			clustertest.Must(t, r.Leader().ProposeAs(t.Context(), r.Operators[0].Public().Fingerprint(), removal))
+			if listed := r.Leader().View().Count(fsm.TableFormerDevices) > 0; listed == wiped {
+				t.Errorf("wiped: %t, listed: %t", wiped, listed)
+			}
+		})
+	}
+}
+
 // The backup knows neither the device nor its loss.
 func TestARestoreForgetsNoLostDevice(t *testing.T) {
 	clustertest.NeedsOwnRaft(t)
