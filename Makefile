@@ -14,13 +14,13 @@ STATICCHECK := honnef.co/go/tools/cmd/staticcheck@v0.8.2
 
 # go.mod requires the oldest versions of modules that work, for programs that embed nodes. Our own
 # programs are built with those of this file. `make test` runs with the former, `make race` with these.
-NEWEST := -modfile=$(CURDIR)/internal/newest/newest.mod
+NEWEST := -modfile=$(CURDIR)/internal/dev/newest/newest.mod
 
 # go test, with a record of each test's result and time. Tests that wait leave room for others.
 RECORD  := $(CURDIR)/bin/tests.jsonl
-TESTRUN := go run ./internal/testrun -record $(RECORD)
+TESTRUN := go run ./internal/dev/testrun -record $(RECORD)
 GOTEST  := -vet=off -p=3 -parallel=8 -timeout=40m
-# The tier of the tests that follow the first: see internal/testtier.
+# The tier of the tests that follow the first: see internal/dev/testtier.
 ALL     := KEYCUSTODIAN_TESTS=all
 SIDE_BY_SIDE := $(MAKE) --no-print-directory --output-sync=target
 
@@ -75,15 +75,15 @@ faults: deps ## processes that die at one instant, lose what they write, or lie;
 slowest: ## the 20 slowest tests since `make test` began
 	@$(TESTRUN) -slowest 20
 
-race: deps ## the tests of internal/testrun/race.txt under the race detector, with the newest modules
-	$(ALL) $(TESTRUN) -mode race -list internal/testrun/race.txt -- $(GOTEST) $(NEWEST) -race -short
+race: deps ## the tests of internal/dev/testrun/race.txt under the race detector, with the newest modules
+	$(ALL) $(TESTRUN) -mode race -list internal/dev/testrun/race.txt -- $(GOTEST) $(NEWEST) -race -short
 
 # Not the tests of the source tree, which run nothing of the product, nor the model, in which nothing is concurrent.
 race-all: deps ## the same for all tests
-	$(ALL) $(TESTRUN) -mode race -- $(GOTEST) -timeout=60m $(NEWEST) -race -short $$(go list ./... | grep -vE '/internal/(model|mutant|repotest)$$')
+	$(ALL) $(TESTRUN) -mode race -- $(GOTEST) -timeout=60m $(NEWEST) -race -short $$(go list ./... | grep -vE '/internal/dev/(model|mutant|repotest)$$')
 
-hosted: deps ## the tests of internal/testrun/hosted.txt on the logs of programs that embed nodes
-	$(ALL) KEYCUSTODIAN_TEST_HOSTED=1 $(TESTRUN) -mode hosted -list internal/testrun/hosted.txt -- $(GOTEST) -short
+hosted: deps ## the tests of internal/dev/testrun/hosted.txt on the logs of programs that embed nodes
+	$(ALL) KEYCUSTODIAN_TEST_HOSTED=1 $(TESTRUN) -mode hosted -list internal/dev/testrun/hosted.txt -- $(GOTEST) -short
 
 # Not the simulation, which draws for each run whether it has a host.
 hosted-all: deps ## the same for all tests with a cluster
@@ -194,17 +194,17 @@ chaos: deps ## five nodes under load, with every known fault: minutes; as root, 
 fire: chaos
 
 model: ## larger searches of the model of key sharing, and longer walks by it: minutes, and 4 GB
-	$(ALL) KEYCUSTODIAN_TESTS=release go test -count=1 -p 1 -parallel 1 -timeout 60m -run '^TestModel' -v ./internal/model ./fsm
+	$(ALL) KEYCUSTODIAN_TESTS=release go test -count=1 -p 1 -parallel 1 -timeout 60m -run '^TestModel' -v ./internal/dev/model ./fsm
 
 simulate: TIME ?= 10m
 simulate: ## draws all features and faults at random, with new seeds, for TIME (10m)
 	go test -vet=off -count=1 -timeout 0 -run '^TestSimulation$$' -v ./node/internal/simulation -for $(TIME)
 
-mutants: deps ## removes each guard of internal/mutant/testdata, and checks that its test fails
-	KEYCUSTODIAN_TESTS=release go test -vet=off -run '^TestMutantsAreSeen$$' -v -parallel 6 -timeout 180m ./internal/repotest
+mutants: deps ## removes each guard of internal/dev/mutant/testdata, and checks that its test fails
+	KEYCUSTODIAN_TESTS=release go test -vet=off -run '^TestMutantsAreSeen$$' -v -parallel 6 -timeout 180m ./internal/dev/repotest
 
 released: deps ## records COMMIT (this one) as a released version, which later builds must not break
-	internal/samples/record.sh $(or $(COMMIT),HEAD)
+	internal/dev/samples/record.sh $(or $(COMMIT),HEAD)
 
 COMPOSE := $(shell docker compose version >/dev/null 2>&1 && echo docker compose || echo docker-compose) -f docker/compose.yaml
 

@@ -11,7 +11,7 @@ import (
 	"testing"
 
 	"github.com/keycustodian/keycustodian/dkek"
-	"github.com/keycustodian/keycustodian/internal/testtier"
+	"github.com/keycustodian/keycustodian/internal/dev/testtier"
 )
 
 // testdata/vectors.json was made by testdata/vectors.py, which is written from docs/format.md

@@ -9,7 +9,7 @@ import (
 
 	"github.com/keycustodian/keycustodian/dkek"
 	"github.com/keycustodian/keycustodian/fsm"
-	"github.com/keycustodian/keycustodian/internal/testtier"
+	"github.com/keycustodian/keycustodian/internal/dev/testtier"
 )
 
 func TestTimeNeverRunsBackwards(t *testing.T) {

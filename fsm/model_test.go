@@ -12,8 +12,8 @@ import (
 
 	"github.com/keycustodian/keycustodian/dkek"
 	"github.com/keycustodian/keycustodian/fsm"
-	"github.com/keycustodian/keycustodian/internal/model"
-	"github.com/keycustodian/keycustodian/internal/testtier"
+	"github.com/keycustodian/keycustodian/internal/dev/model"
+	"github.com/keycustodian/keycustodian/internal/dev/testtier"
 )
 
 // walked are the models that the random walks use.

@@ -10,7 +10,7 @@ import (
 	"testing"
 
 	"github.com/keycustodian/keycustodian/fsm"
-	"github.com/keycustodian/keycustodian/internal/testtier"
+	"github.com/keycustodian/keycustodian/internal/dev/testtier"
 )
 
 // Another program, written from docs/format.md alone, reads what this one wrote.

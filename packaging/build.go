@@ -58,7 +58,7 @@ func (b *build) goCommand(args ...string) *exec.Cmd {
 
 // flags returns the flags that go build and go list share, so that the list is that of the programs.
 func (b *build) flags() []string {
-	flags := []string{"-modfile=internal/newest/newest.mod", "-trimpath"}
+	flags := []string{"-modfile=internal/dev/newest/newest.mod", "-trimpath"}
 	if b.hardware {
 		return append(flags, "-tags=pkcs11", "-buildmode=pie", "-ldflags=-s -extldflags=-Wl,-z,relro,-z,now")
 	}

@@ -11,7 +11,7 @@ import (
 	"filippo.io/age"
 	"filippo.io/age/plugin"
 
-	"github.com/keycustodian/keycustodian/internal/testtier"
+	"github.com/keycustodian/keycustodian/internal/dev/testtier"
 	"github.com/keycustodian/keycustodian/node"
 	keyage "github.com/keycustodian/keycustodian/node/agent/age"
 	"github.com/keycustodian/keycustodian/node/api"

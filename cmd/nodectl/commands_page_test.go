@@ -9,7 +9,7 @@ import (
 	"github.com/spf13/pflag"
 
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/help"
-	"github.com/keycustodian/keycustodian/internal/testpage"
+	"github.com/keycustodian/keycustodian/internal/dev/testpage"
 )
 
 func TestReferenceOfCommands(t *testing.T) {

@@ -7,7 +7,7 @@ import (
 
 	"github.com/rogpeppe/go-internal/testscript"
 
-	"github.com/keycustodian/keycustodian/internal/releasetest"
+	"github.com/keycustodian/keycustodian/internal/dev/releasetest"
 )
 
 // Scripts with the installed pcscd, which each script starts as root in namespaces of its own.

@@ -13,7 +13,7 @@ import (
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/demo"
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/localdevice"
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/proctest"
-	"github.com/keycustodian/keycustodian/internal/releasetest"
+	"github.com/keycustodian/keycustodian/internal/dev/releasetest"
 )
 
 func TestPKCS11Scripts(t *testing.T) {

@@ -16,8 +16,8 @@ import (
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/daemon"
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/proctest"
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/settings"
-	"github.com/keycustodian/keycustodian/internal/releasetest"
-	"github.com/keycustodian/keycustodian/internal/testtier"
+	"github.com/keycustodian/keycustodian/internal/dev/releasetest"
+	"github.com/keycustodian/keycustodian/internal/dev/testtier"
 )
 
 // realCommand is the name with which the test program is nodectl itself. As nodectl it has nodes

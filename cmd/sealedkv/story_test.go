@@ -10,7 +10,7 @@ import (
 	"syscall"
 	"testing"
 
-	"github.com/keycustodian/keycustodian/internal/testtier"
+	"github.com/keycustodian/keycustodian/internal/dev/testtier"
 )
 
 // These texts must not be in any file.

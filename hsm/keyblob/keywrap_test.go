@@ -9,7 +9,7 @@ import (
 	"testing"
 
 	"github.com/keycustodian/keycustodian/hsm/keyblob"
-	"github.com/keycustodian/keycustodian/internal/testtier"
+	"github.com/keycustodian/keycustodian/internal/dev/testtier"
 )
 
 // The vectors of RFC 5649, section 6.

@@ -10,8 +10,8 @@ import (
 	"os/exec"
 	"testing"
 
+	"github.com/keycustodian/keycustodian/internal/dev/testtier"
 	"github.com/keycustodian/keycustodian/internal/secret"
-	"github.com/keycustodian/keycustodian/internal/testtier"
 )
 
 // These tests are inside the package for one reason: the round count is fixed by the

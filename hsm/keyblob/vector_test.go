@@ -12,8 +12,8 @@ import (
 	"testing"
 
 	"github.com/keycustodian/keycustodian/hsm/keyblob"
+	"github.com/keycustodian/keycustodian/internal/dev/testtier"
 	"github.com/keycustodian/keycustodian/internal/secret"
-	"github.com/keycustodian/keycustodian/internal/testtier"
 )
 
 // request and answer are the messages of testdata/blob.py. That program shares no code

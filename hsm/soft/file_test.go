@@ -18,7 +18,7 @@ import (
 
 	"github.com/keycustodian/keycustodian/hsm"
 	"github.com/keycustodian/keycustodian/hsm/soft"
-	"github.com/keycustodian/keycustodian/internal/testtier"
+	"github.com/keycustodian/keycustodian/internal/dev/testtier"
 )
 
 func TestNewFileIsABlankDeviceWithItsOwnSerial(t *testing.T) {

@@ -6,7 +6,7 @@ import (
 	"testing/synctest"
 	"time"
 
-	"github.com/keycustodian/keycustodian/internal/virtualtime"
+	"github.com/keycustodian/keycustodian/internal/dev/virtualtime"
 )
 
 func TestTimeoutsDoNotRunDuringAWait(t *testing.T) {

@@ -13,7 +13,7 @@ import (
 	"time"
 
 	"github.com/keycustodian/keycustodian/internal/clusterfile/memberstest"
-	"github.com/keycustodian/keycustodian/internal/virtualtime"
+	"github.com/keycustodian/keycustodian/internal/dev/virtualtime"
 	"github.com/keycustodian/keycustodian/node/api"
 	"github.com/keycustodian/keycustodian/node/client"
 	"github.com/keycustodian/keycustodian/node/nodetest"

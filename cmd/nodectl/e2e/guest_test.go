@@ -14,7 +14,7 @@ import (
 	"testing"
 
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/proctest"
-	"github.com/keycustodian/keycustodian/internal/testcache"
+	"github.com/keycustodian/keycustodian/internal/dev/testcache"
 )
 
 // guestPackages is what a guest has besides the least of Debian.

@@ -7,8 +7,8 @@ import (
 	"testing"
 
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/proctest"
-	"github.com/keycustodian/keycustodian/internal/releasetest"
-	"github.com/keycustodian/keycustodian/internal/testcache"
+	"github.com/keycustodian/keycustodian/internal/dev/releasetest"
+	"github.com/keycustodian/keycustodian/internal/dev/testcache"
 )
 
 // releasedPackages returns a folder with the deb of 0.2.0, made by that release's own tool. It is the newest release

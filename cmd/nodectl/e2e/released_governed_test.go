@@ -15,8 +15,8 @@ import (
 	"time"
 
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/proctest"
-	"github.com/keycustodian/keycustodian/internal/releasetest"
-	"github.com/keycustodian/keycustodian/internal/testtier"
+	"github.com/keycustodian/keycustodian/internal/dev/releasetest"
+	"github.com/keycustodian/keycustodian/internal/dev/testtier"
 	"github.com/keycustodian/keycustodian/node/api"
 )
 
@@ -156,7 +156,7 @@ openssl crl -in next.crl -noout -text | grep 0BADC0DE
 { openssl verify -CAfile root.crt -CRLfile next.crl -crl_check web.crt 2>&1 || true; } | grep 'certificate revoked'`, g.dir)
 }
 
-// oldTokens runs under the agent, in the folder that internal/samples/tokens.sh wrote.
+// oldTokens runs under the agent, in the folder that internal/dev/samples/tokens.sh wrote.
 const oldTokens = `
 answers() { [ "$(curl --silent --show-error --output body --write-out '%{http_code}' \
 	--header 'X-Vault-Request: true' --header "X-Vault-Token: $(cat token.$2)" "$VAULT_ADDR/v1/$3" "${@:4}")" = $1 ] || { cat body; false; }; }

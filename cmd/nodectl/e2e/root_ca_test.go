@@ -5,7 +5,7 @@ import (
 	"strings"
 	"testing"
 
-	"github.com/keycustodian/keycustodian/internal/testtier"
+	"github.com/keycustodian/keycustodian/internal/dev/testtier"
 )
 
 // The guide runs as pasted, once with a new root and once with one that openssl has made.

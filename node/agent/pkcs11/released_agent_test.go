@@ -14,8 +14,8 @@ import (
 	"strings"
 	"testing"
 
+	"github.com/keycustodian/keycustodian/internal/dev/releasetest"
 	"github.com/keycustodian/keycustodian/internal/keytype"
-	"github.com/keycustodian/keycustodian/internal/releasetest"
 	"github.com/keycustodian/keycustodian/node/agent/internal/agenttest"
 )
 

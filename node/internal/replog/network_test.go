@@ -8,7 +8,7 @@ import (
 	"testing"
 	"time"
 
-	"github.com/keycustodian/keycustodian/internal/virtualtime"
+	"github.com/keycustodian/keycustodian/internal/dev/virtualtime"
 )
 
 func TestARequestLastsWhileItsBytesMove(t *testing.T) {

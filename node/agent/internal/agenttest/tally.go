@@ -6,7 +6,7 @@ import (
 	"slices"
 	"strings"
 
-	"github.com/keycustodian/keycustodian/internal/releasetest"
+	"github.com/keycustodian/keycustodian/internal/dev/releasetest"
 	"github.com/keycustodian/keycustodian/internal/words"
 )
 

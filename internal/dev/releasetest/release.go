@@ -1,0 +1,115 @@
+// Package releasetest compares the behaviour of this build with that of the released versions. It builds
+// their programs from the history of the checkout, and has the list of the differences that are allowed,
+// differences.txt. Only tests import it.
+package releasetest
+
+import (
+	"os"
+	"os/exec"
+	"path/filepath"
+	"runtime"
+	"runtime/debug"
+	"slices"
+	"strconv"
+	"strings"
+	"testing"
+
+	"github.com/keycustodian/keycustodian/internal/dev/testcache"
+	"github.com/keycustodian/keycustodian/internal/dev/testtier"
+)
+
+// Release is a released version. Its samples are in testdata/released/COMMIT.
+type Release struct{ Name, Commit string }
+
+// all lists the releases, the oldest first.
+var all = []Release{{"0.1.0", "71ddf92"}, {"0.2.0", "62f5b3d"}, {"0.3.0", "1ba50a7"}}
+
+// Each runs a subtest for every release: for the newest with make test-all, for the others with make release-check.
+// The name of the calling test must begin with TestReleased, because make compatibility selects tests by that.
+func Each(t *testing.T, test func(*testing.T, Release)) {
+	t.Helper()
+	testtier.Programs(t, "git", "tar")
+	if !strings.HasPrefix(t.Name(), "TestReleased") {
+		t.Fatal("the name of this test must begin with TestReleased")
+	}
+	if testing.Short() {
+		t.Skip("takes long: it runs the programs or scripts of a release")
+	}
+	for i, r := range all {
+		t.Run(r.Name, func(t *testing.T) {
+			if i < len(all)-1 {
+				testtier.Release(t)
+			}
+			test(t, r)
+		})
+	}
+}
+
+// Source returns a folder with the source of the release. All tests share it, so none may change it.
+func (r Release) Source(t testing.TB) string {
+	t.Helper()
+	return testcache.Path(t, "source-"+r.Commit, func(folder string) {
+		archive := filepath.Join(t.TempDir(), "source.tar")
+		if out, err := exec.Command("git", "-C", checkout(t), "archive", "--output", archive, r.Commit).CombinedOutput(); err != nil {
+			t.Fatalf("the test needs commit %s in the history of this checkout: fetch all of it (git fetch --unshallow): %v\n%s", r.Commit, err, out)
+		}
+		if err := os.Mkdir(folder, 0o755); err != nil {
+			t.Fatal(err)
+		}
+		run(t, folder, "tar", "-xf", archive)
+	})
+}
+
+// checkout returns the top folder of this checkout.
+func checkout(t testing.TB) string {
+	t.Helper()
+	return strings.TrimSpace(run(t, ".", "git", "rev-parse", "--show-toplevel"))
+}
+
+// Has reports whether the source of the release has a file or folder, such as node/agent.
+func (r Release) Has(t testing.TB, path string) bool {
+	t.Helper()
+	_, err := os.Stat(filepath.Join(r.Source(t), path))
+	return err == nil
+}
+
+// Nodectl returns the path of the release's nodectl, which is built once on a machine.
+func (r Release) Nodectl(t testing.TB) string {
+	t.Helper()
+	source := r.Source(t)
+	return testcache.Path(t, "nodectl-"+r.Commit+"-"+runtime.GOARCH, func(program string) { build(t, source, program, "./cmd/nodectl") })
+}
+
+// Build compiles a Go file of package main with the packages of the release, and returns the path of the program.
+func (r Release) Build(t testing.TB, file string) string {
+	t.Helper()
+	content, err := os.ReadFile(file) // so go test repeats the test when the file has changed
+	if err != nil {
+		t.Fatal(err)
+	}
+	program := filepath.Join(t.TempDir(), "program")
+	if err := os.WriteFile(program+".go", content, 0o600); err != nil {
+		t.Fatal(err)
+	}
+	build(t, r.Source(t), program, program+".go")
+	return program
+}
+
+// build uses the -trimpath of the test's own build, so that the standard library is not compiled again.
+func build(t testing.TB, source, program, what string) {
+	t.Helper()
+	info, ok := debug.ReadBuildInfo()
+	trim := ok && slices.Contains(info.Settings, debug.BuildSetting{Key: "-trimpath", Value: "true"})
+	run(t, source, "go", "build", "-buildvcs=false", "-trimpath="+strconv.FormatBool(trim), "-ldflags=-s -w", "-o", program, what)
+}
+
+func run(t testing.TB, dir, program string, args ...string) string {
+	t.Helper()
+	command := exec.Command(program, args...)
+	command.Dir = dir
+	out, err := command.CombinedOutput()
+	if err != nil {
+		t.Fatalf("%s in %s: %v\n%s", command, dir, err, out)
+	}
+	return string(out)
+}

@@ -1,0 +1,252 @@
+package repotest
+
+import (
+	"fmt"
+	"go/ast"
+	"go/constant"
+	"go/parser"
+	"go/token"
+	"go/types"
+	"path/filepath"
+	"slices"
+	"strconv"
+	"strings"
+	"testing"
+	"time"
+
+	"github.com/keycustodian/keycustodian/internal/dev/testpage"
+)
+
+// limit is a row of docs/all-limits.md. A row without a constant is a heading.
+type limit struct {
+	constant string // FOLDER.NAME
+	unit     func(int64) string
+	what     string
+	beyond   string
+}
+
+const (
+	badRequest = "`bad_request`"
+	tooMany    = "`too_many`"
+	tooLarge   = "`too_large`"
+	forgotten  = "the oldest are forgotten"
+)
+
+var limits = []limit{
+	{what: "Keys"},
+	{"fsm.MaxKeys", count, "keys of a cluster that are not destroyed", tooMany + "; delete some"},
+	{"fsm.MaxVersions", count, "versions of a key that are not destroyed", tooMany + "; delete old ones"},
+	{"fsm.MaxNumber", count, "number of a version", tooMany + "; make a key with another name"},
+	{"fsm.MaxName", size, "name of a key, or a prefix", badRequest},
+	{"fsm.MaxLabels", count, "labels of a key", tooMany},
+	{"fsm.MaxLabelKey", size, "name of a label", badRequest},
+	{"fsm.MaxLabelValue", size, "value of a label", badRequest},
+	{"fsm.MaxMark", size, "mark of a disabled version", badRequest},
+	{"fsm.MaxKeyClients", count, "clients that a key names", tooMany},
+	{"fsm.MaxChain", count, "certificates of one key version", tooLarge},
+	{"fsm.MaxChainBytes", size, "those certificates together", tooLarge},
+	{"internal/certs.MaxFile", size, "file of certificates, of a request or of a CRL", "the file is refused"},
+	{"cmd/nodectl/internal/keyread.MaxFile", size, "file of a private key", "the file is refused"},
+	{"fsm.MaxImportKeys", count, "private keys in one import", "`nodectl` opens another ceremony"},
+	{"fsm.MaxRotateEvery", duration, "time between two scheduled rotations", badRequest},
+	{"fsm.MaxBlob", size, "wrapped key", badRequest},
+	{"hsm/keyblob.MaxFile", size, "file of a wrapped key", "the file is refused"},
+	{"fsm.MaxDeleteWait", duration, "wait before a deletion", badRequest},
+
+	{what: "Requests"},
+	{"node/api.MaxBody", size, "body of a request", tooLarge},
+	{"node/api.MaxMessage", size, "input to encrypt, to sign whole (Ed25519, ML-DSA) or for a MAC; additional data",
+		tooLarge + "; sign a digest, or use [envelope encryption](envelope.md)"},
+	{"node/api.MaxCiphertext", size, "ciphertext", tooLarge},
+	{"node/api.MaxInputs", count, "inputs of one request to sign", badRequest},
+	{"node/api.MaxRandom", size, "random bytes of one request", badRequest},
+	{"node/api.MaxPage", count, "entries of one page of a list", badRequest + "; ask for the next page"},
+	{"node/api.MaxPageBytes", size, "keys of one page, as JSON", "the page ends, and says where to go on"},
+	{"node/api.MaxSecret", size, "secret that is entered at a node", "it is refused"},
+	{"node/api.MaxWait", duration, "one request's wait for a change of a ceremony", badRequest + "; ask again instead"},
+	{"node/api.MaxApprovalWait", duration, "one request's wait for approvals", badRequest + "; ask again instead"},
+	{"fsm.MaxCommand", size, "one change, as encoded for the log", "it is refused"},
+	{"fsm.MaxRequests", count, "changes whose request IDs are remembered", forgotten + ": such a change, if repeated, counts as a new one"},
+	{"node/agent/vault.MaxBody", size, "body of a request to the agent's [Vault API](agent-vault.md)", "HTTP status 413"},
+
+	{what: "Members"},
+	{"fsm.MaxVoters", count, "voting members", "a further member is not promoted"},
+	{"fsm.MaxNonvoters", count, "members without a vote", tooMany},
+	{"fsm.MaxMemberName", size, "name of a member, client, operator or join token", "it is refused"},
+	{"fsm.MaxAddress", size, "address of a member", "it is refused"},
+	{"fsm.MaxTokens", count, "join tokens that have not expired", tooMany + "; remove one"},
+	{"fsm.MaxTokenTime", duration, "life of a join token", badRequest},
+	{"fsm.MaxRemoved", count, "removed members that are remembered", forgotten},
+	{"fsm.MaxFormerDevices", count, "listed devices that left with the DKEK", "further ones are counted and audited"},
+	{"fsm.MaxOwnFormerDevices", count, "of those, from one member", "further ones are counted and audited"},
+	{"fsm.MaxStaleFor", duration, "`stale-for` of the [policy](policy.md)", badRequest},
+
+	{what: "Operators and clients"},
+	{"fsm.MaxOperators", count, "operators", badRequest},
+	{"fsm.MaxGoverns", count, "changes of the operators or the policy, ever", tooMany + "; the count never goes down"},
+	{"node/client.signTimeout", duration, "wait for a signature of [ssh-agent](ssh-agent-keys.md)", "the command fails"},
+	{"fsm.MaxDeviceWord", duration, "life of an operator's signed order about a device", badRequest + "; check the [clocks](clocks.md)"},
+	{"fsm.MaxClients", count, "clients", tooMany + "; remove one"},
+	{"fsm.MaxPrefixes", count, "prefixes of a client", tooMany},
+	{"fsm.MaxUseLimits", count, "[rate limits and hours](limits.md) of a client", tooMany},
+	{"fsm.MaxUseCount", count, "uses in a rate", badRequest},
+	{"fsm.MaxUsePeriod", duration, "time of a rate", badRequest},
+
+	{what: "Ceremonies and approvals"},
+	{"fsm.MaxOpenCeremonies", count, "open ceremonies, apart from uses of keys and changes of the operators", tooMany + "; deny one"},
+	{"fsm.MaxCeremonyTime", duration, "time for which a ceremony or an approval lasts", badRequest},
+	{"fsm.MaxReason", size, "reason of a ceremony or a denial", badRequest},
+	{"fsm.MaxText", size, "purpose of a ceremony", badRequest},
+	{"fsm.MaxCeremonies", count, "ceremonies that are remembered", "old closed ones are forgotten"},
+	{"fsm.MaxRecipients", count, "nodes that get shares in one ceremony, to fill or prove a device", badRequest},
+	{"fsm.MaxSample", count, "keys in the sample of a drill", badRequest},
+	{"fsm.MaxUses", count, "uses that one approval permits", badRequest},
+	{"fsm.MaxOwnOpenUses", count, "open requests for approval, of one caller", tooMany + "; use or deny some"},
+	{"fsm.MaxOwnOpenChanges", count, "changes that wait under dual control, of one caller", tooMany + "; make or deny some"},
+	{"fsm.MaxOpenChanges", count, "changes that wait under dual control, of all who are not operators", tooMany + "; make or deny some"},
+	{"fsm.MaxOpenUses", count, "open requests for approval, of all callers", tooMany + "; other ceremonies can still be opened"},
+	{"internal/tobesigned.MaxSize", size, "[bytes to be signed](signed-bytes.md) that approvers see", "they see only the digest"},
+	{"fsm.MaxRules", count, "changes of keys' [rules](approvals.md), ever", tooMany + "; the count never goes down"},
+
+	{what: "The DKEK"},
+	{"dkek.MaxHolders", count, "nodes with a share; people of an [escrow](escrow.md)", "the ceremony is refused; name fewer"},
+	{"dkek.MaxPersonName", size, "name of a person of an escrow", "it is refused"},
+	{"fsm.MaxShareFiles", count, "share files that one node is given in an [import](dkek-import.md)", badRequest},
+	{"fsm.MaxSharings", count, "sharings that are remembered", "old ones that are not in force are forgotten"},
+
+	{what: "Devices"},
+	{"hsm/soft.MaxSlots", count, "key versions in a software device, unless its `slots` are fewer", deviceFull},
+	{"hsm/smartcard.slots", count, "key versions in a SmartCard-HSM, if its memory suffices", deviceFull},
+	{"hsm/pkcs11.MaxSlots", count, "key versions in a PKCS#11 token, if its memory suffices", deviceFull},
+	{"hsm/smartcard.maxSeal", size, "input of AES-GCM in a SmartCard-HSM", tooLarge + ", unless another device takes it"},
+	{"hsm/smartcard.maxCMAC", size, "input of a MAC in a SmartCard-HSM", tooLarge + ", unless another device takes it"},
+	{"node/internal/httpapi.maxAside", count, "listed objects that are kept aside", "the others are counted; fewer are listed through another node"},
+	{"hsm.MaxPIN", size, "user [PIN](pins.md), unless the device has its own rules", "it is refused"},
+	{"hsm.MaxLabel", size, "label of a key in a device", "a longer name is shortened there"},
+
+	{what: "Audit records"},
+	{"fsm.MaxAudit", count, "records of changes in the replicated state", forgotten + " there; [sinks](audit.md) keep them"},
+	{"fsm.MaxAuditDetail", size, "detail of a record of a change", "the other [facts](audit-records.md#facts) follow in further records"},
+	{"fsm.MaxAuditJSON", size, "that detail as JSON in ASCII", "the same"},
+	{"node/internal/audit.maxSearched", count, "records that one request searches", "the page ends, and says where to go on"},
+	{"node/internal/audit.maxBacklog", count, "records of uses that wait for a sink", "a best-effort sink loses the oldest"},
+}
+
+const deviceFull = "a key is taken out to make room, and loaded again from its wrapped copy when it is used"
+
+// internalLimits bound what only nodes make, or are implied by a limit in the table.
+var internalLimits = []string{
+	"fsm.MaxAborts", "fsm.MaxBlobKinds", "fsm.MaxCertificate", "fsm.MaxChanges", "fsm.MaxHPKEKey", "fsm.MaxIncarnation", "fsm.MaxItems",
+	"fsm.MaxMessage", "fsm.MaxOpen", "fsm.MaxProofs", "fsm.MaxPublic", "fsm.MaxReports", "fsm.MaxSignature", "fsm.MaxSnapshot",
+	"hsm.MaxRandom", "hsm.MaxTag", "node/api.MaxAttached",
+}
+
+func TestReferenceOfLimits(t *testing.T) {
+	packages := constants{}
+	rows := [][]string{{"what", "at most", "beyond that"}}
+	for _, l := range limits {
+		if l.constant == "" {
+			rows = append(rows, []string{"**" + l.what + "**", "", ""})
+			continue
+		}
+		rows = append(rows, []string{l.what, l.unit(packages.value(t, l.constant)), l.beyond})
+	}
+	testpage.Check(t, "all-limits.md", "limits", testpage.Table(rows))
+
+	for _, folder := range []string{"fsm", "node/api", "dkek", "hsm"} {
+		for _, name := range packages.of(t, folder).Names() {
+			full := folder + "." + name
+			listed := slices.ContainsFunc(limits, func(l limit) bool { return l.constant == full })
+			if strings.HasPrefix(name, "Max") && listed == slices.Contains(internalLimits, full) {
+				t.Errorf("%s must be in either limits or internalLimits", full)
+			}
+		}
+	}
+}
+
+// constants has the constants of packages by their folders. They are read from the source, since some
+// are not exported.
+type constants map[string]*types.Scope
+
+func (c constants) value(t *testing.T, name string) int64 {
+	t.Helper()
+	folder, short, _ := strings.Cut(name, ".")
+	if found, ok := c.of(t, folder).Lookup(short).(*types.Const); ok {
+		if value, exact := constant.Int64Val(constant.ToInt(found.Val())); exact {
+			return value
+		}
+	}
+	t.Fatalf("%s is no integer constant, or needs another package than time", name)
+	return 0
+}
+
+func (c constants) of(t *testing.T, folder string) *types.Scope {
+	t.Helper()
+	if c[folder] != nil {
+		return c[folder]
+	}
+	paths, err := filepath.Glob(filepath.Join(root, folder, "*.go"))
+	if err != nil || len(paths) == 0 {
+		t.Fatalf("%s has no Go files: %v", folder, err)
+	}
+	set := token.NewFileSet()
+	var files []*ast.File
+	for _, path := range slices.DeleteFunc(paths, func(path string) bool { return strings.HasSuffix(path, "_test.go") }) {
+		file, err := parser.ParseFile(set, path, nil, parser.SkipObjectResolution)
+		if err != nil {
+			t.Fatal(err)
+		}
+		file.Decls = slices.DeleteFunc(file.Decls, func(d ast.Decl) bool {
+			g, ok := d.(*ast.GenDecl)
+			return !ok || g.Tok != token.CONST && g.Tok != token.IMPORT
+		})
+		files = append(files, file)
+	}
+	// Constants that need what was left out have errors, and no value.
+	config := types.Config{Importer: importerFunc(unitsOfTime), Error: func(error) {}}
+	checked, _ := config.Check(folder, set, files, nil)
+	c[folder] = checked.Scope()
+	return c[folder]
+}
+
+// unitsOfTime imports only package time, with only its units. Compiling the real imports would take seconds.
+func unitsOfTime(path string) (*types.Package, error) {
+	if path != "time" {
+		return nil, fmt.Errorf("%s is not read", path)
+	}
+	p := types.NewPackage(path, path)
+	for name, unit := range map[string]time.Duration{"Second": time.Second, "Minute": time.Minute, "Hour": time.Hour} {
+		p.Scope().Insert(types.NewConst(token.NoPos, p, name, types.Typ[types.Int64], constant.MakeInt64(int64(unit))))
+	}
+	p.MarkComplete()
+	return p, nil
+}
+
+func count(n int64) string {
+	if n < 1000 {
+		return strconv.FormatInt(n, 10)
+	}
+	return fmt.Sprintf("%s,%03d", count(n/1000), n%1000)
+}
+
+func size(n int64) string {
+	switch {
+	case n%(1<<20) == 0:
+		return count(n>>20) + " MiB"
+	case n%(1<<10) == 0:
+		return count(n>>10) + " KiB"
+	}
+	return count(n) + " bytes"
+}
+
+func duration(n int64) string {
+	const day = 24 * time.Hour
+	switch d := time.Duration(n); {
+	case d > day && d%day == 0:
+		return count(int64(d/day)) + " days"
+	case d%time.Hour == 0:
+		return count(int64(d/time.Hour)) + " h"
+	default:
+		return fmt.Sprint(d.Seconds(), " s")
+	}
+}

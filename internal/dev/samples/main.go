@@ -1,0 +1,130 @@
+// Command samples writes what this version stores and prints, for later versions to
+// read: testdata/released/README.md lists the files. It runs in the version's source
+// tree, and does not change samples that already exist:
+//
+//	go run ./internal/dev/samples testdata/released/VERSION
+//
+// Start with make released, which runs it for any commit. It needs age, curl, openssl, pkcs11-tool,
+// p11-kit's module and tar.
+package main
+
+import (
+	"bytes"
+	"encoding/json"
+	"errors"
+	"fmt"
+	"io/fs"
+	"os"
+	"os/exec"
+	"path/filepath"
+	"strings"
+)
+
+func main() {
+	if len(os.Args) != 2 {
+		fmt.Fprintln(os.Stderr, "usage: samples FOLDER")
+		os.Exit(2)
+	}
+	if err := write(os.Args[1]); err != nil {
+		fmt.Fprintln(os.Stderr, "samples:", err)
+		os.Exit(1)
+	}
+}
+
+// step makes a sample.
+type step struct {
+	makes string
+	by    func(*maker)
+	needs string // a file of the source; a version without it has no such sample
+}
+
+// write makes each sample that the folder lacks. A step that fails panics with an error.
+func write(folder string) (err error) {
+	work, err := os.MkdirTemp("", "samples")
+	if err != nil {
+		return err
+	}
+	defer os.RemoveAll(work)
+	defer func() {
+		if failed, ok := recover().(error); ok {
+			err = failed
+		}
+	}()
+	if folder, err = filepath.Abs(folder); err != nil {
+		return err
+	}
+	m := &maker{folder: folder, work: work, program: filepath.Join(work, "nodectl")}
+	check(os.MkdirAll(filepath.Join(folder, "files"), 0o755))
+	m.run("go", "build", "-trimpath", "-o", m.program, "./cmd/nodectl")
+	for _, step := range []step{
+		{"cluster.tar.gz", (*maker).cluster, "."},
+		{"node.tar.gz", (*maker).node, "."},
+		{"reseal.tar.gz", (*maker).reseal, "."},
+		{"card.tar.gz", (*maker).card, "."},
+		{"features.tar.gz", (*maker).features, "fsm/key_use.go"},
+		{"files/uses", (*maker).counts, "fsm/key_use.go"},
+		{"files/yubihsm.json", (*maker).yubiHSM, "hsm/keyblob/yubihsm.go"},
+		{"files/section", (*maker).section, "."},
+		{"files/blob.json", (*maker).blob, "."},
+		{"files/plain.json", (*maker).plain, "."},
+		{"governed.tar.gz", (*maker).governed, "node/api/rekey.go"},
+		rekeyStep("deal", "governed", (*devCluster).openDeal),
+		rekeyStep("rewrap", "governed", (*devCluster).deal),
+		rekeyStep("refill", "rekey-rewrap", (*devCluster).rewrap),
+		rekeyStep("drop", "rekey-refill", (*devCluster).holdDrop),
+		rekeyStep("retire", "rekey-refill", (*devCluster).refill),
+		rekeyStep("done", "rekey-retire", (*devCluster).retire),
+	} {
+		if lacks(m.path(step.makes)) && !lacks(step.needs) {
+			fmt.Println(step.makes)
+			step.by(m)
+		}
+	}
+	return nil
+}
+
+func lacks(path string) bool {
+	_, err := os.Stat(path)
+	return errors.Is(err, fs.ErrNotExist)
+}
+
+func check(err error) {
+	if err != nil {
+		panic(err)
+	}
+}
+
+// maker makes the samples of one version.
+type maker struct {
+	folder, work string
+	program      string // nodectl
+}
+
+func (m *maker) path(name string) string { return filepath.Join(m.folder, name) }
+
+// run runs a command in the source tree and returns what it printed.
+func (m *maker) run(name string, args ...string) []byte {
+	var out, said bytes.Buffer
+	c := exec.Command(name, args...)
+	c.Stdout, c.Stderr = &out, &said
+	if err := c.Run(); err != nil {
+		panic(fmt.Errorf("%s %s: %w\n%s", filepath.Base(name), strings.Join(args, " "), err, said.String()))
+	}
+	return out.Bytes()
+}
+
+// pack writes an archive of what is in a folder.
+func (m *maker) pack(name, folder string, names ...string) {
+	script := `cd "$1" && shift && tar --sort=name --owner=0 --group=0 --numeric-owner -cf - "$@" | gzip -9n`
+	check(os.WriteFile(m.path(name), m.run("bash", append([]string{"-o", "pipefail", "-ec", script, "bash", folder}, names...)...), 0o644))
+}
+
+func (m *maker) writeFile(name string, content []byte) {
+	check(os.WriteFile(m.path(name), content, 0o644))
+}
+
+func (m *maker) writeJSON(name string, data any) {
+	content, err := json.MarshalIndent(data, "", " ")
+	check(err)
+	m.writeFile(name, append(content, '\n'))
+}

@@ -1,0 +1,107 @@
+package main
+
+import (
+	"bufio"
+	"encoding/json"
+	"fmt"
+	"io"
+	"maps"
+	"slices"
+	"strings"
+
+	"github.com/keycustodian/keycustodian/internal/dev/testtier"
+)
+
+// event is a line of go test -json.
+type event struct {
+	Action, Package, Test, Output string
+	Elapsed                       float64
+}
+
+// running is a top-level test that has not ended.
+type running struct {
+	output       strings.Builder // with that of its subtests
+	untilAll     bool            // it or a subtest was skipped until that tier
+	untilRelease bool
+}
+
+// follow reads the events of go test, prints what a reader needs, and returns a result for each
+// top-level test.
+func follow(events io.Reader, out io.Writer) ([]result, error) {
+	var results []result
+	open := make(map[string]map[string]*running) // by package and test; "" is the package's own output
+	lines := bufio.NewScanner(events)
+	lines.Buffer(nil, 16<<20)
+	for lines.Scan() {
+		var e event
+		if json.Unmarshal(lines.Bytes(), &e) != nil {
+			fmt.Fprintln(out, lines.Text())
+			continue
+		}
+		name, _, isSubtest := strings.Cut(e.Test, "/")
+		if open[e.Package] == nil {
+			open[e.Package] = make(map[string]*running)
+		}
+		r := open[e.Package][name]
+		if r == nil {
+			r = new(running)
+			open[e.Package][name] = r
+		}
+		switch ended := e.Action == "pass" || e.Action == "fail" || e.Action == "skip"; {
+		case e.Action == "build-output":
+			fmt.Fprint(out, e.Output)
+		case e.Action == "output":
+			r.add(e.Output)
+		case ended && name == "":
+			results = append(results, endPackage(e, open[e.Package], out)...)
+			delete(open, e.Package)
+		case ended && !isSubtest:
+			if e.Action == "fail" {
+				fmt.Fprint(out, r.output.String())
+			}
+			results = append(results, result{Package: e.Package, Test: name, Outcome: r.outcome(e.Action), Seconds: e.Elapsed})
+			delete(open[e.Package], name)
+		}
+	}
+	return results, lines.Err()
+}
+
+func (r *running) add(line string) {
+	r.untilAll = r.untilAll || strings.Contains(line, testtier.SkippedUntilAll)
+	r.untilRelease = r.untilRelease || strings.Contains(line, testtier.SkippedUntilRelease)
+	if !strings.HasPrefix(line, "=== ") && !strings.HasPrefix(strings.TrimLeft(line, " "), "--- PASS") {
+		r.output.WriteString(line)
+	}
+}
+
+func (r *running) outcome(action string) outcome {
+	switch {
+	case action == "fail":
+		return failed
+	case r.untilAll:
+		return untilAll
+	case action == "pass":
+		return passed
+	case r.untilRelease:
+		return untilRelease
+	}
+	return skipped
+}
+
+// endPackage prints the line of a package. If the package has failed, the tests that have not ended
+// count as failed: a panic or the time limit has ended the process.
+func endPackage(e event, open map[string]*running, out io.Writer) (results []result) {
+	own := open[""].output.String()
+	switch e.Action {
+	case "pass":
+		lines := strings.Split(strings.TrimSpace(own), "\n")
+		fmt.Fprintln(out, lines[len(lines)-1])
+	case "fail":
+		for _, name := range slices.Sorted(maps.Keys(open))[1:] {
+			fmt.Fprint(out, open[name].output.String())
+			results = append(results, result{Package: e.Package, Test: name, Outcome: failed})
+		}
+		fmt.Fprint(out, own)
+	}
+	return results
+}

@@ -1,0 +1,95 @@
+// Package testtier says in which run a test takes part.
+//
+//	make test           tests that call nothing of this package. They need only Go.
+//	make test-all       also those that call [Long], [Programs], [Files] or [Root]
+//	make release-check  also those that call [Release]
+//
+// A test of a later tier is skipped. In its own tier it fails if something that it needs is missing.
+// The tier is in the environment:
+//
+//	KEYCUSTODIAN_TESTS=all go test -run TestAgent ./cmd/nodectl/e2e
+package testtier
+
+import (
+	"os"
+	"os/exec"
+	"path/filepath"
+	"strings"
+	"testing"
+)
+
+// Variable is the environment variable that names the tier: empty, [All] or [BeforeRelease].
+const Variable = "KEYCUSTODIAN_TESTS"
+
+// The values of [Variable].
+const (
+	All           = "all"
+	BeforeRelease = "release"
+)
+
+// The messages of skipped tests begin with these texts. internal/dev/testrun looks for them.
+const (
+	SkippedUntilAll     = "runs with " + Variable + "=" + All
+	SkippedUntilRelease = "runs with " + Variable + "=" + BeforeRelease
+)
+
+// Long marks a test that needs only Go, but takes too long for every run.
+func Long(t testing.TB) {
+	t.Helper()
+	fromAll(t, "it takes long")
+}
+
+// Programs marks a test that starts the named programs, which are not part of Go.
+func Programs(t testing.TB, names ...string) {
+	t.Helper()
+	fromAll(t, "it needs "+strings.Join(names, ", "))
+	for _, name := range names {
+		if _, err := exec.LookPath(name); err != nil {
+			t.Fatalf("%v: make deps installs it", err)
+		}
+	}
+}
+
+// Files marks a test that needs files of a Debian package. Each pattern must match one.
+func Files(t testing.TB, patterns ...string) {
+	t.Helper()
+	fromAll(t, "it needs "+strings.Join(patterns, ", "))
+	for _, pattern := range patterns {
+		if found, _ := filepath.Glob(pattern); len(found) == 0 {
+			t.Fatalf("%s is missing: make deps installs it", pattern)
+		}
+	}
+}
+
+// Root marks a test that needs the rights of root, for example to mount a disk.
+func Root(t testing.TB) {
+	t.Helper()
+	fromAll(t, "it needs root")
+	if os.Geteuid() != 0 {
+		t.Fatal("this test needs root")
+	}
+}
+
+// Release marks a test that takes many minutes, or programs that must be built first.
+func Release(t testing.TB) {
+	t.Helper()
+	if tier(t) != BeforeRelease {
+		t.Skip(SkippedUntilRelease)
+	}
+}
+
+func fromAll(t testing.TB, why string) {
+	t.Helper()
+	if tier(t) == "" {
+		t.Skip(SkippedUntilAll + ": " + why)
+	}
+}
+
+func tier(t testing.TB) string {
+	t.Helper()
+	value := os.Getenv(Variable)
+	if value != "" && value != All && value != BeforeRelease {
+		t.Fatalf("%s is %q: want %q, %q or nothing", Variable, value, All, BeforeRelease)
+	}
+	return value
+}
