@@ -35,6 +35,10 @@ type Answer struct {
 	Node string
 	// StateAge is how long ago that node heard from a quorum; -1 if never.
 	StateAge time.Duration
+	// AuditPending is the response's field of that name: the change is made, but a required audit sink fails.
+	AuditPending bool
+	// CeremonyState is the State of a response that is an [api.Ceremony], and else empty.
+	CeremonyState string
 }
 
 // UnreachableError means that no address answered.
@@ -112,6 +116,10 @@ func WithRequestID(ctx context.Context, id [16]byte) context.Context {
 // The error is an *[api.Error], an *[UnreachableError], an *[SSHAgentError], or that of ctx. Where a
 // change may have been made in spite of the error, an *[OutcomeUnknownError] wraps it.
 func (c *Client) Do(ctx context.Context, name string, request, response any) (Answer, error) {
+	return traced(ctx, name, response, func() (Answer, error) { return c.doUntraced(ctx, name, request, response) })
+}
+
+func (c *Client) doUntraced(ctx context.Context, name string, request, response any) (Answer, error) {
 	route, ok := c.routes[name]
 	if !ok || route.Secrets != nil {
 		return Answer{}, fmt.Errorf("client: %s: no such route", name)

@@ -2,8 +2,8 @@
 // not embed a node; those that do use package node.
 //
 // Start with [ReadClusterFile] and [New], then [Client.Key]. A [Key] is a crypto.Signer whose
-// private half stays in the custodians' devices. [Client.Do] makes every other request, with
-// the routes and types of package api.
+// private half stays in the custodians' devices. Every route of package api has a method with
+// the name of its constant, such as [Client.KeyRotate]. [Client.Do] describes their retries and errors.
 //
 // Guaranteed: the client trusts a server only by a pinned fingerprint, over TLS 1.3. A change
 // carries a request ID, so that trying it again at the next address does not make it twice. A

@@ -72,7 +72,7 @@ func (c *Client) FollowKeys(ctx context.Context, known, claimed []api.Endpoint) 
 		}
 		if said == nil {
 			said = new(api.Successions)
-			if _, err := c.Do(ctx, api.ClusterSuccessions, nil, said); err != nil {
+			if _, err := c.doUntraced(ctx, api.ClusterSuccessions, nil, said); err != nil {
 				return followed
 			}
 		}

@@ -16,6 +16,10 @@ import (
 // caller first asks the node for its state, before it tries again. The caller wipes the
 // secrets.
 func (c *Client) Enter(ctx context.Context, name string, response any, secrets ...[]byte) (Answer, error) {
+	return traced(ctx, name, response, func() (Answer, error) { return c.enterUntraced(ctx, name, response, secrets) })
+}
+
+func (c *Client) enterUntraced(ctx context.Context, name string, response any, secrets [][]byte) (Answer, error) {
 	route, ok := c.routes[name]
 	if !ok || len(route.Secrets) != len(secrets) || len(secrets) == 0 {
 		return Answer{}, fmt.Errorf("client: %s: no such route for %d secrets", name, len(secrets))
