@@ -9,6 +9,7 @@ package main
 
 import (
 	"context"
+	_ "embed"
 	"os"
 	"os/signal"
 	"syscall"
@@ -16,19 +17,28 @@ import (
 	"github.com/spf13/cobra"
 
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/agentcmd"
+	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/auditcmd"
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/ceremonycmd"
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/cli"
+	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/clientcmd"
+	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/clustercmd"
+	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/collector"
+	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/completion"
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/console"
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/daemon"
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/demo"
+	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/devicecmd"
+	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/dkekcmd"
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/keycmd"
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/localdevice"
+	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/sealcmd"
+	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/versioncmd"
 )
 
 func main() {
 	ctx, stop := signal.NotifyContext(context.Background(), os.Interrupt, syscall.SIGTERM)
 	if os.Getenv("GOGC") == "" {
-		go tuneCollector()
+		go collector.Tune()
 	}
 	code := run(ctx, os.Args[1:], cli.Streams{In: os.Stdin, Out: os.Stdout, Err: os.Stderr}, os.Getenv, daemon.Start)
 	stop()
@@ -48,11 +58,31 @@ type program struct {
 
 func (p program) commands(a *cli.App, root *cobra.Command) {
 	root.AddCommand(
-		clusterCommand(a), ceremonycmd.OperatorCommand(a), clientCommand(a), dkekCommand(a), ceremonycmd.CeremonyCommand(a),
-		deviceCommand(a, p.machine), sealCommand(a), keycmd.KeyCommand(a), keycmd.RandomCommand(a), auditCommand(a), agentcmd.AgentCommand(a),
-		console.Command(a, wantTarget), daemon.RunCommand(a, p.start), demo.DevCommand(a), demo.DemoCommand(a), versionCommand(a), manualCommand(),
+		clustercmd.Command(a),
+		ceremonycmd.OperatorCommand(a),
+		clientcmd.Command(a),
+		dkekcmd.Command(a),
+		ceremonycmd.CeremonyCommand(a),
+		devicecmd.Command(a, p.machine),
+		sealcmd.Command(a),
+		keycmd.KeyCommand(a),
+		keycmd.RandomCommand(a),
+		auditcmd.Command(a),
+		agentcmd.AgentCommand(a),
+		console.Command(a, devicecmd.WantTarget),
+		daemon.RunCommand(a, p.start),
+		demo.DevCommand(a),
+		demo.DemoCommand(a),
+		versioncmd.Command(a, releaseFile),
+		versioncmd.ManualCommand(releaseFile),
 	)
-	root.Version = version()
+	root.Version = versioncmd.Version(releaseFile)
 	root.SetVersionTemplate("nodectl {{.Version}}\n")
-	complete(a, root)
+	completion.Register(a, root)
 }
+
+// releaseFile has the name of the release: 0.3.0, or 0.3.0-dev on the way to it. The packages take
+// their version from the same file.
+//
+//go:embed release.txt
+var releaseFile string

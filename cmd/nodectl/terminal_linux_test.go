@@ -10,7 +10,11 @@ import (
 
 	"golang.org/x/sys/unix"
 
+	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/auditcmd"
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/cli"
+	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/clientcmd"
+	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/clustercmd"
+	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/devicecmd"
 	"github.com/keycustodian/keycustodian/node/api"
 )
 
@@ -44,14 +48,15 @@ func onTerminal(t *testing.T, width uint16, text func(w io.Writer)) string {
 func TestTablesOnATerminalAndInAPipe(t *testing.T) {
 	id, key := strings.Repeat("1f", 16), strings.Repeat("2e", 32)
 	text := func(w io.Writer) {
-		showMembers(w, []api.Member{{Name: "node-1", ID: id, Address: "10.0.0.1:7400", Suffrage: "voter", State: "open", Fingerprint: key}})
+		clustercmd.ShowMembers(w, []api.Member{{Name: "node-1", ID: id, Address: "10.0.0.1:7400", Suffrage: "voter", State: "open", Fingerprint: key}})
 		fmt.Fprintln(w)
-		showDevices(w, []api.Device{{Name: "node-1", Kind: "smartcard-hsm", Serial: "DENK0100000", State: "ready", KCV: "0123456789ABCDEF",
+		devicecmd.ShowDevices(w, []api.Device{{Name: "node-1", Kind: "smartcard-hsm", Serial: "DENK0100000", State: "ready", KCV: "0123456789ABCDEF",
 			Restored: &api.Restored{Failed: 7}}})
 		fmt.Fprintln(w)
-		showClients(w, []api.Client{{Name: "app", Role: "user", Prefixes: []string{""}, Verbs: []api.Verb{"sign", "list"}, Fingerprint: key}})
+		clientcmd.ShowClients(w, []api.Client{{Name: "app", Role: "user", Prefixes: []string{""}, Verbs: []api.Verb{"sign", "list"}, Fingerprint: key}})
 		fmt.Fprintln(w)
-		showRecords(w, []api.AuditRecord{{Seq: 1, At: time.Unix(1e9, 0), Action: "key.delete", Target: "k", Actor: key, Node: id, Detail: "after 7200000 ms"}})
+		auditcmd.ShowRecords(w, []api.AuditRecord{{Seq: 1, At: time.Unix(1e9, 0), Action: "key.delete", Target: "k",
+			Actor: key, Node: id, Detail: "after 7200000 ms"}})
 	}
 	var piped strings.Builder
 	(&cli.App{Streams: cli.Streams{Out: &piped}}).Show(nil, text)

@@ -1,0 +1,50 @@
+package auditcmd
+
+import (
+	"cmp"
+	"fmt"
+	"io"
+	"strconv"
+	"strings"
+	"time"
+
+	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/cli"
+	"github.com/keycustodian/keycustodian/internal/subject"
+	"github.com/keycustodian/keycustodian/internal/words"
+	"github.com/keycustodian/keycustodian/node/api"
+)
+
+func ShowRecords(w io.Writer, records []api.AuditRecord) {
+	cli.Head(w, "SEQ", cli.Column{Name: "AT", Plain: "TIME"}, "ACTION", cli.Column{Name: "TARGET", ID: true},
+		cli.Column{Name: "ACTOR", ID: true, Optional: 1}, cli.Column{Name: "NODE", ID: true, Optional: 2}, cli.Column{Name: "DETAIL", ID: true})
+	for _, r := range records {
+		actor := cli.Cell{Pipe: cli.Short(r.Actor), Terminal: cmp.Or(subject.Value(r.Detail, subject.ActorName), r.Actor)}
+		node := cli.Cell{Pipe: cli.Short(r.Node), Terminal: cmp.Or(subject.Value(r.Detail, subject.NodeName), r.Node)}
+		cli.Row(w, r.Seq, cli.When(r.At), r.Action, r.Target, actor, node, detailOf(r))
+	}
+}
+
+// detailOf has blanks for the tabs of a detail, so a text that could pass for a fact is quoted. For a terminal
+// it puts the wait of a deletion into words, and leaves out what other columns have.
+func detailOf(r api.AuditRecord) cli.Cell {
+	text, facts := subject.Parse(r.Detail)
+	if strings.ContainsAny(text, `="`) {
+		text = strconv.Quote(text)
+	}
+	all, brief := []byte(text), []byte(text)
+	var wait int64
+	if _, err := fmt.Sscanf(text, "after %d ms", &wait); err == nil && r.Action == "key.delete" {
+		brief = []byte(strings.Replace(text, fmt.Sprint(wait, " ms"), words.Duration(time.Duration(wait)*time.Millisecond), 1))
+	}
+	if facts == nil {
+		return cli.Cell{Pipe: r.Detail, Terminal: string(brief)}
+	}
+	for _, f := range facts {
+		all = subject.Append(all, f)
+		if f.Name != subject.ActorName && f.Name != subject.NodeName && (f.Name != "ceremony" || f.Value != r.Target) {
+			brief = subject.Append(brief, f)
+		}
+	}
+	spaced := func(detail []byte) string { return strings.TrimSpace(strings.ReplaceAll(string(detail), "\t", " ")) }
+	return cli.Cell{Pipe: spaced(all), Terminal: spaced(brief)}
+}

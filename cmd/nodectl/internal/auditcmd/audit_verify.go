@@ -1,0 +1,107 @@
+package auditcmd
+
+import (
+	"cmp"
+	"errors"
+	"fmt"
+	"io"
+	"io/fs"
+	"strings"
+	"time"
+
+	"github.com/spf13/cobra"
+
+	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/cli"
+	"github.com/keycustodian/keycustodian/internal/auditlog"
+	"github.com/keycustodian/keycustodian/internal/words"
+	"github.com/keycustodian/keycustodian/node/api"
+)
+
+func auditVerifyCommand(a *cli.App) *cobra.Command {
+	var heads []string
+	var wanted auditlog.Wanted
+	c := &cobra.Command{
+		Use: "verify FILE...", Short: "check the records of audit sinks, offline", Args: cobra.MinimumNArgs(1),
+		Long: `Checks that no record in the files was changed, and that none is missing between
+the first and the last. It needs no node and no key. It exits 1 if it finds a
+problem, and names the file and line.
+
+A FILE has one record in a line, as a file sink, a syslog daemon or the receiver
+of a webhook wrote it; - is stdin. It may be compressed by gzip. Other lines are
+ignored. The order of files and lines does not matter, nor do duplicates, so the
+files of several nodes and sinks can be checked together.
+
+The files alone cannot prove that their end is not cut off, or that nobody has
+rewritten them with new hashes. --head proves both up to a record whose hash you
+have from elsewhere: the head that nodectl audit -o json shows, or the one that
+an earlier check printed.`,
+		Example: `  nodectl audit verify /var/log/keycustodian/audit.jsonl*
+  nodectl audit verify --from-start --head "$HEAD" a.jsonl b.jsonl.gz
+  journalctl -t keycustodian-audit -o cat | nodectl audit verify -`,
+		RunE: func(c *cobra.Command, files []string) error {
+			for _, text := range heads {
+				head, ok := auditlog.ParseHash(strings.TrimSpace(text))
+				if !ok {
+					return cli.Usage("--head %.80q is not the hash of a record: 64 hexadecimal digits", text)
+				}
+				wanted.Heads = append(wanted.Heads, head)
+			}
+			ctx, cancel := a.Context(c)
+			defer cancel()
+			var verifier auditlog.Verifier
+			for _, path := range files {
+				_, err := cli.FromInput(ctx, a, path, func(r io.Reader) (struct{}, error) { return struct{}{}, verifier.Read(path, r) })
+				if errors.As(err, new(*fs.PathError)) {
+					return err
+				} else if err != nil {
+					return cli.Hint("get the file again, or unpack what is left of it", fmt.Errorf("%s: %w", path, err))
+				}
+			}
+			return showVerified(a, verifier.Report(wanted))
+		},
+	}
+	c.Flags().StringArrayVar(&heads, "head", nil, "the files must have the record with this `HASH`; can be given once for each chain")
+	c.Flags().BoolVar(&wanted.FromStart, "from-start", false, "the files must begin with the first record of the cluster, and of each node in them")
+	return c
+}
+
+func showVerified(a *cli.App, report auditlog.Report) error {
+	if len(report.Chains) == 0 && report.ProblemCount == 0 {
+		return cli.Hint("each record must be in one line, and not inside a JSON string: jq -c makes such lines, and so does journalctl -o cat",
+			fmt.Errorf("no audit record is in the %s of these files", words.Count(report.OtherLines, "line")))
+	}
+	err := a.Show(report, func(w io.Writer) {
+		cli.Head(w, "CHAIN", "OF", "STARTED", "RECORDS", "ANCHORED", "HEAD")
+		for _, c := range report.Chains {
+			of, started, anchored := cli.Short(c.Cluster), "", "no"
+			if c.Kind == auditlog.KindUse {
+				of, started = cmp.Or(c.Name, cli.Short(c.Node)), cli.When(time.UnixMilli(int64(c.Run)))
+			}
+			if c.Anchored != 0 {
+				anchored = fmt.Sprintf("to %d", c.Anchored)
+			}
+			cli.Row(w, c.Kind+"s", of, started, fmt.Sprintf("%d-%d", c.First, c.Last), anchored, c.Head)
+		}
+		for _, text := range report.Problems {
+			fmt.Fprintln(w, "problem:", api.OneLine(text))
+		}
+		if more := report.ProblemCount - len(report.Problems); more > 0 {
+			fmt.Fprintf(w, "not listed: %s; verify fewer files at a time to see them\n", words.Count(more, "more problem"))
+		}
+		for _, text := range report.Notes {
+			fmt.Fprintln(w, "note:", api.OneLine(text))
+		}
+		if report.ProblemCount == 0 {
+			fmt.Fprintf(w, "ok: no gap and no changed record (ignored: %s, %s)\n",
+				words.Count(report.Duplicates, "duplicate"), words.Count(report.OtherLines, "other line"))
+		}
+	})
+	if err != nil || report.ProblemCount == 0 {
+		return err
+	}
+	first := report.Problems[0]
+	if report.ProblemCount > 1 {
+		first = fmt.Sprintf("%d problems, the first: %s", report.ProblemCount, first)
+	}
+	return cli.Hint("name all files of the sink, the rotated ones too; another sink or nodectl audit shows what the records were", errors.New(first))
+}

@@ -1,0 +1,307 @@
+// Package backupcmd is nodectl cluster backup, restore, recover and go-on.
+package backupcmd
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"io"
+	"io/fs"
+	"os"
+	"path/filepath"
+	"strings"
+	"time"
+
+	"github.com/spf13/cobra"
+
+	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/ceremonycmd"
+	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/cli"
+	"github.com/keycustodian/keycustodian/fsm"
+	"github.com/keycustodian/keycustodian/internal/secret"
+	"github.com/keycustodian/keycustodian/internal/words"
+	"github.com/keycustodian/keycustodian/node/api"
+	"github.com/keycustodian/keycustodian/node/client"
+)
+
+// BackupCommand returns nodectl cluster backup.
+func BackupCommand(a *cli.App) *cobra.Command {
+	var out string
+	c := &cobra.Command{
+		Use: "backup --out FILE", Short: "write a backup of the cluster's state (or inspect one)",
+		Long: `Writes the newest state of the whole cluster to a file (mode 0600), signed by the
+node that gave it. The file holds the members, operators, clients, policy,
+ceremonies, the public half of the sharings, the name, public half and wrapped
+form of every key, and the newest audit records. The command then reads the file
+again and verifies it. A backup needs a quorum.
+
+The file holds no secret: no share, no DKEK, no PIN, no seal secret, and only
+wrapped private keys. To restore it (nodectl cluster restore) takes as many
+members as the threshold says, with their data folders, shares and seal secrets,
+and as many operators as must approve. Without those the file restores nothing.
+With all share files of the DKEK, a new cluster can take over its keys (nodectl
+key import-backup). The file keeps keys that are destroyed later.
+
+Make a backup also after a node has joined: it cannot restore earlier ones. A
+node writes backups by itself if it has the setting backup-dir (nodectl run).`,
+		Example: `  nodectl cluster backup --out custodians.backup
+  nodectl --addr unix:/run/keycustodian/socket cluster backup --out custodians.backup`,
+		Args: cobra.NoArgs,
+		RunE: func(c *cobra.Command, _ []string) error {
+			if _, err := os.Lstat(out); !errors.Is(err, fs.ErrNotExist) {
+				return cli.Hint("name another file: a backup that is overwritten is gone", fmt.Errorf("%s is there already", out))
+			}
+			return a.InSession(c, func(ctx context.Context, s *cli.Session) error {
+				b, checks, err := Backup(ctx, s, out)
+				if err != nil {
+					return err
+				}
+				a.Say("wrote %s, read it again and verified it", out)
+				return showBackup(a, b, checks)
+			})
+		},
+	}
+	c.Flags().StringVar(&out, "out", "", "`FILE` for the backup; it must not be there yet")
+	c.MarkFlagRequired("out")
+	c.AddCommand(backupInspect(a))
+	return c
+}
+
+// Backup fetches a backup into a temporary file in the same folder. It verifies what is on
+// disk, and then gives the file its final name. Only then does the cluster count the backup.
+func Backup(ctx context.Context, s *cli.Session, out string) (b *fsm.BackupSummary, checks ceremonycmd.BackupChecks, err error) {
+	folder := filepath.Dir(out)
+	beside, err := os.OpenFile(filepath.Join(folder, "."+filepath.Base(out)+".new"), os.O_RDWR|os.O_CREATE|os.O_TRUNC, 0o600)
+	if errors.Is(err, fs.ErrNotExist) {
+		return nil, checks, cli.Hint("make the folder "+folder+", or name a file in another one", fmt.Errorf("%s: its folder is not there", out))
+	}
+	if err != nil {
+		return nil, checks, err
+	}
+	defer os.Remove(beside.Name())
+	defer beside.Close()
+	receive := func(r io.Reader) error { // called once for each address that is tried
+		if had, err := beside.Seek(0, io.SeekCurrent); err != nil || had > 0 {
+			if _, err := beside.Seek(0, io.SeekStart); err != nil {
+				return err
+			}
+			if err := beside.Truncate(0); err != nil {
+				return err
+			}
+		}
+		_, err := io.Copy(beside, r)
+		return err
+	}
+	err = errors.Join(s.Call(client.WithBackupConfirmation(ctx), api.ClusterBackup, nil, receive), beside.Sync())
+	var here *fs.PathError
+	if errors.As(err, &here) && here.Path == beside.Name() { // this machine's disk failed, not a node
+		return nil, checks, fmt.Errorf("%s cannot be written: %w", out, here.Err)
+	}
+	if err != nil {
+		return nil, checks, err
+	}
+	if b, err = ceremonycmd.VerifyBackup(ctx, s.App, out, beside.Name()); err != nil {
+		return nil, checks, err
+	}
+	if checks, err = ceremonycmd.CompareBackup(b, s.File); err != nil {
+		return nil, checks, fmt.Errorf("%s: %w", out, err)
+	}
+	if checks.Older { // a new backup has the newest operators
+		return nil, checks, cli.Hint("the node's state is old, or forged: take the backup at another node",
+			fmt.Errorf("%s: the operator set that the cluster file pins is not in the backup", out))
+	}
+	if err := os.Rename(beside.Name(), out); err != nil {
+		return nil, checks, err
+	}
+	if err := secret.SyncFolder(folder); err != nil {
+		return nil, checks, err
+	}
+	if err := confirmBackup(ctx, s, b); err != nil {
+		s.App.Say("warning: %s is stored and verified, but the status may not show it: the confirmation failed: %v", out, err)
+	}
+	return b, checks, nil
+}
+
+// confirmBackup tells the node that sent a backup that it is stored. A session first asks the node that answered last.
+func confirmBackup(ctx context.Context, s *cli.Session, b *fsm.BackupSummary) error {
+	_, err := s.Do(ctx, api.ClusterBackupConfirm, api.BackupConfirmRequest{Index: b.Index, At: time.UnixMilli(b.Time).UTC()}, nil)
+	if cli.IsUnknownRoute(err) {
+		return nil // a node up to 0.3.0 counts a backup when it has sent it
+	}
+	return err
+}
+
+func backupInspect(a *cli.App) *cobra.Command {
+	return &cobra.Command{
+		Use: "inspect FILE", Short: "verify a backup file offline, and say what is in it and what it takes to restore it",
+		Long: `Reads a whole backup file and verifies it: the member that the file names signed
+every byte, and signatures lead from the first operators to the present ones.
+Somebody who forges a whole file can forge those signatures too. With a cluster
+file (--cluster) the backup must therefore also be of that cluster. The key that
+signed it is compared with the members there, and its operators with those who are
+pinned there. The output says what was checked, and what was not.
+
+A backup from before the last change of the operators or the policy lacks the
+pinned operators. It is verified only partly, and nodectl cluster restore checks
+the rest. If the cluster file lacks the key that signed it too, the command shows
+the backup and fails.
+
+Operators who sign a plan to restore the backup compare its hash with the plan's.`,
+		Example: `  nodectl cluster backup inspect custodians.backup
+  nodectl cluster backup inspect custodians.backup -o json`,
+		Args: cobra.ExactArgs(1),
+		RunE: func(c *cobra.Command, args []string) error {
+			ctx, cancel := a.Context(c)
+			defer cancel()
+			known, err := a.ClusterFile(ctx)
+			if err != nil && !errors.Is(err, fs.ErrNotExist) {
+				return err
+			}
+			b, err := ceremonycmd.VerifyBackup(ctx, a, args[0], args[0])
+			if err != nil {
+				return err
+			}
+			checks, err := ceremonycmd.CompareBackup(b, known)
+			if err != nil {
+				return fmt.Errorf("%s: %w", args[0], err)
+			}
+			if known == nil {
+				a.Say("note: there is no cluster file to compare it with: check yourself that these are your operators")
+			}
+			if err := showBackup(a, b, checks); err != nil {
+				return err
+			}
+			if err := checks.Err(); err != nil {
+				return fmt.Errorf("%s: %w", args[0], err)
+			}
+			return nil
+		},
+	}
+}
+
+// backupShown is a backup as inspect shows it.
+type backupShown struct {
+	Cluster     string         `json:"cluster"`
+	Name        string         `json:"name"`
+	Incarnation uint64         `json:"incarnation"`
+	Index       uint64         `json:"index"`
+	Time        time.Time      `json:"time"`
+	MadeBy      string         `json:"made_by"`
+	Members     []memberShown  `json:"members"`
+	GovernSet   uint64         `json:"operator_set"`
+	Approvals   int            `json:"approvals"`
+	Operators   []string       `json:"operators"`
+	Keys        int            `json:"keys"`
+	Versions    map[string]int `json:"versions"` // by state
+	Epoch       uint64         `json:"epoch"`    // of the sharing in force; 0: none
+	Threshold   int            `json:"threshold"`
+	Holders     []string       `json:"holders"`
+	KCV         string         `json:"kcv,omitempty"`
+	// FormerKCV is that of a former DKEK under which it has keys. NeedsFormer says that its restore needs that DKEK.
+	FormerKCV   string   `json:"former_kcv,omitempty"`
+	NeedsFormer bool     `json:"needs_former,omitempty"`
+	Digest      string   `json:"digest"`   // of the state
+	Hash        string   `json:"hash"`     // of the snapshot in the file; a plan to restore it has the same
+	Verified    bool     `json:"verified"` // false if the cluster file has members or operators that do not confirm it
+	Checked     []string `json:"checked"`
+	Unchecked   []string `json:"unchecked,omitempty"`
+	Restore     string   `json:"restore"`
+}
+
+type memberShown struct {
+	Name        string `json:"name"`
+	ID          string `json:"id"`
+	Address     string `json:"address"`
+	Fingerprint string `json:"fingerprint"`
+}
+
+func showBackup(a *cli.App, b *fsm.BackupSummary, checks ceremonycmd.BackupChecks) error {
+	shown := DescribeBackup(b)
+	shown.Verified, shown.Checked, shown.Unchecked = !checks.Older && !checks.UnknownSigner, checks.Checked, checks.Unchecked
+	verified := "yes"
+	if checks.Err() != nil {
+		verified = "no"
+	} else if len(checks.Unchecked) > 0 {
+		verified = "partly"
+	}
+	return a.Show(shown, func(w io.Writer) {
+		cli.Row(w, "cluster", shown.Cluster+" "+shown.Name)
+		cli.Row(w, "incarnation", shown.Incarnation)
+		cli.Row(w, "index", shown.Index)
+		cli.Row(w, "made", cli.When(shown.Time)+" by "+shown.MadeBy)
+		for _, m := range shown.Members {
+			cli.Row(w, "member", m.Name+" "+m.ID+" "+m.Address+" "+m.Fingerprint)
+		}
+		cli.Row(w, "operators", fmt.Sprintf("set %d: %d of %d must approve", shown.GovernSet, shown.Approvals, len(shown.Operators)))
+		for _, o := range shown.Operators {
+			cli.Row(w, "  operator", o)
+		}
+		cli.Row(w, "keys", shown.Keys)
+		for state := fsm.Enabled; state <= fsm.DestroyedExcept; state++ {
+			if n := shown.Versions[state.String()]; n > 0 {
+				cli.Row(w, "  versions "+state.String(), n)
+			}
+		}
+		if shown.Epoch > 0 {
+			cli.Row(w, "DKEK", fmt.Sprintf("epoch %d, any %d of %s, KCV %s",
+				shown.Epoch, shown.Threshold, words.Count(len(shown.Holders), "holder"), shown.KCV))
+		} else {
+			cli.Row(w, "DKEK", "none")
+		}
+		if shown.FormerKCV != "" {
+			cli.Row(w, "former DKEK", "KCV "+shown.FormerKCV+": it opens keys in this backup")
+		}
+		cli.Row(w, "digest", shown.Digest)
+		cli.Row(w, "hash", shown.Hash)
+		cli.Row(w, "verified", verified)
+		for _, text := range shown.Checked {
+			cli.Row(w, "  checked", text)
+		}
+		for _, text := range shown.Unchecked {
+			cli.Row(w, "  not checked", text)
+		}
+		cli.Row(w, "to restore it", shown.Restore)
+	})
+}
+
+func DescribeBackup(b *fsm.BackupSummary) backupShown {
+	view := b.State
+	cluster, _ := view.Cluster() // VerifyBackup accepts no backup without a cluster
+	shown := backupShown{Cluster: b.Cluster.String(), Name: cluster.Name, Incarnation: b.Incarnation, Index: b.Index, Time: time.UnixMilli(b.Time).UTC(),
+		Members: []memberShown{}, GovernSet: cluster.Operators.Number, Approvals: cluster.Operators.Approvals, Operators: []string{},
+		Keys: view.Count(fsm.TableKeys), Versions: map[string]int{}, Holders: []string{}, Digest: view.Digest().String(), Hash: b.Hash.String()}
+	for m := range view.Members() {
+		shown.Members = append(shown.Members, memberShown{m.Name, m.ID.String(), m.Addr, m.Fingerprint.String()})
+		if m.ID == b.Node {
+			shown.MadeBy = m.Name
+		}
+	}
+	for _, o := range cluster.Operators.Operators {
+		shown.Operators = append(shown.Operators, o.Name+" "+o.Fingerprint().String())
+	}
+	for state, count := range b.Versions {
+		shown.Versions[state.String()] += count
+	}
+	approve := fmt.Sprintf("%d of %d operators' signatures", cluster.Operators.Approvals, len(cluster.Operators.Operators))
+	proven, ok := view.Proven()
+	if !ok {
+		shown.Restore = "it holds no wrapped keys, as there is no DKEK yet; " + approve
+		return shown
+	}
+	shown.Epoch, shown.Threshold, shown.KCV = proven.Plan.Epoch, proven.Plan.Threshold, proven.KCV.String()
+	for _, h := range proven.Plan.Holders {
+		name := h.Node.String()
+		if m, ok := view.Member(h.Node); ok {
+			name = m.Name
+		}
+		shown.Holders = append(shown.Holders, name)
+	}
+	shown.Restore = fmt.Sprintf("%d of these holders with their data folders, shares of epoch %d and seal secrets: %s; and %s",
+		shown.Threshold, shown.Epoch, strings.Join(shown.Holders, ", "), approve)
+	if counts := view.RekeyCounts(); counts.NotRewrapped+counts.FormerBlobs > 0 && proven.Plan.Former != nil {
+		shown.FormerKCV, shown.NeedsFormer = proven.Plan.Former.KCV.String(), view.RewrapDue()
+	}
+	if shown.NeedsFormer {
+		shown.Restore += "; and the former DKEK must not be retired"
+	}
+	return shown
+}

@@ -1,0 +1,96 @@
+package backupcmd
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"io/fs"
+	"os"
+
+	"github.com/spf13/cobra"
+
+	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/cli"
+	"github.com/keycustodian/keycustodian/node/api"
+)
+
+// GoOnCommand returns nodectl cluster go-on.
+func GoOnCommand(a *cli.App) *cobra.Command {
+	var o offline
+	c := &cobra.Command{
+		Use: "go-on --plan FILE", Short: "go on after the program that contains the custodians was restored",
+		Long: `For custodians inside another program, which use that program's log. When the
+program is restored from a backup, they notice that the log has gone back in time,
+and refuse every change. Keys can be used meanwhile. Restore the program as you
+would without custodians, then:
+
+1. --plan names the file that is written. --addr names a node that refuses changes
+   for this reason.
+2. as many operators as must approve sign the plan, wherever their keys are:
+   nodectl operator sign FILE --out SIGNATURE.
+3. run the command with --plan and a --signature for each of them: the node then
+   carries out the plan.
+
+Deletions that are pending in the backup wait again, for a day at least. The plan
+names those keys: nodectl key undelete keeps them.
+
+Keys made after the backup are gone from the cluster; devices keep their copies of
+them aside (nodectl device aside). Keys that were deleted since are back, and so
+are the clients, rights and policies of that time: check them. To restore a
+cluster of nodectl run, use nodectl cluster restore.`,
+		Example: `  nodectl --addr unix:/srv/database/custodian/socket cluster go-on --reason "restored from Sunday" --plan plan.json
+  nodectl operator sign plan.json --out alice.sig
+  nodectl --addr unix:/srv/database/custodian/socket cluster go-on --plan plan.json --signature alice.sig`,
+		Args: cobra.NoArgs,
+		RunE: func(c *cobra.Command, _ []string) error {
+			ctx, cancel := a.Context(c)
+			defer cancel()
+			if len(o.signatures) == 0 {
+				return planGoingOn(ctx, a, &o)
+			}
+			if o.reason != "" {
+				return cli.Usage("the reason is in the plan that was signed: give --signature alone")
+			}
+			return goOn(ctx, a, &o)
+		},
+	}
+	c.Flags().StringVar(&o.plan, "plan", "", "`FILE` of the plan: written, or with --signature carried out")
+	c.Flags().StringVar(&o.reason, "reason", "", "`TEXT` for the record")
+	c.Flags().StringArrayVar(&o.signatures, "signature", nil, "`FILE` of nodectl operator sign; again for more")
+	c.Flags().BoolVar(&a.Yes, "yes", false, "do not ask")
+	c.MarkFlagRequired("plan")
+	return c
+}
+
+func planGoingOn(ctx context.Context, a *cli.App, o *offline) error {
+	if _, err := os.Lstat(o.plan); !errors.Is(err, fs.ErrNotExist) {
+		return cli.Hint("name another file, or carry it out with --signature", fmt.Errorf("%s is there already", o.plan))
+	}
+	var answer api.IncarnationPlan
+	if err := a.Ask(ctx, api.ClusterPlan, api.IncarnationPlanRequest{Reason: o.reason}, &answer); err != nil {
+		return err
+	}
+	return wrotePlan(a, o.plan, answer.Plan)
+}
+
+func goOn(ctx context.Context, a *cli.App, o *offline) error {
+	plan, statement, approvals, err := signedPlan(ctx, a, o)
+	if err != nil {
+		return err
+	}
+	if err := a.Confirm(ctx, fmt.Sprintf("the cluster begins incarnation %d with the restored state", statement.Incarnation)); err != nil {
+		return err
+	}
+	content, err := plan.Encode()
+	if err != nil {
+		return err
+	}
+	q := api.IncarnationRequest{Plan: content}
+	for _, signed := range approvals {
+		q.Approvals = append(q.Approvals, api.Approval{Operator: signed.Operator.String(), Signature: signed.Signature})
+	}
+	var ack api.Ack
+	if err := a.Ask(ctx, api.ClusterGoOn, q, &ack); err != nil {
+		return err
+	}
+	return a.Done(plan, "incarnation %d has begun: check nodectl cluster status, and the objects kept aside with nodectl device aside", statement.Incarnation)
+}

@@ -1,0 +1,19 @@
+package backupcmd
+
+import (
+	"strings"
+	"testing"
+
+	"github.com/keycustodian/keycustodian/dkek"
+	"github.com/keycustodian/keycustodian/fsm"
+)
+
+func TestTheQuestionNamesLostMembersOnlyIfThereAreAny(t *testing.T) {
+	t.Parallel()
+	for lost, want := range []string{"incarnation 2", "incarnation 2, without 1 member", "incarnation 2, without 2 members"} {
+		said := carrying{begins: "incarnation %d"}.question(&fsm.RecoverStatement{Incarnation: 2, Lost: make([]dkek.NodeID, lost)})
+		if before, _, _ := strings.Cut(said, ", which"); before != want {
+			t.Errorf("%d are lost: %s", lost, said)
+		}
+	}
+}

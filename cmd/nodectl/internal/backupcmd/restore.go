@@ -1,0 +1,84 @@
+package backupcmd
+
+import (
+	"github.com/spf13/cobra"
+
+	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/ceremonycmd"
+	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/cli"
+	"github.com/keycustodian/keycustodian/fsm"
+	"github.com/keycustodian/keycustodian/node"
+)
+
+// RestoreCommand returns nodectl cluster restore.
+func RestoreCommand(a *cli.App) *cobra.Command {
+	var o offline
+	var back []string
+	var known uint64
+	c := &cobra.Command{
+		Use: "restore BACKUP --plan FILE", Short: "begin again from a backup when all logs are lost or unusable",
+		Long: `Restores a cluster from a backup, where no member can go on from its own log any
+more: all logs are lost, damaged, or hold an entry that stops every node. It takes
+the data folders of the members, except their logs, and their seal secrets. As
+many members as the threshold says need their shares too: without them only share
+files can fill a device again (nodectl dkek reshare --at). Stop all members. Three
+steps:
+
+1. on each of them, --plan names the file that is written. Refused where the backup
+   is damaged or of another cluster, where it does not have this node as a member,
+   and where any member answers. Also refused where this node knows of log entries
+   that the backup lacks, unless --accept-loss gives them up: the plan says how many.
+   The operators, the cluster's policy and the node keys stay the present ones.
+2. as many operators as must approve sign one plan (nodectl operator sign PLAN --out
+   SIGNATURE), wherever their keys are: the plan that gives up most. They compare the
+   hash that it shows with that of nodectl cluster backup inspect. A member that
+   knows of more entries refuses it in step 3 and says what to give as --known; then
+   make a new plan, at a node that has already begun if there is one.
+3. on every member that goes on, run the command with the same backup, the plan and
+   a --signature for each operator. Then start them: nothing works before a majority runs.
+
+Deletions that are pending in the backup wait again, for a day at least. The plan
+names those keys: nodectl key undelete keeps them.
+
+Keys made after the backup are gone from the cluster; devices keep their copies of
+them aside (nodectl device aside). Keys that were deleted since are back, and so
+are the clients, rights and policies of that time: check them. Join tokens and
+open ceremonies are void. Where shares were dealt again since, the newer ones stay
+in force. The former log stays next to the new one, as raft-before-INCARNATION in
+the data folder.`,
+		Example: `  nodectl cluster restore custodians.backup --config /etc/keycustodian/config.yaml --accept-loss --reason "all logs lost" --plan plan.json
+  nodectl operator sign plan.json --out alice.sig
+  nodectl cluster restore custodians.backup --config /etc/keycustodian/config.yaml --plan plan.json --signature alice.sig`,
+		Args: cobra.ExactArgs(1),
+		RunE: func(c *cobra.Command, args []string) error {
+			ctx, cancel := a.Context(c)
+			defer cancel()
+			b, closeFile, err := ceremonycmd.OpenBackup(ctx, a, args[0])
+			if err != nil {
+				return err
+			}
+			defer closeFile()
+			if len(o.signatures) == 0 {
+				options := node.RestoreOptions{Lost: o.lost, Back: back, Reason: o.reason, AcceptLoss: o.acceptLoss, Known: known}
+				return plan(ctx, a, c, &o, func(s *node.Stopped) (*node.RecoveryPlan, error) { return s.PlanRestore(ctx, b, options) })
+			}
+			if len(o.lost)+len(back) > 0 || o.reason != "" || o.acceptLoss || known > 0 {
+				return cli.Usage("the signed plan says what is lost, and why: give --signature alone")
+			}
+			return carryOut(ctx, a, c, &o, carrying{
+				begins: "this node begins incarnation %d with the backup instead of its log",
+				then:   "do the same on every member that goes on, start them, then run nodectl cluster refresh and nodectl cluster status",
+				out: func(s *node.Stopped, plan *node.RecoveryPlan, approvals []fsm.Approval) error {
+					for _, note := range s.NotesOn(plan, b) {
+						a.Say("%s", note)
+					}
+					return s.Restore(ctx, plan, approvals, b)
+				},
+			})
+		},
+	}
+	o.add(c)
+	c.Flags().StringSliceVar(&back, "back", nil, "`MEMBER` that was removed after the backup, and becomes a member again; again for more")
+	c.Flags().Uint64Var(&known, "known", 0, "newest log `ENTRY` that another member knows of, from its refusal")
+	c.Flags().BoolVar(&a.Yes, "yes", false, "do not ask")
+	return c
+}

@@ -1,0 +1,254 @@
+package clientcmd
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"io"
+	"slices"
+	"strconv"
+	"strings"
+	"time"
+
+	"github.com/spf13/cobra"
+
+	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/cli"
+	"github.com/keycustodian/keycustodian/node/api"
+)
+
+func clientLimit(a *cli.App) *cobra.Command {
+	var prefix, rate, hours, days, zone string
+	c := &cobra.Command{
+		Use:   "limit CLIENT [KEY]",
+		Short: "limit how often and at which hours a client uses keys",
+		Long: `Limits how often and at which hours a client uses a key, or all keys under a
+prefix together. The limit replaces the client's limit on the same key or
+prefix. A use must keep to all limits that cover its key.
+
+The rate counts the uses at all nodes together, within any such time. Nodes that
+are cut off from each other count separately: see docs/limits.md. Hours that end
+before they begin end on the next day. nodectl client list shows the limits.`,
+		Example: `  nodectl client limit ci release --rate 20/d
+  nodectl client limit app --prefix db/ --rate 500/10s
+  nodectl client limit ci --prefix "" --hours 08:00-18:00 --days mon-fri --zone Europe/Berlin`,
+		Args: cobra.RangeArgs(1, 2),
+		RunE: func(c *cobra.Command, args []string) error {
+			var limit api.Limit
+			var err error
+			if limit.Keys, err = limitedKeys(c, args, prefix); err != nil {
+				return err
+			}
+			if rate == "" && hours == "" && days == "" {
+				return cli.Hint("nodectl client unlimit removes a limit", cli.Usage("client limit wants --rate, --hours or --days"))
+			}
+			if limit.Count, limit.PerSeconds, err = parseRate(rate); err != nil {
+				return err
+			}
+			if limit.Hours, err = parseHours(hours, days, zone); err != nil {
+				return err
+			}
+			return a.InSession(c, func(ctx context.Context, s *cli.Session) error { return setLimit(ctx, s, args[0], limit) })
+		},
+	}
+	c.Flags().StringVar(&prefix, "prefix", "", "`PREFIX` of key names, instead of KEY; \"\" is every key")
+	c.Flags().StringVar(&rate, "rate", "", "`COUNT/TIME`: so many uses within any such time, as 100/h or 5/10m")
+	c.Flags().StringVar(&hours, "hours", "", "`FROM-UNTIL` at which uses are allowed, as 08:00-18:00; else all day")
+	c.Flags().StringVar(&days, "days", "", "`DAYS` on which the hours begin, as mon-fri or sat,sun; else every day")
+	c.Flags().StringVar(&zone, "zone", "", "time `ZONE` of the hours and days, as Europe/Berlin or UTC")
+	return c
+}
+
+func setLimit(ctx context.Context, s *cli.Session, name string, limit api.Limit) error {
+	before := clientCalled(ctx, s, name).Limits
+	var client api.Client
+	if err := s.Call(ctx, api.ClientLimit, api.ClientLimitRequest{Client: name, Limit: limit}, &client); err != nil {
+		return err
+	}
+	for _, l := range before {
+		if l.Keys == limit.Keys {
+			s.App.Say("this replaces its limit on %s, which was: %s", l.Keys, limitText(l))
+		}
+	}
+	warnOfNoEffect(ctx, s, limit)
+	return s.App.Show(client, func(w io.Writer) { showLimits(w, client) })
+}
+
+// clientCalled finds a client by its name or fingerprint. It returns an empty one if the list fails, which must not prevent a removal.
+func clientCalled(ctx context.Context, s *cli.Session, client string) api.Client {
+	var list api.Clients
+	if _, err := s.Do(ctx, api.ClientList, nil, &list); err != nil {
+		return api.Client{}
+	}
+	for _, c := range list.Clients {
+		if c.Name == client || c.Fingerprint == client {
+			return c
+		}
+	}
+	return api.Client{}
+}
+
+func limitText(l api.Limit) string {
+	var parts []string
+	if l.Count > 0 {
+		parts = append(parts, rateText(l))
+	}
+	if l.Hours != nil {
+		parts = append(parts, l.Hours.String())
+	}
+	return strings.Join(parts, " and ")
+}
+
+func rateText(l api.Limit) string {
+	return fmt.Sprintf("%d/%s", l.Count, api.FormatSeconds(l.PerSeconds))
+}
+
+func clientUnlimit(a *cli.App) *cobra.Command {
+	var prefix string
+	c := &cobra.Command{
+		Use:   "unlimit CLIENT [KEY]",
+		Short: "remove a client's limit on a key or a prefix",
+		Example: `  nodectl client unlimit ci release
+  nodectl client unlimit app --prefix db/`,
+		Args: cobra.RangeArgs(1, 2),
+		RunE: func(c *cobra.Command, args []string) error {
+			ctx, cancel := a.Context(c)
+			defer cancel()
+			keys, err := limitedKeys(c, args, prefix)
+			if err != nil {
+				return err
+			}
+			var client api.Client
+			if err := a.Ask(ctx, api.ClientUnlimit, api.ClientUnlimitRequest{Client: args[0], Keys: keys}, &client); err != nil {
+				return cli.RefusedWith(api.CodeNotFound, "nodectl client list shows the limits", err)
+			}
+			a.Say("removed the limit of %s on %s", client.Name, keys)
+			return a.Show(client, func(w io.Writer) { showLimits(w, client) })
+		},
+	}
+	c.Flags().StringVar(&prefix, "prefix", "", "`PREFIX` of key names, instead of KEY; \"\" is every key")
+	return c
+}
+
+// limitedKeys returns the Keys of a limit, from the argument after the client or from --prefix.
+func limitedKeys(c *cobra.Command, args []string, prefix string) (string, error) {
+	switch named := len(args) == 2; {
+	case named == c.Flags().Changed("prefix"):
+		return "", cli.Hint(`--prefix "" is every key`, cli.Usage("client %s wants a key's name after the client, or --prefix", c.Name()))
+	case named:
+		return args[1], nil
+	}
+	return strings.TrimSuffix(prefix, "*") + "*", nil
+}
+
+// warnOfNoEffect tells of a limit on a name that may be mistyped, and of a rate that counts nothing.
+func warnOfNoEffect(ctx context.Context, s *cli.Session, limit api.Limit) {
+	a, keys := s.App, limit.Keys
+	if strings.HasSuffix(keys, "*") {
+		return
+	}
+	var key api.Key
+	err := s.Call(ctx, api.KeyShow, api.KeyQuery{Key: keys}, &key)
+	if key.Rule != nil && limit.Count > 0 {
+		a.Say("warning: key %s needs approvals, and a rate does not count approved uses", keys)
+	}
+	if errors.Is(err, &api.Error{Code: api.CodeNotFound}) {
+		a.Say("warning: there is no key %s: the limit restricts nothing until it is made; for all keys that begin so, use --prefix", keys)
+	}
+}
+
+// parseRate reads COUNT/TIME. The time may be a unit alone. The empty text is no rate.
+func parseRate(text string) (count, seconds int64, err error) {
+	if text == "" {
+		return 0, 0, nil
+	}
+	number, per, _ := strings.Cut(text, "/")
+	count, err = strconv.ParseInt(strings.TrimSpace(number), 10, 64)
+	if per = strings.TrimSpace(per); err != nil || count < 1 || per == "" {
+		return 0, 0, cli.Usage("--rate %.40q: want a number of uses above 0 and a time, as 100/h or 5/10m", text)
+	}
+	if per[0] > '9' {
+		per = "1" + per
+	}
+	period, err := cli.ParseDuration(per)
+	if err != nil {
+		return 0, 0, cli.Usage("--rate %.40q: %v", text, err)
+	}
+	if period < time.Second || period%time.Second != 0 {
+		return 0, 0, cli.Usage("--rate %.40q: the time must be whole seconds, one at least", text)
+	}
+	return count, int64(period / time.Second), nil
+}
+
+// parseHours reads --hours, --days and --zone. The node checks the times and the zone.
+func parseHours(span, days, zone string) (*api.Hours, error) {
+	switch {
+	case span == "" && days == "" && zone == "":
+		return nil, nil
+	case span == "" && days == "":
+		return nil, cli.Usage("--zone goes with --hours or --days")
+	case zone == "":
+		return nil, cli.Usage("--hours and --days want --zone, as Europe/Berlin or UTC")
+	case span == "":
+		span = "00:00-24:00"
+	}
+	from, until, ok := strings.Cut(span, "-")
+	if !ok {
+		return nil, cli.Usage("--hours %.40q: want a beginning and an end, as 08:00-18:00", span)
+	}
+	clock := func(text string) string {
+		if text = strings.TrimSpace(text); !strings.Contains(text, ":") {
+			return text + ":00"
+		}
+		return text
+	}
+	names, err := parseDays(days)
+	return &api.Hours{Days: names, From: clock(from), Until: clock(until), Zone: zone}, err
+}
+
+// parseDays reads days and ranges of days with commas between them. A range may pass Sunday.
+func parseDays(text string) (names []string, err error) {
+	if text == "" {
+		return nil, nil
+	}
+	week := []string{"monday", "tuesday", "wednesday", "thursday", "friday", "saturday", "sunday"}
+	index := func(name string) int {
+		name = strings.TrimSpace(name)
+		return slices.IndexFunc(week, func(day string) bool { return len(name) >= 3 && strings.HasPrefix(day, name) })
+	}
+	for part := range strings.SplitSeq(strings.ToLower(text), ",") {
+		from, until, isRange := strings.Cut(part, "-")
+		if !isRange {
+			until = from
+		}
+		first, last := index(from), index(until)
+		if first < 0 || last < 0 {
+			return nil, cli.Usage("--days %.40q: want mon, tue, wed, thu, fri, sat or sun, as in mon-fri or sat,sun", text)
+		}
+		for i := range (last-first+7)%7 + 1 {
+			names = append(names, week[(first+i)%7][:3])
+		}
+	}
+	return names, nil
+}
+
+// showLimits prints a table of the clients' limits, if there are any.
+func showLimits(w io.Writer, clients ...api.Client) {
+	if !slices.ContainsFunc(clients, hasLimits) {
+		return
+	}
+	cli.Head(w, "CLIENT", "KEYS", "RATE", "USED", "HOURS")
+	for _, c := range clients {
+		for _, l := range c.Limits {
+			rate, used, hours := "", "", ""
+			if l.Count > 0 {
+				rate, used = rateText(l), fmt.Sprint(l.Used)
+			}
+			if l.Hours != nil {
+				hours = l.Hours.String()
+			}
+			cli.Row(w, c.Name, l.Keys, rate, used, hours)
+		}
+	}
+}
+
+func hasLimits(c api.Client) bool { return len(c.Limits) > 0 }

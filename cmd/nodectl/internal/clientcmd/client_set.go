@@ -1,0 +1,97 @@
+package clientcmd
+
+import (
+	"context"
+	"fmt"
+	"io"
+	"slices"
+	"strings"
+
+	"github.com/spf13/cobra"
+
+	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/cli"
+	"github.com/keycustodian/keycustodian/node/api"
+)
+
+func clientSet(a *cli.App) *cobra.Command {
+	var request api.ClientSetRequest
+	var verbs, add, remove []string
+	c := &cobra.Command{
+		Use:   "set CLIENT",
+		Short: "change a client's prefixes and verbs, and keep its limits",
+		Long: `Changes the rights of a user without interrupting it. Its limits stay, and so do
+the uses that they have counted. --prefix and --verbs replace all that it has; the
+other flags add or remove some. Every verb holds under every prefix.`,
+		Example: `  nodectl client set app --add-verbs decrypt --add-prefix mail/
+  nodectl client set app --remove-verbs manage
+  nodectl client set app --prefix db/ --verbs sign,list`,
+		Args: cobra.ExactArgs(1),
+		RunE: func(c *cobra.Command, args []string) (err error) {
+			request.Client = args[0]
+			if len(slices.Concat(request.Prefixes, request.AddPrefixes, request.RemovePrefixes, verbs, add, remove)) == 0 {
+				return cli.Usage("client set wants --prefix, --verbs, or one of the flags that add or remove them")
+			}
+			if request.Verbs, err = cli.ParseVerbs(verbs); err != nil {
+				return err
+			}
+			if request.AddVerbs, err = cli.ParseVerbs(add); err != nil {
+				return err
+			}
+			if request.RemoveVerbs, err = cli.ParseVerbs(remove); err != nil {
+				return err
+			}
+			return a.InSession(c, func(ctx context.Context, s *cli.Session) error {
+				var change api.ClientChange
+				if err := s.Call(ctx, api.ClientSet, request, &change); err != nil {
+					return cli.RefusedWith(api.CodeNotFound, "nodectl client list shows the clients and their prefixes", err)
+				}
+				for _, line := range changesOf(change.Before, change.After) {
+					a.Say("%s", line)
+				}
+				return a.Show(change, func(w io.Writer) { ShowClients(w, []api.Client{change.After}) })
+			})
+		},
+	}
+	c.Flags().StringArrayVar(&request.Prefixes, "prefix", nil, "`PREFIX` instead of all present ones; again for more; \"\" is every key")
+	c.Flags().StringArrayVar(&request.AddPrefixes, "add-prefix", nil, "`PREFIX` to add; again for more")
+	c.Flags().StringArrayVar(&request.RemovePrefixes, "remove-prefix", nil, "`PREFIX` to remove; again for more")
+	c.Flags().StringSliceVar(&verbs, "verbs", nil, "`VERBS` instead of all present ones, comma separated, or all")
+	c.Flags().StringSliceVar(&add, "add-verbs", nil, "`VERBS` to add, comma separated")
+	c.Flags().StringSliceVar(&remove, "remove-verbs", nil, "`VERBS` to remove, comma separated")
+	return c
+}
+
+// changesOf says what a client has gained and lost, and where that may not be what was meant.
+func changesOf(before, after api.Client) (lines []string) {
+	gained, lost := without(after.Prefixes, before.Prefixes), without(before.Prefixes, after.Prefixes)
+	add := func(what, list string) {
+		if list != "" {
+			lines = append(lines, fmt.Sprintf("%s %s: %s", after.Name, what, list))
+		}
+	}
+	add("gets the prefixes", cli.Prefixes(gained).Terminal)
+	add("loses the prefixes", cli.Prefixes(lost).Terminal)
+	add("gets the verbs", cli.JoinVerbs(without(after.Verbs, before.Verbs)))
+	add("loses the verbs", cli.JoinVerbs(without(before.Verbs, after.Verbs)))
+	if len(lines) == 0 {
+		return []string{after.Name + " has these rights already"}
+	}
+	for _, prefix := range lost {
+		if slices.ContainsFunc(after.Prefixes, func(left string) bool { return strings.HasPrefix(prefix, left) }) {
+			lines = append(lines, fmt.Sprintf("note: it still has the keys under %s, by a shorter prefix", prefix))
+		}
+	}
+	for _, prefix := range gained {
+		if hasLimits(after) && !slices.ContainsFunc(after.Limits, func(l api.Limit) bool {
+			limited, isPrefix := strings.CutSuffix(l.Keys, "*")
+			return isPrefix && strings.HasPrefix(prefix, limited)
+		}) {
+			lines = append(lines, fmt.Sprintf("warning: none of its limits covers all of %s*: see nodectl client limit", prefix))
+		}
+	}
+	return lines
+}
+
+func without[T comparable](all, some []T) []T {
+	return slices.DeleteFunc(slices.Clone(all), func(x T) bool { return slices.Contains(some, x) })
+}

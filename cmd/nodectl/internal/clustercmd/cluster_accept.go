@@ -1,0 +1,75 @@
+package clustercmd
+
+import (
+	"context"
+	"slices"
+
+	"github.com/spf13/cobra"
+
+	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/cli"
+	"github.com/keycustodian/keycustodian/node/api"
+)
+
+func clusterAccept(a *cli.App) *cobra.Command {
+	c := &cobra.Command{
+		Use: "accept [NODE...]", Short: "accept new members of your cluster file, after you have checked them",
+		Long: `A cluster file takes new members as a node lists them. Ceremonies that name such a
+member show it as new until you accept it. First compare its key with the one that
+nodectl cluster join printed on that machine: a member can get a share of the DKEK,
+and a node that lies can list the right name and ID with another key. Over a node's
+socket, nodectl cluster status -o wide shows the key again, as "own key".
+
+Without NODE it accepts all that are new. It asks no node, and writes a file beside
+the cluster file.`,
+		Example: "  nodectl cluster accept\n  nodectl cluster accept node-4 --yes",
+		Args:    cobra.ArbitraryArgs,
+		RunE: func(c *cobra.Command, names []string) error {
+			ctx, cancel := a.Context(c)
+			defer cancel()
+			file, err := a.ClusterFile(ctx)
+			if err != nil {
+				return a.BadClusterFile(err)
+			}
+			var named []api.Endpoint
+			for _, name := range names {
+				m, err := cli.FindMember(file.Cluster.Members, name)
+				if err != nil {
+					return cli.Hint("nodectl cluster refresh brings the cluster file up to date, and lists its members", err)
+				}
+				named = append(named, m)
+			}
+			members := append([]api.Endpoint{}, a.NewMembers(file)...)
+			members = slices.DeleteFunc(members, func(m api.Endpoint) bool { return named != nil && !slices.Contains(named, m) })
+			accepted := struct {
+				Accepted []api.Endpoint `json:"accepted"`
+			}{members}
+			if len(members) == 0 {
+				return a.Done(accepted, "nothing to accept")
+			}
+			for _, m := range members {
+				a.Say("new member %s", cli.MemberText(m))
+			}
+			if err := a.Confirm(ctx, "accept "+cli.NamesOf(members)); err != nil {
+				return err
+			}
+			if err := a.Accept(file, members); err != nil {
+				return err
+			}
+			return a.Done(accepted, "accepted %s", cli.NamesOf(members))
+		},
+	}
+	c.Flags().BoolVar(&a.Yes, "yes", false, "do not ask")
+	return c
+}
+
+// sayOwnKey names the key of the node behind the socket, for operators to compare. It does not use the
+// node's list of members, which another node has sent.
+func sayOwnKey(ctx context.Context, a *cli.App) {
+	var status api.Status
+	if err := askSocket(ctx, a, api.ClusterStatus, nil, &status); err != nil {
+		a.Say("note: the node did not tell its key: %s; nodectl cluster status -o wide shows it", api.Plain(err.Error()))
+		return
+	}
+	a.Say("this is %s: each operator compares that key before nodectl cluster accept",
+		cli.MemberText(api.Endpoint{Name: status.Node.Name, Fingerprint: status.Node.Fingerprint}))
+}

@@ -1,0 +1,189 @@
+package clustercmd
+
+import (
+	"fmt"
+	"io"
+	"math"
+	"slices"
+	"strings"
+	"time"
+
+	"github.com/spf13/cobra"
+
+	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/cli"
+	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/devicecmd"
+	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/dkekcmd"
+	"github.com/keycustodian/keycustodian/fsm"
+	"github.com/keycustodian/keycustodian/internal/words"
+	"github.com/keycustodian/keycustodian/node/api"
+)
+
+func clusterStatus(a *cli.App) *cobra.Command {
+	var wait bool
+	c := &cobra.Command{
+		Use: "status", Short: "show the cluster's state, what can still be lost and whether a restore would work", Args: cobra.NoArgs,
+		Example: `  nodectl cluster status
+  nodectl cluster status -o json
+  nodectl cluster status --wait --timeout 2m`,
+		Long: `Shows what the answering node knows: members, leader, the DKEK, its shares and
+its escrow, what can still be lost, whether a blank device could be filled now and who is
+needed for it. Also answers, with exit code 0, where there is no quorum.
+
+With --wait it asks again until a node answers that has a quorum and the newest
+state, as a script needs after a start. It exits 3 if --timeout passes first.
+It does not wait for devices.`,
+		RunE: func(c *cobra.Command, _ []string) error {
+			ctx, cancel := a.Context(c)
+			defer cancel()
+			var st api.Status
+			var err error
+			if wait {
+				st, err = awaitStatus(ctx, a)
+			} else {
+				err = a.Ask(ctx, api.ClusterStatus, nil, &st)
+			}
+			if err != nil {
+				return err
+			}
+			return a.Show(st, func(w io.Writer) {
+				if a.Output == "wide" && st.Node.Fingerprint != "" { // the table of members has the keys that the leader sent
+					cli.Row(w, "own key", st.Node.Fingerprint+" of "+st.Node.Name)
+				}
+				showStatus(w, st)
+			})
+		},
+	}
+	c.Flags().BoolVar(&wait, "wait", false, "wait until the node has a quorum and has caught up")
+	return c
+}
+
+func showStatus(w io.Writer, st api.Status) {
+	cli.Row(w, "cluster", st.Cluster.ID+" "+st.Cluster.Name)
+	cli.Row(w, "answered by", st.Node.Name+", "+cli.Standing(st.Node.State, st.Node.Missing))
+	quorum := "yes"
+	if !st.Quorum {
+		quorum = "NO: changes are refused"
+		if st.StateAgeSeconds >= 0 {
+			quorum += ", last heard " + words.Duration(time.Duration(math.Round(st.StateAgeSeconds))*time.Second) + " ago"
+		}
+	}
+	cli.Row(w, "quorum", quorum)
+	leader := "none known"
+	for _, m := range st.Members {
+		if m.ID == st.Leader {
+			leader = m.Name
+		}
+	}
+	switch {
+	case st.HostLog != nil && slices.Contains(st.HostLog.WithoutCustodian, st.HostLog.Leader):
+		leader = st.HostLog.Leader + ", which has no custodian in this cluster"
+	case !st.Quorum && leader != "none known":
+		leader = "was " + leader
+	}
+	cli.Row(w, "leader", leader)
+	rowOfState := func(name, value string) {
+		if len(st.Members) == 0 && st.DKEK.State == "unknown" { // the node has not read the state yet
+			value = "not known"
+		}
+		cli.Row(w, name, value)
+	}
+	rowOfState("command version", versionRow(st))
+	if st.UpgradeTo > 0 {
+		cli.Row(w, "  not enabled", fmt.Sprintf("version %d, which all members read: nodectl cluster upgrade enables its features", st.UpgradeTo))
+	}
+	rowOfState("operators", fmt.Sprintf("%d of %d must approve", st.Approvals, st.Operators))
+	keys := fmt.Sprintf("%d, %s, %d pending deletion, %d on fewer devices than wanted, %d with no second home",
+		st.Keys.Keys, words.Count(st.Keys.Versions, "version"), st.Keys.Pending, st.Keys.Short, st.Keys.OneHome)
+	if st.Keys.OnDemand > 0 {
+		keys += fmt.Sprintf(", %d loaded on demand", st.Keys.OnDemand)
+	}
+	if st.Keys.Older > 0 {
+		keys += fmt.Sprintf(", %d older than the DKEK", st.Keys.Older)
+	}
+	rowOfState("keys", keys)
+	dkekcmd.ShowDKEK(w, st.DKEK)
+	approvers := ""
+	if n := st.CanLose.Approvers; n != nil {
+		approvers = ", " + words.Count(*n, "approver's key", "approvers' keys")
+	}
+	rowOfState("can still be lost", fmt.Sprintf("%s (%s, %s), %s%s",
+		words.Count(st.CanLose.Nodes, "node"), words.Count(st.CanLose.Voters, "voter"), words.Count(st.CanLose.Shares, "share"),
+		words.Count(st.CanLose.Operators, "operator's key", "operators' keys"), approvers))
+	restore := "works now"
+	if !st.Restore.Possible {
+		restore = "WOULD NOT WORK: " + st.Restore.Why
+	}
+	cli.Row(w, "a restore", restore)
+	if st.Restore.Needed > 0 {
+		holders := "the holders, of whom none answers"
+		if len(st.Restore.Holders) > 0 {
+			holders = strings.Join(st.Restore.Holders, ", ")
+		}
+		cli.Row(w, "  needs", fmt.Sprintf("%d of %s, and %s", st.Restore.Needed, holders, words.Count(st.Restore.Approvals, "operator")))
+	}
+	if st.Backup != nil {
+		row := cli.When(st.Backup.At) + " by " + st.Backup.By
+		if len(st.Backup.Lacks)+len(st.Backup.Before) > 0 {
+			row += ", OUTDATED"
+		}
+		if st.Backup.Unconfirmed {
+			row += ", sent but not confirmed"
+		}
+		cli.Row(w, "newest backup", row)
+	} else {
+		cli.Row(w, "newest backup", "none known")
+	}
+	showDrills(w, st.Drills)
+	for _, c := range st.Ceremonies {
+		cli.Row(w, "open ceremony", fmt.Sprintf("%s %s, %d of %s", c.ID, c.Kind, len(c.Approvals), words.Count(c.Needed, "approval")))
+	}
+	for _, warning := range st.Warnings {
+		cli.Row(w, "warning", warning)
+	}
+	if len(st.Members) == 0 {
+		return
+	}
+	fmt.Fprintln(w)
+	ShowMembers(w, st.Members)
+	fmt.Fprintln(w)
+	devicecmd.ShowDevices(w, st.Devices)
+}
+
+// showDrills shows the last successful drill and the schedule, if the node tells of them.
+func showDrills(w io.Writer, d *api.Drills) {
+	if d == nil {
+		return
+	}
+	last := "none known"
+	if d.Last != nil {
+		last = fmt.Sprintf("%s at %s, epoch %d: %s", cli.When(d.Last.At), d.Last.Node, d.Last.Epoch, d.Last.Detail)
+	}
+	cli.Row(w, "last good drill", last)
+	if d.EverySeconds > 0 {
+		cli.Row(w, "  scheduled", fmt.Sprintf("every %s, at %s", words.Duration(time.Duration(d.EverySeconds)*time.Second), strings.Join(d.Nodes, " or ")))
+	}
+}
+
+// versionRow shows the version of commands that may be written, and the version that each
+// member can read where that is higher.
+func versionRow(st api.Status) string {
+	row, later, behind := fmt.Sprint(st.CommandVersion), []string{}, []string{}
+	for _, m := range st.Members {
+		if m.ReadsTo > st.CommandVersion {
+			later = append(later, fmt.Sprintf("%s to %d", m.Name, m.ReadsTo))
+		} else {
+			behind = append(behind, m.Name)
+		}
+	}
+	members := strings.Join(later, ", ")
+	if len(behind) > 0 {
+		members += "; still to upgrade: " + strings.Join(behind, ", ")
+	}
+	switch {
+	case len(later) == 0 || st.UpgradeTo > 0:
+		return row
+	case st.CommandVersion >= fsm.AutomaticVersion:
+		return row + ", can be raised when all read more: " + members
+	}
+	return row + ", raised when all read more: " + members
+}

@@ -1,0 +1,147 @@
+package clustercmd
+
+import (
+	"context"
+	"crypto/rand"
+	"fmt"
+	"io"
+	"os"
+	"slices"
+
+	"github.com/spf13/cobra"
+
+	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/ceremonycmd"
+	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/cli"
+	"github.com/keycustodian/keycustodian/node/api"
+	"github.com/keycustodian/keycustodian/node/client"
+	"github.com/keycustodian/keycustodian/transport"
+)
+
+// makeToken registers a token and prints it.
+func makeToken(ctx context.Context, a *cli.App, request api.TokenCreateRequest, via string) error {
+	s, err := a.Connect(ctx)
+	if err != nil {
+		return err
+	}
+	defer s.End(ctx)
+	set, err := ceremonycmd.PinnedOperators(ctx, s)
+	if err != nil {
+		return err
+	}
+	m, peer, err := sponsor(ctx, s, via)
+	if err != nil {
+		return err
+	}
+	fingerprint, err := client.ParseFingerprint(m.Fingerprint)
+	if err != nil {
+		return err
+	}
+	token := &api.JoinToken{Cluster: set.Cluster, Address: peer, Fingerprint: fingerprint, Govern: set.Number, Operators: set.Digest()}
+	rand.Read(token.Secret[:])
+	defer clear(token.Secret[:])
+	registered, err := transport.TokenFingerprint(token.Secret[:])
+	if err != nil {
+		return err
+	}
+	text, err := token.Text()
+	if err != nil {
+		return err
+	}
+	request.Fingerprint = registered.String()
+	var made api.Token
+	if err := s.Call(ctx, api.TokenCreate, request, &made); err != nil {
+		return err
+	}
+	hideOutput(a.Out)
+	a.Say("the token works once, until %s; anybody who has it can add one node: keep it secret", cli.When(made.ExpiresAt))
+	return a.Show(map[string]any{"token": text, "fingerprint": request.Fingerprint, "expires_at": made.ExpiresAt},
+		func(w io.Writer) { cli.Row(w, text) })
+}
+
+// hideOutput takes the rights of other users from an empty file to which the shell sends the output.
+func hideOutput(out io.Writer) {
+	file, ok := out.(*os.File)
+	if !ok {
+		return
+	}
+	if info, err := file.Stat(); err == nil && info.Mode().IsRegular() && info.Size() == 0 {
+		file.Chmod(info.Mode().Perm() &^ 0o077) // it may be another user's, or on a disk without modes
+	}
+}
+
+// sponsor returns the member that the new node asks to join, and the address at which that
+// member listens to other nodes. That address may differ from its API's. Without --via it is
+// the first member in the cluster file that the answering node reaches, and whose key is the
+// one in the file, or follows from it.
+func sponsor(ctx context.Context, s *cli.Session, via string) (api.Endpoint, string, error) {
+	candidates := s.File.Cluster.Members
+	if via != "" {
+		m, err := s.Member(ctx, via)
+		if err != nil {
+			return m, "", err
+		}
+		candidates = []api.Endpoint{m}
+	}
+	var list api.Members
+	if err := s.Call(ctx, api.MemberList, nil, &list); err != nil {
+		return api.Endpoint{}, "", err
+	}
+	member := func(m api.Endpoint) *api.Member {
+		if i := slices.IndexFunc(list.Members, func(member api.Member) bool { return member.ID == m.ID }); i >= 0 {
+			return &list.Members[i]
+		}
+		return nil
+	}
+	claimed := make([]api.Endpoint, len(list.Members))
+	for i, row := range list.Members {
+		claimed[i] = api.Endpoint{ID: row.ID, Fingerprint: row.Fingerprint}
+	}
+	candidates = s.FollowKeys(ctx, candidates, claimed)
+	for _, m := range candidates {
+		if row := member(m); row != nil && row.Reachable && row.Fingerprint == m.Fingerprint {
+			return m, row.Address, nil
+		}
+	}
+	m := candidates[0] // none fits: ask the first
+	if row := member(m); row != nil {
+		return m, row.Address, nil
+	}
+	return m, "", fmt.Errorf("member %s is not in the list of members", m.Name)
+}
+
+func tokenList(a *cli.App) *cobra.Command {
+	return &cobra.Command{
+		Use: "list", Short: "list join tokens by their fingerprints", Args: cobra.NoArgs,
+		Example: `  nodectl cluster token list`,
+		RunE: func(c *cobra.Command, _ []string) error {
+			ctx, cancel := a.Context(c)
+			defer cancel()
+			var list api.Tokens
+			if err := a.Ask(ctx, api.TokenList, nil, &list); err != nil {
+				return err
+			}
+			return a.Show(list, func(w io.Writer) {
+				cli.Head(w, cli.Column{Name: "FINGERPRINT", ID: true}, "NAME", "EXPIRES", "USED", cli.Column{Name: "MADE-BY", Plain: "MADE BY"})
+				for _, t := range list.Tokens {
+					cli.Row(w, t.Fingerprint, t.Name, cli.When(t.ExpiresAt), cli.YesNo(t.Used), t.Made)
+				}
+			})
+		},
+	}
+}
+
+func tokenRemove(a *cli.App) *cobra.Command {
+	return &cobra.Command{
+		Use: "remove FINGERPRINT", Short: "revoke a join token", Args: cobra.ExactArgs(1),
+		Example: "  nodectl cluster token remove 8f8a7fef",
+		RunE: func(c *cobra.Command, args []string) error {
+			ctx, cancel := a.Context(c)
+			defer cancel()
+			var ack api.Ack
+			if err := a.Ask(ctx, api.TokenRemove, api.TokenRemoveRequest{Fingerprint: args[0]}, &ack); err != nil {
+				return err
+			}
+			return a.Done(ack, "removed token %s", args[0])
+		},
+	}
+}

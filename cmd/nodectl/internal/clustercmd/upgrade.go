@@ -1,0 +1,51 @@
+package clustercmd
+
+import (
+	"context"
+	"fmt"
+
+	"github.com/spf13/cobra"
+
+	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/cli"
+	"github.com/keycustodian/keycustodian/node/api"
+)
+
+func clusterUpgrade(a *cli.App) *cobra.Command {
+	c := &cobra.Command{
+		Use: "upgrade", Short: "enable the features of the build that all nodes now run", Args: cobra.NoArgs,
+		Long: `After its nodes are upgraded, a cluster keeps writing only what the former release
+can read. This command raises its command version, which enables the features
+that need a new format. nodectl cluster status says when that is possible.
+
+It cannot be undone. Nodes of older releases can no longer be members, and an
+older nodectl can no longer make or read backups. So upgrade nodectl first on the
+machines of operators, approvers and backup jobs. See docs/upgrade.md.`,
+		Example: "  nodectl cluster upgrade",
+		RunE: func(c *cobra.Command, _ []string) error {
+			return a.InSession(c, func(ctx context.Context, s *cli.Session) error {
+				var status api.Status
+				if err := s.Call(ctx, api.ClusterStatus, nil, &status); err != nil {
+					return err
+				}
+				newest := status.CommandVersion
+				for _, m := range status.Members {
+					newest = max(newest, m.ReadsTo)
+				}
+				result := api.Upgrade{CommandVersion: newest}
+				if newest == status.CommandVersion && status.Quorum {
+					return a.Done(result, "nothing to do: the cluster is at command version %d, and no member reads a newer one", newest)
+				}
+				if err := a.Confirm(ctx, fmt.Sprintf("the cluster goes to command version %d for good: nodes of older releases cannot return, "+
+					"and an older nodectl cannot make backups", newest)); err != nil {
+					return err
+				}
+				if err := s.Call(ctx, api.ClusterUpgrade, api.UpgradeRequest{}, &result); err != nil {
+					return err
+				}
+				return a.Done(result, "the cluster is at command version %d", result.CommandVersion)
+			})
+		},
+	}
+	c.Flags().BoolVar(&a.Yes, "yes", false, "do not ask")
+	return c
+}

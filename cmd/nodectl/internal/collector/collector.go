@@ -1,0 +1,63 @@
+// Package collector adapts Go's garbage collector to the load of the process.
+package collector
+
+import (
+	"runtime/debug"
+	"runtime/metrics"
+	"time"
+)
+
+const (
+	// usualPercent is Go's default for GOGC: garbage is collected when there is as much of it as
+	// there are live objects.
+	usualPercent = 100
+	// busyGarbage is how much garbage a busy process collects at a time, in bytes. The live objects of
+	// an agent or a node with few keys take less, so it would collect dozens of times a second.
+	busyGarbage = 32 << 20
+	// busyCycles is after how many collections in a second a process counts as busy.
+	busyCycles = 4
+	// calmPercent is for a process whose live objects take largeHeap bytes or more, and which has allocated less than
+	// calmBytes in each of calmSeconds. Under load it would take half of the processor time.
+	calmPercent, largeHeap = 20, 128 << 20
+	calmBytes, calmSeconds = 8 << 20, 30
+)
+
+// collector chooses the setting for GOGC.
+type collector struct {
+	percent int
+	calm    int // seconds
+}
+
+// after is told how many collections there were in the last second, and how many bytes were allocated. It keeps a
+// raised setting as long as there is at least one collection. A raised setting is a multiple of usualPercent, so that
+// it seldom changes: each change stops the program for a moment.
+func (c *collector) after(cycles, allocated, live uint64) {
+	if c.calm++; allocated >= calmBytes {
+		c.calm = 0
+	}
+	switch {
+	case live >= largeHeap && c.calm >= calmSeconds:
+		c.percent = calmPercent
+	case cycles < busyCycles && (c.percent <= usualPercent || cycles == 0):
+		c.percent = usualPercent
+	default:
+		c.percent = usualPercent * max(1, int(busyGarbage/max(live, 1<<20)))
+	}
+}
+
+// Tune saves a busy process processor time, and a calm one with many keys memory. It never returns.
+func Tune() {
+	figures := []metrics.Sample{{Name: "/gc/cycles/automatic:gc-cycles"}, {Name: "/gc/heap/allocs:bytes"}, {Name: "/gc/heap/live:bytes"}}
+	metrics.Read(figures)
+	c := collector{percent: usualPercent}
+	for range time.Tick(time.Second) {
+		percent, cycles, allocated := c.percent, figures[0].Value.Uint64(), figures[1].Value.Uint64()
+		metrics.Read(figures)
+		if c.after(figures[0].Value.Uint64()-cycles, figures[1].Value.Uint64()-allocated, figures[2].Value.Uint64()); c.percent == percent {
+			continue
+		}
+		if debug.SetGCPercent(c.percent); c.percent == calmPercent {
+			debug.FreeOSMemory()
+		}
+	}
+}

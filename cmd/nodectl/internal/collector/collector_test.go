@@ -1,0 +1,49 @@
+package collector
+
+import "testing"
+
+func TestOnlyBusyProcessesKeepGarbage(t *testing.T) {
+	const mib = 1 << 20
+	for _, c := range []struct {
+		percent      int
+		cycles, live uint64
+		want         int
+	}{
+		{100, 0, 8 * mib, 100},
+		{100, busyCycles - 1, 8 * mib, 100},
+		{100, busyCycles, 8 * mib, 400},
+		{400, 1, 8 * mib, 400},
+		{400, 1, 12 * mib, 200},
+		{400, 0, 8 * mib, 100},
+		{100, 50, 0, 3200},
+		{100, busyCycles, 100 * mib, 100},
+		{100, busyCycles, 500 * mib, 100},
+	} {
+		got := collector{percent: c.percent}
+		if got.after(c.cycles, 0, c.live); got.percent != c.want {
+			t.Errorf("%+v: %d", c, got.percent)
+		}
+	}
+}
+
+func TestOnlyACalmProcessWithManyKeysSavesMemory(t *testing.T) {
+	c := collector{percent: usualPercent}
+	for _, step := range []struct {
+		seconds         int
+		allocated, live uint64
+		want            int
+	}{
+		{calmSeconds, 0, largeHeap - 1, usualPercent},
+		{1, calmBytes - 1, largeHeap, calmPercent},
+		{1, calmBytes, largeHeap, usualPercent},
+		{calmSeconds - 1, 0, largeHeap, usualPercent},
+		{1, 0, largeHeap, calmPercent},
+	} {
+		for range step.seconds {
+			c.after(0, step.allocated, step.live)
+		}
+		if c.percent != step.want {
+			t.Errorf("%+v: %d", step, c.percent)
+		}
+	}
+}

@@ -1,0 +1,170 @@
+package completion
+
+import (
+	"context"
+	"fmt"
+	"slices"
+	"strings"
+	"time"
+
+	"github.com/spf13/cobra"
+
+	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/cli"
+	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/keycmd"
+	"github.com/keycustodian/keycustodian/node/api"
+	"github.com/keycustodian/keycustodian/node/client"
+)
+
+const (
+	// completionTime is how long a shell waits for names from the cluster.
+	completionTime = 2 * time.Second
+	completionMost = 100
+)
+
+func publicFiles(*cli.App, string) ([]string, cobra.ShellCompDirective) {
+	return nil, cobra.ShellCompDirectiveDefault
+}
+
+// knownCluster is the cluster file, or nil.
+func knownCluster(a *cli.App) *client.ClusterFile {
+	ctx, cancel := context.WithTimeout(context.Background(), completionTime)
+	defer cancel()
+	file, _ := a.ClusterFile(ctx)
+	return file
+}
+
+func nodeNames(a *cli.App, _ string) (names []string, _ cobra.ShellCompDirective) {
+	if file := knownCluster(a); file != nil {
+		for _, m := range file.Cluster.Members {
+			names = append(names, m.Name)
+		}
+	}
+	return names, cobra.ShellCompDirectiveNoFileComp
+}
+
+func operatorNames(a *cli.App, _ string) (names []string, _ cobra.ShellCompDirective) {
+	if file := knownCluster(a); file != nil && file.Operators != nil {
+		for _, o := range file.Operators.Operators {
+			names = append(names, o.Name)
+		}
+	}
+	return names, cobra.ShellCompDirectiveNoFileComp
+}
+
+func keyNames(a *cli.App, prefix string) ([]string, cobra.ShellCompDirective) {
+	return fromCluster(a, api.KeyList, api.KeyListQuery{Prefix: prefix, Limit: completionMost}, func(list api.Keys) (names []string) {
+		for _, k := range list.Keys {
+			names = append(names, k.Name+"\t"+k.Type)
+		}
+		return names
+	})
+}
+
+// keysOrVersions offers the names of keys, and after an @ the versions of that key, the newest
+// first. Versions need a shell that does not take @ for the end of a word: in bash, shopt -u
+// hostcomplete.
+func keysOrVersions(a *cli.App, prefix string) ([]string, cobra.ShellCompDirective) {
+	name, _, versioned := strings.Cut(prefix, "@")
+	if !versioned {
+		return keyNames(a, prefix)
+	}
+	return fromCluster(a, api.KeyShow, api.KeyQuery{Key: name}, func(key api.Key) (refs []string) {
+		for _, v := range slices.Backward(key.Versions) {
+			refs = append(refs, fmt.Sprintf("%s@%d\t%s", key.Name, v.Number, v.State))
+		}
+		return refs
+	})
+}
+
+// awaitedVersions offers the versions whose destruction some device has yet to confirm.
+func awaitedVersions(a *cli.App, prefix string) ([]string, cobra.ShellCompDirective) {
+	name, _, _ := strings.Cut(prefix, "@")
+	return fromKeys(a, name, func(k api.Key) (refs []string) {
+		for _, v := range k.Versions {
+			if v.State == api.VersionDestroying {
+				refs = append(refs, fmt.Sprintf("%s@%d\t%s", k.Name, v.Number, strings.Join(v.Awaiting, ", ")))
+			}
+		}
+		return refs
+	})
+}
+
+// labels offers the labels that keys have, as NAME=VALUE.
+func labels(a *cli.App, _ string) ([]string, cobra.ShellCompDirective) {
+	return fromKeys(a, "", func(k api.Key) (texts []string) {
+		for name, value := range k.Labels {
+			texts = append(texts, name+"="+value)
+		}
+		return texts
+	})
+}
+
+func clientFingerprints(a *cli.App, _ string) ([]string, cobra.ShellCompDirective) {
+	return fromCluster(a, api.ClientList, nil, func(list api.Clients) (prints []string) {
+		for _, l := range list.Clients {
+			prints = append(prints, l.Fingerprint+"\t"+l.Name)
+		}
+		return prints
+	})
+}
+
+func clientNames(a *cli.App, _ string) ([]string, cobra.ShellCompDirective) {
+	return fromCluster(a, api.ClientList, nil, func(list api.Clients) (names []string) {
+		for _, l := range list.Clients {
+			names = append(names, l.Name+"\t"+string(l.Role))
+		}
+		return names
+	})
+}
+
+func ceremonyIDs(a *cli.App, _ string) ([]string, cobra.ShellCompDirective) {
+	return fromCluster(a, api.CeremonyList, api.CeremonyListQuery{Limit: completionMost}, func(list api.Ceremonies) (ids []string) {
+		for _, c := range list.Ceremonies {
+			ids = append(ids, c.ID+"\t"+c.Kind+", "+cli.StateOf(c))
+		}
+		return ids
+	})
+}
+
+func tokenFingerprints(a *cli.App, _ string) ([]string, cobra.ShellCompDirective) {
+	return fromCluster(a, api.TokenList, nil, func(list api.Tokens) (prints []string) {
+		for _, t := range list.Tokens {
+			prints = append(prints, t.Fingerprint+"\t"+t.Name)
+		}
+		return prints
+	})
+}
+
+// fromKeys offers texts about the first api.MaxPage keys under a prefix.
+func fromKeys(a *cli.App, prefix string, texts func(api.Key) []string) (all []string, _ cobra.ShellCompDirective) {
+	ctx, cancel := context.WithTimeout(context.Background(), completionTime)
+	defer cancel()
+	s, err := a.Connect(ctx)
+	if err != nil {
+		return nil, cobra.ShellCompDirectiveNoFileComp
+	}
+	defer s.Close()
+	list, _ := keycmd.Keys(ctx, s, api.KeyListQuery{Prefix: prefix, Limit: api.MaxPage}, api.MaxPage) // the keys that came in time
+	for _, k := range list.Keys {
+		all = append(all, texts(k)...)
+	}
+	slices.Sort(all)
+	return slices.Compact(all), cobra.ShellCompDirectiveNoFileComp
+}
+
+// fromCluster offers names from the cluster's answer to a query, and none where it does not
+// answer.
+func fromCluster[A any](a *cli.App, route string, query any, names func(A) []string) ([]string, cobra.ShellCompDirective) {
+	ctx, cancel := context.WithTimeout(context.Background(), completionTime)
+	defer cancel()
+	s, err := a.Connect(ctx)
+	if err != nil {
+		return nil, cobra.ShellCompDirectiveNoFileComp
+	}
+	defer s.Close()
+	var answer A
+	if s.Call(ctx, route, query, &answer) != nil {
+		return nil, cobra.ShellCompDirectiveNoFileComp
+	}
+	return names(answer), cobra.ShellCompDirectiveNoFileComp
+}

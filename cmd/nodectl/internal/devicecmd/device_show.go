@@ -1,0 +1,161 @@
+package devicecmd
+
+import (
+	"context"
+	"fmt"
+	"io"
+	"strings"
+
+	"github.com/spf13/cobra"
+
+	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/cli"
+	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/localdevice"
+	"github.com/keycustodian/keycustodian/dkek"
+	"github.com/keycustodian/keycustodian/hsm"
+)
+
+// infoHere shows what device info shows of a device that this command opens itself.
+func infoHere(ctx context.Context, a *cli.App, l *localdevice.Local) error {
+	token, err := l.Open(ctx)
+	if err != nil {
+		return err
+	}
+	defer token.Close()
+	if l.PIN != "" { // some devices show more after a login
+		if err := l.Login(ctx, token); err != nil {
+			return err
+		}
+	}
+	seen, err := localdevice.Look(ctx, token)
+	if err != nil {
+		return l.WithHint(err)
+	}
+	if l.PIN != "" && seen.State == string(hsm.Ready) {
+		status, err := token.DKEK(ctx)
+		if err != nil {
+			return l.WithHint(err)
+		}
+		seen.KCV = dkek.KCV(status.KCV).String()
+	}
+	return a.Show(seen, func(w io.Writer) { seen.Rows(w) })
+}
+
+// ability is what a device can do with keys of one type.
+type ability struct {
+	Type    string   `json:"type"`
+	Legacy  bool     `json:"legacy"` // needs the legacy permission
+	Sign    []string `json:"sign"`
+	Decrypt []string `json:"decrypt"`
+	Derive  []string `json:"derive"`
+	Seal    int      `json:"seal"` // most bytes for AES-GCM; 0: cannot
+	MAC     int      `json:"mac"`  // most bytes for CMAC or HMAC; 0: cannot
+}
+
+func abilities(can hsm.Capabilities) []ability {
+	list := []ability{}
+	for _, t := range can.Types {
+		x := ability{Type: string(t), Legacy: t.Legacy(), Sign: []string{}, Decrypt: []string{}, Derive: []string{}}
+		switch t.Family() {
+		case hsm.FamilyRSA:
+			x.Sign, x.Decrypt = []string{string(hsm.PKCS1v15), string(hsm.PSS)}, []string{string(hsm.PKCS1v15), string(hsm.OAEP)}
+		case hsm.FamilyEC:
+			x.Sign, x.Derive = []string{string(hsm.ECDSA)}, []string{"ecdh"}
+		case hsm.FamilyEd25519:
+			x.Sign = []string{string(hsm.EdDSA)}
+		case hsm.FamilyMLDSA:
+			x.Sign = []string{string(hsm.MLDSA)}
+		case hsm.FamilyHMAC:
+			x.MAC = can.MaxCMAC
+		case hsm.FamilyAES:
+			x.Seal, x.MAC = can.MaxSeal, can.MaxCMAC
+		}
+		list = append(list, x)
+	}
+	return list
+}
+
+func (x ability) row(w io.Writer) {
+	name := x.Type
+	if x.Legacy {
+		name += " (legacy)"
+	}
+	symmetric := ""
+	if x.Seal > 0 {
+		symmetric = fmt.Sprintf("gcm up to %d bytes, cmac up to %d", x.Seal, x.MAC)
+	} else if x.MAC > 0 {
+		symmetric = fmt.Sprintf("hmac up to %d bytes", x.MAC)
+	}
+	cli.Row(w, name, strings.Join(x.Sign, " "), strings.Join(x.Decrypt, " "), strings.Join(x.Derive, " "), symmetric)
+}
+
+func deviceMechanisms(a *cli.App) *cobra.Command {
+	var l *localdevice.Local
+	c := &cobra.Command{
+		Use: "mechanisms --device URI", Short: "list what a device can do, by types of key", Args: cobra.NoArgs,
+		Long: `Lists the types of key that the device can make and restore from their backup, and
+what it can do with each. For a SmartCard-HSM these are the types that nodectl
+device enroll found.`,
+		Example: "  nodectl device mechanisms --device smartcard-hsm:serial=DENK0100000",
+		RunE: func(c *cobra.Command, _ []string) error {
+			ctx, cancel := a.Context(c)
+			defer cancel()
+			token, err := l.Open(ctx)
+			if err != nil {
+				return err
+			}
+			defer token.Close()
+			list := abilities(token.Capabilities())
+			switch {
+			case !token.Capabilities().Wraps():
+				a.Say("%v", hsm.ErrWrapsNothing)
+			case len(list) == 0:
+				a.Say("it makes no keys before it is enrolled: nodectl device enroll")
+			}
+			return a.Show(list, func(w io.Writer) {
+				cli.Head(w, "TYPE", "SIGN", "DECRYPT", "DERIVE", "SYMMETRIC")
+				for _, x := range list {
+					x.row(w)
+				}
+			})
+		},
+	}
+	l = localdevice.LocalDevice(a, c)
+	return c
+}
+
+func deviceObjects(a *cli.App) *cobra.Command {
+	var l *localdevice.Local
+	c := &cobra.Command{
+		Use: "objects --device URI", Short: "list the keys that are on a device", Args: cobra.NoArgs,
+		Long: `Logs in to a device and lists its keys: slots, types, labels, the fingerprints of
+their public keys (SHA-256 of the DER), and the tags that their maker gave them.
+The keys of a member belong to its cluster: nodectl key list shows their names.`,
+		Example: "  nodectl device objects --device smartcard-hsm:serial=DENK0100000 --pin-source file:/run/pin",
+		RunE: func(c *cobra.Command, _ []string) error {
+			ctx, cancel := a.Context(c)
+			defer cancel()
+			token, err := l.Open(ctx)
+			if err != nil {
+				return err
+			}
+			defer token.Close()
+			if err := l.Login(ctx, token); err != nil {
+				return err
+			}
+			done := a.Busy("reading the keys")
+			objects, err := token.List(ctx)
+			done()
+			if err != nil {
+				return l.WithHint(err)
+			}
+			return a.Show(localdevice.SeenKeys(objects), func(w io.Writer) {
+				cli.Head(w, "SLOT", "TYPE", "LABEL", cli.Column{Name: "FINGERPRINT", ID: true}, cli.Column{Name: "TAG", Optional: 1})
+				for _, o := range localdevice.SeenKeys(objects) {
+					cli.Row(w, o.Slot, o.Type, o.Label, o.Fingerprint, o.Tag)
+				}
+			})
+		},
+	}
+	l = localdevice.LocalDevice(a, c).TakesPIN(c)
+	return c
+}

@@ -1,0 +1,160 @@
+package devicecmd
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"io"
+	"math"
+	"slices"
+	"strings"
+	"time"
+
+	"github.com/spf13/cobra"
+
+	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/cli"
+	"github.com/keycustodian/keycustodian/hsm"
+)
+
+const (
+	// maxSpeedCallers is how many connections a client opens to a node.
+	maxSpeedCallers = 128
+	// A measurement lasts from minSpeedTime to maxSpeedTime.
+	minSpeedTime = 50 * time.Millisecond
+	maxSpeedTime = 10 * time.Minute
+)
+
+func deviceSpeed(a *cli.App) *cobra.Command {
+	var keyType string
+	var lasts time.Duration
+	var callers int
+	c := &cobra.Command{
+		Use: "speed", Short: "measure how fast the devices of a running cluster sign", Args: cobra.NoArgs,
+		Long: `Makes a temporary key, and measures how many signatures a second callers get that
+do not wait between them: from the cluster as a whole, and from each device alone.
+SHARE is how much of the sum of the devices the cluster reaches. For that sum, the
+highest rate of each device counts. In the cluster's measurements, the first caller
+asks the first node, the second one the next, and so on. The nodes then choose the
+devices. Everything else that uses the cluster meanwhile is slowed down, and makes
+the figures lower.
+
+After Ctrl-C the command shows what it has measured until then. The key is deleted
+at the end, also after Ctrl-C or an error. Its name stays: key list shows it as
+destroyed, with its public key, and the audit log has its creation and deletion.
+Its wrapped blob stays in backups made meanwhile, and in the nodes' logs until
+their next snapshot.
+
+You need the key of an operator, or of a user who may create, sign and manage. A
+node that does not answer, or whose device cannot hold such a key, is left out, and
+the command says so.`,
+		Example: "  nodectl device speed\n  nodectl device speed --type rsa-2048 --for 20s --callers 8",
+		RunE: func(c *cobra.Command, _ []string) error {
+			t, err := hsm.ParseKeyType(keyType)
+			switch {
+			case err != nil:
+				return &cli.UsageError{Cause: err}
+			case t.Symmetric():
+				return cli.Usage("a key of type %s does not sign: name another --type", t)
+			case lasts < minSpeedTime || lasts > maxSpeedTime:
+				return cli.Usage("--for is between 50ms and 10m: the time of each of many measurements")
+			case callers < 1 || callers > maxSpeedCallers:
+				return cli.Usage("--callers is between 1 and %d", maxSpeedCallers)
+			}
+			return a.InSession(c, func(ctx context.Context, s *cli.Session) error {
+				m := &speedRun{app: a, keyType: t, lasts: lasts, callers: callerSteps(callers)}
+				result, err := m.run(ctx, s)
+				if result != nil {
+					if failed := a.Show(result, result.show); failed != nil {
+						return failed
+					}
+				}
+				if errors.Is(err, context.Canceled) {
+					return cli.Hint("run it again when you like", errors.New("interrupted"))
+				}
+				return err
+			})
+		},
+	}
+	c.Flags().StringVar(&keyType, "type", string(hsm.ECDSAP256), "`TYPE` of the key that signs")
+	cli.DurationVar(c.Flags(), &lasts, "for", 3*time.Second, "`TIME` of each measurement, from 50ms to 10m; a slow device needs more")
+	c.Flags().IntVar(&callers, "callers", 16, "highest `NUMBER` of callers at the same time")
+	return c
+}
+
+// callerSteps returns 1, 2, 4 and so on, and the highest number of callers.
+func callerSteps(highest int) (steps []int) {
+	for n := 1; n < highest; n *= 2 {
+		steps = append(steps, n)
+	}
+	return append(steps, highest)
+}
+
+// speedResult is what device speed has measured. Rates are in signatures a second.
+type speedResult struct {
+	Type    string        `json:"type"`
+	Devices []speedDevice `json:"devices"`
+	Sum     float64       `json:"sum"` // of the highest rates of the devices
+	Cluster []speedRow    `json:"cluster"`
+	// Interrupted is true if measurements are missing.
+	Interrupted bool `json:"interrupted,omitempty"`
+}
+
+// speedDevice is one device alone.
+type speedDevice struct {
+	Node  string     `json:"node"`
+	Why   string     `json:"why,omitempty"` // it was not measured
+	Alone []speedRow `json:"alone"`
+}
+
+// speedRow is one measurement.
+type speedRow struct {
+	Callers int     `json:"callers"`
+	Rate    float64 `json:"rate"`
+	Share   float64 `json:"share,omitempty"` // of Sum; only for the cluster
+}
+
+// finish computes the sum and the shares.
+func (r *speedResult) finish() {
+	for _, d := range r.Devices {
+		highest := 0.0
+		for _, row := range d.Alone {
+			highest = max(highest, row.Rate)
+		}
+		r.Sum += highest
+	}
+	for i := range r.Cluster {
+		if r.Sum > 0 {
+			r.Cluster[i].Share = r.Cluster[i].Rate / r.Sum
+		}
+	}
+}
+
+func (r *speedResult) show(w io.Writer) {
+	measured := slices.DeleteFunc(slices.Clone(r.Devices), func(d speedDevice) bool { return d.Why != "" })
+	head := []any{"CALLERS", "CLUSTER", "SHARE"}
+	for _, d := range measured {
+		head = append(head, strings.ToUpper(d.Node))
+	}
+	cli.Head(w, head...)
+	// After an interruption, the last row may have only some devices.
+	rows := r.Cluster
+	for _, d := range measured {
+		if len(d.Alone) > len(rows) {
+			rows = d.Alone
+		}
+	}
+	for i, row := range rows {
+		cells := []any{row.Callers, "", ""}
+		if i < len(r.Cluster) {
+			cells = []any{row.Callers, cli.Figure(r.Cluster[i].Rate), fmt.Sprintf("%.0f%%", math.Round(100*r.Cluster[i].Share))}
+		}
+		for _, d := range measured {
+			cell := ""
+			if i < len(d.Alone) {
+				cell = cli.Figure(d.Alone[i].Rate)
+			}
+			cells = append(cells, cell)
+		}
+		cli.Row(w, cells...)
+	}
+}

@@ -1,0 +1,331 @@
+package devicecmd
+
+import (
+	"context"
+	"crypto/rand"
+	"errors"
+	"fmt"
+	"slices"
+	"strings"
+	"sync"
+	"time"
+
+	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/cli"
+	"github.com/keycustodian/keycustodian/hsm"
+	"github.com/keycustodian/keycustodian/internal/words"
+	"github.com/keycustodian/keycustodian/node/api"
+	"github.com/keycustodian/keycustodian/node/client"
+)
+
+const (
+	// speedWarmUp is how long callers sign before a measurement begins, unless that is shorter.
+	speedWarmUp = time.Second
+	// speedAnswer is how long a node may take to say whether it can be measured.
+	speedAnswer = 10 * time.Second
+	// speedClean is how long the deletion of the key may take after the command was interrupted.
+	speedClean = time.Minute
+	// fewSignatures is from how many signatures on a measurement is exact enough.
+	fewSignatures = 20
+)
+
+// speedRun measures devices with a temporary key.
+type speedRun struct {
+	app     *cli.App
+	keyType hsm.KeyType
+	lasts   time.Duration
+	callers []int
+
+	key     string
+	nodes   []*speedNode
+	request api.SignRequest
+	few     bool // a measurement had only a few signatures
+}
+
+// speedNode is a node whose device is measured.
+type speedNode struct {
+	alone  *client.Client // asks this node only
+	first  *client.Client // asks this node first
+	device speedDevice
+	takes  time.Duration // for one signature
+}
+
+// run returns what was measured also if it was interrupted, with the error.
+func (m *speedRun) run(ctx context.Context, s *cli.Session) (*speedResult, error) {
+	if err := m.connect(ctx, s); err != nil {
+		return nil, err
+	}
+	defer func() {
+		for _, n := range m.nodes {
+			n.alone.Close()
+			n.first.Close()
+		}
+	}()
+	if err := m.name(ctx, s); err != nil {
+		return nil, err
+	}
+	if err := m.each(ctx, speedAnswer, m.probe); err != nil {
+		return nil, err
+	}
+	result, err := m.withKey(ctx, s)
+	if result == nil {
+		return nil, err
+	}
+	if m.few {
+		m.app.Say("note: some measurements had fewer than %d signatures: give more time with --for", fewSignatures)
+	}
+	result.finish()
+	return result, err
+}
+
+// connect makes clients for each member.
+func (m *speedRun) connect(ctx context.Context, s *cli.Session) error {
+	if s.File == nil {
+		return cli.Hint("give the cluster file with NODECTL_CLUSTER or --cluster", errors.New("the addresses of the members are not known"))
+	}
+	signer, err := s.OperatorKey(ctx)
+	if err != nil {
+		return err
+	}
+	if err := s.Freshen(ctx); err != nil {
+		return err
+	}
+	addresses := s.File.Addresses()
+	for i, member := range s.Members() {
+		config := s.File.Config(signer)
+		config.Addresses = slices.Concat(addresses[i:], addresses[:i])
+		first, err := client.New(config)
+		if err != nil {
+			return err
+		}
+		config.Addresses = addresses[i : i+1]
+		alone, err := client.New(config)
+		if err != nil {
+			return err
+		}
+		m.nodes = append(m.nodes, &speedNode{alone: alone, first: first, device: speedDevice{Node: member.Name}})
+	}
+	return nil
+}
+
+// name chooses the name of the key. It first checks all rights that are needed, so that no key is left
+// behind that the caller may not delete.
+func (m *speedRun) name(ctx context.Context, s *cli.Session) error {
+	var who api.Identity
+	if _, err := m.nodes[0].first.Do(ctx, api.WhoAmI, nil, &who); err != nil {
+		return err
+	}
+	prefix := ""
+	if who.Role != api.Operator {
+		for _, verb := range []api.Verb{api.VerbCreate, api.VerbSign, api.VerbManage} {
+			if len(who.Prefixes) == 0 || !slices.Contains(who.Verbs, verb) {
+				return cli.Hint("ask as an operator, or as a user who may create, sign and manage",
+					&api.Error{Code: api.CodeForbidden, Message: fmt.Sprintf("%s %s may not %s keys", who.Role, who.Name, verb)})
+			}
+		}
+		prefix = who.Prefixes[0]
+	}
+	m.key = prefix + "device-speed-" + strings.ToLower(rand.Text()[:10])
+	m.request = api.SignRequest{Key: m.key, Inputs: [][]byte{make([]byte, 32)}, Here: true}
+	if !m.keyType.SignsMessages() {
+		m.request.Hash = api.SHA256
+	}
+	return nil
+}
+
+// left returns the nodes whose devices can be measured, as far as is known.
+func (m *speedRun) left() []*speedNode {
+	return slices.DeleteFunc(slices.Clone(m.nodes), func(n *speedNode) bool { return n.device.Why != "" })
+}
+
+// each tries something with all nodes that are left, at the same time, and leaves out those that fail.
+func (m *speedRun) each(ctx context.Context, limit time.Duration, try func(context.Context, *speedNode) error) error {
+	limited, cancel := context.WithTimeout(ctx, limit)
+	defer cancel()
+	nodes := m.left()
+	failed := make([]error, len(nodes))
+	var trying sync.WaitGroup
+	for i, n := range nodes {
+		trying.Go(func() { failed[i] = try(limited, n) })
+	}
+	trying.Wait()
+	if ctx.Err() != nil {
+		return ctx.Err()
+	}
+	for i, err := range failed {
+		if errors.Is(err, errEarlier) {
+			return cli.Hint("upgrade that node first", fmt.Errorf("node %s %w", nodes[i].device.Node, err))
+		}
+		if err != nil {
+			m.leaveOut(nodes[i], err)
+		}
+	}
+	if len(m.left()) == 0 {
+		return errNoDevice
+	}
+	return nil
+}
+
+var (
+	errEarlier  = errors.New("runs an earlier version, which cannot be asked for a signature in its own device only")
+	errNoDevice = errors.New("no device is left to measure")
+)
+
+func (m *speedRun) leaveOut(n *speedNode, why error) {
+	var silent *client.UnreachableError
+	if errors.As(why, &silent) && len(silent.Tries) > 0 {
+		why = fmt.Errorf("its node does not answer: %w", silent.Tries[0])
+	}
+	n.device.Why = api.Plain(why.Error())
+	m.app.Say("note: the device of %s is not measured: %s", n.device.Node, n.device.Why)
+}
+
+// probe asks a node for a signature with the key that does not exist yet.
+func (m *speedRun) probe(ctx context.Context, n *speedNode) error {
+	_, err := n.alone.Do(ctx, api.KeySign, m.request, nil)
+	switch {
+	case errors.Is(err, &api.Error{Code: api.CodeNotFound}):
+		return nil
+	case errors.Is(err, &api.Error{Code: api.CodeBadRequest}): // it does not know the field Here
+		return errEarlier
+	}
+	return err
+}
+
+// withKey makes the key, measures, and deletes the key.
+func (m *speedRun) withKey(ctx context.Context, s *cli.Session) (*speedResult, error) {
+	// Ctrl-C does not interrupt the creation: otherwise the key could appear after its deletion.
+	uncut := context.WithoutCancel(ctx)
+	request := api.KeyCreateRequest{Name: m.key, Type: string(m.keyType), Usage: []api.Verb{api.VerbSign}, Legacy: m.keyType.Legacy()}
+	var key api.Key
+	err := s.Call(uncut, api.KeyCreate, request, &key)
+	if err != nil && !errors.As(err, new(*client.OutcomeUnknownError)) {
+		return nil, err
+	}
+	var result *speedResult
+	if err == nil {
+		result, err = m.measure(ctx, key)
+	}
+	if kept := m.delete(uncut, s); kept != nil {
+		if err != nil {
+			m.app.Say("nodectl: %v", err)
+		}
+		return nil, cli.Hint("if it is there, delete it: nodectl key delete "+m.key+" --after 0s --yes",
+			fmt.Errorf("the temporary key %s was not deleted: %w", m.key, kept))
+	}
+	return result, err
+}
+
+// delete deletes the key at once.
+func (m *speedRun) delete(ctx context.Context, s *cli.Session) error {
+	ctx, cancel := context.WithTimeout(ctx, speedClean)
+	defer cancel()
+	return s.Call(ctx, api.KeyDelete, api.KeyDeleteRequest{Key: m.key, AfterSeconds: new(int64)}, nil)
+}
+
+// first lets a node load the key and sign twice, and notes how long the second signature takes.
+func (m *speedRun) first(ctx context.Context, n *speedNode) error {
+	for range 2 {
+		began := time.Now()
+		if _, err := n.alone.Do(ctx, api.KeySign, m.request, nil); err != nil {
+			return err
+		}
+		n.takes = time.Since(began)
+	}
+	return nil
+}
+
+// measure measures all devices that can hold the key. If it is interrupted, it returns what it has
+// measured, with the error.
+func (m *speedRun) measure(ctx context.Context, key api.Key) (*speedResult, error) {
+	for _, n := range m.left() {
+		if !slices.Contains(key.Versions[0].Homes, n.device.Node) {
+			m.leaveOut(n, errors.New("it cannot hold this key, because of its type or the way in which it is wrapped"))
+		}
+	}
+	if err := m.each(ctx, speedClean, m.first); err != nil {
+		return nil, err
+	}
+	nodes := m.left()
+	count, takes := len(m.callers)*(len(nodes)+1), time.Duration(0)
+	for _, callers := range m.callers {
+		takes += time.Duration(len(nodes)+1) * (m.lasts + min(m.lasts, speedWarmUp))
+		for _, n := range nodes { // until the last ones have their answers
+			takes += time.Duration(callers) * n.takes
+		}
+	}
+	m.app.Say("%d measurements take about %s; the key %s is deleted afterwards", count, words.Duration(takes.Round(time.Second)), m.key)
+	line := m.app.ProgressLine()
+	defer line.End()
+	result, done := &speedResult{Type: string(m.keyType)}, 0
+	show := func(what string, callers int) {
+		done++
+		line.Show(fmt.Sprintf("%d of %d: %s, callers: %d", done, count, what, callers))
+	}
+measuring:
+	for _, callers := range m.callers {
+		for _, n := range m.left() {
+			show("device of "+n.device.Node, callers)
+			rate, err := m.rate(ctx, callers, m.request, func(int) *client.Client { return n.alone })
+			switch {
+			case ctx.Err() != nil:
+				break measuring
+			case err != nil:
+				line.End()
+				m.leaveOut(n, err)
+				continue
+			}
+			n.device.Alone = append(n.device.Alone, speedRow{Callers: callers, Rate: rate})
+		}
+		if nodes = m.left(); len(nodes) == 0 {
+			return nil, errNoDevice
+		}
+		show("cluster", callers)
+		anywhere := m.request
+		anywhere.Here = false
+		rate, err := m.rate(ctx, callers, anywhere, func(caller int) *client.Client { return nodes[caller%len(nodes)].first })
+		if ctx.Err() != nil {
+			break
+		}
+		if err != nil {
+			return nil, fmt.Errorf("cluster: %w", err)
+		}
+		result.Cluster = append(result.Cluster, speedRow{Callers: callers, Rate: rate})
+	}
+	for _, n := range m.nodes {
+		result.Devices = append(result.Devices, n.device)
+	}
+	result.Interrupted = ctx.Err() != nil
+	return result, ctx.Err()
+}
+
+// rate lets callers sign without a pause, and returns how many signatures a second they get together
+// after the warm-up.
+func (m *speedRun) rate(ctx context.Context, callers int, request api.SignRequest, by func(caller int) *client.Client) (float64, error) {
+	ctx, cancel := context.WithCancelCause(ctx)
+	defer cancel(nil)
+	begin := time.Now().Add(min(m.lasts, speedWarmUp))
+	end := begin.Add(m.lasts)
+	counts := make([]int, callers)
+	var signing sync.WaitGroup
+	for i := range callers {
+		signing.Go(func() {
+			for now := time.Now(); now.Before(end); {
+				if _, err := by(i).Do(ctx, api.KeySign, request, nil); err != nil {
+					cancel(err)
+					return
+				}
+				if now = time.Now(); now.After(begin) && now.Before(end) {
+					counts[i]++
+				}
+			}
+		})
+	}
+	signing.Wait()
+	all := 0
+	for _, count := range counts {
+		all += count
+	}
+	err := context.Cause(ctx)
+	m.few = m.few || err == nil && all < fewSignatures
+	return float64(all) / m.lasts.Seconds(), err
+}

@@ -1,0 +1,51 @@
+package devicecmd
+
+import (
+	"strings"
+	"testing"
+
+	"github.com/keycustodian/keycustodian/hsm"
+	"github.com/keycustodian/keycustodian/node/api"
+)
+
+// For a device that cannot wrap keys, the details name the driver that can.
+func TestDetailsOfADeviceThatWrapsNothing(t *testing.T) {
+	for wraps, kinds := range map[bool][]string{false: nil, true: {hsm.BlobPKCS11}} {
+		var text strings.Builder
+		showDetails(&text, api.DeviceDetails{Device: api.Device{BlobKinds: kinds}})
+		if strings.Contains(text.String(), "smartcard-hsm:") == wraps {
+			t.Errorf("blobs %q:\n%s", kinds, text.String())
+		}
+	}
+}
+
+// A token does not tell how many tries are left, and then status does not show -1.
+func TestDetailsOfADeviceThatDoesNotCount(t *testing.T) {
+	var text strings.Builder
+	showDetails(&text, api.DeviceDetails{UserTries: -1, SOTries: 15})
+	if want := "tries left\tPIN unknown, SO-PIN 15\n"; !strings.Contains(text.String(), want) {
+		t.Errorf("lacks %q:\n%s", want, text.String())
+	}
+}
+
+// A device that another program uses is not called gone.
+func TestADeviceInUseIsNotGone(t *testing.T) {
+	for why, want := range map[string]string{hsm.ErrInUse.Error(): "in use: ", hsm.ErrGone.Error(): "gone: "} {
+		var text strings.Builder
+		showDetails(&text, api.DeviceDetails{Device: api.Device{State: "gone"}, Why: why})
+		if !strings.Contains(text.String(), want+why) {
+			t.Errorf("%s: no %q in\n%s", why, want, text.String())
+		}
+	}
+}
+
+// A device that is gone or locked does not show its DKEK. That does not mean that it has none.
+func TestAnUnseenDKEKIsUnknown(t *testing.T) {
+	for state, want := range map[string]string{"gone": "unknown", "locked": "unknown", "blank": "none"} {
+		var text strings.Builder
+		showDetails(&text, api.DeviceDetails{Device: api.Device{State: state}})
+		if !strings.Contains(text.String(), "DKEK\t"+want+"\n") {
+			t.Errorf("%s: the DKEK is not %s in\n%s", state, want, text.String())
+		}
+	}
+}

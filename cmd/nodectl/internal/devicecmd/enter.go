@@ -1,0 +1,65 @@
+package devicecmd
+
+import (
+	"io"
+
+	"github.com/spf13/cobra"
+
+	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/cli"
+	"github.com/keycustodian/keycustodian/node/api"
+)
+
+func deviceEnter(a *cli.App) *cobra.Command {
+	secrets := []struct{ name, route, what, short string }{
+		{"seal", api.SecretSeal, "seal secret", "give a sealed node its seal secret"},
+		{"pin", api.SecretPIN, "PIN", "give the node its device's PIN; a wrong one costs one try"},
+		{"so-pin", api.SecretSOPIN, "SO-PIN", "give the node the SO-PIN for one device wipe or device replace"},
+	}
+	var verbs []*cobra.Command
+	for _, s := range secrets {
+		var source string
+		c := &cobra.Command{
+			Use: s.name, Short: s.short, Args: cobra.NoArgs,
+			Example: "  nodectl --addr unix:/run/keycustodian/socket device enter " + s.name,
+			RunE: func(c *cobra.Command, _ []string) error {
+				ctx, cancel := a.Context(c)
+				defer cancel()
+				var health api.Health
+				if err := a.Enter(ctx, s.route, &health, cli.Question{What: s.what, Source: source, Key: s.name == "seal"}); err != nil {
+					return err
+				}
+				a.Say("the node is %s", health.State)
+				return a.Show(health, func(w io.Writer) { cli.Row(w, health.State, health.Missing) })
+			},
+		}
+		c.Flags().StringVar(&source, "source", "prompt", cli.SourceHelp)
+		verbs = append(verbs, c)
+	}
+	return cli.Noun("enter", "give a node a secret that it waits for, over its socket", verbs...)
+}
+
+func deviceReseal(a *cli.App) *cobra.Command {
+	var present, next string
+	c := &cobra.Command{
+		Use: "reseal", Short: "seal a node's key and share under a new seal secret, over its socket", Args: cobra.NoArgs,
+		Long: `Seals the node's key, its share and its software device under a new seal secret.
+Make the new one with nodectl seal new, so that there is a copy, and put it where
+the node reads it at its next start: without its seal secret the node is lost.`,
+		Example: `  nodectl seal new --out /media/usb/a-2.seal
+  nodectl --addr unix:/run/keycustodian/socket device reseal --present file:/media/usb/a.seal --new file:/media/usb/a-2.seal`,
+		RunE: func(c *cobra.Command, _ []string) error {
+			ctx, cancel := a.Context(c)
+			defer cancel()
+			var ack api.Ack
+			err := a.Enter(ctx, api.DeviceReseal, &ack,
+				cli.Question{What: "present seal secret", Source: present, Key: true}, cli.Question{What: "new seal secret", Source: next, Key: true})
+			if err != nil {
+				return cli.RefusedWith(api.CodeNotAllowed, "give the seal secret that the node runs under with --present", err)
+			}
+			return a.Done(ack, "sealed under the new secret: the old seal secret opens nothing any more")
+		},
+	}
+	c.Flags().StringVar(&present, "present", "prompt", "the present seal secret, "+cli.SourceHelp)
+	c.Flags().StringVar(&next, "new", "prompt", "the new seal secret, "+cli.SourceHelp)
+	return c
+}

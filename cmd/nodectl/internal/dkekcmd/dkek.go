@@ -1,0 +1,316 @@
+// Package dkekcmd is nodectl dkek.
+package dkekcmd
+
+import (
+	"errors"
+	"fmt"
+	"io"
+	"slices"
+	"strings"
+
+	"github.com/spf13/cobra"
+
+	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/ceremonycmd"
+	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/cli"
+	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/devicecmd"
+	"github.com/keycustodian/keycustodian/dkek"
+	"github.com/keycustodian/keycustodian/fsm"
+	"github.com/keycustodian/keycustodian/internal/words"
+	"github.com/keycustodian/keycustodian/node/api"
+)
+
+// Command returns nodectl dkek.
+func Command(a *cli.App) *cobra.Command {
+	return cli.Noun("dkek", "the DKEK (device key encryption key), which wraps every backup, and its shares",
+		dkekCreate(a), dkekImport(a), dkekStatus(a), dkekReshare(a), dkekRekey(a), dkekDrill(a), dkekExport(a), dkekEscrow(a), dkekCheck(a))
+}
+
+// wantPlan returns a check of a new sharing. The holders must be exactly these, or all members
+// if holders is nil. The threshold must be at least this one, and at least a majority. Without
+// the check a node could have all shares dealt to itself.
+func wantPlan(kind fsm.CeremonyKind, holders []api.Endpoint, threshold int) ceremonycmd.Checker {
+	return wantSharing(kind, holders, threshold, dkekChange{})
+}
+
+// dkekChange is what a reshare does to the DKEK itself. Zero is nothing.
+type dkekChange struct {
+	replaces bool
+	retires  string // the check value of the former DKEK
+}
+
+// wantSharing is wantPlan for a reshare that may replace or retire a DKEK.
+func wantSharing(kind fsm.CeremonyKind, holders []api.Endpoint, threshold int, want dkekChange) ceremonycmd.Checker {
+	return func(s *cli.Session, o *fsm.Open) error {
+		if err := ceremonycmd.WantKind(o, kind); err != nil {
+			return err
+		}
+		if o.Plan == nil {
+			return errors.New("the node plans no sharing")
+		}
+		planned := dkekChange{replaces: o.Plan.Fresh()}
+		if o.Retire != (dkek.KCV{}) {
+			planned.retires = o.Retire.String()
+		}
+		if planned != want {
+			return errors.New("the node would replace or retire the DKEK otherwise than was asked for")
+		}
+		if holders == nil {
+			holders = s.Members()
+		}
+		return devicecmd.WantHolders(o.Plan.Holders, o.Plan.Threshold, holders, threshold)
+	}
+}
+
+// wantDealt returns a check that no share files are asked for. A node that gave the files for a
+// create would know the DKEK. At a reshare they would turn the DKEK's origin into imported for
+// nothing.
+func wantDealt(plan ceremonycmd.Checker) ceremonycmd.Checker {
+	return func(s *cli.Session, o *fsm.Open) error {
+		if err := plan(s, o); err != nil {
+			return err
+		}
+		switch {
+		case len(o.Files) == 0:
+			return nil
+		case o.Kind == fsm.CeremonyReshare:
+			return errors.New("the node would take share files instead of the holders' shares")
+		}
+		return errors.New("the node would import a DKEK, not deal a new one")
+	}
+}
+
+// named finds the members with these names. It returns nil if there are no names.
+func named(a *cli.App, c *cobra.Command, names []string) ([]api.Endpoint, error) {
+	if len(names) == 0 {
+		return nil, nil
+	}
+	ctx, cancel := a.Context(c)
+	defer cancel()
+	s, err := a.Connect(ctx)
+	if err != nil {
+		return nil, err
+	}
+	defer s.Close()
+	var members []api.Endpoint
+	for _, name := range names {
+		m, err := s.Member(ctx, name)
+		if err != nil {
+			return nil, err
+		}
+		if slices.Contains(members, m) {
+			return nil, cli.Usage("%s is named twice", m.Name)
+		}
+		members = append(members, m)
+	}
+	return members, nil
+}
+
+func dkekCreate(a *cli.App) *cobra.Command {
+	var request api.CreateDKEKRequest
+	f := ceremonycmd.CeremonyFlags{WaitsByDefault: true}
+	c := &cobra.Command{
+		Use: "create", Short: "deal the DKEK and put it into every device",
+		Long: `Opens the ceremony that deals the DKEK among all members and puts it into every
+member's device. Signs your own approval, and waits for the end. No dealer knows
+the DKEK, and nothing prints it; a software device has it in the memory of its
+host. A cluster does this once.`,
+		Example: `  nodectl dkek create --reason "first deal"
+  nodectl dkek create --threshold 3`,
+		Args: cobra.NoArgs,
+		RunE: func(c *cobra.Command, _ []string) error {
+			request.CeremonyTerms = f.Terms()
+			return ceremonycmd.RunCeremony(a, c, api.DKEKCreate, request, f, wantDealt(wantPlan(fsm.CeremonyCreate, nil, request.Threshold)))
+		},
+	}
+	c.Flags().IntVar(&request.Threshold, "threshold", 0, "how `MANY` holders it takes; 0 is the majority")
+	f.Add(c)
+	return c
+}
+
+func dkekReshare(a *cli.App) *cobra.Command {
+	var request api.ReshareRequest
+	var names, where []string
+	var passwords passwordFlags
+	var people keeperFlags
+	var retire retireFlags
+	f := ceremonycmd.CeremonyFlags{WaitsByDefault: true}
+	c := &cobra.Command{
+		Use: "reshare [--at NODE=COUNT... | FILE.pbe... | --escrow FILE]", Short: "deal new shares of the same DKEK, to all members or those named",
+		Long: `Opens the ceremony that deals new shares of the same DKEK. Run it after a member
+came or went, when somebody may have read a share, and on schedule. Old shares are
+erased once the new ones are proven. The DKEK stays the same, so a reshare does not
+help against a stolen device: nodectl dkek rekey does.
+
+With --retire it is the last step of a rekey, and also erases the shares of the former
+DKEK. After that, no backup from before the rewrap can be restored, nor such a backup
+of a program that embeds the nodes. First it compares the backup from before the rekey
+with a new one, and refuses if a key is missing. See docs/rekey.md.
+
+It takes as many holders with their shares as the threshold says. Where too few
+are left for ever, the new shares can be dealt from a copy of the DKEK outside the
+cluster: all files of an export (nodectl dkek export), all share files from which
+the DKEK was imported, or people's shares of an escrow (nodectl dkek escrow). That
+takes two steps:
+
+With --at it opens the ceremony, as an operator, and says how many of the files
+will be typed in at which node. Operators who approve are told that the shares
+come from outside.
+
+With FILES, run it on each of those nodes, over its socket, when operators have
+approved. It asks for the password of each file, decrypts the file (up to half a
+minute each), and gives the shares to the node, which deals them to all holders at
+once. Then it waits for the end. Somebody who controls a machine on which all
+files are typed in can learn the DKEK: let several people type them, each on a
+machine of their own. If custodians have parts of a password, see nodectl dkek
+import --help.
+
+With --escrow a person gives a share of an escrow instead of a file. As many
+people take part as the escrow's threshold says, and --with names all of them.
+Open the reshare for exactly as many files.
+
+The shares must make the DKEK in force: it is compared by its check value, and
+must bring back a key. Otherwise the ceremony fails and nothing has changed.
+Afterwards the DKEK counts as imported.`,
+		Example: `  nodectl dkek reshare --reason "node-4 joined"
+  nodectl dkek reshare --holder node-1 --holder node-2 --holder node-4
+  nodectl dkek reshare --retire --before before.backup --backup after.backup
+  nodectl dkek reshare --at node-1 --at node-2 --reason "the shares of b and c are lost"
+  nodectl --addr unix:/run/keycustodian/socket dkek reshare share-a.pbe
+  nodectl --addr unix:/run/keycustodian/socket dkek reshare --escrow alice.escrow --identity alice.key --with alice,bob`,
+		RunE: func(c *cobra.Command, files []string) error {
+			if err := retire.validate(len(where)+len(files)+len(people.files) > 0); err != nil {
+				return err
+			}
+			switch {
+			case len(people.files) > 0 && (len(where)+len(files)+len(names)+request.Threshold > 0 || passwords.given()):
+				return cli.Usage("give --escrow alone: open the reshare with --at first, and type in .pbe files in another run")
+			case len(people.files) > 0:
+				return typeEscrow(a, c, fsm.CeremonyReshare, people)
+			case people.given():
+				return cli.Usage("--identity and --with belong to --escrow FILE")
+			case len(files) > 0 && (len(where) > 0 || len(names) > 0 || request.Threshold != 0):
+				return cli.Usage("open the reshare with --at first; type in the share files on the nodes when it is approved")
+			case len(files) > 0:
+				return typeShares(a, c, fsm.CeremonyReshare, files, passwords)
+			case passwords.given():
+				return cli.Usage("--password-source and --password-parts are for share files: name them")
+			}
+			request.CeremonyTerms = f.Terms()
+			holders, err := named(a, c, names)
+			if err != nil {
+				return err
+			}
+			for _, m := range holders {
+				request.Holders = append(request.Holders, m.ID)
+			}
+			if request.Retire, err = retire.confirm(a, c); err != nil {
+				return err
+			}
+			plan := wantSharing(fsm.CeremonyReshare, holders, request.Threshold, dkekChange{retires: request.Retire})
+			if len(where) == 0 {
+				return ceremonycmd.RunCeremony(a, c, api.DKEKReshare, request, f, wantDealt(plan))
+			}
+			at, parts, err := typedAt(a, c, where)
+			if err != nil {
+				return err
+			}
+			request.At, f.NoWait = parts, true // the files are still to be typed in
+			return ceremonycmd.RunCeremony(a, c, api.DKEKReshare, request, f, wantFiles(plan, at))
+		},
+	}
+	c.Flags().StringArrayVar(&names, "holder", nil, "`NODE` that gets a share; again for more; without it all members")
+	c.Flags().StringArrayVar(&where, "at", nil,
+		"where too few shares are left, `NODE=COUNT`: a node at which share files are typed in, and how many (1); again for more")
+	passwords.add(c)
+	c.Flags().IntVar(&request.Threshold, "threshold", 0, "how `MANY` holders it takes; 0 is the majority")
+	people.add(c)
+	retire.add(a, c)
+	f.Add(c)
+	return c
+}
+
+func dkekDrill(a *cli.App) *cobra.Command {
+	var request api.DrillRequest
+	f := ceremonycmd.CeremonyFlags{WaitsByDefault: true}
+	c := &cobra.Command{
+		Use: "drill", Short: "prove shares and a sample of blobs on a scratch device",
+		Long: `Opens the ceremony that fills a scratch device as if it replaced a broken one,
+restores a sample of the keys, proves each, and wipes the device. Run it to know
+that a restore would work.`,
+		Example: `  nodectl dkek drill --sample 100 --reason "monthly"`,
+		Args:    cobra.NoArgs,
+		RunE: func(c *cobra.Command, _ []string) error {
+			request.CeremonyTerms = f.Terms()
+			check := ceremonycmd.Checker(func(_ *cli.Session, o *fsm.Open) error { return ceremonycmd.WantKind(o, fsm.CeremonyDrill) })
+			if request.Node != "" {
+				target, err := named(a, c, []string{request.Node})
+				if err != nil {
+					return err
+				}
+				request.Node, check = target[0].ID, devicecmd.WantRecipient(fsm.CeremonyDrill, target[0])
+			}
+			return ceremonycmd.RunCeremony(a, c, api.DKEKDrill, request, f, check)
+		},
+	}
+	c.Flags().StringVar(&request.Node, "node", "", "`NODE` whose scratch device is used; else the one that answers")
+	c.Flags().IntVar(&request.Sample, "sample", 10, "how `MANY` wrapped keys are proven")
+	c.Flags().BoolVar(&request.InForce, "in-force", false, "drill the shares in force, even if newer ones wait for their proof")
+	f.Add(c)
+	return c
+}
+
+func dkekStatus(a *cli.App) *cobra.Command {
+	return &cobra.Command{
+		Use: "status", Short: "show the sharing, its holders and whether it is proven", Args: cobra.NoArgs,
+		Example: `  nodectl dkek status`,
+		RunE: func(c *cobra.Command, _ []string) error {
+			ctx, cancel := a.Context(c)
+			defer cancel()
+			var d api.DKEK
+			if err := a.Ask(ctx, api.DKEKStatus, nil, &d); err != nil {
+				return err
+			}
+			return a.Show(d, func(w io.Writer) { ShowDKEK(w, d) })
+		},
+	}
+}
+
+func ShowDKEK(w io.Writer, d api.DKEK) {
+	cli.Row(w, "DKEK", d.State)
+	if d.State == "none" || d.State == "unknown" {
+		return
+	}
+	cli.Row(w, "KCV", d.KCV)
+	cli.Row(w, "origin", d.Origin)
+	cli.Row(w, "epoch", d.Epoch)
+	cli.Row(w, "proven", cli.YesNo(d.Proven))
+	if d.Unproven != 0 {
+		cli.Row(w, "unproven", fmt.Sprintf("epoch %d: run a drill", d.Unproven))
+	}
+	cli.Row(w, "threshold", fmt.Sprintf("%d of %s", d.Threshold, words.Count(len(d.Holders), "holder")))
+	for _, h := range d.Holders {
+		health := "no report"
+		if h.Share != nil {
+			health = fmt.Sprintf("share of epoch %d ", h.Share.Epoch)
+			if h.Share.OK {
+				health += "good"
+			} else {
+				health += "BAD: " + h.Share.Text
+			}
+		}
+		reach := "reachable"
+		if !h.Reachable {
+			reach = "NOT REACHABLE"
+		}
+		cli.Row(w, "  "+h.Name, reach+", "+health)
+	}
+	if d.ReshareDue != "" {
+		cli.Row(w, "reshare due", d.ReshareDue)
+	}
+	escrow := "none known"
+	if e := d.Escrow; e != nil {
+		escrow = fmt.Sprintf("any %d of %s, made %s", e.Threshold, strings.Join(e.People, ", "), cli.When(e.At))
+	}
+	cli.Row(w, "escrow", escrow)
+	showRekey(w, d.Rekey)
+}

@@ -1,0 +1,111 @@
+package dkekcmd
+
+import (
+	"fmt"
+	"strings"
+
+	"github.com/spf13/cobra"
+
+	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/ceremonycmd"
+	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/cli"
+	"github.com/keycustodian/keycustodian/dkek"
+	"github.com/keycustodian/keycustodian/dkek/escrow"
+	"github.com/keycustodian/keycustodian/fsm"
+	"github.com/keycustodian/keycustodian/node/api"
+)
+
+func dkekEscrow(a *cli.App) *cobra.Command {
+	var request api.EscrowRequest
+	var people []string
+	var f ceremonycmd.CeremonyFlags
+	c := &cobra.Command{
+		Use:   "escrow (--person NAME=RECIPIENT... --threshold MANY | FOLDER)",
+		Short: "deal shares of the DKEK to people, each in a file for that person's age key",
+		Long: `Deals the DKEK again, to people: any MANY of them, each with their file and age
+key, can put the DKEK together, and fewer learn nothing. That takes two steps:
+
+With --person it opens the ceremony, as an operator. It says who gets a share, and
+the age recipient to which that is encrypted: age-keygen makes a key, which the
+person keeps, and prints the recipient, age1... After @ it says at which holder's
+node the file is written, else at the node that answers.
+
+With FOLDER, run it on each of these nodes, over its socket, when operators have
+approved. It writes that node's files, NAME.escrow, which no node can open. Give
+each file to its person, who checks it with nodectl dkek check.
+
+nodectl dkek import --escrow brings the DKEK into a new cluster. Anybody who has
+MANY of the files and their age keys has every key, for ever: a reshare does not
+change that.`,
+		Example: `  nodectl dkek escrow --threshold 2 --person alice=age1... --person bob=age1... --person carol=age1...@node-2
+  nodectl --addr unix:/run/keycustodian/socket dkek escrow /media/usb`,
+		Args: cobra.MaximumNArgs(1),
+		RunE: func(c *cobra.Command, folders []string) error {
+			if len(folders) == 1 {
+				if len(people) > 0 || request.Threshold != 0 {
+					return cli.Usage("open the escrow with --person first; write the files on the nodes when it is approved")
+				}
+				return writeEscrow(a, c, folders[0])
+			}
+			check, err := escrowTo(a, c, &request, people)
+			if err != nil {
+				return err
+			}
+			request.CeremonyTerms = f.Terms()
+			return ceremonycmd.RunCeremony(a, c, api.DKEKEscrow, request, f, check)
+		},
+	}
+	c.Flags().StringArrayVar(&people, "person", nil, "`NAME=RECIPIENT[@NODE]`: who gets a share, and the age recipient; again for more")
+	c.Flags().IntVar(&request.Threshold, "threshold", 0, "how `MANY` of the people can put the DKEK together, 2 at least")
+	f.Add(c)
+	return c
+}
+
+// escrowTo reads --person into a request, and returns the check of the node's answer.
+func escrowTo(a *cli.App, c *cobra.Command, request *api.EscrowRequest, people []string) (ceremonycmd.Checker, error) {
+	if len(people) < 2 || len(people) > dkek.MaxHolders {
+		return nil, cli.Usage("give --person NAME=RECIPIENT for 2 to %d people to open the escrow, or the folder to write its files into", dkek.MaxHolders)
+	}
+	if request.Threshold < 2 || request.Threshold > len(people) {
+		return nil, cli.Usage("--threshold says how many of the %d people it takes: 2 to %[1]d", len(people))
+	}
+	for i, text := range people { // errors do not repeat it: a secret key may stand where the recipient should
+		name, rest, found := strings.Cut(text, "=")
+		recipient, node, at := strings.Cut(rest, "@")
+		if !found || at && node == "" {
+			return nil, cli.Usage("--person, number %d: want NAME=RECIPIENT or NAME=RECIPIENT@NODE", i+1)
+		}
+		if err := escrow.CheckRecipient(dkek.Person{Name: name, Recipient: recipient}); err != nil {
+			return nil, cli.Usage("--person, number %d: %v", i+1, err)
+		}
+		person := api.EscrowPerson{Name: name, Recipient: recipient}
+		if at {
+			members, err := named(a, c, []string{node})
+			if err != nil {
+				return nil, err
+			}
+			person.Node = members[0].ID
+		}
+		request.People = append(request.People, person)
+	}
+	return func(_ *cli.Session, o *fsm.Open) error {
+		if o.Kind != fsm.CeremonyEscrow {
+			return fmt.Errorf("the node opened a %s ceremony, not an escrow", o.Kind)
+		}
+		e := o.Escrow
+		if len(e.People) != len(request.People) || e.Plan.Threshold != request.Threshold {
+			return fmt.Errorf("the node deals to %d people with the threshold %d", len(e.People), e.Plan.Threshold)
+		}
+		for _, want := range request.People {
+			got, ok := e.Person(want.Name)
+			switch {
+			case !ok:
+				return fmt.Errorf("the node leaves %s without a share", want.Name)
+			case got.Recipient != want.Recipient:
+				return fmt.Errorf("the node encrypts the share of %s to %s", want.Name, got.Recipient)
+			case want.Node != "" && got.Writer.String() != want.Node:
+				return fmt.Errorf("the node lets another node write the file of %s", want.Name)
+			}
+		}
+		return nil
+	}, nil
+}

@@ -1,0 +1,110 @@
+package dkekcmd
+
+import (
+	"context"
+	"fmt"
+
+	"github.com/spf13/cobra"
+
+	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/cli"
+	"github.com/keycustodian/keycustodian/internal/passwordparts"
+	"github.com/keycustodian/keycustodian/internal/secret"
+	"github.com/keycustodian/keycustodian/internal/words"
+)
+
+// passwordFlags say where the passwords of share files come from.
+type passwordFlags struct {
+	sources []string
+	parts   []int // how many custodians have a part of each file's password
+}
+
+func (f *passwordFlags) add(c *cobra.Command) {
+	c.Flags().StringArrayVar(&f.sources, "password-source", nil, "the files' passwords, in their order, or one for all, "+cli.SourceHelp+" (the default)")
+	c.Flags().IntSliceVar(&f.parts, "password-parts", nil,
+		"how `MANY` custodians give the part of the password that sc-hsm-tool showed them, for all files or for each; 1 is a whole password")
+}
+
+func (f *passwordFlags) given() bool { return len(f.sources)+len(f.parts) > 0 }
+
+// perFile returns, for each of count files, the source of its password, or those of its parts.
+func (f *passwordFlags) perFile(count int) ([][]string, error) {
+	if len(f.parts) > 1 && len(f.parts) != count {
+		return nil, cli.Usage("%d numbers of custodians for %s: give one, or one for each", len(f.parts), words.Count(count, "file"))
+	}
+	sources, total := make([][]string, count), 0
+	for i := range sources {
+		parts := 1
+		if len(f.parts) > 0 {
+			parts = f.parts[min(i, len(f.parts)-1)]
+		}
+		if parts < 1 || parts > passwordparts.Max {
+			return nil, cli.Usage("--password-parts %d: want 1 to %d custodians", parts, passwordparts.Max)
+		}
+		for range parts {
+			source := "prompt"
+			if len(f.sources) > 0 {
+				source = f.sources[min(total, len(f.sources)-1)]
+			}
+			sources[i] = append(sources[i], source)
+			total++
+		}
+	}
+	if len(f.sources) > 1 && len(f.sources) != total {
+		return nil, cli.Usage("%d sources for %d passwords and parts of passwords: give one, or one for each", len(f.sources), total)
+	}
+	return sources, nil
+}
+
+// askPassword fetches the password of a share file.
+func askPassword(ctx context.Context, a *cli.App, source, what string) (*secret.Bytes, error) {
+	from, err := secret.ParseSource(source, what)
+	if err != nil {
+		return nil, &cli.UsageError{Cause: err}
+	}
+	password, err := from(ctx)
+	if err != nil {
+		return nil, cli.WithSourceHint(source, err)
+	}
+	return password, nil
+}
+
+// askParts fetches the parts of each password that has several sources. Most mistakes in them are
+// found here, before the first file is decrypted. The caller wipes the parts, after an error too.
+func askParts(ctx context.Context, files []string, sources [][]string) ([]passwordparts.Parts, error) {
+	all := make([]passwordparts.Parts, len(files))
+	for i, name := range files {
+		custodians := len(sources[i])
+		if custodians == 1 {
+			continue
+		}
+		for n, source := range sources[i] {
+			if err := askPart(ctx, &all[i], source, fmt.Sprintf("%s, custodian %d of %d", name, n+1, custodians)); err != nil {
+				return all, err
+			}
+		}
+		for j := range i {
+			if all[i].SamePassword(&all[j]) {
+				return all, cli.Hint("give each file the parts that sc-hsm-tool showed for it", fmt.Errorf("the parts for %s are those for %s", name, files[j]))
+			}
+		}
+	}
+	return all, nil
+}
+
+// askPart fetches the part of one custodian. A prompt repeats its question until the answer is
+// right, as far as that can be known.
+func askPart(ctx context.Context, parts *passwordparts.Parts, source, what string) error {
+	from, err := secret.ParseSource(source, what)
+	if err != nil {
+		return &cli.UsageError{Cause: err}
+	}
+	text, err := secret.Lines(from, "type what sc-hsm-tool showed you", passwordparts.Labels, parts.Check)(ctx)
+	if err != nil {
+		return cli.WithSourceHint(source, err)
+	}
+	defer text.Wipe()
+	if err := parts.Add(text); err != nil {
+		return cli.WithSourceHint(source, fmt.Errorf("%s: %w", what, err))
+	}
+	return nil
+}

@@ -1,0 +1,138 @@
+// Package sealcmd is nodectl seal.
+package sealcmd
+
+import (
+	"errors"
+	"fmt"
+	"io"
+	"time"
+
+	"github.com/spf13/cobra"
+
+	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/cli"
+	"github.com/keycustodian/keycustodian/internal/secret"
+	"github.com/keycustodian/keycustodian/node/api"
+)
+
+// Command returns nodectl seal.
+func Command(a *cli.App) *cobra.Command {
+	return cli.Noun("seal", "make and check the copy of a node's seal secret that people keep", sealNew(a), sealCopy(a), sealCheck(a))
+}
+
+func sealNew(a *cli.App) *cobra.Command {
+	var out, name string
+	c := &cobra.Command{
+		Use: "new --out FILE", Short: "make a seal secret, as the copy that people keep", Args: cobra.NoArgs,
+		Long: `Draws a seal secret and writes it to FILE (mode 0600, never overwritten), on a
+medium that does not stay in the node's machine. FILE is text of four lines, which
+can be printed, or written down, and typed in again: each line has check digits.
+
+Then give the secret to the machine. Wherever a node reads a seal secret, it reads
+FILE as it is.`,
+		Example: `  nodectl seal new --out /media/usb/a.seal
+  systemd-creds encrypt --name=seal --with-key=tpm2 --tpm2-pcrs=23 /media/usb/a.seal /etc/keycustodian/seal.cred`,
+		RunE: func(c *cobra.Command, _ []string) error {
+			seal := secret.Random(secret.KeySize)
+			defer seal.Wipe()
+			return writeCopy(a, seal, out, name)
+		},
+	}
+	copyFlags(c, &out, &name)
+	return c
+}
+
+func sealCopy(a *cli.App) *cobra.Command {
+	var out, name, source string
+	c := &cobra.Command{
+		Use: "copy --source SOURCE --out FILE", Short: "write a copy of an existing seal secret", Args: cobra.NoArgs,
+		Long: `Writes the existing seal secret of a node to FILE, in the format of nodectl seal new.`,
+		Example: `  systemd-creds decrypt --name=seal /etc/keycustodian/seal.cred - | nodectl seal copy --source fd:0 --out /media/usb/a.seal
+  nodectl seal copy --source file:/run/seal --out /media/usb/a.seal`,
+		RunE: func(c *cobra.Command, _ []string) error {
+			ctx, cancel := a.Context(c)
+			defer cancel()
+			const what = "seal secret"
+			from, err := secret.ParseSource(source, what)
+			if err != nil {
+				return &cli.UsageError{Cause: err}
+			}
+			seal, err := secret.Key(ctx, from, what)
+			if err != nil {
+				return cli.WithSourceHint(source, err)
+			}
+			defer seal.Wipe()
+			return writeCopy(a, seal, out, name)
+		},
+	}
+	c.Flags().StringVar(&source, "source", "prompt", cli.SourceHelp)
+	copyFlags(c, &out, &name)
+	return c
+}
+
+func copyFlags(c *cobra.Command, out, name *string) {
+	c.Flags().StringVar(out, "out", "", "`FILE` to write, on a medium that is kept apart from the node")
+	c.Flags().StringVar(name, "name", "", "`NAME` of the node, for the comment in FILE; else from the file's name")
+}
+
+// writeCopy writes a copy of a seal secret to a new file that only its owner can read.
+func writeCopy(a *cli.App, seal *secret.Bytes, out, name string) error {
+	if out == "" {
+		return cli.Usage("want --out FILE")
+	}
+	if name == "" {
+		name = cli.NameOf(out)
+	}
+	if err := cli.CheckName(name); err != nil {
+		return err
+	}
+	text, err := secret.CopyText(seal, fmt.Sprintf("keycustodian: seal secret of node %s, %s. With it, that node's disk can be read: keep them apart.",
+		name, time.Now().Format(time.DateOnly)))
+	if err != nil {
+		return err
+	}
+	defer text.Wipe()
+	text.With(func(p []byte) { err = cli.WritePrivate(out, p) })
+	if err != nil {
+		return err
+	}
+	a.Say("wrote %s: keep it where the node's disk is not", out)
+	return a.Show(map[string]string{"name": name, "out": out}, func(io.Writer) {})
+}
+
+func sealCheck(a *cli.App) *cobra.Command {
+	c := &cobra.Command{
+		Use: "check [FILE]", Short: "compare a copy with the node's own seal secret, over its socket", Args: cobra.MaximumNArgs(1),
+		Long: `Asks the node to compare a copy with its own seal secret. The node remembers when
+this was done; until then, nodectl cluster status warns that there may be no copy.
+Without FILE you type the copy in. The secret goes over the node's own socket, and
+is not shown.
+
+A node that waits for its seal secret gets it from this command.`,
+		Example: `  nodectl --addr unix:/run/keycustodian/socket seal check /media/usb/a.seal
+  nodectl --addr unix:/run/keycustodian/socket seal check`,
+		RunE: func(c *cobra.Command, files []string) error {
+			ctx, cancel := a.Context(c)
+			defer cancel()
+			source := "prompt"
+			if len(files) > 0 {
+				source = "file:" + files[0]
+			}
+			var health api.Health
+			if err := a.Enter(ctx, api.SecretSeal, &health, cli.Question{What: "seal secret", Source: source, Key: true}); err != nil {
+				return refusedWithAnother(err)
+			}
+			return a.Done(health, "this is the node's seal secret: keep the copy apart from its disk")
+		},
+	}
+	return c
+}
+
+// refusedWithAnother says what to do if a copy is of another secret than the node's.
+func refusedWithAnother(err error) error {
+	var said *api.Error
+	if errors.As(err, &said) && said.Code == api.CodeWrongState {
+		return cli.Hint("find the right copy, or make one now, while the node runs: docs/repair-seal.md",
+			errors.New("this is another seal secret than the node's"))
+	}
+	return err
+}

@@ -1,0 +1,142 @@
+// Package versioncmd is nodectl version and nodectl manual.
+package versioncmd
+
+import (
+	"cmp"
+	"fmt"
+	"io"
+	"os"
+	"regexp"
+	"runtime/debug"
+	"strings"
+
+	"github.com/spf13/cobra"
+
+	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/cli"
+	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/help"
+	"github.com/keycustodian/keycustodian/hsm/drivers"
+	"github.com/keycustodian/keycustodian/internal/secret"
+)
+
+// build is what a program knows about how it was built.
+type build struct {
+	Commit   string            `json:"commit"`   // 12 hexadecimal digits or more; empty if it was not recorded
+	Date     string            `json:"date"`     // of the commit; empty if it was not recorded
+	Hardware bool              `json:"hardware"` // it has the drivers of hardware
+	Modified bool              `json:"modified"` // the checkout had changes
+	Modules  map[string]string `json:"modules"`  // those in which make build and go install differ most
+	Release  string            `json:"release"`
+	Wipes    bool              `json:"runtimesecret"`
+	Version  string            `json:"version"` // of the Go module, as nodes report it
+}
+
+// pseudoVersion matches the end of a module version that Go makes from a commit's time and hash.
+var pseudoVersion = regexp.MustCompile(`(\d{4})(\d\d)(\d\d)\d{6}-([0-9a-f]{12})$`)
+
+func thisBuild(release string) build {
+	info, ok := debug.ReadBuildInfo()
+	if !ok {
+		info = &debug.BuildInfo{}
+	}
+	return buildOf(release, info)
+}
+
+func buildOf(release string, info *debug.BuildInfo) build {
+	b := build{
+		Release: strings.TrimSpace(release), Version: cmp.Or(info.Main.Version, "(devel)"),
+		Hardware: drivers.HasHardware, Wipes: secret.Erases(), Modules: map[string]string{},
+	}
+	if parts := pseudoVersion.FindStringSubmatch(b.Version); parts != nil { // go install MODULE@VERSION records nothing else
+		b.Date, b.Commit = strings.Join(parts[1:4], "-"), parts[4]
+	}
+	for _, s := range info.Settings {
+		switch s.Key {
+		case "vcs.revision":
+			b.Commit = s.Value
+		case "vcs.time":
+			b.Date, _, _ = strings.Cut(s.Value, "T")
+		case "vcs.modified":
+			b.Modified = s.Value == "true"
+		}
+	}
+	for _, m := range info.Deps {
+		if m.Path == "github.com/hashicorp/raft" || m.Path == "github.com/hashicorp/memberlist" {
+			b.Modules[m.Path] = m.Version
+		}
+	}
+	return b
+}
+
+// String returns the release and the commit: "0.3.0 (commit 0123456789ab of 2027-01-31)".
+func (b build) String() string {
+	switch {
+	case b.Commit == "":
+		return b.Release + " (commit not recorded)"
+	case b.Modified:
+		return fmt.Sprintf("%s (commit %.12s of %s, with changes)", b.Release, b.Commit, b.Date)
+	}
+	return fmt.Sprintf("%s (commit %.12s of %s)", b.Release, b.Commit, b.Date)
+}
+
+func (b build) write(w io.Writer) {
+	hardware, wipes := "yes: SmartCard-HSM and PKCS#11", "yes"
+	if !b.Hardware {
+		hardware = "no, only software devices: make build-hardware has them"
+	}
+	if !b.Wipes {
+		wipes = "no, as after go install or go build, and on systems other than Linux"
+	}
+	fmt.Fprintln(w, "nodectl", b)
+	cli.Row(w, "hardware drivers", hardware)
+	cli.Row(w, "wipes stack and heap", wipes)
+}
+
+// Command returns nodectl version.
+func Command(a *cli.App, release string) *cobra.Command {
+	return &cobra.Command{
+		Use: "version", Short: "print the release, the commit, and how the program was built", Args: cobra.NoArgs,
+		Long: `Prints the name of the release and the commit. A name that ends in -dev is a build
+on the way to that release.
+
+Programs of one commit differ by how they were built. Only make build-hardware and
+the package keycustodian-hardware have the drivers of hardware. All builds of make
+and all packages have newer versions of Raft and memberlist, and on Linux they wipe
+what the Go runtime leaves of secrets on stack and heap. A program from go install
+or go build does neither.
+
+With -o json, "version" is the version of the Go module, which cluster status shows
+for each node. "runtimesecret" says whether the program wipes, and "modules" has the
+versions of Raft and memberlist.`,
+		Example: `  nodectl version
+  nodectl version -o json`,
+		RunE: func(*cobra.Command, []string) error {
+			b := thisBuild(release)
+			err := a.Show(b, b.write)
+			if !b.Wipes {
+				a.Say("copies of secrets may stay in this program's memory: for a node, use make build, make build-hardware or a package, on Linux")
+			}
+			return err
+		},
+	}
+}
+
+// Version returns the release and the commit of this program.
+func Version(release string) string { return thisBuild(release).String() }
+
+// ManualCommand returns nodectl manual.
+func ManualCommand(release string) *cobra.Command {
+	return &cobra.Command{
+		Use: "manual FOLDER", Short: "write the man pages of all commands to a folder",
+		Long: `Writes a man page for each command, with the text of its help. Packages have these
+pages already.`,
+		Example: `  nodectl manual /usr/local/share/man/man1`,
+		Args:    cobra.ExactArgs(1),
+		RunE: func(c *cobra.Command, args []string) error {
+			if err := os.MkdirAll(args[0], 0o755); err != nil {
+				return err
+			}
+			b := thisBuild(release)
+			return help.WriteManual(args[0], c.Root(), help.Edition{Version: b.Release, Date: b.Date})
+		},
+	}
+}
