@@ -7,15 +7,49 @@ import (
 	"io"
 	"os"
 	"slices"
+	"time"
 
 	"github.com/spf13/cobra"
 
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/ceremonycmd"
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/cli"
+	"github.com/keycustodian/keycustodian/fsm"
+	"github.com/keycustodian/keycustodian/internal/words"
 	"github.com/keycustodian/keycustodian/node/api"
 	"github.com/keycustodian/keycustodian/node/client"
 	"github.com/keycustodian/keycustodian/transport"
 )
+
+func clusterToken(a *cli.App) *cobra.Command {
+	var expires time.Duration
+	var name, via string
+	c := &cobra.Command{
+		Use: "token", Short: "make a join token for one node (or list, remove)",
+		Long: `Makes a random secret and prints it in a token. The cluster only gets a
+fingerprint of the key that follows from it: no node sees the secret before it is
+used. The operator set in the token is the one that you have pinned.`,
+		Example: `  nodectl cluster token --expires 1h > token`,
+		Args:    cobra.NoArgs,
+		RunE: func(c *cobra.Command, _ []string) error {
+			ctx, cancel := a.Context(c)
+			defer cancel()
+			if expires < time.Minute || expires > fsm.MaxTokenTime {
+				return cli.Usage("--expires is between 1 minute and %s", words.Duration(fsm.MaxTokenTime))
+			}
+			if name != "" {
+				if err := cli.CheckName(name); err != nil {
+					return err
+				}
+			}
+			return makeToken(ctx, a, api.TokenCreateRequest{Name: name, ExpiresSeconds: int64(expires / time.Second)}, via)
+		},
+	}
+	cli.SecondsVar(c.Flags(), &expires, "expires", time.Hour, "the token works for `DURATION`")
+	c.Flags().StringVar(&name, "name", "", "`NAME` for the list of tokens")
+	c.Flags().StringVar(&via, "via", "", "`NODE` that lets the new node join; else the first in the cluster file that answers")
+	c.AddCommand(tokenList(a), tokenRemove(a))
+	return ceremonycmd.Guarded(a, c)
+}
 
 // makeToken registers a token and prints it.
 func makeToken(ctx context.Context, a *cli.App, request api.TokenCreateRequest, via string) error {

@@ -1,7 +1,6 @@
 package clustercmd
 
 import (
-	"context"
 	"slices"
 
 	"github.com/spf13/cobra"
@@ -60,16 +59,4 @@ the cluster file.`,
 	}
 	c.Flags().BoolVar(&a.Yes, "yes", false, "do not ask")
 	return c
-}
-
-// sayOwnKey names the key of the node behind the socket, for operators to compare. It does not use the
-// node's list of members, which another node has sent.
-func sayOwnKey(ctx context.Context, a *cli.App) {
-	var status api.Status
-	if err := askSocket(ctx, a, api.ClusterStatus, nil, &status); err != nil {
-		a.Say("note: the node did not tell its key: %s; nodectl cluster status -o wide shows it", api.Plain(err.Error()))
-		return
-	}
-	a.Say("this is %s: each operator compares that key before nodectl cluster accept",
-		cli.MemberText(api.Endpoint{Name: status.Node.Name, Fingerprint: status.Node.Fingerprint}))
 }

@@ -1,0 +1,105 @@
+package clustercmd
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"io"
+	"io/fs"
+	"os"
+	"path/filepath"
+
+	"github.com/spf13/cobra"
+
+	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/ceremonycmd"
+	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/cli"
+	"github.com/keycustodian/keycustodian/dkek"
+	"github.com/keycustodian/keycustodian/node/api"
+	"github.com/keycustodian/keycustodian/node/client"
+)
+
+func clusterInit(a *cli.App) *cobra.Command {
+	var operators []string
+	var approvals int
+	var dualControl bool
+	var name, out string
+	c := &cobra.Command{
+		Use: "init --operator FILE.pub", Short: "make a cluster of one node, over that node's socket",
+		Long: `Makes a new cluster of the node whose socket --addr names, with its first
+operators. Writes the cluster file, which holds addresses, the node's fingerprint
+and the operator set, but no secret. Operators and clients need a copy of it.`,
+		Example: `  nodectl --addr unix:/run/keycustodian/socket cluster init --operator alice.pem.pub
+  nodectl --addr unix:/run/keycustodian/socket cluster init --operator alice.pem.pub --operator bob.pem.pub --operator carol.pem.pub --approvals 2`,
+		Args: cobra.NoArgs,
+		RunE: func(c *cobra.Command, _ []string) error {
+			ctx, cancel := a.Context(c)
+			defer cancel()
+			if len(operators) == 0 {
+				return cli.Usage("cluster init wants --operator FILE.pub: somebody must approve")
+			}
+			request := api.InitRequest{Name: name, Approvals: max(approvals, 1), DualControl: dualControl}
+			if err := cli.CheckName(name); err != nil {
+				return err
+			}
+			var err error
+			if request.Operators, err = ceremonycmd.ReadOperators(ctx, a, operators); err != nil {
+				return err
+			}
+			set := ceremonycmd.MakeSet(dkek.ClusterID{}, 1, request.Approvals, request.Operators)
+			if err := set.Validate(); err != nil {
+				return &cli.UsageError{Cause: err}
+			}
+			if out == "" {
+				out = a.ClusterPath()
+			}
+			if _, err := os.Lstat(out); !errors.Is(err, fs.ErrNotExist) {
+				return cli.Hint("name another file with --out, or move it away", fmt.Errorf("%s is there already: it belongs to a cluster", out))
+			}
+			if dualControl {
+				ceremonycmd.WarnOfOneApproval(a, request.Approvals)
+			}
+			return beginCluster(ctx, a, request, out)
+		},
+	}
+	c.Flags().StringArrayVar(&operators, "operator", nil, "`FILE.pub` of an operator; again for more")
+	c.Flags().IntVar(&approvals, "approvals", 1, "how `MANY` operators must approve a ceremony")
+	c.Flags().BoolVar(&dualControl, "dual-control", false, "let as many operators approve what gives rights or destroys: see operator policy")
+	c.Flags().StringVar(&name, "name", "keycustodian", "`NAME` of the cluster")
+	c.Flags().StringVar(&out, "out", "", "`FILE` of the cluster file; else the one of --cluster")
+	return c
+}
+
+func beginCluster(ctx context.Context, a *cli.App, request api.InitRequest, out string) error {
+	if err := os.MkdirAll(filepath.Dir(out), 0o700); err != nil {
+		return err
+	}
+	var made api.InitResponse
+	if err := askSocket(ctx, a, api.ClusterInit, request, &made); err != nil {
+		return err
+	}
+	id, err := ceremonycmd.ParseClusterID(made.Cluster.ID)
+	if err != nil {
+		return err
+	}
+	// Pin the operators that were typed here, not those that the node returned.
+	set := ceremonycmd.MakeSet(id, 1, request.Approvals, request.Operators)
+	if digest := set.Digest().String(); digest != made.Operators.Digest {
+		return cli.Hint("do not use this cluster", fmt.Errorf("the node pinned other operators than were given"))
+	}
+	wire := ceremonycmd.SetToWire(set)
+	file := &client.ClusterFile{Format: client.ClusterFormat, Cluster: made.Cluster, Operators: &wire}
+	if err := file.Write(out); err != nil {
+		return err
+	}
+	if made.Before {
+		a.Say("the node was in cluster %s (%s) already, and nothing was changed there; wrote %s: give operators and clients a copy",
+			made.Cluster.ID, made.Cluster.Name, out)
+	} else {
+		a.Say("made cluster %s (%s); wrote %s: give operators and clients a copy", made.Cluster.ID, made.Cluster.Name, out)
+	}
+	if len(made.Cluster.Members) <= 1 || !made.Before {
+		a.Say("next: nodectl cluster token, and on each other node nodectl cluster join; then nodectl dkek create")
+	}
+	made.Before = false // a repeated command prints the same result, also as JSON
+	return a.Show(made, func(w io.Writer) { cli.Row(w, made.Cluster.ID) })
+}

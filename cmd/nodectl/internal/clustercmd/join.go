@@ -1,0 +1,82 @@
+package clustercmd
+
+import (
+	"context"
+	"fmt"
+	"io"
+
+	"github.com/spf13/cobra"
+
+	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/cli"
+	"github.com/keycustodian/keycustodian/internal/secret"
+	"github.com/keycustodian/keycustodian/node/api"
+)
+
+func clusterJoin(a *cli.App) *cobra.Command {
+	var file string
+	c := &cobra.Command{
+		Use: "join --token-file FILE", Short: "make a node join a cluster, over that node's socket",
+		Long: `Makes the node whose socket --addr names join a cluster with a token. A token is a
+secret until it is used, and other users of the machine can see arguments: prefer
+--token-file (- is stdin).
+
+It prints the fingerprint of the node's key. Give that to the operators, who compare
+it before they run nodectl cluster accept.`,
+		Example: `  nodectl cluster token > token
+  nodectl --addr unix:/run/keycustodian/socket cluster join --token-file token`,
+		Args: cobra.MaximumNArgs(1),
+		RunE: func(c *cobra.Command, args []string) error {
+			ctx, cancel := a.Context(c)
+			defer cancel()
+			if (file == "") == (len(args) == 0) {
+				return cli.Usage("cluster join wants a token: --token-file FILE, or the token itself")
+			}
+			var text string
+			if file != "" {
+				content, err := a.ReadText(ctx, file, 4096, "that is no join token: give the file with what nodectl cluster token printed")
+				if err != nil {
+					return cli.SecretFileError("--token-file", err, secret.ShownKeyPath)
+				}
+				text = string(content)
+			} else {
+				text = args[0]
+			}
+			if _, err := api.ParseJoinToken(text); err != nil {
+				if file != "" {
+					err = fmt.Errorf("%s: %w", file, err)
+				}
+				return cli.Hint("copy it whole, or make another with nodectl cluster token", err)
+			}
+			var joined api.JoinResponse
+			if err := askSocket(ctx, a, api.ClusterJoin, api.JoinRequest{Token: text}, &joined); err != nil {
+				for _, code := range []api.Code{api.CodeNotFound, api.CodeNotAllowed, api.CodeExpired} {
+					err = cli.RefusedWith(code, "a token works once, and until it expires: ask an operator for another, nodectl cluster token", err)
+				}
+				return err
+			}
+			sayOwnKey(ctx, a)
+			if joined.Before {
+				a.Say("node %s was a member of cluster %s already, and used no token", joined.Node, joined.Cluster.ID)
+				return a.Show(joined, func(w io.Writer) { cli.Row(w, joined.Node) })
+			}
+			a.Say("node %s joined cluster %s. next: nodectl dkek create; if there is a DKEK already, "+
+				"nodectl dkek reshare gives the node a share, and nodectl device replace fills its device", joined.Node, joined.Cluster.ID)
+			a.Say("if the cluster has keys, make a backup now (nodectl cluster backup): this node cannot restore earlier ones")
+			return a.Show(joined, func(w io.Writer) { cli.Row(w, joined.Node) })
+		},
+	}
+	c.Flags().StringVar(&file, "token-file", "", "`FILE` with the token; - is stdin")
+	return c
+}
+
+// sayOwnKey names the key of the node behind the socket, for operators to compare. It does not use the
+// node's list of members, which another node has sent.
+func sayOwnKey(ctx context.Context, a *cli.App) {
+	var status api.Status
+	if err := askSocket(ctx, a, api.ClusterStatus, nil, &status); err != nil {
+		a.Say("note: the node did not tell its key: %s; nodectl cluster status -o wide shows it", api.Plain(err.Error()))
+		return
+	}
+	a.Say("this is %s: each operator compares that key before nodectl cluster accept",
+		cli.MemberText(api.Endpoint{Name: status.Node.Name, Fingerprint: status.Node.Fingerprint}))
+}

@@ -1,0 +1,79 @@
+package clustercmd
+
+import (
+	"io"
+
+	"github.com/spf13/cobra"
+
+	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/cli"
+	"github.com/keycustodian/keycustodian/node/api"
+)
+
+func clusterMembers(a *cli.App) *cobra.Command {
+	return &cobra.Command{
+		Use: "members", Short: "list the members", Args: cobra.NoArgs,
+		Example: `  nodectl --addr unix:/run/keycustodian/socket cluster members`,
+		RunE: func(c *cobra.Command, _ []string) error {
+			ctx, cancel := a.Context(c)
+			defer cancel()
+			var list api.Members
+			if err := a.Ask(ctx, api.MemberList, nil, &list); err != nil {
+				return err
+			}
+			return a.Show(list, func(w io.Writer) { ShowMembers(w, list.Members) })
+		},
+	}
+}
+
+func ShowMembers(w io.Writer, members []api.Member) {
+	cli.Head(w, "NAME", cli.Column{Name: "ID", ID: true, Optional: 1}, "ADDRESS", cli.Column{Name: "SUFFRAGE", Plain: "ROLE"}, "STATE",
+		"REACHABLE", cli.Column{Name: "FINGERPRINT", ID: true, Optional: 2})
+	for _, m := range members {
+		suffrage := m.Suffrage
+		if m.Leader {
+			suffrage = "leader"
+		}
+		cli.Row(w, m.Name, m.ID, m.Address, suffrage, m.State, cli.YesNo(m.Reachable), m.Fingerprint)
+	}
+}
+
+func clusterRefresh(a *cli.App) *cobra.Command {
+	return &cobra.Command{
+		Use: "refresh", Short: "bring the cluster file up to date, and say what changed", Args: cobra.NoArgs,
+		Example: `  nodectl --cluster cluster.json cluster refresh`,
+		Long: `Updates the members' addresses and keys in the cluster file from the cluster. It
+names the members that came and went: compare them with what you know. Other
+commands refresh the file too, but an operator's file loses a member only here, or
+by your own cluster remove and cluster leave.
+
+If only one node answers, this command takes its word. With --addr it asks only
+those addresses.`,
+		RunE: func(c *cobra.Command, _ []string) error {
+			ctx, cancel := a.Context(c)
+			defer cancel()
+			s, err := a.Connect(ctx)
+			if err != nil {
+				return err
+			}
+			defer s.Close()
+			if s.File == nil {
+				return cli.Usage("there is no cluster file to refresh")
+			}
+			before := s.File.Cluster.Members
+			a.Trusting = true
+			if err := s.Freshen(ctx); err != nil {
+				return err
+			}
+			_, gone := cli.MemberChanges(before, s.File.Cluster.Members)
+			for _, text := range gone {
+				a.Say("gone from the cluster file: %s", text)
+			}
+			a.SayNew(a.NewMembers(s.File))
+			return a.Show(s.File.Cluster, func(w io.Writer) {
+				for _, m := range s.File.Cluster.Members {
+					cli.Row(w, m.Name, m.ID, m.Address, m.Fingerprint)
+				}
+			})
+		},
+	}
+}

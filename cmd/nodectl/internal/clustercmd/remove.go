@@ -1,0 +1,140 @@
+package clustercmd
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"slices"
+	"strings"
+
+	"github.com/spf13/cobra"
+
+	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/ceremonycmd"
+	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/cli"
+	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/devicecmd"
+	"github.com/keycustodian/keycustodian/node/api"
+	"github.com/keycustodian/keycustodian/node/client"
+)
+
+func clusterRemove(a *cli.App) *cobra.Command {
+	var acceptLoss bool
+	c := &cobra.Command{
+		Use: "remove NODE", Short: "remove a member for ever", Args: cobra.ExactArgs(1),
+		Long: `Removes a member. Its connections are cut, its ID is never used again, and its
+share is worthless after the next reshare. Refused where fewer holders than the
+threshold would remain. A member that answers is also not removed where the others
+that answer would be no majority of the voters.
+
+No holder is removed, whether it runs or not, unless enough others answer with a
+readable share. --accept-loss overrides that, and then it may be impossible to fill
+any device again. Under dual control, other operators must approve it.
+
+Its device still has the DKEK, and no reshare changes that. The status warns of it
+until nodectl device retire says that it was wiped, or is lost.
+
+Afterwards every other operator runs nodectl cluster refresh. Until then their
+cluster files have the member, and they can approve nothing.
+
+NODE is the whole name, or at least 4 characters of the ID: a script that removes
+node-1 a second time must not remove node-10.`,
+		Example: "  nodectl cluster remove node-2",
+		RunE: func(c *cobra.Command, args []string) error {
+			return a.InSession(c, func(ctx context.Context, s *cli.Session) error {
+				m, err := s.MemberForGood(ctx, args[0])
+				if err != nil {
+					return err
+				}
+				what := fmt.Sprintf("member %s (%s) is removed for ever, with its share", m.Name, m.ID)
+				if acceptLoss {
+					what += ", even if the DKEK cannot be put together without it"
+				}
+				if err := a.Confirm(ctx, what); err != nil {
+					return err
+				}
+				var ack api.Ack
+				if err := s.Call(ctx, api.MemberRemove, api.MemberRemoveRequest{Node: m.ID, AcceptLoss: acceptLoss}, &ack); err != nil {
+					return err
+				}
+				dropped(ctx, s)
+				devicecmd.SayRemoved(ctx, s, m)
+				return a.Done(ack, "removed %s; if nodectl dkek status still names it as a holder, nodectl dkek reshare makes its share worthless, "+
+					"but not its device. The other operators run nodectl cluster refresh before they approve anything", m.Name)
+			})
+		},
+	}
+	c.Flags().BoolVar(&a.Yes, "yes", false, "do not ask")
+	c.Flags().BoolVar(&acceptLoss, "accept-loss", false, "remove it even if too few good shares remain")
+	return ceremonycmd.Guarded(a, c)
+}
+
+func clusterLeave(a *cli.App) *cobra.Command {
+	var node string
+	c := &cobra.Command{
+		Use: "leave --node NODE", Short: "ask a running member to leave for ever", Args: cobra.NoArgs,
+		Long: `Asks a running member to leave the cluster for ever, with its share. Refused, like
+cluster remove, where the others that answer could not do without it. NODE is its
+whole name, or at least 4 characters of its ID.`,
+		Example: "  nodectl cluster leave --node node-4",
+		RunE: func(c *cobra.Command, _ []string) error {
+			ctx, cancel := a.Context(c)
+			defer cancel()
+			s, err := a.Connect(ctx)
+			if err != nil {
+				return err
+			}
+			m, err := s.MemberForGood(ctx, node)
+			others := otherAddresses(s.Members(), m)
+			s.End(ctx)
+			if err != nil {
+				return err
+			}
+			if err := a.Confirm(ctx, fmt.Sprintf("member %s (%s) leaves for ever, with its share", m.Name, m.ID)); err != nil {
+				return err
+			}
+			only := *a // the request is for that node alone
+			only.Addr = m.Address
+			var ack api.Ack
+			var doubtful *client.OutcomeUnknownError
+			left := only.Ask(ctx, api.MemberLeave, api.MemberLeaveRequest{Node: m.ID}, &ack)
+			if left != nil && !errors.As(left, &doubtful) {
+				return left
+			}
+			// The others may have cut its connections before it learnt that it had left.
+			only.Addr = others
+			if s, err = only.Connect(ctx); err != nil {
+				return errors.Join(left, err)
+			}
+			defer s.Close()
+			dropped(ctx, s)
+			if left != nil && slices.Contains(s.Members(), m) {
+				return left
+			}
+			devicecmd.SayRemoved(ctx, s, m)
+			return a.Done(ack, "%s has left", m.Name)
+		},
+	}
+	c.Flags().StringVar(&node, "node", "", "`NODE` that leaves")
+	c.MarkFlagRequired("node")
+	c.Flags().BoolVar(&a.Yes, "yes", false, "do not ask")
+	return c
+}
+
+// otherAddresses returns the addresses of all members except but, with commas between them.
+func otherAddresses(members []api.Endpoint, but api.Endpoint) string {
+	var addresses []string
+	for _, m := range members {
+		if m.ID != but.ID {
+			addresses = append(addresses, m.Address)
+		}
+	}
+	return strings.Join(addresses, ",")
+}
+
+// dropped removes a member from the cluster file after this command has removed it from the
+// cluster. If that fails, the command still succeeds.
+func dropped(ctx context.Context, s *cli.Session) {
+	s.App.Trusting = true
+	if err := s.Freshen(ctx); err != nil {
+		s.App.Say("note: the cluster file was not refreshed: %s", api.Plain(err.Error()))
+	}
+}

@@ -1,0 +1,118 @@
+package devicecmd
+
+import (
+	"context"
+	"fmt"
+	"io"
+	"strings"
+
+	"github.com/spf13/cobra"
+
+	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/cli"
+	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/localdevice"
+	"github.com/keycustodian/keycustodian/dkek"
+	"github.com/keycustodian/keycustodian/hsm"
+	"github.com/keycustodian/keycustodian/internal/words"
+	"github.com/keycustodian/keycustodian/node/api"
+)
+
+func deviceInfo(a *cli.App) *cobra.Command {
+	var query api.DeviceQuery
+	var l *localdevice.Local
+	c := &cobra.Command{
+		Use: "info", Short: "ask a node about its device now, or a device itself", Args: cobra.NoArgs,
+		Long: `Asks a node about its device. With --device or --config it opens a device of this
+machine instead, which no node may have open, and shows what the device tells
+without a PIN. With the PIN from --pin-source it also shows the KCV. Of a PKCS#11
+token it says whether it can be a member's device; some tell that only with the PIN.`,
+		Example: `  nodectl device info --node node-2
+  nodectl device info --device smartcard-hsm:serial=DENK0100000`,
+		RunE: func(c *cobra.Command, _ []string) error {
+			ctx, cancel := a.Context(c)
+			defer cancel()
+			if l.Named() {
+				return infoHere(ctx, a, l)
+			}
+			var d api.DeviceDetails
+			if err := a.Ask(ctx, api.DeviceInfo, query, &d); err != nil {
+				return err
+			}
+			return a.Show(d, func(w io.Writer) { showDetails(w, d) })
+		},
+	}
+	l = localdevice.LocalDevice(a, c).TakesPIN(c)
+	c.Flags().Lookup("pin-source").Usage = "with --device or --config, log in with the device's PIN, " + cli.SourceHelp + "; else without a login"
+	c.Flags().StringVar(&query.Node, "node", "", "`NODE`; else the one that answers")
+	return c
+}
+
+func showDetails(w io.Writer, d api.DeviceDetails) {
+	cli.Row(w, "node", d.Name)
+	cli.Row(w, "device", d.Kind+" "+d.Serial)
+	cli.Row(w, "model", d.Model+" "+d.Firmware)
+	state := d.State
+	if state == "gone" && strings.Contains(d.Why, hsm.ErrInUse.Error()) {
+		state = "in use" // the node cannot open it, but it is there
+	}
+	cli.Row(w, "state", cli.Standing(state, d.Why))
+	cli.Row(w, "logged in", cli.YesNo(d.LoggedIn))
+	cli.Row(w, "KCV", d.KCV)
+	cli.Row(w, "DKEK", whereDKEK(d.Device))
+	free := fmt.Sprintf("%d free", d.FreeSlots)
+	if d.FreeSlots < 0 {
+		free = "it cannot tell how many are free"
+	}
+	cli.Row(w, "keys", fmt.Sprintf("%s, in %s, %s", keysOf(d.Device), words.Count(d.Slots, "slot"), free))
+	if d.Restored != nil {
+		cli.Row(w, "restored", fmt.Sprintf("%d proven since the start, %d failed so far", d.Restored.Done, d.Restored.Failed))
+	}
+	if d.Restored != nil && d.Restored.Unable > 0 {
+		cli.Row(w, "elsewhere",
+			"it cannot hold "+words.Count(d.Restored.Unable, "key")+" because of the type or the kind of wrapping: other nodes' devices are used instead")
+	}
+	if d.Restored != nil && d.Restored.Full {
+		cli.Row(w, "full", "to load another key when it is used, the node removes the one that is used least")
+	}
+	cli.Row(w, "tries left", fmt.Sprintf("PIN %s, SO-PIN %s", localdevice.Count(d.UserTries), localdevice.Count(d.SOTries)))
+	cli.Row(w, "types", strings.Join(d.Types, " "))
+	blobs := strings.Join(d.BlobKinds, ", ")
+	if blobs == "" {
+		blobs = "none: " + hsm.ErrWrapsNothing.Error()
+	}
+	cli.Row(w, "blobs", blobs)
+	if d.Weakness != "" {
+		cli.Row(w, "weakness", d.Weakness)
+	}
+	for _, o := range d.Aside {
+		cli.Row(w, "kept aside", fmt.Sprintf("slot %d %s %q: %s", o.Slot, o.Type, o.Label, o.Why))
+	}
+	if d.UnknownObjects > 0 {
+		cli.Row(w, "objects", cli.UnknownObjects(d.UnknownObjects))
+	}
+}
+
+// infoHere shows what device info shows of a device that this command opens itself.
+func infoHere(ctx context.Context, a *cli.App, l *localdevice.Local) error {
+	token, err := l.Open(ctx)
+	if err != nil {
+		return err
+	}
+	defer token.Close()
+	if l.PIN != "" { // some devices show more after a login
+		if err := l.Login(ctx, token); err != nil {
+			return err
+		}
+	}
+	seen, err := localdevice.Look(ctx, token)
+	if err != nil {
+		return l.WithHint(err)
+	}
+	if l.PIN != "" && seen.State == string(hsm.Ready) {
+		status, err := token.DKEK(ctx)
+		if err != nil {
+			return l.WithHint(err)
+		}
+		seen.KCV = dkek.KCV(status.KCV).String()
+	}
+	return a.Show(seen, func(w io.Writer) { seen.Rows(w) })
+}

@@ -1,0 +1,120 @@
+package devicecmd
+
+import (
+	"fmt"
+	"io"
+	"slices"
+	"strconv"
+
+	"github.com/spf13/cobra"
+
+	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/cli"
+	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/localdevice"
+	"github.com/keycustodian/keycustodian/internal/devicekind"
+	"github.com/keycustodian/keycustodian/node/api"
+)
+
+func deviceList(a *cli.App, machine localdevice.Surroundings) *cobra.Command {
+	var here bool
+	var module string
+	c := &cobra.Command{
+		Use: "list", Short: "list the devices as their nodes last reported", Args: cobra.NoArgs,
+		Long: `Lists the devices by their nodes' names. KEYS is how many of all key versions a
+device holds. FAILED is how many could not be loaded or proven yet; the node tries
+them again. USES/S is how many uses of keys it does a second, WAITING how many wait
+for it, RUNNING how many it does now, PARALLEL how many it can do at a time, and
+CAPACITY how many a second it can do, of the kinds that it did lately. STATE is
+"no answer" if the node does not answer; its keys are then as it last reported.
+DKEK says who had the whole DKEK in memory: the host of a software device always
+has it, other hosts only where they put it together. docs/threats.md says when.
+In a pipe, USES/S, RUNNING and PARALLEL are headed RATE, UNDER-WAY and AT-ONCE.
+
+With --local it lists the card readers of this machine instead, and the cards in
+them. The serial of a SmartCard-HSM is the one in its smartcard-hsm: URI. A card
+that a node or another program uses is not disturbed. With --module as well, it
+lists the tokens of a PKCS#11 module, each with its URI. MEMBER is "no" for a token
+that cannot be a member's device; device info tests the others.`,
+		Example: "  nodectl device list\n  nodectl device list --local --module /usr/lib/softhsm/libsofthsm2.so",
+		RunE: func(c *cobra.Command, _ []string) error {
+			ctx, cancel := a.Context(c)
+			defer cancel()
+			switch {
+			case here && module != "":
+				return localdevice.TokensList(ctx, a, machine, module)
+			case here:
+				return localdevice.ReadersList(ctx, a, machine)
+			case module != "":
+				return cli.Usage("--module is for --local: the tokens of this machine")
+			}
+			var list api.Devices
+			if err := a.Ask(ctx, api.DeviceList, nil, &list); err != nil {
+				return err
+			}
+			return a.Show(list, func(w io.Writer) { ShowDevices(w, list.Devices) })
+		},
+	}
+	c.Flags().BoolVar(&here, "local", false, "list the card readers of this machine")
+	c.Flags().StringVar(&module, "module", "", "with --local, the PKCS#11 module at `PATH` and its tokens")
+	return c
+}
+
+func ShowDevices(w io.Writer, devices []api.Device) {
+	failedRank := 11
+	if slices.ContainsFunc(devices, func(d api.Device) bool { return d.Restored != nil && d.Restored.Failed > 0 }) {
+		failedRank = 0 // a failure is never left out
+	}
+	cli.Head(w, "NODE", cli.Column{Name: "KIND", Optional: 1}, cli.Column{Name: "SERIAL", Optional: 2}, "STATE",
+		cli.Column{Name: "KCV", Optional: 3}, "KEYS", cli.Column{Name: "FAILED", Optional: failedRank},
+		cli.Column{Name: "SLOTS", Optional: 7}, cli.Column{Name: "DKEK", Optional: 6},
+		cli.Column{Name: "RATE", Plain: "USES/S", Optional: 4}, cli.Column{Name: "WAITING", Optional: 5},
+		cli.Column{Name: "UNDER-WAY", Plain: "RUNNING", Optional: 9}, cli.Column{Name: "AT-ONCE", Plain: "PARALLEL", Optional: 10},
+		cli.Column{Name: "CAPACITY", Optional: 8}, "WEAKNESS")
+	for _, d := range devices {
+		failed := ""
+		if d.Restored != nil {
+			failed = strconv.Itoa(d.Restored.Failed)
+		}
+		state := d.State
+		if d.Silent {
+			state = "no answer"
+		}
+		row := []any{d.Name, d.Kind, d.Serial, state, d.KCV, keysOf(d), failed, d.Slots, whereDKEK(d)}
+		cli.Row(w, append(append(row, loadOf(d.Load)...), d.Weakness)...)
+	}
+}
+
+// loadOf returns the columns about how much a device has to do.
+func loadOf(l *api.DeviceLoad) []any {
+	if l == nil {
+		return []any{"", "", "", "", ""}
+	}
+	capacity := ""
+	if l.Capacity > 0 {
+		capacity = cli.Figure(l.Capacity)
+	}
+	return []any{cli.Figure(l.Rate), l.Waiting, l.UnderWay, l.AtOnce, capacity}
+}
+
+// keysOf says how many key versions a device holds, and of how many that it should hold.
+func keysOf(d api.Device) string {
+	if d.Restored == nil {
+		return strconv.Itoa(d.Keys)
+	}
+	// The total is from the node's last report, which may be older than the newest keys.
+	return fmt.Sprintf("%d of %d", d.Keys, max(d.Keys, d.Restored.Total-d.Restored.Unable))
+}
+
+// whereDKEK says who has had the whole DKEK.
+func whereDKEK(d api.Device) string {
+	switch {
+	case d.KCV == "" && (d.State == "gone" || d.State == "locked"):
+		return "unknown"
+	case d.KCV == "":
+		return "none"
+	case devicekind.Named(d.Kind).Software:
+		return "in software"
+	case d.Combines:
+		return "put together by the device"
+	}
+	return "put together by the host"
+}

@@ -1,0 +1,47 @@
+package devicecmd
+
+import (
+	"io"
+
+	"github.com/spf13/cobra"
+
+	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/cli"
+	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/localdevice"
+)
+
+func deviceObjects(a *cli.App) *cobra.Command {
+	var l *localdevice.Local
+	c := &cobra.Command{
+		Use: "objects --device URI", Short: "list the keys that are on a device", Args: cobra.NoArgs,
+		Long: `Logs in to a device and lists its keys: slots, types, labels, the fingerprints of
+their public keys (SHA-256 of the DER), and the tags that their maker gave them.
+The keys of a member belong to its cluster: nodectl key list shows their names.`,
+		Example: "  nodectl device objects --device smartcard-hsm:serial=DENK0100000 --pin-source file:/run/pin",
+		RunE: func(c *cobra.Command, _ []string) error {
+			ctx, cancel := a.Context(c)
+			defer cancel()
+			token, err := l.Open(ctx)
+			if err != nil {
+				return err
+			}
+			defer token.Close()
+			if err := l.Login(ctx, token); err != nil {
+				return err
+			}
+			done := a.Busy("reading the keys")
+			objects, err := token.List(ctx)
+			done()
+			if err != nil {
+				return l.WithHint(err)
+			}
+			return a.Show(localdevice.SeenKeys(objects), func(w io.Writer) {
+				cli.Head(w, "SLOT", "TYPE", "LABEL", cli.Column{Name: "FINGERPRINT", ID: true}, cli.Column{Name: "TAG", Optional: 1})
+				for _, o := range localdevice.SeenKeys(objects) {
+					cli.Row(w, o.Slot, o.Type, o.Label, o.Fingerprint, o.Tag)
+				}
+			})
+		},
+	}
+	l = localdevice.LocalDevice(a, c).TakesPIN(c)
+	return c
+}

@@ -1,0 +1,143 @@
+package devicecmd
+
+import (
+	"errors"
+	"fmt"
+	"slices"
+	"strings"
+
+	"github.com/spf13/cobra"
+
+	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/ceremonycmd"
+	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/cli"
+	"github.com/keycustodian/keycustodian/dkek"
+	"github.com/keycustodian/keycustodian/fsm"
+	"github.com/keycustodian/keycustodian/internal/words"
+	"github.com/keycustodian/keycustodian/node/api"
+)
+
+func deviceReplace(a *cli.App) *cobra.Command {
+	var node, replaces string
+	var newDKEK bool
+	var f ceremonycmd.CeremonyFlags
+	c := &cobra.Command{
+		Use: "replace --node NODE --reason TEXT", Short: "fill a blank device, in place of a broken one",
+		Long: `Opens the ceremony that puts the DKEK into the blank device of a node. Once enough
+operators approve, as many holders as the threshold says release their shares for
+the device. Then every key is restored, and proven under its old public key. If an
+approval is needed, the command signs your own, and says so.
+
+A device that has the DKEK, or that is only locked, is refused: it needs no shares.
+Enter the PIN of a locked device, or unblock it with the SO-PIN. If both are lost,
+stop the node, delete the file of a software device or reset a token with its own
+tool, start the node, and run this command.
+
+A card or token also needs its SO-PIN. Without a so-pin-source, enter it before the
+command, with device enter so-pin. The node uses an entered SO-PIN once.
+
+If the node itself replaces one that is gone, name that one with --replaces. The
+same approval then also covers the reshare that drops the old share, and --wait
+waits for both.`,
+		Example: `  nodectl device replace --node node-2 --reason "token broke" --wait
+  nodectl device replace --node node-4 --replaces node-2 --reason "host destroyed" --wait`,
+		Args: cobra.NoArgs,
+		RunE: func(c *cobra.Command, _ []string) error {
+			ctx, cancel := a.Context(c)
+			defer cancel()
+			if f.Reason == "" {
+				return cli.Usage("device replace wants --reason TEXT: other operators read it")
+			}
+			s, err := a.Connect(ctx)
+			if err != nil {
+				return err
+			}
+			defer s.Close()
+			m, err := s.Member(ctx, node)
+			if err != nil {
+				return err
+			}
+			request := api.ReplaceRequest{Node: m.ID, NewDKEK: newDKEK, CeremonyTerms: f.Terms()}
+			var replaced *api.Endpoint
+			if replaces != "" {
+				r, err := s.Member(ctx, replaces)
+				if err != nil {
+					return err
+				}
+				request.Replaces, replaced = r.ID, &r
+				a.Say("the device of %s still has the DKEK, which no reshare changes: wipe or destroy it", r.Name)
+			}
+			sayFormer(ctx, s, m)
+			return ceremonycmd.RunCeremony(a, c, api.DeviceReplace, request, f, WantTarget(m, replaced))
+		},
+	}
+	c.Flags().StringVar(&node, "node", "", "`NODE` with the blank device")
+	c.Flags().StringVar(&replaces, "replaces", "", "`NODE` that is gone, and whose share is dropped")
+	c.Flags().BoolVar(&newDKEK, "new-dkek", false, "in a rekey before the rewrap: give it the new DKEK, so that it makes keys, and not the former one")
+	f.Add(c)
+	c.MarkFlagRequired("node")
+	return c
+}
+
+// WantTarget checks that only the named node is sent shares, and that no other ceremony follows
+// than the reshare that was asked for.
+func WantTarget(target api.Endpoint, replaced *api.Endpoint) ceremonycmd.Checker {
+	return func(s *cli.Session, o *fsm.Open) error {
+		if err := WantRecipient(fsm.CeremonyProvision, target)(s, o); err != nil {
+			return err
+		}
+		switch {
+		case replaced == nil && o.Successor == nil:
+			return nil
+		case replaced == nil:
+			return errors.New("the node adds a reshare, which was not asked for")
+		case o.Successor == nil || o.Successor.Replaced.String() != replaced.ID:
+			return fmt.Errorf("the node does not add the reshare that drops %s", replaced.Name)
+		}
+		rest := slices.DeleteFunc(slices.Clone(s.Members()), func(m api.Endpoint) bool { return m.ID == replaced.ID })
+		return WantHolders(o.Successor.Holders, o.Successor.Threshold, rest, 0)
+	}
+}
+
+// WantRecipient checks the kind of a ceremony, and that only the targets are sent shares.
+func WantRecipient(kind fsm.CeremonyKind, targets ...api.Endpoint) ceremonycmd.Checker {
+	return func(_ *cli.Session, o *fsm.Open) error {
+		if err := ceremonycmd.WantKind(o, kind); err != nil {
+			return err
+		}
+		recipients, err := ceremonycmd.RecipientsOf(o)
+		if err != nil {
+			return err
+		}
+		var names []string
+		same := len(recipients) == len(targets)
+		for _, target := range targets {
+			names = append(names, target.Name)
+			same = same && slices.ContainsFunc(recipients, func(r *fsm.RecipientStatement) bool {
+				return r.Node.Node.String() == target.ID && r.Node.Fingerprint.String() == target.Fingerprint
+			})
+		}
+		if !same {
+			return fmt.Errorf("the node would send the shares to others than %s", strings.Join(names, " and "))
+		}
+		return nil
+	}
+}
+
+func WantHolders(got []dkek.Holder, t int, want []api.Endpoint, threshold int) error {
+	names := map[string]bool{}
+	for _, h := range got {
+		names[h.Node.String()] = true
+	}
+	for _, m := range want {
+		if !names[m.ID] {
+			return fmt.Errorf("the node leaves %s without a share", m.Name)
+		}
+	}
+	if len(got) != len(want) {
+		return fmt.Errorf("the node plans %s, not %d", words.Count(len(got), "holder"), len(want))
+	}
+	if least := max(threshold, len(got)/2+1); t < least {
+		return fmt.Errorf("the node plans the threshold %d: less than %d", t, least)
+	}
+	return nil
+}

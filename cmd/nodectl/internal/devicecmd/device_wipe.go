@@ -1,0 +1,67 @@
+package devicecmd
+
+import (
+	"context"
+	"fmt"
+
+	"github.com/spf13/cobra"
+
+	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/cli"
+	"github.com/keycustodian/keycustodian/fsm"
+	"github.com/keycustodian/keycustodian/internal/words"
+	"github.com/keycustodian/keycustodian/node/api"
+)
+
+func deviceWipe(a *cli.App) *cobra.Command {
+	var node string
+	c := &cobra.Command{
+		Use: "wipe --node NODE --yes", Short: "erase a node's device", Args: cobra.NoArgs,
+		Long: `Erases the device with its DKEK. Every key that the cluster has acknowledged lives
+on as a wrapped blob in all logs, and in the other devices that hold it. Only
+nodectl device replace brings the keys back into this device, with its approvals
+and as many shares as the threshold says. Until then keys that no other device
+holds cannot be used; in a cluster of one node those are all keys.
+
+Refused where the device holds an object that belongs to no acknowledged key (see
+nodectl device aside). Also refused where too few holders answer with a readable
+share to fill the device again, whatever other devices hold. Your key signs the
+request, and the node checks that; over the node's own socket no signature is
+needed.
+
+A card or token also needs its SO-PIN. Without a so-pin-source, enter it before the
+command, with device enter so-pin. The node uses an entered SO-PIN once, so enter it
+again before device replace.`,
+		Example: "  nodectl device wipe --node node-2",
+		RunE: func(c *cobra.Command, _ []string) error {
+			return a.InSession(c, func(ctx context.Context, s *cli.Session) error {
+				d, err := device(ctx, s, node)
+				if err != nil {
+					return err
+				}
+				what := fmt.Sprintf("device %s %s of node %s is erased, with its DKEK and %s: "+
+					"those that no other device holds cannot be used until device replace has filled it again",
+					d.Kind, d.Serial, d.Name, words.Count(d.Keys, "key version"))
+				if n := len(d.Copies); n > 0 {
+					what += "; " + words.Count(n, "object that another program made is erased too, and does not come back",
+						"objects that other programs made are erased too, and do not come back")
+				}
+				if err := a.Confirm(ctx, what); err != nil {
+					return err
+				}
+				order, err := signOrder(ctx, s, d, fsm.DeviceStatement{Act: fsm.ActWipe})
+				if err != nil {
+					return err
+				}
+				var ack api.Ack
+				if err := s.Call(ctx, api.DeviceWipe, api.WipeRequest{Node: d.Node, Serial: d.Serial, OperatorWord: order}, &ack); err != nil {
+					return err
+				}
+				return a.Done(ack, "erased; nodectl device replace --node %s fills it again, with --reason TEXT", d.Name)
+			})
+		},
+	}
+	c.Flags().StringVar(&node, "node", "", "`NODE`")
+	c.Flags().BoolVar(&a.Yes, "yes", false, "do not ask")
+	c.MarkFlagRequired("node")
+	return c
+}
