@@ -5,6 +5,7 @@ import (
 	"fmt"
 	"io/fs"
 	"os"
+	"slices"
 
 	"github.com/keycustodian/keycustodian/internal/textfile"
 	"github.com/keycustodian/keycustodian/node/api"
@@ -53,13 +54,25 @@ func ReadPending(path string, cluster api.Cluster) (Pending, error) {
 }
 
 // Write stores p for the cluster file at path, before that gets cluster as its content. If nothing is
-// pending, there is no file.
+// pending, there is no file. A file that cannot be replaced or removed, as in a read-only folder, is no error
+// if it already reads as p.
 func (p Pending) Write(path string, cluster api.Cluster) error {
+	if err := p.replace(path, cluster); err != nil && !p.isStored(path, cluster) {
+		return err
+	}
+	return nil
+}
+
+// isStored reports whether ReadPending returns p. It ignores a leftover Announced, which names no member.
+func (p Pending) isStored(path string, cluster api.Cluster) bool {
+	stored, err := ReadPending(path, cluster)
+	return err == nil && (p.Announced == "" || p.Announced == stored.Announced) &&
+		slices.Equal(p.Unconfirmed, stored.Unconfirmed) && slices.Equal(p.Dropped, stored.Dropped)
+}
+
+func (p Pending) replace(path string, cluster api.Cluster) error {
 	if len(p.Unconfirmed) > 0 || len(p.Dropped) > 0 || p.Announced != "" {
 		return Write(path, pendingSuffix, pendingFile{format, cluster.ID, cluster.Version(), p})
-	}
-	if _, err := os.Lstat(path + pendingSuffix); errors.Is(err, fs.ErrNotExist) {
-		return nil // on a read-only disk, Remove fails even then
 	}
 	return os.Remove(path + pendingSuffix)
 }
