@@ -48,9 +48,7 @@ func (r *remote) Key(ctx context.Context, name string) (api.Key, error) {
 }
 
 func (r *remote) RotateKey(ctx context.Context, name string) (api.Key, error) {
-	var key api.Key
-	_, err := r.Do(ctx, api.KeyRotate, api.KeyRequest{Key: name}, &key)
-	return key, err
+	return r.KeyRotate(ctx, api.KeyRequest{Key: name})
 }
 
 // handle returns the handle of a version. It looks up the public half only once, because that

@@ -12,15 +12,12 @@ import (
 // SetCertificate replaces the certificate chain of NAME@VERSION, or of the newest version of NAME. chain is
 // in DER: the key's own certificate, and then the issuer of each. An empty one removes the chain.
 func (c *Client) SetCertificate(ctx context.Context, name string, chain [][]byte) (api.Key, error) {
-	var key api.Key
-	_, err := c.Do(ctx, api.KeyCertificateSet, api.KeyCertificateRequest{Key: name, Chain: append([][]byte{}, chain...)}, &key)
-	return key, err
+	return c.KeyCertificateSet(ctx, api.KeyCertificateRequest{Key: name, Chain: append([][]byte{}, chain...)})
 }
 
 // Certificate returns the chain that SetCertificate has stored. If there is none, the error has the code [api.CodeNotFound].
 func (c *Client) Certificate(ctx context.Context, name string) ([][]byte, error) {
-	var found api.Certificate
-	_, err := c.Do(ctx, api.KeyCertificateShow, api.KeyQuery{Key: name}, &found)
+	found, err := c.KeyCertificateShow(ctx, api.KeyQuery{Key: name})
 	return found.Chain, err
 }
 

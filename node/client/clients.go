@@ -8,7 +8,5 @@ import (
 
 // SetClient changes the prefixes and verbs of a user, and keeps its limits. It needs an operator's key.
 func (c *Client) SetClient(ctx context.Context, request api.ClientSetRequest) (api.ClientChange, error) {
-	var change api.ClientChange
-	_, err := c.Do(ctx, api.ClientSet, request, &change)
-	return change, err
+	return c.ClientSet(ctx, request)
 }

@@ -50,8 +50,7 @@ func (d decrypter) Decrypt(_ io.Reader, ciphertext []byte, opts crypto.Decrypter
 	default:
 		return nil, fmt.Errorf("client: decrypt: options of type %T are not supported", opts)
 	}
-	var response api.DecryptResponse
-	_, err := d.key.client.Do(d.key.ctx, api.KeyDecrypt, request, &response)
+	response, err := d.key.client.KeyDecrypt(d.key.ctx, request)
 	if session > 0 && (errors.Is(err, &api.Error{Code: api.CodeDecryption}) || err == nil && len(response.Plaintext) != session) {
 		key := make([]byte, session)
 		rand.Read(key)

@@ -9,6 +9,7 @@ import (
 	"log"
 	"os"
 
+	"github.com/keycustodian/keycustodian/node/api"
 	"github.com/keycustodian/keycustodian/node/client"
 )
 
@@ -80,4 +81,22 @@ func ExampleConfig_file() {
 	if warning := c.Pins().Warning; warning != nil {
 		log.Print(warning)
 	}
+}
+
+// Each route has a method with the name of its constant in package api.
+func ExampleClient_KeyRotate() {
+	ctx := context.Background()
+	var c *client.Client // from New
+	key, err := c.KeyRotate(ctx, api.KeyRequest{Key: "db/tables-2026"})
+	fmt.Println(len(key.Versions), err)
+}
+
+// A trace logs which node has answered, and how old its state was.
+func ExampleWithTrace() {
+	ctx := context.Background()
+	var c *client.Client // from New
+	ctx = client.WithTrace(ctx, func(route string) func(client.Answer, error) {
+		return func(answer client.Answer, err error) { log.Println(route, answer.Node, answer.StateAge, err) }
+	})
+	fmt.Println(c.MemberList(ctx))
 }

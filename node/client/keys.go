@@ -10,25 +10,20 @@ import (
 
 // CreateKey makes a key and returns when it is committed and proven.
 func (c *Client) CreateKey(ctx context.Context, spec api.KeyCreateRequest) (api.Key, error) {
-	var key api.Key
-	_, err := c.Do(ctx, api.KeyCreate, spec, &key)
-	return key, err
+	return c.KeyCreate(ctx, spec)
 }
 
 // ImportKey takes over a key that was wrapped under the cluster's DKEK elsewhere, and returns
 // when it is committed and proven. The caller must be an operator.
 func (c *Client) ImportKey(ctx context.Context, spec api.KeyImportRequest) (api.Key, error) {
-	var key api.Key
-	_, err := c.Do(ctx, api.KeyImport, spec, &key)
-	return key, err
+	return c.KeyImport(ctx, spec)
 }
 
 // ExportKey returns the file of an approved export: a wrapped key, which sc-hsm-tool
 // --unwrap-key reads. ceremony is the export's ID. The caller must be the operator who opened
 // the export. Each call is recorded.
 func (c *Client) ExportKey(ctx context.Context, ceremony string) ([]byte, error) {
-	var file api.KeyFile
-	_, err := c.Do(ctx, api.KeyFetch, api.KeyFileRequest{Ceremony: ceremony}, &file)
+	file, err := c.KeyFetch(ctx, api.KeyFileRequest{Ceremony: ceremony})
 	return file.File, err
 }
 
@@ -57,22 +52,18 @@ func (c *Client) Keys(ctx context.Context, query api.KeyListQuery) iter.Seq2[api
 // Encrypt encrypts with AES-GCM, up to api.MaxMessage bytes, or RSA-OAEP with SHA-256. Keep
 // the version with the ciphertext, because Decrypt needs it in the name (NAME@2).
 func (c *Client) Encrypt(ctx context.Context, name string, plaintext, additional []byte) (api.EncryptResponse, error) {
-	var response api.EncryptResponse
-	_, err := c.Do(ctx, api.KeyEncrypt, api.EncryptRequest{Key: name, Plaintext: plaintext, Additional: additional}, &response)
-	return response, err
+	return c.KeyEncrypt(ctx, api.EncryptRequest{Key: name, Plaintext: plaintext, Additional: additional})
 }
 
 // Decrypt reverses Encrypt.
 func (c *Client) Decrypt(ctx context.Context, name string, ciphertext, additional []byte) ([]byte, error) {
-	var response api.DecryptResponse
-	_, err := c.Do(ctx, api.KeyDecrypt, api.DecryptRequest{Key: name, Ciphertext: ciphertext, Additional: additional}, &response)
+	response, err := c.KeyDecrypt(ctx, api.DecryptRequest{Key: name, Ciphertext: ciphertext, Additional: additional})
 	return response.Plaintext, err
 }
 
 // MAC computes the 16-byte AES-CMAC of a message, or with an HMAC key its HMAC with the hash that is as long as the key.
 func (c *Client) MAC(ctx context.Context, name string, message []byte) ([]byte, error) {
-	var response api.MACResponse
-	_, err := c.Do(ctx, api.KeyMAC, api.MACRequest{Key: name, Message: message}, &response)
+	response, err := c.KeyMAC(ctx, api.MACRequest{Key: name, Message: message})
 	return response.MAC, err
 }
 
@@ -82,16 +73,14 @@ func (c *Client) HMAC(ctx context.Context, name string, hash crypto.Hash, messag
 	if request.Hash, err = hashName(hash); err != nil {
 		return nil, err
 	}
-	var response api.MACResponse
-	_, err = c.Do(ctx, api.KeyMAC, request, &response)
+	response, err := c.KeyMAC(ctx, request)
 	return response.MAC, err
 }
 
 // Derive agrees on a secret by ECDH with a peer's key, given as DER SubjectPublicKeyInfo. It
 // returns the raw X coordinate: pass that through a KDF.
 func (c *Client) Derive(ctx context.Context, name string, peer []byte) ([]byte, error) {
-	var response api.DeriveResponse
-	_, err := c.Do(ctx, api.KeyDerive, api.DeriveRequest{Key: name, Peer: peer}, &response)
+	response, err := c.KeyDerive(ctx, api.DeriveRequest{Key: name, Peer: peer})
 	return response.Shared, err
 }
 

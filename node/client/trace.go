@@ -15,7 +15,8 @@ type traceKey struct{}
 
 // WithTrace returns a context under which requests are reported to trace. That is how a caller gets the [Answer] of
 // a typed method. trace replaces any Trace that ctx has; nil turns tracing off. The requests by which the client
-// follows the cluster's members are not traced.
+// follows the cluster's members are not traced, nor is one that carries the signatures of several callers
+// of [Key.Sign].
 func WithTrace(ctx context.Context, trace Trace) context.Context {
 	return context.WithValue(ctx, traceKey{}, trace)
 }
