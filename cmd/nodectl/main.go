@@ -35,6 +35,12 @@ import (
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/versioncmd"
 )
 
+// releaseFile has the name of the release: 0.3.0, or 0.3.0-dev on the way to it. The packages take
+// their version from the same file.
+//
+//go:embed release.txt
+var releaseFile string
+
 func main() {
 	ctx, stop := signal.NotifyContext(context.Background(), os.Interrupt, syscall.SIGTERM)
 	if os.Getenv("GOGC") == "" {
@@ -80,9 +86,3 @@ func (p program) commands(a *cli.App, root *cobra.Command) {
 	root.SetVersionTemplate("nodectl {{.Version}}\n")
 	completion.Register(a, root)
 }
-
-// releaseFile has the name of the release: 0.3.0, or 0.3.0-dev on the way to it. The packages take
-// their version from the same file.
-//
-//go:embed release.txt
-var releaseFile string

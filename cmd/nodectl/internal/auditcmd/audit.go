@@ -44,10 +44,10 @@ audit-required in nodectl run --help. nodectl audit verify checks their files.`,
 				query.Limit = newestRecords
 			}
 			now := time.Now()
-			if query.Since, err = parseMoment("--since", query.Since, now); err != nil {
+			if query.Since, err = parseTime("--since", query.Since, now); err != nil {
 				return err
 			}
-			if query.Until, err = parseMoment("--until", query.Until, now); err != nil {
+			if query.Until, err = parseTime("--until", query.Until, now); err != nil {
 				return err
 			}
 			return a.InSession(c, func(ctx context.Context, s *cli.Session) error {
@@ -64,8 +64,10 @@ audit-required in nodectl run --help. nodectl audit verify checks their files.`,
 	f.Uint64Var(&query.After, "after", 0, "begin after this `SEQ`")
 	f.Uint64Var(&query.Before, "before", 0, "end before this `SEQ`")
 	f.IntVar(&query.Limit, "limit", 0, "how `MANY` records at most; 0 is all")
-	f.BoolVar(&query.Newest, "newest", false, fmt.Sprintf("the newest records: %d, or as many as --limit says", newestRecords))
-	f.StringVar(&query.Since, "since", "", "only from this `TIME` on: 2026-01-05, 2026-01-05T10:00, or how long ago: 2h, 7d")
+	f.BoolVar(&query.Newest, "newest", false,
+		fmt.Sprintf("the newest records: %d, or as many as --limit says", newestRecords))
+	f.StringVar(&query.Since, "since", "",
+		"only from this `TIME` on: 2026-01-05, 2026-01-05T10:00, or how long ago: 2h, 7d")
 	f.StringVar(&query.Until, "until", "", "only before this `TIME`; one without a zone is in UTC")
 	f.StringVar(&query.Actor, "actor", "", "only what this `NAME` or fingerprint did or asked for")
 	f.StringVar(&query.Key, "key-name", "", "only about the key of this `NAME`")
@@ -74,19 +76,22 @@ audit-required in nodectl run --help. nodectl audit verify checks their files.`,
 	return c
 }
 
-// parseMoment reads a time or how long ago it was, and returns it as the API takes it.
-func parseMoment(flag, text string, now time.Time) (string, error) {
+// parseTime reads a time or how long ago it was, and returns it as the API takes it.
+func parseTime(flag, text string, now time.Time) (string, error) {
 	if text == "" {
 		return "", nil
 	}
-	for _, layout := range []string{time.RFC3339, "2006-01-02T15:04Z07:00", "2006-01-02T15:04:05", "2006-01-02T15:04", time.DateOnly} {
+	for _, layout := range []string{
+		time.RFC3339, "2006-01-02T15:04Z07:00", "2006-01-02T15:04:05", "2006-01-02T15:04", time.DateOnly,
+	} {
 		if at, err := time.Parse(layout, strings.Replace(text, " ", "T", 1)); err == nil {
 			return at.UTC().Format(time.RFC3339Nano), nil
 		}
 	}
 	ago, err := cli.ParseDuration(strings.TrimSuffix(text, " ago"))
 	if err != nil {
-		return "", cli.Usage("%s %.40q: want a time such as 2026-01-05 or 2026-01-05T10:00:00Z, or how long ago it was, such as 2h or 7d", flag, text)
+		return "", cli.Usage("%s %.40q: want a time such as 2026-01-05 or 2026-01-05T10:00:00Z, "+
+			"or how long ago it was, such as 2h or 7d", flag, text)
 	}
 	return now.Add(-ago.Abs()).UTC().Format(time.RFC3339Nano), nil
 }
@@ -100,7 +105,8 @@ func fetchRecords(ctx context.Context, s *cli.Session, query api.AuditQuery) (ap
 		}
 		var page api.Audit
 		err := s.Call(ctx, api.AuditList, query, &page)
-		if said := (*api.Error)(nil); errors.As(err, &said) && strings.Contains(said.Message, "unknown query parameter") {
+		var refusal *api.Error
+		if errors.As(err, &refusal) && strings.Contains(refusal.Message, "unknown query parameter") {
 			return all, cli.Hint("upgrade the node, ask another one with --addr, or give only --after and --limit",
 				errors.New("the node is of an older release, which cannot search its audit records"))
 		} else if err != nil {
@@ -124,7 +130,8 @@ func fetchRecords(ctx context.Context, s *cli.Session, query api.AuditQuery) (ap
 // sayMissing says which records were not searched, and how to get them.
 func sayMissing(a *cli.App, query api.AuditQuery, list api.Audit) {
 	gaps := list.Missing
-	if gaps == nil && query == (api.AuditQuery{After: query.After, Limit: query.Limit}) { // an older node does not name them
+	// An older node does not name them.
+	if gaps == nil && query == (api.AuditQuery{After: query.After, Limit: query.Limit}) {
 		after := query.After
 		for _, r := range list.Records {
 			if r.Seq > after+1 {
@@ -134,7 +141,8 @@ func sayMissing(a *cli.App, query api.AuditQuery, list api.Audit) {
 		}
 	}
 	for _, gap := range gaps {
-		a.Say("note: this node does not have records %d to %d: ask a member that is older with --addr, or read an audit sink", gap.First, gap.Last)
+		a.Say("note: this node does not have records %d to %d: ask a member that is older with --addr, "+
+			"or read an audit sink", gap.First, gap.Last)
 	}
 	switch {
 	case list.Next == 0:

@@ -16,9 +16,12 @@ import (
 
 func ShowRecords(w io.Writer, records []api.AuditRecord) {
 	cli.Head(w, "SEQ", cli.Column{Name: "AT", Plain: "TIME"}, "ACTION", cli.Column{Name: "TARGET", ID: true},
-		cli.Column{Name: "ACTOR", ID: true, Optional: 1}, cli.Column{Name: "NODE", ID: true, Optional: 2}, cli.Column{Name: "DETAIL", ID: true})
+		cli.Column{Name: "ACTOR", ID: true, Optional: 1}, cli.Column{Name: "NODE", ID: true, Optional: 2},
+		cli.Column{Name: "DETAIL", ID: true})
 	for _, r := range records {
-		actor := cli.Cell{Pipe: cli.Short(r.Actor), Terminal: cmp.Or(subject.Value(r.Detail, subject.ActorName), r.Actor)}
+		actor := cli.Cell{
+			Pipe: cli.Short(r.Actor), Terminal: cmp.Or(subject.Value(r.Detail, subject.ActorName), r.Actor),
+		}
 		node := cli.Cell{Pipe: cli.Short(r.Node), Terminal: cmp.Or(subject.Value(r.Detail, subject.NodeName), r.Node)}
 		cli.Row(w, r.Seq, cli.When(r.At), r.Action, r.Target, actor, node, detailOf(r))
 	}
@@ -34,7 +37,8 @@ func detailOf(r api.AuditRecord) cli.Cell {
 	all, brief := []byte(text), []byte(text)
 	var wait int64
 	if _, err := fmt.Sscanf(text, "after %d ms", &wait); err == nil && r.Action == "key.delete" {
-		brief = []byte(strings.Replace(text, fmt.Sprint(wait, " ms"), words.Duration(time.Duration(wait)*time.Millisecond), 1))
+		duration := words.Duration(time.Duration(wait) * time.Millisecond)
+		brief = []byte(strings.Replace(text, fmt.Sprint(wait, " ms"), duration, 1))
 	}
 	if facts == nil {
 		return cli.Cell{Pipe: r.Detail, Terminal: string(brief)}

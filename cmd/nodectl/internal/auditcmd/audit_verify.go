@@ -50,7 +50,9 @@ an earlier check printed.`,
 			defer cancel()
 			var verifier auditlog.Verifier
 			for _, path := range files {
-				_, err := cli.FromInput(ctx, a, path, func(r io.Reader) (struct{}, error) { return struct{}{}, verifier.Read(path, r) })
+				_, err := cli.FromInput(ctx, a, path, func(r io.Reader) (struct{}, error) {
+					return struct{}{}, verifier.Read(path, r)
+				})
 				if errors.As(err, new(*fs.PathError)) {
 					return err
 				} else if err != nil {
@@ -60,14 +62,17 @@ an earlier check printed.`,
 			return showVerified(a, verifier.Report(wanted))
 		},
 	}
-	c.Flags().StringArrayVar(&heads, "head", nil, "the files must have the record with this `HASH`; can be given once for each chain")
-	c.Flags().BoolVar(&wanted.FromStart, "from-start", false, "the files must begin with the first record of the cluster, and of each node in them")
+	c.Flags().StringArrayVar(&heads, "head", nil,
+		"the files must have the record with this `HASH`; can be given once for each chain")
+	c.Flags().BoolVar(&wanted.FromStart, "from-start", false,
+		"the files must begin with the first record of the cluster, and of each node in them")
 	return c
 }
 
 func showVerified(a *cli.App, report auditlog.Report) error {
 	if len(report.Chains) == 0 && report.ProblemCount == 0 {
-		return cli.Hint("each record must be in one line, and not inside a JSON string: jq -c makes such lines, and so does journalctl -o cat",
+		return cli.Hint("each record must be in one line, and not inside a JSON string: jq -c makes such lines, "+
+			"and so does journalctl -o cat",
 			fmt.Errorf("no audit record is in the %s of these files", words.Count(report.OtherLines, "line")))
 	}
 	err := a.Show(report, func(w io.Writer) {
@@ -86,7 +91,8 @@ func showVerified(a *cli.App, report auditlog.Report) error {
 			fmt.Fprintln(w, "problem:", api.OneLine(text))
 		}
 		if more := report.ProblemCount - len(report.Problems); more > 0 {
-			fmt.Fprintf(w, "not listed: %s; verify fewer files at a time to see them\n", words.Count(more, "more problem"))
+			fmt.Fprintf(w, "not listed: %s; verify fewer files at a time to see them\n",
+				words.Count(more, "more problem"))
 		}
 		for _, text := range report.Notes {
 			fmt.Fprintln(w, "note:", api.OneLine(text))
@@ -103,5 +109,6 @@ func showVerified(a *cli.App, report auditlog.Report) error {
 	if report.ProblemCount > 1 {
 		first = fmt.Sprintf("%d problems, the first: %s", report.ProblemCount, first)
 	}
-	return cli.Hint("name all files of the sink, the rotated ones too; another sink or nodectl audit shows what the records were", errors.New(first))
+	return cli.Hint("name all files of the sink, the rotated ones too; "+
+		"another sink or nodectl audit shows what the records were", errors.New(first))
 }

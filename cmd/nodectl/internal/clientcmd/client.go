@@ -24,7 +24,8 @@ func Command(a *cli.App) *cobra.Command {
 }
 
 func clientNew(a *cli.App) *cobra.Command {
-	return a.NewKeyCommand("client", "make a key for a client", "nodectl client add", `  nodectl client new --out app.pem
+	return a.NewKeyCommand("client", "make a key for a client", "nodectl client add",
+		`  nodectl client new --out app.pem
   nodectl client new --out reviewer.pem --passphrase prompt`)
 }
 
@@ -66,11 +67,13 @@ Verbs: create sign verify encrypt decrypt derive mac rotate manage list random.`
 			case role != "user" && role != "auditor" && role != "approver":
 				return cli.Usage("role %.40q is not user, auditor or approver", role)
 			case role == "approver" && (len(verbs) > 0 || len(request.Prefixes) > 0):
-				return cli.Hint("nodectl key rule set --approvers names it for a key", cli.Usage("an approver has no verbs and no prefixes"))
+				return cli.Hint("nodectl key rule set --approvers names it for a key",
+					cli.Usage("an approver has no verbs and no prefixes"))
 			case role == "auditor" && (len(verbs) > 0 || len(request.Prefixes) > 0):
 				return cli.Usage("an auditor reads: it has no verbs and no prefixes")
 			case role == "user" && (len(verbs) == 0 || len(request.Prefixes) == 0):
-				return cli.Hint(`--prefix "" is every key, --verbs all is every verb`, cli.Usage("a user wants --prefix and --verbs"))
+				return cli.Hint(`--prefix "" is every key, --verbs all is every verb`,
+					cli.Usage("a user wants --prefix and --verbs"))
 			}
 			var err error
 			if request.Verbs, err = cli.ParseVerbs(verbs); err != nil {
@@ -81,8 +84,9 @@ Verbs: create sign verify encrypt decrypt derive mac rotate manage list random.`
 			}
 			var added api.Client
 			if err := a.Ask(ctx, api.ClientAdd, request, &added); err != nil {
-				return cli.RefusedWith(api.CodeExists, "nodectl client set changes the rights of a client; for a new one choose another name and key, "+
-					"or free them with nodectl client remove", err)
+				return cli.RefusedWith(api.CodeExists,
+					"nodectl client set changes the rights of a client; for a new one choose another name and key, "+
+						"or free them with nodectl client remove", err)
 			}
 			a.Say("added %s %s", added.Role, added.Name)
 			return a.Show(added, func(w io.Writer) { cli.Row(w, added.Fingerprint) })
@@ -114,7 +118,8 @@ func clientList(a *cli.App) *cobra.Command {
 
 func ShowClients(w io.Writer, clients []api.Client) {
 	cli.Head(w, "NAME", "ROLE", "PREFIXES", "VERBS", cli.Column{Name: "FINGERPRINT", Optional: 3},
-		cli.Column{Name: "ADDED-BY", Plain: "ADDED BY", Optional: 1}, cli.Column{Name: "RIGHTS-FROM", Plain: "RIGHTS FROM", Optional: 2})
+		cli.Column{Name: "ADDED-BY", Plain: "ADDED BY", Optional: 1},
+		cli.Column{Name: "RIGHTS-FROM", Plain: "RIGHTS FROM", Optional: 2})
 	for _, c := range clients {
 		cli.Row(w, c.Name, c.Role, cli.Prefixes(c.Prefixes), verbsOf(c), c.Fingerprint, c.Added, c.Granted)
 	}
@@ -138,7 +143,7 @@ func clientRemove(a *cli.App) *cobra.Command {
 		Example: "  nodectl client remove app",
 		RunE: func(c *cobra.Command, args []string) error {
 			return a.InSession(c, func(ctx context.Context, s *cli.Session) error {
-				removed := clientCalled(ctx, s, args[0])
+				removed := findClient(ctx, s, args[0])
 				var ack api.Ack
 				if err := s.Call(ctx, api.ClientRemove, api.ClientRemoveRequest{Client: args[0]}, &ack); err != nil {
 					return err
@@ -147,7 +152,8 @@ func clientRemove(a *cli.App) *cobra.Command {
 					a.Say("dropped its limit on %s: %s", l.Keys, limitText(l))
 				}
 				if len(removed.Limits) > 0 {
-					a.Say("a client that is added again has no limits; nodectl client set changes rights and keeps them")
+					a.Say("a client that is added again has no limits; " +
+						"nodectl client set changes rights and keeps them")
 				}
 				named := ceremonycmd.KeysNaming(ctx, s, removed.Name, removed.Fingerprint)
 				for _, warning := range append(ceremonycmd.StrandedWithout(ctx, s, args[0]), named...) {

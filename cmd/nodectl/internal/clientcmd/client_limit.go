@@ -39,7 +39,8 @@ before they begin end on the next day. nodectl client list shows the limits.`,
 				return err
 			}
 			if rate == "" && hours == "" && days == "" {
-				return cli.Hint("nodectl client unlimit removes a limit", cli.Usage("client limit wants --rate, --hours or --days"))
+				return cli.Hint("nodectl client unlimit removes a limit",
+					cli.Usage("client limit wants --rate, --hours or --days"))
 			}
 			if limit.Count, limit.PerSeconds, err = parseRate(rate); err != nil {
 				return err
@@ -47,7 +48,9 @@ before they begin end on the next day. nodectl client list shows the limits.`,
 			if limit.Hours, err = parseHours(hours, days, zone); err != nil {
 				return err
 			}
-			return a.InSession(c, func(ctx context.Context, s *cli.Session) error { return setLimit(ctx, s, args[0], limit) })
+			return a.InSession(c, func(ctx context.Context, s *cli.Session) error {
+				return setLimit(ctx, s, args[0], limit)
+			})
 		},
 	}
 	c.Flags().StringVar(&prefix, "prefix", "", "`PREFIX` of key names, instead of KEY; \"\" is every key")
@@ -59,7 +62,7 @@ before they begin end on the next day. nodectl client list shows the limits.`,
 }
 
 func setLimit(ctx context.Context, s *cli.Session, name string, limit api.Limit) error {
-	before := clientCalled(ctx, s, name).Limits
+	before := findClient(ctx, s, name).Limits
 	var client api.Client
 	if err := s.Call(ctx, api.ClientLimit, api.ClientLimitRequest{Client: name, Limit: limit}, &client); err != nil {
 		return err
@@ -73,8 +76,9 @@ func setLimit(ctx context.Context, s *cli.Session, name string, limit api.Limit)
 	return s.App.Show(client, func(w io.Writer) { showLimits(w, client) })
 }
 
-// clientCalled finds a client by its name or fingerprint. It returns an empty one if the list fails, which must not prevent a removal.
-func clientCalled(ctx context.Context, s *cli.Session, client string) api.Client {
+// findClient finds a client by its name or fingerprint. It returns an empty one if the list fails,
+// which must not prevent a removal.
+func findClient(ctx context.Context, s *cli.Session, client string) api.Client {
 	var list api.Clients
 	if _, err := s.Do(ctx, api.ClientList, nil, &list); err != nil {
 		return api.Client{}
@@ -118,7 +122,8 @@ func clientUnlimit(a *cli.App) *cobra.Command {
 				return err
 			}
 			var client api.Client
-			if err := a.Ask(ctx, api.ClientUnlimit, api.ClientUnlimitRequest{Client: args[0], Keys: keys}, &client); err != nil {
+			request := api.ClientUnlimitRequest{Client: args[0], Keys: keys}
+			if err := a.Ask(ctx, api.ClientUnlimit, request, &client); err != nil {
 				return cli.RefusedWith(api.CodeNotFound, "nodectl client list shows the limits", err)
 			}
 			a.Say("removed the limit of %s on %s", client.Name, keys)
@@ -133,7 +138,8 @@ func clientUnlimit(a *cli.App) *cobra.Command {
 func limitedKeys(c *cobra.Command, args []string, prefix string) (string, error) {
 	switch named := len(args) == 2; {
 	case named == c.Flags().Changed("prefix"):
-		return "", cli.Hint(`--prefix "" is every key`, cli.Usage("client %s wants a key's name after the client, or --prefix", c.Name()))
+		return "", cli.Hint(`--prefix "" is every key`,
+			cli.Usage("client %s wants a key's name after the client, or --prefix", c.Name()))
 	case named:
 		return args[1], nil
 	}
@@ -152,7 +158,8 @@ func warnOfNoEffect(ctx context.Context, s *cli.Session, limit api.Limit) {
 		a.Say("warning: key %s needs approvals, and a rate does not count approved uses", keys)
 	}
 	if errors.Is(err, &api.Error{Code: api.CodeNotFound}) {
-		a.Say("warning: there is no key %s: the limit restricts nothing until it is made; for all keys that begin so, use --prefix", keys)
+		a.Say("warning: there is no key %s: the limit restricts nothing until it is made; for all keys that begin so, "+
+			"use --prefix", keys)
 	}
 }
 
@@ -222,7 +229,8 @@ func parseDays(text string) (names []string, err error) {
 		}
 		first, last := index(from), index(until)
 		if first < 0 || last < 0 {
-			return nil, cli.Usage("--days %.40q: want mon, tue, wed, thu, fri, sat or sun, as in mon-fri or sat,sun", text)
+			return nil,
+				cli.Usage("--days %.40q: want mon, tue, wed, thu, fri, sat or sun, as in mon-fri or sat,sun", text)
 		}
 		for i := range (last-first+7)%7 + 1 {
 			names = append(names, week[(first+i)%7][:3])

@@ -16,7 +16,8 @@ func TestRatesAndDaysAreRead(t *testing.T) {
 		}
 	}
 	for text, want := range map[string]string{
-		"mon-fri": "mon tue wed thu fri", "Sat, Sunday": "sat sun", "fri-mon,wed": "fri sat sun mon wed", "mo": "", "mon-": "", "mon,": "",
+		"mon-fri": "mon tue wed thu fri", "Sat, Sunday": "sat sun", "fri-mon,wed": "fri sat sun mon wed", "mo": "",
+		"mon-": "", "mon,": "",
 	} {
 		if days, err := parseDays(text); strings.Join(days, " ") != want || (err != nil) != (want == "") {
 			t.Errorf("%q: %v, %v", text, days, err)

@@ -28,7 +28,8 @@ other flags add or remove some. Every verb holds under every prefix.`,
 		Args: cobra.ExactArgs(1),
 		RunE: func(c *cobra.Command, args []string) (err error) {
 			request.Client = args[0]
-			if len(slices.Concat(request.Prefixes, request.AddPrefixes, request.RemovePrefixes, verbs, add, remove)) == 0 {
+			changes := slices.Concat(request.Prefixes, request.AddPrefixes, request.RemovePrefixes, verbs, add, remove)
+			if len(changes) == 0 {
 				return cli.Usage("client set wants --prefix, --verbs, or one of the flags that add or remove them")
 			}
 			if request.Verbs, err = cli.ParseVerbs(verbs); err != nil {
@@ -43,7 +44,8 @@ other flags add or remove some. Every verb holds under every prefix.`,
 			return a.InSession(c, func(ctx context.Context, s *cli.Session) error {
 				var change api.ClientChange
 				if err := s.Call(ctx, api.ClientSet, request, &change); err != nil {
-					return cli.RefusedWith(api.CodeNotFound, "nodectl client list shows the clients and their prefixes", err)
+					return cli.RefusedWith(api.CodeNotFound,
+						"nodectl client list shows the clients and their prefixes", err)
 				}
 				for _, line := range changesOf(change.Before, change.After) {
 					a.Say("%s", line)
@@ -52,7 +54,8 @@ other flags add or remove some. Every verb holds under every prefix.`,
 			})
 		},
 	}
-	c.Flags().StringArrayVar(&request.Prefixes, "prefix", nil, "`PREFIX` instead of all present ones; again for more; \"\" is every key")
+	c.Flags().StringArrayVar(&request.Prefixes, "prefix", nil,
+		"`PREFIX` instead of all present ones; again for more; \"\" is every key")
 	c.Flags().StringArrayVar(&request.AddPrefixes, "add-prefix", nil, "`PREFIX` to add; again for more")
 	c.Flags().StringArrayVar(&request.RemovePrefixes, "remove-prefix", nil, "`PREFIX` to remove; again for more")
 	c.Flags().StringSliceVar(&verbs, "verbs", nil, "`VERBS` instead of all present ones, comma separated, or all")
@@ -86,7 +89,8 @@ func changesOf(before, after api.Client) (lines []string) {
 			limited, isPrefix := strings.CutSuffix(l.Keys, "*")
 			return isPrefix && strings.HasPrefix(prefix, limited)
 		}) {
-			lines = append(lines, fmt.Sprintf("warning: none of its limits covers all of %s*: see nodectl client limit", prefix))
+			lines = append(lines,
+				fmt.Sprintf("warning: none of its limits covers all of %s*: see nodectl client limit", prefix))
 		}
 	}
 	return lines

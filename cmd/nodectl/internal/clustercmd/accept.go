@@ -33,12 +33,15 @@ the cluster file.`,
 			for _, name := range names {
 				m, err := cli.FindMember(file.Cluster.Members, name)
 				if err != nil {
-					return cli.Hint("nodectl cluster refresh brings the cluster file up to date, and lists its members", err)
+					return cli.Hint("nodectl cluster refresh brings the cluster file up to date, "+
+						"and lists its members", err)
 				}
 				named = append(named, m)
 			}
 			members := append([]api.Endpoint{}, a.NewMembers(file)...)
-			members = slices.DeleteFunc(members, func(m api.Endpoint) bool { return named != nil && !slices.Contains(named, m) })
+			members = slices.DeleteFunc(members, func(m api.Endpoint) bool {
+				return named != nil && !slices.Contains(named, m)
+			})
 			accepted := struct {
 				Accepted []api.Endpoint `json:"accepted"`
 			}{members}

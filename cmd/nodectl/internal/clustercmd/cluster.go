@@ -13,10 +13,25 @@ import (
 
 // Command returns nodectl cluster.
 func Command(a *cli.App) *cobra.Command {
-	return cli.Noun("cluster", "the cluster and its members", clusterInit(a), clusterToken(a), clusterJoin(a),
-		clusterMembers(a), clusterRemove(a), clusterLeave(a), clusterRotateKey(a), clusterReconnect(a), clusterStatus(a),
-		diagnose.ClusterDiagnose(a), clusterRefresh(a), clusterAccept(a),
-		backupcmd.BackupCommand(a), backupcmd.RestoreCommand(a), backupcmd.RecoverCommand(a), backupcmd.GoOnCommand(a), clusterUpgrade(a))
+	return cli.Noun("cluster", "the cluster and its members",
+		clusterInit(a),
+		clusterToken(a),
+		clusterJoin(a),
+		clusterMembers(a),
+		clusterRemove(a),
+		clusterLeave(a),
+		clusterRotateKey(a),
+		clusterReconnect(a),
+		clusterStatus(a),
+		diagnose.ClusterDiagnose(a),
+		clusterRefresh(a),
+		clusterAccept(a),
+		backupcmd.BackupCommand(a),
+		backupcmd.RestoreCommand(a),
+		backupcmd.RecoverCommand(a),
+		backupcmd.GoOnCommand(a),
+		clusterUpgrade(a),
+	)
 }
 
 // askSocket sends one request to a node over its own socket.

@@ -29,7 +29,8 @@ func clusterInit(a *cli.App) *cobra.Command {
 operators. Writes the cluster file, which holds addresses, the node's fingerprint
 and the operator set, but no secret. Operators and clients need a copy of it.`,
 		Example: `  nodectl --addr unix:/run/keycustodian/socket cluster init --operator alice.pem.pub
-  nodectl --addr unix:/run/keycustodian/socket cluster init --operator alice.pem.pub --operator bob.pem.pub --operator carol.pem.pub --approvals 2`,
+  nodectl --addr unix:/run/keycustodian/socket cluster init --operator alice.pem.pub ` +
+			`--operator bob.pem.pub --operator carol.pem.pub --approvals 2`,
 		Args: cobra.NoArgs,
 		RunE: func(c *cobra.Command, _ []string) error {
 			ctx, cancel := a.Context(c)
@@ -53,23 +54,25 @@ and the operator set, but no secret. Operators and clients need a copy of it.`,
 				out = a.ClusterPath()
 			}
 			if _, err := os.Lstat(out); !errors.Is(err, fs.ErrNotExist) {
-				return cli.Hint("name another file with --out, or move it away", fmt.Errorf("%s is there already: it belongs to a cluster", out))
+				return cli.Hint("name another file with --out, or move it away",
+					fmt.Errorf("%s is there already: it belongs to a cluster", out))
 			}
 			if dualControl {
 				ceremonycmd.WarnOfOneApproval(a, request.Approvals)
 			}
-			return beginCluster(ctx, a, request, out)
+			return initCluster(ctx, a, request, out)
 		},
 	}
 	c.Flags().StringArrayVar(&operators, "operator", nil, "`FILE.pub` of an operator; again for more")
 	c.Flags().IntVar(&approvals, "approvals", 1, "how `MANY` operators must approve a ceremony")
-	c.Flags().BoolVar(&dualControl, "dual-control", false, "let as many operators approve what gives rights or destroys: see operator policy")
+	c.Flags().BoolVar(&dualControl, "dual-control", false,
+		"let as many operators approve what gives rights or destroys: see operator policy")
 	c.Flags().StringVar(&name, "name", "keycustodian", "`NAME` of the cluster")
 	c.Flags().StringVar(&out, "out", "", "`FILE` of the cluster file; else the one of --cluster")
 	return c
 }
 
-func beginCluster(ctx context.Context, a *cli.App, request api.InitRequest, out string) error {
+func initCluster(ctx context.Context, a *cli.App, request api.InitRequest, out string) error {
 	if err := os.MkdirAll(filepath.Dir(out), 0o700); err != nil {
 		return err
 	}
@@ -92,10 +95,12 @@ func beginCluster(ctx context.Context, a *cli.App, request api.InitRequest, out 
 		return err
 	}
 	if made.Before {
-		a.Say("the node was in cluster %s (%s) already, and nothing was changed there; wrote %s: give operators and clients a copy",
+		a.Say("the node was in cluster %s (%s) already, and nothing was changed there; wrote %s: "+
+			"give operators and clients a copy",
 			made.Cluster.ID, made.Cluster.Name, out)
 	} else {
-		a.Say("made cluster %s (%s); wrote %s: give operators and clients a copy", made.Cluster.ID, made.Cluster.Name, out)
+		a.Say("made cluster %s (%s); wrote %s: give operators and clients a copy",
+			made.Cluster.ID, made.Cluster.Name, out)
 	}
 	if len(made.Cluster.Members) <= 1 || !made.Before {
 		a.Say("next: nodectl cluster token, and on each other node nodectl cluster join; then nodectl dkek create")

@@ -33,7 +33,8 @@ it before they run nodectl cluster accept.`,
 			}
 			var text string
 			if file != "" {
-				content, err := a.ReadText(ctx, file, 4096, "that is no join token: give the file with what nodectl cluster token printed")
+				content, err := a.ReadText(ctx, file, 4096,
+					"that is no join token: give the file with what nodectl cluster token printed")
 				if err != nil {
 					return cli.SecretFileError("--token-file", err, secret.ShownKeyPath)
 				}
@@ -50,7 +51,8 @@ it before they run nodectl cluster accept.`,
 			var joined api.JoinResponse
 			if err := askSocket(ctx, a, api.ClusterJoin, api.JoinRequest{Token: text}, &joined); err != nil {
 				for _, code := range []api.Code{api.CodeNotFound, api.CodeNotAllowed, api.CodeExpired} {
-					err = cli.RefusedWith(code, "a token works once, and until it expires: ask an operator for another, nodectl cluster token", err)
+					err = cli.RefusedWith(code, "a token works once, and until it expires: "+
+						"ask an operator for another, nodectl cluster token", err)
 				}
 				return err
 			}
@@ -60,8 +62,10 @@ it before they run nodectl cluster accept.`,
 				return a.Show(joined, func(w io.Writer) { cli.Row(w, joined.Node) })
 			}
 			a.Say("node %s joined cluster %s. next: nodectl dkek create; if there is a DKEK already, "+
-				"nodectl dkek reshare gives the node a share, and nodectl device replace fills its device", joined.Node, joined.Cluster.ID)
-			a.Say("if the cluster has keys, make a backup now (nodectl cluster backup): this node cannot restore earlier ones")
+				"nodectl dkek reshare gives the node a share, and nodectl device replace fills its device",
+				joined.Node, joined.Cluster.ID)
+			a.Say("if the cluster has keys, make a backup now (nodectl cluster backup): " +
+				"this node cannot restore earlier ones")
 			return a.Show(joined, func(w io.Writer) { cli.Row(w, joined.Node) })
 		},
 	}
@@ -74,7 +78,8 @@ it before they run nodectl cluster accept.`,
 func sayOwnKey(ctx context.Context, a *cli.App) {
 	var status api.Status
 	if err := askSocket(ctx, a, api.ClusterStatus, nil, &status); err != nil {
-		a.Say("note: the node did not tell its key: %s; nodectl cluster status -o wide shows it", api.Plain(err.Error()))
+		a.Say("note: the node did not tell its key: %s; nodectl cluster status -o wide shows it",
+			api.Plain(err.Error()))
 		return
 	}
 	a.Say("this is %s: each operator compares that key before nodectl cluster accept",

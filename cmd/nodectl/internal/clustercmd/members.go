@@ -26,7 +26,8 @@ func clusterMembers(a *cli.App) *cobra.Command {
 }
 
 func ShowMembers(w io.Writer, members []api.Member) {
-	cli.Head(w, "NAME", cli.Column{Name: "ID", ID: true, Optional: 1}, "ADDRESS", cli.Column{Name: "SUFFRAGE", Plain: "ROLE"}, "STATE",
+	cli.Head(w, "NAME", cli.Column{Name: "ID", ID: true, Optional: 1}, "ADDRESS",
+		cli.Column{Name: "SUFFRAGE", Plain: "ROLE"}, "STATE",
 		"REACHABLE", cli.Column{Name: "FINGERPRINT", ID: true, Optional: 2})
 	for _, m := range members {
 		suffrage := m.Suffrage

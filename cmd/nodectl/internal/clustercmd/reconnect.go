@@ -13,7 +13,8 @@ import (
 
 func clusterReconnect(a *cli.App) *cobra.Command {
 	return &cobra.Command{
-		Use: "reconnect HOST:PORT...", Short: "tell a node where other members are now, over that node's socket", Args: cobra.MinimumNArgs(1),
+		Use: "reconnect HOST:PORT...", Short: "tell a node where other members are now, over that node's socket",
+		Args: cobra.MinimumNArgs(1),
 		Long: `Tells the node whose socket --addr names one or more addresses at which other
 members are now. Use it when members moved while others were down, so that they do
 not find each other. One address that leads to any member is enough, since members
@@ -26,7 +27,8 @@ can be repeated, and exits 1 where no member answers at any of the addresses.`,
 			ctx, cancel := a.Context(c)
 			defer cancel()
 			var found api.ReconnectResponse
-			if err := askSocket(ctx, a, api.ClusterReconnect, api.ReconnectRequest{Addresses: addresses}, &found); err != nil {
+			request := api.ReconnectRequest{Addresses: addresses}
+			if err := askSocket(ctx, a, api.ClusterReconnect, request, &found); err != nil {
 				return err
 			}
 			err := a.Show(found, func(w io.Writer) {
@@ -35,8 +37,10 @@ can be repeated, and exits 1 where no member answers at any of the addresses.`,
 					cli.Row(w, answer.Address, answer.Name, answer.Node, api.OneLine(answer.Error))
 				}
 			})
-			if err == nil && !slices.ContainsFunc(found.Answers, func(answer api.ReconnectAnswer) bool { return answer.Node != "" }) {
-				err = cli.Hint("give the present address of a running member: advertise or listen in its configuration", errors.New("no member answers there"))
+			isMember := func(answer api.ReconnectAnswer) bool { return answer.Node != "" }
+			if err == nil && !slices.ContainsFunc(found.Answers, isMember) {
+				err = cli.Hint("give the present address of a running member: advertise or listen in its configuration",
+					errors.New("no member answers there"))
 			}
 			return err
 		},

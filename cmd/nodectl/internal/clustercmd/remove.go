@@ -52,13 +52,16 @@ node-1 a second time must not remove node-10.`,
 					return err
 				}
 				var ack api.Ack
-				if err := s.Call(ctx, api.MemberRemove, api.MemberRemoveRequest{Node: m.ID, AcceptLoss: acceptLoss}, &ack); err != nil {
+				request := api.MemberRemoveRequest{Node: m.ID, AcceptLoss: acceptLoss}
+				if err := s.Call(ctx, api.MemberRemove, request, &ack); err != nil {
 					return err
 				}
-				dropped(ctx, s)
+				refreshAfterRemoval(ctx, s)
 				devicecmd.SayRemoved(ctx, s, m)
-				return a.Done(ack, "removed %s; if nodectl dkek status still names it as a holder, nodectl dkek reshare makes its share worthless, "+
-					"but not its device. The other operators run nodectl cluster refresh before they approve anything", m.Name)
+				return a.Done(ack, "removed %s; if nodectl dkek status still names it as a holder, "+
+					"nodectl dkek reshare makes its share worthless, "+
+					"but not its device. The other operators run nodectl cluster refresh before they approve anything",
+					m.Name)
 			})
 		},
 	}
@@ -88,7 +91,8 @@ whole name, or at least 4 characters of its ID.`,
 			if err != nil {
 				return err
 			}
-			if err := a.Confirm(ctx, fmt.Sprintf("member %s (%s) leaves for ever, with its share", m.Name, m.ID)); err != nil {
+			what := fmt.Sprintf("member %s (%s) leaves for ever, with its share", m.Name, m.ID)
+			if err := a.Confirm(ctx, what); err != nil {
 				return err
 			}
 			only := *a // the request is for that node alone
@@ -105,7 +109,7 @@ whole name, or at least 4 characters of its ID.`,
 				return errors.Join(left, err)
 			}
 			defer s.Close()
-			dropped(ctx, s)
+			refreshAfterRemoval(ctx, s)
 			if left != nil && slices.Contains(s.Members(), m) {
 				return left
 			}
@@ -130,9 +134,9 @@ func otherAddresses(members []api.Endpoint, but api.Endpoint) string {
 	return strings.Join(addresses, ",")
 }
 
-// dropped removes a member from the cluster file after this command has removed it from the
+// refreshAfterRemoval removes a member from the cluster file after this command has removed it from the
 // cluster. If that fails, the command still succeeds.
-func dropped(ctx context.Context, s *cli.Session) {
+func refreshAfterRemoval(ctx context.Context, s *cli.Session) {
 	s.App.Trusting = true
 	if err := s.Freshen(ctx); err != nil {
 		s.App.Say("note: the cluster file was not refreshed: %s", api.Plain(err.Error()))

@@ -21,7 +21,8 @@ import (
 func clusterStatus(a *cli.App) *cobra.Command {
 	var wait bool
 	c := &cobra.Command{
-		Use: "status", Short: "show the cluster's state, what can still be lost and whether a restore would work", Args: cobra.NoArgs,
+		Use: "status", Short: "show the cluster's state, what can still be lost and whether a restore would work",
+		Args: cobra.NoArgs,
 		Example: `  nodectl cluster status
   nodectl cluster status -o json
   nodectl cluster status --wait --timeout 2m`,
@@ -46,7 +47,8 @@ It does not wait for devices.`,
 				return err
 			}
 			return a.Show(st, func(w io.Writer) {
-				if a.Output == "wide" && st.Node.Fingerprint != "" { // the table of members has the keys that the leader sent
+				// The table of members has the keys that the leader sent.
+				if a.Output == "wide" && st.Node.Fingerprint != "" {
 					cli.Row(w, "own key", st.Node.Fingerprint+" of "+st.Node.Name)
 				}
 				showStatus(w, st)
@@ -64,7 +66,8 @@ func showStatus(w io.Writer, st api.Status) {
 	if !st.Quorum {
 		quorum = "NO: changes are refused"
 		if st.StateAgeSeconds >= 0 {
-			quorum += ", last heard " + words.Duration(time.Duration(math.Round(st.StateAgeSeconds))*time.Second) + " ago"
+			age := time.Duration(math.Round(st.StateAgeSeconds)) * time.Second
+			quorum += ", last heard " + words.Duration(age) + " ago"
 		}
 	}
 	cli.Row(w, "quorum", quorum)
@@ -89,7 +92,8 @@ func showStatus(w io.Writer, st api.Status) {
 	}
 	rowOfState("command version", versionRow(st))
 	if st.UpgradeTo > 0 {
-		cli.Row(w, "  not enabled", fmt.Sprintf("version %d, which all members read: nodectl cluster upgrade enables its features", st.UpgradeTo))
+		cli.Row(w, "  not enabled", fmt.Sprintf("version %d, which all members read: "+
+			"nodectl cluster upgrade enables its features", st.UpgradeTo))
 	}
 	rowOfState("operators", fmt.Sprintf("%d of %d must approve", st.Approvals, st.Operators))
 	keys := fmt.Sprintf("%d, %s, %d pending deletion, %d on fewer devices than wanted, %d with no second home",
@@ -107,7 +111,8 @@ func showStatus(w io.Writer, st api.Status) {
 		approvers = ", " + words.Count(*n, "approver's key", "approvers' keys")
 	}
 	rowOfState("can still be lost", fmt.Sprintf("%s (%s, %s), %s%s",
-		words.Count(st.CanLose.Nodes, "node"), words.Count(st.CanLose.Voters, "voter"), words.Count(st.CanLose.Shares, "share"),
+		words.Count(st.CanLose.Nodes, "node"), words.Count(st.CanLose.Voters, "voter"),
+		words.Count(st.CanLose.Shares, "share"),
 		words.Count(st.CanLose.Operators, "operator's key", "operators' keys"), approvers))
 	restore := "works now"
 	if !st.Restore.Possible {
@@ -119,7 +124,8 @@ func showStatus(w io.Writer, st api.Status) {
 		if len(st.Restore.Holders) > 0 {
 			holders = strings.Join(st.Restore.Holders, ", ")
 		}
-		cli.Row(w, "  needs", fmt.Sprintf("%d of %s, and %s", st.Restore.Needed, holders, words.Count(st.Restore.Approvals, "operator")))
+		cli.Row(w, "  needs",
+			fmt.Sprintf("%d of %s, and %s", st.Restore.Needed, holders, words.Count(st.Restore.Approvals, "operator")))
 	}
 	if st.Backup != nil {
 		row := cli.When(st.Backup.At) + " by " + st.Backup.By
@@ -135,7 +141,8 @@ func showStatus(w io.Writer, st api.Status) {
 	}
 	showDrills(w, st.Drills)
 	for _, c := range st.Ceremonies {
-		cli.Row(w, "open ceremony", fmt.Sprintf("%s %s, %d of %s", c.ID, c.Kind, len(c.Approvals), words.Count(c.Needed, "approval")))
+		cli.Row(w, "open ceremony",
+			fmt.Sprintf("%s %s, %d of %s", c.ID, c.Kind, len(c.Approvals), words.Count(c.Needed, "approval")))
 	}
 	for _, warning := range st.Warnings {
 		cli.Row(w, "warning", warning)
@@ -160,7 +167,8 @@ func showDrills(w io.Writer, d *api.Drills) {
 	}
 	cli.Row(w, "last good drill", last)
 	if d.EverySeconds > 0 {
-		cli.Row(w, "  scheduled", fmt.Sprintf("every %s, at %s", words.Duration(time.Duration(d.EverySeconds)*time.Second), strings.Join(d.Nodes, " or ")))
+		cli.Row(w, "  scheduled", fmt.Sprintf("every %s, at %s",
+			words.Duration(time.Duration(d.EverySeconds)*time.Second), strings.Join(d.Nodes, " or ")))
 	}
 }
 

@@ -12,8 +12,10 @@ import (
 // was one, and if no holder answers it names none.
 func TestStatusOfANodeThatIsAlone(t *testing.T) {
 	st := api.Status{
-		Node: api.NodeStatus{Name: "node-1", State: api.StateSealed, Missing: "sealed: its seal secret is missing"}, Leader: "id",
-		Members: []api.Member{{ID: "id", Name: "node-3"}}, Restore: api.Restore{Needed: 2, Approvals: 1, Why: "nobody answers"},
+		Node:    api.NodeStatus{Name: "node-1", State: api.StateSealed, Missing: "sealed: its seal secret is missing"},
+		Leader:  "id",
+		Members: []api.Member{{ID: "id", Name: "node-3"}},
+		Restore: api.Restore{Needed: 2, Approvals: 1, Why: "nobody answers"},
 	}
 	var text strings.Builder
 	showStatus(&text, st)
@@ -25,10 +27,13 @@ func TestStatusOfANodeThatIsAlone(t *testing.T) {
 			t.Errorf("lacks %q:\n%s", line, text.String())
 		}
 	}
-	st.Node.State, st.Node.Missing, st.Quorum, st.Restore.Holders = api.StateUnready, "the log cannot be written", true, []string{"node-1", "node-2"}
+	st.Node.State, st.Node.Missing = api.StateUnready, "the log cannot be written"
+	st.Quorum, st.Restore.Holders = true, []string{"node-1", "node-2"}
 	text.Reset()
 	showStatus(&text, st)
-	for _, line := range []string{"node-1, unready: the log cannot be written\n", "leader\tnode-3\n", "2 of node-1, node-2, and"} {
+	for _, line := range []string{
+		"node-1, unready: the log cannot be written\n", "leader\tnode-3\n", "2 of node-1, node-2, and",
+	} {
 		if !strings.Contains(text.String(), line) {
 			t.Errorf("lacks %q:\n%s", line, text.String())
 		}
@@ -47,7 +52,9 @@ func TestStatusNamesTheHostsLeader(t *testing.T) {
 func TestStatusShowsTheEscrow(t *testing.T) {
 	for want, escrow := range map[string]*api.Escrow{
 		"escrow\tnone known\n": nil,
-		"escrow\tany 2 of alice, bob, carol, made 2001-09-09T01:46:40Z\n": {Threshold: 2, People: []string{"alice", "bob", "carol"}, At: time.Unix(1e9, 0)},
+		"escrow\tany 2 of alice, bob, carol, made 2001-09-09T01:46:40Z\n": {
+			Threshold: 2, People: []string{"alice", "bob", "carol"}, At: time.Unix(1e9, 0),
+		},
 	} {
 		var out strings.Builder
 		showStatus(&out, api.Status{DKEK: api.DKEK{State: "proven", Escrow: escrow}})

@@ -10,8 +10,8 @@ import (
 	"github.com/keycustodian/keycustodian/node/api"
 )
 
-// statusPause is the time between two requests of cluster status --wait.
-const statusPause = 250 * time.Millisecond
+// pollInterval is the time between two requests of cluster status --wait.
+const pollInterval = 250 * time.Millisecond
 
 // awaitStatus asks for the status until it comes from a state that a quorum has just confirmed.
 func awaitStatus(ctx context.Context, a *cli.App) (api.Status, error) {
@@ -38,12 +38,15 @@ func awaitStatus(ctx context.Context, a *cli.App) (api.Status, error) {
 		}
 		line.Show("waiting: " + api.OneLine(reason))
 		select {
-		case <-time.After(statusPause):
+		case <-time.After(pollInterval):
 		case <-ctx.Done():
 			if !errors.Is(ctx.Err(), context.DeadlineExceeded) {
 				return api.Status{}, ctx.Err()
 			}
-			return api.Status{}, &api.Error{Code: api.CodeNoQuorum, Message: "gave up waiting: " + reason, Hint: "nodectl cluster diagnose says what is wrong"}
+			return api.Status{}, &api.Error{
+				Code: api.CodeNoQuorum, Message: "gave up waiting: " + reason,
+				Hint: "nodectl cluster diagnose says what is wrong",
+			}
 		}
 	}
 }

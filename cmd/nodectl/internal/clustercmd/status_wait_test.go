@@ -15,7 +15,9 @@ func TestStatusWaitsForTheNewestState(t *testing.T) {
 		"a is catching up": func(st *api.Status) { st.StateAgeSeconds = 0.001 },
 		"a is sealed":      func(st *api.Status) { st.Cluster.ID, st.Node.State = "", api.StateSealed },
 	} {
-		st := api.Status{Cluster: api.Cluster{ID: "c"}, Node: api.NodeStatus{Name: "a"}, Quorum: true, Members: []api.Member{{}}}
+		st := api.Status{
+			Cluster: api.Cluster{ID: "c"}, Node: api.NodeStatus{Name: "a"}, Quorum: true, Members: []api.Member{{}},
+		}
 		change(&st)
 		if got := whyNotConfirmed(st); got != want {
 			t.Errorf("got %q, want %q", got, want)

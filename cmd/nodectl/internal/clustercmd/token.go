@@ -41,12 +41,14 @@ used. The operator set in the token is the one that you have pinned.`,
 					return err
 				}
 			}
-			return makeToken(ctx, a, api.TokenCreateRequest{Name: name, ExpiresSeconds: int64(expires / time.Second)}, via)
+			request := api.TokenCreateRequest{Name: name, ExpiresSeconds: int64(expires / time.Second)}
+			return makeToken(ctx, a, request, via)
 		},
 	}
 	cli.SecondsVar(c.Flags(), &expires, "expires", time.Hour, "the token works for `DURATION`")
 	c.Flags().StringVar(&name, "name", "", "`NAME` for the list of tokens")
-	c.Flags().StringVar(&via, "via", "", "`NODE` that lets the new node join; else the first in the cluster file that answers")
+	c.Flags().StringVar(&via, "via", "",
+		"`NODE` that lets the new node join; else the first in the cluster file that answers")
 	c.AddCommand(tokenList(a), tokenRemove(a))
 	return ceremonycmd.Guarded(a, c)
 }
@@ -70,7 +72,9 @@ func makeToken(ctx context.Context, a *cli.App, request api.TokenCreateRequest, 
 	if err != nil {
 		return err
 	}
-	token := &api.JoinToken{Cluster: set.Cluster, Address: peer, Fingerprint: fingerprint, Govern: set.Number, Operators: set.Digest()}
+	token := &api.JoinToken{
+		Cluster: set.Cluster, Address: peer, Fingerprint: fingerprint, Govern: set.Number, Operators: set.Digest(),
+	}
 	rand.Read(token.Secret[:])
 	defer clear(token.Secret[:])
 	registered, err := transport.TokenFingerprint(token.Secret[:])
@@ -86,14 +90,15 @@ func makeToken(ctx context.Context, a *cli.App, request api.TokenCreateRequest, 
 	if err := s.Call(ctx, api.TokenCreate, request, &made); err != nil {
 		return err
 	}
-	hideOutput(a.Out)
-	a.Say("the token works once, until %s; anybody who has it can add one node: keep it secret", cli.When(made.ExpiresAt))
+	restrictOutputFile(a.Out)
+	a.Say("the token works once, until %s; anybody who has it can add one node: keep it secret",
+		cli.When(made.ExpiresAt))
 	return a.Show(map[string]any{"token": text, "fingerprint": request.Fingerprint, "expires_at": made.ExpiresAt},
 		func(w io.Writer) { cli.Row(w, text) })
 }
 
-// hideOutput takes the rights of other users from an empty file to which the shell sends the output.
-func hideOutput(out io.Writer) {
+// restrictOutputFile removes group and world permissions from an empty file to which stdout is redirected.
+func restrictOutputFile(out io.Writer) {
 	file, ok := out.(*os.File)
 	if !ok {
 		return
@@ -155,7 +160,8 @@ func tokenList(a *cli.App) *cobra.Command {
 				return err
 			}
 			return a.Show(list, func(w io.Writer) {
-				cli.Head(w, cli.Column{Name: "FINGERPRINT", ID: true}, "NAME", "EXPIRES", "USED", cli.Column{Name: "MADE-BY", Plain: "MADE BY"})
+				cli.Head(w, cli.Column{Name: "FINGERPRINT", ID: true}, "NAME", "EXPIRES", "USED",
+					cli.Column{Name: "MADE-BY", Plain: "MADE BY"})
 				for _, t := range list.Tokens {
 					cli.Row(w, t.Fingerprint, t.Name, cli.When(t.ExpiresAt), cli.YesNo(t.Used), t.Made)
 				}

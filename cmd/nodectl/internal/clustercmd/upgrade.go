@@ -33,10 +33,12 @@ machines of operators, approvers and backup jobs. See docs/upgrade.md.`,
 				}
 				result := api.Upgrade{CommandVersion: newest}
 				if newest == status.CommandVersion && status.Quorum {
-					return a.Done(result, "nothing to do: the cluster is at command version %d, and no member reads a newer one", newest)
+					return a.Done(result,
+						"nothing to do: the cluster is at command version %d, and no member reads a newer one", newest)
 				}
-				if err := a.Confirm(ctx, fmt.Sprintf("the cluster goes to command version %d for good: nodes of older releases cannot return, "+
-					"and an older nodectl cannot make backups", newest)); err != nil {
+				what := fmt.Sprintf("the cluster goes to command version %d for good: "+
+					"nodes of older releases cannot return, and an older nodectl cannot make backups", newest)
+				if err := a.Confirm(ctx, what); err != nil {
 					return err
 				}
 				if err := s.Call(ctx, api.ClusterUpgrade, api.UpgradeRequest{}, &result); err != nil {

@@ -47,13 +47,16 @@ func (c *collector) after(cycles, allocated, live uint64) {
 
 // Tune saves a busy process processor time, and a calm one with many keys memory. It never returns.
 func Tune() {
-	figures := []metrics.Sample{{Name: "/gc/cycles/automatic:gc-cycles"}, {Name: "/gc/heap/allocs:bytes"}, {Name: "/gc/heap/live:bytes"}}
+	figures := []metrics.Sample{
+		{Name: "/gc/cycles/automatic:gc-cycles"}, {Name: "/gc/heap/allocs:bytes"}, {Name: "/gc/heap/live:bytes"},
+	}
 	metrics.Read(figures)
 	c := collector{percent: usualPercent}
 	for range time.Tick(time.Second) {
 		percent, cycles, allocated := c.percent, figures[0].Value.Uint64(), figures[1].Value.Uint64()
 		metrics.Read(figures)
-		if c.after(figures[0].Value.Uint64()-cycles, figures[1].Value.Uint64()-allocated, figures[2].Value.Uint64()); c.percent == percent {
+		c.after(figures[0].Value.Uint64()-cycles, figures[1].Value.Uint64()-allocated, figures[2].Value.Uint64())
+		if c.percent == percent {
 			continue
 		}
 		if debug.SetGCPercent(c.percent); c.percent == calmPercent {

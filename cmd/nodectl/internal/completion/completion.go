@@ -18,7 +18,7 @@ type completer func(a *cli.App, prefix string) ([]string, cobra.ShellCompDirecti
 // Register adds shell completion of arguments and flags to every command below c. The words of
 // a command's usage and the names of its flags select the completers. Names of nodes and
 // operators come from the cluster file. Other names come from the cluster, if it answers within
-// completionTime and the caller's key opens without a question.
+// timeout and the caller's key opens without a question.
 func Register(a *cli.App, c *cobra.Command) {
 	for _, verb := range c.Commands() {
 		Register(a, verb)
@@ -80,24 +80,29 @@ func argumentCompleters() map[string]completer {
 
 func flagCompleters() map[string]completer {
 	sources := func(*cli.App, string) ([]string, cobra.ShellCompDirective) {
-		return []string{"file:", "credential:", "fd:", "prompt"}, cobra.ShellCompDirectiveNoFileComp | cobra.ShellCompDirectiveNoSpace
+		return []string{"file:", "credential:", "fd:", "prompt"},
+			cobra.ShellCompDirectiveNoFileComp | cobra.ShellCompDirectiveNoSpace
 	}
 	verbs := fixed(append([]string{"all"}, strings.Split(cli.JoinVerbs(api.Verbs()), ",")...)...)
 	return map[string]completer{
 		"node": nodeNames, "at": nodeNames, "holder": nodeNames, "via": nodeNames, "replaces": nodeNames,
 		"type": fixed(keycmd.TypeNames()...), "hash": fixed(api.SHA256, api.SHA384, api.SHA512, api.SHA1, api.MD5),
 		"add-verbs": verbs, "remove-verbs": verbs, "deletion": keysOrVersions,
-		"client": clientFingerprints, "add-client": clientFingerprints, "remove-client": clientFingerprints, "label": labels,
-		"role": fixed(string(api.User), string(api.Auditor)), "verbs": verbs, "usage": verbs,
+		"client": clientFingerprints, "add-client": clientFingerprints, "remove-client": clientFingerprints,
+		"label": labels,
+		"role":  fixed(string(api.User), string(api.Auditor)), "verbs": verbs, "usage": verbs,
 		"source": sources, "new-source": sources, "present": sources, "new": sources, "seal-source": sources,
 		"passphrase": fixed("prompt"), "operator": publicFiles, "public": publicFiles, "peer": publicFiles,
-		"output": fixed("text", "wide", "json"), "log-level": fixed("debug", "info", "warn", "error"), "log-format": fixed("text", "json"),
+		"output": fixed("text", "wide", "json"), "log-level": fixed("debug", "info", "warn", "error"),
+		"log-format": fixed("text", "json"),
 	}
 }
 
 // completion makes a function for cobra from a completer. The function prints no messages and
 // asks no questions.
-func completion(a *cli.App, offer completer) func(*cobra.Command, []string, string) ([]string, cobra.ShellCompDirective) {
+func completion(
+	a *cli.App, offer completer,
+) func(*cobra.Command, []string, string) ([]string, cobra.ShellCompDirective) {
 	return func(_ *cobra.Command, _ []string, prefix string) ([]string, cobra.ShellCompDirective) {
 		quiet := *a
 		quiet.Err, quiet.Unasked = io.Discard, true

@@ -16,9 +16,9 @@ import (
 )
 
 const (
-	// completionTime is how long a shell waits for names from the cluster.
-	completionTime = 2 * time.Second
-	completionMost = 100
+	// timeout is how long a shell waits for names from the cluster.
+	timeout       = 2 * time.Second
+	maxCandidates = 100
 )
 
 func publicFiles(*cli.App, string) ([]string, cobra.ShellCompDirective) {
@@ -27,7 +27,7 @@ func publicFiles(*cli.App, string) ([]string, cobra.ShellCompDirective) {
 
 // knownCluster is the cluster file, or nil.
 func knownCluster(a *cli.App) *client.ClusterFile {
-	ctx, cancel := context.WithTimeout(context.Background(), completionTime)
+	ctx, cancel := context.WithTimeout(context.Background(), timeout)
 	defer cancel()
 	file, _ := a.ClusterFile(ctx)
 	return file
@@ -52,7 +52,8 @@ func operatorNames(a *cli.App, _ string) (names []string, _ cobra.ShellCompDirec
 }
 
 func keyNames(a *cli.App, prefix string) ([]string, cobra.ShellCompDirective) {
-	return fromCluster(a, api.KeyList, api.KeyListQuery{Prefix: prefix, Limit: completionMost}, func(list api.Keys) (names []string) {
+	query := api.KeyListQuery{Prefix: prefix, Limit: maxCandidates}
+	return fromCluster(a, api.KeyList, query, func(list api.Keys) (names []string) {
 		for _, k := range list.Keys {
 			names = append(names, k.Name+"\t"+k.Type)
 		}
@@ -118,7 +119,8 @@ func clientNames(a *cli.App, _ string) ([]string, cobra.ShellCompDirective) {
 }
 
 func ceremonyIDs(a *cli.App, _ string) ([]string, cobra.ShellCompDirective) {
-	return fromCluster(a, api.CeremonyList, api.CeremonyListQuery{Limit: completionMost}, func(list api.Ceremonies) (ids []string) {
+	query := api.CeremonyListQuery{Limit: maxCandidates}
+	return fromCluster(a, api.CeremonyList, query, func(list api.Ceremonies) (ids []string) {
 		for _, c := range list.Ceremonies {
 			ids = append(ids, c.ID+"\t"+c.Kind+", "+cli.StateOf(c))
 		}
@@ -137,14 +139,15 @@ func tokenFingerprints(a *cli.App, _ string) ([]string, cobra.ShellCompDirective
 
 // fromKeys offers texts about the first api.MaxPage keys under a prefix.
 func fromKeys(a *cli.App, prefix string, texts func(api.Key) []string) (all []string, _ cobra.ShellCompDirective) {
-	ctx, cancel := context.WithTimeout(context.Background(), completionTime)
+	ctx, cancel := context.WithTimeout(context.Background(), timeout)
 	defer cancel()
 	s, err := a.Connect(ctx)
 	if err != nil {
 		return nil, cobra.ShellCompDirectiveNoFileComp
 	}
 	defer s.Close()
-	list, _ := keycmd.Keys(ctx, s, api.KeyListQuery{Prefix: prefix, Limit: api.MaxPage}, api.MaxPage) // the keys that came in time
+	// The keys that came in time.
+	list, _ := keycmd.Keys(ctx, s, api.KeyListQuery{Prefix: prefix, Limit: api.MaxPage}, api.MaxPage)
 	for _, k := range list.Keys {
 		all = append(all, texts(k)...)
 	}
@@ -154,8 +157,10 @@ func fromKeys(a *cli.App, prefix string, texts func(api.Key) []string) (all []st
 
 // fromCluster offers names from the cluster's answer to a query, and none where it does not
 // answer.
-func fromCluster[A any](a *cli.App, route string, query any, names func(A) []string) ([]string, cobra.ShellCompDirective) {
-	ctx, cancel := context.WithTimeout(context.Background(), completionTime)
+func fromCluster[A any](
+	a *cli.App, route string, query any, names func(A) []string,
+) ([]string, cobra.ShellCompDirective) {
+	ctx, cancel := context.WithTimeout(context.Background(), timeout)
 	defer cancel()
 	s, err := a.Connect(ctx)
 	if err != nil {

@@ -12,8 +12,22 @@ import (
 // Command returns nodectl device.
 func Command(a *cli.App, machine *localdevice.Surroundings) *cobra.Command {
 	here := localdevice.SurroundingsOf(a, machine)
-	return cli.Noun("device", "the nodes' HSMs", deviceList(a, here), deviceInfo(a), deviceSpeed(a), deviceReplace(a), ceremonycmd.Guarded(a, deviceWipe(a)),
-		deviceRetire(a), deviceReseal(a), localdevice.DevicePIN(a), deviceEnter(a), deviceAside(a),
-		localdevice.DeviceInit(a), deviceMechanisms(a), deviceObjects(a), localdevice.DeviceEnroll(a),
-		localdevice.DeviceDoctor(a, here), localdevice.DeviceEmulate(a))
+	return cli.Noun("device", "the nodes' HSMs",
+		deviceList(a, here),
+		deviceInfo(a),
+		deviceSpeed(a),
+		deviceReplace(a),
+		ceremonycmd.Guarded(a, deviceWipe(a)),
+		deviceRetire(a),
+		deviceReseal(a),
+		localdevice.DevicePIN(a),
+		deviceEnter(a),
+		deviceAside(a),
+		localdevice.DeviceInit(a),
+		deviceMechanisms(a),
+		deviceObjects(a),
+		localdevice.DeviceEnroll(a),
+		localdevice.DeviceDoctor(a, here),
+		localdevice.DeviceEmulate(a),
+	)
 }

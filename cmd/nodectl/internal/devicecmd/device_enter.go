@@ -25,7 +25,8 @@ func deviceEnter(a *cli.App) *cobra.Command {
 				ctx, cancel := a.Context(c)
 				defer cancel()
 				var health api.Health
-				if err := a.Enter(ctx, s.route, &health, cli.Question{What: s.what, Source: source, Key: s.name == "seal"}); err != nil {
+				question := cli.Question{What: s.what, Source: source, Key: s.name == "seal"}
+				if err := a.Enter(ctx, s.route, &health, question); err != nil {
 					return err
 				}
 				a.Say("the node is %s", health.State)
@@ -41,20 +42,24 @@ func deviceEnter(a *cli.App) *cobra.Command {
 func deviceReseal(a *cli.App) *cobra.Command {
 	var present, next string
 	c := &cobra.Command{
-		Use: "reseal", Short: "seal a node's key and share under a new seal secret, over its socket", Args: cobra.NoArgs,
+		Use: "reseal", Short: "seal a node's key and share under a new seal secret, over its socket",
+		Args: cobra.NoArgs,
 		Long: `Seals the node's key, its share and its software device under a new seal secret.
 Make the new one with nodectl seal new, so that there is a copy, and put it where
 the node reads it at its next start: without its seal secret the node is lost.`,
 		Example: `  nodectl seal new --out /media/usb/a-2.seal
-  nodectl --addr unix:/run/keycustodian/socket device reseal --present file:/media/usb/a.seal --new file:/media/usb/a-2.seal`,
+  nodectl --addr unix:/run/keycustodian/socket device reseal --present file:/media/usb/a.seal ` +
+			`--new file:/media/usb/a-2.seal`,
 		RunE: func(c *cobra.Command, _ []string) error {
 			ctx, cancel := a.Context(c)
 			defer cancel()
 			var ack api.Ack
 			err := a.Enter(ctx, api.DeviceReseal, &ack,
-				cli.Question{What: "present seal secret", Source: present, Key: true}, cli.Question{What: "new seal secret", Source: next, Key: true})
+				cli.Question{What: "present seal secret", Source: present, Key: true},
+				cli.Question{What: "new seal secret", Source: next, Key: true})
 			if err != nil {
-				return cli.RefusedWith(api.CodeNotAllowed, "give the seal secret that the node runs under with --present", err)
+				return cli.RefusedWith(api.CodeNotAllowed,
+					"give the seal secret that the node runs under with --present", err)
 			}
 			return a.Done(ack, "sealed under the new secret: the old seal secret opens nothing any more")
 		},

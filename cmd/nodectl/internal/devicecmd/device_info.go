@@ -31,7 +31,7 @@ token it says whether it can be a member's device; some tell that only with the 
 			ctx, cancel := a.Context(c)
 			defer cancel()
 			if l.Named() {
-				return infoHere(ctx, a, l)
+				return showLocalInfo(ctx, a, l)
 			}
 			var d api.DeviceDetails
 			if err := a.Ask(ctx, api.DeviceInfo, query, &d); err != nil {
@@ -41,7 +41,8 @@ token it says whether it can be a member's device; some tell that only with the 
 		},
 	}
 	l = localdevice.LocalDevice(a, c).TakesPIN(c)
-	c.Flags().Lookup("pin-source").Usage = "with --device or --config, log in with the device's PIN, " + cli.SourceHelp + "; else without a login"
+	c.Flags().Lookup("pin-source").Usage = "with --device or --config, log in with the device's PIN, " +
+		cli.SourceHelp + "; else without a login"
 	c.Flags().StringVar(&query.Node, "node", "", "`NODE`; else the one that answers")
 	return c
 }
@@ -64,16 +65,18 @@ func showDetails(w io.Writer, d api.DeviceDetails) {
 	}
 	cli.Row(w, "keys", fmt.Sprintf("%s, in %s, %s", keysOf(d.Device), words.Count(d.Slots, "slot"), free))
 	if d.Restored != nil {
-		cli.Row(w, "restored", fmt.Sprintf("%d proven since the start, %d failed so far", d.Restored.Done, d.Restored.Failed))
+		cli.Row(w, "restored",
+			fmt.Sprintf("%d proven since the start, %d failed so far", d.Restored.Done, d.Restored.Failed))
 	}
 	if d.Restored != nil && d.Restored.Unable > 0 {
-		cli.Row(w, "elsewhere",
-			"it cannot hold "+words.Count(d.Restored.Unable, "key")+" because of the type or the kind of wrapping: other nodes' devices are used instead")
+		cli.Row(w, "elsewhere", "it cannot hold "+words.Count(d.Restored.Unable, "key")+
+			" because of the type or the kind of wrapping: other nodes' devices are used instead")
 	}
 	if d.Restored != nil && d.Restored.Full {
 		cli.Row(w, "full", "to load another key when it is used, the node removes the one that is used least")
 	}
-	cli.Row(w, "tries left", fmt.Sprintf("PIN %s, SO-PIN %s", localdevice.Count(d.UserTries), localdevice.Count(d.SOTries)))
+	cli.Row(w, "tries left",
+		fmt.Sprintf("PIN %s, SO-PIN %s", localdevice.Count(d.UserTries), localdevice.Count(d.SOTries)))
 	cli.Row(w, "types", strings.Join(d.Types, " "))
 	blobs := strings.Join(d.BlobKinds, ", ")
 	if blobs == "" {
@@ -91,8 +94,8 @@ func showDetails(w io.Writer, d api.DeviceDetails) {
 	}
 }
 
-// infoHere shows what device info shows of a device that this command opens itself.
-func infoHere(ctx context.Context, a *cli.App, l *localdevice.Local) error {
+// showLocalInfo shows what device info shows of a device that this command opens itself.
+func showLocalInfo(ctx context.Context, a *cli.App, l *localdevice.Local) error {
 	token, err := l.Open(ctx)
 	if err != nil {
 		return err

@@ -58,6 +58,7 @@ that cannot be a member's device; device info tests the others.`,
 	return c
 }
 
+// ShowDevices prints the table of device list.
 func ShowDevices(w io.Writer, devices []api.Device) {
 	failedRank := 11
 	if slices.ContainsFunc(devices, func(d api.Device) bool { return d.Restored != nil && d.Restored.Failed > 0 }) {
@@ -67,7 +68,8 @@ func ShowDevices(w io.Writer, devices []api.Device) {
 		cli.Column{Name: "KCV", Optional: 3}, "KEYS", cli.Column{Name: "FAILED", Optional: failedRank},
 		cli.Column{Name: "SLOTS", Optional: 7}, cli.Column{Name: "DKEK", Optional: 6},
 		cli.Column{Name: "RATE", Plain: "USES/S", Optional: 4}, cli.Column{Name: "WAITING", Optional: 5},
-		cli.Column{Name: "UNDER-WAY", Plain: "RUNNING", Optional: 9}, cli.Column{Name: "AT-ONCE", Plain: "PARALLEL", Optional: 10},
+		cli.Column{Name: "UNDER-WAY", Plain: "RUNNING", Optional: 9},
+		cli.Column{Name: "AT-ONCE", Plain: "PARALLEL", Optional: 10},
 		cli.Column{Name: "CAPACITY", Optional: 8}, "WEAKNESS")
 	for _, d := range devices {
 		failed := ""

@@ -29,7 +29,8 @@ func abilities(can hsm.Capabilities) []ability {
 		x := ability{Type: string(t), Legacy: t.Legacy(), Sign: []string{}, Decrypt: []string{}, Derive: []string{}}
 		switch t.Family() {
 		case hsm.FamilyRSA:
-			x.Sign, x.Decrypt = []string{string(hsm.PKCS1v15), string(hsm.PSS)}, []string{string(hsm.PKCS1v15), string(hsm.OAEP)}
+			x.Sign = []string{string(hsm.PKCS1v15), string(hsm.PSS)}
+			x.Decrypt = []string{string(hsm.PKCS1v15), string(hsm.OAEP)}
 		case hsm.FamilyEC:
 			x.Sign, x.Derive = []string{string(hsm.ECDSA)}, []string{"ecdh"}
 		case hsm.FamilyEd25519:

@@ -35,7 +35,8 @@ The keys of a member belong to its cluster: nodectl key list shows their names.`
 				return l.WithHint(err)
 			}
 			return a.Show(localdevice.SeenKeys(objects), func(w io.Writer) {
-				cli.Head(w, "SLOT", "TYPE", "LABEL", cli.Column{Name: "FINGERPRINT", ID: true}, cli.Column{Name: "TAG", Optional: 1})
+				cli.Head(w, "SLOT", "TYPE", "LABEL", cli.Column{Name: "FINGERPRINT", ID: true},
+					cli.Column{Name: "TAG", Optional: 1})
 				for _, o := range localdevice.SeenKeys(objects) {
 					cli.Row(w, o.Slot, o.Type, o.Label, o.Fingerprint, o.Tag)
 				}

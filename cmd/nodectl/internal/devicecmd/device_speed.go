@@ -76,7 +76,8 @@ the command says so.`,
 		},
 	}
 	c.Flags().StringVar(&keyType, "type", string(hsm.ECDSAP256), "`TYPE` of the key that signs")
-	cli.DurationVar(c.Flags(), &lasts, "for", 3*time.Second, "`TIME` of each measurement, from 50ms to 10m; a slow device needs more")
+	cli.DurationVar(c.Flags(), &lasts, "for", 3*time.Second,
+		"`TIME` of each measurement, from 50ms to 10m; a slow device needs more")
 	c.Flags().IntVar(&callers, "callers", 16, "highest `NUMBER` of callers at the same time")
 	return c
 }
@@ -146,7 +147,8 @@ func (r *speedResult) show(w io.Writer) {
 	for i, row := range rows {
 		cells := []any{row.Callers, "", ""}
 		if i < len(r.Cluster) {
-			cells = []any{row.Callers, cli.Figure(r.Cluster[i].Rate), fmt.Sprintf("%.0f%%", math.Round(100*r.Cluster[i].Share))}
+			share := fmt.Sprintf("%.0f%%", math.Round(100*r.Cluster[i].Share))
+			cells = []any{row.Callers, cli.Figure(r.Cluster[i].Rate), share}
 		}
 		for _, d := range measured {
 			cell := ""

@@ -20,10 +20,10 @@ import (
 const (
 	// speedWarmUp is how long callers sign before a measurement begins, unless that is shorter.
 	speedWarmUp = time.Second
-	// speedAnswer is how long a node may take to say whether it can be measured.
-	speedAnswer = 10 * time.Second
-	// speedClean is how long the deletion of the key may take after the command was interrupted.
-	speedClean = time.Minute
+	// probeTimeout is how long a node may take to say whether it can be measured.
+	probeTimeout = 10 * time.Second
+	// cleanupTimeout is how long the deletion of the key may take after the command was interrupted.
+	cleanupTimeout = time.Minute
 	// fewSignatures is from how many signatures on a measurement is exact enough.
 	fewSignatures = 20
 )
@@ -60,10 +60,10 @@ func (m *speedRun) run(ctx context.Context, s *cli.Session) (*speedResult, error
 			n.first.Close()
 		}
 	}()
-	if err := m.name(ctx, s); err != nil {
+	if err := m.chooseKeyName(ctx, s); err != nil {
 		return nil, err
 	}
-	if err := m.each(ctx, speedAnswer, m.probe); err != nil {
+	if err := m.each(ctx, probeTimeout, m.probe); err != nil {
 		return nil, err
 	}
 	result, err := m.withKey(ctx, s)
@@ -80,7 +80,8 @@ func (m *speedRun) run(ctx context.Context, s *cli.Session) (*speedResult, error
 // connect makes clients for each member.
 func (m *speedRun) connect(ctx context.Context, s *cli.Session) error {
 	if s.File == nil {
-		return cli.Hint("give the cluster file with NODECTL_CLUSTER or --cluster", errors.New("the addresses of the members are not known"))
+		return cli.Hint("give the cluster file with NODECTL_CLUSTER or --cluster",
+			errors.New("the addresses of the members are not known"))
 	}
 	signer, err := s.OperatorKey(ctx)
 	if err != nil {
@@ -107,9 +108,9 @@ func (m *speedRun) connect(ctx context.Context, s *cli.Session) error {
 	return nil
 }
 
-// name chooses the name of the key. It first checks all rights that are needed, so that no key is left
+// chooseKeyName chooses the name of the key. It first checks all rights that are needed, so that no key is left
 // behind that the caller may not delete.
-func (m *speedRun) name(ctx context.Context, s *cli.Session) error {
+func (m *speedRun) chooseKeyName(ctx context.Context, s *cli.Session) error {
 	var who api.Identity
 	if _, err := m.nodes[0].first.Do(ctx, api.WhoAmI, nil, &who); err != nil {
 		return err
@@ -119,7 +120,10 @@ func (m *speedRun) name(ctx context.Context, s *cli.Session) error {
 		for _, verb := range []api.Verb{api.VerbCreate, api.VerbSign, api.VerbManage} {
 			if len(who.Prefixes) == 0 || !slices.Contains(who.Verbs, verb) {
 				return cli.Hint("ask as an operator, or as a user who may create, sign and manage",
-					&api.Error{Code: api.CodeForbidden, Message: fmt.Sprintf("%s %s may not %s keys", who.Role, who.Name, verb)})
+					&api.Error{
+						Code:    api.CodeForbidden,
+						Message: fmt.Sprintf("%s %s may not %s keys", who.Role, who.Name, verb),
+					})
 			}
 		}
 		prefix = who.Prefixes[0]
@@ -132,8 +136,8 @@ func (m *speedRun) name(ctx context.Context, s *cli.Session) error {
 	return nil
 }
 
-// left returns the nodes whose devices can be measured, as far as is known.
-func (m *speedRun) left() []*speedNode {
+// remaining returns the nodes whose devices can be measured, as far as is known.
+func (m *speedRun) remaining() []*speedNode {
 	return slices.DeleteFunc(slices.Clone(m.nodes), func(n *speedNode) bool { return n.device.Why != "" })
 }
 
@@ -141,7 +145,7 @@ func (m *speedRun) left() []*speedNode {
 func (m *speedRun) each(ctx context.Context, limit time.Duration, try func(context.Context, *speedNode) error) error {
 	limited, cancel := context.WithTimeout(ctx, limit)
 	defer cancel()
-	nodes := m.left()
+	nodes := m.remaining()
 	failed := make([]error, len(nodes))
 	var trying sync.WaitGroup
 	for i, n := range nodes {
@@ -156,10 +160,10 @@ func (m *speedRun) each(ctx context.Context, limit time.Duration, try func(conte
 			return cli.Hint("upgrade that node first", fmt.Errorf("node %s %w", nodes[i].device.Node, err))
 		}
 		if err != nil {
-			m.leaveOut(nodes[i], err)
+			m.exclude(nodes[i], err)
 		}
 	}
-	if len(m.left()) == 0 {
+	if len(m.remaining()) == 0 {
 		return errNoDevice
 	}
 	return nil
@@ -170,7 +174,7 @@ var (
 	errNoDevice = errors.New("no device is left to measure")
 )
 
-func (m *speedRun) leaveOut(n *speedNode, why error) {
+func (m *speedRun) exclude(n *speedNode, why error) {
 	var silent *client.UnreachableError
 	if errors.As(why, &silent) && len(silent.Tries) > 0 {
 		why = fmt.Errorf("its node does not answer: %w", silent.Tries[0])
@@ -195,7 +199,9 @@ func (m *speedRun) probe(ctx context.Context, n *speedNode) error {
 func (m *speedRun) withKey(ctx context.Context, s *cli.Session) (*speedResult, error) {
 	// Ctrl-C does not interrupt the creation: otherwise the key could appear after its deletion.
 	uncut := context.WithoutCancel(ctx)
-	request := api.KeyCreateRequest{Name: m.key, Type: string(m.keyType), Usage: []api.Verb{api.VerbSign}, Legacy: m.keyType.Legacy()}
+	request := api.KeyCreateRequest{
+		Name: m.key, Type: string(m.keyType), Usage: []api.Verb{api.VerbSign}, Legacy: m.keyType.Legacy(),
+	}
 	var key api.Key
 	err := s.Call(uncut, api.KeyCreate, request, &key)
 	if err != nil && !errors.As(err, new(*client.OutcomeUnknownError)) {
@@ -217,13 +223,13 @@ func (m *speedRun) withKey(ctx context.Context, s *cli.Session) (*speedResult, e
 
 // delete deletes the key at once.
 func (m *speedRun) delete(ctx context.Context, s *cli.Session) error {
-	ctx, cancel := context.WithTimeout(ctx, speedClean)
+	ctx, cancel := context.WithTimeout(ctx, cleanupTimeout)
 	defer cancel()
 	return s.Call(ctx, api.KeyDelete, api.KeyDeleteRequest{Key: m.key, AfterSeconds: new(int64)}, nil)
 }
 
-// first lets a node load the key and sign twice, and notes how long the second signature takes.
-func (m *speedRun) first(ctx context.Context, n *speedNode) error {
+// loadKey lets a node load the key and sign twice, and notes how long the second signature takes.
+func (m *speedRun) loadKey(ctx context.Context, n *speedNode) error {
 	for range 2 {
 		began := time.Now()
 		if _, err := n.alone.Do(ctx, api.KeySign, m.request, nil); err != nil {
@@ -237,15 +243,15 @@ func (m *speedRun) first(ctx context.Context, n *speedNode) error {
 // measure measures all devices that can hold the key. If it is interrupted, it returns what it has
 // measured, with the error.
 func (m *speedRun) measure(ctx context.Context, key api.Key) (*speedResult, error) {
-	for _, n := range m.left() {
+	for _, n := range m.remaining() {
 		if !slices.Contains(key.Versions[0].Homes, n.device.Node) {
-			m.leaveOut(n, errors.New("it cannot hold this key, because of its type or the way in which it is wrapped"))
+			m.exclude(n, errors.New("it cannot hold this key, because of its type or the way in which it is wrapped"))
 		}
 	}
-	if err := m.each(ctx, speedClean, m.first); err != nil {
+	if err := m.each(ctx, cleanupTimeout, m.loadKey); err != nil {
 		return nil, err
 	}
-	nodes := m.left()
+	nodes := m.remaining()
 	count, takes := len(m.callers)*(len(nodes)+1), time.Duration(0)
 	for _, callers := range m.callers {
 		takes += time.Duration(len(nodes)+1) * (m.lasts + min(m.lasts, speedWarmUp))
@@ -253,7 +259,8 @@ func (m *speedRun) measure(ctx context.Context, key api.Key) (*speedResult, erro
 			takes += time.Duration(callers) * n.takes
 		}
 	}
-	m.app.Say("%d measurements take about %s; the key %s is deleted afterwards", count, words.Duration(takes.Round(time.Second)), m.key)
+	m.app.Say("%d measurements take about %s; the key %s is deleted afterwards", count,
+		words.Duration(takes.Round(time.Second)), m.key)
 	line := m.app.ProgressLine()
 	defer line.End()
 	result, done := &speedResult{Type: string(m.keyType)}, 0
@@ -263,7 +270,7 @@ func (m *speedRun) measure(ctx context.Context, key api.Key) (*speedResult, erro
 	}
 measuring:
 	for _, callers := range m.callers {
-		for _, n := range m.left() {
+		for _, n := range m.remaining() {
 			show("device of "+n.device.Node, callers)
 			rate, err := m.rate(ctx, callers, m.request, func(int) *client.Client { return n.alone })
 			switch {
@@ -271,18 +278,20 @@ measuring:
 				break measuring
 			case err != nil:
 				line.End()
-				m.leaveOut(n, err)
+				m.exclude(n, err)
 				continue
 			}
 			n.device.Alone = append(n.device.Alone, speedRow{Callers: callers, Rate: rate})
 		}
-		if nodes = m.left(); len(nodes) == 0 {
+		if nodes = m.remaining(); len(nodes) == 0 {
 			return nil, errNoDevice
 		}
 		show("cluster", callers)
 		anywhere := m.request
 		anywhere.Here = false
-		rate, err := m.rate(ctx, callers, anywhere, func(caller int) *client.Client { return nodes[caller%len(nodes)].first })
+		rate, err := m.rate(ctx, callers, anywhere, func(caller int) *client.Client {
+			return nodes[caller%len(nodes)].first
+		})
 		if ctx.Err() != nil {
 			break
 		}
@@ -300,7 +309,9 @@ measuring:
 
 // rate lets callers sign without a pause, and returns how many signatures a second they get together
 // after the warm-up.
-func (m *speedRun) rate(ctx context.Context, callers int, request api.SignRequest, by func(caller int) *client.Client) (float64, error) {
+func (m *speedRun) rate(
+	ctx context.Context, callers int, request api.SignRequest, by func(caller int) *client.Client,
+) (float64, error) {
 	ctx, cancel := context.WithCancelCause(ctx)
 	defer cancel(nil)
 	begin := time.Now().Add(min(m.lasts, speedWarmUp))

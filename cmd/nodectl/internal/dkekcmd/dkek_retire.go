@@ -103,7 +103,8 @@ func (f *retireFlags) compare(ctx context.Context, s *cli.Session, d api.DKEK) e
 	if err != nil {
 		return err
 	}
-	if counts := after.State.RekeyCounts(); backupcmd.DescribeBackup(after).KCV != d.KCV || after.State.RewrapDue() || counts.NotRewrapped+counts.FormerBlobs > 0 {
+	if counts := after.State.RekeyCounts(); backupcmd.DescribeBackup(after).KCV != d.KCV || after.State.RewrapDue() ||
+		counts.NotRewrapped+counts.FormerBlobs > 0 {
 		return cli.Hint("give --backup the name of a new file", fmt.Errorf("%s is from before the former wrapped keys were dropped", f.after))
 	}
 	missing, destroyed := had.lackingIn(has)

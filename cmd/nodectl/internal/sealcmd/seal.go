@@ -16,7 +16,8 @@ import (
 
 // Command returns nodectl seal.
 func Command(a *cli.App) *cobra.Command {
-	return cli.Noun("seal", "make and check the copy of a node's seal secret that people keep", sealNew(a), sealCopy(a), sealCheck(a))
+	return cli.Noun("seal", "make and check the copy of a node's seal secret that people keep",
+		sealNew(a), sealCopy(a), sealCheck(a))
 }
 
 func sealNew(a *cli.App) *cobra.Command {
@@ -46,7 +47,8 @@ func sealCopy(a *cli.App) *cobra.Command {
 	c := &cobra.Command{
 		Use: "copy --source SOURCE --out FILE", Short: "write a copy of an existing seal secret", Args: cobra.NoArgs,
 		Long: `Writes the existing seal secret of a node to FILE, in the format of nodectl seal new.`,
-		Example: `  systemd-creds decrypt --name=seal /etc/keycustodian/seal.cred - | nodectl seal copy --source fd:0 --out /media/usb/a.seal
+		Example: `  systemd-creds decrypt --name=seal /etc/keycustodian/seal.cred - | ` +
+			`nodectl seal copy --source fd:0 --out /media/usb/a.seal
   nodectl seal copy --source file:/run/seal --out /media/usb/a.seal`,
 		RunE: func(c *cobra.Command, _ []string) error {
 			ctx, cancel := a.Context(c)
@@ -85,8 +87,9 @@ func writeCopy(a *cli.App, seal *secret.Bytes, out, name string) error {
 	if err := cli.CheckName(name); err != nil {
 		return err
 	}
-	text, err := secret.CopyText(seal, fmt.Sprintf("keycustodian: seal secret of node %s, %s. With it, that node's disk can be read: keep them apart.",
-		name, time.Now().Format(time.DateOnly)))
+	text, err := secret.CopyText(seal,
+		fmt.Sprintf("keycustodian: seal secret of node %s, %s. With it, that node's disk can be read: keep them apart.",
+			name, time.Now().Format(time.DateOnly)))
 	if err != nil {
 		return err
 	}
@@ -101,7 +104,8 @@ func writeCopy(a *cli.App, seal *secret.Bytes, out, name string) error {
 
 func sealCheck(a *cli.App) *cobra.Command {
 	c := &cobra.Command{
-		Use: "check [FILE]", Short: "compare a copy with the node's own seal secret, over its socket", Args: cobra.MaximumNArgs(1),
+		Use: "check [FILE]", Short: "compare a copy with the node's own seal secret, over its socket",
+		Args: cobra.MaximumNArgs(1),
 		Long: `Asks the node to compare a copy with its own seal secret. The node remembers when
 this was done; until then, nodectl cluster status warns that there may be no copy.
 Without FILE you type the copy in. The secret goes over the node's own socket, and
@@ -118,8 +122,9 @@ A node that waits for its seal secret gets it from this command.`,
 				source = "file:" + files[0]
 			}
 			var health api.Health
-			if err := a.Enter(ctx, api.SecretSeal, &health, cli.Question{What: "seal secret", Source: source, Key: true}); err != nil {
-				return refusedWithAnother(err)
+			question := cli.Question{What: "seal secret", Source: source, Key: true}
+			if err := a.Enter(ctx, api.SecretSeal, &health, question); err != nil {
+				return withMismatchHint(err)
 			}
 			return a.Done(health, "this is the node's seal secret: keep the copy apart from its disk")
 		},
@@ -127,8 +132,8 @@ A node that waits for its seal secret gets it from this command.`,
 	return c
 }
 
-// refusedWithAnother says what to do if a copy is of another secret than the node's.
-func refusedWithAnother(err error) error {
+// withMismatchHint says what to do if a copy is of another secret than the node's.
+func withMismatchHint(err error) error {
 	var said *api.Error
 	if errors.As(err, &said) && said.Code == api.CodeWrongState {
 		return cli.Hint("find the right copy, or make one now, while the node runs: docs/repair-seal.md",

@@ -46,7 +46,8 @@ func buildOf(release string, info *debug.BuildInfo) build {
 		Release: strings.TrimSpace(release), Version: cmp.Or(info.Main.Version, "(devel)"),
 		Hardware: drivers.HasHardware, Wipes: secret.Erases(), Modules: map[string]string{},
 	}
-	if parts := pseudoVersion.FindStringSubmatch(b.Version); parts != nil { // go install MODULE@VERSION records nothing else
+	// go install MODULE@VERSION records nothing else.
+	if parts := pseudoVersion.FindStringSubmatch(b.Version); parts != nil {
 		b.Date, b.Commit = strings.Join(parts[1:4], "-"), parts[4]
 	}
 	for _, s := range info.Settings {
@@ -113,7 +114,8 @@ versions of Raft and memberlist.`,
 			b := thisBuild(release)
 			err := a.Show(b, b.write)
 			if !b.Wipes {
-				a.Say("copies of secrets may stay in this program's memory: for a node, use make build, make build-hardware or a package, on Linux")
+				a.Say("copies of secrets may stay in this program's memory: for a node, use make build, " +
+					"make build-hardware or a package, on Linux")
 			}
 			return err
 		},

@@ -19,7 +19,8 @@ func TestVersionNamesReleaseAndCommit(t *testing.T) {
 		want     string
 	}{
 		{"v0.0.0-20270131100000-0123456789ab", checkout("false"), "(commit 0123456789ab of 2027-01-31)"},
-		{"v0.0.0-20270131100000-0123456789ab+dirty", checkout("true"), "(commit 0123456789ab of 2027-01-31, with changes)"},
+		{"v0.0.0-20270131100000-0123456789ab+dirty", checkout("true"),
+			"(commit 0123456789ab of 2027-01-31, with changes)"},
 		{"v0.0.0-20270131100000-0123456789ab", nil, "(commit 0123456789ab of 2027-01-31)"}, // go install MODULE@VERSION
 		{"(devel)", nil, "(commit not recorded)"},
 	} {
