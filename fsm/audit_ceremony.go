@@ -24,45 +24,41 @@ func (t *txn) ceremonyFacts(open []byte) facts {
 		return nil
 	}
 	f := fact("ceremony", o.Ceremony.String()).and("ceremony_kind", o.Kind.String()).and(subject.Asker, t.askedBy(o)).and(subject.Key, o.KeyName())
-	switch {
-	case o.Use != nil:
-		f = append(f, o.Use.facts()...)
-	case o.Export != nil:
-		f = f.and("version", decimal(o.Export.N)).and("to", t.person(o.Export.To))
-	case o.Import != nil:
-		f = append(f, o.importFacts()...)
-	case o.Rewrap != nil:
-		f = f.and("writer", t.node(o.Rewrap.Writer)).and("former_kcv", o.Rewrap.Former.KCV.String()).and("host_has_dkek", "true")
-	case o.Plan != nil && o.Plan.Fresh():
-		f = f.and("new_dkek", "true").and("former_kcv", o.Source.KCV.String())
-	case o.Retire != dkek.KCV{}:
-		f = f.and("retires", "true").and("former_kcv", o.Retire.String())
-	case o.Change != nil:
-		f = append(f, o.Change.Rule.facts()...)
-	case o.KeyPolicy != nil:
-		f = slices.Concat(f, t.keyPolicyFacts(o.KeyPolicy.After), t.keyPolicyFacts(o.KeyPolicy.Before).former())
-	case o.Permit != nil:
-		f = append(f, t.permitFacts(o.Permit)...)
-	case o.Proposal != nil:
-		added, removed, settings := t.proposalFacts(o)
-		f = append(f.and("operator_added", people(added)...).and("operator_removed", people(removed)...), settings...)
+	if describe := o.Kind.row().facts; describe != nil {
+		f = append(f, describe(t, o)...)
 	}
 	return f.and("reason", o.Reason)
 }
 
+func (t *txn) keyExportFacts(o *Open) facts {
+	return fact("version", decimal(o.Export.N)).and("to", t.person(o.Export.To))
+}
+
+func (t *txn) rewrapFacts(o *Open) facts {
+	return fact("writer", t.node(o.Rewrap.Writer)).and("former_kcv", o.Rewrap.Former.KCV.String()).
+		and("host_has_dkek", "true")
+}
+
+// rekeyFacts say whether a reshare generates a new DKEK or retires the former one.
+func (*txn) rekeyFacts(o *Open) facts {
+	switch {
+	case o.Plan.Fresh():
+		return fact("new_dkek", "true").and("former_kcv", o.Source.KCV.String())
+	case o.Retire != dkek.KCV{}:
+		return fact("retires", "true").and("former_kcv", o.Retire.String())
+	}
+	return nil
+}
+
+func (t *txn) governFacts(o *Open) facts {
+	added, removed, settings := t.proposalFacts(o)
+	return append(fact("operator_added", people(added)...).and("operator_removed", people(removed)...), settings...)
+}
+
 // askedBy names who asked for a ceremony, according to the member that opened it.
 func (t *txn) askedBy(o *Open) string {
-	if o.Use != nil {
-		return t.person(o.Use.By)
-	}
-	if o.Export != nil {
-		return t.person(o.Export.To)
-	}
-	if o.Permit != nil {
-		return t.person(o.Permit.By)
-	}
-	if o.Import != nil {
-		return t.person(o.Import.By)
+	if by, ok := o.requester(); ok {
+		return t.person(by)
 	}
 	name, ok := strings.CutPrefix(o.Purpose, askedForBy)
 	name, _, _ = strings.Cut(name, " (") // the opener may add a remark

@@ -60,12 +60,8 @@ func (c *Ceremony) key() string    { return string(c.ID[:]) }
 func (c *Ceremony) second() string { return number(c.Opened) }
 
 func (c *Ceremony) involves(id dkek.NodeID) bool {
-	return c.Opener == id && c.needsOpener() || slices.Contains(c.Recipients, id) || slices.Contains(c.Holders, id)
-}
-
-// needsOpener is false where only the approvers' signatures count, and any node goes on from there.
-func (c *Ceremony) needsOpener() bool {
-	return c.Kind != CeremonyKeyUse && c.Kind != CeremonyKeyRule && c.Kind != CeremonyChange && c.Kind != CeremonyKeyPolicy
+	return c.Opener == id && !c.Kind.row().outlivesOpener ||
+		slices.Contains(c.Recipients, id) || slices.Contains(c.Holders, id)
 }
 
 // Live tells whether releases are legal at this log time.
@@ -137,21 +133,15 @@ func (b *CeremonyApprove) apply(t *txn) (Value, *Error) {
 	t.put(&next)
 	t.auditCeremony("ceremony approve", c, operator.Name,
 		fact("approved_by", t.signers(next.Approvals)...).and("approved", strconv.FormatBool(next.Approved != 0)))
-	if next.Approved != 0 && next.Kind == CeremonyGovern {
-		return Value{}, t.govern(&next)
-	}
-	if next.Approved != 0 && next.Kind == CeremonyKeyRule {
-		return Value{}, t.changeRule(&next, o.Change.Name)
-	}
-	if next.Approved != 0 && next.Kind == CeremonyKeyPolicy {
-		return Value{}, t.changeKeyPolicy(&next, o.KeyPolicy)
+	if enact := c.Kind.row().enact; next.Approved != 0 && enact != nil {
+		return Value{}, enact(t, o, &next)
 	}
 	return Value{}, nil
 }
 
 // govern puts an approved proposal in force. It voids ceremonies that were opened
 // under the former operators.
-func (t *txn) govern(c *Ceremony) *Error {
+func (t *txn) govern(_ *Open, c *Ceremony) *Error {
 	if err := t.putGovern(c.Open, c.Approvals); err != nil {
 		return err
 	}

@@ -106,8 +106,10 @@ func (t *txn) mayClose(c *Ceremony, s *CloseStatement) *Error {
 		if !c.MayGiveUp(s.Node) {
 			return refuse(NotAllowed, "only the opener, a recipient or a dealer gives a ceremony up")
 		}
-		if c.Kind == CeremonyEscrow && t.escrowed(c) == nil {
-			return refuse(WrongState, "all files of ceremony %v are written: nothing is lost", c.ID)
+		if mayFail := c.Kind.row().mayFail; mayFail != nil {
+			if err := mayFail(t, c); err != nil {
+				return err
+			}
 		}
 		sharing, err := t.sharingOf(c)
 		if err == nil && sharing.Status == SharingStaged && !slices.Contains(c.Recipients, s.Node) {
@@ -122,7 +124,7 @@ func (t *txn) mayClose(c *Ceremony, s *CloseStatement) *Error {
 // opener may, and so may members that have a part of it only in memory: a recipient
 // its key, a dealer what it dealt. At an escrow, the nodes that write files may too.
 func (c *Ceremony) MayGiveUp(id dkek.NodeID) bool {
-	deals := c.Kind == CeremonyCreate || c.Kind == CeremonyReshare || c.Kind == CeremonyEscrow
+	deals := c.Kind.row().holdersGiveUp
 	return id == c.Opener || slices.Contains(c.Recipients, id) || deals && slices.Contains(c.Holders, id)
 }
 
@@ -159,59 +161,46 @@ func (t *txn) succeeded(c *Ceremony) *Error {
 	if t.now > c.Expires {
 		return refuse(Expired, "ceremony %v has expired", c.ID)
 	}
+	if check := c.Kind.row().succeeded; check != nil {
+		return check(t, c)
+	}
+	return refuse(WrongState, "a %s is closed by its approval", c.Kind)
+}
+
+// sharingVerified checks that every holder of a new sharing has its share, and that devices have verified them.
+func (t *txn) sharingVerified(c *Ceremony) *Error {
+	sharing, err := t.sharingOf(c)
+	if err != nil {
+		return err
+	}
+	if sharing.Status != SharingStaged {
+		return refuse(WrongState, "sharing %d.%d is %s: dealings or acknowledgements are missing",
+			sharing.Plan.Epoch, sharing.Plan.Attempt, sharing.Status)
+	}
+	if !sharing.proven() {
+		return refuse(WrongState, "sharing %d.%d is not proven: devices have not reported quorums with every holder",
+			sharing.Plan.Epoch, sharing.Plan.Attempt)
+	}
 	reporters := c.reporters()
-	switch c.Kind {
-	case CeremonyCreate, CeremonyReshare:
-		sharing, err := t.sharingOf(c)
-		if err != nil {
-			return err
+	for _, id := range c.Recipients {
+		// At a create, each node's own device must be ready. At a reshare, a
+		// holder erases its old share only after its own report.
+		if !reporters[id] {
+			return refuse(WrongState, "node %v has not reported", id)
 		}
-		if sharing.Status != SharingStaged {
-			return refuse(WrongState, "sharing %d.%d is %s: dealings or acknowledgements are missing", sharing.Plan.Epoch, sharing.Plan.Attempt, sharing.Status)
-		}
-		if !sharing.proven() {
-			return refuse(WrongState, "sharing %d.%d is not proven: devices have not reported quorums with every holder",
-				sharing.Plan.Epoch, sharing.Plan.Attempt)
-		}
-		for _, id := range c.Recipients {
-			// At a create, each node's own device must be ready. At a reshare, a
-			// holder erases its old share only after its own report.
-			if !reporters[id] {
-				return refuse(WrongState, "node %v has not reported", id)
-			}
-		}
-		return t.mayComeIntoForce(sharing)
-	case CeremonyRewrap:
-		return t.allRewrapped(c)
-	case CeremonyProvision, CeremonyDrill:
-		if !reporters[c.Recipients[0]] {
-			return refuse(WrongState, "the device has not reported the check value")
-		}
-	case CeremonyExport:
-		if written := c.Written(); len(written) < len(c.Holders) {
-			return refuse(WrongState, "%d of %d files are written", len(written), len(c.Holders))
-		}
-	case CeremonyEscrow:
-		return t.escrowed(c)
-	case CeremonyKeyExport:
-		if c.Approved == 0 {
-			return refuse(WrongState, "ceremony %v is not approved", c.ID)
-		}
-		o, err := parseOpen(c.Open)
-		if err != nil {
-			return err
-		}
-		if _, err := t.exported(o.Export); err != nil {
-			return err
-		}
-	case CeremonyKeyImport:
-		return t.allImported(c)
-	case CeremonyKeyUse, CeremonyChange:
-		return refuse(WrongState, "a %s is closed by its last use", c.Kind)
-	default:
-		return refuse(WrongState, "a %s is closed by its approval", c.Kind)
+	}
+	return t.mayComeIntoForce(sharing)
+}
+
+func (*txn) recipientReported(c *Ceremony) *Error {
+	if !c.reporters()[c.Recipients[0]] {
+		return refuse(WrongState, "the device has not reported the check value")
 	}
 	return nil
+}
+
+func (*txn) closedByUse(c *Ceremony) *Error {
+	return refuse(WrongState, "a %s is closed by its last use", c.Kind)
 }
 
 // closeCeremony ends a ceremony and does everything that follows from it. The caller
@@ -222,17 +211,14 @@ func (t *txn) closeCeremony(c *Ceremony, outcome Outcome, detail string, more ..
 	t.put(&next)
 	t.auditCeremony("ceremony close", c, string(outcome)+" "+detail,
 		slices.Concat(more...).and("result", string(outcome)).and("approved_by", t.signers(c.Approvals)...))
-	if c.Kind == CeremonyKeyExport && outcome == OutcomeSuccess {
-		t.handedOut(c, detail)
-	}
-	if c.Kind == CeremonyRewrap && outcome == OutcomeSuccess {
-		t.endRewrap()
+	if onSuccess := c.Kind.row().onSuccess; outcome == OutcomeSuccess && onSuccess != nil {
+		onSuccess(t, c, detail)
 	}
 	sharing, err := t.reportedOn(&next)
 	if err != nil {
 		return
 	}
-	deals := c.Kind == CeremonyCreate || c.Kind == CeremonyReshare
+	deals := c.Kind.dealsSharing()
 	switch {
 	case deals && sharing.Status == SharingProven:
 		// A drill has brought it into force.

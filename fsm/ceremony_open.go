@@ -30,7 +30,7 @@ func (b *CeremonyOpen) apply(t *txn) (Value, *Error) {
 		}
 		next.Recipients = append(next.Recipients, r.Node.Node)
 	}
-	if err := t.checkOpenKind(o, next); err != nil {
+	if err := o.Kind.row().open(t, o, next); err != nil {
 		return Value{}, err
 	}
 	t.put(next)
@@ -84,40 +84,8 @@ func (t *txn) checkOpen(o *Open, b *CeremonyOpen) *Error {
 
 // hasOwnLimit tells whether [MaxOpenCeremonies] leaves out a kind.
 func (v *View) hasOwnLimit(kind CeremonyKind) bool {
-	return kind == CeremonyKeyUse || kind == CeremonyChange || kind == CeremonyGovern && v.version() >= approvalsWin
-}
-
-// checkOpenKind checks what one kind of ceremony needs, and prepares its
-// sharing.
-func (t *txn) checkOpenKind(o *Open, row *Ceremony) *Error {
-	switch o.Kind {
-	case CeremonyCreate:
-		return t.openCreate(o, row)
-	case CeremonyReshare:
-		return t.openReshare(o, row)
-	case CeremonyProvision, CeremonyDrill:
-		return t.openProvision(o, row)
-	case CeremonyExport:
-		return t.openExport(o, row)
-	case CeremonyEscrow:
-		return t.openEscrow(o, row)
-	case CeremonyKeyImport:
-		return t.openKeyImport(o, row)
-	case CeremonyKeyExport:
-		return t.openKeyExport(o)
-	case CeremonyKeyUse:
-		return t.openKeyUse(o)
-	case CeremonyKeyRule:
-		return t.openKeyRule(o)
-	case CeremonyKeyPolicy:
-		_, err := t.keyToChange(o.KeyPolicy)
-		return err
-	case CeremonyChange:
-		return t.openChange(o)
-	case CeremonyRewrap:
-		return t.openRewrap(o, row)
-	}
-	return t.openGovern(o) // the only kind left that checkForm accepts
+	since := kind.row().ownLimitSince
+	return since != 0 && v.version() >= since
 }
 
 func (t *txn) openCreate(o *Open, row *Ceremony) *Error {
@@ -262,7 +230,7 @@ func (t *txn) openSharing(o *Open, row *Ceremony) *Error {
 		holders = append(holders, h.Node)
 	}
 	for _, c := range t.openCeremonies() {
-		if c.Kind == CeremonyCreate || c.Kind == CeremonyReshare {
+		if c.Kind.dealsSharing() {
 			return underWay(c, "a sharing is dealt")
 		}
 	}
@@ -332,7 +300,7 @@ func underWay(c *Ceremony, what string) *Error {
 	return refuse(WrongState, "%s in ceremony %v: wait for its end, or end it (nodectl ceremony deny %v)", what, c.ID, c.ID)
 }
 
-func (t *txn) openGovern(o *Open) *Error {
+func (t *txn) openGovern(o *Open, _ *Ceremony) *Error {
 	set := OperatorSet{Cluster: o.Cluster, Number: o.Govern.Number + 1, Approvals: o.Proposal.Approvals, Operators: o.Proposal.Operators}
 	if err := set.validate(); err != nil {
 		return err

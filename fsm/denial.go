@@ -102,10 +102,7 @@ func (t *txn) outlastsDenial(c *Ceremony, by Operator) bool {
 	if rule.Demands() {
 		signers = slices.Concat(signers, t.Approvers(rule.Rule, set))
 	}
-	switch {
-	case o.Kind == CeremonyGovern && slices.ContainsFunc(set.Operators, func(x Operator) bool { return !x.in(o.Proposal.Operators) }):
-	case o.Kind == CeremonyKeyRule && rule.Demands() && o.Change.Rule.Approvals > 0 && by.in(rule.Rule.Named()) && !by.in(o.Change.Rule.Named()):
-	default:
+	if barsVeto := o.Kind.row().barsVeto; barsVeto == nil || !barsVeto(t, o, by) {
 		return false
 	}
 	var possible []Approval
@@ -115,6 +112,18 @@ func (t *txn) outlastsDenial(c *Ceremony, by Operator) bool {
 		}
 	}
 	return o.missing(set, rule, possible) == 0
+}
+
+// removesOperator reports whether a proposal leaves out the key of any present operator.
+func (t *txn) removesOperator(o *Open, _ Operator) bool {
+	present := t.cluster().Operators.Operators
+	return slices.ContainsFunc(present, func(x Operator) bool { return !x.in(o.Proposal.Operators) })
+}
+
+// removesApprover reports whether a key's new rule still demands approvals, but no longer this approver's.
+func (t *txn) removesApprover(o *Open, by Operator) bool {
+	rule := t.RuleOf(o)
+	return rule.Demands() && o.Change.Rule.Approvals > 0 && by.in(rule.Rule.Named()) && !by.in(o.Change.Rule.Named())
 }
 
 // in tells whether a list has the operator's key.

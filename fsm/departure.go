@@ -40,16 +40,15 @@ func (t *txn) endWithoutMembers() {
 // since nodes check the opener's signature at each step, its recipients, and the nodes that
 // give. The last are not needed where any t holders are enough, or once everything is dealt.
 func (t *txn) neededIn(c *Ceremony) []dkek.NodeID {
-	if !c.needsOpener() {
+	kind := c.Kind.row()
+	if kind.outlivesOpener || kind.enact != nil {
 		return nil
 	}
 	needed := append([]dkek.NodeID{c.Opener}, c.Recipients...)
-	switch c.Kind {
-	case CeremonyGovern: // its approval is its end
-		return nil
-	case CeremonyProvision, CeremonyDrill, CeremonyKeyImport, CeremonyRewrap:
+	switch kind.shares {
+	case toOneNode, toHosts:
 		return needed
-	case CeremonyCreate, CeremonyReshare:
+	case toNewHolders:
 		if s, err := t.sharingOf(c); err == nil && s.Status != SharingDealing {
 			return needed
 		}

@@ -100,7 +100,7 @@ func Lacks(v *View, c Command) *Permit {
 
 // openChange checks that the caller may make the change but for the approvals. Each operator has room
 // that nobody else can take, and none of these ceremonies takes the room of another kind.
-func (t *txn) openChange(o *Open) *Error {
+func (t *txn) openChange(o *Open, _ *Ceremony) *Error {
 	p := o.Permit
 	_, operator := t.Operator(p.By)
 	switch {

@@ -203,3 +203,11 @@ func (t *txn) escrowed(c *Ceremony) *Error {
 	}
 	return nil
 }
+
+// escrowIncomplete refuses to give up an escrow whose files are all written.
+func (t *txn) escrowIncomplete(c *Ceremony) *Error {
+	if t.escrowed(c) == nil {
+		return refuse(WrongState, "all files of ceremony %v are written: nothing is lost", c.ID)
+	}
+	return nil
+}

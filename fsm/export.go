@@ -180,3 +180,11 @@ func (c *Ceremony) FileFor(person string) dkek.Hash {
 	}
 	return dkek.Hash{}
 }
+
+// allWritten checks that each holder of an export has written its file.
+func (*txn) allWritten(c *Ceremony) *Error {
+	if written := c.Written(); len(written) < len(c.Holders) {
+		return refuse(WrongState, "%d of %d files are written", len(written), len(c.Holders))
+	}
+	return nil
+}

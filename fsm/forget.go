@@ -24,13 +24,33 @@ const (
 const leastOfAClass = MaxCeremonies / int(classes)
 
 func (c *Ceremony) class() class {
-	switch {
-	case c.Kind == CeremonyKeyUse, c.Kind == CeremonyChange && c.Approved == 0:
-		return classUse
-	case c.Approved == 0, c.Kind == CeremonyKeyImport && len(c.Approvals) == 0:
+	if classify := c.Kind.row().class; classify != nil {
+		return classify(c)
+	}
+	return c.classByApproval()
+}
+
+func (c *Ceremony) classByApproval() class {
+	if c.Approved == 0 {
 		return classUnapproved
 	}
 	return classApproved
+}
+
+// changeClass is the class of a change under dual control, for which clients can ask too.
+func (c *Ceremony) changeClass() class {
+	if c.Approved == 0 {
+		return classUse
+	}
+	return classApproved
+}
+
+// importClass is the class of a key import, which may count as approved without any signature.
+func (c *Ceremony) importClass() class {
+	if len(c.Approvals) == 0 {
+		return classUnapproved
+	}
+	return c.classByApproval()
 }
 
 // forgetCeremonies removes the oldest ceremonies above [MaxCeremonies] that may go.

@@ -53,12 +53,27 @@ func (v *View) exported(e *KeyExport) (*Version, *Error) {
 
 // openKeyExport checks that the version exists as the export names it, and that the
 // receiver may have it.
-func (t *txn) openKeyExport(o *Open) *Error {
+func (t *txn) openKeyExport(o *Open, _ *Ceremony) *Error {
 	if _, ok := t.Operator(o.Export.To); !ok && o.Export.To != o.Opener.Fingerprint {
 		return refuse(NotAllowed, "a wrapped key goes to an operator, or to the node that opens its export")
 	}
 	_, err := t.exported(o.Export)
 	return err
+}
+
+// mayHandOut checks that a key export is approved, and that the state still has its version.
+func (t *txn) mayHandOut(c *Ceremony) *Error {
+	if c.Approved == 0 {
+		return refuse(WrongState, "ceremony %v is not approved", c.ID)
+	}
+	o, err := parseOpen(c.Open)
+	if err != nil {
+		return err
+	}
+	if _, err := t.exported(o.Export); err != nil {
+		return err
+	}
+	return nil
 }
 
 // handedOut adds an audit record. It is called each time that a wrapped key is handed out.
@@ -67,40 +82,4 @@ func (t *txn) handedOut(c *Ceremony, detail string) {
 		t.audit("key export", versionName(o.Export.Name, o.Export.N), detail,
 			t.ceremonyFacts(c.Open).and("approved_by", t.signers(c.Approvals)...))
 	}
-}
-
-// since returns the first command version that allows what an Open holds.
-func (o *Open) since() uint64 {
-	if o.Kind == CeremonyKeyPolicy || o.KeyPolicy != nil {
-		return KeyPolicySince
-	}
-	if o.Permit != nil && o.Permit.Remove != nil {
-		return AcceptLossSince
-	}
-	former := o.Plan != nil && o.Plan.Former != nil || o.Escrow != nil && o.Escrow.Plan.Former != nil
-	if former || o.Kind == CeremonyRewrap || o.Rewrap != nil || o.Retire != (dkek.KCV{}) {
-		return RekeySince
-	}
-	if o.Kind == CeremonyKeyImport || o.Import != nil {
-		return PrivateImportSince
-	}
-	if o.Change != nil && o.Change.Rule.since() == ApproversSince {
-		return ApproversSince
-	}
-	if o.Kind == CeremonyChange || o.Permit != nil || o.Proposal != nil && (o.Proposal.Policy.DualControl || o.Proposal.EndsDualControl) {
-		return dualControlSince
-	}
-	if o.Kind == CeremonyKeyUse || o.Kind == CeremonyKeyRule || o.Rule != nil || o.Use != nil || o.Change != nil {
-		return rulesSince
-	}
-	if o.Kind == CeremonyKeyExport || o.Export != nil {
-		return 2
-	}
-	if o.Kind == CeremonyEscrow || o.Escrow != nil {
-		return 2
-	}
-	if o.Kind == CeremonyExport || len(o.Quorum) > 0 || len(o.Files) > 0 {
-		return 2
-	}
-	return 1
 }

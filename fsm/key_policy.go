@@ -79,6 +79,11 @@ func (c *KeyPolicyChange) checkForm() *Error {
 	return c.After.validate()
 }
 
+func (t *txn) openKeyPolicy(o *Open, _ *Ceremony) *Error {
+	_, err := t.keyToChange(o.KeyPolicy)
+	return err
+}
+
 // keyToChange returns the key of a change, if it still has the policy that the approvers were shown.
 func (t *txn) keyToChange(c *KeyPolicyChange) (*Key, *Error) {
 	key, ok := t.Key(c.Name)
@@ -95,7 +100,8 @@ func (t *txn) keyToChange(c *KeyPolicyChange) (*Key, *Error) {
 
 // changeKeyPolicy puts an approved policy in force, and ends its ceremony. It voids other changes of
 // that policy, and the requests of callers who may no longer use the key.
-func (t *txn) changeKeyPolicy(c *Ceremony, change *KeyPolicyChange) *Error {
+func (t *txn) changeKeyPolicy(approved *Open, c *Ceremony) *Error {
+	change := approved.KeyPolicy
 	key, err := t.keyToChange(change)
 	if err != nil {
 		return err
@@ -123,4 +129,8 @@ func (t *txn) keyPolicyFacts(p KeyPolicy) facts {
 		f = f.and("only_for", t.person(client))
 	}
 	return f
+}
+
+func (t *txn) keyPolicyChangeFacts(o *Open) facts {
+	return append(t.keyPolicyFacts(o.KeyPolicy.After), t.keyPolicyFacts(o.KeyPolicy.Before).former()...)
 }

@@ -126,7 +126,7 @@ func (u *KeyUse) checkForm() *Error {
 
 // openKeyUse checks that the caller may do this but for the approvals. These ceremonies have
 // limits of their own, so that a client cannot keep operators from opening others.
-func (t *txn) openKeyUse(o *Open) *Error {
+func (t *txn) openKeyUse(o *Open, _ *Ceremony) *Error {
 	u := o.Use
 	key, ok := t.Key(u.Name)
 	if !ok || key.ID != u.Key {

@@ -11,60 +11,6 @@ import (
 // OpenFormat is the first field of every [Open].
 const OpenFormat = 1
 
-// CeremonyKind says what a ceremony is for.
-type CeremonyKind uint8
-
-const (
-	CeremonyCreate    CeremonyKind = 1  // deal the DKEK and provision every device
-	CeremonyProvision CeremonyKind = 2  // put the DKEK into one device
-	CeremonyReshare   CeremonyKind = 3  // deal the shares again
-	CeremonyGovern    CeremonyKind = 4  // change the operators or the policy
-	CeremonyDrill     CeremonyKind = 5  // prove shares and blobs with a scratch device
-	CeremonyEscrow    CeremonyKind = 6  // deal shares of the DKEK to people, into files; since version 2
-	CeremonyExport    CeremonyKind = 7  // each of t holders writes its partial into a file; since version 2
-	CeremonyKeyImport CeremonyKind = 8  // import private keys that are not wrapped under the DKEK; since version 9
-	CeremonyKeyExport CeremonyKind = 9  // hand out one wrapped key; since version 2
-	CeremonyKeyUse    CeremonyKind = 10 // permit what a key's rule demands approvals for; since version 6
-	CeremonyKeyRule   CeremonyKind = 11 // change the rule of a key; since version 6
-	CeremonyChange    CeremonyKind = 12 // permit one change that dual control demands approvals for; since version 8
-	CeremonyRewrap    CeremonyKind = 13 // wrap every key under the DKEK that has replaced the former one; since version 10
-	CeremonyKeyPolicy CeremonyKind = 14 // change the clients or the copies of a key; since version 11
-)
-
-func (k CeremonyKind) String() string {
-	switch k {
-	case CeremonyCreate:
-		return "create"
-	case CeremonyProvision:
-		return "provision"
-	case CeremonyReshare:
-		return "reshare"
-	case CeremonyGovern:
-		return "govern"
-	case CeremonyDrill:
-		return "drill"
-	case CeremonyEscrow:
-		return "escrow"
-	case CeremonyExport:
-		return "export"
-	case CeremonyKeyImport:
-		return "key-import"
-	case CeremonyKeyExport:
-		return "key-export"
-	case CeremonyKeyUse:
-		return "key-use"
-	case CeremonyKeyRule:
-		return "key-rule"
-	case CeremonyChange:
-		return "change"
-	case CeremonyRewrap:
-		return "rewrap"
-	case CeremonyKeyPolicy:
-		return "key-policy"
-	}
-	return "unknown"
-}
-
 // Open is what a ceremony is about: everything that operators approve. Its
 // exact bytes are signed, stored and hashed; never a re-encoding.
 type Open struct {
@@ -128,6 +74,97 @@ type Open struct {
 	Rewrap *RewrapTerms `cbor:"28,keyasint,omitempty"`
 	// KeyPolicy, at key policy only, is the key's policy until then and from then on. Since version 11.
 	KeyPolicy *KeyPolicyChange `cbor:"29,keyasint,omitempty"`
+}
+
+// openField is a set of the fields of an [Open] that only some kinds of ceremony have.
+type openField uint32
+
+const (
+	fieldPlan openField = 1 << iota
+	fieldSuccessor
+	fieldCites
+	fieldProposal
+	fieldSample
+	fieldQuorum
+	fieldEscrow
+	fieldExport
+	fieldImport
+	fieldUse
+	fieldChange
+	fieldRewrap
+	fieldPermit
+	fieldKeyPolicy
+)
+
+// openFields has a row for each such field. Refusals are replicated state, so the texts and the order of
+// the rows never change.
+var openFields = []struct {
+	field   openField
+	since   uint64 // the command version that introduced it
+	isSet   func(*Open) bool
+	refusal string             // if it is missing, or set in a kind that does not have it
+	then    func(*Open) *Error // a check of every Open that takes precedence over the rows below, or nil
+}{
+	{fieldPlan, 1, func(o *Open) bool { return o.Plan != nil },
+		"a plan belongs to create and reshare, and only there", nil},
+	{fieldSuccessor, 1, func(o *Open) bool { return o.Successor != nil },
+		"only a provision names a successor", nil},
+	{fieldCites, 1, func(o *Open) bool { return o.Cites != nil },
+		"only a reshare cites a provision", nil},
+	{fieldProposal, 1, func(o *Open) bool { return o.Proposal != nil },
+		"a proposal belongs to govern, and only there", nil},
+	{fieldSample, 1, func(o *Open) bool { return o.Sample != 0 },
+		badSample, (*Open).checkSample},
+	{fieldQuorum, 2, func(o *Open) bool { return len(o.Quorum) > 0 },
+		"a quorum belongs to export, and only there", (*Open).checkNoRecipients},
+	{fieldEscrow, 2, func(o *Open) bool { return o.Escrow != nil },
+		"people belong to escrow, and only there", nil},
+	{fieldExport, 2, func(o *Open) bool { return o.Export != nil },
+		"a key belongs to its export, and only there", nil},
+	{fieldImport, PrivateImportSince, func(o *Open) bool { return o.Import != nil },
+		"keys from outside belong to their import, and only there", nil},
+	{fieldUse, rulesSince, func(o *Open) bool { return o.Use != nil },
+		"a use belongs to key use and a rule to key rule, and only there", nil},
+	{fieldChange, rulesSince, func(o *Open) bool { return o.Change != nil },
+		"a use belongs to key use and a rule to key rule, and only there", nil},
+	{fieldRewrap, RekeySince, func(o *Open) bool { return o.Rewrap != nil },
+		badRewrap, (*Open).checkRewrapRecipients},
+	{fieldPermit, dualControlSince, func(o *Open) bool { return o.Permit != nil },
+		"a permit belongs to change, and only there", nil},
+	{fieldKeyPolicy, KeyPolicySince, func(o *Open) bool { return o.KeyPolicy != nil },
+		"a key's clients and copies belong to key policy, and only there", nil},
+}
+
+// KeyName is the name of the key that a ceremony is about. It is empty if there is none.
+func (o *Open) KeyName() string {
+	switch {
+	case o.Export != nil:
+		return o.Export.Name
+	case o.Import != nil:
+		return o.Import.Name
+	case o.Use != nil:
+		return o.Use.Name
+	case o.Change != nil:
+		return o.Change.Name
+	case o.KeyPolicy != nil:
+		return o.KeyPolicy.Name
+	}
+	return ""
+}
+
+// requester returns the only caller who may do what a ceremony permits, if the Open names one.
+func (o *Open) requester() (dkek.Fingerprint, bool) {
+	switch {
+	case o.Use != nil:
+		return o.Use.By, true
+	case o.Export != nil:
+		return o.Export.To, true
+	case o.Import != nil:
+		return o.Import.By, true
+	case o.Permit != nil:
+		return o.Permit.By, true
+	}
+	return dkek.Fingerprint{}, false
 }
 
 // SharingRef names a sharing.

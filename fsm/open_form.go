@@ -1,6 +1,7 @@
 package fsm
 
 import (
+	"fmt"
 	"slices"
 
 	"github.com/keycustodian/keycustodian/dkek"
@@ -11,69 +12,99 @@ import (
 // it releases, and the operator's program before it signs. A holder that left this
 // check to the state would have to trust the leader.
 func (o *Open) checkForm() *Error {
-	shares := o.Kind == CeremonyCreate || o.Kind == CeremonyReshare
-	fills := o.Kind == CeremonyProvision || o.Kind == CeremonyDrill || o.Kind == CeremonyKeyImport
-	// In these kinds no share moves.
-	still := slices.Contains([]CeremonyKind{CeremonyGovern, CeremonyKeyExport, CeremonyKeyUse, CeremonyKeyRule, CeremonyChange, CeremonyKeyPolicy}, o.Kind)
 	if err := o.checkRekeyForm(); err != nil {
 		return err
 	}
-	switch {
-	case !shares && !fills && !still && o.Kind != CeremonyExport && o.Kind != CeremonyEscrow && o.Kind != CeremonyRewrap:
+	kind := o.Kind.row()
+	if kind == unknownCeremonyKind {
 		return refuse(BadRequest, "unknown kind of ceremony %d", o.Kind)
-	case shares != (o.Plan != nil):
-		return refuse(BadRequest, "a plan belongs to create and reshare, and only there")
-	case o.Successor != nil && o.Kind != CeremonyProvision:
-		return refuse(BadRequest, "only a provision names a successor")
-	case o.Cites != nil && o.Kind != CeremonyReshare:
-		return refuse(BadRequest, "only a reshare cites a provision")
-	case (o.Proposal != nil) != (o.Kind == CeremonyGovern):
-		return refuse(BadRequest, "a proposal belongs to govern, and only there")
-	case o.Sample < 0 || o.Sample > MaxSample || o.Sample > 0 && o.Kind != CeremonyDrill:
-		return refuse(BadRequest, "a sample belongs to drill: %d blobs at most", MaxSample)
-	case (len(o.Quorum) > 0) != (o.Kind == CeremonyExport):
-		return refuse(BadRequest, "a quorum belongs to export, and only there")
-	case (o.Kind == CeremonyExport || o.Kind == CeremonyEscrow) && len(o.Recipients) > 0:
-		return refuse(BadRequest, "an %s sends no shares to devices", o.Kind)
-	case (o.Escrow != nil) != (o.Kind == CeremonyEscrow):
-		return refuse(BadRequest, "people belong to escrow, and only there")
-	case (o.Export != nil) != (o.Kind == CeremonyKeyExport):
-		return refuse(BadRequest, "a key belongs to its export, and only there")
-	case (o.Import != nil) != (o.Kind == CeremonyKeyImport):
-		return refuse(BadRequest, "keys from outside belong to their import, and only there")
-	case (o.Use != nil) != (o.Kind == CeremonyKeyUse), (o.Change != nil) != (o.Kind == CeremonyKeyRule):
-		return refuse(BadRequest, "a use belongs to key use and a rule to key rule, and only there")
-	case (o.Rewrap != nil) != (o.Kind == CeremonyRewrap), o.Rewrap != nil && len(o.Recipients) > 2:
-		return refuse(BadRequest, "a writer and a checker belong to rewrap, and only there")
-	case (o.Permit != nil) != (o.Kind == CeremonyChange):
-		return refuse(BadRequest, "a permit belongs to change, and only there")
-	case (o.KeyPolicy != nil) != (o.Kind == CeremonyKeyPolicy):
-		return refuse(BadRequest, "a key's clients and copies belong to key policy, and only there")
+	}
+	if err := o.checkFields(kind); err != nil {
+		return err
+	}
+	switch {
 	case o.Rule != nil && o.KeyName() == "", o.Use != nil && o.Rule == nil:
 		return refuse(BadRequest, "a ceremony about a key names its rule, and no other ceremony does")
-	case still && (len(o.Recipients) > 0 || o.Source != (SharingRef{})):
+	case kind.shares == noShares && (len(o.Recipients) > 0 || o.Source != (SharingRef{})):
 		return refuse(BadRequest, "a ceremony of kind %s moves no shares", o.Kind)
-	case fills && len(o.Recipients) != 1:
+	case kind.shares == toOneNode && len(o.Recipients) != 1:
 		return refuse(BadRequest, "a %s has one recipient", o.Kind)
-	case shares:
-		if err := o.checkFiles(); err != nil {
-			return err
-		}
-		return o.checkRecipients()
-	case len(o.Files) > 0:
+	case kind.shares != toNewHolders && len(o.Files) > 0:
 		return refuse(BadRequest, "share files belong to create and reshare")
-	case o.Escrow != nil:
-		return o.checkEscrow()
-	case o.Use != nil:
-		return o.Use.checkForm()
-	case o.Permit != nil:
-		return o.Permit.checkForm()
-	case o.KeyPolicy != nil:
-		return o.KeyPolicy.checkForm()
-	case o.Import != nil:
-		return o.checkImport()
+	case kind.validate != nil:
+		return kind.validate(o)
 	}
 	return nil
+}
+
+// checkFields checks that an Open has the fields that its kind requires, and none of another kind.
+func (o *Open) checkFields(kind *ceremonyKindRow) *Error {
+	for _, f := range openFields {
+		required, optional := kind.required&f.field != 0, kind.optional&f.field != 0
+		if !optional && f.isSet(o) != required {
+			return refuse(BadRequest, "%s", f.refusal)
+		}
+		if f.then != nil {
+			if err := f.then(o); err != nil {
+				return err
+			}
+		}
+	}
+	return nil
+}
+
+var badSample = fmt.Sprintf("a sample belongs to drill: %d blobs at most", MaxSample)
+
+func (o *Open) checkSample() *Error {
+	if o.Sample < 0 || o.Sample > MaxSample {
+		return refuse(BadRequest, "%s", badSample)
+	}
+	return nil
+}
+
+func (o *Open) checkNoRecipients() *Error {
+	if o.Kind.row().shares == toFiles && len(o.Recipients) > 0 {
+		return refuse(BadRequest, "an %s sends no shares to devices", o.Kind)
+	}
+	return nil
+}
+
+const badRewrap = "a writer and a checker belong to rewrap, and only there"
+
+func (o *Open) checkRewrapRecipients() *Error {
+	if o.Rewrap != nil && len(o.Recipients) > 2 {
+		return refuse(BadRequest, badRewrap)
+	}
+	return nil
+}
+
+// since returns the first command version that allows what an Open holds.
+func (o *Open) since() uint64 {
+	version := o.Kind.row().since
+	need := func(since uint64, has bool) {
+		if has {
+			version = max(version, since)
+		}
+	}
+	for _, f := range openFields {
+		need(f.since, f.isSet(o))
+	}
+	need(2, len(o.Files) > 0)
+	need(rulesSince, o.Rule != nil)
+	need(dualControlSince, o.Proposal != nil && (o.Proposal.Policy.DualControl || o.Proposal.EndsDualControl))
+	need(ApproversSince, o.Change != nil && o.Change.Rule.since() == ApproversSince)
+	need(RekeySince, o.Plan != nil && o.Plan.Former != nil || o.Escrow != nil && o.Escrow.Plan.Former != nil)
+	need(RekeySince, o.Retire != dkek.KCV{})
+	need(AcceptLossSince, o.Permit != nil && o.Permit.Remove != nil)
+	return version
+}
+
+// checkSharing checks the form of a create or a reshare.
+func (o *Open) checkSharing() *Error {
+	if err := o.checkFiles(); err != nil {
+		return err
+	}
+	return o.checkRecipients()
 }
 
 // checkFiles checks that each dealer has a number of share files where shares come from

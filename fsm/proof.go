@@ -156,7 +156,7 @@ func (t *txn) memberName(id dkek.NodeID) string {
 
 // reportedOn is the sharing that a ceremony's reports are about.
 func (t *txn) reportedOn(c *Ceremony) (*SharingRow, *Error) {
-	if c.Kind == CeremonyCreate || c.Kind == CeremonyReshare {
+	if c.Kind.dealsSharing() {
 		return t.sharingOf(c)
 	}
 	o, err := parseOpen(c.Open)

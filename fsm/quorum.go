@@ -11,15 +11,8 @@ import (
 // use, an export, an import or a change that is the only caller who can do it. For others it is the operator of set
 // whom the opener names in the purpose.
 func (o *Open) Asker(set OperatorSet) dkek.Fingerprint {
-	switch {
-	case o.Use != nil:
-		return o.Use.By
-	case o.Export != nil:
-		return o.Export.To
-	case o.Import != nil:
-		return o.Import.By
-	case o.Permit != nil:
-		return o.Permit.By
+	if by, ok := o.requester(); ok {
+		return by
 	}
 	if name, ok := strings.CutPrefix(o.Purpose, askedForBy); ok {
 		for _, operator := range set.Operators {
@@ -34,7 +27,7 @@ func (o *Open) Asker(set OperatorSet) dkek.Fingerprint {
 // NeedsOperators reports whether k operators must approve. Otherwise the key's rule alone decides. A
 // rule that names clients decides alone only about uses of the key.
 func (o *Open) NeedsOperators(rule *RuleRecord) bool {
-	if !rule.Demands() || o.Kind == CeremonyKeyExport || o.Kind == CeremonyKeyImport || o.Kind == CeremonyKeyPolicy {
+	if !rule.Demands() || o.Kind.row().alwaysOperators {
 		return true
 	}
 	return len(rule.Rule.Clients) > 0 && (o.Use == nil || o.Use.Action.Verb() == Manage)

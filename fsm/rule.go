@@ -139,23 +139,6 @@ func (v *View) NewestRules() iter.Seq[*RuleRecord] {
 	}
 }
 
-// KeyName is the name of the key that a ceremony is about. It is empty if there is none.
-func (o *Open) KeyName() string {
-	switch {
-	case o.Export != nil:
-		return o.Export.Name
-	case o.Import != nil:
-		return o.Import.Name
-	case o.Use != nil:
-		return o.Use.Name
-	case o.Change != nil:
-		return o.Change.Name
-	case o.KeyPolicy != nil:
-		return o.KeyPolicy.Name
-	}
-	return ""
-}
-
 // names reports whether an Open names this rule, or no rule if it is nil.
 func (o *Open) names(rule *RuleRecord) bool {
 	if rule == nil || o.Rule == nil {

@@ -32,7 +32,7 @@ func (t *txn) underItsRule(o *Open) *Error {
 	return nil
 }
 
-func (t *txn) openKeyRule(o *Open) *Error {
+func (t *txn) openKeyRule(o *Open, _ *Ceremony) *Error {
 	if err := CheckKeyName(o.Change.Name); err != nil {
 		return err
 	}
@@ -83,9 +83,9 @@ func (r KeyRule) String() string {
 }
 
 // changeRule puts an approved rule in force, and ends its ceremony.
-func (t *txn) changeRule(c *Ceremony, name string) *Error {
+func (t *txn) changeRule(o *Open, c *Ceremony) *Error {
 	t.closeCeremony(c, OutcomeSuccess, "")
-	return t.putRule(t.cluster().Operators, name, c.Open, c.Approvals)
+	return t.putRule(t.cluster().Operators, o.Change.Name, c.Open, c.Approvals)
 }
 
 // putRule adds a link to the chain of a key's rules. It voids the ceremonies about that key.
