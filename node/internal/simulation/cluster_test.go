@@ -16,14 +16,12 @@ func clusterActions() []action {
 	return []action{
 		{"reshare", 2, func(w *world) { w.begin("reshare", api.DKEKReshare, api.ReshareRequest{}) }},
 		{"drill", 1, func(w *world) { w.begin("drill", api.DKEKDrill, api.DrillRequest{Sample: 2}) }},
-		{"escrow", 1, (*world).makeEscrow},
 		{"join", 1, func(w *world) {
 			need(len(w.members) < 5 && !w.recovered)
 			w.settle()
 			w.fault("a node joins, and its device is filled")
 			w.cluster.Add()
 			w.members[len(w.members)-1].blank = true
-			w.backups = nil // a node that joined later cannot restore them
 			w.settle()
 		}},
 		{"remove a member", 1, (*world).removeMember},

@@ -205,6 +205,7 @@ func (w *world) settle() {
 		l.known = true
 	}
 	w.settled = true
+	w.checkKept(w.members[len(w.members)-1])
 }
 
 // revokeWithoutSinks checks that a client which fills all sinks can be stopped.

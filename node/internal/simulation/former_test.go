@@ -15,19 +15,22 @@ func (w *world) retireDevice() {
 	c, m, lost := w.operator(), pick(w, w.members), w.oneIn(2)
 	before := w.status(c)
 	at := slices.IndexFunc(before.Devices, func(d api.Device) bool { return d.Name == m.Name && d.KCV != "" })
-	need(at >= 0 && before.CanLose.Nodes > 0 && before.CommandVersion >= fsm.Since(fsm.KindDeviceRetire))
+	need(at >= 0 && !w.recovered) // repair could not fill the next one
 	serial := before.Devices[at].Serial
 	w.fault("the device of %v is replaced, and the former one is retired (lost: %v)", m, lost)
 	w.loseDevice(m)
 	w.insisting = true
+	if before.CommandVersion < fsm.Since(fsm.KindDeviceRetire) {
+		request := api.RetireRequest{Serial: serial, Lost: lost, Reason: "simulated"}
+		refusal := w.ask(c, api.DeviceRetire, request, nil, api.CodeWrongState)
+		statusHolds.require(refusal != nil, "a device is retired at command version %d", before.CommandVersion)
+		return
+	}
 	var entry api.FormerDevice
 	listed := func(want func(warned bool) bool) {
 		statusHolds.eventually(func() string {
 			status := w.status(c)
-			entry = api.FormerDevice{}
-			if i := slices.IndexFunc(status.DKEK.FormerDevices, func(d api.FormerDevice) bool { return d.Serial == serial }); i >= 0 {
-				entry = status.DKEK.FormerDevices[i]
-			}
+			entry = formerDevice(status.DKEK, serial)
 			if !want(slices.Contains(status.Topics, api.TopicFormerDevice)) {
 				return fmt.Sprintf("of device %s, status has %+v and warns of %v", serial, entry, status.Topics)
 			}
@@ -43,4 +46,14 @@ func (w *world) retireDevice() {
 	again := api.RetireRequest{Serial: serial, KCV: before.Devices[at].KCV, Lost: true, Reason: "simulated"}
 	need(w.ask(c, api.DeviceRetire, again, nil, w.unlessAt(fsm.Since(fsm.KindDeviceLost))...) == nil)
 	listed(func(bool) bool { return entry.Open == 0 && entry.Lost != "" })
+}
+
+// formerDevice returns the entry of a device that has left. It is zero if there is none.
+func formerDevice(d api.DKEK, serial string) api.FormerDevice {
+	for _, entry := range d.FormerDevices {
+		if entry.Serial == serial {
+			return entry
+		}
+	}
+	return api.FormerDevice{}
 }

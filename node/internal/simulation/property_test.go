@@ -17,6 +17,10 @@ const (
 	statusHolds property = "what status and a plan promise comes true"
 	formerEnds  property = "after the drop, the former DKEK opens nothing in a new backup"
 	allEnds     property = "when the faults end, everything that was begun ends"
+
+	filesOpen     property = "the files that people keep bring the keys back"
+	theftShows    property = "once a theft is reported, no key that the thief can open is called safe"
+	clientsFollow property = "an application follows the members of its cluster, and trusts no other node"
 )
 
 // A failure is a property that does not hold. It ends its run, as the value of a panic.

@@ -51,9 +51,7 @@ func (w *world) rekeyStep() {
 
 // checkNothingFormer checks that a new backup has no key under another DKEK than the one in force.
 func (w *world) checkNothingFormer() {
-	var file []byte
-	w.ask(w.operator(), api.ClusterBackup, nil, &file)
-	view := parseBackup(file).Machine.State()
+	view := w.fetchBackup(w.operator()).state()
 	proven, _ := view.Proven()
 	for v := range view.AllVersions(fsm.VersionRef{}) {
 		formerEnds.require(!w.settled || w.recovered || v.Former == nil && (!v.State.Live() || bytes.HasPrefix(v.Material.Blob, proven.KCV[:])),
@@ -124,7 +122,7 @@ func (w *world) waitsForRekey(route string, err error) bool {
 func (w *world) restorable() func(*backup) bool {
 	d, r := w.rekey()
 	return func(b *backup) bool {
-		view := parseBackup(b.file).Machine.State()
+		view := b.state()
 		needs, _ := view.Proven()
 		if view.RewrapDue() {
 			needs, _ = view.Former()

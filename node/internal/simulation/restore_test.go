@@ -3,15 +3,11 @@ package simulation_test
 import (
 	"bytes"
 	"fmt"
-	"io"
-	"maps"
 	"os"
 	"path/filepath"
 	"slices"
 	"strings"
 	"time"
-
-	"github.com/hashicorp/raft"
 
 	"github.com/keycustodian/keycustodian/fsm"
 	"github.com/keycustodian/keycustodian/node"
@@ -20,66 +16,9 @@ import (
 
 func restoreActions() []action {
 	return []action{
-		{"back up", 4, (*world).backUp},
 		{"restore", 4, (*world).restore},
 		{"adopt", 4, (*world).adopt},
-		{"import a backup into a new cluster", 1, (*world).importBackup},
-		{"recover", 1, (*world).recoverCluster},
 	}
-}
-
-// A backup is a backup file, and what users knew when it was made.
-type backup struct {
-	number int
-	model
-	at      time.Time
-	members []string
-	governs uint64
-	rules   map[string]*rule // nil just after a restore, when the log may lack some
-	file    []byte
-	// On a host's log, it is the host's snapshot that is restored.
-	meta     *raft.SnapshotMeta
-	snapshot []byte
-}
-
-func (b *backup) String() string { return fmt.Sprintf("backup %d", b.number) }
-
-func parseBackup(file []byte) *fsm.Backup {
-	b, err := fsm.ReadBackup(bytes.NewReader(file))
-	statusHolds.require(err == nil, "%v", err)
-	return b
-}
-
-func (w *world) memberNames() (all []string) {
-	for _, m := range w.members {
-		all = append(all, m.Name)
-	}
-	return all
-}
-
-func (w *world) backUp() {
-	c := w.operator()
-	b := &backup{number: len(w.backups) + 1, model: w.model.clone(), members: w.memberNames(), governs: w.governs}
-	w.say("%v makes %v", c, b)
-	if w.settled || !w.restored {
-		b.rules = maps.Clone(w.rules)
-	}
-	if w.hosted {
-		w.settle()
-		host := w.cluster.Leader().Embedder
-		_, err := host.Count() // Raft makes no snapshot if nothing is new
-		need(err == nil)
-		future := host.Raft.Snapshot()
-		need(future.Error() == nil)
-		meta, content, err := future.Open()
-		must(err)
-		b.meta = meta
-		b.snapshot, err = io.ReadAll(content)
-		must(err)
-	}
-	w.ask(c, api.ClusterBackup, nil, &b.file)
-	b.at = w.now()
-	w.backups = append(w.backups, b)
 }
 
 // signPlan returns the signatures of enough operators over a plan.
@@ -103,14 +42,15 @@ func (w *world) stopped(m *member, do func(*node.Stopped) error) error {
 	return do(s)
 }
 
+// restore tries any backup that people have. One that would lose the keys must be refused, or its plan must warn.
 func (w *world) restore() {
-	need(w.slots == 0) // what is kept aside could fill such a device, which then refuses new keys and adoptions
-	// A host cannot be put back to other members or operators: cluster go-on refuses a former set of operators.
-	fit := those(w.backups, func(b *backup) bool { return !w.hosted || len(b.members) == len(w.members) && b.governs == w.governs })
-	need(len(fit) > 0)
+	b := pick(w, those(w.backups, func(b *backup) bool {
+		// The host's own snapshot is needed, and its log keeps the present servers.
+		return !w.hosted || b.snapshot != nil && w.isOwn(b) && slices.Equal(b.members, w.memberNames())
+	}))
 	w.settle()
-	b := pick(w, those(fit, w.restorable()))
-	need(!w.hosted || parseBackup(b.file).Machine.Digest() != w.members[0].View().Digest()) // no custodian would notice it
+	need(!w.hosted || b.state().Digest() != w.members[0].View().Digest()) // no custodian would notice it
+	members := len(w.members)
 	aside := map[ref]*version{}
 	for _, v := range w.inState(api.VersionEnabled, api.VersionDisabled) {
 		if _, shown := w.show(w.operator(), v); len(shown.HeldBy) > 0 {
@@ -119,7 +59,7 @@ func (w *world) restore() {
 	}
 	var plan *node.RecoveryPlan
 	if w.hosted {
-		plan = w.restoreHost(b)
+		b, plan = w.restoreHost(b)
 	} else {
 		plan = w.restoreOwnLog(b)
 	}
@@ -129,6 +69,17 @@ func (w *world) restore() {
 		l.known, l.used = false, 0
 	}
 	notes := strings.Join(plan.Notes, "\n")
+	for _, t := range w.thefts {
+		// stolen.md, on the restore of a host: "The plan names the other devices, with the command that records each."
+		t.reported = t.reported && !(w.hosted && strings.Contains(notes, "device retire "+t.serial))
+	}
+	if w.slots > 0 {
+		clear(aside)
+	}
+	if len(w.members) < members {
+		clear(aside) // they may have had the only copies
+		w.recovered = true
+	}
 	keepsDates := w.hosted && slices.ContainsFunc(w.members, func(m *member) bool { return m.old }) && strings.Contains(notes, "waits cannot begin again")
 	for _, v := range w.inState(api.VersionPending) {
 		if v.due.After(b.at) { // otherwise the backup may have it as destroyed
@@ -153,13 +104,42 @@ func (w *world) restore() {
 		approvals.require(v.state == v.before || w.rules[v.name] == nil || b.rules == nil || v.mayBeGone(b.at),
 			"%v is to be destroyed without the approvals of its rule", v)
 	}
+	if w.slots > 0 {
+		w.deleteAside()
+	}
+	if w.recovered {
+		w.afterLostMembers()
+	}
+}
+
+// isOwn reports whether a backup is of the present cluster.
+func (w *world) isOwn(b *backup) bool { return b.cluster == w.cluster }
+
+// deleteAside makes room in small devices, which the versions that a restore took out could fill.
+func (w *world) deleteAside() {
+	w.settle()
+	for _, m := range w.members {
+		operator, err := m.CallerOf(w.cluster.Operators[0].Public().Fingerprint())
+		must(err)
+		device, _ := m.Node.Device(w.ctx())
+		for _, object := range device.Objects.Aside {
+			err := m.DeleteAside(w.ctx(), operator, object.Slot)
+			rights.require(err == nil, "%v cannot delete %s: %v", m, object.Label, err)
+		}
+	}
+	w.settled = false
+}
+
+// endangersKeys reports whether a plan warns that no blank device could get the keys. People then do not sign it.
+func endangersKeys(plan *node.RecoveryPlan) bool {
+	return strings.Contains(strings.Join(plan.Notes, "\n"), "the keys would live only in the devices")
 }
 
 // planner returns how to make a plan that all members accept, once they have stopped. A member that
 // knows of later entries or shares than the plan refuses it, and says where and how to make another.
-func (w *world) planner() func(file []byte, lost []string) (*node.RecoveryPlan, error) {
-	at, epoch, known := w.members[0], uint64(0), uint64(0)
-	for _, m := range w.members {
+func (w *world) planner(members []*member) func(file []byte, lost []string) (*node.RecoveryPlan, error) {
+	at, epoch, known := members[0], uint64(0), uint64(0)
+	for _, m := range members {
 		known = max(known, m.View().Index()+100) // with entries that are not applied
 		for _, share := range m.Shares() {
 			if share.Epoch > epoch {
@@ -176,23 +156,55 @@ func (w *world) planner() func(file []byte, lost []string) (*node.RecoveryPlan, 
 	}
 }
 
+// restoreOwnLog follows repair-logs.md. If the backup is rightly refused, the nodes keep their logs, and the step ends.
 func (w *world) restoreOwnLog(b *backup) *node.RecoveryPlan {
-	scheduled := w.scheduledBackup()
-	w.fault("all nodes lose power, and %v is restored", b)
-	planRestore := w.planner()
+	// repair-logs.md: "members that joined since" are "no members".
+	stay := shuffled(w, those(w.members, func(m *member) bool { return slices.Contains(b.members, m.Name) }))
+	fits := w.isOwn(b) && len(stay) > 0 && w.restorable()(b)
+	if len(stay) == 0 {
+		stay = w.members
+	}
+	if len(stay) > 2 && w.oneIn(3) {
+		stay = stay[1:]
+	}
+	gone := those(w.members, func(m *member) bool { return !slices.Contains(stay, m) })
+	lost := those(b.members, func(name string) bool {
+		return !slices.ContainsFunc(stay, func(m *member) bool { return m.Name == name })
+	})
+	scheduled, thefts := w.scheduledBackup(), w.thefts
+	w.fault("all nodes lose power, and %v is restored without %v", b, gone)
+	if len(gone) > 0 {
+		w.stopWaiting()
+		w.maySteal(gone[0])
+	}
+	planRestore := w.planner(stay)
 	w.cluster.CrashAll()
+	plan, err := planRestore(b.file, lost)
+	if err != nil || endangersKeys(plan) {
+		// rekey.md, on the retire: "Afterwards no backup from before the end of step 2 can be restored".
+		// repair-everything.md: "only the members of a backup can restore it".
+		allEnds.require(!fits || err == nil && len(gone) > 0, "%v is refused, or its plan warns: %v", b, err)
+		w.say("  it is refused, or the plan warns: all machines stay, and start again")
+		w.thefts = thefts
+		w.repair()
+		need(false)
+	}
+	keysStay.require(fits, "no shares open %v, and its plan does not warn: %q", b, plan.Notes)
+	if len(gone) > 0 {
+		w.forget(gone...)
+	}
 	if w.onDisk {
 		w.say("  their logs are lost")
 		for _, m := range w.members {
 			must(os.RemoveAll(filepath.Join(m.Config.Dir, "raft")))
 		}
+		plan, err = planRestore(b.file, lost)
+		allEnds.require(err == nil, "%v", err)
 	}
 	if scheduled != nil {
 		_, err := planRestore(scheduled, nil)
 		statusHolds.require(err == nil, "status had no warning about the scheduled backup: %v", err)
 	}
-	plan, err := planRestore(b.file, those(b.members, func(name string) bool { return !slices.Contains(w.memberNames(), name) }))
-	allEnds.require(err == nil, "%v", err)
 	signatures := w.signPlan(plan)
 	for _, m := range w.members {
 		m.owed = func() {
@@ -231,12 +243,25 @@ func (w *world) scheduledBackup() []byte {
 	return file
 }
 
-func (w *world) restoreHost(b *backup) (plan *node.RecoveryPlan) {
-	w.fault("the host is put back to %v, and the custodians go on", b)
-	err := w.cluster.Leader().Embedder.Raft.Restore(b.meta, bytes.NewReader(b.snapshot), time.Minute)
-	allEnds.require(err == nil, "the host's restore: %v", err)
-	time.Sleep(pick(w, []time.Duration{time.Second, 40 * time.Second}))
+// restoreHost follows repair-host.md. If the custodians refuse the backup or warn of it, the host is restored again
+// from a later one, as they advise. It returns the backup with which they go on.
+func (w *world) restoreHost(b *backup) (*backup, *node.RecoveryPlan) {
+	var plan *node.RecoveryPlan
+	if b.governs != w.governs || !w.restorable()(b) {
+		later := w.backUp()
+		w.putHostBack(b)
+		keysStay.eventually(func() string {
+			plan, err := w.cluster.Leader().PlanNewIncarnation(w.ctx(), "the host was restored")
+			if err == nil && endangersKeys(plan) || err != nil && strings.Contains(err.Error(), " backup") {
+				return ""
+			}
+			return fmt.Sprintf("%v has former operators or a lost DKEK, and nothing advises another: %v", b, err)
+		})
+		b = later
+	}
+	w.putHostBack(b)
 	allEnds.eventually(func() string {
+		var err error
 		m := w.cluster.Leader()
 		if plan, err = m.PlanNewIncarnation(w.ctx(), "the host was restored"); err == nil {
 			err = m.BeginIncarnation(w.ctx(), plan, w.signPlan(plan))
@@ -246,7 +271,14 @@ func (w *world) restoreHost(b *backup) (plan *node.RecoveryPlan) {
 		}
 		return ""
 	})
-	return plan
+	return b, plan
+}
+
+func (w *world) putHostBack(b *backup) {
+	w.fault("the host is put back to %v", b)
+	err := w.cluster.Leader().Embedder.Raft.Restore(b.meta, bytes.NewReader(b.snapshot), time.Minute)
+	allEnds.require(err == nil, "the host's restore: %v", err)
+	time.Sleep(pick(w, []time.Duration{time.Second, 40 * time.Second}))
 }
 
 // adopt returns a version that a restore took out to its key.
@@ -276,37 +308,4 @@ func (w *world) adopt() {
 	w.settled = false
 	delete(w.aside, v.ref)
 	w.versions[v.ref] = &version{ref: v.ref, state: api.VersionEnabled, material: v.material}
-}
-
-// recoverCluster goes on after a majority of the machines is lost for good.
-func (w *world) recoverCluster() {
-	need(!w.hosted && w.slots == 0 && len(w.members) > 1 && w.oneIn(2))
-	w.refillAll() // one share rewraps nothing
-	order := shuffled(w, w.members)
-	survivor, lost := order[0], order[1:]
-	allEnds.eventually(func() string { // without enough shares, its device is the only one that will ever have the keys
-		if progress := survivor.RestoreProgress(); progress.Done < progress.Total {
-			return fmt.Sprintf("the device of %v has %+v", survivor, progress)
-		}
-		return ""
-	})
-	w.stopWaiting()
-	w.fault("%v are lost for good, and %v recovers the cluster", lost, survivor)
-	w.cluster.CrashAll()
-	options := node.RecoverOptions{AcceptLoss: true}
-	for _, m := range lost {
-		options.Lost = append(options.Lost, m.Name)
-	}
-	err := w.stopped(survivor, func(s *node.Stopped) error {
-		plan, err := s.PlanRecovery(w.ctx(), options)
-		if err != nil {
-			return err
-		}
-		return s.Recover(w.ctx(), plan, w.signPlan(plan))
-	})
-	allEnds.require(err == nil, "%v", err)
-	w.forget(lost...)
-	w.recovered = true
-	w.clearMarks()
-	survivor.Start()
 }

@@ -39,7 +39,8 @@ type action struct {
 
 func actions() []action {
 	return slices.Concat(keyActions(), ruleActions(), attachedActions(), approverActions(),
-		peopleActions(), madeActions(), clusterActions(), restoreActions(), rekeyActions(), faultActions())
+		peopleActions(), madeActions(), clusterActions(), restoreActions(), rekeyActions(), faultActions(),
+		keptActions())
 }
 
 // A step is an action, and the seed of its choices. So steps can be left out without changing the

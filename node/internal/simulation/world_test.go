@@ -77,6 +77,7 @@ type world struct {
 	people      map[string]*person
 	connections map[caller]*client.Client
 
+	kept
 	model
 	rules       map[string]*rule
 	governs     uint64 // how often the operators or the policy were changed
@@ -85,7 +86,6 @@ type world struct {
 	// An input that was used may be used again.
 	approved map[permit]int
 	waiting  *waiting
-	backups  []*backup
 	escrow   string // the ID of the last escrow that succeeded
 	escrowOf string // the check value of its DKEK
 	// aside are versions that a restore took out, and that a device of a member still has.
@@ -94,7 +94,7 @@ type world struct {
 	faulty    bool      // something is cut, stopped or failing, so that requests may fail
 	repaired  time.Time // when the last fault ended
 	settled   bool      // nothing was changed since settle
-	recovered bool      // members were lost for good, perhaps with too many shares
+	recovered bool      // too many shares were lost with their members, and are not replaced yet
 	denied    []string  // ceremonies that a repair has ended
 	insisting bool      // requests must succeed in spite of faults, as status has promised
 	restored  bool      // a backup was restored
@@ -127,6 +127,7 @@ func (w *world) start() {
 	for _, name := range clientNames {
 		w.addClient(w.operator(), name)
 	}
+	w.handOutClusterFile()
 	w.story = w.story[:1]
 }
 
@@ -202,6 +203,7 @@ func (w *world) take(s step) {
 	}()
 	w.insisting = false
 	w.watchWaiting()
+	w.keepFiles()
 	for _, m := range w.running() {
 		allEnds.require(m.Err() == nil, "%v has stopped: %v", m, m.Err())
 	}
