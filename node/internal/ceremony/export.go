@@ -137,7 +137,7 @@ func (c *Ceremonies) FileWritten(ctx context.Context, id fsm.CeremonyID, person 
 }
 
 // export waits for the holders' files. The leader closes when all are written.
-func (r *runner) export(ctx context.Context, row *fsm.Ceremony, open *fsm.Open) error {
+func (r *runner) export(ctx context.Context, _ *fsm.View, row *fsm.Ceremony, open *fsm.Open) error {
 	written := row.Written()
 	switch {
 	case slices.Contains(open.Quorum, r.node.ID()) && !written[r.node.ID()]:

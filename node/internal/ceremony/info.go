@@ -103,62 +103,6 @@ func (c *Ceremonies) running(id fsm.CeremonyID) *runner {
 	return c.runners[id]
 }
 
-// steps lists what each node has to do, and whether it has done it.
-func (c *Ceremonies) steps(view *fsm.View, row *fsm.Ceremony, open *fsm.Open) []Step {
-	var steps []Step
-	add := func(id dkek.NodeID, what string, done bool) {
-		steps = append(steps, Step{Node: id, Name: c.nameOf(view, id), What: what, Done: done})
-	}
-	for _, id := range open.Quorum {
-		add(id, "write", row.Written()[id])
-	}
-	if e := open.Escrow; e != nil {
-		for _, d := range e.Plan.Dealers {
-			_, dealt := row.DealtBy(d.Node)
-			add(d.Node, "deal", dealt)
-		}
-		for _, p := range e.People {
-			add(p.Writer, "write "+p.Name, row.FileFor(p.Name) != dkek.Hash{})
-		}
-	}
-	if open.Import != nil {
-		add(row.Recipients[0], "import", len(view.ImportsLeft(open.Import)) == 0)
-		return steps
-	}
-	if open.Rewrap != nil {
-		add(open.Rewrap.Writer, "rewrap", reported(row.Reports, open.Rewrap.Writer))
-		for _, id := range row.Recipients {
-			if id != open.Rewrap.Writer {
-				add(id, "check", reported(row.Reports, id))
-			}
-		}
-		return steps
-	}
-	if open.Plan == nil {
-		for _, id := range row.Recipients {
-			add(id, "prove", reported(row.Reports, id))
-		}
-		return steps
-	}
-	sharing, ok := view.Sharing(open.Plan.Epoch, open.Plan.Attempt)
-	if !ok {
-		return nil
-	}
-	for _, d := range open.Plan.Dealers {
-		dealt := slices.ContainsFunc(sharing.Dealings, func(x dkek.Dealing) bool { return x.Dealer == d.Node })
-		add(d.Node, "deal", dealt)
-	}
-	for _, h := range open.Plan.Holders {
-		add(h.Node, "hold", slices.Contains(sharing.Acked, h.Node))
-	}
-	for _, h := range open.Plan.Holders {
-		if assigned(open.Plan, h.Node) != nil {
-			add(h.Node, "prove", reported(row.Reports, h.Node))
-		}
-	}
-	return steps
-}
-
 // unfinished says what an expired ceremony was waiting for.
 func (c *Ceremonies) unfinished(view *fsm.View, row *fsm.Ceremony, open *fsm.Open) string {
 	if row.Approved == 0 {

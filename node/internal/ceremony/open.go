@@ -245,21 +245,19 @@ func (c *Ceremonies) open(ctx context.Context, kind fsm.CeremonyKind, options Op
 
 // recipients returns the entries of the nodes that will receive shares.
 func (c *Ceremonies) recipients(ctx context.Context, options Options, o *fsm.Open, ids []dkek.NodeID) ([]fsm.Signed, error) {
-	q := PrepareRequest{Ceremony: o.Ceremony, Incarnation: o.Incarnation, Epoch: o.Source.Epoch, Attempt: o.Source.Attempt}
-	switch o.Kind {
-	case fsm.CeremonyRewrap:
-		q.InHost = true
-	case fsm.CeremonyCreate, fsm.CeremonyReshare:
-		q.Epoch, q.Attempt, q.Scratch = o.Plan.Epoch, o.Plan.Attempt, o.Kind == fsm.CeremonyReshare
+	kind := kinds[o.Kind]
+	q := PrepareRequest{
+		Ceremony: o.Ceremony, Incarnation: o.Incarnation, Epoch: o.Source.Epoch, Attempt: o.Source.Attempt,
+		Scratch: kind.receiver == intoScratch, Import: kind.receiver == intoKeySlots, InHost: kind.receiver == intoHost,
+	}
+	switch {
+	case o.Plan != nil:
+		q.Epoch, q.Attempt = o.Plan.Epoch, o.Plan.Attempt
 		for _, h := range o.Plan.Holders {
 			ids = append(ids, h.Node)
 		}
-	case fsm.CeremonyProvision, fsm.CeremonyDrill, fsm.CeremonyKeyImport:
-		q.Scratch, q.Import = o.Kind == fsm.CeremonyDrill, o.Kind == fsm.CeremonyKeyImport
-		ids = []dkek.NodeID{options.Node}
-		if options.Node == (dkek.NodeID{}) {
-			ids[0] = c.node.ID()
-		}
+	case kind.targeted:
+		ids = []dkek.NodeID{cmp.Or(options.Node, c.node.ID())}
 	}
 	if !q.Scratch && !q.Import && !q.InHost {
 		if err := device.DevicesApart(c.node.View(), ids, o); err != nil {

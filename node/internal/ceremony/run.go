@@ -133,7 +133,9 @@ func (r *runner) step(ctx context.Context) (over bool, err error) {
 		r.node.RefreshReports(ctx, view)
 		return false, r.close(ctx, fsm.OutcomeExpired, cmp.Or(r.node.WrongClocks(), r.all.unfinished(view, row, open)))
 	}
-	err = r.act(ctx, view, row, open)
+	if run := kinds[open.Kind].run; run != nil { // the Open is signed, and the kind in the row is not
+		err = run(r, ctx, view, row, open)
+	}
 	var failed *approval.Failure
 	switch {
 	case errors.As(err, &failed) && row.MayGiveUp(r.node.ID()):
@@ -147,32 +149,19 @@ func (r *runner) step(ctx context.Context) (over bool, err error) {
 	return false, err
 }
 
-// act does this node's next step of an open ceremony.
-func (r *runner) act(ctx context.Context, view *fsm.View, row *fsm.Ceremony, open *fsm.Open) error {
-	switch {
-	case row.Kind == fsm.CeremonyGovern:
-		return nil // it ends when it is approved; the pins follow
-	case row.Kind == fsm.CeremonyKeyExport:
-		return nil // it ends when its file is fetched, see Export in package keys
-	case row.Kind == fsm.CeremonyKeyUse || row.Kind == fsm.CeremonyKeyRule || row.Kind == fsm.CeremonyChange || row.Kind == fsm.CeremonyKeyPolicy:
-		return nil // it ends with its last use, or when it is approved
-	case row.Kind == fsm.CeremonyKeyImport:
-		return r.importKeys(ctx, view, row, open)
-	case slices.Contains(row.Recipients, r.node.ID()) && r.all.key(r.id) == nil && !r.done(row) && !r.ready(ctx, row, open):
-		return r.lost(ctx)
-	case row.Approved == 0:
-		r.say("waiting for approvals")
-		return nil
-	case row.Kind == fsm.CeremonyExport:
-		return r.export(ctx, row, open)
-	case row.Kind == fsm.CeremonyEscrow:
-		return r.escrow(ctx, view, row, open)
-	case row.Kind == fsm.CeremonyRewrap:
-		return r.rewrap(ctx, view, row, open)
-	case open.Plan != nil:
-		return r.deal(ctx, view, row, open)
+// onceApproved returns a step that waits for the approvals, and ends the ceremony if this node's recipient key is gone.
+func onceApproved(next stepFunc) stepFunc {
+	return func(r *runner, ctx context.Context, view *fsm.View, row *fsm.Ceremony, open *fsm.Open) error {
+		keyGone := slices.Contains(row.Recipients, r.node.ID()) && r.all.key(r.id) == nil
+		switch {
+		case keyGone && !r.done(row) && !r.ready(ctx, row, open):
+			return r.lost(ctx)
+		case row.Approved == 0:
+			r.say("waiting for approvals")
+			return nil
+		}
+		return next(r, ctx, view, row, open)
 	}
-	return r.provision(ctx, view, row, open)
 }
 
 // lost ends the ceremony because this node's recipient key is gone, unless this node has done

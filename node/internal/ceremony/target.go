@@ -5,6 +5,7 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"strings"
 
 	"github.com/keycustodian/keycustodian/fsm"
 	"github.com/keycustodian/keycustodian/hsm"
@@ -37,20 +38,12 @@ func isApproved(n *local.Node, open *fsm.Open, what string, info hsm.Info) error
 // commandOf returns the nodectl command that opens such a ceremony for a node.
 func commandOf(open *fsm.Open, name string) string {
 	switch {
-	case open.Kind == fsm.CeremonyProvision:
-		return "device replace --node " + name + " --reason TEXT"
-	case open.Kind == fsm.CeremonyDrill:
-		return "dkek drill --node " + name
-	case open.Kind == fsm.CeremonyKeyImport:
-		return "key import --node " + name
-	case open.Kind == fsm.CeremonyRewrap, open.Plan != nil && open.Plan.Fresh():
+	case open.Plan != nil && open.Plan.Fresh():
 		return "dkek rekey"
-	case open.Kind == fsm.CeremonyReshare:
-		return "dkek reshare"
-	case len(open.Files) > 0:
+	case open.Kind == fsm.CeremonyCreate && len(open.Files) > 0:
 		return "dkek import"
 	}
-	return "dkek create"
+	return strings.Replace(kinds[open.Kind].command, "NODE", name, 1)
 }
 
 // isTarget refuses to fill this node's own device if it is not the approved one, or if it has

@@ -139,11 +139,10 @@ func (d *Drills) openIfDue(ctx context.Context) error {
 func (d *Drills) obstacle(ctx context.Context, view *fsm.View) error {
 	open := 0
 	for c := range view.OpenCeremonies() {
-		if c.Kind == fsm.CeremonyKeyUse || c.Kind == fsm.CeremonyChange { // those have places of their own
+		if ceremony.IsClientRequest(c.Kind) {
 			continue
 		}
-		switch open++; c.Kind {
-		case fsm.CeremonyReshare, fsm.CeremonyGovern, fsm.CeremonyProvision: // each may end the drill, the last by its reshare
+		if open++; ceremony.MayEndDrill(c.Kind) {
 			return fmt.Errorf("the %s ceremony %s has to end first", c.Kind, c.ID)
 		}
 	}

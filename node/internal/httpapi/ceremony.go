@@ -10,6 +10,7 @@ import (
 	"github.com/keycustodian/keycustodian/fsm"
 	"github.com/keycustodian/keycustodian/internal/subject"
 	"github.com/keycustodian/keycustodian/node/api"
+	"github.com/keycustodian/keycustodian/node/internal/ceremony"
 	"github.com/keycustodian/keycustodian/node/internal/local"
 	"github.com/keycustodian/keycustodian/node/internal/survey"
 )
@@ -160,7 +161,7 @@ func (s *Server) ceremonyToWire(view *fsm.View, c *fsm.Ceremony, at *times) api.
 		})
 	}
 	if c.Outcome == fsm.OutcomeOpen && c.Approved != 0 {
-		wire.Progress, wire.Waiting = progressOf(view, c, open), s.waiting(view, c)
+		wire.Progress, wire.Waiting = ceremony.Progress(view, c, open), s.waiting(view, c)
 	}
 	if c.Kind == fsm.CeremonyProvision {
 		if successor := view.Successor(c.ID); successor != nil {
@@ -172,7 +173,7 @@ func (s *Server) ceremonyToWire(view *fsm.View, c *fsm.Ceremony, at *times) api.
 
 // waiting names the members that cannot do their part of a ceremony, as they said last.
 func (s *Server) waiting(view *fsm.View, c *fsm.Ceremony) (list []api.CeremonyWait) {
-	if fills := c.Kind == fsm.CeremonyCreate || c.Kind == fsm.CeremonyProvision; fills && len(c.Reports) >= len(c.Recipients) {
+	if ceremony.ProvisionsDevices(c.Kind) && len(c.Reports) >= len(c.Recipients) {
 		return nil // every device has its DKEK, so what a member said is out of date
 	}
 	for _, m := range local.MembersByName(view) {
@@ -222,15 +223,6 @@ func approvedAt(at *times, c *fsm.Ceremony, operator string) time.Time {
 	return time.Time{}
 }
 
-// sharingDealt is the sharing that a create or reshare deals, or nil.
-func sharingDealt(view *fsm.View, open *fsm.Open) *fsm.SharingRow {
-	if open.Plan == nil {
-		return nil
-	}
-	s, _ := view.Sharing(open.Plan.Epoch, open.Plan.Attempt)
-	return s
-}
-
 // revision counts what has happened to a ceremony. It only ever grows.
 func revision(view *fsm.View, c *fsm.Ceremony) uint64 {
 	n := 1 + len(c.Approvals) + len(c.Denials) + len(c.Releases) + len(c.Reports) + len(c.Files) + len(c.Dealings) + len(c.Used)
@@ -248,7 +240,7 @@ func revision(view *fsm.View, c *fsm.Ceremony) uint64 {
 		return uint64(n*101 + progress)
 	}
 	if open, err := fsm.ParseOpen(c.Open); err == nil {
-		if s := sharingDealt(view, open); s != nil {
+		if s := ceremony.SharingDealt(view, open); s != nil {
 			n += len(s.Dealings) + len(s.Acked)
 		}
 		if open.Import != nil {
@@ -256,48 +248,4 @@ func revision(view *fsm.View, c *fsm.Ceremony) uint64 {
 		}
 	}
 	return uint64(n)
-}
-
-// progressOf says how far an approved ceremony is, by what is recorded.
-func progressOf(view *fsm.View, c *fsm.Ceremony, open *fsm.Open) *api.Progress {
-	if s := sharingDealt(view, open); s != nil {
-		switch {
-		case len(s.Dealings) < len(s.Plan.Dealers):
-			return &api.Progress{Step: "dealing", Done: len(s.Dealings), Total: len(s.Plan.Dealers)}
-		case len(s.Acked) < len(s.Plan.Holders):
-			return &api.Progress{Step: "storing shares", Done: len(s.Acked), Total: len(s.Plan.Holders)}
-		}
-		return &api.Progress{Step: "proving in devices", Done: len(c.Reports), Total: len(open.Recipients)}
-	}
-	if c.Kind == fsm.CeremonyRewrap {
-		return rewrapProgress(view, c)
-	}
-	if c.Kind == fsm.CeremonyExport {
-		return &api.Progress{Step: "writing share files", Done: len(c.Files), Total: len(open.Quorum)}
-	}
-	if e := open.Escrow; e != nil && len(c.Dealings) < len(e.Plan.Dealers) {
-		return &api.Progress{Step: "dealing", Done: len(c.Dealings), Total: len(e.Plan.Dealers)}
-	} else if e != nil {
-		return &api.Progress{Step: "writing people's files", Done: len(c.Files), Total: len(e.People)}
-	}
-	if open.Use != nil {
-		return &api.Progress{Step: "waiting to be used", Done: len(c.Used), Total: open.Use.Uses()}
-	}
-	if open.Permit != nil {
-		return &api.Progress{Step: "waiting for the request to be repeated"}
-	}
-	if i := open.Import; i != nil {
-		return &api.Progress{Step: "importing keys", Done: len(i.Keys) - len(view.ImportsLeft(i)), Total: len(i.Keys)}
-	}
-	if open.Export != nil {
-		return &api.Progress{Step: "waiting to be fetched"}
-	}
-	source, ok := view.Sharing(open.Source.Epoch, open.Source.Attempt)
-	if !ok {
-		return &api.Progress{Step: "under way"}
-	}
-	if done := len(c.Releases); done < source.Plan.Threshold {
-		return &api.Progress{Step: "gathering shares", Done: done, Total: source.Plan.Threshold}
-	}
-	return &api.Progress{Step: "proving in the device", Done: len(c.Reports), Total: 1}
 }

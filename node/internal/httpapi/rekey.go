@@ -164,15 +164,3 @@ func rekeyWarning(w *warnings, r *api.Rekey) {
 	}
 	w.add(api.TopicRekey, true, "the DKEK is being replaced, step %d of 5 (%s): %s", r.Number, r.Step, r.Todo)
 }
-
-// rewrapProgress is progressOf for a rewrap.
-func rewrapProgress(view *fsm.View, c *fsm.Ceremony) *api.Progress {
-	counts := view.RekeyCounts()
-	switch {
-	case len(c.Reports) > 0:
-		return &api.Progress{Step: "checking the keys"}
-	case counts.FormerBlobs == 0:
-		return &api.Progress{Step: "gathering shares"}
-	}
-	return &api.Progress{Step: "rewrapping keys", Done: counts.FormerBlobs, Total: counts.FormerBlobs + counts.NotRewrapped}
-}

@@ -1,0 +1,155 @@
+package ceremony
+
+import (
+	"slices"
+
+	"github.com/keycustodian/keycustodian/dkek"
+	"github.com/keycustodian/keycustodian/fsm"
+	"github.com/keycustodian/keycustodian/node/api"
+)
+
+// addStep adds one node's task to the steps of a ceremony.
+type addStep func(id dkek.NodeID, what string, done bool)
+
+// steps lists what each node has to do, and whether it has done it.
+func (c *Ceremonies) steps(view *fsm.View, row *fsm.Ceremony, open *fsm.Open) (steps []Step) {
+	if list := kinds[open.Kind].steps; list != nil {
+		list(view, row, open, func(id dkek.NodeID, what string, done bool) {
+			steps = append(steps, Step{Node: id, Name: c.nameOf(view, id), What: what, Done: done})
+		})
+	}
+	return steps
+}
+
+// underWay is the step of a ceremony about whose progress nothing is recorded.
+const underWay = "under way"
+
+// Progress says how far an approved ceremony is, by what is recorded.
+func Progress(view *fsm.View, row *fsm.Ceremony, open *fsm.Open) *api.Progress {
+	if progress := kinds[open.Kind].progress; progress != nil {
+		return progress(view, row, open)
+	}
+	return &api.Progress{Step: underWay}
+}
+
+func fixedProgress(step string) func(*fsm.View, *fsm.Ceremony, *fsm.Open) *api.Progress {
+	return func(*fsm.View, *fsm.Ceremony, *fsm.Open) *api.Progress { return &api.Progress{Step: step} }
+}
+
+// SharingDealt returns the sharing that a create or reshare deals, or nil.
+func SharingDealt(view *fsm.View, open *fsm.Open) *fsm.SharingRow {
+	if open.Plan == nil {
+		return nil
+	}
+	s, _ := view.Sharing(open.Plan.Epoch, open.Plan.Attempt)
+	return s
+}
+
+func sharingSteps(view *fsm.View, row *fsm.Ceremony, open *fsm.Open, add addStep) {
+	sharing := SharingDealt(view, open)
+	if sharing == nil {
+		return
+	}
+	for _, d := range open.Plan.Dealers {
+		dealt := slices.ContainsFunc(sharing.Dealings, func(x dkek.Dealing) bool { return x.Dealer == d.Node })
+		add(d.Node, "deal", dealt)
+	}
+	for _, h := range open.Plan.Holders {
+		add(h.Node, "hold", slices.Contains(sharing.Acked, h.Node))
+	}
+	for _, h := range open.Plan.Holders {
+		if assigned(open.Plan, h.Node) != nil {
+			add(h.Node, "prove", reported(row.Reports, h.Node))
+		}
+	}
+}
+
+func sharingProgress(view *fsm.View, row *fsm.Ceremony, open *fsm.Open) *api.Progress {
+	switch s := SharingDealt(view, open); {
+	case s == nil:
+		return &api.Progress{Step: underWay}
+	case len(s.Dealings) < len(s.Plan.Dealers):
+		return &api.Progress{Step: "dealing", Done: len(s.Dealings), Total: len(s.Plan.Dealers)}
+	case len(s.Acked) < len(s.Plan.Holders):
+		return &api.Progress{Step: "storing shares", Done: len(s.Acked), Total: len(s.Plan.Holders)}
+	}
+	return &api.Progress{Step: "proving in devices", Done: len(row.Reports), Total: len(open.Recipients)}
+}
+
+func provisionSteps(_ *fsm.View, row *fsm.Ceremony, _ *fsm.Open, add addStep) {
+	for _, id := range row.Recipients {
+		add(id, "prove", reported(row.Reports, id))
+	}
+}
+
+func provisionProgress(view *fsm.View, row *fsm.Ceremony, open *fsm.Open) *api.Progress {
+	source, ok := view.Sharing(open.Source.Epoch, open.Source.Attempt)
+	if !ok {
+		return &api.Progress{Step: underWay}
+	}
+	if done := len(row.Releases); done < source.Plan.Threshold {
+		return &api.Progress{Step: "gathering shares", Done: done, Total: source.Plan.Threshold}
+	}
+	return &api.Progress{Step: "proving in the device", Done: len(row.Reports), Total: 1}
+}
+
+func escrowSteps(_ *fsm.View, row *fsm.Ceremony, open *fsm.Open, add addStep) {
+	for _, d := range open.Escrow.Plan.Dealers {
+		_, dealt := row.DealtBy(d.Node)
+		add(d.Node, "deal", dealt)
+	}
+	for _, p := range open.Escrow.People {
+		add(p.Writer, "write "+p.Name, row.FileFor(p.Name) != dkek.Hash{})
+	}
+}
+
+func escrowProgress(_ *fsm.View, row *fsm.Ceremony, open *fsm.Open) *api.Progress {
+	if dealers := len(open.Escrow.Plan.Dealers); len(row.Dealings) < dealers {
+		return &api.Progress{Step: "dealing", Done: len(row.Dealings), Total: dealers}
+	}
+	return &api.Progress{Step: "writing people's files", Done: len(row.Files), Total: len(open.Escrow.People)}
+}
+
+func exportSteps(_ *fsm.View, row *fsm.Ceremony, open *fsm.Open, add addStep) {
+	for _, id := range open.Quorum {
+		add(id, "write", row.Written()[id])
+	}
+}
+
+func exportProgress(_ *fsm.View, row *fsm.Ceremony, open *fsm.Open) *api.Progress {
+	return &api.Progress{Step: "writing share files", Done: len(row.Files), Total: len(open.Quorum)}
+}
+
+func importSteps(view *fsm.View, row *fsm.Ceremony, open *fsm.Open, add addStep) {
+	add(row.Recipients[0], "import", len(view.ImportsLeft(open.Import)) == 0)
+}
+
+func importProgress(view *fsm.View, _ *fsm.Ceremony, open *fsm.Open) *api.Progress {
+	total := len(open.Import.Keys)
+	return &api.Progress{Step: "importing keys", Done: total - len(view.ImportsLeft(open.Import)), Total: total}
+}
+
+func useProgress(_ *fsm.View, row *fsm.Ceremony, open *fsm.Open) *api.Progress {
+	return &api.Progress{Step: "waiting to be used", Done: len(row.Used), Total: open.Use.Uses()}
+}
+
+func rewrapSteps(_ *fsm.View, row *fsm.Ceremony, open *fsm.Open, add addStep) {
+	add(open.Rewrap.Writer, "rewrap", reported(row.Reports, open.Rewrap.Writer))
+	for _, id := range row.Recipients {
+		if id != open.Rewrap.Writer {
+			add(id, "check", reported(row.Reports, id))
+		}
+	}
+}
+
+func rewrapProgress(view *fsm.View, row *fsm.Ceremony, _ *fsm.Open) *api.Progress {
+	counts := view.RekeyCounts()
+	switch {
+	case len(row.Reports) > 0:
+		return &api.Progress{Step: "checking the keys"}
+	case counts.FormerBlobs == 0:
+		return &api.Progress{Step: "gathering shares"}
+	}
+	done := counts.FormerBlobs
+	return &api.Progress{Step: "rewrapping keys", Done: done, Total: done + counts.NotRewrapped}
+}
