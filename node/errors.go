@@ -23,6 +23,8 @@ var (
 	ErrStale = local.ErrStale
 	// ErrNoDKEK: the cluster has no proven DKEK yet.
 	ErrNoDKEK = local.ErrNoDKEK
+	// ErrUnchanged: no ceremony was opened, because of [CeremonyOptions.IfChanged].
+	ErrUnchanged = local.ErrUnchanged
 	// ErrNotHere: the key cannot be used on this node, and no other node was reached.
 	ErrNotHere = local.ErrNotHere
 	// ErrForbidden: the caller's role does not allow this.

@@ -41,6 +41,9 @@ type CeremonyOptions struct {
 	// NewDKEK, at provision, gives the device the DKEK in force while keys are wrapped only under the former
 	// one. It then makes keys, and loads those only after their rewrap.
 	NewDKEK bool
+	// IfChanged, at govern and key rule, opens nothing and returns [ErrUnchanged] if what is asked for is
+	// already in force. Without it such a ceremony voids open requests, as any change does.
+	IfChanged bool
 }
 
 // CeremonyInfo is a ceremony from the point of view of this node. Open, in the embedded

@@ -36,6 +36,7 @@ var byCode = map[api.Code]string{
 	api.CodeUnauthenticated: "give your key with NODECTL_KEY or --key",
 	api.CodeForbidden:       "ask an operator for the right, or use an operator's key",
 	api.CodeTooLarge:        "send less at once",
+	api.CodeUnchanged:       "nothing needs to be done",
 	api.CodeLimited:         "wait; operators see limits with nodectl client list, and change them with nodectl client limit",
 	api.CodeTimeout:         "the outcome is unknown: check what happened before you repeat the command",
 	api.CodeSealed:          "on that node: nodectl device enter seal (or pin), then try again",

@@ -44,6 +44,7 @@ var meanings = map[api.Code]string{
 	api.CodeUnapproved:      "[approvals](approvals.md) that the key's rule demands are missing",
 	api.CodeUnauthenticated: "the caller presented no key",
 	api.CodeUnavailable:     "the node is stopping or overloaded, a required audit sink fails, no node with the key answers, or a rekey is under way",
+	api.CodeUnchanged:       "a request with `if_changed` asks for what is already in force",
 	api.CodeUnknownKind:     "a node's version does not know the command",
 	api.CodeUnsupported:     "the device cannot do this",
 	api.CodeWrongPIN:        "the device refused the PIN",

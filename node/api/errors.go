@@ -49,6 +49,8 @@ const (
 	// CodeLimited: a limit of this client forbids the use now. Other nodes would refuse it too.
 	// Error.RetryAfterSeconds says when to try again.
 	CodeLimited Code = "limited"
+	// CodeUnchanged: a request with IfChanged asks for what is already in force, so no ceremony was opened.
+	CodeUnchanged Code = "unchanged"
 )
 
 // Exit codes of nodectl.
@@ -87,6 +89,7 @@ var meaning = map[Code]struct{ status, exit int }{
 	CodeDecryption:      {http.StatusUnprocessableEntity, ExitFailed},
 	CodeUnavailable:     {http.StatusServiceUnavailable, ExitFailed},
 	CodeInternal:        {http.StatusInternalServerError, ExitFailed},
+	CodeUnchanged:       {http.StatusConflict, ExitFailed},
 	CodeLimited:         {http.StatusTooManyRequests, ExitFailed},
 }
 

@@ -58,6 +58,9 @@ type GovernRequest struct {
 	Approvals int `json:"approvals,omitempty"`
 	// Policy replaces the whole policy; none keeps it.
 	Policy *Policy `json:"policy,omitempty"`
+	// IfChanged opens nothing, and answers with the code "unchanged", if all this is already in force.
+	// Without it such a ceremony voids all open ones, as any change does.
+	IfChanged bool `json:"if_changed,omitempty"`
 	CeremonyTerms
 }
 

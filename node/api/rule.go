@@ -83,6 +83,9 @@ type KeyRuleRequest struct {
 	Approvers []string `json:"approvers,omitempty"`
 	// ExcludesAsker keeps an approver's approval of their own request from counting.
 	ExcludesAsker bool `json:"excludes_asker,omitempty"`
+	// IfChanged opens nothing, and answers with the code "unchanged", if the key already has this rule.
+	// Without it such a ceremony voids the key's open requests, as any change does.
+	IfChanged bool `json:"if_changed,omitempty"`
 }
 
 // KeyUsesRequest opens a ceremony that permits the caller a number of uses of a key until it expires.

@@ -33,6 +33,7 @@ type Options struct {
 	Sharing   fsm.SharingRef // at drill: the staged sharing to prove; zero: the one in force
 	Sample    int            // at drill: how many keys are restored and proven; 0 is 10
 	NewDKEK   bool           // at provision: the DKEK in force, also while keys are wrapped only under the former one
+	IfChanged bool           // at govern and key rule: local.ErrUnchanged instead of a ceremony that changes nothing
 }
 
 const defaultSample = 10
@@ -220,6 +221,9 @@ func (c *Ceremonies) open(ctx context.Context, kind fsm.CeremonyKind, options Op
 	}
 	if err != nil {
 		return nil, err
+	}
+	if options.IfChanged && survey.ChangesNothing(view, o) {
+		return nil, local.ErrUnchanged
 	}
 	if o.Recipients, err = c.recipients(ctx, options, o, ids); err != nil {
 		return nil, err

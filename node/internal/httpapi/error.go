@@ -53,6 +53,7 @@ func meanings() []meaning {
 		{local.ErrCatchingUp, api.CodeNoQuorum, "try again in a moment"},
 		{device.ErrNotReported, api.CodeNoQuorum, "nothing was changed: try again in a moment"},
 		{local.ErrNoDKEK, api.CodeNoDKEK, hints.Of(api.CodeNoDKEK)},
+		{local.ErrUnchanged, api.CodeUnchanged, hints.Of(api.CodeUnchanged)},
 		{local.ErrTooFew, api.CodeWrongState, "nodectl dkek status names the holders without a readable share, and says why"},
 		{device.ErrRekey, api.CodeUnavailable, "nothing was changed: try again when devices are refilled; nodectl dkek status says how far the rekey is"},
 		{device.ErrDeviceBlank, api.CodeNoDKEK, hintFill},

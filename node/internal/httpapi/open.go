@@ -203,6 +203,7 @@ func openGovern(ctx context.Context, r *request, q *api.GovernRequest) (api.Cere
 	for _, o := range q.Add {
 		proposal.Operators = append(proposal.Operators, fsm.Operator{Name: o.Name, Public: o.Public})
 	}
+	options.IfChanged = q.IfChanged
 	return r.opened(r.server.ceremonies.OpenGovern(r.withLateRecord(ctx), proposal, options))
 }
 

@@ -108,6 +108,7 @@ func openRule(ctx context.Context, r *request, q *api.KeyRuleRequest) (api.Cerem
 	if err != nil {
 		return api.Ceremony{}, err
 	}
+	options.IfChanged = q.IfChanged
 	return r.opened(r.server.ceremonies.Open(ctx, fsm.CeremonyKeyRule, options, terms))
 }
 

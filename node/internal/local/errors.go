@@ -46,6 +46,9 @@ var ErrBackupTooOld = errors.New("the host was restored from a backup from befor
 // ErrStarting: the node has not read its identity yet.
 var ErrStarting = fmt.Errorf("%w: it is starting", ErrSealed)
 
+// ErrUnchanged: no ceremony was opened, because it would set what is already in force.
+var ErrUnchanged = errors.New("node: this is already in force, so no ceremony was opened")
+
 // ErrTooFew: the holders that can be reached are too few to put the DKEK together.
 var ErrTooFew = errors.New("too few shares")
 

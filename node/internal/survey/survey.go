@@ -200,8 +200,29 @@ func Concerns(view *fsm.View, o *fsm.Open) bool {
 
 // Warnings returns what the approvers of a ceremony should know. It asks nobody.
 func (s *Survey) Warnings(view *fsm.View, c *fsm.Ceremony, open *fsm.Open) []string {
-	if c.Outcome != fsm.OutcomeOpen || c.Approved != 0 || !Concerns(view, open) {
+	switch {
+	case c.Outcome != fsm.OutcomeOpen || c.Approved != 0:
+		return nil
+	case ChangesNothing(view, open):
+		return []string{"this is already in force: approving it only voids the requests that are open under it"}
+	case !Concerns(view, open):
 		return nil
 	}
 	return s.Facts(view).Warnings(open, c.Recipients)
+}
+
+// ChangesNothing reports whether an Open sets the operators and the policy, or a key's rule, to what is in force.
+func ChangesNothing(view *fsm.View, o *fsm.Open) bool {
+	switch {
+	case o.Proposal != nil:
+		cluster, ok := view.Cluster()
+		return ok && !o.Proposal.Changes(cluster.Operators, cluster.Policy)
+	case o.Change != nil:
+		var present fsm.KeyRule
+		if record := view.Rule(o.Change.Name); record != nil {
+			present = record.Rule
+		}
+		return o.Change.Rule.Equal(present)
+	}
+	return false
 }
