@@ -67,7 +67,13 @@ func TestAMemberGetsASlowSnapshotFromALeaderThatJoinedMeanwhile(t *testing.T) {
 
 		away.Config.Network = slowNetwork{away.Config.Network}
 		away.Start()
-		virtualtime.Sleep(75 * time.Second)
+		virtualtime.Sleep(45 * time.Second)
+		sender, _ := leader.View().Member(leader.ID())
+		for range 3000 { // a check of the connections at any of these moments would cut the snapshot off
+			if virtualtime.Sleep(10 * time.Millisecond); !clustertest.MembersOf(away.Node).Directory.IsMember(transport.Fingerprint(sender.Fingerprint)) {
+				t.Error("for a moment, the sender counts as a stranger")
+			}
+		}
 		for _, m := range c.Members {
 			_, warning := clustertest.StatusOn(c, m, api.TopicSnapshot)
 			if !strings.Contains(warning, away.Name+" is receiving a snapshot") || strings.Contains(warning, "attempt") {
