@@ -11,6 +11,7 @@ import (
 	"strings"
 	"testing"
 
+	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/cardtest"
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/proctest"
 	"github.com/keycustodian/keycustodian/dkek"
 	"github.com/keycustodian/keycustodian/hsm/applet"
@@ -44,7 +45,7 @@ func TestImportByCustodiansOfOpenSC(t *testing.T) {
 	p.Nodectl(p.Nodes[0], "cluster", "init", "--operator", p.Path("alice.pem.pub"))
 	p.AwaitVoters()
 
-	rig, card := readerAndCard(t)
+	rig, card := cardtest.ReaderAndCard(t)
 	chip := &zeroFirst{Chip: card}
 	pull, err := rig.Plug(context.Background(), 0, chip)
 	if err != nil {

@@ -30,7 +30,6 @@ import (
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/devicecmd"
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/dkekcmd"
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/keycmd"
-	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/localdevice"
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/sealcmd"
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/versioncmd"
 )
@@ -56,10 +55,9 @@ func run(ctx context.Context, args []string, s cli.Streams, getenv func(string) 
 	return (&cli.App{Streams: s, Getenv: getenv, Commands: program{start: start}.commands}).Run(ctx, args)
 }
 
-// program is nodectl, with parts that tests replace.
+// program is nodectl, with the part that tests replace.
 type program struct {
-	start   daemon.Opener             // of nodectl run
-	machine *localdevice.Surroundings // what device doctor looks at; nil: this machine
+	start daemon.Opener // of nodectl run
 }
 
 func (p program) commands(a *cli.App, root *cobra.Command) {
@@ -69,7 +67,7 @@ func (p program) commands(a *cli.App, root *cobra.Command) {
 		clientcmd.Command(a),
 		dkekcmd.Command(a),
 		ceremonycmd.CeremonyCommand(a),
-		devicecmd.Command(a, p.machine),
+		devicecmd.Command(a, nil),
 		sealcmd.Command(a),
 		keycmd.KeyCommand(a),
 		keycmd.RandomCommand(a),

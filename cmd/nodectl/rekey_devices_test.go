@@ -38,8 +38,14 @@ func TestRekeyOfMixedDevices(t *testing.T) {
 	t.Cleanup(func() { rig.Close() })
 	t.Setenv("PCSCLITE_CSOCK_NAME", rig.Socket())
 	d := proctest.StartDev(t, program, filepath.Join(t.TempDir(), "d"), "--device", "soft,pkcs11")
-	files := &desk{t, t.TempDir()}
-	pin, soPIN, message := files.file("pin", "271828314159"), files.file("so", "0123456789abcdef"), d.Path("env")
+	file := func(name, content string) string {
+		path := filepath.Join(t.TempDir(), name)
+		if err := os.WriteFile(path, []byte(content), 0o600); err != nil {
+			t.Fatal(err)
+		}
+		return "file:" + path
+	}
+	pin, soPIN, message := file("pin", "271828314159"), file("so", "0123456789abcdef"), d.Path("env")
 	var cards [2]string
 	for reader := range cards {
 		card, err := applet.New(applet.Options{})

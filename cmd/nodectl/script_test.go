@@ -12,10 +12,14 @@ import (
 
 	"github.com/rogpeppe/go-internal/testscript"
 
+	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/cardtest"
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/cli"
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/daemon"
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/proctest"
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/settings"
+	"github.com/keycustodian/keycustodian/hsm"
+	"github.com/keycustodian/keycustodian/hsm/applet"
+	"github.com/keycustodian/keycustodian/hsm/smartcard"
 	"github.com/keycustodian/keycustodian/internal/dev/releasetest"
 	"github.com/keycustodian/keycustodian/internal/dev/testtier"
 )
@@ -32,7 +36,7 @@ func TestMain(m *testing.M) {
 		ctx, stop := signal.NotifyContext(context.Background(), os.Interrupt, syscall.SIGTERM)
 		a := &cli.App{
 			Streams: cli.Streams{In: os.Stdin, Out: os.Stdout, Err: os.Stderr}, Getenv: os.Getenv,
-			Commands: program{start: openIdle}.commands, Devices: openCard,
+			Commands: program{start: openIdle}.commands, Devices: cardtest.Open,
 		}
 		code := a.Run(ctx, os.Args[1:])
 		stop()
@@ -130,4 +134,25 @@ func openIdle(_ context.Context, cfg *settings.Config, _ *slog.Logger) (daemon.D
 		return nil, errors.New("node: port 7400 is in use")
 	}
 	return &idle{done: make(chan struct{})}, nil
+}
+
+// oldCard makes a card with a key, as the manuals of other programs describe it: with their
+// PINs, and with shares if the second argument is "imported" or "missing".
+func oldCard(ts *testscript.TestScript, _ bool, args []string) {
+	card, err := applet.Open(applet.Options{Dir: ts.MkAbs(args[0])})
+	ts.Check(err)
+	device, err := smartcard.Open(context.Background(), cardtest.Reader{Card: card}, smartcard.Options{})
+	ts.Check(err)
+	defer device.Close()
+	ctx := context.Background()
+	pin, soPIN := hsm.NewSecret([]byte(hsm.DefaultPIN)), hsm.NewSecret([]byte(hsm.DefaultSOPIN))
+	ts.Check(device.Initialise(ctx, hsm.InitOptions{Label: "old", PIN: pin, SOPIN: soPIN, Shares: 1}))
+	ts.Check(device.Login(ctx, pin))
+	if args[1] == "missing" {
+		return
+	}
+	_, err = device.ImportShare(ctx, hsm.NewSecret(make([]byte, hsm.ShareSize)))
+	ts.Check(err)
+	_, err = device.Generate(ctx, 3, hsm.ECDSAP256, hsm.Attributes{Label: "precious", Tag: []byte{0xAB}})
+	ts.Check(err)
 }

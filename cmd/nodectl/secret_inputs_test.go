@@ -19,6 +19,7 @@ import (
 	"github.com/spf13/cobra"
 	"github.com/spf13/pflag"
 
+	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/cardtest"
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/cli"
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/proctest"
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/settings"
@@ -184,7 +185,7 @@ func (m *inputMachine) run(t *testing.T, line, value string) (code int, output s
 	var out, said strings.Builder
 	a := &cli.App{
 		Streams: cli.Streams{In: strings.NewReader(""), Out: &out, Err: &said}, Getenv: func(name string) string { return env[name] },
-		Commands: program{start: openIdle}.commands, Devices: openCard, Slow: proctest.SettleTime,
+		Commands: program{start: openIdle}.commands, Devices: cardtest.Open, Slow: proctest.SettleTime,
 	}
 	ctx, cancel := context.WithTimeout(t.Context(), proctest.SettleTime)
 	defer cancel()

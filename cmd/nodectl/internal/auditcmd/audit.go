@@ -56,7 +56,7 @@ audit-required in nodectl run --help. nodectl audit verify checks their files.`,
 					return err
 				}
 				defer sayMissing(a, query, all) // below the table
-				return a.Show(all, func(w io.Writer) { ShowRecords(w, all.Records) })
+				return a.Show(all, func(w io.Writer) { showRecords(w, all.Records) })
 			})
 		},
 	}

@@ -14,7 +14,7 @@ import (
 	"github.com/keycustodian/keycustodian/node/api"
 )
 
-func ShowRecords(w io.Writer, records []api.AuditRecord) {
+func showRecords(w io.Writer, records []api.AuditRecord) {
 	cli.Head(w, "SEQ", cli.Column{Name: "AT", Plain: "TIME"}, "ACTION", cli.Column{Name: "TARGET", ID: true},
 		cli.Column{Name: "ACTOR", ID: true, Optional: 1}, cli.Column{Name: "NODE", ID: true, Optional: 2},
 		cli.Column{Name: "DETAIL", ID: true})

@@ -111,12 +111,12 @@ func clientList(a *cli.App) *cobra.Command {
 			if err := a.Ask(ctx, api.ClientList, nil, &list); err != nil {
 				return err
 			}
-			return a.Show(list, func(w io.Writer) { ShowClients(w, list.Clients) })
+			return a.Show(list, func(w io.Writer) { showClients(w, list.Clients) })
 		},
 	}
 }
 
-func ShowClients(w io.Writer, clients []api.Client) {
+func showClients(w io.Writer, clients []api.Client) {
 	cli.Head(w, "NAME", "ROLE", "PREFIXES", "VERBS", cli.Column{Name: "FINGERPRINT", Optional: 3},
 		cli.Column{Name: "ADDED-BY", Plain: "ADDED BY", Optional: 1},
 		cli.Column{Name: "RIGHTS-FROM", Plain: "RIGHTS FROM", Optional: 2})

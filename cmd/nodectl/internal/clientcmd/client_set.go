@@ -50,7 +50,7 @@ other flags add or remove some. Every verb holds under every prefix.`,
 				for _, line := range changesOf(change.Before, change.After) {
 					a.Say("%s", line)
 				}
-				return a.Show(change, func(w io.Writer) { ShowClients(w, []api.Client{change.After}) })
+				return a.Show(change, func(w io.Writer) { showClients(w, []api.Client{change.After}) })
 			})
 		},
 	}

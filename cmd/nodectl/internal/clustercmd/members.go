@@ -20,12 +20,12 @@ func clusterMembers(a *cli.App) *cobra.Command {
 			if err := a.Ask(ctx, api.MemberList, nil, &list); err != nil {
 				return err
 			}
-			return a.Show(list, func(w io.Writer) { ShowMembers(w, list.Members) })
+			return a.Show(list, func(w io.Writer) { showMembers(w, list.Members) })
 		},
 	}
 }
 
-func ShowMembers(w io.Writer, members []api.Member) {
+func showMembers(w io.Writer, members []api.Member) {
 	cli.Head(w, "NAME", cli.Column{Name: "ID", ID: true, Optional: 1}, "ADDRESS",
 		cli.Column{Name: "SUFFRAGE", Plain: "ROLE"}, "STATE",
 		"REACHABLE", cli.Column{Name: "FINGERPRINT", ID: true, Optional: 2})

@@ -151,7 +151,7 @@ func showStatus(w io.Writer, st api.Status) {
 		return
 	}
 	fmt.Fprintln(w)
-	ShowMembers(w, st.Members)
+	showMembers(w, st.Members)
 	fmt.Fprintln(w)
 	devicecmd.ShowDevices(w, st.Devices)
 }

@@ -137,8 +137,8 @@ func Program(t testing.TB, name string) string {
 	return program
 }
 
-// InProcess runs a command line of nodectl without another process. Only the tests of its package
-// main can set it. All others run the program.
+// InProcess runs a command line of nodectl without another process. Tests that link the commands
+// which they need set it. All others run the program.
 var InProcess func(ctx context.Context, args []string, streams cli.Streams, getenv func(string) string) int
 
 // runNodectl runs a command line with these variables, and returns the exit code. The command is

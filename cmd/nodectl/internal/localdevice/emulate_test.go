@@ -1,4 +1,4 @@
-package main
+package localdevice_test
 
 import (
 	"bytes"
@@ -39,7 +39,7 @@ func emulate(ctx context.Context, reader net.Listener, more ...string) (said *ov
 	_, port, _ := net.SplitHostPort(reader.Addr().String())
 	args := append([]string{"device", "emulate", "--port", port}, more...)
 	go func() {
-		code <- run(ctx, args, cli.Streams{In: strings.NewReader(""), Out: said, Err: said}, func(string) string { return "" }, openIdle)
+		code <- run(ctx, args, cli.Streams{In: strings.NewReader(""), Out: said, Err: said}, func(string) string { return "" })
 	}()
 	return said, code
 }
@@ -81,7 +81,7 @@ func TestEmulate(t *testing.T) {
 		inserted(t, reader)
 		var second bytes.Buffer
 		if code := run(t.Context(), []string{"device", "emulate", "--dir", dir}, cli.Streams{In: strings.NewReader(""), Out: &second, Err: &second},
-			func(string) string { return "" }, openIdle); code != 1 || !strings.Contains(second.String(), "one reader at a time") {
+			func(string) string { return "" }); code != 1 || !strings.Contains(second.String(), "one reader at a time") {
 			t.Errorf("a second one ended with %d: %s", code, &second)
 		}
 		cancel()
@@ -147,7 +147,7 @@ func TestEmulateRefuses(t *testing.T) {
 		}
 		var said bytes.Buffer
 		args := []string{"device", "emulate", "--dir", dir, "--takes", c.takes}
-		code := run(t.Context(), args, cli.Streams{In: strings.NewReader(""), Out: &said, Err: &said}, func(string) string { return "" }, openIdle)
+		code := run(t.Context(), args, cli.Streams{In: strings.NewReader(""), Out: &said, Err: &said}, func(string) string { return "" })
 		if code != c.code || !strings.Contains(said.String(), c.want) {
 			t.Errorf("%+v: exit code %d: %s", c, code, &said)
 		}

@@ -1,4 +1,4 @@
-package main
+package daemon_test
 
 import (
 	"bytes"
@@ -11,7 +11,6 @@ import (
 	"testing"
 
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/cli"
-	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/daemon"
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/proctest"
 )
 
@@ -19,9 +18,14 @@ import (
 // and the same node starts again.
 func TestANodeThatDidNotStartIsRepaired(t *testing.T) {
 	m := newMachine(t)
-	w := &ward{T: t}
+	must := func(err error) {
+		t.Helper()
+		if err != nil {
+			t.Fatal(err)
+		}
+	}
 	config, key := filepath.Join(m.dir, "config.yaml"), filepath.Join(m.dir, "alice.pem")
-	w.must(os.WriteFile(config, []byte("seal-source: "+m.newSeal("seal")+"\n"), 0o600))
+	must(os.WriteFile(config, []byte("seal-source: "+m.newSeal("seal")+"\n"), 0o600))
 	is := m.start("--config", config).Fingerprint
 	for _, args := range [][]string{
 		{"operator", "new", "--out", key}, {"cluster", "init", "--operator", key + ".pub", "--out", filepath.Join(m.dir, "cluster.json")},
@@ -35,10 +39,10 @@ func TestANodeThatDidNotStartIsRepaired(t *testing.T) {
 		ctx, cancel := context.WithTimeout(t.Context(), proctest.SettleTime)
 		defer cancel()
 		args := append([]string{"run", "--config", config, "--name", "late", "--dir", m.data, "--listen", m.listen}, more...)
-		return run(ctx, args, cli.Streams{In: strings.NewReader(""), Out: &said, Err: &said}, os.Getenv, daemon.Start), said.String()
+		return run(ctx, args, cli.Streams{In: strings.NewReader(""), Out: &said, Err: &said}, os.Getenv), said.String()
 	}
-	page, err := os.ReadFile("../../docs/repair-start.md")
-	w.must(err)
+	page, err := os.ReadFile("../../../../docs/repair-start.md")
+	must(err)
 	for _, row := range []struct {
 		file, cause string
 		checked     bool // run --check finds it
@@ -53,15 +57,15 @@ func TestANodeThatDidNotStartIsRepaired(t *testing.T) {
 		}
 		m.stop()
 		former, err := os.ReadFile(row.file)
-		w.must(err)
-		w.must(os.WriteFile(row.file, bytes.Repeat([]byte("{"), len(former)), 0o600))
+		must(err)
+		must(os.WriteFile(row.file, bytes.Repeat([]byte("{"), len(former)), 0o600))
 		if code, said := starts(); strconv.Itoa(code) != string(found[1]) {
 			t.Errorf("%s: exit code %d, and the page says %s:\n%s", row.cause, code, found[1], said)
 		}
 		if code, said := starts("--check"); (code != 0) != row.checked {
 			t.Errorf("%s: the check ends with %d:\n%s", row.cause, code, said)
 		}
-		w.must(os.WriteFile(row.file, former, 0o600))
+		must(os.WriteFile(row.file, former, 0o600))
 		if code, said := starts("--check"); code != 0 {
 			t.Errorf("%s: the check fails after the repair:\n%s", row.cause, said)
 		}

@@ -1,4 +1,4 @@
-package main
+package daemon_test
 
 import (
 	"bytes"
@@ -35,7 +35,7 @@ func (m *machine) refused(what string, words []string, way string, more ...strin
 	// A daemon that starts in spite of the error ends after this time, with exit code 0.
 	ctx, cancel := context.WithTimeout(m.t.Context(), proctest.SettleTime)
 	defer cancel()
-	code := run(ctx, args, cli.Streams{In: strings.NewReader(""), Out: &said, Err: &said}, os.Getenv, daemon.Start)
+	code := run(ctx, args, cli.Streams{In: strings.NewReader(""), Out: &said, Err: &said}, os.Getenv)
 	if code != 1 {
 		m.t.Errorf("%s: exit %d, want 1\n%s", what, code, said.String())
 	}

@@ -1,4 +1,4 @@
-package main
+package daemon_test
 
 import (
 	"bytes"
@@ -15,7 +15,6 @@ import (
 	"time"
 
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/cli"
-	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/daemon"
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/demo"
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/proctest"
 	"github.com/keycustodian/keycustodian/internal/secret"
@@ -84,7 +83,7 @@ func (m *machine) start(more ...string) api.NodeStatus {
 	ended := make(chan int, 1)
 	args := append([]string{"run", "--name", "late", "--dir", m.data, "--listen", m.listen}, more...)
 	go func() {
-		ended <- run(ctx, args, cli.Streams{In: strings.NewReader(""), Out: &m.log, Err: &m.log}, os.Getenv, daemon.Start)
+		ended <- run(ctx, args, cli.Streams{In: strings.NewReader(""), Out: &m.log, Err: &m.log}, os.Getenv)
 	}()
 	m.stop = sync.OnceValue(func() int { cancel(); return <-ended })
 	for deadline := time.Now().Add(proctest.SettleTime); time.Now().Before(deadline); time.Sleep(10 * time.Millisecond) {
@@ -108,7 +107,7 @@ func (m *machine) start(more ...string) api.NodeStatus {
 func (m *machine) nodectl(args ...string) ([]byte, int) {
 	var out bytes.Buffer
 	code := run(m.t.Context(), append([]string{"--addr", "unix:" + filepath.Join(m.data, "socket")}, args...),
-		cli.Streams{In: strings.NewReader(""), Out: &out, Err: &m.log}, os.Getenv, daemon.Start)
+		cli.Streams{In: strings.NewReader(""), Out: &out, Err: &m.log}, os.Getenv)
 	return out.Bytes(), code
 }
 

@@ -1,6 +1,6 @@
 //go:build pkcs11 && linux
 
-package main
+package localdevice_test
 
 import (
 	"os"
@@ -28,7 +28,7 @@ func vendorModule(t *testing.T, name string) (path string) {
 	}
 	headers := run("go", "list", "-m", "-f", "{{.Dir}}", "github.com/miekg/pkcs11")
 	path = filepath.Join(t.TempDir(), name+".so")
-	run("gcc", "-shared", "-fPIC", "-I", headers, "-o", path, "../../hsm/pkcs11/testdata/"+name+".c", "-ldl")
+	run("gcc", "-shared", "-fPIC", "-I", headers, "-o", path, "../../../../hsm/pkcs11/testdata/"+name+".c", "-ldl")
 	return path
 }
 

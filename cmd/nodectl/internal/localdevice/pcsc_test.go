@@ -1,6 +1,6 @@
 //go:build pkcs11 && linux
 
-package main
+package localdevice_test
 
 import (
 	"bytes"
@@ -11,10 +11,10 @@ import (
 	"testing"
 	"time"
 
+	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/cardtest"
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/cli"
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/proctest"
 	"github.com/keycustodian/keycustodian/hsm"
-	"github.com/keycustodian/keycustodian/hsm/applet"
 	"github.com/keycustodian/keycustodian/hsm/drivers"
 	"github.com/keycustodian/keycustodian/hsm/pcsc/pcsctest"
 )
@@ -35,7 +35,7 @@ func (d *desk) nodectl(code int, args ...string) string {
 		}
 		return os.Getenv(name)
 	}
-	if got := run(d.Context(), args, cli.Streams{In: strings.NewReader(""), Out: &said, Err: &said}, getenv, openIdle); got != code {
+	if got := run(d.Context(), args, cli.Streams{In: strings.NewReader(""), Out: &said, Err: &said}, getenv); got != code {
 		d.Fatalf("%s: exit code %d, not %d:\n%s", strings.Join(args, " "), got, code, &said)
 	}
 	return said.String()
@@ -59,34 +59,13 @@ func (d *desk) file(name, content string) string {
 	return "file:" + path
 }
 
-// readerAndCard returns an empty reader with its own pcscd, and a blank card.
-func readerAndCard(t *testing.T) (*pcsctest.Rig, *applet.Card) {
-	t.Helper()
-	rig, err := pcsctest.Start(1)
-	if err != nil {
-		t.Fatal(err)
-	}
-	t.Cleanup(func() {
-		if err := rig.Close(); err != nil {
-			t.Error(err)
-		}
-	})
-	t.Setenv("PCSCLITE_CSOCK_NAME", rig.Socket())
-	card, err := applet.New(applet.Options{})
-	if err != nil {
-		t.Fatal(err)
-	}
-	t.Cleanup(func() { card.Close() })
-	return rig, card
-}
-
 // The steps for a new device in docs/smartcard-hsm.md, before its node runs, through a real pcscd.
 // Also what can go wrong there.
 func TestFromTheBox(t *testing.T) {
 	if !proctest.InOwnProcess(t) {
 		return
 	}
-	rig, card := readerAndCard(t)
+	rig, card := cardtest.ReaderAndCard(t)
 	d := &desk{t, t.TempDir()}
 	d.says(d.nodectl(0, "device", "list", "--local"), pcsctest.Reader(0))
 	pull, err := rig.Plug(context.Background(), 0, card)

@@ -1,4 +1,4 @@
-package main
+package daemon_test
 
 import (
 	"crypto/sha256"
@@ -25,7 +25,7 @@ var bound = regexp.MustCompile(`^systemd-creds encrypt --name=seal --with-key=tp
 // changes.
 func TestDocumentedSealSecretsHaveACopy(t *testing.T) {
 	testtier.Programs(t, "git")
-	files, err := exec.Command("git", "-C", "../..", "ls-files",
+	files, err := exec.Command("git", "-C", "../../../..", "ls-files",
 		"--cached", "--others", "--exclude-standard", "*.md", "docs/examples", "docker", "*.go").Output()
 	if err != nil {
 		t.Fatal(err)
@@ -36,7 +36,7 @@ func TestDocumentedSealSecretsHaveACopy(t *testing.T) {
 		if strings.HasSuffix(name, "_test.go") {
 			continue
 		}
-		content, err := os.ReadFile(filepath.Join("../..", name))
+		content, err := os.ReadFile(filepath.Join("../../../..", name))
 		if errors.Is(err, os.ErrNotExist) {
 			continue // deleted, but not committed yet
 		}
@@ -72,7 +72,7 @@ func TestDocumentedSealSecretsHaveACopy(t *testing.T) {
 // words, without comments.
 func commands(t *testing.T, file, heading string, words ...string) []string {
 	t.Helper()
-	content, err := os.ReadFile(filepath.Join("../..", file))
+	content, err := os.ReadFile(filepath.Join("../../../..", file))
 	if err != nil {
 		t.Fatal(err)
 	}

@@ -1,4 +1,4 @@
-package main
+package localdevice_test
 
 import (
 	"encoding/json"
@@ -8,6 +8,7 @@ import (
 	"slices"
 	"strings"
 
+	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/cardtest"
 	"github.com/keycustodian/keycustodian/dkek"
 	"github.com/keycustodian/keycustodian/hsm"
 )
@@ -172,7 +173,7 @@ func remedies() map[string]func(w *ward) {
 			w.on("init")
 			w.enrols()
 			useSlot := func(do func(hsm.Device) error) {
-				token, err := openCard(w.Context(), w.uri(), nil, false)
+				token, err := cardtest.Open(w.Context(), w.uri(), nil, false)
 				w.must(err)
 				defer token.Close()
 				pin, err := token.PIN(w.Context())

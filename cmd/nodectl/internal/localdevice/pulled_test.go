@@ -1,12 +1,13 @@
 //go:build pkcs11 && linux
 
-package main
+package localdevice_test
 
 import (
 	"context"
 	"strings"
 	"testing"
 
+	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/cardtest"
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/proctest"
 	"github.com/keycustodian/keycustodian/hsm/applet"
 	"github.com/keycustodian/keycustodian/hsm/drivers"
@@ -19,7 +20,7 @@ func TestPulledBesideACardInUse(t *testing.T) {
 	if !proctest.InOwnProcess(t) {
 		return
 	}
-	rig, card := readerAndCard(t)
+	rig, card := cardtest.ReaderAndCard(t)
 	pull, err := rig.Plug(context.Background(), 0, card)
 	if err != nil {
 		t.Fatal(err)

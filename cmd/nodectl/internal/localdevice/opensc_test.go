@@ -1,6 +1,6 @@
 //go:build pkcs11 && linux
 
-package main
+package localdevice_test
 
 import (
 	"context"
@@ -8,6 +8,7 @@ import (
 	"strings"
 	"testing"
 
+	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/cardtest"
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/proctest"
 	"github.com/keycustodian/keycustodian/hsm"
 	"github.com/keycustodian/keycustodian/hsm/drivers"
@@ -30,7 +31,7 @@ func TestSmartCardHSMThroughOpenSC(t *testing.T) {
 		return
 	}
 	module := openSC(t)
-	rig, card := readerAndCard(t)
+	rig, card := cardtest.ReaderAndCard(t)
 	pull, err := rig.Plug(context.Background(), 0, card)
 	if err != nil {
 		t.Fatal(err)

@@ -1,4 +1,4 @@
-package main
+package daemon_test
 
 import (
 	"fmt"
@@ -24,7 +24,7 @@ func TestExampleUnits(t *testing.T) {
 	}
 	folder := t.TempDir()
 	for _, name := range []string{"keycustodian.service", "keycustodian-agent.service", "keycustodian-agent.socket"} {
-		content, err := os.ReadFile("../../docs/examples/" + name)
+		content, err := os.ReadFile("../../../../docs/examples/" + name)
 		if err != nil {
 			t.Fatal(err)
 		}

@@ -1,6 +1,6 @@
 //go:build pkcs11 && linux
 
-package main
+package demo_test
 
 import "testing"
 

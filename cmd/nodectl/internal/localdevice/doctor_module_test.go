@@ -1,4 +1,4 @@
-package main
+package localdevice_test
 
 import (
 	"context"

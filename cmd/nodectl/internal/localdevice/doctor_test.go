@@ -1,4 +1,4 @@
-package main
+package localdevice_test
 
 import (
 	"bytes"
@@ -11,6 +11,7 @@ import (
 	"strings"
 	"testing"
 
+	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/cardtest"
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/cli"
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/localdevice"
 	"github.com/keycustodian/keycustodian/hsm"
@@ -90,7 +91,7 @@ func (p *patient) examined(args ...string) (findings map[string]localdevice.Find
 	}
 	a := &cli.App{
 		Streams: cli.Streams{In: strings.NewReader(""), Out: &out, Err: &errs}, Getenv: getenv,
-		Devices: openCard, Commands: program{machine: &p.Surroundings}.commands,
+		Devices: cardtest.Open, Commands: commands(&p.Surroundings),
 	}
 	code = a.Run(p.Context(), append([]string{"device", "doctor", "-o", "json"}, args...))
 	var list []localdevice.Finding
@@ -203,7 +204,7 @@ func TestAdvisedFiles(t *testing.T) {
 	for path, example := range map[string]string{
 		"/etc/opensc/opensc.conf": "opensc.conf", "/etc/polkit-1/rules.d/60-keycustodian.rules": "keycustodian-pcsc.rules",
 	} {
-		content, err := os.ReadFile("../../docs/examples/" + example)
+		content, err := os.ReadFile("../../../../docs/examples/" + example)
 		if err != nil {
 			t.Fatal(err)
 		}
@@ -222,7 +223,7 @@ func initialisedCard(t *testing.T, pin string) (uri string, change func(func(hsm
 		if err != nil {
 			t.Fatal(err)
 		}
-		device, err := smartcard.Open(t.Context(), inHand{card}, smartcard.Options{})
+		device, err := smartcard.Open(t.Context(), cardtest.Reader{Card: card}, smartcard.Options{})
 		if err != nil {
 			t.Fatal(err)
 		}
@@ -353,7 +354,7 @@ func TestReadersOfThisMachine(t *testing.T) {
 		localdevice.Reader{Name: "C", Card: localdevice.SmartCardHSM, Why: "in use"})(p)
 	list := func() (out, errs string, code int) {
 		var o, e bytes.Buffer
-		a := &cli.App{Streams: cli.Streams{In: strings.NewReader(""), Out: &o, Err: &e}, Getenv: p.Getenv, Commands: program{machine: &p.Surroundings}.commands}
+		a := &cli.App{Streams: cli.Streams{In: strings.NewReader(""), Out: &o, Err: &e}, Getenv: p.Getenv, Commands: commands(&p.Surroundings)}
 		code = a.Run(t.Context(), []string{"device", "list", "--local"})
 		return o.String(), e.String(), code
 	}

@@ -1,4 +1,4 @@
-package main
+package demo_test
 
 import (
 	"bytes"
@@ -8,6 +8,8 @@ import (
 	"os"
 	"strings"
 	"testing"
+
+	"github.com/spf13/cobra"
 
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/cli"
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/demo"
@@ -49,7 +51,11 @@ func runDemo(t *testing.T, proven int, flags ...string) {
 	t.Setenv("SOFTHSM2_CONF", "") // the demo sets it, if it has tokens
 	t.Setenv("TMPDIR", t.TempDir())
 	var out, errs bytes.Buffer
-	code := run(t.Context(), append([]string{"demo"}, flags...), cli.Streams{In: strings.NewReader(""), Out: &out, Err: &errs}, os.Getenv, nil)
+	a := &cli.App{
+		Streams: cli.Streams{In: strings.NewReader(""), Out: &out, Err: &errs}, Getenv: os.Getenv,
+		Commands: func(a *cli.App, root *cobra.Command) { root.AddCommand(demo.DemoCommand(a)) },
+	}
+	code := a.Run(t.Context(), append([]string{"demo"}, flags...))
 	if code != 0 {
 		t.Fatalf("exit %d\n%s%s", code, out.String(), errs.String())
 	}

@@ -1,4 +1,4 @@
-package main
+package localdevice_test
 
 import (
 	"bytes"
@@ -10,6 +10,7 @@ import (
 	"strings"
 	"testing"
 
+	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/cardtest"
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/cli"
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/localdevice"
 	"github.com/keycustodian/keycustodian/dkek"
@@ -30,7 +31,7 @@ type ward struct {
 
 func newWard(t *testing.T) *ward {
 	t.Helper()
-	w := &ward{T: t, dir: t.TempDir(), opener: openCard}
+	w := &ward{T: t, dir: t.TempDir(), opener: cardtest.Open}
 	for name, pin := range map[string]string{
 		"pin": "271828", "other": "314159", "wrong": "000000", "short": "1", "so": "0123456789abcdef",
 		"other-so": "fedcba9876543210", "default": hsm.DefaultPIN,
@@ -57,7 +58,7 @@ func (w *ward) says(args ...string) string {
 func (w *ward) run(args ...string) (code int, said string) {
 	var out bytes.Buffer
 	getenv := func(name string) string { return map[string]string{"XDG_STATE_HOME": w.dir}[name] }
-	a := &cli.App{Streams: cli.Streams{In: strings.NewReader(""), Out: &out, Err: &out}, Getenv: getenv, Devices: w.opener, Commands: program{}.commands}
+	a := &cli.App{Streams: cli.Streams{In: strings.NewReader(""), Out: &out, Err: &out}, Getenv: getenv, Devices: w.opener, Commands: commands(nil)}
 	code = a.Run(w.Context(), args)
 	return code, out.String()
 }
@@ -84,7 +85,7 @@ func (w *ward) shared(b byte) (device hsm.Device) {
 	if err != nil {
 		w.Fatal(err)
 	}
-	device, err = smartcard.Open(w.Context(), inHand{card}, smartcard.Options{})
+	device, err = smartcard.Open(w.Context(), cardtest.Reader{Card: card}, smartcard.Options{})
 	if err != nil {
 		w.Fatal(err)
 	}
@@ -319,7 +320,7 @@ type adviceRow struct {
 
 func troubleRows(t *testing.T) adviceRows {
 	t.Helper()
-	page, err := os.ReadFile("../../docs/repair-device-errors.md")
+	page, err := os.ReadFile("../../../../docs/repair-device-errors.md")
 	if err != nil {
 		t.Fatal(err)
 	}

@@ -1,4 +1,4 @@
-package main
+package clustercmd
 
 import (
 	"encoding/json"
@@ -7,6 +7,8 @@ import (
 	"path/filepath"
 	"strings"
 	"testing"
+
+	"github.com/spf13/cobra"
 
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/cli"
 	"github.com/keycustodian/keycustodian/node/api"
@@ -36,7 +38,11 @@ func TestANodeShowsItsOwnKeyForComparison(t *testing.T) {
 	env := map[string]string{"NODECTL_ADDR": "unix:" + socket, "HOME": t.TempDir()}
 	for _, args := range [][]string{{"cluster", "join", token}, {"cluster", "status", "-o", "wide"}} {
 		var out, said strings.Builder
-		code := run(t.Context(), args, cli.Streams{Out: &out, Err: &said}, func(name string) string { return env[name] }, openIdle)
+		a := &cli.App{
+			Streams: cli.Streams{Out: &out, Err: &said}, Getenv: func(name string) string { return env[name] },
+			Commands: func(a *cli.App, root *cobra.Command) { root.AddCommand(Command(a)) },
+		}
+		code := a.Run(t.Context(), args)
 		if code != 0 || !strings.Contains(out.String()+said.String(), own) {
 			t.Errorf("cluster %s: exit code %d: %s%s", args[1], code, &out, &said)
 		}

@@ -1,6 +1,6 @@
 //go:build pkcs11 && linux
 
-package main
+package localdevice_test
 
 import (
 	"context"

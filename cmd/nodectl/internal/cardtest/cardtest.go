@@ -1,0 +1,64 @@
+// Package cardtest gives nodectl's tests emulated cards. It has no part in nodectl.
+package cardtest
+
+import (
+	"context"
+	"fmt"
+	"net/url"
+	"strconv"
+	"strings"
+
+	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/localdevice"
+	"github.com/keycustodian/keycustodian/hsm"
+	"github.com/keycustodian/keycustodian/hsm/applet"
+	"github.com/keycustodian/keycustodian/hsm/smartcard"
+)
+
+// Reader sends commands to an emulated card, as a reader does.
+type Reader struct{ *applet.Card }
+
+// Transmit returns the card's response to a command.
+func (r Reader) Transmit(_ context.Context, command []byte) ([]byte, error) {
+	return r.Card.Transmit(command), nil
+}
+
+// Open opens the emulated card in a folder for the URI card:FOLDER, with pin-source,
+// so-pin-source and memory=BYTES, like the driver for cards in readers. gone: is a card that
+// was pulled. Other URIs are opened like nodectl does.
+func Open(ctx context.Context, uri string, seal *hsm.Secret, enrols bool) (token hsm.Token, err error) {
+	if uri == "gone:" {
+		return token, &hsm.Error{Op: "open", Device: "card", Err: hsm.ErrGone}
+	}
+	rest, ok := strings.CutPrefix(uri, "card:")
+	if !ok {
+		return localdevice.OpenDevice(ctx, uri, seal, enrols)
+	}
+	dir, query, _ := strings.Cut(rest, "?")
+	values, err := url.ParseQuery(query)
+	if err != nil {
+		return token, err
+	}
+	for name, source := range map[string]*hsm.Source{"pin-source": &token.PIN, "so-pin-source": &token.SOPIN} {
+		if from := values.Get(name); from != "" {
+			if *source, err = hsm.ParseSource(from, name); err != nil {
+				return token, err
+			}
+		}
+	}
+	memory, _ := strconv.Atoi(values.Get("memory"))
+	card, err := applet.Open(applet.Options{Dir: dir, Memory: memory})
+	if err != nil {
+		return token, fmt.Errorf("card %s: %w", dir, err)
+	}
+	var types []hsm.KeyType // nil: the types that are trusted without an enrolment
+	if enrols {
+		types = smartcard.AllTypes()
+	}
+	device, err := smartcard.Open(ctx, Reader{card}, smartcard.Options{Types: types})
+	if err != nil {
+		card.Close()
+		return token, err
+	}
+	token.Device = hsm.RefuseDefaultPINs(device)
+	return token, nil
+}

@@ -1,0 +1,23 @@
+package cli_test
+
+import (
+	"testing"
+
+	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/cli"
+	"github.com/keycustodian/keycustodian/internal/hints"
+	"github.com/keycustodian/keycustodian/node/api"
+)
+
+// If a refusal already says what to do, nodectl adds no general hint.
+func TestNoGeneralHintBelowTheWayOut(t *testing.T) {
+	for _, code := range []api.Code{api.CodeBadRequest, api.CodeWrongState, api.CodeExists} {
+		for message, want := range map[string]string{"it is none": hints.Of(code), "it is none: nodectl device list --local shows it": ""} {
+			if got := new(cli.App).HintFor(&api.Error{Code: code, Message: message}); got != want {
+				t.Errorf("%s, %q: %q", code, message, got)
+			}
+		}
+	}
+	if lost := (&api.Error{Code: api.CodeTimeout, Message: "look with nodectl device info"}); new(cli.App).HintFor(lost) == "" {
+		t.Error("an unknown outcome goes without its hint")
+	}
+}

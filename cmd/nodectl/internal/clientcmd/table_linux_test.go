@@ -1,0 +1,21 @@
+package clientcmd
+
+import (
+	"io"
+	"strings"
+	"testing"
+
+	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/proctest"
+	"github.com/keycustodian/keycustodian/node/api"
+)
+
+func TestTablesOnATerminalAndInAPipe(t *testing.T) {
+	key := strings.Repeat("2e", 32)
+	rows := []api.Client{{
+		Name: "app", Role: "user", Prefixes: []string{""}, Verbs: []api.Verb{"sign", "list"}, Fingerprint: key,
+	}}
+	released := "NAME ROLE PREFIXES VERBS FINGERPRINT ADDED-BY RIGHTS-FROM" +
+		" app user * sign,list " + key + " not known not known"
+	show := func(w io.Writer) { showClients(w, rows) }
+	proctest.CheckTable(t, show, released, []string{"(all keys)"}, nil)
+}

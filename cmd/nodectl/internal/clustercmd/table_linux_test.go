@@ -1,0 +1,21 @@
+package clustercmd
+
+import (
+	"io"
+	"strings"
+	"testing"
+
+	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/proctest"
+	"github.com/keycustodian/keycustodian/node/api"
+)
+
+func TestTablesOnATerminalAndInAPipe(t *testing.T) {
+	id, key := strings.Repeat("1f", 16), strings.Repeat("2e", 32)
+	rows := []api.Member{{
+		Name: "node-1", ID: id, Address: "10.0.0.1:7400", Suffrage: "voter", State: "open", Fingerprint: key,
+	}}
+	released := "NAME ID ADDRESS SUFFRAGE STATE REACHABLE FINGERPRINT" +
+		" node-1 " + id + " 10.0.0.1:7400 voter open no " + key
+	show := func(w io.Writer) { showMembers(w, rows) }
+	proctest.CheckTable(t, show, released, []string{"ADDRESS", "-o wide"}, []string{"SUFFRAGE"})
+}

@@ -1,0 +1,35 @@
+package localdevice_test
+
+import (
+	"context"
+	"testing"
+
+	"github.com/spf13/cobra"
+
+	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/ceremonycmd"
+	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/cli"
+	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/clustercmd"
+	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/devicecmd"
+	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/dkekcmd"
+	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/keycmd"
+	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/localdevice"
+	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/proctest"
+)
+
+func TestMain(m *testing.M) {
+	proctest.InProcess = run
+	proctest.Main(m, "")
+}
+
+// commands adds nodectl device, and the nouns that set up a cluster. A nil machine is the real one.
+func commands(machine *localdevice.Surroundings) func(*cli.App, *cobra.Command) {
+	return func(a *cli.App, root *cobra.Command) {
+		root.AddCommand(devicecmd.Command(a, machine),
+			ceremonycmd.OperatorCommand(a), clustercmd.Command(a), dkekcmd.Command(a), keycmd.KeyCommand(a))
+	}
+}
+
+// run runs one command line and returns the exit code.
+func run(ctx context.Context, args []string, s cli.Streams, getenv func(string) string) int {
+	return (&cli.App{Streams: s, Getenv: getenv, Commands: commands(nil)}).Run(ctx, args)
+}
