@@ -12,13 +12,13 @@ import (
 	"strings"
 	"time"
 
-	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/ceremonycmd"
 	"github.com/keycustodian/keycustodian/dkek"
 	"github.com/keycustodian/keycustodian/fsm"
 	"github.com/keycustodian/keycustodian/hsm"
 	"github.com/keycustodian/keycustodian/hsm/keyblob"
 	"github.com/keycustodian/keycustodian/hsm/keyfile"
 	"github.com/keycustodian/keycustodian/internal/secret"
+	"github.com/keycustodian/keycustodian/internal/trust"
 	"github.com/keycustodian/keycustodian/node/api"
 )
 
@@ -309,7 +309,7 @@ func fakeBlob() []byte {
 
 func (f *fake) proposal(r *api.GovernRequest) *fsm.Proposal {
 	wire := r.Add
-	for _, o := range ceremonycmd.SetToWire(f.set_).Operators {
+	for _, o := range trust.SetToWire(f.set_).Operators {
 		gone := false
 		for _, fingerprint := range r.Remove {
 			gone = gone || fingerprint == o.Fingerprint
@@ -337,7 +337,8 @@ func (f *fake) proposal(r *api.GovernRequest) *fsm.Proposal {
 	if f.lie == "policy" {
 		policy.StaleFor = fsm.MaxStaleFor.Milliseconds()
 	}
-	return &fsm.Proposal{Operators: ceremonycmd.MakeSet(f.cluster, 0, approvals, wire).Operators, Approvals: approvals, Policy: policy}
+	return &fsm.Proposal{Operators: trust.MakeSet(f.cluster, 0, approvals, wire).Operators, Approvals: approvals,
+		Policy: policy}
 }
 
 // target returns the node that receives shares, and its key. Under the lies "target", "holder"

@@ -19,9 +19,10 @@ import (
 	"sync"
 	"time"
 
-	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/ceremonycmd"
 	"github.com/keycustodian/keycustodian/dkek"
 	"github.com/keycustodian/keycustodian/fsm"
+	"github.com/keycustodian/keycustodian/internal/describe"
+	"github.com/keycustodian/keycustodian/internal/trust"
 	"github.com/keycustodian/keycustodian/node"
 	"github.com/keycustodian/keycustodian/node/api"
 	"github.com/keycustodian/keycustodian/node/client"
@@ -246,14 +247,14 @@ func (f *fake) clusterHandlers() handlers {
 		api.ClusterInit: func(_ api.Who, _, request any) (any, error) {
 			r := request.(*api.InitRequest)
 			if f.set_.Number != 0 && f.lie == "member" {
-				return api.InitResponse{Cluster: f.wire(), Operators: ceremonycmd.SetToWire(f.set_), Before: true}, nil
+				return api.InitResponse{Cluster: f.wire(), Operators: trust.SetToWire(f.set_), Before: true}, nil
 			}
 			if f.set_.Number != 0 {
 				return nil, refuse(api.CodeExists, "in a cluster already")
 			}
 			rand.Read(f.cluster[:])
-			f.set_ = ceremonycmd.MakeSet(f.cluster, 1, r.Approvals, r.Operators)
-			set := ceremonycmd.SetToWire(f.set_)
+			f.set_ = trust.MakeSet(f.cluster, 1, r.Approvals, r.Operators)
+			set := trust.SetToWire(f.set_)
 			if f.lie == "digest" {
 				set.Digest = hex.EncodeToString(make([]byte, 32))
 			}
@@ -275,7 +276,7 @@ func (f *fake) clusterHandlers() handlers {
 			if err != nil {
 				return nil, err
 			}
-			approvals, err := ceremonycmd.ApprovalsFromWire(q.Approvals)
+			approvals, err := trust.ApprovalsFromWire(q.Approvals)
 			if err != nil {
 				return nil, err
 			}
@@ -303,9 +304,9 @@ func (f *fake) clusterHandlers() handlers {
 			r := request.(*api.TokenCreateRequest)
 			return api.Token{Fingerprint: r.Fingerprint, ExpiresAt: time.Unix(2e9, 0).UTC()}, nil
 		},
-		api.OperatorList:  func(api.Who, any, any) (any, error) { return ceremonycmd.SetToWire(f.set_), nil },
+		api.OperatorList:  func(api.Who, any, any) (any, error) { return trust.SetToWire(f.set_), nil },
 		api.OperatorChain: f.chainAfter,
-		api.PolicyShow:    func(api.Who, any, any) (any, error) { return ceremonycmd.PolicyOf(f.policy), nil },
+		api.PolicyShow:    func(api.Who, any, any) (any, error) { return describe.PolicyOf(f.policy), nil },
 		api.ClientAdd: func(_ api.Who, _, request any) (any, error) {
 			r := request.(*api.ClientAddRequest)
 			c := api.Client{

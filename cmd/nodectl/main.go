@@ -30,6 +30,7 @@ import (
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/devicecmd"
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/dkekcmd"
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/keycmd"
+	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/operatorcmd"
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/sealcmd"
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/versioncmd"
 )
@@ -63,7 +64,7 @@ type program struct {
 func (p program) commands(a *cli.App, root *cobra.Command) {
 	root.AddCommand(
 		clustercmd.Command(a),
-		ceremonycmd.OperatorCommand(a),
+		operatorcmd.Command(a),
 		clientcmd.Command(a),
 		dkekcmd.Command(a),
 		ceremonycmd.CeremonyCommand(a),
@@ -73,7 +74,7 @@ func (p program) commands(a *cli.App, root *cobra.Command) {
 		keycmd.RandomCommand(a),
 		auditcmd.Command(a),
 		agentcmd.AgentCommand(a),
-		console.Command(a, devicecmd.WantTarget),
+		console.Command(a),
 		daemon.RunCommand(a, p.start),
 		demo.DevCommand(a),
 		demo.DemoCommand(a),

@@ -7,10 +7,10 @@ import (
 	"strings"
 	"testing"
 
-	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/ceremonycmd"
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/proctest"
 	"github.com/keycustodian/keycustodian/fsm"
 	"github.com/keycustodian/keycustodian/internal/dev/testtier"
+	"github.com/keycustodian/keycustodian/internal/trust"
 	"github.com/keycustodian/keycustodian/node/api"
 	"github.com/keycustodian/keycustodian/node/client"
 )
@@ -142,9 +142,9 @@ func inspectsOlderBackup(p *proctest.Cluster, file string, before backupShown) {
 	inspect(p.Path("cluster.json"), 0, "yes", "")
 	inspect(pinning(otherKeys), 0, "partly", "not checked whether one of your members signed it")
 	otherOperators := pinning(func(known *client.ClusterFile) {
-		id, _ := ceremonycmd.ParseClusterID(known.Cluster.ID)
+		id, _ := trust.ParseClusterID(known.Cluster.ID)
 		known.Operators.Operators[0].Name = "mallory"
-		*known.Operators = ceremonycmd.SetToWire(ceremonycmd.MakeSet(id, known.Operators.Number, 1, known.Operators.Operators))
+		*known.Operators = trust.SetToWire(trust.MakeSet(id, known.Operators.Number, 1, known.Operators.Operators))
 	})
 	if said := p.MustFail(1, "--cluster", otherOperators, "cluster", "backup", "inspect", file); !strings.Contains(said,
 		"is not the one that the cluster file pins") {

@@ -19,8 +19,8 @@ import (
 
 	"filippo.io/age"
 
-	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/ceremonycmd"
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/cli"
+	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/operatorcmd"
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/proctest"
 	"github.com/keycustodian/keycustodian/dkek"
 	"github.com/keycustodian/keycustodian/dkek/escrow"
@@ -223,7 +223,7 @@ func (r release) plans(t *testing.T, dir string) {
 			t.Errorf("%s: %v", name, err)
 			continue
 		}
-		approval, err := ceremonycmd.ParseSignature(r.file("files/" + name + ".sig"))
+		approval, err := operatorcmd.ParseSignature(r.file("files/" + name + ".sig"))
 		if err != nil {
 			t.Errorf("%s: %v", name, err)
 			continue

@@ -9,6 +9,7 @@ import (
 	"testing"
 
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/cli"
+	"github.com/keycustodian/keycustodian/internal/hints"
 )
 
 func TestClosedFolderIsFound(t *testing.T) {
@@ -46,7 +47,7 @@ func TestSocketsOutOfReachAreNamed(t *testing.T) {
 	if err := first.open(a, "home/run", o); err != nil || !strings.Contains(said.String(), "cannot enter home,") {
 		t.Errorf("says %q: %v", &said, err)
 	}
-	var hinted *cli.Hinted
+	var hinted *hints.Error
 	if err := second.open(a, "home/run", o); !errors.As(err, &hinted) || !strings.Contains(hinted.Hint, "--env --dir 'home/run'") {
 		t.Errorf("a second agent: %v", err)
 	}

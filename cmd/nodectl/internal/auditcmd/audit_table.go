@@ -20,10 +20,11 @@ func showRecords(w io.Writer, records []api.AuditRecord) {
 		cli.Column{Name: "DETAIL", ID: true})
 	for _, r := range records {
 		actor := cli.Cell{
-			Pipe: cli.Short(r.Actor), Terminal: cmp.Or(subject.Value(r.Detail, subject.ActorName), r.Actor),
+			Pipe: words.ShortID(r.Actor), Terminal: cmp.Or(subject.Value(r.Detail, subject.ActorName), r.Actor),
 		}
-		node := cli.Cell{Pipe: cli.Short(r.Node), Terminal: cmp.Or(subject.Value(r.Detail, subject.NodeName), r.Node)}
-		cli.Row(w, r.Seq, cli.When(r.At), r.Action, r.Target, actor, node, detailOf(r))
+		node := cli.Cell{Pipe: words.ShortID(r.Node),
+			Terminal: cmp.Or(subject.Value(r.Detail, subject.NodeName), r.Node)}
+		cli.Row(w, r.Seq, words.Time(r.At), r.Action, r.Target, actor, node, detailOf(r))
 	}
 }
 

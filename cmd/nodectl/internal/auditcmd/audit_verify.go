@@ -78,9 +78,9 @@ func showVerified(a *cli.App, report auditlog.Report) error {
 	err := a.Show(report, func(w io.Writer) {
 		cli.Head(w, "CHAIN", "OF", "STARTED", "RECORDS", "ANCHORED", "HEAD")
 		for _, c := range report.Chains {
-			of, started, anchored := cli.Short(c.Cluster), "", "no"
+			of, started, anchored := words.ShortID(c.Cluster), "", "no"
 			if c.Kind == auditlog.KindUse {
-				of, started = cmp.Or(c.Name, cli.Short(c.Node)), cli.When(time.UnixMilli(int64(c.Run)))
+				of, started = cmp.Or(c.Name, words.ShortID(c.Node)), words.Time(time.UnixMilli(int64(c.Run)))
 			}
 			if c.Anchored != 0 {
 				anchored = fmt.Sprintf("to %d", c.Anchored)

@@ -227,7 +227,7 @@ func showBackup(a *cli.App, b *fsm.BackupSummary, checks ceremonycmd.BackupCheck
 		cli.Row(w, "cluster", shown.Cluster+" "+shown.Name)
 		cli.Row(w, "incarnation", shown.Incarnation)
 		cli.Row(w, "index", shown.Index)
-		cli.Row(w, "made", cli.When(shown.Time)+" by "+shown.MadeBy)
+		cli.Row(w, "made", words.Time(shown.Time)+" by "+shown.MadeBy)
 		for _, m := range shown.Members {
 			cli.Row(w, "member", m.Name+" "+m.ID+" "+m.Address+" "+m.Fingerprint)
 		}

@@ -9,9 +9,9 @@ import (
 
 	"github.com/spf13/cobra"
 
-	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/ceremonycmd"
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/cli"
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/daemon"
+	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/operatorcmd"
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/settings"
 	"github.com/keycustodian/keycustodian/fsm"
 	"github.com/keycustodian/keycustodian/internal/secret"
@@ -197,11 +197,11 @@ func carryOut(ctx context.Context, a *cli.App, c *cobra.Command, o *offline, car
 
 // signedPlan reads a plan with its signatures, and prints the plan's notes.
 func signedPlan(ctx context.Context, a *cli.App, o *offline) (*node.RecoveryPlan, *fsm.RecoverStatement, []fsm.Approval, error) {
-	plan, statement, err := ceremonycmd.ReadPlan(ctx, a, o.plan)
+	plan, statement, err := operatorcmd.ReadPlan(ctx, a, o.plan)
 	if err != nil {
 		return nil, nil, nil, err
 	}
-	approvals, err := ceremonycmd.ReadSignatures(ctx, a, o.signatures)
+	approvals, err := operatorcmd.ReadSignatures(ctx, a, o.signatures)
 	for _, note := range plan.Notes {
 		a.Say("%s", note)
 	}

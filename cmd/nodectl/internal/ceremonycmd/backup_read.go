@@ -10,6 +10,7 @@ import (
 
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/cli"
 	"github.com/keycustodian/keycustodian/fsm"
+	"github.com/keycustodian/keycustodian/internal/trust"
 	"github.com/keycustodian/keycustodian/node/api"
 	"github.com/keycustodian/keycustodian/node/client"
 )
@@ -96,7 +97,7 @@ func CompareBackup(b *fsm.BackupSummary, known *client.ClusterFile) (BackupCheck
 		c.Unchecked = append(c.Unchecked, "whether its operators are yours: the cluster file pins none")
 		return c, nil
 	}
-	pinned, err := setFromWire(known.Cluster.ID, *known.Operators)
+	pinned, err := trust.SetFromWire(known.Cluster.ID, *known.Operators)
 	if err != nil {
 		return c, fmt.Errorf("cluster file: %w", err)
 	}

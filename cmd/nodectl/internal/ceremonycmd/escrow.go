@@ -1,14 +1,13 @@
 package ceremonycmd
 
 import (
-	"fmt"
-	"io"
 	"maps"
 	"slices"
 	"strings"
 
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/cli"
 	"github.com/keycustodian/keycustodian/fsm"
+	"github.com/keycustodian/keycustodian/internal/describe"
 	"github.com/keycustodian/keycustodian/node/api"
 )
 
@@ -20,7 +19,8 @@ func sayWriters(s *cli.Session, c api.Ceremony) {
 	}
 	s.App.Say("next, once it is approved, write the files, each on its node")
 	for _, id := range o.Quorum {
-		s.App.Say("on %s: nodectl --addr unix:/run/keycustodian/socket dkek export FILE.pbe", nodeName(s, id))
+		s.App.Say("on %s: nodectl --addr unix:/run/keycustodian/socket dkek export FILE.pbe",
+			describe.NodeName(s.Members(), id))
 	}
 	if o.Escrow == nil {
 		return
@@ -31,25 +31,11 @@ func sayWriters(s *cli.Session, c api.Ceremony) {
 	}
 }
 
-// explainEscrow shows who would get a share.
-func explainEscrow(s *cli.Session, w io.Writer, e *fsm.Escrow) {
-	if e == nil {
-		return
-	}
-	cli.Row(w, "who has the DKEK then", fmt.Sprintf("any %d of these %d people, for ever", e.Plan.Threshold, len(e.People)))
-	for _, p := range e.People {
-		cli.Row(w, "  a share for", fmt.Sprintf("%s, %s, file written at %s", p.Name, p.Recipient, nodeName(s, p.Writer)))
-	}
-	for _, d := range e.Plan.Dealers {
-		cli.Row(w, "  dealt by", nodeName(s, d.Node)+" "+cli.Short(d.Fingerprint.String()))
-	}
-}
-
 // WritersOf returns the names of the nodes that write files, and the people for whom each does.
 func WritersOf(e *fsm.Escrow, members []api.Endpoint) map[string][]string {
 	writers := map[string][]string{}
 	for _, p := range e.People {
-		node := memberNamed(members, p.Writer)
+		node := describe.NodeName(members, p.Writer)
 		writers[node] = append(writers[node], p.Name)
 		slices.Sort(writers[node])
 	}

@@ -15,6 +15,9 @@ import (
 
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/cli"
 	"github.com/keycustodian/keycustodian/fsm"
+	"github.com/keycustodian/keycustodian/internal/describe"
+	"github.com/keycustodian/keycustodian/internal/retry"
+	"github.com/keycustodian/keycustodian/internal/words"
 	"github.com/keycustodian/keycustodian/node/api"
 )
 
@@ -46,7 +49,8 @@ func ceremonyList(a *cli.App) *cobra.Command {
 			return a.Show(list, func(w io.Writer) {
 				cli.Head(w, cli.Column{Name: "ID", ID: true}, "KIND", "STATE", "APPROVALS", cli.Column{Name: "EXPIRES", Optional: 1}, "ASKED BY", "REASON")
 				for _, l := range list.Ceremonies {
-					cli.Row(w, l.ID, l.Kind, cli.StateOf(l), fmt.Sprintf("%d/%d", len(l.Approvals), l.Needed), cli.When(l.ExpiresAt), askedBy(l), askedFor(l))
+					cli.Row(w, l.ID, l.Kind, describe.State(l), fmt.Sprintf("%d/%d", len(l.Approvals), l.Needed),
+						words.Time(l.ExpiresAt), AskerOf(l), askedFor(l))
 				}
 			})
 		},
@@ -56,12 +60,12 @@ func ceremonyList(a *cli.App) *cobra.Command {
 	return c
 }
 
-// askedBy names who asked for a ceremony, or else the node that opened it.
-func askedBy(c api.Ceremony) string {
+// AskerOf names who asked for a ceremony, or else the node that opened it.
+func AskerOf(c api.Ceremony) string {
 	if c.AskedBy == nil {
 		return c.OpenedBy
 	}
-	return cmp.Or(c.AskedBy.Name, cli.Short(c.AskedBy.Fingerprint))
+	return cmp.Or(c.AskedBy.Name, words.ShortID(c.AskedBy.Fingerprint))
 }
 
 // askedFor is the reason of a ceremony, after its action and key if it has them.
@@ -105,7 +109,7 @@ func watch(ctx context.Context, a *cli.App, ask func(api.CeremonyListQuery) (api
 		list, err := ask(query)
 		switch {
 		case ctx.Err() != nil:
-		case err != nil && !cli.Passing(err):
+		case err != nil && !retry.IsTransient(err):
 			return err
 		case err != nil:
 			if !failing {
@@ -121,7 +125,7 @@ func watch(ctx context.Context, a *cli.App, ask func(api.CeremonyListQuery) (api
 			}
 			failing, query.After = false, list.Newest
 		}
-		if err := cli.Pause(ctx, watchPause); errors.Is(err, context.Canceled) {
+		if err := retry.Pause(ctx, watchPause); errors.Is(err, context.Canceled) {
 			return nil
 		} else if err != nil {
 			return err
@@ -137,7 +141,8 @@ func printNew(a *cli.App, list api.Ceremonies, printed map[string]time.Time) err
 		if printed[c.ID] = time.Now(); known {
 			continue
 		}
-		err := a.ShowLine(c, fmt.Sprintf("%s  %s  until %s  asked by %s  %s", c.ID, c.Kind, cli.When(c.ExpiresAt), askedBy(c), askedFor(c)))
+		err := a.ShowLine(c, fmt.Sprintf("%s  %s  until %s  asked by %s  %s", c.ID, c.Kind, words.Time(c.ExpiresAt),
+			AskerOf(c), askedFor(c)))
 		if err != nil {
 			return err
 		}

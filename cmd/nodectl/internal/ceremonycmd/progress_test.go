@@ -9,6 +9,7 @@ import (
 	"time"
 
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/cli"
+	"github.com/keycustodian/keycustodian/internal/describe"
 	"github.com/keycustodian/keycustodian/internal/secret"
 	"github.com/keycustodian/keycustodian/node/api"
 )
@@ -20,7 +21,8 @@ func TestWaitsAreSaidInProse(t *testing.T) {
 		case api.HealthAlive, api.HealthReady, api.HealthState, api.OpenAPI, api.Metrics: // nodectl does not wait for these
 			continue
 		}
-		if text := cli.Doing(route.Name); text != route.Doing || strings.Contains(text, ".") || strings.ToLower(text[:1]) != text[:1] {
+		if text := describe.Doing(route.Name); text != route.Doing || strings.Contains(text, ".") ||
+			strings.ToLower(text[:1]) != text[:1] {
 			t.Errorf("%s: %q", route.Name, text)
 		}
 	}

@@ -3,204 +3,130 @@ package ceremonycmd
 import (
 	"cmp"
 	"context"
-	"crypto/sha256"
-	"encoding/hex"
-	"errors"
-	"fmt"
-	"reflect"
-	"slices"
-	"strings"
-	"time"
+	"io"
 
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/cli"
-	"github.com/keycustodian/keycustodian/dkek"
-	"github.com/keycustodian/keycustodian/fsm"
+	"github.com/keycustodian/keycustodian/internal/describe"
+	"github.com/keycustodian/keycustodian/internal/hints"
+	"github.com/keycustodian/keycustodian/internal/trust"
 	"github.com/keycustodian/keycustodian/node/api"
+	"github.com/keycustodian/keycustodian/node/operator"
 )
 
-// checkDecision returns an error if a ceremony must not be approved, or cannot be denied. For an
-// approval it returns the Open that it has checked.
-func checkDecision(ctx context.Context, s *cli.Session, c api.Ceremony, approve bool) (*fsm.Open, error) {
-	if c.State == api.CeremonyDone || c.State == api.CeremonyFailed {
-		return nil, cli.Hint("nodectl ceremony list has those that are open", fmt.Errorf("ceremony %s has ended: %s", c.ID, cli.StateOf(c)))
-	}
-	if !approve {
-		return nil, nil
-	}
-	set, err := PinnedOperators(ctx, s)
+// approve shows a ceremony, asks, and signs it. file, if not empty, must be its input.
+func approve(ctx context.Context, s *cli.Session, id, file string) error {
+	a, op := s.App, s.Operator()
+	r, err := op.Review(ctx, id)
 	if err != nil {
-		return nil, err
+		return err
 	}
-	o, err := ReadOpen(ctx, s, set, c)
-	if errors.Is(err, cli.ErrMemberGone) {
-		return nil, cli.Hint("ask the other operators whether that is right; if so: nodectl cluster refresh, and repeat", err)
+	if err := showLines(a, a.Err, r); err != nil {
+		return err
 	}
+	refusal := r.Refusal
+	if refusal == nil && file != "" {
+		refusal = compareFile(ctx, a, r.Terms, r.Input, file)
+	}
+	if err := cmp.Or(showInput(a, a.Err, r.Input), refusal); err != nil {
+		return err
+	}
+	if file != "" {
+		a.Say("%s is what was asked for", file)
+	} else if r.Input != nil && r.Input.Message == nil {
+		a.Say("note: the input was not compared with a copy of your own: --file FILE does that")
+	}
+	sayOwnRequest(ctx, s, r.Ceremony)
+	if err := confirmApproval(ctx, s, r); err != nil {
+		return err
+	}
+	after, err := op.Approve(ctx, r)
 	if err != nil {
-		return nil, cli.Hint("do not approve it; ask the other operators", err)
+		return withRuleHint(r.Ceremony, err)
 	}
-	if err := checkExpired(o, clockSlack); err != nil {
-		return nil, cli.Hint("open another one; if this one should have time left, set the clock that is wrong",
-			fmt.Errorf("%w. Clocks: %s", err, clocks(ctx, s)))
-	}
-	return o, nil
+	a.Say("approved: %d of %d", len(after.Approvals), after.Needed)
+	return a.Show(after, func(w io.Writer) { cli.Row(w, after.ID) })
 }
 
-// decision returns where an approval or a denial is sent, how it is signed, and its verb.
-func decision(approve bool) (route string, domain fsm.Domain, verb string) {
-	if approve {
-		return api.CeremonyApprove, fsm.DomainApproval, "approve"
-	}
-	return api.CeremonyDeny, fsm.DomainDeny, "deny"
-}
-
-// Review is what nodectl ceremony approve shows and checks before it asks, for callers that ask
-// elsewhere than on a terminal.
-type Review struct {
-	Ceremony api.Ceremony // the node's word
-	Digest   string       // SHA-256 of the bytes that would be signed, in hexadecimal
-	Summary  string       // one sentence: "ci asks to sign with release@2: version 2.0"
-	Input    *Input       // if it permits a use of a key for one input; else nil
-	Lines    []Line
-	Keys     []string       // the fingerprints in those bytes that the cluster file should have: all but a registered client's
-	New      []api.Endpoint // the members in those bytes that the operator has not accepted, without the opener
-	Caller   Caller         // who asks for the use of a key; zero for other kinds
-	Refusal  error          // why it cannot be approved; nil if it can
-}
-
-// Line is one line of the explanation of a ceremony.
-type Line struct {
-	Label, Text string
-	Detail      bool // it belongs to the line before
-}
-
-// ReviewCeremony fetches a ceremony, explains it and checks it. It signs nothing.
-func ReviewCeremony(ctx context.Context, s *cli.Session, id string) (Review, error) {
+// deny shows a ceremony, and signs against it.
+func deny(ctx context.Context, s *cli.Session, id, reason string) error {
+	a, op := s.App, s.Operator()
 	found, err := FindCeremony(ctx, s, id)
 	if err != nil {
-		return Review{}, err
+		return err
 	}
-	o, err := fsm.ParseOpen(found.Open)
+	r, err := op.Explain(ctx, found)
 	if err != nil {
-		return Review{}, err
+		return err
 	}
-	recipients, err := RecipientsOf(o)
+	if err := cmp.Or(showLines(a, a.Err, r), showInput(a, a.Err, r.Input)); err != nil {
+		return err
+	}
+	ended := found.State == api.CeremonyDone || found.State == api.CeremonyFailed // Deny refuses those
+	// a script may deny without --yes: that gives nothing away
+	if a.Asked() && !ended {
+		if err := a.Confirm(ctx, "deny ceremony "+found.ID); err != nil {
+			return err
+		}
+	}
+	after, err := op.Deny(ctx, r, reason)
 	if err != nil {
-		return Review{}, err
+		return withRuleHint(found, err)
 	}
-	var table strings.Builder
-	if err := explain(ctx, s, &table, found); err != nil {
-		return Review{}, err
+	if after.Outcome == "" {
+		a.Say("denied, but the ceremony stays open: it removes somebody, and enough others can still approve it")
+	} else {
+		a.Say("denied")
 	}
-	input, misfit := inputFor(ctx, s, found)
-	var caller Caller
-	asked := *o // with its Permit and all approvers of its rule, which are taken out of o below
-	if o.Use != nil {
-		o.Use.Material = dkek.Fingerprint{} // it names the key that is used, not a person or a node
-		if caller = CallerOf(ctx, s, o.Use.By.String()); caller.Source != "" {
-			o.Use.By = dkek.Fingerprint{} // no cluster file has clients
-		}
-	}
-	if o.Change != nil {
-		change := *o.Change
-		change.Rule.Clients = nil // no cluster file has them: their lines say so
-		o.Change = &change
-	}
-	if o.Import != nil {
-		terms := *o.Import
-		terms.Policy.Clients = nil // no cluster file has them
-		o.Import = &terms
-	}
-	o.KeyPolicy = nil // no cluster file has its clients: their lines say who they are
-	if p := o.Permit; p != nil {
-		caller = CallerOf(ctx, s, p.By.String())
-		o.Permit = &fsm.Permit{} // no cluster file has the client that it is about
-		if caller.Source == "" {
-			o.Permit.By = p.By
-		}
-	}
-	keys := fingerprintsIn(reflect.ValueOf([]any{o, recipients}))
-	slices.Sort(keys)
-	_, refusal := checkDecision(ctx, s, found, true)
-	return Review{
-		Ceremony: found, Digest: digestOfOpen(found), Lines: linesOf(table.String()), Keys: slices.Compact(keys),
-		Refusal: cmp.Or(refusal, misfit), Summary: summaryOf(&asked, caller), Input: input, Caller: caller, New: newMembersIn(s, o),
-	}, nil
+	return a.Show(after, func(w io.Writer) { cli.Row(w, after.ID) })
 }
 
-// DecideReviewed approves or denies a ceremony, with the checks of nodectl ceremony approve and
-// deny. It signs only the bytes that have the digest of a [Review]. reason is that of a denial.
-func DecideReviewed(ctx context.Context, s *cli.Session, id, digest string, approve bool, reason string) (api.Ceremony, error) {
-	found, err := FindCeremony(ctx, s, id)
-	if err != nil {
-		return api.Ceremony{}, err
+func withRuleHint(c api.Ceremony, err error) error {
+	if c.Key == "" {
+		return err
 	}
-	if digestOfOpen(found) != digest {
-		return api.Ceremony{}, cli.Hint("nothing was signed. The bytes of a ceremony never change: tell the other operators",
-			errors.New("the node now gives other bytes to sign than those that were shown"))
-	}
-	if _, err := checkDecision(ctx, s, found, approve); err != nil {
-		return api.Ceremony{}, err
-	}
-	if approve {
-		if _, err := inputFor(ctx, s, found); err != nil {
-			return api.Ceremony{}, err
-		}
-	}
-	route, domain, _ := decision(approve)
-	return signWithReason(ctx, s, route, domain, found, reason)
+	return hints.ForCode(api.CodeNotAllowed, "nodectl key rule show "+c.Key+" names those who may approve", err)
 }
 
-func digestOfOpen(c api.Ceremony) string {
-	digest := sha256.Sum256(c.Open)
-	return hex.EncodeToString(digest[:])
+func showLines(a *cli.App, out io.Writer, r *operator.Review) error {
+	return a.Print(out, func(w io.Writer) {
+		for _, line := range r.Lines {
+			if line.Detail && line.Label != "" {
+				line.Label = "  " + line.Label
+			}
+			cli.Row(w, line.Label, line.Text)
+		}
+	})
 }
 
-// linesOf splits the table that explain writes. Labels are ours, and none has two blanks in a row.
-func linesOf(table string) []Line {
-	var lines []Line
-	for row := range strings.Lines(table) {
-		label, text, _ := strings.Cut(strings.TrimSpace(row), "  ")
-		line := Line{Label: label, Text: strings.TrimSpace(text), Detail: strings.HasPrefix(row, " ")}
-		if label == "-" { // cli.Row writes that for an empty cell
-			line.Label, line.Detail = "", true
-		}
-		lines = append(lines, line)
+// confirmApproval asks whether to approve. A person's answer also accepts the new members that the ceremony
+// names, and the question says so. --yes accepts none.
+func confirmApproval(ctx context.Context, s *cli.Session, r *operator.Review) error {
+	question, members := "approve ceremony "+r.Ceremony.ID, r.NewMembers
+	if len(members) == 0 || s.App.Yes || !s.App.Asked() {
+		s.Trust().NoteNew(members)
+		return s.App.Confirm(ctx, question)
 	}
-	return lines
+	s.App.Say("compare the keys of new members with what cluster join printed on those machines")
+	if err := s.App.Confirm(ctx, "accept "+describe.Names(members)+" as members, and "+question); err != nil {
+		return err
+	}
+	return s.Trust().Accept(members)
 }
 
-// fingerprintsIn finds fingerprints by their type, so that none is missed in any kind of ceremony.
-func fingerprintsIn(v reflect.Value) (found []string) {
-	if !v.IsValid() || !v.CanInterface() {
-		return nil
+// sayOwnRequest tells somebody who approves their own request about a key whether its rule counts that.
+func sayOwnRequest(ctx context.Context, s *cli.Session, c api.Ceremony) {
+	if c.Key == "" || c.AskedBy == nil || s.Signer == nil {
+		return
 	}
-	switch it := v.Interface().(type) {
-	case []byte:
-		return nil
-	case fsm.Operator:
-		return []string{it.Fingerprint().String()}
-	case dkek.Fingerprint:
-		if it == (dkek.Fingerprint{}) {
-			return nil
-		}
-		return []string{it.String()}
+	var list api.KeyRules
+	if own, err := trust.SignerFingerprint(s.Signer); err != nil || own != c.AskedBy.Fingerprint ||
+		s.Call(ctx, api.KeyRuleList, api.KeyRuleQuery{Key: c.Key}, &list) != nil || len(list.Rules) == 0 {
+		return
 	}
-	switch v.Kind() {
-	case reflect.Pointer, reflect.Interface:
-		return fingerprintsIn(v.Elem())
-	case reflect.Slice:
-		for i := range v.Len() {
-			found = append(found, fingerprintsIn(v.Index(i))...)
-		}
-	case reflect.Struct:
-		for i := range v.NumField() {
-			found = append(found, fingerprintsIn(v.Field(i))...)
-		}
+	if list.Rules[0].ExcludesAsker {
+		s.App.Say("note: this is your own request, and the rule of key %s does not count your approval of it", c.Key)
+	} else {
+		s.App.Say("note: this is your own request, and the rule of key %s lets an approver approve that: "+
+			"nodectl key rule set --exclude-asker forbids it", c.Key)
 	}
-	return found
-}
-
-// DefaultFlags are the flags of a command that opens a ceremony, if only --reason is given.
-func DefaultFlags(reason string) CeremonyFlags {
-	return CeremonyFlags{Reason: reason, expires: time.Hour, apart: clockSlack}
 }

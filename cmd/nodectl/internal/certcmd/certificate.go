@@ -55,7 +55,7 @@ named and left out. A chain has up to 10 certificates, of 32 KiB in all.`,
 					a.Say("warning: a certificate of the chain has expired")
 				}
 				return a.Done(key, "%s has the certificate of %s and %s, until %s",
-					ref, certs.Name(chain[0]), words.Count(len(chain)-1, "issuer"), cli.When(expires))
+					ref, certs.Name(chain[0]), words.Count(len(chain)-1, "issuer"), words.Time(expires))
 			})
 		},
 	}

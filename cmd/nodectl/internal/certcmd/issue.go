@@ -18,6 +18,7 @@ import (
 	"github.com/spf13/cobra"
 
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/cli"
+	"github.com/keycustodian/keycustodian/internal/words"
 )
 
 // earlier is how long before it is made a certificate or CRL begins, for clocks that are behind.
@@ -105,7 +106,8 @@ func (f *issuing) maker(issuer *x509.Certificate, request *x509.CertificateReque
 		}
 		if c.NotAfter.After(parent.NotAfter) {
 			return nil, cli.Hint("give a shorter --valid-for, or renew the issuer's certificate",
-				fmt.Errorf("the certificate would end at %s, and its issuer's ends at %s", cli.When(c.NotAfter), cli.When(parent.NotAfter)))
+				fmt.Errorf("the certificate would end at %s, and its issuer's ends at %s", words.Time(c.NotAfter),
+					words.Time(parent.NotAfter)))
 		}
 		return x509.CreateCertificate(rand.Reader, &c, parent, request.PublicKey, key)
 	}, nil

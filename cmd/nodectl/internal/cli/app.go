@@ -16,6 +16,7 @@ import (
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/help"
 	"github.com/keycustodian/keycustodian/hsm"
 	"github.com/keycustodian/keycustodian/node/client"
+	"github.com/keycustodian/keycustodian/node/operator"
 )
 
 // Streams are where a command reads and writes.
@@ -42,15 +43,13 @@ type App struct {
 	timeout                        time.Duration
 	Yes                            bool
 	Unasked                        bool            // nothing may be asked on a terminal
-	Trusting                       bool            // believes a node about which members are gone
 	Request                        string          // --request-id
 	repeatable                     bool            // the command has that flag
 	Approval                       client.Approval // how approvals are asked for
 	Slow                           time.Duration   // an operation that takes longer prints what it does; 0 is a second
 	NoSSHAgent                     error           // why the caller's key cannot be one in ssh-agent; nil if it can
 	keys                           *ownKeys
-	// ApproveOwn, if set, may sign the caller's approval of the ceremony that a request waits for, and says whether it has.
-	ApproveOwn func(ctx context.Context, s *Session, request any, ceremony string) (bool, error)
+	approvesOwn                    bool // an operator approves their own request under dual control
 }
 
 // Run runs one command line and returns the exit code.
@@ -70,6 +69,9 @@ func (a *App) Run(ctx context.Context, args []string) int {
 	c, err := root.ExecuteContextC(ctx)
 	if err == nil {
 		a.Report(mistypedInHelp(c))
+	}
+	if errors.Is(err, operator.ErrInvalid) {
+		err = &UsageError{Cause: err}
 	}
 	var wrong *UsageError
 	if errors.As(err, &wrong) && wrong.command == "" {

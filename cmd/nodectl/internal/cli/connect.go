@@ -9,19 +9,14 @@ import (
 	"os"
 	"path/filepath"
 	"strings"
-	"time"
 
 	"github.com/spf13/cobra"
 
-	"github.com/keycustodian/keycustodian/internal/words"
+	"github.com/keycustodian/keycustodian/internal/describe"
+	"github.com/keycustodian/keycustodian/internal/trust"
 	"github.com/keycustodian/keycustodian/node/api"
 	"github.com/keycustodian/keycustodian/node/client"
 )
-
-// freshEnough is how old a node's state may be before nodectl says so. A node hears from
-// its leader several times in a heartbeat's timeout (500 ms). So a node without a leader
-// exceeds this before it refuses its first change.
-const freshEnough = time.Second
 
 // First returns the flag, else the variable, else the default.
 func (a *App) First(flag, variable, otherwise string) string {
@@ -57,12 +52,13 @@ type Session struct {
 	File   *client.ClusterFile // nil where there is none, as on a socket
 	Signer crypto.Signer       // the caller's key; nil on a socket until asked for
 
-	follows bool // the caller is no operator, so the client keeps the cluster file up to date
+	trust *trust.Store
 }
 
 // Connect opens a session as the flags and the environment say.
 func (a *App) Connect(ctx context.Context) (*Session, error) {
 	s := &Session{App: a}
+	var follows bool
 	var config client.Config
 	var addresses []string
 	if text := strings.TrimSpace(a.First(a.Addr, "NODECTL_ADDR", "")); text != "" {
@@ -90,12 +86,13 @@ func (a *App) Connect(ctx context.Context) (*Session, error) {
 		}
 		config.Key = s.Signer
 		if info, err := os.Stat(a.ClusterPath()); err == nil && info.Mode().IsRegular() && !a.Unasked { // a completion must not wait
-			config.File, s.follows = a.ClusterPath(), !file.HasOperator(s.Signer)
+			config.File, follows = a.ClusterPath(), !file.HasOperator(s.Signer)
 		}
 	}
 	if s.Client, err = client.New(config); err != nil {
 		return nil, Hint("addresses are host:port,host:port or unix:/path", &UsageError{Cause: err})
 	}
+	s.Trust().Follows = follows
 	return s, nil
 }
 
@@ -125,11 +122,10 @@ func (s *Session) Call(ctx context.Context, name string, request, response any) 
 	if s.App.Approval.Wait { // it shows its own progress
 		return s.Wait(ctx, name, request, response)
 	}
-	done := s.App.Busy(Doing(name))
+	done := s.App.Busy(describe.Doing(name))
 	answer, err := s.ask(ctx, name, request, response)
 	done()
-	s.SayAge(answer, err)
-	s.sayAuditPending(response)
+	s.SayNotes(answer, err)
 	return err
 }
 
@@ -137,47 +133,24 @@ func (s *Session) Call(ctx context.Context, name string, request, response any) 
 // themselves.
 func (s *Session) Wait(ctx context.Context, name string, request, response any) error {
 	answer, err := s.ask(ctx, name, request, response)
-	s.SayAge(answer, err)
-	s.sayAuditPending(response)
+	s.SayNotes(answer, err)
 	return err
 }
 
-// sayAuditPending says on stderr if a required sink lacks the record of a change.
-func (s *Session) sayAuditPending(response any) {
-	pending, what := false, "this is done"
-	switch r := response.(type) {
-	case *api.Ack:
-		pending = r != nil && r.AuditPending
-	case *api.ClientChange:
-		pending = r != nil && r.AuditPending
-	case *api.Key:
-		pending = r != nil && r.AuditPending
-	case *api.Ceremony:
-		pending = r != nil && r.AuditPending
-		if pending && r.State != api.CeremonyDone {
-			what = "the cluster has taken this step of the ceremony"
-		}
+// SayNotes says on stderr if an answer may be old, or lacks its audit record.
+func (s *Session) SayNotes(answer client.Answer, err error) {
+	if err != nil {
+		return
 	}
-	if pending {
-		s.App.Say("note: %s, but a required audit sink fails: it gets the record when it works again", what)
-	}
-}
-
-// SayAge says on stderr if an answer may be old.
-func (s *Session) SayAge(answer client.Answer, err error) {
-	switch {
-	case err != nil:
-	case answer.StateAge > freshEnough:
-		s.App.Say("note: node %.32s has heard from no quorum for %s: this may be old", answer.Node, words.Duration(answer.StateAge.Round(time.Second)))
-	case answer.StateAge < 0 && s.File != nil && answer.Node != "": // a node that is sealed or in no cluster has no state
-		s.App.Say("note: node %.32s has heard from no quorum since its start: this may be old", answer.Node)
+	for _, text := range describe.AnswerNotes(answer, s.File != nil) {
+		s.App.Say("note: %s", text)
 	}
 }
 
 // Member finds a node by its name, its ID or a unique prefix of either. A prefix of an ID needs
 // at least api.ShortestID characters.
 func (s *Session) Member(ctx context.Context, text string) (api.Endpoint, error) {
-	members, err := s.refreshFile(ctx)
+	members, err := s.Trust().CurrentMembers(ctx)
 	if err != nil {
 		return api.Endpoint{}, err
 	}
@@ -188,7 +161,7 @@ func (s *Session) Member(ctx context.Context, text string) (api.Endpoint, error)
 		}
 		members = cluster.Members
 	}
-	return FindMember(members, text)
+	return trust.FindMember(members, text)
 }
 
 // MemberForGood is Member for changes that cannot be undone: it needs the whole name or the ID.
@@ -207,27 +180,6 @@ func (s *Session) Members() []api.Endpoint {
 		return nil
 	}
 	return s.File.Cluster.Members
-}
-
-// FindMember returns the member with this name or ID, or else the only one whose name or ID begins with text.
-// The beginning of an ID needs at least [api.ShortestID] characters.
-func FindMember(members []api.Endpoint, text string) (api.Endpoint, error) {
-	var found []api.Endpoint
-	for _, m := range members {
-		if m.Name == text || m.ID == text {
-			return m, nil
-		}
-		if text != "" && strings.HasPrefix(m.Name, text) || len(text) >= api.ShortestID && strings.HasPrefix(m.ID, text) {
-			found = append(found, m)
-		}
-	}
-	switch len(found) {
-	case 1:
-		return found[0], nil
-	case 0:
-		return api.Endpoint{}, Hint("see nodectl cluster members", fmt.Errorf("no member is called %.80q", text))
-	}
-	return api.Endpoint{}, Hint("give the whole name or ID", fmt.Errorf("%.80q fits %d members", text, len(found)))
 }
 
 // InSession opens a session, does work in it, and ends it.

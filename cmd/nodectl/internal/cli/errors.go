@@ -32,26 +32,8 @@ func Usage(format string, args ...any) error {
 	return &UsageError{Cause: fmt.Errorf(format, args...)}
 }
 
-// Hinted is an error with a hint what to do.
-type Hinted struct {
-	Cause error
-	Hint  string
-}
-
-func (e *Hinted) Error() string { return e.Cause.Error() }
-func (e *Hinted) Unwrap() error { return e.Cause }
-
 // Hint adds to err a hint, which tells the user what to do.
-func Hint(hint string, err error) error { return &Hinted{Cause: err, Hint: hint} }
-
-// RefusedWith adds a hint to a refusal with this code, if the node gave none.
-func RefusedWith(code api.Code, hint string, err error) error {
-	var said *api.Error
-	if errors.As(err, &said) && said.Code == code && said.Hint == "" {
-		return Hint(hint, err)
-	}
-	return err
-}
+func Hint(hint string, err error) error { return &hints.Error{Cause: err, Hint: hint} }
 
 // Report prints an error with its hint and returns the exit code.
 func (a *App) Report(err error) int {
@@ -107,7 +89,7 @@ func ExitCode(err error) int {
 
 // HintFor returns what the user can do about err, or "" if nothing is known.
 func (a *App) HintFor(err error) string {
-	var known *Hinted
+	var known *hints.Error
 	var wrong *UsageError
 	var said *api.Error
 	var silent *client.UnreachableError

@@ -18,6 +18,7 @@ import (
 	"filippo.io/age/armor"
 
 	"github.com/keycustodian/keycustodian/internal/callerkey"
+	"github.com/keycustodian/keycustodian/internal/hints"
 	"github.com/keycustodian/keycustodian/internal/keytype"
 	"github.com/keycustodian/keycustodian/internal/secret"
 	"github.com/keycustodian/keycustodian/node/client"
@@ -93,7 +94,7 @@ func withBusy[T any](a *App, ctx context.Context, path, hint string, read func(a
 		hint = "check the passphrase; if it was set from a file, name that file with --passphrase-file"
 	}
 	err = fmt.Errorf("%s: %w", path, err)
-	var known *Hinted
+	var known *hints.Error
 	if hint == "" || errors.As(err, &known) {
 		return key, err
 	}

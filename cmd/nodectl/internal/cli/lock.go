@@ -8,6 +8,8 @@ import (
 	"time"
 
 	"golang.org/x/sys/unix"
+
+	"github.com/keycustodian/keycustodian/internal/retry"
 )
 
 // ErrTaken is the error of [TakeFile] if another process holds the lock.
@@ -27,7 +29,7 @@ func TakeFile(ctx context.Context, path string, timeout time.Duration) (*os.File
 		}
 		if errors.Is(err, unix.EWOULDBLOCK) {
 			if err = ErrTaken; time.Since(began) < timeout {
-				ended := Pause(ctx, 20*time.Millisecond)
+				ended := retry.Pause(ctx, 20*time.Millisecond)
 				if ended == nil {
 					continue
 				}

@@ -11,13 +11,13 @@ import (
 	"os"
 	"strconv"
 	"strings"
-	"time"
 	"unicode"
 	"unicode/utf16"
 	"unicode/utf8"
 
 	"golang.org/x/term"
 
+	"github.com/keycustodian/keycustodian/internal/describe"
 	"github.com/keycustodian/keycustodian/internal/secret"
 	"github.com/keycustodian/keycustodian/internal/words"
 	"github.com/keycustodian/keycustodian/node/api"
@@ -82,22 +82,6 @@ func (a *App) Say(format string, args ...any) {
 	fmt.Fprintln(a.Err, api.OneLine(fmt.Sprintf(format, args...)))
 }
 
-// When formats a time for output, as RFC 3339 in UTC. The zero time is "".
-func When(t time.Time) string {
-	if t.IsZero() {
-		return ""
-	}
-	return t.UTC().Format(time.RFC3339)
-}
-
-// Short returns the beginning of an ID, which is enough to recognise it.
-func Short(id string) string {
-	if len(id) > 12 {
-		return id[:12]
-	}
-	return id
-}
-
 func YesNo(b bool) string {
 	if b {
 		return "yes"
@@ -154,15 +138,6 @@ func UnknownObjects(count int) string {
 		": the cluster's state has yet to reach its node"
 }
 
-// JoinVerbs returns the verbs with commas between them.
-func JoinVerbs(verbs []api.Verb) string {
-	names := make([]string, len(verbs))
-	for i, v := range verbs {
-		names[i] = string(v)
-	}
-	return strings.Join(names, ",")
-}
-
 // ParseVerbs reads the names of verbs. The single name "all" stands for every verb.
 func ParseVerbs(names []string) ([]api.Verb, error) {
 	if len(names) == 1 && names[0] == "all" {
@@ -175,7 +150,7 @@ func ParseVerbs(names []string) ([]api.Verb, error) {
 			known = known || name == string(v)
 		}
 		if !known {
-			return nil, Usage("unknown verb %.40q: one of %s", name, JoinVerbs(api.Verbs()))
+			return nil, Usage("unknown verb %.40q: one of %s", name, describe.JoinVerbs(api.Verbs()))
 		}
 		verbs = append(verbs, api.Verb(name))
 	}

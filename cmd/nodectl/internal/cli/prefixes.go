@@ -3,12 +3,14 @@ package cli
 import (
 	"slices"
 	"strings"
+
+	"github.com/keycustodian/keycustodian/internal/describe"
 )
 
 // Prefixes describes the keys that a client may use. The empty prefix stands for all keys.
 func Prefixes(prefixes []string) Cell {
 	if slices.Contains(prefixes, "") {
-		return Cell{Pipe: "*", Terminal: "(all keys)"}
+		return Cell{Pipe: "*", Terminal: describe.Prefixes(prefixes)}
 	}
-	return Cell{Pipe: strings.Join(prefixes, ","), Terminal: strings.Join(prefixes, ", ")}
+	return Cell{Pipe: strings.Join(prefixes, ","), Terminal: describe.Prefixes(prefixes)}
 }

@@ -15,6 +15,7 @@ import (
 
 	"github.com/keycustodian/keycustodian/internal/clusterfile"
 	"github.com/keycustodian/keycustodian/internal/clusterfile/memberstest"
+	"github.com/keycustodian/keycustodian/internal/trust"
 	"github.com/keycustodian/keycustodian/node/api"
 	"github.com/keycustodian/keycustodian/node/client"
 )
@@ -77,23 +78,23 @@ func TestAClientFollowsAndTheOperatorKeepsTheGuard(t *testing.T) {
 	memberstest.Agree(7, f.c, f.x, f.y)
 	agent := f.session("client")
 	list, err := agent.Refresh(t.Context())
-	f.must(errors.Join(err, agent.Keep(t.Context(), list)))
+	f.must(errors.Join(err, agent.Trust().Save(t.Context(), list)))
 	f.command("operator", "c x y")
 
 	for _, who := range []string{"operator", "client"} { // the client may have become an operator
-		if err := f.session(who).Freshen(t.Context()); !errors.Is(err, ErrMemberGone) {
+		if err := f.session(who).Trust().Refresh(t.Context()); !errors.Is(err, trust.ErrMemberGone) {
 			t.Errorf("the %s could sign: %v", who, err)
 		}
 	}
 	f.must(os.WriteFile(f.path+".pending", []byte("{"), 0o600))
-	if err := f.session("operator").Freshen(t.Context()); err == nil {
+	if err := f.session("operator").Trust().Refresh(t.Context()); err == nil {
 		t.Error("a damaged file ends the guard")
 	}
 	s := f.session("operator")
-	s.App.Trusting = true
-	f.must(s.Freshen(t.Context()))
-	f.must(f.session("operator").Freshen(t.Context()))
-	if got := memberstest.Names(s.App.NewMembers(s.File)); got != "x y" {
+	s.Trust().Trusting = true
+	f.must(s.Trust().Refresh(t.Context()))
+	f.must(f.session("operator").Trust().Refresh(t.Context()))
+	if got := memberstest.Names(s.Trust().NewMembers()); got != "x y" {
 		t.Errorf("the members that are not accepted are %q", got)
 	}
 }
@@ -113,7 +114,7 @@ func TestALongSessionKeepsOperatorsThatWerePinnedMeanwhile(t *testing.T) {
 	later.File.Operators.Number = 2
 	f.must(later.File.Write(f.path))
 	memberstest.Agree(4, f.a, f.b, f.c, f.x)
-	f.must(long.Freshen(t.Context()))
+	f.must(long.Trust().Refresh(t.Context()))
 	if file := f.session("operator").File; file.Operators.Number != 2 || len(file.Cluster.Members) != 4 {
 		t.Errorf("the file has set %d and %d members", file.Operators.Number, len(file.Cluster.Members))
 	}
@@ -128,7 +129,7 @@ func TestAnInterruptedCommandDoesNotWaitForTheRefresh(t *testing.T) {
 	f.must(s.Call(ctx, api.WhoAmI, nil, nil))
 	interrupt()
 	s.End(ctx)
-	if got := memberstest.Names(s.storedFile().Cluster.Members); got != "a b c" {
+	if got := memberstest.Names(f.session("operator").Members()); got != "a b c" {
 		t.Errorf("it waited until the file had %q", got)
 	}
 }
@@ -176,7 +177,8 @@ func TestALongSessionWarnsOnceAndSavesLater(t *testing.T) {
 	tick()
 	stop()
 	running.Wait()
-	if got := memberstest.Names(s.storedFile().Cluster.Members); got != "a b x" || strings.Count(logged.String(), "level=WARN") != 1 {
+	if got := memberstest.Names(f.session("operator").Members()); got != "a b x" ||
+		strings.Count(logged.String(), "level=WARN") != 1 {
 		t.Errorf("the file has %q, and the log:\n%s", got, &logged)
 	}
 }

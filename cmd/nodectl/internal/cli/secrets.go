@@ -5,6 +5,7 @@ import (
 	"context"
 	"errors"
 
+	"github.com/keycustodian/keycustodian/internal/describe"
 	"github.com/keycustodian/keycustodian/internal/secret"
 	"github.com/keycustodian/keycustodian/node/api"
 )
@@ -57,7 +58,7 @@ func (a *App) Enter(ctx context.Context, route string, response any, questions .
 		}
 		s.Wipe()
 	}
-	defer a.Busy(Doing(route))()
+	defer a.Busy(describe.Doing(route))()
 	_, err = socket.Enter(ctx, route, response, bodies...)
 	if len(others) > 0 && errors.Is(err, &api.Error{Code: api.CodeWrongPIN}) {
 		_, err = socket.Enter(ctx, route, response, append(others[:1:1], bodies[1:]...)...)

@@ -13,6 +13,7 @@ import (
 	"golang.org/x/term"
 
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/help"
+	"github.com/keycustodian/keycustodian/internal/words"
 	"github.com/keycustodian/keycustodian/node/api"
 )
 
@@ -20,7 +21,7 @@ import (
 type Column struct {
 	Name  string // the heading
 	Plain string // the heading on a terminal, if it is another
-	// ID allows hexadecimal IDs to be cut to their [Short] form. It must not be set if a command
+	// ID allows hexadecimal IDs to be cut to their [words.ShortID] form. It must not be set if a command
 	// takes them only whole.
 	ID bool
 	// Optional, above 0, allows the column to be left out. Those with low numbers get room first.
@@ -217,7 +218,7 @@ func (t *table) withShortIDs() (short *table, cut bool) {
 		r.cells = slices.Clone(r.cells)
 		for c, cell := range r.cells {
 			if t.columns[c].ID && wholeID.MatchString(cell) {
-				r.cells[c], cut = wholeID.ReplaceAllStringFunc(cell, Short), true
+				r.cells[c], cut = wholeID.ReplaceAllStringFunc(cell, words.ShortID), true
 			}
 		}
 		short.rows = append(short.rows, r)

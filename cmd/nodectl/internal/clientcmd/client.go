@@ -10,14 +10,15 @@ import (
 
 	"github.com/spf13/cobra"
 
-	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/ceremonycmd"
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/cli"
+	"github.com/keycustodian/keycustodian/internal/describe"
+	"github.com/keycustodian/keycustodian/internal/hints"
 	"github.com/keycustodian/keycustodian/node/api"
 )
 
 // Command returns nodectl client.
 func Command(a *cli.App) *cobra.Command {
-	guarded := func(c *cobra.Command) *cobra.Command { return a.Lasting(ceremonycmd.Guarded(a, a.Repeats(c))) }
+	guarded := func(c *cobra.Command) *cobra.Command { return a.Lasting(a.Guarded(a.Repeats(c))) }
 	return cli.Noun("client", "programs and auditors that use the cluster",
 		clientNew(a), guarded(clientAdd(a)), clientList(a),
 		guarded(clientSet(a)), guarded(clientLimit(a)), guarded(clientUnlimit(a)), clientRemove(a))
@@ -84,7 +85,7 @@ Verbs: create sign verify encrypt decrypt derive mac rotate manage list random.`
 			}
 			var added api.Client
 			if err := a.Ask(ctx, api.ClientAdd, request, &added); err != nil {
-				return cli.RefusedWith(api.CodeExists,
+				return hints.ForCode(api.CodeExists,
 					"nodectl client set changes the rights of a client; for a new one choose another name and key, "+
 						"or free them with nodectl client remove", err)
 			}
@@ -130,7 +131,7 @@ func showClients(w io.Writer, clients []api.Client) {
 }
 
 func verbsOf(c api.Client) cli.Cell {
-	joined := cli.JoinVerbs(c.Verbs)
+	joined := describe.JoinVerbs(c.Verbs)
 	if !slices.ContainsFunc(api.Verbs(), func(v api.Verb) bool { return !slices.Contains(c.Verbs, v) }) {
 		return cli.Cell{Pipe: joined, Terminal: "all"}
 	}
@@ -155,8 +156,8 @@ func clientRemove(a *cli.App) *cobra.Command {
 					a.Say("a client that is added again has no limits; " +
 						"nodectl client set changes rights and keeps them")
 				}
-				named := ceremonycmd.KeysNaming(ctx, s, removed.Name, removed.Fingerprint)
-				for _, warning := range append(ceremonycmd.StrandedWithout(ctx, s, args[0]), named...) {
+				named := describe.KeysNaming(ctx, s.Client, removed.Name, removed.Fingerprint)
+				for _, warning := range append(describe.StrandedWithout(ctx, s.Client, args[0]), named...) {
 					a.Say("warning: %s", warning)
 				}
 				return a.Done(ack, "removed %s", args[0])

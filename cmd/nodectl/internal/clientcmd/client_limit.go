@@ -13,6 +13,7 @@ import (
 	"github.com/spf13/cobra"
 
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/cli"
+	"github.com/keycustodian/keycustodian/internal/hints"
 	"github.com/keycustodian/keycustodian/node/api"
 )
 
@@ -124,7 +125,7 @@ func clientUnlimit(a *cli.App) *cobra.Command {
 			var client api.Client
 			request := api.ClientUnlimitRequest{Client: args[0], Keys: keys}
 			if err := a.Ask(ctx, api.ClientUnlimit, request, &client); err != nil {
-				return cli.RefusedWith(api.CodeNotFound, "nodectl client list shows the limits", err)
+				return hints.ForCode(api.CodeNotFound, "nodectl client list shows the limits", err)
 			}
 			a.Say("removed the limit of %s on %s", client.Name, keys)
 			return a.Show(client, func(w io.Writer) { showLimits(w, client) })

@@ -10,6 +10,8 @@ import (
 	"github.com/spf13/cobra"
 
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/cli"
+	"github.com/keycustodian/keycustodian/internal/describe"
+	"github.com/keycustodian/keycustodian/internal/hints"
 	"github.com/keycustodian/keycustodian/node/api"
 )
 
@@ -44,7 +46,7 @@ other flags add or remove some. Every verb holds under every prefix.`,
 			return a.InSession(c, func(ctx context.Context, s *cli.Session) error {
 				var change api.ClientChange
 				if err := s.Call(ctx, api.ClientSet, request, &change); err != nil {
-					return cli.RefusedWith(api.CodeNotFound,
+					return hints.ForCode(api.CodeNotFound,
 						"nodectl client list shows the clients and their prefixes", err)
 				}
 				for _, line := range changesOf(change.Before, change.After) {
@@ -74,8 +76,8 @@ func changesOf(before, after api.Client) (lines []string) {
 	}
 	add("gets the prefixes", cli.Prefixes(gained).Terminal)
 	add("loses the prefixes", cli.Prefixes(lost).Terminal)
-	add("gets the verbs", cli.JoinVerbs(without(after.Verbs, before.Verbs)))
-	add("loses the verbs", cli.JoinVerbs(without(before.Verbs, after.Verbs)))
+	add("gets the verbs", describe.JoinVerbs(without(after.Verbs, before.Verbs)))
+	add("loses the verbs", describe.JoinVerbs(without(before.Verbs, after.Verbs)))
 	if len(lines) == 0 {
 		return []string{after.Name + " has these rights already"}
 	}

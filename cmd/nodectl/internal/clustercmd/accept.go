@@ -6,6 +6,8 @@ import (
 	"github.com/spf13/cobra"
 
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/cli"
+	"github.com/keycustodian/keycustodian/internal/describe"
+	"github.com/keycustodian/keycustodian/internal/trust"
 	"github.com/keycustodian/keycustodian/node/api"
 )
 
@@ -31,14 +33,15 @@ the cluster file.`,
 			}
 			var named []api.Endpoint
 			for _, name := range names {
-				m, err := cli.FindMember(file.Cluster.Members, name)
+				m, err := trust.FindMember(file.Cluster.Members, name)
 				if err != nil {
 					return cli.Hint("nodectl cluster refresh brings the cluster file up to date, "+
 						"and lists its members", err)
 				}
 				named = append(named, m)
 			}
-			members := append([]api.Endpoint{}, a.NewMembers(file)...)
+			pins := trust.Store{File: file, Path: a.ClusterPath()}
+			members := append([]api.Endpoint{}, pins.NewMembers()...)
 			members = slices.DeleteFunc(members, func(m api.Endpoint) bool {
 				return named != nil && !slices.Contains(named, m)
 			})
@@ -49,15 +52,15 @@ the cluster file.`,
 				return a.Done(accepted, "nothing to accept")
 			}
 			for _, m := range members {
-				a.Say("new member %s", cli.MemberText(m))
+				a.Say("new member %s", describe.Member(m))
 			}
-			if err := a.Confirm(ctx, "accept "+cli.NamesOf(members)); err != nil {
+			if err := a.Confirm(ctx, "accept "+describe.Names(members)); err != nil {
 				return err
 			}
-			if err := a.Accept(file, members); err != nil {
+			if err := pins.Accept(members); err != nil {
 				return err
 			}
-			return a.Done(accepted, "accepted %s", cli.NamesOf(members))
+			return a.Done(accepted, "accepted %s", describe.Names(members))
 		},
 	}
 	c.Flags().BoolVar(&a.Yes, "yes", false, "do not ask")

@@ -9,6 +9,7 @@ import (
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/backupcmd"
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/cli"
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/diagnose"
+	"github.com/keycustodian/keycustodian/internal/describe"
 )
 
 // Command returns nodectl cluster.
@@ -41,7 +42,7 @@ func askSocket(ctx context.Context, a *cli.App, name string, request, response a
 		return err
 	}
 	defer socket.Close()
-	defer a.Busy(cli.Doing(name))()
+	defer a.Busy(describe.Doing(name))()
 	_, err = socket.Do(ctx, name, request, response)
 	return err
 }

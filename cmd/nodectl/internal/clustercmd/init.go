@@ -11,9 +11,11 @@ import (
 
 	"github.com/spf13/cobra"
 
-	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/ceremonycmd"
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/cli"
+	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/operatorcmd"
 	"github.com/keycustodian/keycustodian/dkek"
+	"github.com/keycustodian/keycustodian/internal/describe"
+	"github.com/keycustodian/keycustodian/internal/trust"
 	"github.com/keycustodian/keycustodian/node/api"
 	"github.com/keycustodian/keycustodian/node/client"
 )
@@ -43,10 +45,10 @@ and the operator set, but no secret. Operators and clients need a copy of it.`,
 				return err
 			}
 			var err error
-			if request.Operators, err = ceremonycmd.ReadOperators(ctx, a, operators); err != nil {
+			if request.Operators, err = operatorcmd.ReadOperators(ctx, a, operators); err != nil {
 				return err
 			}
-			set := ceremonycmd.MakeSet(dkek.ClusterID{}, 1, request.Approvals, request.Operators)
+			set := trust.MakeSet(dkek.ClusterID{}, 1, request.Approvals, request.Operators)
 			if err := set.Validate(); err != nil {
 				return &cli.UsageError{Cause: err}
 			}
@@ -58,7 +60,9 @@ and the operator set, but no secret. Operators and clients need a copy of it.`,
 					fmt.Errorf("%s is there already: it belongs to a cluster", out))
 			}
 			if dualControl {
-				ceremonycmd.WarnOfOneApproval(a, request.Approvals)
+				if request.Approvals == 1 {
+					a.Say("warning: " + describe.OneApproval)
+				}
 			}
 			return initCluster(ctx, a, request, out)
 		},
@@ -80,16 +84,16 @@ func initCluster(ctx context.Context, a *cli.App, request api.InitRequest, out s
 	if err := askSocket(ctx, a, api.ClusterInit, request, &made); err != nil {
 		return err
 	}
-	id, err := ceremonycmd.ParseClusterID(made.Cluster.ID)
+	id, err := trust.ParseClusterID(made.Cluster.ID)
 	if err != nil {
 		return err
 	}
 	// Pin the operators that were typed here, not those that the node returned.
-	set := ceremonycmd.MakeSet(id, 1, request.Approvals, request.Operators)
+	set := trust.MakeSet(id, 1, request.Approvals, request.Operators)
 	if digest := set.Digest().String(); digest != made.Operators.Digest {
 		return cli.Hint("do not use this cluster", fmt.Errorf("the node pinned other operators than were given"))
 	}
-	wire := ceremonycmd.SetToWire(set)
+	wire := trust.SetToWire(set)
 	file := &client.ClusterFile{Format: client.ClusterFormat, Cluster: made.Cluster, Operators: &wire}
 	if err := file.Write(out); err != nil {
 		return err

@@ -8,6 +8,8 @@ import (
 	"github.com/spf13/cobra"
 
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/cli"
+	"github.com/keycustodian/keycustodian/internal/describe"
+	"github.com/keycustodian/keycustodian/internal/hints"
 	"github.com/keycustodian/keycustodian/internal/secret"
 	"github.com/keycustodian/keycustodian/node/api"
 )
@@ -51,7 +53,7 @@ it before they run nodectl cluster accept.`,
 			var joined api.JoinResponse
 			if err := askSocket(ctx, a, api.ClusterJoin, api.JoinRequest{Token: text}, &joined); err != nil {
 				for _, code := range []api.Code{api.CodeNotFound, api.CodeNotAllowed, api.CodeExpired} {
-					err = cli.RefusedWith(code, "a token works once, and until it expires: "+
+					err = hints.ForCode(code, "a token works once, and until it expires: "+
 						"ask an operator for another, nodectl cluster token", err)
 				}
 				return err
@@ -83,5 +85,5 @@ func sayOwnKey(ctx context.Context, a *cli.App) {
 		return
 	}
 	a.Say("this is %s: each operator compares that key before nodectl cluster accept",
-		cli.MemberText(api.Endpoint{Name: status.Node.Name, Fingerprint: status.Node.Fingerprint}))
+		describe.Member(api.Endpoint{Name: status.Node.Name, Fingerprint: status.Node.Fingerprint}))
 }

@@ -6,6 +6,7 @@ import (
 	"github.com/spf13/cobra"
 
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/cli"
+	"github.com/keycustodian/keycustodian/internal/describe"
 	"github.com/keycustodian/keycustodian/node/api"
 )
 
@@ -60,16 +61,14 @@ those addresses.`,
 			if s.File == nil {
 				return cli.Usage("there is no cluster file to refresh")
 			}
-			before := s.File.Cluster.Members
-			a.Trusting = true
-			if err := s.Freshen(ctx); err != nil {
+			gone, err := s.Operator().RefreshMembers(ctx)
+			if err != nil {
 				return err
 			}
-			_, gone := cli.MemberChanges(before, s.File.Cluster.Members)
-			for _, text := range gone {
-				a.Say("gone from the cluster file: %s", text)
+			for _, m := range gone {
+				a.Say("gone from the cluster file: %s", describe.Member(m))
 			}
-			a.SayNew(a.NewMembers(s.File))
+			s.Trust().NoteNew(s.Trust().NewMembers())
 			return a.Show(s.File.Cluster, func(w io.Writer) {
 				for _, m := range s.File.Cluster.Members {
 					cli.Row(w, m.Name, m.ID, m.Address, m.Fingerprint)

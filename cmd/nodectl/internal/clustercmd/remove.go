@@ -9,7 +9,6 @@ import (
 
 	"github.com/spf13/cobra"
 
-	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/ceremonycmd"
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/cli"
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/devicecmd"
 	"github.com/keycustodian/keycustodian/node/api"
@@ -67,7 +66,7 @@ node-1 a second time must not remove node-10.`,
 	}
 	c.Flags().BoolVar(&a.Yes, "yes", false, "do not ask")
 	c.Flags().BoolVar(&acceptLoss, "accept-loss", false, "remove it even if too few good shares remain")
-	return ceremonycmd.Guarded(a, c)
+	return a.Guarded(c)
 }
 
 func clusterLeave(a *cli.App) *cobra.Command {
@@ -137,8 +136,7 @@ func otherAddresses(members []api.Endpoint, but api.Endpoint) string {
 // refreshAfterRemoval removes a member from the cluster file after this command has removed it from the
 // cluster. If that fails, the command still succeeds.
 func refreshAfterRemoval(ctx context.Context, s *cli.Session) {
-	s.App.Trusting = true
-	if err := s.Freshen(ctx); err != nil {
+	if _, err := s.Operator().RefreshMembers(ctx); err != nil {
 		s.App.Say("note: the cluster file was not refreshed: %s", api.Plain(err.Error()))
 	}
 }

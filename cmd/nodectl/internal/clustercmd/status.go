@@ -128,7 +128,7 @@ func showStatus(w io.Writer, st api.Status) {
 			fmt.Sprintf("%d of %s, and %s", st.Restore.Needed, holders, words.Count(st.Restore.Approvals, "operator")))
 	}
 	if st.Backup != nil {
-		row := cli.When(st.Backup.At) + " by " + st.Backup.By
+		row := words.Time(st.Backup.At) + " by " + st.Backup.By
 		if len(st.Backup.Lacks)+len(st.Backup.Before) > 0 {
 			row += ", OUTDATED"
 		}
@@ -163,7 +163,7 @@ func showDrills(w io.Writer, d *api.Drills) {
 	}
 	last := "none known"
 	if d.Last != nil {
-		last = fmt.Sprintf("%s at %s, epoch %d: %s", cli.When(d.Last.At), d.Last.Node, d.Last.Epoch, d.Last.Detail)
+		last = fmt.Sprintf("%s at %s, epoch %d: %s", words.Time(d.Last.At), d.Last.Node, d.Last.Epoch, d.Last.Detail)
 	}
 	cli.Row(w, "last good drill", last)
 	if d.EverySeconds > 0 {

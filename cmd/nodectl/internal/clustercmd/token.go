@@ -11,7 +11,6 @@ import (
 
 	"github.com/spf13/cobra"
 
-	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/ceremonycmd"
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/cli"
 	"github.com/keycustodian/keycustodian/fsm"
 	"github.com/keycustodian/keycustodian/internal/words"
@@ -50,7 +49,7 @@ used. The operator set in the token is the one that you have pinned.`,
 	c.Flags().StringVar(&via, "via", "",
 		"`NODE` that lets the new node join; else the first in the cluster file that answers")
 	c.AddCommand(tokenList(a), tokenRemove(a))
-	return ceremonycmd.Guarded(a, c)
+	return a.Guarded(c)
 }
 
 // makeToken registers a token and prints it.
@@ -60,7 +59,7 @@ func makeToken(ctx context.Context, a *cli.App, request api.TokenCreateRequest, 
 		return err
 	}
 	defer s.End(ctx)
-	set, err := ceremonycmd.PinnedOperators(ctx, s)
+	set, err := s.Trust().Operators(ctx)
 	if err != nil {
 		return err
 	}
@@ -92,7 +91,7 @@ func makeToken(ctx context.Context, a *cli.App, request api.TokenCreateRequest, 
 	}
 	restrictOutputFile(a.Out)
 	a.Say("the token works once, until %s; anybody who has it can add one node: keep it secret",
-		cli.When(made.ExpiresAt))
+		words.Time(made.ExpiresAt))
 	return a.Show(map[string]any{"token": text, "fingerprint": request.Fingerprint, "expires_at": made.ExpiresAt},
 		func(w io.Writer) { cli.Row(w, text) })
 }
@@ -163,7 +162,7 @@ func tokenList(a *cli.App) *cobra.Command {
 				cli.Head(w, cli.Column{Name: "FINGERPRINT", ID: true}, "NAME", "EXPIRES", "USED",
 					cli.Column{Name: "MADE-BY", Plain: "MADE BY"})
 				for _, t := range list.Tokens {
-					cli.Row(w, t.Fingerprint, t.Name, cli.When(t.ExpiresAt), cli.YesNo(t.Used), t.Made)
+					cli.Row(w, t.Fingerprint, t.Name, words.Time(t.ExpiresAt), cli.YesNo(t.Used), t.Made)
 				}
 			})
 		},

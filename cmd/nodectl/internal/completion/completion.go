@@ -9,6 +9,7 @@ import (
 
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/cli"
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/keycmd"
+	"github.com/keycustodian/keycustodian/internal/describe"
 	"github.com/keycustodian/keycustodian/node/api"
 )
 
@@ -83,7 +84,7 @@ func flagCompleters() map[string]completer {
 		return []string{"file:", "credential:", "fd:", "prompt"},
 			cobra.ShellCompDirectiveNoFileComp | cobra.ShellCompDirectiveNoSpace
 	}
-	verbs := fixed(append([]string{"all"}, strings.Split(cli.JoinVerbs(api.Verbs()), ",")...)...)
+	verbs := fixed(append([]string{"all"}, strings.Split(describe.JoinVerbs(api.Verbs()), ",")...)...)
 	return map[string]completer{
 		"node": nodeNames, "at": nodeNames, "holder": nodeNames, "via": nodeNames, "replaces": nodeNames,
 		"type": fixed(keycmd.TypeNames()...), "hash": fixed(api.SHA256, api.SHA384, api.SHA512, api.SHA1, api.MD5),

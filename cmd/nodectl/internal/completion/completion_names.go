@@ -11,6 +11,7 @@ import (
 
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/cli"
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/keycmd"
+	"github.com/keycustodian/keycustodian/internal/describe"
 	"github.com/keycustodian/keycustodian/node/api"
 	"github.com/keycustodian/keycustodian/node/client"
 )
@@ -122,7 +123,7 @@ func ceremonyIDs(a *cli.App, _ string) ([]string, cobra.ShellCompDirective) {
 	query := api.CeremonyListQuery{Limit: maxCandidates}
 	return fromCluster(a, api.CeremonyList, query, func(list api.Ceremonies) (ids []string) {
 		for _, c := range list.Ceremonies {
-			ids = append(ids, c.ID+"\t"+c.Kind+", "+cli.StateOf(c))
+			ids = append(ids, c.ID+"\t"+c.Kind+", "+describe.State(c))
 		}
 		return ids
 	})

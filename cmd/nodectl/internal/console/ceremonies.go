@@ -2,14 +2,14 @@ package console
 
 import (
 	"context"
+	"errors"
 	"slices"
 	"strings"
 
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/ceremonycmd"
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/cli"
-	"github.com/keycustodian/keycustodian/fsm"
 	"github.com/keycustodian/keycustodian/node/api"
-	"github.com/keycustodian/keycustodian/node/client"
+	"github.com/keycustodian/keycustodian/node/operator"
 )
 
 type ceremoniesRequest struct {
@@ -38,7 +38,7 @@ func (c *cluster) ceremonies(ctx context.Context, q ceremoniesRequest) (any, err
 	shown := []listed{}
 	mine := c.waitingForCaller(ctx, list.Ceremonies)
 	for _, one := range list.Ceremonies {
-		shown = append(shown, listed{one, ceremonycmd.AskerOf(one), ceremonycmd.RequestOf(one), mine[one.ID]})
+		shown = append(shown, listed{one, ceremonycmd.AskerOf(one), operator.Purpose(one), mine[one.ID]})
 	}
 	return map[string]any{"ceremonies": shown}, nil
 }
@@ -57,19 +57,6 @@ func (c *cluster) waitingForCaller(ctx context.Context, all []api.Ceremony) map[
 	return ids
 }
 
-// unknownOf returns the fingerprints that are neither a pinned operator's nor an accepted member's. A
-// cluster file takes new members by a node's word, so it is not enough that the file has one.
-func unknownOf(keys []string, file *client.ClusterFile, unaccepted []api.Endpoint) []string {
-	return slices.DeleteFunc(slices.Clone(keys), func(key string) bool {
-		if file.Operators != nil &&
-			slices.ContainsFunc(file.Operators.Operators, func(o api.OperatorKey) bool { return fsm.FingerprintOf(o.Public).String() == key }) {
-			return true
-		}
-		isNew := slices.ContainsFunc(unaccepted, func(m api.Endpoint) bool { return m.Fingerprint == key })
-		return slices.Contains(file.Fingerprints(), key) && !isNew
-	})
-}
-
 type decideRequest struct {
 	ID     string `json:"id"`
 	Digest string `json:"digest"` // of the review that the page has shown
@@ -79,16 +66,28 @@ type decideRequest struct {
 func (c *cluster) decide(approve bool) func(context.Context, decideRequest) (any, error) {
 	return func(ctx context.Context, q decideRequest) (any, error) {
 		var after api.Ceremony
-		_, err := c.inSession(ctx, func(s *cli.Session) (err error) {
-			if after, err = ceremonycmd.DecideReviewed(ctx, s, q.ID, q.Digest, approve, q.Reason); err != nil {
+		_, err := c.inSession(ctx, func(s *cli.Session) error {
+			found, err := ceremonycmd.FindCeremony(ctx, s, q.ID)
+			if err != nil {
 				return err
 			}
+			op := s.Operator()
+			r, err := op.Explain(ctx, found)
+			if err != nil {
+				return err
+			}
+			if r.Digest != q.Digest {
+				return cli.Hint("nothing was signed. The bytes of a ceremony never change: tell the other operators",
+					errors.New("the node now gives other bytes to sign than those that were shown"))
+			}
 			if approve {
-				s.App.Say("approved ceremony %s: %d of %d", after.ID, len(after.Approvals), after.Needed)
-			} else {
+				if after, err = op.Approve(ctx, r); err == nil {
+					s.App.Say("approved ceremony %s: %d of %d", after.ID, len(after.Approvals), after.Needed)
+				}
+			} else if after, err = op.Deny(ctx, r, q.Reason); err == nil {
 				s.App.Say("denied ceremony %s", after.ID)
 			}
-			return nil
+			return err
 		})
 		return after, err
 	}
@@ -112,21 +111,19 @@ func (c *cluster) replace(ctx context.Context, q replaceRequest) (any, error) {
 		if err != nil {
 			return err
 		}
-		flags := ceremonycmd.DefaultFlags(q.Reason)
-		request := api.ReplaceRequest{Node: target.ID, CeremonyTerms: flags.Terms()}
-		var replaced *api.Endpoint
+		request := api.ReplaceRequest{Node: target.ID, CeremonyTerms: api.CeremonyTerms{Reason: q.Reason}}
 		if q.Replaces != "" {
 			gone, err := memberCalled(ctx, s, q.Replaces)
 			if err != nil {
 				return err
 			}
-			request.Replaces, replaced = gone.ID, &gone
+			request.Replaces = gone.ID
 		}
-		if len(unknownOf([]string{target.Fingerprint}, s.File, s.App.NewMembers(s.File))) > 0 {
+		if !slices.Contains(s.Members(), target) || slices.Contains(s.Trust().NewMembers(), target) {
 			return cli.Hint("compare that key with the one that nodectl cluster status shows on the node itself, and run nodectl cluster accept",
 				cli.Usage("you have not accepted node %s with the key %s as a member", target.Name, target.Fingerprint))
 		}
-		opened, err = ceremonycmd.OpenCeremony(ctx, s, api.DeviceReplace, request, flags, c.target(target, replaced))
+		opened, err = s.Operator().ReplaceDevice(ctx, request)
 		return err
 	})
 	return opened, err

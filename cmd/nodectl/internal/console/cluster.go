@@ -24,10 +24,9 @@ const lookTime = 20 * time.Second
 
 // cluster is the console's side of a cluster: the caller's key, and what the page may ask for.
 type cluster struct {
-	app    *cli.App
-	key    crypto.Signer
-	first  *client.ClusterFile // as it was when the console started
-	target TargetCheck
+	app   *cli.App
+	key   crypto.Signer
+	first *client.ClusterFile // as it was when the console started
 
 	mu     sync.Mutex
 	shared *client.Client // for requests that sign nothing; never refreshed by a node's word
@@ -67,7 +66,7 @@ func (c *cluster) endpoints() map[string]endpoint {
 
 // connect reads the key and the cluster file. It asks no node: the console is also for a cluster
 // that is down.
-func connect(ctx context.Context, a *cli.App, target TargetCheck) (*cluster, error) {
+func connect(ctx context.Context, a *cli.App) (*cluster, error) {
 	if strings.HasPrefix(strings.TrimSpace(a.First(a.Addr, "NODECTL_ADDR", "")), "unix:") {
 		return nil, cli.Hint("give the nodes' HOST:PORT with --addr, or no address: then the cluster file has them",
 			cli.Usage("the console acts with your key, and a node's socket takes none"))
@@ -80,7 +79,7 @@ func connect(ctx context.Context, a *cli.App, target TargetCheck) (*cluster, err
 	if err != nil {
 		return nil, err
 	}
-	return &cluster{app: a, key: s.Signer, first: s.File, target: target, shared: s.Client, of: s.File.Cluster}, nil
+	return &cluster{app: a, key: s.Signer, first: s.File, shared: s.Client, of: s.File.Cluster}, nil
 }
 
 func (c *cluster) close() {

@@ -14,17 +14,11 @@ import (
 
 	"github.com/spf13/cobra"
 
-	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/ceremonycmd"
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/cli"
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/service"
-	"github.com/keycustodian/keycustodian/node/api"
 )
 
-// TargetCheck makes the check of nodectl device replace: that shares go to the target alone, and
-// that only the share of the replaced node is dropped. replaced may be nil.
-type TargetCheck func(target api.Endpoint, replaced *api.Endpoint) ceremonycmd.Checker
-
-func Command(a *cli.App, check TargetCheck) *cobra.Command {
+func Command(a *cli.App) *cobra.Command {
 	var listen string
 	var open bool
 	c := &cobra.Command{
@@ -55,7 +49,7 @@ which other users can read. The console outlives its terminal: --timeout ends it
 			}
 			log := service.NewLog(a.Err)
 			a.Err = log // requests are answered side by side
-			cluster, err := connect(ctx, a, check)
+			cluster, err := connect(ctx, a)
 			if err != nil {
 				return err
 			}

@@ -16,6 +16,7 @@ import (
 	"time"
 
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/cli"
+	"github.com/keycustodian/keycustodian/internal/hints"
 	"github.com/keycustodian/keycustodian/node/api"
 )
 
@@ -142,7 +143,8 @@ func problemOf(err error, hint func(error) string) *problem {
 		return nil
 	}
 	p := &problem{Message: api.OneLine(api.Plain(err.Error()))}
-	if !errors.As(err, new(*cli.UsageError)) || errors.As(err, new(*cli.Hinted)) { // a command's help says nothing about a form
+	// a command's help says nothing about a form
+	if !errors.As(err, new(*cli.UsageError)) || errors.As(err, new(*hints.Error)) {
 		p.Hint = api.OneLine(hint(err))
 	}
 	return p

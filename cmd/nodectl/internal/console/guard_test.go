@@ -14,7 +14,6 @@ import (
 
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/cli"
 	"github.com/keycustodian/keycustodian/node/api"
-	"github.com/keycustodian/keycustodian/node/client"
 )
 
 const testHost = "127.0.0.1:7480"
@@ -171,19 +170,6 @@ func TestFilesOfThePage(t *testing.T) {
 		if found := forbidden.FindString(strings.ReplaceAll(w.Body.String(), "http://www.w3.org/2000/svg", "")); found != "" {
 			t.Errorf("%s has %s", file, found)
 		}
-	}
-}
-
-// A member that the operator has not accepted stays unknown, though the cluster file has it.
-func TestNewMembersStayUnknown(t *testing.T) {
-	file := &client.ClusterFile{}
-	file.Cluster.Members = []api.Endpoint{{Fingerprint: "accepted"}, {Fingerprint: "new"}}
-	keys := []string{"accepted", "new", "stranger"}
-	if got := unknownOf(keys, file, file.Cluster.Members[1:]); !slices.Equal(got, keys[1:]) {
-		t.Error(got)
-	}
-	if got := unknownOf(keys, file, nil); !slices.Equal(got, keys[2:]) {
-		t.Errorf("when all members are accepted, %q are unknown", got)
 	}
 }
 

@@ -7,11 +7,11 @@ import (
 	"strings"
 	"time"
 
-	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/ceremonycmd"
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/cli"
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/keycmd"
 	"github.com/keycustodian/keycustodian/fsm"
 	"github.com/keycustodian/keycustodian/hsm"
+	"github.com/keycustodian/keycustodian/internal/describe"
 	"github.com/keycustodian/keycustodian/internal/words"
 	"github.com/keycustodian/keycustodian/node/api"
 	"github.com/keycustodian/keycustodian/node/client"
@@ -36,7 +36,7 @@ func keyOf(k api.Key) key {
 		shown.RuleText = keycmd.RuleText(k.Rule)
 	}
 	for _, v := range k.Versions {
-		shown.VersionTexts = append(shown.VersionTexts, ceremonycmd.VersionText(v))
+		shown.VersionTexts = append(shown.VersionTexts, describe.Version(v))
 		if len(v.Public) > 0 && !v.Gone() {
 			shown.PublicPEM, shown.PublicOf = string(pem.EncodeToMemory(&pem.Block{Type: "PUBLIC KEY", Bytes: v.Public})), v.Number
 		}
@@ -79,14 +79,14 @@ func (c *cluster) askKey(ctx context.Context, route, name string, request any) (
 	var k api.Key
 	err := c.ask(ctx, route, request, &k)
 	if errors.As(err, new(*client.OutcomeUnknownError)) {
-		c.app.Say("perhaps done for %s: %s", name, cli.Doing(route))
+		c.app.Say("perhaps done for %s: %s", name, describe.Doing(route))
 		return nil, cli.Hint("look at the key before you repeat this: the change may have been made", errors.New(api.Plain(err.Error())))
 	}
 	if err != nil {
 		return nil, err
 	}
 	if route != api.KeyShow {
-		c.app.Say("done for %s: %s", name, cli.Doing(route))
+		c.app.Say("done for %s: %s", name, describe.Doing(route))
 	}
 	return keyOf(k), nil
 }

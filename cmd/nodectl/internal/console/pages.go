@@ -5,8 +5,8 @@ import (
 	"context"
 	"slices"
 
-	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/ceremonycmd"
-	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/cli"
+	"github.com/keycustodian/keycustodian/internal/describe"
+	"github.com/keycustodian/keycustodian/internal/words"
 	"github.com/keycustodian/keycustodian/node/api"
 )
 
@@ -93,15 +93,18 @@ func (c *cluster) operators(ctx context.Context, _ nothing) (any, error) {
 	if err := c.ask(ctx, api.PolicyShow, nil, &policy); err != nil {
 		return nil, err
 	}
-	var rules api.KeyRules
-	err := cli.AllRules(ctx, c.ask, &rules)
+	rules, err := describe.AllRules(ctx, func(ctx context.Context, q api.KeyRuleQuery) (api.KeyRules, error) {
+		var page api.KeyRules
+		err := c.ask(ctx, api.KeyRuleList, q, &page)
+		return page, err
+	})
 	keys := map[string][]string{} // by the approver's fingerprint
 	for _, rule := range rules.Rules {
 		for _, approver := range rule.Approvers {
 			keys[approver.Fingerprint] = append(keys[approver.Fingerprint], rule.Key)
 		}
 	}
-	return map[string]any{"set": set, "policy": ceremonycmd.PolicyText(policy), "keys": keys}, err
+	return map[string]any{"set": set, "policy": describe.Policy(policy), "keys": keys}, err
 }
 
 // recordsOnPage is how many audit records the page gets at a time.
@@ -131,7 +134,8 @@ func (c *cluster) audit(ctx context.Context, q auditRequest) (any, error) {
 	records := []record{}
 	for _, r := range page.Records {
 		text, facts := r.Subject()
-		records = append(records, record{r, cmp.Or(r.ActorName, cli.Short(r.Actor), "node "+c.memberName(r.Node)), text, facts})
+		records = append(records,
+			record{r, cmp.Or(r.ActorName, words.ShortID(r.Actor), "node "+c.memberName(r.Node)), text, facts})
 	}
 	return map[string]any{"records": records, "next": page.Next, "missing": page.Missing}, err
 }
@@ -145,5 +149,5 @@ func (c *cluster) memberName(id string) string {
 			return m.Name
 		}
 	}
-	return cli.Short(id)
+	return words.ShortID(id)
 }

@@ -1,14 +1,16 @@
 package console
 
 import (
+	"cmp"
 	"context"
 	"slices"
 	"strings"
 
-	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/ceremonycmd"
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/cli"
 	"github.com/keycustodian/keycustodian/fsm"
+	"github.com/keycustodian/keycustodian/internal/words"
 	"github.com/keycustodian/keycustodian/node/api"
+	"github.com/keycustodian/keycustodian/node/operator"
 )
 
 type reviewRequest struct {
@@ -51,19 +53,15 @@ type input struct {
 func (c *cluster) review(ctx context.Context, q reviewRequest) (any, error) {
 	var shown review
 	notes, err := c.inSession(ctx, func(s *cli.Session) error {
-		r, err := ceremonycmd.ReviewCeremony(ctx, s, q.ID)
-		if err != nil {
-			return err
-		}
-		o, err := fsm.ParseOpen(r.Ceremony.Open)
+		r, err := s.Operator().Review(ctx, q.ID)
 		if err != nil {
 			return err
 		}
 		shown = review{Ceremony: r.Ceremony, Sentence: r.Summary, Digest: r.Digest, Refusal: problemOf(r.Refusal, c.app.HintFor)}
-		shown.Unknown = unknownOf(r.Keys, s.File, r.New)
-		shown.Lines = linesOf(r.Lines, foldedLabels(o, r.Input), shown.Unknown)
+		shown.Unknown = r.UnknownKeys
+		shown.Lines = markLines(r.Lines, foldedLabels(r.Terms, r.Input), shown.Unknown)
 		if r.Input != nil {
-			shown.Input = inputOf(r.Input, o.Use.Action)
+			shown.Input = inputOf(r.Input, r.Terms.Use.Action)
 		}
 		return nil
 	})
@@ -73,7 +71,7 @@ func (c *cluster) review(ctx context.Context, q reviewRequest) (any, error) {
 
 // foldedLabels names the lines that other parts of the review repeat, or that nobody can compare with
 // anything. Every other line is in sight, so a new one is not hidden by mistake.
-func foldedLabels(o *fsm.Open, in *ceremonycmd.Input) []string {
+func foldedLabels(o *fsm.Open, in *operator.Input) []string {
 	labels := []string{"request", "ceremony", "kind", "reason", "opened by", "expires", "state (unverified)", "approvals (unverified)",
 		"denied by (unverified)"}
 	if o.Use != nil {
@@ -88,20 +86,23 @@ func foldedLabels(o *fsm.Open, in *ceremonycmd.Input) []string {
 	return labels
 }
 
-// linesOf marks the lines that need a second look. Those are never folded away.
-func linesOf(all []ceremonycmd.Line, foldedLabels, unknown []string) (lines []line) {
+// markLines marks the lines that need a second look. Those are never folded away.
+func markLines(all []operator.Line, foldedLabels, unknown []string) (lines []line) {
 	folded := false
 	for _, l := range all {
 		alarm := strings.Contains(l.Text, "YOUR CLUSTER FILE") ||
-			slices.ContainsFunc(unknown, func(key string) bool { return strings.Contains(l.Text, cli.Short(key)) })
+			slices.ContainsFunc(unknown, func(key string) bool { return strings.Contains(l.Text, words.ShortID(key)) })
 		alarm = alarm && l.Label != "request" && l.Label != "reason" // these have the caller's own text
 		folded = slices.Contains(foldedLabels, l.Label) || folded && l.Detail
-		lines = append(lines, line{Label: l.Label, Text: l.Text, Detail: l.Detail, Alarm: alarm, Warning: l.Label == "WARNING", Folded: folded && !alarm})
+		lines = append(lines, line{
+			Label: l.Label, Text: cmp.Or(strings.TrimSpace(l.Text), "-"), Detail: l.Detail,
+			Alarm: alarm, Warning: l.Warning, Folded: folded && !alarm,
+		})
 	}
 	return lines
 }
 
-func inputOf(in *ceremonycmd.Input, action fsm.KeyAction) *input {
+func inputOf(in *operator.Input, action fsm.KeyAction) *input {
 	shown := &input{What: in.What, Hash: in.Hash, Digest: in.Digest, Title: in.Title, Missing: in.Missing,
 		Signed: action == fsm.ActionSign, Encoded: action == fsm.ActionDecrypt || action == fsm.ActionDerive}
 	for _, l := range in.Lines {

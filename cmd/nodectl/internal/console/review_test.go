@@ -5,29 +5,30 @@ import (
 	"strings"
 	"testing"
 
-	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/ceremonycmd"
 	"github.com/keycustodian/keycustodian/fsm"
 	"github.com/keycustodian/keycustodian/node/api"
+	"github.com/keycustodian/keycustodian/node/operator"
 )
 
 func TestWhatMattersIsNotFolded(t *testing.T) {
 	stranger := strings.Repeat("ab", 32)
-	lines := []ceremonycmd.Line{
+	lines := []operator.Line{
 		{Label: "kind"}, {Label: "reason", Text: "NOT AS IN YOUR CLUSTER FILE"}, {Label: "its fingerprint"}, {Label: "asked for by", Text: stranger},
 		{Label: "permits"}, {Label: "a label of a later version"}, {Label: "approvals (unverified)"}, {Text: "alice", Detail: true},
 	}
 	for name, c := range map[string]struct {
 		open  fsm.Open
-		input *ceremonycmd.Input
+		input *operator.Input
 		want  []string
 	}{
-		"one input":   {fsm.Open{Use: &fsm.KeyUse{}}, &ceremonycmd.Input{What: "digest"}, []string{"asked for by", "a label of a later version"}},
+		"one input": {fsm.Open{Use: &fsm.KeyUse{}}, &operator.Input{What: "digest"},
+			[]string{"asked for by", "a label of a later version"}},
 		"any inputs":  {fsm.Open{Use: &fsm.KeyUse{}}, nil, []string{"asked for by", "permits", "a label of a later version"}},
 		"a client":    {fsm.Open{}, nil, []string{"its fingerprint", "asked for by", "permits", "a label of a later version"}},
 		"share files": {fsm.Open{Files: []int{1}}, nil, []string{"kind", "its fingerprint", "asked for by", "permits", "a label of a later version"}},
 	} {
 		var inSight []string
-		for _, l := range linesOf(lines, foldedLabels(&c.open, c.input), []string{stranger}) {
+		for _, l := range markLines(lines, foldedLabels(&c.open, c.input), []string{stranger}) {
 			if !l.Folded {
 				inSight = append(inSight, l.Label)
 			}

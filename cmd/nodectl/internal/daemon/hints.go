@@ -9,12 +9,13 @@ import (
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/cli"
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/localdevice"
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/settings"
+	"github.com/keycustodian/keycustodian/internal/hints"
 	"github.com/keycustodian/keycustodian/node"
 )
 
 // WithStartHint adds the node's name and a hint to the error of a start.
 func WithStartHint(cfg *settings.Config, err error) error {
-	var known *cli.Hinted
+	var known *hints.Error
 	var damaged *node.DamagedLogError
 	var socket *node.SocketError
 	if folder := "data folder " + cfg.Dir; !strings.Contains(err.Error(), folder) {

@@ -5,18 +5,18 @@ import (
 
 	"github.com/spf13/cobra"
 
-	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/ceremonycmd"
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/cli"
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/clustercmd"
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/daemon"
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/devicecmd"
+	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/operatorcmd"
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/sealcmd"
 )
 
 // addCommands adds nodectl run, and the nouns that are used over a node's socket.
 func addCommands(a *cli.App, root *cobra.Command) {
 	root.AddCommand(daemon.RunCommand(a, daemon.Start),
-		ceremonycmd.OperatorCommand(a), clustercmd.Command(a), devicecmd.Command(a, nil), sealcmd.Command(a))
+		operatorcmd.Command(a), clustercmd.Command(a), devicecmd.Command(a, nil), sealcmd.Command(a))
 }
 
 // run runs one command line and returns the exit code.

@@ -14,6 +14,7 @@ import (
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/service"
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/settings"
 	"github.com/keycustodian/keycustodian/fsm"
+	"github.com/keycustodian/keycustodian/internal/hints"
 	"github.com/keycustodian/keycustodian/node"
 	"github.com/keycustodian/keycustodian/node/api"
 )
@@ -53,7 +54,7 @@ func Serve(ctx context.Context, a *cli.App, cfg *settings.Config, start Opener) 
 		if node.Final(err) {
 			err = &cli.RefusedForGood{Cause: err}
 		}
-		var known *cli.Hinted
+		var known *hints.Error
 		if errors.As(err, &known) {
 			return err
 		}

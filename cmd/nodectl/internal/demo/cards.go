@@ -18,6 +18,7 @@ import (
 	"github.com/keycustodian/keycustodian/hsm/enrol"
 	"github.com/keycustodian/keycustodian/hsm/pcsc"
 	"github.com/keycustodian/keycustodian/hsm/pcsc/pcsctest"
+	"github.com/keycustodian/keycustodian/internal/retry"
 	"github.com/keycustodian/keycustodian/internal/secret"
 )
 
@@ -132,7 +133,7 @@ func noticed(ctx context.Context, serial string) error {
 		if slices.ContainsFunc(readers, func(r pcsc.Reader) bool { return r.Serial == serial }) {
 			return nil
 		}
-		if err := cli.Pause(ctx, 50*time.Millisecond); err != nil {
+		if err := retry.Pause(ctx, 50*time.Millisecond); err != nil {
 			return err
 		}
 	}

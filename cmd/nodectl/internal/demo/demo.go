@@ -9,8 +9,10 @@ import (
 	"path/filepath"
 	"time"
 
-	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/cli"
 	"github.com/spf13/cobra"
+
+	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/cli"
+	"github.com/keycustodian/keycustodian/internal/retry"
 )
 
 // demoTime limits the whole demo. It takes seconds, but may take minutes on a busy machine.
@@ -121,7 +123,7 @@ func (d *Demo) until(ctx context.Context, what func() string, done func() (bool,
 			return err
 		}
 		line.Show("      " + what())
-		if err := cli.Pause(ctx, 20*time.Millisecond); err != nil {
+		if err := retry.Pause(ctx, 20*time.Millisecond); err != nil {
 			return fmt.Errorf("waiting: %s: %w", what(), err)
 		}
 	}

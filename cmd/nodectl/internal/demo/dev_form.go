@@ -157,7 +157,7 @@ func (d *dev) deal(ctx context.Context) error {
 					return false, nil
 				}
 			}
-			return false, fmt.Errorf("ceremony %s ended without a DKEK", cli.Short(c.ID))
+			return false, fmt.Errorf("ceremony %s ended without a DKEK", words.ShortID(c.ID))
 		})
 	}
 	d.app.Say("dealing the DKEK")

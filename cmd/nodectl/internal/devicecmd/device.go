@@ -4,7 +4,6 @@ package devicecmd
 import (
 	"github.com/spf13/cobra"
 
-	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/ceremonycmd"
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/cli"
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/localdevice"
 )
@@ -17,7 +16,7 @@ func Command(a *cli.App, machine *localdevice.Surroundings) *cobra.Command {
 		deviceInfo(a),
 		deviceSpeed(a),
 		deviceReplace(a),
-		ceremonycmd.Guarded(a, deviceWipe(a)),
+		a.Guarded(deviceWipe(a)),
 		deviceRetire(a),
 		deviceReseal(a),
 		localdevice.DevicePIN(a),

@@ -10,10 +10,10 @@ import (
 
 	"github.com/spf13/cobra"
 
-	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/ceremonycmd"
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/cli"
 	"github.com/keycustodian/keycustodian/fsm"
 	"github.com/keycustodian/keycustodian/hsm"
+	"github.com/keycustodian/keycustodian/internal/hints"
 	"github.com/keycustodian/keycustodian/internal/words"
 	"github.com/keycustodian/keycustodian/node/api"
 )
@@ -53,7 +53,7 @@ func deviceAside(a *cli.App) *cobra.Command {
 		} else {
 			c.Flags().BoolVar(&a.Yes, "yes", false, "do not ask")
 		}
-		return ceremonycmd.Guarded(a, c)
+		return a.Guarded(c)
 	}
 	c := deviceAsideList(a)
 	c.AddCommand(
@@ -95,7 +95,8 @@ func adopt(ctx context.Context, a *cli.App, node string, slot uint32, name strin
 	keyLost := ours && errors.Is(a.Ask(ctx, api.KeyShow, api.KeyQuery{Key: keyName}, new(api.Key)), &api.Error{Code: api.CodeNotFound})
 	ack, err := decideAside(ctx, a, node, fsm.DeviceStatement{Act: fsm.ActAdopt, Slot: slot, Name: name})
 	if err != nil {
-		return cli.RefusedWith(api.CodeNotAllowed, "an operator adopts an object, and a version of a key with a rule only under that key's name", err)
+		return hints.ForCode(api.CodeNotAllowed,
+			"an operator adopts an object, and a version of a key with a rule only under that key's name", err)
 	}
 	if keyLost {
 		usage := "every usage of its type"

@@ -6,6 +6,7 @@ import (
 	"github.com/spf13/cobra"
 
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/cli"
+	"github.com/keycustodian/keycustodian/internal/hints"
 	"github.com/keycustodian/keycustodian/node/api"
 )
 
@@ -58,7 +59,7 @@ the node reads it at its next start: without its seal secret the node is lost.`,
 				cli.Question{What: "present seal secret", Source: present, Key: true},
 				cli.Question{What: "new seal secret", Source: next, Key: true})
 			if err != nil {
-				return cli.RefusedWith(api.CodeNotAllowed,
+				return hints.ForCode(api.CodeNotAllowed,
 					"give the seal secret that the node runs under with --present", err)
 			}
 			return a.Done(ack, "sealed under the new secret: the old seal secret opens nothing any more")

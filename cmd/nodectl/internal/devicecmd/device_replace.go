@@ -1,19 +1,12 @@
 package devicecmd
 
 import (
-	"errors"
-	"fmt"
-	"slices"
-	"strings"
-
 	"github.com/spf13/cobra"
 
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/ceremonycmd"
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/cli"
-	"github.com/keycustodian/keycustodian/dkek"
-	"github.com/keycustodian/keycustodian/fsm"
-	"github.com/keycustodian/keycustodian/internal/words"
 	"github.com/keycustodian/keycustodian/node/api"
+	"github.com/keycustodian/keycustodian/node/operator"
 )
 
 func deviceReplace(a *cli.App) *cobra.Command {
@@ -57,17 +50,16 @@ waits for both.`,
 				return err
 			}
 			request := api.ReplaceRequest{Node: m.ID, NewDKEK: newDKEK, CeremonyTerms: f.Terms()}
-			var replaced *api.Endpoint
 			if replaces != "" {
 				r, err := s.Member(ctx, replaces)
 				if err != nil {
 					return err
 				}
-				request.Replaces, replaced = r.ID, &r
+				request.Replaces = r.ID
 				a.Say("the device of %s still has the DKEK, which no reshare changes: wipe or destroy it", r.Name)
 			}
 			sayFormer(ctx, s, m)
-			return ceremonycmd.RunCeremony(a, c, api.DeviceReplace, request, f, WantTarget(m, replaced))
+			return ceremonycmd.RunCeremony(a, c, f, (*operator.Operator).ReplaceDevice, request)
 		},
 	}
 	c.Flags().StringVar(&node, "node", "", "`NODE` with the blank device")
@@ -76,68 +68,4 @@ waits for both.`,
 	f.Add(c)
 	c.MarkFlagRequired("node")
 	return c
-}
-
-// WantTarget checks that only the named node is sent shares, and that no other ceremony follows
-// than the reshare that was asked for.
-func WantTarget(target api.Endpoint, replaced *api.Endpoint) ceremonycmd.Checker {
-	return func(s *cli.Session, o *fsm.Open) error {
-		if err := WantRecipient(fsm.CeremonyProvision, target)(s, o); err != nil {
-			return err
-		}
-		switch {
-		case replaced == nil && o.Successor == nil:
-			return nil
-		case replaced == nil:
-			return errors.New("the node adds a reshare, which was not asked for")
-		case o.Successor == nil || o.Successor.Replaced.String() != replaced.ID:
-			return fmt.Errorf("the node does not add the reshare that drops %s", replaced.Name)
-		}
-		rest := slices.DeleteFunc(slices.Clone(s.Members()), func(m api.Endpoint) bool { return m.ID == replaced.ID })
-		return WantHolders(o.Successor.Holders, o.Successor.Threshold, rest, 0)
-	}
-}
-
-// WantRecipient checks the kind of a ceremony, and that only the targets are sent shares.
-func WantRecipient(kind fsm.CeremonyKind, targets ...api.Endpoint) ceremonycmd.Checker {
-	return func(_ *cli.Session, o *fsm.Open) error {
-		if err := ceremonycmd.WantKind(o, kind); err != nil {
-			return err
-		}
-		recipients, err := ceremonycmd.RecipientsOf(o)
-		if err != nil {
-			return err
-		}
-		var names []string
-		same := len(recipients) == len(targets)
-		for _, target := range targets {
-			names = append(names, target.Name)
-			same = same && slices.ContainsFunc(recipients, func(r *fsm.RecipientStatement) bool {
-				return r.Node.Node.String() == target.ID && r.Node.Fingerprint.String() == target.Fingerprint
-			})
-		}
-		if !same {
-			return fmt.Errorf("the node would send the shares to others than %s", strings.Join(names, " and "))
-		}
-		return nil
-	}
-}
-
-func WantHolders(got []dkek.Holder, t int, want []api.Endpoint, threshold int) error {
-	names := map[string]bool{}
-	for _, h := range got {
-		names[h.Node.String()] = true
-	}
-	for _, m := range want {
-		if !names[m.ID] {
-			return fmt.Errorf("the node leaves %s without a share", m.Name)
-		}
-	}
-	if len(got) != len(want) {
-		return fmt.Errorf("the node plans %s, not %d", words.Count(len(got), "holder"), len(want))
-	}
-	if least := max(threshold, len(got)/2+1); t < least {
-		return fmt.Errorf("the node plans the threshold %d: less than %d", t, least)
-	}
-	return nil
 }

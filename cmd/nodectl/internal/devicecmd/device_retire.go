@@ -8,9 +8,9 @@ import (
 
 	"github.com/spf13/cobra"
 
-	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/ceremonycmd"
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/cli"
 	"github.com/keycustodian/keycustodian/dkek"
+	"github.com/keycustodian/keycustodian/internal/describe"
 	"github.com/keycustodian/keycustodian/internal/hints"
 	"github.com/keycustodian/keycustodian/node/api"
 )
@@ -146,7 +146,7 @@ func SayRemoved(ctx context.Context, s *cli.Session, node api.Endpoint) {
 	if !sayFormer(ctx, s, node) {
 		s.App.Say("unless the device of %s is blank, it still has the DKEK: wipe or destroy it", node.Name)
 	}
-	for _, warning := range ceremonycmd.KeysNaming(ctx, s, node.Name, node.Fingerprint) {
+	for _, warning := range describe.KeysNaming(ctx, s.Client, node.Name, node.Fingerprint) {
 		s.App.Say("warning: %s", warning)
 	}
 }

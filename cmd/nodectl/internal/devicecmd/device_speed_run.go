@@ -87,7 +87,7 @@ func (m *speedRun) connect(ctx context.Context, s *cli.Session) error {
 	if err != nil {
 		return err
 	}
-	if err := s.Freshen(ctx); err != nil {
+	if err := s.Trust().Refresh(ctx); err != nil {
 		return err
 	}
 	addresses := s.File.Addresses()

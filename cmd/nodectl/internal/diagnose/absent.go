@@ -1,8 +1,8 @@
 package diagnose
 
 import (
-	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/cli"
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/localdevice"
+	"github.com/keycustodian/keycustodian/internal/words"
 )
 
 // findAbsent reports the members whose servers are missing from the log of the program that embeds
@@ -22,7 +22,7 @@ func (e *examination) findAbsent() {
 			what += "; the custodian stays a member, since it cannot be removed: " + r.Prevented
 			fix = "bring the server back, and add it to the host's log again; or correct what prevents the removal"
 		case r.At != nil:
-			what += "; the custodian will be removed at " + cli.When(*r.At) + ", unless the server comes back"
+			what += "; the custodian will be removed at " + words.Time(*r.At) + ", unless the server comes back"
 		default:
 			what += "; the custodian will be removed, unless the server comes back"
 		}

@@ -4,7 +4,6 @@ import (
 	"fmt"
 	"strings"
 
-	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/cli"
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/localdevice"
 	"github.com/keycustodian/keycustodian/fsm"
 	"github.com/keycustodian/keycustodian/internal/words"
@@ -22,7 +21,8 @@ func (e *examination) findCeremonies() {
 		if c.State == api.CeremonyOpen && len(c.Approvals) < c.Needed {
 			e.found(localdevice.Warned, "", "ceremony", fmt.Sprintf("%s %s has %d of %s, and ends at %s",
 				c.Kind, c.ID, len(c.Approvals),
-				words.Count(c.Needed, "approval"), cli.When(c.ExpiresAt)), approveCommand+c.ID+", or nodectl ceremony deny "+c.ID)
+				words.Count(c.Needed, "approval"), words.Time(c.ExpiresAt)),
+				approveCommand+c.ID+", or nodectl ceremony deny "+c.ID)
 		}
 	}
 }

@@ -2,7 +2,6 @@
 package dkekcmd
 
 import (
-	"errors"
 	"fmt"
 	"io"
 	"slices"
@@ -12,71 +11,16 @@ import (
 
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/ceremonycmd"
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/cli"
-	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/devicecmd"
-	"github.com/keycustodian/keycustodian/dkek"
 	"github.com/keycustodian/keycustodian/fsm"
 	"github.com/keycustodian/keycustodian/internal/words"
 	"github.com/keycustodian/keycustodian/node/api"
+	"github.com/keycustodian/keycustodian/node/operator"
 )
 
 // Command returns nodectl dkek.
 func Command(a *cli.App) *cobra.Command {
 	return cli.Noun("dkek", "the DKEK (device key encryption key), which wraps every backup, and its shares",
 		dkekCreate(a), dkekImport(a), dkekStatus(a), dkekReshare(a), dkekRekey(a), dkekDrill(a), dkekExport(a), dkekEscrow(a), dkekCheck(a))
-}
-
-// wantPlan returns a check of a new sharing. The holders must be exactly these, or all members
-// if holders is nil. The threshold must be at least this one, and at least a majority. Without
-// the check a node could have all shares dealt to itself.
-func wantPlan(kind fsm.CeremonyKind, holders []api.Endpoint, threshold int) ceremonycmd.Checker {
-	return wantSharing(kind, holders, threshold, dkekChange{})
-}
-
-// dkekChange is what a reshare does to the DKEK itself. Zero is nothing.
-type dkekChange struct {
-	replaces bool
-	retires  string // the check value of the former DKEK
-}
-
-// wantSharing is wantPlan for a reshare that may replace or retire a DKEK.
-func wantSharing(kind fsm.CeremonyKind, holders []api.Endpoint, threshold int, want dkekChange) ceremonycmd.Checker {
-	return func(s *cli.Session, o *fsm.Open) error {
-		if err := ceremonycmd.WantKind(o, kind); err != nil {
-			return err
-		}
-		if o.Plan == nil {
-			return errors.New("the node plans no sharing")
-		}
-		planned := dkekChange{replaces: o.Plan.Fresh()}
-		if o.Retire != (dkek.KCV{}) {
-			planned.retires = o.Retire.String()
-		}
-		if planned != want {
-			return errors.New("the node would replace or retire the DKEK otherwise than was asked for")
-		}
-		if holders == nil {
-			holders = s.Members()
-		}
-		return devicecmd.WantHolders(o.Plan.Holders, o.Plan.Threshold, holders, threshold)
-	}
-}
-
-// wantDealt returns a check that no share files are asked for. A node that gave the files for a
-// create would know the DKEK. At a reshare they would turn the DKEK's origin into imported for
-// nothing.
-func wantDealt(plan ceremonycmd.Checker) ceremonycmd.Checker {
-	return func(s *cli.Session, o *fsm.Open) error {
-		if err := plan(s, o); err != nil {
-			return err
-		}
-		switch {
-		case len(o.Files) == 0:
-			return nil
-		case o.Kind == fsm.CeremonyReshare:
-			return errors.New("the node would take share files instead of the holders' shares")
-		}
-		return errors.New("the node would import a DKEK, not deal a new one")
-	}
 }
 
 // named finds the members with these names. It returns nil if there are no names.
@@ -119,7 +63,7 @@ host. A cluster does this once.`,
 		Args: cobra.NoArgs,
 		RunE: func(c *cobra.Command, _ []string) error {
 			request.CeremonyTerms = f.Terms()
-			return ceremonycmd.RunCeremony(a, c, api.DKEKCreate, request, f, wantDealt(wantPlan(fsm.CeremonyCreate, nil, request.Threshold)))
+			return ceremonycmd.RunCeremony(a, c, f, (*operator.Operator).CreateDKEK, request)
 		},
 	}
 	c.Flags().IntVar(&request.Threshold, "threshold", 0, "how `MANY` holders it takes; 0 is the majority")
@@ -206,16 +150,11 @@ Afterwards the DKEK counts as imported.`,
 			if request.Retire, err = retire.confirm(a, c); err != nil {
 				return err
 			}
-			plan := wantSharing(fsm.CeremonyReshare, holders, request.Threshold, dkekChange{retires: request.Retire})
-			if len(where) == 0 {
-				return ceremonycmd.RunCeremony(a, c, api.DKEKReshare, request, f, wantDealt(plan))
-			}
-			at, parts, err := typedAt(a, c, where)
-			if err != nil {
+			if request.At, err = typedAt(where); err != nil {
 				return err
 			}
-			request.At, f.NoWait = parts, true // the files are still to be typed in
-			return ceremonycmd.RunCeremony(a, c, api.DKEKReshare, request, f, wantFiles(plan, at))
+			f.NoWait = f.NoWait || len(where) > 0 // the files are still to be typed in
+			return ceremonycmd.RunCeremony(a, c, f, (*operator.Operator).Reshare, request)
 		},
 	}
 	c.Flags().StringArrayVar(&names, "holder", nil, "`NODE` that gets a share; again for more; without it all members")
@@ -241,15 +180,7 @@ that a restore would work.`,
 		Args:    cobra.NoArgs,
 		RunE: func(c *cobra.Command, _ []string) error {
 			request.CeremonyTerms = f.Terms()
-			check := ceremonycmd.Checker(func(_ *cli.Session, o *fsm.Open) error { return ceremonycmd.WantKind(o, fsm.CeremonyDrill) })
-			if request.Node != "" {
-				target, err := named(a, c, []string{request.Node})
-				if err != nil {
-					return err
-				}
-				request.Node, check = target[0].ID, devicecmd.WantRecipient(fsm.CeremonyDrill, target[0])
-			}
-			return ceremonycmd.RunCeremony(a, c, api.DKEKDrill, request, f, check)
+			return ceremonycmd.RunCeremony(a, c, f, (*operator.Operator).Drill, request)
 		},
 	}
 	c.Flags().StringVar(&request.Node, "node", "", "`NODE` whose scratch device is used; else the one that answers")
@@ -309,7 +240,7 @@ func ShowDKEK(w io.Writer, d api.DKEK) {
 	}
 	escrow := "none known"
 	if e := d.Escrow; e != nil {
-		escrow = fmt.Sprintf("any %d of %s, made %s", e.Threshold, strings.Join(e.People, ", "), cli.When(e.At))
+		escrow = fmt.Sprintf("any %d of %s, made %s", e.Threshold, strings.Join(e.People, ", "), words.Time(e.At))
 	}
 	cli.Row(w, "escrow", escrow)
 	showRekey(w, d.Rekey)

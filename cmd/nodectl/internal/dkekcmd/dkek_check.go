@@ -18,6 +18,7 @@ import (
 	"github.com/keycustodian/keycustodian/dkek/escrow"
 	"github.com/keycustodian/keycustodian/fsm"
 	"github.com/keycustodian/keycustodian/internal/secret"
+	"github.com/keycustodian/keycustodian/internal/words"
 )
 
 func dkekCheck(a *cli.App) *cobra.Command {
@@ -155,7 +156,8 @@ func showEscrow(a *cli.App, f *escrow.File) error {
 		cli.Row(w, "cluster", shown.Cluster+" "+shown.ClusterName)
 		cli.Row(w, "KCV", shown.KCV)
 		cli.Row(w, "it takes", fmt.Sprintf("%d of %d: %s", shown.Threshold, len(shown.People), strings.Join(shown.People, ", ")))
-		cli.Row(w, "made", fmt.Sprintf("%s in ceremony %s, from the shares of epoch %d", cli.When(shown.Made), shown.Ceremony, shown.Epoch))
+		cli.Row(w, "made", fmt.Sprintf("%s in ceremony %s, from the shares of epoch %d", words.Time(shown.Made),
+			shown.Ceremony, shown.Epoch))
 		cli.Row(w, "sharing", shown.Sharing)
 	})
 }

@@ -1,7 +1,6 @@
 package dkekcmd
 
 import (
-	"fmt"
 	"strings"
 
 	"github.com/spf13/cobra"
@@ -10,8 +9,8 @@ import (
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/cli"
 	"github.com/keycustodian/keycustodian/dkek"
 	"github.com/keycustodian/keycustodian/dkek/escrow"
-	"github.com/keycustodian/keycustodian/fsm"
 	"github.com/keycustodian/keycustodian/node/api"
+	"github.com/keycustodian/keycustodian/node/operator"
 )
 
 func dkekEscrow(a *cli.App) *cobra.Command {
@@ -46,12 +45,11 @@ change that.`,
 				}
 				return writeEscrow(a, c, folders[0])
 			}
-			check, err := escrowTo(a, c, &request, people)
-			if err != nil {
+			if err := escrowTo(&request, people); err != nil {
 				return err
 			}
 			request.CeremonyTerms = f.Terms()
-			return ceremonycmd.RunCeremony(a, c, api.DKEKEscrow, request, f, check)
+			return ceremonycmd.RunCeremony(a, c, f, (*operator.Operator).Escrow, request)
 		},
 	}
 	c.Flags().StringArrayVar(&people, "person", nil, "`NAME=RECIPIENT[@NODE]`: who gets a share, and the age recipient; again for more")
@@ -60,52 +58,25 @@ change that.`,
 	return c
 }
 
-// escrowTo reads --person into a request, and returns the check of the node's answer.
-func escrowTo(a *cli.App, c *cobra.Command, request *api.EscrowRequest, people []string) (ceremonycmd.Checker, error) {
+// escrowTo reads --person into a request.
+func escrowTo(request *api.EscrowRequest, people []string) error {
 	if len(people) < 2 || len(people) > dkek.MaxHolders {
-		return nil, cli.Usage("give --person NAME=RECIPIENT for 2 to %d people to open the escrow, or the folder to write its files into", dkek.MaxHolders)
+		return cli.Usage("give --person NAME=RECIPIENT for 2 to %d people to open the escrow, "+
+			"or the folder to write its files into", dkek.MaxHolders)
 	}
 	if request.Threshold < 2 || request.Threshold > len(people) {
-		return nil, cli.Usage("--threshold says how many of the %d people it takes: 2 to %[1]d", len(people))
+		return cli.Usage("--threshold says how many of the %d people it takes: 2 to %[1]d", len(people))
 	}
 	for i, text := range people { // errors do not repeat it: a secret key may stand where the recipient should
 		name, rest, found := strings.Cut(text, "=")
 		recipient, node, at := strings.Cut(rest, "@")
 		if !found || at && node == "" {
-			return nil, cli.Usage("--person, number %d: want NAME=RECIPIENT or NAME=RECIPIENT@NODE", i+1)
+			return cli.Usage("--person, number %d: want NAME=RECIPIENT or NAME=RECIPIENT@NODE", i+1)
 		}
 		if err := escrow.CheckRecipient(dkek.Person{Name: name, Recipient: recipient}); err != nil {
-			return nil, cli.Usage("--person, number %d: %v", i+1, err)
+			return cli.Usage("--person, number %d: %v", i+1, err)
 		}
-		person := api.EscrowPerson{Name: name, Recipient: recipient}
-		if at {
-			members, err := named(a, c, []string{node})
-			if err != nil {
-				return nil, err
-			}
-			person.Node = members[0].ID
-		}
-		request.People = append(request.People, person)
+		request.People = append(request.People, api.EscrowPerson{Name: name, Recipient: recipient, Node: node})
 	}
-	return func(_ *cli.Session, o *fsm.Open) error {
-		if o.Kind != fsm.CeremonyEscrow {
-			return fmt.Errorf("the node opened a %s ceremony, not an escrow", o.Kind)
-		}
-		e := o.Escrow
-		if len(e.People) != len(request.People) || e.Plan.Threshold != request.Threshold {
-			return fmt.Errorf("the node deals to %d people with the threshold %d", len(e.People), e.Plan.Threshold)
-		}
-		for _, want := range request.People {
-			got, ok := e.Person(want.Name)
-			switch {
-			case !ok:
-				return fmt.Errorf("the node leaves %s without a share", want.Name)
-			case got.Recipient != want.Recipient:
-				return fmt.Errorf("the node encrypts the share of %s to %s", want.Name, got.Recipient)
-			case want.Node != "" && got.Writer.String() != want.Node:
-				return fmt.Errorf("the node lets another node write the file of %s", want.Name)
-			}
-		}
-		return nil
-	}, nil
+	return nil
 }

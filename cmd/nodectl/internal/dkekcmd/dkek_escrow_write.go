@@ -20,6 +20,9 @@ import (
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/cli"
 	"github.com/keycustodian/keycustodian/dkek/escrow"
 	"github.com/keycustodian/keycustodian/fsm"
+	"github.com/keycustodian/keycustodian/internal/describe"
+	"github.com/keycustodian/keycustodian/internal/retry"
+	"github.com/keycustodian/keycustodian/internal/words"
 	"github.com/keycustodian/keycustodian/node/api"
 )
 
@@ -113,7 +116,7 @@ func lastEscrow(ctx context.Context, s *cli.Session) error {
 	if last < 0 {
 		return cli.Hint("an operator opens one first: "+open, errors.New("no escrow is open"))
 	}
-	ended := cli.When(*list[last].EndedAt)
+	ended := words.Time(*list[last].EndedAt)
 	c, err := ceremonycmd.FindCeremony(ctx, s, list[last].ID)
 	if err != nil {
 		return err
@@ -124,7 +127,8 @@ func lastEscrow(ctx context.Context, s *cli.Session) error {
 	}
 	if c.State != api.CeremonyDone || o.Escrow == nil {
 		return cli.Hint("destroy the files that were written, and ask an operator to open another: "+open,
-			fmt.Errorf("no escrow is open: the last one, %s, ended at %s: %s", c.ID, ended, strings.TrimSpace(cli.StateOf(c)+" "+c.Detail)))
+			fmt.Errorf("no escrow is open: the last one, %s, ended at %s: %s", c.ID, ended,
+				strings.TrimSpace(describe.State(c)+" "+c.Detail)))
 	}
 	var cluster api.Cluster
 	if err := s.Call(ctx, api.ClusterShow, nil, &cluster); err != nil {
@@ -184,7 +188,8 @@ func fetchEscrow(ctx context.Context, s *cli.Session, o *fsm.Open, name string) 
 	for began := time.Now(); ; {
 		var file api.EscrowFile
 		err := s.Call(ctx, api.EscrowFetch, api.EscrowFileRequest{Ceremony: o.Ceremony.String(), Person: name}, &file)
-		if err == nil || !errors.Is(err, &api.Error{Code: api.CodeWrongState}) || time.Since(began) > recordTime || cli.Pause(ctx, time.Second) != nil {
+		if err == nil || !errors.Is(err, &api.Error{Code: api.CodeWrongState}) || time.Since(began) > recordTime ||
+			retry.Pause(ctx, time.Second) != nil {
 			return file.File, err
 		}
 	}

@@ -20,9 +20,11 @@ import (
 	"github.com/keycustodian/keycustodian/dkek"
 	"github.com/keycustodian/keycustodian/fsm"
 	"github.com/keycustodian/keycustodian/hsm/keyblob"
+	"github.com/keycustodian/keycustodian/internal/describe"
+	"github.com/keycustodian/keycustodian/internal/retry"
 	"github.com/keycustodian/keycustodian/internal/secret"
-	"github.com/keycustodian/keycustodian/internal/words"
 	"github.com/keycustodian/keycustodian/node/api"
+	"github.com/keycustodian/keycustodian/node/operator"
 )
 
 func dkekExport(a *cli.App) *cobra.Command {
@@ -60,38 +62,14 @@ does not change that.`,
 				return writeShare(a, c, files[0], password)
 			}
 			request.CeremonyTerms = f.Terms()
-			holders, err := named(a, c, names)
-			if err != nil {
-				return err
-			}
-			for _, m := range holders {
-				request.Holders = append(request.Holders, m.ID)
-			}
-			return ceremonycmd.RunCeremony(a, c, api.DKEKExport, request, f, wantQuorum(holders))
+			request.Holders = names
+			return ceremonycmd.RunCeremony(a, c, f, (*operator.Operator).ExportDKEK, request)
 		},
 	}
 	c.Flags().StringArrayVar(&names, "holder", nil, "`NODE` that writes a file; again for more, exactly as many as the threshold")
 	c.Flags().StringVar(&password, "password-source", "prompt", "the file's password, "+cli.SourceHelp)
 	f.Add(c)
 	return c
-}
-
-// wantQuorum returns a check that the holders which were named write the files of an export.
-func wantQuorum(holders []api.Endpoint) ceremonycmd.Checker {
-	return func(s *cli.Session, o *fsm.Open) error {
-		if o.Kind != fsm.CeremonyExport {
-			return fmt.Errorf("the node opened a %s ceremony, not an export", o.Kind)
-		}
-		for _, m := range holders {
-			if !slices.ContainsFunc(o.Quorum, func(id dkek.NodeID) bool { return id.String() == m.ID }) {
-				return fmt.Errorf("the node leaves %s out", m.Name)
-			}
-		}
-		if holders != nil && len(o.Quorum) != len(holders) {
-			return fmt.Errorf("the node wants files of %s, not %d", words.Count(len(o.Quorum), "holder"), len(holders))
-		}
-		return nil
-	}
 }
 
 // writeShare writes this node's share file. This process derives a key from the password, which
@@ -126,7 +104,7 @@ func writeShare(a *cli.App, c *cobra.Command, name, source string) error {
 	key.With(func(p []byte) { body = append(make([]byte, 0, len(p)), p...) })
 	defer secret.Wipe(body)
 	var made api.ShareFile
-	done := a.Busy(cli.Doing(api.SecretShareKey))
+	done := a.Busy(describe.Doing(api.SecretShareKey))
 	_, err = socket.Enter(ctx, api.SecretShareKey, &made, body)
 	done()
 	if err != nil {
@@ -159,7 +137,7 @@ func written(ctx context.Context, s *cli.Session, q api.WrittenRequest) (after a
 		if err == nil || errors.As(err, &refused) && refused.Code.Exit() != api.ExitRetry || time.Since(began) > recordTime {
 			return after, err
 		}
-		if cli.Pause(ctx, time.Second) != nil {
+		if retry.Pause(ctx, time.Second) != nil {
 			return after, err
 		}
 	}
@@ -234,7 +212,7 @@ func underWay(ctx context.Context, s *cli.Session, kind fsm.CeremonyKind) (c api
 func ceremonies(ctx context.Context, s *cli.Session, q api.CeremonyListQuery) ([]api.Ceremony, error) {
 	var list api.Ceremonies
 	q.Limit = api.MaxPage // more can be open than a default page has
-	done := s.App.Busy(cli.Doing(api.CeremonyList))
+	done := s.App.Busy(describe.Doing(api.CeremonyList))
 	answer, err := s.Do(ctx, api.CeremonyList, q, &list)
 	done()
 	if err == nil && answer.StateAge < 0 {

@@ -16,9 +16,11 @@ import (
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/cli"
 	"github.com/keycustodian/keycustodian/dkek"
 	"github.com/keycustodian/keycustodian/fsm"
+	"github.com/keycustodian/keycustodian/internal/describe"
 	"github.com/keycustodian/keycustodian/internal/secret"
 	"github.com/keycustodian/keycustodian/internal/words"
 	"github.com/keycustodian/keycustodian/node/api"
+	"github.com/keycustodian/keycustodian/node/operator"
 )
 
 func dkekImport(a *cli.App) *cobra.Command {
@@ -77,14 +79,17 @@ share.`,
 				return cli.Usage("--password-parts is for share files: name them")
 			}
 			request.CeremonyTerms = f.Terms()
-			check, err := importAt(a, c, &request, where)
-			if err != nil {
+			_, err := dkek.ParseKCV(request.KCV)
+			if request.KCV != "" && err != nil {
+				return cli.Usage("--kcv: %v", err)
+			}
+			if request.At, err = typedAt(where); err != nil {
 				return err
 			}
 			if request.KCV == "" {
 				a.Say("note: without --kcv nothing shows that a share file is missing or belongs to another DKEK: compare the KCV at the end")
 			}
-			return ceremonycmd.RunCeremony(a, c, api.DKEKImport, request, f, check)
+			return ceremonycmd.RunCeremony(a, c, f, (*operator.Operator).ImportDKEK, request)
 		},
 	}
 	c.Flags().StringArrayVar(&where, "at", nil, "`NODE=COUNT`: a node at which share files are typed in, and how many (1); again for more")
@@ -97,76 +102,17 @@ share.`,
 	return c
 }
 
-// importAt reads --at into a request, and returns the check of the node's answer.
-func importAt(a *cli.App, c *cobra.Command, request *api.ImportDKEKRequest, where []string) (ceremonycmd.Checker, error) {
-	var kcv dkek.KCV // zero: unknown
-	var err error
-	if request.KCV != "" {
-		if kcv, err = dkek.ParseKCV(request.KCV); err != nil {
-			return nil, cli.Usage("--kcv: %v", err)
-		}
-	}
-	files, parts, err := typedAt(a, c, where)
-	if err != nil {
-		return nil, err
-	}
-	request.At = parts
-	plan := wantFiles(wantPlan(fsm.CeremonyCreate, nil, request.Threshold), files)
-	return func(s *cli.Session, o *fsm.Open) error {
-		if err := plan(s, o); err != nil {
-			return err
-		}
-		if o.Plan.KCV != kcv {
-			return fmt.Errorf("the node wants the check value %v", o.Plan.KCV)
-		}
-		return nil
-	}, nil
-}
-
-// typedAt reads --at: it returns how many share files are typed in at each member, by the
-// member's ID, and the same for a request.
-func typedAt(a *cli.App, c *cobra.Command, where []string) (files map[string]int, parts []api.ImportPart, err error) {
-	files = map[string]int{}
+// typedAt reads --at: it returns how many share files are typed in at each member.
+func typedAt(where []string) (parts []api.ImportPart, err error) {
 	for _, text := range where {
 		name, count, found := strings.Cut(text, "=")
 		n, err := strconv.Atoi(cmp.Or(count, "1"))
 		if err != nil || found && count == "" || n < 1 || n > fsm.MaxShareFiles {
-			return nil, nil, cli.Usage("--at %.80q: want NODE=COUNT, of 1 to %d files", text, fsm.MaxShareFiles)
+			return nil, cli.Usage("--at %.80q: want NODE=COUNT, of 1 to %d files", text, fsm.MaxShareFiles)
 		}
-		members, err := named(a, c, []string{name})
-		if err != nil {
-			return nil, nil, err
-		}
-		if files[members[0].ID] > 0 {
-			return nil, nil, cli.Usage("%s is named twice", members[0].Name)
-		}
-		files[members[0].ID] = n
-		parts = append(parts, api.ImportPart{Node: members[0].ID, Files: n})
+		parts = append(parts, api.ImportPart{Node: name, Files: n})
 	}
-	return files, parts, nil
-}
-
-// wantFiles returns a check that exactly these numbers of share files are typed in at these
-// members, and none at others.
-func wantFiles(plan ceremonycmd.Checker, files map[string]int) ceremonycmd.Checker {
-	return func(s *cli.Session, o *fsm.Open) error {
-		if err := plan(s, o); err != nil {
-			return err
-		}
-		got := map[string]int{}
-		for i := range o.Files { // as many as dealers: ParseOpen checks that
-			got[o.Plan.Dealers[i].Node.String()] = o.Files[i]
-		}
-		for _, m := range s.Members() {
-			if got[m.ID] != files[m.ID] {
-				return fmt.Errorf("the node wants %s at %s, not %d", words.Count(got[m.ID], "share file"), m.Name, files[m.ID])
-			}
-		}
-		if len(got) != len(files) {
-			return errors.New("the node wants share files at other nodes, too")
-		}
-		return nil
-	}
+	return parts, nil
 }
 
 // typeShares decrypts share files and gives their content to the node, for the import (a
@@ -219,7 +165,7 @@ func enterShares(ctx context.Context, a *cli.App, kind fsm.CeremonyKind, count i
 		share.With(func(p []byte) { body = append(body, p...) })
 	}
 	var entered api.Ceremony
-	done := a.Busy(cli.Doing(api.SecretShares))
+	done := a.Busy(describe.Doing(api.SecretShares))
 	_, err = socket.Enter(ctx, api.SecretShares, &entered, body)
 	done()
 	if errors.Is(err, &api.Error{Code: api.CodeExists}) { // an interrupted run has given them
@@ -231,7 +177,7 @@ func enterShares(ctx context.Context, a *cli.App, kind fsm.CeremonyKind, count i
 	if err != nil {
 		return err
 	}
-	if entered, err = s.Follow(ctx, entered); err != nil {
+	if entered, err = s.Operator().WaitFor(ctx, entered, api.CeremonyDone); err != nil {
 		return err
 	}
 	var d api.DKEK

@@ -8,9 +8,7 @@ import (
 	"slices"
 	"strings"
 
-	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/ceremonycmd"
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/cli"
-	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/devicecmd"
 	"github.com/keycustodian/keycustodian/dkek"
 	"github.com/keycustodian/keycustodian/fsm"
 	"github.com/keycustodian/keycustodian/internal/safety"
@@ -89,7 +87,7 @@ func (r *rekeyer) fill(ctx context.Context, devices []safety.Device) error {
 		}
 		r.session.App.Say("refilling device %s %s of %s", d.Kind, d.Serial, d.Name)
 		request := api.ReplaceRequest{Node: m.ID, CeremonyTerms: r.flags.Terms()}
-		c, err := ceremonycmd.OpenCeremony(ctx, r.session, api.DeviceReplace, request, r.flags, devicecmd.WantTarget(m, nil))
+		c, err := r.flags.Operator(r.session).ReplaceDevice(ctx, request)
 		if err != nil {
 			return err
 		}

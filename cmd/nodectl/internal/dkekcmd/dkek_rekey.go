@@ -14,9 +14,10 @@ import (
 
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/ceremonycmd"
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/cli"
-	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/devicecmd"
 	"github.com/keycustodian/keycustodian/fsm"
+	"github.com/keycustodian/keycustodian/internal/retry"
 	"github.com/keycustodian/keycustodian/internal/safety"
+	"github.com/keycustodian/keycustodian/internal/trust"
 	"github.com/keycustodian/keycustodian/internal/words"
 	"github.com/keycustodian/keycustodian/node/api"
 )
@@ -222,7 +223,7 @@ func (r *rekeyer) checkHosts(ctx context.Context, c api.Ceremony) error {
 	if err != nil || o.Rewrap == nil {
 		return err
 	}
-	recipients, err := ceremonycmd.RecipientsOf(o)
+	recipients, err := trust.RecipientsOf(o)
 	if err != nil {
 		return err
 	}
@@ -247,7 +248,7 @@ func (r *rekeyer) follow(ctx context.Context, c api.Ceremony) error {
 	if !r.flags.Waits() {
 		return nil
 	}
-	c, err := ceremonycmd.Await(ctx, r.session, c)
+	c, err := r.session.Operator().Wait(ctx, c)
 	switch {
 	case err != nil && ctx.Err() != nil:
 		return cli.Hint("the ceremony goes on without you: run nodectl dkek rekey again", ctx.Err())
@@ -257,8 +258,8 @@ func (r *rekeyer) follow(ctx context.Context, c api.Ceremony) error {
 	return err
 }
 
-func (r *rekeyer) open(ctx context.Context, route string, request any, check ceremonycmd.Checker) error {
-	c, err := ceremonycmd.OpenCeremony(ctx, r.session, route, request, r.flags, check)
+func (r *rekeyer) open(ctx context.Context, request api.RekeyRequest, now api.DKEK) error {
+	c, err := r.flags.Operator(r.session).OpenRekey(ctx, request, now)
 	if err != nil {
 		return err
 	}
@@ -280,13 +281,8 @@ func (r *rekeyer) deal(ctx context.Context, st api.Status) error {
 	if err := r.writeBefore(ctx, st); err != nil {
 		return err
 	}
-	holders := []api.Endpoint{}
-	for _, h := range st.DKEK.Holders {
-		holders = append(holders, api.Endpoint{ID: h.Node, Name: h.Name})
-	}
 	r.session.App.Say("step 1 of 5: %s", api.RekeyDeal)
-	return r.open(ctx, api.DKEKRekey, api.RekeyRequest{Step: api.RekeyDeal, CeremonyTerms: r.flags.Terms()},
-		wantSharing(fsm.CeremonyReshare, holders, st.DKEK.Threshold, dkekChange{replaces: true}))
+	return r.open(ctx, api.RekeyRequest{Step: api.RekeyDeal, CeremonyTerms: r.flags.Terms()}, st.DKEK)
 }
 
 // awaitDrills is the step of a new DKEK that not all holders could prove.
@@ -327,7 +323,7 @@ func (r *rekeyer) rewrap(ctx context.Context, st api.Status) error {
 	if len(hosts) > 1 {
 		request.Checker = hosts[1].ID
 	}
-	return r.open(ctx, api.DKEKRekey, request, devicecmd.WantRecipient(fsm.CeremonyRewrap, hosts...))
+	return r.open(ctx, request, st.DKEK)
 }
 
 // awaitDrop shows the progress of the leader until it has dropped the former blobs.
@@ -354,7 +350,7 @@ func (r *rekeyer) poll(ctx context.Context, stalled string, progress func(api.St
 			if text, err = progress(st); text == "" || err != nil {
 				return err
 			}
-		} else if !cli.Passing(err) {
+		} else if !retry.IsTransient(err) {
 			return err
 		}
 		if line.Show(text); text != last {
@@ -362,7 +358,7 @@ func (r *rekeyer) poll(ctx context.Context, stalled string, progress func(api.St
 		} else if time.Since(changed) > stallTime {
 			return cli.Hint(stalled+": see nodectl cluster status, and run this again", fmt.Errorf("no progress for %s: %s", words.Duration(stallTime), text))
 		}
-		if err := cli.Pause(ctx, pause); err != nil {
+		if err := retry.Pause(ctx, pause); err != nil {
 			return err
 		}
 	}
@@ -383,7 +379,7 @@ func showRekey(w io.Writer, r *api.Rekey) {
 		return
 	}
 	if r.ReplacedAt != nil {
-		former := fmt.Sprintf("KCV %s, replaced %s", r.FormerKCV, cli.When(*r.ReplacedAt))
+		former := fmt.Sprintf("KCV %s, replaced %s", r.FormerKCV, words.Time(*r.ReplacedAt))
 		if r.FormerThreshold > 0 {
 			former += fmt.Sprintf(", any %d of %s", r.FormerThreshold, strings.Join(r.FormerHolders, ", "))
 		}

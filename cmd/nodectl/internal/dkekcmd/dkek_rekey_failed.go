@@ -5,7 +5,7 @@ import (
 	"fmt"
 	"slices"
 
-	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/cli"
+	"github.com/keycustodian/keycustodian/internal/describe"
 	"github.com/keycustodian/keycustodian/node/api"
 )
 
@@ -27,7 +27,8 @@ func failedDeal(list []api.Ceremony) string {
 	if last < 0 || list[last].State != api.CeremonyFailed {
 		return ""
 	}
-	return fmt.Sprintf("the last attempt at a rekey failed (%s): %s", cli.StateOf(list[last]), afterFailure(list[last]))
+	return fmt.Sprintf("the last attempt at a rekey failed (%s): %s", describe.State(list[last]),
+		afterFailure(list[last]))
 }
 
 // warnOfFailedDeal keeps an earlier rekey, which the status shows as done, from being taken for the last attempt.

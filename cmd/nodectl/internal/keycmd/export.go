@@ -2,21 +2,19 @@ package keycmd
 
 import (
 	"context"
-	"crypto/sha256"
-	"errors"
 	"fmt"
 	"io"
 	"os"
-	"strconv"
 	"strings"
 
 	"github.com/spf13/cobra"
 
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/ceremonycmd"
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/cli"
-	"github.com/keycustodian/keycustodian/dkek"
 	"github.com/keycustodian/keycustodian/fsm"
 	"github.com/keycustodian/keycustodian/hsm/keyfile"
+	"github.com/keycustodian/keycustodian/internal/hints"
+	"github.com/keycustodian/keycustodian/internal/trust"
 	"github.com/keycustodian/keycustodian/node/api"
 )
 
@@ -51,14 +49,9 @@ nobody else can: the approvals name your key. The audit records show each time.`
 						return err
 					}
 					if !strings.EqualFold(opened.ID, ceremony) {
-						return cli.ErrAnotherCeremony
+						return trust.ErrAnotherCeremony
 					}
-					return fetchKey(ctx, s, opened, out, func(_ *cli.Session, o *fsm.Open) error {
-						if o.Export == nil {
-							return fmt.Errorf("ceremony %s is a %s and exports no key", opened.ID, o.Kind)
-						}
-						return nil
-					})
+					return fetchKey(ctx, s, opened, out)
 				})
 			}
 			if err := cli.CheckKey(args[0]); err != nil {
@@ -79,15 +72,8 @@ nobody else can: the approvals name your key. The audit records show each time.`
 
 func exportKey(ctx context.Context, s *cli.Session, ref, out string, f ceremonycmd.CeremonyFlags) error {
 	request := api.KeyExportRequest{Key: ref, CeremonyTerms: f.Terms()}
-	signer, err := s.OperatorKey(ctx)
-	if err != nil {
-		return err
-	}
-	own, err := ceremonycmd.SignerFingerprint(signer)
-	if err != nil {
-		return err
-	}
-	opened, err := ceremonycmd.OpenCeremony(ctx, s, api.KeyExport, request, f, wantExport(ref, own))
+	op := f.Operator(s)
+	opened, err := op.ExportKey(ctx, request)
 	if err != nil {
 		return err
 	}
@@ -95,67 +81,28 @@ func exportKey(ctx context.Context, s *cli.Session, ref, out string, f ceremonyc
 		s.App.Say("when it is approved: nodectl key export --ceremony %s --out %s", opened.ID, out)
 		return s.App.Show(opened, func(w io.Writer) { cli.Row(w, opened.ID) })
 	}
-	if opened, err = s.FollowTo(ctx, opened, api.CeremonyApproved); err != nil {
+	if opened, err = op.WaitFor(ctx, opened, api.CeremonyApproved); err != nil {
 		return err
 	}
-	return fetchKey(ctx, s, opened, out, wantExport(ref, own))
+	return fetchKey(ctx, s, opened, out)
 }
 
-// wantExport returns a check that an export is of this key, and of this version if ref has one,
-// and that the caller's own key gets it.
-func wantExport(ref, own string) ceremonycmd.Checker {
-	name, version, versioned := strings.Cut(ref, "@")
-	return func(_ *cli.Session, o *fsm.Open) error {
-		if err := ceremonycmd.WantKind(o, fsm.CeremonyKeyExport); err != nil {
-			return err
-		}
-		if o.Export.Name != name || versioned && strconv.FormatUint(o.Export.N, 10) != version {
-			return fmt.Errorf("the node would export %.128s@%d", o.Export.Name, o.Export.N)
-		}
-		if to := o.Export.To.String(); to != own {
-			return fmt.Errorf("the node would let the key %s fetch it, and not yours", to)
-		}
-		return nil
+// fetchKey writes the file of an approved export.
+func fetchKey(ctx context.Context, s *cli.Session, c api.Ceremony, out string) error {
+	file, err := s.Operator().FetchKey(ctx, c)
+	o, malformed := fsm.ParseOpen(c.Open)
+	if malformed != nil || o.Export == nil { // FetchKey has refused it
+		return err
 	}
-}
-
-// fetchKey writes the file of an approved export. First it checks that this is the key in the
-// exact bytes that the pinned operators have signed, whatever the node says.
-func fetchKey(ctx context.Context, s *cli.Session, c api.Ceremony, out string, check ceremonycmd.Checker) error {
-	set, err := ceremonycmd.PinnedOperators(ctx, s)
 	if err != nil {
-		return err
-	}
-	o, err := ceremonycmd.ReadOpen(ctx, s, set, c)
-	if err != nil {
-		return err
-	}
-	if err := check(s, o); err != nil {
-		return err
-	}
-	var file api.KeyFile
-	if err := s.Call(ctx, api.KeyFetch, api.KeyFileRequest{Ceremony: c.ID}, &file); err != nil {
-		err = cli.RefusedWith(api.CodeWrongState, lookAtState(c), err)
-		return cli.RefusedWith(api.CodeNotAllowed,
+		return hints.ForCode(api.CodeNotAllowed,
 			fmt.Sprintf("open an export of your own: nodectl key export %s@%d --out %s", o.Export.Name, o.Export.N, out), err)
 	}
-	approvals, err := ceremonycmd.ApprovalsFromWire(c.Approvals)
-	if err == nil {
-		err = fsm.VerifyApprovals(set, c.Open, approvals)
-	}
-	if err != nil {
-		return cli.Hint("ask another node with --addr, and check the one that answered",
-			fmt.Errorf("the node gave a key that your operators have not approved: nothing is written: %w", err))
-	}
-	key, err := keyfile.Read(file.File)
+	key, err := keyfile.Read(file)
 	if err != nil {
 		return err
 	}
-	if dkek.Hash(sha256.Sum256(key.Blob)) != o.Export.Blob || key.Type != o.Export.Type {
-		return cli.Hint("ask another node with --addr, and check the one that answered",
-			errors.New("the node gave another key than the one that was approved: nothing is written"))
-	}
-	if err := cli.WriteNew(out, file.File, 0o600); err != nil {
+	if err := cli.WriteNew(out, file, 0o600); err != nil {
 		return cli.Hint("fetch it again, into a file that can be written: nodectl key export --ceremony "+c.ID+" --out FILE", err)
 	}
 	s.App.Say("wrote %s: %s@%d, wrapped under the DKEK with check value %X: keep it like a backup, and delete it once it is imported",
@@ -178,8 +125,4 @@ func warnOfExposure(ctx context.Context, s *cli.Session, name string, n uint64) 
 			s.App.Say("warning: %s@%d is weak, and the file does not say so: %s", name, n, v.Weak)
 		}
 	}
-}
-
-func lookAtState(c api.Ceremony) string {
-	return "see its progress: nodectl ceremony show " + c.ID
 }

@@ -15,6 +15,7 @@ import (
 	"github.com/keycustodian/keycustodian/hsm"
 	"github.com/keycustodian/keycustodian/hsm/keyblob"
 	"github.com/keycustodian/keycustodian/hsm/keyfile"
+	"github.com/keycustodian/keycustodian/internal/hints"
 	"github.com/keycustodian/keycustodian/internal/secret"
 	"github.com/keycustodian/keycustodian/node/api"
 )
@@ -239,15 +240,16 @@ func withImportHint(request api.KeyImportRequest, err error) error {
 	}
 	file, readErr := keyfile.Read(request.File)
 	if readErr == nil && file.Type.Legacy() {
-		err = cli.RefusedWith(api.CodeNotAllowed, legacyHint(string(file.Type))+", in addition to an operator's key", err)
+		err = hints.ForCode(api.CodeNotAllowed, legacyHint(string(file.Type))+", in addition to an operator's key", err)
 	}
-	var known *cli.Hinted
+	var known *hints.Error
 	if errors.As(err, &known) {
 		return err
 	}
-	err = cli.RefusedWith(api.CodeNotAllowed, "use an operator's key: --key FILE", err)
-	err = cli.RefusedWith(api.CodeConflict, "wrap the key in a device that has the cluster's DKEK: nodectl dkek status has its check value", err)
-	return cli.RefusedWith(api.CodeExists, existsHint, err)
+	err = hints.ForCode(api.CodeNotAllowed, "use an operator's key: --key FILE", err)
+	err = hints.ForCode(api.CodeConflict,
+		"wrap the key in a device that has the cluster's DKEK: nodectl dkek status has its check value", err)
+	return hints.ForCode(api.CodeExists, existsHint, err)
 }
 
 // looksWrapped reports whether a file that cannot be read is meant to be a wrapped key.

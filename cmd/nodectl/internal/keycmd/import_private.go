@@ -6,9 +6,7 @@ import (
 	"errors"
 	"fmt"
 	"io"
-	"maps"
 	"slices"
-	"strings"
 
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/ceremonycmd"
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/cli"
@@ -17,8 +15,10 @@ import (
 	"github.com/keycustodian/keycustodian/hsm"
 	"github.com/keycustodian/keycustodian/internal/callerkey"
 	"github.com/keycustodian/keycustodian/internal/certs"
+	"github.com/keycustodian/keycustodian/internal/hints"
 	"github.com/keycustodian/keycustodian/internal/plainkey"
 	"github.com/keycustodian/keycustodian/internal/secret"
+	"github.com/keycustodian/keycustodian/internal/trust"
 	"github.com/keycustodian/keycustodian/internal/words"
 	"github.com/keycustodian/keycustodian/node/api"
 )
@@ -79,7 +79,7 @@ func (p *privateImport) add(ctx context.Context, a *cli.App, path string, conten
 
 func withReadHint(err error) error {
 	switch {
-	case errors.As(err, new(*cli.Hinted)):
+	case errors.As(err, new(*hints.Error)):
 		return err
 	case errors.Is(err, plainkey.ErrUnsupported):
 		return cli.Hint(unsupportedHint, err)
@@ -126,7 +126,7 @@ func (p *privateImport) run(ctx context.Context, s *cli.Session, wanted api.KeyI
 			s.App.Say("the node imports the keys when the ceremony is approved; then repeat this command, which does what is left")
 			return s.App.Show(opened, func(w io.Writer) { cli.Row(w, opened.ID) })
 		}
-		if _, err := s.Follow(ctx, opened); err != nil {
+		if _, err := s.Operator().WaitFor(ctx, opened, api.CeremonyDone); err != nil {
 			return err
 		}
 		request = further
@@ -150,31 +150,23 @@ func (p *privateImport) send(ctx context.Context, s *cli.Session, request api.Pr
 	for _, v := range batch {
 		keys, request.Keys = append(keys, v.Key), append(request.Keys, api.ImportedKey{Version: v.number, Source: v.Source.String()})
 	}
-	if request.CeremonyTerms = p.ceremony.Terms(); p.node != "" {
-		m, err := s.Member(ctx, p.node)
-		if err != nil {
-			return api.Ceremony{}, err
-		}
-		request.Node = m.ID
-	}
-	var to *fsm.RecipientStatement
-	opened, err := ceremonycmd.OpenCeremony(ctx, s, api.KeyImportOpen, request, p.ceremony, func(s *cli.Session, o *fsm.Open) (err error) {
-		if to, err = recipientOfImport(o, request); err != nil {
-			return err
-		}
-		s.App.Say("%s", ceremonycmd.WhoSeesImport(s, o, to))
-		if o.Source != (fsm.SharingRef{}) && request.Node == "" { // the node that answered has chosen who gets the DKEK
-			return s.App.Confirm(ctx, "that host gets the DKEK, and --node would choose another")
-		}
-		return nil
-	})
+	request.CeremonyTerms, request.Node = p.ceremony.Terms(), p.node
+	opened, err := p.ceremony.Operator(s).OpenKeyImport(ctx, request)
 	if err != nil {
 		if hsm.KeyType(request.Type).Legacy() {
-			err = cli.RefusedWith(api.CodeNotAllowed, legacyHint(request.Type), err)
+			err = hints.ForCode(api.CodeNotAllowed, legacyHint(request.Type), err)
 		}
-		return opened, cli.RefusedWith(api.CodeExists, existsHint, err)
+		return opened, hints.ForCode(api.CodeExists, existsHint, err)
 	}
-	sealed, err := plainkey.Seal(to.Key, fsm.OpenHash(opened.Open), keys)
+	o, err := fsm.ParseOpen(opened.Open)
+	if err != nil {
+		return opened, err
+	}
+	to, err := trust.RecipientsOf(o)
+	if err != nil {
+		return opened, err
+	}
+	sealed, err := plainkey.Seal(to[0].Key, fsm.OpenHash(opened.Open), keys)
 	if err == nil {
 		err = s.Call(ctx, api.KeyImportSend, api.PrivateKeysRequest{Ceremony: opened.ID, Sealed: sealed}, new(api.Ceremony))
 	}
@@ -182,54 +174,6 @@ func (p *privateImport) send(ctx context.Context, s *cli.Session, request api.Pr
 		return opened, cli.Hint("end the ceremony with nodectl ceremony deny "+opened.ID+", and repeat this command", err)
 	}
 	return opened, nil
-}
-
-// recipientOfImport returns the node that gets the keys, if an Open is what was asked for.
-func recipientOfImport(o *fsm.Open, asked api.PrivateImportRequest) (*fsm.RecipientStatement, error) {
-	if err := ceremonycmd.WantKind(o, fsm.CeremonyKeyImport); err != nil {
-		return nil, err
-	}
-	recipients, err := ceremonycmd.RecipientsOf(o)
-	if err != nil {
-		return nil, err
-	}
-	same := func(k fsm.ImportedKey, a api.ImportedKey) bool {
-		return k.Version == uint64(a.Version) && k.Source.String() == a.Source
-	}
-	switch i := o.Import; {
-	case i.Name != asked.Name || string(i.Type) != asked.Type || !slices.EqualFunc(i.Keys, asked.Keys, same):
-		return nil, fmt.Errorf("the node would import other keys, as %.128s", i.Name)
-	case !hasSettings(i, asked):
-		return nil, errors.New("the node would give the key other settings")
-	case asked.Node != "" && recipients[0].Node.Node.String() != asked.Node:
-		return nil, fmt.Errorf("the keys would go to node %s", recipients[0].Node.Node)
-	}
-	return recipients[0], nil
-}
-
-// hasSettings reports whether an import gives the key the settings that were asked for.
-func hasSettings(i *fsm.ImportTerms, asked api.PrivateImportRequest) bool {
-	labels, clients, usage := map[string]string{}, []string{}, []api.Verb{}
-	for _, l := range i.Labels {
-		labels[l.Key] = l.Value
-	}
-	for _, c := range i.Policy.Clients {
-		clients = append(clients, c.String())
-	}
-	for _, verb := range i.Usage.Names() {
-		usage = append(usage, api.Verb(verb))
-	}
-	return maps.Equal(labels, asked.Labels) && sameSet(clients, asked.Clients) && (len(asked.Usage) == 0 || sameSet(usage, asked.Usage)) &&
-		i.Policy.Copies == asked.Copies && i.Legacy == asked.Legacy
-}
-
-func sameSet[T ~string](a, b []T) bool {
-	within := func(some, all []T) bool {
-		return !slices.ContainsFunc(some, func(x T) bool {
-			return !slices.ContainsFunc(all, func(y T) bool { return strings.EqualFold(string(x), string(y)) })
-		})
-	}
-	return within(a, b) && within(b, a)
 }
 
 // finish checks that the cluster has each version, and stores the chains that it lacks.

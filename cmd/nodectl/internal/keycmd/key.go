@@ -13,11 +13,11 @@ import (
 
 	"github.com/spf13/cobra"
 
-	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/ceremonycmd"
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/certcmd"
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/cli"
 	"github.com/keycustodian/keycustodian/fsm"
 	"github.com/keycustodian/keycustodian/hsm"
+	"github.com/keycustodian/keycustodian/internal/hints"
 	"github.com/keycustodian/keycustodian/internal/words"
 	"github.com/keycustodian/keycustodian/node/api"
 )
@@ -30,7 +30,8 @@ func KeyCommand(a *cli.App) *cobra.Command {
 		a.Repeats(keyChange(a, "rotate", "add a version and make it the newest", api.KeyRotate)),
 		a.Repeats(keyChange(a, "disable", "keep a key, or one version, from being used", api.KeyDisable)),
 		a.Lasting(a.Asks(a.Repeats(keyChange(a, "enable", "let it be used again", api.KeyEnable)))),
-		a.Lasting(ceremonycmd.Guarded(a, a.Repeats(keyDelete(a)))), a.Repeats(keyChange(a, "undelete", "call off a deletion that waits", api.KeyUndelete)),
+		a.Lasting(a.Guarded(a.Repeats(keyDelete(a)))),
+		a.Repeats(keyChange(a, "undelete", "call off a deletion that waits", api.KeyUndelete)),
 		a.Repeats(keyLabels(a)), a.Repeats(keyDestroyExcept(a)))
 }
 
@@ -90,7 +91,8 @@ Names are [a-z0-9][a-z0-9._/-]{0,127} and never used again.`,
 				var key api.Key
 				if err := s.Call(ctx, api.KeyCreate, request, &key); err != nil {
 					if hsm.KeyType(request.Type).Legacy() {
-						return cli.RefusedWith(api.CodeNotAllowed, legacyHint(request.Type)+", in addition to the right to create: nodectl client list", err)
+						return hints.ForCode(api.CodeNotAllowed,
+							legacyHint(request.Type)+", in addition to the right to create: nodectl client list", err)
 					}
 					return err
 				}

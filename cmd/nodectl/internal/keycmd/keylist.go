@@ -10,8 +10,8 @@ import (
 
 	"github.com/spf13/cobra"
 
-	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/ceremonycmd"
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/cli"
+	"github.com/keycustodian/keycustodian/internal/describe"
 	"github.com/keycustodian/keycustodian/internal/words"
 	"github.com/keycustodian/keycustodian/node/api"
 )
@@ -31,7 +31,7 @@ func showUsedKey(a *cli.App, key api.Key, uses *api.LastUses) error {
 	return a.Show(shownKey{key, uses}, func(w io.Writer) {
 		cli.Row(w, "name", key.Name)
 		cli.Row(w, "type", key.Type)
-		cli.Row(w, "usage", cli.JoinVerbs(key.Usage))
+		cli.Row(w, "usage", describe.JoinVerbs(key.Usage))
 		cli.Row(w, "labels", labelText(key.Labels))
 		if len(key.Clients) > 0 {
 			cli.Row(w, "clients", "only "+strings.Join(key.Clients, ", "))
@@ -43,13 +43,13 @@ func showUsedKey(a *cli.App, key api.Key, uses *api.LastUses) error {
 		if text := scheduleText(key); text != "" {
 			cli.Row(w, "rotated", text)
 		}
-		cli.Row(w, "created", cli.When(key.CreatedAt))
+		cli.Row(w, "created", words.Time(key.CreatedAt))
 		if key.Omitted > 0 {
 			cli.Row(w, "not shown", fmt.Sprintf("%s; nodectl key show %s@VERSION shows one",
 				words.Count(key.Omitted, "old destroyed version"), key.Name))
 		}
 		for _, v := range key.Versions {
-			cli.Row(w, fmt.Sprintf("version %d", v.Number), ceremonycmd.VersionText(v))
+			cli.Row(w, fmt.Sprintf("version %d", v.Number), describe.Version(v))
 		}
 	})
 }

@@ -7,6 +7,7 @@ import (
 	"slices"
 
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/cli"
+	"github.com/keycustodian/keycustodian/internal/describe"
 	"github.com/keycustodian/keycustodian/node/api"
 	"github.com/keycustodian/keycustodian/node/client"
 )
@@ -18,7 +19,7 @@ const partVersions = 10_000
 func Keys(ctx context.Context, s *cli.Session, query api.KeyListQuery, limit int) (api.Keys, error) {
 	pages := keyPages{session: s, query: query, left: limit}
 	list, err := pages.read(ctx, math.MaxInt)
-	s.SayAge(pages.oldest, err)
+	s.SayNotes(pages.oldest, err)
 	return list, err
 }
 
@@ -45,7 +46,7 @@ type keyPages struct {
 // read returns the keys of the next pages, until they have this many versions. The last part has a Next if
 // the limit has cut the list.
 func (p *keyPages) read(ctx context.Context, versions int) (part api.Keys, err error) {
-	defer p.session.App.Busy(cli.Doing(api.KeyList))()
+	defer p.session.App.Busy(describe.Doing(api.KeyList))()
 	part.Keys = []api.Key{}
 	for !p.ended && versions > 0 {
 		var page api.Keys
@@ -92,7 +93,7 @@ func printKeys(ctx context.Context, s *cli.Session, query api.KeyListQuery, limi
 		if !pages.ended {
 			continue
 		}
-		s.SayAge(pages.oldest, nil)
+		s.SayNotes(pages.oldest, nil)
 		if part.Next != "" {
 			defer a.Say("there may be more: --after %s", part.Next)
 		}

@@ -50,9 +50,9 @@ func ReportUses(ref string, uses api.LastUses, err error) UseReport {
 	r.addUses(uses.Used, "was last used")
 	r.addUses(uses.Refused, "was not enabled when it was asked for")
 	if len(uses.Used) == 0 {
-		r.add("no use of %s is recorded since %s", ref, cli.When(uses.Since))
+		r.add("no use of %s is recorded since %s", ref, words.Time(uses.Since))
 	} else {
-		r.add("uses before %s may be missing", cli.When(uses.Since))
+		r.add("uses before %s may be missing", words.Time(uses.Since))
 	}
 	if len(uses.Silent) > 0 {
 		r.add("uses at %s are not known: there was no answer", strings.Join(uses.Silent, ", "))
@@ -69,7 +69,8 @@ func (r *UseReport) add(format string, args ...any) {
 
 func (r *UseReport) addUses(uses []api.LastUse, what string) {
 	for _, u := range uses[:min(len(uses), usesNamed)] {
-		r.add("%s@%d %s at %s by %s %s (%s, at %s)", r.Uses.Key, u.Version, what, cli.When(u.At), u.Role, u.Caller, u.Verb, u.Node)
+		r.add("%s@%d %s at %s by %s %s (%s, at %s)", r.Uses.Key, u.Version, what, words.Time(u.At), u.Role, u.Caller,
+			u.Verb, u.Node)
 	}
 	if more := len(uses) - usesNamed; more > 0 {
 		r.add("and %s before that: see nodectl key show %s -o json", words.Count(more, "other version"), r.Uses.Key)

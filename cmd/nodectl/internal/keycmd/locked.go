@@ -7,9 +7,9 @@ import (
 	"strconv"
 	"strings"
 
-	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/ceremonycmd"
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/cli"
 	"github.com/keycustodian/keycustodian/fsm"
+	"github.com/keycustodian/keycustodian/internal/describe"
 	"github.com/keycustodian/keycustodian/node/api"
 )
 
@@ -23,13 +23,13 @@ func warnOfOneClient(a *cli.App, name string, clients []string) {
 
 // warnIfLocked warns of a key that is not deleted, but that nobody can use, or not by its name.
 func warnIfLocked(a *cli.App, key api.Key) {
-	if !slices.ContainsFunc(key.Versions, ceremonycmd.IsKept) {
+	if !slices.ContainsFunc(key.Versions, describe.IsKept) {
 		return
 	}
 	if len(key.Clients) > 0 && len(key.AbsentClients) == len(key.Clients) {
 		a.Say("warning: nobody can use %s: its named clients are gone, or were never added. Name another one: nodectl key set %[1]s --client CLIENT", key.Name)
 	}
-	if !ceremonycmd.IsKept(key.Versions[len(key.Versions)-1]) {
+	if !describe.IsKept(key.Versions[len(key.Versions)-1]) {
 		a.Say("warning: the newest version of %s is deleted, so a use must name an older one until the key is rotated: nodectl key rotate %[1]s", key.Name)
 	}
 }
@@ -43,7 +43,8 @@ func EffectOnKey(ctx context.Context, ask func(ctx context.Context, route string
 	if err != nil || ask(ctx, api.KeyShow, api.KeyQuery{Key: ref}, &key) != nil {
 		return ""
 	}
-	if !slices.ContainsFunc(key.Versions, func(v api.KeyVersion) bool { return v.Number != uint32(number) && ceremonycmd.IsKept(v) }) {
+	if !slices.ContainsFunc(key.Versions,
+		func(v api.KeyVersion) bool { return v.Number != uint32(number) && describe.IsKept(v) }) {
 		return fmt.Sprintf("%s is the last version: without it %s cannot be rotated, and its name cannot be used for another key", ref, key.Name)
 	}
 	if uint32(number) != key.Newest {

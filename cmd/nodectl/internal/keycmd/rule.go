@@ -2,7 +2,6 @@ package keycmd
 
 import (
 	"context"
-	"errors"
 	"fmt"
 	"io"
 	"slices"
@@ -13,9 +12,13 @@ import (
 
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/ceremonycmd"
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/cli"
-	"github.com/keycustodian/keycustodian/fsm"
+	"github.com/keycustodian/keycustodian/internal/describe"
+	"github.com/keycustodian/keycustodian/internal/retry"
+	"github.com/keycustodian/keycustodian/internal/trust"
+	"github.com/keycustodian/keycustodian/internal/words"
 	"github.com/keycustodian/keycustodian/node/api"
 	"github.com/keycustodian/keycustodian/node/client"
+	"github.com/keycustodian/keycustodian/node/operator"
 )
 
 func keyRule(a *cli.App) *cobra.Command {
@@ -81,32 +84,7 @@ func changeRule(a *cli.App, c *cobra.Command, request api.KeyRuleRequest, f cere
 		return err
 	}
 	request.CeremonyTerms = f.Terms()
-	var want fsm.KeyRule
-	err := a.InSession(c, func(ctx context.Context, s *cli.Session) error {
-		set, err := ceremonycmd.PinnedOperators(ctx, s)
-		if err == nil && request.Approvals > 0 {
-			want, err = wantedRule(ctx, s, set, request)
-		}
-		if err == nil && want.Approvals > 0 && errors.Is(s.Call(ctx, api.KeyShow, api.KeyQuery{Key: request.Key}, nil), &api.Error{Code: api.CodeNotFound}) {
-			a.Say("note: there is no key %s yet: the rule holds for the key that gets this name", request.Key)
-		}
-		return err
-	})
-	if err != nil {
-		return err
-	}
-	for i, text := range request.Approvers {
-		request.Approvers[i], _, _ = strings.Cut(text, "=")
-	}
-	return ceremonycmd.RunCeremony(a, c, api.KeyRuleSet, request, f, func(_ *cli.Session, o *fsm.Open) error {
-		if err := ceremonycmd.WantKind(o, fsm.CeremonyKeyRule); err != nil {
-			return err
-		}
-		if got := o.Change.Rule; o.Change.Name != request.Key || !sameRule(got, want) {
-			return fmt.Errorf("the node proposes another rule than you asked for: %.200s for key %.128s", got, o.Change.Name)
-		}
-		return nil
-	})
+	return ceremonycmd.RunCeremony(a, c, f, (*operator.Operator).SetKeyRule, request)
 }
 
 // ruleText is "2 of alice, bob, carol".
@@ -135,8 +113,12 @@ func ruleList(a *cli.App) *cobra.Command {
 		RunE: func(c *cobra.Command, _ []string) error {
 			ctx, cancel := a.Context(c)
 			defer cancel()
-			var list api.KeyRules
-			if err := cli.AllRules(ctx, a.Ask, &list); err != nil {
+			list, err := describe.AllRules(ctx, func(ctx context.Context, q api.KeyRuleQuery) (api.KeyRules, error) {
+				var page api.KeyRules
+				err := a.Ask(ctx, api.KeyRuleList, q, &page)
+				return page, err
+			})
+			if err != nil {
 				return err
 			}
 			return a.Show(list, func(w io.Writer) {
@@ -176,7 +158,7 @@ log. Look at this after a rule was set, a key was created or rotated, or a node 
 				for _, o := range rule.Approvers {
 					cli.Row(w, "  approver", o.Name+" "+o.Fingerprint)
 				}
-				cli.Row(w, "own requests", ceremonycmd.OwnRequestText(rule.ExcludesAsker))
+				cli.Row(w, "own requests", describe.OwnRequest(rule.ExcludesAsker))
 				if len(rule.Clients) > 0 {
 					cli.Row(w, "operators", "must approve too: to enable, delete or export the key, and to change the rule")
 				}
@@ -223,18 +205,19 @@ func requestUses(ctx context.Context, s *cli.Session, request api.KeyUsesRequest
 	}
 	id, err := cli.ParseRequestID(c.ID)
 	if err != nil {
-		return cli.ErrAnotherCeremony
+		return trust.ErrAnotherCeremony
 	}
 	ctx = client.WithRequestID(ctx, id)
-	s.App.Say("ceremony %s is %s, until %s: approvers run nodectl ceremony approve %[1]s", c.ID, c.State, cli.When(c.ExpiresAt))
+	s.App.Say("ceremony %s is %s, until %s: approvers run nodectl ceremony approve %[1]s", c.ID, c.State,
+		words.Time(c.ExpiresAt))
 	line := s.App.ProgressLine()
 	for wait && c.State == api.CeremonyOpen {
 		line.Show(fmt.Sprintf("waiting for approvals, %d of %d", len(c.Approvals), c.Needed))
-		err := cli.Pause(ctx, time.Second)
+		err := retry.Pause(ctx, time.Second)
 		if err == nil {
 			err = s.Wait(ctx, api.KeyUses, request, &c)
 		}
-		if err != nil && (!cli.Passing(err) || time.Now().After(c.ExpiresAt)) {
+		if err != nil && (!retry.IsTransient(err) || time.Now().After(c.ExpiresAt)) {
 			line.End()
 			return cli.Hint("the ceremony goes on without you", err)
 		}

@@ -63,5 +63,6 @@ func scheduleText(key api.Key) string {
 	if key.RotateAt == nil {
 		return ""
 	}
-	return fmt.Sprintf("every %s, next at %s", words.Duration(time.Duration(key.RotateEverySeconds)*time.Second), cli.When(*key.RotateAt))
+	return fmt.Sprintf("every %s, next at %s", words.Duration(time.Duration(key.RotateEverySeconds)*time.Second),
+		words.Time(*key.RotateAt))
 }

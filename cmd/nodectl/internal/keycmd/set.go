@@ -10,10 +10,9 @@ import (
 
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/ceremonycmd"
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/cli"
-	"github.com/keycustodian/keycustodian/dkek"
-	"github.com/keycustodian/keycustodian/fsm"
 	"github.com/keycustodian/keycustodian/node/api"
 	"github.com/keycustodian/keycustodian/node/client"
+	"github.com/keycustodian/keycustodian/node/operator"
 )
 
 func keySet(a *cli.App) *cobra.Command {
@@ -50,7 +49,7 @@ the command asks you to confirm its fingerprint, or needs --yes.`,
 			if err := a.InSession(c, func(ctx context.Context, s *cli.Session) error { return resolveClients(ctx, s, &request) }); err != nil {
 				return err
 			}
-			return ceremonycmd.RunCeremony(a, c, api.KeySet, request, f, func(_ *cli.Session, o *fsm.Open) error { return checkPolicyChange(o, request) })
+			return ceremonycmd.RunCeremony(a, c, f, (*operator.Operator).SetKeyPolicy, request)
 		},
 	}
 	flags := c.Flags()
@@ -75,7 +74,8 @@ func resolveClients(ctx context.Context, s *cli.Session, request *api.KeySetRequ
 			if slices.Contains(given, found) {
 				continue
 			}
-			if err := s.App.Confirm(ctx, fmt.Sprintf("key %s can then be used by %s", request.Key, ceremonycmd.CallerOf(ctx, s, found))); err != nil {
+			if err := s.App.Confirm(ctx,
+				fmt.Sprintf("key %s can then be used by %s", request.Key, s.Trust().CallerOf(ctx, found))); err != nil {
 				return err
 			}
 		}
@@ -102,27 +102,4 @@ func findNamedClient(ctx context.Context, s *cli.Session, text string) (string, 
 		return "", err
 	}
 	return found[0], nil
-}
-
-// checkPolicyChange returns an error unless an Open makes just the change of a request. The former policy in it
-// is the node's word, but the state refuses the change if that is wrong.
-func checkPolicyChange(o *fsm.Open, request api.KeySetRequest) error {
-	if err := ceremonycmd.WantKind(o, fsm.CeremonyKeyPolicy); err != nil {
-		return err
-	}
-	var malformed error
-	parse := func(texts []string) (all []dkek.Fingerprint) {
-		for _, text := range texts {
-			f, err := client.ParseFingerprint(text) // it may come from a node
-			all, malformed = append(all, dkek.Fingerprint(f)), errors.Join(malformed, err)
-		}
-		return all
-	}
-	edit := fsm.KeyPolicyEdit{Copies: request.Copies, AnyClient: request.AnyClient,
-		Clients: parse(request.Clients), AddClients: parse(request.AddClients), RemoveClients: parse(request.RemoveClients)}
-	want, err := edit.Apply(o.KeyPolicy.Before)
-	if malformed != nil || err != nil || o.KeyPolicy.Name != request.Key || !want.Equal(o.KeyPolicy.After) {
-		return fmt.Errorf("the node proposes another change than you asked for, of key %s", o.KeyPolicy.Name)
-	}
-	return nil
 }

@@ -17,6 +17,7 @@ import (
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/service"
 	"github.com/keycustodian/keycustodian/hsm"
 	"github.com/keycustodian/keycustodian/hsm/applet"
+	"github.com/keycustodian/keycustodian/internal/retry"
 )
 
 // redial is how long an emulated card waits before it connects to its reader again.
@@ -107,7 +108,7 @@ func plug(ctx context.Context, a *cli.App, card *applet.Card, reader string) err
 		default:
 			line.Show("the reader at " + reader + " closed the connection: connecting again")
 		}
-		if cli.Pause(ctx, redial) != nil {
+		if retry.Pause(ctx, redial) != nil {
 			continue // shows how the connection ended
 		}
 	}

@@ -13,6 +13,7 @@ import (
 
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/cli"
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/proctest"
+	"github.com/keycustodian/keycustodian/internal/retry"
 )
 
 // overheard is the output of a command while it runs.
@@ -115,7 +116,7 @@ func TestEmulateBeforeReader(t *testing.T) {
 		if time.Now().After(deadline) {
 			t.Fatalf("it said %s", said)
 		}
-		if err := cli.Pause(ctx, 5*time.Millisecond); err != nil {
+		if err := retry.Pause(ctx, 5*time.Millisecond); err != nil {
 			t.Fatal(err)
 		}
 	}

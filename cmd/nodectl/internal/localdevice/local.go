@@ -15,6 +15,7 @@ import (
 	"github.com/keycustodian/keycustodian/hsm"
 	"github.com/keycustodian/keycustodian/hsm/drivers"
 	"github.com/keycustodian/keycustodian/internal/devicekind"
+	"github.com/keycustodian/keycustodian/internal/hints"
 	"github.com/keycustodian/keycustodian/internal/secret"
 )
 
@@ -127,7 +128,7 @@ func (l *Local) seal(ctx context.Context) (*secret.Bytes, error) {
 
 // WithHint adds the device's name and a hint to an error.
 func (l *Local) WithHint(err error) error {
-	var known *cli.Hinted
+	var known *hints.Error
 	var device *hsm.Error
 	if errors.As(err, &known) {
 		return err

@@ -6,13 +6,13 @@ import (
 
 	"github.com/spf13/cobra"
 
-	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/ceremonycmd"
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/cli"
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/clustercmd"
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/devicecmd"
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/dkekcmd"
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/keycmd"
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/localdevice"
+	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/operatorcmd"
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/proctest"
 )
 
@@ -25,7 +25,7 @@ func TestMain(m *testing.M) {
 func commands(machine *localdevice.Surroundings) func(*cli.App, *cobra.Command) {
 	return func(a *cli.App, root *cobra.Command) {
 		root.AddCommand(devicecmd.Command(a, machine),
-			ceremonycmd.OperatorCommand(a), clustercmd.Command(a), dkekcmd.Command(a), keycmd.KeyCommand(a))
+			operatorcmd.Command(a), clustercmd.Command(a), dkekcmd.Command(a), keycmd.KeyCommand(a))
 	}
 }
 

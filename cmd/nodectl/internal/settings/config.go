@@ -19,6 +19,7 @@ import (
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/cli"
 	"github.com/keycustodian/keycustodian/fsm"
 	"github.com/keycustodian/keycustodian/hsm/drivers"
+	"github.com/keycustodian/keycustodian/internal/hints"
 	"github.com/keycustodian/keycustodian/internal/secret"
 	"github.com/keycustodian/keycustodian/internal/textfile"
 )
@@ -121,7 +122,7 @@ func (c *Config) Load(ctx context.Context, command *cobra.Command, getenv func(s
 			return err
 		}
 		if file, err = c.Parse(content); err != nil {
-			var known *cli.Hinted
+			var known *hints.Error
 			if errors.As(err, &known) {
 				hint = known.Hint
 			}

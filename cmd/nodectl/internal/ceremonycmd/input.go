@@ -1,0 +1,132 @@
+package ceremonycmd
+
+import (
+	"bytes"
+	"context"
+	"crypto"
+	"errors"
+	"fmt"
+	"io"
+	"os"
+	"slices"
+
+	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/cli"
+	"github.com/keycustodian/keycustodian/fsm"
+	"github.com/keycustodian/keycustodian/internal/textfile"
+	"github.com/keycustodian/keycustodian/internal/tobesigned"
+	"github.com/keycustodian/keycustodian/node/api"
+	"github.com/keycustodian/keycustodian/node/operator"
+)
+
+// showInput prints the input apart from the rest of a ceremony, with its digest last.
+func showInput(a *cli.App, out io.Writer, in *operator.Input) error {
+	if in == nil {
+		return nil
+	}
+	fmt.Fprintln(out)
+	return a.Print(out, func(w io.Writer) {
+		if in.Missing != "" {
+			cli.Row(w, "TO BE SIGNED", "NOT SHOWN: "+in.Missing)
+		}
+		if in.Message != nil {
+			cli.Row(w, "TO BE SIGNED", in.Title)
+		}
+		for _, line := range in.Lines {
+			mark := "  "
+			if line.Warning {
+				mark = "! "
+			}
+			cli.Row(w, mark+line.Label, line.Text)
+		}
+		if in.Message != nil {
+			cli.Row(w, "checked here", fmt.Sprintf("these %d bytes have the digest below; "+
+				"ceremony show --save FILE saves them", len(in.Message)))
+		}
+		cli.Row(w, "DIGEST TO COMPARE", in.Digest+" ("+in.Hash+")")
+	})
+}
+
+// saveInput writes the bytes to be signed into a file.
+func saveInput(r *operator.Review, path string) error {
+	if r.Refusal != nil {
+		return r.Refusal
+	}
+	in := r.Input
+	if in == nil || in.Message == nil {
+		return cli.Hint("ask the caller for them, and compare: nodectl ceremony approve ID --file FILE",
+			errors.New("this ceremony has no bytes to save"))
+	}
+	return os.WriteFile(path, in.Message, 0o600)
+}
+
+// compareFile returns an error unless a file is the one input that a ceremony permits. If the file has the
+// bytes to be signed, in describes them afterwards.
+func compareFile(ctx context.Context, a *cli.App, o *fsm.Open, in *operator.Input, path string) error {
+	if in == nil {
+		return cli.Hint("nothing was signed; leave out --file only if you approve what is shown above",
+			errors.New("this ceremony names no input that a file could be compared with"))
+	}
+	hash, err := api.HashNamed(in.Hash)
+	if err != nil {
+		return err
+	}
+	var content tobesigned.Recorder
+	digest, err := digestOf(ctx, a, path, o.Use.Action, hash, &content)
+	if err != nil {
+		return err
+	}
+	if o.Use.Action == fsm.ActionSign && slices.ContainsFunc(signedIn(content.Bytes()), in.Match) {
+		return nil
+	}
+	if !bytes.Equal(digest, o.Use.Input.Digest) {
+		return cli.Hint("nothing was signed: do not approve it, and ask the caller; to end it: "+
+			"nodectl ceremony deny "+o.Ceremony.String(),
+			fmt.Errorf("%s is not what was asked for: its %s would be %x", path, in.What, digest))
+	}
+	if in.Missing != "" {
+		in.Missing = fmt.Sprintf("your file has this digest, and more than %d KiB or nothing in it",
+			api.MaxAttached>>10)
+	}
+	return nil
+}
+
+// signedIn returns what may be signed of a file: all of it, and the signed part of its one certificate, CRL or
+// request. Of several in one file, a person might read another than the one that fits.
+func signedIn(content []byte) (messages [][]byte) {
+	if len(content) == 0 {
+		return nil
+	}
+	whole := content
+	if file, err := textfile.Blocks(bytes.Clone(content)); err == nil && len(file.Blocks) == 1 {
+		whole = file.Blocks[0].Bytes
+	}
+	if part, ok := tobesigned.SignedPart(whole); ok {
+		return [][]byte{content, part}
+	}
+	return [][]byte{content}
+}
+
+// digestOf hashes a file as the command for an action reads it. A message is also written to kept.
+func digestOf(
+	ctx context.Context, a *cli.App, path string, action fsm.KeyAction, hash crypto.Hash, kept io.Writer,
+) ([]byte, error) {
+	var content []byte
+	var err error
+	digest := hash.New()
+	switch action {
+	case fsm.ActionDerive:
+		_, content, err = a.ReadPublic(ctx, path, "give the peer's public key")
+	case fsm.ActionDecrypt:
+		content, err = a.ReadIn(ctx, path, api.MaxCiphertext, "give the ciphertext")
+		if decoded := textfile.Encoded(content, "ciphertext"); len(decoded) > 0 {
+			content = decoded[0]
+		}
+	default:
+		return cli.FromInput(ctx, a, path, func(r io.Reader) ([]byte, error) {
+			_, err := io.Copy(io.MultiWriter(digest, kept), r)
+			return digest.Sum(nil), err
+		})
+	}
+	digest.Write(content)
+	return digest.Sum(nil), err
+}

@@ -1,0 +1,63 @@
+package cli
+
+import (
+	"context"
+
+	"github.com/keycustodian/keycustodian/internal/trust"
+	"github.com/keycustodian/keycustodian/node/operator"
+)
+
+// Trust returns the guard of the session's cluster file.
+func (s *Session) Trust() *trust.Store {
+	if a := s.App; s.trust == nil {
+		s.trust = &trust.Store{
+			Client: s.Client, File: s.File, Path: a.ClusterPath(), Say: a.Say, Busy: a.Busy,
+			Note: func(format string, args ...any) { a.Say("note: "+format, args...) },
+		}
+	}
+	return s.trust
+}
+
+// Operator returns an Operator that acts in this session, and prints its events on stderr.
+func (s *Session) Operator() *operator.Operator { return operator.New(s.OperatorConfig()) }
+
+// OperatorConfig is the configuration of [Session.Operator].
+func (s *Session) OperatorConfig() operator.Config {
+	return operator.Config{
+		Client: s.Client, LoadSigner: s.OperatorKey, Cluster: s.File, Path: s.App.ClusterPath(),
+		Notify: s.App.eventPrinter(), Confirm: s.App.answer,
+	}
+}
+
+func (a *App) answer(ctx context.Context, q operator.Question) error {
+	if q.Topic == operator.TopicNewMembers { // nodectl marks them in reviews and notes, and goes on
+		return nil
+	}
+	return a.Confirm(ctx, q.Text)
+}
+
+func (a *App) eventPrinter() func(operator.Event) {
+	line := a.ProgressLine()
+	var endBusy func()
+	return func(e operator.Event) {
+		if endBusy != nil {
+			endBusy()
+			endBusy = nil
+		}
+		switch e.Kind {
+		case operator.EventBusy:
+			if !a.Approval.Wait { // that shows its own progress
+				endBusy = a.Busy(e.Text)
+			}
+		case operator.EventProgress:
+			line.Show(e.Text)
+		case operator.EventIdle:
+			line.End()
+			line = a.ProgressLine()
+		case operator.EventInfo:
+			a.Say("%s", e.Text)
+		default:
+			a.Say("%s: %s", e.Kind, e.Text)
+		}
+	}
+}

@@ -1,0 +1,83 @@
+package operatorcmd
+
+import (
+	"context"
+	"io"
+
+	"github.com/spf13/cobra"
+
+	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/ceremonycmd"
+	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/cli"
+	"github.com/keycustodian/keycustodian/fsm"
+	"github.com/keycustodian/keycustodian/internal/describe"
+	"github.com/keycustodian/keycustodian/internal/trust"
+	"github.com/keycustodian/keycustodian/node/api"
+)
+
+// govern runs a govern ceremony. change, if not nil, edits the policy in force.
+func govern(
+	a *cli.App, c *cobra.Command, request api.GovernRequest, f ceremonycmd.CeremonyFlags, change func(*api.Policy,
+	)) error {
+	if err := f.Validate(); err != nil {
+		return err
+	}
+	return a.InSession(c, func(ctx context.Context, s *cli.Session) error {
+		set, err := s.Trust().Operators(ctx)
+		if err != nil {
+			return err
+		}
+		request.Number = set.Number
+		if change != nil {
+			request.Policy = new(api.Policy)
+			if err := s.Call(ctx, api.PolicyShow, nil, request.Policy); err != nil {
+				return err
+			}
+			change(request.Policy)
+		}
+		op := f.Operator(s)
+		ceremony, err := op.Govern(ctx, request)
+		if err == nil && f.Waits() {
+			ceremony, err = op.Wait(ctx, ceremony)
+		}
+		if err != nil {
+			return err
+		}
+		sayLeftBehind(ctx, s, set, ceremony)
+		return a.Show(ceremony, func(w io.Writer) { cli.Row(w, ceremony.ID) })
+	})
+}
+
+// sayLeftBehind lists what operators have left behind, if a ceremony has removed any from set.
+func sayLeftBehind(ctx context.Context, s *cli.Session, set fsm.OperatorSet, c api.Ceremony) {
+	o, err := fsm.ParseOpen(c.Open)
+	if err != nil || o.Proposal == nil || c.State != api.CeremonyDone {
+		return
+	}
+	rows := describe.LeftBy(ctx, s.Client, describe.RemovedBy(set, o))
+	for _, row := range rows {
+		s.App.Say("%s: %s", row[0], row[1])
+	}
+	if len(rows) > 0 {
+		s.App.Say("the removal is done: undo what you do not want, " +
+			"and let the other clients and deletions stand with nodectl operator accept")
+	}
+}
+
+func operatorPin(a *cli.App) *cobra.Command {
+	return &cobra.Command{
+		Use: "pin", Short: "verify the changes of the operator set since the pinned one, and pin the newest",
+		Args:    cobra.NoArgs,
+		Example: `  nodectl operator pin`,
+		Long: `Follows the signed changes of the operator set from the one in the cluster file,
+and writes the newest there. Commands that need it do the same by themselves.`,
+		RunE: func(c *cobra.Command, _ []string) error {
+			return a.InSession(c, func(ctx context.Context, s *cli.Session) error {
+				set, err := s.Trust().Operators(ctx)
+				if err != nil {
+					return err
+				}
+				return a.Done(trust.SetToWire(set), "pinned operator set %d: digest %s", set.Number, set.Digest())
+			})
+		},
+	}
+}

@@ -1,0 +1,85 @@
+package operatorcmd
+
+import (
+	"context"
+	"io"
+
+	"github.com/spf13/cobra"
+
+	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/cli"
+	"github.com/keycustodian/keycustodian/internal/describe"
+	"github.com/keycustodian/keycustodian/internal/hints"
+	"github.com/keycustodian/keycustodian/node/api"
+)
+
+func operatorMade(a *cli.App) *cobra.Command {
+	return &cobra.Command{
+		Use:   "made [NAME|FINGERPRINT]",
+		Short: "list what an operator made or changed, and is still in effect",
+		Long: `Lists what an operator has made or accepted, and is still there: clients, join
+tokens, pending deletions, and members that joined by that operator's tokens.
+It also lists the other lasting changes by the operator and by those clients, such
+as schedules, imports, certificates, limits and disabled keys, from the newest
+10,000 audit records. Without a name it lists those of all former operators.`,
+		Example: `  nodectl operator made carol
+  nodectl operator made`,
+		Args: cobra.MaximumNArgs(1),
+		RunE: func(c *cobra.Command, args []string) error {
+			var query api.MadeQuery
+			if len(args) == 1 {
+				query.Operator = args[0]
+			}
+			return a.InSession(c, func(ctx context.Context, s *cli.Session) error {
+				var made api.Made
+				if err := s.Call(ctx, api.OperatorMade, query, &made); err != nil {
+					return err
+				}
+				for _, note := range describe.MadeGaps(made) {
+					defer a.Say("note: %s", note)
+				}
+				return a.Show(made, func(w io.Writer) {
+					cli.Head(w, "KIND", "NAME", "DETAILS")
+					for _, item := range describe.MadeItems(made, api.MaxPage) {
+						cli.Row(w, item.Kind, item.Name, item.Details)
+					}
+				})
+			})
+		},
+	}
+}
+
+func operatorAccept(a *cli.App) *cobra.Command {
+	var request api.AcceptRequest
+	c := &cobra.Command{
+		Use:   "accept --client NAME | --deletion KEY",
+		Short: "let a former operator's client or pending deletion stand",
+		Long: `Lets a client or a pending deletion of a former operator stand, in your name, so
+that cluster status no longer warns of it. The client keeps its rights, and the
+key is destroyed when its wait is over. To undo them instead, use nodectl client
+remove or nodectl key undelete.
+
+Accept a client only if the former operator cannot have its private key.`,
+		Example: `  nodectl operator accept --client app
+  nodectl operator accept --deletion db/old@1`,
+		Args: cobra.NoArgs,
+		RunE: func(c *cobra.Command, _ []string) error {
+			if (request.Client == "") == (request.Deletion == "") {
+				return cli.Usage("operator accept wants either --client or --deletion")
+			}
+			return a.InSession(c, func(ctx context.Context, s *cli.Session) error {
+				var ack api.Ack
+				if err := s.Call(ctx, api.OperatorAccept, request, &ack); err != nil {
+					return hints.ForCode(api.CodeWrongState, "nodectl operator made lists what is left to accept", err)
+				}
+				if request.Client != "" {
+					return a.Done(ack, "accepted client %s: it keeps its rights", request.Client)
+				}
+				return a.Done(ack, "accepted the deletion of %s: it is destroyed when its wait is over",
+					request.Deletion)
+			})
+		},
+	}
+	c.Flags().StringVar(&request.Client, "client", "", "`NAME` or fingerprint of the client")
+	c.Flags().StringVar(&request.Deletion, "deletion", "", "`KEY` or KEY@VERSION whose deletion goes on")
+	return c
+}

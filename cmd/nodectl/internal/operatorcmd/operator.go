@@ -1,0 +1,160 @@
+// Package operatorcmd is nodectl operator: who approves ceremonies, and the policy.
+package operatorcmd
+
+import (
+	"cmp"
+	"context"
+	"io"
+
+	"github.com/spf13/cobra"
+
+	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/ceremonycmd"
+	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/cli"
+	"github.com/keycustodian/keycustodian/node/api"
+	"github.com/keycustodian/keycustodian/node/client"
+)
+
+// Command returns nodectl operator.
+func Command(a *cli.App) *cobra.Command {
+	return cli.Noun("operator", "who approves ceremonies",
+		operatorNew(a), operatorAdd(a), operatorRemove(a), operatorList(a), operatorPolicy(a), operatorPin(a),
+		operatorSign(a),
+		operatorMade(a), a.Repeats(operatorAccept(a)))
+}
+
+func operatorNew(a *cli.App) *cobra.Command {
+	return a.NewKeyCommand("operator", "make a key for an operator", "nodectl cluster init or nodectl operator add",
+		`  nodectl operator new --out alice.pem
+  nodectl operator new --out bob.pem --name bob --passphrase prompt
+  nodectl operator new --out carol.pem --passphrase-file /run/secrets/carol`)
+}
+
+// readOperator reads an operator's .pub file.
+func readOperator(ctx context.Context, a *cli.App, path, given string) (api.OperatorKey, error) {
+	name, spki, err := a.ReadPublic(ctx, path, cli.PublicKeyHint)
+	if err != nil {
+		return api.OperatorKey{}, err
+	}
+	name = cmp.Or(given, name, cli.NameOf(path))
+	if err := cli.CheckName(name); err != nil {
+		return api.OperatorKey{}, err
+	}
+	fingerprint, err := spkiFingerprint(spki)
+	if err != nil {
+		return api.OperatorKey{}, err
+	}
+	return api.OperatorKey{Name: name, Public: spki, Fingerprint: fingerprint.String()}, nil
+}
+
+// ReadOperators reads operators' .pub files. If two of them are the same operator or have the
+// same name, its error names both files.
+func ReadOperators(ctx context.Context, a *cli.App, paths []string) ([]api.OperatorKey, error) {
+	var list []api.OperatorKey
+	for i, path := range paths {
+		operator, err := readOperator(ctx, a, path, "")
+		if err != nil {
+			return nil, err
+		}
+		for j, other := range list {
+			if other.Fingerprint == operator.Fingerprint {
+				return nil, cli.Hint("leave "+path+" out: each operator counts once",
+					cli.Usage("%s and %s are the same operator", paths[j], path))
+			}
+			if other.Name == operator.Name {
+				return nil, cli.Hint("change the name in the first line of "+paths[i],
+					cli.Usage("%s and %s are both called %s", paths[j], path, operator.Name))
+			}
+		}
+		list = append(list, operator)
+	}
+	return list, nil
+}
+
+func operatorAdd(a *cli.App) *cobra.Command {
+	var name string
+	var approvals int
+	var f ceremonycmd.CeremonyFlags
+	c := &cobra.Command{
+		Use:   "add FILE.pub...",
+		Short: "open a govern ceremony that adds operators",
+		Example: `  nodectl operator add bob.pem.pub
+  nodectl operator add bob.pem.pub carol.pem.pub --approvals 2`,
+		Args: cobra.MinimumNArgs(1),
+		RunE: func(c *cobra.Command, args []string) error {
+			ctx, cancel := a.Context(c)
+			defer cancel()
+			if name != "" && len(args) > 1 {
+				return cli.Usage("--name is for one file")
+			}
+			request := api.GovernRequest{Approvals: approvals, CeremonyTerms: f.Terms()}
+			for _, path := range args {
+				operator, err := readOperator(ctx, a, path, name)
+				if err != nil {
+					return err
+				}
+				request.Add = append(request.Add, operator)
+			}
+			return govern(a, c, request, f, nil)
+		},
+	}
+	c.Flags().StringVar(&name, "name", "", "`NAME` of the operator; else the one in the file, or the file's")
+	c.Flags().IntVar(&approvals, "approvals", 0, "new `NUMBER` of approvals that a ceremony needs; 0 keeps it")
+	f.Add(c)
+	return a.Lasting(c)
+}
+
+func operatorRemove(a *cli.App) *cobra.Command {
+	var approvals int
+	var f ceremonycmd.CeremonyFlags
+	c := &cobra.Command{
+		Use:   "remove NAME|FINGERPRINT...",
+		Short: "open a govern ceremony that removes operators",
+		Long: `Opens a ceremony that removes operators. A denial does not end it while enough
+other operators can still approve it, so nobody can block their own removal alone
+unless all must approve.
+
+A removed operator no longer counts as an approver of a key. So first change the
+rules that name this operator (nodectl key rule list).
+
+The operator's join tokens end with the removal. Clients, pending deletions and
+members stay: this command lists them, and so does nodectl operator made.`,
+		Example: `  nodectl operator remove bob --reason "left the company"`,
+		Args:    cobra.MinimumNArgs(1),
+		RunE: func(c *cobra.Command, args []string) error {
+			return govern(a, c, api.GovernRequest{Approvals: approvals, Remove: args, CeremonyTerms: f.Terms()}, f, nil)
+		},
+	}
+	c.Flags().IntVar(&approvals, "approvals", 0, "new `NUMBER` of approvals that a ceremony needs; 0 keeps it")
+	f.Add(c)
+	return a.Lasting(c)
+}
+
+func operatorList(a *cli.App) *cobra.Command {
+	return &cobra.Command{
+		Use: "list", Short: "list the operators and how many must approve", Args: cobra.NoArgs,
+		Example: `  nodectl operator list`,
+		RunE: func(c *cobra.Command, _ []string) error {
+			ctx, cancel := a.Context(c)
+			defer cancel()
+			var set api.OperatorSet
+			if err := a.Ask(ctx, api.OperatorList, nil, &set); err != nil {
+				return err
+			}
+			return a.Show(set, func(w io.Writer) {
+				cli.Head(w, "NAME", "FINGERPRINT")
+				for _, o := range set.Operators {
+					cli.Row(w, o.Name, o.Fingerprint)
+				}
+				a.Say("set %d: %d of %d must approve", set.Number, set.Approvals, len(set.Operators))
+			})
+		},
+	}
+}
+
+func spkiFingerprint(spki []byte) (client.Fingerprint, error) {
+	public, err := cli.ParseSPKI(spki)
+	if err != nil {
+		return client.Fingerprint{}, err
+	}
+	return client.KeyFingerprint(public)
+}

@@ -1,0 +1,132 @@
+package operatorcmd
+
+import (
+	"context"
+	"encoding/json"
+	"errors"
+	"fmt"
+	"io/fs"
+
+	"github.com/spf13/cobra"
+
+	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/cli"
+	"github.com/keycustodian/keycustodian/dkek"
+	"github.com/keycustodian/keycustodian/fsm"
+	"github.com/keycustodian/keycustodian/internal/textfile"
+	"github.com/keycustodian/keycustodian/internal/trust"
+	"github.com/keycustodian/keycustodian/node/client"
+)
+
+// signatureFile is an operator's signature over the statement of a plan.
+type signatureFile struct {
+	Operator  string `json:"operator"` // fingerprint
+	Signature []byte `json:"signature"`
+}
+
+func operatorSign(a *cli.App) *cobra.Command {
+	var out string
+	c := &cobra.Command{
+		Use: "sign PLAN --out FILE", Short: "sign a plan to recover or restore the cluster, offline",
+		Long: `Shows what a plan of nodectl cluster recover or restore does, and signs it with
+the caller's key. It connects to no node: you can carry the plan and the signature
+to and from a machine without a network. It shows lost members by their names in
+the cluster file: make sure that none of them ever comes back. The other notes in
+the plan are the word of the node that made it.
+
+A plan to restore names its backup by a hash. Compare that with the hash that
+nodectl cluster backup inspect shows.`,
+		Example: `  nodectl operator sign plan.json --out alice.sig`,
+		Args:    cobra.ExactArgs(1),
+		RunE: func(c *cobra.Command, args []string) error {
+			ctx, cancel := a.Context(c)
+			defer cancel()
+			plan, statement, err := ReadPlan(ctx, a, args[0])
+			if err != nil {
+				return err
+			}
+			file, err := a.ClusterFile(ctx)
+			if err != nil && !errors.Is(err, fs.ErrNotExist) {
+				return err
+			}
+			if file != nil && file.Cluster.ID != statement.Cluster.String() {
+				return cli.Hint("name the cluster file of that cluster",
+					fmt.Errorf("the plan is for cluster %s, and the cluster file is of %s", statement.Cluster,
+						file.Cluster.ID))
+			}
+			nameOf := func(id string) string {
+				if file != nil {
+					for _, m := range file.Cluster.Members {
+						if m.ID == id {
+							return m.Name
+						}
+					}
+				}
+				return id
+			}
+			for _, note := range plan.Notes {
+				a.Say("reported by the node, unverified: %s", note)
+			}
+			a.Say("reason: %s", statement.Reason)
+			what := describePlan(statement, nameOf)
+			if a.Yes { // otherwise it is in the question
+				a.Say("the plan: %s", what)
+			}
+			if err := a.Confirm(ctx, what); err != nil {
+				return err
+			}
+			key, err := a.LoadKey(ctx)
+			if err != nil {
+				return err
+			}
+			var signed signatureFile
+			if signed.Operator, err = trust.SignerFingerprint(key); err != nil {
+				return err
+			}
+			if signed.Signature, err = trust.SignStatement(ctx, key, fsm.DomainRecover, plan.Statement,
+				a.Say); err != nil {
+				return err
+			}
+			content, err := json.MarshalIndent(signed, "", "  ")
+			if err != nil {
+				return err
+			}
+			if err := cli.WriteNew(out, append(content, '\n'), 0o644); err != nil {
+				return err
+			}
+			return a.Done(signed, "signed; wrote %s: take it to the node", out)
+		},
+	}
+	c.Flags().StringVar(&out, "out", "", "`FILE` for the signature; it must not be there yet")
+	c.MarkFlagRequired("out")
+	c.Flags().BoolVar(&a.Yes, "yes", false, "do not ask")
+	return c
+}
+
+// ReadSignatures reads files of operator sign. The node checks them.
+func ReadSignatures(ctx context.Context, a *cli.App, paths []string) ([]fsm.Approval, error) {
+	var approvals []fsm.Approval
+	for _, path := range paths {
+		content, err := a.ReadText(ctx, path, cli.MaxKeyFile,
+			"that is no signature: give a file that nodectl operator sign wrote")
+		if err != nil {
+			return nil, err
+		}
+		approval, err := ParseSignature(content)
+		if err != nil {
+			return nil, cli.Hint("it is what nodectl operator sign writes",
+				fmt.Errorf("%s is no signature: %w", path, err))
+		}
+		approvals = append(approvals, approval)
+	}
+	return approvals, nil
+}
+
+// ParseSignature reads a file that nodectl operator sign wrote. It does not verify the signature.
+func ParseSignature(content []byte) (fsm.Approval, error) {
+	var signed signatureFile
+	if err := textfile.JSON(content, &signed, false); err != nil {
+		return fsm.Approval{}, err
+	}
+	operator, err := client.ParseFingerprint(signed.Operator)
+	return fsm.Approval{Operator: dkek.Fingerprint(operator), Signature: signed.Signature}, err
+}

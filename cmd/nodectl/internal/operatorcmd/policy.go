@@ -1,0 +1,103 @@
+package operatorcmd
+
+import (
+	"io"
+	"slices"
+	"time"
+
+	"github.com/spf13/cobra"
+
+	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/ceremonycmd"
+	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/cli"
+	"github.com/keycustodian/keycustodian/internal/describe"
+	"github.com/keycustodian/keycustodian/node/api"
+)
+
+func operatorPolicy(a *cli.App) *cobra.Command {
+	var approvals int
+	var dualControl bool
+	var to api.Policy
+	var stale, wait time.Duration
+	var f ceremonycmd.CeremonyFlags
+	c := &cobra.Command{
+		Use:   "policy",
+		Short: "show the policy, or open a govern ceremony that changes it",
+		Long: `Without a change it shows the policy, which applies to keys and sharings that have
+no settings of their own. With a change it opens a govern ceremony; settings that
+are not named stay.
+
+With --dual-control, as many operators as a ceremony needs must approve a new client
+or more rights for one, a join token, a deletion sooner than the policy's wait, a
+looser limit, a wipe, and the deletion of an object that is kept aside. Turning it on
+ends all join tokens, and gives pending deletions the policy's whole wait.`,
+		Example: `  nodectl operator policy
+  nodectl operator policy --copies 2 --reason "two devices before a key counts"
+  nodectl operator policy --legacy rsa-1024 --delete-after 30d
+  nodectl operator policy --approvals 2
+  nodectl operator policy --dual-control`,
+		Args: cobra.NoArgs,
+	}
+	flags := c.Flags()
+	flags.IntVar(&approvals, "approvals", 0, "new `NUMBER` of approvals that a ceremony needs; 0 keeps it")
+	flags.IntVar(&to.Copies, "copies", 0, "how `MANY` devices hold a key before it is acknowledged; 1 at first")
+	cli.SecondsVar(flags, &stale, "stale-for", 0,
+		"`DURATION` for which a node without a quorum goes on using keys; 0s is not at all, 1h at first")
+	cli.SecondsVar(flags, &wait, "delete-after", 0,
+		"`DURATION` after which a deleted key is destroyed, unless key delete names another; 7d at first")
+	flags.IntVar(&to.Threshold, "threshold", 0,
+		"at least how `MANY` holders it takes to put the DKEK together, in later sharings; 0 is the majority")
+	flags.StringSliceVar(&to.Legacy, "legacy", nil,
+		"legacy `TYPES` that may be made: rsa-1024, ecdsa-p192; \"\" is none")
+	flags.BoolVar(&dualControl, "dual-control", false,
+		"let operators approve what gives rights or destroys; --dual-control=false turns it off")
+	f.Add(c)
+	c.RunE = func(c *cobra.Command, _ []string) error {
+		changes := map[string]func(*api.Policy){
+			"copies":       func(p *api.Policy) { p.Copies = to.Copies },
+			"stale-for":    func(p *api.Policy) { p.StaleForSeconds = int64(stale / time.Second) },
+			"delete-after": func(p *api.Policy) { p.DeleteAfterSeconds = int64(wait / time.Second) },
+			"threshold":    func(p *api.Policy) { p.Threshold = to.Threshold },
+			"dual-control": func(p *api.Policy) {
+				if dualControl || describe.HasDualControl(*p) { // a node of an earlier version refuses the field
+					p.DualControl = &dualControl
+				}
+			},
+			"legacy": func(p *api.Policy) {
+				p.Legacy = append([]string{}, to.Legacy...)
+				slices.Sort(p.Legacy)
+				p.Legacy = slices.Compact(p.Legacy)
+			},
+		}
+		for name := range changes {
+			if !c.Flags().Changed(name) {
+				delete(changes, name)
+			}
+		}
+		if len(changes) == 0 && !c.Flags().Changed("approvals") {
+			return showPolicy(a, c)
+		}
+		return govern(a, c, api.GovernRequest{Approvals: approvals, CeremonyTerms: f.Terms()}, f, func(p *api.Policy) {
+			for _, change := range changes {
+				change(p)
+			}
+		})
+	}
+	return a.Lasting(c)
+}
+
+func showPolicy(a *cli.App, c *cobra.Command) error {
+	ctx, cancel := a.Context(c)
+	defer cancel()
+	var p api.Policy
+	if err := a.Ask(ctx, api.PolicyShow, nil, &p); err != nil {
+		return err
+	}
+	return a.Show(p, func(w io.Writer) {
+		cli.Row(w, "copies", p.Copies)
+		cli.Row(w, "stale for", describe.Seconds(p.StaleForSeconds))
+		cli.Row(w, "deletion after", describe.Seconds(p.DeleteAfterSeconds))
+		cli.Row(w, "threshold", describe.Threshold(p))
+		cli.Row(w, "legacy types", describe.Legacy(p))
+		cli.Row(w, "dual control", cli.YesNo(describe.HasDualControl(p)))
+	})
+}

@@ -1,0 +1,163 @@
+package describe
+
+import (
+	"context"
+	"fmt"
+	"slices"
+	"strings"
+
+	"github.com/keycustodian/keycustodian/fsm"
+	"github.com/keycustodian/keycustodian/node/api"
+	"github.com/keycustodian/keycustodian/node/client"
+)
+
+// AllRules reads all pages of the rules of keys.
+func AllRules(
+	ctx context.Context, readPage func(context.Context, api.KeyRuleQuery) (api.KeyRules, error),
+) (api.KeyRules, error) {
+	list := api.KeyRules{Rules: []api.KeyRule{}}
+	for query := (api.KeyRuleQuery{}); ; {
+		page, err := readPage(ctx, query)
+		if err != nil {
+			return list, err
+		}
+		list.Rules = append(list.Rules, page.Rules...)
+		if page.Next <= query.After { // also if a server repeats a page
+			return list, nil
+		}
+		query.After = page.Next
+	}
+}
+
+// ruleFromWire converts a rule from its form in the API.
+func ruleFromWire(wire api.KeyRule) fsm.KeyRule {
+	rule := fsm.KeyRule{Approvals: wire.Approvals, ExcludesAsker: wire.ExcludesAsker}
+	for _, o := range wire.Approvers {
+		if approver := (fsm.Operator{Name: o.Name, Public: o.Public}); slices.Contains(wire.Clients, o.Name) {
+			rule.Clients = append(rule.Clients, approver)
+		} else {
+			rule.Approvers = append(rule.Approvers, approver)
+		}
+	}
+	return rule
+}
+
+// Stranded says which keys would have too few approvers, or lose a named client, if operators replaced those of
+// set, as a node reports it. A node of an earlier version has no rules.
+func Stranded(ctx context.Context, c *client.Client, set fsm.OperatorSet, operators []fsm.Operator) []string {
+	list, err := AllRules(ctx, c.KeyRuleList)
+	if err != nil {
+		return nil
+	}
+	warnings := strandedRules(list.Rules, operators)
+	for _, o := range set.Operators {
+		if _, stays := (fsm.OperatorSet{Operators: operators}).Find(o.Fingerprint()); !stays {
+			warnings = append(warnings, KeysNaming(ctx, c, o.Name, o.Fingerprint().String())...)
+		}
+	}
+	return warnings
+}
+
+// StrandedWithout says which keys have too few approvers since a client was removed, which is given by its
+// name or fingerprint.
+func StrandedWithout(ctx context.Context, c *client.Client, client string) (warnings []string) {
+	list, err := AllRules(ctx, c.KeyRuleList)
+	if err != nil {
+		return nil
+	}
+	for _, wire := range list.Rules {
+		rule := ruleFromWire(wire)
+		i := slices.IndexFunc(rule.Clients,
+			func(o fsm.Operator) bool { return o.Name == client || o.Fingerprint().String() == client })
+		if i < 0 {
+			continue
+		}
+		name := rule.Clients[i].Name
+		switch left := len(wire.Approvers) - len(wire.Former); {
+		case left < rule.Approvals:
+			warnings = append(warnings, fmt.Sprintf("key %s needs %s, and can neither be used nor get another rule "+
+				"until enough of them are added again, "+
+				"with the same keys: nodectl client add --role approver", wire.Key, rule))
+		case left == rule.Approvals:
+			warnings = append(warnings, fmt.Sprintf("key %s needs %s, and now all who are left: "+
+				"replace %s in its rule (nodectl key rule set)", wire.Key, rule, name))
+		default:
+			warnings = append(warnings, fmt.Sprintf("the rule of key %s still names %s: "+
+				"take that name out (nodectl key rule set)", wire.Key, name))
+		}
+	}
+	return warnings
+}
+
+func strandedRules(rules []api.KeyRule, operators []fsm.Operator) (warnings []string) {
+	set := fsm.OperatorSet{Operators: operators}
+	for _, wire := range rules {
+		rule := ruleFromWire(wire)
+		present := slices.DeleteFunc(slices.Clone(rule.Clients),
+			func(o fsm.Operator) bool { return slices.Contains(wire.Former, o.Name) })
+		present = append(present, rule.Among(set)...)
+		switch left := len(present); {
+		case left < rule.Approvals:
+			warnings = append(warnings,
+				fmt.Sprintf("key %s needs %s, and cannot be used afterwards: "+
+					"change its rule first (nodectl key rule set)", wire.Key, rule))
+		case rule.Spare(present, set) < 0:
+			warnings = append(warnings,
+				fmt.Sprintf("key %s needs %s, and afterwards no operator can use it or change its rule: "+
+					"change its rule first (nodectl key rule set)", wire.Key, rule))
+		case left == rule.Approvals && left < len(wire.Approvers)-len(wire.Former):
+			warnings = append(warnings, fmt.Sprintf("key %s needs %s, and afterwards all who are left: "+
+				"if one of them loses their key, nobody can use it or change its rule. "+
+				"Name more approvers (nodectl key rule set)", wire.Key, rule))
+		}
+	}
+	return warnings
+}
+
+// keysInWarning is how many keys a warning names.
+const keysInWarning = 5
+
+// KeysNaming returns warnings about the keys that name a client, operator or node which is removed, as a
+// node reports them. A node of an earlier release cannot list them.
+func KeysNaming(ctx context.Context, c *client.Client, name, fingerprint string) (warnings []string) {
+	if fingerprint == "" {
+		return nil
+	}
+	page, err := c.KeyList(ctx, api.KeyListQuery{Client: fingerprint, Limit: api.MaxPage})
+	if err != nil {
+		return nil
+	}
+	var locked, shared []string
+	for _, key := range page.Keys {
+		remains := func(client string) bool {
+			return client != fingerprint && !slices.Contains(key.AbsentClients, client)
+		}
+		switch {
+		case !slices.Contains(key.Clients, fingerprint), !slices.ContainsFunc(key.Versions, IsKept):
+		case slices.ContainsFunc(key.Clients, remains):
+			shared = append(shared, key.Name)
+		default:
+			locked = append(locked, key.Name)
+		}
+	}
+	first := func(keys []string) string { return strings.Join(keys[:min(len(keys), keysInWarning)], ", ") }
+	if locked != nil {
+		warnings = append(warnings,
+			fmt.Sprintf("without %s nobody can use key %s, until operators name another client: "+
+				"nodectl key set NAME --client CLIENT", name, first(locked)))
+	}
+	if shared != nil {
+		warnings = append(warnings,
+			fmt.Sprintf("%s is still a named client of key %s: nodectl key set NAME --remove-client %s",
+				name, first(shared), fingerprint))
+	}
+	if page.Next != "" || max(len(locked), len(shared)) > keysInWarning {
+		warnings = append(warnings, fmt.Sprintf("more keys name %s: nodectl key list --client %s", name, fingerprint))
+	}
+	return warnings
+}
+
+// IsKept reports whether a version is neither destroyed nor waits for that.
+func IsKept(v api.KeyVersion) bool {
+	return v.State == api.VersionEnabled || v.State == api.VersionDisabled
+}

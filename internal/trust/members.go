@@ -1,0 +1,120 @@
+package trust
+
+import (
+	"context"
+	"fmt"
+	"slices"
+	"strings"
+
+	"github.com/keycustodian/keycustodian/dkek"
+	"github.com/keycustodian/keycustodian/internal/clusterfile"
+	"github.com/keycustodian/keycustodian/internal/describe"
+	"github.com/keycustodian/keycustodian/internal/hints"
+	"github.com/keycustodian/keycustodian/internal/words"
+	"github.com/keycustodian/keycustodian/node/api"
+	"github.com/keycustodian/keycustodian/node/client"
+)
+
+// Members returns the members in the cluster file.
+func (s *Store) Members() []api.Endpoint {
+	if s.File == nil {
+		return nil
+	}
+	return s.File.Cluster.Members
+}
+
+// FindMember returns the member with this name or ID, or else the only one whose name or ID begins with text.
+// The beginning of an ID needs at least [api.ShortestID] characters.
+func FindMember(members []api.Endpoint, text string) (api.Endpoint, error) {
+	// A whole ID comes first and must be unique: a node could list another member with that ID as its name or ID.
+	var found []api.Endpoint
+	for _, fits := range []func(api.Endpoint) bool{
+		func(m api.Endpoint) bool { return m.ID == text },
+		func(m api.Endpoint) bool { return m.Name == text },
+		func(m api.Endpoint) bool {
+			return text != "" && strings.HasPrefix(m.Name, text) || len(text) >= api.ShortestID &&
+				strings.HasPrefix(m.ID, text)
+		},
+	} {
+		found = slices.DeleteFunc(slices.Clone(members), func(m api.Endpoint) bool { return !fits(m) })
+		if len(found) > 0 {
+			break
+		}
+	}
+	switch len(found) {
+	case 1:
+		return found[0], nil
+	case 0:
+		return api.Endpoint{}, hints.With("see nodectl cluster members", fmt.Errorf("no member is called %.80q", text))
+	}
+	return api.Endpoint{}, hints.With("give the whole name or ID",
+		fmt.Errorf("%.80q fits %d members", text, len(found)))
+}
+
+// CheckHolder compares a node's key with the one in the cluster file.
+func (s *Store) CheckHolder(h dkek.Holder) error {
+	if s.File == nil {
+		return nil
+	}
+	for _, m := range s.File.Cluster.Members {
+		if m.ID == h.Node.String() {
+			if m.Fingerprint != h.Fingerprint.String() {
+				return fmt.Errorf("node %s has the key %s in it, and %s in your cluster file",
+					m.Name, words.ShortID(h.Fingerprint.String()), words.ShortID(m.Fingerprint))
+			}
+			return nil
+		}
+	}
+	return fmt.Errorf("node %s is no member in your cluster file", h.Node)
+}
+
+// NewMembers returns the members of an operator's cluster file that only a node has vouched for.
+func (s *Store) NewMembers() []api.Endpoint {
+	if s.File == nil || s.File.Operators == nil {
+		return nil
+	}
+	return clusterfile.Without(s.Members(), s.readAccepted(s.File.Cluster))
+}
+
+// Accept records that the operator has checked these members.
+func (s *Store) Accept(members []api.Endpoint) error {
+	defer s.lock()()
+	stillNew := clusterfile.Without(s.NewMembers(), members)
+	return s.writeAccepted(clusterfile.Without(s.Members(), stillNew))
+}
+
+// saveAccepted writes the accepted members before the cluster file gets those of next. A member stays
+// accepted with a key that its accepted key has signed.
+func (s *Store) saveAccepted(ctx context.Context, file client.ClusterFile, next []api.Endpoint) error {
+	if file.Operators == nil {
+		return nil
+	}
+	return s.writeAccepted(s.Client.FollowKeys(ctx, s.readAccepted(file.Cluster), next))
+}
+
+func (s *Store) readAccepted(cluster api.Cluster) []api.Endpoint {
+	switch {
+	case s.Path != "":
+		return clusterfile.Accepted(s.Path, cluster)
+	case s.accepted == nil:
+		return cluster.Members
+	}
+	return s.accepted
+}
+
+func (s *Store) writeAccepted(members []api.Endpoint) error {
+	if s.Path != "" {
+		return clusterfile.WriteAccepted(s.Path, s.File.Cluster.ID, members)
+	}
+	s.accepted = append([]api.Endpoint{}, members...)
+	return nil
+}
+
+// NoteNew says how new members are accepted, if there are any.
+func (s *Store) NoteNew(members []api.Endpoint) {
+	if len(members) > 0 {
+		s.Note("you have not accepted %s yet: compare the keys with what cluster join printed on those machines, "+
+			"then run nodectl cluster accept",
+			describe.Names(members))
+	}
+}

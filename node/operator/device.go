@@ -1,0 +1,90 @@
+package operator
+
+import (
+	"cmp"
+	"context"
+	"errors"
+	"fmt"
+	"slices"
+	"strings"
+
+	"github.com/keycustodian/keycustodian/fsm"
+	"github.com/keycustodian/keycustodian/internal/trust"
+	"github.com/keycustodian/keycustodian/node/api"
+)
+
+// ReplaceDevice opens the ceremony that provisions the blank device of a member with the DKEK, and approves it.
+// With Replaces, the approval also covers the reshare that drops the share of that member.
+func (op *Operator) ReplaceDevice(ctx context.Context, q api.ReplaceRequest) (api.Ceremony, error) {
+	return op.open(ctx, func(fsm.OperatorSet) (intent, error) {
+		target, err := op.member(q.Node)
+		if err != nil {
+			return intent{}, err
+		}
+		var replaced api.Endpoint
+		if q.Replaces != "" {
+			if replaced, err = op.member(q.Replaces); err != nil {
+				return intent{}, err
+			}
+		}
+		q.Node, q.Replaces = target.ID, replaced.ID
+		check := func(o *fsm.Open) error {
+			return cmp.Or(checkRecipients(o, target), op.checkSuccessor(o, replaced))
+		}
+		send := sending(op.client.DeviceReplace, q)
+		return intent{kind: fsm.CeremonyProvision, terms: q.CeremonyTerms, send: send, check: check}, nil
+	})
+}
+
+// Drill opens the ceremony that verifies the shares and a sample of the wrapped keys on a scratch device, and
+// approves it.
+func (op *Operator) Drill(ctx context.Context, q api.DrillRequest) (api.Ceremony, error) {
+	return op.open(ctx, func(fsm.OperatorSet) (intent, error) {
+		check := func(*fsm.Open) error { return nil } // any member may be chosen
+		if q.Node != "" {
+			target, err := op.member(q.Node)
+			if err != nil {
+				return intent{}, err
+			}
+			q.Node, check = target.ID, func(o *fsm.Open) error { return checkRecipients(o, target) }
+		}
+		send := sending(op.client.DKEKDrill, q)
+		return intent{kind: fsm.CeremonyDrill, terms: q.CeremonyTerms, send: send, check: check}, nil
+	})
+}
+
+// checkSuccessor checks that only the reshare follows that drops replaced, and none if replaced is zero.
+func (op *Operator) checkSuccessor(o *fsm.Open, replaced api.Endpoint) error {
+	switch {
+	case replaced.ID == "" && o.Successor == nil:
+		return nil
+	case replaced.ID == "":
+		return errors.New("the node adds a reshare, which was not asked for")
+	case o.Successor == nil || o.Successor.Replaced.String() != replaced.ID:
+		return fmt.Errorf("the node does not add the reshare that drops %s", replaced.Name)
+	}
+	rest := slices.DeleteFunc(slices.Clone(op.trust.Members()), func(m api.Endpoint) bool {
+		return m.ID == replaced.ID
+	})
+	return checkHolders(o.Successor.Holders, o.Successor.Threshold, rest, 0)
+}
+
+// checkRecipients checks that only the targets are sent shares.
+func checkRecipients(o *fsm.Open, targets ...api.Endpoint) error {
+	recipients, err := trust.RecipientsOf(o)
+	if err != nil {
+		return err
+	}
+	var names []string
+	same := len(recipients) == len(targets)
+	for _, target := range targets {
+		names = append(names, target.Name)
+		same = same && slices.ContainsFunc(recipients, func(r *fsm.RecipientStatement) bool {
+			return r.Node.Node.String() == target.ID && r.Node.Fingerprint.String() == target.Fingerprint
+		})
+	}
+	if !same {
+		return fmt.Errorf("the node would send the shares to others than %s", strings.Join(names, " and "))
+	}
+	return nil
+}

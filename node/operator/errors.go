@@ -1,0 +1,39 @@
+package operator
+
+import (
+	"cmp"
+	"errors"
+	"fmt"
+
+	"github.com/keycustodian/keycustodian/internal/hints"
+	"github.com/keycustodian/keycustodian/internal/trust"
+	"github.com/keycustodian/keycustodian/node/api"
+)
+
+var (
+	// ErrInvalid matches the errors of requests that are wrong in themselves. Nothing was opened.
+	ErrInvalid = errors.New("invalid request")
+	// ErrNotConfirmed means that there was a [Question], and no [Config].Confirm to answer it.
+	ErrNotConfirmed = errors.New("not confirmed")
+	// ErrMemberGone means that a node's list lacks a pinned member. Nothing is approved until the member is listed
+	// again, or [Operator.RefreshMembers] drops it.
+	ErrMemberGone = trust.ErrMemberGone
+)
+
+// Hint returns what a person can do about an error of this package, or "" if nothing is known.
+func Hint(err error) string {
+	if hinted, ok := errors.AsType[*hints.Error](err); ok {
+		return hinted.Hint
+	}
+	if refusal, ok := errors.AsType[*api.Error](err); ok {
+		return cmp.Or(refusal.Hint, hints.Of(refusal.Code))
+	}
+	return ""
+}
+
+type invalidError struct{ error }
+
+func (e invalidError) Unwrap() []error { return []error{e.error, ErrInvalid} }
+
+// invalid returns an error that matches [ErrInvalid].
+func invalid(format string, args ...any) error { return invalidError{fmt.Errorf(format, args...)} }

@@ -1,0 +1,84 @@
+package operator
+
+import (
+	"context"
+	"fmt"
+	"slices"
+
+	"github.com/keycustodian/keycustodian/dkek"
+	"github.com/keycustodian/keycustodian/dkek/escrow"
+	"github.com/keycustodian/keycustodian/fsm"
+	"github.com/keycustodian/keycustodian/internal/words"
+	"github.com/keycustodian/keycustodian/node/api"
+)
+
+// Escrow opens the ceremony that deals shares of the DKEK to people, and approves it. Their files are written
+// afterwards, at the nodes.
+func (op *Operator) Escrow(ctx context.Context, q api.EscrowRequest) (api.Ceremony, error) {
+	return op.open(ctx, func(fsm.OperatorSet) (intent, error) {
+		q.People = slices.Clone(q.People)
+		for i, p := range q.People {
+			// A secret key may stand where the recipient should, and must not reach a node.
+			if err := escrow.CheckRecipient(dkek.Person{Name: p.Name, Recipient: p.Recipient}); err != nil {
+				return intent{}, invalid("person %d: %w", i+1, err)
+			}
+			if p.Node != "" {
+				writer, err := op.member(p.Node)
+				if err != nil {
+					return intent{}, err
+				}
+				q.People[i].Node = writer.ID
+			}
+		}
+		check := func(o *fsm.Open) error { return checkEscrow(o.Escrow, q) }
+		send := sending(op.client.DKEKEscrow, q)
+		return intent{kind: fsm.CeremonyEscrow, terms: q.CeremonyTerms, send: send, check: check}, nil
+	})
+}
+
+// checkEscrow checks that exactly the people of a request get shares.
+func checkEscrow(e *fsm.Escrow, request api.EscrowRequest) error {
+	if len(e.People) != len(request.People) || e.Plan.Threshold != request.Threshold {
+		return fmt.Errorf("the node deals to %d people with the threshold %d", len(e.People), e.Plan.Threshold)
+	}
+	for _, want := range request.People {
+		got, ok := e.Person(want.Name)
+		switch {
+		case !ok:
+			return fmt.Errorf("the node leaves %s without a share", want.Name)
+		case got.Recipient != want.Recipient:
+			return fmt.Errorf("the node encrypts the share of %s to %s", want.Name, got.Recipient)
+		case want.Node != "" && got.Writer.String() != want.Node:
+			return fmt.Errorf("the node lets another node write the file of %s", want.Name)
+		}
+	}
+	return nil
+}
+
+// ExportDKEK opens the ceremony that exports the DKEK as share files, and approves it. Each holder writes its file
+// afterwards.
+func (op *Operator) ExportDKEK(ctx context.Context, q api.ExportDKEKRequest) (api.Ceremony, error) {
+	return op.open(ctx, func(fsm.OperatorSet) (intent, error) {
+		holders, ids, err := op.members(q.Holders)
+		if err != nil {
+			return intent{}, err
+		}
+		q.Holders = ids
+		check := func(o *fsm.Open) error { return checkQuorum(o, holders) }
+		send := sending(op.client.DKEKExport, q)
+		return intent{kind: fsm.CeremonyExport, terms: q.CeremonyTerms, send: send, check: check}, nil
+	})
+}
+
+// checkQuorum checks that the holders which were named write the files of an export.
+func checkQuorum(o *fsm.Open, holders []api.Endpoint) error {
+	for _, m := range holders {
+		if !slices.ContainsFunc(o.Quorum, func(id dkek.NodeID) bool { return id.String() == m.ID }) {
+			return fmt.Errorf("the node leaves %s out", m.Name)
+		}
+	}
+	if holders != nil && len(o.Quorum) != len(holders) {
+		return fmt.Errorf("the node wants files of %s, not %d", words.Count(len(o.Quorum), "holder"), len(holders))
+	}
+	return nil
+}

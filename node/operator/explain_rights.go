@@ -1,0 +1,130 @@
+package operator
+
+import (
+	"cmp"
+	"context"
+	"fmt"
+	"strings"
+	"time"
+
+	"github.com/keycustodian/keycustodian/fsm"
+	"github.com/keycustodian/keycustodian/internal/describe"
+	"github.com/keycustodian/keycustodian/internal/words"
+	"github.com/keycustodian/keycustodian/node/api"
+)
+
+// explainProposal shows how the operators and the policy would change.
+func (x *explainer) explainProposal(ctx context.Context) {
+	set, p := x.set, x.open.Proposal
+	x.row("approvals needed", fmt.Sprintf("%d, now %d", p.Approvals, set.Approvals))
+	next := fsm.OperatorSet{Operators: p.Operators}
+	for _, operator := range p.Operators {
+		text := operator.Name + " " + operator.Fingerprint().String()
+		if _, there := set.Find(operator.Fingerprint()); there {
+			x.detail("stays", text)
+		} else {
+			x.row("+ comes", text)
+		}
+	}
+	for _, operator := range set.Operators {
+		if _, there := next.Find(operator.Fingerprint()); !there {
+			x.row("- goes", operator.Name+" "+operator.Fingerprint().String())
+		}
+	}
+	x.row("policy from then on", describe.Policy(describe.PolicyOf(p.Policy)))
+	if p.EndsDualControl {
+		x.warn("it turns dual control off: one operator can then add clients and nodes, and destroy a key at once")
+	}
+	for _, warning := range describe.Stranded(ctx, x.op.client, set, p.Operators) {
+		x.warnUnverified(warning)
+	}
+	for _, row := range describe.LeftBy(ctx, x.op.client, describe.RemovedBy(set, x.open)) {
+		x.unverified(row[0], row[1]+" (the node's word)")
+	}
+}
+
+// explainPermit shows the change that an approval permits under dual control, and to whom.
+func (x *explainer) explainPermit(ctx context.Context) {
+	p := x.open.Permit
+	if p.Delete != nil {
+		x.explainUse(p.Delete, x.op.trust.CallerOf(ctx, p.Delete.By.String()))
+		return
+	}
+	x.row("asked for by", x.requester.String())
+	x.row("permits", "to "+p.String()+", once")
+	switch {
+	case p.Client != nil:
+		x.explainRights(p.Client, p.Before)
+	case p.Token != nil:
+		lifetime := (time.Duration(p.Token.Seconds) * time.Second).Round(time.Minute)
+		x.row("token", cmp.Or(p.Token.Name, "without a name")+", works for "+words.Duration(lifetime))
+		x.row("what it allows", "whoever has it adds one node, which has a vote and can use every key without a rule")
+	case p.Remove != nil:
+		x.row("member", x.op.nodeName(p.Remove.Node))
+		x.row("what is lost", "its share: it may then be impossible to put the DKEK together, "+
+			"and to fill any device again")
+	case p.Device != nil:
+		x.row("device", fmt.Sprintf("%s %s of node %s", p.Device.Kind, p.Device.Serial, x.op.nodeName(p.Device.Node)))
+		if p.Device.Act == fsm.ActDelete {
+			x.row("what is lost", "whatever is kept aside in that slot, which may be the last copy of a key: "+
+				"see nodectl device aside")
+		}
+	}
+}
+
+// explainRights shows a client's rights, each with what it was if it changes. before is nil for a new client.
+func (x *explainer) explainRights(after, before *fsm.ClientRights) {
+	for _, row := range []struct {
+		name string
+		text func(*fsm.ClientRights) string
+	}{
+		{"client", func(r *fsm.ClientRights) string { return r.Name }},
+		{"its fingerprint", func(r *fsm.ClientRights) string { return r.Fingerprint.String() }},
+		{"role", func(r *fsm.ClientRights) string { return string(r.Role) }},
+		{"prefixes", func(r *fsm.ClientRights) string {
+			return listOf(r.Prefixes, func(prefix string) string { return cmp.Or(prefix, "EVERY KEY") })
+		}},
+		{"verbs", func(r *fsm.ClientRights) string { return r.Verbs.String() }},
+		{"limits", func(r *fsm.ClientRights) string {
+			return listOf(r.Limits, func(l fsm.UseLimit) string { return limitText(limitOf(l)) })
+		}},
+	} {
+		x.row(row.name, cmp.Or(row.text(after), "none"))
+		if before != nil && row.text(before) != row.text(after) {
+			x.detail("until now", cmp.Or(row.text(before), "none"))
+		}
+	}
+}
+
+func listOf[T any](items []T, text func(T) string) string {
+	texts := make([]string, len(items))
+	for i, item := range items {
+		texts[i] = text(item)
+	}
+	return strings.Join(texts, "; ")
+}
+
+func limitOf(l fsm.UseLimit) api.Limit {
+	wire := api.Limit{Keys: l.Keys, Count: int64(l.Count), PerSeconds: int64(l.Seconds)}
+	if h := l.Hours; h != nil {
+		clock := func(minute uint16) string { return fmt.Sprintf("%02d:%02d", minute/60, minute%60) }
+		wire.Hours = &api.Hours{From: clock(h.From), Until: clock(h.Until), Zone: h.Zone}
+		for _, day := range []time.Weekday{1, 2, 3, 4, 5, 6, 0} {
+			if h.Days != 1<<7-1 && h.Days&(1<<day) != 0 {
+				wire.Hours.Days = append(wire.Hours.Days, strings.ToLower(day.String()[:3]))
+			}
+		}
+	}
+	return wire
+}
+
+func limitText(l api.Limit) string {
+	text := l.Keys
+	if l.Count > 0 {
+		text += fmt.Sprintf(", %s in %s", words.Count(int(l.Count), "use"), describe.Seconds(l.PerSeconds))
+	}
+	if l.Hours != nil {
+		text += ", " + l.Hours.String()
+	}
+	return text
+}

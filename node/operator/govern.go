@@ -1,0 +1,119 @@
+package operator
+
+import (
+	"cmp"
+	"context"
+	"errors"
+	"fmt"
+	"reflect"
+	"slices"
+
+	"github.com/keycustodian/keycustodian/dkek"
+	"github.com/keycustodian/keycustodian/fsm"
+	"github.com/keycustodian/keycustodian/internal/describe"
+	"github.com/keycustodian/keycustodian/internal/hints"
+	"github.com/keycustodian/keycustodian/internal/trust"
+	"github.com/keycustodian/keycustodian/node/api"
+)
+
+// Govern opens the ceremony that changes the operators, the number of approvals or the policy, and approves it.
+// Remove takes names too. A Number of 0 is the pinned set.
+//
+// What the request leaves of the policy is as a node reports it. Nothing verifies that, so an event shows the whole
+// policy that is signed.
+func (op *Operator) Govern(ctx context.Context, q api.GovernRequest) (api.Ceremony, error) {
+	return op.open(ctx, func(set fsm.OperatorSet) (intent, error) {
+		policy, err := op.client.PolicyShow(op.traced(ctx))
+		if err != nil {
+			return intent{}, err
+		}
+		if q.Policy != nil {
+			dualControl := cmp.Or(q.Policy.DualControl, policy.DualControl)
+			policy = *q.Policy
+			policy.DualControl = dualControl
+		}
+		next, err := proposed(set, &q)
+		if err != nil {
+			return intent{}, err
+		}
+		op.announceProposal(ctx, set, next, q.Remove, policy)
+		check := func(o *fsm.Open) error {
+			got := next
+			got.Approvals, got.Operators = o.Proposal.Approvals, o.Proposal.Operators
+			if got.Digest() != next.Digest() {
+				return errors.New("the node proposes other operators or approvals than you asked for")
+			}
+			return checkPolicy(policy, o.Proposal)
+		}
+		send := sending(op.client.OperatorGovern, q)
+		return intent{kind: fsm.CeremonyGovern, terms: q.CeremonyTerms, send: send, check: check}, nil
+	})
+}
+
+// announceProposal reports the consequences of replacing set by next.
+func (op *Operator) announceProposal(
+	ctx context.Context, set, next fsm.OperatorSet, removed []string, policy api.Policy,
+) {
+	if len(removed) > 0 {
+		for _, warning := range describe.Stranded(ctx, op.client, set, next.Operators) {
+			op.warn("%s", warning)
+		}
+		for _, row := range describe.LeftBy(ctx, op.client, removed) {
+			op.say("%s: %s", row[0], row[1])
+		}
+	}
+	if next.Approvals > 1 && next.Approvals == len(next.Operators) {
+		op.warn("all operators must approve from then on: if one of them loses their key, " +
+			"no ceremony and no restore can ever be approved again")
+	}
+	if describe.HasDualControl(policy) && next.Approvals == 1 {
+		op.warn(describe.OneApproval)
+	}
+	op.say("policy from then on: %s", describe.Policy(policy))
+}
+
+// proposed returns the set that a request leads to. Operators to remove may be given by name;
+// proposed replaces the names in the request with fingerprints.
+func proposed(set fsm.OperatorSet, request *api.GovernRequest) (fsm.OperatorSet, error) {
+	next := fsm.OperatorSet{Cluster: set.Cluster, Number: set.Number + 1, Approvals: set.Approvals}
+	if request.Approvals != 0 {
+		next.Approvals = request.Approvals
+	}
+	request.Remove = slices.Clone(request.Remove)
+	remove := map[dkek.Fingerprint]bool{}
+	for i, who := range request.Remove {
+		at := slices.IndexFunc(set.Operators,
+			func(o fsm.Operator) bool { return o.Name == who || o.Fingerprint().String() == who })
+		if at < 0 {
+			return next, hints.With("see nodectl operator list", fmt.Errorf("%.80q is no operator", who))
+		}
+		remove[set.Operators[at].Fingerprint()] = true
+		request.Remove[i] = set.Operators[at].Fingerprint().String()
+	}
+	for _, o := range set.Operators {
+		if !remove[o.Fingerprint()] {
+			next.Operators = append(next.Operators, o)
+		}
+	}
+	for _, o := range request.Add {
+		next.Operators = append(next.Operators, fsm.Operator{Name: o.Name, Public: o.Public})
+	}
+	trust.SortOperators(next.Operators)
+	request.Number = cmp.Or(request.Number, set.Number)
+	if err := next.Validate(); err != nil {
+		return next, invalidError{err}
+	}
+	return next, nil
+}
+
+// checkPolicy checks that a proposal has the policy that was shown.
+func checkPolicy(want api.Policy, proposal *fsm.Proposal) error {
+	if !describe.HasDualControl(want) {
+		want.DualControl = nil
+	}
+	want.Legacy = append([]string{}, slices.Compact(slices.Sorted(slices.Values(want.Legacy)))...)
+	if got := describe.PolicyOf(proposal.Policy); !reflect.DeepEqual(got, want) {
+		return fmt.Errorf("the node proposes another policy than you asked for: %s", describe.Policy(got))
+	}
+	return nil
+}

@@ -1,0 +1,173 @@
+package operator
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"slices"
+	"strings"
+
+	"github.com/keycustodian/keycustodian/dkek"
+	"github.com/keycustodian/keycustodian/fsm"
+	"github.com/keycustodian/keycustodian/internal/describe"
+	"github.com/keycustodian/keycustodian/internal/hints"
+	"github.com/keycustodian/keycustodian/internal/trust"
+	"github.com/keycustodian/keycustodian/internal/words"
+	"github.com/keycustodian/keycustodian/node/api"
+	"github.com/keycustodian/keycustodian/node/client"
+)
+
+// SetKeyRule opens the ceremony that sets or removes the approval rule of a key, and approves it if the caller may.
+// An approver is NAME or NAME=FINGERPRINT. Without a fingerprint, the key of an approver who is no operator is as a
+// node reports it.
+func (op *Operator) SetKeyRule(ctx context.Context, q api.KeyRuleRequest) (api.Ceremony, error) {
+	return op.open(ctx, func(set fsm.OperatorSet) (intent, error) {
+		var want fsm.KeyRule
+		if q.Approvals > 0 {
+			var err error
+			if want, err = op.wantedRule(ctx, set, q); err != nil {
+				return intent{}, err
+			}
+			_, err = op.client.KeyShow(op.traced(ctx), api.KeyQuery{Key: q.Key})
+			if errors.Is(err, &api.Error{Code: api.CodeNotFound}) {
+				op.note("there is no key %s yet: the rule holds for the key that gets this name", q.Key)
+			}
+		}
+		q.Approvers = slices.Clone(q.Approvers)
+		for i, text := range q.Approvers {
+			q.Approvers[i], _, _ = strings.Cut(text, "=")
+		}
+		check := func(o *fsm.Open) error {
+			if got := o.Change.Rule; o.Change.Name != q.Key || !sameRule(got, want) {
+				return fmt.Errorf("the node proposes another rule than you asked for: %.200s for key %.128s", got,
+					o.Change.Name)
+			}
+			return nil
+		}
+		send := sending(op.client.KeyRuleSet, q)
+		return intent{kind: fsm.CeremonyKeyRule, terms: q.CeremonyTerms, send: send, check: check}, nil
+	})
+}
+
+// wantedRule returns the rule that a request leads to. Its approvers are NAME or NAME=FINGERPRINT.
+func (op *Operator) wantedRule(
+	ctx context.Context, set fsm.OperatorSet, request api.KeyRuleRequest,
+) (fsm.KeyRule, error) {
+	rule := fsm.KeyRule{Approvals: request.Approvals, ExcludesAsker: request.ExcludesAsker}
+	if len(request.Approvers) == 0 {
+		rule.Approvers = slices.Clone(set.Operators)
+	}
+	for _, text := range request.Approvers {
+		name, fingerprint, given := strings.Cut(text, "=")
+		named := func(o fsm.Operator) bool { return o.Name == name }
+		if slices.ContainsFunc(rule.Named(), named) {
+			return rule, invalid("approver %s is named twice", name)
+		}
+		var approver fsm.Operator
+		var err error
+		if i := slices.IndexFunc(set.Operators, named); i >= 0 {
+			approver = set.Operators[i]
+			rule.Approvers = append(rule.Approvers, approver)
+		} else if approver, err = op.clientApprover(ctx, name); err != nil {
+			return rule, err
+		} else if rule.Clients = append(rule.Clients, approver); !given {
+			op.note("by the node's word, approver %s has the key %s: --approvers %[1]s=FINGERPRINT checks that", name,
+				approver.Fingerprint())
+		}
+		if given && !strings.EqualFold(fingerprint, approver.Fingerprint().String()) {
+			return rule, hints.With("nothing was opened: ask the approver, and see nodectl client list",
+				fmt.Errorf("approver %s has the key %s, not %.64q", name, approver.Fingerprint(), fingerprint))
+		}
+	}
+	trust.SortOperators(rule.Approvers)
+	trust.SortOperators(rule.Clients)
+	return rule, op.judgeRule(set, request.Key, rule)
+}
+
+// clientApprover returns the client with the role approver that has a name, as the node tells it.
+func (op *Operator) clientApprover(ctx context.Context, name string) (fsm.Operator, error) {
+	list, err := op.client.ClientList(op.traced(ctx))
+	if err != nil {
+		return fsm.Operator{}, err
+	}
+	for _, c := range list.Clients {
+		if c.Name == name && c.Role == api.Approver {
+			return fsm.Operator{Name: name, Public: c.Public}, nil
+		}
+	}
+	return fsm.Operator{}, hints.With("see nodectl operator list and nodectl client list; "+
+		"nodectl client add --role approver adds an approver",
+		fmt.Errorf("%.80q is no operator, and no client with the role approver", name))
+}
+
+// judgeRule refuses a rule that cannot be met. It describes any other, and warns of its risks.
+func (op *Operator) judgeRule(set fsm.OperatorSet, key string, rule fsm.KeyRule) error {
+	const more = "name more approvers; nodectl client add --role approver adds one"
+	named := rule.Named()
+	spare := rule.Spare(named, set)
+	switch {
+	case rule.Approvals > len(named):
+		return hints.With(more,
+			fmt.Errorf("%d approvals cannot come from %s", rule.Approvals, words.Count(len(named), "approver")))
+	case spare < 0:
+		return hints.With(more,
+			fmt.Errorf("no operator could get the approval of %s, not even to change the rule", rule))
+	}
+	op.say("key %s needs from then on: %s", key, rule)
+	op.say("%s", describe.OwnRequest(rule.ExcludesAsker))
+	if len(rule.Clients) > 0 {
+		op.say("to enable, delete or export it, or to change its rule, %d of the operators must approve too",
+			set.Approvals)
+	}
+	if rule.Approvals == len(named) {
+		op.warn("all approvers must sign: if one of them loses their key, nobody can use %s or change its rule", key)
+		if rule.ExcludesAsker && len(rule.Approvers) > 0 {
+			op.warn("no request of an approver can be approved: somebody else has to ask")
+		}
+	} else if spare == 0 {
+		op.warn("if one approver loses their key, no present operator can use %s or change its rule", key)
+	}
+	if rule.Approvals > set.Approvals {
+		op.warn("%d of the operators can take the DKEK, and with it this key: nodectl operator policy --approvals %d",
+			set.Approvals, rule.Approvals)
+	}
+	return nil
+}
+
+// sameRule reports whether two rules demand the same of the same people.
+func sameRule(a, b fsm.KeyRule) bool {
+	same := func(x, y fsm.Operator) bool { return x.Name == y.Name && x.Fingerprint() == y.Fingerprint() }
+	return a.Approvals == b.Approvals && a.ExcludesAsker == b.ExcludesAsker &&
+		slices.EqualFunc(a.Approvers, b.Approvers, same) && slices.EqualFunc(a.Clients, b.Clients, same)
+}
+
+// SetKeyPolicy opens the ceremony that changes the clients or the copies of a key, and approves it. Clients are
+// given by their fingerprints.
+func (op *Operator) SetKeyPolicy(ctx context.Context, q api.KeySetRequest) (api.Ceremony, error) {
+	return op.open(ctx, func(fsm.OperatorSet) (intent, error) {
+		check := func(o *fsm.Open) error { return checkPolicyChange(o, q) }
+		send := sending(op.client.KeySet, q)
+		return intent{kind: fsm.CeremonyKeyPolicy, terms: q.CeremonyTerms, send: send, check: check}, nil
+	})
+}
+
+// checkPolicyChange returns an error unless an Open makes just the change of a request. The former policy in it
+// is not verified, but the state refuses the change if that is wrong.
+func checkPolicyChange(o *fsm.Open, request api.KeySetRequest) error {
+	var malformed error
+	parse := func(texts []string) (all []dkek.Fingerprint) {
+		for _, text := range texts {
+			f, err := client.ParseFingerprint(text) // it may come from a node
+			all, malformed = append(all, dkek.Fingerprint(f)), errors.Join(malformed, err)
+		}
+		return all
+	}
+	edit := fsm.KeyPolicyEdit{Copies: request.Copies, AnyClient: request.AnyClient,
+		Clients: parse(request.Clients), AddClients: parse(request.AddClients),
+		RemoveClients: parse(request.RemoveClients)}
+	want, err := edit.Apply(o.KeyPolicy.Before)
+	if malformed != nil || err != nil || o.KeyPolicy.Name != request.Key || !want.Equal(o.KeyPolicy.After) {
+		return fmt.Errorf("the node proposes another change than you asked for, of key %s", o.KeyPolicy.Name)
+	}
+	return nil
+}

@@ -1,0 +1,115 @@
+// Package operator does from Go what operators do with nodectl: it opens, reviews, approves and follows ceremonies.
+//
+// Start with [Dial], or with [New] for more control. A method such as [Operator.ReplaceDevice] opens a ceremony and
+// signs the caller's approval. The others call [Operator.Review], and then [Operator.Approve] or [Operator.Deny].
+// [Operator.Wait] follows a ceremony to its end.
+//
+// No single node is trusted. Before anything is approved, the exact bytes are compared with the members and operators
+// that the cluster file pins, and with the caller's own request. A ceremony that differs from the request is denied.
+// Not verified: the state and progress of a ceremony, and all else in an [api.Ceremony].
+//
+// Requests name a member by its name, its ID, or a unique prefix of either. The texts of events, questions, errors and
+// reviews are for people, and may change in any release.
+package operator
+
+import (
+	"cmp"
+	"context"
+	"crypto"
+	"errors"
+	"time"
+
+	"github.com/keycustodian/keycustodian/fsm"
+	"github.com/keycustodian/keycustodian/internal/trust"
+	"github.com/keycustodian/keycustodian/node/client"
+)
+
+// DefaultClockSkew allows for a wrong time zone and some drift.
+const DefaultClockSkew = time.Hour + 5*time.Minute
+
+// Config says as whom an [Operator] acts, and what it trusts.
+type Config struct {
+	// Client reaches the cluster, or one node's socket.
+	Client *client.Client
+	// Signer is the key of an operator, or of a client with the role approver.
+	Signer crypto.Signer
+	// LoadSigner is called if Signer is nil, when the key is first needed.
+	LoadSigner func(context.Context) (crypto.Signer, error)
+	// Cluster pins the members and operators. The Operator updates it in place. Without pinned operators, no ceremony
+	// can be opened or approved.
+	Cluster *client.ClusterFile
+	// Path is the file from which Cluster was read. New pins are saved there, and accepted members beside it. If it is
+	// empty, both stay in memory, and the members that Cluster has at first count as accepted.
+	Path string
+	// ClockSkew is how far the cluster's clocks may differ from this machine's. A node can keep a ceremony open for
+	// that much longer than was asked for. 0 is [DefaultClockSkew]; a negative value allows no difference.
+	ClockSkew time.Duration
+	// Notify, if set, receives events, on the goroutine of the method that causes them.
+	Notify func(Event)
+	// Confirm answers a question: nil agrees, and an error ends the method. If it is not set, every question is
+	// refused with [ErrNotConfirmed].
+	Confirm func(context.Context, Question) error
+}
+
+// Operator acts on a cluster with one person's key. It is not safe for concurrent use. Several Operators may share a
+// Client and a Path, but each needs its own [Config].Cluster.
+type Operator struct {
+	config Config
+	client *client.Client
+	trust  *trust.Store
+}
+
+// New returns an Operator. It sends no request.
+func New(config Config) *Operator {
+	config.ClockSkew = max(cmp.Or(config.ClockSkew, DefaultClockSkew), 0)
+	op := &Operator{config: config, client: config.Client}
+	op.trust = &trust.Store{
+		Client: config.Client, File: config.Cluster, Path: config.Path, Say: op.say, Note: op.note, Busy: op.busy,
+	}
+	if config.Cluster != nil && config.Cluster.Operators == nil {
+		members := config.Client.Pins().Cluster.Members
+		op.trust.Follows = len(members) > 0 && members[0].ID != "" // only a client that keeps the file knows IDs
+	}
+	return op
+}
+
+// Dial returns an Operator for the cluster file at path, with a client of its own that connects at the first request.
+// It drops events and refuses questions.
+func Dial(path string, key crypto.Signer) (*Operator, error) {
+	file, err := client.ReadClusterFile(path)
+	if err != nil {
+		return nil, err
+	}
+	config := file.Config(key)
+	config.File = path
+	c, err := client.New(config)
+	if err != nil {
+		return nil, err
+	}
+	return New(Config{Client: c, Signer: key, Cluster: file, Path: path}), nil
+}
+
+// Client returns the client, for requests that need no signature.
+func (op *Operator) Client() *client.Client { return op.client }
+
+// Close closes the client.
+func (op *Operator) Close() { op.client.Close() }
+
+// signer returns the caller's key and its fingerprint.
+func (op *Operator) signer(ctx context.Context) (key crypto.Signer, fingerprint string, err error) {
+	if op.config.Signer == nil {
+		if op.config.LoadSigner == nil {
+			return nil, "", errors.New("there is no key to sign with")
+		}
+		if key, err = op.config.LoadSigner(ctx); err != nil {
+			return nil, "", err
+		}
+		op.config.Signer = key
+	}
+	fingerprint, err = trust.SignerFingerprint(op.config.Signer)
+	return op.config.Signer, fingerprint, err
+}
+
+func (op *Operator) pinnedOperators(ctx context.Context) (fsm.OperatorSet, error) {
+	return op.trust.Operators(op.traced(ctx))
+}
