@@ -1,0 +1,20 @@
+package main
+
+import (
+	"testing"
+
+	"github.com/keycustodian/keycustodian/internal/dev/testtier"
+)
+
+func TestPatchesFitThisVersionOfGo(t *testing.T) {
+	testtier.Programs(t, "go") // in the second tier, so that a newer Go does not fail the tests of those who only build
+	if _, err := patched(patches); err != nil {
+		t.Error(err)
+	}
+}
+
+func TestAPatchThatDoesNotFitIsAnError(t *testing.T) {
+	if _, err := patched([]patch{{"runtime/proc.go", "no such text", ""}}); err == nil {
+		t.Error("the patch was skipped silently")
+	}
+}
