@@ -25,7 +25,7 @@ ALL     := KEYCUSTODIAN_TESTS=all
 SIDE_BY_SIDE := $(MAKE) --no-print-directory --output-sync=target
 
 .PHONY: help build build-hardware packages packages-check deps test test-all test-rest plain plain-rest hardware faults modules etcdraft slowest
-.PHONY: check race race-all hosted hosted-all fuzz compatibility release-check clients mutants model simulate chaos fire bench bench-size bench-peer released
+.PHONY: check race race-all hosted hosted-all fuzz compatibility release-check clients mutants model simulate simulate-seeded chaos fire bench bench-size bench-peer released
 .PHONY: rig rig-up rig-down rig-test rig-soak rig-speed
 
 help: ## lists what make can do here
@@ -94,7 +94,7 @@ compatibility: deps ## the scripts and programs of every release against this bu
 	KEYCUSTODIAN_TESTS=release go test $(GOTEST) -tags=pkcs11 -run '^TestReleased(PKCS11|PCSC)Scripts$$' ./cmd/nodectl
 
 release-check: ## everything in every mode, with mutants, model and clients: hours
-	for target in test-all check compatibility hosted-all race-all fuzz rig chaos simulate model mutants clients packages-check; do $(MAKE) $$target || exit 1; done
+	for target in test-all check compatibility hosted-all race-all fuzz rig chaos simulate simulate-seeded model mutants clients packages-check; do $(MAKE) $$target || exit 1; done
 
 # Programs of others that use a cluster by nodectl agent, and are in no package of Debian's.
 # OpenDNSSEC's is taken out of its package, which would set up a user for the services.
@@ -199,6 +199,10 @@ model: ## larger searches of the model of key sharing, and longer walks by it: m
 simulate: TIME ?= 10m
 simulate: ## draws all features and faults at random, with new seeds, for TIME (10m)
 	go test -vet=off -count=1 -timeout 0 -run '^TestSimulation$$' -v ./node/internal/simulation -for $(TIME)
+
+simulate-seeded: TIME ?= 10m
+simulate-seeded: ## the same on one core, where the seed also fixes the order of goroutines, so that a failure repeats
+	go run ./internal/dev/seeded -count=1 -timeout 0 -run '^TestSimulation$$' -v ./node/internal/simulation -for $(TIME)
 
 mutants: deps ## removes each guard of internal/dev/mutant/testdata, and checks that its test fails
 	KEYCUSTODIAN_TESTS=release go test -vet=off -run '^TestMutantsAreSeen$$' -v -parallel 6 -timeout 180m ./internal/dev/repotest

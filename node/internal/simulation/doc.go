@@ -4,13 +4,24 @@
 // from everything that users can do, and from faults. It compares the answers with a model that
 // knows only what users were told. The properties that it checks are in property_test.go.
 //
-// A failure prints its seed, and a shortened list of its steps. The seed fixes the cluster and the
-// steps, but not the order of goroutines or Raft's timers: a failure that depends on those may need
-// several tries.
+// A failure prints its seed, and a shortened list of its steps. The seed fixes the cluster, the steps,
+// and the generators of keys, IDs and Raft's timers. Under go test, goroutines run in parallel, and a
+// failure that depends on their order may need several tries.
 //
 //	go test ./node/internal/simulation                            # the same seeds each time
 //	go test ./node/internal/simulation -run Simulation -for 10m   # new seeds: make simulate
 //	go test ./node/internal/simulation -run Simulation -seed 42 -v
+//
+// Under internal/dev/seeded, the seed also fixes the order of goroutines, select cases, timers and maps,
+// so nearly every run repeats with the same code. A goroutine then runs until it blocks: only go test
+// finds races between two such points. The flag -twice runs seeds twice, and counts those that give the
+// same lines and the same verdict.
+//
+//	go run ./internal/dev/seeded ./node/internal/simulation -run Simulation -for 10m   # make simulate-seeded
+//	go run ./internal/dev/seeded ./node/internal/simulation -run Simulation -twice 40 -v
+//
+// An action must choose only with world.rand, and not by the order of a map, an ID, an address or who
+// leads. pick ranks the choices by how they print. No test of this package may be parallel.
 //
 // A new feature adds its actions to one of the tables of actions. An action picks what it needs with
 // pick, which ends the step if there is nothing. It sends requests with world.ask, which handles

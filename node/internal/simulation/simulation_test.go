@@ -17,7 +17,7 @@ import (
 
 var (
 	onlySeed  = flag.Uint64("seed", 0, "run only this seed")
-	firstSeed = flag.Uint64("from", 0, "the first seed with -for; 0 draws one")
+	firstSeed = flag.Uint64("from", 0, "the first seed with -for, where 0 draws one, or with -twice")
 	duration  = flag.Duration("for", 0, "run one seed after the other for this long")
 	shorten   = flag.Duration("shorten", time.Minute, "how long to shorten the steps of a failure")
 	goOn      = flag.Bool("go-on", false, "go on with the next seed after a failure")
@@ -52,6 +52,7 @@ type step struct {
 
 // A script is a cluster, and what is done with it.
 type script struct {
+	seed  uint64
 	setup setup
 	steps []step
 }
@@ -60,7 +61,7 @@ type script struct {
 // far more often than if every run had all of them.
 func draw(seed uint64) script {
 	r := rand.New(rand.NewPCG(seed, 0))
-	s := script{setup: drawSetup(r)}
+	s := script{seed: seed, setup: drawSetup(r)}
 	var urn []action
 	for _, a := range actions() {
 		if a.weight >= inEveryRun || r.IntN(2) == 0 {
@@ -91,7 +92,9 @@ func (s script) run(t *testing.T) (o outcome) {
 		debug.SetTraceback("all")
 		panic("the run of the last seed does not end")
 	}).Stop()
+	defer seedRuntime(s.seed)()
 	synctest.Test(t, func(t *testing.T) {
+		seedGenerators(t, s.seed)
 		w := newWorld(t, s.setup)
 		defer func() {
 			w.end()
@@ -157,7 +160,13 @@ func between(first, last uint64) iter.Seq[uint64] {
 	}
 }
 
-func TestSimulation(t *testing.T) { simulate(t, seeds) }
+func TestSimulation(t *testing.T) {
+	if *twice > 0 {
+		countRepeats(t, max(1, *firstSeed), *twice)
+		return
+	}
+	simulate(t, seeds)
+}
 
 func TestMoreSeeds(t *testing.T) {
 	testtier.Long(t)
@@ -183,8 +192,8 @@ func simulate(t *testing.T, seeds iter.Seq[uint64]) {
 		first := len(o.taken)
 		o = s.shortened(t, o)
 		t.Errorf("seed %d fails at its step %d, after %d steps in all. Shortened to %d steps:\n%s\nThis does not hold: %s.\n%s\n"+
-			"Repeat it: go test ./node/internal/simulation -run Simulation -seed %[1]d",
-			seed, first, steps, len(o.taken), strings.Join(o.story, "\n"), o.failure.property, o.failure.detail)
+			"Repeat it: %s ./node/internal/simulation -run Simulation -seed %[1]d",
+			seed, first, steps, len(o.taken), strings.Join(o.story, "\n"), o.failure.property, o.failure.detail, goTest)
 		if !*goOn {
 			return
 		}

@@ -111,7 +111,7 @@ func (r reporter) Fatal(args ...any)               { r.Fatalf("%s", fmt.Sprint(a
 
 func newWorld(t *testing.T, s setup) *world {
 	return &world{
-		t: t, setup: s, connections: map[caller]*client.Client{}, rand: rand.New(rand.NewPCG(0, 0)),
+		t: t, setup: s, connections: map[caller]*client.Client{}, rand: newStepRand(0),
 		people: map[string]*person{
 			"app": nodetest.NewOperator("app"), "batch": nodetest.NewOperator("batch"), approverName: nodetest.NewOperator(approverName),
 		},
@@ -192,7 +192,7 @@ func need(ok bool) {
 }
 
 func (w *world) take(s step) {
-	w.rand = rand.New(rand.NewPCG(s.seed, 1))
+	w.rand = newStepRand(s.seed)
 	func() {
 		defer func() {
 			if cause := recover(); cause != nil && cause != (stepEnds{}) {
@@ -220,9 +220,12 @@ func shuffled[T any](w *world, choices []T) []T {
 	salt := w.rand.Uint64()
 	rank := func(choice T) uint64 {
 		h := fnv.New64a()
-		if p, ok := any(choice).(*person); ok {
-			fmt.Fprint(h, p.Name)
-		} else {
+		switch named := any(choice).(type) {
+		case *person:
+			fmt.Fprint(h, named.Name)
+		case api.Client:
+			fmt.Fprint(h, named.Name)
+		default:
 			fmt.Fprint(h, choice)
 		}
 		return rand.NewPCG(salt, h.Sum64()).Uint64()
