@@ -95,7 +95,11 @@ func (c *Ceremonies) target(ctx context.Context, q PrepareRequest) (hsm.Info, er
 		return inHost, nil
 	}
 	if q.Scratch {
-		return c.scratch.named(ctx)
+		info, err := c.scratch.named(ctx)
+		if errors.Is(err, errScratchBusy) {
+			err = &fsm.Error{Code: fsm.WrongState, Message: api.Plain(err.Error())}
+		}
+		return info, err
 	}
 	info, err := c.device.Info(ctx)
 	if err != nil {

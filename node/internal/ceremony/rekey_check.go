@@ -201,8 +201,11 @@ func (c *Ceremonies) answerRekeyCheck(ctx context.Context, _ *fsm.Member, q reke
 	if q.Trial {
 		err = c.scratch.tryRewrap(ctx, c.node.View())
 	} else if err = c.device.MayRefill(ctx); c.scratch.configured != nil {
-		info, _ := c.scratch.named(ctx) // without a kind, the caller says that none can be used
+		info, err := c.scratch.named(ctx) // without a kind, the caller says that none can be used
 		answer.Scratch = info.Kind
+		if kind := c.scratch.kind.Load(); kind != nil && errors.Is(err, errScratchBusy) {
+			answer.Scratch = *kind
+		}
 	}
 	var failed *approval.Failure
 	var unfit *device.UnfitPIN

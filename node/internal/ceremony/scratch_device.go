@@ -8,6 +8,7 @@ import (
 	"io/fs"
 	"slices"
 	"strings"
+	"sync/atomic"
 	"time"
 
 	"github.com/keycustodian/keycustodian/fsm"
@@ -58,6 +59,7 @@ type Scratch struct {
 	turn       wait.Lock         // held while the token is open
 	Make       func() hsm.Device // a blank device in memory
 	tried      lastTrial
+	kind       atomic.Pointer[string] // of the token that was opened last
 }
 
 func NewScratch(n *local.Node, device *device.Device, configured func(context.Context) (hsm.Token, error)) *Scratch {
@@ -157,6 +159,7 @@ func (s *Scratch) opened(ctx context.Context) (d *scratchDevice, err error) {
 		return nil, fmt.Errorf("node: scratch device: %w", err)
 	}
 	if d.info, err = d.Info(ctx); err == nil && own != nil {
+		s.kind.Store(new(d.info.Kind))
 		err = s.mayErase(ctx, d)
 	}
 	if err != nil {

@@ -1,0 +1,44 @@
+package ceremony_test
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"testing"
+	"testing/synctest"
+	"time"
+
+	"github.com/keycustodian/keycustodian/fsm"
+	"github.com/keycustodian/keycustodian/hsm/hsmtest"
+	"github.com/keycustodian/keycustodian/hsm/soft"
+	"github.com/keycustodian/keycustodian/internal/dev/virtualtime"
+	"github.com/keycustodian/keycustodian/node"
+	"github.com/keycustodian/keycustodian/node/internal/clustertest"
+	"github.com/keycustodian/keycustodian/node/nodetest"
+)
+
+// A scratch device that is in use is neither an internal error, nor missing from the configuration.
+func TestABusyScratchDeviceMeansTryAgain(t *testing.T) {
+	t.Parallel()
+	synctest.Test(t, func(t *testing.T) {
+		r := startRekeying(t, 3, nodetest.Options{})
+		m := r.Members[0]
+		slow := hsmtest.Plan{Op: hsmtest.OpImportShare, Flavour: hsmtest.Slow, Delay: 5 * time.Second}
+		giveScratch(m, hsmtest.Fault(soft.NewMemory(soft.Options{}), slow))
+		clustertest.MakeHardware(m)
+		virtualtime.Sleep(5 * time.Second)
+		drill, err := clustertest.OpenDrillAt(r.Cluster, m)
+		clustertest.Must(t, err)
+		virtualtime.Sleep(time.Second)
+		for _, open := range []func(context.Context, node.CeremonyOptions) (*node.CeremonyInfo, error){
+			m.OpenReshare, r.Members[1].OpenReshare, m.OpenRekey,
+		} {
+			_, err := open(t.Context(), node.CeremonyOptions{})
+			if refused, ok := errors.AsType[*fsm.Error](err); !ok || refused.Code != fsm.WrongState {
+				t.Errorf("this is no refusal: %v", err)
+			}
+			wantText(t, fmt.Sprint(err), "try again when that has ended")
+		}
+		r.Done(drill)
+	})
+}
