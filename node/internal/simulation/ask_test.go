@@ -73,7 +73,10 @@ func (w *world) ask(c caller, route string, request, answer any, expected ...api
 	for end := time.Now().Add(patience); ; time.Sleep(time.Second) {
 		err := w.once(c, id, route, request, answer)
 		if err == nil {
-			c.at.sink.requireRecord(c, route, began)
+			// audit.md: "Points 2 and 3 do not hold [...] for a ceremony that only removes operators."
+			if !w.removesOperator || !w.faulty {
+				c.at.sink.requireRecord(c, route, began)
+			}
 			return nil
 		}
 		unknown := errors.As(err, new(*client.OutcomeUnknownError))
@@ -112,8 +115,8 @@ func (w *world) meansTryAgain(refusal *api.Error) bool {
 	switch refusal.Code {
 	case api.CodeNoQuorum, api.CodeStale, api.CodeUnavailable, api.CodeTimeout:
 		return true
-	case api.CodeNoDKEK, api.CodeDevice:
-		return slices.ContainsFunc(w.members, func(m *member) bool { return m.blank })
+	case api.CodeNoDKEK, api.CodeDevice: // errors.md: "the device failed or is gone"
+		return slices.ContainsFunc(w.members, func(m *member) bool { return m.blank || m.pulled })
 	}
 	return false
 }

@@ -23,6 +23,10 @@
 // An action must choose only with world.rand, and not by the order of a map, an ID, an address or who
 // leads. pick ranks the choices by how they print. No test of this package may be parallel.
 //
+// An action does not skip a step because it is unwise. It expects a refusal or a warning, or that nothing
+// is lost, and quotes the sentence of the manual that says so. To show that the simulation finds faults,
+// make mutants puts known ones back: see TestKnownFaultsAreFound.
+//
 // A new feature adds its actions to one of the tables of actions. An action picks what it needs with
 // pick, which ends the step if there is nothing. It sends requests with world.ask, which handles
 // faults and refusals, and changes the model after the answer:

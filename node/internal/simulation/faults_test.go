@@ -90,7 +90,7 @@ func faultActions() []action {
 // fault says that a fault begins. It lasts until repair.
 func (w *world) fault(format string, args ...any) {
 	w.say(format, args...)
-	w.faulty, w.settled = true, false
+	w.faulty, w.outage, w.settled = true, true, false
 	w.forgetUses()
 }
 
@@ -141,23 +141,32 @@ func (w *world) loseDevice(m *member) {
 		m.Crash()
 	}
 	m.NewDevice()
+	if w.cards {
+		m.useCards()
+	}
 	m.blank = true
 	clear(w.aside) // it may have had the only copies
 	w.restart(m)
 }
 
-// repair ends all faults.
-func (w *world) repair() {
-	if !w.faulty {
-		return
-	}
-	w.say("all faults are repaired")
+// reconnect repairs links and sinks, and starts all members.
+func (w *world) reconnect() {
 	w.cluster.Network.HealAll()
 	for _, m := range w.members {
 		if m.sink.setBroken(false); !m.runs() {
 			w.restart(m)
 		}
 	}
+}
+
+// repair ends all faults. Damaged shares stay, unless a blank device needs them.
+func (w *world) repair() {
+	if !w.faulty {
+		return
+	}
+	w.say("all faults are repaired")
+	w.reconnect()
+	w.plugDevices()
 	w.faulty, w.repaired = false, time.Now()
 	for _, m := range w.members {
 		if m.blank {
@@ -172,6 +181,7 @@ func (w *world) settle() {
 		return
 	}
 	w.repair()
+	w.repairShares()
 	upgraded := !slices.ContainsFunc(w.members, func(m *member) bool { return m.old })
 	allEnds.eventually(func() string {
 		for _, m := range w.members {
@@ -204,7 +214,7 @@ func (w *world) settle() {
 	for _, l := range w.clients {
 		l.known = true
 	}
-	w.settled = true
+	w.settled, w.outage = true, false
 	w.checkKept(w.members[len(w.members)-1])
 }
 

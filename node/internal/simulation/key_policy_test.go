@@ -1,35 +1,134 @@
 package simulation_test
 
 import (
+	"fmt"
 	"slices"
+	"strings"
+	"time"
 
-	"github.com/keycustodian/keycustodian/dkek"
 	"github.com/keycustodian/keycustodian/fsm"
 	"github.com/keycustodian/keycustodian/node/api"
 )
 
-// lockAndFree gives a key to a client that does not exist, and then to everybody again. The cluster is
-// settled first, so that the step does not end in between.
-func (w *world) lockAndFree() {
+// keySettings hold for all versions of a key.
+type keySettings struct {
+	named  []*person // who alone may use it; nil is everybody
+	copies int
+	every  time.Duration // the period of its schedule
+	// scheduled is set once it has had a short schedule. It may then have versions of which no user was told.
+	scheduled bool
+	fragile   bool // its schedule was set below command version 11
+}
+
+func (s keySettings) String() string {
+	return fmt.Sprintf("the clients %v and %d copies", names(s.named), s.copies)
+}
+
+func (s keySettings) admits(p *person) bool { return s.named == nil || slices.Contains(s.named, p) }
+
+func (s keySettings) fingerprints() (all []string) {
+	for _, p := range s.named {
+		all = append(all, p.Public().Fingerprint().String())
+	}
+	slices.Sort(all)
+	return all
+}
+
+// drawSettings changes the clients or the copies. It may name a removed client, or want more copies than devices.
+func (w *world) drawSettings(s keySettings) keySettings {
+	if w.oneIn(2) {
+		s.named = some(w, []*person{w.people["app"], pick(w, w.cluster.Operators)})
+	} else {
+		s.copies = len(w.members) + pick(w, []int{-1, 0, 1})
+		if w.oneIn(2) {
+			s.copies = len(w.members)
+		}
+	}
+	return s
+}
+
+func (w *world) changeSettings() {
+	name := pick(w, w.inState(api.VersionEnabled, api.VersionDisabled)).name
+	w.setKey(name, w.drawSettings(w.settings[name]))
+}
+
+// setKey changes the clients and copies of a key, and reports whether it has them now.
+func (w *world) setKey(name string, next keySettings) bool {
 	w.stopWaiting()
-	w.settle()
-	c, v := w.operator(), pick(w, those(w.inState(api.VersionEnabled), func(v *version) bool { return isEC(v.name) }))
-	w.say("%v gives %s to a client that does not exist, and frees it again", c, v.name)
-	var opened api.Ceremony
-	lock := api.KeySetRequest{Key: v.name, Clients: []string{dkek.Fingerprint{1}.String()}, Copies: new(1)}
-	need(w.ask(c, api.KeySet, lock, &opened, append(w.unlessAt(fsm.KeyPolicySince), api.CodeTooMany)...) == nil)
-	key, _ := w.show(c, v)
-	approvals.require(key.Clients == nil, "%s has other clients without approvals", v.name)
-	w.approveByBoth(opened.ID, v.name)
+	w.repair() // the step must not end between the last approval and the change of the model
+	w.reviveRule(name)
+	c, opened := w.operator(), api.Ceremony{}
+	w.say("%v gives %s %v", c, name, next)
+	expected := append(w.unlessAt(fsm.KeyPolicySince), api.CodeTooMany, api.CodeExists)
+	if next.copies > len(w.members) {
+		expected = append(expected, api.CodeBadRequest)
+	}
+	request := api.KeySetRequest{
+		Key: name, Clients: next.fingerprints(), AnyClient: next.named == nil, Copies: &next.copies,
+	}
+	if w.ask(c, api.KeySet, request, &opened, expected...) != nil {
+		return false
+	}
+	noSilentLoss.require(next.copies <= max(len(w.members), w.settings[name].copies),
+		"%s can get more copies than there are devices", name)
+	key, _ := w.show(c, w.newest(name))
+	approvals.require(slices.Equal(key.Clients, w.settings[name].fingerprints()), "%s has other clients", name)
+	w.approveByBoth(opened.ID, name)
+	w.settings[name] = next
+	return true
+}
 
-	key, _ = w.show(c, v)
-	statusHolds.require(slices.Equal(key.AbsentClients, lock.Clients), "%s has the absent clients %v", v.name, key.AbsentClients)
-	u := useOf(v)
-	keysStop.require(w.ask(c, u.route, u.request, u.answer, api.CodeNotAllowed) != nil, "%v uses %v, which names another client", c, v)
-	tooMany := api.KeySetRequest{Key: v.name, Copies: new(fsm.MaxVoters)}
-	keysStay.require(w.ask(c, api.KeySet, tooMany, nil, api.CodeBadRequest) != nil, "%s can get more copies than there are devices", v.name)
+// refuseUnnamed ends the step of a caller whom a key does not name, after the refusal of its request. clients.md:
+// "A key that is made with --client can be used only by the clients that it names, and not even by an operator."
+func (w *world) refuseUnnamed(c caller, v *version, route string, request any) {
+	if w.settings[v.name].admits(c.person) {
+		return
+	}
+	if w.settled { // otherwise the node may not know the list yet
+		refusal := w.ask(c, route, request, nil, append(w.limited(c), api.CodeNotAllowed)...)
+		keysStop.require(refusal != nil, "%v uses %v, which names other clients", c, v)
+	}
+	need(false)
+}
 
-	w.ask(c, api.KeySet, api.KeySetRequest{Key: v.name, AnyClient: true, Copies: new(0)}, &opened)
-	w.approveByBoth(opened.ID, v.name)
-	w.use(c, v)
+// userOf returns somebody without limits who may use a key in a settled cluster, or nil. If all named clients are
+// gone, the status must warn of that, and the key is freed as it advises.
+func (w *world) userOf(name string) *person {
+	s, app := w.settings[name], w.people["app"]
+	if operators := those(w.cluster.Operators, s.admits); len(operators) > 0 {
+		return operators[0]
+	}
+	if l := w.clients["app"]; l != nil && s.admits(app) {
+		if l.any() {
+			return nil
+		}
+		return app
+	}
+	w.requireWarning(api.TopicKeyClients, "nobody can use "+name)
+	s.named, s.copies = []*person{w.cluster.Operators[0]}, min(s.copies, len(w.members))
+	if !w.setKey(name, s) {
+		return nil
+	}
+	return s.named[0]
+}
+
+// unlessDevices returns the refusal of a new version. policy.md: "A key that wants more copies than there are devices
+// for it can be used, but not rotated."
+func (w *world) unlessDevices(s keySettings) []api.Code {
+	if s.copies > len(w.members) {
+		return []api.Code{api.CodeWrongState}
+	}
+	return nil
+}
+
+// lowerCopies does what the refusal of a rotation advises, if it is about copies. It reports whether it did.
+func (w *world) lowerCopies(name string, refusal *api.Error) bool {
+	if !strings.Contains(refusal.Message, "copies are wanted") {
+		return false
+	}
+	s := w.settings[name]
+	_, advice, _ := strings.Cut(refusal.Message, "nodectl key set "+name)
+	_, err := fmt.Sscanf(advice, " --copies %d", &s.copies)
+	statusHolds.require(err == nil, "this advice does not help a key that exists: %v", refusal)
+	return w.setKey(name, s)
 }

@@ -16,31 +16,26 @@ func keyActions() []action {
 		{"create", 6, func(w *world) {
 			w.create(w.user(), pick(w, those(keyNames, func(name string) bool { return w.newest(name) == nil })))
 		}},
-		{"rotate", 4, func(w *world) {
-			v := pick(w, w.inState(api.VersionEnabled, api.VersionDisabled)) // the newest one may be deleted
-			c, key := w.user(), api.Key{}
-			w.say("%v rotates %s", c, v.name)
-			var expected []api.Code
-			if w.restored { // it may have to skip the numbers of versions that are kept aside
-				expected = w.unlessAt(fsm.Since(fsm.KindKeyReserve))
-			}
-			if w.newest(v.name).state == api.VersionPending {
-				expected = w.unlessAt(fsm.OutlivesNewestSince)
-			}
-			need(w.ask(c, api.KeyRotate, api.KeyRequest{Key: v.name}, &key, expected...) == nil)
-			w.made(c, key)
+		{"rotate", 4, func(w *world) { w.rotate(w.user(), pick(w, sorted(w.versions, everyVersion)).name) }},
+		{"create under a name that was used", 1, func(w *world) {
+			c, name := w.user(), pick(w, sorted(w.versions, everyVersion)).name
+			w.say("%v creates %s again", c, name)
+			request := api.KeyCreateRequest{Name: name, Type: string(typeOf(name))}
+			keysStay.require(w.ask(c, api.KeyCreate, request, nil, api.CodeExists) != nil, "%s is a new key", name)
 		}},
 		{"use", 8, func(w *world) { w.use(w.user(), pick(w, w.inState(api.VersionEnabled))) }},
 		{"take a MAC, or agree on a secret", 2, func(w *world) {
 			c, v := w.user(), pick(w, w.inState(api.VersionEnabled))
 			u := otherUseOf(v)
 			w.say("%v asks for %s with %v", c, u.route, v)
+			w.refuseUnnamed(c, v, u.route, u.request)
 			w.askApproved(c, v, u.route, u.request, u.answer, w.limited(c)...)
 			w.used(c.person, v, u)
 		}},
 		{"verify", 1, func(w *world) {
 			c, v := w.user(), pick(w, those(w.inState(api.VersionEnabled), func(v *version) bool { return v.signed != nil }))
 			w.say("%v verifies a signature of %v", c, v)
+			w.refuseUnnamed(c, v, api.KeyVerify, *v.signed)
 			var answer api.VerifyResponse
 			w.ask(c, api.KeyVerify, *v.signed, &answer)
 			keysStay.require(answer.Valid, "%v refuses its own signature", v)
@@ -80,24 +75,19 @@ func keyActions() []action {
 		{"disable with a mark", 2, (*world).disableMarked},
 		{"enable with a mark", 3, (*world).enableMarked},
 		{"delete", 3, func(w *world) {
-			c, v := w.user(), pick(w, w.inState(api.VersionEnabled, api.VersionDisabled))
-			wait := pick(w, []time.Duration{time.Second, time.Hour, 90 * time.Minute, 7 * day})
-			w.say("%v deletes %v after %v", c, v, wait)
-			began := w.now()
-			w.askApproved(c, v, api.KeyDelete, deletion(v, wait), nil)
-			v.deleted(began, wait)
+			w.delete(w.user(), pick(w, w.inState(api.VersionEnabled, api.VersionDisabled)))
 		}},
 		{"undelete", 4, func(w *world) {
-			c, v := w.user(), pick(w, those(w.inState(api.VersionPending), func(v *version) bool { return !v.mayBeGone(w.now()) }))
+			c, v := w.user(), pick(w, w.inState(api.VersionPending))
 			w.say("%v undeletes %v", c, v)
 			refusal := w.ask(c, api.KeyUndelete, api.KeyRequest{Key: v.String()}, nil, api.CodeWrongState)
-			keysStay.require(refusal == nil, "%v is not due before %v: %v", v, v.due, refusal)
+			// rotation.md: "It is destroyed when its wait ends."
+			keysStay.require(refusal == nil || v.mayBeGone(w.now()), "%v is not due before %v: %v", v, v.due, refusal)
+			need(refusal == nil)
 			v.state = v.before
 		}},
-		{"lock a key by its clients, and free it", 2, (*world).lockAndFree},
 		{"import a private key", 2, (*world).importPrivate},
 		{"store or remove a certificate", 2, (*world).certify},
-		{"rotate on a schedule", 1, (*world).rotateOnSchedule},
 		{"export, and import under another name", 1, (*world).exportAndImport},
 	}
 }
@@ -108,21 +98,63 @@ func deletion(v *version, wait time.Duration) api.KeyDeleteRequest {
 	return api.KeyDeleteRequest{Key: v.String(), AfterSeconds: new(int64(wait.Seconds()))}
 }
 
+func (w *world) delete(c caller, v *version) {
+	wait := pick(w, []time.Duration{time.Second, time.Hour, 90 * time.Minute, 7 * day})
+	w.say("%v deletes %v after %v", c, v, wait)
+	began := w.now()
+	w.askApproved(c, v, api.KeyDelete, deletion(v, wait), nil)
+	v.deleted(began, wait)
+}
+
+// lives reports whether a key has a version that is not deleted.
+func (m model) lives(name string) bool {
+	return len(sorted(m.versions, func(v *version) bool { return v.name == name && v.state != api.VersionPending })) > 0
+}
+
+func (w *world) rotate(c caller, name string) {
+	w.say("%v rotates %s", c, name)
+	expected := w.unlessDevices(w.settings[name])
+	if w.restored { // it may have to skip the numbers of versions that are kept aside
+		expected = append(expected, w.unlessAt(fsm.Since(fsm.KindKeyReserve))...)
+	}
+	// rotation.md: "key rotate ends that [...] as long as one version is enabled or disabled. Below command version 11
+	// that rotation is refused".
+	if !w.lives(name) {
+		expected = append(expected, api.CodeWrongState)
+	} else if w.newest(name).state == api.VersionPending {
+		expected = append(expected, w.unlessAt(fsm.OutlivesNewestSince)...)
+	}
+	var key api.Key
+	if refusal := w.ask(c, api.KeyRotate, api.KeyRequest{Key: name}, &key, expected...); refusal != nil {
+		need(w.unlessDevices(w.settings[name]) != nil && w.lowerCopies(name, refusal))
+		w.ask(c, api.KeyRotate, api.KeyRequest{Key: name}, &key)
+	}
+	keysStop.require(w.lives(name) || w.settings[name].scheduled, "%s was deleted, and has a new version", name)
+	w.made(c, key)
+}
+
 func (v *version) deleted(at time.Time, wait time.Duration) {
 	v.before, v.state, v.mark, v.wait, v.due = v.state, api.VersionPending, "", wait, at.Add(wait)
 }
 
 func (w *world) create(c caller, name string) {
 	request, key := api.KeyCreateRequest{Name: name, Type: string(typeOf(name)), Usage: usageOf(name)}, api.Key{}
-	w.say("%v creates %s", c, name)
-	var expected []api.Code
+	var s keySettings
+	if w.oneIn(3) {
+		s = w.drawSettings(s)
+	}
+	request.Clients, request.Copies = s.fingerprints(), s.copies
+	w.say("%v creates %s with %v", c, name, s)
+	expected := w.unlessDevices(s)
 	if since := fsm.KeyTypeSince(typeOf(name)); since > 1 {
-		expected = w.unlessAt(since)
+		expected = append(expected, w.unlessAt(since)...)
 	}
 	if w.restored {
 		expected = append(expected, api.CodeWrongState) // a device may keep a key of this name aside
 	}
 	need(w.ask(c, api.KeyCreate, request, &key, expected...) == nil)
+	keysStay.require(s.copies <= len(w.members), "%s is acknowledged without its copies", name)
+	w.settings[name] = s
 	w.made(c, key)
 }
 
@@ -162,7 +194,9 @@ func (w *world) blame() property {
 
 func (w *world) encrypt(c caller, v *version) {
 	var answer api.EncryptResponse
-	need(w.ask(c, api.KeyEncrypt, api.EncryptRequest{Key: v.String(), Plaintext: []byte(v.String())}, &answer, w.limited(c)...) == nil)
+	request := api.EncryptRequest{Key: v.String(), Plaintext: []byte(v.String())}
+	w.refuseUnnamed(c, v, api.KeyEncrypt, request)
+	need(w.ask(c, api.KeyEncrypt, request, &answer, w.limited(c)...) == nil)
 	v.ciphertext = answer.Ciphertext
 }
 
@@ -179,11 +213,16 @@ func (w *world) compareKeys(members []*member) {
 			keysStay.require(key.Labels["label"] == w.labels[v.name], "%s has the labels %v", v.name, key.Labels)
 			switch u := useOf(v); {
 			case v.state == api.VersionEnabled:
-				w.use(c, v)
+				if c.person = w.userOf(v.name); c.person != nil {
+					w.use(c, v)
+				}
 			case !isAES(v.name) || v.ciphertext != nil:
 				keysStop.require(w.once(c, [16]byte{}, u.route, u.request, u.answer) != nil, "%v uses %v, which is %s", c, v, v.state)
 			}
 		}
+	}
+	for _, name := range those(keyNames, w.lives) {
+		w.compareSchedule(caller{w.cluster.Operators[0], members[0]}, name)
 	}
 	w.story = w.story[:said]
 	for _, m := range members {
@@ -194,6 +233,7 @@ func (w *world) compareKeys(members []*member) {
 // exportAndImport checks that an export needs its approvals, and that its file gives no second key.
 func (w *world) exportAndImport() {
 	c, v := w.operator(), pick(w, those(w.inState(api.VersionEnabled), func(v *version) bool { return isAES(v.name) || isEC(v.name) }))
+	w.reviveRule(v.name)
 	w.refillAll()
 	w.say("%v exports %v, and imports it under another name", c, v)
 	var opened api.Ceremony

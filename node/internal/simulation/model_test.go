@@ -15,12 +15,16 @@ import (
 // model is what users were told about the things that a restore takes back.
 type model struct {
 	versions map[ref]*version
-	labels   map[string]string  // by the name of the key
-	clients  map[string]*limits // by name
+	labels   map[string]string      // by the name of the key
+	clients  map[string]*limits     // by name
+	settings map[string]keySettings // by the name of the key
 }
 
 func (m model) clone() model {
-	return model{versions: cloneValues(m.versions), labels: maps.Clone(m.labels), clients: cloneValues(m.clients)}
+	return model{
+		versions: cloneValues(m.versions), labels: maps.Clone(m.labels), clients: cloneValues(m.clients),
+		settings: maps.Clone(m.settings),
+	}
 }
 
 func cloneValues[K comparable, V any](from map[K]*V) map[K]*V {

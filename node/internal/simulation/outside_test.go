@@ -3,7 +3,6 @@ package simulation_test
 import (
 	"crypto/x509"
 	"reflect"
-	"time"
 
 	"github.com/keycustodian/keycustodian/fsm"
 	"github.com/keycustodian/keycustodian/node/api"
@@ -13,13 +12,14 @@ import (
 // importPrivate brings a key in under a name that is free.
 func (w *world) importPrivate() {
 	c, name := w.operator(), pick(w, those(keyNames, func(name string) bool { return w.newest(name) == nil }))
+	w.reviveRule(name)
 	w.refillAll()
 	key := clustertest.PlainKey(w.t, typeOf(name))
 	request := clustertest.PrivateImport(name, key)
 	request.Usage = usageOf(name)
 	w.say("%v imports a private key as %s", c, name)
 	expected := append(w.unlessAt(fsm.PrivateImportSince), api.CodeTooMany)
-	if w.restored || w.rules[name] != nil { // a device may keep a key of this name aside, and approvers may have left
+	if w.restored { // a device may keep a key of this name aside
 		expected = append(expected, api.CodeWrongState)
 	}
 	var opened api.Ceremony
@@ -61,34 +61,4 @@ func (w *world) compareChain(c caller, v *version, shown api.KeyVersion) {
 		w.ask(c, api.KeyCertificateShow, api.KeyQuery{Key: v.String()}, &found)
 	}
 	keysStay.require(reflect.DeepEqual(found.Chain, v.chain), "%v has %d certificates at %v, or others than its %d", v, len(found.Chain), c.at, len(v.chain))
-}
-
-// rotateOnSchedule gives a key a schedule for as long as it takes to rotate it, if it is due at once. Otherwise
-// the key gets a schedule that is never due in a run, so that the model knows every version.
-func (w *world) rotateOnSchedule() {
-	c, v := w.user(), pick(w, those(w.inState(api.VersionEnabled), func(v *version) bool { return v == w.newest(v.name) }))
-	w.refillAll()
-	key, shown := w.show(c, v)
-	schedule := func(every time.Duration) bool {
-		request := api.KeyScheduleRequest{Key: v.name, RotateEverySeconds: int64(every.Seconds())}
-		return w.ask(c, api.KeySchedule, request, &key, w.unlessAt(fsm.Since(fsm.KindKeySchedule))...) == nil
-	}
-	if w.now().Sub(shown.CreatedAt) < time.Hour+time.Minute {
-		w.say("%v has %s rotated every ten years", c, v.name)
-		schedule(fsm.MaxRotateEvery)
-		return
-	}
-	w.say("%v has %s rotated every hour, once", c, v.name)
-	need(schedule(time.Hour))
-	versions := len(sorted(w.versions, func(other *version) bool { return other.name == v.name }))
-	allEnds.eventually(func() string {
-		if key, _ = w.show(c, v); key.Newest == v.number {
-			return v.name + " is not rotated"
-		}
-		return ""
-	})
-	time.Sleep(20 * time.Second) // every node has looked again
-	schedule(0)
-	keysStay.require(len(key.Versions) == versions+1, "%s has %d versions after one rotation, and had %d", v.name, len(key.Versions), versions)
-	w.made(c, key)
 }

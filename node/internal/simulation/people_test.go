@@ -111,29 +111,62 @@ func (w *world) openGovern(c caller, request api.GovernRequest) (opened api.Cere
 }
 
 // replaceOperator removes an operator whose key was stolen, and adds a new one. The thief denies that.
-// Like a user who heeds the warning, it leaves each rule enough approvers.
 func (w *world) replaceOperator() {
-	gone := pick(w, those(w.cluster.Operators, func(p *person) bool {
-		for _, r := range w.rules {
-			if slices.Contains(r.approvers, p) && len(w.present(r)) <= r.needed {
-				return false
-			}
-		}
-		return true
-	}))
+	gone := pick(w, w.cluster.Operators)
 	others := those(w.cluster.Operators, func(p *person) bool { return p != gone })
 	c, added := w.somewhere(pick(w, others)), nodetest.NewOperator(fmt.Sprintf("operator-%d", firstOperators+w.governs))
 	w.say("%v replaces %s by %s", c, gone.Name, added.Name)
 	opened := w.openGovern(c, api.GovernRequest{
 		Add: []api.OperatorKey{{Name: added.Name, Public: added.Public().Public}}, Remove: []string{gone.Public().Fingerprint().String()},
 	})
-	if w.oneIn(2) && w.version >= removalsWin && !w.faulty {
+	if w.oneIn(2) && w.version >= removalsWin && !w.faulty && len(others) >= neededOperators {
 		w.say("  %s denies it", gone.Name)
 		w.once(w.somewhere(gone), [16]byte{}, api.CeremonyDeny, sign(gone, fsm.DomainDeny, opened), nil)
 		operatorsDo.require(w.ceremony(opened.ID).State == api.CeremonyOpen, "%s has ended their own removal", gone.Name)
 	}
-	w.approve(opened.ID, shuffled(w, others)[:neededOperators])
+	by := append([]*person{gone}, shuffled(w, others)...) // gone approves only if the others are too few
+	w.approve(opened.ID, by[len(by)-neededOperators:])
 	w.cluster.Operators = append(others, added)
+	w.governs++
+}
+
+// removeOperator removes any operator, also one whom rules or keys name. Enough for a ceremony must remain.
+func (w *world) removeOperator() {
+	gone := pick(w, w.cluster.Operators)
+	others := those(w.cluster.Operators, func(p *person) bool { return p != gone })
+	c := w.somewhere(pick(w, others))
+	w.say("%v removes %s", c, gone.Name)
+	request := api.GovernRequest{Number: w.governs + 1, Remove: []string{gone.Public().Fingerprint().String()}}
+	if len(others) < neededOperators {
+		refusal := w.ask(c, api.OperatorGovern, request, nil, api.CodeBadRequest)
+		noSilentLoss.require(refusal != nil, "too few operators for a ceremony would be left")
+		return
+	}
+	w.removesOperator = true
+	defer func() { w.removesOperator = false }()
+	w.approve(w.openGovern(c, request).ID, shuffled(w, others)[:neededOperators])
+	w.cluster.Operators = others
+	w.governs++
+}
+
+// reviveRule checks that the status warns if too few approvers of a key are left, and adds the others again.
+// approvals.md: "The key works again once enough are operators again."
+func (w *world) reviveRule(name string) {
+	r := w.rules[name]
+	if r == nil || len(w.present(r)) >= r.needed {
+		return
+	}
+	w.settle()
+	w.requireWarning(api.TopicRule, "too few approvers of "+name+" are left")
+	absent := those(r.approvers, func(p *person) bool { return !slices.Contains(w.cluster.Operators, p) })
+	w.say("  %v become operators again", names(absent))
+	var request api.GovernRequest
+	for _, p := range absent {
+		request.Add = append(request.Add, api.OperatorKey{Name: p.Name, Public: p.Public().Public})
+	}
+	w.denyLeftovers()
+	w.approve(w.openGovern(w.operator(), request).ID, w.enoughOperators())
+	w.cluster.Operators = slices.Concat(w.cluster.Operators, absent)
 	w.governs++
 }
 

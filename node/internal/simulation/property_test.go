@@ -21,6 +21,8 @@ const (
 	filesOpen     property = "the files that people keep bring the keys back"
 	theftShows    property = "once a theft is reported, no key that the thief can open is called safe"
 	clientsFollow property = "an application follows the members of its cluster, and trusts no other node"
+	noSilentLoss  property = "a step that loses something is refused, unless the loss is announced"
+	refusalsDue   property = "the cause that a refusal names is there"
 )
 
 // A failure is a property that does not hold. It ends its run, as the value of a panic.

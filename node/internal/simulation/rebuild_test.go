@@ -105,5 +105,17 @@ func (w *world) takeImported(b *backup, leftOut []string) {
 			v.state = api.VersionDisabled
 		}
 	}
+	for key := range b.state().Keys("", "") {
+		s := w.settings[key.Name]
+		for v := range b.state().Versions(key.ID) { // the import names those that a schedule has made
+			r := ref{key.Name, uint32(v.N)}
+			if s.scheduled && v.State == fsm.Enabled && w.versions[r] == nil && !slices.Contains(leftOut, r.String()) {
+				w.versions[r] = &version{ref: r, state: api.VersionEnabled, material: &material{public: v.Material.Public}}
+			}
+		}
+		s.copies = min(s.copies, len(w.members))
+		w.settings[key.Name] = s
+	}
+	maps.DeleteFunc(w.settings, func(name string, _ keySettings) bool { return w.newest(name) == nil })
 	maps.DeleteFunc(w.labels, func(name, _ string) bool { return w.newest(name) == nil })
 }

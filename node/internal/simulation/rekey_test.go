@@ -32,12 +32,11 @@ func (w *world) rekey() (api.DKEK, api.Rekey) {
 
 // rekeyStep begins the step that is due.
 func (w *world) rekeyStep() {
-	need(!w.recovered)
 	switch _, r := w.rekey(); r.Step {
 	case api.RekeyDone, api.RekeyDeal:
 		w.begin("rekey", api.DKEKRekey, api.RekeyRequest{Step: api.RekeyDeal})
 	case api.RekeyRewrap:
-		w.begin("rewrap", api.DKEKRekey, api.RekeyRequest{Step: api.RekeyRewrap})
+		w.begin("rewrap", api.DKEKRekey, w.rewrapRequest())
 	case api.RekeyRefill:
 		name := pick(w, r.NotRefilled)
 		// A node that has just started may answer from an old state, with a member that was removed since.
@@ -83,8 +82,9 @@ func (w *world) goOnWithRekey(r api.Rekey, member string) {
 		case now.Step != r.Step:
 			return ""
 		case now.Step == api.RekeyRewrap:
-			return w.carryOut(api.DKEKRekey, api.RekeyRequest{Step: api.RekeyRewrap})
+			return w.carryOut(api.DKEKRekey, w.rewrapRequest())
 		default:
+			w.freeCards()
 			return w.carryOut(api.DeviceReplace, api.ReplaceRequest{Node: cmp.Or(member, now.NotRefilled[0])})
 		}
 	})
@@ -114,7 +114,10 @@ func (w *world) waitsForRekey(route string, err error) bool {
 	if !strings.Contains(err.Error(), "the DKEK is being replaced") {
 		return false
 	}
-	rights.require(route == api.KeyCreate || route == api.KeyRotate || w.restored || w.faulty || len(w.rules) > 0, "%s: %v", route, err)
+	// rekey.md: "That is not possible for a key that has a rule or names its clients."
+	bound := len(w.rules) > 0 || slices.ContainsFunc(keyNames, func(k string) bool { return w.settings[k].named != nil })
+	makes := route == api.KeyCreate || route == api.KeyRotate
+	rights.require(makes || w.restored || w.faulty || bound, "%s: %v", route, err)
 	return true
 }
 

@@ -36,9 +36,12 @@ func ruleActions() []action {
 	}
 }
 
-// ruledPair returns an enabled version of an ECDSA key, and gives that key a rule if it has none.
+// ruledPair returns an enabled version of an ECDSA key for all clients, and gives that key a rule if it has none.
 func (w *world) ruledPair() *version {
-	v := pick(w, those(w.inState(api.VersionEnabled), func(v *version) bool { return isEC(v.name) }))
+	v := pick(w, those(w.inState(api.VersionEnabled), func(v *version) bool {
+		return isEC(v.name) && w.settings[v.name].named == nil
+	}))
+	w.reviveRule(v.name)
 	if w.rules[v.name] == nil {
 		w.setRule(v.name)
 	}
@@ -46,7 +49,8 @@ func (w *world) ruledPair() *version {
 }
 
 func (w *world) setRule(name string) {
-	w.changeRule(name, &rule{needed: 1 + w.rand.IntN(2), approvers: shuffled(w, w.cluster.Operators)[:3], pinned: map[string]bool{}})
+	approvers := shuffled(w, w.cluster.Operators)[:min(3, len(w.cluster.Operators))]
+	w.changeRule(name, &rule{needed: 1 + w.rand.IntN(2), approvers: approvers, pinned: map[string]bool{}})
 }
 
 // present returns the approvers of a rule who are still operators.
@@ -66,6 +70,7 @@ func names(people []*person) (all []string) {
 
 // changeRule gives a key another rule, or with nil none.
 func (w *world) changeRule(name string, next *rule) {
+	w.reviveRule(name)
 	c, request, by := w.operator(), api.KeyRuleRequest{Key: name}, w.enoughOperators()
 	if next != nil {
 		request.Approvals, request.Approvers = next.needed, names(next.approvers)
@@ -130,6 +135,7 @@ func (w *world) askApproved(c caller, v *version, route string, request, answer 
 		need(w.ask(c, route, request, answer, expected...) == nil)
 		return
 	}
+	w.reviveRule(v.name)
 	by := w.approvers(r)
 	for _, next := range [][]*person{by[1:], by[:1]} { // one approval too few, and then the last one
 		if len(next) == 0 {
@@ -232,6 +238,7 @@ func (w *world) approveWaiting() {
 	need(waits != nil && waits.ceremony.Load() != nil)
 	v, id := w.versions[waits.ref], *waits.ceremony.Load()
 	need(v != nil && v.state == api.VersionEnabled && w.clients["batch"] != nil)
+	w.reviveRule(v.name)
 	var open api.Ceremony
 	w.ask(w.operator(), api.CeremonyShow, api.CeremonyQuery{ID: id}, &open, api.CodeNotFound) // a restore may have taken it out
 	need(open.State == api.CeremonyOpen && open.ExpiresAt.After(w.now().Add(patience)))

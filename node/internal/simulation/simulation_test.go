@@ -40,7 +40,7 @@ type action struct {
 func actions() []action {
 	return slices.Concat(keyActions(), ruleActions(), attachedActions(), approverActions(),
 		peopleActions(), madeActions(), clusterActions(), restoreActions(), rekeyActions(), faultActions(),
-		keptActions())
+		keptActions(), hardwareActions(), settingActions())
 }
 
 // A step is an action, and the seed of its choices. So steps can be left out without changing the
@@ -68,11 +68,17 @@ func draw(seed uint64) script {
 			urn = append(urn, slices.Repeat([]action{a}, a.weight)...)
 		}
 	}
+	for _, a := range [][]action{nil, nil, hardwareActions(), settingActions()}[r.IntN(4)] {
+		urn = append(urn, slices.Repeat([]action{a}, emphasis*a.weight)...)
+	}
 	for range stepsPerRun {
 		s.steps = append(s.steps, step{urn[r.IntN(len(urn))], r.Uint64()})
 	}
 	return s
 }
+
+// emphasis multiplies the weights of one table in some runs, so that its faults meet before they are repaired.
+const emphasis = 6
 
 // inEveryRun is the weight from which no run leaves an action out.
 const inEveryRun = 4

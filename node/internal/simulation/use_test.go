@@ -85,6 +85,7 @@ func (w *world) use(c caller, v *version) {
 		w.encrypt(c, v)
 	}
 	u := useOf(v)
+	w.refuseUnnamed(c, v, u.route, u.request)
 	w.askApproved(c, v, u.route, u.request, u.answer, w.limited(c)...)
 	w.used(c.person, v, u)
 	if !w.faulty { // a crash may lose the last uses

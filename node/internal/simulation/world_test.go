@@ -27,6 +27,7 @@ type setup struct {
 	sinks     bool   // each node has a required audit sink
 	scheduled bool   // each node writes backups
 	onDisk    bool   // the data folders are on a disk, where they can lose their logs
+	cards     bool   // a refill erases the devices
 	slots     int    // of each device; 0: enough for all keys
 	version   uint64 // the command version of the first build
 }
@@ -41,6 +42,7 @@ func drawSetup(r *rand.Rand) setup {
 	case 2:
 		s.slots = 4
 	}
+	s.cards = !s.onDisk && r.IntN(2) == 0
 	return s
 }
 
@@ -59,6 +61,9 @@ type member struct {
 	blank  bool   // its device died, and the new one is not filled yet
 	old    bool   // it runs the first build of the setup, which is not the newest one
 	owed   func() // the part of a restore that is to be done before its next start
+	pulled bool   // its device is out of its reader
+
+	damaged map[string][]byte // what its damaged share files held, by name
 }
 
 func (m *member) String() string { return m.Name }
@@ -92,12 +97,16 @@ type world struct {
 	aside map[ref]*version
 
 	faulty    bool      // something is cut, stopped or failing, so that requests may fail
+	outage    bool      // since the last settle, members may have failed to answer
 	repaired  time.Time // when the last fault ended
 	settled   bool      // nothing was changed since settle
 	recovered bool      // too many shares were lost with their members, and are not replaced yet
 	denied    []string  // ceremonies that a repair has ended
 	insisting bool      // requests must succeed in spite of faults, as status has promised
 	restored  bool      // a backup was restored
+
+	lastCard        *lastCard
+	removesOperator bool // the step does nothing else
 
 	rand  *rand.Rand // of the step
 	story []string
@@ -115,7 +124,10 @@ func newWorld(t *testing.T, s setup) *world {
 		people: map[string]*person{
 			"app": nodetest.NewOperator("app"), "batch": nodetest.NewOperator("batch"), approverName: nodetest.NewOperator(approverName),
 		},
-		model: model{versions: map[ref]*version{}, labels: map[string]string{}, clients: map[string]*limits{}},
+		model: model{
+			versions: map[ref]*version{}, labels: map[string]string{}, clients: map[string]*limits{},
+			settings: map[string]keySettings{},
+		},
 		rules: map[string]*rule{}, approved: map[permit]int{}, aside: map[ref]*version{},
 	}
 }
@@ -149,6 +161,10 @@ func (w *world) configure(inside *nodetest.Member) {
 	m := &member{Member: inside, folder: w.t.TempDir(), old: w.cluster == nil && w.version < fsm.CommandVersion}
 	if m.old {
 		m.Config.Memory.ReadUpTo(w.version)
+	}
+	m.damaged = map[string][]byte{}
+	if w.cards {
+		m.useCards()
 	}
 	if w.sinks {
 		m.sink.open(filepath.Join(m.folder, "audit"))
@@ -204,6 +220,7 @@ func (w *world) take(s step) {
 	w.insisting = false
 	w.watchWaiting()
 	w.keepFiles()
+	w.watchLastCard()
 	for _, m := range w.running() {
 		allEnds.require(m.Err() == nil, "%v has stopped: %v", m, m.Err())
 	}

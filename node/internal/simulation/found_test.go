@@ -1,0 +1,55 @@
+package simulation_test
+
+import (
+	"os"
+	"regexp"
+	"strings"
+	"testing"
+	"time"
+
+	"github.com/keycustodian/keycustodian/internal/dev/mutant"
+)
+
+// knownFaults were in the product once. Each has a section in internal/dev/mutant/testdata that puts it back, within
+// one function.
+var knownFaults = []struct {
+	name    string
+	seed    uint64 // where the search begins. It found the fault once, but new actions change what a seed does
+	action  string // the search skips seeds that draw this action less than twice; "" skips none
+	failure string // a regular expression for the detail
+}{
+	{"needed_holder", 1, "damage shares", "was removed: only .* have good shares"},
+	{"last_card", 1, "pull devices", "was erased while no other one could serve"},
+	{"locked_key", 1, "", "does not warn that nobody can use"},
+	{"deleted_newest", 1, "delete the newest version", "key.rotate: wrong_state: .* the newest version"},
+	{"fixed_copies", 1, "remove a member", "this advice does not help a key that exists"},
+}
+
+// searchTime is less than the time that make mutants gives a test.
+const searchTime = 5 * time.Minute
+
+// Under a mutant, a subtest runs one seed after the other, and fails when its fault shows. Other failures do not count.
+// Without a mutant there is nothing to search for.
+func TestKnownFaultsAreFound(t *testing.T) {
+	for _, fault := range knownFaults {
+		t.Run(fault.name, func(t *testing.T) {
+			shows, needed := regexp.MustCompile(fault.failure), func(a action) bool { return a.name == fault.action }
+			if fault.action != "" && len(those(actions(), needed)) == 0 {
+				t.Fatalf("there is no action %q", fault.action)
+			}
+			end, runs := time.Now().Add(searchTime), 0
+			for seed := fault.seed; os.Getenv(mutant.Variable) != "" && time.Now().Before(end); seed++ {
+				s := draw(seed)
+				if fault.action != "" && len(those(s.steps, func(s step) bool { return needed(s.action) })) < 2 {
+					continue
+				}
+				runs++
+				if o := s.run(t); o.failure != nil && shows.MatchString(o.failure.detail) {
+					t.Fatalf("seed %d, run %d: %s\n%s", seed, runs, o.failure.detail, strings.Join(o.story, "\n"))
+				} else if o.failure != nil {
+					t.Logf("seed %d has another failure: %s", seed, o.failure.detail)
+				}
+			}
+		})
+	}
+}

@@ -1,0 +1,129 @@
+package simulation_test
+
+import (
+	"crypto/rand"
+	"errors"
+	"fmt"
+	"slices"
+	"time"
+
+	"github.com/hashicorp/raft"
+
+	"github.com/keycustodian/keycustodian/fsm"
+	"github.com/keycustodian/keycustodian/node/api"
+	"github.com/keycustodian/keycustodian/node/client"
+)
+
+func (w *world) join() {
+	need(len(w.members) < 5 && !w.recovered)
+	w.settle()
+	w.fault("a node joins, and its device is filled")
+	w.cluster.Add()
+	w.members[len(w.members)-1].blank = true
+	w.settle()
+}
+
+// removeMember tries to remove any member, whatever has failed. remove-node.md: "A holder is removed only if as many
+// others as the threshold answer and can read their shares. It makes no difference whether the holder itself runs."
+func (w *world) removeMember() {
+	m := pick(w, w.members)
+	c := caller{pick(w, w.cluster.Operators), pick(w, those(w.running(), func(at *member) bool { return at != m }))}
+	kill, acceptLoss := !w.oneIn(3), w.oneIn(4) && !w.hosted
+	need(!w.hosted || len(w.members) > 2) // the host's own log would stop
+	w.stopWaiting()
+	if w.hosted {
+		w.reconnect()
+	}
+	before, outage := w.newestView(), w.outage
+	spare, _ := w.spareShares(before, m)
+	w.fault("%v removes %v (killed first: %v, loss accepted: %v)", c, m, kill, acceptLoss)
+	if kill && m.runs() {
+		m.Crash()
+	}
+	if w.hosted {
+		w.removeServer(c, m)
+	} else if refusal := w.askRemoval(c, m, acceptLoss); refusal != nil {
+		w.say("  refused: %s", refusal.Code)
+		after, _ := w.spareShares(w.newestView(), m)
+		refusalsDue.require(refusal.Code == api.CodeWrongState && (min(spare, after) < 0 || outage), "%v", refusal)
+		return
+	}
+	if m.runs() {
+		m.Crash()
+	}
+	w.forget(m)
+	view := w.newestView()
+	for _, plan := range neededSharings(view) {
+		good := w.goodHolders(view, plan)
+		noSilentLoss.require(acceptLoss || !holds(before, plan, m) || len(good) >= plan.Threshold,
+			"%v was removed: only %v have good shares, and it takes %d", m, good, plan.Threshold)
+	}
+}
+
+// askRemoval is ask, but repairs no shares or devices: while the outcome is unknown, so are the members.
+func (w *world) askRemoval(c caller, m *member, acceptLoss bool) (refusal *api.Error) {
+	var id [16]byte
+	rand.Read(id[:])
+	tries := 0
+	allEnds.eventually(func() string {
+		err := w.once(c, id, api.MemberRemove, api.MemberRemoveRequest{Node: m.Name, AcceptLoss: acceptLoss}, nil)
+		if refusal, _ = errors.AsType[*api.Error](err); err == nil || refusal != nil && refusal.Code == api.CodeNotFound {
+			refusal = nil
+			return ""
+		}
+		if refusal != nil && !w.meansTryAgain(refusal) && !errors.As(err, new(*client.OutcomeUnknownError)) {
+			return ""
+		}
+		if tries++; tries == 2 {
+			w.reconnect()
+		}
+		return err.Error()
+	})
+	return refusal
+}
+
+// removeServer takes a member's server out of the host's log. If its custodian has to stay, the server is added again,
+// and the step ends. embedding-database.md: "It is not removed automatically while its share may be needed, because
+// too few other holders answer. Bring back the server of a holder."
+func (w *world) removeServer(c caller, m *member) {
+	change := func(do func(*raft.Raft) raft.IndexFuture) {
+		allEnds.eventually(func() string {
+			if err := do(w.cluster.Leader().Embedder.Raft).Error(); err != nil {
+				return err.Error()
+			}
+			return ""
+		})
+	}
+	servers := w.cluster.Leader().Embedder.GetConfiguration().Configuration().Servers
+	server := servers[slices.IndexFunc(servers, func(s raft.Server) bool { return string(s.ID) == m.Name })]
+	change(func(r *raft.Raft) raft.IndexFuture { return r.RemoveServer(server.ID, 0, 0) })
+	if m.runs() {
+		m.Crash()
+	}
+	began, stays := time.Now(), false
+	refusalsDue.eventually(func() string {
+		view := c.at.View()
+		spare, _ := w.spareShares(view, m)
+		if _, stays = m.rowIn(view); !stays || spare < 0 && time.Since(began) > 40*time.Second {
+			return ""
+		}
+		return fmt.Sprintf("%v is still a member", m)
+	})
+	if stays {
+		w.say("  its custodian stays, and its server is added again")
+		m.Start()
+		change(func(r *raft.Raft) raft.IndexFuture { return r.AddVoter(server.ID, server.Address, 0, 0) })
+		time.Sleep(5 * time.Second)
+	}
+	need(!stays)
+}
+
+// rowIn returns what a state has about a member, which need not run.
+func (m *member) rowIn(view *fsm.View) (*fsm.Member, bool) {
+	for row := range view.Members() {
+		if row.Name == m.Name {
+			return row, true
+		}
+	}
+	return nil, false
+}

@@ -1,0 +1,116 @@
+package simulation_test
+
+import (
+	"regexp"
+	"slices"
+	"time"
+
+	"github.com/keycustodian/keycustodian/fsm"
+	"github.com/keycustodian/keycustodian/node/api"
+)
+
+// hardwareActions put shares and devices at risk, whatever else has failed.
+func hardwareActions() []action {
+	return []action{
+		{"damage shares", 2, (*world).damageShares},
+		{"pull devices", 2, (*world).pullDevices},
+		{"remove a member", 1, (*world).removeMember},
+		{"join", 1, (*world).join},
+		{"hurry a rekey", 3, (*world).hurryRekey},
+	}
+}
+
+// settingActions make keys depend on people, devices and versions, and take those away.
+func settingActions() []action {
+	return []action{
+		{"change a key's clients or copies", 2, (*world).changeSettings},
+		{"set a schedule", 1, (*world).setSchedule},
+		{"delete the newest version", 1, func(w *world) {
+			w.delete(w.user(), pick(w, those(w.inState(api.VersionEnabled), func(v *version) bool {
+				return v == w.newest(v.name) && v.number > 1
+			})))
+		}},
+		{"remove an operator", 1, (*world).removeOperator},
+	}
+}
+
+// some returns at least one of the choices. Often it is just one.
+func some[T any](w *world, choices []T) []T {
+	need(len(choices) > 0)
+	count := 1 + w.rand.IntN(len(choices))
+	if w.oneIn(3) {
+		count = 1
+	}
+	return shuffled(w, choices)[:count]
+}
+
+// requireWarning waits until the status of a cluster without faults warns of a topic.
+func (w *world) requireWarning(topic api.Topic, of string) {
+	c := w.operator()
+	statusHolds.eventually(func() string {
+		if !slices.Contains(w.status(c).Topics, topic) {
+			return "the status does not warn that " + of
+		}
+		return ""
+	})
+}
+
+var otherCeremony = regexp.MustCompile(`nodectl ceremony deny (\w+)`)
+
+// requireDue checks that the model has the cause which the refusal of a reshare, a drill or a step of a rekey names.
+// view is the newest state from before the request.
+func (w *world) requireDue(refusal *api.Error, view *fsm.View, asked time.Time) {
+	if id := otherCeremony.FindStringSubmatch(refusal.Message); id != nil {
+		other := w.ceremony(id[1])
+		refusalsDue.require(other.EndedAt == nil || other.EndedAt.After(asked.Add(-time.Second)),
+			"that ceremony has ended: %v", refusal)
+		return
+	}
+	spare, complete := w.spareShares(view, nil)
+	pulled := slices.ContainsFunc(w.members, func(m *member) bool { return m.pulled })
+	_, rekeying := view.Former()
+	// A ceremony of an earlier step may end at any moment, and a node that was cut off may have shown an old step.
+	moving := w.outage || slices.ContainsFunc(slices.Collect(view.CeremoniesButUses()), func(c *fsm.Ceremony) bool {
+		return c.Approved != 0 && (c.Outcome == fsm.OutcomeOpen || c.ClosedAt > asked.Add(-time.Second).UnixMilli())
+	})
+	for _, cause := range []struct {
+		named string
+		holds bool
+	}{
+		// repair-shares.md: "fewer holders than the threshold have their share. Devices keep working, but no blank one
+		// can be filled."
+		{"reached that can give a share|too few holders", w.outage || spare < 0},
+		// The obstacles in rekey.md: "a holder does not answer with a readable share", "a member runs a build that
+		// reads no command version 10", "only one working card or token could serve a key", "a card or token could not
+		// be erased: it [...] keeps objects aside", "the DKEK before this one is not retired".
+		{"does not answer with a readable share", w.outage || !complete},
+		{"command version", w.unlessAt(fsm.RekeySince) != nil},
+		{"no other device could serve", w.cards && (w.outage || pulled || moving || len(w.members) == 1 || w.restored)},
+		{"aside", w.cards && w.restored},
+		{"is not retired yet|has yet to erase its share", moving},
+		// rekey.md: "No drill runs between steps 1 and 2."
+		{"not rewrapped yet", view.RewrapDue() || moving},
+		// rekey.md: "It warns of what will stop step 3, such as [...] a device that is gone."
+		{"does not answer|software device answer|no scratch device|is gone", w.outage || pulled},
+		{"has the DKEK already|no rewrap is due|is in force|the highest so far|is not the check value", moving},
+		{"in use for another proof", w.cards && moving},
+		{"still have the former DKEK", rekeying && moving},
+	} {
+		if cause.holds && regexp.MustCompile(cause.named).MatchString(refusal.Message) {
+			return
+		}
+	}
+	full := len(slices.Collect(view.OpenCeremonies())) >= fsm.MaxOpenCeremonies
+	refusalsDue.require(refusal.Code == api.CodeTooMany && (full || w.outage), "%v", refusal)
+}
+
+// newestView returns the state of the running member that has applied the most.
+func (w *world) newestView() (newest *fsm.View) {
+	for _, m := range w.running() {
+		if view := m.View(); newest == nil || view.Index() > newest.Index() {
+			newest = view
+		}
+	}
+	need(newest != nil)
+	return newest
+}
