@@ -265,6 +265,11 @@ func (n *Node) Init(ctx context.Context, options InitOptions) (dkek.ClusterID, e
 	return command.Cluster, nil
 }
 
+// Pins returns the members and operators as this node knows them: the content of a cluster file. Both lists are empty
+// while the node is in no cluster. Write the file once, after [Node.Init]. From then on package operator keeps it up
+// to date, and believes no single node.
+func (n *Node) Pins() (api.Cluster, api.OperatorSet) { return n.api.Pins() }
+
 // begun reports whether an Init was interrupted: the operators are pinned, but their
 // cluster does not exist yet.
 func (n *Node) begun() bool {

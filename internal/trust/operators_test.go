@@ -3,28 +3,26 @@ package trust
 import (
 	"bytes"
 	"crypto/ed25519"
+	"crypto/x509"
 	"encoding/json"
 	"testing"
 
 	"github.com/keycustodian/keycustodian/dkek"
 	"github.com/keycustodian/keycustodian/fsm"
 	"github.com/keycustodian/keycustodian/node/api"
-	"github.com/keycustodian/keycustodian/node/nodetest"
 )
 
 // FuzzFollowChain: whatever a node says about changes of the operators, an operator's nodectl
 // accepts only a set that the pinned operators signed, or keeps the pinned set.
 func FuzzFollowChain(f *testing.F) {
-	// These keys are the same in each of the fuzzer's processes.
-	alice := &nodetest.Operator{Name: "alice", Key: ed25519.NewKeyFromSeed(bytes.Repeat([]byte{1}, 32))}
-	bob := &nodetest.Operator{Name: "bob", Key: ed25519.NewKeyFromSeed(bytes.Repeat([]byte{2}, 32))}
-	pinned := fsm.OperatorSet{Cluster: dkek.ClusterID{1}, Number: 1, Approvals: 1,
-		Operators: []fsm.Operator{alice.Public()}}
-	signed, next := governed(f, pinned, alice.Key, bob.Public())
-	forged, _ := governed(f, pinned, bob.Key, bob.Public())
-	back, last := governed(f, next, bob.Key, alice.Public())
-	for _, links := range [][]api.GovernRecord{{signed}, {forged}, {signed, back}, {back, signed}, {signed, signed},
-		{}} {
+	alice, aliceKey := fixedOperator("alice", 1)
+	bob, bobKey := fixedOperator("bob", 2)
+	pinned := fsm.OperatorSet{Cluster: dkek.ClusterID{1}, Number: 1, Approvals: 1, Operators: []fsm.Operator{alice}}
+	signed, next := governed(f, pinned, aliceKey, bob)
+	forged, _ := governed(f, pinned, bobKey, bob)
+	back, last := governed(f, next, bobKey, alice)
+	chains := [][]api.GovernRecord{{signed}, {forged}, {signed, back}, {back, signed}, {signed, signed}, {}}
+	for _, links := range chains {
 		seed, err := json.Marshal(api.GovernChain{Records: links})
 		if err != nil {
 			f.Fatal(err)
@@ -40,8 +38,8 @@ func FuzzFollowChain(f *testing.F) {
 		links := len(chain.Records)
 		switch digest := set.Digest(); {
 		case err != nil:
-		case links == 0 && digest != pinned.Digest(), links == 1 && digest != next.Digest(), links == 2 &&
-			digest != last.Digest(), links > 2:
+		case links == 0 && digest != pinned.Digest(), links == 1 && digest != next.Digest(),
+			links == 2 && digest != last.Digest(), links > 2:
 			t.Fatalf("%s: led to set %d of %+v", answer, set.Number, set.Operators)
 		}
 	})
@@ -67,4 +65,11 @@ func governed(
 	}
 	operator := from.Operators[0].Fingerprint().String()
 	return api.GovernRecord{Open: open, Approvals: []api.Approval{{Operator: operator, Signature: signature}}}, next
+}
+
+// fixedOperator returns an operator whose key is the same in each of the fuzzer's processes.
+func fixedOperator(name string, seed byte) (fsm.Operator, ed25519.PrivateKey) {
+	key := ed25519.NewKeyFromSeed(bytes.Repeat([]byte{seed}, ed25519.SeedSize))
+	public, _ := x509.MarshalPKIXPublicKey(key.Public()) // never fails for Ed25519
+	return fsm.Operator{Name: name, Public: public}, key
 }

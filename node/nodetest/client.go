@@ -5,6 +5,7 @@ import (
 
 	"github.com/keycustodian/keycustodian/fsm"
 	"github.com/keycustodian/keycustodian/node/client"
+	"github.com/keycustodian/keycustodian/node/operator"
 )
 
 // Client returns a remote client of all running members, over the cluster's network. The
@@ -20,14 +21,31 @@ func (c *Cluster) Client() *client.Client {
 		c.T.Fatalf("client: %v", err)
 	}
 	config := client.Config{Key: own.Key, Cluster: c.Leader().Cluster().String()}
-	if c.Network != nil { // otherwise the members use the test's own network
-		config.Dial = c.Network.Host(fmt.Sprintf("127.0.1.%d", c.clients)).Dial
-	}
 	for _, m := range c.Members {
 		if m.Node != nil {
 			config.Addresses = append(config.Addresses, m.Addr())
 			config.Members = append(config.Members, m.Fingerprint().String())
 		}
+	}
+	return c.connect(config, fmt.Sprintf("127.0.1.%d", c.clients))
+}
+
+// OperatorConfig returns what [operator.New] needs to act as Operators[who]. It pins the present members and operators
+// in memory, so members that join later have to be accepted.
+func (c *Cluster) OperatorConfig(who int) operator.Config {
+	c.T.Helper()
+	members, operators := c.Leader().Pins()
+	file := &client.ClusterFile{Format: client.ClusterFormat, Cluster: members, Operators: &operators}
+	key := c.Operators[who].Key
+	remote := c.connect(file.Config(key), fmt.Sprintf("127.0.2.%d", who+1))
+	return operator.Config{Client: remote, Signer: key, Cluster: file}
+}
+
+// connect returns a client on a host of the cluster's network. It is closed when the test ends.
+func (c *Cluster) connect(config client.Config, host string) *client.Client {
+	c.T.Helper()
+	if c.Network != nil { // otherwise the members use the test's own network
+		config.Dial = c.Network.Host(host).Dial
 	}
 	remote, err := client.New(config)
 	if err != nil {

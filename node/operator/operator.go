@@ -1,6 +1,6 @@
 // Package operator does from Go what operators do with nodectl: it opens, reviews, approves and follows ceremonies.
 //
-// Start with [Dial], or with [New] for more control. A method such as [Operator.ReplaceDevice] opens a ceremony and
+// Start with [Dial], or [New] if you have a client. A method such as [Operator.ReplaceDevice] opens a ceremony and
 // signs the caller's approval. The others call [Operator.Review], and then [Operator.Approve] or [Operator.Deny].
 // [Operator.Wait] follows a ceremony to its end.
 //
@@ -73,20 +73,24 @@ func New(config Config) *Operator {
 	return op
 }
 
-// Dial returns an Operator for the cluster file at path, with a client of its own that connects at the first request.
-// It drops events and refuses questions.
-func Dial(path string, key crypto.Signer) (*Operator, error) {
-	file, err := client.ReadClusterFile(path)
-	if err != nil {
+// Dial is [New] with a client of its own, which connects at the first request. It needs a Signer, and reads Cluster
+// from Path unless it is set. Call [Operator.Close] when you are done.
+func Dial(config Config) (*Operator, error) {
+	if config.Client != nil || config.Signer == nil {
+		return nil, invalid("Dial needs a Signer and no Client")
+	}
+	var err error
+	if config.Cluster == nil {
+		if config.Cluster, err = client.ReadClusterFile(config.Path); err != nil {
+			return nil, err
+		}
+	}
+	connection := config.Cluster.Config(config.Signer)
+	connection.File = config.Path
+	if config.Client, err = client.New(connection); err != nil {
 		return nil, err
 	}
-	config := file.Config(key)
-	config.File = path
-	c, err := client.New(config)
-	if err != nil {
-		return nil, err
-	}
-	return New(Config{Client: c, Signer: key, Cluster: file, Path: path}), nil
+	return New(config), nil
 }
 
 // Client returns the client, for requests that need no signature.

@@ -2,39 +2,18 @@ package operator_test
 
 import (
 	"errors"
-	"fmt"
 	"slices"
 	"testing"
 	"testing/synctest"
 	"time"
 
 	"github.com/keycustodian/keycustodian/fsm"
-	"github.com/keycustodian/keycustodian/internal/trust"
 	"github.com/keycustodian/keycustodian/node/api"
-	"github.com/keycustodian/keycustodian/node/client"
 	"github.com/keycustodian/keycustodian/node/nodetest"
 	"github.com/keycustodian/keycustodian/node/operator"
 )
 
-// configOf returns the Config of one of a cluster's operators, who pins its present members in memory.
-func configOf(c *nodetest.Cluster, who int) operator.Config {
-	c.T.Helper()
-	state, _ := c.Leader().View().Cluster()
-	set := trust.SetToWire(state.Operators)
-	file := &client.ClusterFile{Format: client.ClusterFormat, Operators: &set}
-	file.Cluster.ID = c.Leader().Cluster().String()
-	for _, m := range c.Members {
-		file.Cluster.Members = append(file.Cluster.Members, api.Endpoint{
-			ID: m.ID().String(), Name: m.Name, Address: m.Addr(), Fingerprint: m.Fingerprint().String(),
-		})
-	}
-	config := file.Config(c.Operators[who].Key)
-	config.Dial = c.Network.Host(fmt.Sprintf("127.0.2.%d", who+1)).Dial
-	remote, err := client.New(config)
-	must(c.T, err)
-	c.T.Cleanup(remote.Close)
-	return operator.Config{Client: remote, Signer: config.Key, Cluster: file}
-}
+func configOf(c *nodetest.Cluster, who int) operator.Config { return c.OperatorConfig(who) }
 
 func must(t testing.TB, err error) {
 	t.Helper()

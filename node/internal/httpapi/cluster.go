@@ -79,7 +79,7 @@ func initCluster(ctx context.Context, r *request, q *api.InitRequest) (api.InitR
 		return api.InitResponse{}, err
 	}
 	r.view = r.node.View()
-	return api.InitResponse{Cluster: r.server.cluster(r.view), Operators: r.pinned(), Before: before}, nil
+	return api.InitResponse{Cluster: r.server.cluster(r.view), Operators: r.server.pinned(), Before: before}, nil
 }
 
 // begunSo reports whether this node's cluster is as q asks for: then the request is a repeated

@@ -33,7 +33,7 @@ func listOperators(ctx context.Context, r *request) (api.OperatorSet, error) {
 	if r.refreshAnyView(ctx) == nil {
 		r.server.pins.CatchUp(r.view)
 	}
-	return r.pinned(), nil
+	return r.server.pinned(), nil
 }
 
 func showPolicy(ctx context.Context, r *request) (api.Policy, error) {
@@ -43,13 +43,16 @@ func showPolicy(ctx context.Context, r *request) (api.Policy, error) {
 	return r.policy()
 }
 
+// Pins returns the members in this node's state, and the operators that it has pinned.
+func (s *Server) Pins() (api.Cluster, api.OperatorSet) { return s.cluster(s.node.View()), s.pinned() }
+
 // pinned is the operator set that this node believes, whatever the log says.
-func (r *request) pinned() api.OperatorSet {
+func (s *Server) pinned() api.OperatorSet {
 	wire := api.OperatorSet{Operators: []api.OperatorKey{}}
-	if r.node.Sealed() != nil {
+	if s.node.Sealed() != nil {
 		return wire
 	}
-	set := r.server.pins.Set()
+	set := s.pins.Set()
 	wire.Number, wire.Digest, wire.Approvals = set.Number, set.Digest().String(), set.Approvals
 	for _, o := range set.Operators {
 		wire.Operators = append(wire.Operators, api.OperatorKey{Name: o.Name, Public: o.Public, Fingerprint: o.Fingerprint().String()})
