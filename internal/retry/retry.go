@@ -4,6 +4,7 @@ package retry
 import (
 	"context"
 	"errors"
+	"strings"
 	"time"
 
 	"github.com/keycustodian/keycustodian/node/api"
@@ -29,4 +30,10 @@ func Pause(ctx context.Context, d time.Duration) error {
 	case <-time.After(d):
 		return nil
 	}
+}
+
+// IsUnknownRoute reports whether a node lacks the route of a request, as one of an older release may.
+func IsUnknownRoute(err error) bool {
+	said, ok := errors.AsType[*api.Error](err)
+	return ok && said.Code == api.CodeNotFound && strings.Contains(said.Message, "no such route")
 }

@@ -7,20 +7,15 @@ import (
 	"fmt"
 	"io"
 	"io/fs"
-	"os"
-	"path/filepath"
 	"strings"
 	"time"
 
 	"github.com/spf13/cobra"
 
-	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/ceremonycmd"
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/cli"
 	"github.com/keycustodian/keycustodian/fsm"
-	"github.com/keycustodian/keycustodian/internal/secret"
+	"github.com/keycustodian/keycustodian/internal/backupfile"
 	"github.com/keycustodian/keycustodian/internal/words"
-	"github.com/keycustodian/keycustodian/node/api"
-	"github.com/keycustodian/keycustodian/node/client"
 )
 
 // BackupCommand returns nodectl cluster backup.
@@ -47,11 +42,15 @@ node writes backups by itself if it has the setting backup-dir (nodectl run).`,
   nodectl --addr unix:/run/keycustodian/socket cluster backup --out custodians.backup`,
 		Args: cobra.NoArgs,
 		RunE: func(c *cobra.Command, _ []string) error {
-			if _, err := os.Lstat(out); !errors.Is(err, fs.ErrNotExist) {
-				return cli.Hint("name another file: a backup that is overwritten is gone", fmt.Errorf("%s is there already", out))
+			if err := backupfile.CheckAbsent(out); err != nil { // before a passphrase is asked for
+				return err
 			}
 			return a.InSession(c, func(ctx context.Context, s *cli.Session) error {
-				b, checks, err := Backup(ctx, s, out)
+				b, err := s.Operator().Backup(ctx, out)
+				if err != nil {
+					return err
+				}
+				checks, err := backupfile.Compare(b, s.File)
 				if err != nil {
 					return err
 				}
@@ -64,70 +63,6 @@ node writes backups by itself if it has the setting backup-dir (nodectl run).`,
 	c.MarkFlagRequired("out")
 	c.AddCommand(backupInspect(a))
 	return c
-}
-
-// Backup fetches a backup into a temporary file in the same folder. It verifies what is on
-// disk, and then gives the file its final name. Only then does the cluster count the backup.
-func Backup(ctx context.Context, s *cli.Session, out string) (b *fsm.BackupSummary, checks ceremonycmd.BackupChecks, err error) {
-	folder := filepath.Dir(out)
-	beside, err := os.OpenFile(filepath.Join(folder, "."+filepath.Base(out)+".new"), os.O_RDWR|os.O_CREATE|os.O_TRUNC, 0o600)
-	if errors.Is(err, fs.ErrNotExist) {
-		return nil, checks, cli.Hint("make the folder "+folder+", or name a file in another one", fmt.Errorf("%s: its folder is not there", out))
-	}
-	if err != nil {
-		return nil, checks, err
-	}
-	defer os.Remove(beside.Name())
-	defer beside.Close()
-	receive := func(r io.Reader) error { // called once for each address that is tried
-		if had, err := beside.Seek(0, io.SeekCurrent); err != nil || had > 0 {
-			if _, err := beside.Seek(0, io.SeekStart); err != nil {
-				return err
-			}
-			if err := beside.Truncate(0); err != nil {
-				return err
-			}
-		}
-		_, err := io.Copy(beside, r)
-		return err
-	}
-	err = errors.Join(s.Call(client.WithBackupConfirmation(ctx), api.ClusterBackup, nil, receive), beside.Sync())
-	var here *fs.PathError
-	if errors.As(err, &here) && here.Path == beside.Name() { // this machine's disk failed, not a node
-		return nil, checks, fmt.Errorf("%s cannot be written: %w", out, here.Err)
-	}
-	if err != nil {
-		return nil, checks, err
-	}
-	if b, err = ceremonycmd.VerifyBackup(ctx, s.App, out, beside.Name()); err != nil {
-		return nil, checks, err
-	}
-	if checks, err = ceremonycmd.CompareBackup(b, s.File); err != nil {
-		return nil, checks, fmt.Errorf("%s: %w", out, err)
-	}
-	if checks.Older { // a new backup has the newest operators
-		return nil, checks, cli.Hint("the node's state is old, or forged: take the backup at another node",
-			fmt.Errorf("%s: the operator set that the cluster file pins is not in the backup", out))
-	}
-	if err := os.Rename(beside.Name(), out); err != nil {
-		return nil, checks, err
-	}
-	if err := secret.SyncFolder(folder); err != nil {
-		return nil, checks, err
-	}
-	if err := confirmBackup(ctx, s, b); err != nil {
-		s.App.Say("warning: %s is stored and verified, but the status may not show it: the confirmation failed: %v", out, err)
-	}
-	return b, checks, nil
-}
-
-// confirmBackup tells the node that sent a backup that it is stored. A session first asks the node that answered last.
-func confirmBackup(ctx context.Context, s *cli.Session, b *fsm.BackupSummary) error {
-	_, err := s.Do(ctx, api.ClusterBackupConfirm, api.BackupConfirmRequest{Index: b.Index, At: time.UnixMilli(b.Time).UTC()}, nil)
-	if cli.IsUnknownRoute(err) {
-		return nil // a node up to 0.3.0 counts a backup when it has sent it
-	}
-	return err
 }
 
 func backupInspect(a *cli.App) *cobra.Command {
@@ -156,11 +91,11 @@ Operators who sign a plan to restore the backup compare its hash with the plan's
 			if err != nil && !errors.Is(err, fs.ErrNotExist) {
 				return err
 			}
-			b, err := ceremonycmd.VerifyBackup(ctx, a, args[0], args[0])
+			b, err := backupfile.Verify(ctx, a.Busy, args[0], args[0])
 			if err != nil {
 				return err
 			}
-			checks, err := ceremonycmd.CompareBackup(b, known)
+			checks, err := backupfile.Compare(b, known)
 			if err != nil {
 				return fmt.Errorf("%s: %w", args[0], err)
 			}
@@ -214,7 +149,7 @@ type memberShown struct {
 	Fingerprint string `json:"fingerprint"`
 }
 
-func showBackup(a *cli.App, b *fsm.BackupSummary, checks ceremonycmd.BackupChecks) error {
+func showBackup(a *cli.App, b *fsm.BackupSummary, checks backupfile.Checks) error {
 	shown := DescribeBackup(b)
 	shown.Verified, shown.Checked, shown.Unchecked = !checks.Older && !checks.UnknownSigner, checks.Checked, checks.Unchecked
 	verified := "yes"

@@ -3,9 +3,9 @@ package backupcmd
 import (
 	"github.com/spf13/cobra"
 
-	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/ceremonycmd"
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/cli"
 	"github.com/keycustodian/keycustodian/fsm"
+	"github.com/keycustodian/keycustodian/internal/backupfile"
 	"github.com/keycustodian/keycustodian/node"
 )
 
@@ -52,7 +52,7 @@ the data folder.`,
 		RunE: func(c *cobra.Command, args []string) error {
 			ctx, cancel := a.Context(c)
 			defer cancel()
-			b, closeFile, err := ceremonycmd.OpenBackup(ctx, a, args[0])
+			b, closeFile, err := backupfile.Open(ctx, a.Busy, args[0])
 			if err != nil {
 				return err
 			}

@@ -9,6 +9,7 @@ import (
 	"time"
 
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/cli"
+	"github.com/keycustodian/keycustodian/internal/backupfile"
 	"github.com/keycustodian/keycustodian/internal/describe"
 	"github.com/keycustodian/keycustodian/internal/secret"
 	"github.com/keycustodian/keycustodian/node/api"
@@ -84,7 +85,7 @@ func TestReadingABackupSaysSo(t *testing.T) {
 		}
 		os.WriteFile(backup, []byte("none"), 0o600)
 	}()
-	if _, err := ReadBackup(t.Context(), a, backup); err == nil {
+	if _, err := backupfile.Read(t.Context(), a.Busy, backup); err == nil {
 		t.Error("it is taken for a backup")
 	}
 }

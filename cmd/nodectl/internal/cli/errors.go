@@ -13,6 +13,7 @@ import (
 	"syscall"
 
 	"github.com/keycustodian/keycustodian/internal/hints"
+	"github.com/keycustodian/keycustodian/internal/retry"
 	"github.com/keycustodian/keycustodian/internal/secret"
 	"github.com/keycustodian/keycustodian/node/api"
 	"github.com/keycustodian/keycustodian/node/client"
@@ -111,7 +112,7 @@ func (a *App) HintFor(err error) string {
 			command = "nodectl"
 		}
 		return "see " + command + " --help"
-	case IsUnknownRoute(err):
+	case retry.IsUnknownRoute(err):
 		return "the node that answers is too old for this command: upgrade it (docs/upgrade.md), or name a newer one with --addr"
 	case errors.As(err, &said):
 		if said.Hint == "" && !saysHow(said) {
@@ -148,12 +149,6 @@ func (a *App) HintFor(err error) string {
 		return "run it again when you like"
 	}
 	return "run it again, or see the state of the cluster: nodectl cluster status"
-}
-
-// IsUnknownRoute reports whether a node lacks the route of a request, as one of an older release may.
-func IsUnknownRoute(err error) bool {
-	said, ok := errors.AsType[*api.Error](err)
-	return ok && said.Code == api.CodeNotFound && strings.Contains(said.Message, "no such route")
 }
 
 // SocketHint is the hint for a user who may not open a node's socket.

@@ -8,32 +8,13 @@ import (
 	"os"
 	"path/filepath"
 	"strings"
-	"syscall"
 
 	"github.com/keycustodian/keycustodian/fsm"
 	"github.com/keycustodian/keycustodian/internal/secret"
 	"github.com/keycustodian/keycustodian/internal/textfile"
+	"github.com/keycustodian/keycustodian/internal/userfile"
 	"github.com/keycustodian/keycustodian/node/client"
 )
-
-// FromFile reads a file that a user has named. The file may be a pipe, as from <(...), and
-// reading a pipe into which nobody writes waits for ever: so the read ends with the context.
-func FromFile[T any](ctx context.Context, path string, read func(*os.File) (T, error)) (T, error) {
-	return await(ctx, path, func() (none T, err error) {
-		file, err := os.Open(path)
-		if err != nil && strings.Contains(path, "\n") { // the content of a file, in place of its name
-			return none, secret.WithShownPath(err, secret.ShownPath)
-		}
-		if err != nil {
-			return none, err
-		}
-		defer file.Close()
-		if info, err := file.Stat(); err == nil && info.IsDir() {
-			return none, &fs.PathError{Op: "read", Path: path, Err: syscall.EISDIR}
-		}
-		return read(file)
-	})
-}
 
 // SecretFileError is for the error of reading a file with a secret. If the file was not found, the user
 // may have given the secret itself. So the error then has the path as show returns it, and names the
@@ -48,25 +29,17 @@ func SecretFileError(input string, err error, show func(path string) string) err
 	return err
 }
 
-// FromInput is FromFile, but - is stdin.
+// FromInput is userfile.Read, but - is stdin.
 func FromInput[T any](ctx context.Context, a *App, path string, read func(io.Reader) (T, error)) (T, error) {
 	if path == "-" {
-		return await(ctx, "stdin", func() (T, error) { return read(a.In) })
+		return userfile.Await(ctx, "stdin", func() (T, error) { return read(a.In) })
 	}
-	return FromFile(ctx, path, func(file *os.File) (T, error) { return read(file) })
-}
-
-func await[T any](ctx context.Context, name string, read func() (T, error)) (T, error) {
-	value, err := secret.Await(ctx, read)
-	if err != nil && err == ctx.Err() {
-		err = &fs.PathError{Op: "read", Path: name, Err: err}
-	}
-	return value, err
+	return userfile.Read(ctx, path, func(file *os.File) (T, error) { return read(file) })
 }
 
 // ReadFile reads a binary file that has at most this many bytes. way is the hint for a longer file.
 func ReadFile(ctx context.Context, path string, most int64, hint string) ([]byte, error) {
-	return FromFile(ctx, path, func(file *os.File) ([]byte, error) { return upTo(file, path, most, hint) })
+	return userfile.Read(ctx, path, func(file *os.File) ([]byte, error) { return upTo(file, path, most, hint) })
 }
 
 // ReadIn is ReadFile, but - is stdin.
@@ -97,7 +70,7 @@ func upTo(r io.Reader, path string, most int64, hint string) ([]byte, error) {
 // ClusterFile reads the caller's cluster file.
 func (a *App) ClusterFile(ctx context.Context) (*client.ClusterFile, error) {
 	path := a.ClusterPath()
-	return await(ctx, path, func() (*client.ClusterFile, error) { return client.ReadClusterFile(path) })
+	return userfile.Await(ctx, path, func() (*client.ClusterFile, error) { return client.ReadClusterFile(path) })
 }
 
 // CheckName is fsm.CheckName with a usage error.

@@ -21,6 +21,7 @@ import (
 	"github.com/keycustodian/keycustodian/internal/hints"
 	"github.com/keycustodian/keycustodian/internal/keytype"
 	"github.com/keycustodian/keycustodian/internal/secret"
+	"github.com/keycustodian/keycustodian/internal/userfile"
 	"github.com/keycustodian/keycustodian/node/client"
 )
 
@@ -40,7 +41,7 @@ func readPrivate(ctx context.Context, path string) ([]byte, error) {
 // readKeyFile reads a file with a key. It refuses a private one that all users can access, unless it is
 // encrypted under a passphrase.
 func readKeyFile(ctx context.Context, path string) ([]byte, error) {
-	return FromFile(ctx, path, func(file *os.File) ([]byte, error) {
+	return userfile.Read(ctx, path, func(file *os.File) ([]byte, error) {
 		content, err := upTo(file, path, MaxKeyFile, "that is no key file: name another one")
 		if err != nil || callerkey.IsPublic(content) {
 			return content, err

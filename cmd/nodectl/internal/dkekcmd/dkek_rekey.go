@@ -94,7 +94,7 @@ func (r *rekeyer) status(ctx context.Context) (st api.Status, err error) {
 // check asks what would block the rekey, with the flags that were given.
 func (r *rekeyer) check(ctx context.Context, now *api.Rekey) (found api.RekeyCheck, err error) {
 	err = r.session.Call(ctx, api.DKEKRekeyCheck, r.hosts, &found)
-	if cli.IsUnknownRoute(err) {
+	if retry.IsUnknownRoute(err) {
 		return found, cli.Hint("upgrade every member first: docs/upgrade.md", errors.New("the node that answers is too old to replace the DKEK"))
 	}
 	if r.acceptOutage {

@@ -7,10 +7,10 @@ import (
 	"slices"
 
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/backupcmd"
-	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/ceremonycmd"
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/cli"
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/keycmd"
 	"github.com/keycustodian/keycustodian/fsm"
+	"github.com/keycustodian/keycustodian/internal/backupfile"
 	"github.com/keycustodian/keycustodian/node/api"
 )
 
@@ -74,7 +74,7 @@ func (r *rekeyer) completeBefore(ctx context.Context, st api.Status) error {
 }
 
 func (r *rekeyer) writeBackup(ctx context.Context, path string) error {
-	_, _, err := backupcmd.Backup(ctx, r.session, path)
+	_, err := r.session.Operator().Backup(ctx, path)
 	if err == nil {
 		r.session.App.Say("wrote the backup %s: keep it until the former DKEK is retired", path)
 	}
@@ -84,7 +84,7 @@ func (r *rekeyer) writeBackup(ctx context.Context, path string) error {
 // hasAllKeys reports whether a file is a backup under a DKEK, with every live key version of the cluster.
 func (r *rekeyer) hasAllKeys(ctx context.Context, path string, st api.Status, kcv string) (bool, error) {
 	held := newBackedUp()
-	b, err := ceremonycmd.ScanBackup(ctx, r.session.App, path, held.addKey, held.addVersion)
+	b, err := backupfile.Scan(ctx, r.session.App.Busy, path, held.addKey, held.addVersion)
 	if err != nil || backupcmd.DescribeBackup(b).Cluster != st.Cluster.ID || keysUnder(b) != kcv {
 		return false, ctx.Err()
 	}

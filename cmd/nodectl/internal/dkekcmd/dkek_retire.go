@@ -13,10 +13,10 @@ import (
 	"github.com/spf13/cobra"
 
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/backupcmd"
-	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/ceremonycmd"
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/cli"
 	"github.com/keycustodian/keycustodian/dkek"
 	"github.com/keycustodian/keycustodian/fsm"
+	"github.com/keycustodian/keycustodian/internal/backupfile"
 	"github.com/keycustodian/keycustodian/internal/words"
 	"github.com/keycustodian/keycustodian/node/api"
 )
@@ -91,7 +91,7 @@ func (f *retireFlags) compare(ctx context.Context, s *cli.Session, d api.DKEK) e
 		}
 	}
 	if isAbsent(f.after) {
-		if _, _, err := backupcmd.Backup(ctx, s, f.after); err != nil {
+		if _, err := s.Operator().Backup(ctx, f.after); err != nil {
 			return err
 		}
 		s.App.Say("wrote the backup %s", f.after)
@@ -149,7 +149,7 @@ type backupVersions struct {
 
 func (v *backupVersions) read(ctx context.Context, s *cli.Session, path string) (*fsm.BackupSummary, error) {
 	v.names, v.marks = map[fsm.KeyID]string{}, map[fsm.VersionRef]dkek.Hash{}
-	b, err := ceremonycmd.ScanBackup(ctx, s.App, path, func(k *fsm.Key) { v.names[k.ID] = k.Name }, func(version *fsm.Version) {
+	b, err := backupfile.Scan(ctx, s.App.Busy, path, func(k *fsm.Key) { v.names[k.ID] = k.Name }, func(version *fsm.Version) {
 		if v.marks[version.Ref()] = (dkek.Hash{}); version.State.Live() {
 			v.marks[version.Ref()] = sha256.Sum256(slices.Concat(version.Material.Public, version.Material.Check))
 		}
@@ -157,7 +157,7 @@ func (v *backupVersions) read(ctx context.Context, s *cli.Session, path string) 
 	if err != nil {
 		return nil, err
 	}
-	if _, err := ceremonycmd.CompareBackup(b, s.File); err != nil {
+	if _, err := backupfile.Compare(b, s.File); err != nil {
 		return nil, fmt.Errorf("%s: %w", path, err)
 	}
 	return b, nil

@@ -7,9 +7,9 @@ import (
 
 	"github.com/spf13/cobra"
 
-	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/ceremonycmd"
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/cli"
 	"github.com/keycustodian/keycustodian/fsm"
+	"github.com/keycustodian/keycustodian/internal/backupfile"
 	"github.com/keycustodian/keycustodian/internal/words"
 	"github.com/keycustodian/keycustodian/node/api"
 	"github.com/keycustodian/keycustodian/node/keybackup"
@@ -46,7 +46,7 @@ cluster. This command needs an operator's key.`,
 		RunE: func(c *cobra.Command, args []string) error {
 			ctx, cancel := a.Context(c)
 			defer cancel()
-			b, err := ceremonycmd.ReadBackup(ctx, a, args[0])
+			b, err := backupfile.Read(ctx, a.Busy, args[0])
 			if err != nil {
 				return err
 			}

@@ -8,6 +8,7 @@ import (
 	"time"
 
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/cli"
+	"github.com/keycustodian/keycustodian/internal/retry"
 	"github.com/keycustodian/keycustodian/internal/words"
 	"github.com/keycustodian/keycustodian/node/api"
 )
@@ -41,7 +42,7 @@ func ReportUses(ref string, uses api.LastUses, err error) UseReport {
 	switch {
 	case errors.Is(err, &api.Error{Code: api.CodeForbidden}), errors.Is(err, &api.Error{Code: api.CodeNotAllowed}):
 		return UseReport{}
-	case cli.IsUnknownRoute(err):
+	case retry.IsUnknownRoute(err):
 		return UseReport{Warns: true, Lines: []string{"the uses of " + ref + " are not known: this node's release does not record them"}}
 	case err != nil:
 		return UseReport{Warns: true, Lines: []string{fmt.Sprintf("the uses of %s are not known: %s", ref, api.Plain(err.Error()))}}
