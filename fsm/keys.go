@@ -218,6 +218,16 @@ func (p KeyPolicy) validate() *Error {
 	return nil
 }
 
+// DefaultUsage returns what a key is for if the caller does not say it: all that its type can do,
+// except that a key that can sign is not for key agreement too.
+func DefaultUsage(keyType hsm.KeyType) Verbs {
+	usable := Usable(keyType)
+	if usable&Sign != 0 {
+		return usable &^ Derive
+	}
+	return usable
+}
+
 // Usable returns all verbs that a type of key supports.
 func Usable(keyType hsm.KeyType) Verbs {
 	switch keyType.Family() {

@@ -31,10 +31,21 @@ func (op *Operator) ReplaceDevice(ctx context.Context, q api.ReplaceRequest) (ap
 		check := func(o *fsm.Open) error {
 			return cmp.Or(checkRecipients(o, target), op.checkSuccessor(o, replaced))
 		}
+		repeats := func(o *fsm.Open) error {
+			now, err := op.client.DKEKStatus(op.traced(ctx))
+			r := now.Rekey
+			needsFormer := r != nil && r.Step == api.RekeyRewrap && r.NotRewrapped+r.FormerBlobs > 0
+			if needsFormer && !q.NewDKEK && q.Replaces == "" {
+				now.KCV = r.FormerKCV
+			}
+			return cmp.Or(err, checkEqual("DKEK", o.Source.KCV.String(), now.KCV))
+		}
 		send := sending(op.client.DeviceReplace, q)
-		return intent{kind: fsm.CeremonyProvision, terms: q.CeremonyTerms, send: send, check: check}, nil
+		return intent{kind: fsm.CeremonyProvision, terms: q.CeremonyTerms, send: send, check: check, repeats: repeats}, nil
 	})
 }
+
+const defaultSample = 10 // see [api.DrillRequest]
 
 // Drill opens the ceremony that verifies the shares and a sample of the wrapped keys on a scratch device, and
 // approves it.
@@ -48,8 +59,19 @@ func (op *Operator) Drill(ctx context.Context, q api.DrillRequest) (api.Ceremony
 			}
 			q.Node, check = target.ID, func(o *fsm.Open) error { return checkRecipients(o, target) }
 		}
+		repeats := func(o *fsm.Open) error {
+			now, err := op.client.DKEKStatus(op.traced(ctx))
+			if !q.InForce {
+				now.Epoch = cmp.Or(now.Unproven, now.Epoch)
+			}
+			if recipients, _ := trust.RecipientsOf(o); err == nil && q.Node == "" { // verifyOpen has read them
+				err = op.checkAnsweringNode(ctx, recipients[0].Node.Node)
+			}
+			return cmp.Or(err, checkEqual("epoch", o.Source.Epoch, now.Epoch),
+				checkEqual("sample", o.Sample, cmp.Or(q.Sample, defaultSample)))
+		}
 		send := sending(op.client.DKEKDrill, q)
-		return intent{kind: fsm.CeremonyDrill, terms: q.CeremonyTerms, send: send, check: check}, nil
+		return intent{kind: fsm.CeremonyDrill, terms: q.CeremonyTerms, send: send, check: check, repeats: repeats}, nil
 	})
 }
 

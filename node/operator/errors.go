@@ -15,6 +15,9 @@ var (
 	ErrInvalid = errors.New("invalid request")
 	// ErrNotConfirmed means that there was a [Question], and no [Config].Confirm to answer it.
 	ErrNotConfirmed = errors.New("not confirmed")
+	// ErrUnchanged means that nothing was opened, because what was asked for is in force. For a policy or a rule, that
+	// is a node's word.
+	ErrUnchanged = errors.New("unchanged: this is already in force, so no ceremony was opened")
 	// ErrMemberGone means that a node's list lacks a pinned member. Nothing is approved until the member is listed
 	// again, or [Operator.RefreshMembers] drops it.
 	ErrMemberGone = trust.ErrMemberGone

@@ -31,8 +31,16 @@ func (op *Operator) Escrow(ctx context.Context, q api.EscrowRequest) (api.Ceremo
 			}
 		}
 		check := func(o *fsm.Open) error { return checkEscrow(o.Escrow, q) }
+		repeats := func(o *fsm.Open) (err error) {
+			for _, p := range q.People {
+				if got, _ := o.Escrow.Person(p.Name); err == nil && p.Node == "" {
+					err = op.checkAnsweringNode(ctx, got.Writer)
+				}
+			}
+			return err
+		}
 		send := sending(op.client.DKEKEscrow, q)
-		return intent{kind: fsm.CeremonyEscrow, terms: q.CeremonyTerms, send: send, check: check}, nil
+		return intent{kind: fsm.CeremonyEscrow, terms: q.CeremonyTerms, send: send, check: check, repeats: repeats}, nil
 	})
 }
 

@@ -17,7 +17,8 @@ import (
 )
 
 // Govern opens the ceremony that changes the operators, the number of approvals or the policy, and approves it.
-// Remove takes names too. A Number of 0 is the pinned set.
+// Remove takes names too. A Number of 0 is the pinned set. With IfChanged, operators to add may be there already,
+// and a request that changes nothing returns [ErrUnchanged].
 //
 // What the request leaves of the policy is as a node reports it. Nothing verifies that, so an event shows the whole
 // policy that is signed.
@@ -27,6 +28,7 @@ func (op *Operator) Govern(ctx context.Context, q api.GovernRequest) (api.Ceremo
 		if err != nil {
 			return intent{}, err
 		}
+		present := policy
 		if q.Policy != nil {
 			dualControl := cmp.Or(q.Policy.DualControl, policy.DualControl)
 			policy = *q.Policy
@@ -38,6 +40,9 @@ func (op *Operator) Govern(ctx context.Context, q api.GovernRequest) (api.Ceremo
 		}
 		op.announceProposal(ctx, set, next, q.Remove, policy)
 		check := func(o *fsm.Open) error {
+			if o.Govern.Number != q.Number {
+				return fmt.Errorf("the node would change operator set %d, not %d", o.Govern.Number, q.Number)
+			}
 			got := next
 			got.Approvals, got.Operators = o.Proposal.Approvals, o.Proposal.Operators
 			if got.Digest() != next.Digest() {
@@ -45,8 +50,12 @@ func (op *Operator) Govern(ctx context.Context, q api.GovernRequest) (api.Ceremo
 			}
 			return checkPolicy(policy, o.Proposal)
 		}
+		set.Number++ // to compare the rest
+		q.IfChanged = q.IfChanged && set.Digest() == next.Digest() && samePolicy(policy, present)
 		send := sending(op.client.OperatorGovern, q)
-		return intent{kind: fsm.CeremonyGovern, terms: q.CeremonyTerms, send: send, check: check}, nil
+		return intent{
+			kind: fsm.CeremonyGovern, terms: q.CeremonyTerms, send: send, check: check, unchanged: q.IfChanged,
+		}, nil
 	})
 }
 
@@ -95,6 +104,10 @@ func proposed(set fsm.OperatorSet, request *api.GovernRequest) (fsm.OperatorSet,
 			next.Operators = append(next.Operators, o)
 		}
 	}
+	request.Add = slices.DeleteFunc(slices.Clone(request.Add), func(o api.OperatorKey) bool {
+		present, ok := next.Find(fsm.FingerprintOf(o.Public))
+		return request.IfChanged && ok && present.Name == o.Name
+	})
 	for _, o := range request.Add {
 		next.Operators = append(next.Operators, fsm.Operator{Name: o.Name, Public: o.Public})
 	}
@@ -108,12 +121,17 @@ func proposed(set fsm.OperatorSet, request *api.GovernRequest) (fsm.OperatorSet,
 
 // checkPolicy checks that a proposal has the policy that was shown.
 func checkPolicy(want api.Policy, proposal *fsm.Proposal) error {
+	if got := describe.PolicyOf(proposal.Policy); !samePolicy(want, got) {
+		return fmt.Errorf("the node proposes another policy than you asked for: %s", describe.Policy(got))
+	}
+	return nil
+}
+
+// samePolicy compares the policy of a request with one in the form that nodes give.
+func samePolicy(want, got api.Policy) bool {
 	if !describe.HasDualControl(want) {
 		want.DualControl = nil
 	}
 	want.Legacy = append([]string{}, slices.Compact(slices.Sorted(slices.Values(want.Legacy)))...)
-	if got := describe.PolicyOf(proposal.Policy); !reflect.DeepEqual(got, want) {
-		return fmt.Errorf("the node proposes another policy than you asked for: %s", describe.Policy(got))
-	}
-	return nil
+	return reflect.DeepEqual(got, want)
 }

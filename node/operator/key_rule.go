@@ -19,7 +19,7 @@ import (
 
 // SetKeyRule opens the ceremony that sets or removes the approval rule of a key, and approves it if the caller may.
 // An approver is NAME or NAME=FINGERPRINT. Without a fingerprint, the key of an approver who is no operator is as a
-// node reports it.
+// node reports it. With IfChanged, a request that changes nothing returns [ErrUnchanged].
 func (op *Operator) SetKeyRule(ctx context.Context, q api.KeyRuleRequest) (api.Ceremony, error) {
 	return op.open(ctx, func(set fsm.OperatorSet) (intent, error) {
 		var want fsm.KeyRule
@@ -44,9 +44,34 @@ func (op *Operator) SetKeyRule(ctx context.Context, q api.KeyRuleRequest) (api.C
 			}
 			return nil
 		}
+		if q.IfChanged {
+			present, err := op.presentRule(ctx, q.Key)
+			if err != nil {
+				return intent{}, err
+			}
+			q.IfChanged = present.Equal(want)
+		}
 		send := sending(op.client.KeyRuleSet, q)
-		return intent{kind: fsm.CeremonyKeyRule, terms: q.CeremonyTerms, send: send, check: check}, nil
+		return intent{
+			kind: fsm.CeremonyKeyRule, terms: q.CeremonyTerms, send: send, check: check, unchanged: q.IfChanged,
+		}, nil
 	})
+}
+
+// presentRule returns the rule of a key as a node reports it, or zero if there is none.
+func (op *Operator) presentRule(ctx context.Context, key string) (rule fsm.KeyRule, _ error) {
+	list, err := op.client.KeyRuleList(op.traced(ctx), api.KeyRuleQuery{Key: key})
+	for _, r := range list.Rules {
+		rule = fsm.KeyRule{Approvals: r.Approvals, ExcludesAsker: r.ExcludesAsker}
+		for _, a := range r.Approvers {
+			group := &rule.Approvers
+			if slices.Contains(r.Clients, a.Name) {
+				group = &rule.Clients
+			}
+			*group = append(*group, fsm.Operator{Name: a.Name, Public: a.Public})
+		}
+	}
+	return rule, err
 }
 
 // wantedRule returns the rule that a request leads to. Its approvers are NAME or NAME=FINGERPRINT.
@@ -142,11 +167,17 @@ func sameRule(a, b fsm.KeyRule) bool {
 }
 
 // SetKeyPolicy opens the ceremony that changes the clients or the copies of a key, and approves it. Clients are
-// given by their fingerprints.
+// given by their fingerprints. A request that changes nothing returns [ErrUnchanged].
 func (op *Operator) SetKeyPolicy(ctx context.Context, q api.KeySetRequest) (api.Ceremony, error) {
 	return op.open(ctx, func(fsm.OperatorSet) (intent, error) {
 		check := func(o *fsm.Open) error { return checkPolicyChange(o, q) }
-		send := sending(op.client.KeySet, q)
+		send := func(ctx context.Context) (api.Ceremony, error) {
+			c, err := op.client.KeySet(ctx, q)
+			if errors.Is(err, &api.Error{Code: api.CodeExists}) && strings.Contains(err.Error(), "key "+q.Key) {
+				return c, ErrUnchanged
+			}
+			return c, err
+		}
 		return intent{kind: fsm.CeremonyKeyPolicy, terms: q.CeremonyTerms, send: send, check: check}, nil
 	})
 }

@@ -1,6 +1,7 @@
 package operator
 
 import (
+	"cmp"
 	"context"
 	"crypto/sha256"
 	"errors"
@@ -27,8 +28,15 @@ func (op *Operator) ExportKey(ctx context.Context, q api.KeyExportRequest) (api.
 			return intent{}, err
 		}
 		check := func(o *fsm.Open) error { return checkExport(o, q.Key, own) }
+		repeats := func(o *fsm.Open) error {
+			if strings.Contains(q.Key, "@") {
+				return nil
+			}
+			key, err := op.client.KeyShow(op.traced(ctx), api.KeyQuery{Key: q.Key})
+			return cmp.Or(err, checkEqual("version", o.Export.N, uint64(key.Newest)))
+		}
 		send := sending(op.client.KeyExport, q)
-		return intent{kind: fsm.CeremonyKeyExport, terms: q.CeremonyTerms, send: send, check: check}, nil
+		return intent{kind: fsm.CeremonyKeyExport, terms: q.CeremonyTerms, send: send, check: check, repeats: repeats}, nil
 	})
 }
 
@@ -143,7 +151,7 @@ func hasSettings(i *fsm.ImportTerms, asked api.PrivateImportRequest) bool {
 		usage = append(usage, api.Verb(verb))
 	}
 	return maps.Equal(labels, asked.Labels) && sameSetFold(clients, asked.Clients) &&
-		(len(asked.Usage) == 0 || sameSetFold(usage, asked.Usage)) &&
+		(len(asked.Usage) == 0 && i.Usage == fsm.DefaultUsage(i.Type) || sameSetFold(usage, asked.Usage)) &&
 		i.Policy.Copies == asked.Copies && i.Legacy == asked.Legacy
 }
 

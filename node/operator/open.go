@@ -14,6 +14,7 @@ import (
 	"github.com/keycustodian/keycustodian/dkek/escrow"
 	"github.com/keycustodian/keycustodian/fsm"
 	"github.com/keycustodian/keycustodian/internal/hints"
+	"github.com/keycustodian/keycustodian/internal/retry"
 	"github.com/keycustodian/keycustodian/internal/trust"
 	"github.com/keycustodian/keycustodian/internal/words"
 	"github.com/keycustodian/keycustodian/node/api"
@@ -30,6 +31,14 @@ type intent struct {
 	check func(*fsm.Open) error
 	// confirm, if set, may still refuse what the node was free to choose.
 	confirm func(context.Context, *fsm.Open) error
+	// repeats, if set, compares an earlier Open that passed check with what only a node can resolve, such as defaults.
+	repeats func(*fsm.Open) error
+	// unchanged says that the request has IfChanged, and equals the pins and what a node reports.
+	unchanged bool
+}
+
+func (i intent) lifetime() time.Duration {
+	return cmp.Or(time.Duration(i.terms.ExpiresSeconds)*time.Second, time.Hour)
 }
 
 // sending binds a request to the client's method for its route.
@@ -39,8 +48,8 @@ func sending[R any](
 	return func(ctx context.Context) (api.Ceremony, error) { return method(ctx, request) }
 }
 
-// open opens a ceremony, verifies it, and signs the caller's own approval. It calls prepare once the pins are up to
-// date.
+// open opens a ceremony or attaches to it, verifies it, and signs the caller's own approval. It calls prepare once the
+// pins are up to date.
 func (op *Operator) open(ctx context.Context, prepare func(fsm.OperatorSet) (intent, error)) (api.Ceremony, error) {
 	set, err := op.pinnedOperators(ctx)
 	if err != nil {
@@ -53,10 +62,24 @@ func (op *Operator) open(ctx context.Context, prepare func(fsm.OperatorSet) (int
 	if err != nil {
 		return api.Ceremony{}, err
 	}
+	var differences map[string]error
+	if !want.unchanged {
+		var attached api.Ceremony
+		if attached, differences, err = op.attach(ctx, set, want); err != nil || attached.ID != "" {
+			return attached, err
+		}
+	}
 	var id fsm.CeremonyID // of the request and of the ceremony
 	rand.Read(id[:])
 	opened, err := want.send(client.WithRequestID(op.traced(ctx), id))
-	if err != nil {
+	if err != nil && want.unchanged {
+		return opened, op.asUnchanged(ctx, err)
+	} else if err != nil {
+		for other, difference := range differences {
+			if strings.Contains(err.Error(), other) { // a node names the ceremony that is in the way
+				err = fmt.Errorf("%w. That ceremony differs from your request: %v", err, difference)
+			}
+		}
 		return opened, hints.ForCode(api.CodeWrongState,
 			"nothing was opened: do what the error says; nodectl device list and nodectl dkek status show more", err)
 	}
@@ -78,23 +101,43 @@ func (op *Operator) open(ctx context.Context, prepare func(fsm.OperatorSet) (int
 	return approved, nil
 }
 
-// examine returns an error if a ceremony is not what was asked for.
-func (op *Operator) examine(ctx context.Context, set fsm.OperatorSet, c api.Ceremony, want intent) error {
+// asUnchanged returns [ErrUnchanged] if a node's refusal confirms that a request changes nothing.
+func (op *Operator) asUnchanged(ctx context.Context, refusal error) error {
+	if errors.Is(refusal, &api.Error{Code: api.CodeBadRequest}) {
+		// An older node does not know IfChanged. It refuses this query if its reports may be out of date.
+		query := api.CeremonyListQuery{Limit: 1, WaitSeconds: 1}
+		if _, err := op.client.CeremonyList(op.traced(ctx), query); retry.IsTransient(err) {
+			return err
+		}
+	} else if !errors.Is(refusal, &api.Error{Code: api.CodeUnchanged}) {
+		return refusal
+	}
+	return ErrUnchanged
+}
+
+// match returns the Open of a ceremony, and an error if that is not what was asked for. It asks no questions.
+func (op *Operator) match(ctx context.Context, set fsm.OperatorSet, c api.Ceremony, want intent) (*fsm.Open, error) {
 	o, err := op.verifyOpen(ctx, set, c)
 	if err != nil {
-		return err
+		return nil, err
 	}
 	if o.Reason != want.terms.Reason {
-		return fmt.Errorf("the node gave the reason %.80q", o.Reason)
+		return nil, fmt.Errorf("the node gave the reason %.80q", o.Reason)
 	}
 	if o.Kind != want.kind {
 		article := "a"
 		if strings.ContainsAny(want.kind.String()[:1], "aeiou") {
 			article = "an"
 		}
-		return fmt.Errorf("the node opened a %s ceremony, not %s %s", o.Kind, article, want.kind)
+		return nil, fmt.Errorf("the node opened a %s ceremony, not %s %s", o.Kind, article, want.kind)
 	}
-	if err := want.check(o); err != nil {
+	return o, want.check(o)
+}
+
+// examine returns an error if a ceremony is not what was asked for, or if the caller declines a question about it.
+func (op *Operator) examine(ctx context.Context, set fsm.OperatorSet, c api.Ceremony, want intent) error {
+	o, err := op.match(ctx, set, c, want)
+	if err != nil {
 		return err
 	}
 	if want.confirm != nil {
@@ -106,8 +149,7 @@ func (op *Operator) examine(ctx context.Context, set fsm.OperatorSet, c api.Cere
 	if err := op.confirmNewMembers(ctx, o); err != nil {
 		return err
 	}
-	lifetime := cmp.Or(time.Duration(want.terms.ExpiresSeconds)*time.Second, time.Hour)
-	return checkExpiry(o, lifetime, op.config.ClockSkew) // last: everything else is as asked for
+	return checkExpiry(o, want.lifetime(), op.config.ClockSkew) // last: everything else is as asked for
 }
 
 // verifyOpen parses the exact bytes that would be signed. It returns an error unless they are of
@@ -178,9 +220,7 @@ func holdersOf(o *fsm.Open) []dkek.Holder {
 // blocked by it. withdraw only denies the ID that was drawn here: another ceremony may be
 // another operator's, which the node shows instead.
 func (op *Operator) withdraw(ctx context.Context, id fsm.CeremonyID, c api.Ceremony, cause error) error {
-	var said *api.Error
-	var nobody *client.UnreachableError
-	if ctx.Err() != nil || errors.As(cause, &said) || errors.As(cause, &nobody) { // the check was not completed
+	if isIncomplete(ctx, cause) {
 		return hints.With(stillOpenHint(c), cause)
 	}
 	hint := "see with nodectl ceremony show " + c.ID +
@@ -206,6 +246,12 @@ func (op *Operator) withdraw(ctx context.Context, id fsm.CeremonyID, c api.Cerem
 		c.ID))
 }
 
+// isIncomplete reports whether a check failed because it got no answer, and not because it found a difference.
+func isIncomplete(ctx context.Context, err error) bool {
+	return err != nil &&
+		(ctx.Err() != nil || errors.As(err, new(*api.Error)) || errors.As(err, new(*client.UnreachableError)))
+}
+
 // stillOpenHint is the hint for a ceremony that stays open.
 func stillOpenHint(c api.Ceremony) string {
 	return fmt.Sprintf("look at it with nodectl ceremony show %s, and if it is not what you asked for: "+
@@ -226,14 +272,19 @@ func (op *Operator) approveOwn(ctx context.Context, opened api.Ceremony) (api.Ce
 		return opened, err
 	}
 	op.say("signed your own approval: %d of %d", len(approved.Approvals), approved.Needed)
-	if left := approved.Needed - len(approved.Approvals); left > 0 {
+	op.sayMissing(approved)
+	return approved, nil
+}
+
+// sayMissing says who has yet to approve.
+func (op *Operator) sayMissing(c api.Ceremony) {
+	if left := c.Needed - len(c.Approvals); left > 0 {
 		who := "other operators"
-		if o, err := fsm.ParseOpen(opened.Open); err == nil && o.Rule != nil && o.Rule.Approvals > 0 {
+		if o, err := fsm.ParseOpen(c.Open); err == nil && o.Rule != nil && o.Rule.Approvals > 0 {
 			who = "other operators or the key's approvers"
 		}
-		op.say("%d more needed: %s run nodectl ceremony approve %s", left, who, approved.ID)
+		op.say("%d more needed: %s run nodectl ceremony approve %s", left, who, c.ID)
 	}
-	return approved, nil
 }
 
 // sign sends the caller's approval or denial of the exact bytes of an Open. reason is that of a denial.

@@ -1,6 +1,7 @@
 package operator
 
 import (
+	"cmp"
 	"context"
 	"errors"
 	"fmt"
@@ -17,8 +18,9 @@ import (
 func (op *Operator) CreateDKEK(ctx context.Context, q api.CreateDKEKRequest) (api.Ceremony, error) {
 	return op.open(ctx, func(fsm.OperatorSet) (intent, error) {
 		check := func(o *fsm.Open) error { return op.checkSharing(o, sharing{threshold: q.Threshold}) }
+		repeats := op.sameThreshold(ctx, q.Threshold)
 		send := sending(op.client.DKEKCreate, q)
-		return intent{kind: fsm.CeremonyCreate, terms: q.CeremonyTerms, send: send, check: check}, nil
+		return intent{kind: fsm.CeremonyCreate, terms: q.CeremonyTerms, send: send, check: check, repeats: repeats}, nil
 	})
 }
 
@@ -45,8 +47,9 @@ func (op *Operator) ImportDKEK(ctx context.Context, q api.ImportDKEKRequest) (ap
 			}
 			return nil
 		}
+		repeats := op.sameThreshold(ctx, q.Threshold)
 		send := sending(op.client.DKEKImport, q)
-		return intent{kind: fsm.CeremonyCreate, terms: q.CeremonyTerms, send: send, check: check}, nil
+		return intent{kind: fsm.CeremonyCreate, terms: q.CeremonyTerms, send: send, check: check, repeats: repeats}, nil
 	})
 }
 
@@ -64,9 +67,19 @@ func (op *Operator) Reshare(ctx context.Context, q api.ReshareRequest) (api.Cere
 		q.Holders, q.At = ids, files
 		want := sharing{holders: holders, threshold: q.Threshold, files: files, change: dkekChange{retires: q.Retire}}
 		check := func(o *fsm.Open) error { return op.checkSharing(o, want) }
+		repeats := op.sameThreshold(ctx, q.Threshold)
 		send := sending(op.client.DKEKReshare, q)
-		return intent{kind: fsm.CeremonyReshare, terms: q.CeremonyTerms, send: send, check: check}, nil
+		return intent{kind: fsm.CeremonyReshare, terms: q.CeremonyTerms, send: send, check: check, repeats: repeats}, nil
 	})
+}
+
+// sameThreshold returns a check for exactly this threshold. 0 is the least that the policy allows.
+func (op *Operator) sameThreshold(ctx context.Context, threshold int) func(*fsm.Open) error {
+	return func(o *fsm.Open) error {
+		policy, err := op.client.PolicyShow(op.traced(ctx))
+		least := fsm.Policy{Threshold: policy.Threshold}.LeastThreshold(len(o.Plan.Holders))
+		return cmp.Or(err, checkEqual("threshold", o.Plan.Threshold, cmp.Or(threshold, least)))
+	}
 }
 
 // resolveParts returns a copy of parts that names members by their IDs.

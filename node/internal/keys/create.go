@@ -131,16 +131,6 @@ func takesNoVersion(view *fsm.View, key *fsm.Key, newest *fsm.Version) error {
 	return &fsm.Error{Code: fsm.WrongState, Message: message}
 }
 
-// usualUsage returns what a key is for if the caller does not say it: all that its type can do,
-// except that a key that can sign is not for key agreement too.
-func usualUsage(keyType hsm.KeyType) fsm.Verbs {
-	usable := fsm.Usable(keyType)
-	if usable&fsm.Sign != 0 {
-		return usable &^ fsm.Derive
-	}
-	return usable
-}
-
 // plan checks a new key before the device does any work for it.
 func (k *Keys) plan(ctx context.Context, caller local.Caller, spec Spec) (*making, error) {
 	given := spec.RequestID != fsm.RequestID{}
@@ -186,7 +176,7 @@ func (k *Keys) plan(ctx context.Context, caller local.Caller, spec Spec) (*makin
 func (s *Spec) body() fsm.KeyCreate {
 	usage := s.Usage
 	if usage == 0 {
-		usage = usualUsage(s.Type)
+		usage = fsm.DefaultUsage(s.Type)
 	}
 	body := fsm.KeyCreate{
 		Name: s.Name, Type: s.Type, Usage: usage, Legacy: s.Legacy, RotateEvery: s.RotateEvery.Milliseconds(),

@@ -1,0 +1,102 @@
+package operator
+
+import (
+	"cmp"
+	"context"
+	"errors"
+	"fmt"
+	"slices"
+	"strings"
+	"time"
+
+	"github.com/keycustodian/keycustodian/dkek"
+	"github.com/keycustodian/keycustodian/fsm"
+	"github.com/keycustodian/keycustodian/internal/hints"
+	"github.com/keycustodian/keycustodian/internal/words"
+	"github.com/keycustodian/keycustodian/node/api"
+)
+
+// attach continues the caller's open ceremony for the same request. If there is none, it returns a zero Ceremony, and
+// for the ID of each open one of this kind, how it differs. It never denies.
+func (op *Operator) attach(
+	ctx context.Context, set fsm.OperatorSet, want intent,
+) (_ api.Ceremony, differences map[string]error, _ error) {
+	list, err := op.client.CeremonyList(op.traced(ctx), api.CeremonyListQuery{Open: true, Limit: api.MaxPage})
+	if err != nil && !errors.Is(err, &api.Error{Code: api.CodeForbidden}) { // the request itself explains that better
+		return api.Ceremony{}, nil, err
+	}
+	differences = map[string]error{}
+	for _, listed := range list.Ceremonies {
+		if listed.Kind != want.kind.String() || hasEnded(listed) {
+			continue
+		}
+		_, own, err := op.signer(ctx)
+		if err != nil {
+			return api.Ceremony{}, nil, err
+		}
+		c, err := op.client.CeremonyShow(op.traced(ctx), api.CeremonyQuery{ID: listed.ID})
+		if err == nil {
+			err = op.checkRepeat(ctx, set, c, want, own)
+		}
+		if isIncomplete(ctx, err) && !errors.Is(err, &api.Error{Code: api.CodeNotFound}) {
+			return api.Ceremony{}, nil, err
+		} else if err != nil {
+			differences[listed.ID] = err
+			continue
+		}
+		op.say("attached to ceremony %s (%s), which you opened before, until %s", c.ID, c.Kind, words.Time(c.ExpiresAt))
+		if err := op.examine(ctx, set, c, want); err != nil {
+			return c, nil, hints.With(stillOpenHint(c), err)
+		}
+		signed := slices.ContainsFunc(c.Approvals, func(a api.Approval) bool { return a.Operator == own })
+		if c.State == api.CeremonyOpen && !signed {
+			c, err = op.approveOwn(ctx, c)
+		} else if c.State == api.CeremonyOpen {
+			op.sayMissing(c)
+		}
+		return c, nil, err
+	}
+	return api.Ceremony{}, differences, nil
+}
+
+func hasEnded(c api.Ceremony) bool {
+	return c.State == api.CeremonyDone || c.State == api.CeremonyFailed
+}
+
+// checkRepeat returns an error unless a ceremony is the one that a node would open for the caller's request now.
+func (op *Operator) checkRepeat(
+	ctx context.Context, set fsm.OperatorSet, c api.Ceremony, want intent, own string,
+) error {
+	o, err := op.match(ctx, set, c, want)
+	if err != nil {
+		return err
+	}
+	o.Purpose, _, _ = strings.Cut(o.Purpose, " (") // a remark on the dealers may follow the name
+	expires := time.UnixMilli(o.Expires)
+	switch lifetime := expires.Sub(c.OpenedAt); {
+	case o.Asker(set).String() != own:
+		return errors.New("somebody else asked for it: to agree, run nodectl ceremony approve " + c.ID)
+	case hasEnded(c) || time.Now().After(expires):
+		return errors.New("it has ended or expired")
+	case (lifetime - want.lifetime()).Abs() > time.Minute:
+		return fmt.Errorf("it lasts %s, until %s, and %s was asked for", words.Duration(lifetime.Round(time.Minute)),
+			words.Time(expires), words.Duration(want.lifetime()))
+	case want.repeats != nil:
+		return want.repeats(o)
+	}
+	return nil
+}
+
+// checkEqual returns an error if a value of an open ceremony is not the one that is wanted.
+func checkEqual[T comparable](what string, got, want T) error {
+	if got != want {
+		return fmt.Errorf("its %s is %v, not %v", what, got, want)
+	}
+	return nil
+}
+
+// checkAnsweringNode checks a node that a request leaves out: that means the node which is asked.
+func (op *Operator) checkAnsweringNode(ctx context.Context, id dkek.NodeID) error {
+	status, err := op.client.ClusterStatus(op.traced(ctx))
+	return cmp.Or(err, checkEqual("node", op.nodeName(id), status.Node.Name))
+}

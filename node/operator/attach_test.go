@@ -1,0 +1,144 @@
+package operator_test
+
+import (
+	"context"
+	"crypto"
+	"errors"
+	"io"
+	"strings"
+	"testing"
+	"testing/synctest"
+	"time"
+
+	"filippo.io/age"
+
+	"github.com/keycustodian/keycustodian/node/api"
+	"github.com/keycustodian/keycustodian/node/nodetest"
+	"github.com/keycustodian/keycustodian/node/operator"
+)
+
+// opening is a call of a method that opens a ceremony.
+type opening func(*operator.Operator) (api.Ceremony, error)
+
+func asking[R any](method func(*operator.Operator, context.Context, R) (api.Ceremony, error), request R) opening {
+	return func(op *operator.Operator) (api.Ceremony, error) { return method(op, context.Background(), request) }
+}
+
+type unpluggedKey struct{ crypto.Signer }
+
+func (unpluggedKey) Sign(io.Reader, []byte, crypto.SignerOpts) ([]byte, error) {
+	return nil, errors.New("unplugged")
+}
+
+func TestARepeatedRequestAttaches(t *testing.T) {
+	t.Parallel()
+	synctest.Test(t, func(t *testing.T) {
+		ctx, c := t.Context(), nodetest.StartWith(t, 3, nodetest.Options{Operators: 2, Approvals: 2})
+		alice, bob := operator.New(c.OperatorConfig(0)), operator.New(c.OperatorConfig(1))
+		config := c.OperatorConfig(0)
+		config.Signer = unpluggedKey{config.Signer}
+		cannotSign := operator.New(config)
+		_, err := alice.Client().KeyCreate(ctx, api.KeyCreateRequest{Name: "k", Type: "aes-256"})
+		must(t, err)
+		type op = operator.Operator
+		second := c.Members[1].Name
+		c.Members[2].Close()
+		c.Members[2].NewDevice()
+		c.Members[2].Start()
+		time.Sleep(10 * time.Second)
+		drill := func(q api.DrillRequest) opening { return asking((*op).Drill, q) }
+		reshare := func(threshold int, seconds int64) opening {
+			terms := api.CeremonyTerms{ExpiresSeconds: seconds}
+			return asking((*op).Reshare, api.ReshareRequest{Threshold: threshold, CeremonyTerms: terms})
+		}
+		replace := func(reason string) opening {
+			terms := api.CeremonyTerms{Reason: reason}
+			return asking((*op).ReplaceDevice, api.ReplaceRequest{Node: c.Members[2].Name, CeremonyTerms: terms})
+		}
+		a, _ := age.GenerateX25519Identity()
+		b, _ := age.GenerateX25519Identity()
+		escrow := func(node string) opening {
+			return asking((*op).Escrow, api.EscrowRequest{Threshold: 2, People: []api.EscrowPerson{
+				{Name: "a", Recipient: a.Recipient().String(), Node: node},
+				{Name: "b", Recipient: b.Recipient().String()},
+			}})
+		}
+		imports := func(usage ...api.Verb) opening {
+			keys := []api.ImportedKey{{Version: 1, Source: strings.Repeat("01", 32)}}
+			request := api.PrivateImportRequest{Name: "i", Type: "aes-256", Keys: keys, Usage: usage}
+			return asking((*op).OpenKeyImport, request)
+		}
+		export := asking((*op).ExportKey, api.KeyExportRequest{Key: "k"})
+		govern := func(set uint64) opening { return asking((*op).Govern, api.GovernRequest{Number: set, Approvals: 1}) }
+		rule := func(n int) opening { return asking((*op).SetKeyRule, api.KeyRuleRequest{Key: "k", Approvals: n}) }
+		copies := func(n int) opening { return asking((*op).SetKeyPolicy, api.KeySetRequest{Key: "k", Copies: &n}) }
+		for _, row := range []struct {
+			name        string
+			same, other opening
+			refusal     string // of other; none if both can be open
+		}{
+			{"threshold", reshare(3, 0), reshare(0, 0), "its threshold is 3, not 2"},
+			{"longer", reshare(0, 0), reshare(0, 600), "it lasts 1 hour"},
+			{"shorter", reshare(0, 0), reshare(0, 7200), "it lasts 1 hour"},
+			{"operator", reshare(0, 86400), func(*op) (api.Ceremony, error) { return reshare(0, 86400)(bob) }, "else"},
+			{"sample", drill(api.DrillRequest{Sample: 3}), drill(api.DrillRequest{}), "its sample is 3, not 10"},
+			{"node", drill(api.DrillRequest{Node: second}), drill(api.DrillRequest{}), ""},
+			{"reason", replace("broken"), replace("lost"), `the reason "broken"`},
+			{"writer", escrow(second), escrow(""), "its node is"},
+			{"set", govern(0), govern(7), "another operator set"},
+			{"rule", rule(1), rule(2), ""},
+			{"copies", copies(2), copies(3), ""},
+			{"usage", imports(api.VerbDecrypt), imports(), ""},
+			{"default usage", imports(), imports(api.VerbDecrypt), ""},
+			{"version", export, func(*op) (api.Ceremony, error) {
+				_, err := alice.Client().KeyRotate(ctx, api.KeyRequest{Key: "k"})
+				must(t, err)
+				return export(alice)
+			}, ""},
+		} {
+			first, err := row.same(cannotSign)
+			if first.ID == "" {
+				t.Fatalf("%s: %v", row.name, err)
+			}
+			for _, who := range []*op{alice, cannotSign} { // only the first repeat signs
+				time.Sleep(time.Second)
+				again, err := row.same(who)
+				if err != nil || again.ID != first.ID || len(again.Approvals) != min(first.Needed, 1) {
+					t.Errorf("%s: repeated %s as %s, %v: %v", row.name, first.ID, again.ID, again.Approvals, err)
+				}
+			}
+			other, err := row.other(alice)
+			if other.ID == first.ID || (err == nil) != (row.refusal == "") ||
+				err != nil && !strings.Contains(err.Error(), row.refusal) {
+				t.Errorf("%s: another request than %s got %q: %v", row.name, first.ID, other.ID, err)
+			}
+			after, err := alice.Client().CeremonyShow(ctx, api.CeremonyQuery{ID: first.ID})
+			if err != nil || after.State != first.State {
+				t.Errorf("%s: it is %s: %v", row.name, after.State, err)
+			}
+			for _, id := range []string{first.ID, other.ID} {
+				if id != "" {
+					r, err := alice.Review(ctx, id)
+					must(t, err)
+					_, err = alice.Deny(ctx, r, "")
+					must(t, err)
+				}
+			}
+		}
+
+		files := asking((*op).ExportDKEK, api.ExportDKEKRequest{CeremonyTerms: api.CeremonyTerms{ExpiresSeconds: 60}})
+		first, err := files(alice)
+		must(t, err)
+		r, err := bob.Review(ctx, first.ID)
+		must(t, err)
+		_, err = bob.Approve(ctx, r)
+		must(t, err)
+		if again, err := files(cannotSign); err != nil || again.ID != first.ID || again.State != api.CeremonyApproved {
+			t.Errorf("once approved: %s is %s: %v", again.ID, again.State, err)
+		}
+		time.Sleep(time.Until(first.ExpiresAt) + time.Millisecond)
+		if again, _ := files(alice); again.ID == first.ID {
+			t.Error("attached to an expired ceremony")
+		}
+	})
+}
