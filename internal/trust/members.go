@@ -23,6 +23,41 @@ func (s *Store) Members() []api.Endpoint {
 	return s.File.Cluster.Members
 }
 
+// Member refreshes the members, and finds one by [FindMember]. Without a cluster file it believes the node's list.
+func (s *Store) Member(ctx context.Context, text string) (api.Endpoint, error) {
+	var cluster api.Cluster
+	var err error
+	if s.File == nil {
+		cluster, err = s.Client.ClusterShow(ctx)
+	} else {
+		cluster.Members, err = s.CurrentMembers(ctx)
+	}
+	if err != nil {
+		return api.Endpoint{}, err
+	}
+	return FindMember(cluster.Members, text)
+}
+
+// ExactMember is Member for changes that cannot be undone: it needs the whole name or the ID.
+// A command for node-1 that is repeated after node-1 is gone must not take node-10.
+func (s *Store) ExactMember(ctx context.Context, text string) (api.Endpoint, error) {
+	m, err := s.Member(ctx, text)
+	if err != nil || m.Name == text || len(text) >= api.ShortestID && strings.HasPrefix(m.ID, text) {
+		return m, err
+	}
+	return api.Endpoint{}, hints.With("give the whole name or the ID: this cannot be undone",
+		fmt.Errorf("no member is called %.80q", text))
+}
+
+// Unpin refreshes the cluster file after the caller has removed m. From now on a node's list may lack m, but no
+// other member. A failure is only noted, since the removal is done.
+func (s *Store) Unpin(ctx context.Context, m api.Endpoint) {
+	s.removed = append(s.removed, m)
+	if err := s.Refresh(ctx); err != nil {
+		s.Note("the cluster file was not refreshed: %s", api.Plain(err.Error()))
+	}
+}
+
 // FindMember returns the member with this name or ID, or else the only one whose name or ID begins with text.
 // The beginning of an ID needs at least [api.ShortestID] characters.
 func FindMember(members []api.Endpoint, text string) (api.Endpoint, error) {

@@ -32,6 +32,7 @@ type Store struct {
 	Busy      func(what string) (done func())
 
 	accepted []api.Endpoint // used without a Path; nil until the members first change
+	removed  []api.Endpoint // by the caller: see Unpin
 }
 
 // ErrMemberGone means that a member of an operator's cluster file is missing from a node's list.
@@ -100,7 +101,8 @@ func (s *Store) Save(ctx context.Context, cluster api.Cluster) error {
 	}
 	before := slices.Concat(pending.Dropped, clusterfile.Without(stored.Cluster.Members, pending.Dropped))
 	if stored.Operators != nil && !s.Trusting {
-		if _, gone := memberChanges(s.Client.FollowKeys(ctx, before, cluster.Members), cluster.Members); len(gone) > 0 {
+		expected := s.Client.FollowKeys(ctx, clusterfile.Without(before, s.removed), cluster.Members)
+		if _, gone := memberChanges(expected, cluster.Members); len(gone) > 0 {
 			return hints.With("if that is right: nodectl cluster refresh, and repeat",
 				fmt.Errorf("the node says that %s %w", strings.Join(gone, ", "), ErrMemberGone))
 		}

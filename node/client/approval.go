@@ -1,6 +1,7 @@
 package client
 
 import (
+	"cmp"
 	"context"
 	"errors"
 	"fmt"
@@ -39,6 +40,11 @@ type approvalKey struct{}
 //	signer := key.WithContext(client.WithApproval(ctx, client.Approval{Reason: "release 1.4", Wait: true}))
 func WithApproval(ctx context.Context, approval Approval) context.Context {
 	return context.WithValue(ctx, approvalKey{}, &approval)
+}
+
+// ApprovalFor returns how requests under ctx ask for approvals: as [WithApproval] has set, else as Config.Approval.
+func (c *Client) ApprovalFor(ctx context.Context) Approval {
+	return *cmp.Or(ownApproval(ctx), &c.approval)
 }
 
 // ownApproval returns the Approval of WithApproval, or nil.

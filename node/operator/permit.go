@@ -6,11 +6,13 @@ import (
 	"fmt"
 	"reflect"
 	"slices"
+	"strings"
 	"time"
 
 	"github.com/keycustodian/keycustodian/fsm"
 	"github.com/keycustodian/keycustodian/internal/publickey"
 	"github.com/keycustodian/keycustodian/node/api"
+	"github.com/keycustodian/keycustodian/node/client"
 )
 
 // GuardedRequest is a request for which dual control may demand approvals.
@@ -19,12 +21,56 @@ type GuardedRequest interface {
 		api.TokenCreateRequest | api.KeyDeleteRequest | api.MemberRemoveRequest | api.WipeRequest | api.AsideRequest
 }
 
-// ApproveOwn approves the ceremony that the caller's own request waits for, if it permits that request and nothing
-// more. id is from [api.Pending], and lifetime is the [client.Approval].Expires of the request.
+// SendGuarded sends a request with the client's method for it. If dual control demands approvals, it signs the
+// caller's own, provided that the ceremony permits this request and nothing more:
 //
-// It reports whether it has signed. It does nothing if the caller is no operator or has approved already, or if the
-// ceremony is not one of dual control.
-func ApproveOwn[R GuardedRequest](
+//	ack, err := operator.SendGuarded(ctx, op, op.Client().ClientAdd, request)
+//
+// While other approvals are missing it waits, if [client.Approval] says so. Otherwise it fails with an [api.Error]
+// whose Pending names the ceremony: repeat the call once that is approved.
+func SendGuarded[R GuardedRequest, A any](
+	ctx context.Context, op *Operator, send func(context.Context, R) (A, error), request R,
+) (A, error) {
+	if op.unsigned() {
+		return send(ctx, request)
+	}
+	approval, tried := op.client.ApprovalFor(ctx), ""
+	approve := func(p api.Pending) (signed bool) {
+		if p.Ceremony == tried {
+			return false
+		}
+		tried = p.Ceremony
+		signed, err := approvePermit(ctx, op, request, p.Ceremony, approval.Expires)
+		if err != nil {
+			op.warn("you have not approved: %v", err)
+		}
+		return signed
+	}
+	progress := approval.Progress
+	approval.Progress = func(p api.Pending) {
+		if approve(p) {
+			p.Approvals++
+		}
+		if p.Approvals < p.Needed && progress != nil {
+			progress(p)
+		}
+	}
+	answer, err := send(client.WithApproval(ctx, approval), request)
+	if said, ok := errors.AsType[*api.Error](err); ok && said.Pending != nil && approve(*said.Pending) {
+		return send(ctx, request) // that may have been the last one needed
+	}
+	return answer, err
+}
+
+// unsigned reports whether the caller acts on a node's socket without a key.
+func (op *Operator) unsigned() bool {
+	isSocket := func(address string) bool { return strings.HasPrefix(address, "unix:") }
+	return op.config.Signer == nil && slices.ContainsFunc(op.client.Addresses(), isSocket)
+}
+
+// approvePermit approves the ceremony that a request waits for, and reports whether it has signed. It does nothing if
+// the caller is no operator or has approved already, or if the ceremony is not one of dual control.
+func approvePermit[R GuardedRequest](
 	ctx context.Context, op *Operator, request R, id string, lifetime time.Duration,
 ) (bool, error) {
 	if op.trust.File == nil || op.trust.File.Operators == nil {

@@ -2,7 +2,6 @@ package cli
 
 import (
 	"context"
-	"errors"
 
 	"github.com/spf13/cobra"
 
@@ -13,34 +12,32 @@ import (
 
 // ask sends a request. If it has to wait for approvals, a [App.Guarded] command gives the caller's own.
 func (s *Session) ask(ctx context.Context, name string, request, response any) (client.Answer, error) {
-	if !s.App.approvesOwn || s.Signer == nil {
-		return s.Do(ctx, name, request, response)
-	}
-	approval, tried := s.App.Approval, ""
-	approve := func(p api.Pending) (signed bool) {
-		if p.Ceremony == tried {
-			return false
-		}
-		tried = p.Ceremony
-		signed, err := s.approveOwn(ctx, request, p.Ceremony)
-		if err != nil {
-			s.App.Say("warning: you have not approved: %v", err)
-		}
-		return signed
-	}
-	approval.Progress = func(p api.Pending) {
-		if approve(p) {
-			p.Approvals++
-		}
-		if p.Approvals < p.Needed {
-			s.App.Approval.Progress(p)
+	if s.App.approvesOwn && s.Signer != nil {
+		switch q := request.(type) {
+		case api.ClientAddRequest:
+			return sendGuarded(ctx, s, name, q, response)
+		case api.ClientSetRequest:
+			return sendGuarded(ctx, s, name, q, response)
+		case api.ClientLimitRequest:
+			return sendGuarded(ctx, s, name, q, response)
+		case api.ClientUnlimitRequest:
+			return sendGuarded(ctx, s, name, q, response)
+		case api.KeyDeleteRequest:
+			return sendGuarded(ctx, s, name, q, response)
+		case api.WipeRequest:
+			return sendGuarded(ctx, s, name, q, response)
+		case api.AsideRequest:
+			return sendGuarded(ctx, s, name, q, response)
 		}
 	}
-	answer, err := s.Do(client.WithApproval(ctx, approval), name, request, response)
-	if said := (*api.Error)(nil); errors.As(err, &said) && said.Pending != nil && approve(*said.Pending) {
-		return s.Do(ctx, name, request, response) // that may have been the last one needed
-	}
-	return answer, err
+	return s.Do(ctx, name, request, response)
+}
+
+func sendGuarded[R operator.GuardedRequest](
+	ctx context.Context, s *Session, name string, request R, response any,
+) (client.Answer, error) {
+	send := func(ctx context.Context, q R) (client.Answer, error) { return s.Do(ctx, name, q, response) }
+	return operator.SendGuarded(ctx, s.Operator(), send, request)
 }
 
 // Guarded adds the flags of a command that dual control may demand approvals for. An operator who runs the
@@ -52,29 +49,4 @@ func (a *App) Guarded(c *cobra.Command) *cobra.Command {
 		return run(c, args)
 	}
 	return a.Asks(c)
-}
-
-func (s *Session) approveOwn(ctx context.Context, request any, id string) (signed bool, err error) {
-	op, lifetime := s.Operator(), s.App.Approval.Expires
-	switch q := request.(type) {
-	case api.ClientAddRequest:
-		return operator.ApproveOwn(ctx, op, q, id, lifetime)
-	case api.ClientSetRequest:
-		return operator.ApproveOwn(ctx, op, q, id, lifetime)
-	case api.ClientLimitRequest:
-		return operator.ApproveOwn(ctx, op, q, id, lifetime)
-	case api.ClientUnlimitRequest:
-		return operator.ApproveOwn(ctx, op, q, id, lifetime)
-	case api.TokenCreateRequest:
-		return operator.ApproveOwn(ctx, op, q, id, lifetime)
-	case api.KeyDeleteRequest:
-		return operator.ApproveOwn(ctx, op, q, id, lifetime)
-	case api.MemberRemoveRequest:
-		return operator.ApproveOwn(ctx, op, q, id, lifetime)
-	case api.WipeRequest:
-		return operator.ApproveOwn(ctx, op, q, id, lifetime)
-	case api.AsideRequest:
-		return operator.ApproveOwn(ctx, op, q, id, lifetime)
-	}
-	return false, nil
 }

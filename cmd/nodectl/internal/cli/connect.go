@@ -150,28 +150,7 @@ func (s *Session) SayNotes(answer client.Answer, err error) {
 // Member finds a node by its name, its ID or a unique prefix of either. A prefix of an ID needs
 // at least api.ShortestID characters.
 func (s *Session) Member(ctx context.Context, text string) (api.Endpoint, error) {
-	members, err := s.Trust().CurrentMembers(ctx)
-	if err != nil {
-		return api.Endpoint{}, err
-	}
-	if s.File == nil {
-		var cluster api.Cluster
-		if err := s.Call(ctx, api.ClusterShow, nil, &cluster); err != nil {
-			return api.Endpoint{}, err
-		}
-		members = cluster.Members
-	}
-	return trust.FindMember(members, text)
-}
-
-// MemberForGood is Member for changes that cannot be undone: it needs the whole name or the ID.
-// A command for node-1 that is repeated after node-1 is gone must not take node-10.
-func (s *Session) MemberForGood(ctx context.Context, text string) (api.Endpoint, error) {
-	m, err := s.Member(ctx, text)
-	if err != nil || m.Name == text || len(text) >= api.ShortestID && strings.HasPrefix(m.ID, text) {
-		return m, err
-	}
-	return api.Endpoint{}, Hint("give the whole name or the ID: this cannot be undone", fmt.Errorf("no member is called %.80q", text))
+	return s.Trust().Member(ctx, text)
 }
 
 // Members returns the members in the cluster file.

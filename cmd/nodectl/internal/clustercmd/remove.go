@@ -10,7 +10,7 @@ import (
 	"github.com/spf13/cobra"
 
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/cli"
-	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/devicecmd"
+	"github.com/keycustodian/keycustodian/internal/describe"
 	"github.com/keycustodian/keycustodian/node/api"
 	"github.com/keycustodian/keycustodian/node/client"
 )
@@ -39,7 +39,7 @@ node-1 a second time must not remove node-10.`,
 		Example: "  nodectl cluster remove node-2",
 		RunE: func(c *cobra.Command, args []string) error {
 			return a.InSession(c, func(ctx context.Context, s *cli.Session) error {
-				m, err := s.MemberForGood(ctx, args[0])
+				m, err := s.Trust().ExactMember(ctx, args[0])
 				if err != nil {
 					return err
 				}
@@ -50,13 +50,10 @@ node-1 a second time must not remove node-10.`,
 				if err := a.Confirm(ctx, what); err != nil {
 					return err
 				}
-				var ack api.Ack
-				request := api.MemberRemoveRequest{Node: m.ID, AcceptLoss: acceptLoss}
-				if err := s.Call(ctx, api.MemberRemove, request, &ack); err != nil {
+				ack, err := s.Operator().RemoveMember(ctx, api.MemberRemoveRequest{Node: m.ID, AcceptLoss: acceptLoss})
+				if err != nil {
 					return err
 				}
-				refreshAfterRemoval(ctx, s)
-				devicecmd.SayRemoved(ctx, s, m)
 				return a.Done(ack, "removed %s; if nodectl dkek status still names it as a holder, "+
 					"nodectl dkek reshare makes its share worthless, "+
 					"but not its device. The other operators run nodectl cluster refresh before they approve anything",
@@ -84,7 +81,7 @@ whole name, or at least 4 characters of its ID.`,
 			if err != nil {
 				return err
 			}
-			m, err := s.MemberForGood(ctx, node)
+			m, err := s.Trust().ExactMember(ctx, node)
 			others := otherAddresses(s.Members(), m)
 			s.End(ctx)
 			if err != nil {
@@ -108,11 +105,16 @@ whole name, or at least 4 characters of its ID.`,
 				return errors.Join(left, err)
 			}
 			defer s.Close()
-			refreshAfterRemoval(ctx, s)
+			s.Trust().Unpin(ctx, m)
 			if left != nil && slices.Contains(s.Members(), m) {
 				return left
 			}
-			devicecmd.SayRemoved(ctx, s, m)
+			for _, text := range describe.DevicesOfRemoved(ctx, s.Client, m) {
+				a.Say("%s", text)
+			}
+			for _, text := range describe.KeysNaming(ctx, s.Client, m.Name, m.Fingerprint) {
+				a.Say("warning: %s", text)
+			}
 			return a.Done(ack, "%s has left", m.Name)
 		},
 	}
@@ -131,12 +133,4 @@ func otherAddresses(members []api.Endpoint, but api.Endpoint) string {
 		}
 	}
 	return strings.Join(addresses, ",")
-}
-
-// refreshAfterRemoval removes a member from the cluster file after this command has removed it from the
-// cluster. If that fails, the command still succeeds.
-func refreshAfterRemoval(ctx context.Context, s *cli.Session) {
-	if _, err := s.Operator().RefreshMembers(ctx); err != nil {
-		s.App.Say("note: the cluster file was not refreshed: %s", api.Plain(err.Error()))
-	}
 }

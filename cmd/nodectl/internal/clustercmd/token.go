@@ -2,11 +2,8 @@ package clustercmd
 
 import (
 	"context"
-	"crypto/rand"
-	"fmt"
 	"io"
 	"os"
-	"slices"
 	"time"
 
 	"github.com/spf13/cobra"
@@ -15,8 +12,6 @@ import (
 	"github.com/keycustodian/keycustodian/fsm"
 	"github.com/keycustodian/keycustodian/internal/words"
 	"github.com/keycustodian/keycustodian/node/api"
-	"github.com/keycustodian/keycustodian/node/client"
-	"github.com/keycustodian/keycustodian/transport"
 )
 
 func clusterToken(a *cli.App) *cobra.Command {
@@ -59,40 +54,14 @@ func makeToken(ctx context.Context, a *cli.App, request api.TokenCreateRequest, 
 		return err
 	}
 	defer s.End(ctx)
-	set, err := s.Trust().Operators(ctx)
+	text, made, err := s.Operator().CreateJoinToken(ctx, request, via)
 	if err != nil {
-		return err
-	}
-	m, peer, err := sponsor(ctx, s, via)
-	if err != nil {
-		return err
-	}
-	fingerprint, err := client.ParseFingerprint(m.Fingerprint)
-	if err != nil {
-		return err
-	}
-	token := &api.JoinToken{
-		Cluster: set.Cluster, Address: peer, Fingerprint: fingerprint, Govern: set.Number, Operators: set.Digest(),
-	}
-	rand.Read(token.Secret[:])
-	defer clear(token.Secret[:])
-	registered, err := transport.TokenFingerprint(token.Secret[:])
-	if err != nil {
-		return err
-	}
-	text, err := token.Text()
-	if err != nil {
-		return err
-	}
-	request.Fingerprint = registered.String()
-	var made api.Token
-	if err := s.Call(ctx, api.TokenCreate, request, &made); err != nil {
 		return err
 	}
 	restrictOutputFile(a.Out)
 	a.Say("the token works once, until %s; anybody who has it can add one node: keep it secret",
 		words.Time(made.ExpiresAt))
-	return a.Show(map[string]any{"token": text, "fingerprint": request.Fingerprint, "expires_at": made.ExpiresAt},
+	return a.Show(map[string]any{"token": text, "fingerprint": made.Fingerprint, "expires_at": made.ExpiresAt},
 		func(w io.Writer) { cli.Row(w, text) })
 }
 
@@ -105,46 +74,6 @@ func restrictOutputFile(out io.Writer) {
 	if info, err := file.Stat(); err == nil && info.Mode().IsRegular() && info.Size() == 0 {
 		file.Chmod(info.Mode().Perm() &^ 0o077) // it may be another user's, or on a disk without modes
 	}
-}
-
-// sponsor returns the member that the new node asks to join, and the address at which that
-// member listens to other nodes. That address may differ from its API's. Without --via it is
-// the first member in the cluster file that the answering node reaches, and whose key is the
-// one in the file, or follows from it.
-func sponsor(ctx context.Context, s *cli.Session, via string) (api.Endpoint, string, error) {
-	candidates := s.File.Cluster.Members
-	if via != "" {
-		m, err := s.Member(ctx, via)
-		if err != nil {
-			return m, "", err
-		}
-		candidates = []api.Endpoint{m}
-	}
-	var list api.Members
-	if err := s.Call(ctx, api.MemberList, nil, &list); err != nil {
-		return api.Endpoint{}, "", err
-	}
-	member := func(m api.Endpoint) *api.Member {
-		if i := slices.IndexFunc(list.Members, func(member api.Member) bool { return member.ID == m.ID }); i >= 0 {
-			return &list.Members[i]
-		}
-		return nil
-	}
-	claimed := make([]api.Endpoint, len(list.Members))
-	for i, row := range list.Members {
-		claimed[i] = api.Endpoint{ID: row.ID, Fingerprint: row.Fingerprint}
-	}
-	candidates = s.FollowKeys(ctx, candidates, claimed)
-	for _, m := range candidates {
-		if row := member(m); row != nil && row.Reachable && row.Fingerprint == m.Fingerprint {
-			return m, row.Address, nil
-		}
-	}
-	m := candidates[0] // none fits: ask the first
-	if row := member(m); row != nil {
-		return m, row.Address, nil
-	}
-	return m, "", fmt.Errorf("member %s is not in the list of members", m.Name)
 }
 
 func tokenList(a *cli.App) *cobra.Command {

@@ -5,6 +5,7 @@ import (
 
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/ceremonycmd"
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/cli"
+	"github.com/keycustodian/keycustodian/internal/describe"
 	"github.com/keycustodian/keycustodian/node/api"
 	"github.com/keycustodian/keycustodian/node/operator"
 )
@@ -58,7 +59,9 @@ waits for both.`,
 				request.Replaces = r.ID
 				a.Say("the device of %s still has the DKEK, which no reshare changes: wipe or destroy it", r.Name)
 			}
-			sayFormer(ctx, s, m)
+			for _, text := range describe.FormerDevices(ctx, s.Client, m) {
+				a.Say("%s", text)
+			}
 			return ceremonycmd.RunCeremony(a, c, f, (*operator.Operator).ReplaceDevice, request)
 		},
 	}

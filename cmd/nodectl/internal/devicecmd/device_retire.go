@@ -10,7 +10,6 @@ import (
 
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/cli"
 	"github.com/keycustodian/keycustodian/dkek"
-	"github.com/keycustodian/keycustodian/internal/describe"
 	"github.com/keycustodian/keycustodian/internal/hints"
 	"github.com/keycustodian/keycustodian/node/api"
 )
@@ -126,27 +125,4 @@ func formerDevice(ctx context.Context, s *cli.Session, name string) (api.FormerD
 		return found, nil
 	}
 	return found, cli.Hint("name one of "+strings.Join(names, ", "), fmt.Errorf("%q fits %d devices", name, len(names)))
-}
-
-// sayFormer names the devices that have left a node with the DKEK, and reports whether there are any.
-func sayFormer(ctx context.Context, s *cli.Session, node api.Endpoint) (said bool) {
-	all, _ := unretired(ctx, s) // the status has the same warning
-	for _, d := range all {
-		if d.Node == node.ID {
-			s.App.Say("device %s %s, which %s had, still has the DKEK: %s", d.Kind, d.Serial, d.Name, hints.Retire(d.Serial))
-			said = true
-		}
-	}
-	return said
-}
-
-// SayRemoved warns of a removed member's device. The cluster lists none below command version 8, or
-// if the member last reported it as blank.
-func SayRemoved(ctx context.Context, s *cli.Session, node api.Endpoint) {
-	if !sayFormer(ctx, s, node) {
-		s.App.Say("unless the device of %s is blank, it still has the DKEK: wipe or destroy it", node.Name)
-	}
-	for _, warning := range describe.KeysNaming(ctx, s.Client, node.Name, node.Fingerprint) {
-		s.App.Say("warning: %s", warning)
-	}
 }

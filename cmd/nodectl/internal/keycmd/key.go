@@ -360,7 +360,7 @@ name, or at least 4 characters of its ID.`,
 			return a.InSession(c, func(ctx context.Context, s *cli.Session) error {
 				var names, ids []string
 				for _, text := range nodes {
-					m, err := s.MemberForGood(ctx, text)
+					m, err := s.Trust().ExactMember(ctx, text)
 					if err != nil {
 						return err
 					}
