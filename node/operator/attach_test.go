@@ -142,3 +142,39 @@ func TestARepeatedRequestAttaches(t *testing.T) {
 		}
 	})
 }
+
+func TestIfChangedOpensOnlyChanges(t *testing.T) {
+	t.Parallel()
+	synctest.Test(t, func(t *testing.T) {
+		c := nodetest.StartWith(t, 1, nodetest.Options{Operators: 1, Approvals: 1})
+		alice := operator.New(c.OperatorConfig(0))
+		policy, err := alice.Client().PolicyShow(t.Context())
+		must(t, err)
+		policy.StaleForSeconds = 0
+		bob := []api.OperatorKey{{Name: "bob", Public: nodetest.NewOperator("bob").Public().Public}}
+		for i, open := range []func(api.CeremonyTerms) (api.Ceremony, error){
+			func(terms api.CeremonyTerms) (api.Ceremony, error) {
+				return alice.Govern(t.Context(), api.GovernRequest{Add: bob, IfChanged: true, CeremonyTerms: terms})
+			},
+			func(terms api.CeremonyTerms) (api.Ceremony, error) {
+				request := api.GovernRequest{Policy: &policy, IfChanged: true, CeremonyTerms: terms}
+				return alice.Govern(t.Context(), request)
+			},
+			func(terms api.CeremonyTerms) (api.Ceremony, error) {
+				request := api.KeyRuleRequest{Key: "k", Approvals: 1, IfChanged: true, CeremonyTerms: terms}
+				return alice.SetKeyRule(t.Context(), request)
+			},
+		} {
+			// An older node answers IfChanged with the same code as these terms.
+			_, err := open(api.CeremonyTerms{ExpiresSeconds: 1})
+			if !errors.Is(err, &api.Error{Code: api.CodeBadRequest}) {
+				t.Errorf("%d: a refused change: %v", i, err)
+			}
+			_, err = open(api.CeremonyTerms{})
+			must(t, err)
+			if _, err := open(api.CeremonyTerms{}); !errors.Is(err, operator.ErrUnchanged) {
+				t.Errorf("%d: repeated: %v", i, err)
+			}
+		}
+	})
+}

@@ -13,3 +13,8 @@ func TestALockedKeyIsFreed(t *testing.T) {
 	testtier.Long(t)
 	scripts(t, proctest.StartDev(t, realBinary(t), filepath.Join(t.TempDir(), "d")), "testdata/key_set")
 }
+
+func TestCommandsCanBeRepeated(t *testing.T) {
+	testtier.Long(t)
+	scripts(t, proctest.StartDev(t, realBinary(t), filepath.Join(t.TempDir(), "d")), "testdata/repeat")
+}

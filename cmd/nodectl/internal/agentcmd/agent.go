@@ -99,7 +99,8 @@ docs/agent.md leads to a recipe for each program.`,
 	flags.StringVar(&o.listen, "listen", "",
 		"`HOST:PORT` on loopback for Vault's clients that cannot use a socket; they need the token in the file vault-token")
 	flags.StringVar(&o.metrics, "metrics", "", "`HOST:PORT` for Prometheus")
-	flags.BoolVar(&a.Approval.Wait, "wait", false, "let programs wait for the approvals that a key needs; else their calls fail until those are given")
+	cli.WaitFlags(c, &a.Approval.Wait, new(bool),
+		"let programs wait for the approvals that a key needs; else their calls fail until those are given")
 	flags.StringVar(&a.Approval.Reason, "reason", "", "`TEXT` for the approvers of such calls")
 	a.Attaches(c)
 	flags.BoolVar(&o.env, "env", false, "print the variables of the agent that runs in --dir")

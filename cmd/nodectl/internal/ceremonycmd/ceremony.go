@@ -4,7 +4,6 @@ package ceremonycmd
 import (
 	"cmp"
 	"context"
-	"io"
 	"time"
 	"unicode/utf8"
 
@@ -27,6 +26,8 @@ type CeremonyFlags struct {
 	expires        time.Duration
 	wait, NoWait   bool
 	WaitsByDefault bool
+	IfChanged      bool
+	force          bool
 	apart          time.Duration
 }
 
@@ -36,11 +37,11 @@ func (f *CeremonyFlags) Add(c *cobra.Command) {
 	cli.SecondsVar(c.Flags(), &f.expires, "expires", time.Hour, "the ceremony ends after `DURATION`, 24h at most")
 	cli.DurationVar(c.Flags(), &f.apart, "clocks-apart", operator.DefaultClockSkew,
 		"sign even if the cluster's clocks differ from this machine's by up to `DURATION`, and the ceremony is open for that much longer")
+	usage := "wait for its end, with progress"
 	if f.WaitsByDefault {
-		c.Flags().BoolVar(&f.NoWait, "no-wait", false, "do not wait for its end")
-	} else {
-		c.Flags().BoolVar(&f.wait, "wait", false, "wait for its end, with progress")
+		usage += " (the default)"
 	}
+	cli.WaitFlags(c, &f.wait, &f.NoWait, usage)
 }
 
 // Terms returns the reason and the lifetime that the flags ask for.
@@ -51,10 +52,13 @@ func (f *CeremonyFlags) Terms() api.CeremonyTerms {
 // Waits reports whether the command is to wait for the end of the ceremony.
 func (f *CeremonyFlags) Waits() bool { return f.wait || f.WaitsByDefault && !f.NoWait }
 
-// Validate returns a usage error if a duration is out of its range.
+// Validate returns a usage error if a duration is out of its range, or if flags contradict each other.
 func (f *CeremonyFlags) Validate() error {
 	if f.expires < time.Minute || f.expires > fsm.MaxCeremonyTime {
 		return cli.Usage("--expires is between 1 minute and %s", words.Duration(fsm.MaxCeremonyTime))
+	}
+	if f.IfChanged && f.force {
+		return cli.Usage("give --if-changed or --force, not both")
 	}
 	if f.apart < 0 || f.apart > fsm.MaxCeremonyTime {
 		return cli.Usage("--clocks-apart is between 0 and %s", words.Duration(fsm.MaxCeremonyTime))
@@ -80,16 +84,13 @@ func RunCeremony[R any](
 	return a.InSession(c, func(ctx context.Context, s *cli.Session) error {
 		op := f.Operator(s)
 		approved, err := open(op, ctx, request)
-		if err != nil {
-			return err
+		if err == nil {
+			sayWriters(s, approved)
 		}
-		sayWriters(s, approved)
-		if f.Waits() {
-			if approved, err = op.Wait(ctx, approved); err != nil {
-				return err
-			}
+		if err == nil && f.Waits() {
+			approved, err = op.Wait(ctx, approved)
 		}
-		return a.Show(approved, func(w io.Writer) { cli.Row(w, approved.ID) })
+		return ShowOpened(a, approved, err)
 	})
 }
 

@@ -52,6 +52,9 @@ that the same command goes on with the same bytes. If it has no such file, it wa
 			if err := f.validate(c); err != nil {
 				return err
 			}
+			if noWait, _ := c.Flags().GetBool("no-wait"); noWait && c.Flags().Changed("no-wait") && !takesDraft(f.out) {
+				return cli.Usage("--no-wait needs --out FILE: the draft for the next run is kept beside that file")
+			}
 			a.Approval.Wait = a.Approval.Wait || !takesDraft(f.out)
 			return a.InSession(c, func(ctx context.Context, s *cli.Session) error { return f.run(ctx, s, args[0]) })
 		},

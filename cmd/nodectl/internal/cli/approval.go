@@ -13,11 +13,24 @@ import (
 	"github.com/keycustodian/keycustodian/node/api"
 )
 
+// WaitFlags adds --wait and --no-wait, which exclude each other. Without either, both variables are false.
+func WaitFlags(c *cobra.Command, wait, noWait *bool, usage string) {
+	c.Flags().BoolVar(wait, "wait", false, usage)
+	c.Flags().BoolVar(noWait, "no-wait", false, "do not wait for approvals, or for the end of a ceremony")
+	c.PreRunE = func(c *cobra.Command, _ []string) error {
+		if *wait && *noWait {
+			return Usage("give --wait or --no-wait, not both")
+		}
+		*noWait = *noWait || c.Flags().Changed("wait") && !*wait
+		return nil
+	}
+}
+
 // Asks adds the flags of a verb that the rule of its key, or dual control, may demand approvals for.
 func (a *App) Asks(c *cobra.Command) *cobra.Command {
 	f := c.Flags()
 	f.StringVar(&a.Approval.Reason, "reason", "", "`TEXT` for the record, and for the approvers if any are needed")
-	f.BoolVar(&a.Approval.Wait, "wait", false, "wait for the approvals that are needed, with progress")
+	WaitFlags(c, &a.Approval.Wait, new(bool), "wait for the approvals that are needed, with progress")
 	if f.Lookup("expires") == nil { // a join token has its own
 		SecondsVar(f, &a.Approval.Expires, "expires", 0,
 			"the approvals can be given and used for `DURATION`, 24h at most; else 1h. It does not limit the result")

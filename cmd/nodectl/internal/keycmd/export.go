@@ -51,6 +51,11 @@ nobody else can: the approvals name your key. The audit records show each time.`
 					if !strings.EqualFold(opened.ID, ceremony) {
 						return trust.ErrAnotherCeremony
 					}
+					if wait, _ := c.Flags().GetBool("wait"); wait {
+						if opened, err = s.Operator().WaitFor(ctx, opened, api.CeremonyApproved); err != nil {
+							return err
+						}
+					}
 					return fetchKey(ctx, s, opened, out)
 				})
 			}

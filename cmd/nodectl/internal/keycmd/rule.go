@@ -61,11 +61,12 @@ change its rule any more. So name more approvers than must approve.`,
 	c.Flags().BoolVar(&request.ExcludesAsker, "exclude-asker", false, "do not count an approver's approval of their own request")
 	c.MarkFlagRequired("approvals")
 	f.Add(c)
+	f.AddUnchanged(c)
 	return c
 }
 
 func ruleRemove(a *cli.App) *cobra.Command {
-	var f ceremonycmd.CeremonyFlags
+	f := ceremonycmd.CeremonyFlags{IfChanged: true}
 	c := &cobra.Command{
 		Use: "remove NAME", Short: "let a key be used without approvals again", Args: cobra.ExactArgs(1),
 		Long:    "Opens the ceremony that removes the rule of a key. It needs the approvals that the rule demands.",
@@ -84,7 +85,13 @@ func changeRule(a *cli.App, c *cobra.Command, request api.KeyRuleRequest, f cere
 		return err
 	}
 	request.CeremonyTerms = f.Terms()
-	return ceremonycmd.RunCeremony(a, c, f, (*operator.Operator).SetKeyRule, request)
+	open := func(op *operator.Operator, ctx context.Context, q api.KeyRuleRequest) (_ api.Ceremony, err error) {
+		if q.IfChanged, err = f.SkipsUnchanged(ctx, op, q.Key); err != nil {
+			return api.Ceremony{}, err
+		}
+		return op.SetKeyRule(ctx, q)
+	}
+	return ceremonycmd.RunCeremony(a, c, f, open, request)
 }
 
 // ruleText is "2 of alice, bob, carol".

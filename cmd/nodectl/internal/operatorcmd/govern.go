@@ -2,7 +2,6 @@ package operatorcmd
 
 import (
 	"context"
-	"io"
 
 	"github.com/spf13/cobra"
 
@@ -35,15 +34,17 @@ func govern(
 			change(request.Policy)
 		}
 		op := f.Operator(s)
+		if request.IfChanged, err = f.SkipsUnchanged(ctx, op, ""); err != nil {
+			return err
+		}
 		ceremony, err := op.Govern(ctx, request)
 		if err == nil && f.Waits() {
 			ceremony, err = op.Wait(ctx, ceremony)
 		}
-		if err != nil {
-			return err
+		if err == nil {
+			sayLeftBehind(ctx, s, set, ceremony)
 		}
-		sayLeftBehind(ctx, s, set, ceremony)
-		return a.Show(ceremony, func(w io.Writer) { cli.Row(w, ceremony.ID) })
+		return ceremonycmd.ShowOpened(a, ceremony, err)
 	})
 }
 

@@ -73,7 +73,7 @@ func ReadOperators(ctx context.Context, a *cli.App, paths []string) ([]api.Opera
 func operatorAdd(a *cli.App) *cobra.Command {
 	var name string
 	var approvals int
-	var f ceremonycmd.CeremonyFlags
+	f := ceremonycmd.CeremonyFlags{IfChanged: true}
 	c := &cobra.Command{
 		Use:   "add FILE.pub...",
 		Short: "open a govern ceremony that adds operators",
@@ -105,7 +105,7 @@ func operatorAdd(a *cli.App) *cobra.Command {
 
 func operatorRemove(a *cli.App) *cobra.Command {
 	var approvals int
-	var f ceremonycmd.CeremonyFlags
+	f := ceremonycmd.CeremonyFlags{IfChanged: true}
 	c := &cobra.Command{
 		Use:   "remove NAME|FINGERPRINT...",
 		Short: "open a govern ceremony that removes operators",

@@ -51,6 +51,7 @@ ends all join tokens, and gives pending deletions the policy's whole wait.`,
 	flags.BoolVar(&dualControl, "dual-control", false,
 		"let operators approve what gives rights or destroys; --dual-control=false turns it off")
 	f.Add(c)
+	f.AddUnchanged(c)
 	c.RunE = func(c *cobra.Command, _ []string) error {
 		changes := map[string]func(*api.Policy){
 			"copies":       func(p *api.Policy) { p.Copies = to.Copies },
