@@ -1,6 +1,8 @@
 package node
 
 import (
+	"context"
+	"net"
 	"slices"
 
 	"github.com/keycustodian/keycustodian/dkek"
@@ -75,3 +77,7 @@ type ReleaseNote struct {
 	// Cites, if not zero, is the provision whose approvals allowed the release.
 	Cites fsm.CeremonyID `cbor:"10,keyasint"`
 }
+
+// DialSocket returns a connection in memory with the rights of the node's socket, even if [Config] names none. As the
+// DialSocket of a client, it lets package operator write and enter share files at this node.
+func (n *Node) DialSocket(context.Context) (net.Conn, error) { return n.api.DialSocket() }

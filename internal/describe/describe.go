@@ -9,6 +9,7 @@ import (
 	"time"
 
 	"github.com/keycustodian/keycustodian/dkek"
+	"github.com/keycustodian/keycustodian/fsm"
 	"github.com/keycustodian/keycustodian/internal/words"
 	"github.com/keycustodian/keycustodian/node/api"
 	"github.com/keycustodian/keycustodian/node/client"
@@ -141,4 +142,15 @@ func Prefixes(prefixes []string) string {
 		return "(all keys)"
 	}
 	return strings.Join(prefixes, ", ")
+}
+
+// EscrowWriters returns the names of the nodes that write files, and the people for whom each does.
+func EscrowWriters(e *fsm.Escrow, members []api.Endpoint) map[string][]string {
+	writers := map[string][]string{}
+	for _, p := range e.People {
+		node := NodeName(members, p.Writer)
+		writers[node] = append(writers[node], p.Name)
+		slices.Sort(writers[node])
+	}
+	return writers
 }

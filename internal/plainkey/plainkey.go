@@ -3,6 +3,8 @@
 package plainkey
 
 import (
+	"bytes"
+	"crypto"
 	"crypto/ecdsa"
 	"crypto/ed25519"
 	"crypto/hmac"
@@ -34,33 +36,70 @@ type Key struct {
 
 // New takes over a private key of package crypto, mldsa or keyblob, or the bytes of an AES key.
 func New(private any) (Key, error) {
+	converted, err := convert(private)
+	if err != nil {
+		return Key{}, err
+	}
+	if p, copied := private.(*mldsa.PrivateKey); copied {
+		*p = mldsa.PrivateKey{}
+	}
+	return of(converted)
+}
+
+// Borrow is New for a key that stays the caller's, and must be of the type want, if that is set. It also takes a
+// secret with a symmetric key of that type. release wipes what was copied; call it after an error too.
+func Borrow(private crypto.PrivateKey, want hsm.KeyType) (k Key, release func(), err error) {
+	release = func() {}
+	var converted keyblob.PrivateKey
+	_, copied := private.(*mldsa.PrivateKey)
+	if s, ok := private.(*secret.Bytes); ok && want.Symmetric() {
+		var raw []byte
+		s.With(func(p []byte) { raw = bytes.Clone(p) })
+		if converted, copied = (keyblob.HMAC{Key: raw}), true; want.Family() == hsm.FamilyAES {
+			converted = keyblob.AES{Key: raw}
+		}
+	} else if converted, err = convert(private); err != nil {
+		return Key{}, release, err
+	}
+	if copied {
+		release = converted.Wipe
+	}
+	if k, err = identify(converted); err == nil && want != "" && k.Type != want {
+		err = fmt.Errorf("the key is of type %s, not %s", k.Type, want)
+	}
+	return k, release, err
+}
+
+// convert copies only a key of ML-DSA. Every other result shares its memory with private.
+func convert(private crypto.PrivateKey) (keyblob.PrivateKey, error) {
 	switch p := private.(type) {
 	case *rsa.PrivateKey:
-		return of(keyblob.RSA{Key: p})
+		return keyblob.RSA{Key: p}, nil
 	case *ecdsa.PrivateKey:
-		return of(keyblob.EC{Key: p})
+		return keyblob.EC{Key: p}, nil
 	case ed25519.PrivateKey:
-		return of(keyblob.Ed25519{Key: p})
+		return keyblob.Ed25519{Key: p}, nil
 	case *ed25519.PrivateKey:
-		return of(keyblob.Ed25519{Key: *p})
+		return keyblob.Ed25519{Key: *p}, nil
 	case []byte:
-		return of(keyblob.AES{Key: p})
+		return keyblob.AES{Key: p}, nil
 	case *mldsa.PrivateKey:
-		defer func() { *p = mldsa.PrivateKey{} }()
-		return of(keyblob.MLDSAOf(p))
+		return keyblob.MLDSAOf(p), nil
 	case keyblob.PrivateKey:
-		return of(p)
+		return p, nil
 	}
-	return Key{}, fmt.Errorf("%w: it is no key of RSA, ECDSA, Ed25519 or ML-DSA", ErrUnsupported)
+	return nil, fmt.Errorf("%w: it is no key of RSA, ECDSA, Ed25519 or ML-DSA", ErrUnsupported)
 }
 
 // of wipes a key that it refuses.
 func of(private keyblob.PrivateKey) (k Key, err error) {
-	defer func() {
-		if err != nil {
-			private.Wipe()
-		}
-	}()
+	if k, err = identify(private); err != nil {
+		private.Wipe()
+	}
+	return k, err
+}
+
+func identify(private keyblob.PrivateKey) (k Key, err error) {
 	k.Private, k.Type = private, hsm.KeyType(keyblob.TypeNameOf(private))
 	if k.Type.Family() == "" {
 		return Key{}, fmt.Errorf("%w: a key of type %s", ErrUnsupported, k.Type)

@@ -93,3 +93,21 @@ func SyncFolder(folder string) error {
 	}
 	return nil
 }
+
+// WriteNew writes a new file, and fails if it exists. The file is on disk when WriteNew
+// returns, since a stick may be pulled out next.
+func WriteNew(path string, content []byte, mode os.FileMode) error {
+	file, err := os.OpenFile(path, os.O_WRONLY|os.O_CREATE|os.O_EXCL, mode)
+	if err != nil {
+		return err
+	}
+	_, err = file.Write(content)
+	err = errors.Join(err, file.Sync(), file.Close())
+	if err == nil {
+		err = SyncFolder(filepath.Dir(path))
+	}
+	if err != nil {
+		return errors.Join(err, os.Remove(path)) // made here, and incomplete
+	}
+	return nil
+}

@@ -66,6 +66,9 @@ type Config struct {
 	// Dial makes the connection to one of Addresses, for a tunnel or a network in memory. The
 	// client speaks TLS on it. Nil is TCP; not used on a socket.
 	Dial func(ctx context.Context, address string) (net.Conn, error)
+	// DialSocket, if set, makes the connections for an address unix:NAME, as Node.DialSocket does for a node in this
+	// process. Secrets cross them unencrypted.
+	DialSocket func(ctx context.Context) (net.Conn, error)
 	// File is the path of the cluster file from which this Config was made, if the client is to keep
 	// it up to date for the program's next start. The file's members then count in place of Members.
 	// The client also writes files beside it, so it needs to write to the folder. It writes nothing
@@ -155,8 +158,8 @@ func New(config Config) (*Client, error) {
 	}
 	if path, ok := strings.CutPrefix(config.Addresses[0], "unix:"); ok {
 		c.socket = path
-		c.http = &http.Client{Transport: socketTransport(path), CheckRedirect: refuseRedirect}
-		c.probe = &http.Client{Transport: socketTransport(path), CheckRedirect: refuseRedirect}
+		c.http = &http.Client{Transport: socketTransport(path, config.DialSocket), CheckRedirect: refuseRedirect}
+		c.probe = &http.Client{Transport: socketTransport(path, config.DialSocket), CheckRedirect: refuseRedirect}
 		return c, nil
 	}
 	if err := c.startMembers(config); err != nil {

@@ -144,13 +144,16 @@ func (d *dials) begin(ctx context.Context, address string) (end func(), err erro
 	}
 }
 
-func socketTransport(path string) *http.Transport {
+func socketTransport(path string, dial func(context.Context) (net.Conn, error)) *http.Transport {
 	return &http.Transport{
 		// Each request has its own connection, so that no secret stays in the buffers of a
 		// connection that is kept.
 		DisableKeepAlives: true,
 		MaxConnsPerHost:   maxConnections,
 		DialContext: func(ctx context.Context, _, _ string) (net.Conn, error) {
+			if dial != nil {
+				return dial(ctx)
+			}
 			return (&net.Dialer{Timeout: dialTimeout}).DialContext(ctx, "unix", path)
 		},
 	}

@@ -54,3 +54,14 @@ func (c *Cluster) connect(config client.Config, host string) *client.Client {
 	c.T.Cleanup(remote.Close)
 	return remote
 }
+
+// Socket returns a client of a running member's socket, in memory. It works until the member stops.
+func (c *Cluster) Socket(m *Member) *client.Client {
+	c.T.Helper()
+	local, err := client.New(client.Config{Addresses: []string{"unix:" + m.Name}, DialSocket: m.DialSocket})
+	if err != nil {
+		c.T.Fatalf("socket: %v", err)
+	}
+	c.T.Cleanup(local.Close)
+	return local
+}

@@ -66,7 +66,7 @@ func TestARepeatedRequestAttaches(t *testing.T) {
 		imports := func(usage ...api.Verb) opening {
 			keys := []api.ImportedKey{{Version: 1, Source: strings.Repeat("01", 32)}}
 			request := api.PrivateImportRequest{Name: "i", Type: "aes-256", Keys: keys, Usage: usage}
-			return asking((*op).OpenKeyImport, request)
+			return asking(operator.OpenKeyImport, request)
 		}
 		export := asking((*op).ExportKey, api.KeyExportRequest{Key: "k"})
 		govern := func(set uint64) opening { return asking((*op).Govern, api.GovernRequest{Number: set, Approvals: 1}) }

@@ -13,7 +13,7 @@ import (
 )
 
 // Escrow opens the ceremony that deals shares of the DKEK to people, and approves it. Their files are written
-// afterwards, at the nodes.
+// afterwards, at the nodes: see [Operator.WriteEscrowFiles].
 func (op *Operator) Escrow(ctx context.Context, q api.EscrowRequest) (api.Ceremony, error) {
 	return op.open(ctx, func(fsm.OperatorSet) (intent, error) {
 		q.People = slices.Clone(q.People)
@@ -64,7 +64,7 @@ func checkEscrow(e *fsm.Escrow, request api.EscrowRequest) error {
 }
 
 // ExportDKEK opens the ceremony that exports the DKEK as share files, and approves it. Each holder writes its file
-// afterwards.
+// afterwards: see [Operator.WriteShareFile].
 func (op *Operator) ExportDKEK(ctx context.Context, q api.ExportDKEKRequest) (api.Ceremony, error) {
 	return op.open(ctx, func(fsm.OperatorSet) (intent, error) {
 		holders, ids, err := op.members(q.Holders)

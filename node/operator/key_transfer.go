@@ -90,10 +90,8 @@ func (op *Operator) FetchKey(ctx context.Context, c api.Ceremony) ([]byte, error
 	return file.File, nil
 }
 
-// OpenKeyImport opens the ceremony that imports private keys, and approves it. The caller then encrypts the keys to
-// its one recipient, and sends them: see [api.PrivateKeysRequest]. If that host needs the DKEK and the request does
-// not name it, the question is [TopicDKEKHost].
-func (op *Operator) OpenKeyImport(ctx context.Context, q api.PrivateImportRequest) (api.Ceremony, error) {
+// openKeyImport opens the ceremony that imports private keys, and approves it.
+func (op *Operator) openKeyImport(ctx context.Context, q api.PrivateImportRequest) (api.Ceremony, error) {
 	return op.open(ctx, func(fsm.OperatorSet) (intent, error) {
 		if q.Node != "" {
 			host, err := op.member(q.Node)

@@ -8,6 +8,8 @@
 // that the cluster file pins, and with the caller's own request. A ceremony that differs from the request is denied.
 // Not verified: the state and progress of a ceremony, and all else in an [api.Ceremony].
 //
+// Escrow and share files are written and entered at a node. For that, give [New] only a Client of the node's socket.
+//
 // Requests name a member by its name, its ID, or a unique prefix of either. The texts of events, questions, errors and
 // reviews are for people, and may change in any release.
 package operator

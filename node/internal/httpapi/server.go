@@ -62,7 +62,7 @@ type Server struct {
 	routes  map[string]endpoint
 	Metrics *metrics
 	closing chan struct{} // closed when the node stops, so that no request waits any longer
-	socket  *http.Server  // nil: none
+	socket  *http.Server  // set by StartSocket, even without a path
 	port    *http.Server  // nil: sealed
 }
 

@@ -14,6 +14,7 @@ import (
 // process's own user and root get an answer. The data folder is locked by now, so a socket that
 // is there already was left behind by a crash.
 func (s *Server) StartSocket() error {
+	s.socket = s.server(whoOnSocket)
 	path := s.settings.Socket
 	if path == "" {
 		return nil
@@ -22,10 +23,32 @@ func (s *Server) StartSocket() error {
 	if err != nil {
 		return &SocketError{path, err}
 	}
-	s.socket = s.server(whoOnSocket)
 	own := &ownUsers{UnixListener: listener, refused: func(why error) { s.node.Logger().Warn("socket: a caller was refused", "reason", why) }}
 	s.node.Run(func(context.Context) { s.run(s.socket, accept.Retrying(own, s.node.Logger())) })
 	return nil
+}
+
+// DialSocket returns a connection in memory that is served like one to the socket.
+func (s *Server) DialSocket() (net.Conn, error) {
+	near, far := net.Pipe()
+	listener := &singleConn{conn: far}
+	if err := s.socket.Serve(listener); listener.conn != nil { // Serve returns at once; the connection lives on
+		return nil, &net.OpError{Op: "dial", Net: "unix", Err: err}
+	}
+	return near, nil
+}
+
+// singleConn is a listener that accepts one connection, and then fails.
+type singleConn struct{ conn net.Conn }
+
+func (l *singleConn) Close() error   { return nil }
+func (l *singleConn) Addr() net.Addr { return &net.UnixAddr{Net: "unix"} }
+
+func (l *singleConn) Accept() (conn net.Conn, err error) {
+	if conn, l.conn = l.conn, nil; conn == nil {
+		err = net.ErrClosed
+	}
+	return conn, err
 }
 
 // ownUsers accepts only connections of this process's user and of root. The mode of the socket

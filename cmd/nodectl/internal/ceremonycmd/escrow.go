@@ -25,19 +25,8 @@ func sayWriters(s *cli.Session, c api.Ceremony) {
 	if o.Escrow == nil {
 		return
 	}
-	writers := WritersOf(o.Escrow, s.Members())
+	writers := describe.EscrowWriters(o.Escrow, s.Members())
 	for _, node := range slices.Sorted(maps.Keys(writers)) {
 		s.App.Say("on %s, for %s: nodectl --addr unix:/run/keycustodian/socket dkek escrow FOLDER", node, strings.Join(writers[node], ", "))
 	}
-}
-
-// WritersOf returns the names of the nodes that write files, and the people for whom each does.
-func WritersOf(e *fsm.Escrow, members []api.Endpoint) map[string][]string {
-	writers := map[string][]string{}
-	for _, p := range e.People {
-		node := describe.NodeName(members, p.Writer)
-		writers[node] = append(writers[node], p.Name)
-		slices.Sort(writers[node])
-	}
-	return writers
 }

@@ -12,7 +12,6 @@ import (
 	"fmt"
 	"io/fs"
 	"os"
-	"path/filepath"
 
 	"filippo.io/age"
 	"filippo.io/age/armor"
@@ -239,23 +238,11 @@ func WritePrivate(path string, content []byte) error {
 	return err
 }
 
-// WriteNew writes a new file, and fails if it exists. The file is on disk when WriteNew
-// returns, since a stick may be pulled out next.
+// WriteNew is [secret.WriteNew] with a hint for a file that exists.
 func WriteNew(path string, content []byte, mode os.FileMode) error {
-	file, err := os.OpenFile(path, os.O_WRONLY|os.O_CREATE|os.O_EXCL, mode)
+	err := secret.WriteNew(path, content, mode)
 	if errors.Is(err, fs.ErrExist) {
 		return Hint("choose another name: a key that is overwritten is gone", fmt.Errorf("%s is there already", path))
-	}
-	if err != nil {
-		return err
-	}
-	_, err = file.Write(content)
-	err = errors.Join(err, file.Sync(), file.Close())
-	if err == nil {
-		err = secret.SyncFolder(filepath.Dir(path))
-	}
-	if err != nil {
-		os.Remove(path) // made here, and incomplete
 	}
 	return err
 }

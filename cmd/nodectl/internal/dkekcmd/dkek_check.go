@@ -2,23 +2,21 @@ package dkekcmd
 
 import (
 	"context"
-	"encoding/hex"
 	"errors"
 	"fmt"
 	"io"
-	"slices"
 	"strings"
-	"time"
 
 	"filippo.io/age"
 	"github.com/spf13/cobra"
 
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/cli"
-	"github.com/keycustodian/keycustodian/dkek"
 	"github.com/keycustodian/keycustodian/dkek/escrow"
 	"github.com/keycustodian/keycustodian/fsm"
 	"github.com/keycustodian/keycustodian/internal/secret"
 	"github.com/keycustodian/keycustodian/internal/words"
+	"github.com/keycustodian/keycustodian/node/api"
+	"github.com/keycustodian/keycustodian/node/operator"
 )
 
 func dkekCheck(a *cli.App) *cobra.Command {
@@ -43,49 +41,27 @@ show.`,
 			}
 			ctx, cancel := a.Context(c)
 			defer cancel()
-			f, share, err := openEscrow(ctx, a, args[0], identity)
+			file, err := readEscrow(ctx, a, args[0], identity)
 			if err != nil {
 				return err
 			}
-			share.Wipe()
-			return showEscrow(a, f)
+			info, err := file.Check(ctx)
+			if err != nil {
+				return err
+			}
+			return showEscrow(a, info)
 		},
 	}
 	c.Flags().StringVar(&identity, "identity", "", "`KEYFILE` with the person's age key; - is stdin")
 	return c
 }
 
-// openEscrow reads a person's escrow file and checks the share in it. The caller wipes the
-// share.
-func openEscrow(ctx context.Context, a *cli.App, name, identity string) (*escrow.File, *dkek.Bundle, error) {
-	hint := "nodectl dkek escrow writes such files, NAME.escrow"
-	content, err := cli.ReadFile(ctx, name, escrow.MaxFile, hint)
-	if err != nil {
-		return nil, nil, cli.SecretFileError("FILE", err, secret.ShownKeyPath)
-	}
-	f, err := escrow.Parse(content)
-	if err != nil {
-		if errors.Is(err, dkek.Damaged) || errors.Is(err, dkek.Truncated) {
-			hint = "take another copy of the file; without one, it takes the shares of other people"
-		}
-		return nil, nil, cli.Hint(hint, fmt.Errorf("%s: %w", name, err))
-	}
-	identities, err := identities(ctx, a, identity)
-	if err != nil {
-		return nil, nil, err
-	}
-	share, err := f.Open(identities...)
-	var bad *dkek.ShareError
-	switch {
-	case errors.Is(err, escrow.ErrIdentity):
-		return nil, nil, cli.Hint("give the key of that recipient with --identity", fmt.Errorf("%s: %w", name, err))
-	case errors.As(err, &bad) && bad.Dealer != dkek.NodeID{}: // names the dealer: this person has no other holder's share
-		return nil, nil, cli.Hint("this file is useless: tell the operators which node dealt it, and let them make another escrow without that node",
-			fmt.Errorf("%s: node %v dealt %s a bad share: %v", name, bad.Dealer, f.Name, bad.Reason))
-	case err != nil:
-		return nil, nil, cli.Hint("ask the operators for another escrow", fmt.Errorf("%s: %w", name, err))
-	}
-	return f, share, nil
+// readEscrow reads a person's escrow file. The key in the file identity is read when it is needed.
+func readEscrow(ctx context.Context, a *cli.App, name, identity string) (operator.EscrowFile, error) {
+	content, err := cli.ReadFile(ctx, name, escrow.MaxFile, "nodectl dkek escrow writes such files, NAME.escrow")
+	keys := func(ctx context.Context) ([]*age.X25519Identity, error) { return identities(ctx, a, identity) }
+	file := operator.EscrowFile{Name: name, Content: content, Identities: keys}
+	return file, cli.SecretFileError("FILE", err, secret.ShownKeyPath)
 }
 
 // identities reads the age keys in a file, which may be encrypted under a passphrase.
@@ -129,27 +105,11 @@ func parseIdentities(text string) (found []*age.X25519Identity, err error) {
 	return found, nil
 }
 
-// escrowShown is an escrow file as dkek check shows it.
-type escrowShown struct {
-	Cluster     string    `json:"cluster"`
-	ClusterName string    `json:"cluster_name"`
-	Person      string    `json:"person"`
-	Recipient   string    `json:"recipient"`
-	Threshold   int       `json:"threshold"`
-	People      []string  `json:"people"`
-	KCV         string    `json:"kcv"`
-	Epoch       uint64    `json:"epoch"`
-	Made        time.Time `json:"made"`
-	Ceremony    string    `json:"ceremony"`
-	Sharing     string    `json:"sharing"`
-	Good        bool      `json:"good"`
-}
-
-func showEscrow(a *cli.App, f *escrow.File) error {
-	plan := &f.Sharing.Plan
-	shown := escrowShown{Cluster: plan.Cluster.String(), ClusterName: f.Cluster, Person: f.Name, Recipient: f.Person().Recipient,
-		Threshold: plan.Threshold, People: f.Names(), KCV: plan.KCV.String(), Epoch: plan.Epoch, Made: time.UnixMilli(f.Time).UTC(),
-		Ceremony: hex.EncodeToString(f.Ceremony[:]), Sharing: f.SharingHash().String(), Good: true}
+func showEscrow(a *cli.App, info operator.EscrowInfo) error {
+	shown := struct {
+		operator.EscrowInfo
+		Good bool `json:"good"`
+	}{info, true}
 	return a.Show(shown, func(w io.Writer) {
 		cli.Row(w, "share", "good: it matches its dealers' commitments")
 		cli.Row(w, "person", shown.Person+" "+shown.Recipient)
@@ -174,70 +134,21 @@ func (f *keeperFlags) add(c *cobra.Command) {
 
 func (f *keeperFlags) given() bool { return len(f.files)+len(f.identities)+len(f.with) > 0 }
 
-// partials opens people's files, and returns each person's part of the DKEK with this check
-// value, where exactly the people named with --with take part. The caller wipes the parts,
-// after an error too.
-func partials(ctx context.Context, a *cli.App, f keeperFlags, kcv dkek.KCV) (shares []*secret.Bytes, err error) {
-	var first *escrow.File
-	seen := map[string]string{}
-	for i, name := range f.files {
-		file, share, err := openEscrow(ctx, a, name, f.identities[i])
-		if err != nil {
-			return shares, err
-		}
-		defer share.Wipe()
-		switch {
-		case first == nil:
-			first = file
-		case first.SharingHash() != file.SharingHash():
-			return shares, cli.Hint("compare the files with nodectl dkek check: the line sharing is the same in all files of one escrow",
-				fmt.Errorf("%s is of another escrow than %s", name, f.files[0]))
-		}
-		if other := seen[file.Name]; other != "" {
-			return shares, cli.Hint("give each person's file once: the same share twice cancels itself out",
-				fmt.Errorf("%s is %s's, as is %s", name, file.Name, other))
-		}
-		seen[file.Name] = name
-		if file.Sharing.Plan.KCV != kcv {
-			return shares, cli.Hint("open an import from an escrow with the --kcv of its files",
-				fmt.Errorf("%s is of a DKEK with check value %v, and the open ceremony wants %v", name, file.Sharing.Plan.KCV, wanted(kcv)))
-		}
-		partial, err := file.Partial(share, f.with)
-		if err != nil {
-			return shares, cli.Hint("name with --with everybody who gives a share, the same names at each node", fmt.Errorf("%s: %w", name, err))
-		}
-		shares = append(shares, partial)
-	}
-	return shares, nil
-}
-
-func wanted(kcv dkek.KCV) string {
-	if kcv == (dkek.KCV{}) {
-		return "any"
-	}
-	return kcv.String()
-}
-
 // typeEscrow gives the node people's shares of an escrow instead of share files.
 func typeEscrow(a *cli.App, c *cobra.Command, kind fsm.CeremonyKind, f keeperFlags) error {
-	slices.Sort(f.with)
 	switch {
 	case len(f.identities) != len(f.files):
 		return cli.Usage("%d --identity for %d --escrow: give each its own", len(f.identities), len(f.files))
 	case len(f.with) < 2:
 		return cli.Usage("name with --with all the people who give a share, as nodectl dkek check shows them")
 	}
-	ctx, cancel := a.Context(c)
-	defer cancel()
-	return enterShares(ctx, a, kind, len(f.files), func(ctx context.Context, o *fsm.Open) ([]*secret.Bytes, error) {
-		total := 0
-		for _, n := range o.Files {
-			total += n
+	return enterAtNode(a, c, func(ctx context.Context, op *operator.Operator) (_ api.Ceremony, err error) {
+		files := make([]operator.EscrowFile, len(f.files))
+		for i, name := range f.files {
+			if files[i], err = readEscrow(ctx, a, name, f.identities[i]); err != nil {
+				return api.Ceremony{}, err
+			}
 		}
-		if total != len(f.with) {
-			return nil, cli.Hint("open the ceremony for one file of each of these people",
-				fmt.Errorf("%d people are named, and the open ceremony takes %d files", len(f.with), total))
-		}
-		return partials(ctx, a, f, o.Plan.KCV)
+		return op.EnterEscrowFiles(ctx, kind, f.with, files...)
 	})
 }

@@ -1,6 +1,9 @@
 package dkekcmd
 
 import (
+	"context"
+	"io"
+	"path/filepath"
 	"strings"
 
 	"github.com/spf13/cobra"
@@ -79,4 +82,43 @@ func escrowTo(request *api.EscrowRequest, people []string) error {
 		request.People = append(request.People, api.EscrowPerson{Name: name, Recipient: recipient, Node: node})
 	}
 	return nil
+}
+
+// writeEscrow writes the files that this node has to write.
+func writeEscrow(a *cli.App, c *cobra.Command, folder string) error {
+	type file struct {
+		Person string `json:"person"`
+		File   string `json:"file"`
+	}
+	return atNode(a, c, func(ctx context.Context, s *cli.Session) error {
+		ceremony, paths, err := s.Operator().WriteEscrowFiles(ctx, folder)
+		if err != nil {
+			return err
+		}
+		files := []file{}
+		for _, path := range paths {
+			files = append(files, file{strings.TrimSuffix(filepath.Base(path), ".escrow"), path})
+		}
+		return a.Show(struct {
+			Ceremony string `json:"ceremony"`
+			Files    []file `json:"files"`
+		}{ceremony.ID, files}, func(w io.Writer) {
+			for _, f := range files {
+				cli.Row(w, f.Person, f.File)
+			}
+		})
+	})
+}
+
+// atNode calls act in a session on the node's socket.
+func atNode(a *cli.App, c *cobra.Command, act func(context.Context, *cli.Session) error) error {
+	ctx, cancel := a.Context(c)
+	defer cancel()
+	socket, err := a.Socket()
+	if err != nil {
+		return err
+	}
+	s := &cli.Session{Client: socket, App: a}
+	defer s.Close()
+	return act(ctx, s)
 }

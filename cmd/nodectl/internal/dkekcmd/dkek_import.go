@@ -3,10 +3,7 @@ package dkekcmd
 import (
 	"cmp"
 	"context"
-	"errors"
-	"fmt"
 	"io"
-	"slices"
 	"strconv"
 	"strings"
 
@@ -16,9 +13,7 @@ import (
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/cli"
 	"github.com/keycustodian/keycustodian/dkek"
 	"github.com/keycustodian/keycustodian/fsm"
-	"github.com/keycustodian/keycustodian/internal/describe"
 	"github.com/keycustodian/keycustodian/internal/secret"
-	"github.com/keycustodian/keycustodian/internal/words"
 	"github.com/keycustodian/keycustodian/node/api"
 	"github.com/keycustodian/keycustodian/node/operator"
 )
@@ -116,9 +111,7 @@ func typedAt(where []string) (parts []api.ImportPart, err error) {
 }
 
 // typeShares decrypts share files and gives their content to the node, for the import (a
-// create) or the reshare that is open. The node takes parts of dkek.Size bytes, whose XOR with
-// the parts typed in at other nodes is the DKEK. It does not care where they come from: only
-// openShareFile knows the format of .pbe files.
+// create) or the reshare that is open.
 func typeShares(a *cli.App, c *cobra.Command, kind fsm.CeremonyKind, files []string, passwords passwordFlags) error {
 	sources, err := passwords.perFile(len(files))
 	if err != nil {
@@ -130,99 +123,30 @@ func typeShares(a *cli.App, c *cobra.Command, kind fsm.CeremonyKind, files []str
 	if err != nil {
 		return err
 	}
-	return enterShares(ctx, a, kind, len(files), func(ctx context.Context, _ *fsm.Open) ([]*secret.Bytes, error) {
-		return openShares(ctx, a, files, contents, sources)
+	return enterAtNode(a, c, func(ctx context.Context, op *operator.Operator) (api.Ceremony, error) {
+		return op.EnterShares(ctx, kind, len(files), func(ctx context.Context) ([]*secret.Bytes, error) {
+			return openShares(ctx, a, files, contents, sources)
+		})
 	})
 }
 
-// enterShares gives count shares to the node that waits for them, and then waits for the end of
-// the ceremony. It calls open once the node has confirmed that it waits; open may refuse the
-// ceremony. enterShares wipes the shares that open returns, after an error too.
-func enterShares(ctx context.Context, a *cli.App, kind fsm.CeremonyKind, count int,
-	open func(ctx context.Context, o *fsm.Open) ([]*secret.Bytes, error)) error {
-	socket, err := a.Socket()
-	if err != nil {
-		return err
-	}
-	s := &cli.Session{Client: socket, App: a}
-	defer s.Close()
-	o, err := awaited(ctx, s, kind, count)
-	if err != nil {
-		return err
-	}
-	shares, err := open(ctx, o)
-	defer func() {
-		for _, share := range shares {
-			share.Wipe()
-		}
-	}()
-	if err != nil {
-		return err
-	}
-	body := make([]byte, 0, len(shares)*dkek.Size)
-	defer secret.Wipe(body[:cap(body)])
-	for _, share := range shares {
-		share.With(func(p []byte) { body = append(body, p...) })
-	}
-	var entered api.Ceremony
-	done := a.Busy(describe.Doing(api.SecretShares))
-	_, err = socket.Enter(ctx, api.SecretShares, &entered, body)
-	done()
-	if errors.Is(err, &api.Error{Code: api.CodeExists}) { // an interrupted run has given them
-		a.Say("the node has its shares from an earlier run; waiting for those that are typed in at other nodes")
-		entered, err = ceremonycmd.FindCeremony(ctx, s, o.Ceremony.String())
-	} else if err == nil {
-		a.Say("the node has dealt its shares; waiting for those that are typed in at other nodes")
-	}
-	if err != nil {
-		return err
-	}
-	if entered, err = s.Operator().WaitFor(ctx, entered, api.CeremonyDone); err != nil {
-		return err
-	}
-	var d api.DKEK
-	if err := s.Call(ctx, api.DKEKStatus, nil, &d); err != nil {
-		return err
-	}
-	return a.Show(d, func(w io.Writer) { cli.Row(w, "KCV", d.KCV) })
-}
-
-// awaited checks that the node waits for count shares in a ceremony of this kind, before time
-// is spent on decrypting them.
-func awaited(ctx context.Context, s *cli.Session, kind fsm.CeremonyKind, count int) (*fsm.Open, error) {
-	what, command := "import", "import"
-	if kind == fsm.CeremonyReshare {
-		what, command = "reshare from share files", "reshare"
-	}
-	list, err := ceremonies(ctx, s, api.CeremonyListQuery{Open: true})
-	if err != nil {
-		return nil, err
-	}
-	for _, c := range list {
-		if c.Kind != kind.String() || c.Outcome != "" {
-			continue
-		}
-		answer, err := s.Do(ctx, api.CeremonyShow, api.CeremonyQuery{ID: c.ID}, &c)
+// enterAtNode gives the node shares with enter, waits for the end of the ceremony, and shows the check value.
+func enterAtNode(
+	a *cli.App, c *cobra.Command, enter func(context.Context, *operator.Operator) (api.Ceremony, error),
+) error {
+	return atNode(a, c, func(ctx context.Context, s *cli.Session) error {
+		op := s.Operator()
+		entered, err := enter(ctx, op)
 		if err != nil {
-			return nil, err
+			return err
 		}
-		o, err := fsm.ParseOpen(c.Open)
-		if err != nil || len(o.Files) == 0 {
-			continue
+		if _, err = op.WaitFor(ctx, entered, api.CeremonyDone); err != nil {
+			return err
 		}
-		i := slices.IndexFunc(o.Plan.Dealers, func(d dkek.Holder) bool { return d.Node.String() == answer.Node })
-		switch {
-		case i < 0:
-			return nil, cli.Hint("nodectl ceremony show "+c.ID+" shows which nodes do",
-				fmt.Errorf("the %s that is open wants no share files at this node", what))
-		case c.State == api.CeremonyOpen:
-			return nil, notApproved(c, "the "+what)
-		case o.Files[i] != count:
-			return nil, cli.Hint("give all share files of this node at once",
-				fmt.Errorf("got %s, but %s approved for this node", words.Count(count, "share file"), words.Count(o.Files[i], "was", "were")))
+		var d api.DKEK
+		if err := s.Call(ctx, api.DKEKStatus, nil, &d); err != nil {
+			return err
 		}
-		return o, nil
-	}
-	return nil, cli.Hint("an operator opens one first: nodectl dkek "+command+" --at NODE=COUNT; nodectl dkek status shows whether it is already done",
-		fmt.Errorf("no %s is open", what))
+		return a.Show(d, func(w io.Writer) { cli.Row(w, "KCV", d.KCV) })
+	})
 }
