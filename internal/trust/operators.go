@@ -47,13 +47,16 @@ func (s *Store) Operators(ctx context.Context) (fsm.OperatorSet, error) {
 	return next, nil
 }
 
-// saveOperators stores the pinned set. It keeps the members that another program may have stored meanwhile.
+// saveOperators stores the pinned set. It keeps the members, or a newer set, that another program stored meanwhile.
 func (s *Store) saveOperators() error {
 	if s.Path == "" {
 		return nil
 	}
 	defer s.lock()()
 	stored := s.storedFile()
+	if stored.Operators != nil && stored.Operators.Number > s.File.Operators.Number {
+		return nil
+	}
 	stored.Operators = s.File.Operators
 	return stored.Write(s.Path)
 }

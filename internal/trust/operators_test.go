@@ -5,11 +5,14 @@ import (
 	"crypto/ed25519"
 	"crypto/x509"
 	"encoding/json"
+	"errors"
+	"path/filepath"
 	"testing"
 
 	"github.com/keycustodian/keycustodian/dkek"
 	"github.com/keycustodian/keycustodian/fsm"
 	"github.com/keycustodian/keycustodian/node/api"
+	"github.com/keycustodian/keycustodian/node/client"
 )
 
 // FuzzFollowChain: whatever a node says about changes of the operators, an operator's nodectl
@@ -72,4 +75,25 @@ func fixedOperator(name string, seed byte) (fsm.Operator, ed25519.PrivateKey) {
 	key := ed25519.NewKeyFromSeed(bytes.Repeat([]byte{seed}, ed25519.SeedSize))
 	public, _ := x509.MarshalPKIXPublicKey(key.Public()) // never fails for Ed25519
 	return fsm.Operator{Name: name, Public: public}, key
+}
+
+func TestPinningOperatorsKeepsWhatAnotherProgramSaved(t *testing.T) {
+	fileWith := func(members int, set uint64) *client.ClusterFile {
+		file := &client.ClusterFile{Format: client.ClusterFormat, Operators: &api.OperatorSet{Number: set}}
+		file.Cluster.ID = dkek.ClusterID{1}.String()
+		for i := range members {
+			member := api.Endpoint{Fingerprint: dkek.Fingerprint{1, byte(i)}.String()}
+			file.Cluster.Members = append(file.Cluster.Members, member)
+		}
+		return file
+	}
+	for saved, want := range map[uint64]uint64{1: 2, 3: 3} {
+		s := &Store{File: fileWith(1, 2), Path: filepath.Join(t.TempDir(), "cluster.json")}
+		if err := errors.Join(fileWith(2, saved).Write(s.Path), s.saveOperators()); err != nil {
+			t.Fatal(err)
+		}
+		if got := s.storedFile(); len(got.Cluster.Members) != 2 || got.Operators.Number != want {
+			t.Errorf("set 2 over set %d: %d members and set %d", saved, len(got.Cluster.Members), got.Operators.Number)
+		}
+	}
 }

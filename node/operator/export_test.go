@@ -18,3 +18,6 @@ func (op *Operator) OpenExportAnswered(ctx context.Context, key string, answer a
 }
 
 var OpenKeyImport = (*Operator).openKeyImport
+
+// ReviewAnswer lets a test choose the node's answer to [Operator.Review].
+var ReviewAnswer = (*Operator).reviewAnswer

@@ -20,8 +20,8 @@ func TestKeySetSignsOnlyWhatWasAskedFor(t *testing.T) {
 		change := &fsm.KeyPolicyChange{Name: "k"}
 		change.Before.Clients, change.After.Clients = []dkek.Fingerprint{{1}}, []dkek.Fingerprint{{1}, {2}}
 		lie(change)
-		if err := checkPolicyChange(&fsm.Open{Kind: fsm.CeremonyKeyPolicy, KeyPolicy: change},
-			request); (err == nil) != (name == "") {
+		open := &fsm.Open{Kind: fsm.CeremonyKeyPolicy, KeyPolicy: change}
+		if err := checkPolicyChange(open, request); (err == nil) != (name == "") {
 			t.Errorf("%q: %v", name, err)
 		}
 	}

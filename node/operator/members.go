@@ -10,6 +10,7 @@ import (
 	"github.com/keycustodian/keycustodian/fsm"
 	"github.com/keycustodian/keycustodian/internal/clusterfile"
 	"github.com/keycustodian/keycustodian/internal/describe"
+	"github.com/keycustodian/keycustodian/internal/hints"
 	"github.com/keycustodian/keycustodian/internal/trust"
 	"github.com/keycustodian/keycustodian/node/api"
 	"github.com/keycustodian/keycustodian/node/client"
@@ -114,8 +115,11 @@ func (op *Operator) confirmNewMembers(ctx context.Context, o *fsm.Open) error {
 	if len(members) == 0 {
 		return nil
 	}
-	return op.confirm(ctx, TopicNewMembers,
-		"the ceremony names members that you have not accepted: "+describe.Names(members))
+	text := "the ceremony names members that you have not accepted: " + describe.Names(members)
+	if err := op.confirm(ctx, TopicNewMembers, text); err != nil {
+		return hints.With("get their fingerprints from their own machines, call AcceptMembers, and repeat", err)
+	}
+	return nil
 }
 
 // unknownOf returns the fingerprints that are neither a pinned operator's nor an accepted member's. A

@@ -3,6 +3,7 @@ package operator_test
 import (
 	"errors"
 	"slices"
+	"strings"
 	"testing"
 	"testing/synctest"
 	"time"
@@ -32,7 +33,8 @@ func TestTwoOperatorsReplaceADeadNode(t *testing.T) {
 		dead.Crash()
 		request := api.ReplaceRequest{Node: spare.Name, Replaces: dead.Name}
 		request.Reason = "host destroyed"
-		if _, err := alice.ReplaceDevice(ctx, request); !errors.Is(err, operator.ErrNotConfirmed) {
+		_, err := alice.ReplaceDevice(ctx, request)
+		if !errors.Is(err, operator.ErrNotConfirmed) || !strings.Contains(operator.Hint(err), "AcceptMembers") {
 			t.Fatalf("opened for a member that was not accepted: %v", err)
 		}
 		must(t, alice.AcceptMembers(ctx, spare.Fingerprint().String()))

@@ -7,6 +7,7 @@ import (
 	"crypto/sha256"
 	"errors"
 	"fmt"
+	"slices"
 	"strings"
 
 	"github.com/keycustodian/keycustodian/fsm"
@@ -35,7 +36,8 @@ type Review struct {
 	Requester Requester
 	// Input is set if the ceremony permits the use of a key for one input.
 	Input *Input
-	// Warnings are the texts of the Lines that warn.
+	// Warnings are the texts of the lines that warn, in Lines and in Input. An input without a Message has none, and
+	// a later [Input.Match] adds none here.
 	Warnings []string
 	// Refusal says why the ceremony cannot be approved. If it is nil, whether it should be is the caller's decision.
 	Refusal error
@@ -70,6 +72,11 @@ func (op *Operator) Review(ctx context.Context, id string) (*Review, error) {
 	if err != nil {
 		return nil, err
 	}
+	return op.reviewAnswer(ctx, id, c)
+}
+
+// reviewAnswer reviews the ceremony that a node gave when it was asked for id.
+func (op *Operator) reviewAnswer(ctx context.Context, id string, c api.Ceremony) (*Review, error) {
 	_, refusal := op.checkApproval(ctx, c) // first, since it updates the pins
 	r, err := op.Explain(ctx, c)
 	if err != nil {
@@ -116,13 +123,17 @@ func (op *Operator) Explain(ctx context.Context, c api.Ceremony) (*Review, error
 	for _, holder := range holdersOf(o) {
 		r.Holders = append(r.Holders, op.memberOf(holder))
 	}
-	for _, line := range r.Lines {
+	r.Input, r.mismatch = op.inputFor(ctx, c)
+	r.Refusal = r.mismatch
+	lines := r.Lines
+	if r.Input != nil {
+		lines = slices.Concat(lines, r.Input.Lines)
+	}
+	for _, line := range lines {
 		if line.Warning {
 			r.Warnings = append(r.Warnings, line.Text)
 		}
 	}
-	r.Input, r.mismatch = op.inputFor(ctx, c)
-	r.Refusal = r.mismatch
 	return r, nil
 }
 
