@@ -154,21 +154,27 @@ func (d *Demo) forged(ctx context.Context) error {
 	if err != nil {
 		return err
 	}
-	opened, err := d.opens(ctx, leader.OpenDrill, node.CeremonyOptions{Purpose: "mischief", Node: leader.ID()})
+	opened, err := ask(ctx, d, leader.OpenDrill, node.CeremonyOptions{Purpose: "mischief", Node: leader.ID()})
 	if err != nil {
 		return err
 	}
-	mallory, err := newDemoOperator("mallory")
+	key, mallory, err := newOperatorKey("mallory")
 	if err != nil {
 		return err
+	}
+	signature, err := fsm.SignMessage(key, fsm.DomainApproval, opened.Open)
+	if err != nil {
+		return err
+	}
+	approveAs := func(who fsm.Operator) error {
+		return leader.Approve(ctx, opened.ID, fsm.Approval{Operator: who.Fingerprint(), Signature: signature})
 	}
 	before := d.releases()
-	if err := mallory.approve(ctx, leader.Node, opened.ID); !errors.Is(err, fsm.NotAllowed) {
+	if err := approveAs(mallory); !errors.Is(err, fsm.NotAllowed) {
 		return fmt.Errorf("a stranger's approval was not refused: %w", err)
 	}
 	d.proven("Mallory approves: refused, she is no operator")
-	mallory.public = d.operator.public
-	if err := mallory.approve(ctx, leader.Node, opened.ID); !errors.Is(err, fsm.NotAllowed) {
+	if err := approveAs(d.alice); !errors.Is(err, fsm.NotAllowed) {
 		return fmt.Errorf("a forged signature was not refused: %w", err)
 	}
 	d.proven("Mallory signs in Alice's name: refused, the signature is not Alice's")

@@ -12,7 +12,10 @@ import (
 	"github.com/spf13/cobra"
 
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/cli"
+	"github.com/keycustodian/keycustodian/fsm"
 	"github.com/keycustodian/keycustodian/internal/retry"
+	"github.com/keycustodian/keycustodian/node/api"
+	"github.com/keycustodian/keycustodian/node/operator"
 )
 
 // demoTime limits the whole demo. It takes seconds, but may take minutes on a busy machine.
@@ -63,14 +66,18 @@ the same build and Debian's softhsm2.`,
 
 // Demo is one run of the demo.
 type Demo struct {
-	App      *cli.App
-	dir      string
-	started  time.Time
-	chapter  int
-	devices  demoDevices
-	nodes    []*demoNode
-	operator demoOperator
-	keys     []demoKey
+	App     *cli.App
+	dir     string
+	started time.Time
+	chapter int
+	devices demoDevices
+	nodes   []*demoNode
+	keys    []demoKey
+
+	alice     fsm.Operator
+	operator  *operator.Operator // acts as Alice
+	first     *fsm.SharingRow    // the sharing of the first three nodes
+	provision api.Ceremony       // of the new node's device
 }
 
 // tell runs the chapters in order. It ends at the first that is not proven.
@@ -111,6 +118,20 @@ func (d *Demo) proven(format string, args ...any) {
 // saying prints what happens.
 func (d *Demo) saying(format string, args ...any) {
 	fmt.Fprintf(d.App.Out, "      "+format+"\n", args...)
+}
+
+// progressPrinter shows what the operator waits for, and drops its other events.
+func (d *Demo) progressPrinter() func(operator.Event) {
+	line := d.App.ProgressLine()
+	return func(e operator.Event) {
+		switch e.Kind {
+		case operator.EventProgress:
+			line.Show("      " + e.Text)
+		case operator.EventIdle:
+			line.End()
+			line = d.App.ProgressLine()
+		}
+	}
 }
 
 // until waits until done returns true or an error, and shows what it waits for.

@@ -16,6 +16,7 @@ import (
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/proctest"
 	"github.com/keycustodian/keycustodian/fsm"
 	"github.com/keycustodian/keycustodian/node"
+	"github.com/keycustodian/keycustodian/node/api"
 )
 
 // The demo proves every step or fails, and leaves nothing behind.
@@ -31,7 +32,9 @@ func TestTheDemoWaitsForALeader(t *testing.T) {
 	d := &demo.Demo{App: &cli.App{Streams: cli.Streams{In: strings.NewReader(""), Out: io.Discard, Err: io.Discard}}}
 	unknown := fmt.Errorf("%w: %w", node.ErrOutcomeUnknown, node.ErrNoLeader)
 	for _, want := range []error{nil, fsm.NotAllowed, unknown} {
-		answers := []error{fmt.Errorf("%w: %w", node.ErrNotAppended, node.ErrNoLeader), want}
+		answers := []error{
+			fmt.Errorf("%w: %w", node.ErrNotAppended, node.ErrNoLeader), &api.Error{Code: api.CodeNoQuorum}, want,
+		}
 		err := d.Led(t.Context(), func() error {
 			answer := answers[0]
 			answers = answers[1:]

@@ -2,6 +2,7 @@ package demo
 
 import (
 	"bytes"
+	"cmp"
 	"context"
 	"encoding/json"
 	"errors"
@@ -23,9 +24,14 @@ const dealTries = 3
 func (d *dev) call(in string, args ...string) (string, error) { return d.callAt("", in, args...) }
 
 func (d *dev) callAt(addr, in string, args ...string) (string, error) {
+	return d.callUntil(context.Background(), addr, in, args...)
+}
+
+// callUntil is callAt for a command that may be interrupted.
+func (d *dev) callUntil(ctx context.Context, addr, in string, args ...string) (string, error) {
 	var out, prose bytes.Buffer
 	env := map[string]string{"NODECTL_CLUSTER": d.cluster, "NODECTL_KEY": d.operator, "NODECTL_ADDR": addr}
-	code := d.app.Another(context.Background(), args, cli.Streams{In: strings.NewReader(in), Out: &out, Err: &prose},
+	code := d.app.Another(ctx, args, cli.Streams{In: strings.NewReader(in), Out: &out, Err: &prose},
 		func(name string) string { return env[name] })
 	if code != api.ExitDone {
 		lines := strings.Split(strings.TrimSpace(prose.String()), "\n")
@@ -35,18 +41,11 @@ func (d *dev) callAt(addr, in string, args ...string) (string, error) {
 		for i, line := range lines {
 			lines[i] = strings.TrimPrefix(strings.TrimPrefix(line, "nodectl: "), "hint: ")
 		}
-		return "", cli.Hint(lines[len(lines)-1], &exitError{code, strings.Join(args[:min(2, len(args))], " ") + ": " + lines[max(0, len(lines)-2)]})
+		command := strings.Join(args[:min(2, len(args))], " ")
+		return "", cli.Hint(lines[len(lines)-1], fmt.Errorf("%s: %s", command, lines[max(0, len(lines)-2)]))
 	}
 	return out.String(), nil
 }
-
-// exitError is the error of a nodectl command that failed.
-type exitError struct {
-	code int
-	text string
-}
-
-func (e *exitError) Error() string { return e.text }
 
 // form makes the cluster: init, join, deal. Each step first checks what is done already, so
 // that an interrupted run can be resumed.
@@ -129,7 +128,7 @@ func (d *dev) status() (status api.Status, err error) {
 }
 
 // deal deals the DKEK, and waits until it is proven. If an interrupted run has left a ceremony
-// open, deal approves and follows that one.
+// open, dkek create attaches to it.
 func (d *dev) deal(ctx context.Context) error {
 	status, err := d.status()
 	if err != nil {
@@ -138,32 +137,11 @@ func (d *dev) deal(ctx context.Context) error {
 	if status.DKEK.State == "proven" {
 		return nil
 	}
-	for _, c := range status.Ceremonies {
-		if c.Kind != "create" {
-			continue
-		}
-		if c.State == api.CeremonyOpen {
-			if _, err := d.call("", "ceremony", "approve", c.ID, "--yes"); err != nil {
-				return err
-			}
-		}
-		return d.nodes[0].until(ctx, "has proven the DKEK", func() (bool, error) {
-			status, err := d.status()
-			if err != nil || status.DKEK.State == "proven" {
-				return err == nil, nil
-			}
-			for _, open := range status.Ceremonies {
-				if open.ID == c.ID {
-					return false, nil
-				}
-			}
-			return false, fmt.Errorf("ceremony %s ended without a DKEK", words.ShortID(c.ID))
-		})
-	}
 	d.app.Say("dealing the DKEK")
 	began := time.Now()
-	if _, err := d.call("", "dkek", "create", "--reason", "first deal of a development cluster"); err != nil {
-		return err
+	const reason = "first deal of a development cluster"
+	if _, err := d.callUntil(ctx, "", "", "dkek", "create", "--reason", reason); err != nil {
+		return cmp.Or(ctx.Err(), err)
 	}
 	d.app.Say("the DKEK is dealt and proven, in %s", words.Duration(time.Since(began).Round(10*time.Millisecond)))
 	return nil

@@ -6,21 +6,19 @@ import (
 	"crypto/rand"
 	"crypto/x509"
 	"errors"
-	"fmt"
 	"net"
 	"os"
 	"path/filepath"
-	"time"
 
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/daemon"
-	"github.com/keycustodian/keycustodian/dkek"
 	"github.com/keycustodian/keycustodian/fsm"
 	"github.com/keycustodian/keycustodian/hsm"
 	"github.com/keycustodian/keycustodian/hsm/drivers"
 	"github.com/keycustodian/keycustodian/internal/secret"
 	"github.com/keycustodian/keycustodian/node"
 	"github.com/keycustodian/keycustodian/node/api"
-	"github.com/keycustodian/keycustodian/transport"
+	"github.com/keycustodian/keycustodian/node/client"
+	"github.com/keycustodian/keycustodian/node/operator"
 )
 
 // demoNode is a node of the demo: a data folder, a device, and a seal secret in another folder.
@@ -29,32 +27,30 @@ type demoNode struct {
 	name, dir, seal string
 }
 
-// demoOperator is the operator who approves ceremonies.
-type demoOperator struct {
-	key    ed25519.PrivateKey
-	public fsm.Operator
-}
-
-func newDemoOperator(name string) (demoOperator, error) {
+// newOperatorKey makes the key of an operator.
+func newOperatorKey(name string) (ed25519.PrivateKey, fsm.Operator, error) {
 	public, key, err := ed25519.GenerateKey(rand.Reader)
 	if err != nil {
-		return demoOperator{}, err
+		return nil, fsm.Operator{}, err
 	}
 	spki, err := x509.MarshalPKIXPublicKey(public)
-	return demoOperator{key, fsm.Operator{Name: name, Public: spki}}, err
+	return key, fsm.Operator{Name: name, Public: spki}, err
 }
 
-// approve signs the exact bytes of a ceremony's Open.
-func (o demoOperator) approve(ctx context.Context, n *node.Node, id fsm.CeremonyID) error {
-	c, err := n.Ceremony(ctx, id)
+// begin makes a cluster of one node, with Alice as its operator.
+func (d *Demo) begin(ctx context.Context, n *demoNode) error {
+	key, alice, err := newOperatorKey("alice")
 	if err != nil {
 		return err
 	}
-	signature, err := fsm.SignMessage(o.key, fsm.DomainApproval, c.Open)
-	if err != nil {
+	if _, err := n.Init(ctx, node.InitOptions{Name: "demo", Operators: []fsm.Operator{alice}}); err != nil {
 		return err
 	}
-	return n.Approve(ctx, id, fsm.Approval{Operator: o.public.Fingerprint(), Signature: signature})
+	members, operators := n.Pins()
+	file := &client.ClusterFile{Format: client.ClusterFormat, Cluster: members, Operators: &operators}
+	d.alice = alice
+	d.operator, err = operator.Dial(operator.Config{Cluster: file, Signer: key, Notify: d.progressPrinter()})
+	return err
 }
 
 // start opens a node on a free port of loopback.
@@ -113,21 +109,13 @@ func FreeAddress() (string, error) {
 func (d *Demo) closeAll() {
 	ctx, cancel := context.WithTimeout(context.Background(), daemon.CloseTimeout)
 	defer cancel()
+	if d.operator != nil {
+		d.operator.Close()
+	}
 	for _, n := range d.nodes {
 		n.Close(ctx)
 	}
 	d.nodes = nil
-}
-
-// drop removes a destroyed node from the list.
-func (d *Demo) drop(gone *demoNode) {
-	kept := d.nodes[:0]
-	for _, n := range d.nodes {
-		if n != gone {
-			kept = append(kept, n)
-		}
-	}
-	d.nodes = kept
 }
 
 // leader waits until a node leads, and returns it.
@@ -149,6 +137,9 @@ func (d *Demo) leader(ctx context.Context) (leader *demoNode, err error) {
 func (d *Demo) Led(ctx context.Context, do func() error) error {
 	return d.until(ctx, func() string { return "waiting for a leader" }, func() (bool, error) {
 		err := do()
+		if refusal, ok := errors.AsType[*api.Error](err); ok && refusal.Code.Exit() == api.ExitRetry {
+			return false, nil
+		}
 		if errors.Is(err, node.ErrNoLeader) && !errors.Is(err, node.ErrOutcomeUnknown) {
 			return false, nil
 		}
@@ -156,82 +147,59 @@ func (d *Demo) Led(ctx context.Context, do func() error) error {
 	})
 }
 
-// opens opens a ceremony, once there is a leader.
-func (d *Demo) opens(ctx context.Context, open func(context.Context, node.CeremonyOptions) (*node.CeremonyInfo, error),
-	options node.CeremonyOptions) (opened *node.CeremonyInfo, err error) {
+// ask is [Demo.Led] for a call with a request and a result.
+func ask[Q, R any](ctx context.Context, d *Demo, call func(context.Context, Q) (R, error), q Q) (result R, err error) {
 	err = d.Led(ctx, func() (err error) {
-		opened, err = open(ctx, options)
+		result, err = call(ctx, q)
 		return err
 	})
-	return opened, err
+	return result, err
 }
 
-// join adds a node to the cluster with a token, which it makes as an operator's nodectl does.
-// It waits until the node has a vote.
+// join adds a node to the cluster, and waits until it has a vote. Alice then accepts its key.
 func (d *Demo) join(ctx context.Context, n *demoNode) error {
-	leader, err := d.leader(ctx)
+	var text string
+	err := d.Led(ctx, func() (err error) {
+		text, _, err = d.operator.CreateJoinToken(ctx, api.TokenCreateRequest{Name: n.name}, "")
+		return err
+	})
 	if err != nil {
 		return err
 	}
-	set := fsm.OperatorSet{Cluster: leader.Cluster(), Number: 1, Approvals: 1, Operators: []fsm.Operator{d.operator.public}}
-	token := &api.JoinToken{
-		Cluster: leader.Cluster(), Address: leader.Addr(), Fingerprint: leader.Fingerprint(),
-		Govern: set.Number, Operators: set.Digest(),
-	}
-	rand.Read(token.Secret[:])
-	fingerprint, err := transport.TokenFingerprint(token.Secret[:])
+	token, err := api.ParseJoinToken(text)
 	if err != nil {
-		return err
-	}
-	register := &fsm.TokenCreate{Fingerprint: dkek.Fingerprint(fingerprint), Name: n.name, Expires: time.Now().Add(time.Minute).UnixMilli()}
-	if err := d.Led(ctx, func() error { return leader.ProposeAs(ctx, d.operator.public.Fingerprint(), register) }); err != nil {
 		return err
 	}
 	if err := n.Join(ctx, token); err != nil {
 		return err
 	}
-	return d.until(ctx, func() string { return n.name + " catches up and gets its vote" }, func() (bool, error) {
+	err = d.until(ctx, func() string { return n.name + " catches up and gets its vote" }, func() (bool, error) {
 		m, ok := n.View().Member(n.ID())
 		return ok && m.Voter, nil
 	})
-}
-
-// perform approves a ceremony and waits until it has succeeded.
-func (d *Demo) perform(ctx context.Context, at *demoNode, opened *node.CeremonyInfo) error {
-	if err := d.Led(ctx, func() error { return d.operator.approve(ctx, at.Node, opened.ID) }); err != nil {
+	if err != nil {
 		return err
 	}
-	return d.ends(ctx, at, opened.ID)
+	return d.Led(ctx, func() error { return d.operator.AcceptMembers(ctx, n.Fingerprint().String()) })
 }
 
-func (d *Demo) ends(ctx context.Context, at *demoNode, id fsm.CeremonyID) error {
-	return d.until(ctx, func() string { return ceremonyLine(ctx, at.Node, id) }, func() (bool, error) {
-		var c *node.CeremonyInfo
-		err := d.Led(ctx, func() (err error) {
-			c, err = at.Ceremony(ctx, id)
-			return err
-		})
-		if err != nil || c.Outcome == fsm.OutcomeOpen {
-			return false, err
-		}
-		if c.Outcome != fsm.OutcomeSuccess {
-			return false, fmt.Errorf("the ceremony ended: %s: %s", c.Outcome, c.Detail)
+// sharingAfter waits for a ceremony, and returns its sharing once every node has it: the chapters read each node's
+// own state.
+func (d *Demo) sharingAfter(ctx context.Context, c api.Ceremony) (sharing *fsm.SharingRow, err error) {
+	if _, err := d.operator.Wait(ctx, c); err != nil {
+		return nil, err
+	}
+	err = d.until(ctx, func() string { return "waiting for all nodes" }, func() (ok bool, _ error) {
+		for _, n := range d.nodes {
+			sharing, ok = n.View().Proven()
+			if !ok || sharing.Status != fsm.SharingProven || sharing.Plan.HolderIndex(d.newest().ID()) < 0 {
+				return false, nil
+			}
 		}
 		return true, nil
 	})
+	return sharing, err
 }
 
-// ceremonyLine describes the progress of a ceremony.
-func ceremonyLine(ctx context.Context, n *node.Node, id fsm.CeremonyID) string {
-	c, err := n.Ceremony(ctx, id)
-	if err != nil {
-		return "waiting"
-	}
-	done := 0
-	for _, step := range c.Steps {
-		if step.Done {
-			done++
-		}
-	}
-	return fmt.Sprintf("%s: %d of %d steps", c.Kind, done, len(c.Steps))
-}
+// newest returns the node that was started last.
+func (d *Demo) newest() *demoNode { return d.nodes[len(d.nodes)-1] }

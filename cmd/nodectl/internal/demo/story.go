@@ -13,9 +13,9 @@ import (
 	"os"
 
 	"github.com/keycustodian/keycustodian/dkek"
-	"github.com/keycustodian/keycustodian/fsm"
 	"github.com/keycustodian/keycustodian/hsm"
 	"github.com/keycustodian/keycustodian/node"
+	"github.com/keycustodian/keycustodian/node/api"
 )
 
 // demoKey is a key of the demo, with what is known from its creation.
@@ -28,17 +28,14 @@ type demoKey struct {
 
 var demoMessage = []byte("what was said before the fire is true after it")
 
-func (d *Demo) meet(ctx context.Context) (err error) {
-	if d.operator, err = newDemoOperator("alice"); err != nil {
-		return err
-	}
+func (d *Demo) meet(ctx context.Context) error {
 	for _, name := range []string{"a", "b", "c"} {
 		n, err := d.start(ctx, name)
 		if err != nil {
 			return err
 		}
 		if name == "a" {
-			if _, err := n.Init(ctx, node.InitOptions{Name: "demo", Operators: []fsm.Operator{d.operator.public}}); err != nil {
+			if err := d.begin(ctx, n); err != nil {
 				return err
 			}
 			d.proven("a begins cluster %.8s; its operator is Alice, whose key no node has", n.Cluster())
@@ -53,23 +50,20 @@ func (d *Demo) meet(ctx context.Context) (err error) {
 }
 
 func (d *Demo) deal(ctx context.Context) error {
-	leader, err := d.leader(ctx)
-	if err != nil {
-		return err
-	}
-	opened, err := d.opens(ctx, leader.OpenCreate, node.CeremonyOptions{Purpose: "demo", Reason: "first deal"})
+	request := api.CreateDKEKRequest{CeremonyTerms: api.CeremonyTerms{Reason: "first deal"}}
+	opened, err := ask(ctx, d, d.operator.CreateDKEK, request)
 	if err != nil {
 		return err
 	}
 	d.saying("each node draws a secret of its own and deals it to all; the DKEK is the XOR of them")
-	if err := d.perform(ctx, leader, opened); err != nil {
+	if d.first, err = d.sharingAfter(ctx, opened); err != nil {
 		return err
 	}
-	proven, ok := leader.View().Proven()
-	if !ok || proven.Plan.Origin != dkek.Dealt {
-		return errors.New("no sharing is proven")
+	if d.first.Plan.Origin != dkek.Dealt {
+		return errors.New("the DKEK was not dealt")
 	}
-	d.proven("%d holders, any %d of them suffice; in every device the DKEK has the check value %s", len(proven.Plan.Holders), proven.Plan.Threshold, proven.KCV)
+	d.proven("%d holders, any %d of them suffice; in every device the DKEK has the check value %s",
+		len(d.first.Plan.Holders), d.first.Plan.Threshold, d.first.KCV)
 	return nil
 }
 
@@ -162,7 +156,7 @@ func VerifyWithLibrary(public crypto.PublicKey, input, signature []byte) error {
 }
 
 func (d *Demo) burn(ctx context.Context) error {
-	gone := d.nodes[len(d.nodes)-1]
+	gone := d.newest()
 	gone.Close(ctx)
 	if err := d.devices.burn(gone); err != nil {
 		return err
@@ -172,7 +166,7 @@ func (d *Demo) burn(ctx context.Context) error {
 			return err
 		}
 	}
-	d.drop(gone)
+	d.nodes = d.nodes[:len(d.nodes)-1]
 	if _, err := d.leader(ctx); err != nil {
 		return err
 	}
@@ -193,27 +187,18 @@ func (d *Demo) replace(ctx context.Context) error {
 		return err
 	}
 	d.proven("d joins; its device is blank and it has no share")
-	leader, err := d.leader(ctx)
-	if err != nil {
-		return err
-	}
-	gone, err := d.memberID(leader, "c")
-	if err != nil {
-		return err
-	}
-	opened, err := d.opens(ctx, leader.OpenProvision, node.CeremonyOptions{Purpose: "demo", Reason: "c was destroyed", Node: n.ID(), Replaces: gone})
-	if err != nil {
-		return err
-	}
 	before := d.releases()
-	if err := d.perform(ctx, leader, opened); err != nil {
+	request := api.ReplaceRequest{Node: "d", Replaces: "c", CeremonyTerms: api.CeremonyTerms{Reason: "c was destroyed"}}
+	if d.provision, err = ask(ctx, d, d.operator.ReplaceDevice, request); err != nil {
+		return err
+	}
+	if _, err := d.operator.WaitFor(ctx, d.provision, api.CeremonyDone); err != nil {
 		return err
 	}
 	if d.releases() <= before {
 		return errors.New("no release was recorded")
 	}
 	d.proven("Alice approves; a and b each check her signature, record the release, and give their share")
-	proven, _ := leader.View().Proven()
 	device, err := n.Device(ctx)
 	if err != nil {
 		return err
@@ -222,17 +207,8 @@ func (d *Demo) replace(ctx context.Context) error {
 	if !device.Combines {
 		where = "by d's host for its device, which cannot,"
 	}
-	d.proven("the DKEK is put together %s and has the check value %s", where, proven.KCV)
+	d.proven("the DKEK is put together %s and has the check value %s", where, d.first.KCV)
 	return nil
-}
-
-func (d *Demo) memberID(at *demoNode, name string) (dkek.NodeID, error) {
-	for m := range at.View().Members() {
-		if m.Name == name {
-			return m.ID, nil
-		}
-	}
-	return dkek.NodeID{}, fmt.Errorf("there is no member %s", name)
 }
 
 // releases counts the releases that the nodes have recorded in their own files.
@@ -247,7 +223,7 @@ func (d *Demo) releases() int {
 }
 
 func (d *Demo) everyKeyIsBack(ctx context.Context) error {
-	n := d.nodes[len(d.nodes)-1]
+	n := d.newest()
 	err := d.until(ctx, func() string {
 		p := n.RestoreProgress()
 		return fmt.Sprintf("d unwraps and proves: %d of %d keys", p.Done, p.Total)
@@ -266,35 +242,17 @@ func (d *Demo) everyKeyIsBack(ctx context.Context) error {
 }
 
 func (d *Demo) reshare(ctx context.Context) error {
-	leader, err := d.leader(ctx)
-	if err != nil {
-		return err
-	}
-	before, _ := leader.View().Proven()
 	d.saying("Alice's approval covered one reshare: to a, b and d, without c")
-	err = d.until(ctx, func() string { return "the old holders deal their partials to the new ones" }, func() (bool, error) {
-		for _, n := range d.nodes { // the next chapters read each node's own state
-			now, ok := n.View().Proven()
-			if !ok || now.Plan.Epoch <= 1 || now.Status != fsm.SharingProven || now.Plan.HolderIndex(d.nodes[len(d.nodes)-1].ID()) < 0 {
-				return false, nil
-			}
-		}
-		return true, nil
-	})
+	now, err := d.sharingAfter(ctx, d.provision)
 	if err != nil {
 		return err
 	}
-	now, _ := leader.View().Proven()
-	if now.KCV != before.KCV {
+	if now.KCV != d.first.KCV {
 		return errors.New("the DKEK changed")
 	}
 	d.proven("epoch %d is proven in scratch devices: same DKEK, new shares; c's share is worth nothing", now.Plan.Epoch)
-	gone, err := d.memberID(leader, "c")
-	if err != nil {
-		return err
-	}
-	remove := &fsm.MemberRemove{Node: gone, Reason: "destroyed"}
-	if err := d.Led(ctx, func() error { return leader.ProposeAs(ctx, d.operator.public.Fingerprint(), remove) }); err != nil {
+	request := api.MemberRemoveRequest{Node: "c"}
+	if _, err := ask(ctx, d, d.operator.RemoveMember, request); err != nil {
 		return err
 	}
 	d.proven("c is removed; its ID never comes back")
