@@ -12,7 +12,9 @@ import (
 func TestQuotedCodeIsCompiled(t *testing.T) {
 	t.Chdir(root)
 	var compiled strings.Builder
-	for _, pattern := range []string{"cmd/sealedkv/*.go", "node/example*_test.go", "node/client/example*_test.go", "node/etcdraft/notary/*.go"} {
+	for _, pattern := range []string{
+		"cmd/sealedkv/*.go", "node/example*_test.go", "node/*/example*_test.go", "node/etcdraft/notary/*.go",
+	} {
 		files, err := filepath.Glob(pattern)
 		if err != nil || len(files) == 0 {
 			t.Fatalf("%s: %v, %v", pattern, files, err)
