@@ -67,8 +67,8 @@ func FindMember(members []api.Endpoint, text string) (api.Endpoint, error) {
 		func(m api.Endpoint) bool { return m.ID == text },
 		func(m api.Endpoint) bool { return m.Name == text },
 		func(m api.Endpoint) bool {
-			return text != "" && strings.HasPrefix(m.Name, text) || len(text) >= api.ShortestID &&
-				strings.HasPrefix(m.ID, text)
+			return text != "" && strings.HasPrefix(m.Name, text) ||
+				len(text) >= api.ShortestID && strings.HasPrefix(m.ID, text)
 		},
 	} {
 		found = slices.DeleteFunc(slices.Clone(members), func(m api.Endpoint) bool { return !fits(m) })

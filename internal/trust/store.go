@@ -62,8 +62,7 @@ func (s *Store) CurrentMembers(ctx context.Context) ([]api.Endpoint, error) {
 	switch {
 	case errors.Is(err, client.ErrOlder) && s.Trusting:
 		return nil, hints.With("try again when a majority is in reach; if that does not help, "+
-			"get another copy of the cluster file from an operator whom you trust",
-			err)
+			"get another copy of the cluster file from an operator whom you trust", err)
 	case errors.Is(err, client.ErrOlder):
 		s.Note("the nodes that answer know an older list of members than the cluster file: it stays as it is")
 		cluster = s.File.Cluster // a client may have dropped members from it
@@ -116,8 +115,8 @@ func (s *Store) Save(ctx context.Context, cluster api.Cluster) error {
 		return err
 	}
 	s.noteAdded(cluster)
-	if _, gone := memberChanges(clusterfile.Without(pending.Dropped, s.File.Cluster.Members),
-		cluster.Members); s.Trusting {
+	if s.Trusting {
+		_, gone := memberChanges(clusterfile.Without(pending.Dropped, s.File.Cluster.Members), cluster.Members)
 		for _, text := range gone {
 			s.Say("gone from the cluster file since a client refreshed it: %s", text)
 		}

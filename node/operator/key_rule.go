@@ -39,8 +39,8 @@ func (op *Operator) SetKeyRule(ctx context.Context, q api.KeyRuleRequest) (api.C
 		}
 		check := func(o *fsm.Open) error {
 			if got := o.Change.Rule; o.Change.Name != q.Key || !sameRule(got, want) {
-				return fmt.Errorf("the node proposes another rule than you asked for: %.200s for key %.128s", got,
-					o.Change.Name)
+				return fmt.Errorf("the node proposes another rule than you asked for: %.200s for key %.128s",
+					got, o.Change.Name)
 			}
 			return nil
 		}

@@ -242,8 +242,8 @@ func (op *Operator) withdraw(ctx context.Context, id fsm.CeremonyID, c api.Cerem
 		return hints.With("deny it: nodectl ceremony deny "+c.ID+"; then "+hint,
 			fmt.Errorf("%w. The ceremony stays open, because it could not be denied: %v", cause, err))
 	}
-	return hints.With(hint, fmt.Errorf("%w. Nothing was signed but a denial of ceremony %s, which has ended it", cause,
-		c.ID))
+	return hints.With(hint,
+		fmt.Errorf("%w. Nothing was signed but a denial of ceremony %s, which has ended it", cause, c.ID))
 }
 
 // isIncomplete reports whether a check failed because it got no answer, and not because it found a difference.

@@ -7,6 +7,7 @@ import (
 	"time"
 
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/cli"
+	"github.com/keycustodian/keycustodian/internal/retry"
 	"github.com/keycustodian/keycustodian/node/api"
 )
 
@@ -37,9 +38,7 @@ func awaitStatus(ctx context.Context, a *cli.App) (api.Status, error) {
 			return api.Status{}, err
 		}
 		line.Show("waiting: " + api.OneLine(reason))
-		select {
-		case <-time.After(pollInterval):
-		case <-ctx.Done():
+		if retry.Pause(ctx, pollInterval) != nil {
 			if !errors.Is(ctx.Err(), context.DeadlineExceeded) {
 				return api.Status{}, ctx.Err()
 			}

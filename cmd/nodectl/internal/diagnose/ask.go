@@ -14,6 +14,7 @@ import (
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/cli"
 	"github.com/keycustodian/keycustodian/fsm"
 	"github.com/keycustodian/keycustodian/internal/approvalwait"
+	"github.com/keycustodian/keycustodian/internal/retry"
 	"github.com/keycustodian/keycustodian/node/api"
 	"github.com/keycustodian/keycustodian/node/client"
 )
@@ -269,9 +270,7 @@ func (r *askRound) stillBehind(ctx context.Context, w *Witness, goal uint64) uin
 		if last >= goal {
 			return 0
 		}
-		select {
-		case <-time.After(200 * time.Millisecond):
-		case <-ctx.Done():
+		if retry.Pause(ctx, 200*time.Millisecond) != nil {
 			return goal - last
 		}
 	}

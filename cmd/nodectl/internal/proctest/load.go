@@ -14,6 +14,7 @@ import (
 	"time"
 
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/demo"
+	"github.com/keycustodian/keycustodian/internal/retry"
 	"github.com/keycustodian/keycustodian/node/api"
 	"github.com/keycustodian/keycustodian/node/client"
 )
@@ -115,7 +116,8 @@ func (l *Ledger) Run(ctx context.Context, worker int, connect func(*rand.Rand) (
 		switch dice := rng.IntN(88+l.Creates) - l.Creates; {
 		case dice < 0 || old == nil:
 			if !l.mayMake() {
-				l.wait(ctx) // otherwise it would only use keys, and keep the nodes too busy for anything else
+				// Otherwise it would only use keys, and keep the nodes too busy for anything else.
+				retry.Pause(ctx, demo.PollEvery)
 				continue
 			}
 			name, typ := fmt.Sprintf("%s/%d-%05d", l.Folder, worker, n), l.KeyType(rng)
@@ -132,7 +134,7 @@ func (l *Ledger) Run(ctx context.Context, worker int, connect func(*rand.Rand) (
 			if used := l.any(rng); used != nil {
 				l.use(ctx, c, used)
 			} else {
-				l.wait(ctx)
+				retry.Pause(ctx, demo.PollEvery)
 			}
 		}
 	}
@@ -317,13 +319,6 @@ func (l *Ledger) mayMake() bool {
 	}
 	l.made++
 	return true
-}
-
-func (l *Ledger) wait(ctx context.Context) {
-	select {
-	case <-ctx.Done():
-	case <-time.After(demo.PollEvery):
-	}
 }
 
 func (l *Ledger) any(rng *rand.Rand) *ackedKey {

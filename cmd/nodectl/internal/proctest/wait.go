@@ -9,6 +9,7 @@ import (
 	"time"
 
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/demo"
+	"github.com/keycustodian/keycustodian/internal/retry"
 )
 
 // SettleTime limits the wait for one step of a cluster. It says nothing about the usual time:
@@ -42,9 +43,7 @@ func Eventually(t testing.TB, what string, check func(ctx context.Context) error
 		if ctx.Err() == nil || last == nil {
 			last = err
 		}
-		select {
-		case <-time.After(demo.PollEvery):
-		case <-ctx.Done():
+		if retry.Pause(ctx, demo.PollEvery) != nil {
 			t.Fatalf("not so after %v: %s: %v", SettleTime, what, last)
 		}
 	}
