@@ -59,6 +59,9 @@ func State(c api.Ceremony) string {
 	return c.State
 }
 
+// Hosts names the writer and the checker of a rewrap.
+func Hosts(h api.RekeyHosts) string { return strings.TrimSuffix(h.Writer+" and "+h.Checker, " and ") }
+
 // Names lists the names of members.
 func Names(members []api.Endpoint) string {
 	names := make([]string, len(members))

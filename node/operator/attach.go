@@ -71,10 +71,9 @@ func (op *Operator) checkRepeat(
 	if err != nil {
 		return err
 	}
-	o.Purpose, _, _ = strings.Cut(o.Purpose, " (") // a remark on the dealers may follow the name
 	expires := time.UnixMilli(o.Expires)
 	switch lifetime := expires.Sub(c.OpenedAt); {
-	case o.Asker(set).String() != own:
+	case requesterOf(*o, set) != own:
 		return errors.New("somebody else asked for it: to agree, run nodectl ceremony approve " + c.ID)
 	case hasEnded(c) || time.Now().After(expires):
 		return errors.New("it has ended or expired")
@@ -85,6 +84,12 @@ func (op *Operator) checkRepeat(
 		return want.repeats(o)
 	}
 	return nil
+}
+
+// requesterOf returns the fingerprint of the operator who, as a node says, has asked for a ceremony.
+func requesterOf(o fsm.Open, set fsm.OperatorSet) string {
+	o.Purpose, _, _ = strings.Cut(o.Purpose, " (") // a remark on the dealers may follow the name
+	return o.Asker(set).String()
 }
 
 // checkEqual returns an error if a value of an open ceremony is not the one that is wanted.

@@ -22,7 +22,7 @@ import (
 // Backup writes a backup of the cluster to a new file, with mode 0600. The file gets its name only after it was read
 // back, verified and compared with the pins. Only then does the cluster count the backup.
 func (op *Operator) Backup(ctx context.Context, path string) (*fsm.BackupSummary, error) {
-	if err := backupfile.CheckAbsent(path); err != nil {
+	if err := backupfile.CheckAbsent(path); err != nil && !isAbsent(path) {
 		return nil, err
 	}
 	folder := filepath.Dir(path)

@@ -42,6 +42,12 @@ const (
 	TopicNewMembers Topic = "new-members"
 	// TopicDKEKHost asks whether a host that a node has chosen may see the DKEK.
 	TopicDKEKHost Topic = "dkek-host"
+	// TopicRekey asks whether to replace the DKEK, and whether the hosts that the text names may see every key.
+	TopicRekey Topic = "rekey"
+	// TopicFewerHolders asks whether to generate a DKEK of which some pinned members get no share.
+	TopicFewerHolders Topic = "fewer-holders"
+	// TopicRetire asks whether to erase the shares of the former DKEK.
+	TopicRetire Topic = "retire"
 )
 
 func (op *Operator) confirm(ctx context.Context, topic Topic, text string) error {

@@ -42,6 +42,9 @@ func (x *explainer) explainReshare(context.Context) {
 	case o.Plan.Fresh():
 		x.row("what follows", "no key can be made until the keys are rewrapped and devices have the new DKEK; "+
 			"uses go on")
+		if warning := x.op.fewerHolders(o); warning != "" {
+			x.warn(warning)
+		}
 	case o.Retire != dkek.KCV{}:
 		x.row("erases the former DKEK", o.Retire.String())
 		x.warn("no backup from before the rewrap can then be restored, " +

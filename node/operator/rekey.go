@@ -1,31 +1,201 @@
 package operator
 
 import (
+	"cmp"
 	"context"
+	"errors"
+	"fmt"
+	"slices"
+	"strings"
+	"time"
 
-	"github.com/keycustodian/keycustodian/fsm"
+	"github.com/keycustodian/keycustodian/internal/hints"
+	"github.com/keycustodian/keycustodian/internal/retry"
+	"github.com/keycustodian/keycustodian/internal/safety"
+	"github.com/keycustodian/keycustodian/internal/words"
 	"github.com/keycustodian/keycustodian/node/api"
 )
 
-// OpenRekey opens the deal or the rewrap of a rekey, and approves it. A deal must keep the holders and the
-// threshold of now. A rewrap must name its hosts.
-func (op *Operator) OpenRekey(ctx context.Context, q api.RekeyRequest, now api.DKEK) (api.Ceremony, error) {
-	return op.open(ctx, func(fsm.OperatorSet) (intent, error) {
-		send := sending(op.client.DKEKRekey, q)
-		if q.Step == api.RekeyRewrap {
-			names := []string{q.Writer}
-			if q.Checker != "" {
-				names = append(names, q.Checker)
+// Rekey is the [Procedure] that replaces the DKEK: deal, rewrap, refill and drop. It is done when only the [Retire] is
+// left. It asks [TopicRekey] before it begins, and [TopicDKEKHost] for hosts that were neither named nor agreed to in
+// the same call. See docs/rekey.md.
+type Rekey struct {
+	// Before is the file for the backup from before the rekey. Without it no rekey is begun, but one that is under way
+	// goes on. If keys are made while the deal waits, a second backup is written to Before + ".2".
+	Before string
+	// Resume says that an earlier call had the same Before. If that rekey has ended since, the procedure is done.
+	// Otherwise it would be blocked, so that an old rekey is not taken for a new one.
+	Resume bool
+	// Hosts rewrap the keys. A node chooses those that are not named.
+	Hosts api.RekeyHosts
+	// WithoutEscrow refills the devices even if only the former DKEK has an escrow or share files.
+	WithoutEscrow bool
+	// AcceptOutage erases a card or token even if no other device serves its keys meanwhile.
+	AcceptOutage bool
+	// Terms are those of each ceremony.
+	Terms api.CeremonyTerms
+}
+
+type rekeyer struct {
+	Rekey
+	op        *Operator
+	begun     bool           // the rekey that the status shows is the caller's
+	confirmed api.RekeyHosts // the hosts that the caller has agreed to
+	refilling []string       // the members whose provisions this step has opened
+}
+
+func (p Rekey) start(op *Operator) execution {
+	if p.AcceptOutage {
+		p.Terms.Reason = strings.TrimSpace(api.OutageAccepted + " " + p.Terms.Reason)
+	}
+	return &rekeyer{Rekey: p, op: op}
+}
+
+// CheckRekey returns what would block a rekey with these options. It changes nothing but scratch devices.
+func (op *Operator) CheckRekey(ctx context.Context, p Rekey) (api.RekeyCheck, error) {
+	r := rekeyer{Rekey: p, op: op}
+	st, err := r.status(ctx)
+	if err != nil {
+		return api.RekeyCheck{}, err
+	}
+	return r.check(ctx, st.DKEK.Rekey)
+}
+
+// status returns the cluster's status, in which DKEK.Rekey is never nil.
+func (r *rekeyer) status(ctx context.Context) (api.Status, error) {
+	st, err := r.op.client.ClusterStatus(r.op.polling(ctx))
+	st.DKEK.Rekey = cmp.Or(st.DKEK.Rekey, &api.Rekey{Step: api.RekeyDone})
+	return st, err
+}
+
+func (r *rekeyer) check(ctx context.Context, now *api.Rekey) (api.RekeyCheck, error) {
+	found, err := r.op.client.DKEKRekeyCheck(r.op.traced(ctx), r.Hosts)
+	if retry.IsUnknownRoute(err) {
+		return found, hints.With("upgrade every member first: docs/upgrade.md",
+			errors.New("the node that answers is too old to replace the DKEK"))
+	}
+	if r.AcceptOutage {
+		isOutage := func(text string) bool { return slices.Contains(found.Outages, text) }
+		found.Obstacles = slices.DeleteFunc(found.Obstacles, isOutage)
+		found.Warnings, found.Outages = append(found.Warnings, found.Outages...), nil
+	}
+	if at := slices.Index(found.Warnings, safety.EscrowStop); at >= 0 && (r.WithoutEscrow || r.stopsForEscrow(now)) {
+		if found.Warnings = slices.Delete(found.Warnings, at, at+1); !r.WithoutEscrow {
+			found.Obstacles = append(found.Obstacles, safety.EscrowStop)
+		}
+	}
+	return found, err
+}
+
+func (r *rekeyer) step(ctx context.Context) (state State, err error) {
+	st, err := r.status(ctx)
+	if err != nil {
+		return state, err
+	}
+	now := st.DKEK.Rekey
+	first := !r.begun && !r.resumes(ctx, st)
+	state.Step, r.begun, r.refilling = now.Step, true, nil
+	if first {
+		if err := r.checkBefore(ctx, now); err != nil {
+			return state, err
+		}
+	}
+	begins := first && now.Step == api.RekeyDone && r.Before != ""
+	if state.Done = now.Step == api.RekeyRetire || now.Step == api.RekeyDone && !begins; state.Done {
+		return state, nil
+	}
+	if at := slices.Index(st.Topics, api.TopicLost); at >= 0 && at < len(st.Warnings) {
+		return state, blocked(GuardObstacle, "do what that says", errors.New("the rekey is blocked: "+st.Warnings[at]))
+	}
+	if begins {
+		c, err := r.deal(ctx, st)
+		return stateOf(api.RekeyDeal, c), err
+	}
+	r.op.say("step %d of 5: %s", now.Number, now.Step)
+	switch {
+	case len(now.Ceremonies) > 0:
+		state.Ceremonies, err = r.rejoin(ctx, st)
+	case now.Step == api.RekeyDeal:
+		err = blocked(GuardObstacle,
+			"run nodectl dkek drill --node NODE for each holder with a scratch device, then this again",
+			fmt.Errorf("the new DKEK of epoch %d waits for its proof", st.DKEK.Unproven))
+	case now.Step == api.RekeyRewrap:
+		c, err := r.rewrap(ctx, st)
+		return stateOf(now.Step, c), err
+	case now.Step == api.RekeyRefill:
+		return r.refill(ctx, st)
+	case now.Step == api.RekeyDrop:
+		state.Waiting, err = dropping(st)
+	default:
+		err = fmt.Errorf("the rekey is at the unknown step %.40q", now.Step)
+	}
+	return state, err
+}
+
+// stateOf returns the state of a step that has opened c, or nothing if c is zero.
+func stateOf(step string, c api.Ceremony) State {
+	if c.ID == "" {
+		return State{Step: step}
+	}
+	return State{Step: step, Ceremonies: []api.Ceremony{c}}
+}
+
+func (r *rekeyer) wait(ctx context.Context, state *State) error {
+	for i, c := range state.Ceremonies {
+		c, err := r.op.Wait(ctx, c)
+		switch state.Ceremonies[i] = c; {
+		case err != nil && ctx.Err() != nil:
+			return hints.With("the ceremony goes on without you: run nodectl dkek rekey again", ctx.Err())
+		case err != nil && c.State == api.CeremonyFailed:
+			return hints.With(afterFailure(c), err)
+		case err != nil:
+			return err
+		}
+	}
+	switch {
+	case state.Step == api.RekeyDrop:
+		const stalled = "the leader drops nothing while a device is being filled, or too few holders answer"
+		return r.poll(ctx, stalled, dropping)
+	case state.Waiting != "":
+		return r.poll(ctx, "no further device is erased until then", loading)
+	case r.refilling != nil:
+		return r.poll(ctx, "a node has not reported its device", r.unreported)
+	}
+	return nil
+}
+
+// dropping says how many former wrapped keys the leader has yet to drop.
+func dropping(st api.Status) (string, error) {
+	if now := st.DKEK.Rekey; now.Step == api.RekeyDrop {
+		return fmt.Sprintf("dropping the former wrapped keys: %d left", now.FormerBlobs), nil
+	}
+	return "", nil
+}
+
+// stallTime is how long a rekey waits for work of the nodes that shows no progress.
+const stallTime = 2 * time.Minute
+
+// poll reports the text that progress returns, until that is "". stalled is the hint if the text does not change.
+func (r *rekeyer) poll(ctx context.Context, stalled string, progress func(api.Status) (string, error)) error {
+	defer r.op.idle()
+	for last, changed, pause := "", time.Now(), 50*time.Millisecond; ; pause = min(2*pause, time.Second) {
+		text := "waiting for a node that answers"
+		st, err := r.status(ctx)
+		if err == nil {
+			if text, err = progress(st); text == "" || err != nil {
+				return err
 			}
-			hosts, _, err := op.members(names)
-			check := func(o *fsm.Open) error { return checkRecipients(o, hosts...) }
-			return intent{kind: fsm.CeremonyRewrap, terms: q.CeremonyTerms, send: send, check: check}, err
+		} else if !retry.IsTransient(err) {
+			return err
 		}
-		want := sharing{holders: []api.Endpoint{}, threshold: now.Threshold, change: dkekChange{replaces: true}}
-		for _, h := range now.Holders {
-			want.holders = append(want.holders, api.Endpoint{ID: h.Node, Name: h.Name})
+		if r.op.progress(text); text != last {
+			last, changed = text, time.Now()
+		} else if time.Since(changed) > stallTime {
+			return hints.With(stalled+": see nodectl cluster status, and run this again",
+				fmt.Errorf("no progress for %s: %s", words.Duration(stallTime), text))
 		}
-		check := func(o *fsm.Open) error { return op.checkSharing(o, want) }
-		return intent{kind: fsm.CeremonyReshare, terms: q.CeremonyTerms, send: send, check: check}, nil
-	})
+		if err := retry.Pause(ctx, pause); err != nil {
+			return err
+		}
+	}
 }

@@ -54,7 +54,15 @@ func (op *Operator) ImportDKEK(ctx context.Context, q api.ImportDKEKRequest) (ap
 }
 
 // Reshare opens the ceremony that deals new shares of the same DKEK, and approves it.
+// To retire the former DKEK, run a [Retire].
 func (op *Operator) Reshare(ctx context.Context, q api.ReshareRequest) (api.Ceremony, error) {
+	if q.Retire != "" {
+		return api.Ceremony{}, invalid("only the procedure Retire retires a DKEK, after it has compared the backups")
+	}
+	return op.reshare(ctx, q)
+}
+
+func (op *Operator) reshare(ctx context.Context, q api.ReshareRequest) (api.Ceremony, error) {
 	return op.open(ctx, func(fsm.OperatorSet) (intent, error) {
 		holders, ids, err := op.members(q.Holders)
 		if err != nil {

@@ -150,7 +150,7 @@ type memberShown struct {
 }
 
 func showBackup(a *cli.App, b *fsm.BackupSummary, checks backupfile.Checks) error {
-	shown := DescribeBackup(b)
+	shown := describeBackup(b)
 	shown.Verified, shown.Checked, shown.Unchecked = !checks.Older && !checks.UnknownSigner, checks.Checked, checks.Unchecked
 	verified := "yes"
 	if checks.Err() != nil {
@@ -198,7 +198,7 @@ func showBackup(a *cli.App, b *fsm.BackupSummary, checks backupfile.Checks) erro
 	})
 }
 
-func DescribeBackup(b *fsm.BackupSummary) backupShown {
+func describeBackup(b *fsm.BackupSummary) backupShown {
 	view := b.State
 	cluster, _ := view.Cluster() // VerifyBackup accepts no backup without a cluster
 	shown := backupShown{Cluster: b.Cluster.String(), Name: cluster.Name, Incarnation: b.Incarnation, Index: b.Index, Time: time.UnixMilli(b.Time).UTC(),

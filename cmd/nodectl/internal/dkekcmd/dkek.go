@@ -4,7 +4,6 @@ package dkekcmd
 import (
 	"fmt"
 	"io"
-	"slices"
 	"strings"
 
 	"github.com/spf13/cobra"
@@ -21,32 +20,6 @@ import (
 func Command(a *cli.App) *cobra.Command {
 	return cli.Noun("dkek", "the DKEK (device key encryption key), which wraps every backup, and its shares",
 		dkekCreate(a), dkekImport(a), dkekStatus(a), dkekReshare(a), dkekRekey(a), dkekDrill(a), dkekExport(a), dkekEscrow(a), dkekCheck(a))
-}
-
-// named finds the members with these names. It returns nil if there are no names.
-func named(a *cli.App, c *cobra.Command, names []string) ([]api.Endpoint, error) {
-	if len(names) == 0 {
-		return nil, nil
-	}
-	ctx, cancel := a.Context(c)
-	defer cancel()
-	s, err := a.Connect(ctx)
-	if err != nil {
-		return nil, err
-	}
-	defer s.Close()
-	var members []api.Endpoint
-	for _, name := range names {
-		m, err := s.Member(ctx, name)
-		if err != nil {
-			return nil, err
-		}
-		if slices.Contains(members, m) {
-			return nil, cli.Usage("%s is named twice", m.Name)
-		}
-		members = append(members, m)
-	}
-	return members, nil
 }
 
 func dkekCreate(a *cli.App) *cobra.Command {
@@ -140,16 +113,11 @@ Afterwards the DKEK counts as imported.`,
 				return cli.Usage("--password-source and --password-parts are for share files: name them")
 			}
 			request.CeremonyTerms = f.Terms()
-			holders, err := named(a, c, names)
-			if err != nil {
-				return err
+			request.Holders = names
+			if retire.wanted {
+				return retire.run(a, c, f, request)
 			}
-			for _, m := range holders {
-				request.Holders = append(request.Holders, m.ID)
-			}
-			if request.Retire, err = retire.confirm(a, c); err != nil {
-				return err
-			}
+			var err error
 			if request.At, err = typedAt(where); err != nil {
 				return err
 			}

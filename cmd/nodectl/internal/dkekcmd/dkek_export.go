@@ -10,7 +10,6 @@ import (
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/ceremonycmd"
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/cli"
 	"github.com/keycustodian/keycustodian/hsm/keyblob"
-	"github.com/keycustodian/keycustodian/internal/describe"
 	"github.com/keycustodian/keycustodian/internal/secret"
 	"github.com/keycustodian/keycustodian/node/api"
 	"github.com/keycustodian/keycustodian/node/operator"
@@ -71,21 +70,6 @@ func writeShare(a *cli.App, c *cobra.Command, name, source string) error {
 		}
 		return a.Show(after, func(w io.Writer) { cli.Row(w, name) })
 	})
-}
-
-// ceremonies lists the ceremonies that this node knows of. It fails where the node has heard
-// from no quorum since its start, as the node then knows of none.
-func ceremonies(ctx context.Context, s *cli.Session, q api.CeremonyListQuery) ([]api.Ceremony, error) {
-	var list api.Ceremonies
-	q.Limit = api.MaxPage // more can be open than a default page has
-	done := s.App.Busy(describe.Doing(api.CeremonyList))
-	answer, err := s.Do(ctx, api.CeremonyList, q, &list)
-	done()
-	if err == nil && answer.StateAge < 0 {
-		err = cli.Hint("try again in a moment; if that does not help, bring the other nodes back",
-			&api.Error{Code: api.CodeNoQuorum, Message: "this node has heard from no quorum since its start, and cannot tell which ceremonies there are"})
-	}
-	return list.Ceremonies, err
 }
 
 // shareKey asks for a password and derives the key of a share file from it. A password that

@@ -23,17 +23,6 @@ func Keys(ctx context.Context, s *cli.Session, query api.KeyListQuery, limit int
 	return list, err
 }
 
-// AllKeys reports whether a test holds for every key. It has only a part of them in memory.
-func AllKeys(ctx context.Context, s *cli.Session, holds func(api.Key) bool) (bool, error) {
-	for pages := (keyPages{session: s, query: api.KeyListQuery{Limit: api.MaxPage}}); !pages.ended; {
-		part, err := pages.read(ctx, partVersions)
-		if err != nil || slices.ContainsFunc(part.Keys, func(k api.Key) bool { return !holds(k) }) {
-			return false, err
-		}
-	}
-	return true, nil
-}
-
 // keyPages reads a list of keys part by part.
 type keyPages struct {
 	session *cli.Session

@@ -1,4 +1,4 @@
-package dkekcmd
+package operator
 
 import (
 	"testing"

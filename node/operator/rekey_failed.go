@@ -1,4 +1,4 @@
-package dkekcmd
+package operator
 
 import (
 	"context"
@@ -16,7 +16,8 @@ func isDeal(c api.Ceremony) bool { return c.Action == "replace the DKEK" }
 func afterFailure(c api.Ceremony) string {
 	see := "see nodectl ceremony show " + c.ID
 	if isDeal(c) {
-		return see + "; the DKEK was not replaced: nodectl dkek rekey --before FILE, with a new FILE, opens the step again"
+		return see + "; the DKEK was not replaced: nodectl dkek rekey --before FILE, " +
+			"with a new FILE, opens the step again"
 	}
 	return see + "; nodectl dkek rekey opens the step again"
 }
@@ -33,10 +34,10 @@ func failedDeal(list []api.Ceremony) string {
 
 // warnOfFailedDeal keeps an earlier rekey, which the status shows as done, from being taken for the last attempt.
 func (r *rekeyer) warnOfFailedDeal(ctx context.Context) {
-	list, err := ceremonies(ctx, r.session, api.CeremonyListQuery{})
+	list, err := r.op.listCeremonies(ctx, api.CeremonyListQuery{})
 	if err != nil {
-		r.session.App.Say("warning: it is not known whether the last attempt at a rekey failed: %s", api.Plain(err.Error()))
+		r.op.warn("it is not known whether the last attempt at a rekey failed: %s", api.Plain(err.Error()))
 	} else if warning := failedDeal(list); warning != "" {
-		r.session.App.Say("warning: %s", warning)
+		r.op.warn("%s", warning)
 	}
 }
