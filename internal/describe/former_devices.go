@@ -1,6 +1,7 @@
 package describe
 
 import (
+	"cmp"
 	"context"
 	"fmt"
 
@@ -28,4 +29,13 @@ func DevicesOfRemoved(ctx context.Context, c *client.Client, m api.Endpoint) []s
 		return texts
 	}
 	return []string{"unless the device of " + m.Name + " is blank, it still has the DKEK: wipe or destroy it"}
+}
+
+// Retired says what is recorded of a device that left with the DKEK.
+func Retired(d api.FormerDevice, lost bool) string {
+	device := "device " + cmp.Or(d.Serial, hints.Unlisted)
+	if lost {
+		return device + " is recorded as lost with the DKEK, for ever"
+	}
+	return device + " is recorded as wiped or destroyed"
 }

@@ -9,6 +9,7 @@ import (
 	"strings"
 
 	"github.com/keycustodian/keycustodian/fsm"
+	"github.com/keycustodian/keycustodian/internal/describe"
 	"github.com/keycustodian/keycustodian/internal/trust"
 	"github.com/keycustodian/keycustodian/node/api"
 )
@@ -26,6 +27,10 @@ func (op *Operator) ReplaceDevice(ctx context.Context, q api.ReplaceRequest) (ap
 			if replaced, err = op.member(q.Replaces); err != nil {
 				return intent{}, err
 			}
+			op.say("the device of %s still has the DKEK, which no reshare changes: wipe or destroy it", replaced.Name)
+		}
+		for _, text := range describe.FormerDevices(op.traced(ctx), op.client, target) {
+			op.say("%s", text)
 		}
 		q.Node, q.Replaces = target.ID, replaced.ID
 		check := func(o *fsm.Open) error {

@@ -40,6 +40,10 @@ const (
 	// TopicNewMembers asks whether to approve a ceremony with members that only a node has vouched for.
 	// [Operator.AcceptMembers] avoids the question.
 	TopicNewMembers Topic = "new-members"
+	// TopicWipeDevice asks whether to erase the device that a member has reported.
+	TopicWipeDevice Topic = "wipe-device"
+	// TopicRetireDevice asks whether to record a former device as wiped or lost.
+	TopicRetireDevice Topic = "retire-device"
 	// TopicDKEKHost asks whether a host that a node has chosen may see the DKEK.
 	TopicDKEKHost Topic = "dkek-host"
 	// TopicRekey asks whether to replace the DKEK, and whether the hosts that the text names may see every key.

@@ -32,7 +32,8 @@ const DefaultClockSkew = time.Hour + 5*time.Minute
 
 // Config says as whom an [Operator] acts, and what it trusts.
 type Config struct {
-	// Client reaches the cluster, or one node's socket.
+	// Client reaches the cluster, or one node's socket. Only [Operator.ReviewRecovery] and
+	// [Operator.ApproveRecovery] work without one.
 	Client *client.Client
 	// Signer is the key of an operator, or of a client with the role approver.
 	Signer crypto.Signer
@@ -69,7 +70,7 @@ func New(config Config) *Operator {
 	op.trust = &trust.Store{
 		Client: config.Client, File: config.Cluster, Path: config.Path, Say: op.say, Note: op.note, Busy: op.busy,
 	}
-	if config.Cluster != nil && config.Cluster.Operators == nil {
+	if config.Client != nil && config.Cluster != nil && config.Cluster.Operators == nil {
 		members := config.Client.Pins().Cluster.Members
 		op.trust.Follows = len(members) > 0 && members[0].ID != "" // only a client that keeps the file knows IDs
 	}
@@ -100,7 +101,11 @@ func Dial(config Config) (*Operator, error) {
 func (op *Operator) Client() *client.Client { return op.client }
 
 // Close closes the client.
-func (op *Operator) Close() { op.client.Close() }
+func (op *Operator) Close() {
+	if op.client != nil {
+		op.client.Close()
+	}
+}
 
 // signer returns the caller's key and its fingerprint.
 func (op *Operator) signer(ctx context.Context) (key crypto.Signer, fingerprint string, err error) {

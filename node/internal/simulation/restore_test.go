@@ -12,6 +12,7 @@ import (
 	"github.com/keycustodian/keycustodian/fsm"
 	"github.com/keycustodian/keycustodian/node"
 	"github.com/keycustodian/keycustodian/node/api"
+	"github.com/keycustodian/keycustodian/node/operator"
 )
 
 func restoreActions() []action {
@@ -24,9 +25,12 @@ func restoreActions() []action {
 // signPlan returns the signatures of enough operators over a plan.
 func (w *world) signPlan(plan *node.RecoveryPlan) (all []fsm.Approval) {
 	for _, p := range w.enoughOperators() {
-		signature, err := fsm.SignMessage(p.Key, fsm.DomainRecover, plan.Statement)
+		op := operator.New(operator.Config{Signer: p.Key})
+		review, err := op.ReviewRecovery(plan.Statement, nil)
 		must(err)
-		all = append(all, fsm.Approval{Operator: p.Public().Fingerprint(), Signature: signature})
+		approval, err := op.ApproveRecovery(w.ctx(), review)
+		must(err)
+		all = append(all, approval)
 	}
 	return all
 }

@@ -37,7 +37,8 @@ Keys made after the backup are gone from the cluster; devices keep their copies 
 them aside (nodectl device aside). Keys that were deleted since are back, and so
 are the clients, rights and policies of that time: check them. To restore a
 cluster of nodectl run, use nodectl cluster restore.`,
-		Example: `  nodectl --addr unix:/srv/database/custodian/socket cluster go-on --reason "restored from Sunday" --plan plan.json
+		Example: `  nodectl --addr unix:/srv/database/custodian/socket cluster go-on ` +
+			`--reason "restored from Sunday" --plan plan.json
   nodectl operator sign plan.json --out alice.sig
   nodectl --addr unix:/srv/database/custodian/socket cluster go-on --plan plan.json --signature alice.sig`,
 		Args: cobra.NoArgs,
@@ -63,7 +64,8 @@ cluster of nodectl run, use nodectl cluster restore.`,
 
 func planGoingOn(ctx context.Context, a *cli.App, o *offline) error {
 	if _, err := os.Lstat(o.plan); !errors.Is(err, fs.ErrNotExist) {
-		return cli.Hint("name another file, or carry it out with --signature", fmt.Errorf("%s is there already", o.plan))
+		return cli.Hint("name another file, or carry it out with --signature",
+			fmt.Errorf("%s is there already", o.plan))
 	}
 	var answer api.IncarnationPlan
 	if err := a.Ask(ctx, api.ClusterPlan, api.IncarnationPlanRequest{Reason: o.reason}, &answer); err != nil {
@@ -77,7 +79,8 @@ func goOn(ctx context.Context, a *cli.App, o *offline) error {
 	if err != nil {
 		return err
 	}
-	if err := a.Confirm(ctx, fmt.Sprintf("the cluster begins incarnation %d with the restored state", statement.Incarnation)); err != nil {
+	what := fmt.Sprintf("the cluster begins incarnation %d with the restored state", statement.Incarnation)
+	if err := a.Confirm(ctx, what); err != nil {
 		return err
 	}
 	content, err := plan.Encode()
@@ -92,5 +95,6 @@ func goOn(ctx context.Context, a *cli.App, o *offline) error {
 	if err := a.Ask(ctx, api.ClusterGoOn, q, &ack); err != nil {
 		return err
 	}
-	return a.Done(plan, "incarnation %d has begun: check nodectl cluster status, and the objects kept aside with nodectl device aside", statement.Incarnation)
+	return a.Done(plan, "incarnation %d has begun: check nodectl cluster status, "+
+		"and the objects kept aside with nodectl device aside", statement.Incarnation)
 }

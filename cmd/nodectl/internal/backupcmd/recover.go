@@ -32,7 +32,8 @@ func (o *offline) add(c *cobra.Command) {
 	c.Flags().StringVar(&o.plan, "plan", "", "`FILE` of the plan: written, or with --signature carried out")
 	c.Flags().StringSliceVar(&o.lost, "lost", nil, "`MEMBER` that never comes back, by name or ID; again for more")
 	c.Flags().StringVar(&o.reason, "reason", "", "`TEXT` for the record")
-	c.Flags().BoolVar(&o.acceptLoss, "accept-loss", false, "go on even if something is lost; without this flag the refusal says what")
+	c.Flags().BoolVar(&o.acceptLoss, "accept-loss", false,
+		"go on even if something is lost; without this flag the refusal says what")
 	c.Flags().StringArrayVar(&o.signatures, "signature", nil, "`FILE` of nodectl operator sign; again for more")
 	c.MarkFlagRequired("plan")
 	o.config.Add(c)
@@ -86,7 +87,8 @@ Lost members are removed for ever, with their shares. The cluster begins a new
 incarnation, and open ceremonies are void. Changes that only lost members had
 acknowledged are lost; the survivor has all others. The former log stays next to
 the new one, as raft-before-INCARNATION in the data folder.`,
-		Example: `  nodectl cluster recover --config /etc/keycustodian/config.yaml --lost b --lost c --reason "destroyed" --plan plan.json
+		Example: `  nodectl cluster recover --config /etc/keycustodian/config.yaml ` +
+			`--lost b --lost c --reason "destroyed" --plan plan.json
   nodectl operator sign plan.json --out alice.sig
   nodectl cluster recover --config /etc/keycustodian/config.yaml --plan plan.json --signature alice.sig`,
 		Args: cobra.NoArgs,
@@ -95,7 +97,8 @@ the new one, as raft-before-INCARNATION in the data folder.`,
 			defer cancel()
 			if len(o.signatures) == 0 {
 				return plan(ctx, a, c, &o, func(s *node.Stopped) (*node.RecoveryPlan, error) {
-					return s.PlanRecovery(ctx, node.RecoverOptions{Lost: o.lost, Reason: o.reason, AcceptLoss: o.acceptLoss})
+					return s.PlanRecovery(ctx,
+						node.RecoverOptions{Lost: o.lost, Reason: o.reason, AcceptLoss: o.acceptLoss})
 				})
 			}
 			if len(o.lost) > 0 || o.reason != "" || o.acceptLoss {
@@ -116,9 +119,12 @@ the new one, as raft-before-INCARNATION in the data folder.`,
 }
 
 // plan writes the plan that a stopped node makes, and prints its notes.
-func plan(ctx context.Context, a *cli.App, c *cobra.Command, o *offline, make func(*node.Stopped) (*node.RecoveryPlan, error)) error {
+func plan(
+	ctx context.Context, a *cli.App, c *cobra.Command, o *offline, make func(*node.Stopped) (*node.RecoveryPlan, error),
+) error {
 	if _, err := os.Lstat(o.plan); !errors.Is(err, fs.ErrNotExist) {
-		return cli.Hint("name another file, or carry it out with --signature", fmt.Errorf("%s is there already", o.plan))
+		return cli.Hint("name another file, or carry it out with --signature",
+			fmt.Errorf("%s is there already", o.plan))
 	}
 	s, err := openStopped(ctx, a, c, o)
 	if err != nil {
@@ -151,7 +157,8 @@ func wrotePlan(a *cli.App, path string, content []byte) error {
 		a.Say("%s", note)
 	}
 	return a.Done(plan, "wrote %s; nothing is changed yet. next: "+
-		"as many operators as must approve run nodectl operator sign, then repeat this command with --plan and --signature", path)
+		"as many operators as must approve run nodectl operator sign, "+
+		"then repeat this command with --plan and --signature", path)
 }
 
 // carrying says how a signed plan is carried out.
@@ -170,7 +177,8 @@ func (c carrying) question(statement *fsm.RecoverStatement) string {
 	case 1:
 		return text + ", without 1 member, which is removed for ever with its share and everything that only it had"
 	}
-	return fmt.Sprintf("%s, without %d members, which are removed for ever with their shares and everything that only they had", text, len(statement.Lost))
+	return fmt.Sprintf("%s, without %d members, which are removed for ever with their shares "+
+		"and everything that only they had", text, len(statement.Lost))
 }
 
 func carryOut(ctx context.Context, a *cli.App, c *cobra.Command, o *offline, carry carrying) error {
@@ -196,7 +204,9 @@ func carryOut(ctx context.Context, a *cli.App, c *cobra.Command, o *offline, car
 }
 
 // signedPlan reads a plan with its signatures, and prints the plan's notes.
-func signedPlan(ctx context.Context, a *cli.App, o *offline) (*node.RecoveryPlan, *fsm.RecoverStatement, []fsm.Approval, error) {
+func signedPlan(
+	ctx context.Context, a *cli.App, o *offline,
+) (*node.RecoveryPlan, *fsm.RecoverStatement, []fsm.Approval, error) {
 	plan, statement, err := operatorcmd.ReadPlan(ctx, a, o.plan)
 	if err != nil {
 		return nil, nil, nil, err

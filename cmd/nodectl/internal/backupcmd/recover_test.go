@@ -10,8 +10,10 @@ import (
 
 func TestTheQuestionNamesLostMembersOnlyIfThereAreAny(t *testing.T) {
 	t.Parallel()
-	for lost, want := range []string{"incarnation 2", "incarnation 2, without 1 member", "incarnation 2, without 2 members"} {
-		said := carrying{begins: "incarnation %d"}.question(&fsm.RecoverStatement{Incarnation: 2, Lost: make([]dkek.NodeID, lost)})
+	wants := []string{"incarnation 2", "incarnation 2, without 1 member", "incarnation 2, without 2 members"}
+	for lost, want := range wants {
+		statement := &fsm.RecoverStatement{Incarnation: 2, Lost: make([]dkek.NodeID, lost)}
+		said := carrying{begins: "incarnation %d"}.question(statement)
 		if before, _, _ := strings.Cut(said, ", which"); before != want {
 			t.Errorf("%d are lost: %s", lost, said)
 		}

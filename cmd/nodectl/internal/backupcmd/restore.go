@@ -45,9 +45,11 @@ are the clients, rights and policies of that time: check them. Join tokens and
 open ceremonies are void. Where shares were dealt again since, the newer ones stay
 in force. The former log stays next to the new one, as raft-before-INCARNATION in
 the data folder.`,
-		Example: `  nodectl cluster restore custodians.backup --config /etc/keycustodian/config.yaml --accept-loss --reason "all logs lost" --plan plan.json
+		Example: `  nodectl cluster restore custodians.backup --config /etc/keycustodian/config.yaml ` +
+			`--accept-loss --reason "all logs lost" --plan plan.json
   nodectl operator sign plan.json --out alice.sig
-  nodectl cluster restore custodians.backup --config /etc/keycustodian/config.yaml --plan plan.json --signature alice.sig`,
+  nodectl cluster restore custodians.backup --config /etc/keycustodian/config.yaml ` +
+			`--plan plan.json --signature alice.sig`,
 		Args: cobra.ExactArgs(1),
 		RunE: func(c *cobra.Command, args []string) error {
 			ctx, cancel := a.Context(c)
@@ -58,15 +60,20 @@ the data folder.`,
 			}
 			defer closeFile()
 			if len(o.signatures) == 0 {
-				options := node.RestoreOptions{Lost: o.lost, Back: back, Reason: o.reason, AcceptLoss: o.acceptLoss, Known: known}
-				return plan(ctx, a, c, &o, func(s *node.Stopped) (*node.RecoveryPlan, error) { return s.PlanRestore(ctx, b, options) })
+				options := node.RestoreOptions{
+					Lost: o.lost, Back: back, Reason: o.reason, AcceptLoss: o.acceptLoss, Known: known,
+				}
+				return plan(ctx, a, c, &o, func(s *node.Stopped) (*node.RecoveryPlan, error) {
+					return s.PlanRestore(ctx, b, options)
+				})
 			}
 			if len(o.lost)+len(back) > 0 || o.reason != "" || o.acceptLoss || known > 0 {
 				return cli.Usage("the signed plan says what is lost, and why: give --signature alone")
 			}
 			return carryOut(ctx, a, c, &o, carrying{
 				begins: "this node begins incarnation %d with the backup instead of its log",
-				then:   "do the same on every member that goes on, start them, then run nodectl cluster refresh and nodectl cluster status",
+				then: "do the same on every member that goes on, start them, " +
+					"then run nodectl cluster refresh and nodectl cluster status",
 				out: func(s *node.Stopped, plan *node.RecoveryPlan, approvals []fsm.Approval) error {
 					for _, note := range s.NotesOn(plan, b) {
 						a.Say("%s", note)
@@ -77,7 +84,8 @@ the data folder.`,
 		},
 	}
 	o.add(c)
-	c.Flags().StringSliceVar(&back, "back", nil, "`MEMBER` that was removed after the backup, and becomes a member again; again for more")
+	c.Flags().StringSliceVar(&back, "back", nil,
+		"`MEMBER` that was removed after the backup, and becomes a member again; again for more")
 	c.Flags().Uint64Var(&known, "known", 0, "newest log `ENTRY` that another member knows of, from its refusal")
 	c.Flags().BoolVar(&a.Yes, "yes", false, "do not ask")
 	return c

@@ -24,10 +24,6 @@ func (s *Session) ask(ctx context.Context, name string, request, response any) (
 			return sendGuarded(ctx, s, name, q, response)
 		case api.KeyDeleteRequest:
 			return sendGuarded(ctx, s, name, q, response)
-		case api.WipeRequest:
-			return sendGuarded(ctx, s, name, q, response)
-		case api.AsideRequest:
-			return sendGuarded(ctx, s, name, q, response)
 		}
 	}
 	return s.Do(ctx, name, request, response)

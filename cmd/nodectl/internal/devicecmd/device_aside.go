@@ -13,7 +13,6 @@ import (
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/cli"
 	"github.com/keycustodian/keycustodian/fsm"
 	"github.com/keycustodian/keycustodian/hsm"
-	"github.com/keycustodian/keycustodian/internal/hints"
 	"github.com/keycustodian/keycustodian/internal/words"
 	"github.com/keycustodian/keycustodian/node/api"
 )
@@ -26,30 +25,42 @@ func deviceAside(a *cli.App) *cobra.Command {
 			Use: string(act) + " SLOT --node NODE", Short: short, Long: long, Args: cobra.ExactArgs(1),
 			Example: "  nodectl device aside " + string(act) + " 7 --node node-2" + example,
 			RunE: func(c *cobra.Command, args []string) error {
-				ctx, cancel := a.Context(c)
-				defer cancel()
 				slot, err := strconv.ParseUint(args[0], 10, 32)
 				if err != nil {
 					return cli.Usage("slot %.40q is not a number", args[0])
 				}
 				if act == fsm.ActAdopt {
-					return adopt(ctx, a, node, uint32(slot), name, deletes)
+					if name != "" {
+						if err := cli.CheckKey(name); err != nil {
+							return err
+						}
+					}
+					return a.InSession(c, func(ctx context.Context, s *cli.Session) error {
+						return adopt(ctx, s, node, uint32(slot), name, deletes)
+					})
 				}
-				if err := a.Confirm(ctx, fmt.Sprintf("the object in slot %d of node %s is deleted", slot, node)); err != nil {
+				ctx, cancel := a.Context(c)
+				defer cancel()
+				object := fmt.Sprintf("the object in slot %d of node %s", slot, node)
+				if err := a.Confirm(ctx, object+" is deleted"); err != nil {
 					return err
 				}
-				ack, err := decideAside(ctx, a, node, fsm.DeviceStatement{Act: act, Slot: uint32(slot)})
-				if err != nil {
-					return err
-				}
-				return a.Done(ack, "deleted the object in slot %d of node %s", slot, node)
+				return a.InSession(c, func(ctx context.Context, s *cli.Session) error {
+					ack, err := s.Operator().DeleteObject(ctx, node, uint32(slot))
+					if err != nil {
+						return err
+					}
+					return a.Done(ack, "deleted %s", object)
+				})
 			},
 		}
 		c.Flags().StringVar(&node, "node", "", "`NODE`")
 		c.MarkFlagRequired("node")
 		if act == fsm.ActAdopt {
-			c.Flags().StringVar(&name, "name", "", "`NAME` or NAME@VERSION that it becomes; else the version that it was before a restore")
-			c.Flags().BoolVar(&deletes, "delete-object", false, "delete the object afterwards: the program that made it no longer finds its key")
+			c.Flags().StringVar(&name, "name", "",
+				"`NAME` or NAME@VERSION that it becomes; else the version that it was before a restore")
+			c.Flags().BoolVar(&deletes, "delete-object", false,
+				"delete the object afterwards: the program that made it no longer finds its key")
 		} else {
 			c.Flags().BoolVar(&a.Yes, "yes", false, "do not ask")
 		}
@@ -57,7 +68,8 @@ func deviceAside(a *cli.App) *cobra.Command {
 	}
 	c := deviceAsideList(a)
 	c.AddCommand(
-		decide(fsm.ActAdopt, "make an object a key", `Makes the object's key a key of the cluster, with the checks of nodectl key import: a
+		decide(fsm.ActAdopt, "make an object a key",
+			`Makes the object's key a key of the cluster, with the checks of nodectl key import: a
 key that was destroyed stays destroyed. The cluster wraps it and loads it into its
 devices. The object itself stays in its slot, with its label and ID, by which the
 program that made it finds it; --delete-object deletes it. An object that a
@@ -72,64 +84,51 @@ clients. Adopting the same version at another node deletes the copy there.`, " -
 }
 
 // adopt makes an object a key, and says what became of both. name may be empty.
-func adopt(ctx context.Context, a *cli.App, node string, slot uint32, name string, deletes bool) error {
-	if name != "" {
-		if err := cli.CheckKey(name); err != nil {
-			return err
-		}
-	}
-	object, ours, err := custodiansObject(ctx, a, node, slot)
+func adopt(ctx context.Context, s *cli.Session, node string, slot uint32, name string, deletes bool) error {
+	a := s.App
+	object, ours, err := custodiansObject(ctx, s, node, slot)
 	if err != nil {
 		return err
 	}
 	if name == "" {
 		if !ours || len(object.Label) >= hsm.MaxLabel || !strings.Contains(object.Label, "@") {
-			return cli.Usage("slot %d of node %s holds no object whose label says which key it was: give --name", slot, node)
+			return cli.Usage("slot %d of node %s holds no object whose label says which key it was: give --name",
+				slot, node)
 		}
 		name = object.Label
 		if err := cli.CheckKey(name); err != nil {
 			return err
 		}
 	}
-	keyName, _, _ := strings.Cut(name, "@")
-	keyLost := ours && errors.Is(a.Ask(ctx, api.KeyShow, api.KeyQuery{Key: keyName}, new(api.Key)), &api.Error{Code: api.CodeNotFound})
-	ack, err := decideAside(ctx, a, node, fsm.DeviceStatement{Act: fsm.ActAdopt, Slot: slot, Name: name})
+	ack, err := s.Operator().AdoptObject(ctx, node, slot, name)
 	if err != nil {
-		return hints.ForCode(api.CodeNotAllowed,
-			"an operator adopts an object, and a version of a key with a rule only under that key's name", err)
-	}
-	if keyLost {
-		usage := "every usage of its type"
-		if label, _, _ := strings.Cut(object.Label, "@"); !strings.HasSuffix(keyName, label) { // under another name it is an ordinary import
-			usage = "the default usage of its type"
-		}
-		a.Say("warning: the cluster had no key %[1]s, and a device does not keep a key's settings: it has %[2]s, no labels and no list of clients, "+
-			"so only the rights of clients and a rule restrict its use; see nodectl key show %[1]s", keyName, usage)
+		return err
 	}
 	adopted := fmt.Sprintf("the object in slot %d of node %s is key %s now", slot, node, name)
 	if deletes {
-		deleted, err := decideAside(ctx, a, node, fsm.DeviceStatement{Act: fsm.ActDelete, Slot: slot})
+		deleted, err := s.Operator().DeleteObject(ctx, node, slot)
 		if err == nil {
 			ack = deleted
-		} else if !errors.Is(err, &api.Error{Code: api.CodeNotFound}) { // an object that a custodian made is gone already
+		} else if !errors.Is(err, &api.Error{Code: api.CodeNotFound}) { // a custodian's object is gone already
 			return fmt.Errorf("%s, but was not deleted: %w", adopted, err)
 		}
 		return a.Done(ack, "%s, and was deleted there", adopted)
 	}
 	if !ours {
-		return a.Done(ack, "%s; an object of another program stays there too, with its label and ID: nodectl device aside delete %d --node %s deletes it",
+		return a.Done(ack, "%s; an object of another program stays there too, with its label and ID: "+
+			"nodectl device aside delete %d --node %s deletes it",
 			adopted, slot, node)
 	}
-	if _, stays, err := custodiansObject(ctx, a, node, slot); stays || err != nil { // the node's deletion may fail
+	if _, stays, err := custodiansObject(ctx, s, node, slot); stays || err != nil { // the node's deletion may fail
 		return a.Done(ack, "%s; nodectl device aside --node %s shows whether it is still kept aside", adopted, node)
 	}
 	return a.Done(ack, "%s, and is no longer kept aside", adopted)
 }
 
 // custodiansObject returns the object that is kept aside in a slot, if a custodian made it.
-func custodiansObject(ctx context.Context, a *cli.App, node string, slot uint32) (api.AsideObject, bool, error) {
+func custodiansObject(ctx context.Context, s *cli.Session, node string, slot uint32) (api.AsideObject, bool, error) {
 	var d api.DeviceDetails
-	if err := a.Ask(ctx, api.DeviceInfo, api.DeviceQuery{Node: node}, &d); err != nil {
+	if err := s.Call(ctx, api.DeviceInfo, api.DeviceQuery{Node: node}, &d); err != nil {
 		return api.AsideObject{}, false, err
 	}
 	for _, o := range d.Aside {
@@ -143,7 +142,8 @@ func custodiansObject(ctx context.Context, a *cli.App, node string, slot uint32)
 func deviceAsideList(a *cli.App) *cobra.Command {
 	var query api.DeviceQuery
 	c := &cobra.Command{
-		Use: "aside", Short: "list objects in a device that belong to no key (or adopt, delete one)", Args: cobra.NoArgs,
+		Use: "aside", Short: "list objects in a device that belong to no key (or adopt, delete one)",
+		Args: cobra.NoArgs,
 		Long: `Lists the objects in a node's device that are no keys of the cluster: another
 program made them, or they are from before a restore. As no backup of them is
 known, the device is neither wiped nor filled again while it holds any. Adopt or
@@ -160,7 +160,8 @@ delete them; that works also where the device cannot be used.`,
 				a.Say("%s", cli.UnknownObjects(d.UnknownObjects))
 			}
 			if d.MoreAside > 0 {
-				defer a.Say("%s in higher slots: they are listed when these are gone", words.Count(d.MoreAside, "more object is", "more objects are"))
+				defer a.Say("%s in higher slots: they are listed when these are gone",
+					words.Count(d.MoreAside, "more object is", "more objects are"))
 			}
 			for _, o := range d.Copies {
 				a.Say("not listed: slot %d, %q: %s, and stays for the program that made it", o.Slot, o.Label, o.Why)
@@ -176,23 +177,4 @@ delete them; that works also where the device cannot be used.`,
 	}
 	c.Flags().StringVar(&query.Node, "node", "", "`NODE`; else the one that answers")
 	return c
-}
-
-// decideAside signs what happens to an object that is kept aside, and sends it to the node.
-func decideAside(ctx context.Context, a *cli.App, node string, statement fsm.DeviceStatement) (ack api.Ack, err error) {
-	s, err := a.Connect(ctx)
-	if err != nil {
-		return ack, err
-	}
-	defer s.End(ctx)
-	d, err := device(ctx, s, node)
-	if err != nil {
-		return ack, err
-	}
-	order, err := signOrder(ctx, s, d, statement)
-	if err != nil {
-		return ack, err
-	}
-	err = s.Call(ctx, api.DeviceAside, api.AsideRequest{Node: d.Node, OperatorWord: order}, &ack)
-	return ack, err
 }

@@ -5,7 +5,6 @@ import (
 
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/ceremonycmd"
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/cli"
-	"github.com/keycustodian/keycustodian/internal/describe"
 	"github.com/keycustodian/keycustodian/node/api"
 	"github.com/keycustodian/keycustodian/node/operator"
 )
@@ -36,38 +35,17 @@ waits for both.`,
   nodectl device replace --node node-4 --replaces node-2 --reason "host destroyed" --wait`,
 		Args: cobra.NoArgs,
 		RunE: func(c *cobra.Command, _ []string) error {
-			ctx, cancel := a.Context(c)
-			defer cancel()
 			if f.Reason == "" {
 				return cli.Usage("device replace wants --reason TEXT: other operators read it")
 			}
-			s, err := a.Connect(ctx)
-			if err != nil {
-				return err
-			}
-			defer s.Close()
-			m, err := s.Member(ctx, node)
-			if err != nil {
-				return err
-			}
-			request := api.ReplaceRequest{Node: m.ID, NewDKEK: newDKEK, CeremonyTerms: f.Terms()}
-			if replaces != "" {
-				r, err := s.Member(ctx, replaces)
-				if err != nil {
-					return err
-				}
-				request.Replaces = r.ID
-				a.Say("the device of %s still has the DKEK, which no reshare changes: wipe or destroy it", r.Name)
-			}
-			for _, text := range describe.FormerDevices(ctx, s.Client, m) {
-				a.Say("%s", text)
-			}
+			request := api.ReplaceRequest{Node: node, Replaces: replaces, NewDKEK: newDKEK, CeremonyTerms: f.Terms()}
 			return ceremonycmd.RunCeremony(a, c, f, (*operator.Operator).ReplaceDevice, request)
 		},
 	}
 	c.Flags().StringVar(&node, "node", "", "`NODE` with the blank device")
 	c.Flags().StringVar(&replaces, "replaces", "", "`NODE` that is gone, and whose share is dropped")
-	c.Flags().BoolVar(&newDKEK, "new-dkek", false, "in a rekey before the rewrap: give it the new DKEK, so that it makes keys, and not the former one")
+	c.Flags().BoolVar(&newDKEK, "new-dkek", false,
+		"in a rekey before the rewrap: give it the new DKEK, so that it makes keys, and not the former one")
 	f.Add(c)
 	c.MarkFlagRequired("node")
 	return c

@@ -2,14 +2,10 @@ package devicecmd
 
 import (
 	"context"
-	"fmt"
 
 	"github.com/spf13/cobra"
 
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/cli"
-	"github.com/keycustodian/keycustodian/fsm"
-	"github.com/keycustodian/keycustodian/internal/words"
-	"github.com/keycustodian/keycustodian/node/api"
 )
 
 func deviceWipe(a *cli.App) *cobra.Command {
@@ -34,29 +30,12 @@ again before device replace.`,
 		Example: "  nodectl device wipe --node node-2",
 		RunE: func(c *cobra.Command, _ []string) error {
 			return a.InSession(c, func(ctx context.Context, s *cli.Session) error {
-				d, err := device(ctx, s, node)
+				d, ack, err := s.Operator().WipeDevice(ctx, node)
 				if err != nil {
 					return err
 				}
-				what := fmt.Sprintf("device %s %s of node %s is erased, with its DKEK and %s: "+
-					"those that no other device holds cannot be used until device replace has filled it again",
-					d.Kind, d.Serial, d.Name, words.Count(d.Keys, "key version"))
-				if n := len(d.Copies); n > 0 {
-					what += "; " + words.Count(n, "object that another program made is erased too, and does not come back",
-						"objects that other programs made are erased too, and do not come back")
-				}
-				if err := a.Confirm(ctx, what); err != nil {
-					return err
-				}
-				order, err := signOrder(ctx, s, d, fsm.DeviceStatement{Act: fsm.ActWipe})
-				if err != nil {
-					return err
-				}
-				var ack api.Ack
-				if err := s.Call(ctx, api.DeviceWipe, api.WipeRequest{Node: d.Node, Serial: d.Serial, OperatorWord: order}, &ack); err != nil {
-					return err
-				}
-				return a.Done(ack, "erased; nodectl device replace --node %s fills it again, with --reason TEXT", d.Name)
+				return a.Done(ack, "erased; nodectl device replace --node %s fills it again, with --reason TEXT",
+					d.Name)
 			})
 		},
 	}

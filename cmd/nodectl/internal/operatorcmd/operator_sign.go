@@ -13,7 +13,6 @@ import (
 	"github.com/keycustodian/keycustodian/dkek"
 	"github.com/keycustodian/keycustodian/fsm"
 	"github.com/keycustodian/keycustodian/internal/textfile"
-	"github.com/keycustodian/keycustodian/internal/trust"
 	"github.com/keycustodian/keycustodian/node/client"
 )
 
@@ -48,44 +47,26 @@ nodectl cluster backup inspect shows.`,
 			if err != nil && !errors.Is(err, fs.ErrNotExist) {
 				return err
 			}
-			if file != nil && file.Cluster.ID != statement.Cluster.String() {
-				return cli.Hint("name the cluster file of that cluster",
-					fmt.Errorf("the plan is for cluster %s, and the cluster file is of %s", statement.Cluster,
-						file.Cluster.ID))
-			}
-			nameOf := func(id string) string {
-				if file != nil {
-					for _, m := range file.Cluster.Members {
-						if m.ID == id {
-							return m.Name
-						}
-					}
-				}
-				return id
+			op := (&cli.Session{App: a, File: file}).Operator() // without a client
+			review, err := op.ReviewRecovery(plan.Statement, nil)
+			if err != nil {
+				return err
 			}
 			for _, note := range plan.Notes {
 				a.Say("reported by the node, unverified: %s", note)
 			}
 			a.Say("reason: %s", statement.Reason)
-			what := describePlan(statement, nameOf)
 			if a.Yes { // otherwise it is in the question
-				a.Say("the plan: %s", what)
+				a.Say("the plan: %s", review.Summary)
 			}
-			if err := a.Confirm(ctx, what); err != nil {
+			if err := a.Confirm(ctx, review.Summary); err != nil {
 				return err
 			}
-			key, err := a.LoadKey(ctx)
+			approval, err := op.ApproveRecovery(ctx, review)
 			if err != nil {
 				return err
 			}
-			var signed signatureFile
-			if signed.Operator, err = trust.SignerFingerprint(key); err != nil {
-				return err
-			}
-			if signed.Signature, err = trust.SignStatement(ctx, key, fsm.DomainRecover, plan.Statement,
-				a.Say); err != nil {
-				return err
-			}
+			signed := signatureFile{Operator: approval.Operator.String(), Signature: approval.Signature}
 			content, err := json.MarshalIndent(signed, "", "  ")
 			if err != nil {
 				return err
