@@ -54,8 +54,8 @@ func parseBackup(file []byte) *fsm.Backup {
 	return b
 }
 
-// wrappings returns the check values of the DKEKs that open each live version of a state. It reads them from the
-// blobs, and not from what the state says about those.
+// wrappings returns the check values of the DKEKs that open each live version of a state, the older one first.
+// It reads them from the blobs, and not from what the state says about those.
 func wrappings(state *fsm.View) map[ref][]string {
 	all := map[ref][]string{}
 	for key := range state.Keys("", "") {
@@ -63,7 +63,7 @@ func wrappings(state *fsm.View) map[ref][]string {
 			if r := (ref{key.Name, uint32(v.N)}); v.State.Live() {
 				all[r] = []string{dkek.KCV(v.Material.Blob).String()}
 				if v.Former != nil {
-					all[r] = append(all[r], dkek.KCV(v.Former.Blob).String())
+					all[r] = slices.Insert(all[r], 0, dkek.KCV(v.Former.Blob).String())
 				}
 			}
 		}

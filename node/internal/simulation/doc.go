@@ -27,6 +27,10 @@
 // is lost, and quotes the sentence of the manual that says so. To show that the simulation finds faults,
 // make mutants puts known ones back: see TestKnownFaultsAreFound.
 //
+// Escrow and share files, backups, cluster files and stolen devices outlast the machines (kept_test.go).
+// Each settled status is compared with them. After the loss of all machines, the run goes on in a
+// cluster that is rebuilt from these files alone.
+//
 // A new feature adds its actions to one of the tables of actions. An action picks what it needs with
 // pick, which ends the step if there is nothing. It sends requests with world.ask, which handles
 // faults and refusals, and changes the model after the answer:

@@ -1,6 +1,7 @@
 package simulation_test
 
 import (
+	"maps"
 	"slices"
 
 	"github.com/keycustodian/keycustodian/fsm"
@@ -15,10 +16,26 @@ func keptActions() []action {
 		{"lose all machines", 2, (*world).loseAllMachines},
 		{"lose a majority", 1, (*world).loseMajority},
 		{"follow the advice on lost shares", 3, (*world).followAdvice},
+		{"refill all devices", 1, (*world).refillAll},
 		{"steal a device", 2, (*world).stealDevice},
 		{"report thefts", 3, (*world).reportThefts},
 		{"start an application", 2, (*world).startApplication},
 	}
+}
+
+// disasterUrn has more of the actions on which the return of the keys depends. Among all actions, a key, an escrow, a
+// backup, a rekey and a loss seldom come in this order.
+func disasterUrn() (urn []action) {
+	more := map[string]int{
+		"create": 14, "rotate": 4, "back up": 10, "escrow": 6, "export the DKEK": 4, "join": 3,
+		"take steps of a rekey": 4, "take one step of a rekey": 12, "steal a device": 6, "report thefts": 6,
+		"restore": 12, "lose a majority": 4, "follow the advice on lost shares": 4, "lose all machines": 4,
+		"refill all devices": 10,
+	}
+	for _, name := range slices.Sorted(maps.Keys(more)) {
+		urn = append(urn, slices.Repeat([]action{actionNamed(name)}, more[name])...)
+	}
+	return urn
 }
 
 // kept is what exists outside the machines, and so outlasts them.
@@ -57,6 +74,7 @@ func (w *world) checkKept(m *member) {
 	c := caller{w.cluster.Operators[0], m}
 	status := w.status(c)
 	w.promisedRebuild(status)
+	w.checkOlder(c, status)
 	w.checkThefts(c, status)
 }
 

@@ -82,7 +82,7 @@ type material struct {
 	ciphertext []byte             // of the version's name under an AES key, once a user has encrypted it
 	mac        []byte             // of that name, once a user has asked for it
 	signed     *api.VerifyRequest // the last signature of a key pair
-	wrappedBy  []string           // the check values of all DKEKs that have wrapped it
+	wrappedBy  []string           // the check values of all DKEKs that have wrapped it, in that order
 }
 
 // mayBeGone reports whether the cluster may destroy the version before the next request ends.

@@ -22,6 +22,9 @@ func (w *world) importPrivate() {
 	if w.restored { // a device may keep a key of this name aside
 		expected = append(expected, api.CodeWrongState)
 	}
+	if w.recovered && w.cards { // key-import.md, on a node with a card: "Its host puts the DKEK together"
+		expected = append(expected, api.CodeWrongState)
+	}
 	var opened api.Ceremony
 	need(w.ask(c, api.KeyImportOpen, request, &opened, expected...) == nil)
 	w.ask(w.operator(), api.KeyImportSend, clustertest.SealedFor(w.t, opened, key), nil)

@@ -4,6 +4,7 @@ import (
 	"fmt"
 	"slices"
 	"strings"
+	"time"
 
 	"github.com/keycustodian/keycustodian/node"
 	"github.com/keycustodian/keycustodian/node/api"
@@ -14,7 +15,12 @@ func (w *world) loseMajority() {
 	need(!w.hosted && len(w.members) > 1) // a host recovers its own log
 	order := shuffled(w, w.members)
 	survivor, lost := order[0], order[1:]
+	inCeremony, pause := w.oneIn(2), pick(w, []time.Duration{0, 10 * time.Millisecond, 200 * time.Millisecond})
 	w.settle()
+	if inCeremony { // settle has waited for the end of those that earlier steps began
+		w.rekeyStep()
+		time.Sleep(pause)
+	}
 	w.stopWaiting()
 	w.fault("%v are lost for good, and %v recovers the cluster", lost, survivor)
 	w.maySteal(lost[0])
@@ -82,7 +88,7 @@ func (w *world) followAdvice() {
 			saved, _ := b.openedBy(c.kcv)
 			statusHolds.require(len(saved) == 0, "%v and a new backup would save %v, but the advice is: %s", c, saved, advice)
 		}
-		if makesNoKeys(r) {
+		if makesNoKeys(r) || w.oneIn(2) {
 			w.beginAnew()
 		}
 	}

@@ -48,11 +48,15 @@ func (w *world) stopped(m *member, do func(*node.Stopped) error) error {
 
 // restore tries any backup that people have. One that would lose the keys must be refused, or its plan must warn.
 func (w *world) restore() {
-	b := pick(w, those(w.backups, func(b *backup) bool {
+	tried := those(w.backups, func(b *backup) bool {
 		// The host's own snapshot is needed, and its log keeps the present servers.
 		return !w.hosted || b.snapshot != nil && w.isOwn(b) && slices.Equal(b.members, w.memberNames())
-	}))
+	})
+	b := pick(w, tried)
 	w.settle()
+	if fit := those(those(tried, w.isOwn), w.restorable()); len(fit) > 0 && !w.oneIn(3) {
+		b = pick(w, fit)
+	}
 	need(!w.hosted || b.state().Digest() != w.members[0].View().Digest()) // no custodian would notice it
 	members := len(w.members)
 	aside := map[ref]*version{}
@@ -168,7 +172,7 @@ func (w *world) restoreOwnLog(b *backup) *node.RecoveryPlan {
 	if len(stay) == 0 {
 		stay = w.members
 	}
-	if len(stay) > 2 && w.oneIn(3) {
+	if len(stay) > 2 && w.oneIn(2) {
 		stay = stay[1:]
 	}
 	gone := those(w.members, func(m *member) bool { return !slices.Contains(stay, m) })

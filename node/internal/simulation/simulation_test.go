@@ -43,6 +43,10 @@ func actions() []action {
 		keptActions(), hardwareActions(), settingActions())
 }
 
+func actionNamed(name string) action {
+	return those(actions(), func(a action) bool { return a.name == name })[0]
+}
+
 // A step is an action, and the seed of its choices. So steps can be left out without changing the
 // choices of the others.
 type step struct {
@@ -68,10 +72,17 @@ func draw(seed uint64) script {
 			urn = append(urn, slices.Repeat([]action{a}, a.weight)...)
 		}
 	}
-	for _, a := range [][]action{nil, nil, hardwareActions(), settingActions()}[r.IntN(4)] {
+	theme := r.IntN(4)
+	for _, a := range [][]action{nil, nil, hardwareActions(), settingActions()}[theme] {
 		urn = append(urn, slices.Repeat([]action{a}, emphasis*a.weight)...)
 	}
-	for range stepsPerRun {
+	if theme == 1 {
+		urn = append(urn, disasterUrn()...)
+		for _, name := range []string{"create", "escrow", "back up"} { // as people do on the first day
+			s.steps = append(s.steps, step{actionNamed(name), r.Uint64()})
+		}
+	}
+	for len(s.steps) < stepsPerRun {
 		s.steps = append(s.steps, step{urn[r.IntN(len(urn))], r.Uint64()})
 	}
 	return s

@@ -86,6 +86,16 @@ func (w *world) reportThefts() {
 	}
 }
 
+// checkOlder checks that each version which was made under another DKEK says so: a theft may still be unnoticed.
+func (w *world) checkOlder(c caller, status api.Status) {
+	for _, v := range sorted(w.versions, func(v *version) bool { return v.wrappedBy != nil }) {
+		if v.wrappedBy[0] != status.DKEK.KCV {
+			_, shown := w.show(c, v)
+			statusHolds.require(shown.Older || shown.Gone(), "a former DKEK opens %v, which is not shown as older", v)
+		}
+	}
+}
+
 // checkThefts checks that neither the status nor the list of keys calls a key safe that a reported theft exposes.
 func (w *world) checkThefts(c caller, status api.Status) {
 	for _, t := range w.reportedThefts() {
