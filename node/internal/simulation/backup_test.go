@@ -15,7 +15,6 @@ import (
 	"github.com/keycustodian/keycustodian/dkek"
 	"github.com/keycustodian/keycustodian/fsm"
 	"github.com/keycustodian/keycustodian/node/api"
-	"github.com/keycustodian/keycustodian/node/client"
 	"github.com/keycustodian/keycustodian/node/nodetest"
 )
 
@@ -122,18 +121,20 @@ func (w *world) fetchBackup(c caller) *backup {
 
 // storeBackup makes a backup as nodectl does.
 func (w *world) storeBackup(c caller) *backup {
-	var file []byte
 	w.say("%v makes a backup", c)
-	connection := w.connect(c.person, c.at)
-	defer connection.Close()
-	if _, err := connection.Do(client.WithBackupConfirmation(w.ctx()), api.ClusterBackup, nil, &file); err != nil {
+	op, path := w.proceduresOf(c), filepath.Join(w.t.TempDir(), "backup")
+	defer op.Client().Close()
+	if _, err := op.Backup(w.ctx(), path); err != nil {
+		rights.require(!w.settled, "%v: %v", c, err)
 		return w.fetchBackup(c) // which judges the refusal
 	}
-	b := w.keepBackup(file)
-	request := api.BackupConfirmRequest{Index: b.content.Index, At: time.UnixMilli(b.content.Time)}
-	_, err := connection.Do(w.ctx(), api.ClusterBackupConfirm, request, nil)
-	rights.require(err == nil || w.faulty, "%v cannot confirm %v: %v", c, b, err)
-	return b
+	return w.keepBackup(readFile(path))
+}
+
+func readFile(path string) []byte {
+	content, err := os.ReadFile(path)
+	must(err)
+	return content
 }
 
 // backUp makes a backup, and one of the host if there is one.

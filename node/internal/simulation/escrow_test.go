@@ -1,36 +1,40 @@
 package simulation_test
 
 import (
-	"crypto/sha256"
-	"encoding/hex"
+	"context"
+	"errors"
 	"fmt"
+	"path/filepath"
 	"slices"
 
 	"filippo.io/age"
 
 	"github.com/keycustodian/keycustodian/dkek"
-	"github.com/keycustodian/keycustodian/dkek/escrow"
 	"github.com/keycustodian/keycustodian/fsm"
 	"github.com/keycustodian/keycustodian/hsm/keyblob"
 	"github.com/keycustodian/keycustodian/internal/secret"
-	"github.com/keycustodian/keycustodian/node"
 	"github.com/keycustodian/keycustodian/node/api"
+	"github.com/keycustodian/keycustodian/node/operator"
 )
 
 // A dkekCopy is the files of one escrow or export, with the keys that open them.
 type dkekCopy struct {
 	number int
 	kcv    string
-	open   func() []*dkek.Secret // decrypts the files, and returns what people enter at a node
+	enter  enterFiles
+	files  int // how many are entered
 }
+
+// enterFiles decrypts files, and enters them at the socket of a node.
+type enterFiles func(*operator.Operator, fsm.CeremonyKind) (api.Ceremony, error)
 
 func (c *dkekCopy) String() string { return fmt.Sprintf("copy %d of a DKEK", c.number) }
 
 // keepCopy keeps the files of a ceremony that has succeeded. It returns the check value that was approved.
-func (w *world) keepCopy(c api.Ceremony, open func() []*dkek.Secret) string {
+func (w *world) keepCopy(c api.Ceremony, files int, enter enterFiles) string {
 	terms, err := fsm.ParseOpen(c.Open)
 	must(err)
-	kept := &dkekCopy{number: len(w.dkekCopies) + 1, kcv: terms.Source.KCV.String(), open: open}
+	kept := &dkekCopy{number: len(w.dkekCopies) + 1, kcv: terms.Source.KCV.String(), files: files, enter: enter}
 	w.say("  people keep it as %v", kept)
 	w.dkekCopies = append(w.dkekCopies, kept)
 	return kept.kcv
@@ -40,44 +44,74 @@ func (w *world) copiesOf(kcv string) []*dkekCopy {
 	return those(w.dkekCopies, func(c *dkekCopy) bool { return c.kcv == kcv })
 }
 
-// writeFiles opens and approves an escrow or an export, and calls write for each member until it has succeeded.
-func (w *world) writeFiles(route string, request any, write func(*member, fsm.CeremonyID)) (opened api.Ceremony) {
-	need(w.ask(w.operator(), route, request, &opened, api.CodeWrongState, api.CodeConflict, api.CodeTooMany) == nil)
-	w.approve(opened.ID, w.enoughOperators())
-	var id fsm.CeremonyID
-	_, err := hex.Decode(id[:], []byte(opened.ID))
-	must(err)
+// openApproved opens a ceremony with a method of node/operator, and approves it. An expected refusal ends the step.
+func openApproved[Q any](
+	w *world, open func(*operator.Operator, context.Context, Q) (api.Ceremony, error), request Q, expected ...api.Code,
+) api.Ceremony {
+	by := w.enoughOperators()
+	op := w.proceduresOf(w.somewhere(by[0]))
+	defer op.Client().Close()
+	w.settled = false
+	opened, err := open(op, w.ctx(), request)
+	if refusal, ok := errors.AsType[*api.Error](err); ok && slices.Contains(expected, refusal.Code) {
+		w.say("  refused: %s", refusal.Code)
+		need(false)
+	}
+	rights.require(err == nil, "%s, %T: %v", by[0].Name, request, err)
+	w.approve(opened.ID, by)
+	return opened
+}
+
+// atSockets repeats a procedure at the socket of each of these members, until a ceremony has ended. It fails at a
+// member that has no part, or does not know of the approvals yet.
+func (w *world) atSockets(members []*member, c api.Ceremony, do func(*member, *operator.Operator) error) api.Ceremony {
+	done := map[*member]bool{}
 	allEnds.eventually(func() string {
-		for _, m := range w.members {
-			write(m, id)
+		var failures error
+		for _, m := range those(members, func(m *member) bool { return !done[m] }) {
+			socket := w.cluster.Socket(m.Member)
+			err := do(m, operator.New(operator.Config{Client: socket}))
+			socket.Close()
+			done[m], failures = err == nil, errors.Join(failures, err)
 		}
-		if c := w.ceremony(opened.ID); c.State != api.CeremonyDone {
-			need(c.Outcome != "void") // a reshare has ended meanwhile
-			return fmt.Sprintf("the %s is %s", c.Kind, c.State)
+		if c = w.ceremony(c.ID); c.EndedAt == nil {
+			return fmt.Sprintf("the %s is %s: %v", c.Kind, c.State, failures)
 		}
 		return ""
 	})
-	return opened
+	return c
 }
+
+// writeFiles carries out an escrow or an export that is approved.
+func (w *world) writeFiles(c api.Ceremony, write func(*member, *operator.Operator) error) {
+	c = w.atSockets(w.members, c, write)
+	need(c.Outcome != "void") // a reshare has ended meanwhile
+	allEnds.require(c.State == api.CeremonyDone, "the %s: %s: %s", c.Kind, c.Outcome, c.Detail)
+}
+
+// sharesUnavailable are the refusals of a ceremony while another one runs, or too few shares are left.
+var sharesUnavailable = []api.Code{api.CodeWrongState, api.CodeConflict, api.CodeTooMany}
 
 func (w *world) exportDKEK() {
 	w.settle()
 	w.say("the DKEK is exported")
-	key := secret.Random(keyblob.ShareKeySize) // to derive it from a password takes seconds
-	files, holders := map[string][]byte{}, w.memberNames()
-	done := w.writeFiles(api.DKEKExport, api.ExportDKEKRequest{}, func(m *member, _ fsm.CeremonyID) {
-		if id, file, err := m.ExportShare(w.ctx(), key); err == nil {
-			files[m.Name] = file
-			m.ShareWritten(w.ctx(), id, sha256.Sum256(file)) // if it fails, the next round writes the file again
-		}
+	folder, key := w.t.TempDir(), secret.Random(keyblob.ShareKeySize) // to derive it from a password takes seconds
+	newKey := func(context.Context) (*dkek.Secret, error) { return key.Clone(), nil }
+	opened := openApproved(w, (*operator.Operator).ExportDKEK, api.ExportDKEKRequest{}, sharesUnavailable...)
+	w.writeFiles(opened, func(m *member, op *operator.Operator) error {
+		_, err := op.WriteShareFile(w.ctx(), filepath.Join(folder, m.Name+".pbe"), newKey)
+		return err
 	})
-	w.keepCopy(done, func() (shares []*dkek.Secret) {
-		for _, name := range those(holders, func(name string) bool { return files[name] != nil }) {
-			share, err := keyblob.OpenShareWith(key, files[name])
-			filesOpen.require(err == nil, "the share file of %s: %v", name, err)
-			shares = append(shares, share)
-		}
-		return shares
+	paths, _ := filepath.Glob(filepath.Join(folder, "*.pbe"))
+	w.keepCopy(opened, len(paths), func(op *operator.Operator, kind fsm.CeremonyKind) (api.Ceremony, error) {
+		return op.EnterShares(w.ctx(), kind, len(paths), func(context.Context) (shares []*dkek.Secret, _ error) {
+			for _, path := range paths {
+				share, err := keyblob.OpenShareWith(key, readFile(path))
+				filesOpen.require(err == nil, "%s: %v", filepath.Base(path), err)
+				shares = append(shares, share)
+			}
+			return shares, nil
+		})
 	})
 }
 
@@ -86,42 +120,30 @@ func (w *world) makeEscrow() {
 	w.settle()
 	w.say("an escrow is made")
 	people, request := []string{"alice", "bob", "carol"}, api.EscrowRequest{Threshold: 2}
-	files, keys := map[string][]byte{}, map[string]*age.X25519Identity{}
+	folder, keys := w.t.TempDir(), map[string][]*age.X25519Identity{}
 	for _, name := range people {
 		key, err := age.GenerateX25519Identity()
 		must(err)
-		keys[name] = key
+		keys[name] = append(keys[name], key)
 		request.People = append(request.People, api.EscrowPerson{Name: name, Recipient: key.Recipient().String()})
 	}
-	done := w.writeFiles(api.DKEKEscrow, request, func(m *member, id fsm.CeremonyID) {
-		for _, name := range people {
-			if file, err := m.EscrowFile(w.ctx(), id, name); err == nil {
-				files[name] = file
-				m.EscrowWritten(w.ctx(), id, name, sha256.Sum256(file)) // if it fails, the next round writes it again
-			}
-		}
+	opened := openApproved(w, (*operator.Operator).Escrow, request, sharesUnavailable...)
+	w.writeFiles(opened, func(_ *member, op *operator.Operator) error {
+		_, _, err := op.WriteEscrowFiles(w.ctx(), folder)
+		return err
 	})
-	w.escrow, w.escrowOf = done.ID, w.keepCopy(done, func() (parts []*dkek.Secret) {
+	enter := func(op *operator.Operator, kind fsm.CeremonyKind) (api.Ceremony, error) {
+		var files []operator.EscrowFile
 		present := shuffled(w, people)[:request.Threshold]
 		for _, name := range present {
-			part, err := openEscrow(files[name], keys[name], present)
-			filesOpen.require(err == nil, "the escrow file of %s: %v", name, err)
-			parts = append(parts, part)
+			files = append(files, operator.EscrowFile{
+				Name: name, Content: readFile(filepath.Join(folder, name+".escrow")),
+				Identities: func(context.Context) ([]*age.X25519Identity, error) { return keys[name], nil },
+			})
 		}
-		return parts
-	})
-}
-
-func openEscrow(content []byte, key *age.X25519Identity, with []string) (*dkek.Secret, error) {
-	file, err := escrow.Parse(content)
-	if err != nil {
-		return nil, err
+		return op.EnterEscrowFiles(w.ctx(), kind, present, files...)
 	}
-	share, err := file.Open(key)
-	if err != nil {
-		return nil, err
-	}
-	return file.Partial(share, with)
+	w.escrow, w.escrowOf = opened.ID, w.keepCopy(opened, request.Threshold, enter)
 }
 
 // showsEscrow reports whether a status has the last escrow, whatever has happened since, and then no warning about it.
@@ -137,27 +159,23 @@ func (w *world) showsEscrow(status api.Status) bool {
 
 // importDKEK gives a blank cluster the DKEK of a copy.
 func (w *world) importDKEK(from *dkekCopy) {
-	kcv, err := dkek.ParseKCV(from.kcv)
-	must(err)
-	m, shares := w.members[0], from.open()
-	opened, err := m.OpenImport(w.ctx(), []node.ImportPart{{Node: m.ID(), Files: len(shares)}}, kcv, node.CeremonyOptions{})
-	allEnds.require(err == nil, "%v", err)
-	w.enterShares(m, opened.ID.String(), shares)
+	m := pick(w, w.members)
+	request := api.ImportDKEKRequest{KCV: from.kcv, At: []api.ImportPart{{Node: m.Name, Files: from.files}}}
+	w.enterCopy(from, m, fsm.CeremonyCreate, openApproved(w, (*operator.Operator).ImportDKEK, request))
 }
 
 // reshareFrom replaces lost shares.
 func (w *world) reshareFrom(from *dkekCopy) {
-	m, shares, opened := pick(w, w.members), from.open(), api.Ceremony{}
+	m := pick(w, w.members)
 	w.say("  new shares are dealt from %v", from)
-	request := api.ReshareRequest{At: []api.ImportPart{{Node: m.Name, Files: len(shares)}}}
-	w.ask(w.operator(), api.DKEKReshare, request, &opened)
-	w.enterShares(m, opened.ID, shares)
+	request := api.ReshareRequest{At: []api.ImportPart{{Node: m.Name, Files: from.files}}}
+	w.enterCopy(from, m, fsm.CeremonyReshare, openApproved(w, (*operator.Operator).Reshare, request))
 }
 
-func (w *world) enterShares(m *member, ceremony string, shares []*dkek.Secret) {
-	w.approve(ceremony, w.enoughOperators())
-	_, err := m.EnterShares(w.ctx(), shares)
-	filesOpen.require(err == nil, "%v", err)
-	c := w.ended(ceremony)
+func (w *world) enterCopy(from *dkekCopy, at *member, kind fsm.CeremonyKind, c api.Ceremony) {
+	c = w.atSockets([]*member{at}, c, func(_ *member, op *operator.Operator) error {
+		_, err := from.enter(op, kind)
+		return err
+	})
 	filesOpen.require(c.State == api.CeremonyDone, "the %s: %s: %s", c.Kind, c.Outcome, c.Detail)
 }

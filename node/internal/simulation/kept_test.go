@@ -3,9 +3,12 @@ package simulation_test
 import (
 	"maps"
 	"slices"
+	"time"
 
 	"github.com/keycustodian/keycustodian/fsm"
 	"github.com/keycustodian/keycustodian/node/api"
+	"github.com/keycustodian/keycustodian/node/client"
+	"github.com/keycustodian/keycustodian/node/operator"
 )
 
 func keptActions() []action {
@@ -103,4 +106,14 @@ func (w *world) promisedRebuild(status api.Status) (*backup, string) {
 		statusHolds.require(slices.Contains(kcvs, kcv) || madeLater, "status %s %v, but they do not open its keys", promise, b)
 	}
 	return b, kcv
+}
+
+// proceduresOf returns the procedures of an operator who has just refreshed the cluster file. Close their client.
+func (w *world) proceduresOf(c caller) *operator.Operator {
+	members, operators := c.at.Pins()
+	return operator.New(operator.Config{
+		Client: w.connect(c.person, c.at), Signer: c.Key,
+		Cluster:   &client.ClusterFile{Format: client.ClusterFormat, Cluster: members, Operators: &operators},
+		ClockSkew: operator.DefaultClockSkew + time.Duration(w.ahead.Load()), // only the clocks of the nodes jump
+	})
 }
