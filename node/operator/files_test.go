@@ -108,7 +108,7 @@ func TestAClusterIsRebuiltFromEscrowAndBackup(t *testing.T) {
 		must(t, err)
 		time.Sleep(time.Second)
 		_, err = atNode(c, 0).EnterEscrowFiles(ctx, fsm.CeremonyCreate, info.People, files[0])
-		failsWith(t, err, "3 people are named")
+		failsWith(t, err, "3 people are named, and the open ceremony takes 2 files")
 		for _, i := range []int{0, 0, 1} { // alice repeats her step
 			_, err = atNode(c, i).EnterEscrowFiles(ctx, fsm.CeremonyCreate, with, files[i])
 			must(t, err)
