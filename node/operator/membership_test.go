@@ -19,8 +19,8 @@ func TestRemoveMemberDropsOnlyItsPin(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		ctx, c := t.Context(), nodetest.StartWith(t, 3, nodetest.Options{Operators: 2, Approvals: 1})
 		first, second, third := c.Add(), c.Add(), c.Add()
-		config := configOf(c, 0)
-		alice, bob := operator.New(config), operator.New(configOf(c, 1))
+		config := c.OperatorConfig(0)
+		alice, bob := operator.New(config), operator.New(c.OperatorConfig(1))
 		_, err := alice.RemoveMember(ctx, api.MemberRemoveRequest{Node: first.Name})
 		must(t, err)
 		if n := len(config.Cluster.Cluster.Members); n != 5 {
@@ -48,7 +48,7 @@ func TestJoinTokenUnderDualControl(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
 		ctx, c := t.Context(), nodetest.StartWith(t, 1, nodetest.Options{Operators: 2, Approvals: 2})
-		alice, bob := operator.New(configOf(c, 0)), operator.New(configOf(c, 1))
+		alice, bob := operator.New(c.OperatorConfig(0)), operator.New(c.OperatorConfig(1))
 		approve := func(id string) {
 			r, err := bob.Review(ctx, id)
 			must(t, err)

@@ -14,8 +14,6 @@ import (
 	"github.com/keycustodian/keycustodian/node/operator"
 )
 
-func configOf(c *nodetest.Cluster, who int) operator.Config { return c.OperatorConfig(who) }
-
 func must(t testing.TB, err error) {
 	t.Helper()
 	if err != nil {
@@ -27,7 +25,7 @@ func TestTwoOperatorsReplaceADeadNode(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
 		ctx, c := t.Context(), nodetest.StartWith(t, 3, nodetest.Options{Operators: 2, Approvals: 2})
-		alice, bob := operator.New(configOf(c, 0)), operator.New(configOf(c, 1))
+		alice, bob := operator.New(c.OperatorConfig(0)), operator.New(c.OperatorConfig(1))
 		dead := c.Follower()
 		spare := c.Add()
 		dead.Crash()

@@ -31,6 +31,7 @@ import (
 	"github.com/keycustodian/keycustodian/hsm/enrol"
 	"github.com/keycustodian/keycustodian/hsm/keyfile"
 	"github.com/keycustodian/keycustodian/hsm/smartcard"
+	"github.com/keycustodian/keycustodian/internal/callerkey"
 	"github.com/keycustodian/keycustodian/internal/dev/testtier"
 	"github.com/keycustodian/keycustodian/internal/secret"
 	"github.com/keycustodian/keycustodian/node"
@@ -186,7 +187,7 @@ func (r release) lockedKey(t *testing.T, _ string) {
 	if err != nil {
 		t.Fatal(err)
 	}
-	_, want, err := cli.ParsePublic(r.file("files/locked.pem.pub"))
+	_, want, err := callerkey.ParsePublic(r.file("files/locked.pem.pub"))
 	if err != nil {
 		t.Fatal(err)
 	}

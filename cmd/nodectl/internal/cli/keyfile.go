@@ -207,7 +207,7 @@ func (a *App) ReadPublic(ctx context.Context, path, hint string) (name string, s
 	if err != nil {
 		return "", nil, err
 	}
-	name, spki, err = ParsePublic(content)
+	name, spki, err = callerkey.ParsePublic(content)
 	if err != nil {
 		return "", nil, Hint(hint, fmt.Errorf("%s: %w", path, err))
 	}
@@ -216,11 +216,6 @@ func (a *App) ReadPublic(ctx context.Context, path, hint string) (name string, s
 
 // PublicKeyHint is the hint for a file that is not the public key of an operator or client.
 const PublicKeyHint = "give the .pub file that nodectl client new or operator new wrote next to the key"
-
-// ParsePublic is callerkey.ParsePublic.
-func ParsePublic(content []byte) (name string, spki []byte, err error) {
-	return callerkey.ParsePublic(content)
-}
 
 // noModes is the way out for a file on a disk that has no owners and modes, such as a FAT stick.
 const noModes = "mount the disk for yourself alone, with -o umask=077"

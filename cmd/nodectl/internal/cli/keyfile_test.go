@@ -4,6 +4,7 @@ import (
 	"testing"
 
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/cli"
+	"github.com/keycustodian/keycustodian/internal/callerkey"
 	"github.com/keycustodian/keycustodian/node/client"
 )
 
@@ -18,7 +19,7 @@ func FuzzKeyFiles(f *testing.F) {
 		if signer, err := client.ParseKey(content); err == nil && signer == nil {
 			t.Error("no key and no error")
 		}
-		if _, spki, err := cli.ParsePublic(content); err == nil && len(spki) == 0 {
+		if _, spki, err := callerkey.ParsePublic(content); err == nil && len(spki) == 0 {
 			t.Error("no public key and no error")
 		}
 	})

@@ -133,8 +133,8 @@ func (c *cluster) deletion(ctx context.Context, q api.KeyRequest) (any, error) {
 	}
 	return map[string]any{
 		"after_seconds": policy.DeleteAfterSeconds,
-		"loss":          keycmd.DeletionOf(q.Key, policy.DeleteAfterSeconds) + effect,
-		"loss_at_once":  keycmd.DeletionOf(q.Key, 0) + effect,
+		"loss":          keycmd.DeletionOf(q.Key, policy.DeleteAfterSeconds < 60) + effect,
+		"loss_at_once":  keycmd.DeletionOf(q.Key, true) + effect,
 	}, err
 }
 

@@ -126,7 +126,7 @@ func (k *keyTerms) add(c *cobra.Command) {
 }
 
 func (k *keyTerms) parse() (labels map[string]string, usage []api.Verb, err error) {
-	if labels, err = parseLabels(k.labels); err == nil {
+	if labels, err = ParseLabels(k.labels); err == nil {
 		usage, err = cli.ParseVerbs(k.usages)
 	}
 	return labels, usage, err
@@ -152,7 +152,8 @@ func TypeNames() []string {
 
 func typeList() string { return strings.Join(TypeNames(), " ") }
 
-func parseLabels(texts []string) (map[string]string, error) {
+// ParseLabels reads labels that are written as NAME=VALUE.
+func ParseLabels(texts []string) (map[string]string, error) {
 	var labels map[string]string
 	for _, text := range texts {
 		name, value, ok := strings.Cut(text, "=")
@@ -274,7 +275,7 @@ not ask in that time: disable such a key first, or choose a longer wait.`,
 					uses = warnOfUses(ctx, s, args[0])
 				}
 				if a.Asked() || atOnce {
-					if err := a.Confirm(ctx, deletionOf(args[0], atOnce)); err != nil {
+					if err := a.Confirm(ctx, DeletionOf(args[0], atOnce)); err != nil {
 						return err
 					}
 				}
@@ -299,8 +300,8 @@ not ask in that time: disable such a key first, or choose a longer wait.`,
 	return c
 }
 
-// deletionOf says what is lost by a deletion.
-func deletionOf(ref string, atOnce bool) string {
+// DeletionOf says what is lost by a deletion.
+func DeletionOf(ref string, atOnce bool) string {
 	what, when := "every version of key "+ref, "after the wait"
 	if strings.Contains(ref, "@") {
 		what = "key version " + ref
@@ -323,7 +324,7 @@ func keyLabels(a *cli.App) *cobra.Command {
 			if err := CheckKeyName(args[0]); err != nil {
 				return err
 			}
-			labels, err := parseLabels(slices.Concat(args[1:], more))
+			labels, err := ParseLabels(slices.Concat(args[1:], more))
 			if err != nil {
 				return err
 			}

@@ -37,7 +37,7 @@ func showUsedKey(a *cli.App, key api.Key, uses *api.LastUses) error {
 			cli.Row(w, "clients", "only "+strings.Join(key.Clients, ", "))
 		}
 		if key.Rule != nil {
-			cli.Row(w, "approvals", ruleText(key.Rule))
+			cli.Row(w, "approvals", RuleText(key.Rule))
 		}
 		cli.Row(w, "copies", key.Copies)
 		if text := scheduleText(key); text != "" {
@@ -123,9 +123,9 @@ previous list.`,
 	return c
 }
 
-// statesOf counts a key's versions by their states: "enabled", or "2 enabled, 1
+// StatesOf counts a key's versions by their states: "enabled", or "2 enabled, 1
 // destroyed, 1 weak".
-func statesOf(k api.Key) string {
+func StatesOf(k api.Key) string {
 	weak, older := 0, 0
 	for _, v := range k.Versions {
 		if v.Weak != "" && !v.Gone() {

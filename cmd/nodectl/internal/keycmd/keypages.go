@@ -93,7 +93,7 @@ func printKeys(ctx context.Context, s *cli.Session, query api.KeyListQuery, limi
 func keyCells(k api.Key) []any {
 	rule := ""
 	if k.Rule != nil {
-		rule = ruleText(k.Rule)
+		rule = RuleText(k.Rule)
 	}
-	return []any{k.Name, k.Type, len(k.Versions) + k.Omitted, statesOf(k) + deletersOf(k), labelText(k.Labels), rule}
+	return []any{k.Name, k.Type, len(k.Versions) + k.Omitted, StatesOf(k) + deletersOf(k), labelText(k.Labels), rule}
 }

@@ -94,8 +94,8 @@ func changeRule(a *cli.App, c *cobra.Command, request api.KeyRuleRequest, f cere
 	return ceremonycmd.RunCeremony(a, c, f, open, request)
 }
 
-// ruleText is "2 of alice, bob, carol".
-func ruleText(rule *api.KeyRule) string {
+// RuleText is "2 of alice, bob, carol".
+func RuleText(rule *api.KeyRule) string {
 	var names []string
 	for _, o := range rule.Approvers {
 		if former := slices.Contains(rule.Former, o.Name); former && slices.Contains(rule.Clients, o.Name) {
@@ -131,7 +131,7 @@ func ruleList(a *cli.App) *cobra.Command {
 			return a.Show(list, func(w io.Writer) {
 				cli.Head(w, "KEY", "APPROVALS")
 				for _, rule := range list.Rules {
-					cli.Row(w, rule.Key, ruleText(&rule))
+					cli.Row(w, rule.Key, RuleText(&rule))
 				}
 			})
 		},
@@ -161,7 +161,7 @@ log. Look at this after a rule was set, a key was created or rotated, or a node 
 			rule := &list.Rules[0]
 			return a.Show(rule, func(w io.Writer) {
 				cli.Row(w, "key", rule.Key)
-				cli.Row(w, "approvals", ruleText(rule))
+				cli.Row(w, "approvals", RuleText(rule))
 				for _, o := range rule.Approvers {
 					cli.Row(w, "  approver", o.Name+" "+o.Fingerprint)
 				}
