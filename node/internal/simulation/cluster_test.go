@@ -33,6 +33,9 @@ func (w *world) begin(what, route string, request any) {
 		w.requireDue(refusal, view, asked)
 	}
 	need(refusal == nil)
+	if request == any(api.RekeyRequest{Step: api.RekeyDeal}) {
+		w.requireOtherCards()
+	}
 	for _, p := range w.enoughOperators() { // it ends early if one of its nodes has started again
 		need(w.ask(w.somewhere(p), api.CeremonyApprove, sign(p, fsm.DomainApproval, opened), nil, api.CodeWrongState) == nil)
 	}

@@ -57,7 +57,11 @@ func (w *world) hurryRekey() {
 
 // pullDevices takes devices out of their readers until repair.
 func (w *world) pullDevices() {
-	pulled := some(w, those(w.running(), func(m *member) bool { return !m.pulled }))
+	working := those(w.running(), func(m *member) bool { return !m.pulled })
+	pulled := some(w, working)
+	if w.oneIn(2) && len(working) > 1 {
+		pulled = shuffled(w, working)[1:]
+	}
 	outage := w.outage
 	w.fault("the devices of %v are pulled", pulled)
 	w.outage = outage // smartcard-hsm.md: "It keeps its vote and its share"
@@ -125,5 +129,17 @@ func (w *world) watchLastCard() {
 	for _, v := range w.lastCard.versions {
 		noSilentLoss.require(v.state != api.VersionEnabled || err != nil || status.KCV == w.lastCard.kcv,
 			"the card of %v was erased while no other one could serve %v", w.lastCard.of, v)
+	}
+}
+
+// requireOtherCards follows the opening of a rekey. rekey.md: the nodes also refuse "step 1 of a rekey that would need"
+// the refill of the last card.
+func (w *world) requireOtherCards() {
+	if w.lastCard == nil || w.lastCard.of.pulled || w.outage {
+		return
+	}
+	for _, v := range w.lastCard.versions {
+		noSilentLoss.require(v.state != api.VersionEnabled,
+			"a rekey begins that erases the card of %v while no other one could serve %v", w.lastCard.of, v)
 	}
 }

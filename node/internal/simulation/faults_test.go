@@ -277,4 +277,10 @@ func (w *world) finish() {
 	}
 	w.settle()
 	w.checkNothingFormer()
+	for _, name := range those(keyNames, w.lives) {
+		if w.settings[name].copies > len(w.members) {
+			w.requireWarning(api.TopicCopies, name+" cannot be rotated")
+			w.rotate(w.operator(), name)
+		}
+	}
 }

@@ -16,7 +16,7 @@ func (w *world) retireDevice() {
 	before := w.status(c)
 	at := slices.IndexFunc(before.Devices, func(d api.Device) bool { return d.Name == m.Name && d.KCV != "" })
 	need(at >= 0 && !w.recovered) // repair could not fill the next one
-	serial := before.Devices[at].Serial
+	serial, index := before.Devices[at].Serial, w.newestView().Index()
 	w.fault("the device of %v is replaced, and the former one is retired (lost: %v)", m, lost)
 	w.loseDevice(m)
 	w.insisting = true
@@ -38,7 +38,9 @@ func (w *world) retireDevice() {
 		})
 	}
 	listed(func(warned bool) bool {
-		return warned && entry.Open == 1 && cmp.Or(entry.ReportedKCV, entry.KCV) == before.Devices[at].KCV
+		// A node that has just started shows its last snapshot, in which a restore may have listed the device.
+		return warned && entry.Index > index && entry.Open == 1 &&
+			cmp.Or(entry.ReportedKCV, entry.KCV) == before.Devices[at].KCV
 	})
 	w.ask(c, api.DeviceRetire, api.RetireRequest{Serial: serial, Index: entry.Index, Lost: lost, Reason: "simulated"}, nil)
 	listed(func(bool) bool { return entry.Open == 0 && (entry.Lost != "") == lost })

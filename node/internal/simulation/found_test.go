@@ -18,11 +18,11 @@ var knownFaults = []struct {
 	action  string // the search skips seeds that draw this action less than twice; "" skips none
 	failure string // a regular expression for the detail
 }{
-	{"needed_holder", 67, "damage shares", "was removed: only .* have good shares"},
-	{"last_card", 1, "pull devices", "was erased while no other one could serve"},
-	{"locked_key", 1, "", "does not warn that nobody can use"},
-	{"deleted_newest", 1, "delete the newest version", "key.rotate: wrong_state: .* the newest version"},
-	{"fixed_copies", 1, "remove a member", "this advice does not help a key that exists"},
+	{"needed_holder", 50, "damage shares", "was removed: only .* have good shares"},
+	{"last_card", 171, "pull devices", "while no other one could serve"},
+	{"locked_key", 1016, "", "does not warn that nobody can use"},
+	{"deleted_newest", 1040, "delete the newest version", "key.rotate: wrong_state: .* the newest version"},
+	{"fixed_copies", 30, "remove a member", "this advice does not help a key that exists"},
 	{"stolen_called_former", 53, "refill all devices", "has the DKEK in force, and the warning about it is"},
 	{"advice_in_rekey", 37, "lose a majority", "and a new backup would save"},
 	{"escrow_opens_no_backup", 6, "take one step of a rekey", "they do not open its keys"},

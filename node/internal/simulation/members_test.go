@@ -67,7 +67,8 @@ func (w *world) askRemoval(c caller, m *member, acceptLoss bool) (refusal *api.E
 	tries := 0
 	allEnds.eventually(func() string {
 		err := w.once(c, id, api.MemberRemove, api.MemberRemoveRequest{Node: m.Name, AcceptLoss: acceptLoss}, nil)
-		if refusal, _ = errors.AsType[*api.Error](err); err == nil || refusal != nil && refusal.Code == api.CodeNotFound {
+		refusal, _ = errors.AsType[*api.Error](err)
+		if err == nil || refusal != nil && refusal.Code == api.CodeNotFound {
 			refusal = nil
 			return ""
 		}

@@ -110,7 +110,8 @@ func (w *world) takeImported(b *backup, leftOut []string) {
 		for v := range b.state().Versions(key.ID) { // the import names those that a schedule has made
 			r := ref{key.Name, uint32(v.N)}
 			if s.scheduled && v.State == fsm.Enabled && w.versions[r] == nil && !slices.Contains(leftOut, r.String()) {
-				w.versions[r] = &version{ref: r, state: api.VersionEnabled, material: &material{public: v.Material.Public}}
+				known := &material{public: v.Material.Public}
+				w.versions[r] = &version{ref: r, state: api.VersionEnabled, material: known}
 			}
 		}
 		s.copies = min(s.copies, len(w.members))

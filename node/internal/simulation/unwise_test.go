@@ -93,6 +93,7 @@ func (w *world) requireDue(refusal *api.Error, view *fsm.View, asked time.Time) 
 		// rekey.md: "It warns of what will stop step 3, such as [...] a device that is gone."
 		{"does not answer|software device answer|no scratch device|is gone", w.outage || pulled},
 		{"has the DKEK already|no rewrap is due|is in force|the highest so far|is not the check value", moving},
+		{"a majority of the members is not in reach|consistent read", w.outage}, // of a member that checks its card
 		{"in use for another proof", w.cards && moving},
 		{"still have the former DKEK", rekeying && moving},
 	} {
