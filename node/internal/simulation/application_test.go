@@ -46,7 +46,8 @@ func (w *world) startApplication() {
 		}
 		known := slices.Concat(pins.Cluster.Members, pins.Unconfirmed)
 		for _, m := range w.members {
-			if !slices.ContainsFunc(known, func(e api.Endpoint) bool { return e.Fingerprint == m.Fingerprint().String() }) {
+			key := m.Fingerprint().String()
+			if !slices.ContainsFunc(known, func(e api.Endpoint) bool { return e.Fingerprint == key }) {
 				return fmt.Sprintf("app starts without knowing %v", m)
 			}
 		}

@@ -99,11 +99,12 @@ func (w *world) promisedRebuild(status api.Status) (*backup, string) {
 	}
 	statusHolds.require(len(w.copiesOf(kcv)) > 0, "status %s %v, but people have no such files", promise, b)
 	for r, kcvs := range wrappings(b.state()) {
-		// rekey.md: a backup from between steps 2 and 4 opens with files of the former DKEK, "apart from keys made under
-		// the new DKEK".
+		// rekey.md: a backup from between steps 2 and 4 opens with files of the former DKEK, "apart from keys made
+		// under the new DKEK".
 		v := b.versions[r]
 		madeLater := slices.Contains(kcvs, d.KCV) && (v == nil || w.restored || !slices.Contains(v.wrappedBy, kcv))
-		statusHolds.require(slices.Contains(kcvs, kcv) || madeLater, "status %s %v, but they do not open its keys", promise, b)
+		statusHolds.require(slices.Contains(kcvs, kcv) || madeLater,
+			"status %s %v, but they do not open its keys", promise, b)
 	}
 	return b, kcv
 }

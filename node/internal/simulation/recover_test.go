@@ -86,7 +86,8 @@ func (w *world) followAdvice() {
 		b := w.storeBackup(w.operator())
 		for _, c := range slices.Concat(present, former) {
 			saved, _ := b.openedBy(c.kcv)
-			statusHolds.require(len(saved) == 0, "%v and a new backup would save %v, but the advice is: %s", c, saved, advice)
+			statusHolds.require(len(saved) == 0,
+				"%v and a new backup would save %v, but the advice is: %s", c, saved, advice)
 		}
 		if makesNoKeys(r) || w.oneIn(2) {
 			w.beginAnew()
@@ -98,8 +99,8 @@ func (w *world) rebuildAsAdvised(from *dkekCopy, advice string) {
 	if strings.Contains(advice, "make a backup now") {
 		b := w.storeBackup(w.operator())
 		_, lost := b.openedBy(from.kcv)
-		statusHolds.require(len(lost) == 0 || strings.Contains(advice, fmt.Sprintf("leaves out %d key version", len(lost))),
-			"%v are lost by the advice: %s", lost, advice)
+		announced := strings.Contains(advice, fmt.Sprintf("leaves out %d key version", len(lost)))
+		statusHolds.require(len(lost) == 0 || announced, "%v are lost by the advice: %s", lost, advice)
 		w.rebuild(from, b)
 		return
 	}

@@ -103,7 +103,8 @@ func (w *world) checkThefts(c caller, status api.Status) {
 		if strings.Contains(warned, "is lost with the DKEK "+status.DKEK.KCV) {
 			continue // this calls no key safe
 		}
-		theftShows.require(t.kcv != status.DKEK.KCV, "%v has the DKEK in force, and the warning about it is %q", t, warned)
+		theftShows.require(t.kcv != status.DKEK.KCV,
+			"%v has the DKEK in force, and the warning about it is %q", t, warned)
 		var list api.Keys
 		w.ask(c, api.KeyList, api.KeyListQuery{Older: true}, &list)
 		for _, v := range sorted(w.versions, func(v *version) bool { return slices.Contains(v.wrappedBy, t.kcv) }) {
