@@ -22,6 +22,9 @@ import (
 // Backup writes a backup of the cluster to a new file, with mode 0600. The file gets its name only after it was read
 // back, verified and compared with the pins. Only then does the cluster count the backup.
 func (op *Operator) Backup(ctx context.Context, path string) (*fsm.BackupSummary, error) {
+	if path == "" {
+		return nil, errors.New("the backup's file name is empty")
+	}
 	if err := backupfile.CheckAbsent(path); err != nil && !isAbsent(path) {
 		return nil, err
 	}

@@ -12,6 +12,7 @@ import (
 
 var (
 	// ErrInvalid matches the errors of requests that are wrong in themselves. Nothing was opened.
+	// What only a node refuses is an [api.Error] instead.
 	ErrInvalid = errors.New("invalid request")
 	// ErrNotConfirmed means that there was a [Question], and no [Config].Confirm to answer it.
 	ErrNotConfirmed = errors.New("not confirmed")

@@ -16,6 +16,9 @@ import (
 // afterwards, at the nodes: see [Operator.WriteEscrowFiles].
 func (op *Operator) Escrow(ctx context.Context, q api.EscrowRequest) (api.Ceremony, error) {
 	return op.open(ctx, func(fsm.OperatorSet) (intent, error) {
+		if n := len(q.People); q.Threshold < 2 || q.Threshold > n {
+			return intent{}, invalid("threshold %d of %d people: it must be from 2 to their number", q.Threshold, n)
+		}
 		q.People = slices.Clone(q.People)
 		for i, p := range q.People {
 			// A secret key may stand where the recipient should, and must not reach a node.

@@ -53,6 +53,27 @@ func TestTheExampleReplacesADeadNode(t *testing.T) {
 	})
 }
 
+func TestRefusalsSayWhatIsWrong(t *testing.T) {
+	t.Parallel()
+	synctest.Test(t, func(t *testing.T) {
+		ctx, c := t.Context(), nodetest.Start(t, 1)
+		op, holder, shareless := operator.New(c.OperatorConfig(0)), c.Leader(), c.Add()
+		if _, err := op.Backup(ctx, ""); err == nil || !strings.Contains(err.Error(), "file name") {
+			t.Errorf("a backup without a path: %v", err)
+		}
+		_, err := op.ReplaceDevice(ctx, api.ReplaceRequest{Node: holder.Name, Replaces: shareless.Name})
+		if hint := operator.Hint(err); !strings.Contains(hint, "cluster remove") {
+			t.Errorf("replacing a member without a share: %v; hint: %s", err, hint)
+		}
+		for _, threshold := range []int{1, 3} {
+			_, err := op.Escrow(ctx, api.EscrowRequest{Threshold: threshold, People: make([]api.EscrowPerson, 2)})
+			if !errors.Is(err, operator.ErrInvalid) || !strings.Contains(err.Error(), "threshold") {
+				t.Errorf("an escrow for %d of 2: %v", threshold, err)
+			}
+		}
+	})
+}
+
 // withReleaseKey starts a cluster with the key "release", whose uses need the operator's approval.
 func withReleaseKey(t *testing.T) (*nodetest.Cluster, *operator.Operator) {
 	t.Helper()

@@ -155,7 +155,8 @@ func (r *request) holderCalled(text string) (dkek.NodeID, error) {
 	if len(found) == 1 {
 		return found[0], nil
 	}
-	return dkek.NodeID{}, &api.Error{Code: api.CodeNotFound, Message: local.Quoted(text) + " is not one holder", Hint: "see nodectl dkek status"}
+	return dkek.NodeID{}, &api.Error{Code: api.CodeNotFound, Message: local.Quoted(text) + " is not one holder",
+		Hint: "see nodectl dkek status; a dead member that has no share any more only needs nodectl cluster remove"}
 }
 
 // openGovern turns a change into the whole proposal that operators sign.
