@@ -7,6 +7,7 @@ import (
 	"testing"
 	"time"
 
+	"github.com/keycustodian/keycustodian/fsm"
 	"github.com/keycustodian/keycustodian/internal/dev/mutant"
 )
 
@@ -19,7 +20,7 @@ var knownFaults = []struct {
 	failure string // a regular expression for the detail
 }{
 	{"needed_holder", 50, "damage shares", "was removed: only .* have good shares"},
-	{"last_card", 171, "pull devices", "while no other one could serve"},
+	{"last_card", 2087, "pull devices", "while no other one could serve"},
 	{"locked_key", 1016, "", "does not warn that nobody can use"},
 	{"deleted_newest", 1040, "delete the newest version", "key.rotate: wrong_state: .* the newest version"},
 	{"fixed_copies", 30, "remove a member", "this advice does not help a key that exists"},
@@ -27,6 +28,11 @@ var knownFaults = []struct {
 	{"advice_in_rekey", 37, "lose a majority", "and a new backup would save"},
 	{"escrow_opens_no_backup", 6, "take one step of a rekey", "they do not open its keys"},
 	{"rebuild_forgets_older", 67, "lose all machines", "not shown as older"},
+}
+
+// possibleIn says, for the faults that only some clusters can have, which those are. The search skips the others.
+var possibleIn = map[string]func(setup) bool{
+	"last_card": func(s setup) bool { return s.cards && !s.hosted && s.version >= fsm.RekeySince },
 }
 
 // searchTime is less than the time that make mutants gives a test.
@@ -45,6 +51,9 @@ func TestKnownFaultsAreFound(t *testing.T) {
 			for seed := fault.seed; os.Getenv(mutant.Variable) != "" && time.Now().Before(end); seed++ {
 				s := draw(seed)
 				if fault.action != "" && len(those(s.steps, func(s step) bool { return needed(s.action) })) < 2 {
+					continue
+				}
+				if possible := possibleIn[fault.name]; possible != nil && !possible(s.setup) {
 					continue
 				}
 				runs++
