@@ -70,6 +70,12 @@ func (w *world) ask(c caller, route string, request, answer any, expected ...api
 	if changes(route) {
 		w.settled = false
 	}
+	if route == api.CeremonyApprove && answer == nil && w.oneIn(2) {
+		var done bool
+		if done, mayBeDone = w.reviewAndApprove(c, id, request.(api.CeremonySignRequest).ID); done {
+			return nil
+		}
+	}
 	for end := time.Now().Add(patience); ; time.Sleep(time.Second) {
 		err := w.once(c, id, route, request, answer)
 		if err == nil {
@@ -152,7 +158,7 @@ func sign(p *person, domain fsm.Domain, c api.Ceremony) api.CeremonySignRequest 
 // approve lets people approve a ceremony, each at any node. Those who have approved it are skipped.
 func (w *world) approve(id string, by []*person) {
 	c := w.ceremony(id)
-	for _, p := range by {
+	for _, p := range w.besidesOpener(id, by) {
 		if !slices.ContainsFunc(c.Approvals, func(a api.Approval) bool { return a.Name == p.Name }) {
 			refusal := w.ask(w.somewhere(p), api.CeremonyApprove, sign(p, fsm.DomainApproval, c), nil, api.CodeWrongState)
 			if refusal != nil && !slices.Contains(w.denied, id) {

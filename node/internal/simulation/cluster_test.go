@@ -28,7 +28,7 @@ func (w *world) begin(what, route string, request any) {
 	c, opened := w.operator(), api.Ceremony{}
 	w.say("%v opens a %s, which is approved", c, what)
 	view, asked := w.newestView(), w.now()
-	refusal := w.ask(c, route, request, &opened, api.CodeWrongState, api.CodeConflict, api.CodeTooMany)
+	refusal := w.open(c, route, request, &opened, api.CodeWrongState, api.CodeConflict, api.CodeTooMany)
 	if refusal != nil {
 		w.requireDue(refusal, view, asked)
 	}
@@ -36,7 +36,7 @@ func (w *world) begin(what, route string, request any) {
 	if request == any(api.RekeyRequest{Step: api.RekeyDeal}) {
 		w.requireOtherCards()
 	}
-	for _, p := range w.enoughOperators() { // it ends early if one of its nodes has started again
+	for _, p := range w.besidesOpener(opened.ID, w.enoughOperators()) { // it ends early if one of its nodes restarts
 		need(w.ask(w.somewhere(p), api.CeremonyApprove, sign(p, fsm.DomainApproval, opened), nil, api.CodeWrongState) == nil)
 	}
 }
@@ -72,10 +72,10 @@ func (w *world) denyLeftovers() {
 func (w *world) carryOut(route string, request any) string {
 	w.denyLeftovers()
 	var opened api.Ceremony
-	if refusal := w.ask(w.operator(), route, request, &opened, api.CodeWrongState, api.CodeConflict); refusal != nil {
+	if refusal := w.open(w.operator(), route, request, &opened, api.CodeWrongState, api.CodeConflict); refusal != nil {
 		return refusal.Error()
 	}
-	for _, p := range w.enoughOperators() {
+	for _, p := range w.besidesOpener(opened.ID, w.enoughOperators()) {
 		w.ask(w.somewhere(p), api.CeremonyApprove, sign(p, fsm.DomainApproval, opened), nil, api.CodeWrongState)
 	}
 	if c := w.ended(opened.ID); c.State != api.CeremonyDone {

@@ -31,6 +31,10 @@
 // Each settled status is compared with them. After the loss of all machines, the run goes on in a
 // cluster that is rebuilt from these files alone.
 //
+// About half of the approvals, of the calls of world.open and of the steps of a rekey go through package
+// operator, with each person's own cluster file. Its process is killed at a random event or write, and another
+// one resumes. A killed process sends nothing more, but it finishes a write to a file.
+//
 // A new feature adds its actions to one of the tables of actions. An action picks what it needs with
 // pick, which ends the step if there is nothing. It sends requests with world.ask, which handles
 // faults and refusals, and changes the model after the answer:

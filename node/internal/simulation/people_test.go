@@ -106,7 +106,7 @@ func (w *world) openGovern(c caller, request api.GovernRequest) (opened api.Cere
 		expected = []api.Code{api.CodeWrongState}
 	}
 	w.governBegun = request.Number
-	need(w.ask(c, api.OperatorGovern, request, &opened, expected...) == nil)
+	need(w.open(c, api.OperatorGovern, request, &opened, expected...) == nil)
 	return opened
 }
 

@@ -22,6 +22,7 @@ const (
 	theftShows    property = "once a theft is reported, no key that the thief can open is called safe"
 	clientsFollow property = "an application follows the members of its cluster, and trusts no other node"
 	noSilentLoss  property = "a step that loses something is refused, unless the loss is announced"
+	resumable     property = "what a killed process of an operator has begun can be resumed"
 	refusalsDue   property = "the cause that a refusal names is there"
 )
 

@@ -3,16 +3,22 @@ package simulation_test
 import (
 	"bytes"
 	"cmp"
+	"fmt"
 	"slices"
 	"strings"
 
 	"github.com/keycustodian/keycustodian/fsm"
 	"github.com/keycustodian/keycustodian/node/api"
+	"github.com/keycustodian/keycustodian/node/operator"
 )
 
 func rekeyActions() []action {
 	return []action{
 		{"take steps of a rekey", 3, func(w *world) {
+			if w.oneIn(3) {
+				w.runProcedure()
+				return
+			}
 			for range w.rand.IntN(6) {
 				w.rekeyStep()
 				w.settle()
@@ -30,8 +36,13 @@ func (w *world) rekey() (api.DKEK, api.Rekey) {
 	return d, *cmp.Or(d.Rekey, &api.Rekey{Step: api.RekeyDone})
 }
 
-// rekeyStep begins the step that is due.
+// rekeyStep begins the step that is due: through package operator, or by its route and without the guards.
 func (w *world) rekeyStep() {
+	if w.oneIn(2) {
+		_, err := w.stepProcedure(w.dueProcedure(w.oneIn(2)))
+		need(err == nil)
+		return
+	}
 	switch _, r := w.rekey(); r.Step {
 	case api.RekeyDone, api.RekeyDeal:
 		w.begin("rekey", api.DKEKRekey, api.RekeyRequest{Step: api.RekeyDeal})
@@ -70,23 +81,29 @@ func (w *world) refillAll() {
 			return
 		}
 		allEnds.require(round < 20, "the rekey stays at %+v", r)
-		w.goOnWithRekey(r, "")
+		w.goOnWithRekey(r)
 	}
 }
 
-// goOnWithRekey carries out the rewrap, or a refill: that of a member, or without a name the first one that is due.
-func (w *world) goOnWithRekey(r api.Rekey, member string) {
+// goOnWithRekey carries out the rewrap, or the next refills.
+func (w *world) goOnWithRekey(r api.Rekey) {
 	w.say("  the rekey goes on: %s", r.Step)
-	allEnds.eventually(func() string {
-		switch _, now := w.rekey(); {
-		case now.Step != r.Step:
+	resumable.eventually(func() string {
+		if _, now := w.rekey(); now.Step != r.Step || len(now.NotRefilled) < len(r.NotRefilled) {
 			return ""
-		case now.Step == api.RekeyRewrap:
-			return w.carryOut(api.DKEKRekey, w.rewrapRequest())
-		default:
-			w.freeCards()
-			return w.carryOut(api.DeviceReplace, api.ReplaceRequest{Node: cmp.Or(member, now.NotRefilled[0])})
 		}
+		w.denyLeftovers()
+		if r.Step == api.RekeyRefill {
+			w.freeCards()
+		}
+		state, err := w.stepProcedure(operator.Rekey{Hosts: w.rewrapRequest().RekeyHosts, WithoutEscrow: true})
+		missing := fmt.Sprintf("%s: %s %v", r.Step, state.Waiting, err)
+		for _, c := range state.Ceremonies {
+			if err == nil {
+				missing += "; " + w.ended(c.ID).Detail
+			}
+		}
+		return missing
 	})
 }
 
@@ -94,9 +111,14 @@ func (w *world) goOnWithRekey(r api.Rekey, member string) {
 // former DKEK, and keys that were made since the restore are under the new one.
 func (w *world) refillAfterRestore(m *member) {
 	if _, r := w.rekey(); w.restored && r.Step == api.RekeyRewrap {
-		w.goOnWithRekey(r, m.Name)
-		r.Step = api.RekeyRefill
-		w.goOnWithRekey(r, m.Name)
+		w.goOnWithRekey(r)
+		allEnds.eventually(func() string {
+			if _, now := w.rekey(); !slices.Contains(now.NotRefilled, m.Name) {
+				return ""
+			}
+			w.freeCards()
+			return w.carryOut(api.DeviceReplace, api.ReplaceRequest{Node: m.Name})
+		})
 	}
 }
 

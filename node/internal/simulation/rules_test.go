@@ -82,7 +82,11 @@ func (w *world) changeRule(name string, next *rule) {
 	w.stopWaiting()
 	var opened api.Ceremony
 	expected := append(w.unlessAt(fsm.Since(fsm.KindKeyUsed)), api.CodeTooMany, api.CodeExists)
-	need(w.ask(c, api.KeyRuleSet, request, &opened, expected...) == nil)
+	if len(by) == 1 { // the model would not know whether a killed process has changed the rule
+		need(w.ask(c, api.KeyRuleSet, request, &opened, expected...) == nil)
+	} else {
+		need(w.open(c, api.KeyRuleSet, request, &opened, expected...) == nil)
+	}
 	w.approve(opened.ID, by)
 	if delete(w.rules, name); next != nil {
 		w.rules[name] = next

@@ -79,7 +79,7 @@ func (w *world) requireDue(refusal *api.Error, view *fsm.View, asked time.Time) 
 	}{
 		// repair-shares.md: "fewer holders than the threshold have their share. Devices keep working, but no blank one
 		// can be filled."
-		{"reached that can give a share|too few holders", w.outage || spare < 0},
+		{"reached that can give a share|too few holders|cannot be put together any more", w.outage || spare < 0},
 		// The obstacles in rekey.md: "a holder does not answer with a readable share", "a member runs a build that
 		// reads no command version 10", "only one working card or token could serve a key", "a card or token could not
 		// be erased: it [...] keeps objects aside", "the DKEK before this one is not retired".

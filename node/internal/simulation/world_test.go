@@ -83,6 +83,7 @@ type world struct {
 	connections map[caller]*client.Client
 
 	kept
+	workstations
 	model
 	rules       map[string]*rule
 	governs     uint64 // how often the operators or the policy were changed
@@ -124,6 +125,7 @@ func newWorld(t *testing.T, s setup) *world {
 		people: map[string]*person{
 			"app": nodetest.NewOperator("app"), "batch": nodetest.NewOperator("batch"), approverName: nodetest.NewOperator(approverName),
 		},
+		workstations: newWorkstations(t),
 		model: model{
 			versions: map[ref]*version{}, labels: map[string]string{}, clients: map[string]*limits{},
 			settings: map[string]keySettings{},
