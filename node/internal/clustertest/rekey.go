@@ -2,12 +2,15 @@ package clustertest
 
 import (
 	"cmp"
+	"context"
+	"path/filepath"
 	"slices"
 
 	"github.com/keycustodian/keycustodian/fsm"
 	"github.com/keycustodian/keycustodian/node"
 	"github.com/keycustodian/keycustodian/node/api"
 	"github.com/keycustodian/keycustodian/node/nodetest"
+	"github.com/keycustodian/keycustodian/node/operator"
 )
 
 // RekeyOf returns how far the rekey is, as the leader says.
@@ -17,7 +20,8 @@ func RekeyOf(c *nodetest.Cluster) api.Rekey {
 }
 
 // OpenRekeyStep opens the ceremony of the step that is due, and approves it. For a refill it is that of the first device.
-// It returns zero for the drop, which has none.
+// It returns zero for the drop, which has none. It bypasses package operator, so that tests reach the nodes' own
+// guards.
 func OpenRekeyStep(c *nodetest.Cluster) fsm.CeremonyID {
 	c.T.Helper()
 	return openRekeyStep(c, "")
@@ -73,22 +77,73 @@ func RekeyStepFor(c *nodetest.Cluster, reason string) {
 	if id := openRekeyStep(c, reason); id != (fsm.CeremonyID{}) {
 		c.Done(id)
 	}
+	awaitProgress(c, before)
+}
+
+func awaitProgress(c *nodetest.Cluster, before api.Rekey) {
+	c.T.Helper()
 	c.Eventually("the rekey is past "+before.Step, func() bool {
 		now := RekeyOf(c)
 		return now.Step != before.Step || len(now.NotRefilled) < len(before.NotRefilled)
 	})
 }
 
-// RekeyUpTo does steps until this one is due. It begins a rekey if none is under way.
+// RekeyUpTo lets an operator do steps until this one is due. It begins a rekey if none is under way.
 func RekeyUpTo(c *nodetest.Cluster, step string) {
 	c.T.Helper()
 	if RekeyOf(c).Step == api.RekeyDone {
-		RekeyStep(c)
+		operatorStep(c)
 	}
 	for now := RekeyOf(c).Step; now != step; now = RekeyOf(c).Step {
 		if now == api.RekeyDone {
 			c.T.Fatalf("the rekey has ended without the step %s", step)
 		}
-		RekeyStep(c)
+		operatorStep(c)
 	}
+}
+
+// operatorStep does the step that is due through package operator, with the approvals of all operators.
+func operatorStep(c *nodetest.Cluster) {
+	c.T.Helper()
+	before, backup := RekeyOf(c), filepath.Join(c.T.TempDir(), "backup")
+	rekey := operator.Rekey{Hosts: api.RekeyHosts{Writer: c.Members[0].Name}, WithoutEscrow: true}
+	if len(c.Members) > 1 {
+		rekey.Hosts.Checker = c.Members[1].Name
+	}
+	var procedure operator.Procedure = &rekey
+	switch before.Step {
+	case api.RekeyDone:
+		rekey.Before = backup
+	case api.RekeyRetire:
+		procedure = operator.Retire{After: backup, WithoutComparison: true}
+	case api.RekeyDrop:
+		awaitProgress(c, before)
+		return
+	}
+	config := c.OperatorConfig(0)
+	config.Confirm = func(context.Context, operator.Question) error { return nil }
+	op := operator.New(config)
+	defer op.Close()
+	var state operator.State
+	var refused error
+	defer func() {
+		if refused != nil {
+			c.T.Logf("refused: %v", refused)
+		}
+	}()
+	c.Eventually("the step is opened", func() bool {
+		state, refused = op.Step(c.T.Context(), procedure)
+		return refused == nil && state.Waiting == ""
+	})
+	for _, opened := range state.Ceremonies {
+		o, _ := fsm.ParseOpen(opened.Open)
+		if opened.State == api.CeremonyOpen {
+			c.Approve(o.Ceremony, opened.Needed)
+		}
+		c.Done(o.Ceremony)
+	}
+	if before.Step == api.RekeyRefill {
+		before.NotRefilled = before.NotRefilled[max(0, len(state.Ceremonies)-1):] // all of them must be reported
+	}
+	awaitProgress(c, before)
 }
