@@ -192,6 +192,10 @@ func (w *world) settle() {
 			switch {
 			case !status.Quorum:
 				return fmt.Sprintf("%v has no quorum", m)
+			case slices.ContainsFunc(status.Members, func(other api.Member) bool {
+				return !other.Reachable && slices.Contains(w.memberNames(), other.Name)
+			}):
+				return fmt.Sprintf("%v has not heard from all members", m)
 			case m.View().Digest() != w.members[0].View().Digest():
 				return fmt.Sprintf("%v has another state than %v", m, w.members[0])
 			case status.CommandVersion > w.enabledVersion(), upgraded && status.CommandVersion != w.enabledVersion():
