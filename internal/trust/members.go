@@ -2,6 +2,7 @@ package trust
 
 import (
 	"context"
+	"errors"
 	"fmt"
 	"slices"
 	"strings"
@@ -50,10 +51,10 @@ func (s *Store) ExactMember(ctx context.Context, text string) (api.Endpoint, err
 }
 
 // Unpin refreshes the cluster file after the caller has removed m. From now on a node's list may lack m, but no
-// other member. A failure is only noted, since the removal is done.
+// other member: the next refresh reports that. Any other failure is only noted, since the removal is done.
 func (s *Store) Unpin(ctx context.Context, m api.Endpoint) {
 	s.removed = append(s.removed, m)
-	if err := s.Refresh(ctx); err != nil {
+	if err := s.Refresh(ctx); err != nil && !errors.Is(err, ErrMemberGone) {
 		s.Note("the cluster file was not refreshed: %s", api.Plain(err.Error()))
 	}
 }

@@ -96,7 +96,10 @@ func (op *Operator) sponsor(ctx context.Context, via string) (api.Endpoint, stri
 // RemoveMember removes a member for ever, and drops its pin and no other. It takes no prefix of a name. The other
 // operators then need [Operator.RefreshMembers]. For dual control, see [SendGuarded].
 func (op *Operator) RemoveMember(ctx context.Context, q api.MemberRemoveRequest) (api.Ack, error) {
-	m, err := op.trust.ExactMember(ctx, q.Node)
+	m, err := op.member(q.Node)
+	if err != nil || m.ID != q.Node { // a pinned ID needs no refresh
+		m, err = op.trust.ExactMember(ctx, q.Node)
+	}
 	if err != nil {
 		return api.Ack{}, err
 	}

@@ -54,6 +54,7 @@ node-1 a second time must not remove node-10.`,
 				if err != nil {
 					return err
 				}
+				refreshAfterRemoval(ctx, s, m)
 				return a.Done(ack, "removed %s; if nodectl dkek status still names it as a holder, "+
 					"nodectl dkek reshare makes its share worthless, "+
 					"but not its device. The other operators run nodectl cluster refresh before they approve anything",
@@ -105,7 +106,7 @@ whole name, or at least 4 characters of its ID.`,
 				return errors.Join(left, err)
 			}
 			defer s.Close()
-			s.Trust().Unpin(ctx, m)
+			refreshAfterRemoval(ctx, s, m)
 			if left != nil && slices.Contains(s.Members(), m) {
 				return left
 			}
@@ -122,6 +123,20 @@ whole name, or at least 4 characters of its ID.`,
 	c.MarkFlagRequired("node")
 	c.Flags().BoolVar(&a.Yes, "yes", false, "do not ask")
 	return c
+}
+
+// refreshAfterRemoval does what cluster refresh does, since another operator may have removed a member meanwhile.
+// A failure is only noted.
+func refreshAfterRemoval(ctx context.Context, s *cli.Session, removed api.Endpoint) {
+	gone, err := s.Operator().RefreshMembers(ctx)
+	if err != nil {
+		s.App.Say("note: the cluster file was not refreshed: %s", api.Plain(err.Error()))
+	}
+	for _, m := range gone {
+		if m.ID != removed.ID {
+			s.App.Say("gone from the cluster file: %s", describe.Member(m))
+		}
+	}
 }
 
 // otherAddresses returns the addresses of all members except but, with commas between them.
