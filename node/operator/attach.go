@@ -30,6 +30,9 @@ func (op *Operator) attach(
 		if listed.Kind != want.kind.String() || hasEnded(listed) {
 			continue
 		}
+		if err := op.checkUpToDate(ctx); err != nil { // it may have ended
+			return api.Ceremony{}, nil, err
+		}
 		_, own, err := op.signer(ctx)
 		if err != nil {
 			return api.Ceremony{}, nil, err

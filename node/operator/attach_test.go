@@ -178,3 +178,52 @@ func TestIfChangedOpensOnlyChanges(t *testing.T) {
 		}
 	})
 }
+
+func TestRemovingTheRuleOfAnUnknownKeyFails(t *testing.T) {
+	t.Parallel()
+	synctest.Test(t, func(t *testing.T) {
+		ctx, op := t.Context(), operator.New(nodetest.Start(t, 1).OperatorConfig(0))
+		remove := api.KeyRuleRequest{Key: "k", IfChanged: true}
+		_, direct := op.Client().KeyRuleSet(ctx, remove)
+		_, err := op.SetKeyRule(ctx, remove)
+		if notFound := (&api.Error{Code: api.CodeNotFound}); !errors.Is(direct, notFound) || !errors.Is(err, notFound) {
+			t.Errorf("the node: %v; the operator: %v", direct, err)
+		}
+		_, err = op.Client().KeyCreate(ctx, api.KeyCreateRequest{Name: "k", Type: "aes-256"})
+		must(t, err)
+		if _, err := op.SetKeyRule(ctx, remove); !errors.Is(err, operator.ErrUnchanged) {
+			t.Errorf("a key without a rule: %v", err)
+		}
+	})
+}
+
+func TestNothingAttachesWithoutAMajority(t *testing.T) {
+	t.Parallel()
+	synctest.Test(t, func(t *testing.T) {
+		c := nodetest.StartWith(t, 3, nodetest.Options{Operators: 2, Approvals: 2})
+		op := operator.New(c.OperatorConfig(0))
+		_, err := op.Govern(t.Context(), api.GovernRequest{Approvals: 1})
+		must(t, err)
+		c.CrashAll(c.Members[1:]...)
+		time.Sleep(10 * time.Second)
+		_, err = op.Govern(t.Context(), api.GovernRequest{Approvals: 1})
+		if !errors.Is(err, &api.Error{Code: api.CodeNoQuorum}) {
+			t.Errorf("the others may have ended the ceremony: %v", err)
+		}
+	})
+}
+
+// An export stays open after a rekey has replaced the wrapped key that it names.
+func TestAnExportFromBeforeARekeyIsNotRepeated(t *testing.T) {
+	withRekey(t, func(t *testing.T, r *rekeying) {
+		export := asking((*operator.Operator).ExportKey, api.KeyExportRequest{Key: "k@1"})
+		before, err := export(r.first())
+		must(t, err)
+		r.upTo(api.RekeyRetire)
+		after, err := export(r.first())
+		must(t, err)
+		if again, err := export(r.first()); err != nil || after.ID == before.ID || again.ID != after.ID {
+			t.Errorf("%s, after the rekey %s, then %s: %v", before.ID, after.ID, again.ID, err)
+		}
+	})
+}

@@ -60,6 +60,9 @@ func (e EscrowFile) Check(ctx context.Context) (EscrowInfo, error) {
 
 // open decrypts and verifies the share. The caller wipes it.
 func (e EscrowFile) open(ctx context.Context) (*escrow.File, *dkek.Bundle, error) {
+	if e.Identities == nil {
+		return nil, nil, invalid("an EscrowFile needs Identities")
+	}
 	f, err := escrow.Parse(e.Content)
 	if err != nil {
 		hint := "nodectl dkek escrow writes such files, NAME.escrow"

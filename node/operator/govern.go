@@ -20,8 +20,8 @@ import (
 // Remove takes names too. A Number of 0 is the pinned set. With IfChanged, operators to add may be there already,
 // and a request that changes nothing returns [ErrUnchanged].
 //
-// What the request leaves of the policy is as a node reports it. Nothing verifies that, so an event shows the whole
-// policy that is signed.
+// A Policy replaces every setting but a nil DualControl, so start from the client's PolicyShow. Without one, the
+// policy is as a node reports it. Nothing verifies that, so an event shows the whole policy that is signed.
 func (op *Operator) Govern(ctx context.Context, q api.GovernRequest) (api.Ceremony, error) {
 	return op.open(ctx, func(set fsm.OperatorSet) (intent, error) {
 		policy, err := op.client.PolicyShow(op.traced(ctx))

@@ -51,6 +51,11 @@ func (op *Operator) SetKeyRule(ctx context.Context, q api.KeyRuleRequest) (api.C
 			}
 			q.IfChanged = present.Equal(want)
 		}
+		if q.IfChanged && q.Approvals <= 0 { // there is no rule to remove, so the name may be mistyped
+			if _, err := op.client.KeyShow(op.traced(ctx), api.KeyQuery{Key: q.Key}); err != nil {
+				return intent{}, err
+			}
+		}
 		send := sending(op.client.KeyRuleSet, q)
 		return intent{
 			kind: fsm.CeremonyKeyRule, terms: q.CeremonyTerms, send: send, check: check, unchanged: q.IfChanged,

@@ -29,8 +29,8 @@ func (op *Operator) ExportKey(ctx context.Context, q api.KeyExportRequest) (api.
 		}
 		check := func(o *fsm.Open) error { return checkExport(o, q.Key, own) }
 		repeats := func(o *fsm.Open) error {
-			if strings.Contains(q.Key, "@") {
-				return nil
+			if err := op.checkNoRekeySince(ctx, o.Ceremony); err != nil || strings.Contains(q.Key, "@") {
+				return err
 			}
 			key, err := op.client.KeyShow(op.traced(ctx), api.KeyQuery{Key: q.Key})
 			return cmp.Or(err, checkEqual("version", o.Export.N, uint64(key.Newest)))
@@ -38,6 +38,20 @@ func (op *Operator) ExportKey(ctx context.Context, q api.KeyExportRequest) (api.
 		send := sending(op.client.KeyExport, q)
 		return intent{kind: fsm.CeremonyKeyExport, terms: q.CeremonyTerms, send: send, check: check, repeats: repeats}, nil
 	})
+}
+
+// checkNoRekeySince returns an error if the DKEK was replaced after an export was opened. Such an export stays open,
+// but names a wrapped key that no node hands out.
+func (op *Operator) checkNoRekeySince(ctx context.Context, id fsm.CeremonyID) error {
+	now, err := op.client.DKEKStatus(op.traced(ctx))
+	if err != nil || now.Rekey == nil || now.Rekey.ReplacedAt == nil {
+		return err
+	}
+	c, err := op.client.CeremonyShow(op.traced(ctx), api.CeremonyQuery{ID: id.String()})
+	if err == nil && !c.OpenedAt.After(*now.Rekey.ReplacedAt) {
+		return errors.New("the DKEK was replaced since it was opened")
+	}
+	return err
 }
 
 // checkExport checks that an export is of this key, and of this version if ref has one,

@@ -104,15 +104,23 @@ func (op *Operator) open(ctx context.Context, prepare func(fsm.OperatorSet) (int
 // asUnchanged returns [ErrUnchanged] if a node's refusal confirms that a request changes nothing.
 func (op *Operator) asUnchanged(ctx context.Context, refusal error) error {
 	if errors.Is(refusal, &api.Error{Code: api.CodeBadRequest}) {
-		// An older node does not know IfChanged. It refuses this query if its reports may be out of date.
-		query := api.CeremonyListQuery{Limit: 1, WaitSeconds: 1}
-		if _, err := op.client.CeremonyList(op.traced(ctx), query); retry.IsTransient(err) {
+		// An older node does not know IfChanged.
+		if err := op.checkUpToDate(ctx); err != nil {
 			return err
 		}
 	} else if !errors.Is(refusal, &api.Error{Code: api.CodeUnchanged}) {
 		return refusal
 	}
 	return ErrUnchanged
+}
+
+// checkUpToDate returns an error if no node with a majority answers. The client asks that node first afterwards.
+func (op *Operator) checkUpToDate(ctx context.Context) error {
+	query := api.CeremonyListQuery{Limit: 1, WaitSeconds: 1} // a node without a majority refuses to wait
+	if _, err := op.client.CeremonyList(op.traced(ctx), query); retry.IsTransient(err) {
+		return err
+	}
+	return ctx.Err()
 }
 
 // match returns the Open of a ceremony, and an error if that is not what was asked for. It asks no questions.

@@ -34,6 +34,7 @@ type State struct {
 
 // Step does what is due in a procedure, and waits neither for approvals nor for the nodes. Call it again later, until
 // the state is done. If a ceremony has failed or was denied meanwhile, Step opens another one.
+// A [Rekey] needs Resume from the second call on.
 func (op *Operator) Step(ctx context.Context, p Procedure) (State, error) {
 	return p.start(op).step(ctx)
 }

@@ -180,3 +180,21 @@ func TestReviewRefusesAnAnswerAboutAnotherCeremony(t *testing.T) {
 		}
 	})
 }
+
+func TestMistakesOfAProgramDoNoHarm(t *testing.T) {
+	t.Parallel()
+	synctest.Test(t, func(t *testing.T) {
+		ctx, c := t.Context(), nodetest.StartWith(t, 1, nodetest.Options{Operators: 2, Approvals: 2})
+		op := operator.New(c.OperatorConfig(0))
+		other, err := op.Govern(ctx, api.GovernRequest{Approvals: 1})
+		must(t, err)
+		r, err := operator.ReviewAnswer(op, ctx, "wanted", other)
+		must(t, err)
+		if _, err := op.Deny(ctx, r, ""); err == nil {
+			t.Error("denied another ceremony than the one that was asked for")
+		}
+		if _, err := (operator.EscrowFile{}).Check(ctx); !errors.Is(err, operator.ErrInvalid) {
+			t.Errorf("without Identities: %v", err)
+		}
+	})
+}

@@ -152,6 +152,9 @@ func (op *Operator) Approve(ctx context.Context, r *Review) (api.Ceremony, error
 // Deny signs against the bytes that were reviewed. That ends the ceremony, unless it removes an operator or
 // approver and enough others can still approve it.
 func (op *Operator) Deny(ctx context.Context, r *Review, reason string) (api.Ceremony, error) {
+	if errors.Is(r.mismatch, trust.ErrAnotherCeremony) {
+		return api.Ceremony{}, r.mismatch
+	}
 	if err := checkNotEnded(r.reviewed); err != nil {
 		return api.Ceremony{}, err
 	}

@@ -35,7 +35,8 @@ func TestUnchangedSettingsVoidNoRequest(t *testing.T) {
 			c.Approve(info.ID, 1)
 			c.Done(info.ID)
 		}
-		unchanged(m.OpenKeyRule(ctx, "k", 0, nil, ifChanged))
+		clustertest.MakeKey(t, m, "plain")
+		unchanged(m.OpenKeyRule(ctx, "plain", 0, nil, ifChanged))
 		succeeds(opens(m.OpenKeyRule(ctx, "k", 1, nil, ifChanged)))
 		waiting := opens(m.OpenKeyRule(ctx, "k", 2, nil, ifChanged))
 

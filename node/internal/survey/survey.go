@@ -222,7 +222,8 @@ func ChangesNothing(view *fsm.View, o *fsm.Open) bool {
 		if record := view.Rule(o.Change.Name); record != nil {
 			present = record.Rule
 		}
-		return o.Change.Rule.Equal(present)
+		_, exists := view.Key(o.Change.Name) // a name without a key or a rule may be mistyped
+		return (exists || present.Approvals > 0) && o.Change.Rule.Equal(present)
 	}
 	return false
 }
