@@ -18,8 +18,9 @@
 //	blob, err := keys.Wrap(keyblob.EC{Key: private})
 //	key, err := keys.Unwrap(blob) // a keyblob.EC again; reads blobs of keys.WrapForToken too
 //
-// Compatibility: the Go API of this package may change in any version. Its formats stay, see
-// docs/format.md.
+// Compatibility: the Go API of this package may change in any version, except for
+// [NewShareKey] and [OpenShare], which callers of package operator need. Its formats stay,
+// see docs/format.md.
 package keyblob
 
 import (

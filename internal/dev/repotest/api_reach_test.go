@@ -57,7 +57,11 @@ func loadPublished(t *testing.T) []*types.Package {
 			packages = append(packages, loaded[name])
 		}
 	}
-	return append(packages, loadOwnModule(t, set, func(path string) (*types.Package, error) {
+	shareFiles := types.NewPackage(module+"/hsm/keyblob", "keyblob") // the part that its comment promises
+	for _, name := range []string{"NewShareKey", "OpenShare"} {
+		shareFiles.Scope().Insert(loaded["hsm/keyblob"].Scope().Lookup(name))
+	}
+	return append(packages, shareFiles, loadOwnModule(t, set, func(path string) (*types.Package, error) {
 		if files[path] == "" {
 			return nil, fs.ErrNotExist
 		}
