@@ -180,12 +180,15 @@ func TestOutage(t *testing.T) {
 func TestWarnings(t *testing.T) {
 	blank := at(api.RekeyRefill, "GGG", "GGG")
 	blank.Devices[1].State, blank.Devices[1].KCV = string(hsm.Blank), dkek.KCV{}
+	backedUp := at(api.RekeyRefill, "GGG+", "GGG+")
+	backedUp.Backup = safety.Backup{Known: true, UnderPresent: true}
 	refill := fsm.Open{Kind: fsm.CeremonyProvision}
 	for want, row := range map[string]struct {
 		facts safety.Facts
 		open  fsm.Open
 	}{
-		"":                          {at(api.RekeyRefill, "GGG+", "GGG+"), refill},
+		"":                          {backedUp, refill},
+		"make a backup now":         {at(api.RekeyRefill, "GGG+", "GGG+"), refill},
 		"make a new escrow first":   {at(api.RekeyRefill, "GGG", "GGG+"), refill},
 		"device of b has no DKEK":   {blank, refill},
 		"open no known backup":      {at(api.RekeyRefill, "GGG", "GGG+"), fsm.Open{Kind: fsm.CeremonyEscrow}},

@@ -75,6 +75,7 @@ func (f Facts) Warnings(o *fsm.Open, recipients []dkek.NodeID) (warnings []strin
 		refills := f.Refills()
 		add(true, f.RefillOutage(recipients[0]))
 		add(f.EscrowDue(), onlyFormerFiles)
+		add(f.Present.Files, f.backupMisfit())
 		add(f.device(recipients[0]).hardware(), slices.Concat(refills.Failures, refills.Loading)...)
 	case o.Retire != dkek.KCV{}:
 		add(true, f.backupMisfit())
