@@ -83,7 +83,11 @@ func exportKey(ctx context.Context, s *cli.Session, ref, out string, f ceremonyc
 		return err
 	}
 	if !f.Waits() {
-		s.App.Say("when it is approved: nodectl key export --ceremony %s --out %s", opened.ID, out)
+		state := "when it is approved"
+		if opened.State == api.CeremonyApproved { // a script's next command would refuse an existing file
+			state = "no file with --no-wait, but it is approved"
+		}
+		s.App.Say("%s: nodectl key export --ceremony %s --out %s", state, opened.ID, out)
 		return s.App.Show(opened, func(w io.Writer) { cli.Row(w, opened.ID) })
 	}
 	if opened, err = op.WaitFor(ctx, opened, api.CeremonyApproved); err != nil {
