@@ -38,7 +38,6 @@ func (op *Operator) Govern(ctx context.Context, q api.GovernRequest) (api.Ceremo
 		if err != nil {
 			return intent{}, err
 		}
-		op.announceProposal(ctx, set, next, q.Remove, policy)
 		check := func(o *fsm.Open) error {
 			if o.Govern.Number != q.Number {
 				return fmt.Errorf("the node would change operator set %d, not %d", o.Govern.Number, q.Number)
@@ -52,9 +51,20 @@ func (op *Operator) Govern(ctx context.Context, q api.GovernRequest) (api.Ceremo
 		}
 		set.Number++ // to compare the rest
 		q.IfChanged = q.IfChanged && set.Digest() == next.Digest() && samePolicy(policy, present)
+		set.Number--
+		if !q.IfChanged {
+			op.announceProposal(ctx, set, next, q.Remove, policy)
+		}
+		confirm := func(ctx context.Context, _ *fsm.Open) error {
+			if q.IfChanged { // a node has opened it all the same
+				op.announceProposal(ctx, set, next, q.Remove, policy)
+			}
+			return nil
+		}
 		send := sending(op.client.OperatorGovern, q)
 		return intent{
 			kind: fsm.CeremonyGovern, terms: q.CeremonyTerms, send: send, check: check, unchanged: q.IfChanged,
+			confirm: confirm,
 		}, nil
 	})
 }

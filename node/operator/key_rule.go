@@ -28,10 +28,6 @@ func (op *Operator) SetKeyRule(ctx context.Context, q api.KeyRuleRequest) (api.C
 			if want, err = op.wantedRule(ctx, set, q); err != nil {
 				return intent{}, err
 			}
-			_, err = op.client.KeyShow(op.traced(ctx), api.KeyQuery{Key: q.Key})
-			if errors.Is(err, &api.Error{Code: api.CodeNotFound}) {
-				op.note("there is no key %s yet: the rule holds for the key that gets this name", q.Key)
-			}
 		}
 		q.Approvers = slices.Clone(q.Approvers)
 		for i, text := range q.Approvers {
@@ -56,9 +52,27 @@ func (op *Operator) SetKeyRule(ctx context.Context, q api.KeyRuleRequest) (api.C
 				return intent{}, err
 			}
 		}
+		if q.Approvals > 0 && !q.IfChanged {
+			if err := op.judgeRule(set, q.Key, want); err != nil {
+				return intent{}, err
+			}
+		}
+		if q.Approvals > 0 {
+			_, err := op.client.KeyShow(op.traced(ctx), api.KeyQuery{Key: q.Key})
+			if errors.Is(err, &api.Error{Code: api.CodeNotFound}) {
+				op.note("there is no key %s yet: the rule holds for the key that gets this name", q.Key)
+			}
+		}
+		confirm := func(context.Context, *fsm.Open) error {
+			if q.Approvals > 0 && q.IfChanged { // a node has opened it all the same
+				return op.judgeRule(set, q.Key, want)
+			}
+			return nil
+		}
 		send := sending(op.client.KeyRuleSet, q)
 		return intent{
 			kind: fsm.CeremonyKeyRule, terms: q.CeremonyTerms, send: send, check: check, unchanged: q.IfChanged,
+			confirm: confirm,
 		}, nil
 	})
 }
@@ -111,7 +125,7 @@ func (op *Operator) wantedRule(
 	}
 	trust.SortOperators(rule.Approvers)
 	trust.SortOperators(rule.Clients)
-	return rule, op.judgeRule(set, request.Key, rule)
+	return rule, nil
 }
 
 // clientApprover returns the client with the role approver that has a name, as the node tells it.

@@ -119,7 +119,7 @@ func (r retirer) compare(ctx context.Context, d api.DKEK) error {
 		}
 		r.op.say("wrote the backup %s", r.After)
 	} else {
-		r.op.say("%s is there already, and stays: it lacks keys that were made after it", r.After)
+		r.op.say("%s is there already, and stays: it lacks any keys that were made after it", r.After)
 	}
 	var has backupVersions
 	after, err := has.read(ctx, r.op, r.After)
