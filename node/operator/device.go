@@ -7,27 +7,28 @@ import (
 	"fmt"
 	"slices"
 	"strings"
+	"time"
 
 	"github.com/keycustodian/keycustodian/fsm"
 	"github.com/keycustodian/keycustodian/internal/describe"
+	"github.com/keycustodian/keycustodian/internal/hints"
 	"github.com/keycustodian/keycustodian/internal/trust"
 	"github.com/keycustodian/keycustodian/node/api"
 )
 
 // ReplaceDevice opens the ceremony that provisions the blank device of a member with the DKEK, and approves it.
-// With Replaces, the approval also covers the reshare that drops the share of that member.
+// With Replaces, the approval also covers the reshare that drops the share of that member. If the caller has
+// already filled the device for that, it signs nothing and returns the finished ceremony, for [Operator.Wait].
 func (op *Operator) ReplaceDevice(ctx context.Context, q api.ReplaceRequest) (api.Ceremony, error) {
-	return op.open(ctx, func(fsm.OperatorSet) (intent, error) {
-		target, err := op.member(q.Node)
-		if err != nil {
+	var target, replaced api.Endpoint
+	c, err := op.open(ctx, func(fsm.OperatorSet) (_ intent, err error) {
+		if target, err = op.member(q.Node); err != nil {
 			return intent{}, err
 		}
-		var replaced api.Endpoint
 		if q.Replaces != "" {
 			if replaced, err = op.member(q.Replaces); err != nil {
 				return intent{}, err
 			}
-			op.say("the device of %s still has the DKEK, which no reshare changes: wipe or destroy it", replaced.Name)
 		}
 		for _, text := range describe.FormerDevices(op.traced(ctx), op.client, target) {
 			op.say("%s", text)
@@ -48,6 +49,83 @@ func (op *Operator) ReplaceDevice(ctx context.Context, q api.ReplaceRequest) (ap
 		send := sending(op.client.DeviceReplace, q)
 		return intent{kind: fsm.CeremonyProvision, terms: q.CeremonyTerms, send: send, check: check, repeats: repeats}, nil
 	})
+	if replaced.ID == "" {
+		return c, err
+	}
+	if c.ID == "" && (errors.Is(err, &api.Error{Code: api.CodeWrongState}) ||
+		errors.Is(err, &api.Error{Code: api.CodeNotFound})) {
+		c, err = op.resumeReplacement(ctx, target, replaced, err)
+	}
+	if err == nil {
+		op.say("the device of %s still has the DKEK, which no reshare changes: wipe or destroy it", replaced.Name)
+	}
+	return c, err
+}
+
+// resumeReplacement returns the caller's finished provision, if the device still has the DKEK and the successor has
+// dropped the old share or may yet do so. If there is nothing to resume, it returns the node's refusal.
+func (op *Operator) resumeReplacement(
+	ctx context.Context, target, replaced api.Endpoint, refusal error,
+) (none api.Ceremony, _ error) {
+	c, successor, err := op.findReplacement(ctx, target, replaced)
+	if err != nil || c.ID == "" {
+		return none, cmp.Or(err, refusal)
+	}
+	op.awaitReports(ctx, c)
+	st, err := op.client.ClusterStatus(op.traced(ctx))
+	hasDKEK := slices.ContainsFunc(st.Devices, func(d api.Device) bool {
+		return d.Node == target.ID && !d.Silent && d.State == "ready" && d.KCV == st.DKEK.KCV
+	})
+	holds := slices.ContainsFunc(st.DKEK.Holders, func(h api.ShareHolder) bool { return h.Node == replaced.ID })
+	pending := !hasEnded(successor) && (successor.ID != "" || time.Now().Before(c.ExpiresAt))
+	switch {
+	case err != nil || !hasDKEK:
+		return none, cmp.Or(err, refusal)
+	case holds && !pending:
+		return none, hints.With("reshare among the others: nodectl dkek reshare --holder NODE ...", &api.Error{
+			Code:    api.CodeWrongState,
+			Message: fmt.Sprintf("the device of %s is filled, but %s still holds a share", target.Name, replaced.Name),
+		})
+	case !pending && successor.State != api.CeremonyDone: // another reshare has dropped it
+		return none, refusal
+	}
+	op.say("ceremony %s, which you opened before, has filled the device of %s", c.ID, target.Name)
+	return c, nil
+}
+
+// findReplacement returns the caller's newest finished provision of target in place of replaced, and its successor.
+// Each is zero if there is none.
+func (op *Operator) findReplacement(
+	ctx context.Context, target, replaced api.Endpoint,
+) (provision, successor api.Ceremony, _ error) {
+	set, err := op.pinnedOperators(ctx)
+	if err != nil {
+		return provision, successor, err
+	}
+	_, own, err := op.signer(ctx)
+	if err != nil {
+		return provision, successor, err
+	}
+	list, err := op.client.CeremonyList(op.traced(ctx), api.CeremonyListQuery{Limit: api.MaxPage})
+	for _, listed := range list.Ceremonies {
+		if listed.Kind != fsm.CeremonyProvision.String() || listed.State != api.CeremonyDone {
+			continue
+		}
+		c, err := op.client.CeremonyShow(op.traced(ctx), api.CeremonyQuery{ID: listed.ID})
+		if err != nil {
+			return provision, successor, err
+		}
+		o, err := fsm.ParseOpen(c.Open)
+		if err == nil && o.Successor != nil && o.Successor.Replaced.String() == replaced.ID &&
+			checkRecipients(o, target) == nil && requesterOf(*o, set) == own {
+			provision = c
+			break
+		}
+	}
+	if provision.Successor != "" {
+		successor, err = op.client.CeremonyShow(op.traced(ctx), api.CeremonyQuery{ID: provision.Successor})
+	}
+	return provision, successor, err
 }
 
 const defaultSample = 10 // see [api.DrillRequest]
