@@ -47,7 +47,9 @@ func (op *Operator) ReplaceDevice(ctx context.Context, q api.ReplaceRequest) (ap
 			return cmp.Or(err, checkEqual("DKEK", o.Source.KCV.String(), now.KCV))
 		}
 		send := sending(op.client.DeviceReplace, q)
-		return intent{kind: fsm.CeremonyProvision, terms: q.CeremonyTerms, send: send, check: check, repeats: repeats}, nil
+		return intent{
+			kind: fsm.CeremonyProvision, terms: q.CeremonyTerms, send: send, check: check, repeats: repeats,
+		}, nil
 	})
 	if replaced.ID == "" {
 		return c, err

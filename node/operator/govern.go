@@ -49,9 +49,9 @@ func (op *Operator) Govern(ctx context.Context, q api.GovernRequest) (api.Ceremo
 			}
 			return checkPolicy(policy, o.Proposal)
 		}
-		set.Number++ // to compare the rest
-		q.IfChanged = q.IfChanged && set.Digest() == next.Digest() && samePolicy(policy, present)
-		set.Number--
+		renumbered := set
+		renumbered.Number = next.Number
+		q.IfChanged = q.IfChanged && renumbered.Digest() == next.Digest() && samePolicy(policy, present)
 		if !q.IfChanged {
 			op.announceProposal(ctx, set, next, q.Remove, policy)
 		}

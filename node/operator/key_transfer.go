@@ -36,7 +36,9 @@ func (op *Operator) ExportKey(ctx context.Context, q api.KeyExportRequest) (api.
 			return cmp.Or(err, checkEqual("version", o.Export.N, uint64(key.Newest)))
 		}
 		send := sending(op.client.KeyExport, q)
-		return intent{kind: fsm.CeremonyKeyExport, terms: q.CeremonyTerms, send: send, check: check, repeats: repeats}, nil
+		return intent{
+			kind: fsm.CeremonyKeyExport, terms: q.CeremonyTerms, send: send, check: check, repeats: repeats,
+		}, nil
 	})
 }
 

@@ -77,7 +77,9 @@ func (op *Operator) reshare(ctx context.Context, q api.ReshareRequest) (api.Cere
 		check := func(o *fsm.Open) error { return op.checkSharing(o, want) }
 		repeats := op.sameThreshold(ctx, q.Threshold)
 		send := sending(op.client.DKEKReshare, q)
-		return intent{kind: fsm.CeremonyReshare, terms: q.CeremonyTerms, send: send, check: check, repeats: repeats}, nil
+		return intent{
+			kind: fsm.CeremonyReshare, terms: q.CeremonyTerms, send: send, check: check, repeats: repeats,
+		}, nil
 	})
 }
 

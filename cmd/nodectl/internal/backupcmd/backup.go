@@ -67,7 +67,8 @@ node writes backups by itself if it has the setting backup-dir (nodectl run).`,
 
 func backupInspect(a *cli.App) *cobra.Command {
 	return &cobra.Command{
-		Use: "inspect FILE", Short: "verify a backup file offline, and say what is in it and what it takes to restore it",
+		Use:   "inspect FILE",
+		Short: "verify a backup file offline, and say what is in it and what it takes to restore it",
 		Long: `Reads a whole backup file and verifies it: the member that the file names signed
 every byte, and signatures lead from the first operators to the present ones.
 Somebody who forges a whole file can forge those signatures too. With a cluster
@@ -151,7 +152,8 @@ type memberShown struct {
 
 func showBackup(a *cli.App, b *fsm.BackupSummary, checks backupfile.Checks) error {
 	shown := describeBackup(b)
-	shown.Verified, shown.Checked, shown.Unchecked = !checks.Older && !checks.UnknownSigner, checks.Checked, checks.Unchecked
+	shown.Verified = !checks.Older && !checks.UnknownSigner
+	shown.Checked, shown.Unchecked = checks.Checked, checks.Unchecked
 	verified := "yes"
 	if checks.Err() != nil {
 		verified = "no"
@@ -166,7 +168,8 @@ func showBackup(a *cli.App, b *fsm.BackupSummary, checks backupfile.Checks) erro
 		for _, m := range shown.Members {
 			cli.Row(w, "member", m.Name+" "+m.ID+" "+m.Address+" "+m.Fingerprint)
 		}
-		cli.Row(w, "operators", fmt.Sprintf("set %d: %d of %d must approve", shown.GovernSet, shown.Approvals, len(shown.Operators)))
+		cli.Row(w, "operators",
+			fmt.Sprintf("set %d: %d of %d must approve", shown.GovernSet, shown.Approvals, len(shown.Operators)))
 		for _, o := range shown.Operators {
 			cli.Row(w, "  operator", o)
 		}
@@ -201,9 +204,14 @@ func showBackup(a *cli.App, b *fsm.BackupSummary, checks backupfile.Checks) erro
 func describeBackup(b *fsm.BackupSummary) backupShown {
 	view := b.State
 	cluster, _ := view.Cluster() // VerifyBackup accepts no backup without a cluster
-	shown := backupShown{Cluster: b.Cluster.String(), Name: cluster.Name, Incarnation: b.Incarnation, Index: b.Index, Time: time.UnixMilli(b.Time).UTC(),
-		Members: []memberShown{}, GovernSet: cluster.Operators.Number, Approvals: cluster.Operators.Approvals, Operators: []string{},
-		Keys: view.Count(fsm.TableKeys), Versions: map[string]int{}, Holders: []string{}, Digest: view.Digest().String(), Hash: b.Hash.String()}
+	shown := backupShown{
+		Cluster: b.Cluster.String(), Name: cluster.Name, Incarnation: b.Incarnation, Index: b.Index,
+		Time:    time.UnixMilli(b.Time).UTC(),
+		Members: []memberShown{}, GovernSet: cluster.Operators.Number, Approvals: cluster.Operators.Approvals,
+		Operators: []string{},
+		Keys:      view.Count(fsm.TableKeys), Versions: map[string]int{}, Holders: []string{},
+		Digest: view.Digest().String(), Hash: b.Hash.String(),
+	}
 	for m := range view.Members() {
 		shown.Members = append(shown.Members, memberShown{m.Name, m.ID.String(), m.Addr, m.Fingerprint.String()})
 		if m.ID == b.Node {
@@ -216,7 +224,8 @@ func describeBackup(b *fsm.BackupSummary) backupShown {
 	for state, count := range b.Versions {
 		shown.Versions[state.String()] += count
 	}
-	approve := fmt.Sprintf("%d of %d operators' signatures", cluster.Operators.Approvals, len(cluster.Operators.Operators))
+	approve := fmt.Sprintf("%d of %d operators' signatures", cluster.Operators.Approvals,
+		len(cluster.Operators.Operators))
 	proven, ok := view.Proven()
 	if !ok {
 		shown.Restore = "it holds no wrapped keys, as there is no DKEK yet; " + approve
@@ -230,7 +239,8 @@ func describeBackup(b *fsm.BackupSummary) backupShown {
 		}
 		shown.Holders = append(shown.Holders, name)
 	}
-	shown.Restore = fmt.Sprintf("%d of these holders with their data folders, shares of epoch %d and seal secrets: %s; and %s",
+	shown.Restore = fmt.Sprintf("%d of these holders with their data folders, shares of epoch %d and seal secrets: "+
+		"%s; and %s",
 		shown.Threshold, shown.Epoch, strings.Join(shown.Holders, ", "), approve)
 	if counts := view.RekeyCounts(); counts.NotRewrapped+counts.FormerBlobs > 0 && proven.Plan.Former != nil {
 		shown.FormerKCV, shown.NeedsFormer = proven.Plan.Former.KCV.String(), view.RewrapDue()

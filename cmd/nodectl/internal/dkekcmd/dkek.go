@@ -19,7 +19,8 @@ import (
 // Command returns nodectl dkek.
 func Command(a *cli.App) *cobra.Command {
 	return cli.Noun("dkek", "the DKEK (device key encryption key), which wraps every backup, and its shares",
-		dkekCreate(a), dkekImport(a), dkekStatus(a), dkekReshare(a), dkekRekey(a), dkekDrill(a), dkekExport(a), dkekEscrow(a), dkekCheck(a))
+		dkekCreate(a), dkekImport(a), dkekStatus(a), dkekReshare(a), dkekRekey(a), dkekDrill(a), dkekExport(a),
+		dkekEscrow(a), dkekCheck(a))
 }
 
 func dkekCreate(a *cli.App) *cobra.Command {
@@ -52,7 +53,8 @@ func dkekReshare(a *cli.App) *cobra.Command {
 	var retire retireFlags
 	f := ceremonycmd.CeremonyFlags{WaitsByDefault: true}
 	c := &cobra.Command{
-		Use: "reshare [--at NODE=COUNT... | FILE.pbe... | --escrow FILE]", Short: "deal new shares of the same DKEK, to all members or those named",
+		Use:   "reshare [--at NODE=COUNT... | FILE.pbe... | --escrow FILE]",
+		Short: "deal new shares of the same DKEK, to all members or those named",
 		Long: `Opens the ceremony that deals new shares of the same DKEK. Run it after a member
 came or went, when somebody may have read a share, and on schedule. Old shares are
 erased once the new ones are proven. The DKEK stays the same, so a reshare does not
@@ -100,13 +102,15 @@ Afterwards the DKEK counts as imported.`,
 			}
 			switch {
 			case len(people.files) > 0 && (len(where)+len(files)+len(names)+request.Threshold > 0 || passwords.given()):
-				return cli.Usage("give --escrow alone: open the reshare with --at first, and type in .pbe files in another run")
+				return cli.Usage("give --escrow alone: open the reshare with --at first, " +
+					"and type in .pbe files in another run")
 			case len(people.files) > 0:
 				return typeEscrow(a, c, fsm.CeremonyReshare, people)
 			case people.given():
 				return cli.Usage("--identity and --with belong to --escrow FILE")
 			case len(files) > 0 && (len(where) > 0 || len(names) > 0 || request.Threshold != 0):
-				return cli.Usage("open the reshare with --at first; type in the share files on the nodes when it is approved")
+				return cli.Usage("open the reshare with --at first; " +
+					"type in the share files on the nodes when it is approved")
 			case len(files) > 0:
 				return typeShares(a, c, fsm.CeremonyReshare, files, passwords)
 			case passwords.given():
@@ -127,7 +131,8 @@ Afterwards the DKEK counts as imported.`,
 	}
 	c.Flags().StringArrayVar(&names, "holder", nil, "`NODE` that gets a share; again for more; without it all members")
 	c.Flags().StringArrayVar(&where, "at", nil,
-		"where too few shares are left, `NODE=COUNT`: a node at which share files are typed in, and how many (1); again for more")
+		"where too few shares are left, `NODE=COUNT`: a node at which share files are typed in, and how many (1); "+
+			"again for more")
 	passwords.add(c)
 	c.Flags().IntVar(&request.Threshold, "threshold", 0, "how `MANY` holders it takes; 0 is the majority")
 	people.add(c)
@@ -153,7 +158,8 @@ that a restore would work.`,
 	}
 	c.Flags().StringVar(&request.Node, "node", "", "`NODE` whose scratch device is used; else the one that answers")
 	c.Flags().IntVar(&request.Sample, "sample", 10, "how `MANY` wrapped keys are proven")
-	c.Flags().BoolVar(&request.InForce, "in-force", false, "drill the shares in force, even if newer ones wait for their proof")
+	c.Flags().BoolVar(&request.InForce, "in-force", false,
+		"drill the shares in force, even if newer ones wait for their proof")
 	f.Add(c)
 	return c
 }

@@ -94,7 +94,8 @@ func parseIdentities(text string) (found []*age.X25519Identity, err error) {
 			}
 			found = append(found, identity)
 		case strings.HasPrefix(line, "AGE-PLUGIN-"), strings.HasPrefix(line, "AGE-SECRET-KEY-PQ-1"):
-			other = fmt.Errorf("line %d: this is an age key of another kind: the key of an escrow begins with AGE-SECRET-KEY-1", number)
+			other = fmt.Errorf("line %d: this is an age key of another kind: "+
+				"the key of an escrow begins with AGE-SECRET-KEY-1", number)
 		case strings.HasPrefix(line, "-----BEGIN"):
 			other = fmt.Errorf("line %d: this is a PEM file, not an age key (AGE-SECRET-KEY-1...)", number)
 		}
@@ -115,7 +116,8 @@ func showEscrow(a *cli.App, info operator.EscrowInfo) error {
 		cli.Row(w, "person", shown.Person+" "+shown.Recipient)
 		cli.Row(w, "cluster", shown.Cluster+" "+shown.ClusterName)
 		cli.Row(w, "KCV", shown.KCV)
-		cli.Row(w, "it takes", fmt.Sprintf("%d of %d: %s", shown.Threshold, len(shown.People), strings.Join(shown.People, ", ")))
+		cli.Row(w, "it takes",
+			fmt.Sprintf("%d of %d: %s", shown.Threshold, len(shown.People), strings.Join(shown.People, ", ")))
 		cli.Row(w, "made", fmt.Sprintf("%s in ceremony %s, from the shares of epoch %d", words.Time(shown.Made),
 			shown.Ceremony, shown.Epoch))
 		cli.Row(w, "sharing", shown.Sharing)
@@ -127,9 +129,12 @@ func showEscrow(a *cli.App, info operator.EscrowInfo) error {
 type keeperFlags struct{ files, identities, with []string }
 
 func (f *keeperFlags) add(c *cobra.Command) {
-	c.Flags().StringArrayVar(&f.files, "escrow", nil, "escrow `FILE` of a person who gives a share at this node; again for more")
-	c.Flags().StringArrayVar(&f.identities, "identity", nil, "`KEYFILE` with the age key for each --escrow, in the same order")
-	c.Flags().StringSliceVar(&f.with, "with", nil, "`NAMES` of all the people who give a share, also at other nodes: exactly as many as the threshold")
+	c.Flags().StringArrayVar(&f.files, "escrow", nil,
+		"escrow `FILE` of a person who gives a share at this node; again for more")
+	c.Flags().StringArrayVar(&f.identities, "identity", nil,
+		"`KEYFILE` with the age key for each --escrow, in the same order")
+	c.Flags().StringSliceVar(&f.with, "with", nil,
+		"`NAMES` of all the people who give a share, also at other nodes: exactly as many as the threshold")
 }
 
 func (f *keeperFlags) given() bool { return len(f.files)+len(f.identities)+len(f.with) > 0 }

@@ -44,7 +44,8 @@ change that.`,
 		RunE: func(c *cobra.Command, folders []string) error {
 			if len(folders) == 1 {
 				if len(people) > 0 || request.Threshold != 0 {
-					return cli.Usage("open the escrow with --person first; write the files on the nodes when it is approved")
+					return cli.Usage("open the escrow with --person first; " +
+						"write the files on the nodes when it is approved")
 				}
 				return writeEscrow(a, c, folders[0])
 			}
@@ -55,8 +56,10 @@ change that.`,
 			return ceremonycmd.RunCeremony(a, c, f, (*operator.Operator).Escrow, request)
 		},
 	}
-	c.Flags().StringArrayVar(&people, "person", nil, "`NAME=RECIPIENT[@NODE]`: who gets a share, and the age recipient; again for more")
-	c.Flags().IntVar(&request.Threshold, "threshold", 0, "how `MANY` of the people can put the DKEK together, 2 at least")
+	c.Flags().StringArrayVar(&people, "person", nil,
+		"`NAME=RECIPIENT[@NODE]`: who gets a share, and the age recipient; again for more")
+	c.Flags().IntVar(&request.Threshold, "threshold", 0,
+		"how `MANY` of the people can put the DKEK together, 2 at least")
 	f.Add(c)
 	return c
 }

@@ -45,7 +45,8 @@ does not change that.`,
 		RunE: func(c *cobra.Command, files []string) error {
 			if len(files) == 1 {
 				if len(names) > 0 {
-					return cli.Usage("open the export with --holder first; write the file on the holder when it is approved")
+					return cli.Usage("open the export with --holder first; " +
+						"write the file on the holder when it is approved")
 				}
 				return writeShare(a, c, files[0], password)
 			}
@@ -54,7 +55,8 @@ does not change that.`,
 			return ceremonycmd.RunCeremony(a, c, f, (*operator.Operator).ExportDKEK, request)
 		},
 	}
-	c.Flags().StringArrayVar(&names, "holder", nil, "`NODE` that writes a file; again for more, exactly as many as the threshold")
+	c.Flags().StringArrayVar(&names, "holder", nil,
+		"`NODE` that writes a file; again for more, exactly as many as the threshold")
 	c.Flags().StringVar(&password, "password-source", "prompt", "the file's password, "+cli.SourceHelp)
 	f.Add(c)
 	return c
@@ -95,7 +97,8 @@ func shareKey(ctx context.Context, a *cli.App, name, source string) (*secret.Byt
 		password.With(func(p []byte) { blank = secret.IsBlank(p) })
 	}
 	if blank {
-		return nil, cli.Hint("give one that nobody can guess: it alone protects the file", errors.New("the password is empty"))
+		return nil, cli.Hint("give one that nobody can guess: it alone protects the file",
+			errors.New("the password is empty"))
 	}
 	line := a.ProgressLine()
 	defer line.End()

@@ -59,7 +59,8 @@ share.`,
 		RunE: func(c *cobra.Command, files []string) error {
 			switch {
 			case len(people.files) > 0 && (len(where)+len(files) > 0 || passwords.given()):
-				return cli.Usage("give --escrow alone: open the import with --at first, and type in .pbe files in another run")
+				return cli.Usage("give --escrow alone: open the import with --at first, " +
+					"and type in .pbe files in another run")
 			case len(people.files) > 0:
 				return typeEscrow(a, c, fsm.CeremonyCreate, people)
 			case people.given():
@@ -67,7 +68,8 @@ share.`,
 			case len(where) == 0 && len(files) == 0:
 				return cli.Usage("give --at NODE=COUNT to open the import, or the share files to type them in")
 			case len(where) > 0 && len(files) > 0:
-				return cli.Usage("open the import with --at first; type in the share files on the nodes when it is approved")
+				return cli.Usage("open the import with --at first; " +
+					"type in the share files on the nodes when it is approved")
 			case len(files) > 0:
 				return typeShares(a, c, fsm.CeremonyCreate, files, passwords)
 			case len(passwords.parts) > 0:
@@ -82,14 +84,17 @@ share.`,
 				return err
 			}
 			if request.KCV == "" {
-				a.Say("note: without --kcv nothing shows that a share file is missing or belongs to another DKEK: compare the KCV at the end")
+				a.Say("note: without --kcv nothing shows that a share file is missing or belongs to another DKEK: " +
+					"compare the KCV at the end")
 			}
 			return ceremonycmd.RunCeremony(a, c, f, (*operator.Operator).ImportDKEK, request)
 		},
 	}
-	c.Flags().StringArrayVar(&where, "at", nil, "`NODE=COUNT`: a node at which share files are typed in, and how many (1); again for more")
+	c.Flags().StringArrayVar(&where, "at", nil,
+		"`NODE=COUNT`: a node at which share files are typed in, and how many (1); again for more")
 	c.Flags().StringVar(&request.KCV, "kcv", "",
-		"the check value that the DKEK must have, 16 `HEX` digits, as nodectl device info --pin-source shows it of a card")
+		"the check value that the DKEK must have, 16 `HEX` digits, "+
+			"as nodectl device info --pin-source shows it of a card")
 	c.Flags().IntVar(&request.Threshold, "threshold", 0, "how `MANY` holders it takes; 0 is the majority")
 	passwords.add(c)
 	people.add(c)

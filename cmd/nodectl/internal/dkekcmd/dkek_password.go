@@ -19,9 +19,11 @@ type passwordFlags struct {
 }
 
 func (f *passwordFlags) add(c *cobra.Command) {
-	c.Flags().StringArrayVar(&f.sources, "password-source", nil, "the files' passwords, in their order, or one for all, "+cli.SourceHelp+" (the default)")
+	c.Flags().StringArrayVar(&f.sources, "password-source", nil,
+		"the files' passwords, in their order, or one for all, "+cli.SourceHelp+" (the default)")
 	c.Flags().IntSliceVar(&f.parts, "password-parts", nil,
-		"how `MANY` custodians give the part of the password that sc-hsm-tool showed them, for all files or for each; 1 is a whole password")
+		"how `MANY` custodians give the part of the password that sc-hsm-tool showed them, "+
+			"for all files or for each; 1 is a whole password")
 }
 
 func (f *passwordFlags) given() bool { return len(f.sources)+len(f.parts) > 0 }
@@ -29,7 +31,8 @@ func (f *passwordFlags) given() bool { return len(f.sources)+len(f.parts) > 0 }
 // perFile returns, for each of count files, the source of its password, or those of its parts.
 func (f *passwordFlags) perFile(count int) ([][]string, error) {
 	if len(f.parts) > 1 && len(f.parts) != count {
-		return nil, cli.Usage("%d numbers of custodians for %s: give one, or one for each", len(f.parts), words.Count(count, "file"))
+		return nil, cli.Usage("%d numbers of custodians for %s: give one, or one for each", len(f.parts),
+			words.Count(count, "file"))
 	}
 	sources, total := make([][]string, count), 0
 	for i := range sources {
@@ -50,7 +53,8 @@ func (f *passwordFlags) perFile(count int) ([][]string, error) {
 		}
 	}
 	if len(f.sources) > 1 && len(f.sources) != total {
-		return nil, cli.Usage("%d sources for %d passwords and parts of passwords: give one, or one for each", len(f.sources), total)
+		return nil, cli.Usage("%d sources for %d passwords and parts of passwords: give one, or one for each",
+			len(f.sources), total)
 	}
 	return sources, nil
 }
@@ -78,13 +82,15 @@ func askParts(ctx context.Context, files []string, sources [][]string) ([]passwo
 			continue
 		}
 		for n, source := range sources[i] {
-			if err := askPart(ctx, &all[i], source, fmt.Sprintf("%s, custodian %d of %d", name, n+1, custodians)); err != nil {
+			whose := fmt.Sprintf("%s, custodian %d of %d", name, n+1, custodians)
+			if err := askPart(ctx, &all[i], source, whose); err != nil {
 				return all, err
 			}
 		}
 		for j := range i {
 			if all[i].SamePassword(&all[j]) {
-				return all, cli.Hint("give each file the parts that sc-hsm-tool showed for it", fmt.Errorf("the parts for %s are those for %s", name, files[j]))
+				return all, cli.Hint("give each file the parts that sc-hsm-tool showed for it",
+					fmt.Errorf("the parts for %s are those for %s", name, files[j]))
 			}
 		}
 	}

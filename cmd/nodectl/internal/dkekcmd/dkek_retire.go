@@ -19,10 +19,13 @@ type retireFlags struct {
 }
 
 func (f *retireFlags) add(a *cli.App, c *cobra.Command) {
-	c.Flags().BoolVar(&f.wanted, "retire", false, "also erase the shares of the former DKEK, as the last step of a rekey")
+	c.Flags().BoolVar(&f.wanted, "retire", false,
+		"also erase the shares of the former DKEK, as the last step of a rekey")
 	c.Flags().StringVar(&f.before, "before", "", "with --retire, the backup `FILE` from before the rekey")
-	c.Flags().StringVar(&f.after, "backup", "", "with --retire, a backup `FILE` from after the rekey; it is written if it is not there")
-	c.Flags().BoolVar(&f.noCompare, "no-compare", false, "with --retire, compare no backups: the one from before is lost, or an older one was restored")
+	c.Flags().StringVar(&f.after, "backup", "",
+		"with --retire, a backup `FILE` from after the rekey; it is written if it is not there")
+	c.Flags().BoolVar(&f.noCompare, "no-compare", false,
+		"with --retire, compare no backups: the one from before is lost, or an older one was restored")
 	c.Flags().BoolVar(&a.Yes, "yes", false, "with --retire, do not ask")
 }
 
@@ -33,7 +36,8 @@ func (f *retireFlags) validate(fromFiles bool) error {
 	case f.wanted && fromFiles:
 		return cli.Usage("--retire takes no share files: reshare from them first")
 	case f.wanted && (f.after == "" || (f.before == "") != f.noCompare):
-		return cli.Usage("--retire wants --backup FILE for a new backup, and either --before FILE with the backup from before the rekey, or --no-compare")
+		return cli.Usage("--retire wants --backup FILE for a new backup, " +
+			"and either --before FILE with the backup from before the rekey, or --no-compare")
 	}
 	return nil
 }

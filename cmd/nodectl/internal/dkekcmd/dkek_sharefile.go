@@ -20,13 +20,17 @@ func readShareFiles(ctx context.Context, files []string) ([][]byte, error) {
 	for _, name := range files {
 		content, err := cli.ReadFile(ctx, name, keyblob.ShareFile, hint)
 		if err != nil {
-			return nil, cli.SecretFileError("FILE", err, secret.ShownKeyPath) // it may be the password, or the share itself
+			// The name may be the password, or the share itself.
+			return nil, cli.SecretFileError("FILE", err, secret.ShownKeyPath)
 		}
 		if len(content) != keyblob.ShareFile || !bytes.HasPrefix(content, []byte("Salted__")) {
-			return nil, cli.Hint(hint, fmt.Errorf("%s is no share file: such a file has %d bytes and begins with Salted__", name, keyblob.ShareFile))
+			return nil, cli.Hint(hint,
+				fmt.Errorf("%s is no share file: such a file has %d bytes and begins with Salted__", name,
+					keyblob.ShareFile))
 		}
 		if i := slices.IndexFunc(contents, func(other []byte) bool { return bytes.Equal(other, content) }); i >= 0 {
-			return nil, cli.Hint("give each share file once: the same share twice cancels itself out", fmt.Errorf("%s is the same file as %s", name, files[i]))
+			return nil, cli.Hint("give each share file once: the same share twice cancels itself out",
+				fmt.Errorf("%s is the same file as %s", name, files[i]))
 		}
 		contents = append(contents, content)
 	}
@@ -35,7 +39,9 @@ func readShareFiles(ctx context.Context, files []string) ([][]byte, error) {
 
 // openShares asks for the password of each file, or for its parts, and decrypts the files. The
 // caller wipes the shares, after an error too.
-func openShares(ctx context.Context, a *cli.App, files []string, contents [][]byte, sources [][]string) ([]*secret.Bytes, error) {
+func openShares(
+	ctx context.Context, a *cli.App, files []string, contents [][]byte, sources [][]string,
+) ([]*secret.Bytes, error) {
 	parts, err := askParts(ctx, files, sources)
 	defer func() {
 		for i := range parts {
@@ -52,7 +58,8 @@ func openShares(ctx context.Context, a *cli.App, files []string, contents [][]by
 			share, err = openShareFile(ctx, a, name, contents[i], parts[i].Passwords()...)
 			if errors.Is(err, keyblob.ErrWrongPassword) {
 				err = cli.Hint("compare every share value with what sc-hsm-tool showed; "+
-					"if all are right, it takes more custodians (its --pwd-shares-threshold), or the file was changed. The node was given nothing",
+					"if all are right, it takes more custodians (its --pwd-shares-threshold), "+
+					"or the file was changed. The node was given nothing",
 					fmt.Errorf("the parts of %d custodians do not open %s", custodians, name))
 			}
 		} else {
@@ -72,21 +79,26 @@ func openShares(ctx context.Context, a *cli.App, files []string, contents [][]by
 	return shares, nil
 }
 
-func openWithPassword(ctx context.Context, a *cli.App, name string, content []byte, source string) (*secret.Bytes, error) {
+func openWithPassword(
+	ctx context.Context, a *cli.App, name string, content []byte, source string,
+) (*secret.Bytes, error) {
 	password, err := askPassword(ctx, a, source, "password of "+name)
 	if err != nil {
 		return nil, err
 	}
 	share, err := openShareFile(ctx, a, name, content, append([]*secret.Bytes{password}, secret.Others(password)...)...)
 	if errors.Is(err, keyblob.ErrWrongPassword) {
-		return nil, cli.Hint("try again; the node was given nothing. If custodians have parts of the password, say how many with --password-parts",
+		return nil, cli.Hint("try again; the node was given nothing. If custodians have parts of the password, "+
+			"say how many with --password-parts",
 			fmt.Errorf("wrong password of %s, or the file was changed", name))
 	}
 	return share, err
 }
 
 // openShareFile decrypts a share file with the first password that fits, and wipes them all.
-func openShareFile(ctx context.Context, a *cli.App, name string, content []byte, passwords ...*secret.Bytes) (share *secret.Bytes, err error) {
+func openShareFile(
+	ctx context.Context, a *cli.App, name string, content []byte, passwords ...*secret.Bytes,
+) (share *secret.Bytes, err error) {
 	defer func() {
 		for _, password := range passwords {
 			password.Wipe()
