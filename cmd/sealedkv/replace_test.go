@@ -1,6 +1,7 @@
 package main
 
 import (
+	"errors"
 	"os"
 	"syscall"
 	"testing"
@@ -53,7 +54,9 @@ func TestADeadCustodianIsReplacedFromGo(t *testing.T) {
 	defer socket.Close()
 	var own nodeapi.Status
 	eventually(t, "start the new custodian", func() (err error) {
-		own, err = socket.ClusterStatus(ctx)
+		if own, err = socket.ClusterStatus(ctx); err == nil && own.Node.Fingerprint == "" {
+			return errors.New("it has no key yet")
+		}
 		return err
 	})
 	token, _, err := op.CreateJoinToken(ctx, nodeapi.TokenCreateRequest{Name: dead.name}, "")
