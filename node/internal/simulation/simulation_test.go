@@ -110,8 +110,8 @@ func (s script) run(t *testing.T) (o outcome) {
 		panic("the run of the last seed does not end")
 	}).Stop()
 	defer seedRuntime(s.seed)()
+	seedGenerators(t, s.seed) // not in the bubble, whose cleanup runs while its last goroutines may still draw
 	synctest.Test(t, func(t *testing.T) {
-		seedGenerators(t, s.seed)
 		w := newWorld(t, s.setup)
 		defer func() {
 			w.end()
