@@ -38,6 +38,10 @@ func (w *world) rewrapRequest() api.RekeyRequest {
 	return request
 }
 
+// hasOneCard reports whether no refill is possible without an outage. rekey.md: "If there is none, as in a cluster of
+// one node, accept the outage in each run".
+func (w *world) hasOneCard() bool { return w.cards && len(w.members) == 1 }
+
 // freeCards deletes what cards have kept aside since a restore. foreign-keys.md: "the device cannot be wiped or
 // filled until an operator decides".
 func (w *world) freeCards() {
@@ -65,6 +69,7 @@ func (w *world) pullDevices() {
 	outage := w.outage
 	w.fault("the devices of %v are pulled", pulled)
 	w.outage = outage // smartcard-hsm.md: "It keeps its vote and its share"
+	w.lackedScratch = !w.cards
 	for _, m := range pulled {
 		m.pulled = true
 		m.Device.Plan(hsmtest.Plan{Times: -1, Op: hsmtest.OpClose, Flavour: hsmtest.Slow}) // it can still be closed

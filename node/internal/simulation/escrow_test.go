@@ -52,9 +52,11 @@ func openApproved[Q any](
 	op := w.proceduresOf(w.somewhere(by[0]))
 	defer op.Client().Close()
 	w.settled = false
+	view, asked := w.newestView(), w.now()
 	opened, err := open(op, w.ctx(), request)
 	if refusal, ok := errors.AsType[*api.Error](err); ok && slices.Contains(expected, refusal.Code) {
 		w.say("  refused: %s", refusal.Code)
+		w.requireDue(refusal, view, asked)
 		need(false)
 	}
 	rights.require(err == nil, "%s, %T: %v", by[0].Name, request, err)

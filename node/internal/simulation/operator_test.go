@@ -170,7 +170,7 @@ func (w *world) requireNoFalseAlarm(c caller, err error) {
 	rights.require(w.outage && oldState.MatchString(err.Error()), "package operator stops %v: %v", c, err)
 }
 
-var oldState = regexp.MustCompile("under operator set|state is old|is not in the backup|older|no longer a member")
+var oldState = regexp.MustCompile("under operator set|is not in the backup|older list of members|no longer a member")
 
 // reviewAndApprove approves through package operator. Unless that is done, it reports whether it may be.
 func (w *world) reviewAndApprove(c caller, request [16]byte, id string) (done, mayBeDone bool) {
@@ -213,7 +213,7 @@ func (w *world) open(c caller, route string, request any, opened *api.Ceremony, 
 		*opened = api.Ceremony{}
 	}
 	for row := range w.newestView().OpenCeremonies() {
-		if o, _ := fsm.ParseOpen(row.Open); o.Reason == reason && row.ID.String() != opened.ID {
+		if o, _ := fsm.ParseOpen(row.Open); strings.HasSuffix(o.Reason, reason) && row.ID.String() != opened.ID {
 			resumable.require(w.outage, "%v has left a %v behind: %v", c, o.Kind, err)
 		}
 	}
@@ -229,7 +229,7 @@ func (w *world) open(c caller, route string, request any, opened *api.Ceremony, 
 func openWith(ctx context.Context, op *operator.Operator, request any, reason string) (api.Ceremony, error) {
 	switch q := request.(type) {
 	case api.ReplaceRequest:
-		q.Reason = reason
+		q.Reason += reason
 		return op.ReplaceDevice(ctx, q)
 	case api.ReshareRequest:
 		q.Reason = reason

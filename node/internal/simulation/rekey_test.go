@@ -59,6 +59,14 @@ func (w *world) rekeyStep() {
 	}
 }
 
+// awaitsProof reports whether a new DKEK is dealt, and not in force yet.
+func awaitsProof(view *fsm.View) bool {
+	proven, ok := view.Proven()
+	return ok && slices.ContainsFunc(slices.Collect(view.Sharings()), func(s *fsm.SharingRow) bool {
+		return s.Plan.Fresh() && s.Plan.Epoch > proven.Plan.Epoch
+	})
+}
+
 // checkNothingFormer checks that a new backup has no key under another DKEK than the one in force.
 func (w *world) checkNothingFormer() {
 	view := w.fetchBackup(w.operator()).state()
@@ -96,7 +104,9 @@ func (w *world) goOnWithRekey(r api.Rekey) {
 		if r.Step == api.RekeyRefill {
 			w.freeCards()
 		}
-		state, err := w.stepProcedure(operator.Rekey{Hosts: w.rewrapRequest().RekeyHosts, WithoutEscrow: true})
+		state, err := w.stepProcedure(operator.Rekey{
+			Hosts: w.rewrapRequest().RekeyHosts, WithoutEscrow: true, AcceptOutage: w.hasOneCard(),
+		})
 		missing := fmt.Sprintf("%s: %s %v", r.Step, state.Waiting, err)
 		for _, c := range state.Ceremonies {
 			if err == nil {
@@ -117,7 +127,11 @@ func (w *world) refillAfterRestore(m *member) {
 				return ""
 			}
 			w.freeCards()
-			return w.carryOut(api.DeviceReplace, api.ReplaceRequest{Node: m.Name})
+			request := api.ReplaceRequest{Node: m.Name}
+			if w.hasOneCard() {
+				request.Reason = api.OutageAccepted
+			}
+			return w.carryOut(api.DeviceReplace, request)
 		})
 	}
 }

@@ -57,7 +57,7 @@ func (w *world) requireWarning(topic api.Topic, of string) {
 
 var otherCeremony = regexp.MustCompile(`nodectl ceremony deny (\w+)`)
 
-// requireDue checks that the model has the cause which the refusal of a reshare, a drill or a step of a rekey names.
+// requireDue checks that the model has the cause which the refusal of a ceremony about the DKEK names.
 // view is the newest state from before the request.
 func (w *world) requireDue(refusal *api.Error, view *fsm.View, asked time.Time) {
 	if id := otherCeremony.FindStringSubmatch(refusal.Message); id != nil {
@@ -80,6 +80,8 @@ func (w *world) requireDue(refusal *api.Error, view *fsm.View, asked time.Time) 
 		// repair-shares.md: "fewer holders than the threshold have their share. Devices keep working, but no blank one
 		// can be filled."
 		{"reached that can give a share|too few holders|cannot be put together any more", w.outage || spare < 0},
+		// rekey.md, if "too few former shares are left before step 2 has ended": "the keys live only in the devices".
+		{"the keys cannot be rewrapped", w.outage || view.RewrapDue() && spare < 0},
 		// The obstacles in rekey.md: "a holder does not answer with a readable share", "a member runs a build that
 		// reads no command version 10", "only one working card or token could serve a key", "a card or token could not
 		// be erased: it [...] keeps objects aside", "the DKEK before this one is not retired".
@@ -88,6 +90,8 @@ func (w *world) requireDue(refusal *api.Error, view *fsm.View, asked time.Time) 
 		{"no other device could serve", w.cards && (w.outage || pulled || moving || len(w.members) == 1 || w.restored)},
 		{"aside", w.cards && w.restored},
 		{"is not retired yet|has yet to erase its share", moving},
+		// rekey.md: "Holders without a scratch device need a drill". One whose software device is pulled has none.
+		{"waits for its proof", w.lackedScratch && (moving || awaitsProof(view))},
 		// rekey.md: "No drill runs between steps 1 and 2."
 		{"not rewrapped yet", view.RewrapDue() || moving},
 		// rekey.md: "It warns of what will stop step 3, such as [...] a device that is gone."
@@ -105,13 +109,9 @@ func (w *world) requireDue(refusal *api.Error, view *fsm.View, asked time.Time) 
 	refusalsDue.require(refusal.Code == api.CodeTooMany && (full || w.outage), "%v", refusal)
 }
 
-// newestView returns the state of the running member that has applied the most.
-func (w *world) newestView() (newest *fsm.View) {
-	for _, m := range w.running() {
-		if view := m.View(); newest == nil || view.Index() > newest.Index() {
-			newest = view
-		}
-	}
+// newestView is newestState, but ends the step if no member runs.
+func (w *world) newestView() *fsm.View {
+	newest := w.newestState()
 	need(newest != nil)
 	return newest
 }

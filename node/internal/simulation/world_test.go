@@ -107,6 +107,7 @@ type world struct {
 	restored  bool      // a backup was restored
 
 	lastCard        *lastCard
+	lackedScratch   bool // a software device was pulled at some time
 	removesOperator bool // the step does nothing else
 
 	rand  *rand.Rand // of the step
