@@ -57,10 +57,11 @@ func (w *world) fill(m *member) {
 	m.blank = false
 }
 
-// denyLeftovers ends the ceremonies that wait for approvals, except those of uses.
+// denyLeftovers ends the ceremonies that wait for approvals, except those of uses, or for a damaged share.
 func (w *world) denyLeftovers() {
 	for _, other := range w.status(w.operator()).Ceremonies {
-		if other.State == api.CeremonyOpen && other.Kind != "key-use" { // a step that ended early has left it
+		left := other.State == api.CeremonyOpen && other.Kind != "key-use" // by a step that ended early
+		if left || w.waitsForDamagedShare(other) {
 			c := w.operator()
 			w.denied = append(w.denied, other.ID)
 			w.ask(c, api.CeremonyDeny, sign(c.person, fsm.DomainDeny, w.ceremony(other.ID)), nil, api.CodeWrongState, api.CodeExpired, api.CodeNotAllowed)

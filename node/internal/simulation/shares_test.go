@@ -5,6 +5,7 @@ import (
 	"fmt"
 	"maps"
 	"slices"
+	"strings"
 
 	"github.com/keycustodian/keycustodian/dkek"
 	"github.com/keycustodian/keycustodian/fsm"
@@ -66,6 +67,13 @@ func (w *world) damageShares() {
 
 func (w *world) withDamagedShares() []*member {
 	return those(w.members, func(m *member) bool { return len(m.damaged) > 0 })
+}
+
+// waitsForDamagedShare reports whether a ceremony says that it needs a share which was damaged after its opening. The
+// refusal of the next reshare then advises: "wait for its end, or end it".
+func (w *world) waitsForDamagedShare(c api.Ceremony) bool {
+	return c.State == api.CeremonyApproved && len(w.withDamagedShares()) > 0 &&
+		strings.Contains(fmt.Sprint(w.ceremony(c.ID).Waiting), "read share file")
 }
 
 // bringSharesBack follows repair-shares.md: "If you can get a share back, from an old disk [...]".
