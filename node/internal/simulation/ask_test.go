@@ -162,8 +162,7 @@ func (w *world) approve(id string, by []*person) {
 		if !slices.ContainsFunc(c.Approvals, func(a api.Approval) bool { return a.Name == p.Name }) {
 			refusal := w.ask(w.somewhere(p), api.CeremonyApprove, sign(p, fsm.DomainApproval, c), nil, api.CodeWrongState)
 			if refusal != nil && !slices.Contains(w.denied, id) {
-				why := w.ceremony(id).Detail // a reshare may have ended meanwhile
-				rights.require(strings.HasSuffix(why, "came into force: open it again"), "%s cannot approve: %v: %s", p.Name, refusal, why)
+				rights.require(w.voidedByReshare(refusal), "%s cannot approve: %v", p.Name, refusal)
 			}
 			need(refusal == nil)
 		}

@@ -6,6 +6,7 @@ import (
 	"fmt"
 	"path/filepath"
 	"slices"
+	"strings"
 
 	"filippo.io/age"
 
@@ -87,7 +88,7 @@ func (w *world) atSockets(members []*member, c api.Ceremony, do func(*member, *o
 // writeFiles carries out an escrow or an export that is approved.
 func (w *world) writeFiles(c api.Ceremony, write func(*member, *operator.Operator) error) {
 	c = w.atSockets(w.members, c, write)
-	need(c.Outcome != "void") // a reshare has ended meanwhile
+	need(!strings.HasSuffix(c.Detail, sharesReplaced))
 	allEnds.require(c.State == api.CeremonyDone, "the %s: %s: %s", c.Kind, c.Outcome, c.Detail)
 }
 

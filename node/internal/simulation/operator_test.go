@@ -164,7 +164,7 @@ func (w *world) interrupted(c, next caller, requests int64, run program) error {
 // has nothing to object to, unless a node that was away shows it an old state.
 func (w *world) requireNoFalseAlarm(c caller, err error) {
 	if err == nil || errors.As(err, new(*api.Error)) || errors.As(err, new(*client.UnreachableError)) ||
-		errors.As(err, new(*client.OutcomeUnknownError)) {
+		errors.As(err, new(*client.OutcomeUnknownError)) || w.voidedByReshare(err) {
 		return
 	}
 	rights.require(w.outage && oldState.MatchString(err.Error()), "package operator stops %v: %v", c, err)

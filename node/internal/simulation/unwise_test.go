@@ -3,6 +3,7 @@ package simulation_test
 import (
 	"regexp"
 	"slices"
+	"strings"
 	"time"
 
 	"github.com/keycustodian/keycustodian/fsm"
@@ -57,6 +58,18 @@ func (w *world) requireWarning(topic api.Topic, of string) {
 
 var otherCeremony = regexp.MustCompile(`nodectl ceremony deny (\w+)`)
 
+// sharesReplaced ends the detail of a ceremony that a reshare has made void.
+const sharesReplaced = "came into force: open it again"
+
+var voidCeremony = regexp.MustCompile(`ceremony (\w+) (?:is closed|ended): void`)
+
+// voidedByReshare reports whether an error is about this case of rekey.md: "a ceremony is void because a reshare has
+// replaced the shares that it takes".
+func (w *world) voidedByReshare(err error) bool {
+	id := voidCeremony.FindStringSubmatch(err.Error())
+	return id != nil && strings.HasSuffix(w.ceremony(id[1]).Detail, sharesReplaced)
+}
+
 // requireDue checks that the model has the cause which the refusal of a ceremony about the DKEK names.
 // view is the newest state from before the request.
 func (w *world) requireDue(refusal *api.Error, view *fsm.View, asked time.Time) {
@@ -64,6 +77,9 @@ func (w *world) requireDue(refusal *api.Error, view *fsm.View, asked time.Time) 
 		other := w.ceremony(id[1])
 		refusalsDue.require(other.EndedAt == nil || other.EndedAt.After(asked.Add(-time.Second)),
 			"that ceremony has ended: %v", refusal)
+		return
+	}
+	if w.voidedByReshare(refusal) {
 		return
 	}
 	spare, complete := w.spareShares(view, nil)
