@@ -59,6 +59,12 @@ func (w *world) rekeyStep() {
 	}
 }
 
+func hasExpiredReshare(view *fsm.View) bool {
+	return slices.ContainsFunc(slices.Collect(view.CeremoniesButUses()), func(c *fsm.Ceremony) bool {
+		return c.Kind == fsm.CeremonyReshare && c.Outcome == fsm.OutcomeExpired
+	})
+}
+
 // awaitsProof reports whether a new DKEK is dealt, and not in force yet.
 func awaitsProof(view *fsm.View) bool {
 	proven, ok := view.Proven()

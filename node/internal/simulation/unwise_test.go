@@ -108,6 +108,8 @@ func (w *world) requireDue(refusal *api.Error, view *fsm.View, asked time.Time) 
 		{"is not retired yet|has yet to erase its share", moving},
 		// rekey.md: "Holders without a scratch device need a drill". One whose software device is pulled has none.
 		{"waits for its proof", w.lackedScratch && (moving || awaitsProof(view))},
+		// rekey.md, if "step 1 expired after the holders had stored their new shares".
+		{"waits for its proof", awaitsProof(view) && w.newestState() != nil && hasExpiredReshare(w.newestState())},
 		// rekey.md: "No drill runs between steps 1 and 2."
 		{"not rewrapped yet", view.RewrapDue() || moving},
 		// rekey.md: "It warns of what will stop step 3, such as [...] a device that is gone."
