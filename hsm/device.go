@@ -270,6 +270,10 @@ type Attributes struct {
 	// device may have no other way to tell AES-192 from AES-256, since their blobs have the
 	// same length. Generate ignores Type, and an Object has it empty.
 	Type KeyType
+	// Expected tells Unwrap which public key the blob should have; nil if the host does not know. A
+	// device may have no other way to learn an RSA key's exponent. A driver returns it only after it
+	// has verified it. Generate ignores Expected, and an Object has it nil.
+	Expected crypto.PublicKey
 }
 
 // Limits of Attributes, in bytes.
