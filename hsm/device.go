@@ -61,8 +61,11 @@ type Token struct {
 	// SO-PIN.
 	SOPIN Source
 	// Weakness says why this device protects less than it could, in words for status ("one disk
-	// is the DKEK"). Empty: no known weakness.
+	// is the DKEK"). Empty: no known weakness. It is what was known when the device was opened: see
+	// [Token.CurrentWeakness].
 	Weakness string
+	// Inspect finds out the device's present weakness, which replaces Weakness. Nil: it never changes.
+	Inspect func(ctx context.Context) (weakness string, err error)
 	// Pulled has a value after the device was pulled while it was idle, so that the host can check it
 	// at once. Nil: the next use or check finds out.
 	Pulled <-chan struct{}
@@ -71,6 +74,22 @@ type Token struct {
 	// repeated. It returns [ErrOwnSeal], before any change, if the device cannot follow the
 	// host's secret. Nil: nothing here depends on that secret.
 	Reseal func(ctx context.Context, present, next *Secret) error
+}
+
+// WeaknessUnknown begins the weakness of a device that could not be checked. The reason follows.
+const WeaknessUnknown = "the protection of its keys is unknown: "
+
+// CurrentWeakness says why the device protects less than it could now. It is empty if no weakness was
+// found, and begins with [WeaknessUnknown] if the device could not be checked.
+func (t Token) CurrentWeakness(ctx context.Context) string {
+	if t.Inspect == nil {
+		return t.Weakness
+	}
+	weakness, err := t.Inspect(ctx)
+	if err != nil {
+		return WeaknessUnknown + "the device did not answer the check"
+	}
+	return weakness
 }
 
 // Slot is the number of a place for one key in a device, 1 to Info.Slots. The host allocates

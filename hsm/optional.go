@@ -22,7 +22,8 @@ type Peeker interface {
 type Trier interface {
 	// TryDKEK returns nil if the device can hold a DKEK. It makes temporary objects and changes
 	// nothing else. The error is [ErrWrapsNothing], with the reason as its detail, if the device
-	// cannot, and [ErrNotLoggedIn] if only its user can find out.
+	// cannot, and [ErrNotLoggedIn] if only its user can find out. Any other [ErrUnsupported] means that
+	// it can hold a DKEK, but cannot make and restore keys of all its types: the detail names them.
 	TryDKEK(ctx context.Context) error
 }
 
