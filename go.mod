@@ -6,6 +6,7 @@ require (
 	filippo.io/age v1.3.1
 	filippo.io/hpke v0.4.0
 	filippo.io/mldsa v1.0.0
+	github.com/ProtonMail/go-crypto v1.3.0
 	github.com/anishathalye/porcupine v1.3.1
 	github.com/cloudflare/circl v1.6.3
 	github.com/ebfe/scard v0.0.0-20241214075232-7af069cabc25

@@ -44,18 +44,9 @@ func loadIdentity(folder string) (*ecdsa.PrivateKey, error) {
 // reference returns the device's name in certificates: the serial and a number.
 func (c *Card) reference() string { return c.serial + "00001" }
 
-// vouch signs with the device's own key.
-func (c *Card) vouch(digest []byte) ([]byte, error) {
-	der, err := ecdsa.SignASN1(rand.Reader, c.identity, digest)
-	if err != nil {
-		return nil, err
-	}
-	return cvc.Plain(c.identity.Curve, der)
-}
-
-// loadCertificate reads the device's certificate, file 2F02, or makes it. The vendor
-// issues the certificate of a real card. This one is signed by the card itself, and the
-// name of its issuer says that it is emulated.
+// loadCertificate reads file 2F02, or makes it: the device's certificate, and then its issuer's.
+// The vendor issues the certificate of a real card, and the test issuer that of a new emulated
+// card. A stored card may have one that it signed itself.
 func (c *Card) loadCertificate(folder string) ([]byte, error) {
 	path := filepath.Join(folder, "certificate")
 	if folder != "" {
@@ -63,15 +54,18 @@ func (c *Card) loadCertificate(folder string) ([]byte, error) {
 			return content, err
 		}
 	}
-	template := cvc.Template{Authority: "UTEMULATED00001", Holder: c.reference(), Public: &c.identity.PublicKey}
-	content, err := template.Certificate(c.vouch)
+	template := cvc.Template{Authority: testIssuerName, Holder: c.reference(), Public: &c.identity.PublicKey}
+	content, err := testChain(template)
 	if err == nil && c.quirks.RequestFirst {
 		var request []byte
-		request, err = template.Request(c.vouch, template.Authority, c.vouch)
+		request, err = template.Request(signer(c.identity), template.Authority, signer(c.identity))
 		content = append(request, content...)
 	}
 	if err != nil || folder == "" {
 		return content, err
+	}
+	if err := secret.WriteFile(filepath.Join(folder, TestRootFile), TestRoot()); err != nil {
+		return nil, err
 	}
 	return content, secret.WriteFile(path, content)
 }
@@ -80,5 +74,6 @@ func (c *Card) loadCertificate(folder string) ([]byte, error) {
 // pair. The card keeps it as the key's public half.
 func (c *Card) request(object hsm.Object, authority, holder string) ([]byte, error) {
 	sign := func(digest []byte) ([]byte, error) { return c.selfSign(object, digest) }
-	return cvc.Template{Authority: authority, Holder: holder, Public: object.Public}.Request(sign, c.reference(), c.vouch)
+	template := cvc.Template{Authority: authority, Holder: holder, Public: object.Public}
+	return template.Request(sign, c.reference(), signer(c.identity))
 }

@@ -111,9 +111,13 @@ func TestRequest(t *testing.T) {
 	if !ecdsa.VerifyASN1(request.Public.(*ecdsa.PublicKey), unhex(digest("a message")), signature) {
 		t.Error("the signature does not verify under the request's key")
 	}
-	device, rest, err := cvc.ParseCertificate(b.want("9000", "00B12F0200000454020000 0197"))
-	if err != nil || len(rest) != 0 || device.Holder[:11] != b.Serial() {
-		t.Errorf("the device's certificate: %+v, %v", device, err)
+	root, err := cvc.ParseRoot(applet.TestRoot())
+	if err != nil || !root.ForTests() {
+		t.Fatalf("the test root: %+v, %v", root, err)
+	}
+	statement, err := root.Verify(answer, b.want("6282", "00B12F0200000454020000 0800"))
+	if err != nil || statement.Serial != b.Serial() {
+		t.Errorf("the card's statement: %+v, %v", statement, err)
 	}
 }
 

@@ -3,12 +3,13 @@
 // and the card's commands are encoded. It handles bytes only, and uses no card.
 //
 // Start with [ParseRequest] for the answer of a card that made a key pair, or with [Parse] for a
-// card's file. [Template] writes certificates and requests.
+// card's file. [Template] writes certificates and requests. [CheckStatement] checks that a card
+// signed its answer, and [Root.Verify] also that a vendor certified the card.
 //
 // Guaranteed: a public key that was read lies on a supported curve with exactly that
 // curve's parameters, or is an RSA key of 1024 to 4096 bits. [Certificate.Check] verifies
-// a signature over exactly the bytes that were read. Not guaranteed: who signed.
-// Certificate chains are not followed. Everything may be called concurrently.
+// a signature over exactly the bytes that were read. Only [Root.Verify] establishes who
+// signed. Validity dates and revocation are not checked. Everything may be called concurrently.
 //
 //	request, err := cvc.ParseRequest(answer)
 //	err = request.Check(request.Public) // checks that the new key signed the request
@@ -35,6 +36,10 @@ const (
 	tagAuthority   = 0x42
 	tagPublicKey   = 0x7F49
 	tagHolder      = 0x5F20
+	tagRights      = 0x7F4C // the holder's authorization template
+	tagRole        = 0x53   // in tagRights
+	tagEffective   = 0x5F25
+	tagExpires     = 0x5F24
 	tagSignature   = 0x5F37
 )
 
@@ -48,6 +53,12 @@ var (
 	ErrMalformed = errors.New("cvc: malformed")
 	// ErrUnsupported means that the key has another curve or size than this package reads.
 	ErrUnsupported = errors.New("cvc: not supported")
+	// ErrSignature means that a signature is wrong.
+	ErrSignature = errors.New("cvc: the signature does not verify")
+	// ErrNotAttested means that a request has no outer signature, or names another signer than the card.
+	ErrNotAttested = errors.New("cvc: not a statement of this card")
+	// ErrUntrusted means that the certificates of a card do not lead to the root.
+	ErrUntrusted = errors.New("cvc: the root does not certify this card")
 )
 
 // Certificate is a parsed certificate or request.
@@ -60,6 +71,8 @@ type Certificate struct {
 
 	body      []byte // the signed bytes
 	signature []byte
+	key       []byte // the contents of tagPublicKey
+	role      Role
 }
 
 // Parse reads the certificate (tag 7F21) or authenticated request (tag 67) at the start of data,
@@ -80,7 +93,13 @@ func Parse(data []byte) (*Certificate, []byte, error) {
 		return nil, nil, fmt.Errorf("%w: tag %X is not that of a certificate or request", ErrMalformed, element.Tag)
 	}
 	c, err := parseCertificate(element.Value)
-	return c, rest, err
+	if err == nil && !leavesOutCurve(c.key) {
+		c.Public, err = ParsePublic(c.key)
+	}
+	if err != nil {
+		return nil, rest, err
+	}
+	return c, rest, nil
 }
 
 // ParseCertificate is Parse for a certificate only.
@@ -106,6 +125,7 @@ func ParseRequest(data []byte) (*Certificate, error) {
 	return c, nil
 }
 
+// parseCertificate reads the contents of a certificate, and leaves Public nil.
 func parseCertificate(value []byte) (*Certificate, error) {
 	parts, err := Split(value)
 	if err != nil {
@@ -129,10 +149,10 @@ func parseCertificate(value []byte) (*Certificate, error) {
 		case tagHolder:
 			c.Holder, err = reference(f.Value)
 		case tagPublicKey:
-			if !leavesOutCurve(f.Value) {
-				c.Public, err = ParsePublic(f.Value)
-			}
-		default: // rights, dates and extensions: covered by the signature, not read
+			c.key = clone(f.Value)
+		case tagRights:
+			c.role = parseRole(f.Value)
+		default: // dates and extensions: covered by the signature, not read
 		}
 		if err != nil {
 			return nil, err
@@ -170,7 +190,7 @@ func (c *Certificate) Check(public crypto.PublicKey) error {
 			return nil
 		}
 	}
-	return errors.New("cvc: the signature does not verify")
+	return ErrSignature
 }
 
 func clone(b []byte) []byte { return append([]byte{}, b...) }

@@ -123,7 +123,7 @@ func RequestCurve(curve elliptic.Curve) []byte {
 }
 
 // public returns the contents of a public key.
-func public(key crypto.PublicKey) ([]byte, error) {
+func public(key crypto.PublicKey, withCurve bool) ([]byte, error) {
 	switch p := key.(type) {
 	case *rsa.PublicKey:
 		out := Append(nil, tagOID, []byte(oidRSA))
@@ -133,6 +133,9 @@ func public(key crypto.PublicKey) ([]byte, error) {
 		point, err := Point(p)
 		if err != nil {
 			return nil, err
+		}
+		if !withCurve {
+			return Append(Append(nil, tagOID, []byte(oidECDSA)), tagPoint, point), nil
 		}
 		d := domainOf(p.Curve)
 		out := d.append(Append(nil, tagOID, []byte(oidECDSA)))

@@ -14,6 +14,9 @@ type Template struct {
 	Authority string // up to MaxReference printable characters
 	Holder    string
 	Public    crypto.PublicKey // *rsa.PublicKey or *ecdsa.PublicKey
+	// Role is zero for a request. With a role, the certificate is valid from 2020 to 2099, and
+	// only that of a root has the parameters of the curve.
+	Role Role
 }
 
 // Signer signs a SHA-256 digest, RSA with PKCS#1 v1.5, ECDSA as r || s; see [Plain].
@@ -21,7 +24,7 @@ type Signer func(digest []byte) ([]byte, error)
 
 // Certificate returns the certificate (tag 7F21), signed.
 func (t Template) Certificate(sign Signer) ([]byte, error) {
-	key, err := public(t.Public)
+	key, err := public(t.Public, t.Role == 0 || t.Role == RoleRoot)
 	if err != nil {
 		return nil, err
 	}
@@ -34,6 +37,11 @@ func (t Template) Certificate(sign Signer) ([]byte, error) {
 	body = Append(body, tagAuthority, []byte(t.Authority))
 	body = Append(body, tagPublicKey, key)
 	body = Append(body, tagHolder, []byte(t.Holder))
+	if t.Role != 0 {
+		body = Append(body, tagRights, t.Role.rights())
+		body = Append(body, tagEffective, []byte{2, 0, 0, 1, 0, 1})
+		body = Append(body, tagExpires, []byte{9, 9, 1, 2, 3, 1})
+	}
 	body = Append(nil, tagBody, body)
 	return signed(tagCertificate, body, body, sign)
 }

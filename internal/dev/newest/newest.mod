@@ -8,6 +8,7 @@ require (
 	filippo.io/age v1.3.2
 	filippo.io/hpke v0.4.0
 	filippo.io/mldsa v1.0.0
+	github.com/ProtonMail/go-crypto v1.5.2
 	github.com/anishathalye/porcupine v1.3.1
 	github.com/cloudflare/circl v1.6.3
 	github.com/ebfe/scard v0.0.0-20241214075232-7af069cabc25

@@ -1,0 +1,166 @@
+package cvc
+
+import (
+	"bytes"
+	"crypto/ecdsa"
+	"crypto/elliptic"
+	"crypto/fips140"
+	"crypto/sha256"
+	"fmt"
+	"math/big"
+	"slices"
+	"strings"
+
+	"github.com/ProtonMail/go-crypto/brainpool"
+)
+
+// maxChain is the most certificates in a card's file. The vendor's cards have two.
+const maxChain = 8
+
+// Role is the place of a certificate's holder in a chain. It is zero if the certificate names none.
+type Role byte
+
+// The roles. Each is one more than its two bits in a certificate.
+const (
+	RoleDevice Role = 1
+	RoleIssuer Role = 3
+	RoleRoot   Role = 4
+)
+
+// oidRights is 1.3.6.1.4.1.24991.3.1.1, the type of authorization template that SmartCard-HSMs have.
+const oidRights = "\x2B\x06\x01\x04\x01\x81\xC3\x1F\x03\x01\x01"
+
+func (r Role) rights() []byte {
+	return Append(Append(nil, tagOID, []byte(oidRights)), tagRole, []byte{byte(r-1) << 6})
+}
+
+func parseRole(rights []byte) Role {
+	fields, _ := Split(rights)
+	if value, _ := Find(fields, tagRole); len(value) > 0 {
+		return Role(value[0]>>6) + 1
+	}
+	return 0
+}
+
+// Root is a vendor's root certificate, which the caller trusts.
+type Root struct {
+	Name   string            // the holder
+	SHA256 [sha256.Size]byte // of the certificate
+	key    *ecdsa.PublicKey
+}
+
+// ParseRoot reads one self-signed certificate, and checks its signature.
+func ParseRoot(data []byte) (*Root, error) {
+	element, rest, err := Take(data)
+	if err != nil || element.Tag != tagCertificate {
+		return nil, fmt.Errorf("%w: not a card verifiable certificate, which begins with 7F21", ErrMalformed)
+	}
+	c, err := parseCertificate(element.Value)
+	switch {
+	case err != nil:
+		return nil, err
+	case c.Authority != c.Holder:
+		return nil, fmt.Errorf("%w: %s is not a root: it was issued by %s", ErrMalformed, c.Holder, c.Authority)
+	case len(bytes.TrimSpace(rest)) > 0:
+		return nil, fmt.Errorf("%w: %d bytes after the root certificate", ErrMalformed, len(rest))
+	}
+	key, err := c.signingKey(nil)
+	if err != nil {
+		return nil, err
+	}
+	if err := c.Check(key); err != nil {
+		return nil, fmt.Errorf("%w: the root's own signature", err)
+	}
+	return &Root{Name: c.Holder, SHA256: sha256.Sum256(element.Whole), key: key}, nil
+}
+
+// ForTests reports whether the root's name has the country code UT, which test roots use.
+func (r *Root) ForTests() bool { return strings.HasPrefix(r.Name, "UT") }
+
+// Verify is [CheckStatement], and also checks that chain leads from the card to this root: each
+// certificate is signed by the next, the first is that of a device, and the others are those of
+// authorities. It also returns [ErrUntrusted].
+func (r *Root) Verify(statement, chain []byte) (Statement, error) {
+	path, err := parseChain(chain)
+	if err != nil {
+		return Statement{}, err
+	}
+	top := slices.IndexFunc(path, func(c *Certificate) bool { return c.Authority == r.Name })
+	if top < 0 {
+		return Statement{}, fmt.Errorf("%w: the card's certificates lead to %s, and the root is %s",
+			ErrUntrusted, path[len(path)-1].Authority, r.Name)
+	}
+	name, key, issuers := r.Name, r.key, make([]string, top+1)
+	for i, c := range slices.Backward(path[:top+1]) {
+		switch {
+		case c.Authority != name || c.Check(key) != nil:
+			return Statement{}, fmt.Errorf("%w: %s did not sign the certificate of %s", ErrUntrusted, name, c.Holder)
+		case i > 0 && c.role <= RoleDevice:
+			return Statement{}, fmt.Errorf("%w: %s may not issue certificates", ErrUntrusted, c.Holder)
+		case i == 0 && c.role != RoleDevice:
+			return Statement{}, fmt.Errorf("%w: %s is not certified as a device", ErrUntrusted, c.Holder)
+		}
+		if key, err = c.signingKey(key.Curve); err != nil {
+			return Statement{}, err
+		}
+		issuers[i], name = name, c.Holder
+	}
+	checked, err := checkStatement(statement, name, key)
+	if err == nil {
+		checked.Issuers = issuers
+	}
+	return checked, err
+}
+
+// parseChain returns the certificates in file 2F02, at least one. It skips requests, with which
+// the file of some cards begins, and padding at the end.
+func parseChain(file []byte) ([]*Certificate, error) {
+	var chain []*Certificate
+	for len(file) > 0 && file[0] != 0 && file[0] != 0xFF {
+		element, rest, err := Take(file)
+		if file = rest; element.Tag == tagRequest {
+			continue
+		}
+		if err != nil || element.Tag != tagCertificate || len(chain) == maxChain {
+			return nil, fmt.Errorf("%w: the card's chain is not a list of at most %d certificates", ErrMalformed, maxChain)
+		}
+		c, err := parseCertificate(element.Value)
+		if err != nil {
+			return nil, fmt.Errorf("%w, in the card's chain", err)
+		}
+		chain = append(chain, c)
+	}
+	if len(chain) == 0 || len(chain[0].Holder) <= sequenceDigits {
+		return nil, fmt.Errorf("%w: the card's chain has no device certificate", ErrMalformed)
+	}
+	return chain, nil
+}
+
+// signingKey returns the key of a certificate in a chain. A certificate without a curve has that of
+// its issuer. If that is unknown (nil), the curve is the one on which the point lies.
+func (c *Certificate) signingKey(inherited elliptic.Curve) (*ecdsa.PublicKey, error) {
+	fields, _ := Split(c.key)
+	if oid, _ := Find(fields, tagOID); string(oid) != oidECDSA {
+		return nil, fmt.Errorf("%w: %s does not sign with ECDSA and SHA-256", ErrUnsupported, c.Holder)
+	}
+	curves := []elliptic.Curve{elliptic.P256(), elliptic.P384(), elliptic.P521()}
+	if !fips140.Enforced() { // crypto/ecdsa would panic
+		curves = append(curves, brainpool.P256r1(), brainpool.P384r1(), brainpool.P512r1())
+	}
+	point, _ := Find(fields, tagPoint)
+	prime, explicit := Find(fields, tagPrime)
+	if !explicit && inherited != nil {
+		curves = []elliptic.Curve{inherited}
+	}
+	var names []string
+	for _, curve := range curves {
+		//lint:ignore SA1019 crypto/ecdsa has no other API for Brainpool curves
+		x, y := elliptic.Unmarshal(curve, point)
+		if x != nil && (!explicit || new(big.Int).SetBytes(prime).Cmp(curve.Params().P) == 0) {
+			//lint:ignore SA1019 crypto/ecdsa has no other API for Brainpool curves
+			return &ecdsa.PublicKey{Curve: curve, X: x, Y: y}, nil
+		}
+		names = append(names, curve.Params().Name)
+	}
+	return nil, fmt.Errorf("%w: the key of %s is not on %s", ErrUnsupported, c.Holder, strings.Join(names, " or "))
+}

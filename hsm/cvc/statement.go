@@ -1,0 +1,77 @@
+package cvc
+
+import (
+	"crypto"
+	"crypto/ecdsa"
+	"fmt"
+	"slices"
+)
+
+// sequenceDigits is the length of the number at the end of a reference.
+const sequenceDigits = 5
+
+// Statement is what a card signs when it generates a key pair.
+type Statement struct {
+	Public crypto.PublicKey // the new key: *rsa.PublicKey or *ecdsa.PublicKey
+	Device string           // the holder of the card's certificate
+	Serial string           // Device without its sequence number
+	// Issuers are the authorities above the card, with the root last. Only [Root.Verify] sets them.
+	Issuers []string
+}
+
+// CheckStatement checks that statement, an authenticated request (tag 67), is signed by the key that
+// it contains and by the first certificate in chain, which is the card's file 2F02. It does not
+// check who issued that certificate: anyone can make a pair that passes. See [Root.Verify].
+//
+// Errors: [ErrNotAttested], [ErrSignature], [ErrMalformed], [ErrUnsupported].
+func CheckStatement(statement, chain []byte) (Statement, error) {
+	certificates, err := parseChain(chain)
+	if err != nil {
+		return Statement{}, err
+	}
+	key, err := certificates[0].signingKey(nil)
+	if err != nil {
+		return Statement{}, err
+	}
+	return checkStatement(statement, certificates[0].Holder, key)
+}
+
+func checkStatement(statement []byte, device string, key *ecdsa.PublicKey) (Statement, error) {
+	outer, err := outerSignature(statement)
+	if err != nil {
+		return Statement{}, err
+	}
+	if outer.Authority != device {
+		return Statement{}, fmt.Errorf("%w: its signer is %s, and the card is %s", ErrNotAttested, outer.Authority, device)
+	}
+	if err := outer.Check(key); err != nil {
+		return Statement{}, fmt.Errorf("%w: the card's signature on the statement", err)
+	}
+	request, err := ParseRequest(statement)
+	if err != nil {
+		return Statement{}, err
+	}
+	if err := request.Check(request.Public); err != nil {
+		return Statement{}, fmt.Errorf("%w: the key's own signature in the statement", err)
+	}
+	return Statement{Public: request.Public, Device: device, Serial: device[:len(device)-sequenceDigits]}, nil
+}
+
+// outerSignature returns the signer, the signed bytes and the signature of an authenticated request.
+func outerSignature(statement []byte) (*Certificate, error) {
+	element, _, err := Take(statement)
+	if err != nil {
+		return nil, fmt.Errorf("%w: the statement", err)
+	}
+	if element.Tag == tagCertificate {
+		return nil, fmt.Errorf("%w: the request has no outer signature", ErrNotAttested)
+	}
+	parts, err := Split(element.Value)
+	if err != nil || element.Tag != tagRequest || len(parts) != 3 ||
+		parts[1].Tag != tagAuthority || parts[2].Tag != tagSignature {
+		return nil, fmt.Errorf("%w: the statement is not an authenticated request", ErrMalformed)
+	}
+	outer := &Certificate{body: slices.Concat(parts[0].Whole, parts[1].Whole), signature: parts[2].Value}
+	outer.Authority, err = reference(parts[1].Value)
+	return outer, err
+}
