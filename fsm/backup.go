@@ -117,7 +117,7 @@ func ScanBackup(r io.Reader, key func(*Key), version func(*Version)) (*BackupSum
 			version(r)
 		case *Key:
 			key(r)
-		case *Coverage, *Tombstone, *Certificate, *Issuers, *Schedule, *request, *AuditRecord:
+		case *Coverage, *Tombstone, *Certificate, *Issuers, *Schedule, *Attestation, *request, *AuditRecord:
 		default:
 			return false
 		}

@@ -30,7 +30,7 @@ func (c *Certificate) Digest() dkek.Hash { return hashOfAll(c.Leaf, c.Issuers) }
 type Issuers struct {
 	Hash         dkek.Hash `cbor:"1,keyasint"` // SHA-256 of the SHA-256 of each certificate
 	Certificates [][]byte  `cbor:"2,keyasint"`
-	Users        uint64    `cbor:"3,keyasint"` // rows of Certificate that name it
+	Users        uint64    `cbor:"3,keyasint"` // rows of Certificate and Attestation that name it
 }
 
 func (*Issuers) table() Table  { return TableIssuers }
@@ -180,12 +180,17 @@ func (t *txn) removeCertificate(ref VersionRef) *Certificate {
 		return nil
 	}
 	t.remove(c)
-	if issuers, ok := get[*Issuers](&t.View, TableIssuers, string(c.Issuers)); ok && issuers.Users == 1 {
+	t.releaseIssuers(c.Issuers)
+	return c
+}
+
+// releaseIssuers undoes addIssuers.
+func (t *txn) releaseIssuers(hash []byte) {
+	if issuers, ok := get[*Issuers](&t.View, TableIssuers, string(hash)); ok && issuers.Users == 1 {
 		t.remove(issuers)
 	} else if ok {
 		next := *issuers
 		next.Users--
 		t.put(&next)
 	}
-	return c
 }

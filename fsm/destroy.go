@@ -163,6 +163,7 @@ func (b *Destroy) apply(t *txn) (Value, *Error) {
 		t.settle(stone)
 		t.remove(&Coverage{Key: item.Key, N: item.N})
 		t.removeCertificate(item)
+		t.removeAttestations(item)
 		t.endSchedule(item)
 		t.audit("key destroy", t.nameOf(item), "", v.Material.facts().and("due", instant(v.DeleteAfter)))
 	}

@@ -61,6 +61,10 @@ var (
 		name: "certificate", actions: []string{"key certificate", "key certificate remove"}, advice: "store the right one, see docs/certificates.md",
 		lasts: hasVersion(Enabled, Disabled), replaced: true,
 	}
+	keyAttestation = &effect{
+		name: "attestation", actions: []string{"key attestation"}, advice: "verify it against the vendor's root certificate",
+		lasts: hasVersion(Enabled, Disabled),
+	}
 	keySchedule = &effect{
 		name: "schedule", actions: []string{"key schedule"}, advice: "nodectl key schedule", lasts: hasVersion(Enabled, Disabled, Pending), replaced: true,
 	}

@@ -65,6 +65,7 @@ const (
 	KindKeyCertificate Kind = 75
 	KindKeySchedule    Kind = 76
 	KindKeyRotateDue   Kind = 77
+	KindKeyAttest      Kind = 85
 
 	KindRewrapped  Kind = 78
 	KindDropFormer Kind = 79
@@ -133,6 +134,7 @@ var kinds = map[Kind]kindRow{
 	KindKeyCertificate: kindOf[KeyCertificate](9, audited, keyCertificate),
 	KindKeySchedule:    kindOf[KeySchedule](schedulesSince, audited, keySchedule),
 	KindKeyRotateDue:   kindOf[KeyRotateDue](schedulesSince, audited, nothingLasts),
+	KindKeyAttest:      kindOf[KeyAttest](11, audited, keyAttestation),
 
 	KindRewrapped:  kindOf[Rewrapped](RekeySince, audited, nothingLasts),
 	KindDropFormer: kindOf[DropFormer](RekeySince, upkeep, nothingLasts),

@@ -83,7 +83,7 @@ func TestCommandVersionsOfKinds(t *testing.T) {
 		8:  {23, 24, 69, 70, 73, 74},
 		9:  {75, 76, 77},
 		10: {78, 79},
-		11: {84},
+		11: {84, 85},
 	}
 	for kind, name := range kindConstants(t) {
 		if since := fsm.Since(kind); since > fsm.CommandVersion || !slices.Contains(introduced[since], kind) {

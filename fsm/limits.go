@@ -49,6 +49,10 @@ const (
 	MaxChainBytes = 32 << 10 // of all of them together, in DER
 	MaxImportKeys = 100      // versions that one ceremony imports
 
+	MaxAttestationBytes = 4 << 10 // of a device's statement about a key, and of its chain
+	MaxAttestations     = 32      // of one version; its maker can always add its own
+	MaxOwnAttestations  = 4       // of an imported version, through one member; of any other version, one
+
 	MaxOpenCeremonies = 16   // apart from uses of keys and changes of operators
 	MaxCeremonies     = 1000 // closed ones that are remembered
 	MaxSharings       = 100  // superseded and dropped ones that are remembered

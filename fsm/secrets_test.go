@@ -12,7 +12,8 @@ import (
 // rows are all types in the state; commands are found by their kinds.
 var rows = []any{fsm.Cluster{}, fsm.Member{}, fsm.Removed{}, fsm.MemberChange{}, fsm.Token{}, fsm.Client{}, fsm.GovernRecord{}, fsm.SharingRow{},
 	fsm.Ceremony{}, fsm.Key{}, fsm.Version{}, fsm.Tombstone{}, fsm.Coverage{}, fsm.Aborted{},
-	fsm.AuditRecord{}, fsm.RuleRecord{}, fsm.FormerDevice{}, fsm.Certificate{}, fsm.Issuers{}, fsm.Schedule{}, fsm.Result{}, fsm.SnapshotHeader{}}
+	fsm.AuditRecord{}, fsm.RuleRecord{}, fsm.FormerDevice{}, fsm.Certificate{}, fsm.Issuers{}, fsm.Schedule{},
+	fsm.Attestation{}, fsm.Result{}, fsm.SnapshotHeader{}}
 
 var statements = []any{fsm.Open{}, fsm.RecipientStatement{}, fsm.JoinStatement{}, fsm.RotateStatement{}, fsm.DealingStatement{}, fsm.AckStatement{},
 	fsm.ReportStatement{}, fsm.CloseStatement{}, fsm.RecoverStatement{}, fsm.DeviceStatement{}, fsm.BackupStatement{}, fsm.FileStatement{}}

@@ -120,6 +120,7 @@ func (l *lab) provisionAndReshare() {
 	l.must(l.alice, a, &fsm.MemberRemove{Node: b.id, Reason: "replaced"})
 	l.must(l.alice, a, l.retire("node-b-device", true))
 	l.must(l.alice, a, &fsm.DeviceLost{Serial: "elsewhere", KCV: labKCV, Reason: "stolen"})
+	l.self(a, l.attest(l.createKey("attested").Name, "statement"))
 	l.nodes = []person{a, c, d}
 }
 

@@ -34,12 +34,14 @@ const (
 	TableIssuers      Table = 20 // since version 9
 	TableSchedules    Table = 21 // since version 9
 
-	lastTable = TableSchedules
+	TableAttestations Table = 22 // since version 11
+
+	lastTable = TableAttestations
 )
 
 var tableNames = [lastTable + 1]string{"root", "cluster", "members", "removed", "changes", "tokens", "clients", "governs", "sharings",
 	"ceremonies", "keys", "versions", "tombstones", "coverage", "aborts", "requests", "audit", "rules", "former devices",
-	"certificates", "issuers", "schedules"}
+	"certificates", "issuers", "schedules", "attestations"}
 
 func (t Table) String() string {
 	if t > lastTable {
@@ -93,6 +95,8 @@ func newRow(table Table) row {
 		return new(Issuers)
 	case TableSchedules:
 		return new(Schedule)
+	case TableAttestations:
+		return new(Attestation)
 	}
 	return nil
 }

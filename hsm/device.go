@@ -312,6 +312,8 @@ type Object struct {
 	// nil for a symmetric key, and if the device did not keep the public key.
 	Public crypto.PublicKey
 	Attributes
+	// Attestation is set only by Generate, and only if the device has signed a statement about the new key.
+	Attestation *Attestation
 }
 
 // Scheme is a signature or encryption scheme.

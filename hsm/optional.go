@@ -64,6 +64,17 @@ type DKEKChanger interface {
 	ChangeDKEK(ctx context.Context, dkek *Secret) error
 }
 
+// Attestation is what a device signed when it made a key pair. The driver has not verified it.
+type Attestation struct {
+	Format    string // such as [AttestationCVC]
+	Statement []byte // as the device gave it
+	Chain     []byte // the device's certificates, as it stores them
+}
+
+// AttestationCVC is the format of a SmartCard-HSM. The statement is an authenticated request of BSI TR-03110, and the
+// chain is the card's file 2F02.
+const AttestationCVC = "sc-hsm-cvc"
+
 // Attester is a Device that signs a statement when it makes a key pair, and never again.
 type Attester interface {
 	// Attestations returns the files with these statements and with the device's certificates, by their names in the device.

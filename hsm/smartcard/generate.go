@@ -152,6 +152,9 @@ func (d *Device) Generate(ctx context.Context, slot hsm.Slot, t hsm.KeyType, att
 	}
 	object := hsm.Object{Slot: slot, Type: t, Attributes: own(attributes)}
 	if !t.Symmetric() {
+		if answer, err = d.wholeAnswer(ctx, op, slot, answer); err != nil {
+			return hsm.Object{}, d.undo(ctx, op, slot, true, err)
+		}
 		if object.Public, err = made(answer, t); err == nil {
 			err = d.keepPublic(ctx, op, slot, answer)
 		} else { // the reader may have cut the answer
@@ -162,7 +165,24 @@ func (d *Device) Generate(ctx context.Context, slot hsm.Slot, t hsm.KeyType, att
 		}
 	}
 	d.known[slot] = object
+	if !t.Symmetric() && isWhole(answer) { // also one that this driver cannot read
+		object.Attestation = &hsm.Attestation{
+			Format: hsm.AttestationCVC, Statement: bytes.Clone(answer), Chain: bytes.Clone(d.certificate),
+		}
+	}
 	return object, nil
+}
+
+// wholeAnswer completes an answer to GENERATE that the reader has cut, if the card has written it to the key's file.
+func (d *Device) wholeAnswer(ctx context.Context, op string, slot hsm.Slot, answer []byte) ([]byte, error) {
+	if isWhole(answer) {
+		return answer, nil
+	}
+	kept, err := d.readFile(ctx, op, fileOf(prefixPublic, slot))
+	if isNoFile(err) || err == nil && !bytes.HasPrefix(kept, answer) {
+		return answer, nil
+	}
+	return kept, err
 }
 
 // answerOf returns how long the answer to GENERATE is: for AES, there is none.

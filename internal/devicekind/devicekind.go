@@ -33,12 +33,14 @@ type Traits struct {
 	ChecksSOPINWhenBlank bool
 	// MayClearDKEK means that only a test can tell whether its user can exchange the DKEK: see hsm.DKEKClearer.
 	MayClearDKEK bool
+	// Attests means that the device signs a statement when it makes a key pair: see hsm.Attestation.
+	Attests bool
 }
 
 // table has a row for each driver of hsm/drivers. The name is hsm.Info.Kind, and the scheme of the driver's URIs.
 var table = map[string]Traits{
 	"soft":          {Software: true, TellsAESSize: true},
-	"smartcard-hsm": {MayClearDKEK: true},
+	"smartcard-hsm": {MayClearDKEK: true, Attests: true},
 	"pkcs11":        {Module: true, SharedWithOthers: true, MayLackWrapping: true, HostKeepsShares: true, FixedTries: true, ChecksSOPINWhenBlank: true},
 }
 

@@ -105,6 +105,8 @@ type KeyVersion struct {
 	Mark string `json:"mark,omitempty"`
 	// Certificate is set for a version that has a certificate chain.
 	Certificate *CertificateSummary `json:"certificate,omitempty"`
+	// HasAttestation says that a device's statement about the version is stored. It does not say that it verifies.
+	HasAttestation bool `json:"has_attestation,omitempty"`
 }
 
 // Gone reports whether the version is lost for ever, even if some devices have yet to

@@ -368,6 +368,8 @@ const (
 	KeySet             = "key.set"
 	KeyCertificateShow = "key.certificate"
 	KeyCertificateSet  = "key.certificate-set"
+	KeyAttestationShow = "key.attestation"
+	KeyAttestationAdd  = "key.attestation-add"
 	KeyImportOpen      = "key.import-open"
 	KeyImportSend      = "key.import-send"
 )
@@ -420,6 +422,12 @@ func keyRoutes() []Route {
 		{Name: KeyCertificateSet, Method: post, Path: "/v1/key/certificate", Who: users(), Verb: VerbManage, Request: KeyCertificateRequest{},
 			Response: Key{}, Changes: true, Doing: "storing the certificate",
 			Doc: "Replaces or removes the certificate chain of one version. A chain that is out of order or for another key is refused."},
+		{Name: KeyAttestationShow, Method: get, Path: "/v1/key/attestation", Who: listers(), Verb: VerbList,
+			Query: KeyQuery{}, Response: Attestation{}, Doing: "asking for the attestation",
+			Doc: "What a device signed when it made one version, with its certificates, or why there is no statement."},
+		{Name: KeyAttestationAdd, Method: post, Path: "/v1/key/attestation", Who: operators(),
+			Request: KeyAttestationRequest{}, Response: Key{}, Changes: true, Doing: "storing the attestation",
+			Doc: "Adds a device's statement to an imported version. It replaces none, and the node does not verify it."},
 		{Name: KeyEnable, Method: post, Path: "/v1/key/enable", Who: users(), Verb: VerbManage, Request: KeyRequest{}, Response: Key{}, Changes: true,
 			Doing: "enabling the key",
 			Doc:   "Lets disabled versions be used again."},

@@ -613,6 +613,22 @@ func (c *Client) KeyCertificateSet(ctx context.Context, request api.KeyCertifica
 	return do[api.Key](ctx, c, api.KeyCertificateSet, request)
 }
 
+// KeyAttestationShow calls GET /v1/key/attestation. What a device signed when it made one version, with its
+// certificates, or why there is no statement.
+//
+// Allowed for: operator, user (list), auditor, approver.
+func (c *Client) KeyAttestationShow(ctx context.Context, query api.KeyQuery) (api.Attestation, error) {
+	return do[api.Attestation](ctx, c, api.KeyAttestationShow, query)
+}
+
+// KeyAttestationAdd calls POST /v1/key/attestation. Adds a device's statement to an imported version. It replaces none,
+// and the node does not verify it.
+//
+// Allowed for: operator.
+func (c *Client) KeyAttestationAdd(ctx context.Context, request api.KeyAttestationRequest) (api.Key, error) {
+	return do[api.Key](ctx, c, api.KeyAttestationAdd, request)
+}
+
 // KeyEnable calls POST /v1/key/enable. Lets disabled versions be used again.
 //
 // Allowed for: operator, user (manage).

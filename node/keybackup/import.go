@@ -5,8 +5,8 @@
 //	report, err := keybackup.Import(ctx, keybackup.Through(operator), backup, keybackup.Options{})
 //
 // Keys keep their names and the numbers of their versions, so stored ciphertexts still name the right
-// version. They also keep their type, usage, labels, clients, copies, certificates and schedule. Rules do not
-// come along, since the operators of another cluster signed them.
+// version. They also keep their type, usage, labels, clients, copies, certificates, attestations and schedule.
+// Rules do not come along, since the operators of another cluster signed them.
 // Versions that were weak or older than the DKEK stay so, and lost devices stay on record. All versions count as
 // imported at the time of the import. The report names every other difference, and each key and version that is left out.
 package keybackup
@@ -212,6 +212,9 @@ func (im *importer) key(ctx context.Context, key *fsm.Key) error {
 		return nil
 	}
 	if err := im.policy(ctx, key, here); err != nil {
+		return err
+	}
+	if err := im.attestations(ctx, key.Name, versions, here); err != nil {
 		return err
 	}
 	// A schedule must not give the number of a version that is still to be imported.

@@ -40,6 +40,8 @@ func keyEndpoints() map[string]endpoint {
 		api.KeySet:             withBody(openKeyPolicy),
 		api.KeyCertificateShow: withBody(showCertificate),
 		api.KeyCertificateSet:  withBody(setCertificate),
+		api.KeyAttestationShow: withBody(showAttestation),
+		api.KeyAttestationAdd:  withBody(addAttestation),
 		api.KeyImportOpen:      withBody(openPrivateImport),
 		api.KeyImportSend:      withBody(sendPrivateKeys),
 	}
@@ -109,6 +111,7 @@ func (r *request) keyToWire(key *fsm.Key, asked uint64) api.Key {
 		version := r.versionToWire(v)
 		if row, ok := r.view.Version(key.ID, v.Number); ok {
 			version.Deleted = actToWire(r.view, row.Deleted)
+			version.HasAttestation = len(r.view.Attestations(row.Ref())) > 0
 		}
 		version.Certificate = certificateToWire(r.view, key, v.Number)
 		wire.Versions = append(wire.Versions, version)

@@ -97,6 +97,9 @@ func (o *loner) tryKeys() {
 	clustertest.Must(o.t, err)
 	o.try(api.KeyCertificateSet, api.KeyCertificateRequest{Key: "ec", Chain: clustertest.ChainFor(o.t, key.Public(), time.Hour)})
 	o.try(api.KeyCertificateShow, api.KeyQuery{Key: "ec"})
+	statement := api.AttestationStatement{Format: hsm.AttestationCVC, Statement: []byte{1}, Chain: []byte{2}}
+	o.try(api.KeyAttestationAdd, api.KeyAttestationRequest{Key: "old", Attestation: statement})
+	o.try(api.KeyAttestationShow, api.KeyQuery{Key: "old"})
 	o.tryPrivateImport()
 	o.try(api.KeyLabels, api.KeyLabelsRequest{Key: "old", Labels: map[string]string{"a": "b"}})
 	for _, route := range []string{api.KeyDisableMarked, api.KeyEnableMarked} {

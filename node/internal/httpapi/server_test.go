@@ -264,7 +264,7 @@ func TestAClusterOverHTTP(t *testing.T) {
 			}
 			query := map[string]string{api.KeyShow: "?key=db/tables", api.KeyPublic: "?key=db/tables", api.CeremonyShow: "?id=" + opened.ID,
 				api.CeremonyAttached: "?id=" + opened.ID, api.Random: "?bytes=16", api.KeyCertificateShow: "?key=db/tables",
-				api.KeyLastUses: "?key=db/tables"}
+				api.KeyLastUses: "?key=db/tables", api.KeyAttestationShow: "?key=db/tables"}
 			clustertest.Read[any](t, checked(route.Name, b.Get(m, route.Path+query[route.Name])))
 		}
 		status = clustertest.Read[api.Status](t, b.Get(m, "/v1/status"))

@@ -1,0 +1,31 @@
+package httpapi
+
+import (
+	"context"
+
+	"github.com/keycustodian/keycustodian/hsm"
+	"github.com/keycustodian/keycustodian/node/api"
+	"github.com/keycustodian/keycustodian/node/internal/keys"
+)
+
+func showAttestation(ctx context.Context, r *request, q *api.KeyQuery) (api.Attestation, error) {
+	key, version, err := r.key(ctx, q.Key)
+	if err != nil {
+		return api.Attestation{}, err
+	}
+	wire := api.Attestation{Key: key.Name, Version: uint32(version.N), Public: version.Material.Public}
+	if version.Imported == nil {
+		wire.Serial = version.Material.Serial
+	}
+	for _, a := range r.view.Attestations(version.Ref()) {
+		wire.Statements = append(wire.Statements, api.AttestationStatement(a))
+	}
+	if len(wire.Statements) == 0 {
+		wire.Absent, wire.Reason = keys.WhyUnattested(r.view, version)
+	}
+	return wire, nil
+}
+
+func addAttestation(ctx context.Context, r *request, q *api.KeyAttestationRequest) (api.Key, error) {
+	return r.changed(q.Key, r.server.keys.AddAttestation(ctx, r.asCaller(), r.id, q.Key, hsm.Attestation(q.Attestation)))
+}
