@@ -99,13 +99,13 @@ groups:
         expr: increase(keycustodian_audit_sink_lost_total[1h]) > 0
         annotations:
           summary: "records of {{ $labels.instance }} will never reach the audit sink {{ $labels.sink }}: nodectl audit verify names them"
-          manual: docs/audit-verify.md
+          manual: docs/audit.md
       - alert: CustodiansDrillWaits
         expr: max(keycustodian_drill_waiting) > 0
         for: 2m
         annotations:
           summary: "a scheduled drill waits for the operators: nodectl cluster status names it, nodectl ceremony approve lets it run"
-          manual: docs/drills.md
+          manual: docs/backups.md
       - alert: CustodiansDrillOld # three days later than the schedule wants, or after 93 days without one
         expr: >-
           max(keycustodian_keys) > 0 unless on()
@@ -113,7 +113,7 @@ groups:
         for: 1h
         annotations:
           summary: "no drill has proven lately that a restore would work: nodectl cluster status says why, nodectl dkek drill runs one"
-          manual: docs/drills.md
+          manual: docs/backups.md
       - alert: CustodiansBackupOld
         expr: max(keycustodian_keys) > 0 unless on() (keycustodian_backup_age_seconds >= 0 < 2 * 24 * 3600)
         for: 1h

@@ -134,7 +134,7 @@ tests:
         eval_time: 35m
         exp_alerts:
           - exp_labels: {instance: a, sink: "syslog:/dev/log", mode: best-effort}
-            exp_annotations: {summary: "records of a will never reach the audit sink syslog:/dev/log: nodectl audit verify names them", manual: docs/audit-verify.md}
+            exp_annotations: {summary: "records of a will never reach the audit sink syslog:/dev/log: nodectl audit verify names them", manual: docs/audit.md}
   - name: a scheduled drill is not approved
     interval: 1m
     input_series:
@@ -149,13 +149,13 @@ tests:
       - alertname: CustodiansDrillWaits
         eval_time: 20m
         exp_alerts:
-          - exp_annotations: {summary: "a scheduled drill waits for the operators: nodectl cluster status names it, nodectl ceremony approve lets it run", manual: docs/drills.md}
+          - exp_annotations: {summary: "a scheduled drill waits for the operators: nodectl cluster status names it, nodectl ceremony approve lets it run", manual: docs/backups.md}
       - alertname: CustodiansDrillOld
         eval_time: 70m
       - alertname: CustodiansDrillOld
         eval_time: 150m
         exp_alerts:
-          - exp_annotations: {summary: "no drill has proven lately that a restore would work: nodectl cluster status says why, nodectl dkek drill runs one", manual: docs/drills.md}
+          - exp_annotations: {summary: "no drill has proven lately that a restore would work: nodectl cluster status says why, nodectl dkek drill runs one", manual: docs/backups.md}
   - name: drills by hand
     interval: 1m
     input_series:

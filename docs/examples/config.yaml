@@ -12,7 +12,7 @@ device: soft:/var/lib/keycustodian/device
 # device: pkcs11:serial=0123456789abcdef?module-path=/usr/lib/softhsm/libsofthsm2.so&pin-source=credential:pin
 # A second token in which shares are proven, where device is a card or a token. It is erased each time.
 # scratch: smartcard-hsm:serial=DENK0100001?pin-source=credential:pin&so-pin-source=credential:so-pin
-# A drill when the last successful one is 30 days old. Operators approve each: docs/drills.md.
+# A drill when the last successful one is 30 days old. Operators approve each: docs/backups.md.
 # drill-every: 30d
 # Scheduled backups: docs/backups.md. The unit needs ReadWritePaths= for the folder.
 # backup-dir: /var/backups/keycustodian

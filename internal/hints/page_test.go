@@ -30,7 +30,7 @@ var meanings = map[api.Code]string{
 	api.CodeExpired:         "a ceremony, token or order has expired",
 	api.CodeForbidden:       "the caller lacks the right",
 	api.CodeInternal:        "an unexpected error in the node",
-	api.CodeLimited:         "a client's [rate limit or hours](limits.md) forbid the use now",
+	api.CodeLimited:         "a client's [rate limit or hours](clients.md#rate-limits-and-hours) forbid the use now",
 	api.CodeNoDKEK:          "the cluster or the device has no DKEK yet",
 	api.CodeNoQuorum:        "the node reaches no majority",
 	api.CodeNotAllowed:      "the key's usage, the policy or a rule forbids it",

@@ -27,8 +27,8 @@ var agentPages = []struct {
 	name    string
 	recipes int
 }{
-	{"agent.md", 3}, {"agent-pkcs11.md", 11}, {"agent-ssh.md", 2}, {"agent-vault.md", 4}, {"agent-vault-tokens.md", 0},
-	{"agent-kubernetes.md", 1}, {"agent-age.md", 1},
+	{"agent.md", 6}, {"agent-pkcs11.md", 11}, {"agent-vault.md", 4}, {"agent-vault-tokens.md", 0},
+	{"agent-kubernetes.md", 1},
 }
 
 // recipes returns the recipes of agentPages as one script, which prints the heading before each.

@@ -59,7 +59,7 @@ var limits = []limit{
 	{what: "Requests"},
 	{"node/api.MaxBody", size, "body of a request", tooLarge},
 	{"node/api.MaxMessage", size, "input to encrypt, to sign whole (Ed25519, ML-DSA) or for a MAC; additional data",
-		tooLarge + "; sign a digest, or use [envelope encryption](envelope.md)"},
+		tooLarge + "; sign a digest, or use [envelope encryption](go-client.md#envelope-encryption)"},
 	{"node/api.MaxCiphertext", size, "ciphertext", tooLarge},
 	{"node/api.MaxInputs", count, "inputs of one request to sign", badRequest},
 	{"node/api.MaxRandom", size, "random bytes of one request", badRequest},
@@ -91,7 +91,7 @@ var limits = []limit{
 	{"fsm.MaxDeviceWord", duration, "life of an operator's signed order about a device", badRequest + "; check the [clocks](clocks.md)"},
 	{"fsm.MaxClients", count, "clients", tooMany + "; remove one"},
 	{"fsm.MaxPrefixes", count, "prefixes of a client", tooMany},
-	{"fsm.MaxUseLimits", count, "[rate limits and hours](limits.md) of a client", tooMany},
+	{"fsm.MaxUseLimits", count, "[rate limits and hours](clients.md#rate-limits-and-hours) of a client", tooMany},
 	{"fsm.MaxUseCount", count, "uses in a rate", badRequest},
 	{"fsm.MaxUsePeriod", duration, "time of a rate", badRequest},
 

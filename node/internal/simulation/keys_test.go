@@ -81,7 +81,7 @@ func keyActions() []action {
 			c, v := w.user(), pick(w, w.inState(api.VersionPending))
 			w.say("%v undeletes %v", c, v)
 			refusal := w.ask(c, api.KeyUndelete, api.KeyRequest{Key: v.String()}, nil, api.CodeWrongState)
-			// rotation.md: "It is destroyed when its wait ends."
+			// keys.md: "It is destroyed when its waiting period ends".
 			keysStay.require(refusal == nil || v.mayBeGone(w.now()), "%v is not due before %v: %v", v, v.due, refusal)
 			need(refusal == nil)
 			v.state = v.before
@@ -117,8 +117,8 @@ func (w *world) rotate(c caller, name string) {
 	if w.restored { // it may have to skip the numbers of versions that are kept aside
 		expected = append(expected, w.unlessAt(fsm.Since(fsm.KindKeyReserve))...)
 	}
-	// rotation.md: "key rotate ends that [...] as long as one version is enabled or disabled. Below command version 11
-	// that rotation is refused".
+	// keys.md: "key rotate repairs that [...] as long as one version is enabled or disabled".
+	// Below command version 11 that rotation is refused: upgrade.md.
 	if !w.lives(name) {
 		expected = append(expected, api.CodeWrongState)
 	} else if w.newest(name).state == api.VersionPending {

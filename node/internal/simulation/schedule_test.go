@@ -28,7 +28,7 @@ func (w *world) setSchedule() {
 func (w *world) compareSchedule(c caller, name string) {
 	s, newest := w.settings[name], w.newest(name)
 	key, _ := w.show(c, newest)
-	// rotation.md: "Below command version 11 [...] the schedule ends when the newest version is destroyed."
+	// upgrade.md: below command version 11, the schedule ends when the newest version is destroyed.
 	noSilentLoss.require(key.RotateEverySeconds == int64(s.every.Seconds()) || s.fragile && key.RotateEverySeconds == 0,
 		"%s is rotated every %d seconds, and should be every %v", name, key.RotateEverySeconds, s.every)
 	if !s.scheduled {
@@ -36,17 +36,17 @@ func (w *world) compareSchedule(c caller, name string) {
 	}
 	last := func() api.KeyVersion { return key.Versions[len(key.Versions)-1] }
 	due := func() bool { return key.RotateAt != nil && key.RotateAt.Before(w.now()) }
-	// rotation.md: "A key whose newest version is disabled or deleted is not rotated".
+	// keys.md: "A key whose newest version is disabled or deleted is not rotated".
 	switch _, r := w.rekey(); {
 	case !due(), last().State == api.VersionDisabled:
 	case last().State != api.VersionEnabled:
 		w.requireWarning(api.TopicRotation, "the schedule of "+name+" waits")
 	case makesNoKeys(r), s.copies > len(w.members):
-		// rotation.md: "A rotation that is half an hour late is a warning in cluster status".
+		// keys.md: "A rotation that is half an hour late is a warning in cluster status".
 		warned := slices.Contains(w.status(c).Topics, api.TopicRotation)
 		key, _ = w.show(c, newest)
 		statusHolds.require(warned || w.now().Sub(*key.RotateAt) < 31*time.Minute, "%s is overdue unnoticed", name)
-	default: // rotation.md: "The nodes whose devices can hold the key take turns of five minutes".
+	default: // keys.md: "The nodes whose devices can hold the key take turns of five minutes".
 		for end := time.Now().Add(5*time.Minute + patience); due(); key, _ = w.show(c, newest) {
 			allEnds.require(time.Now().Before(end), "%s is not rotated", name)
 			time.Sleep(5 * time.Second)
