@@ -217,6 +217,7 @@ type Info struct {
 	Slots       int // the most keys that fit
 	FreeSlots   int // at least this many more keys fit; -1: unknown
 	FreeBytes   int // free key memory; -1: unknown
+	HiddenKeys  int // how many keys of a token's owner the last List left out
 }
 
 // Kinds of blob, which are formats of wrapped keys. A key can only move to devices that read

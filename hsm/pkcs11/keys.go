@@ -99,6 +99,7 @@ func (s *session) list() (map[hsm.Slot]*key, error) {
 		return nil, err
 	}
 	if s.options.Initialised { // the other keys are its owner's
+		s.hiddenKeys.Store(int64(len(slices.DeleteFunc(others, s.vendor.isOwn))))
 		others = nil
 	} else {
 		more, err := s.others(paired)

@@ -39,6 +39,8 @@ type token struct {
 	lost           atomic.Bool // the connection is broken, and the token must be opened again
 	shortTemplates atomic.Bool // the token refuses templates that list what a key may not do: see uses
 
+	hiddenKeys atomic.Int64 // for hsm.Info
+
 	// objects keeps changes of objects apart from other calls, for the tokens that need it: see
 	// session.run. SoftHSM 2.6 reads its folder again for each search, and mistakes an object that
 	// another thread is writing for a duplicate or a broken one.
@@ -222,6 +224,7 @@ func (t *token) info() (hsm.Info, error) {
 		Kind: Kind, Serial: t.serial, Label: text(info.Label), Model: text(info.ManufacturerID) + " " + text(info.Model),
 		Firmware: fmt.Sprintf("%d.%d", info.FirmwareVersion.Major, info.FirmwareVersion.Minor),
 		LoggedIn: t.loggedIn, Slots: t.slots(), FreeSlots: -1, FreeBytes: -1, State: hsm.Blank,
+		HiddenKeys: int(t.hiddenKeys.Load()),
 	}
 	const initialised = pkcs11.CKF_TOKEN_INITIALIZED | pkcs11.CKF_USER_PIN_INITIALIZED
 	if info.Flags&initialised != initialised && !t.options.Initialised {

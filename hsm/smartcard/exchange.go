@@ -33,6 +33,8 @@ func (d *Device) exchange(ctx context.Context, a apdu) ([]byte, status, error) {
 	switch {
 	case short:
 		return d.collect(ctx, a, apdu.short)
+	case len(a.data) > 255 && ctx.Value(chainsKey{}) != nil:
+		return d.chain(ctx, a)
 	case size <= limit && !d.options.short():
 		return d.collect(ctx, a, apdu.extended)
 	case len(a.data) <= 255 && a.expected == anyLength: // the answer may come in pieces
@@ -102,16 +104,16 @@ var errCutOff = errors.New("the card was reset before the rest of its answer was
 // collect sends one command in a form, and fetches the rest of a long answer. If the card names
 // the right length of its answer (6Cxx), the command is repeated with that length.
 func (d *Device) collect(ctx context.Context, a apdu, form func(apdu) []byte) ([]byte, status, error) {
-	data, word, err := d.once(ctx, form(a))
+	data, word, err := d.once(ctx, a, form(a))
 	if err == nil && word&0xFF00 == statusWrongLength && a.expected != 0 && len(data) == 0 {
 		if a.expected = int(word & 0xFF); a.expected == 0 {
 			a.expected = 256
 		}
-		data, word, err = d.once(ctx, form(a))
+		data, word, err = d.once(ctx, a, form(a))
 	}
 	for err == nil && word&0xFF00 == statusMore {
 		var more []byte
-		more, word, err = d.once(ctx, []byte{0, 0xC0, 0, 0, byte(word)})
+		more, word, err = d.once(ctx, apdu{instruction: 0xC0}, []byte{0, 0xC0, 0, 0, byte(word)})
 		switch {
 		case errors.Is(err, ErrReset): // only this request for more was not sent; the command was
 			err = errCutOff
@@ -133,8 +135,8 @@ func join(a, b []byte) []byte {
 	return out
 }
 
-// once sends an encoded command and wipes it.
-func (d *Device) once(ctx context.Context, command []byte) ([]byte, status, error) {
+// once sends the encoding of a command, and wipes it.
+func (d *Device) once(ctx context.Context, a apdu, command []byte) ([]byte, status, error) {
 	defer wipe(command)
 	answer, err := d.card.Transmit(ctx, command)
 	if err != nil {
@@ -144,5 +146,9 @@ func (d *Device) once(ctx context.Context, command []byte) ([]byte, status, erro
 	if n < 0 || n > maxAnswer {
 		return nil, 0, fmt.Errorf("the card's answer has %d bytes", len(answer))
 	}
-	return answer[:n], status(answer[n])<<8 | status(answer[n+1]), nil
+	word := status(answer[n])<<8 | status(answer[n+1])
+	if note, ok := ctx.Value(traceKey{}).(func(Exchange)); ok {
+		note(a.traced(word, n))
+	}
+	return answer[:n], word, nil
 }

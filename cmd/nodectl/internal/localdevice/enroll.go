@@ -2,6 +2,7 @@ package localdevice
 
 import (
 	"context"
+	"crypto/subtle"
 	"errors"
 	"fmt"
 	"io"
@@ -27,7 +28,9 @@ type enrolling struct {
 	out          string
 	types        []string
 	scratch      bool
-	filled       bool // this run gave the device its throw-away DKEK
+	dkek         *secret.Bytes // the XOR of the throw-away shares that this run imported; nil if it imported none
+	reportFile   string
+	report       enrol.Report
 }
 
 func DeviceEnroll(a *cli.App) *cobra.Command {
@@ -51,12 +54,19 @@ nobody keeps. That DKEK stays until nodectl dkek create or device replace
 initialises the device again. Make no keys under it, as none can be restored.
 On an empty card that it gave such a DKEK, the command also tries whether the PIN
 alone takes keys out: it clears the DKEK, imports another, and wraps a key. If that
-works, the status of the card's cluster shows it as a weakness.`,
+works, the status of the card's cluster shows it as a weakness.
+
+With --report, the command also tries what this project could not verify without
+hardware, which takes about twice as long. It needs --scratch and a device without
+a DKEK and without keys. The report is written even if the enrolment fails. It has
+no secret, serial number, label or path, so you can paste it into a bug report.`,
 		Example: `  nodectl device enroll --device smartcard-hsm:serial=DENK0100000 --out /etc/keycustodian/enrolment.json --scratch
-  nodectl device enroll --config /etc/keycustodian/config.yaml --out enrolment.json --types rsa-2048,ecdsa-p256,aes-256`,
+  nodectl device enroll --config /etc/keycustodian/config.yaml --out enrolment.json --types rsa-2048,ecdsa-p256,aes-256
+  nodectl device enroll --device smartcard-hsm:serial=DENK0100000 --out enrolment.json --scratch --report report.md`,
 		RunE: func(c *cobra.Command, _ []string) error {
 			ctx, cancel := a.Context(c)
 			defer cancel()
+			e.report.Program = "nodectl " + c.Root().Version
 			return e.run(ctx)
 		},
 	}
@@ -67,6 +77,8 @@ works, the status of the card's cluster shows it as a weakness.`,
 	c.Flags().StringSliceVar(&e.types, "types", nil, "`TYPES` to try, with commas; else all that the device may have")
 	c.Flags().BoolVar(&e.scratch, "scratch", false, "give a device without a DKEK a throw-away one")
 	c.Flags().StringVar(&e.so, "so-pin-source", "", "the SO-PIN of a device that --scratch initialises, "+cli.SourceHelp+"; else that of the URI, else prompt")
+	c.Flags().StringVar(&e.reportFile, "report", "",
+		"also try what is unverified on hardware, and write a report without serial numbers to `FILE`")
 	c.MarkFlagRequired("out")
 	return c
 }
@@ -79,17 +91,28 @@ func (e *enrolling) run(ctx context.Context) error {
 	if err := writable(e.out); err != nil { // fail before the test, not minutes later
 		return err
 	}
+	if e.reportFile != "" {
+		return e.enrolWithReport(ctx, wanted)
+	}
+	return e.enrol(ctx, wanted)
+}
+
+func (e *enrolling) enrol(ctx context.Context, wanted []hsm.KeyType) error {
+	defer func() { e.dkek.Wipe() }()
+	e.report.Stage = "opening the device"
 	token, err := e.Open(ctx)
 	if err != nil {
 		return err
 	}
 	defer token.Close()
+	e.report.Stage, e.report.Capabilities = "logging in and loading a DKEK", token.Capabilities()
 	if err := e.prepare(ctx, token); err != nil {
 		return err
 	}
 	if wanted == nil {
 		wanted = token.Capabilities().Types
 	}
+	e.report.Stage = "testing the types of key"
 	record, err := e.probe(ctx, token, wanted)
 	if err != nil {
 		return e.WithHint(err)
@@ -101,9 +124,18 @@ func (e *enrolling) run(ctx context.Context) error {
 		}
 		return cli.Hint(hint, e.failed(record))
 	}
+	if err := e.ask(ctx, token); err != nil {
+		return e.WithHint(err)
+	}
 	if err := e.tryExport(ctx, token, &record); err != nil {
 		return err
 	}
+	return e.save(record)
+}
+
+// save writes the record and shows it.
+func (e *enrolling) save(record enrol.Record) error {
+	e.report.Stage = "writing the enrolment"
 	if err := record.Write(e.out); err != nil {
 		return err
 	}
@@ -134,7 +166,7 @@ func writable(name string) error {
 
 // failed returns the error of a device that restores no key.
 func (e *enrolling) failed(record enrol.Record) error {
-	text := fmt.Sprintf("%s %s: no key can be restored", record.Kind, record.Serial)
+	text := fmt.Sprintf("%s %s: %v", record.Kind, record.Serial, enrol.ErrNoneRestored)
 	for _, r := range record.Results {
 		text += fmt.Sprintf("; %s: %s: %s", r.Type, r.Step, r.Why)
 	}
@@ -160,6 +192,7 @@ func (e *enrolling) prepare(ctx context.Context, token hsm.Token) error {
 	if err != nil {
 		return e.WithHint(err)
 	}
+	e.report.Info = info
 	options, in := e.options, false
 	if !hsm.NeedsSOPIN(token.Device) || info.State == hsm.NoBackup && devicekind.Named(info.Kind).SharedWithOthers { // only its user sees what it can do
 		if options.PIN, err = e.enter(ctx, token, e.PIN, token.PIN, "PIN"); err != nil {
@@ -170,6 +203,12 @@ func (e *enrolling) prepare(ctx context.Context, token hsm.Token) error {
 			return e.WithHint(err)
 		}
 		in = true
+	}
+	if e.report.Info.StateHidden {
+		e.report.Info = info
+	}
+	if err := e.mayReport(ctx, token); err != nil {
+		return err
 	}
 	if err := e.mayBegin(ctx, token, info); err != nil {
 		return err
@@ -248,6 +287,9 @@ func (e *enrolling) mayBegin(ctx context.Context, token hsm.Token, info hsm.Info
 
 // fill gives the device a DKEK that nobody keeps, if it has none.
 func (e *enrolling) fill(ctx context.Context, token hsm.Token) error {
+	if err := e.mayReport(ctx, token); err != nil { // a card lists its objects only after the login
+		return err
+	}
 	status, err := token.DKEK(ctx)
 	if err != nil {
 		return e.WithHint(err)
@@ -255,15 +297,19 @@ func (e *enrolling) fill(ctx context.Context, token hsm.Token) error {
 	if status.Missing == 0 {
 		return nil
 	}
+	if e.reportFile != "" && status.Missing < status.Shares {
+		return fmt.Errorf("the device has some shares of a DKEK: %w", enrol.ErrNotScratch)
+	}
+	e.dkek = secret.New(hsm.ShareSize)
 	for range status.Missing {
 		share := secret.Random(hsm.ShareSize)
 		_, err := token.ImportShare(ctx, share)
+		e.dkek.With(func(sum []byte) { share.With(func(p []byte) { subtle.XORBytes(sum, sum, p) }) })
 		share.Wipe()
 		if err != nil {
 			return e.WithHint(err)
 		}
 	}
-	e.filled = true
 	e.App.Say("the device has a throw-away DKEK now: make no keys under it; nodectl dkek create or device replace initialises it again")
 	return nil
 }
@@ -289,6 +335,7 @@ func (e *enrolling) probe(ctx context.Context, token hsm.Token, types []hsm.KeyT
 		}
 		line.Show(text)
 	})
+	e.report.Record.Results = results
 	if err != nil {
 		return enrol.Record{}, err
 	}
@@ -303,7 +350,7 @@ func (e *enrolling) tryExport(ctx context.Context, token hsm.Token, record *enro
 		return nil
 	}
 	why := "that needs --scratch and an empty card without a DKEK"
-	if e.filled {
+	if e.dkek != nil {
 		var err error
 		types := record.Types()
 		if record.PINExport, err = enrol.TryExport(ctx, token.Device, types[len(types)-1]); ctx.Err() != nil {
@@ -312,6 +359,7 @@ func (e *enrolling) tryExport(ctx context.Context, token hsm.Token, record *enro
 			why = err.Error()
 		}
 	}
+	e.report.Record.PINExport = record.PINExport
 	same := hsm.Info{Kind: record.Kind, Serial: record.Serial, Firmware: record.Firmware}
 	if earlier, err := enrol.Load(e.out); record.PINExport == enrol.ExportNotTried && err == nil && earlier.Check(same) == nil {
 		record.PINExport = earlier.PINExport

@@ -1,0 +1,68 @@
+package localdevice
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"path/filepath"
+
+	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/cli"
+	"github.com/keycustodian/keycustodian/hsm"
+	"github.com/keycustodian/keycustodian/hsm/enrol"
+	"github.com/keycustodian/keycustodian/internal/secret"
+)
+
+// enrolWithReport enrols the device, and writes the report even if that fails.
+func (e *enrolling) enrolWithReport(ctx context.Context, wanted []hsm.KeyType) error {
+	if !e.scratch || !e.Named() {
+		return cli.Usage("--report needs --device URI and --scratch: it tests an empty device under a throw-away DKEK")
+	}
+	out, _ := filepath.Abs(e.out)
+	if report, _ := filepath.Abs(e.reportFile); report == out {
+		return cli.Usage("--report and --out name the same file")
+	}
+	if err := writable(e.reportFile); err != nil {
+		return err
+	}
+	failure := e.enrol(e.report.Observe(ctx), wanted)
+	if errors.Is(failure, enrol.ErrNotScratch) { // an earlier report of the device stays
+		return cli.Hint("use a spare device; if nothing on this one is needed, as after an earlier enrolment, "+
+			"empty it first with nodectl device init --device URI, or with its vendor's tool", failure)
+	}
+	e.report.Failure = failure
+	if err := secret.WriteFileMode(e.reportFile, e.report.Text(), 0o644); err != nil {
+		return errors.Join(failure, err)
+	}
+	e.App.Say("the report is in %s: unlike this output, it has no serial number, label or path", e.reportFile)
+	return failure
+}
+
+// mayReport refuses --report for a device that has a DKEK, which may be a member's, or that shows any object.
+func (e *enrolling) mayReport(ctx context.Context, token hsm.Token) error {
+	if e.reportFile == "" {
+		return nil
+	}
+	info, err := token.Info(ctx)
+	switch {
+	case err != nil:
+		return e.WithHint(err)
+	case info.State == hsm.Ready && !info.StateHidden:
+		return fmt.Errorf("%s %s has a DKEK: %w", info.Kind, info.Serial, enrol.ErrNotScratch)
+	case info.LoggedIn:
+		return enrol.CheckEmpty(ctx, token)
+	}
+	return nil
+}
+
+// ask tries the questions of the report, if one is wanted.
+func (e *enrolling) ask(ctx context.Context, token hsm.Token) error {
+	if e.reportFile == "" {
+		return nil
+	}
+	e.report.Stage = "trying the questions"
+	line := e.App.ProgressLine()
+	defer line.End()
+	return e.report.Ask(ctx, token, e.dkek, func(t hsm.KeyType) {
+		line.Show("trying the report's questions with " + string(t))
+	})
+}

@@ -1,0 +1,129 @@
+package enrol
+
+import (
+	"cmp"
+	"context"
+	"errors"
+	"fmt"
+	"slices"
+	"time"
+
+	"github.com/keycustodian/keycustodian/hsm"
+	"github.com/keycustodian/keycustodian/hsm/keyblob"
+	"github.com/keycustodian/keycustodian/hsm/smartcard"
+)
+
+// ErrNotScratch means that a device may be in use, so that no report is made of it.
+var ErrNotScratch = errors.New("a report is made only of a device without a DKEK and without keys")
+
+// ErrNoneRestored means that a device has restored none of the types that were tried.
+var ErrNoneRestored = errors.New("no key can be restored")
+
+// Report collects how a device answers the questions that are open on hardware. The caller sets the fields as far
+// as the enrolment gets, and then calls [Report.Text]. It is not for concurrent use.
+type Report struct {
+	Program      string   // name and version
+	Info         hsm.Info // before the enrolment
+	Capabilities hsm.Capabilities
+	Record       Record
+	Stage        string // what is being done, in constant words
+	Failure      error  // what ended the enrolment
+
+	weakness string               // the answer about it
+	outcomes map[string][]outcome // by the text of the question
+	commands map[string]command   // by smartcard.Exchange.Command
+}
+
+// outcome is the answer to a question for one type of key.
+type outcome struct {
+	keyType hsm.KeyType
+	failure string // free of names; empty means yes
+	took    time.Duration
+}
+
+// command sums up the exchanges of one kind with a card.
+type command struct {
+	statuses       []string
+	sent, received int // the most bytes
+}
+
+// Observe returns a context in which the status words of a card are added to the report.
+func (r *Report) Observe(ctx context.Context) context.Context {
+	r.commands = map[string]command{}
+	return smartcard.WithTrace(ctx, func(e smartcard.Exchange) {
+		c := r.commands[e.Command]
+		if status := fmt.Sprintf("%04X", e.Status); !slices.Contains(c.statuses, status) {
+			c.statuses = append(c.statuses, status)
+		}
+		r.commands[e.Command] = command{c.statuses, max(c.sent, e.Sent), max(c.received, e.Received)}
+	})
+}
+
+// CheckEmpty returns [ErrNotScratch] if a device that is logged in holds anything, even keys that it does not list.
+func CheckEmpty(ctx context.Context, device hsm.Device) error {
+	objects, err := device.List(ctx)
+	if err != nil && !errors.Is(err, hsm.ErrNotInitialised) {
+		return err
+	}
+	info, err := device.Info(ctx)
+	if err == nil && len(objects)+info.HiddenKeys > 0 {
+		return fmt.Errorf("%s %s holds keys or other objects: %w", info.Kind, info.Serial, ErrNotScratch)
+	}
+	return err
+}
+
+// Ask tries the questions with a new key of each type that r.Record has as restorable, and deletes the keys.
+// The device must be empty and logged in, and have this throw-away DKEK. Ask sends no wrong PIN and no SO-PIN.
+func (r *Report) Ask(ctx context.Context, token hsm.Token, dkek *hsm.Secret, progress func(hsm.KeyType)) error {
+	device := token.Device
+	if err := CheckEmpty(ctx, device); err != nil {
+		return err
+	}
+	keys, err := keyblob.NewKeys(dkek)
+	if err != nil {
+		return err
+	}
+	defer keys.Wipe()
+	_, _ = device.Tries(ctx) // spends none; the report has the status words, also those of a failure
+	r.weakness = cmp.Or(token.CurrentWeakness(ctx), "no")
+	r.outcomes = map[string][]outcome{}
+	for _, t := range r.Record.Types() {
+		progress(t)
+		err := r.askWith(ctx, &sample{probe: probe{device: device, slot: 1, keyType: t}, dkek: keys})
+		if err := cmp.Or(err, Clean(context.WithoutCancel(ctx), device)); err != nil {
+			return err
+		}
+	}
+	return nil
+}
+
+func (r *Report) askWith(ctx context.Context, s *sample) error {
+	if err := s.create(ctx); err != nil {
+		return err
+	}
+	for _, q := range questions {
+		if q.ofKey == nil || !r.concerns(q) {
+			continue
+		}
+		began := time.Now()
+		err := q.ofKey(s, ctx)
+		o := outcome{keyType: s.keyType, took: time.Since(began)}
+		switch {
+		case ctx.Err() != nil || errors.Is(err, hsm.ErrGone): // that is no answer
+			return cmp.Or(ctx.Err(), err)
+		case err == errOtherType:
+			continue
+		case err != nil:
+			o.failure = anonymous(err.Error())
+		}
+		r.outcomes[q.text] = append(r.outcomes[q.text], o)
+	}
+	return nil
+}
+
+// concerns reports whether a question is about the device. A software device, which reads several kinds of blob,
+// gets only the questions for all devices.
+func (r *Report) concerns(q question) bool {
+	kinds := r.Capabilities.BlobKinds
+	return q.devices == nil || len(kinds) == 1 && slices.Contains(q.devices, kinds[0])
+}

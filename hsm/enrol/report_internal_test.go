@@ -1,0 +1,48 @@
+package enrol
+
+import (
+	"errors"
+	"fmt"
+	"os"
+	"strings"
+	"testing"
+
+	"github.com/keycustodian/keycustodian/hsm"
+)
+
+func TestManualListsTheQuestions(t *testing.T) {
+	names := map[string]string{"[]": "all", fmt.Sprint(cards): "cards", fmt.Sprint(tokens): "tokens",
+		fmt.Sprint(knownFormats): "cards, tokens except YubiHSM"}
+	table := "| question | devices | tried |\n|---|---|---|\n"
+	for _, q := range questions {
+		tried := "yes"
+		if q.ofKey == nil && q.ofRun == nil {
+			tried = "no: " + q.skipped
+		}
+		table += fmt.Sprintf("| %s | %s | %s |\n", q.text, names[fmt.Sprint(q.devices)], tried)
+	}
+	page, err := os.ReadFile("../../docs/device-report.md")
+	if err != nil || !strings.Contains(string(page), table+"\n") {
+		t.Errorf("the manual lacks this table (%v):\n%s", err, table)
+	}
+}
+
+func TestReportKeepsCodesAndNoNames(t *testing.T) {
+	for text, want := range map[string]string{
+		"hsm: wrap: smartcard-hsm PRIVATE1: device is full: the card answered with status 6A84": "device is full, status 6A84",
+		"pcsc: transmit Nitrokey HSM (PRIVATE2) 00 00: the card was pulled (80100069)":          "(80100069)",
+		`token "CKR_PRIVATE": pkcs11: 0x69: CKR_KEY_NOT_WRAPPABLE`:                              "CKR_KEY_NOT_WRAPPABLE",
+		"open /home/PRIVATE/pin: permission denied":                                             "text is left out",
+	} {
+		r := Report{
+			Info: hsm.Info{Kind: "pkcs11", Serial: "PRIVATE3", Label: "PRIVATE label", Certificate: []byte("PRIVATE"),
+				Model: "Maker PRIVATE3 PRIVATE label PRIVATE0012345 /home/PRIVATE \x1b"},
+			Record:  Record{Serial: "PRIVATE3", Results: []Result{{Type: hsm.AES128, Step: Wrapping, Why: text}}},
+			Failure: errors.New(text),
+		}
+		got := string(r.Text())
+		if strings.Contains(got, "PRIVATE") || strings.Count(got, want) != 2 || !strings.Contains(got, "Maker ? ? ? ? ?,") {
+			t.Errorf("want %q twice, and no name:\n%s", want, got)
+		}
+	}
+}

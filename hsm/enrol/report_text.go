@@ -1,0 +1,151 @@
+package enrol
+
+import (
+	"cmp"
+	"context"
+	"fmt"
+	"maps"
+	"regexp"
+	"runtime"
+	"slices"
+	"strings"
+	"time"
+
+	"github.com/keycustodian/keycustodian/hsm"
+	"github.com/keycustodian/keycustodian/hsm/cvc"
+	"github.com/keycustodian/keycustodian/hsm/keyblob"
+)
+
+// Text returns the report as Markdown. It has no secret, serial, certificate holder, label, reader name or path.
+func (r *Report) Text() []byte {
+	result := "finished"
+	if r.Failure != nil {
+		result = "failed while " + r.Stage + ": " + anonymous(r.Failure.Error())
+	}
+	text := fmt.Appendf(nil, "# Device report\n\n- Program: %s, %s/%s\n", r.Program, runtime.GOOS, runtime.GOARCH)
+	if i := r.Info; i.Kind != "" {
+		text = fmt.Appendf(text, "- Device: %s, model %s, firmware %s\n- State before the enrolment: %s\n",
+			i.Kind, r.withoutNames(i.Model), i.Firmware, i.State)
+	}
+	text = fmt.Appendf(text, "- Enrolment: %s\n\n| question | answer |\n|---|---|\n", result)
+	for _, q := range questions {
+		if r.concerns(q) {
+			text = fmt.Appendf(text, "| %s | %s |\n", q.text, r.answer(q))
+		}
+	}
+	if len(r.commands) > 0 {
+		text = append(text, "\n| command | status words | most bytes sent | most bytes received |\n|---|---|---|---|\n"...)
+	}
+	for _, name := range slices.Sorted(maps.Keys(r.commands)) {
+		c := r.commands[name]
+		text = fmt.Appendf(text, "| %s | %s | %d | %d |\n", name, strings.Join(c.statuses, ", "), c.sent, c.received)
+	}
+	return text
+}
+
+// answer returns the answer to a question, or why there is none.
+func (r *Report) answer(q question) string {
+	found, why := summary(r.outcomes[q.text]), "no type of key that it needs was restored"
+	if q.ofRun != nil {
+		found, why = q.ofRun(r), "the enrolment did not need or complete this step"
+	}
+	if r.Failure != nil {
+		why = "the enrolment failed before that"
+	}
+	return cmp.Or(found, "not tried: "+cmp.Or(q.skipped, why))
+}
+
+// summary names the types that failed, and then those that passed. It is empty without outcomes.
+func summary(outcomes []outcome) string {
+	var parts, passed []string
+	var longest time.Duration
+	for _, o := range outcomes {
+		if o.failure != "" {
+			parts = append(parts, fmt.Sprintf("**no** for %s (%s)", o.keyType, o.failure))
+		} else {
+			passed, longest = append(passed, string(o.keyType)), max(longest, o.took)
+		}
+	}
+	if len(passed) > 0 {
+		parts = append(parts, "yes for "+strings.Join(passed, ", "))
+	}
+	if longest >= time.Millisecond {
+		parts = append(parts, fmt.Sprintf("took up to %d ms", longest.Milliseconds()))
+	}
+	return strings.Join(parts, "; ")
+}
+
+func (r *Report) restores() string {
+	outcomes := make([]outcome, len(r.Record.Results))
+	for i, result := range r.Record.Results {
+		if outcomes[i].keyType = result.Type; !result.Back {
+			outcomes[i].failure = string(result.Step) + ": " + anonymous(result.Why)
+		}
+	}
+	return summary(outcomes)
+}
+
+func (r *Report) exports() string {
+	return map[Export]string{ExportPossible: "**yes**", ExportRefused: "not by clearing the DKEK"}[r.Record.PINExport]
+}
+
+func (r *Report) isWeak() string { return r.weakness }
+
+// statuses answers with the status words that a command got.
+func statuses(name string) func(*Report) string {
+	return func(r *Report) string { return strings.Join(r.commands[name].statuses, ", ") }
+}
+
+// sawStatus answers whether any command got a status word that begins with prefix.
+func sawStatus(prefix string) func(*Report) string {
+	return func(r *Report) string {
+		for _, c := range r.commands {
+			if slices.ContainsFunc(c.statuses, func(s string) bool { return strings.HasPrefix(s, prefix) }) {
+				return "yes: see the table of commands"
+			}
+		}
+		return "no"
+	}
+}
+
+// causes are the errors whose words a report may have.
+var causes = []error{
+	ErrNoneRestored,
+	&hsm.PINError{Left: -1}, &hsm.PINError{SO: true, Left: -1}, hsm.ErrPINBlocked, hsm.ErrSOPINBlocked,
+	hsm.ErrDefaultPIN, hsm.ErrBadPINFormat, hsm.ErrNotLoggedIn, hsm.ErrNotInitialised, hsm.ErrSharesMissing,
+	hsm.ErrNoBackup, hsm.ErrNoKey, hsm.ErrSlotUsed, hsm.ErrFull, hsm.ErrUnsupported, hsm.ErrWrapsNothing,
+	hsm.ErrWrongState, hsm.ErrWrongDKEK, hsm.ErrBadBlob, hsm.ErrBadInput, hsm.ErrTooLarge, hsm.ErrDecryption,
+	hsm.ErrGone, hsm.ErrInUse, hsm.ErrStorage, keyblob.ErrWrongDKEK, keyblob.ErrDamaged, keyblob.ErrMalformed,
+	keyblob.ErrUnsupported, cvc.ErrNotAttested, cvc.ErrSignature, cvc.ErrMalformed, cvc.ErrUnsupported,
+	ErrNoFirmware, errOtherKey, errNoTag, errMemory, errAccepted, context.Canceled, context.DeadlineExceeded,
+}
+
+var (
+	// codes matches the error codes of cards, PKCS #11 and PC/SC, as the drivers print them.
+	codes = regexp.MustCompile(`\bstatus [69][0-9A-F]{3}\b|pkcs11: 0x[0-9A-F]{1,8}:( CKR_[A-Z_]+)?|\(801000[0-9A-F]{2}\)`)
+	// unsafeInModel matches long numbers, paths, and characters that have a meaning in Markdown or a terminal.
+	unsafeInModel = regexp.MustCompile(`\S*(\d{5}|/)\S*|[^\w .,()?-]`)
+)
+
+// anonymous reduces the text of an error to known causes and codes. It keeps what is known to be safe, because an
+// error can name other devices, readers and files, of which no list exists.
+func anonymous(text string) string {
+	var kept []string
+	for _, cause := range causes {
+		if strings.Contains(text, cause.Error()) {
+			kept = append(kept, cause.Error())
+		}
+	}
+	kept = slices.Compact(append(kept, codes.FindAllString(text, 4)...))
+	return cmp.Or(strings.Join(kept, ", "), "an error whose text is left out")
+}
+
+// withoutNames removes from the name of a model what may identify one device.
+func (r *Report) withoutNames(model string) string {
+	for _, name := range []string{r.Info.Serial, r.Info.Label} {
+		if name != "" {
+			model = strings.ReplaceAll(model, name, "?")
+		}
+	}
+	return unsafeInModel.ReplaceAllString(model, "?")
+}

@@ -1,0 +1,139 @@
+package enrol
+
+import (
+	"bytes"
+	"context"
+	"errors"
+
+	"github.com/keycustodian/keycustodian/hsm"
+	"github.com/keycustodian/keycustodian/hsm/cvc"
+	"github.com/keycustodian/keycustodian/hsm/keyblob"
+	"github.com/keycustodian/keycustodian/hsm/smartcard"
+	"github.com/keycustodian/keycustodian/internal/keytype"
+)
+
+var (
+	errOtherType = errors.New("the question is not about this type of key")
+	errMemory    = errors.New("the free memory is unknown or has not fallen")
+	errAccepted  = errors.New("the device accepted it")
+)
+
+// sample is a key in slot 1 of an otherwise empty device, with which questions are tried. Its copies go to slot 2.
+type sample struct {
+	probe
+	dkek       *keyblob.Keys
+	freeBefore int // bytes, before the key was made
+}
+
+// create makes, uses and wraps the key.
+func (s *sample) create(ctx context.Context) error {
+	info, err := s.device.Info(ctx)
+	s.freeBefore = info.FreeBytes
+	for _, step := range []func(context.Context) error{s.generate, s.use, s.wrap} {
+		if err == nil {
+			err = step(ctx)
+		}
+	}
+	return err
+}
+
+func (s *sample) isAttested(ctx context.Context) error {
+	attester, ok := s.device.(hsm.Attester)
+	if !ok || s.keyType.Symmetric() {
+		return errOtherType
+	}
+	files, err := attester.Attestations(ctx)
+	if err != nil {
+		return err
+	}
+	statement, err := cvc.CheckStatement(files["CE01"], files["2F02"])
+	if err == nil && !keytype.SamePublic(statement.Public, s.public) {
+		return errOtherKey
+	}
+	return err
+}
+
+func (s *sample) usesMemory(ctx context.Context) error {
+	info, err := s.device.Info(ctx)
+	if err == nil && (info.FreeBytes < 0 || info.FreeBytes >= s.freeBefore) {
+		return errMemory
+	}
+	return err
+}
+
+// load unwraps a blob into slot 2, checks that it is the same key, and deletes it.
+func (s *sample) load(ctx context.Context, blob []byte) (accepted bool, err error) {
+	second := s.probe
+	second.slot, second.blob, second.tag, second.made = 2, blob, fresh(), false
+	if err = second.unwrap(ctx); err == nil {
+		err = second.use(ctx)
+	}
+	if !second.made {
+		return false, err
+	}
+	return true, errors.Join(err, second.remove(context.WithoutCancel(ctx)))
+}
+
+// restoresCopy does what a node does with a new key. A YubiHSM then stores the blob in a data object, and deletes
+// and restores the key itself.
+func (s *sample) restoresCopy(ctx context.Context) error {
+	if _, err := s.load(ctx, s.blob); err != nil {
+		return err
+	}
+	return s.use(ctx)
+}
+
+func (s *sample) takesLongInput(ctx context.Context) error {
+	if s.keyType.Family() != hsm.FamilyAES {
+		return errOtherType
+	}
+	limits := s.device.Capabilities()
+	if _, err := s.device.CMAC(ctx, s.slot, make([]byte, limits.MaxCMAC)); err != nil {
+		return err
+	}
+	sealed, err := s.device.Seal(ctx, s.slot, make([]byte, limits.MaxSeal), nil)
+	if err == nil {
+		_, err = s.device.Open(ctx, s.slot, sealed, nil)
+	}
+	return err
+}
+
+// takesChain unwraps an EC key, whose blob is too long for one short command.
+func (s *sample) takesChain(ctx context.Context) error {
+	if s.keyType.Family() != hsm.FamilyEC || len(s.blob) <= smartcard.ShortCommand {
+		return errOtherType
+	}
+	_, err := s.load(smartcard.WithChains(ctx), s.blob)
+	return err
+}
+
+// loadsHostsBlob moves the key as if to a software device and back.
+func (s *sample) loadsHostsBlob(ctx context.Context) error {
+	key, err := s.dkek.Unwrap(s.blob)
+	if err != nil {
+		return err
+	}
+	defer key.Wipe()
+	wrap := s.dkek.Wrap
+	if keyblob.IsTokenBlob(s.blob) {
+		wrap = s.dkek.WrapForToken
+	}
+	blob, err := wrap(key)
+	if err == nil {
+		_, err = s.load(ctx, blob)
+	}
+	return err
+}
+
+func (s *sample) refusesDamage(ctx context.Context) error {
+	damaged := bytes.Clone(s.blob)
+	damaged[len(damaged)-1] ^= 1
+	accepted, err := s.load(ctx, damaged)
+	switch {
+	case accepted:
+		return errAccepted
+	case errors.Is(err, hsm.ErrBadBlob):
+		return nil
+	}
+	return err
+}
