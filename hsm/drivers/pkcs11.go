@@ -8,6 +8,7 @@ import (
 	"fmt"
 	"os"
 	"strings"
+	"sync/atomic"
 
 	"github.com/keycustodian/keycustodian/hsm"
 	"github.com/keycustodian/keycustodian/hsm/pkcs11"
@@ -43,7 +44,13 @@ func openPKCS11(ctx context.Context, rest string, _ *hsm.Secret, what purpose) (
 	if enrolled.path != "" {
 		options.Types = enrolled.types()
 	}
-	weakness := "" // known only if the token is there
+	var opened atomic.Pointer[pkcs11.Device] // nil until the token is there
+	token.Inspect = func(ctx context.Context) (string, error) {
+		if device := opened.Load(); device != nil {
+			return device.Inspect(ctx)
+		}
+		return "", hsm.ErrGone
+	}
 	token.Device, err = hardware{
 		name:         strings.TrimSpace(pkcs11.Kind + " " + options.Serial),
 		capabilities: hsm.Capabilities{Types: options.Types, BlobKinds: []string{hsm.BlobPKCS11}},
@@ -53,11 +60,13 @@ func openPKCS11(ctx context.Context, rest string, _ *hsm.Secret, what purpose) (
 			if err != nil {
 				return nil, err // else the interface would hold a nil *pkcs11.Device
 			}
-			weakness = device.Weakness()
+			opened.Store(device)
 			return hold(ctx, device)
 		},
 	}.get(ctx, what)
-	token.Weakness = weakness
+	if device := opened.Load(); device != nil {
+		token.Weakness = device.Weakness()
+	}
 	return token, err
 }
 

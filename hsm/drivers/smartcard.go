@@ -7,6 +7,7 @@ import (
 	"context"
 	"errors"
 	"strings"
+	"sync/atomic"
 
 	"github.com/keycustodian/keycustodian/hsm"
 	"github.com/keycustodian/keycustodian/hsm/pcsc"
@@ -50,6 +51,7 @@ func openSmartcard(ctx context.Context, rest string, _ *hsm.Secret, what purpose
 	}
 	reader.Types = types
 	firmware := enrolled.record.Firmware
+	var opened atomic.Pointer[smartcard.Device] // nil until the card is there
 	token.Device, err = hardware{
 		name:         "smartcard-hsm " + options.Serial,
 		capabilities: smartcard.CapabilitiesOf(firmware, types),
@@ -64,10 +66,20 @@ func openSmartcard(ctx context.Context, rest string, _ *hsm.Secret, what purpose
 			if err != nil {
 				return nil, errors.Join(err, card.Close())
 			}
-			firmware = device.Firmware()
+			opened.Store(device)
 			return device, nil
 		},
 	}.get(ctx, what)
+	if device := opened.Load(); device != nil {
+		firmware = device.Firmware()
+	} else if firmware == "" {
+		token.Inspect = func(context.Context) (string, error) {
+			if device := opened.Load(); device != nil {
+				return enrolled.cardWeakness(device.Firmware()), nil
+			}
+			return "", hsm.ErrGone
+		}
+	}
 	token.Weakness, token.Pulled = enrolled.cardWeakness(firmware), pulled
 	return token, err
 }

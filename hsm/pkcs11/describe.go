@@ -18,10 +18,15 @@ import (
 	"github.com/keycustodian/keycustodian/internal/publickey"
 )
 
-// publics returns the points of all public keys on curves, by CKA_ID. RSA keys have no point
-// here: their private half has the modulus too.
-func (s *session) publics() (map[string][]byte, error) {
-	points := map[string][]byte{}
+// publicHalf is the object with the public key of a pair.
+type publicHalf struct {
+	handle pkcs11.ObjectHandle
+	point  []byte // nil for an RSA key: its private half has the modulus too
+}
+
+// publics returns all public keys, by CKA_ID.
+func (s *session) publics() (map[string]publicHalf, error) {
+	points := map[string]publicHalf{}
 	found, err := s.find(0, attribute(pkcs11.CKA_CLASS, pkcs11.CKO_PUBLIC_KEY), attribute(pkcs11.CKA_TOKEN, true))
 	if err != nil {
 		return nil, err
@@ -30,7 +35,7 @@ func (s *session) publics() (map[string][]byte, error) {
 		values, err := s.get(object, pkcs11.CKA_ID, pkcs11.CKA_KEY_TYPE)
 		var point [][]byte
 		if err == nil {
-			points[string(values[0])] = nil
+			points[string(values[0])] = publicHalf{handle: object}
 			if kind := number(values[1]); kind == pkcs11.CKK_EC || kind == keyTypeEdwards {
 				point, err = s.get(object, pkcs11.CKA_EC_POINT)
 			}
@@ -40,14 +45,14 @@ func (s *session) publics() (map[string][]byte, error) {
 		case err != nil:
 			return nil, err
 		case point != nil:
-			points[string(values[0])] = point[0]
+			points[string(values[0])] = publicHalf{object, point[0]}
 		}
 	}
 	return points, nil
 }
 
 // describe reads the attributes of a private or secret key.
-func (s *session) describe(class uint, handle pkcs11.ObjectHandle, publics map[string][]byte) (*key, error) {
+func (s *session) describe(class uint, handle pkcs11.ObjectHandle, publics map[string]publicHalf) (*key, error) {
 	values, err := s.get(handle, pkcs11.CKA_ID, pkcs11.CKA_LABEL, pkcs11.CKA_KEY_TYPE)
 	if err != nil {
 		return nil, err
@@ -80,7 +85,7 @@ func (s *session) describe(class uint, handle pkcs11.ObjectHandle, publics map[s
 			return nil, err
 		}
 		k.object.Type, detail = onCurve(values[0]), curveID(values[0])
-		k.object.Public = pointOf(k.object.Type, publics[string(k.id)])
+		k.object.Public = pointOf(k.object.Type, publics[string(k.id)].point)
 	}
 	if k.object.Type == "" {
 		k.object.Type = unnamed(kind, detail)

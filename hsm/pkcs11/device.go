@@ -95,7 +95,9 @@ func (d *Device) begin(ctx context.Context, op string) error {
 }
 
 // isLong reports whether a request may take long. Many tokens answer no other call meanwhile.
-func isLong(ask byte) bool { return ask == askGenerate || ask == askInit }
+func isLong(ask byte) bool {
+	return ask == askGenerate || ask == askInit || ask == askReset || ask == askTry
+}
 
 // limit returns how long a request may take.
 func (d *Device) limit(ask byte) time.Duration {
@@ -155,12 +157,12 @@ func (d *Device) lostAgain(op string) error {
 const accessWrite = 2 // W_OK
 
 // forAll lists the requests that need no login.
-var forAll = map[byte]bool{askInfo: true, askTries: true, askTry: true}
+var forAll = map[byte]bool{askInfo: true, askTries: true, askTry: true, askInspect: true}
 
 // harmless lists the requests that may safely be repeated.
 var harmless = map[byte]bool{
 	askInfo: true, askTries: true, askTry: true, askDKEK: true, askList: true, askWrap: true, askSign: true, askDecrypt: true,
-	askECDH: true, askSeal: true, askUnseal: true, askCMAC: true, askRandom: true,
+	askECDH: true, askSeal: true, askUnseal: true, askCMAC: true, askRandom: true, askInspect: true,
 }
 
 // once sends a request. When ctx ends, once returns, but the call continues and keeps its place

@@ -13,6 +13,7 @@ const (
 	askOpen      = 'O' // Options: initialise the module and find the token
 	askTokens    = 'A' // path of a module: list its tokens
 	askInfo      = 'I'
+	askInspect   = 'F' // find out the token's present weakness
 	askTry       = 'H' // find out whether the token can hold a DKEK
 	askInit      = 'Z' // SO-PIN, PIN, label; number of shares
 	askReset     = 'J' // label; number of shares: askInit for a token that its owner keeps

@@ -65,16 +65,17 @@ func (s *session) described(id []byte, do func() error, classes ...uint) error {
 
 // secretTemplate describes a private or secret key. It leaves the token only in wrapped form
 // and, if the token can enforce that (trusted), only under the wrapping key.
-func (t *token) secretTemplate(class uint, family hsm.Family, id []byte, label string, trusted bool) []*pkcs11.Attribute {
+func (s *session) secretTemplate(class uint, family hsm.Family, id []byte, label string, trusted bool) []*pkcs11.Attribute {
 	out := []*pkcs11.Attribute{
-		attribute(pkcs11.CKA_TOKEN, true), attribute(pkcs11.CKA_PRIVATE, true), attribute(pkcs11.CKA_SENSITIVE, true),
+		attribute(pkcs11.CKA_TOKEN, !s.inTrial), attribute(pkcs11.CKA_PRIVATE, s.loggedIn || !s.inTrial),
+		attribute(pkcs11.CKA_SENSITIVE, true),
 		attribute(pkcs11.CKA_EXTRACTABLE, true), attribute(pkcs11.CKA_ID, id), attribute(pkcs11.CKA_LABEL, label),
 	}
 	if trusted {
 		out = append(out, attribute(pkcs11.CKA_WRAP_WITH_TRUSTED, true))
 	}
-	return append(out, t.uses(class, func(use uint) bool {
-		if !t.traits.aesSigns && family == hsm.FamilyAES && (use == pkcs11.CKA_SIGN || use == pkcs11.CKA_VERIFY) {
+	return append(out, s.uses(class, func(use uint) bool {
+		if !s.traits.aesSigns && family == hsm.FamilyAES && (use == pkcs11.CKA_SIGN || use == pkcs11.CKA_VERIFY) {
 			return false
 		}
 		return slices.Contains(allowed[family], use)
@@ -83,12 +84,12 @@ func (t *token) secretTemplate(class uint, family hsm.Family, id []byte, label s
 
 // publicTemplate describes the public half. It is a private object too: otherwise it could be
 // replaced without the PIN.
-func (t *token) publicTemplate(family hsm.Family, id []byte, label string) []*pkcs11.Attribute {
+func (s *session) publicTemplate(family hsm.Family, id []byte, label string) []*pkcs11.Attribute {
 	out := []*pkcs11.Attribute{
-		attribute(pkcs11.CKA_TOKEN, true), attribute(pkcs11.CKA_PRIVATE, t.traits.publicKeyObjects),
+		attribute(pkcs11.CKA_TOKEN, !s.inTrial), attribute(pkcs11.CKA_PRIVATE, s.traits.publicKeyObjects && s.loggedIn),
 		attribute(pkcs11.CKA_ID, id), attribute(pkcs11.CKA_LABEL, label),
 	}
-	return append(out, t.uses(pkcs11.CKO_PUBLIC_KEY, func(use uint) bool {
+	return append(out, s.uses(pkcs11.CKO_PUBLIC_KEY, func(use uint) bool {
 		return use == pkcs11.CKA_VERIFY || use == pkcs11.CKA_ENCRYPT && family == hsm.FamilyRSA
 	})...)
 }
@@ -177,25 +178,27 @@ func classOf(keyType hsm.KeyType) uint {
 
 func (standardToken) generate(s *session, slot hsm.Slot, keyType hsm.KeyType, a hsm.Attributes, r record) (_ *key, err error) {
 	k := standardKey(slot, keyType, a)
-	if keyType.Symmetric() {
-		err = s.described(k.id, func() error { return s.generateSecret(keyType, k.id, a.Label, r.trusted) }, k.class)
-	} else {
-		err = s.described(k.id, func() (err error) {
-			k.object.Public, err = s.generatePair(keyType, k.id, a.Label, r.trusted)
-			return err
-		}, k.class, pkcs11.CKO_PUBLIC_KEY)
-	}
+	err = s.described(k.id, func() error { return s.generateKey(k, r.trusted) }, k.class, pkcs11.CKO_PUBLIC_KEY)
 	if err != nil {
 		return nil, err
 	}
 	return k, nil
 }
 
-func (s *session) generateSecret(keyType hsm.KeyType, id []byte, label string, trusted bool) error {
+// generateKey makes the key that k describes, and adds its public key and its flaws to k.
+func (s *session) generateKey(k *key, trusted bool) error {
+	if k.object.Type.Symmetric() {
+		return s.generateSecret(k, trusted)
+	}
+	return s.generatePair(k, trusted)
+}
+
+func (s *session) generateSecret(k *key, trusted bool) error {
+	keyType, id, label := k.object.Type, k.id, k.name
 	template := append(s.secretTemplate(pkcs11.CKO_SECRET_KEY, keyType.Family(), id, label, trusted), attribute(pkcs11.CKA_VALUE_LEN, keyType.Bits()/8))
-	_, err := s.module.GenerateKey(s.handle, mechanism(generators[keyType.Family()], nil), template)
+	handle, err := s.module.GenerateKey(s.handle, mechanism(generators[keyType.Family()], nil), template)
 	if err == nil {
-		return nil
+		return s.acceptGenerated(held{k, handle}, 0, trusted)
 	}
 	return s.unkept(err, func() ([]pkcs11.ObjectHandle, error) {
 		brief, err := s.module.GenerateKey(s.handle, mechanism(generators[keyType.Family()], nil), passing(template))
@@ -203,7 +206,8 @@ func (s *session) generateSecret(keyType hsm.KeyType, id []byte, label string, t
 	})
 }
 
-func (s *session) generatePair(keyType hsm.KeyType, id []byte, label string, trusted bool) (crypto.PublicKey, error) {
+func (s *session) generatePair(k *key, trusted bool) error {
+	keyType, id, label := k.object.Type, k.id, k.name
 	family := keyType.Family()
 	public := s.publicTemplate(family, id, label)
 	switch family {
@@ -213,9 +217,9 @@ func (s *session) generatePair(keyType hsm.KeyType, id []byte, label string, tru
 		public = append(public, attribute(pkcs11.CKA_EC_PARAMS, keytype.Named(keyType).OID))
 	}
 	private := s.secretTemplate(pkcs11.CKO_PRIVATE_KEY, family, id, label, trusted)
-	half, _, err := s.module.GenerateKeyPair(s.handle, mechanism(generators[family], nil), public, private)
+	half, handle, err := s.module.GenerateKeyPair(s.handle, mechanism(generators[family], nil), public, private)
 	if err != nil {
-		return nil, s.unkept(err, func() ([]pkcs11.ObjectHandle, error) {
+		return s.unkept(err, func() ([]pkcs11.ObjectHandle, error) {
 			one, other, err := s.module.GenerateKeyPair(s.handle, mechanism(generators[family], nil), passing(public), passing(private))
 			return []pkcs11.ObjectHandle{one, other}, err
 		})
@@ -224,18 +228,19 @@ func (s *session) generatePair(keyType hsm.KeyType, id []byte, label string, tru
 	if family == hsm.FamilyRSA {
 		values, err := s.get(half, pkcs11.CKA_MODULUS, pkcs11.CKA_PUBLIC_EXPONENT)
 		if err != nil {
-			return nil, partly{err}
+			return partly{err}
 		}
 		made = rsaPublic(values[0], values[1])
 	} else {
 		values, err := s.get(half, pkcs11.CKA_EC_POINT)
 		if err != nil {
-			return nil, partly{err}
+			return partly{err}
 		}
 		made = pointOf(keyType, values[0])
 	}
 	if typeOf(made) != keyType {
-		return nil, partly{fmt.Errorf("asked for a %s key, but its public key is a %T", keyType, made)}
+		return partly{fmt.Errorf("asked for a %s key, but its public key is a %T", keyType, made)}
 	}
-	return made, nil
+	k.object.Public = made
+	return s.acceptGenerated(held{k, handle}, half, trusted)
 }

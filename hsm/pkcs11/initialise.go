@@ -21,6 +21,11 @@ func (t *token) initialise(so, pin []byte, label string, shares int) error {
 	if err := t.rehearse(op, so); err != nil {
 		return err
 	}
+	before, err := t.info()
+	if err != nil {
+		return err
+	}
+	qualified := t.loggedIn || before.State == hsm.Ready || before.State == hsm.SharesMissing
 	r := record{shares: shares}
 	if t.noSerial { // it is found by its label
 		info, err := t.tokenInfo()
@@ -32,10 +37,10 @@ func (t *token) initialise(so, pin []byte, label string, shares int) error {
 	if err := t.wipe(op, so, label); err != nil {
 		return err
 	}
-	if err := t.begin(op, so, pin, r); err != nil {
+	if err := t.begin(op, so, pin, r, qualified); err != nil {
 		t.lost.Store(true)
 		// The causes are only quoted: wrapping them could say that nothing was done.
-		if errors.Is(err, hsm.ErrUnsupported) {
+		if errors.Is(err, hsm.ErrUnsupported) && !errors.Is(err, hsm.ErrWrapsNothing) {
 			return fmt.Errorf("the token was wiped, and then: %v: %s", err, ownerHint)
 		}
 		return fmt.Errorf("the token was wiped, and then: %v", err)
@@ -63,8 +68,9 @@ func (t *token) wipe(op string, so []byte, label string) error {
 	return t.verdict(op, true, err)
 }
 
-// begin sets the user PIN of a token that was just wiped, and writes its first record.
-func (t *token) begin(op string, so, pin []byte, r record) error {
+// begin sets the user PIN of a token that was just wiped, and writes its first record. If its user
+// could not do the trial before the wipe, it is done now.
+func (t *token) begin(op string, so, pin []byte, r record, qualified bool) error {
 	err := t.asSO(op, so, func(s pkcs11.SessionHandle) error {
 		if err := t.module.InitPIN(s, asText(pin)); err != nil {
 			return err
@@ -79,6 +85,11 @@ func (t *token) begin(op string, so, pin []byte, r record) error {
 	}
 	if err := t.firstLogin(op, pin); err != nil {
 		return err
+	}
+	if !qualified {
+		if err := t.with(op, false, func(s *session) error { return s.qualify(op) }); err != nil {
+			return err
+		}
 	}
 	if err := t.with(op, true, func(s *session) error { return s.keep(r) }); err != nil {
 		return err

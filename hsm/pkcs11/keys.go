@@ -22,7 +22,8 @@ type key struct {
 	id     []byte // CKA_ID
 	name   string // CKA_LABEL
 	object hsm.Object
-	fresh  bool // in a YubiHSM: made since it was opened, and never restored from a backup
+	flaws  flaws // guarded by token.mu once the key is known
+	fresh  bool  // in a YubiHSM: made since it was opened, and never restored from a backup
 }
 
 // magic is how CKA_ID begins for a key that was made here. Four bytes of slot and the host's
@@ -40,6 +41,12 @@ func parseIdentifier(id []byte) (slot hsm.Slot, tag []byte, ours bool) {
 	}
 	slot = hsm.Slot(binary.BigEndian.Uint32(rest))
 	return slot, rest[4:], slot <= slots
+}
+
+// isHosts reports whether the key was made or unwrapped for a slot.
+func (k *key) isHosts() bool {
+	slot, _, ours := parseIdentifier(k.id)
+	return ours && slot > 0 || k.name == labelKey
 }
 
 // same reports whether other, from a later listing of the token, is the same key.
@@ -68,6 +75,10 @@ func (s *session) list() (map[hsm.Slot]*key, error) {
 	if err != nil {
 		return nil, err
 	}
+	r, err := s.record()
+	if err != nil {
+		return nil, err
+	}
 	known, paired := map[hsm.Slot]*key{}, map[string]bool{}
 	var others []*key
 	for _, class := range []uint{pkcs11.CKO_PRIVATE_KEY, pkcs11.CKO_SECRET_KEY} {
@@ -77,6 +88,9 @@ func (s *session) list() (map[hsm.Slot]*key, error) {
 		}
 		for _, handle := range found {
 			k, err := s.describe(class, handle, publics)
+			if err == nil && k.isHosts() {
+				err = s.inspectKey(held{k, handle}, publics[string(k.id)].handle, r.trusted)
+			}
 			if isCode(err, pkcs11.CKR_OBJECT_HANDLE_INVALID) {
 				continue // deleted since
 			}
@@ -132,6 +146,7 @@ func (s *session) list() (map[hsm.Slot]*key, error) {
 	}
 	for slot, k := range known {
 		if was := s.known[slot]; was.same(k) {
+			was.flaws = k.flaws
 			known[slot] = was // so that the sessions' handles on it stay valid
 		}
 	}

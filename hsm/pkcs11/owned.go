@@ -54,7 +54,7 @@ func (t *token) reset(label string, shares int) error {
 	if !t.loggedIn {
 		return t.fail(op, hsm.ErrNotLoggedIn, "")
 	}
-	err := t.with(op, false, func(s *session) error { return s.vendor.trial(s, op) })
+	err := t.with(op, false, func(s *session) error { return s.qualify(op) })
 	if err == nil {
 		err = t.with(op, true, func(s *session) error {
 			if err := s.vendor.clear(s); err != nil {

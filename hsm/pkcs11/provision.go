@@ -47,6 +47,14 @@ func wrappingTemplate(value []byte, more ...*pkcs11.Attribute) []*pkcs11.Attribu
 	return append(out, more...)
 }
 
+func (standardToken) wrappingProtections(r record) map[uint]bool {
+	want := protectionsIn(wrappingTemplate(nil, attribute(pkcs11.CKA_PRIVATE, !r.trusted)))
+	if r.trusted {
+		want[pkcs11.CKA_TRUSTED], want[pkcs11.CKA_MODIFIABLE] = true, false
+	}
+	return want
+}
+
 // provision puts the wrapping key of a DKEK into the token.
 func (t *token) provision(so, pin, value []byte, kcv hsm.KCV, shares int) error {
 	const op = "import share"
@@ -119,10 +127,10 @@ func (t *token) provisionTrusted(op string, so, pin, value, check []byte) (trust
 	err = t.with(op, true, func(s *session) error {
 		public := []*pkcs11.Attribute{attribute(pkcs11.CKA_PRIVATE, false), attribute(pkcs11.CKA_TRUSTED, true), attribute(pkcs11.CKA_MODIFIABLE, false),
 			unwrapOnly(pkcs11.CKA_PRIVATE, pkcs11.CKA_SENSITIVE, pkcs11.CKA_WRAP_WITH_TRUSTED)}
-		if !s.confines(value, check, public) {
+		if !s.confines(op, value, check, public) {
 			return nil
 		}
-		_, err := s.module.CreateObject(s.handle, wrappingTemplate(value, append(public, attribute(pkcs11.CKA_TOKEN, true))...))
+		_, err := s.createWrapping(op, wrappingTemplate(value, append(public, attribute(pkcs11.CKA_TOKEN, true))...))
 		trusted = err == nil
 		return err
 	})
@@ -135,9 +143,9 @@ func (t *token) provisionTrusted(op string, so, pin, value, check []byte) (trust
 // confines tests, with a wrapping key for this session only, whether the token enforces what
 // makes a wrapping key outside the PIN safe: no key that it unwraps can be read, and a key that
 // demands a trusted wrapping key leaves under no other.
-func (s *session) confines(value, check []byte, public []*pkcs11.Attribute) bool {
+func (s *session) confines(op string, value, check []byte, public []*pkcs11.Attribute) bool {
 	session := attribute(pkcs11.CKA_TOKEN, false)
-	key, err := s.module.CreateObject(s.handle, wrappingTemplate(value, append(public, session)...))
+	key, err := s.createWrapping(op, wrappingTemplate(value, append(public, session)...))
 	if err != nil {
 		return false
 	}
@@ -170,10 +178,13 @@ func (s *session) confines(value, check []byte, public []*pkcs11.Attribute) bool
 }
 
 // makeWrapping makes a wrapping key with as many protective attributes as the token accepts.
-func (s *session) makeWrapping(value []byte, kind ...*pkcs11.Attribute) (key pkcs11.ObjectHandle, err error) {
+func (s *session) makeWrapping(op string, value []byte, kind ...*pkcs11.Attribute) (key pkcs11.ObjectHandle, err error) {
 	fixed, only := attribute(pkcs11.CKA_MODIFIABLE, false), unwrapOnly(pkcs11.CKA_PRIVATE, pkcs11.CKA_SENSITIVE)
+	if !s.loggedIn { // a trial, which can unwrap only public objects
+		only = unwrapOnly(pkcs11.CKA_SENSITIVE)
+	}
 	for _, more := range [][]*pkcs11.Attribute{{fixed, only}, {only}, {fixed}, nil} {
-		if key, err = s.module.CreateObject(s.handle, wrappingTemplate(value, append(more, kind...)...)); !isRefusal(err) {
+		if key, err = s.createWrapping(op, wrappingTemplate(value, append(more, kind...)...)); !isRefusal(err) {
 			break
 		}
 	}
@@ -182,7 +193,7 @@ func (s *session) makeWrapping(value []byte, kind ...*pkcs11.Attribute) (key pkc
 
 // putPrivate makes a wrapping key that needs the PIN.
 func (s *session) putPrivate(op string, value, check []byte) error {
-	key, err := s.makeWrapping(value, attribute(pkcs11.CKA_TOKEN, true), attribute(pkcs11.CKA_PRIVATE, true))
+	key, err := s.makeWrapping(op, value, attribute(pkcs11.CKA_TOKEN, true), attribute(pkcs11.CKA_PRIVATE, true))
 	if err != nil {
 		return err
 	}

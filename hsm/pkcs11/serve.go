@@ -141,10 +141,11 @@ func asJSON(value any, err error) ([][]byte, error) {
 
 // changes has the answers to requests that read the token's state or change the token.
 var changes = map[byte]func(*token, request) ([][]byte, error){
-	askInfo:  func(t *token, _ request) ([][]byte, error) { return asJSON(t.info()) },
-	askTries: func(t *token, _ request) ([][]byte, error) { return asJSON(t.tries()) },
-	askDKEK:  func(t *token, _ request) ([][]byte, error) { return asJSON(t.dkek()) },
-	askTry:   func(t *token, _ request) ([][]byte, error) { return nil, t.try() },
+	askInfo:    func(t *token, _ request) ([][]byte, error) { return asJSON(t.info()) },
+	askTries:   func(t *token, _ request) ([][]byte, error) { return asJSON(t.tries()) },
+	askDKEK:    func(t *token, _ request) ([][]byte, error) { return asJSON(t.dkek()) },
+	askInspect: func(t *token, _ request) ([][]byte, error) { return asJSON(t.inspect()) },
+	askTry:     func(t *token, _ request) ([][]byte, error) { return nil, t.try() },
 	askInit: func(t *token, r request) ([][]byte, error) {
 		return nil, t.initialise(r.part(0), r.part(1), string(r.part(2)), int(r.number))
 	},

@@ -17,6 +17,7 @@ type session struct {
 	handle   pkcs11.SessionHandle
 	keys     map[hsm.Slot]held
 	wrapping wrapping
+	inTrial  bool // its new keys are session objects, and are public unless the user is logged in
 	holds    bool // it has locked the token's objects, see token.software
 }
 

@@ -21,8 +21,9 @@ const trialKey = "keycustodian v1 pkcs11 trial key"
 
 // trial uses objects that only this session has. It does what a token with a DKEK must do: take a
 // wrapping key, and wrap and unwrap a key according to RFC 5649.
-func (standardToken) trial(s *session, op string) error {
-	key, err := s.makeWrapping([]byte(trialKey), attribute(pkcs11.CKA_TOKEN, false), attribute(pkcs11.CKA_PRIVATE, s.loggedIn))
+func (standardToken) trial(s *session, op string, types []hsm.KeyType) error {
+	key, err := s.makeWrapping(op, []byte(trialKey),
+		attribute(pkcs11.CKA_TOKEN, false), attribute(pkcs11.CKA_PRIVATE, s.loggedIn))
 	if isRefusal(err) {
 		return s.unable(op, fmt.Sprintf("it takes no wrapping key from its host: %v%s", err, s.importHint()))
 	}
@@ -40,22 +41,41 @@ func (standardToken) trial(s *session, op string) error {
 	}
 	m, err := s.matching(key, check)
 	switch {
+	case isRefusal(err):
+		return s.unable(op, fmt.Sprintf("it takes no key from its host: %v", err))
 	case err != nil:
 		return err
 	case m == 0:
 		return s.unable(op, "none of its mechanisms wraps keys according to RFC 5649")
-	case !s.loggedIn: // what the wrapping key unwraps is private
-		return nil
 	}
 	back, err := s.module.UnwrapKey(s.handle, mechanism(m, nil), key, check, []*pkcs11.Attribute{
 		attribute(pkcs11.CKA_CLASS, pkcs11.CKO_SECRET_KEY), attribute(pkcs11.CKA_KEY_TYPE, pkcs11.CKK_AES),
-		attribute(pkcs11.CKA_TOKEN, false), attribute(pkcs11.CKA_PRIVATE, true), attribute(pkcs11.CKA_SENSITIVE, true), attribute(pkcs11.CKA_EXTRACTABLE, true),
+		attribute(pkcs11.CKA_TOKEN, false), attribute(pkcs11.CKA_PRIVATE, s.loggedIn),
+		attribute(pkcs11.CKA_SENSITIVE, true), attribute(pkcs11.CKA_EXTRACTABLE, true),
 	})
 	if isRefusal(err) {
 		return s.unable(op, fmt.Sprintf("it unwraps no keys: %v", err))
 	}
-	if err == nil {
-		_ = s.module.DestroyObject(s.handle, back) // otherwise it is deleted with the session
+	if err != nil {
+		return err
+	}
+	_ = s.module.DestroyObject(s.handle, back) // otherwise it is deleted with the session
+	return s.tryTypes(op, types, func(t hsm.KeyType) (flaws, error) { return s.tryType(wrapping{key, m}, t) })
+}
+
+// qualify is the trial for an initialisation. A family of keys that fails is no obstacle: the host may not
+// need it. Keys are tried only in a token without a record, so that a cluster can refill the tokens that it has.
+func (s *session) qualify(op string) error {
+	r, err := s.record()
+	if err != nil {
+		return err
+	}
+	if r.shares > 0 {
+		return s.vendor.trial(s, op, nil)
+	}
+	err = s.vendor.trial(s, op, s.trialTypes())
+	if errors.Is(err, hsm.ErrUnsupported) && !errors.Is(err, hsm.ErrWrapsNothing) {
+		return nil
 	}
 	return err
 }
@@ -68,10 +88,10 @@ func (t *token) try() error {
 		return t.unable(op, "")
 	}
 	if t.loggedIn {
-		return t.with(op, false, func(s *session) error { return s.vendor.trial(s, op) })
+		return t.with(op, false, func(s *session) error { return s.vendor.trial(s, op, s.trialTypes()) })
 	}
 	var failed error
-	err := t.with(op, false, func(s *session) error { failed = s.vendor.trial(s, op); return nil })
+	err := t.with(op, false, func(s *session) error { failed = s.vendor.trial(s, op, s.trialTypes()); return nil })
 	if err == nil && failed != nil {
 		return t.fail(op, hsm.ErrNotLoggedIn, "only its user can find out whether it can hold a DKEK")
 	}
@@ -92,7 +112,11 @@ func (t *token) importHint() string {
 	return " (an nShield allows it if the variable CKNFAST_OVERRIDE_SECURITY_ASSURANCES contains import)"
 }
 
+// unable says why the token cannot hold a DKEK. An empty reason means that it lacks the mechanism.
 func (t *token) unable(op, why string) error {
+	if why == "" && t.has(pkcs11.CKM_AES_KEY_GEN) { // for others, the error's advice about cards is more useful
+		why = "it wraps no keys according to RFC 5649: its module lacks the mechanism CKM_AES_KEY_WRAP_KWP"
+	}
 	return t.fail(op, hsm.ErrWrapsNothing, why)
 }
 
@@ -104,11 +128,11 @@ func (t *token) rehearse(op string, so []byte) error {
 		return err
 	}
 	if t.loggedIn {
-		return t.with(op, false, func(s *session) error { return s.vendor.trial(s, op) })
+		return t.with(op, false, func(s *session) error { return s.qualify(op) })
 	}
 	var failed error
 	err = t.asSO(op, so, func(pkcs11.SessionHandle) error {
-		return t.with(op, false, func(s *session) error { failed = s.vendor.trial(s, op); return nil })
+		return t.with(op, false, func(s *session) error { failed = s.qualify(op); return nil })
 	})
 	if errors.Is(err, hsm.ErrUnsupported) {
 		return t.fail(op, hsm.ErrUnsupported, "it has no SO for programs: "+ownerHint)

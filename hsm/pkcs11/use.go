@@ -40,8 +40,8 @@ func (d *Device) Capabilities() hsm.Capabilities {
 	return c
 }
 
-// Weakness says why this token protects less than it could, in words for hsm.Token. After an
-// initialisation it is out of date until the token is opened again.
+// Weakness says why this token protects less than it could, in words for hsm.Token. It is what
+// was known when the token was opened: see [Device.Inspect].
 func (d *Device) Weakness() string { return d.about.Weakness }
 
 // Sync returns at once: a token stores before it answers.

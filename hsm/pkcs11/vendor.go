@@ -15,11 +15,14 @@ type vendor interface {
 	traits() traits
 
 	// trial finds out whether the token can hold a DKEK. The error is hsm.ErrWrapsNothing if it cannot.
-	trial(s *session, op string) error
+	// It also makes and restores keys of these types: see tryTypes.
+	trial(s *session, op string, types []hsm.KeyType) error
 	// provision stores the wrapping key, which has this value, and then the record.
 	provision(t *token, op string, so, pin, value []byte, r record) error
 	// wrappingKey finds the wrapping key that belongs to a record. The mechanism is 0 if there is none.
 	wrappingKey(s *session, r record) (wrapping, error)
+	// wrappingProtections returns the attributes that this wrapping key must have.
+	wrappingProtections(r record) map[uint]bool
 	// clear deletes the wrapping key and the host's keys. It leaves the record, which is not trusted
 	// without the wrapping key.
 	clear(s *session) error

@@ -13,6 +13,7 @@ import (
 	"encoding/asn1"
 	"errors"
 	"math/big"
+	"slices"
 
 	"github.com/miekg/pkcs11"
 
@@ -83,38 +84,51 @@ func (standardToken) unwrap(s *session, op string, slot hsm.Slot, blob []byte, a
 	}
 	var made *key
 	defer func() { release(made) }()
-	k, kind := standardKey(slot, keyType, a), keyKinds[keyType.Family()]
+	k := standardKey(slot, keyType, a)
 	k.object.Public = b.Public
+	var half pkcs11.ObjectHandle
 	if !keyType.Symmetric() {
-		if err := s.described(k.id, func() error { return s.putPublic(keyType, kind, k.id, a.Label, b.Public) }, pkcs11.CKO_PUBLIC_KEY); err != nil {
+		put := func() (err error) { half, err = s.putPublic(k); return err }
+		if err := s.described(k.id, put, pkcs11.CKO_PUBLIC_KEY); err != nil {
 			return hsm.Object{}, err
 		}
 	}
-	var handle pkcs11.ObjectHandle
-	err = s.described(k.id, func() (err error) {
-		template := s.secretTemplate(k.class, keyType.Family(), k.id, a.Label, r.trusted)
-		template = append(template, attribute(pkcs11.CKA_CLASS, k.class), attribute(pkcs11.CKA_KEY_TYPE, kind))
-		if handle, err = s.module.UnwrapKey(s.handle, mechanism(under.mechanism, nil), under.key, b.Wrapped, template); err == nil {
-			return nil
-		}
-		return s.unkept(err, func() ([]pkcs11.ObjectHandle, error) {
-			brief, err := s.module.UnwrapKey(s.handle, mechanism(under.mechanism, nil), under.key, b.Wrapped, passing(template))
-			return []pkcs11.ObjectHandle{brief}, err
-		})
-	}, k.class)
-	if err != nil {
-		return hsm.Object{}, s.undo(op, k, under, r, err)
-	}
-	if keyType.Symmetric() {
-		err = s.proveSecret(under, handle, b.Wrapped)
-	} else {
-		err = s.prove(held{k, handle})
-	}
-	if err != nil {
+	if err := s.unwrapKey(k, half, under, b.Wrapped, r.trusted); err != nil {
 		return hsm.Object{}, s.undo(op, k, under, r, err)
 	}
 	made = k
 	return k.object, nil
+}
+
+// unwrapKey unwraps a key, notes its flaws and proves it. half is its public key, or 0. A key with flaws
+// stays, since its cluster may have no other device, and the token's weakness names them.
+func (s *session) unwrapKey(k *key, half pkcs11.ObjectHandle, under wrapping, wrapped []byte, trusted bool) error {
+	keyType, kind := k.object.Type, keyKinds[k.object.Type.Family()]
+	var handle pkcs11.ObjectHandle
+	err := s.described(k.id, func() (err error) {
+		template := s.secretTemplate(k.class, keyType.Family(), k.id, k.name, trusted)
+		template = append(template, attribute(pkcs11.CKA_CLASS, k.class), attribute(pkcs11.CKA_KEY_TYPE, kind))
+		if handle, err = s.module.UnwrapKey(s.handle, mechanism(under.mechanism, nil), under.key, wrapped, template); err == nil {
+			return nil
+		}
+		return s.unkept(err, func() ([]pkcs11.ObjectHandle, error) {
+			brief, err := s.module.UnwrapKey(s.handle, mechanism(under.mechanism, nil), under.key, wrapped, passing(template))
+			return []pkcs11.ObjectHandle{brief}, err
+		})
+	}, k.class)
+	if err == nil {
+		err = s.inspectKey(held{k, handle}, half, trusted)
+	}
+	switch {
+	case err != nil:
+	case slices.Contains(k.flaws.ignored, pkcs11.CKA_TOKEN): // it would be gone with this session
+		err = s.fail("unwrap", hsm.ErrStorage, k.flaws.ignoredFor("an unwrapped key"))
+	case keyType.Symmetric():
+		err = s.proveSecret(under, handle, wrapped)
+	default:
+		err = s.prove(held{k, handle})
+	}
+	return err
 }
 
 // read parses a blob and checks it, as far as possible without the token.
@@ -136,8 +150,10 @@ func (s *session) read(op string, blob []byte, r record, want hsm.KeyType) (keyb
 	return b, keyType, nil
 }
 
-func (s *session) putPublic(keyType hsm.KeyType, kind uint, id []byte, label string, public crypto.PublicKey) error {
-	template := append(s.publicTemplate(keyType.Family(), id, label), attribute(pkcs11.CKA_CLASS, pkcs11.CKO_PUBLIC_KEY), attribute(pkcs11.CKA_KEY_TYPE, kind))
+func (s *session) putPublic(k *key) (half pkcs11.ObjectHandle, err error) {
+	family := k.object.Type.Family()
+	template := append(s.publicTemplate(family, k.id, k.name),
+		attribute(pkcs11.CKA_CLASS, pkcs11.CKO_PUBLIC_KEY), attribute(pkcs11.CKA_KEY_TYPE, keyKinds[family]))
 	onCurve := func(params, point []byte) error {
 		value, err := asn1.Marshal(point)
 		if err != nil {
@@ -146,8 +162,7 @@ func (s *session) putPublic(keyType hsm.KeyType, kind uint, id []byte, label str
 		template = append(template, attribute(pkcs11.CKA_EC_PARAMS, params), attribute(pkcs11.CKA_EC_POINT, value))
 		return nil
 	}
-	var err error
-	switch p := public.(type) {
+	switch p := k.object.Public.(type) {
 	case *rsa.PublicKey:
 		template = append(template, attribute(pkcs11.CKA_MODULUS, p.N.Bytes()), attribute(pkcs11.CKA_PUBLIC_EXPONENT, big.NewInt(int64(p.E)).Bytes()))
 	case ed25519.PublicKey:
@@ -159,12 +174,12 @@ func (s *session) putPublic(keyType hsm.KeyType, kind uint, id []byte, label str
 		}
 	}
 	if err != nil {
-		return err
+		return 0, err
 	}
-	if _, err = s.module.CreateObject(s.handle, template); err == nil {
-		return nil
+	if half, err = s.module.CreateObject(s.handle, template); err == nil {
+		return half, nil
 	}
-	return s.unkept(err, func() ([]pkcs11.ObjectHandle, error) {
+	return 0, s.unkept(err, func() ([]pkcs11.ObjectHandle, error) {
 		brief, err := s.module.CreateObject(s.handle, passing(template))
 		return []pkcs11.ObjectHandle{brief}, err
 	})

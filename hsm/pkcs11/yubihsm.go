@@ -3,7 +3,6 @@
 package pkcs11
 
 import (
-	"crypto/ecdsa"
 	"crypto/rand"
 	"crypto/sha256"
 	"fmt"
@@ -60,6 +59,10 @@ func yubihsmWrappingKey(value []byte, label string) []*pkcs11.Attribute {
 	}
 }
 
+func (*yubiHSM) wrappingProtections(record) map[uint]bool {
+	return protectionsIn(yubihsmWrappingKey(nil, ""))
+}
+
 func wrappingLabel(kcv hsm.KCV) string { return fmt.Sprintf("%s%X", labelWrapping, kcv) }
 
 // wrappingKey finds the wrapping key of a DKEK. Its label names the DKEK. That is as safe as a
@@ -79,7 +82,7 @@ func (*yubiHSM) provision(t *token, op string, _, _, value []byte, r record) err
 			return err
 		}
 		r.label = before.label
-		if _, err := s.module.CreateObject(s.handle, yubihsmWrappingKey(value, wrappingLabel(r.kcv))); err != nil {
+		if _, err := s.createWrapping(op, yubihsmWrappingKey(value, wrappingLabel(r.kcv))); err != nil {
 			return err
 		}
 		return s.keep(r)
@@ -87,11 +90,11 @@ func (*yubiHSM) provision(t *token, op string, _, _, value []byte, r record) err
 }
 
 // trial stores a few objects and deletes them at the end, since a YubiHSM has no session objects.
-func (*yubiHSM) trial(s *session, op string) error {
+func (*yubiHSM) trial(s *session, op string, types []hsm.KeyType) error {
 	if !s.loggedIn {
 		return s.fail(op, hsm.ErrNotLoggedIn, "")
 	}
-	err := s.tryYubiHSM()
+	err := s.tryYubiHSM(op, types)
 	left := s.discardLabelled(func(label string) bool { return label == labelTrial })
 	switch code := codeOf(err); {
 	case err == nil:
@@ -105,41 +108,52 @@ func (*yubiHSM) trial(s *session, op string) error {
 
 // tryYubiHSM stores a wrapping key and a data object, makes a key, and brings it back from its wrapped
 // form.
-func (s *session) tryYubiHSM() error {
+func (s *session) tryYubiHSM(op string, types []hsm.KeyType) error {
 	value := make([]byte, sha256.Size)
 	rand.Read(value)
-	under, err := s.module.CreateObject(s.handle, yubihsmWrappingKey(value, labelTrial))
+	under, err := s.createWrapping(op, yubihsmWrappingKey(value, labelTrial))
 	if err != nil {
 		return err
 	}
 	if err := s.putData(labelTrial, []byte(labelTrial)); err != nil {
 		return err
 	}
-	id, err := s.freeNumber(pkcs11.CKO_PRIVATE_KEY)
-	if err != nil {
+	try := func(keyType hsm.KeyType) (flaws, error) { return s.tryYubiHSMType(under, keyType) }
+	if _, err := try(hsm.ECDSAP256); err != nil { // every YubiHSM has this type
 		return err
 	}
-	public, err := s.generatePair(hsm.ECDSAP256, id, labelTrial, false)
+	return s.tryTypes(op, types, try)
+}
+
+// tryYubiHSMType is tryType with a stored key.
+func (s *session) tryYubiHSMType(under pkcs11.ObjectHandle, keyType hsm.KeyType) (flaws, error) {
+	id, err := s.freeNumber(classOf(keyType))
 	if err != nil {
-		return err
+		return flaws{}, err
 	}
-	k := &key{class: pkcs11.CKO_PRIVATE_KEY, id: id, name: labelTrial, object: hsm.Object{Type: hsm.ECDSAP256, Public: public.(*ecdsa.PublicKey)}}
+	k := &key{class: classOf(keyType), id: id, name: labelTrial, object: hsm.Object{Type: keyType}}
+	if err := s.generateKey(k, false); err != nil {
+		return flaws{}, err
+	}
 	found, err := s.find(1, k.names()...)
 	if err != nil || len(found) == 0 {
-		return firstOf(err, errOther)
+		return flaws{}, firstOf(err, errOther)
 	}
 	wrapped, err := s.module.WrapKey(s.handle, mechanism(mechanismYubicoWrap, nil), under, found[0])
 	if err != nil {
-		return err
+		return flaws{}, err
 	}
 	if err := s.module.DestroyObject(s.handle, found[0]); err != nil {
-		return err
+		return flaws{}, err
 	}
 	back, err := s.module.UnwrapKey(s.handle, mechanism(mechanismYubicoWrap, nil), under, wrapped, nil)
 	if err != nil {
-		return err
+		return flaws{}, err
 	}
-	return s.prove(held{k, back})
+	if err = s.inspectKey(held{k, back}, 0, false); err == nil && !keyType.Symmetric() {
+		err = s.prove(held{k, back})
+	}
+	return k.flaws, firstOf(err, s.module.DestroyObject(s.handle, back))
 }
 
 // discardLabelled deletes the objects whose label is chosen.

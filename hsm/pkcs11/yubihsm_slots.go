@@ -82,7 +82,7 @@ func (y *yubiHSM) assignSlots(s *session, known map[hsm.Slot]*key, found []*key)
 		stale[entry.object.Slot] = true
 		for _, k := range found {
 			if k.name == labelKey && k.isSame(entry) {
-				entry.object.Type, entry.object.Public = k.object.Type, k.object.Public
+				entry.object.Type, entry.object.Public, entry.flaws = k.object.Type, k.object.Public, k.flaws
 				known[entry.object.Slot] = entry
 				delete(stale, entry.object.Slot)
 			}
@@ -156,12 +156,7 @@ func (y *yubiHSM) generate(s *session, slot hsm.Slot, keyType hsm.KeyType, a hsm
 	if err := s.putEntry(k); err != nil {
 		return nil, err
 	}
-	if keyType.Symmetric() {
-		err = s.generateSecret(keyType, k.id, k.name, false)
-	} else {
-		k.object.Public, err = s.generatePair(keyType, k.id, k.name, false)
-	}
-	if err != nil {
+	if err := s.generateKey(k, false); err != nil {
 		s.forget() // the entry may be stale
 		return nil, err
 	}

@@ -86,6 +86,9 @@ func (y *yubiHSM) admit(s *session, op string, k *key, under wrapping, b keyblob
 	if err != nil {
 		return err
 	}
+	if err := s.inspectKey(held{k, h.handle}, 0, false); err != nil {
+		return err
+	}
 	is, err := s.fingerprint(h)
 	switch {
 	case err != nil:
@@ -138,6 +141,9 @@ func (s *session) bring(op string, k *key, under wrapping, b keyblob.YubiHSMBlob
 		return err
 	}
 	if err = s.proveYubiHSMKey(held{k, handle}, b); err == nil {
+		err = s.inspectKey(held{k, handle}, 0, false)
+	}
+	if err == nil {
 		return nil
 	}
 	if undone := s.module.DestroyObject(s.handle, handle); undone != nil {

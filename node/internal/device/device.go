@@ -52,6 +52,7 @@ type Device struct {
 	probing    wait.Lock     // one call of Look at a time
 	changing   sync.RWMutex  // held for writing by ChangeDKEK, and for reading by a load
 	probeNow   chan struct{} // asks for a call of Look; buffered 1
+	probeDue   atomic.Bool   // a call of Look will follow a change of keys
 	sealKept   func() string
 	reports    wait.Lock // one report at a time
 	counts     Counts
@@ -65,6 +66,8 @@ type DeviceHealth struct {
 	Tries  hsm.PINTries // -1 where the device cannot tell
 	Looked time.Time
 	Err    error // why it cannot be used, as far as the device itself knows
+
+	Weakness string // see hsm.Token.CurrentWeakness
 }
 
 // Errors of the device, in addition to those of hsm.
@@ -80,11 +83,11 @@ var (
 // members.
 func New(n *local.Node, token hsm.Token, counts Counts, sealKept func() string) *Device {
 	bare := token.Device
-	token.Device = counted{bare, counts.Operated}
 	d := &Device{
 		node: n, token: token, bare: bare, sealKept: sealKept, creations: newCreations(), queue: balance.NewQueue(),
 		logins: wait.NewLock(), probing: wait.NewLock(), probeNow: make(chan struct{}, 1), reports: wait.NewLock(), counts: counts,
 	}
+	d.token.Device = counted{bare, d.operated}
 	d.rejected = newRejectedPINs(n)
 	d.slots = newSlotTable(d)
 	d.reconciler = newReconciler(d)
@@ -168,6 +171,19 @@ func (d *Device) Suspect() {
 	}
 }
 
+// operated counts an operation. A change of keys can change the device's weakness, so a check follows,
+// one for all changes within a second.
+func (d *Device) operated(operation string, failed bool, took time.Duration) {
+	d.counts.Operated(operation, failed, took)
+	changesKeys := operation == "generate" || operation == "unwrap" || operation == "delete"
+	if d.token.Inspect != nil && changesKeys && !d.probeDue.Swap(true) {
+		time.AfterFunc(time.Second, func() {
+			d.probeDue.Store(false)
+			d.Suspect()
+		})
+	}
+}
+
 // withLogin does one device operation. If the device says that nobody is logged in, withLogin
 // logs in and repeats the operation once.
 func withLogin[T any](ctx context.Context, d *Device, op func(hsm.Device) (T, error)) (T, error) {
@@ -217,6 +233,9 @@ func (d *Device) Look(ctx context.Context) (*DeviceHealth, error) {
 		}
 		h.Info = d.missing()
 		h.Err = ofDevice(err)
+		if h.Weakness = d.token.Weakness; d.token.Inspect != nil {
+			h.Weakness = hsm.WeaknessUnknown + "the device does not answer"
+		}
 		d.remember(h)
 		return h, err
 	}
@@ -239,6 +258,7 @@ func (d *Device) Look(ctx context.Context) (*DeviceHealth, error) {
 	if tries, err := d.token.Tries(ctx); err == nil { // this costs no try
 		h.Tries = tries
 	}
+	h.Weakness = d.token.CurrentWeakness(ctx)
 	if ctx.Err() != nil {
 		return nil, ctx.Err()
 	}

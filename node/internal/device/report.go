@@ -1,6 +1,7 @@
 package device
 
 import (
+	"cmp"
 	"context"
 	"errors"
 	"slices"
@@ -47,7 +48,7 @@ func (h *DeviceHealth) row(d *Device, view *fsm.View, last *fsm.Device) *fsm.Dev
 	switch {
 	case h.Info.State == "" && last != nil: // it was not seen since the start
 		gone := *last
-		gone.State = DeviceGone
+		gone.State, gone.Weakness = DeviceGone, cmp.Or(last.Weakness, text.Clip(h.Weakness, fsm.MaxText))
 		return &gone
 	case h.Info.Serial == "":
 		return last
@@ -58,11 +59,11 @@ func (h *DeviceHealth) row(d *Device, view *fsm.View, last *fsm.Device) *fsm.Dev
 	row := &fsm.Device{
 		Kind: h.Info.Kind, Serial: h.Info.Serial, Label: text.Printable(h.Info.Label), State: h.standing(view),
 		KCV: dkek.KCV(h.DKEK.KCV), BlobKinds: capabilities.BlobKinds, Types: types,
-		Slots: uint32(max(h.Info.Slots, 0)), Combines: capabilities.Combines, Weakness: d.token.Weakness,
+		Slots: uint32(max(h.Info.Slots, 0)), Combines: capabilities.Combines, Weakness: text.Clip(h.Weakness, fsm.MaxText),
 	}
 	unknown := row.State == DeviceGone || row.State == DeviceLocked
 	if unknown && last != nil && last.Serial == row.Serial {
-		row.KCV = last.KCV
+		row.KCV, row.Weakness = last.KCV, cmp.Or(last.Weakness, row.Weakness)
 	}
 	return row
 }
@@ -131,7 +132,7 @@ func (d *Device) Status(ctx context.Context) (Status, error) {
 	capabilities := d.token.Capabilities()
 	s := Status{
 		Info: h.Info, State: h.standing(view), KCV: dkek.KCV(h.DKEK.KCV), Tries: h.Tries,
-		Combines: capabilities.Combines, Types: capabilities.Types, BlobKinds: capabilities.BlobKinds, Weakness: d.token.Weakness, Looked: h.Looked,
+		Combines: capabilities.Combines, Types: capabilities.Types, BlobKinds: capabilities.BlobKinds, Weakness: h.Weakness, Looked: h.Looked,
 		Err: d.UsableIn(view), Objects: d.slots.Objects(),
 	}
 	if h.Err != nil && !errors.Is(h.Err, ErrDeviceBlank) {

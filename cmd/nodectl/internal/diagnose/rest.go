@@ -118,14 +118,14 @@ func (e *examination) findTries(name string, d api.DeviceDetails) {
 		return
 	}
 	s := localdevice.DeviceSummary{UserTries: d.UserTries, SOTries: d.SOTries}
-	if f := s.FindTries(); f.Verdict != localdevice.Fine {
+	if f := s.FindTries(); s.UserTries >= 0 && f.Verdict != localdevice.Fine {
 		fix := "find the right PIN before another one is sent; on that node: " + atSocket + "device enter pin"
 		if f.Verdict == localdevice.Broken {
 			fix = "on that node: " + atSocket + "device pin unblock"
 		}
 		e.found(f.Verdict, name, f.Check, f.What, fix)
 	}
-	if f := s.FindSOTries(); f.Verdict != localdevice.Fine {
+	if f := s.FindSOTries(); s.SOTries >= 0 && f.Verdict != localdevice.Fine {
 		if f.Verdict == localdevice.Broken {
 			f.Fix = "its keys go on working, but plan for another device: a blocked PIN can never be unblocked"
 		}

@@ -146,7 +146,7 @@ func (l *Local) examine(ctx context.Context, tryDefault bool) []Finding {
 	}
 	switch {
 	case devicekind.Named(seen.Kind).Module: // the findings of the module cover its PINs
-		return append(findings, seen.findMember(len(token.Capabilities().Types)))
+		return append(findings, seen.findMember(len(token.Capabilities().Types)), findProtection())
 	case seen.State != string(hsm.Blank):
 		findings = append(findings, seen.FindTries(), seen.FindSOTries(), l.findDefaultPIN(ctx, token, seen.Serial, tryDefault), seen.findDefaultSOPIN())
 	}
@@ -175,6 +175,8 @@ func (s DeviceSummary) findDKEK() Finding {
 func (s DeviceSummary) FindTries() Finding {
 	f := Finding{Check: "PIN tries", Verdict: Fine, What: Count(s.UserTries) + " left"}
 	switch s.UserTries {
+	case -1:
+		f.Verdict, f.What = Unchecked, "the device does not tell"
 	case 0:
 		f.Verdict, f.What, f.Fix = Broken, "the PIN is blocked", "nodectl device pin unblock --device URI"
 	case 1, 2:
@@ -187,9 +189,11 @@ func (s DeviceSummary) FindTries() Finding {
 func (s DeviceSummary) FindSOTries() Finding {
 	f := Finding{Check: "SO-PIN tries", Verdict: Fine, What: Count(s.SOTries) + " left for the life of the device"}
 	switch {
+	case s.SOTries < 0:
+		f.Verdict, f.What = Unchecked, "the device does not tell"
 	case s.SOTries == 0:
 		f.Verdict, f.What, f.Fix = Broken, "the SO-PIN is blocked for good", "put in a blank device, then nodectl device replace --node NODE --reason TEXT"
-	case s.SOTries > 0 && s.SOTries <= 5:
+	case s.SOTries <= 5:
 		f.Verdict, f.Fix = Warned, "find the right SO-PIN before it is sent again, or plan for another device"
 	}
 	return f

@@ -108,6 +108,10 @@ func (i *initialising) run(ctx context.Context, token hsm.Token) error {
 	if seen.Objects == nil {
 		i.App.Say("give --present-pin-source to see what is on it")
 	}
+	if seen.Objects == nil && seen.Member != "" {
+		i.App.Say("warning: without its present PIN, the token could not be tested fully before it is erased; " +
+			"it is tested again afterwards")
+	}
 	if i.setsTries && devicekind.Named(seen.Kind).FixedTries {
 		i.App.Say("--tries has no effect: a PKCS#11 token decides itself how many wrong PINs block it")
 	}
@@ -144,7 +148,13 @@ func (i *initialising) run(ctx context.Context, token hsm.Token) error {
 	if err != nil {
 		return i.refused(err)
 	}
-	return errors.Join(i.done(ctx, token), i.setAnew(ctx, seen.Serial, userPIN, nil, nil))
+	noted := i.setAnew(ctx, seen.Serial, userPIN, nil, nil)
+	if seen.Member != "" { // a token, which only its user can test fully
+		if err := token.Login(ctx, options.PIN); err != nil {
+			return errors.Join(fmt.Errorf("the token is initialised, but not tested: %w", i.WithHint(err)), noted)
+		}
+	}
+	return errors.Join(i.done(ctx, token), noted)
 }
 
 // look is Look, with the present PIN if the device shows its content only to its user.
@@ -184,6 +194,10 @@ func (i *initialising) done(ctx context.Context, token hsm.Token) error {
 	seen, err := Look(ctx, token)
 	if err != nil {
 		return i.WithHint(err)
+	}
+	if seen.Member == cannotBeMember {
+		return cli.Hint("take another token",
+			fmt.Errorf("%s %s was erased, and cannot be a member's device: %s", seen.Kind, seen.Serial, seen.MemberWhy))
 	}
 	i.App.Say("%s %s is initialised for a DKEK of %s", seen.Kind, seen.Serial, words.Count(i.options.Shares, "share"))
 	return i.App.Show(seen, func(w io.Writer) { seen.Rows(w) })

@@ -13,6 +13,7 @@ import (
 // Whether a PKCS#11 token can be a member's device, in DeviceSummary.Member.
 const (
 	canBeMember    = "yes"
+	partlyMember   = "partly" // only for some families of keys
 	cannotBeMember = "no"
 	mayBeMember    = "unknown"
 )
@@ -44,6 +45,8 @@ func (s *DeviceSummary) tryAsMember(ctx context.Context, token hsm.Token) {
 		if errors.As(err, &known) && known.Detail != "" {
 			s.MemberWhy = known.Detail + "; the keys on it can be used, but it can make none for a cluster"
 		}
+	case errors.Is(err, hsm.ErrUnsupported) && errors.As(err, &known):
+		s.Member, s.MemberWhy = partlyMember, known.Detail
 	case errors.Is(err, hsm.ErrNotLoggedIn):
 		s.Member, s.MemberWhy = mayBeMember, "only its user can find out"
 	default:
@@ -65,7 +68,7 @@ func (s DeviceSummary) findMember(types int) Finding {
 	switch {
 	case s.Member == cannotBeMember:
 		f.Verdict, f.What, f.Fix = Broken, "it cannot be a member's device: "+s.MemberWhy, DeviceHint(hsm.ErrWrapsNothing)
-	case s.Member == mayBeMember:
+	case s.Member != canBeMember:
 		f.Verdict = Unchecked
 		f.What = "it is unknown whether it can be a member's device: " + s.MemberWhy
 		f.Fix = "nodectl device info --device URI --pin-source SOURCE"
@@ -73,4 +76,10 @@ func (s DeviceSummary) findMember(types int) Finding {
 		f.Verdict, f.What, f.Fix = Broken, "it makes no keys that could be restored", "take another token"
 	}
 	return f
+}
+
+// findProtection says what the doctor, which sends no PIN, cannot find out about a token.
+func findProtection() Finding {
+	return Finding{"protection", Unchecked, "only its user can check that the token protects the keys on it",
+		"nodectl device info --device URI --pin-source SOURCE"}
 }

@@ -32,7 +32,7 @@ type DeviceSummary struct {
 	UserTries int       `json:"user_tries"` // -1 where it has no PIN, or cannot tell
 	SOTries   int       `json:"so_tries"`
 	Weakness  string    `json:"weakness"`
-	Member    string    `json:"member,omitempty"` // whether a token can be a member's device: yes, no or unknown
+	Member    string    `json:"member,omitempty"` // whether a token can be a member's device: yes, partly, no or unknown
 	MemberWhy string    `json:"member_why,omitempty"`
 	Objects   []seenKey `json:"objects"` // nil where it shows none without a login
 }
@@ -57,7 +57,8 @@ func Look(ctx context.Context, token hsm.Token) (DeviceSummary, error) {
 	}
 	s := DeviceSummary{
 		Kind: info.Kind, Serial: info.Serial, Label: info.Label, Model: info.Model, Firmware: info.Firmware, State: string(info.State),
-		Slots: info.Slots, FreeSlots: info.FreeSlots, FreeBytes: info.FreeBytes, UserTries: -1, SOTries: -1, Weakness: token.Weakness,
+		Slots: info.Slots, FreeSlots: info.FreeSlots, FreeBytes: info.FreeBytes, UserTries: -1, SOTries: -1,
+		Weakness: token.CurrentWeakness(ctx),
 	}
 	if info.StateHidden {
 		s.State = unseen

@@ -1,0 +1,187 @@
+//go:build pkcs11
+
+package pkcs11
+
+import (
+	"fmt"
+	"maps"
+	"slices"
+	"strings"
+
+	"github.com/miekg/pkcs11"
+
+	"github.com/keycustodian/keycustodian/hsm"
+	"github.com/keycustodian/keycustodian/internal/secret"
+)
+
+// protections lists the attributes that are read back: a token may accept a template and ignore a part of it.
+var protections = map[uint]string{
+	pkcs11.CKA_SENSITIVE: "CKA_SENSITIVE", pkcs11.CKA_PRIVATE: "CKA_PRIVATE", pkcs11.CKA_TOKEN: "CKA_TOKEN",
+	pkcs11.CKA_EXTRACTABLE: "CKA_EXTRACTABLE", pkcs11.CKA_MODIFIABLE: "CKA_MODIFIABLE",
+	pkcs11.CKA_TRUSTED: "CKA_TRUSTED", pkcs11.CKA_WRAP_WITH_TRUSTED: "CKA_WRAP_WITH_TRUSTED",
+	pkcs11.CKA_SIGN: "CKA_SIGN", pkcs11.CKA_VERIFY: "CKA_VERIFY", pkcs11.CKA_SIGN_RECOVER: "CKA_SIGN_RECOVER",
+	pkcs11.CKA_ENCRYPT: "CKA_ENCRYPT", pkcs11.CKA_DECRYPT: "CKA_DECRYPT", pkcs11.CKA_DERIVE: "CKA_DERIVE",
+	pkcs11.CKA_WRAP: "CKA_WRAP", pkcs11.CKA_UNWRAP: "CKA_UNWRAP",
+}
+
+// essential lists the protections without which no new key is kept.
+var essential = []uint{pkcs11.CKA_SENSITIVE, pkcs11.CKA_PRIVATE, pkcs11.CKA_TOKEN, pkcs11.CKA_EXTRACTABLE}
+
+func isUse(kind uint) bool {
+	return slices.Contains(inPair[pkcs11.CKO_SECRET_KEY], kind) || slices.Contains(inPair[pkcs11.CKO_PRIVATE_KEY], kind)
+}
+
+// flaws says how a key differs from its template.
+type flaws struct {
+	ignored    []uint // attributes with another value; CKA_SENSITIVE also if the key can be read in spite of it
+	unreported []uint // attributes that the token does not show
+	openPublic bool   // its public key can be replaced without the PIN
+}
+
+func (f flaws) readable() bool { return slices.Contains(f.ignored, pkcs11.CKA_SENSITIVE) }
+
+func (f flaws) serious() bool {
+	return slices.ContainsFunc(f.ignored, func(kind uint) bool { return slices.Contains(essential, kind) })
+}
+
+// ignoredFor says which attributes of these keys the token has ignored.
+func (f flaws) ignoredFor(keys string) string {
+	text := fmt.Sprintf("the token does not enforce %s for %s", attributeNames(f.ignored), keys)
+	if f.readable() {
+		text += ", which can be read in the clear"
+	}
+	return text
+}
+
+func attributeNames(kinds []uint) string {
+	var names []string
+	for _, kind := range slices.Compact(slices.Sorted(slices.Values(kinds))) {
+		names = append(names, protections[kind])
+	}
+	return strings.Join(names, ", ")
+}
+
+// protectionsIn returns the values that a template gives to protections. An allowed use is no protection,
+// and neither is that an object is public or temporary.
+func protectionsIn(template []*pkcs11.Attribute) map[uint]bool {
+	want := map[uint]bool{}
+	for _, a := range template {
+		set := isSet(a.Value)
+		permits := set && isUse(a.Type) || !set && (a.Type == pkcs11.CKA_PRIVATE || a.Type == pkcs11.CKA_TOKEN)
+		if protections[a.Type] != "" && !permits {
+			want[a.Type] = set
+		}
+	}
+	return want
+}
+
+func isSet(value []byte) bool { return slices.ContainsFunc(value, func(b byte) bool { return b != 0 }) }
+
+// interrupted reports whether a call failed because its token or its object is gone.
+func interrupted(err error) bool {
+	code := codeOf(err)
+	return lost[code] || sudden[code] || code == pkcs11.CKR_OBJECT_HANDLE_INVALID
+}
+
+// reported is like get, but returns no value for an attribute that the token does not show.
+func (s *session) reported(object pkcs11.ObjectHandle, kinds ...uint) ([][]byte, error) {
+	values, err := s.get(object, kinds...)
+	if err == nil || interrupted(err) {
+		return values, err
+	}
+	if len(kinds) == 1 {
+		return [][]byte{nil}, nil
+	}
+	for _, kind := range kinds { // one refused attribute fails the whole call
+		value, err := s.reported(object, kind)
+		if err != nil {
+			return nil, err
+		}
+		values = append(values, value...)
+	}
+	return values, nil
+}
+
+// readBack compares the attributes of a key with the wanted ones. It also checks that the token refuses
+// to show the attribute that has the key's secret.
+func (s *session) readBack(key pkcs11.ObjectHandle, want map[uint]bool, secretPart uint) (f flaws, err error) {
+	kinds := slices.Sorted(maps.Keys(want))
+	values, err := s.reported(key, kinds...)
+	if err != nil {
+		return f, err
+	}
+	for i, kind := range kinds {
+		switch {
+		case len(values[i]) == 0 && isUse(kind): // a key of this type has no such use
+		case len(values[i]) == 0:
+			f.unreported = append(f.unreported, kind)
+		case isSet(values[i]) != want[kind]:
+			f.ignored = append(f.ignored, kind)
+		}
+	}
+	if f.readable() { // asking would only bring the key into this process
+		return f, nil
+	}
+	if values, err = s.reported(key, secretPart); err == nil && isSet(values[0]) {
+		secret.Wipe(values[0])
+		f.ignored = append(f.ignored, pkcs11.CKA_SENSITIVE)
+	}
+	return f, err
+}
+
+// inspectKey notes the flaws of a key that is not yet in the list of known keys. half is its public key, or 0.
+func (s *session) inspectKey(h held, half pkcs11.ObjectHandle, trusted bool) (err error) {
+	k, family := h.key, h.key.object.Type.Family()
+	want := protectionsIn(s.secretTemplate(k.class, family, k.id, k.name, trusted))
+	for _, use := range inPair[k.class] { // a short template leaves them to the token's defaults
+		if !slices.Contains(allowed[family], use) {
+			want[use] = false
+		}
+	}
+	secretPart := uint(pkcs11.CKA_VALUE)
+	if family == hsm.FamilyRSA {
+		secretPart = pkcs11.CKA_PRIVATE_EXPONENT
+	}
+	if k.flaws, err = s.readBack(h.handle, want, secretPart); err != nil || half == 0 || !s.traits.publicKeyObjects {
+		return err
+	}
+	private, err := s.reported(half, pkcs11.CKA_PRIVATE)
+	k.flaws.openPublic = err == nil && !isSet(private[0])
+	return err
+}
+
+// acceptGenerated inspects a new key, and deletes it if it has a serious flaw. Nobody relies on it yet.
+func (s *session) acceptGenerated(h held, half pkcs11.ObjectHandle, trusted bool) error {
+	if err := s.inspectKey(h, half, trusted); err != nil {
+		return partly{err}
+	}
+	if !h.key.flaws.serious() {
+		return nil
+	}
+	err := s.module.DestroyObject(s.handle, h.handle)
+	if err == nil && half != 0 && s.traits.publicKeyObjects {
+		err = s.module.DestroyObject(s.handle, half)
+	}
+	if err != nil {
+		return partly{err}
+	}
+	return s.fail("generate", hsm.ErrUnsupported, h.key.flaws.ignoredFor("a new key")+", so the key was deleted")
+}
+
+// createWrapping creates a wrapping key, and deletes it again unless the token protects it.
+func (s *session) createWrapping(op string, template []*pkcs11.Attribute) (pkcs11.ObjectHandle, error) {
+	key, err := s.module.CreateObject(s.handle, template)
+	if err != nil {
+		return 0, err
+	}
+	want := protectionsIn(template)
+	f, err := s.readBack(key, want, pkcs11.CKA_VALUE)
+	// A trusted key can be used without the PIN, so it needs every protection.
+	if err == nil && !f.serious() && (!want[pkcs11.CKA_TRUSTED] || len(f.ignored) == 0) {
+		return key, nil
+	}
+	if left := s.module.DestroyObject(s.handle, key); left != nil {
+		return 0, partly{fmt.Errorf("a wrapping key that may be unprotected is still in the token: %w", left)}
+	}
+	return 0, firstOf(err, s.unable(op, f.ignoredFor("a wrapping key")))
+}

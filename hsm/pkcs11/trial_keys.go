@@ -1,0 +1,76 @@
+//go:build pkcs11
+
+package pkcs11
+
+import (
+	"errors"
+	"fmt"
+	"slices"
+	"strings"
+
+	"github.com/miekg/pkcs11"
+
+	"github.com/keycustodian/keycustodian/hsm"
+)
+
+// trialTypes returns one of the token's types for each family, the most common one if the token has it.
+func (t *token) trialTypes() (types []hsm.KeyType) {
+	seen := map[hsm.Family]bool{}
+	for _, keyType := range append([]hsm.KeyType{hsm.AES256, hsm.ECDSAP256, hsm.RSA2048}, t.types...) {
+		if slices.Contains(t.types, keyType) && !seen[keyType.Family()] {
+			seen[keyType.Family()], types = true, append(types, keyType)
+		}
+	}
+	return types
+}
+
+// tryTypes calls try, such as tryType, for each type. A token that would leave restored keys unprotected
+// cannot hold a DKEK. Other failures concern only their families, and are no hsm.ErrWrapsNothing.
+func (s *session) tryTypes(op string, types []hsm.KeyType, try func(hsm.KeyType) (flaws, error)) error {
+	var failed []string
+	for _, keyType := range types {
+		restored, err := try(keyType)
+		var refused *hsm.Error
+		switch {
+		case interrupted(err):
+			return err
+		case restored.serious():
+			return s.unable(op, restored.ignoredFor("an unwrapped "+string(keyType)+" key"))
+		case errors.As(err, &refused):
+			failed = append(failed, fmt.Sprintf("%s (%s)", keyType, refused.Detail))
+		case err != nil:
+			failed = append(failed, fmt.Sprintf("%s (%v)", keyType, err))
+		}
+	}
+	if failed == nil {
+		return nil
+	}
+	return s.fail(op, hsm.ErrUnsupported, "it failed to make and restore keys of "+strings.Join(failed, ", "))
+}
+
+// tryType does with session objects what a host does with a new key. It returns the flaws of the restored key.
+func (s *session) tryType(under wrapping, keyType hsm.KeyType) (flaws, error) {
+	a := hsm.Attributes{Label: labelTrial, Tag: []byte("trial")}
+	id := attribute(pkcs11.CKA_ID, identifier(0, a.Tag))
+	s.inTrial = true
+	defer func() {
+		s.inTrial = false
+		made, _ := s.find(0, id) // otherwise they are deleted with the session
+		for _, object := range made {
+			_ = s.module.DestroyObject(s.handle, object)
+		}
+	}()
+	k, err := s.vendor.generate(s, 0, keyType, a, record{})
+	if err != nil {
+		return flaws{}, err
+	}
+	found, err := s.find(1, id, attribute(pkcs11.CKA_CLASS, k.class))
+	if err != nil || len(found) == 0 {
+		return flaws{}, firstOf(err, hsm.ErrNoKey)
+	}
+	wrapped, err := s.module.WrapKey(s.handle, mechanism(under.mechanism, nil), under.key, found[0])
+	if err == nil {
+		err = s.unwrapKey(k, 0, under, wrapped, false)
+	}
+	return k.flaws, err
+}
