@@ -111,8 +111,9 @@ func TestTokenWithoutTrustedKeys(t *testing.T) {
 	module := newTrouble(t)
 	module.disguise(t)
 	device := open(t, pkcs11.Options{Module: module.path})
+	must(t, device.Initialise(t.Context(), initOptions()))
 	module.at(t, "C_UnwrapKey", "return 0") // as if it unwrapped into a readable key
-	prepare(t, device)
+	fillToken(t, device)
 	if !module.over() {
 		t.Error("it was not tried")
 	}

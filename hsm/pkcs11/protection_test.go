@@ -32,7 +32,7 @@ func (l laxToken) set(how string, attribute uint) {
 }
 
 func (l laxToken) initialise() error {
-	return l.Initialise(l.t.Context(), hsm.InitOptions{Label: "a token", SOPIN: text(soPIN), PIN: text(pin), Shares: 1})
+	return l.Initialise(l.t.Context(), initOptions())
 }
 
 func (l laxToken) objects() string {
@@ -145,6 +145,18 @@ func TestTrialFindsWhatATokenIgnores(t *testing.T) {
 	l.wantRefusal(err, hsm.ErrUnsupported, "keys of ecdsa-p256")
 	l.wantRefusal(err, hsm.ErrUnsupported, "rsa-2048")
 	must(t, l.initialise()) // it can hold symmetric keys
+}
+
+// Only the user can make private objects, so this flaw shows only after the wipe.
+func TestTrialIsRepeatedAfterAWipeWithoutALogin(t *testing.T) {
+	l := newLaxToken(t)
+	l.set("public", 0)
+	if err := l.initialise(); !strings.Contains(fmt.Sprint(err), "CKA_PRIVATE") {
+		t.Errorf("initialise: %v", err)
+	}
+	if info, err := l.Info(t.Context()); err != nil || info.State != hsm.NoBackup {
+		t.Errorf("it is %s, %v", info.State, err)
+	}
 }
 
 func TestWeaknessIsUnknownUntilItIsChecked(t *testing.T) {

@@ -64,7 +64,17 @@ func open(t testing.TB, options pkcs11.Options) *pkcs11.Device {
 // prepare initialises a token, logs in, imports the tests' DKEK, and makes a key in slot 1.
 func prepare(t testing.TB, device hsm.Device) {
 	t.Helper()
-	must(t, device.Initialise(t.Context(), hsm.InitOptions{Label: "a token", SOPIN: text(soPIN), PIN: text(pin), Shares: 1}))
+	must(t, device.Initialise(t.Context(), initOptions()))
+	fillToken(t, device)
+}
+
+func initOptions() hsm.InitOptions {
+	return hsm.InitOptions{Label: "a token", SOPIN: text(soPIN), PIN: text(pin), Shares: 1}
+}
+
+// fillToken is prepare for a token that is initialised.
+func fillToken(t testing.TB, device hsm.Device) {
+	t.Helper()
 	must(t, device.Login(t.Context(), text(pin)))
 	_, err := device.ImportShare(t.Context(), dkek())
 	must(t, err)

@@ -28,7 +28,7 @@ func TestATokenIsNotWipedInVain(t *testing.T) {
 		"it takes no keys":                         {"cknfast", false, true, hsm.ErrWrapsNothing, "CKNFAST_OVERRIDE_SECURITY_ASSURANCES"},
 		"it has no SO":                             {"cloudhsm", false, false, hsm.ErrUnsupported, "initialised=yes"},
 		"its owner initialises it":                 {"cknfast", false, true, hsm.ErrUnsupported, "initialised=yes"},
-		"its keys do not leave it":                 {"tpm2", false, true, hsm.ErrWrapsNothing, "the keys on it can be used"},
+		"its keys do not leave it":                 {"tpm2", false, true, hsm.ErrWrapsNothing, "CKM_AES_KEY_WRAP_KWP"},
 		"it wraps nothing":                         {"nethsm", false, true, hsm.ErrWrapsNothing, "the keys on it can be used"},
 	} {
 		t.Run(name, func(t *testing.T) {

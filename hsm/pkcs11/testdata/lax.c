@@ -7,6 +7,7 @@
  *     show                      the attribute can be read, whatever CKA_SENSITIVE says
  *     hide                      the attribute cannot be read
  *     nounwrap                  keys of this class are not unwrapped
+ *     public 0                  no object is private
  */
 #include "vendor.h"
 
@@ -33,6 +34,8 @@ static CK_RV ignore(struct object o)
 	for (CK_ULONG i = 0; i < o.count; i++)
 		if (lax(how, o.template[i].type) || (stored && lax("store", o.template[i].type)))
 			*(CK_BBOOL *)o.template[i].pValue ^= 1;
+		else if (o.template[i].type == CKA_PRIVATE && lax("public", 0))
+			*(CK_BBOOL *)o.template[i].pValue = CK_FALSE;
 	return CKR_OK;
 }
 

@@ -43,8 +43,9 @@ manuals (648219 and 3537363231383830) cannot be set, and no other command accept
 them: replace an SO-PIN of the manuals with --new-so-pin-source.
 
 Some PKCS#11 tokens let only their user find out whether they can hold a DKEK. The
-command then logs in with the present PIN before it deletes anything. A token with
-initialised=yes in its URI keeps its PIN and the keys of other programs:
+command then logs in with the present PIN before it deletes anything. Without that
+PIN, the test of any token is incomplete, and is repeated after the wipe. A token
+with initialised=yes in its URI keeps its PIN and the keys of other programs:
 --pin-source is its present PIN, and no SO-PIN is needed.
 
 To put the device into a cluster, use nodectl dkek create or device replace. They
