@@ -12,6 +12,8 @@ import (
 	"crypto/rsa"
 	"crypto/sha256"
 	"crypto/x509"
+	_ "embed"
+	"encoding/json"
 	"fmt"
 	"maps"
 	"slices"
@@ -75,6 +77,9 @@ func (f *fake) named(text string) (*fakeKey, uint32, error) {
 	return k, uint32(n), nil
 }
 
+//go:embed internal/keycmd/testdata/bundle.json
+var attestationBundle []byte
+
 func (f *fake) keyHandlers() handlers {
 	state := func(to string) func(api.Who, any, any) (any, error) {
 		return func(_ api.Who, _, request any) (any, error) {
@@ -132,6 +137,14 @@ func (f *fake) keyHandlers() handlers {
 			k.rotate()
 			k.Versions[k.Newest-1].Imported = strings.Repeat("ab", 32)
 			return k.Key, nil
+		},
+		api.KeyAttestationShow: func(_ api.Who, query, _ any) (any, error) {
+			var stored api.Attestation
+			err := json.Unmarshal(attestationBundle, &stored)
+			if name := query.(*api.KeyQuery).Key; name != stored.Key {
+				stored = api.Attestation{Key: name, Version: 1, Absent: "imported", Reason: "it was imported"}
+			}
+			return stored, err
 		},
 		api.KeyRotate: func(_ api.Who, _, request any) (any, error) {
 			k, _, err := f.named(request.(*api.KeyRequest).Key)

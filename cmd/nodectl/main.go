@@ -3,8 +3,8 @@
 //
 // Start with nodectl help. Data goes to stdout, prose to stderr; exit codes are
 // 0 done, 1 failed, 2 usage, 3 sealed or no quorum (try again), 4 a node that
-// permanently refuses its data folder. Secrets come from files, descriptors or
-// prompts, never from flag values.
+// permanently refuses its data folder, 5 and 6 an invalid and an absent attestation.
+// Secrets come from files, descriptors or prompts, never from flag values.
 package main
 
 import (

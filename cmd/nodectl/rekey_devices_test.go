@@ -114,6 +114,11 @@ func TestRekeyOfMixedDevices(t *testing.T) {
 	if content, err := os.ReadFile(strings.Join(saved, "")); err != nil || !regexp.MustCompile(`"2F02":".+"CE..":".`).Match(content) {
 		t.Errorf("the card's attestations, %q: %v", saved, err)
 	}
+	root := strings.TrimPrefix(file("root", string(applet.TestRoot())), "file:")
+	d.Must("key", "attest", "card", "--root", root)
+	if out, code := d.Nodectl("key", "attest", "ec", "--root", root); code != api.ExitAbsent {
+		t.Errorf("the attestation of a token's key: exit %d: %s", code, out)
+	}
 	d.Must("key", "decrypt", "aes", "--in", d.Path("ciphertext"))
 	if now := d.Must("key", "public", "ec"); now != public {
 		t.Errorf("the public key is %s", now)

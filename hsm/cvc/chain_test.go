@@ -97,6 +97,7 @@ func TestChainsThatTheRootDoesNotCertify(t *testing.T) {
 }
 
 func TestFalseStatements(t *testing.T) {
+	onlyByCard := must(newKeyRequest.Request(card.sign, card.name, card.sign))
 	root := must(cvc.ParseRoot(ofVendor))
 	for name, c := range map[string]struct {
 		statement, chain []byte
@@ -105,7 +106,7 @@ func TestFalseStatements(t *testing.T) {
 		"signed by the key alone": {newKey.attest(), genuine, cvc.ErrNotAttested},
 		"no outer signature":      {newKey.issue(newKey, 0), genuine, cvc.ErrNotAttested},
 		"wrong outer signature":   {card.impostor().attest(), genuine, cvc.ErrSignature},
-		"wrong inner signature":   {must(newKeyRequest.Request(card.sign, card.name, card.sign)), genuine, cvc.ErrSignature},
+		"wrong inner signature":   {onlyByCard, genuine, cvc.ErrSignature},
 		"bytes after it":          {append(card.attest(), 1), genuine, cvc.ErrMalformed},
 		"no chain":                {card.attest(), nil, cvc.ErrMalformed},
 		"a long chain":            {card.attest(), bytes.Repeat(genuine, 5), cvc.ErrMalformed},

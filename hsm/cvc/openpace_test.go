@@ -28,7 +28,8 @@ func TestChainsOfOpenPACE(t *testing.T) {
 	for curve, bits := range map[string]int{"brainpoolP256r1": 256, "brainpoolP384r1": 384, "brainpoolP512r1": 512} {
 		t.Chdir(t.TempDir())
 		for _, name := range []string{"root", "issuer", "card"} {
-			runProgram(t, "openssl ecparam -genkey -noout -param_enc explicit -outform DER -name "+curve+" -out "+name+".key")
+			runProgram(t, "openssl ecparam -genkey -noout -param_enc explicit -outform DER -name "+curve+
+				" -out "+name+".key")
 		}
 		create := func(file, holder, signer, flags string) []byte {
 			runProgram(t, "cvc-create --type st --scheme ECDSA_SHA_256 --expires 991231 --chr "+holder+

@@ -19,6 +19,8 @@ var exits = [][]string{
 	{strconv.Itoa(api.ExitUsage), "the command line or the configuration is wrong"},
 	{strconv.Itoa(api.ExitRetry), "try again later: the node is sealed or has no quorum, or no node answers"},
 	{strconv.Itoa(api.ExitFinal), "`nodectl run` only: the node [refuses its data folder](repair-start.md), and systemd does not restart it"},
+	{strconv.Itoa(api.ExitInvalid), "`nodectl key attest` only: the [attestation](attestation.md) is invalid"},
+	{strconv.Itoa(api.ExitAbsent), "`nodectl key attest` only: the key version has no attestation"},
 }
 
 var meanings = map[api.Code]string{

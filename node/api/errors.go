@@ -60,6 +60,9 @@ const (
 	ExitUsage  = 2
 	ExitRetry  = 3 // sealed or no quorum: try again
 	ExitFinal  = 4 // nodectl run: the node refuses its data folder, and would do so again
+
+	ExitInvalid = 5 // nodectl key attest: the statement does not verify
+	ExitAbsent  = 6 // nodectl key attest: the version has no statement
 )
 
 // meaning has each code's HTTP status and exit code.

@@ -46,6 +46,8 @@ var limits = []limit{
 	{"fsm.MaxChain", count, "certificates of one key version", tooLarge},
 	{"fsm.MaxChainBytes", size, "those certificates together", tooLarge},
 	{"fsm.MaxAttestationBytes", size, "statement of an attestation, and its chain", "it stays in its node's data folder"},
+	{"hsm/cvc.maxChain", count, "certificates in that chain", "the attestation is invalid"},
+	{"cmd/nodectl/internal/keycmd.maxAttestFile", size, "root or bundle for `key attest`", "the file is refused"},
 	{"fsm.MaxAttestations", count, "attestations of one key version, not counting its maker's", tooMany},
 	{"fsm.MaxOwnAttestations", count, "attestations of an imported version through one member", tooMany},
 	{"internal/certs.MaxFile", size, "file of certificates, of a request or of a CRL", "the file is refused"},

@@ -112,7 +112,8 @@ outcome_unknown (with "request_id") or failed. With the code unapproved, "pendin
 has the ceremony that waits for approvals. Stdout only ever has the result.
 
 Exit codes: 0 done, 1 failed, 2 usage, 3 sealed or no quorum (try again), 4 nodectl
-run only: the node permanently refuses its data folder.`,
+run only: the node permanently refuses its data folder. nodectl key attest also
+exits with 5 for an invalid statement, and with 6 if there is none.`,
 		Example: `  nodectl operator new --out alice.pem
   nodectl --addr unix:/run/keycustodian/socket cluster init --operator alice.pem.pub
   nodectl key create tables-2026 --type ecdsa-p256

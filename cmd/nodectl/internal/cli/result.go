@@ -34,7 +34,7 @@ func (a *App) Give(out string, r Result) error {
 		if r.Secret {
 			mode = 0o600
 		}
-		if err := writeOut(out, r.Bytes, mode); err != nil {
+		if err := WriteOut(out, r.Bytes, mode); err != nil {
 			return err
 		}
 		shown["out"] = out
@@ -59,9 +59,9 @@ func (a *App) Give(out string, r Result) error {
 	return nil
 }
 
-// writeOut writes the whole file or nothing. If path is no regular file, such as a pipe or
+// WriteOut writes the whole file or nothing. If path is no regular file, such as a pipe or
 // /dev/null, it is written to and not replaced.
-func writeOut(path string, content []byte, mode fs.FileMode) error {
+func WriteOut(path string, content []byte, mode fs.FileMode) error {
 	if info, err := os.Stat(path); err == nil && !info.Mode().IsRegular() {
 		return os.WriteFile(path, content, mode)
 	}

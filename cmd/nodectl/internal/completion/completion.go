@@ -65,6 +65,7 @@ func argumentCompleters() map[string]completer {
 	return map[string]completer{
 		"key NAME":                  keysOrVersions,
 		"rule NAME":                 keyNames,
+		"key attest":                keysOrVersions,
 		"key rotate":                keyNames,
 		"key set":                   keyNames,
 		"key labels":                keyNames,

@@ -26,6 +26,7 @@ func KeyCommand(a *cli.App) *cobra.Command {
 	return cli.Noun("key", "keys: make, use, rotate, destroy",
 		a.Repeats(keyCreate(a)), a.Lasting(a.Repeats(keyImport(a))), keyImportBackup(a), keyExport(a), keyList(a), keyShow(a), keyPublic(a),
 		a.Asks(keySign(a)), keyVerify(a), keyEncrypt(a), a.Asks(keyDecrypt(a)), a.Asks(keyDerive(a)), a.Asks(keyMAC(a)),
+		keyAttest(a),
 		certcmd.RequestCommand(a), certcmd.Command(a), a.Lasting(keyRule(a)), a.Lasting(keySet(a)), a.Asks(keyRequest(a)), a.Repeats(keySchedule(a)),
 		a.Repeats(keyChange(a, "rotate", "add a version and make it the newest", api.KeyRotate)),
 		a.Repeats(keyChange(a, "disable", "keep a key, or one version, from being used", api.KeyDisable)),

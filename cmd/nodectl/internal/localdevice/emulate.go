@@ -38,7 +38,10 @@ Runs until SIGTERM or an interrupt, which removes the card.
 It is for tests and development, and no safe place for keys: they are in this
 process, and with --dir in a folder together with the secret that opens them. vpcd
 listens on all interfaces and lets everybody connect: run both in a network
-namespace, or behind a firewall.`,
+namespace, or behind a firewall.
+
+The folder of a new card has test-root.cvc, a root certificate with which to try
+nodectl key attest. Its private key is public, so it proves nothing.`,
 		Example: `  nodectl device emulate
   nodectl device emulate --dir card-2 --port 35964`,
 		RunE: func(c *cobra.Command, _ []string) error {

@@ -1,0 +1,101 @@
+package keycmd
+
+import (
+	"context"
+
+	"github.com/spf13/cobra"
+
+	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/cli"
+	"github.com/keycustodian/keycustodian/node/api"
+)
+
+// attestFlags are the files that key attest reads and writes.
+type attestFlags struct{ root, bundle, public, out string }
+
+func keyAttest(a *cli.App) *cobra.Command {
+	var f attestFlags
+	c := &cobra.Command{
+		Use: "attest [NAME] --root FILE", Short: "verify that a SmartCard-HSM generated a key",
+		Long: `Verifies the statement that a SmartCard-HSM signed when it generated the newest
+version of a key, or NAME@2. The check runs on this machine, against the vendor's
+root certificate in --root. No root is built in or taken from a card.
+
+--out saves a verified statement as a bundle. With --bundle in place of NAME, an
+auditor verifies that file, and needs no cluster and no key file. The card does not
+sign the key's name, so give --public to say which key the statement must be about.
+
+A statement proves which card generated the key. It does not prove when, or that
+the key stayed in hardware: whoever has the DKEK can decrypt the key's blob.
+
+Exits 0 if the statement is verified, 5 if it is invalid, and 6 if there is none.
+Any other exit code means that there is no result. See docs/attestation.md.`,
+		Example: `  nodectl key attest tables-2026 --root DESRCACC100001 --out tables.json
+  nodectl key attest --bundle tables.json --root DESRCACC100001 --public tables.crt`,
+		Args: cobra.MaximumNArgs(1),
+		RunE: func(c *cobra.Command, args []string) error {
+			if err := f.validate(args); err != nil {
+				return err
+			}
+			if c.Flags().Changed("public") && f.public == "" { // an unset variable must not skip the comparison
+				return cli.Usage("--public needs the name of a file")
+			}
+			ctx, cancel := a.Context(c)
+			defer cancel()
+			return f.attest(ctx, a, args)
+		},
+	}
+	c.Flags().StringVar(&f.root, "root", "", "`FILE` with the vendor's root certificate: binary, hex or base64")
+	c.Flags().StringVar(&f.bundle, "bundle", "", "`FILE` that --out wrote, to verify without a cluster")
+	c.Flags().StringVar(&f.public, "public", "", "`FILE` with the expected public key, or its certificate or request")
+	c.Flags().StringVar(&f.out, "out", "", "`FILE` for the bundle, if the statement is verified")
+	return c
+}
+
+func (f attestFlags) validate(args []string) error {
+	switch {
+	case (len(args) == 0) == (f.bundle == ""):
+		return cli.Usage("give either the NAME of a key or --bundle FILE")
+	case f.root == "":
+		return cli.Hint(rootHint, cli.Usage("key attest needs --root FILE"))
+	case f.out == "-":
+		return cli.Usage("--out needs a file, because the result is printed on stdout")
+	case len(args) == 1:
+		return cli.CheckKey(args[0])
+	}
+	return nil
+}
+
+func (f attestFlags) attest(ctx context.Context, a *cli.App, args []string) error {
+	root, err := readRoot(ctx, a, f.root)
+	if err != nil {
+		return err
+	}
+	check := attestCheck{root: root}
+	if f.public != "" {
+		if check.expected, err = readExpectedKey(ctx, a, f.public); err != nil {
+			return err
+		}
+	}
+	if f.bundle != "" {
+		check.claim, err = readBundle(ctx, a, f.bundle)
+	} else {
+		err = a.Ask(ctx, api.KeyAttestationShow, api.KeyQuery{Key: args[0]}, &check.claim)
+	}
+	if err != nil {
+		return err
+	}
+	result, err := check.run()
+	if err != nil {
+		return err
+	}
+	if f.out != "" && result.Result == resultVerified {
+		if err := writeBundle(f.out, check.claim); err != nil {
+			return err
+		}
+		result.Out = f.out
+	}
+	if err := a.Show(result, result.print); err != nil {
+		return err
+	}
+	return result.failure()
+}

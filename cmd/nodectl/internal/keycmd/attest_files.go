@@ -1,0 +1,101 @@
+package keycmd
+
+import (
+	"bytes"
+	"context"
+	"encoding/json"
+	"fmt"
+
+	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/cli"
+	"github.com/keycustodian/keycustodian/fsm"
+	"github.com/keycustodian/keycustodian/hsm/cvc"
+	"github.com/keycustodian/keycustodian/internal/callerkey"
+	"github.com/keycustodian/keycustodian/internal/certs"
+	"github.com/keycustodian/keycustodian/internal/publickey"
+	"github.com/keycustodian/keycustodian/internal/textfile"
+	"github.com/keycustodian/keycustodian/node/api"
+)
+
+const (
+	bundleFormat = "keycustodian-attestation/1"
+	// maxAttestFile is the longest root certificate or bundle, in bytes.
+	maxAttestFile = 256 << 10
+
+	rootHint   = "give the vendor's root certificate, such as DESRCACC100001: docs/attestation.md says where to get it"
+	bundleHint = "give the file that nodectl key attest --out wrote"
+	publicHint = "give a public key, a certificate or a certificate request, in PEM or DER"
+)
+
+// bundle is the file for auditors.
+type bundle struct {
+	Format string `json:"format"`
+	api.Attestation
+}
+
+func writeBundle(path string, claim api.Attestation) error {
+	content, err := json.MarshalIndent(bundle{bundleFormat, claim}, "", "  ")
+	if err != nil {
+		return err
+	}
+	return cli.WriteOut(path, append(content, '\n'), 0o644)
+}
+
+func readBundle(ctx context.Context, a *cli.App, path string) (api.Attestation, error) {
+	return readParsed(ctx, a, path, maxAttestFile, bundleHint, parseBundle)
+}
+
+func readRoot(ctx context.Context, a *cli.App, path string) (*cvc.Root, error) {
+	return readParsed(ctx, a, path, maxAttestFile, rootHint, parseRoot)
+}
+
+func readExpectedKey(ctx context.Context, a *cli.App, path string) ([]byte, error) {
+	return readParsed(ctx, a, path, certs.MaxFile, publicHint, parseExpectedKey)
+}
+
+func readParsed[T api.Attestation | *cvc.Root | []byte](
+	ctx context.Context, a *cli.App, path string, most int64, hint string, parse func([]byte) (T, error),
+) (parsed T, err error) {
+	content, err := a.ReadIn(ctx, path, most, hint)
+	if err != nil {
+		return parsed, err
+	}
+	if parsed, err = parse(content); err != nil {
+		err = cli.Hint(hint, fmt.Errorf("%s: %s", path, withoutPackage(err)))
+	}
+	return parsed, err
+}
+
+func parseBundle(content []byte) (api.Attestation, error) {
+	var b bundle
+	if err := textfile.JSON(content, &b, false); err != nil {
+		return api.Attestation{}, err
+	}
+	if b.Format != bundleFormat || len(b.Statements) == 0 {
+		return api.Attestation{}, fmt.Errorf("not a bundle of the format %s", bundleFormat)
+	}
+	if err := fsm.CheckKeyName(b.Key); err != nil {
+		return api.Attestation{}, err
+	}
+	return b.Attestation, nil
+}
+
+// parseRoot reads a root certificate in binary, hexadecimal, base64 or PEM.
+func parseRoot(content []byte) (*cvc.Root, error) {
+	if decoded := textfile.Encoded(content, "root"); len(decoded) > 0 {
+		content = decoded[0]
+	}
+	return cvc.ParseRoot(content)
+}
+
+// parseExpectedKey returns the SubjectPublicKeyInfo of a public key, of a certificate request, or of
+// the first certificate in a file.
+func parseExpectedKey(content []byte) ([]byte, error) {
+	if all, err := certs.Read(bytes.Clone(content)); len(all) > 0 {
+		return all[0].RawSubjectPublicKeyInfo, err
+	}
+	if request, err := certs.ReadRequest(bytes.Clone(content)); err == nil {
+		return publickey.Standard(request.RawSubjectPublicKeyInfo), nil
+	}
+	_, spki, err := callerkey.ParsePublic(content)
+	return spki, err
+}

@@ -1,0 +1,152 @@
+package keycmd
+
+import (
+	"bytes"
+	"crypto/sha256"
+	"crypto/x509"
+	"errors"
+	"fmt"
+	"io"
+	"strings"
+
+	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/cli"
+	"github.com/keycustodian/keycustodian/hsm"
+	"github.com/keycustodian/keycustodian/hsm/cvc"
+	"github.com/keycustodian/keycustodian/internal/keytype"
+	"github.com/keycustodian/keycustodian/node/api"
+)
+
+const (
+	resultVerified = "verified"
+	resultInvalid  = "invalid"
+	resultAbsent   = "absent"
+)
+
+var notProven = []string{
+	"that the key stayed in hardware: the DKEK decrypts its blob, and software devices and the hosts of a rekey see it",
+	"the key's name, version or cluster, which the card does not sign: compare the public key",
+	"when the key was generated, or that the card's certificate was valid then",
+}
+
+// attestCheck compares what a node or a bundle claims with what the user trusts.
+type attestCheck struct {
+	claim    api.Attestation
+	root     *cvc.Root
+	expected []byte // the SubjectPublicKeyInfo from --public, or nil
+}
+
+// attestResult is the output of key attest.
+type attestResult struct {
+	Result        string   `json:"result"`
+	Key           string   `json:"key"`
+	Version       uint32   `json:"version"`
+	Absent        string   `json:"absent,omitempty"`
+	Reason        string   `json:"reason,omitempty"`
+	Type          string   `json:"type,omitempty"`
+	PublicSHA256  string   `json:"public_sha256,omitempty"`
+	PublicMatches bool     `json:"public_matches,omitempty"`
+	Serial        string   `json:"serial,omitempty"`
+	Chain         []string `json:"chain,omitempty"`
+	Root          string   `json:"root"`
+	RootSHA256    string   `json:"root_sha256"`
+	TestRoot      bool     `json:"test_root"`
+	Proves        string   `json:"proves,omitempty"`
+	NotProven     []string `json:"not_proven,omitempty"`
+	Out           string   `json:"out,omitempty"`
+}
+
+// run looks for one statement that verifies. It returns an error if this build can check none of them.
+func (c attestCheck) run() (attestResult, error) {
+	r := attestResult{
+		Key: c.claim.Key, Version: c.claim.Version,
+		Root: c.root.Name, RootSHA256: fmt.Sprintf("%x", c.root.SHA256), TestRoot: c.root.ForTests(),
+	}
+	if len(c.claim.Statements) == 0 {
+		r.Result, r.Absent, r.Reason = resultAbsent, c.claim.Absent, c.claim.Reason
+		return r, nil
+	}
+	var reasons []string
+	for _, stored := range c.claim.Statements {
+		statement, err := c.verify(stored)
+		if err == nil {
+			return c.verified(r, statement), nil
+		}
+		if reasons = append(reasons, withoutPackage(err)); !errors.Is(err, cvc.ErrUnsupported) {
+			r.Result = resultInvalid
+		}
+	}
+	if r.Reason = strings.Join(reasons, "; "); r.Result != resultInvalid {
+		return r, cli.Hint("try a newer nodectl", fmt.Errorf("the statement cannot be checked: %s", r.Reason))
+	}
+	return r, nil
+}
+
+func (c attestCheck) verify(stored api.AttestationStatement) (cvc.Statement, error) {
+	if stored.Format != hsm.AttestationCVC {
+		return cvc.Statement{}, fmt.Errorf("%w: the format %.40q", cvc.ErrUnsupported, stored.Format)
+	}
+	statement, err := c.root.Verify(stored.Statement, stored.Chain)
+	if err != nil {
+		return statement, err
+	}
+	public, err := x509.MarshalPKIXPublicKey(statement.Public)
+	switch {
+	case err != nil || !bytes.Equal(public, c.claim.Public):
+		err = errors.New("the statement is about another public key than that of this version")
+	case c.expected != nil && !bytes.Equal(public, c.expected):
+		err = errors.New("the statement is about another public key than the one in --public")
+	case c.claim.Serial != "" && c.claim.Serial != statement.Serial:
+		err = fmt.Errorf("card %s signed the statement, but the version is recorded as made by %.40q",
+			statement.Serial, c.claim.Serial)
+	}
+	return statement, err
+}
+
+// verified adds to r what the statement says.
+func (c attestCheck) verified(r attestResult, s cvc.Statement) attestResult {
+	r.Result, r.Type, r.Serial = resultVerified, keytype.OfPublic(s.Public).Name, s.Serial
+	r.PublicSHA256, r.PublicMatches = fmt.Sprintf("%x", sha256.Sum256(c.claim.Public)), c.expected != nil
+	r.Chain, r.NotProven = append([]string{s.Device}, s.Issuers...), notProven
+	r.Proves = fmt.Sprintf("that card %s generated this key pair, if you trust the root %s", s.Serial, r.Root)
+	if r.TestRoot {
+		r.Proves = fmt.Sprintf("nothing: %s is a test root, which is not evidence of a genuine card", r.Root)
+	}
+	return r
+}
+
+func (r attestResult) print(w io.Writer) {
+	cli.Row(w, "result", r.Result)
+	cli.Row(w, "key", fmt.Sprintf("%s@%d", r.Key, r.Version))
+	if r.Result != resultVerified {
+		return
+	}
+	cli.Row(w, "type", r.Type)
+	cli.Row(w, "key SHA-256", r.PublicSHA256)
+	if r.PublicMatches {
+		cli.Row(w, "--public", "matches")
+	}
+	cli.Row(w, "card", r.Serial)
+	cli.Row(w, "chain", strings.Join(r.Chain, ", "))
+	cli.Row(w, "root SHA-256", r.RootSHA256)
+	cli.Row(w, "proves", r.Proves)
+	for _, limit := range r.NotProven {
+		cli.Row(w, "not proven", limit)
+	}
+	if r.Out != "" {
+		cli.Row(w, "bundle", r.Out)
+	}
+}
+
+// failure returns the reason and the exit code, or nil if the statement is verified.
+func (r attestResult) failure() error {
+	code, format := api.ExitInvalid, "the attestation of %s@%d is invalid: %s"
+	switch r.Result {
+	case resultVerified:
+		return nil
+	case resultAbsent:
+		code, format = api.ExitAbsent, "%s@%d has no attestation: %s"
+	}
+	return &cli.CommandEnded{Code: code, Cause: fmt.Errorf(format, r.Key, r.Version, r.Reason)}
+}
+
+func withoutPackage(err error) string { return strings.TrimPrefix(err.Error(), "cvc: ") }
