@@ -64,7 +64,7 @@ groups:
         for: 5m
         annotations:
           summary: "the disk of {{ $labels.instance }} has {{ $value | humanize1024 }}B left: without room for its log it takes part in no change"
-          manual: docs/disk-space.md
+          manual: docs/repair-start.md
       - alert: CustodianCutOff
         expr: keycustodian_members - keycustodian_members_reachable > 0 and on() (min(up{job="keycustodian"}) == 1)
         for: 5m
@@ -76,13 +76,13 @@ groups:
         for: 10m
         annotations:
           summary: "the clock of {{ $labels.instance }} is {{ $value }} s ahead of the others'"
-          manual: docs/clocks.md
+          manual: docs/repair-start.md
       - alert: CustodiansLogTimeAhead
         expr: max(keycustodian_log_time_ahead_seconds) > 60
         for: 10m
         annotations:
           summary: "the log's time is {{ $value | humanizeDuration }} ahead, and what is opened lasts that much longer"
-          manual: docs/clocks.md
+          manual: docs/repair-start.md
       - alert: CustodianRecordDamaged
         expr: keycustodian_warnings{topic="record"} > 0
         for: 5m

@@ -91,7 +91,7 @@ tests:
         eval_time: 20m
         exp_alerts:
           - exp_labels: {instance: c}
-            exp_annotations: {summary: "the disk of c has 1MiB left: without room for its log it takes part in no change", manual: docs/disk-space.md}
+            exp_annotations: {summary: "the disk of c has 1MiB left: without room for its log it takes part in no change", manual: docs/repair-start.md}
   - name: what no other alarm has, each thing once
     interval: 1m
     input_series:
@@ -116,7 +116,7 @@ tests:
       - alertname: CustodiansLogTimeAhead
         eval_time: 45m
         exp_alerts:
-          - exp_annotations: {summary: "the log's time is 2h 0m 0s ahead, and what is opened lasts that much longer", manual: docs/clocks.md}
+          - exp_annotations: {summary: "the log's time is 2h 0m 0s ahead, and what is opened lasts that much longer", manual: docs/repair-start.md}
   - name: an audit sink fails, and later loses records
     interval: 1m
     input_series:

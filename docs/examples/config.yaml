@@ -3,7 +3,7 @@
 name: a
 dir: /var/lib/keycustodian
 listen: 10.0.0.1:7400
-# Where other members may be now, for machines whose addresses change while they are off: docs/move-node.md.
+# Where other members may be now, for machines whose addresses change while they are off: docs/members.md.
 # peers: 10.0.0.2:7400, 10.0.0.3:7400
 socket: /run/keycustodian/socket
 seal-source: credential:seal

@@ -112,8 +112,8 @@ func (w *world) userOf(name string) *person {
 	return s.named[0]
 }
 
-// unlessDevices returns the refusal of a new version. policy.md: "A key that wants more copies than there are devices
-// for it can be used, but not rotated."
+// unlessDevices returns the refusal of a new version. operators.md: "If a key requires more copies than it has
+// eligible devices, you can use it but not rotate it."
 func (w *world) unlessDevices(s keySettings) []api.Code {
 	if s.copies > len(w.members) {
 		return []api.Code{api.CodeWrongState}

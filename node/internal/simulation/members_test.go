@@ -23,8 +23,8 @@ func (w *world) join() {
 	w.settle()
 }
 
-// removeMember tries to remove any member, whatever has failed. remove-node.md: "A holder is removed only if as many
-// others as the threshold answer and can read their shares. It makes no difference whether the holder itself runs."
+// removeMember tries to remove any member, whatever has failed. members.md promises a refusal for "a holder,
+// running or not", if "fewer other holders than the threshold are reachable and can read their shares".
 func (w *world) removeMember() {
 	m := pick(w, w.members)
 	c := caller{pick(w, w.cluster.Operators), pick(w, those(w.running(), func(at *member) bool { return at != m }))}

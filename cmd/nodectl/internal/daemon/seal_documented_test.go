@@ -229,7 +229,7 @@ func TestTheDocumentedSealSecretSurvives(t *testing.T) {
 		t.Error("another TPM opens the credential")
 	}
 	m.boot("shim 2")
-	m.do(commands(t, "docs/repair-seal.md", "## Restore it from the copy", "systemd-creds")...)
+	m.do(commands(t, "docs/repair-start.md", "## Restore the seal secret", "systemd-creds")...)
 	same("from the copy")
 
 	former := []string{"systemd-creds encrypt --name=seal --with-key=tpm2 " + m.dir + "/credentials/seal /etc/keycustodian/seal.cred"}
@@ -243,7 +243,7 @@ func TestTheDocumentedSealSecretSurvives(t *testing.T) {
 	if err := os.Remove(m.dir + "/usb/a.seal"); err != nil {
 		t.Fatal(err)
 	}
-	m.do(commands(t, "docs/repair-seal.md", "## Nodes without a copy, or bound to PCR 7", "nodectl", "systemd-creds")...)
+	m.do(commands(t, "docs/repair-start.md", "### Nodes without a copy, or bound to PCR 7", "nodectl", "systemd-creds")...)
 	m.boot("shim 3")
 	same("taken over")
 	m.do(commands(t, "docs/seal-secret.md", "## Change it", "nodectl", "systemd-creds")...)
