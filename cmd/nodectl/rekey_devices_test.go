@@ -111,7 +111,7 @@ func TestRekeyOfMixedDevices(t *testing.T) {
 		})
 	})
 	saved, _ := filepath.Glob(d.Path("node-3/*/attestations/*"))
-	if content, err := os.ReadFile(strings.Join(saved, "")); err != nil || !regexp.MustCompile(`"2F02":".+"CE..":".`).Match(content) {
+	if content, err := os.ReadFile(strings.Join(saved, "")); err != nil || !regexp.MustCompile(`"statement":".+"chain":".`).Match(content) {
 		t.Errorf("the card's attestations, %q: %v", saved, err)
 	}
 	root := strings.TrimPrefix(file("root", string(applet.TestRoot())), "file:")

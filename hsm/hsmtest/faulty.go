@@ -86,6 +86,14 @@ func (f *Faulty) ChangeDKEK(ctx context.Context, dkek *hsm.Secret) error {
 	return err
 }
 
+// Attestations calls the device without faults, if it is an [hsm.Attester]. Any other has none.
+func (f *Faulty) Attestations(ctx context.Context) (map[string][]byte, error) {
+	if device, ok := f.device.(hsm.Attester); ok {
+		return device.Attestations(ctx)
+	}
+	return nil, nil
+}
+
 func (f *Faulty) Unwrap(ctx context.Context, slot hsm.Slot, blob []byte, attributes hsm.Attributes) (hsm.Object, error) {
 	return run(ctx, f, OpUnwrap, slot, func() (hsm.Object, error) { return f.device.Unwrap(ctx, slot, blob, attributes) }, nil)
 }

@@ -31,9 +31,6 @@ func (r *runner) fill(ctx context.Context, open *fsm.Open, quorum []dkek.NodeID)
 	if err := r.all.device.MayInitialise(ctx); err != nil {
 		return dkek.KCV{}, err
 	}
-	if err := r.all.device.SaveAttestations(ctx); err != nil {
-		return dkek.KCV{}, fmt.Errorf("node: the device is not erased before its attestations are saved: %w", err)
-	}
 	if err := r.awaitOtherDevices(ctx, open); err != nil { // one may have failed while the shares were gathered
 		return dkek.KCV{}, err
 	}

@@ -109,6 +109,7 @@ func (l *loader) basisOf(view *fsm.View) (b basis) {
 func (l *loader) follow() *fsm.View {
 	slots := l.device.slots
 	changed, complete := l.membership.State.ChangedVersions()
+	l.device.attestations.touch(touched{refs: changed, all: !complete})
 	touched := slots.takeTouched()
 	view := l.node.View()
 	made := 0

@@ -57,6 +57,8 @@ type Device struct {
 	reports    wait.Lock // one report at a time
 	counts     Counts
 	samples    samples
+
+	attestations *Attestations
 }
 
 // DeviceHealth is what a look at the device found.
@@ -89,6 +91,7 @@ func New(n *local.Node, token hsm.Token, counts Counts, sealKept func() string) 
 	}
 	d.token.Device = counted{bare, d.operated}
 	d.rejected = newRejectedPINs(n)
+	d.attestations = newAttestations(d)
 	d.slots = newSlotTable(d)
 	d.reconciler = newReconciler(d)
 	d.samples.newer = d.sample()

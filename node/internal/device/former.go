@@ -2,10 +2,8 @@ package device
 
 import (
 	"context"
-	"encoding/json"
 	"errors"
 	"fmt"
-	"net/url"
 
 	"github.com/keycustodian/keycustodian/dkek"
 	"github.com/keycustodian/keycustodian/fsm"
@@ -125,23 +123,6 @@ func (d *Device) MayLoseDKEK(ctx context.Context, info hsm.Info) error {
 		}
 	}
 	return nil
-}
-
-// SaveAttestations copies the attestations of a card with the former DKEK into the data folder. Its refill erases them.
-func (d *Device) SaveAttestations(ctx context.Context) error {
-	card, attests := d.bare.(hsm.Attester)
-	if !attests || !d.IsFormerIn(d.node.View()) {
-		return nil
-	}
-	files, err := card.Attestations(ctx)
-	if err != nil || len(files) < 2 { // only its own certificate: no key has an attestation
-		return err
-	}
-	content, err := json.Marshal(files)
-	if err != nil {
-		return err
-	}
-	return d.node.Files().Write(fmt.Sprintf("attestations/%v-%s", d.kcv(), url.QueryEscape(d.Serial())), content)
 }
 
 // MayRefill returns what would keep the device from getting a new DKEK. It changes nothing.

@@ -11,6 +11,13 @@ import (
 // that no key is lost by it. The SO-PIN is fetched for this call and not kept. An SO-PIN that the
 // device rejected before is not sent. begins is called just before the device is initialised.
 func (d *Device) Initialise(ctx context.Context, label string, shares int, begins func()) error {
+	info, err := d.token.Info(ctx)
+	if err == nil && info.State == hsm.Ready {
+		err = d.attestations.rescue(ctx, info.Serial)
+	}
+	if err != nil {
+		return fmt.Errorf("node: initialise device: %w", err)
+	}
 	pin, err := d.pin(ctx)
 	if err != nil {
 		return fmt.Errorf("node: initialise device: %w", err)

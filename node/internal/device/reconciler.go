@@ -67,6 +67,7 @@ func (r *Reconciler) Start(m *local.Membership, rules *approval.Rules, s *survey
 	r.part("tombstones", r.deleteDestroyed, r.deletions, fsm.TableTombstones)
 	r.part("weak keys", r.markWeak, make(chan struct{}, 1), fsm.TableKeys, fsm.TableVersions, fsm.TableMembers, fsm.TableCluster)
 	r.part("former blobs", r.dropFormer, make(chan struct{}, 1), fsm.TableMembers, fsm.TableCluster, fsm.TableCeremonies)
+	r.part("attestations", r.device.attestations.commitDue, r.device.attestations.wakes, fsm.TableMembers, fsm.TableCluster)
 	r.node.Run(r.cover)
 }
 

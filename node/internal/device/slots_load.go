@@ -237,6 +237,9 @@ func (s *Slots) Discard(ctx context.Context, slot hsm.Slot) {
 // erase empties a slot. An error that is not errDoubtful means that the object
 // is still there.
 func (d *Device) erase(ctx context.Context, slot hsm.Slot) error {
+	if err := d.attestations.rescue(context.WithoutCancel(ctx), d.Serial()); err != nil {
+		return err
+	}
 	ctx, cancel := context.WithTimeout(context.WithoutCancel(ctx), cleanupTime)
 	defer cancel()
 	var err error

@@ -275,6 +275,7 @@ func (k *Keys) awaitOwn(ctx context.Context, m *making, version *fsm.Version) er
 	if err := k.node.AwaitAudit(ctx); err != nil { // also for a request that is repeated
 		return &OutcomeUnknownError{m.request, err}
 	}
+	defer k.device.Attestations().Commit(ctx, version) // last, so that a failure takes no time from the copies
 	return k.awaitCopies(ctx, m, version)
 }
 
@@ -328,8 +329,16 @@ func (k *Keys) commit(ctx context.Context, m *making, made *madeKey) (*fsm.Versi
 	case refused != nil && made.material.Incarnation < view.Incarnation():
 		err = replog.NotAppended(fmt.Errorf("a new incarnation has begun: %s", refused.Message))
 	}
-	slots.Discard(ctx, made.slot)
+	k.discard(ctx, m, made)
 	return nil, err
+}
+
+// discard deletes an object that this try has not made a key.
+func (k *Keys) discard(ctx context.Context, m *making, made *madeKey) {
+	k.device.Slots().Discard(ctx, made.slot)
+	if made.object.Attestation != nil && !m.resumes { // an earlier try may yet be committed
+		k.device.Attestations().Forget(made.material.Public)
+	}
 }
 
 // keep makes the new object the key's residence, if it is the key that was
@@ -338,7 +347,7 @@ func (k *Keys) keep(ctx context.Context, m *making, made *madeKey, version *fsm.
 	slots := k.device.Slots()
 	same := slices.Equal(made.material.Public, version.Material.Public) && slices.Equal(made.material.Check, version.Material.Check)
 	if !same {
-		slots.Discard(ctx, made.slot)
+		k.discard(ctx, m, made)
 		return
 	}
 	if key, ok := k.node.View().KeyByID(version.Key); ok && (version.N != m.n || m.resumes && made.object.Label != device.Label(key.Name, m.n)) {

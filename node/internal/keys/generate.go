@@ -10,6 +10,7 @@ import (
 	"github.com/keycustodian/keycustodian/hsm/keyblob"
 	"github.com/keycustodian/keycustodian/internal/keytype"
 	"github.com/keycustodian/keycustodian/node/internal/device"
+	"github.com/keycustodian/keycustodian/node/internal/replog"
 )
 
 // madeKey is an object in the device whose backup is proven. It becomes a key when it is
@@ -59,7 +60,13 @@ func (k *Keys) generate(ctx context.Context, m *making) (*madeKey, error) {
 			return nil, err
 		}
 	}
-	if err := k.backUp(ctx, m, made, spare); err != nil {
+	err = k.backUp(ctx, m, made, spare)
+	if statement := made.object.Attestation; err == nil && statement != nil {
+		if err = d.Attestations().Save(made.material.Public, *statement); err != nil {
+			err = replog.NotAppended(err)
+		}
+	}
+	if err != nil {
 		if resumed != nil {
 			d.Slots().Orphan(slot, made.tag, made.object)
 		} else {

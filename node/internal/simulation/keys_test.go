@@ -88,6 +88,7 @@ func keyActions() []action {
 		}},
 		{"import a private key", 2, (*world).importPrivate},
 		{"store or remove a certificate", 2, (*world).certify},
+		{"add a false attestation", 1, (*world).forgeAttestation},
 		{"export, and import under another name", 1, (*world).exportAndImport},
 	}
 }
@@ -163,6 +164,7 @@ func (w *world) made(c caller, key api.Key) {
 	shown := key.Versions[len(key.Versions)-1]
 	v := &version{ref: ref{key.Name, shown.Number}, state: api.VersionEnabled, material: &material{public: shown.Public}}
 	keysStay.require(w.versions[v.ref] == nil, "%v was made a second time", v)
+	w.noteAttestation(v, shown)
 	if w.aside[v.ref] != nil {
 		keysStay.require(w.faulty, "%v is a new key now, although a device keeps the former %[1]v aside", v)
 		maps.DeleteFunc(w.aside, func(r ref, _ *version) bool { return r.name == v.name }) // the node could not know
@@ -210,6 +212,7 @@ func (w *world) compareKeys(members []*member) {
 			keysStay.require(shown.State == v.state || shown.Gone() && v.mayBeGone(w.now()), "%v is %s at %v, and should be %s", v, shown.State, m, v.state)
 			keysStop.require(shown.Mark == v.mark, "%v has the mark %q at %v, and should have %q", v, shown.Mark, m, v.mark)
 			w.compareChain(c, v, shown)
+			w.compareAttestation(c, v, shown)
 			keysStay.require(key.Labels["label"] == w.labels[v.name], "%s has the labels %v", v.name, key.Labels)
 			switch u := useOf(v); {
 			case v.state == api.VersionEnabled:

@@ -70,6 +70,8 @@ type version struct {
 	before string   // the state before the deletion
 	mark   string   // with which it was disabled, while that can enable it
 	chain  [][]byte // its certificates
+	// attested says that it was shown with the statement of its card.
+	attested bool
 	// wait is how long the deletion waits. The version must not be destroyed before due.
 	wait time.Duration
 	due  time.Time

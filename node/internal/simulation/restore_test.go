@@ -98,6 +98,7 @@ func (w *world) restore() {
 		}
 	}
 	for r, v := range aside {
+		v.attested = false // only the node that made it still has its statement, and may be lost
 		w.aside[r] = v
 	}
 	for r := range w.versions {

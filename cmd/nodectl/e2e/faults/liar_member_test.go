@@ -44,6 +44,25 @@ func (l *liar) otherName() {
 	}
 }
 
+func (l *liar) attestations() {
+	key, _ := l.genuine.Key("open")
+	version, _ := l.genuine.Version(key.ID, 1)
+	self, _ := l.genuine.Member(l.ID)
+	var err error
+	for i := range byte(2) {
+		err = l.Propose(l.honest, self.Fingerprint, &fsm.KeyAttest{
+			Version: version.Ref(), Public: version.Material.Fingerprint(), Format: "f", Statement: []byte{i}, Chain: []byte{i},
+		})
+	}
+	want := fsm.NotAllowed
+	if version.Material.Maker == l.ID {
+		want = fsm.TooMany
+	}
+	if !errors.Is(err, want) {
+		l.T.Errorf("a second attestation: %v, want %v", err, want)
+	}
+}
+
 // deviceOrder is an operator's order about a node's device, in the form of node.act.
 type deviceOrder struct {
 	Statement []byte       `cbor:"1,keyasint"`

@@ -52,6 +52,7 @@ var memberLies = []lie{
 	{"a command is proposed in another member's name", (*liar).otherName},
 	{"a device is to be wiped, and no operator has said so", (*liar).forgedOrders},
 	{"a key that names its clients is used in a client's name", (*liar).clientsName},
+	{"false attestations of a key are stored, one after the other", (*liar).attestations},
 	{"a stranger is said to be a member", (*liar).sybil},
 	{"another member is said to have another address", (*liar).elsewhere},
 	{"another member is said to have lost entries", (*liar).mark},
