@@ -151,8 +151,9 @@ func (d *Device) Generate(ctx context.Context, slot hsm.Slot, t hsm.KeyType, att
 		return hsm.Object{}, d.undo(ctx, op, slot, true, err)
 	}
 	object := hsm.Object{Slot: slot, Type: t, Attributes: own(attributes)}
+	var statement []byte
 	if !t.Symmetric() {
-		if answer, err = d.wholeAnswer(ctx, op, slot, answer); err != nil {
+		if statement, err = d.wholeAnswer(ctx, op, slot, answer); err != nil {
 			return hsm.Object{}, d.undo(ctx, op, slot, true, err)
 		}
 		if object.Public, err = made(answer, t); err == nil {
@@ -165,9 +166,9 @@ func (d *Device) Generate(ctx context.Context, slot hsm.Slot, t hsm.KeyType, att
 		}
 	}
 	d.known[slot] = object
-	if !t.Symmetric() && isWhole(answer) { // also one that this driver cannot read
+	if isWhole(statement) { // also one that this driver cannot read
 		object.Attestation = &hsm.Attestation{
-			Format: hsm.AttestationCVC, Statement: bytes.Clone(answer), Chain: bytes.Clone(d.certificate),
+			Format: hsm.AttestationCVC, Statement: bytes.Clone(statement), Chain: bytes.Clone(d.certificate),
 		}
 	}
 	return object, nil
