@@ -35,7 +35,7 @@ var questions = []question{
 	{devices: knownFormats, text: "Does the device load its key after a host has decrypted and encoded it again?",
 		ofKey: (*sample).loadsHostsBlob},
 	{devices: knownFormats, text: "Is a damaged backup refused as damaged?", ofKey: (*sample).refusesDamage},
-	{devices: tokens, text: "Does the driver find a weakness once the token has a DKEK?", ofRun: (*Report).isWeak},
+	{devices: tokens, text: "Does the driver find a weakness in the token or its keys?", ofRun: (*Report).isWeak},
 	{devices: cards, text: "Does the PIN alone take keys out?", ofRun: (*Report).exports},
 	{devices: cards, text: "How does the card report the state of its PIN?", ofRun: statuses("00 20 81 without data")},
 	{devices: cards, text: "How does the card report the state of its SO-PIN?", ofRun: statuses("00 20 88 without data")},

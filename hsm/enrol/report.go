@@ -6,6 +6,7 @@ import (
 	"errors"
 	"fmt"
 	"slices"
+	"strings"
 	"time"
 
 	"github.com/keycustodian/keycustodian/hsm"
@@ -29,9 +30,9 @@ type Report struct {
 	Stage        string // what is being done, in constant words
 	Failure      error  // what ended the enrolment
 
-	weakness string               // the answer about it
-	outcomes map[string][]outcome // by the text of the question
-	commands map[string]command   // by smartcard.Exchange.Command
+	weaknesses []string             // what was found with each key, "" for none
+	outcomes   map[string][]outcome // by the text of the question
+	commands   map[string]command   // by smartcard.Exchange.Command
 }
 
 // outcome is the answer to a question for one type of key.
@@ -85,11 +86,13 @@ func (r *Report) Ask(ctx context.Context, token hsm.Token, dkek *hsm.Secret, pro
 	}
 	defer keys.Wipe()
 	_, _ = device.Tries(ctx) // spends none; the report has the status words, also those of a failure
-	r.weakness = cmp.Or(token.CurrentWeakness(ctx), "no")
 	r.outcomes = map[string][]outcome{}
 	for _, t := range r.Record.Types() {
 		progress(t)
 		err := r.askWith(ctx, &sample{probe: probe{device: device, slot: 1, keyType: t}, dkek: keys})
+		if err == nil { // while the key is there
+			r.weaknesses = append(r.weaknesses, strings.Split(token.CurrentWeakness(ctx), "; ")...)
+		}
 		if err := cmp.Or(err, Clean(context.WithoutCancel(ctx), device)); err != nil {
 			return err
 		}

@@ -32,6 +32,7 @@ func TestReportKeepsCodesAndNoNames(t *testing.T) {
 		"hsm: wrap: smartcard-hsm PRIVATE1: device is full: the card answered with status 6A84": "device is full, status 6A84",
 		"pcsc: transmit Nitrokey HSM (PRIVATE2) 00 00: the card was pulled (80100069)":          "(80100069)",
 		`token "CKR_PRIVATE": pkcs11: 0x69: CKR_KEY_NOT_WRAPPABLE`:                              "CKR_KEY_NOT_WRAPPABLE",
+		"pkcs11 PRIVATE3: the token ignores CKA_SENSITIVE":                                      "CKA_SENSITIVE",
 		"open /home/PRIVATE/pin: permission denied":                                             "text is left out",
 	} {
 		r := Report{

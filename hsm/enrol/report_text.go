@@ -89,7 +89,13 @@ func (r *Report) exports() string {
 	return map[Export]string{ExportPossible: "**yes**", ExportRefused: "not by clearing the DKEK"}[r.Record.PINExport]
 }
 
-func (r *Report) isWeak() string { return r.weakness }
+func (r *Report) isWeak() string {
+	if r.weaknesses == nil {
+		return ""
+	}
+	found := slices.Compact(slices.Sorted(slices.Values(r.weaknesses)))
+	return cmp.Or(strings.TrimPrefix(strings.Join(found, "; "), "; "), "no")
+}
 
 // statuses answers with the status words that a command got.
 func statuses(name string) func(*Report) string {
@@ -121,8 +127,10 @@ var causes = []error{
 }
 
 var (
-	// codes matches the error codes of cards, PKCS #11 and PC/SC, as the drivers print them.
-	codes = regexp.MustCompile(`\bstatus [69][0-9A-F]{3}\b|pkcs11: 0x[0-9A-F]{1,8}:( CKR_[A-Z_]+)?|\(801000[0-9A-F]{2}\)`)
+	// codes matches the error codes of cards, PKCS #11 and PC/SC, as the drivers print them, and the protections
+	// that a token may ignore.
+	codes = regexp.MustCompile(`\bstatus [69][0-9A-F]{3}\b|pkcs11: 0x[0-9A-F]{1,8}:( CKR_[A-Z_]+)?|\(801000[0-9A-F]{2}\)` +
+		`|\bCKA_(SENSITIVE|PRIVATE|TOKEN|EXTRACTABLE|TRUSTED|WRAP_WITH_TRUSTED|VALUE)\b`)
 	// unsafeInModel matches long numbers, paths, and characters that have a meaning in Markdown or a terminal.
 	unsafeInModel = regexp.MustCompile(`\S*(\d{5}|/)\S*|[^\w .,()?-]`)
 )

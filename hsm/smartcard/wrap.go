@@ -110,7 +110,8 @@ func (d *Device) Unwrap(ctx context.Context, slot hsm.Slot, blob []byte, attribu
 // vendor's scripts and OpenSC do it.
 func (d *Device) sendBlob(ctx context.Context, op string, slot hsm.Slot, blob []byte) (status, error) {
 	command := apdu{class: 0x80, instruction: insUnwrap, p1: byte(slot), p2: algorithmUnwrap, makesKey: true}
-	if len(blob)+overhead <= min(d.options.Buffer, carried) && (!d.options.short() || len(blob) <= 255) {
+	fits := len(blob)+overhead <= min(d.options.Buffer, carried) && (!d.options.short() || len(blob) <= 255)
+	if fits || ctx.Value(chainsKey{}) != nil {
 		command.data = blob
 		_, word, err := d.ask(ctx, op, command)
 		return word, err

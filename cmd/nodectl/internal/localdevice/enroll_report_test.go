@@ -63,6 +63,7 @@ func (alteredCard) Close() error { return nil }
 func TestReportsOfCardsDiffer(t *testing.T) {
 	for name, c := range map[string]struct {
 		quirks applet.Quirks
+		reader smartcard.Options
 		alter  func(command, answer []byte) ([]byte, error)
 		code   int
 		want   []string
@@ -75,7 +76,16 @@ func TestReportsOfCardsDiffer(t *testing.T) {
 		"all quirks": {quirks: applet.AllQuirks(), want: []string{`firmware 4.0`, `short ones\? \| \*\*no.*status 6884`,
 			`out\? \| \*\*yes`, `allows\? \| \*\*no`, `certificate\? \| yes`}},
 		"old":         {quirks: applet.Quirks{Firmware: "1.2"}, want: []string{`its PIN\? \| 6984`}},
-		"cut answers": {quirks: applet.Quirks{MaxAnswer: 400}, want: []string{`certificate\? \| \*\*no`}},
+		"cut answers": {quirks: applet.Quirks{MaxAnswer: 400}, want: []string{`certificate\? \| yes`}},
+		"cut answers, and another file": {quirks: applet.Quirks{MaxAnswer: 400},
+			alter: func(command, answer []byte) ([]byte, error) {
+				if command[1] == 0x46 {
+					answer[100] ^= 1 // so the key's file does not complete the answer
+				}
+				return answer, nil
+			}, want: []string{`certificate\? \| \*\*no`}},
+		"short reader": {quirks: applet.Quirks{NoChains: true}, reader: smartcard.Options{Answer: smartcard.ShortAnswer},
+			want: []string{`2F10\? \| 9000`, `short ones\? \| \*\*no`}},
 		"no type": {quirks: applet.Quirks{Firmware: "3.1"}, code: 1,
 			want: []string{`failed while testing the types of key: no key can be restored`, `no\*\* for aes-128 \(generate`}},
 		"false statement and memory": {alter: func(command, answer []byte) ([]byte, error) {
@@ -101,7 +111,7 @@ func TestReportsOfCardsDiffer(t *testing.T) {
 			}
 			defer card.Close()
 			w.opener = func(ctx context.Context, _ string, _ *hsm.Secret, _ bool) (hsm.Token, error) {
-				device, err := smartcard.Open(ctx, alteredCard{card, c.alter}, smartcard.Options{})
+				device, err := smartcard.Open(ctx, alteredCard{card, c.alter}, c.reader)
 				return hsm.Token{Device: hsm.RefuseDefaultPINs(device)}, err
 			}
 			if code, said := w.enrolWithReport("card:", "ecdsa-p256,aes-128"); code != c.code {

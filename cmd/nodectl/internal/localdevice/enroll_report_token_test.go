@@ -14,9 +14,9 @@ func TestReportsOfTokensDiffer(t *testing.T) {
 		uri  string
 		want []string
 	}{
-		"luna": {"", []string{`again\? \| yes for ecdsa-p256, aes-128`, `damaged\? \| yes`, `DKEK\? \| no`}},
+		"luna": {"", []string{`again\? \| yes for ecdsa-p256, aes-128`, `damaged\? \| yes`, `allows\? \| yes`}},
 		"yubihsm_pkcs11": {owned, []string{`in the device\? \| yes for ecdsa-p256, aes-128`, `no\*\* for hmac-256`,
-			`DKEK\? \| anyone with the PIN`}},
+			`its keys\? \| .*anyone with the PIN`}},
 	} {
 		t.Run(module, func(t *testing.T) {
 			d, path := &desk{t, t.TempDir()}, vendorModule(t, module)
