@@ -149,6 +149,8 @@ type probe struct {
 	public crypto.PublicKey
 	before []byte // the MAC of a symmetric key
 	blob   []byte
+
+	attestation *hsm.Attestation
 }
 
 // run does every step until one fails. An error means that the device is full.
@@ -178,7 +180,7 @@ func (p *probe) generate(ctx context.Context) error {
 	if err != nil {
 		return err
 	}
-	p.made = true
+	p.made, p.attestation = true, object.Attestation
 	if p.public = object.Public; p.public == nil && !p.keyType.Symmetric() {
 		return errors.New("the device shows no public key")
 	}

@@ -116,7 +116,7 @@ func sawStatus(prefix string) func(*Report) string {
 
 // causes are the errors whose words a report may have.
 var causes = []error{
-	ErrNoneRestored,
+	ErrNoneRestored, errNoStatement,
 	&hsm.PINError{Left: -1}, &hsm.PINError{SO: true, Left: -1}, hsm.ErrPINBlocked, hsm.ErrSOPINBlocked,
 	hsm.ErrDefaultPIN, hsm.ErrBadPINFormat, hsm.ErrNotLoggedIn, hsm.ErrNotInitialised, hsm.ErrSharesMissing,
 	hsm.ErrNoBackup, hsm.ErrNoKey, hsm.ErrSlotUsed, hsm.ErrFull, hsm.ErrUnsupported, hsm.ErrWrapsNothing,

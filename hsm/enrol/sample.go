@@ -13,9 +13,10 @@ import (
 )
 
 var (
-	errOtherType = errors.New("the question is not about this type of key")
-	errMemory    = errors.New("the free memory is unknown or has not fallen")
-	errAccepted  = errors.New("the device accepted it")
+	errOtherType   = errors.New("the question is not about this type of key")
+	errMemory      = errors.New("the free memory is unknown or has not fallen")
+	errNoStatement = errors.New("no whole statement arrived")
+	errAccepted    = errors.New("the device accepted it")
 )
 
 // sample is a key in slot 1 of an otherwise empty device, with which questions are tried. Its copies go to slot 2.
@@ -37,16 +38,15 @@ func (s *sample) create(ctx context.Context) error {
 	return err
 }
 
-func (s *sample) isAttested(ctx context.Context) error {
-	attester, ok := s.device.(hsm.Attester)
-	if !ok || s.keyType.Symmetric() {
+// isAttested checks the statement that a node would store.
+func (s *sample) isAttested(context.Context) error {
+	switch {
+	case s.keyType.Symmetric():
 		return errOtherType
+	case s.attestation == nil:
+		return errNoStatement
 	}
-	files, err := attester.Attestations(ctx)
-	if err != nil {
-		return err
-	}
-	statement, err := cvc.CheckStatement(files["CE01"], files["2F02"])
+	statement, err := cvc.CheckStatement(s.attestation.Statement, s.attestation.Chain)
 	if err == nil && !keytype.SamePublic(statement.Public, s.public) {
 		return errOtherKey
 	}
