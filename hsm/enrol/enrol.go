@@ -215,7 +215,8 @@ func (p *probe) remove(ctx context.Context) error {
 // unwrap restores the key. If the device does not show its public key, the following use
 // proves that it is the same key.
 func (p *probe) unwrap(ctx context.Context) error {
-	object, err := p.device.Unwrap(ctx, p.slot, p.blob, hsm.Attributes{Label: Label, Tag: p.tag, Type: p.keyType})
+	attributes := hsm.Attributes{Label: Label, Tag: p.tag, Type: p.keyType, Expected: p.public}
+	object, err := p.device.Unwrap(ctx, p.slot, p.blob, attributes)
 	if err != nil {
 		return err
 	}

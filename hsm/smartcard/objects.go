@@ -159,12 +159,12 @@ func (d *Device) missing(ctx context.Context, op string, slot hsm.Slot, describe
 	case described.unfinished(slot):
 		public, err = d.finish(ctx, op, slot, described.family, described.attributes(slot))
 		if isCause(err, hsm.ErrFull) { // the files stay incomplete
-			public, err = d.recover(ctx, op, slot, described.family)
+			public, err = d.recover(ctx, op, slot, described.family, nil)
 		}
 	case isWhole(content) && !isIssued(content): // an unsupported kind of certificate, or a forged one
 		return nil, nil
 	default:
-		public, err = d.recover(ctx, op, slot, described.family)
+		public, err = d.recover(ctx, op, slot, described.family, nil)
 	}
 	if isCause(err, hsm.ErrUnsupported) || isCause(err, hsm.ErrBadInput) {
 		return nil, nil

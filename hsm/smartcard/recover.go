@@ -18,10 +18,11 @@ import (
 // lead to multiples of the modulus, which is their common divisor. A signature then proves the
 // public key that was found.
 
-// recover finds the public half of the key in a slot.
-func (d *Device) recover(ctx context.Context, op string, slot hsm.Slot, family hsm.Family) (crypto.PublicKey, error) {
+// recover finds the public half of the key in a slot. expected may be nil or wrong.
+func (d *Device) recover(ctx context.Context, op string, slot hsm.Slot, family hsm.Family,
+	expected crypto.PublicKey) (crypto.PublicKey, error) {
 	if family == hsm.FamilyRSA {
-		return d.recoverRSA(ctx, op, slot)
+		return d.recoverRSA(ctx, op, slot, expected)
 	}
 	return d.recoverEC(ctx, op, slot)
 }

@@ -4,17 +4,26 @@ import (
 	"context"
 	"crypto"
 	"crypto/rsa"
+	"math"
 	"math/big"
 
 	"github.com/keycustodian/keycustodian/hsm"
 )
 
-// recoverRSA finds n as the greatest common divisor of the numbers f(a) f(b) - f(a b), where f
-// is the private operation. It tries the common values for e.
-func (d *Device) recoverRSA(ctx context.Context, op string, slot hsm.Slot) (crypto.PublicKey, error) {
+// recoverRSA returns the expected key if that reverses f, the private operation. Otherwise it finds n as the
+// greatest common divisor of the numbers f(a) f(b) - f(a b), and searches for e.
+func (d *Device) recoverRSA(ctx context.Context, op string, slot hsm.Slot,
+	expected crypto.PublicKey) (crypto.PublicKey, error) {
 	private, size, err := d.privateOperation(ctx, op, slot)
 	if err != nil {
 		return nil, err
+	}
+	root, err := private(2)
+	if err != nil {
+		return nil, err
+	}
+	if key, ok := expected.(*rsa.PublicKey); ok && key.Size() == size && givesTwo(root, key.E, key.N) {
+		return key, nil
 	}
 	n := new(big.Int)
 	for _, pair := range [][2]int64{{2, 2}, {2, 3}, {3, 3}, {2, 5}, {3, 5}, {5, 5}, {2, 7}, {3, 7}} {
@@ -35,13 +44,40 @@ func (d *Device) recoverRSA(ctx context.Context, op string, slot hsm.Slot) (cryp
 		if n.BitLen() != 8*size {
 			continue
 		}
-		for _, e := range []int{65537, 3, 5, 17, 257} {
-			if new(big.Int).Exp(a, big.NewInt(int64(e)), n).Cmp(big.NewInt(pair[0])) == 0 {
-				return &rsa.PublicKey{N: n, E: e}, nil
-			}
+		if e, found := findExponent(root, n); found {
+			return &rsa.PublicKey{N: n, E: e}, nil
 		}
 	}
 	return nil, d.fail(op, hsm.ErrUnsupported, "cannot find the public half of this RSA key")
+}
+
+// givesTwo reports whether root^e = 2 (mod n).
+func givesTwo(root *big.Int, e int, n *big.Int) bool {
+	return e > 1 && new(big.Int).Exp(root, big.NewInt(int64(e)), n).Cmp(big.NewInt(2)) == 0
+}
+
+// findExponent returns the e below 2^31 with root^e = 2 (mod n). For an uncommon one it uses baby-step giant-step:
+// e = i*step - j if root^(i*step) = 2 root^j. That takes up to 100,000 multiplications, and no use of the card.
+func findExponent(root, n *big.Int) (e int, found bool) {
+	const common, step, limit = 65537, 1 << 15, 1 << 31
+	if givesTwo(root, common, n) {
+		return common, true
+	}
+	steps, x := make(map[uint64]int64, step), big.NewInt(2) // j by the lowest bits of 2 root^j
+	low, mask := new(big.Int), new(big.Int).SetUint64(math.MaxUint64)
+	for j := range int64(step) {
+		steps[low.And(x, mask).Uint64()] = j
+		x.Mul(x, root).Mod(x, n)
+	}
+	giant := new(big.Int).Exp(root, big.NewInt(step), n)
+	x.Set(giant)
+	for power := int64(step); power <= limit; power += step {
+		if j, ok := steps[low.And(x, mask).Uint64()]; ok {
+			return int(power - j), givesTwo(root, int(power-j), n)
+		}
+		x.Mul(x, giant).Mod(x, n)
+	}
+	return 0, false
 }
 
 // withoutSmall removes small prime factors from a multiple of a modulus. The modulus has none,

@@ -62,8 +62,8 @@ func wrapCommand(slot hsm.Slot) apdu {
 }
 
 // Unwrap puts a wrapped key into an empty slot. A card does not return the public half of that
-// key, so Unwrap computes it from signatures. If an AES key may have 192 or 256 bits,
-// attributes.Type decides, and without it the key has 256.
+// key, so Unwrap computes it from signatures, unless it can verify attributes.Expected for an RSA key.
+// If an AES key may have 192 or 256 bits, attributes.Type decides, and without it the key has 256.
 func (d *Device) Unwrap(ctx context.Context, slot hsm.Slot, blob []byte, attributes hsm.Attributes) (hsm.Object, error) {
 	const op = "unwrap"
 	done, err := d.beginLoggedIn(ctx, op)
@@ -215,7 +215,7 @@ func ciphertextOf(blob []byte, h keyblob.Header) int {
 // finish computes a key's public half and writes the files about it. Both signatures in the
 // request that it writes are by the key itself: no card vouches for it.
 func (d *Device) finish(ctx context.Context, op string, slot hsm.Slot, family hsm.Family, attributes hsm.Attributes) (crypto.PublicKey, error) {
-	public, err := d.recover(ctx, op, slot, family)
+	public, err := d.recover(ctx, op, slot, family, attributes.Expected)
 	if err != nil {
 		return nil, err
 	}

@@ -75,7 +75,7 @@ func (d *Device) ProveInScratch(ctx context.Context, token hsm.Token, kcv dkek.K
 	const slot = 1
 	scratch := &Device{token: token, logins: wait.NewLock(), rejected: d.rejected}
 	if _, err := withLogin(ctx, scratch, func(device hsm.Device) (hsm.Object, error) {
-		return device.Unwrap(ctx, slot, version.BlobUnder(kcv), hsm.Attributes{Type: key.Type})
+		return device.Unwrap(ctx, slot, version.BlobUnder(kcv), hsm.Attributes{Type: key.Type, Expected: public})
 	}); err != nil {
 		return fmt.Errorf("node: %s@%d does not come back: %w", key.Name, version.N, err)
 	}
