@@ -69,7 +69,7 @@ type Config struct {
 	// after use, and closes it. If OpenScratch is nil and the node's own device is a
 	// software device, a software device in memory is used. Otherwise this node proves
 	// nothing, because its host must not have the DKEK. The device must be able to restore
-	// keys: drivers.OpenToEnrol opens a card with everything that it can do.
+	// keys: drivers.OpenScratch opens a card with everything that it can do.
 	OpenScratch func(ctx context.Context) (hsm.Token, error)
 	// DrillEvery makes this node open a drill in its scratch device when the cluster's last
 	// successful drill is older than this: a minute to ten years. The drill waits for the

@@ -74,6 +74,12 @@ func OpenToEnrol(ctx context.Context, uri string, seal *hsm.Secret) (hsm.Token, 
 	return openURI(ctx, uri, seal, toEnrol)
 }
 
+// OpenScratch opens a scratch device, which needs no enrolment. It is OpenToEnrol, except that a card
+// lacks the key types that failed in its enrolment, if the URI names one of this card.
+func OpenScratch(ctx context.Context, uri string) (hsm.Token, error) {
+	return openURI(ctx, uri, nil, toProve)
+}
+
 // OpenOrWait is OpenWith for a host that can run without its device for a while, like a node.
 // If hardware is absent or does not answer, it is opened by the first call that finds it. Every
 // call before that fails with an hsm.ErrGone that gives the reason. Errors that only a person
@@ -89,7 +95,11 @@ const (
 	toUse   purpose = iota
 	toWait          // like toUse, but the device may be absent at first
 	toEnrol         // for all key types
+	toProve         // for all key types that are not known to fail
 )
+
+// followsEnrolment reports whether a device is limited to the key types that its enrolment has restored.
+func (p purpose) followsEnrolment() bool { return p == toUse || p == toWait }
 
 func openURI(ctx context.Context, uri string, seal *hsm.Secret, what purpose) (hsm.Token, error) {
 	if err := ctx.Err(); err != nil {

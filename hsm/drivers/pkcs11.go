@@ -36,7 +36,7 @@ func openPKCS11(ctx context.Context, rest string, _ *hsm.Secret, what purpose) (
 		token.SOPIN = noSOPIN
 	}
 	enrolled := enrolment{}
-	if what != toEnrol {
+	if what.followsEnrolment() {
 		if enrolled, err = readEnrolment(ctx, values["enrolment"]); err != nil {
 			return hsm.Token{}, err
 		}

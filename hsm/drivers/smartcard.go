@@ -6,10 +6,12 @@ import (
 	"cmp"
 	"context"
 	"errors"
+	"slices"
 	"strings"
 	"sync/atomic"
 
 	"github.com/keycustodian/keycustodian/hsm"
+	"github.com/keycustodian/keycustodian/hsm/enrol"
 	"github.com/keycustodian/keycustodian/hsm/pcsc"
 	"github.com/keycustodian/keycustodian/hsm/smartcard"
 )
@@ -43,11 +45,13 @@ func openSmartcard(ctx context.Context, rest string, _ *hsm.Secret, what purpose
 		return hsm.Token{}, err
 	}
 	enrolled, types := enrolment{}, smartcard.AllTypes()
-	if what != toEnrol {
+	if what.followsEnrolment() {
 		if enrolled, err = readEnrolment(ctx, values["enrolment"]); err != nil {
 			return hsm.Token{}, err
 		}
 		types = enrolled.cardTypes()
+	} else if what == toProve {
+		types = scratchTypes(ctx, values["enrolment"], options.Serial)
 	}
 	reader.Types = types
 	firmware := enrolled.record.Firmware
@@ -104,6 +108,19 @@ func (e enrolment) cardTypes() []hsm.KeyType {
 		}
 	}
 	return types
+}
+
+// scratchTypes returns all key types but those that failed in a card's enrolment. A scratch card must be
+// erased in any case, so a file that is unreadable or of another card only leaves all types.
+func scratchTypes(ctx context.Context, path, serial string) []hsm.KeyType {
+	e, err := readEnrolment(ctx, path)
+	if err != nil || e.record.Serial != serial {
+		return smartcard.AllTypes()
+	}
+	return slices.DeleteFunc(smartcard.AllTypes(), func(t hsm.KeyType) bool {
+		tried := slices.ContainsFunc(e.record.Results, func(r enrol.Result) bool { return r.Type == t })
+		return tried && !slices.Contains(e.cardTypes(), t)
+	})
 }
 
 // serialOf returns a card's serial, the only attribute that it accepts. A reader or a label may

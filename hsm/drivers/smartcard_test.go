@@ -128,6 +128,14 @@ func enrolled(t *testing.T, uri, folder string) {
 		t.Errorf("with an enrolment it makes %v", types)
 	}
 	must(t, token.Close())
+	for file, hasFailedType := range map[string]bool{"enrolment": false, "none": true} {
+		token, err = drivers.OpenScratch(t.Context(), uri+"&enrolment="+folder+"/"+file)
+		must(t, err)
+		if c := token.Capabilities(); c.Supports(hsm.RSA4096) != hasFailedType || !c.Supports(hsm.ECDSAP384) {
+			t.Errorf("as a scratch card with the file %q it has %v", file, c.Types)
+		}
+		must(t, token.Close())
+	}
 	token, err = drivers.OpenToEnrol(t.Context(), uri+"&enrolment="+folder+"/other", nil)
 	must(t, err)
 	if types := token.Capabilities().Types; !slices.Contains(types, hsm.RSA4096) || !slices.Contains(types, hsm.ECDSAP192) {

@@ -20,6 +20,7 @@ type Device struct {
 	Name    string // of the member
 	Answers bool   // the member takes part in the cluster
 	Loaded  api.Restored
+	Refused []string // names of some of the key versions that it could not load
 	// Refill is the log index at which an open provision of the device was approved; 0 if there is none.
 	Refill uint64
 }
@@ -42,6 +43,18 @@ func (d Device) holds(k Keys) bool { return slices.Contains(k.HeldBy, d.Node) }
 // serves reports whether a device works, and has the keys or can be expected to load them.
 func (d Device) serves(k Keys) bool {
 	return d.works() && d.canLoad(k) && (d.holds(k) || d.Loaded.Failed == 0)
+}
+
+// failedKeys counts the key versions that a device could not load, and names the first ten.
+func (d Device) failedKeys() string {
+	count, names := words.Count(d.Loaded.Failed, "key version"), d.Refused[:min(len(d.Refused), 10)]
+	switch {
+	case len(names) == 0:
+		return count
+	case len(names) < d.Loaded.Failed:
+		return count + " (among them " + strings.Join(names, ", ") + ")"
+	}
+	return count + " (" + strings.Join(names, ", ") + ")"
 }
 
 // trouble says why a device does not work.
@@ -172,6 +185,17 @@ func (f Facts) Refills() (r Refills) {
 	return r
 }
 
+// Failing describes the cards and tokens that fail to load keys even before their refills.
+func (r Refills) Failing() (texts []string) {
+	for _, d := range r.Hardware {
+		if d.Loaded.Failed > 0 {
+			texts = append(texts, fmt.Sprintf("the device of %s cannot load %s, so step 3 will erase no further "+
+				"device after it: the log of that node has the reason", d.Name, d.failedKeys()))
+		}
+	}
+	return texts
+}
+
 // unfinished describes the cards and tokens that were erased, and do not have their keys back.
 func (f Facts) unfinished() (failures, loading []string) {
 	for _, d := range f.Devices {
@@ -183,7 +207,7 @@ func (f Facts) unfinished() (failures, loading []string) {
 		case !d.works() || d.KCV != f.Present.KCV:
 		case d.Loaded.Failed > 0:
 			failures = append(failures, fmt.Sprintf("the device of %s has the new DKEK and could not load %s: see nodectl device info --node %[1]s",
-				d.Name, words.Count(d.Loaded.Failed, "key version")))
+				d.Name, d.failedKeys()))
 		case d.loading():
 			loading = append(loading, fmt.Sprintf("%s loads its keys: %d of %d", d.Name, d.Loaded.Done, d.Loaded.Total-d.Loaded.Unable))
 		}

@@ -52,7 +52,7 @@ func (f Facts) Stops() (stops []string) {
 	for _, text := range slices.Concat(refills.Unavailable, refills.Failures) {
 		stops = append(stops, "step 3 will stop: "+text)
 	}
-	return stops
+	return append(stops, refills.Failing()...)
 }
 
 // Warnings returns what the approvers of a ceremony should know: what is unwise about it, and the loss that they would accept.

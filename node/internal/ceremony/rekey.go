@@ -111,7 +111,8 @@ func ofOtherDevices(s *scratchDevice, view *fsm.View, v *fsm.Version, refusal er
 
 // trySample proves a sample of the keys under a DKEK, in a device in memory.
 func (s *Scratch) trySample(ctx context.Context, whole *dkek.Secret) error {
-	view, d := s.node.View(), &scratchDevice{Token: s.inMemory(), scratch: &Scratch{node: s.node, device: s.device}, kcv: dkek.KCVOf(whole)}
+	view, d := s.node.View(), s.temporary()
+	d.kcv = dkek.KCVOf(whole)
 	defer d.Token.Close()
 	if all, unable := device.CountLive(view, d.Capabilities(), d.kcv); all == unable {
 		return nil

@@ -6,13 +6,10 @@ import (
 	"fmt"
 	"maps"
 	"slices"
-	"sync"
-	"time"
 
 	"github.com/keycustodian/keycustodian/dkek"
 	"github.com/keycustodian/keycustodian/fsm"
 	"github.com/keycustodian/keycustodian/hsm"
-	"github.com/keycustodian/keycustodian/hsm/enrol"
 	"github.com/keycustodian/keycustodian/internal/devicekind"
 	"github.com/keycustodian/keycustodian/internal/safety"
 	"github.com/keycustodian/keycustodian/node/api"
@@ -22,14 +19,8 @@ import (
 	"github.com/keycustodian/keycustodian/node/internal/text"
 )
 
-const (
-	// MethodRekeyCheck asks a member what would keep its device from getting a new DKEK.
-	MethodRekeyCheck = "rekey.check"
-
-	// trialTime is the limit of a trial in a scratch token, and trialCounts how long a good result is not tried again.
-	trialTime   = 100 * time.Second
-	trialCounts = time.Hour
-)
+// MethodRekeyCheck asks a member what would keep its device from getting a new DKEK.
+const MethodRekeyCheck = "rekey.check"
 
 type rekeyQuestion struct {
 	// Trial asks for the test of a rewrap in the scratch token, instead of the check of the node's own device.
@@ -39,13 +30,8 @@ type rekeyQuestion struct {
 type rekeyAnswer struct {
 	Obstacle string `cbor:"1,keyasint,omitempty"`
 	Scratch  string `cbor:"2,keyasint,omitempty"` // the kind of its scratch device
-}
-
-// lastTrial is the last trial that succeeded in this node's scratch token.
-type lastTrial struct {
-	mu   sync.Mutex
-	of   string // the token and the types
-	time time.Time
+	// Untried are the types in use that the scratch device lacks. They are sent from untriedSince on.
+	Untried []hsm.KeyType `cbor:"3,keyasint,omitempty"`
 }
 
 // RekeyCheck is node.RekeyCheck.
@@ -87,7 +73,7 @@ func (c *Ceremonies) CheckRekey(ctx context.Context, writer, checker dkek.NodeID
 	case !view.RewrapDue():
 		return c.checkRefills(ctx, view), ctx.Err()
 	default: // what is wrong with step 3 must not delay the rewrap
-		facts := c.survey.Facts(view)
+		facts := c.survey.WithKeyNames(view)
 		check.Warnings = append(facts.Stops(), facts.Refills().Outages...)
 		if refused := c.tooFewForRewrap(ctx, view); refused != nil {
 			check.Obstacles = []string{refused.Message}
@@ -108,13 +94,14 @@ func (c *Ceremonies) checkRefills(ctx context.Context, view *fsm.View) (check Re
 	if refused := c.tooFewShares(ctx, proven); refused != nil {
 		return RekeyCheck{Obstacles: []string{refused.Message}}
 	}
-	facts := c.survey.Facts(view)
+	facts := c.survey.WithKeyNames(view)
 	refills := facts.Refills()
 	check.Obstacles = slices.Concat(refills.Unavailable, refills.Failures)
 	check.addOutages(facts, "")
 	if facts.EscrowDue() && !view.MayDropFormer() {
 		check.Warnings = []string{safety.EscrowStop}
 	}
+	check.Warnings = append(check.Warnings, refills.Failing()...)
 	for _, d := range slices.Concat(refills.Software, refills.Hardware) {
 		m, _ := view.Member(d.Node)
 		asking, cancel := context.WithTimeout(ctx, StepTimeout)
@@ -128,11 +115,12 @@ func (c *Ceremonies) checkRefills(ctx context.Context, view *fsm.View) (check Re
 
 // checkDeal is the check of a rekey that would begin with this reason.
 func (c *Ceremonies) checkDeal(ctx context.Context, view *fsm.View, reason string) RekeyCheck {
-	check := RekeyCheck{Obstacles: c.rekeyObstacles(ctx, view)}
+	var check RekeyCheck
+	check.Obstacles, check.Warnings = c.rekeyObstacles(ctx, view)
 	if _, begun := view.Former(); !begun {
-		facts := c.survey.Facts(view).Dealt()
+		facts := c.survey.WithKeyNames(view).Dealt()
 		check.addOutages(facts, reason)
-		check.Warnings = facts.Stops()
+		check.Warnings = append(check.Warnings, facts.Stops()...)
 	} else if facts := c.survey.Facts(view); facts.Lost() != "" { // the retire that is due would fail
 		check.Obstacles = []string{facts.Lost() + ": " + facts.Advice()}
 	}
@@ -140,13 +128,14 @@ func (c *Ceremonies) checkDeal(ctx context.Context, view *fsm.View, reason strin
 }
 
 // rekeyObstacles returns all that would keep a rekey from reaching its end, since its first step cannot be taken back.
-func (c *Ceremonies) rekeyObstacles(ctx context.Context, view *fsm.View) (obstacles []string) {
+// The warnings say what could not be tried.
+func (c *Ceremonies) rekeyObstacles(ctx context.Context, view *fsm.View) (obstacles, warnings []string) {
 	for _, refused := range view.RekeyObstacles() {
 		obstacles = append(obstacles, refused.Message)
 	}
 	proven, ok := view.Proven()
 	if !ok || proven.Plan.Former.Kept() {
-		return obstacles
+		return obstacles, nil
 	}
 	able, remedy := c.healthy(ctx, proven), "bring it back, or reshare without it"
 	if len(able) < proven.Plan.Threshold {
@@ -172,14 +161,11 @@ func (c *Ceremonies) rekeyObstacles(ctx context.Context, view *fsm.View) (obstac
 			obstacles = append(obstacles,
 				fmt.Sprintf("no member has a scratch device of the kind %s, in which a rewrap could be tried: configure one (scratch)", kind))
 		} else if at := scratch[kind][0]; obstacles == nil { // it takes long, and wears the token
-			trying, cancel := context.WithTimeout(ctx, trialTime)
-			if failed := c.askAboutRekey(trying, at, rekeyQuestion{Trial: true}).Obstacle; failed != "" {
-				obstacles = append(obstacles, fmt.Sprintf("the trial of a rewrap in the scratch device of %s failed: %s", at.Name, failed))
-			}
-			cancel()
+			failed, untried := c.askForTrial(ctx, at)
+			obstacles, warnings = failed, append(warnings, untried...)
 		}
 	}
-	return obstacles
+	return obstacles, warnings
 }
 
 // askAboutRekey makes an obstacle of a missing answer, unless the member's device is software.
@@ -197,9 +183,13 @@ func (c *Ceremonies) askAboutRekey(ctx context.Context, m *fsm.Member, q rekeyQu
 	return answer
 }
 
-func (c *Ceremonies) answerRekeyCheck(ctx context.Context, _ *fsm.Member, q rekeyQuestion) (answer rekeyAnswer, err error) {
+func (c *Ceremonies) answerRekeyCheck(ctx context.Context, from *fsm.Member,
+	q rekeyQuestion) (answer rekeyAnswer, err error) {
 	if q.Trial {
-		err = c.scratch.tryRewrap(ctx, c.node.View())
+		answer.Untried, err = c.scratch.tryRewrap(ctx, c.node.View())
+		if cluster, ok := c.node.View().Cluster(); from.ID != c.node.ID() && (!ok || cluster.Version < untriedSince) {
+			answer.Untried = nil
+		}
 	} else if err = c.device.MayRefill(ctx); c.scratch.configured != nil {
 		info, err := c.scratch.named(ctx) // without a kind, the caller says that none can be used
 		answer.Scratch = info.Kind
@@ -218,53 +208,4 @@ func (c *Ceremonies) answerRekeyCheck(ctx context.Context, _ *fsm.Member, q reke
 		answer.Obstacle = api.Plain(device.WithoutPath(err).Error())
 	}
 	return answer, ctx.Err()
-}
-
-// tryRewrap tests in the scratch token that keys of the families in use work after a rewrap. No share is needed for that.
-func (s *Scratch) tryRewrap(ctx context.Context, view *fsm.View) (err error) {
-	d, err := s.open(ctx)
-	if err != nil {
-		return err
-	}
-	defer func() { err = errors.Join(err, d.close(ctx)) }()
-	types := typesToTry(view, d.Capabilities())
-	of := fmt.Sprint(d.name(), types)
-	s.tried.mu.Lock()
-	defer s.tried.mu.Unlock()
-	if s.tried.of == of && time.Since(s.tried.time) < trialCounts {
-		return nil
-	}
-	err = enrol.ProbeRewrap(ctx, d.Device, types, func(dkek *hsm.Secret) error {
-		if err := d.prepare(ctx, 1); err != nil {
-			return err
-		}
-		_, err := d.ImportShare(ctx, dkek)
-		return err
-	})
-	if err == nil {
-		s.tried.of, s.tried.time = of, time.Now()
-	}
-	return err
-}
-
-// typesToTry returns a type that a device makes for each family in use, or else for one family. It is the smallest of its
-// family that is not weak, since a card takes minutes for a long RSA key.
-func typesToTry(view *fsm.View, c hsm.Capabilities) []hsm.KeyType {
-	smallest := map[hsm.Family]hsm.KeyType{}
-	for _, t := range c.Types {
-		if other, ok := smallest[t.Family()]; c.Makes(t) && !t.Legacy() && (!ok || t.Bits() < other.Bits()) {
-			smallest[t.Family()] = t
-		}
-	}
-	var types []hsm.KeyType
-	for class := range view.Census() {
-		if t, ok := smallest[class.Type.Family()]; ok && class.State.Live() && !slices.Contains(types, t) {
-			types = append(types, t)
-		}
-	}
-	if all := slices.Sorted(maps.Values(smallest)); types == nil {
-		return all[:min(1, len(all))]
-	}
-	slices.Sort(types)
-	return types
 }

@@ -56,14 +56,15 @@ type Scratch struct {
 	device *device.Device
 	// configured opens the scratch device of the configuration; nil: there is none.
 	configured func(context.Context) (hsm.Token, error)
-	turn       wait.Lock         // held while the token is open
-	Make       func() hsm.Device // a blank device in memory
-	tried      lastTrial
+	turn       wait.Lock              // held while the token is open
+	Make       func() hsm.Device      // a blank device in memory
+	passed     map[trial]time.Time    // when each trial last succeeded; used with turn held
 	kind       atomic.Pointer[string] // of the token that was opened last
 }
 
 func NewScratch(n *local.Node, device *device.Device, configured func(context.Context) (hsm.Token, error)) *Scratch {
-	return &Scratch{node: n, device: device, configured: configured, turn: wait.NewLock(), Make: func() hsm.Device { return soft.NewMemory(soft.Options{}) }}
+	return &Scratch{node: n, device: device, configured: configured, turn: wait.NewLock(), passed: map[trial]time.Time{},
+		Make: func() hsm.Device { return soft.NewMemory(soft.Options{}) }}
 }
 
 // Start erases a token in which an earlier process left the DKEK.
@@ -175,6 +176,11 @@ func (s *Scratch) inMemory() hsm.Token {
 		return func(context.Context) (*hsm.Secret, error) { return hsm.NewSecret(bytes.Repeat([]byte{'0'}, n)), nil }
 	}
 	return hsm.Token{Device: s.Make(), PIN: zeros(6), SOPIN: zeros(16)}
+}
+
+// temporary is a blank scratch device in memory, whatever the configuration names. The caller closes its Token.
+func (s *Scratch) temporary() *scratchDevice {
+	return &scratchDevice{Token: s.inMemory(), scratch: &Scratch{node: s.node, device: s.device}}
 }
 
 // mayErase returns an error if a device must not be used for proofs, which erase it. It must be

@@ -91,10 +91,11 @@ type basis struct {
 	incarnation, added, emptied uint64
 	copies                      int
 	kcv                         dkek.KCV // of the device
+	erasures                    uint64   // of the device
 }
 
 func (l *loader) basisOf(view *fsm.View) (b basis) {
-	b.kcv = l.device.kcv()
+	b.kcv, b.erasures = l.device.kcv(), l.device.erasures.Load()
 	if cluster, ok := view.Cluster(); ok {
 		b.incarnation, b.copies = cluster.Incarnation, cluster.Policy.CopiesOrDefault()
 	}
@@ -122,6 +123,11 @@ func (l *loader) follow() *fsm.View {
 		l.late.note(made, l.backlog.counts[rankLate] > 0)
 	}
 	if now := l.basisOf(view); !complete || touched.all || now != l.basis || time.Since(l.comparedAll) >= compareAllEvery {
+		if now.erasures != l.basis.erasures { // what failed or did not fit before is tried again
+			clear(l.failed)
+			clear(l.full)
+			l.publishRefused()
+		}
 		l.basis = now
 		l.compareAll(view, changed)
 		return view

@@ -5,6 +5,7 @@
 package device
 
 import (
+	"cmp"
 	"context"
 	"errors"
 	"sync"
@@ -49,7 +50,8 @@ type Device struct {
 	// another one since.
 	soRejected atomic.Pointer[hsm.PINError]
 	health     atomic.Pointer[DeviceHealth]
-	probing    wait.Lock     // one call of Look at a time
+	probing    wait.Lock     // held by Look, and while the DKEK is erased or changed
+	erasures   atomic.Uint64 // counts the attempts to erase the device
 	changing   sync.RWMutex  // held for writing by ChangeDKEK, and for reading by a load
 	probeNow   chan struct{} // asks for a call of Look; buffered 1
 	probeDue   atomic.Bool   // a call of Look will follow a change of keys
@@ -331,6 +333,8 @@ func (d *Device) UsableIn(view *fsm.View) error {
 	switch {
 	case h == nil:
 		return hsm.ErrGone // not looked at yet
+	case errors.Is(h.Err, ErrDeviceBlank):
+		return cmp.Or(d.BeingFilled(view), h.Err)
 	case h.Err != nil:
 		return h.Err
 	case dkek.KCV(h.DKEK.KCV) != proven.KCV && !view.IsFormer(dkek.KCV(h.DKEK.KCV)):

@@ -1,6 +1,7 @@
 package device
 
 import (
+	"cmp"
 	"context"
 	"errors"
 	"fmt"
@@ -32,6 +33,9 @@ func (d *Device) IsFormerIn(view *fsm.View) bool { return view.IsFormer(d.kcv())
 
 // blobFor returns a version as it is wrapped under the device's DKEK.
 func (d *Device) blobFor(key *fsm.Key, version *fsm.Version) ([]byte, error) {
+	if h := d.health.Load(); h != nil && errors.Is(h.Err, ErrDeviceBlank) { // its last check value may be outdated
+		return nil, cmp.Or(d.BeingFilled(d.node.View()), h.Err)
+	}
 	if blob := version.BlobUnder(d.kcv()); blob != nil {
 		return blob, nil
 	}

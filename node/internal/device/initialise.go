@@ -2,9 +2,12 @@ package device
 
 import (
 	"context"
+	"errors"
 	"fmt"
 
+	"github.com/keycustodian/keycustodian/fsm"
 	"github.com/keycustodian/keycustodian/hsm"
+	"github.com/keycustodian/keycustodian/node/internal/survey"
 )
 
 // Initialise wipes the device and prepares it for this number of shares. The caller has made sure
@@ -28,7 +31,6 @@ func (d *Device) Initialise(ctx context.Context, label string, shares int, begin
 		return fmt.Errorf("node: initialise device: %w", err)
 	}
 	defer soPIN.Wipe()
-	d.slots.Close()
 	defer d.Suspect()
 	if !hsm.NeedsSOPIN(d.bare) { // it is initialised with this PIN, which counts like in every login
 		if err := d.Login(ctx); err != nil {
@@ -37,19 +39,51 @@ func (d *Device) Initialise(ctx context.Context, label string, shares int, begin
 	}
 	send := func() error {
 		begins()
+		d.markErased()
 		return d.token.Initialise(ctx, hsm.InitOptions{Label: label, PIN: pin, SOPIN: soPIN, Shares: shares})
 	}
+	if err := d.probing.Take(ctx); err != nil { // Look would find the DKEK that is about to be erased
+		return err
+	}
 	err = d.rejected.Guard(ctx, d.token, SOPINKind, soPIN, send)
+	d.probing.Give()
 	d.noteSOPIN(err)
 	if err != nil {
+		_, _ = d.Look(ctx) // a device that has refused goes back into use at once
 		return fmt.Errorf("node: initialise device: %w", err)
 	}
 	// A new PIN was set, so earlier rejections do not matter.
 	return d.rejected.forget(UserPINKind)
 }
 
+// markErased takes the device out of use until Look finds a complete DKEK in it. With probing held.
+func (d *Device) markErased() {
+	if last := d.health.Load(); last != nil && last.Err == nil {
+		h := *last
+		h.Err = ErrDeviceBlank
+		d.health.Store(&h)
+	}
+	d.slots.Close()
+	d.erasures.Add(1)
+}
+
+// errFilling is in the error of [Device.BeingFilled].
+var errFilling = errors.New("is being filled")
+
+// BeingFilled returns an [ErrRekey] if a provision of the device is approved during a rekey, and otherwise nil.
+func (d *Device) BeingFilled(view *fsm.View) error {
+	if _, replaced := view.Former(); !replaced || survey.RefillOf(view, d.node.ID()) == 0 {
+		return nil
+	}
+	return fmt.Errorf("%w, and device %s %w", ErrRekey, d.Serial(), errFilling)
+}
+
 // ImportShare gives the device one share of its DKEK.
 func (d *Device) ImportShare(ctx context.Context, share *hsm.Secret) (hsm.DKEKStatus, error) {
+	if err := d.probing.Take(ctx); err != nil { // Look would mix answers from before and after the share
+		return hsm.DKEKStatus{}, err
+	}
+	defer d.probing.Give()
 	defer d.Suspect()
 	return withLogin(ctx, d, func(device hsm.Device) (hsm.DKEKStatus, error) { return device.ImportShare(ctx, share) })
 }

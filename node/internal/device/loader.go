@@ -194,6 +194,7 @@ func (l *loader) load(ctx context.Context, view *fsm.View, ref fsm.VersionRef, c
 		l.full[key.Type] = fullness{time.Now(), content}
 	case isClash(err): // a use of this key evicts the other one
 		l.noteFailure(ref, failedLoad{at: time.Now(), clash: true})
+	case errors.Is(err, errFilling), errors.Is(err, ErrDeviceBlank): // it is loaded when the device has a DKEK again
 	case ctx.Err() == nil && !errors.As(err, &destroyed):
 		l.node.Logger().Warn("upkeep: a key was not restored", "key", ref.Key, "version", ref.N, "reason", err)
 		l.noteFailure(ref, failedLoad{at: time.Now(), storage: errors.Is(err, hsm.ErrStorage), refused: RefusesKey(err)})
@@ -257,6 +258,7 @@ func (l *loader) report(view *fsm.View) {
 	p.Done = max(0, min(l.device.slots.countProven(), p.Total-p.Unable-len(l.backlog.places)))
 	p.Total -= counts[rankArriving]
 	l.progress.Store(&p)
+	l.progressOf.Store(l.basis.erasures)
 }
 
 // serve remembers that room was made for a key. A full list is emptied first: old entries have no

@@ -41,6 +41,7 @@ type Reconciler struct {
 	wakes      []chan struct{}   // of the parts
 	holding    *holdings
 	progress   atomic.Pointer[Progress]
+	progressOf atomic.Uint64 // the device's count of erasures when progress was computed
 	refused    atomic.Pointer[[]fsm.VersionRef]
 	booted     atomic.Bool // a linearizable read was answered since the start
 

@@ -148,8 +148,15 @@ func (d *Device) Status(ctx context.Context) (Status, error) {
 	return s, nil
 }
 
-// RestoreProgress returns the reconciler's last figures.
-func (d *Device) RestoreProgress() Progress { return *d.reconciler.progress.Load() }
+// RestoreProgress returns the reconciler's last figures. If the device was erased since, nothing counts as loaded.
+func (d *Device) RestoreProgress() Progress {
+	erased := d.reconciler.progressOf.Load() != d.erasures.Load()
+	p := *d.reconciler.progress.Load()
+	if erased {
+		p.Done, p.Failed, p.Room = 0, 0, true
+	}
+	return p
+}
 
 // Status is what a node says about its own device.
 type Status struct {

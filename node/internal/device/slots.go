@@ -48,9 +48,10 @@ var errDeviceFull = errors.New("node: the device is full")
 // it releases it, whatever happens to the device or to the table meanwhile.
 type Slots struct {
 	device    *Device
-	residents sync.Map     // fsm.VersionRef to *residence: every use looks here
-	clock     atomic.Int64 // counts uses, for eviction
-	waiting   atomic.Int32 // operations that wait for a slot
+	residents sync.Map      // fsm.VersionRef to *residence: every use looks here
+	clock     atomic.Int64  // counts uses, for eviction
+	waiting   atomic.Int32  // operations that wait for a slot
+	closings  atomic.Uint64 // counts calls of Close
 
 	opening   wait.Lock // one enumeration at a time
 	reserving wait.Lock // one change of the file at a time
@@ -86,6 +87,9 @@ type residence struct {
 	pins     atomic.Int32 // uses under way; below 0: it is gone
 	used     atomic.Int64 // clock of the last use
 }
+
+// IsGone reports whether a pinned key has been taken out of use, for example because the device is erased.
+func (r *residence) IsGone() bool { return r.pins.Load() < 0 }
 
 // identity is what a key was proven to be: a hash of its public key and its check.
 type identity [sha256.Size]byte
@@ -155,13 +159,14 @@ func (s *Slots) Close() {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	s.isOpen = false
+	s.closings.Add(1) // always: a listing that is under way must not open the table
 	for _, r := range s.held {
 		s.retire(r)
 	}
 	maps.DeleteFunc(s.content, func(_ hsm.Slot, c *SlotContent) bool { return c.use != slotTaken })
 	s.reset()
 	s.changes++
-	s.life = s.changes // always: a listing that is under way must not open the table
+	s.life = s.changes
 	s.wake()
 }
 

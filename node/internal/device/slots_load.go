@@ -23,7 +23,12 @@ type keyLoad struct {
 // Acquire returns a version of a key, proven and pinned. It loads the key if the device does not
 // hold it. evict allows it to evict other keys for that. The caller must call Release.
 func (s *Slots) Acquire(ctx context.Context, key *fsm.Key, version *fsm.Version, evict bool) (*residence, error) {
+	closings := s.closings.Load()
 	r, err := s.acquire(ctx, key, version, evict)
+	for err != nil && s.closings.Load() != closings { // the error is about a device that was erased or changed since
+		closings = s.closings.Load()
+		r, err = s.acquire(ctx, key, version, evict)
+	}
 	if err == nil && r.identity != identityOf(version) { // a lying leader has changed the version's row since the proof
 		s.Release(r)
 		return nil, fmt.Errorf("%w: the device holds another key as %s@%d than the log now names", ErrWrongKey, key.Name, version.N)
@@ -174,11 +179,15 @@ func (s *Slots) unwrap(ctx context.Context, key *fsm.Key, version *fsm.Version, 
 	if _, err := d.blobFor(key, version); err != nil { // before another key is evicted for it
 		return 0, err
 	}
+	public, err := PublicOf(version)
+	if err != nil {
+		return 0, err
+	}
 	slot, err := s.Take(ctx, evict, 0)
 	if err != nil {
 		return 0, err
 	}
-	attributes := hsm.Attributes{Label: Label(key.Name, version.N), Tag: tag.Bytes(), Type: key.Type}
+	attributes := hsm.Attributes{Label: Label(key.Name, version.N), Tag: tag.Bytes(), Type: key.Type, Expected: public}
 	for {
 		object, err := d.load(ctx, slot, key, version, attributes)
 		if err == nil {

@@ -23,12 +23,13 @@ func (s *Slots) Open(ctx context.Context) error {
 		return err
 	}
 	defer s.opening.Give()
+	closings := s.closings.Load()                             // before the health is read: an erasure changes that first
 	if err := s.device.Usable(); err != nil || s.areClean() { // another call has listed them
 		return err
 	}
 	health := s.device.health.Load()
 	s.mu.Lock()
-	began, life := s.changes, s.life
+	began := s.changes
 	s.emptied = make(map[hsm.Slot]uint64)
 	s.mu.Unlock()
 	defer func() {
@@ -48,7 +49,7 @@ func (s *Slots) Open(ctx context.Context) error {
 	known := originals(view, untaggedIn(listed))
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	if s.life != life {
+	if s.closings.Load() != closings {
 		return errors.New("node: the device was changed while its keys were listed")
 	}
 	s.foundDamaged(damage)

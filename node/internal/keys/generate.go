@@ -1,6 +1,7 @@
 package keys
 
 import (
+	"cmp"
 	"context"
 	"errors"
 	"fmt"
@@ -40,6 +41,7 @@ func (k *Keys) generate(ctx context.Context, m *making) (*madeKey, error) {
 		made.tag = d.Tag(k.node.View(), m.request)
 		attributes := hsm.Attributes{Label: device.Label(m.key.Name, m.n), Tag: made.tag.Bytes(), Type: m.key.Type}
 		if m.from != nil {
+			attributes.Expected = m.from.file.Public
 			made.object, err = d.Unwrap(ctx, slot, m.from.file.Blob, attributes)
 		} else {
 			made.object, err = d.Generate(ctx, slot, m.key.Type, attributes)
@@ -83,10 +85,7 @@ func (k *Keys) deviceFor(ctx context.Context, m *making) error {
 	d, view := k.device, k.node.View()
 	if err := d.UsableIn(view); err != nil {
 		if _, lookErr := d.Look(ctx); lookErr != nil || d.Usable() != nil {
-			if k.inRefill(view) {
-				return fmt.Errorf("%w, and device %s is being filled", device.ErrRekey, d.Serial())
-			}
-			return err
+			return cmp.Or(d.BeingFilled(view), err)
 		}
 	}
 	if d.IsFormerIn(view) && !m.from.isFormer() {
@@ -165,6 +164,7 @@ func (k *Keys) backUp(ctx context.Context, m *making, made *madeKey, spare hsm.S
 		return err
 	}
 	attributes := hsm.Attributes{Label: device.Label(m.key.Name, m.n), Tag: made.tag.Bytes(), Type: m.key.Type}
+	attributes.Expected = made.object.Public
 	_, err = d.Unwrap(ctx, spare, blob, attributes)
 	if err != nil {
 		return fmt.Errorf("unwrap again: %w", err)

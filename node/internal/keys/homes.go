@@ -90,17 +90,6 @@ func enoughRefilled(view *fsm.View, m *making, homes []dkek.NodeID, copies int) 
 	return nil
 }
 
-// inRefill reports whether a provision of this node's device is approved, while there is a former DKEK.
-func (k *Keys) inRefill(view *fsm.View) bool {
-	_, replaced := view.Former()
-	for c := range view.OpenCeremonies() {
-		if replaced && c.Kind == fsm.CeremonyProvision && c.Approved != 0 && slices.Contains(c.Recipients, k.node.ID()) {
-			return true
-		}
-	}
-	return false
-}
-
 // lacksBlob reports whether a member's device has the former DKEK, under which a version is not wrapped.
 func lacksBlob(view *fsm.View, id dkek.NodeID, v *fsm.Version) bool {
 	if _, replaced := view.Former(); !replaced {

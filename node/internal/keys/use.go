@@ -296,9 +296,13 @@ func (k *Keys) operate(ctx context.Context, a *allowed, use *Use, used *Used) (e
 		}
 		used.Output, err = d.Operate(ctx, residence,
 			device.Operation{Verb: use.Verb, Version: a.version, Input: use.Input, Additional: use.Additional, Hash: use.Hash, Scheme: use.Scheme})
+		gone := residence.IsGone()
 		d.Slots().Release(residence)
 		if err == nil {
 			return nil
+		}
+		if gone && try == 0 {
+			continue // Acquire loads it again, or says what has become of the device
 		}
 		if (errors.Is(err, hsm.ErrNoKey) || errors.Is(err, device.ErrWrongKey)) && try == 0 {
 			d.Slots().Lost(residence) // somebody else emptied the slot, or put a key there: load it again

@@ -4,6 +4,7 @@ package survey
 
 import (
 	"context"
+	"fmt"
 	"slices"
 	"strings"
 	"sync"
@@ -45,6 +46,21 @@ func (s *Survey) Facts(view *fsm.View) safety.Facts {
 	f := Reported(s.Node, view)
 	f.Present.Files, f.Former.Files = s.Escrows.HasFiles(view, f.Present.KCV), s.Escrows.HasFiles(view, f.Former.KCV)
 	f.Backup = s.Backups.Facts(view)
+	return f
+}
+
+// WithKeyNames is Facts with the names of the key versions that devices refuse, for callers who may list all keys.
+func (s *Survey) WithKeyNames(view *fsm.View) safety.Facts {
+	f := s.Facts(view)
+	for i := range f.Devices {
+		d := &f.Devices[i]
+		for _, ref := range s.Node.ReportOf(d.Node).Refused {
+			if key, ok := view.KeyByID(ref.Key); ok {
+				d.Refused = append(d.Refused, fmt.Sprintf("%s@%d", key.Name, ref.N))
+			}
+		}
+		slices.Sort(d.Refused)
+	}
 	return f
 }
 
@@ -104,7 +120,7 @@ func Reported(n *local.Node, view *fsm.View) safety.Facts {
 		if m.Device == nil {
 			continue
 		}
-		d := safety.Device{Device: *m.Device, Node: m.ID, Name: m.Name, Answers: n.TakesPart(m.ID), Refill: refillOf(view, m.ID)}
+		d := safety.Device{Device: *m.Device, Node: m.ID, Name: m.Name, Answers: n.TakesPart(m.ID), Refill: RefillOf(view, m.ID)}
 		if said.State == api.StateSealed { // it could not report that its device is out of use
 			d.State = "locked"
 		}
@@ -140,8 +156,8 @@ func lower(d safety.DKEK, id dkek.NodeID, state safety.ShareState, why string) {
 	}
 }
 
-// refillOf returns [safety.Device.Refill].
-func refillOf(view *fsm.View, id dkek.NodeID) uint64 {
+// RefillOf returns [safety.Device.Refill].
+func RefillOf(view *fsm.View, id dkek.NodeID) uint64 {
 	for c := range view.OpenCeremonies() {
 		if c.Kind == fsm.CeremonyProvision && c.Approved != 0 && slices.Contains(c.Recipients, id) {
 			return c.Approved

@@ -89,7 +89,7 @@ func NodeConfig(cfg *settings.Config, logger *slog.Logger) (node.Config, error) 
 		return c, err
 	}
 	if cfg.Scratch != "" {
-		c.OpenScratch = func(ctx context.Context) (hsm.Token, error) { return drivers.OpenToEnrol(ctx, cfg.Scratch, nil) }
+		c.OpenScratch = func(ctx context.Context) (hsm.Token, error) { return drivers.OpenScratch(ctx, cfg.Scratch) }
 	}
 	return c, nil
 }

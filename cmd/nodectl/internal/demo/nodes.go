@@ -92,7 +92,7 @@ func (d *Demo) open(ctx context.Context, n *demoNode, seal string, uris demoURIs
 	}
 	config := node.Config{Dir: n.dir, Name: n.name, Listen: addr, Device: token, Seal: source}
 	if uris.scratch != "" {
-		config.OpenScratch = func(ctx context.Context) (hsm.Token, error) { return drivers.OpenToEnrol(ctx, uris.scratch, nil) }
+		config.OpenScratch = func(ctx context.Context) (hsm.Token, error) { return drivers.OpenScratch(ctx, uris.scratch) }
 	}
 	return node.Open(ctx, config)
 }

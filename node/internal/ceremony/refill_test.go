@@ -1,0 +1,106 @@
+package ceremony_test
+
+import (
+	"errors"
+	"fmt"
+	"sync/atomic"
+	"testing"
+	"testing/synctest"
+	"time"
+
+	"github.com/keycustodian/keycustodian/hsm"
+	"github.com/keycustodian/keycustodian/hsm/hsmtest"
+	"github.com/keycustodian/keycustodian/internal/dev/virtualtime"
+	"github.com/keycustodian/keycustodian/node"
+	"github.com/keycustodian/keycustodian/node/api"
+	"github.com/keycustodian/keycustodian/node/internal/clustertest"
+)
+
+// The card has done a step of its refill, and the node has yet to get the answer.
+func TestNothingIsLoadedIntoACardThatIsBeingFilled(t *testing.T) {
+	t.Parallel()
+	synctest.Test(t, func(t *testing.T) {
+		r := startWithCards(t, 2)
+		m := r.Members[0]
+		d := clustertest.DeviceOf(m.Node)
+		clustertest.RekeyUpTo(r.Cluster, api.RekeyRefill)
+		key, _ := m.View().Key("ec")
+		version, _ := m.View().Version(key.ID, 1)
+		unwraps := m.Device.Calls(hsmtest.OpUnwrap)
+		var steps atomic.Int32
+		m.Device.Hook(nil, func(call hsmtest.Call, err error) {
+			if err != nil || call.Op != hsmtest.OpInitialise && call.Op != hsmtest.OpImportShare {
+				return
+			}
+			steps.Add(1)
+			if err := d.ComesBackHere(t.Context(), m.View(), version); !errors.Is(err, node.ErrRekey) {
+				t.Errorf("a load after %s: %v", call.Op, err)
+			}
+			if err := r.use(m.Node); err != nil {
+				t.Errorf("a use after %s: %v", call.Op, err)
+			}
+			if p := d.RestoreProgress(); m.Device.Calls(hsmtest.OpUnwrap) != unwraps || p.Done != 0 || p.Failed != 0 {
+				t.Errorf("after %s, a key was sent to the card or counts as loaded: %+v", call.Op, p)
+			}
+		})
+		clustertest.RekeyStep(r.Cluster)
+		virtualtime.Sleep(5 * time.Second)
+		if p := d.RestoreProgress(); steps.Load() < 2 || p.Done != 2 || p.Failed != 0 {
+			t.Errorf("after %d steps: %+v", steps.Load(), p)
+		}
+	})
+}
+
+// A load has chosen the former blob, and reaches the card when that has the new DKEK.
+func TestALoadThatMeetsARefillIsRepeated(t *testing.T) {
+	t.Parallel()
+	synctest.Test(t, func(t *testing.T) {
+		r := startWithCards(t, 2)
+		m := r.Members[0]
+		d := clustertest.DeviceOf(m.Node)
+		clustertest.RekeyUpTo(r.Cluster, api.RekeyRefill)
+		key, _ := m.View().Key("ec")
+		version, _ := m.View().Version(key.ID, 1)
+		held, err := d.Slots().Acquire(t.Context(), key, version, true)
+		clustertest.Must(t, err)
+		d.Slots().Release(held)
+		refilled, loaded, next := make(chan struct{}), make(chan error), m.Device.Calls(hsmtest.OpUnwrap)+1
+		m.Device.Hook(func(call hsmtest.Call) {
+			if call.Op == hsmtest.OpUnwrap && call.Number == next {
+				<-refilled
+			}
+		}, nil)
+		clustertest.Must(t, m.Device.Delete(t.Context(), held.Slot))
+		d.Slots().Lost(held)
+		go func() { loaded <- d.ComesBackHere(t.Context(), m.View(), version) }()
+		synctest.Wait()
+		clustertest.RekeyStep(r.Cluster)
+		close(refilled)
+		clustertest.Must(t, <-loaded)
+		virtualtime.Sleep(5 * time.Second)
+		if p := d.RestoreProgress(); p.Done != 2 || p.Failed != 0 {
+			t.Errorf("%+v", p)
+		}
+	})
+}
+
+func TestTheCheckNamesKeysThatACardDoesNotLoad(t *testing.T) {
+	t.Parallel()
+	synctest.Test(t, func(t *testing.T) {
+		r := startWithCards(t, 3)
+		m := r.Members[0]
+		m.Device.Plan(hsmtest.Plan{Op: hsmtest.OpUnwrap, Times: -1, Err: &hsm.Error{Err: hsm.ErrUnsupported}})
+		r.Create(r.Members[1], "odd", hsm.ECDSAP256)
+		clustertest.HeldBy(t, r.Cluster, r.Members[1], 2, "odd")
+		d := clustertest.DeviceOf(m.Node)
+		r.Eventually("the load has failed", func() bool { return d.RestoreProgress().Failed == 1 })
+		wantText(t, fmt.Sprint(r.check().Warnings), "node-0 cannot load 1 key version (odd@1)")
+
+		clustertest.RekeyUpTo(r.Cluster, api.RekeyRefill)
+		m.Device.Heal()
+		clustertest.RekeyStep(r.Cluster)
+		if p := d.RestoreProgress(); p.Failed != 0 {
+			t.Errorf("a failure from before the erasure still counts: %+v", p)
+		}
+	})
+}
