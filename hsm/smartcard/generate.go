@@ -196,8 +196,7 @@ func answerOf(t hsm.KeyType) int {
 
 // own copies the attributes that an object keeps from those of the caller.
 func own(a hsm.Attributes) hsm.Attributes {
-	a.Expected = nil
-	a.Tag, a.Type = append([]byte(nil), a.Tag...), ""
+	a.Tag, a.Type, a.Expected = append([]byte(nil), a.Tag...), "", nil
 	return a
 }
 

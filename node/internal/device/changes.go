@@ -232,10 +232,17 @@ func (l *loader) compare(view *fsm.View, v *fsm.Version, late bool) {
 		c.rank = rankShort
 	case is == unproven:
 		c.rank = rankFound
-	case late && v.Material.Maker != l.node.ID():
+	case late && v.Material.Maker != l.node.ID() && !l.holdsUpRekey(view):
 		c.rank = rankLate
 	}
 	l.backlog.put(ref, c, order)
+}
+
+// holdsUpRekey reports whether a rekey may wait until this device has loaded all keys. If new keys were then left for
+// later, it would wait for as long as keys are made.
+func (l *loader) holdsUpRekey(view *fsm.View) bool {
+	_, replacing := view.Former()
+	return replacing && l.device.IsHardware()
 }
 
 // isShort reports whether a new key may not be acknowledged yet because too few devices hold it.
