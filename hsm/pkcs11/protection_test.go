@@ -12,6 +12,7 @@ import (
 
 	"github.com/keycustodian/keycustodian/hsm"
 	"github.com/keycustodian/keycustodian/hsm/pkcs11"
+	"github.com/keycustodian/keycustodian/internal/devicekind"
 )
 
 // laxToken is a token behind testdata/lax.c.
@@ -101,6 +102,7 @@ func TestUnprotectedKeysAreAWeakness(t *testing.T) {
 		l.Device = open(t, pkcs11.Options{Module: l.module, Token: "a token"})
 		must(t, l.Login(t.Context(), text(pin)))
 		l.wantWeakness(c.says, true)
+		l.wantWeakness(devicekind.TakesNoDKEK, false)
 		must(t, l.Delete(t.Context(), 2))
 		l.wantWeakness("CKA_", false)
 	}
@@ -110,6 +112,7 @@ func TestUnprotectedKeysAreAWeakness(t *testing.T) {
 	l.wantRefusal(err, hsm.ErrStorage, "CKA_TOKEN")
 	l.set("show", vendor.CKA_VALUE)
 	l.wantWeakness("its wrapping key, which can be read", true)
+	l.wantWeakness(devicekind.TakesNoDKEK, true)
 	l.set("hide", vendor.CKA_EXTRACTABLE)
 	l.wantWeakness("unknown: the token does not report CKA_EXTRACTABLE", true)
 }

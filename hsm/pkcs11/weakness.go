@@ -11,6 +11,7 @@ import (
 	"github.com/miekg/pkcs11"
 
 	"github.com/keycustodian/keycustodian/hsm"
+	"github.com/keycustodian/keycustodian/internal/devicekind"
 	"github.com/keycustodian/keycustodian/internal/words"
 )
 
@@ -58,7 +59,9 @@ func (s *session) weaknessOfKeys(op, general string) (string, error) {
 		return "", err
 	}
 	var found []string
-	if len(wrapping.ignored) > 0 {
+	if wrapping.serious() { // createWrapping would refuse the next one
+		found = append(found, devicekind.TakesNoDKEK+wrapping.ignoredFor("its wrapping key"))
+	} else if len(wrapping.ignored) > 0 {
 		found = append(found, wrapping.ignoredFor("its wrapping key"))
 	}
 	var readable, others flaws

@@ -11,6 +11,10 @@ import (
 	"strings"
 )
 
+// TakesNoDKEK begins the weakness of a device that works, but that its driver would refuse to fill again once it is
+// erased. The reason follows.
+const TakesNoDKEK = "it cannot be given a DKEK again: "
+
 // Traits describe a kind of device. The zero value is hardware that needs no special treatment.
 type Traits struct {
 	// Software means that the keys and the DKEK are in the host's memory, and in a file that no other

@@ -6,6 +6,7 @@ import (
 	"errors"
 	"fmt"
 	"slices"
+	"strings"
 
 	"github.com/keycustodian/keycustodian/hsm"
 	"github.com/keycustodian/keycustodian/internal/devicekind"
@@ -48,6 +49,7 @@ func (d *Device) contents(ctx context.Context, info hsm.Info) ([]hsm.Object, err
 // MayInitialise returns an error if something would be lost with the content of the device: the only
 // copy of a key, or an object of another program. Every object in the device must be a key whose blob
 // is committed, so that it comes back, or one that was destroyed or aborted. See also [Device.MayLoseDKEK].
+// It also refuses a device that could not be filled again.
 func (d *Device) MayInitialise(ctx context.Context) error {
 	info, err := d.token.Info(ctx)
 	if err != nil {
@@ -61,6 +63,10 @@ func (d *Device) MayInitialise(ctx context.Context) error {
 	if err != nil {
 		return fmt.Errorf("node: the keys in device %s cannot be listed, so it is not initialised: "+
 			"repair it, or if nothing on it is needed, use another one (for a software device, stop the node and delete the file): %w", info.Serial, err)
+	}
+	if weakness := d.token.CurrentWeakness(ctx); strings.HasPrefix(weakness, devicekind.TakesNoDKEK) {
+		return &approval.Failure{Detail: fmt.Sprintf(
+			"device %s is not erased, and must be replaced with another model: %s", info.Serial, weakness)}
 	}
 	if err := d.MayLoseDKEK(ctx, info); err != nil || len(objects) == 0 {
 		return err
