@@ -1,10 +1,10 @@
 # What `make test-all` needs besides Go: Debian package names; commands and files to look for.
-PACKAGES := openssl groff-base mmdebstrap openssh-client python3 curl gcc libc6-dev pkg-config libpcsclite-dev pcscd vsmartcard-vpcd opensc opensc-pkcs11 openpace iproute2 iptables procps util-linux softhsm2 age systemd systemd-container swtpm tpm2-tools git libwrap0 p11-kit-modules libp11-kit-dev gnutls-bin libengine-pkcs11-openssl python3-hvac lintian chromium apache2-bin
+PACKAGES := openssl groff-base mmdebstrap openssh-client python3 curl gcc libc6-dev pkg-config libpcsclite-dev pcscd vsmartcard-vpcd opensc opensc-pkcs11 openpace iproute2 iptables procps util-linux softhsm2 libnss3-tools age systemd systemd-container swtpm tpm2-tools git libwrap0 p11-kit-modules libp11-kit-dev gnutls-bin libengine-pkcs11-openssl python3-hvac lintian chromium apache2-bin
 # Of these only the programs are taken: to install them would start servers.
 PROMETHEUS := prometheus usr/bin/prometheus usr/bin/promtool
 SSHD       := openssh-server usr/sbin/sshd
 NGINX      := nginx usr/sbin/nginx
-COMMANDS := openssl groff mmdebstrap ssh ssh-add ssh-keygen sshd git python3 curl gcc pkg-config opensc-tool pkcs11-tool sc-hsm-tool cvc-create ip iptables pgrep unshare nsenter softhsm2-util age systemd-creds systemd-analyze systemd-nspawn swtpm tpm2_pcrextend promtool prometheus nginx apache2 p11tool lintian chromium
+COMMANDS := openssl groff mmdebstrap ssh ssh-add ssh-keygen sshd git python3 curl gcc pkg-config opensc-tool pkcs11-tool sc-hsm-tool cvc-create ip iptables pgrep unshare nsenter softhsm2-util certutil age systemd-creds systemd-analyze systemd-nspawn swtpm tpm2_pcrextend promtool prometheus nginx apache2 p11tool lintian chromium
 FILES    := /usr/sbin/pcscd /usr/include/PCSC/winscard.h /usr/lib/pcsc/drivers/serial/libifdvpcd.so /usr/lib/softhsm/libsofthsm2.so /usr/lib/*/pkcs11/p11-kit-client.so /usr/lib/*/engines-3/pkcs11.so /usr/include/p11-kit-1/p11-kit/pkcs11.h /usr/lib/python3/dist-packages/hvac/__init__.py
 
 # Each fuzz target runs this long in `make fuzz`, or so often: 1000x.
@@ -65,7 +65,7 @@ plain: test plain-rest ## both tiers of a build without tags
 plain-rest: deps
 	$(ALL) $(TESTRUN) -rest -- $(GOTEST) ./...
 
-hardware: deps ## emulated cards behind a pcscd of their own, and SoftHSM2 tokens; as root, for namespaces
+hardware: deps ## emulated cards behind a pcscd of their own, and tokens of SoftHSM2 and NSS; as root, for namespaces
 	$(ALL) $(TESTRUN) -tagged -- $(GOTEST) -tags=pkcs11 ./...
 	$(ALL) $(TESTRUN) -mode pkcs11 -- $(GOTEST) -tags=pkcs11 ./hsm/drivers
 

@@ -23,7 +23,9 @@ func (s Suite) keys(t *testing.T) {
 	dkek := random(hsm.ShareSize)
 	b := s.ready(t, bytes.Clone(dkek))
 	var second *bench
-	if !s.Single {
+	if s.Peer != nil {
+		second = Suite{Open: s.Peer}.ready(t, bytes.Clone(dkek))
+	} else if !s.Single {
 		second = s.ready(t, bytes.Clone(dkek))
 	}
 	for _, keyType := range s.Types {
@@ -43,7 +45,7 @@ func (s Suite) keys(t *testing.T) {
 				b.refused(err, hsm.ErrUnsupported, "a type of which the device only holds keys")
 			}
 			var other *bench
-			if second != nil {
+			if second != nil && (s.Peer == nil || second.Capabilities().Supports(keyType)) {
 				other = &bench{Device: second.Device, t: t}
 			}
 			b.life(keyType, other)

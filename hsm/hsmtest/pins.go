@@ -2,6 +2,7 @@ package hsmtest
 
 import (
 	"errors"
+	"strings"
 	"testing"
 
 	"github.com/keycustodian/keycustodian/hsm"
@@ -66,6 +67,10 @@ func (s Suite) pin(t *testing.T) {
 	b.wrong(b.Login(ctx, text(userPIN)), false, 2)
 	b.ok(b.Login(ctx, text("111111")), "Login with the changed PIN")
 
+	if s.NoSO {
+		b.ok(b.ChangePIN(ctx, text("111111"), text(userPIN)), "ChangePIN back")
+		return
+	}
 	if !s.NeverBlocks {
 		b.block()
 	}
@@ -120,7 +125,7 @@ func (s Suite) soPIN(t *testing.T) {
 	}
 	b := s.ready(t, nil)
 	ctx := t.Context()
-	const wrongSO = "0000000000000000"
+	wrongSO := strings.Repeat("0", len(b.soPIN))
 	b.generate(1, s.small(b))
 	tries, err := b.Tries(ctx)
 	b.ok(err, "Tries")
@@ -156,7 +161,7 @@ func (s Suite) newSOPIN(t *testing.T) {
 		t.Fatal("this device is no hsm.SOPINChanger")
 	}
 	ctx := t.Context()
-	const other = "0123456789abcdef"
+	other := "0123456789abcdef"[:min(16, len(b.soPIN))]
 	b.generate(1, s.small(b))
 	b.refused(changer.ChangeSOPIN(ctx, text(b.soPIN), text(b.tooShort())), hsm.ErrBadPINFormat, "a short new SO-PIN")
 	b.ok(changer.ChangeSOPIN(ctx, text(b.soPIN), text(other)), "ChangeSOPIN")

@@ -137,6 +137,9 @@ func (s Suite) reopen(t *testing.T) {
 	after, err := b.Info(ctx)
 	b.ok(err, "Info")
 	info.LoggedIn = false
+	if s.NoSO && after.StateHidden { // only its user sees the label
+		info.StateHidden, info.Label = true, after.Label
+	}
 	if fmt.Sprint(info) != fmt.Sprint(after) {
 		t.Errorf("reopened: %+v, was %+v", after, info)
 	}

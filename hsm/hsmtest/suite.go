@@ -16,7 +16,7 @@ import (
 type Fixture struct {
 	// Device is blank, or may be initialised with SOPIN.
 	Device hsm.Device
-	// SOPIN is 16 hexadecimal digits; empty is "3537363231383830".
+	// SOPIN has a form that the device accepts; empty is "3537363231383830".
 	SOPIN string
 	// Reopen closes Device and opens the same one again. Nil: the device does not outlive its
 	// handle, or cannot be opened twice. The tests that need Reopen are skipped then.
@@ -30,11 +30,17 @@ type Suite struct {
 	Open func(t *testing.T) Fixture
 	// Single means that there is only one physical device. Tests that need two are skipped.
 	Single bool
+	// Peer returns a device of another make that reads the same blobs. Keys of the types that both
+	// have move to it and back, also if Single is set. Nil: they move to a second device of Open.
+	Peer func(t *testing.T) Fixture
 	// Types are the key types to test; nil is all of hsm.KeyTypes. The device must refuse the
 	// types that are not in its capabilities.
 	Types []hsm.KeyType
 	// SpendSOTries allows wrong SO-PINs, which permanently cost tries on a card.
 	SpendSOTries bool
+	// NoSO means that the device's owner has initialised it, with the PIN 648219, and that programs
+	// cannot log in as its SO. Nothing that needs the SO is tested.
+	NoSO bool
 	// NeverBlocks means that the device does not count wrong PINs, like software that emulates
 	// hardware.
 	NeverBlocks bool
@@ -49,12 +55,16 @@ func Run(t *testing.T, suite Suite) {
 		suite.Types = hsm.KeyTypes()
 	}
 	t.Run("Identity", suite.identity)
-	t.Run("Blank", suite.blank)
+	if !suite.NoSO {
+		t.Run("Blank", suite.blank)
+	}
 	t.Run("Initialise", suite.initialise)
 	t.Run("Shares", suite.shares)
 	t.Run("PIN", suite.pin)
-	t.Run("SOPIN", suite.soPIN)
-	t.Run("NewSOPIN", suite.newSOPIN)
+	if !suite.NoSO {
+		t.Run("SOPIN", suite.soPIN)
+		t.Run("NewSOPIN", suite.newSOPIN)
+	}
 	if !suite.Plain {
 		t.Run("Peek", suite.peek)
 	}

@@ -231,8 +231,9 @@ func (d *Device) alone(ctx context.Context, do func() error) error {
 func (d *Device) run(ctx context.Context, do func() error) error {
 	done := make(chan error, 1)
 	go func() {
-		defer d.gate.Release(callers)
-		done <- do()
+		err := do()
+		d.gate.Release(callers) // before the caller goes on, or its Close would find the device busy
+		done <- err
 	}()
 	select {
 	case err := <-done:

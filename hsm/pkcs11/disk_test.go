@@ -7,6 +7,7 @@ import (
 	"io/fs"
 	"os"
 	"path/filepath"
+	"strings"
 	"testing"
 
 	"github.com/keycustodian/keycustodian/hsm/keyblob"
@@ -15,8 +16,30 @@ import (
 
 // The files of a software token do not reveal the wrapping key without its PIN.
 func TestTheFilesOfASoftwareTokenAreNotItsWrappingKey(t *testing.T) {
+	for name, module := range map[string]string{"SoftHSM2": softHSM, "openCryptoki": built(t, "opencryptoki")} {
+		t.Run(name, func(t *testing.T) {
+			life := tokenLife{T: t, options: pkcs11.Options{Module: module}, pin: pin, soPIN: "24681357"}
+			newTokensWithPINs(t, life.pin, life.soPIN, "a token")
+			life.begin()
+			searchFilesForWrappingKey(t)
+		})
+	}
+}
+
+// A software token that was taken for hardware when it got its DKEK has the wrapping key in its files.
+func TestWrappingKeyInFilesIsAWeakness(t *testing.T) {
 	newTokens(t, "a token")
-	prepare(t, open(t, pkcs11.Options{Token: "a token"}))
+	module := newTrouble(t)
+	module.disguise(t)
+	prepare(t, open(t, pkcs11.Options{Module: module.path}))
+	weakness := open(t, pkcs11.Options{Module: built(t, "opencryptoki")}).Weakness()
+	if !strings.Contains(weakness, "wrapping key unencrypted") {
+		t.Errorf("its weakness is %q", weakness)
+	}
+}
+
+func searchFilesForWrappingKey(t *testing.T) {
+	t.Helper()
 	keys, err := keyblob.NewKeys(dkek())
 	must(t, err)
 	defer keys.Wipe()

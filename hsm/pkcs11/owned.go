@@ -16,6 +16,9 @@ const ownerHint = "its owner initialises it with the vendor's tool, and adds ini
 // allowsPublicData reports whether a data object can be created without a login. Then the record can
 // be read without a login, too.
 func (t *token) allowsPublicData() (allows bool) {
+	if t.implementation == implNSS { // it has data objects for a session, but stores none
+		return false
+	}
 	_ = t.with("open", false, func(s *session) error {
 		object, err := s.module.CreateObject(s.handle, append(passing(recordTemplate()), attribute(pkcs11.CKA_PRIVATE, false)))
 		if allows = err == nil; allows {

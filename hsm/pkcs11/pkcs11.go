@@ -13,7 +13,7 @@
 // DKEK. Keys that are made here leave the token only under the key derived from the DKEK.
 //
 // Not guaranteed: what an unanswered call did; that the token protects its keys from somebody
-// who has its PIN, see [Device.Weakness]. Only SoftHSM2 was tested, which is software.
+// who has its PIN, see [Device.Weakness]. Only software tokens were tested.
 //
 //	device, err := pkcs11.Open(ctx, pkcs11.Options{Module: "/usr/lib/softhsm/libsofthsm2.so", Serial: "b3e41fa75a856e57"})
 //	err = device.Login(ctx, pin)

@@ -152,15 +152,19 @@ func (s *session) keep(r record) error {
 		return err
 	}
 	template := append(recordTemplate(), attribute(pkcs11.CKA_PRIVATE, s.traits.privateRecord), attribute(pkcs11.CKA_VALUE, r.bytes()))
-	_, err = s.module.CreateObject(s.handle, template)
+	written, err := s.module.CreateObject(s.handle, template)
 	if s.options.Initialised && !s.traits.privateRecord && isTemplate(err) {
-		_, err = s.module.CreateObject(s.handle, append(labelTemplate(), attribute(pkcs11.CKA_LABEL, base64.RawURLEncoding.EncodeToString(r.bytes())),
+		written, err = s.module.CreateObject(s.handle, append(labelTemplate(),
+			attribute(pkcs11.CKA_LABEL, base64.RawURLEncoding.EncodeToString(r.bytes())),
 			attribute(pkcs11.CKA_KEY_TYPE, pkcs11.CKK_AES), attribute(pkcs11.CKA_PRIVATE, true), attribute(pkcs11.CKA_VALUE, []byte(checkKey))))
 	}
 	if err != nil {
 		return err
 	}
 	for _, object := range before {
+		if object == written { // NSS overwrites a key that has the same CKA_ID
+			continue
+		}
 		if err := s.module.DestroyObject(s.handle, object); err != nil {
 			return err
 		}

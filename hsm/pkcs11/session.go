@@ -18,7 +18,7 @@ type session struct {
 	keys     map[hsm.Slot]held
 	wrapping wrapping
 	inTrial  bool // its new keys are session objects, and are public unless the user is logged in
-	holds    bool // it has locked the token's objects, see token.software
+	holds    bool // it has locked the token's objects, see token.objects
 }
 
 // held is a session's handle on a key. It is valid for this key only: a module may reuse the
@@ -75,11 +75,11 @@ func (t *token) with(op string, changes bool, do func(*session) error) error {
 	return nil
 }
 
-// run calls do. If the token is software, a call that changes objects locks them. With
+// run calls do. If the token is SoftHSM, a call that changes objects locks them. With
 // traits.exclusiveChanges it also waits for all other calls.
 func (s *session) run(changes bool, do func(*session) error) error {
 	switch {
-	case changes && (s.software || s.traits.exclusiveChanges):
+	case changes && (s.implementation == implSoftHSM || s.traits.exclusiveChanges):
 		s.objects.Lock()
 		defer s.objects.Unlock()
 	case s.traits.exclusiveChanges:
@@ -137,9 +137,9 @@ func (t *token) dropSessions() {
 	}
 }
 
-// reading prevents changes of a software token's objects until end is called.
+// reading prevents changes of SoftHSM's objects until end is called.
 func (s *session) reading() (end func()) {
-	if !s.software || s.holds {
+	if s.implementation != implSoftHSM || s.holds {
 		return func() {}
 	}
 	s.objects.RLock()

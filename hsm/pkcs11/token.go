@@ -25,7 +25,8 @@ type token struct {
 	slot             uint // the module's slot that has the token; not an hsm.Slot
 	serial           string
 	noSerial         bool // the token reports no serial, so it is found by its label
-	software         bool // the token is SoftHSM
+	implementation   implementation
+	software         bool // the token keeps its keys in files of its host
 	recordsArePublic bool // with Options.Initialised: the record can be read without a login
 	pins             pinForm
 	mechanisms       map[uint]pkcs11.MechanismInfo
@@ -67,8 +68,9 @@ func openToken(module *pkcs11.Ctx, o Options) (*token, error) {
 	}
 	t := &token{
 		options: o, module: module, slot: slot, serial: serialOf(slot, info), noSerial: text(info.SerialNumber) == "",
-		software: text(info.ManufacturerID) == "SoftHSM project", pins: pinFormOf(info), pool: newPool(info), reserved: map[hsm.Slot]bool{},
+		implementation: implementationOf(info), pins: pinFormOf(info), pool: newPool(info), reserved: map[hsm.Slot]bool{},
 	}
+	t.software = t.implementation != ""
 	if t.serial == "" {
 		return nil, fmt.Errorf("slot %d of %s: %w", slot, o.Module, ErrNoSerial)
 	}
@@ -95,7 +97,7 @@ func (t *token) probe() error {
 		}
 	}
 	t.vendor = t.detectVendor()
-	t.traits = t.vendor.traits()
+	t.traits = t.implementation.adjust(t.vendor.traits())
 	if !t.wraps() {
 		return nil
 	}
@@ -183,6 +185,9 @@ func (t *token) capabilities() hsm.Capabilities {
 func (t *token) weakness() string {
 	const exports = "anyone with the PIN can export the token's keys, wrapped under a key of their own"
 	switch {
+	case t.software && t.hasPublicWrappingKey():
+		return "the token's files hold its wrapping key unencrypted: anyone with them and a backup has the keys, " +
+			"so replace the DKEK"
 	case t.software:
 		return "the token is software: anyone with its files and its PIN has its keys"
 	case t.options.Initialised: // no SO has made its wrapping key, so the token accepts any other

@@ -48,7 +48,7 @@ func (standardToken) trial(s *session, op string, types []hsm.KeyType) error {
 	case m == 0:
 		return s.unable(op, "none of its mechanisms wraps keys according to RFC 5649")
 	}
-	back, err := s.module.UnwrapKey(s.handle, mechanism(m, nil), key, check, []*pkcs11.Attribute{
+	back, err := s.unwrapObject(wrapping{key, m}, check, []*pkcs11.Attribute{
 		attribute(pkcs11.CKA_CLASS, pkcs11.CKO_SECRET_KEY), attribute(pkcs11.CKA_KEY_TYPE, pkcs11.CKK_AES),
 		attribute(pkcs11.CKA_TOKEN, false), attribute(pkcs11.CKA_PRIVATE, s.loggedIn),
 		attribute(pkcs11.CKA_SENSITIVE, true), attribute(pkcs11.CKA_EXTRACTABLE, true),

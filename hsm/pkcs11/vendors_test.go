@@ -3,6 +3,7 @@
 package pkcs11_test
 
 import (
+	"errors"
 	"fmt"
 	"os"
 	"path/filepath"
@@ -103,4 +104,19 @@ func TestExpiredPIN(t *testing.T) {
 	must(t, device.ChangePIN(t.Context(), text(pin), text(next)))
 	_, err = device.List(t.Context())
 	must(t, err)
+}
+
+// A module that runs out of memory says nothing about the blob or the disk.
+func TestLackOfMemoryIsNoDamagedBlob(t *testing.T) {
+	newTokens(t, "a token")
+	module := newTrouble(t)
+	device := open(t, pkcs11.Options{Module: module.path})
+	prepare(t, device)
+	blob, err := device.Wrap(t.Context(), 1, "")
+	must(t, err)
+	module.at(t, "C_UnwrapKey", "return 2")
+	_, err = device.Unwrap(t.Context(), 2, blob, hsm.Attributes{})
+	if err == nil || errors.Is(err, hsm.ErrBadBlob) || errors.Is(err, hsm.ErrStorage) {
+		t.Errorf("Unwrap: %v", err)
+	}
 }

@@ -108,11 +108,11 @@ func (s *session) unwrapKey(k *key, half pkcs11.ObjectHandle, under wrapping, wr
 	err := s.described(k.id, func() (err error) {
 		template := s.secretTemplate(k.class, keyType.Family(), k.id, k.name, trusted)
 		template = append(template, attribute(pkcs11.CKA_CLASS, k.class), attribute(pkcs11.CKA_KEY_TYPE, kind))
-		if handle, err = s.module.UnwrapKey(s.handle, mechanism(under.mechanism, nil), under.key, wrapped, template); err == nil {
+		if handle, err = s.unwrapObject(under, wrapped, template); err == nil {
 			return nil
 		}
 		return s.unkept(err, func() ([]pkcs11.ObjectHandle, error) {
-			brief, err := s.module.UnwrapKey(s.handle, mechanism(under.mechanism, nil), under.key, wrapped, passing(template))
+			brief, err := s.unwrapObject(under, wrapped, passing(template))
 			return []pkcs11.ObjectHandle{brief}, err
 		})
 	}, k.class)
@@ -239,7 +239,7 @@ func (s *session) undo(op string, k *key, under wrapping, r record, cause error)
 	if coded && refusals[code] != nil {
 		return cause
 	}
-	if errors.Is(cause, hsm.ErrStorage) {
+	if errors.Is(cause, hsm.ErrStorage) || code == pkcs11.CKR_HOST_MEMORY {
 		return cause
 	}
 	// For a damaged blob, modules have more codes than the standard. If the wrapping key still

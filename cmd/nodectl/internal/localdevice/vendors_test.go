@@ -73,7 +73,7 @@ func TestVendorsTokens(t *testing.T) {
 		anybody, user      string // whether it can be a member's device, without and with a login
 		why                string
 	}{
-		"openCryptoki": {module: "opencryptoki", pin: "12345678", soPIN: "87654321", anybody: yes, user: yes},
+		"openCryptoki": {module: "opencryptoki", pin: "12345678", soPIN: "24681357", anybody: yes, user: yes},
 		"Kryoptic": {module: "kryoptic", pin: "correct horse", soPIN: "battery staple",
 			setting: "KRYOPTIC_CONF=" + os.DevNull, anybody: yes, user: yes},
 		"Luna":                     {module: "luna", pin: "officer 1", soPIN: "partition owner", anybody: yes, user: yes},
