@@ -6,6 +6,7 @@ import (
 	"errors"
 	"fmt"
 	"io/fs"
+	"maps"
 	"strings"
 	"sync"
 	"time"
@@ -38,8 +39,9 @@ type Attestations struct {
 	wakes  chan struct{} // of commitDue
 
 	rescuing   wait.Lock
-	rescued    string    // serial of the device whose statements are saved; under rescuing
-	committing wait.Lock // so that a creation and commitDue do not both propose a statement
+	rescued    string            // serial of the device that was read; under rescuing
+	unsaved    map[string][]byte // its files, while the disk fails; under rescuing
+	committing wait.Lock         // so that a creation and commitDue do not both propose a statement
 
 	mu    sync.Mutex
 	files map[string]bool // the names of the statements' files
@@ -126,31 +128,47 @@ func (a *Attestations) warn(file string, reason error) {
 	a.node.Logger().Warn("device: a file with an attestation cannot be used", "file", file, "reason", reason)
 }
 
-// rescue saves the statements that are only in the device, because an older build had it make the keys. It must
-// succeed before anything in the device is erased. It reads each device once.
+// rescue saves the statements that are only in the device, because an older build had it make the keys. It reads each
+// device once. A failure of the disk is an error, but one of the device is not: keys must stay usable, and a faulty
+// device must stay erasable.
 func (a *Attestations) rescue(ctx context.Context, serial string) error {
 	card, attests := a.device.bare.(hsm.Attester)
 	if !attests {
 		return nil
 	}
-	ctx, cancel := context.WithTimeout(ctx, rescueTime)
-	defer cancel()
 	if err := a.rescuing.Take(ctx); err != nil {
 		return err
 	}
 	defer a.rescuing.Give()
-	if a.rescued == serial {
-		return nil
+	if a.rescued != serial {
+		if a.unsaved = a.readCard(ctx, card, serial); ctx.Err() != nil {
+			return context.Cause(ctx)
+		}
 	}
-	files, err := withLogin(ctx, a.device, func(hsm.Device) (map[string][]byte, error) { return card.Attestations(ctx) })
-	if err == nil {
-		err = a.saveCardFiles(files)
+	if err := a.saveCardFiles(a.unsaved); err != nil {
+		return fmt.Errorf("the device is not changed before its attestations are saved: %w", err)
 	}
-	if err != nil {
-		return fmt.Errorf("nothing in the device is erased before its attestations are saved: %w", err)
-	}
-	a.rescued = serial
+	a.unsaved = nil
 	return nil
+}
+
+// readCard returns the files that a card gives in two tries. A card that is gone is read again at the next rescue.
+func (a *Attestations) readCard(ctx context.Context, card hsm.Attester, serial string) map[string][]byte {
+	bounded, cancel := context.WithTimeout(ctx, rescueTime)
+	defer cancel()
+	all := map[string][]byte{}
+	files, err := card.Attestations(bounded)
+	if maps.Copy(all, files); err != nil {
+		files, err = card.Attestations(bounded)
+		maps.Copy(all, files)
+	}
+	if err != nil && ctx.Err() == nil {
+		a.node.Logger().Warn("device: not all of its attestations can be read", "reason", WithoutPath(err))
+	}
+	if ctx.Err() == nil && !errors.Is(err, hsm.ErrGone) {
+		a.rescued = serial
+	}
+	return all
 }
 
 // saveCardFiles saves those statements among a card's files that have no file of their own yet.

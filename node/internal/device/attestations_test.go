@@ -277,3 +277,46 @@ func TestLiarCannotRemoveASavedAttestation(t *testing.T) {
 		}
 	})
 }
+
+// Neither a file that the card refuses nor a failing disk keeps a destroyed key in the card. The refusal does not stop
+// a wipe either, and the other statements are saved.
+func TestUnsavedAttestationsStopNoErasure(t *testing.T) {
+	t.Parallel()
+	synctest.Test(t, func(t *testing.T) {
+		f := startMixed(t, 1, nodetest.Options{}, 0)
+		m, card := f.Members[0], f.cards[f.Members[0]]
+		asOlderBuild := func() {
+			m.Close()
+			clustertest.OnChange(m.Config.Memory, nil)
+			for _, name := range statementFiles(m) {
+				clustertest.RemoveFile(m.Config.Memory, name)
+			}
+		}
+		for _, name := range []string{"a", "b", "gone"} {
+			f.Create(m, name, hsm.ECDSAP256)
+		}
+		asOlderBuild()
+		refuseStatementFiles(m)
+		m.Start()
+		f.Ready(f.Leader())
+		f.Destroy(m, "gone")
+
+		first := byte(f.Objects(m)[0].Slot)
+		asOlderBuild()
+		for range 3 { // this blocks the PIN
+			card.Transmit(selectCommand)
+			card.Transmit([]byte("\x00\x20\x00\x81\x06000000"))
+		}
+		card.watch(func(command []byte) ([]byte, error) {
+			if [3]byte(command[1:4]) == [3]byte{0xB1, 0xCE, first} {
+				return []byte{0x6F, 0}, nil
+			}
+			return nil, nil
+		})
+		m.Start()
+		clustertest.Must(t, clustertest.DeviceOf(m.Node).Initialise(t.Context(), "", 1, func() {}))
+		if saved := statementFiles(m); len(saved) != 1 {
+			t.Errorf("saved %q, want the one statement that the card gives", saved)
+		}
+	})
+}

@@ -38,7 +38,11 @@ func (s *Slots) evict(ctx context.Context) (hsm.Slot, error) {
 
 // drop deletes a key that was withdrawn, and leaves its slot to the caller.
 func (s *Slots) drop(ctx context.Context, victim *residence) error {
-	if err := s.device.erase(ctx, victim.Slot); err != nil {
+	err := s.device.attestations.rescue(context.WithoutCancel(ctx), s.device.Serial())
+	if err == nil {
+		err = s.device.erase(ctx, victim.Slot)
+	}
+	if err != nil {
 		if errors.Is(err, errDoubtful) {
 			s.leave(victim.Slot)
 		} else {
