@@ -1,6 +1,7 @@
 package ceremony_test
 
 import (
+	"context"
 	"errors"
 	"fmt"
 	"sync/atomic"
@@ -102,5 +103,39 @@ func TestTheCheckNamesKeysThatACardDoesNotLoad(t *testing.T) {
 		if p := d.RestoreProgress(); p.Failed != 0 {
 			t.Errorf("a failure from before the erasure still counts: %+v", p)
 		}
+	})
+}
+
+// withoutOdd is a card that never loads the key odd.
+type withoutOdd struct{ hsm.Device }
+
+func (d withoutOdd) Unwrap(ctx context.Context, slot hsm.Slot, blob []byte, a hsm.Attributes) (hsm.Object, error) {
+	if a.Label == "odd@1" {
+		return hsm.Object{}, &hsm.Error{Op: "unwrap", Err: hsm.ErrUnsupported}
+	}
+	return d.Device.Unwrap(ctx, slot, blob, a)
+}
+
+func TestARekeyCanEndAlthoughACardRefusesAKey(t *testing.T) {
+	t.Parallel()
+	synctest.Test(t, func(t *testing.T) {
+		r := startWithCards(t, 3)
+		m := r.Members[0]
+		m.Config.Device.Device = withoutOdd{m.Config.Device.Device}
+		r.RestartReady(m)
+		r.Create(r.Members[1], "odd", hsm.ECDSAP256)
+		clustertest.HeldBy(t, r.Cluster, r.Members[1], 2, "odd")
+		clustertest.RekeyUpTo(r.Cluster, api.RekeyRefill)
+		clustertest.RekeyStep(r.Cluster)
+		for _, next := range r.Members[1:] {
+			virtualtime.Sleep(15 * time.Second)
+			wantText(t, fmt.Sprint(r.check().Obstacles), "could not load 1 key version (odd@1)")
+			id := clustertest.OpenProvision(t, next, node.CeremonyOptions{}) // as device replace does
+			r.Approve(id, 1)
+			r.Done(id)
+		}
+		virtualtime.Sleep(15 * time.Second)
+		clustertest.RekeyUpTo(r.Cluster, api.RekeyDone)
+		r.Signs(r.Members[2], "odd")
 	})
 }
