@@ -104,6 +104,9 @@ func (d *Device) limit(ask byte) time.Duration {
 	if isLong(ask) {
 		return max(LongTimeout, d.options.Timeout)
 	}
+	if ask == askList || ask == askInspect { // several calls for each key
+		return 5 * d.options.Timeout
+	}
 	return d.options.Timeout
 }
 

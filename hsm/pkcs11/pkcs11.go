@@ -45,7 +45,7 @@ type Options struct {
 	// start. Nil matches any slot.
 	SlotID *uint
 	// Timeout is how long one call may take; 0 is DefaultTimeout. A call that makes a key or
-	// wipes the token may take LongTimeout, or Timeout if that is longer.
+	// wipes the token may take LongTimeout, or Timeout if that is longer. Listing the keys may take five times Timeout.
 	Timeout time.Duration
 	// Slots is how many keys of this host the token may hold, if they fit; 0 or more than
 	// MaxSlots is MaxSlots.

@@ -7,6 +7,7 @@ import (
 	"os"
 	"strings"
 	"testing"
+	"time"
 
 	vendor "github.com/miekg/pkcs11"
 
@@ -174,4 +175,15 @@ func TestWeaknessIsUnknownUntilItIsChecked(t *testing.T) {
 	}
 	must(t, l.UnblockPIN(t.Context(), text(soPIN), text(pin))) // logs out
 	l.wantWeakness(hsm.WeaknessUnknown+"the check needs the PIN", true)
+}
+
+// Reading back takes several calls for each key, which add up on a token in the network.
+func TestListingMayTakeLongerThanOneCall(t *testing.T) {
+	newTokens(t, "a token")
+	module := newTrouble(t)
+	device := open(t, pkcs11.Options{Module: module.path, Timeout: 3 * time.Second})
+	prepare(t, device)
+	module.at(t, "C_GetAttributeValue", "slow 30000") // hexadecimal: 200 ms
+	_, err := device.List(t.Context())
+	must(t, err)
 }
