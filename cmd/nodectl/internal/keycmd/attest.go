@@ -20,6 +20,9 @@ func keyAttest(a *cli.App) *cobra.Command {
 version of a key, or NAME@2. The check runs on this machine, against the vendor's
 root certificate in --root. No root is built in or taken from a card.
 
+To generate a key in a card, run key create or key rotate with the --addr of a node
+that has one.
+
 --out saves a verified statement as a bundle. With --bundle in place of NAME, an
 auditor verifies that file, and needs no cluster and no key file. The card does not
 sign the key's name, so give --public to say which key the statement must be about.
