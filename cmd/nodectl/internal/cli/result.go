@@ -6,6 +6,7 @@ import (
 	"io"
 	"io/fs"
 	"os"
+	"syscall"
 
 	"golang.org/x/term"
 
@@ -68,7 +69,10 @@ func WriteOut(path string, content []byte, mode fs.FileMode) error {
 	err := secret.WriteFileMode(path, content, mode)
 	var at *fs.PathError // names the temporary file
 	if errors.As(err, &at) {
-		err = Hint("its folder must be there, and be yours to write to", fmt.Errorf("write %s: %w", path, at.Err))
+		err = fmt.Errorf("write %s: %w", path, at.Err)
+		if !errors.Is(err, syscall.ENOSPC) { // a full disk has its own hint
+			err = Hint("its folder must be there, and be yours to write to", err)
+		}
 	}
 	return err
 }

@@ -158,10 +158,14 @@ func writable(name string) error {
 		return &fs.PathError{Op: "write", Path: name, Err: syscall.EISDIR}
 	}
 	beside, err := os.CreateTemp(filepath.Dir(name), ".nodectl-*")
+	if err == nil {
+		_, err = beside.Write([]byte{0}) // a full disk still accepts an empty file
+		err = errors.Join(err, beside.Close(), os.Remove(beside.Name()))
+	}
 	if err != nil {
 		return fmt.Errorf("%s cannot be written: %w", name, err)
 	}
-	return errors.Join(beside.Close(), os.Remove(beside.Name()))
+	return nil
 }
 
 // failed returns the error of a device that restores no key.
