@@ -47,7 +47,7 @@ ends all join tokens, and gives pending deletions the policy's whole wait.`,
 	flags.IntVar(&to.Threshold, "threshold", 0,
 		"at least how `MANY` holders it takes to put the DKEK together, in later sharings; 0 is the majority")
 	flags.StringSliceVar(&to.Legacy, "legacy", nil,
-		"legacy `TYPES` that may be made: rsa-1024, ecdsa-p192; \"\" is none")
+		"legacy `TYPES` that are allowed: rsa-1024, ecdsa-p192; \"\" is none")
 	flags.BoolVar(&dualControl, "dual-control", false,
 		"let operators approve what gives rights or destroys; --dual-control=false turns it off")
 	f.Add(c)
