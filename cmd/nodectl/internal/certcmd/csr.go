@@ -48,5 +48,6 @@ command succeeds once it is approved.`,
 	}
 	n.add(c)
 	c.Flags().StringVar(&out, "out", "-", "`FILE` for the request; - is stdout")
+	cli.Replaces(c, "out")
 	return a.Asks(c)
 }

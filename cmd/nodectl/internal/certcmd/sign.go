@@ -66,6 +66,7 @@ that the same command goes on with the same bytes. If it has no such file, it wa
 	cli.SecondsVar(flags, &f.validFor, "valid-for", 0, "`DURATION` of the certificate, or until the next CRL, such as 365d")
 	flags.StringVar(&f.issuer, "issuer", "", "`FILE` with the key's certificate, in place of the stored one")
 	flags.StringVar(&f.out, "out", "-", "`FILE` for the result; - is stdout")
+	cli.Replaces(c, "out")
 	f.issuing.add(c)
 	f.revoking.add(c)
 	return c

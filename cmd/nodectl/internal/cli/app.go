@@ -131,7 +131,7 @@ exits with 5 for an invalid statement, and with 6 if there is none.`,
 			if _, err := ParseRequestID(a.Request); a.Request != "" && err != nil {
 				return err
 			}
-			return nil
+			return a.checkOutputs(c.Flags())
 		},
 	}
 	flags := root.PersistentFlags()

@@ -51,6 +51,7 @@ Any other exit code means that there is no result. See docs/attestation.md.`,
 	c.Flags().StringVar(&f.bundle, "bundle", "", "`FILE` that --out wrote, to verify without a cluster")
 	c.Flags().StringVar(&f.public, "public", "", "`FILE` with the expected public key, or its certificate or request")
 	c.Flags().StringVar(&f.out, "out", "", "`FILE` for the bundle, if the statement is verified")
+	cli.Replaces(c, "out")
 	return c
 }
 

@@ -39,6 +39,7 @@ type files struct{ in, out, aad string }
 func (f *files) add(c *cobra.Command, aad bool) {
 	c.Flags().StringVar(&f.in, "in", "-", "`FILE` to read; - is stdin")
 	c.Flags().StringVar(&f.out, "out", "-", "`FILE` to write; - is stdout")
+	cli.Replaces(c, "out")
 	if aad {
 		c.Flags().StringVar(&f.aad, "aad", "", "`TEXT` that is authenticated with it (AES-GCM), or the label of OAEP")
 	}
@@ -220,6 +221,7 @@ Pass it through a KDF before using it as a key. FILE gets mode 0600.`,
 	}
 	c.Flags().StringVar(&peer, "peer", "", "`FILE` with the peer's public key, PEM")
 	c.Flags().StringVar(&out, "out", "-", "`FILE` to write; - is stdout")
+	cli.Replaces(c, "out")
 	return c
 }
 

@@ -171,6 +171,7 @@ see the file, up to 256 KiB, if --attach allows that.`,
 	i.add(c)
 	a.Attaches(c)
 	c.Flags().StringVar(&out, "out", "-", "`FILE` for the signature; - is stdout")
+	cli.Replaces(c, "out")
 	return c
 }
 

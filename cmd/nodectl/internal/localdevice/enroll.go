@@ -80,6 +80,7 @@ no secret, serial number, label or path, so you can paste it into a bug report.`
 	c.Flags().StringVar(&e.reportFile, "report", "",
 		"also try what is unverified on hardware, and write a report without serial numbers to `FILE`")
 	c.MarkFlagRequired("out")
+	cli.Replaces(c, "out", "report")
 	return c
 }
 

@@ -1,0 +1,53 @@
+package cli
+
+import (
+	"os"
+	"strings"
+
+	"github.com/spf13/cobra"
+	"github.com/spf13/pflag"
+)
+
+const replacesFile = "replaces-file"
+
+// Replaces marks flags that name a file which the command writes even if it exists. The command then refuses to run if
+// that is the caller's key, a secret that another flag names, or a file that the command trusts.
+func Replaces(c *cobra.Command, flags ...string) {
+	for _, name := range flags {
+		if err := c.Flags().SetAnnotation(name, replacesFile, []string{"true"}); err != nil {
+			panic(err) // the flag is not defined
+		}
+	}
+}
+
+// checkOutputs carries out [Replaces].
+func (a *App) checkOutputs(flags *pflag.FlagSet) error {
+	var outputs []*pflag.Flag
+	inputs := map[string]string{ // paths by their flags
+		"key": a.keyPath(), "cluster": a.ClusterPath(),
+		"passphrase-file": a.First(a.Passphrase, "NODECTL_PASSPHRASE_FILE", ""),
+	}
+	flags.Visit(func(f *pflag.Flag) {
+		path, isSecret := strings.CutPrefix(f.Value.String(), "file:")
+		if f.Annotations[replacesFile] != nil {
+			outputs = append(outputs, f)
+		} else if isSecret || f.Name == "root" || f.Name == "config" {
+			inputs[f.Name] = path
+		}
+	})
+	for _, output := range outputs {
+		for name, path := range inputs {
+			if isSameFile(output.Value.String(), path) {
+				return Usage("--%s would replace the file of --%s: name another file", output.Name, name)
+			}
+		}
+	}
+	return nil
+}
+
+// isSameFile reports whether two paths lead to one regular file.
+func isSameFile(one, other string) bool {
+	a, errA := os.Stat(one)
+	b, errB := os.Stat(other)
+	return errA == nil && errB == nil && a.Mode().IsRegular() && os.SameFile(a, b)
+}
