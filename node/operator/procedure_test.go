@@ -170,6 +170,21 @@ func TestANewDKEKForFewerHoldersIsAskedAbout(t *testing.T) {
 	})
 }
 
+func TestARekeyFollowsAReshareThatEndsBeforeItsDeal(t *testing.T) {
+	withRekey(t, func(t *testing.T, r *rekeying) {
+		r.Add()
+		config := r.OperatorConfig(0)
+		config.Confirm = func(ctx context.Context, _ operator.Question) error {
+			c, err := r.first().Reshare(ctx, api.ReshareRequest{})
+			must(t, err)
+			r.finish(operator.State{Ceremonies: []api.Ceremony{c}})
+			return nil
+		}
+		_, err := operator.New(config).Step(t.Context(), r.rekey)
+		must(t, err)
+	})
+}
+
 func TestTheGuardsOfARetire(t *testing.T) {
 	withRekey(t, func(t *testing.T, r *rekeying) {
 		r.upTo(api.RekeyRefill)

@@ -54,6 +54,9 @@ func (r *rekeyer) deal(ctx context.Context, st api.Status) (none api.Ceremony, e
 	if err != nil {
 		return none, err
 	}
+	if st, err = r.status(ctx); err != nil { // a reshare may have ended during the check, the question or the backup
+		return none, err
+	}
 	want := sharing{holders: []api.Endpoint{}, threshold: st.DKEK.Threshold, change: dkekChange{replaces: true}}
 	for _, h := range st.DKEK.Holders {
 		want.holders = append(want.holders, api.Endpoint{ID: h.Node, Name: h.Name})
