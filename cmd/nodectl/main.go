@@ -30,7 +30,9 @@ import (
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/devicecmd"
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/dkekcmd"
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/keycmd"
+	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/nodecmd"
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/operatorcmd"
+	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/personcmd"
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/sealcmd"
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/versioncmd"
 )
@@ -64,6 +66,8 @@ type program struct {
 func (p program) commands(a *cli.App, root *cobra.Command) {
 	root.AddCommand(
 		clustercmd.Command(a),
+		nodecmd.Command(a),
+		personcmd.Command(a),
 		operatorcmd.Command(a),
 		clientcmd.Command(a),
 		dkekcmd.Command(a),

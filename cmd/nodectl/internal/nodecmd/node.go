@@ -1,0 +1,13 @@
+// Package nodecmd is nodectl node.
+package nodecmd
+
+import (
+	"github.com/spf13/cobra"
+
+	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/cli"
+)
+
+// Command returns nodectl node.
+func Command(a *cli.App) *cobra.Command {
+	return cli.Noun("node", "set up or replace a machine of the cluster")
+}

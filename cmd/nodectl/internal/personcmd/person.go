@@ -1,0 +1,166 @@
+// Package personcmd is nodectl person.
+package personcmd
+
+import (
+	"bytes"
+	"context"
+	"crypto/x509"
+	"errors"
+	"fmt"
+	"io"
+	"io/fs"
+	"os"
+	"path/filepath"
+
+	"filippo.io/age"
+	"github.com/spf13/cobra"
+
+	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/cli"
+	"github.com/keycustodian/keycustodian/dkek"
+	"github.com/keycustodian/keycustodian/internal/callerkey"
+	"github.com/keycustodian/keycustodian/internal/personfile"
+	"github.com/keycustodian/keycustodian/internal/secret"
+)
+
+// Command returns nodectl person.
+func Command(a *cli.App) *cobra.Command {
+	return cli.Noun("person", "make the keys of an operator or of a keeper of the escrow", personNew(a))
+}
+
+// Read reads a person file that the user has named.
+func Read(ctx context.Context, a *cli.App, path string) (personfile.Person, error) {
+	const hint = "give the file NAME.person that nodectl person new wrote"
+	content, err := a.ReadIn(ctx, path, cli.MaxKeyFile, hint)
+	if err != nil {
+		return personfile.Person{}, err
+	}
+	p, err := personfile.Parse(content)
+	if err != nil {
+		return p, cli.Hint(hint, fmt.Errorf("%s: %w", path, err))
+	}
+	return p, nil
+}
+
+func personNew(a *cli.App) *cobra.Command {
+	var dir string
+	var plain bool
+	c := &cobra.Command{
+		Use: "new NAME", Short: "make a person's keys, and the public file that others get", Args: cobra.ExactArgs(1),
+		Long: `Writes three files. NAME.pem is the key with which an operator approves, encrypted
+with a passphrase. NAME.key is the age key that opens the person's escrow file. It
+has no passphrase, since it may not be used for years. NAME.person has the name and
+both public keys: give it to those who set up the cluster.
+
+No file is overwritten: a key that exists is used. With --key, that key takes the
+place of NAME.pem.`,
+		Example: `  nodectl person new alice
+  nodectl person new bob --key ssh-agent:yubikey`,
+		RunE: func(c *cobra.Command, args []string) error {
+			name, base := args[0], filepath.Join(dir, args[0])
+			if err := cli.CheckName(name); err != nil {
+				return err
+			}
+			if len(name) > dkek.MaxPersonName {
+				return cli.Usage("a person's name has at most %d characters", dkek.MaxPersonName)
+			}
+			path := base + personfile.Extension
+			if !absent(path) {
+				a.Say("%s exists already: nothing was changed", path)
+			} else if err := create(c.Context(), a, name, base, plain); err != nil {
+				return err
+			}
+			p, err := Read(c.Context(), a, path)
+			if err != nil {
+				return err
+			}
+			fingerprint := p.Operator().Fingerprint().String()
+			shown := map[string]string{"name": p.Name, "fingerprint": fingerprint, "recipient": p.Recipient, "public": path}
+			return a.Show(shown, func(w io.Writer) {
+				cli.Row(w, "operator key", fingerprint)
+				cli.Row(w, "escrow key", p.Recipient)
+			})
+		},
+	}
+	c.Flags().StringVar(&dir, "dir", "", "`FOLDER` for the files; else the current one")
+	c.Flags().BoolVar(&plain, "no-passphrase", false, "do not encrypt NAME.pem")
+	return c
+}
+
+func absent(path string) bool {
+	_, err := os.Lstat(path)
+	return errors.Is(err, fs.ErrNotExist)
+}
+
+// create writes the public file last, so that it exists only if both keys do.
+func create(ctx context.Context, a *cli.App, name, base string, plain bool) (err error) {
+	p := personfile.Person{Name: name}
+	if p.Public, err = operatorKey(ctx, a, name, base+personfile.OperatorKeyExtension, plain); err != nil {
+		return err
+	}
+	if p.Recipient, err = escrowKey(ctx, a, base+personfile.EscrowKeyExtension); err != nil {
+		return err
+	}
+	if err := secret.WriteFileMode(base+personfile.Extension, p.Encode(), 0o644); err != nil {
+		return err
+	}
+	a.Say("wrote %s, which is public: give it to the operators, and to whoever sets up a node", base+personfile.Extension)
+	return nil
+}
+
+// operatorKey returns the public half of the key of --key, or else of the one at path, which it makes if needed.
+func operatorKey(ctx context.Context, a *cli.App, name, path string, plain bool) (spki []byte, err error) {
+	if a.Key == "" && !absent(path) {
+		a.Key = path
+	}
+	if a.Key != "" {
+		key, err := a.LoadKey(ctx)
+		if err != nil {
+			return nil, err
+		}
+		return x509.MarshalPKIXPublicKey(key.Public())
+	}
+	var passphrase secret.Source
+	if !plain {
+		if passphrase, err = a.PassphraseSource(true); err != nil {
+			return nil, err
+		}
+	}
+	private, public, _, err := cli.MakeKey(ctx, name, passphrase)
+	if err != nil {
+		return nil, err
+	}
+	defer secret.Wipe(private)
+	if err := cli.WritePrivate(path, private); err != nil {
+		return nil, err
+	}
+	a.Say("wrote %s, your operator key: keep it secret, and keep a copy", path)
+	_, spki, err = callerkey.ParsePublic(public)
+	return spki, err
+}
+
+// escrowKey returns the recipient of the age key at path, which it makes if needed.
+func escrowKey(ctx context.Context, a *cli.App, path string) (string, error) {
+	if absent(path) {
+		identity, err := age.GenerateX25519Identity()
+		if err != nil {
+			return "", err
+		}
+		text := fmt.Appendf(nil, "# public key: %s\n%s\n", identity.Recipient(), identity)
+		defer secret.Wipe(text)
+		if err := cli.WritePrivate(path, text); err != nil {
+			return "", err
+		}
+		a.Say("wrote %s, your escrow key: keep it secret, and apart from your escrow file", path)
+	}
+	text, err := a.ReadSecretKey(ctx, path)
+	if err != nil {
+		return "", err
+	}
+	defer secret.Wipe(text)
+	if found, _ := age.ParseIdentities(bytes.NewReader(text)); len(found) == 1 { // its error may quote the key
+		if identity, ok := found[0].(*age.X25519Identity); ok {
+			return identity.Recipient().String(), nil
+		}
+	}
+	return "", cli.Hint("move it away, or name another folder with --dir", fmt.Errorf("%s is not one age key", path))
+}
