@@ -3,6 +3,7 @@ package api_test
 import (
 	"fmt"
 	"os"
+	"path/filepath"
 	"regexp"
 	"strings"
 	"testing"
@@ -11,7 +12,7 @@ import (
 	"github.com/keycustodian/keycustodian/node/api"
 )
 
-const generatedHeader = `// Code generated from node/api/routes.go by "go test ./node/api -update". DO NOT EDIT.
+const generatedHeader = `// Code generated from node/api/routes*.go by "go test ./node/api -update". DO NOT EDIT.
 
 package client
 
@@ -24,9 +25,14 @@ import (
 
 // methodNames maps the name of each route to that of its constant in package api.
 func methodNames(t *testing.T) map[string]string {
-	source, err := os.ReadFile("routes.go")
-	if err != nil {
-		t.Fatal(err)
+	var source []byte
+	files, _ := filepath.Glob("routes*.go")
+	for _, file := range files {
+		content, err := os.ReadFile(file)
+		if err != nil {
+			t.Fatal(err)
+		}
+		source = append(source, content...)
 	}
 	names := map[string]string{}
 	for _, constant := range regexp.MustCompile(`(?m)^\t(\w+) += "(.+?)"`).FindAllStringSubmatch(string(source), -1) {
@@ -34,7 +40,7 @@ func methodNames(t *testing.T) map[string]string {
 	}
 	for _, r := range api.Routes() {
 		if names[r.Name] == "" {
-			t.Fatalf("node/api/routes.go has no constant for the route %s", r.Name)
+			t.Fatalf("node/api/routes*.go has no constant for the route %s", r.Name)
 		}
 	}
 	return names

@@ -1,4 +1,4 @@
-// Code generated from node/api/routes.go by "go test ./node/api -update". DO NOT EDIT.
+// Code generated from node/api/routes*.go by "go test ./node/api -update". DO NOT EDIT.
 
 package client
 
@@ -751,4 +751,27 @@ func (c *Client) KeyDerive(ctx context.Context, request api.DeriveRequest) (api.
 // Allowed for: operator, user (mac).
 func (c *Client) KeyMAC(ctx context.Context, request api.MACRequest) (api.MACResponse, error) {
 	return do[api.MACResponse](ctx, c, api.KeyMAC, request)
+}
+
+// PlanList calls GET /v1/plans. The plans that this node has in memory, without documents. An approver sees those that
+// need it.
+//
+// Allowed for: operator, auditor, socket, approver.
+func (c *Client) PlanList(ctx context.Context) (api.PostedPlans, error) {
+	return do[api.PostedPlans](ctx, c, api.PlanList, nil)
+}
+
+// PlanShow calls GET /v1/plan. One plan with its document. The caller verifies it.
+//
+// Allowed for: operator, auditor, socket, approver.
+func (c *Client) PlanShow(ctx context.Context, query api.PlanQuery) (api.PostedPlan, error) {
+	return do[api.PostedPlan](ctx, c, api.PlanShow, query)
+}
+
+// PlanPost calls POST /v1/plans. Gives this node a plan and the caller's progress with it, for others to find. The node
+// keeps both in memory only, and does not act on them.
+//
+// Allowed for: operator, approver.
+func (c *Client) PlanPost(ctx context.Context, request api.PlanPostRequest) (api.PostedPlan, error) {
+	return do[api.PostedPlan](ctx, c, api.PlanPost, request)
 }

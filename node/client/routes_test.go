@@ -8,6 +8,7 @@ import (
 	"net/http"
 	"net/http/httptest"
 	"os"
+	"path/filepath"
 	"reflect"
 	"regexp"
 	"slices"
@@ -49,14 +50,19 @@ func filled(zero any) any {
 }
 
 func TestEveryRouteHasItsMethod(t *testing.T) {
-	source, err := os.ReadFile("../api/routes.go")
-	if err != nil {
-		t.Fatal(err)
+	var source []byte
+	files, _ := filepath.Glob("../api/routes*.go")
+	for _, file := range files {
+		content, err := os.ReadFile(file)
+		if err != nil {
+			t.Fatal(err)
+		}
+		source = append(source, content...)
 	}
 	for _, route := range api.Routes() {
 		constant := regexp.MustCompile(`\t(\w+) += "` + regexp.QuoteMeta(route.Name) + `"`).FindSubmatch(source)
 		if constant == nil {
-			t.Fatalf("node/api/routes.go has no constant for the route %s", route.Name)
+			t.Fatalf("node/api/routes*.go has no constant for the route %s", route.Name)
 		}
 		t.Run(route.Name, func(t *testing.T) { checkMethod(t, string(constant[1]), route) })
 	}

@@ -33,7 +33,11 @@ func (s *Server) whoOnPort(r *http.Request, view *fsm.View) Caller {
 	if !ok {
 		return Caller{Role: api.Anyone}
 	}
-	v := Caller{Role: api.Anyone, Fingerprint: dkek.Fingerprint(peer)}
+	return callerWithKey(view, dkek.Fingerprint(peer))
+}
+
+func callerWithKey(view *fsm.View, key dkek.Fingerprint) Caller {
+	v := Caller{Role: api.Anyone, Fingerprint: key}
 	if operator, ok := view.Operator(v.Fingerprint); ok {
 		v.Role, v.Name = api.Operator, operator.Name
 	} else if client, ok := view.Client(v.Fingerprint); ok {

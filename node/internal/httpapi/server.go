@@ -17,6 +17,7 @@ import (
 	"github.com/keycustodian/keycustodian/node/internal/approval"
 	"github.com/keycustodian/keycustodian/node/internal/audit"
 	"github.com/keycustodian/keycustodian/node/internal/backup"
+	"github.com/keycustodian/keycustodian/node/internal/board"
 	"github.com/keycustodian/keycustodian/node/internal/ceremony"
 	"github.com/keycustodian/keycustodian/node/internal/device"
 	"github.com/keycustodian/keycustodian/node/internal/drill"
@@ -60,6 +61,7 @@ type Server struct {
 	acts       *orders.Orders
 
 	routes  map[string]endpoint
+	plans   board.Board
 	Metrics *metrics
 	closing chan struct{} // closed when the node stops, so that no request waits any longer
 	socket  *http.Server  // set by StartSocket, even without a path

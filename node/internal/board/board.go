@@ -1,0 +1,202 @@
+// Package board keeps the plans that operators post to a node, so that other operators and approvers can find them.
+// It keeps them in memory only, and does not read their documents.
+//
+// Each caller has room for a fixed number of reports, and a plan stays while any operator has a report about it. So
+// no caller can remove, replace or hide what another operator has posted.
+package board
+
+import (
+	"cmp"
+	"crypto/sha256"
+	"fmt"
+	"maps"
+	"slices"
+	"strings"
+	"sync"
+	"time"
+
+	"github.com/keycustodian/keycustodian/node/api"
+)
+
+// Board is safe for concurrent use. The zero value is empty.
+type Board struct {
+	mu    sync.Mutex
+	plans map[string]*plan // by ID
+}
+
+// Caller is who posts or reads.
+type Caller struct {
+	Name, Fingerprint string
+	Role              api.Who
+}
+
+type plan struct {
+	document []byte
+	reports  map[string]report // by fingerprint
+}
+
+type report struct {
+	api.PlanProgress
+	by        Caller
+	at        time.Time
+	approvers []string
+}
+
+// Post stores the caller's report, and returns the plan without its document.
+func (b *Board) Post(by Caller, q api.PlanPostRequest, now time.Time) (api.PostedPlan, error) {
+	if err := check(q); err != nil {
+		return api.PostedPlan{}, err
+	}
+	b.mu.Lock()
+	defer b.mu.Unlock()
+	p := b.plans[q.ID]
+	if p == nil && len(q.Document) > 0 {
+		p = &plan{document: q.Document, reports: map[string]report{}}
+	}
+	if p == nil || !p.visibleTo(by) {
+		return api.PostedPlan{}, notFound(q.ID)
+	}
+	last, repeated := p.reports[by.Fingerprint]
+	if !repeated {
+		b.makeRoom(by)
+	}
+	if last.State != api.PlanCancelled {
+		q.Detail = api.OneLine(q.Detail)
+		p.reports[by.Fingerprint] = report{PlanProgress: q.PlanProgress, by: by, at: now, approvers: q.Approvers}
+	}
+	if b.plans == nil {
+		b.plans = map[string]*plan{}
+	}
+	b.plans[q.ID] = p
+	b.dropOrphans()
+	return p.toWire(q.ID, now), nil
+}
+
+func check(q api.PlanPostRequest) error {
+	states := []api.PlanState{api.PlanRunning, api.PlanStopped, api.PlanDone, api.PlanCancelled}
+	switch {
+	case len(q.Document) > api.MaxPlan:
+		return refusal(api.CodeTooLarge, "the plan has %d bytes, and the limit is %d", len(q.Document), api.MaxPlan)
+	case len(q.Document) > 0 && api.PlanID(q.Document) != q.ID:
+		return refusal(api.CodeBadRequest, "the ID is not the SHA-256 of the document")
+	case !slices.Contains(states, q.State) || q.Done < 0:
+		return refusal(api.CodeBadRequest, "the state must be one of %q, and done must not be negative", states)
+	case max(len(q.Detail), len(q.Signature)) > api.MaxPlanReport:
+		return refusal(api.CodeBadRequest, "detail and signature may have %d bytes each", api.MaxPlanReport)
+	case len(q.Approvers) > api.MaxPlanApprovers,
+		slices.ContainsFunc(q.Approvers, func(f string) bool { return len(f) != 2*sha256.Size }):
+		return refusal(api.CodeBadRequest, "approvers must be at most %d fingerprints", api.MaxPlanApprovers)
+	}
+	return nil
+}
+
+// makeRoom drops one report of a caller who is at the limit: the oldest that has ended, or else the oldest.
+func (b *Board) makeRoom(by Caller) {
+	var own, ended []*plan
+	for _, p := range b.plans {
+		if r, ok := p.reports[by.Fingerprint]; ok {
+			own = append(own, p)
+			if r.State == api.PlanDone || r.State == api.PlanCancelled {
+				ended = append(ended, p)
+			}
+		}
+	}
+	if len(own) < api.MaxPlansPerCaller {
+		return
+	}
+	if len(ended) > 0 {
+		own = ended
+	}
+	oldest := slices.MinFunc(own, func(p, q *plan) int {
+		return p.reports[by.Fingerprint].at.Compare(q.reports[by.Fingerprint].at)
+	})
+	delete(oldest.reports, by.Fingerprint)
+}
+
+// Expire drops the reports that are too old, and those of callers who no longer have their role.
+func (b *Board) Expire(now time.Time, hasRole func(Caller) bool) {
+	b.mu.Lock()
+	defer b.mu.Unlock()
+	for _, p := range b.plans {
+		maps.DeleteFunc(p.reports, func(_ string, r report) bool {
+			return now.Sub(r.at) > api.PlanRetention || !hasRole(r.by)
+		})
+	}
+	b.dropOrphans()
+}
+
+// dropOrphans drops the reports of approvers whom no operator names, and then the plans without a report.
+func (b *Board) dropOrphans() {
+	maps.DeleteFunc(b.plans, func(_ string, p *plan) bool {
+		maps.DeleteFunc(p.reports, func(_ string, r report) bool { return !p.visibleTo(r.by) })
+		return len(p.reports) == 0
+	})
+}
+
+// List returns the plans that the caller may see, without their documents.
+func (b *Board) List(by Caller, now time.Time) api.PostedPlans {
+	b.mu.Lock()
+	defer b.mu.Unlock()
+	list := api.PostedPlans{Plans: []api.PostedPlan{}}
+	for _, id := range b.matching(by, "") {
+		list.Plans = append(list.Plans, b.plans[id].toWire(id, now))
+	}
+	return list
+}
+
+// Show returns a plan with its document, by its ID or a unique prefix of it.
+func (b *Board) Show(by Caller, prefix string, now time.Time) (api.PostedPlan, error) {
+	b.mu.Lock()
+	defer b.mu.Unlock()
+	ids := b.matching(by, prefix)
+	switch {
+	case len(ids) == 0 || prefix == "":
+		return api.PostedPlan{}, notFound(prefix)
+	case len(ids) > 1:
+		return api.PostedPlan{}, refusal(api.CodeBadRequest, "%q fits several plans: give the whole ID", prefix)
+	}
+	p := b.plans[ids[0]]
+	wire := p.toWire(ids[0], now)
+	wire.Document = p.document
+	return wire, nil
+}
+
+func (b *Board) matching(by Caller, prefix string) []string {
+	return slices.DeleteFunc(slices.Sorted(maps.Keys(b.plans)), func(id string) bool {
+		return !strings.HasPrefix(id, prefix) || !b.plans[id].visibleTo(by)
+	})
+}
+
+func (p *plan) visibleTo(c Caller) bool {
+	if c.Role != api.Approver {
+		return true
+	}
+	for _, r := range p.reports {
+		if r.by.Role == api.Operator && slices.Contains(r.approvers, c.Fingerprint) {
+			return true
+		}
+	}
+	return false
+}
+
+func (p *plan) toWire(id string, now time.Time) api.PostedPlan {
+	wire := api.PostedPlan{ID: id}
+	for _, r := range p.reports {
+		wire.Reports = append(wire.Reports, api.PlanReport{
+			Name: r.by.Name, Fingerprint: r.by.Fingerprint, PlanProgress: r.PlanProgress,
+			AgeSeconds: int64(max(now.Sub(r.at), 0) / time.Second),
+		})
+	}
+	slices.SortFunc(wire.Reports, func(a, b api.PlanReport) int { return cmp.Compare(a.Name, b.Name) })
+	return wire
+}
+
+func refusal(code api.Code, format string, args ...any) *api.Error {
+	return &api.Error{Code: code, Message: fmt.Sprintf(format, args...)}
+}
+
+func notFound(id string) error {
+	err := refusal(api.CodeNotFound, "this node has no plan %.64q", id)
+	err.Hint = "see nodectl plan list; a node that was restarted gets a plan back when its author's command runs"
+	return err
+}

@@ -1,0 +1,40 @@
+package httpapi
+
+import (
+	"context"
+
+	"github.com/keycustodian/keycustodian/dkek"
+	"github.com/keycustodian/keycustodian/node/api"
+	"github.com/keycustodian/keycustodian/node/internal/board"
+	"github.com/keycustodian/keycustodian/node/internal/local"
+)
+
+func planEndpoints() map[string]endpoint {
+	return map[string]endpoint{
+		api.PlanList: withoutBody(func(_ context.Context, r *request) (api.PostedPlans, error) {
+			return r.board().List(r.boardCaller(), r.node.Now()), nil
+		}),
+		api.PlanShow: withBody(func(_ context.Context, r *request, q *api.PlanQuery) (api.PostedPlan, error) {
+			return r.board().Show(r.boardCaller(), q.ID, r.node.Now())
+		}),
+		api.PlanPost: withBody(func(_ context.Context, r *request, q *api.PlanPostRequest) (api.PostedPlan, error) {
+			return r.board().Post(r.boardCaller(), *q, r.node.Now())
+		}),
+	}
+}
+
+// board returns the node's board, after dropping what has expired or was posted by callers who have been removed.
+func (r *request) board() *board.Board {
+	r.server.plans.Expire(r.node.Now(), func(c board.Caller) bool {
+		var f dkek.Fingerprint
+		local.DecodeID(f[:], c.Fingerprint)
+		view := r.node.View()
+		_, known := view.Cluster() // a node without a state knows of no removal
+		return !known || callerWithKey(view, f).Role == c.Role
+	})
+	return &r.server.plans
+}
+
+func (r *request) boardCaller() board.Caller {
+	return board.Caller{Name: r.caller.Name, Fingerprint: r.caller.Fingerprint.String(), Role: r.caller.Role}
+}
