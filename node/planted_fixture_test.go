@@ -330,6 +330,12 @@ func (l *life) isAskedEverything() {
 		api.CeremonyAttached: "?id=" + l.Leader().Ceremonies()[0].ID.String(), api.KeyCertificateShow: "?key=rsa-2048", api.KeyLastUses: "?key=aes-256",
 		api.KeyAttestationShow: "?key=rsa-2048",
 	}
+	plan := api.PlanPostRequest{Document: []byte("a plan"), PlanProgress: api.PlanProgress{State: api.PlanRunning}}
+	plan.ID = api.PlanID(plan.Document)
+	query[api.PlanShow] = "?id=" + plan.ID
+	for _, m := range l.Members {
+		l.heard(api.PlanPost, l.browser.Post(m, "/v1/plans", plan))
+	}
 	for _, route := range api.Routes() {
 		for _, m := range l.Members {
 			r := l.heard(route.Name, l.browser.Send(m, route.Method, route.Path+query[route.Name], clustertest.NewRequestID(), []byte(`{"surprise":1}`)))

@@ -113,6 +113,14 @@ var limits = []limit{
 	{"internal/tobesigned.MaxSize", size, "[bytes to be signed](signed-bytes.md) that approvers see", "they see only the digest"},
 	{"fsm.MaxRules", count, "changes of keys' [rules](approvals.md), ever", tooMany + "; the count never goes down"},
 
+	{what: "Plans"},
+	{"node/api.MaxPlan", size, "document of a plan", tooLarge},
+	{"node/api.MaxPlansPerCaller", count, "plans that a node keeps for one operator or approver",
+		"that caller's oldest is forgotten, ended ones first"},
+	{"node/api.PlanRetention", duration, "time for which a node keeps a plan that nobody follows", "it is forgotten"},
+	{"node/api.MaxPlanApprovers", count, "approver clients of a plan", badRequest},
+	{"node/api.MaxPlanReport", size, "detail or signature in a report about a plan", badRequest},
+
 	{what: "The DKEK"},
 	{"dkek.MaxHolders", count, "nodes with a share; people of an [escrow](escrow.md)", "the ceremony is refused; name fewer"},
 	{"dkek.MaxPersonName", size, "name of a person of an escrow", "it is refused"},

@@ -25,6 +25,7 @@ var scenes = []func(*loner){
 		o.start(nodetest.Options{}, func() { o.Add() })
 		o.tryPlainRoutes()
 		o.tryBackupConfirmation()
+		o.tryPlans()
 		o.tryClients()
 		o.tryKeys()
 		o.tryUses()
@@ -65,6 +66,12 @@ func (o *loner) tryBackupConfirmation() {
 	b, err := fsm.ReadBackup(bytes.NewReader(file))
 	clustertest.Must(o.t, err)
 	o.try(api.ClusterBackupConfirm, api.BackupConfirmRequest{Index: b.Index, At: time.UnixMilli(b.Time)})
+}
+
+func (o *loner) tryPlans() {
+	post := planPost([]byte("a plan"))
+	o.try(api.PlanPost, post)
+	o.try(api.PlanShow, api.PlanQuery{ID: post.ID})
 }
 
 func (o *loner) tryClients() {
