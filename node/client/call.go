@@ -148,11 +148,11 @@ func (c *Client) askRound(ctx context.Context, call *call, response any, again b
 	var refused error
 	var old *outcome        // the first answer to a look-up that no majority has confirmed
 	var nodeFailure outcome // the first answer that reports trouble of one node
-	r := c.newRound(call, c.Addresses(), response, again)
+	r := c.roundFor(ctx, call, response, again)
 	tries := make([]error, len(r.addresses))
 	for o, ok := r.next(asking); ok; o, ok = r.next(asking) {
 		address, err := r.addresses[o.of], o.err
-		if err == nil && r.read == nil && call.looksUp() && o.answer.StateAge != 0 && (old != nil || c.seeksMajority()) {
+		if err == nil && r.read == nil && r.only == nil && call.looksUp() && o.answer.StateAge != 0 && (old != nil || c.seeksMajority()) {
 			if old == nil {
 				old = &o
 				defer time.AfterFunc(2*c.silence, cancel).Stop()
@@ -163,7 +163,7 @@ func (c *Client) askRound(ctx context.Context, call *call, response any, again b
 			err = call.parse(o.body, response)
 		}
 		if err == nil {
-			if !r.spread {
+			if !r.spread && r.only == nil {
 				c.answered(address)
 			}
 			c.took(call, o.took)
@@ -184,6 +184,8 @@ func (c *Client) askRound(ctx context.Context, call *call, response any, again b
 			continue
 		}
 		switch {
+		case r.only != nil:
+			return o.answer, said
 		case old != nil: // a node of an earlier build may refuse by a state that is older still
 		case said.Code == api.CodeLimited: // a node that was asked earlier may have counted the use, and still do it
 			c.answered(address)

@@ -1,10 +1,14 @@
 package client
 
 import (
+	"cmp"
 	"context"
+	"errors"
 	"io"
 	"sync"
 	"time"
+
+	"github.com/keycustodian/keycustodian/node/api"
 )
 
 // soon is how quickly a node answers a use of a key where nothing is wrong with it or its
@@ -24,6 +28,8 @@ const maxSlowest = 10_000
 // until its node has answered or is given up, so that two nodes never make it at the same
 // time.
 type round struct {
+	only *api.Endpoint // see WithMember
+
 	client    *Client
 	call      *call
 	read      func(io.Reader) error // reads an answer of any length, or nil
@@ -118,10 +124,13 @@ func (r *round) ask(ctx context.Context) {
 			defer late.Stop()
 			w.expects = func(takes time.Duration) { late.Reset(max(delay, soon+2*takes)) }
 		}
-		if r.identify != nil {
+		if r.identify != nil || r.only != nil {
 			w.shown = new(Fingerprint)
 		}
 		answer, body, err := r.client.try(ctx, r.addresses[i], r.call, r.read, w)
+		if r.only != nil && (err == nil || errors.As(err, new(*api.Error))) {
+			err = cmp.Or(r.checkServer(*w.shown), err)
+		}
 		o := outcome{of: i, answer: answer, body: body, err: err, took: time.Since(began)}
 		answered(o.took, err)
 		if r.identify != nil && err == nil {

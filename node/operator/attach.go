@@ -27,7 +27,7 @@ func (op *Operator) attach(
 	}
 	differences = map[string]error{}
 	for _, listed := range list.Ceremonies {
-		if listed.Kind != want.kind.String() || hasEnded(listed) {
+		if listed.Kind != want.kind.String() || hasEnded(listed) || op.run != nil && listed.Reason != want.terms.Reason {
 			continue
 		}
 		if err := op.checkUpToDate(ctx); err != nil { // it may have ended
@@ -80,7 +80,7 @@ func (op *Operator) checkRepeat(
 		return errors.New("somebody else asked for it: to agree, run nodectl ceremony approve " + c.ID)
 	case hasEnded(c) || time.Now().After(expires):
 		return errors.New("it has ended or expired")
-	case (lifetime - want.lifetime()).Abs() > time.Minute:
+	case op.run == nil && (lifetime-want.lifetime()).Abs() > time.Minute: // in a plan it shrinks towards the deadline
 		return fmt.Errorf("it lasts %s, until %s, and %s was asked for", words.Duration(lifetime.Round(time.Minute)),
 			words.Time(expires), words.Duration(want.lifetime()))
 	case want.repeats != nil:

@@ -3,6 +3,7 @@ package operator
 import (
 	"context"
 	"fmt"
+	"slices"
 
 	"github.com/keycustodian/keycustodian/internal/describe"
 	"github.com/keycustodian/keycustodian/node/api"
@@ -52,9 +53,14 @@ const (
 	TopicFewerHolders Topic = "fewer-holders"
 	// TopicRetire asks whether to erase the shares of the former DKEK.
 	TopicRetire Topic = "retire"
+	// TopicRepeatStep asks whether to sign a second ceremony for the same step of a [Plan].
+	TopicRepeatStep Topic = "repeat-step"
 )
 
 func (op *Operator) confirm(ctx context.Context, topic Topic, text string) error {
+	if op.inStep() && slices.Contains(op.run.doing.answers, topic) {
+		return nil
+	}
 	text = api.OneLine(text)
 	if op.config.Confirm == nil {
 		return fmt.Errorf("%s: %w", text, ErrNotConfirmed)
@@ -68,8 +74,13 @@ func (op *Operator) notify(kind EventKind, text string) {
 	}
 }
 
+// inStep reports whether the running verb carries out a step of a plan, which has its own review and progress.
+func (op *Operator) inStep() bool { return op.run != nil && op.run.doing != nil }
+
 func (op *Operator) say(format string, args ...any) {
-	op.notify(EventInfo, fmt.Sprintf(format, args...))
+	if !op.inStep() {
+		op.notify(EventInfo, fmt.Sprintf(format, args...))
+	}
 }
 func (op *Operator) note(format string, args ...any) {
 	op.notify(EventNote, fmt.Sprintf(format, args...))

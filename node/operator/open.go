@@ -153,6 +153,9 @@ func (op *Operator) examine(ctx context.Context, set fsm.OperatorSet, c api.Cere
 			return err
 		}
 	}
+	if op.run != nil {
+		return nil // the gate compares the members and the expiry with the plan
+	}
 	op.trust.NoteNew(op.newMembersIn(o))
 	if err := op.confirmNewMembers(ctx, o); err != nil {
 		return err
@@ -297,6 +300,16 @@ func (op *Operator) sayMissing(c api.Ceremony) {
 
 // sign sends the caller's approval or denial of the exact bytes of an Open. reason is that of a denial.
 func (op *Operator) sign(ctx context.Context, domain fsm.Domain, c api.Ceremony, reason string) (api.Ceremony, error) {
+	if op.run != nil && domain == fsm.DomainApproval {
+		return op.run.approve(ctx, c)
+	}
+	return op.sendSignature(ctx, domain, c, reason)
+}
+
+// sendSignature is sign without the gate of a plan.
+func (op *Operator) sendSignature(
+	ctx context.Context, domain fsm.Domain, c api.Ceremony, reason string,
+) (api.Ceremony, error) {
 	key, fingerprint, err := op.signer(ctx)
 	if err != nil {
 		return api.Ceremony{}, err

@@ -61,6 +61,9 @@ type Operator struct {
 	config Config
 	client *client.Client
 	trust  *trust.Store
+
+	run      *planRun          // the plan that is being followed, or nil
+	journals map[string][]byte // the records of plans, if there is no Path
 }
 
 // New returns an Operator. It sends no request.

@@ -34,6 +34,9 @@ func SendGuarded[R GuardedRequest, A any](
 	if op.unsigned() {
 		return send(ctx, request)
 	}
+	if op.inStep() {
+		return sendPlanned(ctx, op.run, send, request)
+	}
 	approval, tried := op.client.ApprovalFor(ctx), ""
 	approve := func(p api.Pending) (signed bool) {
 		if p.Ceremony == tried {

@@ -1,0 +1,207 @@
+package operator
+
+import (
+	"cmp"
+	"context"
+	"errors"
+	"fmt"
+	"time"
+
+	"github.com/keycustodian/keycustodian/fsm"
+	"github.com/keycustodian/keycustodian/internal/hints"
+	"github.com/keycustodian/keycustodian/internal/words"
+	"github.com/keycustodian/keycustodian/node/api"
+	"github.com/keycustodian/keycustodian/node/client"
+)
+
+// maxOpenSteps is how many ceremonies a plan has open at a time. It leaves room for other work.
+const maxOpenSteps = fsm.MaxOpenCeremonies / 2
+
+// begunStep is a step whose ceremony has not ended.
+type begunStep struct {
+	*planned
+	id     string
+	permit bool // the ceremony only permits the step, which must be sent again
+}
+
+// drive carries the steps out, one group after the other.
+func (r *planRun) drive(ctx context.Context) error {
+	for steps := r.plan.steps; r.next < len(steps); {
+		end := r.next + 1
+		for end < len(steps) && steps[end].first == steps[r.next].first {
+			end++
+		}
+		if at, err := r.driveGroup(ctx, steps[r.next:end]); err != nil {
+			return resumable(fmt.Errorf("%s: %w", at, err))
+		}
+		confirmed, err := r.poll(ctx, stallTime, func() (bool, error) {
+			err := r.advance(ctx, end)
+			if r.next < end {
+				r.report("waiting for the members to confirm " + steps[r.next].String())
+			}
+			return r.next == end, err
+		})
+		if err != nil {
+			return resumable(err)
+		} else if !confirmed {
+			return resumable(fmt.Errorf("%s was carried out, but after %s no majority of the members shows its result",
+				steps[r.next], words.Duration(stallTime)))
+		}
+	}
+	return nil
+}
+
+// driveGroup carries out those of some independent steps that are not done. With an error it returns the step.
+func (r *planRun) driveGroup(ctx context.Context, group []*planned) (*planned, error) {
+	var due []*planned
+	for _, at := range group {
+		_, err := r.poll(ctx, 0, func() (bool, error) {
+			done, err := r.hasState(ctx, at, true)
+			if err != nil {
+				r.forget()
+			} else if !done {
+				due = append(due, at)
+			}
+			return true, err
+		})
+		if err != nil {
+			return at, err
+		}
+	}
+	var open []begunStep
+	for len(due)+len(open) > 0 {
+		if len(due) == 0 || len(open) == maxOpenSteps {
+			if err := r.complete(ctx, open[0]); err != nil {
+				return open[0].planned, err
+			}
+			open = open[1:]
+			continue
+		}
+		begun, err := r.resume(ctx, due[0])
+		if err == nil && begun.id == "" {
+			begun, err = r.begin(ctx, due[0])
+		}
+		if err != nil {
+			return due[0], err
+		}
+		if due = due[1:]; begun.id != "" {
+			open = append(open, begun)
+		}
+	}
+	return nil, nil
+}
+
+// resume returns the ceremony that an earlier call has signed for a step, if the nodes carry it out or have done so.
+// The verb of the step finds all other ceremonies again by itself.
+func (r *planRun) resume(ctx context.Context, at *planned) (none begunStep, _ error) {
+	signed, err := readRecord[signedStep](r.journal, at.record())
+	if err != nil || signed.Ceremony == "" || at.ceremony == fsm.CeremonyChange {
+		return none, err
+	}
+	c, err := r.op.client.CeremonyShow(ctx, api.CeremonyQuery{ID: signed.Ceremony})
+	if errors.Is(err, &api.Error{Code: api.CodeNotFound}) {
+		return none, nil
+	}
+	recent := c.EndedAt == nil || time.Since(*c.EndedAt) < stallTime // otherwise its result has not lasted
+	if err != nil || c.State == api.CeremonyFailed || c.State == api.CeremonyOpen && !r.hasSigned(c) || !recent {
+		return none, err
+	}
+	return begunStep{planned: at, id: c.ID}, nil
+}
+
+// begin calls the do of a step until that no longer waits.
+func (r *planRun) begin(ctx context.Context, at *planned) (begun begunStep, err error) {
+	r.report(at.String())
+	again := false
+	_, err = r.poll(ctx, 0, func() (bool, error) {
+		if err := cmp.Or(r.checkValid(ctx), r.attend(ctx, at)); err != nil {
+			return false, err
+		}
+		if again { // a request without an answer may have had its effect
+			r.forget()
+			if done, err := r.hasState(ctx, at, true); done || err != nil {
+				return done, err
+			}
+		}
+		again = true
+		c, err := r.perform(ctx, at)
+		if waits, ok := errors.AsType[stepWaits](err); ok {
+			r.report(fmt.Sprintf("%s: %s", at, waits))
+			return false, nil
+		} else if said, ok := errors.AsType[*api.Error](err); ok && said.Pending != nil {
+			begun = begunStep{planned: at, id: said.Pending.Ceremony, permit: true}
+			return true, nil
+		} else if err == nil || errors.Is(err, ErrUnchanged) {
+			begun, r.performed[at.index] = begunStep{planned: at, id: c.ID}, true
+			return true, nil
+		}
+		return false, err
+	})
+	return begun, err
+}
+
+func (r *planRun) perform(ctx context.Context, at *planned) (api.Ceremony, error) {
+	r.doing = at
+	defer func() { r.doing = nil }()
+	terms := at.ceremonyTerms()
+	approval := client.Approval{Reason: terms.Reason, Expires: time.Duration(terms.ExpiresSeconds) * time.Second}
+	return at.do(client.WithApproval(ctx, approval), r, at)
+}
+
+// complete waits for the ceremony of a step, and then makes the change that it permits.
+func (r *planRun) complete(ctx context.Context, begun begunStep) error {
+	c, err := r.awaitCeremony(ctx, begun)
+	switch {
+	case err != nil:
+		return err
+	case begun.permit && c.State != api.CeremonyFailed:
+		next, err := r.begin(ctx, begun.planned)
+		if err == nil && next.id != "" {
+			err = fmt.Errorf("ceremony %s is approved, but the node asks for the approval of %.32q", c.ID, next.id)
+		}
+		return err
+	case begun.group != "": // such steps fill no device, so there are no reports to wait for
+		_, err = r.op.WaitFor(ctx, c, api.CeremonyDone)
+	default:
+		_, err = r.op.Wait(ctx, c)
+	}
+	return err
+}
+
+func (r *planRun) awaitCeremony(ctx context.Context, begun begunStep) (c api.Ceremony, err error) {
+	_, err = r.poll(ctx, 0, func() (bool, error) {
+		next, err := r.op.client.CeremonyShow(ctx, api.CeremonyQuery{ID: begun.id, After: c.Revision, WaitSeconds: 1})
+		if err != nil {
+			return false, err
+		}
+		if c = next; hasEnded(c) || begun.permit && c.State == api.CeremonyApproved {
+			return true, nil
+		}
+		text := fmt.Sprintf("%s: %s", begun.planned, stepOf(c))
+		if c.State == api.CeremonyOpen {
+			text += fmt.Sprintf("; approvers run nodectl plan approve %.16s", r.plan.id)
+		}
+		r.report(text)
+		return false, cmp.Or(r.checkValid(ctx), r.attend(ctx, begun.planned))
+	})
+	return c, err
+}
+
+// sendPlanned is [SendGuarded] within a step. The gate decides about the caller's approval, and a refusal is an error.
+func sendPlanned[R GuardedRequest, A any](
+	ctx context.Context, r *planRun, send func(context.Context, R) (A, error), request R,
+) (A, error) {
+	answer, refusal := send(ctx, request)
+	said, ok := errors.AsType[*api.Error](refusal)
+	if !ok || said.Pending == nil {
+		return answer, refusal
+	}
+	c, err := r.op.client.CeremonyShow(ctx, api.CeremonyQuery{ID: said.Pending.Ceremony})
+	if err == nil && c.Reason != r.doing.ceremonyTerms().Reason {
+		err = hints.With("approve or deny it with nodectl ceremony, and give the same command again",
+			fmt.Errorf("ceremony %.32s already asks for the same change outside this plan", api.OneLine(c.ID)))
+	} else if err == nil && !r.hasSigned(c) {
+		_, err = r.op.approveOwn(ctx, c)
+	}
+	return answer, cmp.Or(err, refusal)
+}

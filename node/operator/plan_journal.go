@@ -1,0 +1,165 @@
+package operator
+
+import (
+	"context"
+	"encoding/json"
+	"errors"
+	"fmt"
+	"io/fs"
+	"os"
+	"path/filepath"
+	"strings"
+
+	"github.com/keycustodian/keycustodian/internal/clusterfile"
+	"github.com/keycustodian/keycustodian/internal/hints"
+	"github.com/keycustodian/keycustodian/internal/secret"
+	"github.com/keycustodian/keycustodian/node/api"
+)
+
+// journal is what one person has decided and signed for one plan. Each record is a file that is replaced atomically,
+// and read again at each use, since the person may run two programs.
+type journal struct {
+	folder string
+	memory map[string][]byte // by path; nil if the records are on disk
+}
+
+// The names of the records. Each signed step also has one: see signedStep.
+const (
+	recordPlan     = "plan"      // api.PostedPlan
+	recordApproval = "approval"  // api.PlanReport
+	recordCancel   = "cancelled" // api.PlanReport
+	recordDone     = "done"      // the number of steps at the start of the plan that are done
+	recordCluster  = "cluster"   // the ID of the cluster that the plan has created
+	recordKCV      = "kcv"       // the check value of the DKEK that the plan has generated
+)
+
+// signedStep is the last ceremony that the person has agreed to sign for a step.
+type signedStep struct {
+	Ceremony string `json:"ceremony"`
+	Hash     string `json:"hash"`
+}
+
+func (at *planned) record() string { return fmt.Sprintf("step-%d", at.index+1) }
+
+func (op *Operator) journalOf(own, id string) journal {
+	if op.trust.Path == "" && op.journals == nil {
+		op.journals = map[string][]byte{}
+	}
+	return journal{folder: filepath.Join(op.trust.Path+".plans", own[:16], id), memory: op.journals}
+}
+
+// readRecord returns the zero value if there is no such record.
+func readRecord[T any](j journal, name string) (value T, err error) {
+	path := filepath.Join(j.folder, name)
+	content, found := j.memory[path]
+	if j.memory == nil {
+		content, err = os.ReadFile(path)
+		found = !errors.Is(err, fs.ErrNotExist)
+	}
+	if !found {
+		return value, nil
+	} else if err == nil {
+		err = json.Unmarshal(content, &value)
+	}
+	if err != nil {
+		return value, hints.With("if it is damaged, remove the folder "+j.folder+" and review the plan again",
+			fmt.Errorf("cannot read the journal record %s: %w", path, err))
+	}
+	return value, nil
+}
+
+// writeRecord returns when the record is on disk.
+func writeRecord[T any](j journal, name string, value T) (err error) {
+	path := filepath.Join(j.folder, name)
+	if j.memory != nil {
+		j.memory[path], err = json.Marshal(value)
+		return err
+	}
+	if name == recordPlan {
+		err = makeFolder(j.folder)
+	}
+	if err == nil {
+		err = clusterfile.Write(path, "", value)
+	}
+	if err == nil {
+		err = secret.SyncFolder(j.folder)
+	}
+	if err != nil {
+		return hints.With("keep the cluster file in a folder that you can write to, with free space",
+			fmt.Errorf("cannot write the journal of the plan: %w", err))
+	}
+	return nil
+}
+
+// makeFolder creates a folder and its parents durably.
+func makeFolder(path string) error {
+	if !isAbsent(path) {
+		return nil
+	} else if err := makeFolder(filepath.Dir(path)); err != nil {
+		return err
+	}
+	return errors.Join(os.MkdirAll(path, 0o700), secret.SyncFolder(filepath.Dir(path)))
+}
+
+// swapRecord writes next if the record is still old, and returns an error if it is neither.
+func swapRecord[T comparable](j journal, name string, old, next T) error {
+	if j.memory == nil {
+		defer clusterfile.Lock(filepath.Join(j.folder, name))()
+	}
+	switch present, err := readRecord[T](j, name); {
+	case err != nil || present == next:
+		return err
+	case present != old:
+		return fmt.Errorf("your journal has %v as the plan's %s, not %v", present, name, next)
+	}
+	return writeRecord(j, name, next)
+}
+
+// journalPlans returns the plans in the caller's journal whose IDs begin with prefix.
+func (op *Operator) journalPlans(own, prefix string) (map[string]api.PostedPlan, error) {
+	root, ids := op.journalOf(own, ""), map[string]bool{}
+	for path := range root.memory {
+		ids[filepath.Base(filepath.Dir(path))] = true
+	}
+	if root.memory == nil {
+		entries, err := os.ReadDir(root.folder)
+		if err != nil && !errors.Is(err, fs.ErrNotExist) {
+			return nil, err
+		}
+		for _, entry := range entries {
+			ids[entry.Name()] = entry.IsDir()
+		}
+	}
+	plans := map[string]api.PostedPlan{}
+	for id, isFolder := range ids {
+		if !isFolder || !strings.HasPrefix(id, prefix) {
+			continue
+		}
+		if posted, err := readRecord[api.PostedPlan](op.journalOf(own, id), recordPlan); err != nil {
+			return nil, err
+		} else if posted.ID == id {
+			plans[id] = posted
+		}
+	}
+	return plans, nil
+}
+
+// findPlan returns the newest plan with this intention that the caller has approved, or nil. It can be continued
+// unless its State is done or it has a Refusal.
+func (op *Operator) findPlan(ctx context.Context, intention string) (*Plan, error) {
+	own, err := op.preparePlans(ctx)
+	if err != nil {
+		return nil, err
+	}
+	stored, err := op.journalPlans(own, "")
+	if err != nil {
+		return nil, err
+	}
+	plans, err := op.reviewAll(stored, own)
+	for _, p := range plans {
+		if p.Intention == intention && p.Approved && (p.doc.Cluster == "" || p.doc.Cluster == op.trust.File.Cluster.ID) {
+			return p, nil
+		}
+	}
+	return nil, err
+}

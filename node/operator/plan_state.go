@@ -1,0 +1,150 @@
+package operator
+
+import (
+	"cmp"
+	"context"
+	"fmt"
+	"slices"
+	"time"
+
+	"github.com/keycustodian/keycustodian/internal/retry"
+	"github.com/keycustodian/keycustodian/node/api"
+	"github.com/keycustodian/keycustodian/node/client"
+)
+
+// planView keeps the answers of one member for a moment, so that many steps share one request.
+type planView struct {
+	*planRun
+	answers map[string]any // by the name that cached was given
+}
+
+// cached returns the result of read, which it calls only if the view has no answer under this name.
+func cached[T any](ctx context.Context, v *planView, name string, read func(context.Context) (T, error)) (T, error) {
+	if answer, ok := v.answers[name].(T); ok {
+		return answer, nil
+	}
+	began := time.Now()
+	answer, err := read(ctx)
+	if err == nil {
+		v.answers[name] = answer
+		v.viewsExpire = v.viewsExpire.Add(10 * time.Since(began)) // long listings take at most a tenth of the time
+	}
+	return answer, err
+}
+
+func (v *planView) status(ctx context.Context) (api.Status, error) {
+	return cached(ctx, v, api.ClusterStatus, v.op.client.ClusterStatus)
+}
+
+// forget discards the answers of all members.
+func (r *planRun) forget() {
+	r.views, r.viewsExpire = map[string]*planView{}, time.Now().Add(time.Second)
+}
+
+func (r *planRun) viewOf(member string) *planView {
+	if r.views[member] == nil {
+		r.views[member] = &planView{planRun: r, answers: map[string]any{}}
+	}
+	return r.views[member]
+}
+
+// witnessesOf returns the pinned members that stay in a plan. While there are none, it returns all pinned members.
+func (op *Operator) witnessesOf(p *Plan) []api.Endpoint {
+	staying := slices.DeleteFunc(slices.Clone(op.trust.Members()), func(pinned api.Endpoint) bool {
+		m, err := p.member(pinned.ID)
+		return err != nil || m.Leaves || m.Fingerprint != pinned.Fingerprint
+	})
+	if len(staying) == 0 {
+		return slices.Clone(op.trust.Members())
+	}
+	return staying
+}
+
+// majority reports whether more than half of the members that stay confirm something. It returns an error if that
+// depends on members that gave no answer. Those are asked last from then on.
+func (r *planRun) majority(
+	ctx context.Context, confirms func(context.Context, *planView) (bool, error),
+) (_ bool, failure error) {
+	members := r.op.witnessesOf(r.plan)
+	slices.SortStableFunc(members, func(a, b api.Endpoint) int { return r.failures[a.ID] - r.failures[b.ID] })
+	yes, no, needed := 0, 0, len(members)/2+1
+	for _, m := range members {
+		if ok, err := confirms(client.WithMember(ctx, m), r.viewOf(m.ID)); err != nil {
+			r.failures[m.ID]++
+			failure = cmp.Or(failure, fmt.Errorf("member %s: %w", m.Name, err))
+		} else if ok {
+			yes++
+		} else {
+			no++
+		}
+		if yes >= needed || no > len(members)-needed {
+			return yes >= needed, nil
+		}
+	}
+	return false, failure
+}
+
+// hasState reports whether it is established that a step is done, or that it is not done. Both can be false.
+func (r *planRun) hasState(ctx context.Context, at *planned, done bool) (bool, error) {
+	confirms := func(ctx context.Context, v *planView) (bool, error) {
+		is, err := at.done(ctx, v, at)
+		return is == done, err
+	}
+	switch {
+	case !r.isOperator && !slices.Contains(at.approvers, r.own): // the operators who sign too check the order
+		return done, nil
+	case at.evidence == byAuthor && (!r.isAuthor() || r.performed[at.index]):
+		return done, nil
+	case at.evidence == byMajority:
+		return r.majority(ctx, confirms)
+	}
+	return confirms(ctx, r.viewOf(""))
+}
+
+// advance reads the state again, and moves past the steps before end that are done.
+func (r *planRun) advance(ctx context.Context, end int) (err error) {
+	r.forget()
+	start := r.next
+	for done := true; done && err == nil && r.next < end; {
+		at := r.plan.steps[r.next]
+		if done, err = r.hasState(ctx, at, true); err == nil {
+			err = r.attend(ctx, at)
+		}
+		if done && err == nil {
+			r.next++
+		}
+	}
+	if r.next == start {
+		return err
+	}
+	r.report("")
+	return cmp.Or(writeRecord(r.journal, recordDone, r.next), err)
+}
+
+func (r *planRun) attend(ctx context.Context, at *planned) error {
+	if s, ok := at.step.(attendedStep); ok && r.isOperator {
+		return s.attend(ctx, r, at)
+	}
+	return nil
+}
+
+// poll calls try at growing intervals until it returns true, and returns false after limit. A limit of 0 is none.
+// It tolerates transient errors for followTimeout.
+func (r *planRun) poll(ctx context.Context, limit time.Duration, try func() (bool, error)) (bool, error) {
+	began, heard := time.Now(), time.Now()
+	for pause := 5 * time.Millisecond; ; pause = min(pause*3/2, time.Second) {
+		switch ok, err := try(); {
+		case err == nil && (ok || limit > 0 && time.Since(began) > limit):
+			return ok, nil
+		case err == nil:
+			heard = time.Now()
+		case !retry.IsTransient(err) || time.Since(heard) > followTimeout:
+			return false, err
+		default:
+			r.report("trying again: " + err.Error())
+		}
+		if err := retry.Pause(ctx, pause); err != nil {
+			return false, err
+		}
+	}
+}
