@@ -17,6 +17,7 @@ import (
 	"github.com/spf13/cobra"
 
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/agentcmd"
+	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/applyfile"
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/auditcmd"
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/ceremonycmd"
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/cli"
@@ -76,6 +77,7 @@ func (p program) commands(a *cli.App, root *cobra.Command) {
 		sealcmd.Command(a),
 		keycmd.KeyCommand(a),
 		keycmd.RandomCommand(a),
+		applyfile.ExportCommand(a),
 		auditcmd.Command(a),
 		agentcmd.AgentCommand(a),
 		console.Command(a),

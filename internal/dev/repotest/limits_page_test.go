@@ -96,6 +96,8 @@ var limits = []limit{
 	{"fsm.MaxUseLimits", count, "[rate limits and hours](clients.md#rate-limits-and-hours) of a client", tooMany},
 	{"fsm.MaxUseCount", count, "uses in a rate", badRequest},
 	{"fsm.MaxUsePeriod", duration, "time of a rate", badRequest},
+	{"cmd/nodectl/internal/applyfile.MaxBytes", size, "[file of clients, keys and rules](apply.md)", "it is refused"},
+	{"cmd/nodectl/internal/applyfile.MaxDepth", count, "levels of nesting in that file", "it is refused"},
 
 	{what: "Ceremonies and approvals"},
 	{"fsm.MaxOpenCeremonies", count, "open ceremonies, apart from uses of keys and changes of the operators", tooMany + "; deny one"},

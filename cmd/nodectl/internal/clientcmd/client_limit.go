@@ -43,10 +43,10 @@ before they begin end on the next day. nodectl client list shows the limits.`,
 				return cli.Hint("nodectl client unlimit removes a limit",
 					cli.Usage("client limit wants --rate, --hours or --days"))
 			}
-			if limit.Count, limit.PerSeconds, err = parseRate(rate); err != nil {
+			if limit.Count, limit.PerSeconds, err = ParseRate(rate); err != nil {
 				return err
 			}
-			if limit.Hours, err = parseHours(hours, days, zone); err != nil {
+			if limit.Hours, err = ParseHours(hours, days, zone); err != nil {
 				return err
 			}
 			return a.InSession(c, func(ctx context.Context, s *cli.Session) error {
@@ -95,7 +95,7 @@ func findClient(ctx context.Context, s *cli.Session, client string) api.Client {
 func limitText(l api.Limit) string {
 	var parts []string
 	if l.Count > 0 {
-		parts = append(parts, rateText(l))
+		parts = append(parts, RateText(l))
 	}
 	if l.Hours != nil {
 		parts = append(parts, l.Hours.String())
@@ -103,7 +103,8 @@ func limitText(l api.Limit) string {
 	return strings.Join(parts, " and ")
 }
 
-func rateText(l api.Limit) string {
+// RateText reverses ParseRate.
+func RateText(l api.Limit) string {
 	return fmt.Sprintf("%d/%s", l.Count, api.FormatSeconds(l.PerSeconds))
 }
 
@@ -164,8 +165,8 @@ func warnOfNoEffect(ctx context.Context, s *cli.Session, limit api.Limit) {
 	}
 }
 
-// parseRate reads COUNT/TIME. The time may be a unit alone. The empty text is no rate.
-func parseRate(text string) (count, seconds int64, err error) {
+// ParseRate reads COUNT/TIME. The time may be a unit alone. The empty text is no rate.
+func ParseRate(text string) (count, seconds int64, err error) {
 	if text == "" {
 		return 0, 0, nil
 	}
@@ -187,8 +188,8 @@ func parseRate(text string) (count, seconds int64, err error) {
 	return count, int64(period / time.Second), nil
 }
 
-// parseHours reads --hours, --days and --zone. The node checks the times and the zone.
-func parseHours(span, days, zone string) (*api.Hours, error) {
+// ParseHours reads --hours, --days and --zone. The node checks the times and the zone.
+func ParseHours(span, days, zone string) (*api.Hours, error) {
 	switch {
 	case span == "" && days == "" && zone == "":
 		return nil, nil
@@ -250,7 +251,7 @@ func showLimits(w io.Writer, clients ...api.Client) {
 		for _, l := range c.Limits {
 			rate, used, hours := "", "", ""
 			if l.Count > 0 {
-				rate, used = rateText(l), fmt.Sprint(l.Used)
+				rate, used = RateText(l), fmt.Sprint(l.Used)
 			}
 			if l.Hours != nil {
 				hours = l.Hours.String()

@@ -10,7 +10,7 @@ func TestRatesAndDaysAreRead(t *testing.T) {
 		"100/h": {100, 3600}, "5/10m": {5, 600}, "1 / 2 days": {1, 172800}, "7/second": {7, 1},
 		"100": {}, "0/h": {}, "-1/h": {}, "1/": {}, "/h": {}, "1/60": {}, "1/1500ms": {}, "1/-1h": {}, "1/month": {},
 	} {
-		count, seconds, err := parseRate(text)
+		count, seconds, err := ParseRate(text)
 		if [2]int64{count, seconds} != want || (err != nil) != (want[0] == 0) {
 			t.Errorf("%q: %d in %d s, %v", text, count, seconds, err)
 		}
@@ -28,10 +28,10 @@ func TestRatesAndDaysAreRead(t *testing.T) {
 func FuzzLimitFlags(f *testing.F) {
 	f.Add("100/h", "8-18:30", "fri-mon,wed")
 	f.Fuzz(func(t *testing.T, rate, span, days string) {
-		if count, seconds, err := parseRate(rate); err == nil && rate != "" && (count < 1 || seconds < 1) {
+		if count, seconds, err := ParseRate(rate); err == nil && rate != "" && (count < 1 || seconds < 1) {
 			t.Errorf("%q: %d in %d s", rate, count, seconds)
 		}
-		if hours, err := parseHours(span, days, "UTC"); err == nil && days != "" && len(hours.Days) == 0 {
+		if hours, err := ParseHours(span, days, "UTC"); err == nil && days != "" && len(hours.Days) == 0 {
 			t.Errorf("%q is every day", days)
 		}
 	})

@@ -164,7 +164,7 @@ func ParseLabels(texts []string) (map[string]string, error) {
 		if _, given := labels[name]; given {
 			return nil, cli.Usage("label %.80q is given twice", name)
 		}
-		if fault := labelFault(name, value); fault != "" {
+		if fault := LabelFault(name, value); fault != "" {
 			return nil, cli.Hint("correct the label; nothing was sent", fmt.Errorf("label %.80q: %s", name, fault))
 		}
 		if labels == nil {
@@ -175,8 +175,8 @@ func ParseLabels(texts []string) (map[string]string, error) {
 	return labels, nil
 }
 
-// labelFault says why a node would refuse a label. The node does not say which one it refuses.
-func labelFault(name, value string) string {
+// LabelFault says why a node would refuse a label. The node does not say which one it refuses.
+func LabelFault(name, value string) string {
 	switch {
 	case len(name) > fsm.MaxLabelKey:
 		return fmt.Sprintf("its name is longer than %d bytes", fsm.MaxLabelKey)

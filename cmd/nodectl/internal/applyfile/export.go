@@ -1,0 +1,116 @@
+package applyfile
+
+import (
+	"context"
+	_ "embed" // for the schema
+	"fmt"
+	"math"
+	"slices"
+	"strings"
+
+	"github.com/spf13/cobra"
+
+	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/cli"
+	"github.com/keycustodian/keycustodian/internal/describe"
+	"github.com/keycustodian/keycustodian/node/api"
+)
+
+//go:embed schema.json
+var schema []byte
+
+// maxExportKeys is more keys than fit into a file. Export stops reading there.
+const maxExportKeys = MaxBytes / 100
+
+var errTooLong = cli.Hint("export the keys in parts, with --prefix",
+	fmt.Errorf("the file would be longer than the %d MiB that nodectl apply reads", MaxBytes>>20))
+
+// ExportCommand returns nodectl export.
+func ExportCommand(a *cli.App) *cobra.Command {
+	var out, prefix string
+	var wantsSchema bool
+	c := &cobra.Command{
+		Use: "export", Short: "write the policy, clients, keys and rules as a file", Args: cobra.NoArgs,
+		Long: `Writes the cluster's policy, its clients with their limits, the settings of its
+keys, and its approval rules as YAML, or as JSON with -o json. Applying this file
+changes nothing. Operators and auditors may export.
+
+The file has no secrets and no key material, so it is not a backup. Deleted keys
+are left out. docs/apply.md describes the fields.`,
+		Example: `  nodectl export --out custodian.yaml
+  nodectl export --prefix db/ -o json
+  nodectl export --schema --out custodian.schema.json`,
+	}
+	write := func(content []byte) error {
+		if out != "-" {
+			return cli.WriteOut(out, content, 0o644)
+		}
+		_, err := a.Out.Write(content)
+		return err
+	}
+	c.RunE = func(c *cobra.Command, _ []string) error {
+		if wantsSchema {
+			return write(schema)
+		}
+		return a.InSession(c, func(ctx context.Context, s *cli.Session) error {
+			cluster, err := fetch(ctx, s, prefix, maxExportKeys)
+			if err != nil {
+				return err
+			}
+			content, err := cluster.Export(a.Output == "json" || strings.HasSuffix(out, ".json"))
+			if err != nil {
+				return err
+			}
+			return write(content)
+		})
+	}
+	c.Flags().StringVar(&out, "out", "-", "`FILE` to write, in JSON if its name ends with .json; - is stdout")
+	c.Flags().StringVar(&prefix, "prefix", "", "only the keys and rules whose names begin with `PREFIX`")
+	c.Flags().BoolVar(&wantsSchema, "schema", false, "write the file's JSON Schema for editors; needs no cluster")
+	cli.Replaces(c, "out")
+	return c
+}
+
+// Cluster is what nodes report of the things that a file describes. Keys includes deleted ones.
+type Cluster struct {
+	Approvals int
+	Policy    api.Policy
+	Clients   []api.Client
+	Keys      []api.Key
+	Rules     []api.KeyRule
+}
+
+// Fetch reads a cluster, with the keys and rules under a prefix. It takes several requests, so it may see only a
+// part of the changes that are made meanwhile.
+func Fetch(ctx context.Context, s *cli.Session, prefix string) (*Cluster, error) {
+	return fetch(ctx, s, prefix, math.MaxInt)
+}
+
+func fetch(ctx context.Context, s *cli.Session, prefix string, mostKeys int) (*Cluster, error) {
+	var clients api.Clients
+	if err := s.Call(ctx, api.ClientList, nil, &clients); err != nil { // warns if the node's state may be old
+		return nil, err
+	}
+	defer s.App.Busy("reading the keys and rules")()
+	operators, err := s.OperatorList(ctx)
+	if err != nil {
+		return nil, err
+	}
+	c := &Cluster{Approvals: operators.Approvals, Clients: clients.Clients}
+	if c.Policy, err = s.PolicyShow(ctx); err != nil {
+		return nil, err
+	}
+	for key, err := range s.Keys(ctx, api.KeyListQuery{Prefix: prefix, Limit: 1000}) {
+		if err != nil {
+			return nil, err
+		}
+		if !isDeleted(key) {
+			if mostKeys--; mostKeys < 0 {
+				return nil, errTooLong
+			}
+		}
+		c.Keys = append(c.Keys, key)
+	}
+	rules, err := describe.AllRules(ctx, s.KeyRuleList)
+	c.Rules = slices.DeleteFunc(rules.Rules, func(r api.KeyRule) bool { return !strings.HasPrefix(r.Key, prefix) })
+	return c, err
+}

@@ -1,0 +1,219 @@
+package applyfile
+
+import (
+	"context"
+	"fmt"
+	"path/filepath"
+	"slices"
+	"strings"
+	"time"
+
+	"go.yaml.in/yaml/v3"
+
+	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/cli"
+	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/keycmd"
+	"github.com/keycustodian/keycustodian/dkek"
+	"github.com/keycustodian/keycustodian/fsm"
+	"github.com/keycustodian/keycustodian/hsm"
+	"github.com/keycustodian/keycustodian/internal/secret"
+	"github.com/keycustodian/keycustodian/node/api"
+	"github.com/keycustodian/keycustodian/node/client"
+)
+
+// Words that stand in place of a value.
+const (
+	none      = "none"
+	anyClient = "any"
+)
+
+// Load reads a file, or stdin for "-". The paths of public keys in it are relative to its folder.
+func Load(ctx context.Context, a *cli.App, path string) (*File, error) {
+	content, err := a.ReadIn(ctx, path, MaxBytes, "divide it into several files, and apply each")
+	if err != nil {
+		return nil, err
+	}
+	f, err := Parse(content, func(name string) ([]byte, error) {
+		if !filepath.IsAbs(name) {
+			name = filepath.Join(filepath.Dir(path), name)
+		}
+		public, err := cli.ReadFile(ctx, name, cli.MaxKeyFile, cli.PublicKeyHint)
+		return public, secret.WithShownPath(err, secret.ShownKeyPath)
+	})
+	if err != nil {
+		return nil, cli.Hint("correct the file; docs/apply.md describes it", fmt.Errorf("%s: %w", path, err))
+	}
+	return f, nil
+}
+
+// reader has what the entries of a file refer to.
+type reader struct {
+	readFile     func(path string) ([]byte, error)
+	roles        map[string]Client
+	fingerprints map[string]string // of the clients, by name
+	names        map[string]string // of the clients, by fingerprint
+}
+
+// Parse reads the content of a file. It calls readFile for each public key that is given by its path.
+func Parse(content []byte, readFile func(path string) ([]byte, error)) (*File, error) {
+	tree, err := parseTree(content)
+	if err != nil {
+		return nil, err
+	}
+	root := value{Place: Place{Line: tree.Line}, node: tree, err: &err}
+	checkEnd(root)
+	var f File
+	r := reader{readFile, map[string]Client{}, map[string]string{}, map[string]string{}}
+	var clients, keys value // read last: clients refer to roles, and keys to clients
+	root.object(readers{
+		"$schema": func(v value) { v.text() },
+		"policy":  func(v value) { f.Policy = readPolicy(v) },
+		"roles":   func(v value) { each(v, fsm.MaxClients, r.role) },
+		"clients": func(v value) { clients = v },
+		"keys":    func(v value) { keys = v },
+		"rules":   func(v value) { f.Rules = each(v, fsm.MaxRules, readRule) },
+		"version": func(v value) { v.require(v.is("1"), "this nodectl reads only version 1") },
+	}, "version")
+	if clients.node != nil {
+		f.Clients = each(clients, fsm.MaxClients, r.client)
+	}
+	if keys.node != nil {
+		f.Keys = each(keys, fsm.MaxKeys, r.key)
+	}
+	if err != nil {
+		return nil, err
+	}
+	return &f, nil
+}
+
+// checkEnd refuses a file that may be cut off. The beginning of a YAML file is often valid too, and could have a
+// shorter prefix or lack a limit. So a file ends with its version, or with the closing brace of JSON. That field
+// also stays last if a program sorts the fields.
+func checkEnd(root value) {
+	if !root.hasKind(yaml.MappingNode, "sections such as clients and keys") || root.node.Style&yaml.FlowStyle != 0 {
+		return
+	}
+	for n := root.node; len(n.Content) > 0; root.Line = max(root.Line, n.Line) {
+		n = n.Content[len(n.Content)-1]
+	}
+	last := root.node.Content[len(root.node.Content)-2]
+	root.require(last.Value == "version", `the file may be cut off: its last line must be "version: 1"`)
+}
+
+func readPolicy(v value) (p Policy) {
+	legacyType := func(v value) string {
+		v.require(hsm.KeyType(v.text()).Legacy(), "%.40q is no legacy key type", v.text())
+		return v.text()
+	}
+	v.object(readers{
+		"approvals":    func(v value) { p.Approvals = new(v.number(1, fsm.MaxOperators)) },
+		"copies":       func(v value) { p.Copies = new(v.number(1, fsm.MaxVoters)) },
+		"threshold":    func(v value) { p.Threshold = new(v.number(0, dkek.MaxHolders)) },
+		"stale-for":    func(v value) { p.StaleForSeconds = new(v.seconds(0, fsm.MaxStaleFor)) },
+		"delete-after": func(v value) { p.DeleteAfterSeconds = new(v.seconds(time.Second, fsm.MaxDeleteWait)) },
+		"legacy":       func(v value) { p.Legacy = v.list(0, len(hsm.KeyTypes()), legacyType) },
+		"dual-control": func(v value) { p.DualControl = new(v.boolean()) },
+	})
+	p.Place = v.Place
+	return p
+}
+
+func (r *reader) key(v value) (k Key) {
+	v.checkState(fsm.CheckKeyName(v.name))
+	v.object(readers{
+		"type":         func(v value) { k.Type = v.text() },
+		"usage":        func(v value) { k.Usage = readVerbs(v) },
+		"legacy":       func(v value) { k.Legacy = new(v.boolean()) },
+		"labels":       func(v value) { k.Labels = readLabels(v) },
+		"copies":       func(v value) { k.Copies = new(v.number(0, fsm.MaxVoters)) },
+		"clients":      func(v value) { k.Clients = r.keyClients(v) },
+		"rotate-every": func(v value) { k.RotateEverySeconds = new(readSchedule(v)) },
+	}, "type")
+	keyType, err := hsm.ParseKeyType(k.Type)
+	v.at("type").check(err)
+	usable := fsm.Usable(keyType)
+	for _, verb := range k.Usage {
+		v.at("usage").require(slices.Contains(usable.Names(), string(verb)), "%s can only %s", k.Type, usable)
+	}
+	k.Place, k.Name = v.Place, v.name
+	return k
+}
+
+func readSchedule(v value) int64 {
+	if v.is(none) {
+		return 0
+	}
+	return v.seconds(fsm.MinRotateEvery, fsm.MaxRotateEvery)
+}
+
+func readVerbs(v value) []api.Verb {
+	if v.is("all") {
+		return api.Verbs()
+	}
+	given, err := cli.ParseVerbs(v.list(1, len(api.Verbs()), value.text))
+	v.check(err)
+	return slices.DeleteFunc(api.Verbs(), func(verb api.Verb) bool { return !slices.Contains(given, verb) })
+}
+
+func readLabels(v value) map[string]string {
+	labels := map[string]string{}
+	for _, label := range v.entries() {
+		labels[label.name] = label.text()
+		fault := keycmd.LabelFault(label.name, label.text())
+		label.require(fault == "", "%s", fault)
+		label.require(label.name != "", "a label needs a name")
+	}
+	v.require(len(labels) <= fsm.MaxLabels, "want at most %d labels", fsm.MaxLabels)
+	return labels
+}
+
+// keyClients looks names up only in the file, because a node could give a wrong fingerprint for a name.
+func (r *reader) keyClients(v value) []string {
+	if v.is(anyClient) {
+		return []string{}
+	}
+	v.require(len(v.node.Content) > 0, "want a list of one or more clients, or the word %s", anyClient)
+	return v.list(1, fsm.MaxKeyClients, func(v value) string {
+		if fingerprint, ok := r.fingerprints[v.text()]; ok {
+			return fingerprint
+		}
+		v.require(fsm.CheckName(v.text()) != nil, "the file has no client %s: add it, or give its fingerprint", v.text())
+		return readFingerprint(v, v.text())
+	})
+}
+
+func readFingerprint(v value, text string) string {
+	fingerprint, err := client.ParseFingerprint(text)
+	v.require(err == nil, "want a fingerprint of 64 hexadecimal digits")
+	return fingerprint.String()
+}
+
+func readRule(v value) (rule Rule) {
+	v.checkState(fsm.CheckKeyName(v.name))
+	if !v.is(none) {
+		v.object(readers{
+			"approvals":     func(v value) { rule.Approvals = v.number(1, fsm.MaxOperators) },
+			"approvers":     func(v value) { rule.Approvers = readApprovers(v) },
+			"exclude-asker": func(v value) { rule.ExcludesAsker = v.boolean() },
+		}, "approvals", "approvers")
+	}
+	v.at("approvals").require(rule.Approvals <= len(rule.Approvers),
+		"%d approvals need as many approvers, but the rule names %d", rule.Approvals, len(rule.Approvers))
+	rule.Place, rule.Key = v.Place, v.name
+	return rule
+}
+
+func readApprovers(v value) (approvers []Approver) {
+	fingerprints := map[string]string{}
+	names := v.list(1, fsm.MaxOperators, func(v value) string {
+		name, fingerprint, given := strings.Cut(v.text(), "=")
+		v.checkState(fsm.CheckName(name))
+		if given {
+			fingerprints[name] = readFingerprint(v, fingerprint)
+		}
+		return name
+	})
+	for _, name := range names {
+		approvers = append(approvers, Approver{name, fingerprints[name]})
+	}
+	return approvers
+}

@@ -1,0 +1,152 @@
+package applyfile
+
+import (
+	"cmp"
+	"regexp"
+	"slices"
+	"strings"
+	"time"
+
+	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/clientcmd"
+	"github.com/keycustodian/keycustodian/fsm"
+	"github.com/keycustodian/keycustodian/internal/callerkey"
+	"github.com/keycustodian/keycustodian/node/api"
+)
+
+var builtInRoles = []api.Who{api.User, api.Auditor, api.Approver}
+
+// rights returns the fields that a client and a role have in common.
+func rights(c *Client) readers {
+	return readers{
+		"verbs":    func(v value) { c.Verbs = readVerbs(v) },
+		"prefixes": func(v value) { c.Prefixes = v.list(1, fsm.MaxPrefixes, readPrefix) },
+		// A file can remove all limits of a client, and set as many others.
+		"limits": func(v value) { c.Limits = each(v, 2*fsm.MaxUseLimits, readLimit) },
+	}
+}
+
+func (r *reader) role(v value) (role Client) {
+	v.checkState(fsm.CheckName(v.name))
+	v.require(!slices.Contains(builtInRoles, api.Who(v.name)), "this role is built in: choose another name")
+	v.object(rights(&role))
+	r.roles[v.name] = role
+	return role
+}
+
+func (r *reader) client(v value) Client {
+	v.checkState(fsm.CheckName(v.name))
+	c := Client{Name: v.name, Role: api.User}
+	fields := rights(&c)
+	fields["role"] = func(v value) { c.Role = api.Who(v.text()) }
+	fields["public"] = func(v value) { c.Public = r.public(v) }
+	fields["fingerprint"] = func(v value) { c.Fingerprint = readFingerprint(v, v.text()) }
+	v.object(fields)
+	c.Place = v.Place
+
+	if c.Public != nil {
+		actual := fsm.FingerprintOf(c.Public).String()
+		c.Fingerprint = cmp.Or(c.Fingerprint, actual)
+		v.at("fingerprint").require(c.Fingerprint == actual, "the public key has another fingerprint, %s", actual)
+	}
+	v.require(c.Fingerprint != "", "the field public or fingerprint is missing")
+	v.require(r.names[c.Fingerprint] == "", "it has the same key as client %s", r.names[c.Fingerprint])
+	r.names[c.Fingerprint], r.fingerprints[c.Name] = c.Name, c.Fingerprint
+
+	if role, ok := r.roles[string(c.Role)]; ok {
+		c.inherit(role)
+	}
+	v.at("role").require(slices.Contains(builtInRoles, c.Role), "want user, auditor, approver or a name under roles")
+	if c.Role == api.User {
+		v.require(c.Verbs != nil && c.Prefixes != nil, "a user needs verbs and prefixes")
+	} else {
+		v.require(len(c.Verbs)+len(c.Prefixes)+len(c.Limits) == 0, "an %s has no verbs, prefixes or limits", c.Role)
+	}
+	return c
+}
+
+// inherit takes from a role what the client does not set itself.
+func (c *Client) inherit(role Client) {
+	c.Role = api.User
+	if c.Verbs == nil {
+		c.Verbs = slices.Clone(role.Verbs)
+	}
+	if c.Prefixes == nil {
+		c.Prefixes = slices.Clone(role.Prefixes)
+	}
+	c.Limits = append(c.Limits, role.Limits...)
+	slices.SortStableFunc(c.Limits, func(a, b Limit) int { return strings.Compare(a.Keys, b.Keys) })
+	c.Limits = slices.CompactFunc(c.Limits, func(a, b Limit) bool { return a.Keys == b.Keys })
+}
+
+// inlineKey tells a key in PEM or in the format of ssh-keygen from the path of a file.
+var inlineKey = regexp.MustCompile(`-----BEGIN |\sAAAA`)
+
+func (r *reader) public(v value) []byte {
+	content := []byte(v.nonEmpty())
+	var err error
+	if *v.err == nil && !inlineKey.Match(content) {
+		content, err = r.readFile(v.text())
+		v.check(err)
+	}
+	_, public, err := callerkey.ParsePublic(content)
+	v.check(err)
+	return public
+}
+
+func readPrefix(v value) string {
+	v.require(v.text() == "" || fsm.CheckKeyName(v.text()) == nil,
+		`%.40q is not the beginning of a key's name: want one such as db/, or "" for every key`, v.text())
+	return v.text()
+}
+
+func readLimit(v value) (l Limit) {
+	v.require(v.name == "*" || fsm.CheckKeyName(strings.TrimSuffix(v.name, "*")) == nil,
+		"want a key's name, or a prefix and *")
+	if !v.is(none) {
+		var span, days, zone string
+		v.object(readers{
+			"rate":  func(v value) { l.Count, l.PerSeconds = readRate(v) },
+			"hours": func(v value) { span = v.nonEmpty() },
+			"days":  func(v value) { days = v.nonEmpty() },
+			"zone":  func(v value) { zone = v.nonEmpty() },
+		})
+		l.Hours = readHours(v, span, days, zone)
+		v.require(l.Count > 0 || l.Hours != nil, "want rate, hours or days; the word %s removes a limit", none)
+	}
+	l.Place, l.Keys = v.Place, v.name
+	return l
+}
+
+func readRate(v value) (count, seconds int64) {
+	count, seconds, err := clientcmd.ParseRate(v.nonEmpty())
+	longest := int64(fsm.MaxUsePeriod / time.Second)
+	v.require(err == nil && count <= fsm.MaxUseCount && seconds <= longest,
+		"want 1 to %d uses in 1s to %s, such as 100/h or 5/10m", fsm.MaxUseCount, api.FormatSeconds(longest))
+	return count, seconds
+}
+
+// readHours returns hours in the form in which a node reports them.
+func readHours(limit value, span, days, zone string) *api.Hours {
+	h, err := clientcmd.ParseHours(span, days, zone)
+	if err != nil { // it begins with a flag, which has the name of the field
+		message := strings.ReplaceAll(err.Error(), "--", "")
+		field, _, _ := strings.Cut(message, " ")
+		limit.Line = limit.Field(field).Line
+		limit.require(false, "%s", message)
+	}
+	if h == nil {
+		return nil
+	}
+	const clock, midnight = "15:04", "24:00"
+	from, fromErr := time.Parse(clock, h.From)
+	until, untilErr := time.Parse(clock, strings.Replace(h.Until, midnight, "00:00", 1))
+	limit.at("hours").require(fromErr == nil && untilErr == nil && (!from.Equal(until) || h.Until == midnight),
+		"want two different times from 00:00 to 24:00, such as 08:00-18:00")
+	h.From, h.Until = from.Format(clock), strings.Replace(until.Format(clock), "00:00", midnight, 1)
+	week := []string{"mon", "tue", "wed", "thu", "fri", "sat", "sun"}
+	h.Days = slices.DeleteFunc(week, func(day string) bool { return !slices.Contains(h.Days, day) })
+	if len(h.Days) == 0 || len(h.Days) == len(week) {
+		h.Days = nil
+	}
+	return h
+}

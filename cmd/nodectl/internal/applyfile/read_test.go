@@ -1,0 +1,225 @@
+package applyfile
+
+import (
+	_ "embed"
+	"encoding/json"
+	"encoding/pem"
+	"fmt"
+	"maps"
+	"regexp"
+	"slices"
+	"strings"
+	"testing"
+
+	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/cli"
+	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/keycmd"
+	"github.com/keycustodian/keycustodian/fsm"
+	"github.com/keycustodian/keycustodian/internal/textfile/textfiletest"
+	"github.com/keycustodian/keycustodian/node/api"
+)
+
+var (
+	//go:embed testdata/all.yaml
+	sample string
+	//go:embed testdata/app.pub
+	samplePEM []byte
+)
+
+func samplePublic() []byte {
+	block, _ := pem.Decode(samplePEM)
+	return block.Bytes
+}
+
+func parse(text string) (*File, error) {
+	return Parse([]byte(text), func(path string) ([]byte, error) {
+		if path != "app.pub" {
+			return nil, fmt.Errorf("no file %s", path)
+		}
+		return samplePEM, nil
+	})
+}
+
+var places = regexp.MustCompile(`"Line":\d+,"Path":"[^"]*",`)
+
+// meaning returns the content of a file without its places.
+func meaning(f *File) string {
+	content, _ := json.Marshal(f)
+	return places.ReplaceAllString(string(content), "")
+}
+
+func sampleFile() *File {
+	fingerprint := fsm.FingerprintOf(samplePublic()).String()
+	hours := &api.Hours{Days: []string{"mon", "sat", "sun"}, From: "08:00", Until: "24:00", Zone: "UTC"}
+	return &File{
+		Policy: Policy{
+			Approvals: new(2), DualControl: new(true), Copies: new(10), Threshold: new(0), StaleForSeconds: new(int64(0)),
+			DeleteAfterSeconds: new(int64(14 * 86400)), Legacy: []string{"ecdsa-p192", "rsa-1024"},
+		},
+		Clients: []Client{{
+			Name: "no", Fingerprint: fingerprint, Public: samplePublic(), Role: api.User,
+			Prefixes: []string{"007", "db/main"}, Verbs: []api.Verb{"sign", "list"},
+			Limits: []Limit{
+				{Limit: api.Limit{Keys: "*", Hours: hours}},
+				{Limit: api.Limit{Keys: "db/*", Count: 500, PerSeconds: 10}},
+				{Limit: api.Limit{Keys: "db/old"}},
+			},
+		}},
+		Keys: []Key{
+			{Name: "1e3", Type: "ecdsa-p256", Clients: []string{fingerprint}, RotateEverySeconds: new(int64(90 * 86400))},
+			{Name: "null", Type: "ecdsa-p256", Usage: []api.Verb{"sign", "verify"}, Legacy: new(false), Copies: new(2),
+				Clients: []string{}, RotateEverySeconds: new(int64(0)),
+				Labels: map[string]string{"version": "1.10", "city": "Zürich"}},
+		},
+		Rules: []Rule{
+			{Key: "1e3", Approvals: 1, Approvers: []Approver{{Name: "alice"}, {Name: "bob"}}, ExcludesAsker: true},
+			{Key: "old"},
+		},
+	}
+}
+
+func TestEveryFieldIsRead(t *testing.T) {
+	f, err := Load(t.Context(), &cli.App{}, "testdata/all.yaml")
+	if err != nil || meaning(f) != meaning(sampleFile()) {
+		t.Fatalf("got %s, %v\nwant %s", meaning(f), err, meaning(sampleFile()))
+	}
+	if got := f.Keys[1].Field("copies").Errorf("why").Error(); got != "line 36: keys.null.copies: why" {
+		t.Error(got)
+	}
+}
+
+func TestFilesAsEditorsSaveThem(t *testing.T) {
+	const inJSON = "{\n\t\"version\": 1,\n\t\"keys\"\n:" + `{"a\/b":{"type":"aes-256","labels":{"k":"\ud83d\udd11"}}}}`
+	for text, want := range map[string]string{
+		strings.ReplaceAll(sample, "ü", "u"): strings.ReplaceAll(meaning(sampleFile()), "ü", "u"),
+		inJSON:                               meaning(&File{Keys: []Key{{Name: "a/b", Type: "aes-256", Labels: map[string]string{"k": "🔑"}}}}),
+	} {
+		for form, content := range textfiletest.Saved(text) {
+			if f, err := parse(string(content)); meaning(f) != want {
+				t.Errorf("%s: %s, %v", form, meaning(f), err)
+			}
+		}
+	}
+}
+
+func TestFileThatIsCutOffIsRefused(t *testing.T) {
+	versionFirst := "version: 1\n" + strings.TrimSuffix(sample, "version: 1\n")
+	if _, err := parse(versionFirst); err == nil {
+		t.Error("a file is accepted whose end cannot be recognised")
+	}
+	for _, text := range []string{sample, `{"version": 1, "keys": {"k": {"type": "aes-256"}}, "rules": {"k": "none"}}`} {
+		for end := range len(strings.TrimSpace(text)) {
+			if _, err := parse(text[:end]); err == nil {
+				t.Fatalf("accepted:\n%s", text[:end])
+			}
+		}
+	}
+}
+
+func TestErrorsNameLineAndField(t *testing.T) {
+	zeros := strings.Repeat("0", 64)
+	for _, c := range []struct{ old, changed, want string }{
+		{"approvals: 2", "aprovals: 2", "line 3: policy.aprovals: unknown field: want approvals, copies"},
+		{"dual-control: true", "dual-control: maybe", "line 4: policy.dual-control: want true or false"},
+		{"copies: 010", "copies: 1.5", "line 5: policy.copies: want a whole number"},
+		{"threshold: 0", "copies: 1", "line 6: policy.copies: it is given twice, first on line 5"},
+		{"  threshold", "\tthreshold", "line 6: YAML is indented with spaces"},
+		{"2 weeks", "2", "line 8: policy.delete-after: the unit is missing"},
+		{"rsa-1024", "rsa-2048", "line 9: policy.legacy: \"rsa-2048\" is no legacy"},
+		{"signer:", "auditor:", "line 11: roles.auditor: this role is built in"},
+		{"list, sign", "list, sing", "line 12: roles.signer.verbs: unknown verb"},
+		{"verbs: [list, sign]", "", "line 18: clients.no: a user needs verbs"},
+		{`"*"`, "*", "line 15: put * in quotes"},
+		{"8-0", "8-8", "line 15: roles.signer.limits.*.hours: want two different times"},
+		{", zone: UTC", "", "line 15: roles.signer.limits.*: hours and days want zone"},
+		{"1/h", "0/h", "line 16: roles.signer.limits.db/*.rate: want 1 to"},
+		{"app.pub", "other.pub", "line 19: clients.no.public: no file other.pub"},
+		{"public: app.pub", "", "line 18: clients.no: the field public or fingerprint is missing"},
+		{"role: signer", "fingerprint: " + zeros, "line 20: clients.no.fingerprint: the public key has another"},
+		{"role: signer", "role: singer", "line 20: clients.no.role: want user"},
+		{"role: signer", "role: auditor", "line 18: clients.no: an auditor has no"},
+		{"- 007", "-", "line 23: clients.no.prefixes: the value is missing"},
+		{"- 007", "- db/*", "line 23: clients.no.prefixes: \"db/*\" is not the beginning"},
+		{"- 007", "- db/main", "line 23: clients.no.prefixes: \"db/main\" is given twice"},
+		{"- 007", "- !env A", "line 23: YAML tags"},
+		{"- 007", "- !!str", "line 23: clients.no.prefixes: the value is missing"},
+		{"db/old: none", "db/old: {}", "line 26: clients.no.limits.db/old: want rate"},
+		{"keys:", "  two: {public: app.pub}\nkeys:", "line 27: clients.two: it has the same key as client no"},
+		{"type: ecdsa-p256", "", "line 28: keys.1e3: the field type is missing"},
+		{"ecdsa-p256", "p256", "line 29: keys.1e3.type: "},
+		{"[no]", "[]", "line 30: keys.1e3.clients: want a list of one or more"},
+		{"[no]", "[yes]", "line 30: keys.1e3.clients: the file has no client yes"},
+		{"90d", "1m", "line 31: keys.1e3.rotate-every: want "},
+		{"null:", "Null:", "line 32: keys.Null: key name"},
+		{"*usual", "*other", "line 33: an alias has no anchor"},
+		{"verify, sign", "mac", "line 34: keys.null.usage: ecdsa-p256 can only"},
+		{"ü", "\xfc", "line 39: it is not UTF-8"},
+		{"1.10", `"\t"`, "line 39: keys.null.labels.version: it holds control"},
+		{"approvals: 1", "approvals: 3", "line 41: rules.1e3.approvals: 3 approvals need"},
+		{"bob,", "alice=" + zeros + ",", "line 41: rules.1e3.approvers: \"alice\" is given twice"},
+		{"version: 1\n", "version: 2\n", "line 43: version: this nodectl reads only"},
+		{"version: 1\n", "", "line 42: the file may be cut off"},
+		{"version: 1\n", "version: 1\n---\nkeys: {}", "line 44: a second document"},
+		{sample, "# nothing", "it is empty"},
+		{sample, "{\"keys\": {},\n\"keys\": {}}", "line 2: keys: it is given twice"},
+		{sample, "{\n\"clients\": null}", "line 1: the field version is missing"},
+		{sample, "{\"version\": 1,\n\"clients\": null}", "line 2: clients: the value is missing"},
+		{sample, "keys: &a {<<: *a}", "line 1: it is nested more than 16"},
+	} {
+		_, err := parse(strings.Replace(sample, c.old, c.changed, 1))
+		if err == nil || !strings.HasPrefix(err.Error(), c.want) {
+			t.Errorf("%q: got %v, want %s", c.changed, err, c.want)
+		}
+	}
+}
+
+func TestAliasesAreBounded(t *testing.T) {
+	text := "a0: &a0 " + strings.Repeat("x", 1000)
+	for i := range 5 {
+		text += fmt.Sprintf("\na%d: &a%[1]d [%s]", i+1, strings.Repeat(fmt.Sprintf("*a%d,", i), 10))
+	}
+	if _, err := parse(text); err == nil || !strings.Contains(err.Error(), "aliases written out") {
+		t.Error(err)
+	}
+}
+
+func TestSchemaHasWhatTheReaderKnows(t *testing.T) {
+	type part struct {
+		Properties, Definitions map[string]part
+		Enum                    []string
+	}
+	var root part
+	if err := json.Unmarshal(schema, &root); err != nil {
+		t.Fatal(err)
+	}
+	root.Definitions["file"] = root
+	for name, text := range map[string]string{
+		"file": "x: 1", "policy": "policy: {x: 1}", "role": "roles: {a: {x: 1}}", "client": "clients: {a: {x: 1}}",
+		"limit": "roles: {a: {limits: {k: {x: 1}}}}", "key": "keys: {k: {x: 1}}", "rule": "rules: {k: {x: 1}}",
+	} {
+		fields := strings.Join(slices.Sorted(maps.Keys(root.Definitions[name].Properties)), ", ")
+		if _, err := parse(text + "\nversion: 1"); err == nil || !strings.HasSuffix(err.Error(), "want "+fields) {
+			t.Errorf("%s has %s in schema.json, but the reader says: %v", name, fields, err)
+		}
+	}
+	for name, want := range map[string][]string{"verb": fsm.AllVerbs.Names(), "keyType": keycmd.TypeNames()} {
+		if !slices.Equal(root.Definitions[name].Enum, want) {
+			t.Errorf("%s in schema.json: want %q", name, want)
+		}
+	}
+}
+
+// FuzzParse checks that a part of a valid file is refused, or means the same.
+func FuzzParse(f *testing.F) {
+	f.Add([]byte(sample), uint(400))
+	f.Add([]byte(`{"version": 1, "keys": {"k": {"type": "aes-256", "copies": 2}}}`), uint(13))
+	f.Fuzz(func(t *testing.T, content []byte, cut uint) {
+		whole, err := parse(string(content))
+		if err != nil {
+			return
+		}
+		content = content[:cut%uint(len(content))]
+		if part, err := parse(string(content)); err == nil && meaning(part) != meaning(whole) {
+			t.Errorf("%q means something else than the whole file", content)
+		}
+	})
+}

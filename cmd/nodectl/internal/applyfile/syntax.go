@@ -1,0 +1,146 @@
+package applyfile
+
+import (
+	"bytes"
+	"encoding/json"
+	"errors"
+	"fmt"
+	"io"
+	"regexp"
+	"strings"
+	"unicode"
+	"unicode/utf8"
+
+	"go.yaml.in/yaml/v3"
+
+	"github.com/keycustodian/keycustodian/internal/textfile"
+)
+
+// Limits of a file. They also apply after each alias is replaced by the value that it stands for.
+const (
+	MaxBytes = 16 << 20
+	MaxDepth = 16
+)
+
+// parseTree reads YAML or JSON. The tree has no aliases.
+func parseTree(content []byte) (root *yaml.Node, err error) {
+	text := textfile.Plain(bytes.Clone(content))
+	number := 0
+	for line := range bytes.Lines(text) {
+		number++
+		if !utf8.Valid(line) || bytes.ContainsFunc(line, isControl) {
+			return nil, Place{Line: number}.Errorf("it is not UTF-8, or has a control character")
+		}
+	}
+	if json.Valid(text) { // the YAML parser refuses some JSON, such as surrogate pairs
+		root, err = parseJSON(text)
+	} else {
+		root, err = parseYAML(text)
+	}
+	if err != nil {
+		return nil, err
+	}
+	room := MaxBytes
+	return root, expand(root, 1, &room)
+}
+
+func isControl(r rune) bool { return unicode.IsControl(r) && !unicode.IsSpace(r) }
+
+func parseYAML(text []byte) (*yaml.Node, error) {
+	decoder := yaml.NewDecoder(bytes.NewReader(text))
+	var first, second yaml.Node
+	if err := decoder.Decode(&first); err == io.EOF {
+		return nil, errors.New("it is empty")
+	} else if err != nil {
+		return nil, syntaxError(text, err)
+	}
+	if err := decoder.Decode(&second); err == nil {
+		return nil, Place{Line: second.Line}.Errorf("a second document begins: a file has only one")
+	} else if err != io.EOF {
+		return nil, syntaxError(text, err)
+	}
+	return first.Content[0], nil
+}
+
+var (
+	unknownAnchor = regexp.MustCompile(`unknown anchor '(.*)'`)
+	tabIndent     = regexp.MustCompile(`(?m)^ *\t`)
+	bareStar      = regexp.MustCompile(`(?m)(^|[{,]) *\*:`)
+)
+
+// syntaxError explains the usual mistakes, for which the parser names no line or no remedy.
+func syntaxError(text []byte, err error) error {
+	at := func(offset int) Place { return Place{Line: 1 + bytes.Count(text[:max(offset, 0)], []byte("\n"))} }
+	if name := unknownAnchor.FindStringSubmatch(err.Error()); name != nil {
+		return at(bytes.Index(text, []byte("*"+name[1]))).Errorf("an alias has no anchor: put text with * in quotes")
+	}
+	if bytes.HasPrefix(bytes.TrimSpace(text), []byte("{")) {
+		if err := textfile.JSON(text, new(json.RawMessage), false); err != nil {
+			return err
+		}
+	}
+	if found := tabIndent.FindIndex(text); found != nil {
+		return at(found[0]).Errorf("YAML is indented with spaces, not tabs")
+	}
+	if found := bareStar.FindIndex(text); found != nil {
+		return at(found[0]).Errorf(`put * in quotes: "*"`)
+	}
+	return fmt.Errorf("invalid YAML: %s", strings.TrimPrefix(err.Error(), "yaml: "))
+}
+
+// parseJSON makes a tree of valid JSON.
+func parseJSON(text []byte) (*yaml.Node, error) {
+	decoder := json.NewDecoder(bytes.NewReader(text))
+	decoder.UseNumber()
+	open := []*yaml.Node{{}}
+	for line := 1; ; {
+		from := decoder.InputOffset()
+		token, err := decoder.Token()
+		if err == io.EOF {
+			return open[0].Content[0], nil
+		} else if err != nil {
+			return nil, err
+		}
+		line += bytes.Count(text[from:decoder.InputOffset()], []byte("\n"))
+		parent, n := open[len(open)-1], &yaml.Node{Kind: yaml.ScalarNode, Line: line}
+		switch token {
+		case json.Delim('}'), json.Delim(']'):
+			open = open[:len(open)-1]
+			continue
+		case json.Delim('{'):
+			n.Kind, n.Style, open = yaml.MappingNode, yaml.FlowStyle, append(open, n)
+		case json.Delim('['):
+			n.Kind, n.Style, open = yaml.SequenceNode, yaml.FlowStyle, append(open, n)
+		case nil:
+		default:
+			n.Value = fmt.Sprint(token)
+			if _, isText := token.(string); isText {
+				n.Style = yaml.DoubleQuotedStyle
+			}
+		}
+		parent.Content = append(parent.Content, n)
+	}
+}
+
+// expand replaces aliases by their values, and checks the limits. room is the number of bytes that are left.
+func expand(n *yaml.Node, depth int, room *int) error {
+	place := Place{Line: n.Line}
+	if n.Kind == yaml.AliasNode {
+		*n = *n.Alias
+		n.Line = place.Line
+	}
+	switch *room -= len(n.Value) + 1; {
+	case *room < 0:
+		return place.Errorf("with its aliases written out, the file is longer than %d MiB", MaxBytes>>20)
+	case depth > MaxDepth:
+		return place.Errorf("it is nested more than %d levels deep", MaxDepth)
+	case n.Style&yaml.TaggedStyle != 0 && n.Tag != "!!str" && n.Tag != "!!merge":
+		return place.Errorf("YAML tags are not supported: put text that begins with ! in quotes")
+	}
+	for _, child := range n.Content {
+		if err := expand(child, depth+1, room); err != nil {
+			return err
+		}
+	}
+	return nil
+}

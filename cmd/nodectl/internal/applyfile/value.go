@@ -1,0 +1,171 @@
+package applyfile
+
+import (
+	"maps"
+	"slices"
+	"strconv"
+	"strings"
+	"time"
+
+	"go.yaml.in/yaml/v3"
+
+	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/cli"
+	"github.com/keycustodian/keycustodian/fsm"
+	"github.com/keycustodian/keycustodian/internal/secret"
+	"github.com/keycustodian/keycustodian/internal/words"
+)
+
+// value is a part of a file. The field decides its type, not YAML, so that no, 1e3 and 007 can be names.
+// All values of a file share its first error. After that, their results are meaningless.
+type value struct {
+	Place
+	name string
+	node *yaml.Node
+	err  *error
+}
+
+// require records an error unless ok is true.
+func (v value) require(ok bool, format string, args ...any) {
+	if !ok && *v.err == nil {
+		*v.err = v.Errorf(format, args...)
+	}
+}
+
+func (v value) check(err error) { v.require(err == nil, "%v", err) }
+
+func (v value) checkState(err *fsm.Error) {
+	if err != nil {
+		v.require(false, "%s", err.Message)
+	}
+}
+
+func (v value) is(word string) bool { return v.node.Kind == yaml.ScalarNode && v.node.Value == word }
+
+// hasKind reports whether the value can be read as that kind.
+func (v value) hasKind(kind yaml.Kind, want string) bool {
+	const quoted = yaml.SingleQuotedStyle | yaml.DoubleQuotedStyle
+	v.require(!v.is("") || v.node.Style&quoted != 0, "the value is missing: want %s", want)
+	v.require(v.node.Kind == kind, "want %s", want)
+	return *v.err == nil
+}
+
+func (v value) text() string {
+	v.hasKind(yaml.ScalarNode, "a single value")
+	return v.node.Value
+}
+
+func (v value) nonEmpty() string {
+	v.require(v.text() != "", "it is empty")
+	return v.text()
+}
+
+func (v value) number(least, most int) int {
+	n, err := strconv.Atoi(v.text())
+	v.require(err == nil && least <= n && n <= most, "want a whole number from %d to %d", least, most)
+	return n
+}
+
+func (v value) boolean() bool {
+	text := strings.ToLower(v.text())
+	v.require(text == "true" || text == "false", "want true or false")
+	return text == "true"
+}
+
+func (v value) seconds(least, most time.Duration) int64 {
+	d, err := cli.ParseDuration(v.text())
+	v.check(err)
+	v.require(least <= d && d <= most && d%time.Second == 0,
+		"want %s to %s, in whole seconds", words.Duration(least), words.Duration(most))
+	return int64(d / time.Second)
+}
+
+// list returns the sorted results of read for each item. They must be distinct.
+func (v value) list(least, most int, read func(value) string) []string {
+	if !v.hasKind(yaml.SequenceNode, "a list, such as [a, b]") {
+		return nil
+	}
+	count := len(v.node.Content)
+	v.require(least <= count && count <= most, "want %d to %d items, not %d", least, most, count)
+	texts := []string{}
+	for _, n := range v.node.Content[:min(count, most)] {
+		item := value{Place: Place{Line: n.Line, Path: v.Path}, node: n, err: v.err}
+		text := read(item)
+		item.require(!slices.Contains(texts, text), "%.130q is given twice", text)
+		texts = append(texts, text)
+	}
+	slices.Sort(texts)
+	return texts
+}
+
+// entries returns the entries of a mapping, sorted by name. They include those that << merges into it.
+func (v value) entries() []value {
+	if !v.hasKind(yaml.MappingNode, "entries of the form NAME: VALUE") {
+		return nil
+	}
+	found := map[string]value{}
+	var merged []*yaml.Node
+	for pair := range slices.Chunk(v.node.Content, 2) {
+		key := value{Place: Place{Line: pair[0].Line, Path: v.Path}, node: pair[0], err: v.err}
+		if key.node.Tag == "!!merge" {
+			key.require(merged == nil, "<< is given twice")
+			if merged = pair[1:]; pair[1].Kind == yaml.SequenceNode {
+				merged = pair[1].Content
+			}
+			continue
+		}
+		name := key.text()
+		key.require(len(name) <= 2*fsm.MaxName, "a name of %d bytes is too long", len(name))
+		entry := value{Place: key.Field(name), name: name, node: pair[1], err: v.err}
+		first, twice := found[name]
+		entry.require(!twice, "it is given twice, first on line %d", first.Line)
+		found[name] = entry
+	}
+	for _, n := range merged {
+		for _, entry := range (value{Place: v.Place, node: n, err: v.err}).entries() {
+			if _, overridden := found[entry.name]; !overridden {
+				found[entry.name] = entry
+			}
+		}
+	}
+	return slices.SortedFunc(maps.Values(found), func(a, b value) int { return strings.Compare(a.name, b.name) })
+}
+
+// readers has the function that reads each field of an object.
+type readers map[string]func(value)
+
+// object reads a mapping with fixed fields, and notes their lines in its place.
+func (v *value) object(known readers, required ...string) {
+	v.fields = map[string]int{}
+	for _, entry := range v.entries() {
+		read, ok := known[entry.name]
+		if !ok {
+			entry.Path = v.Field(secret.ShownName(entry.name)).Path // the wrong file may have been given
+			entry.require(false, "unknown field: want %s", strings.Join(slices.Sorted(maps.Keys(known)), ", "))
+			return
+		}
+		v.fields[entry.name] = entry.Line
+		read(entry)
+	}
+	for _, name := range required {
+		v.require(v.fields[name] != 0, "the field %s is missing", name)
+	}
+}
+
+// at is for an error about a field of an object that has been read.
+func (v value) at(field string) value {
+	v.Place = v.Field(field)
+	return v
+}
+
+// each reads all entries of a mapping.
+func each[T Client | Limit | Key | Rule](v value, most int, read func(value) T) []T {
+	entries := v.entries()
+	v.require(len(entries) <= most, "want at most %d entries, not %d", most, len(entries))
+	all := []T{}
+	for _, entry := range entries {
+		if *v.err == nil {
+			all = append(all, read(entry))
+		}
+	}
+	return all
+}

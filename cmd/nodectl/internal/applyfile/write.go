@@ -1,0 +1,225 @@
+package applyfile
+
+import (
+	"bytes"
+	"cmp"
+	"encoding/json"
+	"encoding/pem"
+	"regexp"
+	"slices"
+	"strconv"
+	"strings"
+
+	"go.yaml.in/yaml/v3"
+
+	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/clientcmd"
+	"github.com/keycustodian/keycustodian/internal/describe"
+	"github.com/keycustodian/keycustodian/node/api"
+)
+
+// document is a file as export writes it.
+type document struct {
+	Policy  policyEntry            `json:"policy"`
+	Clients map[string]clientEntry `json:"clients"`
+	Keys    map[string]keyEntry    `json:"keys"`
+	Rules   map[string]ruleEntry   `json:"rules"`
+	Version int                    `json:"version"`
+}
+
+type policyEntry struct {
+	Approvals   int      `json:"approvals"`
+	DualControl bool     `json:"dual-control"`
+	Copies      int      `json:"copies"`
+	Threshold   int      `json:"threshold"`
+	StaleFor    string   `json:"stale-for"`
+	DeleteAfter string   `json:"delete-after,omitempty"`
+	Legacy      []string `json:"legacy"`
+}
+
+type clientEntry struct {
+	Role        api.Who               `json:"role"`
+	Fingerprint string                `json:"fingerprint"`
+	Public      string                `json:"public,omitempty"`
+	Prefixes    []string              `json:"prefixes,omitempty"`
+	Verbs       []api.Verb            `json:"verbs,omitempty"`
+	Limits      map[string]limitEntry `json:"limits,omitempty"`
+}
+
+type limitEntry struct {
+	Rate  string `json:"rate,omitempty"`
+	Hours string `json:"hours,omitempty"`
+	Days  string `json:"days,omitempty"`
+	Zone  string `json:"zone,omitempty"`
+}
+
+// keyEntry also says that a key has no labels, clients or schedule, so that apply notices if it gets any.
+type keyEntry struct {
+	Type        string            `json:"type"`
+	Usage       []api.Verb        `json:"usage"`
+	Legacy      bool              `json:"legacy,omitempty"`
+	Copies      int               `json:"copies,omitempty"`
+	Clients     clientList        `json:"clients"`
+	RotateEvery string            `json:"rotate-every"`
+	Labels      map[string]string `json:"labels"`
+}
+
+type clientList []string
+
+func (l clientList) MarshalJSON() ([]byte, error) {
+	if len(l) == 0 {
+		return json.Marshal(anyClient)
+	}
+	return json.Marshal(slices.Sorted(slices.Values(l)))
+}
+
+type ruleEntry struct {
+	Approvals    int      `json:"approvals"`
+	Approvers    []string `json:"approvers"`
+	ExcludeAsker bool     `json:"exclude-asker,omitempty"`
+}
+
+func (c *Cluster) document() document {
+	d := document{c.policyEntry(), map[string]clientEntry{}, map[string]keyEntry{}, map[string]ruleEntry{}, 1}
+	names := map[string]string{}
+	for _, client := range c.Clients {
+		d.Clients[client.Name], names[client.Fingerprint] = newClientEntry(client), client.Name
+	}
+	for _, key := range c.Keys {
+		if !isDeleted(key) {
+			d.Keys[key.Name] = c.keyEntry(key, names)
+		}
+	}
+	for _, rule := range c.Rules {
+		var approvers []string
+		for _, approver := range rule.Approvers { // a name alone may be somebody else's by now
+			approvers = append(approvers, approver.Name+"="+approver.Fingerprint)
+		}
+		slices.Sort(approvers)
+		d.Rules[rule.Key] = ruleEntry{rule.Approvals, approvers, rule.ExcludesAsker}
+	}
+	return d
+}
+
+func isDeleted(key api.Key) bool {
+	remains := func(v api.KeyVersion) bool { return !v.Gone() && v.State != api.VersionPending }
+	return !slices.ContainsFunc(key.Versions, remains)
+}
+
+func (c *Cluster) policyEntry() policyEntry {
+	p := c.Policy
+	e := policyEntry{
+		Approvals: c.Approvals, DualControl: describe.HasDualControl(p), Copies: p.Copies, Threshold: p.Threshold,
+		StaleFor: api.FormatSeconds(p.StaleForSeconds), Legacy: append([]string{}, p.Legacy...),
+	}
+	if p.DeleteAfterSeconds > 0 { // a program that embeds a node can set less than a second
+		e.DeleteAfter = api.FormatSeconds(p.DeleteAfterSeconds)
+	}
+	return e
+}
+
+func newClientEntry(c api.Client) clientEntry {
+	e := clientEntry{
+		Role: c.Role, Fingerprint: c.Fingerprint, Prefixes: c.Prefixes, Verbs: c.Verbs, Limits: map[string]limitEntry{},
+	}
+	if len(c.Public) > 0 {
+		e.Public = string(pem.EncodeToMemory(&pem.Block{Type: "PUBLIC KEY", Bytes: c.Public}))
+	}
+	for _, l := range c.Limits {
+		var limit limitEntry
+		if h := l.Hours; h != nil {
+			limit = limitEntry{Hours: h.From + "-" + h.Until, Days: strings.Join(h.Days, ","), Zone: h.Zone}
+		}
+		if l.Count > 0 {
+			limit.Rate = clientcmd.RateText(l)
+		}
+		e.Limits[l.Keys] = limit
+	}
+	return e
+}
+
+func (c *Cluster) keyEntry(key api.Key, clientNames map[string]string) keyEntry {
+	e := keyEntry{Type: key.Type, Usage: key.Usage, Legacy: key.Legacy, RotateEvery: none, Labels: key.Labels}
+	if e.Labels == nil {
+		e.Labels = map[string]string{}
+	}
+	if key.Copies != c.Policy.Copies { // a node reports the policy's number for a key that has none of its own
+		e.Copies = key.Copies
+	}
+	if key.RotateEverySeconds > 0 {
+		e.RotateEvery = api.FormatSeconds(key.RotateEverySeconds)
+	}
+	for _, fingerprint := range key.Clients {
+		e.Clients = append(e.Clients, cmp.Or(clientNames[fingerprint], fingerprint))
+	}
+	return e
+}
+
+// Export returns the file that describes the cluster, in YAML or JSON.
+func (c *Cluster) Export(asJSON bool) ([]byte, error) {
+	content, err := json.MarshalIndent(c.document(), "", "  ")
+	if content = append(content, '\n'); err == nil && !asJSON {
+		content, err = toYAML(content)
+	}
+	if len(content) > MaxBytes {
+		return nil, errTooLong
+	}
+	return content, err
+}
+
+func toYAML(content []byte) ([]byte, error) {
+	root, err := parseJSON(content)
+	if err != nil {
+		return nil, err
+	}
+	var out bytes.Buffer
+	writeMapping(&out, root, "")
+	return out.Bytes(), nil
+}
+
+// writeMapping writes a mapping as YAML. The library's encoder would need gigabytes for 100,000 keys.
+func writeMapping(out *bytes.Buffer, mapping *yaml.Node, indent string) {
+	for pair := range slices.Chunk(mapping.Content, 2) {
+		if indent == "" && pair[0].Value == "version" {
+			out.WriteString("# Keep the next line last. It shows that the file is complete.\n")
+		}
+		out.WriteString(indent + scalar(pair[0]) + ":")
+		switch n := pair[1]; {
+		case n.Kind == yaml.ScalarNode:
+			out.WriteString(" " + scalar(n) + "\n")
+		case n.Kind == yaml.SequenceNode:
+			out.WriteString(sequence(n, indent) + "\n")
+		case len(n.Content) == 0:
+			out.WriteString(" {}\n")
+		default:
+			out.WriteString("\n")
+			writeMapping(out, n, indent+"  ")
+		}
+	}
+}
+
+// sequence returns a short list on one line, and a long one with a line for each item.
+func sequence(n *yaml.Node, indent string) string {
+	const widest = 100
+	var items []string
+	for _, item := range n.Content {
+		items = append(items, scalar(item))
+	}
+	if line := strings.Join(items, ", "); len(line) <= widest {
+		return " [" + line + "]"
+	}
+	dash := "\n" + indent + "  - "
+	return dash + strings.Join(items, dash)
+}
+
+// Text needs no quotes if it is plain and no keyword: every version of YAML then takes it for text.
+var (
+	plain   = regexp.MustCompile(`^([A-Za-z][\w./=*-]*|(\d+/)?\d+[dhms])$`)
+	keyword = regexp.MustCompile(`^(?i:y|n|yes|no|on|off|true|false|null)$`)
+)
+
+func scalar(n *yaml.Node) string {
+	if n.Style != yaml.DoubleQuotedStyle || plain.MatchString(n.Value) && !keyword.MatchString(n.Value) {
+		return n.Value
+	}
+	return strconv.Quote(n.Value) // YAML has all of Go's escapes
+}
