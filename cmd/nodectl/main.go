@@ -34,6 +34,7 @@ import (
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/nodecmd"
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/operatorcmd"
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/personcmd"
+	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/plancmd"
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/sealcmd"
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/versioncmd"
 )
@@ -73,6 +74,7 @@ func (p program) commands(a *cli.App, root *cobra.Command) {
 		clientcmd.Command(a),
 		dkekcmd.Command(a),
 		ceremonycmd.CeremonyCommand(a),
+		plancmd.Command(a),
 		devicecmd.Command(a, nil),
 		sealcmd.Command(a),
 		keycmd.KeyCommand(a),

@@ -42,6 +42,7 @@ type App struct {
 	Output                         string // "text", "wide" or "json"
 	timeout                        time.Duration
 	Yes                            bool
+	StepRetries                    uint            // how many more repeated steps of a plan are signed without a question
 	Unasked                        bool            // nothing may be asked on a terminal
 	Request                        string          // --request-id
 	repeatable                     bool            // the command has that flag

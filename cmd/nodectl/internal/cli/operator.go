@@ -2,6 +2,7 @@ package cli
 
 import (
 	"context"
+	"fmt"
 
 	"github.com/keycustodian/keycustodian/internal/trust"
 	"github.com/keycustodian/keycustodian/node/operator"
@@ -33,7 +34,27 @@ func (a *App) answer(ctx context.Context, q operator.Question) error {
 	if q.Topic == operator.TopicNewMembers { // nodectl marks them in reviews and notes, and goes on
 		return nil
 	}
+	if q.Topic == operator.TopicRepeatStep {
+		return a.confirmRetry(ctx, q.Text)
+	}
 	return a.Confirm(ctx, q.Text)
+}
+
+// confirmRetry ignores --yes, with which a node that reports false failures could collect any number of signatures.
+func (a *App) confirmRetry(ctx context.Context, text string) error {
+	if a.StepRetries > 0 {
+		a.StepRetries--
+		a.Say("note: %s", text)
+		return nil
+	}
+	asking := *a
+	asking.Yes = false
+	if asking.Confirm(ctx, text) != nil {
+		return Hint("see why the earlier one ended with nodectl ceremony show; "+
+			"then give the same command on a terminal, or with --retries 1",
+			fmt.Errorf("%s: %w", text, operator.ErrNotConfirmed))
+	}
+	return nil
 }
 
 func (a *App) eventPrinter() func(operator.Event) {

@@ -1,0 +1,181 @@
+// Package plancmd is nodectl plan. It also has the flags, the review and the output of all commands that make a plan.
+package plancmd
+
+import (
+	"context"
+	"fmt"
+	"io"
+	"regexp"
+	"strings"
+	"unicode/utf8"
+
+	"github.com/spf13/cobra"
+
+	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/cli"
+	"github.com/keycustodian/keycustodian/fsm"
+	"github.com/keycustodian/keycustodian/internal/words"
+	"github.com/keycustodian/keycustodian/node/api"
+	"github.com/keycustodian/keycustodian/node/operator"
+)
+
+func Command(a *cli.App) *cobra.Command {
+	return cli.Noun("plan", "work of several steps that is approved once",
+		planList(a), planShow(a), planApprove(a), planCancel(a))
+}
+
+var isID = regexp.MustCompile(`^[0-9a-fA-F]{1,64}$`).MatchString
+
+// withPlan calls work with the plan that an argument names. Anything but hexadecimal digits is a file.
+func withPlan(
+	a *cli.App, c *cobra.Command, name string, work func(context.Context, *operator.Operator, *operator.Plan) error,
+) error {
+	return a.InSession(c, func(ctx context.Context, s *cli.Session) error {
+		op := s.Operator()
+		p, err := find(ctx, op, name)
+		if err != nil {
+			return err
+		}
+		return work(ctx, op, p)
+	})
+}
+
+func find(ctx context.Context, op *operator.Operator, name string) (*operator.Plan, error) {
+	if isID(name) {
+		return op.ReviewPlan(ctx, name)
+	}
+	const hint = "give an ID from nodectl plan list, or a file that --plan-out has written"
+	content, err := cli.ReadFile(ctx, name, 2*api.MaxPlan, hint)
+	if err != nil {
+		return nil, cli.Hint(hint, err)
+	}
+	return op.ReadPlan(ctx, content)
+}
+
+func planList(a *cli.App) *cobra.Command {
+	var all bool
+	c := &cobra.Command{
+		Use: "list", Short: "list the plans that have not ended", Args: cobra.NoArgs,
+		Long: `Lists the plans that the nodes carry and those that you have approved, newest first.
+A plan is running while its author's command runs, and stopped otherwise. The
+description is the author's own: nodectl plan show says what a plan really does.`,
+		Example: "  nodectl plan list\n  nodectl plan list --all",
+		RunE: func(c *cobra.Command, _ []string) error {
+			return a.InSession(c, func(ctx context.Context, s *cli.Session) error {
+				plans, err := s.Operator().Plans(ctx)
+				if err != nil {
+					return err
+				}
+				return showList(a, plans, all)
+			})
+		},
+	}
+	c.Flags().BoolVar(&all, "all", false, "also list plans that are done, cancelled or invalid")
+	return c
+}
+
+func showList(a *cli.App, plans []*operator.Plan, all bool) error {
+	listed := []Review{}
+	for _, p := range plans {
+		if all || p.State != api.PlanDone && p.Refusal == nil {
+			listed = append(listed, ReviewOf(p))
+		}
+	}
+	if hidden := len(plans) - len(listed); hidden > 0 {
+		a.Say("note: --all also lists %s", words.Count(hidden, "ended or invalid plan"))
+	}
+	return a.Show(map[string][]Review{"plans": listed}, func(w io.Writer) {
+		cli.Head(w, cli.Column{Name: "ID", ID: true}, "AUTHOR", "STATE", "STEPS", "APPROVED",
+			cli.Column{Name: "EXPIRES", Optional: 1}, "DESCRIPTION")
+		for _, p := range listed {
+			cli.Row(w, p.ID, p.Author, StateOf(p.Plan), fmt.Sprintf("%d/%d", p.Done, len(p.Steps)),
+				cli.YesNo(p.Approved), words.Time(p.Deadline), strings.TrimSuffix(p.Intention+": "+p.Reason, ": "))
+		}
+	})
+}
+
+func planShow(a *cli.App) *cobra.Command {
+	return &cobra.Command{
+		Use: "show ID|FILE", Short: "show the steps of a plan, and how far it is", Args: cobra.ExactArgs(1),
+		Example: "  nodectl plan show 5d1c09be",
+		RunE: func(c *cobra.Command, args []string) error {
+			return withPlan(a, c, args[0], func(_ context.Context, _ *operator.Operator, p *operator.Plan) error {
+				return a.Show(ReviewOf(p), func(w io.Writer) {
+					writeReview(w, p)
+					writeProgress(w, p)
+				})
+			})
+		},
+	}
+}
+
+func planApprove(a *cli.App) *cobra.Command {
+	var f Flags
+	c := &cobra.Command{
+		Use: "approve ID|FILE", Short: "review a plan once, and sign each of its steps", Args: cobra.ExactArgs(1),
+		Long: `Shows the steps of a plan, which hosts see the DKEK, what cannot be undone, and what
+pauses meanwhile. After you agree, the command runs until the plan ends. It signs
+each ceremony that matches its step, and stops with the difference at any other.
+
+If it is interrupted, give the same command again: there is no second review.
+A second ceremony for a step that you have signed needs your answer or --retries;
+--yes does not cover it. With --yes, give the whole ID or a file.`,
+		Example: "  nodectl plan approve 5d1c09be\n  nodectl plan approve replace.plan",
+		RunE: func(c *cobra.Command, args []string) error {
+			return withPlan(a, c, args[0], func(ctx context.Context, op *operator.Operator, p *operator.Plan) error {
+				if p.Mine {
+					return cli.Hint("to resume it, give the command that made it again",
+						cli.Usage("you are the author of plan %.16s", p.ID))
+				}
+				// An author can make two plans whose IDs begin alike, and exchange them after one was read.
+				if a.Yes && !p.Approved && isID(args[0]) && len(args[0]) < len(p.ID) {
+					return cli.Hint("copy it from the review that you have read: nodectl plan show",
+						cli.Usage("--yes needs the whole ID of the plan"))
+				}
+				return f.Run(ctx, a, op, p)
+			})
+		},
+	}
+	addAnswerFlags(a, c)
+	return c
+}
+
+func planCancel(a *cli.App) *cobra.Command {
+	var reason string
+	c := &cobra.Command{
+		Use: "cancel ID|FILE", Short: "end a plan, and deny its open ceremonies", Args: cobra.ExactArgs(1),
+		Long: `Ends a plan, denies its ceremonies that wait for approvals, and lists the steps that
+are left. Finished steps stay in force, and an approved ceremony goes on.
+
+Any operator can cancel a plan: the commands of its author and its approvers then
+stop. A client with the role approver ends only its own part.`,
+		Example: `  nodectl plan cancel 5d1c09be --reason "wrong machine"`,
+		RunE: func(c *cobra.Command, args []string) error {
+			if len(reason) > fsm.MaxReason || !utf8.ValidString(reason) {
+				return cli.Usage("--reason is UTF-8 of up to %d bytes", fsm.MaxReason)
+			}
+			return withPlan(a, c, args[0], func(ctx context.Context, op *operator.Operator, p *operator.Plan) error {
+				return cancel(ctx, a, op, p, reason)
+			})
+		},
+	}
+	c.Flags().StringVar(&reason, "reason", "", "`TEXT` for the author and the other approvers")
+	c.Flags().BoolVar(&a.Yes, "yes", false, "do not ask")
+	return c
+}
+
+func cancel(ctx context.Context, a *cli.App, op *operator.Operator, p *operator.Plan, reason string) error {
+	if a.Asked() { // a script needs no --yes, as for ceremony deny
+		question := fmt.Sprintf("cancel plan %.16s of %s after %s", p.ID, p.Author, stepsDone(p))
+		if err := a.Confirm(ctx, question); err != nil {
+			return err
+		}
+	}
+	if err := op.CancelPlan(ctx, p, reason); err != nil { // also if it is done, which may be only its author's word
+		return err
+	}
+	if p.Done >= len(p.Steps) {
+		return a.Done(ReviewOf(p), "plan %.16s was already done, and its steps stay in force", p.ID)
+	}
+	a.Say("cancelled plan %.16s after %s; these steps are not known to be done:", p.ID, stepsDone(p))
+	return a.Show(ReviewOf(p), func(w io.Writer) { writeSteps(w, p, p.Done) })
+}

@@ -1,0 +1,124 @@
+package plancmd
+
+import (
+	"cmp"
+	"context"
+	"errors"
+	"fmt"
+	"io"
+	"time"
+
+	"github.com/spf13/cobra"
+
+	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/cli"
+	"github.com/keycustodian/keycustodian/node/api"
+	"github.com/keycustodian/keycustodian/node/operator"
+)
+
+// Flags are the flags of all commands that make a plan.
+type Flags struct {
+	Reason  string
+	Expires time.Duration
+	DryRun  bool
+	// Options are set by the command's own flags.
+	Options operator.PlanOptions
+
+	out string
+}
+
+// Add adds the flags to a command.
+func (f *Flags) Add(a *cli.App, c *cobra.Command) {
+	c.Flags().StringVar(&f.Reason, "reason", "", "`TEXT` for the approvers and for the record")
+	cli.SecondsVar(c.Flags(), &f.Expires, "expires", 24*time.Hour, "no step of the plan is signed after `DURATION`")
+	c.Flags().BoolVar(&f.DryRun, "dry-run", false, "show the plan, and change nothing")
+	c.Flags().StringVar(&f.out, "plan-out", "", "also write the signed plan to `FILE`, for nodectl plan approve")
+	cli.Replaces(c, "plan-out")
+	addAnswerFlags(a, c)
+}
+
+func addAnswerFlags(a *cli.App, c *cobra.Command) {
+	c.Flags().BoolVar(&a.Yes, "yes", false, "approve the plan without being asked")
+	c.Flags().UintVar(&a.StepRetries, "retries", 0,
+		"sign up to `N` new ceremonies for steps that you have signed before, without being asked")
+}
+
+// Run is [Flags.Follow], and then prints the result.
+func (f *Flags) Run(ctx context.Context, a *cli.App, op *operator.Operator, p *operator.Plan) error {
+	if err := f.Follow(ctx, a, op, p); err != nil || f.DryRun {
+		return err
+	}
+	return a.Show(ReviewOf(p), func(io.Writer) {})
+}
+
+// Follow shows a plan, asks for the caller's approval unless the journal has it, and follows the plan to its end. It
+// serves authors and approvers alike. It prints nothing on stdout, except that with DryRun it only prints the plan.
+func (f *Flags) Follow(ctx context.Context, a *cli.App, op *operator.Operator, p *operator.Plan) error {
+	switch {
+	case f.DryRun && f.out != "":
+		return cli.Usage("give --dry-run or --plan-out, not both: a dry run signs no plan")
+	case f.DryRun:
+		return cmp.Or(a.Show(ReviewOf(p), func(w io.Writer) { writeReview(w, p) }), refusalOf(p))
+	case len(p.Steps) == 0:
+		a.Say("there is nothing to do")
+		return nil
+	case p.State == api.PlanDone && (p.Mine || !p.Approved || p.Refusal != nil):
+		a.Say("plan %.16s is already done; nothing was changed", p.ID)
+		return nil
+	}
+	if err := approve(ctx, a, op, p); err != nil {
+		return err
+	}
+	if err := f.writeFile(p); err != nil {
+		return err
+	}
+	if p.Mine && p.Needed > 1 {
+		a.Say("the other approvers run: nodectl plan approve %s", p.ID)
+	} else if !p.Mine {
+		a.Say("leave this command running: it checks and signs each step when %s begins it", p.Author)
+	}
+	if err := op.FollowPlan(ctx, p, f.Options); err != nil {
+		return explainInterruption(ctx, p, err)
+	}
+	a.Say("plan %.16s is done: %s", p.ID, stepsDone(p))
+	return nil
+}
+
+func approve(ctx context.Context, a *cli.App, op *operator.Operator, p *operator.Plan) error {
+	if p.Approved {
+		if p.Refusal == nil {
+			a.Say("resuming plan %.16s, which you have approved: %s done", p.ID, stepsDone(p))
+		}
+		return p.Refusal
+	}
+	if err := cmp.Or(a.Print(a.Err, func(w io.Writer) { writeReview(w, p) }), p.Refusal); err != nil {
+		return err
+	}
+	if err := a.Confirm(ctx, fmt.Sprintf("approve plan %.16s and all its steps", p.ID)); err != nil {
+		return err
+	}
+	return op.ApprovePlan(ctx, p)
+}
+
+func (f *Flags) writeFile(p *operator.Plan) error {
+	if f.out == "" {
+		return nil
+	}
+	content, err := p.Encode()
+	if err != nil {
+		return err
+	}
+	return cli.WriteOut(f.out, content, 0o644)
+}
+
+// explainInterruption replaces the error that follows from a signal or from --timeout.
+func explainInterruption(ctx context.Context, p *operator.Plan, err error) error {
+	if ctx.Err() == nil || errors.Is(err, operator.ErrPlanDiffers) || errors.Is(err, operator.ErrPlanCancelled) {
+		return err
+	}
+	why := "interrupted"
+	if errors.Is(ctx.Err(), context.DeadlineExceeded) {
+		why = "timed out"
+	}
+	return cli.Hint(fmt.Sprintf("give the same command again to resume, or end the plan: nodectl plan cancel %.16s", p.ID),
+		fmt.Errorf("%s after %s of plan %.16s", why, stepsDone(p), p.ID))
+}
