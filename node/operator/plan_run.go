@@ -20,6 +20,8 @@ import (
 type PlanOptions struct {
 	// Progress, if set, is called when the number of finished steps changes, or what the caller waits for.
 	Progress func(done int, detail string)
+	// Folder is where steps write their files, such as backups. Empty is the current folder.
+	Folder string
 }
 
 // planRun is one call of FollowPlan.

@@ -16,6 +16,7 @@ var stepKinds = map[string]step{
 	// Set-up.
 
 	// Members, devices and shares.
+	"backup": (*backupStep)(nil),
 
 	// Policy, clients and keys.
 }
