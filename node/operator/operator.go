@@ -4,6 +4,7 @@
 // signs the caller's approval. The others call [Operator.Review], and then [Operator.Approve] or [Operator.Deny].
 // [Operator.Wait] follows a ceremony to its end.
 // Work of several ceremonies is a [Procedure], which [Operator.Run] carries out.
+// A [Plan] lets each approver review all of such work once.
 //
 // No single node is trusted. Before anything is approved, the exact bytes are compared with the members and operators
 // that the cluster file pins, and with the caller's own request. A ceremony that differs from the request is denied.

@@ -17,6 +17,7 @@ import (
 	"github.com/keycustodian/keycustodian/internal/hints"
 	"github.com/keycustodian/keycustodian/internal/trust"
 	"github.com/keycustodian/keycustodian/node/api"
+	"github.com/keycustodian/keycustodian/node/client"
 )
 
 const (
@@ -26,8 +27,11 @@ const (
 	lagTime = 10 * time.Second
 )
 
-// errOvertaken means that a ceremony needs no signature any more.
-var errOvertaken = errors.New("the ceremony no longer waits for approvals")
+// These errors of the gate are no differences.
+var (
+	errOvertaken    = errors.New("the ceremony no longer waits for approvals")
+	errAwaitsAuthor = errors.New("the author of the plan has not approved the ceremony")
+)
 
 func (p *Plan) reasonPrefix() string { return "[plan " + p.id[:32] + " step " }
 
@@ -84,6 +88,12 @@ func (r *planRun) admit(ctx context.Context, c api.Ceremony) error {
 	if at == nil || r.doing != nil && at != r.doing {
 		return r.differs(c, fmt.Errorf("its reason is %.100q", o.Reason))
 	}
+	if err := cmp.Or(at.checkTerms(o, r.op.config.ClockSkew), at.checkNodes(o)); err != nil {
+		return r.differs(c, err)
+	}
+	if !r.isAuthor() && at.awaitsAuthor(c, o) {
+		return errAwaitsAuthor
+	}
 	if err := r.checkOpen(ctx, at, c, o); isIncomplete(ctx, err) || errors.Is(err, errOvertaken) {
 		return err
 	} else if err != nil {
@@ -92,6 +102,12 @@ func (r *planRun) admit(ctx context.Context, c api.Ceremony) error {
 	if s, ok := at.step.(guardedStep); ok {
 		if err := s.guard(ctx, r, at, o); err != nil {
 			return err
+		}
+	}
+	if !r.isAuthor() { // the author's verb reports both
+		r.report("signing " + at.String())
+		for _, warning := range c.Warnings {
+			r.op.warn("%s", warning)
 		}
 	}
 	if err := r.recordSignature(ctx, at, c); err != nil {
@@ -106,10 +122,21 @@ func (r *planRun) differs(c api.Ceremony, difference error) error {
 		fmt.Errorf("%w: %v", ErrPlanDiffers, difference))
 }
 
-func (r *planRun) checkOpen(ctx context.Context, at *planned, c api.Ceremony, o *fsm.Open) error {
-	if err := cmp.Or(at.checkTerms(o, r.op.config.ClockSkew), at.checkNodes(o)); err != nil {
-		return err
+// awaitsAuthor reports whether a ceremony lacks the author's approval. Without that, a node could open the next step by
+// itself, before the author has done what only the author can check. The rule of a key may not let the author sign.
+func (at *planned) awaitsAuthor(c api.Ceremony, o *fsm.Open) bool {
+	if o.Change != nil && o.Rule != nil && o.Rule.Approvals > 0 {
+		return false
 	}
+	fingerprint, _ := client.ParseFingerprint(at.plan.doc.Author) // the review has found that operator
+	author, _ := at.operators.Find(dkek.Fingerprint(fingerprint))
+	return !slices.ContainsFunc(c.Approvals, func(a api.Approval) bool {
+		return fsm.VerifyMessage(author.Public, fsm.DomainApproval, c.Open, a.Signature) == nil
+	})
+}
+
+// checkOpen has the checks that need answers of the members.
+func (r *planRun) checkOpen(ctx context.Context, at *planned, c api.Ceremony, o *fsm.Open) error {
 	if r.next < at.first {
 		reached, err := r.poll(ctx, lagTime, func() (bool, error) {
 			err := r.advance(ctx, at.first)

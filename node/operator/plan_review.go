@@ -44,10 +44,10 @@ func (op *Operator) reviewPlan(p *Plan, own string, reports []api.PlanReport) er
 	case author.Name == "" || report.Signature == nil && !p.drafted:
 		p.Refusal = hints.With("its author must be an operator, and give the command again",
 			errors.New("the plan does not have the signature of its author"))
+	case cancel.Signature != nil && done < len(p.steps):
+		p.State, p.Refusal = api.PlanCancelled, cancelledBy(cancel)
 	case p.Done >= len(p.steps):
 		p.State = api.PlanDone
-	case cancel.Signature != nil:
-		p.State, p.Refusal = api.PlanCancelled, cancelledBy(cancel)
 	case report.State == api.PlanRunning:
 		p.State = api.PlanRunning
 	}

@@ -264,7 +264,9 @@ func (r *planRun) approveOpen(ctx context.Context, handled map[string]bool) (fou
 		if at == nil || handled[listed.ID] || listed.AskedBy != nil && listed.AskedBy.Fingerprint != r.plan.doc.Author {
 			continue
 		}
-		if err := r.approveStep(ctx, at, listed.ID); err != nil {
+		if err := r.approveStep(ctx, listed.ID); errors.Is(err, errAwaitsAuthor) {
+			continue
+		} else if err != nil {
 			return false, fmt.Errorf("%s: %w", at, err)
 		}
 		handled[listed.ID], found = true, true
@@ -272,15 +274,11 @@ func (r *planRun) approveOpen(ctx context.Context, handled map[string]bool) (fou
 	return found, err
 }
 
-func (r *planRun) approveStep(ctx context.Context, at *planned, id string) error {
+func (r *planRun) approveStep(ctx context.Context, id string) error {
 	c, err := r.op.client.CeremonyShow(ctx, api.CeremonyQuery{ID: id})
 	if err != nil || c.State != api.CeremonyOpen {
 		return err
 	}
-	for _, warning := range c.Warnings {
-		r.op.warn("%s", warning)
-	}
-	r.report("signing " + at.String())
 	_, err = r.op.sign(ctx, fsm.DomainApproval, c, "")
 	return err
 }
