@@ -176,7 +176,8 @@ func (r *reader) keyClients(v value) []string {
 		if fingerprint, ok := r.fingerprints[v.text()]; ok {
 			return fingerprint
 		}
-		v.require(fsm.CheckName(v.text()) != nil, "the file has no client %s: add it, or give its fingerprint", v.text())
+		v.require(fsm.CheckName(v.text()) != nil,
+			"the file has no client %s: add it, or give its fingerprint", v.text())
 		return readFingerprint(v, v.text())
 	})
 }

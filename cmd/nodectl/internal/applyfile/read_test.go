@@ -52,7 +52,8 @@ func sampleFile() *File {
 	hours := &api.Hours{Days: []string{"mon", "sat", "sun"}, From: "08:00", Until: "24:00", Zone: "UTC"}
 	return &File{
 		Policy: Policy{
-			Approvals: new(2), DualControl: new(true), Copies: new(10), Threshold: new(0), StaleForSeconds: new(int64(0)),
+			Approvals: new(2), DualControl: new(true), Copies: new(10), Threshold: new(0),
+			StaleForSeconds:    new(int64(0)),
 			DeleteAfterSeconds: new(int64(14 * 86400)), Legacy: []string{"ecdsa-p192", "rsa-1024"},
 		},
 		Clients: []Client{{
@@ -65,7 +66,8 @@ func sampleFile() *File {
 			},
 		}},
 		Keys: []Key{
-			{Name: "1e3", Type: "ecdsa-p256", Clients: []string{fingerprint}, RotateEverySeconds: new(int64(90 * 86400))},
+			{Name: "1e3", Type: "ecdsa-p256", Clients: []string{fingerprint},
+				RotateEverySeconds: new(int64(90 * 86400))},
 			{Name: "null", Type: "ecdsa-p256", Usage: []api.Verb{"sign", "verify"}, Legacy: new(false), Copies: new(2),
 				Clients: []string{}, RotateEverySeconds: new(int64(0)),
 				Labels: map[string]string{"version": "1.10", "city": "Zürich"}},
@@ -91,7 +93,9 @@ func TestFilesAsEditorsSaveThem(t *testing.T) {
 	const inJSON = "{\n\t\"version\": 1,\n\t\"keys\"\n:" + `{"a\/b":{"type":"aes-256","labels":{"k":"\ud83d\udd11"}}}}`
 	for text, want := range map[string]string{
 		strings.ReplaceAll(sample, "ü", "u"): strings.ReplaceAll(meaning(sampleFile()), "ü", "u"),
-		inJSON:                               meaning(&File{Keys: []Key{{Name: "a/b", Type: "aes-256", Labels: map[string]string{"k": "🔑"}}}}),
+		inJSON: meaning(&File{Keys: []Key{
+			{Name: "a/b", Type: "aes-256", Labels: map[string]string{"k": "🔑"}},
+		}}),
 	} {
 		for form, content := range textfiletest.Saved(text) {
 			if f, err := parse(string(content)); meaning(f) != want {
@@ -106,7 +110,7 @@ func TestFileThatIsCutOffIsRefused(t *testing.T) {
 	if _, err := parse(versionFirst); err == nil {
 		t.Error("a file is accepted whose end cannot be recognised")
 	}
-	for _, text := range []string{sample, `{"version": 1, "keys": {"k": {"type": "aes-256"}}, "rules": {"k": "none"}}`} {
+	for _, text := range []string{sample, `{"version": 1, "keys": {"k": {"type": "aes-256"}}}`} {
 		for end := range len(strings.TrimSpace(text)) {
 			if _, err := parse(text[:end]); err == nil {
 				t.Fatalf("accepted:\n%s", text[:end])

@@ -21,7 +21,8 @@ var (
 
 func some[T ~string](r *rand.Rand, least int, from []T) []T {
 	for {
-		if chosen := slices.DeleteFunc(slices.Clone(from), func(T) bool { return r.IntN(3) > 0 }); len(chosen) >= least {
+		chosen := slices.DeleteFunc(slices.Clone(from), func(T) bool { return r.IntN(3) > 0 })
+		if len(chosen) >= least {
 			return chosen
 		}
 	}
@@ -98,10 +99,12 @@ func randomCluster(r *rand.Rand) (*Cluster, *File) {
 		DeleteAfterSeconds: 1 + r.Int64N(1e8), DualControl: new(r.IntN(2) == 0),
 		Legacy: some(r, 0, []string{"ecdsa-p192", "rsa-1024"}),
 	}
-	deleted := api.Key{Name: "gone", Versions: []api.KeyVersion{{State: api.VersionDestroyed}, {State: api.VersionPending}}}
+	deleted := api.Key{Name: "gone",
+		Versions: []api.KeyVersion{{State: api.VersionDestroyed}, {State: api.VersionPending}}}
 	c := &Cluster{Approvals: 1 + r.IntN(32), Policy: p, Keys: []api.Key{deleted}}
 	f := &File{Clients: []Client{}, Keys: []Key{}, Rules: []Rule{}, Policy: Policy{
-		Place{}, &c.Approvals, &p.Copies, &p.Threshold, &p.StaleForSeconds, &p.DeleteAfterSeconds, p.Legacy, p.DualControl,
+		Place{}, &c.Approvals, &p.Copies, &p.Threshold, &p.StaleForSeconds, &p.DeleteAfterSeconds,
+		p.Legacy, p.DualControl,
 	}}
 	for _, name := range some(r, 0, oddNames) {
 		client, want := randomClient(r, name)
