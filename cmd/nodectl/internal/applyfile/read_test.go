@@ -164,6 +164,8 @@ func TestErrorsNameLineAndField(t *testing.T) {
 		{"version: 1\n", "", "line 42: the file may be cut off"},
 		{"version: 1\n", "version: 1\n---\nkeys: {}", "line 44: a second document"},
 		{sample, "# nothing", "it is empty"},
+		{"# Every", "```", "line 1: found character"},
+		{"0s", "a: b", "line 7: mapping values"},
 		{sample, "{\"keys\": {},\n\"keys\": {}}", "line 2: keys: it is given twice"},
 		{sample, "{\n\"clients\": null}", "line 1: the field version is missing"},
 		{sample, "{\"version\": 1,\n\"clients\": null}", "line 2: clients: the value is missing"},

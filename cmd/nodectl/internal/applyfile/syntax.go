@@ -85,7 +85,11 @@ func syntaxError(text []byte, err error) error {
 	if found := bareStar.FindIndex(text); found != nil {
 		return at(found[0]).Errorf(`put * in quotes: "*"`)
 	}
-	return fmt.Errorf("invalid YAML: %s", strings.TrimPrefix(err.Error(), "yaml: "))
+	message := strings.TrimPrefix(err.Error(), "yaml: ")
+	if !strings.HasPrefix(message, "line ") && !strings.HasPrefix(message, "control characters") {
+		message = "line 1: " + message // the parser leaves out this number
+	}
+	return fmt.Errorf("%s (invalid YAML)", message)
 }
 
 // parseJSON makes a tree of valid JSON.
