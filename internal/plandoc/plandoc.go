@@ -1,5 +1,5 @@
 // Package plandoc has the document of a plan and its signatures, for package operator and for nodes that are being set
-// up. It does not know the kinds of steps. Programs outside this module cannot import it.
+// up. Of the steps it knows only Init. Programs outside this module cannot import it.
 package plandoc
 
 import (
@@ -69,6 +69,25 @@ type Member struct {
 type Step struct {
 	Kind  string          `json:"kind"`
 	Terms json.RawMessage `json:"terms"`
+}
+
+// ReasonPrefix begins the reason of a ceremony that is a step of a plan.
+const ReasonPrefix = "[plan "
+
+// KindInit is the kind of the step that begins a cluster. Its terms are an [Init].
+const KindInit = "init"
+
+// Init says which node begins the cluster, and how.
+type Init struct {
+	Name        string `json:"name"`
+	Node        string `json:"node"` // its ID
+	DualControl bool   `json:"dual_control"`
+}
+
+// Init returns the terms of the first step, if that begins a cluster.
+func (d *Document) Init() (terms Init, ok bool) {
+	ok = d.Cluster == "" && len(d.Steps) > 0 && d.Steps[0].Kind == KindInit && Decode(d.Steps[0].Terms, &terms) == nil
+	return terms, ok
 }
 
 // Decode accepts only the bytes that json.Marshal gives for the result, so that no two readers can disagree.

@@ -12,7 +12,7 @@ func Routes() []Route {
 	var all []Route
 	for _, part := range [][]Route{
 		healthRoutes(), clusterRoutes(), peopleRoutes(), deviceRoutes(), ceremonyRoutes(), keyRoutes(), ruleRoutes(), useRoutes(),
-		planRoutes(),
+		planRoutes(), setupRoutes(),
 	} {
 		all = append(all, part...)
 	}

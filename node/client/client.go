@@ -125,6 +125,7 @@ type Client struct {
 	file         string // path of the cluster file, or empty
 	writesFile   bool
 	refresher    refresher
+	config       Config // as given to New
 
 	mu           sync.Mutex
 	members      Pins
@@ -144,7 +145,7 @@ func New(config Config) (*Client, error) {
 		return nil, err
 	}
 	c := &Client{
-		cluster: config.Cluster, timeout: config.Timeout, approval: config.Approval,
+		cluster: config.Cluster, timeout: config.Timeout, approval: config.Approval, config: config,
 		members:   Pins{Cluster: api.Cluster{ID: config.Cluster, Incarnation: config.Incarnation, Changes: config.Changes}},
 		addresses: append([]string(nil), config.Addresses...),
 		routes:    map[string]api.Route{}, usual: map[string]time.Duration{}, slowest: map[string]time.Duration{},
@@ -181,6 +182,13 @@ func New(config Config) (*Client, error) {
 	c.http = &http.Client{Transport: transport, CheckRedirect: refuseRedirect}
 	c.probe = &http.Client{Transport: to.probes(), CheckRedirect: refuseRedirect}
 	return c, nil
+}
+
+// For returns a new client with the same key and settings that asks and trusts only the members of cluster.
+func (c *Client) For(cluster api.Cluster) (*Client, error) {
+	config := (&ClusterFile{Cluster: cluster}).Config(c.config.Key)
+	config.Timeout, config.Approval, config.Dial = c.config.Timeout, c.config.Approval, c.config.Dial
+	return New(config)
 }
 
 // transportFor returns the transport for the requests of a caller with this key, which may be nil.

@@ -775,3 +775,34 @@ func (c *Client) PlanShow(ctx context.Context, query api.PlanQuery) (api.PostedP
 func (c *Client) PlanPost(ctx context.Context, request api.PlanPostRequest) (api.PostedPlan, error) {
 	return do[api.PostedPlan](ctx, c, api.PlanPost, request)
 }
+
+// SetupPrepare calls POST /v1/setup/prepare. Names the operators who may bring this node into a cluster. The node
+// forgets them when it stops.
+//
+// Allowed for: socket.
+func (c *Client) SetupPrepare(ctx context.Context, request api.SetupPrepareRequest) (api.Ack, error) {
+	return do[api.Ack](ctx, c, api.SetupPrepare, request)
+}
+
+// SetupCheck calls POST /v1/setup/check. Says whether a prepared node can enter a cluster. Changes nothing.
+//
+// Allowed for: operator.
+func (c *Client) SetupCheck(ctx context.Context, request api.SetupCheckRequest) (api.SetupState, error) {
+	return do[api.SetupState](ctx, c, api.SetupCheck, request)
+}
+
+// SetupEnter calls POST /v1/setup/enter. Makes a prepared node begin or join a cluster, by a plan that enough of its
+// operators have signed.
+//
+// Allowed for: operator.
+func (c *Client) SetupEnter(ctx context.Context, request api.SetupEnterRequest) (api.Ack, error) {
+	return do[api.Ack](ctx, c, api.SetupEnter, request)
+}
+
+// EscrowCollect calls POST /v1/dkek/escrow/collect. Answers with a person's encrypted file of an approved escrow that
+// is a step of a plan, or records that the file is stored. Ask the node that writes the file.
+//
+// Allowed for: operator.
+func (c *Client) EscrowCollect(ctx context.Context, request api.EscrowCollectRequest) (api.EscrowFile, error) {
+	return do[api.EscrowFile](ctx, c, api.EscrowCollect, request)
+}

@@ -15,6 +15,7 @@ import (
 	"github.com/keycustodian/keycustodian/dkek"
 	"github.com/keycustodian/keycustodian/fsm"
 	"github.com/keycustodian/keycustodian/internal/hints"
+	"github.com/keycustodian/keycustodian/internal/plandoc"
 	"github.com/keycustodian/keycustodian/internal/trust"
 	"github.com/keycustodian/keycustodian/node/api"
 	"github.com/keycustodian/keycustodian/node/client"
@@ -33,7 +34,7 @@ var (
 	errAwaitsAuthor = errors.New("the author of the plan has not approved the ceremony")
 )
 
-func (p *Plan) reasonPrefix() string { return "[plan " + p.id[:32] + " step " }
+func (p *Plan) reasonPrefix() string { return plandoc.ReasonPrefix + p.id[:32] + " step " }
 
 // ceremonyTerms returns the terms for the ceremony of a step. Its reason names the plan and the step.
 func (at *planned) ceremonyTerms() api.CeremonyTerms {

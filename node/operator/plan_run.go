@@ -9,6 +9,8 @@ import (
 	"sync"
 	"time"
 
+	"filippo.io/age"
+
 	"github.com/keycustodian/keycustodian/fsm"
 	"github.com/keycustodian/keycustodian/internal/hints"
 	"github.com/keycustodian/keycustodian/internal/retry"
@@ -20,8 +22,10 @@ import (
 type PlanOptions struct {
 	// Progress, if set, is called when the number of finished steps changes, or what the caller waits for.
 	Progress func(done int, detail string)
-	// Folder is where steps write their files, such as backups. Empty is the current folder.
+	// Folder gets backups and escrow files. Without it the author uses the current folder, and others store nothing.
 	Folder string
+	// EscrowKeys, if set, returns the caller's age keys, with which their own escrow file is checked.
+	EscrowKeys func(context.Context) ([]*age.X25519Identity, error)
 }
 
 // planRun is one call of FollowPlan.

@@ -14,6 +14,10 @@ import (
 // stepKinds has a nil pointer of the type of each kind of step. The JSON of that type is the terms of the step.
 var stepKinds = map[string]step{
 	// Set-up.
+	plandoc.KindInit: (*initStep)(nil),
+	"join":           (*joinStep)(nil),
+	"create":         (*createStep)(nil),
+	"escrow":         (*escrowStep)(nil),
 
 	// Members, devices and shares.
 	"backup": (*backupStep)(nil),

@@ -66,6 +66,8 @@ func (r *request) admit(ctx context.Context) error {
 	switch {
 	case refusal == nil || r.caller.Fingerprint == dkek.Fingerprint{}: // no state says anything about callers without a key
 		return refusal
+	case r.asksAsPrepared():
+		return nil
 	case !r.node.IsMember():
 		return r.node.NotJoinedError()
 	case r.readsAsPinned():

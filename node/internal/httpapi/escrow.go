@@ -1,9 +1,13 @@
 package httpapi
 
 import (
+	"cmp"
 	"context"
+	"slices"
+	"strings"
 
 	"github.com/keycustodian/keycustodian/fsm"
+	"github.com/keycustodian/keycustodian/internal/plandoc"
 	"github.com/keycustodian/keycustodian/node/api"
 )
 
@@ -36,4 +40,28 @@ func escrowFile(ctx context.Context, r *request, q *api.EscrowFileRequest) (api.
 	}
 	file, err := r.server.ceremonies.EscrowFile(ctx, id, q.Person)
 	return api.EscrowFile{File: file}, err
+}
+
+// collectEscrowFile does for the operators behind a plan's escrow what otherwise needs the node's socket.
+func collectEscrowFile(ctx context.Context, r *request, q *api.EscrowCollectRequest) (none api.EscrowFile, _ error) {
+	id, err := ceremonyID(q.Ceremony)
+	if err = cmp.Or(err, r.refreshView(ctx)); err != nil {
+		return none, err
+	}
+	c, err := r.ceremonyNow(id)
+	if err != nil {
+		return none, err
+	}
+	own := r.caller.Fingerprint.String()
+	approves := slices.ContainsFunc(c.Approvals, func(a api.Approval) bool { return a.Operator == own })
+	switch {
+	case c.Kind != fsm.CeremonyEscrow.String() || !strings.HasPrefix(c.Reason, plandoc.ReasonPrefix):
+		return none, notAllowed("ceremony %s is not the escrow of a plan: its files are written at the nodes", c.ID)
+	case !approves && (c.AskedBy == nil || c.AskedBy.Fingerprint != own):
+		return none, notAllowed("only operators who have opened or approved escrow %s get its files", c.ID)
+	case q.SHA256 == nil:
+		return escrowFile(ctx, r, &q.EscrowFileRequest)
+	}
+	_, err = shareWritten(ctx, r, &api.WrittenRequest{Ceremony: q.Ceremony, Person: q.Person, SHA256: q.SHA256})
+	return none, err
 }

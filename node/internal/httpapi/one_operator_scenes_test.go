@@ -168,7 +168,11 @@ func (o *loner) tryCeremonies() {
 		clustertest.Must(o.t, err)
 		escrow.People = append(escrow.People, api.EscrowPerson{Name: name, Recipient: identity.Recipient().String()})
 	}
-	o.try(api.DKEKEscrow, escrow)
+	dealing, _ := opened(o.try(api.DKEKEscrow, escrow))
+	file := api.EscrowFileRequest{Ceremony: dealing, Person: "alice"}
+	o.try(api.EscrowCollect, api.EscrowCollectRequest{EscrowFileRequest: file})
+	o.try(api.SetupCheck, api.SetupCheckRequest{})
+	o.try(api.SetupEnter, api.SetupEnterRequest{})
 	o.try(api.KeyExport, api.KeyExportRequest{Key: "aes"})
 
 	id, _ := opened(o.send(api.KeyExport, api.KeyExportRequest{Key: "aes"}))

@@ -9,6 +9,7 @@ import (
 	"net"
 	"net/http"
 	"strconv"
+	"sync/atomic"
 	"time"
 
 	"github.com/keycustodian/keycustodian/fsm"
@@ -66,6 +67,8 @@ type Server struct {
 	closing chan struct{} // closed when the node stops, so that no request waits any longer
 	socket  *http.Server  // set by StartSocket, even without a path
 	port    *http.Server  // nil: sealed
+
+	prepared atomic.Pointer[preparation] // nil until the local administrator names operators
 }
 
 // Parts are the parts that a node has even while it is sealed.

@@ -13,7 +13,7 @@ func Endpoints() map[string]endpoint {
 	all := map[string]endpoint{}
 	for _, part := range []map[string]endpoint{
 		healthEndpoints(), clusterEndpoints(), peopleEndpoints(), deviceEndpoints(), ceremonyEndpoints(), keyEndpoints(), useEndpoints(), ruleEndpoints(),
-		planEndpoints(),
+		planEndpoints(), setupEndpoints(),
 	} {
 		maps.Copy(all, part)
 	}

@@ -15,6 +15,7 @@ import (
 // Command returns nodectl cluster.
 func Command(a *cli.App) *cobra.Command {
 	return cli.Noun("cluster", "the cluster and its members",
+		clusterSetup(a),
 		clusterInit(a),
 		clusterToken(a),
 		clusterJoin(a),

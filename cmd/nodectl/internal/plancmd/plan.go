@@ -136,6 +136,7 @@ A second ceremony for a step that you have signed needs your answer or --retries
 		},
 	}
 	addAnswerFlags(a, c)
+	f.AddFiles(c)
 	return c
 }
 

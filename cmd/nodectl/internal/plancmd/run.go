@@ -22,8 +22,10 @@ type Flags struct {
 	DryRun  bool
 	// Options are set by the command's own flags.
 	Options operator.PlanOptions
+	// Others, if set, says what the other approvers do instead of nodectl plan approve.
+	Others string
 
-	out string
+	out, identity string
 }
 
 // Add adds the flags to a command.
@@ -65,6 +67,9 @@ func (f *Flags) Follow(ctx context.Context, a *cli.App, op *operator.Operator, p
 		a.Say("plan %.16s is already done; nothing was changed", p.ID)
 		return nil
 	}
+	if err := f.prepareFiles(a, p); err != nil {
+		return err
+	}
 	if err := approve(ctx, a, op, p); err != nil {
 		return err
 	}
@@ -72,7 +77,7 @@ func (f *Flags) Follow(ctx context.Context, a *cli.App, op *operator.Operator, p
 		return err
 	}
 	if p.Mine && p.Needed > 1 {
-		a.Say("the other approvers run: nodectl plan approve %s", p.ID)
+		a.Say("%s", cmp.Or(f.Others, "the other approvers run: nodectl plan approve "+p.ID))
 	} else if !p.Mine {
 		a.Say("leave this command running: it checks and signs each step when %s begins it", p.Author)
 	}

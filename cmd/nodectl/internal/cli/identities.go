@@ -1,0 +1,65 @@
+package cli
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"os"
+	"strings"
+
+	"filippo.io/age"
+
+	"github.com/keycustodian/keycustodian/internal/personfile"
+	"github.com/keycustodian/keycustodian/internal/secret"
+)
+
+// EscrowKeyPath returns the age key that nodectl person new wrote beside the caller's key, or "" if there is none.
+func (a *App) EscrowKeyPath() string {
+	base, found := strings.CutSuffix(a.keyPath(), personfile.OperatorKeyExtension)
+	if _, err := os.Stat(base + personfile.EscrowKeyExtension); err != nil || !found {
+		return ""
+	}
+	return base + personfile.EscrowKeyExtension
+}
+
+// ReadIdentities reads the age keys in a file, which may be encrypted under a passphrase.
+func (a *App) ReadIdentities(ctx context.Context, path string) ([]*age.X25519Identity, error) {
+	content, err := a.ReadSecretKey(ctx, path)
+	if err != nil {
+		return nil, err
+	}
+	defer secret.Wipe(content)
+	found, err := parseIdentities(string(content))
+	if err != nil {
+		return nil, Hint("age-keygen writes such a file", fmt.Errorf("%s: %w", path, err))
+	}
+	return found, nil
+}
+
+// parseIdentities returns the age keys in a text, one on each line. It leaves out comments, and keys of
+// other kinds if there is one that fits. Its errors name the line, and do not repeat it.
+func parseIdentities(text string) (found []*age.X25519Identity, err error) {
+	other := errors.New("it has no age key (AGE-SECRET-KEY-1...) in it")
+	number := 0
+	for line := range strings.Lines(text) {
+		number++
+		line = strings.ToUpper(strings.TrimSpace(strings.TrimPrefix(line, "\uFEFF"))) // joined files have several marks
+		switch {
+		case strings.HasPrefix(line, "AGE-SECRET-KEY-1"):
+			identity, err := age.ParseX25519Identity(line)
+			if err != nil {
+				return nil, fmt.Errorf("line %d: a letter of the age key is wrong or missing", number)
+			}
+			found = append(found, identity)
+		case strings.HasPrefix(line, "AGE-PLUGIN-"), strings.HasPrefix(line, "AGE-SECRET-KEY-PQ-1"):
+			other = fmt.Errorf("line %d: this is an age key of another kind: "+
+				"the key of an escrow begins with AGE-SECRET-KEY-1", number)
+		case strings.HasPrefix(line, "-----BEGIN"):
+			other = fmt.Errorf("line %d: this is a PEM file, not an age key (AGE-SECRET-KEY-1...)", number)
+		}
+	}
+	if len(found) == 0 {
+		return nil, other
+	}
+	return found, nil
+}

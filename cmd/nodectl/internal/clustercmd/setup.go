@@ -1,0 +1,151 @@
+package clustercmd
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"io/fs"
+	"os"
+	"slices"
+	"strings"
+
+	"filippo.io/age"
+	"github.com/spf13/cobra"
+
+	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/cli"
+	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/personcmd"
+	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/plancmd"
+	"github.com/keycustodian/keycustodian/fsm"
+	"github.com/keycustodian/keycustodian/internal/nodecode"
+	"github.com/keycustodian/keycustodian/internal/trust"
+	"github.com/keycustodian/keycustodian/node/api"
+	"github.com/keycustodian/keycustodian/node/client"
+	"github.com/keycustodian/keycustodian/node/operator"
+)
+
+func clusterSetup(a *cli.App) *cobra.Command {
+	var setup operator.Setup
+	flags := plancmd.Flags{Others: "the other operators give the same command, with their own keys"}
+	c := &cobra.Command{
+		Use: "setup CODE... FILE.person...", Short: "make a cluster of prepared nodes, with an escrow and a backup",
+		Long: `Makes a cluster of the nodes whose codes nodectl node setup has printed, with dual
+control, a DKEK, an escrow and a verified backup. It first checks the nodes' ports,
+clocks and devices. Every person gets a share of the escrow. The operators are those
+that the nodes were given, and must be among the persons.
+
+Each operator gives the same command with their own key, and reviews the plan once.
+Get each code and person file from its owner. The command writes your cluster file
+and your escrow file. The operator who is named first carries the plan out, and also
+gets the backup and the remaining escrow files. After an interruption, run it again.`,
+		Example: `  nodectl --key alice.pem cluster setup CODE-A CODE-B CODE-C alice.person bob.person carol.person`,
+		Args:    cobra.MinimumNArgs(2),
+		RunE: func(c *cobra.Command, args []string) error {
+			ctx, cancel := a.Context(c)
+			defer cancel()
+			setup.Reason, setup.Lifetime, setup.NoWait = flags.Reason, flags.Expires, flags.DryRun
+			if err := readSetup(ctx, a, args, &setup); err != nil {
+				return err
+			}
+			return runSetup(ctx, a, setup, &flags)
+		},
+	}
+	f := c.Flags()
+	f.StringVar(&setup.Name, "name", "keycustodian", "`NAME` of the cluster")
+	f.IntVar(&setup.Threshold, "threshold", 0, "how `MANY` nodes can rebuild the DKEK; else a majority")
+	f.IntVar(&setup.EscrowThreshold, "escrow-threshold", 0, "how `MANY` persons can rebuild the DKEK; else a majority")
+	f.BoolVar(&setup.NoEscrow, "no-escrow", false, "make no escrow, so that the keys depend on the nodes' shares alone")
+	f.BoolVar(&setup.NoDualControl, "no-dual-control", false, "let one operator add clients and nodes, and destroy keys")
+	flags.Add(a, c)
+	flags.AddFiles(c)
+	return c
+}
+
+// readSetup sorts the arguments into nodes and people.
+func readSetup(ctx context.Context, a *cli.App, args []string, setup *operator.Setup) error {
+	for _, arg := range args {
+		if strings.HasPrefix(strings.ToLower(strings.TrimSpace(arg)), nodecode.Prefix) {
+			setup.Nodes = append(setup.Nodes, arg)
+			continue
+		}
+		p, err := personcmd.Read(ctx, a, arg)
+		if err != nil {
+			return err
+		}
+		if setup.People = append(setup.People, api.OperatorKey{Name: p.Name, Public: p.Public}); !setup.NoEscrow {
+			setup.Escrow = append(setup.Escrow, api.EscrowPerson{Name: p.Name, Recipient: p.Recipient})
+		}
+	}
+	switch {
+	case len(setup.Nodes) == 0 || len(setup.People) == 0:
+		return cli.Usage("give the codes that nodectl node setup printed, and the files that nodectl person new wrote")
+	case setup.NoEscrow && setup.EscrowThreshold != 0:
+		return cli.Usage("give --no-escrow or --escrow-threshold, not both")
+	case len(setup.Escrow) == 1:
+		return cli.Usage("an escrow needs at least two persons: name more, or give --no-escrow")
+	}
+	return cli.CheckName(setup.Name)
+}
+
+func runSetup(ctx context.Context, a *cli.App, setup operator.Setup, flags *plancmd.Flags) error {
+	s, err := connectToNode(ctx, a, setup.Nodes[0])
+	if err != nil {
+		return err
+	}
+	op := s.Operator()
+	defer op.Close()
+	p, err := op.PlanSetup(ctx, setup)
+	if err == nil && !flags.DryRun && p.State != api.PlanDone {
+		err = checkEscrowKey(ctx, s, setup, flags)
+	}
+	if err == nil {
+		err = flags.Follow(ctx, a, op, p)
+	}
+	if err != nil || flags.DryRun {
+		return err
+	}
+	return showSetup(ctx, a, op.Client(), p)
+}
+
+// connectToNode opens a session with the cluster file, or with one node as long as there is none.
+func connectToNode(ctx context.Context, a *cli.App, text string) (*cli.Session, error) {
+	code, err := nodecode.Parse(text)
+	if err != nil {
+		return nil, cli.Usage("node 1: %v", err)
+	}
+	if _, err := os.Stat(a.ClusterPath()); !errors.Is(err, fs.ErrNotExist) {
+		return a.Connect(ctx)
+	}
+	s := &cli.Session{App: a}
+	if s.Signer, err = a.LoadKey(ctx); err != nil {
+		return nil, err
+	}
+	s.Client, err = client.New(client.Config{
+		Addresses: []string{code.Address}, Members: []string{code.Fingerprint.String()}, Key: s.Signer,
+	})
+	return s, err
+}
+
+// checkEscrowKey makes sure, before anything is changed, that the caller can check their escrow file.
+func checkEscrowKey(ctx context.Context, s *cli.Session, setup operator.Setup, flags *plancmd.Flags) error {
+	key, err := s.OperatorKey(ctx)
+	if err != nil {
+		return err
+	}
+	own, err := trust.SignerFingerprint(key)
+	i := slices.IndexFunc(setup.People, func(p api.OperatorKey) bool { return fsm.FingerprintOf(p.Public).String() == own })
+	if err != nil || setup.NoEscrow || i < 0 {
+		return err
+	}
+	person := setup.Escrow[i]
+	hint := fmt.Sprintf("give %s.key, which nodectl person new wrote, with --identity", person.Name)
+	load := flags.EscrowKeys(s.App)
+	if load == nil {
+		return cli.Hint(hint, cli.Usage("your escrow key is needed to check your escrow file"))
+	}
+	keys, err := load(ctx)
+	fits := func(k *age.X25519Identity) bool { return k.Recipient().String() == person.Recipient }
+	if err == nil && !slices.ContainsFunc(keys, fits) {
+		return cli.Hint(hint, fmt.Errorf("your escrow key is not the one in the person file of %s", person.Name))
+	}
+	return err
+}

@@ -1,0 +1,27 @@
+package api
+
+// The names of the routes by which a plan reaches new nodes and escrow files.
+const (
+	SetupPrepare  = "setup.prepare"
+	SetupCheck    = "setup.check"
+	SetupEnter    = "setup.enter"
+	EscrowCollect = "dkek.escrow-collect"
+)
+
+func setupRoutes() []Route {
+	return []Route{
+		{Name: SetupPrepare, Method: post, Path: "/v1/setup/prepare", Who: local(),
+			Request: SetupPrepareRequest{}, Response: Ack{}, Doing: "naming the operators",
+			Doc: "Names the operators who may bring this node into a cluster. The node forgets them when it stops."},
+		{Name: SetupCheck, Method: post, Path: "/v1/setup/check", Who: operators(),
+			Request: SetupCheckRequest{}, Response: SetupState{}, Doing: "checking the node",
+			Doc: "Says whether a prepared node can enter a cluster. Changes nothing."},
+		{Name: SetupEnter, Method: post, Path: "/v1/setup/enter", Who: operators(), Changes: true,
+			Request: SetupEnterRequest{}, Response: Ack{}, Doing: "bringing the node into the cluster",
+			Doc: "Makes a prepared node begin or join a cluster, by a plan that enough of its operators have signed."},
+		{Name: EscrowCollect, Method: post, Path: "/v1/dkek/escrow/collect", Who: operators(), Changes: true,
+			Request: EscrowCollectRequest{}, Response: EscrowFile{}, Doing: "fetching the escrow file",
+			Doc: "Answers with a person's encrypted file of an approved escrow that is a step of a plan, " +
+				"or records that the file is stored. Ask the node that writes the file."},
+	}
+}

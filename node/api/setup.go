@@ -1,0 +1,49 @@
+package api
+
+import "time"
+
+// SetupPrepareRequest names the operators of a node that is in no cluster yet.
+type SetupPrepareRequest struct {
+	// Operators are all operators of the cluster.
+	Operators []OperatorKey `json:"operators"`
+	// Approvals is how many of them must approve.
+	Approvals int `json:"approvals"`
+	// Cluster is the ID of the cluster to join; empty for a new cluster.
+	Cluster string `json:"cluster,omitempty"`
+}
+
+// SetupCheckRequest asks a prepared node to check itself.
+type SetupCheckRequest struct {
+	// Peers are the host:port of up to 32 other nodes, which it tries to reach.
+	Peers []string `json:"peers,omitempty"`
+}
+
+// SetupState is what a prepared node says about itself. A member checks nothing, and names its cluster and operators.
+type SetupState struct {
+	SetupPrepareRequest
+	// Member is true if the node is in a cluster.
+	Member bool `json:"member"`
+	// Time is the node's clock.
+	Time time.Time `json:"time"`
+	// DeviceSerial is the serial of its device.
+	DeviceSerial string `json:"device_serial,omitempty"`
+	// Problems say which peers it cannot reach, and why its device cannot be provisioned.
+	Problems []string `json:"problems,omitempty"`
+}
+
+// SetupEnterRequest brings a prepared node into a cluster.
+type SetupEnterRequest struct {
+	// Plan is the document of a plan in which this node begins or joins the cluster.
+	Plan []byte `json:"plan"`
+	// Signatures are the operators' approvals of the plan.
+	Signatures [][]byte `json:"signatures"`
+	// Token is the join token; empty for the node that begins the cluster.
+	Token string `json:"token,omitempty"`
+}
+
+// EscrowCollectRequest asks for a person's escrow file, or says that it is stored.
+type EscrowCollectRequest struct {
+	EscrowFileRequest
+	// SHA256 of the stored file. With it the file is recorded, and cannot be fetched again.
+	SHA256 []byte `json:"sha256,omitempty"`
+}

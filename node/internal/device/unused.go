@@ -1,0 +1,38 @@
+package device
+
+import (
+	"context"
+	"errors"
+	"fmt"
+
+	"github.com/keycustodian/keycustodian/internal/words"
+	"github.com/keycustodian/keycustodian/node/internal/local"
+)
+
+// CheckUnused returns what would keep the device of a node that is in no cluster from being provisioned.
+// It changes nothing.
+func (d *Device) CheckUnused(ctx context.Context) error {
+	info, err := d.Info(ctx)
+	if err != nil {
+		return fmt.Errorf("its device does not answer: %w", err)
+	}
+	if len(d.Capabilities().Types) == 0 {
+		return d.MakesNothing()
+	}
+	err = d.CanInitialise(ctx)
+	if unfit, ok := errors.AsType[*UnfitPIN](err); ok {
+		return fmt.Errorf("device %s cannot be initialised: %w: %s", info.Serial, unfit, unfit.Hint())
+	} else if err != nil {
+		return err
+	}
+	// Only a cluster's state could show that the objects on a device have a backup.
+	if err := d.MayInitialise(ctx); !errors.Is(err, local.ErrNoCluster) {
+		return err
+	}
+	objects, err := d.contents(ctx, info)
+	if len(objects) > 0 {
+		return fmt.Errorf("device %s is in use, with %s: take a blank one, or import its DKEK (docs/escrow.md)",
+			info.Serial, words.Count(len(objects), "object"))
+	}
+	return err
+}

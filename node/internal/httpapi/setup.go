@@ -1,0 +1,115 @@
+package httpapi
+
+import (
+	"cmp"
+	"context"
+	"errors"
+	"fmt"
+	"slices"
+	"sync"
+
+	"github.com/keycustodian/keycustodian/dkek"
+	"github.com/keycustodian/keycustodian/fsm"
+	"github.com/keycustodian/keycustodian/node/api"
+	"github.com/keycustodian/keycustodian/node/internal/approval"
+	"github.com/keycustodian/keycustodian/node/internal/local"
+	"github.com/keycustodian/keycustodian/transport"
+)
+
+// maxSetupPeers bounds the connections that one check makes.
+const maxSetupPeers = 32
+
+func setupEndpoints() map[string]endpoint {
+	return map[string]endpoint{
+		api.SetupPrepare:  withBody(prepareNode),
+		api.SetupCheck:    withBody(checkPrepared),
+		api.SetupEnter:    withBody(enterByPlan),
+		api.EscrowCollect: withBody(collectEscrowFile),
+	}
+}
+
+// preparation is what the local administrator has said about the cluster that this node may enter.
+type preparation struct {
+	api.SetupPrepareRequest
+	set fsm.OperatorSet // without a cluster
+}
+
+func prepareNode(_ context.Context, r *request, q *api.SetupPrepareRequest) (api.Ack, error) {
+	if r.server.hasEntered() {
+		return api.Ack{}, local.ErrHasCluster
+	}
+	if q.Cluster != "" && !local.DecodeID(new(dkek.ClusterID)[:], q.Cluster) {
+		return api.Ack{}, local.Malformed("cluster: want 32 hexadecimal digits")
+	}
+	set := fsm.OperatorSet{Number: 1, Approvals: q.Approvals}
+	for _, o := range q.Operators {
+		set.Operators = append(set.Operators, fsm.Operator{Name: o.Name, Public: o.Public})
+	}
+	set.Operators = approval.Standard(set.Operators)
+	if err := set.Validate(); err != nil {
+		return api.Ack{}, err
+	}
+	r.server.prepared.Store(&preparation{*q, set})
+	return api.Ack{}, nil
+}
+
+// hasEntered reports whether the node has begun a cluster or was admitted to one. An interrupted init is neither.
+func (s *Server) hasEntered() bool {
+	admitted := s.node.IsMember() && s.parts.Members.Directory.Sponsors.Load() != nil
+	_, known := s.node.View().Cluster()
+	return admitted || known
+}
+
+// preparation returns nil if the node was not prepared, or has entered a cluster since.
+func (s *Server) preparation() *preparation {
+	if s.hasEntered() {
+		return nil
+	}
+	return s.prepared.Load()
+}
+
+// asksAsPrepared admits the operators that the local administrator has named to the routes of the set-up.
+func (r *request) asksAsPrepared() bool {
+	p := r.server.preparation()
+	routes := []string{api.SetupCheck, api.SetupEnter, api.PlanList, api.PlanShow, api.PlanPost}
+	if p == nil || !slices.Contains(routes, r.route.Name) {
+		return false
+	}
+	operator, named := p.set.Find(r.caller.Fingerprint)
+	if named {
+		r.caller.Role, r.caller.Name = api.Operator, operator.Name
+	}
+	return named
+}
+
+func checkPrepared(ctx context.Context, r *request, q *api.SetupCheckRequest) (api.SetupState, error) {
+	p := r.server.preparation()
+	if p == nil {
+		set, state := r.server.pinned(), api.SetupState{Member: true, Time: r.node.Now()}
+		state.Operators, state.Approvals, state.Cluster = set.Operators, set.Approvals, r.node.Cluster().String()
+		return state, nil
+	}
+	if len(q.Peers) > maxSetupPeers {
+		return api.SetupState{}, local.Malformed("peers: %d at most", maxSetupPeers)
+	}
+	problems := make([]error, len(q.Peers)+1)
+	var dialling sync.WaitGroup
+	for i, peer := range q.Peers {
+		dialling.Go(func() {
+			if _, err := r.node.Server().WhoAnswers(ctx, peer); err != nil && !errors.Is(err, transport.ErrNotMember) {
+				problems[i+1] = fmt.Errorf("it reaches no node at %.255s: check the address and the firewalls", peer)
+			}
+		})
+	}
+	problems[0] = cmp.Or(r.node.WasRemoved(), r.server.device.CheckUnused(ctx))
+	dialling.Wait()
+	state := api.SetupState{
+		SetupPrepareRequest: p.SetupPrepareRequest, Time: r.node.Now(), DeviceSerial: r.server.device.Serial(),
+	}
+	for _, err := range problems {
+		if err != nil {
+			state.Problems = append(state.Problems, api.Plain(err.Error()))
+		}
+	}
+	return state, nil
+}

@@ -1,0 +1,89 @@
+package httpapi
+
+import (
+	"context"
+	"fmt"
+	"slices"
+
+	"github.com/keycustodian/keycustodian/dkek"
+	"github.com/keycustodian/keycustodian/fsm"
+	"github.com/keycustodian/keycustodian/internal/plandoc"
+	"github.com/keycustodian/keycustodian/node/api"
+	"github.com/keycustodian/keycustodian/node/internal/local"
+)
+
+func notAllowed(format string, args ...any) error {
+	return &fsm.Error{Code: fsm.NotAllowed, Message: fmt.Sprintf(format, args...)}
+}
+
+func enterByPlan(ctx context.Context, r *request, q *api.SetupEnterRequest) (api.Ack, error) {
+	p := r.server.preparation()
+	if p == nil {
+		return api.Ack{}, notAllowed("this node is in a cluster already")
+	}
+	doc, err := p.approvedPlan(r, q)
+	if err != nil {
+		return api.Ack{}, err
+	}
+	if first, ok := doc.Init(); ok && first.Node == r.node.ID().String() {
+		_, err = initCluster(ctx, r, &api.InitRequest{
+			Name: first.Name, Operators: p.Operators, Approvals: p.Approvals, DualControl: first.DualControl,
+		})
+	} else if err = p.checkToken(doc, q.Token); err == nil {
+		_, err = joinCluster(ctx, r, &api.JoinRequest{Token: q.Token})
+	}
+	return api.Ack{}, err
+}
+
+// approvedPlan returns the plan of a request, if enough of the named operators have signed it for this node.
+func (p *preparation) approvedPlan(r *request, q *api.SetupEnterRequest) (*plandoc.Document, error) {
+	id, signers := []byte(api.PlanID(q.Plan)), 0
+	for _, o := range p.set.Operators {
+		if slices.ContainsFunc(q.Signatures[:min(len(q.Signatures), len(p.Operators))], func(signature []byte) bool {
+			return fsm.VerifyMessage(o.Public, plandoc.DomainApproval, id, signature) == nil
+		}) {
+			signers++
+		}
+	}
+	if signers < p.Approvals {
+		return nil, notAllowed("the plan has %d of the %d approvals that this node needs", signers, p.Approvals)
+	}
+	isOwn := func(m plandoc.Member) bool {
+		return m.Joins && m.ID == r.node.ID().String() && m.Fingerprint == r.node.Fingerprint().String()
+	}
+	switch doc, err := plandoc.Parse(q.Plan); {
+	case err != nil:
+		return nil, local.Malformed("%v", err)
+	case !slices.ContainsFunc(doc.Members, isOwn):
+		return nil, notAllowed("the plan does not add a node with this node's key")
+	case doc.Author != r.caller.Fingerprint.String():
+		return nil, notAllowed("only the author of the plan can carry it out")
+	case p.Cluster != "" && doc.Cluster != p.Cluster:
+		return nil, notAllowed("this node was prepared for cluster %s, and the plan is for another", p.Cluster)
+	case r.node.Now().After(doc.Deadline):
+		return nil, notAllowed("the plan has expired by this node's clock")
+	default:
+		return doc, nil
+	}
+}
+
+// checkToken refuses a token that would lead the node to another cluster than the plan's, or to other operators.
+func (p *preparation) checkToken(doc *plandoc.Document, text string) error {
+	token, err := api.ParseJoinToken(text)
+	if err != nil {
+		return local.Malformed("%v", err)
+	}
+	clear(token.Secret[:])
+	set := p.set
+	set.Cluster, set.Number = token.Cluster, token.Govern
+	isSponsor := func(m plandoc.Member) bool {
+		return !m.Stolen && m.Fingerprint == dkek.Fingerprint(token.Fingerprint).String()
+	}
+	switch {
+	case set.Digest() != token.Operators:
+		return notAllowed("the token names other operators than nodectl node setup was given")
+	case doc.Cluster != "" && doc.Cluster != set.Cluster.String(), !slices.ContainsFunc(doc.Members, isSponsor):
+		return notAllowed("the token does not lead to a member of the plan's cluster")
+	}
+	return nil
+}

@@ -1,0 +1,261 @@
+package operator_test
+
+import (
+	"context"
+	"os"
+	"path/filepath"
+	"strings"
+	"sync"
+	"testing"
+	"testing/synctest"
+	"time"
+
+	"filippo.io/age"
+
+	"github.com/keycustodian/keycustodian/internal/nodecode"
+	"github.com/keycustodian/keycustodian/node/api"
+	"github.com/keycustodian/keycustodian/node/client"
+	"github.com/keycustodian/keycustodian/node/nodetest"
+	"github.com/keycustodian/keycustodian/node/operator"
+)
+
+// site is three prepared nodes, the operators alice and bob, and carol, who only keeps a share.
+type site struct {
+	*nodetest.Cluster // for its network
+	nodes             []*nodetest.Member
+	people            []*founder
+	setup             operator.Setup
+}
+
+type founder struct {
+	*nodetest.Operator
+	folder   string
+	identity *age.X25519Identity
+}
+
+func (f *founder) keys(context.Context) ([]*age.X25519Identity, error) {
+	return []*age.X25519Identity{f.identity}, nil
+}
+
+func newSite(t *testing.T, options nodetest.Options) *site {
+	options.Blank = true
+	s := &site{Cluster: nodetest.StartWith(t, 1, options)}
+	for _, name := range []string{"alice", "bob", "carol"} {
+		identity, err := age.GenerateX25519Identity()
+		must(t, err)
+		f := &founder{nodetest.NewOperator(name), t.TempDir(), identity}
+		s.people = append(s.people, f)
+		s.setup.People = append(s.setup.People, api.OperatorKey{Name: name, Public: f.Public().Public})
+		s.setup.Escrow = append(s.setup.Escrow, api.EscrowPerson{Name: name, Recipient: identity.Recipient().String()})
+	}
+	for range 3 {
+		m := s.NewMember()
+		m.Start()
+		s.prepare(m, 2)
+		device, err := s.Socket(m).DeviceInfo(t.Context(), api.DeviceQuery{})
+		must(t, err)
+		code := nodecode.Code{
+			Name: m.Name, ID: m.ID(), Fingerprint: m.Fingerprint(), Address: m.Config.Listen,
+			DeviceKind: device.Kind, DeviceSerial: device.Serial,
+		}
+		s.nodes, s.setup.Nodes = append(s.nodes, m), append(s.setup.Nodes, code.String())
+	}
+	return s
+}
+
+func (s *site) prepare(m *nodetest.Member, approvals int) {
+	request := api.SetupPrepareRequest{Operators: s.setup.People[:2], Approvals: approvals}
+	_, err := s.Socket(m).SetupPrepare(s.T.Context(), request)
+	must(s.T, err)
+}
+
+// run is one call of nodectl cluster setup: it remembers nothing but the person's files.
+func (s *site) run(ctx context.Context, f *founder, setup operator.Setup, progress func(int, string)) error {
+	config := operator.Config{Signer: f.Key, Path: filepath.Join(f.folder, "cluster.json")}
+	config.Confirm = func(context.Context, operator.Question) error { return nil }
+	first := s.nodes[0]
+	connection := client.Config{Addresses: []string{first.Config.Listen}, Members: []string{first.Fingerprint().String()}}
+	if config.Cluster, _ = client.ReadClusterFile(config.Path); config.Cluster != nil {
+		connection = config.Cluster.Config(nil)
+	}
+	connection.Key, connection.Dial = f.Key, s.Network.Host("127.0.2.1").Dial
+	config.Client, _ = client.New(connection)
+	op := operator.New(config)
+	defer op.Close()
+	p, err := op.PlanSetup(ctx, setup)
+	if err == nil {
+		err = op.ApprovePlan(ctx, p)
+	}
+	if err != nil {
+		return err
+	}
+	return op.FollowPlan(ctx, p, operator.PlanOptions{Folder: f.folder, EscrowKeys: f.keys, Progress: progress})
+}
+
+// both lets the two operators work at the same time.
+func (s *site) both(work func(context.Context, *founder) error) {
+	ctx, cancel := context.WithTimeout(s.T.Context(), 3*time.Minute)
+	defer cancel()
+	var group sync.WaitGroup
+	for _, f := range s.people[:2] {
+		group.Go(func() {
+			if err := work(ctx, f); err != nil {
+				s.T.Errorf("%s: %v", f.Name, err)
+				cancel()
+			}
+		})
+	}
+	group.Wait()
+}
+
+// checkResult checks the cluster, and that the escrow file of each person is in the folder of keepers[i].
+func (s *site) checkResult(keepers ...int) {
+	t, socket := s.T, s.Socket(s.nodes[2])
+	status, err := socket.ClusterStatus(t.Context())
+	must(t, err)
+	policy, err := socket.PolicyShow(t.Context())
+	must(t, err)
+	backups, _ := filepath.Glob(filepath.Join(s.people[0].folder, "*.backup"))
+	if len(status.DKEK.Holders) != 3 || status.DKEK.Escrow == nil || !*policy.DualControl || len(backups) != 1 {
+		t.Fatalf("%+v, %+v, backups %v", status.DKEK, policy, backups)
+	}
+	for i, f := range s.people {
+		content, err := os.ReadFile(filepath.Join(s.people[keepers[i]].folder, f.Name+".escrow"))
+		must(t, err)
+		info, err := operator.EscrowFile{Content: content, Identities: f.keys}.Check(t.Context())
+		if err != nil || info.Ceremony != status.DKEK.Escrow.Ceremony {
+			t.Errorf("%s: %+v, %v", f.Name, info, err)
+		}
+	}
+}
+
+func (s *site) checkUnchanged() {
+	for _, m := range s.nodes {
+		if m.Node != nil && m.Cluster() != [16]byte{} {
+			s.T.Errorf("%s is in a cluster", m.Name)
+		}
+	}
+}
+
+func wantText(t testing.TB, err error, text string) {
+	t.Helper()
+	if err == nil || !strings.Contains(err.Error(), text) {
+		t.Errorf("want an error with %q, got %v", text, err)
+	}
+}
+
+func TestSetupGoesOnAfterEveryInterruption(t *testing.T) {
+	t.Parallel()
+	synctest.Test(t, func(t *testing.T) {
+		s := newSite(t, nodetest.Options{})
+		s.both(func(ctx context.Context, f *founder) error {
+			for seen := map[string]bool{}; ; {
+				once, interrupt := context.WithCancel(ctx)
+				err := s.run(once, f, s.setup, func(_ int, detail string) {
+					if !seen[detail] {
+						seen[detail] = true
+						interrupt()
+					}
+				})
+				interrupted := once.Err() != nil
+				if interrupt(); !interrupted || ctx.Err() != nil {
+					return err
+				}
+			}
+		})
+		must(t, s.run(t.Context(), s.people[0], s.setup, nil)) // changes nothing, and needs nobody else
+		s.checkResult(0, 1, 0)
+	})
+}
+
+func TestSetupIsFinishedByANewPlanAfterItsDeadline(t *testing.T) {
+	t.Parallel()
+	synctest.Test(t, func(t *testing.T) {
+		s := newSite(t, nodetest.Options{})
+		s.setup.Lifetime = 2 * time.Minute
+		for _, steps := range []int{2, 3} { // the second plan lacks the first step, and so ends with the DKEK
+			s.both(func(ctx context.Context, f *founder) error {
+				ctx, interrupt := context.WithCancel(ctx)
+				defer interrupt()
+				wantText(t, s.run(ctx, f, s.setup, func(done int, _ string) {
+					if done >= steps {
+						interrupt()
+					}
+				}), "context canceled")
+				return nil
+			})
+			time.Sleep(s.setup.Lifetime)
+		}
+		s.both(func(ctx context.Context, f *founder) error { return s.run(ctx, f, s.setup, nil) })
+		s.checkResult(0, 1, 0)
+	})
+}
+
+func TestSetupChecksTheOwnEscrowFile(t *testing.T) {
+	t.Parallel()
+	synctest.Test(t, func(t *testing.T) {
+		s := newSite(t, nodetest.Options{})
+		s.both(func(ctx context.Context, f *founder) error {
+			if f.Name == "alice" {
+				return s.run(ctx, f, s.setup, nil)
+			}
+			wantText(t, s.run(ctx, &founder{f.Operator, f.folder, s.people[2].identity}, s.setup, nil), "bob.escrow")
+			return nil
+		})
+		s.checkResult(0, 0, 0)
+	})
+}
+
+func TestSetupNeedsTheSameCommandFromBoth(t *testing.T) {
+	t.Parallel()
+	synctest.Test(t, func(t *testing.T) {
+		s := newSite(t, nodetest.Options{})
+		s.both(func(ctx context.Context, f *founder) error {
+			ctx, cancel := context.WithTimeout(ctx, 10*time.Second)
+			defer cancel()
+			setup, want := s.setup, "the plan of alice differs from your command in step 5 of 6"
+			if f.Name == "alice" {
+				setup.Escrow, want = setup.Escrow[:2], "deadline exceeded"
+			}
+			wantText(t, s.run(ctx, f, setup, nil), want)
+			return nil
+		})
+		s.checkUnchanged()
+	})
+}
+
+func TestSetupChecksBeforeItChangesAnything(t *testing.T) {
+	t.Parallel()
+	for want, spoil := range map[string]func(*site){
+		"node node-1: it reaches no node at": func(s *site) { s.nodes[2].Crash() },
+		"run nodectl node setup there again": func(s *site) { s.nodes[2].Restart() },
+		"other operators or approvals":       func(s *site) { s.prepare(s.nodes[0], 1) },
+		"which you have not named":           func(s *site) { s.setup.People = s.setup.People[:1] },
+		"same name, address or device":       func(s *site) { s.setup.Nodes[1] = s.setup.Nodes[0] },
+		"the threshold must be from 2 to 3":  func(s *site) { s.setup.Threshold = 1 },
+		"is given twice":                     func(s *site) { s.setup.Escrow[1].Recipient = s.setup.Escrow[0].Recipient },
+		"the clocks of node-3 and":           nil,
+		"is not the one in its code": func(s *site) {
+			s.nodes[2].Close()
+			s.nodes[2].NewDevice()
+			s.nodes[2].Start()
+			s.prepare(s.nodes[2], 2)
+		},
+	} {
+		synctest.Test(t, func(t *testing.T) {
+			s := newSite(t, nodetest.Options{Now: func(member int) time.Time {
+				if spoil == nil && member == 3 {
+					return time.Now().Add(time.Minute)
+				}
+				return time.Now()
+			}})
+			if spoil != nil {
+				spoil(s)
+			}
+			ctx, cancel := context.WithTimeout(t.Context(), time.Minute)
+			defer cancel()
+			wantText(t, s.run(ctx, s.people[0], s.setup, nil), want)
+			s.checkUnchanged()
+		})
+	}
+}

@@ -1,0 +1,135 @@
+package operator
+
+import (
+	"cmp"
+	"context"
+	"errors"
+	"fmt"
+	"strings"
+	"time"
+
+	"github.com/keycustodian/keycustodian/internal/hints"
+	"github.com/keycustodian/keycustodian/internal/nodecode"
+	"github.com/keycustodian/keycustodian/internal/plandoc"
+	"github.com/keycustodian/keycustodian/internal/words"
+	"github.com/keycustodian/keycustodian/node/api"
+)
+
+// maxClockGap is how far the clocks of new nodes may differ. Beyond it the status of a cluster warns.
+const maxClockGap = 10 * time.Second
+
+func joiningMember(code nodecode.Code) plandoc.Member {
+	return plandoc.Member{
+		Endpoint: api.Endpoint{
+			ID: code.ID.String(), Name: code.Name, Fingerprint: code.Fingerprint.String(),
+			Address: cmp.Or(code.APIAddress, code.Address),
+		},
+		Joins: true, DeviceKind: code.DeviceKind, DeviceSerial: code.DeviceSerial,
+	}
+}
+
+// unprepared explains the error, if any, of a request to a node that should be prepared.
+func unprepared(m api.Endpoint, err error) error {
+	switch {
+	case err == nil:
+		return nil
+	case errors.Is(err, &api.Error{Code: api.CodeWrongState}):
+		return fmt.Errorf("node %s does not know you as an operator, or was restarted: "+
+			"run nodectl node setup there again", m.Name)
+	case errors.Is(err, &api.Error{Code: api.CodeForbidden}):
+		return fmt.Errorf("node %s is in a cluster of which you are no operator", m.Name)
+	}
+	return hints.With("check that the node runs, and that this machine reaches "+m.Address,
+		fmt.Errorf("node %s: %w", m.Name, err))
+}
+
+func (op *Operator) askPrepared(ctx context.Context, code nodecode.Code, peers []string) (api.SetupState, error) {
+	defer op.busy("checking node " + code.Name)()
+	m := joiningMember(code).Endpoint
+	node, err := op.client.For(api.Cluster{Members: []api.Endpoint{m}})
+	if err != nil {
+		return api.SetupState{}, err
+	}
+	defer node.Close()
+	state, err := node.SetupCheck(ctx, api.SetupCheckRequest{Peers: peers})
+	return state, unprepared(m, err)
+}
+
+// checkPrepared returns all that would keep these nodes from becoming working members. It changes nothing.
+func (op *Operator) checkPrepared(ctx context.Context, codes ...nodecode.Code) error {
+	var peers, problems []string
+	ahead := map[string]time.Duration{} // of this machine's clock, by node
+	if op.trust.File.Cluster.ID != "" {
+		status, err := op.client.ClusterStatus(ctx)
+		if err != nil {
+			return err
+		}
+		peers, ahead[status.Node.Name] = strings.Fields(status.Node.Address), time.Until(status.Node.Time)
+	}
+	for _, code := range codes {
+		others := peers[:len(peers):len(peers)]
+		for _, other := range codes {
+			if other != code {
+				others = append(others, other.Address)
+			}
+		}
+		state, err := op.askPrepared(ctx, code, others)
+		if err != nil {
+			problems = append(problems, api.Plain(err.Error()))
+			continue
+		}
+		ahead[code.Name] = time.Until(state.Time)
+		for _, text := range op.problemsOf(code, state) {
+			problems = append(problems, "node "+code.Name+": "+api.OneLine(text))
+		}
+	}
+	if problems = append(problems, op.clockProblems(ahead)...); len(problems) > 0 {
+		return cmp.Or(ctx.Err(), hints.With("nothing was changed: correct that, and give the same command again",
+			errors.New(strings.Join(problems, "; "))))
+	}
+	return nil
+}
+
+func (op *Operator) problemsOf(code nodecode.Code, state api.SetupState) []string {
+	file := op.trust.File
+	named := api.OperatorSet{Number: file.Operators.Number, Approvals: state.Approvals, Operators: state.Operators}
+	switch {
+	case state.Cluster != "" && state.Cluster != file.Cluster.ID:
+		return []string{"it belongs to cluster " + state.Cluster}
+	case plainSet(named).Ref() != plainSet(*file.Operators).Ref():
+		return []string{"nodectl node setup was given other operators or approvals there than the other nodes have"}
+	case !state.Member && len(state.Problems) == 0 && code.DeviceSerial != "" && state.DeviceSerial != code.DeviceSerial:
+		return []string{"its device is not the one in its code: nodectl node setup prints the new code"}
+	}
+	return state.Problems
+}
+
+func (op *Operator) clockProblems(ahead map[string]time.Duration) []string {
+	var first, last string
+	for name, by := range ahead {
+		if first == "" || by > ahead[first] {
+			first = name
+		}
+		if last == "" || by < ahead[last] {
+			last = name
+		}
+	}
+	gap := ahead[first] - ahead[last]
+	if gap <= maxClockGap {
+		if gap, last = ahead[first].Abs(), "this machine"; gap <= max(op.config.ClockSkew, maxClockGap) {
+			return nil
+		}
+	}
+	return []string{fmt.Sprintf("the clocks of %s and %s differ by %s: synchronise them, for example with NTP",
+		first, last, words.Duration(gap.Round(time.Second)))}
+}
+
+// reconnect replaces the client by one for the pinned members.
+func (op *Operator) reconnect() error {
+	next, err := op.client.For(op.trust.File.Cluster)
+	if err == nil {
+		op.client.Close()
+		op.client, op.trust.Client = next, next
+	}
+	return err
+}
