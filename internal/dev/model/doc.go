@@ -6,7 +6,8 @@
 // provisions, removals, losses, restarts, recoveries and restores. [LyingLeader] has
 // a leader that shows each node a different state. [Authority] is about what a holder
 // checks before its share leaves it. [Rekey] and [LyingRekey] are about a replacement
-// of the DKEK. Each model names its properties. [Search]
+// of the DKEK, and [Plan] is about what people sign while they follow a plan.
+// Each model names its properties. [Search]
 // returns a shortest path to a state where one does not hold:
 //
 //	found := model.Search(&model.Ceremonies{Nodes: 4, Holders: 3, Sharings: 1, Losses: 1}, 1_000_000)
