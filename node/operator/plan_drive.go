@@ -102,7 +102,8 @@ func (r *planRun) resume(ctx context.Context, at *planned) (none begunStep, _ er
 	if errors.Is(err, &api.Error{Code: api.CodeNotFound}) {
 		return none, nil
 	}
-	recent := c.EndedAt == nil || time.Since(*c.EndedAt) < stallTime // otherwise its result has not lasted
+	// A step that is not done long after its ceremony has lost its result, unless that waits for a proof.
+	recent := c.EndedAt == nil || time.Since(*c.EndedAt) < stallTime || c.Outcome == string(fsm.OutcomeUnproven)
 	if err != nil || c.State == api.CeremonyFailed || c.State == api.CeremonyOpen && !r.hasSigned(c) || !recent {
 		return none, err
 	}
@@ -160,11 +161,24 @@ func (r *planRun) complete(ctx context.Context, begun begunStep) error {
 			err = fmt.Errorf("ceremony %s is approved, but the node asks for the approval of %.32q", c.ID, next.id)
 		}
 		return err
+	case c.Outcome == string(fsm.OutcomeUnproven):
+		err = r.awaitProof(ctx, begun.planned)
 	case begun.group != "": // such steps fill no device, so there are no reports to wait for
 		_, err = r.op.WaitFor(ctx, c, api.CeremonyDone)
 	default:
 		_, err = r.op.Wait(ctx, c)
 	}
+	return err
+}
+
+// awaitProof waits until people have proven the shares that a step has dealt.
+func (r *planRun) awaitProof(ctx context.Context, at *planned) error {
+	_, err := r.poll(ctx, 0, func() (bool, error) {
+		r.report(at.String() + ": the new shares wait for their proof: plug a scratch device into each holder in " +
+			"turn, and run nodectl dkek drill --node NODE")
+		now, err := r.op.client.DKEKStatus(ctx)
+		return now.Unproven == 0, cmp.Or(r.checkValid(ctx), err)
+	})
 	return err
 }
 

@@ -31,7 +31,7 @@ const (
 // These errors of the gate are no differences.
 var (
 	errOvertaken    = errors.New("the ceremony no longer waits for approvals")
-	errAwaitsAuthor = errors.New("the author of the plan has not approved the ceremony")
+	errAwaitsAuthor = stepWaits("the author of the plan has not approved the ceremony")
 )
 
 func (p *Plan) reasonPrefix() string { return plandoc.ReasonPrefix + p.id[:32] + " step " }

@@ -120,6 +120,9 @@ func (op *Operator) explainPlan(p *Plan) []Line {
 		x.row("reason", p.Reason)
 	}
 	x.row("valid until", words.Time(p.Deadline))
+	if pinned := op.trust.File.Cluster; p.doc.Cluster == "" && pinned.ID != "" && !p.Approved {
+		x.warn("the plan says that it creates a cluster, but its steps apply to your existing cluster " + pinned.Name)
+	}
 	x.explainPlanMembers(p.doc.Members)
 	var hosts []string
 	var risks []Line

@@ -268,7 +268,7 @@ func (r *planRun) approveOpen(ctx context.Context, handled map[string]bool) (fou
 		if at == nil || handled[listed.ID] || listed.AskedBy != nil && listed.AskedBy.Fingerprint != r.plan.doc.Author {
 			continue
 		}
-		if err := r.approveStep(ctx, listed.ID); errors.Is(err, errAwaitsAuthor) {
+		if err := r.approveStep(ctx, listed.ID); errors.As(err, new(stepWaits)) {
 			continue
 		} else if err != nil {
 			return false, fmt.Errorf("%s: %w", at, err)

@@ -94,7 +94,7 @@ const (
 	byAuthor                   // like byCaller for the author, for whom a successful do counts too; others skip the step
 )
 
-// stepWaits is the error of a do that must be repeated later. Its text says who has to do what.
+// stepWaits is the error of a do or guard that must be repeated later. Its text says who has to do what.
 type stepWaits string
 
 func (w stepWaits) Error() string { return string(w) }
