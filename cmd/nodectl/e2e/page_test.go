@@ -121,6 +121,7 @@ func (p *place) substitutions() *strings.Replacer {
 	if p.guest != nil {
 		return strings.NewReplacer(
 			"listen: 10.0.0.1:7400", "listen: "+p.node.Addr,
+			"--listen 10.0.0.1:7400", "--listen "+p.node.Addr,
 			// the TPM: see withoutTPM
 			"systemd-creds encrypt --name=seal --with-key=tpm2 --tpm2-pcrs=23 ", "install -D -m 600 ",
 			".seal /etc/keycustodian/seal.cred", ".seal /media/seal/"+p.name+".seal",
@@ -129,6 +130,12 @@ func (p *place) substitutions() *strings.Replacer {
 	return strings.NewReplacer(
 		// addresses
 		"listen: 10.0.0.1:7400", "listen: "+p.node.Addr,
+		"--listen 10.0.0.1:7400", "--listen "+p.node.Addr,
+		"--listen 10.0.0.4:7400", "--listen "+p.node.Addr,
+		// what node setup would find out on a machine with systemd and a TPM
+		"nodectl node setup", fmt.Sprintf(`nodectl node setup --config %[1]s/etc/config.yaml --dir %[1]s/data \
+			--socket %[1]s/run/socket --backup-dir %[1]s/backups --seal-source credential:seal \
+			--start-command 'printf "systemctl start keycustodian? "; read -r done < /dev/tty'`, p.home),
 		// paths
 		"/etc/keycustodian", p.node.Dir,
 		"/etc/systemd/system", p.path("units"),
@@ -159,6 +166,7 @@ eval "$1"
 var (
 	// question matches the end of the output of a command that waits for an answer.
 	question = regexp.MustCompile(`(?:(passphrase|password)[^\n]*:|(type yes to go on):|systemctl ([^\n]*)\?) $`)
+	nodeCode = regexp.MustCompile(`(?m)^(kcnode1\.\S+)\n`)
 	// approval matches the command that nodectl prints for the other operators.
 	approval = regexp.MustCompile(`nodectl ceremony approve ([0-9a-f]{8,})[\s;]`)
 )
@@ -182,6 +190,10 @@ func newSite(t *testing.T) *site {
 		t.Fatal(err)
 	}
 	t.Cleanup(func() { os.RemoveAll(dir) })
+	// Credentials are not encrypted here. TestNodeSetupWithATPM has the real program.
+	if err := proctest.WriteScript(filepath.Join(dir, "systemd-creds"), "#!/bin/sh\nexec cat\n"); err != nil {
+		t.Fatal(err)
+	}
 	return &site{t: t, dir: dir, places: map[string]*place{}, events: make(chan func())}
 }
 
@@ -189,6 +201,7 @@ func newSite(t *testing.T) *site {
 type place struct {
 	site       *site
 	name, home string
+	code       string         // what node setup has printed here; CODE-A in a page stands for that of a
 	node       *proctest.Node // runs after systemctl start
 	guest      *guest         // after boot: commands run there, and the node is a service of its systemd
 }
@@ -293,8 +306,12 @@ func (p *place) start(commands string) *job {
 	keyboard, terminal := proctest.OpenTerminal(s.t)
 	defer terminal.Close()
 	j := &job{place: p, commands: commands, keyboard: keyboard}
+	for name, other := range s.places {
+		commands = renamed(commands, "CODE-"+strings.ToUpper(name), other.code)
+	}
 	c := exec.Command("sh", "-c", shell, "sh", p.substitutions().Replace(commands))
-	c.Dir, c.Env = p.home, []string{"HOME=" + p.home, "PATH=" + filepath.Dir(realBinary(s.t)) + ":" + os.Getenv("PATH")}
+	path := strings.Join([]string{filepath.Dir(realBinary(s.t)), s.dir, os.Getenv("PATH")}, ":")
+	c.Dir, c.Env = p.home, []string{"HOME=" + p.home, "PATH=" + path}
 	if p.guest != nil {
 		c = p.guest.command(append([]string{"env", "--chdir", p.home}, c.Args...)...)
 		c.Env = []string{"HOME=" + p.home, "PATH=/usr/local/bin:/usr/sbin:/usr/bin", "TERM=dumb", "SYSTEMD_PAGER="}
@@ -343,6 +360,9 @@ func (j *job) hear(text string) {
 	j.output += strings.ReplaceAll(text, "\r", "")
 	if found := approval.FindAllStringSubmatch(j.output[j.answered:], -1); found != nil {
 		j.place.site.ceremony = found[len(found)-1][1]
+	}
+	if found := nodeCode.FindStringSubmatch(j.output[j.answered:]); found != nil {
+		j.place.code = found[1]
 	}
 	asked := question.FindStringSubmatch(j.output[j.answered:])
 	if j.answered = max(j.answered, strings.LastIndex(j.output, "\n")+1); asked == nil {

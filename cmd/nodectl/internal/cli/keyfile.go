@@ -242,6 +242,19 @@ func WriteNew(path string, content []byte, mode os.FileMode) error {
 	return err
 }
 
+// Unwritten reports whether there is no file at path, or only the empty one that a kill during WriteNew leaves.
+func Unwritten(path string) bool {
+	info, err := os.Lstat(path)
+	return errors.Is(err, fs.ErrNotExist) || err == nil && info.Mode().IsRegular() && info.Size() == 0
+}
+
+// RemoveUnwritten removes the file at path if it is empty.
+func RemoveUnwritten(path string) {
+	if Unwritten(path) {
+		os.Remove(path)
+	}
+}
+
 // ParseSPKI reads a public key from its SubjectPublicKeyInfo in DER.
 func ParseSPKI(spki []byte) (crypto.PublicKey, error) {
 	public, err := keytype.ParsePublic(spki)

@@ -130,7 +130,7 @@ func (c *checker) folder(ctx context.Context) error {
 	if err != nil {
 		return err
 	}
-	if !readable(c.cfg.SealSource) {
+	if !Readable(c.cfg.SealSource) {
 		config.Seal = func(context.Context) (*secret.Bytes, error) { return nil, errNotRead }
 	}
 	switch err := config.Check(ctx); {
@@ -197,8 +197,8 @@ func (c *checker) backups(context.Context) error {
 	return nil
 }
 
-// readable reports whether the check may read a secret. Pipes and descriptors can be read only once.
-func readable(source string) bool {
+// Readable reports whether a check may read a secret. Pipes and descriptors can be read only once.
+func Readable(source string) bool {
 	if strings.HasPrefix(source, "credential:") {
 		return os.Getenv("CREDENTIALS_DIRECTORY") != ""
 	}

@@ -54,7 +54,7 @@ func (c *checker) deviceFiles(ctx context.Context, setting, uri string) (failed 
 		note(err)
 	}
 	for _, s := range []struct{ name, parameter string }{{"PIN", "pin-source"}, {"SO-PIN", "so-pin-source"}, {"seal secret", "seal-source"}} {
-		if !readable(values.Get(s.parameter)) {
+		if !Readable(values.Get(s.parameter)) {
 			continue
 		}
 		source, err := secret.ParseSource(values.Get(s.parameter), s.name)

@@ -104,6 +104,12 @@ func (k sealKeeping) credentialWeakness(dir, name, path, what string) string {
 	return "one disk is " + what + `: docs/seal-secret.md, "Without a TPM"`
 }
 
+// SameDisk reports whether somebody who has the disk of a data folder can read a file too.
+func SameDisk(dir, path string) bool { return thisSealKeeping().besideData(dir, path) }
+
+// HasTPM reports whether this machine has a TPM 2.0.
+func HasTPM() bool { return thisSealKeeping().hasTPM() }
+
 func (k sealKeeping) hasTPM() bool {
 	version, err := os.ReadFile(k.root + "/sys/class/tpm/tpm0/tpm_version_major")
 	return err == nil && strings.TrimSpace(string(version)) == "2"

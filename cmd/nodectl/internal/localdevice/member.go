@@ -5,6 +5,7 @@ import (
 	"errors"
 	"fmt"
 
+	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/cli"
 	"github.com/keycustodian/keycustodian/hsm"
 	"github.com/keycustodian/keycustodian/internal/devicekind"
 	"github.com/keycustodian/keycustodian/internal/words"
@@ -76,6 +77,16 @@ func (s DeviceSummary) findMember(types int) Finding {
 		f.Verdict, f.What, f.Fix = Broken, "it makes no keys that could be restored", "take another token"
 	}
 	return f
+}
+
+// Unusable returns why the device cannot become a member's, as far as the summary shows.
+func (s DeviceSummary) Unusable() error {
+	for _, f := range []Finding{s.findMember(1), s.FindTries(), s.FindSOTries()} {
+		if f.Verdict == Broken {
+			return cli.Hint(f.Fix, fmt.Errorf("%s %s: %s", s.Kind, s.Serial, f.What))
+		}
+	}
+	return nil
 }
 
 // findProtection says what the doctor, which sends no PIN, cannot find out about a token.

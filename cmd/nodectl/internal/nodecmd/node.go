@@ -9,5 +9,5 @@ import (
 
 // Command returns nodectl node.
 func Command(a *cli.App) *cobra.Command {
-	return cli.Noun("node", "set up or replace a machine of the cluster")
+	return cli.Noun("node", "set up or replace a machine of the cluster", nodeSetup(a))
 }

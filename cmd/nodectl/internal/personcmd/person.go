@@ -5,11 +5,8 @@ import (
 	"bytes"
 	"context"
 	"crypto/x509"
-	"errors"
 	"fmt"
 	"io"
-	"io/fs"
-	"os"
 	"path/filepath"
 
 	"filippo.io/age"
@@ -64,7 +61,7 @@ place of NAME.pem.`,
 				return cli.Usage("a person's name has at most %d characters", dkek.MaxPersonName)
 			}
 			path := base + personfile.Extension
-			if !absent(path) {
+			if !cli.Unwritten(path) {
 				a.Say("%s exists already: nothing was changed", path)
 			} else if err := create(c.Context(), a, name, base, plain); err != nil {
 				return err
@@ -86,11 +83,6 @@ place of NAME.pem.`,
 	return c
 }
 
-func absent(path string) bool {
-	_, err := os.Lstat(path)
-	return errors.Is(err, fs.ErrNotExist)
-}
-
 // create writes the public file last, so that it exists only if both keys do.
 func create(ctx context.Context, a *cli.App, name, base string, plain bool) (err error) {
 	p := personfile.Person{Name: name}
@@ -109,7 +101,7 @@ func create(ctx context.Context, a *cli.App, name, base string, plain bool) (err
 
 // operatorKey returns the public half of the key of --key, or else of the one at path, which it makes if needed.
 func operatorKey(ctx context.Context, a *cli.App, name, path string, plain bool) (spki []byte, err error) {
-	if a.Key == "" && !absent(path) {
+	if a.Key == "" && !cli.Unwritten(path) {
 		a.Key = path
 	}
 	if a.Key != "" {
@@ -130,6 +122,7 @@ func operatorKey(ctx context.Context, a *cli.App, name, path string, plain bool)
 		return nil, err
 	}
 	defer secret.Wipe(private)
+	cli.RemoveUnwritten(path)
 	if err := cli.WritePrivate(path, private); err != nil {
 		return nil, err
 	}
@@ -140,13 +133,14 @@ func operatorKey(ctx context.Context, a *cli.App, name, path string, plain bool)
 
 // escrowKey returns the recipient of the age key at path, which it makes if needed.
 func escrowKey(ctx context.Context, a *cli.App, path string) (string, error) {
-	if absent(path) {
+	if cli.Unwritten(path) {
 		identity, err := age.GenerateX25519Identity()
 		if err != nil {
 			return "", err
 		}
 		text := fmt.Appendf(nil, "# public key: %s\n%s\n", identity.Recipient(), identity)
 		defer secret.Wipe(text)
+		cli.RemoveUnwritten(path)
 		if err := cli.WritePrivate(path, text); err != nil {
 			return "", err
 		}

@@ -2,6 +2,7 @@
 package sealcmd
 
 import (
+	"context"
 	"errors"
 	"fmt"
 	"io"
@@ -35,7 +36,7 @@ FILE as it is.`,
 		RunE: func(c *cobra.Command, _ []string) error {
 			seal := secret.Random(secret.KeySize)
 			defer seal.Wipe()
-			return writeCopy(a, seal, out, name)
+			return showCopy(a, seal, out, name)
 		},
 	}
 	copyFlags(c, &out, &name)
@@ -63,7 +64,7 @@ func sealCopy(a *cli.App) *cobra.Command {
 				return cli.WithSourceHint(source, err)
 			}
 			defer seal.Wipe()
-			return writeCopy(a, seal, out, name)
+			return showCopy(a, seal, out, name)
 		},
 	}
 	c.Flags().StringVar(&source, "source", "prompt", cli.SourceHelp)
@@ -76,8 +77,8 @@ func copyFlags(c *cobra.Command, out, name *string) {
 	c.Flags().StringVar(name, "name", "", "`NAME` of the node, for the comment in FILE; else from the file's name")
 }
 
-// writeCopy writes a copy of a seal secret to a new file that only its owner can read.
-func writeCopy(a *cli.App, seal *secret.Bytes, out, name string) error {
+// showCopy writes the copy that the flags name, and shows the result.
+func showCopy(a *cli.App, seal *secret.Bytes, out, name string) error {
 	if out == "" {
 		return cli.Usage("want --out FILE")
 	}
@@ -87,6 +88,14 @@ func writeCopy(a *cli.App, seal *secret.Bytes, out, name string) error {
 	if err := cli.CheckName(name); err != nil {
 		return err
 	}
+	if err := WriteCopy(a, seal, out, name); err != nil {
+		return err
+	}
+	return a.Show(map[string]string{"name": name, "out": out}, func(io.Writer) {})
+}
+
+// WriteCopy writes a copy of a node's seal secret to a new file that only its owner can read.
+func WriteCopy(a *cli.App, seal *secret.Bytes, out, name string) error {
 	text, err := secret.CopyText(seal,
 		fmt.Sprintf("keycustodian: seal secret of node %s, %s. With it, that node's disk can be read: keep them apart.",
 			name, time.Now().Format(time.DateOnly)))
@@ -99,7 +108,7 @@ func writeCopy(a *cli.App, seal *secret.Bytes, out, name string) error {
 		return err
 	}
 	a.Say("wrote %s: keep it where the node's disk is not", out)
-	return a.Show(map[string]string{"name": name, "out": out}, func(io.Writer) {})
+	return nil
 }
 
 func sealCheck(a *cli.App) *cobra.Command {
@@ -121,15 +130,20 @@ A node that waits for its seal secret gets it from this command.`,
 			if len(files) > 0 {
 				source = "file:" + files[0]
 			}
-			var health api.Health
-			question := cli.Question{What: "seal secret", Source: source, Key: true}
-			if err := a.Enter(ctx, api.SecretSeal, &health, question); err != nil {
-				return withMismatchHint(err)
+			health, err := Check(ctx, a, source)
+			if err != nil {
+				return err
 			}
 			return a.Done(health, "this is the node's seal secret: keep the copy apart from its disk")
 		},
 	}
 	return c
+}
+
+// Check has the node compare a copy with its seal secret. A node that waits for its secret takes the copy.
+func Check(ctx context.Context, a *cli.App, source string) (health api.Health, err error) {
+	err = a.Enter(ctx, api.SecretSeal, &health, cli.Question{What: "seal secret", Source: source, Key: true})
+	return health, withMismatchHint(err)
 }
 
 // withMismatchHint says what to do if a copy is of another secret than the node's.

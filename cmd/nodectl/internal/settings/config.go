@@ -111,6 +111,23 @@ func (s Setting) Variable() string {
 	return "KEYCUSTODIAN_" + strings.ToUpper(strings.ReplaceAll(s.Name, "-", "_"))
 }
 
+// Value is what the setting is set to.
+func (s Setting) Value() string { return *s.value }
+
+// YAML returns a configuration file with all settings that have a value.
+func (c *Config) YAML() (content []byte, err error) {
+	for _, s := range c.Settings() {
+		line, err := yaml.Marshal(map[string]string{s.Name: s.Value()})
+		if err != nil {
+			return nil, err
+		}
+		if s.Value() != "" {
+			content = append(content, line...)
+		}
+	}
+	return content, nil
+}
+
 // Load takes settings without a flag from the environment, the file and the defaults, in this
 // order. It then checks the whole configuration.
 func (c *Config) Load(ctx context.Context, command *cobra.Command, getenv func(string) string, path string) error {

@@ -1,0 +1,6 @@
+//go:build !linux
+
+package nodecmd
+
+// clockUnsynchronised cannot tell on this system.
+func clockUnsynchronised() bool { return false }

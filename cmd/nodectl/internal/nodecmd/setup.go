@@ -1,0 +1,194 @@
+package nodecmd
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"io"
+	"path/filepath"
+	"slices"
+
+	"github.com/spf13/cobra"
+
+	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/cli"
+	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/operatorcmd"
+	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/settings"
+	"github.com/keycustodian/keycustodian/internal/secret"
+	"github.com/keycustodian/keycustodian/node/api"
+	"github.com/keycustodian/keycustodian/node/client"
+)
+
+// setup is one run of nodectl node setup. It keeps no record of its own: each step looks at the machine to see
+// whether it is done.
+type setup struct {
+	app *cli.App
+
+	configPath, sealCopyDir, soPINSource, startCommand string
+	operatorFiles                                      []string
+
+	request   api.SetupPrepareRequest
+	cfg       settings.Config
+	newConfig bool // the configuration file does not exist yet
+	service   service
+	socket    *client.Client
+	changed   bool
+}
+
+func nodeSetup(a *cli.App) *cobra.Command {
+	s := &setup{app: a}
+	c := &cobra.Command{
+		Use: "setup", Short: "prepare this machine, start its node, and print the node code", Args: cobra.NoArgs,
+		Long: `Checks ports, clock, device and permissions. Then writes a configuration with daily
+backups, makes the seal secret and its copy, starts the node, and prints the node
+code, which is public. The operators need it for cluster setup or node replace.
+
+The node enters a cluster only by a plan that these operators approve: those of
+--operator for a new cluster, or those in the file of --cluster. It forgets them if
+it restarts before that. Then, or after an interruption, run this command again. It
+overwrites no configuration, seal secret or device.
+
+Each setting of nodectl run is a flag here. Under systemd, a TPM keeps the seal
+secret. Without one it is entered after each start, unless --seal-source names a
+file on another disk.
+
+Without systemd, or with another --config, the node is started by --start-command,
+or else as a background process.`,
+		Example: `  nodectl node setup --name a --listen 10.0.0.1:7400 --seal-copy /media/usb ` +
+			`--operator alice.person --operator bob.person
+  nodectl node setup --name d --listen 10.0.0.4:7400 --seal-copy /media/usb --cluster cluster.json`,
+		RunE: func(c *cobra.Command, _ []string) error {
+			ctx, cancel := a.Context(c)
+			defer cancel()
+			if err := s.readOperators(ctx, c.Flags().Changed("cluster")); err != nil {
+				return err
+			}
+			if err := s.loadConfig(ctx, c); err != nil {
+				return err
+			}
+			return s.run(ctx)
+		},
+	}
+	f := c.Flags()
+	f.StringArrayVar(&s.operatorFiles, "operator", nil, "public `FILE` of an operator of the new cluster; repeat it")
+	f.IntVar(&s.request.Approvals, "approvals", 0, "`NUMBER` of them who must approve; else 2, or the only one")
+	f.StringVar(&s.sealCopyDir, "seal-copy", "", "`FOLDER` on a removable disk for NAME.seal, the seal secret's copy")
+	f.StringVar(&s.configPath, "config", serviceConfig, "YAML `FILE` to write, or to use if it exists")
+	f.StringVar(&s.soPINSource, "so-pin-source", "prompt", "the SO-PIN of a card or token, "+cli.SourceHelp)
+	f.StringVar(&s.startCommand, "start-command", "", "shell `COMMAND` that starts the node's service, and returns")
+	s.cfg.Add(c)
+	f.Lookup("seal-source").Usage = "where the node gets its seal secret: `SOURCE` is credential:seal (the TPM), " +
+		"file:PATH or prompt; else the TPM if there is one, else prompt"
+	f.Lookup("backup-dir").Usage = "`FOLDER` for backups; else " + serviceBackups + ", or with --dir beside that"
+	f.Lookup("socket").Usage = "`PATH` of the unix socket; else " + serviceSocket + ", or without systemd in --dir"
+	return c
+}
+
+// readOperators finds out whose plan the node will follow.
+func (s *setup) readOperators(ctx context.Context, hasCluster bool) (err error) {
+	r := &s.request
+	if hasCluster == (len(s.operatorFiles) > 0) || hasCluster && r.Approvals != 0 {
+		return cli.Usage("give either --operator and --approvals for a new cluster, or --cluster for an existing one")
+	}
+	if hasCluster {
+		file, err := s.app.ClusterFile(ctx)
+		if err != nil {
+			return err
+		}
+		if file.Operators == nil {
+			return cli.Hint("give an operator's cluster file", fmt.Errorf("%s names no operators", s.app.ClusterPath()))
+		}
+		r.Cluster, r.Operators, r.Approvals = file.Cluster.ID, file.Operators.Operators, file.Operators.Approvals
+		return nil
+	}
+	if r.Approvals == 0 {
+		r.Approvals = min(2, len(s.operatorFiles))
+	}
+	if r.Approvals < 1 || r.Approvals > len(s.operatorFiles) {
+		return cli.Usage("--approvals must be from 1 to %d, the number of operators", len(s.operatorFiles))
+	}
+	r.Operators, err = operatorcmd.ReadOperators(ctx, s.app, s.operatorFiles)
+	return err
+}
+
+func (s *setup) run(ctx context.Context) (err error) {
+	if err := secret.HideMemory(); err != nil {
+		return err
+	}
+	s.app.Addr = "unix:" + s.cfg.Socket
+	if s.socket, err = s.app.Socket(); err != nil {
+		return err
+	}
+	defer s.socket.Close()
+	if !s.listens() {
+		if err := s.install(ctx); err != nil {
+			return err
+		}
+	}
+	status, err := s.unseal(ctx)
+	if err != nil {
+		return err
+	}
+	device, err := s.socket.DeviceInfo(ctx, api.DeviceQuery{})
+	if err != nil {
+		return err
+	}
+	member := status.Cluster.ID != ""
+	if member && s.request.Cluster != "" && s.request.Cluster != status.Cluster.ID {
+		return cli.Hint("use another machine", errors.New("this node is a member of another cluster"))
+	} else if member {
+		s.app.Say("%s is a member of the cluster %s already", s.cfg.Name, status.Cluster.Name)
+	} else if err := s.prepare(ctx, device); err != nil {
+		return err
+	}
+	code, err := s.code(status.Node, device)
+	if err != nil {
+		return err
+	}
+	return s.app.Show(struct {
+		Code    string `json:"code"`
+		Member  bool   `json:"member"`
+		Changed bool   `json:"changed"`
+	}{code.String(), member, s.changed}, func(io.Writer) { fmt.Fprintln(s.app.Out, code) }) // never wrapped
+}
+
+// install checks the machine, writes the files that are missing, and starts the node.
+func (s *setup) install(ctx context.Context) error {
+	if s.newConfig && s.hasData() {
+		return cli.Hint("name that node's configuration with --config, or choose another --dir and --device",
+			fmt.Errorf("%s or the device belongs to a node already, and %s does not exist", s.cfg.Dir, s.configPath))
+	}
+	seal, err := s.planSeal(ctx)
+	defer seal.secret.Wipe()
+	if err != nil {
+		return err
+	}
+	// The rights of the node's user can be checked only with its folders.
+	if err = s.makeFolders(); err == nil {
+		err = s.check(ctx, seal)
+	}
+	if err != nil {
+		s.service.removeFolders()
+		return err
+	}
+	s.changed = true
+	if err := s.writeConfig(); err != nil { // first: see planSeal
+		return err
+	}
+	if err := s.writeSeal(seal); err != nil {
+		return err
+	}
+	return s.start(ctx)
+}
+
+func (s *setup) makeFolders() error {
+	own := []string{s.cfg.Dir, s.cfg.Backups.Dir, filepath.Dir(s.cfg.Socket)}
+	if s.service.systemd {
+		own = append(own, serviceLogs)
+	}
+	for _, dir := range slices.DeleteFunc(own, func(dir string) bool { return dir == "" }) {
+		if err := s.service.makeFolder(dir, true); err != nil {
+			return err
+		}
+	}
+	return s.service.makeFolder(filepath.Dir(s.configPath), false)
+}

@@ -1,0 +1,131 @@
+package nodecmd
+
+import (
+	"context"
+	"encoding/json"
+	"errors"
+	"fmt"
+	"net/url"
+	"path/filepath"
+	"strings"
+
+	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/cli"
+	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/daemon"
+	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/localdevice"
+	"github.com/keycustodian/keycustodian/hsm"
+	"github.com/keycustodian/keycustodian/internal/devicekind"
+	"github.com/keycustodian/keycustodian/internal/secret"
+)
+
+// check returns the first reason why the node would not work. It leaves nothing behind.
+func (s *setup) check(ctx context.Context, seal sealPlan) error {
+	if err := s.service.check(ctx); err != nil {
+		return err
+	}
+	if seal.copy {
+		if err := s.checkPrivateFolder(s.sealCopyDir, false); err != nil {
+			return err
+		}
+	}
+	args := []string{"run", "--check"}
+	if seal.file {
+		if err := s.checkPrivateFolder(filepath.Dir(s.sealPath()), true); err != nil {
+			return err
+		}
+		args = append(args, "--seal-source", "prompt")
+	}
+	if _, err := s.askAsNode(ctx, args...); err != nil {
+		return err
+	}
+	if clockUnsynchronised() {
+		s.app.Say("warning: this machine's clock is not synchronised: turn on NTP, since approvals expire by the clock")
+	}
+	if s.hasData() || devicekind.OfURI(s.cfg.Device).Software {
+		return nil
+	}
+	return s.checkHardware(ctx)
+}
+
+// askAsNode runs a command of nodectl with the node's user and settings, and returns its result in JSON.
+func (s *setup) askAsNode(ctx context.Context, args ...string) ([]byte, error) {
+	c, err := s.service.nodectl(ctx, append(args, "--output", "json")...)
+	if err != nil {
+		return nil, err
+	}
+	for _, setting := range s.cfg.Settings() {
+		c.Env = append(c.Environ(), setting.Variable()+"="+setting.Value())
+	}
+	var messages strings.Builder
+	c.Stderr = &messages
+	out, err := c.Output()
+	for line := range strings.Lines(messages.String()) {
+		var failure struct{ Message, Hint string }
+		if err != nil && json.Unmarshal([]byte(line), &failure) == nil {
+			return nil, cli.Hint(failure.Hint, errors.New(failure.Message))
+		}
+		s.app.Say("%s", strings.TrimSpace(line))
+	}
+	return out, err
+}
+
+// checkHardware looks at a card or token. It sends no PIN, since a wrong one would cost a try.
+func (s *setup) checkHardware(ctx context.Context) error {
+	out, err := s.askAsNode(ctx, "device", "info", "--device", s.cfg.Device)
+	if err != nil {
+		return err
+	}
+	var seen localdevice.DeviceSummary
+	if err := json.Unmarshal(out, &seen); err != nil {
+		return err
+	}
+	if err := s.checkUnused(seen.Serial, seen.State == string(hsm.Ready), len(seen.Objects)); err != nil {
+		return err
+	}
+	if err := seen.Unusable(); err != nil {
+		return err
+	}
+	if !devicekind.Named(seen.Kind).Module && s.deviceParameter("enrolment") == "" {
+		return cli.Hint("run nodectl device enroll, and add enrolment=FILE to the URI: docs/smartcard-hsm.md",
+			errors.New("the card has no enrolment, so it would make no keys"))
+	}
+	return s.checkSOPIN(ctx)
+}
+
+// checkUnused refuses a device that would lose something when the cluster initialises it.
+func (s *setup) checkUnused(serial string, hasDKEK bool, objects int) error {
+	if hasDKEK || objects > 0 && s.deviceParameter("initialised") != "yes" {
+		return cli.Hint("use another device, or erase this one with nodectl device init; to keep its DKEK: docs/escrow.md",
+			fmt.Errorf("the device %s is in use: it has keys or a DKEK", serial))
+	}
+	return nil
+}
+
+func (s *setup) needsSOPIN() bool {
+	return !devicekind.OfURI(s.cfg.Device).Software &&
+		s.deviceParameter("so-pin-source") == "" && s.deviceParameter("initialised") != "yes"
+}
+
+func (s *setup) checkSOPIN(ctx context.Context) error {
+	if !s.needsSOPIN() {
+		return nil
+	}
+	if s.soPINSource == "prompt" && !s.app.Asked() {
+		return cli.Usage("the device needs its SO-PIN, and there is no terminal: give --so-pin-source")
+	}
+	source, err := secret.ParseSource(s.soPINSource, "SO-PIN")
+	if err == nil && daemon.Readable(s.soPINSource) {
+		var soPIN *secret.Bytes
+		soPIN, err = source(ctx)
+		soPIN.Wipe()
+	}
+	if err != nil {
+		return cli.WithSourceHint(s.soPINSource, err)
+	}
+	return nil
+}
+
+func (s *setup) deviceParameter(name string) string {
+	_, query, _ := strings.Cut(s.cfg.Device, "?")
+	values, _ := url.ParseQuery(query) // the drivers report a malformed one
+	return values.Get(name)
+}

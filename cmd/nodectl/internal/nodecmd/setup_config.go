@@ -1,0 +1,101 @@
+package nodecmd
+
+import (
+	"cmp"
+	"context"
+	"errors"
+	"fmt"
+	"net/url"
+	"os"
+	"path/filepath"
+
+	"github.com/spf13/cobra"
+
+	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/cli"
+	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/daemon"
+	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/settings"
+	"github.com/keycustodian/keycustodian/internal/devicekind"
+	"github.com/keycustodian/keycustodian/internal/secret"
+)
+
+// loadConfig takes the settings from the configuration file, which no flag may contradict, or else from the flags.
+func (s *setup) loadConfig(ctx context.Context, c *cobra.Command) (err error) {
+	if s.configPath, err = filepath.Abs(s.configPath); err != nil {
+		return err
+	}
+	if s.service, err = findService(s.configPath, s.startCommand); err != nil {
+		return err
+	}
+	if s.newConfig = cli.Unwritten(s.configPath); s.newConfig {
+		defaults := s.defaults()
+		return s.cfg.Load(ctx, c, func(name string) string { return cmp.Or(s.app.Getenv(name), defaults[name]) }, "")
+	}
+	var present settings.Config
+	if err := present.Load(ctx, &cobra.Command{}, s.app.Getenv, s.configPath); err != nil {
+		return err
+	}
+	for _, setting := range present.Settings() {
+		if flag := c.Flags().Lookup(setting.Name); flag.Changed && flag.Value.String() != setting.Value() {
+			return cli.Hint("leave out --"+flag.Name+", or edit the file: it is never overwritten",
+				fmt.Errorf("%s exists with another %s: %q", s.configPath, flag.Name, present.Shown()[flag.Name]))
+		}
+	}
+	s.cfg = present
+	return nil
+}
+
+// defaults returns those that differ from the defaults of nodectl run, by the names of their variables.
+func (s *setup) defaults() map[string]string {
+	defaults := map[string]string{"KEYCUSTODIAN_BACKUP_DIR": serviceBackups}
+	if dir := cmp.Or(s.cfg.Dir, s.app.Getenv("KEYCUSTODIAN_DIR")); dir != "" {
+		defaults["KEYCUSTODIAN_BACKUP_DIR"] = filepath.Clean(dir) + "-backups"
+	}
+	if s.service.systemd {
+		defaults["KEYCUSTODIAN_SOCKET"] = serviceSocket
+		if daemon.HasTPM() {
+			defaults["KEYCUSTODIAN_SEAL_SOURCE"] = sealInTPM
+		}
+	}
+	return defaults
+}
+
+func (s *setup) writeConfig() error {
+	if s.newConfig {
+		content, err := s.cfg.YAML()
+		if err != nil {
+			return err
+		}
+		return s.write(s.configPath, content, 0o644, false)
+	}
+	return nil
+}
+
+// write makes a file that must not exist yet. Owner and mode are set before the content, so that a kill leaves either
+// a finished file or an empty one.
+func (s *setup) write(path string, content []byte, mode os.FileMode, forNode bool) error {
+	cli.RemoveUnwritten(path)
+	file, err := os.OpenFile(path, os.O_WRONLY|os.O_CREATE|os.O_EXCL, mode)
+	if err != nil {
+		return err
+	}
+	if forNode {
+		err = s.service.give(path)
+	} else {
+		err = file.Chmod(mode)
+	}
+	if err == nil {
+		_, err = file.Write(content)
+	}
+	if err := errors.Join(err, file.Sync(), file.Close(), secret.SyncFolder(filepath.Dir(path))); err != nil {
+		return errors.Join(err, os.Remove(path))
+	}
+	s.app.Say("wrote %s", path)
+	return nil
+}
+
+// hasData reports whether the machine has something that is encrypted with the node's seal secret.
+func (s *setup) hasData() bool {
+	device, _ := url.PathUnescape(devicekind.EscapedPath(s.cfg.Device))
+	return !cli.Unwritten(filepath.Join(s.cfg.Dir, "identity")) ||
+		device != "" && s.deviceParameter("seal-source") == "" && !cli.Unwritten(device)
+}

@@ -1,0 +1,200 @@
+package nodecmd
+
+import (
+	"bytes"
+	"context"
+	"errors"
+	"fmt"
+	"os"
+	"os/exec"
+	"path/filepath"
+	"strings"
+
+	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/cli"
+	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/sealcmd"
+	"github.com/keycustodian/keycustodian/internal/secret"
+)
+
+// sealInTPM is the seal-source for the credential that the package's unit loads.
+const sealInTPM = "credential:seal"
+
+// sealPlan says what must still be written of the seal secret.
+type sealPlan struct {
+	secret     *secret.Bytes
+	copy       bool
+	file       bool   // that of seal-source
+	credential []byte // encrypted by the TPM
+}
+
+// sealCopy returns the path of the copy, or "" without --seal-copy.
+func (s *setup) sealCopy() string {
+	if s.sealCopyDir == "" {
+		return ""
+	}
+	return filepath.Join(s.sealCopyDir, s.cfg.Name+".seal")
+}
+
+// sealPath returns the file in which the machine keeps the secret, or "" if it has none.
+func (s *setup) sealPath() string {
+	if s.cfg.SealSource == sealInTPM {
+		return filepath.Join(filepath.Dir(s.configPath), "seal.cred")
+	}
+	if path, found := strings.CutPrefix(s.cfg.SealSource, "file:"); found {
+		return path
+	}
+	return ""
+}
+
+// planSeal chooses the seal secret: the machine's, else that of the copy, else a new one. It changes nothing.
+func (s *setup) planSeal(ctx context.Context) (p sealPlan, err error) {
+	if s.hasData() {
+		return p, nil
+	}
+	if err := s.checkSealPlaces(); err != nil {
+		return p, err
+	}
+	p.copy = cli.Unwritten(s.sealCopy())
+	if !p.copy {
+		if p.secret, err = readSeal(ctx, s.sealCopy()); err != nil {
+			return p, err
+		}
+	}
+	if !cli.Unwritten(s.sealPath()) {
+		copied := p.secret
+		defer copied.Wipe()
+		if p.secret, err = s.machineSeal(ctx); err == nil && !p.copy && !p.secret.Equal(copied) {
+			err = cli.Hint("use another folder for the copy",
+				fmt.Errorf("%s and %s have different seal secrets", s.sealCopy(), s.sealPath()))
+		}
+		return p, err
+	}
+	if p.copy {
+		p.secret = secret.Random(secret.KeySize)
+	} else if s.newConfig { // an interrupted run would have written the configuration before the copy
+		return p, cli.Hint("choose another name or folder: that node may need the file, and no two may share a secret",
+			fmt.Errorf("%s is the seal secret of another node", s.sealCopy()))
+	}
+	if s.cfg.SealSource == sealInTPM {
+		p.credential, err = encryptInTPM(ctx, p.secret)
+	} else {
+		p.file = s.sealPath() != ""
+	}
+	return p, err
+}
+
+func (s *setup) checkSealPlaces() error {
+	source := s.cfg.SealSource
+	switch {
+	case s.sealCopyDir == "":
+		return cli.Usage("give --seal-copy FOLDER: without a copy of its seal secret, the node cannot be repaired")
+	case source == sealInTPM && !s.service.systemd && s.startCommand == "":
+		return cli.Usage("seal-source %s needs the systemd service", sealInTPM)
+	case source != "prompt" && !filepath.IsAbs(s.sealPath()):
+		return cli.Usage("seal-source must be %s, prompt, or file: with an absolute path", sealInTPM)
+	}
+	copyPath, err := filepath.Abs(s.sealCopy())
+	if err != nil {
+		return err
+	}
+	for _, place := range []string{s.cfg.Dir, s.cfg.Backups.Dir, s.sealPath()} {
+		if below, err := filepath.Rel(place, copyPath); err == nil && filepath.IsLocal(below) {
+			return cli.Usage("the copy of the seal secret must be apart from %s", place)
+		}
+	}
+	return nil
+}
+
+func readSeal(ctx context.Context, path string) (*secret.Bytes, error) {
+	source, err := secret.ParseSource("file:"+path, "seal secret")
+	if err != nil {
+		return nil, err
+	}
+	return secret.Key(ctx, source, "seal secret")
+}
+
+func (s *setup) machineSeal(ctx context.Context) (*secret.Bytes, error) {
+	if s.cfg.SealSource != sealInTPM {
+		return readSeal(ctx, s.sealPath())
+	}
+	credential, err := os.ReadFile(s.sealPath())
+	if err != nil {
+		return nil, err
+	}
+	return decryptInTPM(ctx, credential)
+}
+
+// encryptInTPM returns a credential that the TPM has decrypted once. docs/seal-secret.md explains the options.
+func encryptInTPM(ctx context.Context, seal *secret.Bytes) (credential []byte, err error) {
+	text, err := secret.CopyText(seal, "keycustodian: seal secret")
+	if err != nil {
+		return nil, err
+	}
+	defer text.Wipe()
+	text.With(func(p []byte) { credential, err = systemdCreds(ctx, p, "encrypt", "--with-key=tpm2", "--tpm2-pcrs=23") })
+	if err != nil {
+		return nil, err
+	}
+	again, err := decryptInTPM(ctx, credential)
+	again.Wipe()
+	return credential, err
+}
+
+func decryptInTPM(ctx context.Context, credential []byte) (*secret.Bytes, error) {
+	return secret.Key(ctx, func(ctx context.Context) (*secret.Bytes, error) {
+		plain, err := systemdCreds(ctx, credential, "decrypt")
+		if err != nil {
+			return nil, err
+		}
+		return secret.Take(plain), nil
+	}, "seal secret")
+}
+
+func systemdCreds(ctx context.Context, input []byte, args ...string) ([]byte, error) {
+	c := exec.CommandContext(ctx, "systemd-creds", append(args, "--name=seal", "-", "-")...)
+	c.Stdin = bytes.NewReader(input)
+	out, err := output(c)
+	if err != nil {
+		return nil, cli.Hint("the TPM needs systemd 250 and its libraries (Debian: tpm2-tools); "+
+			"to do without it, give --seal-source prompt", err)
+	}
+	return out, nil
+}
+
+// checkPrivateFolder checks that a file can be made in a folder, and that not every user can read it.
+func (s *setup) checkPrivateFolder(dir string, forNode bool) error {
+	probe := filepath.Join(dir, ".keycustodian-probe")
+	cli.RemoveUnwritten(probe)
+	defer cli.RemoveUnwritten(probe)
+	err := cli.WritePrivate(probe, nil)
+	if errors.Is(err, os.ErrNotExist) {
+		return cli.Hint("mount its disk, or make the folder", fmt.Errorf("%s does not exist", secret.ShownPath(dir)))
+	}
+	if err == nil && forNode && (s.service.give(probe) != nil || !s.service.canRead(probe)) {
+		return cli.Hint("let that user enter the folder; mount a FAT disk with -o umask=077,uid="+serviceName,
+			fmt.Errorf("the node's user cannot have a file in %s", dir))
+	}
+	return err
+}
+
+// writeSeal writes the copy first, so that the machine never has a secret without one.
+func (s *setup) writeSeal(p sealPlan) error {
+	if p.copy {
+		cli.RemoveUnwritten(s.sealCopy())
+		if err := sealcmd.WriteCopy(s.app, p.secret, s.sealCopy(), s.cfg.Name); err != nil {
+			return err
+		}
+	}
+	if p.credential != nil {
+		return s.write(s.sealPath(), p.credential, 0o644, false) // the node reads how it is encrypted
+	}
+	if !p.file {
+		return nil
+	}
+	text, err := secret.CopyText(p.secret, "keycustodian: node "+s.cfg.Name+" reads this seal secret at each start")
+	if err != nil {
+		return err
+	}
+	defer text.Wipe()
+	text.With(func(content []byte) { err = s.write(s.sealPath(), content, 0o600, true) })
+	return err
+}

@@ -1,0 +1,226 @@
+package nodecmd
+
+import (
+	"cmp"
+	"context"
+	"encoding/hex"
+	"errors"
+	"fmt"
+	"net"
+	"os"
+	"os/exec"
+	"path/filepath"
+	"strconv"
+	"strings"
+	"syscall"
+	"time"
+
+	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/cli"
+	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/daemon"
+	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/sealcmd"
+	"github.com/keycustodian/keycustodian/hsm"
+	"github.com/keycustodian/keycustodian/internal/nodecode"
+	"github.com/keycustodian/keycustodian/node/api"
+)
+
+// startTimeout limits the wait for a node's socket, and that for its device.
+const startTimeout = 2 * time.Minute
+
+func (s *setup) listens() bool {
+	conn, err := net.Dial("unix", s.cfg.Socket)
+	if err == nil {
+		conn.Close()
+	}
+	return err == nil
+}
+
+// await waits until done returns true.
+func (s *setup) await(ctx context.Context, done func() bool) error {
+	defer s.app.Busy("waiting for the node")()
+	ctx, cancel := context.WithTimeoutCause(ctx, startTimeout, fmt.Errorf("the node did not start in %v", startTimeout))
+	defer cancel()
+	for tick := time.Tick(50 * time.Millisecond); !done(); {
+		select {
+		case <-tick:
+		case <-ctx.Done():
+			return context.Cause(ctx)
+		}
+	}
+	return nil
+}
+
+// start starts the node, and waits for its socket.
+func (s *setup) start(ctx context.Context) (err error) {
+	ctx, ended := context.WithCancelCause(ctx)
+	defer ended(nil)
+	log := "the node's log"
+	switch {
+	case s.service.systemd:
+		log, err = "journalctl -u "+serviceName, s.startUnit(ctx)
+	case s.startCommand != "":
+		c := exec.CommandContext(ctx, "sh", "-c", s.startCommand)
+		c.Stdout, c.Stderr = s.app.Err, s.app.Err
+		err = c.Run()
+	default:
+		log = filepath.Join(s.cfg.Dir, "node.log")
+		err = s.startProcess(log, ended)
+	}
+	if err == nil {
+		err = s.await(ctx, s.listens)
+	}
+	if err != nil {
+		return cli.Hint("see "+log+", and then run this command again", fmt.Errorf("start the node: %w", err))
+	}
+	return nil
+}
+
+func (s *setup) startUnit(ctx context.Context) error {
+	if !s.hasData() && cli.Unwritten(serviceDropIn) {
+		if err := s.service.makeFolder(filepath.Dir(serviceDropIn), false); err != nil {
+			return err
+		}
+		if err := s.write(serviceDropIn, []byte(s.dropIn()), 0o644, false); err != nil {
+			return err
+		}
+	}
+	if err := systemctl(ctx, "daemon-reload"); err != nil {
+		return err
+	}
+	s.app.Say("enabling and starting %s.service", serviceName)
+	return systemctl(ctx, "enable", "--now", serviceName)
+}
+
+// dropIn returns what the package's unit lacks for this configuration.
+func (s *setup) dropIn() string {
+	line := func(setting, path string) string {
+		if path == "" {
+			return ""
+		}
+		return setting + "=" + strconv.Quote(strings.ReplaceAll(path, "%", "%%")) + "\n"
+	}
+	unit, service := "[Unit]\n"+line("RequiresMountsFor", s.cfg.Dir), "[Service]\n"+line("ReadWritePaths", s.cfg.Dir)
+	if s.cfg.Backups.Dir != "" { // with "-", the node starts even if the folder is gone
+		service += line("ReadWritePaths", "-"+s.cfg.Backups.Dir)
+	}
+	if s.cfg.SealSource != sealInTPM {
+		unit += line("RequiresMountsFor", s.sealPath())
+		service += "LoadCredentialEncrypted=\n"
+	}
+	return "# Written once by nodectl node setup.\n" + unit + service
+}
+
+// startProcess starts a node that outlives this command. It calls ended if the node ends earlier.
+func (s *setup) startProcess(logPath string, ended func(error)) error {
+	c, err := s.service.nodectl(context.Background(), "run", "--config", s.configPath)
+	if err != nil {
+		return err
+	}
+	log, err := os.OpenFile(logPath, os.O_WRONLY|os.O_CREATE|os.O_APPEND|syscall.O_NOFOLLOW, 0o600)
+	if err != nil {
+		return err
+	}
+	defer log.Close()
+	c.Stdout, c.Stderr = log, log
+	if err := c.Start(); err != nil {
+		return err
+	}
+	go func() { ended(cmp.Or(c.Wait(), errors.New("it has ended"))) }()
+	s.app.Say("started the node as process %d, with its log in %s", c.Process.Pid, logPath)
+	s.app.Say("warning: nothing starts it after a reboot: let your service manager run nodectl run --config %s",
+		s.configPath)
+	return nil
+}
+
+// settled returns the status of the node when its start is over.
+func (s *setup) settled(ctx context.Context) (status api.Status, err error) {
+	waited := s.await(ctx, func() bool {
+		status, err = s.socket.ClusterStatus(ctx)
+		return err != nil || !strings.Contains(status.Node.Missing, "starting")
+	})
+	return status, cmp.Or(err, waited)
+}
+
+// unseal gives the node the copy of its seal secret. A node that has its secret compares the two.
+func (s *setup) unseal(ctx context.Context) (api.Status, error) {
+	status, err := s.settled(ctx)
+	if err != nil {
+		return status, err
+	}
+	if n := status.Node; n.Name != s.cfg.Name || n.Address != cmp.Or(s.cfg.Advertise, s.cfg.Listen) {
+		return status, cli.Hint("if you have changed its configuration, restart it",
+			fmt.Errorf("another node runs here: %s at %s", n.Name, n.Address))
+	}
+	if path := s.sealCopy(); !cli.Unwritten(path) {
+		s.changed = s.changed || status.Node.State == api.StateSealed
+		if _, err := sealcmd.Check(ctx, s.app, "file:"+path); err != nil {
+			return status, err
+		}
+		s.app.Say("checked %s: take it away from this machine, and keep it apart from other nodes' copies", path)
+		if daemon.SameDisk(s.cfg.Dir, path) {
+			s.app.Say("warning: %s is on the disk that holds the node's data, which it decrypts", path)
+		}
+		status, err = s.settled(ctx)
+	}
+	if err == nil && status.Node.State == api.StateSealed {
+		err = cli.Hint("give it what it lacks with nodectl --addr "+s.app.Addr+" device enter, and run this again",
+			&api.Error{Code: api.CodeSealed, Message: status.Node.Missing})
+	}
+	return status, err
+}
+
+// prepare lets a node that is in no cluster follow a plan of the operators.
+func (s *setup) prepare(ctx context.Context, d api.DeviceDetails) error {
+	// Some tokens show what they hold only now that the node has logged in.
+	hasDKEK := d.KCV != "" || d.State == string(hsm.Ready)
+	if err := s.checkUnused(d.Serial, hasDKEK, 0); err != nil {
+		return err
+	}
+	if s.needsSOPIN() {
+		question := cli.Question{What: "SO-PIN", Source: s.soPINSource}
+		if err := s.app.Enter(ctx, api.SecretSOPIN, &api.Health{}, question); err != nil {
+			return err
+		}
+	}
+	if _, err := s.socket.SetupPrepare(ctx, s.request); err != nil {
+		return err
+	}
+	state, err := s.socket.SetupCheck(ctx, api.SetupCheckRequest{})
+	if err != nil {
+		return err
+	}
+	if len(state.Problems) > 0 {
+		return cli.Hint("correct that (docs/repair-device-errors.md), and run this command again",
+			fmt.Errorf("%s cannot enter a cluster: %s", s.cfg.Name, strings.Join(state.Problems, "; ")))
+	}
+	s.sayPrepared()
+	return nil
+}
+
+func (s *setup) sayPrepared() {
+	if s.cfg.SealSource == "prompt" {
+		s.app.Say("warning: no TPM keeps the seal secret. After each start the node waits for: "+
+			"nodectl --addr %s device enter seal", s.app.Addr)
+	} else if config, err := daemon.NodeConfig(&s.cfg, nil); err == nil && config.SealWeakness != "" {
+		s.app.Say("warning: the seal secret is badly protected: %s", config.SealWeakness)
+	}
+	s.app.Say("%s waits for a plan that %d of these operators approve:", s.cfg.Name, s.request.Approvals)
+	for _, o := range s.request.Operators {
+		s.app.Say("  %s %s", o.Name, o.Fingerprint)
+	}
+	s.app.Say("give each of them this node code yourself:")
+}
+
+func (s *setup) code(n api.NodeStatus, device api.DeviceDetails) (nodecode.Code, error) {
+	c := nodecode.Code{Name: n.Name, Address: n.Address, DeviceKind: device.Kind, DeviceSerial: device.Serial}
+	if host, port, err := net.SplitHostPort(s.cfg.APIListen); err == nil {
+		if host == "" || net.ParseIP(host).IsUnspecified() {
+			host, _, _ = net.SplitHostPort(n.Address)
+		}
+		c.APIAddress = net.JoinHostPort(host, port)
+	}
+	id, errID := hex.DecodeString(n.ID)
+	key, errKey := hex.DecodeString(n.Fingerprint)
+	copy(c.ID[:], id)
+	copy(c.Fingerprint[:], key)
+	return c, errors.Join(errID, errKey)
+}

@@ -1,0 +1,91 @@
+package nodecmd
+
+import (
+	"context"
+	"io"
+	"net"
+	"os"
+	"regexp"
+	"strconv"
+	"syscall"
+	"testing"
+
+	"github.com/rogpeppe/go-internal/testscript"
+	"github.com/spf13/cobra"
+
+	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/cli"
+	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/clustercmd"
+	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/daemon"
+	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/devicecmd"
+	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/personcmd"
+	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/proctest"
+	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/sealcmd"
+	"github.com/keycustodian/keycustodian/internal/dev/testtier"
+)
+
+func TestMain(m *testing.M) {
+	testscript.Main(m, map[string]func(){"nodectl": func() {
+		a := &cli.App{Streams: cli.Streams{In: os.Stdin, Out: os.Stdout, Err: os.Stderr}, Getenv: os.Getenv}
+		a.Commands = func(a *cli.App, root *cobra.Command) {
+			root.AddCommand(Command(a), daemon.RunCommand(a, daemon.Start), personcmd.Command(a), sealcmd.Command(a),
+				clustercmd.Command(a), devicecmd.Command(a, nil))
+		}
+		os.Exit(a.Run(context.Background(), os.Args[1:]))
+	}})
+}
+
+func TestNodeSetup(t *testing.T) { runScripts(t, "refusals", "again", "prompt") }
+
+func TestNodeSetupWithATPM(t *testing.T) {
+	testtier.Programs(t, "swtpm", "systemd-creds")
+	testtier.Root(t)
+	runScripts(t, "tpm")
+}
+
+// runScripts gives each script a machine without a terminal. It has a free address in $FREE, and a used one in $BUSY.
+func runScripts(t *testing.T, names ...string) {
+	t.Parallel()
+	p := testscript.Params{RequireExplicitExec: true}
+	for _, name := range names {
+		p.Files = append(p.Files, "testdata/"+name+".txtar")
+	}
+	p.Setup = func(env *testscript.Env) error {
+		busy, err := net.Listen("tcp", "127.0.0.1:0")
+		if err != nil {
+			return err
+		}
+		env.Defer(func() { busy.Close() })
+		env.Vars = append(env.Vars, "FREE="+proctest.FreeAddress(t), "BUSY="+busy.Addr().String(),
+			"XDG_STATE_HOME="+env.WorkDir+"/state", "NODECTL_ADDR=unix:"+env.WorkDir+"/data/socket")
+		return os.Mkdir(env.WorkDir+"/usb", 0o700)
+	}
+	p.Cmds = map[string]func(*testscript.TestScript, bool, []string){"setup": setupCommand, "crash": crash}
+	testscript.Run(t, p)
+}
+
+// setupCommand is setup EXIT-CODE FLAG..., which runs node setup with the usual flags, and then these.
+func setupCommand(ts *testscript.TestScript, _ bool, args []string) {
+	defer func() {
+		if found := regexp.MustCompile(`as process (\d+)`).FindStringSubmatch(ts.ReadFile("stderr")); found != nil {
+			ts.Setenv("NODE", found[1])
+			ts.Defer(func() { crash(ts, false, nil) })
+		}
+	}()
+	proctest.ExitCommand(ts, false, append([]string{args[0], "nodectl", "node", "setup", "--name", "a",
+		"--listen", ts.Getenv("FREE"), "--config", "etc/config.yaml", "--dir", ts.MkAbs("data"), "--seal-copy", "usb",
+	}, args[1:]...))
+}
+
+// crash kills the node that setup has started, and waits until its data folder and its socket are free.
+func crash(ts *testscript.TestScript, _ bool, _ []string) {
+	pid, err := strconv.Atoi(ts.Getenv("NODE"))
+	if ts.Setenv("NODE", ""); err != nil || syscall.Kill(pid, syscall.SIGKILL) != nil {
+		return
+	}
+	lock, err := cli.TakeFile(context.Background(), ts.MkAbs("data/lock"), proctest.SettleTime)
+	ts.Check(err)
+	lock.Close()
+	s := setup{app: &cli.App{Streams: cli.Streams{Err: io.Discard}}}
+	s.cfg.Socket = ts.MkAbs("data/socket")
+	ts.Check(s.await(context.Background(), func() bool { return !s.listens() }))
+}
