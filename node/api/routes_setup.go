@@ -13,7 +13,7 @@ func setupRoutes() []Route {
 		{Name: SetupPrepare, Method: post, Path: "/v1/setup/prepare", Who: local(),
 			Request: SetupPrepareRequest{}, Response: Ack{}, Doing: "naming the operators",
 			Doc: "Names the operators who may bring this node into a cluster. The node forgets them when it stops."},
-		{Name: SetupCheck, Method: post, Path: "/v1/setup/check", Who: operators(),
+		{Name: SetupCheck, Method: post, Path: "/v1/setup/check", Who: []Who{Operator, Socket},
 			Request: SetupCheckRequest{}, Response: SetupState{}, Doing: "checking the node",
 			Doc: "Says whether a prepared node can enter a cluster. Changes nothing."},
 		{Name: SetupEnter, Method: post, Path: "/v1/setup/enter", Who: operators(), Changes: true,

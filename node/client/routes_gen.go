@@ -786,7 +786,7 @@ func (c *Client) SetupPrepare(ctx context.Context, request api.SetupPrepareReque
 
 // SetupCheck calls POST /v1/setup/check. Says whether a prepared node can enter a cluster. Changes nothing.
 //
-// Allowed for: operator.
+// Allowed for: operator, socket.
 func (c *Client) SetupCheck(ctx context.Context, request api.SetupCheckRequest) (api.SetupState, error) {
 	return do[api.SetupState](ctx, c, api.SetupCheck, request)
 }

@@ -124,14 +124,17 @@ func (s *escrowStep) attend(ctx context.Context, r *planRun, at *planned) error 
 		return err
 	}
 	c, o, err := s.show(ctx, r.op, id)
-	if o == nil || c.State != api.CeremonyApproved || !r.isAuthor() && !r.hasSigned(c) {
+	self := reportOf(r.reports(), r.own).Name
+	if o != nil && c.State == api.CeremonyDone && !slices.Contains(s.stored, self) {
+		return r.checkOwnEscrow(ctx, o, self) // an earlier call may have stopped at this check
+	} else if o == nil || c.State != api.CeremonyApproved || !r.isAuthor() && !r.hasSigned(c) {
 		return err
 	}
 	if s.attended != id {
 		s.attended, s.approved, s.stored = id, time.Now(), nil
 	}
 	for _, p := range s.People {
-		own := p.Name == reportOf(r.reports(), r.own).Name
+		own := p.Name == self
 		approves := slices.ContainsFunc(c.Approvals, func(a api.Approval) bool { return a.Name == p.Name })
 		leftOver := r.isAuthor() && (!approves || time.Since(s.approved) > ownFileTime)
 		if slices.Contains(s.stored, p.Name) || !own && !leftOver {
@@ -165,7 +168,7 @@ func (s *escrowStep) collect(ctx context.Context, r *planRun, o *fsm.Open, name 
 	}
 	next := fmt.Sprintf("%s takes it, and runs nodectl dkek check %s --identity %[1]s.key", name, filepath.Base(path))
 	if own && r.options.EscrowKeys != nil {
-		if _, err := (EscrowFile{Name: path, Content: content, Identities: r.options.EscrowKeys}).Check(ctx); err != nil {
+		if err := r.checkOwnEscrow(ctx, o, name); err != nil {
 			return err
 		}
 		next = "checked with your escrow key"
@@ -178,6 +181,17 @@ func (s *escrowStep) collect(ctx context.Context, r *planRun, o *fsm.Open, name 
 		if usual := name + ".escrow"; filepath.Base(path) != usual {
 			r.op.note("%s is not of this escrow, and was left as it is", usual)
 		}
+	}
+	return err
+}
+
+// checkOwnEscrow checks the caller's file, if the caller has it and its key.
+func (r *planRun) checkOwnEscrow(ctx context.Context, o *fsm.Open, name string) (err error) {
+	path, content, file := findEscrowFile(r.options.Folder, o, name)
+	if _, keeps := o.Escrow.Person(name); keeps && file == nil {
+		r.op.note("%s has your escrow file: get it, and check it with nodectl dkek check", r.plan.Author)
+	} else if keeps && r.options.EscrowKeys != nil {
+		_, err = EscrowFile{Name: path, Content: content, Identities: r.options.EscrowKeys}.Check(ctx)
 	}
 	return err
 }

@@ -13,6 +13,7 @@ import (
 	"github.com/keycustodian/keycustodian/internal/retry"
 	"github.com/keycustodian/keycustodian/internal/trust"
 	"github.com/keycustodian/keycustodian/node/api"
+	"github.com/keycustodian/keycustodian/node/client"
 )
 
 // joinTokenSeconds is short, since a token is delivered as soon as it is made.
@@ -81,13 +82,25 @@ func (op *Operator) pinNewCluster(ctx context.Context) error {
 			"get the cluster file from one of its operators"))
 	}
 	file.Operators, file.Cluster.ID, file.Cluster.Name, file.Cluster.Incarnation = &set, id.String(), shown.Name, 1
-	if op.trust.Path != "" {
-		if err := cmp.Or(makeFolder(filepath.Dir(op.trust.Path)), file.Write(op.trust.Path)); err != nil {
-			return err
-		}
+	if err := writeNewClusterFile(op.trust.Path, &file); err != nil {
+		return err
 	}
 	*op.trust.File = file
 	return op.reconnect()
+}
+
+// writeNewClusterFile replaces no file. Another operator who shares the path may have been faster.
+func writeNewClusterFile(path string, file *client.ClusterFile) error {
+	if path == "" {
+		return nil
+	} else if isAbsent(path) {
+		return cmp.Or(makeFolder(filepath.Dir(path)), file.Write(path))
+	}
+	present, err := client.ReadClusterFile(path)
+	if err == nil && present.Cluster.ID != file.Cluster.ID {
+		return fmt.Errorf("%s belongs to another cluster, and is not overwritten", path)
+	}
+	return err
 }
 
 // enterRequest returns the plan with its approvals, or a [stepWaits] that says what the other operators do.

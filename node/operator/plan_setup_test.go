@@ -203,6 +203,9 @@ func TestSetupChecksTheOwnEscrowFile(t *testing.T) {
 			return nil
 		})
 		s.checkResult(0, 0, 0)
+		bob := s.people[1]
+		wantText(t, s.run(t.Context(), &founder{bob.Operator, bob.folder, s.people[2].identity}, s.setup, nil), "bob.escrow")
+		must(t, s.run(t.Context(), bob, s.setup, nil))
 	})
 }
 

@@ -84,7 +84,9 @@ func (r *request) asksAsPrepared() bool {
 
 func checkPrepared(ctx context.Context, r *request, q *api.SetupCheckRequest) (api.SetupState, error) {
 	p := r.server.preparation()
-	if p == nil {
+	if p == nil && !r.server.hasEntered() {
+		return api.SetupState{}, r.node.NotJoinedError()
+	} else if p == nil {
 		set, state := r.server.pinned(), api.SetupState{Member: true, Time: r.node.Now()}
 		state.Operators, state.Approvals, state.Cluster = set.Operators, set.Approvals, r.node.Cluster().String()
 		return state, nil

@@ -1,0 +1,130 @@
+package httpapi_test
+
+import (
+	"encoding/json"
+	"errors"
+	"strings"
+	"testing"
+	"testing/synctest"
+	"time"
+
+	"filippo.io/age"
+
+	"github.com/keycustodian/keycustodian/fsm"
+	"github.com/keycustodian/keycustodian/internal/plandoc"
+	"github.com/keycustodian/keycustodian/node/api"
+	"github.com/keycustodian/keycustodian/node/internal/clustertest"
+	"github.com/keycustodian/keycustodian/node/nodetest"
+	"github.com/keycustodian/keycustodian/node/operator"
+)
+
+// entry has the parts of a request to enter.
+type entry struct {
+	plandoc.Document
+	caller  *nodetest.Operator
+	signers []*nodetest.Operator
+	domain  fsm.Domain
+	token   api.JoinToken
+}
+
+func prepareSpare(c *nodetest.Cluster, m *nodetest.Member) {
+	cluster, set := c.Leader().Pins()
+	request := api.SetupPrepareRequest{Operators: set.Operators, Approvals: set.Approvals, Cluster: cluster.ID}
+	_, err := c.Socket(m).SetupPrepare(c.T.Context(), request)
+	clustertest.Must(c.T, err)
+}
+
+// enterWith sends a valid request, after change has altered it.
+func enterWith(c *nodetest.Cluster, m *nodetest.Member, token *api.JoinToken, change func(*entry)) error {
+	cluster, _ := c.Leader().Pins()
+	own := api.Endpoint{ID: m.ID().String(), Name: m.Name, Fingerprint: m.Fingerprint().String()}
+	e := entry{plandoc.Document{
+		Format: plandoc.Format, Author: c.Operators[0].Public().Fingerprint().String(), Cluster: cluster.ID,
+		Created: time.Now().Add(-time.Hour), Deadline: time.Now().Add(time.Hour),
+		Members: []plandoc.Member{{Endpoint: cluster.Members[0]}, {Endpoint: own, Joins: true}},
+	}, c.Operators[0], []*nodetest.Operator{c.Operators[0], c.Operators[1]}, plandoc.DomainApproval, *token}
+	change(&e)
+	content, err := json.Marshal(e.Document)
+	clustertest.Must(c.T, err)
+	request := api.SetupEnterRequest{Plan: content}
+	request.Token, err = e.token.Text()
+	clustertest.Must(c.T, err)
+	for _, o := range e.signers {
+		signature, err := fsm.SignMessage(o.Key, e.domain, []byte(api.PlanID(content)))
+		clustertest.Must(c.T, err)
+		request.Signatures = append(request.Signatures, signature)
+	}
+	_, err = clustertest.Dial(c, e.caller, m).SetupEnter(c.T.Context(), request)
+	return err
+}
+
+func TestAPreparedNodeEntersOnlyByItsPlan(t *testing.T) {
+	t.Parallel()
+	synctest.Test(t, func(t *testing.T) {
+		c := nodetest.StartWith(t, 1, nodetest.Options{Operators: 2, Approvals: 2, Blank: true})
+		m, stranger, token := c.NewMember(), nodetest.NewOperator("stranger"), c.Token()
+		m.Start()
+		refused := func(want string, change func(*entry)) {
+			t.Helper()
+			if err := enterWith(c, m, token, change); err == nil || !strings.Contains(err.Error(), want) {
+				t.Fatalf("want %q, got %v", want, err)
+			}
+		}
+		refused("no cluster", func(*entry) {})
+		prepareSpare(c, m)
+		refused("no cluster", func(e *entry) { e.caller = stranger })
+		refused("only the author", func(e *entry) { e.caller = c.Operators[1] })
+		refused("1 of the 2 approvals", func(e *entry) { e.signers[1] = e.signers[0] })
+		refused("1 of the 2 approvals", func(e *entry) { e.signers[1] = stranger })
+		refused("0 of the 2 approvals", func(e *entry) { e.domain = plandoc.DomainCancel })
+		refused("this node's key", func(e *entry) { e.Members[1].Fingerprint = e.Author })
+		refused("the plan is for another", func(e *entry) { e.Cluster = "" })
+		refused("has expired", func(e *entry) { e.Deadline = time.Now().Add(-time.Second) })
+		refused("names other operators", func(e *entry) { e.token.Operators[0]++ })
+		refused("does not lead to a member", func(e *entry) { e.token.Fingerprint[0]++ })
+		refused("does not lead to a member", func(e *entry) { e.Members[0].Leaves, e.Members[0].Stolen = true, true })
+		if _, err := clustertest.Dial(c, c.Operators[0], m).ClusterStatus(t.Context()); err == nil {
+			t.Error("a named operator may use another route")
+		}
+		clustertest.Must(t, enterWith(c, m, token, func(*entry) {}))
+		refused("in a cluster already", func(*entry) {})
+	})
+}
+
+func TestEscrowFilesGoOnlyToTheApproversOfAPlan(t *testing.T) {
+	t.Parallel()
+	synctest.Test(t, func(t *testing.T) {
+		c := nodetest.StartWith(t, 1, nodetest.Options{Operators: 3, Approvals: 2})
+		alice, request := operator.New(c.OperatorConfig(0)), api.EscrowRequest{Threshold: 2}
+		for _, name := range []string{"x", "y"} {
+			identity, err := age.GenerateX25519Identity()
+			clustertest.Must(t, err)
+			request.People = append(request.People, api.EscrowPerson{Name: name, Recipient: identity.Recipient().String()})
+		}
+		for reason, allowed := range map[string]int{"by hand": 0, plandoc.ReasonPrefix + "1 step 1]": 2} {
+			request.Reason = reason
+			opened, err := alice.Escrow(t.Context(), request)
+			clustertest.Must(t, err)
+			review, err := alice.Review(t.Context(), opened.ID)
+			clustertest.Must(t, err)
+			collect := func(who int) error {
+				q := api.EscrowCollectRequest{EscrowFileRequest: api.EscrowFileRequest{Ceremony: opened.ID, Person: "x"}}
+				_, err := clustertest.Dial(c, c.Operators[who], c.Leader()).EscrowCollect(t.Context(), q)
+				return err
+			}
+			if collect(0) == nil {
+				t.Fatal("got a file with one approval")
+			}
+			clustertest.Must(t, c.Operators[1].Approve(t.Context(), c.Leader().Node, review.Terms.Ceremony))
+			for who := range c.Operators {
+				if who < allowed {
+					c.Eventually("the file is dealt", func() bool { return collect(who) == nil })
+				} else if err := collect(who); !errors.Is(err, &api.Error{Code: api.CodeNotAllowed}) {
+					t.Errorf("%s, operator %d: %v", reason, who, err)
+				}
+			}
+			_, err = alice.Deny(t.Context(), review, "")
+			clustertest.Must(t, err)
+		}
+	})
+}
