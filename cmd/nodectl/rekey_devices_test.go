@@ -22,11 +22,16 @@ import (
 	"github.com/keycustodian/keycustodian/node/api"
 )
 
-// The DKEK is replaced in a cluster with a software device, a SoftHSM2 token and an emulated card.
-func TestRekeyOfMixedDevices(t *testing.T) {
-	if !proctest.InOwnProcess(t) {
-		return
+func fileWith(t *testing.T, content string) string {
+	path := filepath.Join(t.TempDir(), "file")
+	if err := os.WriteFile(path, []byte(content), 0o600); err != nil {
+		t.Fatal(err)
 	}
+	return path
+}
+
+// startWithABlankCard starts nodes with software devices and SoftHSM2 tokens by turns, and gives the third a blank card.
+func startWithABlankCard(t *testing.T, nodes string) *proctest.Dev {
 	program, err := exec.LookPath(realCommand)
 	if err != nil {
 		t.Fatal(err)
@@ -37,15 +42,8 @@ func TestRekeyOfMixedDevices(t *testing.T) {
 	}
 	t.Cleanup(func() { rig.Close() })
 	t.Setenv("PCSCLITE_CSOCK_NAME", rig.Socket())
-	d := proctest.StartDev(t, program, filepath.Join(t.TempDir(), "d"), "--device", "soft,pkcs11")
-	file := func(name, content string) string {
-		path := filepath.Join(t.TempDir(), name)
-		if err := os.WriteFile(path, []byte(content), 0o600); err != nil {
-			t.Fatal(err)
-		}
-		return "file:" + path
-	}
-	pin, soPIN, message := file("pin", "271828314159"), file("so", "0123456789abcdef"), d.Path("env")
+	d := proctest.StartDev(t, program, filepath.Join(t.TempDir(), "d"), "--device", "soft,pkcs11", "--nodes", nodes)
+	pin, soPIN := "file:"+fileWith(t, "271828314159"), "file:"+fileWith(t, "0123456789abcdef")
 	var cards [2]string
 	for reader := range cards {
 		card, err := applet.New(applet.Options{})
@@ -73,6 +71,46 @@ func TestRekeyOfMixedDevices(t *testing.T) {
 	}
 	d.Eventually("the node has ended", func() bool { return syscall.Kill(d.Pid("node-3"), 0) != nil })
 	d.Restart("node-3")
+	return d
+}
+
+func TestAStolenNodeAmongMixedDevices(t *testing.T) {
+	if !proctest.InOwnProcess(t) {
+		return
+	}
+	d := startWithABlankCard(t, "4")
+	d.Eventually("the card is reported", func() bool { return strings.Contains(d.Must("device", "list"), "smartcard-hsm") })
+	d.Must("key", "create", "old", "--type", "ecdsa-p256")
+	replace := func(flags string) []string {
+		return strings.Fields("node replace node-4 --stolen --yes --dir " + d.Path("") + " " + flags)
+	}
+	const hosts = "--with node-3 --writer node-1 --checker node-2"
+	if d.Must(replace(hosts + " --dry-run")...); !strings.Contains(d.Must("cluster", "members"), "node-4") {
+		t.Error("a dry run has removed the member")
+	}
+	out, code := d.Nodectl(replace("--with node-3")...)
+	if code != 1 || !strings.Contains(out, "removed node-4") || !strings.Contains(out, "--writer NODE --checker NODE") {
+		t.Errorf("with one software device: exit %d: %s", code, out)
+	}
+	d.Must(replace(hosts)...)
+	d.Must("key", "create", "new", "--type", "ecdsa-p256")
+	out = d.Must(replace("--retire -o json")...)
+	if !regexp.MustCompile(`"exposed_keys":\s*\[\s*"old"\s*\]`).MatchString(out) {
+		t.Errorf("the result: %s", out)
+	}
+	if out := d.Must("device", "list"); strings.Count(out, "ready") != 3 {
+		t.Error(out)
+	}
+	d.Must("key", "sign", "old", "--in", d.Path("env"), "--out", d.Path("signature"))
+}
+
+// The DKEK is replaced in a cluster with a software device, a SoftHSM2 token and an emulated card.
+func TestRekeyOfMixedDevices(t *testing.T) {
+	if !proctest.InOwnProcess(t) {
+		return
+	}
+	d := startWithABlankCard(t, "3")
+	message := d.Path("env")
 	d.Eventually("the card is filled", func() bool {
 		_, code := d.Nodectl("device", "replace", "--node", "node-3", "--reason", "a card", "--wait")
 		return code == 0
@@ -114,7 +152,7 @@ func TestRekeyOfMixedDevices(t *testing.T) {
 	if content, err := os.ReadFile(strings.Join(saved, "")); err != nil || !regexp.MustCompile(`"statement":".+"chain":".`).Match(content) {
 		t.Errorf("the card's attestations, %q: %v", saved, err)
 	}
-	root := strings.TrimPrefix(file("root", string(applet.TestRoot())), "file:")
+	root := fileWith(t, string(applet.TestRoot()))
 	d.Must("key", "attest", "card", "--root", root)
 	if out, code := d.Nodectl("key", "attest", "ec", "--root", root); code != api.ExitAbsent {
 		t.Errorf("the attestation of a token's key: exit %d: %s", code, out)

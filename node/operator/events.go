@@ -45,6 +45,8 @@ const (
 	TopicWipeDevice Topic = "wipe-device"
 	// TopicRetireDevice asks whether to record a former device as wiped or lost.
 	TopicRetireDevice Topic = "retire-device"
+	// TopicRemoveStolen asks whether to remove a stolen member, and to record its device as lost.
+	TopicRemoveStolen Topic = "remove-stolen"
 	// TopicDKEKHost asks whether a host that a node has chosen may see the DKEK.
 	TopicDKEKHost Topic = "dkek-host"
 	// TopicRekey asks whether to replace the DKEK, and whether the hosts that the text names may see every key.

@@ -20,7 +20,15 @@ var stepKinds = map[string]step{
 	"escrow":         (*escrowStep)(nil),
 
 	// Members, devices and shares.
-	"backup": (*backupStep)(nil),
+	"remove":    (*removeStep)(nil),
+	"provision": (*provisionStep)(nil),
+	"reshare":   (*reshareStep)(nil),
+	"deal":      (*dealStep)(nil),
+	"rewrap":    (*rewrapStep)(nil),
+	"refill":    (*refillStep)(nil),
+	"drop":      (*dropStep)(nil),
+	"retire":    (*retireStep)(nil),
+	"backup":    (*backupStep)(nil),
 
 	// Policy, clients and keys.
 }

@@ -42,6 +42,8 @@ type rekeyer struct {
 	begun     bool           // the rekey that the status shows is the caller's
 	confirmed api.RekeyHosts // the hosts that the caller has agreed to
 	refilling []string       // the members whose provisions this step has opened
+
+	addsBackups bool // if Before lacks keys at the deal, another backup is written beside it
 }
 
 func (p Rekey) start(op *Operator) execution {
@@ -104,8 +106,8 @@ func (r *rekeyer) step(ctx context.Context) (state State, err error) {
 	if state.Done = now.Step == api.RekeyRetire || now.Step == api.RekeyDone && !begins; state.Done {
 		return state, nil
 	}
-	if at := slices.Index(st.Topics, api.TopicLost); at >= 0 && at < len(st.Warnings) {
-		return state, blocked(GuardObstacle, "do what that says", errors.New("the rekey is blocked: "+st.Warnings[at]))
+	if err := checkNotLost(st); err != nil {
+		return state, err
 	}
 	if begins {
 		c, err := r.deal(ctx, st)
@@ -130,6 +132,14 @@ func (r *rekeyer) step(ctx context.Context) (state State, err error) {
 		err = fmt.Errorf("the rekey is at the unknown step %.40q", now.Step)
 	}
 	return state, err
+}
+
+// checkNotLost returns an error if too few shares are left for a rekey to go on.
+func checkNotLost(st api.Status) error {
+	if at := slices.Index(st.Topics, api.TopicLost); at >= 0 && at < len(st.Warnings) {
+		return blocked(GuardObstacle, "do what that says", errors.New("the rekey is blocked: "+st.Warnings[at]))
+	}
+	return nil
 }
 
 // stateOf returns the state of a step that has opened c, or nothing if c is zero.

@@ -55,8 +55,8 @@ func (r *rekeyer) checkBefore(ctx context.Context, now *api.Rekey) error {
 
 // writeBefore writes the backup from before the rekey. It keeps that of an earlier run if no key was made since.
 func (r *rekeyer) writeBefore(ctx context.Context, st api.Status) error {
-	if isAbsent(r.Before) {
-		return r.writeBackup(ctx, r.Before)
+	if isAbsent(r.Before) || r.addsBackups {
+		return r.addBackup(ctx, st, st.DKEK.KCV)
 	}
 	complete, err := r.hasAllKeys(ctx, r.Before, st, st.DKEK.KCV)
 	if err != nil {
@@ -78,11 +78,16 @@ func (r *rekeyer) completeBefore(ctx context.Context, st api.Status) error {
 			"make another one before step 3: nodectl cluster backup")
 		return nil
 	}
+	return r.addBackup(ctx, st, st.DKEK.Rekey.FormerKCV)
+}
+
+// addBackup writes the next of the files Before, Before.2 and so on, unless one has all keys under this DKEK.
+func (r *rekeyer) addBackup(ctx context.Context, st api.Status, kcv string) error {
 	for n, path := 2, r.Before; ; n, path = n+1, fmt.Sprintf("%s.%d", r.Before, n) {
 		if isAbsent(path) {
 			return r.writeBackup(ctx, path)
 		}
-		if complete, err := r.hasAllKeys(ctx, path, st, st.DKEK.Rekey.FormerKCV); complete || err != nil {
+		if complete, err := r.hasAllKeys(ctx, path, st, kcv); complete || err != nil {
 			return err
 		}
 	}

@@ -107,10 +107,8 @@ func (r *repair) shares() {
 	r.diagnose()
 	before := r.dkek()
 	r.prepare("b", "c")
-	joining := readPage(r.t, "repair-node.md")
-	r.paste(renamed(joining.find("cluster join"), "d", "b"))
-	r.paste(renamed(joining.find("cluster join"), "d", "c"))
-	r.paste(joining.find("cluster refresh"))
+	r.paste(r.guide.find("cluster join"))
+	r.paste(renamed(r.guide.find("cluster join"), "b", "c"))
 	r.follow("--at a")
 
 	const enter = "nodectl --addr unix:/run/keycustodian/socket dkek reshare --escrow alice.escrow --identity alice.key --with "
@@ -131,12 +129,8 @@ func (r *repair) shares() {
 func (r *repair) machine() {
 	r.at("b").destroy()
 	r.diagnose()
-	r.prepare("d")
-	r.follow("cluster join")
-	r.follow("cluster refresh")
-	r.follow("--replaces")
-	r.follow("cluster remove")
-	r.follow("cluster refresh")
+	r.at("alice").carry(r.at("d"), "cluster.json")
+	r.says(r.follow("node replace"), "which b had, still has the DKEK")
 	r.follow("device retire")
 	// Bob can approve again. The rule is for the next disaster.
 	r.paste(readPage(r.t, "repair-everything.md").find("key rule set"))

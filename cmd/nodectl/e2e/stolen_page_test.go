@@ -2,7 +2,7 @@ package e2e
 
 import "strings"
 
-// stolen follows docs/stolen.md. It comes last, since the cluster is left without its client and its third node.
+// stolen follows docs/stolen.md. It comes last, since the cluster is left without its client.
 func (r *repair) stolen() {
 	r.page = readPage(r.t, "stolen.md")
 	alice := r.at("alice")
@@ -23,12 +23,23 @@ func (r *repair) stolen() {
 
 	r.replaceDevice()
 	r.says(r.follow("device replace"), "which b had, still has the DKEK")
-	r.at("c").destroy()
-	r.says(r.follow("cluster remove"), "which c had, still has the DKEK")
-	r.says(r.follow("cluster status"), "which b had, is lost with the DKEK", "which c had, is lost with the DKEK")
+	r.stolenMachine()
 	r.allRetired()
 	r.refused("alice", "nodectl dkek create --reason stolen", "nodectl dkek rekey")
 	r.page.end()
+}
+
+func (r *repair) stolenMachine() {
+	r.at("c").destroy()
+	r.at("alice").carry(r.at("d"), "cluster.json")
+	r.at("alice").run("rm ../*/*.escrow") // so that Carol gets the new one
+	r.says(r.follow("--stolen"), "removed c", "the thief still has", "db/tables",
+		"alice.escrow: checked", "bob.escrow: checked")
+	r.says(r.follow("dkek check"), r.dkek().KCV)
+	r.follow("--retire")
+	if now := r.dkek(); now.Rekey.FormerKCV != r.kcv || now.Rekey.Step != "done" || len(now.Holders) != 3 {
+		r.t.Errorf("the DKEK is %+v", now)
+	}
 }
 
 // approved runs a command of Alice, which Bob approves if it asks for that.

@@ -5,9 +5,10 @@ import (
 	"github.com/spf13/cobra"
 
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/cli"
+	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/replacecmd"
 )
 
 // Command returns nodectl node.
 func Command(a *cli.App) *cobra.Command {
-	return cli.Noun("node", "set up or replace a machine of the cluster", nodeSetup(a))
+	return cli.Noun("node", "set up or replace a machine of the cluster", nodeSetup(a), replacecmd.Command(a))
 }

@@ -1,0 +1,175 @@
+// Package replacecmd is nodectl node replace.
+package replacecmd
+
+import (
+	"context"
+	"fmt"
+	"io"
+	"strings"
+
+	"github.com/spf13/cobra"
+
+	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/cli"
+	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/personcmd"
+	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/plancmd"
+	"github.com/keycustodian/keycustodian/dkek"
+	"github.com/keycustodian/keycustodian/dkek/escrow"
+	"github.com/keycustodian/keycustodian/internal/describe"
+	"github.com/keycustodian/keycustodian/internal/words"
+	"github.com/keycustodian/keycustodian/node/api"
+	"github.com/keycustodian/keycustodian/node/operator"
+)
+
+const help = `Replaces a member in one plan, which each approver reviews once. The new machine joins,
+its device is filled, the shares are replaced, the old member is removed, and a backup
+is written. First run nodectl node setup --cluster FILE on the new machine, and give
+--with the code that it prints. After an interruption, give the same command again.
+
+--stolen removes the member at once, before any approval, and the plan also replaces
+the DKEK. It needs no new machine. If the DKEK has an escrow, name the people for the
+new one, by their files from nodectl person new or with --person. The command ends
+with the keys that the thief still has. It rotates none of them.
+
+--stolen --retire is a second plan, for when no backup from before the theft is needed
+any more. It erases the shares of the former DKEK.
+
+See docs/repair-node.md and docs/stolen.md.`
+
+type options struct {
+	operator.Replacement
+	plan   plancmd.Flags
+	people []string
+}
+
+// Command returns nodectl node replace.
+func Command(a *cli.App) *cobra.Command {
+	var o options
+	c := &cobra.Command{
+		Use: "replace NODE [FILE.person...]", Short: "replace a dead or stolen member", Long: help,
+		Args: cobra.MinimumNArgs(1),
+		Example: `  nodectl node replace b --with CODE --reason "host destroyed"
+  nodectl node replace b --stolen --with CODE alice.person bob.person carol.person
+  nodectl node replace b --stolen --retire`,
+		RunE: func(c *cobra.Command, args []string) error {
+			if err := o.read(c.Context(), a, args); err != nil {
+				return err
+			}
+			return a.InSession(c, o.run)
+		},
+	}
+	f := c.Flags()
+	f.StringVar(&o.With, "with", "", "the new `NODE`: its code, or its name if it has already joined")
+	f.BoolVar(&o.Stolen, "stolen", false, "remove the member at once, and replace the DKEK too")
+	f.BoolVar(&o.Retire, "retire", false, "with --stolen, erase the shares of the former DKEK")
+	f.StringVar(&o.Hosts.Writer, "writer", "", "`NODE` whose host rewraps the keys; else one with a software device")
+	f.StringVar(&o.Hosts.Checker, "checker", "", "`NODE` whose host checks that; else one with a software device")
+	f.StringArrayVar(&o.people, "person", nil, "`NAME=RECIPIENT` of a person of the new escrow; can be repeated")
+	f.IntVar(&o.EscrowThreshold, "escrow", 0, "any `N` of the people can recover the new DKEK; else as many as before")
+	o.plan.Add(a, c)
+	o.plan.AddFiles(c)
+	return c
+}
+
+// read checks the command line, and reads the files that it names.
+func (o *options) read(ctx context.Context, a *cli.App, args []string) error {
+	o.Node, o.Reason, o.Expires = args[0], o.plan.Reason, o.plan.Expires
+	switch people := len(args[1:]) + len(o.people); {
+	case !o.Stolen && (o.Retire || people > 0 || o.Hosts != api.RekeyHosts{}):
+		return cli.Usage("--retire, --writer, --checker and the people of an escrow need --stolen")
+	case !o.Stolen && o.With == "":
+		return cli.Usage("give --with the code that nodectl node setup printed on the new machine")
+	case people == 1 || o.EscrowThreshold != 0 && (o.EscrowThreshold < 2 || o.EscrowThreshold > people):
+		return cli.Usage("an escrow needs at least 2 people, and --escrow from 2 to their number")
+	}
+	for _, path := range args[1:] {
+		p, err := personcmd.Read(ctx, a, path)
+		if err != nil {
+			return err
+		}
+		o.Escrow = append(o.Escrow, api.EscrowPerson{Name: p.Name, Recipient: p.Recipient})
+	}
+	for i, text := range o.people { // errors do not repeat it: a secret key may stand where the recipient should
+		name, recipient, found := strings.Cut(text, "=")
+		if !found || escrow.CheckRecipient(dkek.Person{Name: name, Recipient: recipient}) != nil {
+			return cli.Usage("--person, number %d: want a name and a public age key, as in carol=age1...", i+1)
+		}
+		o.Escrow = append(o.Escrow, api.EscrowPerson{Name: name, Recipient: recipient})
+	}
+	return nil
+}
+
+func (o *options) run(ctx context.Context, s *cli.Session) error {
+	op := s.Operator()
+	if o.Stolen && !o.Retire && !o.plan.DryRun {
+		if err := op.RemoveStolen(ctx, o.Replacement); err != nil {
+			return err
+		}
+	}
+	p, err := op.PlanReplacement(ctx, o.Replacement)
+	if err != nil {
+		return err
+	}
+	if err := o.plan.Follow(ctx, s.App, op, p); err != nil || o.plan.DryRun {
+		return err
+	}
+	r := result{Review: plancmd.ReviewOf(p)}
+	if err := o.findWhatIsLeft(ctx, s, &r); err != nil {
+		return cli.Hint("the plan is done; give the same command again to see what is left for you", err)
+	}
+	return s.App.Show(r, r.write)
+}
+
+// mostExposed is how many exposed keys the result names.
+const mostExposed = 100
+
+type result struct {
+	plancmd.Review
+	// Exposed are the first keys with a version that the thief has, and ExposedVersions counts all such versions.
+	Exposed         []string `json:"exposed_keys,omitempty"`
+	ExposedVersions int      `json:"exposed_versions"`
+	// Next is what people still have to do.
+	Next []string `json:"next,omitempty"`
+}
+
+func (o *options) findWhatIsLeft(ctx context.Context, s *cli.Session, r *result) error {
+	st, err := s.ClusterStatus(ctx)
+	if err != nil {
+		return err
+	} else if !o.Stolen {
+		for _, d := range st.DKEK.FormerDevices {
+			if d.Name == o.Node && d.Open > 0 {
+				r.Next = describe.FormerDevices(ctx, s.Client, api.Endpoint{ID: d.Node, Name: d.Name})
+			}
+		}
+		return nil
+	}
+	for key, err := range s.Keys(ctx, api.KeyListQuery{Older: true, Limit: mostExposed}) {
+		if err != nil {
+			return err
+		} else if r.Exposed = append(r.Exposed, key.Name); len(r.Exposed) == mostExposed {
+			break
+		}
+	}
+	if r.ExposedVersions = st.Keys.Older; r.Exposed != nil {
+		r.Next = append(r.Next, "rotate these keys, and delete their old versions; nodectl key list --older lists all")
+	}
+	r.Next = append(r.Next, "read what the node did (nodectl audit), and replace its other secrets (docs/stolen.md)")
+	if now := st.DKEK.Rekey; now != nil && now.Step == api.RekeyRetire {
+		r.Next = append(r.Next, "when all escrow files are checked, and no older backup is needed any more: "+
+			"nodectl node replace "+o.Node+" --stolen --retire")
+	}
+	return nil
+}
+
+func (r result) write(w io.Writer) {
+	if r.Exposed != nil {
+		names := strings.Join(r.Exposed, ", ")
+		if len(r.Exposed) == mostExposed {
+			names += ", ..."
+		}
+		cli.Row(w, "the thief still has", fmt.Sprintf("%s: %s", words.Count(r.ExposedVersions, "key version"), names))
+	}
+	for _, text := range r.Next {
+		cli.Row(w, "next", text)
+	}
+}
