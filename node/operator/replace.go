@@ -71,7 +71,7 @@ func (op *Operator) PlanReplacement(ctx context.Context, q Replacement) (*Plan, 
 		return nil, invalid("unless a node is stolen, its replacement needs With, and has no hosts, escrow or retire")
 	}
 	old, st, err := op.findReplaced(ctx, q)
-	if err != nil && (q.Retire || !errors.Is(err, &api.Error{Code: api.CodeNotFound})) {
+	if err != nil && !errors.Is(err, &api.Error{Code: api.CodeNotFound}) { // a finished plan may have removed it
 		return nil, err
 	}
 	r := &replacer{Replacement: q, op: op, st: st, old: old}

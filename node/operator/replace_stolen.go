@@ -8,6 +8,7 @@ import (
 	"slices"
 
 	"github.com/keycustodian/keycustodian/fsm"
+	"github.com/keycustodian/keycustodian/internal/describe"
 	"github.com/keycustodian/keycustodian/internal/hints"
 	"github.com/keycustodian/keycustodian/internal/nodecode"
 	"github.com/keycustodian/keycustodian/internal/retry"
@@ -67,6 +68,9 @@ func (op *Operator) removeStolen(ctx context.Context, m api.Endpoint, reason str
 				"do what the error says, and give the same command again (docs/stolen.md)", err)
 		}
 		op.say("removed %s: the other members no longer accept its key", m.Name)
+		for _, text := range describe.KeysNaming(ctx, op.client, m.Name, m.Fingerprint) {
+			op.warn("%s", text)
+		}
 	}
 	op.trust.Unpin(ctx, m)
 	st.DKEK, err = op.client.DKEKStatus(op.traced(ctx))
@@ -118,8 +122,11 @@ func (op *Operator) findReplaced(ctx context.Context, q Replacement) (old api.En
 	if op.trust.File == nil || fsm.CheckName(q.Node) != nil || q.Node == q.With {
 		return old, st, invalid("a replacement needs a cluster file, and the name of a member other than the new one")
 	}
-	spare, _ := nodecode.Parse(q.With) // it may have taken over the name
-	isOld := func(m api.Endpoint) bool { return m.Name == q.Node && m.ID != spare.ID.String() }
+	spare, err := nodecode.Parse(q.With) // it may have taken over the name
+	if err != nil && q.With != "" && fsm.CheckName(q.With) != nil {
+		return old, st, invalidError{err}
+	}
+	isOld := func(m api.Endpoint) bool { return m.Name == q.Node && m.ID != spare.ID.String() && !q.Retire }
 	if i := slices.IndexFunc(op.trust.Members(), isOld); i >= 0 {
 		old = op.trust.Members()[i]
 	}
@@ -139,7 +146,9 @@ func (op *Operator) findReplaced(ctx context.Context, q Replacement) (old api.En
 	if d := lastDeviceOf(st, q.Node); d.Node != "" && d.Node != old.ID {
 		old = api.Endpoint{ID: d.Node, Name: d.Name}
 	}
-	if err == nil && old.ID == "" {
+	if err == nil && old.ID == "" && q.Retire {
+		err = blocked(GuardOrder, "give the command without --retire first", fmt.Errorf("%s was not removed", q.Node))
+	} else if err == nil && old.ID == "" {
 		err = &api.Error{Code: api.CodeNotFound, Message: fmt.Sprintf("no member is called %q", q.Node),
 			Hint: "give the whole name, as in nodectl cluster members"}
 	}

@@ -217,6 +217,16 @@ func TestAReplacementIsInterruptedAtEachStep(t *testing.T) {
 	})
 }
 
+func TestAReplacementKeepsTheName(t *testing.T) {
+	clustertest.NeedsOwnRaft(t)
+	withReplacement(t, func(t *testing.T, r *replacing) {
+		r.lose(r.old)
+		spare := r.prepare(r.old.Name)
+		r.finish("remove join provision reshare backup")
+		clustertest.SignsAt(t, spare, "k")
+	})
+}
+
 func TestATheftIsInterruptedAtEachStep(t *testing.T) {
 	withReplacement(t, func(t *testing.T, r *replacing) {
 		spare, before := r.prepare(r.old.Name), r.status().DKEK.KCV
@@ -225,7 +235,12 @@ func TestATheftIsInterruptedAtEachStep(t *testing.T) {
 		r.escrowFor(r.Operators[1].Name, "carol")
 		r.interruptEverywhere()
 		r.finish("remove join provision reshare deal rewrap escrow backup refill refill refill drop backup")
-		r.request.Retire = true
+		if r.request.With += "x"; !clustertest.Hosted() {
+			if _, err := r.plan(); !errors.Is(err, operator.ErrInvalid) || len(r.status().Members) != 3 {
+				t.Fatalf("with a damaged code, the new node was taken for the stolen one: %v", err)
+			}
+		}
+		r.request.Retire, r.request.With = true, ""
 		r.finish("retire backup")
 		clustertest.SignsAt(t, spare, "k")
 		clustertest.MakeKey(t, spare, "new")
