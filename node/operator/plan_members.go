@@ -48,10 +48,12 @@ func (s *removeStep) do(ctx context.Context, r *planRun, at *planned) (none api.
 	return none, err
 }
 
-// attend drops the pin before the journal has the step as done.
+// attend updates the pins before the journal has the step as done.
 func (s *removeStep) attend(ctx context.Context, r *planRun, _ *planned) error {
-	_, err := r.op.preparePlans(ctx)
-	return err
+	if _, err := r.op.preparePlans(ctx); err != nil {
+		return err
+	}
+	return r.acceptMembers()
 }
 
 func isMember(st api.Status, id string) bool {

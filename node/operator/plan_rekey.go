@@ -235,7 +235,8 @@ func (s *retireStep) done(ctx context.Context, v *planView, _ *planned) (bool, e
 func (s *retireStep) do(ctx context.Context, r *planRun, at *planned) (none api.Ceremony, _ error) {
 	before := s.newestBackup(r)
 	if isAbsent(before) {
-		return none, blocked(GuardBackup, "copy the backup from before the rekey there; if it is lost, see docs/rekey.md",
+		return none, blocked(GuardBackup,
+			"copy the backup from before the rekey there; if it is lost, see docs/rekey.md",
 			fmt.Errorf("%s does not exist", before))
 	}
 	state, err := r.op.Step(ctx, Retire{

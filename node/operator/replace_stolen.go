@@ -25,7 +25,8 @@ func (op *Operator) RemoveStolen(ctx context.Context, q Replacement) error {
 		return err
 	}
 	if isMember(st, old.ID) || lastDeviceOf(st, old.ID).Open > 0 {
-		text := fmt.Sprintf("%s (%s) is removed now and permanently, and its device is recorded as lost", old.Name, old.ID)
+		text := fmt.Sprintf("%s (%s) is now removed permanently, and its device is recorded as lost",
+			old.Name, old.ID)
 		if err := op.confirm(ctx, TopicRemoveStolen, text); err != nil {
 			return err
 		}

@@ -209,7 +209,8 @@ func TestAReplacementIsInterruptedAtEachStep(t *testing.T) {
 		r.interruptEverywhere()
 		r.finish("join provision reshare remove backup")
 		clustertest.SignsAt(t, spare, "k")
-		if st := r.status(); len(st.Members) != 3 || len(st.Restore.Holders) != 3 || st.DKEK.FormerDevices[0].Open != 1 {
+		st := r.status()
+		if len(st.Members) != 3 || len(st.Restore.Holders) != 3 || st.DKEK.FormerDevices[0].Open != 1 {
 			t.Errorf("%+v", st)
 		}
 		_, err := r.as(1).Reshare(t.Context(), api.ReshareRequest{}) // the approver's pins are up to date
@@ -250,6 +251,9 @@ func TestATheftIsInterruptedAtEachStep(t *testing.T) {
 			t.Errorf("%+v", st)
 		}
 
+		if clustertest.Hosted() { // the hosts still count the first machine, and would have no majority
+			return
+		}
 		r.request = operator.Replacement{Node: r.Members[2].Name, Stolen: true}
 		_, err := r.plan()
 		if r.wantStopped(err, operator.GuardEscrow); len(r.status().Members) != 2 {
@@ -259,6 +263,7 @@ func TestATheftIsInterruptedAtEachStep(t *testing.T) {
 }
 
 func TestANewPlanDoesWhatIsLeftOfATheft(t *testing.T) {
+	clustertest.NeedsOwnRaft(t) // a host would go on leading without its custodian
 	withReplacement(t, func(t *testing.T, r *replacing) {
 		r.request.Stolen, r.request.Expires = true, 3*time.Minute // the stolen node still runs, and leads
 		r.interrupts = func(who, done int, _ string) bool {
@@ -308,7 +313,8 @@ func TestAStolenNodeStaysWhileItsShareIsNeeded(t *testing.T) {
 		r.Members[2].Start()
 		virtualtime.Sleep(15 * time.Second)
 		p := r.wantPlan("remove reshare deal rewrap refill refill drop backup")
-		if warnings := fmt.Sprint(p.Steps[1].Warnings); !strings.Contains(warnings, r.Members[3].Name+" gets no share") {
+		warnings := fmt.Sprint(p.Steps[1].Warnings)
+		if !strings.Contains(warnings, r.Members[3].Name+" gets no share") {
 			t.Error(warnings)
 		}
 	})
@@ -383,6 +389,7 @@ func TestATheftStopsWhileOnlyTheFormerDKEKHasFiles(t *testing.T) {
 			clustertest.ConfirmWritten(r.Cluster, m, id)
 		}
 		r.Done(id)
+		r.lose(r.old)
 		r.request.Stolen = true
 		r.wantStopped(r.run(r.wantPlan("remove reshare deal rewrap refill refill drop backup")), operator.GuardEscrow)
 		r.escrowFor("carol", "dave")
@@ -391,6 +398,7 @@ func TestATheftStopsWhileOnlyTheFormerDKEKHasFiles(t *testing.T) {
 }
 
 func TestAReplacementKeepsAHigherThreshold(t *testing.T) {
+	clustertest.NeedsOwnRaft(t) // a host would go on leading without its custodian
 	withReplacement(t, func(t *testing.T, r *replacing) {
 		id := clustertest.OpenReshare(t, r.Leader(), node.CeremonyOptions{Threshold: 3})
 		r.Approve(id, 2)
