@@ -13,7 +13,6 @@ import (
 	"filippo.io/age/armor"
 
 	"github.com/keycustodian/keycustodian/internal/dev/testtier"
-	"github.com/keycustodian/keycustodian/node/api"
 )
 
 // deployment is a site that was set up by docs/deploy.md. Its places are the machines a, b and c, the
@@ -22,10 +21,10 @@ type deployment struct {
 	*site
 	guide  *page
 	kcv    string
-	status string // what the last command has printed
+	status string // what cluster status has printed
 }
 
-// deploy runs every command of docs/deploy.md, in the order of the page.
+// deploy runs the commands of docs/deploy.md in the order of the page, up to the single commands.
 func deploy(t *testing.T) *deployment {
 	t.Helper()
 	return newSite(t).deploy()
@@ -33,69 +32,70 @@ func deploy(t *testing.T) *deployment {
 
 // deploy does so at a site that may have its machines already.
 func (s *site) deploy() *deployment {
-	t := s.t
-	t.Helper()
-	testtier.Programs(t, "age-keygen", "openssl")
-	d := &deployment{site: s, guide: readPage(t, "deploy.md")}
+	s.t.Helper()
+	d := s.withPeople()
 	next := d.guide.next
-	alice, bob, app := d.at("alice"), d.at("bob"), d.at("app")
-
-	d.each(next("seal new"), "a", "b", "c")
-	d.newOperators(next("operator new"), alice, bob)
-	d.form(next, "a", "b", "c")
-
-	creating := alice.start(next("dkek create")).await(approval)
-	if shown := bob.run(next("ceremony approve")); strings.Contains(strings.ToLower(shown), "cluster file") {
-		t.Errorf("bob is warned although nothing is wrong:\n%s", shown)
+	alice, bob, carol, app := d.at("alice"), d.at("bob"), d.at("carol"), d.at("app")
+	for _, name := range []string{"a", "b", "c"} {
+		alice.carry(d.at(name), "*.person")
 	}
-	creating.wait()
+	d.each(next("node setup"), "a", "b", "c")
 
-	app.run(next("--out app.pem"))
+	setUp := next("cluster setup")
+	hers, his := alice.start(setUp), bob.start(renamed(setUp, "alice.pem", "bob.pem"))
+	hers.until(func() bool { return his.err != nil })
+	if hers.ended {
+		hers.wait()
+	}
+	his.wait()
+	alice.run("mv carol.escrow " + carol.home + "; rm setup.backup")
+	checked := carol.run(next("dkek check"))
+	d.kcv = regexp.MustCompile(`\b[0-9A-F]{16}\b`).FindString(checked)
+	sharing := regexp.MustCompile(`(?m)^sharing +(\S+)`).FindStringSubmatch(checked)[1]
+	if !strings.Contains(hers.output, sharing) || !strings.Contains(his.output, sharing) {
+		s.t.Errorf("not both operators see Carol's sharing %s", sharing)
+	}
+	d.status = alice.run(next("cluster status"))
+
+	app.run(next("client new"))
 	app.carry(alice, "app.pem.pub")
 	alice.carry(app, "cluster.json")
-	alice.run(next("client add"))
-	app.run(next("key create"))
-	if turnOn, approve := next("--dual-control"), next("ceremony approve"); !s.released {
-		alice.start(turnOn).approvedBy(bob, approve)
-	}
-
-	d.each(next("age-keygen"), "alice", "bob", "carol")
-	bob.carry(alice, "bob.recipient")
-	d.at("carol").carry(alice, "carol.recipient")
-	opened := alice.start(next("--person")).approvedBy(bob, next("ceremony approve"))
-	writer := d.at(regexp.MustCompile(`(?m)^on (\w+), for `).FindStringSubmatch(opened)[1])
-	writer.run(next("dkek escrow /media/usb"))
-	for _, name := range []string{"alice", "bob", "carol"} {
-		writer.run("mv /media/usb/" + name + ".escrow " + d.at(name).home)
-	}
-	checked := d.each(next("dkek check"), "alice", "bob", "carol")
-	d.kcv = regexp.MustCompile(`\b[0-9A-F]{16}\b`).FindString(checked)
-
-	d.each(next("backup-dir"), "a", "b", "c")
-	for _, name := range []string{"a", "b", "c"} {
-		d.at(name).node.AwaitHealth(func(h api.Health) bool { return h.Ready && h.Quorum })
-	}
-	d.status = bob.run(next("cluster status"))
-	d.guide.end()
+	d.must(os.WriteFile(alice.path("app.yaml"), []byte(next("clients:")), 0o600))
+	alice.start(next("apply")).approvedBy(bob, next("plan approve"))
+	app.run("echo some data > tables.txt\n" + next("key sign"))
+	d.each(next("export NODECTL_CLUSTER"), "alice", "bob", "app")
+	app.run(`nodectl key public db/tables > tables.pub
+openssl dgst -sha256 -verify tables.pub -signature tables.sig tables.txt`)
 	return d
 }
 
-// newOperators makes the operators' keys. nodectl's scrypt takes seconds for each, so only the test of the page itself lets
-// nodectl encrypt one. In the end all are encrypted.
-func (d *deployment) newOperators(commands string, first, second *place) {
-	d.t.Helper()
-	for _, p := range []*place{first, second} {
-		own := renamed(commands, first.name, p.name)
-		if d.realScrypt && p == first {
-			p.run(own)
+// addApp gives the application its rights again, in a new cluster without dual control.
+const addApp = "nodectl client add --name app --public app.pem.pub --role user --prefix db/ --verbs create,sign,list"
+
+// withPeople begins a deployment with the people's keys. nodectl's scrypt takes seconds for each, so only the test of
+// the page itself lets nodectl encrypt one. In the end all are encrypted.
+func (s *site) withPeople() *deployment {
+	s.t.Helper()
+	testtier.Programs(s.t, "openssl")
+	d := &deployment{site: s, guide: readPage(s.t, "deploy.md")}
+	alice, bob, carol := d.at("alice"), d.at("bob"), d.at("carol")
+	command := strings.TrimSpace(d.guide.next("person new"))
+	for _, p := range []*place{alice, bob, carol} {
+		if d.realScrypt && p == alice {
+			p.run(command)
 			p.encryptCheaply(p.operatorKey())
 			continue
 		}
-		p.run(strings.Replace(own, " --passphrase prompt", "", 1))
+		p.run(renamed(command, "alice", p.name) + " --no-passphrase")
 		key, err := os.ReadFile(p.path(p.name + ".pem"))
 		d.must(err)
 		p.encryptCheaply(key)
 	}
+	carol.run("rm carol.pem") // she is no operator
+	carol.carry(alice, "carol.person")
+	bob.carry(alice, "bob.person")
+	alice.carry(bob, "*.person")
+	return d
 }
 
 // operatorKey returns the key of the operator at this place, decrypted.
@@ -146,23 +146,18 @@ func (d *deployment) prepare(names ...string) {
 	}
 }
 
-// form makes a cluster without a DKEK of three prepared machines, and gives the operators its cluster file.
-func (d *deployment) form(block func(text string) string, first, second, third string) {
+// form makes a cluster without a DKEK of prepared machines by the single commands.
+func (d *deployment) form(first string, others ...string) {
 	d.t.Helper()
 	alice, bob := d.at("alice"), d.at("bob")
-	alice.carry(d.at(first), "alice.pem.pub")
-	bob.carry(d.at(first), "bob.pem.pub")
-	d.at(first).run(block("cluster init"))
+	alice.carry(d.at(first), "*.person")
+	d.at(first).run(d.guide.find("cluster init"))
 	d.at(first).carry(alice, "cluster.json")
 	d.at(first).carry(bob, "cluster.json")
-	d.each(block("export NODECTL_CLUSTER"), "alice", "bob")
-	alice.run(renamed(renamed(block("cluster token"), "b", second), "c", third))
-	join := block("cluster join")
-	for _, name := range []string{second, third} {
-		alice.carry(d.at(name), name+".token")
-		d.at(name).run(renamed(join, "b", name))
+	d.each(d.guide.find("export NODECTL_CLUSTER"), "alice", "bob")
+	for _, name := range others {
+		(&repair{deployment: d, page: d.guide}).paste(renamed(d.guide.find("cluster join"), "b", name))
 	}
-	d.each(block("cluster refresh"), "alice", "bob")
 }
 
 // The cluster of docs/deploy.md loses two of its three machines, and Alice her share of the escrow. The shares of Bob
@@ -177,7 +172,8 @@ func TestDeployedClusterSurvivesTwoMachines(t *testing.T) {
 	}
 	alice, bob, app := d.at("alice"), d.at("bob"), d.at("app")
 	survivor := d.at("c")
-	survivor.run("echo 'backup-every: 2s' >> /etc/keycustodian/config.yaml; systemctl restart keycustodian") // else the first may take a minute
+	survivor.run(`systemctl stop keycustodian; rm -f /var/backups/keycustodian/*.backup
+echo 'backup-every: 2s' >> /etc/keycustodian/config.yaml; systemctl start keycustodian`) // for one with the key
 	survivor.repeat("ls /var/backups/keycustodian", `(?m)\.backup$`)
 	d.at("a").destroy()
 	d.at("b").destroy()
@@ -187,8 +183,8 @@ func TestDeployedClusterSurvivesTwoMachines(t *testing.T) {
 	alice.run("nodectl cluster backup inspect *.backup")
 
 	d.prepare("d", "e", "f")
-	d.form(d.guide.find, "d", "e", "f")
-	alice.start("nodectl dkek import --at d --at e --reason lost --kcv "+d.kcv).approvedBy(bob, d.guide.find("ceremony approve"))
+	d.form("d", "e", "f")
+	alice.start("nodectl dkek import --at d --at e --reason lost --kcv "+d.kcv).approvedBy(bob, "nodectl ceremony approve ID")
 	const enter = "nodectl --addr unix:/run/keycustodian/socket dkek import --with bob,carol"
 	bob.carry(d.at("d"), "bob.escrow", "bob.key")
 	d.at("carol").carry(d.at("e"), "carol.escrow", "carol.key")
@@ -197,7 +193,9 @@ func TestDeployedClusterSurvivesTwoMachines(t *testing.T) {
 	entering.wait()
 	alice.run("nodectl key import-backup *.backup")
 
-	alice.run(d.guide.find("client add"))
+	d.guide.find("dkek create") // TestPackagesUnderSystemd runs it
+	d.guide.end()
+	alice.run(addApp)
 	alice.carry(app, "cluster.json")
 	app.run(`nodectl key sign db/tables --in tables.txt --out again.sig
 openssl dgst -sha256 -verify tables.pub -signature again.sig tables.txt`)

@@ -4,6 +4,7 @@ import (
 	"os"
 	"path/filepath"
 	"runtime"
+	"sync"
 	"testing"
 
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/proctest"
@@ -24,10 +25,15 @@ go run "$3" . -out "$4" -program "$5" -version "$6"`, commit, t.TempDir(), proct
 	})
 }
 
+// packing is locked while packages are built.
+var packing sync.Mutex
+
 // presentPackages returns a folder with both debs and the archive of this checkout. All have the nodectl of the other tests,
 // so the package for hardware lacks the drivers.
 func presentPackages(t *testing.T) string {
 	t.Helper()
+	packing.Lock()
+	defer packing.Unlock()
 	program := proctest.Program(t, "nodectl")
 	folder := filepath.Join(filepath.Dir(program), "packages")
 	if _, err := os.Stat(folder); err != nil {

@@ -162,6 +162,6 @@ func (m machine) runsFromArchive() {
 rm -r /etc/systemd/system/keycustodian.service.d/override.conf /var/lib/keycustodian-agent /etc/keycustodian-agent
 systemd-creds encrypt --name=seal --with-key=host - /etc/keycustodian/seal.cred < /media/seal/` + m.name + ".seal")
 	m.run(m.command("tar -C /usr/local"))
-	m.run("chown -R keycustodian: /var/lib/keycustodian /var/backups/keycustodian; systemctl enable --now keycustodian")
+	m.run("chown -R keycustodian: /var/lib/keycustodian; systemctl enable --now keycustodian")
 	m.startAgent()
 }

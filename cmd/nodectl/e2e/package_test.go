@@ -32,7 +32,7 @@ const (
 // The guests have no TPM, so the seal secret is on "another disk", as docs/seal-secret.md describes. LimitMEMLOCK is lower than in
 // the unit where this process may not raise its own limit.
 func TestPackagesUnderSystemd(t *testing.T) {
-	testtier.Programs(t, "git", "mmdebstrap", "systemd-nspawn", "nsenter", "ip", "age-keygen", "openssl")
+	testtier.Programs(t, "git", "mmdebstrap", "systemd-nspawn", "nsenter", "ip", "openssl")
 	testtier.Root(t)
 	t.Parallel()
 	image, released, present := guestImage(t), releasedPackages(t), presentPackages(t)
@@ -47,13 +47,20 @@ func TestPackagesUnderSystemd(t *testing.T) {
 		m.download(packages)
 		m.apt("keycustodian_")
 		m.expect("inactive", "disabled")
-		m.withoutTPM()
 		m.download(present)
 		all = append(all, m)
 	}
 	a, b, c := all[0], all[1], all[2]
-	s.released = true
-	d := s.deploy()
+	d := s.withPeople()
+	a.withoutTPM()
+	b.withoutTPM()
+	d.prepare("a", "b")
+	d.at("alice").carry(c.place, "*.person")
+	setUp := strings.TrimSpace(renamed(d.guide.find("node setup"), "a", "c")) + " --seal-source file:/media/seal/c.seal"
+	c.says("mkdir -m 700 /media/seal; ! "+setUp, "the node's user cannot have a file")
+	c.run("test ! -e /var/lib/keycustodian; chmod 755 /media/seal; umask 077; " + setUp)
+	d.form("a", "b", "c")
+	(&repair{deployment: d, page: d.guide}).paste(d.guide.find("dkek create"))
 	d.addAgentClient()
 	for _, m := range []machine{a, b} {
 		m.run("mkdir /etc/keycustodian-agent") // the released unit does not start without it
@@ -91,6 +98,31 @@ func TestPackagesUnderSystemd(t *testing.T) {
 	l.Revive(p)
 	l.Compare(p.AwaitAgreement())
 	l.EveryKeyAnswers(p)
+}
+
+// docs/deploy.md runs as printed on three Debian machines with this version's package, systemd and no TPM.
+func TestDeployUnderSystemd(t *testing.T) {
+	testtier.Programs(t, "mmdebstrap", "systemd-nspawn", "nsenter", "ip", "openssl")
+	testtier.Root(t)
+	t.Parallel()
+	image, packages := guestImage(t), presentPackages(t)
+	if !inOwnNetwork(t) {
+		return
+	}
+	s, install := newSite(t), readPage(t, "install.md")
+	for i, name := range []string{"a", "b", "c"} {
+		m := machine{s.at(name), install}
+		m.boot(image, fmt.Sprintf("10.0.0.%d", i+1))
+		m.download(packages)
+		m.apt("keycustodian_")
+	}
+	d := s.deploy()
+
+	a := machine{s.at("a"), install}
+	a.run("echo 'backup-every: 1s' >> /etc/keycustodian/config.yaml; systemctl restart keycustodian")
+	a.says(d.guide.find("node setup"), "is a member", a.code) // it enters the seal secret
+	a.node.AwaitHealth(func(h api.Health) bool { return h.Ready && h.Quorum })
+	a.repeat("systemctl is-enabled keycustodian; ls /var/backups/keycustodian", `(?m)\.backup$`)
 }
 
 // cluster returns the nodes as a cluster that Alice uses.
@@ -202,12 +234,11 @@ func (m machine) withoutTPM() {
 	m.dropIn(nodeUnit, renamed(readPage(m.site.t, "seal-secret.md").find("RequiresMountsFor"), "a", m.name))
 }
 
-// addAgentClient adds the client of docs/agent.md, with the key app/www. The name app is taken by the client of docs/deploy.md.
+// addAgentClient adds the client of docs/agent.md, with the key app/www.
 func (d *deployment) addAgentClient() {
 	d.t.Helper()
 	alice := d.at("alice")
-	alice.run("rm app.pem.pub")
-	alice.run(strings.Replace(readPage(d.t, "agent.md").find("client add"), "--name app", "--name agent", 1))
+	alice.run(readPage(d.t, "agent.md").find("client add"))
 	alice.run("NODECTL_KEY=app.pem nodectl key create app/www --type ecdsa-p256")
 }
 

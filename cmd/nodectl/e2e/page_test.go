@@ -151,7 +151,7 @@ func (p *place) substitutions() *strings.Replacer {
 		// the TPM: the credential is not encrypted. TestTheDocumentedSealSecretSurvives runs this command with a TPM
 		"systemd-creds encrypt --name=seal --with-key=tpm2 --tpm2-pcrs=23 ", "cp ",
 		// the ID that the last command printed for the approvers
-		"ceremony approve ID", "ceremony approve "+p.site.ceremony,
+		"approve ID", "approve "+p.site.ceremony,
 	)
 }
 
@@ -168,7 +168,7 @@ var (
 	question = regexp.MustCompile(`(?:(passphrase|password)[^\n]*:|(type yes to go on):|systemctl ([^\n]*)\?) $`)
 	nodeCode = regexp.MustCompile(`(?m)^(kcnode1\.\S+)\n`)
 	// approval matches the command that nodectl prints for the other operators.
-	approval = regexp.MustCompile(`nodectl ceremony approve ([0-9a-f]{8,})[\s;]`)
+	approval = regexp.MustCompile(`nodectl (?:ceremony|plan) approve ([0-9a-f]{8,})[\s;]`)
 )
 
 // site is the machines and people of an example. They share no files.
@@ -179,8 +179,7 @@ type site struct {
 	events   chan func() // what the terminals have for the test's own goroutine
 	ceremony string
 
-	realScrypt bool // see newOperators
-	released   bool // some nodes run the last release, which has no dual control
+	realScrypt bool // see withPeople
 }
 
 func newSite(t *testing.T) *site {

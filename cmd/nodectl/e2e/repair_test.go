@@ -156,14 +156,14 @@ func (r *repair) everything() {
 	r.follow("--escrow")
 	r.follow("key rule set")
 	r.follow("key import-backup")
-	alice.run("nodectl key public root-ca\n" + r.guide.find("client add"))
+	alice.run("nodectl key public root-ca\n" + addApp)
 }
 
 var (
 	// addressed matches a command, with its continuation lines, and the comment that says who runs it.
 	addressed = regexp.MustCompile(`((?:.*\\\n)*.*?) +# (?:on )?(.+)\n`)
 	// carried matches the files that the pages tell people to take from one machine to another.
-	carried = regexp.MustCompile(`\bplan\.json\b|\b\w+\.(?:token|sig|backup|escrow|key|pem\.pub)\b`)
+	carried = regexp.MustCompile(`\bplan\.json\b|\b\w+\.(?:token|sig|backup|escrow|key|person|pem\.pub)\b`)
 )
 
 // follow pastes the next block of the page, which must contain the text.

@@ -206,7 +206,7 @@ func TestTheDocumentedSealSecretSurvives(t *testing.T) {
 		return
 	}
 	m := newTPMMachine(t)
-	readme := commands(t, "docs/deploy.md", "## Prepare each machine", "nodectl seal", "systemd-creds", "nodectl --addr unix:/run/keycustodian/socket seal")
+	readme := commands(t, "docs/deploy.md", "### Start a node", "nodectl seal", "systemd-creds", "nodectl --addr unix:/run/keycustodian/socket seal")
 	m.boot("shim 1")
 	m.do(readme[:2]...)
 	is := m.up()
