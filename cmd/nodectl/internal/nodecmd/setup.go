@@ -133,11 +133,16 @@ func (s *setup) run(ctx context.Context) (err error) {
 		return err
 	}
 	member := status.Cluster.ID != ""
-	if member && s.request.Cluster != "" && s.request.Cluster != status.Cluster.ID {
-		return cli.Hint("use another machine", errors.New("this node is a member of another cluster"))
-	} else if member {
+	switch {
+	case !member:
+		err = s.prepare(ctx, device)
+	case s.request.Cluster != "" && s.request.Cluster != status.Cluster.ID:
+		err = cli.Hint("use another machine", errors.New("this node is a member of another cluster"))
+	default:
 		s.app.Say("%s is a member of the cluster %s already", s.cfg.Name, status.Cluster.Name)
-	} else if err := s.prepare(ctx, device); err != nil {
+		err = s.enterSOPIN(ctx, device) // it may have restarted in the middle of the plan
+	}
+	if err != nil {
 		return err
 	}
 	code, err := s.code(status.Node, device)

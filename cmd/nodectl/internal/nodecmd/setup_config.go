@@ -65,7 +65,7 @@ func (s *setup) writeConfig() error {
 		if err != nil {
 			return err
 		}
-		return s.write(s.configPath, content, 0o644, false)
+		return s.write(s.configPath, content, 0o640, false) // the URL of an audit sink may be secret
 	}
 	return nil
 }
@@ -80,8 +80,8 @@ func (s *setup) write(path string, content []byte, mode os.FileMode, forNode boo
 	}
 	if forNode {
 		err = s.service.give(path)
-	} else {
-		err = file.Chmod(mode)
+	} else if err = file.Chmod(mode); err == nil && s.service.user != nil {
+		err = file.Chown(-1, int(s.service.user.Gid))
 	}
 	if err == nil {
 		_, err = file.Write(content)

@@ -75,7 +75,8 @@ func (s *setup) start(ctx context.Context) (err error) {
 }
 
 func (s *setup) startUnit(ctx context.Context) error {
-	if !s.hasData() && cli.Unwritten(serviceDropIn) {
+	if !s.hasData() {
+		os.Remove(serviceDropIn) // of an attempt with other settings
 		if err := s.service.makeFolder(filepath.Dir(serviceDropIn), false); err != nil {
 			return err
 		}
@@ -106,7 +107,7 @@ func (s *setup) dropIn() string {
 		unit += line("RequiresMountsFor", s.sealPath())
 		service += "LoadCredentialEncrypted=\n"
 	}
-	return "# Written once by nodectl node setup.\n" + unit + service
+	return "# Written by nodectl node setup. For your own settings, use systemctl edit.\n" + unit + service
 }
 
 // startProcess starts a node that outlives this command. It calls ended if the node ends earlier.
@@ -175,11 +176,8 @@ func (s *setup) prepare(ctx context.Context, d api.DeviceDetails) error {
 	if err := s.checkUnused(d.Serial, hasDKEK, 0); err != nil {
 		return err
 	}
-	if s.needsSOPIN() {
-		question := cli.Question{What: "SO-PIN", Source: s.soPINSource}
-		if err := s.app.Enter(ctx, api.SecretSOPIN, &api.Health{}, question); err != nil {
-			return err
-		}
+	if err := s.enterSOPIN(ctx, d); err != nil {
+		return err
 	}
 	if _, err := s.socket.SetupPrepare(ctx, s.request); err != nil {
 		return err
@@ -194,6 +192,14 @@ func (s *setup) prepare(ctx context.Context, d api.DeviceDetails) error {
 	}
 	s.sayPrepared()
 	return nil
+}
+
+// enterSOPIN gives the node what it needs to initialise hardware that has no DKEK yet.
+func (s *setup) enterSOPIN(ctx context.Context, d api.DeviceDetails) error {
+	if !s.needsSOPIN() || d.KCV != "" {
+		return nil
+	}
+	return s.app.Enter(ctx, api.SecretSOPIN, &api.Health{}, cli.Question{What: "SO-PIN", Source: s.soPINSource})
 }
 
 func (s *setup) sayPrepared() {
