@@ -84,6 +84,9 @@ func (s *setup) checkHardware(ctx context.Context) error {
 	if err := seen.Unusable(); err != nil {
 		return err
 	}
+	if !strings.Contains(s.cfg.Device, "serial=") && devicekind.Named(seen.Kind).Module {
+		return cli.Usage("name the token with serial=%s, since its label changes when it gets the DKEK", seen.Serial)
+	}
 	if !devicekind.Named(seen.Kind).Module && s.deviceParameter("enrolment") == "" {
 		return cli.Hint("run nodectl device enroll, and add enrolment=FILE to the URI: docs/smartcard-hsm.md",
 			errors.New("the card has no enrolment, so it would make no keys"))

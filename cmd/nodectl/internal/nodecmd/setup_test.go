@@ -59,7 +59,9 @@ func runScripts(t *testing.T, names ...string) {
 			"XDG_STATE_HOME="+env.WorkDir+"/state", "NODECTL_ADDR=unix:"+env.WorkDir+"/data/socket")
 		return os.Mkdir(env.WorkDir+"/usb", 0o700)
 	}
-	p.Cmds = map[string]func(*testscript.TestScript, bool, []string){"setup": setupCommand, "crash": crash}
+	p.Cmds = map[string]func(*testscript.TestScript, bool, []string){
+		"setup": setupCommand, "crash": crash, "capture": capture,
+	}
 	testscript.Run(t, p)
 }
 
@@ -74,6 +76,15 @@ func setupCommand(ts *testscript.TestScript, _ bool, args []string) {
 	proctest.ExitCommand(ts, false, append([]string{args[0], "nodectl", "node", "setup", "--name", "a",
 		"--listen", ts.Getenv("FREE"), "--config", "etc/config.yaml", "--dir", ts.MkAbs("data"), "--seal-copy", "usb",
 	}, args[1:]...))
+}
+
+// capture is capture VARIABLE PATTERN, which sets the variable to the pattern's group in stderr.
+func capture(ts *testscript.TestScript, _ bool, args []string) {
+	found := regexp.MustCompile(args[1]).FindStringSubmatch(ts.ReadFile("stderr"))
+	if found == nil {
+		ts.Fatalf("no match for %q", args[1])
+	}
+	ts.Setenv(args[0], found[1])
 }
 
 // crash kills the node that setup has started, and waits until its data folder and its socket are free.
