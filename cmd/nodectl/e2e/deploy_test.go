@@ -48,7 +48,7 @@ func (s *site) deploy() *deployment {
 		hers.wait()
 	}
 	his.wait()
-	alice.run("mv carol.escrow " + carol.home + "; rm setup.backup")
+	alice.run("mv carol.escrow " + carol.home + "; rm *.backup")
 	checked := carol.run(next("dkek check"))
 	d.kcv = regexp.MustCompile(`\b[0-9A-F]{16}\b`).FindString(checked)
 	sharing := regexp.MustCompile(`(?m)^sharing +(\S+)`).FindStringSubmatch(checked)[1]
