@@ -64,7 +64,8 @@ func Command(a *cli.App) *cobra.Command {
 	f.StringVar(&o.Hosts.Writer, "writer", "", "`NODE` whose host rewraps the keys; else one with a software device")
 	f.StringVar(&o.Hosts.Checker, "checker", "", "`NODE` whose host checks that; else one with a software device")
 	f.StringArrayVar(&o.people, "person", nil, "`NAME=RECIPIENT` of a person of the new escrow; can be repeated")
-	f.IntVar(&o.EscrowThreshold, "escrow", 0, "any `N` of the people can recover the new DKEK; else as many as before")
+	f.IntVar(&o.EscrowThreshold, "escrow-threshold", 0,
+		"any `N` of the people can recover the new DKEK; else as many as before")
 	o.plan.Add(a, c)
 	o.plan.AddFiles(c)
 	return c
@@ -79,7 +80,7 @@ func (o *options) read(ctx context.Context, a *cli.App, args []string) error {
 	case !o.Stolen && o.With == "":
 		return cli.Usage("give --with the code that nodectl node setup printed on the new machine")
 	case people == 1 || o.EscrowThreshold != 0 && (o.EscrowThreshold < 2 || o.EscrowThreshold > people):
-		return cli.Usage("an escrow needs at least 2 people, and --escrow from 2 to their number")
+		return cli.Usage("an escrow needs at least 2 people, and --escrow-threshold from 2 to their number")
 	}
 	for _, path := range args[1:] {
 		p, err := personcmd.Read(ctx, a, path)
