@@ -78,5 +78,14 @@ pkcs11)
 soft) device=soft:/beside/device ;;
 esac
 
-exec nodectl run --dir /data --name "$NAME" --listen "$PEER:7400" --api-listen "$EDGE:7500" --socket /beside/socket \
-	--seal-source file:/beside/seal --device "$device" ${scratch:+--scratch "$scratch"}
+cat >config.yaml <<END
+name: $NAME
+dir: /data
+listen: $PEER:7400
+api-listen: $EDGE:7500
+socket: /beside/socket
+seal-source: file:/beside/seal
+device: $device
+${scratch:+scratch: $scratch}
+END
+exec nodectl run --config /beside/config.yaml

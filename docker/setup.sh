@@ -1,24 +1,25 @@
 #!/bin/sh
-# Makes a cluster of the nodes that are up, and an operator and an application for it, in
-# /operator. Running it again goes on where it was.
+# Makes a cluster of the nodes that are up, and an operator, an escrow and an application for it,
+# in /operator. Running it again goes on where it was.
 set -eu
 umask 077
 cd /operator
-nodes=$(ls /nodes)
-first=$(echo "$nodes" | head -n 1)
 export NODECTL_KEY=alice.pem NODECTL_CLUSTER=cluster.json
-at() { node=$1 && shift && nodectl --addr "unix:/nodes/$node/socket" "$@"; }
 
-[ -e alice.pem ] || nodectl operator new --out alice.pem
-[ -e cluster.json ] || at "$first" cluster init --operator alice.pem.pub --out cluster.json
-for node in $nodes; do
-	[ "$node" = "$first" ] || [ -e "joined-$node" ] && continue
-	nodectl cluster token >token
-	at "$node" cluster join --token-file token
-	touch "joined-$node"
-done
-nodectl dkek status | grep -q proven || nodectl dkek create --reason "first deal"
 if [ ! -e app.pem ]; then
+	for person in alice bob carol; do
+		nodectl person new $person --no-passphrase
+	done
+	codes=
+	for node in /nodes/*; do
+		# The node runs already, and its socket has another path in this container.
+		codes="$codes $(KEYCUSTODIAN_SOCKET=$node/socket nodectl node setup --config "$node/config.yaml" --operator alice.person)"
+	done
+	# Alice is the only operator, so dual control would add nothing.
+	nodectl cluster setup $codes alice.person bob.person carol.person --no-dual-control --yes --retries 1
+	for person in bob carol; do
+		nodectl dkek check "$(ls -t $person*.escrow | head -n 1)" --identity $person.key
+	done
 	nodectl client new --out app.pem
 	nodectl client add --name app --public app.pem.pub --role user --prefix app/ --verbs create,sign,list
 fi

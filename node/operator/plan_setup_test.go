@@ -12,6 +12,7 @@ import (
 
 	"filippo.io/age"
 
+	"github.com/keycustodian/keycustodian/dkek/escrow"
 	"github.com/keycustodian/keycustodian/internal/nodecode"
 	"github.com/keycustodian/keycustodian/node/api"
 	"github.com/keycustodian/keycustodian/node/client"
@@ -205,7 +206,34 @@ func TestSetupChecksTheOwnEscrowFile(t *testing.T) {
 		s.checkResult(0, 0, 0)
 		bob := s.people[1]
 		wantText(t, s.run(t.Context(), &founder{bob.Operator, bob.folder, s.people[2].identity}, s.setup, nil), "bob.escrow")
+
+		path := filepath.Join(bob.folder, "bob.escrow")
+		good, err := os.ReadFile(path)
+		must(t, err)
+		file, err := escrow.Parse(good)
+		must(t, err)
+		file.Sharing.Dealings[0].Commitments[0][0]++
+		invented, err := file.Encode()
+		must(t, err)
+		must(t, os.WriteFile(path, invented, 0o600))
+		wantText(t, s.run(t.Context(), bob, s.setup, nil), "is not of the sharing")
+		must(t, os.WriteFile(path, good, 0o600))
 		must(t, s.run(t.Context(), bob, s.setup, nil))
+	})
+}
+
+func TestSetupNoticesThatDualControlIsOff(t *testing.T) {
+	t.Parallel()
+	synctest.Test(t, func(t *testing.T) {
+		s := newSite(t, nodetest.Options{})
+		for _, m := range s.nodes {
+			s.prepare(m, 1)
+		}
+		begin := sync.OnceFunc(func() {
+			_, err := s.Socket(s.nodes[0]).ClusterInit(t.Context(), api.InitRequest{Operators: s.setup.People[:2]})
+			must(t, err)
+		})
+		wantText(t, s.run(t.Context(), s.people[0], s.setup, func(int, string) { begin() }), "without dual control")
 	})
 }
 
