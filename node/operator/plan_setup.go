@@ -67,7 +67,6 @@ func (op *Operator) PlanSetup(ctx context.Context, s Setup) (*Plan, error) {
 	}
 	author := op.firstOperator(s.People)
 	makes := s.NoWait || author.Fingerprint().String() == own
-	defer op.idle()
 	for checked := false; ; checked = true {
 		p, err := op.findSetup(ctx, draft)
 		if err == nil && !checked && (p == nil || op.trust.File.Cluster.ID == "") {
@@ -77,8 +76,9 @@ func (op *Operator) PlanSetup(ctx context.Context, s Setup) (*Plan, error) {
 			return p, err
 		} else if makes {
 			return op.newSetup(ctx, draft)
+		} else if !checked {
+			op.say("waiting for %s, who is named first, to give the same command", author.Name)
 		}
-		op.notify(EventProgress, "waiting for "+author.Name+", who is named first, to give the same command")
 		if err := retry.Pause(ctx, postEvery); err != nil {
 			return nil, err
 		}

@@ -24,6 +24,7 @@ type setupResult struct {
 	CanLose     api.CanLose `json:"can_lose"`
 	Keep        []string    `json:"keep"`
 	Survives    []string    `json:"survives"`
+	Risks       []string    `json:"risks"`
 	Warnings    []string    `json:"warnings"`
 }
 
@@ -35,8 +36,9 @@ func showSetup(ctx context.Context, a *cli.App, c *client.Client, p *operator.Pl
 	r := setupResult{
 		Plan: p.ID, Cluster: status.Cluster, ClusterFile: a.ClusterPath(), KCV: status.DKEK.KCV,
 		Escrow: status.DKEK.Escrow, CanLose: status.CanLose, Warnings: append([]string{}, status.Warnings...),
-		Keep: whoKeepsWhat(status, p.Author), Survives: survivedLosses(status),
+		Keep: whoKeepsWhat(status, p.Author), Survives: []string{}, Risks: []string{},
 	}
+	r.addLosses(status)
 	if r.Escrow != nil {
 		ended, _ := c.CeremonyShow(ctx, api.CeremonyQuery{ID: r.Escrow.Ceremony}) // old ceremonies are forgotten
 		r.Sharing, _, _ = strings.Cut(strings.TrimPrefix(ended.Detail, "sharing "), ",")
@@ -55,6 +57,7 @@ func showSetup(ctx context.Context, a *cli.App, c *client.Client, p *operator.Pl
 		}
 		rows("keep", r.Keep)
 		rows("survives", r.Survives)
+		rows("risk", r.Risks)
 		rows("warning", r.Warnings)
 	})
 }
@@ -72,22 +75,22 @@ func whoKeepsWhat(status api.Status, author string) []string {
 	return keep
 }
 
-func survivedLosses(status api.Status) []string {
-	of := func(lost, all int, what, result string) string {
-		if lost < 1 {
-			return "NOT the loss of one " + what + result
+// addLosses says which losses the cluster survives, and which it does not.
+func (r *setupResult) addLosses(status api.Status) {
+	add := func(lost, all int, what, otherwise string) {
+		if lost > 0 {
+			r.Survives = append(r.Survives, fmt.Sprintf("the loss of %d of %s", lost, words.Count(all, what)))
+		} else {
+			r.Risks = append(r.Risks, "after the loss of one "+what+", "+otherwise)
 		}
-		return fmt.Sprintf("the loss of %d of %s%s", lost, words.Count(all, what), result)
 	}
-	losses := []string{
-		of(status.CanLose.Nodes, len(status.Members), "node", ", without a recovery"),
-		of(status.CanLose.Operators, status.Operators, "operator key", ", with enough left to approve"),
+	add(status.CanLose.Nodes, len(status.Members), "node", "the cluster needs a recovery")
+	add(status.CanLose.Operators, status.Operators, "operator key", "no ceremony can be approved")
+	if e := r.Escrow; e == nil {
+		r.Risks = append(r.Risks, "after the loss of all nodes, every key is lost: there is no escrow")
+	} else {
+		r.Survives = append(r.Survives,
+			fmt.Sprintf("the loss of all nodes, with a backup, the cluster file and %d escrow shares", e.Threshold))
+		add(len(e.People)-e.Threshold, len(e.People), "escrow share", "the escrow is useless")
 	}
-	e := status.DKEK.Escrow
-	if e == nil {
-		return append(losses, "NOT the loss of all nodes: there is no escrow")
-	}
-	return append(losses,
-		fmt.Sprintf("the loss of all nodes, with a backup, the cluster file and %d escrow shares", e.Threshold),
-		of(len(e.People)-e.Threshold, len(e.People), "escrow share", " in addition"))
 }

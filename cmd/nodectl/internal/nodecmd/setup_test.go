@@ -36,6 +36,8 @@ func TestMain(m *testing.M) {
 
 func TestNodeSetup(t *testing.T) { runScripts(t, "refusals", "again", "prompt") }
 
+func TestClusterSetup(t *testing.T) { runScripts(t, "cluster") }
+
 func TestNodeSetupWithATPM(t *testing.T) {
 	testtier.Programs(t, "swtpm", "systemd-creds")
 	testtier.Root(t)
