@@ -51,7 +51,11 @@ smartcard-hsm)
 		# What does not come back into a card is not made there: it is tried once.
 		if [ ! -e $card/ready ]; then
 			nodectl device init --device "$uri" --label "keycustodian $card" --yes "$serial"
-			[ $card = scratch ] || nodectl device enroll --device "$uri" --scratch --types "$TYPES" --out enrolment.json
+			if [ $card = card ]; then
+				nodectl device enroll --device "$uri" --scratch --types "$TYPES" --out enrolment.json
+				# node setup refuses a card with a DKEK, even the temporary one of the enrolment.
+				nodectl device init --device "$uri" --label "keycustodian $card" --yes "$serial"
+			fi
 			touch $card/ready
 		fi
 		[ $card = scratch ] && scratch=$uri || device="$uri&enrolment=/beside/enrolment.json"
