@@ -94,6 +94,9 @@ func (op *Operator) progress(text string) { op.notify(EventProgress, text) }
 func (op *Operator) idle()                { op.notify(EventIdle, "") }
 
 func (op *Operator) busy(what string) (done func()) {
+	if op.run != nil { // a plan has its own line of progress, which each EventIdle would end
+		return func() {}
+	}
 	op.notify(EventBusy, what)
 	return op.idle
 }

@@ -2,6 +2,7 @@ package operator_test
 
 import (
 	"context"
+	"fmt"
 	"os"
 	"path/filepath"
 	"strings"
@@ -70,8 +71,7 @@ func (s *site) prepare(m *nodetest.Member, approvals int) {
 	must(s.T, err)
 }
 
-// run is one call of nodectl cluster setup: it remembers nothing but the person's files.
-func (s *site) run(ctx context.Context, f *founder, setup operator.Setup, progress func(int, string)) error {
+func (s *site) connect(f *founder) *operator.Operator {
 	config := operator.Config{Signer: f.Key, Path: filepath.Join(f.folder, "cluster.json")}
 	config.Confirm = func(context.Context, operator.Question) error { return nil }
 	first := s.nodes[0]
@@ -81,7 +81,12 @@ func (s *site) run(ctx context.Context, f *founder, setup operator.Setup, progre
 	}
 	connection.Key, connection.Dial = f.Key, s.Network.Host("127.0.2.1").Dial
 	config.Client, _ = client.New(connection)
-	op := operator.New(config)
+	return operator.New(config)
+}
+
+// run is one call of nodectl cluster setup: it remembers nothing but the person's files.
+func (s *site) run(ctx context.Context, f *founder, setup operator.Setup, progress func(int, string)) error {
+	op := s.connect(f)
 	defer op.Close()
 	p, err := op.PlanSetup(ctx, setup)
 	if err == nil {
@@ -287,6 +292,48 @@ func TestSetupChecksBeforeItChangesAnything(t *testing.T) {
 			defer cancel()
 			wantText(t, s.run(ctx, s.people[0], s.setup, nil), want)
 			s.checkUnchanged()
+		})
+	}
+}
+
+// openOther opens a ceremony that names a step of the plan, and has other terms.
+func (s *site) openOther(ctx context.Context, step int) {
+	op := s.connect(s.people[0])
+	defer op.Close()
+	plans, err := op.Plans(ctx)
+	must(s.T, err)
+	terms := api.CeremonyTerms{Reason: fmt.Sprintf("[plan %.32s step %d]", plans[0].ID, step)}
+	switch step {
+	case 2:
+		ctx := client.WithApproval(ctx, client.Approval{Reason: terms.Reason})
+		op.CreateJoinToken(ctx, api.TokenCreateRequest{Name: "other"}, "")
+	case 4:
+		op.CreateDKEK(ctx, api.CreateDKEKRequest{Threshold: 3, CeremonyTerms: terms})
+	case 5:
+		op.Escrow(ctx, api.EscrowRequest{Threshold: 2, People: s.setup.Escrow[:2], CeremonyTerms: terms})
+	}
+}
+
+func TestSetupSignsNoOtherTerms(t *testing.T) {
+	t.Parallel()
+	for step, want := range map[int]string{2: "than the join token", 4: "threshold", 5: "deals to 2 people"} {
+		synctest.Test(t, func(t *testing.T) {
+			s := newSite(t, nodetest.Options{})
+			s.both(func(ctx context.Context, f *founder) error {
+				if f.Name == "bob" {
+					wantText(t, s.run(ctx, f, s.setup, nil), want)
+					return nil
+				}
+				once, interrupt := context.WithCancel(ctx)
+				defer interrupt()
+				s.run(once, f, s.setup, func(done int, _ string) {
+					if done == step-1 {
+						interrupt()
+					}
+				})
+				s.openOther(ctx, step)
+				return nil
+			})
 		})
 	}
 }
