@@ -53,8 +53,8 @@ smartcard-hsm)
 			nodectl device init --device "$uri" --label "keycustodian $card" --yes "$serial"
 			if [ $card = card ]; then
 				nodectl device enroll --device "$uri" --scratch --types "$TYPES" --out enrolment.json
-				# node setup refuses a card with a DKEK, even the temporary one of the enrolment.
-				nodectl device init --device "$uri" --label "keycustodian $card" --yes "$serial"
+				# node setup refuses a card with a DKEK, even the temporary one of the enrolment. A later card keeps it.
+				[ -e config.yaml ] || nodectl device init --device "$uri" --label "keycustodian $card" --yes "$serial"
 			fi
 			touch $card/ready
 		fi
