@@ -220,7 +220,8 @@ func (op *Operator) newSetup(ctx context.Context, draft planDraft) (*Plan, error
 			return nil, err
 		}
 		named := endpointsOf(draft.members)
-		if len(clusterfile.Without(cluster.Members, named)) > 0 || sharing.KCV != "" && len(named) > len(cluster.Members) {
+		if len(clusterfile.Without(cluster.Members, named)) > 0 ||
+			sharing.KCV != "" && len(named) > len(cluster.Members) {
 			return nil, hints.With("nodectl cluster members lists them; to add a node, see docs/add-node.md",
 				errors.New("the cluster exists already, with other members"))
 		}
@@ -237,7 +238,7 @@ type createStep struct {
 func (s *createStep) describe(at *planned) (stepFacts, error) {
 	n := len(at.plan.doc.Members)
 	facts := stepFacts{
-		text:     fmt.Sprintf("generate the DKEK and provision the devices; %d of %d nodes can rebuild it", s.Threshold, n),
+		text:     fmt.Sprintf("generate the DKEK, shared %d of %d, and provision the devices", s.Threshold, n),
 		final:    "the devices are initialised, which erases a DKEK that is on them",
 		ceremony: fsm.CeremonyCreate, fields: []string{"Plan"}, reshares: true, newDKEK: true,
 	}

@@ -75,7 +75,9 @@ func (s *site) connect(f *founder) *operator.Operator {
 	config := operator.Config{Signer: f.Key, Path: filepath.Join(f.folder, "cluster.json")}
 	config.Confirm = func(context.Context, operator.Question) error { return nil }
 	first := s.nodes[0]
-	connection := client.Config{Addresses: []string{first.Config.Listen}, Members: []string{first.Fingerprint().String()}}
+	connection := client.Config{
+		Addresses: []string{first.Config.Listen}, Members: []string{first.Fingerprint().String()},
+	}
 	if config.Cluster, _ = client.ReadClusterFile(config.Path); config.Cluster != nil {
 		connection = config.Cluster.Config(nil)
 	}
@@ -210,7 +212,8 @@ func TestSetupChecksTheOwnEscrowFile(t *testing.T) {
 		})
 		s.checkResult(0, 0, 0)
 		bob := s.people[1]
-		wantText(t, s.run(t.Context(), &founder{bob.Operator, bob.folder, s.people[2].identity}, s.setup, nil), "bob.escrow")
+		wrongKey := &founder{bob.Operator, bob.folder, s.people[2].identity}
+		wantText(t, s.run(t.Context(), wrongKey, s.setup, nil), "bob.escrow")
 
 		path := filepath.Join(bob.folder, "bob.escrow")
 		good, err := os.ReadFile(path)
@@ -269,8 +272,10 @@ func TestSetupChecksBeforeItChangesAnything(t *testing.T) {
 		"which you have not named":           func(s *site) { s.setup.People = s.setup.People[:1] },
 		"same name, address or device":       func(s *site) { s.setup.Nodes[1] = s.setup.Nodes[0] },
 		"the threshold must be from 2 to 3":  func(s *site) { s.setup.Threshold = 1 },
-		"is given twice":                     func(s *site) { s.setup.Escrow[1].Recipient = s.setup.Escrow[0].Recipient },
-		"the clocks of node-3 and":           nil,
+		"is given twice": func(s *site) {
+			s.setup.Escrow[1].Recipient = s.setup.Escrow[0].Recipient
+		},
+		"the clocks of node-3 and": nil,
 		"is not the one in its code": func(s *site) {
 			s.nodes[2].Close()
 			s.nodes[2].NewDevice()

@@ -98,7 +98,8 @@ func (op *Operator) problemsOf(code nodecode.Code, state api.SetupState) []strin
 		return []string{"it belongs to cluster " + state.Cluster}
 	case plainSet(named).Ref() != plainSet(*file.Operators).Ref():
 		return []string{"nodectl node setup was given other operators or approvals there than the other nodes have"}
-	case !state.Member && len(state.Problems) == 0 && code.DeviceSerial != "" && state.DeviceSerial != code.DeviceSerial:
+	case !state.Member && len(state.Problems) == 0 &&
+		code.DeviceSerial != "" && state.DeviceSerial != code.DeviceSerial:
 		return []string{"its device is not the one in its code: nodectl node setup prints the new code"}
 	}
 	return state.Problems

@@ -99,7 +99,8 @@ func TestEscrowFilesGoOnlyToTheApproversOfAPlan(t *testing.T) {
 		for _, name := range []string{"x", "y"} {
 			identity, err := age.GenerateX25519Identity()
 			clustertest.Must(t, err)
-			request.People = append(request.People, api.EscrowPerson{Name: name, Recipient: identity.Recipient().String()})
+			request.People = append(request.People,
+				api.EscrowPerson{Name: name, Recipient: identity.Recipient().String()})
 		}
 		for reason, allowed := range map[string]int{"by hand": 0, plandoc.ReasonPrefix + "1 step 1]": 2} {
 			request.Reason = reason
@@ -108,7 +109,8 @@ func TestEscrowFilesGoOnlyToTheApproversOfAPlan(t *testing.T) {
 			review, err := alice.Review(t.Context(), opened.ID)
 			clustertest.Must(t, err)
 			collect := func(who int) error {
-				q := api.EscrowCollectRequest{EscrowFileRequest: api.EscrowFileRequest{Ceremony: opened.ID, Person: "x"}}
+				var q api.EscrowCollectRequest
+				q.Ceremony, q.Person = opened.ID, "x"
 				_, err := clustertest.Dial(c, c.Operators[who], c.Leader()).EscrowCollect(t.Context(), q)
 				return err
 			}

@@ -54,7 +54,8 @@ gets the backup and the remaining escrow files. After an interruption, run it ag
 	f.IntVar(&setup.Threshold, "threshold", 0, "how `MANY` nodes can rebuild the DKEK; else a majority")
 	f.IntVar(&setup.EscrowThreshold, "escrow-threshold", 0, "how `MANY` persons can rebuild the DKEK; else a majority")
 	f.BoolVar(&setup.NoEscrow, "no-escrow", false, "make no escrow, so that the keys depend on the nodes' shares alone")
-	f.BoolVar(&setup.NoDualControl, "no-dual-control", false, "let one operator add clients and nodes, and destroy keys")
+	f.BoolVar(&setup.NoDualControl, "no-dual-control", false,
+		"let one operator add clients and nodes, and destroy keys")
 	flags.Add(a, c)
 	flags.AddFiles(c)
 	return c
@@ -132,7 +133,9 @@ func checkEscrowKey(ctx context.Context, s *cli.Session, setup operator.Setup, f
 		return err
 	}
 	own, err := trust.SignerFingerprint(key)
-	i := slices.IndexFunc(setup.People, func(p api.OperatorKey) bool { return fsm.FingerprintOf(p.Public).String() == own })
+	i := slices.IndexFunc(setup.People, func(p api.OperatorKey) bool {
+		return fsm.FingerprintOf(p.Public).String() == own
+	})
 	if err != nil || setup.NoEscrow || i < 0 {
 		return err
 	}

@@ -69,7 +69,8 @@ func whoKeepsWhat(status api.Status, author string) []string {
 		author + ": the backup, at another site. Copy newer ones there too: each has only the keys made before it",
 	}
 	if e := status.DKEK.Escrow; e != nil {
-		keep = append(keep, strings.Join(e.People, ", ")+": their own escrow file and escrow key, in two different places",
+		keep = append(keep,
+			strings.Join(e.People, ", ")+": their own escrow file and escrow key, in two different places",
 			author+": other people's escrow files only until they have checked them")
 	}
 	return keep
