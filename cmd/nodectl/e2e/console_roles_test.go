@@ -64,7 +64,7 @@ func approverReadsACertificate(p *proctest.Cluster, b *proctest.Browser) {
 		"--out", p.Path("ca.sig"), "--reason", "ticket 812"}
 	p.Try(nil, sign...)
 	opensAs(p, b, "rita", "approver")
-	b.Await(`[...document.querySelectorAll("nav a:not([hidden])")].map((a) => a.hash).join() === "#ceremonies,#keys"`)
+	b.Await(`[...document.querySelectorAll("nav a:not([hidden])")].map((a) => a.hash).join() === "#ceremonies,#plans,#keys"`)
 	b.Sees("#ceremony-list", "ticket 812")
 	b.Sees("#waiting", "1")
 	b.Inspect("approver")

@@ -76,6 +76,7 @@ func argumentCompleters() map[string]completer {
 		"operator NAME|FINGERPRINT": operatorNames,
 		"operator FILE.pub":         publicFiles,
 		"ceremony ID":               ceremonyIDs,
+		"plan ID|FILE":              planIDs,
 		"token FINGERPRINT":         tokenFingerprints,
 	}
 }

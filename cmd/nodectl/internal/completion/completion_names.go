@@ -129,6 +129,17 @@ func ceremonyIDs(a *cli.App, _ string) ([]string, cobra.ShellCompDirective) {
 	})
 }
 
+// planIDs lets the shell offer files if no ID fits.
+func planIDs(a *cli.App, _ string) ([]string, cobra.ShellCompDirective) {
+	all, _ := fromCluster(a, api.PlanList, nil, func(list api.PostedPlans) (ids []string) {
+		for _, p := range list.Plans {
+			ids = append(ids, p.ID)
+		}
+		return ids
+	})
+	return all, cobra.ShellCompDirectiveDefault
+}
+
 func tokenFingerprints(a *cli.App, _ string) ([]string, cobra.ShellCompDirective) {
 	return fromCluster(a, api.TokenList, nil, func(list api.Tokens) (prints []string) {
 		for _, t := range list.Tokens {

@@ -28,6 +28,8 @@ type cluster struct {
 	key   crypto.Signer
 	first *client.ClusterFile // as it was when the console started
 
+	followers followers
+
 	mu     sync.Mutex
 	shared *client.Client // for requests that sign nothing; never refreshed by a node's word
 	of     api.Cluster    // the members for which it was made
@@ -49,6 +51,14 @@ func (c *cluster) endpoints() map[string]endpoint {
 		"ceremony/approve": takes(c.decide(true)),
 		"ceremony/deny":    takes(c.decide(false)),
 		"device/replace":   takes(c.replace),
+
+		"plans":         takes(c.plans),
+		"plans/waiting": takes(c.waitingPlans),
+		"plan/review":   takes(c.reviewPlan),
+		"plan/approve":  takes(c.approvePlan),
+		"plan/answer":   takes(c.answerPlan),
+		"plan/stop":     takes(c.stopPlan),
+		"plan/cancel":   takes(c.cancelPlan),
 
 		"keys":         takes(c.keys),
 		"key/types":    takes(c.keyTypes),
@@ -83,6 +93,7 @@ func connect(ctx context.Context, a *cli.App) (*cluster, error) {
 }
 
 func (c *cluster) close() {
+	c.followers.close()
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	c.shared.Close()

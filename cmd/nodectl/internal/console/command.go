@@ -26,9 +26,10 @@ func Command(a *cli.App) *cobra.Command {
 		Long: `Serves a web page on this machine until it is interrupted, and prints its address.
 The page shows nodes, devices and shares, what can still be lost, and the findings
 of cluster diagnose, and also clients, operators, audit records and backups. In it
-you approve and deny ceremonies, fill blank devices, and make, rotate, disable and
-delete keys. It acts with your key and your cluster file, as the other commands do,
-and offers what your role allows. The key never reaches the browser.
+you approve and deny ceremonies, approve and cancel plans, fill blank devices, and
+make, rotate, disable and delete keys. It acts with your key and your cluster file,
+as the other commands do, and offers what your role allows. The key never reaches
+the browser.
 
 The address contains a secret: whoever opens it acts as you until the console
 ends. Each address works once, for one tab; then the next one is printed. Paste it

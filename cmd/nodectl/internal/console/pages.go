@@ -17,6 +17,7 @@ var pages = []struct {
 }{
 	{"overview", []string{api.ClusterStatus}},
 	{"ceremonies", []string{api.CeremonyList}},
+	{"plans", []string{api.PlanList}},
 	{"keys", []string{api.KeyList}},
 	{"clients", []string{api.ClientList, api.ClusterStatus}},
 	{"operators", []string{api.OperatorList, api.PolicyShow, api.KeyRuleList, api.ClusterStatus}},

@@ -9,12 +9,13 @@ import { lookAtKeys } from "./keys.js";
 import { drawOverview, lookAtFindings } from "./overview.js";
 import { lookAtClients, lookAtOperators } from "./people.js";
 import { known } from "./picture.js";
+import { drawWaitingPlans, lookAtPlans } from "./plans.js";
 import "./restore.js";
 import "./review.js";
 
 const pages = {
   overview: lookAtFindings, ceremonies: lookAtCeremonies, keys: lookAtKeys, clients: lookAtClients, operators: lookAtOperators,
-  audit: lookAtAudit, backups: () => {}, // it is drawn from the status
+  plans: lookAtPlans, audit: lookAtAudit, backups: () => {}, // it is drawn from the status
 };
 
 let cluster; // its name and ID; undefined while this tab has no access
@@ -39,13 +40,14 @@ const lookAtState = watch({
     return Promise.all([
       offered().includes("overview") && ask("state"),
       offered().includes("ceremonies") && ask("ceremonies", { open: true }).catch(() => undefined), // a sealed node has only its status
+      known.me?.decides && ask("plans/waiting").catch(() => undefined), // nodes up to 0.3.0 have no plans
     ]);
   },
-  draw([status, open]) {
+  draw([status, open, plans]) {
     heardAt = Date.now();
     show($("#trouble"));
     document.body.classList.remove("stale");
-    const waiting = drawOpen(open?.ceremonies ?? []);
+    const waiting = drawOpen(open?.ceremonies ?? []) + drawWaitingPlans(plans || []);
     document.title = plain(`${waiting ? `(${waiting}) ` : ""}${cluster.name} – console`);
     if (!status) return;
     drawOverview(status);

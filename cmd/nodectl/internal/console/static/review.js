@@ -17,7 +17,7 @@ const line = (l) =>
   h("div", { class: ["detail", "alarm", "warning", "strong"].filter((name) => l[name]).join(" ") },
     h("dt", {}, l.label), h("dd", {}, l.alarm && [badge("bad", "unknown"), " "], l.warning && [badge("warn", "check"), " "], h("bdi", {}, l.text)));
 
-const lines = (list) => list.length > 0 && h("dl", { class: "lines" }, list.map(line));
+export const lines = (list) => list.length > 0 && h("dl", { class: "lines" }, list.map(line));
 
 const drawInput = (input) => [
   input.title && h("h3", {}, "To be signed: ", h("bdi", {}, input.title)),

@@ -1,0 +1,180 @@
+package e2e
+
+import (
+	"context"
+	"encoding/json"
+	"errors"
+	"fmt"
+	"slices"
+	"strings"
+	"sync"
+	"testing"
+
+	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/proctest"
+	"github.com/keycustodian/keycustodian/internal/dev/testtier"
+	"github.com/keycustodian/keycustodian/node/api"
+)
+
+// planCluster is a cluster under dual control, in which bob makes plans that alice must approve.
+type planCluster struct{ *proctest.Cluster }
+
+func startPlanCluster(t *testing.T) planCluster {
+	p := proctest.StartCluster(t, 1)
+	addClient(p, "audrey", "--role", "auditor")
+	p.Nodectl(nil, "operator", "new", "--out", p.Path("bob.pem"))
+	p.Nodectl(nil, "operator", "add", p.Path("bob.pem.pub"), "--wait")
+	p.Nodectl(nil, "operator", "policy", "--approvals", "2", "--dual-control", "--wait")
+	return planCluster{p}
+}
+
+// applyCommand returns bob's command line that adds a key, and a client who may use it.
+func (p planCluster) applyCommand(name string, flags ...string) []string {
+	p.Nodectl(nil, "client", "new", "--out", p.Path(name+".pem"))
+	file := writeInput(p.Cluster, name+".yaml", fmt.Appendf(nil, `
+clients: {%s: {public: %[1]s.pem.pub, verbs: [sign, list], prefixes: [%[1]s/]}}
+keys: {%[1]s/main: {type: ecdsa-p256, rotate-every: 90d}}
+version: 1
+`, name))
+	return append([]string{"--key", p.Path("bob.pem"), "apply", file, "--yes"}, flags...)
+}
+
+// start runs a command in the background. The result waits for it, and checks its exit code and its output.
+func (p planCluster) start(args ...string) (ends func(code int, text string)) {
+	var running sync.WaitGroup
+	var got int
+	var printed, said string
+	running.Go(func() {
+		got, printed, said = p.Try(nil, append([]string{"--timeout", proctest.SettleTime.String()}, args...)...)
+	})
+	p.T.Cleanup(running.Wait)
+	return func(code int, text string) {
+		p.T.Helper()
+		running.Wait()
+		p.T.Logf("nodectl %s\n%s%s", strings.Join(args, " "), said, printed)
+		if got != code || !strings.Contains(printed+said, text) {
+			p.T.Fatalf("exit code %d, want %d and %q", got, code, text)
+		}
+	}
+}
+
+// awaitPlan returns the ID of the only unfinished plan, once it waits for an approval.
+func (p planCluster) awaitPlan() string {
+	p.T.Helper()
+	var list api.PostedPlans
+	waits := func(r api.PlanReport) bool { return strings.Contains(r.Detail, "plan approve") }
+	p.Eventually("a plan that waits", func(context.Context) error {
+		_, printed, said := p.Try(nil, "plan", "list", "-o", "json")
+		list = api.PostedPlans{}
+		err := json.Unmarshal([]byte(printed), &list)
+		if err != nil || len(list.Plans) != 1 || !slices.ContainsFunc(list.Plans[0].Reports, waits) {
+			return errors.New(printed + said)
+		}
+		return nil
+	})
+	return list.Plans[0].ID
+}
+
+func TestPlanCommands(t *testing.T) {
+	testtier.Long(t)
+	t.Parallel()
+	p := startPlanCluster(t)
+	apply := p.applyCommand("app")
+	p.start(append(apply, "--dry-run")...)(0, "app/main")
+	p.start("plan", "list", "--all", "-o", "json")(0, `"plans": []`)
+	p.start("plan", "show", "abcd")(1, "there is no plan")
+	p.start("plan", "show", p.Path("app.yaml"))(2, "this is not a plan")
+
+	author := p.start(apply...)
+	id := p.awaitPlan()
+	p.start("plan", "list")(0, id)
+	p.start("--key", p.Path("audrey.pem"), "plan", "show", id[:8])(0, "app/main")
+	p.start("plan", "approve", id)(2, "not done without --yes")
+	p.start("plan", "approve", id[:16], "--yes")(2, "needs the whole ID")
+	p.start("--key", p.Path("bob.pem"), "plan", "approve", id, "--yes")(2, "you are the author")
+	p.start("plan", "cancel", id[:8], "--reason", "not today")(0, "denied ceremony")
+	author(1, "cancelled by alice: not today")
+	p.start("plan", "approve", id, "--yes")(1, "cancelled")
+
+	author = p.start(append(apply, "--plan-out", p.Path("app.plan"))...)
+	id = p.awaitPlan()
+	p.Nodes[0].Stop()
+	p.Nodes[0].Start()
+	p.AwaitReady()
+	if again := p.awaitPlan(); again != id {
+		t.Fatalf("after its restart the node has plan %s, want %s", again, id)
+	}
+	p.start("plan", "approve", p.Path("app.plan"), "--yes", "-o", "json")(0, `"state": "done"`)
+	author(0, "is done")
+	p.start("plan", "approve", id)(0, "done")
+	p.Nodectl(nil, "--key", p.Path("app.pem"), "key", "sign", "app/main", "--in", p.Path("app.yaml"), "-o", "json")
+}
+
+func TestConsolePlans(t *testing.T) {
+	testtier.Programs(t, "chromium")
+	t.Parallel()
+	p := startPlanCluster(t)
+	b := proctest.StartBrowser(t)
+	cancelsAPlan(p, b)
+	followsAPlan(p, b)
+	b.Click("nav a", "Plans")
+	b.Sees("#plan-list", "cancelled")
+	b.Sees("#plan-list", "You approved it")
+	b.Await(`!document.querySelector("#plan-list :is(img, b)")`)
+	b.Inspect("plans")
+	if len(b.Complaints) > 0 {
+		t.Errorf("the browser complains:\n%s", strings.Join(b.Complaints, "\n"))
+	}
+}
+
+// cancelsAPlan shows a plan to an auditor, who gets no buttons, and then to alice.
+func cancelsAPlan(p planCluster, b *proctest.Browser) {
+	author := p.start(p.applyCommand("web", "--reason", markup)...)
+	opensAs(p.Cluster, b, "audrey", "auditor")
+	id := p.awaitPlan()
+	b.Click("nav a", "Plans")
+	b.Click("#plan-list button", id[:8])
+	b.Sees("#plan .lines", markup)
+	b.Await(`document.querySelectorAll("#plan button").length === 1`)
+
+	opensAs(p.Cluster, b, "alice", "operator")
+	b.Sees("#plans-waiting", "1")
+	b.Inspect("plan-waits")
+	b.Click("#plan-attention button", "Review")
+	b.Sees("#plan .steps", "web/main")
+	b.Inspect("plan-review")
+	b.Click("#plan button", "Cancel plan")
+	b.Write("wrong prefix")
+	b.Inspect("plan-cancel")
+	b.Press("Enter")
+	b.Sees("#plan-state", "cancelled by you: wrong prefix")
+	author(1, "cancelled by alice: wrong prefix")
+	b.Press("Escape")
+}
+
+// followsAPlan approves a plan while its author is away. The console signs later, when the review is closed.
+func followsAPlan(p planCluster, b *proctest.Browser) {
+	apply := p.applyCommand("billing", "--reason", "ticket 812")
+	author := p.start(apply...)
+	id := p.awaitPlan()
+	open, err := p.Client().CeremonyList(p.T.Context(), api.CeremonyListQuery{Open: true})
+	if err != nil || len(open.Ceremonies) != 1 {
+		p.T.Fatal(open, err)
+	}
+	p.Nodectl(nil, "ceremony", "deny", open.Ceremonies[0].ID)
+	author(1, "denied")
+	b.Click("nav a", "Plans")
+	b.Click("#plan-list button", id[:8])
+	b.Click("#plan button", "Approve")
+	b.Sees("#plan-state", "This console signs its steps")
+	b.Inspect("plan-followed")
+	b.Click("#plan button", "Stop signing")
+	b.Click("#plan button", "Resume")
+	b.Sees("#plan-state", "This console signs its steps")
+	b.Press("Escape")
+	p.start(apply...)(1, "--retries 1")
+	p.start(append(apply, "--retries", "1")...)(0, "resuming plan")
+	b.Click("#plan-list button", id[:8])
+	b.Sees("#plan-state .good", "done")
+	b.Inspect("plan-done")
+	b.Press("Escape")
+}

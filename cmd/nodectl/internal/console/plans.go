@@ -1,0 +1,145 @@
+package console
+
+import (
+	"context"
+	"slices"
+
+	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/cli"
+	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/plancmd"
+	"github.com/keycustodian/keycustodian/internal/trust"
+	"github.com/keycustodian/keycustodian/node/api"
+	"github.com/keycustodian/keycustodian/node/operator"
+)
+
+type planRequest struct {
+	ID       string `json:"id"`       // whole: it is the digest of what the page has shown
+	Reason   string `json:"reason"`   // of a cancellation
+	Question string `json:"question"` // to which the caller agrees
+}
+
+// shownPlan is a plan with what this console does about it.
+type shownPlan struct {
+	plancmd.Review
+	Status string    `json:"status"`
+	Total  int       `json:"total"` // of steps
+	Here   following `json:"here"`
+}
+
+func (c *cluster) shownPlan(p *operator.Plan) shownPlan {
+	return shownPlan{plancmd.ReviewOf(p), plancmd.StateOf(p), len(p.Steps), c.followers.state(p.ID)}
+}
+
+// plans lists the plans without their steps.
+func (c *cluster) plans(ctx context.Context, _ nothing) (any, error) {
+	ctx, cancel := context.WithTimeout(ctx, lookTime)
+	defer cancel()
+	list := []shownPlan{}
+	_, err := c.inSession(ctx, func(s *cli.Session) error {
+		plans, err := s.Operator().Plans(ctx)
+		for _, p := range plans {
+			shown := c.shownPlan(p)
+			shown.Steps, shown.Summary = nil, nil
+			list = append(list, shown)
+		}
+		return err
+	})
+	return list, err
+}
+
+// waitingPlans returns the IDs of the plans that somebody follows, and that wait for the caller. The page asks for
+// them all the time, so this reads one node's list and no documents.
+func (c *cluster) waitingPlans(ctx context.Context, _ nothing) (any, error) {
+	ctx, cancel := context.WithTimeout(ctx, lookTime)
+	defer cancel()
+	own, err := trust.SignerFingerprint(c.key)
+	if err != nil {
+		return nil, err
+	}
+	const recent = 15 // seconds; a program that follows a plan reports every second
+	follows := func(r api.PlanReport) bool { return r.State == api.PlanRunning && r.AgeSeconds <= recent }
+	decided := func(r api.PlanReport) bool {
+		return r.Fingerprint == own && (follows(r) || r.State == api.PlanDone || r.State == api.PlanCancelled)
+	}
+	var board api.PostedPlans
+	err = c.ask(ctx, api.PlanList, nil, &board)
+	ids := []string{}
+	for _, p := range board.Plans {
+		undecided := slices.ContainsFunc(p.Reports, follows) && !slices.ContainsFunc(p.Reports, decided)
+		if undecided || c.followers.state(p.ID).Question != "" {
+			ids = append(ids, p.ID)
+		}
+	}
+	return ids, err
+}
+
+// withPlan does work with the plan that has exactly this ID, and returns the plan for the page.
+func (c *cluster) withPlan(ctx context.Context, id string, work func(*cli.Session, *operator.Plan) error) (
+	shown shownPlan, err error,
+) {
+	_, err = c.inSession(ctx, func(s *cli.Session) error {
+		p, err := s.Operator().ReviewPlan(ctx, id)
+		if err != nil {
+			return err
+		}
+		if p.ID != id {
+			return cli.Usage("give the whole ID of the plan")
+		}
+		err = work(s, p)
+		shown = c.shownPlan(p)
+		return err
+	})
+	return shown, err
+}
+
+func (c *cluster) reviewPlan(ctx context.Context, q planRequest) (any, error) {
+	return c.withPlan(ctx, q.ID, func(*cli.Session, *operator.Plan) error { return nil })
+}
+
+// approvePlan approves a plan, and follows it in the background. It also resumes one.
+func (c *cluster) approvePlan(ctx context.Context, q planRequest) (any, error) {
+	shown, err := c.withPlan(ctx, q.ID, func(s *cli.Session, p *operator.Plan) error {
+		if p.Mine {
+			return cli.Usage("you are the author of this plan: to resume it, give the command that made it again")
+		}
+		return s.Operator().ApprovePlan(ctx, p)
+	})
+	if err == nil {
+		c.followers.start(q.ID, func(ctx context.Context, f *follower) *problem {
+			return problemOf(c.followPlan(ctx, f, shown.Plan), c.app.HintFor)
+		})
+	}
+	return nothing{}, err
+}
+
+func (c *cluster) followPlan(ctx context.Context, f *follower, p *operator.Plan) error {
+	c.app.Say("approved plan %s: the console signs its steps", p.ID)
+	defer c.app.Say("the console no longer signs steps of plan %s", p.ID)
+	_, err := c.inSession(ctx, func(s *cli.Session) error {
+		config := s.OperatorConfig()
+		toTerminal := config.Notify
+		config.Notify = func(e operator.Event) { toTerminal(e); f.note(e) }
+		config.Confirm = f.ask
+		return operator.New(config).FollowPlan(ctx, p, operator.PlanOptions{})
+	})
+	return err
+}
+
+func (c *cluster) answerPlan(_ context.Context, q planRequest) (any, error) {
+	return nothing{}, c.followers.agree(q.ID, q.Question)
+}
+
+func (c *cluster) stopPlan(_ context.Context, q planRequest) (any, error) {
+	c.followers.stop(q.ID)
+	return nothing{}, nil
+}
+
+func (c *cluster) cancelPlan(ctx context.Context, q planRequest) (any, error) {
+	c.followers.stop(q.ID) // even if no node answers
+	return c.withPlan(ctx, q.ID, func(s *cli.Session, p *operator.Plan) error {
+		err := s.Operator().CancelPlan(ctx, p, q.Reason)
+		if err == nil {
+			s.App.Say("cancelled plan %s", p.ID)
+		}
+		return err
+	})
+}
