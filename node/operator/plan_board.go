@@ -78,15 +78,24 @@ func (op *Operator) plansWith(ctx context.Context, prefix string) ([]*Plan, erro
 				shown, _ := op.client.PlanShow(ctx, api.PlanQuery{ID: posted.ID}) // another member may have it
 				posted.Document = shown.Document
 			}
-			if posted.Document != nil && api.PlanID(posted.Document) == posted.ID {
+			if strings.HasPrefix(posted.ID, prefix) {
 				found = append(found, posted)
 			}
 		}
 		return found, err
 	})
 	for _, posted := range slices.Concat(boards...) {
+		if api.PlanID(posted.Document) != posted.ID {
+			posted.Document = stored[posted.ID].Document
+		}
 		posted.Reports = append(posted.Reports, stored[posted.ID].Reports...)
 		stored[posted.ID] = posted
+	}
+	for id, posted := range stored {
+		if posted.Document == nil { // on a slow link, one operator's large plans must not hide those of others
+			op.note("plan %.16q is left out, as no member has sent it in time: try nodectl plan show with that ID", id)
+			delete(stored, id)
+		}
 	}
 	plans, err := op.reviewAll(stored, own)
 	return plans, cmp.Or(err, ctx.Err())
