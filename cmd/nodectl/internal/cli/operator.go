@@ -24,9 +24,14 @@ func (s *Session) Operator() *operator.Operator { return operator.New(s.Operator
 
 // OperatorConfig is the configuration of [Session.Operator].
 func (s *Session) OperatorConfig() operator.Config {
+	notify := s.App.eventPrinter()
+	confirm := func(ctx context.Context, q operator.Question) error {
+		notify(operator.Event{Kind: operator.EventIdle}) // ends the line of progress
+		return s.App.answer(ctx, q)
+	}
 	return operator.Config{
 		Client: s.Client, LoadSigner: s.OperatorKey, Cluster: s.File, Path: s.App.ClusterPath(),
-		Notify: s.App.eventPrinter(), Confirm: s.App.answer,
+		Notify: notify, Confirm: confirm,
 	}
 }
 
@@ -76,8 +81,10 @@ func (a *App) eventPrinter() func(operator.Event) {
 			line.End()
 			line = a.ProgressLine()
 		case operator.EventInfo:
+			line.End()
 			a.Say("%s", e.Text)
 		default:
+			line.End()
 			a.Say("%s: %s", e.Kind, e.Text)
 		}
 	}

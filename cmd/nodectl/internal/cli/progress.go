@@ -19,6 +19,7 @@ type progressLine struct {
 	app      *App
 	Terminal bool
 	last     string
+	open     bool // the cursor is at the end of the text
 }
 
 // ProgressLine returns a line on standard error that shows the progress of a long command.
@@ -35,13 +36,18 @@ func (p *progressLine) Show(text string) {
 	p.last = text
 	if p.Terminal {
 		fmt.Fprintf(p.app.Err, "\r\x1b[K%s", text)
+		p.open = text != ""
+		if width, ok := terminalWidth(p.app.Err); ok && widthOf(text) > width {
+			p.End() // the next text would replace only the last row of this one
+		}
 		return
 	}
 	fmt.Fprintln(p.app.Err, text)
 }
 
 func (p *progressLine) End() {
-	if p.Terminal && p.last != "" {
+	if p.open {
+		p.open = false
 		fmt.Fprintln(p.app.Err)
 	}
 }

@@ -6,6 +6,7 @@ import (
 	"errors"
 	"fmt"
 	"io"
+	"slices"
 	"time"
 
 	"github.com/spf13/cobra"
@@ -76,11 +77,7 @@ func (f *Flags) Follow(ctx context.Context, a *cli.App, op *operator.Operator, p
 	if err := f.writeFile(p); err != nil {
 		return err
 	}
-	if p.Mine && p.Needed > 1 {
-		a.Say("%s", cmp.Or(f.Others, "the other approvers run: nodectl plan approve "+p.ID))
-	} else if !p.Mine {
-		a.Say("leave this command running: it checks and signs each step when %s begins it", p.Author)
-	}
+	f.sayWhatFollows(a, p)
 	if err := op.FollowPlan(ctx, p, f.Options); err != nil {
 		return explainInterruption(ctx, p, err)
 	}
@@ -88,9 +85,18 @@ func (f *Flags) Follow(ctx context.Context, a *cli.App, op *operator.Operator, p
 	return nil
 }
 
+func (f *Flags) sayWhatFollows(a *cli.App, p *operator.Plan) {
+	hasCeremony := func(s operator.PlanStep) bool { return s.Ceremony != "" }
+	if p.Mine && p.Needed > 1 && slices.ContainsFunc(p.Steps, hasCeremony) {
+		a.Say("%s", cmp.Or(f.Others, "the other approvers run: nodectl plan approve "+p.ID))
+	} else if !p.Mine && p.State != api.PlanDone {
+		a.Say("leave this command running: it checks and signs each step when %s begins it", p.Author)
+	}
+}
+
 func approve(ctx context.Context, a *cli.App, op *operator.Operator, p *operator.Plan) error {
 	if p.Approved {
-		if p.Refusal == nil {
+		if p.Refusal == nil && p.State != api.PlanDone {
 			a.Say("resuming plan %.16s, which you have approved: %s done", p.ID, stepsDone(p))
 		}
 		return p.Refusal
@@ -124,6 +130,6 @@ func explainInterruption(ctx context.Context, p *operator.Plan, err error) error
 	if errors.Is(ctx.Err(), context.DeadlineExceeded) {
 		why = "timed out"
 	}
-	return cli.Hint(fmt.Sprintf("give the same command again to resume, or end the plan: nodectl plan cancel %.16s", p.ID),
-		fmt.Errorf("%s after %s of plan %.16s", why, stepsDone(p), p.ID))
+	hint := fmt.Sprintf("give the same command again to resume, or end the plan: nodectl plan cancel %.16s", p.ID)
+	return cli.Hint(hint, fmt.Errorf("%s after %s of plan %.16s", why, stepsDone(p), p.ID))
 }
