@@ -90,7 +90,7 @@ function drawPlan(p) {
     h("p", {}, progress(p), ". ", known.me?.decides && `${yourPart(p)}. `,
       active && button("Stop signing", "stopPlan", p.id, { class: "link" })),
     known.me?.decides && unfinished(p) && !p.approved && !p.mine && h("p", { class: "quiet" },
-      "If you approve, nodectl console signs each step that matches the plan, even after you close this tab."));
+      "Read all steps below the summary. If you approve, the console signs them, even after you close this tab."));
   drawButtons(p);
 }
 
