@@ -5,6 +5,7 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"strings"
 	"time"
 
 	"github.com/keycustodian/keycustodian/fsm"
@@ -207,7 +208,11 @@ func sendPlanned[R GuardedRequest, A any](
 ) (A, error) {
 	answer, refusal := send(ctx, request)
 	said, ok := errors.AsType[*api.Error](refusal)
-	if !ok || said.Pending == nil {
+	if ok && said.Code == api.CodeNotAllowed && strings.Contains(said.Message, " was denied ") {
+		// The node advises to give another reason, but the plan has fixed that.
+		const hint = "to ask again, make a new plan: nodectl plan cancel %.16s, and then the same command"
+		return answer, hints.With(fmt.Sprintf(hint, r.plan.id), refusal)
+	} else if !ok || said.Pending == nil {
 		return answer, refusal
 	}
 	c, err := r.op.client.CeremonyShow(ctx, api.CeremonyQuery{ID: said.Pending.Ceremony})

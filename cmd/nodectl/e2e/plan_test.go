@@ -27,14 +27,15 @@ func startPlanCluster(t *testing.T) planCluster {
 	return planCluster{p}
 }
 
-// applyCommand returns bob's command line that adds a key, and a client who may use it.
-func (p planCluster) applyCommand(name string, flags ...string) []string {
+// applyCommand returns bob's command line that adds a key, and a client who may use it. more is added to the file.
+func (p planCluster) applyCommand(name, more string, flags ...string) []string {
 	p.Nodectl(nil, "client", "new", "--out", p.Path(name+".pem"))
 	file := writeInput(p.Cluster, name+".yaml", fmt.Appendf(nil, `
 clients: {%s: {public: %[1]s.pem.pub, verbs: [sign, list], prefixes: [%[1]s/]}}
 keys: {%[1]s/main: {type: ecdsa-p256, rotate-every: 90d}}
+%s
 version: 1
-`, name))
+`, name, more))
 	return append([]string{"--key", p.Path("bob.pem"), "apply", file, "--yes"}, flags...)
 }
 
@@ -74,11 +75,19 @@ func (p planCluster) awaitPlan() string {
 	return list.Plans[0].ID
 }
 
+func (p planCluster) denyOpenCeremony() {
+	open, err := p.Client().CeremonyList(p.T.Context(), api.CeremonyListQuery{Open: true})
+	if err != nil || len(open.Ceremonies) != 1 {
+		p.T.Fatal(open, err)
+	}
+	p.Nodectl(nil, "ceremony", "deny", open.Ceremonies[0].ID)
+}
+
 func TestPlanCommands(t *testing.T) {
 	testtier.Long(t)
 	t.Parallel()
 	p := startPlanCluster(t)
-	apply := p.applyCommand("app")
+	apply := p.applyCommand("app", "")
 	p.start(append(apply, "--dry-run")...)(0, "app/main")
 	p.start("plan", "list", "--all", "-o", "json")(0, `"plans": []`)
 	p.start("plan", "show", "abcd")(1, "there is no plan")
@@ -91,9 +100,11 @@ func TestPlanCommands(t *testing.T) {
 	p.start("plan", "approve", id)(2, "not done without --yes")
 	p.start("plan", "approve", id[:16], "--yes")(2, "needs the whole ID")
 	p.start("--key", p.Path("bob.pem"), "plan", "approve", id, "--yes")(2, "you are the author")
-	p.start("plan", "cancel", id[:8], "--reason", "not today")(0, "denied ceremony")
-	author(1, "cancelled by alice: not today")
-	p.start("plan", "approve", id, "--yes")(1, "cancelled")
+	p.denyOpenCeremony()
+	author(1, "denied")
+	p.start(apply...)(1, "nodectl plan cancel "+id[:16])
+	p.start("--key", p.Path("bob.pem"), "plan", "cancel", id[:16], "--reason", "not today")(0, "add client app")
+	p.start("plan", "approve", id, "--yes")(1, "cancelled by bob: not today")
 
 	author = p.start(append(apply, "--plan-out", p.Path("app.plan"))...)
 	id = p.awaitPlan()
@@ -128,7 +139,7 @@ func TestConsolePlans(t *testing.T) {
 
 // cancelsAPlan shows a plan to an auditor, who gets no buttons, and then to alice.
 func cancelsAPlan(p planCluster, b *proctest.Browser) {
-	author := p.start(p.applyCommand("web", "--reason", markup)...)
+	author := p.start(p.applyCommand("web", "", "--reason", markup)...)
 	opensAs(p.Cluster, b, "audrey", "auditor")
 	id := p.awaitPlan()
 	b.Click("nav a", "Plans")
@@ -153,14 +164,11 @@ func cancelsAPlan(p planCluster, b *proctest.Browser) {
 
 // followsAPlan approves a plan while its author is away. The console signs later, when the review is closed.
 func followsAPlan(p planCluster, b *proctest.Browser) {
-	apply := p.applyCommand("billing", "--reason", "ticket 812")
+	const rule = "rules: {billing/main: {approvals: 1, approvers: [alice]}}"
+	apply := p.applyCommand("billing", rule, "--reason", "ticket 812")
 	author := p.start(apply...)
 	id := p.awaitPlan()
-	open, err := p.Client().CeremonyList(p.T.Context(), api.CeremonyListQuery{Open: true})
-	if err != nil || len(open.Ceremonies) != 1 {
-		p.T.Fatal(open, err)
-	}
-	p.Nodectl(nil, "ceremony", "deny", open.Ceremonies[0].ID)
+	p.denyOpenCeremony()
 	author(1, "denied")
 	b.Click("nav a", "Plans")
 	b.Click("#plan-list button", id[:8])
