@@ -95,7 +95,9 @@ func (op *Operator) open(ctx context.Context, prepare func(fsm.OperatorSet) (int
 		return opened, nil
 	}
 	approved, err := op.approveOwn(ctx, opened)
-	if err != nil {
+	if errors.Is(err, ErrNotConfirmed) && Hint(err) != "" { // that hint says how to confirm
+		return opened, err
+	} else if err != nil {
 		return opened, hints.With(stillOpenHint(opened), err)
 	}
 	return approved, nil

@@ -154,7 +154,7 @@ func (r *planRun) report(detail string) {
 	if changed && r.options.Progress != nil {
 		r.options.Progress(r.next, detail)
 	}
-	if detail != "" {
+	if changed && detail != "" {
 		r.op.notify(EventProgress, detail)
 	}
 }
