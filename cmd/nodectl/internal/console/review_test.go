@@ -40,12 +40,15 @@ func TestWhatMattersIsNotFolded(t *testing.T) {
 }
 
 func TestPagesOfEachRole(t *testing.T) {
-	const all = "overview ceremonies keys clients operators audit backups"
+	const all = "overview ceremonies plans keys clients operators audit backups"
 	for role, want := range map[api.Who]struct {
 		pages            string
 		manages, decides bool
 	}{
-		api.Operator: {all, true, true}, api.Auditor: {all, false, false}, api.Approver: {"ceremonies keys", false, true}, api.User: {"keys", true, false},
+		api.Operator: {all, true, true},
+		api.Auditor:  {all, false, false},
+		api.Approver: {"ceremonies plans keys", false, true},
+		api.User:     {"keys", true, false},
 	} {
 		if c := callerOf(api.Identity{Role: role}); strings.Join(c.Pages, " ") != want.pages || c.Manages != want.manages || c.Decides != want.decides {
 			t.Errorf("%s: %+v", role, c)
