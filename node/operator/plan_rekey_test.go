@@ -45,3 +45,16 @@ func TestAPlannedRefillHasTheGuardsOfARekey(t *testing.T) {
 		}
 	}
 }
+
+func TestTheEscrowAfterATheftIsNotPlannedAtAnOldNode(t *testing.T) {
+	t.Parallel()
+	r := &replacer{Replacement: Replacement{Escrow: make([]api.EscrowPerson, 2)}}
+	r.st.Members = []api.Member{{ID: "old", ReadsTo: 10}, {ID: "new", ReadsTo: 11}}
+	if err := r.draftEscrow(shareTerms{Holders: []string{"old"}}); !errors.As(err, new(*Blocked)) {
+		t.Fatal(err)
+	}
+	err := r.draftEscrow(shareTerms{Holders: []string{"old", "new"}})
+	if err != nil || r.steps[0].(*escrowStep).Writer != "new" {
+		t.Error(r.steps, err)
+	}
+}

@@ -172,10 +172,18 @@ func (r *replacer) draftMembers(ctx context.Context) error {
 		return nil
 	case codeErr != nil:
 		return invalid("the new node is neither a member nor the code that nodectl node setup printed: %w", codeErr)
+	case !slices.ContainsFunc(r.members, func(m plandoc.Member) bool { return !m.Leaves && r.knowsPlans(m.ID) }):
+		return blocked(GuardObstacle, "upgrade a member, or let the new node join with a token (docs/members.md) "+
+			"and give --with its name", errors.New("members of release 0.3.0 or older cannot admit a node by a plan"))
 	}
 	r.spare = joiningMember(code)
 	r.members = append(r.members, r.spare)
 	return r.op.checkPrepared(ctx, code)
+}
+
+// knowsPlans is false for a member that runs release 0.3.0 or an older one. Those read up to command version 10.
+func (r *replacer) knowsPlans(id string) bool {
+	return !slices.ContainsFunc(r.st.Members, func(m api.Member) bool { return m.ID == id && m.ReadsTo <= 10 })
 }
 
 // newShares returns the holders that stay and answer, and the spare. It never lowers the threshold.
@@ -260,8 +268,13 @@ func (r *replacer) draftEscrow(shares shareTerms) error {
 	case len(r.Escrow) == 0:
 		return nil
 	}
+	writer := slices.IndexFunc(shares.Holders, r.knowsPlans)
+	if writer < 0 {
+		return blocked(GuardEscrow, "upgrade a holder, or run nodectl dkek reshare and then follow docs/rekey.md",
+			errors.New("holders of release 0.3.0 or older cannot hand out escrow files in a plan"))
+	}
 	threshold := cmp.Or(r.EscrowThreshold, cmp.Or(present, &api.Escrow{}).Threshold, len(r.Escrow)/2+1)
-	r.steps = append(r.steps, &escrowStep{Threshold: threshold, People: r.Escrow, Writer: shares.Holders[0]},
+	r.steps = append(r.steps, &escrowStep{Threshold: threshold, People: r.Escrow, Writer: shares.Holders[writer]},
 		&backupStep{}) // the first one that the new files open
 	return nil
 }
