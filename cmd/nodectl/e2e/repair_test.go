@@ -107,8 +107,8 @@ func (r *repair) shares() {
 	r.diagnose()
 	before := r.dkek()
 	r.prepare("b", "c")
-	r.paste(r.guide.find("cluster join"))
-	r.paste(renamed(r.guide.find("cluster join"), "b", "c"))
+	r.follow("cluster join")
+	r.paste(renamed(r.page.find("cluster join"), "b", "c"))
 	r.follow("--at a")
 
 	const enter = "nodectl --addr unix:/run/keycustodian/socket dkek reshare --escrow alice.escrow --identity alice.key --with "
