@@ -187,7 +187,7 @@ func (r *repair) paste(block string) (output string) {
 		}
 		for _, name := range slices.Sorted(maps.Keys(commands)) {
 			j := r.begin(name, commands[name])
-			j.until(func() bool { return approval.MatchString(j.output) || strings.Contains(j.commands, "--with") })
+			j.until(func() bool { return approval.MatchString(j.output) || strings.Contains(j.commands, "--escrow") })
 			if j.ended {
 				j.wait()
 			}
