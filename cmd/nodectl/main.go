@@ -3,7 +3,8 @@
 //
 // Start with nodectl help. Data goes to stdout, prose to stderr; exit codes are
 // 0 done, 1 failed, 2 usage, 3 sealed or no quorum (try again), 4 a node that
-// permanently refuses its data folder, 5 and 6 an invalid and an absent attestation.
+// permanently refuses its data folder, 5 and 6 an invalid and an absent attestation,
+// 7 a cluster that differs from the file of apply --diff.
 // Secrets come from files, descriptors or prompts, never from flag values.
 package main
 
@@ -80,6 +81,7 @@ func (p program) commands(a *cli.App, root *cobra.Command) {
 		keycmd.KeyCommand(a),
 		keycmd.RandomCommand(a),
 		applyfile.ExportCommand(a),
+		applyfile.ApplyCommand(a),
 		auditcmd.Command(a),
 		agentcmd.AgentCommand(a),
 		console.Command(a),

@@ -29,8 +29,8 @@ func AllRules(
 	}
 }
 
-// ruleFromWire converts a rule from its form in the API.
-func ruleFromWire(wire api.KeyRule) fsm.KeyRule {
+// RuleFromWire converts a rule from its form in the API.
+func RuleFromWire(wire api.KeyRule) fsm.KeyRule {
 	rule := fsm.KeyRule{Approvals: wire.Approvals, ExcludesAsker: wire.ExcludesAsker}
 	for _, o := range wire.Approvers {
 		if approver := (fsm.Operator{Name: o.Name, Public: o.Public}); slices.Contains(wire.Clients, o.Name) {
@@ -66,7 +66,7 @@ func StrandedWithout(ctx context.Context, c *client.Client, client string) (warn
 		return nil
 	}
 	for _, wire := range list.Rules {
-		rule := ruleFromWire(wire)
+		rule := RuleFromWire(wire)
 		i := slices.IndexFunc(rule.Clients,
 			func(o fsm.Operator) bool { return o.Name == client || o.Fingerprint().String() == client })
 		if i < 0 {
@@ -92,7 +92,7 @@ func StrandedWithout(ctx context.Context, c *client.Client, client string) (warn
 func strandedRules(rules []api.KeyRule, operators []fsm.Operator) (warnings []string) {
 	set := fsm.OperatorSet{Operators: operators}
 	for _, wire := range rules {
-		rule := ruleFromWire(wire)
+		rule := RuleFromWire(wire)
 		present := slices.DeleteFunc(slices.Clone(rule.Clients),
 			func(o fsm.Operator) bool { return slices.Contains(wire.Former, o.Name) })
 		present = append(present, rule.Among(set)...)

@@ -21,6 +21,7 @@ var exits = [][]string{
 	{strconv.Itoa(api.ExitFinal), "`nodectl run` only: the node [refuses its data folder](repair-start.md), and systemd does not restart it"},
 	{strconv.Itoa(api.ExitInvalid), "`nodectl key attest` only: the [attestation](attestation.md) is invalid"},
 	{strconv.Itoa(api.ExitAbsent), "`nodectl key attest` only: the key version has no attestation"},
+	{strconv.Itoa(api.ExitDrift), "`nodectl apply --diff` only: the cluster [differs from the file](apply.md)"},
 }
 
 var meanings = map[api.Code]string{

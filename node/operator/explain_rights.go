@@ -33,7 +33,7 @@ func (x *explainer) explainProposal(ctx context.Context) {
 	}
 	x.row("policy from then on", describe.Policy(describe.PolicyOf(p.Policy)))
 	if p.EndsDualControl {
-		x.warn("it turns dual control off: one operator can then add clients and nodes, and destroy a key at once")
+		x.warn(dualControlEnds)
 	}
 	for _, warning := range describe.Stranded(ctx, x.op.client, set, p.Operators) {
 		x.warnUnverified(warning)

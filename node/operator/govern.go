@@ -16,6 +16,13 @@ import (
 	"github.com/keycustodian/keycustodian/node/api"
 )
 
+// Warnings about a new policy.
+const (
+	allMustApprove = "all operators must approve from then on: if one of them loses their key, " +
+		"no ceremony and no restore can ever be approved again"
+	dualControlEnds = "it turns dual control off: one operator can then add clients and nodes, and destroy a key at once"
+)
+
 // Govern opens the ceremony that changes the operators, the number of approvals or the policy, and approves it.
 // Remove takes names too. A Number of 0 is the pinned set. With IfChanged, operators to add may be there already,
 // and a request that changes nothing returns [ErrUnchanged].
@@ -82,8 +89,7 @@ func (op *Operator) announceProposal(
 		}
 	}
 	if next.Approvals > 1 && next.Approvals == len(next.Operators) {
-		op.warn("all operators must approve from then on: if one of them loses their key, " +
-			"no ceremony and no restore can ever be approved again")
+		op.warn(allMustApprove)
 	}
 	if describe.HasDualControl(policy) && next.Approvals == 1 {
 		op.warn(describe.OneApproval)

@@ -81,14 +81,7 @@ func (op *Operator) SetKeyRule(ctx context.Context, q api.KeyRuleRequest) (api.C
 func (op *Operator) presentRule(ctx context.Context, key string) (rule fsm.KeyRule, _ error) {
 	list, err := op.client.KeyRuleList(op.traced(ctx), api.KeyRuleQuery{Key: key})
 	for _, r := range list.Rules {
-		rule = fsm.KeyRule{Approvals: r.Approvals, ExcludesAsker: r.ExcludesAsker}
-		for _, a := range r.Approvers {
-			group := &rule.Approvers
-			if slices.Contains(r.Clients, a.Name) {
-				group = &rule.Clients
-			}
-			*group = append(*group, fsm.Operator{Name: a.Name, Public: a.Public})
-		}
+		rule = describe.RuleFromWire(r)
 	}
 	return rule, err
 }

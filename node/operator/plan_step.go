@@ -31,6 +31,10 @@ var stepKinds = map[string]step{
 	"backup":    (*backupStep)(nil),
 
 	// Policy, clients and keys.
+	"policy": (*PolicyChange)(nil),
+	"client": (*ClientChange)(nil),
+	"key":    (*KeyChange)(nil),
+	"rule":   (*RuleChange)(nil),
 }
 
 // step is one step of a plan. It has at most one ceremony.

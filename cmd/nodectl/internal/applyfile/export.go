@@ -1,10 +1,10 @@
 package applyfile
 
 import (
+	"cmp"
 	"context"
 	_ "embed" // for the schema
 	"fmt"
-	"math"
 	"slices"
 	"strings"
 
@@ -52,9 +52,9 @@ are left out. docs/apply.md describes the fields.`,
 			return write(schema)
 		}
 		return a.InSession(c, func(ctx context.Context, s *cli.Session) error {
-			cluster, err := fetch(ctx, s, prefix, maxExportKeys)
-			if err != nil {
-				return err
+			cluster, complete, err := fetch(ctx, s, prefix, maxExportKeys)
+			if err != nil || !complete {
+				return cmp.Or(err, errTooLong)
 			}
 			content, err := cluster.Export(a.Output == "json" || strings.HasSuffix(out, ".json"))
 			if err != nil {
@@ -73,44 +73,41 @@ are left out. docs/apply.md describes the fields.`,
 // Cluster is what nodes report of the things that a file describes. Keys includes deleted ones.
 type Cluster struct {
 	Approvals int
+	Operators []api.OperatorKey
 	Policy    api.Policy
 	Clients   []api.Client
 	Keys      []api.Key
 	Rules     []api.KeyRule
 }
 
-// Fetch reads a cluster, with the keys and rules under a prefix. It takes several requests, so it may see only a
-// part of the changes that are made meanwhile.
-func Fetch(ctx context.Context, s *cli.Session, prefix string) (*Cluster, error) {
-	return fetch(ctx, s, prefix, math.MaxInt)
-}
-
-func fetch(ctx context.Context, s *cli.Session, prefix string, mostKeys int) (*Cluster, error) {
+// fetch reads a cluster, with the rules and the first keys under a prefix. It takes several requests, so it may see
+// only a part of the changes that are made meanwhile.
+func fetch(ctx context.Context, s *cli.Session, prefix string, mostKeys int) (_ *Cluster, complete bool, _ error) {
 	var clients api.Clients
 	if err := s.Call(ctx, api.ClientList, nil, &clients); err != nil { // warns if the node's state may be old
-		return nil, err
+		return nil, false, err
 	}
 	defer s.App.Busy("reading the keys and rules")()
 	operators, err := s.OperatorList(ctx)
 	if err != nil {
-		return nil, err
+		return nil, false, err
 	}
-	c := &Cluster{Approvals: operators.Approvals, Clients: clients.Clients}
+	c := &Cluster{Approvals: operators.Approvals, Operators: operators.Operators, Clients: clients.Clients}
 	if c.Policy, err = s.PolicyShow(ctx); err != nil {
-		return nil, err
+		return nil, false, err
 	}
 	for key, err := range s.Keys(ctx, api.KeyListQuery{Prefix: prefix, Limit: 1000}) {
 		if err != nil {
-			return nil, err
+			return nil, false, err
 		}
 		if !isDeleted(key) {
 			if mostKeys--; mostKeys < 0 {
-				return nil, errTooLong
+				break
 			}
 		}
 		c.Keys = append(c.Keys, key)
 	}
 	rules, err := describe.AllRules(ctx, s.KeyRuleList)
 	c.Rules = slices.DeleteFunc(rules.Rules, func(r api.KeyRule) bool { return !strings.HasPrefix(r.Key, prefix) })
-	return c, err
+	return c, mostKeys >= 0, err
 }

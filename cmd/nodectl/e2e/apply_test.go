@@ -1,0 +1,71 @@
+package e2e
+
+import (
+	"context"
+	"fmt"
+	"os"
+	"path/filepath"
+	"strings"
+	"sync"
+	"testing"
+	"time"
+
+	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/proctest"
+	"github.com/keycustodian/keycustodian/internal/dev/testtier"
+)
+
+func TestApply(t *testing.T) {
+	testtier.Long(t)
+	scripts(t, proctest.StartDev(t, realBinary(t), filepath.Join(t.TempDir(), "d")), "testdata/apply")
+}
+
+// writeApplyFile writes a file in which each client has a limit and ten keys with schedules, one of them with a rule.
+func writeApplyFile(b *testing.B, p *proctest.Cluster, count int) string {
+	var clients, keys, rules strings.Builder
+	for i := range count {
+		name := fmt.Sprint("app", i)
+		p.Nodectl(nil, "client", "new", "--out", p.Path(name))
+		fmt.Fprintf(&clients, "  %s: {public: %[1]s.pub, verbs: [sign, list], prefixes: [%[1]s/], "+
+			"limits: {%[1]s/*: {rate: 5/s}}}\n", name)
+		fmt.Fprintf(&rules, "  %s/0: {approvals: 1, approvers: [second]}\n", name)
+		for k := range 10 {
+			fmt.Fprintf(&keys, "  %s/%d: {type: ecdsa-p256, rotate-every: 90d}\n", name, k)
+		}
+	}
+	content := fmt.Appendf(nil, "clients:\n%skeys:\n%srules:\n%sversion: 1\n", &clients, &keys, &rules)
+	if err := os.WriteFile(p.Path("file.yaml"), content, 0o600); err != nil {
+		b.Fatal(err)
+	}
+	return p.Path("file.yaml")
+}
+
+// BenchmarkApply applies a file to three nodes under dual control, with two operators. Run it with -benchtime 1x.
+func BenchmarkApply(b *testing.B) {
+	for _, clients := range []int{50, 100} {
+		b.Run(fmt.Sprintf("keys=%d/clients=%d", 10*clients, clients), func(b *testing.B) {
+			p := proctest.StartCluster(b, 3)
+			second, plan, file := p.Path("second.pem"), p.Path("plan"), writeApplyFile(b, p, clients)
+			p.Nodectl(nil, "operator", "new", "--out", second)
+			p.Nodectl(nil, "operator", "add", second+".pub", "--approvals", "1", "--wait")
+			p.Nodectl(nil, "operator", "policy", "--approvals", "2", "--dual-control", "--wait")
+			before := clusterTime(b, p)
+			b.ResetTimer()
+			var author sync.WaitGroup
+			author.Go(func() {
+				if code, _, said := p.Try(nil, "apply", file, "--yes", "--plan-out", plan); code != 0 {
+					b.Error(said[max(0, len(said)-500):])
+				}
+			})
+			p.Eventually("the plan", func(context.Context) error { _, err := os.Stat(plan); return err })
+			if code, _, said := p.Try(nil, "--key", second, "plan", "approve", plan, "--yes"); code != 0 {
+				b.Error(said[max(0, len(said)-500):])
+			}
+			author.Wait()
+			b.StopTimer()
+			b.ReportMetric((clusterTime(b, p) - before).Seconds(), "node-cpu-s/op")
+			began := time.Now()
+			p.Nodectl(nil, "apply", file, "--diff")
+			b.ReportMetric(time.Since(began).Seconds(), "s/diff")
+		})
+	}
+}

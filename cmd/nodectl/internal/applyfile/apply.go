@@ -1,0 +1,199 @@
+package applyfile
+
+import (
+	"context"
+	"crypto/sha256"
+	"encoding/json"
+	"errors"
+	"fmt"
+	"io"
+	"slices"
+	"strings"
+
+	"github.com/spf13/cobra"
+
+	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/cli"
+	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/plancmd"
+	"github.com/keycustodian/keycustodian/internal/trust"
+	"github.com/keycustodian/keycustodian/internal/words"
+	"github.com/keycustodian/keycustodian/node/api"
+	"github.com/keycustodian/keycustodian/node/operator"
+)
+
+type applyCommand struct {
+	plan            plancmd.Flags
+	onlyDiff, prune bool
+	path            string
+	file            *File
+}
+
+// applyResult is the output with -o json.
+type applyResult struct {
+	Changes []operator.PlanStep `json:"changes"`
+	Plan    *plancmd.Review     `json:"plan,omitempty"`
+}
+
+// ApplyCommand returns nodectl apply.
+func ApplyCommand(a *cli.App) *cobra.Command {
+	var x applyCommand
+	c := &cobra.Command{
+		Use: "apply FILE", Short: "make the policy, clients, keys and rules match a file", Args: cobra.ExactArgs(1),
+		Long: `Compares the cluster with a YAML or JSON file, or with stdin for -, and makes the
+changes as one plan, which each approver reviews once. After an interruption,
+give the same command again. docs/apply.md describes the file.
+
+What the file leaves out stays as it is, except that --prune removes clients.
+No file can delete, disable or replace a key.`,
+		Example: `  nodectl apply custodian.yaml --diff
+  nodectl apply custodian.yaml --reason "new billing service"
+  nodectl apply custodian.yaml --prune`,
+	}
+	c.RunE = func(c *cobra.Command, args []string) (err error) {
+		if x.onlyDiff && (x.plan.DryRun || c.Flags().Changed("plan-out")) {
+			return cli.Usage("--diff makes no plan, so it cannot be combined with --dry-run or --plan-out")
+		}
+		x.path = args[0]
+		if x.file, err = Load(c.Context(), a, x.path); err != nil {
+			return err
+		} else if x.prune && x.file.Clients == nil {
+			return cli.Usage("--prune needs the section clients in the file; clients: {} removes all clients")
+		}
+		return a.InSession(c, x.run)
+	}
+	c.Flags().BoolVar(&x.onlyDiff, "diff", false, "only show the differences, and exit with 7 if there are any")
+	c.Flags().BoolVar(&x.prune, "prune", false, "also remove the clients that the file lacks")
+	x.plan.Add(a, c)
+	return c
+}
+
+func (x *applyCommand) run(ctx context.Context, s *cli.Session) error {
+	d, err := x.compare(ctx, s)
+	if err != nil {
+		return err
+	}
+	a, result := s.App, applyResult{Changes: []operator.PlanStep{}}
+	for _, change := range d.changes {
+		result.Changes = append(result.Changes, change.Explain())
+	}
+	noteUnlisted(a, "clients stay unless you give --prune", d.unlistedClients)
+	noteUnlisted(a, "keys stay", d.unlistedKeys)
+	if x.onlyDiff {
+		return result.showDiff(a)
+	}
+	content, err := json.Marshal(x.file)
+	if err != nil {
+		return err
+	}
+	op, intention := s.Operator(), fmt.Sprintf("apply %.16x", sha256.Sum256(content))
+	if x.prune {
+		intention += " --prune"
+	}
+	p, err := op.PlanChanges(ctx, intention, x.plan.Reason, x.plan.Expires, d.changes)
+	if errors.Is(err, operator.ErrUnchanged) {
+		return result.showDiff(a)
+	} else if errors.Is(err, operator.ErrInvalid) {
+		return cli.Hint("nothing was changed; if the plan is too large, divide the file and apply each part", err)
+	} else if err != nil {
+		return err
+	}
+	resumed := p.Approved
+	if err := x.plan.Follow(ctx, a, op, p); err != nil || x.plan.DryRun {
+		return err
+	}
+	if resumed { // the cluster may have changed since that plan was made
+		if d, err = x.compare(ctx, s); err != nil {
+			return err
+		} else if len(d.changes) > 0 {
+			return cli.Hint("give the same command again, which makes a new plan",
+				errors.New("the plan is done, but other changes since its start make the cluster differ from the file"))
+		}
+	}
+	result.Plan = new(plancmd.ReviewOf(p))
+	return a.Show(result, func(io.Writer) {})
+}
+
+func noteUnlisted(a *cli.App, what string, names []string) {
+	if len(names) > 10 {
+		names = append(names[:10:10], "and more")
+	}
+	if len(names) > 0 {
+		a.Say("note: the file lacks %s; such %s", strings.Join(names, ", "), what)
+	}
+}
+
+func (r applyResult) showDiff(a *cli.App) error {
+	if len(r.Changes) == 0 {
+		return a.Done(r, "no changes: the cluster matches the file")
+	}
+	err := a.Show(r, func(w io.Writer) {
+		for _, change := range r.Changes {
+			lines := slices.Clone(change.Details)
+			for _, warning := range change.Warnings {
+				lines = append(lines, "warning: "+warning)
+			}
+			if change.Final != "" {
+				lines = append(lines, "FINAL: "+change.Final)
+			}
+			fmt.Fprintln(w, api.OneLine(change.Text))
+			for _, line := range lines {
+				fmt.Fprintln(w, "    "+api.OneLine(line))
+			}
+		}
+	})
+	if err != nil {
+		return err
+	}
+	a.Say("%s; nothing was changed", words.Count(len(r.Changes), "difference"))
+	return &cli.CommandEnded{Code: api.ExitDrift}
+}
+
+// compare reads the cluster, and returns how it differs from the file.
+func (x *applyCommand) compare(ctx context.Context, s *cli.Session) (*diff, error) {
+	cluster, complete, err := fetch(ctx, s, "", len(x.file.Keys)+maxUnlistedKeys)
+	if err == nil && !complete {
+		err = x.fetchOtherKeys(ctx, s, cluster)
+	}
+	if err != nil {
+		return nil, err
+	}
+	d := &diff{file: x.file, cluster: cluster, prune: x.prune}
+	if d.status, err = s.ClusterStatus(ctx); err != nil {
+		return nil, err
+	}
+	if s.Signer != nil {
+		if d.caller, err = trust.SignerFingerprint(s.Signer); err != nil {
+			return nil, err
+		}
+	}
+	if err := d.compute(); err != nil {
+		return nil, cli.Hint("nothing was changed; see docs/apply.md", fmt.Errorf("%s: %w", x.path, err))
+	}
+	return d, nil
+}
+
+// maxUnlistedKeys is how many keys apply reads beyond those of the file, before it asks for single ones.
+const maxUnlistedKeys = 500
+
+// fetchOtherKeys completes the beginning of a long list of keys with those that the file can affect.
+func (x *applyCommand) fetchOtherKeys(ctx context.Context, s *cli.Session, cluster *Cluster) error {
+	last := cluster.Keys[len(cluster.Keys)-1].Name
+	for _, want := range x.file.Keys {
+		if want.Name <= last {
+			continue
+		}
+		if key, err := s.KeyShow(ctx, api.KeyQuery{Key: want.Name}); err == nil {
+			cluster.Keys = append(cluster.Keys, key)
+		} else if !errors.Is(err, &api.Error{Code: api.CodeNotFound}) {
+			return err
+		}
+	}
+	for _, gone := range x.file.removedOf(cluster.Clients, x.prune) {
+		for key, err := range s.Keys(ctx, api.KeyListQuery{After: last, Client: gone.Fingerprint}) {
+			if err != nil {
+				return fmt.Errorf("cannot find the keys that name client %s: %w", gone.Name, err)
+			}
+			cluster.Keys = append(cluster.Keys, key)
+		}
+	}
+	return nil
+}

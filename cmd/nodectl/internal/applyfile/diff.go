@@ -1,0 +1,409 @@
+package applyfile
+
+import (
+	"cmp"
+	"fmt"
+	"maps"
+	"path"
+	"reflect"
+	"slices"
+	"time"
+
+	"github.com/keycustodian/keycustodian/dkek"
+	"github.com/keycustodian/keycustodian/fsm"
+	"github.com/keycustodian/keycustodian/hsm"
+	"github.com/keycustodian/keycustodian/internal/describe"
+	"github.com/keycustodian/keycustodian/internal/trust"
+	"github.com/keycustodian/keycustodian/node/api"
+	"github.com/keycustodian/keycustodian/node/operator"
+)
+
+// diff finds the changes that make a cluster match a file. It checks only entries that differ, so an export is
+// always accepted.
+type diff struct {
+	file    *File
+	cluster *Cluster
+	status  api.Status
+	caller  string // a fingerprint
+	prune   bool
+
+	changes                       []operator.Change
+	unlistedClients, unlistedKeys []string
+
+	policy     api.Policy            // afterwards
+	clients    map[string]api.Client // afterwards, by name
+	roles      map[string]api.Who    // afterwards, by fingerprint; members count as operators
+	oldClients map[string]api.Client // by name and by fingerprint
+	oldKeys    map[string]api.Key
+	oldRules   map[string]api.KeyRule
+	newRules   map[string]api.KeyRule // those that change
+}
+
+func (d *diff) compute() error {
+	d.oldKeys = index(d.cluster.Keys, func(k api.Key) string { return k.Name })
+	d.oldRules = index(d.cluster.Rules, func(r api.KeyRule) string { return r.Key })
+	for _, part := range []func() error{d.comparePolicy, d.compareClients, d.compareRules, d.compareKeys} {
+		if err := part(); err != nil {
+			return err
+		}
+	}
+	return nil
+}
+
+func index[T any](list []T, name func(T) string) map[string]T {
+	byName := make(map[string]T, len(list))
+	for _, item := range list {
+		byName[name(item)] = item
+	}
+	return byName
+}
+
+// given returns the file's value, or else the present one.
+func given[T any](value *T, present T) T { return *cmp.Or(value, &present) }
+
+func (d *diff) comparePolicy() error {
+	want, old, set := d.file.Policy, d.cluster.Policy, d.cluster.Operators
+	d.policy = api.Policy{
+		Copies: given(want.Copies, old.Copies), Threshold: given(want.Threshold, old.Threshold), Legacy: old.Legacy,
+		StaleForSeconds:    given(want.StaleForSeconds, old.StaleForSeconds),
+		DeleteAfterSeconds: given(want.DeleteAfterSeconds, old.DeleteAfterSeconds),
+	}
+	if want.Legacy != nil && !slices.Equal(want.Legacy, old.Legacy) {
+		d.policy.Legacy = want.Legacy
+	}
+	if given(want.DualControl, describe.HasDualControl(old)) {
+		d.policy.DualControl = new(true)
+	}
+	switch approvals := given(want.Approvals, d.cluster.Approvals); {
+	case approvals > len(set):
+		return want.Field("approvals").Errorf("want at most %d, the number of operators", len(set))
+	case approvals != d.cluster.Approvals || !reflect.DeepEqual(old, d.policy):
+		d.changes = append(d.changes, &operator.PolicyChange{
+			Before: old, After: d.policy, ApprovalsBefore: d.cluster.Approvals, ApprovalsAfter: approvals,
+		})
+	}
+	return d.checkCopies(want.Place, old.Copies, d.policy.Copies)
+}
+
+func (d *diff) checkCopies(at Place, before, after int) error {
+	if after > before && after > len(d.status.Members) {
+		return at.Field("copies").Errorf("want at most %d, the number of members", len(d.status.Members))
+	}
+	return nil
+}
+
+// removedOf returns the clients that are pruned, or replaced by one with another key or role.
+func (f *File) removedOf(clients []api.Client, prune bool) []api.Client {
+	wanted := index(f.Clients, func(c Client) string { return c.Name })
+	return slices.DeleteFunc(slices.Clone(clients), func(c api.Client) bool {
+		want, listed := wanted[c.Name]
+		return !listed && !prune || want.Fingerprint == c.Fingerprint && want.Role == c.Role
+	})
+}
+
+func rightsOf(c api.Client) *operator.Rights {
+	r := &operator.Rights{Prefixes: c.Prefixes, Verbs: c.Verbs}
+	for _, l := range c.Limits {
+		l.Used = 0
+		r.Limits = append(r.Limits, l)
+	}
+	return r
+}
+
+func (d *diff) compareClients() error {
+	d.clients, d.roles = index(d.cluster.Clients, func(c api.Client) string { return c.Name }), map[string]api.Who{}
+	d.oldClients = index(d.cluster.Clients, func(c api.Client) string { return c.Fingerprint })
+	maps.Copy(d.oldClients, d.clients)
+	for _, c := range d.file.removedOf(d.cluster.Clients, d.prune) {
+		delete(d.clients, c.Name)
+		d.changes = append(d.changes,
+			&operator.ClientChange{Name: c.Name, Fingerprint: c.Fingerprint, Role: c.Role, Before: rightsOf(c)})
+	}
+	for _, c := range d.clients {
+		d.roles[c.Fingerprint] = c.Role
+	}
+	for _, o := range d.cluster.Operators {
+		d.roles[o.Fingerprint] = api.Operator
+	}
+	for _, m := range d.status.Members {
+		d.roles[m.Fingerprint] = api.Operator
+	}
+	unlisted := maps.Clone(d.clients)
+	for _, want := range d.file.Clients {
+		delete(unlisted, want.Name)
+		if err := d.compareClient(want); err != nil {
+			return err
+		}
+	}
+	d.unlistedClients = slices.Sorted(maps.Keys(unlisted))
+	return nil
+}
+
+func (d *diff) compareClient(want Client) error {
+	c := &operator.ClientChange{Name: want.Name, Fingerprint: want.Fingerprint, Role: want.Role}
+	c.After = &operator.Rights{Prefixes: want.Prefixes, Verbs: want.Verbs}
+	if old, stays := d.clients[want.Name]; stays {
+		c.Before, c.After.Limits = rightsOf(old), rightsOf(old).Limits
+	} else if err := d.checkNewClient(want); err != nil {
+		return err
+	} else {
+		c.Public, d.roles[c.Fingerprint] = want.Public, c.Role
+		d.clients[c.Name] = api.Client{Name: c.Name, Fingerprint: c.Fingerprint, Role: c.Role, Public: c.Public}
+	}
+	for _, l := range want.Limits {
+		if err := setLimit(c.After, l); err != nil {
+			return err
+		}
+	}
+	if n := len(c.After.Limits); n > fsm.MaxUseLimits {
+		return want.Field("limits").Errorf("the client would have %d limits, and %d are possible", n, fsm.MaxUseLimits)
+	}
+	if !c.After.Equal(c.Before) {
+		d.changes = append(d.changes, c)
+	}
+	return nil
+}
+
+func (d *diff) checkNewClient(want Client) error {
+	at, sameKey := want.Field("public"), d.oldClients[want.Fingerprint]
+	alone := fsm.OperatorSet{Approvals: 1, Operators: []fsm.Operator{{Name: want.Name, Public: want.Public}}}
+	switch role := d.roles[want.Fingerprint]; {
+	case role == api.Operator:
+		return at.Errorf("this is the key of an operator or a member")
+	case role != "":
+		return at.Errorf("client %s has this key: to rename that client, give --prune", sameKey.Name)
+	case want.Public == nil:
+		return at.Errorf("the client has to be added, and that needs its public key")
+	case want.Role == api.Approver && alone.Validate() != nil:
+		return at.Errorf("an approver cannot sign with this key: %w", alone.Validate())
+	case len(d.clients) >= fsm.MaxClients:
+		return want.Errorf("a cluster has at most %d clients", fsm.MaxClients)
+	}
+	for _, old := range slices.Concat(sameKey.Limits, d.oldClients[want.Name].Limits) {
+		repeated := slices.ContainsFunc(want.Limits, func(l Limit) bool { return l.Keys == old.Keys })
+		if want.Role == api.User && !repeated {
+			return want.Field("limits").Errorf("it replaces a client with a limit on %s: give that limit, or none",
+				old.Keys)
+		}
+	}
+	return nil
+}
+
+func setLimit(r *operator.Rights, l Limit) error {
+	var old api.Limit
+	if i := slices.IndexFunc(r.Limits, func(old api.Limit) bool { return old.Keys == l.Keys }); i >= 0 {
+		old = r.Limits[i]
+		r.Limits = slices.Delete(r.Limits, i, i+1)
+	}
+	switch {
+	case l.Count == 0 && l.Hours == nil:
+		return nil
+	case old.Keys == "" && !r.Reaches(l.Limit):
+		return l.Errorf("the client may use no such key, so the limit would restrict nothing")
+	case l.Hours != nil && !reflect.DeepEqual(old, l.Limit) && !isZone(l.Hours.Zone):
+		return l.Field("zone").Errorf("unknown time zone %.70q: want a name such as Europe/Berlin or UTC", l.Hours.Zone)
+	}
+	r.Limits = append(r.Limits, l.Limit)
+	return nil
+}
+
+// isZone reports whether a name is in the IANA database. The further names of some machines begin in lower case.
+func isZone(name string) bool {
+	_, err := time.LoadLocation(name)
+	return err == nil && name == path.Clean(name) && name != "Local" && name[0] < 'a'
+}
+
+func (d *diff) compareRules() error {
+	d.newRules = map[string]api.KeyRule{}
+	for _, want := range d.file.Rules {
+		if err := d.compareRule(want); err != nil {
+			return err
+		}
+	}
+	for _, old := range d.cluster.Rules {
+		_, changes := d.newRules[old.Key]
+		if !changes && d.canBeMet(old, d.wasApprover) && !d.canBeMet(old, d.isApprover) {
+			return fmt.Errorf("clients: without the approvers that the file removes, the rule of key %s "+
+				"cannot be met: it needs %s", old.Key, describe.RuleFromWire(old))
+		}
+	}
+	return nil
+}
+
+func (d *diff) compareRule(want Rule) error {
+	old, next := d.oldRules[want.Key], api.KeyRule{Approvals: want.Approvals, ExcludesAsker: want.ExcludesAsker}
+	sameApprover := func(a Approver) bool {
+		present, _ := d.approver(a.Name)
+		return slices.ContainsFunc(old.Approvers, func(o api.OperatorKey) bool {
+			fingerprint := cmp.Or(a.Fingerprint, present.Fingerprint)
+			return o.Fingerprint == fingerprint || fingerprint == "" && o.Name == a.Name
+		})
+	}
+	if old.Approvals == next.Approvals && old.ExcludesAsker == next.ExcludesAsker &&
+		len(old.Approvers) == len(want.Approvers) &&
+		len(slices.DeleteFunc(slices.Clone(want.Approvers), sameApprover)) == 0 {
+		return nil
+	}
+	for _, a := range want.Approvers {
+		key, isClient := d.approver(a.Name)
+		if key.Name == "" {
+			return want.Field("approvers").Errorf("%s is no operator, and no client with the role approver", a.Name)
+		} else if cmp.Or(a.Fingerprint, key.Fingerprint) != key.Fingerprint {
+			return want.Field("approvers").Errorf("%s has another key, %s", a.Name, key.Fingerprint)
+		}
+		if next.Approvers = append(next.Approvers, key); isClient {
+			next.Clients = append(next.Clients, a.Name)
+		}
+	}
+	slices.SortFunc(next.Approvers, func(a, b api.OperatorKey) int { return cmp.Compare(a.Fingerprint, b.Fingerprint) })
+	if !d.canBeMet(next, d.isApprover) {
+		return want.Field("approvals").Errorf("no operator could get the approval of %s, not even to change the rule",
+			describe.RuleFromWire(next))
+	}
+	d.newRules[want.Key] = next
+	d.changes = append(d.changes, &operator.RuleChange{Key: want.Key, Before: old, After: next})
+	return d.checkApprovable(want.Place, old)
+}
+
+// approver returns who has a name afterwards. A name that an operator and a client share is the operator's.
+func (d *diff) approver(name string) (_ api.OperatorKey, isClient bool) {
+	if i := slices.IndexFunc(d.cluster.Operators, func(o api.OperatorKey) bool { return o.Name == name }); i >= 0 {
+		return d.cluster.Operators[i], false
+	} else if c := d.clients[name]; c.Role == api.Approver {
+		return api.OperatorKey{Name: name, Public: c.Public, Fingerprint: fsm.FingerprintOf(c.Public).String()}, true
+	}
+	return api.OperatorKey{}, false
+}
+
+func (d *diff) isApprover(fingerprint string) bool {
+	return d.roles[fingerprint] == api.Operator || d.roles[fingerprint] == api.Approver
+}
+
+func (d *diff) wasApprover(fingerprint string) bool {
+	return d.roles[fingerprint] == api.Operator || d.oldClients[fingerprint].Role == api.Approver
+}
+
+// canBeMet reports whether some operator can get the approvals of a rule from those approvers that count.
+func (d *diff) canBeMet(wire api.KeyRule, counts func(fingerprint string) bool) bool {
+	rule := describe.RuleFromWire(wire)
+	present := slices.DeleteFunc(rule.Named(), func(o fsm.Operator) bool { return !counts(o.Fingerprint().String()) })
+	return rule.Spare(present, trust.MakeSet(dkek.ClusterID{}, 1, 1, d.cluster.Operators)) >= 0
+}
+
+// checkApprovable refuses a change for which the caller cannot get the approvals that a key's rule demands.
+func (d *diff) checkApprovable(at Place, rule api.KeyRule) error {
+	if d.canBeMet(rule, func(f string) bool {
+		removedLast := d.wasApprover(f) && d.roles[f] == "" && d.clients[d.oldClients[f].Name].Name == ""
+		return (d.isApprover(f) || removedLast) && !(rule.ExcludesAsker && f == d.caller)
+	}) {
+		return nil
+	}
+	return at.Errorf("this change needs the approval of %s, and too few of them could give it to you",
+		describe.RuleFromWire(rule))
+}
+
+func (d *diff) compareKeys() error {
+	for _, want := range d.file.Keys {
+		if err := d.compareKey(want); err != nil {
+			return err
+		}
+		delete(d.oldKeys, want.Name)
+	}
+	for _, name := range slices.Sorted(maps.Keys(d.oldKeys)) {
+		if key := d.oldKeys[name]; !isDeleted(key) {
+			if d.unlistedKeys = append(d.unlistedKeys, name); d.locks(key, key.Clients) {
+				return fmt.Errorf("clients: without those that the file removes, nobody could use key %s: "+
+					"give it other clients under keys", name)
+			}
+		}
+	}
+	return nil
+}
+
+// locks reports whether the file leaves a key with named clients of which none exists.
+func (d *diff) locks(old api.Key, clients []string) bool {
+	if slices.Equal(clients, old.Clients) && len(old.AbsentClients) == len(clients) {
+		return false // it names none, or was locked before
+	}
+	return len(clients) > 0 && !slices.ContainsFunc(clients, func(f string) bool {
+		formerMemberKey := slices.Contains(old.Clients, f) && !slices.Contains(old.AbsentClients, f) &&
+			d.oldClients[f].Name == ""
+		return d.roles[f] == api.User || d.roles[f] == api.Operator || formerMemberKey
+	})
+}
+
+func (d *diff) compareKey(want Key) error {
+	old, exists := d.oldKeys[want.Name]
+	before := api.KeyCreateRequest{
+		Name: want.Name, Type: want.Type, Usage: old.Usage, Labels: old.Labels, Copies: old.Copies,
+		Clients: old.Clients, Legacy: old.Legacy, RotateEverySeconds: old.RotateEverySeconds,
+	}
+	if old.Copies == d.cluster.Policy.Copies { // nodes do not say whether the key or the policy sets that number
+		if before.Copies = 0; d.policy.Copies == old.Copies && given(want.Copies, 0) == old.Copies {
+			want.Copies = nil
+		}
+	}
+	c := &operator.KeyChange{After: want.appliedTo(before)}
+	if d.locks(old, c.After.Clients) {
+		return want.Field("clients").Errorf("nobody could use the key: it names no user, operator or member")
+	}
+	if !exists {
+		d.changes = append(d.changes, c)
+		return d.checkNewKey(want.Place, c.After)
+	}
+	if err := checkSameKey(want.Place, old, c.After); err != nil || reflect.DeepEqual(before, c.After) {
+		return err
+	}
+	c.Before, c.Rule, c.Rotated = &before, d.oldRules[want.Name], old.Versions[len(old.Versions)-1].CreatedAt
+	d.changes = append(d.changes, c)
+	if before.Copies == c.After.Copies && slices.Equal(before.Clients, c.After.Clients) {
+		return nil
+	} else if d.status.CommandVersion < fsm.KeyPolicySince {
+		return want.Errorf("to change the clients or copies of a key, first run nodectl cluster upgrade")
+	}
+	return cmp.Or(d.checkCopies(want.Place, old.Copies, c.After.Copies),
+		d.checkApprovable(want.Place, c.Rule), d.checkApprovable(want.Place, d.newRules[want.Name]))
+}
+
+// appliedTo returns the settings of a key with those that the file gives.
+func (k Key) appliedTo(q api.KeyCreateRequest) api.KeyCreateRequest {
+	q.Copies, q.Legacy = given(k.Copies, q.Copies), given(k.Legacy, q.Legacy)
+	q.RotateEverySeconds = given(k.RotateEverySeconds, q.RotateEverySeconds)
+	if k.Usage != nil {
+		q.Usage = k.Usage
+	}
+	if k.Labels != nil && !maps.Equal(k.Labels, q.Labels) {
+		q.Labels = k.Labels
+	}
+	if k.Clients != nil && !slices.Equal(k.Clients, q.Clients) {
+		q.Clients = k.Clients
+	}
+	return q
+}
+
+func (d *diff) checkNewKey(at Place, q api.KeyCreateRequest) error {
+	switch keyType := hsm.KeyType(q.Type); {
+	case keyType.Legacy() && (!q.Legacy || !slices.Contains(d.policy.Legacy, q.Type)):
+		return at.Field("type").Errorf("%s needs legacy: true for the key, and must be in policy.legacy", q.Type)
+	case fsm.KeyTypeSince(keyType) > d.status.CommandVersion:
+		return at.Field("type").Errorf("for keys of type %s, first run nodectl cluster upgrade", q.Type)
+	}
+	return d.checkCopies(at, 0, q.Copies)
+}
+
+// checkSameKey refuses what could only be reached by replacing a key.
+func checkSameKey(at Place, old api.Key, q api.KeyCreateRequest) error {
+	const fixed = "the key has %v, and that cannot be changed: a new key needs a new name"
+	switch {
+	case isDeleted(old):
+		return at.Errorf("the key is deleted, and names are not used again: remove it from the file, " +
+			"or run nodectl key undelete if its deletion is pending")
+	case old.Type != q.Type:
+		return at.Field("type").Errorf(fixed, old.Type)
+	case !slices.Equal(old.Usage, q.Usage):
+		return at.Field("usage").Errorf(fixed, old.Usage)
+	case old.Legacy != q.Legacy:
+		return at.Field("legacy").Errorf(fixed, old.Legacy)
+	}
+	return nil
+}

@@ -1,0 +1,239 @@
+package operator_test
+
+import (
+	"context"
+	"errors"
+	"reflect"
+	"strings"
+	"sync"
+	"testing"
+	"testing/synctest"
+	"time"
+
+	"github.com/keycustodian/keycustodian/fsm"
+	"github.com/keycustodian/keycustodian/node/api"
+	"github.com/keycustodian/keycustodian/node/client"
+	"github.com/keycustodian/keycustodian/node/nodetest"
+	"github.com/keycustodian/keycustodian/node/operator"
+)
+
+// followChanges carries out a plan. Everybody is interrupted whenever they report something new, and starts again.
+// Approvers then have an empty journal, like one who comes late.
+func followChanges(
+	t *testing.T, changes []operator.Change, author *operator.Operator, approvers ...operator.Config,
+) *operator.Plan {
+	t.Helper()
+	ctx, cancel := context.WithTimeout(t.Context(), 5*time.Minute)
+	defer cancel()
+	plan, err := author.PlanChanges(ctx, "test", "", 0, changes)
+	must(t, err)
+	must(t, author.ApprovePlan(ctx, plan))
+	if again, err := author.PlanChanges(ctx, "test", "", 0, nil); err != nil || again.ID != plan.ID {
+		t.Fatalf("the unfinished plan is not found: %v", err)
+	}
+	file, err := plan.Encode()
+	must(t, err)
+	var group sync.WaitGroup
+	for i := range len(approvers) + 1 {
+		group.Go(func() {
+			var err error
+			for seen, again := map[string]bool{}, true; again; {
+				op := author
+				if i < len(approvers) {
+					op = operator.New(approvers[i])
+				}
+				p, readErr := op.ReadPlan(ctx, file)
+				if err = readErr; err != nil {
+					break
+				} else if err = op.ApprovePlan(ctx, p); err != nil {
+					break
+				}
+				running, interrupt := context.WithCancel(ctx)
+				err = op.FollowPlan(running, p, operator.PlanOptions{Progress: func(_ int, detail string) {
+					if !seen[detail] && strings.Contains(detail, "step ") {
+						seen[detail] = true
+						interrupt()
+					}
+				}})
+				again = err != nil && running.Err() != nil && ctx.Err() == nil
+				interrupt()
+			}
+			if err != nil {
+				t.Errorf("person %d: %v", i, err)
+				cancel()
+			}
+		})
+	}
+	if group.Wait(); t.Failed() {
+		t.FailNow()
+	}
+	return plan
+}
+
+// alterEachValue changes each value below v in turn, and calls check meanwhile.
+func alterEachValue(v reflect.Value, path string, check func(path string)) {
+	old := reflect.ValueOf(v.Interface())
+	switch kind := v.Kind(); {
+	case kind == reflect.Struct:
+		for field, value := range v.Fields() {
+			alterEachValue(value, path+"."+field.Name, check)
+		}
+		return
+	case kind == reflect.Array:
+		alterEachValue(v.Index(0), path, check)
+		return
+	case kind == reflect.Pointer && v.IsNil():
+		v.Set(reflect.New(v.Type().Elem()))
+	case kind == reflect.Pointer:
+		alterEachValue(v.Elem(), path, check)
+		v.SetZero()
+	case kind == reflect.Slice && v.Len() == 0:
+		v.Set(reflect.MakeSlice(v.Type(), 1, 1))
+	case kind == reflect.Slice:
+		alterEachValue(v.Index(v.Len()-1), path, check)
+		v.SetLen(v.Len() - 1)
+	case kind == reflect.String:
+		v.SetString(v.String() + "x")
+	case kind == reflect.Bool:
+		v.SetBool(!v.Bool())
+	case v.CanInt():
+		v.SetInt(v.Int() + 1 + v.Int()/2)
+	default:
+		v.SetUint(v.Uint() ^ 1)
+	}
+	check(path)
+	v.Set(old)
+}
+
+// checkAlteredOpens checks that each step had at most one ceremony, and permits no other terms than those.
+func checkAlteredOpens(t *testing.T, remote *client.Client, p *operator.Plan, ceremonies int) {
+	t.Helper()
+	list, err := remote.CeremonyList(t.Context(), api.CeremonyListQuery{Limit: api.MaxPage})
+	must(t, err)
+	for _, c := range list.Ceremonies {
+		if !strings.Contains(c.Reason, p.ID[:32]) {
+			continue
+		}
+		ceremonies--
+		c, err = remote.CeremonyShow(t.Context(), api.CeremonyQuery{ID: c.ID})
+		must(t, err)
+		o, err := fsm.ParseOpen(c.Open)
+		must(t, err)
+		must(t, p.CheckTermsOfStep(o))
+		byState := map[string]bool{ // the state refuses wrong ones, and the gate waits for that
+			"KeyPolicy.Key": true, "KeyPolicy.Before.Copies": true, "Rule.Hash": true, "Rule": o.Rule == nil,
+		}
+		for _, field := range []string{"Permit", "Proposal", "Change", "KeyPolicy", "Rule"} {
+			alterEachValue(reflect.ValueOf(o).Elem().FieldByName(field), field, func(path string) {
+				encoded, _ := fsm.EncodeOpen(o)
+				altered, err := fsm.ParseOpen(encoded)
+				if err == nil && !byState[path] && p.CheckTermsOfStep(altered) == nil {
+					t.Errorf("%s of %s %s can be altered", path, c.Kind, c.Reason)
+				}
+			})
+		}
+	}
+	if ceremonies != 0 {
+		t.Errorf("%d ceremonies more than expected", -ceremonies)
+	}
+}
+
+func newClientChange(person *nodetest.Operator, role api.Who, after *operator.Rights) *operator.ClientChange {
+	key := person.Public()
+	return &operator.ClientChange{
+		Name: key.Name, Fingerprint: key.Fingerprint().String(), Role: role, Public: key.Public, After: after,
+	}
+}
+
+func TestChangesSurviveInterruptionsAndPermitOnlyTheirTerms(t *testing.T) {
+	t.Parallel()
+	synctest.Test(t, func(t *testing.T) {
+		ctx, c := t.Context(), nodetest.StartWith(t, 3, nodetest.Options{Operators: 2, Approvals: 2})
+		alice, bob := operator.New(c.OperatorConfig(0)), c.OperatorConfig(1)
+		remote, carol := alice.Client(), nodetest.NewOperator("carol")
+		present, err := remote.PolicyShow(ctx)
+		must(t, err)
+		policy := &operator.PolicyChange{Before: present, After: present, ApprovalsBefore: 2, ApprovalsAfter: 2}
+		policy.After.DualControl = new(true)
+		hours := &api.Hours{Days: []string{"mon"}, From: "08:00", Until: "18:00", Zone: "UTC"}
+		app := newClientChange(nodetest.NewOperator("app"), api.User, &operator.Rights{
+			Prefixes: []string{"db/"}, Verbs: []api.Verb{api.VerbSign, api.VerbList},
+			Limits: []api.Limit{{Keys: "db/*", Count: 5, PerSeconds: 60, Hours: hours}},
+		})
+		auditor := newClientChange(nodetest.NewOperator("audit"), api.Auditor, &operator.Rights{})
+		ruleOf := func(number uint64, p *nodetest.Operator, clients ...string) api.KeyRule {
+			approvers := []api.OperatorKey{{Name: p.Name, Public: p.Public().Public}}
+			return api.KeyRule{Number: number, Approvals: 1, Approvers: approvers, Clients: clients}
+		}
+		rule := ruleOf(1, carol, "carol")
+		key := api.KeyCreateRequest{Name: "db/k", Type: "ecdsa-p256", Clients: []string{auditor.Fingerprint}}
+		checkAlteredOpens(t, remote, followChanges(t, []operator.Change{
+			app, auditor, policy, newClientChange(carol, api.Approver, &operator.Rights{}),
+			&operator.KeyChange{After: key}, &operator.RuleChange{Key: key.Name, After: rule},
+		}, alice, bob), 6)
+
+		c.Operators = append(c.Operators, carol) // for her configuration
+		app.Before, app.After = app.After, &operator.Rights{
+			Prefixes: []string{"db/k"}, Verbs: []api.Verb{api.VerbSign, api.VerbVerify},
+			Limits: []api.Limit{{Keys: "db/k", Count: 9, PerSeconds: 60}},
+		}
+		auditor.Before, auditor.After = auditor.After, nil
+		next := key
+		next.Clients, next.Copies, next.RotateEverySeconds = []string{app.Fingerprint}, 2, 7200
+		next.Labels = map[string]string{"team": "db"}
+		checkAlteredOpens(t, remote, followChanges(t, []operator.Change{
+			app, auditor, &operator.KeyChange{Before: &key, After: next, Rule: rule},
+			&operator.RuleChange{Key: key.Name, Before: rule, After: ruleOf(2, c.Operators[1])},
+		}, alice, bob, c.OperatorConfig(2)), 5)
+
+		got, err := remote.KeyShow(ctx, api.KeyQuery{Key: key.Name})
+		if err != nil || got.Copies != 2 || got.RotateEverySeconds != 7200 || got.Labels["team"] != "db" ||
+			got.Clients[0] != app.Fingerprint || got.Rule.Clients != nil || got.Newest != 1 {
+			t.Errorf("%+v: %v", got, err)
+		}
+		list, err := remote.ClientList(ctx)
+		must(t, err)
+		if a := list.Clients[0]; len(list.Clients) != 2 ||
+			!reflect.DeepEqual(app.After, &operator.Rights{Prefixes: a.Prefixes, Verbs: a.Verbs, Limits: a.Limits}) {
+			t.Errorf("%+v", list)
+		}
+
+		open := next // under a rule that does not name the author
+		open.Clients, rule = nil, ruleOf(2, c.Operators[1])
+		followChanges(t, []operator.Change{&operator.KeyChange{Before: &next, After: open, Rule: rule}}, alice, bob)
+		followChanges(t, []operator.Change{&operator.RuleChange{Key: key.Name, Before: rule}}, alice, bob)
+		if _, err := alice.PlanChanges(ctx, "test", "", 0, nil); !errors.Is(err, operator.ErrUnchanged) {
+			t.Errorf("after the end: %v", err)
+		}
+	})
+}
+
+func TestAStepStopsIfItsFormerValueHasChanged(t *testing.T) {
+	t.Parallel()
+	synctest.Test(t, func(t *testing.T) {
+		ctx, c := t.Context(), nodetest.Start(t, 1)
+		op, sign := operator.New(c.OperatorConfig(0)), []api.Verb{api.VerbSign}
+		app := newClientChange(nodetest.NewOperator("app"), api.User,
+			&operator.Rights{Prefixes: []string{"a"}, Verbs: sign})
+		key := api.KeyCreateRequest{Name: "k", Type: "aes-256"}
+		followChanges(t, []operator.Change{app, &operator.KeyChange{After: key}}, op)
+
+		app.Before = &operator.Rights{Prefixes: []string{"a"}, Verbs: sign, Limits: []api.Limit{{Keys: "*", Count: 1}}}
+		app.After = &operator.Rights{Prefixes: []string{""}, Verbs: sign, Limits: app.Before.Limits}
+		key.Type = "ecdsa-p256"
+		own := []api.OperatorKey{{Name: c.Operators[0].Name, Public: c.Operators[0].Public().Public}}
+		for _, change := range []operator.Change{
+			app, &operator.KeyChange{After: key}, &operator.PolicyChange{ApprovalsBefore: 1, ApprovalsAfter: 1},
+			&operator.RuleChange{Key: "k", Before: api.KeyRule{Approvals: 2},
+				After: api.KeyRule{Approvals: 1, Approvers: own}},
+		} {
+			p, err := op.PlanChanges(ctx, change.Explain().Text, "", 0, []operator.Change{change})
+			must(t, err)
+			must(t, op.ApprovePlan(ctx, p))
+			err = op.FollowPlan(ctx, p, operator.PlanOptions{})
+			if err == nil || !strings.Contains(err.Error(), "changed since") {
+				t.Errorf("%s: %v", p.Intention, err)
+			}
+		}
+	})
+}
