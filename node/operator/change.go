@@ -54,6 +54,17 @@ func (op *Operator) PlanChanges(
 	return op.newPlan(ctx, planDraft{intention: intention, reason: reason, lifetime: lifetime, steps: steps})
 }
 
+// refreshForCeremony updates the pinned members, except within a round of changes. Those have hundreds of ceremonies,
+// none of which moves a share, and the gate compares their nodes with the plan.
+func (op *Operator) refreshForCeremony(ctx context.Context) error {
+	if r := op.run; r != nil && r.next < len(r.plan.steps) {
+		if _, ok := r.plan.steps[r.next].step.(Change); ok {
+			return nil
+		}
+	}
+	return op.trust.Refresh(ctx)
+}
+
 // sequence is the position of a change among the steps of a plan.
 type sequence struct {
 	// Round is set by PlanChanges. The steps of one round are independent of each other.
@@ -69,9 +80,13 @@ func (s *sequence) facts(at *planned, shown PlanStep) stepFacts {
 	if s.later == nil {
 		linkChanges(at.plan.steps)
 	}
+	group := fmt.Sprint("round ", s.Round)
+	if at.index > 0 && at.plan.steps[at.index-1].group == group {
+		first := at.plan.steps[at.index-1].first
+		shown.Details = append(shown.Details, fmt.Sprintf("does not wait for step %d or any later one", first+1))
+	}
 	return stepFacts{
-		text: shown.Text, details: shown.Details, final: shown.Final, warnings: shown.Warnings,
-		group: fmt.Sprint("round ", s.Round),
+		text: shown.Text, details: shown.Details, final: shown.Final, warnings: shown.Warnings, group: group,
 	}
 }
 

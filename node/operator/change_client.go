@@ -169,8 +169,15 @@ func (c *ClientChange) describe(at *planned) (stepFacts, error) {
 	if len(c.later) == 0 {
 		return facts, nil
 	}
-	facts.details = append(facts.details, "this is temporary: a later step gives the client its final rights")
-	if last := c.later[len(c.later)-1].(*ClientChange); c.Before != nil && last.After != nil && last.check() == nil {
+	facts.details = append(facts.details, "a later step changes these rights; they remain if the plan stops first")
+	last := c.later[len(c.later)-1].(*ClientChange)
+	if err := last.check(); err != nil {
+		return facts, err
+	}
+	if c.After.exceeds(cmp.Or(c.Before, &Rights{})) && c.After.exceeds(cmp.Or(last.After, &Rights{})) {
+		facts.warnings = []string{fmt.Sprintf("client %s first gets a prefix or verb that it does not keep", c.Name)}
+	}
+	if c.Before != nil && last.After != nil {
 		if kept := c.Before.shared(last.After); kept != nil && kept.exceeds(c.After) {
 			facts.pauses = fmt.Sprintf("client %s loses rights until its last step is approved and done", c.Name)
 		}

@@ -192,7 +192,11 @@ func (c *RuleChange) Explain() PlanStep {
 	s, old := PlanStep{Kind: "rule", Text: "set the rule of key " + c.Key}, describe.RuleFromWire(c.Before)
 	s.field("rule", old.String(), describe.RuleFromWire(c.After).String())
 	for _, a := range c.After.Approvers {
-		s.Details = append(s.Details, fmt.Sprintf("approver %s: %s", a.Name, fsm.FingerprintOf(a.Public)))
+		who := "operator " + a.Name
+		if slices.Contains(c.After.Clients, a.Name) {
+			who = "client " + a.Name + " (no operator: compare the fingerprint)"
+		}
+		s.Details = append(s.Details, fmt.Sprintf("%s: %s", who, fsm.FingerprintOf(a.Public)))
 	}
 	if c.After.Approvals == 0 {
 		s.Text = "remove the rule of key " + c.Key
@@ -217,7 +221,12 @@ func clientsIn(rule api.KeyRule) (fingerprints []string) {
 func (c *RuleChange) describe(at *planned) (stepFacts, error) {
 	facts, rule := c.facts(at, c.Explain()), describe.RuleFromWire(c.After)
 	facts.ceremony, facts.fields, facts.approvers = fsm.CeremonyKeyRule, []string{"Change"}, clientsIn(c.Before)
-	if rule.Spare(append(rule.Among(at.operators), rule.Clients...), at.operators) < 0 {
+	for _, a := range rule.Approvers {
+		if pinned, ok := at.operators.Find(a.Fingerprint()); !ok || pinned.Name != a.Name {
+			return facts, fmt.Errorf("no operator has the name %.63q and the key %s", a.Name, a.Fingerprint())
+		}
+	}
+	if rule.Spare(rule.Named(), at.operators) < 0 {
 		return facts, fmt.Errorf("no operator could get the approval of %.200q", rule)
 	}
 	return facts, nil

@@ -222,6 +222,11 @@ func TestAStepStopsIfItsFormerValueHasChanged(t *testing.T) {
 		app.After = &operator.Rights{Prefixes: []string{""}, Verbs: sign, Limits: app.Before.Limits}
 		key.Type = "ecdsa-p256"
 		own := []api.OperatorKey{{Name: c.Operators[0].Name, Public: c.Operators[0].Public().Public}}
+		renamed := api.KeyRule{Approvals: 1, Approvers: []api.OperatorKey{{Name: "bob", Public: own[0].Public}}}
+		_, err := op.PlanChanges(ctx, "", "", 0, []operator.Change{&operator.RuleChange{Key: "k", After: renamed}})
+		if !errors.Is(err, operator.ErrInvalid) {
+			t.Errorf("a rule gives an operator another name: %v", err)
+		}
 		for _, change := range []operator.Change{
 			app, &operator.KeyChange{After: key}, &operator.PolicyChange{ApprovalsBefore: 1, ApprovalsAfter: 1},
 			&operator.RuleChange{Key: "k", Before: api.KeyRule{Approvals: 2},

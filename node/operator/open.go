@@ -55,7 +55,7 @@ func (op *Operator) open(ctx context.Context, prepare func(fsm.OperatorSet) (int
 	if err != nil {
 		return api.Ceremony{}, err
 	}
-	if err := op.trust.Refresh(ctx); err != nil {
+	if err := op.refreshForCeremony(ctx); err != nil {
 		return api.Ceremony{}, err
 	}
 	want, err := prepare(set)
@@ -173,7 +173,7 @@ func (op *Operator) verifyOpen(ctx context.Context, set fsm.OperatorSet, c api.C
 	if err != nil {
 		return nil, err
 	}
-	if err := op.trust.Refresh(ctx); err != nil {
+	if err := op.refreshForCeremony(ctx); err != nil {
 		return nil, err
 	}
 	switch {
