@@ -9,6 +9,7 @@ import (
 	"slices"
 
 	"github.com/keycustodian/keycustodian/fsm"
+	"github.com/keycustodian/keycustodian/internal/clusterfile"
 	"github.com/keycustodian/keycustodian/internal/plandoc"
 	"github.com/keycustodian/keycustodian/internal/retry"
 	"github.com/keycustodian/keycustodian/internal/trust"
@@ -37,8 +38,6 @@ func (s *initStep) describe(at *planned) (stepFacts, error) {
 	control := fmt.Sprintf("%d of %d must approve each ceremony", set.Approvals, len(set.Operators))
 	if s.DualControl && set.Approvals > 1 {
 		control += ", and dual control is on"
-	} else {
-		facts.warnings = []string{"without dual control, one operator can add clients and nodes, and destroy keys"}
 	}
 	facts.details = append(facts.details, control)
 	return facts, err
@@ -134,6 +133,10 @@ func (s *joinStep) describe(at *planned) (stepFacts, error) {
 
 func (s *joinStep) done(ctx context.Context, v *planView, at *planned) (bool, error) {
 	want, _ := at.plan.member(s.Node)
+	// Only pinned members are asked about later steps. A node that hid this one could confirm them alone.
+	if !clusterfile.Has(v.op.trust.Members(), want.Endpoint) {
+		return false, nil
+	}
 	status, err := v.status(ctx)
 	return slices.ContainsFunc(status.Members, func(m api.Member) bool {
 		return m.ID == want.ID && m.Fingerprint == want.Fingerprint && m.Suffrage == "voter"

@@ -69,7 +69,7 @@ func (op *Operator) PlanSetup(ctx context.Context, s Setup) (*Plan, error) {
 	makes := s.NoWait || author.Fingerprint().String() == own
 	for checked := false; ; checked = true {
 		p, err := op.findSetup(ctx, draft)
-		if err == nil && !checked && (p == nil || op.trust.File.Cluster.ID == "") {
+		if err == nil && !checked && (p == nil || !p.Approved || op.trust.File.Cluster.ID == "") {
 			err = op.checkPrepared(ctx, codes...)
 		}
 		if p != nil || err != nil {
@@ -118,7 +118,7 @@ func (s Setup) draft(codes []nodecode.Code) planDraft {
 			d.steps = append(d.steps, &joinStep{Node: code.ID.String()})
 		}
 	}
-	d.steps = append(d.steps, &createStep{Threshold: cmp.Or(s.Threshold, len(codes)/2+1)})
+	d.steps = append(d.steps, &createStep{Threshold: cmp.Or(s.Threshold, len(codes)/2+1), DualControl: !s.NoDualControl})
 	if !s.NoEscrow {
 		people := slices.Clone(s.Escrow)
 		slices.SortFunc(people, func(a, b api.EscrowPerson) int { return cmp.Compare(a.Name, b.Name) })
@@ -168,7 +168,11 @@ func (op *Operator) findSetup(ctx context.Context, draft planDraft) (found *Plan
 	plans, err := op.Plans(ctx)
 	var conflict error
 	for _, p := range plans {
-		if p.Intention != draft.intention || p.Refusal != nil && p.State != api.PlanDone {
+		if !p.Approved && p.State == api.PlanDone { // reports are not signed; following the plan asks a majority
+			p.State, p.Done = api.PlanStopped, 0
+		}
+		skipsJoins := p.doc.KCV != "" && len(clusterfile.Without(endpointsOf(draft.members), op.trust.Members())) > 0
+		if p.Intention != draft.intention || skipsJoins || p.Refusal != nil && p.State != api.PlanDone {
 			continue
 		}
 		if difference := setupDifference(p, draft); difference == "" {
@@ -232,7 +236,8 @@ func (op *Operator) newSetup(ctx context.Context, draft planDraft) (*Plan, error
 
 // createStep generates the DKEK, and gives every member of the plan a share and a provisioned device.
 type createStep struct {
-	Threshold int `json:"threshold"`
+	Threshold   int  `json:"threshold"`
+	DualControl bool `json:"dual_control"` // the policy must have it
 }
 
 func (s *createStep) describe(at *planned) (stepFacts, error) {
@@ -250,6 +255,9 @@ func (s *createStep) describe(at *planned) (stepFacts, error) {
 	}
 	if !slices.ContainsFunc(at.plan.doc.Steps, func(s plandoc.Step) bool { return s.Kind == "escrow" }) {
 		facts.warnings = append(facts.warnings, "without an escrow, no backup helps once too many nodes are lost")
+	}
+	if !s.DualControl || at.operators.Approvals < 2 {
+		facts.warnings = append(facts.warnings, "one operator alone can add clients and nodes, and destroy keys")
 	}
 	if s.Threshold <= n/2 || s.Threshold > n {
 		return facts, fmt.Errorf("the threshold must be from %d to %d", n/2+1, n)
@@ -275,8 +283,8 @@ func (s *createStep) permits(r *planRun, at *planned, o *fsm.Open) error {
 }
 
 // guard checks the policy, which until now was only the word of the first node.
-func (s *createStep) guard(ctx context.Context, r *planRun, at *planned, _ *fsm.Open) error {
-	if first, _ := at.plan.doc.Init(); !first.DualControl {
+func (s *createStep) guard(ctx context.Context, r *planRun, _ *planned, _ *fsm.Open) error {
+	if !s.DualControl {
 		return nil
 	}
 	on, err := r.majority(ctx, func(ctx context.Context, _ *planView) (bool, error) {
@@ -284,7 +292,8 @@ func (s *createStep) guard(ctx context.Context, r *planRun, at *planned, _ *fsm.
 		return policy.DualControl != nil && *policy.DualControl, err
 	})
 	if err == nil && !on {
-		return fmt.Errorf("%w: the cluster was begun without dual control", ErrPlanDiffers)
+		return hints.With("if you began it so: nodectl operator policy --dual-control, and then this command again",
+			fmt.Errorf("%w: the cluster was begun without dual control", ErrPlanDiffers))
 	}
 	return err
 }

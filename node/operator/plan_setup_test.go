@@ -237,11 +237,9 @@ func TestSetupNoticesThatDualControlIsOff(t *testing.T) {
 		for _, m := range s.nodes {
 			s.prepare(m, 1)
 		}
-		begin := sync.OnceFunc(func() {
-			_, err := s.Socket(s.nodes[0]).ClusterInit(t.Context(), api.InitRequest{Operators: s.setup.People[:2]})
-			must(t, err)
-		})
-		wantText(t, s.run(t.Context(), s.people[0], s.setup, func(int, string) { begin() }), "without dual control")
+		_, err := s.Socket(s.nodes[0]).ClusterInit(t.Context(), api.InitRequest{Operators: s.setup.People[:2]})
+		must(t, err)
+		wantText(t, s.run(t.Context(), s.people[0], s.setup, nil), "without dual control")
 	})
 }
 
@@ -341,4 +339,31 @@ func TestSetupSignsNoOtherTerms(t *testing.T) {
 			})
 		})
 	}
+}
+
+func TestSetupBelievesNoReportThatItIsDone(t *testing.T) {
+	t.Parallel()
+	synctest.Test(t, func(t *testing.T) {
+		s, ctx := newSite(t, nodetest.Options{}), t.Context()
+		alice, bob := s.connect(s.people[0]), s.connect(s.people[1])
+		defer alice.Close()
+		defer bob.Close()
+		p, err := alice.PlanSetup(ctx, s.setup)
+		must(t, err)
+		must(t, alice.ApprovePlan(ctx, p))
+		brief, cancel := context.WithTimeout(ctx, time.Second)
+		defer cancel()
+		wantText(t, alice.FollowPlan(brief, p, operator.PlanOptions{}), "deadline exceeded")
+		done := api.PlanProgress{State: api.PlanDone, Done: len(p.Steps), Signature: p.Reports[0].Signature}
+		_, err = alice.Client().PlanPost(ctx, api.PlanPostRequest{ID: p.ID, PlanProgress: done})
+		must(t, err)
+		_, err = s.Socket(s.nodes[0]).ClusterInit(ctx, api.InitRequest{Operators: s.setup.People[:2], Approvals: 2})
+		must(t, err)
+		if p, err = bob.PlanSetup(ctx, s.setup); err != nil || p.State == api.PlanDone {
+			t.Errorf("the plan counts as done, or: %v", err)
+		}
+		s.prepare(s.nodes[1], 1)
+		_, err = bob.PlanSetup(ctx, s.setup)
+		wantText(t, err, "other operators or approvals")
+	})
 }

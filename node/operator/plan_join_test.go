@@ -1,0 +1,24 @@
+package operator
+
+import (
+	"testing"
+
+	"github.com/keycustodian/keycustodian/internal/plandoc"
+	"github.com/keycustodian/keycustodian/node/api"
+	"github.com/keycustodian/keycustodian/node/client"
+)
+
+func TestSetupCountsAJoinOnlyWithItsPin(t *testing.T) {
+	b := api.Endpoint{ID: "b", Fingerprint: "key"}
+	at := &planned{plan: &Plan{doc: &plandoc.Document{Members: []plandoc.Member{{Endpoint: b}}}}}
+	status := api.Status{Members: []api.Member{{ID: b.ID, Fingerprint: b.Fingerprint, Suffrage: "voter"}}}
+	for _, pinned := range [][]api.Endpoint{nil, {b}} {
+		r := &planRun{op: New(Config{Cluster: &client.ClusterFile{Cluster: api.Cluster{Members: pinned}}})}
+		r.forget()
+		v := r.viewOf("a")
+		v.answers[api.ClusterStatus] = status
+		if done, err := (&joinStep{Node: b.ID}).done(t.Context(), v, at); err != nil || done != (pinned != nil) {
+			t.Errorf("with the pins %v: %v, %v", pinned, done, err)
+		}
+	}
+}
