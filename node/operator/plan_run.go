@@ -253,7 +253,10 @@ func (r *planRun) waitingForAuthor() string {
 		return fmt.Sprintf("the command of %s has stopped, and must be given again (%s)", report.Name,
 			cmp.Or(report.Detail, "no reason is known"))
 	}
-	return cmp.Or(report.Detail, "waiting for "+r.plan.steps[r.next].String())
+	if report.Detail != "" && report.Done >= r.next { // otherwise it is about an earlier step
+		return report.Detail
+	}
+	return "waiting for " + r.plan.steps[r.next].String()
 }
 
 // approveOpen signs the plan's ceremonies that lack the caller's approval, and reports whether there were any.
