@@ -250,6 +250,8 @@ func (at *planned) checkSource(o *fsm.Open) error {
 	switch generates := o.Plan != nil && o.Plan.Previous == (dkek.Hash{}); {
 	case generates != at.newDKEK:
 		return errors.New("only one of the ceremony and the step generates a new DKEK")
+	case o.Plan != nil && !generates && (o.Plan.Previous != o.Source.Hash || o.Plan.KCV != o.Source.KCV):
+		return errors.New("it deals other shares than it names as its source")
 	case o.Source == (fsm.SharingRef{}):
 		return nil
 	case (o.Source.KCV.String() != doc.KCV) != at.rekeyed:

@@ -72,16 +72,21 @@ func TestAnApproverStopsAtACeremonyOutsideThePlan(t *testing.T) {
 
 func TestTheGateRefusesWhatOneNodeMakesUp(t *testing.T) {
 	inPlanLab(t, func(t *testing.T, l *planLab) {
-		op, p := l.approve(theApprover, l.propose(nil, l.reshare(3)))
-		c := l.openAsStep(p, 1, 3)
+		op, p := l.approve(theApprover, l.propose(nil, l.reshare(2), l.reshare(3)))
+		c := l.openAsStep(p, 1, 2)
+		l.approveWithoutPlan(c)
+		_, err := op.Wait(l.ctx, c)
+		must(t, err)
+		c = l.openAsStep(p, 2, 3)
 		for want, change := range map[string]func(*fsm.Open){
 			"no majority":     func(o *fsm.Open) { o.Expires-- },
 			"made it expire":  func(o *fsm.Open) { o.Expires += 2 * 3600_000 },
 			"field Cites":     func(o *fsm.Open) { o.Cites = &fsm.Cite{} },
 			"reason":          func(o *fsm.Open) { o.Reason = api.OutageAccepted + " " + o.Reason },
-			"step 2]":         func(o *fsm.Open) { o.Reason = strings.Replace(o.Reason, "1]", "2]", 1) },
+			"not in force":    func(o *fsm.Open) { o.Source.Epoch-- },
+			"step 3]":         func(o *fsm.Open) { o.Reason = strings.Replace(o.Reason, "2]", "3]", 1) },
 			"not the plan's":  func(o *fsm.Open) { o.Opener.Fingerprint[0]++ },
-			"not the one for": func(o *fsm.Open) { o.Source.KCV[0]++ },
+			"not the one for": func(o *fsm.Open) { o.Source.KCV[0]++; o.Plan.KCV[0]++ },
 		} {
 			l.refused(op.Admit(l.ctx, p, l.altered(c, change)), want)
 		}
@@ -145,8 +150,14 @@ func TestTheGateKeepsToThePlannedMembersAndDevices(t *testing.T) {
 	})
 }
 
-// freeFields are those that a node chooses. The replicated state checks them, so the gate asks a majority.
-var freeFields = []string{}
+// freeFields are those that a node chooses, or takes from the state, in at least one kind of step. The replicated
+// state checks them, so the gate asks a majority.
+var freeFields = []string{
+	"Ceremony", "Escrow.Plan.Dealers", "KeyPolicy.Before.Copies", "KeyPolicy.Key", "Plan.Cluster", "Plan.Dealers",
+	"Plan.Former", "Plan.Former.Attempt", "Plan.Former.Epoch", "Plan.Former.Hash", "Plan.Former.Retired", "Plan.KCV",
+	"Plan.Origin", "Purpose", "Rewrap.Former.Attempt", "Rewrap.Former.Epoch", "Rewrap.Former.Hash", "Rule",
+	"Source.Attempt", "Source.Epoch", "Source.Hash", "Source.KCV",
+}
 
 // alterEach changes each value below v in turn, calls try, and changes it back.
 func alterEach(v reflect.Value, path string, try func(path string)) {
