@@ -118,7 +118,7 @@ func Parse(content []byte) (*Document, error) {
 	case lifetime < time.Minute || lifetime > MaxLifetime:
 		return nil, fmt.Errorf("a plan must last from a minute to %s", words.Duration(MaxLifetime))
 	case !isLine(d.Intention) || !isLine(d.Reason):
-		return nil, fmt.Errorf("the reason and the intention of a plan must each be one line of at most %d bytes", maxText)
+		return nil, fmt.Errorf("a plan's reason and intention must each be one line of at most %d bytes", maxText)
 	}
 	return d, checkMembers(d.Members)
 }
@@ -138,7 +138,8 @@ func checkMembers(members []Member) error {
 			return fmt.Errorf("member %d of the plan is malformed", i+1)
 		}
 		for _, other := range members[:i] {
-			if m.ID == other.ID || m.Fingerprint == other.Fingerprint || m.Name == other.Name && m.Leaves == other.Leaves {
+			if m.ID == other.ID || m.Fingerprint == other.Fingerprint ||
+				m.Name == other.Name && m.Leaves == other.Leaves {
 				return fmt.Errorf("the members %s and %s of the plan have the same name, ID or key", other.Name, m.Name)
 			}
 		}

@@ -16,7 +16,8 @@ func TestWithMemberTakesNoAnswerOfAnother(t *testing.T) {
 		members := config.Cluster.Cluster.Members
 		for i, m := range members {
 			for _, m.Address = range []string{m.Address, "127.0.9.9:1"} { // the second as behind a tunnel
-				if status, err := config.Client.ClusterStatus(client.WithMember(t.Context(), m)); status.Node.Name != m.Name {
+				status, err := config.Client.ClusterStatus(client.WithMember(t.Context(), m))
+				if status.Node.Name != m.Name {
 					t.Errorf("asked %s, and %q answered: %v", m.Name, status.Node.Name, err)
 				}
 			}

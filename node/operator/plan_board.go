@@ -74,7 +74,8 @@ func (op *Operator) plansWith(ctx context.Context, prefix string) ([]*Plan, erro
 	boards := askEach(ctx, op.trust.Members(), func(ctx context.Context) (found []api.PostedPlan, _ error) {
 		list, err := op.client.PlanList(ctx)
 		for _, posted := range list.Plans {
-			if posted.Document = stored[posted.ID].Document; posted.Document == nil && strings.HasPrefix(posted.ID, prefix) {
+			posted.Document = stored[posted.ID].Document
+			if posted.Document == nil && strings.HasPrefix(posted.ID, prefix) {
 				shown, _ := op.client.PlanShow(ctx, api.PlanQuery{ID: posted.ID}) // another member may have it
 				posted.Document = shown.Document
 			}
@@ -112,7 +113,9 @@ func (op *Operator) reviewAll(all map[string]api.PostedPlan, own string) (plans 
 			plans = append(plans, p)
 		}
 	}
-	slices.SortFunc(plans, func(a, b *Plan) int { return cmp.Or(b.Created.Compare(a.Created), cmp.Compare(a.id, b.id)) })
+	slices.SortFunc(plans, func(a, b *Plan) int {
+		return cmp.Or(b.Created.Compare(a.Created), cmp.Compare(a.id, b.id))
+	})
 	return plans, nil
 }
 

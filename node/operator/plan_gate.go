@@ -39,16 +39,13 @@ func (p *Plan) reasonPrefix() string { return plandoc.ReasonPrefix + p.id[:32] +
 // ceremonyTerms returns the terms for the ceremony of a step. Its reason names the plan and the step.
 func (at *planned) ceremonyTerms() api.CeremonyTerms {
 	reason := fmt.Sprintf("%s%d] %s", at.plan.reasonPrefix(), at.index+1, at.plan.doc.Reason)
-	if at.outage {
-		reason = api.OutageAccepted + " " + reason
-	}
 	lifetime := max(min(time.Until(at.plan.doc.Deadline)-time.Minute, stepLifetime), time.Minute)
 	return api.CeremonyTerms{Reason: strings.TrimSpace(reason), ExpiresSeconds: int64(lifetime / time.Second)}
 }
 
 // stepNamedBy returns the step that the reason of a ceremony names, or nil.
 func (p *Plan) stepNamedBy(reason string) *planned {
-	rest, ok := strings.CutPrefix(strings.TrimPrefix(reason, api.OutageAccepted+" "), p.reasonPrefix())
+	rest, ok := strings.CutPrefix(reason, p.reasonPrefix())
 	number, _, _ := strings.Cut(rest, "]")
 	if n, err := strconv.Atoi(number); ok && err == nil && n >= 1 && n <= len(p.steps) {
 		return p.steps[n-1]

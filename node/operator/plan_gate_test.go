@@ -22,7 +22,8 @@ import (
 // openAsStep opens a reshare that names a step, with the author's approval, and outside the author's gate.
 func (l *planLab) openAsStep(p *operator.Plan, step, threshold int) api.Ceremony {
 	l.t.Helper()
-	c, err := l.as(theAuthor).Reshare(l.ctx, api.ReshareRequest{Threshold: threshold, CeremonyTerms: p.TermsOfStep(step)})
+	q := api.ReshareRequest{Threshold: threshold, CeremonyTerms: p.TermsOfStep(step)}
+	c, err := l.as(theAuthor).Reshare(l.ctx, q)
 	must(l.t, err)
 	return c
 }
@@ -137,7 +138,8 @@ func TestTheGateKeepsToThePlannedMembersAndDevices(t *testing.T) {
 		must(t, err)
 		o.Opener.Node, o.Opener.Fingerprint = l.Members[0].ID(), l.Members[0].Fingerprint()
 		check := func(name string, m plandoc.Member) error {
-			m.Endpoint = cluster.Members[slices.IndexFunc(cluster.Members, func(m api.Endpoint) bool { return m.Name == name })]
+			i := slices.IndexFunc(cluster.Members, func(m api.Endpoint) bool { return m.Name == name })
+			m.Endpoint = cluster.Members[i]
 			p, err := op.DraftPlan(l.ctx, []plandoc.Member{m}, rawStep("provision", `"node":"%s"`, spare.ID()))
 			must(t, err)
 			o.Reason = p.TermsOfStep(1).Reason
@@ -240,7 +242,8 @@ func TestAPlanFixesEveryFieldThatIsNotFree(t *testing.T) {
 			must(t, op.CheckAgainstPlan(p, c.Reason, o))
 			alterEach(reflect.ValueOf(o).Elem(), "", func(path string) {
 				encoded, _ := fsm.EncodeOpen(o)
-				if parsed, err := fsm.ParseOpen(encoded); err == nil && op.CheckAgainstPlan(p, c.Reason, parsed) == nil {
+				parsed, err := fsm.ParseOpen(encoded)
+				if err == nil && op.CheckAgainstPlan(p, c.Reason, parsed) == nil {
 					passed = append(passed, path)
 				}
 			})

@@ -157,7 +157,8 @@ func (op *Operator) findPlan(ctx context.Context, intention string) (*Plan, erro
 	}
 	plans, err := op.reviewAll(stored, own)
 	for _, p := range plans {
-		if p.Intention == intention && p.Approved && (p.doc.Cluster == "" || p.doc.Cluster == op.trust.File.Cluster.ID) {
+		if p.Intention == intention && p.Approved &&
+			(p.doc.Cluster == "" || p.doc.Cluster == op.trust.File.Cluster.ID) {
 			return p, nil
 		}
 	}

@@ -88,7 +88,6 @@ type stepFacts struct {
 	fields    []string         // the fields of fsm.Open, by name, that permits compares
 	approvers []string         // fingerprints of the approver clients who may have to sign
 	answers   []Topic          // questions of the verb that the review has answered
-	outage    bool             // the reason begins with api.OutageAccepted
 	reshares  bool             // a new sharing is in force afterwards
 	newDKEK   bool             // that sharing is of a new DKEK
 
@@ -103,7 +102,7 @@ type evidence int
 const (
 	byMajority evidence = iota // done is true at a majority of the members
 	byCaller                   // done is called once, for no member in particular
-	byAuthor                   // like byCaller for the author, for whom a successful do counts too; others skip the step
+	byAuthor                   // byCaller or a successful do, for the author; the others skip the step
 )
 
 // stepWaits is the error of a do or guard that must be repeated later. Its text says who has to do what.
@@ -143,7 +142,7 @@ func (p *Plan) readSteps() (err error) {
 	for i, encoded := range p.doc.Steps {
 		row, ok := stepKinds[encoded.Kind]
 		if !ok {
-			return invalid("step %d has the unknown kind %.40q: the plan may be from a newer release", i+1, encoded.Kind)
+			return invalid("step %d has the unknown kind %.40q: it may be from a newer release", i+1, encoded.Kind)
 		}
 		s := reflect.New(reflect.TypeOf(row).Elem()).Interface().(step)
 		if err := plandoc.Decode(encoded.Terms, s); err != nil {

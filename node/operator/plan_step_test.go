@@ -65,7 +65,7 @@ func TestMalformedPlansAreRefused(t *testing.T) {
 		{`"name":"a"`, `"name":"../a"`, "malformed"},
 		{`"members":[`, `"members":[` + string(member) + ",", "the same name"},
 		{`"nonce":"`, `"nonce":"` + strings.Repeat("x", api.MaxPlan), "bytes, and the limit"},
-		{`"steps":[`, `"steps":[` + strings.Repeat(`{"kind":"","terms":{}},`, plandoc.MaxSteps), "steps, and the limit"},
+		{`"steps":[`, `"steps":[` + strings.Repeat(`{"kind":"","terms":{}},`, plandoc.MaxSteps), "10001 steps"},
 	} {
 		_, err := parsePlan(bytes.Replace(valid, []byte(row.old), []byte(row.changed), 1))
 		if err == nil || !strings.Contains(err.Error(), row.want) {
