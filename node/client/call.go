@@ -5,22 +5,14 @@ import (
 	"cmp"
 	"context"
 	"crypto/rand"
-	"crypto/sha256"
 	"encoding/hex"
 	"encoding/json"
 	"errors"
 	"fmt"
-	"io"
-	mathrand "math/rand/v2"
-	"net"
-	"net/http"
-	"net/url"
 	"reflect"
 	"slices"
-	"strconv"
 	"strings"
 	"sync/atomic"
-	"syscall"
 	"time"
 
 	"github.com/keycustodian/keycustodian/node/api"
@@ -342,166 +334,4 @@ func hasReplaced(body []byte) bool {
 		}
 		body = body[at+len(`\ufffd`):]
 	}
-}
-
-// try sends a call to one address. It returns the body of the answer, unless read takes it.
-// It tells w about the progress. If the connection ends early, try repeats a call that changes
-// nothing, and a change that was not sent yet. If it was dead, try repeats every call.
-func (c *Client) try(ctx context.Context, address string, call *call, read func(io.Reader) error, w watcher) (Answer, []byte, error) {
-	if read == nil {
-		var cancel context.CancelFunc
-		ctx, cancel = context.WithTimeout(ctx, c.timeout)
-		defer cancel()
-	}
-	for pause := firstPause; ; pause *= 4 {
-		answer, body, err := c.tryOnce(ctx, address, call, read, w)
-		dead := errors.Is(err, syscall.ETIMEDOUT)
-		if dead {
-			c.http.CloseIdleConnections() // what has forgotten one has forgotten all
-		}
-		if pause > lastPause || read != nil || w.once || !endedEarly(err) || call.route.Changes && call.doubtful.Load() && !dead {
-			return answer, body, err
-		}
-		w.repeated = true
-		select {
-		case <-time.After(mathrand.N(pause)):
-		case <-ctx.Done():
-			return answer, body, err
-		}
-	}
-}
-
-// The pauses before the same node is asked again are random, and at most this long.
-const (
-	firstPause = 10 * time.Millisecond
-	lastPause  = 16 * firstPause
-)
-
-// endedEarly reports whether a connection ended before there was an answer. A node closes
-// connections that are too many, and may accept a new one a moment later.
-func endedEarly(err error) bool {
-	for _, end := range []error{io.EOF, io.ErrUnexpectedEOF, syscall.ECONNRESET, syscall.EPIPE, syscall.ETIMEDOUT, net.ErrClosed} {
-		if errors.Is(err, end) {
-			return true
-		}
-	}
-	return err != nil && strings.HasSuffix(err.Error(), "server closed idle connection") // net/http exports no error for it
-}
-
-func (c *Client) tryOnce(ctx context.Context, address string, call *call, read func(io.Reader) error, w watcher) (Answer, []byte, error) {
-	req, err := http.NewRequestWithContext(ctx, call.route.Method, c.url(address, call), bytes.NewReader(call.body))
-	if err != nil {
-		return Answer{}, nil, err
-	}
-	if call.route.Request != nil {
-		req.Header.Set("Content-Type", api.TypeJSON)
-	}
-	return c.send(req, call, read, w)
-}
-
-func (c *Client) url(address string, call *call) string {
-	at := "https://" + address + call.route.Path
-	if c.socket != "" {
-		at = "http://localhost" + call.route.Path
-	}
-	if call.query != "" {
-		at += "?" + call.query
-	}
-	return at
-}
-
-func (c *Client) send(req *http.Request, call *call, read func(io.Reader) error, w watcher) (Answer, []byte, error) {
-	if call.id != "" {
-		req.Header.Set(api.HeaderRequest, call.id)
-	}
-	call.approval.setHeaders(req.Header)
-	if call.uses() && c.mayTakeLong(call) {
-		req.Header.Set(api.HeaderInterim, "1")
-	}
-	if call.uses() && w.repeated {
-		req.Header.Set(api.HeaderRepeated, "1")
-	}
-	if call.route.Name == api.ClusterBackup && req.Context().Value(willConfirmKey{}) != nil {
-		req.Header.Set(api.HeaderWillConfirm, "1")
-	}
-	connected := false
-	w.connected = func() { connected = true }
-	answer, body, err := c.exchange(req, call, read, w)
-	var said *api.Error
-	if err != nil && connected && (!errors.As(err, &said) || said.Code == api.CodeTimeout) {
-		call.doubtful.Store(true)
-	}
-	return answer, body, err
-}
-
-func (c *Client) exchange(req *http.Request, call *call, read func(io.Reader) error, w watcher) (Answer, []byte, error) {
-	answer, done, err := c.whileAlive(req, w)
-	if err != nil {
-		var at *url.Error // repeats the address and the route
-		if errors.As(err, &at) {
-			err = at.Err
-		}
-		return Answer{}, nil, err
-	}
-	defer done()
-	defer answer.Body.Close()
-	a := Answer{Node: answer.Header.Get(api.HeaderNode), StateAge: -1}
-	if w.shown != nil && answer.TLS != nil {
-		*w.shown = sha256.Sum256(answer.TLS.PeerCertificates[0].RawSubjectPublicKeyInfo)
-	}
-	if answer.Header.Get(api.HeaderNotPassedOn) != "" && w.notPassedOn != nil {
-		w.notPassedOn()
-	}
-	if seconds, err := strconv.ParseFloat(answer.Header.Get(api.HeaderStateAge), 64); err == nil && seconds >= 0 && seconds < 1e9 {
-		a.StateAge = time.Duration(seconds * float64(time.Second))
-	}
-	c.refreshIfDue(call, answer, a.StateAge)
-	if read != nil && answer.StatusCode/100 == 2 {
-		return a, nil, read(answer.Body)
-	}
-	body, err := io.ReadAll(io.LimitReader(answer.Body, maxAnswer+1))
-	if err != nil {
-		return Answer{}, nil, err
-	}
-	if len(body) > maxAnswer {
-		return Answer{}, nil, fmt.Errorf("client: answer is longer than %d bytes", maxAnswer)
-	}
-	if answer.StatusCode/100 != 2 && !(call.route.Name == api.HealthReady && answer.StatusCode == http.StatusServiceUnavailable) {
-		return a, nil, parseError(answer.StatusCode, body)
-	}
-	return a, body, nil
-}
-
-// parse reads an answer into response. If it cannot be read, the outcome of the call is
-// unknown.
-func (c *call) parse(body []byte, response any) error {
-	err := parseAnswer(body, response)
-	if err != nil {
-		c.doubtful.Store(true)
-	}
-	return err
-}
-
-func parseAnswer(body []byte, response any) error {
-	switch r := response.(type) {
-	case nil:
-		return nil
-	case *[]byte:
-		*r = body
-		return nil
-	}
-	if err := json.Unmarshal(body, response); err != nil {
-		return fmt.Errorf("client: the answer does not have the type of the route: %w", err)
-	}
-	return nil
-}
-
-// parseError reads the body of a refusal. An answer without such a body, as a proxy may send
-// it, becomes an error too.
-func parseError(status int, body []byte) error {
-	said := &api.Error{}
-	if json.Unmarshal(body, said) != nil || said.Code == "" {
-		return &api.Error{Code: api.CodeInternal, Message: fmt.Sprintf("answer %d %s without a reason", status, http.StatusText(status))}
-	}
-	return said
 }
