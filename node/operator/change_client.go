@@ -187,7 +187,7 @@ func (c *ClientChange) describe(at *planned) (stepFacts, error) {
 
 // present returns the client with the key of the change, or nil.
 func (c *ClientChange) present(ctx context.Context, v *planView) (*api.Client, error) {
-	clients, err := cached(ctx, v, "clients by key", func(ctx context.Context) (map[string]*api.Client, error) {
+	clients, err := cached(ctx, v, &v.knownClients, func(ctx context.Context) (map[string]*api.Client, error) {
 		list, err := v.op.client.ClientList(ctx)
 		clients := map[string]*api.Client{}
 		for _, client := range list.Clients {

@@ -121,7 +121,7 @@ func (c *KeyChange) done(ctx context.Context, v *planView, _ *planned) (bool, er
 	case !v.isOperator:
 		return key.Copies != c.Before.Copies, nil
 	}
-	policy, err := cached(ctx, v, api.PolicyShow, v.op.client.PolicyShow)
+	policy, err := cached(ctx, v, &v.knownPolicy, v.op.client.PolicyShow)
 	return key.Copies == policy.Copies, err // nodes report the policy's copies for a key that sets none
 }
 

@@ -226,7 +226,7 @@ func (op *Operator) newSetup(ctx context.Context, draft planDraft) (*Plan, error
 		named := endpointsOf(draft.members)
 		if len(clusterfile.Without(cluster.Members, named)) > 0 ||
 			sharing.KCV != "" && len(named) > len(cluster.Members) {
-			return nil, hints.With("nodectl cluster members lists them; to add a node, see docs/add-node.md",
+			return nil, hints.With("nodectl cluster members lists them; to add a node, see docs/members.md",
 				errors.New("the cluster exists already, with other members"))
 		}
 		draft.steps = stepsLeft(draft, cluster.ID, sharing.KCV)

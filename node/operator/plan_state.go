@@ -15,25 +15,27 @@ import (
 // planView keeps the answers of one member for a moment, so that many steps share one request.
 type planView struct {
 	*planRun
-	answers map[string]any // by the name that cached was given
+	knownStatus  *api.Status
+	knownPolicy  *api.Policy
+	knownClients *map[string]*api.Client // by fingerprint
 }
 
-// cached returns the result of read, which it calls only if the view has no answer under this name.
-func cached[T any](ctx context.Context, v *planView, name string, read func(context.Context) (T, error)) (T, error) {
-	if answer, ok := v.answers[name].(T); ok {
-		return answer, nil
+// cached returns the result of read, which it calls only if known, a field of the view, is still nil.
+func cached[T any](ctx context.Context, v *planView, known **T, read func(context.Context) (T, error)) (T, error) {
+	if *known != nil {
+		return **known, nil
 	}
 	began := time.Now()
 	answer, err := read(ctx)
 	if err == nil {
-		v.answers[name] = answer
+		*known = &answer
 		v.viewsExpire = v.viewsExpire.Add(10 * time.Since(began)) // long listings take at most a tenth of the time
 	}
 	return answer, err
 }
 
 func (v *planView) status(ctx context.Context) (api.Status, error) {
-	return cached(ctx, v, api.ClusterStatus, v.op.client.ClusterStatus)
+	return cached(ctx, v, &v.knownStatus, v.op.client.ClusterStatus)
 }
 
 // forget discards the answers of all members.
@@ -43,7 +45,7 @@ func (r *planRun) forget() {
 
 func (r *planRun) viewOf(member string) *planView {
 	if r.views[member] == nil {
-		r.views[member] = &planView{planRun: r, answers: map[string]any{}}
+		r.views[member] = &planView{planRun: r}
 	}
 	return r.views[member]
 }
