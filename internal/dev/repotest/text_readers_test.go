@@ -45,7 +45,7 @@ var (
 		"node/agent/ssh/identities.go":                       "textfile.Plain reads the text",
 		"node/agent/vault/request.go":                        "a message",
 		"node/agent/vault/store.go":                          "a file that it has written",
-		"node/client/call.go":                                "an answer",
+		"node/client/try.go":                                 "an answer",
 		"node/client/clusterfile.go":                         "textfile.JSON reads the text",
 	}
 )
