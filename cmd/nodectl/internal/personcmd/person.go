@@ -2,7 +2,6 @@
 package personcmd
 
 import (
-	"bytes"
 	"context"
 	"crypto/x509"
 	"fmt"
@@ -146,15 +145,9 @@ func escrowKey(ctx context.Context, a *cli.App, path string) (string, error) {
 		}
 		a.Say("wrote %s, your escrow key: keep it secret, and apart from your escrow file", path)
 	}
-	text, err := a.ReadSecretKey(ctx, path)
+	found, err := a.ReadIdentities(ctx, path)
 	if err != nil {
 		return "", err
 	}
-	defer secret.Wipe(text)
-	if found, _ := age.ParseIdentities(bytes.NewReader(text)); len(found) == 1 { // its error may quote the key
-		if identity, ok := found[0].(*age.X25519Identity); ok {
-			return identity.Recipient().String(), nil
-		}
-	}
-	return "", cli.Hint("move it away, or name another folder with --dir", fmt.Errorf("%s is not one age key", path))
+	return found[0].Recipient().String(), nil
 }
