@@ -53,7 +53,8 @@ func Parse(text string) (Code, error) {
 	text = strings.ToLower(strings.Join(strings.Fields(text), ""))
 	rest, found := strings.CutPrefix(text, Prefix)
 	if !found || len(text) > maxLength {
-		return Code{}, fmt.Errorf("not a node code, which begins with %q and has at most %d characters", Prefix, maxLength)
+		return Code{}, fmt.Errorf("not a node code, which begins with %q and has at most %d characters",
+			Prefix, maxLength)
 	}
 	var c Code
 	c.Name, rest, _ = strings.Cut(rest, ".")

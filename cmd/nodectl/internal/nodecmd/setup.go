@@ -132,7 +132,7 @@ func (s *setup) run(ctx context.Context) (err error) {
 	if err != nil {
 		return err
 	}
-	s.app.Say("%s has the key %s, and the device %s %s", s.cfg.Name, status.Node.Fingerprint, device.Kind, device.Serial)
+	s.app.Say("%s has the key %s and device %s %s", s.cfg.Name, status.Node.Fingerprint, device.Kind, device.Serial)
 	member := status.Cluster.ID != ""
 	switch {
 	case !member:

@@ -97,8 +97,8 @@ func (s *setup) checkHardware(ctx context.Context) error {
 // checkUnused refuses a device that would lose something when the cluster initialises it.
 func (s *setup) checkUnused(serial string, hasDKEK bool, objects int) error {
 	if hasDKEK || objects > 0 && s.deviceParameter("initialised") != "yes" {
-		return cli.Hint("if it has only the throw-away DKEK of its enrolment, or nothing that is needed, erase it with "+
-			"nodectl device init; to keep its DKEK, see docs/escrow.md",
+		return cli.Hint("if it has only the throw-away DKEK of its enrolment, or nothing that is needed, erase it "+
+			"with nodectl device init; to keep its DKEK, see docs/escrow.md",
 			fmt.Errorf("the device %s is in use: it has keys or a DKEK", serial))
 	}
 	return nil

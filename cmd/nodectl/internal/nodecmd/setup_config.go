@@ -46,14 +46,15 @@ func (s *setup) loadConfig(ctx context.Context, c *cobra.Command) (err error) {
 
 // defaults returns those that differ from the defaults of nodectl run, by the names of their variables.
 func (s *setup) defaults() map[string]string {
-	defaults := map[string]string{"KEYCUSTODIAN_BACKUP_DIR": serviceBackups}
-	if dir := cmp.Or(s.cfg.Dir, s.app.Getenv("KEYCUSTODIAN_DIR")); dir != "" {
-		defaults["KEYCUSTODIAN_BACKUP_DIR"] = filepath.Clean(dir) + "-backups"
+	variable := func(name string) string { return settings.Setting{Name: name}.Variable() }
+	defaults := map[string]string{variable("backup-dir"): serviceBackups}
+	if dir := cmp.Or(s.cfg.Dir, s.app.Getenv(variable("dir"))); dir != "" {
+		defaults[variable("backup-dir")] = filepath.Clean(dir) + "-backups"
 	}
 	if s.service.systemd {
-		defaults["KEYCUSTODIAN_SOCKET"] = serviceSocket
+		defaults[variable("socket")] = serviceSocket
 		if daemon.HasTPM() {
-			defaults["KEYCUSTODIAN_SEAL_SOURCE"] = sealInTPM
+			defaults[variable("seal-source")] = sealInTPM
 		}
 	}
 	return defaults

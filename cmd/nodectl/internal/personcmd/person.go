@@ -70,7 +70,9 @@ place of NAME.pem.`,
 				return err
 			}
 			fingerprint := p.Operator().Fingerprint().String()
-			shown := map[string]string{"name": p.Name, "fingerprint": fingerprint, "recipient": p.Recipient, "public": path}
+			shown := map[string]string{
+				"name": p.Name, "fingerprint": fingerprint, "recipient": p.Recipient, "public": path,
+			}
 			return a.Show(shown, func(w io.Writer) {
 				cli.Row(w, "operator key", fingerprint)
 				cli.Row(w, "escrow key", p.Recipient)
@@ -94,7 +96,8 @@ func create(ctx context.Context, a *cli.App, name, base string, plain bool) (err
 	if err := secret.WriteFileMode(base+personfile.Extension, p.Encode(), 0o644); err != nil {
 		return err
 	}
-	a.Say("wrote %s, which is public: give it to the operators, and to whoever sets up a node", base+personfile.Extension)
+	a.Say("wrote %s, which is public: give it to the operators, and to whoever sets up a node",
+		base+personfile.Extension)
 	return nil
 }
 
