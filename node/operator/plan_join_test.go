@@ -16,7 +16,7 @@ func TestSetupCountsAJoinOnlyWithItsPin(t *testing.T) {
 		r := &planRun{op: New(Config{Cluster: &client.ClusterFile{Cluster: api.Cluster{Members: pinned}}})}
 		r.forget()
 		v := r.viewOf("a")
-		v.answers[api.ClusterStatus] = status
+		v.knownStatus = &status
 		if done, err := (&joinStep{Node: b.ID}).done(t.Context(), v, at); err != nil || done != (pinned != nil) {
 			t.Errorf("with the pins %v: %v, %v", pinned, done, err)
 		}
