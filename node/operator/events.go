@@ -53,6 +53,8 @@ const (
 	TopicRekey Topic = "rekey"
 	// TopicFewerHolders asks whether to generate a DKEK of which some pinned members get no share.
 	TopicFewerHolders Topic = "fewer-holders"
+	// TopicDestroyedKeys asks whether a plan may retire a DKEK whose backup has key versions that were destroyed since.
+	TopicDestroyedKeys Topic = "destroyed-keys"
 	// TopicRetire asks whether to erase the shares of the former DKEK.
 	TopicRetire Topic = "retire"
 	// TopicRepeatStep asks whether to sign a second ceremony for the same step of a [Plan].
@@ -88,7 +90,9 @@ func (op *Operator) note(format string, args ...any) {
 	op.notify(EventNote, fmt.Sprintf(format, args...))
 }
 func (op *Operator) warn(format string, args ...any) {
-	op.notify(EventWarning, fmt.Sprintf(format, args...))
+	if text := fmt.Sprintf(format, args...); op.run == nil || !op.run.plan.settles(text) {
+		op.notify(EventWarning, text)
+	}
 }
 func (op *Operator) progress(text string) { op.notify(EventProgress, text) }
 func (op *Operator) idle()                { op.notify(EventIdle, "") }

@@ -66,6 +66,13 @@ func (s rekeyTerms) rekeyer(ctx context.Context, r *planRun, at *planned) (*reke
 	return k, st, cmp.Or(err, checkNotLost(st))
 }
 
+// settles reports whether a warning of the nodes only asks for a step that the plan has.
+func (p *Plan) settles(warning string) bool {
+	return warning == safety.EscrowStop && slices.ContainsFunc(p.steps, func(at *planned) bool {
+		return at.rekeyed && at.ceremony == fsm.CeremonyEscrow
+	})
+}
+
 // dealStep generates a new DKEK.
 type dealStep struct {
 	rekeyTerms

@@ -140,10 +140,15 @@ func (r retirer) compare(ctx context.Context, d api.DKEK) error {
 				r.Before, someOf(missing)))
 	}
 	if destroyed != nil {
-		r.op.say("%s, and will be lost for good: %s",
+		text := fmt.Sprintf("%s, and will be lost for good: %s",
 			words.Count(len(destroyed), "key version of "+r.Before+" was destroyed since",
 				"key versions of "+r.Before+" were destroyed since"),
 			someOf(destroyed))
+		if r.op.run == nil {
+			r.op.say("%s", text)
+		} else if err := r.op.confirm(ctx, TopicDestroyedKeys, text); err != nil { // the review could not name them
+			return err
+		}
 	}
 	if !r.WithoutComparison {
 		r.op.say("%s has every key version of %s that was not destroyed, under the new DKEK only",

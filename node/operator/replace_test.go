@@ -274,7 +274,7 @@ func TestANewPlanDoesWhatIsLeftOfATheft(t *testing.T) {
 		}
 		r.wantStopped(r.run(r.wantPlan("remove reshare deal rewrap refill refill drop backup")), operator.GuardOrder)
 		virtualtime.Sleep(r.request.Expires)
-		r.request.Retire, r.interrupts = false, nil
+		r.request.Retire, r.request.Expires, r.interrupts = false, 0, nil
 		r.finish("remove refill refill drop backup")
 
 		r.request.Retire = true
@@ -285,6 +285,13 @@ func TestANewPlanDoesWhatIsLeftOfATheft(t *testing.T) {
 		must(t, err)
 		r.wantStopped(r.run(r.wantPlan("retire backup")), operator.GuardBackup)
 		must(t, os.Rename(before+"-away", before))
+		_, err = r.as(0).Client().KeyDelete(t.Context(), api.KeyDeleteRequest{Key: "k", AfterSeconds: new(int64(1))})
+		must(t, err)
+		virtualtime.Sleep(2 * time.Minute)
+		if err := r.run(r.wantPlan("retire backup")); !strings.Contains(fmt.Sprint(err), "lost for good: k@1") {
+			t.Fatalf("nobody was asked about a destroyed key: %v", err)
+		}
+		r.configs[0].Confirm = func(context.Context, operator.Question) error { return nil }
 		r.finish("retire backup")
 	})
 }
