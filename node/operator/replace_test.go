@@ -455,9 +455,10 @@ func TestAlteredStepsOfAReplacementAreRefused(t *testing.T) {
 			for kind := range strings.FieldsSeq(row.kinds) {
 				o := opens[kind]()
 				row.alter(o)
-				_, first := r.as(1).CheckAgainstStep(plans[0], o)
-				if _, second := r.as(1).CheckAgainstStep(plans[1], o); first == nil && second == nil {
-					t.Errorf("%s: %s is permitted", kind, name)
+				for _, p := range plans {
+					if named, err := r.as(1).CheckAgainstStep(p, o); named != "" && err == nil {
+						t.Errorf("%s: %s is permitted", kind, name)
+					}
 				}
 			}
 		}
