@@ -301,8 +301,8 @@ func (r *replacer) draftRetire(shares shareTerms) error {
 	now := r.st.DKEK.Rekey
 	if isMember(r.st, r.old.ID) || lastDeviceOf(r.st, r.old.ID).KCV == r.st.DKEK.KCV || now.FormerKCV == "" ||
 		!rekeyIsPast(r.st, now.FormerKCV, api.RekeyDrop) {
-		return blocked(GuardOrder, "give the command without --retire first",
-			fmt.Errorf("the DKEK that %s has is still in use", r.old.Name))
+		return blocked(GuardOrder, "see nodectl dkek status, and give the command without --retire first",
+			fmt.Errorf("the DKEK that %s has is not replaced yet, or a rekey is under way", r.old.Name))
 	} else if now.Step == api.RekeyRetire {
 		r.steps = []step{&retireStep{rekeyTerms{now.FormerKCV}, shares}, &backupStep{}}
 	}
