@@ -241,6 +241,7 @@ func TestACancelledPlanStaysCancelled(t *testing.T) {
 		}
 		again, err := l.as(theAuthor).ReadPlan(l.ctx, file) // asks no board
 		must(t, err)
+		l.refused(again.Refusal, "wrong day")
 		l.refused(l.as(theAuthor).FollowPlan(l.ctx, again, operator.PlanOptions{}), "wrong day")
 	})
 }
