@@ -69,7 +69,7 @@ type PlanStep struct {
 	Details []string `json:"details,omitempty"`
 	// Ceremony is the kind of the ceremony that the step may need.
 	Ceremony string `json:"ceremony,omitempty"`
-	// SeesDKEK names the hosts that see the DKEK.
+	// SeesDKEK names the hosts that see the DKEK, or pass enough shares of it to their devices.
 	SeesDKEK []string `json:"sees_dkek,omitempty"`
 	// Final says what cannot be undone, and Pauses what does not work meanwhile.
 	Final    string   `json:"final,omitempty"`

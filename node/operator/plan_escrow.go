@@ -12,6 +12,8 @@ import (
 	"strings"
 	"time"
 
+	"filippo.io/age"
+
 	"github.com/keycustodian/keycustodian/dkek"
 	"github.com/keycustodian/keycustodian/dkek/escrow"
 	"github.com/keycustodian/keycustodian/fsm"
@@ -64,6 +66,7 @@ func (s *escrowStep) describe(at *planned) (stepFacts, error) {
 	}
 	who := fmt.Sprintf("any %d of %s", s.Threshold, strings.Join(names, ", "))
 	facts.text, facts.final = "make an escrow for "+who, who+" together can get every key, permanently"
+	facts.warnings = []string{"get each age key of the escrow from its owner: whoever has that key gets the share"}
 	return facts, nil
 }
 
@@ -183,6 +186,32 @@ func (s *escrowStep) collect(ctx context.Context, r *planRun, o *fsm.Open, name 
 		}
 	}
 	return err
+}
+
+// checkOwnRecipient refuses a plan that encrypts the caller's share to another key. The check of the file would come
+// too late for that: by then the author can have fetched it.
+func (r *planRun) checkOwnRecipient(ctx context.Context) error {
+	self := reportOf(r.reports(), r.own).Name
+	for _, at := range r.plan.steps[r.next:] {
+		s, ok := at.step.(*escrowStep)
+		if !ok || r.options.EscrowKeys == nil {
+			continue
+		}
+		for _, p := range s.People {
+			if p.Name != self {
+				continue
+			}
+			fits := func(k *age.X25519Identity) bool { return k.Recipient().String() == p.Recipient }
+			if keys, err := r.options.EscrowKeys(ctx); err != nil {
+				return err
+			} else if !slices.ContainsFunc(keys, fits) {
+				return hints.With("if you have that key, give it with --identity; otherwise run nodectl plan cancel",
+					fmt.Errorf("the plan encrypts the share of %s to %s, which is not your escrow key",
+						self, p.Recipient))
+			}
+		}
+	}
+	return nil
 }
 
 // checkOwnEscrow checks the caller's file, if the caller has it and its key.

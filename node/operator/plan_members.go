@@ -69,7 +69,7 @@ func (s *provisionStep) describe(at *planned) (stepFacts, error) {
 	target, err := at.plan.staying(s.Node)
 	return stepFacts{
 		text:     "load the DKEK and the keys into the device of " + describe.Names(endpointsOf(target)),
-		seesDKEK: hostsThatCombine(target), ceremony: fsm.CeremonyProvision,
+		seesDKEK: exposedHosts(target), ceremony: fsm.CeremonyProvision,
 	}, err
 }
 
@@ -149,17 +149,17 @@ func (p *Plan) staying(ids ...string) (members []plandoc.Member, _ error) {
 	return members, nil
 }
 
-// hostCombines reports whether the host sees the DKEK when it is loaded into a kind of device. "" is any kind.
+// hostCombines reports whether an honest host has the whole DKEK when it fills a kind of device. "" is any kind.
 func hostCombines(kind string) bool {
 	traits := devicekind.Named(kind)
 	return kind == "" || traits.Software || traits.HostKeepsShares
 }
 
-func hostsThatCombine(members []plandoc.Member) (names []string) {
+// exposedHosts returns the names of members that are sent enough shares to rebuild the DKEK. A card is no exception:
+// its host can keep the shares, and only the author and that host say that it is a card.
+func exposedHosts(members []plandoc.Member) (names []string) {
 	for _, m := range members {
-		if hostCombines(m.DeviceKind) {
-			names = append(names, m.Name)
-		}
+		names = append(names, m.Name)
 	}
 	return names
 }
@@ -178,7 +178,7 @@ func (s shareTerms) facts(at *planned, what string) (stepFacts, error) {
 	holders := endpointsOf(members)
 	facts := stepFacts{
 		text:     fmt.Sprintf("%s: any %d of %s", what, s.Threshold, describe.Names(holders)),
-		seesDKEK: hostsThatCombine(members), ceremony: fsm.CeremonyReshare, fields: []string{"Plan"}, reshares: true,
+		seesDKEK: exposedHosts(members), ceremony: fsm.CeremonyReshare, fields: []string{"Plan"}, reshares: true,
 	}
 	for _, m := range at.plan.doc.Members {
 		if !m.Leaves && !clusterfile.Has(holders, m.Endpoint) {
@@ -195,7 +195,7 @@ func (s shareTerms) check(r *planRun, at *planned, o *fsm.Open, change dkekChang
 	recipients, err := trust.RecipientsOf(o)
 	for _, to := range recipients {
 		if m, _ := at.plan.member(to.Node.Node.String()); hostCombines(to.DeviceKind) && !hostCombines(m.DeviceKind) {
-			return errors.New("the host of " + m.Name + " would see the DKEK")
+			return errors.New("the host of " + m.Name + " would combine the shares itself, and not in a card")
 		}
 	}
 	holders, _ := at.plan.staying(s.Holders...) // facts has checked them

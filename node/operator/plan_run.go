@@ -65,6 +65,9 @@ func (op *Operator) FollowPlan(ctx context.Context, p *Plan, options PlanOptions
 	if err != nil || r.next == len(p.steps) {
 		return err
 	}
+	if err := r.checkOwnRecipient(ctx); err != nil {
+		return err
+	}
 	op.run = r
 	defer func() { op.run = nil }()
 	defer op.idle()
@@ -205,11 +208,13 @@ func (r *planRun) checkValid(ctx context.Context) error {
 	return nil
 }
 
-// acceptMembers accepts the pinned members whose keys the review has shown.
+// acceptMembers accepts the pinned members whose keys the review has shown as new.
 func (r *planRun) acceptMembers() error {
 	var keys []string
 	for _, m := range r.plan.doc.Members {
-		keys = append(keys, m.Fingerprint)
+		if !m.Leaves {
+			keys = append(keys, m.Fingerprint)
+		}
 	}
 	if members := r.op.newMembersWith(keys); len(members) > 0 {
 		return r.op.trust.Accept(members)

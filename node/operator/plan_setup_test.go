@@ -199,6 +199,11 @@ func TestSetupIsFinishedByANewPlanAfterItsDeadline(t *testing.T) {
 	})
 }
 
+// runAndLoseKey is run for a person whose escrow key fits the plan, and then does not open the file.
+func (s *site) runAndLoseKey(ctx context.Context, f founder) error {
+	return s.run(ctx, &f, s.setup, func(int, string) { f.identity = s.people[2].identity })
+}
+
 func TestSetupChecksTheOwnEscrowFile(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
@@ -207,13 +212,12 @@ func TestSetupChecksTheOwnEscrowFile(t *testing.T) {
 			if f.Name == "alice" {
 				return s.run(ctx, f, s.setup, nil)
 			}
-			wantText(t, s.run(ctx, &founder{f.Operator, f.folder, s.people[2].identity}, s.setup, nil), "bob.escrow")
+			wantText(t, s.runAndLoseKey(ctx, *f), "bob.escrow")
 			return nil
 		})
 		s.checkResult(0, 0, 0)
 		bob := s.people[1]
-		wrongKey := &founder{bob.Operator, bob.folder, s.people[2].identity}
-		wantText(t, s.run(t.Context(), wrongKey, s.setup, nil), "bob.escrow")
+		wantText(t, s.runAndLoseKey(t.Context(), *bob), "bob.escrow")
 
 		path := filepath.Join(bob.folder, "bob.escrow")
 		good, err := os.ReadFile(path)

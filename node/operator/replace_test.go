@@ -379,7 +379,7 @@ func TestAReplacementShowsTheDKEKToNoFurtherHost(t *testing.T) {
 	withReplacement(t, func(t *testing.T, r *replacing) {
 		p, toSoftware := r.withACard()
 		toSoftware()
-		if err := r.run(p); !errors.Is(err, operator.ErrPlanDiffers) || len(p.Steps[1].SeesDKEK) != 2 {
+		if err := r.run(p); !errors.Is(err, operator.ErrPlanDiffers) || len(p.Steps[1].SeesDKEK) != 3 {
 			t.Errorf("%v see the DKEK: %v", p.Steps[1].SeesDKEK, err)
 		}
 	})
