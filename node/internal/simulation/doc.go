@@ -35,6 +35,9 @@
 // operator, with each person's own cluster file. Its process is killed at a random event or write, and another
 // one resumes. A killed process sends nothing more, but it finishes a write to a file.
 //
+// Every fourth seed also draws plans (plan_test.go), and the flag -plans runs only those seeds. The author and the
+// approvers run at the same time, and are killed. A plan that is left unfinished meets the next steps of the run.
+//
 // A new feature adds its actions to one of the tables of actions. An action picks what it needs with
 // pick, which ends the step if there is nothing. It sends requests with world.ask, which handles
 // faults and refusals, and changes the model after the answer:

@@ -4,6 +4,7 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"maps"
 	"path/filepath"
 	"slices"
 	"strings"
@@ -11,6 +12,7 @@ import (
 	"filippo.io/age"
 
 	"github.com/keycustodian/keycustodian/dkek"
+	"github.com/keycustodian/keycustodian/dkek/escrow"
 	"github.com/keycustodian/keycustodian/fsm"
 	"github.com/keycustodian/keycustodian/hsm/keyblob"
 	"github.com/keycustodian/keycustodian/internal/secret"
@@ -118,35 +120,58 @@ func (w *world) exportDKEK() {
 	})
 }
 
-// makeEscrow deals shares to three people, of whom any two open their files later.
+// escrowPeople are three people, of whom any two open their files later.
+type escrowPeople struct {
+	request api.EscrowRequest
+	keys    map[string][]*age.X25519Identity
+	folder  string
+}
+
+func (w *world) newEscrowPeople() escrowPeople {
+	e := escrowPeople{api.EscrowRequest{Threshold: 2}, map[string][]*age.X25519Identity{}, w.t.TempDir()}
+	for _, name := range []string{"alice", "bob", "carol"} {
+		key, err := age.GenerateX25519Identity()
+		must(err)
+		e.keys[name] = append(e.keys[name], key)
+		e.request.People = append(e.request.People, api.EscrowPerson{Name: name, Recipient: key.Recipient().String()})
+	}
+	return e
+}
+
 func (w *world) makeEscrow() {
 	w.settle()
 	w.say("an escrow is made")
-	people, request := []string{"alice", "bob", "carol"}, api.EscrowRequest{Threshold: 2}
-	folder, keys := w.t.TempDir(), map[string][]*age.X25519Identity{}
-	for _, name := range people {
-		key, err := age.GenerateX25519Identity()
-		must(err)
-		keys[name] = append(keys[name], key)
-		request.People = append(request.People, api.EscrowPerson{Name: name, Recipient: key.Recipient().String()})
-	}
-	opened := openApproved(w, (*operator.Operator).Escrow, request, sharesUnavailable...)
+	e := w.newEscrowPeople()
+	opened := openApproved(w, (*operator.Operator).Escrow, e.request, sharesUnavailable...)
 	w.writeFiles(opened, func(_ *member, op *operator.Operator) error {
-		_, _, err := op.WriteEscrowFiles(w.ctx(), folder)
+		_, _, err := op.WriteEscrowFiles(w.ctx(), e.folder)
 		return err
 	})
+	w.keepEscrow(e, opened)
+}
+
+// keepEscrow keeps the files of an escrow that has succeeded.
+func (w *world) keepEscrow(e escrowPeople, c api.Ceremony) {
+	contents := map[string][]byte{}
+	paths, _ := filepath.Glob(filepath.Join(e.folder, "*.escrow"))
+	for _, path := range paths {
+		if file, err := escrow.Parse(readFile(path)); err == nil && fsm.CeremonyID(file.Ceremony).String() == c.ID {
+			contents[file.Name] = readFile(path)
+		}
+	}
+	filesOpen.require(len(contents) == len(e.keys), "the escrow has succeeded with %d files", len(contents))
 	enter := func(op *operator.Operator, kind fsm.CeremonyKind) (api.Ceremony, error) {
 		var files []operator.EscrowFile
-		present := shuffled(w, people)[:request.Threshold]
+		present := shuffled(w, slices.Sorted(maps.Keys(e.keys)))[:e.request.Threshold]
 		for _, name := range present {
 			files = append(files, operator.EscrowFile{
-				Name: name, Content: readFile(filepath.Join(folder, name+".escrow")),
-				Identities: func(context.Context) ([]*age.X25519Identity, error) { return keys[name], nil },
+				Name: name, Content: contents[name],
+				Identities: func(context.Context) ([]*age.X25519Identity, error) { return e.keys[name], nil },
 			})
 		}
 		return op.EnterEscrowFiles(w.ctx(), kind, present, files...)
 	}
-	w.escrow, w.escrowOf = opened.ID, w.keepCopy(opened, request.Threshold, enter)
+	w.escrow, w.escrowOf = c.ID, w.keepCopy(c, e.request.Threshold, enter)
 }
 
 // showsEscrow reports whether a status has the last escrow, whatever has happened since, and then no warning about it.

@@ -29,6 +29,8 @@ type workstations struct {
 	openers  map[string]*person // who has signed a ceremony on opening it, by its ID
 	before   map[string]string  // the backup from before a rekey, by the check value of the DKEK that it replaces
 	imported map[string]bool    // the backups in the folder that are among those that people keep
+
+	unfinished *command // whose plan was left alone or cancelled
 }
 
 func newWorkstations(t *testing.T) workstations {
@@ -97,10 +99,8 @@ func (w *world) ownClusterFile(p *person) (*client.ClusterFile, string) {
 
 func (w *world) isMember(e api.Endpoint) bool { return slices.Contains(w.memberNames(), e.Name) }
 
-// execute runs a program in a new Operator. People agree to all questions, and accept the removals that they know of.
-func (w *world) execute(p process, run program) error {
-	ctx, kill := context.WithCancel(w.ctx())
-	defer kill()
+// operatorOf returns the Operator of a new process, which is dead once ctx has ended. People agree to all questions.
+func (w *world) operatorOf(ctx context.Context, p process, kill func()) *operator.Operator {
 	killAt := func(last int64) func() {
 		var count atomic.Int64
 		return func() {
@@ -125,7 +125,7 @@ func (w *world) execute(p process, run program) error {
 	}
 	remote, err := client.New(config)
 	must(err)
-	op := operator.New(operator.Config{
+	return operator.New(operator.Config{
 		Client: remote, Signer: p.Key, Cluster: file, Path: path,
 		ClockSkew: operator.DefaultClockSkew + time.Duration(w.ahead.Load()),
 		Confirm:   func(context.Context, operator.Question) error { return nil },
@@ -135,6 +135,14 @@ func (w *world) execute(p process, run program) error {
 			}
 		},
 	})
+}
+
+// execute runs a program in a new process. People accept the removals that they know of.
+func (w *world) execute(p process, run program) (err error) {
+	ctx, kill := context.WithCancel(w.ctx())
+	defer kill()
+	file, _ := w.ownClusterFile(p.person)
+	op := w.operatorOf(ctx, p, kill)
 	defer op.Close()
 	defer w.keepProcedureBackups()
 	w.settled = false

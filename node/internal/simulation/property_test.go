@@ -23,6 +23,7 @@ const (
 	clientsFollow property = "an application follows the members of its cluster, and trusts no other node"
 	noSilentLoss  property = "a step that loses something is refused, unless the loss is announced"
 	resumable     property = "what a killed process of an operator has begun can be resumed"
+	plansEnd      property = "a plan ends with its result or stops for a cause, and a cancelled plan does not go on"
 	refusalsDue   property = "the cause that a refusal names is there"
 )
 

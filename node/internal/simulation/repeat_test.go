@@ -23,7 +23,8 @@ func (o outcome) transcript() []string {
 func countRepeats(t *testing.T, first, count uint64) {
 	same := 0
 	for seed := range between(first, first+count-1) {
-		a, b := draw(seed).run(t).transcript(), draw(seed).run(t).transcript()
+		s := draw(seed).withPlans()
+		a, b := s.run(t).transcript(), s.run(t).transcript()
 		if slices.Equal(a, b) {
 			same++
 			t.Logf("seed %d repeats its %d lines: %s", seed, len(a), a[len(a)-1])

@@ -21,6 +21,7 @@ var (
 	duration  = flag.Duration("for", 0, "run one seed after the other for this long")
 	shorten   = flag.Duration("shorten", time.Minute, "how long to shorten the steps of a failure")
 	goOn      = flag.Bool("go-on", false, "go on with the next seed after a failure")
+	onlyPlans = flag.Bool("plans", false, "skip the seeds that draw no plans")
 	nodeLogs  = flag.Bool("logs", false, "print the logs of the nodes")
 )
 
@@ -193,8 +194,11 @@ func TestMoreSeeds(t *testing.T) {
 func simulate(t *testing.T, seeds iter.Seq[uint64]) {
 	runs, steps, taken := 0, 0, map[string]int{}
 	for seed := range seeds {
+		if *onlyPlans && !drawsPlans(seed) {
+			continue
+		}
 		t.Logf("seed %d", seed) // a node that panics ends the process
-		s := draw(seed)
+		s := draw(seed).withPlans()
 		o := s.run(t)
 		runs, steps = runs+1, steps+len(o.taken)
 		for _, step := range o.taken {
@@ -216,7 +220,7 @@ func simulate(t *testing.T, seeds iter.Seq[uint64]) {
 		}
 	}
 	var counts []string
-	for _, a := range actions() {
+	for _, a := range append(actions(), planActions()...) {
 		counts = append(counts, fmt.Sprintf("%s: %d", a.name, taken[a.name]))
 	}
 	t.Logf("%d runs, %d steps (%s)", runs, steps, strings.Join(counts, ", "))

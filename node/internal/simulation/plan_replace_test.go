@@ -1,0 +1,199 @@
+package simulation_test
+
+import (
+	"context"
+	"fmt"
+	"path/filepath"
+	"regexp"
+	"slices"
+	"time"
+
+	"github.com/keycustodian/keycustodian/dkek"
+	"github.com/keycustodian/keycustodian/fsm"
+	"github.com/keycustodian/keycustodian/internal/nodecode"
+	"github.com/keycustodian/keycustodian/internal/plandoc"
+	"github.com/keycustodian/keycustodian/node/api"
+	"github.com/keycustodian/keycustodian/node/operator"
+)
+
+// replacement is the intention of nodectl node replace.
+type replacement struct {
+	operator.Replacement
+	people     escrowPeople
+	old, spare *member // spare may be nil
+	oldRuns    bool    // the old machine is not dead, or the thief leaves it on the network
+	joined     bool    // the spare has been a member
+	theft      *theft
+	before     *fsm.View // when the command was given last
+}
+
+func (r *replacement) String() string {
+	return fmt.Sprintf("replace %v (stolen: %v, running: %v, retire: %v) by %v",
+		r.old, r.Stolen, r.oldRuns, r.Retire, r.spare)
+}
+
+// replaceNode replaces any member, also one that the majority, the threshold or a rekey needs.
+func (w *world) replaceNode(stolen bool) {
+	need(!w.hosted) // a host chooses its own servers
+	w.settle()
+	r := &replacement{people: w.newEscrowPeople(), old: pick(w, w.members), oldRuns: w.oneIn(3)}
+	r.Node, r.Stolen, r.Expires = r.old.Name, stolen, plandoc.MaxLifetime
+	if !stolen || !w.oneIn(4) {
+		w.cluster.NewMember()
+		r.spare = w.members[len(w.members)-1]
+	}
+	if stay := those(w.members, func(m *member) bool { return m != r.old }); stolen && w.cards && len(stay) > 1 {
+		r.Hosts = api.RekeyHosts{Writer: stay[0].Name, Checker: stay[len(stay)-1].Name}
+	}
+	w.members = those(w.members, func(m *member) bool { return m != r.spare })
+	if stolen && !w.oneIn(4) {
+		r.Escrow = r.people.request.People
+	}
+	c := &command{intention: r, author: pick(w, w.cluster.Operators), folder: r.people.folder}
+	if w.give(c) && stolen {
+		r.Retire = true
+		w.give(c)
+	}
+}
+
+func (r *replacement) prepare(w *world) []*person {
+	need(!r.joined || slices.Contains(w.members, r.spare))
+	need(w.ahead.Load() < int64(r.Expires-day)) // only the clocks of the nodes jump
+	w.freeCards()
+	r.before = w.newestView()
+	if slices.Contains(w.members, r.old) {
+		w.fault("  %v is lost", r.old)
+		if r.Stolen {
+			w.steal(r.old)
+			r.theft = w.thefts[len(w.thefts)-1]
+		}
+		if !r.oldRuns && len(w.members) > 1 {
+			r.old.Crash()
+			time.Sleep(10 * time.Second)
+		}
+	}
+	if r.spare != nil && !r.joined {
+		w.members = append(w.members, r.spare)
+		r.spare.Start()
+		r.setUpSpare(w)
+		device, err := r.spare.Node.Device(w.ctx())
+		must(err)
+		r.With = nodecode.Code{
+			Name: r.spare.Name, ID: r.spare.ID(), Fingerprint: r.spare.Fingerprint(), Address: r.spare.Addr(),
+			DeviceKind: device.Info.Kind, DeviceSerial: device.Info.Serial,
+		}.String()
+	}
+	return nil
+}
+
+func (r *replacement) restart(w *world, m *member) {
+	if m == r.old { // it would not start once it is removed
+		return
+	}
+	if w.restart(m); m == r.spare {
+		r.setUpSpare(w)
+	}
+}
+
+// setUpSpare does the last part of nodectl node setup, which a member refuses.
+func (r *replacement) setUpSpare(w *world) {
+	r.spare.Node.Device(w.ctx())
+	cluster, _ := r.before.Cluster()
+	q := api.SetupPrepareRequest{Approvals: neededOperators, Cluster: cluster.ID.String()}
+	for _, p := range w.cluster.Operators {
+		q.Operators = append(q.Operators, api.OperatorKey{Name: p.Name, Public: p.Public().Public})
+	}
+	socket := w.cluster.Socket(r.spare.Member)
+	defer socket.Close()
+	socket.SetupPrepare(w.ctx(), q)
+}
+
+func (r *replacement) plan(ctx context.Context, op *operator.Operator) (*operator.Plan, error) {
+	if r.Stolen && !r.Retire {
+		if err := op.RemoveStolen(ctx, r.Replacement); err != nil {
+			return nil, err
+		}
+	}
+	return op.PlanReplacement(ctx, r.Replacement)
+}
+
+func (r *replacement) refuses(w *world, err error) bool {
+	spare, _ := w.spareShares(r.before, r.old)
+	former, rekeying := r.before.Former()
+	laterRekey := rekeying && r.theft != nil && former.KCV.String() != r.theft.kcv
+	_, wasMember := r.old.rowIn(r.before)
+	unrecorded := w.restored || w.version < fsm.Since(fsm.KindDeviceRetire) // no former device has its name
+	for named, holds := range map[string]bool{
+		"no majority of the members is working":              r.before.Count(fsm.TableMembers) <= 2,
+		"no device (can|could) be filled|holders are needed": spare < 0,
+		"release 0.3.0 or older":                             !w.reached(fsm.CommandVersion),
+		"no member is called":                                !wasMember && unrecorded,
+		"is not replaced yet":                                r.Retire && (w.restored || laterRekey),
+		"command version":                                    !w.reached(fsm.RekeySince),
+		"an earlier rekey has not ended":                     rekeying || awaitsProof(r.before),
+		"needs an escrow|only the former DKEK":               r.Escrow == nil && len(w.dkekCopies) > 0,
+	} {
+		if holds && regexp.MustCompile(named).MatchString(err.Error()) {
+			return true
+		}
+	}
+	return false
+}
+
+// observe leaves an old machine that is still a member to the next repair, which starts it again.
+func (r *replacement) observe(w *world, done bool) {
+	view := w.newestView()
+	for _, m := range those(w.members, func(m *member) bool { _, stays := m.rowIn(view); return !stays }) {
+		noSilentLoss.require(m == r.old || m == r.spare && !r.joined, "%v is removed", m)
+		if w.forget(m); m.runs() {
+			m.Crash()
+		}
+	}
+	w.reconnect()
+	if r.joined = slices.Contains(w.members, r.spare); r.joined {
+		device, _ := r.spare.Node.Device(w.ctx())
+		r.spare.blank = device.KCV == dkek.KCV{}
+	}
+	w.insisting = true
+	d, rekey := w.rekey()
+	if r.theft != nil && formerDevice(d, r.theft.serial).Lost != "" {
+		r.theft.reported = true
+	}
+	if d.Escrow != nil && d.Escrow.Ceremony != w.escrow {
+		w.keepEscrow(r.people, w.ceremony(d.Escrow.Ceremony))
+	}
+	w.insisting = false
+	r.keepBackups(w)
+	spare, _ := w.spareShares(view, nil)
+	noSilentLoss.require(spare >= 0 || w.recovered, "too few shares are left")
+	if done {
+		r.requireResult(w, view, rekey)
+	}
+}
+
+func (r *replacement) keepBackups(w *world) {
+	paths, _ := filepath.Glob(filepath.Join(r.people.folder, "*.backup*"))
+	for _, path := range those(paths, func(path string) bool { return !w.imported[path] }) {
+		w.imported[path] = true
+		w.keepBackup(readFile(path))
+	}
+}
+
+func (r *replacement) requireResult(w *world, view *fsm.View, rekey api.Rekey) {
+	proven, _ := view.Proven()
+	plansEnd.require(!slices.Contains(w.members, r.old), "%v is still a member", r.old)
+	if r.Retire {
+		plansEnd.require(rekey.FormerKCV != r.theft.kcv || rekey.Step == api.RekeyDone, "the stolen DKEK is not retired")
+		return
+	}
+	plansEnd.require(len(w.goodHolders(view, proven.Plan)) == len(proven.Plan.Holders), "a share is missing")
+	plansEnd.require(r.spare == nil || !r.spare.blank && holds(view, proven.Plan, r.spare),
+		"%v lacks the DKEK or a share", r.spare)
+	if r.theft != nil {
+		theftShows.require(r.theft.reported, "%v is not recorded as lost", r.theft)
+		formerEnds.require(proven.KCV.String() != r.theft.kcv, "the stolen DKEK is in force")
+		for version, kcvs := range wrappings(view) {
+			formerEnds.require(!slices.Contains(kcvs, r.theft.kcv), "the stolen DKEK opens %v", version)
+		}
+	}
+}

@@ -1,0 +1,137 @@
+package simulation_test
+
+import (
+	"context"
+	"errors"
+	"math/rand/v2"
+	"slices"
+	"strings"
+
+	"github.com/keycustodian/keycustodian/node/operator"
+)
+
+func planActions() []action {
+	return []action{
+		{"apply a file", 2, (*world).applyFile},
+		{"replace a node", 1, func(w *world) { w.replaceNode(false) }},
+		{"replace a stolen node", 1, func(w *world) { w.replaceNode(true) }},
+		{"go on with a plan", 0, func(w *world) {
+			need(w.unfinished != nil && slices.Contains(w.cluster.Operators, w.unfinished.author))
+			w.give(w.unfinished)
+		}},
+	}
+}
+
+func drawsPlans(seed uint64) bool { return seed%4 == 0 }
+
+// withPlans exchanges some steps for plans, if the seed draws any. It has its own generator, so that it does not change
+// the seeds that find the known faults.
+func (s script) withPlans() script {
+	if !drawsPlans(s.seed) {
+		return s
+	}
+	r, all := rand.New(rand.NewPCG(s.seed, 1)), planActions()
+	var urn []action
+	for _, a := range all {
+		urn = append(urn, slices.Repeat([]action{a}, a.weight)...)
+	}
+	const plans, stepsPerPlan = 3, 12 // a plan takes as long as several other steps
+	s.steps = slices.Clone(s.steps[:plans*stepsPerPlan])
+	for part := range slices.Chunk(s.steps, stepsPerPlan) {
+		at := 4 + r.IntN(stepsPerPlan-5)
+		part[at], part[len(part)-1] = step{urn[r.IntN(len(urn))], r.Uint64()}, step{all[len(all)-1], r.Uint64()}
+		if at < len(part)-2 && r.IntN(3) == 0 {
+			part[at-1].action, part[at+1].action = actionNamed("back up"), actionNamed("restore")
+		}
+	}
+	return s
+}
+
+// An intention is what the author of a plan wants.
+type intention interface {
+	// prepare makes a settled cluster ready for the command, and returns the operators whose approval it needs.
+	prepare(w *world) []*person
+	// plan runs in the author's process, so it must not use the world.
+	plan(context.Context, *operator.Operator) (*operator.Plan, error)
+	// restart restarts a node while the plan runs, and does what the manual then demands.
+	restart(w *world, m *member)
+	// refuses reports whether the model has the cause for which the command has stopped.
+	refuses(w *world, err error) bool
+	// observe checks the state when all processes have ended, and brings the model up to date.
+	observe(w *world, done bool)
+}
+
+// A command is an intention with its author, who may give it several times.
+type command struct {
+	intention
+	author *person
+	folder string
+	ended  string // the ID of a plan whose cancellation the author has seen
+}
+
+// give gives a command until its plan is done, refused, cancelled or left alone, and reports whether it is done.
+func (w *world) give(c *command) (done bool) {
+	resumed := w.unfinished == c
+	w.unfinished = nil
+	w.stopWaiting()
+	w.settle()
+	if !resumed {
+		w.denyLeftovers()
+	}
+	for _, p := range w.cluster.Operators { // they know of earlier joins and removals, but not of those in the plan
+		w.execute(process{caller: w.somewhere(p)}, func(ctx context.Context, op *operator.Operator) error {
+			_, err := op.RefreshMembers(ctx)
+			return err
+		})
+	}
+	w.say("%s gives the command (again: %v): %v", c.author.Name, resumed, c.intention)
+	s := w.newSession(c, c.prepare(w))
+	defer s.killAll()
+	s.disturbed = resumed
+	err := s.runToEnd()
+	if err == nil && resumed { // other steps of the run may have undone steps of the plan
+		err = s.runToEnd()
+	}
+	if err == nil {
+		s.requireNothingLeft()
+	} else {
+		w.unfinished = c
+	}
+	s.awaitRest()
+	c.observe(w, err == nil)
+	return err == nil
+}
+
+// runToEnd does what the errors of the command advise. It returns an error only if that has a cause.
+func (s *session) runToEnd() error {
+	for try := 1; ; try++ {
+		err := s.run()
+		if err == nil || err == errLeft {
+			return err
+		}
+		s.say("  it stops: %.200v", err)
+		if errors.Is(err, operator.ErrPlanCancelled) && s.cancelled || s.refuses(s.world, err) {
+			return err
+		}
+		plansEnd.require(s.disturbed && try < 4, "%v (%s)", err, operator.Hint(err))
+		s.awaitRest()
+		if strings.Contains(operator.Hint(err), "plan cancel") {
+			s.cancel(s.author)
+		}
+		if id := otherCeremony.FindStringSubmatch(err.Error() + operator.Hint(err)); id != nil {
+			s.deny(id[1])
+		}
+	}
+}
+
+// requireNothingLeft gives the command once more after its end.
+func (s *session) requireNothingLeft() {
+	err := s.alone(s.author, func(ctx context.Context, op *operator.Operator) error {
+		p, err := s.plan(ctx, op)
+		if err == nil && p.Done < len(p.Steps) {
+			return errors.New("it would " + p.Steps[p.Done].Text)
+		}
+		return err
+	})
+	plansEnd.require(err == nil || errors.Is(err, operator.ErrUnchanged), "the command after its end: %v", err)
+}
