@@ -100,8 +100,8 @@ func (c *KeyChange) describe(at *planned) (stepFacts, error) {
 	return facts, nil
 }
 
-func (c *KeyChange) done(ctx context.Context, v *planView, _ *planned) (bool, error) {
-	key, err := v.op.client.KeyShow(ctx, api.KeyQuery{Key: c.After.Name})
+func (c *KeyChange) done(ctx context.Context, v *planView, at *planned) (bool, error) {
+	key, err := v.showKey(ctx, at)
 	switch {
 	case v.isHidden(err): // the caller is an approver under an earlier or a later rule
 		return slices.ContainsFunc(c.later, func(s Change) bool { _, ok := s.(*RuleChange); return ok }), nil
@@ -143,7 +143,7 @@ func keyMatches(key api.Key, a, b *api.KeyCreateRequest) bool {
 func (c *KeyChange) do(ctx context.Context, r *planRun, at *planned) (none api.Ceremony, err error) {
 	remote, next := r.op.client, c.After
 	if c.Before == nil {
-		if _, err = remote.KeyCreate(ctx, next); !errors.Is(err, &api.Error{Code: api.CodeExists}) {
+		if err = r.createKey(ctx); !errors.Is(err, &api.Error{Code: api.CodeExists}) {
 			return none, err
 		}
 	}

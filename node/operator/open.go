@@ -273,6 +273,9 @@ func stillOpenHint(c api.Ceremony) string {
 
 // approveOwn signs the caller's approval.
 func (op *Operator) approveOwn(ctx context.Context, opened api.Ceremony) (api.Ceremony, error) {
+	if op.inStep() && op.run.postpone(opened) {
+		return opened, nil
+	}
 	for _, warning := range opened.Warnings {
 		op.warn("%s", warning)
 	}

@@ -69,24 +69,35 @@ func (r *planRun) driveGroup(ctx context.Context, group []*planned) (*planned, e
 			return at, err
 		}
 	}
-	var open []begunStep
-	for len(due)+len(open) > 0 {
-		if len(due) == 0 || len(open) == maxOpenSteps {
-			if err := r.complete(ctx, open[0]); err != nil {
-				return open[0].planned, err
-			}
-			open = open[1:]
-			continue
+	for r.due = due; len(r.due) > 0; {
+		if at, err := r.driveBatch(ctx); err != nil {
+			return at, err
 		}
-		begun, err := r.resume(ctx, due[0])
+	}
+	return nil, nil
+}
+
+// driveBatch begins due steps until maxOpenSteps of them have a ceremony, and completes those.
+func (r *planRun) driveBatch(ctx context.Context) (*planned, error) {
+	var open []begunStep
+	r.postponed = map[*planned]api.Ceremony{}
+	for ; len(r.due) > 0 && len(open) < maxOpenSteps; r.due = r.due[1:] {
+		begun, err := r.resume(ctx, r.due[0])
 		if err == nil && begun.id == "" {
-			begun, err = r.begin(ctx, due[0])
+			begun, err = r.begin(ctx, r.due[0])
 		}
 		if err != nil {
-			return due[0], err
-		}
-		if due = due[1:]; begun.id != "" {
+			return r.due[0], err
+		} else if begun.id != "" {
 			open = append(open, begun)
+		}
+	}
+	if at, err := r.signPostponed(ctx, open); err != nil {
+		return at, err
+	}
+	for _, begun := range open {
+		if err := r.complete(ctx, begun); err != nil {
+			return begun.planned, err
 		}
 	}
 	return nil, nil

@@ -44,3 +44,13 @@ func (op *Operator) CheckAgainstPlan(p *Plan, reason string, o *fsm.Open) error 
 	}
 	return cmp.Or(at.checkNodes(o), at.checkSource(o), at.step.(ceremonyStep).permits(&planRun{op: op, plan: p}, at, o))
 }
+
+// CheckAhead checks some ceremonies together, and returns the gate of that run.
+func (op *Operator) CheckAhead(ctx context.Context, p *Plan, all []api.Ceremony) (func(api.Ceremony) error, error) {
+	r, err := op.startPlan(ctx, p, PlanOptions{})
+	if err != nil {
+		return nil, err
+	}
+	r.checkAhead(ctx, all)
+	return func(c api.Ceremony) error { return r.admit(ctx, c) }, nil
+}

@@ -78,19 +78,9 @@ var openChecks = map[string]fieldCheck{
 
 // admit is the gate: while an Operator follows a plan, it signs an approval only after admit has returned nil.
 func (r *planRun) admit(ctx context.Context, c api.Ceremony) error {
-	o, err := fsm.ParseOpen(c.Open)
+	at, o, err := r.checkWithPlan(c)
 	if err != nil {
-		return r.differs(c, err)
-	}
-	at := r.plan.stepNamedBy(o.Reason)
-	if at == nil || r.doing != nil && at != r.doing {
-		return r.differs(c, fmt.Errorf("its reason is %.100q", o.Reason))
-	}
-	if err := cmp.Or(at.checkTerms(o, r.op.config.ClockSkew), at.checkNodes(o)); err != nil {
-		return r.differs(c, err)
-	}
-	if !r.isAuthor() && at.awaitsAuthor(c, o) {
-		return errAwaitsAuthor
+		return err
 	}
 	if err := r.checkOpen(ctx, at, c, o); isIncomplete(ctx, err) || errors.Is(err, errOvertaken) {
 		return err
@@ -114,6 +104,25 @@ func (r *planRun) admit(ctx context.Context, c api.Ceremony) error {
 	return r.checkValid(ctx) // last, since a question may have taken long
 }
 
+// checkWithPlan has the checks that ask no node. It returns the step and the terms of a ceremony.
+func (r *planRun) checkWithPlan(c api.Ceremony) (*planned, *fsm.Open, error) {
+	o, err := fsm.ParseOpen(c.Open)
+	if err != nil {
+		return nil, nil, r.differs(c, err)
+	}
+	at := r.plan.stepNamedBy(o.Reason)
+	if at == nil || r.doing != nil && at != r.doing {
+		return nil, nil, r.differs(c, fmt.Errorf("its reason is %.100q", o.Reason))
+	}
+	if err := cmp.Or(at.checkTerms(o, r.op.config.ClockSkew), at.checkNodes(o)); err != nil {
+		return nil, nil, r.differs(c, err)
+	}
+	if !r.isAuthor() && at.awaitsAuthor(c, o) {
+		return nil, nil, errAwaitsAuthor
+	}
+	return at, o, nil
+}
+
 func (r *planRun) differs(c api.Ceremony, difference error) error {
 	return hints.With(fmt.Sprintf("tell the other operators, and see nodectl ceremony show %.32s; "+
 		"to end the plan: nodectl plan cancel %.16s", api.OneLine(c.ID), r.plan.id),
@@ -135,6 +144,9 @@ func (at *planned) awaitsAuthor(c api.Ceremony, o *fsm.Open) bool {
 
 // checkOpen has the checks that need answers of the members.
 func (r *planRun) checkOpen(ctx context.Context, at *planned, c api.Ceremony, o *fsm.Open) error {
+	if time.Since(r.checked[exactCeremony{c.ID, string(c.Open)}]) < checkLifetime && at.index >= r.next {
+		return nil
+	}
 	if r.next < at.first {
 		reached, err := r.poll(ctx, lagTime, func() (bool, error) {
 			err := r.advance(ctx, at.first)

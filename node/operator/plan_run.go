@@ -44,6 +44,12 @@ type planRun struct {
 	viewsExpire time.Time
 	failures    map[string]int // how often a member has not answered, by ID
 
+	due            []*planned                  // the steps of the present group that the author has yet to begin
+	postponed      map[*planned]api.Ceremony   // opened and not yet signed; nil while approvals are signed at once
+	checked        map[exactCeremony]time.Time // when checkAhead asked about the ceremonies that passed
+	created        keyAnswers
+	createsQuickly bool
+
 	mu     sync.Mutex
 	shared planShared
 }
@@ -101,7 +107,7 @@ func (op *Operator) startPlan(ctx context.Context, p *Plan, options PlanOptions)
 	}
 	r := &planRun{
 		op: op, plan: p, options: options, journal: op.journalOf(own, p.id), own: own,
-		performed: map[int]bool{}, failures: map[string]int{},
+		performed: map[int]bool{}, failures: map[string]int{}, created: keyAnswers{},
 	}
 	r.forget()
 	isOwn := func(o api.OperatorKey) bool { return fsm.FingerprintOf(o.Public).String() == own }
@@ -270,29 +276,33 @@ func (r *planRun) approveOpen(ctx context.Context, handled map[string]bool) (fou
 		return false, nil
 	}
 	list, err := r.op.client.CeremonyList(ctx, api.CeremonyListQuery{Mine: true, Limit: api.MaxPage})
+	var steps []*planned
+	var open []api.Ceremony
 	for _, listed := range slices.Backward(list.Ceremonies) {
 		at := r.plan.stepNamedBy(listed.Reason)
 		// Any client can give a reason that names the plan. That must not stop it.
 		if at == nil || handled[listed.ID] || listed.AskedBy != nil && listed.AskedBy.Fingerprint != r.plan.doc.Author {
 			continue
 		}
-		if err := r.approveStep(ctx, listed.ID); errors.As(err, new(stepWaits)) {
+		switch c, err := r.op.client.CeremonyShow(ctx, api.CeremonyQuery{ID: listed.ID}); {
+		case err != nil:
+			return false, fmt.Errorf("%s: %w", at, err)
+		case c.State == api.CeremonyOpen:
+			steps, open = append(steps, at), append(open, c)
+		default:
+			handled[listed.ID], found = true, true
+		}
+	}
+	r.checkAhead(ctx, open)
+	for i, c := range open {
+		if _, err := r.op.sign(ctx, fsm.DomainApproval, c, ""); errors.As(err, new(stepWaits)) {
 			continue
 		} else if err != nil {
-			return false, fmt.Errorf("%s: %w", at, err)
+			return false, fmt.Errorf("%s: %w", steps[i], err)
 		}
-		handled[listed.ID], found = true, true
+		handled[c.ID], found = true, true
 	}
 	return found, err
-}
-
-func (r *planRun) approveStep(ctx context.Context, id string) error {
-	c, err := r.op.client.CeremonyShow(ctx, api.CeremonyQuery{ID: id})
-	if err != nil || c.State != api.CeremonyOpen {
-		return err
-	}
-	_, err = r.op.sign(ctx, fsm.DomainApproval, c, "")
-	return err
 }
 
 // approve signs a ceremony if the gate admits it. It is no error if other approvers were faster.

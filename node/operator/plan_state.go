@@ -18,6 +18,7 @@ type planView struct {
 	knownStatus  *api.Status
 	knownPolicy  *api.Policy
 	knownClients *map[string]*api.Client // by fingerprint
+	knownKeys    keyAnswers
 }
 
 // cached returns the result of read, which it calls only if known, a field of the view, is still nil.
@@ -45,7 +46,7 @@ func (r *planRun) forget() {
 
 func (r *planRun) viewOf(member string) *planView {
 	if r.views[member] == nil {
-		r.views[member] = &planView{planRun: r}
+		r.views[member] = &planView{planRun: r, knownKeys: keyAnswers{}}
 	}
 	return r.views[member]
 }
