@@ -257,6 +257,10 @@ func TestAClusterOverHTTP(t *testing.T) {
 		chain := api.KeyCertificateRequest{Key: "db/tables", Chain: clustertest.ChainFor(t, signer.Public(), time.Hour)}
 		clustertest.Read[api.Key](t, checked(api.KeyCertificateSet, b.Post(m, "/v1/key/certificate", chain)))
 
+		plan := api.PlanPostRequest{Document: []byte("plan"), PlanProgress: api.PlanProgress{State: api.PlanRunning}}
+		plan.ID = api.PlanID(plan.Document)
+		clustertest.Read[api.PostedPlan](t, checked(api.PlanPost, b.Post(m, "/v1/plans", plan)))
+
 		// Every answer to a read matches the document.
 		for _, route := range api.Routes() {
 			if route.Method != "GET" || !route.May(api.Operator) || route.Response == nil {
@@ -264,7 +268,7 @@ func TestAClusterOverHTTP(t *testing.T) {
 			}
 			query := map[string]string{api.KeyShow: "?key=db/tables", api.KeyPublic: "?key=db/tables", api.CeremonyShow: "?id=" + opened.ID,
 				api.CeremonyAttached: "?id=" + opened.ID, api.Random: "?bytes=16", api.KeyCertificateShow: "?key=db/tables",
-				api.KeyLastUses: "?key=db/tables", api.KeyAttestationShow: "?key=db/tables"}
+				api.KeyLastUses: "?key=db/tables", api.KeyAttestationShow: "?key=db/tables", api.PlanShow: "?id=" + plan.ID}
 			clustertest.Read[any](t, checked(route.Name, b.Get(m, route.Path+query[route.Name])))
 		}
 		status = clustertest.Read[api.Status](t, b.Get(m, "/v1/status"))
