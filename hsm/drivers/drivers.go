@@ -98,9 +98,6 @@ const (
 	toProve         // for all key types that are not known to fail
 )
 
-// followsEnrolment reports whether a device is limited to the key types that its enrolment has restored.
-func (p purpose) followsEnrolment() bool { return p == toUse || p == toWait }
-
 func openURI(ctx context.Context, uri string, seal *hsm.Secret, what purpose) (hsm.Token, error) {
 	if err := ctx.Err(); err != nil {
 		return hsm.Token{}, err

@@ -45,3 +45,6 @@ func (e enrolment) check(ctx context.Context, device hsm.Device) error {
 	}
 	return nil
 }
+
+// followsEnrolment reports whether a device is limited to the key types that its enrolment has restored.
+func (p purpose) followsEnrolment() bool { return p == toUse || p == toWait }
