@@ -27,6 +27,8 @@ type Change interface {
 
 // PlanChanges returns a plan that makes some changes, at most one for each client, key and rule. Between its steps,
 // no client can use a key in a way that is allowed neither before nor after the plan. A lifetime of 0 is a day.
+// One exception: a client that gets a new limit may first get placeholder rights. They would apply to a matching key
+// that somebody else creates meanwhile. See docs/apply.md.
 //
 // If the caller has an unfinished plan with this intention, PlanChanges returns that one. Otherwise it returns
 // [ErrUnchanged] if there are no changes.
